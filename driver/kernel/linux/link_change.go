@@ -206,6 +206,7 @@ func (k *Kernel) setLink(l kernel.Link) error {
 		if err := k.handle.LinkSetMTU(cur, l.MTU); err != nil {
 			return fmt.Errorf("set mtu %d: %w", l.MTU, err)
 		}
+		k.encrypted.resized(l)
 	}
 	if l.Kind == kernel.VLAN && cur.Attrs().Alias != kernel.Alias {
 		if err := k.handle.LinkSetAlias(cur, kernel.Alias); err != nil {

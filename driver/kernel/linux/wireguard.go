@@ -71,6 +71,13 @@ func (e *encrypted) close(forget bool) error {
 	return wireguard.Forget(e.file)
 }
 
+// resized tells the device of the MTU of a link, if that is its own.
+func (e *encrypted) resized(l kernel.Link) {
+	if l.Kind == kernel.WireGuard && e.device != nil {
+		e.device.Resized(l.MTU)
+	}
+}
+
 // dumpPeers adds to the device's link in state what only WireGuard tells, and its peers.
 func (k *Kernel) dumpPeers(state kernel.State) error {
 	l, there := state[kernel.Link{Name: kernel.TunnelLink}.Key()].(kernel.Link)
@@ -86,6 +93,7 @@ func (k *Kernel) dumpPeers(state kernel.State) error {
 		k.log.WithError(err).Warn("WireGuard begins anew")
 		return k.encrypted.close(true)
 	}
+	k.encrypted.resized(l)
 	has, err := k.device.Read()
 	if err != nil {
 		return err

@@ -33,6 +33,8 @@ type Device interface {
 	// Begin gives it a new key pair and a port.
 	Begin(port uint16) error
 	Read() (State, error)
+	// Resized tells it the MTU that its link has now, beyond which it pads no packet.
+	Resized(mtu int)
 	// SetPeer adds a peer, or changes it. A prefix that another one has is that peer's no more.
 	SetPeer(Peer) error
 	RemovePeer(cluster.TunnelKey) error

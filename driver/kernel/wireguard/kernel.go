@@ -60,6 +60,8 @@ func (d ofKernel) Read() (s State, err error) {
 	return s, nil
 }
 
+func (ofKernel) Resized(int) {} // the kernel knows
+
 func (d ofKernel) SetPeer(p Peer) error {
 	secret, keep := wgtypes.Key(p.Secret), time.Duration(0)
 	if p.Keep {

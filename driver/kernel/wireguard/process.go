@@ -5,14 +5,12 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
-	"path/filepath"
+	"slices"
 	"strings"
 
 	"github.com/sirupsen/logrus"
-	"golang.org/x/sys/unix"
 	"golang.zx2c4.com/wireguard/conn"
 	"golang.zx2c4.com/wireguard/device"
-	"golang.zx2c4.com/wireguard/tun"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
@@ -20,6 +18,7 @@ import (
 // inProcess is a device whose packets this process encrypts.
 type inProcess struct {
 	*device.Device
+	link *link
 	file string
 	kept *string // what the file has
 }
@@ -27,17 +26,12 @@ type inProcess struct {
 // InProcess opens a device of this process on the TUN device of that name, which it makes if need be, in the network
 // namespace of the calling thread. What an earlier process had there goes on, if the file says so.
 func InProcess(name string, file string, log logrus.FieldLogger) (Device, error) {
-	fd, err := openTUN(name)
+	l, err := openLink(name)
 	if err != nil {
 		return nil, err
 	}
-	t, _, err := tun.CreateUnmonitoredTUNFromFD(fd)
-	if err != nil {
-		_ = unix.Close(fd)
-		return nil, fmt.Errorf("use %s: %w", name, err)
-	}
 	logger := &device.Logger{Verbosef: device.DiscardLogf, Errorf: func(format string, args ...any) { log.Debugf(format, args...) }}
-	d := inProcess{device.NewDevice(batched{t, fd}, conn.NewDefaultBind(), logger), file, new(string)}
+	d := inProcess{device.NewDevice(l, socket{conn.NewDefaultBind()}, logger), l, file, new(string)}
 	if err := d.resume(); err != nil {
 		d.Close()
 		return nil, err
@@ -48,31 +42,6 @@ func InProcess(name string, file string, log logrus.FieldLogger) (Device, error)
 	}
 	d.greet()
 	return d, nil
-}
-
-// batched reads all packets that wait. The library reads one at a time, of which the kernel makes several segments only where
-// they are of TCP itself, and not of a tunnel.
-type batched struct {
-	tun.Device
-	fd int
-}
-
-// segments is how many packets one read may return.
-const segments = 64
-
-func (b batched) Read(packets [][]byte, sizes []int, offset int) (n int, err error) {
-	for more := true; more; {
-		var got int
-		got, err = b.Device.Read(packets[n:], sizes[n:], offset)
-		n += got
-		waits := []unix.PollFd{{Fd: int32(b.fd), Events: unix.POLLIN}}
-		more = err == nil && len(packets)-n >= segments
-		if more {
-			ready, failed := unix.Poll(waits, 0)
-			more = ready == 1 && failed == nil && waits[0].Revents == unix.POLLIN
-		}
-	}
-	return n, err
 }
 
 // resume has the device be as the file says.
@@ -122,6 +91,8 @@ func (d inProcess) Read() (State, error) {
 	return parse(text)
 }
 
+func (d inProcess) Resized(mtu int) { d.link.resized(mtu) }
+
 func (d inProcess) SetPeer(p Peer) error { return d.set(peerText(p)) }
 
 func (d inProcess) RemovePeer(key cluster.TunnelKey) error { return d.set(removeText(key)) }
@@ -164,70 +135,17 @@ func Forget(file string) error {
 	return nil
 }
 
-// openTUN opens a TUN device that stays when it is closed.
-func openTUN(name string) (int, error) {
-	fd, err := openCloner()
-	if err != nil {
-		return -1, err
-	}
-	request, err := unix.NewIfreq(name)
-	if err == nil {
-		request.SetUint16(unix.IFF_TUN | unix.IFF_NO_PI | unix.IFF_VNET_HDR)
-		if err = unix.IoctlIfreq(fd, unix.TUNSETIFF, request); err == nil {
-			err = unix.IoctlSetInt(fd, unix.TUNSETPERSIST, 1)
-		}
-	}
-	if err != nil {
-		_ = unix.Close(fd)
-		return -1, fmt.Errorf("make the TUN device %s: %w", name, err)
-	}
-	return fd, nil
-}
-
-// openCloner opens what TUN devices are made by. A managed plugin has a /dev of its own without it, and may look at that of
-// the kernel.
-func openCloner() (int, error) {
-	const path = "net/tun"
-	fd, err := unix.Open(filepath.Join("/dev", path), unix.O_RDWR|unix.O_CLOEXEC, 0)
-	if err == nil {
-		return fd, nil
-	}
-	missing := fmt.Errorf("the kernel has neither WireGuard nor TUN devices: load the module wireguard (modprobe wireguard), or tun: %w", err)
-	space, err := unix.Fsopen("devtmpfs", unix.FSOPEN_CLOEXEC)
-	if err != nil {
-		return -1, missing
-	}
-	defer unix.Close(space)
-	if err := unix.FsconfigCreate(space); err != nil {
-		return -1, missing
-	}
-	mounted, err := unix.Fsmount(space, unix.FSMOUNT_CLOEXEC, 0)
-	if err != nil {
-		return -1, missing
-	}
-	defer unix.Close(mounted)
-	if fd, err = unix.Openat(mounted, path, unix.O_RDWR|unix.O_CLOEXEC, 0); err != nil {
-		return -1, missing
-	}
-	return fd, nil
-}
-
-// Possible reports whether this process can have a device.
-func Possible() error {
-	fd, err := openCloner()
-	if err == nil {
-		err = unix.Close(fd)
-	}
-	return err
-}
-
-// lasting is what of a device's text stays true when the process ends.
+// lasting is what of a device's text stays true when the process ends. It sorts the peers, which the library has in a map.
 func lasting(text string) string {
-	var b strings.Builder
+	parts := []string{""} // the device, and each peer
 	for line := range strings.Lines(text) {
-		if key, _, _ := strings.Cut(line, "="); !strings.HasPrefix(key, "last_handshake") && key != "rx_bytes" && key != "tx_bytes" {
-			b.WriteString(line)
+		switch key, _, _ := strings.Cut(line, "="); {
+		case key == "public_key":
+			parts = append(parts, line)
+		case !strings.HasPrefix(key, "last_handshake") && key != "rx_bytes" && key != "tx_bytes":
+			parts[len(parts)-1] += line
 		}
 	}
-	return b.String()
+	slices.Sort(parts[1:])
+	return strings.Join(parts, "")
 }
