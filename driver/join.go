@@ -143,7 +143,7 @@ func (d *Driver) makeInterface(ctx context.Context, id string) error {
 	}
 	v := d.world()
 	if n := in.Networks[in.Endpoints[id].Network]; n.Def.Submode != "source" {
-		v.Streams = nil // other hosts' endpoints do not matter, and may be many
+		v.Streams = v.NarrowPaths(n.Cluster) // other hosts' endpoints do not matter, and may be many
 	}
 	h, ok := plan.Make(in, v).ByEndpoint[id]
 	switch {

@@ -413,17 +413,15 @@ func TestPathMTU(t *testing.T) {
 	h.app()
 	h.elsewhere(cluster.Definition{Mode: "vxlan"}, "10.1.0.0/16", "fd01::/64")
 	h.heard.say("host2", cluster.Record{Network: 1})
-	before := h.kernel.String()
 	h.PathMTU("host2", 1400)
-	want := "[network 10.1.0.0/16 + fd01::/64: path to host2 carries 1400 bytes, not 1500: remove the network on all hosts and create it with -o mtu=1350]"
+	want := "[network 10.1.0.0/16 + fd01::/64: path to host2 carries 1400 bytes, not 1500: the network makes do with mtu=1350; mend the path, or give the link of the host behind it an MTU of 1400]"
 	if got := fmt.Sprint(h.Status().Problems); got != want {
 		t.Fatalf("problems %s, want %s", got, want)
 	}
 	h.awaitHas("fdb 00:00:00:00:00:00 dev is-v4097 dst 192.0.2.2")
-	if after := h.kernel.String(); !strings.Contains(after, strings.TrimSpace(before[strings.Index(before, "link is-v"):])) {
-		t.Fatalf("the plan changed:\n%s\nbefore:\n%s", after, before)
-	}
+	h.awaitHas("mtu 1350")
 	h.PathMTU("host2", 0)
+	h.awaitHas("mtu 1450")
 	if got := h.Status().Problems; len(got) != 0 {
 		t.Fatalf("problems %v", got)
 	}

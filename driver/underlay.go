@@ -39,8 +39,8 @@ func (u *underlay) SetUnderlay(addr netip.Addr, mtu int) error {
 }
 
 // PathMTU tells what a trial found: the largest IP packet, in bytes, that the path to the host
-// carries whole; 0 when it carries what the links promise. Routes to the host say so; where there
-// is a tunnel, it is a problem.
+// carries whole; 0 when it carries what the links promise. Routes to the host say so, and
+// overlays follow it.
 func (u *underlay) PathMTU(host cluster.HostID, fits int) {
 	u.mu.Lock()
 	defer u.mu.Unlock()

@@ -90,22 +90,32 @@ func encodeRecord(r cluster.Record) string {
 	b = binary.AppendUvarint(b, r.Lease6)
 	name := r.Name[:min(len(r.Name), maxName)]
 	b = appendText(b, name)
-	if r.Names == "" && !r.Waiting {
+	if r.Names == "" && flags(r) == 0 {
 		return string(b)
 	}
 	names, _ := r.Names.Cut(maxNames)
 	b = appendText(b, string(names))
-	return string(append(b, flags(r)))
+	b = append(b, flags(r))
+	if r.PathMTU > 0 {
+		b = binary.AppendUvarint(b, uint64(r.PathMTU))
+	}
+	return string(b)
 }
 
-// waiting is a flag of a record.
-const waiting = 1
+// The flags of a record.
+const (
+	waiting = 1 << iota
+	narrow  // PathMTU follows
+)
 
-func flags(r cluster.Record) byte {
+func flags(r cluster.Record) (set byte) {
 	if r.Waiting {
-		return waiting
+		set |= waiting
 	}
-	return 0
+	if r.PathMTU > 0 {
+		set |= narrow
+	}
+	return set
 }
 
 func appendAddr(b []byte, a netip.Addr) []byte {
@@ -158,6 +168,9 @@ func decodeRecord(k cluster.RecordKey, value string) (cluster.Record, bool) {
 	more := d
 	if names, flags := more.text(maxNames), more.byte(); !more.failed {
 		r.Names, r.Waiting = cluster.Names(names), flags&waiting != 0
+		if mtu := more.uvarint(); flags&narrow != 0 && !more.failed && mtu <= 65535 {
+			r.PathMTU = uint16(mtu)
+		}
 	}
 	return r, !d.failed
 }

@@ -50,6 +50,31 @@ func overhead(def cluster.Definition, vtep netip.Addr) int {
 	return taken
 }
 
+// wireGuardMTU is that of the device of a host with such a link. The hosts' addresses inside are of IPv6, so it never has less
+// than that needs: there the MTUs of networks and routes keep packets small.
+func (w World) wireGuardMTU(link int) int { return max(link-WireGuardOverhead(w.VTEP), leastIPv6) }
+
+// padding is what WireGuard fills packets up to a multiple of, as far as the MTU of its device allows (device/send.go of
+// wireguard-go).
+const padding = 16
+
+// room is the largest packet of a network that passes a path, from a host with such a link.
+func (w World) room(def cluster.Definition, path, link int) int {
+	if inside := path - WireGuardOverhead(w.VTEP); intent.Encrypted(def) && inside < w.wireGuardMTU(link) {
+		path -= inside % padding
+	}
+	return path - overhead(def, w.VTEP)
+}
+
+// onWire is what a path must carry for a packet of a network that this host sends.
+func (w World) onWire(def cluster.Definition, packet int) int {
+	size := packet + overhead(def, w.VTEP)
+	for size < w.UnderlayMTU() && w.room(def, size, w.UnderlayMTU()) < packet {
+		size++
+	}
+	return size
+}
+
 // checkEncrypted refuses an encrypted network that this host could not take part in, and one that would have to be.
 func (s Site) checkEncrypted(n intent.Network) error {
 	if !intent.Encrypted(n.Def) {
@@ -96,7 +121,7 @@ func (w World) planWireGuard(plan *Plan) {
 	own := cluster.TunnelAddr(w.Host)
 	end := netip.AddrPortFrom(own, encryptedPort(w.Port))
 	plan.State.Put(
-		kernel.Link{Name: kernel.TunnelLink, Kind: kernel.WireGuard, MTU: w.UnderlayMTU() - WireGuardOverhead(w.VTEP), Port: WireGuardPort(w.Port)},
+		kernel.Link{Name: kernel.TunnelLink, Kind: kernel.WireGuard, MTU: w.wireGuardMTU(w.UnderlayMTU()), Port: WireGuardPort(w.Port)},
 		kernel.Addr{Dev: kernel.TunnelLink, Prefix: netip.PrefixFrom(own, own.BitLen())},
 		kernel.Route{Dst: cluster.TunnelNet},
 		kernel.Guard{Rule: kernel.OnlyEncrypted, Tunnel: end}, kernel.Guard{Rule: kernel.NoTrack, Tunnel: end},
@@ -175,7 +200,11 @@ func (s *Segment) planEncryptedPaths(w World, plan *Plan) {
 	for _, pool := range s.Pools {
 		for _, l := range w.Registry.LeasesOf(pool, "") {
 			if l.Holder != w.Host && w.Admits(l.Holder) {
-				plan.replaceBlackhole(s, kernel.Route{Dst: l.Block, Dev: kernel.TunnelLink, Src: s.hostAddr(l.Block.Addr())})
+				to := kernel.Route{Dst: l.Block, Dev: kernel.TunnelLink, Src: s.hostAddr(l.Block.Addr())}
+				if room := w.room(s.Def, w.pathMTU(l.Holder), w.UnderlayMTU()); room < s.MTU {
+					to.MTU = room // so that this host tells containers whose packets do not fit
+				}
+				plan.replaceBlackhole(s, to)
 				s.Paths = append(s.Paths, PathStatus{Host: w.HostName(l.Holder), Block: l.Block, By: intent.EncryptWireGuard})
 			}
 		}

@@ -16,6 +16,9 @@ import (
 // leastIPv6 is the smallest MTU of a link that carries IPv6 (RFC 8200, section 5).
 const leastIPv6 = 1280
 
+// leastIPv4 is the packet that every host must take (RFC 791).
+const leastIPv4 = 576
+
 // UnderlayMTU returns the largest packet that the underlay links of this host and of others
 // carry. Only hosts of our address family count.
 func (w World) UnderlayMTU(others ...cluster.HostID) int {
@@ -34,35 +37,49 @@ func (w World) pathMTU(host cluster.HostID) int {
 }
 
 // planMTU chooses the MTU of a network's links. Nobody tells a container that a frame does not
-// fit an overlay, so there the host with the smallest underlay link decides for all that have
-// the network. Where hosts route, each has its own MTU, and the routes to others say theirs.
+// fit an overlay, so there the smallest underlay link and the narrowest path decide for all hosts
+// that have the network. Where hosts route, each has its own MTU, and the routes to others say theirs.
 func (w World) planMTU(s *Segment, plan *Plan) {
-	over := overhead(s.Def, w.VTEP)
 	var hosts []cluster.HostID // by the registry, since a new interface is planned without the streams
 	if w.Registry != nil {
 		hosts = w.Registry.Networks[s.Cluster].Holders
 	}
-	fits, least := w.UnderlayMTU()-over, 0 // least is what the paths must carry
+	link, over := w.UnderlayMTU(), overhead(s.Def, w.VTEP)
+	widest, least := link, 0 // least is what the paths should carry
+	s.MTU = cmp.Or(s.Def.MTU, link-over)
 	if s.HasFamily(false) {
-		least = leastIPv6
+		least = w.onWire(s.Def, leastIPv6)
 	}
 	if s.Kind() == intent.Overlay {
-		fits = w.UnderlayMTU(hosts...) - over
-		least = min(cmp.Or(s.Def.MTU, fits), fits) + over
+		link = w.UnderlayMTU(hosts...)
+		for _, host := range hosts {
+			if m := w.Member(host); host != w.Host && m.State != cluster.Left {
+				widest = max(widest, m.Info.MTU)
+			}
+		}
+		s.MTU, least = cmp.Or(s.Def.MTU, w.room(s.Def, w.narrowest(s, hosts, link), widest)), link
+		if s.Def.MTU > 0 && s.Def.MTU <= link-over {
+			least = w.onWire(s.Def, s.Def.MTU)
+		}
 	}
-	s.MTU = cmp.Or(s.Def.MTU, fits)
 	if s.HasFamily(false) { // a smaller one would take IPv6 from running containers for good
 		s.MTU = max(s.MTU, leastIPv6)
 	}
-	report := func(mtu int, cause string, args ...any) {
+	report := func(carries int, cause string, args ...any) {
+		mtu := w.room(s.Def, carries, widest)
 		remedy := fmt.Sprintf("remove the network on all hosts and create it with -o mtu=%d", mtu)
-		if s.HasFamily(false) && mtu < leastIPv6 {
-			remedy = fmt.Sprintf("have it carry %d, which IPv6 needs", leastIPv6+over)
+		switch {
+		case s.HasFamily(false) && mtu < leastIPv6:
+			remedy = fmt.Sprintf("have it carry %d, which IPv6 needs", w.onWire(s.Def, leastIPv6))
+		case s.MTU <= mtu:
+			remedy = fmt.Sprintf("the network makes do with mtu=%d; mend the path, or give the link of the host behind it an MTU of %d", s.MTU, carries)
 		}
 		plan.Problems = append(plan.Problems, Problem{Network: intent.PoolText(s.Pools), Cause: fmt.Sprintf(cause, args...), Remedy: remedy})
 	}
-	if s.MTU > fits {
-		report(fits, "its MTU of %d does not fit an underlay of %d", s.MTU, fits+over)
+	if s.MTU > link-over {
+		report(link, "its MTU of %d does not fit an underlay of %d", s.MTU, link)
+	} else if s.Kind() == intent.Overlay {
+		least = max(least, w.onWire(s.Def, s.MTU))
 	}
 	narrow := map[int][]string{} // names, by what the paths carry
 	for _, host := range hosts {
@@ -72,8 +89,37 @@ func (w World) planMTU(s *Segment, plan *Plan) {
 	}
 	for _, carries := range slices.Sorted(maps.Keys(narrow)) {
 		slices.Sort(narrow[carries])
-		report(carries-over, "path to %s carries %d bytes, not %d", cluster.Listed(narrow[carries]), carries, least)
+		report(carries, "path to %s carries %d bytes, not %d", cluster.Listed(narrow[carries]), carries, least)
 	}
+}
+
+// narrowest returns what all paths between the hosts of an overlay carry, whose smallest link is given, and notes what this
+// host has to tell the others. They must agree, since a bridge drops the frames of a host with a larger MTU.
+func (w World) narrowest(s *Segment, hosts []cluster.HostID, link int) int {
+	least := link
+	for _, host := range hosts {
+		if carries := w.PathMTU[host]; carries > 0 && carries < least && w.StateOf(host) == cluster.Alive {
+			least, s.pathMTU = carries, uint16(carries)
+		}
+	}
+	for _, r := range s.Remotes {
+		if r.alive && r.PathMTU >= leastIPv4 {
+			least = min(least, int(r.PathMTU))
+		}
+	}
+	return least
+}
+
+// NarrowPaths returns of the streams only what the MTU of a network depends on.
+func (w World) NarrowPaths(network uint32) (out []cluster.Stream) {
+	key := cluster.RecordKey{Network: network}
+	for _, s := range w.Streams {
+		if r := s.Records[key]; r.PathMTU > 0 {
+			s.Records = map[cluster.RecordKey]cluster.Record{key: r}
+			out = append(out, s)
+		}
+	}
+	return out
 }
 
 // omitIPv6 takes out of the plan what the kernel cannot hold: on a link whose MTU is too small for

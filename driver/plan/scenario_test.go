@@ -243,6 +243,7 @@ func parseScenario(t *testing.T, text string) (*intent.Intent, plan.World) {
 			in.Endpoints[name] = e
 		case "record":
 			r := cluster.Record{Network: uint32(num("network")), Lease4: uint64(num("lease")), Lease6: uint64(num("lease6"))}
+			r.PathMTU = uint16(num("pathmtu"))
 			if get("endpoint") != "" {
 				r.Endpoint, r.MAC = cluster.EndpointIDOf(get("endpoint")), mac()
 			}
@@ -314,6 +315,9 @@ func render(d plan.Plan) string {
 			continue
 		}
 		fmt.Fprintf(&b, "record network %d", r.Network)
+		if r.PathMTU > 0 {
+			fmt.Fprintf(&b, " pathmtu %d", r.PathMTU)
+		}
 		if r.Endpoint != (cluster.EndpointID{}) {
 			id := strings.TrimRight(string(r.Endpoint[:]), "\x00")
 			if strings.ContainsFunc(id, func(c rune) bool { return c < ' ' || c > '~' }) {

@@ -16,6 +16,7 @@ type Segment struct {
 	intent.Merged
 	earlier []intent.Merged // networks that came first to this host
 	MTU     int
+	pathMTU uint16 // see cluster.Record
 
 	// Endpoints.
 	Remotes  []remote                        // on other hosts, duplicates resolved
@@ -61,7 +62,7 @@ func newSegment(n intent.Merged, cutOff map[string]bool) *Segment {
 // records are what this host publishes of a network: that it has the network, with its own
 // addresses there, and the endpoints that others may send to.
 func (w World) records(s *Segment) []cluster.Record {
-	holds := cluster.Record{Network: s.Cluster}
+	holds := cluster.Record{Network: s.Cluster, PathMTU: s.pathMTU}
 	for _, a := range s.hostAddrs {
 		if a.Is4() {
 			holds.IPv4 = a

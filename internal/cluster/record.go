@@ -84,6 +84,9 @@ type Record struct {
 	Name     string     `json:"name,omitempty"`    // container name, where the engine tells it
 	Names    Names      `json:"names,omitempty"`   // by which containers of the network find it; the first is that of its address
 	Waiting  bool       `json:"waiting,omitempty"` // its health check has not passed
+	// PathMTU, in the record of the host itself, is what its narrowest path to another host of an overlay carries, in bytes;
+	// 0: as much as the links.
+	PathMTU uint16 `json:"pathMTU,omitempty"`
 	// Tunnel makes the record one about the host's WireGuard device; all other fields are zero then.
 	Tunnel TunnelEnd `json:"tunnel,omitzero"`
 	// Claim makes the record one about a block that the host keeps; all other
