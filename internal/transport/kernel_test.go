@@ -112,8 +112,8 @@ func TestNarrowPath(t *testing.T) {
 					return trial(s.near, near, far.Addr(), 1280) == nil
 				})
 				// Twice: the second time the kernel remembers the path's MTU
-				// where the router told it, and must not cut or refuse.
-				for range 2 {
+				// where the router told it, and must not cut, nor refuse IPv4.
+				for again := range 2 {
 					if err := trial(s.near, near, far.Addr(), narrowMTU); err != nil {
 						t.Error(err)
 					}
@@ -125,7 +125,7 @@ func TestNarrowPath(t *testing.T) {
 						wantText(t, "error", err.Error(), "no answer to 3 of them")
 					} else if !errors.Is(err, syscall.EMSGSIZE) {
 						t.Errorf("probe: %v", err)
-					} else {
+					} else if again == 0 || far.Addr().Addr().Is4() {
 						wantText(t, "error", err.Error(), "exceeds the MTU of a link on the path")
 					}
 				}

@@ -199,7 +199,7 @@ func headers(a netip.Addr) int {
 }
 
 // TryMTU sends a datagram that is an IP packet of exactly size bytes, never
-// fragmented and whatever path MTU the kernel remembers, and waits for the
+// fragmented, and waits for the
 // peer to answer it: at most three tries within 0.9 s, or ctx. Without an error
 // the path to the peer carries packets of that size. Of the way back only the
 // answer tells.
@@ -252,13 +252,13 @@ func (t *Transport) tryMTU(ctx context.Context, to netip.AddrPort, size int) (no
 }
 
 // explainTrial translates what the kernel says of a trial. Before anything was
-// sent it can only speak of the own link, later of what routers reported.
+// sent it can only speak of the own link or route, later of what routers reported.
 func explainTrial(ctx context.Context, to netip.AddrPort, size int, first bool, err error) error {
 	switch {
 	case ctx.Err() != nil:
 		return ctx.Err()
 	case errors.Is(err, syscall.EMSGSIZE) && first:
-		return fmt.Errorf("packet of %d bytes exceeds the MTU of the link: %w", size, syscall.EMSGSIZE)
+		return fmt.Errorf("packet of %d bytes exceeds the MTU of the link or the route: %w", size, syscall.EMSGSIZE)
 	case errors.Is(err, syscall.EMSGSIZE):
 		return fmt.Errorf("packet of %d bytes exceeds the MTU of a link on the path: %w", size, syscall.EMSGSIZE)
 	case errors.Is(err, syscall.ECONNREFUSED):
@@ -267,12 +267,13 @@ func explainTrial(ctx context.Context, to netip.AddrPort, size int, first bool, 
 	return err
 }
 
-// neverFragment makes datagrams leave whole, with DF, or fail: the remembered
-// path MTU is not consulted.
+// neverFragment makes datagrams leave whole, with DF, or fail. The MTU that a
+// route has, or that the kernel remembers, counts for IPv6 alone: there it drops
+// the larger packets of tunnels (ip6_fragment in net/ipv6/ip6_output.c).
 func neverFragment(network, _ string, c syscall.RawConn) error {
 	return control(c, func(fd int) error {
 		if network == "udp6" {
-			return unix.SetsockoptInt(fd, unix.IPPROTO_IPV6, unix.IPV6_MTU_DISCOVER, unix.IPV6_PMTUDISC_PROBE)
+			return unix.SetsockoptInt(fd, unix.IPPROTO_IPV6, unix.IPV6_MTU_DISCOVER, unix.IPV6_PMTUDISC_DO)
 		}
 		return unix.SetsockoptInt(fd, unix.IPPROTO_IP, unix.IP_MTU_DISCOVER, unix.IP_PMTUDISC_PROBE)
 	})
