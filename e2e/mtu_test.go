@@ -1,0 +1,268 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/isthmus-net/isthmus/e2e/lab"
+)
+
+// A sortOfNetwork is a kind of network that big transfers are tried in.
+type sortOfNetwork struct {
+	name, options string
+	six           int  // what links and paths over IPv4 must carry for IPv6 in it
+	tunnel, lan   bool // six is 20 more over IPv6; nobody measures its paths
+}
+
+func (n sortOfNetwork) overlay() bool { return !strings.Contains(n.options, "mode=") }
+
+var (
+	sortsInTheClear = []sortOfNetwork{
+		{name: "vxlan", six: 1330, tunnel: true},
+		{name: "bridged", options: "-o attach=bridge", six: 1330, tunnel: true},
+		{name: "host-gw", options: "-o mode=host-gw", six: 1330, tunnel: true},
+		{name: "routed", options: "-o mode=routed", six: 1280},
+		{name: "macvlan", options: "-o mode=macvlan -o parent=eth0", six: 1280, lan: true},
+		{name: "macvlan-small", options: "-o mode=macvlan -o parent=eth0 -o mtu=1280", six: 1280},
+	}
+	sortsEncrypted = []sortOfNetwork{
+		{name: "vxlan-wg", options: "-o encrypt=wireguard", six: 1410, tunnel: true},
+		{name: "host-gw-wg", options: "-o encrypt=wireguard -o mode=host-gw", six: 1340, tunnel: true},
+		{name: "routed-wg", options: "-o encrypt=wireguard -o mode=routed", six: 1340, tunnel: true},
+	}
+)
+
+// A width is what lies between two hosts, in bytes.
+type width struct {
+	link   int
+	other  int // the link of the second host, if that has less
+	route  int // the mtu of their routes to each other
+	silent int // the switch drops what is larger
+}
+
+func (w width) String() string {
+	text := fmt.Sprintf("link-%d-other-%d-route-%d-silent-%d", w.link, w.other, w.route, w.silent)
+	return strings.NewReplacer("-other-0", "", "-route-0", "", "-silent-0", "").Replace(text)
+}
+
+func (w width) least() int {
+	return slices.Min(slices.DeleteFunc([]int{w.link, w.other, w.route, w.silent}, func(n int) bool { return n == 0 }))
+}
+
+// usualWidths are two rounds: of networks without room for IPv6, and of those with it.
+var usualWidths = [][]width{
+	{{link: 1280}, {link: 1340}, {link: 1500, silent: 1280}},
+	{{link: 1500, silent: 1430}, {link: 1450}, {link: 1460}, {link: 1492}, {link: 9001}, {link: 1500, other: 1450}, {link: 1500, route: 1400}},
+}
+
+// transfers are two hosts with a container of each sort of network.
+type transfers struct {
+	*site
+	sorts []sortOfNetwork
+	boxes map[string][]*box
+	made  int // networks so far
+}
+
+// TestMTU: 3 MB arrive both ways in each sort of network, whatever links and paths carry, and whether they did so before the
+// network was made or only later.
+func TestMTU(t *testing.T) {
+	t.Parallel()
+	all := slices.Concat(usualWidths[0], usualWidths[1], []width{{link: 1500}, {link: 1500, silent: 1400}, {link: 9001, silent: 1500}, {link: 1500, route: 1400, silent: 1400}})
+	long := [][]width{append([]width{{link: 1500}}, all...)}
+	for _, w := range all {
+		long = append(long, []width{w})
+	}
+	transfer(t, lab.Config{Hosts: 2}, slices.Concat(sortsInTheClear, sortsEncrypted), atLength(usualWidths, long))
+}
+
+// TestMTUOverIPv6 is the same between hosts that have no IPv4.
+func TestMTUOverIPv6(t *testing.T) {
+	t.Parallel()
+	transfer(t, lab.Config{Hosts: 2, IPv6Underlay: true}, slices.Concat(sortsInTheClear[:1], sortsEncrypted[:2]),
+		[][]width{{{link: 1280}, {link: 1492}, {link: 1500, route: 1400}, {link: 1500, silent: 1380}}})
+}
+
+// transfer makes networks at the first width of each round, and keeps them for the others.
+func transfer(t *testing.T, c lab.Config, sorts []sortOfNetwork, rounds [][]width) {
+	x := &transfers{site: newSite(t, c), sorts: sorts, boxes: map[string][]*box{}}
+	(&routes{site: x.site}).forwardIPv6(t)
+	var parts []part
+	for _, round := range rounds {
+		for i, w := range round {
+			parts = append(parts, part{map[bool]string{true: "made-at-", false: "then-"}[i == 0] + w.String(), func(t *testing.T) {
+				x.become(t, w)
+				if i == 0 {
+					x.renew(t, w)
+				}
+				x.arrive(t, w)
+			}})
+		}
+	}
+	runParts(t, parts)
+}
+
+// become gives links and path a width, and waits until the hosts have seen their links.
+func (x *transfers) become(t *testing.T, w width) {
+	t.Helper()
+	if err := x.Heal(); err != nil {
+		t.Fatal(err)
+	}
+	each(t, x.Hosts(), func(h *lab.Host) error {
+		link := w.link
+		if h.Index == 2 && w.other > 0 {
+			link = w.other
+		}
+		// Links cut long packets into segments, as real ones do, so that each is seen at its size.
+		_, err := h.Exec(t.Context(), "sh", "-ec", fmt.Sprintf("ip link set eth0 gso_max_segs 1; ip route replace %s dev eth0 mtu %d", x.Host(3-h.Index).IP(), w.route))
+		if err != nil {
+			return err
+		}
+		if err := h.SetMTU(t.Context(), link); err != nil {
+			return err
+		}
+		return retry(time.Minute, 200*time.Millisecond, func() error {
+			out, err := isthmus(t.Context(), h, "status")
+			if err == nil && !strings.Contains(out, fmt.Sprint("MTU ", link)) {
+				err = fmt.Errorf("want MTU %d: %s", link, out)
+			}
+			return err
+		})
+	})
+	if drops := max(w.silent, w.other); drops > 0 { // a veth takes four bytes more than its MTU
+		if err := x.PathMTU(1, 2, drops); err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+func (x *transfers) forIPv6(n sortOfNetwork) int {
+	if n.tunnel && x.Host(1).IP().Is6() {
+		return n.six + 20
+	}
+	return n.six
+}
+
+// renew makes the networks anew: with IPv6, too, unless that is refused for a good reason.
+func (x *transfers) renew(t *testing.T, w width) {
+	t.Helper()
+	for _, n := range x.sorts {
+		if old := x.boxes[n.name]; old != nil {
+			removeBoxes(t, old...)
+			x.removeNetwork(t, n.name)
+		}
+	}
+	for _, n := range x.sorts {
+		x.made++
+		four := fmt.Sprintf("--subnet 10.48.%d.0/24 %s", x.made, n.options)
+		args := strings.Fields(fmt.Sprintf("%s --ipv6 --subnet fd48:%d::/64", four, x.made))
+		if needs := x.forIPv6(n); w.link < needs {
+			eventually(t, time.Minute, func() error { // the first network waits for the cluster
+				_, err := createNetwork(t.Context(), x.Host(1), n.name, args...)
+				if err != nil && strings.Contains(err.Error(), "IPv6") && strings.Contains(err.Error(), fmt.Sprint("needs ", needs)) {
+					return nil
+				}
+				return fmt.Errorf("%s is not refused for IPv6, which needs %d: %v", n.name, needs, err)
+			})
+			args = strings.Fields(four)
+		}
+		x.createNetwork(t, n.name, args)
+		x.boxes[n.name] = x.oneOnEach(t, n.name)
+	}
+	for _, pair := range x.boxes {
+		for _, a := range strings.Fields(pair[1].ip4 + " " + pair[1].ip6) {
+			eventually(t, time.Minute, func() error {
+				_, err := pair[0].exec(t.Context(), "box", "tcp", a)
+				return err
+			})
+		}
+	}
+}
+
+// arrive has 3 MB go there and back in each network. Where the width is too little for its IPv6, status has to say so.
+func (x *transfers) arrive(t *testing.T, w width) {
+	t.Helper()
+	if x.Host(1).IP().Is4() {
+		w.route = 0 // the wire carries more, in fragments
+	}
+	x.measured(t, w.least())
+	for _, n := range x.sorts {
+		from, to := x.boxes[n.name][0], x.boxes[n.name][1]
+		if n.lan && w.silent > 0 {
+			continue // the LAN itself is broken, for all machines that have the MTU of their link
+		}
+		addrs := strings.Fields(to.ip4 + " " + to.ip6)
+		if to.ip6 != "" && w.least() < x.forIPv6(n) && (n.overlay() || strings.Contains(n.options, "encrypt")) {
+			eventually(t, time.Minute, func() error {
+				out, err := isthmus(t.Context(), from.host, "status")
+				if err == nil && !regexp.MustCompile(`network `+n.name+` .*IPv6 needs`).MatchString(out) {
+					err = fmt.Errorf("nothing is said of IPv6 in %s: %s", n.name, out)
+				}
+				return err
+			})
+			if addrs = addrs[:1]; n.overlay() {
+				continue // it has one MTU for both families
+			}
+		}
+		for _, a := range addrs {
+			if _, err := from.exec(t.Context(), "box", "tcp", "--size", "3000000", "--timeout", patient(20*time.Second).String(), a); err != nil {
+				out, _ := isthmus(t.Context(), from.host, "status")
+				t.Fatalf("%v\n%s", err, out)
+			}
+		}
+	}
+}
+
+// measured waits until both hosts know what the path carries: neither goes on with less, from before.
+func (x *transfers) measured(t *testing.T, carries int) {
+	t.Helper()
+	for _, h := range x.Hosts() {
+		eventually(t, 90*time.Second, func() error {
+			paths, err := pathsOf(t.Context(), h)
+			if p := paths[x.Host(3-h.Index).Name]; err == nil && (p.MTUOut != carries || p.MTUIn > 0 && p.MTUIn < carries) {
+				err = fmt.Errorf("%s does not know that the path carries %d: %+v", h.Name, carries, p)
+			}
+			return err
+		})
+	}
+}
+
+// TestMTUOfThirdHost: all hosts of an overlay follow a narrow path between two of them, whose bridges would else drop the
+// frames of the others. They do so for new containers, too, and until the path is wide again.
+func TestMTUOfThirdHost(t *testing.T) {
+	t.Parallel()
+	s := newSite(t, lab.Config{Hosts: 3})
+	s.createNetwork(t, "app", strings.Fields("--subnet 10.48.0.0/24 -o attach=bridge"), s.Host(1), s.Host(2))
+	s.createNetwork(t, "app", strings.Fields("--subnet 10.48.0.0/24 -o attach=macvlan"), s.Host(3))
+	boxes := s.oneOnEach(t, "app")
+	have := func(mtu string) {
+		t.Helper()
+		for _, b := range boxes {
+			err := retry(time.Minute, time.Second, func() error {
+				if got := strings.TrimSpace(b.must(t, "cat", "/sys/class/net/eth0/mtu")); got != mtu {
+					return fmt.Errorf("the MTU of %s is %s, want %s", b.name, got, mtu)
+				}
+				_, err := b.exec(t.Context(), "box", "udp", "--size", "4000", boxes[0].ip4)
+				return err
+			})
+			if err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
+	if err := s.PathMTU(1, 2, 1400); err != nil {
+		t.Fatal(err)
+	}
+	have("1350")
+	boxes = append(boxes, run(t, s.Host(3), "late", "app"))
+	have("1350")
+	if err := s.Heal(); err != nil {
+		t.Fatal(err)
+	}
+	have("1450")
+}
