@@ -82,6 +82,12 @@ func rejections(rejected []kernel.Packet, underlay string) (problems []plan.Prob
 func chainProblem(c kernel.Packet) plan.Problem {
 	if family, is := strings.CutSuffix(c.Chain, " filter FORWARD"); is {
 		command := map[string]string{"ip": "iptables", "ip6": "ip6tables"}[family]
+		if !c.Forward {
+			return plan.Problem{
+				Cause:  fmt.Sprintf("chain FORWARD on this host drops what containers of other hosts in %s send to those here", c.Pool),
+				Remedy: fmt.Sprintf("see `%s -L FORWARD -nv --line-numbers`, and have that rule spare what goes from %s to %[2]s", command, c.Pool), Alarm: true,
+			}
+		}
 		return plan.Problem{
 			Cause:  fmt.Sprintf("chain FORWARD on this host drops what goes from %s to %s", c.Src, c.Dst),
 			Remedy: fmt.Sprintf("see `%s -L FORWARD -nv --line-numbers`, and remove that rule or put it into DOCKER-USER", command), Alarm: true,

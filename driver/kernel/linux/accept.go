@@ -1,10 +1,10 @@
 package linux
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"maps"
-	"slices"
 	"strings"
 
 	"github.com/google/nftables"
@@ -16,18 +16,11 @@ import (
 // which we recognise our rules in chains of others. One of the links is ours: see acceptOf.
 const commentPrefix = "isthmus "
 
-// dockerUser is the chain of table filter that Docker leaves to the operator, and that
-// FORWARD leads to before all of Docker's own. Our accept rules belong into FORWARD, right
-// behind that: what the operator drops is dropped, what he returns from there passes, and
-// nothing that comes later, such as the policy, is asked. Without such a rule, as after a
-// flush, they belong to the head.
-const dockerUser = "DOCKER-USER"
-
 // backend is a place where table filter of one family can be. A host may have it in
 // several, and a packet passes if all accept it.
 type backend interface {
-	// forward returns the rules of chain FORWARD, and whether there is one.
-	forward() (rules []rawRule, exists bool, err error)
+	// forward returns chain FORWARD, and whether there is one.
+	forward() (c forwardRules, exists bool, err error)
 	// write removes the rules of ours that have one of these comments from FORWARD, and
 	// puts new ones where they belong.
 	write(stale []string, accepts []kernel.Guard) error
@@ -41,23 +34,35 @@ func (fw *firewall) backends() []backend {
 }
 
 // rawRule is a rule in a chain of somebody else: no more of it is read than
-// what tells ours from theirs, so that no match or target of theirs, of
+// what tells ours from theirs and from a policy, so that no match or target of theirs, of
 // whatever version, can make a dump fail.
 type rawRule struct {
 	handle  uint64 // in nftables
 	comment string // if it begins with commentPrefix; else empty
-	jumps   bool   // it leads to DOCKER-USER
 	chain   string // in nftables
+	jump    string // the chain that it leads to
+	target  string // else DROP, or an extension such as REJECT; empty for other verdicts
+	selects bool   // it is not for all packets
 }
 
-// place is the index in FORWARD from which on our rules belong.
-func place(forward []rawRule) int {
-	for i, r := range slices.Backward(forward) {
-		if r.jumps {
-			return i + 1
+// forwardRules are those of a chain FORWARD.
+type forwardRules struct {
+	rules      []rawRule
+	begin, end int // see places
+}
+
+// accepts reports whether a rule of ours is in its place for what is forwarded between two links.
+func (c forwardRules) accepts(in, out string) bool {
+	fits := func(name, link string) bool {
+		begin, many := strings.CutSuffix(name, "+")
+		return name == link || many && strings.HasPrefix(link, begin)
+	}
+	for _, r := range c.rules[c.begin:c.end] {
+		if g, _ := acceptOf(r.comment); fits(g.Dev, in) && fits(cmp.Or(g.Out, g.Dev), out) {
+			return true
 		}
 	}
-	return 0
+	return false
 }
 
 // filter is what matters of a table filter.
@@ -70,14 +75,14 @@ type filter struct {
 func (fw *firewall) readFilters() ([]filter, error) {
 	var out []filter
 	for _, b := range fw.backends() {
-		rules, exists, err := b.forward()
+		c, exists, err := b.forward()
 		if err != nil {
 			return nil, err
 		}
 		f := filter{backend: b, exists: exists, ours: map[kernel.Guard][]bool{}}
-		for i, r := range rules {
+		for i, r := range c.rules {
 			if g, ours := acceptOf(r.comment); ours {
-				f.ours[g] = append(f.ours[g], i >= place(rules))
+				f.ours[g] = append(f.ours[g], c.begin <= i && i < c.end)
 			}
 		}
 		out = append(out, f)

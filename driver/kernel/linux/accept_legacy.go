@@ -46,15 +46,15 @@ const (
 	xtTries   = 20       // against changes of others
 )
 
-func (f legacyFilter) forward() (rules []rawRule, exists bool, err error) {
+func (f legacyFilter) forward() (c forwardRules, exists bool, err error) {
 	err = f.open(func(fd int) error {
 		t, err := f.read(fd)
 		if err == nil {
-			rules, _, exists = t.forward()
+			c, _, exists = t.forward()
 		}
 		return err
 	})
-	return rules, exists, err
+	return c, exists, err
 }
 
 func (f legacyFilter) write(stale []string, accepts []kernel.Guard) error {

@@ -10,6 +10,7 @@ import (
 	"github.com/google/nftables"
 	"github.com/google/nftables/expr"
 	"github.com/google/nftables/userdata"
+	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
@@ -21,20 +22,61 @@ type nftFilter struct {
 	family nftables.TableFamily
 }
 
-func (f nftFilter) forward() ([]rawRule, bool, error) {
+func (f nftFilter) forward() (c forwardRules, exists bool, err error) {
 	table := &nftables.Table{Name: "filter", Family: f.family}
 	if exists, err := f.fw.hasChain(table, "FORWARD"); !exists {
-		return nil, false, err
+		return c, false, err
 	}
-	rules, err := f.fw.rules(table, "FORWARD")
-	if err != nil {
-		return nil, false, fmt.Errorf("list rules of FORWARD: %w", err)
+	chain := func(name string) []rawRule {
+		rules, failed := f.fw.rules(table, name)
+		if failed != nil {
+			err = fmt.Errorf("list rules of %s: %w", name, failed)
+		}
+		return rules
 	}
-	return rules, true, nil
+	c.rules = chain("FORWARD")
+	c.begin, c.end = places(c.rules, chain)
+	return c, err == nil, err
+}
+
+// readExprs finds out from a rule's expressions what it does, and to which packets.
+func (r *rawRule) readExprs(b []byte) {
+	list, _ := nl.ParseRouteAttr(b)
+	for _, e := range list {
+		data := nested(e.Value, unix.NFTA_EXPR_DATA)
+		switch name := text(nested(e.Value, unix.NFTA_EXPR_NAME)); name {
+		case "counter":
+		case "log", "reject":
+			r.target = strings.ToUpper(name)
+		case "target":
+			r.target = text(nested(data, unix.NFTA_TARGET_NAME))
+		case "match":
+			r.selects = r.selects || text(nested(data, unix.NFTA_MATCH_NAME)) != "comment"
+		case "immediate":
+			verdict := nested(nested(data, unix.NFTA_IMMEDIATE_DATA), unix.NFTA_DATA_VERDICT)
+			r.jump, r.target = text(nested(verdict, unix.NFTA_VERDICT_CHAIN)), ""
+			if slices.Equal(nested(verdict, unix.NFTA_VERDICT_CODE), make([]byte, 4)) { // NF_DROP
+				r.target = "DROP"
+			}
+		default:
+			r.selects = true
+		}
+	}
+}
+
+// nested is the value of an attribute among those in b; nil if there is none.
+func nested(b []byte, typ uint16) []byte {
+	list, _ := nl.ParseRouteAttr(b)
+	for _, a := range list {
+		if a.Attr.Type&^unix.NLA_F_NESTED == typ {
+			return a.Value
+		}
+	}
+	return nil
 }
 
 func (f nftFilter) write(stale []string, accepts []kernel.Guard) error {
-	rules, _, err := f.forward()
+	c, _, err := f.forward()
 	if err != nil {
 		return err
 	}
@@ -43,7 +85,7 @@ func (f nftFilter) write(stale []string, accepts []kernel.Guard) error {
 		return err
 	}
 	table, chain := &nftables.Table{Name: "filter", Family: f.family}, &nftables.Chain{Name: "FORWARD"}
-	for _, r := range rules {
+	for _, r := range c.rules {
 		if r.comment == "" || !slices.Contains(stale, r.comment) {
 			continue
 		}
@@ -57,8 +99,8 @@ func (f nftFilter) write(stale []string, accepts []kernel.Guard) error {
 			UserData: userdata.AppendString(nil, userdata.TypeComment, acceptComment(g)),
 			Exprs:    acceptExprs(g),
 		}
-		if i := place(rules); i > 0 {
-			rule.Position = rules[i-1].handle
+		if c.begin > 0 {
+			rule.Position = c.rules[c.begin-1].handle
 			conn.AddRule(rule) // behind that one
 		} else {
 			conn.InsertRule(rule)

@@ -31,14 +31,14 @@ func (fw *firewall) ForwardChains(context.Context) (out []kernel.ForwardChain, e
 			{legacyFilter{fw, xtables4}, kernel.ForwardChain{Program: "iptables-legacy"}},
 			{legacyFilter{fw, xtables6}, kernel.ForwardChain{Program: "ip6tables-legacy", IPv6: true}},
 		} {
-			rules, exists, err := at.forward()
+			c, exists, err := at.forward()
 			if err != nil {
 				return err
 			}
 			if !exists {
 				continue
 			}
-			for _, r := range rules {
+			for _, r := range c.rules {
 				if r.comment == "" {
 					at.chain.Rules++
 				}

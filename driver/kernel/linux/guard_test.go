@@ -244,7 +244,7 @@ func TestLinuxForwardDrop(t *testing.T) {
 			first := 1 // line of the first rule of ours
 			docker := func(tool string) {
 				if p.docker {
-					first = 2
+					first = 3
 					a.sh("%[1]s -I FORWARD -j DOCKER-USER; %[1]s -A FORWARD -m conntrack --ctstate ESTABLISHED -o docker0 -j ACCEPT", tool)
 				}
 			}

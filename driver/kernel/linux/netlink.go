@@ -147,7 +147,7 @@ func (fw *firewall) rules(table *nftables.Table, chain string) ([]rawRule, error
 					r.comment = comment
 				}
 			case unix.NFTA_RULE_EXPRESSIONS:
-				_, r.jumps = attribute(a.Value, unix.NFTA_VERDICT_CHAIN, len(dockerUser)+1, dockerUser+"\x00")
+				r.readExprs(a.Value)
 				// iptables-save and -restore turn our comment into a comment match.
 				if comment, ok := attribute(a.Value, unix.NFTA_MATCH_INFO, xtComment-xtPart, commentPrefix); ok {
 					r.comment = comment

@@ -51,7 +51,7 @@ func (fw *firewall) rejected(conn *nftables.Conn, chains []*nftables.Chain, pack
 			if chain.Table.Name != firewalldTable {
 				found.Chain = name + " " + chain.Name
 			}
-			if tables[name].drops(p, chain) && !seen[found] {
+			if tables[name].drops(p, chain) && !seen[found] && fw.atFault(p, chain, tables[name]) {
 				out, seen[found] = append(out, found), true
 			}
 		}
@@ -63,13 +63,23 @@ func (fw *firewall) rejected(conn *nftables.Conn, chains []*nftables.Chain, pack
 	return out, errors.Join(errs...)
 }
 
+// atFault reports whether a chain that drops p is the one to name. FORWARD is not while our rule there is yet to come, or if
+// it only leads to DOCKER-USER.
+func (fw *firewall) atFault(p kernel.Packet, chain *nftables.Chain, table *ruleset) bool {
+	if p.Forward || chain.Table.Family == nftables.TableFamilyINet || chain.Table.Name != "filter" || chain.Name != "FORWARD" {
+		return true
+	}
+	c, _, err := nftFilter{fw, chain.Table.Family}.forward()
+	return err == nil && c.accepts(p.In, p.Out) && !table.drops(p, &nftables.Chain{Name: dockerUser})
+}
+
 var nftFamilies = map[nftables.TableFamily]string{
 	nftables.TableFamilyINet: "inet", nftables.TableFamilyIPv4: "ip", nftables.TableFamilyIPv6: "ip6",
 }
 
 // enters reports whether p meets a chain of which is asked here. Of tables other than firewalld's those are the chains that
 // forward: what drops tunnels is found by sending some. In FORWARD of iptables-nft we have rules, see accept.go. Before
-// them comes DOCKER-USER, which operators use to keep others out, and may drop containers of other hosts unawares.
+// them come DOCKER-USER and the other rules by which operators keep others out, and may drop containers of other hosts unawares.
 func enters(p kernel.Packet, chain *nftables.Chain) bool {
 	hook, family := nftables.ChainHookForward, chain.Table.Family
 	switch {
@@ -89,7 +99,7 @@ func enters(p kernel.Packet, chain *nftables.Chain) bool {
 	case hook != nftables.ChainHookForward, strings.HasPrefix(chain.Table.Name, firewalldTable): // such as firewalld_policy_drop, while it starts
 		return false
 	case ofIP:
-		return p.Forward || chain.Table.Name != "filter" || chain.Name != "FORWARD"
+		return p.Forward || !strings.HasPrefix(p.In, kernel.Prefix) || chain.Table.Name != "filter" || chain.Name != "FORWARD"
 	}
 	return family == nftables.TableFamilyINet
 }

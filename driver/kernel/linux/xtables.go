@@ -57,7 +57,7 @@ type xtable struct {
 	entry, policy [xtHooks]uint32 // offsets of where they do, and of the policy there
 	data          []byte
 	rules         []xrule
-	begin         map[string]int // offset of each chain's first rule
+	chainAt       map[int]string // by the offset of its first rule
 }
 
 // xrule is a rule by its offsets.
@@ -73,7 +73,7 @@ func parseTable(family *xfamily, info, data []byte) (*xtable, error) {
 	if len(info) != xtInfo {
 		return nil, fmt.Errorf("parse table: %d bytes of information", len(info))
 	}
-	t := &xtable{family: family, data: data, begin: map[string]int{}}
+	t := &xtable{family: family, data: data, chainAt: map[int]string{}}
 	t.hooks = order.Uint32(info[xtName:])
 	for h := range xtHooks {
 		t.entry[h] = order.Uint32(info[xtName+4+4*h:])
@@ -95,12 +95,12 @@ func (t *xtable) parse() error {
 		for h := range xtHooks {
 			if t.enters(h) && at == int(t.entry[h]) {
 				chain = xtChains[h]
-				t.begin[chain] = at
+				t.chainAt[at] = chain
 			}
 		}
 		if text(t.data[r.target+2:r.target+xtPart-1]) == "ERROR" {
 			chain = text(t.data[r.target+xtPart : r.end])
-			t.begin[chain] = r.end
+			t.chainAt[r.end] = chain
 		} else {
 			r.chain = chain
 		}
@@ -157,39 +157,53 @@ func (t *xtable) jump(r xrule) (int, bool) {
 	return to, to >= 0
 }
 
-// comment is that of a rule of ours, else empty.
-func (t *xtable) comment(r xrule) string {
+// raw is what matters of a rule.
+func (t *xtable) raw(r xrule) rawRule {
+	out := rawRule{target: text(t.data[r.target+2 : r.target+xtPart-1])}
+	// Addresses, links and protocol come first, and then a word that the kernel does not read (nfcache).
+	out.selects = slices.Max(t.data[r.at:r.at+t.family.sizes-4]) != 0
 	for at := r.at + t.family.matches; at+xtPart <= r.target; {
 		size := int(order.Uint16(t.data[at:]))
 		if size < xtPart || at+size > r.target {
 			break
 		}
 		match := t.data[at : at+size]
-		if comment := text(match[xtPart:]); text(match[2:xtPart-1]) == "comment" && strings.HasPrefix(comment, commentPrefix) {
-			return comment
+		if text(match[2:xtPart-1]) != "comment" {
+			out.selects = true
+		} else if comment := text(match[xtPart:]); strings.HasPrefix(comment, commentPrefix) {
+			out.comment = comment
 		}
 		at += size
 	}
-	return ""
+	if to, jumps := t.jump(r); to == -1 { // -NF_DROP-1
+		out.target = "DROP"
+	} else if jumps {
+		out.jump = t.chainAt[to]
+	}
+	return out
 }
 
-// forward lists the rules of chain FORWARD, its policy not among them, as far as they
-// matter, and where our own belong: the offset of the rule that is there now.
-func (t *xtable) forward() (rules []rawRule, at int, exists bool) {
-	user, known := t.begin[dockerUser]
-	var offsets []int
+// chain lists the rules of a chain, its policy or return not among them, and the offsets of all.
+func (t *xtable) chain(name string) (rules []rawRule, offsets []int) {
 	for _, r := range t.rules {
-		if r.chain == "FORWARD" {
-			to, jumps := t.jump(r)
-			rules = append(rules, rawRule{comment: t.comment(r), jumps: jumps && known && to == user})
-			offsets = append(offsets, r.at)
+		if r.chain == name {
+			rules, offsets = append(rules, t.raw(r)), append(offsets, r.at)
 		}
 	}
-	if len(rules) == 0 {
-		return nil, 0, false
+	return rules[:max(0, len(rules)-1)], offsets
+}
+
+// forward returns chain FORWARD, and where our own rules belong: the offset of the rule that is there now.
+func (t *xtable) forward() (c forwardRules, at int, exists bool) {
+	var offsets []int
+	if c.rules, offsets = t.chain("FORWARD"); len(offsets) == 0 {
+		return c, 0, false
 	}
-	rules = rules[:len(rules)-1]
-	return rules, offsets[place(rules)], true
+	c.begin, c.end = places(c.rules, func(name string) []rawRule {
+		rules, _ := t.chain(name)
+		return rules
+	})
+	return c, offsets[c.begin], true
 }
 
 // edit makes a table without the rules of ours that have one of these comments in
@@ -200,7 +214,7 @@ func (t *xtable) edit(stale []string, accepts []kernel.Guard) (*xtable, []int, e
 	if !exists {
 		return nil, nil, errors.New("there is no such chain")
 	}
-	out := &xtable{family: t.family, hooks: t.hooks, entry: t.entry, policy: t.policy, begin: map[string]int{}}
+	out := &xtable{family: t.family, hooks: t.hooks, entry: t.entry, policy: t.policy, chainAt: map[int]string{}}
 	var was []int
 	moved, kept := map[int]int{}, map[int]int{} // by offset in t: what leads to a rule comes to those put before it; a policy stays itself
 	jumps := map[int]int{}                      // by offset in out of what says where: where that was in t
@@ -213,7 +227,7 @@ func (t *xtable) edit(stale []string, accepts []kernel.Guard) (*xtable, []int, e
 			}
 		}
 		kept[r.at] = len(out.data)
-		if comment := t.comment(r); comment != "" && r.chain == "FORWARD" && slices.Contains(stale, comment) {
+		if r.chain == "FORWARD" && slices.Contains(stale, t.raw(r).comment) {
 			continue
 		}
 		if to, ok := t.jump(r); ok {

@@ -20,7 +20,7 @@ type oldChain struct {
 
 // build writes a table as iptables-legacy does.
 func build(f *xfamily, chains []oldChain) *xtable {
-	t := &xtable{family: f, begin: map[string]int{}}
+	t := &xtable{family: f}
 	target := func(rule []byte, name string, value []byte) []byte {
 		at := len(rule)
 		rule = append(rule, make([]byte, xtPart)...)
@@ -85,14 +85,10 @@ func (t *xtable) info() []byte {
 
 // listed is each rule of t with its chain, where it leads, and its own bytes.
 func (t *xtable) listed() (out []string) {
-	names := map[int]string{}
-	for name, at := range t.begin {
-		names[at] = name
-	}
 	for _, r := range t.rules {
 		data, leads := slices.Clone(t.data[r.at:r.end]), ""
 		if to, ok := t.jump(r); ok {
-			leads = names[to]
+			leads = t.chainAt[to]
 			if to == r.end {
 				leads = "next"
 			}
@@ -103,14 +99,14 @@ func (t *xtable) listed() (out []string) {
 				leads = "policy of " + xtChains[h]
 			}
 		}
-		out = append(out, fmt.Sprintf("%s %q %s %x", r.chain, t.comment(r), leads, data))
+		out = append(out, fmt.Sprintf("%s %q %s %x", r.chain, t.raw(r).comment, leads, data))
 	}
 	return out
 }
 
 var someGuards = []kernel.Guard{{Rule: kernel.AcceptForward, Dev: "is-b1"}, {Rule: kernel.AcceptForward, Dev: "is-+", Out: "eth0"}}
 
-// Rules of ours come into FORWARD, behind the last way to DOCKER-USER, and go without a trace; what others have
+// Rules of ours come into FORWARD, behind those of others, and go without a trace; what others have
 // stays in its place, leads where it led, and is known by its old number.
 func TestXtablesEdit(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
@@ -134,12 +130,7 @@ func TestXtablesEdit(t *testing.T) {
 			t.Fatal(err)
 		}
 		rules := with.listed()
-		first := slices.IndexFunc(rules, func(s string) bool { return strings.HasPrefix(s, "FORWARD ") })
-		for i, text := range chains[1].rules {
-			if text == "-j DOCKER-USER" {
-				first = len(chains[0].rules) + 1 + i + 1
-			}
-		}
+		first := len(chains[0].rules) + 1 + len(chains[1].rules)
 		var ours []string
 		for i, g := range someGuards {
 			if want := fmt.Sprintf("FORWARD %q ", acceptComment(g)); !strings.HasPrefix(rules[first+i], want) || was[first+i] != -1 {
@@ -174,11 +165,11 @@ func TestXtablesForward(t *testing.T) {
 		"no filter": {[]oldChain{{name: "INPUT"}}, ""},
 		"led to": {
 			[]oldChain{{name: "FORWARD", rules: []string{"ACCEPT", "-j DOCKER-USER", "comment isthmus is-b1"}}, {name: "DOCKER-USER"}},
-			"[{0  false } {0  true } {0 isthmus is-b1 false }] 2",
+			`["" "DOCKER-USER" "isthmus is-b1"] 2`,
 		},
 		"not led to": {
 			[]oldChain{{name: "FORWARD", rules: []string{"-j DOCKER"}}, {name: "DOCKER"}, {name: "DOCKER-USER"}},
-			"[{0  false }] 0",
+			`["DOCKER"] 1`,
 		},
 	} {
 		for _, family := range []*xfamily{xtables4, xtables6} {
@@ -188,8 +179,12 @@ func TestXtablesForward(t *testing.T) {
 				t.Fatalf("%s: %v", name, err)
 			}
 			got := ""
-			if rules, at, exists := table.forward(); exists {
-				got = fmt.Sprint(rules, slices.IndexFunc(table.rules, func(r xrule) bool { return r.at == at })-slices.IndexFunc(table.rules, func(r xrule) bool { return r.chain == "FORWARD" }))
+			if forward, at, exists := table.forward(); exists {
+				var rules []string
+				for _, r := range forward.rules {
+					rules = append(rules, r.jump+r.comment)
+				}
+				got = fmt.Sprintf("%q %d", rules, slices.IndexFunc(table.rules, func(r xrule) bool { return r.at == at })-slices.IndexFunc(table.rules, func(r xrule) bool { return r.chain == "FORWARD" }))
 			}
 			if got != c.want {
 				t.Errorf("%s: %s, want %s", name, got, c.want)
