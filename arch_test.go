@@ -51,9 +51,10 @@ var mayImport = map[string][]string{
 	"driver/intent":    {"choice", "cluster", "driver/kernel"},
 	"driver/kernel":    {"cluster"},
 	// Only plugin and tests open the machine's kernel.
-	"driver/kernel/linux":     {"cluster", "lan/frame", "notify", "sandbox", "driver/kernel", "driver/kernel/fastpath", "driver/kernel/nft", "driver/kernel/wireguard"},
+	"driver/kernel/linux":     {"cluster", "lan/frame", "notify", "sandbox", "driver/kernel", "driver/kernel/fastpath", "driver/kernel/netfilter", "driver/kernel/nft", "driver/kernel/wireguard"},
 	"driver/kernel/wireguard": {"cluster"},
-	"driver/kernel/fastpath":  {},
+	"driver/kernel/fastpath":  {"sandbox"},
+	"driver/kernel/netfilter": {"driver/kernel"},
 	"driver/kernel/nft":       {"driver/kernel"},
 	// The ledger's parts, each of which imports only those below it.
 	"ledger/discovery":  {"cluster", "notify", "transport", "ledger/client", "ledger/server", "ledger/identity", "ledger/peers", "ledger/storage", "ledger/rpc", "ledger/bootstrap"},
@@ -84,7 +85,7 @@ var mayImport = map[string][]string{
 	"plugin/disk":     {},
 	"plugin/stored":   {"ledger/storage", "plugin/disk"},
 	"cmd":             {"plugin", "plugin/cli"},
-	"e2e":             {"cluster"},
+	"e2e":             {"cluster", "sandbox"},
 	"sim":             {}, // its tests drive the pure parts of ledger and ipam
 }
 

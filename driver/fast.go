@@ -3,7 +3,7 @@ package driver
 import (
 	"cmp"
 	"context"
-	"net/netip"
+	"maps"
 	"slices"
 	"sync"
 
@@ -25,10 +25,11 @@ type fastPath struct {
 	applying sync.Mutex // before mu
 
 	mu    sync.Mutex
-	off   bool              // on this host
-	links []kernel.FastLink // of the newest plan
-	plain map[uint32]string // why networks, by id, take the plain path
-	why   string            // all do
+	off   bool                         // on this host
+	links map[uint32][]kernel.FastLink // of the newest plan, by network
+	plain map[uint32]string            // why networks, by id, take the plain path
+	why   string                       // all do
+	taken map[string]string            // why packets do at a link
 }
 
 // plan finds the links for some networks. Rules that have to see each packet keep a network on the plain path.
@@ -53,47 +54,43 @@ func (f *fastPath) plan(ctx context.Context, w plan.World, segments []*plan.Segm
 		}
 	}
 	f.spareCounted(ctx, w, segments, uplinks, own, plain)
-	var links []kernel.FastLink
 	for _, s := range segments {
-		links = append(links, own[s.Cluster]...)
 		if len(own[s.Cluster]) > 0 && !intent.Encrypted(s.Def) {
-			links = append(links, uplinks...)
+			own[s.Cluster] = append(own[s.Cluster], uplinks...)
 		}
 	}
-	slices.SortFunc(links, func(a, b kernel.FastLink) int { return cmp.Compare(a.Dev, b.Dev) })
-	links = slices.Compact(links) // networks share those to other hosts
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.links, f.plain = links, plain
+	f.links, f.plain = own, plain
 }
 
-// spareCounted moves networks from own to plain that have a rule which has to see each packet.
+// spareCounted moves networks from own to plain that have a rule which has to see each packet, or may have one.
 func (f *fastPath) spareCounted(ctx context.Context, w plan.World, segments []*plan.Segment, uplinks []kernel.FastLink, own map[uint32][]kernel.FastLink, plain map[uint32]string) {
-	networks := map[netip.Prefix]uint32{}
-	var packets []kernel.Packet
+	networks := map[kernel.Flows][]uint32{} // overlays share their tunnels
+	var flows []kernel.Flows
 	for _, s := range segments {
 		if own[s.Cluster] == nil {
 			continue
 		}
-		for _, p := range s.Prefixes() {
-			networks[p] = s.Cluster
-		}
-		for _, up := range uplinks {
-			for _, p := range w.FirewallPackets([]*plan.Segment{s}, up.Dev) {
-				if p.Out != "" && p.In != p.Out && !p.Asymmetric {
-					packets = append(packets, p)
-				}
+		for _, flow := range w.FastFlows(s, uplinks) {
+			if networks[flow] == nil {
+				flows = append(flows, flow)
 			}
+			networks[flow] = append(networks[flow], s.Cluster)
 		}
 	}
-	found, err := f.kernel.Counted(ctx, packets)
-	if err != nil {
-		f.log.WithError(err).Debug("cannot tell whether rules have to see each packet")
-	}
-	for _, p := range found {
-		id := networks[p.Pool]
-		delete(own, id)
-		plain[id] = "a rule in chain " + p.Chain + " has to see each packet"
+	chains, err := f.kernel.Counted(ctx, flows)
+	for _, flow := range flows {
+		why := "a rule in chain " + chains[flow] + " has to see each packet"
+		if err != nil {
+			why = "a rule may have to see each packet: " + err.Error()
+		} else if chains[flow] == "" {
+			continue
+		}
+		for _, id := range networks[flow] {
+			delete(own, id)
+			plain[id] = cmp.Or(plain[id], why)
+		}
 	}
 }
 
@@ -116,21 +113,22 @@ func (f *fastPath) apply(ctx context.Context) {
 	f.applying.Lock()
 	defer f.applying.Unlock()
 	f.mu.Lock()
-	links := f.links
+	links := slices.Concat(slices.Collect(maps.Values(f.links))...)
 	f.mu.Unlock()
+	slices.SortFunc(links, func(a, b kernel.FastLink) int { return cmp.Compare(a.Dev, b.Dev) })
+	links = slices.CompactFunc(links, func(a, b kernel.FastLink) bool { return a.Dev == b.Dev }) // networks share those to other hosts
 	set, err := f.kernel.SetFastLinks(ctx, links)
 	why := ""
 	if err != nil {
 		why = err.Error()
 	}
+	taken := map[string]string{}
 	for _, l := range set {
-		if l.After != "" {
-			why = cmp.Or(why, "on "+l.Dev+" the program "+l.After+" of somebody else comes first, and may keep packets to itself")
-		}
+		taken[l.Dev] = l.Plain
 	}
 	f.mu.Lock()
 	changed := f.why != why
-	f.why = why
+	f.why, f.taken = why, taken
 	f.mu.Unlock()
 	if changed && why != "" && ctx.Err() == nil {
 		f.log.WithField("cause", why).Info("packets of containers take the plain path")
@@ -152,5 +150,9 @@ func (f *fastPath) status(s *plan.Segment) string {
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return cmp.Or(f.plain[s.Cluster], f.why, "on")
+	why := cmp.Or(f.plain[s.Cluster], f.why)
+	for _, l := range f.links[s.Cluster] {
+		why = cmp.Or(why, f.taken[l.Dev])
+	}
+	return cmp.Or(why, "on")
 }

@@ -20,7 +20,8 @@ func TestFastPathEncrypted(t *testing.T) {
 	h.ok(h.create("gw", []string{"10.2.0.0/16"}, "mode=routed", "encrypt=wireguard"))
 	h.run("web", "gw", "10.2.0.2/16")
 	want := fmt.Sprint([]kernel.FastLink{
-		{Dev: h.store.Intent().Endpoints["web"].PeerName(), Kind: kernel.Veth}, {Dev: "is-v4097", Kind: kernel.VXLAN, Encrypted: true}, {Dev: kernel.TunnelLink, Kind: kernel.WireGuard},
+		{Dev: h.store.Intent().Endpoints["web"].PeerName(), Kind: kernel.Veth}, {Dev: "is-v4097", Kind: kernel.VXLAN, Encrypted: []netip.Prefix{netip.MustParsePrefix("10.1.0.0/16")}},
+		{Dev: kernel.TunnelLink, Kind: kernel.WireGuard},
 	})
 	h.await("the fast path by "+want, func() bool { return fmt.Sprint(h.kernel.FastLinks()) == want })
 }
@@ -49,10 +50,14 @@ func TestFastPath(t *testing.T) {
 		})
 	}
 	expect("[eth0 "+container+" is-v4097]", "on", "on", "fast=off")
-	h.kernel.SetCounted(kernel.Packet{Pool: netip.MustParsePrefix("10.2.0.0/16"), Chain: "inet own forward"})
+	h.kernel.SetCounted(map[netip.Prefix]string{netip.MustParsePrefix("10.2.0.0/16"): "inet own forward"})
 	h.loop.Wake()
 	expect("[eth0 is-v4097]", "on", "a rule in chain inet own forward has to see each packet", "fast=off")
-	h.kernel.SetCounted()
+	h.kernel.SetCounted(nil)
+	h.kernel.Fail(-1, "counted", errors.New("no answer"))
+	h.loop.Wake()
+	expect("[eth0 is-v4097]", "on", "a rule may have to see each packet: no answer", "fast=off")
+	h.kernel.Heal()
 	h.loop.Wake()
 	expect("[eth0 "+container+" is-v4097]", "on", "on", "fast=off")
 	h.kernel.Fail(-1, "fast", errors.New("the kernel is locked down"))

@@ -35,7 +35,7 @@ func TestFastPath(t *testing.T) {
 			r.carried(t, "rt", true)
 		}},
 		{"rules", func(t *testing.T) {
-			const rule = "DOCKER-USER -s 10.60.0.0/24 -m limit --limit 1/min -j RETURN"
+			const rule = "DOCKER-USER -s 10.60.0.0/24 -d 10.60.0.0/24 -m limit --limit 1/min -j RETURN"
 			h := r.Host(1)
 			lab.Must(t)(h.Exec(t.Context(), "sh", "-ec", "iptables -I "+rule))
 			r.fast(t, h, "gw", "a rule in chain ip filter DOCKER-USER has to see each packet")

@@ -97,11 +97,11 @@ type Kernel interface {
 	Ping(ctx context.Context, echoes []Echo) ([]bool, error)
 	// Rejected returns the packets that firewalld or other rules of nftables would drop, with the chain.
 	Rejected(ctx context.Context, packets []Packet) ([]Packet, error)
-	// Counted returns those packets, as parts of connections that last, which meet a rule of nftables that has to see each of
-	// them, such as a limit or a log, with the chain.
-	Counted(ctx context.Context, packets []Packet) ([]Packet, error)
+	// Counted returns those flows which may meet a rule of others that has to see each packet, such as a limit, a log or one
+	// about lengths, with its chain.
+	Counted(ctx context.Context, flows []Flows) (map[Flows]string, error)
 	// SetFastLinks has packets take the fast path by these links, and by no others, and returns the links as they are now. An
-	// error says why all packets take the plain path: that is no fault. It lasts when the process ends.
+	// error says why all packets take the plain path: that is no fault.
 	SetFastLinks(ctx context.Context, links []FastLink) ([]FastLink, error)
 	// FastPackets counts those that took the fast path, to other hosts and from them, since this process began.
 	FastPackets() (out, in uint64)

@@ -1,6 +1,7 @@
 package plan
 
 import (
+	"maps"
 	"net/netip"
 	"slices"
 
@@ -20,7 +21,7 @@ func (w World) FastLinks(s *Segment, segments []*Segment) (links []kernel.FastLi
 	case intent.Encrypted(s.Def) && s.Kind() == intent.Overlay && shared(s, segments):
 		return nil, "another network here has its subnet"
 	case intent.Encrypted(s.Def) && s.Kind() == intent.Overlay:
-		return []kernel.FastLink{{Dev: s.Device, Kind: kernel.VXLAN, Encrypted: true}, {Dev: kernel.TunnelLink, Kind: kernel.WireGuard}}, ""
+		return []kernel.FastLink{{Dev: s.Device, Kind: kernel.VXLAN, Encrypted: s.Prefixes()}, {Dev: kernel.TunnelLink, Kind: kernel.WireGuard}}, ""
 	case s.Kind() == intent.Overlay && w.VTEP.Is6():
 		return nil, "its tunnels are over IPv6"
 	case s.Kind() == intent.Overlay:
@@ -53,4 +54,51 @@ func (w World) FastUplinks() (links []kernel.FastLink) {
 		}
 	}
 	return links
+}
+
+// FastFlows are those of a network that pass by the host's rules on the fast path: the tunnels of an overlay, and else all that
+// containers exchange with whomever behind the uplinks.
+func (w World) FastFlows(s *Segment, uplinks []kernel.FastLink) (flows []kernel.Flows) {
+	var wires []string
+	if intent.Encrypted(s.Def) {
+		wires = []string{kernel.TunnelLink}
+	}
+	if s.Kind() == intent.Routed || !intent.Encrypted(s.Def) {
+		for _, l := range uplinks {
+			wires = append(wires, l.Dev)
+		}
+	}
+	for _, f := range w.leaving(s) {
+		for _, f.Out = range wires {
+			flows = append(flows, f, f.Back())
+		}
+	}
+	return flows
+}
+
+// leaving are the flows of a network to other hosts, by whichever link.
+func (w World) leaving(s *Segment) (flows []kernel.Flows) {
+	if s.Kind() == intent.Routed {
+		in := s.Device
+		if s.Def.Mode == intent.ModeRouted {
+			in = kernel.Prefix + "p+" // see Endpoint.PeerName
+		}
+		for _, p := range s.Prefixes() {
+			flows = append(flows, kernel.Flows{In: in, Src: p, Dst: netip.PrefixFrom(p.Addr(), 0).Masked()})
+		}
+		return flows
+	}
+	port, own, others := w.Port, s.end(w.Host, w.VTEP), map[netip.Addr]bool{}
+	if intent.Encrypted(s.Def) {
+		port = encryptedPort(w.Port)
+	}
+	for _, r := range s.Remotes {
+		others[s.end(r.Host, r.Vtep)] = true
+	}
+	for _, other := range slices.SortedFunc(maps.Keys(others), netip.Addr.Compare) {
+		if own.IsValid() && own.BitLen() == other.BitLen() {
+			flows = append(flows, kernel.Flows{Src: netip.PrefixFrom(own, own.BitLen()), Dst: netip.PrefixFrom(other, other.BitLen()), Port: port})
+		}
+	}
+	return flows
 }

@@ -22,7 +22,7 @@ func TestFastLinksEncrypted(t *testing.T) {
 		other *plan.Segment
 		want  string
 	}{
-		{segment("", "10.2.0.0/16", intent.EncryptWireGuard), "[{is-v1 vxlan true } {is-w wireguard false }] "},
+		{segment("", "10.2.0.0/16", intent.EncryptWireGuard), "[{is-v1 vxlan [10.1.0.0/16] } {is-w wireguard [] }] "},
 		{segment("other", "10.1.9.0/24", intent.EncryptWireGuard), "[] another network here has its subnet"},
 		{segment("other", "10.0.0.0/8", ""), "[] another network here has its subnet"},
 	} {

@@ -16,9 +16,10 @@ import (
 type Kind string
 
 const (
-	Veth  Kind = "veth"  // host end of a container's
-	Wire  Kind = "wire"  // to other hosts
-	VXLAN Kind = "vxlan" // device of a tunnel
+	Veth   Kind = "veth"   // host end of a container's
+	Wire   Kind = "wire"   // to other hosts
+	VXLAN  Kind = "vxlan"  // device of a tunnel
+	Bridge Kind = "bridge" // of containers; it has none, and is passed by
 	// Those of encrypted overlays.
 	Inner     Kind = "inner" // device of a tunnel inside of WireGuard
 	WireGuard Kind = "wg"
@@ -48,6 +49,9 @@ type hook struct {
 
 var hooks = []hook{{"in", ebpf.AttachTCXIngress, netlink.HANDLE_MIN_INGRESS}, {"out", ebpf.AttachTCXEgress, netlink.HANDLE_MIN_EGRESS}}
 
+// priority is that of our filters.
+const priority = 26995
+
 // attached is a program at a hook.
 type attached struct {
 	id     ebpf.ProgramID
@@ -75,18 +79,17 @@ func (a attached) is(program *ebpf.Program) (bool, error) {
 	return a.id == id, nil
 }
 
-// Attach gives a link of the calling thread's namespace the programs of its kind, in place of those of an earlier process. It puts
-// them behind those of others, and returns the names of the programs that come before them.
-func (p *Programs) Attach(index int, kind Kind) (others []string, err error) {
+// Attach gives a link of the calling thread's namespace the programs of its kind, in place of those of an earlier process.
+func (p *Programs) Attach(index int, kind Kind) error {
 	if port := map[Kind]string{VXLAN: "vxlan_port", Inner: "inner_port"}[kind]; port != "" {
 		if err := p.setPort(port, index); err != nil {
-			return nil, err
+			return err
 		}
 	}
 	for _, h := range hooks {
 		all, tcx, err := list(index, h)
 		if err != nil {
-			return nil, err
+			return err
 		}
 		var former []attached // of ours
 		program, there := p.Programs[symbolOf(kind, h)], false
@@ -94,28 +97,24 @@ func (p *Programs) Attach(index int, kind Kind) (others []string, err error) {
 			is, err := a.is(program)
 			switch {
 			case err != nil:
-				return nil, err
+				return err
 			case is:
 				there = true
 			case a.isOurs():
 				former = append(former, a)
-				if kind == WireGuard && h == hooks[0] {
-					p.inherit(a.id)
-				}
-			case !there:
-				others = append(others, a.name)
+				p.inherit(a.id)
 			}
 		}
 		if program != nil && !there {
 			if err := put(index, h, tcx, program, nameOf(kind, h)); err != nil {
-				return nil, err
+				return err
 			}
 		}
 		if err := remove(index, h, tcx, former); err != nil {
-			return nil, err
+			return err
 		}
 	}
-	return others, nil
+	return nil
 }
 
 // setPort tells the programs by which UDP port tunnels come: that of the device, which all of its kind have in common.
@@ -210,7 +209,7 @@ func put(index int, h hook, tcx bool, program *ebpf.Program, name string) error 
 		return fmt.Errorf("add clsact: %w", err)
 	}
 	return netlink.FilterAdd(&netlink.BpfFilter{
-		FilterAttrs: netlink.FilterAttrs{LinkIndex: index, Parent: h.tc, Priority: 26995, Protocol: unix.ETH_P_ALL},
+		FilterAttrs: netlink.FilterAttrs{LinkIndex: index, Parent: h.tc, Priority: priority, Protocol: unix.ETH_P_ALL},
 		Fd:          program.FD(), Name: name, DirectAction: true,
 	})
 }

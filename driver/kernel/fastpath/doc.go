@@ -3,8 +3,9 @@
 // to be told to them but their links, and what WireGuard takes from which host. What they do not carry takes the plain path, which
 // serves without them, too.
 //
-// The programs stay on their links when the process ends, and go on. New connections of TCP then take the plain path, since
-// connection tracking has to be told of each (conntrack.go).
+// What has to see each packet, they cannot find out. Connection tracking is asked about each flow (tender.go), and who attaches
+// them looks first for what others have at the links (others.go) and in the firewall. So they stay on their links when the process
+// ends, but soon carry nothing.
 //
 // scripts/bpf compiles them. The result is in the repository, for all machines with little-endian words.
 package fastpath

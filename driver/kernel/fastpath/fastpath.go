@@ -11,7 +11,7 @@ import (
 	"runtime"
 
 	"github.com/cilium/ebpf"
-	"github.com/cilium/ebpf/ringbuf"
+	"github.com/sirupsen/logrus"
 	"golang.org/x/sys/unix"
 )
 
@@ -24,12 +24,15 @@ const flowMemory = 1. / 800
 // Programs are those of the fast path, in the kernel.
 type Programs struct {
 	*ebpf.Collection
-	wishes *ringbuf.Reader
-	blocks map[netip.Prefix]netip.Addr // see SetBlocks
+	tender    *tender
+	blocks    map[netip.Prefix][16]byte // see SetBlocks
+	subnets   map[netip.Prefix]uint32
+	inherited map[ebpf.MapID]bool
 }
 
-// Load brings the programs into the kernel, where they do nothing until they are attached.
-func Load() (*Programs, error) {
+// Load brings the programs into the kernel, where they do nothing until they are attached. They are for the links of the calling
+// thread's namespace.
+func Load(log logrus.FieldLogger) (*Programs, error) {
 	spec, err := ebpf.LoadCollectionSpecFromReader(bytes.NewReader(object))
 	if err != nil {
 		return nil, fmt.Errorf("read programs: %w", err)
@@ -55,18 +58,56 @@ func Load() (*Programs, error) {
 	if err != nil {
 		return nil, fmt.Errorf("load programs: %w", explain(err))
 	}
-	wishes, err := ringbuf.NewReader(c.Maps["wishes"])
+	t, err := tend(c, log)
 	if err != nil {
 		c.Close()
-		return nil, fmt.Errorf("read what programs ask for: %w", err)
+		return nil, err
 	}
-	return &Programs{Collection: c, wishes: wishes}, nil
+	return &Programs{Collection: c, tender: t, blocks: map[netip.Prefix][16]byte{}, subnets: map[netip.Prefix]uint32{}, inherited: map[ebpf.MapID]bool{}}, nil
 }
 
-// Close gives the programs up. Those that are attached stay.
+// Close gives the programs up. Those that are attached stay, and leave their flows to the plain path.
 func (p *Programs) Close() {
-	p.wishes.Close()
+	p.tender.stop()
 	p.Collection.Close()
+}
+
+// inherit takes over from a program of an earlier process which containers send each other bare packets, since other hosts may go
+// on with that for a moment, and which connections have gaps.
+func (p *Programs) inherit(id ebpf.ProgramID) {
+	former, err := ebpf.NewProgramFromID(id)
+	if err != nil {
+		return
+	}
+	defer former.Close()
+	info, err := former.Info()
+	if err != nil {
+		return
+	}
+	ids, _ := info.MapIDs()
+	for _, id := range ids {
+		if p.inherited[id] {
+			continue
+		}
+		m, err := ebpf.NewMapFromID(id)
+		if err != nil {
+			continue
+		}
+		p.inherited[id] = true
+		var key, value []byte
+		switch about, err := m.Info(); {
+		case err != nil:
+		case about.Name == "ways" && m.ValueSize() == p.Maps["ways"].ValueSize():
+			for all := m.Iterate(); all.Next(&key, &value); {
+				_ = p.Maps["ways"].Update(key, value, ebpf.UpdateNoExist)
+			}
+		case about.Name == "eased" && m.KeySize() == p.Maps["eased"].KeySize():
+			for all := m.Iterate(); all.Next(&key, &value); {
+				p.tender.adopt(flowKey(key))
+			}
+		}
+		m.Close()
+	}
 }
 
 // Carried is how many packets took the fast path, to the wire and from it.

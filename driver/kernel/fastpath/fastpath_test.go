@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/sirupsen/logrus"
+	"golang.org/x/net/ipv4"
 
 	"github.com/isthmus-net/isthmus/internal/lan/lantest"
 )
@@ -30,6 +31,7 @@ const strict = `table inet strict {
 		type filter hook forward priority 0; policy drop;
 		ct state invalid counter drop
 		ct state established,related accept
+		ct state new tcp flags & (syn | ack) != syn drop
 		ct state new accept
 	}
 }`
@@ -37,12 +39,18 @@ const strict = `table inet strict {
 // pair makes two hosts with the programs, whose containers 10.0.1.2 (fd00:1::2) and 10.0.2.2 (fd00:2::2) reach each other.
 func pair(t testing.TB) (a, b *host) {
 	t.Helper()
+	return pairBy(t, func(a, b *host) { a.Sh("ip link add u0 type veth peer name u0 netns %s", b.Path()) })
+}
+
+// pairBy is pair with a function that gives both their link u0.
+func pairBy(t testing.TB, wire func(a, b *host)) (a, b *host) {
+	t.Helper()
 	hosts := make([]*host, 2)
 	for i := range hosts {
 		hosts[i] = &host{Space: lantest.NewSpace(t), box: lantest.NewSpace(t)}
 	}
 	a, b = hosts[0], hosts[1]
-	a.Sh("ip link add u0 type veth peer name u0 netns %s", b.Path())
+	wire(a, b)
 	for i, h := range hosts {
 		own, other := i+1, 2-i
 		h.Sh(`ip addr add 192.0.2.%[1]d/24 dev u0; ip addr add fd00::%[1]d/64 dev u0 nodad; ip link set u0 up
@@ -68,22 +76,13 @@ func (h *host) plug(n int) {
 // load attaches programs of a new process.
 func (h *host) load(t testing.TB) {
 	t.Helper()
-	programs, err := Load()
-	if err != nil {
-		t.Fatal(err)
-	}
-	h.programs = programs
 	log := logrus.New()
 	log.SetOutput(t.Output())
+	if err := h.In(func() (err error) { h.programs, err = Load(log); return err }); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(h.programs.Close)
 	h.attach(t)
-	eased := make(chan error, 1)
-	go func() { eased <- h.In(func() error { return programs.Ease(log) }) }()
-	t.Cleanup(func() {
-		programs.Close()
-		if err := <-eased; err != nil {
-			t.Error(err)
-		}
-	})
 }
 
 func (h *host) attach(t testing.TB) {
@@ -97,8 +96,8 @@ func (h *host) attach(t testing.TB) {
 			if err != nil {
 				return err
 			}
-			if others, err := h.programs.Attach(link.Index, kind); err != nil || len(others) > 0 {
-				return fmt.Errorf("%s: beside %v: %w", name, others, err)
+			if err := h.programs.Attach(link.Index, kind); err != nil {
+				return fmt.Errorf("%s: %w", name, err)
 			}
 		}
 		return nil
@@ -169,10 +168,12 @@ func dial(t *testing.T, s *lantest.Space, network, to string) (c net.Conn) {
 }
 
 // ask sends a packet and waits for the answer.
-func ask(c net.Conn, size int) error {
+func ask(c net.Conn, size int) error { return askWithin(c, size, 300*time.Millisecond) }
+
+func askWithin(c net.Conn, size int, wait time.Duration) error {
 	sent, got := make([]byte, size), make([]byte, 1<<16)
 	_, _ = rand.Read(sent)
-	if err := c.SetDeadline(time.Now().Add(300 * time.Millisecond)); err != nil {
+	if err := c.SetDeadline(time.Now().Add(wait)); err != nil {
 		return err
 	}
 	if _, err := c.Write(sent); err != nil {
@@ -300,6 +301,54 @@ func TestTunnel(t *testing.T) {
 	}
 }
 
+// Where the path is narrower than the links, long packets of a tunnel are cut into fragments, and short ones are not.
+func TestTunnelNarrowPath(t *testing.T) {
+	t.Parallel()
+	a, b := pair(t)
+	for i, h := range []*host{a, b} {
+		h.tunnel(t, i+1)
+		h.Sh("ip route add 192.0.2.%d dev u0 mtu 1400", 2-i)
+	}
+	echo(t, b.box, "10.1.0.2:80")
+	c := dial(t, a.box, "udp", "10.1.0.2:80")
+	until(t, c, a, b)
+	for n := range 200 {
+		if size := []int{1400, 60}[n%2]; askWithin(c, size, 10*time.Second) != nil {
+			t.Fatalf("packet %d, of %d bytes, is lost", n, size)
+		}
+	}
+}
+
+// A tunnel has the ECN of each packet in it, and gives that the mark of a router (RFC 6040).
+func TestTunnelECN(t *testing.T) {
+	t.Parallel()
+	between := lantest.NewSpace(t)
+	a, b := pairBy(t, func(a, b *host) {
+		between.Switch(a.Space, b.Space)
+		for _, h := range []*host{a, b} {
+			h.Sh("ip link set eth0 down; ip link set eth0 name u0")
+		}
+	})
+	a.tunnel(t, 1)
+	b.tunnel(t, 2)
+	const to, notECT, ect1, ect0, ce = "10.1.0.2:80", 0, 1, 2, 3
+	echo(t, b.box, to)
+	c := dial(t, a.box, "udp", to)
+	until(t, c, a, b)
+	between.Sh("nft 'table netdev router { chain c { type filter hook ingress device p0 priority 0; ip ecn ect0 ip ecn set ce; }; }'")
+	b.box.Sh("nft 'table ip t { chain c { type filter hook input priority 0; }; }'")
+	arrives := map[int]int{notECT: notECT, ect1: ect1, ect0: ce, ce: ce}
+	for sent, want := range arrives { // the length tells what was sent
+		b.box.Sh("nft add rule ip t c udp length %d ip ecn != %d drop", 8+50+sent, want)
+	}
+	for n := range 400 {
+		sent := n % 4
+		if err := errors.Join(ipv4.NewConn(c).SetTOS(sent), askWithin(c, 50+sent, 10*time.Second)); err != nil {
+			t.Fatalf("packet %d with ECN %d did not arrive with %d: %v", n, sent, arrives[sent], err)
+		}
+	}
+}
+
 // A rule that comes later holds within 2 s for flows that are carried already.
 func TestLaterRule(t *testing.T) {
 	t.Parallel()
@@ -337,7 +386,7 @@ func TestSameAddress(t *testing.T) {
 	lantest.Await(t, "the new container", func() error { return ask(c, 100) })
 }
 
-// The programs go on without their process, until those of the next one take their place.
+// The programs of the next process take the place of those that are there.
 func TestNextProcess(t *testing.T) {
 	for _, old := range []bool{false, true} {
 		t.Run(map[bool]string{false: "tcx", true: "clsact"}[old], func(t *testing.T) {

@@ -40,7 +40,7 @@ type Fake struct {
 	unanswered  map[netip.Addr]bool // who answers no echo
 	otherRoutes []kernel.OtherRoute
 	rejects     func(kernel.Packet) bool // see SetRejecting
-	counted     []kernel.Packet
+	counted     map[netip.Prefix]string
 	fast        []kernel.FastLink
 }
 

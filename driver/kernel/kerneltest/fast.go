@@ -10,18 +10,24 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// Counted implements kernel.Kernel: no rule has to see each packet.
-func (f *Fake) Counted(ctx context.Context, _ []kernel.Packet) ([]kernel.Packet, error) {
+// Counted implements kernel.Kernel.
+func (f *Fake) Counted(ctx context.Context, flows []kernel.Flows) (map[kernel.Flows]string, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return f.counted, f.fails(ctx, "counted")
+	found := map[kernel.Flows]string{}
+	for _, flow := range flows {
+		if chain := f.counted[flow.Src]; chain != "" {
+			found[flow] = chain
+		}
+	}
+	return found, f.fails(ctx, "counted")
 }
 
-// SetCounted says what Counted answers.
-func (f *Fake) SetCounted(packets ...kernel.Packet) {
+// SetCounted says which chains have to see each packet, by its source.
+func (f *Fake) SetCounted(chains map[netip.Prefix]string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.counted = packets
+	f.counted = chains
 }
 
 // SetFastLinks implements kernel.Kernel.

@@ -47,8 +47,8 @@ const (
 )
 
 func (f legacyFilter) forward() (c forwardRules, exists bool, err error) {
-	err = f.open(func(fd int) error {
-		t, err := f.read(fd)
+	err = f.open("filter", func(fd int) error {
+		t, err := f.read(fd, "filter")
 		if err == nil {
 			c, _, exists = t.forward()
 		}
@@ -59,9 +59,9 @@ func (f legacyFilter) forward() (c forwardRules, exists bool, err error) {
 
 func (f legacyFilter) write(stale []string, accepts []kernel.Guard) error {
 	defer lockXtables()()
-	return f.open(func(fd int) error {
+	return f.open("filter", func(fd int) error {
 		for try := 1; ; try++ {
-			t, err := f.read(fd)
+			t, err := f.read(fd, "filter")
 			if err != nil {
 				return err
 			}
@@ -81,11 +81,11 @@ func (f legacyFilter) write(stale []string, accepts []kernel.Guard) error {
 	})
 }
 
-// open calls fn with a socket by which the table is read and written, if there is one:
+// open calls fn with a socket by which a table is read and written, if there is one:
 // asking for it would make it, and load modules that slow every packet down.
-func (f legacyFilter) open(fn func(fd int) error) error {
+func (f legacyFilter) open(table string, fn func(fd int) error) error {
 	names, err := os.ReadFile("/proc/thread-self/net/" + f.names)
-	if errors.Is(err, fs.ErrNotExist) || err == nil && !slices.Contains(strings.Fields(string(names)), "filter") {
+	if errors.Is(err, fs.ErrNotExist) || err == nil && !slices.Contains(strings.Fields(string(names)), table) {
 		return nil
 	}
 	if err != nil {
@@ -99,10 +99,10 @@ func (f legacyFilter) open(fn func(fd int) error) error {
 	return fn(fd)
 }
 
-func (f legacyFilter) read(fd int) (*xtable, error) {
+func (f legacyFilter) read(fd int, table string) (*xtable, error) {
 	head := func() ([]byte, error) {
 		info := make([]byte, xtInfo)
-		copy(info, "filter")
+		copy(info, table)
 		return info, f.get(fd, xtGetInfo, info)
 	}
 	for try := 1; ; try++ {
@@ -115,7 +115,7 @@ func (f legacyFilter) read(fd int) (*xtable, error) {
 			return nil, fmt.Errorf("read table of iptables-legacy: it has %d bytes", size)
 		}
 		entries := make([]byte, xtName+8+size) // struct ipt_get_entries
-		copy(entries, "filter")
+		copy(entries, table)
 		order.PutUint32(entries[xtName:], size)
 		err = f.get(fd, xtGetEntries, entries)
 		after := info

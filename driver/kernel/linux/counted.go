@@ -2,120 +2,92 @@ package linux
 
 import (
 	"context"
-	"errors"
-	"fmt"
-	"net/netip"
+	"reflect"
 	"slices"
 	"sync"
 
-	"github.com/google/nftables"
-	"github.com/google/nftables/expr"
-
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/driver/kernel/netfilter"
+	"github.com/isthmus-net/isthmus/driver/kernel/nft"
+	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
 // counted is the newest answer of Counted. It holds until the rules change.
 type counted struct {
 	sync.Mutex
-	generation   uint32
-	asked, found []kernel.Packet
+	generation uint32
+	legacy     []netfilter.Legacy
+	asked      []kernel.Flows
+	found      map[kernel.Flows]string
 }
 
 // Counted implements Kernel.
-func (fw *firewall) Counted(_ context.Context, packets []kernel.Packet) (out []kernel.Packet, err error) {
-	if len(packets) == 0 {
+func (fw *firewall) Counted(_ context.Context, flows []kernel.Flows) (map[kernel.Flows]string, error) {
+	if len(flows) == 0 {
 		return nil, nil
 	}
-	fw.counted.Lock()
-	defer fw.counted.Unlock()
-	generation, err := fw.generation()
-	if err != nil || fw.counted.generation == generation && slices.Equal(fw.counted.asked, packets) {
-		return fw.counted.found, err
-	}
-	err = fw.read(func(conn *nftables.Conn) error {
-		out, err = steady(fw.generation, func() ([]kernel.Packet, error) {
-			chains, err := conn.ListChains()
-			if err != nil {
-				return nil, fmt.Errorf("list chains of nftables: %w", err)
-			}
-			return fw.countedBy(conn, chains, packets)
-		})
+	c := &fw.counted
+	c.Lock()
+	defer c.Unlock()
+	err := sandbox.Enter(int(fw.ns), func() error {
+		generation, err := fw.generation()
+		if err != nil {
+			return err
+		}
+		legacy, err := fw.legacyTables()
+		if err != nil || c.generation == generation && slices.Equal(c.asked, flows) && reflect.DeepEqual(c.legacy, legacy) {
+			return err
+		}
+		found, err := steady(fw.generation, func() (map[kernel.Flows]string, error) { return countedBy(legacy, flows) })
+		if err == nil {
+			c.generation, c.legacy, c.asked, c.found = generation, legacy, flows, found
+		}
 		return err
 	})
-	if err == nil {
-		fw.counted.generation, fw.counted.asked, fw.counted.found = generation, packets, out
-	}
-	return out, err
+	return c.found, err
 }
 
-func (fw *firewall) countedBy(conn *nftables.Conn, chains []*nftables.Chain, packets []kernel.Packet) (out []kernel.Packet, err error) {
-	tables := map[string]*ruleset{}
-	for _, p := range packets {
-		for _, chain := range chains {
-			if !sees(chain, p) {
-				continue
-			}
-			name := nftFamilies[chain.Table.Family] + " " + chain.Table.Name
-			if tables[name] == nil {
-				tables[name] = &ruleset{conn: conn, table: chain.Table, index: fw.linkIndex}
-			}
-			r := tables[name]
-			r.counts = ""
-			if r.follow(packet{Packet: p, lasting: true}, chain.Name); r.counts != "" {
-				p.Chain = name + " " + r.counts
-				out = append(out, p)
-				break
+func countedBy(legacy []netfilter.Legacy, flows []kernel.Flows) (map[kernel.Flows]string, error) {
+	var nftables netfilter.Nftables
+	chains := nftables.Chains(nft.TableName)
+	for _, t := range legacy {
+		chains = append(chains, t.Chains()...)
+	}
+	found := map[kernel.Flows]string{}
+	for _, f := range flows {
+		if chain := netfilter.Counted(chains, f); chain != "" {
+			found[f] = chain
+		}
+	}
+	return found, nftables.Err
+}
+
+// legacyTables reads those of iptables-legacy that exist and see each packet.
+func (fw *firewall) legacyTables() (tables []netfilter.Legacy, err error) {
+	for _, family := range []*xfamily{xtables4, xtables6} {
+		for _, name := range []string{"raw", "mangle", "filter", "security"} {
+			f := legacyFilter{fw, family}
+			if err := f.open(name, func(fd int) error {
+				t, err := f.read(fd, name)
+				if err == nil {
+					tables = append(tables, netfilter.Legacy{Name: name, IPv6: family == xtables6, Rules: t.parts()})
+				}
+				return err
+			}); err != nil {
+				return nil, err
 			}
 		}
 	}
-	var errs []error
-	for _, t := range tables {
-		errs = append(errs, t.err)
-	}
-	return out, errors.Join(errs...)
+	return tables, nil
 }
 
-// sees reports whether each packet that this host forwards meets a chain of others by itself.
-func sees(chain *nftables.Chain, p kernel.Packet) bool {
-	if chain.Hooknum == nil || chain.Type != nftables.ChainTypeFilter || chain.Table.Name == "isthmus" {
-		return false
+// parts are those of all rules, without their counters.
+func (t *xtable) parts() map[string][]netfilter.LegacyRule {
+	chains := map[string][]netfilter.LegacyRule{}
+	for _, r := range t.rules {
+		chains[r.chain] = append(chains[r.chain], netfilter.LegacyRule{
+			IP: t.data[r.at : r.at+t.family.sizes], Matches: t.data[r.at+t.family.matches : r.target], Target: t.data[r.target:r.end], Jump: t.raw(r).jump,
+		})
 	}
-	switch *chain.Hooknum {
-	case *nftables.ChainHookPrerouting, *nftables.ChainHookForward, *nftables.ChainHookPostrouting:
-	default:
-		return false
-	}
-	switch chain.Table.Family {
-	case nftables.TableFamilyINet:
-		return true
-	case nftables.TableFamilyIPv4:
-		return p.Src.Is4()
-	case nftables.TableFamilyIPv6:
-		return p.Src.Is6()
-	}
-	return false
-}
-
-// counts reports whether a part of a rule has to see each packet.
-func counts(part expr.Any) bool {
-	switch e := part.(type) {
-	case *expr.Limit, *expr.Quota, *expr.Log, *expr.Queue, *expr.Dup, *expr.Numgen:
-		return true
-	case *expr.Dynset:
-		return len(e.Exprs) > 0
-	case *expr.Objref:
-		const counter = 1 // NFT_OBJECT_COUNTER
-		return e.Type != counter
-	case *expr.Match:
-		return slices.Contains([]string{"connbytes", "hashlimit", "limit", "quota", "recent", "statistic", "string", "time"}, e.Name)
-	case *expr.Target:
-		return slices.Contains([]string{"LOG", "NFLOG", "NFQUEUE", "TEE", "TRACE"}, e.Name)
-	}
-	return false
-}
-
-// maybe reports whether an address that a rule compares with may be that of another packet of the same kind: p is an example.
-func (p packet) maybe(data []byte) bool {
-	a, ok := netip.AddrFromSlice(data)
-	return p.lasting && ok && p.Pool.IsValid() && p.Pool.Contains(a)
+	return chains
 }

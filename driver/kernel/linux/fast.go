@@ -4,13 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"net/netip"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	"github.com/vishvananda/netlink"
+	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
@@ -46,7 +46,7 @@ func (f *fastLinks) SetFastLinks(ctx context.Context, links []kernel.FastLink) (
 		return nil, err
 	}
 	failed := sandbox.Enter(int(f.ns), func() (err error) {
-		out, err = f.attach(links)
+		out, err = f.attach(ctx, links)
 		return err
 	})
 	if err == nil {
@@ -70,62 +70,96 @@ func (f *fastLinks) load(ctx context.Context) error {
 	if f.failed, f.checked = err, time.Now(); err != nil {
 		return err
 	}
-	p, err := fastpath.Load()
-	if err != nil {
+	return sandbox.Enter(int(f.ns), func() error {
+		p, err := fastpath.Load(f.log)
+		f.programs.Store(p)
 		return err
-	}
-	f.programs.Store(p)
-	go func() {
-		if err := sandbox.Enter(int(f.ns), func() error { return p.Ease(f.log) }); err != nil {
-			f.log.WithError(err).Warn("new connections take the plain path")
-		}
-	}()
-	return nil
+	})
 }
 
-// attach gives the links their programs, and takes them off all others.
-func (f *fastLinks) attach(links []kernel.FastLink) ([]kernel.FastLink, error) {
-	all, err := net.Interfaces()
+// attach gives the links their programs, unless something of others is there, and takes them off all others.
+func (f *fastLinks) attach(ctx context.Context, links []kernel.FastLink) (out []kernel.FastLink, err error) {
+	all, err := retry(ctx, netlink.LinkList)
 	if err != nil {
 		return nil, fmt.Errorf("list links: %w", err)
+	}
+	qdiscs, err := retry(ctx, fastpath.ListQdiscs)
+	if err != nil {
+		return nil, err
 	}
 	wanted := map[string]kernel.FastLink{}
 	for _, l := range links {
 		wanted[l.Dev] = l
 	}
-	attached := map[int]bool{}
-	var out []kernel.FastLink
+	attached, devices := map[int]bool{}, map[netip.Prefix]uint32{}
 	var errs []error
+	for _, link := range all {
+		a := link.Attrs()
+		if l, want := wanted[a.Name]; want {
+			if l.Plain, err = inTheWay(qdiscs, a, fastKind(l)); err == nil && l.Plain == "" {
+				attached[a.Index] = true
+				err = f.programs.Load().Attach(a.Index, fastKind(l))
+			}
+			if err == nil {
+				out = append(out, l)
+			} else if gone(err) != nil {
+				errs = append(errs, fmt.Errorf("%s: %w", a.Name, err))
+			}
+			for _, subnet := range l.Encrypted {
+				devices[subnet] = uint32(a.Index)
+			}
+		}
+		if !attached[a.Index] && (f.attached == nil || f.attached[a.Index]) {
+			errs = append(errs, gone(fastpath.Detach(a.Index)))
+		}
+	}
+	f.attached = attached
 	if _, want := wanted[kernel.TunnelLink]; want {
 		blocks, err := f.blocks()
 		if err == nil {
-			err = f.programs.Load().SetBlocks(blocks)
+			err = f.programs.Load().SetBlocks(blocks, devices)
 		}
 		errs = append(errs, err)
 	}
-	for _, i := range all {
-		l, want := wanted[i.Name]
-		if !want {
-			if f.attached == nil || f.attached[i.Index] {
-				errs = append(errs, gone(fastpath.Detach(i.Index)))
-			}
-			continue
-		}
-		kind := fastKinds[l.Kind]
-		if l.Encrypted {
-			kind = fastpath.Inner
-		}
-		others, err := f.programs.Load().Attach(i.Index, kind)
-		if err = gone(err); err != nil {
-			errs = append(errs, fmt.Errorf("%s: %w", i.Name, err))
-			continue
-		}
-		attached[i.Index] = true
-		l.After = strings.Join(others, ", ")
-		out = append(out, l)
-	}
-	f.attached = attached
 	return out, errors.Join(errs...)
+}
+
+// inTheWay is FastLink.Plain.
+func inTheWay(qdiscs fastpath.Qdiscs, link *netlink.LinkAttrs, kind fastpath.Kind) (string, error) {
+	what, err := qdiscs.Bypassed(link.Index, kind)
+	where := link.Name
+	if err == nil && what == "" && kind == fastpath.Veth && link.MasterIndex != 0 {
+		what, err = qdiscs.Bypassed(link.MasterIndex, fastpath.Bridge)
+		where = "the bridge of " + link.Name
+	}
+	switch {
+	case what != "":
+		return what + " on " + where + " has to see each packet", err
+	case kind == fastpath.Veth && peerMTU(link) < link.MTU: // a veth drops what is longer, bpf_redirect_peer does not
+		return "the container at " + link.Name + " has a lower MTU than its network", err
+	}
+	return "", err
+}
+
+// peerMTU is that of the other end of a veth, in its namespace; that of this end if it has none.
+func peerMTU(link *netlink.LinkAttrs) int {
+	r := nl.NewNetlinkRequest(unix.RTM_GETLINK, unix.NLM_F_ACK)
+	r.AddData(&nl.IfInfomsg{IfInfomsg: unix.IfInfomsg{Index: int32(link.ParentIndex)}})
+	r.AddData(nl.NewRtAttr(unix.IFLA_TARGET_NETNSID, nl.Uint32Attr(uint32(link.NetNsID))))
+	answers, _ := r.Execute(unix.NETLINK_ROUTE, 0)
+	for _, answer := range answers {
+		if peer, err := netlink.LinkDeserialize(nil, answer); err == nil {
+			return peer.Attrs().MTU
+		}
+	}
+	return link.MTU
+}
+
+func fastKind(l kernel.FastLink) fastpath.Kind {
+	if len(l.Encrypted) > 0 {
+		return fastpath.Inner
+	}
+	return fastKinds[l.Kind]
 }
 
 var fastKinds = map[kernel.Kind]fastpath.Kind{"": fastpath.Wire, kernel.Veth: fastpath.Veth, kernel.VXLAN: fastpath.VXLAN, kernel.WireGuard: fastpath.WireGuard}

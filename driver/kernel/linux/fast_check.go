@@ -10,6 +10,8 @@ import (
 	"runtime"
 	"time"
 
+	"github.com/google/nftables"
+	"github.com/google/nftables/expr"
 	"github.com/sirupsen/logrus"
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
@@ -24,14 +26,9 @@ const checkTime = 5 * time.Second
 // checkFastPath sends packets by the fast path, in namespaces that it makes for them: versions of kernels say little.
 //
 //	box 10.0.0.2 - 10.0.0.1 host 10.0.1.1 - 10.0.1.2 far, and 10.0.2.1 - 10.0.2.2 by VXLAN
-func checkFastPath(ctx context.Context, log logrus.FieldLogger) error {
+func checkFastPath(ctx context.Context, log logrus.FieldLogger) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, checkTime)
 	defer cancel()
-	programs, err := fastpath.Load()
-	if err != nil {
-		return err
-	}
-	defer programs.Close()
 	var spaces [3]*os.File
 	for i := range spaces {
 		if spaces[i], err = newNamespace(); err != nil {
@@ -40,6 +37,11 @@ func checkFastPath(ctx context.Context, log logrus.FieldLogger) error {
 		defer spaces[i].Close()
 	}
 	box, host, far := spaces[0], spaces[1], spaces[2]
+	var programs *fastpath.Programs
+	if err := sandbox.Enter(int(host.Fd()), func() (err error) { programs, err = fastpath.Load(log); return err }); err != nil {
+		return err
+	}
+	defer programs.Close()
 	if err := sandbox.Enter(int(host.Fd()), func() error { return furnishHost(programs, int(box.Fd()), int(far.Fd())) }); err != nil {
 		return fmt.Errorf("make links for a check: %w", err)
 	}
@@ -128,13 +130,22 @@ func furnishHost(programs *fastpath.Programs, box, far int) error {
 			return err
 		}
 	}
-	return errors.Join(tunnel(10, 0, 1, 1), attachTo(programs, "v0", fastpath.VXLAN))
+	return errors.Join(tunnel(10, 0, 1, 1), attachTo(programs, "v0", fastpath.VXLAN), track())
+}
+
+// track has connections tracked, which they are once a rule asks for their state.
+func track() error {
+	var c nftables.Conn
+	table := c.AddTable(&nftables.Table{Family: nftables.TableFamilyIPv4, Name: "check"})
+	chain := c.AddChain(&nftables.Chain{Table: table, Name: "check"})
+	c.AddRule(&nftables.Rule{Table: table, Chain: chain, Exprs: []expr.Any{&expr.Ct{Key: expr.CtKeySTATE, Register: 1}}})
+	return c.Flush()
 }
 
 func attachTo(programs *fastpath.Programs, link string, kind fastpath.Kind) error {
 	l, err := net.InterfaceByName(link)
 	if err == nil {
-		_, err = programs.Attach(l.Index, kind)
+		err = programs.Attach(l.Index, kind)
 	}
 	return err
 }

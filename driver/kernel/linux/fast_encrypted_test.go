@@ -54,6 +54,7 @@ func encryptedRouted(t *testing.T) (a, b *boxed) {
 		x.sh("echo 1 > /proc/sys/net/ipv4/ip_forward; ip link add is-p1 type veth peer name eth0 netns %s; ip link set is-p1 up", x.box.path())
 		x.sh("ip addr add 169.254.1.1/32 dev is-p1; ip route add 10.32.%d.2/32 dev is-p1", n)
 		x.box.sh("ip link set eth0 up; ip addr add 10.32.%d.2/32 dev eth0; ip route add 169.254.1.1 dev eth0; ip route add default via 169.254.1.1", n)
+		x.sh("iptables-nft -A FORWARD -m conntrack --ctstate INVALID -j DROP") // only what is tracked is carried
 		x.want.Put(kernel.Gateway{Dev: "is-p1"})
 		apply(t, x.k, x.want)
 	}
@@ -73,10 +74,11 @@ func (x *boxed) allow(t *testing.T, prefixes string) {
 }
 
 // fast attaches the programs, to the links that there are.
-func (x *boxed) fast(t *testing.T) {
+func (x *boxed) fast(t *testing.T, more ...kernel.FastLink) {
 	t.Helper()
-	links := []kernel.FastLink{{Dev: "is-v1", Kind: kernel.VXLAN, Encrypted: true}, {Dev: "is-p1", Kind: kernel.Veth}, {Dev: kernel.TunnelLink, Kind: kernel.WireGuard}}
-	if got, err := x.k.SetFastLinks(t.Context(), links); err != nil || len(got) != 2 {
+	subnets := []netip.Prefix{netip.MustParsePrefix("10.33.0.0/16"), netip.MustParsePrefix("fd33::/32")}
+	links := []kernel.FastLink{{Dev: "is-v1", Kind: kernel.VXLAN, Encrypted: subnets}, {Dev: "is-p1", Kind: kernel.Veth}, {Dev: kernel.TunnelLink, Kind: kernel.WireGuard}}
+	if got, err := x.k.SetFastLinks(t.Context(), append(links, more...)); err != nil || len(got) != 2+len(more) {
 		t.Fatalf("%v: %v", got, err)
 	}
 }
@@ -304,5 +306,48 @@ func TestLinuxFastEncryptedStays(t *testing.T) {
 		if bytes.Contains(frame, addr("10.33.2.2").AsSlice()) {
 			t.Fatalf("it is seen on the wire: %x", frame)
 		}
+	}
+}
+
+// Containers that give themselves the addresses of two others get none of their packets, and keep none from them: neither from
+// another network, nor from the same one.
+func TestLinuxFastEncryptedImpostors(t *testing.T) {
+	for _, device := range []string{"is-v2", "is-v1"} {
+		t.Run(device, func(t *testing.T) {
+			t.Parallel()
+			a, b := encryptedOverlay(t)
+			var impostors []*boxed
+			for i, x := range []*boxed{a, b} {
+				n, other, box := i+1, 2-i, newSpace(t)
+				x.want.Put(
+					kernel.Link{Name: "is-v2", Kind: kernel.VXLAN, MAC: mac(byte(10 + n)), MTU: 1370, VNI: 8, Local: tunnelAddr(n), Port: 8477, Proxy: true},
+					kernel.FDB{Dev: device, MAC: containerMAC(10 + other), Dst: tunnelAddr(other)},
+				)
+				apply(t, x.k, x.want)
+				x.sh("ip link add m1 link %s address %s type macvlan mode bridge; ip link set m1 netns %s", device, containerMAC(10+n), box.path())
+				box.sh("ip link set m1 up; ip addr add 10.33.%d.2/16 dev m1; ip neigh add 10.33.%d.2 lladdr %s dev m1", n, other, containerMAC(10+other))
+				x.fast(t, kernel.FastLink{Dev: "is-v2", Kind: kernel.VXLAN, Encrypted: []netip.Prefix{netip.MustParsePrefix("10.34.0.0/16")}})
+				impostors = append(impostors, &boxed{x.encryptedHost, box})
+			}
+			own, theirs := a.dial(t, "udp", b.repeats(t, "10.33.2.2:81")), impostors[0].dial(t, "udp", impostors[1].repeats(t, "10.33.2.2:82"))
+			await(t, "the impostors", func() error { return say(theirs) })
+			if device == "is-v2" && a.carries(t, theirs) == nil {
+				t.Error("packets with the addresses of another network are sent bare")
+			}
+			await(t, "the fast path", func() error { return a.carries(t, own) })
+			done := make(chan error)
+			for _, c := range []net.Conn{own, theirs} {
+				go func() {
+					var err error
+					for n := 0; n < 3000 && err == nil; n++ {
+						err = say(c)
+					}
+					done <- err
+				}()
+			}
+			if err := errors.Join(<-done, <-done); err != nil {
+				t.Error(err)
+			}
+		})
 	}
 }

@@ -4,7 +4,8 @@ package linux_test
 
 import (
 	"errors"
-	"net/netip"
+	"slices"
+	"strings"
 	"testing"
 
 	"github.com/cilium/ebpf"
@@ -30,7 +31,7 @@ func (s *space) programs(name string) (n int) {
 			n = len(found.Programs)
 		case !errors.Is(err, unix.ENOENT): // there is no tcx before Linux 6.6
 			filters, _ := netlink.FilterList(l, netlink.HANDLE_MIN_INGRESS) // an error: there is no place for them
-			n = len(filters)
+			n = len(slices.DeleteFunc(filters, func(f netlink.Filter) bool { return f.Type() != "bpf" }))
 		}
 		return nil
 	}); err != nil {
@@ -84,7 +85,37 @@ func TestLinuxFastLinks(t *testing.T) {
 	set(s.open())
 	has(0, 0)
 
-	// Somebody else's program keeps its place, and is named where it comes first.
+	// What others have at a link keeps the programs away, if packets would pass it by.
+	box := newSpace(t)
+	s.sh("ip link add is-g1 type bridge; ip link set is-p1 master is-g1; ip link set is-e1 netns %s", box.path())
+	const limit, filter = " root tbf rate 8mbit burst 64k latency 50ms", " u32 match u32 0 0"
+	inside := "nsenter --net=" + box.path() + " ip link set is-e1 mtu "
+	for _, c := range []struct{ do, undo, uplink, container string }{
+		{"tc qdisc add dev is-p1" + limit, "tc qdisc del dev is-p1 root", "", "the qdisc tbf on is-p1"},
+		{"tc qdisc add dev is-g1" + limit, "tc qdisc del dev is-g1 root", "", "the qdisc tbf on the bridge of is-p1"},
+		{"tc qdisc add dev eth0" + limit, "tc qdisc del dev eth0 root", "", ""},
+		{"tc qdisc add dev is-g1 ingress", "tc qdisc del dev is-g1 ingress", "", "the qdisc ingress on the bridge of is-p1"},
+		{"tc qdisc replace dev eth0 clsact; tc filter add dev eth0 ingress" + filter, "tc qdisc del dev eth0 clsact", "a filter of tc on eth0", ""},
+		{"tc qdisc replace dev eth0 clsact; tc filter add dev eth0 egress" + filter, "tc qdisc del dev eth0 clsact", "", ""},
+		{"tc qdisc replace dev is-p1 clsact; tc filter add dev is-p1 egress" + filter, "tc qdisc del dev is-p1 clsact", "", "a filter of tc on is-p1"},
+		{inside + "1300", inside + "1500", "", "the container at is-p1 has a lower MTU"},
+	} {
+		s.sh("%s", c.do)
+		got, err := next.SetFastLinks(t.Context(), []kernel.FastLink{uplink, container})
+		if err != nil || len(got) != 2 {
+			t.Fatalf("%s: %v: %v", c.do, got, err)
+		}
+		for i, want := range []string{c.uplink, c.container} {
+			if l := got[i]; !strings.HasPrefix(l.Plain, want) || (want == "") != (s.programs(l.Dev) == 1) {
+				t.Errorf("%s: %d programs at %+v", c.do, s.programs(l.Dev), l)
+			}
+		}
+		s.sh("%s", c.undo)
+		set(next, uplink, container)
+		has(1, 1)
+	}
+	set(next)
+
 	program, err := ebpf.NewProgram(&ebpf.ProgramSpec{Name: "theirs", Type: ebpf.SchedCLS, License: "GPL", Instructions: asm.Instructions{asm.Mov.Imm(asm.R0, -1), asm.Return()}})
 	if err != nil {
 		t.Fatal(err)
@@ -99,44 +130,10 @@ func TestLinuxFastLinks(t *testing.T) {
 	}); err != nil {
 		t.Fatal(err)
 	}
-	if got, err := next.SetFastLinks(t.Context(), []kernel.FastLink{uplink}); err != nil || got[0].After != "theirs" {
+	if got, err := next.SetFastLinks(t.Context(), []kernel.FastLink{uplink}); err != nil || got[0].Plain != `the program "theirs" on eth0 has to see each packet` {
 		t.Errorf("%v: %v", got, err)
 	}
-	has(2, 0)
+	has(1, 0)
 	set(s.open())
 	has(1, 0)
-}
-
-func TestLinuxCounted(t *testing.T) {
-	t.Parallel()
-	s := newSpace(t)
-	s.parent()
-	s.sh("ip link add is-g1 type bridge; ip link set is-g1 up; iptables-nft -P FORWARD DROP; iptables-nft -N LATER")
-	k := s.open()
-	pool := netip.MustParsePrefix("10.60.0.0/24")
-	out := kernel.Packet{In: "is-g1", Out: "eth0", Src: addr("10.60.0.1"), Dst: addr("10.60.0.1"), Pool: pool}
-	for _, c := range []struct{ rules, want string }{
-		{"iptables-nft -A FORWARD -i is-g1 -j ACCEPT", ""},
-		{"iptables-nft -A FORWARD -m limit --limit 1/min -j ACCEPT", "ip filter FORWARD"},
-		{"iptables-nft -A FORWARD -s 10.60.0.9 -m limit --limit 1/min -j ACCEPT", "ip filter FORWARD"},
-		{"iptables-nft -A FORWARD -s 192.0.2.9 -m limit --limit 1/min -j ACCEPT", ""},
-		{"iptables-nft -A FORWARD -i eth1 -j LOG", ""},
-		{"iptables-nft -A FORWARD -p udp --dport 53 -j ACCEPT; iptables-nft -A FORWARD -j LATER; iptables-nft -A LATER -j LOG", "ip filter LATER"},
-		{"iptables-nft -A FORWARD -i is-g1 -j ACCEPT; iptables-nft -A FORWARD -j LOG", ""},
-		{"iptables-nft -A FORWARD -m conntrack --ctstate NEW -m limit --limit 9/sec -j ACCEPT", ""},
-		{"nft 'add table inet t; add chain inet t f { type filter hook forward priority 0; }; add rule inet t f ct state new limit rate 9/second accept; add rule inet t f ct state established counter accept; add rule inet t f log'", ""},
-		{"nft 'add table inet t; add chain inet t p { type filter hook prerouting priority 0; }; add rule inet t p quota over 9 mbytes drop'", "inet t p"},
-		{"nft 'add table ip6 t; add chain ip6 t p { type filter hook prerouting priority 0; }; add rule ip6 t p log'", ""},
-	} {
-		s.sh("%s", c.rules)
-		found, err := k.Counted(t.Context(), []kernel.Packet{out})
-		got := ""
-		if len(found) > 0 {
-			got = found[0].Chain
-		}
-		if err != nil || got != c.want {
-			t.Errorf("%s: %q, not %q: %v", c.rules, got, c.want, err)
-		}
-		s.sh("iptables-nft -F; nft delete table inet t 2>&1 || nft delete table ip6 t 2>&1 || true")
-	}
 }

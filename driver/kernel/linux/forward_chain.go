@@ -57,8 +57,8 @@ func (fw *firewall) ForwardChains(context.Context) (out []kernel.ForwardChain, e
 
 // drops reports whether the policy of FORWARD is DROP.
 func (f legacyFilter) drops() (drops bool, err error) {
-	err = f.open(func(fd int) error {
-		t, err := f.read(fd)
+	err = f.open("filter", func(fd int) error {
+		t, err := f.read(fd, "filter")
 		if err == nil {
 			drops = t.drops("FORWARD")
 		}

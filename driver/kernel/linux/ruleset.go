@@ -24,17 +24,13 @@ type ruleset struct {
 	table *nftables.Table
 	index func(link string) int
 
-	rules  map[string][][]expr.Any // of the chains on the way, which are few of hundreds
-	counts string                  // chain of the first rule that a lasting packet met which has to see each packet
-	sets   map[string][]nftables.SetElement
-	err    error
+	rules map[string][][]expr.Any // of the chains on the way, which are few of hundreds
+	sets  map[string][]nftables.SetElement
+	err   error
 }
 
 // packet is a kernel.Packet that begins a TCP connection, or has a UDP port.
-type packet struct {
-	kernel.Packet
-	lasting bool // it is one of many, of whatever protocol, in a connection that is established; for Counted
-}
+type packet struct{ kernel.Packet }
 
 // drops reports whether p ends in a chain that the kernel calls.
 func (r *ruleset) drops(p kernel.Packet, chain *nftables.Chain) bool {
@@ -50,14 +46,14 @@ func (r *ruleset) drops(p kernel.Packet, chain *nftables.Chain) bool {
 // follow is what becomes of p in a chain: accept, drop, or return where no rule decides.
 func (r *ruleset) follow(p packet, chain string) expr.VerdictKind {
 	for _, rule := range r.chain(chain) {
-		v, sure := r.verdict(p, rule, chain)
+		v, sure := r.verdict(p, rule)
 		end := v.Kind
 		if end == expr.VerdictJump || end == expr.VerdictGoto {
 			if end = r.follow(p, v.Chain); end == expr.VerdictReturn && v.Kind == expr.VerdictJump {
 				continue
 			}
 		}
-		if end == expr.VerdictAccept && (sure || !p.lasting) || sure && (end == expr.VerdictDrop || end == expr.VerdictReturn) {
+		if end == expr.VerdictAccept || sure && (end == expr.VerdictDrop || end == expr.VerdictReturn) {
 			return end
 		}
 	}
@@ -87,14 +83,11 @@ func (r *ruleset) chain(name string) [][]expr.Any {
 }
 
 // verdict is that of one rule, and continue where it does not match. It is not sure where the rule may not match either.
-func (r *ruleset) verdict(p packet, rule []expr.Any, chain string) (v expr.Verdict, sure bool) {
+func (r *ruleset) verdict(p packet, rule []expr.Any) (v expr.Verdict, sure bool) {
 	next := expr.Verdict{Kind: expr.VerdictContinue}
 	loaded := map[uint32][]byte{} // by register; nil: unknown
 	sure = true
 	for _, e := range rule {
-		if p.lasting && r.counts == "" && counts(e) {
-			r.counts = chain
-		}
 		matches, known := true, true
 		switch e := e.(type) {
 		case *expr.Counter, *expr.Log:
@@ -112,7 +105,6 @@ func (r *ruleset) verdict(p packet, rule []expr.Any, chain string) (v expr.Verdi
 			have := loaded[e.Register]
 			if known = len(have) >= len(e.Data); known {
 				matches = holds(e.Op, bytes.Compare(have[:len(e.Data)], e.Data))
-				known = matches || !p.maybe(e.Data)
 			}
 		case *expr.Range:
 			have := loaded[e.Register]
@@ -250,10 +242,7 @@ func (r *ruleset) meta(p packet, key expr.MetaKey) []byte {
 }
 
 func (p packet) protocol() []byte {
-	switch {
-	case p.lasting:
-		return nil
-	case p.Port != 0:
+	if p.Port != 0 {
 		return []byte{unix.IPPROTO_UDP}
 	}
 	return []byte{unix.IPPROTO_TCP}
@@ -263,20 +252,11 @@ func (p packet) protocol() []byte {
 func (p packet) connection(key expr.CtKey) []byte {
 	switch key {
 	case expr.CtKeySTATE:
-		return binary.NativeEndian.AppendUint32(nil, p.state())
+		return binary.NativeEndian.AppendUint32(nil, expr.CtStateBitNEW)
 	case expr.CtKeySTATUS:
-		if !p.lasting {
-			return make([]byte, 4)
-		}
+		return make([]byte, 4)
 	}
 	return nil
-}
-
-func (p packet) state() uint32 {
-	if p.lasting {
-		return expr.CtStateBitESTABLISHED
-	}
-	return expr.CtStateBitNEW
 }
 
 // matchXT knows the extensions of iptables that many rules have: comments, and the state of connections.
@@ -288,7 +268,7 @@ func (p packet) matchXT(m *expr.Match) (matches, known bool) {
 	if !is || c.MatchFlags&^uint16(xt.ConntrackState|xt.ConntrackStateAlias) != 0 {
 		return true, false
 	}
-	return uint32(c.StateMask)&p.state() != 0 == (c.InvertFlags&uint16(xt.ConntrackState) == 0), true
+	return uint32(c.StateMask)&expr.CtStateBitNEW != 0 == (c.InvertFlags&uint16(xt.ConntrackState) == 0), true
 }
 
 // payload is what e reads of the protocol and the addresses, which end an IP header, or of the port.

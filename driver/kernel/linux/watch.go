@@ -52,7 +52,7 @@ func (w *watcher) Watch(ctx context.Context, changed chan<- struct{}) error {
 func (w *watcher) watch(ctx context.Context, signal func()) error {
 	route, err := w.subscribe(unix.NETLINK_ROUTE, unix.RTNLGRP_LINK, unix.RTNLGRP_NEIGH,
 		unix.RTNLGRP_IPV4_IFADDR, unix.RTNLGRP_IPV6_IFADDR, unix.RTNLGRP_IPV4_ROUTE, unix.RTNLGRP_IPV6_ROUTE,
-		unix.RTNLGRP_IPV4_RULE, unix.RTNLGRP_IPV6_RULE)
+		unix.RTNLGRP_IPV4_RULE, unix.RTNLGRP_IPV6_RULE, unix.RTNLGRP_TC)
 	if err != nil {
 		return err
 	}
@@ -159,11 +159,14 @@ func (s *linkStates) stateOf(l netlink.Link) linkState {
 }
 
 // concernsUs reports whether a notification is about something of ours, about
-// a link that is watched, or about the underlay: addresses, link MTU, default route.
+// a link that is watched, or about the underlay: addresses, link MTU, default route. Qdiscs
+// and filters may be in the way of the fast path.
 func (s *linkStates) concernsUs(m syscall.NetlinkMessage) bool {
 	switch m.Header.Type {
 	case unix.RTM_NEWLINK, unix.RTM_DELLINK:
 		return s.link(m)
+	case unix.RTM_NEWQDISC, unix.RTM_DELQDISC, unix.RTM_NEWTFILTER, unix.RTM_DELTFILTER:
+		return true
 	case unix.RTM_NEWNEIGH, unix.RTM_DELNEIGH:
 		if len(m.Data) < 12 {
 			return false
@@ -219,7 +222,8 @@ func (s *linkStates) link(m syscall.NetlinkMessage) bool {
 }
 
 // concernsTables reports whether an nftables notification is about our tables,
-// or about the chains that hold our accept rules.
+// about the chains that hold our accept rules, or about a rule, which may have to see
+// each packet. Those of table nat, where Docker is busy, see only the first.
 func concernsTables(m syscall.NetlinkMessage) bool {
 	if m.Header.Type>>8 != unix.NFNL_SUBSYS_NFTABLES || len(m.Data) < nl.SizeofNfgenmsg {
 		return false
@@ -244,7 +248,7 @@ func concernsTables(m syscall.NetlinkMessage) bool {
 	case unix.NFT_MSG_NEWCHAIN, unix.NFT_MSG_DELCHAIN:
 		chain = text(unix.NFTA_CHAIN_NAME)
 	case unix.NFT_MSG_NEWRULE, unix.NFT_MSG_DELRULE:
-		chain = text(unix.NFTA_RULE_CHAIN)
+		return table != "nat"
 	case unix.NFT_MSG_NEWSET, unix.NFT_MSG_DELSET, unix.NFT_MSG_NEWSETELEM, unix.NFT_MSG_DELSETELEM:
 	default:
 		return false

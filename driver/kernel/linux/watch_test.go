@@ -90,6 +90,8 @@ func TestLinuxWatch(t *testing.T) {
 		"nft delete element arp isthmus drop_links '{ is-v1 }'",
 		"nft delete table inet isthmus",
 		"iptables -F FORWARD",
+		"iptables -t mangle -A OUTPUT -m limit --limit 1/s",
+		"tc qdisc add dev lo ingress",
 		"nft flush ruleset",
 		"ip link set u1 mtu 1400",
 		"ip addr add 198.51.100.1/24 dev u1; ip link set u1 up; ip link set u2 up",

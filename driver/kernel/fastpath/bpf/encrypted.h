@@ -18,6 +18,7 @@
 #define GOT bpf_htons(0xba7f)
 
 #define LATELY (2 * VALID)
+#define BOUND (4 * VALID)   /* by an invitation: the other host may be late to hear that it is over */
 #define AGAIN (100 * VALID) /* after bare packets did not arrive */
 
 /* A container here, and one on another host. An IPv4 address is ::ffff:a.b.c.d. */
@@ -35,7 +36,8 @@ struct way {
 	__u64 refused; /* came from the other host, which had got none */
 	__u32 vxlan, wireguard; /* links */
 	__u8 own[ETH_ALEN], other[ETH_ALEN]; /* MACs */
-	__u32 scouted; /* a scout is on its way */
+	__u16 scouted; /* a scout is on its way */
+	__u16 length;  /* as of struct flow */
 };
 
 /* What a VXLAN device puts before a frame, inside of WireGuard. */
@@ -46,7 +48,7 @@ struct inner {
 	struct ethhdr eth;
 } __attribute__((packed));
 
-/* Addresses that WireGuard takes from a host, and sends to it. */
+/* Addresses: those that WireGuard takes from a host and sends to it, or those of a network. */
 struct block {
 	__u32 bits;
 	__u32 ip[4];
@@ -73,6 +75,14 @@ struct {
 	__type(value, struct vtep);
 } blocks SEC(".maps");
 
+struct { /* the VXLAN device of each */
+	__uint(type, BPF_MAP_TYPE_LPM_TRIE);
+	__uint(map_flags, BPF_F_NO_PREALLOC);
+	__uint(max_entries, 1 << 16);
+	__type(key, struct block);
+	__type(value, __u32);
+} subnets SEC(".maps");
+
 static __always_inline int same(const __u32 *a, const __u32 *b)
 {
 	return !((a[0] ^ b[0]) | (a[1] ^ b[1]) | (a[2] ^ b[2]) | (a[3] ^ b[3]));
@@ -89,6 +99,17 @@ static __always_inline int at(const __u32 *ip, struct in6_addr vtep)
 	struct vtep *v = bpf_map_lookup_elem(&blocks, &b);
 
 	return v && same(v->ip, host);
+}
+
+/* Reports whether an address is of the network that has a VXLAN device. */
+static __always_inline int within(const __u32 *ip, __u32 vxlan)
+{
+	struct block b = { .bits = 128 };
+
+	__builtin_memcpy(b.ip, ip, sizeof(b.ip));
+	__u32 *link = bpf_map_lookup_elem(&subnets, &b);
+
+	return link && *link == vxlan;
 }
 
 /* Reads the addresses of an IP packet. */
@@ -130,13 +151,17 @@ static __always_inline struct way *way_by(struct pair *p, __u32 vxlan, const __u
 	return w && w->vxlan == vxlan && same_mac(w->own, own) && same_mac(w->other, other) ? w : 0;
 }
 
-/* Finds that, or begins it anew. */
+/* Finds that, or begins it anew. A bare packet has nothing but its addresses, and a container may write any into its frames. So
+ * those of another network have no way here, and a way stays whose packets may still come. */
 static __always_inline struct way *begin(struct pair *p, __u32 vxlan, const __u8 *own, const __u8 *other)
 {
 	struct way first = { .vxlan = vxlan }, *w = way_by(p, vxlan, own, other);
 
 	if (w)
 		return w;
+	w = bpf_map_lookup_elem(&ways, p);
+	if ((w && bpf_ktime_get_coarse_ns() - w->out < BOUND) || !within(p->own, vxlan) || !within(p->other, vxlan))
+		return 0;
 	__builtin_memcpy(first.own, own, ETH_ALEN);
 	__builtin_memcpy(first.other, other, ETH_ALEN);
 	bpf_map_update_elem(&ways, p, &first, BPF_ANY);
@@ -152,10 +177,11 @@ int is_inner_out(struct __sk_buff *skb)
 	pull(skb, ETH_HLEN + sizeof(struct ipv6hdr));
 	void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
 	struct ethhdr *eth = data;
-	if ((void *)(eth + 1) > end || eth->h_dest[0] & 1 || skb->vlan_present || !addresses(eth + 1, end, eth->h_proto, p.own, p.other))
+	if ((void *)(eth + 1) > end || eth->h_dest[0] & 1 || skb->vlan_present || skb->mark ||
+	    !addresses(eth + 1, end, eth->h_proto, p.own, p.other))
 		return NEXT;
 	struct way *w = way_by(&p, skb->ifindex, eth->h_source, eth->h_dest);
-	if (w) {
+	if (w && fits(skb, w->length)) {
 		__u64 now = bpf_ktime_get_coarse_ns(), age = now - w->out;
 
 		if (now - w->invited < VALID && (!w->refused || now - w->refused >= AGAIN) && (age < SCOUT || (age < VALID && w->scouted))) {
@@ -182,14 +208,15 @@ int is_wg_out(struct __sk_buff *skb)
 		return learn(skb, CONTAINER, 0);
 	__u32 slot = skb->tc_index & SLOT;
 	struct marked *m = bpf_map_lookup_elem(&marks, &slot);
-	if (!m || (void *)(o + 1) > end || o->udp.dest != inner_port || !addresses(o + 1, end, o->eth.h_proto, p.own, p.other) ||
-	    m->hash != hash_pair(&p) || !at(p.other, o->ip.daddr))
+	if (!m || (void *)(o + 1) > end || o->ip.nexthdr != IPPROTO_UDP || o->udp.dest != inner_port ||
+	    !addresses(o + 1, end, o->eth.h_proto, p.own, p.other) || m->hash != hash_pair(&p) || !at(p.other, o->ip.daddr))
 		return NEXT;
 	struct way *w = begin(&p, m->link, o->eth.h_source, o->eth.h_dest);
 	__u64 now = bpf_ktime_get_coarse_ns();
 	if (!w || now - w->in >= VALID)
 		return NEXT;
 	w->wireguard = skb->ifindex;
+	w->length = inner_length(skb, offsetof(struct inner, eth));
 	w->out = now;
 	w->scouted = 0;
 	__u16 label = now - w->got < LATELY ? GOT : TAKES;
@@ -221,7 +248,7 @@ int is_wg_in(struct __sk_buff *skb)
 		return NEXT;
 	struct way *w = bpf_map_lookup_elem(&ways, &p);
 	__u64 now = bpf_ktime_get_coarse_ns();
-	if (w && now - w->in < 4 * VALID) { /* the other host may be late to hear that this one forgot */
+	if (w && now - w->out < BOUND) {
 		w->got = now;
 		__u32 to = w->vxlan;
 		if (!frame(skb, w->own, w->other))

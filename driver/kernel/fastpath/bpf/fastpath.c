@@ -4,7 +4,8 @@
  * The plain path, which is that stack, shows the way. A flow is carried only after its packets came out there as they went
  * in, in both directions, and every now and then one of them goes that way again, as a scout. So the host's rules decide
  * about each flow, those that change later too, and nobody has to tell these programs which address is where. What the host
- * translates, answers, marks or drops never comes out as it went in.
+ * translates, answers, marks or drops never comes out as it went in. What tells the packets of one flow apart, as a limit
+ * does, no scout can find: the plugin looks for that, and takes the programs away. Without the plugin they carry nothing.
  *
  *   is_veth_in, is_wire_in, is_vxlan_out   carry a packet, or mark it with the link that it came by
  *   is_veth_out, is_wire_out, is_vxlan_in  learn where marked packets go
@@ -29,7 +30,12 @@
 #define SCOUT (VALID / 2)  /* then the next packet is a scout */
 #define RARELY 16          /* of so many small packets that are not carried yet, one is marked: short flows are not worth the trouble */
 #define LASTING 4          /* so many marked packets make a flow worth the trouble of telling connection tracking */
-#define RETEST 16          /* after so many scouts, long packets have to show again that they fit */
+
+#define FRAGMENT bpf_htons(0x3fff) /* of frag_off: more follow, or it is not the first */
+#define ECN 3                      /* of tos, and its values (RFC 3168) */
+#define ECT0 2
+#define ECT1 1
+#define CE 3
 
 /* The mark of a packet is in skb->tc_index, which the stack leaves alone: the kind of link by which it came, and a slot. */
 #define CONTAINER 0x4000
@@ -51,6 +57,8 @@ struct packet {
 	struct key key;
 	__u32 length; /* of IP, of each segment if there are several; 0: only the plain path has what it needs */
 	__u8 ttl, tos;
+	__u8 lap;  /* of TCP: in which eighth of all numbers its sequence is */
+	__u8 edge; /* it may begin or end a connection */
 };
 
 /* Who sends frames of which VXLAN network, over IPv4. */
@@ -68,15 +76,22 @@ struct marked {
 
 struct flow {
 	__u64 shown;  /* when a packet last came out of the plain path */
+	__u64 since;  /* when the first one did: that tells it from earlier flows with its key */
+	__u64 asked;  /* when the plugin was, last */
 	__u32 to;     /* link: the uplink, or the host's end of a container's veth */
-	__u32 length; /* longest packet that came out */
+	__u32 length; /* of the packet that came out last; longer ones have to show that they fit */
 	__u32 priority;
-	__u32 scouts;
 	__u8 macs[12]; /* with which packets leave */
-	__u8 tos;
+	__u8 tos, lap;
 	__u8 open;    /* packets are carried */
 	__u8 scouted; /* a scout is on its way */
 	__u8 seen;    /* marked packets before it was open */
+};
+
+/* A flow that the plugin is asked to allow. */
+struct wish {
+	struct key key;
+	__u64 since;
 };
 
 /* Frames that a VXLAN device sends to one MAC. */
@@ -100,7 +115,6 @@ struct tunnel {
 	__u64 shown;
 	__u32 to;
 	__u32 length; /* as of struct flow, of what is inside */
-	__u32 scouts;
 	struct outer outer;
 	__u8 scouted;
 	__u8 pad;
@@ -108,12 +122,13 @@ struct tunnel {
 
 /* The device that takes the frames of a sender. */
 struct device {
-	__u64 shown, bulk; /* the second: when there last was a packet of several segments */
+	__u64 shown, bulk; /* the second: when there last was a packet that it had to take itself */
 	__u32 link;
 	__u32 scouted;
 };
 
 __u16 vxlan_port; /* in network order; 0: there is no tunnel */
+__u64 tended;     /* until when: the plugin puts that off as long as it runs */
 const volatile __u64 secret; /* so that no container can make a packet with the hash of another one */
 
 struct {
@@ -123,11 +138,11 @@ struct {
 	__type(value, struct flow);
 } flows SEC(".maps");
 
-struct { /* TCP connections of which connection tracking minds no gaps, in both directions, whatever their link */
+struct { /* flows in which connection tracking minds no gaps, with their since; the plugin writes them */
 	__uint(type, BPF_MAP_TYPE_LRU_HASH);
 	__uint(max_entries, 1 << 14);
 	__type(key, struct key);
-	__type(value, __u8);
+	__type(value, __u64);
 } eased SEC(".maps");
 
 struct { /* those of which it has to be told so */
@@ -218,6 +233,8 @@ static __always_inline __u32 hash_frame(struct ethhdr *eth, struct sender *s)
 /* Marks a packet, so that its way is learnt when it comes out. */
 static __always_inline struct marked *mark(struct __sk_buff *skb, __u16 kind, __u32 hash)
 {
+	if (bpf_ktime_get_coarse_ns() > tended)
+		return 0;
 	__u32 slot = bpf_get_prandom_u32() & SLOT;
 	struct marked *m = bpf_map_lookup_elem(&marks, &slot);
 
@@ -233,7 +250,7 @@ static __always_inline struct marked *mark(struct __sk_buff *skb, __u16 kind, __
 static __always_inline __u16 protocol(struct __sk_buff *skb) { return *(volatile __u32 *)&skb->protocol; }
 
 /* Reads what matters of a packet, behind so many bytes of the link's header: ETH_HLEN or none. The plain path has to have
- * fragments, options, packets at their last hop, and those that begin or end a connection. */
+ * fragments, options, packets at their last hop, and segments with other flags than the usual ones. */
 static __always_inline void read(struct __sk_buff *skb, struct packet *p, __u32 link)
 {
 	void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
@@ -250,7 +267,7 @@ static __always_inline void read(struct __sk_buff *skb, struct packet *p, __u32 
 		return;
 	type = link ? eth->h_proto : protocol(skb);
 	if (type == bpf_htons(ETH_P_IP)) {
-		if (*(__u8 *)ip != 0x45 || ip->frag_off & bpf_htons(0x3fff))
+		if (*(__u8 *)ip != 0x45 || ip->frag_off & FRAGMENT)
 			return;
 		k->src[2] = k->dst[2] = bpf_htonl(0xffff);
 		k->src[3] = ip->saddr;
@@ -280,8 +297,13 @@ static __always_inline void read(struct __sk_buff *skb, struct packet *p, __u32 
 	if (proto == IPPROTO_TCP) {
 		struct tcphdr *tcp = (void *)udp;
 
-		if ((void *)(tcp + 1) > end || tcp->syn || tcp->fin || tcp->rst)
+		if ((void *)(tcp + 1) > end)
 			return;
+		if ((tcp_flag_word(tcp) & (TCP_FLAG_SYN | TCP_FLAG_FIN | TCP_FLAG_RST | TCP_FLAG_URG | TCP_FLAG_ACK)) != TCP_FLAG_ACK) {
+			p->edge = 1;
+			return;
+		}
+		p->lap = *(__u8 *)&tcp->seq >> 5;
 		headers += tcp->doff * 4;
 	} else if (proto == IPPROTO_UDP) {
 		headers += sizeof(*udp);
@@ -305,7 +327,7 @@ static __always_inline __u8 *second(struct key *k)
 	return &seconds[h >> 16];
 }
 
-/* Notes that a flow is carried. */
+/* Notes that a flow is carried, or is about to be. */
 static __always_inline void note(struct key *k, __u64 now) { *second(k) = newest = now >> 29 | 1; }
 
 /* Reports whether a flow may be. */
@@ -316,18 +338,41 @@ static __always_inline int noted(struct key *k)
 	return at && (__u8)(newest - at) < 4;
 }
 
+/* Finds the answers of a flow that leaves by a link. */
+static __always_inline struct flow *answers(struct key *k, __u32 link)
+{
+	struct key back = { .sport = k->dport, .dport = k->sport, .by = by(link, k->by) };
+
+	__builtin_memcpy(back.src, k->dst, sizeof(back.src));
+	__builtin_memcpy(back.dst, k->src, sizeof(back.dst));
+	return bpf_map_lookup_elem(&flows, &back);
+}
+
+/* Has a flow begin anew. */
+static __always_inline void forget(struct flow *f)
+{
+	if (f)
+		f->shown = f->open = 0;
+}
+
 /* Finds the way of a packet that came by a link of a kind, if it is to be carried. */
 static __always_inline struct flow *way(struct __sk_buff *skb, struct packet *p, __u16 kind, __u32 link)
 {
 	skb->tc_index = 0;
 	pull(skb, HEADERS);
 	read(skb, p, link);
-	if (!p->length)
+	if (!p->length && !p->edge)
 		return 0;
 	struct flow *f = noted(&p->key) ? bpf_map_lookup_elem(&flows, &p->key) : 0;
 
+	if (p->edge) { /* connection tracking has to see what follows, which may be another connection */
+		if (f)
+			forget(answers(&p->key, f->to));
+		forget(f);
+		return 0;
+	}
 	if (f && f->open) {
-		if (p->length <= f->length && p->tos == f->tos) {
+		if (p->length <= f->length && p->tos == f->tos && p->lap == f->lap) {
 			__u64 age = bpf_ktime_get_coarse_ns() - f->shown;
 
 			if (age < SCOUT || (age < VALID && f->scouted))
@@ -364,15 +409,24 @@ static __always_inline int forward(struct __sk_buff *skb, struct flow *f)
 	return 1;
 }
 
-/* Reports whether connection tracking minds no gaps in a flow. If it may, the plugin is asked to see to that. */
-static __always_inline int gapless(struct key *k)
+/* Asks the plugin to have connection tracking mind no gaps in a flow. */
+static __always_inline void ask(struct key *k, struct flow *f, __u64 now)
 {
-	struct key any = *k;
+	struct wish w = { *k, f->since };
 
-	any.by = by(0, k->by);
-	if (any.by == IPPROTO_UDP || bpf_map_lookup_elem(&eased, &any))
+	f->asked = now;
+	bpf_ringbuf_output(&wishes, &w, sizeof(w), 0);
+}
+
+/* Reports whether it did. */
+static __always_inline int allowed(struct key *k, struct flow *f, __u64 now)
+{
+	__u64 *since = bpf_map_lookup_elem(&eased, k);
+
+	if (since && *since == f->since)
 		return 1;
-	bpf_ringbuf_output(&wishes, &any, sizeof(any), 0);
+	if (now - f->asked >= VALID)
+		ask(k, f, now);
 	return 0;
 }
 
@@ -400,33 +454,29 @@ static __always_inline int learn(struct __sk_buff *skb, __u16 kind, __u32 link)
 			return NEXT;
 	}
 	__u64 now = bpf_ktime_get_coarse_ns();
-	if (f->to != skb->ifindex || f->tos != p.tos || now - f->shown >= VALID) {
-		f->open = 0;
-		f->seen = 0;
-		f->length = 0;
+	if (f->to != skb->ifindex || now - f->shown >= VALID) {
+		f->since = bpf_ktime_get_ns(); /* a connection may end within one tick of the coarse clock */
+		f->asked = f->open = f->seen = 0;
 	}
-	if (f->scouted && ++f->scouts % RETEST == 0)
-		f->length = 0;
-	if (f->length < p.length)
-		f->length = p.length;
+	if (f->tos != p.tos)
+		f->open = f->seen = 0;
+	if (f->asked && f->lap != p.lap) /* before what connection tracking remembers of the sequence seems to lie ahead */
+		ask(&p.key, f, now);
+	f->length = p.length;
 	f->to = skb->ifindex;
 	f->tos = p.tos;
+	f->lap = p.lap;
 	f->priority = skb->priority;
 	__builtin_memcpy(f->macs, data, sizeof(f->macs));
 	f->scouted = 0;
 	f->shown = now;
-	if (f->open) {
-		note(&p.key, now);
-		return NEXT;
+	if (!f->open) {
+		struct flow *back = answers(&p.key, skb->ifindex);
+
+		f->open = back && now - back->shown < VALID && ++f->seen >= LASTING && allowed(&p.key, f, now);
 	}
-	struct key back = { .sport = p.key.dport, .dport = p.key.sport, .by = by(skb->ifindex, p.key.by) };
-	__builtin_memcpy(back.src, p.key.dst, sizeof(back.src));
-	__builtin_memcpy(back.dst, p.key.src, sizeof(back.dst));
-	struct flow *answers = bpf_map_lookup_elem(&flows, &back);
-	if (answers && now - answers->shown < VALID && ++f->seen >= LASTING && gapless(&p.key)) {
-		f->open = 1;
+	if (f->asked)
 		note(&p.key, now);
-	}
 	return NEXT;
 }
 
@@ -442,8 +492,16 @@ int is_veth_in(struct __sk_buff *skb)
 	return bpf_redirect(f->to, 0);
 }
 
+/* Reports whether a packet is all of one of a tunnel, without options. */
+static __always_inline int tunnelled(struct outer *o)
+{
+	return o->udp.dest == vxlan_port && o->ip.protocol == IPPROTO_UDP && o->eth.h_proto == bpf_htons(ETH_P_IP) &&
+	       *(__u8 *)&o->ip == 0x45 && !(o->ip.frag_off & FRAGMENT);
+}
+
 /* Takes a frame out of its tunnel, as the VXLAN device does. A packet of several segments would still be marked as one of a
- * tunnel, and harm a container that sends it on: the device has to take those, and what comes right after them, in order. */
+ * tunnel, and harm a container that sends it on: the device has to take those, and what comes right after them, in order.
+ * It also takes those whose ECN changes the packet inside, ECT(1) and CE (RFC 6040, section 4.2). */
 static __always_inline int unwrap(struct __sk_buff *skb)
 {
 	struct outer *o = (void *)(long)skb->data;
@@ -455,7 +513,7 @@ static __always_inline int unwrap(struct __sk_buff *skb)
 	struct sender s = { .vtep = o->ip.saddr, .own = o->ip.daddr, .vni = o->vni };
 	struct device *d = bpf_map_lookup_elem(&senders, &s);
 	__u64 now = bpf_ktime_get_coarse_ns(), age = d ? now - d->shown : VALID;
-	if (skb->gso_size) {
+	if (skb->gso_size || o->ip.tos & ECT1) {
 		if (d)
 			d->bulk = now;
 		return NEXT;
@@ -509,8 +567,7 @@ int is_wire_in(struct __sk_buff *skb)
 
 	if (skb->pkt_type != 0) /* PACKET_HOST */
 		return NEXT;
-	if (vxlan_port && (void *)(o + 1) <= (void *)(long)skb->data_end && o->udp.dest == vxlan_port && o->ip.protocol == IPPROTO_UDP &&
-	    o->eth.h_proto == bpf_htons(ETH_P_IP) && *(__u8 *)&o->ip == 0x45 && !(o->ip.frag_off & bpf_htons(0x3fff)))
+	if (vxlan_port && (void *)(o + 1) <= (void *)(long)skb->data_end && tunnelled(o))
 		return unwrap(skb);
 	struct flow *f = way(skb, &p, WIRE, ETH_HLEN);
 	if (!f || !forward(skb, f))
@@ -522,9 +579,51 @@ int is_wire_in(struct __sk_buff *skb)
 SEC("tc")
 int is_veth_out(struct __sk_buff *skb) { return learn(skb, WIRE, ETH_HLEN); }
 
+/* The length of what a frame has behind its header, of each segment if there are several; 0: unknown. So many bytes are before it. */
 static __always_inline __u32 inner_length(struct __sk_buff *skb, __u32 before)
 {
-	return skb->gso_size ? skb->gso_size + 60 : skb->len - before - ETH_HLEN; /* with the headers of TCP over IPv6 */
+	void *end = (void *)(long)skb->data_end;
+	struct ethhdr *eth = (void *)(long)skb->data + before;
+	struct iphdr *ip = (void *)(eth + 1);
+	__u32 headers = sizeof(*ip);
+
+	if (!skb->gso_size)
+		return skb->len - before - ETH_HLEN;
+	if ((void *)(ip + 1) > end)
+		return 0;
+	__u8 proto = ip->protocol;
+	if (eth->h_proto == bpf_htons(ETH_P_IPV6)) {
+		proto = ((struct ipv6hdr *)ip)->nexthdr;
+		headers = sizeof(struct ipv6hdr);
+	} else if (eth->h_proto != bpf_htons(ETH_P_IP) || *(__u8 *)ip != 0x45) {
+		return 0;
+	}
+	if (proto == IPPROTO_UDP)
+		return skb->gso_size + headers + sizeof(struct udphdr);
+	struct tcphdr *tcp = (void *)ip + headers;
+	if (proto != IPPROTO_TCP || (void *)(tcp + 1) > end)
+		return 0;
+	return skb->gso_size + headers + tcp->doff * 4;
+}
+
+/* Reports whether a frame is no longer than one that passed. */
+static __always_inline int fits(struct __sk_buff *skb, __u32 passed)
+{
+	__u32 length = inner_length(skb, 0);
+
+	return length && length <= passed;
+}
+
+/* The ECN of a tunnel's packet is that of the one inside, but for CE, which the kernel does not copy (INET_ECN_encapsulate). */
+static __always_inline __u8 outer_ecn(struct ethhdr *eth)
+{
+	__u8 second = ((__u8 *)(eth + 1))[1], ecn = 0;
+
+	if (eth->h_proto == bpf_htons(ETH_P_IP))
+		ecn = second & ECN;
+	else if (eth->h_proto == bpf_htons(ETH_P_IPV6))
+		ecn = second >> 4 & ECN;
+	return ecn == CE ? ECT0 : ecn;
 }
 
 /* Learns what a VXLAN device puts before the frames to a MAC. */
@@ -536,19 +635,13 @@ static __always_inline int learn_tunnel(struct __sk_buff *skb)
 	__u32 slot = skb->tc_index & SLOT;
 	struct marked *m = bpf_map_lookup_elem(&marks, &slot);
 
-	if (!m || skb->mark || (void *)(eth + 1) > end || o->eth.h_proto != bpf_htons(ETH_P_IP) || *(__u8 *)&o->ip != 0x45 || o->ip.protocol != IPPROTO_UDP)
+	if (!m || skb->mark || (void *)(eth + 1) > end || !tunnelled(o))
 		return NEXT;
 	struct station s = { .device = m->link };
 	__builtin_memcpy(s.mac, eth->h_dest, 6);
 	if (m->hash != hash_station(&s))
 		return NEXT;
 	struct tunnel t = { .shown = bpf_ktime_get_coarse_ns(), .to = skb->ifindex, .outer = *o, .length = inner_length(skb, sizeof(*o)) };
-	struct tunnel *old = bpf_map_lookup_elem(&tunnels, &s);
-	if (old && t.shown - old->shown < VALID) {
-		t.scouts = old->scouts + old->scouted;
-		if (old->length > t.length && !(old->scouted && t.scouts % RETEST == 0))
-			t.length = old->length;
-	}
 	bpf_map_update_elem(&tunnels, &s, &t, BPF_ANY);
 	return NEXT;
 }
@@ -568,14 +661,14 @@ int is_vxlan_out(struct __sk_buff *skb)
 	__u32 flow = bpf_get_hash_recalc(skb);
 
 	skb->tc_index = 0;
-	if ((void *)(eth + 1) > end || eth->h_dest[0] & 1 || skb->vlan_present)
+	if ((void *)(eth + 1) + sizeof(struct iphdr) > end || eth->h_dest[0] & 1 || skb->vlan_present || skb->mark)
 		return NEXT;
 	struct station s = { .device = skb->ifindex };
 	__builtin_memcpy(s.mac, eth->h_dest, 6);
 	struct tunnel *t = bpf_map_lookup_elem(&tunnels, &s);
 	__u64 age = t ? bpf_ktime_get_coarse_ns() - t->shown : VALID;
-	if (!t || inner_length(skb, 0) > t->length || age >= VALID || (age >= SCOUT && !t->scouted)) {
-		if (t)
+	if (!t || !fits(skb, t->length) || age >= VALID || (age >= SCOUT && !t->scouted)) {
+		if (t && fits(skb, t->length))
 			t->scouted = 1;
 		mark(skb, TUNNEL, hash_station(&s));
 		return NEXT;
@@ -585,15 +678,18 @@ int is_vxlan_out(struct __sk_buff *skb)
 		struct ethhdr eth;
 	} __attribute__((packed)) head = { t->outer, *eth };
 	__u32 to = t->to;
+	__u8 tos = (head.o.ip.tos & ~ECN) | outer_ecn(eth);
 	if (bpf_skb_adjust_room(skb, sizeof(head.o), BPF_ADJ_ROOM_MAC, BPF_F_ADJ_ROOM_FIXED_GSO | BPF_F_ADJ_ROOM_ENCAP_L3_IPV4 |
 				BPF_F_ADJ_ROOM_ENCAP_L4_UDP | BPF_F_ADJ_ROOM_ENCAP_L2(ETH_HLEN) | BPF_F_ADJ_ROOM_ENCAP_L2_ETH))
 		return NEXT;
 	__u16 size = skb->len - ETH_HLEN, id = bpf_get_prandom_u32();
 	/* The sum of the header that was learnt, without what changes in it (RFC 1624). */
-	__u32 sum = (__u16)~head.o.ip.check + (__u16)~head.o.ip.tot_len + (__u16)~head.o.ip.id + bpf_htons(size) + id;
+	__u32 sum = (__u16)~head.o.ip.check + (__u16)~head.o.ip.tot_len + (__u16)~head.o.ip.id + (__u16)~bpf_htons(head.o.ip.tos) +
+		    bpf_htons(size) + id + bpf_htons(tos);
 	sum = (sum & 0xffff) + (sum >> 16);
 	sum = (sum & 0xffff) + (sum >> 16);
 	head.o.ip.check = ~sum;
+	head.o.ip.tos = tos;
 	head.o.ip.id = id;
 	head.o.ip.tot_len = bpf_htons(size);
 	head.o.udp.source = bpf_htons(32768 + (__u16)((__u64)(flow ^ flow << 16) * PORTS >> 32)); /* as udp_flow_src_port() */
