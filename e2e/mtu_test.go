@@ -200,7 +200,7 @@ func (x *transfers) arrive(t *testing.T, w width) {
 		if to.ip6 != "" && w.least() < x.forIPv6(n) && (n.overlay() || strings.Contains(n.options, "encrypt")) {
 			eventually(t, time.Minute, func() error {
 				out, err := isthmus(t.Context(), from.host, "status")
-				if err == nil && !regexp.MustCompile(`network `+n.name+` .*IPv6 needs`).MatchString(out) {
+				if err == nil && !regexp.MustCompile(strings.TrimRight(to.ip4, "0123456789")+`0/24.*IPv6 needs`).MatchString(out) {
 					err = fmt.Errorf("nothing is said of IPv6 in %s: %s", n.name, out)
 				}
 				return err

@@ -48,7 +48,7 @@ func (w World) planMTU(s *Segment, plan *Plan) {
 	widest, least := link, 0 // least is what the paths should carry
 	s.MTU = cmp.Or(s.Def.MTU, link-over)
 	if s.HasFamily(false) {
-		least = w.onWire(s.Def, leastIPv6)
+		least = min(link, w.onWire(s.Def, leastIPv6))
 	}
 	if s.Kind() == intent.Overlay {
 		link = w.UnderlayMTU(hosts...)
