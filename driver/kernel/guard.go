@@ -11,7 +11,8 @@ import (
 type Guard struct {
 	Dev    string // empty in a dump: see nft.Damaged
 	Rule   GuardRule
-	Tunnel netip.AddrPort // of NoTrack, DropUnknownVTEPs and OnlyEncrypted, instead of Dev: VTEP of this host and UDP port
+	Tunnel netip.AddrPort // of NoTrack, DropUnknownVTEPs and OnlyEncrypted, instead of Dev: VTEP of this host and UDP port; of NoContainers, any VTEP
+	Subnet netip.Prefix   // of OnlyInOverlay, instead of Dev
 	Peer   netip.Addr     // of AllowVTEP, instead of Dev: VTEP of another host
 	Out    string         // of AcceptForward: the link that it leaves by, if another one
 	Kind   Kind           // of NoTrack: IPIP or GRE, whose Tunnel has no port; empty: VXLAN
@@ -19,6 +20,9 @@ type Guard struct {
 	// a chain). Nobody wants that, so Diff sets it right.
 	Broken bool
 }
+
+// OverlayBridge begins the names of the bridges of overlays.
+const OverlayBridge = Prefix + "b"
 
 // GuardRule says what a Guard does.
 type GuardRule string
@@ -36,8 +40,8 @@ const (
 	// meta ibrname in a bridge table: kernels lack it.
 	DropBridgeInput GuardRule = "drop-bridge-input"
 	// IsolateBridge keeps the containers of somebody else's bridge Dev, Docker's own among
-	// them, from those of the pools: table inet isthmus, chain forward, for connections
-	// that begin there and are for no published port.
+	// them, from those of the pools: table inet isthmus, chain forward, for all but answers and
+	// what is for a published port. DropUnknownVTEPs and NoContainers know containers by it.
 	IsolateBridge GuardRule = "drop-across"
 	// NoTrack keeps the packets of tunnels out of connection tracking: table inet
 	// isthmus, chain prerouting by destination address and UDP port, and chain
@@ -46,11 +50,18 @@ const (
 	// Kind, which is asked for admitted peers.
 	NoTrack GuardRule = "notrack"
 	// DropUnknownVTEPs drops UDP packets to the port of Tunnel, at whatever address
-	// of this host, that do not come from an admitted VTEP: table inet isthmus,
-	// chain input. What others send through this host is not looked at.
+	// of this host, that do not come from an admitted VTEP to that of this host: table
+	// inet isthmus, chain input. Chain forward drops what is for that port of an admitted
+	// VTEP and not from one; so it does with the tunnels of a Kind that have NoTrack.
 	DropUnknownVTEPs GuardRule = "drop-strangers"
+	// NoContainers drops what comes by a Gateway or by the bridge of an IsolateBridge and is for Tunnel, or for
+	// its port at this host: table inet isthmus, chains forward and input. It is for a VXLAN that is open to other machines.
+	NoContainers GuardRule = "no-containers"
+	// OnlyInOverlay drops what is routed to Subnet by another link than the bridge of an overlay: table inet
+	// isthmus, chain forward, and chain output where it is of a Pool.
+	OnlyInOverlay GuardRule = "only-in-overlay"
 	// OnlyEncrypted drops what is for the tunnels at Tunnel, an address inside of WireGuard, and did not
-	// come by TunnelLink, and what is for such addresses of other hosts and would not leave by it: table
+	// come by TunnelLink to that address, and what is for such addresses of other hosts and would not leave by it: table
 	// inet isthmus, chains input and output. What others send through this host, as its containers may,
 	// is dropped in chain forward.
 	OnlyEncrypted GuardRule = "only-encrypted"
@@ -67,7 +78,7 @@ const (
 
 func (g Guard) Key() Key {
 	switch {
-	case g.Tunnel.IsValid():
+	case g.Tunnel.IsValid(), g.Subnet.IsValid():
 		return Key{"guard", g.Dev, g.Comment()}
 	case g.Peer.IsValid():
 		return Key{"guard", g.Dev, string(g.Rule) + " " + g.Peer.String()}
@@ -80,6 +91,8 @@ func (g Guard) String() string {
 	switch {
 	case g.Tunnel.IsValid():
 		text = fmt.Sprintf("guard %s tunnel %s", g.Rule, g.end())
+	case g.Subnet.IsValid():
+		text = "guard " + g.Comment()
 	case g.Peer.IsValid():
 		text = fmt.Sprintf("guard %s peer %s", g.Rule, g.Peer)
 	case g.Out != "":
@@ -91,8 +104,13 @@ func (g Guard) String() string {
 	return text
 }
 
-// Comment is the comment by which a dump finds g, a guard of tunnels.
-func (g Guard) Comment() string { return string(g.Rule) + " " + g.end() }
+// Comment is the comment by which a dump finds g, a guard of tunnels or of a subnet.
+func (g Guard) Comment() string {
+	if g.Subnet.IsValid() {
+		return string(g.Rule) + " " + g.Subnet.String()
+	}
+	return string(g.Rule) + " " + g.end()
+}
 
 // end is this host's end of the tunnels of g, and readEnd the reverse.
 func (g Guard) end() string {

@@ -19,12 +19,15 @@ func (c Cluster) Admits(host cluster.HostID) bool {
 // vteps lists the VTEPs of other hosts in our address family, as the registry and gossip have
 // them. refused are those of hosts that are not admitted, unless an admitted one has the same
 // address by now.
-func (w World) vteps() (admitted, refused map[netip.Addr]bool) {
+func (w World) vteps() (admitted, refused map[netip.Addr]bool) { return w.vtepsBut(nil) }
+
+// vtepsBut does so without some hosts.
+func (w World) vtepsBut(hosts map[cluster.HostID]bool) (admitted, refused map[netip.Addr]bool) {
 	admitted, refused = map[netip.Addr]bool{}, map[netip.Addr]bool{}
 	put := func(host cluster.HostID, vtep netip.Addr) {
 		vtep = vtep.Unmap()
 		switch {
-		case host == w.Host || !vtep.IsValid() || vtep == w.VTEP || intent.Family(vtep) != intent.Family(w.VTEP):
+		case host == w.Host || hosts[host] || !vtep.IsValid() || vtep == w.VTEP || intent.Family(vtep) != intent.Family(w.VTEP):
 		case w.Admits(host):
 			admitted[vtep] = true
 		default:

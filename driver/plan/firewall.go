@@ -119,10 +119,8 @@ func (w World) PlanEgress(here []RoutedNetwork, passages [][2]uint32, state kern
 		}
 	}
 	onLoopback := underlayOnLoopback(w.Links, w.VTEP)
-	uplinks, others := Uplinks(w.Links, w.VTEP)
-	for _, l := range others {
-		state.Put(kernel.Guard{Rule: kernel.IsolateBridge, Dev: l.Name})
-	}
+	w.isolateBridges(state)
+	uplinks, _ := Uplinks(w.Links, w.VTEP)
 	for _, l := range uplinks {
 		// Neighbours may route IPv6 to a link-local address.
 		six := slices.ContainsFunc(l.Addrs, func(p netip.Prefix) bool {
@@ -134,6 +132,14 @@ func (w World) PlanEgress(here []RoutedNetwork, passages [][2]uint32, state kern
 		})
 	}
 	state.Put(forwardRules(state)...)
+}
+
+// isolateBridges tells the firewall where the containers of others are.
+func (w World) isolateBridges(state kernel.State) {
+	_, others := Uplinks(w.Links, w.VTEP)
+	for _, l := range others {
+		state.Put(kernel.Guard{Rule: kernel.IsolateBridge, Dev: l.Name})
+	}
 }
 
 // forwardRules are rules in Docker's own chain that accept packets between gateways, and

@@ -113,6 +113,7 @@ func planLAN(s *Segment, w World, plan *Plan, link func(intent.Endpoint) kernel.
 		}
 	}
 	planVTEPs(s, parent, plan)
+	w.guardOpenVTEPs(s, parent, plan)
 	for _, e := range s.Endpoints {
 		l := link(e)
 		l.Name, l.Ownership, l.Parent, l.MTU = e.LinkName(), kernel.HandedOver, parent.Link, s.mtuOf(e)

@@ -7,6 +7,7 @@ import (
 	"net/netip"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
+	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
@@ -15,7 +16,7 @@ func VXLANDevice(vni uint32) string { return fmt.Sprintf("is-v%d", vni) }
 
 func announcerDevice(vni uint32) string { return fmt.Sprintf("is-a%d", vni) }
 
-func bridgeDevice(vni uint32) string { return fmt.Sprintf("is-b%d", vni) }
+func bridgeDevice(vni uint32) string { return fmt.Sprintf("%s%d", kernel.OverlayBridge, vni) }
 
 // routedBridge names the bridge of host-gw and routed. In mode routed it only has this host's
 // own addresses.

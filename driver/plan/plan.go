@@ -20,7 +20,7 @@ func Make(in *intent.Intent, w World) Plan {
 		Echoes: map[Target]Echo{}, GatewayHosts: map[cluster.HostID]netip.Addr{}, Relayed: map[cluster.HostID]cluster.HostID{}, KeepLinks: map[string]bool{}, blind: w.Blind,
 	}
 	networks := w.AddOrphans(w.leaveUnknown(in.Merged(), plan), plan)
-	vteps, refused := w.vteps()
+	_, refused := w.vteps()
 	plan.RefusedVTEPs = refused
 	remotes := map[uint32][]remote{}
 	if w.HostCutOff == "" {
@@ -45,15 +45,15 @@ func Make(in *intent.Intent, w World) Plan {
 	w.planWireGuard(plan)
 	w.planFirewall(in, plan)
 	w.spareHost(plan)
+	w.seal(plan)
 	w.planBGP(plan)
 	if w.HostCutOff == "" {
 		for _, c := range w.Claims {
 			plan.Records = append(plan.Records, cluster.Record{Claim: c})
 		}
 	}
-	vxlans := slices.ContainsFunc(networks, func(n intent.Merged) bool { return intent.UsesVXLAN(n.Def) && !intent.Encrypted(n.Def) })
-	if vxlans || plan.keepsVXLAN() {
-		planTunnels(vteps, w, plan)
+	if slices.ContainsFunc(networks, func(n intent.Merged) bool { return clearTunnels(n.Def) }) || plan.keepsVXLAN() {
+		w.guardTunnels(plan)
 	}
 	plan.omitIPv6()
 	plan.sort()

@@ -2,7 +2,6 @@ package plan
 
 import (
 	"cmp"
-	"net/netip"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
@@ -123,14 +122,4 @@ func (s *Segment) vxlanInterface(e intent.Endpoint, w World) kernel.Interface {
 		}
 	}
 	return h
-}
-
-// planTunnels protects the port of all VXLAN devices. Only hosts with one of the VTEPs may send
-// there.
-func planTunnels(vteps map[netip.Addr]bool, w World, plan *Plan) {
-	end := netip.AddrPortFrom(w.VTEP, w.Port)
-	plan.State.Put(kernel.Guard{Rule: kernel.NoTrack, Tunnel: end}, kernel.Guard{Rule: kernel.DropUnknownVTEPs, Tunnel: end})
-	for vtep := range vteps {
-		plan.State.Put(kernel.Guard{Rule: kernel.AllowVTEP, Peer: vtep})
-	}
 }

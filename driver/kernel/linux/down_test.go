@@ -99,7 +99,7 @@ func TestLinuxDropUnknownVTEPs(t *testing.T) {
 				other := kernel.Guard{Rule: kernel.AllowVTEP, Peer: addr(underlay + "55")}
 				dropped := func() (n int) {
 					for line := range strings.Lines(b.sh("nft list chain inet isthmus input")) {
-						if _, rest, ok := strings.Cut(line, "8475"); ok {
+						if _, rest, ok := strings.Cut(line, "@admitted"); ok {
 							_, rest, _ = strings.Cut(rest, "counter packets ")
 							_, _ = fmt.Sscan(rest, &n)
 						}
@@ -123,7 +123,7 @@ func TestLinuxDropUnknownVTEPs(t *testing.T) {
 					mustReach(t, a.box, containerB...)
 				}
 
-				// The kernel takes tunnels at all addresses, and so does the guard.
+				// The kernel takes tunnels at all addresses, the guard at the VTEP alone: other hosts keep their containers from no other.
 				b.sh("ip addr add %s77/%d dev u0 nodad", underlay, bits)
 				for _, o := range a.want {
 					if f, ok := o.(kernel.FDB); ok {
@@ -133,10 +133,8 @@ func TestLinuxDropUnknownVTEPs(t *testing.T) {
 					}
 				}
 				apply(t, a.k, a.want)
-				mustReach(t, a.box, containerB...)
-				apply(t, b.k, stranger)
 				silence(t, a.box, containerB...)
-				apply(t, b.k, b.want)
+				b.sh("nft flush chain inet isthmus input")
 				mustReach(t, a.box, containerB...)
 
 				// It is about the port of tunnels, and about nothing else.

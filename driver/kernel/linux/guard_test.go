@@ -175,6 +175,7 @@ func TestLinuxNoTrack(t *testing.T) {
 
 			bits := map[bool]int{true: 64, false: 24}[strings.Contains(underlay, ":")]
 			b.sh("ip addr add %s77/%d dev u0 nodad", underlay, bits)
+			b.sh("nft flush chain inet isthmus input") // what that drops gets no entry
 			err := a.in(func() error {
 				c, err := net.Dial("udp", net.JoinHostPort(underlay+"77", fmt.Sprint(vxlanPort)))
 				if err == nil {
@@ -213,7 +214,7 @@ func TestLinuxReplacesLayout(t *testing.T) {
 		chain prerouting { type filter hook prerouting priority -310; iifname @drop_links counter drop comment "isthmus layout 1"; }
 	}'`)
 	apply(t, k, networks("192.0.2.1", "192.0.2.9"))
-	if out := s.sh("nft list ruleset"); strings.Contains(out, "layout 1") || strings.Contains(out, "is-gone") {
+	if out := s.sh("nft list ruleset"); strings.Contains(out, `layout 1"`) || strings.Contains(out, "is-gone") {
 		t.Errorf("still\n%s", out)
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/google/nftables"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/driver/kernel/nft"
 )
 
 // This file tells what the rules of others drop. An accept in one table does not override a drop in another one.
@@ -93,6 +94,8 @@ func enters(p kernel.Packet, chain *nftables.Chain) bool {
 	case ofIP && chain.Table.Name == "filter" && chain.Name == dockerUser:
 		return hook == nftables.ChainHookForward && !strings.HasPrefix(p.In, kernel.Prefix)
 	case chain.Hooknum == nil || *chain.Hooknum != *hook || chain.Type != nftables.ChainTypeFilter:
+		return false
+	case chain.Table.Name == nft.TableName: // what it drops, as from an internal network to the world, is meant to be
 		return false
 	case chain.Table.Name == firewalldTable:
 		return family == nftables.TableFamilyINet

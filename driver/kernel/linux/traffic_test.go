@@ -204,7 +204,7 @@ func TestLinuxTunnelFollowsLocal(t *testing.T) {
 	a.sh("ip addr add 192.0.2.77/24 dev u0")
 	v := a.want[kernel.Link{Name: "is-v1"}.Key()].(kernel.Link)
 	v.Local = addr("192.0.2.77")
-	a.want.Put(v)
+	a.want.Put(v, kernel.Guard{Rule: kernel.DropUnknownVTEPs, Tunnel: netip.AddrPortFrom(v.Local, vxlanPort)})
 	apply(t, a.k, a.want)
 	b.want.Put(kernel.Guard{Rule: kernel.AllowVTEP, Peer: v.Local})
 	for _, k := range []kernel.FDB{{Dev: "is-v1", MAC: containerMAC(1)}, {Dev: "is-v1", MAC: mac(1)}} {

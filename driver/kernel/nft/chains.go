@@ -101,15 +101,7 @@ func (s objects) input() (out []rule) {
 	if len(s.dropBridges) > 0 {
 		out = append(out, is(iifnameLike(s.dropBridges), iifname("drop_bridges"), drop()))
 	}
-	// Whatever their destination: the kernel takes packets of tunnels at all of its addresses.
-	for _, g := range s.closedPorts {
-		f := familyOf(g.Tunnel.Addr())
-		out = append(out, rule{append(outer(g), f.saddrIn("admitted"+f.digit, false), drop()), g.Comment()})
-	}
-	for _, g := range s.onlyEncrypted {
-		out = append(out, rule{append(outer(g), arrivesNotBy(kernel.TunnelLink), drop()), g.Comment()})
-	}
-	return out
+	return append(out, s.tunnelsIn()...)
 }
 
 // sealed drops what should be encrypted and is not, of what this host sends or forwards.
@@ -122,6 +114,11 @@ func (s objects) sealed(forwards bool) (out []rule) {
 		out = append(out, is(append(inside, drop())...))
 		if forwards { // the fast path takes packets of overlays before: without it they would go on in the clear
 			out = append(out, s.onlyToContainers())
+		}
+	}
+	for _, g := range s.overlays {
+		if forwards || slices.ContainsFunc(s.pools, func(p kernel.Pool) bool { return p.Prefix.Overlaps(g.Subnet) }) {
+			out = append(out, rule{[]statement{familyOf(g.Subnet.Addr()).daddr(g.Subnet, true), oifnameUnlike(kernel.OverlayBridge), drop()}, g.Comment()})
 		}
 	}
 	for _, p := range s.pools {
@@ -160,15 +157,23 @@ func (s objects) inputARP() (out []rule) {
 // forward decides about what this host forwards, or what br_netfilter shows of
 // frames that are bridged: those have the bridge on both sides.
 func (s objects) forward() (out []rule) {
-	out = s.sealed(true)
+	out = append(s.sealed(true), s.tunnelsThrough()...)
 	if len(s.dropBridges) > 0 {
 		out = append(out, is(iifnameLike(s.dropBridges), iifname("drop_bridges"), oifnameNot("drop_bridges"), drop()))
 	}
 	if len(s.gateways) > 0 {
 		out = append(out, is(syn(), jump("clamp")))
 	}
-	if len(s.otherBridges) > 0 { // before the source is believed
-		out = append(out, is(begins(), iifname("others"), oifnameNot("others"), jump("across")))
+	// Before the source is believed: nobody has checked it on the bridges of others, nor on those of overlays.
+	if len(s.across()) > 0 {
+		out = append(out, is(iifname("others"), oifnameNot("others"), jump("across")))
+	}
+	seen := map[string]bool{"": true}
+	for _, p := range s.pools {
+		if !seen[p.Bridge] {
+			out = append(out, is(arrivesBy(p.Bridge), leavesNotBy(p.Bridge), jump(chainFrom(p.Network))))
+		}
+		seen[p.Bridge] = true
 	}
 	for _, f := range families {
 		if pools := s.disjoint(f); len(pools) > 0 {
@@ -181,12 +186,19 @@ func (s objects) forward() (out []rule) {
 	return out
 }
 
-// across is for what containers of others begin, whatever address they say is theirs.
+// across is for what containers of others send. With an address of the pools, that may pass for a part of any connection.
 func (s objects) across() (out []rule) {
-	if len(s.otherBridges) == 0 {
+	if len(s.otherBridges) == 0 || len(s.pools) == 0 {
 		return nil
 	}
-	return s.onlyPublished()
+	out = []rule{is(dnatted(), back())}
+	for _, f := range families {
+		if len(s.disjoint(f)) > 0 {
+			to := f.daddrIn("pools"+f.digit, true)
+			out = append(out, is(begins(), to, drop()), is(f.saddrIn("pools"+f.digit, true), to, drop()))
+		}
+	}
+	return out
 }
 
 // onlyPublished drops what is for the pools, but for published ports.

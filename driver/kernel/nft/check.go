@@ -15,6 +15,10 @@ func Check(o kernel.Object, want kernel.State) error {
 		switch {
 		case o.Rule == kernel.DropInput || o.Rule == kernel.DropBridgeInput || o.Rule == kernel.IsolateBridge:
 			return checkDev(o.Dev)
+		case o.Rule == kernel.OnlyInOverlay:
+			return Check(kernel.Pool{Prefix: o.Subnet}, want)
+		case o.Rule == kernel.NoContainers && o.Kind == "" && o.Tunnel.IsValid():
+			return nil
 		case o.Rule == kernel.AllowVTEP && o.Peer.IsValid(), (o.Rule == kernel.NoTrack || (o.Rule == kernel.DropUnknownVTEPs || o.Rule == kernel.OnlyEncrypted) && o.Kind == "") && o.Tunnel.IsValid() && slices.Contains([]kernel.Kind{"", kernel.IPIP, kernel.GRE}, o.Kind):
 			return nil
 		}

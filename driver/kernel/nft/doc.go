@@ -20,7 +20,8 @@
 // # Traps
 //
 //   - A VXLAN device receives at all addresses of the host. So packets of unknown VTEPs are
-//     dropped by port and source, in chain input, where fragments are whole again.
+//     dropped by port and source, in chain input, where fragments are whole again, and so are those
+//     to other addresses than the VTEP.
 //   - With br_netfilter, the chains see frames that are only bridged.
 //   - A masqueraded flow must not get the source port of a tunnel: its answers would be taken
 //     for packets of the tunnel.

@@ -24,6 +24,7 @@ type objects struct {
 	otherBridges           []string
 	peers                  []netip.Addr
 	untracked, closedPorts []kernel.Guard
+	openVTEPs, overlays    []kernel.Guard
 	onlyEncrypted          []kernel.Guard
 }
 
@@ -67,6 +68,10 @@ func sortObjects(state kernel.State) (s objects) {
 				s.untracked = append(s.untracked, o)
 			case kernel.DropUnknownVTEPs:
 				s.closedPorts = append(s.closedPorts, o)
+			case kernel.NoContainers:
+				s.openVTEPs = append(s.openVTEPs, o)
+			case kernel.OnlyInOverlay:
+				s.overlays = append(s.overlays, o)
 			case kernel.OnlyEncrypted:
 				s.onlyEncrypted = append(s.onlyEncrypted, o)
 			}

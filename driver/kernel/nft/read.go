@@ -188,7 +188,10 @@ func readObject(text string) (kernel.Object, error) {
 		return p, nil
 	}
 	word, end, _ := strings.Cut(text, " ")
-	if kind, tunnel, err := readEnd(end); err == nil && slices.Contains([]kernel.GuardRule{kernel.NoTrack, kernel.DropUnknownVTEPs, kernel.OnlyEncrypted}, kernel.GuardRule(word)) {
+	if subnet, err := netip.ParsePrefix(end); err == nil && kernel.GuardRule(word) == kernel.OnlyInOverlay {
+		return kernel.Guard{Rule: kernel.OnlyInOverlay, Subnet: subnet}, nil
+	}
+	if kind, tunnel, err := readEnd(end); err == nil && slices.Contains([]kernel.GuardRule{kernel.NoTrack, kernel.DropUnknownVTEPs, kernel.OnlyEncrypted, kernel.NoContainers}, kernel.GuardRule(word)) {
 		return kernel.Guard{Rule: kernel.GuardRule(word), Kind: kind, Tunnel: tunnel}, nil
 	}
 	return nil, fmt.Errorf("unknown object %q", text)

@@ -15,7 +15,7 @@ import (
 )
 
 // This file is pure: what our tables hold, as values that print themselves as nft
-// does. sets.go has the sets, chains.go the rules, statement.go their
+// does. sets.go has the sets, chains.go and tunnels.go the rules, statement.go their
 // words, and write.go and read.go write and read them.
 
 // TableName is the name of our nftables tables, in the families inet and arp.
@@ -23,7 +23,7 @@ const TableName = "isthmus"
 
 // layout begins the comment of each rule of ours, and the object that is found by it
 // follows. Tables of another layout, or with other rules, are replaced.
-const layout = "isthmus layout 9"
+const layout = "isthmus layout 10"
 
 // ruleset is a table of ours.
 type ruleset struct {
@@ -120,6 +120,7 @@ func render(state kernel.State) []ruleset {
 		ruleChain{name: "translate", rules: s.masquerade()},
 		nat("egress", nftables.ChainHookPostrouting, "postrouting", 95, s.egress()),
 	)
+	inet.keep(s.tunnelChains()...)
 	inet.keep(s.networkChains()...)
 	arp.sets = []ruleSet{linkSet("drop_links", s.dropLinks), linkSet("drop_bridges", s.dropBridges)}
 	arp.keep(ruleChain{name: "input", typ: nftables.ChainTypeFilter, hook: nftables.ChainHookRef(0), rules: s.inputARP()})

@@ -66,6 +66,16 @@ func linkNot(word string, key expr.MetaKey, link string) statement {
 	return statement{fmt.Sprintf("%s != %q", word, link), []expr.Any{&expr.Meta{Key: key, Register: 1}, &expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: name}}}
 }
 
+// arrivesBy asks for one link.
+func arrivesBy(link string) statement {
+	return statement{fmt.Sprintf("iifname %q", link), []expr.Any{&expr.Meta{Key: expr.MetaKeyIIFNAME, Register: 1}, equals(ifname(link)...)}}
+}
+
+// oifnameUnlike asks for links whose names do not begin so.
+func oifnameUnlike(begin string) statement {
+	return statement{fmt.Sprintf("oifname != %q", begin+"*"), []expr.Any{&expr.Meta{Key: expr.MetaKeyOIFNAME, Register: 1}, &expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: []byte(begin)}}}
+}
+
 // verdictOfLink does what a verdict map says of the link that a packet arrived on.
 func verdictOfLink(set string) statement {
 	return statement{"iifname vmap @" + set, []expr.Any{&expr.Meta{Key: expr.MetaKeyIIFNAME, Register: 1},
@@ -199,11 +209,11 @@ func dnatted() statement {
 		&expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: native32(0)}}}
 }
 
-// begins asks for packets of connections that nobody has answered yet, or nobody tracks:
-// their addresses, which may be forged, say whether they are.
+// begins asks for packets of connections that nobody has answered yet, and for those of none:
+// their addresses, which may be forged, say whether they are tracked.
 func begins() statement {
-	const fresh = 1<<3 | 1<<6 // NF_CT_STATE_BIT(IP_CT_NEW), NF_CT_STATE_UNTRACKED_BIT
-	return statement{"ct state new,untracked", []expr.Any{&expr.Ct{Key: expr.CtKeySTATE, Register: 1},
+	const fresh = 1<<0 | 1<<3 | 1<<6 // NF_CT_STATE_INVALID_BIT, NF_CT_STATE_BIT(IP_CT_NEW), NF_CT_STATE_UNTRACKED_BIT
+	return statement{"ct state invalid,new,untracked", []expr.Any{&expr.Ct{Key: expr.CtKeySTATE, Register: 1},
 		&expr.Bitwise{SourceRegister: 1, DestRegister: 1, Len: 4, Mask: native32(fresh), Xor: native32(0)},
 		&expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: native32(0)}}}
 }
@@ -211,6 +221,11 @@ func begins() statement {
 // forHost asks for packets to an address of this host.
 func forHost() statement {
 	return statement{"fib daddr type local", []expr.Any{&expr.Fib{Register: 1, FlagDADDR: true, ResultADDRTYPE: true}, equals(native32(unix.RTN_LOCAL)...)}}
+}
+
+// noWayBack asks for packets to whose source this host has no route by the link that they came by.
+func noWayBack() statement {
+	return statement{"fib saddr . iif oif 0", []expr.Any{&expr.Fib{Register: 1, FlagSADDR: true, FlagIIF: true, ResultOIF: true}, equals(native32(0)...)}}
 }
 
 // syn asks for the packets that open a TCP connection.
