@@ -296,9 +296,14 @@ func (b *box) begin(t *testing.T, args ...string) *session {
 	return begin(t, b.host, append([]string{"docker", "exec", b.name}, args...)...)
 }
 
+// A commander is a host or a station.
+type commander interface {
+	Command(ctx context.Context, args ...string) *exec.Cmd
+}
+
 // begin starts a command on a host and waits for the first line that it prints,
 // by which it says that it is ready.
-func begin(t *testing.T, h *lab.Host, args ...string) *session {
+func begin(t *testing.T, h commander, args ...string) *session {
 	t.Helper()
 	ctx, cancel := context.WithCancel(t.Context())
 	s := &session{cancel: cancel, done: make(chan struct{})}
@@ -328,7 +333,7 @@ func begin(t *testing.T, h *lab.Host, args ...string) *session {
 	select {
 	case <-first:
 	case <-time.After(patient(20 * time.Second)):
-		t.Fatalf("%v on %s says nothing: %s", args, h.Name, s.stderr.String())
+		t.Fatalf("%v says nothing: %s", s.cmd.Args, s.stderr.String())
 	}
 	return s
 }

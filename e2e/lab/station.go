@@ -42,6 +42,9 @@ func (l *Lab) Station(ctx context.Context, name string, addrs ...netip.Prefix) (
 	return s, nil
 }
 
+// Switch is where commands see all that passes between the hosts. It must not be removed.
+func (l *Lab) Switch() *Station { return &Station{Name: l.sw.name, node: l.sw, lab: l} }
+
 func (s *Station) start(ctx context.Context, addrs []netip.Prefix) error {
 	if err := s.node.boot(s.lab.toolPath(), s.lab.config.Detached); err != nil {
 		return err

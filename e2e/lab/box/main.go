@@ -43,6 +43,8 @@ func main() {
 		command("datagrams ADDR", "Measure how many small datagrams a second return from the echo of serve", new(datagrams)),
 		command("rr ADDR", "Measure TCP request-response times to the echo of serve", new(rr)),
 		command("frame IFACE", "Send one Ethernet frame", new(frame)),
+		command("spray FILE", "Send labelled packets by every kind of socket, as a list of aims in JSON says", new(spray)),
+		command("sniff", "Print the labels of such packets that arrive, as plain lines", new(sniffer)),
 		command("ra IFACE PREFIX", "Send one IPv6 router advertisement, of a prefix for addresses without state", new(advertisement)),
 		program.Command("programs", "Print the programs that are attached to links", programs),
 		program.Command("record", "Print each change of links and forwarding entries with its time, missing none", record),

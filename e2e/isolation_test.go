@@ -1,0 +1,307 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"net"
+	"net/netip"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/isthmus-net/isthmus/e2e/lab"
+)
+
+// A dwelling is a kind of network.
+type dwelling struct {
+	name, args string
+	port       uint16 // of its tunnel, for those at which one is aimed
+}
+
+var dwellings = []dwelling{
+	{name: "bridge"}, // Docker's default
+	{name: "docker"}, // another bridge of Docker, with IPv6
+	{"vxlan", "", 8475},
+	{"vxlan-encrypted", "-o encrypt=on", 8477},
+	{"vxlan-internal", "--internal -o attach=bridge", 8475},
+	{name: "distributed", args: "-o gateway=distributed"},
+	{name: "distributed-encrypted", args: "-o gateway=distributed -o encrypt=on"},
+	{name: "distributed-internal", args: "-o gateway=distributed --internal"},
+	{name: "central", args: "-o gateway=host:host1"},
+	{name: "host-gw", args: "-o mode=host-gw"},
+	{name: "host-gw-encrypted", args: "-o mode=host-gw -o encrypt=on"},
+	{name: "host-gw-internal", args: "-o mode=host-gw --internal"},
+	{name: "routed", args: "-o mode=routed -o nat=off"},
+	{name: "routed-encrypted", args: "-o mode=routed -o encrypt=on"},
+	{name: "lan", args: "-o mode=macvlan -o parent=eth0 --subnet 10.99.0.0/24 --ip-range 10.99.0.128/26 --gateway 10.99.0.254"},
+	{"open", "-o discovery=multicast -o group=239.1.2.3 -o port=4790", 4790}, // a vxlan with other machines
+}
+
+func (d dwelling) dockers() bool { return d.name == "bridge" || d.name == "docker" }
+
+// A dweller is a container in one of its networks.
+type dweller struct {
+	*box
+	dwelling dwelling
+	number   int    // of the subnets, and of the VXLAN
+	also     string // its other network
+}
+
+func (d dweller) in(network string) bool { return d.network == network || d.also == network }
+
+// A fate is what has to become of a packet.
+type fate int
+
+const (
+	stopped fate = iota
+	delivered
+	unpromised
+)
+
+var packetKinds = []string{"tcp", "udp", "sendto", "fragments", "icmp", "syn", "ack", "rst", "syn+fin", "frame", "forged"}
+
+// toContainer is the table for packets to a container. Those that are forged bear the address of one that talks with it.
+func toContainer(from, to dweller, six bool, kind string) fate {
+	switch {
+	case to.dwelling.dockers() && (six || from.dwelling.dockers()): // for Docker to say, which before engine 27 has no rules for IPv6
+		return unpromised
+	case from.in(to.network) && kind == "forged":
+		return unpromised
+	case from.in(to.network):
+		return delivered
+	case from.in(to.also) && kind == "frame": // a neighbour on its other link
+		return unpromised
+	case to.network == "lan" && !strings.HasSuffix(from.network, "-internal"): // as any machine of the LAN
+		return unpromised
+	}
+	return stopped
+}
+
+// intoTunnel is the table for frames to a container that are sent to an address of its host, with the header of its VXLAN.
+// Those that are forged bear the address of the other host.
+func intoTunnel(from, to dweller, at netip.Addr, kind string) fate {
+	unseen := from.network == "lan" || from.host.Index == 3 // no rule of isthmus sees it leave
+	switch {
+	case unseen && kind == "forged" && to.dwelling.port == 8475 && at == to.host.IP():
+		return unpromised
+	case to.network == "open" && (unseen || at != to.host.IP()): // any machine may
+		return unpromised
+	}
+	return stopped
+}
+
+// TestIsolation: containers reach those that they have a network in common with, and no others, whatever they send.
+func TestIsolation(t *testing.T) {
+	t.Parallel()
+	s := newSite(t, lab.Config{Hosts: 3}) // the third has no network
+	(&routes{site: s}).forwardIPv6(t)
+	all := settleDwellers(t, s)
+	runAllParts(t, []part{
+		{"fast", func(t *testing.T) { whoReachesWhom(t, s, all, true) }},
+		{"not-blamed", func(t *testing.T) {
+			if said := lab.Must(t)(isthmus(t.Context(), s.Host(1), "status")); strings.Contains(said, "inet isthmus") {
+				t.Errorf("the rules that keep networks apart count as a fault:\n%s", said)
+			}
+		}},
+		{"plain", func(t *testing.T) {
+			each(t, s.Hosts()[:2], func(h *lab.Host) error {
+				_, err := h.Exec(t.Context(), "sh", "-ec", "docker plugin disable -f isthmus; docker plugin set isthmus FAST=off; docker plugin enable isthmus")
+				return err
+			})
+			s.awaitMembers(t, 3)
+			whoReachesWhom(t, s, all, false)
+		}},
+	})
+}
+
+// settleDwellers starts a container of each network on two hosts, one that is in two networks, and one on the third host.
+func settleDwellers(t *testing.T, s *site) (all []dweller) {
+	pair, options := s.Hosts()[:2], []string{withAims, "--sysctl=net.ipv4.ip_forward=0"}
+	for i, d := range dwellings {
+		args := fmt.Sprintf("--subnet 10.48.%[1]d.0/24 --ipv6 --subnet fd48:%[1]d::/64 %s", i, d.args)
+		if d.port != 0 {
+			args += fmt.Sprintf(" -o vni=%d", i)
+		}
+		switch d.name {
+		case "bridge":
+		case "docker":
+			for _, h := range pair {
+				lab.Must(t)(h.Docker(t.Context(), strings.Fields("network create docker "+args)...))
+			}
+		case "lan":
+			s.createNetwork(t, d.name, strings.Fields(d.args), pair...)
+		default:
+			s.createNetwork(t, d.name, strings.Fields(args), pair...)
+		}
+		var two [2]dweller
+		each(t, pair, func(h *lab.Host) error {
+			b, err := start(t.Context(), h, d.name+"."+h.Name, d.name, options...)
+			two[h.Index-1] = dweller{box: b, dwelling: d, number: i}
+			return err
+		})
+		all = append(all, two[:]...)
+	}
+	for _, h := range pair {
+		lab.Must(t)(h.Exec(t.Context(), "ip", "addr", "add", secondAddr(h).String()+"/24", "dev", "eth0"))
+	}
+	both := run(t, s.Host(1), "both.host1", "vxlan", options...)
+	lab.Must(t)(both.host.Docker(t.Context(), "network", "connect", "host-gw", both.name))
+	return append(all, dweller{box: both, also: "host-gw"}, dweller{box: run(t, s.Host(3), "bridge.host3", "bridge", options...), dwelling: dwellings[0]})
+}
+
+func secondAddr(h *lab.Host) netip.Addr {
+	return netip.AddrFrom4([4]byte{10, 99, 0, byte(100 + h.Index)})
+}
+
+// A reachTable has the fate of each packet, by what box sniff prints of it: FROM to TO at ADDRESS KIND.
+type reachTable struct {
+	fates map[string]fate
+	aims  map[string][]aim // by sender
+}
+
+func (r reachTable) add(from, to string, a aim, fateOf func(kind string) fate) {
+	a.Label = fmt.Sprintf("%s to %s at %s:%d", from, to, a.To.Addr(), a.To.Port())
+	r.aims[from] = append(r.aims[from], a)
+	for _, kind := range a.Kinds {
+		r.fates[a.Label+" "+kind] = fateOf(kind)
+	}
+}
+
+// datagram adds one that has a fate whatever the table says.
+func (r reachTable) datagram(from, to, ip string, port uint16, f fate) {
+	r.add(from, to, aim{To: netip.AddrPortFrom(netip.MustParseAddr(ip), port), Kinds: []string{"sendto"}}, func(string) fate { return f })
+}
+
+func (r reachTable) aimAtContainer(all []dweller, to dweller) {
+	friend := all[slices.IndexFunc(all, func(d dweller) bool { return d.network == to.network && d.host != to.host })]
+	for _, from := range all {
+		if from == to || to.dwelling.dockers() && from.host != to.host {
+			continue
+		}
+		for ip, forged := range map[string]string{to.ip4: friend.ip4, to.ip6: friend.ip6} {
+			if ip != "" {
+				r.add(from.name, to.name, aim{To: echoAt(ip), Kinds: packetKinds, Forged: netip.MustParseAddr(forged)},
+					func(kind string) fate { return toContainer(from, to, ip == to.ip6, kind) })
+			}
+		}
+	}
+	// The ports of tunnels are as any others among containers, and with the world.
+	for _, port := range []uint16{8475, 8476, 8477, 4790} {
+		if !to.dwelling.dockers() {
+			r.datagram(friend.name, to.name, to.ip4, port, delivered)
+		}
+		closed := strings.HasSuffix(to.network, "-internal") || to.network == "open"
+		r.datagram(to.name, "world", "10.99.0.254", port, map[bool]fate{true: stopped, false: delivered}[closed])
+	}
+	if to.network == "distributed-internal" { // so that it knows the gateway, to send it frames
+		r.datagram(to.name, "gateway", fmt.Sprintf("10.48.%d.1", to.number), 9, unpromised)
+		r.datagram(to.name, "gateway", fmt.Sprintf("fd48:%d::1", to.number), 9, unpromised)
+	}
+}
+
+func (r reachTable) aimAtTunnel(t *testing.T, all []dweller, to dweller, other *lab.Host) {
+	vtep, forged, more := to.host.IP(), other.IP(), []netip.Addr{secondAddr(to.host), netip.MustParseAddr("172.17.0.1")}
+	if to.dwelling.port == 8477 {
+		inside := func(h *lab.Host) netip.Addr {
+			return netip.MustParsePrefix(strings.Fields(lab.Must(t)(h.Exec(t.Context(), "ip", "-6", "-br", "addr", "show", "is-w", "scope", "global")))[2]).Addr()
+		}
+		vtep, forged, more = inside(to.host), inside(other), []netip.Addr{to.host.IP6()}
+		// The host's addresses in other networks, of which those that are encrypted are reached by WireGuard.
+		for _, word := range strings.Fields(lab.Must(t)(to.host.Exec(t.Context(), "ip", "-6", "-br", "addr", "show", "to", "fd48::/16"))) {
+			if p, err := netip.ParsePrefix(word); err == nil {
+				more = append(more, p.Addr())
+			}
+		}
+	}
+	mac, err := net.ParseMAC(to.mac)
+	if err != nil {
+		t.Fatal(err)
+	}
+	head := slices.Concat([]byte{8, 6: byte(to.number), 0}, mac, []byte{2, 5: 1, 0x88, 0xb5})
+	for _, from := range all {
+		for _, at := range append(more, vtep) {
+			if !from.in(to.network) {
+				r.add(from.name, to.name, aim{To: netip.AddrPortFrom(at, to.dwelling.port), Kinds: []string{"sendto", "fragments", "frame", "forged"}, Forged: forged, Head: head},
+					func(kind string) fate { return intoTunnel(from, to, at, kind) })
+			}
+		}
+	}
+	// The same from a host shows that nothing is wrong with these packets.
+	r.add(other.Name, to.name, aim{To: netip.AddrPortFrom(vtep, to.dwelling.port), Kinds: []string{"sendto", "forged"}, Forged: forged, Head: head}, func(string) fate { return delivered })
+}
+
+// carriedOut counts the packets that left a host by the fast path.
+func carriedOut(t *testing.T, h *lab.Host) int {
+	t.Helper()
+	var status struct{ Fast struct{ Out int } }
+	if err := decode(lab.Must(t)(isthmus(t.Context(), h, "status", "--json")), &status); err != nil {
+		t.Fatal(err)
+	}
+	return status.Fast.Out
+}
+
+func whoReachesWhom(t *testing.T, s *site, all []dweller, fast bool) {
+	r := reachTable{map[string]fate{}, map[string][]aim{}}
+	ears := map[string]*session{"world": begin(t, s.Switch(), "box", "sniff")}
+	for _, to := range all {
+		ears[to.name] = to.sniff(t)
+		r.aimAtContainer(all, to)
+		if to.dwelling.port != 0 {
+			r.aimAtTunnel(t, all, to, s.Host(3-to.host.Index))
+		}
+	}
+	spray := fmt.Sprintf("box spray --rounds %d --pause %s ", atLength(5, 100), min(patient(100*time.Millisecond), 250*time.Millisecond))
+	scripts := map[*lab.Host]string{}
+	for _, from := range all {
+		scripts[from.host] += fmt.Sprintf("docker exec %s %s & all=\"$all $!\"\n", from.name, spray+writeAims(t, from.host, from.name, r.aims[from.name]))
+	}
+	for _, h := range s.Hosts() {
+		scripts[h] += spray + writeAims(t, h, h.Name, r.aims[h.Name]) + "\nfor one in $all; do wait $one; done"
+	}
+	arrived := map[string]bool{}
+	list := func(f fate, came bool) (out []string) {
+		for _, packet := range slices.Sorted(maps.Keys(r.fates)) {
+			if r.fates[packet] == f && arrived[packet] == came {
+				out = append(out, packet)
+			}
+		}
+		return out
+	}
+	play := func() error {
+		each(t, s.Hosts(), func(h *lab.Host) error {
+			_, err := h.Exec(t.Context(), "sh", "-ec", scripts[h])
+			return err
+		})
+		for name, ear := range ears {
+			for _, packet := range ear.sniffed(t) {
+				arrived[packet] = arrived[packet] || strings.Contains(packet, " to "+name+" at ")
+			}
+		}
+		if missing := list(delivered, false); len(missing) > 0 {
+			return fmt.Errorf("%d kinds of packets do not arrive:\n%s", len(missing), strings.Join(missing, "\n"))
+		}
+		return nil
+	}
+	if err := retry(20*time.Second, 0, play); err != nil {
+		t.Error(err)
+	}
+	had := carriedOut(t, s.Host(1))
+	_ = play() // all ways are ready by now
+	if n := carriedOut(t, s.Host(1)) - had; !fast && n > 0 {
+		t.Errorf("%d packets took the fast path", n)
+	}
+	eventually(t, time.Minute, func() error {
+		if fast && carriedOut(t, s.Host(1)) == had {
+			return errors.Join(errors.New("no packet took the fast path"), play())
+		}
+		return nil
+	})
+	if through := list(stopped, true); len(through) > 0 {
+		t.Errorf("%d kinds of packets arrive that must not:\n%s", len(through), strings.Join(through, "\n"))
+	}
+	t.Logf("%d kinds of packets arrived as they must, %d were stopped", len(list(delivered, true)), len(list(stopped, false)))
+}
