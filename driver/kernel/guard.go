@@ -58,7 +58,7 @@ const (
 	// its port at this host: table inet isthmus, chains forward and input. It is for a VXLAN that is open to other machines.
 	NoContainers GuardRule = "no-containers"
 	// OnlyInOverlay drops what is routed to Subnet by another link than the bridge of an overlay: table inet
-	// isthmus, chain forward, and chain output where it is of a Pool.
+	// isthmus, chain forward, and chain output where it is of a Pool. Where not, what is from Subnet is dropped as well.
 	OnlyInOverlay GuardRule = "only-in-overlay"
 	// OnlyEncrypted drops what is for the tunnels at Tunnel, an address inside of WireGuard, and did not
 	// come by TunnelLink to that address, and what is for such addresses of other hosts and would not leave by it: table

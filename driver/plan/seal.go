@@ -15,6 +15,7 @@ func (w World) seal(plan *Plan) {
 		for _, p := range w.sealed(s, plan.Segments) {
 			if s.Kind() == intent.Overlay {
 				plan.State.Put(kernel.Guard{Rule: kernel.OnlyInOverlay, Subnet: p})
+				w.isolateBridges(plan.State)
 			}
 			plan.blackholeBehind(p)
 		}

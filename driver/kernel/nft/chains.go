@@ -117,9 +117,7 @@ func (s objects) sealed(forwards bool) (out []rule) {
 		}
 	}
 	for _, g := range s.overlays {
-		if forwards || slices.ContainsFunc(s.pools, func(p kernel.Pool) bool { return p.Prefix.Overlaps(g.Subnet) }) {
-			out = append(out, rule{[]statement{familyOf(g.Subnet.Addr()).daddr(g.Subnet, true), oifnameUnlike(kernel.OverlayBridge), drop()}, g.Comment()})
-		}
+		out = append(out, s.onlyInOverlay(g, forwards)...)
 	}
 	for _, p := range s.pools {
 		if !p.Sealed {
@@ -130,6 +128,24 @@ func (s objects) sealed(forwards bool) (out []rule) {
 			out = append(out, is(f.saddr(p.Prefix, true), arrivesNotBy(kernel.TunnelLink), iifnameNot("gateways"), drop()))
 		}
 		out = append(out, is(f.daddr(p.Prefix, true), leavesNotBy(kernel.TunnelLink), oifnameNot("gateways"), drop()))
+	}
+	return out
+}
+
+// onlyInOverlay does so for the subnet of an overlay. A socket that was opened while its container had no link there keeps the
+// address of another link, and answers to that would leave by the default route: more so since Docker masquerades what
+// br_netfilter shows it of such frames.
+func (s objects) onlyInOverlay(g kernel.Guard, forwards bool) (out []rule) {
+	f, outside := familyOf(g.Subnet.Addr()), oifnameUnlike(kernel.OverlayBridge)
+	routed := slices.ContainsFunc(s.pools, func(p kernel.Pool) bool { return p.Prefix.Overlaps(g.Subnet) })
+	if forwards || routed {
+		out = append(out, rule{[]statement{f.daddr(g.Subnet, true), outside, drop()}, g.Comment()})
+	}
+	if forwards && !routed {
+		out = append(out, is(f.saddr(g.Subnet, true), outside, drop()))
+		if len(s.dropBridges) > 0 {
+			out = append(out, is(f.daddr(g.Subnet, true), f.saddr(g.Subnet, false), wayBackBy("others"), drop()))
+		}
 	}
 	return out
 }

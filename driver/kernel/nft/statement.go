@@ -228,6 +228,11 @@ func noWayBack() statement {
 	return statement{"fib saddr . iif oif 0", []expr.Any{&expr.Fib{Register: 1, FlagSADDR: true, FlagIIF: true, ResultOIF: true}, equals(native32(0)...)}}
 }
 
+// wayBackBy asks for packets to whose source this host routes by a link of a set.
+func wayBackBy(set string) statement {
+	return statement{"fib saddr oifname @" + set, []expr.Any{&expr.Fib{Register: 1, FlagSADDR: true, ResultOIFNAME: true}, &expr.Lookup{SourceRegister: 1, SetName: set}}}
+}
+
 // syn asks for the packets that open a TCP connection.
 func syn() statement {
 	return statement{"tcp flags & (syn | rst) == syn", []expr.Any{
