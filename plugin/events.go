@@ -153,11 +153,13 @@ func (s *server) endEvents() {
 // tellEnd adds the event of a node that ended, if users have to do with that. What was before goes with the state.
 func (s *server) tellEnd(reason error) {
 	text := ""
+	var move underlay.Move
 	switch {
 	case errors.Is(reason, errRotated):
 		text = "the cluster's key was replaced"
-	case errors.Is(reason, underlay.ErrMoved):
-		text = "this host's address changed: isthmus starts again"
+	case errors.As(reason, &move):
+		tellMove(s.history, s.log, move)
+		return
 	case errors.Is(reason, errAdopted):
 		text = "this machine goes on as the host whose state it has, by isthmus adopt"
 	case errors.Is(reason, errReset):

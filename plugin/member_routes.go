@@ -55,7 +55,9 @@ func (r *memberRoutes) Routes(ctx context.Context) ([]netip.Prefix, error) {
 			if r.answers == nil {
 				r.answers = map[cluster.HostID][]netip.Prefix{}
 			}
-			r.answers[m.ID] = routes
+			// A default route in parts, as VPNs make it, takes no subnet from other hosts. This host's own has to count: its
+			// engine would refuse one pool after the other (requestPoolHelper in libnetwork).
+			r.answers[m.ID] = slices.DeleteFunc(routes, func(p netip.Prefix) bool { return p.Bits() < 4 })
 		})
 	}
 	wg.Wait()

@@ -134,6 +134,7 @@ func (n *node) Run(ctx context.Context) error {
 		"path prober":      n.paths.Run,
 		"relays":           n.relays.Run,
 		"router":           n.router.Run,
+		"detour":           n.detour().Run,
 		"address probe":    n.rival.Run,
 		"names":            n.runNames,
 		"removed networks": n.forgetRemoved,

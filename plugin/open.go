@@ -41,8 +41,11 @@ func openNode(cfg config.Config, k kernel.Kernel, to sockets, u kernel.UnderlayL
 	n := &node{cfg: cfg, kernel: k, engine: engine.New(engineSocket(cfg)), log: log, end: make(chan error, 1), passes: passes{passed: make(chan struct{}, 1)}}
 	n.underlay = &underlay.Watch{
 		Kernel: k, How: cfg.Advertise, State: cfg.State, Every: underlay.Every, Now: u, Log: log,
-		Changed: func(u kernel.UnderlayLink) { n.driver.SetUnderlay(u.Addr, u.MTU) },
-		Found:   func(ctx context.Context, u kernel.UnderlayLink) { n.gossip.SetInfo(n.info(ctx, u)) },
+		Changed: func(m underlay.Move) {
+			n.driver.SetUnderlay(m.To.Addr, m.To.MTU)
+			tellMove(n.history, log, m)
+		},
+		Found: func(ctx context.Context, u kernel.UnderlayLink) { n.gossip.SetInfo(n.info(ctx, u)) },
 	}
 	for _, open := range []func() error{
 		n.openState,

@@ -120,7 +120,7 @@ func (s *server) runNodes(ctx context.Context) error {
 		err := s.runNode(ctx)
 		s.tellEnd(err)
 		switch {
-		case errors.Is(err, underlay.ErrMoved), errors.Is(err, errAdopted):
+		case errors.As(err, new(underlay.Move)), errors.Is(err, errAdopted):
 			continue
 		case errors.Is(err, errRotated):
 			s.rotated = true
@@ -185,6 +185,9 @@ func (s *server) open(ctx context.Context, k kernel.Kernel) (*node, error) {
 	u, err := underlay.Find(ctx, k, s.cfg.Advertise, last)
 	switch {
 	case err == nil && u != last:
+		if known {
+			tellMove(s.history, s.log, underlay.Found(s.cfg.Advertise, last, u))
+		}
 		if err := underlay.Store(s.cfg.State, u); err != nil { // as on a full disk
 			s.log.WithError(err).Warn("the underlay will be looked up at the next start")
 		}

@@ -8,11 +8,15 @@ import (
 	"slices"
 	"time"
 
+	"github.com/sirupsen/logrus"
+
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/transport"
 	"github.com/isthmus-net/isthmus/plugin/config"
+	"github.com/isthmus-net/isthmus/plugin/events"
+	"github.com/isthmus-net/isthmus/plugin/report"
 	"github.com/isthmus-net/isthmus/plugin/underlay"
 )
 
@@ -27,9 +31,31 @@ func (n *node) routerWatch() *underlay.Router {
 			return slices.ContainsFunc(n.driver.Held(), func(h driver.Held) bool { return !h.Encrypted && !h.LAN })
 		},
 		Moved: func(u kernel.UnderlayLink) {
-			n.stop(errors.Join(underlay.ErrMoved, underlay.Store(n.cfg.State, u)))
+			n.stop(errors.Join(underlay.Routed(n.underlay.Current(), u), underlay.Store(n.cfg.State, u)))
 		},
 		Log: n.logOf("router"),
+	}
+}
+
+func (n *node) detour() *underlay.Detour {
+	return &underlay.Detour{
+		Kernel: n.kernel, Self: n.id, Off: n.cfg.Advertise != (config.Advertise{}),
+		Now: n.underlay.Current, Members: n.gossip.Members, Entries: n.joinEntries, Reaches: n.transport.Reaches,
+		Moved: func(m underlay.Move) {
+			if err := underlay.Store(n.cfg.State, m.To); err != nil { // the next node would have the old one again
+				n.log.WithError(err).WithField("address", m.To.Addr).Warn("this host cannot change over to the address that others answer")
+				return
+			}
+			n.stop(m)
+		},
+	}
+}
+
+// tellMove says what changed the underlay.
+func tellMove(history *events.Log, log logrus.FieldLogger, m underlay.Move) {
+	if m.Shows() {
+		log.Warn(m.Error())
+		history.Add(report.Event{Kind: "plugin", Text: m.Error()})
 	}
 }
 

@@ -78,6 +78,8 @@ type Kernel interface {
 	// LinkTowards describes the link by which the host reaches an address: by default the link of
 	// the default route, and for an address of the host the link that has it.
 	LinkTowards(ctx context.Context, to netip.Addr) (UnderlayLink, error)
+	// DefaultRouteBy describes a link as LinkTowards would if no other one had a default route. It fails if this one has none.
+	DefaultRouteBy(ctx context.Context, link string) (UnderlayLink, error)
 	// Destinations lists the prefixes that the tables main and local route, sorted, without
 	// default routes and link-local ones. A new pool must not overlap them.
 	Destinations(ctx context.Context) ([]netip.Prefix, error)

@@ -61,6 +61,23 @@ func (t *Transport) Dial(ctx context.Context, to netip.AddrPort, p Protocol) (*C
 	return nil, failed
 }
 
+// Reaches reports whether another host answers what this one sends from one of its addresses. It takes a handshake: some VPNs
+// accept every connection themselves.
+func (t *Transport) Reaches(ctx context.Context, from netip.Addr, to netip.AddrPort) bool {
+	ctx, cancel := context.WithTimeout(ctx, handshakeTime)
+	defer cancel()
+	c, err := t.openBy(ctx, func(ctx context.Context) (net.Conn, error) {
+		d := net.Dialer{Control: tuneTCP, LocalAddr: net.TCPAddrFromAddrPort(netip.AddrPortFrom(from, 0))}
+		d.SetMultipathTCP(false)
+		return d.DialContext(ctx, "tcp", unmap(to).String())
+	}, RPC)
+	if err != nil {
+		return false
+	}
+	defer c.Close()
+	return c.Peer() != t.host
+}
+
 // open tries all ways to a host.
 func (t *Transport) open(ctx context.Context, to netip.AddrPort, p Protocol) (*Conn, error) {
 	err := error(&fault{Unreachable, "it is behind a router, and no host is known that passes on what is for it", nil})

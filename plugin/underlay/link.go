@@ -3,7 +3,6 @@ package underlay
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"net"
 	"net/netip"
@@ -31,6 +30,10 @@ func Find(ctx context.Context, k kernel.Kernel, how config.Advertise, was kernel
 	if was.Relayed() {
 		direct := was
 		direct.Addr, direct.Inside, direct.Router, direct.Forwarded = was.Inside, netip.Addr{}, netip.Addr{}, false
+		// Others know it by no address of its own, and it sends from that of the best route.
+		if best, err := k.LinkTowards(ctx, netip.Addr{}); err == nil && best.Name != was.Name && best.Addr.Is4() {
+			direct = best
+		}
 		u, err := Find(ctx, k, how, direct)
 		if err == nil && how == (config.Advertise{}) { // else the user says how it is reached
 			u.Addr, u.Inside, u.Router, u.Forwarded = was.Addr, u.Addr, was.Router, true
@@ -38,23 +41,7 @@ func Find(ctx context.Context, k kernel.Kernel, how config.Advertise, was kernel
 		return u, err
 	}
 	if how == (config.Advertise{}) {
-		u, err := k.LinkTowards(ctx, netip.Addr{})
-		if err != nil {
-			return kernel.UnderlayLink{}, fmt.Errorf("find the underlay by the default route: %w; set ADVERTISE where there is none", err)
-		}
-		if !u.Addr.IsValid() {
-			return kernel.UnderlayLink{}, errors.New("find the underlay by the default route: there is none yet; set ADVERTISE where there never is")
-		}
-		if !current.IsValid() {
-			return u, nil
-		}
-		if current.Is4() && u.Addr.Is6() { // the other hosts are not reached from there
-			return kernel.UnderlayLink{}, fmt.Errorf("find the underlay by the default route: the one of %s is gone; if this host is to change over to %s, set ADVERTISE", current, u.Addr)
-		}
-		if now, err := k.LinkTowards(ctx, current); err == nil && now.Addr == current && now.Name == u.Name {
-			u.Addr = current // the newest address of IPv6 is the first
-		}
-		return u, nil
+		return unadvertised(ctx, k, was)
 	}
 	links, err := hostLinks()
 	if err != nil {
@@ -62,7 +49,7 @@ func Find(ctx context.Context, k kernel.Kernel, how config.Advertise, was kernel
 	}
 	u, err := pick(how, links, current)
 	if err != nil && how.Addr.IsValid() {
-		via, failed := k.LinkTowards(ctx, netip.Addr{})
+		via, failed := wayOut(ctx, k, was)
 		if failed != nil || !behindRouter(via.Addr, how.Addr) {
 			return u, err
 		}
@@ -73,7 +60,7 @@ func Find(ctx context.Context, k kernel.Kernel, how config.Advertise, was kernel
 		return u, err
 	}
 	// An address of the host and of no link: packets leave by the link of the default route.
-	via, err := k.LinkTowards(ctx, netip.Addr{})
+	via, err := wayOut(ctx, k, was)
 	switch {
 	case err == nil:
 		u.Name, u.MTU, u.MAC = via.Name, via.MTU, via.MAC

@@ -112,6 +112,14 @@ func (a addressed) LinkTowards(_ context.Context, to netip.Addr) (kernel.Underla
 	return u, nil
 }
 
+func (a addressed) Links(context.Context) ([]kernel.Device, error) {
+	l := kernel.Device{Name: "eth0", MTU: 1500, Up: true}
+	for _, addr := range a.addrs {
+		l.Addrs = append(l.Addrs, netip.MustParsePrefix(addr+"/24"))
+	}
+	return []kernel.Device{l}, nil
+}
+
 // The address in use is kept as long as the host has it, and its family longer.
 func TestFindUnderlayAgain(t *testing.T) {
 	for _, c := range []struct{ now, current, want string }{

@@ -13,9 +13,6 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/config"
 )
 
-// ErrMoved ends a node that has to begin anew with another address.
-var ErrMoved = errors.New("the underlay address changed")
-
 // Every is how often a Watch looks.
 const Every = 2 * time.Second
 
@@ -29,7 +26,7 @@ type Watch struct {
 	How     config.Advertise
 	State   string                                     // directory
 	Every   time.Duration                              // how often to look
-	Changed func(kernel.UnderlayLink)                  // another link or MTU
+	Changed func(Move)                                 // another link or MTU
 	Found   func(context.Context, kernel.UnderlayLink) // the same address as before, after each look
 	Log     logrus.FieldLogger
 
@@ -50,8 +47,7 @@ func (w *Watch) Run(ctx context.Context) error {
 		case err != nil:
 		case u.Addr != was.Addr:
 			if moved++; moved == movedTwice {
-				w.Log.WithField("was", was.Addr).WithField("is", u.Addr).Warn("the underlay address changed")
-				return errors.Join(ErrMoved, Store(w.State, u))
+				return errors.Join(Found(w.How, was, u), Store(w.State, u))
 			}
 		default:
 			moved = 0
@@ -70,10 +66,10 @@ func (w *Watch) Run(ctx context.Context) error {
 
 func (w *Watch) set(u kernel.UnderlayLink) {
 	w.mu.Lock()
+	was := w.Now
 	w.Now = u
 	w.mu.Unlock()
-	w.Log.WithField("link", u.Name).WithField("mtu", u.MTU).Info("the underlay link changed")
-	w.Changed(u)
+	w.Changed(Found(w.How, was, u))
 	if err := Store(w.State, u); err != nil {
 		w.Log.WithError(err).Warn("the underlay will be looked up at the next start")
 	}

@@ -154,6 +154,14 @@ func (f *Fake) LinkTowards(ctx context.Context, to netip.Addr) (kernel.UnderlayL
 	return f.underlay, f.fails(ctx, "underlay "+to.String())
 }
 
+func (f *Fake) DefaultRouteBy(ctx context.Context, link string) (kernel.UnderlayLink, error) {
+	u, err := f.LinkTowards(ctx, netip.Addr{})
+	if err == nil && u.Name != link {
+		return kernel.UnderlayLink{}, fmt.Errorf("%s has no default route", link)
+	}
+	return u, err
+}
+
 func (f *Fake) Destinations(ctx context.Context) ([]netip.Prefix, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()

@@ -47,6 +47,23 @@ func (k *Kernel) linkTowards(ctx context.Context, to netip.Addr) (kernel.Underla
 		}
 		return k.describeLink(ctx, routeIndex(routes[0]), addrOf(routes[0].Src), routes[0].MTU, to)
 	}
+	return k.defaultRoute(ctx, 0)
+}
+
+// DefaultRouteBy implements Kernel.
+func (k *Kernel) DefaultRouteBy(ctx context.Context, link string) (u kernel.UnderlayLink, err error) {
+	l, err := k.handle.LinkByName(link)
+	if err == nil {
+		u, err = k.defaultRoute(ctx, l.Attrs().Index)
+	}
+	if err != nil {
+		return u, fmt.Errorf("find default route by %s: %w", link, err)
+	}
+	return u, nil
+}
+
+// defaultRoute describes the link of the best one, IPv4 before IPv6, among those by a link; 0: by any.
+func (k *Kernel) defaultRoute(ctx context.Context, by int) (kernel.UnderlayLink, error) {
 	for _, family := range []int{netlink.FAMILY_V4, netlink.FAMILY_V6} {
 		routes, err := k.routes(ctx, family, unix.RT_TABLE_MAIN)
 		if err != nil && !isNoFamily(err) {
@@ -54,7 +71,7 @@ func (k *Kernel) linkTowards(ctx context.Context, to netip.Addr) (kernel.Underla
 		}
 		routes = slices.DeleteFunc(routes, func(r netlink.Route) bool {
 			// One that a router gave by BGP stands on the underlay, and does not say where that is.
-			return !isDefault(r) || r.Type != unix.RTN_UNICAST || r.Protocol == kernel.Protocol
+			return !isDefault(r) || r.Type != unix.RTN_UNICAST || r.Protocol == kernel.Protocol || by != 0 && routeIndex(r) != by
 		})
 		if len(routes) == 0 {
 			continue
