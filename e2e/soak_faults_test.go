@@ -26,13 +26,12 @@ type fault struct {
 // undoes it. ISTHMUS_FAULTS names the kinds, as move,prune; all without it.
 func (k *soaker) harm(ctx context.Context, r *rand.Rand) {
 	faults := k.faultsOf(ctx, r)
-	if atLength(true, false) { // each of them takes longer than a short soak
-		faults = slices.DeleteFunc(faults, func(f fault) bool {
-			return slices.Contains([]string{"engine-off", "same-names", "prune", "move"}, f.name)
-		})
-	}
 	if only := os.Getenv("ISTHMUS_FAULTS"); only != "" {
 		faults = slices.DeleteFunc(faults, func(f fault) bool { return !slices.Contains(strings.Split(only, ","), f.name) })
+	} else if atLength(true, false) { // each of them takes longer than a short soak
+		faults = slices.DeleteFunc(faults, func(f fault) bool {
+			return slices.Contains([]string{"engine-off", "same-names", "prune", "move", "vpn", "strict", "programs", "limits"}, f.name)
+		})
 	}
 	var round []int
 	for ctx.Err() == nil {
@@ -140,6 +139,10 @@ func (k *soaker) faultsOf(ctx context.Context, r *rand.Rand) []fault {
 		{"same-names", true, func() error { return k.sameNames(draw(3)) }},
 		{"prune", true, func() error { return k.prune(draw(2)) }},
 		{"move", true, func() error { return k.move(r) }},
+		{"vpn", true, func() error { return k.talking(draw(2), func(c talkers) error { return k.vpn(c, r, rest) }) }},
+		{"strict", true, func() error { return k.talking(draw(2), talkers.strict) }},
+		{"programs", true, func() error { return k.talking(draw(2), talkers.programs) }},
+		{"limits", true, func() error { return k.talking(draw(2), talkers.limits) }},
 		{"full", true, func() error { return k.fill(draw(3)) }},
 		{"set-back", true, func() error { return k.setBack(draw(1)[0], rest) }},
 		{"old-disk", true, func() error { return k.oldDisk(ctx, r) }},

@@ -47,6 +47,7 @@ func main() {
 		command("sniff", "Print the labels of such packets that arrive, as plain lines", new(sniffer)),
 		command("ra IFACE PREFIX", "Send one IPv6 router advertisement, of a prefix for addresses without state", new(advertisement)),
 		program.Command("programs", "Print the programs that are attached to links", programs),
+		program.Command("bystander LINK...", "Keep programs at links that pass every packet on, until the input ends", bystander),
 		program.Command("record", "Print each change of links and forwarding entries with its time, missing none", record),
 		program.Command("idle", "Print each time that this process had to wait for a CPU or the disk", idle)))
 }
