@@ -1,0 +1,192 @@
+package twin
+
+import (
+	"bytes"
+	"cmp"
+	"errors"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"net"
+	"strings"
+	"syscall"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+	"golang.org/x/sys/unix"
+)
+
+// Forgotten is after how long hosts should forget a connection whose data nobody acknowledged. Linux takes five minutes.
+const Forgotten = 15 * time.Second
+
+// A Play is a way to use TCP that has to work behind any firewall which minds states.
+type Play struct {
+	Name string
+	Do   func(Pair, *rand.Rand) error
+}
+
+// Plays are all.
+var Plays = []Play{
+	{"segments", Pair.segments}, {"port-again", Pair.portAgain}, {"half-closed", Pair.halfClosed}, {"idle", Pair.idle},
+	{"closed-window", Pair.closedWindow}, {"short-and-long", Pair.shortAndLong}, {"ftp", Pair.ftp},
+}
+
+// pump sends so many bytes in writes of many sizes, and compares what arrives.
+func (p Pair) pump(from, to *net.TCPConn, size int, r *rand.Rand) error {
+	seed, sizes := [32]byte{byte(r.Int())}, rand.New(rand.NewPCG(r.Uint64(), 0))
+	go func() {
+		data, b := rand.NewChaCha8(seed), make([]byte, 1<<16)
+		for left := size; left > 0; {
+			n, _ := data.Read(b[:min(left, []int{1, 100, 1448, 9000, len(b)}[sizes.IntN(5)])])
+			if _, err := from.Write(b[:n]); err != nil {
+				return // and it does not arrive
+			}
+			left -= n
+		}
+	}()
+	data, got, want := rand.NewChaCha8(seed), make([]byte, 1<<16), make([]byte, 1<<16)
+	for have := 0; have < size; {
+		_ = to.SetReadDeadline(time.Now().Add(p.Patience))
+		n, err := to.Read(got)
+		if _, _ = data.Read(want[:n]); err != nil || !bytes.Equal(got[:n], want[:n]) {
+			return fmt.Errorf("after %d of %d bytes: %w", have, size, cmp.Or(err, errors.New("others arrive")))
+		}
+		have += n
+	}
+	return nil
+}
+
+func (p Pair) bothWays(c connection, size int, r *rand.Rand) error {
+	if err := p.pump(c.client, c.server, size, r); err != nil {
+		return err
+	}
+	return p.pump(c.server, c.client, size, r)
+}
+
+// busy makes a connection that has carried enough for the fast path, and ends it after fn.
+func (p Pair) busy(port int, r *rand.Rand, fn func(connection) error, options ...option) error {
+	c, err := p.connect(port, port, options...)
+	if err != nil {
+		return err
+	}
+	defer c.abort()
+	if err := p.bothWays(c, 8<<20, r); err != nil || fn == nil {
+		return err
+	}
+	return fn(c)
+}
+
+// ends waits until a socket is told so.
+func (p Pair) ends(c *net.TCPConn, by error) error {
+	_ = c.SetReadDeadline(time.Now().Add(p.Patience))
+	if _, err := c.Read(make([]byte, 1)); !errors.Is(err, by) {
+		return fmt.Errorf("not %v, but %v", by, err)
+	}
+	return nil
+}
+
+func (p Pair) segments(r *rand.Rand) error {
+	for _, mss := range []int{536, 900, 0} {
+		if err := p.busy(0, r, nil, option{unix.SOL_TCP, unix.TCP_MAXSEG, mss}); err != nil {
+			return fmt.Errorf("MSS %d: %w", mss, err)
+		}
+	}
+	return nil
+}
+
+// portAgain uses the same ports at once, after either side reset the connection.
+func (p Pair) portAgain(r *rand.Rand) error {
+	port := 21000 + r.IntN(1000)
+	for n := range 4 {
+		if err := p.busy(port, r, func(c connection) error {
+			if n%2 == 1 {
+				c.client, c.server = c.server, c.client
+			}
+			return errors.Join(c.client.SetLinger(0), c.client.Close(), p.ends(c.server, syscall.ECONNRESET))
+		}); err != nil {
+			return fmt.Errorf("connection %d: %w", n+1, err)
+		}
+	}
+	return nil
+}
+
+func (p Pair) halfClosed(r *rand.Rand) error {
+	return p.busy(0, r, func(c connection) error {
+		return errors.Join(c.client.CloseWrite(), p.ends(c.server, io.EOF), p.pump(c.server, c.client, 5<<20, r), c.server.CloseWrite(), p.ends(c.client, io.EOF))
+	})
+}
+
+func (p Pair) idle(r *rand.Rand) error {
+	var all errgroup.Group
+	for range 6 {
+		r := rand.New(rand.NewPCG(r.Uint64(), 0))
+		all.Go(func() error {
+			return p.busy(0, r, func(c connection) error {
+				time.Sleep(Forgotten + time.Second) // the silence is what is played
+				return p.bothWays(c, 1000, r)
+			})
+		})
+	}
+	return all.Wait()
+}
+
+// closedWindow has a receiver that reads nothing for a while.
+func (p Pair) closedWindow(r *rand.Rand) error {
+	return p.busy(0, r, func(c connection) error {
+		_ = c.client.SetWriteDeadline(time.Now().Add(2 * time.Second))
+		n, _ := c.client.Write(make([]byte, 64<<20))
+		_ = c.server.SetReadDeadline(time.Now().Add(3 * p.Patience))
+		_, err := io.CopyN(io.Discard, c.server, int64(n))
+		return errors.Join(err, c.client.SetWriteDeadline(time.Time{}), p.bothWays(c, 4<<20, r))
+	})
+}
+
+func (p Pair) shortAndLong(r *rand.Rand) error {
+	var all errgroup.Group
+	other := rand.New(rand.NewPCG(r.Uint64(), 0))
+	all.Go(func() error { return p.busy(0, other, nil) })
+	all.Go(func() error {
+		for range 100 {
+			c, err := p.connect(0, 0)
+			if err != nil {
+				return err
+			}
+			if err := errors.Join(p.bothWays(c, 3000, r), c.client.Close(), p.ends(c.server, io.EOF), c.server.Close()); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+	return all.Wait()
+}
+
+// ftp announces ports from 20000 to 20999, to which a firewall lets pass only what its helper saw announced.
+func (p Pair) ftp(r *rand.Rand) error {
+	c, err := p.connect(0, 21)
+	if err != nil {
+		return err
+	}
+	defer c.abort()
+	say := func(from, to *net.TCPConn, line string) error {
+		_ = to.SetReadDeadline(time.Now().Add(p.Patience))
+		_, err := io.WriteString(from, line+"\r\n")
+		_, failed := io.ReadFull(to, make([]byte, len(line)+2))
+		return errors.Join(err, failed)
+	}
+	for n, first := 0, 20000+r.IntN(800); n < 150; n++ {
+		port := first + n
+		ask, answer := "EPSV", fmt.Sprintf("229 Entering Extended Passive Mode (|||%d|)", port)
+		if p.B.IP.Is4() {
+			ask, answer = "PASV", fmt.Sprintf("227 Entering Passive Mode (%s,%d,%d).", strings.ReplaceAll(p.B.IP.String(), ".", ","), port/256, port%256)
+		}
+		if err := errors.Join(say(c.server, c.client, "200 OK"), say(c.client, c.server, ask), say(c.server, c.client, answer)); err != nil {
+			return err
+		}
+		data, err := p.connect(0, port)
+		if err != nil {
+			return fmt.Errorf("file %d: %w", n+1, err)
+		}
+		data.abort()
+	}
+	return nil
+}

@@ -1,0 +1,283 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"net/netip"
+	"os"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/isthmus-net/isthmus/e2e/lab"
+	"github.com/isthmus-net/isthmus/e2e/twin"
+)
+
+// TestTwins: whatever is sent, and whatever people do to the hosts, the same arrives in a network as in its twin with fast=off.
+// It plays each change once. With ISTHMUS_SOAK it goes on for so long, with several at once. ISTHMUS_SEED plays a run again, and
+// -run TestTwins/length only what has that name.
+func TestTwins(t *testing.T) {
+	t.Parallel()
+	seed, err := strconv.ParseUint(cmp.Or(os.Getenv("ISTHMUS_SEED"), atLength("1", fmt.Sprint(time.Now().Unix()))), 10, 64)
+	if err != nil {
+		t.Fatalf("ISTHMUS_SEED: %v", err)
+	}
+	t.Logf("ISTHMUS_SEED=%d", seed)
+	w, r := newTwins(t), rand.New(rand.NewPCG(seed, 0))
+	end := time.Now().Add(atLength(0, soakTime(t)))
+	for deck := 0; deck == 0 || time.Now().Before(end); deck++ {
+		for _, p := range w.deck(r, min(deck, 2)) {
+			if deck == 0 || time.Now().Before(end) {
+				t.Run(p.name, p.do)
+			}
+		}
+	}
+}
+
+var twinModes = [][2]string{
+	{"gw", "-o mode=host-gw"}, {"routed", "-o mode=routed"}, {"vxlan", "-o attach=macvlan"}, {"bridge", "-o attach=bridge"},
+	{"gw-encrypted", "-o mode=host-gw -o encrypt=wireguard"}, {"vxlan-encrypted", "-o encrypt=wireguard"},
+}
+
+type twins struct {
+	*routes
+	networks  []string // each is followed by its twin
+	sandboxes map[*box]string
+}
+
+func newTwins(t *testing.T) *twins {
+	w := &twins{routes: &routes{site: newSite(t, lab.Config{Hosts: 2}), boxes: map[string][]*box{}}, sandboxes: map[*box]string{}}
+	w.forwardIPv6(t)
+	w.typed(t, 0, "sysctl -w net.ipv6.conf.eth0.keep_addr_on_down=1 net.netfilter.nf_conntrack_acct=1")
+	for _, mode := range twinModes {
+		for _, fast := range []string{"auto", "off"} {
+			name := mode[0] + "-" + fast
+			w.create(t, name, fmt.Sprintf("--subnet 10.66.%[1]d.0/24 --ipv6 --subnet fd66:%[1]d::/64 %s -o fast=%s", len(w.networks), mode[1], fast))
+			w.networks = append(w.networks, name)
+			for _, b := range w.boxes[name] {
+				w.locate(t, b)
+			}
+		}
+	}
+	return w
+}
+
+func (w *twins) locate(t *testing.T, b *box) {
+	w.sandboxes[b] = strings.TrimPrefix(strings.TrimSpace(docker(t, b.host, "inspect", "-f", "{{.NetworkSettings.SandboxKey}}", b.name)), "/var")
+}
+
+func (w *twins) pair(network string, six bool) twin.Pair {
+	end := func(b *box) twin.End {
+		return twin.End{Sandbox: b.host.Path(w.sandboxes[b]), IP: netip.MustParseAddr(map[bool]string{false: b.ip4, true: b.ip6}[six])}
+	}
+	return twin.Pair{A: end(w.boxes[network][0]), B: end(w.boxes[network][1]), Patience: patient(15 * time.Second)}
+}
+
+// typed runs commands on a host, or with 0 on both.
+func (w *twins) typed(t *testing.T, host int, commands string) {
+	t.Helper()
+	each(t, w.Hosts(), func(h *lab.Host) error {
+		if host != 0 && host != h.Index {
+			return nil
+		}
+		b, sandboxes := "b=", "sandboxes="
+		for _, boxes := range w.boxes {
+			b += " " + boxes[1].ip4 + " " + boxes[1].ip6
+			sandboxes += " " + w.sandboxes[boxes[h.Index-1]]
+		}
+		_, err := h.Exec(t.Context(), "env", b, sandboxes, "peer="+w.Host(3-h.Index).IP().String(), "sh", "-ec", twinShell+commands)
+		return err
+	})
+}
+
+// deck has each play and each change once, in any order; a change with up to so many others.
+func (w *twins) deck(r *rand.Rand, others int) (parts []part) {
+	own := func() *rand.Rand { return rand.New(rand.NewPCG(r.Uint64(), 0)) } // whichever parts are left out
+	for _, play := range twin.Plays {
+		r := own()
+		parts = append(parts, part{play.Name, func(t *testing.T) { w.play(t, play, r) }})
+	}
+	all := twinChanges()
+	for _, first := range all {
+		changes, name, r := []twinChange{first}, first.name, own()
+		for _, i := range r.Perm(len(all))[:others] {
+			if c := all[i]; (first.traits|c.traits)&alone == 0 && c.name != first.name {
+				changes, name = append(changes, c), name+"+"+c.name
+			}
+		}
+		parts = append(parts, part{name, func(t *testing.T) { w.round(t, changes, r) }})
+	}
+	r.Shuffle(len(parts), func(i, j int) { parts[i], parts[j] = parts[j], parts[i] })
+	return append([]part{{"carried", w.areTwins}}, parts...)
+}
+
+// areTwins: of each pair, one takes the fast path and the other does not.
+func (w *twins) areTwins(t *testing.T) {
+	carried := func() int {
+		var s struct{ Fast struct{ Out int } }
+		if err := decode(lab.Must(t)(isthmus(t.Context(), w.Host(1), "status", "--json")), &s); err != nil {
+			t.Fatal(err)
+		}
+		return s.Fast.Out
+	}
+	for i, network := range w.networks {
+		s := w.stream(t, network, false)
+		eventually(t, 90*time.Second, func() error {
+			before := carried()
+			s.Look()
+			if n := carried() - before; n > 100 != (i%2 == 0) {
+				return fmt.Errorf("%s: %d packets took the fast path", network, n)
+			}
+			return nil
+		})
+		s.Stop()
+	}
+}
+
+func (w *twins) stream(t *testing.T, network string, six bool) *twin.Stream {
+	s, err := twin.Start(w.pair(network, six))
+	if err != nil {
+		t.Fatalf("%s: %v", network, err)
+	}
+	t.Cleanup(s.Stop)
+	return s
+}
+
+// play has to work in both twins, behind the firewall: of a network whose connections hosts track, and of one more.
+func (w *twins) play(t *testing.T, play twin.Play, r *rand.Rand) {
+	w.typed(t, 0, twinFirewall.do)
+	defer w.typed(t, 0, twinFirewall.undo)
+	var all sync.WaitGroup
+	for _, mode := range []int{r.IntN(2), 2 + r.IntN(len(twinModes)-2)} {
+		six, seed := r.IntN(2) == 0, r.Uint64()
+		for _, network := range w.networks[2*mode:][:2] {
+			all.Go(func() {
+				if err := play.Do(w.pair(network, six), rand.New(rand.NewPCG(seed, 0))); err != nil {
+					t.Errorf("%s: %v", network, err)
+				}
+			})
+		}
+	}
+	all.Wait()
+}
+
+// twinRound has a stream in each network.
+type twinRound struct {
+	*twins
+	streams []*twin.Stream
+	six     []bool // by mode
+	mode    int    // whose containers change
+}
+
+// round compares the twins before some changes, while they hold, and after them.
+func (w *twins) round(t *testing.T, changes []twinChange, r *rand.Rand) {
+	round := twinRound{twins: w, mode: r.IntN(len(twinModes))}
+	w.typed(t, 0, "inside 'ip route flush cache; ip -6 route flush cache'") // what an earlier round taught of the path
+	if r.IntN(3) > 0 {
+		t.Log("behind the firewall")
+		w.typed(t, 0, twinFirewall.do)
+		defer w.typed(t, 0, twinFirewall.undo)
+	}
+	for i, network := range w.networks {
+		if i%2 == 0 {
+			round.six = append(round.six, r.IntN(2) == 0)
+		}
+		round.streams = append(round.streams, w.stream(t, network, round.six[i/2]))
+	}
+	var traits twinTraits
+	for _, c := range changes {
+		traits |= c.traits
+	}
+	before := round.agree(t, "before", 1, time.Minute, twinsFlow)
+
+	begun := time.Now()
+	for _, c := range changes {
+		round.change(t, c, c.do)
+	}
+	within, same := 3*time.Second, twin.Seen.Differences
+	if traits&unannounced != 0 {
+		within = 30 * time.Second
+	}
+	if traits&byChance != 0 {
+		same = twinsShare
+	}
+	during := round.agree(t, "meanwhile", 2, within, same)
+	if traits&harmless == 0 && slices.EqualFunc(before, during, func(a, b twin.Seen) bool { return a.Differences(b) == nil }) {
+		t.Error("the change made no difference in any network")
+	}
+
+	for _, c := range slices.Backward(changes) {
+		round.change(t, c, c.undo)
+	}
+	round.agree(t, "afterwards", 1, within+2*time.Since(begun), twin.Seen.Differences) // TCP waits as long as it was cut off
+}
+
+// twinsFlow also asks that all arrives which has hops enough.
+func twinsFlow(fast, plain twin.Seen) []string {
+	if !plain.TCP || plain.Share() < 88 {
+		return []string{fmt.Sprintf("by the plain path: %v", plain)}
+	}
+	return fast.Differences(plain)
+}
+
+func twinsShare(fast, plain twin.Seen) []string {
+	if a, b := fast.Share(), plain.Share(); max(a, b)-min(a, b) > 15 {
+		return []string{fmt.Sprintf("%d and %d %% arrive", a, b)}
+	}
+	return nil
+}
+
+func (r twinRound) change(t *testing.T, c twinChange, commands string) {
+	if c.traits&ofContainer == 0 {
+		r.typed(t, c.host, commands)
+		return
+	}
+	for i := 2 * r.mode; i < 2*r.mode+2; i++ {
+		b := r.boxes[r.networks[i]][1]
+		addresses, sandbox := "--ip "+b.ip4+" --ip6 "+b.ip6, r.sandboxes[b]
+		if commands != "" {
+			r.typed(t, c.host, fmt.Sprintf("name=%s net=%s addresses='%s'; %s", b.name, b.network, addresses, commands))
+		} else { // to the other host
+			removeBoxes(t, b)
+			*b = *run(t, r.Host(3-b.host.Index), b.name, b.network, strings.Fields(addresses)...)
+		}
+		if r.locate(t, b); r.sandboxes[b] != sandbox {
+			eventually(t, 10*time.Second, func() error { return r.streams[i].Answer(r.pair(b.network, r.six[r.mode]).B) })
+		}
+	}
+}
+
+// agree waits until each network was the same as its twin so many times in a row, and returns what arrived last.
+func (r twinRound) agree(t *testing.T, when string, times int, within time.Duration, differences func(fast, plain twin.Seen) []string) []twin.Seen {
+	t.Helper()
+	seen, agreed := make([]twin.Seen, len(r.streams)), make([]int, len(twinModes))
+	for begun := time.Now(); slices.Min(agreed) < times; {
+		late := time.Since(begun) > patient(within)
+		var all sync.WaitGroup
+		for i, s := range r.streams {
+			all.Go(func() { seen[i] = s.Look() })
+		}
+		all.Wait()
+		var failed error
+		for m, mode := range twinModes {
+			if found := differences(seen[2*m], seen[2*m+1]); found == nil {
+				agreed[m]++
+			} else if agreed[m] < times {
+				agreed[m] = 0
+				failed = errors.Join(failed, fmt.Errorf("%s, IPv6 %v: %s", mode[0], r.six[m], strings.Join(found, "; ")))
+			}
+		}
+		if late && failed != nil {
+			t.Errorf("%s, with the fast path and without:\n%v", when, failed)
+			break
+		}
+	}
+	return seen
+}
