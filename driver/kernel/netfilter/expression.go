@@ -3,7 +3,6 @@ package netfilter
 import (
 	"slices"
 
-	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 )
 
@@ -92,7 +91,7 @@ func (r nftRule) meet(p packet) []outcome {
 				return each
 			}
 		default:
-			v := e.loads(p)
+			v := e.loads(p, r.table.Nftables)
 			if v == nil {
 				return each
 			}
@@ -165,14 +164,14 @@ func (e expression) acts(p packet) bool {
 }
 
 // loads is what e reads; nil if it does something else.
-func (e expression) loads(p packet) value {
+func (e expression) loads(p packet, n *Nftables) value {
 	switch {
 	case e.name == "immediate":
 		return known(e.data(unix.NFTA_IMMEDIATE_DATA)...)
 	case e.name == "payload" && e.has(unix.NFTA_PAYLOAD_DREG):
 		return p.header(e.number(unix.NFTA_PAYLOAD_BASE)).cut(int(e.number(unix.NFTA_PAYLOAD_OFFSET)), int(e.number(unix.NFTA_PAYLOAD_LEN)))
 	case e.name == "meta" && e.has(unix.NFTA_META_DREG):
-		return p.meta(e.number(unix.NFTA_META_KEY))
+		return p.meta(e.number(unix.NFTA_META_KEY), n)
 	case e.name == "ct" && e.has(unix.NFTA_CT_DREG):
 		return p.connection(e.number(unix.NFTA_CT_KEY))
 	case e.name == "fib" && e.number(unix.NFTA_FIB_RESULT) == unix.NFT_FIB_RESULT_ADDRTYPE && e.number(unix.NFTA_FIB_FLAGS) == unix.NFTA_FIB_F_DADDR:
@@ -197,16 +196,16 @@ func (p packet) header(base uint32) value {
 	return nil
 }
 
-func (p packet) meta(key uint32) value {
+func (p packet) meta(key uint32, n *Nftables) value {
 	switch key {
 	case unix.NFT_META_IIFNAME:
 		return p.link(p.In)
 	case unix.NFT_META_OIFNAME:
 		return p.link(p.Out)
 	case unix.NFT_META_IIF:
-		return p.index(p.In)
+		return p.index(n.index(p.In))
 	case unix.NFT_META_OIF:
-		return p.index(p.Out)
+		return p.index(n.index(p.Out))
 	case unix.NFT_META_PROTOCOL:
 		return p.etherType()
 	case unix.NFT_META_NFPROTO:
@@ -222,11 +221,11 @@ func (p packet) meta(key uint32) value {
 	return byPacket(allRegisters)
 }
 
-func (p packet) index(link string) value {
-	if l, err := netlink.LinkByName(link); err == nil && !p.atLink {
-		return number(uint32(l.Attrs().Index))
+func (p packet) index(link uint32) value {
+	if link == 0 || p.atLink {
+		return byFlow(4)
 	}
-	return byFlow(4)
+	return number(link)
 }
 
 func (p packet) connection(key uint32) value {

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 )
@@ -15,6 +16,8 @@ import (
 // without google/nftables, which leaves out in silence the expressions that it does not know (exprsFromBytes).
 type Nftables struct {
 	Err error // of the first request that failed: what was found since means nothing
+
+	links map[string]uint32
 }
 
 var families = map[byte]string{
@@ -23,6 +26,7 @@ var families = map[byte]string{
 
 // Chains lists those that see each packet, but for those of tables with one name.
 func (n *Nftables) Chains(but string) (chains []Chain) {
+	n.links = map[string]uint32{}
 	tables := map[string]*nftTable{}
 	for _, m := range n.ask(unix.NFT_MSG_GETCHAIN, unix.NLM_F_DUMP, unix.NFPROTO_UNSPEC) {
 		c := parse(m[nl.SizeofNfgenmsg:])
@@ -49,6 +53,18 @@ func (n *Nftables) ask(message, flags int, family byte, names ...string) [][]byt
 		n.Err = fmt.Errorf("read nftables %q: %w", names, err)
 	}
 	return answers
+}
+
+// index is that of a link, and 0 if there is none of that name.
+func (n *Nftables) index(name string) uint32 {
+	index, asked := n.links[name]
+	if !asked {
+		if l, err := netlink.LinkByName(name); err == nil {
+			index = uint32(l.Attrs().Index)
+		}
+		n.links[name] = index
+	}
+	return index
 }
 
 type nftTable struct {
