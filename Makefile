@@ -67,8 +67,8 @@ test-release: ## make release twice, and what it makes, also on emulated machine
 test-upgrade: ## three hosts from each release to this commit and back, under traffic; needs root
 	@scripts/test upgrade
 
-soak: ## ten minutes of faults on five hosts; needs root
-	@scripts/test soak
+soak: ## ten minutes of faults on five hosts, and an hour of the fast path against the plain one; needs root
+	@scripts/test soak twins
 
 nightly: ## the simulation and the log under faults, at length
 	@scripts/test nightly

@@ -118,8 +118,10 @@ func (w *twins) deck(r *rand.Rand, others int) (parts []part) {
 	return append([]part{{"carried", w.areTwins}}, parts...)
 }
 
-// areTwins: of each pair, one takes the fast path and the other does not.
+// areTwins: of each pair, one takes the fast path and the other does not, behind the firewall, too.
 func (w *twins) areTwins(t *testing.T) {
+	w.typed(t, 0, twinFirewall.do)
+	defer w.typed(t, 0, twinFirewall.undo)
 	carried := func() int {
 		var s struct{ Fast struct{ Out int } }
 		if err := decode(lab.Must(t)(isthmus(t.Context(), w.Host(1), "status", "--json")), &s); err != nil {
@@ -141,6 +143,23 @@ func (w *twins) areTwins(t *testing.T) {
 	}
 }
 
+// awaitFast waits until nothing of an earlier round keeps a network on the plain path.
+func (w *twins) awaitFast(t *testing.T) {
+	each(t, w.Hosts(), func(h *lab.Host) error {
+		return retry(30*time.Second, 200*time.Millisecond, func() error {
+			var networks []struct{ Fast string }
+			out, err := isthmus(t.Context(), h, "networks", "--json")
+			err = errors.Join(err, decode(out, &networks))
+			for _, n := range networks {
+				if n.Fast != "on" && n.Fast != "fast=off" {
+					return errors.New(n.Fast)
+				}
+			}
+			return err
+		})
+	})
+}
+
 func (w *twins) stream(t *testing.T, network string, six bool) *twin.Stream {
 	s, err := twin.Start(w.pair(network, six))
 	if err != nil {
@@ -154,6 +173,7 @@ func (w *twins) stream(t *testing.T, network string, six bool) *twin.Stream {
 func (w *twins) play(t *testing.T, play twin.Play, r *rand.Rand) {
 	w.typed(t, 0, twinFirewall.do)
 	defer w.typed(t, 0, twinFirewall.undo)
+	w.awaitFast(t)
 	var all sync.WaitGroup
 	for _, mode := range []int{r.IntN(2), 2 + r.IntN(len(twinModes)-2)} {
 		six, seed := r.IntN(2) == 0, r.Uint64()
@@ -185,6 +205,7 @@ func (w *twins) round(t *testing.T, changes []twinChange, r *rand.Rand) {
 		w.typed(t, 0, twinFirewall.do)
 		defer w.typed(t, 0, twinFirewall.undo)
 	}
+	w.awaitFast(t)
 	for i, network := range w.networks {
 		if i%2 == 0 {
 			round.six = append(round.six, r.IntN(2) == 0)
@@ -259,7 +280,7 @@ func (r twinRound) agree(t *testing.T, when string, times int, within time.Durat
 	t.Helper()
 	seen, agreed := make([]twin.Seen, len(r.streams)), make([]int, len(twinModes))
 	for begun := time.Now(); slices.Min(agreed) < times; {
-		late := time.Since(begun) > patient(within)
+		late := time.Since(begun) > min(patient(within), 4*within) // else twins agree by luck in the end
 		var all sync.WaitGroup
 		for i, s := range r.streams {
 			all.Go(func() { seen[i] = s.Look() })

@@ -52,8 +52,8 @@ type Stream struct {
 }
 
 const (
-	pace    = 20 * time.Millisecond
-	perLook = 35 // which take longer than the fast path trusts what it has learnt
+	pace    = 30 * time.Millisecond
+	perLook = 25 // which take longer than the fast path trusts what it has learnt
 )
 
 // Start begins a stream.
@@ -219,7 +219,7 @@ func (s *Stream) Look() Seen {
 	defer s.mu.Unlock()
 	s.look++
 	s.sent, s.trips, s.arrived = 0, 0, map[string]int{}
-	for s.sent < perLook+5 { // the last ones are on their way
+	for s.sent < perLook+4 { // the last ones are on their way
 		s.mu.Unlock()
 		time.Sleep(2 * pace)
 		s.mu.Lock()
