@@ -171,7 +171,12 @@ func (x *transfers) renew(t *testing.T, w width) {
 			})
 			args = strings.Fields(four)
 		}
-		x.createNetwork(t, n.name, args)
+		for _, h := range x.Hosts() {
+			eventually(t, 2*time.Minute, func() error { // an emulated machine may take longer than a call may last
+				_, err := createNetwork(t.Context(), h, n.name, args...)
+				return err
+			})
+		}
 		x.boxes[n.name] = x.oneOnEach(t, n.name)
 	}
 	for _, pair := range x.boxes {
