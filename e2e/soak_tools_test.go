@@ -8,7 +8,10 @@ import (
 	"math/rand/v2"
 	"os"
 	"strings"
+	"sync"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
@@ -33,27 +36,15 @@ type talkers struct {
 // talking does a fault to two hosts whose containers talk before and after it.
 func (k *soaker) talking(hosts []*lab.Host, fault func(talkers) error) error {
 	c := talkers{hosts: hosts, pairs: make([][2]*box, len(talkNetworks))}
-	for n, options := range talkNetworks {
-		name := fmt.Sprint("talk-", n)
-		for i, h := range hosts {
-			err := retry(wholeTime, time.Second, func() (err error) { // the host may not be over the last fault
-				if _, err = h.Docker(undisturbed, "network", "inspect", name); err != nil {
-					_, err = createNetwork(undisturbed, h, name, append(strings.Fields(options), "--subnet", fmt.Sprintf("10.169.%d.0/24", n))...)
-				}
-				if err != nil {
-					return err
-				}
-				c.pairs[n][i], err = start(undisturbed, h, name+"-"+h.Name, name,
-					"--sysctl", "net.ipv4.ip_local_port_range=40000 40003", "--sysctl", "net.ipv4.tcp_max_tw_buckets=0")
-				if err != nil {
-					h.Docker(undisturbed, "rm", "-f", name+"-"+h.Name)
-				}
-				return err
-			})
-			if err != nil {
-				return err
+	if err := k.eachTalker(c, func(n, i int) error {
+		return retry(wholeTime, time.Second, func() (err error) { // the host may not be over the last fault
+			if c.pairs[n][i], err = startTalker(hosts[i], n); err != nil {
+				k.t.Log(err)
 			}
-		}
+			return err
+		})
+	}); err != nil {
+		return err
 	}
 	if err := c.works(); err != nil {
 		return fmt.Errorf("before it: %w", err)
@@ -64,15 +55,48 @@ func (k *soaker) talking(hosts []*lab.Host, fault func(talkers) error) error {
 	if err := c.works(); err != nil {
 		return fmt.Errorf("after it: %w", err)
 	}
-	for _, pair := range c.pairs {
-		for _, b := range pair {
-			_, err := b.host.Docker(undisturbed, "rm", "-f", b.name)
-			if err := errors.Join(err, removeNetwork(b.host, b.network)); err != nil {
-				return err
+	return k.eachTalker(c, func(n, i int) error {
+		b := c.pairs[n][i]
+		_, err := b.host.Docker(undisturbed, "rm", "-f", b.name)
+		return errors.Join(err, removeNetwork(b.host, b.network))
+	})
+}
+
+// eachTalker does something for each network on both hosts. No other container comes or goes meanwhile: beside them it takes
+// minutes.
+func (k *soaker) eachTalker(c talkers, do func(network, host int) error) error {
+	var idle sync.WaitGroup
+	for i := range k.busy {
+		idle.Go(k.busy[i].Lock)
+		defer k.busy[i].Unlock()
+	}
+	idle.Wait()
+	var group errgroup.Group
+	for i := range c.hosts {
+		group.Go(func() (err error) {
+			for n := 0; n < len(c.pairs) && err == nil; n++ {
+				err = do(n, i)
 			}
+			return err
+		})
+	}
+	return group.Wait()
+}
+
+func startTalker(h *lab.Host, n int) (*box, error) {
+	network := fmt.Sprint("talk-", n)
+	if _, err := h.Docker(undisturbed, "network", "inspect", network); err != nil {
+		options := append(strings.Fields(talkNetworks[n]), "--subnet", fmt.Sprintf("10.169.%d.0/24", n))
+		if _, err := createNetwork(undisturbed, h, network, options...); err != nil {
+			return nil, err
 		}
 	}
-	return nil
+	name := network + "-" + h.Name
+	b, err := start(undisturbed, h, name, network, "--sysctl", "net.ipv4.ip_local_port_range=40000 40003", "--sysctl", "net.ipv4.tcp_max_tw_buckets=0")
+	if err != nil {
+		h.Docker(undisturbed, "rm", "-f", name)
+	}
+	return b, err
 }
 
 // works waits until no connection of a series fails, in each network.
