@@ -128,3 +128,21 @@ func TestLinuxWireGuardNewAddress(t *testing.T) {
 	a.sh("ping -c 1 -W 60 10.32.2.1")
 	b.mustReach(t, "10.32.1.1:80")
 }
+
+// Packets pass whole where the device has more than the path or the link carries, with the MTUs that plans give to routes.
+func TestLinuxWireGuardNarrowPath(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct{ link, path, device, route int }{{1500, 1400, 1440, 1328}, {1280, 1280, 1280, 1216}} {
+		a, b := encryptedPair(t)
+		a.sh("ip link set u0 mtu %d gso_max_segs 1", c.link)
+		b.sh(`nft 'add table ip narrow; add chain ip narrow in { type filter hook prerouting priority -500; }
+			add rule ip narrow in ip frag-off & 0x3fff != 0 drop; add rule ip narrow in iifname u0 meta length > %d drop'`, c.path)
+		a.want.Put(
+			kernel.Link{Name: kernel.TunnelLink, Kind: kernel.WireGuard, MTU: c.device, Port: 8476},
+			kernel.Route{Dst: prefix("10.32.2.0/24"), Dev: kernel.TunnelLink, Src: addr("10.32.1.1"), MTU: c.route},
+		)
+		apply(t, a.k, a.want)
+		a.pour(t, b, 0)
+		a.sh("ping -c 1 -W 60 -s %d %s", c.route-48, tunnelAddr(2)) // as large as the packets of an overlay
+	}
+}
