@@ -86,7 +86,13 @@ type HostAddresses interface {
 	ReleaseHostAddress(ctx context.Context, pool cluster.PoolKey, addr netip.Addr) error
 }
 
-// Config is what a Driver needs. All fields but Hosts, DHCP, Everywhere, Resolve,
+// Wire tries the paths to other hosts.
+type Wire interface {
+	// Loses reports whether packets of a size are sure not to reach a host that small ones reach.
+	Loses(ctx context.Context, to netip.AddrPort, size int) bool
+}
+
+// Config is what a Driver needs. All fields but Hosts, DHCP, Wire, Everywhere, Resolve,
 // Name, MTU and Passed are required.
 type Config struct {
 	DB         *bbolt.DB
@@ -98,6 +104,7 @@ type Config struct {
 	Addresses  Addresses
 	Hosts      HostAddresses // nil: host_access=on is refused
 	DHCP       DHCP          // nil: no pool has its addresses from a LAN's server
+	Wire       Wire          // nil: no network is refused for its paths
 	Everywhere Everywhere    // nil: everywhere=on is refused
 	// Resolve finds the addresses of machines by their names, or what of them can be found, with an error. nil: vteps= is
 	// refused.

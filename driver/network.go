@@ -90,6 +90,9 @@ func (d *Driver) createNetwork(ctx context.Context, n intent.Network) error {
 	if err := mode.Check(expected, site); err != nil {
 		return err
 	}
+	if err := d.checkPaths(ctx, expected, site.World); err != nil {
+		return err
+	}
 	if err := d.checkDHCP(n, expected.Def); err != nil {
 		return err
 	}

@@ -1,10 +1,12 @@
 package driver
 
 import (
+	"context"
 	"fmt"
 	"maps"
 	"net/netip"
 	"sync"
+	"time"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/plan"
@@ -59,4 +61,33 @@ func (u *underlay) addTo(w *plan.World) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	w.VTEP, w.MTU, w.PathMTU = u.vtep, u.mtu, maps.Clone(u.pathMTU)
+}
+
+// checkPaths refuses a network whose packets cannot become small enough for the way to those that have it. A few of them are
+// tried: if one is reached, the narrow place is not this host's.
+func (d *Driver) checkPaths(ctx context.Context, n intent.Network, w plan.World) error {
+	size, remedy := w.PathNeeded(n)
+	if size == 0 || d.cfg.Wire == nil || cluster.Relayed(w.VTEP) {
+		return nil
+	}
+	const few = 3
+	ctx, cancel := context.WithTimeout(ctx, 3*time.Second)
+	defer cancel()
+	agreed, _ := w.Registry.NetworkOf(n.Pools)
+	var names []string
+	loses := make(chan bool, few)
+	for _, host := range agreed.Holders {
+		if m := w.Member(host); len(names) < few && host != w.Host && m.State == cluster.Alive && m.Address.IsValid() && !cluster.Relayed(m.Address.Addr()) {
+			names = append(names, w.HostName(host))
+			go func() { loses <- d.cfg.Wire.Loses(ctx, m.Address, size) }()
+		}
+	}
+	narrow := len(names) > 0
+	for range names {
+		narrow = narrow && <-loses
+	}
+	if narrow {
+		return fmt.Errorf("the path to %s loses packets of %d bytes, %s", cluster.Listed(names), size, remedy)
+	}
+	return nil
 }

@@ -170,6 +170,9 @@ func (x *transfers) renew(t *testing.T, w width) {
 				return fmt.Errorf("%s is not refused for IPv6, which needs %d: %v", n.name, needs, err)
 			})
 			args = strings.Fields(four)
+		} else if w.silent > 0 && w.silent < needs && w.route == 0 && (n.overlay() || strings.Contains(n.options, "encrypt")) {
+			x.refusedForPath(t, fmt.Sprintf("--subnet 10.49.%[1]d.0/24 --ipv6 --subnet fd49:%[1]d::/64 %s", x.made, n.options), "which IPv6 needs")
+			args = strings.Fields(four)
 		}
 		for _, h := range x.Hosts() {
 			eventually(t, 2*time.Minute, func() error { // an emulated machine may take longer than a call may last
@@ -187,6 +190,22 @@ func (x *transfers) renew(t *testing.T, w width) {
 			})
 		}
 	}
+}
+
+// refusedForPath: the first host gets a network, and the second is told why it does not.
+func (s *site) refusedForPath(t *testing.T, options, why string) {
+	t.Helper()
+	s.createNetwork(t, "wide", strings.Fields(options), s.Host(1))
+	defer s.removeNetwork(t, "wide", s.Host(1))
+	eventually(t, 30*time.Second, func() error { // it may not have heard of the first one yet
+		_, err := createNetwork(t.Context(), s.Host(2), "wide", strings.Fields(options)...)
+		if err == nil {
+			s.removeNetwork(t, "wide", s.Host(2))
+		} else if strings.Contains(err.Error(), "the path to host1 loses") && strings.Contains(err.Error(), why) {
+			return nil
+		}
+		return fmt.Errorf("%s is not refused for the path: %v", options, err)
+	})
 }
 
 // arrive has 3 MB go there and back in each network. Where the width is too little for its IPv6, status has to say so.
@@ -238,7 +257,7 @@ func (x *transfers) measured(t *testing.T, carries int) {
 }
 
 // TestMTUOfThirdHost: all hosts of an overlay follow a narrow path between two of them, whose bridges would else drop the
-// frames of the others. They do so for new containers, too, and until the path is wide again.
+// frames of the others. They do so for new containers, too, and until the path is wide again. A network that cannot follow is refused.
 func TestMTUOfThirdHost(t *testing.T) {
 	t.Parallel()
 	s := newSite(t, lab.Config{Hosts: 3})
@@ -266,6 +285,11 @@ func TestMTUOfThirdHost(t *testing.T) {
 	have("1350")
 	boxes = append(boxes, run(t, s.Host(3), "late", "app"))
 	have("1350")
+	s.refusedForPath(t, "--subnet 10.49.0.0/24 -o mtu=1351", "which mtu=1351 needs")
+	s.refusedForPath(t, "--subnet 10.49.1.0/24 --ipv6 --subnet fd49::/64 -o encrypt=wireguard", "which IPv6 needs")
+	for _, h := range s.Hosts() {
+		s.createNetwork(t, "narrow", strings.Fields("--subnet 10.49.2.0/24 -o mtu=1350"), h)
+	}
 	if err := s.Heal(); err != nil {
 		t.Fatal(err)
 	}

@@ -255,6 +255,7 @@ func (n *node) openDriver() (err error) {
 		Hosts:      n.ipam,
 		DHCP:       n.dhcp,
 		Everywhere: n.everywhere,
+		Wire:       n.transport,
 		Resolve:    resolve,
 		VTEP:       u.Addr,
 		MTU:        u.MTU,

@@ -93,6 +93,18 @@ func (w World) planMTU(s *Segment, plan *Plan) {
 	}
 }
 
+// PathNeeded is what paths have to carry for a network that cannot follow them, and why, with the remedy; 0 for one that can.
+func (w World) PathNeeded(n intent.Network) (size int, why string) {
+	const remedy = ": have it carry them, or create the network on all hosts "
+	switch overlay := n.Kind() == intent.Overlay; {
+	case overlay && n.Def.MTU > 0:
+		return w.onWire(n.Def, n.Def.MTU), fmt.Sprintf("which mtu=%d needs%swith a lower MTU", n.Def.MTU, remedy)
+	case n.HasFamily(false) && (overlay || intent.Encrypted(n.Def)):
+		return w.onWire(n.Def, leastIPv6), "which IPv6 needs" + remedy + "without an IPv6 subnet"
+	}
+	return 0, ""
+}
+
 // narrowest returns what all paths between the hosts of an overlay carry, whose smallest link is given, and notes what this
 // host has to tell the others. They must agree, since a bridge drops the frames of a host with a larger MTU.
 func (w World) narrowest(s *Segment, hosts []cluster.HostID, link int) int {

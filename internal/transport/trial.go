@@ -205,14 +205,14 @@ func headers(a netip.Addr) int {
 // answer tells.
 func (t *Transport) TryMTU(ctx context.Context, to netip.AddrPort, size int) (Answer, error) {
 	to = unmap(to)
-	answer, err := t.tryMTU(ctx, to, size)
+	answer, err := t.tryMTU(ctx, to, size, neverFragment)
 	if err != nil {
 		return answer, fmt.Errorf("probe %s with a packet of %d bytes: %w", to, size, err)
 	}
 	return answer, nil
 }
 
-func (t *Transport) tryMTU(ctx context.Context, to netip.AddrPort, size int) (none Answer, _ error) {
+func (t *Transport) tryMTU(ctx context.Context, to netip.AddrPort, size int, how func(string, string, syscall.RawConn) error) (none Answer, _ error) {
 	length := size - headers(to.Addr())
 	if length <= trialShort || size > 65535 {
 		return none, fmt.Errorf("size out of range (%d to 65535)", trialShort+headers(to.Addr())+1)
@@ -222,7 +222,7 @@ func (t *Transport) tryMTU(ctx context.Context, to netip.AddrPort, size int) (no
 	hex.Decode(p.host[:], []byte(t.host))
 	datagram := p.encode(t.keys.trial)
 
-	conn, err := dial(ctx, "udp", t.addr.Addr(), to, neverFragment)
+	conn, err := dial(ctx, "udp", t.addr.Addr(), to, how)
 	if err != nil {
 		return none, err
 	}
@@ -277,6 +277,28 @@ func neverFragment(network, _ string, c syscall.RawConn) error {
 		}
 		return unix.SetsockoptInt(fd, unix.IPPROTO_IP, unix.IP_MTU_DISCOVER, unix.IP_PMTUDISC_PROBE)
 	})
+}
+
+// likeTunnels lets datagrams of IPv4 be cut into fragments, here and by routers.
+func likeTunnels(network, address string, c syscall.RawConn) error {
+	if network == "udp6" {
+		return neverFragment(network, address, c)
+	}
+	return control(c, func(fd int) error {
+		return unix.SetsockoptInt(fd, unix.IPPROTO_IP, unix.IP_MTU_DISCOVER, unix.IP_PMTUDISC_DONT)
+	})
+}
+
+// Loses reports whether a tunnel's packets of a size do not reach a peer, whole or in fragments, though small ones do before,
+// between and after them. It takes about 2 s if so, and says no where that is not sure.
+func (t *Transport) Loses(ctx context.Context, to netip.AddrPort, size int) bool {
+	const small = 576
+	for _, try := range []int{small, size, small, size, small} {
+		if _, err := t.tryMTU(ctx, unmap(to), try, likeTunnels); (err == nil) != (try == small) {
+			return false
+		}
+	}
+	return size > small
 }
 
 // FitMTU finds the largest size from low to high that TryMTU lets through,
