@@ -115,6 +115,14 @@ func TestIsolation(t *testing.T) {
 			s.awaitMembers(t, 3)
 			whoReachesWhom(t, s, all, false)
 		}},
+		{"host-without-tunnels", func(t *testing.T) { // it is kept out of them, and still reached without a route back
+			s.createNetwork(t, "bare", strings.Fields("--subnet 10.49.0.0/24 -o gateway=distributed -o nat=off"), s.Host(1))
+			b := run(t, s.Host(1), "bare", "bare")
+			eventually(t, 30*time.Second, func() error {
+				_, err := b.exec(t.Context(), "ping", "-c1", "-W2", s.Host(3).IP().String())
+				return err
+			})
+		}},
 	})
 }
 

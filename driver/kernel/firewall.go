@@ -50,7 +50,7 @@ type Pool struct {
 	Network uint32 // cluster.Network.ID; the pools of one network reach each other
 	// NAT gives what leaves the pools of the cluster the address of this host.
 	NAT bool
-	// Hosts does so with what goes to peers that are admitted (see Guard), NAT or not: they
+	// Hosts does so with what goes to other hosts (AllowVTEP, IdleVTEP), NAT or not: they
 	// would answer straight into an overlay, and this host see one direction alone.
 	Hosts bool
 	// Internal drops all that is routed between it and others, published ports

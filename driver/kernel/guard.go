@@ -13,7 +13,7 @@ type Guard struct {
 	Rule   GuardRule
 	Tunnel netip.AddrPort // of NoTrack, DropUnknownVTEPs and OnlyEncrypted, instead of Dev: VTEP of this host and UDP port; of NoContainers, any VTEP
 	Subnet netip.Prefix   // of OnlyInOverlay, instead of Dev
-	Peer   netip.Addr     // of AllowVTEP, instead of Dev: VTEP of another host
+	Peer   netip.Addr     // of AllowVTEP and IdleVTEP, instead of Dev: VTEP of another host
 	Out    string         // of AcceptForward: the link that it leaves by, if another one
 	Kind   Kind           // of NoTrack: IPIP or GRE, whose Tunnel has no port; empty: VXLAN
 	// Broken says, in a dump, that only a part of it is there (somebody flushed
@@ -68,6 +68,8 @@ const (
 	// AllowVTEP takes the VTEP Peer out of DropUnknownVTEPs, and its tunnels of a Kind into
 	// NoTrack: sets admitted4 and admitted6 of table inet isthmus.
 	AllowVTEP GuardRule = "admit"
+	// IdleVTEP is that of a host without tunnels, for Pool.Hosts: sets idle4 and idle6 of table inet isthmus.
+	IdleVTEP GuardRule = "idle"
 	// AcceptForward lets pass what is forwarded from Dev to Out, where a FORWARD chain
 	// with policy DROP, as Docker makes it, would not: iifname Dev oifname Out accept, in
 	// that chain of tables ip filter and ip6 filter, behind the way to DOCKER-USER. A

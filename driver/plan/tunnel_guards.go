@@ -25,8 +25,14 @@ func (w World) guardTunnels(plan *Plan) {
 		idle = w.withoutTunnels(plan.Segments)
 	}
 	vteps, _ := w.vtepsBut(idle)
-	for vtep := range vteps {
-		plan.State.Put(kernel.Guard{Rule: kernel.AllowVTEP, Peer: vtep})
+	all, _ := w.vteps()
+	noNAT := slices.ContainsFunc(plan.Segments, func(s *Segment) bool { return s.Options.NoNAT && s.Kind() == intent.Overlay })
+	for vtep := range all {
+		if vteps[vtep] {
+			plan.State.Put(kernel.Guard{Rule: kernel.AllowVTEP, Peer: vtep})
+		} else if noNAT {
+			plan.State.Put(kernel.Guard{Rule: kernel.IdleVTEP, Peer: vtep})
+		}
 	}
 }
 

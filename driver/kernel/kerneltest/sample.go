@@ -58,6 +58,7 @@ func TypicalHost() kernel.State {
 		kernel.Guard{Rule: kernel.DropUnknownVTEPs, Tunnel: netip.MustParseAddrPort("192.0.2.1:8475")},
 		kernel.Guard{Rule: kernel.AllowVTEP, Peer: netip.MustParseAddr("192.0.2.9")},
 		kernel.Guard{Rule: kernel.OnlyEncrypted, Tunnel: netip.MustParseAddrPort("[fd69:7374:686d:7573::1]:8477")},
+		kernel.Guard{Rule: kernel.IdleVTEP, Peer: netip.MustParseAddr("192.0.2.8")},
 		kernel.Guard{Rule: kernel.NoContainers, Tunnel: netip.MustParseAddrPort("192.0.2.7:4789")},
 		kernel.Guard{Rule: kernel.OnlyInOverlay, Subnet: netip.MustParsePrefix("10.8.0.0/16")},
 		kernel.Guard{Rule: kernel.DropInput, Dev: "is-v9"}, kernel.Guard{Rule: kernel.DropBridgeInput, Dev: "is-b9"}, kernel.Guard{Rule: kernel.IsolateBridge, Dev: "docker0"},

@@ -328,7 +328,9 @@ func (s objects) egress() (out []rule) {
 			out = append(out, r)
 		}
 		if p.Hosts && !p.Internal {
-			out = append(out, is(slices.Concat(from, []statement{f.daddrIn("admitted"+f.digit, true), jump("translate")})...))
+			for _, hosts := range []string{"admitted", "idle"} {
+				out = append(out, is(slices.Concat(from, []statement{f.daddrIn(hosts+f.digit, true), jump("translate")})...))
+			}
 		}
 	}
 	return out

@@ -17,7 +17,7 @@ func Check(o kernel.Object, want kernel.State) error {
 			return checkDev(o.Dev)
 		case o.Rule == kernel.OnlyInOverlay:
 			return Check(kernel.Pool{Prefix: o.Subnet}, want)
-		case o.Rule == kernel.NoContainers && o.Kind == "" && o.Tunnel.IsValid():
+		case o.Rule == kernel.NoContainers && o.Kind == "" && o.Tunnel.IsValid(), o.Rule == kernel.IdleVTEP && o.Peer.IsValid():
 			return nil
 		case o.Rule == kernel.AllowVTEP && o.Peer.IsValid(), (o.Rule == kernel.NoTrack || (o.Rule == kernel.DropUnknownVTEPs || o.Rule == kernel.OnlyEncrypted) && o.Kind == "") && o.Tunnel.IsValid() && slices.Contains([]kernel.Kind{"", kernel.IPIP, kernel.GRE}, o.Kind):
 			return nil

@@ -22,7 +22,7 @@ type objects struct {
 
 	dropLinks, dropBridges []string
 	otherBridges           []string
-	peers                  []netip.Addr
+	peers, idle            []netip.Addr
 	untracked, closedPorts []kernel.Guard
 	openVTEPs, overlays    []kernel.Guard
 	onlyEncrypted          []kernel.Guard
@@ -62,6 +62,8 @@ func sortObjects(state kernel.State) (s objects) {
 				s.dropBridges = append(s.dropBridges, o.Dev)
 			case kernel.IsolateBridge:
 				s.otherBridges = append(s.otherBridges, o.Dev)
+			case kernel.IdleVTEP:
+				s.idle = append(s.idle, o.Peer)
 			case kernel.AllowVTEP:
 				s.peers = append(s.peers, o.Peer)
 			case kernel.NoTrack:

@@ -111,9 +111,11 @@ func (c Contents) objects(out kernel.State) {
 		out.Put(kernel.Uplink{Dev: dev, IPv6: up6[dev], Forward: forwarded[dev], Loose: loose[dev]})
 	}
 	for _, f := range families {
-		for _, e := range c.Elements["admitted"+f.digit] {
-			if ip, ok := netip.AddrFromSlice(e.Key); ok {
-				out.Put(kernel.Guard{Rule: kernel.AllowVTEP, Peer: ip})
+		for set, rule := range map[string]kernel.GuardRule{"admitted": kernel.AllowVTEP, "idle": kernel.IdleVTEP} {
+			for _, e := range c.Elements[set+f.digit] {
+				if ip, ok := netip.AddrFromSlice(e.Key); ok {
+					out.Put(kernel.Guard{Rule: rule, Peer: ip})
+				}
 			}
 		}
 		for _, e := range c.Elements["sources"+f.digit] {

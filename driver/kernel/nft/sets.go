@@ -71,18 +71,22 @@ func (s objects) arriving() map[string]string {
 	return out
 }
 
-// peerSets hold the peers that are admitted, by family.
+// peerSets hold the peers that are admitted, and those that are idle, by family.
 func (s objects) peerSets() (out []ruleSet) {
 	for _, f := range families {
-		set := ruleSet{name: "admitted" + f.digit, key: []nftables.SetDatatype{f.typ}}
-		for _, p := range s.peers {
-			if f.has(p) {
-				set.elements = append(set.elements, element{text: p.String(), key: p.AsSlice()})
-			}
-		}
-		out = append(out, set)
+		out = append(out, f.peerSet("admitted", s.peers), f.peerSet("idle", s.idle))
 	}
 	return out
+}
+
+func (f ipFamily) peerSet(name string, peers []netip.Addr) ruleSet {
+	set := ruleSet{name: name + f.digit, key: []nftables.SetDatatype{f.typ}}
+	for _, p := range peers {
+		if f.has(p) {
+			set.elements = append(set.elements, element{text: p.String(), key: p.AsSlice()})
+		}
+	}
+	return set
 }
 
 // addressSets are the sets of one family.
