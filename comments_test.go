@@ -15,7 +15,7 @@ import (
 // theirs are names in comments that other projects have.
 var theirs = []string{
 	"BuildKit", "ConntrackDeleteFilters", "DefaultTimeoutStopSec", "EnvironmentFile", "EtherTypes", "LinkModify",
-	"ResolveName", "SetStopped", "assignAddressVersion", "failedRemote", "serveDNS",
+	"ResolveName", "SetStopped", "assignAddressVersion", "exprsFromBytes", "failedRemote", "requestPoolHelper", "serveDNS",
 }
 
 var (

@@ -15,7 +15,7 @@ import (
 )
 
 // releases are the commits that people run.
-var releases = []string{"9081024", "4f32766"}
+var releases = []string{"9081024", "4f32766", "8a99f6a"}
 
 // TestUpgrade brings a cluster from each release to the present commit and back, host by host,
 // while its containers talk and its users go on working. What works with a release goes on working.
