@@ -91,7 +91,7 @@ func twinChanges() []twinChange {
 		byIptables("drop-answers", udp+"--sport 6000 -j DROP", 0).on(2),
 		byIptables("drop-tunnels", "$xt -I INPUT -p udp -m multiport --dports 8475,8477 -j DROP", 0).on(2),
 		byNft("reject", forward, "reject", 0),
-		byNft("reset", forward, "meta l4proto tcp reject with tcp reset", 0).on(2),
+		byNft("reset", forward, "meta l4proto tcp reject with tcp reset", alone).on(2), // another rule may hide it before it counts for both
 		byNft("mark", forward, "meta mark set 7", harmless),
 		byIptables("dscp", "$xt -t mangle -I FORWARD -s $nets -j DSCP --set-dscp 8", 0),
 
