@@ -279,8 +279,9 @@ func (r twinRound) change(t *testing.T, c twinChange, commands string) {
 func (r twinRound) agree(t *testing.T, when string, times int, within time.Duration, differences func(fast, plain twin.Seen) []string) []twin.Seen {
 	t.Helper()
 	seen, agreed := make([]twin.Seen, len(r.streams)), make([]int, len(twinModes))
-	for begun := time.Now(); slices.Min(agreed) < times; {
-		late := time.Since(begun) > min(patient(within), 4*within) // else twins agree by luck in the end
+	for begun, looks := time.Now(), 0; slices.Min(agreed) < times; looks++ {
+		// A busy machine gets more looks, but not so many that twins agree by luck.
+		late := time.Since(begun) > within && looks >= int(min(patient(within), 4*within)/time.Second)
 		var all sync.WaitGroup
 		for i, s := range r.streams {
 			all.Go(func() { seen[i] = s.Look() })

@@ -46,9 +46,10 @@ type Stream struct {
 
 	mu      sync.Mutex
 	look    uint32
-	sent    int            // of each kind, for this look
-	arrived map[string]int // by kind, direction and headers
-	trips   int            // by TCP
+	sent    int                   // of each kind, for this look
+	arrived map[string]int        // by kind, direction and headers
+	behind  map[*net.UDPConn]bool // the last that a socket got was of this look
+	trips   int                   // by TCP
 }
 
 const (
@@ -58,7 +59,7 @@ const (
 
 // Start begins a stream.
 func Start(p Pair) (s *Stream, err error) {
-	s = &Stream{pair: p, arrived: map[string]int{}}
+	s = &Stream{pair: p, arrived: map[string]int{}, behind: map[*net.UDPConn]bool{}}
 	if err := p.A.in(func() error {
 		link, err := net.InterfaceByName("eth0")
 		if err == nil {
@@ -181,6 +182,9 @@ func (s *Stream) receive(c *net.UDPConn, peer netip.Addr) {
 		s.mu.Lock()
 		if look == s.look {
 			s.arrived[what] += 3 / kinds[i].segments
+			s.behind[c] = true
+		} else {
+			delete(s.behind, c)
 		}
 		s.mu.Unlock()
 	}
@@ -219,7 +223,8 @@ func (s *Stream) Look() Seen {
 	defer s.mu.Unlock()
 	s.look++
 	s.sent, s.trips, s.arrived = 0, 0, map[string]int{}
-	for s.sent < perLook+4 { // the last ones are on their way
+	clear(s.behind)
+	for s.sent < perLook+4 || len(s.behind) > 0 && s.sent < 2*perLook { // the last ones are on their way
 		s.mu.Unlock()
 		time.Sleep(2 * pace)
 		s.mu.Lock()

@@ -16,9 +16,10 @@ import (
 func TestMatchIsSound(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 2))
 	random := func() byte { return byte(r.Uint32()) }
+	sparse := func() byte { return random() & byte(r.Uint32()) }
 	said := map[match]int{}
 	for range 3000 {
-		open, ofPacket, mask, xor, a, b := random()&random(), random()&random(), random(), random(), random(), random()
+		open, ofPacket, mask, xor, a, b := sparse(), sparse(), random(), random(), random(), random()
 		o := octet{random() &^ open, open &^ ofPacket, open & ofPacket}
 		for _, c := range []struct {
 			match match
