@@ -3,6 +3,7 @@
 package e2e
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"os"
@@ -54,7 +55,8 @@ func keepsSettings(t *testing.T, old, present string) {
 
 // keepsCommands: the command line takes all commands and flags of the release.
 func keepsCommands(t *testing.T, old, present string) {
-	flag := regexp.MustCompile(`--[a-z][a-z-]*`)
+	flag := regexp.MustCompile(`--[a-z][a-z0-9-]*`)
+	values := map[string]string{"--keep": "48h"}
 	help := func(dir, command string, flags ...string) string {
 		args := append(append(strings.Fields(command), flags...), "--help")
 		out, err := exec.CommandContext(t.Context(), filepath.Join(dir, "rootfs", "isthmus"), args...).CombinedOutput()
@@ -73,7 +75,7 @@ func keepsCommands(t *testing.T, old, present string) {
 	for _, command := range commands {
 		var flags []string
 		for _, name := range flag.FindAllString(help(old, command), -1) {
-			flags = append(flags, name+"=true")
+			flags = append(flags, name+"="+cmp.Or(values[name], "true"))
 		}
 		help(present, command, flags...)
 	}
