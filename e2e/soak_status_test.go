@@ -41,7 +41,7 @@ const (
 	saysRemoved = "was removed from the cluster"
 	saysCopied  = "was copied from there"
 	saysOldDisk = "the disk was set back"
-	saysNarrow  = "create it with -o mtu="
+	saysNarrow  = "create it with -o mtu=|makes do with mtu="
 )
 
 // shown waits until status tells of a fault, ends that, and waits until status does not tell of it
