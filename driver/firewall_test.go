@@ -3,13 +3,21 @@ package driver
 import (
 	"context"
 	"errors"
+	"fmt"
+	"net"
+	"net/netip"
 	"os"
 	"slices"
 	"strings"
 	"testing"
 
+	"github.com/docker/go-plugins-helpers/network"
+	bbolterrors "go.etcd.io/bbolt/errors"
+
+	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/plan"
+	"github.com/isthmus-net/isthmus/driver/portmap"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
@@ -101,4 +109,228 @@ func TestSysctlIsAdvice(t *testing.T) {
 	h.await("the sysctl is named", advised)
 	h.ok(h.loop.Sync(anyContext, 0))
 	h.check(h.Status().Error == "" && advised(), "the pass failed for it: "+h.Status().Error)
+}
+
+// asks publishes ports of an endpoint as Docker does for -p 127.0.0.1:HOST:80.
+func (h *host) asks(id string, ports ...uint16) error { return h.asksAt("127.0.0.1", id, ports...) }
+
+// asksAt does the same for a host address, or none.
+func (h *host) asksAt(host, id string, ports ...uint16) error {
+	var list []any
+	for _, port := range ports {
+		list = append(list, map[string]any{"Proto": 6, "Port": 80, "HostIP": host, "HostPort": port, "HostPortEnd": port})
+	}
+	return h.ProgramExternalConnectivity(anyContext, &network.ProgramExternalConnectivityRequest{EndpointID: id, Options: map[string]any{portmap.PortMapKey: list}})
+}
+
+// got is the one port that an endpoint has.
+func (h *host) got(id string) kernel.PublishedPort {
+	h.t.Helper()
+	list := h.store.Intent().Ports[id].Got
+	h.check(len(list) == 1, fmt.Sprintf("published of %s: %v", id, list))
+	return list[0]
+}
+
+// publishing is a host with endpoint e1, which has a port of the kernel's choice.
+func publishing(t *testing.T) (*host, kernel.PublishedPort) {
+	t.Helper()
+	h := startHost(t)
+	h.ok(h.create("gw", []string{"10.1.0.0/16"}, "mode=routed"))
+	h.run("e1", "gw", "10.1.0.2/16")
+	h.ok(h.asks("e1", 0))
+	return h, h.got("e1")
+}
+
+// spare is a port that nobody has.
+func spare(t *testing.T) uint16 {
+	t.Helper()
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer l.Close()
+	return netip.MustParseAddrPort(l.Addr().String()).Port()
+}
+
+// A port that the kernel chose is the same after a restart; where another program
+// took it meanwhile, that one keeps it, and status says so until it is free again.
+func TestPublishedPortsOutliveTheProcess(t *testing.T) {
+	h, p := publishing(t)
+	h.awaitHas(p.String())
+	h.stop()
+	h.start(hasty)
+	h.await("the next process holds the port", func() bool { return !free("tcp", p.Host.Port()) })
+	h.contains(p.String())
+	h.stop()
+	taker, err := net.Listen("tcp", p.Host.String())
+	h.start(hasty)
+	h.ok(err)
+	h.awaitNot(p.String())
+	said := func() bool {
+		for _, problem := range h.Status().Problems {
+			if strings.Contains(problem.Cause, "lost its port "+p.Host.String()+"/tcp: ") && strings.Contains(problem.Cause, " is taken: by ") {
+				return true
+			}
+		}
+		return false
+	}
+	h.await("status names the port", said)
+	h.ok(taker.Close())
+	h.awaitHas(p.String())
+	h.await("status is quiet", func() bool { return !said() })
+	if h.got("e1") != p {
+		t.Errorf("got %v, had %v", h.got("e1"), p)
+	}
+}
+
+// Engines give the ports of a container back while it stays in the network: they did so
+// from 28 on when another one became its way out.
+func TestRevoke(t *testing.T) {
+	h, p := publishing(t)
+	h.awaitHas(p.String())
+	h.ok(h.RevokeExternalConnectivity(anyContext, &network.RevokeExternalConnectivityRequest{EndpointID: "e1"}))
+	h.awaitNot(p.String())
+	h.check(free("tcp", p.Host.Port()), "the port is held still")
+	h.ok(h.asks("e1", p.Host.Port()))
+	h.awaitHas(p.String())
+}
+
+// What the firewall lacks of a network fails the call that needs it, and none for another
+// network.
+func TestFirewallFaults(t *testing.T) {
+	port, link := spare(t), intent.Endpoint{ID: "e1"}.PeerName()
+	for _, c := range []struct{ lacks, err string }{
+		{"pool 10.1.0.0/16", "create network: add pool 10.1.0.0/16"},
+		{"gateway dev " + link, "join: add gateway " + link},
+		{"source 10.1.0.2", "join: add source " + link + " 10.1.0.2"},
+		{"publish tcp", fmt.Sprintf("publish ports: add publish tcp 127.0.0.1:%d", port)},
+	} {
+		t.Run(c.lacks, func(t *testing.T) {
+			h := startHost(t)
+			h.kernel.Fail(-1, "add "+c.lacks, errors.New("no nftables"))
+			start := func(id, net, ip string) error {
+				err := h.create(net, []string{netip.MustParsePrefix(ip).Masked().String()}, "mode=routed")
+				if err == nil {
+					err = h.endpoint(id, net, ip)
+				}
+				if err == nil {
+					_, err = h.joins(id)
+				}
+				if err == nil && id == "e1" {
+					err = h.asks(id, port)
+				}
+				return err
+			}
+			h.refused(start("e1", "gw", "10.1.0.2/16"), c.err+": no nftables")
+			h.ok(start("e2", "other", "10.2.0.2/16"))
+		})
+	}
+}
+
+// A port that is lost takes none of its container's others along.
+func TestOneLostPort(t *testing.T) {
+	h, p := publishing(t)
+	h.ok(h.asks("e1", p.Host.Port(), spare(t)))
+	both := h.store.Intent().Ports["e1"].Got
+	h.check(len(both) == 2, fmt.Sprintf("published: %v", both))
+	for i, lost := range both {
+		h.awaitHas(lost.String())
+		h.stop()
+		taker, err := net.Listen("tcp", lost.Host.String())
+		h.start(hasty)
+		h.ok(err)
+		h.awaitNot(lost.String())
+		h.awaitHas(both[1-i].String())
+		h.await("the other port is held", func() bool { return !free("tcp", both[1-i].Host.Port()) })
+		h.ok(taker.Close())
+		h.awaitHas(lost.String())
+	}
+}
+
+// A container that ended while no plugin was there to be told has no port any more, so
+// that it can start again with the same one.
+func TestPortsOfTheDeadAreFree(t *testing.T) {
+	h, p := publishing(t)
+	h.awaitHas(p.String())
+	h.kernel.RemoveSandbox("/s/e1")
+	h.await("the port is free", func() bool { return free("tcp", p.Host.Port()) })
+	h.run("e2", "gw", "10.1.0.3/16")
+	h.ok(h.asks("e2", p.Host.Port()))
+}
+
+// What cannot be stored is not held, and what was before is.
+func TestPublishWithoutADisk(t *testing.T) {
+	h, before := publishing(t)
+	spare := spare(t)
+	h.ok(h.db.Close())
+	if err := h.asks("e1", spare); !errors.Is(err, bbolterrors.ErrDatabaseNotOpen) {
+		t.Fatalf("error %v, want %v", err, bbolterrors.ErrDatabaseNotOpen)
+	}
+	if h.got("e1") != before || !free("tcp", spare) || free("tcp", before.Host.Port()) {
+		t.Errorf("got %v, free: %d %t, %d %t", h.got("e1"), spare, free("tcp", spare), before.Host.Port(), free("tcp", before.Host.Port()))
+	}
+}
+
+// Where Docker's bridge is the way out for one family, isthmus leaves the port of that
+// one to it, whoever of them joined first, and takes it when the other is gone.
+func TestPublishByFamily(t *testing.T) {
+	h := startHost(t)
+	h.ok(h.create("gw", []string{"10.1.0.0/16", "fd01::/64"}, "mode=routed"))
+	h.run("e1", "gw", "10.1.0.2/16 fd01::2/64")
+	var port uint16
+	for _, c := range []struct {
+		name      string
+		four, six bool // are by another network
+		want      []string
+	}{
+		{"alone", false, false, []string{"0.0.0.0", "::"}},
+		{"IPv4 elsewhere", true, false, []string{"::"}},
+		{"alone again", false, false, []string{"0.0.0.0", "::"}},
+		{"IPv6 elsewhere", false, true, []string{"0.0.0.0"}},
+		{"by routes of the container's own", true, true, []string{"0.0.0.0", "::"}},
+	} {
+		h.kernel.Bypass("/s/e1", c.four, c.six)
+		h.ok(h.asksAt("", "e1", port))
+		var got []string
+		for _, p := range h.store.Intent().Ports["e1"].Got {
+			got = append(got, p.Host.Addr().String())
+			port = p.Host.Port()
+		}
+		slices.Sort(got)
+		if !slices.Equal(got, c.want) {
+			t.Errorf("%s: published at %v, want %v", c.name, got, c.want)
+		}
+		if held := slices.Contains(c.want, "0.0.0.0"); free("tcp4", port) == held {
+			t.Errorf("%s: port %d is held for IPv4: %t, want %t", c.name, port, !held, held)
+		}
+	}
+	h.kernel.Fail(1, "bypassed /s/e1", errors.New("no answer")) // is no reason to refuse a start
+	h.ok(h.asksAt("", "e1", port))
+}
+
+// A host address of a family that the container has in another network, or will have,
+// is that one's. Where there is one way out for all, nobody else would publish it.
+func TestPublishAnotherFamily(t *testing.T) {
+	h := startHost(t)
+	h.ok(h.create("gw", []string{"fd01::/64"}, "mode=routed"))
+	h.run("e1", "gw", " fd01::2/64")
+	h.ok(h.asks("e1", 0))
+	if p, ok := h.store.Intent().Ports["e1"]; ok {
+		t.Errorf("published %v", p)
+	}
+	h.ok(h.endpoint("e2", "gw", " fd01::3/64"))
+	_, err := h.joins("e2")
+	h.ok(err)
+	if err := h.asks("e2", 0); err == nil || !strings.Contains(err.Error(), "the container has no ipv4 address in this network") {
+		t.Errorf("before there is a sandbox: %v", err)
+	}
+}
+
+// free reports whether another program can listen on a port.
+func free(network string, port uint16) bool {
+	l, err := net.Listen(network, fmt.Sprintf("127.0.0.1:%d", port))
+	if err == nil {
+		l.Close()
+	}
+	return err == nil
 }

@@ -4,18 +4,23 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"maps"
 	"net/netip"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/docker/go-plugins-helpers/network"
 	"github.com/sirupsen/logrus"
 	"go.etcd.io/bbolt"
+	"go.uber.org/goleak"
 
+	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/kernel/kerneltest"
+	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/driver/reconcile"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
@@ -278,4 +283,221 @@ func errorText(err error) string {
 		return ""
 	}
 	return err.Error()
+}
+
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+
+// visits counts the calls that look into sandboxes.
+type visits struct {
+	kernel.Kernel
+	n atomic.Int64
+}
+
+func (v *visits) SandboxChildren(ctx context.Context) (map[int][]kernel.Child, error) {
+	v.n.Add(1)
+	return v.Kernel.SandboxChildren(ctx)
+}
+
+func (v *visits) RestoreInterface(ctx context.Context, h kernel.Interface) (bool, error) {
+	v.n.Add(1)
+	return v.Kernel.RestoreInterface(ctx, h)
+}
+
+func (v *visits) InterfaceName(ctx context.Context, h kernel.Interface) (string, error) {
+	v.n.Add(1)
+	return v.Kernel.InterfaceName(ctx, h)
+}
+
+func (v *visits) Disconnect(ctx context.Context, h kernel.Interface) (bool, error) {
+	v.n.Add(1)
+	return v.Kernel.Disconnect(ctx, h)
+}
+
+func (v *visits) SandboxInterfaces(ctx context.Context, dirs ...string) ([]kernel.SandboxInterface, error) {
+	v.n.Add(1)
+	return v.Kernel.SandboxInterfaces(ctx, dirs...)
+}
+
+// TestPassesVisitNobody: what a pass costs does not grow with the containers, as
+// long as nothing happens to them, whether they are on the network or cut off.
+func TestPassesVisitNobody(t *testing.T) {
+	for _, options := range lanModes[:3] {
+		t.Run(at(options), func(t *testing.T) {
+			h := newHost(t, t.TempDir())
+			door := &visits{Kernel: h.kernel}
+			h.door = door
+			h.start(defaultIntervals)
+			defer func() { h.stop() }()
+			h.lan(options...)
+			const many = 20
+			for i := range many {
+				h.run(fmt.Sprintf("box%d", i), "lan", fmt.Sprintf("10.1.1.%d/16", i))
+			}
+			quiet := func(what string) {
+				t.Helper()
+				for range 3 { // what is new is looked at once
+					h.ok(h.loop.Sync(anyContext, 0))
+				}
+				before := door.n.Load()
+				for range 10 {
+					h.ok(h.loop.Sync(anyContext, 0))
+				}
+				if n := door.n.Load() - before; n > 0 {
+					t.Fatalf("%s: %d visits in ten passes", what, n)
+				}
+			}
+			quiet("all is well")
+			h.SetCutOff("for a reason")
+			quiet("they are cut off")
+			h.check(h.down("box0"), "they are not cut off")
+			h.SetCutOff("")
+			quiet("let in again")
+			h.check(!h.down("box0"), "they are cut off")
+			before := door.n.Load()
+			h.run("late", "lan", "10.1.2.1/16")
+			h.ok(h.loop.Sync(anyContext, 0))
+			if n := door.n.Load() - before; n > many/2 {
+				t.Fatalf("a start took %d visits", n)
+			}
+			quiet("one more is there")
+			h.kernel.RemoveDevice("eth1")
+			h.kernel.SetDevice(nic("eth1"))
+			for i := range many {
+				h.await("it is made again", func() bool { _, ok := h.kernel.Interface(fmt.Sprintf("/s/box%d", i), "eth0"); return ok })
+			}
+			quiet("made again")
+		})
+	}
+}
+
+// TestModeIsLookedAtAnew: a container of somebody else came to the parent since
+// the last look into the sandboxes. The kernel would change its mode.
+func TestModeIsLookedAtAnew(t *testing.T) {
+	h := startHost(t)
+	slow := hasty
+	slow.Sandbox = defaultIntervals.Sandbox
+	h.restart(slow)
+	h.lan("mode=ipvlan")
+	h.kernel.SetDevice(nic("eth1", func(d *kernel.Device) {
+		d.Children = []kernel.Child{{Name: "eth0", Kind: kernel.IPvlan, Mode: "l3", Flag: "bridge", Sandbox: "/s/theirs"}}
+	}))
+	h.ok(h.endpoint("web", "lan", "10.1.0.2/16"))
+	h.await("a start is refused", func() bool { // a second after the last look
+		_, err := h.joins("web")
+		return errorText(err) == "join: parent eth1 serves ipvlan in mode l3 for a container (interface eth0 in /s/theirs), and a parent has one mode: ipvlan in mode l2 would change it there: use -o ipvlan_mode=l3, or another parent"
+	})
+}
+
+// TestSilentHost: a firewall that keeps echoes from another host itself says nothing of the
+// containers there, whose packets that host forwards. They are out of reach only if they do not
+// answer either.
+func TestSilentHost(t *testing.T) {
+	h := startHost(t)
+	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.0.2.1/24") }))
+	h.ledger.register(registered(2, 5, false))
+	h.ledger.lease(6, cluster.Lease{ID: 6, Pool: pools("10.1.0.0/16")[0], Block: netip.MustParsePrefix("10.1.0.8/29"), Holder: "host2"})
+	host, container := netip.MustParseAddr("10.1.0.8"), netip.MustParseAddr("10.1.0.9")
+	h.kernel.SetUnanswered(host, true)
+	h.kernel.SetUnanswered(container, true)
+	holds := cluster.Record{Network: 1, IPv4: host}
+	h.heard.say("host2", holds, remote(1, "db", "10.1.0.9", "02:00:00:00:02:09"))
+	h.ok(h.create("rt", []string{"10.1.0.0/16"}, "mode=routed"))
+	lost := h.problem("containers on host2 are not reached: an ICMP echo to its own address in the network is not answered by way of 192.0.2.2")
+	h.await("nobody there answers", lost)
+	h.kernel.SetUnanswered(container, false)
+	h.await("the container answers", func() bool { return !h.problem("are not reached")() })
+	h.kernel.SetUnanswered(container, true)
+	h.await("it does not any more", lost)
+	h.heard.say("host2", holds)
+	h.await("nobody is there", func() bool { return !h.problem("are not reached")() })
+}
+
+// BenchmarkReport is what isthmus status and the page ask for, on one of 300 hosts with 10,000 containers in one network.
+//
+//	go test -run '^$' -bench Report ./driver
+func BenchmarkReport(b *testing.B) {
+	const hosts, each = 299, 34
+	h := newHost(b, b.TempDir())
+	h.start(hasty)
+	defer func() { h.stop() }()
+	h.app()
+	for i := range hosts {
+		s := cluster.Stream{Records: map[cluster.RecordKey]cluster.Record{}}
+		s.Owner = cluster.HostID(fmt.Sprintf("host%d", i+2))
+		s.Info = cluster.HostInfo{Name: string(s.Owner), MTU: 1500, VTEP: netip.AddrFrom4([4]byte{192, 0, byte(3 + i/250), byte(i % 250)})}
+		for k := range each {
+			at := netip.AddrFrom4([4]byte{10, 1, byte(1 + i/2), byte(i%2*100 + k)})
+			r := remote(1, fmt.Sprintf("c%d-%d", i, k), at.String(), fmt.Sprintf("02:00:00:%02x:%02x:%02x", i>>8, i&255, k))
+			s.Records[r.Key()] = r
+		}
+		h.heard.change(func() { h.heard.streams[s.Owner] = s })
+	}
+	for b.Loop() {
+		if _, networks := h.Report(); len(networks) != 1 || networks[0].Remote != hosts*each || len(networks[0].Hosts) != hosts+1 {
+			b.Fatalf("%+v", networks)
+		}
+	}
+}
+
+// TestPeers: a tunnel between two hosts is in use if a network has no other way, or one of its families or blocks has none.
+func TestPeers(t *testing.T) {
+	const near, far, routed = cluster.HostID("near"), cluster.HostID("far"), cluster.HostID("routed")
+	direct, behind := plan.Path{Native: true}, plan.Path{Routed: true}
+	paths := map[plan.Target]plan.Path{
+		{Host: near, V4: true}: direct, {Host: near}: direct,
+		{Host: far, V4: true}:    direct,
+		{Host: routed, V4: true}: behind, {Host: routed, V4: true, Network: 1}: direct,
+	}
+	four, six := cluster.PoolKey{Prefix: netip.MustParsePrefix("10.1.0.0/16")}, cluster.PoolKey{Prefix: netip.MustParsePrefix("fd01::/64")}
+	for _, c := range []struct {
+		name  string
+		def   cluster.Definition
+		pools []cluster.PoolKey
+		want  map[cluster.HostID]map[string]bool // nil: no peers
+	}{
+		{"overlay", cluster.Definition{Mode: "vxlan", VNI: 300}, []cluster.PoolKey{four}, map[cluster.HostID]map[string]bool{near: {"vxlan": true}, far: {"vxlan": true}, routed: {"vxlan": true}}},
+		{"IPv4", cluster.Definition{Mode: "host-gw", Fallback: "ipip"}, []cluster.PoolKey{four}, map[cluster.HostID]map[string]bool{near: {"ipip": false}, far: {"ipip": false}, routed: {"ipip": false}}},
+		{"both", cluster.Definition{Mode: "host-gw", Fallback: "gre"}, []cluster.PoolKey{four, six}, map[cluster.HostID]map[string]bool{near: {"gre": false}, far: {"gre": true}, routed: {"gre": true}}},
+		{"by VXLAN", cluster.Definition{Mode: "host-gw", Fallback: "vxlan", VNI: 300}, []cluster.PoolKey{six}, map[cluster.HostID]map[string]bool{near: {"vxlan": false}, far: {"vxlan": true}, routed: {"vxlan": true}}},
+		{"no fallback", cluster.Definition{Mode: "host-gw", Fallback: "none"}, []cluster.PoolKey{six}, map[cluster.HostID]map[string]bool{near: {}, far: {}, routed: {}}},
+		{"routed", cluster.Definition{Mode: "routed"}, []cluster.PoolKey{four}, map[cluster.HostID]map[string]bool{near: {}, far: {}, routed: {}}},
+		{"encrypted", cluster.Definition{Mode: "host-gw", Fallback: "none", Encrypt: "wireguard"}, []cluster.PoolKey{four}, map[cluster.HostID]map[string]bool{near: {}, far: {}, routed: {}}},
+		{"LAN", cluster.Definition{Mode: "macvlan"}, []cluster.PoolKey{four}, nil},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			holders := []cluster.HostID{"self", near, far, routed}
+			got := peersOf("self", map[uint32]cluster.Network{
+				1: {ID: 1, Pools: c.pools, Def: c.def, Holders: holders},
+				2: {ID: 2, Pools: c.pools, Def: cluster.Definition{Mode: "vxlan", VNI: 400}, Holders: holders[1:]}, // not here
+			}, paths, 8476)
+			if len(got) != len(c.want) {
+				t.Errorf("%d peers: %v", len(got), got)
+			}
+			for host, want := range c.want {
+				if peer := got[host]; !maps.Equal(peer.Tunnels, want) || peer.VNI != c.def.VNI || (peer.WireGuard == 8476) != intent.Encrypted(c.def) {
+					t.Errorf("%s: %v, want %v with VNI %d", host, peer, want, c.def.VNI)
+				}
+			}
+		})
+	}
+}
+
+// TestPeersAfterAChange: the networks are gone through when the registry or a path changed, and not otherwise.
+func TestPeersAfterAChange(t *testing.T) {
+	network := func(holders ...cluster.HostID) *cluster.Registry {
+		return &cluster.Registry{Networks: map[uint32]cluster.Network{1: {ID: 1, Def: cluster.Definition{Mode: "host-gw", Fallback: "gre"}, Holders: holders, Pools: []cluster.PoolKey{{Prefix: netip.MustParsePrefix("10.1.0.0/16")}}}}}
+	}
+	var p peers
+	first, direct := network("self", "near"), map[plan.Target]plan.Path{{Host: "near", V4: true}: {Native: true}}
+	made := p.of("self", first, direct, 8476)
+	made["mark"] = Peer{}
+	if again := p.of("self", first, maps.Clone(direct), 8476); len(again) != 2 {
+		t.Errorf("it looked again: %v", again)
+	}
+	if now := p.of("self", first, nil, 8476); len(now) != 1 || !now["near"].Tunnels["gre"] {
+		t.Errorf("after a path changed: %v", now)
+	}
+	if now := p.of("self", network("self", "near", "far"), nil, 8476); len(now) != 2 {
+		t.Errorf("after the registry changed: %v", now)
+	}
 }

@@ -5,7 +5,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
+	"net/netip"
 	"slices"
+	"strings"
+	"time"
 
 	"github.com/docker/go-plugins-helpers/network"
 	"github.com/sirupsen/logrus"
@@ -250,4 +254,174 @@ func (d *Driver) dropNetwork(n intent.Network) error {
 		}
 		return nil
 	})
+}
+
+// Docker waits for an answer without a limit, and shows the user nothing meanwhile. So each call
+// is bounded; undoing it may take undoTime more.
+const (
+	callTime = 8500 * time.Millisecond
+	undoTime = time.Second
+)
+
+// Keys of Docker's own options.
+const (
+	genericKey  = intent.DockerPrefix + "generic"
+	internalKey = intent.DockerPrefix + "internal"
+	ifnameKey   = intent.DockerPrefix + "endpoint.ifname"
+)
+
+// parseNetwork turns a request into a network that the cluster has not agreed on yet.
+func (d *Driver) parseNetwork(r *network.CreateNetworkRequest) (intent.Network, error) {
+	n := intent.Network{ID: r.NetworkID}
+	if n.ID == "" {
+		return n, errors.New("no network id")
+	}
+	texts := map[string]string{}
+	switch generic := r.Options[genericKey].(type) {
+	case map[string]any:
+		for k, v := range generic {
+			texts[k] = fmt.Sprint(v)
+		}
+	case map[string]string:
+		texts = generic
+	}
+	w := d.world()
+	own := w.HostName(d.cfg.Host)
+	var err error
+	if n.Options, err = intent.ParseOptions(texts, own); err != nil {
+		return n, err
+	}
+	if key := "parent." + own; texts[key] != "" {
+		if err := w.CheckHostName(key, own); err != nil {
+			return n, err
+		}
+	}
+	n.Options.Internal, _ = r.Options[internalKey].(bool)
+	for _, data := range slices.Concat(r.IPv4Data, r.IPv6Data) {
+		if err := d.parsePool(&n, data); err != nil {
+			return n, err
+		}
+	}
+	if len(n.Pools) == 0 {
+		return n, fmt.Errorf("the network has no subnet: add --ipam-driver %s", d.cfg.Name)
+	}
+	n.Pools = cluster.PoolSet(n.Pools)
+	slices.SortFunc(n.Gateways, netip.Addr.Compare)
+	return n, nil
+}
+
+// parsePool adds a subnet to the network, with its gateway where that is not Docker's bridge.
+func (d *Driver) parsePool(n *intent.Network, data *network.IPAMData) error {
+	prefix, err := netip.ParsePrefix(data.Pool)
+	switch {
+	case err != nil:
+		return fmt.Errorf("parse pool: %w", err)
+	case prefix.Bits() == 0:
+		return fmt.Errorf("the network has no subnet: add --ipam-driver %s", d.cfg.Name)
+	case data.AddressSpace == AddressSpace && n.Options.Foreign:
+		return errors.New("option ipam=foreign: the addresses come from isthmus: drop the option, or choose another --ipam-driver")
+	case data.AddressSpace != AddressSpace && !n.Options.Foreign:
+		return fmt.Errorf("addresses of %s come from another IPAM driver, which does not know what other hosts use: add --ipam-driver %s (or -o ipam=foreign, and see to it that no two hosts use one address)", prefix, d.cfg.Name)
+	}
+	if err := n.Options.CheckSubnet(prefix.Masked()); err != nil {
+		return err
+	}
+	n.Pools = append(n.Pools, cluster.PoolKey{Space: n.Options.Space, Prefix: prefix.Masked()})
+	text, _, _ := strings.Cut(data.Gateway, "/")
+	if text == "" || intent.KindOf(n.Options.Mode) == intent.Overlay && !intent.IsHostGateway(n.Options.Gateway) {
+		return nil
+	}
+	gateway, err := netip.ParseAddr(text)
+	if err != nil {
+		return fmt.Errorf("parse gateway: %w", err)
+	}
+	if gateway != prefix.Masked().Addr() { // Docker says the subnet's own address for none
+		n.Gateways = append(n.Gateways, gateway)
+	}
+	return nil
+}
+
+// AllocateNetwork is asked on a Swarm manager; the options go on to the hosts.
+func (d *Driver) AllocateNetwork(_ context.Context, r *network.AllocateNetworkRequest) (*network.AllocateNetworkResponse, error) {
+	if _, err := intent.ParseOptions(r.Options, ""); err != nil {
+		return nil, fmt.Errorf("allocate network: %w", err)
+	}
+	return &network.AllocateNetworkResponse{Options: r.Options}, nil
+}
+
+// FreeNetwork does nothing, as AllocateNetwork allocated nothing.
+func (d *Driver) FreeNetwork(context.Context, *network.FreeNetworkRequest) error { return nil }
+
+// DiscoverNew does nothing: it tells of Swarm's nodes, and isthmus has members of its own.
+func (d *Driver) DiscoverNew(context.Context, *network.DiscoveryNotification) error { return nil }
+
+// DiscoverDelete does nothing, like DiscoverNew.
+func (d *Driver) DiscoverDelete(context.Context, *network.DiscoveryNotification) error { return nil }
+
+// ErrNoNetwork is the cause when Forget is told of a network that this host does
+// not have.
+var ErrNoNetwork = errors.New("this host has no such network: name a Docker network id, a VNI or a subnet as isthmus networks lists them")
+
+// Forget drops networks that Docker no longer knows, with their endpoints: what
+// is a Docker network id (or its beginning), a VNI or a pool. It returns the
+// pools that no network of this host uses any more.
+func (d *Driver) Forget(ctx context.Context, what string) ([]cluster.PoolKey, error) {
+	in := d.store.Intent()
+	var found []intent.Network
+	clusters := map[uint32]bool{}
+	for _, id := range slices.Sorted(maps.Keys(in.Networks)) {
+		n := in.Networks[id]
+		named := slices.ContainsFunc(n.Pools, func(p cluster.PoolKey) bool { return p.String() == what || p.Prefix.String() == what })
+		if named || n.Def.VNI != 0 && fmt.Sprint(n.Def.VNI) == what || len(what) >= 4 && strings.HasPrefix(id, what) {
+			found = append(found, n)
+			clusters[n.Cluster] = true
+		}
+	}
+	switch {
+	case len(found) == 0:
+		return nil, fmt.Errorf("forget network %s: %w", what, ErrNoNetwork)
+	case len(clusters) > 1:
+		return nil, fmt.Errorf("forget network %s: %d networks are meant: name one by its VNI or its subnet", what, len(clusters))
+	}
+	for _, e := range in.Endpoints {
+		if e.Joined() && slices.ContainsFunc(found, func(n intent.Network) bool { return n.ID == e.Network }) {
+			return nil, fmt.Errorf("forget network %s: a container is on it (endpoint %s): stop it first", what, intent.ShortID(e.ID))
+		}
+	}
+	var pools []cluster.PoolKey
+	for _, n := range found {
+		if err := d.dropNetwork(n); err != nil {
+			return nil, fmt.Errorf("forget network %s: %w", what, err)
+		}
+		pools = append(pools, n.Pools...)
+	}
+	pools = slices.DeleteFunc(cluster.PoolSet(pools), d.Networked)
+	err := d.loop.Sync(ctx, found[0].Cluster)
+	for _, n := range found {
+		d.releaseHost(ctx, n.Pools, n.HostAddrs)
+	}
+	return pools, err
+}
+
+// Reset drops all intent and clears the kernel, of interfaces that Docker gave
+// back or never took too. Containers on the networks lose them.
+func (d *Driver) Reset(ctx context.Context) error {
+	networks := d.store.Intent().Networks
+	for _, n := range networks {
+		if err := d.dropNetwork(n); err != nil {
+			return fmt.Errorf("reset: %w", err)
+		}
+	}
+	if err := d.store.Edit(func(in *intent.Intent) error { clear(in.Endpoints); return nil }); err != nil {
+		return fmt.Errorf("reset: %w", err)
+	}
+	d.inventory.reset()
+	if err := d.loop.Sync(ctx, 0); err != nil {
+		return fmt.Errorf("reset: %w", err)
+	}
+	d.fast.stop(ctx)
+	for _, n := range networks {
+		d.releaseHost(ctx, n.Pools, n.HostAddrs)
+	}
+	return nil
 }

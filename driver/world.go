@@ -2,10 +2,23 @@ package driver
 
 import (
 	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"net/netip"
 	"slices"
+	"strings"
+	"sync"
+	"time"
 
+	"github.com/sirupsen/logrus"
+
+	"github.com/isthmus-net/isthmus/driver/intent"
+	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/driver/reconcile"
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
 // world is what this host knows now, but for what only address management does.
@@ -66,4 +79,298 @@ func (d *Driver) RenewTunnelKey(ctx context.Context) error {
 	err := d.cfg.Kernel.RenewTunnelKey(ctx)
 	d.loop.Wake()
 	return err
+}
+
+// underlay is the network between the hosts, as this host sees it.
+type underlay struct {
+	wake func()
+
+	mu      sync.Mutex
+	vtep    netip.Addr // this host's address
+	mtu     int        // of its link
+	pathMTU map[cluster.HostID]int
+}
+
+// SetUnderlay tells of a new address or MTU of this host on the underlay. An address of another
+// family is refused: all devices, and with them the containers' interfaces, would have to be
+// made anew.
+func (u *underlay) SetUnderlay(addr netip.Addr, mtu int) error {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	if addr = addr.Unmap(); addr.IsValid() && intent.Family(addr) != intent.Family(u.vtep) {
+		return fmt.Errorf("change underlay address: %s is %s and %s is %s: restart the plugin to change the family", u.vtep, intent.Family(u.vtep), addr, intent.Family(addr))
+	}
+	if addr.IsValid() {
+		u.vtep = addr
+	}
+	u.mtu = mtu
+	u.wake()
+	return nil
+}
+
+// PathMTU tells what a trial found: the largest IP packet, in bytes, that the path to the host
+// carries whole; 0 when it carries what the links promise. Routes to the host say so, and
+// overlays follow it.
+func (u *underlay) PathMTU(host cluster.HostID, fits int) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	if u.pathMTU[host] == fits {
+		return
+	}
+	if fits > 0 {
+		u.pathMTU[host] = fits
+	} else {
+		delete(u.pathMTU, host)
+	}
+	u.wake()
+}
+
+func (u *underlay) addTo(w *plan.World) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	w.VTEP, w.MTU, w.PathMTU = u.vtep, u.mtu, maps.Clone(u.pathMTU)
+}
+
+// checkPaths refuses a network whose packets cannot become small enough for the way to those that have it. A few of them are
+// tried: if one is reached, the narrow place is not this host's.
+func (d *Driver) checkPaths(ctx context.Context, n intent.Network, w plan.World) error {
+	size, remedy := w.PathNeeded(n)
+	if size == 0 || d.cfg.Wire == nil || cluster.Relayed(w.VTEP) {
+		return nil
+	}
+	const few = 3
+	ctx, cancel := context.WithTimeout(ctx, 3*time.Second)
+	defer cancel()
+	agreed, _ := w.Registry.NetworkOf(n.Pools)
+	var names []string
+	loses := make(chan bool, few)
+	for _, host := range agreed.Holders {
+		if m := w.Member(host); len(names) < few && host != w.Host && m.State == cluster.Alive && m.Address.IsValid() && !cluster.Relayed(m.Address.Addr()) {
+			names = append(names, w.HostName(host))
+			go func() { loses <- d.cfg.Wire.Loses(ctx, m.Address, size) }()
+		}
+	}
+	narrow := len(names) > 0
+	for range names {
+		narrow = narrow && <-loses
+	}
+	if narrow {
+		return fmt.Errorf("the path to %s loses packets of %d bytes, %s", cluster.Listed(names), size, remedy)
+	}
+	return nil
+}
+
+const (
+	lookupTime  = 3 * time.Second
+	lookupEvery = time.Minute
+)
+
+// vteps follows the addresses of the VTEPs that users name with -o vteps. The newest ones are stored with the network: a
+// restart needs no DNS.
+type vteps struct {
+	resolve func(context.Context, []string) ([]netip.Addr, error)
+	store   *store
+	wake    func()
+	log     logrus.FieldLogger
+
+	mu     sync.Mutex
+	failed map[string]error // by network, in Docker
+}
+
+// lookUp returns what the names of a network stand for. With an error, that is what could be found.
+func (v *vteps) lookUp(ctx context.Context, o intent.Options) ([]netip.Addr, error) {
+	switch {
+	case o.VTEPs == "":
+		return nil, nil
+	case v.resolve == nil:
+		return nil, errors.New("option vteps: nobody here looks up names")
+	}
+	ctx, cancel := context.WithTimeout(ctx, lookupTime)
+	defer cancel()
+	found, err := v.resolve(ctx, strings.Split(o.VTEPs, ","))
+	slices.SortFunc(found, netip.Addr.Compare)
+	if err != nil {
+		err = fmt.Errorf("option vteps: %w", err)
+	}
+	return slices.Compact(found), err
+}
+
+func (v *vteps) run(ctx context.Context) error {
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-notify.Tick(lookupEvery):
+			v.lookAgain(ctx)
+		}
+	}
+}
+
+// lookAgain looks all names up. While one has no answer, the addresses from before stay.
+func (v *vteps) lookAgain(ctx context.Context) {
+	failed := map[string]error{}
+	for id, n := range v.store.Intent().Networks {
+		if n.Options.VTEPs == "" {
+			continue
+		}
+		found, err := v.lookUp(ctx, n.Options)
+		if err != nil {
+			failed[id] = err
+			found = append(found, n.VTEPs...)
+			slices.SortFunc(found, netip.Addr.Compare)
+			found = slices.Compact(found)
+		}
+		if !slices.Equal(found, n.VTEPs) {
+			v.keep(id, found)
+		}
+	}
+	v.mu.Lock()
+	changed := !maps.EqualFunc(v.failed, failed, func(a, b error) bool { return a.Error() == b.Error() })
+	v.failed = failed
+	v.mu.Unlock()
+	if changed {
+		v.wake()
+	}
+}
+
+// keep stores new addresses of a network, if that is still there.
+func (v *vteps) keep(id string, found []netip.Addr) {
+	err := v.store.Edit(func(in *intent.Intent) error {
+		if n, ok := in.Networks[id]; ok {
+			n.VTEPs = found
+			in.Networks[id] = n
+		}
+		return nil
+	})
+	if err != nil {
+		v.log.WithError(err).Warn("store the addresses of other VTEPs")
+		return
+	}
+	v.log.WithField("network", intent.ShortID(id)).WithField("vteps", found).Info("VTEPs have other addresses")
+	v.wake()
+}
+
+// problems lists the networks some of whose VTEPs were not found last.
+func (v *vteps) problems() (out []plan.Problem) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	for _, id := range slices.Sorted(maps.Keys(v.failed)) {
+		if n, ok := v.store.Intent().Networks[id]; ok {
+			out = append(out, plan.Problem{
+				Network: intent.PoolText(n.Pools), Cause: v.failed[id].Error() + "; their last addresses stay in use",
+				Remedy: "have DNS answer for them, or create the network with their addresses",
+			})
+		}
+	}
+	return out
+}
+
+// routers is what this host and its BGP routers tell each other.
+type routers struct {
+	enabled bool // there are any
+	kernel  kernel.Kernel
+	wake    func()
+
+	mu       sync.Mutex
+	blocks   map[netip.Prefix]netip.Addr // to announce, as of the newest plan
+	planned  bool                        // there was one
+	told     chan struct{}               // one slot, see Told
+	offered  map[netip.Prefix]netip.Addr // next hops by destination, see Import
+	heard    bool                        // Import was called, if only to say that there is nothing
+	imported []kernel.Route              // those that this host has a link to
+	resolved bool                        // imported has what was heard
+}
+
+// Announced returns the blocks that routers shall lead to this host, with the next hop to
+// each; false before the first plan. The next hop 0.0.0.0 is any address of this host.
+func (r *routers) Announced() (nextHops map[netip.Prefix]netip.Addr, known bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return maps.Clone(r.blocks), r.planned
+}
+
+// Told returns the one-slot channel that is signalled when Announced changed.
+func (r *routers) Told() <-chan struct{} { return r.told }
+
+// announce takes the blocks of a new plan.
+func (r *routers) announce(blocks map[netip.Prefix]netip.Addr) {
+	r.mu.Lock()
+	same := r.planned && maps.Equal(r.blocks, blocks)
+	r.blocks, r.planned = blocks, true
+	r.mu.Unlock()
+	if !same {
+		notify.Send(r.told)
+	}
+}
+
+// Import takes the full set of routes that routers gave, next hops by destination; a
+// link-local next hop has the name of its link as zone. It keeps the map. Until the first
+// call, the routes that the previous process imported stay.
+func (r *routers) Import(routes map[netip.Prefix]netip.Addr) {
+	r.mu.Lock()
+	r.offered, r.heard = routes, true
+	r.mu.Unlock()
+	r.wake()
+}
+
+func (r *routers) addTo(w *plan.World) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	w.Imported, w.RoutersSilent = r.imported, r.enabled && !r.resolved
+}
+
+// resolve finds the links to the next hops that routers gave. It does so at every pass,
+// because a link may go and return without a word from a router. Next hops that this host
+// does not reach directly are left out.
+func (r *routers) resolve(ctx context.Context, links []kernel.Device) (problems []plan.Problem) {
+	r.mu.Lock()
+	offered, heard := r.offered, r.heard
+	r.mu.Unlock()
+	var list []kernel.Route
+	dev := map[netip.Addr]string{} // "" of those left out
+	for _, dst := range slices.SortedFunc(maps.Keys(offered), netip.Prefix.Compare) {
+		via := offered[dst]
+		if _, known := dev[via]; !known {
+			var err error
+			if dev[via], err = r.linkTo(ctx, via, links); err != nil {
+				problems = append(problems, plan.Problem{
+					Cause: "routes of BGP routers are left out: " + err.Error(), Remedy: "have the routers say a next hop in a subnet of this host", Alarm: true,
+				})
+			}
+		}
+		if dev[via] != "" {
+			list = append(list, kernel.Route{Dst: dst, Via: via.WithZone(""), Dev: dev[via]})
+		}
+	}
+	r.mu.Lock()
+	r.imported, r.resolved = list, heard
+	r.mu.Unlock()
+	return problems
+}
+
+// LinkTo names the link that a router is on, if it is a neighbour of this host.
+func (r *routers) LinkTo(router netip.Addr) string {
+	link, _ := r.linkTo(context.Background(), router, nil) // if there is none, the problems of its routes say why
+	return link
+}
+
+// linkTo names the link that a neighbour is on.
+func (r *routers) linkTo(ctx context.Context, via netip.Addr, links []kernel.Device) (string, error) {
+	if zone := via.Zone(); zone != "" {
+		if !slices.ContainsFunc(links, func(l kernel.Device) bool { return l.Name == zone }) {
+			return "", fmt.Errorf("their next hop %s is on a link that is gone", via)
+		}
+		return zone, nil
+	}
+	if via.Is6() && via.IsLinkLocalUnicast() {
+		return "", fmt.Errorf("their next hop %s may be on any link", via)
+	}
+	hop, err := r.kernel.NextHop(ctx, via)
+	switch {
+	case err != nil:
+		return "", fmt.Errorf("their next hop: %w", err)
+	case hop.Via.IsValid():
+		return "", fmt.Errorf("their next hop %s is in no subnet of this host", via)
+	}
+	return hop.Dev, nil
 }

@@ -1,0 +1,269 @@
+package driver
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/sirupsen/logrus"
+
+	"github.com/isthmus-net/isthmus/driver/intent"
+	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/cluster"
+)
+
+// checkLeased refuses an endpoint that would be cut off at once, since this host lost the
+// lease of its address, or needs the address for itself.
+func (d *Driver) checkLeased(n intent.Network, e intent.Endpoint) error {
+	if err := d.world().CheckServed(n, e); err != nil {
+		return err
+	}
+	if n.Options.Foreign {
+		return nil
+	}
+	revoked := d.cfg.Addresses.Revoked()
+	for a, pool := range n.PoolsOf(e) {
+		if _, is := revoked[pool][a]; is {
+			return fmt.Errorf("address %s is not leased to this host any more: start the container again, so that it gets another one", a)
+		}
+	}
+	return nil
+}
+
+// markUsed has the addresses of an endpoint counted as used. They are, unless the state was
+// set back after Docker was given them.
+func (d *Driver) markUsed(n intent.Network, e intent.Endpoint) error {
+	for a, pool := range n.PoolsOf(e) {
+		if n.Options.Foreign || !pool.Prefix.IsValid() { // admit refuses it
+			continue
+		}
+		if err := d.cfg.Addresses.Adopt(pool, a, ""); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// leased fills in the leases that cover the endpoint's addresses.
+func (d *Driver) leased(n intent.Network, e intent.Endpoint) intent.Endpoint {
+	if n.Options.Foreign {
+		return e
+	}
+	for a, pool := range n.PoolsOf(e) {
+		if lease := d.cfg.Addresses.LeaseOf(pool, a); a.Is4() {
+			e.Lease4 = lease
+		} else {
+			e.Lease6 = lease
+		}
+	}
+	return e
+}
+
+// followLeases stores the leases that cover the endpoints' addresses where their numbers
+// changed, as when the registry was rebuilt.
+func (d *Driver) followLeases(in *intent.Intent) {
+	for _, e := range in.Endpoints {
+		now := d.leased(in.Networks[e.Network], e)
+		if (now.Lease4 == e.Lease4 || now.Lease4 == 0) && (now.Lease6 == e.Lease6 || now.Lease6 == 0) {
+			continue
+		}
+		changed, err := d.store.EditEndpoint(e, func(e *intent.Endpoint) {
+			e.Lease4, e.Lease6 = cmp.Or(now.Lease4, e.Lease4), cmp.Or(now.Lease6, e.Lease6)
+		})
+		if err != nil {
+			d.log.WithError(err).Error("remember the lease of a container's address")
+		} else if changed {
+			d.loop.Wake()
+		}
+	}
+}
+
+// hostCutOff says why the containers of this host are cut off from those of others, if they
+// are: while this host must not take part in the cluster.
+type hostCutOff struct {
+	log  logrus.FieldLogger
+	wake func()
+
+	mu      sync.Mutex
+	reason  string
+	changed chan struct{} // closed when reason changes
+}
+
+// SetCutOff cuts this host's containers off from those of other hosts, for a reason that
+// people are told, with the remedy; "" lets them in again. Meanwhile their devices are down
+// but stay, those in a LAN are disconnected inside their sandboxes, other hosts are told of
+// no endpoint, and no container starts. Running containers recover without a restart.
+func (c *hostCutOff) SetCutOff(reason string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.reason == reason {
+		return
+	}
+	if reason != "" {
+		c.log.WithField("reason", reason).Warn("this host's containers are cut off from other hosts")
+	} else {
+		c.log.Info("this host's containers are let in again")
+	}
+	c.reason = reason
+	close(c.changed)
+	c.changed = make(chan struct{})
+	c.wake()
+}
+
+func (c *hostCutOff) why() (reason string, changed <-chan struct{}) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.reason, c.changed
+}
+
+// awaitLetIn waits until containers of this host may take part, which takes a moment after
+// a start, and says why not.
+func (c *hostCutOff) awaitLetIn(ctx context.Context, limit time.Duration) error {
+	ctx, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	for {
+		reason, changed := c.why()
+		if reason == "" {
+			return nil
+		}
+		select {
+		case <-changed:
+		case <-ctx.Done():
+			return fmt.Errorf("this host's containers are cut off from other hosts: %s", reason)
+		}
+	}
+}
+
+// giveHostAddrs gives the host itself addresses in a network, where it needs them. The network
+// is in the kernel already, so that the LAN can be asked whether an address is free.
+func (d *Driver) giveHostAddrs(ctx context.Context, n intent.Network) (intent.Network, error) {
+	if !n.Options.HostAccess && !intent.HostGateway(n.Def) || len(n.HostAddrs) > 0 {
+		return n, nil
+	}
+	if err := d.inventory.refreshLinks(ctx, d.intervals.Sandbox); err != nil { // its VLAN may be a moment old
+		return n, err
+	}
+	var err error
+	if n.HostAddrs, err = d.hostAddrs(ctx, n); err != nil {
+		return n, err
+	}
+	err = d.store.Edit(func(in *intent.Intent) error {
+		now, ok := in.Networks[n.ID]
+		if !ok {
+			return fmt.Errorf("network %s was removed meanwhile", intent.ShortID(n.ID))
+		}
+		now.HostAddrs = n.HostAddrs
+		in.Networks[n.ID] = now
+		return nil
+	})
+	if err != nil {
+		d.releaseHost(ctx, n.Pools, n.HostAddrs)
+		return n, err
+	}
+	return n, d.loop.Sync(ctx, n.Cluster)
+}
+
+// hostAddrs returns the host's own addresses in a network: those that it has
+// already by another Docker network that is the same, or new ones.
+func (d *Driver) hostAddrs(ctx context.Context, n intent.Network) ([]netip.Addr, error) {
+	for _, other := range d.store.Intent().Networks {
+		if slices.Equal(other.Pools, n.Pools) && len(other.HostAddrs) > 0 {
+			return other.HostAddrs, nil
+		}
+	}
+	var out []netip.Addr
+	has := map[bool]bool{} // by family
+	for _, pool := range n.Pools {
+		if has[pool.Prefix.Addr().Is4()] {
+			continue
+		}
+		a, err := d.cfg.Hosts.HostAddress(ctx, pool)
+		if err != nil {
+			d.releaseHost(ctx, n.Pools, out)
+			return nil, fmt.Errorf("take an address of %s for the host: %w", pool, err)
+		}
+		has[pool.Prefix.Addr().Is4()] = true
+		out = append(out, a.Unmap())
+	}
+	return out, nil
+}
+
+// releaseHost gives back addresses of the host that no network has any more. One that cannot
+// be given back now is found unused later, see Live.
+func (d *Driver) releaseHost(ctx context.Context, pools []cluster.PoolKey, addrs []netip.Addr) {
+	for _, a := range addrs {
+		pool, ok := intent.Network{Pools: pools}.PoolOf(a)
+		if !ok || d.store.Intent().HasHostAddr(pool, a) {
+			continue
+		}
+		if err := d.cfg.Hosts.ReleaseHostAddress(ctx, pool, a); err != nil {
+			d.log.WithError(err).WithField("address", a.String()).Warn("give back an address of the host; it will be found unused")
+		}
+	}
+}
+
+// Live reports whether an endpoint of this host has the address, or the host
+// itself, or an interface that was found in a sandbox.
+func (d *Driver) Live(pool cluster.PoolKey, addr netip.Addr) bool {
+	return d.inventory.hasAddress(pool, addr) || d.store.Intent().HasHostAddr(pool, addr) || d.HasEndpoint(pool, addr)
+}
+
+// HasEndpoint reports whether an endpoint that Docker made has an address.
+func (d *Driver) HasEndpoint(pool cluster.PoolKey, addr netip.Addr) bool {
+	in := d.store.Intent()
+	for _, e := range in.Endpoints {
+		if (e.IPv4.Addr() == addr || e.IPv6.Addr() == addr) && slices.Contains(in.Networks[e.Network].Pools, pool) {
+			return true
+		}
+	}
+	return false
+}
+
+// Networked reports whether a network of this host uses the pool.
+func (d *Driver) Networked(pool cluster.PoolKey) bool { return d.store.Intent().UsesPool(pool) }
+
+// WhoHolds names the host whose endpoint is known to have the address, for
+// error texts; empty when none is known.
+func (d *Driver) WhoHolds(pool cluster.PoolKey, addr netip.Addr) string {
+	if d.Live(pool, addr) {
+		return d.world().HostName(d.cfg.Host)
+	}
+	return d.remoteHolder(pool, addr)
+}
+
+// remoteHolder names the other host whose endpoint has the address.
+func (d *Driver) remoteHolder(pool cluster.PoolKey, addr netip.Addr) string {
+	networks := map[uint32]bool{}
+	for id, n := range d.cfg.Ledger.Registry().Networks {
+		if slices.Contains(n.Pools, pool) {
+			networks[id] = true
+		}
+	}
+	v := d.world()
+	for _, s := range v.Streams {
+		for _, r := range s.Records {
+			if v.Admits(s.Owner) && networks[r.Network] && (r.IPv4 == addr || r.IPv6 == addr) {
+				return v.HostName(s.Owner)
+			}
+		}
+	}
+	return ""
+}
+
+// Attached counts the containers that have an interface of this plugin. Endpoints may outlive theirs for a while, as on a
+// host whose disk was set back.
+func (d *Driver) Attached(ctx context.Context) (count int) {
+	for _, e := range d.store.Intent().Endpoints {
+		_, err := d.interfaceName(ctx, e)
+		outlived := e.Inside != "" && errors.Is(err, kernel.ErrNoSandbox) && !errors.Is(err, kernel.ErrUnmounted)
+		if e.Joined() && !outlived {
+			count++
+		}
+	}
+	return count
+}

@@ -1,0 +1,399 @@
+package driver
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/sirupsen/logrus"
+	"go.etcd.io/bbolt"
+
+	"github.com/isthmus-net/isthmus/driver/intent"
+	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/cluster"
+)
+
+// TestSubnetOfHost: where the host would have routes for a network, the network's subnets are not
+// those that the host lives in, nor those that somebody else routes. An overlay may hide neither
+// from its containers. Elsewhere they may be.
+func TestSubnetOfHost(t *testing.T) {
+	route := func(dst, via, dev string) kernel.OtherRoute {
+		r := kernel.OtherRoute{Dst: netip.MustParsePrefix(dst), Dev: dev, Protocol: "static"}
+		r.Via, _ = netip.ParseAddr(via)
+		return r
+	}
+	const (
+		lan    = "overlaps 192.0.2.0/24 of eth0, which this host would lose: choose another --subnet"
+		bridge = "overlaps 172.17.0.0/16 of docker0, which this host would lose: choose another --subnet"
+		member = "overlaps 198.51.100.9, the underlay address of host9, which this host would lose: choose another --subnet"
+		vpn    = "overlaps a route of this host (10.64.0.0/12 dev tun0 proto static): choose another --subnet, or add -o overlap=on if containers may have these addresses"
+		office = "overlaps a route of this host (10.9.3.0/24 via 192.0.2.254 dev eth0 proto static): choose another --subnet, or add -o overlap=on if containers may have these addresses"
+	)
+	const hidden = ", which its containers would not reach: choose another --subnet, or add -o overlap=on if they need not"
+	for _, c := range []struct {
+		subnet, options, refusal string
+	}{
+		{"192.0.2.0/24", "mode=host-gw", lan},
+		{"192.0.2.128/25", "mode=routed", lan},
+		{"192.0.0.0/16", "gateway=distributed", lan},
+		{"192.0.2.0/24", "mode=ipvlan parent=eth1 ipvlan_mode=l3", "overlaps 192.0.2.0/24 of eth0: choose another --subnet, or add -o overlap=on and an --ip-range in which only containers are"},
+		{"192.0.2.0/24", "mode=ipvlan parent=eth1 ipvlan_mode=l3 overlap=on", ""},
+		{"192.0.2.0/24", "mode=host-gw overlap=on", lan},
+		{"192.0.2.0/24", "", "overlaps 192.0.2.0/24 of eth0" + hidden},
+		{"192.0.2.128/25", "attach=bridge", "overlaps 192.0.2.0/24 of eth0" + hidden},
+		{"192.0.2.0/24", "overlap=on", ""},
+		{"192.0.2.0/24", "gateway=none", ""},
+		{"192.0.2.0/24", "--internal", ""},
+		{"192.0.2.0/24", "mode=macvlan parent=eth1", ""},
+		{"192.0.2.0/24", "mode=ipvlan parent=eth1 host_access=on", ""},
+		{"172.17.0.0/16", "mode=host-gw", bridge},
+		{"198.51.100.0/24", "mode=host-gw", member},
+		{"198.51.100.0/24", "", "overlaps 198.51.100.9, the underlay address of host9" + hidden},
+		{"172.17.0.0/16", "", ""},
+		{"10.65.0.0/16", "", ""},
+		{"10.64.0.0/12", "", "overlaps a route of this host (10.64.0.0/12 dev tun0 proto static)" + hidden},
+		{"10.9.0.0/16", "", "overlaps a route of this host (10.9.3.0/24 via 192.0.2.254 dev eth0 proto static)" + hidden},
+		{"10.9.0.0/16", "overlap=on", ""},
+		{"10.65.0.0/16", "mode=host-gw", vpn},
+		{"10.65.0.0/16", "mode=host-gw overlap=on", ""},
+		{"10.9.0.0/16", "mode=routed", office},
+		{"10.9.0.0/16", "mode=routed overlap=on", ""},
+		{"10.10.0.0/16", "mode=routed", ""},
+		{"169.254.0.0/16", "", "overlaps the link-local range 169.254.0.0/16: choose another --subnet"},
+		{"fe80::/64", "mode=macvlan parent=eth1", "overlaps the link-local range fe80::/10: choose another --subnet"},
+		{"127.1.0.0/16", "", "overlaps the loopback range 127.0.0.0/8: choose another --subnet"},
+		{"239.1.0.0/16", "mode=macvlan parent=eth1", "overlaps the multicast range 224.0.0.0/4: choose another --subnet"},
+		{"ff05::/64", "", "overlaps the multicast range ff00::/8: choose another --subnet"},
+		{"10.1.0.0/31", "", "has no address for a container beside the gateway: choose a --subnet of /30 or larger"},
+		{"10.1.0.0/30", "", ""},
+		{"10.1.0.0/30", "mode=routed", "has no address for a container beside the gateway and this host: choose a --subnet of /29 or larger"},
+		{"fd01::/127", "", "has no address for a container beside the gateway: choose a --subnet of /126 or larger"},
+	} {
+		t.Run(c.subnet+" "+c.options, func(t *testing.T) {
+			h := newHost(t, t.TempDir())
+			h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.0.2.1/24") }))
+			h.kernel.SetDevice(nic("eth1"))
+			h.kernel.SetDevice(nic("docker0", func(d *kernel.Device) { d.Kind, d.Addrs = kernel.Bridge, prefixes("172.17.0.1/16") }))
+			h.kernel.SetOtherRoutes(route("192.0.2.0/24", "", "eth0"), route("10.9.3.0/24", "192.0.2.254", "eth0"), route("10.64.0.0/12", "", "tun0"),
+				route("0.0.0.0/1", "10.64.0.1", "tun0"), route("128.0.0.0/1", "10.64.0.1", "tun0"))
+			h.ledger.register(cluster.Host{ID: "host9", Name: "host9", VTEP: netip.MustParseAddr("198.51.100.9"), Session: 1})
+			h.start(hasty)
+			t.Cleanup(func() { h.stop() })
+			want := ""
+			if c.refusal != "" {
+				want = "create network: subnet " + c.subnet + " " + c.refusal
+			}
+			r := request("n", []string{c.subnet}, strings.Fields(c.options)...)
+			gateway := netip.MustParsePrefix(c.subnet).Addr().Next().String()
+			for _, data := range append(r.IPv4Data, r.IPv6Data...) {
+				data.Gateway = gateway + "/24"
+			}
+			h.refused(h.CreateNetwork(anyContext, r), want)
+		})
+	}
+}
+
+// TestHiddenLAN: an overlay that the cluster has already is not refused for the subnet of a host's
+// LAN, neither on another host nor when it is created again. The status says what its containers
+// miss.
+func TestHiddenLAN(t *testing.T) {
+	h := newHost(t, t.TempDir())
+	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.0.2.1/24") }))
+	h.start(hasty)
+	t.Cleanup(func() { h.stop() })
+	h.elsewhere(cluster.Definition{Mode: "vxlan"}, "192.0.2.0/24")
+	said := h.problem("network 192.0.2.0/24: its containers do not reach 192.0.2.0/24 of eth0, since the network has the same addresses: " +
+		"remove the network and create it with another --subnet, or with -o overlap=on if they need not")
+	for _, name := range []string{"joined", "again"} {
+		h.ok(h.create(name, []string{"192.0.2.0/24"}))
+		h.await("it is a problem", said)
+		h.ok(h.delete(name))
+	}
+	h.ok(h.create("wanted", []string{"192.0.2.0/24"}, "overlap=on"))
+	h.await("it is none", func() bool { return !said() })
+}
+
+// TestHostGetsAddress: a host that gets an address in the subnet of a network, as by DHCP, keeps
+// its LAN. The network returns when the address goes.
+func TestHostGetsAddress(t *testing.T) {
+	h := newHost(t, t.TempDir())
+	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.0.2.1/24") }))
+	h.kernel.SetDevice(nic("eth1"))
+	h.start(hasty)
+	t.Cleanup(func() { h.stop() })
+	h.addresses.claim(cluster.Claim{Lease: 7, Pool: pools("10.1.0.0/16")[0], Block: netip.MustParsePrefix("10.1.0.0/29")})
+	h.ok(h.create("rt", []string{"10.1.0.0/16"}, "mode=routed"))
+	h.run("web", "rt", "10.1.0.2/16")
+	h.awaitHas("fib 10.1.0.2/32 dev")
+	h.awaitHas("fib 10.1.0.0/29 blackhole")
+	h.kernel.SetDevice(nic("eth1", func(d *kernel.Device) { d.Addrs = prefixes("10.1.0.200/24") }))
+	h.awaitNot("fib 10.1.0.")
+	h.await("it is a problem", h.problem("not served here as far as it overlaps 10.1.0.0/24 of eth1, which this host needs"))
+	h.refused(h.endpoint("late", "rt", "10.1.0.3/16"), "create endpoint: its address is in 10.1.0.0/24 of eth1, which this host needs: remove the network on all hosts and create it with another --subnet")
+	h.ok(h.endpoint("other", "rt", "10.1.1.3/16"))
+	h.kernel.SetDevice(nic("eth1"))
+	h.awaitHas("fib 10.1.0.2/32 dev")
+	h.ok(h.endpoint("late", "rt", "10.1.0.3/16"))
+}
+
+// TestGatewayOfNobody: a gateway is a host of the cluster, unless other hosts have the network
+// already, or are not known yet.
+func TestGatewayOfNobody(t *testing.T) {
+	h := startHost(t)
+	create := func(name string) error {
+		r := request(name, []string{"10.1.0.0/16"}, "gateway=host:"+name)
+		r.IPv4Data[0].Gateway = "10.1.0.1/16"
+		return h.CreateNetwork(anyContext, r)
+	}
+	h.refused(create("host2"), "create network: option gateway=host:host2 names no member of the cluster: the members are host1")
+	h.heard.say("host3")
+	h.refused(create("host2"), "create network: option gateway=host:host2 names no member of the cluster: the members are host1, host3")
+	h.ledger.register(cluster.Host{ID: "host2", Name: "host2", Session: 1}) // it is away
+	h.ok(create("host2"))
+	h.ok(h.delete("host2"))
+	h.await("the cluster knows", func() bool { return !h.ledger.holds() })
+	h.heard.change(func() { h.heard.settled = false })
+	h.ok(create("host4"))
+}
+
+// meanwhile is asked after a network was checked, and before the cluster agrees on it.
+type meanwhile struct {
+	DHCP
+	do func()
+}
+
+func (m *meanwhile) Serves(cluster.PoolKey) bool {
+	do := m.do
+	m.do = func() {}
+	do()
+	return false
+}
+
+// TestOverlapMeanwhile: Docker creates networks side by side, and this host has one table of routes for them.
+func TestOverlapMeanwhile(t *testing.T) {
+	h := newHost(t, t.TempDir())
+	h.dhcp = &meanwhile{do: func() { h.ok(h.create("one", []string{"10.1.0.0/16"}, "mode=routed")) }}
+	h.addresses.spaces = []string{"other"}
+	h.start(hasty)
+	t.Cleanup(func() { h.stop() })
+	err := h.create("two", []string{"10.1.0.0/16"}, "mode=routed", "space=other")
+	h.check(strings.Contains(errorText(err), "overlaps 10.1.0.0/16 of another network of this host"), "created: "+errorText(err))
+}
+
+// refusingLedger refuses everything by an entry in its log, as leaders of earlier releases do.
+type refusingLedger struct{ *fakeLedger }
+
+func (l refusingLedger) Propose(context.Context, cluster.Command) (cluster.Result, error) {
+	l.agree(func(reg *cluster.Registry) { reg.Index++ })
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.asked++
+	return cluster.Result{}, cluster.Refuse(cluster.Forgotten, "host1 was removed from the cluster")
+}
+
+// TestRefusedHostIsQuiet: a host that was removed while it was off has a network that the cluster does not list for it.
+func TestRefusedHostIsQuiet(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := refusingLedger{newFakeLedger("host1")}
+		key := cluster.PoolKey{Prefix: netip.MustParsePrefix("10.1.0.0/16")}
+		l.agree(func(reg *cluster.Registry) {
+			reg.Networks[1] = cluster.Network{ID: 1, Pools: []cluster.PoolKey{key}, Holders: []cluster.HostID{"host1"}}
+		})
+		s := &store{}
+		s.now.Store(&intent.Intent{})
+		log := logrus.New()
+		log.SetOutput(io.Discard)
+		r := &registrar{
+			host: "host1", ledger: l, store: s, log: log, retry: defaultIntervals.Retry, kick: make(chan struct{}, 1),
+			orphans: func(uint32) bool { return false }, leases: func(*intent.Intent) {},
+			creating: map[cluster.PoolKey]int{}, refusals: map[uint32]string{},
+		}
+		ctx, cancel := context.WithCancel(t.Context())
+		done := make(chan error)
+		go func() { done <- r.run(ctx) }()
+		for range 600 { // others use their cluster
+			time.Sleep(time.Second)
+			l.agree(func(reg *cluster.Registry) { reg.Index++ })
+		}
+		if n := l.count(); n == 0 || n > 30 {
+			t.Errorf("%d proposals in ten minutes", n)
+		}
+		cancel()
+		if err := <-done; err != nil {
+			t.Error(err)
+		}
+	})
+}
+
+// TestAgreedNetworksCostNoMore: what a change of the registry costs for each network that the cluster and this host agree about
+// does not depend on how many there are.
+func TestAgreedNetworksCostNoMore(t *testing.T) {
+	few, many := testing.AllocsPerRun(5, steps(t, 50)), testing.AllocsPerRun(5, steps(t, 1000))
+	if many > 2*few*1000/50 {
+		t.Errorf("%.0f allocations with 50 networks, %.0f with 1000", few, many)
+	}
+}
+
+func BenchmarkAgreedNetworks(b *testing.B) {
+	for _, n := range []int{50, 200, 1000} {
+		b.Run(fmt.Sprint(n), func(b *testing.B) {
+			step := steps(b, n)
+			for b.Loop() {
+				step()
+			}
+			b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N*n), "ns/network")
+		})
+	}
+}
+
+// steps returns a step of a registrar on a host with networks that the cluster knows.
+func steps(t testing.TB, networks int) func() {
+	db, err := bbolt.Open(filepath.Join(t.TempDir(), "db"), 0o600, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { db.Close() })
+	s, err := openStore(db)
+	if err != nil {
+		t.Fatal(err)
+	}
+	l := newFakeLedger("host1")
+	in := *s.Intent()
+	l.agree(func(reg *cluster.Registry) {
+		for i := range networks {
+			id, pools := uint32(i+1), []cluster.PoolKey{{Prefix: netip.PrefixFrom(netip.AddrFrom4([4]byte{10, byte(i >> 8), byte(i), 0}), 24)}}
+			def := cluster.Definition{VNI: 4097 + id}
+			reg.Networks[id] = cluster.Network{ID: id, Pools: pools, Def: def, Holders: []cluster.HostID{"host1"}}
+			docker := fmt.Sprint("docker", id)
+			in.Networks[docker] = intent.Network{ID: docker, Cluster: id, Pools: pools, Def: def}
+		}
+	})
+	s.now.Store(&in)
+	r := &registrar{
+		host: "host1", ledger: l, store: s, orphans: func(uint32) bool { return false }, leases: func(*intent.Intent) {},
+		creating: map[cluster.PoolKey]int{}, refusals: map[uint32]string{},
+	}
+	return func() {
+		if err := r.step(t.Context()); err != nil || l.count() > 0 {
+			t.Fatalf("%d proposals, %v", l.count(), err)
+		}
+	}
+}
+
+type fakeSharing struct {
+	why     error
+	removed []string
+	has     func(network string) bool
+	missed  bool // a network was gone before Removed was called
+}
+
+func (f *fakeSharing) Check(context.Context) error { return f.why }
+
+func (f *fakeSharing) Removed(network string) error {
+	f.removed = append(f.removed, network)
+	f.missed = f.missed || !f.has(network)
+	return nil
+}
+
+// TestEverywhere: what all hosts shall have is refused where that cannot be, and its removal is told first.
+func TestEverywhere(t *testing.T) {
+	h := newHost(t, t.TempDir())
+	f := &fakeSharing{why: errors.New("host3 runs an earlier release: upgrade it first"), has: func(id string) bool { return h.Has(id) }}
+	h.everywhere = f
+	h.start(hasty)
+	defer func() { h.stop() }()
+	create := func(id, pool string, options ...string) error {
+		return h.CreateNetwork(anyContext, request(id, []string{pool}, options...))
+	}
+	h.refused(create("n", "10.1.0.0/16", "everywhere=true"), "create network: option everywhere=on: host3 runs an earlier release: upgrade it first")
+	f.why = nil
+	h.ok(create("n", "10.1.0.0/16", "everywhere=on"))
+	h.ok(create("m", "10.2.0.0/16"))
+	h.ok(h.delete("n"))
+	h.ok(h.delete("m"))
+	if !slices.Equal(f.removed, []string{"n"}) || f.missed || h.Has("n") {
+		t.Errorf("told of %v; late: %v", f.removed, f.missed)
+	}
+}
+
+// TestDocsNameOptions compares the tables of docs/settings.md with the code: the same
+// keys, and for each of them the same values.
+func TestDocsNameOptions(t *testing.T) {
+	text, err := os.ReadFile("../docs/settings.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, section, ok := strings.Cut(string(text), "\n## Network options\n")
+	if !ok {
+		t.Fatal("docs/settings.md has no section Network options")
+	}
+	section, _, _ = strings.Cut(section, "\n## ")
+	documented := map[string]string{}
+	for _, row := range regexp.MustCompile("(?m)^\\| (`.*?) \\| (.*?) \\|").FindAllStringSubmatch(section, -1) {
+		for _, key := range regexp.MustCompile("`([a-z_]+)`").FindAllStringSubmatch(row[1], -1) {
+			documented[key[1]] = row[2]
+		}
+	}
+	for _, o := range intent.OptionKeys {
+		if o.Set == nil {
+			continue // has nothing to say in this version
+		}
+		text, ok := documented[o.Key]
+		if !ok {
+			t.Errorf("no documentation names the option %s", o.Key)
+		}
+		for _, v := range o.Values {
+			if !strings.Contains(text, "`"+v+"`") {
+				t.Errorf("the documentation does not name %s=%s", o.Key, v)
+			}
+		}
+		delete(documented, o.Key)
+	}
+	for key := range documented {
+		t.Errorf("the documentation names the option %s, which the code does not know or refuses", key)
+	}
+}
+
+// TestVTEPsFollowTheirNames: new addresses count, and the last ones stay while nobody answers for a name.
+func TestVTEPsFollowTheirNames(t *testing.T) {
+	h := startHost(t)
+	h.app()
+	var found []netip.Addr
+	var err error
+	v := &vteps{store: h.store, wake: func() {}, log: h.log, resolve: func(context.Context, []string) ([]netip.Addr, error) { return found, err }}
+	if e := v.store.Edit(func(in *intent.Intent) error {
+		n := in.Networks["app"]
+		n.Options.VTEPs = "switch1.example"
+		in.Networks["app"] = n
+		return nil
+	}); e != nil {
+		t.Fatal(e)
+	}
+	a, b := netip.MustParseAddr("192.0.2.8"), netip.MustParseAddr("192.0.2.9")
+	for _, c := range []struct {
+		found    []netip.Addr
+		err      error
+		want     string
+		problems int
+	}{
+		{[]netip.Addr{a}, nil, "[192.0.2.8]", 0},
+		{nil, errors.New("no DNS server answers"), "[192.0.2.8]", 1},
+		{[]netip.Addr{b}, nil, "[192.0.2.9]", 0},
+	} {
+		found, err = c.found, c.err
+		v.lookAgain(t.Context())
+		if got := fmt.Sprint(v.store.Intent().Networks["app"].VTEPs); got != c.want || len(v.problems()) != c.problems {
+			t.Errorf("after %v, %v: %s, problems %v", c.found, c.err, got, v.problems())
+		}
+	}
+}
