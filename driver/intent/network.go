@@ -1,8 +1,10 @@
 package intent
 
 import (
+	"cmp"
 	"crypto/sha256"
 	"encoding/json"
+	"fmt"
 	"iter"
 	"net/netip"
 	"slices"
@@ -214,4 +216,187 @@ func Family(a netip.Addr) string {
 		return "ipv4"
 	}
 	return "ipv6"
+}
+
+// Kind is what code outside of a mode needs to know about it.
+type Kind int
+
+const (
+	Overlay Kind = iota // hosts carry the containers' frames in tunnels
+	LAN                 // containers share a link of the host, and with it the LAN behind it
+	Routed              // hosts route packets between the containers, without a common segment
+)
+
+// Names of modes, for -o mode.
+const (
+	ModeVXLAN   = "vxlan"
+	ModeMacvlan = "macvlan"
+	ModeIPvlan  = "ipvlan"
+	ModeHostGW  = "host-gw"
+	ModeRouted  = "routed"
+)
+
+// modes lists all modes, the default first. A mode in a LAN has the kind of the links that
+// it puts on the parent.
+var modes = []struct {
+	name string
+	kind Kind
+	link kernel.Kind
+}{
+	{ModeVXLAN, Overlay, ""},
+	{ModeMacvlan, LAN, kernel.Macvlan},
+	{ModeIPvlan, LAN, kernel.IPvlan},
+	{ModeHostGW, Routed, ""},
+	{ModeRouted, Routed, ""},
+}
+
+// KindOf returns the kind of a mode. An empty mode is an overlay.
+func KindOf(mode string) Kind {
+	for _, m := range modes {
+		if m.name == mode {
+			return m.kind
+		}
+	}
+	return Overlay
+}
+
+// Modes lists the names of the modes of some kinds, or of all if none is given.
+func Modes(kinds ...Kind) (names []string) {
+	for _, m := range modes {
+		if len(kinds) == 0 || slices.Contains(kinds, m.kind) {
+			names = append(names, m.name)
+		}
+	}
+	return names
+}
+
+// Knows reports whether this release has a mode. A later one may have stored others.
+func Knows(mode string) bool { return mode == "" || slices.Contains(Modes(), mode) }
+
+// linkOf returns the kind of the links that a mode puts on its parent; empty if it has none.
+func linkOf(mode string) kernel.Kind {
+	for _, m := range modes {
+		if m.name == mode {
+			return m.link
+		}
+	}
+	return ""
+}
+
+// Values of -o gateway, for overlays. The gateway's address is the same on all hosts, since
+// Docker asks for it before the mode is known.
+const (
+	GatewayDocker      = "docker"      // containers leave by Docker's own bridge
+	gatewayDistributed = "distributed" // each host is the gateway of its own containers
+	gatewayHost        = "host:"       // and a name: that host is the gateway of all containers
+)
+
+// HostGateway reports whether hosts of the cluster are the gateways of a network's containers.
+// Then this host has the network's routes, firewall rules and published ports.
+func HostGateway(def cluster.Definition) bool {
+	return KindOf(def.Mode) == Routed || IsHostGateway(def.Gateway)
+}
+
+// IsHostGateway reports whether a value of -o gateway names hosts of the cluster.
+func IsHostGateway(gateway string) bool {
+	return gateway == gatewayDistributed || strings.HasPrefix(gateway, gatewayHost)
+}
+
+// GatewayHost names the host that is the gateway for all; it is empty where there is none.
+func GatewayHost(def cluster.Definition) string {
+	name, ok := strings.CutPrefix(def.Gateway, gatewayHost)
+	if !ok {
+		return ""
+	}
+	return name
+}
+
+// UsesVXLAN reports whether hosts may need VXLAN tunnels between them for a network.
+func UsesVXLAN(def cluster.Definition) bool {
+	return def.Mode == ModeVXLAN || def.Fallback == ModeVXLAN
+}
+
+// Encrypted reports whether hosts send each other a network's packets by WireGuard.
+func Encrypted(def cluster.Definition) bool { return def.Encrypt == EncryptWireGuard }
+
+// EncryptWireGuard is the value of -o encrypt for that.
+const EncryptWireGuard = "wireguard"
+
+// Contradicts reports whether a request contradicts what the cluster agreed on.
+func Contradicts(want, have cluster.Definition) bool {
+	differ := func(a, b string) bool { return a != "" && b != "" && a != b }
+	return len(Differences(want, have)) > 0 || differ(want.VLAN, have.VLAN) ||
+		KindOf(have.Mode) != LAN && differ(want.Underlay, have.Underlay)
+}
+
+// Differences lists the options by which a request contradicts what the cluster agreed on, which says nothing of some.
+func Differences(want, have cluster.Definition) []cluster.Difference {
+	return slices.DeleteFunc(have.WithDefaults().Differences(want), func(d cluster.Difference) bool { return d.Has == "" })
+}
+
+// Complete returns the definition that a request leads to where no other host disagrees.
+// before is what the network was.
+func Complete(asked, before cluster.Definition) cluster.Definition {
+	asked = asked.WithDefaults()
+	if KindOf(asked.Mode) == LAN {
+		asked.Encrypt, asked.Underlay = cmp.Or(asked.Encrypt, before.Encrypt), before.Underlay // they mean nothing in a LAN
+		return asked
+	}
+	asked.Encrypt = cmp.Or(asked.Encrypt, "off")
+	asked.VNI = cmp.Or(asked.VNI, before.VNI)
+	if !UsesVXLAN(asked) {
+		asked.VNI = 0
+	}
+	return asked
+}
+
+// ParentUse is how a network uses its parent. The kernel allows one kind of links on a parent,
+// and for ipvlan one mode.
+type ParentUse struct {
+	Kind       kernel.Kind
+	Mode, Flag string
+}
+
+// ParentUseOf returns how a network in a LAN uses its parent.
+func ParentUseOf(def cluster.Definition) ParentUse {
+	def = def.WithDefaults()
+	return ParentUse{linkOf(def.Mode), def.Submode, def.Flag}
+}
+
+// Exclusive reports whether the parent serves one container alone.
+func (u ParentUse) Exclusive() bool { return u.Mode == "passthru" }
+
+func (u ParentUse) String() string {
+	text := fmt.Sprintf("%s in mode %s", u.Kind, u.Mode)
+	if u.Flag != "" && u.Flag != "bridge" {
+		text += ", flag " + u.Flag
+	}
+	return text
+}
+
+// special are ranges in which no container can have an address of its own.
+var special = []struct{ prefix, name string }{
+	{"127.0.0.0/8", "loopback"}, {"::1/128", "loopback"},
+	{"169.254.0.0/16", "link-local"}, {"fe80::/10", "link-local"},
+	{"224.0.0.0/4", "multicast"}, {"ff00::/8", "multicast"},
+}
+
+// CheckSubnet refuses a subnet that has no address for a container.
+func (o Options) CheckSubnet(p netip.Prefix) error {
+	for _, s := range special {
+		if r := netip.MustParsePrefix(s.prefix); r.Overlaps(p) {
+			return fmt.Errorf("subnet %s overlaps the %s range %s: choose another --subnet", p, s.name, r)
+		}
+	}
+	least, beside := 30, "the gateway"
+	switch {
+	case p.Addr().Is6():
+		least = 126
+	case o.HostAccess || KindOf(o.Mode) == Routed || IsHostGateway(o.Gateway):
+		least, beside = 29, "the gateway and this host"
+	}
+	if p.Bits() > least {
+		return fmt.Errorf("subnet %s has no address for a container beside %s: choose a --subnet of /%d or larger", p, beside, least)
+	}
+	return nil
 }
