@@ -210,3 +210,78 @@ func (l Link) String() string {
 }
 
 func (l Link) Key() Key { return Key{"link", l.Name, ""} }
+
+// Device is a link of the host's namespace, ours or not, with what matters to a network
+// that uses it as its parent.
+type Device struct {
+	Name       string
+	Index      int  // another one when it was made anew
+	Kind       Kind // as ip shows it; "device" for what is no software
+	MTU        int
+	MAC        cluster.MAC // zero: it is no Ethernet
+	Loopback   bool
+	Up         bool   // administratively
+	Carrier    bool   // there is a peer: a cable, a switch
+	Parent     string // link below, if it is in this namespace
+	Master     string // bridge, bond or other link that it is a port of
+	MasterKind Kind
+	VID        uint16 // of a VLAN
+	Proto      string // of a VLAN: 802.1q or 802.1ad
+	Ours       bool   // it bears our marks
+	Wireless   bool
+	Driver     string // "virtio_net", "ena"; empty: unknown
+	Addrs      []netip.Prefix
+	Children   []Child // macvlan and ipvlan links that stand on it, see Kernel.Links
+}
+
+// Child is a macvlan or ipvlan link on a Device.
+type Child struct {
+	Name    string
+	Kind    Kind
+	Mode    string // in words, never empty: see Link.Mode
+	Flag    string // of an ipvlan, never empty
+	Ours    bool
+	Sandbox string // path of its namespace; empty: the host's
+}
+
+// Interface is a container's interface with all its settings. So it can be made for Docker to
+// move into the sandbox, and made again there after the link below it was deleted.
+//
+// In the sandbox it is found by its MAC. Links that share the MAC of their parent (ipvlan, and
+// macvlan in mode passthru) have no Link.MAC: they are found by their alias, which is Link.Name.
+type Interface struct {
+	Link    Link   // Macvlan or IPvlan (with Parent), or Veth whose Peer is the host end
+	Host    Link   // of a veth: the host end (Adopted, with Master); else zero
+	Sandbox string // path of the sandbox's network namespace, empty before Join
+	Name    string // its name inside the sandbox, empty while not yet seen there
+	Addrs   []netip.Prefix
+	Routes  []SandboxRoute
+}
+
+// Below returns the link whose removal removes the container's interface too.
+func (h Interface) Below() string {
+	if h.Link.Kind == Veth {
+		return h.Host.Name
+	}
+	return h.Link.Parent
+}
+
+// SandboxInterface is an interface of ours that was found inside a sandbox.
+type SandboxInterface struct {
+	Sandbox      string // path of its network namespace
+	Name         string // of the interface, inside
+	Link         string // its Interface.Link.Name, where MAC is zero
+	MAC          cluster.MAC
+	Addrs        []netip.Prefix // all but link-local ones, and those with a lifetime
+	Kind         Kind           // Macvlan, IPvlan or Veth
+	Below        string         // link in the host's namespace: the VXLAN device, the parent, or the host end
+	Master       string         // of a host end: its bridge
+	Disconnected bool           // see Kernel.Disconnect
+	Subnets      []netip.Prefix // to which it has routes, if an address of it is of none
+}
+
+// SandboxRoute is a route inside a sandbox. An invalid Via means connected.
+type SandboxRoute struct {
+	Dst netip.Prefix
+	Via netip.Addr
+}
