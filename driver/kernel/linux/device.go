@@ -1,14 +1,17 @@
 package linux
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"net/netip"
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
@@ -148,4 +151,219 @@ func (k *Kernel) driverOf(name string) string {
 		return ""
 	}
 	return unix.ByteSliceToString(info.Driver[:])
+}
+
+// LinkTowards implements Kernel. For an address of this host itself it describes
+// the link that holds it, not the loopback that the kernel would route by.
+func (k *Kernel) LinkTowards(ctx context.Context, to netip.Addr) (kernel.UnderlayLink, error) {
+	u, err := k.linkTowards(ctx, to.Unmap())
+	if err != nil {
+		what := "default route"
+		if to.IsValid() {
+			what = to.String()
+		}
+		return kernel.UnderlayLink{}, fmt.Errorf("find link towards %s: %w", what, err)
+	}
+	return u, nil
+}
+
+func (k *Kernel) linkTowards(ctx context.Context, to netip.Addr) (kernel.UnderlayLink, error) {
+	if to.IsValid() {
+		own, err := retry(ctx, func() ([]netlink.Addr, error) { return k.handle.AddrList(nil, netlink.FAMILY_ALL) })
+		if err != nil {
+			return kernel.UnderlayLink{}, err
+		}
+		for _, a := range own {
+			if addrOf(a.IP) == to {
+				return k.describeLink(ctx, a.LinkIndex, to, 0, to)
+			}
+		}
+		routes, err := k.handle.RouteGet(to.AsSlice())
+		if err != nil {
+			return kernel.UnderlayLink{}, err
+		}
+		if len(routes) == 0 {
+			return kernel.UnderlayLink{}, unix.ENETUNREACH
+		}
+		return k.describeLink(ctx, routeIndex(routes[0]), addrOf(routes[0].Src), routes[0].MTU, to)
+	}
+	return k.defaultRoute(ctx, 0)
+}
+
+// DefaultRouteBy implements Kernel.
+func (k *Kernel) DefaultRouteBy(ctx context.Context, link string) (u kernel.UnderlayLink, err error) {
+	l, err := k.handle.LinkByName(link)
+	if err == nil {
+		u, err = k.defaultRoute(ctx, l.Attrs().Index)
+	}
+	if err != nil {
+		return u, fmt.Errorf("find default route by %s: %w", link, err)
+	}
+	return u, nil
+}
+
+// defaultRoute describes the link of the best one, IPv4 before IPv6, among those by a link; 0: by any.
+func (k *Kernel) defaultRoute(ctx context.Context, by int) (kernel.UnderlayLink, error) {
+	for _, family := range []int{netlink.FAMILY_V4, netlink.FAMILY_V6} {
+		routes, err := k.routes(ctx, family, unix.RT_TABLE_MAIN)
+		if err != nil && !isNoFamily(err) {
+			return kernel.UnderlayLink{}, err
+		}
+		routes = slices.DeleteFunc(routes, func(r netlink.Route) bool {
+			// One that a router gave by BGP stands on the underlay, and does not say where that is.
+			return !isDefault(r) || r.Type != unix.RTN_UNICAST || r.Protocol == kernel.Protocol || by != 0 && routeIndex(r) != by
+		})
+		if len(routes) == 0 {
+			continue
+		}
+		best := slices.MinFunc(routes, func(a, b netlink.Route) int { return a.Priority - b.Priority })
+		any := netip.IPv4Unspecified()
+		if family == netlink.FAMILY_V6 {
+			any = netip.IPv6Unspecified()
+		}
+		u, err := k.describeLink(ctx, routeIndex(best), addrOf(best.Src), best.MTU, any)
+		if errors.Is(err, errNoAddress) {
+			err = nil // its host's address is on lo
+		}
+		return u, err
+	}
+	return kernel.UnderlayLink{}, errors.New("there is none: add one, or set ADVERTISE to an address, an interface or a prefix of this host")
+}
+
+var errNoAddress = errors.New("it has no global address of that family")
+
+// describeLink describes a link. Without a source address of the route's
+// own it takes the first global one of like's family. A route's MTU counts
+// where it is smaller than the link's.
+func (k *Kernel) describeLink(ctx context.Context, index int, src netip.Addr, mtu int, like netip.Addr) (kernel.UnderlayLink, error) {
+	l, err := k.handle.LinkByIndex(index)
+	if err != nil {
+		return kernel.UnderlayLink{}, err
+	}
+	u := kernel.UnderlayLink{Name: l.Attrs().Name, MTU: l.Attrs().MTU, Addr: src, MAC: l.Attrs().HardwareAddr.String()}
+	if mtu > 0 && mtu < u.MTU {
+		u.MTU = mtu
+	}
+	if u.Addr.IsValid() {
+		return u, nil
+	}
+	family := netlink.FAMILY_V4
+	if like.Is6() {
+		family = netlink.FAMILY_V6
+	}
+	addrs, err := retry(ctx, func() ([]netlink.Addr, error) { return k.handle.AddrList(l, family) })
+	if err != nil {
+		return kernel.UnderlayLink{}, err
+	}
+	for _, a := range addrs {
+		if a.Scope == unix.RT_SCOPE_UNIVERSE && a.Flags&(unix.IFA_F_SECONDARY|unix.IFA_F_DEPRECATED) == 0 {
+			u.Addr = addrOf(a.IP)
+			return u, nil
+		}
+	}
+	return u, fmt.Errorf("link %s: %w", u.Name, errNoAddress)
+}
+
+// This file is what stands on a parent: macvlan and ipvlan links, by the words
+// that ip has for their modes.
+
+var (
+	macvlanModes = map[string]netlink.MacvlanMode{
+		"bridge": netlink.MACVLAN_MODE_BRIDGE, "private": netlink.MACVLAN_MODE_PRIVATE, "vepa": netlink.MACVLAN_MODE_VEPA,
+		"passthru": netlink.MACVLAN_MODE_PASSTHRU, "source": netlink.MACVLAN_MODE_SOURCE,
+	}
+	ipvlanModes = map[string]netlink.IPVlanMode{"l2": netlink.IPVLAN_MODE_L2, "l3": netlink.IPVLAN_MODE_L3, "l3s": netlink.IPVLAN_MODE_L3S}
+	ipvlanFlags = map[string]netlink.IPVlanFlag{"bridge": netlink.IPVLAN_FLAG_BRIDGE, "private": netlink.IPVLAN_FLAG_PRIVATE, "vepa": netlink.IPVLAN_FLAG_VEPA}
+	vlanProtos  = map[string]netlink.VlanProtocol{"802.1q": netlink.VLAN_PROTOCOL_8021Q, "802.1ad": netlink.VLAN_PROTOCOL_8021AD}
+)
+
+// nameOf is the key of a value.
+func nameOf[V comparable](words map[string]V, value V) string {
+	for word, v := range words {
+		if v == value {
+			return word
+		}
+	}
+	return fmt.Sprint(value)
+}
+
+// macvlanOf turns a macvlan or ipvlan link into what the library creates, with
+// attributes a that hold its parent.
+func macvlanOf(l kernel.Link, a netlink.LinkAttrs) (netlink.Link, error) {
+	if l.Kind == kernel.IPvlan {
+		mode, ok := ipvlanModes[cmp.Or(l.Mode, "l2")]
+		flag, known := ipvlanFlags[cmp.Or(l.Flag, "bridge")]
+		if !ok || !known {
+			return nil, fmt.Errorf("no such ipvlan mode: %q, flag %q", l.Mode, l.Flag)
+		}
+		if !l.MAC.IsZero() {
+			return nil, errors.New("an ipvlan link has the MAC of its parent and none of its own: use macvlan for that")
+		}
+		return &netlink.IPVlan{LinkAttrs: a, Mode: mode, Flag: flag}, nil
+	}
+	mode, ok := macvlanModes[cmp.Or(l.Mode, "bridge")]
+	if !ok {
+		return nil, fmt.Errorf("no such macvlan mode: %q", l.Mode)
+	}
+	if mode == netlink.MACVLAN_MODE_PASSTHRU && !l.MAC.IsZero() {
+		return nil, errors.New("a macvlan link in mode passthru has the MAC of its parent: one of its own would become the parent's")
+	}
+	return &netlink.Macvlan{LinkAttrs: a, Mode: mode, BCQueueLen: uint32(l.BCQueue)}, nil
+}
+
+// readMode puts into o what l says of mode, flag and queue.
+func readMode(l netlink.Link, o *kernel.Link) {
+	switch l := l.(type) {
+	case *netlink.Macvlan:
+		o.Mode, o.BCQueue = nameOf(macvlanModes, l.Mode), int(l.BCQueueLen)
+		var macs []cluster.MAC
+		for _, m := range l.MACAddrs {
+			macs = append(macs, cluster.MAC(m))
+		}
+		o.Sources = kernel.JoinMACs(macs)
+		if l.Mode == netlink.MACVLAN_MODE_PASSTHRU {
+			o.MAC = cluster.MAC{} // it is the parent's
+		}
+	case *netlink.IPVlan:
+		o.Mode, o.Flag = nameOf(ipvlanModes, l.Mode), nameOf(ipvlanFlags, l.Flag)
+		o.MAC = cluster.MAC{}
+	}
+	*o = o.Normal()
+}
+
+// setMode makes the mode, flag, queue and sources of an existing macvlan or
+// ipvlan link those of want, where they differ. ask makes requests to the
+// namespace of in.
+func setMode(ask asker, in *netlink.Handle, l netlink.Link, have, want kernel.Link) error {
+	if want.Kind != kernel.Macvlan && want.Kind != kernel.IPvlan {
+		return nil
+	}
+	have, want = have.Normal(), want.Normal()
+	if have.Mode != want.Mode || have.Flag != want.Flag || have.BCQueue != want.BCQueue {
+		if err := changeMode(ask, l.Attrs().Index, want); err != nil {
+			return fmt.Errorf("set mode %s: %w", strings.TrimSpace(cmp.Or(want.Mode, "to its default")+" "+want.Flag), err)
+		}
+	}
+	if want.Mode == "source" && have.Sources != want.Sources {
+		macs, err := splitMACs(want.Sources)
+		if err != nil {
+			return err
+		}
+		if err := in.MacvlanMACAddrSet(l, macs); err != nil {
+			return fmt.Errorf("set %d sources: %w", len(macs), err)
+		}
+	}
+	return nil
+}
+
+func splitMACs(sources string) (macs []net.HardwareAddr, err error) {
+	for _, text := range strings.FieldsFunc(sources, func(r rune) bool { return r == ',' }) {
+		m, err := net.ParseMAC(text)
+		if err != nil || len(m) != 6 {
+			return nil, fmt.Errorf("parse source %q: it is no MAC", text)
+		}
+		macs = append(macs, m)
+	}
+	slices.SortFunc(macs, func(a, b net.HardwareAddr) int { return bytes.Compare(a, b) })
+	return macs, nil
 }

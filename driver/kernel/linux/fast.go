@@ -1,14 +1,21 @@
 package linux
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"net/netip"
+	"os"
+	"runtime"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	"github.com/google/nftables"
+	"github.com/google/nftables/expr"
+	"github.com/sirupsen/logrus"
 	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
@@ -186,4 +193,184 @@ func (f *fastLinks) close() {
 	if p := f.programs.Load(); p != nil {
 		p.Close()
 	}
+}
+
+// checkTime bounds the check of the fast path. It takes some 50 ms.
+const checkTime = 5 * time.Second
+
+// checkFastPath sends packets by the fast path, in namespaces that it makes for them: versions of kernels say little.
+//
+//	box 10.0.0.2 - 10.0.0.1 host 10.0.1.1 - 10.0.1.2 far, and 10.0.2.1 - 10.0.2.2 by VXLAN
+func checkFastPath(ctx context.Context, log logrus.FieldLogger) (err error) {
+	ctx, cancel := context.WithTimeout(ctx, checkTime)
+	defer cancel()
+	var spaces [3]*os.File
+	for i := range spaces {
+		if spaces[i], err = newNamespace(); err != nil {
+			return err
+		}
+		defer spaces[i].Close()
+	}
+	box, host, far := spaces[0], spaces[1], spaces[2]
+	var programs *fastpath.Programs
+	if err := sandbox.Enter(int(host.Fd()), func() (err error) { programs, err = fastpath.Load(log); return err }); err != nil {
+		return err
+	}
+	defer programs.Close()
+	if err := sandbox.Enter(int(host.Fd()), func() error { return furnishHost(programs, int(box.Fd()), int(far.Fd())) }); err != nil {
+		return fmt.Errorf("make links for a check: %w", err)
+	}
+	if err := sandbox.Enter(int(box.Fd()), func() error {
+		if err := address("eth0", "10.0.0.2/24"); err != nil {
+			return err
+		}
+		return netlink.RouteAdd(&netlink.Route{Gw: net.IPv4(10, 0, 0, 1)})
+	}); err != nil {
+		return fmt.Errorf("make links for a check: %w", err)
+	}
+	var echo net.PacketConn
+	if err := sandbox.Enter(int(far.Fd()), func() (err error) {
+		if err = errors.Join(address("eth0", "10.0.1.2/24"), netlink.RouteAdd(&netlink.Route{Gw: net.IPv4(10, 0, 1, 1)}), tunnel(10, 0, 1, 2)); err == nil {
+			echo, err = net.ListenPacket("udp4", ":7")
+		}
+		return err
+	}); err != nil {
+		return fmt.Errorf("make links for a check: %w", err)
+	}
+	defer echo.Close()
+	go func() {
+		b := make([]byte, 100)
+		for {
+			n, from, err := echo.ReadFrom(b)
+			if err != nil {
+				return
+			}
+			_, _ = echo.WriteTo(b[:n], from)
+		}
+	}()
+	var outBefore, inBefore uint64
+	for _, way := range []struct {
+		name, to string
+		from     *os.File
+	}{{"routed packets", "10.0.1.2:7", box}, {"tunnels", "10.0.2.2:7", host}} {
+		var c net.Conn
+		if err := sandbox.Enter(int(way.from.Fd()), func() (err error) { c, err = net.Dial("udp4", way.to); return err }); err != nil {
+			return fmt.Errorf("check %s: %w", way.name, err)
+		}
+		err := sendUntil(ctx, c, func() bool {
+			out, in := programs.Carried()
+			return out > outBefore+10 && in > inBefore+10
+		})
+		c.Close()
+		if err != nil {
+			return fmt.Errorf("check %s: %w", way.name, err)
+		}
+		outBefore, inBefore = programs.Carried()
+	}
+	log.Debug("the fast path works")
+	return nil
+}
+
+// newNamespace makes a network namespace that ends with its file, and with what is open there.
+func newNamespace() (ns *os.File, err error) {
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		runtime.LockOSThread() // and never unlocked: see sandbox.Enter
+		if unix.Gettid() == unix.Getpid() {
+			defer runtime.UnlockOSThread()
+			ns, err = newNamespace()
+			return
+		}
+		if err = unix.Unshare(unix.CLONE_NEWNET); err == nil {
+			ns, err = os.Open("/proc/thread-self/ns/net")
+		}
+	}()
+	<-done
+	if err != nil {
+		return nil, fmt.Errorf("make a network namespace: %w", err)
+	}
+	return ns, nil
+}
+
+// furnishHost makes the links of the host in the middle, with programs.
+func furnishHost(programs *fastpath.Programs, box, far int) error {
+	for _, l := range []struct {
+		name, address string
+		other         int
+		kind          fastpath.Kind
+	}{{"c0", "10.0.0.1/24", box, fastpath.Veth}, {"u0", "10.0.1.1/24", far, fastpath.Wire}} {
+		pair := &netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: l.name}, PeerName: "eth0", PeerNamespace: netlink.NsFd(l.other)}
+		if err := errors.Join(netlink.LinkAdd(pair), address(l.name, l.address), writeSysctl("ipv4", l.name, "forwarding", "1"), attachTo(programs, l.name, l.kind)); err != nil {
+			return err
+		}
+	}
+	return errors.Join(tunnel(10, 0, 1, 1), attachTo(programs, "v0", fastpath.VXLAN), track())
+}
+
+// track has connections tracked, which they are once a rule asks for their state.
+func track() error {
+	var c nftables.Conn
+	table := c.AddTable(&nftables.Table{Family: nftables.TableFamilyIPv4, Name: "check"})
+	chain := c.AddChain(&nftables.Chain{Table: table, Name: "check"})
+	c.AddRule(&nftables.Rule{Table: table, Chain: chain, Exprs: []expr.Any{&expr.Ct{Key: expr.CtKeySTATE, Register: 1}}})
+	return c.Flush()
+}
+
+func attachTo(programs *fastpath.Programs, link string, kind fastpath.Kind) error {
+	l, err := net.InterfaceByName(link)
+	if err == nil {
+		err = programs.Attach(l.Index, kind)
+	}
+	return err
+}
+
+// tunnel makes a VXLAN device at an address that ends with 1 or 2, to the other one.
+func tunnel(a, b, c, own byte) error {
+	v := &netlink.Vxlan{LinkAttrs: netlink.LinkAttrs{Name: "v0"}, VxlanId: 1, SrcAddr: net.IPv4(a, b, c, own), Group: net.IPv4(a, b, c, 3-own), Port: 8475}
+	return errors.Join(netlink.LinkAdd(v), address("v0", fmt.Sprintf("10.0.2.%d/24", own)))
+}
+
+func address(link, prefix string) error {
+	l, err := netlink.LinkByName(link)
+	if err != nil {
+		return err
+	}
+	a, err := netlink.ParseAddr(prefix)
+	if err != nil {
+		return err
+	}
+	return errors.Join(netlink.AddrAdd(l, a), netlink.LinkSetUp(l))
+}
+
+// sendUntil sends packets one after the other, each of which must be answered, until a condition holds.
+func sendUntil(ctx context.Context, c net.Conn, done func() bool) error {
+	answered, answer := 0, make([]byte, 100)
+	for n := byte(0); !done(); n++ {
+		sent := bytes.Repeat([]byte{n}, 64)
+		switch err := ctx.Err(); {
+		case errors.Is(err, context.Canceled):
+			return err
+		case err != nil:
+			return fmt.Errorf("%d packets were answered, and none took the fast path", answered)
+		}
+		if _, err := c.Write(sent); err != nil {
+			return err
+		}
+		wait := 200 * time.Millisecond // a neighbour may be looked for
+		if err := c.SetReadDeadline(time.Now().Add(wait)); err != nil {
+			return err
+		}
+		for {
+			got, err := c.Read(answer)
+			if err != nil {
+				break // the next one may come through
+			}
+			if bytes.Equal(answer[:got], sent) {
+				answered++
+				break
+			}
+		}
+	}
+	return nil
 }

@@ -3,10 +3,17 @@
 package linux_test
 
 import (
+	"bytes"
 	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/netip"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/asm"
@@ -136,4 +143,340 @@ func TestLinuxFastLinks(t *testing.T) {
 	has(1, 0)
 	set(s.open())
 	has(1, 0)
+}
+
+// boxed is a host with a container in an encrypted network.
+type boxed struct {
+	*encryptedHost
+	box *space
+}
+
+// encryptedOverlay are two such hosts, whose containers have 10.33.N.2 and fd33:0:0:N::2 in an overlay.
+func encryptedOverlay(t *testing.T) (a, b *boxed) {
+	t.Helper()
+	first, second := encryptedPair(t)
+	a, b = &boxed{first, newSpace(t)}, &boxed{second, newSpace(t)}
+	for i, x := range []*boxed{a, b} {
+		n, other := i+1, 2-i
+		x.want.Put(
+			kernel.Link{Name: "is-v1", Kind: kernel.VXLAN, MAC: mac(byte(n)), MTU: 1370, VNI: 7, Local: tunnelAddr(n), Port: 8477, Proxy: true},
+			kernel.Guard{Dev: "is-v1", Rule: kernel.DropInput},
+			kernel.FDB{Dev: "is-v1", Dst: tunnelAddr(other)},
+			kernel.FDB{Dev: "is-v1", MAC: containerMAC(other), Dst: tunnelAddr(other)},
+			kernel.Neighbour{Dev: "is-v1", IP: addr(fmt.Sprintf("10.33.%d.2", other)), MAC: containerMAC(other)},
+			kernel.Neighbour{Dev: "is-v1", IP: addr(fmt.Sprintf("fd33:0:0:%d::2", other)), MAC: containerMAC(other)},
+		)
+		x.allow(t, fmt.Sprintf("10.32.%[1]d.0/24,10.33.%[1]d.0/24,fd33:0:0:%[1]d::/64,%[2]s/128", other, tunnelAddr(other)))
+		x.sh("ip link add m0 link is-v1 address %s mtu 1370 type macvlan mode bridge; ip link set m0 netns %s", containerMAC(n), x.box.path())
+		x.box.sh("ip link set m0 name eth0; ip link set eth0 up; ip addr add 10.33.%[1]d.2/16 dev eth0; ip addr add fd33:0:0:%[1]d::2/32 dev eth0 nodad", n)
+	}
+	return a, b
+}
+
+// encryptedRouted are two such hosts, which route for their containers 10.32.N.2.
+func encryptedRouted(t *testing.T) (a, b *boxed) {
+	t.Helper()
+	first, second := encryptedPair(t)
+	a, b = &boxed{first, newSpace(t)}, &boxed{second, newSpace(t)}
+	for i, x := range []*boxed{a, b} {
+		n := i + 1
+		x.sh("echo 1 > /proc/sys/net/ipv4/ip_forward; ip link add is-p1 type veth peer name eth0 netns %s; ip link set is-p1 up", x.box.path())
+		x.sh("ip addr add 169.254.1.1/32 dev is-p1; ip route add 10.32.%d.2/32 dev is-p1", n)
+		x.box.sh("ip link set eth0 up; ip addr add 10.32.%d.2/32 dev eth0; ip route add 169.254.1.1 dev eth0; ip route add default via 169.254.1.1", n)
+		x.sh("iptables-nft -A FORWARD -m conntrack --ctstate INVALID -j DROP") // only what is tracked is carried
+		x.want.Put(kernel.Gateway{Dev: "is-p1"})
+		apply(t, x.k, x.want)
+	}
+	return a, b
+}
+
+// allow changes what the host takes from the other one.
+func (x *boxed) allow(t *testing.T, prefixes string) {
+	t.Helper()
+	for _, o := range x.want {
+		if p, is := o.(kernel.Peer); is {
+			p.Allowed = prefixes
+			x.want.Put(p)
+		}
+	}
+	apply(t, x.k, x.want)
+}
+
+// fast attaches the programs, to the links that there are.
+func (x *boxed) fast(t *testing.T, more ...kernel.FastLink) {
+	t.Helper()
+	subnets := []netip.Prefix{netip.MustParsePrefix("10.33.0.0/16"), netip.MustParsePrefix("fd33::/32")}
+	links := []kernel.FastLink{{Dev: "is-v1", Kind: kernel.VXLAN, Encrypted: subnets}, {Dev: "is-p1", Kind: kernel.Veth}, {Dev: kernel.TunnelLink, Kind: kernel.WireGuard}}
+	if got, err := x.k.SetFastLinks(t.Context(), append(links, more...)); err != nil || len(got) != 2+len(more) {
+		t.Fatalf("%v: %v", got, err)
+	}
+}
+
+// carries reports whether packets go both ways by the programs of a host from now on.
+func (x *boxed) carries(t *testing.T, c net.Conn) error {
+	t.Helper()
+	out, in := x.k.FastPackets()
+	for range 50 {
+		if err := say(c); err != nil {
+			return err
+		}
+	}
+	if nowOut, nowIn := x.k.FastPackets(); nowOut == out || nowIn == in {
+		return fmt.Errorf("%d packets out and %d in by the fast path", nowOut-out, nowIn-in)
+	}
+	return nil
+}
+
+// say sends something that is sent back.
+func say(c net.Conn) error {
+	text, got := []byte("hello"), make([]byte, 5)
+	if err := c.SetDeadline(time.Now().Add(3 * time.Second)); err != nil {
+		return err
+	}
+	_, err := c.Write(text)
+	if err == nil {
+		_, err = io.ReadFull(c, got)
+	}
+	if err == nil && !bytes.Equal(got, text) {
+		err = errors.New("something else came back")
+	}
+	return err
+}
+
+// repeats sends back what comes by TCP or UDP, and returns the address.
+func (x *boxed) repeats(t *testing.T, at string) string {
+	t.Helper()
+	var u net.PacketConn
+	if err := x.box.in(func() (err error) { u, err = net.ListenPacket("udp", at); return err }); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { u.Close() })
+	go func() {
+		b := make([]byte, 100)
+		for {
+			n, from, err := u.ReadFrom(b)
+			if err != nil {
+				return
+			}
+			_, _ = u.WriteTo(b[:n], from)
+		}
+	}()
+	var l net.Listener
+	if err := x.box.in(func() (err error) { l, err = net.Listen("tcp", at); return err }); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { l.Close() })
+	go func() {
+		for {
+			c, err := l.Accept()
+			if err != nil {
+				return
+			}
+			go func() { _, _ = io.Copy(c, c); c.Close() }()
+		}
+	}()
+	return at
+}
+
+func (x *boxed) dial(t *testing.T, network, to string) (c net.Conn) {
+	t.Helper()
+	await(t, "connect to "+to, func() error {
+		return x.box.in(func() (err error) { c, err = net.DialTimeout(network, to, 5*time.Second); return err })
+	})
+	t.Cleanup(func() { c.Close() })
+	return c
+}
+
+// lasts talks for some time, during which no answer may take long.
+func lasts(t *testing.T, c net.Conn, during time.Duration) {
+	t.Helper()
+	for begun := time.Now(); time.Since(begun) < during; {
+		if err := say(c); err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+// A host sends bare packets only to one that takes them, and goes back to tunnels when they do not arrive.
+func TestLinuxFastEncryptedLost(t *testing.T) {
+	t.Parallel()
+	a, b := encryptedOverlay(t)
+	a.fast(t)
+	c := a.dial(t, "tcp", b.repeats(t, "10.33.2.2:81"))
+	lasts(t, c, time.Second)
+	if out, _ := a.k.FastPackets(); out > 0 {
+		t.Errorf("%d bare packets to a host that lacks the programs", out)
+	}
+
+	b.fast(t)
+	await(t, "the fast path", func() error { return a.carries(t, c) })
+	b.reopen(t) // a new process, which begins anew
+	b.fast(t)
+	lasts(t, c, time.Second)
+	await(t, "the fast path", func() error { return a.carries(t, c) })
+
+	if _, err := b.k.SetFastLinks(t.Context(), nil); err != nil {
+		t.Fatal(err)
+	}
+	lasts(t, c, time.Second)
+	if a.carries(t, c) == nil {
+		t.Error("bare packets are still sent")
+	}
+
+	b.fast(t)
+	await(t, "the fast path", func() error { return a.carries(t, c) })
+	b.allow(t, fmt.Sprintf("10.32.1.0/24,%s/128", tunnelAddr(1)))
+	lasts(t, c, 5*time.Second)
+	if a.carries(t, c) == nil {
+		t.Error("bare packets are still sent")
+	}
+}
+
+// Containers of encrypted networks send each other packets past the hosts' stacks, and past the VXLAN devices of overlays.
+func TestLinuxFastEncrypted(t *testing.T) {
+	for _, c := range []struct {
+		name string
+		make func(t *testing.T) (a, b *boxed)
+		to   []string
+	}{{"overlay", encryptedOverlay, []string{"10.33.2.2:81", "[fd33:0:0:2::2]:8477"}}, {"routed", encryptedRouted, []string{"10.32.2.2:81"}}} {
+		t.Run(c.name, func(t *testing.T) {
+			t.Parallel()
+			a, b := c.make(t)
+			a.fast(t)
+			b.fast(t)
+			for _, to := range c.to {
+				b.repeats(t, to)
+				for _, network := range []string{"tcp", "udp"} {
+					talk := a.dial(t, network, to)
+					for _, x := range []*boxed{a, b} {
+						await(t, "the fast path to "+to, func() error { return x.carries(t, talk) })
+					}
+				}
+			}
+		})
+	}
+}
+
+// What a host sends bare from an address that is not its own does not arrive, whatever came from there in a tunnel.
+func TestLinuxFastEncryptedForged(t *testing.T) {
+	t.Parallel()
+	a, b := encryptedOverlay(t)
+	a.fast(t)
+	b.fast(t)
+	a.sh("ip addr add 10.33.1.2/32 dev lo; ip addr add 10.33.9.2/32 dev lo; ip route add 10.33.2.2/32 dev %s", kernel.TunnelLink)
+	a.box.sh("ip addr add 10.33.9.2/16 dev eth0")
+	b.sh("ip neigh add 10.33.9.2 lladdr %s dev is-v1 nud permanent", containerMAC(1))
+	to := b.repeats(t, "10.33.2.2:81")
+	own := a.dial(t, "tcp", to)
+	var other net.Conn
+	if err := a.box.in(func() (err error) {
+		other, err = (&net.Dialer{LocalAddr: net.TCPAddrFromAddrPort(netip.MustParseAddrPort("10.33.9.2:0"))}).Dial("tcp", to)
+		return err
+	}); err != nil {
+		t.Fatal(err)
+	}
+	defer other.Close()
+	lasts(t, other, time.Second)
+	if out, in := a.k.FastPackets(); out+in > 0 {
+		t.Errorf("%d and %d bare packets of an address that is not the host's", out, in)
+	}
+
+	var heard net.PacketConn
+	if err := b.box.in(func() (err error) { heard, err = net.ListenPacket("udp4", ":9"); return err }); err != nil {
+		t.Fatal(err)
+	}
+	defer heard.Close()
+	await(t, "a bare packet from the host's own address", func() error {
+		for _, c := range []net.Conn{own, other} {
+			if err := say(c); err != nil {
+				return err
+			}
+		}
+		for _, from := range []string{"10.33.9.2", "10.33.1.2"} {
+			if err := a.in(func() error {
+				c, err := net.DialUDP("udp4", net.UDPAddrFromAddrPort(netip.MustParseAddrPort(from+":0")), net.UDPAddrFromAddrPort(netip.MustParseAddrPort("10.33.2.2:9")))
+				if err == nil {
+					defer c.Close()
+					_, err = c.Write([]byte("hello"))
+				}
+				return err
+			}); err != nil {
+				return err
+			}
+		}
+		if err := heard.SetReadDeadline(time.Now().Add(time.Second)); err != nil {
+			return err
+		}
+		_, from, err := heard.ReadFrom(make([]byte, 9))
+		if err == nil && from.(*net.UDPAddr).IP.String() != "10.33.1.2" {
+			t.Fatalf("one from %s arrives", from)
+		}
+		return err
+	})
+}
+
+// A bare packet that no program takes is not sent on in the clear.
+func TestLinuxFastEncryptedStays(t *testing.T) {
+	t.Parallel()
+	a, b := encryptedOverlay(t)
+	a.sh("ip addr add 10.33.1.2/32 dev lo; ip route add 10.33.2.2/32 dev %s", kernel.TunnelLink)
+	b.sh("echo 1 > /proc/sys/net/ipv4/ip_forward; ip route add default via 192.0.2.1; ip route add 10.33.1.2/32 dev %s", kernel.TunnelLink)
+	stop := b.capture("u0")
+	await(t, "it is dropped", func() error {
+		if out, err := a.try("ping -c 1 -W 1 -I 10.33.1.2 10.33.2.2"); err == nil {
+			return fmt.Errorf("somebody answers:\n%s", out)
+		}
+		if rules := b.sh("nft list chain inet isthmus forward"); !regexp.MustCompile(`iifname "is-w\*" counter packets [1-9]`).MatchString(rules) {
+			return fmt.Errorf("the rule saw none:\n%s", rules)
+		}
+		return nil
+	})
+	for _, frame := range stop() {
+		if bytes.Contains(frame, addr("10.33.2.2").AsSlice()) {
+			t.Fatalf("it is seen on the wire: %x", frame)
+		}
+	}
+}
+
+// Containers that give themselves the addresses of two others get none of their packets, and keep none from them: neither from
+// another network, nor from the same one.
+func TestLinuxFastEncryptedImpostors(t *testing.T) {
+	for _, device := range []string{"is-v2", "is-v1"} {
+		t.Run(device, func(t *testing.T) {
+			t.Parallel()
+			a, b := encryptedOverlay(t)
+			var impostors []*boxed
+			for i, x := range []*boxed{a, b} {
+				n, other, box := i+1, 2-i, newSpace(t)
+				x.want.Put(
+					kernel.Link{Name: "is-v2", Kind: kernel.VXLAN, MAC: mac(byte(10 + n)), MTU: 1370, VNI: 8, Local: tunnelAddr(n), Port: 8477, Proxy: true},
+					kernel.FDB{Dev: device, MAC: containerMAC(10 + other), Dst: tunnelAddr(other)},
+				)
+				apply(t, x.k, x.want)
+				x.sh("ip link add m1 link %s address %s type macvlan mode bridge; ip link set m1 netns %s", device, containerMAC(10+n), box.path())
+				box.sh("ip link set m1 up; ip addr add 10.33.%d.2/16 dev m1; ip neigh add 10.33.%d.2 lladdr %s dev m1", n, other, containerMAC(10+other))
+				x.fast(t, kernel.FastLink{Dev: "is-v2", Kind: kernel.VXLAN, Encrypted: []netip.Prefix{netip.MustParsePrefix("10.34.0.0/16")}})
+				impostors = append(impostors, &boxed{x.encryptedHost, box})
+			}
+			own, theirs := a.dial(t, "udp", b.repeats(t, "10.33.2.2:81")), impostors[0].dial(t, "udp", impostors[1].repeats(t, "10.33.2.2:82"))
+			await(t, "the impostors", func() error { return say(theirs) })
+			if device == "is-v2" && a.carries(t, theirs) == nil {
+				t.Error("packets with the addresses of another network are sent bare")
+			}
+			await(t, "the fast path", func() error { return a.carries(t, own) })
+			done := make(chan error)
+			for _, c := range []net.Conn{own, theirs} {
+				go func() {
+					var err error
+					for n := 0; n < 3000 && err == nil; n++ {
+						err = say(c)
+					}
+					done <- err
+				}()
+			}
+			if err := errors.Join(<-done, <-done); err != nil {
+				t.Error(err)
+			}
+		})
+	}
 }

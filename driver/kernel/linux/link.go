@@ -1,8 +1,11 @@
 package linux
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
+	"net"
 	"strings"
 
 	"github.com/vishvananda/netlink"
@@ -10,6 +13,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
 // addrGenNone keeps IPv6 link-local addresses off a link: without one, the host
@@ -130,4 +134,292 @@ func (k *Kernel) ownLink(name string) (netlink.Link, error) {
 		return nil, err
 	}
 	return l, nil
+}
+
+// link does one operation on a link.
+func (k *Kernel) link(action kernel.Action, l kernel.Link) error {
+	switch action {
+	case kernel.Add:
+		return k.addLink(l)
+	case kernel.Set:
+		return k.setLink(l)
+	case kernel.Remove:
+		return k.removeLink(l.Name)
+	}
+	return fmt.Errorf("unknown action %q", action)
+}
+
+func (k *Kernel) addLink(l kernel.Link) error {
+	made, err := k.describe(l)
+	if err != nil {
+		return err
+	}
+	switch l.Kind {
+	case kernel.Veth:
+		err = k.addPair(made)
+	case kernel.WireGuard:
+		err = k.addTunnelLink(made)
+	default:
+		err = k.handle.LinkAdd(made)
+	}
+	if errors.Is(err, unix.EEXIST) {
+		if _, gone := k.handle.LinkByName(l.Name); gone == nil {
+			return k.setLink(l) // present already
+		}
+		if l.Kind == kernel.VLAN {
+			return fmt.Errorf("VLAN %d of %s is in use by another device of this host: name that one as the parent (ip -d link show type vlan), or delete it: %w", l.VID, l.Parent, err)
+		}
+		if l.Kind == kernel.VXLAN {
+			return fmt.Errorf("VNI %d on UDP port %d is in use by another VXLAN device of this host: delete that one (ip -d link show type vxlan), or choose another vni: %w", l.VNI, l.Port, err)
+		}
+	}
+	if err != nil {
+		return k.explain(l, err)
+	}
+	err = k.ignoreRouters(l)
+	if err == nil && l.Kind == kernel.WireGuard {
+		err = k.begin(l.Port)
+	}
+	if err == nil {
+		err = k.setLink(l)
+	}
+	if err != nil {
+		// Better absent than half made: the next pass starts anew.
+		return errors.Join(err, k.removeLink(l.Name))
+	}
+	return nil
+}
+
+// groupTTL lets routers pass on what is for a multicast group. The kernel's own is 1 (vxlan_xmit_one in
+// drivers/net/vxlan/vxlan_core.c).
+const groupTTL = 64
+
+// describe turns l into what the library creates, down.
+func (k *Kernel) describe(l kernel.Link) (netlink.Link, error) {
+	a := netlink.NewLinkAttrs()
+	a.Name, a.MTU, a.Group = l.Name, l.MTU, kernel.Group
+	if !l.MAC.IsZero() {
+		a.HardwareAddr = net.HardwareAddr(l.MAC[:])
+	}
+	switch l.Kind {
+	case kernel.VXLAN:
+		// Among the cluster's hosts there is no lower device: the tunnel would die
+		// with it, and be clamped to its MTU. TTL 0 is the host's default. Learning
+		// and miss notifications stay off: what the device knows, it knows from us.
+		v := &netlink.Vxlan{LinkAttrs: a, VxlanId: int(l.VNI), SrcAddr: l.Local.AsSlice(), Port: int(l.Port), Proxy: l.Proxy, UDPCSum: true}
+		if l.Learns { // from others, some of which send no checksum (RFC 7348, section 5)
+			v.Learning, v.UDP6ZeroCSumRx = true, l.Local.Is6()
+		}
+		if l.Group.IsValid() {
+			below, err := k.handle.LinkByName(l.Parent)
+			if err != nil {
+				return nil, fmt.Errorf("find parent %s: %w", l.Parent, err)
+			}
+			v.Group, v.VtepDevIndex, v.TTL = l.Group.AsSlice(), below.Attrs().Index, groupTTL
+		}
+		return v, nil
+	case kernel.Bridge:
+		// Its MTU follows the smallest of its ports until somebody sets it;
+		// given in the act of creation, it does not count as set.
+		a.MTU = 0
+		snooping := false // multicast reaches all, with or without a querier
+		return &netlink.Bridge{LinkAttrs: a, MulticastSnooping: &snooping}, nil
+	case kernel.Macvlan, kernel.IPvlan, kernel.VLAN:
+		parent, err := k.handle.LinkByName(l.Parent)
+		if err != nil {
+			return nil, fmt.Errorf("find parent %s: %w", l.Parent, err)
+		}
+		a.ParentIndex = parent.Attrs().Index
+		if l.Kind != kernel.VLAN {
+			return macvlanOf(l, a)
+		}
+		proto, ok := vlanProtos[cmp.Or(l.Proto, "802.1q")]
+		if !ok {
+			return nil, fmt.Errorf("no such VLAN protocol: %q", l.Proto)
+		}
+		return &netlink.Vlan{LinkAttrs: a, VlanId: int(l.VID), VlanProtocol: proto}, nil
+	case kernel.Dummy:
+		return &netlink.Dummy{LinkAttrs: a}, nil
+	case kernel.WireGuard:
+		return &netlink.Wireguard{LinkAttrs: a}, nil
+	case kernel.IPIP, kernel.GRE:
+		return tunnelOf(l, a)
+	case kernel.Veth:
+		if l.Peer != "" {
+			v := netlink.NewVeth(a)
+			v.PeerName, v.PeerMTU = l.Peer, uint32(l.MTU)
+			return v, nil
+		}
+	}
+	return nil, fmt.Errorf("cannot make a link of kind %q by itself", l.Kind)
+}
+
+// addPair makes a veth pair that stays in the host's namespace. The near end
+// becomes ours last, so that a pair of which only one end is marked is made anew.
+func (k *Kernel) addPair(made netlink.Link) error {
+	v := made.(*netlink.Veth)
+	group := v.Group
+	v.Group = unfinished
+	if half, err := k.handle.LinkByName(v.Name); err == nil && half.Attrs().Group == unfinished {
+		if err := k.handle.LinkDel(half); err != nil {
+			return err
+		}
+	}
+	if err := k.handle.LinkAdd(v); err != nil {
+		return err
+	}
+	for _, end := range []string{v.PeerName, v.Name} {
+		l, err := k.handle.LinkByName(end)
+		if err == nil {
+			err = k.handle.LinkSetGroup(l, int(group))
+		}
+		if err != nil {
+			return fmt.Errorf("set group of %s: %w", end, err)
+		}
+	}
+	return nil
+}
+
+// ignoreRouters keeps a fresh link on somebody's LAN from taking part there by itself: a
+// router's advertisement must not give the host a route through it.
+func (k *Kernel) ignoreRouters(l kernel.Link) error {
+	switch l.Kind {
+	case kernel.VLAN, kernel.Macvlan, kernel.IPvlan:
+		return sandbox.Enter(int(k.ns), func() error { return setIPv6(l.Name, "accept_ra", "0") })
+	}
+	return nil
+}
+
+// setLink makes the existing link like l, up or down. It touches only
+// what differs: setting the MAC that a device has already would flush its
+// neighbours.
+func (k *Kernel) setLink(l kernel.Link) error {
+	cur, err := k.handle.LinkByName(l.Name)
+	if err != nil {
+		return err
+	}
+	below := cur.Attrs().ParentIndex
+	if v, ok := cur.(*netlink.Vxlan); ok {
+		below = v.VtepDevIndex
+	}
+	names, err := k.namesOf(below, cur.Attrs().MasterIndex)
+	if err != nil {
+		return err
+	}
+	if !ours(cur, names) {
+		return fmt.Errorf("a link of this name stands in the way that isthmus did not make: delete it (ip link delete %s) or rename it", l.Name)
+	}
+	have, ok := linkOf(cur, names)
+	if l.Kind == kernel.WireGuard {
+		have.Port = l.Port // which the caller knows
+	}
+	if !ok || !kernel.Changeable(have, l) {
+		return fmt.Errorf("have %s: it cannot be changed in place", have)
+	}
+	if err := k.handle.LinkSetIP6AddrGenMode(cur, addrGenNone); err != nil &&
+		!errors.Is(err, unix.EAFNOSUPPORT) && !errors.Is(err, unix.EOPNOTSUPP) { // a host without IPv6
+		return fmt.Errorf("set addrgenmode none: %w", err)
+	}
+	if !l.MAC.IsZero() && have.MAC != l.MAC {
+		if err := k.handle.LinkSetHardwareAddr(cur, net.HardwareAddr(l.MAC[:])); err != nil {
+			return fmt.Errorf("set address %s: %w", l.MAC, err)
+		}
+	}
+	if l.MTU != 0 && have.MTU != l.MTU {
+		if err := k.handle.LinkSetMTU(cur, l.MTU); err != nil {
+			return fmt.Errorf("set mtu %d: %w", l.MTU, err)
+		}
+		k.encrypted.resized(l)
+	}
+	if l.Kind == kernel.VLAN && cur.Attrs().Alias != kernel.Alias {
+		if err := k.handle.LinkSetAlias(cur, kernel.Alias); err != nil {
+			return fmt.Errorf("set alias: %w", err)
+		}
+	}
+	if err := setMode(k.request, k.handle, cur, have, l); err != nil {
+		return err
+	}
+	if have.Local != l.Local {
+		if err := k.setLocal(cur.Attrs().Index, l.Local); err != nil {
+			return fmt.Errorf("set local %s: %w", l.Local, err)
+		}
+	}
+	if have.Master != l.Master {
+		if err := k.setMaster(cur, l.Master); err != nil {
+			return fmt.Errorf("set master %q: %w", l.Master, err)
+		}
+	}
+	switch {
+	case have.Down && !l.Down:
+		err := k.handle.LinkSetUp(cur)
+		if errors.Is(err, unix.ENETDOWN) && l.Kind == kernel.VLAN {
+			return fmt.Errorf("set up: its parent %[1]s is down: set that up (ip link set %[1]s up): %[2]w", l.Parent, err)
+		}
+		if err != nil {
+			return fmt.Errorf("set up: %w", err)
+		}
+	case l.Down && !have.Down:
+		if err := k.handle.LinkSetDown(cur); err != nil {
+			return fmt.Errorf("set down: %w", err)
+		}
+	}
+	return nil
+}
+
+func (k *Kernel) setMaster(l netlink.Link, master string) error {
+	if master == "" {
+		return k.handle.LinkSetNoMaster(l)
+	}
+	m, err := k.handle.LinkByName(master)
+	if err != nil {
+		return err
+	}
+	return k.handle.LinkSetMasterByIndex(l, m.Attrs().Index)
+}
+
+// removeLink deletes a link of ours; any other one of this name is left alone.
+func (k *Kernel) removeLink(name string) error {
+	l, err := k.ownLink(name)
+	if err != nil || l == nil {
+		return err
+	}
+	if err := k.handle.LinkDel(l); err != nil && !isNotFound(err) {
+		return err
+	}
+	if name == kernel.TunnelLink {
+		return k.encrypted.close(true)
+	}
+	return nil
+}
+
+// tunnelTTL is that of the outer packets, as of the host's own.
+const tunnelTTL = 64
+
+// Flags of linux/ip6_tunnel.h: no destination option of 8 bytes in each packet, and
+// its traffic class is that of the packet inside.
+const (
+	ignoreEncapLimit = 0x1 // IP6_TNL_F_IGN_ENCAP_LIMIT
+	keepClass        = 0x2 // IP6_TNL_F_USE_ORIG_TCLASS
+)
+
+// tunnelOf turns an IPIP or GRE link into what the library creates. Traffic class
+// is that of the packet inside, but for GRE over IPv6, of which the library cannot say
+// it; a packet that is too large is an ICMP error, and no fragments.
+func tunnelOf(l kernel.Link, a netlink.LinkAttrs) (netlink.Link, error) {
+	if !l.Local.IsValid() || !l.Remote.IsValid() || l.Local.Is4() != l.Remote.Is4() {
+		return nil, fmt.Errorf("a tunnel needs two addresses of one family, not %q and %q", l.Local, l.Remote)
+	}
+	if !l.MAC.IsZero() {
+		return nil, errors.New("a tunnel has no MAC")
+	}
+	local, remote := l.Local.AsSlice(), l.Remote.AsSlice()
+	switch {
+	case l.Kind == kernel.GRE && l.Local.Is4():
+		return &netlink.Gretun{LinkAttrs: a, Local: local, Remote: remote, Ttl: tunnelTTL, Tos: 1, PMtuDisc: 1}, nil
+	case l.Kind == kernel.GRE:
+		return &netlink.Gretun{LinkAttrs: a, Local: local, Remote: remote, Ttl: tunnelTTL}, nil
+	case l.Local.Is4():
+		return &netlink.Iptun{LinkAttrs: a, Local: local, Remote: remote, Ttl: tunnelTTL, Tos: 1, PMtuDisc: 1}, nil
+	}
+	return &netlink.Ip6tnl{LinkAttrs: a, Local: local, Remote: remote, Ttl: tunnelTTL, Flags: ignoreEncapLimit | keepClass}, nil
 }

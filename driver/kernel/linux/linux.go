@@ -1,14 +1,22 @@
 package linux
 
 import (
+	"bytes"
 	"cmp"
+	"context"
+	"encoding/binary"
+	"errors"
 	"fmt"
+	"net"
 	"net/netip"
 	"runtime"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	"github.com/google/nftables"
+	"github.com/google/nftables/userdata"
 	"github.com/sirupsen/logrus"
 	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netlink/nl"
@@ -124,4 +132,295 @@ func (k *Kernel) Close() {
 	if k.ns.IsOpen() {
 		_ = k.ns.Close()
 	}
+}
+
+func isNotFound(err error) bool {
+	var missing netlink.LinkNotFoundError
+	return errors.As(err, &missing) || errors.Is(err, unix.ENODEV)
+}
+
+func addrOf(ip net.IP) netip.Addr {
+	a, _ := netip.AddrFromSlice(ip)
+	return a.Unmap()
+}
+
+// namesOf looks up links by index; indexes of other namespaces have no name.
+func (k *Kernel) namesOf(indexes ...int) (map[int]string, error) {
+	names := map[int]string{}
+	for _, i := range indexes {
+		if i == 0 {
+			continue
+		}
+		l, err := k.handle.LinkByIndex(i)
+		if isNotFound(err) {
+			continue
+		}
+		if err != nil {
+			return nil, err
+		}
+		names[i] = l.Attrs().Name
+	}
+	return names, nil
+}
+
+// This file says by hand what the libraries cannot.
+
+func (a *access) request(typ, flags int) *nl.NetlinkRequest {
+	r := nl.NewNetlinkRequest(typ, flags)
+	r.Sockets = a.sockets
+	return r
+}
+
+// asker makes requests to one network namespace: access.request to the host's, and
+// nl.NewNetlinkRequest to that of the calling thread.
+type asker func(typ, flags int) *nl.NetlinkRequest
+
+// changeMode changes mode, flag and queue of an existing macvlan or ipvlan
+// link. The library's LinkModify repeats the link's name, which kernels before
+// 6.2 take for renaming it, and refuse while it is up.
+func changeMode(ask asker, index int, l kernel.Link) error {
+	req := ask(unix.RTM_NEWLINK, unix.NLM_F_ACK)
+	msg := nl.NewIfInfomsg(unix.AF_UNSPEC)
+	msg.Index = int32(index)
+	req.AddData(msg)
+	info := nl.NewRtAttr(unix.IFLA_LINKINFO, nil)
+	info.AddRtAttr(nl.IFLA_INFO_KIND, nl.NonZeroTerminated(string(l.Kind)))
+	data := info.AddRtAttr(nl.IFLA_INFO_DATA, nil)
+	described, err := macvlanOf(kernel.Link{Kind: l.Kind, Mode: l.Mode, Flag: l.Flag}, netlink.LinkAttrs{})
+	if err != nil {
+		return err
+	}
+	switch d := described.(type) {
+	case *netlink.IPVlan:
+		data.AddRtAttr(nl.IFLA_IPVLAN_MODE, nl.Uint16Attr(uint16(d.Mode)))
+		data.AddRtAttr(nl.IFLA_IPVLAN_FLAG, nl.Uint16Attr(uint16(d.Flag)))
+	case *netlink.Macvlan:
+		data.AddRtAttr(nl.IFLA_MACVLAN_MODE, nl.Uint32Attr(1<<(d.Mode-netlink.MACVLAN_MODE_PRIVATE)))
+		data.AddRtAttr(nl.IFLA_MACVLAN_BC_QUEUE_LEN, nl.Uint32Attr(uint32(cmp.Or(l.BCQueue, kernel.DefaultBCQueue))))
+	}
+	req.AddData(info)
+	_, err = req.Execute(unix.NETLINK_ROUTE, 0)
+	return err
+}
+
+// setLocal changes a VXLAN device's own VTEP in place. The library's changelink
+// always repeats attributes that the kernel refuses to see again.
+func (k *Kernel) setLocal(index int, local netip.Addr) error {
+	req := k.request(unix.RTM_NEWLINK, unix.NLM_F_ACK)
+	msg := nl.NewIfInfomsg(unix.AF_UNSPEC)
+	msg.Index = int32(index)
+	req.AddData(msg)
+	info := nl.NewRtAttr(unix.IFLA_LINKINFO, nil)
+	info.AddRtAttr(nl.IFLA_INFO_KIND, nl.NonZeroTerminated("vxlan"))
+	attr := nl.IFLA_VXLAN_LOCAL
+	if local.Is6() {
+		attr = nl.IFLA_VXLAN_LOCAL6
+	}
+	info.AddRtAttr(nl.IFLA_INFO_DATA, nil).AddRtAttr(attr, local.AsSlice())
+	req.AddData(info)
+	_, err := req.Execute(unix.NETLINK_ROUTE, 0)
+	return err
+}
+
+// generation numbers the state of nftables, which every transaction changes.
+func (fw *firewall) generation() (uint32, error) {
+	req := fw.request(unix.NFNL_SUBSYS_NFTABLES<<8|unix.NFT_MSG_GETGEN, 0)
+	req.AddData(&nl.Nfgenmsg{Version: nl.NFNETLINK_V0})
+	msgs, err := req.Execute(unix.NETLINK_NETFILTER, 0)
+	if err != nil {
+		return 0, fmt.Errorf("read the generation of nftables: %w", err)
+	}
+	for _, m := range msgs {
+		attrs, err := nl.ParseRouteAttr(m[nl.SizeofNfgenmsg:])
+		if err != nil {
+			return 0, err
+		}
+		for _, a := range attrs {
+			if a.Attr.Type == unix.NFTA_GEN_ID {
+				return binary.BigEndian.Uint32(a.Value), nil
+			}
+		}
+	}
+	return 0, errors.New("nftables does not tell its generation")
+}
+
+// hasChain asks for one chain: a list of all may lack it, where somebody changes nftables
+// meanwhile.
+func (fw *firewall) hasChain(table *nftables.Table, chain string) (bool, error) {
+	req := fw.request(unix.NFNL_SUBSYS_NFTABLES<<8|unix.NFT_MSG_GETCHAIN, 0)
+	req.AddData(&nl.Nfgenmsg{NfgenFamily: uint8(table.Family), Version: nl.NFNETLINK_V0})
+	req.AddData(nl.NewRtAttr(unix.NFTA_CHAIN_TABLE, nl.ZeroTerminated(table.Name)))
+	req.AddData(nl.NewRtAttr(unix.NFTA_CHAIN_NAME, nl.ZeroTerminated(chain)))
+	_, err := req.Execute(unix.NETLINK_NETFILTER, 0)
+	if errors.Is(err, unix.ENOENT) {
+		return false, nil
+	}
+	return err == nil, err
+}
+
+// rules lists the rules of a chain in nftables, or of all chains of a table; none when
+// there is no such chain.
+func (fw *firewall) rules(table *nftables.Table, chain string) ([]rawRule, error) {
+	msgs, err := retry(context.Background(), func() ([][]byte, error) { // whatever anybody changes in nftables interrupts it
+		req := fw.request(unix.NFNL_SUBSYS_NFTABLES<<8|unix.NFT_MSG_GETRULE, unix.NLM_F_DUMP)
+		req.AddData(&nl.Nfgenmsg{NfgenFamily: uint8(table.Family), Version: nl.NFNETLINK_V0})
+		req.AddData(nl.NewRtAttr(unix.NFTA_RULE_TABLE, nl.ZeroTerminated(table.Name)))
+		if chain != "" {
+			req.AddData(nl.NewRtAttr(unix.NFTA_RULE_CHAIN, nl.ZeroTerminated(chain)))
+		}
+		return req.Execute(unix.NETLINK_NETFILTER, unix.NFNL_SUBSYS_NFTABLES<<8|unix.NFT_MSG_NEWRULE)
+	})
+	if err != nil {
+		return nil, err
+	}
+	var out []rawRule
+	for _, m := range msgs {
+		attrs, err := nl.ParseRouteAttr(m[nl.SizeofNfgenmsg:])
+		if err != nil {
+			return nil, err
+		}
+		var r rawRule
+		for _, a := range attrs {
+			switch a.Attr.Type &^ unix.NLA_F_NESTED {
+			case unix.NFTA_RULE_CHAIN:
+				r.chain = nl.BytesToString(a.Value)
+			case unix.NFTA_RULE_HANDLE:
+				r.handle = binary.BigEndian.Uint64(a.Value)
+			case unix.NFTA_RULE_USERDATA:
+				if comment, _ := userdata.GetString(a.Value, userdata.TypeComment); strings.HasPrefix(comment, commentPrefix) {
+					r.comment = comment
+				}
+			case unix.NFTA_RULE_EXPRESSIONS:
+				r.readExprs(a.Value)
+				// iptables-save and -restore turn our comment into a comment match.
+				if comment, ok := attribute(a.Value, unix.NFTA_MATCH_INFO, xtComment-xtPart, commentPrefix); ok {
+					r.comment = comment
+				}
+			}
+		}
+		out = append(out, r)
+	}
+	return out, nil
+}
+
+// attribute finds, at whatever depth of b, the text of an attribute by its type, its size
+// and how it begins. In other places the same words mean nothing.
+func attribute(b []byte, typ uint16, size int, begin string) (string, bool) {
+	head := order.AppendUint16(order.AppendUint16(nil, uint16(unix.SizeofNlAttr+size)), typ)
+	_, found, ok := bytes.Cut(b, append(head, begin...))
+	return begin + text(found), ok
+}
+
+// askFor asks the kernel to create a link of a kind, in words that it refuses
+// whatever the kind: without the link below and without the properties that it
+// needs, and with an address that is none.
+func (k *Kernel) askFor(kind kernel.Kind) error {
+	req := k.request(unix.RTM_NEWLINK, unix.NLM_F_CREATE|unix.NLM_F_EXCL|unix.NLM_F_ACK)
+	req.AddData(nl.NewIfInfomsg(unix.AF_UNSPEC))
+	req.AddData(nl.NewRtAttr(unix.IFLA_IFNAME, nl.ZeroTerminated(kernel.Prefix+"probe")))
+	req.AddData(nl.NewRtAttr(unix.IFLA_ADDRESS, []byte{0}))
+	info := nl.NewRtAttr(unix.IFLA_LINKINFO, nil)
+	info.AddRtAttr(nl.IFLA_INFO_KIND, nl.NonZeroTerminated(string(kind)))
+	req.AddData(info)
+	_, err := req.Execute(unix.NETLINK_ROUTE, 0)
+	return err
+}
+
+// nl80211 in include/uapi/linux/nl80211.h.
+const (
+	nl80211GetInterface = 5 // NL80211_CMD_GET_INTERFACE
+	nl80211Ifindex      = 3 // NL80211_ATTR_IFINDEX
+)
+
+// wireless lists the wireless links by index; none where no driver is loaded.
+func (k *Kernel) wireless() (map[int]bool, error) {
+	family, err := k.handle.GenlFamilyGet("nl80211")
+	if errors.Is(err, unix.ENOENT) {
+		return nil, nil
+	}
+	if err != nil {
+		return nil, fmt.Errorf("find netlink family nl80211: %w", err)
+	}
+	req := k.request(int(family.ID), unix.NLM_F_DUMP)
+	req.AddData(&nl.Genlmsg{Command: nl80211GetInterface})
+	msgs, err := req.Execute(unix.NETLINK_GENERIC, family.ID)
+	if err != nil {
+		return nil, fmt.Errorf("list wireless links: %w", err)
+	}
+	out := map[int]bool{}
+	for _, m := range msgs {
+		attrs, err := nl.ParseRouteAttr(m[nl.SizeofGenlmsg:])
+		if err != nil {
+			return nil, fmt.Errorf("list wireless links: %w", err)
+		}
+		for _, a := range attrs {
+			if a.Attr.Type == nl80211Ifindex && len(a.Value) == 4 {
+				out[int(nl.NativeEndian().Uint32(a.Value))] = true
+			}
+		}
+	}
+	return out, nil
+}
+
+// retry repeats a netlink dump that the kernel says is inconsistent, because
+// something changed meanwhile, or that a signal interrupted.
+func retry[T any](ctx context.Context, fn func() (T, error)) (T, error) {
+	for n := 0; ; n++ {
+		v, err := fn()
+		again := errors.Is(err, netlink.ErrDumpInterrupted) || errors.Is(err, unix.EINTR)
+		if !again || n == 50 || ctx.Err() != nil {
+			return v, err
+		}
+	}
+}
+
+// Supports implements Kernel. What askFor asks for is refused as invalid (EINVAL) by a
+// kernel that knows the kind, or as there already (EEXIST: a tunnel from anywhere to
+// anywhere, which the module makes for itself), and as not supported by one that does
+// not, after it tried to load the module (rtnl_newlink in net/core/rtnetlink.c). A host
+// may keep modules from making that tunnel (net.core.fb_tunnels_only_for_init_net): then
+// there is one now, which goes at once.
+func (k *Kernel) Supports(_ context.Context, kind kernel.Kind) (bool, error) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	return k.possible(kind)
+}
+
+func (k *Kernel) supports(kind kernel.Kind) (bool, error) {
+	switch kind {
+	case kernel.Bridge, kernel.Veth:
+		return true, nil // without these Docker itself does not work
+	}
+	err := k.askFor(kind)
+	switch {
+	case errors.Is(err, unix.EINVAL), errors.Is(err, unix.EEXIST):
+		return true, nil
+	case errors.Is(err, unix.EOPNOTSUPP):
+		return false, nil
+	case err == nil:
+		err = k.handle.LinkDel(&netlink.Dummy{LinkAttrs: netlink.LinkAttrs{Name: kernel.Prefix + "probe"}})
+		if err == nil {
+			return true, nil
+		}
+	}
+	return false, fmt.Errorf("ask the kernel for %s: %w", kind, err)
+}
+
+// explain says what the kernel's refusal to create a link means.
+func (k *Kernel) explain(l kernel.Link, err error) error {
+	switch {
+	case err == nil:
+		return nil
+	case errors.Is(err, unix.EOPNOTSUPP):
+		kind := l.Kind.Over(l.Local)
+		if able, failed := k.supports(kind); failed == nil && !able {
+			return fmt.Errorf("%w (%w)", kernel.Unsupported(kind), err)
+		}
+	case l.Parent == "":
+	case errors.Is(err, unix.EBUSY):
+		return fmt.Errorf("%s is busy: it is a port of a bridge or bond, or macvlan and ipvlan links would meet on it; name the bridge or bond as the parent, or another one: %w", l.Parent, err)
+	case errors.Is(err, unix.EINVAL) && l.Kind == kernel.Macvlan:
+		return fmt.Errorf("%s takes no such link: it is no Ethernet, has a lower MTU, or one of it and its macvlan links is in mode passthru, which is alone on its parent: %w", l.Parent, err)
+	}
+	return err
 }

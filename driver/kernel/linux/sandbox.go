@@ -7,6 +7,8 @@ import (
 	"net"
 	"net/netip"
 	"os"
+	"path/filepath"
+	"slices"
 	"strings"
 
 	"github.com/vishvananda/netlink"
@@ -14,6 +16,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/lan/frame"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
@@ -119,4 +122,202 @@ func findInterface(ctx context.Context, in *netlink.Handle, h kernel.Interface) 
 
 func ipNet(p netip.Prefix) *net.IPNet {
 	return &net.IPNet{IP: p.Addr().AsSlice(), Mask: net.CIDRMask(p.Bits(), p.Addr().BitLen())}
+}
+
+// SandboxInterfaces implements Kernel.
+func (k *Kernel) SandboxInterfaces(ctx context.Context, dirs ...string) ([]kernel.SandboxInterface, error) {
+	k.mu.Lock()
+	links, err := retry(ctx, k.handle.LinkList)
+	k.mu.Unlock()
+	if err != nil {
+		return nil, fmt.Errorf("look into sandboxes: %w", err)
+	}
+	names, below := map[int]string{}, map[int]hostLink{}
+	for _, l := range links {
+		names[l.Attrs().Index] = l.Attrs().Name
+	}
+	for _, l := range links {
+		g := hostLink{Link: kernel.Link{Name: l.Attrs().Name}}
+		if o, ok := linkOf(l, names); ok && ours(l, names) {
+			g = hostLink{o, true}
+		}
+		below[l.Attrs().Index] = g
+	}
+	var own unix.Stat_t
+	if err := unix.Fstat(int(k.ns), &own); err != nil {
+		return nil, fmt.Errorf("look into sandboxes: %w", err)
+	}
+	var all []kernel.SandboxInterface
+	var errs []error
+	// Docker may show one sandbox under two names, such as that of the host.
+	seen := map[uint64]bool{own.Ino: true}
+	for _, dir := range append([]string{k.sandboxes.dir}, dirs...) {
+		entries, err := os.ReadDir(dir)
+		if err != nil && !errors.Is(err, os.ErrNotExist) && !errors.Is(err, unix.ENOTDIR) {
+			errs = append(errs, fmt.Errorf("look into sandboxes: %w", err))
+		}
+		for _, e := range entries {
+			if ctx.Err() != nil {
+				return all, errors.Join(append(errs, ctx.Err())...)
+			}
+			path := filepath.Join(dir, e.Name())
+			found, err := k.interfacesOf(ctx, path, below, seen)
+			if err != nil && !errors.Is(err, kernel.ErrNoSandbox) {
+				errs = append(errs, fmt.Errorf("look into sandbox %s: %w", path, err))
+			}
+			all = append(all, found...)
+		}
+	}
+	return all, errors.Join(errs...)
+}
+
+// hostLink is a link in the host's namespace that an interface in a sandbox may be on.
+type hostLink struct {
+	kernel.Link
+	ours bool
+}
+
+// carries reports whether o, in a sandbox and with this link group, is an interface of ours
+// on g. It needs our mark, which it keeps there, unless it is the end of a veth of ours.
+func (g hostLink) carries(o kernel.Link, group uint32) bool {
+	marked := group == kernel.Group || group == unfinished
+	switch o.Kind {
+	case kernel.Macvlan, kernel.IPvlan: // keepalived makes some of its own, below its container's interface
+		return marked
+	case kernel.Veth:
+		return g.ours && g.Kind == kernel.Veth
+	}
+	return false
+}
+
+// interfacesOf lists those of one sandbox, unless it was seen; below are the links
+// in the host's namespace by index.
+func (s sandboxes) interfacesOf(ctx context.Context, sandbox string, below map[int]hostLink, seen map[uint64]bool) (out []kernel.SandboxInterface, err error) {
+	err = s.eachOnHostLink(ctx, sandbox, seen, func(in *netlink.Handle, l netlink.Link) error {
+		a := l.Attrs()
+		on, known := below[a.ParentIndex]
+		o, ok := linkOf(l, nil)
+		if !known || !ok || !on.carries(o, a.Group) {
+			return nil
+		}
+		t := kernel.SandboxInterface{Sandbox: sandbox, Name: a.Name, MAC: o.MAC, Kind: o.Kind, Below: on.Name}
+		t.Link, t.Disconnected = strings.CutSuffix(a.Alias, disconnectedMark)
+		if o.Kind == kernel.Veth {
+			t.Master = on.Master
+		}
+		if !o.MAC.IsZero() {
+			t.Link = ""
+		}
+		addrs, err := retry(ctx, func() ([]netlink.Addr, error) { return in.AddrList(l, netlink.FAMILY_ALL) })
+		if err != nil {
+			return err
+		}
+		for _, p := range addrs {
+			if p.Flags&unix.IFA_F_PERMANENT == 0 {
+				continue // a container's own, from a router's advertisement or a DHCP server: nobody leased it here
+			}
+			bits, _ := p.Mask.Size()
+			if ip := addrOf(p.IP); ip.IsValid() && !ip.IsLinkLocalUnicast() {
+				t.Addrs = append(t.Addrs, netip.PrefixFrom(ip, bits))
+			}
+		}
+		if slices.ContainsFunc(t.Addrs, netip.Prefix.IsSingleIP) {
+			t.Subnets, err = subnets(ctx, in, l)
+		}
+		out = append(out, t)
+		return err
+	})
+	return out, err
+}
+
+// subnets lists those that are routed by a link, sorted.
+func subnets(ctx context.Context, in *netlink.Handle, l netlink.Link) (out []netip.Prefix, err error) {
+	for _, family := range []int{netlink.FAMILY_V4, netlink.FAMILY_V6} {
+		routes, err := retry(ctx, func() ([]netlink.Route, error) { return in.RouteList(l, family) })
+		if err != nil && !isNoFamily(err) {
+			return nil, err
+		}
+		for _, r := range routes {
+			if dst := prefixOf(r.Dst); dst.IsValid() && dst.Bits() > 0 && !dst.IsSingleIP() && !dst.Addr().IsLinkLocalUnicast() {
+				out = append(out, dst)
+			}
+		}
+	}
+	slices.SortFunc(out, netip.Prefix.Compare)
+	return out, nil
+}
+
+// eachOnHostLink calls fn inside a sandbox, unless it was seen, for each link there that
+// stands on one in the host's namespace: its ParentIndex is of that.
+func (s sandboxes) eachOnHostLink(ctx context.Context, sandbox string, seen map[uint64]bool, fn func(in *netlink.Handle, l netlink.Link) error) error {
+	return s.inSandbox(sandbox, func(ns *os.File, in *netlink.Handle) error {
+		var st unix.Stat_t
+		if err := unix.Fstat(int(ns.Fd()), &st); err != nil || seen[st.Ino] {
+			return err
+		}
+		seen[st.Ino] = true
+		// What the host's namespace is called there: of a link whose other end is
+		// elsewhere, the index means nothing here.
+		host, err := in.GetNetNsIdByFd(int(s.ns))
+		if err != nil {
+			return fmt.Errorf("name the host's namespace: %w", err)
+		}
+		links, err := retry(ctx, in.LinkList)
+		if err != nil {
+			return err
+		}
+		for _, l := range links {
+			if host < 0 || l.Attrs().NetNsID != host {
+				continue
+			}
+			if err := fn(in, l); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+}
+
+// Announce implements Kernel. Frames to one container are unicast: a macvlan in
+// bridge mode delivers them to its sibling, a bridge to the port of that MAC, and
+// nothing reaches the wire; they are from the sending link's own MAC, of which no
+// bridge learns anything. Those to a LAN leave by the parent.
+func (k *Kernel) Announce(ctx context.Context, list []kernel.Announcement) error {
+	type device struct {
+		index int
+		mac   cluster.MAC
+	}
+	devices := map[string]device{}
+	var errs []error
+	for _, a := range list {
+		if err := ctx.Err(); err != nil {
+			return errors.Join(append(errs, err)...)
+		}
+		d, ok := devices[a.Dev]
+		if !ok {
+			l, err := k.handle.LinkByName(a.Dev)
+			if err == nil && len(l.Attrs().HardwareAddr) == 6 {
+				d = device{l.Attrs().Index, cluster.MAC(l.Attrs().HardwareAddr)}
+			} else if err != nil {
+				errs = append(errs, fmt.Errorf("announce from %s: %w", a.Dev, err))
+			}
+			devices[a.Dev] = d
+		}
+		if d.index == 0 {
+			continue
+		}
+		if a.MAC.IsZero() {
+			a.MAC = d.mac
+		}
+		if a.To.IsZero() {
+			a.To, d.mac = frame.AllNodes(a.IP), a.MAC
+		}
+		packet := frame.Announce(a.To, d.mac, a.IP, a.MAC)
+		to := &unix.SockaddrLinklayer{Ifindex: d.index, Halen: 6}
+		copy(to.Addr[:], a.To[:])
+		if err := unix.Sendto(k.packetSocket, packet, 0, to); err != nil {
+			errs = append(errs, fmt.Errorf("announce %s at %s to %s: %w", a.IP, a.MAC, a.To, err))
+		}
+	}
+	return errors.Join(errs...)
 }
