@@ -1,6 +1,12 @@
 package netfilter
 
 import (
+	"bytes"
+	"encoding/binary"
+	"net/netip"
+	"slices"
+	"strings"
+
 	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
@@ -104,4 +110,211 @@ func (w *walk) follow(chain string) (ends bool) {
 		}
 	}
 	return false
+}
+
+// packet stands for all that the fast path may carry of some flows by one protocol: see read() in its programs.
+type packet struct {
+	kernel.Flows
+	protocol byte
+	atLink   bool // it is at one of its links, or at a bridge, and not in the stack of IP
+}
+
+func (p packet) tunnel() bool { return p.Port != 0 }
+func (p packet) is4() bool    { return p.Src.Addr().Is4() }
+
+// family is as nftables has it.
+func (p packet) family() byte {
+	if p.is4() {
+		return unix.NFPROTO_IPV4
+	}
+	return unix.NFPROTO_IPV6
+}
+
+// meets reports whether p passes a hook of IP.
+func (p packet) meets(hook uint32) bool {
+	switch hook {
+	case unix.NF_INET_LOCAL_IN:
+		return p.Out == ""
+	case unix.NF_INET_FORWARD:
+		return p.In != "" && p.Out != ""
+	case unix.NF_INET_LOCAL_OUT:
+		return p.In == ""
+	case unix.NF_INET_POST_ROUTING:
+		return p.Out != ""
+	}
+	return p.In != ""
+}
+
+func (p packet) etherType() value {
+	if p.is4() {
+		return known(0x08, 0x00)
+	}
+	return known(0x86, 0xdd)
+}
+
+// ip is that header. It has no options and is of no fragment.
+func (p packet) ip() value {
+	if p.is4() {
+		tos, dontFragment := octet{byFlow: 0xfc, byPacket: 0x03}, octet{byPacket: 0xc0}
+		return slices.Concat(value{{is: 0x45}, tos}, byPacket(4), value{dontFragment, {}}, byPacket(1), known(p.protocol), byPacket(2), addressIn(p.Src), addressIn(p.Dst))
+	}
+	class := value{{is: 0x60, byFlow: 0x0f}, {byFlow: 0xc0, byPacket: 0x3f}}
+	return slices.Concat(class, byPacket(4), known(p.protocol), byPacket(1), addressIn(p.Src), addressIn(p.Dst))
+}
+
+// transport is the header of TCP or UDP. All that a tunnel has for one host counts as one flow, whatever its source port.
+func (p packet) transport() value {
+	switch {
+	case p.tunnel():
+		return slices.Concat(value{{is: 0x80, byPacket: 0x7f}}, byPacket(1), known(byte(p.Port>>8), byte(p.Port)))
+	case p.protocol == unix.IPPROTO_UDP:
+		return byFlow(4)
+	}
+	const ack, psh, ece, cwr = 0x10, 0x08, 0x40, 0x80
+	return slices.Concat(byFlow(4), byPacket(9), value{{is: ack, byPacket: psh | ece | cwr}})
+}
+
+// link is the name of one of its links.
+func (p packet) link(name string) value {
+	begin, many := strings.CutSuffix(name, "+")
+	v := make(value, unix.IFNAMSIZ)
+	if many || p.atLink {
+		v = byFlow(unix.IFNAMSIZ)
+	}
+	if !p.atLink {
+		copy(v, known([]byte(begin)...))
+	}
+	return v
+}
+
+// Bits of the state of a connection. That of match conntrack has another one for the second.
+const established, untracked, untrackedXT = 1 << 1, 1 << 6, 1 << 8
+
+// state is that of its connection. Our own rules have tunnels not tracked.
+func (p packet) state() uint32 {
+	if p.tunnel() {
+		return untracked
+	}
+	return established
+}
+
+// addressType is that of the address at the end which has a link: this host's own has none.
+func addressType(link string) uint32 {
+	if link == "" {
+		return unix.RTN_LOCAL
+	}
+	return unix.RTN_UNICAST
+}
+
+func number(n uint32) value { return known(binary.NativeEndian.AppendUint32(nil, n)...) }
+
+// match says which packets meet a condition. Of two conditions, the greater one holds for both.
+type match int
+
+const (
+	all match = iota
+	someFlows
+	somePackets
+	none
+)
+
+func matchOf(holds bool) match {
+	if holds {
+		return all
+	}
+	return none
+}
+
+// not inverts a match, if told so.
+func (m match) not(invert bool) match {
+	if invert && (m == all || m == none) {
+		return none - m
+	}
+	return m
+}
+
+func (m match) or(other match) match { return max(m.not(true), other.not(true)).not(true) }
+
+// value is what a rule reads of packets.
+type value []octet
+
+// octet has each bit in one of its fields at most.
+type octet struct{ is, byFlow, byPacket byte }
+
+func known(b ...byte) value {
+	v := make(value, len(b))
+	for i := range b {
+		v[i].is = b[i]
+	}
+	return v
+}
+
+func byFlow(n int) value   { return slices.Repeat(value{{byFlow: 0xff}}, n) }
+func byPacket(n int) value { return slices.Repeat(value{{byPacket: 0xff}}, n) }
+
+func addressIn(p netip.Prefix) value {
+	v := known(p.Masked().Addr().AsSlice()...)
+	for i := range v {
+		v[i].byFlow = 0xff >> max(0, p.Bits()-8*i)
+	}
+	return v
+}
+
+// cut is a copy of n bytes. What lies beyond the end may be anything.
+func (v value) cut(at, n int) value {
+	out := byPacket(n)
+	copy(out, v[min(at, len(v)):])
+	return out
+}
+
+// masked is v & mask ^ xor; xor may be shorter.
+func (v value) masked(mask, xor []byte) value {
+	v = v.cut(0, len(mask))
+	for i, m := range mask {
+		o := octet{v[i].is & m, v[i].byFlow & m, v[i].byPacket & m}
+		if i < len(xor) {
+			o.is ^= xor[i] &^ (o.byFlow | o.byPacket)
+		}
+		v[i] = o
+	}
+	return v
+}
+
+// doubt is the match of a condition that the known bits do not decide.
+func (v value) doubt() match {
+	if slices.ContainsFunc(v, func(o octet) bool { return o.byPacket != 0 }) {
+		return somePackets
+	}
+	return someFlows
+}
+
+func (v value) equals(b []byte) match {
+	v, m := v.cut(0, len(b)), all
+	for i, o := range v {
+		open := o.byFlow | o.byPacket
+		if o.is != b[i]&^open {
+			return none
+		}
+		if open != 0 {
+			m = v.doubt()
+		}
+	}
+	return m
+}
+
+// compare tells for which packets v comes before b (-1), or behind it (1).
+func (v value) compare(b []byte, side int) match {
+	v = v.cut(0, len(b))
+	least, most := make([]byte, len(v)), make([]byte, len(v))
+	for i, o := range v {
+		least[i], most[i] = o.is, o.is|o.byFlow|o.byPacket
+	}
+	if is := bytes.Compare(least, b) == side; is == (bytes.Compare(most, b) == side) {
+		return matchOf(is)
+	}
+	return v.doubt()
+}
+
+func (v value) between(first, last []byte) match {
+	return v.compare(first, -1).or(v.compare(last, 1)).not(true)
 }
