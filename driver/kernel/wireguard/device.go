@@ -1,9 +1,18 @@
 package wireguard
 
 import (
+	"crypto/ecdh"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"net"
 	"net/netip"
+	"slices"
+	"strconv"
+	"strings"
 	"time"
 
+	"golang.zx2c4.com/wireguard/wgctrl"
 	"golang.zx2c4.com/wireguard/wgctrl/wgtypes"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
@@ -45,4 +54,163 @@ type Device interface {
 func newKey() (cluster.TunnelKey, error) {
 	key, err := wgtypes.GenerateKey()
 	return cluster.TunnelKey(key), err
+}
+
+// ofKernel is a device of the kernel.
+type ofKernel struct {
+	*wgctrl.Client
+	name string
+}
+
+// OfKernel opens a device of the kernel, in the network namespace of the calling thread.
+func OfKernel(name string) (Device, error) {
+	c, err := wgctrl.New()
+	if err != nil {
+		return nil, fmt.Errorf("talk to WireGuard: %w", err)
+	}
+	return ofKernel{c, name}, nil
+}
+
+func (d ofKernel) Begin(port uint16) error {
+	key, err := newKey()
+	if err != nil {
+		return err
+	}
+	private, listen := wgtypes.Key(key), int(port)
+	return d.ConfigureDevice(d.name, wgtypes.Config{PrivateKey: &private, ListenPort: &listen})
+}
+
+func (d ofKernel) Read() (s State, err error) {
+	have, err := d.Device(d.name)
+	if err != nil {
+		return s, fmt.Errorf("read %s: %w", d.name, err)
+	}
+	s = State{Key: cluster.TunnelKey(have.PublicKey), Port: uint16(have.ListenPort)}
+	for _, p := range have.Peers {
+		one := Peer{Key: cluster.TunnelKey(p.PublicKey), Secret: cluster.TunnelKey(p.PresharedKey), Keep: p.PersistentKeepaliveInterval > 0}
+		if p.Endpoint != nil {
+			at := p.Endpoint.AddrPort()
+			one.Endpoint = netip.AddrPortFrom(at.Addr().Unmap(), at.Port())
+		}
+		for _, n := range p.AllowedIPs {
+			a, _ := netip.AddrFromSlice(n.IP)
+			bits, _ := n.Mask.Size()
+			one.Allowed = append(one.Allowed, netip.PrefixFrom(a.Unmap(), bits))
+		}
+		slices.SortFunc(one.Allowed, netip.Prefix.Compare)
+		s.Peers = append(s.Peers, one)
+	}
+	return s, nil
+}
+
+func (ofKernel) Resized(int) {} // the kernel knows
+
+func (d ofKernel) SetPeer(p Peer) error {
+	secret, keep := wgtypes.Key(p.Secret), time.Duration(0)
+	if p.Keep {
+		keep = keepEvery
+	}
+	c := wgtypes.PeerConfig{PublicKey: wgtypes.Key(p.Key), PresharedKey: &secret, PersistentKeepaliveInterval: &keep, ReplaceAllowedIPs: true}
+	if p.Endpoint.IsValid() {
+		c.Endpoint = net.UDPAddrFromAddrPort(p.Endpoint)
+	}
+	for _, a := range p.Allowed {
+		c.AllowedIPs = append(c.AllowedIPs, net.IPNet{IP: a.Addr().AsSlice(), Mask: net.CIDRMask(a.Bits(), a.Addr().BitLen())})
+	}
+	return d.ConfigureDevice(d.name, wgtypes.Config{Peers: []wgtypes.PeerConfig{c}})
+}
+
+func (d ofKernel) RemovePeer(key cluster.TunnelKey) error {
+	return d.ConfigureDevice(d.name, wgtypes.Config{Peers: []wgtypes.PeerConfig{{PublicKey: wgtypes.Key(key), Remove: true}}})
+}
+
+func (d ofKernel) Close() { _ = d.Client.Close() }
+
+// The words by which a device in a process is configured: https://www.wireguard.com/xplatform.
+
+func beginText(private cluster.TunnelKey, port uint16) string {
+	return fmt.Sprintf("private_key=%x\nlisten_port=%d\n", private[:], port)
+}
+
+func peerText(p Peer) string {
+	var b strings.Builder
+	fmt.Fprintf(&b, "public_key=%x\npreshared_key=%x\nreplace_allowed_ips=true\n", p.Key[:], p.Secret[:])
+	if p.Endpoint.IsValid() {
+		fmt.Fprintf(&b, "endpoint=%s\n", p.Endpoint)
+	}
+	keep := 0
+	if p.Keep {
+		keep = int(keepEvery.Seconds())
+	}
+	fmt.Fprintf(&b, "persistent_keepalive_interval=%d\n", keep)
+	for _, a := range p.Allowed {
+		fmt.Fprintf(&b, "allowed_ip=%s\n", a)
+	}
+	return b.String()
+}
+
+func removeText(key cluster.TunnelKey) string {
+	return fmt.Sprintf("public_key=%x\nremove=true\n", key[:])
+}
+
+// parse reads what a device says of itself.
+func parse(text string) (s State, err error) {
+	var p *Peer
+	for line := range strings.Lines(text) {
+		key, value, _ := strings.Cut(strings.TrimSpace(line), "=")
+		var wrong error
+		switch {
+		case key == "private_key":
+			s.Key, wrong = publicOf(value)
+		case key == "listen_port":
+			var port uint64
+			port, wrong = strconv.ParseUint(value, 10, 16)
+			s.Port = uint16(port)
+		case key == "public_key":
+			s.Peers = append(s.Peers, Peer{})
+			p = &s.Peers[len(s.Peers)-1]
+			p.Key, wrong = keyIn(value)
+		case p == nil:
+		case key == "preshared_key":
+			p.Secret, wrong = keyIn(value)
+		case key == "persistent_keepalive_interval":
+			p.Keep = value != "0"
+		case key == "endpoint":
+			p.Endpoint, wrong = netip.ParseAddrPort(value)
+		case key == "allowed_ip":
+			var a netip.Prefix
+			a, wrong = netip.ParsePrefix(value)
+			p.Allowed = append(p.Allowed, a)
+		}
+		if wrong != nil {
+			err = errors.Join(err, fmt.Errorf("read %s of WireGuard: %w", key, wrong))
+		}
+	}
+	for _, p := range s.Peers {
+		slices.SortFunc(p.Allowed, netip.Prefix.Compare)
+	}
+	return s, err
+}
+
+func keyIn(text string) (key cluster.TunnelKey, err error) {
+	b, err := hex.DecodeString(text)
+	if err == nil && len(b) != len(key) {
+		err = fmt.Errorf("it has %d bytes", len(b))
+	}
+	if err == nil {
+		copy(key[:], b)
+	}
+	return key, err
+}
+
+func publicOf(private string) (cluster.TunnelKey, error) {
+	key, err := keyIn(private)
+	if err != nil || key.IsZero() {
+		return cluster.TunnelKey{}, err
+	}
+	k, err := ecdh.X25519().NewPrivateKey(key[:])
+	if err != nil {
+		return cluster.TunnelKey{}, err
+	}
+	return cluster.TunnelKey(k.PublicKey().Bytes()), nil
 }
