@@ -4,7 +4,9 @@ import (
 	"context"
 	"fmt"
 	"maps"
+	"net/netip"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -231,4 +233,157 @@ func (m *Paths) ask(ctx context.Context) {
 		h.silent = silent[to]
 		m.health[to] = h
 	}
+}
+
+// A path is used after so many answers in a row, and given up after so many
+// missing ones. At one echo a second a change shows within 3 s, and a single lost
+// packet changes nothing.
+const (
+	answersToUse  = 2
+	missesToLeave = 3
+	missesToAvoid = 12 // longer than a dead host counts as alive
+)
+
+// health is what the echoes of one host by one next hop came to. The zero health
+// is that of a host that was not asked yet.
+type health struct {
+	native, known   bool // it is reached without a tunnel; that is known
+	avoided         bool // it was unreachable for long; one answer alone does not change that
+	silent          bool // the host itself did not answer the last time
+	answers, misses int  // in a row
+	via             netip.Addr
+}
+
+// observe adds the outcome of an echo by a next hop. Another next hop starts anew.
+func (h health) observe(via netip.Addr, answered bool) health {
+	if h.via != via {
+		h = health{via: via}
+	}
+	if answered {
+		h.answers, h.misses = h.answers+1, 0
+		if h.answers >= answersToUse {
+			h.native, h.known, h.avoided = true, true, false
+		}
+		return h
+	}
+	h.answers, h.misses = 0, h.misses+1
+	if h.misses >= missesToLeave {
+		h.native, h.known = false, true
+	}
+	h.avoided = h.avoided || h.misses >= missesToAvoid
+	return h
+}
+
+// ownTable reports whether echoes must have a routing table of their own. That makes
+// all route look-ups of the kernel a little slower (see kernel.HostRule), so IPv4 has
+// it only for hosts that were unreachable for long. IPv6 needs it at once where
+// net.ipv6.conf.all.forwarding is off: there the kernel passes over a route whose next
+// hop is silent (RFC 4191, section 3.2; rt6_check_neigh). Echoes would then be answered
+// through the tunnel, or, without a tunnel, would not ask for the next hop for a minute.
+func (h health) ownTable(v4 bool) bool { return h.avoided || !v4 && h.known && !h.native }
+
+// why says why the host is not reached directly; empty if it is.
+func (h health) why() string {
+	switch {
+	case h.native:
+		return ""
+	case h.known:
+		return fmt.Sprintf("an ICMP echo to its own address in the network is not answered by way of %s", h.via)
+	}
+	return fmt.Sprintf("what is sent to its containers by %s does not arrive, or is not asked for yet", h.via)
+}
+
+// After a restart, the routes in the kernel say what the previous process knew of the
+// paths to other hosts. That holds until echoes say otherwise.
+
+// oldRoute is a route of the previous process: to a block, or for echoes.
+type oldRoute struct {
+	kernel.Route
+	holder cluster.HostID // that leases the destination; empty while nobody is known to
+}
+
+// previousRoutes reads the routes once, before this process changes any. They are of no
+// use once all hosts were heard: hosts that come later are new.
+func (m *Paths) previousRoutes(ctx context.Context, r *cluster.Registry, settled bool) []oldRoute {
+	if !m.dumped {
+		have, err := m.cfg.Kernel.Dump(ctx)
+		m.dumped = err == nil
+		m.previous = withoutTunnel(have)
+	}
+	if len(m.previous) == 0 {
+		return nil
+	}
+	out := withHolders(m.previous, r)
+	if settled {
+		m.previous = nil
+	}
+	return out
+}
+
+// withoutTunnel lists the routes by which other hosts are reached directly.
+func withoutTunnel(have kernel.State) (out []kernel.Route) {
+	for _, o := range have {
+		if f, ok := o.(kernel.Route); ok && f.Via.IsValid() && !strings.HasPrefix(f.Dev, kernel.Prefix) {
+			out = append(out, f)
+		}
+	}
+	return out
+}
+
+// withHolders finds out who leases the destinations, as far as the registry is known.
+func withHolders(routes []kernel.Route, r *cluster.Registry) []oldRoute {
+	holders := map[netip.Prefix]cluster.HostID{}
+	if r != nil {
+		for _, l := range r.Leases {
+			holders[l.Block] = l.Holder
+		}
+	}
+	out := make([]oldRoute, 0, len(routes))
+	for _, f := range routes {
+		o := oldRoute{Route: f, holder: holders[f.Dst]}
+		for bits := f.Dst.Bits(); f.HostOnly && o.holder == "" && bits > 0; bits-- { // the route of an echo leads to one address of a block
+			block, _ := f.Dst.Addr().Prefix(bits)
+			o.holder = holders[block]
+		}
+		out = append(out, o)
+	}
+	return out
+}
+
+// inPools returns the routes whose destinations are in some pools.
+func inPools(routes []oldRoute, pools []netip.Prefix) (out []oldRoute) {
+	for _, r := range routes {
+		if slices.ContainsFunc(pools, r.Dst.Overlaps) {
+			out = append(out, r)
+		}
+	}
+	return out
+}
+
+// initialHealth is the health of a path that was not asked yet, by the routes of the
+// previous process. A router that leads to one host says nothing of others behind it. A
+// next hop that is the host itself counts even if its lease is not known.
+func initialHealth(routes []oldRoute, to plan.Target, path plan.Path) health {
+	h := health{via: path.Via}
+	for _, r := range routes {
+		switch {
+		case r.Via != path.Via || r.Dst.Addr().Is4() != to.V4:
+		case r.holder != to.Host && (r.holder != "" || path.Routed):
+		case r.HostOnly:
+			return health{via: path.Via, known: true, avoided: true}
+		case !r.Dst.IsSingleIP(): // a route to one address may have been for echoes alone
+			h.native, h.known = true, true
+		}
+	}
+	return h
+}
+
+// previousPath is the path by which a host's blocks were reached; zero for none.
+func previousPath(routes []oldRoute, to plan.Target) plan.Path {
+	for _, r := range routes {
+		if r.holder == to.Host && r.Dst.Addr().Is4() == to.V4 {
+			return plan.Path{Via: r.Via, Dev: r.Dev}
+		}
+	}
+	return plan.Path{}
 }
