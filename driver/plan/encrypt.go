@@ -211,3 +211,91 @@ func (s *Segment) planEncryptedPaths(w World, plan *Plan) {
 	}
 	s.Tunnels = []string{kernel.TunnelLink}
 }
+
+// A relayed host (cluster.Relayed) begins to talk to all others, and keeps the way back open. Two of them meet at a third host,
+// which passes on what WireGuard encrypted for the other one; or directly, behind one router.
+
+// meeting is where WireGuard finds another host.
+type meeting struct {
+	At    netip.AddrPort // invalid: the other host begins
+	Keep  bool           // a router on the way forgets connections that are silent
+	Relay cluster.HostID // that passes packets on; "" for none
+	fault *fault         // there is no such place
+}
+
+func (w World) meet(other cluster.HostID, info cluster.HostInfo, port uint16) meeting {
+	own := w.Member(w.Host).Info
+	switch {
+	case !info.Inside.IsValid():
+		return meeting{At: netip.AddrPortFrom(info.VTEP.Unmap(), port), Keep: own.Inside.IsValid()}
+	case !own.Inside.IsValid():
+		return meeting{}
+	case own.Router == info.Router:
+		return meeting{At: netip.AddrPortFrom(info.Inside, port), Keep: true}
+	}
+	relay, ok := cluster.RelayBetween(w.Host, other, w.Members)
+	if !ok {
+		return meeting{fault: faulty("have a host in the cluster that both can connect to",
+			"containers on %s are not reached: a router is before each of the two hosts, and no third one passes packets on", w.HostName(other))}
+	}
+	return meeting{At: relay.Address, Keep: true, Relay: relay.ID}
+}
+
+// seal keeps what is for the subnets of encrypted networks from the host's default route. A container that has lost its link in
+// such a network sends by its other one, and a host that has lost a link has no routes by it. A blackhole and a rule of the
+// firewall do so, each without the other. Where hosts route, the rule is that of a Sealed pool.
+func (w World) seal(plan *Plan) {
+	for _, s := range plan.Segments {
+		for _, p := range w.sealed(s, plan.Segments) {
+			if s.Kind() == intent.Overlay {
+				plan.State.Put(kernel.Guard{Rule: kernel.OnlyInOverlay, Subnet: p})
+				w.isolateBridges(plan.State)
+			}
+			plan.blackholeBehind(p)
+		}
+	}
+}
+
+// sealed lists the subnets of an encrypted network, without the addresses that this host has to reach outside of it, too.
+func (w World) sealed(s *Segment, segments []*Segment) (out []netip.Prefix) {
+	routed := intent.HostGateway(s.Def)
+	if !intent.Encrypted(s.Def) || !routed && s.Options.Overlap {
+		return nil
+	}
+	var elsewhere []netip.Prefix
+	for _, h := range w.needed {
+		elsewhere = append(elsewhere, h.Prefix)
+	}
+	if !routed { // nothing was refused because it has the same addresses
+		_, bridges := Uplinks(w.Links, w.VTEP)
+		for _, h := range w.hostSubnets(bridges) {
+			elsewhere = append(elsewhere, h.Prefix)
+		}
+		for _, other := range segments {
+			if other.Kind() == intent.LAN || intent.HostGateway(other.Def) {
+				elsewhere = append(elsewhere, other.Prefixes()...)
+			}
+		}
+	}
+	for _, p := range s.Prefixes() {
+		out = append(out, without(p, elsewhere)...)
+	}
+	return out
+}
+
+// blackholeBehind adds a blackhole. A route to the same destination becomes one to each half of it.
+func (plan *Plan) blackholeBehind(p netip.Prefix) {
+	hole := kernel.Route{Dst: p}
+	if r, ok := plan.State[hole.Key()].(kernel.Route); ok && r != hole {
+		if p.IsSingleIP() {
+			return
+		}
+		lower := []netip.Prefix{netip.PrefixFrom(p.Addr(), p.Bits()+1)}
+		for _, r.Dst = range append(without(p, lower), lower...) {
+			if plan.State[r.Key()] == nil {
+				plan.State.Put(r)
+			}
+		}
+	}
+	plan.State.Put(hole)
+}

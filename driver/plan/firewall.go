@@ -1,6 +1,7 @@
 package plan
 
 import (
+	"fmt"
 	"maps"
 	"net/netip"
 	"slices"
@@ -8,6 +9,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
 // RoutedNetwork is a network that this host routes for, as the firewall needs to know it.
@@ -212,4 +214,179 @@ func underlayOnLoopback(links []kernel.Device, underlay netip.Addr) bool {
 
 func hasAddr(l kernel.Device, underlay netip.Addr) bool {
 	return slices.ContainsFunc(l.Addrs, func(p netip.Prefix) bool { return p.Addr() == underlay })
+}
+
+// passages lists the networks of the cluster that route_to joins, as pairs of ids. It reports
+// what a network of this host lacks for it.
+func (w World) passages(plan *Plan) (out [][2]uint32) {
+	if w.Registry == nil {
+		return nil
+	}
+	here := map[uint32]*Segment{}
+	for _, s := range plan.Segments {
+		here[s.Cluster] = s
+	}
+	report := func(s *Segment, cause, remedy string) {
+		plan.Problems = append(plan.Problems, Problem{Network: intent.PoolText(s.Pools), Cause: cause, Remedy: remedy})
+	}
+	lacks := func(s *Segment, other cluster.Network) {
+		cause := "containers here do not reach the network on %s, which this host does not hold"
+		if s.GatewayHost == w.Host {
+			cause = "containers do not reach the network on %s, since this host is their gateway and does not hold it"
+		} else if len(s.Local) == 0 {
+			return
+		}
+		report(s, fmt.Sprintf(cause, intent.PoolText(other.Pools)), "create that network here, too")
+	}
+	for _, id := range slices.Sorted(maps.Keys(w.Registry.Networks)) {
+		from := w.Registry.Networks[id]
+		for _, p := range intent.SplitPrefixes(from.Def.RouteTo) {
+			to, known := w.subnet(cluster.PoolKey{Space: from.Pools[0].Space, Prefix: p})
+			a, b := here[from.ID], here[to.ID]
+			switch {
+			case !known && a != nil:
+				report(a, fmt.Sprintf("route_to: %s is no subnet of a network of the cluster", p), "create that network, or this one without it")
+			case !known:
+			case !intent.HostGateway(to.Def) && a != nil:
+				report(a, fmt.Sprintf("route_to: hosts do not route for the network on %s", intent.PoolText(to.Pools)), "create that with -o gateway=distributed, or in mode host-gw or routed")
+			case a != nil && b != nil:
+				out = append(out, [2]uint32{from.ID, to.ID})
+			case a != nil:
+				lacks(a, to)
+			case b != nil:
+				lacks(b, from)
+			}
+		}
+	}
+	return out
+}
+
+// joinedSubnets lists the subnets of the networks that route_to joins with a network, in either
+// direction.
+func (c Cluster) joinedSubnets(n intent.Network) []netip.Prefix {
+	own, out := n.Prefixes(), intent.SplitPrefixes(n.Def.RouteTo)
+	is := func(p netip.Prefix) bool { return slices.Contains(own, p) }
+	if c.Registry != nil {
+		for _, other := range c.Registry.Networks {
+			if other.Pools[0].Space == n.Pools[0].Space && slices.ContainsFunc(intent.SplitPrefixes(other.Def.RouteTo), is) {
+				for _, p := range other.Pools {
+					out = append(out, p.Prefix)
+				}
+			}
+		}
+	}
+	slices.SortFunc(out, netip.Prefix.Compare)
+	return slices.DeleteFunc(slices.Compact(out), is)
+}
+
+// subnet finds the network that has a pool.
+func (c Cluster) subnet(p cluster.PoolKey) (cluster.Network, bool) {
+	for _, n := range c.Registry.Networks {
+		if slices.Contains(n.Pools, p) {
+			return n, true
+		}
+	}
+	return cluster.Network{}, false
+}
+
+// CheckPassages refuses a container that would be in an internal network and in one that is
+// joined with it. Docker refuses it too, but does not say why.
+func (w World) CheckPassages(in *intent.Intent, n intent.Network, sandbox string) error {
+	for _, e := range in.Endpoints {
+		other := in.Networks[e.Network]
+		if e.Sandbox != sandbox || !(n.Options.Internal || other.Options.Internal) {
+			continue
+		}
+		for _, p := range w.joinedSubnets(n) {
+			if intent.HostGateway(n.Def) && intent.HostGateway(other.Def) && slices.Contains(other.Prefixes(), p) {
+				return fmt.Errorf("the container is in network %s, which is joined with %s by route_to, and one of them is internal: let it be in one of the two", intent.PoolText(other.Pools), intent.PoolText(n.Pools))
+			}
+		}
+	}
+	return nil
+}
+
+// clearTunnels reports whether a network has tunnels between hosts that know each other by their addresses alone.
+func clearTunnels(def cluster.Definition) bool {
+	return !intent.Encrypted(def) && (intent.UsesVXLAN(def) || def.Fallback == "ipip" || def.Fallback == "gre")
+}
+
+// guardTunnels lets only hosts into such tunnels, and of these only those that have some, too: the others have no rules that
+// keep their containers out.
+func (w World) guardTunnels(plan *Plan) {
+	end := netip.AddrPortFrom(w.VTEP, w.Port)
+	plan.State.Put(kernel.Guard{Rule: kernel.NoTrack, Tunnel: end}, kernel.Guard{Rule: kernel.DropUnknownVTEPs, Tunnel: end})
+	w.isolateBridges(plan.State)
+	var idle map[cluster.HostID]bool
+	if !plan.keepsVXLAN() { // else nobody knows who has that network
+		idle = w.withoutTunnels(plan.Segments)
+	}
+	vteps, _ := w.vtepsBut(idle)
+	all, _ := w.vteps()
+	noNAT := slices.ContainsFunc(plan.Segments, func(s *Segment) bool { return s.Options.NoNAT && s.Kind() == intent.Overlay })
+	for vtep := range all {
+		if vteps[vtep] {
+			plan.State.Put(kernel.Guard{Rule: kernel.AllowVTEP, Peer: vtep})
+		} else if noNAT {
+			plan.State.Put(kernel.Guard{Rule: kernel.IdleVTEP, Peer: vtep})
+		}
+	}
+}
+
+// withoutTunnels lists the hosts of which both the registry and gossip say that they have no network with clearTunnels.
+func (w World) withoutTunnels(here []*Segment) map[cluster.HostID]bool {
+	if w.Registry == nil {
+		return nil
+	}
+	out := map[cluster.HostID]bool{}
+	for id := range w.Registry.Hosts {
+		out[id] = true
+	}
+	tunnels := map[uint32]bool{0: false} // by network; records of none have 0
+	for _, s := range here {
+		tunnels[s.Cluster] = clearTunnels(s.Def)
+	}
+	for _, n := range w.Registry.Networks {
+		if tunnels[n.ID] = tunnels[n.ID] || clearTunnels(n.Def); tunnels[n.ID] {
+			for _, id := range n.Holders {
+				delete(out, id)
+			}
+		}
+	}
+	for _, s := range w.Streams {
+		if !out[s.Owner] {
+			continue
+		}
+		for _, r := range s.Records {
+			if has, known := tunnels[r.Network]; has || !known {
+				delete(out, s.Owner)
+			}
+		}
+	}
+	return out
+}
+
+// guardOpenVTEPs keeps the containers of this host from the VTEPs of a network with others, as far as these are known. It does
+// not where one of them is on a bridge here, as a virtual machine is: the firewall would take that for a container.
+func (w World) guardOpenVTEPs(s *Segment, parent Parent, plan *Plan) {
+	device, ok := parent.vxlan()
+	if !ok {
+		return
+	}
+	all := append(slices.Clone(s.VTEPs), device.Local)
+	for _, p := range s.Remotes {
+		all = append(all, p.Vtep)
+	}
+	_, bridges := Uplinks(w.Links, w.VTEP)
+	for _, l := range bridges {
+		if slices.ContainsFunc(l.Addrs, func(p netip.Prefix) bool { return slices.ContainsFunc(all, p.Contains) }) {
+			return
+		}
+	}
+	w.isolateBridges(plan.State)
+	for _, a := range all {
+		if a.IsValid() {
+			plan.State.Put(kernel.Guard{Rule: kernel.NoContainers, Tunnel: netip.AddrPortFrom(a, device.Port)})
+		}
+	}
 }

@@ -2,7 +2,10 @@ package plan
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
+	"maps"
+	"net/netip"
 	"path"
 	"slices"
 
@@ -145,4 +148,196 @@ func (parent Parent) hasInterface(e intent.Endpoint) bool {
 	return e.Inside != "" && slices.ContainsFunc(parent.Device.Children, func(c kernel.Child) bool {
 		return c.Sandbox != "" && path.Base(c.Sandbox) == path.Base(e.Sandbox) && c.Name == e.Inside
 	})
+}
+
+// macvlan gives each container a MAC of its own in the LAN of the parent.
+var macvlan = Mode{Name: intent.ModeMacvlan, Define: defineLAN, Check: checkLAN, Plan: planMacvlan}
+
+func planMacvlan(s *Segment, w World, plan *Plan) {
+	use := intent.ParentUseOf(s.Def)
+	planLAN(s, w, plan, func(e intent.Endpoint) kernel.Link {
+		link := kernel.Link{Kind: kernel.Macvlan, Mode: use.Mode, MAC: e.MAC, BCQueue: s.Options.BCQueue}
+		if use.Mode == "source" {
+			link.Sources = s.sources(e)
+		}
+		return link
+	})
+}
+
+// sources lists the MACs whose frames an endpoint accepts in macvlan_mode=source: those of all
+// other endpoints of the network, and those that the user named.
+func (s *Segment) sources(e intent.Endpoint) string {
+	macs, _ := intent.ParseMACs(s.Options.Source) // ParseOptions checked them
+	for _, other := range s.Endpoints {
+		if other.ID != e.ID && !other.MAC.IsZero() {
+			macs = append(macs, other.MAC)
+		}
+	}
+	for _, p := range s.Remotes {
+		if !p.MAC.IsZero() {
+			macs = append(macs, p.MAC)
+		}
+	}
+	return kernel.JoinMACs(macs)
+}
+
+// CheckExclusive refuses a second container on a parent that serves one alone.
+func CheckExclusive(in *intent.Intent, n intent.Network, e intent.Endpoint) error {
+	if !intent.ParentUseOf(n.Def).Exclusive() || n.Kind() != intent.LAN {
+		return nil
+	}
+	var others []string
+	for id, other := range in.Endpoints {
+		if id != e.ID && in.Networks[other.Network].Cluster == n.Cluster {
+			others = append(others, id)
+		}
+	}
+	if len(others) == 0 {
+		return nil
+	}
+	return fmt.Errorf("macvlan_mode=passthru admits one container on parent %s, and endpoint %s is there: stop that one first, or use another mode", n.Options.Parent, intent.ShortID(slices.Min(others)))
+}
+
+// CheckMAC refuses a MAC that the user chose if containers have the MAC of their parent.
+func (w World) CheckMAC(n intent.Network, asked cluster.MAC) error {
+	kin := intent.ParentUseOf(n.Def)
+	switch {
+	case kin.Kind == kernel.IPvlan:
+		return fmt.Errorf("MAC address %s: all containers of an ipvlan network have the MAC address of its parent %s: leave --mac-address out, or use mode macvlan", asked, n.Options.Parent)
+	case w.ParentOf(n).Device.MAC != asked:
+		return fmt.Errorf("MAC address %s: macvlan_mode=passthru gives the container the MAC address of parent %s (%s): leave --mac-address out", asked, n.Options.Parent, w.ParentOf(n).Device.MAC)
+	}
+	return nil
+}
+
+// ipvlan puts containers into the LAN of the parent under the parent's MAC. In mode l2 they
+// send frames; in l3 and l3s this host routes their packets.
+var ipvlan = Mode{Name: intent.ModeIPvlan, Define: defineLAN, Check: checkLAN, Plan: planIPvlan}
+
+func planIPvlan(s *Segment, w World, plan *Plan) {
+	use := intent.ParentUseOf(s.Def)
+	planLAN(s, w, plan, func(intent.Endpoint) kernel.Link {
+		return kernel.Link{Kind: kernel.IPvlan, Mode: use.Mode, Flag: use.Flag}
+	})
+	if parent := w.ParentOf(s.Network); s.L3() && !s.Options.Internal && (parent.Device.Up || parent.Fault != nil) && !parent.Alone && w.HostCutOff == "" {
+		planBlocks(s, parent, w, plan)
+	}
+}
+
+// planBlocks routes the blocks of other hosts to them. The kernel sends what containers send by
+// the parent only, so that a host must be in the same LAN, or behind a router there. While the
+// parent is missing, it may just have another name: then any link counts.
+func planBlocks(s *Segment, parent Parent, w World, plan *Plan) {
+	if w.Registry == nil {
+		return
+	}
+	link := parent.Link
+	if parent.Fault != nil {
+		link = ""
+	}
+	away := map[cluster.HostID]string{} // why hosts are not reached
+	for _, pool := range s.Pools {
+		for _, l := range w.Registry.LeasesOf(pool, "") {
+			if l.Holder == w.Host || !w.Admits(l.Holder) {
+				continue
+			}
+			via := w.VtepOf(l.Holder)
+			dev := w.onLink(via, link)
+			path := w.Paths[Target{Host: l.Holder, V4: l.Block.Addr().Is4()}]
+			switch {
+			case s.ByBGP() && path.Via.IsValid() && (path.Dev == link || link == ""):
+				via, dev = path.Via, path.Dev
+			case via.IsValid() && via.Is4() != l.Block.Addr().Is4():
+				away[l.Holder] = fmt.Sprintf("%s is not of the family of %s", via, pool)
+				continue
+			case dev == "" && parent.Fault != nil:
+				continue
+			case dev == "":
+				away[l.Holder] = fmt.Sprintf("%s is in no subnet of parent %s", addrText(via), link)
+				continue
+			}
+			plan.route(s, kernel.Route{Dst: l.Block, Via: via, Dev: dev})
+		}
+	}
+	holders := s.holders()
+	maps.DeleteFunc(away, func(host cluster.HostID, _ string) bool { return !holders[host] })
+	for _, host := range slices.SortedFunc(maps.Keys(away), func(a, b cluster.HostID) int { return cmp.Compare(w.HostName(a), w.HostName(b)) }) {
+		plan.Problems = append(plan.Problems, Problem{
+			Network: intent.PoolText(s.Pools),
+			Cause:   fmt.Sprintf("this host routes nothing to the containers on %s: its address %s", w.HostName(host), away[host]),
+			Remedy:  "have the router of the LAN lead the blocks there that isthmus ipam lists",
+		})
+	}
+}
+
+// planHostAccess gives this host an interface of its own in a LAN if host_access=on, with a
+// route to each container. The kernel passes no frames between a parent and the macvlan or
+// ipvlan links on it.
+func planHostAccess(s *Segment, parent Parent, w World, plan *Plan, link func(intent.Endpoint) kernel.Link) {
+	if !s.Options.HostAccess {
+		return
+	}
+	if len(s.HostAddrs) == 0 {
+		plan.Problems = append(plan.Problems, Problem{
+			Network: intent.PoolText(s.Pools), Cause: "this host has no address in it, so that it and its containers do not reach each other",
+			Remedy: "remove the network here and create it again",
+		})
+		return
+	}
+	name := HostLink(s.Pools)
+	host := link(intent.Endpoint{MAC: intent.DeriveMAC(w.Host, name)})
+	host.Name, host.Parent, host.MTU, host.Down = name, parent.Link, s.MTU, !parent.Device.Up
+	plan.State.Put(host)
+	plan.Devices[host.Name] = s
+	if host.Down { // the kernel refuses routes by it, and drops its IPv6 addresses
+		return
+	}
+	own := s.leasedHostAddrs(w, plan)
+	for _, a := range own {
+		plan.address(host.Name, a)
+		for _, p := range s.Prefixes() {
+			if s.Options.HasOthers() && p.Contains(a) { // the host is in the LAN itself, but not in a VXLAN
+				plan.route(s, kernel.Route{Dst: p, Dev: host.Name, Src: a})
+			}
+		}
+	}
+	for _, e := range s.Endpoints {
+		for _, p := range e.Addrs() {
+			i := slices.IndexFunc(own, func(a netip.Addr) bool { return a.Is4() == p.Addr().Is4() })
+			if i < 0 || !e.Joined() || s.CutOff[e.ID] {
+				continue
+			}
+			plan.route(s, kernel.Route{Dst: netip.PrefixFrom(p.Addr(), p.Addr().BitLen()), Dev: host.Name, Src: own[i]})
+		}
+	}
+}
+
+// checkHostAccess refuses host_access=on where the kernel separates the host from its
+// containers.
+func checkHostAccess(n intent.Network, have bool) error {
+	kin := intent.ParentUseOf(n.Def)
+	refuse := func(word, why string) error {
+		return fmt.Errorf("option host_access=on does not work with %s: %s", word, why)
+	}
+	switch {
+	case !n.Options.HostAccess:
+		return nil
+	case n.Options.Foreign:
+		return refuse("ipam=foreign", "the host needs an address that no other has: use isthmus as --ipam-driver")
+	case !have:
+		return errors.New("option host_access=on: this host has no addresses to give")
+	case kin.Mode == "private":
+		return refuse("macvlan_mode=private", "that keeps containers from all others of their parent, the host among them: use macvlan_mode=bridge")
+	case kin.Mode == "vepa":
+		return refuse("macvlan_mode=vepa", "that sends all frames to the switch, and not to the host: use macvlan_mode=bridge")
+	case kin.Mode == "source":
+		return refuse("macvlan_mode=source", "that sends all frames to the switch, and not to the host: use macvlan_mode=bridge")
+	case kin.Mode == "passthru":
+		return refuse("macvlan_mode=passthru", "that leaves no place for the host on the parent: use macvlan_mode=bridge")
+	case kin.Flag == "private":
+		return refuse("ipvlan_flag=private", "that keeps containers from all others of their parent, the host among them: use ipvlan_flag=bridge")
+	case kin.Flag == "vepa":
+		return refuse("ipvlan_flag=vepa", "that sends all packets to the switch, and not to the host: use ipvlan_flag=bridge")
+	}
+	return nil
 }

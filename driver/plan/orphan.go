@@ -2,10 +2,13 @@ package plan
 
 import (
 	"cmp"
+	"crypto/sha256"
+	"encoding/hex"
 	"fmt"
 	"maps"
 	"net/netip"
 	"slices"
+	"strconv"
 	"strings"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
@@ -170,4 +173,187 @@ func (c Cluster) gateways(n intent.Network) (out []netip.Addr) {
 		}
 	}
 	return out
+}
+
+// Found is an interface in a sandbox that is on a device of ours. Intent may not know it if the
+// plugin's state was lost or set back.
+type Found struct {
+	kernel.SandboxInterface
+	Lease4, Lease6 uint64 // that cover its addresses, 0 if none
+}
+
+// In reports whether intent knows the interface.
+func (t Found) In(in *intent.Intent) bool {
+	for _, e := range in.Endpoints {
+		if t.Is(e) {
+			return true
+		}
+	}
+	return false
+}
+
+// Is reports whether the interface is that of an endpoint.
+func (t Found) Is(e intent.Endpoint) bool {
+	return Identity(t.MAC, t.Link) == Identity(e.MAC, e.LinkName())
+}
+
+// InLAN reports an interface on a parent in a LAN.
+func (t Found) InLAN() bool {
+	return t.vni() == 0 && (t.Kind == kernel.Macvlan || t.Kind == kernel.IPvlan)
+}
+
+// routed reports an interface that this host routes for.
+func (t Found) routed() bool {
+	return t.Kind == kernel.Veth && strings.HasPrefix(t.Below, "is-p") && (t.Master == "" || strings.HasPrefix(t.Master, "is-g"))
+}
+
+// vni returns the VNI that is in the name of the interface's device; 0 if there is none.
+func (t Found) vni() uint32 {
+	name, begin := t.Below, "is-v"
+	if t.Kind == kernel.Veth {
+		name, begin = t.Master, "is-b"
+	}
+	digits, ok := strings.CutPrefix(name, begin)
+	if n, err := strconv.ParseUint(digits, 10, 32); ok && err == nil {
+		return uint32(n)
+	}
+	return 0
+}
+
+// Subnet returns the pool of an address, as the sandbox shows it. Docker gave the address the
+// length of the pool; where this host routes, there is a route to the pool.
+func (t Found) Subnet(a netip.Prefix) netip.Prefix {
+	if i := slices.IndexFunc(t.Subnets, func(p netip.Prefix) bool { return p.Contains(a.Addr()) }); a.IsSingleIP() && i >= 0 {
+		return t.Subnets[i]
+	}
+	return a.Masked()
+}
+
+// endpoint makes the endpoint that intent would know. The name of a veth has the beginning of
+// the endpoint's id; a macvlan interface was renamed by Docker.
+func (t Found) endpoint(network string) intent.Endpoint {
+	id, ok := strings.CutPrefix(t.Below, "is-p")
+	if t.MAC.IsZero() {
+		id, ok = strings.CutPrefix(t.Link, "is-e")
+	} else if t.Kind != kernel.Veth {
+		ok = false
+	}
+	if !ok {
+		sum := sha256.Sum256([]byte("isthmus tenant\x00" + t.MAC.String() + t.Link))
+		id = hex.EncodeToString(sum[:5])
+	}
+	e := intent.Endpoint{
+		ID: (id + strings.Repeat("0", 32))[:32], Network: network, MAC: t.MAC,
+		Lease4: t.Lease4, Lease6: t.Lease6, Sandbox: t.Sandbox, Inside: t.Name, Found: true,
+	}
+	for _, p := range t.Addrs {
+		if p.Addr().Is4() && !e.IPv4.IsValid() {
+			e.IPv4 = p
+		} else if p.Addr().Is6() && !e.IPv6.IsValid() {
+			e.IPv6 = p
+		}
+	}
+	return e
+}
+
+// leaveUnknown takes out the networks that a later release stored with a mode of its own. Other
+// hosts still hear of their containers. What they have in the kernel cannot be told from what
+// is left of others, so nothing is removed there while this host has one.
+func (w World) leaveUnknown(networks []intent.Merged, plan *Plan) []intent.Merged {
+	return slices.DeleteFunc(networks, func(n intent.Merged) bool {
+		if intent.Knows(n.Def.Mode) {
+			return false
+		}
+		s := newSegment(n, nil)
+		s.hostAddrs = n.HostAddrs
+		plan.KeepAll = true
+		plan.Records = append(plan.Records, w.records(s)...)
+		plan.Problems = append(plan.Problems, Problem{
+			Network: intent.PoolText(n.Pools), Cause: fmt.Sprintf("only a later release knows its mode, %s: the network is left as it is", n.Def.Mode),
+			Remedy: "upgrade isthmus on this host", Alarm: true,
+		})
+		return true
+	})
+}
+
+// Keep says which objects stay in the kernel although they are not planned, and as what: links
+// below containers whose network nobody knows; all links until the sandboxes were looked into
+// once; everything beside a network whose mode is unknown; and routes that routers sent to the
+// previous process, until they send them again. It is nil where nothing stays.
+func (plan *Plan) Keep(w World) func(kernel.Object) kernel.Object {
+	routersSilent := w.RoutersSilent && slices.ContainsFunc(plan.Segments, func(s *Segment) bool { return s.ByBGP() })
+	if !w.Blind && !routersSilent && len(plan.KeepLinks) == 0 && !plan.KeepAll {
+		return nil
+	}
+	cutOff := w.HostCutOff != ""
+	return func(o kernel.Object) kernel.Object {
+		if r, ok := o.(kernel.Route); ok && (plan.KeepLinks[r.Dev] || routersSilent && r.Via.IsValid() && !plan.Covers(r.Dst)) {
+			return o
+		}
+		if dev := o.Key().Dev; !plan.KeepAll && (dev == "" || !w.Blind && !plan.KeepLinks[dev]) {
+			return nil
+		}
+		switch o := o.(type) {
+		case kernel.Link:
+			if o.Kind == kernel.VXLAN {
+				o.Down = cutOff
+			}
+			return o
+		case kernel.Guard:
+			o.Broken = false
+			return o
+		case kernel.FDB:
+			if plan.RefusedVTEPs[o.Dst] {
+				return nil
+			}
+		case kernel.Neighbour:
+			if cutOff { // the kernel drops them with the device
+				return nil
+			}
+		}
+		return o
+	}
+}
+
+// Stale tells which entries are wrong even while gossip has not heard all hosts: those for
+// addresses of this host's own endpoints, those that lead to hosts that are not admitted, and
+// routes of networks that this host does not have any more.
+func (plan *Plan) Stale(have kernel.State) func(kernel.Object) bool {
+	refused := map[kernel.Key]bool{} // forwarding entries to hosts that are not admitted
+	for _, o := range have {
+		if f, ok := o.(kernel.FDB); ok && plan.RefusedVTEPs[f.Dst] {
+			refused[f.Key()] = true
+		}
+	}
+	return func(o kernel.Object) bool {
+		s := plan.Devices[o.Key().Dev]
+		switch o := o.(type) {
+		case kernel.Neighbour:
+			return s != nil && s.LocalIP[o.IP] != nil || refused[kernel.FDB{Dev: o.Dev, MAC: o.MAC}.Key()]
+		case kernel.FDB:
+			return s != nil && s.localMAC[o.MAC] != nil || plan.RefusedVTEPs[o.Dst]
+		case kernel.Guard:
+			return plan.RefusedVTEPs[o.Peer]
+		case kernel.Peer:
+			return plan.RefusedVTEPs[o.Endpoint.Addr()]
+		case kernel.Route:
+			return plan.RefusedVTEPs[o.Via] || !plan.blind && !plan.KeepAll && !plan.routes(o.Dst)
+		}
+		return false
+	}
+}
+
+// routes reports whether a network of this host, or a router that it listens to, may route a
+// destination.
+func (plan *Plan) routes(dst netip.Prefix) bool {
+	return slices.ContainsFunc(plan.Segments, func(s *Segment) bool {
+		return s.Options.BGP || slices.ContainsFunc(s.Prefixes(), dst.Overlaps)
+	})
+}
+
+// Covers reports whether a destination is inside of a network of this host.
+func (plan *Plan) Covers(dst netip.Prefix) bool {
+	return slices.ContainsFunc(plan.Segments, func(s *Segment) bool {
+		return slices.ContainsFunc(s.Prefixes(), func(p netip.Prefix) bool { return p.Overlaps(dst) && dst.Bits() >= p.Bits() })
+	})
 }

@@ -1,6 +1,10 @@
 package plan
 
 import (
+	"cmp"
+	"crypto/sha256"
+	"encoding/hex"
+	"fmt"
 	"net/netip"
 	"slices"
 	"strings"
@@ -85,4 +89,190 @@ func (plan *Plan) keepsVXLAN() bool {
 		}
 	}
 	return false
+}
+
+// Plan is what this host should hold. Its slices are sorted.
+type Plan struct {
+	State      kernel.State         // links, addresses, routes, forwarding entries, firewall
+	Interfaces []Interface          // of containers
+	CutOff     []Interface          // to disconnect inside their sandboxes
+	ByEndpoint map[string]Interface // of all endpoints here, joined or not
+	Segments   []*Segment           // by cluster network
+	Devices    map[string]*Segment  // by link
+	Problems   []Problem
+
+	// For the other hosts and for routers.
+	Records []cluster.Record
+	Owners  map[Address]cluster.MAC           // who has which address in the networks here
+	BGP     map[netip.Prefix]netip.Addr       // blocks of this host, with their next hop
+	Relayed map[cluster.HostID]cluster.HostID // hosts that WireGuard reaches by way of another one, which is the value
+
+	// What to observe.
+	Echoes       map[Target]Echo               // show which hosts are reached without a tunnel
+	GatewayHosts map[cluster.HostID]netip.Addr // VTEPs of the hosts that are a gateway for all, or stand in for one
+	WatchLinks   []string                      // links of others that the plan depends on
+
+	// What stays or goes in any case.
+	KeepLinks    map[string]bool     // links below containers of networks that nobody knows
+	KeepAll      bool                // see leaveUnknown
+	RefusedVTEPs map[netip.Addr]bool // of hosts that are not admitted
+	blind        bool                // see World.Blind
+}
+
+// Echo asks whether packets from this host's own address in a network to that of another host
+// are answered.
+type Echo struct {
+	kernel.Echo
+	Via netip.Addr // next hop
+	// Container asks a container there, if a tunnel cannot answer for it. A firewall may keep
+	// echoes from the host itself, and yet let pass what the host forwards.
+	Container kernel.Echo
+}
+
+// address gives this host an address on a link, without a subnet.
+func (plan *Plan) address(dev string, a netip.Addr) {
+	plan.State.Put(kernel.Addr{Dev: dev, Prefix: netip.PrefixFrom(a, a.BitLen())})
+}
+
+// neighbour adds a permanent neighbour on a link where this host is the gateway. When a
+// container is restarted with another MAC, the kernel would else use the old one for half a
+// minute.
+func (plan *Plan) neighbour(dev string, a netip.Addr, mac cluster.MAC) {
+	if !mac.IsZero() {
+		plan.State.Put(kernel.Neighbour{Dev: dev, IP: a, MAC: mac})
+	}
+}
+
+// replaceBlackhole adds a route to a block or an address. A block of one address has a
+// blackhole of the same destination.
+func (plan *Plan) replaceBlackhole(s *Segment, r kernel.Route) {
+	if have, ok := plan.State[r.Key()].(kernel.Route); ok && have.Dev == "" {
+		delete(plan.State, r.Key())
+	}
+	plan.route(s, r)
+}
+
+// route adds a route of the host, which has one table for all networks.
+func (plan *Plan) route(s *Segment, r kernel.Route) {
+	if have, ok := plan.State[r.Key()]; ok && have != kernel.Object(r) {
+		plan.Problems = append(plan.Problems, Problem{
+			Network: intent.PoolText(s.Pools), Cause: fmt.Sprintf("another network of this host routes %s elsewhere", r.Dst),
+			Remedy: "use one subnet in one network only where the host routes",
+		})
+		return
+	}
+	plan.State.Put(r)
+}
+
+func (plan *Plan) sort() {
+	slices.Sort(plan.WatchLinks)
+	plan.WatchLinks = slices.Compact(plan.WatchLinks)
+	slices.SortFunc(plan.Problems, func(a, b Problem) int {
+		return cmp.Or(strings.Compare(a.Network, b.Network), strings.Compare(a.Cause, b.Cause))
+	})
+	plan.Problems = slices.Compact(plan.Problems)
+}
+
+// Mode is how the containers of a network reach each other. Its functions are pure.
+type Mode struct {
+	Name string // as intent has it
+	// Define says what a network asks all hosts to agree on.
+	Define func(n intent.Network, w World) cluster.Definition
+	// Check refuses a network that cannot work on this host as it is defined.
+	Check func(n intent.Network, s Site) error
+	// Plan adds the network's links to the plan, and what its endpoints and remotes need. It
+	// also sets the Device and the Announcer of the segment.
+	Plan func(s *Segment, w World, d *Plan)
+}
+
+// modes lists all modes, the default first.
+var modes = []Mode{vxlan, macvlan, ipvlan, hostGW, routed}
+
+// ModeOf finds a mode. Networks with other names get no further than leaveUnknown.
+func ModeOf(name string) Mode {
+	for _, m := range modes {
+		if m.Name == name {
+			return m
+		}
+	}
+	return modes[0]
+}
+
+// VXLANDevice names this host's device of an overlay.
+func VXLANDevice(vni uint32) string { return fmt.Sprintf("is-v%d", vni) }
+
+func announcerDevice(vni uint32) string { return fmt.Sprintf("is-a%d", vni) }
+
+func bridgeDevice(vni uint32) string { return fmt.Sprintf("%s%d", kernel.OverlayBridge, vni) }
+
+// routedBridge names the bridge of host-gw and routed. In mode routed it only has this host's
+// own addresses.
+func routedBridge(pools []cluster.PoolKey) string { return lanDevice("is-g", pools) }
+
+// LoneDevice names the link that replaces a missing parent; end is its other end, if it is
+// a veth.
+func LoneDevice(pools []cluster.PoolKey) (name, end string) {
+	return lanDevice("is-d", pools), lanDevice("is-o", pools)
+}
+
+// HostLink names the link by which this host is in the LAN of its containers.
+func HostLink(pools []cluster.PoolKey) string { return lanDevice(hostLinkPrefix, pools) }
+
+const hostLinkPrefix = "is-h"
+
+// lanDevice names a link after the network's pools, so that it is the same after every restart,
+// and when the cluster numbers its networks anew.
+func lanDevice(begin string, pools []cluster.PoolKey) string {
+	sum := sha256.Sum256([]byte("isthmus network\x00" + intent.PoolText(pools)))
+	return begin + hex.EncodeToString(sum[:4])
+}
+
+// TunnelDevice is named after the address of the tunnel's end. The kernel allows one tunnel
+// between two addresses, and a host may have the address of another one that died.
+func TunnelDevice(kind string, vtep netip.Addr) string {
+	sum := sha256.Sum256([]byte("isthmus tunnel\x00" + vtep.String()))
+	return "is-" + map[string]string{"ipip": "i", "gre": "t"}[kind] + hex.EncodeToString(sum[:4])
+}
+
+// fallbackMAC is the MAC of a host on the VXLAN device that is the fallback of a network. All
+// hosts derive it.
+func fallbackMAC(host cluster.HostID, vni uint32) cluster.MAC {
+	return intent.DeriveMAC(host, fmt.Sprintf("fallback %d", vni))
+}
+
+// Problem is something that a person should know of.
+type Problem struct {
+	Network string `json:"network,omitempty"` // the pools
+	Cause   string `json:"cause"`
+	Remedy  string `json:"remedy"`
+
+	Alarm bool `json:"-"` // it is a fault, of which containers suffer now: worth a line in the log, and a metric of its own
+}
+
+func (p Problem) String() string {
+	s := p.Cause
+	if p.Network != "" {
+		s = "network " + p.Network + ": " + s
+	}
+	if p.Remedy != "" {
+		s += ": " + p.Remedy
+	}
+	return s
+}
+
+// fault is a cause with its remedy: the reason of a refusal when a network is created, and a
+// Problem later.
+type fault struct{ cause, remedy string }
+
+func faulty(remedy, cause string, args ...any) *fault {
+	return &fault{fmt.Sprintf(cause, args...), remedy}
+}
+
+func (f *fault) Error() string { return f.cause + ": " + f.remedy }
+
+func addrText(a netip.Addr) string {
+	if !a.IsValid() {
+		return "none"
+	}
+	return a.String()
 }

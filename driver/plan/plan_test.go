@@ -1,6 +1,7 @@
 package plan_test
 
 import (
+	"cmp"
 	"flag"
 	"fmt"
 	"math/rand/v2"
@@ -169,4 +170,110 @@ func soleClaim(v plan.World, vtep netip.Addr, o kernel.Neighbour) bool {
 		}
 	}
 	return n == 1
+}
+
+// What a network of a later release's mode has in the kernel stays.
+func TestUnknownModeIsLeftAlone(t *testing.T) {
+	in, w := parseScenario(t, `
+self host1 vtep 192.0.2.1 mtu 1500
+network new pool 10.1.0.0/16 id 1 mode wormhole vni 4097
+endpoint web network new ip 10.1.0.2/16 mac 02:00:00:00:01:02 lease 5 sandbox /s/web inside eth0
+network app pool 10.2.0.0/16 id 2 vni 4098`)
+	have := kernel.State{}
+	have.Put(kernel.Link{Name: "is-v4097", Kind: kernel.VXLAN, VNI: 4097})
+	have.Put(kernel.Link{Name: "is-w1", Kind: kernel.Dummy})
+	have.Put(kernel.Route{Dst: netip.MustParsePrefix("10.1.1.0/24"), Dev: "is-w1"})
+	have.Put(kernel.Pool{Prefix: netip.MustParsePrefix("10.1.0.0/16")})
+	want := plan.Make(in, w)
+	for _, op := range kernel.Diff(have, want.State, kernel.Options{Leave: want.Keep(w)}) {
+		if _, ours := have[op.Object.Key()]; ours {
+			t.Errorf("%v", op)
+		}
+	}
+}
+
+// TestLANMismatch: the ledger does not know what macvlan and ipvlan have by default, so that it
+// refuses less than the driver does.
+func TestLANMismatch(t *testing.T) {
+	for _, c := range []struct {
+		have, asked cluster.Definition
+		err         string
+	}{
+		{cluster.Definition{Mode: "macvlan", Submode: "private"}, cluster.Definition{Mode: "macvlan"}, ""},
+		{cluster.Definition{Mode: "macvlan", Submode: "private"}, cluster.Definition{Mode: "macvlan", Submode: "bridge"}, "network 10.1.0.0/16 was created on host2 with macvlan_mode=private, and this one asks for macvlan_mode=bridge: use -o macvlan_mode=private"},
+		{cluster.Definition{Mode: "ipvlan"}, cluster.Definition{Mode: "ipvlan", Submode: "l3"}, "network 10.1.0.0/16 was created on host2 with ipvlan_mode=l2, and this one asks for ipvlan_mode=l3: use -o ipvlan_mode=l2"},
+		{cluster.Definition{Mode: "ipvlan", Flag: "vepa"}, cluster.Definition{Mode: "ipvlan", Flag: "bridge"}, "network 10.1.0.0/16 was created on host2 with ipvlan_flag=vepa, and this one asks for ipvlan_flag=bridge: use -o ipvlan_flag=vepa"},
+		{cluster.Definition{Mode: "ipvlan"}, cluster.Definition{Mode: "macvlan"}, "network 10.1.0.0/16 was created on host2 with mode=ipvlan, and this one asks for mode=macvlan: use -o mode=ipvlan"},
+		{cluster.Definition{Mode: "macvlan", VLAN: "50"}, cluster.Definition{Mode: "macvlan", VLAN: "60"}, "network 10.1.0.0/16 is in VLAN 50, as created on host2, and parent eth1.60 of this host is in VLAN 60: use a parent in VLAN 50 here"},
+		{cluster.Definition{Mode: "macvlan", VLAN: "50"}, cluster.Definition{Mode: "macvlan"}, ""},
+		{cluster.Definition{Mode: "macvlan"}, cluster.Definition{Mode: "macvlan", VLAN: "60"}, ""},
+	} {
+		err := plan.CheckAgreed(intent.Network{Pools: []cluster.PoolKey{{Prefix: netip.MustParsePrefix("10.1.0.0/16")}}, Def: c.have, Options: intent.Options{Parent: "eth1.60"}}, c.asked, "host2")
+		if text := fmt.Sprint(err); text != cmp.Or(c.err, "<nil>") {
+			t.Errorf("have %+v, asked %+v: %q, want %q", c.have, c.asked, text, c.err)
+		}
+		if intent.Contradicts(c.asked, c.have) != (err != nil) {
+			t.Errorf("have %+v, asked %+v: contradicts says %v", c.have, c.asked, err == nil)
+		}
+	}
+}
+
+// TestGatewayStatus: the gateway of a network, as isthmus networks shows it.
+func TestGatewayStatus(t *testing.T) {
+	v := plan.Cluster{Members: []cluster.Member{{ID: "one", Info: cluster.HostInfo{Name: "host1"}}, {ID: "two", Info: cluster.HostInfo{Name: "host2"}}}}
+	for _, c := range []struct {
+		gateway, option string
+		router          cluster.HostID
+		want            string
+	}{
+		{"", "", "", "docker"},
+		{"", "none", "", "none"},
+		{"distributed", "distributed", "", "distributed"},
+		{"host:host2", "host:host2", "two", "host:host2"},
+		{"host:host2", "host:host2", "one", "host:host2, now host1"},
+		{"host:host2", "host:host2", "", "host:host2"}, // nobody holds the network
+	} {
+		s := &plan.Segment{Merged: intent.Merged{Network: intent.Network{Def: cluster.Definition{Gateway: c.gateway}, Options: intent.Options{Gateway: c.option}}}, GatewayHost: c.router}
+		if got := s.GatewayText(v); got != c.want {
+			t.Errorf("%+v: %q, want %q", c, got, c.want)
+		}
+	}
+}
+
+// TestGatewayAndNamesake: the gateway stays where it is when another host takes its name.
+func TestGatewayAndNamesake(t *testing.T) {
+	archive, err := txtar.ParseFile("testdata/gateway-elsewhere.txtar")
+	if err != nil {
+		t.Fatal(err)
+	}
+	in, v := parseScenario(t, section(archive, "cluster"))
+	for i := range v.Members {
+		v.Members[i].Info.Name = "host2"
+	}
+	if diff := gocmp.Diff(section(archive, "plan"), render(plan.Make(in, v))); diff != "" {
+		t.Fatalf("plan (-want +got):\n%s", diff)
+	}
+}
+
+// An encrypted overlay has a fast path unless another network of the host has its addresses.
+func TestFastLinksEncrypted(t *testing.T) {
+	segment := func(space, subnet, encrypt string) *plan.Segment {
+		pool := cluster.PoolKey{Space: space, Prefix: netip.MustParsePrefix(subnet)}
+		n := intent.Network{Pools: []cluster.PoolKey{pool}, Def: cluster.Definition{Mode: intent.ModeVXLAN, Encrypt: encrypt}}
+		return &plan.Segment{Merged: intent.Merged{Network: n}, Device: "is-v1"}
+	}
+	overlay := segment("", "10.1.0.0/16", intent.EncryptWireGuard)
+	for _, c := range []struct {
+		other *plan.Segment
+		want  string
+	}{
+		{segment("", "10.2.0.0/16", intent.EncryptWireGuard), "[{is-v1 vxlan [10.1.0.0/16] } {is-w wireguard [] }] "},
+		{segment("other", "10.1.9.0/24", intent.EncryptWireGuard), "[] another network here has its subnet"},
+		{segment("other", "10.0.0.0/8", ""), "[] another network here has its subnet"},
+	} {
+		links, why := plan.World{}.FastLinks(overlay, []*plan.Segment{overlay, c.other})
+		if got := fmt.Sprint(links, " ", why); got != c.want {
+			t.Errorf("beside %v: %s, not %s", c.other.Pools, got, c.want)
+		}
+	}
 }

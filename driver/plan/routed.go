@@ -2,6 +2,9 @@ package plan
 
 import (
 	"cmp"
+	"errors"
+	"fmt"
+	"maps"
 	"net/netip"
 	"slices"
 
@@ -104,4 +107,290 @@ func planRouted(s *Segment, w World, plan *Plan) {
 	if w.HostCutOff == "" {
 		planPaths(s, w, plan)
 	}
+}
+
+// PathStatus is how the block of another host is reached, for people.
+type PathStatus struct {
+	Host  string       `json:"host"`
+	Block netip.Prefix `json:"block"`
+	By    string       `json:"by"` // native, or the fallback: vxlan, ipip, gre
+	Via   netip.Addr   `json:"via,omitzero"`
+	Dev   string       `json:"dev,omitempty"`
+	Why   string       `json:"why,omitempty"` // it is not native
+}
+
+// planPaths routes the blocks of other hosts, and adds this host's end of the tunnels that the
+// network falls back to.
+func planPaths(s *Segment, w World, plan *Plan) {
+	if w.Registry == nil {
+		return
+	}
+	if intent.Encrypted(s.Def) {
+		s.planEncryptedPaths(w, plan)
+	} else {
+		s.planOpenPaths(w, plan)
+	}
+	slices.Sort(s.Tunnels)
+	s.Tunnels = slices.Compact(s.Tunnels)
+	// The other host may still send IPv4 by a tunnel when this one already sends directly. A
+	// tunnel device without an IPv4 address would drop that, see kernel.Uplink.
+	for _, own := range s.hostAddrs {
+		for _, dev := range s.Tunnels {
+			if own.Is4() {
+				plan.address(dev, own)
+			}
+		}
+	}
+}
+
+// planOpenPaths does so directly, or by the fallback tunnel.
+func (s *Segment) planOpenPaths(w World, plan *Plan) {
+	hosts, containers, holders := s.remoteHostAddrs(), s.remoteContainers(), s.holders()
+	for _, pool := range s.Pools {
+		for _, l := range w.Registry.LeasesOf(pool, "") {
+			if l.Holder == w.Host || !w.Admits(l.Holder) {
+				continue
+			}
+			w.addTunnel(s, l.Holder, plan)
+			to := Target{Host: l.Holder, V4: l.Block.Addr().Is4()}
+			why := w.routeBlock(s, l, hosts[to], containers[to], plan)
+			if why != "" && holders[l.Holder] {
+				plan.reportUnreachable(s, w.Cluster, l.Holder, why)
+			}
+		}
+	}
+	if s.fallback() == "vxlan" {
+		plan.State.Put(kernel.Link{
+			Name: VXLANDevice(s.Def.VNI), Kind: kernel.VXLAN, MTU: s.MTU - vxlanOverhead(w.VTEP), MAC: fallbackMAC(w.Host, s.Def.VNI),
+			VNI: s.Def.VNI, Local: w.VTEP, Port: w.Port,
+		})
+		plan.Devices[VXLANDevice(s.Def.VNI)] = s
+		s.Tunnels = append(s.Tunnels, VXLANDevice(s.Def.VNI))
+	}
+}
+
+// routeBlock routes a block that another host leases: directly if that host answers echoes,
+// else through the fallback tunnel. theirs is that host's own address in the network, which is
+// asked; it is invalid while gossip does not have it. So is container, an address of a container
+// there, if there is none. why says why containers there are out of reach; it is empty if they are
+// not, or if nobody can say.
+func (w World) routeBlock(s *Segment, l cluster.Lease, theirs, container netip.Addr, plan *Plan) (why string) {
+	at := Target{Host: l.Holder, V4: l.Block.Addr().Is4()}
+	path := w.Paths[at]
+	if path.Routed {
+		at.Network = s.Cluster
+		if asked, ok := w.Paths[at]; ok {
+			path = asked
+		}
+	}
+	fits := path.Via.IsValid() && (!path.Routed || s.ByBGP())
+	native := fits && (path.Native || s.fallback() == "none")
+	if own := s.hostAddr(theirs); fits && theirs.IsValid() && own.IsValid() {
+		echo := Echo{Echo: kernel.Echo{Src: own, Dst: theirs}, Via: path.Via, Container: plan.Echoes[at].Container}
+		if container.IsValid() && s.fallback() == "none" {
+			echo.Container = kernel.Echo{Src: own, Dst: container}
+		}
+		plan.Echoes[at] = echo
+		if !native || path.OwnTable && !at.V4 {
+			// Echoes take the direct path in any case, since they test it. Containers' answers to
+			// that host must not, so the route may need a table of its own (Path.OwnTable). Without
+			// a fallback, only IPv6 needs that.
+			direct := kernel.Route{Dst: netip.PrefixFrom(theirs, theirs.BitLen()), Via: path.Via, Dev: path.Dev, Src: own, HostOnly: path.OwnTable}
+			plan.State.Put(direct)
+			if path.OwnTable {
+				plan.State.Put(kernel.HostRule{IPv4: at.V4})
+			} else if direct.Dst == l.Block {
+				return "" // the block has no other address
+			}
+		}
+	}
+	direct := kernel.Route{Dst: l.Block, Via: path.Via, Dev: path.Dev, Src: s.hostAddr(l.Block.Addr())}
+	if carries := w.pathMTU(l.Holder); carries < s.MTU {
+		direct.MTU = carries // so that this host tells containers whose packets do not fit
+	}
+	if native {
+		plan.replaceBlackhole(s, direct)
+		s.Paths = append(s.Paths, PathStatus{Host: w.HostName(l.Holder), Block: l.Block, By: "native", Via: path.Via, Dev: path.Dev})
+		if path.Native || !container.IsValid() {
+			return ""
+		}
+		return path.Why
+	}
+	why = path.Why
+	if path.Routed && !s.ByBGP() {
+		why = fmt.Sprintf("it is behind router %s", path.Via)
+	}
+	if s.fallback() == "none" {
+		if path.Via.IsValid() { // routers may know the block without BGP
+			plan.replaceBlackhole(s, direct)
+		}
+		return cmp.Or(why, notAsked)
+	}
+	if err := w.routeByTunnel(s, l, theirs, plan); err != nil {
+		return fmt.Sprintf("%s, and %s cannot stand in: %v", cmp.Or(why, notAsked), s.fallback(), err)
+	}
+	s.Paths = append(s.Paths, PathStatus{Host: w.HostName(l.Holder), Block: l.Block, By: s.fallback(), Why: why})
+	return ""
+}
+
+const notAsked = "it was not asked yet"
+
+// reportUnreachable reports a host whose containers are out of reach. It says nothing of a
+// network that only orphans are in: this host has no address there to ask from, and
+// AddOrphans reports them.
+func (plan *Plan) reportUnreachable(s *Segment, c Cluster, host cluster.HostID, why string) {
+	if len(s.DockerIDs) == 0 {
+		return
+	}
+	remedy := "put the hosts into one subnet, have ICMP pass between them, or create the network with -o fallback=vxlan"
+	switch {
+	case s.fallback() != "none":
+		remedy = "have isthmus status say there what it lacks"
+	case s.Def.Mode == intent.ModeRouted:
+		remedy = "put the hosts into one subnet and have ICMP pass between them, use -o bgp=on with a router that speaks BGP, or -o mode=host-gw with a fallback"
+	}
+	plan.Problems = append(plan.Problems, Problem{
+		Network: intent.PoolText(s.Pools), Cause: fmt.Sprintf("containers on %s are not reached: %s", c.HostName(host), why), Remedy: remedy,
+	})
+}
+
+// reportOtherRoutes reports routes of others to subnets of the network. They are never changed,
+// and usually win.
+func (w World) reportOtherRoutes(s *Segment, plan *Plan) {
+	for _, f := range w.OtherRoutes {
+		for _, p := range s.Pools {
+			needed := slices.ContainsFunc(w.needed, func(h hostSubnet) bool { return h.Prefix == f.Dst }) // reportOverlap says so
+			if f.Dst.Overlaps(p.Prefix) && f.Dst.Bits() >= p.Prefix.Bits() && !needed {
+				plan.Problems = append(plan.Problems, Problem{
+					Network: intent.PoolText(s.Pools), Cause: fmt.Sprintf("conflict: somebody else routes %s on this host", f),
+					Remedy: "use another subnet for one of the two", Alarm: true,
+				})
+			}
+		}
+	}
+}
+
+// addTunnel adds this host's end of an IPIP or GRE tunnel. It is there whether this host uses
+// it or not, since the other host may send by it.
+func (w World) addTunnel(s *Segment, host cluster.HostID, plan *Plan) {
+	kind, vtep := s.fallback(), w.VtepOf(host)
+	if kind != "ipip" && kind != "gre" || !vtep.IsValid() || intent.Family(vtep) != intent.Family(w.VTEP) || vtep == w.VTEP {
+		return
+	}
+	l := kernel.Link{Name: TunnelDevice(kind, vtep), Kind: kernel.Kind(kind), MTU: w.UnderlayMTU(host) - tunnelOverhead(kind, w.VTEP), Local: w.VTEP, Remote: vtep}
+	// The kernel gives it packets of that host only.
+	plan.State.Put(l, kernel.Guard{Rule: kernel.NoTrack, Kind: l.Kind, Tunnel: netip.AddrPortFrom(w.VTEP, 0)}, kernel.Guard{Rule: kernel.AllowVTEP, Peer: vtep})
+	plan.Devices[l.Name] = s
+	s.Tunnels = append(s.Tunnels, l.Name)
+}
+
+// routeByTunnel routes a block through the network's fallback tunnel. theirs is its host's own address in the
+// network. The error says why that does not work.
+func (w World) routeByTunnel(s *Segment, l cluster.Lease, theirs netip.Addr, plan *Plan) error {
+	vtep := w.VtepOf(l.Holder)
+	if !vtep.IsValid() || intent.Family(vtep) != intent.Family(w.VTEP) || vtep == w.VTEP {
+		return fmt.Errorf("its underlay address is %s, and this host's %s", addrText(vtep), w.VTEP)
+	}
+	kind := s.fallback()
+	carries := map[bool]int{true: s.MTU, false: w.UnderlayMTU(l.Holder)}[kind == "vxlan"] - w.FallbackOverhead(kind)
+	if l.Block.Addr().Is6() && carries < leastIPv6 {
+		return fmt.Errorf("it carries %d bytes, and IPv6 needs %d", carries, leastIPv6)
+	}
+	to := kernel.Route{Dst: l.Block, Src: s.hostAddr(l.Block.Addr()), MTU: min(s.MTU, w.pathMTU(l.Holder)) - w.FallbackOverhead(kind)}
+	if kind == "vxlan" {
+		mac := fallbackMAC(l.Holder, s.Def.VNI)
+		to.Dev, to.Via = VXLANDevice(s.Def.VNI), intent.LinkLocal(mac)
+		if l.Block.Addr().Is4() { // kernels before 5.2 need a next hop of that family
+			if !theirs.IsValid() {
+				return errors.New("it does not say its address in the network")
+			}
+			to.Via, to.Onlink = theirs, true
+		}
+		plan.State.Put(kernel.FDB{Dev: to.Dev, MAC: mac, Dst: vtep}, kernel.Neighbour{Dev: to.Dev, IP: to.Via, MAC: mac})
+	} else {
+		to.Dev = TunnelDevice(kind, vtep)
+	}
+	plan.replaceBlackhole(s, to)
+	return nil
+}
+
+// planBGP says which blocks routers shall send to this host, and adds the routes that routers
+// sent. Those never replace routes to networks of the cluster.
+func (w World) planBGP(plan *Plan) {
+	any := false
+	for _, s := range plan.Segments {
+		if !s.ByBGP() {
+			continue
+		}
+		any = true
+		faults := map[fault]bool{}
+		for _, c := range w.Claims {
+			if w.HostCutOff != "" || !slices.Contains(s.Pools, c.Pool) {
+				continue
+			}
+			via, f := w.nextHop(s.Network, c.Block.Addr())
+			if f != nil {
+				faults[*f] = true
+				continue
+			}
+			plan.BGP[c.Block] = via
+		}
+		for _, f := range slices.SortedFunc(maps.Keys(faults), func(a, b fault) int { return cmp.Compare(a.cause, b.cause) }) {
+			plan.Problems = append(plan.Problems, Problem{Network: intent.PoolText(s.Pools), Cause: f.cause, Remedy: f.remedy})
+		}
+	}
+	if !any {
+		return
+	}
+	for _, r := range w.Imported {
+		if _, taken := plan.State[r.Key()]; !taken && !plan.Covers(r.Dst) {
+			plan.State.Put(r)
+		}
+	}
+}
+
+// nextHop is the address at which this host receives packets for containers of one family;
+// 0.0.0.0 stands for any address that it has.
+func (w World) nextHop(n intent.Network, like netip.Addr) (netip.Addr, *fault) {
+	far6 := w.Member(w.Host).Info.Far6
+	switch parent := w.ParentOf(n); {
+	case n.L3() && parent.Fault == nil: // else the parent may just have another name
+		return w.parentAddr(parent.Device, like)
+	case like.Is4():
+		return netip.IPv4Unspecified(), nil
+	case w.VTEP.Is6():
+		return w.VTEP, nil
+	case far6.IsValid():
+		return far6, nil
+	}
+	return netip.Addr{}, faulty("give it an address, and set FORWARD=on or the sysctl that docs/routing.md names",
+		"its IPv6 blocks are not announced to routers: the underlay link of this host has no global IPv6 address, or does not forward IPv6")
+}
+
+// parentAddr is the next hop to ipvlan containers, which only get what arrives on their parent.
+// If the parent has several addresses, it is the one that other hosts know.
+func (w World) parentAddr(dev kernel.Device, like netip.Addr) (netip.Addr, *fault) {
+	var own []netip.Addr
+	for _, p := range dev.Addrs {
+		if a := p.Addr(); a.Is4() == like.Is4() && !a.IsLinkLocalUnicast() {
+			own = append(own, a)
+		}
+	}
+	for _, known := range []netip.Addr{w.VTEP, w.Member(w.Host).Info.Far6} {
+		if slices.Contains(own, known) {
+			return known, nil
+		}
+	}
+	if len(own) > 0 {
+		return own[0], nil
+	}
+	if slices.ContainsFunc(dev.Addrs, func(p netip.Prefix) bool { return like.Is4() && p.Addr() == w.VTEP }) {
+		return w.VTEP, nil // IPv4 by an IPv6 next hop (RFC 8950)
+	}
+	family := "IPv4"
+	if like.Is6() {
+		family = "IPv6"
+	}
+	return netip.Addr{}, faulty("give it one in a subnet of the routers, or use the underlay's link as parent",
+		"its %s blocks are not announced to routers: parent %s has no %s address, and ipvlan takes only what arrives there", family, dev.Name, family)
 }

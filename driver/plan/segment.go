@@ -203,3 +203,119 @@ func AddressesOf(network uint32, e intent.Endpoint) []Address {
 	}
 	return out
 }
+
+// Interface is an endpoint's interface with all that it takes to make it.
+type Interface struct {
+	kernel.Interface
+	Endpoint intent.Endpoint
+
+	// In a LAN.
+	InLAN       bool
+	InPlace     bool   // it was seen in its sandbox
+	ParentIndex int    // index of the parent
+	Blocked     *fault // why it cannot be made now
+}
+
+// addInterface adds an endpoint's interface.
+func (plan *Plan) addInterface(e intent.Endpoint, h Interface) {
+	h.Endpoint = e
+	plan.ByEndpoint[e.ID] = h
+	if h.Link.Down && e.Sandbox != "" {
+		plan.CutOff = append(plan.CutOff, h)
+	}
+	if e.Sandbox != "" && !e.Found {
+		plan.Interfaces = append(plan.Interfaces, h)
+	}
+}
+
+// Identity tells the interface from all others of this host, also inside its sandbox.
+func (h Interface) Identity() string { return Identity(h.Link.MAC, h.Link.Name) }
+
+// Identity returns the MAC of an interface in a sandbox. One that shares the MAC of its parent,
+// and is listed with a zero MAC, is known by the name that it was made with.
+func Identity(mac cluster.MAC, link string) string {
+	if mac.IsZero() {
+		return link
+	}
+	return mac.String()
+}
+
+// Incomplete reports an interface in its place whose planned list of sources may lack MACs that
+// gossip has not heard yet.
+func (h Interface) Incomplete() bool { return h.InLAN && h.InPlace && h.Link.Mode == "source" }
+
+// Entitled finds the interface of an identity. It reports whether all of its addresses are
+// leased to this host.
+func (plan *Plan) Entitled(who string, leaseOf func(cluster.PoolKey, netip.Addr) uint64) (Interface, bool) {
+	for _, s := range plan.Segments {
+		for _, e := range s.Endpoints {
+			h := plan.ByEndpoint[e.ID]
+			if e.Sandbox == "" || Identity(h.Link.MAC, h.Link.Name) != who {
+				continue
+			}
+			for a, pool := range s.PoolsOf(e) {
+				if !s.Options.Foreign && leaseOf(pool, a) == 0 {
+					return h, false
+				}
+			}
+			return h, true
+		}
+	}
+	return Interface{}, false
+}
+
+// ContainerRoutes lists the routes of a container's interface, beside that to its subnet, in a
+// network that is not in a LAN. These are the other subnets of the same segment. If a host of
+// the cluster is the gateway, all else goes through it; of an internal network, only what it is
+// joined with. A routed container also needs a route to the gateway itself, and reaches its own
+// subnets through it. There must be no more: Docker lets a container into no network to which
+// it has a route already.
+func (w World) ContainerRoutes(n intent.Network, e intent.Endpoint) (out []kernel.SandboxRoute) {
+	for _, p := range e.Addrs() {
+		var via netip.Addr
+		if intent.HostGateway(n.Def) {
+			via = n.GatewayOf(p.Addr())
+		}
+		var beyond []netip.Prefix
+		for _, own := range n.Prefixes() {
+			switch {
+			case own.Addr().Is4() != p.Addr().Is4():
+			case n.Kind() == intent.Routed:
+				beyond = append(beyond, own)
+			case !own.Contains(p.Addr()):
+				out = append(out, kernel.SandboxRoute{Dst: own})
+			}
+		}
+		if !via.IsValid() {
+			continue
+		}
+		if n.Kind() == intent.Routed {
+			out = append(out, kernel.SandboxRoute{Dst: netip.PrefixFrom(via, via.BitLen())})
+		}
+		if n.Options.Internal {
+			beyond = append(beyond, w.joinedSubnets(n)...)
+		} else {
+			beyond = append(beyond, netip.PrefixFrom(netip.IPv4Unspecified(), 0), netip.PrefixFrom(netip.IPv6Unspecified(), 0))
+		}
+		for _, dst := range beyond {
+			if dst.Addr().Is4() == via.Is4() {
+				out = append(out, kernel.SandboxRoute{Dst: dst, Via: via})
+			}
+		}
+	}
+	return out
+}
+
+// RoutesElsewhere lists the destinations that other interfaces of a sandbox have. Docker cannot
+// start a container if two interfaces have the same one.
+func (w World) RoutesElsewhere(in *intent.Intent, sandbox, but string) map[netip.Prefix]bool {
+	out := map[netip.Prefix]bool{}
+	for id, e := range in.Endpoints {
+		if n := in.Networks[e.Network]; id != but && e.Sandbox == sandbox && n.Kind() != intent.LAN {
+			for _, r := range w.ContainerRoutes(n, e) {
+				out[r.Dst] = r.Dst.Bits() > 0 // Docker chooses one of several default routes
+			}
+		}
+	}
+	return out
+}

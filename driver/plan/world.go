@@ -1,10 +1,15 @@
 package plan
 
 import (
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
 	"net/netip"
 	"slices"
 	"strings"
 
+	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
@@ -91,4 +96,311 @@ func (w World) onLink(a netip.Addr, preferred string) string {
 		}
 	}
 	return found
+}
+
+// Cluster is who is in the cluster, and what all agreed about.
+type Cluster struct {
+	Host     cluster.HostID    // this one
+	Registry *cluster.Registry // nil: the cluster agreed on nothing yet
+	Members  []cluster.Member
+	Index    map[cluster.HostID]int // of Members; Make fills it in
+}
+
+// Member returns what gossip knows of a host.
+func (c Cluster) Member(host cluster.HostID) cluster.Member {
+	i, ok := c.Index[host]
+	if c.Index == nil {
+		i = slices.IndexFunc(c.Members, func(m cluster.Member) bool { return m.ID == host })
+		ok = i >= 0
+	}
+	if !ok {
+		return cluster.Member{}
+	}
+	return c.Members[i]
+}
+
+// IndexOf makes an index of members for Cluster.Index. Make asks for a member for each lease.
+func IndexOf(members []cluster.Member) map[cluster.HostID]int {
+	out := make(map[cluster.HostID]int, len(members))
+	for i, m := range members {
+		out[m.ID] = i
+	}
+	return out
+}
+
+// HostName names a host for people.
+func (c Cluster) HostName(host cluster.HostID) string {
+	return cmp.Or(c.Member(host).Info.Name, host.Short())
+}
+
+// holderName names a host that leases an address, which gossip may not know.
+func (c Cluster) holderName(host cluster.HostID) string {
+	if host == "" {
+		return ""
+	}
+	if h, ok := c.registered(host); ok && h.Name != "" {
+		return h.Name
+	}
+	return c.HostName(host)
+}
+
+// StateOf returns the state of a host; one that gossip does not know has failed.
+func (c Cluster) StateOf(host cluster.HostID) cluster.MemberState {
+	return cmp.Or(c.Member(host).State, cluster.Failed)
+}
+
+// VtepOf returns the underlay address of a host: from gossip, else from the registry.
+func (c Cluster) VtepOf(host cluster.HostID) netip.Addr {
+	if vtep := c.Member(host).Info.VTEP; vtep.IsValid() {
+		return vtep.Unmap()
+	}
+	h, _ := c.registered(host)
+	return h.VTEP.Unmap()
+}
+
+func (c Cluster) registered(host cluster.HostID) (cluster.Host, bool) {
+	if c.Registry == nil {
+		return cluster.Host{}, false
+	}
+	h, ok := c.Registry.Hosts[host]
+	return h, ok
+}
+
+// OtherHosts lists the other hosts that may hold leases.
+func (c Cluster) OtherHosts() []cluster.HostID {
+	set := map[cluster.HostID]bool{}
+	for _, m := range c.Members {
+		set[m.ID] = m.State != cluster.Left
+	}
+	if c.Registry != nil {
+		for id, h := range c.Registry.Hosts {
+			set[id] = set[id] || !h.Tombstone
+		}
+	}
+	delete(set, c.Host)
+	maps.DeleteFunc(set, func(_ cluster.HostID, in bool) bool { return !in })
+	return slices.Sorted(maps.Keys(set))
+}
+
+// isNamed tells which host an option means by a name. The registry gives each name to one host, and that one is meant although
+// another may call itself so, too.
+func (c Cluster) isNamed(name string) func(cluster.HostID) bool {
+	if c.Registry != nil {
+		for _, h := range c.Registry.HostsCalled(name) {
+			if h.Name == name && !h.Tombstone {
+				return func(host cluster.HostID) bool { return host == h.ID }
+			}
+		}
+	}
+	return func(host cluster.HostID) bool { return c.HostName(host) == name }
+}
+
+// CheckHostName refuses the name in an option that may mean two hosts.
+func (c Cluster) CheckHostName(option, name string) error {
+	if c.Registry == nil {
+		return nil
+	}
+	var ids []string
+	for _, h := range c.Registry.HostsCalledNow(name, c.Members) {
+		if !h.Tombstone {
+			ids = append(ids, string(h.ID))
+		}
+	}
+	if len(ids) < 2 {
+		return nil
+	}
+	return fmt.Errorf("option %s may mean host %s: set another NODE_NAME on all but one of them", option, strings.Join(ids, " or host "))
+}
+
+// Admits reports whether frames and records of a host are accepted. They are not if the cluster
+// forgot the host, or if the host has not confirmed its addresses since the registry was
+// rebuilt. A host that the local copy of the registry does not have is a new one.
+func (c Cluster) Admits(host cluster.HostID) bool {
+	h, known := c.registered(host)
+	return !known || !h.Tombstone && h.Session != 0
+}
+
+// vteps lists the VTEPs of other hosts in our address family, as the registry and gossip have
+// them. refused are those of hosts that are not admitted, unless an admitted one has the same
+// address by now.
+func (w World) vteps() (admitted, refused map[netip.Addr]bool) { return w.vtepsBut(nil) }
+
+// vtepsBut does so without some hosts.
+func (w World) vtepsBut(hosts map[cluster.HostID]bool) (admitted, refused map[netip.Addr]bool) {
+	admitted, refused = map[netip.Addr]bool{}, map[netip.Addr]bool{}
+	put := func(host cluster.HostID, vtep netip.Addr) {
+		vtep = vtep.Unmap()
+		switch {
+		case host == w.Host || hosts[host] || !vtep.IsValid() || vtep == w.VTEP || intent.Family(vtep) != intent.Family(w.VTEP):
+		case w.Admits(host):
+			admitted[vtep] = true
+		default:
+			refused[vtep], refused[cluster.TunnelAddr(host)] = true, true
+		}
+	}
+	if w.Registry != nil {
+		for id, h := range w.Registry.Hosts {
+			put(id, h.VTEP)
+		}
+	}
+	for _, m := range w.Members {
+		if _, known := w.registered(m.ID); known || m.State != cluster.Left {
+			put(m.ID, m.Info.VTEP)
+		}
+	}
+	for _, s := range w.Streams {
+		put(s.Owner, s.Info.VTEP)
+	}
+	for vtep := range admitted {
+		delete(refused, vtep)
+	}
+	return admitted, refused
+}
+
+// notAdmitted explains why a host that still publishes is ignored. Only a tunnel can keep its
+// containers out.
+func (c Cluster) notAdmitted(host cluster.HostID, tunnel bool) Problem {
+	become := "are cut off"
+	if !tunnel {
+		become = "stay in the LAN"
+	}
+	if h, _ := c.registered(host); h.Tombstone {
+		return Problem{Cause: fmt.Sprintf("host %s was removed from the cluster and still runs containers: they %s", c.HostName(host), become), Remedy: "run `isthmus reset` on it"}
+	}
+	return Problem{Cause: fmt.Sprintf("host %s has not confirmed its addresses since the cluster's registry was rebuilt: its containers %s", c.HostName(host), become), Remedy: "look at its status"}
+}
+
+// Site is this host when a network is created on it.
+type Site struct {
+	World
+	Networks  []intent.Merged                 // that are here already
+	HostAddrs bool                            // there are addresses for the host itself
+	Creator   string                          // host that defined the network; empty: the user who asks now
+	Makes     func(kernel.Kind) (bool, error) // whether the kernel can make such links
+}
+
+// has reports whether the network is here already, as another Docker network.
+func (s Site) has(n intent.Network) bool {
+	return slices.ContainsFunc(s.Networks, func(m intent.Merged) bool { return slices.Equal(m.Pools, n.Pools) })
+}
+
+// checkMTU refuses a network whose packets the underlay cannot carry, or that are too small for
+// IPv6, also by the network's fallback.
+func (s Site) checkMTU(n intent.Network, overhead int) error {
+	fits := s.UnderlayMTU() - overhead
+	mtu := cmp.Or(n.Def.MTU, fits)
+	who, remedy := "", fmt.Sprintf("use -o mtu=%d or less, or leave it out", fits)
+	if s.Creator != "" && s.Creator != s.HostName(s.Host) {
+		who, remedy = s.Creator+" created the network with ", fmt.Sprintf("remove it on all hosts and create it with -o mtu=%d or less", fits)
+	}
+	if mtu > fits {
+		return fmt.Errorf("%smtu=%d needs packets of %d bytes, but the underlay carries %d: %s", who, mtu, mtu+overhead, s.UnderlayMTU(), remedy)
+	}
+	if !n.HasFamily(false) {
+		return nil
+	}
+	if fits < leastIPv6 {
+		return fmt.Errorf("the underlay carries %d bytes, and IPv6 in this network needs %d: raise its MTU, or use no IPv6 subnet", s.UnderlayMTU(), leastIPv6+overhead)
+	}
+	if mtu < leastIPv6 {
+		return fmt.Errorf("%smtu=%d is too small for IPv6, which needs 1280: use -o mtu=1280 or more, or no IPv6 subnet", who, mtu)
+	}
+	if least := leastIPv6 + s.FallbackOverhead(n.Def.Fallback); mtu < least {
+		return fmt.Errorf("%smtu=%d is too small for IPv6 by fallback=%s, which needs %d: use -o mtu=%d or more if the underlay carries that, or -o fallback=none", who, mtu, n.Def.Fallback, least, least)
+	}
+	return nil
+}
+
+// checkHostGateway refuses a network that this host cannot route for.
+func (s Site) checkHostGateway(n intent.Network) error {
+	what := "mode " + n.Def.Mode
+	if n.Kind() != intent.Routed {
+		what = "gateway=" + n.Def.Gateway
+	}
+	if !s.HostAddrs {
+		return fmt.Errorf("%s: this host has no addresses to give to itself", what)
+	}
+	if err := cmp.Or(s.checkSubnets(n), s.checkGatewayName(n)); err != nil {
+		return err
+	}
+	for _, p := range n.Pools {
+		if !n.GatewayOf(p.Prefix.Addr()).IsValid() {
+			return fmt.Errorf("%s needs a gateway in %s, and Docker asked for none: add --gateway, or use -o mode=routed", what, p)
+		}
+		if p.Prefix.Addr().Is6() && n.Def.Fallback == "ipip" && intent.Family(s.VTEP) == "ipv4" {
+			return fmt.Errorf("fallback=ipip over IPv4 carries no IPv6 (%s): use -o fallback=gre or vxlan", p)
+		}
+		for _, other := range s.Networks {
+			for _, q := range other.Pools {
+				if intent.HostGateway(other.Def) && q.Space != p.Space && q.Prefix.Overlaps(p.Prefix) {
+					return fmt.Errorf("%s overlaps %s of another network of this host, which has one table of routes for both: use other subnets here", p, q)
+				}
+			}
+		}
+	}
+	if n.Def.Fallback != "ipip" && n.Def.Fallback != "gre" {
+		return nil
+	}
+	if err := s.checkMakes(kernel.Kind(n.Def.Fallback).Over(s.VTEP)); err != nil {
+		return fmt.Errorf("fallback=%s: %w", n.Def.Fallback, err)
+	}
+	return nil
+}
+
+// checkGatewayName refuses a new network whose gateway is no host of the cluster, as far as that is
+// known already.
+func (s Site) checkGatewayName(n intent.Network) error {
+	name := intent.GatewayHost(n.Def)
+	if name == "" || s.Partial || s.Registry == nil {
+		return nil
+	}
+	if agreed, _ := s.Registry.NetworkOf(n.Pools); len(agreed.Holders) > 0 {
+		return nil
+	}
+	if err := s.CheckHostName("gateway="+n.Def.Gateway, name); err != nil {
+		return err
+	}
+	names := []string{s.HostName(s.Host)}
+	for _, host := range s.OtherHosts() {
+		names = append(names, s.holderName(host))
+	}
+	if slices.Contains(names, name) {
+		return nil
+	}
+	slices.Sort(names)
+	return fmt.Errorf("option gateway=host:%s names no member of the cluster: the members are %s", name, strings.Join(names, ", "))
+}
+
+// checkMakes refuses links that the kernel cannot make.
+func (s Site) checkMakes(kind kernel.Kind) error {
+	able, err := s.Makes(kind)
+	if err == nil && !able {
+		err = kernel.Unsupported(kind)
+	}
+	return err
+}
+
+// Attach chooses how containers meet the device of an overlay: as macvlan, which is faster,
+// unless the user, the gateway or the kernel needs a bridge. In a LAN it chooses the kind of
+// link that takes the place of a missing parent.
+func Attach(o intent.Options, makes func(kernel.Kind) (bool, error)) (string, error) {
+	switch kind := intent.KindOf(o.Mode); {
+	case kind == intent.Routed, kind == intent.LAN && o.Parent != "":
+		return o.Attach, nil
+	case kind == intent.LAN:
+		able, err := makes(kernel.Dummy)
+		return string(map[bool]kernel.Kind{true: kernel.Dummy, false: kernel.Veth}[able]), err
+	case o.Attach == "bridge", intent.IsHostGateway(o.Gateway):
+		return "bridge", nil
+	}
+	able, err := makes(kernel.Macvlan)
+	switch {
+	case err != nil:
+		return "", err
+	case able:
+		return "macvlan", nil
+	case o.Attach == "macvlan":
+		return "", errors.New("option attach=macvlan: this host's kernel has no macvlan: load the module macvlan, or use -o attach=bridge")
+	}
+	return "bridge", nil
 }
