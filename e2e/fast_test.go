@@ -3,6 +3,7 @@
 package e2e
 
 import (
+	"context"
 	"fmt"
 	"slices"
 	"strings"
@@ -126,4 +127,123 @@ func (r *routes) carried(t *testing.T, network string, want bool) {
 			}
 		}
 	}
+}
+
+// A vpn takes the default route of a host by a link vpn0, which leads to no other host.
+type vpn struct{ name, up, down string }
+
+const (
+	vpnAddress = "; ip addr add 10.8.0.2/24 dev vpn0; ip link set vpn0 mtu 1300 up; "
+	vpnTunnel  = "ip tuntap add vpn0 mode tun" + vpnAddress
+	vpnGone    = "ip link del vpn0; "
+	lanRoute   = "ip route replace default via 10.99.0.254 dev eth0"
+	lanSecond  = "ip route del default; " + lanRoute + " metric 100; "
+	lanFirst   = lanRoute + "; ip route del default metric 100"
+)
+
+var vpns = []vpn{
+	{"metric", vpnTunnel + lanSecond + "ip route add default dev vpn0 metric 50", vpnGone + lanFirst},
+	{"replaced", vpnTunnel + "ip route replace default dev vpn0", vpnGone + lanRoute},
+	{"halves", vpnTunnel + "ip route add 0.0.0.0/1 dev vpn0; ip route add 128.0.0.0/1 dev vpn0", vpnGone},
+	{"rules", vpnTunnel + "ip route add default dev vpn0 table 51820; ip rule add not fwmark 51820 table 51820; ip rule add table main suppress_prefixlength 0",
+		vpnGone + "ip rule del table 51820; ip rule del table main suppress_prefixlength 0"},
+	{"phone", "ip link add vpn0 type veth peer name phone; ip link set phone up" + vpnAddress + lanSecond + "ip route add default via 10.8.0.1 metric 50", vpnGone + lanFirst},
+}
+
+// typeOn runs a script on a host, up to its first error.
+func typeOn(h *lab.Host, script string) error {
+	_, err := h.Exec(undisturbed, "sh", "-ec", script)
+	return err
+}
+
+// hasUnderlay wants a host's status to name a link of the lab, and an address.
+func hasUnderlay(ctx context.Context, h *lab.Host, link, address string) error {
+	out, err := isthmus(ctx, h, "status")
+	if want := fmt.Sprintf("%s:7950 on %s, MTU 1500", address, link); err == nil && !strings.Contains(out, want) {
+		err = fmt.Errorf("the underlay of %s is not %s:\n%s", h.Name, want, out)
+	}
+	return err
+}
+
+// TestUnderlay: a host keeps the address that reaches the others, and no other one.
+func TestUnderlay(t *testing.T) {
+	t.Parallel()
+	s := newSite(t, lab.Config{Hosts: 2})
+	h, own := s.Host(2), s.Host(2).IP().String()
+	var pairs [][]*box
+	for i, mode := range []string{"vxlan", "host-gw"} {
+		s.createNetwork(t, mode, []string{"-o", "mode=" + mode, "--subnet", fmt.Sprintf("10.50.%d.0/24", i)})
+		pairs = append(pairs, s.oneOnEach(t, mode, "--restart=always"))
+	}
+	must := func(t *testing.T, err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	worksBy := func(t *testing.T, link, address string) {
+		t.Helper()
+		must(t, retry(time.Minute, time.Second, func() error { return hasUnderlay(t.Context(), h, link, address) }))
+		for _, p := range pairs {
+			must(t, retry(time.Minute, time.Second, func() error {
+				_, err := p[1].exec(t.Context(), "box", "tcp", "--size", "100000", p[0].ip4)
+				return err
+			}))
+		}
+	}
+	// said waits for an event, and returns all so far.
+	said := func(t *testing.T, event string) (all string) {
+		t.Helper()
+		watch := begin(t, h, "isthmus", "watch", "--json", "--since", "1h")
+		eventually(t, 30*time.Second, func() error {
+			lines, err := watch.lines()
+			if all = strings.Join(lines, "\n"); err == nil && !strings.Contains(all, event) {
+				err = fmt.Errorf("no event says %q:\n%s", event, all)
+			}
+			return err
+		})
+		return all
+	}
+	var parts []part
+	for i, v := range vpns {
+		parts = append(parts, part{v.name, func(t *testing.T) {
+			must(t, typeOn(h, v.up))
+			// That it follows the MTU of eth0 shows that the plugin has looked since.
+			must(t, h.SetMTU(t.Context(), 1490+i))
+			said(t, fmt.Sprintf("to eth0 with MTU %d", 1490+i))
+			must(t, h.SetMTU(t.Context(), 1500))
+			worksBy(t, "eth0", own)
+			s.createNetwork(t, "new", nil, s.Host(1)) // with a subnet that no host has a route to
+			s.createNetwork(t, "new", []string{"--subnet", "10.50.9.0/24"}, h)
+			s.removeNetwork(t, "new")
+			must(t, typeOn(h, v.down))
+		}})
+	}
+	runParts(t, append(parts,
+		part{"reboot", func(t *testing.T) {
+			must(t, h.Boot(t.Context()))
+			must(t, typeOn(h, vpns[0].up))
+			must(t, h.StartEngine(t.Context()))
+			worksBy(t, "eth0", own)
+			if all := said(t, "the host went down"); strings.Contains(all, "address changed") {
+				t.Errorf("it moved:\n%s", all)
+			}
+		}},
+		part{"late-address", func(t *testing.T) {
+			must(t, swapState(t.Context(), h, func() error { return typeOn(h, "ip -4 addr flush dev eth0") }))
+			said(t, "from "+own+" on eth0 to 10.8.0.2 on vpn0: the old one is gone")
+			must(t, typeOn(h, "ip addr add "+own+"/24 dev eth0; "+lanRoute+" metric 100"))
+			worksBy(t, "eth0", own)
+			said(t, "to "+own+" on eth0: other hosts answer only the new one")
+			must(t, typeOn(h, vpns[0].down))
+		}},
+		part{"second-uplink", func(t *testing.T) {
+			must(t, s.AddLink(t.Context(), h.Index, "eth1"))
+			// The first one keeps address and default route, and its switch is dead.
+			must(t, typeOn(h, `nft add table netdev dead; nft add chain netdev dead in '{ type filter hook ingress device eth0 priority 0; policy drop; }'
+				sysctl -qw net.ipv4.conf.eth1.arp_announce=2
+				ip addr add 10.99.0.102/24 dev eth1; ip route prepend 10.99.0.0/24 dev eth1 src 10.99.0.102`))
+			worksBy(t, "eth1", "10.99.0.102")
+		}},
+	))
 }

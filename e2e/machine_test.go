@@ -3,13 +3,17 @@
 package e2e
 
 import (
+	"fmt"
 	"net/netip"
+	"os"
 	"regexp"
 	"slices"
 	"strconv"
 	"strings"
 	"testing"
 	"time"
+
+	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
@@ -216,4 +220,225 @@ func (g guest) tag(t *testing.T, s *lab.Station) {
 	}
 	script = append(script, "ip address add "+g.ip4+"/24 dev "+g.dev, "ip address add "+g.ip6+"/64 dev "+g.dev+" nodad")
 	lab.Must(t)(s.Exec(t.Context(), "sh", "-ec", strings.Join(script, "\n")))
+}
+
+// TestMachineBGP: routers are told of the blocks of ipvlan's routed modes, too, so that
+// containers are reached natively from both sides of one, and from other subnets.
+func TestMachineBGP(t *testing.T) {
+	for name, f := range fabrics {
+		t.Run(name, func(t *testing.T) {
+			f.lab.Hosts = 2
+			f.ipvlan(t)
+		})
+	}
+}
+
+func (f fabric) ipvlan(t *testing.T) {
+	r := f.raise(t)
+	near, far, six := netip.MustParsePrefix("198.51.100.1/24"), netip.MustParsePrefix("198.51.100.2/24"), ""
+	if f.family == "-6" {
+		near, far, six = netip.MustParsePrefix("fd51::1/64"), netip.MustParsePrefix("fd51::2/64"), " --ipv6 --subnet fd60::/64"
+	}
+	var err error
+	if r.machine, err = r.Station(t.Context(), "machine", far); err != nil {
+		t.Fatal(err)
+	}
+	must := lab.Must(t)
+	must(r.router.Exec(t.Context(), "ip", "address", "add", near.String(), "dev", "eth0"))
+	must(r.machine.Exec(t.Context(), "ip", f.family, "route", "add", "default", "via", near.Addr().String()))
+	for _, h := range r.Hosts() {
+		must(h.Exec(t.Context(), "ip", "route", "add", far.Masked().String(), "via", f.at.Addr().String()))
+	}
+	create := func(mode string) (a, b *box) {
+		r.create(t, mode, "--subnet 10.60.0.0/16"+six+" -o mode=ipvlan -o parent=eth0 -o bgp=on -o ipvlan_mode="+mode)
+		r.learnt(t, 2)
+		return r.boxes[mode][0], r.boxes[mode][1]
+	}
+	// meet: the containers and the machine reach each other, and nobody says otherwise.
+	meet := func(a, b *box) {
+		t.Helper()
+		for _, way := range []struct {
+			from asked
+			to   string
+		}{
+			{a.exec, f.address(b)}, {b.exec, f.address(a)}, {a.exec, far.Addr().String()}, {b.exec, far.Addr().String()},
+			{r.machine.Exec, f.address(a)}, {r.machine.Exec, f.address(b)}, {r.router.Exec, f.address(a)}, {r.router.Exec, f.address(b)},
+		} {
+			eventually(t, time.Minute, func() error { return way.from.reaches(t, way.to) })
+		}
+		if err := native(t, a, b, f.address); err != nil {
+			t.Error(err)
+		}
+		if out, err := isthmus(t.Context(), a.host, "status"); err != nil || f.family == "-4" && strings.Contains(out, "routes nothing") {
+			t.Errorf("status: %v\n%s", err, out)
+		}
+	}
+
+	a, b := create("l3s")
+	meet(a, b)
+	r.remove(t)
+	r.learnt(t, 0)
+	a, b = create("l3")
+	meet(a, b)
+	r.part(t)
+	meet(a, b)
+	a.must(t, "box", "tcp", f.address(b), "--size", "1000000")
+	if out := must(a.host.Exec(t.Context(), "ip", f.family, "route", "show", "proto", "105")); !strings.Contains(out, " via "+f.at.Addr().String()+" ") {
+		t.Errorf("host2 is not reached by way of the router: %s", out)
+	}
+
+	// What a host holds no more is led there no more.
+	removeBoxes(t, b)
+	r.removeNetwork(t, "l3", b.host)
+	r.learnt(t, 1)
+	if err := asked(r.machine.Exec).reaches(t, f.address(a)); err != nil {
+		t.Error(fmt.Errorf("after another host removed the network: %w", err))
+	}
+}
+
+// TestMachineClock: all goes on while the clock jumps, and nobody says that anything is wrong. Only an emulated machine has a clock
+// to play with.
+func TestMachineClock(t *testing.T) {
+	if vendor, _ := os.ReadFile("/sys/class/dmi/id/sys_vendor"); !strings.HasPrefix(string(vendor), "QEMU") {
+		t.Fatalf("this sets the machine's clock, and the machine is by %q: run it by lab machine", vendor)
+	}
+	s := newSite(t, lab.Config{Hosts: 2})
+	s.createNetwork(t, "app", []string{"--subnet", "10.64.0.0/24"})
+	boxes := s.oneOnEach(t, "app")
+	for _, jump := range []time.Duration{time.Hour, -3 * time.Hour, 400 * 24 * time.Hour} {
+		t.Run(jump.String(), func(t *testing.T) {
+			begun := time.Now()
+			set := func(at time.Time) {
+				if err := unix.Settimeofday(&unix.Timeval{Sec: at.Unix()}); err != nil {
+					t.Fatal(err)
+				}
+			}
+			set(begun.Add(jump))
+			defer func() { set(begun.Round(0).Add(time.Since(begun))) }() // time.Since goes by the clock that never jumps
+			late := run(t, s.Host(2), "late", "app")
+			for _, to := range []*box{boxes[1], late} {
+				eventually(t, 30*time.Second, func() error { return asked(boxes[0].exec).reaches(t, to.ip4) })
+			}
+			removeBoxes(t, late)
+			eventually(t, time.Minute, func() error {
+				for _, h := range s.Hosts() {
+					if out, err := isthmus(t.Context(), h, "status"); err != nil || !strings.Contains(out, "All is well.") {
+						return fmt.Errorf("%s: %v\n%s", h.Name, err, out)
+					}
+				}
+				return nil
+			})
+		})
+	}
+}
+
+// TestMachineLANFaults is what needs VLANs and ipvlan of the kernel: devices that
+// isthmus makes, and their ends, and what a parent cannot be twice.
+func TestMachineLANFaults(t *testing.T) {
+	l := newLAN(t, 0, 0)
+	before := snapshots(t, l.site)
+	t.Run("vlan", l.vlanDevice)
+	t.Run("ipvlan", l.ipvlanParent)
+	t.Run("nothing-left", func(t *testing.T) { nothingLeft(t, l.site, before) })
+}
+
+// devices lists the links of a host that are called so.
+func devices(t *testing.T, h *lab.Host, name string) string {
+	t.Helper()
+	return lab.Must(t)(h.Exec(t.Context(), "sh", "-c", "ip -br link | awk '{print $1}' | grep '^"+name+"@' || true"))
+}
+
+// vlanDevice: what isthmus made comes back when it is deleted, and after a boot,
+// with the running containers, and goes with its last network. What the user made
+// stays.
+func (l *lan) vlanDevice(t *testing.T) {
+	const subnet, users = "10.98.50.0/24", "10.98.60.0/24"
+	one := l.Host(1)
+	l.createNetwork(t, "tagged", []string{"--subnet", subnet, "-o", "mode=macvlan", "-o", "parent=eth0.50"})
+	boxes := l.boxes(t, "tagged", "A", "C")
+	a, c := boxes["A"], boxes["C"]
+	docker(t, one, "update", "--restart", "always", a.name)
+	works := func() error {
+		if err := a.inspect(t.Context()); err != nil || a.ip4 == "" {
+			return fmt.Errorf("%s is not up: %v", a.name, err)
+		}
+		return asked(c.exec).reaches(t, a.ip4)
+	}
+	eventually(t, mendTime, works)
+	lab.Must(t)(one.Exec(t.Context(), "ip", "link", "del", "eth0.50"))
+	took := eventually(t, mendTime, works)
+	t.Logf("eth0.50 deleted: works again after %s", took.Round(10*time.Millisecond))
+	begun := time.Now()
+	if err := one.Reboot(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	t.Logf("the engine answers %s after the reboot began", time.Since(begun).Round(10*time.Millisecond))
+	took = eventually(t, mendTime, works)
+	t.Logf("rebooted: works again %s after that", took.Round(10*time.Millisecond))
+
+	lab.Must(t)(one.Exec(t.Context(), "sh", "-ec", "ip link add link eth0 name eth0.60 type vlan id 60; ip link set eth0.60 up"))
+	l.createNetwork(t, "users", []string{"--subnet", users, "-o", "mode=macvlan", "-o", "parent=eth0.60"}, one)
+	l.removeNetwork(t, "users", one)
+	forget(t, users, one)
+	l.drop(t, "tagged", boxes, subnet)
+	for _, h := range l.Hosts() {
+		eventually(t, mendTime, func() error {
+			if left := devices(t, h, "eth0.50"); left != "" {
+				return fmt.Errorf("%s still has %s after its last network", h.Name, left)
+			}
+			return nil
+		})
+	}
+	if devices(t, one, "eth0.60") == "" {
+		t.Error("eth0.60, which the user made, is gone with the network on it")
+	}
+	lab.Must(t)(one.Exec(t.Context(), "ip", "link", "del", "eth0.60"))
+}
+
+// ipvlanParent: a parent has one mode of ipvlan, and host_access works in it.
+func (l *lan) ipvlanParent(t *testing.T) {
+	const subnet = "10.98.70.0/24"
+	one := l.Host(1)
+	l.createNetwork(t, "slaves", []string{"--subnet", lanSubnet4, "--gateway", router4, "--ip-range", "10.99.0.128/26",
+		"-o", "mode=ipvlan", "-o", "parent=eth0", "-o", "host_access=on"})
+	boxes := l.boxes(t, "slaves", "A", "C")
+	defer l.drop(t, "slaves", boxes, lanSubnet4)
+	a, c := boxes["A"], boxes["C"]
+	for _, options := range [][]string{{"mode=ipvlan", "ipvlan_mode=l3"}, {"mode=ipvlan", "ipvlan_flag=private"}, {"mode=macvlan"}} {
+		args := []string{"--subnet", subnet, "-o", "parent=eth0"}
+		for _, o := range options {
+			args = append(args, "-o", o)
+		}
+		_, err := createNetwork(t.Context(), one, "other", args...)
+		if err == nil || !strings.Contains(err.Error(), lanSubnet4) || !strings.Contains(err.Error(), "parent eth0 serves ipvlan") {
+			t.Errorf("%v beside ipvlan l2: %v, want it refused with the network's name", options, err)
+		}
+		one.Docker(t.Context(), "network", "rm", "other")
+	}
+	if _, err := start(t.Context(), one, "mac", "slaves", "--mac-address", "02:62:00:00:00:01"); err == nil || !strings.Contains(err.Error(), "--mac-address") {
+		t.Errorf("--mac-address in ipvlan: %v, want it refused", err)
+	}
+	one.Docker(t.Context(), "rm", "-f", "mac")
+	for what, try := range map[string]struct {
+		from asked
+		to   []string
+	}{
+		"host to its own container":     {one.Exec, []string{a.ip4}},
+		"container to its own host":     {a.exec, []string{one.IP().String(), c.ip4, machine4}},
+		"host to a container elsewhere": {one.Exec, []string{c.ip4}},
+		"machine":                       {l.machine.Exec, []string{a.ip4, c.ip4, one.IP().String()}},
+	} {
+		eventually(t, mendTime, func() error {
+			if err := try.from.reaches(t, try.to...); err != nil {
+				return fmt.Errorf("%s: %w", what, err)
+			}
+			return nil
+		})
+	}
+}
+
+// TestMachineMTU is TestMTU for what only other kernels have: their own WireGuard, and ipvlan.
+func TestMachineMTU(t *testing.T) {
+	ipvlan := []sortOfNetwork{{name: "ipvlan", options: "-o mode=ipvlan -o parent=eth0", six: 1280, lan: true}}
+	transfer(t, lab.Config{Hosts: 2}, slices.Concat(sortsEncrypted, ipvlan), usualWidths)
 }

@@ -7,8 +7,12 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"os"
 	"strings"
+	"sync"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
@@ -256,4 +260,246 @@ func (k *soaker) prune(hosts []*lab.Host) error {
 		}
 		return nil
 	})
+}
+
+// What other tools do to a host, while its containers talk to those of another one.
+
+// talkNetworks are the options of the networks in which they do.
+var talkNetworks = []string{"-o mode=host-gw", "-o mode=vxlan", "-o mode=host-gw -o encrypt=wireguard"}
+
+const (
+	talkBytes       = 500_000 // of one connection, each way
+	talkConnections = 6       // in turn, from four ports
+	talkTime        = time.Minute
+)
+
+// talkers are a client on one host and a server on another, in each of talkNetworks.
+type talkers struct {
+	hosts []*lab.Host // the clients' first
+	pairs [][2]*box
+}
+
+// talking does a fault to two hosts whose containers talk before and after it.
+func (k *soaker) talking(hosts []*lab.Host, fault func(talkers) error) error {
+	c := talkers{hosts: hosts, pairs: make([][2]*box, len(talkNetworks))}
+	if err := k.eachTalker(c, func(n, i int) error {
+		return retry(wholeTime, time.Second, func() (err error) { // the host may not be over the last fault
+			if c.pairs[n][i], err = startTalker(hosts[i], n); err != nil {
+				k.t.Log(err)
+			}
+			return err
+		})
+	}); err != nil {
+		return err
+	}
+	if err := c.works(); err != nil {
+		return fmt.Errorf("before it: %w", err)
+	}
+	if err := fault(c); err != nil {
+		return err
+	}
+	if err := c.works(); err != nil {
+		return fmt.Errorf("after it: %w", err)
+	}
+	return k.eachTalker(c, func(n, i int) error {
+		b := c.pairs[n][i]
+		_, err := b.host.Docker(undisturbed, "rm", "-f", b.name)
+		return errors.Join(err, removeNetwork(b.host, b.network))
+	})
+}
+
+// eachTalker does something for each network on both hosts. No other container comes or goes meanwhile: beside them it takes
+// minutes.
+func (k *soaker) eachTalker(c talkers, do func(network, host int) error) error {
+	var idle sync.WaitGroup
+	for i := range k.busy {
+		idle.Go(k.busy[i].Lock)
+		defer k.busy[i].Unlock()
+	}
+	idle.Wait()
+	var group errgroup.Group
+	for i := range c.hosts {
+		group.Go(func() (err error) {
+			for n := 0; n < len(c.pairs) && err == nil; n++ {
+				err = do(n, i)
+			}
+			return err
+		})
+	}
+	return group.Wait()
+}
+
+func startTalker(h *lab.Host, n int) (*box, error) {
+	network := fmt.Sprint("talk-", n)
+	if _, err := h.Docker(undisturbed, "network", "inspect", network); err != nil {
+		options := append(strings.Fields(talkNetworks[n]), "--subnet", fmt.Sprintf("10.169.%d.0/24", n))
+		if _, err := createNetwork(undisturbed, h, network, options...); err != nil {
+			return nil, err
+		}
+	}
+	name := network + "-" + h.Name
+	b, err := start(undisturbed, h, name, network, "--sysctl", "net.ipv4.ip_local_port_range=40000 40003", "--sysctl", "net.ipv4.tcp_max_tw_buckets=0")
+	if err != nil {
+		h.Docker(undisturbed, "rm", "-f", name)
+	}
+	return b, err
+}
+
+// works waits until no connection of a series fails, in each network.
+func (c talkers) works() error {
+	for _, pair := range c.pairs {
+		if err := retry(talkTime, time.Second, func() error { return talkOnce(pair) }); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func talkOnce(pair [2]*box) error {
+	one := fmt.Sprintf("box tcp --size %d --timeout %s %s\n", talkBytes, patient(5*time.Second), pair[1].ip4)
+	_, err := pair[0].exec(undisturbed, "sh", "-ec", strings.Repeat(one, talkConnections))
+	return err
+}
+
+// links are those that the clients' packets pass on their host: one below each client, and then the uplink.
+func (c talkers) links() (names []string, err error) {
+	for _, pair := range c.pairs {
+		index, err := pair[0].exec(undisturbed, "sh", "-ec", "set -- $(ip -o -4 addr | grep -F ' "+pair[0].ip4+"/'); cat /sys/class/net/$2/iflink")
+		if err != nil {
+			return nil, err
+		}
+		var name string
+		err = retry(talkTime, time.Second, func() (err error) { // a list may lack some while others come and go
+			name, err = c.hosts[0].Exec(undisturbed, "sh", "-ec", "ip -o link 2>&1 | grep -oP '^"+strings.TrimSpace(index)+`: \K[^:@]+'`)
+			return err
+		})
+		if err != nil {
+			return nil, err
+		}
+		names = append(names, strings.Fields(name)[0])
+	}
+	return append(names, "eth0"), nil
+}
+
+// atLinks runs a script for each of some links of the clients' host, which is $l.
+func (c talkers) atLinks(links []string, script string) error {
+	return typeOn(c.hosts[0], "for l in "+strings.Join(links, " ")+"; do "+script+"; done")
+}
+
+// vpn has two kinds of VPN come and go. Under the second one, the plugin starts again.
+func (k *soaker) vpn(c talkers, r *rand.Rand, rest resting) error {
+	h := c.hosts[0]
+	for n, i := range r.Perm(len(vpns))[:2] {
+		k.t.Logf("VPN on %s: %s", h.Name, vpns[i].name)
+		err := typeOn(h, vpns[i].up)
+		if err != nil {
+			return err
+		}
+		if n == 0 {
+			rest(6*time.Second, 10*time.Second)
+		} else {
+			err = swapState(undisturbed, h, func() error { return nil })
+		}
+		stays := retry(talkTime, time.Second, func() error { return hasUnderlay(undisturbed, h, "eth0", h.IP().String()) })
+		if err := errors.Join(err, stays, c.works(), typeOn(h, vpns[i].down)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// strict has the firewalls of both hosts drop what connection tracking does not expect.
+func (c talkers) strict() error {
+	rules := func(verb string) error {
+		script := fmt.Sprintf(`for chain in DOCKER-USER INPUT; do
+			iptables -w %[1]s $chain -m conntrack --ctstate INVALID -j DROP
+			iptables -w %[1]s $chain -p tcp ! --syn -m conntrack --ctstate NEW -j DROP
+			done`, verb)
+		return errors.Join(typeOn(c.hosts[0], script), typeOn(c.hosts[1], script))
+	}
+	return errors.Join(rules("-I"), c.works(), rules("-D"))
+}
+
+// programs puts those of another tool at the links, by tcx and then as filters of tc, too. isthmus leaves them there.
+func (c talkers) programs() error {
+	links, err := c.links()
+	if err != nil {
+		return err
+	}
+	tool := c.hosts[0].Command(undisturbed, append([]string{"box", "bystander"}, links...)...)
+	tool.Stderr = os.Stderr
+	in, errIn := tool.StdinPipe()
+	out, errOut := tool.StdoutPipe()
+	if err := errors.Join(errIn, errOut, tool.Start()); err != nil {
+		return err
+	}
+	var attached int
+	if _, err := fmt.Fscan(out, &attached); err != nil {
+		return errors.Join(err, in.Close(), tool.Wait())
+	}
+	stay := func() error {
+		all, err := c.hosts[0].Exec(undisturbed, "box", "programs")
+		if err == nil && strings.Count(all, "bystander") != attached {
+			err = fmt.Errorf("another tool had %d programs:\n%s", attached, all)
+		}
+		return err
+	}
+	return errors.Join(
+		c.works(),
+		c.atLinks(links, "tc qdisc replace dev $l clsact; for at in ingress egress; do tc filter add dev $l $at pref 77 u32 match u32 0 0 classid 1:1; done"),
+		c.works(),
+		retry(talkTime, time.Second, stay), in.Close(), tool.Wait(),
+		c.atLinks(links, "for at in ingress egress; do tc filter del dev $l $at pref 77; done; tc qdisc del dev $l clsact"),
+	)
+}
+
+// limits limits the bandwidth of the links both ways, first below the clients and then at the uplink. No byte passes these by.
+func (c talkers) limits() error {
+	const tbf = " root tbf rate 200mbit burst 256k latency 200ms"
+	links, err := c.links()
+	if err != nil {
+		return err
+	}
+	for _, links := range [][]string{links[:len(c.pairs)], links[len(c.pairs):]} {
+		if err := errors.Join(
+			typeOn(c.hosts[0], "ip link add limit0 up type ifb; tc qdisc add dev limit0"+tbf),
+			c.atLinks(links, "tc qdisc add dev $l"+tbf+"; tc qdisc replace dev $l clsact; "+
+				"tc filter add dev $l ingress pref 77 u32 match u32 0 0 action mirred egress redirect dev limit0"),
+		); err != nil {
+			return err
+		}
+		for i, pair := range c.pairs {
+			err = errors.Join(err, retry(talkTime, time.Second, func() error { return limitedAt(pair, links[i%len(links)], "limit0") }))
+		}
+		if err := errors.Join(err, c.atLinks(links, "tc qdisc del dev $l clsact; tc qdisc del dev $l root"), typeOn(c.hosts[0], "ip link del limit0")); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// limitedAt wants the qdiscs of some links to count all that a pair says.
+func limitedAt(pair [2]*box, links ...string) error {
+	counted := map[string]int{}
+	count := func(sign int) error {
+		for _, l := range links {
+			out, err := pair[0].host.Exec(undisturbed, "tc", "-s", "qdisc", "show", "dev", l, "root")
+			_, sent, _ := strings.Cut(out, "Sent ")
+			var n int
+			if _, failed := fmt.Sscan(sent, &n); failed != nil {
+				return fmt.Errorf("read the qdisc of %s in %q: %w", l, out, errors.Join(err, failed))
+			}
+			counted[l] += sign * n
+		}
+		return nil
+	}
+	if err := errors.Join(count(-1), talkOnce(pair), count(1)); err != nil {
+		return err
+	}
+	for l, n := range counted {
+		if n < talkBytes*talkConnections {
+			return fmt.Errorf("in %s, the limit at %s saw %d of %d bytes", pair[0].network, l, n, talkBytes*talkConnections)
+		}
+	}
+	return nil
 }

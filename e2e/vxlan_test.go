@@ -3,10 +3,16 @@
 package e2e
 
 import (
+	"context"
+	"errors"
 	"fmt"
+	"net/netip"
+	"os"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
@@ -124,4 +130,295 @@ func isolation(t *testing.T, s *site) {
 	removeBoxes(t, slices.Concat(red, blue)...)
 	s.removeNetwork(t, "red")
 	s.removeNetwork(t, "blue")
+}
+
+// TestModes is one pass over all that a network can be, on two hosts: what make test asks
+// of real engines. The other tests of this package look at each of it closely.
+func TestModes(t *testing.T) {
+	r := &routes{site: newSite(t, lab.Config{Hosts: 2}), boxes: map[string][]*box{}}
+	r.forwardIPv6(t)
+	before := snapshots(t, r.site)
+	var near []*box // in the LAN of the hosts, which others reach by NAT
+	runParts(t, []part{
+		{"create", func(t *testing.T) {
+			r.create(t, "by-macvlan", "--subnet 10.50.0.0/24 --ipv6 --subnet fd50::/64 -o attach=macvlan")
+			r.create(t, "by-bridge", "--subnet 10.51.0.0/24 -o attach=bridge -o gateway=distributed")
+			r.create(t, "gw", "--subnet 10.60.0.0/24 --ipv6 --subnet fd60::/64 -o mode=host-gw")
+			r.create(t, "rt", "--subnet 10.62.0.0/24 -o mode=routed")
+			r.createNetwork(t, "lan", slices.Concat(lanArgs, []string{"-o", "mode=macvlan", "-o", "parent=eth0"}))
+			near = r.oneOnEach(t, "lan")
+		}},
+		{"reach", func(t *testing.T) {
+			r.reach(t)
+			near[0].must(t, "box", "tcp", near[1].ip4)
+			near[1].must(t, "box", "tcp", near[0].ip6)
+		}},
+		{"publish", func(t *testing.T) {
+			for _, network := range []string{"by-macvlan", "by-bridge", "gw", "rt"} {
+				r.published(t, network)
+			}
+		}},
+		{"kill-plugin", r.killed},
+		{"remove", func(t *testing.T) {
+			removeBoxes(t, near...)
+			r.removeNetwork(t, "lan")
+			r.remove(t)
+		}},
+		{"nothing-left", func(t *testing.T) { nothingLeft(t, r.site, before) }},
+	})
+}
+
+// published: a port of a container is one of its host, for another host.
+func (r *routes) published(t *testing.T, network string) {
+	t.Helper()
+	web := run(t, r.Host(1), "web", network, "-p", "8081:80")
+	defer removeBoxes(t, web)
+	eventually(t, time.Minute, func() error {
+		out, err := r.Host(2).Exec(t.Context(), "box", "get", "http://"+r.Host(1).IP().String()+":8081/")
+		if err == nil && !strings.HasPrefix(out, "web ") {
+			err = fmt.Errorf("port of a container in %s: somebody else answers: %q", network, out)
+		}
+		return err
+	})
+}
+
+// publishedPorts: -p works as on Docker's own overlay, through docker_gwbridge.
+func publishedPorts(t *testing.T, s *site) {
+	s.createNetwork(t, "ports", []string{"--subnet", "10.39.0.0/24"})
+	b := run(t, s.Host(1), "web", "ports", "-p", "8081:80", "-p", "7070:7000/udp")
+	defer func() {
+		removeBoxes(t, b)
+		s.removeNetwork(t, "ports")
+	}()
+	published := func() {
+		t.Helper()
+		for _, from := range []*lab.Host{s.Host(2), s.Host(1)} {
+			eventually(t, 5*time.Second, func() error {
+				out, err := from.Exec(t.Context(), "box", "get", fmt.Sprintf("http://%s:8081/", s.Host(1).IP()))
+				if err == nil && !strings.HasPrefix(out, "web ") {
+					err = fmt.Errorf("answered %q", out)
+				}
+				return err
+			})
+		}
+		if _, err := s.Host(2).Exec(t.Context(), "box", "udp", s.Host(1).IP().String(), "--port", "7070", "--count", "3"); err != nil {
+			t.Error(err)
+		}
+	}
+	published()
+	docker(t, s.Host(1), "restart", "-t", "1", "web")
+	published()
+	// And the way out.
+	if _, err := b.exec(t.Context(), "ping", "-c", "1", "-W", "3", s.Host(2).IP().String()); err != nil {
+		t.Errorf("egress: %v", err)
+	}
+}
+
+// compose: one project of two files, one per host, on one shared network.
+func compose(t *testing.T, s *site) {
+	web, client := s.Host(1), s.Host(2)
+	for range 2 { // up, down, and up again
+		for h, file := range map[*lab.Host]string{web: "web.yml", client: "client.yml"} {
+			if out, err := h.Compose(t.Context(), "../examples/"+file, "isthmus-example", "up", "-d"); err != nil {
+				t.Fatalf("compose up of %s: %v: %s", file, err, out)
+			}
+		}
+		eventually(t, 20*time.Second, func() error {
+			out, err := client.Compose(t.Context(), "../examples/client.yml", "isthmus-example", "logs")
+			if err == nil && !strings.Contains(out, "10.90.0.") {
+				err = fmt.Errorf("client fetched nothing yet: %s", out)
+			}
+			return err
+		})
+		if out, err := s.Host(3).Exec(t.Context(), "box", "get", fmt.Sprintf("http://%s:8080/", web.IP())); err != nil {
+			t.Errorf("published port: %v: %s", err, out)
+		}
+		for h, file := range map[*lab.Host]string{web: "web.yml", client: "client.yml"} {
+			if out, err := h.Compose(t.Context(), "../examples/"+file, "isthmus-example", "down", "-t", "1"); err != nil {
+				t.Fatalf("compose down of %s: %v: %s", file, err, out)
+			}
+		}
+	}
+}
+
+// poolChoices: the ways to say, or not to say, which addresses a network has.
+func poolChoices(t *testing.T, s *site) {
+	subnets := func(h *lab.Host, name string) []netip.Prefix {
+		var all []netip.Prefix
+		for f := range strings.FieldsSeq(docker(t, h, "network", "inspect", "-f", "{{range .IPAM.Config}}{{.Subnet}} {{end}}", name)) {
+			all = append(all, netip.MustParsePrefix(f))
+		}
+		return all
+	}
+	t.Run("no-subnet", func(t *testing.T) {
+		s.createNetwork(t, "auto", nil)
+		a, b := subnets(s.Host(1), "auto"), subnets(s.Host(2), "auto")
+		if len(a) != 1 || len(b) != 1 || a[0].Overlaps(b[0]) {
+			t.Errorf("two hosts that name no subnet got %v and %v, want one each, of their own", a, b)
+		}
+		removeBoxes(t, run(t, s.Host(1), "auto-box", "auto"))
+		s.removeNetwork(t, "auto")
+	})
+	t.Run("named", func(t *testing.T) {
+		s.createNetwork(t, "named", []string{"--ipam-opt", "network=shop", "--ipv6"})
+		a, b := subnets(s.Host(1), "named"), subnets(s.Host(2), "named")
+		if len(a) != 2 || fmt.Sprint(a) != fmt.Sprint(b) {
+			t.Errorf("two hosts that name the network got %v and %v, want the same IPv4 and IPv6 subnet", a, b)
+		}
+		boxes := s.oneOnEach(t, "named")
+		boxes[0].must(t, "ping", "-c", "1", "-W", "3", boxes[1].ip4)
+		boxes[0].must(t, "ping", "-c", "1", "-W", "3", boxes[1].ip6)
+		removeBoxes(t, boxes...)
+		s.removeNetwork(t, "named")
+	})
+	t.Run("ranges", func(t *testing.T) {
+		for i, h := range s.Hosts() {
+			s.createNetwork(t, "ranges", []string{"--subnet", "10.48.0.0/24", "--gateway", "10.48.0.254",
+				"--aux-address", "router=10.48.0.65", "--ip-range", fmt.Sprintf("10.48.0.%d/27", 64+32*i)}, h)
+		}
+		boxes := make([]*box, 3*len(s.Hosts()))
+		each(t, s.Hosts(), func(h *lab.Host) (err error) {
+			for n := range 3 {
+				i := 3*(h.Index-1) + n
+				if boxes[i], err = start(t.Context(), h, fmt.Sprintf("range-%d", i), "ranges"); err != nil {
+					return err
+				}
+			}
+			return nil
+		})
+		for i, b := range boxes {
+			inside := netip.MustParsePrefix(fmt.Sprintf("10.48.0.%d/27", 64+32*(i/3)))
+			if a := netip.MustParseAddr(b.ip4); !inside.Contains(a) || b.ip4 == "10.48.0.65" {
+				t.Errorf("%s got %s, want one of %s and not the auxiliary address", b.name, b.ip4, inside)
+			}
+		}
+		removeBoxes(t, boxes...)
+	})
+	s.removeNetwork(t, "ranges")
+	t.Run("space", func(t *testing.T) {
+		s.createNetwork(t, "space-a", []string{"--subnet", "10.49.0.0/24"})
+		s.createNetwork(t, "space-b", []string{"--subnet", "10.49.0.0/24", "--ipam-opt", "space=b", "-o", "space=b"})
+		a, b := run(t, s.Host(1), "in-a", "space-a"), run(t, s.Host(2), "in-b", "space-b", "--ip", "10.49.0.77")
+		twin := run(t, s.Host(1), "twin", "space-a", "--ip", "10.49.0.77")
+		if out, err := a.exec(t.Context(), "ping", "-c", "1", "-W", "1", "10.49.0.77"); err != nil {
+			t.Errorf("own space: %v: %s", err, out)
+		}
+		removeBoxes(t, a, b, twin)
+		s.removeNetwork(t, "space-a")
+		s.removeNetwork(t, "space-b")
+	})
+}
+
+// startFirewalld makes a host one of those that have firewalld, which was told what
+// docs/routing.md says.
+func (s *site) startFirewalld(t *testing.T, h *lab.Host) {
+	t.Helper()
+	begun := time.Now()
+	docs, err := os.ReadFile("../docs/routing.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	commands := regexp.MustCompile(`(?m)^    firewall-cmd .*`).FindAllString(string(docs), -1)
+	if err := h.StopEngine(t.Context()); err != nil { // which looks for firewalld when it starts
+		t.Fatal(err)
+	}
+	for _, script := range []string{"mkdir /run/dbus; dbus-daemon --system --fork", firewalldStarts, strings.Join(commands, "\n")} {
+		if out, err := h.Exec(t.Context(), "sh", "-ec", script); err != nil {
+			t.Fatal(err, out)
+		}
+	}
+	if err := h.StartEngine(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	s.awaitMembers(t, len(s.Hosts()))
+	t.Logf("%s has firewalld after %s", h.Name, time.Since(begun))
+}
+
+// firewalldStarts returns when it answers.
+const firewalldStarts = "firewalld; timeout 20 sh -c 'until firewall-cmd -q --state; do sleep 0.05; done'"
+
+// noIPv6SourceCheck is what status says to do where the way back is by another link.
+const noIPv6SourceCheck = "sed -i s/^IPv6_rpfilter=yes$/IPv6_rpfilter=no/ /etc/firewalld/firewalld.conf"
+
+// firewalld: what it rejects is in the status, and what it does to the host's rules
+// when it is told anew or restarted is over within 15 s.
+func (r *routes) firewalld(t *testing.T) {
+	h := r.Host(3)
+	reached := func() error {
+		for _, network := range []string{"gw", "rt"} {
+			here, there := r.boxes[network][2], r.boxes[network][0]
+			for _, pair := range [][2]*box{{here, there}, {there, here}} {
+				if out, err := pair[0].exec(t.Context(), "ping", "-c", "1", "-W", "1", pair[1].ip4); err != nil {
+					return fmt.Errorf("from %s to %s: %w %s", pair[0].host.Name, pair[1].host.Name, err, out)
+				}
+			}
+		}
+		return nil
+	}
+	rejects := func() bool {
+		out, _ := isthmus(t.Context(), h, "status")
+		return strings.Contains(out, "firewalld on this host rejects what it forwards")
+	}
+	r.createNetwork(t, "joined", strings.Fields("--subnet 10.66.0.0/24 --ipv6 --subnet fd66::/64 -o gateway=distributed -o route_to=fd60::/64"), h)
+	defer r.removeNetwork(t, "joined", h)
+	says(t, h, true, []string{"firewalld on this host takes packets of containers for forged", "set IPv6_rpfilter=no in /etc/firewalld/firewalld.conf"})
+	lab.Must(t)(h.Exec(t.Context(), "sh", "-ec", noIPv6SourceCheck)) // it is reloaded below
+	// The second command has the plugin look at once.
+	if out, err := h.Exec(t.Context(), "sh", "-ec", "firewall-cmd -q --zone=isthmus --remove-interface=is-+; iptables -D FORWARD -i is-+ -o eth0 -m comment --comment 'isthmus is-+ eth0' -j ACCEPT"); err != nil {
+		t.Fatal(err, out)
+	}
+	eventually(t, 15*time.Second, func() error {
+		if !rejects() {
+			return errors.New("status does not say that firewalld rejects what containers send")
+		}
+		return nil
+	})
+	if reached() == nil {
+		t.Error("firewalld rejects nothing, but status says so")
+	}
+	if err := heed(t.Context(), h, "firewalld on this host rejects what it forwards", "firewall-cmd", h); err != nil {
+		t.Fatal(err)
+	}
+	eventually(t, 15*time.Second, reached)
+	for _, what := range []string{"firewall-cmd -q --reload", "kill $(cat /run/firewalld.pid); while [ -e /run/firewalld.pid ]; do sleep 0.05; done; " + firewalldStarts} {
+		if out, err := h.Exec(t.Context(), "sh", "-ec", what); err != nil {
+			t.Fatal(err, out)
+		}
+		t.Logf("%s: %s", what, eventually(t, 15*time.Second, reached))
+	}
+	says(t, h, false, []string{"firewalld on this host"})
+}
+
+// closed: a firewall of the host's own, as routers have it, drops what it does not know, until somebody types what status
+// says.
+func (r *routes) closed(t *testing.T) {
+	h := r.Host(1)
+	lab.Must(t)(h.Exec(t.Context(), "nft", `table inet own {
+		chain forward {
+			type filter hook forward priority 0; policy drop
+			ct state vmap { established : accept, related : accept, invalid : drop }
+			iifname lan0 accept
+		}
+	}`))
+	defer h.Exec(context.Background(), "nft", "delete table inet own")
+	if err := heed(t.Context(), h, "chain inet own forward of nftables", "nft insert", h); err != nil {
+		t.Fatal(err)
+	}
+	for _, network := range []string{"gw", "rt"} {
+		here, there := r.boxes[network][0], r.boxes[network][1]
+		eventually(t, 5*time.Second, func() error {
+			return errors.Join(asked(here.exec).reaches(t, there.ip4), asked(there.exec).reaches(t, here.ip4))
+		})
+	}
+}
+
+// dockerUser: the operator keeps others out of a network, and forgets that containers of other hosts come by the same link.
+func (r *routes) dockerUser(t *testing.T) {
+	h, here, there := r.Host(1), r.boxes["rt"][0], r.boxes["rt"][1]
+	lab.Must(t)(h.Exec(t.Context(), "sh", "-ec", "iptables -I DOCKER-USER -i eth0 -d 10.62.0.0/16 -m conntrack --ctstate NEW,UNTRACKED -j DROP"))
+	defer h.Exec(context.Background(), "sh", "-c", "iptables -D DOCKER-USER 1; iptables -D DOCKER-USER 1")
+	if err := heed(t.Context(), h, "chain DOCKER-USER on this host drops", "iptables", h); err != nil {
+		t.Fatal(err)
+	}
+	eventually(t, 5*time.Second, func() error { return asked(there.exec).reaches(t, here.ip4) })
 }

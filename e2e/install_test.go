@@ -1,0 +1,241 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/isthmus-net/isthmus/e2e/lab"
+)
+
+// TestReadme types the commands of the README's first section, as they stand there, on machines that have nothing but
+// Docker.
+func TestReadme(t *testing.T) {
+	t.Parallel()
+	ctx, cancel := context.WithTimeout(t.Context(), 4*time.Minute) // the README says so of a person
+	defer cancel()
+	page, err := os.ReadFile("../README.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, section, _ := strings.Cut(string(page), "\n## Your first network\n")
+	section, _, _ = strings.Cut(section, "\n## ")
+	typed := regexp.MustCompile(`(?m)^    host([123])# (.*)$`).FindAllStringSubmatch(section, -1)
+	if len(typed) < 6 {
+		t.Fatalf("the README has %d commands", len(typed))
+	}
+
+	l := lab.New(t, lab.Config{Hosts: 4})
+	must := lab.Must(t)
+	registry := strings.TrimSuffix(must(l.PushPluginAs(t.Context(), pluginDir(t), "isthmus")), ":latest")
+	for _, h := range l.Hosts() {
+		standIns(t, h)
+	}
+	for _, line := range typed {
+		h, command := l.Host(int(line[1][0]-'0')), strings.ReplaceAll(line[2], "REGISTRY/isthmus", registry)
+		out := ""
+		do := func() error {
+			cmd := h.Command(ctx, "sh", "-c", "PATH=/usr/local/bin:$PATH; "+command) // as for people
+			cmd.Stdin = strings.NewReader("y\n")                                     // docker plugin install asks
+			text, err := cmd.CombinedOutput()
+			out = string(text)
+			return err
+		}
+		err := do()
+		if h != l.Host(1) && err != nil { // a network needs a moment to be on all hosts
+			eventually(t, 10*time.Second, do)
+			err = nil
+		}
+		t.Logf("%s# %s\n%s", h.Name, command, out)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if web := "{{.Config.Hostname}}"; strings.Contains(command, "wget") && !strings.HasPrefix(out, docker(t, l.Host(1), "inspect", "-f", web, "web")) {
+			t.Error("that is not the container on the other host")
+		}
+	}
+	t.Run("by-hand", func(t *testing.T) { joinsByHand(t, l.Host(1), l.Host(4)) })
+}
+
+// joinsByHand has a host join by what isthmus invite says in a terminal.
+func joinsByHand(t *testing.T, member, h *lab.Host) {
+	must := lab.Must(t)
+	said := must(member.Exec(t.Context(), "script", "-qc", "isthmus invite", "/dev/null"))
+	_, lines, found := strings.Cut(strings.ReplaceAll(said, "\r", ""), "Or on that host, as root:\n\n")
+	key := must(member.Exec(t.Context(), "isthmus", "invite", "--key"))
+	if !found || strings.Contains(said, strings.TrimSpace(key)) {
+		t.Fatalf("isthmus invite says\n%s", said)
+	}
+	for command := range strings.Lines(lines) {
+		cmd := h.Command(t.Context(), "sh", "-c", command)
+		if cmd.Stdin = strings.NewReader("y\n"); strings.Contains(command, "cat >") {
+			cmd.Stdin = strings.NewReader(key)
+		}
+		if out, err := cmd.CombinedOutput(); err != nil {
+			t.Fatalf("%s%v\n%s", command, err, out)
+		}
+	}
+	(&site{Lab: nil}).awaitMembers(t, 4, h)
+}
+
+// standIns gives a host what the README takes for granted, and a lab lacks: two images of the world's registry, and ssh.
+func standIns(t *testing.T, h *lab.Host) {
+	t.Helper()
+	docker(t, h, "tag", lab.Image, "alpine")
+	docker(t, h, "create", "--name", "original", lab.Image, "box", "serve")
+	docker(t, h, "commit", "--change", `CMD ["box", "serve"]`, "original", "nginx")
+	docker(t, h, "rm", "original")
+	if err := h.WriteFile("/usr/local/bin/ssh", "#!/bin/sh\n(cat; echo exit) | busybox nc \"${1#*@}\" 22\n", 0o755); err != nil {
+		t.Fatal(err)
+	}
+	sshd := h.Command(t.Context(), "busybox", "nc", "-ll", "-p", "22", "-e", "sh")
+	if err := sshd.Start(); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		sshd.Process.Kill()
+		sshd.Wait()
+	})
+}
+
+// TestManualUpgrade types what docs/operating.md has for upgrades, in a script, on a host that has the plugin from a registry,
+// and on one that made it from the archive, as docs/install.md says. Each then runs the new program, and is the host that it was.
+func TestManualUpgrade(t *testing.T) {
+	t.Parallel()
+	l := lab.New(t, lab.Config{Hosts: 2})
+	next := t.TempDir()
+	if err := os.CopyFS(next, os.DirFS(pluginDir(t))); err != nil {
+		t.Fatal(err)
+	}
+	program := filepath.Join(next, "rootfs", "isthmus")
+	f, err := os.OpenFile(program, os.O_APPEND|os.O_WRONLY, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if _, err := f.WriteString("newer"); err != nil || f.Close() != nil { // what follows an ELF file is not loaded
+		t.Fatal(err)
+	}
+
+	upgrade := func(t *testing.T, h *lab.Host, commands string) {
+		sh(t, h, "/run/docker/isthmus install")
+		eventually(t, 30*time.Second, func() error { _, err := membersOf(t.Context(), h); return err })
+		identity := func() string { return sh(t, h, "cat /var/lib/docker/plugins/*/propagated-mount/identity") }
+		was := identity()
+		sh(t, h, commands)
+		sh(t, h, "tail -c 5 /run/docker/isthmus | grep newer")
+		eventually(t, 30*time.Second, func() error { _, err := membersOf(t.Context(), h); return err })
+		if identity() != was {
+			t.Error("the host is a new one")
+		}
+		if out := sh(t, h, "isthmus status || true"); strings.Contains(out, "no key was given") || strings.Contains(out, "not ready") {
+			t.Errorf("after the upgrade:\n%s", out)
+		}
+	}
+	t.Run("registry", func(t *testing.T) {
+		h, must := l.Host(1), lab.Must(t)
+		old := must(l.PushPluginAs(t.Context(), pluginDir(t), "isthmus:OLD"))
+		must(l.PushPluginAs(t.Context(), next, "isthmus:NEW"))
+		if err := h.WriteFile("/etc/isthmus.key", clusterKey, 0o600); err != nil {
+			t.Fatal(err)
+		}
+		if err := h.InstallPlugin(t.Context(), old, "key.source=/etc/isthmus.key"); err != nil {
+			t.Fatal(err)
+		}
+		upgrade(t, h, strings.ReplaceAll(block(t, "../docs/operating.md", "docker plugin upgrade"), "REGISTRY", l.Registry()))
+	})
+	t.Run("archive", func(t *testing.T) {
+		h := l.Host(2)
+		if err := h.CopyDir(pluginDir(t), "/root/isthmus-plugin"); err != nil {
+			t.Fatal(err)
+		}
+		if err := h.WriteFile("/etc/isthmus.key", clusterKey, 0o600); err != nil {
+			t.Fatal(err)
+		}
+		sh(t, h, "cd /root; "+block(t, "../docs/install.md", "docker plugin create"))
+		archive := h.Path("/root/isthmus-plugin_NEW_linux_amd64.tar.gz")
+		if out, err := exec.CommandContext(t.Context(), "../scripts/pluginarchive", program, archive).CombinedOutput(); err != nil {
+			t.Fatalf("make the archive: %v\n%s", err, out)
+		}
+		upgrade(t, h, "cd /root; "+block(t, "../docs/operating.md", "tar -xf"))
+	})
+}
+
+// block returns the commands of a page that stand together with one.
+func block(t *testing.T, page, command string) string {
+	t.Helper()
+	text, err := os.ReadFile(page)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for part := range strings.SplitSeq(string(text), "\n\n") {
+		if strings.HasPrefix(part, "    ") && strings.Contains(part, command) {
+			return part
+		}
+	}
+	t.Fatalf("%s has no commands with %q", page, command)
+	return ""
+}
+
+// TestGoInstall: what go install makes of the repository serves an engine as the driver isthmus. git finds the present
+// commit here instead of at its address.
+func TestGoInstall(t *testing.T) {
+	t.Parallel()
+	here, err := filepath.Abs("..")
+	if err != nil {
+		t.Fatal(err)
+	}
+	commit, err := exec.CommandContext(t.Context(), "git", "rev-parse", "HEAD").Output()
+	if err != nil {
+		t.Fatal(err)
+	}
+	const module = "github.com/isthmus-net/isthmus"
+	dir := t.TempDir()
+	install := exec.CommandContext(t.Context(), "go", "install", module+"/cmd/isthmus@"+strings.TrimSpace(string(commit)))
+	install.Dir = dir
+	install.Env = append(os.Environ(), "GOBIN="+dir, "CGO_ENABLED=0", "GOPRIVATE="+module,
+		"GIT_CONFIG_COUNT=1", "GIT_CONFIG_KEY_0=url.file://"+here+".insteadOf", "GIT_CONFIG_VALUE_0=https://"+module)
+	if out, err := install.CombinedOutput(); err != nil {
+		t.Fatalf("%s: %v\n%s", install, err, out)
+	}
+	binary, err := os.ReadFile(filepath.Join(dir, "isthmus"))
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	s := &site{Lab: lab.New(t, lab.Config{Hosts: 2})}
+	for _, h := range s.Hosts() {
+		if err := h.WriteFile("/usr/local/bin/isthmus", string(binary), 0o755); err != nil {
+			t.Fatal(err)
+		}
+		if err := h.WriteFile("/etc/isthmus.key", clusterKey+"\n", 0o600); err != nil {
+			t.Fatal(err)
+		}
+		serve := h.Command(context.WithoutCancel(t.Context()), "isthmus", "serve", "--key-file=/etc/isthmus.key", "--join=host1")
+		if err := serve.Start(); err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { serve.Process.Kill(); serve.Wait() })
+	}
+	s.awaitMembers(t, 2)
+	for _, h := range s.Hosts() {
+		eventually(t, 20*time.Second, func() error {
+			_, err := h.Docker(t.Context(), "network", "create", "-d", "isthmus", "--ipam-driver", "isthmus", "--subnet", "10.32.0.0/16", "app")
+			return err
+		})
+	}
+	boxes := s.oneOnEach(t, "app")
+	for i, b := range boxes {
+		to := boxes[1-i]
+		if out := b.must(t, "wget", "-qO-", fmt.Sprintf("http://%s/", to.name)); !strings.HasPrefix(out, to.name+" ") {
+			t.Errorf("%s is answered by %q", to.name, out)
+		}
+	}
+}

@@ -1,0 +1,437 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"net/netip"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/isthmus-net/isthmus/e2e/lab"
+)
+
+// A part is one of the things that a test does on its lab, one after the other.
+type part struct {
+	name string
+	do   func(*testing.T)
+}
+
+// part is one that needs nothing but the lab.
+func (s *site) part(name string, do func(*testing.T, *site)) part {
+	return part{name, func(t *testing.T) { do(t, s) }}
+}
+
+// runParts runs parts in their order. Each begins where the one before ended, so
+// the first that fails is the last. scripts/test shows how many are left.
+func runParts(t *testing.T, parts []part) {
+	t.Helper()
+	countParts(t, parts)
+	for _, p := range parts {
+		if !t.Run(p.name, p.do) {
+			return
+		}
+	}
+}
+
+// runAllParts is runParts for parts that leave the lab as they found it: the others run
+// although one failed.
+func runAllParts(t *testing.T, parts []part) {
+	t.Helper()
+	countParts(t, parts)
+	for _, p := range parts {
+		t.Run(p.name, p.do)
+	}
+}
+
+func countParts(t *testing.T, parts []part) { t.Attr("parts", strconv.Itoa(len(parts))) }
+
+// heed waits until status of a host says something, does on a host what that line tells people to type, which begins with
+// command, and waits until status does not say so any more. remedies_test.go lists who calls it with what.
+func heed(ctx context.Context, h *lab.Host, says, command string, on *lab.Host) error {
+	line := ""
+	look := func(want bool) error {
+		return retry(30*time.Second, time.Second, func() error {
+			out, err := isthmus(ctx, h, "status")
+			if err != nil {
+				return err
+			}
+			i := strings.Index(out, says)
+			if i >= 0 != want {
+				return fmt.Errorf("status of %s says %q: %t, want %t:\n%s", h.Name, says, !want, want, out)
+			}
+			if want {
+				line, _, _ = strings.Cut(out[i:], "\n")
+			}
+			return nil
+		})
+	}
+	if err := look(true); err != nil {
+		return err
+	}
+	if err := heedText(ctx, line, command, on); err != nil {
+		return err
+	}
+	return look(false)
+}
+
+// heedText types what a message tells people to, as it stands there: in quotes, or up to its end.
+func heedText(ctx context.Context, message, command string, on *lab.Host) error {
+	i := strings.Index(message, command)
+	if i < 0 {
+		return fmt.Errorf("no %q in: %s", command, message)
+	}
+	end := "\n"
+	if i > 0 && message[i-1] == '`' {
+		end = "`"
+	}
+	typed, _, _ := strings.Cut(message[i:], end)
+	if out, err := on.Exec(ctx, "sh", "-c", typed); err != nil {
+		return fmt.Errorf("%s told: %s: %w: %s", on.Name, typed, err, out)
+	}
+	return nil
+}
+
+// An aim is where box spray sends to. box sniff prints the label and the kind of what arrives.
+type aim struct {
+	Label  string
+	To     netip.AddrPort
+	Kinds  []string
+	Forged netip.Addr
+	Head   []byte
+}
+
+// withAims shows a container the files of writeAims.
+const withAims = "--volume=/var/aims:/var/aims"
+
+// writeAims returns the file that it wrote on a host.
+func writeAims(t *testing.T, h *lab.Host, name string, aims []aim) string {
+	t.Helper()
+	file := "/var/aims/" + name
+	text, err := json.Marshal(aims)
+	if err == nil {
+		err = h.WriteFile(file, string(text), 0o644)
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	return file
+}
+
+// echoAt is where box serve answers.
+func echoAt(ip string) netip.AddrPort { return netip.AddrPortFrom(netip.MustParseAddr(ip), 7000) }
+
+// sniff listens in a container.
+func (b *box) sniff(t *testing.T, args ...string) *session {
+	t.Helper()
+	return begin(t, b.host, append([]string{"sh", "-c", `exec nsenter -n -t "$(docker inspect -f '{{.State.Pid}}' "$0")" box sniff "$@"`, b.name}, args...)...)
+}
+
+// sniffed lists what box sniff has printed so far.
+func (s *session) sniffed(t *testing.T) []string {
+	t.Helper()
+	lines, err := s.lines()
+	if err != nil {
+		t.Fatal(err)
+	}
+	return lines[1:]
+}
+
+// stateDir is where the managed plugin's state lies on a host.
+func stateDir(ctx context.Context, h *lab.Host) (string, error) {
+	dir, err := h.Docker(ctx, "plugin", "inspect", "-f", "/var/lib/docker/plugins/{{.Id}}/propagated-mount", driverName)
+	return strings.TrimSpace(dir), err
+}
+
+// saveState copies a host's state as it is at one moment, as a snapshot of the
+// machine would, and returns where it is.
+func saveState(ctx context.Context, h *lab.Host, name string) (string, error) {
+	dir, err := stateDir(ctx, h)
+	if err != nil {
+		return "", err
+	}
+	to := "/var/tmp/state-" + name
+	_, err = h.Exec(ctx, "sh", "-c", fmt.Sprintf(
+		`rm -rf %[1]s; pid=$(pidof isthmus); kill -STOP $pid; cp -a %[2]s %[1]s; result=$?; kill -CONT $pid; exit $result`, to, dir))
+	return to, err
+}
+
+// putState replaces a host's state by a copy. The plugin must not run.
+func putState(ctx context.Context, h *lab.Host, from string) error {
+	dir, err := stateDir(ctx, h)
+	if err != nil {
+		return err
+	}
+	_, err = h.Exec(ctx, "sh", "-c", fmt.Sprintf("find %[1]s -mindepth 1 -delete && cp -a %[2]s/. %[1]s/", dir, from))
+	return err
+}
+
+// loseState empties a host's state. The plugin must not run.
+func loseState(ctx context.Context, h *lab.Host) error {
+	dir, err := stateDir(ctx, h)
+	if err != nil {
+		return err
+	}
+	_, err = h.Exec(ctx, "find", dir, "-mindepth", "1", "-delete")
+	return err
+}
+
+// copyState puts the saved state of one host, which may be off, on another.
+func copyState(ctx context.Context, from *lab.Host, saved string, to *lab.Host) error {
+	const landed = "/var/tmp/state-landed"
+	if _, err := to.Exec(ctx, "rm", "-rf", landed); err != nil {
+		return err
+	}
+	if err := to.CopyDir(from.DiskPath(saved), landed); err != nil {
+		return err
+	}
+	return putState(ctx, to, landed)
+}
+
+// swapState stops a host's plugin for as long as its state, or its settings,
+// are changed.
+func swapState(ctx context.Context, h *lab.Host, change func() error) error {
+	if _, err := h.Docker(ctx, "plugin", "disable", "-f", driverName); err != nil {
+		return err
+	}
+	if err := change(); err != nil {
+		return err
+	}
+	_, err := h.Docker(ctx, "plugin", "enable", driverName)
+	return err
+}
+
+// held is an address that a running container has, as its engine says.
+type held struct {
+	host      *lab.Host
+	container string // id
+	name      string
+	network   string
+	ip        string
+}
+
+func (h held) String() string { return fmt.Sprintf("%s on %s", h.name, h.host.Name) }
+
+// holdings asks all engines of the hosts at once which addresses their running
+// containers have. A host whose engine does not answer has none to show.
+func holdings(ctx context.Context, hosts []*lab.Host) []held {
+	all := make([][]held, len(hosts))
+	var wait sync.WaitGroup
+	for i, h := range hosts {
+		wait.Go(func() { all[i], _ = holdingsOf(ctx, h) })
+	}
+	wait.Wait()
+	return slices.Concat(all...)
+}
+
+func holdingsOf(ctx context.Context, h *lab.Host) ([]held, error) {
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://docker/containers/json", nil)
+	if err != nil {
+		return nil, err
+	}
+	res, err := h.Client().Do(req)
+	if err != nil {
+		return nil, err
+	}
+	defer res.Body.Close()
+	var list []struct {
+		ID              string `json:"Id"`
+		Names           []string
+		NetworkSettings struct {
+			Networks map[string]struct{ IPAddress, GlobalIPv6Address string }
+		}
+	}
+	if err := json.NewDecoder(res.Body).Decode(&list); err != nil {
+		return nil, fmt.Errorf("list containers of %s: %w", h.Name, err)
+	}
+	var out []held
+	for _, c := range list {
+		for network, n := range c.NetworkSettings.Networks {
+			for _, ip := range []string{n.IPAddress, n.GlobalIPv6Address} {
+				if ip != "" {
+					out = append(out, held{h, c.ID, fmt.Sprint(c.Names), network, ip})
+				}
+			}
+		}
+	}
+	return out, nil
+}
+
+// twice finds addresses of a network that two containers hold at one moment.
+// The engines are asked one after the other, so an address that moved between
+// two answers shows up twice: it counts when the one that was seen first still
+// has it after the other was seen.
+func twice(ctx context.Context, hosts []*lab.Host, network string) []string {
+	first := holdings(ctx, hosts)
+	byIP := map[string][]held{}
+	for _, h := range first {
+		if h.network == network {
+			byIP[h.ip] = append(byIP[h.ip], h)
+		}
+	}
+	var found []string
+	for ip, all := range byIP {
+		if len(all) < 2 {
+			continue
+		}
+		again := holdings(ctx, hosts)
+		still := slices.DeleteFunc(slices.Clone(all), func(h held) bool {
+			return !slices.ContainsFunc(again, func(a held) bool { return a.container == h.container && a.ip == ip && a.network == network })
+		})
+		if len(still) > 1 {
+			found = append(found, fmt.Sprintf("%s is held by %v", ip, still))
+		}
+	}
+	return found
+}
+
+// pools is what isthmus ipam says of one pool.
+type poolReport struct {
+	Pool   string
+	Blocks []struct {
+		Block      string
+		Holder     string // its id
+		Host       string
+		Here       bool
+		Used, Free int
+	}
+	Used   []struct{ Addr, Name string }
+	Shares []struct {
+		Name      string
+		Addresses int
+	}
+}
+
+func poolOf(ctx context.Context, h *lab.Host, subnet string) (poolReport, error) {
+	out, err := isthmus(ctx, h, "ipam", "--json")
+	if err != nil {
+		return poolReport{}, err
+	}
+	var all []poolReport
+	if err := decode(out, &all); err != nil {
+		return poolReport{}, err
+	}
+	for _, p := range all {
+		if p.Pool == subnet {
+			return p, nil
+		}
+	}
+	return poolReport{}, fmt.Errorf("%s has no pool %s: %s", h.Name, subnet, out)
+}
+
+// nothingLeft: after the last network is removed the kernel holds what it held
+// before the first one was made.
+func nothingLeft(t *testing.T, s *site, before map[string][]string) {
+	for _, h := range s.Hosts() {
+		eventually(t, 20*time.Second, func() error { return unchanged(t.Context(), h, before[h.Name]) })
+	}
+}
+
+func unchanged(ctx context.Context, h *lab.Host, before []string) error {
+	after, err := h.Snapshot(ctx)
+	if err != nil {
+		return err
+	}
+	if d := lab.Difference(withoutGateway(before), withoutGateway(after)); d != "" {
+		return fmt.Errorf("%s differs from before:\n%s", h.Name, d)
+	}
+	return nil
+}
+
+var drawn = regexp.MustCompile(`\b[0-9a-f][26ae](:[0-9a-f]{2}){5}\b`)
+
+// withoutGateway leaves out what Docker itself makes for containers that need
+// docker_gwbridge: the bridge, which it keeps, veth pairs, whose link-local
+// addresses come late, the raw table of engines from 28 on, which stays, and the
+// hardware address of docker0, which engines draw anew at each boot.
+func withoutGateway(lines []string) []string {
+	var kept []string
+	for _, line := range lines {
+		if strings.Contains(line, " docker0 ") {
+			line = drawn.ReplaceAllString(line, "drawn")
+		}
+		if !strings.Contains(line, "docker_gwbridge") && !strings.Contains(line, "172.18.0.") && !strings.Contains(line, " veth") &&
+			!strings.HasPrefix(line, "nft table ip raw") && !strings.HasPrefix(line, "nft table ip6 raw") {
+			kept = append(kept, line)
+		}
+	}
+	return kept
+}
+
+// removedWhileDisabled: Docker cannot tell a disabled plugin of a removal. The
+// network is gone for good once both run again.
+func removedWhileDisabled(t *testing.T, s *site) {
+	h := s.Host(3)
+	before := snapshot(t, h)
+	if _, err := createNetwork(t.Context(), h, "orphan", "--subnet", "10.46.0.0/24"); err != nil {
+		t.Fatal(err)
+	}
+	b := run(t, h, "orphan-box", "orphan")
+	removeBoxes(t, b)
+	docker(t, h, "plugin", "disable", "-f", driverName)
+	removeNetwork(h, "orphan") // hides the network, whether the engine calls that a failure or not
+	docker(t, h, "plugin", "enable", driverName)
+	if err := h.StopEngine(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	if err := h.StartEngine(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	eventually(t, 30*time.Second, func() error {
+		out, err := isthmus(t.Context(), h, "networks", "--json")
+		if err != nil {
+			return err
+		}
+		if strings.Contains(out, "10.46.0.0/24") {
+			// What Docker did not say is said by hand.
+			if _, err := isthmus(t.Context(), h, "networks", "forget", "10.46.0.0/24"); err != nil {
+				return err
+			}
+			return fmt.Errorf("%s still holds 10.46.0.0/24: %s", h.Name, out)
+		}
+		return unchanged(t.Context(), h, before)
+	})
+	// The space is free again for another network.
+	if _, err := createNetwork(t.Context(), h, "next", "--subnet", "10.46.0.0/25"); err != nil {
+		t.Fatal(err)
+	}
+	s.removeNetwork(t, "next", h)
+}
+
+// reset clears a host that has networks, in good order and with a dead plugin.
+func reset(t *testing.T, s *site) {
+	h := s.Host(3)
+	before := snapshot(t, h)
+	if _, err := createNetwork(t.Context(), h, "doomed", "--subnet", "10.47.0.0/24", "--ipv6", "--subnet", "fd47::/64", "-o", "attach=bridge"); err != nil {
+		t.Fatal(err)
+	}
+	b := run(t, h, "doomed-box", "doomed")
+	if out, err := h.Exec(t.Context(), "isthmus", "reset"); err == nil {
+		t.Errorf("reset with a running container succeeds: %s", out)
+	}
+	removeBoxes(t, b)
+	if out, err := h.Exec(t.Context(), "isthmus", "reset"); err != nil {
+		t.Fatalf("reset: %v: %s", err, out)
+	}
+	eventually(t, 20*time.Second, func() error { return unchanged(t.Context(), h, before) })
+	// It comes back as a new host that joins the same cluster.
+	s.awaitMembers(t, len(s.Hosts()), h)
+	s.removeNetwork(t, "doomed", h)
+}
+
+func docker(t *testing.T, h *lab.Host, args ...string) string {
+	t.Helper()
+	out, err := h.Docker(t.Context(), args...)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return strings.TrimSpace(out)
+}
