@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -8,9 +9,13 @@ import (
 	"runtime"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/isthmus-net/isthmus/e2e/lab"
+	"github.com/isthmus-net/isthmus/e2e/release"
 )
 
 // An end is one end of a path: a network namespace and its address there.
@@ -136,4 +141,264 @@ func busyTime() (time.Duration, error) {
 		return 0, fmt.Errorf("read processor time from %q: %w", first, err)
 	}
 	return time.Duration(user+nice+system+irq+softirq) * 10 * time.Millisecond, nil
+}
+
+// settling is how long a TCP flow takes to find its speed, with which bulk begins.
+const settling = 200 * time.Millisecond
+
+// A flow is one of TCP with a thread at each end, which have a processor each, as on two machines.
+type flow struct {
+	phase atomic.Int32 // settling, measured, over
+	spent [2]time.Duration
+	busy  time.Duration // of the whole machine
+}
+
+// bulk sends one TCP flow over a path, and returns how many bytes came through in a time, and the processor time for them: that
+// of the two threads, or of the whole machine where others do a part of the work.
+func bulk(ends [2]end, length time.Duration, others bool) (bytes int64, spent time.Duration, err error) {
+	var f flow
+	listens, done := make(chan error, 1), make(chan error, 2)
+	go func() {
+		done <- onThread(ends[1], runtime.NumCPU()-1, func() error { return f.receive(ends[1], listens, length, &bytes) })
+	}()
+	if err := <-listens; err != nil {
+		return 0, 0, err
+	}
+	go func() { done <- onThread(ends[0], 0, func() error { return f.send(ends[1]) }) }()
+	err = errors.Join(<-done, <-done)
+	if others {
+		return bytes, f.busy, err
+	}
+	return bytes, f.spent[0] + f.spent[1], err
+}
+
+// onThread runs fn on a processor, in the namespace of an end.
+func onThread(e end, processor int, fn func() error) error {
+	runtime.LockOSThread() // never unlocked: the thread, elsewhere now, ends with the goroutine
+	var cpu unix.CPUSet
+	cpu.Set(processor)
+	if err := unix.SchedSetaffinity(0, &cpu); err != nil {
+		return fmt.Errorf("stay on one processor: %w", err)
+	}
+	if err := enter(e); err != nil {
+		return err
+	}
+	return fn()
+}
+
+func enter(e end) error {
+	f, err := os.Open(e.space)
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+	if err := unix.Setns(int(f.Fd()), unix.CLONE_NEWNET); err != nil {
+		return fmt.Errorf("enter %s: %w", e.space, err)
+	}
+	return nil
+}
+
+// flowPort is where bulk listens, and flowPatience how long it waits for a packet.
+const flowPort = 7778
+
+var flowPatience = unix.NsecToTimeval(int64(5 * time.Second))
+
+func (f *flow) receive(at end, listens chan<- error, length time.Duration, bytes *int64) error {
+	l, err := unix.Socket(unix.AF_INET, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
+	if err == nil {
+		defer unix.Close(l)
+		err = errors.Join(unix.SetsockoptInt(l, unix.SOL_SOCKET, unix.SO_REUSEADDR, 1), unix.SetsockoptTimeval(l, unix.SOL_SOCKET, unix.SO_RCVTIMEO, &flowPatience),
+			unix.Bind(l, &unix.SockaddrInet4{Port: flowPort, Addr: at.addr.As4()}), unix.Listen(l, 1))
+	}
+	listens <- err
+	if err != nil {
+		return nil // it is said
+	}
+	c, _, err := unix.Accept4(l, unix.SOCK_CLOEXEC)
+	if err != nil {
+		return fmt.Errorf("wait for a connection to %s: %w", at.addr, err)
+	}
+	defer unix.Close(c)
+	defer f.phase.Store(2)
+	if err := unix.SetsockoptTimeval(c, unix.SOL_SOCKET, unix.SO_RCVTIMEO, &flowPatience); err != nil {
+		return err
+	}
+	b := make([]byte, 256<<10)
+	count := func(length time.Duration) (sum int64, err error) {
+		for begun := time.Now(); time.Since(begun) < length; {
+			n, err := unix.Read(c, b)
+			switch {
+			case err == unix.EINTR:
+			case err != nil:
+				return 0, fmt.Errorf("receive at %s: %w", at.addr, err)
+			case n == 0:
+				return 0, fmt.Errorf("receive at %s: the flow ended", at.addr)
+			}
+			sum += int64(max(n, 0))
+		}
+		return sum, nil
+	}
+	if _, err := count(settling); err != nil {
+		return err
+	}
+	f.phase.Store(1)
+	before, err := processorTime()
+	busy, unknown := busyTime()
+	if err == nil {
+		*bytes, err = count(length)
+	}
+	after, failed := processorTime()
+	f.spent[1] = after - before
+	later, gone := busyTime()
+	f.busy = later - busy
+	return errors.Join(err, unknown, failed, gone)
+}
+
+func (f *flow) send(to end) error {
+	c, err := unix.Socket(unix.AF_INET, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
+	if err != nil {
+		return err
+	}
+	defer unix.Close(c)
+	// Linux's default. Where the machine's own is BBR, how that paces would be measured.
+	if err := unix.SetsockoptString(c, unix.IPPROTO_TCP, unix.TCP_CONGESTION, "cubic"); err != nil {
+		return fmt.Errorf("use cubic: %w", err)
+	}
+	if err := errors.Join(unix.SetsockoptTimeval(c, unix.SOL_SOCKET, unix.SO_SNDTIMEO, &flowPatience), unix.Connect(c, &unix.SockaddrInet4{Port: flowPort, Addr: to.addr.As4()})); err != nil {
+		return fmt.Errorf("connect to %s: %w", to.addr, err)
+	}
+	b := make([]byte, 1<<20) // much larger than a packet of many segments: the rest of each write goes in a small one
+	var before time.Duration
+	for phase := int32(0); phase < 2; {
+		if now := f.phase.Load(); now != phase {
+			at, err := processorTime()
+			if err != nil {
+				return err
+			}
+			phase, before, f.spent[0] = now, at, at-before
+			continue
+		}
+		if _, err := unix.Write(c, b); err != nil && err != unix.EINTR && f.phase.Load() < 2 {
+			return fmt.Errorf("send to %s: %w", to.addr, err)
+		}
+	}
+	return nil
+}
+
+// idleRelease is what the processor time of idle hosts is held against where nobody names another one.
+const idleRelease = "4f32766"
+
+// calm is how long a start keeps a host busy.
+const calm = 30 * time.Second
+
+// idle measures what the plugin takes while nothing happens: on some hosts with one network, beside as many others with the
+// plugin of an earlier commit.
+func idle(ctx context.Context, o options) (err error) {
+	dir, err := os.MkdirTemp("", "isthmus-release-")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(dir)
+	progress("building the plugin of " + o.idleAgainst)
+	old, err := release.Build(ctx, o.idleAgainst, dir)
+	if err != nil {
+		return err
+	}
+	size := o.idleHosts
+	l, down, err := up(ctx, 2*size)
+	if err != nil {
+		return err
+	}
+	defer down(&err)
+	clusters := [2][]*lab.Host{l.Hosts()[:size], l.Hosts()[size:]}
+	for i, plugin := range []string{o.plugin, old} {
+		ref, err := l.PushPluginAs(ctx, plugin, fmt.Sprintf("plugin%d", i))
+		if err != nil {
+			return err
+		}
+		if err := install(ctx, clusters[i], ref); err != nil {
+			return err
+		}
+		for _, h := range clusters[i] {
+			if _, err := h.Docker(ctx, "network", "create", "-d", driver, "--ipam-driver", driver, "--subnet", "10.61.0.0/24", "app"); err != nil {
+				return err
+			}
+			if _, err := h.Docker(ctx, "run", "-d", "--network", "app", lab.Image, "sleep", "100000"); err != nil {
+				return err
+			}
+		}
+		for _, h := range clusters[i] {
+			c, err := newCaller(ctx, h)
+			if err != nil {
+				return err
+			}
+			err = c.awaitVoters(ctx, min(size, 5)) // a cluster has no more
+			c.dir.Close()
+			if err != nil {
+				return err
+			}
+		}
+	}
+	progress(fmt.Sprintf("leaving all alone for %s", calm+o.idle))
+	if err := sleep(ctx, calm); err != nil {
+		return err
+	}
+	before, err := spent(ctx, clusters)
+	if err != nil {
+		return err
+	}
+	if err := sleep(ctx, o.idle); err != nil {
+		return err
+	}
+	after, err := spent(ctx, clusters)
+	if err != nil {
+		return err
+	}
+	now, then := after[0]-before[0], after[1]-before[1]
+	share := func(t time.Duration) float64 { return 100 * t.Seconds() / o.idle.Seconds() / float64(size) }
+	fmt.Printf("\nProcessor time of %d idle hosts with one network, now / at %s: %.2f (a host takes %.2f %% of a processor, and took %.2f %%).\n",
+		size, o.idleAgainst, now.Seconds()/then.Seconds(), share(now), share(then))
+	return nil
+}
+
+func sleep(ctx context.Context, d time.Duration) error {
+	select {
+	case <-ctx.Done():
+		return ctx.Err()
+	case <-time.After(d):
+		return nil
+	}
+}
+
+// spent is the processor time that the plugins of each cluster have taken.
+func spent(ctx context.Context, clusters [2][]*lab.Host) (out [2]time.Duration, err error) {
+	for i, hosts := range clusters {
+		for _, h := range hosts {
+			t, err := pluginTime(ctx, h)
+			if err != nil {
+				return out, err
+			}
+			out[i] += t
+		}
+	}
+	return out, nil
+}
+
+// pluginTime is the processor time that the plugin of a host has taken.
+func pluginTime(ctx context.Context, h *lab.Host) (time.Duration, error) {
+	out, err := h.Exec(ctx, "sh", "-c", "cat /proc/$(pidof isthmus)/stat")
+	if err != nil {
+		return 0, err
+	}
+	var user, system int64
+	_, fields, _ := strings.Cut(out, ") ") // behind the name of the program
+	if f := strings.Fields(fields); len(f) > 12 {
+		_, err = fmt.Sscan(f[11]+" "+f[12], &user, &system)
+	} else {
+		err = fmt.Errorf("%d fields", len(f))
+	}
+	if err != nil {
+		return 0, fmt.Errorf("read the processor time of the plugin on %s: %w", h.Name, err)
+	}
+	return time.Duration(user+system) * 10 * time.Millisecond, nil // USER_HZ
 }

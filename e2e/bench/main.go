@@ -6,11 +6,13 @@
 package main
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"flag"
 	"fmt"
 	"os"
+	"os/exec"
 	"os/signal"
 	"path/filepath"
 	"runtime"
@@ -232,4 +234,171 @@ func load() (string, error) {
 	}
 	minute, _, _ := strings.Cut(string(b), " ")
 	return minute, nil
+}
+
+// inMachine runs this program with the given flags on the kernel of a Debian
+// release, in a machine that is emulated: what it prints tells nothing but
+// ratios. Programs in before run first.
+func inMachine(ctx context.Context, release, plugin string, args []string, before ...machine.Job) (err error) {
+	disk, err := machine.DiskOf(ctx, release, progress)
+	if err != nil {
+		return err
+	}
+	dir, err := os.MkdirTemp("", "isthmus-bench-")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(dir)
+	payload := filepath.Join(dir, "payload")
+	progress("building what runs in the machine")
+	for _, program := range []string{"bench", "lab/box"} {
+		cmd := exec.CommandContext(ctx, "go", "build", "-trimpath", "-ldflags", "-s -w",
+			"-o", filepath.Join(payload, filepath.Base(program)), "github.com/isthmus-net/isthmus/e2e/"+program)
+		cmd.Env = append(os.Environ(), "CGO_ENABLED=0") // the machine's C library is another
+		if out, err := cmd.CombinedOutput(); err != nil {
+			return fmt.Errorf("build %s: %w; run it inside the repository: %s", program, err, out)
+		}
+	}
+	if err := os.CopyFS(filepath.Join(payload, "plugin"), os.DirFS(plugin)); err != nil {
+		return err
+	}
+	job := machine.Job{Args: append([]string{"./bench", "-plugin", "plugin"}, args...)}
+	var out machine.Printer
+	if err := machine.Run(ctx, disk, payload, filepath.Join(dir, "console"), append(before, job), &out, progress); err != nil {
+		return err
+	}
+	if out.Status != 0 {
+		return errors.New("it failed in the machine, as printed above")
+	}
+	return nil
+}
+
+// quantile returns the value below which that part of the values is, between two
+// of them when it falls there; part is 0 to 1. There must be a value.
+func quantile(values []float64, part float64) float64 {
+	s := slices.Sorted(slices.Values(values))
+	place := part * float64(len(s)-1)
+	below := int(place)
+	above := min(below+1, len(s)-1)
+	return s[below] + (s[above]-s[below])*(place-float64(below))
+}
+
+func median(values []float64) float64 { return quantile(values, 0.5) }
+
+// spread renders the median, and in parentheses where the middle half of the
+// values is.
+func spread(values []float64, format string) string {
+	return fmt.Sprintf(format+" ("+format+"–"+format+")", median(values), quantile(values, 0.25), quantile(values, 0.75))
+}
+
+// ratios divides what two paths had in the same round: what slows both down, as
+// other work on the machine does, is not in it.
+func ratios(of, to []float64) []float64 {
+	var all []float64
+	for i := range of {
+		all = append(all, of[i]/to[i])
+	}
+	return all
+}
+
+// A ratio is a row of the table.
+type ratio struct {
+	name   string
+	of, to *path
+}
+
+// table renders what was measured as Markdown: a path by itself, if there is one, and ratios. What was not measured is left out.
+func table(plain *path, rows []ratio, streams int) string {
+	var b strings.Builder
+	var taken []int
+	for m := range measures {
+		if len(rows) == 0 || len(rows[0].of.figures[m]) > 0 {
+			taken = append(taken, m)
+		}
+	}
+	line := func(first string, cell func(measure int) string) {
+		b.WriteString("| " + first)
+		for _, m := range taken {
+			b.WriteString(" | " + cell(m))
+		}
+		b.WriteString(" |\n")
+	}
+	line("path", func(m int) string { return strings.Replace(measures[m].name, "%d", fmt.Sprint(streams), 1) })
+	b.WriteString("|" + strings.Repeat("---|", len(taken)+1) + "\n")
+	if plain != nil {
+		line(plain.name, func(m int) string {
+			return fmt.Sprintf("%.3g %s", median(plain.figures[m])*measures[m].by, measures[m].unit)
+		})
+	}
+	for _, r := range rows {
+		line(r.name, func(m int) string { return spread(r.figures(m), "%.2f") })
+	}
+	return b.String()
+}
+
+// figures are the ratios of each round.
+func (r ratio) figures(measure int) []float64 {
+	return ratios(r.of.figures[measure], r.to.figures[measure])
+}
+
+// Marks in a page, between which write puts what was measured.
+const beginMark, endMark = "<!-- measured: scripts/bench writes this -->\n", "<!-- end -->\n"
+
+// write puts a text between the marks of a page, and a chart beside it: a file of the same name that ends with .svg.
+func write(page, text, chart string) error {
+	b, err := os.ReadFile(page)
+	if err != nil {
+		return err
+	}
+	before, rest, begun := bytes.Cut(b, []byte(beginMark))
+	_, after, ended := bytes.Cut(rest, []byte(endMark))
+	if !begun || !ended {
+		return errors.New("write the table: " + page + " lacks the marks for it")
+	}
+	// Not by appending to one of the parts: all share the memory of the page.
+	all := slices.Concat(before, []byte(beginMark+text+endMark), after)
+	if err := os.WriteFile(page, all, 0o644); err != nil {
+		return err
+	}
+	return os.WriteFile(strings.TrimSuffix(page, ".md")+".svg", []byte(chart), 0o644)
+}
+
+// charted are the columns of the chart. Longer is better in the first, and worse in the others.
+var charted = []struct {
+	measure       int
+	name, reading string
+	most          float64 // at the right end
+}{{one, "TCP, 1 flow", "longer is better", 1.4}, {p50, "round trip", "shorter is better", 1.8}, {processor, "processor time of a round trip", "shorter is better", 2.3}}
+
+// chart draws a bar for each path in each column, beside a line where the plain host path is.
+func chart(rows []ratio) string {
+	const left, width, gap, height = 230, 190, 25, 22
+	var b strings.Builder
+	full := 50 + height*len(rows)
+	fmt.Fprintf(&b, `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 %d %d" font-family="sans-serif" font-size="12">`+"\n", left+len(charted)*(width+gap), full+10)
+	fmt.Fprintf(&b, `<rect width="100%%" height="100%%" fill="#fff"/>`+"\n")
+	for i, r := range rows {
+		colour := "#9aa5b1"
+		if strings.HasPrefix(r.name, "isthmus") {
+			colour = "#2f6f9f"
+		}
+		if strings.HasSuffix(r.name, "plain path") {
+			colour = "#a9c6da"
+		}
+		y := 46 + height*i
+		fmt.Fprintf(&b, `<text x="%d" y="%d" text-anchor="end">%s</text>`+"\n", left-8, y+12, r.name)
+		for n, c := range charted {
+			x, ratio := left+n*(width+gap), median(r.figures(c.measure))
+			long := min(ratio/c.most, 1) * width
+			fmt.Fprintf(&b, `<rect x="%d" y="%d" width="%.0f" height="%d" fill="%s"/><text x="%.0f" y="%d" font-size="10">%.2f</text>`+"\n",
+				x, y, long, height-6, colour, float64(x)+min(long+4, width-20), y+12, ratio)
+		}
+	}
+	for n, c := range charted {
+		x := left + n*(width+gap)
+		fmt.Fprintf(&b, `<text x="%d" y="16" font-weight="bold">%s</text><text x="%d" y="32" fill="#555">%s</text><path d="M%.1f 38V%d" stroke="#c33" stroke-dasharray="3"/>`+"\n",
+			x, c.name, x, c.reading, float64(x)+width/c.most, full)
+	}
+	b.WriteString("</svg>\n")
+	return b.String()
 }

@@ -2,9 +2,12 @@ package main
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
+	"net/netip"
 	"regexp"
 	"strings"
+	"time"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
@@ -139,6 +142,177 @@ func install(ctx context.Context, hosts []*lab.Host, ref string) error {
 	for _, h := range hosts {
 		if err := h.InstallPlugin(ctx, ref, "JOIN="+strings.Join(names, ","), "CLUSTER_KEY=only for the benchmark"); err != nil {
 			return err
+		}
+	}
+	return nil
+}
+
+// A path is one way from one host to another, and what was measured of it, one
+// figure a round.
+type path struct {
+	name    string
+	ends    [2]end // the one that asks, and the one that serves
+	asks    *lab.Host
+	sandbox string // whose network the one that asks is in; empty: the host's
+	figures [len(measures)][]float64
+}
+
+// measures are the columns of the table, with the unit of the plain path's figures, and what makes one of them.
+var measures = [...]struct {
+	name, unit string
+	by         float64
+}{
+	one:         {"TCP, 1 flow", "Gbit/s", 1e-3},
+	several:     {"TCP, %d flows", "Gbit/s", 1e-3},
+	packetRate:  {"small packets", "k/s", 1e-3},
+	p50:         {"round trip p50", "µs", 1},
+	p99:         {"round trip p99", "µs", 1},
+	connectRate: {"new connections", "k/s", 1e-3},
+	processor:   {"processor time, round trip", "µs", 1},
+	gigabyte:    {"processor time, GB", "ms", 1},
+}
+
+const (
+	one = iota
+	several
+	packetRate
+	p50
+	p99
+	connectRate
+	processor
+	gigabyte
+)
+
+// batchesPerRound are those of costs, at about 20 ms each.
+const batchesPerRound = 20
+
+// hostPath is from the second host to the first, without any container.
+func hostPath(ctx context.Context, hosts []*lab.Host) (*path, error) {
+	if err := hosts[0].Command(ctx, "box", "serve").Start(); err != nil {
+		return nil, err
+	}
+	p := &path{name: plainName, asks: hosts[1]}
+	for i, h := range []*lab.Host{hosts[1], hosts[0]} {
+		p.ends[i] = end{h.Path("/proc/1/ns/net"), h.IP()}
+	}
+	return p, nil
+}
+
+const plainName = "plain host path"
+
+// containerPath is from the second host to the first, with a container at both ends, on a
+// network that both have.
+func containerPath(ctx context.Context, hosts []*lab.Host, name, network string) (*path, error) {
+	progress("starting containers of " + name)
+	p := &path{name: name, asks: hosts[1]}
+	for i, h := range []*lab.Host{hosts[1], hosts[0]} {
+		id, err := h.Docker(ctx, "run", "-d", "--network", network, lab.Image, "box", "serve")
+		if err != nil {
+			return nil, err
+		}
+		out, err := h.Docker(ctx, "inspect", "-f", "{{.NetworkSettings.SandboxKey}} {{(index .NetworkSettings.Networks \""+network+"\").IPAddress}}", id)
+		if err != nil {
+			return nil, err
+		}
+		sandbox, addr, _ := strings.Cut(out, " ")
+		// Seen from here, the host's symbolic link /var/run would lead to this machine's /run.
+		p.ends[i].space = h.Path(strings.TrimPrefix(sandbox, "/var"))
+		if p.ends[i].addr, err = netip.ParseAddr(addr); err != nil {
+			return nil, fmt.Errorf("find %s of %s on %s: %w", id, network, h.Name, err)
+		}
+		if i == 0 {
+			p.sandbox = sandbox
+		}
+	}
+	return p, nil
+}
+
+// ask runs a measurement of box at the path's asking end. In a container it is
+// entered without the engine, which would take longer than a measurement does.
+func (p *path) ask(ctx context.Context, into any, args ...string) error {
+	args = append(append([]string{"box"}, args...), p.ends[1].addr.String())
+	if p.sandbox != "" {
+		args = append([]string{"nsenter", "--net=" + p.sandbox}, args...)
+	}
+	out, err := p.asks.Exec(ctx, args...)
+	if err == nil {
+		err = json.Unmarshal([]byte(out), into)
+	}
+	if err != nil {
+		return fmt.Errorf("measure %s by %v: %w", p.name, args, err)
+	}
+	return nil
+}
+
+func (p *path) note(measure int, figure float64) {
+	p.figures[measure] = append(p.figures[measure], figure)
+}
+
+func (p *path) throughput(ctx context.Context, streams int, length time.Duration) error {
+	var got struct{ MbitPerSecond float64 }
+	err := p.ask(ctx, &got, "throughput", "--streams", fmt.Sprint(streams), "--for", length.String())
+	p.note(several, got.MbitPerSecond)
+	return err
+}
+
+func (p *path) oneFlow(length time.Duration, others bool) error {
+	bytes, spent, err := bulk(p.ends, length, others)
+	if err != nil {
+		return fmt.Errorf("measure one flow by %s: %w", p.name, err)
+	}
+	p.note(one, float64(bytes)*8/1e6/length.Seconds())
+	p.note(gigabyte, spent.Seconds()*1000/(float64(bytes)/1e9))
+	return nil
+}
+
+func (p *path) rate(ctx context.Context, measure int, what string, length time.Duration) error {
+	var got struct{ PerSecond float64 }
+	err := p.ask(ctx, &got, what, "--for", length.String())
+	p.note(measure, got.PerSecond)
+	return err
+}
+
+func (p *path) roundTrips(ctx context.Context, length time.Duration) error {
+	var got struct{ P50Micros, P99Micros float64 }
+	err := p.ask(ctx, &got, "rr", "--for", length.String())
+	p.note(p50, got.P50Micros)
+	p.note(p99, got.P99Micros)
+	return err
+}
+
+// measure takes rounds: in each, one measurement of all paths, then the next, so
+// that what is compared is close in time.
+func measure(ctx context.Context, o options, paths []*path) error {
+	others := o.paths == "encrypted" // threads do the encryption that neither send nor receive
+	for round := range o.rounds {
+		progress(fmt.Sprintf("round %d of %d", round+1, o.rounds))
+		for _, step := range []func(p *path) error{
+			func(p *path) error { return p.oneFlow(o.length, others) },
+			func(p *path) error { return p.throughput(ctx, o.streams, o.length) },
+			func(p *path) error { return p.roundTrips(ctx, o.length) },
+			func(p *path) error { return p.rate(ctx, packetRate, "datagrams", o.length) },
+			func(p *path) error { return p.rate(ctx, connectRate, "connections", o.length) },
+		} {
+			for i := range paths {
+				// Each round begins with another path, so that none profits from its place.
+				if err := step(paths[(i+round)%len(paths)]); err != nil {
+					return err
+				}
+			}
+		}
+		if others {
+			continue // costs sees one thread alone
+		}
+		var ends [][2]end
+		for _, p := range paths {
+			ends = append(ends, p.ends)
+		}
+		spent, err := costs(ends, batchesPerRound)
+		if err != nil {
+			return err
+		}
+		for i, p := range paths {
+			p.note(processor, spent[i])
 		}
 	}
 	return nil
