@@ -6,13 +6,16 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"net/http"
 	"net/netip"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
+	"time"
 )
 
 // Host is one Docker host of a lab.
@@ -167,4 +170,217 @@ func (h *Host) Reboot(ctx context.Context) error {
 		return err
 	}
 	return h.StartEngine(ctx)
+}
+
+const (
+	engineLog  = "/var/log/dockerd.log"
+	enginePID  = "/run/docker.pid"
+	startLimit = 3 * time.Minute // an engine that clears up after a crash, on a busy machine, needs its time
+	stopLimit  = 60 * time.Second
+	lastWords  = 60 // lines of a log
+)
+
+// again is in the last words of engines that systemd would start again.
+var again = []string{
+	// It gave its containerd 15 s, which is not enough on an emulated machine, and a busy one.
+	"timeout waiting for containerd to start",
+	// It gave a network plugin less than two, and crashed when it had none (moby, pull request 51488).
+	"drivers/remote.(*driver).getCapabilities",
+}
+
+// StartEngine starts the host's engine and waits until it answers. An engine
+// that runs is left alone.
+func (h *Host) StartEngine(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, startLimit)
+	defer cancel()
+	if h.systemd {
+		return h.startEngineService(ctx)
+	}
+	for {
+		pid, err := h.enginePID()
+		if err != nil {
+			if pid, err = h.start(ctx, engineLog, "dockerd"); err != nil {
+				return fmt.Errorf("start engine of %s: %w", h.Name, err)
+			}
+		}
+		err = h.awaitEngine(ctx, pid)
+		said := tail(h.Logs(), lastWords)
+		if err == nil || ctx.Err() != nil || !slices.ContainsFunc(again, func(words string) bool { return strings.Contains(said, words) }) {
+			return err
+		}
+	}
+}
+
+// StartEngineAsync starts the host's engine without waiting for its answer.
+func (h *Host) StartEngineAsync(ctx context.Context) error {
+	if _, err := h.start(ctx, engineLog, "dockerd"); err != nil {
+		return fmt.Errorf("start engine of %s: %w", h.Name, err)
+	}
+	return nil
+}
+
+func (h *Host) awaitEngine(ctx context.Context, pid int) error {
+	return await(ctx, "start engine of "+h.Name, func() (bool, error) {
+		if !h.running(pid) {
+			return false, fmt.Errorf("it ended:\n%s", tail(h.Logs(), 20))
+		}
+		return h.answers(ctx), nil
+	})
+}
+
+func (h *Host) answers(ctx context.Context) bool {
+	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
+	defer cancel()
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://docker/_ping", nil)
+	if err != nil {
+		return false
+	}
+	resp, err := h.Client().Do(req)
+	if err != nil {
+		return false
+	}
+	io.Copy(io.Discard, resp.Body)
+	resp.Body.Close()
+	return resp.StatusCode == http.StatusOK
+}
+
+// enginePID finds the running engine, in terms of the host's processes.
+func (h *Host) enginePID() (int, error) {
+	b, err := os.ReadFile(h.Path(enginePID))
+	if err != nil {
+		return 0, fmt.Errorf("find engine of %s: %w", h.Name, err)
+	}
+	pid, err := strconv.Atoi(strings.TrimSpace(string(b)))
+	if err != nil {
+		return 0, fmt.Errorf("find engine of %s: %w", h.Name, err)
+	}
+	name, err := os.ReadFile(h.Path(fmt.Sprintf("/proc/%d/comm", pid)))
+	if err != nil || !strings.HasPrefix(string(name), "dockerd") {
+		return 0, fmt.Errorf("find engine of %s: it is not running", h.Name)
+	}
+	return pid, nil
+}
+
+// StopEngine ends the engine in good order, containers and plugins first.
+func (h *Host) StopEngine(ctx context.Context) error { return h.endEngine(ctx, "TERM") }
+
+// KillEngine ends the engine at once; containers and plugins run on.
+func (h *Host) KillEngine(ctx context.Context) error { return h.endEngine(ctx, "KILL") }
+
+func (h *Host) endEngine(ctx context.Context, signal string) error {
+	ctx, cancel := context.WithTimeout(ctx, stopLimit)
+	defer cancel()
+	pid, err := h.enginePID()
+	if err != nil {
+		return err
+	}
+	if _, err := h.Exec(ctx, "kill", "-"+signal, strconv.Itoa(pid)); err != nil {
+		return err
+	}
+	return await(ctx, "end engine of "+h.Name, func() (bool, error) { return !h.running(pid), nil })
+}
+
+// Logs returns all that the host's engine ever logged; plugins log there too.
+func (h *Host) Logs() string {
+	if h.systemd {
+		return h.journal()
+	}
+	b, err := os.ReadFile(h.disk(engineLog))
+	if err != nil {
+		return err.Error()
+	}
+	return string(b)
+}
+
+// tail returns the last n lines of a text.
+func tail(text string, n int) string {
+	lines := strings.Split(strings.TrimRight(text, "\n"), "\n")
+	return strings.Join(lines[max(0, len(lines)-n):], "\n")
+}
+
+// onlineUnit holds back what needs the network until the host is plugged in, as a machine's network manager does.
+const onlineUnit = `[Unit]
+Before=network-online.target
+[Service]
+Type=oneshot
+ExecStart=/bin/sh -c 'until ip -4 route show default | grep -q . || ip -6 route show default | grep -q .; do sleep 0.1; done'
+`
+
+// installSystemd writes what a host with systemd has beyond Debian's packages.
+func (h *Host) installSystemd() error {
+	const unit = "/etc/systemd/system/lab-online.service"
+	if err := h.WriteFile(unit, onlineUnit, 0o644); err != nil {
+		return err
+	}
+	wants := h.disk("/etc/systemd/system/network-online.target.wants")
+	if err := os.MkdirAll(wants, 0o755); err != nil {
+		return err
+	}
+	return os.Symlink(unit, filepath.Join(wants, "lab-online.service"))
+}
+
+// startEngineService waits for systemd, and for the engine that it starts.
+func (h *Host) startEngineService(ctx context.Context) error {
+	err := await(ctx, "boot "+h.Name, func() (bool, error) {
+		_, err := os.Stat(h.Path("/run/systemd/private")) // where systemctl asks
+		return err == nil, nil
+	})
+	if err != nil {
+		return err
+	}
+	if _, err := h.Exec(ctx, "systemctl", "start", "docker"); err != nil {
+		return fmt.Errorf("%w:\n%s", err, tail(h.Logs(), 20))
+	}
+	return await(ctx, "start engine of "+h.Name, func() (bool, error) { return h.answers(ctx), nil })
+}
+
+// journal is what the services of a host with systemd logged since it booted.
+func (h *Host) journal() string {
+	out, err := h.Exec(context.Background(), "journalctl", "--no-pager", "-b")
+	if err != nil {
+		return err.Error()
+	}
+	return out
+}
+
+// Compose runs docker-compose for a project of a file of the machine, which is
+// copied to the host: h.Compose(ctx, "examples/a.yml", "shop", "up", "-d").
+func (h *Host) Compose(ctx context.Context, file, project string, args ...string) (string, error) {
+	content, err := os.ReadFile(file)
+	if err != nil {
+		return "", fmt.Errorf("run compose on %s: %w", h.Name, err)
+	}
+	copied := filepath.Join("/srv", project, filepath.Base(file))
+	if err := h.WriteFile(copied, string(content), 0o644); err != nil {
+		return "", err
+	}
+	return h.Exec(ctx, append([]string{"docker-compose", "-f", copied, "-p", project}, args...)...)
+}
+
+// Swarm joins all engines into one Swarm, host1 being the manager.
+func (l *Lab) Swarm(ctx context.Context) error {
+	manager := l.Host(1)
+	if _, err := manager.Docker(ctx, "swarm", "init", "--advertise-addr", manager.IP().String()); err != nil {
+		return err
+	}
+	token, err := manager.Docker(ctx, "swarm", "join-token", "-q", "worker")
+	if err != nil {
+		return err
+	}
+	for _, h := range l.hosts[1:] {
+		if _, err := h.Docker(ctx, "swarm", "join", "--advertise-addr", h.IP().String(), "--token", token, manager.IP().String()+":2377"); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// LeaveSwarm undoes Swarm.
+func (l *Lab) LeaveSwarm(ctx context.Context) error {
+	for i := len(l.hosts); i >= 1; i-- {
+		if _, err := l.Host(i).Docker(ctx, "swarm", "leave", "--force"); err != nil {
+			return err
+		}
+	}
+	return nil
 }

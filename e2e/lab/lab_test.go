@@ -3,7 +3,13 @@
 package lab_test
 
 import (
+	"bufio"
 	"context"
+	"io"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -120,5 +126,307 @@ func testSnapshot(t *testing.T, l *lab.Lab) {
 		if d := lab.Difference(before, take()); d != "" {
 			t.Errorf("after %q the snapshot still differs:\n%s", c.undo, d)
 		}
+	}
+}
+
+// TestOwner ends a process that made a lab, in the ways that leave it no time
+// to clean up, and sees that the lab is gone, and swept by the next.
+func TestOwner(t *testing.T) {
+	if id := os.Getenv("LAB_TEST_OWN"); id != "" {
+		l := lab.New(t, lab.Config{ID: id, Hosts: 1})
+		os.Stdout.WriteString("owned\n" + strings.Join(namespaces(t, l), "\n") + "\n\n")
+		<-t.Context().Done()
+	}
+	for _, c := range []struct {
+		id     string
+		signal os.Signal
+	}{{"owner-killed", os.Kill}, {"owner-interrupted", os.Interrupt}} {
+		t.Run(c.id, func(t *testing.T) {
+			cmd := exec.Command("/proc/self/exe", "-test.run=^TestOwner$", "-test.v")
+			cmd.Env = append(os.Environ(), "LAB_TEST_OWN="+c.id)
+			stdout, err := cmd.StdoutPipe()
+			if err != nil {
+				t.Fatal(err)
+			}
+			if err := cmd.Start(); err != nil {
+				t.Fatal(err)
+			}
+			made := trace{ids: []string{c.id}}
+			owned := false
+			lines := bufio.NewScanner(stdout)
+			for lines.Scan() && !(owned && lines.Text() == "") {
+				if owned {
+					made.namespaces = append(made.namespaces, lines.Text())
+				}
+				owned = owned || lines.Text() == "owned"
+			}
+			if len(made.namespaces) == 0 {
+				t.Fatal("the owner made no lab")
+			}
+			cmd.Process.Signal(c.signal)
+			go io.Copy(io.Discard, stdout)
+			if cmd.Wait() == nil {
+				t.Error("the owner ended well")
+			}
+			within(t, 10*time.Second, "namespaces are gone", func() bool { return len(made.left(t)) == 0 })
+			if c.signal == os.Kill {
+				if _, err := lab.Sweep(t.Context()); err != nil {
+					t.Fatal(err)
+				}
+			}
+			made.gone(t)
+		})
+	}
+}
+
+// TestTwoLabs has two labs at once, with the same addresses.
+func TestTwoLabs(t *testing.T) {
+	ctx := t.Context()
+	a, b := lab.New(t, lab.Config{Hosts: 1}), lab.New(t, lab.Config{Hosts: 2})
+	if a.ID() == b.ID() {
+		t.Fatalf("both labs are %q", a.ID())
+	}
+	if reaches(ctx, a.Host(1), "10.99.0.2") || !reaches(ctx, b.Host(1), "10.99.0.2") {
+		t.Error("a host is reached from the other lab, or not from its own")
+	}
+	if _, err := lab.Up(ctx, lab.Config{ID: a.ID(), Hosts: 1}); err == nil || !strings.Contains(err.Error(), "is up already") {
+		t.Errorf("making a lab of the same name again said: %v", err)
+	}
+	if swept, err := lab.Sweep(ctx); err != nil || slices.Contains(swept, a.ID()) || slices.Contains(swept, b.ID()) {
+		t.Errorf("swept %q, %v: labs that are up", swept, err)
+	}
+	if err := b.Down(); err != nil {
+		t.Fatal(err)
+	}
+	lab.Must(t)(a.Host(1).Docker(ctx, "ps"))
+}
+
+// trace is what was seen of labs while they were up.
+type trace struct{ ids, namespaces []string }
+
+func (r *trace) note(t *testing.T, l *lab.Lab) {
+	t.Helper()
+	r.ids = append(r.ids, l.ID())
+	r.namespaces = append(r.namespaces, namespaces(t, l)...)
+}
+
+// namespaces lists those of all hosts, containers included, by inode.
+func namespaces(t *testing.T, l *lab.Lab) []string {
+	t.Helper()
+	var list []string
+	for _, h := range l.Hosts() {
+		out := lab.Must(t)(h.Exec(t.Context(), "lsns", "-n", "-o", "NS"))
+		list = append(list, strings.Fields(out)...)
+	}
+	shared := machineNamespaces(t)
+	return slices.DeleteFunc(list, func(ns string) bool { return slices.Contains(shared, ns) })
+}
+
+// machineNamespaces are those that hosts may share with the machine.
+func machineNamespaces(t *testing.T) []string {
+	t.Helper()
+	var list []string
+	links, _ := filepath.Glob("/proc/self/ns/*")
+	for _, link := range links {
+		if name, err := os.Readlink(link); err == nil {
+			_, inode, _ := strings.Cut(strings.Trim(name, "]"), "[")
+			list = append(list, inode)
+		}
+	}
+	return list
+}
+
+// left lists namespaces that exist still.
+func (r *trace) left(t *testing.T) []string {
+	t.Helper()
+	out, err := exec.Command("lsns", "-n", "-o", "NS").Output()
+	if err != nil {
+		t.Fatal(err)
+	}
+	now := strings.Fields(string(out))
+	return slices.DeleteFunc(slices.Clone(r.namespaces), func(ns string) bool { return !slices.Contains(now, ns) })
+}
+
+// gone fails the test when anything of the labs is left.
+func (r *trace) gone(t *testing.T) {
+	t.Helper()
+	if len(r.namespaces) < 5 {
+		t.Fatalf("saw only the namespaces %q of a lab", r.namespaces)
+	}
+	if left := r.left(t); len(left) > 0 {
+		t.Errorf("namespaces are left: %q", left)
+	}
+	mounts, err := os.ReadFile("/proc/self/mountinfo")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, id := range r.ids {
+		for _, pattern := range []string{"/run/isthmus-lab/", "/var/tmp/isthmus-lab/", "/sys/fs/cgroup/isthmus-lab-", "/sys/fs/cgroup/*/isthmus-lab-"} {
+			if found, _ := filepath.Glob(pattern + id); len(found) > 0 {
+				t.Errorf("left behind: %q", found)
+			}
+		}
+		if strings.Contains(string(mounts), id) {
+			t.Errorf("a mount of lab %s is left on the machine", id)
+		}
+	}
+}
+
+func testEngine(t *testing.T, l *lab.Lab) {
+	ctx, must, h := t.Context(), lab.Must(t), l.Host(1)
+	if got := must(h.Docker(ctx, "run", "--rm", lab.Image, "echo", "hello")); got != "hello" {
+		t.Errorf("the container said %q", got)
+	}
+	must(h.Docker(ctx, "run", "-d", "--stop-signal", "KILL", "--name", "long", lab.Image, "sleep", "1000"))
+	if err := h.KillEngine(ctx); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := h.Docker(ctx, "ps"); err == nil {
+		t.Error("a killed engine answers")
+	}
+	must(h.Exec(ctx, "pgrep", "-f", "sleep 1000"))
+	for range 2 { // the second time it runs already
+		if err := h.StartEngine(ctx); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if err := h.StopEngine(ctx); err != nil {
+		t.Fatal(err)
+	}
+	if err := h.StartEngine(ctx); err != nil {
+		t.Fatal(err)
+	}
+	must(h.Docker(ctx, "rm", "-f", "long"))
+	if !strings.Contains(h.Logs(), "API listen on") {
+		t.Error("the engine's log is missing")
+	}
+}
+
+func testReboot(t *testing.T, l *lab.Lab) {
+	ctx, must, h := t.Context(), lab.Must(t), l.Host(2)
+	identity := must(h.Exec(ctx, "cat", "/etc/machine-id", "/sys/class/net/eth0/address"))
+	must(h.Docker(ctx, "run", "-d", "--restart=always", "--name", "always", lab.Image, "sleep", "1000"))
+	must(h.Exec(ctx, "sh", "-c", "echo kept >/var/lib/kept; echo lost >/run/lost; ip link add left type bridge"))
+	if err := h.Boot(ctx); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := h.Docker(ctx, "ps"); err == nil {
+		t.Error("Boot started the engine")
+	}
+	if got := must(h.Exec(ctx, "cat", "/etc/machine-id", "/sys/class/net/eth0/address")); got != identity {
+		t.Errorf("the host was\n%s\nand is\n%s", identity, got)
+	}
+	must(h.Exec(ctx, "grep", "-q", "kept", "/var/lib/kept"))
+	for _, gone := range []string{"/run/lost", "/sys/class/net/left", "/sys/class/net/docker0"} {
+		if _, err := h.Exec(ctx, "test", "-e", gone); err == nil {
+			t.Errorf("%s outlived the reboot", gone)
+		}
+	}
+	if !reaches(ctx, l.Host(1), "host2") {
+		t.Error("host2 is not reached after its reboot")
+	}
+	if err := h.StartEngine(ctx); err != nil {
+		t.Fatal(err)
+	}
+	if got := must(h.Docker(ctx, "ps", "--format", "{{.Names}}")); got != "always" {
+		t.Errorf("after the reboot these run: %q", got)
+	}
+	if err := h.Reboot(ctx); err != nil {
+		t.Fatal(err)
+	}
+	must(h.Docker(ctx, "rm", "-f", "always"))
+}
+
+// testPlugin installs a managed plugin from the registry on every host: a volume
+// plugin, which needs nothing of the engine, but on the host's network and with
+// the sandboxes' directory mounted as a network plugin has it.
+func testPlugin(t *testing.T, l *lab.Lab) {
+	ctx, must := t.Context(), lab.Must(t)
+	dir := t.TempDir()
+	for _, sub := range []string{"rootfs/run/docker/plugins", "rootfs/var/run/docker"} {
+		if err := os.MkdirAll(filepath.Join(dir, sub), 0o755); err != nil {
+			t.Fatal(err)
+		}
+	}
+	tool, err := os.ReadFile(l.Host(1).Path("/usr/local/bin/box"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	config := `{
+		"description": "answers on the host's network", "entrypoint": ["/box", "serve", "--socket", "/run/docker/plugins/box.sock"],
+		"interface": {"types": ["docker.volumedriver/1.0"], "socket": "box.sock"},
+		"network": {"type": "host"},
+		"env": [{"name": "WHO", "value": "nobody", "settable": ["value"]}],
+		"mounts": [{"name": "sandboxes", "type": "bind", "source": "/var/run/docker", "destination": "/var/run/docker", "options": ["rbind", "rslave"]}],
+		"linux": {"capabilities": ["CAP_NET_ADMIN", "CAP_SYS_ADMIN"]}
+	}`
+	for name, content := range map[string][]byte{"config.json": []byte(config), "rootfs/box": tool} {
+		if err := os.WriteFile(filepath.Join(dir, name), content, 0o755); err != nil {
+			t.Fatal(err)
+		}
+	}
+	ref, err := l.PushPlugin(ctx, dir)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, h := range l.Hosts() {
+		if err := h.InstallPlugin(ctx, ref, "WHO="+h.Name); err != nil {
+			t.Fatal(err)
+		}
+		if got := must(h.Docker(ctx, "plugin", "inspect", "-f", "{{.Enabled}} {{.Settings.Env}}", "isthmus")); got != "true [WHO="+h.Name+"]" {
+			t.Errorf("the plugin of %s is %s", h.Name, got)
+		}
+		must(h.Exec(ctx, "box", "tcp", h.IP().String())) // it is on the host's network
+		must(h.Docker(ctx, "run", "-d", "--name", "sandbox", lab.Image, "sleep", "1000"))
+		key := must(h.Docker(ctx, "inspect", "-f", "{{.NetworkSettings.SandboxKey}}", "sandbox"))
+		pid := must(h.Exec(ctx, "pgrep", "-f", "^/box serve"))
+		within(t, 5*time.Second, "the plugin sees a new sandbox as one", func() bool {
+			kind, err := h.Exec(ctx, "stat", "-f", "-c", "%T", "/proc/"+pid+"/root"+key)
+			return err == nil && kind == "nsfs"
+		})
+		must(h.Docker(ctx, "rm", "-f", "sandbox"))
+		must(h.Docker(ctx, "plugin", "rm", "-f", "isthmus"))
+	}
+}
+
+func testCompose(t *testing.T, l *lab.Lab) {
+	ctx, must, h := t.Context(), lab.Must(t), l.Host(1)
+	file := t.TempDir() + "/pair.yml"
+	content := `
+services:
+  server:
+    image: lab/box
+    command: box serve
+  client:
+    image: lab/box
+    command: sleep 1000
+networks:
+  default:
+    ipam: {config: [{subnet: 10.77.0.0/24}]}
+`
+	if err := os.WriteFile(file, []byte(content), 0o644); err != nil {
+		t.Fatal(err)
+	}
+	for range 2 {
+		must(h.Compose(ctx, file, "pair", "up", "-d"))
+		must(h.Compose(ctx, file, "pair", "exec", "-T", "client", "box", "tcp", "server"))
+		must(h.Compose(ctx, file, "pair", "down", "-t", "0"))
+	}
+}
+
+func testSwarm(t *testing.T, l *lab.Lab) {
+	ctx, must := t.Context(), lab.Must(t)
+	if err := l.Swarm(ctx); err != nil {
+		t.Fatal(err)
+	}
+	must(l.Host(1).Docker(ctx, "network", "create", "-d", "overlay", "--attachable", "base"))
+	must(l.Host(2).Docker(ctx, "run", "-d", "--name", "server", "--network", "base", lab.Image, "box", "serve"))
+	within(t, 20*time.Second, "overlay carries traffic", func() bool {
+		_, err := l.Host(1).Docker(ctx, "run", "--rm", "--network", "base", lab.Image, "box", "tcp", "server")
+		return err == nil
+	})
+	must(l.Host(2).Docker(ctx, "rm", "-f", "server"))
+	if err := l.LeaveSwarm(ctx); err != nil {
+		t.Fatal(err)
 	}
 }
