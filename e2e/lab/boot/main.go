@@ -2,11 +2,15 @@ package boot
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"os"
+	"os/exec"
 	"os/signal"
+	"path/filepath"
 	"runtime"
+	"strings"
 	"syscall"
 
 	"golang.org/x/sys/unix"
@@ -98,4 +102,189 @@ func bootHost() error {
 		}
 	}
 	return nil
+}
+
+// Config describes one host to its first process. All paths are the machine's.
+type Config struct {
+	Name     string            `json:"name"`
+	Lower    string            `json:"lower"` // the read-only tree below the host's disk, "/" or a chroot tree
+	Disk     string            `json:"disk"`  // what the host wrote, kept over a reboot
+	Work     string            `json:"work"`  // scratch of overlayfs, on the file system of Disk
+	Root     string            `json:"root"`  // an empty directory to mount the whole on
+	Binds    map[string]string `json:"binds"` // directory on the host -> directory on the machine
+	Detached bool              `json:"detached"`
+	Systemd  bool              `json:"systemd"` // systemd follows as the first process, and has the services of Lower
+}
+
+// Tool is where a host finds this program.
+const Tool = "/usr/local/bin/box"
+
+const (
+	stageCgroup = "boot-cgroup"
+	stageHost   = "boot-host"
+	stageEnter  = "enter"
+	stageKeep   = "keep"
+	ready       = "ready\n"
+)
+
+// Process is the first process of a host.
+type Process struct {
+	*exec.Cmd
+	owner io.Closer
+}
+
+// Start boots a host: tool is the path of the program that calls [Main], cgroup
+// the host's path below every cgroup mount, console the file that gets what the
+// host says later. It returns when the host is ready for commands, or why not.
+// Process.Wait must be called.
+func Start(tool, cgroup string, console *os.File, c Config) (*Process, error) {
+	cmd := exec.Command(tool, stageCgroup, cgroup)
+	cmd.Env = Environ()
+	cmd.Stderr = console
+	cmd.SysProcAttr = &syscall.SysProcAttr{
+		Setsid: true,
+		Cloneflags: syscall.CLONE_NEWPID | syscall.CLONE_NEWNS | syscall.CLONE_NEWNET |
+			syscall.CLONE_NEWUTS | syscall.CLONE_NEWIPC,
+	}
+	in, err := cmd.StdinPipe()
+	if err != nil {
+		return nil, fmt.Errorf("boot %s: %w", c.Name, err)
+	}
+	said, say, err := os.Pipe()
+	if err != nil {
+		return nil, fmt.Errorf("boot %s: %w", c.Name, err)
+	}
+	defer said.Close()
+	cmd.Stdout = say
+	err = cmd.Start()
+	say.Close()
+	if err != nil {
+		return nil, fmt.Errorf("boot %s: %w", c.Name, err)
+	}
+	p := &Process{Cmd: cmd, owner: in}
+	if err := json.NewEncoder(in).Encode(c); err != nil {
+		p.stop()
+		return nil, fmt.Errorf("boot %s: %w", c.Name, err)
+	}
+	answer, err := io.ReadAll(said)
+	if err == nil && string(answer) == ready {
+		return p, nil
+	}
+	p.stop()
+	if err == nil {
+		err = fmt.Errorf("%s", strings.TrimSpace(string(answer)))
+	}
+	return nil, fmt.Errorf("boot %s: %w", c.Name, err)
+}
+
+func (p *Process) stop() {
+	p.Process.Kill()
+	p.Wait()
+}
+
+// Wait waits for the end of the host, and releases what was held for it.
+func (p *Process) Wait() error {
+	err := p.Cmd.Wait()
+	p.owner.Close()
+	return err
+}
+
+// Environ is the environment of every process of a host. Debian's own
+// directories come first: a machine may carry other programs of the same names.
+func Environ() []string {
+	return []string{"PATH=/usr/sbin:/usr/bin:/sbin:/bin:/usr/local/sbin:/usr/local/bin", "HOME=/root", "LANG=C.UTF-8", "TERM=dumb"}
+}
+
+func lookPath(name string) (string, error) {
+	program, err := exec.LookPath(name)
+	if err != nil {
+		return "", fmt.Errorf("run %s: %w", name, err)
+	}
+	return program, nil
+}
+
+// background starts a command that outlives this process, as a child of the
+// host's first process, with its output appended to file.
+func background(file string, args []string) error {
+	program, err := lookPath(args[0])
+	if err != nil {
+		return err
+	}
+	if err := os.MkdirAll(filepath.Dir(file), 0o755); err != nil {
+		return err
+	}
+	log, err := os.OpenFile(file, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
+	if err != nil {
+		return err
+	}
+	cmd := exec.Command(program, args[1:]...)
+	cmd.Stdout, cmd.Stderr = log, log
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
+	if err := cmd.Start(); err != nil {
+		return fmt.Errorf("start %s: %w", program, err)
+	}
+	fmt.Println(cmd.Process.Pid)
+	os.Exit(0)
+	return nil
+}
+
+// runSystemd has systemd take the place of this process, as in a container: it leaves the machine's clock, modules and
+// consoles alone then.
+func runSystemd(c Config) error {
+	if !c.Detached {
+		keeper := exec.Command("/proc/self/exe", stageKeep)
+		keeper.Stdin = os.Stdin
+		if err := keeper.Start(); err != nil {
+			return fmt.Errorf("watch the owner: %w", err)
+		}
+	}
+	for _, capability := range []uintptr{unix.CAP_SYS_TIME, unix.CAP_AUDIT_CONTROL, unix.CAP_AUDIT_READ} {
+		if err := unix.Prctl(unix.PR_CAPBSET_DROP, capability, 0, 0, 0); err != nil {
+			return fmt.Errorf("drop capability %d: %w", capability, err)
+		}
+	}
+	null, err := os.OpenFile("/dev/null", os.O_RDWR, 0)
+	if err != nil {
+		return err
+	}
+	if _, err := os.Stdout.WriteString(ready); err != nil {
+		return err
+	}
+	for _, fd := range []int{0, 1} {
+		if err := unix.Dup3(int(null.Fd()), fd, 0); err != nil {
+			return err
+		}
+	}
+	return syscall.Exec("/sbin/init", []string{"/sbin/init"}, append(Environ(), "container=lab"))
+}
+
+// keep ends the host when its owner has ended. In a pid namespace, powering off does that.
+func keep() error {
+	io.Copy(io.Discard, os.Stdin)
+	return unix.Reboot(unix.LINUX_REBOOT_CMD_POWER_OFF)
+}
+
+// systemd makes what that expects of a container: its own devices, sysctls of its network alone, and cgroup2 without the
+// older hierarchies beside it.
+func (m *mounter) systemd() {
+	m.mount("/proc/sys", "/proc/sys", "", unix.MS_BIND, "")
+	m.mount("", "/proc/sys", "", unix.MS_BIND|unix.MS_REMOUNT|unix.MS_RDONLY, "")
+	m.mount("/proc/sys/net", "/proc/sys/net", "", unix.MS_BIND, "")
+	m.mount("", "/proc/sys/net", "", unix.MS_BIND|unix.MS_REMOUNT, "")
+
+	m.mount("tmpfs", "/dev", "tmpfs", unix.MS_NOSUID, "mode=755")
+	for name, minor := range map[string]uint32{"null": 3, "zero": 5, "full": 7, "random": 8, "urandom": 9} {
+		if m.err == nil {
+			m.err = errors.Join(unix.Mknod("/dev/"+name, unix.S_IFCHR, int(unix.Mkdev(1, minor))), os.Chmod("/dev/"+name, 0o666))
+		}
+	}
+	m.mount("devpts", "/dev/pts", "devpts", 0, "newinstance,ptmxmode=0666,mode=620,gid=5")
+	for name, target := range map[string]string{"ptmx": "pts/ptmx", "fd": "/proc/self/fd", "stdin": "/proc/self/fd/0", "stdout": "/proc/self/fd/1", "stderr": "/proc/self/fd/2"} {
+		if m.err == nil {
+			m.err = os.Symlink(target, "/dev/"+name)
+		}
+	}
+
+	m.mount("cgroup2", cgroupRoot, "cgroup2", 0, "")
+	m.mkdir(cgroupRoot + "/" + hostGroup) // for commands from outside
 }
