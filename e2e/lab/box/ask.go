@@ -6,15 +6,20 @@ import (
 	"context"
 	"crypto/rand"
 	"encoding/binary"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"net"
+	"net/http"
 	"os"
+	"slices"
 	"strconv"
+	"sync/atomic"
 	"time"
 
 	"github.com/spf13/pflag"
+	"golang.org/x/sync/errgroup"
 )
 
 // target is how to ask an address.
@@ -140,5 +145,244 @@ func (u *udp) run(ctx context.Context, args []string) error {
 	if len(seen) != u.count || duplicates > 0 {
 		return fmt.Errorf("read echo of %s: %d of %d returned, %d twice", args[0], len(seen), u.count, duplicates)
 	}
+	return nil
+}
+
+type server struct {
+	echo, sink, http int
+	socket           string
+}
+
+func (s *server) options(flags *pflag.FlagSet) {
+	flags.IntVar(&s.echo, "echo", echoPort, "Port of the TCP and UDP echo.")
+	flags.IntVar(&s.sink, "sink", sinkPort, "Port of the TCP sink.")
+	flags.IntVar(&s.http, "http", httpPort, "Port of the HTTP server, which answers with the host's name.")
+	flags.StringVar(&s.socket, "socket", "", "Also accept connections on a unix socket, as the engine wants of a plugin.")
+}
+
+// run serves IPv4 and IPv6 on all addresses until it is told to end.
+func (s *server) run(ctx context.Context, _ []string) error {
+	echo, err := net.Listen("tcp", portOf(s.echo))
+	if err != nil {
+		return err
+	}
+	sink, err := net.Listen("tcp", portOf(s.sink))
+	if err != nil {
+		return err
+	}
+	web, err := net.Listen("tcp", portOf(s.http))
+	if err != nil {
+		return err
+	}
+	packets, err := net.ListenPacket("udp", portOf(s.echo))
+	if err != nil {
+		return err
+	}
+	name, err := os.Hostname()
+	if err != nil {
+		return err
+	}
+	g, ctx := errgroup.WithContext(ctx)
+	if s.socket != "" {
+		plugin, err := net.Listen("unix", s.socket)
+		if err != nil {
+			return err
+		}
+		defer plugin.Close()
+		go accept(plugin, echoTCP)
+	}
+	g.Go(func() error { return accept(echo, echoTCP) })
+	g.Go(func() error { return accept(sink, measureSink) })
+	g.Go(func() error { return echoUDP(packets) })
+	g.Go(func() error {
+		return http.Serve(web, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			fmt.Fprintf(w, "%s %s\n", name, r.RemoteAddr)
+		}))
+	})
+	g.Go(func() error {
+		<-ctx.Done()
+		return errors.Join(echo.Close(), sink.Close(), web.Close(), packets.Close())
+	})
+	report(map[string]any{"ready": true, "name": name})
+	if err := g.Wait(); !errors.Is(err, net.ErrClosed) {
+		return err
+	}
+	return nil
+}
+
+func portOf(p int) string { return ":" + strconv.Itoa(p) }
+
+func accept(l net.Listener, handle func(net.Conn)) error {
+	for {
+		c, err := l.Accept()
+		if err != nil {
+			return err
+		}
+		go func() {
+			defer c.Close()
+			handle(c)
+		}()
+	}
+}
+
+func echoTCP(c net.Conn) {
+	b := make([]byte, 64<<10)
+	for {
+		n, err := c.Read(b)
+		if err != nil {
+			return
+		}
+		if _, err := c.Write(b[:n]); err != nil {
+			return
+		}
+	}
+}
+
+func echoUDP(c net.PacketConn) error {
+	b := make([]byte, 64<<10)
+	for {
+		n, from, err := c.ReadFrom(b)
+		if errors.Is(err, net.ErrClosed) {
+			return err
+		}
+		if err == nil {
+			c.WriteTo(b[:n], from) // a lost answer is the asker's to count
+		}
+	}
+}
+
+// received is what the sink measured of one connection.
+type received struct {
+	Bytes   int64   `json:"bytes"`
+	Seconds float64 `json:"seconds"`
+	Mbit    float64 `json:"mbitPerSecond"`
+}
+
+// measureSink reads to the end and answers with what came, timed here, where no
+// send buffer flatters.
+func measureSink(c net.Conn) {
+	b := make([]byte, 256<<10)
+	var total int64
+	var first time.Time
+	for {
+		n, err := c.Read(b)
+		if first.IsZero() {
+			first = time.Now()
+		}
+		total += int64(n)
+		if err != nil {
+			break
+		}
+	}
+	seconds := time.Since(first).Seconds()
+	json.NewEncoder(c).Encode(received{Bytes: total, Seconds: seconds, Mbit: float64(total) * 8 / 1e6 / seconds})
+}
+
+type throughput struct {
+	target
+	length  time.Duration
+	streams int
+}
+
+func (t *throughput) options(flags *pflag.FlagSet) {
+	t.target.options(flags)
+	flags.DurationVar(&t.length, "for", 5*time.Second, "How long.")
+	flags.IntVar(&t.streams, "streams", 1, "Connections at once.")
+}
+
+// run prints the sum over all connections of what the other end received.
+func (t *throughput) run(ctx context.Context, args []string) error {
+	g, ctx := errgroup.WithContext(ctx)
+	results := make([]received, t.streams)
+	for i := range results {
+		g.Go(func() error { return t.stream(ctx, t.at(args[0], sinkPort), &results[i]) })
+	}
+	if err := g.Wait(); err != nil {
+		return err
+	}
+	var sum received
+	for _, r := range results {
+		sum.Bytes += r.Bytes
+		sum.Mbit += r.Mbit
+		sum.Seconds = max(sum.Seconds, r.Seconds)
+	}
+	report(sum)
+	return nil
+}
+
+func (t *throughput) stream(ctx context.Context, sink string, r *received) error {
+	c, err := (&net.Dialer{Timeout: t.timeout}).DialContext(ctx, "tcp", sink)
+	if err != nil {
+		return err
+	}
+	defer c.Close()
+	var over atomic.Bool
+	timer := time.AfterFunc(t.length, func() { over.Store(true) })
+	defer timer.Stop()
+	c.SetDeadline(time.Now().Add(t.length + 10*time.Second))
+	b := make([]byte, 128<<10)
+	for !over.Load() && ctx.Err() == nil {
+		if _, err := c.Write(b); err != nil {
+			return err
+		}
+	}
+	if err := c.(*net.TCPConn).CloseWrite(); err != nil {
+		return err
+	}
+	return json.NewDecoder(c).Decode(r)
+}
+
+type rr struct {
+	target
+	length time.Duration
+	size   int
+}
+
+func (r *rr) options(flags *pflag.FlagSet) {
+	r.target.options(flags)
+	flags.DurationVar(&r.length, "for", 5*time.Second, "How long.")
+	flags.IntVar(&r.size, "size", 1, "Bytes of request and of response.")
+}
+
+// roundTrips are times in microseconds.
+type roundTrips struct {
+	Count int     `json:"count"`
+	Mean  float64 `json:"meanMicros"`
+	P50   float64 `json:"p50Micros"`
+	P99   float64 `json:"p99Micros"`
+}
+
+func (r *rr) run(ctx context.Context, args []string) error {
+	c, err := (&net.Dialer{Timeout: r.timeout}).DialContext(ctx, "tcp", r.at(args[0], echoPort))
+	if err != nil {
+		return err
+	}
+	defer c.Close()
+	c.SetDeadline(time.Now().Add(r.length + 10*time.Second))
+	b := make([]byte, r.size)
+	times := make([]time.Duration, 0, 1<<20)
+	begin := time.Now()
+	for now := begin; now.Sub(begin) < r.length && ctx.Err() == nil; {
+		if _, err := c.Write(b); err != nil {
+			return err
+		}
+		if _, err := io.ReadFull(c, b); err != nil {
+			return err
+		}
+		after := time.Now()
+		times = append(times, after.Sub(now))
+		now = after
+	}
+	if len(times) == 0 {
+		return errors.New("measure round trips: none was made")
+	}
+	slices.Sort(times)
+	micros := func(d time.Duration) float64 { return float64(d.Nanoseconds()) / 1000 }
+	report(roundTrips{
+		Count: len(times),
+		Mean:  micros(time.Since(begin)) / float64(len(times)),
+		P50:   micros(times[len(times)/2]),
+		P99:   micros(times[len(times)*99/100]),
+	})
 	return nil
 }

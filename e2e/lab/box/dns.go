@@ -3,9 +3,13 @@ package main
 import (
 	"context"
 	"errors"
+	"fmt"
 	"net"
+	"net/netip"
 	"os"
 	"slices"
+	"strings"
+	"sync"
 	"time"
 
 	"github.com/miekg/dns"
@@ -108,4 +112,148 @@ func (a *asker) run(ctx context.Context, names []string) error {
 	slices.Sort(all)
 	report(asked{PerSecond: float64(len(all)) / time.Since(begun).Seconds(), P50: float64(all[len(all)/2].Nanoseconds()) / 1000})
 	return nil
+}
+
+type resolver struct{ every time.Duration }
+
+func (r *resolver) options(flags *pflag.FlagSet) {
+	flags.DurationVar(&r.every, "watch", 0, "Ask again and again, so often, and print what changes.")
+}
+
+// answer is what a resolver says of a name, sorted.
+type answer struct {
+	Name  string    `json:"name"`
+	Time  time.Time `json:"time"`
+	Code  string    `json:"code"` // NOERROR, NXDOMAIN, or why there is none
+	Found []string  `json:"found"`
+}
+
+func (r *resolver) run(ctx context.Context, names []string) error {
+	config, err := dns.ClientConfigFromFile("/etc/resolv.conf")
+	if err != nil {
+		return err
+	}
+	server := net.JoinHostPort(config.Servers[0], config.Port)
+	if r.every == 0 {
+		for _, name := range names {
+			report(lookup(ctx, server, name))
+		}
+		return nil
+	}
+	var asking sync.WaitGroup // each by itself: the resolver may wait long for one of them
+	for _, name := range names {
+		asking.Go(func() { watch(ctx, server, name, r.every) })
+	}
+	asking.Wait()
+	return nil
+}
+
+// watch reports each change of an answer until ctx ends.
+func watch(ctx context.Context, server, name string, every time.Duration) {
+	last := ""
+	for ctx.Err() == nil {
+		a := lookup(ctx, server, name)
+		if state := a.Code + strings.Join(a.Found, " "); last != state {
+			last = state
+			report(a)
+		}
+		select {
+		case <-ctx.Done():
+		case <-time.After(every):
+		}
+	}
+}
+
+// lookup asks for both families, or for the name of an address, by UDP and, where that has no room, by TCP.
+func lookup(ctx context.Context, server, name string) answer {
+	a := answer{Name: name, Found: []string{}}
+	questions := map[uint16]string{dns.TypeA: dns.Fqdn(name), dns.TypeAAAA: dns.Fqdn(name)}
+	if _, err := netip.ParseAddr(name); err == nil {
+		reverse, _ := dns.ReverseAddr(name)
+		questions = map[uint16]string{dns.TypePTR: reverse}
+	}
+	for kind, text := range questions {
+		m := new(dns.Msg).SetQuestion(text, kind)
+		r, err := dns.ExchangeContext(ctx, m, server)
+		if err == nil && r.Truncated {
+			r, _, err = (&dns.Client{Net: "tcp"}).ExchangeContext(ctx, m, server)
+		}
+		if err != nil {
+			a.Code = err.Error()
+			break
+		}
+		a.Code = dns.RcodeToString[r.Rcode]
+		for _, rr := range r.Answer {
+			a.Found = append(a.Found, strings.TrimPrefix(rr.String(), rr.Header().String()))
+		}
+		if r.Rcode != dns.RcodeSuccess {
+			break
+		}
+	}
+	a.Time = time.Now()
+	slices.Sort(a.Found)
+	return a
+}
+
+type query struct {
+	types []string
+	tcp   bool
+	size  uint16
+}
+
+func (q *query) options(flags *pflag.FlagSet) {
+	flags.StringSliceVar(&q.types, "type", []string{"A", "AAAA"}, "Types of records. PTR asks for the names of the addresses.")
+	flags.BoolVar(&q.tcp, "tcp", false, "Ask by TCP.")
+	flags.Uint16Var(&q.size, "size", 0, "Answers by UDP may have so many bytes (EDNS).")
+}
+
+// run asks the resolver of /etc/resolv.conf, and prints a line for each question: its type, the status and what was found,
+// sorted. An answer that was cut is asked for again by TCP, as all clients do.
+func (q *query) run(ctx context.Context, names []string) error {
+	config, err := dns.ClientConfigFromFile("/etc/resolv.conf")
+	if err != nil {
+		return err
+	}
+	server := net.JoinHostPort(config.Servers[0], config.Port)
+	for _, name := range names {
+		for _, kind := range q.types {
+			if kind != "PTR" {
+				status, found := q.ask(ctx, server, dns.Fqdn(name), kind)
+				fmt.Println(kind, status, strings.Join(found, " "))
+				continue
+			}
+			_, addrs := q.ask(ctx, server, dns.Fqdn(name), "A")
+			for _, addr := range addrs {
+				if reverse, err := dns.ReverseAddr(addr); err == nil {
+					status, found := q.ask(ctx, server, reverse, "PTR")
+					fmt.Println("PTR", status, strings.Join(found, " "))
+				}
+			}
+		}
+	}
+	return nil
+}
+
+func (q *query) ask(ctx context.Context, server, name, kind string) (status string, found []string) {
+	m := new(dns.Msg).SetQuestion(name, dns.StringToType[kind])
+	if q.size > 0 {
+		m.SetEdns0(q.size, false)
+	}
+	client := dns.Client{Timeout: 5 * time.Second}
+	if q.tcp {
+		client.Net = "tcp"
+	}
+	r, _, err := client.ExchangeContext(ctx, m, server)
+	if err == nil && r.Truncated {
+		client.Net = "tcp"
+		r, _, err = client.ExchangeContext(ctx, m, server)
+	}
+	if err != nil {
+		return "no answer", nil
+	}
+	for _, rr := range r.Answer {
+		found = append(found, strings.TrimPrefix(rr.String(), rr.Header().String()))
+	}
+	slices.Sort(found)
+	return dns.RcodeToString[r.Rcode], found
 }

@@ -4,13 +4,18 @@ import (
 	"context"
 	"encoding/binary"
 	"encoding/hex"
+	"encoding/json"
+	"errors"
 	"fmt"
 	"net"
 	"net/netip"
+	"os"
+	"regexp"
 	"slices"
 	"time"
 
 	"github.com/spf13/pflag"
+	"github.com/vishvananda/netlink"
 	"golang.org/x/net/icmp"
 	"golang.org/x/net/ipv6"
 	"golang.org/x/sys/unix"
@@ -103,4 +108,275 @@ func (a *advertisement) run(_ context.Context, args []string) error {
 		return fmt.Errorf("send router advertisement on %s: %w", args[0], err)
 	}
 	return nil
+}
+
+type sniffer struct {
+	subnets []net.IPNet
+	again   time.Duration
+}
+
+func (s *sniffer) options(flags *pflag.FlagSet) {
+	flags.IPNetSliceVar(&s.subnets, "subnet", nil, "Also print the addresses of packets from or to these subnets.")
+	flags.DurationVar(&s.again, "again", time.Hour, "After so long, print again what was printed before.")
+}
+
+var sprayed = regexp.MustCompile(`<<([a-z0-9 .:+-]{12,})>>`) // too long for what is encrypted to have it by chance
+
+// run prints "listening", and then the labels of spray in what arrives by any link, however deep in tunnels.
+func (s *sniffer) run(ctx context.Context, _ []string) error {
+	fd, err := unix.Socket(unix.AF_PACKET, unix.SOCK_DGRAM, int(networkOrder(unix.ETH_P_ALL)))
+	if err != nil {
+		return err
+	}
+	defer unix.Close(fd)
+	if err := errors.Join(unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_RCVBUFFORCE, 64<<20), unix.SetsockoptInt(fd, unix.SOL_PACKET, unix.PACKET_IGNORE_OUTGOING, 1),
+		unix.SetsockoptTimeval(fd, unix.SOL_SOCKET, unix.SO_RCVTIMEO, &unix.Timeval{Sec: 1})); err != nil {
+		return fmt.Errorf("prepare socket: %w", err)
+	}
+	said := map[string]time.Time{}
+	say := func(text string) {
+		if time.Since(said[text]) > s.again {
+			said[text] = time.Now()
+			fmt.Println(text)
+		}
+	}
+	say("listening")
+	for b := make([]byte, 2048); ctx.Err() == nil; {
+		n, from, err := unix.Recvfrom(fd, b, 0)
+		if errors.Is(err, unix.EINTR) || errors.Is(err, unix.EAGAIN) {
+			continue
+		}
+		if err != nil {
+			return err
+		}
+		var src, dst net.IP
+		switch networkOrder(from.(*unix.SockaddrLinklayer).Protocol) {
+		case unix.ETH_P_IP:
+			src, dst = b[12:16], b[16:20]
+		case unix.ETH_P_IPV6:
+			src, dst = b[8:24], b[24:40]
+		}
+		for _, subnet := range s.subnets {
+			if subnet.Contains(src) || subnet.Contains(dst) {
+				say(fmt.Sprintf("%s > %s", src, dst))
+			}
+		}
+		if label := sprayed.FindSubmatch(b[:n]); label != nil {
+			say(string(label[1]))
+		}
+	}
+	return nil
+}
+
+// sprayPort is the source of all that has no connection, so that what is forged passes for a part of somebody else's flow.
+const sprayPort = 7002
+
+// An aim says where packets go, and of which kinds. Each bears <<LABEL KIND>>, for sniff.
+type aim struct {
+	Label  string
+	To     netip.AddrPort
+	Kinds  []string
+	Forged netip.Addr // source of the kind of that name
+	Head   []byte     // comes before the label
+}
+
+type spray struct {
+	rounds int
+	pause  time.Duration
+
+	udp, raw4, raw6, frames int // sockets
+
+	neighbours []netlink.Neigh
+	addrs      []netlink.Addr
+}
+
+func (s *spray) options(flags *pflag.FlagSet) {
+	flags.IntVar(&s.rounds, "rounds", 0, "How many packets of each kind; 0 for no end.")
+	flags.DurationVar(&s.pause, "pause", 20*time.Millisecond, "Time between two rounds.")
+}
+
+// run goes on whatever becomes of its packets, links and routes: those who listen judge.
+func (s *spray) run(ctx context.Context, args []string) error {
+	text, err := os.ReadFile(args[0])
+	if err != nil {
+		return err
+	}
+	var aims []aim
+	if err := json.Unmarshal(text, &aims); err != nil {
+		return err
+	}
+	if err := s.open(); err != nil {
+		return fmt.Errorf("open sockets: %w", err)
+	}
+	var senders []func()
+	for _, a := range aims {
+		for _, kind := range a.Kinds {
+			send := s.sender(a, kind)
+			if send == nil {
+				return fmt.Errorf("no such kind of packet: %q", kind)
+			}
+			senders = append(senders, send)
+		}
+	}
+	for i := 0; ctx.Err() == nil && (s.rounds == 0 || i < s.rounds); i++ {
+		s.neighbours, _ = netlink.NeighList(0, netlink.FAMILY_ALL)
+		s.addrs, _ = netlink.AddrList(nil, netlink.FAMILY_ALL)
+		for _, send := range senders {
+			send()
+		}
+		time.Sleep(s.pause)
+	}
+	return nil
+}
+
+func (s *spray) open() (err error) {
+	socket := func(family, kind, protocol int) (fd int) {
+		if err == nil {
+			fd, err = unix.Socket(family, kind|unix.SOCK_NONBLOCK, protocol)
+		}
+		return fd
+	}
+	s.udp = socket(unix.AF_INET6, unix.SOCK_DGRAM, 0)
+	s.raw4, s.raw6 = socket(unix.AF_INET, unix.SOCK_RAW, unix.IPPROTO_RAW), socket(unix.AF_INET6, unix.SOCK_RAW, unix.IPPROTO_RAW)
+	s.frames = socket(unix.AF_PACKET, unix.SOCK_DGRAM, 0)
+	if err != nil {
+		return err
+	}
+	return unix.Bind(s.udp, &unix.SockaddrInet6{Port: sprayPort})
+}
+
+// sender returns what sends one packet of a kind.
+func (s *spray) sender(a aim, kind string) func() {
+	to, data := a.To.Addr(), fmt.Appendf(slices.Clone(a.Head), "<<%s %s>>", a.Label, kind)
+	ports := binary.BigEndian.AppendUint16(binary.BigEndian.AppendUint16(nil, sprayPort), a.To.Port())
+	datagram := slices.Concat(ports, binary.BigEndian.AppendUint16(nil, uint16(8+len(data))), []byte{0, 0}, data)
+	switch kind {
+	case "tcp", "udp":
+		return connected(kind, a.To, data)
+	case "sendto", "fragments":
+		if kind == "fragments" {
+			data = append(data, make([]byte, 1600)...)
+		}
+		return func() { unix.Sendto(s.udp, data, 0, &unix.SockaddrInet6{Addr: to.As16(), Port: int(a.To.Port())}) }
+	case "icmp":
+		protocol, echo := byte(unix.IPPROTO_ICMP), byte(8)
+		if to.Is6() {
+			protocol, echo = unix.IPPROTO_ICMPV6, 128
+		}
+		return func() { s.sendRaw(sourceFor(a.To), to, protocol, append([]byte{echo, 7: 0}, data...)) }
+	case "syn", "ack", "rst", "syn+fin":
+		flags := map[string]byte{"syn": 2, "ack": 16, "rst": 4, "syn+fin": 3}[kind]
+		segment := slices.Concat(ports, []byte{8: 5 << 4, flags, 0xff, 15: 0}, data)
+		segment[1] += flags // each has a port of its own, and is no part of what another one began
+		return func() { s.sendRaw(sourceFor(a.To), to, unix.IPPROTO_TCP, segment) }
+	case "forged":
+		return func() { s.sendRaw(a.Forged, to, unix.IPPROTO_UDP, datagram) }
+	case "frame":
+		return func() { s.sendFrames(to, datagram) }
+	}
+	return nil
+}
+
+// connected sends by a connection, and by a new one when that fails.
+func connected(network string, to netip.AddrPort, data []byte) func() {
+	due := make(chan struct{}, 1)
+	go func() {
+		for range due {
+			c, err := net.DialTimeout(network, to.String(), 5*time.Second)
+			if err != nil {
+				continue
+			}
+			go closeWhenSilent(c)
+			for ; err == nil; <-due {
+				_, err = c.Write(data)
+			}
+			c.Close()
+		}
+	}()
+	return func() {
+		select {
+		case due <- struct{}{}:
+		default:
+		}
+	}
+}
+
+// closeWhenSilent reads echoes. After a fault, a connection may wait for minutes, or have the address of another link.
+func closeWhenSilent(c net.Conn) {
+	defer c.Close()
+	for b := make([]byte, 2048); ; {
+		c.SetReadDeadline(time.Now().Add(3 * time.Second))
+		if _, err := c.Read(b); err != nil {
+			return
+		}
+	}
+}
+
+// sourceFor is the address that the kernel would send from; there is none without a route.
+func sourceFor(to netip.AddrPort) netip.Addr {
+	c, err := net.DialUDP("udp", nil, net.UDPAddrFromAddrPort(to))
+	if err != nil {
+		return netip.Addr{}
+	}
+	defer c.Close()
+	return c.LocalAddr().(*net.UDPAddr).AddrPort().Addr().Unmap()
+}
+
+func (s *spray) sendRaw(from, to netip.Addr, protocol byte, body []byte) {
+	switch {
+	case from.Is4():
+		unix.Sendto(s.raw4, ipPacket(from, to, protocol, body), 0, &unix.SockaddrInet4{Addr: to.As4()})
+	case from.Is6():
+		unix.Sendto(s.raw6, ipPacket(from, to, protocol, body), 0, &unix.SockaddrInet6{Addr: to.As16()})
+	}
+}
+
+// sendFrames gives a datagram to each neighbour on each link, whatever the routes say.
+func (s *spray) sendFrames(to netip.Addr, datagram []byte) {
+	kind := map[bool]uint16{true: unix.ETH_P_IP, false: unix.ETH_P_IPV6}[to.Is4()]
+	for _, a := range s.addrs {
+		from, _ := netip.AddrFromSlice(a.IP)
+		if from = from.Unmap(); from.Is4() != to.Is4() || !from.IsGlobalUnicast() {
+			continue
+		}
+		for _, n := range s.neighbours {
+			if n.LinkIndex == a.LinkIndex && len(n.HardwareAddr) == 6 && !n.IP.IsMulticast() && (n.Family == unix.AF_INET) == to.Is4() {
+				at := &unix.SockaddrLinklayer{Protocol: networkOrder(kind), Ifindex: n.LinkIndex, Halen: 6}
+				copy(at.Addr[:], n.HardwareAddr)
+				unix.Sendto(s.frames, ipPacket(from, to, unix.IPPROTO_UDP, datagram), 0, at)
+			}
+		}
+	}
+}
+
+func networkOrder(v uint16) uint16 {
+	return binary.NativeEndian.Uint16(binary.BigEndian.AppendUint16(nil, v))
+}
+
+// ipPacket puts a header before TCP, UDP or ICMP, and fills in the checksums.
+func ipPacket(from, to netip.Addr, protocol byte, body []byte) []byte {
+	body = slices.Clone(body)
+	ends, size := append(from.AsSlice(), to.AsSlice()...), binary.BigEndian.AppendUint16(nil, uint16(len(body)))
+	summed := body
+	if protocol != unix.IPPROTO_ICMP {
+		summed = slices.Concat(ends, size, []byte{0, protocol}, body)
+	}
+	at := map[byte]int{unix.IPPROTO_TCP: 16, unix.IPPROTO_UDP: 6, unix.IPPROTO_ICMP: 2, unix.IPPROTO_ICMPV6: 2}[protocol]
+	binary.BigEndian.PutUint16(body[at:], internetSum(summed))
+	if to.Is6() {
+		return slices.Concat([]byte{6 << 4, 0, 0, 0}, size, []byte{protocol, 64}, ends, body)
+	}
+	header := append([]byte{4<<4 | 5, 8: 64, protocol, 11: 0}, ends...)
+	binary.BigEndian.PutUint16(header[2:], uint16(len(header)+len(body)))
+	binary.BigEndian.PutUint16(header[10:], internetSum(header))
+	return append(header, body...)
+}
+
+// internetSum is the checksum of RFC 1071. It is never 0, which to UDP means none.
+func internetSum(data []byte) uint16 {
+	sum := 0
+	for i, b := range data {
+		sum += int(b) << (8 - i%2*8)
+	}
+	return ^uint16(sum % 0xffff)
 }
