@@ -5,17 +5,21 @@ import (
 	"crypto/ed25519"
 	"errors"
 	"fmt"
+	"io"
 	"math/rand/v2"
 	"net"
 	"net/netip"
+	"strings"
+	"sync"
 	"time"
 
 	"github.com/hashicorp/memberlist"
-	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/internal/transport"
 	"github.com/sirupsen/logrus"
 	"go.etcd.io/bbolt"
 	"golang.org/x/sync/errgroup"
+
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
 // Config is what a Cluster needs.
@@ -167,4 +171,129 @@ func (c *Cluster) Leave(ctx context.Context) error {
 		errs = append(errs, err)
 	}
 	return fmt.Errorf("leave cluster: tell another host: %w", errors.Join(append(errs, ctx.Err())...))
+}
+
+// Version says how new the records of a host are here, this one included: a higher
+// number is newer, and 0 means none.
+func (s *state) Version(host cluster.HostID) uint64 {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if stream := s.table.streams[host]; stream != nil {
+		return uint64(stream.epoch)<<40 | stream.seq // neither a million restarts nor a change each microsecond for a week
+	}
+	return 0
+}
+
+// random is a source of random numbers that tests can seed, safe for concurrent
+// use.
+type random struct {
+	mu   sync.Mutex
+	rand *rand.Rand
+}
+
+func newRandom(seed uint64) *random { return &random{rand: rand.New(rand.NewPCG(seed, seed))} }
+
+func (r *random) shuffle(n int, swap func(i, j int)) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.rand.Shuffle(n, swap)
+}
+
+// pick returns one element of a list; false when it is empty.
+func pick[T any](r *random, list []T) (T, bool) {
+	if len(list) == 0 {
+		var none T
+		return none, false
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return list[r.rand.IntN(len(list))], true
+}
+
+// jitter returns a duration within a quarter of t, so that hosts that started
+// together do not act together.
+func (r *random) jitter(t time.Duration) time.Duration {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return t*3/4 + time.Duration(r.rand.Int64N(int64(t)/2))
+}
+
+// sleep waits; false when ctx ended first.
+func sleep(ctx context.Context, t time.Duration) bool {
+	timer := time.NewTimer(t)
+	defer timer.Stop()
+	select {
+	case <-timer.C:
+		return true
+	case <-ctx.Done():
+		return false
+	}
+}
+
+const (
+	logEvery   = time.Minute // between two messages of a class
+	logClasses = 256
+)
+
+// logThrottle writes memberlist's log to ours. memberlist repeats itself while a
+// peer does not answer. So messages that differ only in words with digits, such
+// as addresses, count as one class and are logged once a minute.
+type logThrottle struct {
+	log logrus.FieldLogger
+
+	mu   sync.Mutex
+	last map[string]time.Time // by class
+}
+
+var _ io.Writer = (*logThrottle)(nil)
+
+func newLogThrottle(log logrus.FieldLogger) *logThrottle {
+	return &logThrottle{log: log, last: map[string]time.Time{}}
+}
+
+func (t *logThrottle) Write(p []byte) (int, error) {
+	text := strings.TrimSpace(string(p))
+	level := ""
+	if rest, ok := strings.CutPrefix(text, "["); ok {
+		level, text, _ = strings.Cut(rest, "]")
+	}
+	text = strings.TrimPrefix(strings.TrimSpace(text), "memberlist: ")
+	// memberlist has prefixes instead of levels, and calls a peer that does not
+	// answer an error.
+	switch level {
+	case "WARN", "ERR", "ERROR":
+		if t.allow(text) {
+			t.log.Warn("memberlist: " + text)
+		}
+	default:
+		t.log.Debug("memberlist: " + text)
+	}
+	return len(p), nil
+}
+
+// allow reports whether a message of this class may be logged now.
+func (t *logThrottle) allow(text string) bool {
+	class := classOf(text)
+	now := time.Now()
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if at, ok := t.last[class]; ok && now.Sub(at) < logEvery {
+		return false
+	}
+	if len(t.last) >= logClasses {
+		clear(t.last)
+	}
+	t.last[class] = now
+	return true
+}
+
+// classOf keeps the words of a message that have no digit in them.
+func classOf(text string) string {
+	var words []string
+	for w := range strings.FieldsSeq(text) {
+		if !strings.ContainsAny(w, "0123456789") {
+			words = append(words, w)
+		}
+	}
+	return strings.Join(words, " ")
 }

@@ -3,15 +3,18 @@ package gossip
 import (
 	"cmp"
 	"errors"
+	"fmt"
+	"maps"
 	"net/netip"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	"github.com/sirupsen/logrus"
+
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/notify"
-	"github.com/sirupsen/logrus"
 )
 
 // state is what this host knows of the cluster and publishes there. It sends
@@ -243,4 +246,205 @@ func (s *state) settle() {
 		s.settled = true
 		s.changed.Notify()
 	}
+}
+
+// rejectionAge is how long Trouble tells of a refused host's last attempt.
+const rejectionAge = time.Minute
+
+// rejection is the last attempt of a refused host to open a stream.
+type rejection struct {
+	at     time.Time
+	reason error
+}
+
+// Review asks Config.Admit about all hosts again, and drops the streams of those
+// that it refuses now. It runs every second; call it to have that at once.
+func (s *state) Review() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for id := range s.book.hosts {
+		_ = s.updateAdmission(id)
+	}
+	for id := range s.table.streams {
+		_ = s.updateAdmission(id)
+	}
+}
+
+// checkAdmission is updateAdmission for callers that do not hold mu.
+func (s *state) checkAdmission(id cluster.HostID) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.updateAdmission(id)
+}
+
+// updateAdmission says why a host may not take part; call with mu held. It drops
+// the stream of a refused host. memberlist still counts it as a member, so that a
+// host that is admitted again is there at once.
+func (s *state) updateAdmission(id cluster.HostID) error {
+	var reason error
+	if id != s.self {
+		reason = s.admit(id)
+	}
+	changed := false
+	if h := s.book.hosts[id]; h != nil {
+		changed = (h.refused == nil) != (reason == nil)
+		h.refused = reason
+	}
+	if reason == nil {
+		delete(s.rejected, id)
+	} else if s.table.drop(id) {
+		changed = true
+	}
+	if !changed {
+		return reason
+	}
+	delete(s.outdated, id)
+	delete(s.syncWith, id)
+	s.countAlive()
+	s.changed.Notify()
+	if reason != nil {
+		s.log.WithError(reason).WithField("host", s.nameOf(id)).Warn("refuse a host")
+	} else {
+		s.log.WithField("host", s.nameOf(id)).Info("let a host in again")
+	}
+	return reason
+}
+
+// reject reports whether a host that opened a stream is refused.
+func (s *state) reject(id cluster.HostID) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	reason := s.updateAdmission(id)
+	if reason != nil {
+		s.rejected[id] = rejection{time.Now(), reason}
+	}
+	return reason != nil
+}
+
+// rejections describes the refused hosts that lately opened a stream; call with
+// mu held.
+func (s *state) rejections() []error {
+	maps.DeleteFunc(s.rejected, func(id cluster.HostID, r rejection) bool { return time.Since(r.at) > rejectionAge || s.replaced(id) })
+	var errs []error
+	for _, id := range slices.Sorted(maps.Keys(s.rejected)) {
+		errs = append(errs, fmt.Errorf("host %s is refused: %w", s.nameOf(id), s.rejected[id].reason))
+	}
+	return errs
+}
+
+// replaced reports whether another host is alive at the address of this one, as
+// after a reset; call with mu held.
+func (s *state) replaced(id cluster.HostID) bool {
+	h := s.book.hosts[id]
+	return h != nil && len(h.Addresses) > 0 &&
+		len(s.book.list(func(other *host) bool { return other != h && other.active() && other.isAt(h.Addresses[0]) })) > 0
+}
+
+// nameOf names a host for people; call with mu held.
+func (s *state) nameOf(id cluster.HostID) string {
+	if h := s.book.hosts[id]; h != nil && h.Name != "" {
+		return h.Name + " (" + id.Short() + ")"
+	}
+	return id.Short()
+}
+
+// The state is the replica of an exchange: its table, behind the lock.
+var _ replica = (*state)(nil)
+
+func (s *state) root() [32]byte {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.table.root()
+}
+
+func (s *state) digest() []summary {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.table.digest()
+}
+
+func (s *state) compare(theirs []summary) (wants, gives []summary) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	wants, gives = s.table.compare(theirs)
+	return slices.DeleteFunc(wants, func(w summary) bool { return s.updateAdmission(w.owner) != nil }), gives
+}
+
+func (s *state) since(have summary) (update, bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.table.since(have)
+}
+
+func (s *state) merge(u update) (bool, error) {
+	owner := u.owner()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.updateAdmission(owner) != nil {
+		return false, nil
+	}
+	changed, err := s.table.merge(u)
+	if s.table.needsNewEpoch() {
+		notify.Send(s.syncSoon)
+	}
+	if changed {
+		s.streamChanged(owner)
+	}
+	return changed, err
+}
+
+// mergeBroadcast merges an update that came as a broadcast, and reports whether
+// it was new. If it builds on a version that is not here, an exchange follows.
+func (s *state) mergeBroadcast(u update) bool {
+	changed, err := s.merge(u)
+	if !errors.Is(err, errGap) && !errors.Is(err, errDiverged) {
+		return changed
+	}
+	// The signature was checked, and the version is newer than the one here.
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	owner := u.owner()
+	last, ok := s.outdated[owner]
+	if ok && u.version.compare(last.version) <= 0 {
+		return false
+	}
+	s.outdated[owner] = sighting{u.version, time.Now()}
+	s.requestSync(owner)
+	return true
+}
+
+// streamChanged follows up a new version of another host's stream; call with mu
+// held.
+func (s *state) streamChanged(owner cluster.HostID) {
+	stream := s.table.streams[owner]
+	if o, ok := s.outdated[owner]; ok && stream.compare(o.version) >= 0 {
+		delete(s.outdated, owner)
+	}
+	s.noteAddress(owner, stream)
+	s.changed.Notify()
+}
+
+// noteAddress puts the address that a stream contains into the address book:
+// memberlist may never have met its owner, or have forgotten it. Call with mu
+// held.
+func (s *state) noteAddress(owner cluster.HostID, stream *stream) {
+	left, info := stream.get(leftKey) != "", stream.view.Info
+	addr, err := netip.ParseAddrPort(stream.get(addressKey))
+	h := s.book.hosts[owner]
+	moved := err == nil && (h == nil || !h.alive && !h.isAt(addr))
+	if h != nil && h.Left == left && h.Name == info.Name && h.MTU == info.MTU && !moved {
+		return
+	}
+	h = s.book.edit(owner)
+	h.Left, h.Name, h.MTU = left, info.Name, info.MTU
+	if moved {
+		h.setAddress(addr)
+	}
+	notify.Send(s.saveBook)
+}
+
+// rootMessage is a datagram that says who this host is and which state it has.
+func (s *state) rootMessage() []byte {
+	root := s.root()
+	return append(appendHost([]byte{msgRoot}, s.self), root[:]...)
 }
