@@ -1,8 +1,11 @@
 package cluster_test
 
 import (
+	"encoding/json"
+	"fmt"
 	"net/netip"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
@@ -104,6 +107,114 @@ func TestHostsCalledNow(t *testing.T) {
 		}
 		if !slices.Equal(got, want) {
 			t.Errorf("%q means %v, want %v", name, got, want)
+		}
+	}
+}
+
+func TestNames(t *testing.T) {
+	long := strings.Repeat("x", 250)
+	var many []string
+	for n := range 300 {
+		many = append(many, fmt.Sprint(long, n))
+	}
+	for _, tc := range []struct{ in, want []string }{
+		{nil, nil},
+		{[]string{"web"}, []string{"web"}},
+		{[]string{"web", "", "a b", `"quoted"`, "0123456789ab"}, []string{"web", "a b", `"quoted"`, "0123456789ab"}},
+		{[]string{"web", "nul\x00l"}, []string{"web"}},
+		{[]string{"web", long + "123456", "short"}, []string{"web", "short"}},
+		{append(many, "short"), append(many[:cluster.NamesMax/254:cluster.NamesMax/254], "short")},
+	} {
+		names := cluster.NamesOf(tc.in)
+		if got := names.List(); !slices.Equal(got, tc.want) || len(names) > cluster.NamesMax {
+			t.Errorf("%.40q became %.40q", tc.in, got)
+		}
+		text, err := json.Marshal(names)
+		var again cluster.Names
+		if err != nil || json.Unmarshal(text, &again) != nil || again != names {
+			t.Errorf("%.40q came back from JSON as %.40q, %v", names, again, err)
+		}
+	}
+}
+
+func TestCutNames(t *testing.T) {
+	for _, tc := range []struct {
+		names       []string
+		size        int
+		first, rest []string
+	}{
+		{nil, 5, nil, nil},
+		{[]string{"web", "b"}, 5, []string{"web", "b"}, nil},
+		{[]string{"web", "db"}, 5, []string{"web"}, []string{"db"}},
+		{[]string{"web", "db"}, 3, []string{"web"}, []string{"db"}},
+		{[]string{"a", "b", "c"}, 4, []string{"a", "b"}, []string{"c"}},
+	} {
+		first, rest := cluster.NamesOf(tc.names).Cut(tc.size)
+		if !slices.Equal(first.List(), tc.first) || !slices.Equal(rest.List(), tc.rest) {
+			t.Errorf("%q at %d: %q and %q", tc.names, tc.size, first.List(), rest.List())
+		}
+	}
+}
+
+func relayMembers(n int) (out []cluster.Member) {
+	for i := range n {
+		out = append(out, cluster.Member{ID: cluster.HostID(fmt.Sprintf("host%d", i)), State: cluster.Alive, Info: cluster.HostInfo{Relays: i%10 != 0}})
+	}
+	return out
+}
+
+// TestRelays: all hosts find the same ones, the load spreads, and one that goes changes nothing for those that do not use it.
+func TestRelays(t *testing.T) {
+	members, load := relayMembers(100), map[cluster.HostID]int{}
+	for i := range 300 {
+		host := cluster.HostID(fmt.Sprintf("far%d", i))
+		relays := cluster.Relays(host, members)
+		if len(relays) != 3 {
+			t.Fatalf("%d relays", len(relays))
+		}
+		backwards := slices.Clone(members)
+		slices.Reverse(backwards)
+		if again := cluster.Relays(host, backwards); !slices.Equal(relays, again) {
+			t.Errorf("%v or %v", relays, again)
+		}
+		for _, r := range relays {
+			if load[r.ID]++; !r.Info.Relays {
+				t.Errorf("%s passes nothing on", r.ID)
+			}
+		}
+		gone := slices.DeleteFunc(slices.Clone(members), func(m cluster.Member) bool { return m.ID == relays[1].ID })
+		if now := cluster.Relays(host, gone); now[0] != relays[0] || now[1] != relays[2] {
+			t.Errorf("%v became %v", relays, now)
+		}
+	}
+	for id, n := range load { // ten on average
+		if n > 30 {
+			t.Errorf("%s has %d of 300", id, n)
+		}
+	}
+	if got := cluster.Relays("host1", relayMembers(2)); len(got) != 0 {
+		t.Errorf("a host relays for itself: %v", got)
+	}
+	a, there := cluster.RelayBetween("x", "y", members)
+	b, _ := cluster.RelayBetween("y", "x", members)
+	if !there || a != b {
+		t.Errorf("two hosts do not meet: %v, %v", a, b)
+	}
+}
+
+// TestRelayedAddr: these addresses are no machine's, and tell hosts apart.
+func TestRelayedAddr(t *testing.T) {
+	seen := map[netip.Addr]bool{}
+	for i := range 1000 {
+		a := cluster.RelayedAddr(cluster.HostID(fmt.Sprint(i)))
+		if !cluster.Relayed(a) || seen[a] || a == netip.MustParseAddr("255.255.255.255") {
+			t.Errorf("host %d has %s", i, a)
+		}
+		seen[a] = true
+	}
+	for _, a := range []string{"192.168.1.5", "224.0.0.1", "fd69:7374:686d:7573::1"} {
+		if cluster.Relayed(netip.MustParseAddr(a)) {
+			t.Errorf("%s counts as one", a)
 		}
 	}
 }
