@@ -1,6 +1,7 @@
 package engine
 
 import (
+	"bufio"
 	"bytes"
 	"context"
 	"encoding/json"
@@ -9,10 +10,16 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"net/netip"
 	"net/url"
 	"os"
+	"path"
+	"strings"
+	"sync"
 	"syscall"
 	"time"
+
+	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
 const (
@@ -146,4 +153,189 @@ func (c *Client) send(ctx context.Context, method, path string, query url.Values
 func done(resp *http.Response) {
 	_, _ = io.Copy(io.Discard, resp.Body)
 	resp.Body.Close()
+}
+
+// overlap is how far back a stream of events begins: an engine answers before it listens to its own events, and when it
+// ends a stream, it may drop the last ones.
+const overlap = time.Second
+
+// containerEvents leave out the commands in containers: those of health checks make more events than all else.
+const containerEvents = `{"type": {"container": true, "network": true},
+	"event": {"start": true, "die": true, "rename": true, "health_status": true, "connect": true, "disconnect": true}}`
+
+// event has those fields of an event that say which container it is about.
+type event struct {
+	Type, Action string
+	TimeNano     int64
+	Actor        struct {
+		ID         string // of the container or network
+		Attributes struct {
+			Container string // that a network was connected to
+		}
+	}
+}
+
+// events opens a stream of events, which the engine is to end at a moment.
+func (c *Client) events(ctx context.Context, filters string, until time.Time) (io.ReadCloser, error) {
+	moment := func(t time.Time) string { return fmt.Sprintf("%d.%09d", t.Unix(), t.Nanosecond()) }
+	resp, err := c.send(ctx, http.MethodGet, "/events", url.Values{
+		"filters": {filters}, "since": {moment(time.Now().Add(-overlap))}, "until": {moment(until)},
+	}, nil)
+	if err != nil {
+		return nil, err
+	}
+	return resp.Body, nil
+}
+
+// Info is what an engine says of itself.
+type Info struct {
+	ServerVersion       string
+	DockerRootDir       string
+	DefaultAddressPools []struct{ Base netip.Prefix } // from which networks without a subnet get one; empty: as the engine has them
+}
+
+// Info asks an engine about itself.
+func (c *Client) Info(ctx context.Context) (Info, error) {
+	var out Info
+	return out, c.call(ctx, http.MethodGet, "/info", nil, nil, &out)
+}
+
+// ErrStopped is why an engine is not asked.
+var ErrStopped = errors.New("the engine is stopped, and only its user starts it")
+
+const (
+	// listeners has the sockets of this machine's network namespace, which is that of the engine.
+	listeners = "/proc/net/unix"
+	// listening marks those that take connections (__SO_ACCEPTCON in the kernel).
+	listening = "00010000"
+	// lookAgain is how often to see whether an engine has come.
+	lookAgain = 500 * time.Millisecond
+	// stopTime is within which systemd has an engine stopped that it shall stop (DefaultTimeoutStopSec).
+	stopTime = 100 * time.Second
+)
+
+// presence tells whether an engine runs, without a connection to its socket. Where systemd holds that (docker.socket), a
+// connection starts the engine again: also one that came while it stopped, since systemd finds it in the queue then
+// (systemd, src/core/socket.c, socket_enter_listening).
+//
+// A running engine listens on another socket, too, which dies with it. One that stops is known by the connections that it
+// closes: engines from 24 on close those that are idle, and then end their containers. Earlier ones go on answering on
+// those that they have, so connections are kept for the next call.
+type presence struct {
+	find func() (string, error) // see findEngine
+
+	mu       sync.Mutex
+	stopping string    // the engine that closed a connection
+	since    time.Time // when it did
+	goes     string    // one that went on after that: something in between closes connections
+}
+
+// check returns the engine that may be asked, or ErrStopped.
+func (p *presence) check() (string, error) {
+	id, err := p.find()
+	if err != nil {
+		return "", fmt.Errorf("see whether the engine runs: %w", err)
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if id == "" || id == p.stopping && time.Since(p.since) < stopTime {
+		return "", ErrStopped
+	}
+	if id == p.stopping {
+		p.goes, p.stopping = id, ""
+	}
+	return id, nil
+}
+
+// closes notes that an engine closed a connection.
+func (p *presence) closes(id string) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if id != p.goes && id != p.stopping {
+		p.stopping, p.since = id, time.Now()
+	}
+}
+
+// await returns when an engine runs; false when ctx ended.
+func (p *presence) await(ctx context.Context) bool {
+	for ctx.Err() == nil {
+		if _, err := p.check(); !errors.Is(err, ErrStopped) {
+			return true
+		}
+		notify.Wait(ctx, nil, lookAgain)
+	}
+	return false
+}
+
+// watched is a connection to an engine that is known by closing it.
+type watched struct {
+	net.Conn
+	closed func()
+}
+
+func (w watched) Read(b []byte) (int, error) {
+	n, err := w.Conn.Read(b)
+	if err == io.EOF || errors.Is(err, syscall.ECONNRESET) { // else this end closed it
+		w.closed()
+	}
+	return n, err
+}
+
+// findEngine returns what tells the engine that runs from one before and after it, "" if there is none.
+func findEngine() (string, error) {
+	f, err := os.Open(listeners)
+	if err != nil {
+		return "", err
+	}
+	defer f.Close()
+	return engineIn(f)
+}
+
+// engineIn finds the socket on which all engines listen, DIR/libnetwork/ID.sock, where DIR is their --exec-root (moby,
+// libnetwork/sandbox_externalkey_unix.go). An engine has it from before its containers start until they have ended.
+func engineIn(list io.Reader) (string, error) {
+	id := ""
+	lines := bufio.NewScanner(list)
+	for lines.Scan() {
+		f := strings.Fields(lines.Text()) // Num RefCount Protocol Flags Type St Inode Path
+		if len(f) > 7 && f[3] == listening && path.Base(path.Dir(f[7])) == "libnetwork" && path.Ext(f[7]) == ".sock" {
+			id += f[6] + " "
+		}
+	}
+	return id, lines.Err()
+}
+
+// Plugin is a managed plugin, as it was installed.
+type Plugin struct {
+	ID        string `json:"Id"`
+	Name      string // with its tag, as networks name it
+	Reference string `json:"PluginReference"` // see Pulled
+	Enabled   bool
+	Config    struct{ Interface struct{ Socket string } }
+	Settings  struct {
+		Mounts []Mount
+		Env    []string
+	}
+}
+
+// Pulled reports whether the plugin came from a registry. Its reference begins with that then. The reference of one that was
+// made on this host is what its user typed, and Docker Hub may have a stranger's under it (moby, plugin/backend_linux.go).
+func (p Plugin) Pulled() bool {
+	registry, _, found := strings.Cut(p.Reference, "/")
+	return found && (strings.ContainsAny(registry, ".:") || registry == "localhost")
+}
+
+// Mount is a place of the host in a plugin.
+type Mount struct{ Name, Source string }
+
+// Plugin looks up a managed plugin by its id or name.
+func (c *Client) Plugin(ctx context.Context, id string) (Plugin, error) {
+	var p Plugin
+	return p, c.call(ctx, http.MethodGet, "/plugins/"+url.PathEscape(id)+"/json", nil, nil, &p)
+}
+
+// Plugins lists the managed plugins.
+func (c *Client) Plugins(ctx context.Context) ([]Plugin, error) {
+	var out []Plugin
+	return out, c.call(ctx, http.MethodGet, "/plugins", nil, nil, &out)
 }

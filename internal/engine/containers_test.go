@@ -1,11 +1,16 @@
 package engine
 
 import (
+	"context"
+	"encoding/json"
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"testing"
 	"time"
+
+	"go.uber.org/goleak"
 )
 
 func TestContainersFollowEvents(t *testing.T) {
@@ -169,3 +174,154 @@ func TestStreamIsRenewed(t *testing.T) {
 		b.names("new on app", "sql on app")
 	})
 }
+
+func TestNames(t *testing.T) {
+	const id = "35de8003b19e4f0c3a2b"
+	for name, c := range map[string]struct {
+		hostname, network string
+		names             []string
+		links             map[string]string
+	}{
+		"engine 20.10": {
+			hostname: "35de8003b19e", network: `{"Aliases": ["db", "35de8003b19e"]}`,
+			names: []string{"web", "db", "35de8003b19e"},
+		},
+		"engine 20.10, own host name": {
+			hostname: "box.example", network: `{"Aliases": ["35de8003b19e", "box.example"]}`,
+			names: []string{"web", "35de8003b19e", "box.example"},
+		},
+		"engine 26": {
+			hostname: "box.example", network: `{"Aliases": ["db"], "DNSNames": ["web", "db", "35de8003b19e", "box.example"]}`,
+			names: []string{"web", "db", "35de8003b19e", "box.example"},
+		},
+		"started by an older engine": {
+			hostname: "35de8003b19e", network: `{"Aliases": ["db"], "DNSNames": null}`,
+			names: []string{"web", "db", "35de8003b19e"},
+		},
+		"odd ones": {
+			hostname: "LocalHost", network: `{"Aliases": ["WEB", "Db", "dB", "", "a b\n", "*.ü", "localhost"]}`,
+			names: []string{"web", "Db", "a b\n", "*.ü", "35de8003b19e"},
+		},
+		"links": {
+			network: `{"DNSNames": ["web"], "Links": ["pg:db", "cache", "/mq:/web/queue", "other:DB"]}`,
+			names:   []string{"web"}, links: map[string]string{"db": "pg", "cache": "cache", "queue": "mq", "DB": "other"},
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			in := inspection{ID: id, Name: "/web"}
+			in.Config.Hostname = c.hostname
+			at := `{"app": ` + c.network[:len(c.network)-1] + `, "EndpointID": "e1"}, "bridge": {"EndpointID": "e4"}, "host": {"EndpointID": "e2"}, "none": {"EndpointID": "e3"}, "left": {"EndpointID": ""}, "odd": null}`
+			if err := json.Unmarshal([]byte(at), &in.NetworkSettings.Networks); err != nil {
+				t.Fatal(err)
+			}
+			got := in.endpoints(nil)
+			if len(got) != 1 || got[0].ID != "e1" {
+				t.Fatalf("got %+v", got)
+			}
+			if !slices.Equal(got[0].Names, c.names) || !maps.Equal(got[0].Links, c.links) {
+				t.Errorf("names %q, links %v; want %q, %v", got[0].Names, got[0].Links, c.names, c.links)
+			}
+		})
+	}
+}
+
+func TestOrder(t *testing.T) {
+	var in inspection
+	err := json.Unmarshal([]byte(`{
+		"a inside": {"EndpointID": "1", "NetworkID": "i", "Gateway": "10.0.0.1"},
+		"b no gateway": {"EndpointID": "2"},
+		"c IPv6 too": {"EndpointID": "3", "Gateway": "10.0.0.1", "IPv6Gateway": "fd00::1"},
+		"d": {"EndpointID": "4", "Gateway": "10.0.0.1"},
+		"e": {"EndpointID": "5", "Gateway": "10.0.0.1"},
+		"f inside, first": {"EndpointID": "6", "NetworkID": "i", "GwPriority": 1},
+		"g last": {"EndpointID": "7", "Gateway": "10.0.0.1", "GwPriority": -1},
+		"h of a swarm": {"EndpointID": "8", "NetworkID": "s", "GwPriority": -1}
+	}`), &in.NetworkSettings.Networks)
+	if err != nil {
+		t.Fatal(err)
+	}
+	endpoints := in.endpoints([]Network{{ID: "i", Internal: true}, {ID: "s", Scope: "swarm"}})
+	slices.SortFunc(endpoints, Order)
+	var got string
+	for _, ep := range endpoints {
+		got += ep.NetworkName[:1]
+	}
+	if want := "hfcdebag"; got != want {
+		t.Errorf("got %s, want %s", got, want)
+	}
+}
+
+// TestStoppedEngineStaysStopped: where systemd holds the engine's socket, whoever connects to it starts the engine again.
+// Nobody does, from the moment in which an engine takes no connections any more, until it was started.
+func TestStoppedEngineStaysStopped(t *testing.T) {
+	if raceEnabled {
+		t.Skip("takes minutes of simulated time")
+	}
+	for name, begin := range map[string]func(*bench){
+		"before 24": func(b *bench) { b.socket.Close() }, // it answers on connections that it has
+		"since 24":  func(b *bench) { go b.server.Shutdown(context.WithoutCancel(b.Context())) },
+		"killed":    func(b *bench) { b.off() },
+	} {
+		t.Run(name, func(t *testing.T) {
+			bubble(t, func(f *fake) {
+				f.set("c1", "web", "", "app")
+				f.set("c2", "db", "", "app")
+			}, func(b *bench) {
+				b.names("db on app", "web on app")
+				begin(b)
+				time.Sleep(time.Second)
+				b.engine.do(func() { b.engine.held = true })
+				for range 10 { // its containers take their time
+					b.engine.tell([4]string{"container", "health_status: unhealthy", "c1"})
+					time.Sleep(time.Second)
+				}
+				b.off()
+				time.Sleep(time.Hour)
+				if b.list.Err() == nil {
+					b.Error("the list counts as current without an engine")
+				}
+				b.engine.set("c3", "new", "", "app")
+				b.on()
+				begun := time.Now()
+				b.names("db on app", "new on app", "web on app")
+				if late := time.Since(begun); late > 2*time.Second {
+					b.Errorf("the engine was noticed after %s", late)
+				}
+			})
+		})
+	}
+}
+
+// TestConnectionsClosedBetween: a proxy before the engine may close idle connections, which is no reason to give it up.
+func TestConnectionsClosedBetween(t *testing.T) {
+	p := &presence{find: func() (string, error) { return "1", nil }}
+	p.closes("1")
+	if _, err := p.check(); err != ErrStopped {
+		t.Errorf("an engine that closes connections may be asked: %v", err)
+	}
+	p.since = p.since.Add(-stopTime)
+	for range 2 {
+		if id, err := p.check(); id != "1" || err != nil {
+			t.Errorf("an engine that goes on may not be asked: %v", err)
+		}
+		p.closes("1")
+	}
+}
+
+func TestEngineIn(t *testing.T) {
+	const list = `Num       RefCount Protocol Flags    Type St Inode Path
+000000007bced326: 00000003 00000000 00000000 0001 03   245
+00000000563535a9: 00000002 00000000 00010000 0001 01 28905 /run/docker.sock
+00000000563535aa: 00000002 00000000 00010000 0001 01 28906 /var/run/docker/metrics.sock
+00000000563535ab: 00000003 00000000 00000000 0001 03 28907 /var/run/docker/libnetwork/0d1e2f3a4b5c.sock
+`
+	if id, err := engineIn(strings.NewReader(list)); id != "" || err != nil {
+		t.Errorf("without an engine it finds %q, %v", id, err)
+	}
+	const one = "00000000563535ac: 00000002 00000000 00010000 0001 01 28908 /run/snap.docker/libnetwork/0d1e2f3a4b5c.sock\n"
+	if id, err := engineIn(strings.NewReader(list + one)); id == "" || err != nil {
+		t.Errorf("it finds no engine: %v", err)
+	}
+}
+
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
