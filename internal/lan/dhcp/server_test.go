@@ -9,9 +9,11 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"testing"
 	"time"
 
 	"github.com/insomniacslk/dhcp/dhcpv4"
+	"go.uber.org/goleak"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
@@ -225,3 +227,5 @@ func (s *server) frame(m *dhcpv4.DHCPv4) []byte {
 	b = binary.BigEndian.AppendUint16(b, uint16(8+len(payload)))
 	return slices.Concat(b, []byte{0, 0}, payload)
 }
+
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
