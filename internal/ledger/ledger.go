@@ -1,14 +1,20 @@
 package ledger
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
 	"maps"
+	"math/rand/v2"
 	"net/netip"
 	"slices"
+	"strings"
+	"time"
 
+	"github.com/sirupsen/logrus"
+	bolt "go.etcd.io/bbolt"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
@@ -22,6 +28,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/rules"
 	"github.com/isthmus-net/isthmus/internal/ledger/server"
 	"github.com/isthmus-net/isthmus/internal/ledger/storage"
+	"github.com/isthmus-net/isthmus/internal/notify"
+	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
 // Ledger is one host's part of the replicated log. All methods may be called
@@ -261,4 +269,119 @@ func (l *Ledger) Recover(ctx context.Context) (Report, error) {
 func (l *Ledger) Restore(ctx context.Context, from io.Reader) (Report, error) {
 	defer l.discovery.Pause()()
 	return l.recovery.Restore(ctx, from)
+}
+
+// Config is what a Ledger is made from.
+type Config struct {
+	// Transport must be run by the caller. Its Config.Cluster should be the
+	// Ledger's ID method.
+	Transport *transport.Transport
+	DB        *bolt.DB         // holds the copy, the cluster and the last known servers
+	Dir       string           // holds a server's log; made when needed
+	Host      cluster.HostID   // this host
+	Self      cluster.Hello    // what it says of itself; the nonce is set here
+	Join      []string         // host[:port] entries, resolved anew at each try
+	Port      uint16           // of entries of Join that have none
+	Force     bool             // found a cluster although members of Join do not answer
+	Former    []netip.AddrPort // members of the cluster that this host left; asked before it founds one
+	// Strict makes Boot suspect until the cluster has confirmed this run.
+	Strict bool
+	// Claims lists the blocks that this host uses, for its Hello and for a rebuild. It
+	// must not block; nil means none.
+	Claims func() []cluster.Claim
+	// Prepare makes this host ready for a registry that was rebuilt, by its generation
+	// (2 or more): a log was lost, and what it had leased to this host may be another's
+	// now. After Prepare returned nil, this host must use nothing until it has compared
+	// its blocks with a registry of that generation, over restarts too.
+	//
+	// It is called before the first Hello to a generation in each run, again after an
+	// error, and never twice at a time. ctx bounds it. nil means that there is nothing to
+	// prepare.
+	Prepare func(ctx context.Context, gen uint64) error
+	Timing  Timing // zero fields have their defaults
+	Version uint64 // of the log that this host understands, for tests; 0: rules.Version
+	Log     logrus.FieldLogger
+}
+
+// Timing is how patient the voters are.
+type Timing = server.Timing
+
+func (c Config) withDefaults() Config {
+	c.Join = slices.DeleteFunc(slices.Clone(c.Join), func(s string) bool { return strings.TrimSpace(s) == "" })
+	if c.Claims == nil {
+		c.Claims = func() []cluster.Claim { return nil }
+	}
+	c.Version = cmp.Or(c.Version, rules.Version)
+	c.Self.Nonce = rand.Uint64() | 1
+	c.Timing = Timing{
+		Election: cmp.Or(c.Timing.Election, time.Second),
+		Position: cmp.Or(c.Timing.Position, time.Second),
+		Stable:   cmp.Or(c.Timing.Stable, 10*time.Second),
+		Replace:  cmp.Or(c.Timing.Replace, time.Minute),
+	}
+	return c
+}
+
+// Leave takes this host out of the cluster: first its server, if it has one,
+// then the host. The caller has given all networks back, and deletes the state
+// afterwards; until then this host does not come back by itself. It takes until
+// another host has the log in its place, or ctx ends. A host that belongs to
+// no cluster has nothing to leave.
+func (l *Ledger) Leave(ctx context.Context) error {
+	id := l.ID()
+	if id == "" {
+		return nil
+	}
+	for _, n := range l.Registry().Networks {
+		if slices.Contains(n.Holders, l.cfg.Host) {
+			return fmt.Errorf("leave the cluster: %w", cluster.Refuse(cluster.InUse, "this host still holds the network on %v: remove it here first", n.Pools))
+		}
+	}
+	err := l.handOver(ctx, id)
+	if err == nil {
+		err = l.client.OpenSession(ctx, id) // to leave needs one, and there will be no other
+	}
+	if err != nil {
+		return fmt.Errorf("leave the cluster: %w", err)
+	}
+	if _, err := l.Propose(ctx, cluster.Command{Leave: &cluster.Leave{}}); err != nil {
+		return fmt.Errorf("leave the cluster: %w", err)
+	}
+	return nil
+}
+
+// handOver returns when this host has no log any more. The last host of a cluster
+// takes the log with it.
+func (l *Ledger) handOver(ctx context.Context, id cluster.ID) error {
+	for {
+		changed := l.self.Changed()
+		available, _ := l.self.Available.Get()
+		needed := !available || slices.ContainsFunc(l.peers.Servers(), func(s Server) bool { return s.Host == l.cfg.Host })
+		last := true
+		for _, h := range l.Registry().Hosts {
+			last = last && (h.ID == l.cfg.Host || h.Tombstone || !h.Address.IsValid())
+		}
+		if last || !needed && l.self.Replica() == nil {
+			return nil
+		}
+		if !needed { // the leader has taken this server out
+			if err := l.server.ReplaceLog(ctx, storage.DeleteLog); err != nil {
+				return err
+			}
+			continue
+		}
+		err := l.client.AtLeader(ctx, id, func(*replica.Replica) error {
+			l.server.SetLeaving(l.cfg.Host)
+			return nil
+		}, func(ctx context.Context, at netip.AddrPort) (netip.AddrPort, error) {
+			reply, err := rpc.Leaving.Call(ctx, l.peers.Client, at, rpc.LeavingRequest{Cluster: id})
+			return reply.Leader, err
+		})
+		if !notify.Wait(ctx, changed, time.Second) {
+			if err != nil {
+				return l.client.Unreachable(err)
+			}
+			return errors.New("this host keeps the log, and no other host is in reach that could take it over: start one, and wait until it follows")
+		}
+	}
 }
