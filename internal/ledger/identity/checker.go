@@ -4,6 +4,10 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"maps"
+	"math/rand/v2"
+	"net/netip"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -12,9 +16,11 @@ import (
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger/peers"
+	"github.com/isthmus-net/isthmus/internal/ledger/rpc"
 	"github.com/isthmus-net/isthmus/internal/ledger/rules"
 	"github.com/isthmus-net/isthmus/internal/ledger/storage"
 	"github.com/isthmus-net/isthmus/internal/notify"
+	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
 // Config is what a Checker is made from.
@@ -136,3 +142,290 @@ func (c *Checker) AwaitSettled(ctx context.Context) bool {
 
 // AskTime is how long a start waits for the answers of others.
 const AskTime = 1200 * time.Millisecond
+
+const (
+	// Hosts that did not answer are asked again, some at a time.
+	retryEvery = 5 * time.Second
+	retryCount = 16
+)
+
+// source is who may know more than this disk: a host, or an entry of JOIN.
+type source struct {
+	host  cluster.HostID
+	entry string
+}
+
+// sources lists whom to ask, and where: the hosts of the registry, those that
+// gossip knows, and the entries of JOIN, since the copy may be from before they were
+// met. It is empty when nothing is stored that could be old.
+func (c *Checker) sources() map[source][]netip.AddrPort {
+	out := map[source][]netip.AddrPort{}
+	registry := c.Cache.Registry()
+	if c.newDisk && registry.Cluster == "" {
+		return out
+	}
+	for id, addresses := range c.Peers.Members(registry) {
+		out[source{host: id}] = addresses
+	}
+	for id, at := range c.Peers.Addresses() {
+		if _, known := registry.Hosts[id]; !known && id != c.Self.Host && at.IsValid() {
+			out[source{host: id}] = []netip.AddrPort{at}
+		}
+	}
+	for _, entry := range c.Peers.Join {
+		out[source{entry: entry}] = nil
+	}
+	return out
+}
+
+// Run asks the others what they know of this host, until all have answered or the
+// cluster has confirmed this run.
+func (c *Checker) Run(ctx context.Context) {
+	done := map[source]bool{}
+	for round := 0; ctx.Err() == nil && !c.Confirmed(); round++ {
+		asking := c.sources()
+		maps.DeleteFunc(asking, func(s source, _ []netip.AddrPort) bool { return done[s] })
+		if round > 0 {
+			some := slices.Collect(maps.Keys(asking))
+			rand.Shuffle(len(some), func(i, j int) { some[i], some[j] = some[j], some[i] })
+			for _, s := range some[min(retryCount, len(some)):] {
+				delete(asking, s)
+			}
+		}
+		maps.Copy(done, c.ask(ctx, asking))
+		if round == 0 && ctx.Err() == nil {
+			c.mu.Lock()
+			c.settled = true
+			c.mu.Unlock()
+			c.Self.Notify()
+		}
+		notify.Wait(ctx, nil, retryEvery)
+	}
+}
+
+// ask asks all at the same time, for at most AskTime, and returns the sources that
+// need not be asked again.
+func (c *Checker) ask(ctx context.Context, from map[source][]netip.AddrPort) map[source]bool {
+	ctx, cancel := context.WithTimeout(ctx, AskTime)
+	defer cancel()
+	var mu sync.Mutex
+	done := map[source]bool{}
+	note := func(s source) {
+		mu.Lock()
+		defer mu.Unlock()
+		done[s] = true
+	}
+	var asking sync.WaitGroup
+	ask := func(s source, addresses []netip.AddrPort) {
+		for _, at := range addresses {
+			asking.Go(func() {
+				record, err := rpc.LookupHost.Call(ctx, c.Peers.Client, at, rpc.LookupHostRequest{Host: c.Self.Host})
+				if err == nil {
+					note(s)
+					note(source{host: record.From})
+					c.take(at, record)
+				}
+			})
+		}
+	}
+	for s, addresses := range from {
+		ask(s, addresses)
+		if s.entry != "" {
+			asking.Go(func() {
+				addresses, _ := transport.Resolve(ctx, []string{s.entry}, c.Peers.Port)
+				if c.Peers.IsSelf(addresses) {
+					note(s)
+					return
+				}
+				ask(s, addresses)
+			})
+		}
+	}
+	asking.Wait()
+	return done
+}
+
+// take compares what a host said of this one with the disk.
+func (c *Checker) take(at netip.AddrPort, record rpc.HostRecord) {
+	registry, own := c.Cache.Registry(), c.Self.Cluster()
+	if record.Nonce == c.Self.Hello.Nonce || record.Cluster != "" && own != "" && record.Cluster != own {
+		return // this very run, or a host of another cluster
+	}
+	who := at.String()
+	if h, known := registry.Hosts[record.From]; known {
+		who = h.Name
+	}
+	later := ""
+	if record.From != c.Self.Host {
+		later = leasedLater(c.Self.Claims(), record.Claims)
+	}
+	c.mu.Lock()
+	w, was := record.Witness, c.started
+	if w.Gen > c.witness.Gen || w.Gen == c.witness.Gen && w.Index > c.witness.Index {
+		c.witness = w
+	}
+	switch {
+	case record.From == c.Self.Host:
+		c.evidence = fmt.Sprintf("this host runs already at %s: the state here was copied from there; run `isthmus reset` on the copy", at)
+	case w.Host.Tombstone:
+		c.evidence = fmt.Sprintf("%s says that this host was removed from the cluster", who)
+	case w.Host.ID == "" && was.Session != 0 && (w.Gen > registry.Gen || w.Gen == registry.Gen && w.Index > registry.Index):
+		c.evidence = fmt.Sprintf("%s says that the cluster does not know this host any more", who)
+	case w.Host.Session > was.Session && w.Host.Nonce != was.Nonce && w.Host.Nonce != c.Self.Hello.Nonce:
+		c.evidence = fmt.Sprintf("%s knows session %d of this host, and its own disk ends with session %d: the disk was set back, or a copy of it ran elsewhere", who, w.Host.Session, was.Session)
+	case later != "":
+		c.evidence = fmt.Sprintf("%s was leased addresses of the block %s after this host, whose disk holds it: the disk was set back", who, later)
+	}
+	c.mu.Unlock()
+	c.Self.Notify()
+}
+
+// leasedLater finds a block of this host of which another one uses addresses under
+// a later lease: this host gave the block back. The copies need not know yet.
+func leasedLater(own, others []cluster.Claim) string {
+	for _, c := range own {
+		if slices.ContainsFunc(others, func(o cluster.Claim) bool { return o.Lease > c.Lease && o.Overlaps(c) }) {
+			return c.Block.String()
+		}
+	}
+	return ""
+}
+
+// Handle answers other hosts that started.
+func (c *Checker) Handle(t *transport.Transport) { rpc.LookupHost.Handle(t, c.serveLookup) }
+
+func (c *Checker) serveLookup(_ context.Context, _ cluster.HostID, req rpc.LookupHostRequest) (rpc.HostRecord, error) {
+	claims := c.Self.Claims() // first: a lease that is given back in between is missing in neither
+	r := c.Cache.Registry()
+	w := cluster.Witness{Cluster: r.Cluster, Gen: r.Gen, Index: r.Index, Host: r.Hosts[req.Host], Claims: claims}
+	for _, lease := range r.Leases {
+		if lease.Holder == req.Host {
+			w.Leases = append(w.Leases, lease)
+		}
+	}
+	slices.SortFunc(w.Leases, func(a, b cluster.Lease) int { return cmp.Compare(a.ID, b.ID) })
+	return rpc.HostRecord{Witness: w, From: c.Self.Host, Nonce: c.Self.Hello.Nonce}, nil
+}
+
+// cloneTime bounds how long the run that may be the original is asked for.
+const cloneTime = time.Second
+
+// Hello is what this host says of itself. Its MAC address would make it a clone of itself
+// when it has a new network card and no product UUID, so the machine id speaks for it. A copy
+// that has the same one is found by CheckHello.
+func (c *Checker) Hello() cluster.Hello {
+	hello := c.Self.Hello
+	if hello.Machine.ID != "" {
+		hello.Machine.MAC = ""
+	}
+	return hello
+}
+
+// CheckHello refuses a Hello that would end another run of its host which still
+// answers: the host's state was copied. The leader asks before it commits the Hello,
+// which would end the session of the original.
+func (c *Checker) CheckHello(ctx context.Context, cmd cluster.Command) *cluster.Refusal {
+	h := c.Cache.Registry().Hosts[cmd.Host]
+	if cmd.Hello == nil || h.Nonce == 0 || h.Tombstone || h.Nonce == cmd.Hello.Nonce {
+		return nil
+	}
+	return c.running(ctx, h, []netip.AddrPort{h.Address, c.Peers.Addresses()[cmd.Host]}, func(nonce uint64) bool { return nonce == h.Nonce })
+}
+
+// CheckSelf refuses that this host votes, or leads as the only voter, when it is a
+// clone: by its machine, or since its identity answers at one of the addresses where
+// the registry, or the caller, knows it.
+func (c *Checker) CheckSelf(ctx context.Context, r *cluster.Registry, at ...netip.AddrPort) *cluster.Refusal {
+	h, ok := r.Hosts[c.Self.Host]
+	if !ok {
+		return nil
+	}
+	hello := c.Hello()
+	_, res := rules.Apply(r, cluster.Command{Host: c.Self.Host, Hello: &hello}, r.Index-r.Offset+1)
+	if res.Refused != nil && res.Refused.Code == cluster.Clone {
+		return res.Refused
+	}
+	return c.Elsewhere(ctx, h, at...)
+}
+
+// Elsewhere refuses when another run of this host, which a registry has as h, answers there or at one of these addresses.
+func (c *Checker) Elsewhere(ctx context.Context, h cluster.Host, at ...netip.AddrPort) *cluster.Refusal {
+	at = slices.DeleteFunc(append(at, h.Address), func(a netip.AddrPort) bool { return a == c.Self.Hello.Address })
+	return c.running(ctx, h, at, func(nonce uint64) bool { return nonce != c.Self.Hello.Nonce })
+}
+
+// running refuses when a run of a host, other than the one in question, answers at
+// one of these addresses.
+func (c *Checker) running(ctx context.Context, h cluster.Host, at []netip.AddrPort, other func(nonce uint64) bool) *cluster.Refusal {
+	slices.SortFunc(at, netip.AddrPort.Compare)
+	at = slices.DeleteFunc(slices.Compact(at), func(a netip.AddrPort) bool { return !a.IsValid() })
+	ctx, cancel := context.WithTimeout(ctx, cloneTime)
+	defer cancel()
+	for _, a := range c.Peers.Ask(ctx, at) {
+		if a.Err == nil && a.Info.Host == h.ID && other(a.Info.Nonce) {
+			why := cluster.Refuse(cluster.Clone,
+				"the host %s (%s) runs already at %s: the state of this host was copied from there. Run `isthmus reset` on the copy, so that it joins as a new host",
+				h.Name, h.ID.Short(), a.Address)
+			why.Holders = []cluster.HostID{h.ID}
+			return why
+		}
+	}
+	return nil
+}
+
+// Session is what this host stores of its newest session. The nonce is stored
+// before the Hello is sent, and the session before it is used. So whoever knows a
+// newer session under another nonce knows more than this disk.
+type Session struct {
+	Session uint64          `json:"session"`
+	Nonce   uint64          `json:"nonce"` // of the run
+	Machine cluster.Machine `json:"machine"`
+	// Removed is what the cluster said when it had removed this host; "" while it
+	// has not. It is stored before Confirm is sent.
+	Removed string `json:"forgotten,omitempty"`
+}
+
+// BeforeHello stores the nonce of this run.
+func (c *Checker) BeforeHello() {
+	c.saveSession(func(s *Session) { s.Nonce = c.Self.Hello.Nonce })
+}
+
+// AfterHello stores a session that the cluster opened.
+func (c *Checker) AfterHello(session uint64) {
+	c.saveSession(func(s *Session) {
+		*s = Session{Session: session, Nonce: c.Self.Hello.Nonce, Machine: c.Self.Hello.Machine}
+	})
+}
+
+// saveSession only warns: what cannot be written makes the next start suspect.
+func (c *Checker) saveSession(change func(*Session)) {
+	if err := c.save(change); err != nil {
+		c.Log.WithError(err).Warn("the next start will wait for the cluster")
+	}
+}
+
+// SaveRemoved stores that the cluster removed this host, so that no later start
+// trusts the disk, whose copy may not tell.
+func (c *Checker) SaveRemoved() error {
+	why := c.Self.Refused()
+	if why == nil || why.Code != cluster.Forgotten {
+		return cluster.Refuse(cluster.Invalid, "this host was not told that it was removed from the cluster, so it has nothing to confirm: to take it out, run `isthmus leave` here")
+	}
+	if err := c.save(func(s *Session) { s.Removed = why.Text }); err != nil {
+		return fmt.Errorf("store that this host was removed: %w", err)
+	}
+	return nil
+}
+
+// save is called by one goroutine at a time.
+func (c *Checker) save(change func(*Session)) error {
+	next := c.stored
+	if change(&next); next == c.stored {
+		return nil
+	}
+	if err := c.Self.DB.Save(storage.Session, next); err != nil {
+		return err
+	}
+	c.stored = next
+	return nil
+}
