@@ -2,10 +2,12 @@ package recovery
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 	"maps"
 	"net/netip"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -95,4 +97,122 @@ func (r *Recovery) askAll(ctx context.Context, id cluster.ID, more *cluster.Regi
 		out = append(out, answers[host])
 	}
 	return out, nil
+}
+
+// newest finds the newest copy, and applies the end of a voter's log that continues it.
+// It says whose they were.
+func newest(all []rpc.Inventory) (*cluster.Registry, string) {
+	best := all[0]
+	for _, i := range all[1:] {
+		if rules.Newer(i.Registry, best.Registry) {
+			best = i
+		}
+	}
+	var tail []rules.Entry
+	var from rpc.Inventory
+	for _, i := range all {
+		rest, ok := continues(best.Registry, i)
+		if !ok || len(rest) == 0 {
+			continue
+		}
+		if len(tail) == 0 || i.Term > from.Term || i.Term == from.Term && rest[len(rest)-1].Index > tail[len(tail)-1].Index {
+			tail, from = rest, i
+		}
+	}
+	base, whose := best.Registry, best.Host.Name
+	for _, e := range tail {
+		next, _, err := e.Apply(base, rules.Version)
+		if err != nil {
+			break
+		}
+		base = next
+	}
+	if len(tail) > 0 && from.Host.ID != best.Host.ID {
+		whose += " and the log of " + from.Host.Name
+	}
+	return base, whose
+}
+
+// continues returns what a voter's log has after a committed registry; false when the
+// log has something else at its place.
+func continues(base *cluster.Registry, i rpc.Inventory) ([]rules.Entry, bool) {
+	if i.Registry.Gen != base.Gen {
+		return nil, false
+	}
+	r, rest := i.Registry, i.Tail
+	for r.Index < base.Index && len(rest) > 0 {
+		var err error
+		if r, _, err = rest[0].Apply(r, rules.Version); err != nil {
+			return nil, false
+		}
+		rest = rest[1:]
+	}
+	if r.Index != base.Index {
+		return nil, false
+	}
+	a, e1 := json.Marshal(r)
+	b, e2 := json.Marshal(base)
+	return rest, e1 == nil && e2 == nil && string(a) == string(b)
+}
+
+// Report says how the registry was rebuilt.
+type Report struct {
+	Cluster cluster.ID `json:"cluster"`
+	Gen     uint64     `json:"gen"`   // of the new registry
+	Index   uint64     `json:"index"` // of the copy that it goes on from
+	Base    string     `json:"base"`  // whose copy that was
+	Heard   []Heard    `json:"heard"` // every host that answered, this one too
+	// Fenced are the hosts that did not. They keep their leases; the others
+	// admit none of their frames until they say Hello.
+	Fenced  []Heard        `json:"fenced,omitempty"`
+	Refused []RefusedClaim `json:"refused,omitempty"`
+}
+
+// Heard is a host in a Report.
+type Heard struct {
+	Host  cluster.HostID `json:"host"`
+	Name  string         `json:"name"`
+	Gen   uint64         `json:"gen,omitempty"` // of its copy
+	Index uint64         `json:"index,omitempty"`
+}
+
+// RefusedClaim is a block that a host uses, and that the new registry gives to
+// nobody or to another host.
+type RefusedClaim struct {
+	Host  cluster.HostID `json:"host"`
+	Name  string         `json:"name"`
+	Claim cluster.Claim  `json:"claim"`
+	Why   string         `json:"why"`
+}
+
+// renew makes the registry that follows a lost one, and says how.
+func renew(base *cluster.Registry, all []rpc.Inventory) (*cluster.Registry, Report) {
+	gen := base.Gen
+	heard := map[cluster.HostID]bool{}
+	var claims []rules.HostClaims
+	report := Report{Cluster: base.Cluster, Index: base.Index}
+	for _, i := range all {
+		gen = max(gen, i.Registry.Gen)
+		if i.Host.ID == "" {
+			continue
+		}
+		heard[i.Host.ID] = true
+		report.Heard = append(report.Heard, Heard{i.Host.ID, i.Host.Name, i.Registry.Gen, i.Registry.Index})
+		if i.Registry.Cluster == "" {
+			continue // a new host, which restores a backup
+		}
+		claims = append(claims, rules.HostClaims{Host: i.Host, Claims: i.Claims})
+	}
+	report.Gen = gen + 1
+	next, unproven := rules.Renew(base, gen+1, claims)
+	for _, h := range next.Hosts {
+		if !heard[h.ID] && !h.Tombstone {
+			report.Fenced = append(report.Fenced, Heard{Host: h.ID, Name: h.Name})
+		}
+	}
+	slices.SortFunc(report.Fenced, func(a, b Heard) int { return strings.Compare(a.Name, b.Name) })
+	for _, u := range unproven {
+		report.Refused = append(report.Refused, RefusedClaim{u.Host, next.HostName(u.Host), u.Claim, u.Why})
+	}
+	return next, report
 }

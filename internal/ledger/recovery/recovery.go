@@ -1,12 +1,30 @@
 package recovery
 
 import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"encoding/hex"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/netip"
+	"sync"
+	"time"
+
 	"github.com/sirupsen/logrus"
 
+	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger/identity"
 	"github.com/isthmus-net/isthmus/internal/ledger/peers"
+	"github.com/isthmus-net/isthmus/internal/ledger/replica"
+	"github.com/isthmus-net/isthmus/internal/ledger/rpc"
+	"github.com/isthmus-net/isthmus/internal/ledger/rules"
 	"github.com/isthmus-net/isthmus/internal/ledger/server"
 	"github.com/isthmus-net/isthmus/internal/ledger/storage"
+	"github.com/isthmus-net/isthmus/internal/notify"
+	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
 // Config is what a Recovery is made from.
@@ -28,3 +46,258 @@ type Recovery struct {
 
 // New makes a Recovery.
 func New(c Config) *Recovery { return &Recovery{Config: c, turn: make(chan struct{}, 1)} }
+
+// Handle answers what other hosts ask about a lost log.
+func (r *Recovery) Handle(t *transport.Transport) {
+	rpc.TakeInventory.Handle(t, r.serveInventory)
+	rpc.LogRebuilt.Handle(t, r.serveRebuilt)
+}
+
+func (r *Recovery) serveRebuilt(ctx context.Context, from cluster.HostID, req rpc.LogRebuiltRequest) (struct{}, error) {
+	if req.Cluster != "" && req.Cluster == r.Self.Cluster() && len(req.Servers) == 1 && req.Servers[0].Host == from {
+		r.Server.Outdated(ctx, req.Gen, req.Servers)
+	}
+	return struct{}{}, nil
+}
+
+// Run rebuilds the log of an only voter that was rolled back, until ctx ends.
+func (r *Recovery) Run(ctx context.Context) {
+	for {
+		var own *replica.Replica
+		select {
+		case <-ctx.Done():
+			return
+		case own = <-r.Server.Rebuild:
+		}
+		for r.Self.Replica() == own && ctx.Err() == nil {
+			report, err := r.rebuild(ctx, nil, true)
+			if err != nil {
+				r.Log.WithError(err).Error("cannot rebuild the log, which was set back")
+				notify.Wait(ctx, nil, peers.MaxPause)
+			}
+			for _, c := range report.Refused {
+				r.Log.WithField("host", c.Name).WithField("block", c.Claim.Block).WithField("cause", c.Why).Error("a host must give up a block")
+			}
+		}
+	}
+}
+
+func (r *Recovery) serveInventory(_ context.Context, _ cluster.HostID, req rpc.InventoryRequest) (rpc.Inventory, error) {
+	if id := r.Self.Cluster(); id != req.Cluster || id == "" {
+		return rpc.Inventory{}, fmt.Errorf("this host belongs to cluster %q, not to %q", id, req.Cluster)
+	}
+	return r.inventory()
+}
+
+// timeout bounds a rebuild, so that one that hangs does not keep the next one from its
+// turn.
+const timeout = 30 * time.Second
+
+// Recover rebuilds the log from what the hosts in reach know.
+func (r *Recovery) Recover(ctx context.Context) (Report, error) {
+	report, err := r.rebuild(ctx, nil, false)
+	if err != nil {
+		return Report{}, fmt.Errorf("recover the log: %w", err)
+	}
+	return report, nil
+}
+
+// Restore does the same from a backup as well.
+func (r *Recovery) Restore(ctx context.Context, from io.Reader) (Report, error) {
+	backup, err := readBackup(from)
+	var report Report
+	if err == nil {
+		err = r.checkCluster(ctx, backup)
+	}
+	if err == nil {
+		report, err = r.rebuild(ctx, backup, false)
+	}
+	if err != nil {
+		return Report{}, fmt.Errorf("restore the registry: %w", err)
+	}
+	return report, nil
+}
+
+// checkCluster refuses a backup of another cluster than that of this host, or, while it
+// has none, than that of the members of JOIN.
+func (r *Recovery) checkCluster(ctx context.Context, backup *cluster.Registry) error {
+	const other = "the backup is of cluster %s, and %s belongs to cluster %s: run `isthmus reset` there first, on all members of the one that is to go"
+	switch id := r.Self.Cluster(); id {
+	case backup.Cluster:
+		return nil
+	case "":
+	default:
+		return fmt.Errorf(other, backup.Cluster, "this host", id)
+	}
+	ctx, cancel := context.WithTimeout(ctx, rpc.Timeout)
+	defer cancel()
+	for _, a := range r.Peers.AskJoin(ctx) {
+		if id := a.Info.Cluster; a.Err == nil && id != "" && id != backup.Cluster {
+			return fmt.Errorf(other, backup.Cluster, rpc.Server{Name: a.Info.Name, Address: a.Address}, id)
+		}
+	}
+	return nil
+}
+
+// rebuild makes this host the only voter of a new log. backup may be nil. With alone,
+// this host is the only voter there is, and its log was rolled back.
+func (r *Recovery) rebuild(ctx context.Context, backup *cluster.Registry, alone bool) (Report, error) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	select {
+	case r.turn <- struct{}{}:
+		defer func() { <-r.turn }()
+	case <-ctx.Done():
+		return Report{}, fmt.Errorf("another rebuild is under way: %w", ctx.Err())
+	}
+	id, more := r.Self.Cluster(), rules.New()
+	if backup != nil {
+		id, more = backup.Cluster, backup
+	}
+	all, err := r.askAll(ctx, id, more)
+	if err == nil {
+		err = ctx.Err() // else hosts that would object were not heard
+	}
+	if err != nil {
+		return Report{}, err
+	}
+	var known []netip.AddrPort // addresses of this host
+	for _, i := range all {
+		if i.Leader.Host != "" && !(alone && i.Leader.Host == r.Self.Host) && !r.Peers.HasResigned(ctx, i.Leader) {
+			return Report{}, fmt.Errorf("the log is in reach: %s serves it to %s; nothing is lost", i.Leader, i.Host.Name)
+		}
+		if backup != nil && rules.Newer(i.Registry, backup) {
+			return Report{}, fmt.Errorf("the copy on %s is newer (generation %d, index %d) than the backup (generation %d, index %d), which would take back what came since: run `isthmus recover` on a member, which goes on from that copy", i.Host.Name, i.Registry.Gen, i.Registry.Index, backup.Gen, backup.Index)
+		}
+		known = append(known, i.Registry.Hosts[r.Self.Host].Address)
+		if i.Leader.Host == r.Self.Host {
+			known = append(known, i.Leader.Address)
+		}
+	}
+	if backup != nil {
+		all = append([]rpc.Inventory{{Host: cluster.Host{Name: "the backup"}, Registry: backup}}, all...)
+	}
+	base, whose := newest(all)
+	if base.Hosts[r.Self.Host].Tombstone {
+		return Report{}, errors.New("this host was removed from the cluster: run this on another member, and `isthmus reset` here")
+	}
+	if why := r.Identity.CheckSelf(ctx, base, known...); why != nil {
+		r.Self.Refuse(why)
+		return Report{}, why
+	}
+	next, report := renew(base, all)
+	report.Base = whose
+	if err := r.Server.CreateLog(ctx, cluster.Command{Host: r.Self.Host, Rebuild: &cluster.Rebuild{Registry: next}}); err != nil {
+		return Report{}, err
+	}
+	if err := r.await(ctx, next.Gen); err != nil {
+		return Report{}, err
+	}
+	r.Log.WithField("generation", next.Gen).WithField("base", whose).WithField("fenced", len(report.Fenced)).Warn("the registry was put together again")
+	r.announce(ctx, next)
+	return report, nil
+}
+
+// await waits until this host serves a registry of that generation.
+func (r *Recovery) await(ctx context.Context, gen uint64) error {
+	for {
+		changed := r.Self.Changed()
+		if available, _ := r.Self.Available.Get(); available && r.Self.Leads() && r.Cache.Registry().Gen >= gen {
+			return nil
+		}
+		if !notify.Wait(ctx, changed, time.Second) {
+			return fmt.Errorf("start the new log: %w (%s)", ctx.Err(), r.Problem())
+		}
+	}
+}
+
+// announce tells all hosts that the log was rebuilt. Those that do not hear it now find
+// out when they ask where the servers are.
+func (r *Recovery) announce(ctx context.Context, registry *cluster.Registry) {
+	ctx, cancel := context.WithTimeout(ctx, rpc.Timeout)
+	defer cancel()
+	req := rpc.LogRebuiltRequest{Cluster: registry.Cluster, Gen: registry.Gen, Servers: r.Peers.Servers()}
+	var telling sync.WaitGroup
+	for _, addresses := range r.Peers.Members(registry) {
+		for _, at := range addresses {
+			telling.Go(func() { _, _ = rpc.LogRebuilt.Call(ctx, r.Peers.Client, at, req) })
+		}
+	}
+	telling.Wait()
+}
+
+const (
+	backupFormat = 1
+	backupLimit  = 256 << 20
+)
+
+// Backup is the registry as a file, without the results of requests.
+type Backup struct {
+	Format   int             `json:"format"`
+	Cluster  cluster.ID      `json:"cluster"`
+	Gen      uint64          `json:"gen"`
+	Index    uint64          `json:"index"`
+	Checksum string          `json:"checksum"` // SHA-256 of the registry, without white space
+	Registry json.RawMessage `json:"registry"`
+}
+
+// WriteBackup writes a registry as JSON.
+func WriteBackup(to io.Writer, r cluster.Registry) error {
+	if r.Cluster == "" {
+		return errors.New("back up the registry: this host has no copy of one yet")
+	}
+	r.Requests = nil
+	body, err := json.Marshal(&r)
+	if err != nil {
+		return fmt.Errorf("back up the registry: %w", err)
+	}
+	sum := sha256.Sum256(body)
+	out, err := json.MarshalIndent(Backup{backupFormat, r.Cluster, r.Gen, r.Index, hex.EncodeToString(sum[:]), body}, "", "  ")
+	if err == nil {
+		_, err = to.Write(append(out, '\n'))
+	}
+	if err != nil {
+		return fmt.Errorf("back up the registry: %w", err)
+	}
+	return nil
+}
+
+// readBackup checks a backup, and returns its registry.
+func readBackup(from io.Reader) (*cluster.Registry, error) {
+	b, err := io.ReadAll(io.LimitReader(from, backupLimit+1))
+	if err != nil {
+		return nil, fmt.Errorf("read the backup: %w", err)
+	}
+	if len(b) > backupLimit {
+		return nil, fmt.Errorf("read the backup: it is larger than %d bytes", backupLimit)
+	}
+	var file Backup
+	if err := json.Unmarshal(b, &file); err != nil {
+		return nil, fmt.Errorf("read the backup: it is not one, or was cut short: %w", err)
+	}
+	if file.Format != backupFormat {
+		return nil, fmt.Errorf("read the backup: its format is %d, and this version knows %d: use the version of isthmus that wrote it, or a later one", file.Format, backupFormat)
+	}
+	var body bytes.Buffer
+	if err := json.Compact(&body, file.Registry); err != nil {
+		return nil, fmt.Errorf("read the backup: %w", err)
+	}
+	if sum := sha256.Sum256(body.Bytes()); hex.EncodeToString(sum[:]) != file.Checksum {
+		return nil, errors.New("read the backup: its checksum is wrong: the file was changed or damaged; take another")
+	}
+	r, err := rules.Decode(body.Bytes())
+	if err != nil {
+		return nil, fmt.Errorf("read the backup: %w", err)
+	}
+	switch err := rules.Check(r); {
+	case err != nil:
+		return nil, fmt.Errorf("read the backup: %w", err)
+	case r.Cluster == "" || r.Cluster != file.Cluster || r.Gen != file.Gen || r.Index != file.Index:
+		return nil, errors.New("read the backup: its head does not belong to its registry")
+	case r.Version > rules.Version:
+		return nil, errors.New("read the backup: a later release of isthmus wrote it: upgrade this host first")
+	case r.Dissolved != "":
+		return nil, fmt.Errorf("read the backup: cluster %s had dissolved into cluster %s: join that one", r.Cluster, r.Dissolved)
+	}
+	return r, nil
+}
