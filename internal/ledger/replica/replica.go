@@ -5,7 +5,9 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"net"
+	"path/filepath"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -16,6 +18,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger/rpc"
 	"github.com/isthmus-net/isthmus/internal/ledger/storage"
+	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
 // Config is what a Replica is made from.
@@ -147,4 +150,235 @@ func wait(ctx context.Context, future raft.Future) error {
 	case err := <-done:
 		return err
 	}
+}
+
+// Open starts raft on a log.
+func Open(c Config) (*Replica, error) {
+	store, err := storage.OpenLog(filepath.Join(c.Dir, storage.LogFile))
+	if err != nil {
+		return nil, err
+	}
+	r := &Replica{
+		Opened: time.Now(), Store: store,
+		cfg: c, fsm: newFSM(c.Version, c.Applied, c.Discard), run: rand.Uint64(), recheck: make(chan struct{}, 1), told: map[string]rpc.Position{},
+	}
+	if err := r.open(); err != nil {
+		r.Close()
+		return nil, fmt.Errorf("open log in %s: %w", c.Dir, err)
+	}
+	return r, nil
+}
+
+func (r *Replica) open() (err error) {
+	// Raft panics where entries are missing after the snapshot that it can read.
+	defer func() {
+		if damage := recover(); damage != nil {
+			err = fmt.Errorf("%v", damage)
+		}
+	}()
+	if r.ID, r.Gen, r.start.Term, err = r.Store.Identity(); err != nil {
+		return err
+	}
+	logger := newLogger(r.cfg.Log)
+	snapshots, err := raft.NewFileSnapshotStoreWithLogger(r.cfg.Dir, 2, logger)
+	if err != nil {
+		return err
+	}
+	r.conns = newConns(connConfig{
+		server: r.ID, listener: r.cfg.Listener, dial: r.cfg.Dial,
+		handshake: r.handshake, sent: r.sent, check: r.check,
+		admit: func(id raft.ServerID) bool { return r.Includes(id) || r.cfg.Known(id) },
+	})
+	r.transport = requests{raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
+		ServerAddressProvider:   addressProvider{},
+		Stream:                  r.conns,
+		MaxPool:                 2,
+		Timeout:                 2 * r.cfg.Election,
+		Logger:                  logger,
+		MsgpackUseNewTimeFormat: true,
+	}), make(chan raft.RPC)}
+	config := raft.DefaultConfig()
+	config.LocalID = r.ID
+	config.Logger = logger
+	config.NoLegacyTelemetry = true
+	config.ShutdownOnRemove = false
+	config.SnapshotThreshold = 1024
+	config.TrailingLogs = 256
+	// Each message to another voter says how far the log is committed. This is how long raft waits before it sends one for that
+	// alone, again and again while there is nothing new (raft/replication.go). Hosts need not wait for it: the leader streams
+	// them what was committed at once.
+	config.CommitTimeout = r.cfg.Election / 2
+	config.HeartbeatTimeout, config.ElectionTimeout, config.LeaderLeaseTimeout = r.cfg.Election, r.cfg.Election, r.cfg.Election*4/5
+	if r.raft, err = raft.NewRaft(config, r.fsm, r.Store, r.Store, snapshots, r.transport); err != nil {
+		return err
+	}
+	r.start.Index = r.raft.LastIndex()
+	r.raft.RegisterObserver(raft.NewObserver(nil, false, r.Health.observe(r.cfg.LeaderChanged)))
+	r.conns.tasks.Go(r.pass)
+	r.conns.open()
+	if !r.IsSoleVoter() {
+		return nil
+	}
+	// A sole voter need not wait for others. A shorter timeout makes it stand for
+	// election at once.
+	hurry := r.raft.ReloadableConfig()
+	hurry.HeartbeatTimeout, hurry.ElectionTimeout = config.LeaderLeaseTimeout, config.LeaderLeaseTimeout
+	return r.raft.ReloadConfig(hurry)
+}
+
+// SkipTransfer makes Close end without handing over, as a crash does. It is for
+// tests.
+func (r *Replica) SkipTransfer() { r.ready.Store(false) }
+
+// Close ends the server. A leader first hands over to another voter.
+func (r *Replica) Close() error {
+	if r.ready.Load() && !r.IsSoleVoter() {
+		ctx, cancel := context.WithTimeout(context.Background(), r.cfg.Election)
+		if err := wait(ctx, r.raft.LeadershipTransfer()); err == nil {
+			r.ready.Store(false)
+		}
+		cancel()
+	}
+	var errs []error
+	r.Store.Stop()
+	if r.conns != nil {
+		errs = append(errs, r.conns.Close()) // raft may be waiting for one
+	}
+	if r.raft != nil {
+		errs = append(errs, r.raft.Shutdown().Error())
+	}
+	if r.transport.NetworkTransport != nil {
+		r.transport.CloseStreams()
+		errs = append(errs, r.transport.Close())
+	}
+	return errors.Join(append(errs, r.Store.Close())...)
+}
+
+const (
+	// diskTimeout is how long a leader may take to write before the others choose
+	// another one.
+	diskTimeout = 5 * time.Second
+	// AddTimeout is how long a server waits to be added to the configuration.
+	AddTimeout = 30 * time.Second
+)
+
+// Run watches the leadership, the disk and the other servers. It returns some time
+// after ctx ended, and only once the server is closed.
+func (r *Replica) Run(ctx context.Context) {
+	var tasks sync.WaitGroup
+	tasks.Go(func() { r.watchLeadership(ctx) })
+	tasks.Go(func() { r.watchDisk(ctx) })
+	tasks.Go(func() { r.exchangePositions(ctx) })
+	tasks.Wait()
+}
+
+func (r *Replica) watchLeadership(ctx context.Context) {
+	for {
+		var leader bool
+		select {
+		case <-ctx.Done():
+			return
+		case leader = <-r.raft.LeaderCh():
+		case <-r.recheck:
+			leader = r.raft.State() == raft.Leader
+		}
+		r.pace(leader)
+		ready := leader && r.raft.Barrier(0).Error() == nil
+		if ready {
+			r.Health.reset()
+			r.fsm.setCommitted(r.Servers())
+		}
+		r.ready.Store(ready)
+		r.cfg.Ready()
+	}
+}
+
+// pace sets how often a leader sends heartbeats: raft does it five to ten times within the timeout. Two thirds of that are enough,
+// and bear half a second in which a busy machine does nothing. Who follows waits no longer than before.
+func (r *Replica) pace(leader bool) {
+	c := r.raft.ReloadableConfig()
+	c.HeartbeatTimeout = r.cfg.Election
+	if leader {
+		c.HeartbeatTimeout += c.HeartbeatTimeout / 2
+	}
+	c.ElectionTimeout = c.HeartbeatTimeout // may not be less
+	if err := r.raft.ReloadConfig(c); err != nil {
+		r.cfg.Log.WithError(err).Warn("cannot set the time between heartbeats")
+	}
+}
+
+// watchDisk cuts a leader whose disk hangs off from the others until it writes
+// again. Raft goes on with its heartbeats meanwhile, so nobody else would lead.
+func (r *Replica) watchDisk(ctx context.Context) {
+	for paused := false; ; {
+		select {
+		case <-ctx.Done():
+			return
+		case <-notify.Tick(diskTimeout / 5):
+		}
+		hangs := r.Store.Stalled() > diskTimeout && (paused || r.raft.State() == raft.Leader && !r.IsSoleVoter())
+		if hangs == paused {
+			continue
+		}
+		paused = hangs
+		r.conns.pause(paused)
+		if paused {
+			r.ready.Store(false)
+			r.cfg.Ready()
+		} else {
+			notify.Send(r.recheck)
+		}
+	}
+}
+
+// exchangePositions tells the other servers how far this log is, whenever that
+// changed, and learns the same of theirs.
+func (r *Replica) exchangePositions(ctx context.Context) {
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-notify.Tick(r.cfg.Interval):
+		}
+		var servers []string
+		var asking sync.WaitGroup
+		now := r.state().Now
+		for _, s := range r.Servers() {
+			id := string(s.ID)
+			servers = append(servers, id)
+			if s.ID != r.ID && !r.knows(id, now) {
+				asking.Go(func() { r.exchange(ctx, id) })
+			}
+		}
+		asking.Wait()
+		if !r.Includes(r.ID) && time.Since(r.Opened) > AddTimeout {
+			r.cfg.Discard(errors.New("no leader has taken it up"))
+		}
+		if err := r.cfg.Positions.Save(servers); err != nil {
+			r.cfg.Log.WithError(err).Warn("cannot remember the positions of the other voters over a restart")
+		}
+	}
+}
+
+// exchange exchanges positions with one server.
+func (r *Replica) exchange(ctx context.Context, server string) {
+	own := r.handshake(server)
+	if reply, err := r.cfg.Exchange(ctx, own); err == nil {
+		r.sent(own)
+		_ = r.check(reply) // the connections of raft act on what it says
+	}
+}
+
+// ServeExchange answers the Exchange of another server.
+func (r *Replica) ServeExchange(from cluster.HostID, h rpc.Handshake) (rpc.Handshake, error) {
+	if h.To != string(r.ID) {
+		return rpc.Handshake{}, fmt.Errorf("the log of server %s does not exist here any more", h.To)
+	}
+	if storage.HostOf(raft.ServerID(h.Own.Server)) != from {
+		return rpc.Handshake{}, fmt.Errorf("server %s runs on another host", h.Own.Server)
+	}
+	own := r.handshake(h.Own.Server)
+	r.sent(own) // else this server asks in turn
+	_ = r.check(h)
+	return own, nil
 }
