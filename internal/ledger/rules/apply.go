@@ -2,8 +2,11 @@ package rules
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
 	"maps"
+	"reflect"
+	"strings"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
@@ -216,3 +219,67 @@ func (d *draft) leases() map[uint64]cluster.Lease { return writable(&d.Leases, &
 func (d *draft) requests() map[cluster.HostID]cluster.Answered {
 	return writable(&d.Requests, &d.own.requests)
 }
+
+// Entry is one committed command as it stands in the log.
+type Entry struct {
+	Index   uint64          `json:"index"`
+	Command json.RawMessage `json:"command"`
+}
+
+// Apply runs the entry on a registry, on a host that understands the log up to a version.
+// It fails with ErrLaterRelease. A command that cannot be read is refused as an empty one
+// is, so that the result is the same on all hosts.
+func (e Entry) Apply(r *cluster.Registry, version uint64) (*cluster.Registry, cluster.Result, error) {
+	var c cluster.Command
+	if err := json.Unmarshal(e.Command, &c); err != nil {
+		c = cluster.Command{}
+	}
+	if c.Version > version || orders(c) == 0 && e.isLater(version) {
+		return r, cluster.Result{}, ErrLaterRelease
+	}
+	next, res := Apply(r, c, e.Index)
+	return next, res, nil
+}
+
+// isLater reports whether an entry, in which this release finds no command, has one of a
+// later release.
+func (e Entry) isLater(version uint64) bool {
+	var fields map[string]json.RawMessage
+	if json.Unmarshal(e.Command, &fields) != nil {
+		return false
+	}
+	for name := range fields {
+		if !commandFields[name] {
+			return true
+		}
+	}
+	var of uint64
+	return json.Unmarshal(fields["version"], &of) == nil && of > version
+}
+
+// commandFields are the fields of a command that this release knows.
+var commandFields = func() map[string]bool {
+	known := map[string]bool{}
+	for _, f := range reflect.VisibleFields(reflect.TypeFor[cluster.Command]()) {
+		name, _, _ := strings.Cut(f.Tag.Get("json"), ",")
+		known[name] = true
+	}
+	return known
+}()
+
+// Newer reports whether registry a includes more than b.
+func Newer(a, b *cluster.Registry) bool {
+	return a.Gen > b.Gen || a.Gen == b.Gen && a.Index > b.Index
+}
+
+// Version is the version of the log that this release understands. A release that adds a
+// command, or a field that changes what a command does, raises it, and sets it in
+// these commands (cluster.Command.Version).
+const Version = cluster.ShareVersion
+
+// ErrLaterRelease is met in a log, or a registry, that has commands of a later version. A
+// host that went on without them would have another registry than the others.
+var ErrLaterRelease = errors.New("the cluster runs a later release than this host: upgrade this host")
+
+// EarlierRelease refuses a command that a host, which it names, does not understand.
+const EarlierRelease = "%s runs an earlier release: upgrade it first"

@@ -1,6 +1,7 @@
 package rules_test
 
 import (
+	"fmt"
 	"net/netip"
 	"strings"
 	"testing"
@@ -143,5 +144,276 @@ func TestCheckSees(t *testing.T) {
 	r.Leases[1] = cluster.Lease{ID: 1, Pool: vxlan, Block: netip.PrefixFrom(r.Leases[kept].Without[0], 32), Holder: id("c")}
 	if err := rules.Check(r); err != nil {
 		t.Error(err)
+	}
+}
+
+// keeps tests one step against the words of cluster/command.go.
+func keeps(before, after *cluster.Registry, c cluster.Command, res cluster.Result) error {
+	if c.Rebuild != nil {
+		return nil
+	}
+	if err := still(before, after, c, res); err != nil {
+		return err
+	}
+	if res.Refused != nil {
+		if res.Refused.Text == "" || res.Refused.Code == "" {
+			return fmt.Errorf("a refusal without words")
+		}
+		if len(after.Leases) != len(before.Leases) || len(after.Pools) != len(before.Pools) || len(after.Networks) != len(before.Networks) {
+			return fmt.Errorf("a refused command changed something")
+		}
+		if res.Refused.Code == cluster.Full && c.Grant != nil {
+			return really(before, c.Grant)
+		}
+		return nil
+	}
+	if res.Index != after.Index {
+		return nil // answered before
+	}
+	switch {
+	case c.Grant != nil:
+		l := res.Lease
+		p := before.Pools[l.Pool]
+		if c.Grant.Range.IsValid() && !(c.Grant.Range.Contains(l.Block.Addr()) && l.Block.Bits() >= c.Grant.Range.Bits()) {
+			return fmt.Errorf("block %s outside range", l.Block)
+		}
+		bits := l.Pool.Prefix.Addr().BitLen() - l.Pool.Prefix.Bits()
+		size := 1 << (l.Block.Addr().BitLen() - l.Block.Bits())
+		if bits < 20 && size > max(1, 1<<bits/(2*max(1, len(p.Holders)))) {
+			return fmt.Errorf("block %s of %d addresses is more than the host's share", l.Block, size)
+		}
+		if c.Grant.Want > 0 && size >= 2*c.Grant.Want {
+			return fmt.Errorf("block %s is larger than was wanted", l.Block)
+		}
+		if size > 1 || endpoint(p, l.Block.Addr()) {
+			return nil
+		}
+		return fmt.Errorf("block %s is good for nothing", l.Block)
+	case c.GrantExact != nil:
+		if !res.Lease.Block.Contains(c.GrantExact.Addr) || res.Lease.Holder != c.Host {
+			return fmt.Errorf("wrong lease")
+		}
+	case c.Release != nil:
+		if l, ok := after.Leases[c.Release.Lease]; ok && (!c.Release.Addr.IsValid() || l.Covers(c.Release.Addr)) {
+			return fmt.Errorf("still leased")
+		}
+	case c.Hello != nil:
+		if h := after.Hosts[c.Host]; h.Session != after.Index || h.Gen != after.Gen {
+			return fmt.Errorf("no session was opened: %+v", h)
+		}
+	case c.Forget != nil:
+		if !after.Hosts[c.Forget.Host].Tombstone {
+			return fmt.Errorf("not forgotten")
+		}
+		for _, l := range after.Leases {
+			if l.Holder == c.Forget.Host && c.Forget.Dead {
+				return fmt.Errorf("lease %d outlives its holder", l.ID)
+			}
+		}
+	case c.Confirm != nil, c.Leave != nil:
+		for _, l := range after.Leases {
+			if l.Holder == c.Host {
+				return fmt.Errorf("lease %d stayed behind", l.ID)
+			}
+		}
+	case c.Dissolve != nil:
+		if after.Dissolved != c.Dissolve.Into {
+			return fmt.Errorf("not dissolved")
+		}
+	case c.Share != nil:
+		if n := after.Networks[c.Share.Network]; n.Shared == nil || res.Network.Shared != n.Shared {
+			return fmt.Errorf("not shared")
+		}
+	case c.Unshare != nil:
+		for _, n := range after.Shared() {
+			if n.Shared.ID == c.Unshare.ID {
+				return fmt.Errorf("still shared")
+			}
+		}
+	case c.AttachNetwork != nil && c.AttachNetwork.Def.MTU != 0:
+		if res.Network.Def.MTU != c.AttachNetwork.Def.MTU {
+			return fmt.Errorf("a contradiction was accepted")
+		}
+	}
+	return nil
+}
+
+// still tests what no single command may change: an address passes from one
+// lease to another only over the free space, a lease only ends by its holder's
+// word or with its holder, numbers rise, and who was forgotten stays so.
+func still(before, after *cluster.Registry, c cluster.Command, res cluster.Result) error {
+	for id, l := range after.Leases {
+		old, had := before.Leases[id]
+		if had {
+			if old.Holder != l.Holder || old.Pool != l.Pool || old.Block != l.Block || len(old.Without) > len(l.Without) {
+				return fmt.Errorf("lease %+v became %+v", old, l)
+			}
+			continue
+		}
+		if c.Hello == nil && id != after.Index || id > after.Index {
+			return fmt.Errorf("lease %d was made at number %d", id, after.Index)
+		}
+		if c.Hello != nil && before.Hosts[c.Host].Gen >= before.Gen {
+			return fmt.Errorf("the claim %d was believed in a log that was not lost", id)
+		}
+		for _, o := range before.LeasesOf(l.Pool, "") {
+			if o.Claim().Overlaps(l.Claim()) {
+				return fmt.Errorf("lease %+v was made over %+v", l, o)
+			}
+		}
+	}
+	for id, l := range before.Leases {
+		now, stays := after.Leases[id]
+		if stays && len(now.Without) == len(l.Without) {
+			continue
+		}
+		said := c.Release != nil && c.Release.Lease == id && c.Host == l.Holder
+		gone := c.Leave != nil && c.Host == l.Holder || c.Confirm != nil && c.Host == l.Holder && before.Hosts[l.Holder].Tombstone
+		forgotten := c.Forget != nil && c.Forget.Host == l.Holder && (c.Forget.Dead || !before.Hosts[l.Holder].Tombstone && !unfenced(before, l.Pool))
+		if res.Refused != nil || !said && !gone && !forgotten {
+			return fmt.Errorf("lease %+v ended or shrank", l)
+		}
+	}
+	for id, h := range before.Hosts {
+		now, stays := after.Hosts[id]
+		if h.Tombstone && (!stays || !now.Tombstone) {
+			return fmt.Errorf("host %s was forgotten, and is not any more", id)
+		}
+		if !stays && !(c.Leave != nil && c.Host == id) {
+			return fmt.Errorf("host %s is gone", id)
+		}
+	}
+	return nil
+}
+
+func unfenced(r *cluster.Registry, key cluster.PoolKey) bool {
+	for _, n := range r.Networks {
+		for _, k := range n.Pools {
+			if k == key {
+				return n.Def.Mode != "vxlan"
+			}
+		}
+	}
+	return false
+}
+
+// endpoint reports whether an address may be given to one, written another way
+// than in the rules.
+func endpoint(p cluster.Pool, a netip.Addr) bool {
+	if a == p.Gateway {
+		return false
+	}
+	for _, b := range p.Reserved {
+		if a == b {
+			return false
+		}
+	}
+	if a.Is4() && p.Key.Prefix.Bits() < 31 && (!p.Key.Prefix.Contains(a.Prev()) || !p.Key.Prefix.Contains(a.Next())) {
+		return false
+	}
+	return a.Is4() || p.Key.Prefix.Bits() >= 127 || p.Key.Prefix.Contains(a.Prev())
+}
+
+// really verifies, address by address, that a range without a free address has
+// none.
+func really(r *cluster.Registry, c *cluster.Grant) error {
+	p := r.Pools[c.Pool]
+	in := c.Pool.Prefix
+	if c.Range.IsValid() {
+		in = c.Range.Masked()
+	}
+	leases := r.LeasesOf(c.Pool, "")
+next:
+	for a, n := in.Addr(), 0; in.Contains(a) && n < 1<<12; a, n = a.Next(), n+1 {
+		for _, l := range leases {
+			if l.Covers(a) {
+				continue next
+			}
+		}
+		if endpoint(p, a) {
+			return fmt.Errorf("%s is free", a)
+		}
+	}
+	return nil
+}
+
+// bench is a log of hosts whose commands must be done.
+type bench struct {
+	b *testing.B
+	r *cluster.Registry
+}
+
+func newBench(b *testing.B, hosts int) *bench {
+	r, _ := rules.Apply(nil, cluster.Command{Found: &cluster.Found{Cluster: "c1"}}, 1)
+	for i := range hosts {
+		r, _ = rules.Apply(r, hello(fmt.Sprint("host", i), 1), r.Index+1)
+	}
+	return &bench{b, r}
+}
+
+func (l *bench) do(host int, c cluster.Command) cluster.Result {
+	h := l.r.Hosts[id(fmt.Sprint("host", host))]
+	c.Host, c.Session, c.Request = h.ID, h.Session, l.r.Requests[h.ID].Request+1
+	next, res := rules.Apply(l.r, c, l.r.Index+1)
+	if l.r = next; res.Refused != nil {
+		l.b.Fatal(res.Refused)
+	}
+	return res
+}
+
+// A cluster of 100 hosts, with 50 blocks on each of 100 networks.
+func BenchmarkGrant(b *testing.B) {
+	l := newBench(b, 100)
+	pool := func(i int) string { return fmt.Sprintf("10.%d.0.0/16", i) }
+	for i := range 100 {
+		l.do(0, attach(pool(i)))
+		for j := range 50 {
+			l.do(j, grant(pool(i), 8))
+		}
+	}
+	for b.Loop() {
+		lease := l.do(7, grant(pool(7), 8)).Lease
+		l.do(7, release(lease.ID))
+	}
+}
+
+// One network for 200 endpoints on each of 200 hosts, in blocks that double,
+// with an address of every host's first block leased to its neighbour.
+func BenchmarkOneLargePool(b *testing.B) {
+	const subnet = "10.1.0.0/16"
+	l := newBench(b, 200)
+	grants := 0
+	var first []cluster.Lease
+	for i := range 200 {
+		l.do(i, attach(subnet))
+	}
+	for i := range 200 {
+		for have, want := 0, 8; have < 200; want = min(2*want, 64) {
+			lease := l.do(i, grant(subnet, want)).Lease
+			if have += 1 << (32 - lease.Block.Bits()); grants%6 == 0 {
+				first = append(first, lease)
+			}
+			grants++
+		}
+	}
+	for i, lease := range first {
+		a := lease.Block.Addr().Next().String()
+		holder := i
+		for j := range 200 {
+			if id(fmt.Sprint("host", j)) == lease.Holder {
+				holder = j
+			}
+		}
+		l.do(holder, carve(lease.ID, a))
+		l.do((holder+1)%200, exact(subnet, a))
+	}
+	for b.Loop() {
+		lease := l.do(7, grant(subnet, 8)).Lease
+		l.do(7, carve(lease.ID, lease.Block.Addr().String()))
+		l.do(7, release(lease.ID))
+	}
+	b.ReportMetric(float64(grants)/200, "blocks/host")
+	if err := rules.Check(l.r); err != nil {
+		b.Fatal(err)
 	}
 }

@@ -1,6 +1,8 @@
 package rules
 
 import (
+	"cmp"
+	"encoding/binary"
 	"fmt"
 	"maps"
 	"math/bits"
@@ -170,4 +172,246 @@ func (d *draft) keep(l cluster.Lease) {
 	} else {
 		d.leases()[l.ID] = l
 	}
+}
+
+// The free space of a pool is what no lease covers: the pool without the
+// blocks, but with the addresses that were carved out of them.
+
+// coveredSpans lists, in order, the spans of its block that a lease covers.
+func coveredSpans(l cluster.Lease) []span {
+	block := spanOf(l.Block)
+	var out []span
+	from, ok := block.first, true
+	for _, a := range l.Without {
+		n := numberOf(a)
+		if from.compare(n) < 0 {
+			out = append(out, span{from, n.before()})
+		}
+		if from, ok = n.after(); !ok {
+			return out
+		}
+	}
+	if from.compare(block.last) <= 0 {
+		out = append(out, span{from, block.last})
+	}
+	return out
+}
+
+// covered lists the spans of a pool that leases cover, sorted and disjoint:
+// all leases, or those that which picks.
+func (d *draft) covered(key cluster.PoolKey, which func(cluster.Lease) bool) []span {
+	var out []span
+	for _, l := range d.Leases {
+		if l.Pool == key && (which == nil || which(l)) {
+			out = append(out, coveredSpans(l)...)
+		}
+	}
+	return disjoint(out)
+}
+
+// covering finds the lease that covers an address.
+func (d *draft) covering(key cluster.PoolKey, a netip.Addr) (cluster.Lease, bool) {
+	for _, l := range d.Leases {
+		if l.Pool == key && l.Covers(a) {
+			return l, true
+		}
+	}
+	return cluster.Lease{}, false
+}
+
+// countUsable counts the addresses of spans, within one, that endpoints can have.
+// Spans are those of a block, so the count is small.
+func countUsable(spans []span, within span, useless []number) int {
+	n := 0
+	for _, s := range spans {
+		if s = s.within(within); s.first.compare(s.last) > 0 {
+			continue
+		}
+		n += int(s.last.lo-s.first.lo) + 1
+		for _, a := range useless {
+			if s.contains(a) {
+				n--
+			}
+		}
+	}
+	return n
+}
+
+// intersect reports whether two sorted lists of disjoint spans have an address in
+// common.
+func intersect(a, b []span) bool {
+	for i, j := 0, 0; i < len(a) && j < len(b); {
+		switch {
+		case a[i].last.compare(b[j].first) < 0:
+			i++
+		case b[j].last.compare(a[i].first) < 0:
+			j++
+		default:
+			return true
+		}
+	}
+	return false
+}
+
+// nextFit finds a free aligned block from the cursor on, and else from the
+// start: a block that was given back is the last to be leased again.
+func nextFit(in span, cursor netip.Addr, k int, taken []span, useless []number) (span, bool) {
+	starts := []number{in.first}
+	if cursor.IsValid() && in.contains(numberOf(cursor)) {
+		starts = []number{numberOf(cursor), in.first}
+	}
+	for _, from := range starts {
+		for {
+			at, ok := in.firstFree(from, k, taken)
+			if !ok {
+				break
+			}
+			if usable(at, k, useless) {
+				return at, true
+			}
+			if from, ok = at.last.after(); !ok {
+				break
+			}
+		}
+	}
+	return span{}, false
+}
+
+// usable reports whether a block of 2^k addresses has one for an endpoint.
+func usable(block span, k int, useless []number) bool {
+	n := 0
+	for _, a := range useless {
+		if block.contains(a) {
+			n++
+		}
+	}
+	return k >= 16 || n < 1<<k
+}
+
+// number is an address as a 128-bit integer. IPv4 addresses occupy the low 32
+// bits.
+type number struct{ hi, lo uint64 }
+
+func numberOf(a netip.Addr) number {
+	if a.Is4() {
+		b := a.As4()
+		return number{0, uint64(binary.BigEndian.Uint32(b[:]))}
+	}
+	b := a.As16()
+	return number{binary.BigEndian.Uint64(b[:8]), binary.BigEndian.Uint64(b[8:])}
+}
+
+func (n number) addr(width int) netip.Addr {
+	if width == 32 {
+		return netip.AddrFrom4([4]byte(binary.BigEndian.AppendUint32(nil, uint32(n.lo))))
+	}
+	b := binary.BigEndian.AppendUint64(nil, n.hi)
+	return netip.AddrFrom16([16]byte(binary.BigEndian.AppendUint64(b, n.lo)))
+}
+
+func (n number) compare(m number) int {
+	return cmp.Or(cmp.Compare(n.hi, m.hi), cmp.Compare(n.lo, m.lo))
+}
+
+// plus reports false when the sum needs more than 128 bits.
+func (n number) plus(m number) (number, bool) {
+	lo, carry := bits.Add64(n.lo, m.lo, 0)
+	hi, carry := bits.Add64(n.hi, m.hi, carry)
+	return number{hi, lo}, carry == 0
+}
+
+// after and before are the neighbours of n. There is none after the last number;
+// before the first one is the last.
+func (n number) after() (number, bool) { return n.plus(number{0, 1}) }
+func (n number) before() number        { m, _ := n.plus(mask(128)); return m }
+
+// mask returns 2^k - 1, for k from 0 to 128.
+func mask(k int) number {
+	switch {
+	case k >= 128:
+		return number{^uint64(0), ^uint64(0)}
+	case k >= 64:
+		return number{1<<(k-64) - 1, ^uint64(0)}
+	default:
+		return number{0, 1<<k - 1}
+	}
+}
+
+// alignUp returns the first multiple of 2^k that is not below n.
+func (n number) alignUp(k int) (number, bool) {
+	m := mask(k)
+	sum, ok := n.plus(m)
+	return number{sum.hi &^ m.hi, sum.lo &^ m.lo}, ok
+}
+
+// span is a closed interval of addresses.
+type span struct{ first, last number }
+
+func spanOf(p netip.Prefix) span {
+	first, m := numberOf(p.Masked().Addr()), mask(p.Addr().BitLen()-p.Bits())
+	return span{first, number{first.hi | m.hi, first.lo | m.lo}}
+}
+
+func (s span) contains(n number) bool {
+	return s.first.compare(n) <= 0 && n.compare(s.last) <= 0
+}
+
+// within is the part of s inside o; its first address is behind its last when
+// there is none.
+func (s span) within(o span) span {
+	if o.first.compare(s.first) > 0 {
+		s.first = o.first
+	}
+	if o.last.compare(s.last) < 0 {
+		s.last = o.last
+	}
+	return s
+}
+
+// disjoint sorts spans and joins those that overlap.
+func disjoint(spans []span) []span {
+	slices.SortFunc(spans, func(a, b span) int { return a.first.compare(b.first) })
+	var out []span
+	for _, s := range spans {
+		if n := len(out); n > 0 && s.first.compare(out[n-1].last) <= 0 {
+			if s.last.compare(out[n-1].last) > 0 {
+				out[n-1].last = s.last
+			}
+			continue
+		}
+		out = append(out, s)
+	}
+	return out
+}
+
+// firstFree finds the first aligned block of 2^k addresses that begins at or
+// after from, lies inside the span and touches none of taken, which is sorted
+// and disjoint. It takes one step for each of taken, whatever the sizes are.
+func (s span) firstFree(from number, k int, taken []span) (span, bool) {
+	if from.compare(s.first) < 0 {
+		from = s.first
+	}
+	at, ok := from.alignUp(k)
+	for i := 0; ok; i++ {
+		m := mask(k)
+		block := span{at, number{at.hi | m.hi, at.lo | m.lo}}
+		if block.last.compare(s.last) > 0 {
+			return span{}, false
+		}
+		for i < len(taken) && taken[i].last.compare(block.first) < 0 {
+			i++
+		}
+		if i == len(taken) || taken[i].first.compare(block.last) > 0 {
+			return block, true
+		}
+		if at, ok = taken[i].last.after(); ok {
+			at, ok = at.alignUp(k)
+		}
+	}
+	return span{}, false
+}
+
+// prefix names an aligned block of 2^k addresses.
+func (s span) prefix(width, k int) netip.Prefix {
+	return netip.PrefixFrom(s.first.addr(width), width-k)
 }

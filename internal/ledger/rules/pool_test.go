@@ -1,12 +1,19 @@
 package rules_test
 
 import (
+	"flag"
 	"fmt"
+	"math/rand/v2"
 	"net/netip"
+	"os"
 	"slices"
+	"strings"
 	"testing"
 
+	"github.com/google/go-cmp/cmp"
+
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/ledger/rules"
 )
 
 func TestReservedAddressesStaySorted(t *testing.T) {
@@ -269,4 +276,96 @@ func TestGrantExactAndRelease(t *testing.T) {
 	l.must("a", release(block.ID))
 	l.must("a", release(block.ID))
 	l.must("b", exact("10.1.0.0/16", "10.1.0.5"))
+}
+
+func share(network uint32, id, name string, subnets ...string) cluster.Command {
+	t := cluster.Template{Name: name}
+	for _, s := range subnets {
+		t.Subnets = append(t.Subnets, cluster.Subnet{Prefix: netip.MustParsePrefix(s)})
+	}
+	return cluster.Command{Version: cluster.ShareVersion, Share: &cluster.Share{Network: network, ID: id, Template: t}}
+}
+
+func unshare(id string) cluster.Command {
+	return cluster.Command{Version: cluster.ShareVersion, Unshare: &cluster.Unshare{ID: id}}
+}
+
+func TestShare(t *testing.T) {
+	l := newLog(t, "a", "b")
+	for _, s := range []string{"10.1.0.0/24", "10.2.0.0/24"} {
+		l.must("a", attach(s))
+	}
+	network := func(s string) uint32 {
+		return l.must("a", cluster.Command{AttachNetwork: &cluster.AttachNetwork{Pools: []cluster.PoolKey{pool(s)}}}).Network.ID
+	}
+	one, two := network("10.1.0.0/24"), network("10.2.0.0/24")
+	l.refused("b", share(one, "x1", "app", "10.1.0.0/24"), cluster.UnknownNet, "b", "does not hold")
+	l.refused("a", share(one, "x1", "app", "10.2.0.0/24"), cluster.Invalid, "10.1.0.0/24", "10.2.0.0/24")
+	l.refused("a", share(one, "x1", "", "10.1.0.0/24"), cluster.Invalid, "no name")
+	l.refused("a", share(one, "x1", strings.Repeat("a", 1<<17), "10.1.0.0/24"), cluster.Invalid, "leave some out")
+	l.must("a", share(one, "x1", "app", "10.1.0.0/24"))
+	if n := l.must("a", share(one, "x2", "other", "10.1.0.0/24")).Network; n.Shared.ID != "x1" || n.Shared.Name != "app" || n.Shared.Host != id("a") {
+		t.Errorf("the first one did not stay: %+v", n.Shared)
+	}
+	l.refused("a", share(two, "x3", "app", "10.2.0.0/24"), cluster.NameTaken, "10.1.0.0/24", "host a")
+
+	next, no := rules.Renew(l.r, 2, nil)
+	if got := next.Shared(); len(got) != 1 || got[0].Shared.Name != "app" || len(no) > 0 {
+		t.Errorf("a rebuilt registry shares %+v", got)
+	}
+	l.must("b", unshare("x2"))
+	if len(l.r.Shared()) != 1 {
+		t.Error("another id ended it")
+	}
+	l.must("b", unshare("x1"))
+	l.must("b", unshare("x1"))
+	l.must("a", share(two, "x3", "app", "10.2.0.0/24"))
+	if got := l.r.Shared(); len(got) != 1 || got[0].ID != two || l.r.Version != cluster.ShareVersion {
+		t.Errorf("shared: %+v", got)
+	}
+}
+
+var update = flag.Bool("update", false, "write what the rules say into testdata")
+
+// TestContradictions: the log keeps why a host was refused, so all releases must refuse the same in the same words. Networks and
+// requests for them are drawn at random.
+func TestContradictions(t *testing.T) {
+	const file = "testdata/contradictions.txt"
+	r := rand.New(rand.NewPCG(1, 2))
+	pick := func(of ...string) string { return of[r.IntN(len(of))] }
+	draw := func() cluster.Definition {
+		return cluster.Definition{
+			Mode: pick("", "vxlan", "vxlan", "macvlan", "macvlan", "ipvlan", "host-gw", "routed"), VNI: []uint32{0, 0, 0, 5000}[r.IntN(4)], MTU: []int{0, 0, 0, 1400}[r.IntN(4)],
+			ARP: pick("", "", "suppress", "flood"), BUM: pick("", "", "replicate", "none"), Encrypt: pick("", "off"), Underlay: pick("", "ipv4", "ipv6"),
+			Submode: pick("", "", "bridge", "private", "l2", "l3"), Flag: pick("", "", "bridge", "vepa"), VLAN: pick("", "", "50", "60"),
+			Fallback: pick("", "", "vxlan", "gre"), Gateway: pick("", "", "docker", "distributed"), RouteTo: pick("", "", "10.2.0.0/16"),
+		}
+	}
+	var said strings.Builder
+	pool := netip.MustParsePrefix("10.1.0.0/16")
+	for range 20 {
+		l := newLog(t, "host1", "host2")
+		attach := func(host string, def cluster.Definition) {
+			l.do(host, cluster.Command{AttachPool: &cluster.AttachPool{Prefix: pool}})
+			res := l.do(host, cluster.Command{AttachNetwork: &cluster.AttachNetwork{Pools: []cluster.PoolKey{{Prefix: pool}}, Def: def}})
+			fmt.Fprintf(&said, "%s %+v\n", host, def)
+			if res.Refused != nil {
+				fmt.Fprintf(&said, "    %s\n", res.Refused)
+			}
+		}
+		attach("host1", draw())
+		for range 4 {
+			attach("host2", draw())
+			l.do("host2", cluster.Command{DetachNetwork: &cluster.DetachNetwork{Network: 1}})
+		}
+	}
+	if *update {
+		if err := os.WriteFile(file, []byte(said.String()), 0o644); err != nil {
+			t.Fatal(err)
+		}
+	}
+	want, err := os.ReadFile(file)
+	if diff := cmp.Diff(string(want), said.String()); err != nil || diff != "" {
+		t.Errorf("%v: refusals (-want +got):\n%s", err, diff)
+	}
 }
