@@ -2,15 +2,20 @@ package server
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
 
+	"github.com/hashicorp/raft"
+
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/ledger/autopilot"
 	"github.com/isthmus-net/isthmus/internal/ledger/peers"
 	"github.com/isthmus-net/isthmus/internal/ledger/replica"
 	"github.com/isthmus-net/isthmus/internal/ledger/rpc"
 	"github.com/isthmus-net/isthmus/internal/ledger/rules"
+	"github.com/isthmus-net/isthmus/internal/ledger/storage"
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
@@ -119,4 +124,154 @@ func (s *Server) leadershipChanged() {
 	default:
 		s.Self.Available.Set("this voter leads no more: the voters choose a leader")
 	}
+}
+
+// createTimeout is how long a host may take to make a log.
+const createTimeout = 5 * time.Second
+
+// manageVoters changes the raft configuration as package autopilot wants, while this
+// host leads, until ctx ends.
+func (s *Server) manageVoters(ctx context.Context, r *replica.Replica) {
+	var history commits
+	for {
+		changed := s.Self.Changed()
+		if !s.Self.Leads() {
+			history = nil
+			if !notify.Wait(ctx, changed, time.Minute) {
+				return
+			}
+			continue
+		}
+		history.add(time.Now(), r.Committed().Index)
+		state := s.voting(r, history.before(time.Now().Add(-5*s.Position/2)))
+		s.Peers.SetServers(s.servers(r))
+		if change := autopilot.Next(state); change.Action != autopilot.None {
+			log := s.Log.WithFields(map[string]any{"change": string(change.Action), "host": s.Cache.Registry().HostName(change.Host)})
+			log.WithField("cause", change.Why).Info("changing the voters")
+			err := s.change(ctx, r, change)
+			if err == nil {
+				s.Peers.SetServers(s.servers(r))
+				continue
+			}
+			if ctx.Err() == nil {
+				log.WithError(err).Warn("cannot change the voters")
+			}
+		}
+		if !notify.Wait(ctx, nil, s.Position/2) {
+			return
+		}
+	}
+}
+
+// commits is how far the log was committed when.
+type commits []commit
+
+type commit struct {
+	at    time.Time
+	index uint64
+}
+
+func (c *commits) add(at time.Time, index uint64) { *c = append(*c, commit{at, index}) }
+
+// before is how far the log was committed then, or at the earliest known time. It
+// forgets what was before.
+func (c *commits) before(t time.Time) uint64 {
+	for len(*c) > 1 && !(*c)[1].at.After(t) {
+		*c = (*c)[1:]
+	}
+	return (*c)[0].index
+}
+
+// voting is what the choice of voters depends on. A server is current when its
+// log reaches what was committed a moment ago.
+func (s *Server) voting(r *replica.Replica, committed uint64) autopilot.State {
+	now := time.Now()
+	state := autopilot.State{Leader: string(r.ID), Stable: s.Stable, Replace: s.Replace}
+	for _, h := range r.Registry().Hosts {
+		state.Hosts = append(state.Hosts, s.followers.host(h, h.ID == s.Self.Host, now.Sub(r.Opened), s.Stable))
+	}
+	for _, srv := range r.CommittedServers() {
+		id, host := string(srv.ID), storage.HostOf(srv.ID)
+		seen, known := s.Positions.Of(id)
+		current := srv.ID == r.ID || known && seen.Now.Index >= committed
+		healthy, since := r.Health.Update(srv.ID, current, s.Stable)
+		state.Servers = append(state.Servers, autopilot.Server{
+			ID: id, Host: host, Voter: srv.Suffrage == raft.Voter,
+			Healthy: healthy, For: now.Sub(since), Current: current,
+			Lost: srv.ID != r.ID && r.Health.Unreachable(srv.ID) && s.followers.replaced(host, id, s.Position),
+		})
+	}
+	return state
+}
+
+// change does what autopilot decided, and returns when that is committed.
+func (s *Server) change(ctx context.Context, r *replica.Replica, c autopilot.Change) error {
+	id := raft.ServerID(c.Server)
+	switch c.Action {
+	case autopilot.Add:
+		server, err := s.createServer(ctx, r, c.Host)
+		if err == nil {
+			err = r.AddNonvoter(ctx, server)
+		}
+		if err != nil {
+			s.followers.setServer(c.Host, "")
+		}
+		return err
+	case autopilot.Promote:
+		return r.AddVoter(ctx, id)
+	case autopilot.Remove:
+		return r.Remove(ctx, id)
+	case autopilot.Transfer:
+		return r.TransferLeadership(ctx, id)
+	}
+	return fmt.Errorf("do %q: unknown", c.Action)
+}
+
+// createServer asks a host to make an empty log, and returns its ID.
+func (s *Server) createServer(ctx context.Context, r *replica.Replica, host cluster.HostID) (raft.ServerID, error) {
+	ctx, cancel := context.WithTimeout(ctx, createTimeout)
+	defer cancel()
+	req := rpc.CreateServerRequest{Cluster: r.Registry().Cluster, Gen: r.Gen, Term: r.Committed().Term, Servers: s.servers(r)}
+	name := s.Cache.Registry().HostName(host)
+	err := errors.New("its address is not known")
+	for _, at := range s.Peers.AddressesOf(host) {
+		var reply rpc.CreateServerReply
+		if reply, err = rpc.CreateServer.Call(ctx, s.Peers.Client, at, req); err != nil {
+			err = fmt.Errorf("ask host %s for a log: %w", name, rpc.Explain(err))
+			continue
+		}
+		id := raft.ServerID(reply.Server)
+		if other := storage.HostOf(id); other != host {
+			err = fmt.Errorf("ask host %s for a log: host %s answers at %s", name, other.Short(), at)
+			continue
+		}
+		s.followers.setServer(host, reply.Server)
+		return id, nil
+	}
+	return "", err
+}
+
+// servers describes the committed configuration, as its leader sees it.
+func (s *Server) servers(r *replica.Replica) []rpc.Server {
+	registry, addresses := s.Cache.Registry(), s.Peers.Addresses()
+	leads := r.Ready()
+	var out []rpc.Server
+	for _, srv := range r.CommittedServers() {
+		host := registry.Hosts[storage.HostOf(srv.ID)]
+		of := rpc.Server{
+			ID: string(srv.ID), Host: storage.HostOf(srv.ID), Name: host.Name, Address: host.Address,
+			Leader: leads && srv.ID == r.ID, Healthy: srv.ID == r.ID || r.Health.Healthy(srv.ID), Suffrage: rpc.Voting,
+		}
+		if srv.Suffrage != raft.Voter {
+			of.Suffrage = rpc.Nonvoting
+		}
+		if at, ok := addresses[of.Host]; ok {
+			of.Address = at
+		}
+		if of.Host == s.Self.Host {
+			of.Name, of.Address = s.Self.Hello.Name, s.Self.Hello.Address
+		}
+		out = append(out, of)
+	}
+	return out
 }

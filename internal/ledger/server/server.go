@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
+	"os"
 	"slices"
 	"sync"
 	"time"
@@ -17,7 +18,10 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/peers"
 	"github.com/isthmus-net/isthmus/internal/ledger/replica"
 	"github.com/isthmus-net/isthmus/internal/ledger/rpc"
+	"github.com/isthmus-net/isthmus/internal/ledger/rules"
 	"github.com/isthmus-net/isthmus/internal/ledger/storage"
+	"github.com/isthmus-net/isthmus/internal/notify"
+	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
 // Timing is how patient the voters are.
@@ -155,4 +159,264 @@ func (s *Server) otherLeader() netip.AddrPort {
 // knows reports whether the leader named a server.
 func (s *Server) knows(id raft.ServerID) bool {
 	return slices.ContainsFunc(s.Peers.Servers(), func(v rpc.Server) bool { return v.ID == string(id) })
+}
+
+// Run runs a replica while there is a log, until ctx ends. A log that must not be used
+// any more is deleted. The host is a client then, until the leader adds it again.
+func (s *Server) Run(ctx context.Context) error {
+	for {
+		running, stop := context.WithCancel(ctx)
+		ended := make(chan error, 1)
+		go func() { ended <- s.runReplica(running) }()
+		var discarded error
+		select {
+		case <-ctx.Done():
+			stop()
+			<-ended
+			return ctx.Err()
+		case o := <-s.orders:
+			stop()
+			<-ended
+			o.done <- s.changeLog(o.change)
+			s.Self.Notify()
+			continue
+		case discarded = <-ended:
+			stop()
+		}
+		if errors.Is(discarded, rules.ErrLaterRelease) {
+			s.setClosed(discarded) // the log is good once this host is upgraded
+			continue
+		}
+		if discarded != nil {
+			s.Log.WithField("cause", discarded).Warn("this host gives up its log, and takes part as a client")
+			if err := storage.DeleteLog(s.Dir); err != nil {
+				s.Log.WithError(err).Error("cannot delete the log")
+				if !notify.Wait(ctx, nil, peers.Pause()) {
+					return ctx.Err()
+				}
+			}
+			s.Self.Notify()
+			continue
+		}
+		select { // there is no log
+		case <-ctx.Done():
+			return ctx.Err()
+		case o := <-s.orders:
+			o.done <- o.change(s.Dir)
+		}
+	}
+}
+
+// discard is the cause that ends a replica whose log must not be used any more.
+type discard struct{ error }
+
+// runReplica runs the log on this host, if there is one, until ctx ends. It returns
+// why the log must not be used any more, or nil.
+func (s *Server) runReplica(ctx context.Context) error {
+	ctx, end := context.WithCancelCause(ctx)
+	defer end(nil)
+	moved := make(chan struct{}, 1)
+	r := s.open(ctx, func(why error) { end(discard{why}) }, func() { notify.Send(moved) })
+	if r == nil {
+		return nil
+	}
+	s.mu.Lock()
+	s.stale = nil
+	s.mu.Unlock()
+	s.Self.SetReplica(r, "the log on this host is starting")
+	var tasks sync.WaitGroup
+	tasks.Go(func() { r.Run(ctx) })
+	tasks.Go(func() { s.manageVoters(ctx, r) })
+	tasks.Go(func() { s.followLeader(ctx, moved) })
+	s.serveWhileLeader(ctx, r)
+	if err := r.Close(); err != nil && !errors.Is(err, os.ErrClosed) {
+		s.Log.WithError(err).Warn("cannot close the log")
+	}
+	tasks.Wait()
+	s.Self.SetReplica(nil, "")
+	if why := (discard{}); errors.As(context.Cause(ctx), &why) {
+		return why.error
+	}
+	return nil
+}
+
+// open opens the log on this host until that succeeds; nil when there is none any more, or
+// ctx ended. The log of a clone stays closed: the original would lack what it took in.
+func (s *Server) open(ctx context.Context, discard func(error), leaderChanged func()) *replica.Replica {
+	for storage.LogExists(s.Dir) {
+		err := storage.FinishLog(s.Dir)
+		if err == nil {
+			if why := s.Identity.CheckSelf(ctx, s.Cache.Registry()); why != nil {
+				s.Self.Refuse(why)
+				err = why
+			}
+		}
+		if err == nil {
+			if err = s.Closed(); !errors.Is(err, rules.ErrLaterRelease) { // only another run can change that
+				var r *replica.Replica
+				r, err = replica.Open(replica.Config{
+					Dir: s.Dir, Version: s.Self.Version, Listener: s.Peers.Client.Transport.Listener(transport.Raft), Dial: s.Peers.DialRaft, Known: s.knows, Exchange: s.exchange,
+					Positions: s.Positions, Election: s.Election, Interval: s.Position,
+					Applied: s.Cache.Advance, LeaderChanged: leaderChanged, Ready: s.leadershipChanged, Discard: discard, Log: s.Log,
+				})
+				if err == nil {
+					s.setClosed(nil)
+					return r
+				}
+				err = fmt.Errorf("this host cannot use its log: %w (if no voter can, `isthmus recover` on one host makes a new log from the copies)", err)
+			}
+			if s.setClosed(err); s.giveUp() {
+				return nil
+			}
+		}
+		if s.IsSoleVoter() { // else the follower says what is wrong
+			s.Self.Available.Set(err.Error())
+		}
+		if !notify.Wait(ctx, nil, peers.Pause()) {
+			return nil
+		}
+	}
+	return nil
+}
+
+// Closed is why the log on this host cannot be used: it cannot be read, or a later release
+// went on with it. The host follows other voters then, if there are any.
+func (s *Server) Closed() error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.closed
+}
+
+func (s *Server) setClosed(why error) {
+	s.mu.Lock()
+	changed := (why == nil) != (s.closed == nil)
+	s.closed = why
+	s.mu.Unlock()
+	if changed {
+		s.Self.Notify()
+	}
+}
+
+// giveUp puts the log that cannot be used aside once a leader serves this host, since others
+// have it then. It reports whether it did.
+func (s *Server) giveUp() bool {
+	if served, _ := s.Self.Available.Get(); !served {
+		return false
+	}
+	if err := s.changeLog(func(string) error { return nil }); err != nil {
+		s.Log.WithError(err).Error("cannot put the log aside")
+		return false
+	}
+	return true
+}
+
+// changeLog replaces or deletes the log while no replica runs. One that cannot be used is
+// kept aside: another release may read it.
+func (s *Server) changeLog(change func(dir string) error) error {
+	if why := s.Closed(); why != nil {
+		kept, err := storage.SetLogAside(s.Dir)
+		if err != nil {
+			return err
+		}
+		s.Log.WithField("cause", why).WithField("kept", kept).Warn("this host gives up its log, and takes part as a client")
+		s.setClosed(nil)
+	}
+	return change(s.Dir)
+}
+
+// behind has the log rebuilt, since a copy is newer, if no other voter can fill it again.
+func (s *Server) behind(r *replica.Replica, gen, index uint64) error {
+	why := rolledBackText(r.Registry(), gen, index)
+	if !r.IsSoleVoter() {
+		return errors.New(why + "; so were those of other voters: run `isthmus recover` on one host")
+	}
+	why += rebuilding
+	s.rolledBack(r, why)
+	return errors.New(why)
+}
+
+const rebuilding = ", and the log is rebuilt from the copies and the claims of all hosts in reach"
+
+// rolledBackText says that a copy is newer than the log.
+func rolledBackText(own *cluster.Registry, gen, index uint64) string {
+	return fmt.Sprintf("the log on this host ends at %d (generation %d), and a copy at %d (generation %d): its disk was set back", own.Index, own.Gen, index, gen)
+}
+
+// rolledBack is called when there is a newer copy than the log of the only voter: its
+// disk was rolled back. The log is rebuilt.
+func (s *Server) rolledBack(r *replica.Replica, why string) {
+	s.Distrust(errors.New(why))
+	s.Self.Available.Set(why)
+	select {
+	case s.Rebuild <- r:
+	default: // it waits for that already
+	}
+}
+
+// Distrust ends the service of this host: others have seen more than its log has. Only
+// another log changes that.
+func (s *Server) Distrust(why error) {
+	s.mu.Lock()
+	first := s.stale == nil
+	if first {
+		s.stale = why
+	}
+	s.mu.Unlock()
+	if first {
+		if r := s.Self.Replica(); r != nil {
+			r.Serves.Store(false)
+		}
+		s.Log.WithField("cause", why).Error("the log on this host was set back")
+		s.Self.Notify()
+	}
+}
+
+// Review discards the log of this host when the leader's configuration is newer than
+// all that this log knows, and does not include it.
+func (s *Server) Review(registry *cluster.Registry, u rpc.Update) error {
+	r := s.Self.Replica()
+	if r == nil || registry == nil || slices.ContainsFunc(s.Peers.Servers(), func(v rpc.Server) bool { return v.ID == string(r.ID) }) {
+		return nil
+	}
+	end := r.End()
+	switch {
+	case registry.Gen > r.Gen:
+		r.Discard(fmt.Errorf("another log took its place: the registry is of generation %d now", registry.Gen))
+	case !r.Includes(r.ID): // it is being added, or never was
+		if time.Since(r.Opened) > replica.AddTimeout {
+			r.Discard(errors.New("the leader did not come back to it"))
+		}
+	case end.Term < u.Committed.Term || end.Term == u.Committed.Term && end.Index <= u.Committed.Index:
+		r.Discard(errors.New("this host is no voter any more"))
+	default:
+		return errors.New("this host may be no voter any more: asking again")
+	}
+	return nil
+}
+
+// Outdated takes in that the log goes on in a later generation, with these servers. The
+// log of an earlier one is deleted, since it may have entries that were never committed.
+// When this host is the only server of the later one, its own disk was rolled back.
+func (s *Server) Outdated(ctx context.Context, gen uint64, servers []rpc.Server) {
+	if len(servers) == 0 {
+		return
+	}
+	if own := s.Self.Replica(); own != nil {
+		switch {
+		case own.Gen >= gen:
+			return
+		case len(servers) == 1 && servers[0].Host == s.Self.Host:
+			s.rolledBack(own, rolledBackText(own.Registry(), gen, 0)+rebuilding)
+			return
+		}
+		s.Log.WithField("generation", gen).Warn("the log was rebuilt elsewhere; the one on this host is deleted")
+		if err := s.ReplaceLog(ctx, storage.DeleteLog); err != nil {
+			s.Log.WithError(err).Error("cannot delete the log on this host")
+			return
+		}
+	}
+	if s.Cache.Registry().Gen < gen {
+		s.Peers.SetServers(servers)
+		s.Peers.DoubtLeader()
+	}
 }
