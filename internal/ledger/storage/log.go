@@ -1,9 +1,12 @@
 package storage
 
 import (
+	"crypto/rand"
 	"encoding/binary"
+	"encoding/hex"
 	"errors"
 	"fmt"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -255,3 +258,65 @@ func (s *LogStore) Tail(r *cluster.Registry) ([]rules.Entry, uint64, error) {
 	}
 	return out, log.Term, nil
 }
+
+func number(n uint64) []byte { return binary.BigEndian.AppendUint64(nil, n) }
+
+// An entry is: format, type, term, time, length of the data, data, extensions.
+const (
+	entryFormat = 1
+	entryHead   = 1 + 1 + 8 + 8 + 4
+)
+
+func encodeLog(log *raft.Log) []byte {
+	b := make([]byte, 0, entryHead+len(log.Data)+len(log.Extensions))
+	b = append(b, entryFormat, byte(log.Type))
+	b = binary.BigEndian.AppendUint64(b, log.Term)
+	b = binary.BigEndian.AppendUint64(b, uint64(log.AppendedAt.UnixNano()))
+	b = binary.BigEndian.AppendUint32(b, uint32(len(log.Data)))
+	b = append(b, log.Data...)
+	return append(b, log.Extensions...)
+}
+
+func decodeLog(index uint64, b []byte, log *raft.Log) error {
+	if len(b) < entryHead || b[0] != entryFormat || raft.LogType(b[1]) > raft.LogConfiguration {
+		return fmt.Errorf("read log entry %d: unknown format", index)
+	}
+	size := binary.BigEndian.Uint32(b[entryHead-4:])
+	if uint64(len(b)-entryHead) < uint64(size) {
+		return fmt.Errorf("read log entry %d: cut short", index)
+	}
+	*log = raft.Log{
+		Index: index,
+		Type:  raft.LogType(b[1]),
+		Term:  binary.BigEndian.Uint64(b[2:]),
+	}
+	if at := int64(binary.BigEndian.Uint64(b[10:])); at != (time.Time{}).UnixNano() {
+		log.AppendedAt = time.Unix(0, at)
+	}
+	body := append([]byte(nil), b[entryHead:]...) // b belongs to the transaction
+	if size > 0 {
+		log.Data = body[:size:size]
+	}
+	if len(body) > int(size) {
+		log.Extensions = body[size:]
+	}
+	return nil
+}
+
+// newID draws the ID of a server. It is new with each log, so that a host that
+// lost its log cannot vote as the server that it was.
+func newID(host cluster.HostID) raft.ServerID {
+	b := make([]byte, 8)
+	rand.Read(b)
+	return raft.ServerID(string(host) + "." + hex.EncodeToString(b))
+}
+
+// HostOf is the host that a server runs on.
+func HostOf(id raft.ServerID) cluster.HostID {
+	host, _, _ := strings.Cut(string(id), ".")
+	return cluster.HostID(host)
+}
+
+// RaftAddress is what raft takes for the address of a server: its ID. The host's
+// real address is looked up at each dial, since it may change.
+func RaftAddress(id raft.ServerID) raft.ServerAddress { return raft.ServerAddress(id) }

@@ -4,12 +4,16 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 	"time"
 
 	"github.com/google/go-cmp/cmp"
 	"github.com/hashicorp/raft"
+	"go.etcd.io/bbolt"
+	bolt "go.etcd.io/bbolt"
 )
 
 func TestStoreKeepsLogs(t *testing.T) {
@@ -127,5 +131,87 @@ func TestEncoding(t *testing.T) {
 	}
 	if got := fmt.Sprintf("%s %s %s %s %s", LogFile, logBucket, stableBucket, serverKey, genKey); got != "log.db log stable server gen" {
 		t.Errorf("the file, its buckets and keys are %s", got)
+	}
+}
+
+// A damaged file is an error, each time, wherever it is damaged.
+func TestDamagedFile(t *testing.T) {
+	whole := filepath.Join(t.TempDir(), "whole.db")
+	db, err := OpenFile(whole, time.Second, func(tx *bbolt.Tx) error {
+		b, err := tx.CreateBucket([]byte("things"))
+		for i := 0; i < 500 && err == nil; i++ {
+			err = b.Put(fmt.Append(nil, i), make([]byte, 100))
+		}
+		return err
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := db.Close(); err != nil {
+		t.Fatal(err)
+	}
+	content, err := os.ReadFile(whole)
+	if err != nil {
+		t.Fatal(err)
+	}
+	const page = 4096
+	damaged := 0
+	for at := 2 * page; at < len(content); at += page {
+		for name, b := range map[string][]byte{
+			"cut":     content[:at+100],
+			"garbled": append(append(append([]byte(nil), content[:at]...), make([]byte, page)...), content[at+page:]...),
+		} {
+			path := filepath.Join(t.TempDir(), "damaged.db")
+			if err := os.WriteFile(path, b, 0o600); err != nil {
+				t.Fatal(err)
+			}
+			for range 2 {
+				db, err := OpenFile(path, time.Second, nil)
+				if err == nil { // the page was free
+					db.Close()
+					continue
+				}
+				if damaged++; !strings.Contains(err.Error(), "damaged") {
+					t.Errorf("%s at %d: %v", name, at, err)
+				}
+			}
+		}
+	}
+	if damaged < 20 {
+		t.Errorf("only %d were noticed", damaged)
+	}
+}
+
+func TestDB(t *testing.T) {
+	file, err := bolt.Open(filepath.Join(t.TempDir(), "state.db"), 0o600, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer file.Close()
+	db := DB{file}
+	if b, err := db.Get(Cluster); b != nil || err != nil {
+		t.Errorf("an empty database has %q, %v", b, err)
+	}
+	if err := db.Put(Cluster, []byte("c1")); err != nil {
+		t.Fatal(err)
+	}
+	err = file.View(func(tx *bolt.Tx) error {
+		if got := tx.Bucket([]byte("ledger")).Get([]byte("cluster")); string(got) != "c1" {
+			t.Errorf("the cluster is stored as %q", got)
+		}
+		return nil
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := db.Replace(map[string]any{Known: []int{1}}); err != nil {
+		t.Fatal(err)
+	}
+	var known []int
+	if err := db.Load(Known, &known); err != nil || len(known) != 1 {
+		t.Errorf("known %v, %v", known, err)
+	}
+	if b, _ := db.Get(Cluster); b != nil {
+		t.Errorf("%q outlives Replace", b)
 	}
 }
