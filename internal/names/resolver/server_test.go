@@ -3,11 +3,19 @@ package resolver
 import (
 	"context"
 	"errors"
+	"io"
 	"net"
+	"os"
+	"runtime"
+	"runtime/debug"
+	"slices"
+	"sync"
 	"testing"
 	"time"
 
 	"github.com/miekg/dns"
+	"github.com/sirupsen/logrus"
+	"go.uber.org/goleak"
 )
 
 func TestServer(t *testing.T) {
@@ -54,6 +62,247 @@ func TestUnreachable(t *testing.T) {
 		}
 		if got, want := exchange(t, network, addr, ask("web.", dns.TypeA)), "NOERROR web. 10.0.0.2"; got != want {
 			t.Errorf("got %s, want %s", got, want)
+		}
+	}
+}
+
+// patient is for what comes at once, but on a busy machine.
+const patient = 30 * time.Second
+
+// docker stands for Docker's resolver.
+type docker struct {
+	addr string
+	stop func()
+}
+
+func newDocker(t testing.TB, answer dns.HandlerFunc) *docker {
+	t.Helper()
+	udp, tcp := sockets(t)
+	var running sync.WaitGroup
+	for _, s := range []*dns.Server{{PacketConn: udp, Handler: answer}, {Listener: tcp, Handler: answer}} {
+		started := make(chan struct{})
+		s.NotifyStartedFunc = func() { close(started) }
+		running.Go(func() { _ = s.ActivateAndServe() })
+		<-started
+	}
+	d := &docker{udp.LocalAddr().String(), sync.OnceFunc(func() {
+		_, _ = udp.Close(), tcp.Close()
+		running.Wait()
+	})}
+	t.Cleanup(d.stop)
+	return d
+}
+
+func (d *docker) dial(ctx context.Context) (net.Conn, error) {
+	return new(net.Dialer).DialContext(ctx, "tcp", d.addr)
+}
+
+// sockets opens both on one port of loopback.
+func sockets(t testing.TB) (*net.UDPConn, *net.TCPListener) {
+	t.Helper()
+	for range 100 {
+		udp, err := net.ListenUDP("udp4", &net.UDPAddr{IP: net.IPv4(127, 0, 0, 1)})
+		if err != nil {
+			t.Fatal(err)
+		}
+		tcp, err := net.ListenTCP("tcp4", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: udp.LocalAddr().(*net.UDPAddr).Port})
+		if err == nil {
+			return udp, tcp
+		}
+		_ = udp.Close() // somebody has the port by TCP
+	}
+	t.Fatal("no port is free for both UDP and TCP")
+	return nil, nil
+}
+
+// serve runs a server until the test ends, and returns its address.
+func serve(t testing.TB, d *docker, change ...func(*Config)) string {
+	t.Helper()
+	udp, tcp := sockets(t)
+	log := logrus.New()
+	log.SetOutput(io.Discard)
+	docker, err := net.Dial("udp", d.addr)
+	if err != nil {
+		t.Fatal(err)
+	}
+	cfg := Config{UDP: udp, TCP: tcp, Docker: docker.(*net.UDPConn), DialDocker: d.dial, Names: known, Log: log}
+	for _, f := range change {
+		f(&cfg)
+	}
+	s := New(cfg)
+	ctx, cancel := context.WithCancel(context.Background())
+	ended := make(chan error)
+	go func() { ended <- s.Run(ctx) }()
+	t.Cleanup(func() {
+		cancel()
+		if err := <-ended; err != nil {
+			t.Errorf("Run: %v", err)
+		}
+	})
+	return udp.LocalAddr().String()
+}
+
+// exchange asks a server, again if need be as all clients do, and returns the
+// answer as a line.
+func exchange(t *testing.T, network, addr string, m *dns.Msg) string {
+	t.Helper()
+	var reply *dns.Msg
+	err := os.ErrDeadlineExceeded
+	for end := time.Now().Add(patient); errors.Is(err, os.ErrDeadlineExceeded) && time.Now().Before(end); {
+		reply, _, err = (&dns.Client{Net: network, Timeout: 5 * time.Second}).Exchange(m, addr)
+	}
+	if err != nil {
+		t.Fatalf("ask for %v: %v", m.Question, err)
+	}
+	return render(t, packed(t, reply), false)
+}
+
+// address answers all questions with an address.
+func address(addr string) dns.HandlerFunc {
+	return func(w dns.ResponseWriter, m *dns.Msg) {
+		reply := new(dns.Msg).SetReply(m)
+		reply.RecursionAvailable = true
+		record, err := dns.NewRR(m.Question[0].Name + " 2 IN A " + addr)
+		if err == nil {
+			reply.Answer = []dns.RR{record}
+		}
+		_ = w.WriteMsg(reply)
+	}
+}
+
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+
+// TestIdleMemory holds what a server costs that has answered and forwarded, and
+// rests: a host may have a thousand.
+func TestIdleMemory(t *testing.T) {
+	const servers, limit = 100, 30_000
+	used := func() uint64 {
+		// Pools are emptied by the second run, and stacks shrink by half with each.
+		for range 5 {
+			debug.FreeOSMemory()
+		}
+		var m runtime.MemStats
+		runtime.ReadMemStats(&m)
+		return m.HeapAlloc + m.StackInuse
+	}
+	d := newDocker(t, address("192.0.2.1"))
+	before := used()
+	for range servers {
+		addr := serve(t, d)
+		for _, network := range []string{"udp", "tcp"} {
+			exchange(t, network, addr, ask("many.", dns.TypeA))
+			exchange(t, network, addr, ask("example.com.", dns.TypeA))
+		}
+	}
+	each := (used() - before) / servers
+	t.Logf("%d bytes per server", each)
+	if each > limit {
+		t.Errorf("an idle server takes %d bytes, more than %d", each, limit)
+	}
+}
+
+func dialTCP(t *testing.T, addr string) *net.TCPConn {
+	t.Helper()
+	conn, err := net.Dial("tcp", addr)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = conn.Close() })
+	_ = conn.SetDeadline(time.Now().Add(patient))
+	return conn.(*net.TCPConn)
+}
+
+// TestPipeline: a client asks all at once, and ends its side. Known names do not
+// wait for others.
+func TestPipeline(t *testing.T) {
+	release := make(chan struct{})
+	d := newDocker(t, func(w dns.ResponseWriter, m *dns.Msg) {
+		<-release
+		address("192.0.2.1")(w, m)
+	})
+	conn := dialTCP(t, serve(t, d))
+	for _, name := range []string{"a.example.", "web.", "b.example.", "db.app."} {
+		if err := writeMessage(conn, packed(t, ask(name, dns.TypeA))); err != nil {
+			t.Fatal(err)
+		}
+	}
+	_ = conn.CloseWrite()
+	var got []string
+	for {
+		reply, err := readMessage(conn, dns.MaxMsgSize)
+		if err == io.EOF {
+			break
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		got = append(got, render(t, reply, false))
+		if len(got) == 2 {
+			close(release)
+		}
+	}
+	want := []string{"NOERROR web. 10.0.0.2", "NOERROR db.app. 10.0.0.3", "NOERROR a.example. 192.0.2.1", "NOERROR b.example. 192.0.2.1"}
+	if !slices.Equal(got, want) {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}
+
+// TestManyClients: a thousand connections with nothing or half a message in them
+// keep no place from others.
+func TestManyClients(t *testing.T) {
+	d := newDocker(t, address("192.0.2.1"))
+	addr := serve(t, d)
+	conns := make([]*net.TCPConn, 1000)
+	for i := range conns {
+		conns[i] = dialTCP(t, addr)
+		if i%2 == 0 {
+			if _, err := conns[i].Write([]byte{0, 100, 1, 2, 3}); err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
+	for _, name := range []string{"web.", "example.com."} {
+		exchange(t, "tcp", addr, ask(name, dns.TypeA))
+		exchange(t, "udp", addr, ask(name, dns.TypeA))
+	}
+	for _, conn := range conns[:len(conns)-maxClients] {
+		if _, err := conn.Read(make([]byte, 1)); err == nil {
+			t.Fatal("an answer to nothing")
+		}
+	}
+}
+
+// TestHalfMessage: a client that does not go on is left.
+func TestHalfMessage(t *testing.T) {
+	t.Parallel()
+	conn := dialTCP(t, serve(t, newDocker(t, address("192.0.2.1"))))
+	if _, err := conn.Write([]byte{0, 100, 1, 2, 3}); err != nil {
+		t.Fatal(err)
+	}
+	if n, err := conn.Read(make([]byte, 1)); n != 0 || err != io.EOF {
+		t.Errorf("read %d bytes: %v", n, err)
+	}
+}
+
+// TestRunEnds when somebody closes a socket, too.
+func TestRunEnds(t *testing.T) {
+	for _, which := range []string{"udp", "tcp"} {
+		udp, tcp := sockets(t)
+		docker, err := net.Dial("udp", udp.LocalAddr().String())
+		if err != nil {
+			t.Fatal(err)
+		}
+		ended := make(chan error)
+		go func() {
+			ended <- New(Config{UDP: udp, TCP: tcp, Docker: docker.(*net.UDPConn), Names: known}).Run(context.Background())
+		}()
+		if which == "udp" {
+			_ = udp.Close()
+		} else {
+			_ = tcp.Close()
+		}
+		if err := <-ended; err != nil {
+			t.Errorf("%s closed: %v", which, err)
 		}
 	}
 }
