@@ -2,8 +2,10 @@
 package notify
 
 import (
+	"context"
 	"slices"
 	"sync"
+	"time"
 )
 
 // Send puts a value into a channel with room for one, if it is empty. It never blocks.
@@ -43,4 +45,63 @@ func (l *List) Notify() {
 	for _, c := range l.channels {
 		Send(c)
 	}
+}
+
+// Broadcast wakes all who wait for a change. To miss nothing, take Changed before looking at what may change. The
+// zero Broadcast is ready for use, by several goroutines.
+type Broadcast struct {
+	mu      sync.Mutex
+	changed chan struct{}
+	also    []func()
+}
+
+// Changed returns a channel that is closed at the next Notify.
+func (b *Broadcast) Changed() <-chan struct{} {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.changed == nil {
+		b.changed = make(chan struct{})
+	}
+	return b.changed
+}
+
+// Also has f called at each Notify. It comes before the first use.
+func (b *Broadcast) Also(f func()) { b.also = append(b.also, f) }
+
+// Notify wakes all who wait.
+func (b *Broadcast) Notify() {
+	for _, f := range b.also {
+		defer f()
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.changed != nil {
+		close(b.changed)
+		b.changed = nil
+	}
+}
+
+// Wait returns after d, or when something changed; false when ctx ended.
+func Wait(ctx context.Context, changed <-chan struct{}, d time.Duration) bool {
+	timer := time.NewTimer(d)
+	defer timer.Stop()
+	select {
+	case <-ctx.Done():
+		return false
+	case <-timer.C:
+	case <-changed:
+	}
+	return true
+}
+
+var began = time.Now()
+
+// Tick is time.After for what is done again and again: its moments are the same for all who wait as long, and those of an
+// hour are among those of a minute. So an idle host wakes up once for all that it does every second.
+func Tick(every time.Duration) <-chan time.Time {
+	past := time.Since(began) % every
+	if past < 0 { // the clock of a test begins earlier
+		past += every
+	}
+	return time.After(every - past)
 }
