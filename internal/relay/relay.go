@@ -1,11 +1,17 @@
 package relay
 
 import (
+	"bytes"
+	"crypto/hmac"
+	"crypto/sha256"
+	"encoding/binary"
 	"hash"
 	"maps"
 	"net/netip"
 	"sync"
 	"time"
+
+	"golang.org/x/crypto/blake2s"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
@@ -144,4 +150,96 @@ func (t *Table) tidy(now time.Time) {
 	maps.DeleteFunc(t.hosts, func(_ cluster.TunnelKey, h *host) bool { return now.Sub(h.heard) > hostLife })
 	maps.DeleteFunc(t.at, func(_ netip.AddrPort, h *host) bool { return now.Sub(h.heard) > hostLife })
 	maps.DeleteFunc(t.sessions, func(_ session, r receiver) bool { return now.Sub(r.since) > sessionLife })
+}
+
+// What WireGuard's messages show to everybody: https://www.wireguard.com/papers/wireguard.pdf, section 5.4.
+//
+//	initiation    type 4 | sender 4 | … | MAC1 16 | MAC2 16
+//	response      type 4 | sender 4 | receiver 4 | … | MAC1 16 | MAC2 16
+//	cookie reply  type 4 | receiver 4 | …
+//	data          type 4 | receiver 4 | …
+//
+// Sender and receiver are indices: numbers by which a host finds its own sessions.
+type kind uint32
+
+const (
+	foreign kind = iota // no message of WireGuard
+	initiation
+	response
+	cookieReply
+	data
+)
+
+// kindOf finds out what a datagram is by its type and length.
+func kindOf(b []byte) kind {
+	const keepalive = 32 // the shortest of all
+	if len(b) < keepalive {
+		return foreign
+	}
+	k := kind(binary.LittleEndian.Uint32(b))
+	switch {
+	case k == initiation && len(b) == 148, k == response && len(b) == 92, k == cookieReply && len(b) == 64, k == data:
+		return k
+	}
+	return foreign
+}
+
+// index is the sender's in a handshake, and the receiver's in other messages.
+func index(b []byte) uint32 { return binary.LittleEndian.Uint32(b[4:]) }
+
+// newMAC1 is the hash by which a handshake names its receiver.
+func newMAC1(receiver cluster.TunnelKey) hash.Hash {
+	key := blake2s.Sum256(append([]byte("mac1----"), receiver[:]...))
+	mac, err := blake2s.New128(key[:])
+	if err != nil {
+		panic(err) // only for a key of another length
+	}
+	return mac
+}
+
+// fits reports whether a handshake is for the receiver that the hash is of.
+func fits(mac hash.Hash, b []byte) bool {
+	signed, rest := b[:len(b)-2*blake2s.Size128], b[len(b)-2*blake2s.Size128:]
+	mac.Reset()
+	mac.Write(signed)
+	return bytes.Equal(mac.Sum(nil), rest[:blake2s.Size128])
+}
+
+// A registration is a datagram of
+//
+//	magic 4 | count 8 | key 32 | HMAC-SHA256 32
+const (
+	magic              = "\xf5isr"
+	registrationLength = len(magic) + 8 + len(cluster.TunnelKey{}) + sha256.Size
+)
+
+// Registration says from where a host's WireGuard device speaks: from where it comes.
+type Registration struct {
+	Key   cluster.TunnelKey // public, of the device
+	Count uint64            // grows, also when the host starts anew, so that an old one that is sent again changes nothing
+}
+
+// Encode returns the datagram.
+func (r Registration) Encode(key []byte) []byte {
+	b := make([]byte, 0, registrationLength)
+	b = append(b, magic...)
+	b = binary.BigEndian.AppendUint64(b, r.Count)
+	b = append(b, r.Key[:]...)
+	mac := hmac.New(sha256.New, key)
+	mac.Write(b)
+	return mac.Sum(b)
+}
+
+// ParseRegistration accepts only what Encode makes with one of these keys.
+func ParseRegistration(keys [][]byte, b []byte) (Registration, bool) {
+	if len(b) != registrationLength || string(b[:len(magic)]) != magic {
+		return Registration{}, false
+	}
+	r := Registration{Count: binary.BigEndian.Uint64(b[len(magic):]), Key: cluster.TunnelKey(b[len(magic)+8:])}
+	for _, k := range keys {
+		if hmac.Equal(r.Encode(k), b) {
+			return r, true
+		}
+	}
+	return Registration{}, false
 }
