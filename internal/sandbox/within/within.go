@@ -1,0 +1,248 @@
+package within
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"net"
+	"net/netip"
+	"os"
+	"strconv"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/miekg/dns"
+	"github.com/vishvananda/netlink"
+	"golang.org/x/net/icmp"
+	"golang.org/x/net/ipv4"
+	"golang.org/x/net/ipv6"
+	"golang.org/x/sys/unix"
+
+	"github.com/isthmus-net/isthmus/internal/sandbox"
+)
+
+// View is what a namespace has for packets from one of its addresses to another one.
+type View struct {
+	Name string // of the interface that has the address; empty: none has
+	Up   bool
+	MTU  int
+	Dev  string     // by which packets leave; empty: there is no route
+	Via  netip.Addr // their gateway
+}
+
+// Look returns the view from an address in a namespace.
+func Look(ns *os.File, from, to netip.Addr) (v View, err error) {
+	err = sandbox.Enter(int(ns.Fd()), func() error {
+		in, err := netlink.NewHandle(unix.NETLINK_ROUTE)
+		if err != nil {
+			return err
+		}
+		defer in.Close()
+		links, err := in.LinkList()
+		if err != nil {
+			return err
+		}
+		names := map[int]string{}
+		for _, l := range links {
+			names[l.Attrs().Index] = l.Attrs().Name
+			addrs, err := in.AddrList(l, netlink.FAMILY_ALL)
+			if err != nil {
+				return err
+			}
+			for _, a := range addrs {
+				if addrOf(a.IP) == from {
+					v.Name, v.Up, v.MTU = l.Attrs().Name, l.Attrs().Flags&net.FlagUp != 0, l.Attrs().MTU
+				}
+			}
+		}
+		routes, err := in.RouteGet(to.AsSlice())
+		if err == nil && len(routes) > 0 { // an error says that there is none
+			v.Dev, v.Via = names[routes[0].LinkIndex], addrOf(routes[0].Gw)
+		}
+		return nil
+	})
+	if err != nil {
+		return v, fmt.Errorf("look into a namespace: %w", err)
+	}
+	return v, nil
+}
+
+func addrOf(ip net.IP) netip.Addr {
+	a, _ := netip.AddrFromSlice(ip)
+	return a.Unmap()
+}
+
+// again is the pause before an echo that was not answered is sent once more.
+const again = 500 * time.Millisecond
+
+// Echo asks an address by ICMP, in IP packets of several sizes that no router may split. It returns how long each answer took,
+// 0 where none came before ctx ended, which must end.
+func Echo(ctx context.Context, ns *os.File, to netip.Addr, sizes ...int) ([]time.Duration, error) {
+	took := make([]time.Duration, len(sizes))
+	var conn net.PacketConn
+	family := familyOf(to)
+	err := sandbox.Enter(int(ns.Fd()), func() (err error) {
+		conn, err = (&net.ListenConfig{Control: family.control}).ListenPacket(ctx, family.network, family.any)
+		return err
+	})
+	if err != nil {
+		return took, fmt.Errorf("ask %s by ICMP: %w", to, err)
+	}
+	defer conn.Close()
+	defer context.AfterFunc(ctx, func() { _ = conn.SetDeadline(time.Now()) })()
+	id, sent := rand.IntN(1<<16), time.Now()
+	for round := 0; ctx.Err() == nil && round < 3; round++ {
+		for i, size := range sizes {
+			if took[i] != 0 {
+				continue
+			}
+			m := icmp.Message{Type: family.request, Body: &icmp.Echo{ID: id, Seq: i, Data: make([]byte, max(0, size-family.headers))}}
+			b, err := m.Marshal(nil) // the kernel fills in the checksum of ICMPv6
+			if err != nil {
+				return took, err
+			}
+			_, _ = conn.WriteTo(b, &net.IPAddr{IP: to.AsSlice()}) // one that cannot be sent is not answered
+		}
+		if family.receive(conn, to, id, sent, time.Now().Add(again), took) {
+			break
+		}
+	}
+	return took, nil
+}
+
+// family is what differs between ICMP and ICMPv6.
+type family struct {
+	network, any   string
+	protocol       int
+	headers        int // of IP and ICMP, in bytes
+	request, reply icmp.Type
+	control        func(_, _ string, c syscall.RawConn) error
+}
+
+func familyOf(a netip.Addr) family {
+	if a.Is4() {
+		return family{"ip4:icmp", "0.0.0.0", 1, 20 + 8, ipv4.ICMPTypeEcho, ipv4.ICMPTypeEchoReply, whole(unix.IPPROTO_IP, unix.IP_MTU_DISCOVER, unix.IP_PMTUDISC_PROBE)}
+	}
+	return family{"ip6:ipv6-icmp", "::", 58, 40 + 8, ipv6.ICMPTypeEchoRequest, ipv6.ICMPTypeEchoReply, whole(unix.IPPROTO_IPV6, unix.IPV6_MTU_DISCOVER, unix.IPV6_PMTUDISC_PROBE)}
+}
+
+// whole has packets leave as they are, or not at all.
+func whole(level, option, value int) func(_, _ string, c syscall.RawConn) error {
+	return func(_, _ string, c syscall.RawConn) error {
+		var failed error
+		err := c.Control(func(fd uintptr) { failed = unix.SetsockoptInt(int(fd), level, option, value) })
+		return errors.Join(err, failed)
+	}
+}
+
+// receive takes answers until all are there, which it reports, or until the time is over.
+func (f family) receive(conn net.PacketConn, to netip.Addr, id int, sent, until time.Time, took []time.Duration) (all bool) {
+	_ = conn.SetReadDeadline(until)
+	b := make([]byte, 1<<16)
+	for {
+		left := 0
+		for _, t := range took {
+			if t == 0 {
+				left++
+			}
+		}
+		if left == 0 {
+			return true
+		}
+		n, from, err := conn.ReadFrom(b)
+		if errors.Is(err, os.ErrDeadlineExceeded) || errors.Is(err, net.ErrClosed) {
+			return false
+		}
+		if err != nil {
+			continue // of one of them, such as "too long"
+		}
+		m, err := icmp.ParseMessage(f.protocol, b[:n])
+		if err != nil || m.Type != f.reply {
+			continue
+		}
+		e, ok := m.Body.(*icmp.Echo)
+		if ip, is := from.(*net.IPAddr); ok && is && e.ID == id && e.Seq < len(took) && addrOf(ip.IP) == to && took[e.Seq] == 0 {
+			took[e.Seq] = max(1, time.Since(sent))
+		}
+	}
+}
+
+// Listens reports whether a program in a namespace takes what comes to a port, of tcp or udp. What it serves at its loopback
+// address alone does not count.
+func Listens(ns *os.File, proto string, port uint16) (found bool, err error) {
+	// The states TCP_LISTEN, and TCP_CLOSE for a UDP socket that is not connected (include/net/tcp_states.h).
+	state := map[string]string{"tcp": "0A", "udp": "07"}[proto]
+	if state == "" {
+		return false, fmt.Errorf("nobody can tell who listens for %s", proto)
+	}
+	err = sandbox.Enter(int(ns.Fd()), func() error {
+		for _, name := range []string{proto, proto + "6"} {
+			f, err := os.Open("/proc/thread-self/net/" + name)
+			if os.IsNotExist(err) { // no IPv6
+				continue
+			}
+			if err != nil {
+				return err
+			}
+			defer f.Close()
+			for lines := bufio.NewScanner(f); lines.Scan(); {
+				found = found || listens(lines.Text(), state, port)
+			}
+		}
+		return nil
+	})
+	return found, err
+}
+
+// listens reads a line such as "0: 00000000:1F90 00000000:0000 0A ...", see get_tcp4_sock in net/ipv4/tcp_ipv4.c.
+func listens(line, state string, port uint16) bool {
+	words := strings.Fields(line)
+	if len(words) < 4 || words[3] != state {
+		return false
+	}
+	addr, digits, _ := strings.Cut(words[1], ":")
+	at, err := strconv.ParseUint(digits, 16, 16)
+	loopback := addr == "0100007F" || addr == "00000000000000000000000001000000"
+	return err == nil && uint16(at) == port && !loopback
+}
+
+// Resolver is where containers ask for names (moby, daemon/libnetwork/sandbox_dns_unix.go).
+const Resolver = "127.0.0.11:53"
+
+// Resolve asks the resolver of a container's namespace for the addresses of a name. No error and no address: it has none of that
+// family.
+func Resolve(ctx context.Context, ns *os.File, name string, v6 bool) (out []netip.Addr, err error) {
+	var conn net.Conn
+	err = sandbox.Enter(int(ns.Fd()), func() (err error) {
+		conn, err = new(net.Dialer).DialContext(ctx, "udp", Resolver)
+		return err
+	})
+	if err != nil {
+		return nil, fmt.Errorf("ask for %s: %w", name, err)
+	}
+	defer conn.Close()
+	kind := dns.TypeA
+	if v6 {
+		kind = dns.TypeAAAA
+	}
+	query := new(dns.Msg).SetQuestion(dns.Fqdn(name), kind)
+	answer, _, err := new(dns.Client).ExchangeWithConnContext(ctx, query, &dns.Conn{Conn: conn})
+	if err != nil {
+		return nil, fmt.Errorf("ask for %s: %w", name, err)
+	}
+	if answer.Rcode != dns.RcodeSuccess {
+		return nil, fmt.Errorf("the answer is %s", dns.RcodeToString[answer.Rcode])
+	}
+	for _, r := range answer.Answer {
+		switch r := r.(type) {
+		case *dns.A:
+			out = append(out, addrOf(r.A))
+		case *dns.AAAA:
+			out = append(out, addrOf(r.AAAA))
+		}
+	}
+	return out, nil
+}
