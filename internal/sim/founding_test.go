@@ -3,7 +3,10 @@ package sim
 import (
 	"fmt"
 	"math/rand/v2"
+	"strings"
 	"testing"
+
+	"github.com/isthmus-net/isthmus/internal/ledger/bootstrap"
 )
 
 // drawJoins makes up the JOIN lists of some hosts: the same list everywhere,
@@ -88,4 +91,187 @@ func TestClustersThatMeet(t *testing.T) {
 	if several == 0 || dissolved == 0 {
 		t.Error("too little happens")
 	}
+}
+
+// What is defeated of the rules of founding. Two hosts whose lists have the
+// same entries in another order want a cluster each.
+var foundingMutations = map[string]string{
+	"promise":  "a promise is stored before it is given",
+	"majority": "a founder needs a majority of the list, and silence is no consent",
+}
+
+func joinsText(joins [][]int) string {
+	var out []string
+	for _, join := range joins {
+		s := ""
+		for _, i := range join {
+			s += letter(i)
+		}
+		out = append(out, s)
+	}
+	return strings.Join(out, " ")
+}
+
+func joinsOf(text string) [][]int {
+	var out [][]int
+	for _, s := range strings.Fields(text) {
+		var join []int
+		for _, c := range s {
+			join = append(join, int(c-'a'))
+		}
+		out = append(out, join)
+	}
+	return out
+}
+
+func TestEachRuleOfFoundingIsNeeded(t *testing.T) {
+	for _, name := range sortedKeys(foundingMutations) {
+		t.Run(name, func(t *testing.T) {
+			r := readRecording(t, recordingOf("founding "+name))
+			joins := joinsOf(r.keys["join"])
+			w := newNursery(joins, r.keys["defeated"])
+			done, broken := replay(w, r.events)
+			if kindOf(broken) != "two clusters" || len(done) != len(r.events) || r.keys["defeated"] != name {
+				t.Errorf("%s: %d of %d events happened and led to %q, not to two clusters; if the rules changed, record it again: go test ./sim -run Search -args -record\n%s",
+					foundingMutations[name], len(done), len(r.events), broken, w)
+			}
+			w = newNursery(joins, "")
+			if _, broken := replay(w, r.events); broken != "" {
+				t.Errorf("with the rule in force: %s\n%s", broken, w)
+			}
+		})
+	}
+}
+
+func TestSearchFindsEachFoundingMutation(t *testing.T) {
+	if budget() < nightly && !*record {
+		t.Logf("under %d steps only the recordings are done again", nightly)
+		return
+	}
+	for _, name := range sortedKeys(foundingMutations) {
+		t.Run(name, func(t *testing.T) {
+			seed, steps := uint64(1), 0
+			if !*record {
+				seed = 1_000_000 // not those that the recordings are from
+			}
+			for ; steps < nightly; seed++ {
+				rng := rand.New(rand.NewPCG(seed, 6))
+				joins := drawJoins(rng)
+				trace, broken := walk(newNursery(joins, name), rng, foundingLife)
+				if steps += len(trace); broken == "" {
+					continue
+				}
+				t.Logf("%s, after %d steps", broken, steps)
+				if *record {
+					short := shrink(func() world { return newNursery(joins, name) }, trace, broken)
+					recording{map[string]string{"join": joinsText(joins), "defeated": name}, short}.write(t, recordingOf("founding "+name),
+						fmt.Sprintf("Defeated: %s.\nFound after %d steps from seed %d; ends in %s.", foundingMutations[name], steps, seed, broken))
+				}
+				return
+			}
+			t.Fatalf("%s: no two clusters in %d steps", foundingMutations[name], steps)
+		})
+	}
+}
+
+func (n *nursery) draw(rng *rand.Rand) event {
+	e := event{op: n.dice.roll(rng), who: rng.IntN(len(n.hosts)), whom: rng.IntN(len(n.hosts))}
+	if e.op == "pass" || e.op == "fail" {
+		e.n = rng.IntN(1 + len(n.calls))
+	}
+	return e
+}
+
+func (n *nursery) do(e event) bool {
+	if e.who >= len(n.hosts) || e.whom >= len(n.hosts) {
+		return false
+	}
+	f := n.hosts[e.who]
+	switch e.op {
+	case "begin":
+		return f.start()
+	case "stop-host":
+		return f.crash()
+	case "want-cluster":
+		return f.step(bootstrap.Wanted{})
+	case "sated":
+		return f.step(bootstrap.NotWanted{})
+	case "tick":
+		return f.m != nil && f.step(bootstrap.Tick{Fresh: n.fresh()})
+	case "pass":
+		return n.advance(e.n, false)
+	case "fail":
+		return n.advance(e.n, true)
+	case "apart", "together":
+		if e.who == e.whom || n.cut[e.who][e.whom] == (e.op == "apart") {
+			return false
+		}
+		n.cut[e.who][e.whom], n.cut[e.whom][e.who] = e.op == "apart", e.op == "apart"
+		return true
+	case "network":
+		return f.network(true)
+	case "no-network":
+		return f.network(false)
+	case "meet":
+		return f.meet(n.hosts[e.whom])
+	case "learn":
+		return f.learn()
+	}
+	return false
+}
+
+func (n *nursery) broken() string {
+	if n.wrong != "" {
+		return n.wrong
+	}
+	if len(n.logs) > 1 && !n.many {
+		return fmt.Sprintf("two clusters: %s by %s and %s by %s", n.logs[0].log.Cluster, letter(n.logs[0].by), n.logs[1].log.Cluster, letter(n.logs[1].by))
+	}
+	for _, b := range n.logs {
+		if b.log.Dissolved != "" && !b.log.Empty() {
+			return fmt.Sprintf("lost networks: cluster %s dissolved with some", b.log.Cluster)
+		}
+	}
+	for _, f := range n.hosts {
+		if f.member != "" && n.logOf(f.member) == nil {
+			return fmt.Sprintf("no such cluster: %s belongs to %s", letter(f.at), f.member)
+		}
+	}
+	return ""
+}
+
+func (n *nursery) String() string {
+	var w strings.Builder
+	for _, b := range n.logs {
+		fmt.Fprintf(&w, "cluster %s, founded by %s, empty %v, dissolved into %q\n", b.log.Cluster, letter(b.by), b.log.Empty(), b.log.Dissolved)
+	}
+	for _, f := range n.hosts {
+		fmt.Fprintf(&w, "%s: JOIN %v, runs %v, cluster %q, promise %+v\n", letter(f.at), f.join, f.m != nil, f.member, f.promise)
+		if f.m != nil && f.member == "" {
+			text, _ := f.m.Text()
+			fmt.Fprintf(&w, "  %s\n", text)
+		}
+	}
+	for _, c := range n.calls {
+		fmt.Fprintf(&w, "on its way from %s: %T%+v, answer %+v\n", letter(c.from), c.effect, c.effect, c.back)
+	}
+	return w.String()
+}
+
+// foundingHappenings are the events of a nursery: their fields and weights.
+var foundingHappenings = map[string]happening{
+	"begin": {fields: "who", weight: 12}, "stop-host": {fields: "who", weight: 4}, "want-cluster": {fields: "who", weight: 12},
+	"sated": {fields: "who", weight: 2}, "tick": {fields: "who", weight: 20}, "pass": {fields: "n", weight: 100}, "fail": {fields: "n", weight: 16},
+	"apart": {fields: "who whom", weight: 4}, "together": {fields: "who whom", weight: 6},
+	"network": {fields: "who", weight: 2}, "no-network": {fields: "who", weight: 2}, "meet": {fields: "who whom", weight: 10}, "learn": {fields: "who", weight: 8},
+}
+
+func loadedFounding() dice {
+	var d dice
+	sum := 0
+	for _, op := range sortedKeys(foundingHappenings) {
+		sum += foundingHappenings[op].weight
+		d.ops, d.until = append(d.ops, op), append(d.until, sum)
+	}
+	return d
 }
