@@ -1,12 +1,19 @@
 package transport
 
 import (
+	"bytes"
 	"context"
 	"crypto/ed25519"
 	"crypto/tls"
+	"encoding/binary"
+	"encoding/json"
+	"fmt"
 	"io"
 	"net"
 	"net/netip"
+	"slices"
+	"strconv"
+	"strings"
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
@@ -198,4 +205,190 @@ func linger(tcp net.Conn) {
 	}
 	tcp.SetReadDeadline(time.Now().Add(250 * time.Millisecond))
 	io.Copy(io.Discard, io.LimitReader(tcp, 64<<10))
+}
+
+// preludeLimit bounds a prelude, in bytes.
+const preludeLimit = 1 << 10
+
+// prelude is the first message of each end inside TLS: of the dialer, then of the
+// acceptor.
+type prelude struct {
+	Version int            `json:"version"`       // of this stream
+	Min     int            `json:"min,omitempty"` // Min to Max is what the host speaks; 0: only Version
+	Max     int            `json:"max,omitempty"`
+	Cluster cluster.ID     `json:"cluster"`
+	Host    cluster.HostID `json:"host"`
+	Refusal string         `json:"refusal,omitempty"` // of the acceptor: why not, where the rest does not show it
+	Cause   Cause          `json:"cause,omitempty"`   // of Refusal
+}
+
+// printable makes a reason fit to stand in a prelude.
+func printable(s string) string {
+	s = strings.Map(func(r rune) rune {
+		if r < ' ' || r > '~' {
+			return '?'
+		}
+		return r
+	}, s)
+	return s[:min(len(s), preludeLimit/2)]
+}
+
+func parsePrelude(b []byte) (prelude, error) {
+	var p prelude
+	if err := json.Unmarshal(b, &p); err != nil {
+		return prelude{}, errNotIsthmus("its greeting is garbled")
+	}
+	// These are shown to people.
+	for _, s := range []string{string(p.Cluster), string(p.Host), p.Refusal, string(p.Cause)} {
+		if strings.ContainsFunc(s, func(r rune) bool { return r < ' ' || r > '~' }) {
+			return prelude{}, errNotIsthmus("its greeting is garbled")
+		}
+	}
+	return p, nil
+}
+
+func (p prelude) speaks() versions {
+	if p.Max == 0 {
+		return versions{p.Version, p.Version}
+	}
+	return versions{p.Min, p.Max}
+}
+
+// check compares the preludes of both ends. Both come to the same result.
+func (own prelude) check(peer prelude, p Protocol, proven cluster.HostID) error {
+	if err := own.speaks().compare(peer.speaks()); err != nil {
+		return err
+	}
+	switch {
+	case peer.Version != own.Version:
+		return errNotIsthmus("it does not keep to the version that was agreed")
+	case peer.Host != proven:
+		return errNotIsthmus("it claims to be another host than its key proves")
+	case peer.Cluster != "" && own.Cluster != "" && peer.Cluster != own.Cluster:
+		return &fault{cause: OtherCluster, text: fmt.Sprintf("the peer belongs to cluster %s and this host to cluster %s (run `isthmus reset` on the one that should join the other)", peer.Cluster, own.Cluster)}
+	case !p.forMembers():
+		return nil
+	case own.Cluster == "":
+		return &fault{cause: NoCluster, text: "this host belongs to no cluster yet"}
+	case peer.Cluster == "":
+		return &fault{cause: NoCluster, text: "the peer belongs to no cluster yet"}
+	}
+	return nil
+}
+
+// writeJSON sends v as a frame.
+func writeJSON(w io.Writer, limit int, v any) error {
+	body, err := json.Marshal(v)
+	if err != nil {
+		return err
+	}
+	return writeFrame(w, limit, body)
+}
+
+// writeFrame sends its parts behind their common length, in one write.
+func writeFrame(w io.Writer, limit int, parts ...[]byte) error {
+	n := 0
+	for _, p := range parts {
+		n += len(p)
+	}
+	if n > limit {
+		return fmt.Errorf("message of %d bytes exceeds the limit of %d", n, limit)
+	}
+	b := binary.BigEndian.AppendUint32(make([]byte, 0, 4+n), uint32(n))
+	for _, p := range parts {
+		b = append(b, p...)
+	}
+	_, err := w.Write(b)
+	return err
+}
+
+// readFrame reads one message of at most limit bytes. It allocates memory for
+// what arrives, not for what the length says.
+func readFrame(r io.Reader, limit int) ([]byte, error) {
+	var head [4]byte
+	if _, err := io.ReadFull(r, head[:]); err != nil {
+		return nil, err
+	}
+	n := binary.BigEndian.Uint32(head[:])
+	if int64(n) > int64(limit) {
+		return nil, fmt.Errorf("message of %d bytes exceeds the limit of %d", n, limit)
+	}
+	var b bytes.Buffer
+	if _, err := io.CopyN(&b, r, int64(n)); err != nil {
+		if err == io.EOF {
+			err = io.ErrUnexpectedEOF
+		}
+		return nil, err
+	}
+	return b.Bytes(), nil
+}
+
+// versions is a range of wire versions. Two hosts speak the highest that both know.
+type versions struct{ min, max int }
+
+// wire is what this release speaks. Version 1 is that of the first release. Raise max where
+// hosts could misunderstand each other otherwise, and act on [Conn.Version]. Raise min when
+// no release that can still be upgraded from speaks less.
+//
+// The prelude is the same in all versions, so that a host can always say which is too old.
+var wire = versions{1, 1}
+
+func (v versions) String() string {
+	if v.min == v.max {
+		return strconv.Itoa(v.min)
+	}
+	return fmt.Sprintf("%d to %d", v.min, v.max)
+}
+
+// common is the version that two hosts speak, if there is one.
+func (v versions) common(o versions) (version int, ok bool) {
+	version = min(v.max, o.max)
+	return version, version >= max(v.min, o.min)
+}
+
+// compare explains why there is none.
+func (v versions) compare(peer versions) error {
+	if _, ok := v.common(peer); ok {
+		return nil
+	}
+	late := "this host"
+	if peer.max < v.min {
+		late = "the peer"
+	}
+	return &fault{cause: OtherVersion, text: fmt.Sprintf("the peer speaks wire version %s and this host %s: upgrade isthmus on %s", peer, v, late)}
+}
+
+// alpn lists the values for a protocol, the newest first.
+func (v versions) alpn(p Protocol) (names []string) {
+	for i := v.max; i >= v.min; i-- {
+		names = append(names, fmt.Sprintf("isthmus-%s/%d", p, i))
+	}
+	return names
+}
+
+// parseALPN returns "" for what is not isthmus'.
+func parseALPN(name string) (Protocol, int) {
+	for _, p := range protocols {
+		if number, ok := strings.CutPrefix(name, "isthmus-"+string(p)+"/"); ok {
+			if version, err := strconv.Atoi(number); err == nil {
+				return p, version
+			}
+		}
+	}
+	return "", 0
+}
+
+// answer is the TLS configuration for a peer that connects. A peer without a common version
+// gets one of its own, in which both only say what they speak.
+func (t *Transport) answer(hello *tls.ClientHelloInfo) (*tls.Config, error) {
+	config := t.tls.Clone()
+	config.Certificates = []tls.Certificate{t.ring.certificate(hello.ServerName)}
+	for _, p := range protocols {
+		config.NextProtos = append(config.NextProtos, t.wire.alpn(p)...)
+	}
+	known := func(name string) bool { p, _ := parseALPN(name); return p != "" }
+	if i := slices.IndexFunc(hello.SupportedProtos, known); i >= 0 {
+		config.NextProtos = append(config.NextProtos, hello.SupportedProtos[i])
+	}
+	return config, nil
 }

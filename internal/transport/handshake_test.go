@@ -1,6 +1,7 @@
 package transport
 
 import (
+	"bytes"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -298,5 +299,126 @@ func TestUnreachable(t *testing.T) {
 	}
 	if _, err := closed.Dial(t.Context(), a.Addr(), Gossip); !errors.Is(err, net.ErrClosed) {
 		t.Errorf("dial after Run: %v", err)
+	}
+}
+
+// A host that is turned away gets RPC alone, whoever dials, and both ends say
+// why.
+func TestTurnedAwayHostHasOnlyRPC(t *testing.T) {
+	t.Parallel()
+	gone := start(t, keyA, "c1")
+	member := open(t, "127.0.0.1:0", keyA, "c1")
+	member.admits = func(id cluster.HostID) error {
+		if id == gone.Host() {
+			return errors.New("host höst3 was removed from the cluster: run `isthmus reset` on it")
+		}
+		return nil
+	}
+	run(t, member)
+	Handle(member.Transport, "hello", func(context.Context, cluster.HostID, struct{}) (string, error) { return "hi", nil })
+	for _, p := range []Protocol{Gossip, Sync, Raft} {
+		for _, d := range []struct {
+			from, to node
+			says     string
+		}{
+			{gone, member, "the peer refused: host h?st3 was removed"},
+			{member, gone, "host höst3 was removed"},
+		} {
+			d.to.Listener(p)
+			c, err := d.from.Dial(t.Context(), d.to.Addr(), p)
+			var failed *DialError
+			if !errors.As(err, &failed) || failed.Cause != NotAdmitted {
+				t.Fatalf("%s: %v, %v", p, c, err)
+			}
+			wantText(t, "error", err.Error(), d.says, "isthmus reset")
+		}
+	}
+	eventually(t, "the refusals are listed", func() bool {
+		for _, r := range member.Refusals() {
+			if !r.Outgoing && r.Cause == NotAdmitted && strings.Contains(r.Reason, "höst3") {
+				return true
+			}
+		}
+		return false
+	})
+	if got, err := Call[struct{}, string](t.Context(), gone.Transport, member.Addr(), "hello", struct{}{}); got != "hi" || err != nil {
+		t.Errorf("RPC: %q, %v", got, err)
+	}
+	if c, err := member.Dial(t.Context(), member.Addr(), Gossip); err != nil {
+		t.Errorf("another host: %v", err)
+	} else {
+		c.Close()
+	}
+}
+
+// Who names no cluster is answered by a host of any, but only over RPC.
+func TestAnonymousCallCrossesClusters(t *testing.T) {
+	t.Parallel()
+	a, b := start(t, keyA, "c1"), start(t, keyA, "c2")
+	Handle(b.Transport, "hello", func(context.Context, cluster.HostID, struct{}) (string, error) { return "hi", nil })
+	var failed *DialError
+	if _, err := Call[struct{}, string](t.Context(), a.Transport, b.Addr(), "hello", struct{}{}); !errors.As(err, &failed) || failed.Cause != OtherCluster {
+		t.Errorf("by name: %v", err)
+	}
+	if got, err := Call[struct{}, string](Anonymous(t.Context()), a.Transport, b.Addr(), "hello", struct{}{}); got != "hi" || err != nil {
+		t.Errorf("anonymously: %q, %v", got, err)
+	}
+	b.Listener(Gossip)
+	if _, err := a.Dial(Anonymous(t.Context()), b.Addr(), Gossip); !errors.As(err, &failed) || failed.Cause != NoCluster {
+		t.Errorf("gossip: %v", err)
+	}
+}
+
+func TestKeysDeriveFromTheSecretAlone(t *testing.T) {
+	a1, err1 := deriveKeys([]byte(keyA))
+	a2, err2 := deriveKeys([]byte(keyA))
+	b, err3 := deriveKeys([]byte(keyB))
+	none, err4 := deriveKeys(nil)
+	for _, err := range []error{err1, err2, err3, err4} {
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	if !bytes.Equal(a1.gossip, a2.gossip) || !bytes.Equal(a1.trial, a2.trial) || !a1.authority.Equal(a2.authority) {
+		t.Error("one secret gave two sets of keys")
+	}
+	if len(a1.gossip) != 32 || none.gossip != nil {
+		t.Errorf("membership keys of %d and %d bytes", len(a1.gossip), len(none.gossip))
+	}
+	distinct := [][]byte{a1.gossip, a1.trial, a1.authority.Seed(), b.gossip, b.trial, b.authority.Seed(), none.trial, none.authority.Seed()}
+	for i, x := range distinct {
+		for _, y := range distinct[:i] {
+			if bytes.Equal(x, y) {
+				t.Error("two uses share a key")
+			}
+		}
+	}
+}
+
+func TestCertificateOfAnotherAuthorityIsRefused(t *testing.T) {
+	a, _ := deriveKeys([]byte(keyA))
+	b, _ := deriveKeys([]byte(keyB))
+	id := identity(t)
+	cert, err := a.certify(id)
+	if err != nil {
+		t.Fatal(err)
+	}
+	leaf, err := x509.ParseCertificate(cert.Certificate[0])
+	if err != nil {
+		t.Fatal(err)
+	}
+	shown := tls.ConnectionState{PeerCertificates: []*x509.Certificate{leaf}}
+	if key, err := a.verify(shown); err != nil || !key.Equal(id.Public()) {
+		t.Errorf("verify = %x, %v", key, err)
+	}
+	if _, err := b.verify(shown); causeOf(err) != OtherKey {
+		t.Errorf("verify under another key: %v", err)
+	}
+	leaf.RawTBSCertificate = append(bytes.Clone(leaf.RawTBSCertificate), 0)
+	if _, err := a.verify(shown); causeOf(err) != OtherKey {
+		t.Errorf("verify a forged certificate: %v", err)
+	}
+	if _, err := a.verify(tls.ConnectionState{}); causeOf(err) != NotIsthmus {
+		t.Errorf("verify nothing: %v", err)
 	}
 }

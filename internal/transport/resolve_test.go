@@ -2,12 +2,125 @@ package transport
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"net"
 	"net/netip"
+	"os"
+	"path/filepath"
 	"slices"
 	"testing"
 	"time"
+
+	"golang.org/x/net/dns/dnsmessage"
 )
+
+// etcWith makes a directory as /etc.
+func etcWith(t *testing.T, files map[string]string) string {
+	t.Helper()
+	dir := t.TempDir()
+	for name, text := range files {
+		if err := os.WriteFile(filepath.Join(dir, name), []byte(text), 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	return dir
+}
+
+// dnsServer answers on loopback: 10.9.0.1 for host1., no such name for others, and
+// nothing at all if it is mute. It returns how to reach it in the place of a server
+// of resolv.conf.
+func dnsServer(t *testing.T, want string, mute bool) func(context.Context, string, string) (net.Conn, error) {
+	t.Helper()
+	l, err := net.ListenPacket("udp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { l.Close() })
+	go func() {
+		buf := make([]byte, 1500)
+		for {
+			n, from, err := l.ReadFrom(buf)
+			if err != nil {
+				return
+			}
+			var m dnsmessage.Message
+			if mute || m.Unpack(buf[:n]) != nil {
+				continue
+			}
+			q := m.Questions[0]
+			m.Response, m.Additionals = true, nil
+			switch {
+			case q.Name.String() != "host1.":
+				m.RCode = dnsmessage.RCodeNameError
+			case q.Type == dnsmessage.TypeA:
+				m.Answers = []dnsmessage.Resource{{Header: dnsmessage.ResourceHeader{Name: q.Name, Type: q.Type, Class: q.Class, TTL: 1}, Body: &dnsmessage.AResource{A: [4]byte{10, 9, 0, 1}}}}
+			}
+			b, err := m.Pack()
+			if err == nil {
+				_, err = l.WriteTo(b, from)
+			}
+			if err != nil {
+				t.Error(err)
+			}
+		}
+	}()
+	return func(ctx context.Context, _, server string) (net.Conn, error) {
+		if server != want {
+			return nil, errors.New("asked " + server + ", want " + want)
+		}
+		conn, err := new(net.Dialer).DialContext(ctx, "udp", l.LocalAddr().String())
+		if err == nil { // a look-up goes on in the background when its caller gave up
+			context.AfterFunc(t.Context(), func() { conn.Close() })
+		}
+		return conn, err
+	}
+}
+
+// TestNamesFollowTheHost: what the host's files say now counts, not what /etc has,
+// which a managed plugin sees as it was at its start.
+func TestNamesFollowTheHost(t *testing.T) {
+	t.Parallel()
+	n := names{dial: dnsServer(t, "192.0.2.53:53", false), etc: etcWith(t, map[string]string{
+		"hosts":       "127.0.0.1 localhost\n10.9.0.7\thost7.lab Host7 # the newest\nfd00::7 host7\n# 10.9.0.8 host8\nnonsense host9\n",
+		"resolv.conf": "# by hand\nsearch lab\nnameserver 192.0.2.53 ; the new one\nnameserver\n",
+	})}
+	for host, want := range map[string]string{
+		"host7": "[10.9.0.7 fd00::7]", "HOST7.lab.": "[10.9.0.7]", "host1.": "[10.9.0.1]",
+		"host8.": "no such name: correct it, or add it to DNS or /etc/hosts",
+	} {
+		found, err := n.lookup(within(t, 10*time.Second), host)
+		got := textOf(found)
+		if err != nil {
+			got = err.Error()
+		}
+		if got != want {
+			t.Errorf("%s: %s, want %s", host, got, want)
+		}
+	}
+}
+
+// TestNoDNSServer: callers do not take its silence for that of a host behind a firewall.
+func TestNoDNSServer(t *testing.T) {
+	t.Parallel()
+	etc := etcWith(t, map[string]string{"resolv.conf": "nameserver 192.0.2.53\n"})
+	off, err := net.ListenPacket("udp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	off.Close()
+	for what, n := range map[string]names{
+		"mute": {etc: etc, dial: dnsServer(t, "192.0.2.53:53", true)},
+		"off": {etc: etc, dial: func(ctx context.Context, _, _ string) (net.Conn, error) {
+			return new(net.Dialer).DialContext(ctx, "udp", off.LocalAddr().String())
+		}},
+	} {
+		_, err := n.resolveAll(within(t, 100*time.Millisecond), []string{"host1."}, 7950)
+		if err == nil || err.Error() != `resolve "host1.": no DNS server answers: correct /etc/resolv.conf, or give the address in place of the name` || errors.Is(err, context.DeadlineExceeded) {
+			t.Errorf("%s: %v", what, err)
+		}
+	}
+}
 
 func textOf[T any](list []T) string { return fmt.Sprint(list) }
 

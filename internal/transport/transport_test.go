@@ -4,15 +4,23 @@ import (
 	"bytes"
 	"context"
 	"crypto/ed25519"
+	"crypto/tls"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net"
 	"net/netip"
 	"strings"
 	"sync"
 	"testing"
+	"testing/iotest"
 	"time"
 
-	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/sirupsen/logrus"
 	"go.uber.org/goleak"
+
+	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -128,4 +136,264 @@ func within(t *testing.T, d time.Duration) context.Context {
 	ctx, cancel := context.WithTimeout(context.Background(), d)
 	t.Cleanup(cancel)
 	return ctx
+}
+
+func receive(t *testing.T, n node) Packet {
+	t.Helper()
+	select {
+	case p := <-n.Packets():
+		return p
+	case <-time.After(time.Minute):
+		t.Fatal("no packet")
+		return Packet{}
+	}
+}
+
+func TestPackets(t *testing.T) {
+	t.Parallel()
+	for _, at := range []string{"127.0.0.1:0", "[::1]:0"} {
+		a, b := open(t, at, keyA, "c1"), open(t, at, keyA, "c1")
+		run(t, a)
+		run(t, b)
+		// All first bytes that membership uses, and an empty datagram's
+		// neighbour: one byte.
+		for _, first := range []byte{0, 1, 13, 244, 0xf5} {
+			data := append([]byte{first}, "payload"...)
+			sent, err := a.WritePacket(data, b.Addr())
+			if err != nil || time.Since(sent) > time.Second {
+				t.Fatalf("sent at %v, %v", sent, err)
+			}
+			p := receive(t, b)
+			if !bytes.Equal(p.Data, data) || p.From != a.Addr() || time.Since(p.Time) > time.Second {
+				t.Errorf("got %q from %v at %v", p.Data, p.From, p.Time)
+			}
+		}
+	}
+}
+
+func TestWildcardSocketSpeaksBothFamilies(t *testing.T) {
+	t.Parallel()
+	w := open(t, "0.0.0.0:0", keyA, "c1")
+	run(t, w)
+	w.Listener(Gossip)
+	for _, at := range []string{"127.0.0.1", "::1"} {
+		a := open(t, net.JoinHostPort(at, "0"), keyA, "c1")
+		run(t, a)
+		to := unmap(addrPortOf(&net.TCPAddr{IP: net.ParseIP(at), Port: int(w.Addr().Port())}))
+		if _, err := a.WritePacket([]byte("x"), to); err != nil {
+			t.Fatal(err)
+		}
+		p := receive(t, w)
+		if p.From != a.Addr() {
+			t.Errorf("from %v, want %v", p.From, a.Addr())
+		}
+		if _, err := w.WritePacket([]byte("y"), p.From); err != nil {
+			t.Fatal(err)
+		}
+		if p := receive(t, a); p.From != to {
+			t.Errorf("answered from %v, want %v", p.From, to)
+		}
+		c, err := a.Dial(t.Context(), to, Gossip)
+		if err != nil {
+			t.Fatal(err)
+		}
+		c.Close()
+		if _, err := a.TryMTU(t.Context(), to, 1400); err != nil {
+			t.Error(err)
+		}
+	}
+}
+
+func TestSlowPacketReaderLosesPackets(t *testing.T) {
+	t.Parallel()
+	a, b := start(t, keyA, "c1"), start(t, keyA, "c1")
+	eventually(t, "the queue overflows", func() bool {
+		for range 100 {
+			if _, err := a.WritePacket([]byte("x"), b.Addr()); err != nil {
+				t.Fatal(err)
+			}
+		}
+		return b.dropped.Load() > 0
+	})
+	// The reader of the socket is not held up: trials are answered.
+	if _, err := a.TryMTU(t.Context(), b.Addr(), 1000); err != nil {
+		t.Error(err)
+	}
+	if len(b.Packets()) != packetQueue {
+		t.Errorf("%d packets wait", len(b.Packets()))
+	}
+}
+
+// Hosts speak the highest version that both know. Without one, both say which is too old.
+func TestWireVersions(t *testing.T) {
+	t.Parallel()
+	for _, tt := range []struct {
+		dials, accepts versions
+		agreed         int
+	}{
+		{versions{1, 1}, versions{1, 1}, 1},
+		{versions{1, 1}, versions{1, 2}, 1},
+		{versions{1, 2}, versions{1, 1}, 1},
+		{versions{1, 2}, versions{2, 3}, 2},
+		{versions{2, 3}, versions{1, 2}, 2},
+		{versions{1, 3}, versions{2, 3}, 3},
+		{versions{1, 1}, versions{2, 3}, 0},
+		{versions{2, 3}, versions{1, 1}, 0},
+	} {
+		t.Run(fmt.Sprint(tt.dials, " dials ", tt.accepts), func(t *testing.T) {
+			t.Parallel()
+			a, b := open(t, "127.0.0.1:0", keyA, "c1"), open(t, "127.0.0.1:0", keyA, "c1")
+			a.wire, b.wire = tt.dials, tt.accepts
+			run(t, a)
+			run(t, b)
+			l := b.Listener(Gossip)
+			dialed, err := a.Dial(t.Context(), b.Addr(), Gossip)
+			if tt.agreed == 0 {
+				remedy := map[bool]string{true: "upgrade isthmus on this host", false: "upgrade isthmus on the peer"}
+				var failed *DialError
+				if !errors.As(err, &failed) || failed.Cause != OtherVersion {
+					t.Fatalf("dial: %v", err)
+				}
+				wantText(t, "dial", err.Error(), remedy[tt.dials.max < tt.accepts.min])
+				eventually(t, "refused", func() bool { return len(b.Refusals()) == 1 })
+				wantText(t, "refusal", b.Refusals()[0].Reason, remedy[tt.accepts.max < tt.dials.min])
+				return
+			}
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer dialed.Close()
+			accepted, err := l.Accept()
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer accepted.Close()
+			if got := [2]int{dialed.Version(), accepted.(*Conn).Version()}; got != [2]int{tt.agreed, tt.agreed} {
+				t.Errorf("they speak %v, want %d", got, tt.agreed)
+			}
+		})
+	}
+}
+
+// The first release offers version 1 alone, names no range in its prelude, and compares the
+// version there with its own.
+func TestFirstRelease(t *testing.T) {
+	t.Parallel()
+	for _, later := range []versions{{1, 2}, {2, 3}} {
+		b := open(t, "127.0.0.1:0", keyA, "c1")
+		b.wire = later
+		run(t, b)
+		b.Listener(Gossip)
+		c := impostor(t, b)
+		fmt.Fprintf(c, "\x00\x00\x00\x2b%-43s", `{"version":1,"cluster":"c1","host":"abc"}`)
+		answer, err := readFrame(c, preludeLimit)
+		var p prelude
+		if err = errors.Join(err, json.Unmarshal(answer, &p)); err != nil {
+			t.Fatal(err)
+		}
+		if (p.Version == 1) != (later.min == 1) {
+			t.Errorf("a host that speaks %v answers with version %d", later, p.Version)
+		}
+	}
+
+	// It ends the handshake where it knows no protocol.
+	a := open(t, "127.0.0.1:0", keyA, "c1")
+	a.wire = versions{2, 3}
+	run(t, a)
+	config := a.tls.Clone()
+	config.NextProtos = []string{"isthmus-gossip/1"}
+	to := service(t, func(c net.Conn) { tls.Server(c, config).Handshake() })
+	if _, err := a.Dial(t.Context(), to, Gossip); err == nil || !strings.Contains(err.Error(), "upgrade isthmus on the peer") {
+		t.Errorf("dial: %v", err)
+	}
+}
+
+// A membership packet of a later version is not taken for one of version 1.
+func TestPacketOfALaterVersion(t *testing.T) {
+	t.Parallel()
+	a, b := start(t, keyA, "c1"), start(t, keyA, "c1")
+	for _, data := range []string{"\xf5is\x02of version 2", "of version 1"} {
+		if _, err := a.WritePacket([]byte(data), b.Addr()); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if got := receive(t, b); string(got.Data) != "of version 1" || time.Since(got.Time) > time.Minute {
+		t.Errorf("got %q", got.Data)
+	}
+}
+
+func TestBothEndsJudgeAPreludeAlike(t *testing.T) {
+	for _, clusters := range [][2]cluster.ID{{"a", "a"}, {"a", "b"}, {"", "a"}, {"", ""}} {
+		for _, p := range protocols {
+			x := prelude{Version: 1, Cluster: clusters[0], Host: "hx"}
+			y := prelude{Version: 1, Cluster: clusters[1], Host: "hy"}
+			there, back := x.check(y, p, "hy"), y.check(x, p, "hx")
+			if causeOf(there) != causeOf(back) || (there == nil) != (back == nil) {
+				t.Errorf("%v %s: %v, but %v", clusters, p, there, back)
+			}
+			want := Cause("")
+			switch {
+			case clusters[0] != "" && clusters[0] != clusters[1]:
+				want = OtherCluster
+			case clusters[0] == "" && p.forMembers():
+				want = NoCluster
+			}
+			if causeOf(there) != want {
+				t.Errorf("%v %s: %v, want %q", clusters, p, there, want)
+			}
+		}
+	}
+}
+
+func TestFrames(t *testing.T) {
+	var b bytes.Buffer
+	if err := writeJSON(&b, 10, "12345678"); err != nil {
+		t.Fatal(err)
+	}
+	whole := bytes.Clone(b.Bytes())
+	if got, err := readFrame(iotest.OneByteReader(&b), 10); string(got) != `"12345678"` || err != nil {
+		t.Errorf("read %s, %v", got, err)
+	}
+	if err := writeJSON(&b, 10, "123456789"); err == nil || b.Len() != 0 {
+		t.Errorf("wrote beyond the limit: %v", err)
+	}
+	if _, err := readFrame(bytes.NewReader(whole), 9); err == nil {
+		t.Error("read beyond the limit")
+	}
+	for n := range whole {
+		want := io.ErrUnexpectedEOF
+		if n == 0 {
+			want = io.EOF
+		}
+		if _, err := readFrame(bytes.NewReader(whole[:n]), 10); !errors.Is(err, want) {
+			t.Errorf("read %d of %d bytes: %v", n, len(whole), err)
+		}
+	}
+}
+
+func FuzzPrelude(f *testing.F) {
+	var b bytes.Buffer
+	if err := writeJSON(&b, preludeLimit, prelude{Version: 1, Cluster: "c1", Host: "h1"}); err != nil {
+		f.Fatal(err)
+	}
+	f.Add(b.Bytes())
+	f.Add([]byte{0, 0, 0, 2, '{', '}'})
+	f.Add([]byte{0xff, 0xff, 0xff, 0xff})
+	own := prelude{Version: 1, Min: 1, Max: 2, Cluster: "c1", Host: "h0"}
+	f.Fuzz(func(t *testing.T, b []byte) {
+		frame, err := readFrame(bytes.NewReader(b), preludeLimit)
+		if err != nil {
+			return
+		}
+		if len(frame) > preludeLimit {
+			t.Fatalf("frame of %d bytes", len(frame))
+		}
+		p, err := parsePrelude(frame)
+		if err != nil {
+			return
+		}
+		if own.check(p, Gossip, "h1") == nil && (p.Cluster != "c1" || p.Host != "h1" || p.Version != 1) {
+			t.Errorf("let in %+v", p)
+		}
+	})
 }
