@@ -3,13 +3,18 @@ package ipam
 import (
 	"context"
 	"errors"
+	"fmt"
+	"maps"
+	"math"
 	"net/netip"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
 // TestErrorsSayWhichItIs: what a user reads when a container does not start or a
@@ -114,4 +119,207 @@ func TestNoCallHangs(t *testing.T) {
 		}
 		wg.Wait()
 	})
+}
+
+// street is a LAN with strangers on it, as Probe and Conflicts show it.
+type street struct {
+	mu     sync.Mutex
+	alien  map[netip.Addr]string // who answers for an address
+	found  map[netip.Addr]bool   // and was found to
+	probed []netip.Addr
+	all    string // answers for every address
+}
+
+func (s *street) watch(h *host) {
+	h.cfg.Probe = func(_ context.Context, _ cluster.PoolKey, a netip.Addr) (string, bool) {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.probed = append(s.probed, a)
+		who, taken := s.alien[a]
+		if s.all != "" {
+			who, taken = s.all, true
+		}
+		if delete(s.found, a); taken {
+			s.found[a] = true
+		}
+		return who, taken
+	}
+	h.cfg.Conflicts = func(key cluster.PoolKey) []netip.Addr {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		return slices.DeleteFunc(slices.Collect(maps.Keys(s.found)), func(a netip.Addr) bool { return !key.Prefix.Contains(a) })
+	}
+}
+
+func newStreet(t *testing.T, alien ...string) (*street, *host) {
+	t.Helper()
+	s := &street{alien: map[netip.Addr]string{}, found: map[netip.Addr]bool{}}
+	for _, a := range alien {
+		s.alien[addr(a)] = "02:00:00:00:00:63"
+	}
+	h := newLab(t, "h1", "h2").hosts[0]
+	s.watch(h)
+	return s, h
+}
+
+func conflicts(h *host) string {
+	var out []string
+	for _, s := range h.Status() {
+		for _, c := range s.Conflicts {
+			out = append(out, c.Addr.String()+" "+c.Holder)
+		}
+	}
+	return strings.Join(out, ", ")
+}
+
+// What a stranger has is skipped, shown, and handed out once it is gone.
+func TestStrangersAreSkipped(t *testing.T) {
+	s, h := newStreet(t, "10.0.0.2", "10.0.0.4")
+	id := must[string](t)(h.network("10.0.0.0/24", "", ""))
+	for _, want := range []string{"10.0.0.3", "10.0.0.5", "10.0.0.6"} {
+		if a := must[netip.Addr](t)(h.start(id, "", "")); a != addr(want) {
+			t.Errorf("got %s, want %s", a, want)
+		}
+	}
+	if want := []netip.Addr{addr("10.0.0.2"), addr("10.0.0.3"), addr("10.0.0.4"), addr("10.0.0.5"), addr("10.0.0.6")}; !slices.Equal(s.probed, want) {
+		t.Errorf("probed %v, want each once", s.probed)
+	}
+	if got := conflicts(h); got != "10.0.0.2 02:00:00:00:00:63, 10.0.0.4 02:00:00:00:00:63" {
+		t.Errorf("status: %s", got)
+	}
+	if used := h.Used(keyOf(id)); len(used) != 3 {
+		t.Errorf("used %v", used)
+	}
+	s.found = map[netip.Addr]bool{addr("10.0.0.4"): true} // 10.0.0.2 is gone
+	delete(s.alien, addr("10.0.0.2"))
+	h.lan.clearOldConflicts()
+	if got := conflicts(h); got != "10.0.0.4 02:00:00:00:00:63" {
+		t.Errorf("status: %s", got)
+	}
+	h.lab.pass(unusedTime)
+	seen := map[netip.Addr]bool{}
+	for range 10 {
+		seen[must[netip.Addr](t)(h.start(id, "", ""))] = true
+	}
+	if !seen[addr("10.0.0.2")] || seen[addr("10.0.0.4")] {
+		t.Errorf("handed out %v", seen)
+	}
+}
+
+// Another host that asks for addresses gets none that a stranger has.
+func TestStrangersAreNotPassedOn(t *testing.T) {
+	_, h := newStreet(t, "10.0.0.2", "10.0.0.3")
+	other := h.lab.hosts[1]
+	id := must[string](t)(h.network("10.0.0.0/29", "", "")) // 2 to 6 for containers
+	h.stop(id, must[netip.Addr](t)(h.start(id, "", "")))
+	far := must[string](t)(other.network("10.0.0.0/29", "", ""))
+	for range 3 {
+		if a := must[netip.Addr](t)(other.start(far, "", "")); a.Less(addr("10.0.0.4")) {
+			t.Errorf("got %s", a)
+		}
+	}
+}
+
+func TestExactAddressOfStranger(t *testing.T) {
+	s, h := newStreet(t, "10.0.0.2")
+	id := must[string](t)(h.network("10.0.0.0/24", "", ""))
+	for range 2 {
+		_, err := h.start(id, "10.0.0.2", "web")
+		wantErr(t, err, "address 10.0.0.2 of subnet 10.0.0.0/24 is in use on the LAN by 02:00:00:00:00:63; choose another one, or free it there")
+	}
+	if used := h.Used(keyOf(id)); len(used) > 0 {
+		t.Errorf("used %v", used)
+	}
+	delete(s.alien, addr("10.0.0.2")) // asked again, it is looked for again
+	if a := must[netip.Addr](t)(h.start(id, "10.0.0.2", "web")); a != addr("10.0.0.2") || conflicts(h) != "" {
+		t.Errorf("got %s, conflicts %s", a, conflicts(h))
+	}
+}
+
+// The gateway and auxiliary addresses are others' by their nature.
+func TestGatewayIsNotProbed(t *testing.T) {
+	s, h := newStreet(t, "10.0.0.1", "10.0.0.9")
+	must[string](t)(h.network("10.0.0.0/24", "", "10.0.0.1", "10.0.0.9"))
+	if len(s.probed) > 0 {
+		t.Errorf("probed %v", s.probed)
+	}
+}
+
+func TestProxyARP(t *testing.T) {
+	s, h := newStreet(t)
+	s.all = "02:00:00:00:00:01"
+	id := must[string](t)(h.network("10.0.0.0/24", "", ""))
+	_, err := h.start(id, "", "")
+	wantErr(t, err, "8 addresses of subnet 10.0.0.0/24 in a row are in use on the LAN, the last one, 10.0.0.17, by 02:00:00:00:00:01: "+
+		"keep the cluster to what others leave free, with --ip-range or --aux-address; if one machine answers for all addresses, switch off its proxy ARP")
+	if used := h.Used(keyOf(id)); len(used) > 0 {
+		t.Errorf("used %v", used)
+	}
+	// The network can be removed, and its addresses go back after a day.
+	h.remove(id)
+	s.found = nil
+	h.lan.clearOldConflicts()
+	h.lab.pass(unusedTime)
+	h.work()
+	if st := h.Status(); len(st) > 0 {
+		t.Errorf("status %+v", st)
+	}
+}
+
+// TestUnleased: what is left for a host is what no host has leased in the ranges of its networks, each counted once.
+func TestUnleased(t *testing.T) {
+	for _, c := range []struct {
+		subnet string
+		ranges []string // of networks of one host
+		size   int      // of these ranges
+	}{
+		{"10.0.0.0/24", []string{""}, 253},
+		{"10.0.0.0/24", []string{"10.0.0.128/25"}, 127},
+		{"10.0.0.0/24", []string{"10.0.0.64/26", "10.0.0.128/25"}, 64 + 127},
+		{"10.0.0.0/24", []string{"10.0.0.128/26", "10.0.0.128/25"}, 127},
+		{"10.0.0.0/24", []string{"10.0.0.128/26", ""}, 253},
+		{"fd00::/48", []string{"fd00::/64", "fd00:0:0:1::/64"}, math.MaxInt},
+	} {
+		h := newLab(t, "h1").hosts[0]
+		for _, within := range c.ranges {
+			must[string](t)(h.network(c.subnet, within, ""))
+		}
+		s := h.Status()[0]
+		want := c.size
+		if want < math.MaxInt {
+			want -= s.Free
+		}
+		if s.Free == 0 || s.Unleased != want {
+			t.Errorf("%s %v: %d unleased with %d in blocks, want %d", c.subnet, c.ranges, s.Unleased, s.Free, want)
+		}
+	}
+}
+
+// TestStoredEncoding holds the names on disk: a newer release must read what an
+// older one stored, and the other way round.
+func TestStoredEncoding(t *testing.T) {
+	key := cluster.PoolKey{Space: "lab", Prefix: netip.MustParsePrefix("10.1.0.0/24")}
+	addr := netip.MustParseAddr("10.1.0.9")
+	at := time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
+	rec := record{Pool: cluster.Pool{Key: key}, Index: 7, Auto: true, Uses: map[string]int{"lab|10.1.0.0/24": 1}, UnusedSince: at}
+	ops := append(opsOf([]lease.Write{
+		{Generation: &lease.Generation{Cluster: "c1", Seen: 3, Confirmed: 2}},
+		{Lease: 258, Pool: key, Block: &lease.Block{Lease: 258, Pool: key, Prefix: netip.MustParsePrefix("10.1.0.8/29"), Draining: true, Exact: true, Holes: []netip.Addr{addr}}},
+		{Pool: key, Addr: addr, Used: &lease.Use{Name: "web", Since: at, Seq: 5}},
+		{Pool: key, Addr: addr, Freed: &lease.Freed{Name: "web", At: at}},
+	}), put(poolBucket, poolKey(key), rec))
+	want := []string{
+		`host "standing" {"cluster":"c1","known":3,"held":2}`,
+		`blocks "\x00\x00\x00\x00\x00\x00\x01\x02" {"pool":"lab|10.1.0.0/24","block":"10.1.0.8/29","draining":true,"exact":true,"holes":["10.1.0.9"]}`,
+		`used "lab|10.1.0.0/24\x00\n\x01\x00\t" {"name":"web","since":"2026-01-02T03:04:05Z"}`,
+		`freed "lab|10.1.0.0/24\x00\n\x01\x00\t" `,
+		`used "lab|10.1.0.0/24\x00\n\x01\x00\t" `,
+		`freed "lab|10.1.0.0/24\x00\n\x01\x00\t" {"at":"2026-01-02T03:04:05Z","name":"web"}`,
+		`pools "lab|10.1.0.0/24" {"pool":{"key":"lab|10.1.0.0/24","gateway":"","reserved":null,"holders":null,"cursor":""},"index":7,"auto":true,"uses":{"lab|10.1.0.0/24":1},"parked":"2026-01-02T03:04:05Z"}`,
+	}
+	for n, o := range ops {
+		if got := fmt.Sprintf("%s %q %s", o.bucket, o.key, o.value); got != want[n] {
+			t.Errorf("write %d:\n got %s\nwant %s", n, got, want[n])
+		}
+	}
 }

@@ -171,3 +171,195 @@ func refuseRecall(host cluster.HostID, err error) *cluster.Refusal {
 	why.Holders = []cluster.HostID{host}
 	return why
 }
+
+const claimTime = time.Second // in which a host must answer whether it keeps a block
+
+// findClaimConflict looks for another host that claims a block which the cluster
+// granted to this one (rule H7). It takes the claims that gossip knows, and asks
+// their hosts. One that does not answer counts as claiming the block.
+func (b *blocks) findClaimConflict(ctx context.Context, l cluster.Lease) *lease.ClaimConflict {
+	ctx, cancel := context.WithTimeout(ctx, claimTime)
+	defer cancel()
+	own := l.Claim()
+	asked := map[lease.ClaimConflict]bool{}
+	check := func(block netip.Prefix) (conflict *lease.ClaimConflict, heard bool) {
+		host, claim, ok := b.cfg.Claimed(l.Pool, block)
+		if !ok || host == b.cfg.Host {
+			return nil, false
+		}
+		c := lease.ClaimConflict{Host: host, Claim: claim}
+		if asked[c] || !claim.Overlaps(own) {
+			return nil, true
+		}
+		asked[c] = true
+		if still, err := b.cfg.StillClaims(ctx, host, own); err == nil && !still {
+			return nil, true
+		}
+		return &c, true
+	}
+	c, heard := check(l.Block)
+	if c != nil || !heard {
+		return c
+	}
+	// Claimed returns one claim only; there may be others.
+	for a := l.Block.Addr(); l.Block.Contains(a); a = a.Next() {
+		if c, _ := check(netip.PrefixFrom(a, a.BitLen())); c != nil {
+			return c
+		}
+	}
+	return nil
+}
+
+// checkClaims raises an alarm for each block of this host that another one claims
+// as well. That happens when the log lost its end, and one of the two leases with
+// it.
+func (b *blocks) checkClaims(ctx context.Context) {
+	for _, own := range b.held.Claims() {
+		if c := b.findClaimConflict(ctx, cluster.Lease{ID: own.Lease, Pool: own.Pool, Block: own.Block, Without: own.Given()}); c != nil {
+			b.held.get(own.Pool).reportDoubleClaim(own, *c)
+		}
+	}
+}
+
+// reportDoubleClaim raises an alarm for a block of this host that another one keeps as well.
+func (p *pool) reportDoubleClaim(own cluster.Claim, c lease.ClaimConflict) {
+	name := p.held.cfg.Ledger.Registry().HostName(c.Host)
+	text := fmt.Sprintf("block %s of this host (lease %d) is kept by host %s too (block %s, lease %d): an address may be in use twice", own.Block, own.Lease, name, c.Claim.Block, c.Claim.Lease)
+	if locked(p, func(s *poolState) bool { return s.alarm(text, p.held.cfg.Now(), netip.Addr{}) }) {
+		p.held.cfg.Log.WithFields(map[string]any{"pool": own.Pool.String(), "block": own.Block.String(), "peer": name, "lease": c.Claim.Lease}).
+			Error("block of this host is kept by another host too")
+	}
+}
+
+// reportClaimConflict raises an alarm for a granted block that another host keeps. The caller
+// holds holdings.mu.
+func (p *pool) reportClaimConflict(r *cluster.Registry, l cluster.Lease, c lease.ClaimConflict) {
+	text := fmt.Sprintf("block %s was granted to this host, but host %s says that it keeps %s (lease %d): not used, and given back", l.Block, r.HostName(c.Host), c.Claim.Block, c.Claim.Lease)
+	if p.alarm(text, p.held.cfg.Now(), netip.Addr{}) {
+		p.held.cfg.Log.WithFields(map[string]any{"pool": l.Pool.String(), "block": l.Block.String(), "peer": r.HostName(c.Host), "lease": c.Claim.Lease}).
+			Error("block was granted that another host keeps")
+	}
+}
+
+// claimConflictError says that another host claims a block that was granted.
+type claimConflictError struct{ text string }
+
+func (e *claimConflictError) Error() string { return e.text }
+
+const orphanTime = time.Minute // until a pool that is unknown here counts as the result of a lost answer
+
+// reconcile applies what a fresh registry says about this host's blocks (rule
+// H4): new ones are added unless another host claims them, and missing ones are
+// dropped. It returns false if it must run again later.
+func (b *blocks) reconcile(ctx context.Context, r *cluster.Registry) bool {
+	networked := map[cluster.PoolKey]bool{}
+	for key, def := range r.Pools {
+		if slices.Contains(def.Holders, b.cfg.Host) {
+			networked[key] = b.cfg.Networked(key)
+		}
+	}
+	unknown, outdated := b.held.unknown(r)
+	if outdated {
+		return false
+	}
+	conflicts := map[uint64]lease.ClaimConflict{}
+	for _, l := range unknown {
+		if c := b.findClaimConflict(ctx, l); c != nil {
+			conflicts[l.ID] = *c
+		}
+	}
+	return b.held.settle(r, conflicts, networked)
+}
+
+// unknown lists the leases of this host that it does not have, unless the registry is older
+// than what the host knows.
+func (h *holdings) unknown(r *cluster.Registry) (_ []cluster.Lease, outdated bool) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.machine.Unknown(r), h.machine.Outdated(r)
+}
+
+// settle stores what the registry says, given who else claims blocks. networked are the pools on which the network driver has a network.
+func (h *holdings) settle(r *cluster.Registry, conflicts map[uint64]lease.ClaimConflict, networked map[cluster.PoolKey]bool) bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	confirmed := h.machine.Confirmed
+	step, errs := h.machine.Reconcile(r, conflicts)
+	for _, err := range errs {
+		if !errors.As(err, new(*lease.ClaimConflict)) {
+			h.cfg.Log.WithError(err).Error("block of this host cannot be taken up")
+		}
+	}
+	if err := h.commit(step); err != nil {
+		h.cfg.Log.WithError(err).Error("what the cluster says of this host's blocks cannot be stored")
+		return false
+	}
+	if !confirmed && h.machine.Confirmed {
+		for _, p := range h.pools {
+			clear(p.unconfirmed)
+		}
+		h.changed.Notify()
+	}
+	h.notifyTrust()
+	h.report(r, step, conflicts)
+	return h.adoptPools(r, networked)
+}
+
+// report logs and shows what a reconciliation changed. The caller holds h.mu.
+func (h *holdings) report(r *cluster.Registry, s lease.Step, conflicts map[uint64]lease.ClaimConflict) {
+	for _, b := range s.Taken {
+		h.pool(b.Pool) // adoptPools looks for it
+		h.cfg.Log.WithFields(map[string]any{"pool": b.Pool.String(), "block": b.Prefix.String(), "lease": b.Lease}).Info("block of this host taken up")
+	}
+	for _, b := range s.Dropped {
+		p := h.pool(b.Pool)
+		if c, ok := conflicts[b.Lease]; ok {
+			p.reportClaimConflict(r, r.Leases[b.Lease], c)
+		} else if !b.Draining && p.rec != nil && !p.unused() && p.useful(r, b) {
+			p.problem = "the cluster took block " + b.Prefix.String() + " from this host"
+			h.cfg.Log.WithFields(map[string]any{"pool": b.Pool.String(), "block": b.Prefix.String(), "lease": b.Lease}).
+				Error("block is no longer held: the cluster took it from this host")
+		}
+	}
+	for _, a := range s.Lost {
+		p := h.pool(a.Pool)
+		if _, used := p.Used[a.Addr]; !used {
+			continue // pool.use refuses it
+		}
+		p.alarm(fmt.Sprintf("address %s is in use here, but the cluster took its block from this host: its endpoint is cut off", a.Addr), h.cfg.Now(), a.Addr)
+		h.cfg.Log.WithFields(map[string]any{"pool": a.Pool.String(), "address": a.Addr.String()}).Error("address in use belongs to this host no more")
+	}
+}
+
+// adoptPools stores the pools of this host that it does not know, because an
+// answer was lost, as unused ones. A pool without blocks may just be in creation,
+// or belong to a network with another IPAM, so it must be unknown for orphanTime.
+// It returns false while there are such. The caller holds h.mu.
+func (h *holdings) adoptPools(r *cluster.Registry, networked map[cluster.PoolKey]bool) bool {
+	now := h.cfg.Now()
+	orphans := map[cluster.PoolKey]time.Time{}
+	for key, def := range r.Pools {
+		p, ok := h.pools[key]
+		if ok && p.rec != nil {
+			continue
+		}
+		if leased := ok && len(p.Blocks) > 0; !leased {
+			if !slices.Contains(def.Holders, h.cfg.Host) || networked[key] || ok && r.Index < p.detachedAt {
+				continue
+			}
+			since, seen := h.orphans[key]
+			if !seen {
+				since = now
+			}
+			if now.Sub(since) < orphanTime {
+				orphans[key] = since
+				continue
+			}
+		}
+		if err := h.pool(key).setRecord(record{Pool: def, Index: r.Index, UnusedSince: now}); err != nil {
+			h.cfg.Log.WithField("pool", key.String()).WithError(err).Error("pool of this host cannot be taken up")
+		}
+	}
+	h.orphans = orphans
+	return len(orphans) == 0
+}

@@ -1,6 +1,9 @@
 package ipam
 
 import (
+	"context"
+	"crypto/sha256"
+	"errors"
 	"fmt"
 	"maps"
 	"net/netip"
@@ -160,4 +163,219 @@ func parseAddress(pool netip.Prefix, text string) (netip.Addr, error) {
 		return a, fmt.Errorf("address %s: is not part of subnet %s", a, pool)
 	}
 	return a, nil
+}
+
+// default4 is where the cluster takes IPv4 pools from if the user names none: a
+// part of 10/8 that is in the default pools of neither Docker nor Swarm.
+var default4 = netip.MustParsePrefix("10.64.0.0/10")
+
+// default6 is the same for IPv6: the cluster's own unique local prefix (RFC
+// 4193), which follows from its id.
+func default6(id cluster.ID) netip.Prefix {
+	sum := sha256.Sum256([]byte("isthmus pool " + id))
+	b := [16]byte{0xfd}
+	copy(b[1:6], sum[:])
+	return netip.PrefixFrom(netip.AddrFrom16(b), 48)
+}
+
+// RequestPool attaches this host to a pool for one Docker network. A pool that
+// the host has already needs no other host.
+func (i *IPAM) RequestPool(ctx context.Context, req *docker.RequestPoolRequest) (*docker.RequestPoolResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, callTime)
+	defer cancel()
+	ask, err := parsePoolRequest(req)
+	if err != nil {
+		return nil, err
+	}
+	if ask.dhcp {
+		if err := i.lan.checkDHCP(ask); err != nil {
+			return nil, err
+		}
+	}
+	var id poolID
+	if ask.prefix.IsValid() {
+		id = poolID{key: cluster.PoolKey{Space: ask.space, Prefix: ask.prefix}, within: ask.within, dhcp: ask.dhcp}
+		err = i.requestNamed(ctx, id, ask.name)
+	} else {
+		id, err = i.requestAny(ctx, ask)
+	}
+	if err != nil {
+		return nil, err
+	}
+	i.setWantsDHCP(id.key, ask.wantsDHCP)
+	return &docker.RequestPoolResponse{PoolID: id.String(), Pool: id.key.Prefix.String(), Data: map[string]string{}}, nil
+}
+
+func (i *IPAM) requestNamed(ctx context.Context, id poolID, name string) error {
+	p := i.get(id.key)
+	if ok, err := p.reuse(id); ok || err != nil {
+		return err
+	}
+	done, err := i.blocks.takeTurn(ctx, p)
+	if err != nil {
+		return err
+	}
+	defer done()
+	if ok, err := p.reuse(id); ok || err != nil {
+		return err
+	}
+	res, err := i.blocks.attach(ctx, id.key, name)
+	if err != nil {
+		return err
+	}
+	return p.attached(id, res, false)
+}
+
+// requestAny attaches to the pool that has the asked name, or to any free one.
+func (i *IPAM) requestAny(ctx context.Context, ask poolRequest) (poolID, error) {
+	avoid, err := i.usedPrefixes(ctx, ask)
+	if err != nil {
+		return poolID{}, err
+	}
+	if id, ok, err := i.reuseAny(ask, avoid); ok || err != nil {
+		return id, err
+	}
+	from := default4
+	if ask.v6 {
+		id, err := i.blocks.awaitCluster(ctx)
+		if err != nil {
+			return poolID{}, err
+		}
+		from = default6(id)
+	}
+	if ask.bits < from.Bits() {
+		return poolID{}, fmt.Errorf("--subnet of length /%d: isthmus picks subnets out of %s; ask for /%d or a longer one, or name the subnet", ask.bits, from, from.Bits())
+	}
+	res, err := i.blocks.propose(ctx, cluster.Command{AttachPool: &cluster.AttachPool{
+		Space: ask.space, Name: ask.name, V6: ask.v6, From: []netip.Prefix{from}, Bits: ask.bits, Avoid: avoid,
+	}})
+	if err != nil {
+		return poolID{}, err
+	}
+	id := poolID{key: res.Pool.Key}
+	p := i.get(id.key)
+	done, err := i.blocks.takeTurn(ctx, p)
+	if err != nil {
+		return poolID{}, err
+	}
+	defer done()
+	return id, p.attached(id, res, ask.name == "")
+}
+
+// usedPrefixes lists what a new pool must not overlap: routes of the hosts, and
+// this host's pools in other address spaces.
+func (i *IPAM) usedPrefixes(ctx context.Context, ask poolRequest) ([]netip.Prefix, error) {
+	routes, err := i.cfg.Routes(ctx)
+	if err != nil {
+		return nil, fmt.Errorf("list routes of this host, which a new subnet must avoid: %w", err)
+	}
+	var out []netip.Prefix
+	for _, r := range routes {
+		if r.IsValid() && r.Addr().Is6() == ask.v6 {
+			out = append(out, r.Masked())
+		}
+	}
+	for _, p := range i.all() {
+		if _, ok := i.find(p.key); ok && p.key.Space != ask.space && p.key.Prefix.Addr().Is6() == ask.v6 {
+			out = append(out, p.key.Prefix)
+		}
+	}
+	slices.SortFunc(out, func(a, b netip.Prefix) int { return a.Addr().Compare(b.Addr()) })
+	return slices.Compact(out), nil
+}
+
+// Prepare leases this host's first block of each pool, if it has none, so that
+// the first containers of a new network start without asking anyone. A full pool
+// is no error.
+func (i *IPAM) Prepare(ctx context.Context, pools []cluster.PoolKey) error {
+	ctx, cancel := context.WithTimeout(ctx, callTime)
+	defer cancel()
+	for _, key := range pools {
+		p, ok := i.find(key)
+		if !ok {
+			return fmt.Errorf("prepare pool %s: Docker has not requested it from isthmus on this host: create the network with --ipam-driver", key)
+		}
+		if err := i.prepare(ctx, p); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (i *IPAM) prepare(ctx context.Context, p *pool) error {
+	defer i.wake()
+	p.created()
+	if len(p.rangesWithoutBlock()) == 0 {
+		return nil
+	}
+	if err := i.blocks.awaitTrusted(ctx); err != nil {
+		return err
+	}
+	done, err := i.blocks.takeTurn(ctx, p)
+	if err != nil {
+		return err
+	}
+	defer done()
+	for _, within := range p.rangesWithoutBlock() {
+		err := i.blocks.leaseOrRecall(ctx, p, within)
+		if full := (*poolFullError)(nil); errors.As(err, &full) && !full.never {
+			p.setProblem(err)
+			i.cfg.Log.WithField("pool", p.key.String()).WithError(err).Warn("network has no address for this host now")
+			continue
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// ReleasePool ends one Docker network's use of a pool; an unknown pool is no
+// error. After the last one, the host keeps the pool's definition and blocks for
+// a day, so that the network can return while no other host answers. Other hosts
+// that need the space can recall it earlier.
+func (i *IPAM) ReleasePool(ctx context.Context, req *docker.ReleasePoolRequest) error {
+	id, err := parsePoolID(req.PoolID)
+	if err != nil {
+		return nil
+	}
+	if p, ok := i.find(id.key); ok {
+		if err := p.release(id); err != nil {
+			return err
+		}
+		i.wake()
+	}
+	if id.dhcp && i.cfg.DHCP != nil && !i.Holds(id.key) {
+		i.cfg.DHCP.ReleaseIdle(ctx, id.key) // the driver may remove the link to the LAN next
+	}
+	return nil
+}
+
+// Spare lists the pools that nothing on this host needs: unused ones, and those
+// that Docker requested for a network that it never created, because it crashed.
+func (i *IPAM) Spare() []cluster.PoolKey {
+	var out []cluster.PoolKey
+	for _, p := range i.all() {
+		unused, orphan := p.spare()
+		if unused || orphan && !i.cfg.Networked(p.key) {
+			out = append(out, p.key)
+		}
+	}
+	return out
+}
+
+// Forget drops all uses of a pool on this host, as if Docker had released them,
+// and gives the pool back as soon as the cluster answers. Addresses of live
+// endpoints stay.
+func (i *IPAM) Forget(_ context.Context, key cluster.PoolKey) error {
+	p, ok := i.find(key)
+	if !ok {
+		return nil
+	}
+	if err := p.forgetUses(); err != nil {
+		return err
+	}
+	err := i.blocks.freeIdle(p)
+	i.wake()
+	return err
 }
