@@ -1,6 +1,7 @@
 package lease
 
 import (
+	"errors"
 	"math"
 	"net/netip"
 	"slices"
@@ -8,6 +9,8 @@ import (
 	"time"
 
 	"pgregory.net/rapid"
+
+	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
 func prefix(s string) netip.Prefix { return netip.MustParsePrefix(s) }
@@ -191,5 +194,81 @@ func TestLast(t *testing.T) {
 		if got := Last(prefix(p)); got != addr(want) {
 			t.Errorf("Last(%s) = %s, want %s", p, got, want)
 		}
+	}
+}
+
+func TestBlocksDoubleUpTo64(t *testing.T) {
+	for held, want := range []int{8, 16, 32, 64, 64, 64} {
+		if got := BlockSize(held); got != want {
+			t.Errorf("BlockSize(%d) = %d, want %d", held, got, want)
+		}
+	}
+	if got := BlockSize(1000); got != 64 {
+		t.Errorf("BlockSize(1000) = %d", got)
+	}
+}
+
+func TestLowWater(t *testing.T) {
+	for _, c := range []struct{ peak, share, want int }{
+		{0, 100, 4}, {16, 100, 4}, {17, 100, 5}, {100, 1000, 25}, // a quarter of the peak, at least 4
+		{0, 2, 2}, {100, 3, 3}, {0, 0, 1}, // in a small pool the fair share
+	} {
+		if got := LowWater(c.peak, c.share); got != c.want {
+			t.Errorf("LowWater(%d, %d) = %d, want %d", c.peak, c.share, got, c.want)
+		}
+	}
+}
+
+func TestPeakFades(t *testing.T) {
+	at := time.Unix(1e9, 0)
+	p := Peak{}.Step(at, 40)
+	for _, c := range []struct {
+		after time.Duration
+		used  int
+		want  int
+	}{
+		{time.Minute, 10, 40},
+		{29 * time.Minute, 10, 40},
+		{31 * time.Minute, 10, 40}, // last period
+		{62 * time.Minute, 10, 10},
+		{10 * time.Hour, 3, 3},
+	} {
+		if p = p.Step(at.Add(c.after), c.used); p.Value() != c.want {
+			t.Errorf("after %s with %d used: peak %d, want %d", c.after, c.used, p.Value(), c.want)
+		}
+	}
+}
+
+// TestGivenBack: the answer to a GrantExact that finds the lease this host is
+// just giving back does not revive it, and says so, for the caller to ask again.
+func TestGivenBack(t *testing.T) {
+	pool := cluster.PoolKey{Prefix: netip.MustParsePrefix("10.0.0.0/24")}
+	m := New("a")
+	m.Boot(cluster.Boot{Settled: true})
+	l := cluster.Lease{ID: 7, Pool: pool, Block: netip.MustParsePrefix("10.0.0.9/32"), Holder: "a"}
+	ask := func() error {
+		msg := m.Ask(cluster.Command{GrantExact: &cluster.GrantExact{Pool: pool, Addr: l.Block.Addr()}})
+		s, err := m.Answered(msg.Request, cluster.Result{Index: l.ID, Lease: l}, nil)
+		m.Done(s, nil)
+		return err
+	}
+	if err := ask(); err != nil {
+		t.Fatal(err)
+	}
+	s, err := m.Drain(pool, l.ID)
+	if err != nil {
+		t.Fatal(err)
+	}
+	m.Done(s, nil)
+	if err := ask(); !errors.Is(err, ErrGivenBack) {
+		t.Errorf("taking up what is being given back: %v", err)
+	}
+	msg := m.Ask(s.Send[0])
+	if s, err = m.Answered(msg.Request, cluster.Result{Index: 8, Lease: l}, nil); err != nil {
+		t.Fatal(err)
+	}
+	m.Done(s, nil)
+	if err := ask(); !errors.Is(err, ErrGivenBack) {
+		t.Errorf("taking up what was given back: %v", err)
 	}
 }

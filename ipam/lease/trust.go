@@ -1,7 +1,9 @@
 package lease
 
 import (
+	"cmp"
 	"fmt"
+	"net/netip"
 	"slices"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
@@ -97,4 +99,211 @@ func (m *Machine) sortedKeys() []cluster.PoolKey {
 	}
 	slices.SortFunc(keys, cluster.ComparePools)
 	return keys
+}
+
+// Generation says which registry this host follows. When a registry was lost and
+// rebuilt, its generation rises, and it must confirm the blocks of each host. 0
+// counts as 1: the registry was never rebuilt.
+type Generation struct {
+	Cluster   cluster.ID `json:"cluster"`
+	Seen      uint64     `json:"known"` // the newest generation that this host heard of
+	Confirmed uint64     `json:"held"`  // the newest that confirmed the blocks of this host
+}
+
+// of returns the generation in a cluster, a zero one if g belongs to another
+// cluster.
+func (g Generation) of(id cluster.ID) Generation {
+	if g.Cluster != id {
+		return Generation{Cluster: id}
+	}
+	return g
+}
+
+// pending reports whether the newest registry has not confirmed the blocks yet.
+func (g Generation) pending() bool { return max(g.Seen, 1) > max(g.Confirmed, 1) }
+
+// merge combines two generations that were decided at different times. If the
+// clusters differ, the other one counts.
+func (g Generation) merge(other Generation) Generation {
+	if g.Cluster != other.Cluster {
+		return other
+	}
+	return Generation{g.Cluster, max(g.Seen, other.Seen), max(g.Confirmed, other.Confirmed)}
+}
+
+// Rebuilt stores that the registry was rebuilt: it may have leased the blocks of
+// this host to others. From Done on the blocks are not trusted, over restarts,
+// until a Reconcile with a registry of that generation. Answers to older requests
+// do not count any more. A host without blocks has nothing to confirm.
+//
+// This host must not say Hello to the new registry before Done.
+func (m *Machine) Rebuilt(id cluster.ID, gen uint64) Step {
+	before := m.Generation.of(id)
+	next := before.merge(Generation{Cluster: id, Seen: gen})
+	if m.empty() {
+		next.Confirmed = next.Seen
+	}
+	if max(next.Seen, 1) == max(before.Seen, 1) {
+		return Step{}
+	}
+	return Step{Writes: []Write{{Generation: &next}}}
+}
+
+// Barred says why this host must not use any block until the rebuilt registry has
+// confirmed them; "" if it may. It needs only this host's disk.
+func (m *Machine) Barred() string {
+	if !m.Generation.pending() {
+		return ""
+	}
+	return fmt.Sprintf("the registry of the cluster was rebuilt (generation %d), and has not confirmed the blocks of this host yet", m.Generation.Seen)
+}
+
+// empty reports whether there is nothing that a registry would have to confirm.
+func (m *Machine) empty() bool {
+	for _, p := range m.Pools {
+		if len(p.Blocks)+len(p.Used)+len(p.busy)+len(p.changing) > 0 {
+			return false
+		}
+	}
+	return len(m.Outstanding) == 0
+}
+
+func (m *Machine) setGeneration(next Generation) {
+	before := m.Generation.of(next.Cluster)
+	m.Generation = before.merge(next)
+	if m.Generation.Seen > before.Seen && m.Generation.pending() {
+		m.distrustBlocks()
+	}
+}
+
+func (m *Machine) distrustBlocks() {
+	m.Confirmed = false
+	m.Doubt = m.Barred()
+	clear(m.Outstanding)
+	for _, p := range m.Pools {
+		for id := range p.Blocks {
+			m.Unconfirmed[id] = true
+		}
+	}
+}
+
+// Outdated reports whether a registry is older than the newest generation that
+// this host heard of.
+func (m *Machine) Outdated(r *cluster.Registry) bool {
+	return max(r.Gen, 1) < max(m.Generation.of(r.Cluster).Seen, 1)
+}
+
+// Unknown lists the leases of this host in a registry that it does not know, by
+// number. Reconcile would add them; check them against the claims of other hosts
+// first.
+func (m *Machine) Unknown(r *cluster.Registry) []cluster.Lease {
+	var out []cluster.Lease
+	for id, l := range r.Leases {
+		if l.Holder != m.Host || m.Returned[id] {
+			continue
+		}
+		if p, ok := m.Pools[l.Pool]; ok {
+			if _, known := p.Blocks[id]; known || p.isChanging(id) {
+				continue
+			}
+		}
+		out = append(out, l)
+	}
+	slices.SortFunc(out, func(a, b cluster.Lease) int { return cmp.Compare(a.ID, b.ID) })
+	return out
+}
+
+// Reconcile compares the blocks with a fresh registry, one that includes the
+// Hello of this run (rule H4). This settles what a crash, a lost answer or a
+// restored disk left open: unknown leases are added, except those in conflicts,
+// which are given back unused; blocks that the host no longer has are dropped,
+// and their addresses in use are listed in Step.Lost; missing holes are made
+// again. Draining blocks stay so. The registry may be older than what this run
+// knows: a lease that was granted later is not dropped, and one that was given
+// back since is not added again.
+//
+// From its Done on the disk is trusted. The errors are of leases that cannot be
+// added. A registry of an older generation changes nothing.
+func (m *Machine) Reconcile(r *cluster.Registry, conflicts map[uint64]ClaimConflict) (Step, []error) {
+	var s Step
+	if m.Outdated(r) {
+		return s, nil
+	}
+	var stay []Block
+	for _, key := range m.sortedKeys() {
+		for _, b := range m.Pools[key].Sorted() {
+			l, held := r.Leases[b.Lease]
+			switch held = held && l.Holder == m.Host; {
+			case m.Pools[key].isChanging(b.Lease): // settled by the next one
+			case held:
+				delete(m.Unconfirmed, b.Lease)
+				s.add(m.updateHoles(b, l, r.Index))
+			case r.Index >= b.Lease || m.Unconfirmed[b.Lease]:
+				s.add(m.forget(b))
+				s.Dropped = append(s.Dropped, b)
+				continue
+			}
+			stay = append(stay, b)
+		}
+	}
+	var errs []error
+	for _, l := range m.Unknown(r) {
+		var conflict *ClaimConflict
+		if c, ok := conflicts[l.ID]; ok {
+			conflict = &c
+		}
+		b := Block{Lease: l.ID, Pool: l.Pool, Prefix: l.Block, Holes: slices.Clone(l.Without)}
+		step, err := m.addBlock(b, stay, conflict)
+		s.add(step)
+		stay = append(stay, step.Taken...)
+		if err != nil {
+			errs = append(errs, err)
+		}
+	}
+	s.confirms = true
+	before := m.Generation.of(r.Cluster)
+	if held := before.merge(Generation{r.Cluster, r.Gen, r.Gen}); max(held.Confirmed, 1) > max(before.Confirmed, 1) {
+		s.Writes = append(s.Writes, Write{Generation: &held})
+	}
+	return s, errs
+}
+
+// updateHoles compares the holes of a block with the registry.
+func (m *Machine) updateHoles(b Block, l cluster.Lease, index uint64) Step {
+	var s Step
+	var more []netip.Addr
+	p := m.Pool(b.Pool)
+	for _, a := range l.Without {
+		if !b.Prefix.Contains(a) || slices.Contains(b.Holes, a) {
+			continue
+		}
+		more = append(more, a)
+		if p.usedOrBusy(a) {
+			s.Lost = append(s.Lost, Address{b.Pool, a})
+		}
+	}
+	for _, a := range b.Holes {
+		h := Hole{b.Lease, a}
+		switch taken := slices.Contains(l.Without, a); {
+		case taken:
+			m.ReleasedHoles[h] = max(m.ReleasedHoles[h], index, 1)
+		case m.ReleasedHoles[h] <= index:
+			delete(m.ReleasedHoles, h) // lost again, or not yet said in this run: to be sent
+		}
+	}
+	if len(more) > 0 {
+		s.Writes = append(s.Writes, m.changeBlock(b.with(more...)))
+		for _, a := range more {
+			m.ReleasedHoles[Hole{b.Lease, a}] = max(index, 1)
+		}
+	}
+	return s
+}
+
+func (s *Step) add(t Step) {
+	s.Writes = append(s.Writes, t.Writes...)
+	s.Send = append(s.Send, t.Send...)
+	s.Lost = append(s.Lost, t.Lost...)
+	s.Taken = append(s.Taken, t.Taken...)
+	s.Dropped = append(s.Dropped, t.Dropped...)
 }
