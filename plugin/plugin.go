@@ -2,12 +2,20 @@ package plugin
 
 import (
 	"context"
+	"errors"
+	"fmt"
 	"io"
+	"io/fs"
+	"net"
 	"os"
+	"path"
 	"path/filepath"
 	"runtime/debug"
+	"strings"
+	"time"
 
 	"github.com/sirupsen/logrus"
+	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/kernel/linux"
@@ -91,4 +99,110 @@ func engineSocket(cfg config.Config) string {
 		return "/var/run/docker.sock"
 	}
 	return cfg.DockerSocket
+}
+
+// programLink is where people find the program of a managed plugin: isthmus install puts it on their PATH. The directory
+// is the host's, by the mount sandboxes. The engine keeps its own files there, by their names, and looks for plugins in
+// plugins/ only (moby, pkg/plugins/discovery.go).
+const programLink = "/var/run/docker/isthmus"
+
+// linkProgram makes a link to the program of this managed plugin. It goes on leading there after an upgrade, which keeps
+// the plugin's id (moby, daemon/pkg/plugin/manager_linux.go).
+func linkProgram(link string) error {
+	own, err := os.ReadFile("/proc/self/mountinfo")
+	if err != nil {
+		return err
+	}
+	host, err := os.ReadFile("/host/proc/1/mountinfo")
+	if err != nil {
+		return err
+	}
+	root, ok := rootOnHost(string(own), string(host))
+	if !ok {
+		return errors.New("no mount of the host has the plugin's files")
+	}
+	if was, err := os.Lstat(link); err == nil && was.Mode().Type() != fs.ModeSymlink {
+		return fmt.Errorf("%s is something else", link)
+	}
+	program, err := os.Executable()
+	if err != nil {
+		return err
+	}
+	next := link + ".new"
+	if err := os.Remove(next); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	if err := os.Symlink(filepath.Join(root, program), next); err != nil {
+		return err
+	}
+	return os.Rename(next, link)
+}
+
+// rootOnHost finds where the host has the root directory of this process, by what both have mounted (proc_pid_mountinfo(5)).
+func rootOnHost(own, host string) (string, bool) {
+	var root mount
+	for _, m := range mounts(own) {
+		if m.on == "/" {
+			root = m // the last one covers the others
+		}
+	}
+	for _, m := range mounts(host) {
+		below, ok := strings.CutPrefix(root.dir, strings.TrimSuffix(m.dir, "/"))
+		if ok && m.device == root.device && (below == "" || below[0] == '/') {
+			return path.Join(m.on, below), true
+		}
+	}
+	return "", false
+}
+
+// A mount shows a directory of a device.
+type mount struct{ device, dir, on string }
+
+func mounts(mountinfo string) []mount {
+	var all []mount
+	for line := range strings.Lines(mountinfo) {
+		if f := strings.Fields(line); len(f) > 4 {
+			unescape := strings.NewReplacer(`\040`, " ", `\011`, "\t", `\012`, "\n", `\134`, `\`)
+			all = append(all, mount{device: f[2], dir: unescape.Replace(f[3]), on: unescape.Replace(f[4])})
+		}
+	}
+	return all
+}
+
+// notifySocket names the socket on which a service of systemd (Type=notify) says how it is, sd_notify(3).
+const notifySocket = "NOTIFY_SOCKET"
+
+func service() bool { return os.Getenv(notifySocket) != "" }
+
+// tellService tells systemd that the plugin's socket is open, so that the engine may start, and what systemctl status shows.
+func tellService(refused error) error {
+	if !service() {
+		return nil
+	}
+	state := "READY=1\nSTATUS="
+	if refused != nil {
+		state += strings.ReplaceAll(refused.Error(), "\n", "; ")
+	}
+	c, err := net.Dial("unixgram", os.Getenv(notifySocket))
+	if err != nil {
+		return err
+	}
+	_, err = c.Write([]byte(state))
+	return errors.Join(err, c.Close())
+}
+
+// timerSlack is by how much the kernel may let a pause of a thread grow, so that the processor wakes up less often. Go's own
+// monitor, which pauses for 20 µs at a time after each wake-up, takes a fifth of an idle plugin's processor time without it.
+const timerSlack = time.Millisecond
+
+// relaxTimers sets it for all threads. Only a thread itself may set its own, and those that it begins inherit it; those of Go's
+// run already, so the program begins anew, as the same process.
+func relaxTimers() {
+	if slack, err := unix.PrctlRetInt(unix.PR_GET_TIMERSLACK, 0, 0, 0, 0); err != nil || slack >= int(timerSlack) {
+		return
+	}
+	program, err := os.Executable()
+	if err == nil && unix.Prctl(unix.PR_SET_TIMERSLACK, uintptr(timerSlack), 0, 0, 0) == nil {
+		_ = unix.Exec(program, os.Args, os.Environ()) // else it goes on as it is
+	}
 }

@@ -2,11 +2,19 @@ package plugin
 
 import (
 	"context"
+	"errors"
+	"io"
+	"net/netip"
+	"os"
 	"strings"
 	"testing"
+	"time"
 
+	"github.com/sirupsen/logrus"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/isthmus-net/isthmus/driver"
+	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/plugin/cli"
 	"github.com/isthmus-net/isthmus/plugin/report"
@@ -158,6 +166,144 @@ func TestAllReset(t *testing.T) {
 	for _, h := range hosts[1:] {
 		if got, want := h.status().Cluster, hosts[0].status().Cluster; got != want {
 			t.Errorf("%s is in cluster %s, host1 in %s", h.cfg.Name, got, want)
+		}
+	}
+}
+
+// TestNamesake: a host is given the name of another one by mistake. All hosts say so, and neither is removed for the other.
+func TestNamesake(t *testing.T) {
+	hosts := newHosts(t, 3, "a secret of the cluster")
+	for i, h := range hosts {
+		h.start()
+		h.awaitUp()
+		h.createNetwork(id64("0"+string(rune('1'+i))), "10.32.0.0/16")
+	}
+	second, third := hosts[1].status().Host, hosts[2].status().Host
+	hosts[2].stop()
+	hosts[2].cfg.Name = "host2"
+	hosts[2].start()
+	hosts[2].awaitSocket()
+	for _, h := range hosts {
+		h.await("two hosts of one name are a problem", func() bool { return has(h.status().Problems, "host2", "set another NODE_NAME on") })
+	}
+	_, err := runCommand(t, "--socket", hosts[0].cfg.Socket, "node", "rm", "host2")
+	if err == nil || !strings.Contains(err.Error(), string(second)) || !strings.Contains(err.Error(), string(third)) {
+		t.Errorf("node rm of a name that two hosts have: %v", err)
+	}
+	if _, err := hosts[0].create(id64("09"), "10.33.0.0/16", nil, map[string]string{"gateway": "host:host2"}); err == nil || !strings.Contains(err.Error(), string(third)) {
+		t.Errorf("gateway=host: of a name that two hosts have: %v", err)
+	}
+	if _, err := hosts[1].create(id64("09"), "10.33.0.0/16", nil, map[string]string{"mode": "macvlan", "parent": "eth0", "parent.host2": "eth1"}); err == nil || !strings.Contains(err.Error(), string(third)) {
+		t.Errorf("parent.NAME of a name that two hosts have: %v", err)
+	}
+	var removed report.Removed
+	hosts[0].post("node/rm", report.RemoveRequest{What: third.Short()}, &removed)
+	if removed.Host != third {
+		t.Errorf("removed %+v", removed)
+	}
+	hosts[1].await("the other one goes on", func() bool { s := hosts[1].status(); return s.Ledger.Refused == "" && s.Ledger.Reachable })
+	hosts[2].await("the other one is told", func() bool { return hosts[2].status().Ledger.Refused == cluster.Forgotten })
+}
+
+func has(problems []driver.Problem, texts ...string) bool {
+	for _, p := range problems {
+		all := true
+		for _, text := range texts {
+			all = all && strings.Contains(p.String(), text)
+		}
+		if all {
+			return true
+		}
+	}
+	return false
+}
+
+// TestPrepare: before this host is let in by a rebuilt registry its containers
+// are cut off, and still are from the first moment of its next start.
+func TestPrepare(t *testing.T) {
+	log := logrus.New()
+	log.SetOutput(io.Discard)
+	const want = "the registry of the cluster was rebuilt (generation 2)"
+	h := newHosts(t, 1, "")[0]
+	if err := os.MkdirAll(h.cfg.State, 0o700); err != nil {
+		t.Fatal(err)
+	}
+	open := func() *node {
+		t.Helper()
+		u, err := h.kernel.LinkTowards(t.Context(), netip.Addr{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		n, err := openNode(h.cfg, h.kernel, sockets{}, u, log)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return n
+	}
+	n := open()
+	ctx, stop := context.WithCancel(t.Context())
+	done := make(chan error, 1)
+	go func() { done <- n.driver.Run(ctx) }()
+	// It has nothing to let go of.
+	if err := n.cutOff.prepare(ctx, 1); err != nil || n.driver.Status().CutOff != "" {
+		t.Errorf("%v, cut off for %q", err, n.driver.Status().CutOff)
+	}
+	if err := n.ipam.Adopt(cluster.PoolKey{Prefix: netip.MustParsePrefix("10.9.0.0/24")}, netip.MustParseAddr("10.9.0.2"), "web"); err != nil {
+		t.Fatal(err)
+	}
+	h.kernel.Fail(-1, "dump", errors.New("out of memory"))
+	hasty, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	if err := n.cutOff.prepare(hasty, 2); err == nil {
+		t.Error("ready although its containers may not be cut off")
+	}
+	h.kernel.Heal()
+	if err := n.cutOff.prepare(ctx, 2); err != nil {
+		t.Fatal(err)
+	}
+	if why := n.driver.Status().CutOff; !strings.HasPrefix(why, want) {
+		t.Errorf("cut off for %q", why)
+	}
+	stop()
+	if err := errors.Join(<-done, n.discard()); err != nil {
+		t.Fatal(err)
+	}
+	n = open()
+	if why := n.driver.Status().CutOff; !strings.HasPrefix(why, want) {
+		t.Errorf("started again: cut off for %q", why)
+	}
+	if err := n.discard(); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// forwarder is a host that forwards IPv6, or cannot say so.
+type forwarder struct {
+	kernel.Kernel
+	near netip.Addr
+	err  error
+}
+
+func (f *forwarder) ForwardingAddrs6(context.Context, string) (near, far netip.Addr, err error) {
+	return f.near, netip.Addr{}, f.err
+}
+
+// TestIPv6IsSaidOn: a question to the kernel that fails is no reason for other hosts to
+// lead IPv6 elsewhere.
+func TestIPv6IsSaidOn(t *testing.T) {
+	log := logrus.New()
+	log.SetOutput(io.Discard)
+	near := netip.MustParseAddr("fe80::1")
+	k := &forwarder{near: near}
+	n := &node{kernel: k, log: log}
+	for _, step := range []struct {
+		answer netip.Addr
+		err    error
+		want   netip.Addr
+	}{{near, nil, near}, {netip.Addr{}, errors.New("interrupted"), near}, {netip.Addr{}, nil, netip.Addr{}}} {
+		k.near, k.err = step.answer, step.err
+		if got := n.info(t.Context(), kernel.UnderlayLink{Name: "eth0"}).Near6; got != step.want {
+			t.Errorf("the kernel says %v, %v: got %v, want %v", step.answer, step.err, got, step.want)
 		}
 	}
 }

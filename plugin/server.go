@@ -1,14 +1,18 @@
 package plugin
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"net"
+	"net/http"
 	"os"
 	"path/filepath"
 	"sync"
 	"time"
 
+	"github.com/docker/go-plugins-helpers/sdk"
 	"github.com/sirupsen/logrus"
 	"golang.org/x/sync/errgroup"
 
@@ -218,4 +222,157 @@ func closeKernel(k kernel.Kernel) {
 	if c, ok := k.(interface{ Close() }); ok {
 		c.Close()
 	}
+}
+
+// gate has calls wait for a node. Without one it has the reason.
+type gate struct {
+	mu      sync.Mutex
+	node    *node
+	reason  error
+	changed chan struct{} // closed and replaced on every change
+}
+
+func newGate() *gate {
+	return &gate{reason: errors.New("isthmus is starting"), changed: make(chan struct{})}
+}
+
+// Open lets calls through to n.
+func (g *gate) Open(n *node) { g.set(n, nil) }
+
+// Shut has calls wait. They fail with reason when they cannot wait longer.
+func (g *gate) Shut(reason error) { g.set(nil, reason) }
+
+func (g *gate) set(n *node, reason error) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.node, g.reason = n, reason
+	close(g.changed)
+	g.changed = make(chan struct{})
+}
+
+// Now returns the node, or nil and the reason.
+func (g *gate) Now() (*node, error) {
+	n, _, reason := g.now()
+	return n, reason
+}
+
+func (g *gate) now() (*node, <-chan struct{}, error) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return g.node, g.changed, g.reason
+}
+
+// Wait returns the node, as soon as there is one, for at most callWait.
+func (g *gate) Wait(ctx context.Context) (*node, error) {
+	ctx, cancel := context.WithTimeout(ctx, callWait)
+	defer cancel()
+	for {
+		n, changed, reason := g.now()
+		if n != nil {
+			return n, nil
+		}
+		if errors.As(reason, new(*refusedSettings)) {
+			return nil, reason
+		}
+		select {
+		case <-changed:
+		case <-ctx.Done():
+			return nil, fmt.Errorf("isthmus is not ready: %w", reason)
+		}
+	}
+}
+
+// Next waits until there is another node than n, and fails with the reason why there is none.
+func (g *gate) Next(ctx context.Context, n *node) error {
+	for {
+		is, changed, reason := g.now()
+		if is != nil && is != n {
+			return nil
+		}
+		if errors.As(reason, new(*refusedSettings)) || errors.Is(reason, errLeft) {
+			return reason
+		}
+		select {
+		case <-changed:
+		case <-ctx.Done():
+			return cmp.Or(reason, ctx.Err())
+		}
+	}
+}
+
+// refusedSettings is the only reason for which calls do not wait.
+type refusedSettings struct{ error }
+
+func (r *refusedSettings) Unwrap() error { return r.error }
+
+// manifest answers Docker's first call to a plain install. A managed plugin has config.json for that.
+const manifest = `{"Implements": ["NetworkDriver", "IpamDriver"]}`
+
+// handler serves Docker's calls and the plugin's own API.
+func (s *server) handler(routes []route) http.Handler {
+	mux := http.NewServeMux()
+	mux.HandleFunc("/Plugin.Activate", func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set("Content-Type", sdk.DefaultContentTypeV1_1)
+		fmt.Fprintln(w, manifest)
+	})
+	for _, rt := range routes {
+		mux.HandleFunc("/"+rt.method, func(w http.ResponseWriter, r *http.Request) { s.serveCall(w, r, rt) })
+	}
+	s.addAPI(mux)
+	mux.Handle("GET /metrics", s.metrics.Handler())
+	mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
+		encodeStatus(w, http.StatusNotFound, "call "+r.URL.Path+": isthmus does not have it")
+	})
+	return mux
+}
+
+// Serve answers on l until ctx ends.
+func (s *server) Serve(ctx context.Context, l net.Listener) error {
+	defer context.AfterFunc(ctx, s.endEvents)()
+	if err := serveUntil(ctx, &http.Server{Handler: s.handler(routes), ReadHeaderTimeout: 5 * time.Second}, l); err != nil {
+		return fmt.Errorf("serve plugin socket: %w", err)
+	}
+	return nil
+}
+
+// serveUntil serves until ctx ends. Calls that have begun get two seconds more.
+func serveUntil(ctx context.Context, srv *http.Server, l net.Listener) error {
+	stopped := make(chan error, 1)
+	stop := context.AfterFunc(ctx, func() {
+		grace, cancel := context.WithTimeout(context.Background(), 2*time.Second)
+		defer cancel()
+		stopped <- srv.Shutdown(grace)
+	})
+	err := srv.Serve(l)
+	if stop() {
+		return err
+	}
+	if err := <-stopped; err != nil {
+		return fmt.Errorf("stop: %w", errors.Join(err, srv.Close()))
+	}
+	return nil
+}
+
+// listen opens the plugin's socket. It replaces the socket file of a
+// process that was killed, but not one that another process listens on.
+func listen(path string) (net.Listener, error) {
+	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
+		return nil, fmt.Errorf("open plugin socket: %w", err)
+	}
+	if c, err := net.DialTimeout("unix", path, time.Second); err == nil {
+		c.Close()
+		return nil, fmt.Errorf("open plugin socket %s: another isthmus is listening there; stop it first, or choose another --socket", path)
+	}
+	if err := os.Remove(path); err != nil && !errors.Is(err, os.ErrNotExist) {
+		return nil, fmt.Errorf("open plugin socket: %w", err)
+	}
+	l, err := net.Listen("unix", path)
+	if err != nil {
+		return nil, fmt.Errorf("open plugin socket: %w", err)
+	}
+	// The API below the socket can reset the host: root only.
+	if err := os.Chmod(path, 0o600); err != nil {
+		return nil, fmt.Errorf("open plugin socket: %w", errors.Join(err, l.Close()))
+	}
+	return l, nil
 }

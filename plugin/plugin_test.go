@@ -1,16 +1,130 @@
 package plugin
 
 import (
+	"context"
 	"encoding/json"
+	"errors"
+	"net"
 	"os"
+	"os/exec"
 	"path"
+	"path/filepath"
 	"reflect"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
+	"time"
+
+	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/plugin/config"
 )
+
+// TestService: systemd hears that the plugin is ready when its socket is open, and with refused settings also why nothing
+// works; isthmus status tells the same.
+func TestService(t *testing.T) {
+	dir := t.TempDir()
+	heard, err := net.ListenUnixgram("unixgram", &net.UnixAddr{Name: filepath.Join(dir, "notify"), Net: "unixgram"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer heard.Close()
+	t.Setenv(notifySocket, filepath.Join(dir, "notify"))
+	ctx, stop := context.WithCancel(t.Context())
+	socket, done := filepath.Join(dir, "isthmus.sock"), make(chan error, 1)
+	go func() {
+		done <- newServer(config.Config{Socket: socket}, nil, quiet()).Run(ctx, errors.New("read JOIN\nread NAMES"))
+	}()
+	b := make([]byte, 1000)
+	heard.SetReadDeadline(time.Now().Add(30 * time.Second))
+	n, err := heard.Read(b)
+	if want := "READY=1\nSTATUS=the settings are refused: read JOIN; read NAMES; then systemctl restart isthmus"; err != nil || string(b[:n]) != want {
+		t.Errorf("systemd hears %q, %v; want %q", b[:n], err, want)
+	}
+	if out, _ := runCommand(t, "--socket", socket, "status"); !strings.Contains(out, "read NAMES; then systemctl restart isthmus") {
+		t.Errorf("status: %s", out)
+	}
+	stop()
+	if err := <-done; err != nil {
+		t.Error(err)
+	}
+}
+
+func TestRelaxTimers(t *testing.T) {
+	if os.Getenv("ISTHMUS_RELAX") != "" {
+		relaxTimers()
+		for _, thread := range threads(t) {
+			slack, err := os.ReadFile("/proc/" + thread + "/timerslack_ns")
+			if err != nil || strings.TrimSpace(string(slack)) != "1000000" {
+				t.Errorf("thread %s: a slack of %s (%v)", thread, slack, err)
+			}
+		}
+		return
+	}
+	cmd := exec.Command(os.Args[0], "-test.run=^TestRelaxTimers$")
+	cmd.Env = append(os.Environ(), "ISTHMUS_RELAX=1")
+	if out, err := cmd.CombinedOutput(); err != nil {
+		t.Errorf("%v:\n%s", err, out)
+	}
+	if slack, err := unix.PrctlRetInt(unix.PR_GET_TIMERSLACK, 0, 0, 0, 0); err != nil || slack >= int(timerSlack) {
+		t.Errorf("the slack is %d (%v) without it", slack, err)
+	}
+}
+
+func threads(t *testing.T) (all []string) {
+	t.Helper()
+	entries, err := os.ReadDir("/proc/self/task")
+	if err != nil || len(entries) < 2 {
+		t.Fatalf("%d threads: %v", len(entries), err)
+	}
+	for _, e := range entries {
+		all = append(all, e.Name())
+	}
+	return all
+}
+
+// TestDocsNameSettings compares the table of docs/settings.md with the struct: the
+// same names, and the same defaults.
+func TestDocsNameSettings(t *testing.T) {
+	page, err := os.ReadFile("../docs/settings.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, section, ok := strings.Cut(string(page), "\n## Settings\n")
+	if !ok {
+		t.Fatal("docs/settings.md has no section Settings")
+	}
+	section, _, _ = strings.Cut(section, "\n## ")
+	table, after, _ := strings.Cut(section, "\n\n`SCOPE")
+	documented := map[string]string{}
+	for _, row := range regexp.MustCompile(`(?m)^\| (.*?) \| (.*?) \|`).FindAllStringSubmatch(table, -1) {
+		for _, name := range regexp.MustCompile("`([A-Za-z_]+)`").FindAllStringSubmatch(row[1], -1) {
+			documented[name[1]] = row[2]
+		}
+	}
+	sources := map[string]string{}
+	for _, m := range readManifest(t).Mounts {
+		sources[m.Name] = m.Source
+	}
+	for _, f := range reflect.VisibleFields(reflect.TypeFor[config.Settings]()) {
+		name, fallback := f.Tag.Get("env"), f.Tag.Get("default")
+		if mount := f.Tag.Get("mount"); mount != "" {
+			name, fallback = mount, sources[mount]
+		}
+		if name == "" || strings.Contains("`SCOPE"+after, "`"+name) {
+			continue // a path that users leave alone, or reserved
+		}
+		text, ok := documented[name]
+		if !ok || !strings.Contains(text, fallback) {
+			t.Errorf("docs/settings.md says of %s %q, want it named with the default %q", name, text, fallback)
+		}
+		delete(documented, name)
+	}
+	for name := range documented {
+		t.Errorf("docs/settings.md names the setting %s, which there is not", name)
+	}
+}
 
 // pluginConfig is config.json, as moby reads it (api/types/plugin.go).
 type pluginConfig struct {

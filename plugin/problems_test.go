@@ -4,15 +4,79 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"fmt"
 	"net/http"
+	"net/netip"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/transport"
 	"github.com/isthmus-net/isthmus/plugin/cli"
+	"github.com/isthmus-net/isthmus/plugin/page"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
+
+func TestOvercome(t *testing.T) {
+	now := time.Now()
+	at := netip.MustParseAddrPort
+	members := []cluster.Member{
+		{State: cluster.Alive, Address: at("10.0.0.2:7950"), Since: now},
+		{State: cluster.Failed, Address: at("10.0.0.3:7950"), Since: now},
+	}
+	for _, c := range []struct {
+		what string
+		r    transport.Refusal
+		want bool
+	}{
+		{"it was reset, and joined", transport.Refusal{Peer: at("10.0.0.2:41234"), Time: now.Add(-time.Second)}, true},
+		{"a second one with its address", transport.Refusal{Peer: at("10.0.0.2:41234"), Time: now.Add(time.Second)}, false},
+		{"it failed", transport.Refusal{Peer: at("10.0.0.3:7950"), Time: now.Add(-time.Second)}, false},
+		{"a stranger", transport.Refusal{Peer: at("10.0.0.4:7950"), Time: now.Add(-time.Second)}, false},
+	} {
+		if got := overcome(c.r, members); got != c.want {
+			t.Errorf("%s: %t", c.what, got)
+		}
+	}
+}
+
+// TestStatusPage: each host shows the containers and the problems of all. Before there is a node, it shows why.
+func TestStatusPage(t *testing.T) {
+	hosts := newHosts(t, 3, "secret")
+	hosts[1].cfg.Warnings = []string{"a setting of host2 is odd"}
+	for _, h := range hosts {
+		h.start()
+		h.awaitUp()
+	}
+	hosts[0].awaitAlive(3)
+	for i, h := range hosts {
+		pool, err := h.create(id64("a"), "10.32.0.0/16", nil, nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		h.startContainer(id64("a"), pool, id64(fmt.Sprintf("e%d", i)))
+	}
+
+	for _, h := range hosts {
+		var a page.Answer
+		h.await("the page shows what all hosts have", func() bool {
+			a = page.Answer{}
+			h.get("page/status.json", &a)
+			return a.Told == 3 && a.Found == 3
+		})
+		odd := slices.IndexFunc(a.Problems, func(p page.Problem) bool { return p.Cause == hosts[1].cfg.Warnings[0] })
+		if odd < 0 || len(a.Problems[odd].On) != 1 || a.Hosts[a.Problems[odd].On[0]].Name != "host2" {
+			t.Errorf("the page of %s lacks the problem of host2: %+v", h.cfg.Name, a.Problems)
+		}
+		if len(a.Networks) != 1 || a.Networks[0].Subnets != "10.32.0.0/16" || a.Networks[0].Hosts != 3 || a.Networks[0].Used != 3 {
+			t.Errorf("the page of %s has networks %+v", h.cfg.Name, a.Networks)
+		}
+	}
+}
 
 // said collects what a command prints.
 type said struct {

@@ -1,0 +1,327 @@
+package plugin
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"runtime/debug"
+	"sync"
+	"time"
+
+	"github.com/docker/go-plugins-helpers/network"
+	"github.com/docker/go-plugins-helpers/sdk"
+	"github.com/sirupsen/logrus"
+
+	"github.com/isthmus-net/isthmus/driver"
+	"github.com/isthmus-net/isthmus/internal/engine"
+	"github.com/isthmus-net/isthmus/internal/notify"
+	"github.com/isthmus-net/isthmus/ipam"
+	"github.com/isthmus-net/isthmus/plugin/report"
+)
+
+// callBound is how long a call of Docker may take, and callWait how long it may wait for a node. Docker itself has no
+// limit, and holds locks meanwhile.
+const (
+	callBound = 10 * time.Second
+	callWait  = 8 * time.Second
+	// answerMargin is kept for the answer to get out within callBound.
+	answerMargin = 250 * time.Millisecond
+	maxBody      = 4 << 20
+)
+
+// call is one call of Docker, decoded: it returns what is to be encoded.
+// body is nil where the request had none.
+type call func(ctx context.Context, s *server, body []byte) (any, error)
+
+// route is one line of the protocol.
+type route struct {
+	method   string // as in "NetworkDriver.Join"
+	bodiless bool   // the request has no body by right
+	call     call
+}
+
+// badRequest is an error of the caller.
+type badRequest struct{ error }
+
+// answer makes a call that waits for a node, and then calls fn of one of its parts.
+func answer[Part, Req, Resp any](part func(*node) Part, fn func(Part, context.Context, *Req) (Resp, error)) call {
+	return func(ctx context.Context, s *server, body []byte) (any, error) {
+		req, err := decode[Req](body)
+		if err != nil {
+			return nil, err
+		}
+		n, err := s.gate.Wait(ctx)
+		if err != nil {
+			return nil, err
+		}
+		return fn(part(n), ctx, req)
+	}
+}
+
+// act is answer for calls without a result.
+func act[Part, Req any](part func(*node) Part, fn func(Part, context.Context, *Req) error) call {
+	return answer(part, func(p Part, ctx context.Context, req *Req) (struct{}, error) {
+		return struct{}{}, fn(p, ctx, req)
+	})
+}
+
+// static makes a call that always has the same result, and needs no node.
+func static(v any) call {
+	return func(context.Context, *server, []byte) (any, error) { return v, nil }
+}
+
+func decode[Req any](body []byte) (*Req, error) {
+	req := new(Req)
+	if err := json.Unmarshal(body, req); err != nil {
+		return nil, badRequest{fmt.Errorf("decode request: %w", err)}
+	}
+	return req, nil
+}
+
+// serveCall answers one request. It refuses an empty body, which the engine may send when it retries.
+func (s *server) serveCall(w http.ResponseWriter, r *http.Request, rt route) {
+	start := time.Now()
+	log := s.log.WithField("call", rt.method)
+	body, err := io.ReadAll(io.LimitReader(r.Body, maxBody+1))
+	switch {
+	case err != nil:
+		err = badRequest{fmt.Errorf("read request: %w", err)}
+	case len(body) > maxBody:
+		err = badRequest{fmt.Errorf("read request: more than %d bytes", maxBody)}
+	case len(body) == 0 && !rt.bodiless:
+		err = badRequest{errors.New("read request: empty body, as in a retry of the engine after a lost connection; do it again")}
+	}
+	var resp any
+	if err == nil {
+		resp, err = s.run(rt, body, log)
+	}
+	took := time.Since(start)
+	s.metrics.Called(rt.method, took, err)
+	log = log.WithField("took", took.Round(time.Millisecond))
+	if err != nil {
+		log.WithError(err).Warn("call refused")
+		encodeError(w, err)
+		return
+	}
+	log.Debug("call answered")
+	sdk.EncodeResponse(w, resp, false)
+}
+
+// run returns in time even if a part ignores its context. Such a part may finish later: that does no harm, since the
+// engine repeats or undoes a call that failed, and all calls allow both.
+func (s *server) run(rt route, body []byte, log logrus.FieldLogger) (any, error) {
+	// Not the request's context: a call that has begun should finish although the user pressed ^C.
+	ctx, cancel := context.WithTimeout(context.Background(), s.bound-answerMargin)
+	type result struct {
+		v   any
+		err error
+	}
+	done := make(chan result, 1)
+	go func() {
+		defer cancel()
+		defer func() {
+			if p := recover(); p != nil {
+				log.WithField("panic", p).WithField("stack", string(debug.Stack())).Error("call panicked")
+				done <- result{err: fmt.Errorf("answer %s: internal error: %v; the plugin's log has more", rt.method, p)}
+			}
+		}()
+		v, err := rt.call(ctx, s, body)
+		done <- result{v, err}
+	}()
+	select {
+	case r := <-done:
+		return r.v, r.err
+	case <-time.After(s.bound):
+		return nil, fmt.Errorf("answer %s: not done within %s; see isthmus status, then try again", rt.method, s.bound)
+	}
+}
+
+// encodeError answers with the error under both names: the engine reads Err
+// for network calls, and Error for IPAM calls that answer with status 200.
+func encodeError(w http.ResponseWriter, err error) {
+	status := http.StatusInternalServerError
+	if errors.As(err, new(badRequest)) {
+		status = http.StatusBadRequest
+	}
+	encodeStatus(w, status, err.Error())
+}
+
+func encodeStatus(w http.ResponseWriter, status int, text string) {
+	w.Header().Set("Content-Type", sdk.DefaultContentTypeV1_1)
+	w.WriteHeader(status)
+	_ = json.NewEncoder(w).Encode(map[string]string{"Err": text, "Error": text})
+}
+
+func driverOf(n *node) *driver.Driver { return n.driver }
+func ipamOf(n *node) *ipam.IPAM       { return n.ipam }
+
+// routes is the protocol of engines 20.10 to 29 (moby, daemon/libnetwork/drivers/remote and ipams/remote). The types of
+// go-plugins-helpers lack GwAllocCheck, its capability, and RequiresRequestReplay.
+var routes = []route{
+	{"NetworkDriver.GetCapabilities", true, capabilities},
+	{"NetworkDriver.GwAllocCheck", false, gwAllocCheck},
+	{"NetworkDriver.CreateNetwork", false, act(driverOf, (*driver.Driver).CreateNetwork)},
+	{"NetworkDriver.DeleteNetwork", false, act(driverOf, (*driver.Driver).DeleteNetwork)},
+	{"NetworkDriver.AllocateNetwork", false, answer(driverOf, (*driver.Driver).AllocateNetwork)},
+	{"NetworkDriver.FreeNetwork", false, act(driverOf, (*driver.Driver).FreeNetwork)},
+	{"NetworkDriver.CreateEndpoint", false, answer(driverOf, (*driver.Driver).CreateEndpoint)},
+	{"NetworkDriver.DeleteEndpoint", false, act(driverOf, (*driver.Driver).DeleteEndpoint)},
+	{"NetworkDriver.EndpointOperInfo", false, answer(driverOf, (*driver.Driver).EndpointOperInfo)},
+	{"NetworkDriver.Join", false, answer(driverOf, (*driver.Driver).Join)},
+	{"NetworkDriver.Leave", false, act(driverOf, (*driver.Driver).Leave)},
+	{"NetworkDriver.ProgramExternalConnectivity", false, act(driverOf, (*driver.Driver).ProgramExternalConnectivity)},
+	{"NetworkDriver.RevokeExternalConnectivity", false, act(driverOf, (*driver.Driver).RevokeExternalConnectivity)},
+	{"NetworkDriver.DiscoverNew", false, act(driverOf, (*driver.Driver).DiscoverNew)},
+	{"NetworkDriver.DiscoverDelete", false, act(driverOf, (*driver.Driver).DiscoverDelete)},
+
+	// The plugin stores pools and addresses, so the engine need not request them again when it starts.
+	{"IpamDriver.GetCapabilities", true, static(ipamCapabilities{})},
+	{"IpamDriver.GetDefaultAddressSpaces", true, static(addressSpaces{ipam.AddressSpace, ipam.AddressSpace})},
+	{"IpamDriver.RequestPool", false, answer(ipamOf, (*ipam.IPAM).RequestPool)},
+	{"IpamDriver.ReleasePool", false, act(ipamOf, (*ipam.IPAM).ReleasePool)},
+	{"IpamDriver.RequestAddress", false, answer(ipamOf, (*ipam.IPAM).RequestAddress)},
+	{"IpamDriver.ReleaseAddress", false, act(ipamOf, (*ipam.IPAM).ReleaseAddress)},
+}
+
+// networkCapabilities adds what engines from 28 on ask.
+type networkCapabilities struct {
+	network.CapabilitiesResponse
+	GwAllocChecker bool
+}
+
+// capabilities is the first call of an engine that started.
+func capabilities(_ context.Context, s *server, _ []byte) (any, error) {
+	notify.Send(s.engineStarted)
+	if n, _ := s.gate.Now(); n != nil {
+		n.names.service.EngineStarted()
+	}
+	return networkCapabilities{CapabilitiesResponse: network.CapabilitiesResponse{Scope: network.LocalScope, ConnectivityScope: network.GlobalScope}}, nil
+}
+
+type ipamCapabilities struct {
+	RequiresMACAddress    bool
+	RequiresRequestReplay bool
+}
+
+type addressSpaces struct {
+	LocalDefaultAddressSpace, GlobalDefaultAddressSpace string
+}
+
+// gwAllocCheck has the engine reserve a gateway address in every network, so that no endpoint gets it. Engines call it
+// only if the capability GwAllocChecker is set.
+func gwAllocCheck(_ context.Context, _ *server, body []byte) (any, error) {
+	_, err := decode[struct{ Options map[string]any }](body)
+	return struct{ SkipIPv4, SkipIPv6 bool }{}, err
+}
+
+// networkNames has the names that people gave to the networks of this host's engine, as it listed them last. A status does not
+// ask for them: the engine may be busy, or off.
+type networkNames struct {
+	mu   sync.Mutex
+	byID map[string]string
+}
+
+// learn takes the names out of a listing.
+func (n *networkNames) learn(listed []engine.Network) {
+	names := make(map[string]string, len(listed))
+	for _, l := range listed {
+		names[l.ID] = l.Name
+	}
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.byID = names
+}
+
+// of names networks for people, by their ids if the engine told no name.
+func (n *networkNames) of(ids []string) []string {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	var out []string
+	for _, id := range ids {
+		out = append(out, cmp.Or(n.byID[id], report.DockerText([]string{id})))
+	}
+	return out
+}
+
+// addTo names the networks of a report, as far as the engine told.
+func (n *networkNames) addTo(networks []driver.NetworkStatus) []driver.NetworkStatus {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	for i := range networks {
+		for _, id := range networks[i].Docker {
+			if name := n.byID[id]; name != "" {
+				if networks[i].Names == nil {
+					networks[i].Names = map[string]string{}
+				}
+				networks[i].Names[id] = name
+			}
+		}
+	}
+	return networks
+}
+
+const (
+	listFirst = 10 * time.Second // after the start: at boot the engine does not answer yet
+	listEvery = time.Minute
+)
+
+// removedNetworks forgets networks that Docker removed while it could not tell the plugin. It works only where the user
+// gave the engine's socket, and never within a driver call: at boot the engine answers only after its containers started.
+type removedNetworks struct {
+	list   func(ctx context.Context) ([]engine.Network, error) // all networks of the engine
+	known  func() []string                                     // ids of the networks that we hold
+	forget func(ctx context.Context, id string) error
+	log    logrus.FieldLogger
+
+	missing map[string]bool // in the listing before
+}
+
+// Run compares from time to time. An engine that does not answer may be starting.
+func (s *removedNetworks) Run(ctx context.Context) error {
+	wait := listFirst
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-time.After(wait):
+		}
+		wait = listEvery
+		if err := s.compare(ctx); err != nil && !errors.Is(err, engine.ErrStopped) {
+			s.log.WithError(err).Warn("sweep did not end")
+		}
+	}
+}
+
+// compare forgets what two listings in a row did not have. One is not enough: a
+// network that is being created is known here before the engine lists it.
+func (s *removedNetworks) compare(ctx context.Context) error {
+	networks, err := s.list(ctx)
+	if err != nil {
+		return fmt.Errorf("list the engine's networks: %w", err)
+	}
+	listed, missing := map[string]bool{}, map[string]bool{}
+	for _, n := range networks {
+		listed[n.ID] = true
+	}
+	var errs []error
+	for _, id := range s.known() {
+		if listed[id] {
+			continue
+		}
+		if !s.missing[id] {
+			missing[id] = true
+			continue
+		}
+		s.log.WithField("network", id).Info("Docker has this network no more: forgetting it")
+		if err := s.forget(ctx, id); err != nil {
+			missing[id] = true
+			errs = append(errs, err)
+		}
+	}
+	s.missing = missing
+	return errors.Join(errs...)
+}

@@ -1,0 +1,255 @@
+package plugin
+
+import (
+	"context"
+	"fmt"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/google/go-cmp/cmp"
+
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/ledger"
+	"github.com/isthmus-net/isthmus/plugin/cli"
+	"github.com/isthmus-net/isthmus/plugin/report"
+)
+
+// TestReleases: a reset gives back networks before leases before pools, for
+// the cluster drops each only when nothing stands on it.
+func TestReleases(t *testing.T) {
+	a := pool("10.32.0.0/16")
+	r := &cluster.Registry{
+		Networks: map[uint32]cluster.Network{1: {ID: 1, Holders: []cluster.HostID{host1, host2}}, 2: {ID: 2, Holders: []cluster.HostID{host2}}},
+		Leases:   map[uint64]cluster.Lease{7: {ID: 7, Holder: host1, Pool: a}, 9: {ID: 9, Holder: host2, Pool: a}},
+		Pools:    map[cluster.PoolKey]cluster.Pool{a: {Key: a, Holders: []cluster.HostID{host1}}},
+	}
+	want := []cluster.Command{
+		{DetachNetwork: &cluster.DetachNetwork{Network: 1}},
+		{Release: &cluster.Release{Lease: 7}},
+		{DetachPool: &cluster.DetachPool{Pool: a}},
+	}
+	if diff := cmp.Diff(want, releases(r, host1), cmp.Comparer(func(a, b netip.Prefix) bool { return a == b }), cmp.Comparer(func(a, b netip.Addr) bool { return a == b })); diff != "" {
+		t.Errorf("(-want +got):\n%s", diff)
+	}
+}
+
+// TestReset: refused while containers are attached; then all goes, and the
+// host that starts is a new one.
+func TestReset(t *testing.T) {
+	hosts := newHosts(t, 2, "a secret of the cluster")
+	for _, h := range hosts {
+		h.start()
+		h.awaitUp()
+	}
+	h := hosts[1]
+	h.awaitAlive(2)
+	h.createNetwork(id64("01"), "10.32.0.0/16")
+	pool := h.call("IpamDriver.RequestPool", map[string]any{"AddressSpace": "isthmus", "Pool": "10.32.0.0/16"})["PoolID"].(string)
+	h.startContainer(id64("01"), pool, id64("e1"))
+	old := h.status().Host
+	if _, err := runCommand(t, "--socket", h.cfg.Socket, "reset"); err == nil || !strings.Contains(err.Error(), "attached") {
+		t.Errorf("reset with a container: %v", err)
+	}
+	if _, err := runCommand(t, "--socket", hosts[0].cfg.Socket, "reset"); err == nil || !strings.Contains(err.Error(), "only voter") {
+		t.Errorf("reset of the voter: %v", err)
+	}
+	out, err := runCommand(t, "--socket", h.cfg.Socket, "reset", "--force")
+	if err != nil || out != "Reset: this is a new host now.\n" {
+		t.Fatalf("reset --force: %v\n%s", err, out)
+	}
+	if s := h.status(); !s.Ready || s.Host == old {
+		t.Errorf("it answered before there is a new host: %+v", s)
+	}
+	h.await("is a new host", func() bool { s := h.status(); return s.Ready && s.Host != old && s.Cluster != "" && s.Ledger.Fresh })
+	if text := h.kernel.String(); strings.Contains(strings.ReplaceAll(text, "sandbox", ""), "link is-") && !strings.HasPrefix(text, "sandbox") {
+		t.Errorf("left in the kernel:\n%s", text)
+	}
+	if s := h.status(); len(s.Networks) != 0 || s.Endpoints != 0 {
+		t.Errorf("the new host has networks: %+v", s.Networks)
+	}
+	// What the old one held is free: the same subnet is made anew.
+	hosts[0].await("the cluster dropped the network", func() bool {
+		var pools []report.Pool
+		hosts[0].get("ipam", &pools)
+		return len(pools) == 0
+	})
+}
+
+// TestResetHalfDead: a host whose state is damaged says so, and is reset all
+// the same.
+func TestResetHalfDead(t *testing.T) {
+	h := newHosts(t, 1, "")[0]
+	h.start()
+	h.awaitUp()
+	h.createNetwork(id64("01"), "10.32.0.0/16")
+	h.await("has a device", func() bool { return h.kernel.String() != "" })
+	h.stop()
+	if err := os.WriteFile(filepath.Join(h.cfg.State, "identity"), []byte("garbage"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	h.start()
+	h.await("says what is wrong", func() bool {
+		_, err := cli.Connect(context.Background(), h.cfg.Socket)
+		if err != nil {
+			return false
+		}
+		s := h.status()
+		return len(s.Problems) == 1 && strings.Contains(s.Problems[0].Cause, "isthmus reset")
+	})
+	if _, err := runCommand(t, "--socket", h.cfg.Socket, "reset"); err == nil || !strings.Contains(err.Error(), "--force") {
+		t.Errorf("reset without --force: %v", err)
+	}
+	if out, err := runCommand(t, "--socket", h.cfg.Socket, "reset", "--force"); err != nil {
+		t.Errorf("reset --force: %v\n%s", err, out)
+	}
+	h.awaitUp()
+	if s := h.status(); len(s.Networks) != 0 || len(s.Problems) != 0 || h.kernel.String() != "" {
+		t.Errorf("after the reset: %+v\n%s", s, h.kernel)
+	}
+}
+
+// TestResetWithout clears the kernel of a host on which no plugin runs.
+func TestResetWithout(t *testing.T) {
+	hosts := newHosts(t, 1, "")
+	h := hosts[0]
+	h.start()
+	h.awaitUp()
+	h.createNetwork(id64("01"), "10.32.0.0/16")
+	h.await("has a device", func() bool { return h.kernel.String() != "" })
+	h.stop()
+	if err := resetWithout(context.Background(), h.kernel, h.cfg.State); err != nil {
+		t.Fatal(err)
+	}
+	if text := h.kernel.String(); text != "" {
+		t.Errorf("left in the kernel:\n%s", text)
+	}
+	if entries, err := filepath.Glob(filepath.Join(h.cfg.State, "*")); err != nil || len(entries) != 0 {
+		t.Errorf("left on disk: %v, %v", entries, err)
+	}
+}
+
+// What is kept for a network's return goes with all of its subnets, whichever of
+// them is named.
+func TestKeptWith(t *testing.T) {
+	of := func(subnets ...string) []cluster.PoolKey {
+		pools := []cluster.PoolKey{}
+		for _, s := range subnets {
+			pools = append(pools, pool(s))
+		}
+		return pools
+	}
+	r := &cluster.Registry{Networks: map[uint32]cluster.Network{
+		1: {Pools: of("10.1.0.0/24", "fd01::/64")},
+		2: {Pools: of("10.2.0.0/24", "fd02::/64")},
+	}}
+	kept := of("10.1.0.0/24", "10.2.0.0/24", "10.3.0.0/24", "fd01::/64")
+	for named, want := range map[string][]cluster.PoolKey{
+		"10.1.0.0/24": of("10.1.0.0/24", "fd01::/64"),
+		"fd01::/64":   of("10.1.0.0/24", "fd01::/64"),
+		"10.2.0.0/24": of("10.2.0.0/24"), // the other one is in use again
+		"10.3.0.0/24": of("10.3.0.0/24"), // no network is left on it
+		"fd02::/64":   of(),
+	} {
+		got := keptWith(kept, r, func(p cluster.PoolKey) bool { return p.Prefix.String() == named })
+		if fmt.Sprint(got) != fmt.Sprint(want) {
+			t.Errorf("forget %s: %v, want %v", named, got, want)
+		}
+	}
+}
+
+func TestFindHost(t *testing.T) {
+	host := func(id, name string, gone bool) cluster.Host {
+		return cluster.Host{ID: cluster.HostID(id), Name: name, Tombstone: gone}
+	}
+	r := &cluster.Registry{Hosts: map[cluster.HostID]cluster.Host{}}
+	for _, h := range []cluster.Host{
+		host("aaaaaaaa11", "web", false), host("bbbbbbbb22", "web", true), host("cccccccc33", "db", true),
+		host("dddddddd44", "old", true), host("eeeeeeee55", "old", true), host("ffffffff66", "app", false), host("gggggggg77", "app2", false),
+	} {
+		r.Hosts[h.ID] = h
+	}
+	members := []cluster.Member{ // the last one took the name of another
+		{ID: "ffffffff66", State: cluster.Alive, Address: netip.MustParseAddrPort("10.0.0.6:7950"), Info: cluster.HostInfo{Name: "app"}},
+		{ID: "gggggggg77", State: cluster.Failed, Address: netip.MustParseAddrPort("10.0.0.7:7950"), Info: cluster.HostInfo{Name: "app"}},
+	}
+	for _, c := range []struct {
+		what    string
+		dead    bool
+		id, err string
+	}{
+		{"web", false, "aaaaaaaa11", ""},
+		{"bbbbbbbb", false, "bbbbbbbb22", ""},
+		{"cccccccc33", false, "cccccccc33", ""},
+		{"db", false, "cccccccc33", ""},
+		{"old", false, "dddddddd44", ""},
+		{"old", true, "", "old may be dddddddd44 or eeeeeeee55: give the id"},
+		{"nobody", false, "", "there is no host nobody; there are app, app2, web"},
+		{"app", false, "", "app may be ffffffff66 (10.0.0.6) or gggggggg77 (10.0.0.7): give the id"},
+		{"app", true, "", "app may be ffffffff66 (10.0.0.6) or gggggggg77 (10.0.0.7): give the id"},
+		{"app2", false, "gggggggg77", ""},
+		{"ffffffff", false, "ffffffff66", ""},
+		{"", false, "", "say which"},
+	} {
+		h, err := findHost(r, members, c.what, c.dead)
+		if string(h.ID) != c.id || (err == nil) != (c.err == "") || err != nil && !strings.Contains(err.Error(), c.err) {
+			t.Errorf("%q: %s, %v; want %s, %q", c.what, h.ID, err, c.id, c.err)
+		}
+	}
+}
+
+// TestClaimant: what another member keeps is held against a grant; what this
+// host or a removed one says is not.
+func TestClaimant(t *testing.T) {
+	pool := cluster.PoolKey{Prefix: netip.MustParsePrefix("10.0.0.0/24")}
+	claim := func(lease uint64, block string) cluster.Claim {
+		return cluster.Claim{Lease: lease, Pool: pool, Block: netip.MustParsePrefix(block)}
+	}
+	stream := func(owner string, claims ...cluster.Claim) cluster.Stream {
+		s := cluster.Stream{Owner: cluster.HostID(owner), Records: map[cluster.RecordKey]cluster.Record{}}
+		for _, c := range claims {
+			r := cluster.Record{Claim: c}
+			s.Records[r.Key()] = r
+		}
+		return s
+	}
+	heard := []cluster.Stream{
+		stream("self", claim(1, "10.0.0.0/29")),
+		stream("gone", claim(2, "10.0.0.8/29")),
+		stream("peer", claim(3, "10.0.0.16/29"), claim(4, "10.0.0.24/32")),
+	}
+	r := &cluster.Registry{Hosts: map[cluster.HostID]cluster.Host{"gone": {ID: "gone", Tombstone: true}}}
+	for block, want := range map[string]uint64{"10.0.0.0/29": 0, "10.0.0.8/29": 0, "10.0.0.20/30": 3, "10.0.0.24/29": 4, "10.0.0.32/29": 0} {
+		host, got, ok := claimant(heard, r, "self", claim(0, block))
+		if got.Lease != want || ok != (want != 0) || ok && host != "peer" {
+			t.Errorf("%s: claimed by %s with lease %d, want %d", block, host, got.Lease, want)
+		}
+	}
+}
+
+// TestCutOffReason: a refusal and a settled doubt cut a host off; the moment in
+// which the others are asked does not.
+func TestCutOffReason(t *testing.T) {
+	for _, c := range []struct {
+		name    string
+		status  ledger.Status
+		boot    cluster.Boot
+		suspect string
+		barred  string
+		want    string
+	}{
+		{"well", ledger.Status{}, cluster.Boot{Settled: true}, "", "", ""},
+		{"asking", ledger.Status{}, cluster.Boot{}, "not asked yet", "", ""},
+		{"asking, and rebuilt since", ledger.Status{}, cluster.Boot{}, "rebuilt", "rebuilt", "rebuilt"},
+		{"set back", ledger.Status{}, cluster.Boot{Settled: true}, "set back", "", "set back"},
+		{"removed", ledger.Status{Refused: cluster.Forgotten, Error: "reset it"}, cluster.Boot{}, "", "removed", "reset it"},
+		{"clone", ledger.Status{Refused: cluster.Clone, Error: "a clone"}, cluster.Boot{Settled: true}, "", "", "a clone"},
+		{"name taken", ledger.Status{Refused: cluster.NameTaken, Error: "taken"}, cluster.Boot{Settled: true}, "", "", ""},
+	} {
+		if got := cutOffReason(c.status, c.boot, c.suspect, c.barred); got != c.want {
+			t.Errorf("%s: %q, want %q", c.name, got, c.want)
+		}
+	}
+}

@@ -1,0 +1,351 @@
+package plugin
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"io"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/docker/go-plugins-helpers/sdk"
+	"github.com/sirupsen/logrus"
+
+	"github.com/isthmus-net/isthmus/internal/engine"
+	"github.com/isthmus-net/isthmus/internal/notify"
+	"github.com/isthmus-net/isthmus/plugin/cli"
+	"github.com/isthmus-net/isthmus/plugin/config"
+	"github.com/isthmus-net/isthmus/plugin/report"
+)
+
+// TestListen: a socket left by a killed process is replaced, a living one not.
+func TestListen(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "plugins", "isthmus.sock")
+	l, err := listen(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if info, err := os.Stat(path); err != nil || info.Mode().Perm() != 0o600 {
+		t.Errorf("mode %v, %v; want 0600", info.Mode(), err)
+	}
+	if _, err := listen(path); err == nil || !strings.Contains(err.Error(), "another isthmus") {
+		t.Errorf("a second one on a living socket: %v", err)
+	}
+	l.(*net.UnixListener).SetUnlinkOnClose(false)
+	l.Close()
+	l, err = listen(path)
+	if err != nil {
+		t.Fatalf("after a crash: %v", err)
+	}
+	l.Close()
+}
+
+func TestServeStops(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "isthmus.sock")
+	l, err := listen(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	ctx, cancel := context.WithCancel(context.Background())
+	s := newServer(config.Config{State: t.TempDir()}, nil, quiet())
+	done := make(chan error)
+	go func() { done <- s.Serve(ctx, l) }()
+	if _, err := cli.Connect(ctx, path); err != nil {
+		t.Error(err)
+	}
+	cancel()
+	if err := <-done; err != nil {
+		t.Errorf("stop: %v", err)
+	}
+	if _, err := os.Stat(path); !errors.Is(err, os.ErrNotExist) {
+		t.Errorf("the socket file stays: %v", err)
+	}
+	if _, err := cli.Connect(context.Background(), path); !errors.Is(err, cli.ErrNoPlugin) {
+		t.Errorf("connect to nobody: %v", err)
+	}
+}
+
+// TestCommandsWithoutNode: status says what is waited for, and no command
+// takes that for well.
+func TestCommandsWithoutNode(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "isthmus.sock")
+	l, err := listen(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	ctx, cancel := context.WithCancel(context.Background())
+	s := newServer(config.Config{Name: "host1", Secret: config.Secret("0123456789abcdef"), State: t.TempDir()}, nil, quiet())
+	s.bound = time.Second
+	s.gate.Shut(&refusedSettings{errors.New("the settings are refused: read SCOPE")})
+	done := make(chan error)
+	go func() { done <- s.Serve(ctx, l) }()
+	t.Cleanup(func() { cancel(); <-done })
+
+	if out, err := runCommand(t, "--socket", path, "status"); !errors.Is(err, cli.ErrNotWell) || !strings.Contains(out, "isthmus is not ready: the settings are refused: read SCOPE") {
+		t.Errorf("status: %v\n%s", err, out)
+	}
+	for _, command := range []string{"members", "networks", "endpoints", "ipam", "networks forget x", "reset"} {
+		if _, err := runCommand(t, append([]string{"--socket", path}, strings.Fields(command)...)...); err == nil || !strings.Contains(err.Error(), "settings are refused") {
+			t.Errorf("%s: %v", command, err)
+		}
+	}
+	out, err := runCommand(t, "--socket", path, "--json", "status")
+	var st report.Status
+	if !errors.Is(err, cli.ErrNotWell) || json.Unmarshal([]byte(out), &st) != nil || st.Ready || !st.Encrypted || st.Name != "host1" {
+		t.Errorf("status --json: %v\n%s", err, out)
+	}
+	var version bytes.Buffer
+	if err := (cli.Program{Version: "v1"}).Run(ctx, &version, "--socket", path, "version"); err != nil || version.String() != "isthmus v1\n" {
+		t.Errorf("version: %v %q", err, version.String())
+	}
+}
+
+func quiet() logrus.FieldLogger {
+	log := logrus.New()
+	log.SetOutput(io.Discard)
+	return log
+}
+
+func testServer(t *testing.T, bound time.Duration, extra ...route) *httptest.Server {
+	t.Helper()
+	s := newServer(config.Config{}, nil, quiet())
+	s.bound = bound
+	h := httptest.NewServer(s.handler(append(extra, routes...)))
+	t.Cleanup(h.Close)
+	return h
+}
+
+// ask posts as the engine does, and returns status and body.
+func ask(t *testing.T, h *httptest.Server, method, body string) (int, string) {
+	t.Helper()
+	resp, err := http.Post(h.URL+"/"+method, "application/vnd.docker.plugins.v1.2+json", strings.NewReader(body))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer resp.Body.Close()
+	b, err := io.ReadAll(resp.Body)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if got := resp.Header.Get("Content-Type"); got != sdk.DefaultContentTypeV1_1 {
+		t.Errorf("%s: content type %q", method, got)
+	}
+	return resp.StatusCode, strings.TrimSpace(string(b))
+}
+
+// wantError checks for a status and an error under both of its names.
+func wantError(t *testing.T, code int, body string, wantCode int, want string) {
+	t.Helper()
+	var e struct{ Err, Error string }
+	if err := json.Unmarshal([]byte(body), &e); err != nil {
+		t.Fatalf("body %q: %v", body, err)
+	}
+	if code != wantCode || e.Err != e.Error || !strings.Contains(e.Err, want) {
+		t.Errorf("got %d %s, want %d and %q under Err and Error", code, body, wantCode, want)
+	}
+}
+
+// TestStaticCalls: what the engine asks when it meets a driver is answered at
+// once, whatever state the node is in.
+func TestStaticCalls(t *testing.T) {
+	h := testServer(t, time.Second)
+	for _, tt := range []struct{ method, body, want string }{
+		{"Plugin.Activate", "", `{"Implements": ["NetworkDriver", "IpamDriver"]}`},
+		{"NetworkDriver.GetCapabilities", "", `{"Scope":"local","ConnectivityScope":"global","GwAllocChecker":false}`},
+		{"NetworkDriver.GwAllocCheck", `{"Options":{"com.docker.network.generic":{}}}`, `{"SkipIPv4":false,"SkipIPv6":false}`},
+		{"IpamDriver.GetCapabilities", "", `{"RequiresMACAddress":false,"RequiresRequestReplay":false}`},
+		{"IpamDriver.GetDefaultAddressSpaces", "", `{"LocalDefaultAddressSpace":"isthmus","GlobalDefaultAddressSpace":"isthmus"}`},
+	} {
+		if code, body := ask(t, h, tt.method, tt.body); code != 200 || body != tt.want {
+			t.Errorf("%s: %d %s, want %s", tt.method, code, body, tt.want)
+		}
+	}
+}
+
+// TestAllCalls: each call of engines 20.10 to 29 has a route; none acts on an
+// empty body, or on one that is no JSON.
+func TestAllCalls(t *testing.T) {
+	h := testServer(t, time.Second)
+	calls := strings.Fields(`
+		NetworkDriver.GwAllocCheck NetworkDriver.AllocateNetwork NetworkDriver.FreeNetwork NetworkDriver.CreateNetwork
+		NetworkDriver.DeleteNetwork NetworkDriver.CreateEndpoint NetworkDriver.DeleteEndpoint NetworkDriver.EndpointOperInfo
+		NetworkDriver.Join NetworkDriver.Leave NetworkDriver.ProgramExternalConnectivity NetworkDriver.RevokeExternalConnectivity
+		NetworkDriver.DiscoverNew NetworkDriver.DiscoverDelete
+		IpamDriver.RequestPool IpamDriver.ReleasePool IpamDriver.RequestAddress IpamDriver.ReleaseAddress`)
+	for _, method := range calls {
+		code, body := ask(t, h, method, "")
+		wantError(t, code, body, http.StatusBadRequest, "empty body")
+		code, body = ask(t, h, method, "not json")
+		wantError(t, code, body, http.StatusBadRequest, "decode request")
+	}
+	if want := len(calls) + 3; len(routes) != want {
+		t.Errorf("there are %d routes, %d calls are tested", len(routes), want)
+	}
+}
+
+func TestUnknownCall(t *testing.T) {
+	h := testServer(t, time.Second)
+	for _, method := range []string{"NetworkDriver.Teleport", "VolumeDriver.Create", "NetworkDriver.Join/x", ""} {
+		code, body := ask(t, h, method, "{}")
+		wantError(t, code, body, http.StatusNotFound, "isthmus does not have it")
+	}
+}
+
+func TestOversizedCall(t *testing.T) {
+	h := testServer(t, time.Second)
+	code, body := ask(t, h, "NetworkDriver.Join", `"`+strings.Repeat("x", maxBody)+`"`)
+	wantError(t, code, body, http.StatusBadRequest, "more than")
+}
+
+// TestNotReady: a call waits for a node, and then says what the node waits for.
+func TestNotReady(t *testing.T) {
+	h := testServer(t, 500*time.Millisecond)
+	code, body := ask(t, h, "NetworkDriver.Join", `{"NetworkID":"n","EndpointID":"e","SandboxKey":"/var/run/docker/netns/1"}`)
+	wantError(t, code, body, http.StatusInternalServerError, "isthmus is not ready: isthmus is starting")
+}
+
+func TestCallsGoWrong(t *testing.T) {
+	released := make(chan struct{})
+	t.Cleanup(func() { close(released) })
+	do := func(fn func(ctx context.Context) (any, error)) call {
+		return func(ctx context.Context, _ *server, _ []byte) (any, error) { return fn(ctx) }
+	}
+	h := testServer(t, 400*time.Millisecond,
+		route{"Test.Panics", false, do(func(context.Context) (any, error) { panic("nil map") })},
+		route{"Test.Minds", false, do(func(ctx context.Context) (any, error) { <-ctx.Done(); return nil, errors.New("ask the voter: gave up") })},
+		route{"Test.Hangs", false, do(func(context.Context) (any, error) { <-released; return nil, nil })},
+		route{"Test.Refuses", false, do(func(context.Context) (any, error) { return nil, errors.New("subnet in use") })},
+	)
+	for _, tt := range []struct{ method, want string }{
+		{"Test.Panics", "internal error: nil map"},
+		{"Test.Minds", "ask the voter: gave up"},
+		{"Test.Hangs", "not done within 400ms"},
+		{"Test.Refuses", "subnet in use"},
+	} {
+		start := time.Now()
+		code, body := ask(t, h, tt.method, "{}")
+		wantError(t, code, body, http.StatusInternalServerError, tt.want)
+		if took := time.Since(start); took > 5*time.Second {
+			t.Errorf("%s took %s", tt.method, took)
+		}
+	}
+}
+
+func TestGateWakesCalls(t *testing.T) {
+	g := newGate()
+	got := make(chan *node)
+	go func() {
+		n, _ := g.Wait(context.Background())
+		got <- n
+	}()
+	want := &node{}
+	g.Shut(errors.New("not yet"))
+	g.Open(want)
+	if n := <-got; n != want {
+		t.Errorf("got %p", n)
+	}
+	g.Shut(&refusedSettings{errors.New("the settings are refused")})
+	if _, err := g.Wait(context.Background()); err == nil || err.Error() != "the settings are refused" {
+		t.Errorf("got %v, want the refusal at once", err)
+	}
+}
+
+// TestEngineWithAnotherSocket: the plugin starts again for a socket that its engine left, and for no other.
+func TestEngineWithAnotherSocket(t *testing.T) {
+	socket := filepath.Join(t.TempDir(), "docker.sock")
+	l, err := net.ListenUnix("unix", &net.UnixAddr{Name: socket, Net: "unix"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	l.SetUnlinkOnClose(false)
+	for _, served := range []bool{true, false} { // since the plugin started
+		synctest.Test(t, func(t *testing.T) {
+			s := newServer(config.Config{DockerSocket: socket}, nil, quiet())
+			ctx, cancel := context.WithCancel(t.Context())
+			ended := make(chan error, 1)
+			go func() { ended <- s.watchEngine(ctx) }()
+			for range 2 {
+				notify.Send(s.engineStarted)
+				synctest.Wait()
+				l.Close()
+			}
+			cancel()
+			if err := <-ended; (err != nil) != served {
+				t.Errorf("served %t: %v", served, err)
+			}
+		})
+	}
+}
+
+func TestRemovedNetworks(t *testing.T) {
+	type step struct {
+		name   string
+		listed []string // nil: the engine does not answer
+		known  []string
+		want   []string // forgotten
+	}
+	steps := []step{
+		{"all there", []string{"a", "b", "x"}, []string{"a", "b"}, nil},
+		{"b missing once", []string{"a"}, []string{"a", "b"}, nil},
+		{"b was only being created", []string{"a", "b"}, []string{"a", "b"}, nil},
+		{"b missing", []string{"a"}, []string{"a", "b"}, nil},
+		{"the engine does not answer: no listing", nil, []string{"a", "b"}, nil},
+		{"b missing in the next listing", []string{"a"}, []string{"a", "b"}, []string{"b"}},
+		{"gone", []string{"a"}, []string{"a"}, nil},
+		{"all missing", []string{}, []string{"a", "c"}, nil},
+		{"a and c missing again", []string{}, []string{"a", "c"}, []string{"a", "c"}},
+	}
+	var now step
+	var forgotten []string
+	s := removedNetworks{
+		list: func(context.Context) ([]engine.Network, error) {
+			if now.listed == nil {
+				return nil, errors.New("no answer")
+			}
+			var networks []engine.Network
+			for _, id := range now.listed {
+				networks = append(networks, engine.Network{ID: id})
+			}
+			return networks, nil
+		},
+		known:  func() []string { return now.known },
+		forget: func(_ context.Context, id string) error { forgotten = append(forgotten, id); return nil },
+		log:    quiet(),
+	}
+	for _, now = range steps {
+		forgotten = nil
+		err := s.compare(context.Background())
+		if (err != nil) != (now.listed == nil) {
+			t.Errorf("%s: %v", now.name, err)
+		}
+		if !slices.Equal(forgotten, now.want) {
+			t.Errorf("%s: forgot %v, want %v", now.name, forgotten, now.want)
+		}
+	}
+}
+
+// TestRemovedNetworksAgain: what could not be forgotten is not taken for new.
+func TestRemovedNetworksAgain(t *testing.T) {
+	tries := 0
+	s := removedNetworks{
+		list:   func(context.Context) ([]engine.Network, error) { return nil, nil },
+		known:  func() []string { return []string{"a"} },
+		forget: func(context.Context, string) error { tries++; return errors.New("disk full") },
+		log:    quiet(),
+	}
+	for range 3 {
+		_ = s.compare(context.Background())
+	}
+	if tries != 2 {
+		t.Errorf("tried %d times in three sweeps, want 2", tries)
+	}
+}

@@ -1,0 +1,192 @@
+package plugin
+
+import (
+	"bytes"
+	"context"
+	"crypto/ed25519"
+	"encoding/json"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/plugin/config"
+	"github.com/isthmus-net/isthmus/plugin/disk"
+	"github.com/isthmus-net/isthmus/plugin/report"
+)
+
+const (
+	identityFile = "identity" // in the directory of the state
+	identityType = "ISTHMUS IDENTITY"
+)
+
+// identity returns this host's key, and makes one for a new host. It never replaces a key that cannot be read, since the
+// host would lose its leases with it.
+func identity(dir string) (ed25519.PrivateKey, error) {
+	path := filepath.Join(dir, identityFile)
+	b, err := os.ReadFile(path)
+	if errors.Is(err, fs.ErrNotExist) {
+		return newIdentity(path)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("read identity: %w", err)
+	}
+	block, _ := pem.Decode(b)
+	if block == nil || block.Type != identityType || len(block.Bytes) != ed25519.SeedSize {
+		return nil, fmt.Errorf("read identity %s: it is damaged; restore it, or make this a new host with: isthmus reset", path)
+	}
+	return ed25519.NewKeyFromSeed(block.Bytes), nil
+}
+
+func newIdentity(path string) (ed25519.PrivateKey, error) {
+	_, key, err := ed25519.GenerateKey(nil)
+	if err != nil {
+		return nil, fmt.Errorf("make identity: %w", err)
+	}
+	text := pem.EncodeToMemory(&pem.Block{Type: identityType, Bytes: key.Seed()})
+	if err := disk.WriteFile(path, text); err != nil {
+		return nil, fmt.Errorf("make identity: %w", err)
+	}
+	return key, nil
+}
+
+// adoptedFile, in the directory of the state, is there if another machine goes on as this host.
+const adoptedFile = "machine"
+
+// adopted has two machines: the one that the cluster knows as this host, and the one that goes on as that.
+type adopted struct{ Known, Here cluster.Machine }
+
+// machineOf returns what this host says of its machine to the cluster. A copy of the state on a third one says what that is.
+func machineOf(state string, here cluster.Machine) cluster.Machine {
+	var a adopted
+	b, err := os.ReadFile(filepath.Join(state, adoptedFile))
+	if err != nil || json.Unmarshal(b, &a) != nil {
+		return here
+	}
+	if here.ID != "" || here.UUID != "" {
+		a.Here.MAC = here.MAC // of a network card that may have changed since
+	}
+	if a.Here != here {
+		return here
+	}
+	return a.Known
+}
+
+func keepAdopted(state string, a adopted) error {
+	b, err := json.Marshal(a)
+	if err != nil {
+		return err
+	}
+	return disk.WriteFile(filepath.Join(state, adoptedFile), b)
+}
+
+// adopt has this machine go on as the host whose state it has: with a new mainboard, or on another hypervisor.
+func (n *node) adopt(ctx context.Context, _ struct{}) (report.Adopted, error) {
+	known, err := n.ledger.Adopt(ctx)
+	if err == nil {
+		err = keepAdopted(n.cfg.State, adopted{Known: known, Here: machine(n.underlay.Current().MAC)})
+	}
+	if err != nil {
+		return report.Adopted{}, fmt.Errorf("adopt: %w", err)
+	}
+	n.log.Warn("this machine goes on as the host whose state it has")
+	n.stop(errAdopted)
+	return report.Adopted{Name: n.cfg.Name}, nil
+}
+
+// boot names the time since this machine began. In a container that is a host itself, the kernel's boot id stays, and the network
+// namespace is another one; Linux tells these apart since 5.14 (SO_NETNS_COOKIE), and earlier by an inode that may come again.
+func boot() string {
+	id, err := os.ReadFile("/proc/sys/kernel/random/boot_id")
+	if err != nil {
+		return ""
+	}
+	var space uint64
+	if fd, err := unix.Socket(unix.AF_INET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0); err == nil {
+		space, _ = unix.GetsockoptUint64(fd, unix.SOL_SOCKET, unix.SO_NETNS_COOKIE)
+		_ = unix.Close(fd)
+	}
+	var inode unix.Stat_t
+	if err := unix.Stat("/proc/self/ns/net", &inode); err != nil {
+		return ""
+	}
+	return fmt.Sprintf("%s %d %d", bytes.TrimSpace(id), inode.Ino, space)
+}
+
+// machine reads what differs between this machine and a clone of it. What cannot be read stays empty.
+func machine(underlayMAC string) cluster.Machine {
+	read := func(path string) string {
+		b, _ := os.ReadFile(path)
+		return strings.TrimSpace(string(b))
+	}
+	return cluster.Machine{
+		ID:   read(disk.HostPath("/etc/machine-id")),
+		UUID: read("/sys/class/dmi/id/product_uuid"),
+		MAC:  underlayMAC,
+	}
+}
+
+// formerFile has the members of the cluster that this host left. It is all that is kept when the state is deleted: by
+// its settings this host may found a cluster, and would found a second one on the same subnets.
+const formerFile = "former"
+
+func (n *node) rememberMembers() {
+	b, err := json.Marshal(n.ledger.Members())
+	if err == nil {
+		err = disk.WriteFile(filepath.Join(n.cfg.State, formerFile), b)
+	}
+	if err != nil {
+		n.log.WithError(err).Warn("this host may found a second cluster when it starts again")
+	}
+}
+
+// formerMembers is empty for a host that left no cluster.
+func formerMembers(state string) (out []netip.AddrPort) {
+	if b, err := os.ReadFile(filepath.Join(state, formerFile)); err != nil || json.Unmarshal(b, &out) != nil {
+		return nil
+	}
+	return out
+}
+
+// keptKey, in the directory of the state, is the cluster's key as this host ran with it last.
+const keptKey = "key"
+
+// keepKey returns the key to run with: the one that was given, else the one that was kept, and whether it is that.
+//
+// `docker plugin upgrade` forgets the sources of mounts, and a host without its key is alone. A copy risks little, since
+// the identity of the host beside it is as secret. It is the key that the host would still have without the upgrade, and
+// any other one wins. That none was given does not withdraw it, since it looks the same after an upgrade: only
+// CLUSTER_KEY=none, a reset and leaving the cluster do.
+//
+// What the first releases took for a part of the key, such as quotes, stays one on hosts that ran with it: all others of
+// their cluster have it, too.
+func keepKey(cfg config.Config) (key config.Secret, kept bool, err error) {
+	path, given, none := filepath.Join(cfg.State, keptKey), cfg.Secret, cfg.NoSecret
+	last, err := os.ReadFile(path)
+	unknown := errors.Is(err, fs.ErrNotExist) && disk.Exists(filepath.Join(cfg.State, identityFile)) // the first release kept none
+	if len(cfg.SecretBefore) > 0 && (unknown || string(last) == string(cfg.SecretBefore)) {
+		given = cfg.SecretBefore
+	}
+	switch {
+	case err != nil && !errors.Is(err, fs.ErrNotExist):
+	case none && last != nil:
+		err = os.Remove(path)
+	case len(given) > 0 && string(given) != string(last):
+		err = disk.WriteFile(path, given)
+	case len(given) == 0 && !none && len(last) > 0:
+		return last, true, nil
+	default:
+		err = nil
+	}
+	if err != nil {
+		return nil, false, fmt.Errorf("keep the cluster's key: %w", err)
+	}
+	return given, false, nil
+}

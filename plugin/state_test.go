@@ -1,0 +1,274 @@
+package plugin
+
+import (
+	"bytes"
+	"errors"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/isthmus-net/isthmus/driver"
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/plugin/config"
+	"github.com/isthmus-net/isthmus/plugin/report"
+)
+
+func TestIdentity(t *testing.T) {
+	dir := t.TempDir()
+	first, err := identity(dir)
+	if err != nil {
+		t.Fatal(err)
+	}
+	info, err := os.Stat(filepath.Join(dir, "identity"))
+	if err != nil || info.Mode().Perm() != 0o600 {
+		t.Errorf("mode %v, %v; want 0600", info.Mode(), err)
+	}
+	again, err := identity(dir)
+	if err != nil || !bytes.Equal(first, again) {
+		t.Errorf("the identity changed: %v", err)
+	}
+	if err := os.WriteFile(filepath.Join(dir, "identity"), []byte("-----BEGIN"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := identity(dir); err == nil || !strings.Contains(err.Error(), "isthmus reset") {
+		t.Errorf("a damaged identity: %v; want the remedy", err)
+	}
+	other, err := identity(t.TempDir())
+	if err != nil || bytes.Equal(first, other) {
+		t.Errorf("two hosts have one identity: %v", err)
+	}
+}
+
+func TestWipe(t *testing.T) {
+	dir := t.TempDir()
+	if err := os.MkdirAll(filepath.Join(dir, "raft", "snapshots"), 0o700); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := identity(dir); err != nil {
+		t.Fatal(err)
+	}
+	if err := wipe(dir); err != nil {
+		t.Fatal(err)
+	}
+	if entries, err := os.ReadDir(dir); err != nil || len(entries) != 0 {
+		t.Errorf("got %v, %v; want the directory, empty", entries, err)
+	}
+	if err := wipe(filepath.Join(dir, "none")); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		t.Errorf("nothing to wipe: %v", err)
+	}
+}
+
+// TestMachineOf: another machine is the host that it adopted, with any network card, and a copy of it on a third one is not.
+func TestMachineOf(t *testing.T) {
+	was := cluster.Machine{ID: "a", UUID: "1", MAC: "02:00:00:00:00:01"}
+	for _, c := range []struct {
+		what       string
+		here, next cluster.Machine
+		want       bool
+	}{
+		{"the same machine", cluster.Machine{ID: "a", UUID: "2"}, cluster.Machine{ID: "a", UUID: "2"}, true},
+		{"another network card", cluster.Machine{ID: "a", UUID: "2", MAC: "02:00:00:00:00:02"}, cluster.Machine{ID: "a", UUID: "2", MAC: "02:00:00:00:00:03"}, true},
+		{"another mainboard", cluster.Machine{ID: "a", UUID: "2"}, cluster.Machine{ID: "a", UUID: "3"}, false},
+		{"another installation", cluster.Machine{ID: "b", UUID: "2"}, cluster.Machine{ID: "c", UUID: "2"}, false},
+		{"the network card is all that is known", cluster.Machine{MAC: "02:00:00:00:00:02"}, cluster.Machine{MAC: "02:00:00:00:00:03"}, false},
+	} {
+		dir := t.TempDir()
+		if got := machineOf(dir, c.here); got != c.here {
+			t.Errorf("%s: %+v before anything was adopted", c.what, got)
+		}
+		if err := keepAdopted(dir, adopted{Known: was, Here: c.here}); err != nil {
+			t.Fatal(err)
+		}
+		want := c.next
+		if c.want {
+			want = was
+		}
+		if got := machineOf(dir, c.next); got != want {
+			t.Errorf("%s: %+v, want %+v", c.what, got, want)
+		}
+	}
+}
+
+func TestKeepKey(t *testing.T) {
+	dir := t.TempDir()
+	for _, step := range []struct {
+		what  string
+		given string
+		none  bool
+		want  string
+		kept  bool
+	}{
+		{"never had one", "", false, "", false},
+		{"the first", "the first key of all", false, "the first key of all", false},
+		{"after an upgrade", "", false, "the first key of all", true},
+		{"and after another start", "", false, "the first key of all", true},
+		{"rotated", "the second key of all", false, "the second key of all", false},
+		{"the new one is kept", "", false, "the second key of all", true},
+		{"withdrawn", "", true, "", false},
+		{"and forgotten", "", false, "", false},
+		{"withdrawn twice", "", true, "", false},
+	} {
+		key, kept, err := keepKey(config.Config{State: dir, Secret: config.Secret(step.given), NoSecret: step.none})
+		if err != nil || string(key) != step.want || kept != step.kept {
+			t.Errorf("%s: %q, kept %t, %v", step.what, string(key), kept, err)
+		}
+		if info, err := os.Stat(filepath.Join(dir, keptKey)); err == nil && info.Mode().Perm() != 0o600 {
+			t.Errorf("%s: mode %o", step.what, info.Mode().Perm())
+		}
+	}
+	if err := os.Mkdir(filepath.Join(dir, keptKey), 0o700); err != nil {
+		t.Fatal(err)
+	}
+	if _, _, err := keepKey(config.Config{State: dir}); err == nil {
+		t.Error("runs without a key although the kept one cannot be read")
+	}
+}
+
+// TestKeyOfFirstReleases: a host that ran with the quotes of the key file goes on with them, as the others of its cluster.
+func TestKeyOfFirstReleases(t *testing.T) {
+	const bare, quoted = "a secret of the cluster", `"a secret of the cluster"`
+	for name, c := range map[string]struct {
+		file map[string]string // in its state
+		want string
+	}{
+		"new host":           {nil, bare},
+		"ran with them":      {map[string]string{keptKey: quoted, identityFile: ""}, quoted},
+		"kept no key":        {map[string]string{identityFile: ""}, quoted},
+		"began without them": {map[string]string{keptKey: bare, identityFile: ""}, bare},
+		"had another":        {map[string]string{keptKey: "another secret", identityFile: ""}, bare},
+	} {
+		dir := t.TempDir()
+		for file, text := range c.file {
+			if err := os.WriteFile(filepath.Join(dir, file), []byte(text), 0o600); err != nil {
+				t.Fatal(err)
+			}
+		}
+		for range 2 { // and after a restart
+			key, _, err := keepKey(config.Config{State: dir, Secret: config.Secret(bare), SecretBefore: config.Secret(quoted)})
+			if err != nil || string(key) != c.want {
+				t.Errorf("%s: %q, %v; want %q", name, string(key), err, c.want)
+			}
+		}
+	}
+}
+
+// TestKeyOutlivesUpgrade: a host that was started without its key uses the one that it had, and says so; a reset forgets it.
+func TestKeyOutlivesUpgrade(t *testing.T) {
+	h := newHosts(t, 1, "a secret of the cluster")[0]
+	h.start()
+	h.awaitUp()
+	h.stop()
+	h.cfg.Secret = nil
+	h.start()
+	h.awaitUp()
+	if s := h.status(); !s.Encrypted || len(s.Problems) != 1 || !strings.Contains(s.Problems[0].Remedy, "docker plugin set isthmus key.source=") {
+		t.Errorf("encrypted: %t; problems: %v", s.Encrypted, s.Problems)
+	}
+	old := h.status().Host
+	if _, err := runCommand(t, "--socket", h.cfg.Socket, "reset"); err != nil {
+		t.Fatal(err)
+	}
+	h.await("is a new host without a key", func() bool {
+		s := h.status()
+		return s.Ready && s.Host != old && !s.Encrypted && len(s.Problems) == 0 // at first it says that it is starting
+	})
+}
+
+func (h *host) key() string {
+	h.t.Helper()
+	var k report.Key
+	h.get("key", &k)
+	return k.Key
+}
+
+// TestRotate: a cluster gets a new key while it works. A host that was away returns by the one before, and nobody else does.
+func TestRotate(t *testing.T) {
+	const secret = "a secret of the cluster"
+	hosts := newHosts(t, 4, secret)
+	members, stranger := hosts[:3], hosts[3]
+	for i, h := range members {
+		h.start()
+		h.awaitUp()
+		h.createNetwork(id64([]string{"01", "02", "03"}[i]), "10.1.0.0/16")
+	}
+	for _, h := range members {
+		h.awaitAlive(3)
+	}
+	members[2].stop()
+	members[0].await("host3 is missed", func() bool {
+		return slices.ContainsFunc(members[0].status().Members, func(m cluster.Member) bool { return m.Info.Name == "host3" && m.State == "failed" })
+	})
+
+	if out, err := runCommand(t, "--socket", members[0].cfg.Socket, "key", "rotate", "--keep", "10s"); err == nil || !strings.Contains(err.Error()+out, "too short") {
+		t.Errorf("hosts have no time to change over: %v: %s", err, out)
+	}
+	for range 2 { // the second time both keys before count
+		before := members[0].key()
+		out, err := runCommand(t, "--socket", members[0].cfg.Socket, "key", "rotate")
+		if err != nil || !strings.Contains(out, "host3") {
+			t.Fatalf("%v: %s", err, out)
+		}
+		for _, h := range members[:2] {
+			h.awaitUp()
+			h.await("it has a new key", func() bool { return h.key() != before && h.status().Rotated != nil })
+			h.awaitAlive(2)
+		}
+		if a, b := members[0].key(), members[1].key(); a != b || a == secret {
+			t.Errorf("keys %s and %s", a, b)
+		}
+	}
+
+	members[2].start()
+	members[2].awaitSocket()
+	members[2].await("the host that was away has the new key", func() bool {
+		s := members[2].status()
+		return s.Ready && members[2].key() == members[0].key()
+	})
+	for _, h := range members {
+		h.awaitAlive(3)
+	}
+	stranger.start()
+	stranger.awaitSocket()
+	stranger.await("a new host learns that it has an old key", func() bool {
+		return slices.ContainsFunc(stranger.status().Problems, func(p driver.Problem) bool { return strings.Contains(p.Cause, "key") })
+	})
+	members[0].stop()
+	members[0].start() // its settings still have the old one
+	members[0].awaitUp()
+	if members[0].key() != members[1].key() {
+		t.Error("a restart takes the new key away")
+	}
+}
+
+// TestRotatedKey: which key a host has.
+func TestRotatedKey(t *testing.T) {
+	now, dir := time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC), t.TempDir()
+	first := rotated{Key: "the first key of all"}
+	second, err := first.next(time.Hour, now)
+	if err != nil {
+		t.Fatal(err)
+	}
+	third, err := second.next(time.Hour, now.Add(30*time.Minute))
+	if err != nil || len(third.Former) != 2 {
+		t.Fatalf("%+v, %v", third, err)
+	}
+	late, err := third.next(time.Hour, now.Add(80*time.Minute))
+	if err != nil || len(late.Former) != 2 || late.Former[1].Key != second.Key {
+		t.Fatalf("keys that count no more are kept: %+v, %v", late, err)
+	}
+	if !first.version().before(second.version()) || second.version().before(first.version()) || third.version().before(third.version()) {
+		t.Error("their order is wrong")
+	}
+	if err := third.write(dir, rotatedFile); err != nil {
+		t.Fatal(err)
+	}
+	for given, want := range map[string]string{first.Key: third.Key, second.Key: third.Key, third.Key: third.Key, "another one that the user chose": "another one that the user chose"} {
+		if got, err := rotatedFrom(dir, config.Secret(given)); err != nil || got.Key != want {
+			t.Errorf("with %q it has %q, %v, want %q", given, got.Key, err, want)
+		}
+	}
+}
