@@ -4,17 +4,28 @@ package cli
 
 import (
 	"context"
+	_ "embed"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"os"
 	"os/signal"
+	"path/filepath"
+	"slices"
+	"strings"
 	"syscall"
+	"text/tabwriter"
+	"time"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+	"golang.org/x/sys/unix"
 
+	"github.com/isthmus-net/isthmus/internal/choice"
 	"github.com/isthmus-net/isthmus/plugin/config"
 	"github.com/isthmus-net/isthmus/plugin/doctor"
+	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
 // Program is what a command does itself, without a plugin to ask.
@@ -98,4 +109,310 @@ func serveCommand(c *console) *cobra.Command {
 	}}
 	s.AddTo(cmd.Flags())
 	return cmd
+}
+
+func init() { cobra.EnableCommandSorting = false } // what people need first comes first
+
+// misuse is what is wrong with a command line itself.
+type misuse struct{ error }
+
+func misused(cmd *cobra.Command, err error) error {
+	return misuse{fmt.Errorf("%w; see %s --help", err, cmd.CommandPath())}
+}
+
+// exitStatus is 80 for a command line that nothing was done for, and 1 for all else that is not well.
+func exitStatus(err error) int {
+	switch {
+	case err == nil:
+		return 0
+	case errors.As(err, new(misuse)):
+		return 80
+	}
+	return 1
+}
+
+// obey holds a command and those below it to their usage lines, and has them complete.
+func obey(cmd *cobra.Command) {
+	cmd.Flags().SortFlags = false
+	cmd.SuggestionsMinimumDistance = 2
+	cmd.Args = arguments
+	completes(cmd)
+	if cmd.RunE == nil { // without it, cobra would show help for a wrong command, and succeed
+		cmd.RunE = func(*cobra.Command, []string) error { return nil }
+	}
+	for _, sub := range cmd.Commands() {
+		obey(sub)
+	}
+}
+
+// arguments compares them with the usage line, in which HOST is needed, [FILE] is not, and ... is any number.
+func arguments(cmd *cobra.Command, args []string) error {
+	names := strings.Fields(cmd.Use)[1:]
+	switch {
+	case len(args) > 0 && cmd.HasSubCommands():
+		if near := cmd.SuggestionsFor(args[0]); len(near) > 0 {
+			return misuse{fmt.Errorf("there is no command %q; did you mean %s?", args[0], strings.Join(near, " or "))}
+		}
+		return misused(cmd, fmt.Errorf("there is no command %q", args[0]))
+	case len(args) < len(names) && names[len(args)] == "COMMAND":
+		cmd.Help()
+		return misuse{errors.New("name a command")}
+	case len(args) < len(names) && !strings.HasPrefix(names[len(args)], "["):
+		return misused(cmd, fmt.Errorf("%s is missing", names[len(args)]))
+	case len(args) > len(names) && !strings.HasSuffix(cmd.Use, "..."):
+		return misused(cmd, fmt.Errorf("unexpected argument %q", args[len(names)]))
+	}
+	return nil
+}
+
+// toggle is a flag that needs no value, and takes all that settings take.
+func toggle(flags *pflag.FlagSet, to *bool, name, help string) {
+	flags.BoolFunc(name, help, func(text string) error {
+		word, ok := choice.Of(text, "off", "on")
+		if *to = word == "on"; !ok {
+			return errors.New("say on or off")
+		}
+		return nil
+	})
+}
+
+func helpCommand() *cobra.Command {
+	return &cobra.Command{
+		Use: "help [COMMAND]...", Short: "Show how to use a command", Hidden: true,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			about, rest, err := cmd.Root().Find(args)
+			if err == nil && len(rest) > 0 {
+				err = arguments(about, rest)
+			}
+			if err != nil {
+				return err
+			}
+			return about.Help()
+		},
+	}
+}
+
+// help shows how to use a command.
+func help(cmd *cobra.Command) {
+	w := cmd.OutOrStdout()
+	about := cmd.Long
+	if about == "" {
+		about = cmd.Short + "."
+	}
+	fmt.Fprintf(w, "Usage: %s\n\n", cmd.UseLine())
+	for line := range strings.SplitSeq(about, "\n") {
+		if !strings.HasPrefix(line, " ") { // a command stays whole
+			line = strings.Join(fold(strings.Fields(line), " ", width(w)), "\n")
+		}
+		fmt.Fprintln(w, line)
+	}
+	if cmd.Example != "" {
+		fmt.Fprintf(w, "\nExample:\n  %s\n", cmd.Example)
+	}
+	if cmd.HasAvailableSubCommands() {
+		fmt.Fprint(w, "\nCommands:\n")
+		t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
+		listCommands(t, "  ", cmd)
+		t.Flush()
+	}
+	if cmd.HasAvailableLocalFlags() {
+		fmt.Fprintf(w, "\nFlags:\n%s", cmd.LocalFlags().FlagUsagesWrapped(width(w)))
+	}
+	if cmd.HasAvailableInheritedFlags() {
+		fmt.Fprintf(w, "\nFlags of all commands:\n%s", cmd.InheritedFlags().FlagUsagesWrapped(width(w)))
+	}
+}
+
+// width is that of a terminal, or of a page.
+func width(w io.Writer) int {
+	if f, ok := w.(*os.File); ok {
+		if size, err := unix.IoctlGetWinsize(int(f.Fd()), unix.TIOCGWINSZ); err == nil && size.Col > 0 {
+			return int(size.Col)
+		}
+	}
+	return 80
+}
+
+// listCommands shows all commands below one, each with what it takes.
+func listCommands(w io.Writer, path string, cmd *cobra.Command) {
+	for _, sub := range cmd.Commands() {
+		if sub.Hidden {
+			continue
+		}
+		if !strings.HasSuffix(sub.Use, " COMMAND") {
+			fmt.Fprintf(w, "%s%s\t%s\n", path, strings.TrimSuffix(sub.Use, " [COMMAND]"), sub.Short)
+		}
+		listCommands(w, path+sub.Name()+" ", sub)
+	}
+}
+
+// dockerName is how the program is called as a plugin of Docker's command line (docker/cli, cli-plugins/manager).
+const dockerName = "docker-isthmus"
+
+// calledAs returns how people called the program, and what follows. Docker passes on its whole command line: its own flags,
+// perhaps help or __complete, and then isthmus again.
+func calledAs(argv []string) (string, []string) {
+	if filepath.Base(argv[0]) != dockerName {
+		return "isthmus", argv[1:]
+	}
+	flags := pflag.NewFlagSet("docker", pflag.ContinueOnError)
+	flags.SetInterspersed(false)
+	for name, short := range map[string]string{
+		"config": "", "context": "c", "host": "H", "log-level": "l", "tlscacert": "", "tlscert": "", "tlskey": "",
+	} {
+		flags.StringP(name, short, "", "")
+	}
+	for name, short := range map[string]string{"debug": "D", "help": "h", "tls": "", "tlsverify": ""} {
+		flags.BoolP(name, short, false, "")
+	}
+	args := argv[1:]
+	if flags.Parse(args) == nil {
+		args = flags.Args()
+	}
+	if i := slices.Index(args[:min(2, len(args))], "isthmus"); i >= 0 {
+		args = slices.Delete(slices.Clone(args), i, i+1)
+	}
+	if help, _ := flags.GetBool("help"); help {
+		args = append(args, "--help")
+	}
+	return "docker isthmus", args
+}
+
+// metadataCommand tells Docker's command line about this plugin of it.
+func metadataCommand(c *console) *cobra.Command {
+	return &cobra.Command{
+		Use: "docker-cli-plugin-metadata", Short: "What docker asks its plugins", Hidden: true,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return json.NewEncoder(cmd.OutOrStdout()).Encode(map[string]string{
+				"SchemaVersion": "0.1.0", "Vendor": "isthmus", "Version": c.Version,
+				"ShortDescription": cmd.Root().Short, "URL": "https://github.com/isthmus-net/isthmus",
+			})
+		},
+	}
+}
+
+// versionCommand answers without a plugin, too.
+func versionCommand(c *console) *cobra.Command {
+	show := func(cmd *cobra.Command, _ []string) error {
+		v := struct {
+			Command string `json:"command"`
+			Plugin  string `json:"plugin,omitempty"`
+		}{Command: c.Version}
+		if s, err := get[report.Status](cmd.Context(), c, "status"); err == nil {
+			v.Plugin = s.Version
+		}
+		return c.show(cmd, v, func(w io.Writer) {
+			fmt.Fprintf(w, "isthmus %s\n", v.Command)
+			if v.Plugin != "" && v.Plugin != v.Command {
+				fmt.Fprintf(w, "plugin  %s\n", v.Plugin)
+			}
+		})
+	}
+	return &cobra.Command{Use: "version", Short: "The version of this command and of the plugin", Example: "isthmus version", RunE: show}
+}
+
+// licences names each part of the program with its licence. make licenses writes it anew.
+//
+//go:embed licenses.txt
+var licences string
+
+func licensesCommand(c *console) *cobra.Command {
+	return &cobra.Command{Use: "licenses", Short: "The licences of all that this program is made of", Example: "isthmus licenses | less", RunE: func(cmd *cobra.Command, _ []string) error {
+		return c.show(cmd, licences, func(w io.Writer) { io.WriteString(w, licences) })
+	}}
+}
+
+// completionCommand prints what a shell needs to complete command lines. It then asks isthmus __complete.
+func completionCommand() *cobra.Command {
+	return &cobra.Command{
+		Use: "completion SHELL", Short: "Print the completion for bash, zsh or fish", Example: "source <(isthmus completion bash)", ValidArgs: []string{"bash", "zsh", "fish"},
+		Long: "Print the completion for bash, zsh or fish.\nTo have it in this shell: source <(isthmus completion bash)",
+		RunE: func(cmd *cobra.Command, args []string) error {
+			root, out := cmd.Root(), cmd.OutOrStdout()
+			switch args[0] {
+			case "bash":
+				return root.GenBashCompletionV2(out, true)
+			case "zsh":
+				return root.GenZshCompletion(out)
+			case "fish":
+				return root.GenFishCompletion(out, true)
+			}
+			return misused(cmd, fmt.Errorf("no completion for %q: there is bash, zsh and fish", args[0]))
+		},
+	}
+}
+
+// completes has a command complete what its usage line and its flags name.
+func completes(cmd *cobra.Command) {
+	if cmd.ValidArgsFunction == nil && len(cmd.ValidArgs) == 0 {
+		cmd.ValidArgsFunction = func(_ *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
+			if names := strings.Fields(cmd.Use)[1:]; len(args) < len(names) {
+				return valuesOf(strings.Trim(names[len(args)], "[]"))
+			}
+			return nil, cobra.ShellCompDirectiveNoFileComp
+		}
+	}
+	complete := func(f *pflag.Flag) {
+		placeholder, _ := pflag.UnquoteUsage(f)
+		cmd.RegisterFlagCompletionFunc(f.Name, func(*cobra.Command, []string, string) ([]string, cobra.ShellCompDirective) {
+			return valuesOf(placeholder)
+		})
+	}
+	cmd.Flags().VisitAll(complete)
+	cmd.PersistentFlags().VisitAll(complete)
+}
+
+// valuesOf returns the words of a placeholder like off|ADDRESS that are meant literally, or has the shell name files.
+func valuesOf(placeholder string) ([]string, cobra.ShellCompDirective) {
+	switch placeholder {
+	case "FILE":
+		return nil, cobra.ShellCompDirectiveDefault
+	case "DIR":
+		return nil, cobra.ShellCompDirectiveFilterDirs
+	}
+	var words []string
+	for word := range strings.SplitSeq(placeholder, "|") {
+		if word == strings.ToLower(word) {
+			words = append(words, word)
+		}
+	}
+	return words, cobra.ShellCompDirectiveNoFileComp
+}
+
+// fromPlugin completes an argument with what the plugin knows. Without one, or if it takes a second, it is silent.
+func fromPlugin[T any](c *console, name string, choices func(T) []string) cobra.CompletionFunc {
+	return func(cmd *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
+		if len(args) > 0 {
+			return nil, cobra.ShellCompDirectiveNoFileComp
+		}
+		ctx, cancel := context.WithTimeout(cmd.Context(), time.Second)
+		defer cancel()
+		v, err := get[T](ctx, c, name)
+		if err != nil {
+			return nil, cobra.ShellCompDirectiveNoFileComp
+		}
+		return choices(v), cobra.ShellCompDirectiveNoFileComp
+	}
+}
+
+// otherHosts are those that node rm can take out.
+func otherHosts(s report.Status) []string {
+	var names []string
+	for _, m := range s.Members {
+		if m.Info.Name != s.Name {
+			names = append(names, m.Info.Name)
+		}
+	}
+	return names
+}
+
+// heldSubnets are those that this host has addresses of.
+func heldSubnets(pools []report.Pool) []string {
+	var subnets []string
+	for _, p := range pools {
+		if anyOf(p.Blocks, func(b report.Block) bool { return b.Here }) {
+			subnets = append(subnets, p.Pool.Prefix.String())
+		}
+	}
+	return subnets
 }

@@ -3,6 +3,8 @@ package cli
 import (
 	"bytes"
 	"context"
+	"encoding"
+	"encoding/json"
 	"fmt"
 	"io"
 	"net"
@@ -10,12 +12,17 @@ import (
 	"net/http/httptest"
 	"os"
 	"path/filepath"
+	"reflect"
 	"slices"
 	"strings"
 	"testing"
+	"unicode/utf8"
 
 	"github.com/spf13/cobra"
 
+	"github.com/isthmus-net/isthmus/driver"
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/ledger"
 	"github.com/isthmus-net/isthmus/plugin/config"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
@@ -181,4 +188,210 @@ func commandLines(cmd *cobra.Command, path []string) [][]string {
 		lines = append(lines, commandLines(sub, append(slices.Clip(path), sub.Name()))...)
 	}
 	return lines
+}
+
+func TestCompletion(t *testing.T) {
+	plugin := fakePlugin(t)
+	complete := func(line string) string {
+		var out bytes.Buffer
+		if err := (Program{}).Run(t.Context(), &out, append([]string{"__completeNoDesc"}, strings.Split(line, " ")...)...); err != nil {
+			t.Errorf("%q: %v", line, err)
+		}
+		return strings.Join(strings.Fields(out.String()), " ")
+	}
+	const files, noFiles, dirs = ":0", ":4", ":16" // what the shell adds (cobra, ShellCompDirective)
+	for line, want := range map[string]string{
+		"sta":                                    "status " + noFiles,
+		"node ":                                  "rm " + noFiles,
+		"networks f":                             "forget " + noFiles,
+		"completion ":                            "bash zsh fish " + noFiles,
+		"status --j":                             "--json " + noFiles,
+		"serve --strict-boot ":                   "off on " + noFiles,
+		"serve --bgp-listen=":                    "off " + noFiles,
+		"serve --node-name ":                     noFiles,
+		"serve --state ":                         dirs,
+		"status --socket ":                       files,
+		"restore ":                               files,
+		"backup ":                                files,
+		"status ":                                noFiles,
+		"node rm --socket " + plugin + " ":       "host2 " + noFiles,
+		"node rm host2 --socket " + plugin + " ": noFiles,
+		"networks forget --socket " + plugin + " ":   "10.32.0.0/16 " + noFiles,
+		"node rm --socket " + plugin + "none ":       noFiles,
+		"networks forget --socket " + plugin + "0 1": noFiles,
+	} {
+		if got := complete(line); got != want {
+			t.Errorf("%q: %q, want %q", line, got, want)
+		}
+	}
+	for _, shell := range []string{"bash", "zsh", "fish"} {
+		var out bytes.Buffer
+		if err := (Program{}).Run(t.Context(), &out, "completion", shell); err != nil || !strings.Contains(out.String(), "__complete") {
+			t.Errorf("completion %s: %v, %d bytes", shell, err, out.Len())
+		}
+	}
+}
+
+func TestCalledAs(t *testing.T) {
+	const plugin = "/root/.docker/cli-plugins/docker-isthmus "
+	for line, want := range map[string]string{
+		"isthmus status --json":                                        "isthmus: status --json",
+		"/run/docker/isthmus":                                          "isthmus:",
+		plugin + "docker-cli-plugin-metadata":                          "docker isthmus: docker-cli-plugin-metadata",
+		plugin + "isthmus":                                             "docker isthmus:",
+		plugin + "isthmus status --json":                               "docker isthmus: status --json",
+		plugin + "-H unix:///x --tls --context isthmus isthmus status": "docker isthmus: status",
+		plugin + "--config=/x -Dl debug isthmus node rm isthmus":       "docker isthmus: node rm isthmus",
+		plugin + "isthmus --help":                                      "docker isthmus: --help",
+		plugin + "--help isthmus status":                               "docker isthmus: status --help",
+		plugin + "help isthmus node rm":                                "docker isthmus: help node rm",
+		plugin + "__complete isthmus node ":                            "docker isthmus: __complete node",
+		plugin + "status":                                              "docker isthmus: status",
+	} {
+		name, args := calledAs(strings.Fields(line))
+		if got := strings.TrimSpace(name + ": " + strings.Join(args, " ")); got != want {
+			t.Errorf("%s\n got %s\nwant %s", line, got, want)
+		}
+	}
+}
+
+// TestDockerPlugin: what docker asks is there, and people read what they can type.
+func TestDockerPlugin(t *testing.T) {
+	t.Setenv("ISTHMUS_SOCKET", fakePlugin(t))
+	run := func(args ...string) string {
+		var out bytes.Buffer
+		if err := (Program{Version: "v1"}).run(t.Context(), "docker isthmus", &out, args); err != nil {
+			return err.Error()
+		}
+		return out.String()
+	}
+	var about struct{ SchemaVersion, Vendor, Version, ShortDescription, URL string }
+	if err := json.Unmarshal([]byte(run("docker-cli-plugin-metadata")), &about); err != nil || about.SchemaVersion != "0.1.0" || about.Vendor == "" || about.Version != "v1" || about.ShortDescription == "" {
+		t.Errorf("%v, %+v", err, about)
+	}
+	for line, want := range map[string]string{
+		"--help":        "Usage: docker isthmus COMMAND [flags]",
+		"node rm -h":    "Usage: docker isthmus node rm HOST [flags]",
+		"status x":      "see docker isthmus status --help",
+		"doctor":        "has no kernel to look at",
+		"members":       "host1",
+		"completion sh": "there is bash, zsh and fish",
+	} {
+		if got := run(strings.Fields(line)...); !strings.Contains(got, want) {
+			t.Errorf("%s: %s; want %q", line, got, want)
+		}
+	}
+}
+
+// TestExamples: each command has an example that it takes, and its help fits a page.
+func TestExamples(t *testing.T) {
+	var look func(cmd *cobra.Command)
+	look = func(cmd *cobra.Command) {
+		for _, sub := range cmd.Commands() {
+			look(sub)
+		}
+		if cmd.Hidden || strings.HasSuffix(cmd.Use, " COMMAND") {
+			return
+		}
+		_, line, found := strings.Cut(cmd.Example, "isthmus ")
+		line, _, _ = strings.Cut(line, " | ")
+		found = found && line != ""
+		about, args, err := cmd.Root().Find(strings.Fields(strings.TrimSuffix(line, ")")))
+		if !found || err != nil || about != cmd {
+			t.Errorf("%s: the example %q is of another command: %v", cmd.CommandPath(), cmd.Example, err)
+			return
+		}
+		if err := cmd.ParseFlags(args); err != nil {
+			t.Errorf("%s: %v", cmd.Example, err)
+		} else if err := cmd.ValidateArgs(cmd.Flags().Args()); err != nil {
+			t.Errorf("%s: %v", cmd.Example, err)
+		}
+		var out bytes.Buffer
+		if err := (Program{}).Run(t.Context(), &out, append(strings.Fields(cmd.CommandPath())[1:], "--help")...); err != nil {
+			t.Error(err)
+		}
+		for line := range strings.Lines(out.String()) {
+			if n := utf8.RuneCountInString(strings.TrimSpace(line)); n > 80 {
+				t.Errorf("%s: %d characters: %s", cmd.CommandPath(), n, line)
+			}
+		}
+	}
+	look(Program{}.Command())
+}
+
+// TestColour: only who looks at a terminal, and did not refuse it, sees colours.
+func TestColour(t *testing.T) {
+	t.Setenv("TERM", "xterm")
+	for _, c := range []struct {
+		columns    int
+		none, want string
+	}{{80, "", "\x1b[31mbad\x1b[0m"}, {80, "1", "bad"}, {0, "", "bad"}} {
+		t.Setenv("NO_COLOR", c.none)
+		if got := inColour(screen{&bytes.Buffer{}, c.columns}, red, "bad"); got != c.want {
+			t.Errorf("%+v: %q", c, got)
+		}
+	}
+}
+
+// TestJSONFields: users' scripts read what --json prints, so its fields stay.
+func TestJSONFields(t *testing.T) {
+	var b strings.Builder
+	for _, answer := range []struct {
+		command string
+		of      reflect.Type
+	}{
+		{"status", reflect.TypeFor[report.Status]()},
+		{"doctor", reflect.TypeFor[examined]()},
+		{"members", reflect.TypeFor[[]cluster.Member]()},
+		{"networks", reflect.TypeFor[[]driver.NetworkStatus]()},
+		{"networks forget", reflect.TypeFor[report.Forgotten]()},
+		{"endpoints", reflect.TypeFor[[]driver.EndpointStatus]()},
+		{"ipam", reflect.TypeFor[[]report.Pool]()},
+		{"watch", reflect.TypeFor[report.Event]()},
+		{"trace", reflect.TypeFor[report.Trace]()},
+		{"node rm", reflect.TypeFor[report.Removed]()},
+		{"leave", reflect.TypeFor[report.Left]()},
+		{"recover, restore", reflect.TypeFor[ledger.Report]()},
+		{"reset", reflect.TypeFor[report.Reset]()},
+	} {
+		fmt.Fprintln(&b, answer.command)
+		writeFields(&b, "  ", answer.of)
+	}
+	golden(t, "json", b.String())
+}
+
+// writeFields writes a line for each value that encoding/json makes of a type, with its path.
+func writeFields(b *strings.Builder, path string, of reflect.Type) {
+	if of.Implements(reflect.TypeFor[json.Marshaler]()) || of.Implements(reflect.TypeFor[encoding.TextMarshaler]()) {
+		fmt.Fprintln(b, path, "text")
+		return
+	}
+	switch of.Kind() {
+	case reflect.Pointer:
+		writeFields(b, path, of.Elem())
+	case reflect.Slice, reflect.Array:
+		writeFields(b, path+"[]", of.Elem())
+	case reflect.Map:
+		writeFields(b, path+"{}", of.Elem())
+	case reflect.Struct:
+		for i := range of.NumField() {
+			f := of.Field(i)
+			name, options, _ := strings.Cut(f.Tag.Get("json"), ",")
+			switch {
+			case name == "-" || !f.IsExported() && !f.Anonymous:
+			case f.Anonymous && name == "":
+				writeFields(b, path, f.Type)
+			default:
+				if name == "" {
+					name = f.Name
+				}
+				if options != "" {
+					name += "(" + options + ")"
+				}
+				writeFields(b, path+"."+name, f.Type)
+			}
+		}
+	default:
+		fmt.Fprintln(b, path, of.Kind())
+	}
 }

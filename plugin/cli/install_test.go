@@ -1,11 +1,125 @@
 package cli
 
 import (
+	"bytes"
+	"net/netip"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/ledger"
+	"github.com/isthmus-net/isthmus/plugin/report"
 )
+
+func TestSharedSettings(t *testing.T) {
+	member := func(id cluster.HostID, at string, state cluster.MemberState) cluster.Member {
+		return cluster.Member{ID: id, Address: netip.MustParseAddrPort(at), State: state}
+	}
+	for want, s := range map[string]report.Status{
+		"JOIN=10.0.0.1": {Host: "a", Address: netip.MustParseAddrPort("10.0.0.1:7950"), VXLANPort: 8475,
+			Members: []cluster.Member{member("a", "10.0.0.1:7950", cluster.Alive)}},
+		"JOIN=fd00::5,fd00::4,fd00::1 GOSSIP_PORT=7000 VXLAN_PORT=4789 ENCRYPT=on": {Host: "e", Encrypts: true, Address: netip.MustParseAddrPort("[fd00::5]:7000"), VXLANPort: 4789,
+			Ledger: ledger.Status{Voters: []ledger.Server{{ID: "c"}, {ID: "d"}}},
+			Members: []cluster.Member{
+				member("a", "[fd00::1]:7000", cluster.Alive), member("b", "[fd00::2]:7000", cluster.Alive), member("c", "[fd00::3]:7000", cluster.Failed),
+				member("d", "[fd00::4]:7000", cluster.Alive), member("e", "[fd00::5]:7000", cluster.Alive),
+			}},
+	} {
+		if got := strings.Join(sharedSettings(s), " "); got != want {
+			t.Errorf("%s, want %s", got, want)
+		}
+	}
+}
+
+// TestJoinScript runs what a host is sent, with commands that note how they were called.
+func TestJoinScript(t *testing.T) {
+	const key = `it's a "secret" of $HOME and \n`
+	note := func(before string) string {
+		return "#!/bin/sh\n" + before + "echo \"$(basename \"$0\") $*\" >>\"$NOTES\"\n"
+	}
+	for _, c := range []struct {
+		name     string
+		in       invitation
+		commands map[string]string // beside those of a host that fits
+		files    map[string]string
+		says     string // that it does not join, and why
+		member   bool   // it says that there is nothing to do
+		calls    string
+	}{
+		{name: "plugin", in: invitation{Plugin: "isthmus", Reference: "registry/isthmus:1.0", Settings: []string{"JOIN=10.0.0.1,10.0.0.2"}},
+			calls: "docker plugin install --grant-all-permissions --alias isthmus registry/isthmus:1.0 JOIN=10.0.0.1,10.0.0.2\nisthmus install"},
+		{name: "another kind of machine", in: invitation{Plugin: "isthmus", Reference: "registry/isthmus:1.0-armv7", Settings: []string{"JOIN=a"}},
+			commands: map[string]string{"uname": "#!/bin/sh\necho aarch64\n"},
+			calls:    "docker plugin install --grant-all-permissions --alias isthmus registry/isthmus:1.0-arm64 JOIN=a\nisthmus install"},
+		{name: "a member already", in: invitation{Plugin: "isthmus", Reference: "registry/isthmus:1.0", Cluster: "c1"},
+			commands: map[string]string{"isthmus": "#!/bin/sh\n[ \"$1\" != status ] || printf '{\\n  \"name\": \"host3\",\\n  \"cluster\": \"c1\",\\n'\nexit 1\n"}, member: true},
+		{name: "it waits for the first network already", in: invitation{Inviter: netip.MustParseAddrPort("10.0.0.1:7950")},
+			commands: map[string]string{"isthmus": "#!/bin/sh\n[ \"$1\" != members ] || printf '[\\n  {\\n    \"address\": \"10.0.0.1:7950\",\\n'\n"}, member: true},
+		{name: "a member of another cluster", in: invitation{Plugin: "isthmus", Reference: "registry/isthmus:1.0", Cluster: "c1"},
+			commands: map[string]string{
+				"docker":  note("[ \"$2\" != inspect ] || exit 0\n"),
+				"isthmus": "#!/bin/sh\n[ \"$1\" != status ] || printf '{\\n  \"cluster\": \"c2\",\\n  \"ledger\": {\\n    \"cluster\": \"c1\",\\n'\n",
+			}, says: "this host has the plugin isthmus already"},
+		{name: "a plugin that does not answer", in: invitation{Plugin: "isthmus", Reference: "registry/isthmus:1.0"},
+			commands: map[string]string{"docker": note("[ \"$2\" != inspect ] || exit 0\n")}, says: "this host has the plugin isthmus already"},
+		{name: "another key", in: invitation{Plugin: "isthmus", Reference: "registry/isthmus:1.0"}, files: map[string]string{"key": "other\n"}, says: "key has another key"},
+		{name: "the same key", in: invitation{Plugin: "isthmus", Reference: "registry/isthmus:1.0"}, files: map[string]string{"key": key + "\n"},
+			calls: "docker plugin install --grant-all-permissions --alias isthmus registry/isthmus:1.0\nisthmus install"},
+		{name: "service", in: invitation{Settings: []string{"JOIN=a,b", "GOSSIP_PORT=7000"}}, files: map[string]string{"key": "made by the package\n", "isthmus.conf": "#JOIN=\n JOIN = old\nNAMES=off"},
+			calls: "systemctl restart isthmus"},
+		{name: "service with networks", in: invitation{}, commands: map[string]string{"isthmus": "#!/bin/sh\necho '[{}]'\n"}, says: "has networks already"},
+		{name: "no root", in: invitation{Plugin: "isthmus"}, commands: map[string]string{"id": "#!/bin/sh\necho 1000\n"}, says: "isthmus invite | ssh root@HOST sh"},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			dir := t.TempDir()
+			commands := map[string]string{
+				"id": "#!/bin/sh\necho 0\n", "docker": note("[ \"$2\" != inspect ] || exit 1\n"), "isthmus": note("[ \"$1\" = install ] || exit 1\n"), "systemctl": note(""),
+			}
+			for name, text := range c.commands {
+				commands[name] = text
+			}
+			write := func(name, text string, mode os.FileMode) {
+				if err := os.WriteFile(filepath.Join(dir, name), []byte(text), mode); err != nil {
+					t.Fatal(err)
+				}
+			}
+			for name, text := range commands {
+				write(name, text, 0o755)
+			}
+			for name, text := range c.files {
+				write(name, text, 0o600)
+			}
+			c.in.KeyFile = filepath.Join(dir, "key")
+			script := strings.NewReplacer("/run/docker/isthmus", "isthmus", "/etc/isthmus/", dir+"/").Replace(c.in.script(key))
+			sh := exec.CommandContext(t.Context(), "sh")
+			sh.Stdin, sh.Env = strings.NewReader(script), []string{"PATH=" + dir + ":" + os.Getenv("PATH"), "NOTES=" + filepath.Join(dir, "notes")}
+			var said, out bytes.Buffer
+			sh.Stderr, sh.Stdout = &said, &out
+			if err := sh.Run(); (err != nil) != (c.says != "") || !strings.Contains(said.String(), c.says) {
+				t.Fatalf("%v, says %q, want %q", err, said.String(), c.says)
+			}
+			calls, _ := os.ReadFile(filepath.Join(dir, "notes"))
+			if got := strings.TrimSpace(string(calls)); got != c.calls {
+				t.Errorf("it called\n%s\nwant\n%s", got, c.calls)
+			}
+			if got := strings.HasSuffix(out.String(), " is a member already\n"); got != c.member {
+				t.Errorf("it says %q", out.String())
+			}
+			if c.says != "" || c.member {
+				return
+			}
+			if got, err := os.ReadFile(filepath.Join(dir, "key")); string(got) != key+"\n" {
+				t.Errorf("the key is %q, %v", got, err)
+			}
+			if conf, _ := os.ReadFile(filepath.Join(dir, "isthmus.conf")); c.name == "service" && string(conf) != "#JOIN=\nNAMES=off\nJOIN=a,b\nGOSSIP_PORT=7000\n" {
+				t.Errorf("settings:\n%s", conf)
+			}
+		})
+	}
+}
 
 // TestInstallation types install on hosts that have had other things before.
 func TestInstallation(t *testing.T) {

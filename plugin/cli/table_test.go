@@ -3,6 +3,7 @@ package cli
 import (
 	"bytes"
 	"flag"
+	"fmt"
 	"net/netip"
 	"os"
 	"path/filepath"
@@ -10,6 +11,7 @@ import (
 	"strings"
 	"testing"
 	"time"
+	"unicode/utf8"
 
 	"github.com/google/go-cmp/cmp"
 
@@ -18,6 +20,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger"
 	"github.com/isthmus-net/isthmus/ipam"
+	"github.com/isthmus-net/isthmus/plugin/doctor"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
@@ -260,6 +263,135 @@ func TestFastText(t *testing.T) {
 	} {
 		if got := fastText(report.Status{Networks: c.networks, Fast: driver.FastPackets{Out: 9, In: 8}}); got != c.want {
 			t.Errorf("%q, not %q", got, c.want)
+		}
+	}
+}
+
+// TestRenderDoctor: faults come whole, with colour on a screen alone; what is well takes a line.
+func TestRenderDoctor(t *testing.T) {
+	well := examined{Report: doctor.Report{Well: true, Findings: []doctor.Finding{
+		{Group: "names", Level: doctor.Unasked, Cause: "whether containers find names", Remedy: "that needs one that runs in a network of isthmus"},
+		{Group: "plugin", Level: doctor.Well, Cause: "isthmus v1 runs as host1"},
+		{Group: "kernel", Level: doctor.Well, Cause: "the kernel has all that isthmus can use"},
+		{Group: "kernel", Level: doctor.Well, Cause: "eth0 forwards packets of containers"},
+	}}}
+	sick := examined{Report: doctor.Report{Findings: append([]doctor.Finding{
+		{Group: "kernel", Level: doctor.Fault, Cause: "this host does not forward packets, so that containers get no answers from outside", Remedy: "run `sysctl -w net.ipv4.ip_forward=1`, and see what in /etc/sysctl.d switched it off"},
+		{Group: "state", Level: doctor.Warning, Cause: "5 MB are left on the disk\x1b[2J", Remedy: "free some space there"},
+	}, well.Findings...)}}
+	bundled := well
+	bundled.Bundle = []doctor.Part{{Name: "doctor.json", What: "what the checks found"}, {Name: "log.txt", What: "the newest 7 lines that the plugin logged"}}
+	t.Setenv("TERM", "xterm")
+	var b strings.Builder
+	for _, tt := range []struct {
+		title   string
+		e       examined
+		all     bool
+		columns int
+		noColor string
+		bundle  string
+	}{
+		{title: "screen", e: sick, columns: 80},
+		{title: "without colour", e: sick, columns: 80, noColor: "1"},
+		{title: "all", e: sick, columns: 80, noColor: "1", all: true},
+		{title: "file", e: sick},
+		{title: "well", e: well, columns: 80, noColor: "1"},
+		{title: "bundle", e: bundled, bundle: "bug.tar.gz"},
+	} {
+		t.Setenv("NO_COLOR", tt.noColor)
+		var out strings.Builder
+		renderDoctor(screen{&out, tt.columns}, tt.e, tt.all, tt.bundle)
+		for line := range strings.Lines(out.String()) {
+			if tt.columns > 0 && tt.noColor != "" && utf8.RuneCountInString(strings.TrimSpace(line)) > tt.columns {
+				t.Errorf("%s: too wide: %s", tt.title, line)
+			}
+		}
+		fmt.Fprintf(&b, "== %s\n%s", tt.title, strings.ReplaceAll(out.String(), "\x1b", "^["))
+	}
+	golden(t, "doctor", b.String())
+}
+
+// sampleTrace ends at the fourth hop. Somebody gave a container a name that a terminal would obey.
+func sampleTrace() report.Trace {
+	hop := func(host, kind, text string) driver.TraceHop {
+		return driver.TraceHop{Host: host, Kind: kind, Text: text}
+	}
+	t := report.Trace{
+		From: report.TraceEnd{Name: "web", Addr: "10.32.0.2", Host: "host1"}, To: report.TraceEnd{Name: "db\x1b[2J", Addr: "10.32.0.9", Host: "host2"},
+		Hops: []driver.TraceHop{
+			hop("host1", "name", "db is 10.32.0.9, says isthmus"),
+			hop("host1", "container", "web, 10.32.0.2 on eth0, MTU 1450"),
+			hop("host1", "vxlan", "is-v4096, VNI 4096, MTU 1450"),
+			hop("host1", "fdb", "02:42:0a:20:00:09 is behind 192.0.2.2"),
+			hop("host1", "underlay", "eth0 to 192.0.2.2, MTU 1500"),
+			hop("host2", "container", "db\x1b[2J, 10.32.0.9 on eth0, MTU 1450"),
+		},
+		Echoes: []report.TraceEcho{{From: "web", To: "db", Size: 64}, {From: "web", To: "db", Size: 1450}, {From: "db", To: "web", Size: 64, Millis: 0.25}},
+		First:  3,
+	}
+	t.Hops[3].Fault, t.Hops[3].Remedy = "it is missing", "isthmus mends it by itself within 15 s"
+	return t
+}
+
+// TestTraceStandsOut: on a terminal, the wrong hop has a colour, unless the user wants none. All fits 80 columns.
+func TestTraceStandsOut(t *testing.T) {
+	for _, none := range []string{"", "1"} {
+		t.Setenv("NO_COLOR", none)
+		var b bytes.Buffer
+		renderTrace(screen{&b, 80}, sampleTrace(), false)
+		if got := strings.Contains(b.String(), "\x1b[31m! host1  fdb"); got != (none == "") {
+			t.Errorf("with NO_COLOR=%q: %q", none, b.String())
+		}
+		if strings.Contains(b.String(), "\x1b[2J") {
+			t.Errorf("a name commands the terminal: %q", b.String())
+		}
+		for line := range strings.Lines(b.String()) {
+			if len(strings.TrimPrefix(line, "\x1b[31m")) > 85 {
+				t.Errorf("%d columns: %s", len(line), line)
+			}
+		}
+	}
+}
+
+func TestMoment(t *testing.T) {
+	now := time.Date(2026, 3, 4, 12, 0, 0, 0, time.FixedZone("", 3600))
+	for text, want := range map[string]string{
+		"1h": "2026-03-04T11:00:00+01:00", "90m": "2026-03-04T10:30:00+01:00", "11:30": "2026-03-04T11:30:00+01:00", "23:59:58": "2026-03-03T23:59:58+01:00",
+		"2026-03-01": "2026-03-01T00:00:00+01:00", "2026-03-01 10:20": "2026-03-01T10:20:00+01:00", "2026-03-01T10:20:30Z": "2026-03-01T10:20:30Z",
+		"": "", "soon": "", "25:00": "",
+	} {
+		got, err := moment(text, now)
+		if want == "" && err == nil || want != "" && (err != nil || got.Format(time.RFC3339) != want) {
+			t.Errorf("%q: %s, %v; want %q", text, got, err, want)
+		}
+	}
+}
+
+// TestRenderEvent: a screen shows colours and folds what is long; scripts get a line each; nobody's text commands the terminal.
+func TestRenderEvent(t *testing.T) {
+	t.Setenv("TERM", "xterm")
+	t.Setenv("NO_COLOR", "")
+	local := time.Local
+	time.Local = time.UTC
+	defer func() { time.Local = local }()
+	at := time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
+	long := report.Event{Time: at, Level: "fault", Network: "10.1.0.0/16", Text: "no VXLAN packets of host2 (192.0.2.2:7950) arrive here: containers of the two do not reach each other"}
+	evil := report.Event{Time: at, Text: "host \x1b[2J joined\n"}
+	for _, tt := range []struct {
+		event report.Event
+		width int
+		plain string // NO_COLOR
+		want  string
+	}{
+		{long, 80, "", "\x1b[31mJan  2 03:04:05 network 10.1.0.0/16: no VXLAN packets of host2 (192.0.2.2:7950)\n                arrive here: containers of the two do not reach each other\x1b[0m\n"},
+		{long, 200, "1", "Jan  2 03:04:05 network 10.1.0.0/16: " + long.Text + "\n"},
+		{long, 0, "", "Jan  2 03:04:05 network 10.1.0.0/16: " + long.Text + "\n"},
+		{evil, 80, "", `Jan  2 03:04:05 "host \x1b[2J joined\n"` + "\n"},
+	} {
+		t.Setenv("NO_COLOR", tt.plain)
+		var b bytes.Buffer
+		if err := renderEvent(screen{&b, tt.width}, tt.event); err != nil || b.String() != tt.want {
+			t.Errorf("%d columns: %v\n%q, want\n%q", tt.width, err, b.String(), tt.want)
 		}
 	}
 }
