@@ -6,6 +6,8 @@ import (
 	"io/fs"
 	"net/netip"
 	"os"
+	"path/filepath"
+	"regexp"
 	"strconv"
 	"strings"
 	"unicode"
@@ -15,6 +17,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/bgp"
 	"github.com/isthmus-net/isthmus/internal/choice"
 	"github.com/isthmus-net/isthmus/internal/transport"
+	"github.com/isthmus-net/isthmus/plugin/disk"
 )
 
 // Config is Settings after the check.
@@ -188,4 +191,73 @@ func ParseAdvertise(s string) (Advertise, error) {
 		return Advertise{}, fmt.Errorf("read ADVERTISE: %q is neither an address, nor an interface name, nor a prefix", s)
 	}
 	return Advertise{Interface: s}, nil
+}
+
+// parseMetrics reads the setting METRICS: a port, with an address of this host before it or none for all of them. Empty and off
+// mean nowhere. A port that hosts or routers connect to is refused, since the plugin would keep it from itself.
+func parseMetrics(s string, c Config) (netip.AddrPort, error) {
+	if s == "" || strings.EqualFold(s, "off") {
+		return netip.AddrPort{}, nil
+	}
+	host, port := "", s
+	if i := strings.LastIndexByte(s, ':'); i >= 0 {
+		host, port = s[:i], s[i+1:]
+	}
+	n, err := parsePort("METRICS", port)
+	if err != nil {
+		return netip.AddrPort{}, fmt.Errorf("%w, with an address of this host before it or none, as in 127.0.0.1:7951 or :7951", err)
+	}
+	addr := netip.IPv6Unspecified() // IPv4 as well
+	switch {
+	case strings.EqualFold(host, "localhost"): // the managed plugin has no /etc/hosts
+		addr = netip.AddrFrom4([4]byte{127, 0, 0, 1})
+	case host != "":
+		bare := host
+		if strings.HasPrefix(host, "[") && strings.HasSuffix(host, "]") {
+			bare = host[1 : len(host)-1]
+		}
+		if addr, err = netip.ParseAddr(bare); err != nil || addr.IsMulticast() || addr.Is6() != (bare != host) {
+			return netip.AddrPort{}, fmt.Errorf("read METRICS: %q is no address; name one of this host, as in 127.0.0.1:%d or [::1]:%d, or none for all", host, n, n)
+		}
+		addr = addr.Unmap()
+	}
+	for name, taken := range map[string]uint16{"GOSSIP_PORT": c.GossipPort, "BGP_LISTEN": c.BGP.Listen.Port()} {
+		if n == taken {
+			return netip.AddrPort{}, fmt.Errorf("read METRICS and %s: both are port %d; choose two ports", name, n)
+		}
+	}
+	return netip.AddrPortFrom(addr, n), nil
+}
+
+var namePattern = regexp.MustCompile(`^[A-Za-z0-9]([A-Za-z0-9._-]{0,62})$`)
+
+// nodeName checks the name that the user gave, or finds the hostname. The UTS namespace of a managed plugin has the
+// host's name of the time when the plugin started. If there was none yet, /host/etc/hostname may have it. Before a DHCP
+// server has named the host, its last name counts.
+func nodeName(s, state string) (string, error) {
+	if s != "" {
+		if !namePattern.MatchString(s) {
+			return "", fmt.Errorf("read NODE_NAME: %q: need up to 63 letters, digits, dots, dashes and underscores, a letter or digit first", s)
+		}
+		return s, nil
+	}
+	name, _ := os.Hostname()
+	if !isName(name) {
+		b, _ := os.ReadFile(disk.HostPath("/etc/hostname"))
+		name = strings.TrimSpace(string(b))
+	}
+	if !isName(name) {
+		if last, _ := os.ReadFile(filepath.Join(state, NameFile)); isName(string(last)) {
+			return string(last), nil
+		}
+		return "", fmt.Errorf("read NODE_NAME: this host's name is %q, which tells it from no other; set NODE_NAME", name)
+	}
+	return name, nil
+}
+
+// NameFile, in the directory of the state, has the last name of this host.
+const NameFile = "name"
+
+func isName(s string) bool {
+	return namePattern.MatchString(s) && s != "localhost" && s != "localhost.localdomain"
 }

@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/google/go-cmp/cmp"
+	"golang.org/x/text/encoding/unicode"
 )
 
 func settingsFile(t *testing.T, text string) string {
@@ -94,4 +95,100 @@ func TestPackagedSettings(t *testing.T) {
 			t.Errorf("packaging/isthmus.conf does not name %s", name)
 		}
 	}
+}
+
+// saved is a text as people save it.
+func saved(t testing.TB, text string) map[string]string {
+	utf16 := func(e unicode.Endianness, mark unicode.BOMPolicy) string {
+		s, err := unicode.UTF16(e, mark).NewEncoder().String(text)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return s
+	}
+	return map[string]string{
+		"as it is":                text,
+		"with a byte-order mark":  "\ufeff" + text,
+		"UTF-16 of PowerShell":    utf16(unicode.LittleEndian, unicode.UseBOM),
+		"big-endian UTF-16":       utf16(unicode.BigEndian, unicode.UseBOM),
+		"UTF-16 without a mark":   utf16(unicode.LittleEndian, unicode.IgnoreBOM),
+		"big-endian without one":  utf16(unicode.BigEndian, unicode.IgnoreBOM),
+		"with line ends of DOS":   strings.ReplaceAll(text, "\n", "\r\n"),
+		"with those of Macintosh": strings.ReplaceAll(text, "\n", "\r"),
+		"with a blank line first": "\n" + text,
+	}
+}
+
+func write(t *testing.T, text string) string {
+	t.Helper()
+	path := filepath.Join(t.TempDir(), "file")
+	if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return path
+}
+
+// TestSavedFiles: files say the same, however they were saved.
+func TestSavedFiles(t *testing.T) {
+	const key = "kR0nZ3Jm8cV5tq1yXw7bUu2sLd4fGh6j"
+	for how, text := range map[string]string{
+		"plain": key + "\n", "in quotes": `"` + key + `"`, "in others": "'" + key + "'\n", "with spaces around": "  " + key + " \t\n",
+		"below a comment": "# Schlüssel der Hosts\n" + key + "\n", "in quotes below a comment": "# of all hosts\n\n \" " + key + " \"\n",
+	} {
+		for save, text := range saved(t, text) {
+			c, err := check(t, "--node-name=a", "--key-file="+write(t, text))
+			if err != nil || string(c.Secret) != key || len(c.Warnings) > 0 {
+				t.Errorf("key %s, %s: %q, %v, %v", how, save, string(c.Secret), c.Warnings, err)
+			}
+		}
+	}
+	for save, text := range saved(t, "# für alle Hosts\nexport JOIN = \"host1, host2\" # the first two\nCLUSTER_KEY='"+key+"'\nnames=off # \"here\"\n") {
+		c, err := check(t, "--node-name=a", "--settings="+write(t, text))
+		if err != nil || strings.Join(c.Join, " ") != "host1 host2" || string(c.Secret) != key || c.Names {
+			t.Errorf("settings, %s: %+v, %v", save, c, err)
+		}
+	}
+	for save, text := range saved(t, "# für Router\n192.0.2.1 first\n192.0.2.2 second\n") {
+		c, err := check(t, "--node-name=a", "--bgp-as=65001", "--bgp-peers=192.0.2.1 as=65000, 192.0.2.2 as=65000", "--bgp-passwords="+write(t, text))
+		if err != nil || c.BGP.Peers[0].Password != "first" || c.BGP.Peers[1].Password != "second" {
+			t.Errorf("BGP passwords, %s: %v", save, err)
+		}
+	}
+}
+
+// TestSecretOfFirstReleases: they took all but the spaces around it for the secret. What is written as the manual says is the
+// same for both, and so is all that only looks like a comment.
+func TestSecretOfFirstReleases(t *testing.T) {
+	for text, differs := range map[string]bool{
+		"0123456789abcdef\r\n": false, "correct horse battery staple": false, "#0123456789abcdef": false, "0123456789abcdef #x": false,
+		"two lines of 0123456789\nand more\n": false, `"fourteen bytes"`: false,
+		`"0123456789abcdef"`: true, "\ufeff0123456789abcdef": true, "# a comment\n0123456789abcdef": true,
+	} {
+		c, err := check(t, "--node-name=a", "--key-file="+write(t, text))
+		if err != nil {
+			t.Fatal(err)
+		}
+		before := c.Secret
+		if differs {
+			before = c.SecretBefore
+		}
+		if string(before) != strings.TrimSpace(text) || differs != (len(c.SecretBefore) > 0) {
+			t.Errorf("%q: now %q, before %q", text, string(c.Secret), string(c.SecretBefore))
+		}
+	}
+}
+
+// FuzzSecretText: a secret that is handed on by a file is the same there, also one that the first releases found.
+func FuzzSecretText(f *testing.F) {
+	for _, s := range []string{"0123456789abcdef", `"0123456789abcdef"`, "\ufeff0123456789abcdef", "# a comment\n0123456789abcdef", `""0123456789abcdef"`} {
+		f.Add(s)
+	}
+	f.Fuzz(func(t *testing.T, s string) {
+		if len(s) < minSecret || strings.TrimSpace(s) != s || strings.ContainsAny(s, "\x00\r") {
+			t.Skip("no secret, or none that can be handed on")
+		}
+		if got := secretIn([]byte(SecretText(Secret(s)) + "\n")); got != s {
+			t.Errorf("%q becomes %q", s, got)
+		}
+	})
 }
