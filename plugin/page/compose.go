@@ -2,12 +2,19 @@ package page
 
 import (
 	"cmp"
+	"context"
 	"math"
+	"net/netip"
 	"slices"
 	"strings"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/ledger"
 	"github.com/isthmus-net/isthmus/ipam/lease"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
@@ -170,4 +177,161 @@ func eventsOf(views map[cluster.HostID]View, hosts []Host, at map[cluster.HostID
 		return known && now-before < 60
 	})
 	return newest(all)
+}
+
+// Answer is what the page shows; web/answer.d.ts has it for the page's code. Hosts and networks are meant by their positions.
+// There is no clock in it: it stays the same while nothing happens.
+type Answer struct {
+	Host      string         `json:"host"` // that answers
+	Version   string         `json:"version"`
+	Cluster   cluster.ID     `json:"cluster"`
+	Encrypted bool           `json:"encrypted"`
+	Voters    ledger.Quorum  `json:"voters"`
+	Told      int            `json:"told"`             // hosts that told what they see
+	Asking    bool           `json:"asking,omitempty"` // more are about to
+	Problems  []Problem      `json:"problems"`
+	Hidden    int            `json:"hidden,omitempty"` // problems above problemsMost
+	Hosts     []Host         `json:"hosts"`            // by address
+	Ways      []string       `json:"ways"`             // see waysOf
+	Networks  []Network      `json:"networks"`
+	Endpoints []Endpoint     `json:"endpoints"` // the first of those that were asked for
+	Found     int            `json:"found"`     // how many these are
+	Events    []report.Event `json:"events"`    // the newest one first
+}
+
+// Problem is one that some hosts have.
+type Problem struct {
+	Cause   string `json:"cause"`
+	Remedy  string `json:"remedy,omitempty"` // commands are in backquotes
+	On      []int  `json:"on"`               // hosts that have it
+	About   []int  `json:"about,omitempty"`  // other hosts that it names
+	Network *int   `json:"network,omitempty"`
+}
+
+// Host is a member of the cluster.
+type Host struct {
+	ID         cluster.HostID      `json:"id"`
+	Name       string              `json:"name"`
+	Address    netip.Addr          `json:"address"`
+	State      cluster.MemberState `json:"state"`
+	Since      time.Time           `json:"since"`
+	MTU        int                 `json:"mtu"`
+	Version    string              `json:"version"`
+	Containers int                 `json:"containers"`
+	First      []string            `json:"first,omitempty"` // names of a few of them
+}
+
+// Network is one network of the cluster, with the addresses of its smallest subnet.
+type Network struct {
+	Name    string `json:"name,omitempty"`
+	Subnets string `json:"subnets"`
+	Mode    string `json:"mode"`
+	MTU     int    `json:"mtu,omitempty"` // where this host has the network
+	Hosts   int    `json:"hosts"`
+	Size    int    `json:"size"`   // addresses that containers can have
+	Leased  int    `json:"leased"` // of these, that hosts hold
+	Used    int    `json:"used"`
+}
+
+// Endpoint is a container in a network.
+type Endpoint struct {
+	Name     string        `json:"name,omitempty"`
+	Names    cluster.Names `json:"names,omitempty"` // by which others find it
+	Address  netip.Addr    `json:"address,omitzero"`
+	Address6 netip.Addr    `json:"address6,omitzero"`
+	Host     int           `json:"host"`
+	Network  int           `json:"network"`
+	Waiting  bool          `json:"waiting,omitempty"` // its health check has not passed
+}
+
+const (
+	askAtOnce = 8
+	askBound  = 3 * time.Second // of one host
+	// askEvery is how old the views of others may be. In a large cluster they may be older, so that ten hosts are asked a second.
+	askEvery = 10 * time.Second
+	askPause = time.Second / 10
+	// keepViews is when a host that tells nothing is asked again, such as one of an earlier release, and how long a view
+	// counts at least.
+	keepViews = time.Minute
+)
+
+// others has what other hosts told of themselves. Only requests for the page make it ask them: while nobody looks, it does
+// nothing.
+type others struct {
+	ask func(context.Context, cluster.Member) (View, error)
+
+	mu     sync.Mutex
+	told   map[cluster.HostID]told
+	asking bool
+}
+
+type told struct {
+	view View
+	got  time.Time // when the view came; zero: none ever did
+	next time.Time // when to ask again
+}
+
+// views returns the newest ones, and has hosts asked whose turn it is. more says that others are about to answer for the
+// first time.
+func (o *others) views(members []cluster.Member, now time.Time) (views map[cluster.HostID]View, more bool) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	every := max(askEvery, time.Duration(len(members))*askPause)
+	views, told := map[cluster.HostID]View{}, map[cluster.HostID]told{} // without the hosts that left
+	var due []cluster.Member
+	for _, m := range members {
+		have, known := o.told[m.ID]
+		if known {
+			told[m.ID] = have
+		}
+		if now.Sub(have.got) < max(keepViews, 2*every) {
+			views[m.ID] = have.view
+		}
+		if !now.Before(have.next) {
+			due = append(due, m)
+			more = more || !known
+		}
+	}
+	o.told = told
+	if len(due) > 0 && !o.asking {
+		o.asking = true
+		go o.round(due, every)
+	}
+	return views, more
+}
+
+// round asks some hosts once.
+func (o *others) round(hosts []cluster.Member, every time.Duration) {
+	var group errgroup.Group
+	group.SetLimit(askAtOnce)
+	for _, m := range hosts {
+		group.Go(func() error {
+			ctx, cancel := context.WithTimeout(context.Background(), askBound)
+			defer cancel()
+			view, err := o.ask(ctx, m)
+			o.mu.Lock()
+			defer o.mu.Unlock()
+			now, have := time.Now(), o.told[m.ID]
+			if have.next = now.Add(keepViews); err == nil {
+				view.Problems, view.Events = view.Problems[:min(len(view.Problems), problemsMost)], view.Events[:min(len(view.Events), eventsMost)]
+				have = told{view: view, got: now, next: now.Add(every)}
+			}
+			o.told[m.ID] = have
+			return nil
+		})
+	}
+	_ = group.Wait()
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	o.asking = false
+}
+
+// asked are the members that can answer.
+func asked(self cluster.HostID, members []cluster.Member) (out []cluster.Member) {
+	for _, m := range members {
+		if m.ID != self && m.State == cluster.Alive {
+			out = append(out, m)
+		}
+	}
+	return out
 }

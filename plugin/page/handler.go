@@ -4,14 +4,25 @@ import (
 	"bytes"
 	"cmp"
 	"compress/gzip"
+	"context"
 	"crypto/sha256"
+	"embed"
+	"encoding/base64"
 	"encoding/json"
 	"fmt"
+	"io/fs"
 	"net"
 	"net/http"
 	"net/netip"
+	"regexp"
+	"slices"
 	"strings"
+	"sync"
 	"time"
+
+	"github.com/isthmus-net/isthmus/driver"
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
 // Fresh is how old an answer may be, which bounds what the page costs, however many people look at it.
@@ -96,4 +107,137 @@ func local(next http.Handler) http.Handler {
 		}
 		next.ServeHTTP(w, r)
 	})
+}
+
+// Source is the host that serves the page.
+type Source interface {
+	Snapshot() Snapshot
+	// Ask returns the View of another host.
+	Ask(ctx context.Context, host cluster.Member) (View, error)
+}
+
+// Snapshot is what a host knows at one moment.
+type Snapshot struct {
+	Status   report.Status
+	Registry *cluster.Registry
+	Records  []cluster.Stream // of all hosts, this one included
+	Paths    []report.PeerPath
+	Events   []report.Event
+}
+
+// View is what only the host itself can tell.
+type View struct {
+	Ways     map[cluster.HostID]Way `json:"ways"` // to and from the hosts that it shares networks with
+	Problems []driver.Problem       `json:"problems"`
+	Events   []report.Event         `json:"events"`
+}
+
+// View is the part of the snapshot for the pages of other hosts.
+func (s Snapshot) View() View {
+	v := View{Ways: make(map[cluster.HostID]Way, len(s.Paths)), Problems: s.Status.Problems, Events: newest(s.Events)}
+	for _, p := range s.Paths {
+		v.Ways[p.Host] = wayOf(p)
+	}
+	return v
+}
+
+//go:embed web/*.html web/*.css web/*.js
+var web embed.FS
+
+// document is the page in one piece, with a policy that lets a browser run and load nothing but what is in it.
+type document struct {
+	text   []byte
+	policy string
+}
+
+// part is a line of index.html that names another file. So the page also works as files, without this program.
+var part = regexp.MustCompile(`<link rel="stylesheet" href="([a-z]+\.css)">|<script src="([a-z]+\.js)"></script>`)
+
+// inline puts the other files into index.html.
+func inline(files fs.FS) document {
+	read := func(name string) string {
+		b, err := fs.ReadFile(files, "web/"+name)
+		if err != nil {
+			panic("page: " + err.Error()) // the program was built without it
+		}
+		return string(b)
+	}
+	var scripts, styles []string
+	allow := func(list *[]string, text string) {
+		sum := sha256.Sum256([]byte(text))
+		*list = append(*list, "'sha256-"+base64.StdEncoding.EncodeToString(sum[:])+"'")
+	}
+	text := part.ReplaceAllStringFunc(read("index.html"), func(line string) string {
+		found := part.FindStringSubmatch(line)
+		if found[1] != "" {
+			css := read(found[1])
+			allow(&styles, css)
+			return "<style>" + css + "</style>"
+		}
+		js := read(found[2])
+		allow(&scripts, js)
+		return "<script>" + js + "</script>"
+	})
+	return document{[]byte(text), strings.Join([]string{
+		"default-src 'none'", "script-src " + strings.Join(scripts, " "), "style-src " + strings.Join(styles, " "), "connect-src 'self'", "img-src data:",
+		"base-uri 'none'", "form-action 'none'", "frame-ancestors 'none'", "require-trusted-types-for 'script'", "trusted-types 'none'",
+	}, "; ")}
+}
+
+// Recent has a value that takes a while to make, for the many who ask at about the same time.
+type Recent[T any] struct {
+	mu    sync.Mutex
+	value T
+	made  time.Time
+}
+
+// Get returns the value, made anew if it is older than an age.
+func (r *Recent[T]) Get(age time.Duration, make func() T) T {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.made.IsZero() || time.Since(r.made) >= age {
+		r.value, r.made = make(), time.Now()
+	}
+	return r.value
+}
+
+// endpointsMost is how many containers an answer has. Who looks for another one searches for it.
+const endpointsMost = 100
+
+// search leaves in the answer the first endpoints of a host, or of all, that have all the words; those that are called exactly
+// so come first.
+func search(a Answer, text, host string) Answer {
+	words := strings.Fields(strings.ToLower(text))
+	var found, exact []Endpoint
+	for _, e := range a.Endpoints {
+		at, in := a.Hosts[e.Host], a.Networks[e.Network]
+		if host != "" && at.ID != cluster.HostID(host) {
+			continue
+		}
+		if len(words) > 0 {
+			own := []string{strings.ToLower(e.Name), "", ""}
+			if e.Address.IsValid() {
+				own[1] = e.Address.String()
+			}
+			if e.Address6.IsValid() {
+				own[2] = e.Address6.String()
+			}
+			line := strings.ToLower(strings.Join(own, "\n") + "\n" + string(e.Names) + "\n" + at.Name + "\n" + in.Name + "\n" + in.Subnets)
+			if slices.ContainsFunc(words, func(w string) bool { return !strings.Contains(line, w) }) {
+				continue
+			}
+			if slices.ContainsFunc(words, func(w string) bool { return slices.Contains(own, w) }) {
+				exact = append(exact, e)
+				continue
+			}
+		}
+		found = append(found, e)
+	}
+	found = append(exact, found...)
+	a.Found = len(found)
+	a.Endpoints = slices.Clip(found[:min(len(found), endpointsMost)])
+	if a.Endpoints == nil {
+		a.Endpoints = []Endpoint{}
+	}
+	return a
 }
