@@ -3,12 +3,18 @@
 package report
 
 import (
+	"cmp"
+	"fmt"
+	"maps"
 	"net/netip"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/bgp"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/lan/dhcp"
 	"github.com/isthmus-net/isthmus/internal/ledger"
 	"github.com/isthmus-net/isthmus/ipam"
 )
@@ -163,3 +169,258 @@ type Adopted struct {
 
 // MaxBackup bounds what restore reads.
 const MaxBackup = 256 << 20
+
+// String is the text with the network that it is about.
+func (e Event) String() string {
+	if e.Network == "" || strings.Contains(e.Text, e.Network) {
+		return e.Text
+	}
+	return "network " + e.Network + ": " + e.Text
+}
+
+// TraceRequest asks for the way of packets. From and To are as the user wrote them; without To, From is a published port.
+type TraceRequest struct {
+	From  string `json:"from"`
+	To    string `json:"to,omitempty"`
+	IPv6  bool   `json:"ipv6,omitempty"`
+	Probe bool   `json:"probe,omitempty"` // send echoes beyond the first router, too
+}
+
+// Trace is the way of packets between two ends, from the first to the last hop. What comes back passes the same hops.
+type Trace struct {
+	From   TraceEnd          `json:"from"`
+	To     TraceEnd          `json:"to"`
+	Hops   []driver.TraceHop `json:"hops"`
+	Echoes []TraceEcho       `json:"echoes"`
+	First  int               `json:"first"` // hop that is wrong, the first of them; -1: none is
+	Well   bool              `json:"well"`
+	Cause  string            `json:"cause,omitempty"` // why it is not, if no hop says so
+	Remedy string            `json:"remedy,omitempty"`
+}
+
+// TraceEnd is one end.
+type TraceEnd struct {
+	Name string `json:"name,omitempty"`
+	Addr string `json:"addr,omitempty"`
+	Host string `json:"host,omitempty"` // by name; empty: it is outside of the cluster
+}
+
+// TraceEcho is a packet that was sent, and answered or not.
+type TraceEcho struct {
+	From   string  `json:"from"`
+	To     string  `json:"to"`
+	Size   int     `json:"size"`   // of the IP packet, in bytes
+	Millis float64 `json:"millis"` // until the answer came; 0: none came
+}
+
+// PoolsText lists pools for people.
+func PoolsText(pools []cluster.PoolKey) string {
+	var out []string
+	for _, p := range pools {
+		out = append(out, strings.ReplaceAll(p.String(), " in space ", "@"))
+	}
+	return strings.Join(out, ",")
+}
+
+// DockerText lists ids as docker network ls does.
+func DockerText(ids []string) string {
+	var out []string
+	for _, id := range ids {
+		out = append(out, id[:min(12, len(id))])
+	}
+	return strings.Join(out, ",")
+}
+
+// TimeText returns "" for the zero time.
+func TimeText(t time.Time) string {
+	if t.IsZero() {
+		return ""
+	}
+	return t.UTC().Format("2006-01-02T15:04:05Z")
+}
+
+// List makes JSON say [] and not null.
+func List[T any](s []T) []T {
+	if s == nil {
+		return []T{}
+	}
+	return s
+}
+
+// Pools joins what the cluster agreed about with what this host uses.
+func Pools(r *cluster.Registry, here []ipam.PoolStatus, self cluster.HostID) []Pool {
+	own := map[cluster.PoolKey]ipam.PoolStatus{}
+	keys := []cluster.PoolKey{}
+	for _, p := range here {
+		own[p.Pool] = p
+		keys = append(keys, p.Pool)
+	}
+	for key := range r.Pools {
+		keys = append(keys, key)
+	}
+	out := []Pool{}
+	for _, key := range cluster.PoolSet(keys) {
+		pool, mine := r.Pools[key], own[key]
+		p := Pool{
+			Pool: key, Name: pool.Name, Gateway: pool.Gateway, Reserved: pool.Reserved,
+			Hosts: []string{}, Blocks: []Block{}, Used: List(mine.Used), Problem: mine.Problem,
+			Size: mine.Size, Shares: List(mine.Shares), Alarms: mine.Alarms, Conflicts: mine.Conflicts,
+		}
+		for _, h := range pool.Holders {
+			p.Hosts = append(p.Hosts, r.HostName(h))
+		}
+		for _, l := range r.LeasesOf(key, "") {
+			b := Block{Block: l.Block, Lease: l.ID, Holder: l.Holder, Host: r.HostName(l.Holder), Here: l.Holder == self}
+			if i := slices.IndexFunc(mine.Blocks, func(s ipam.BlockStatus) bool { return s.Lease == l.ID }); i >= 0 {
+				b.Used, b.Free, b.Draining = mine.Blocks[i].Used, mine.Blocks[i].Free, mine.Blocks[i].Draining
+			}
+			p.Blocks = append(p.Blocks, b)
+		}
+		out = append(out, p)
+	}
+	return out
+}
+
+// Leases lists the leases by pool and address, with who uses them.
+func Leases(leases []dhcp.Status, used func(cluster.PoolKey) []ipam.Use) []Lease {
+	var out []Lease
+	for _, s := range leases {
+		r := Lease{
+			Pool: s.Key.Group, Addr: s.Key.Addr, Server: s.Lease.Server, Router: s.Lease.Router, MTU: s.Lease.MTU,
+			Expires: s.Lease.Expires, Lost: s.Lost, Problem: s.Problem,
+		}
+		var pool cluster.PoolKey
+		if pool.UnmarshalText([]byte(s.Key.Group)) == nil {
+			r.Pool = pool.String()
+			for _, u := range used(pool) {
+				if u.Addr == s.Key.Addr {
+					r.Name = u.Name
+				}
+			}
+		}
+		out = append(out, r)
+	}
+	return out
+}
+
+// together is how far apart gossip notices hosts that failed for one reason.
+const together = time.Minute
+
+// FailedHosts lists the members that do not answer. Those that failed at the same time, as a rack without power does, are one problem.
+func FailedHosts(members []cluster.Member) (out []driver.Problem) {
+	failed := slices.DeleteFunc(slices.Clone(members), func(m cluster.Member) bool { return m.State != cluster.Failed })
+	slices.SortFunc(failed, func(a, b cluster.Member) int { return a.Since.Compare(b.Since) })
+	for len(failed) > 0 {
+		var names []string
+		first := failed[0].Since
+		for last := first; len(failed) > 0 && failed[0].Since.Sub(last) <= together; failed = failed[1:] {
+			last = failed[0].Since
+			names = append(names, fmt.Sprintf("%s (%s)", failed[0].Info.Name, failed[0].Address))
+		}
+		p := driver.Problem{Cause: "host %s does not answer since %s", Remedy: "its containers' records are kept until it returns"}
+		if len(names) > 1 {
+			p = driver.Problem{Cause: "hosts %s do not answer since %s", Remedy: "their containers' records are kept until they return"}
+		}
+		p.Cause = fmt.Sprintf(p.Cause, cluster.Listed(names), first.Format(time.DateTime))
+		out = append(out, p)
+	}
+	return out
+}
+
+// ReplacedHosts lists the earlier identities of this host, which was installed again without its state. They keep their
+// leases until the user says that none of their containers runs.
+func ReplacedHosts(r *cluster.Registry, self cluster.HostID) []driver.Problem {
+	var out []driver.Problem
+	for _, h := range r.Hosts {
+		if h.Replaced != self || h.Tombstone {
+			continue
+		}
+		blocks := 0
+		for _, l := range r.Leases {
+			if l.Holder == h.ID {
+				blocks++
+			}
+		}
+		if blocks == 0 {
+			continue // it was reset in order
+		}
+		out = append(out, driver.Problem{
+			Cause:  fmt.Sprintf("this host was installed anew; its former self, %s, still holds %d address blocks", h.Name, blocks),
+			Remedy: "if none of its containers runs any more: `isthmus node rm " + h.Name + " --dead`",
+		})
+	}
+	slices.SortFunc(out, func(a, b driver.Problem) int { return cmp.Compare(a.Cause, b.Cause) })
+	return out
+}
+
+// Namesakes lists the names that more than one member has now. The cluster goes on with the former name of the one that
+// changed its own.
+func Namesakes(r *cluster.Registry, members []cluster.Member) []driver.Problem {
+	at, names := map[cluster.HostID]netip.AddrPort{}, map[string]bool{}
+	for _, m := range members {
+		if at[m.ID] = m.Address; m.Info.Name != r.Hosts[m.ID].Name { // no two are called so in the registry
+			names[m.Info.Name] = true
+		}
+	}
+	var out []driver.Problem
+	for _, name := range slices.Sorted(maps.Keys(names)) {
+		var hosts []string
+		for _, h := range r.HostsCalledNow(name, members) {
+			if !h.Tombstone {
+				hosts = append(hosts, fmt.Sprintf("%s (%s)", h.ID.Short(), cmp.Or(at[h.ID], h.Address).Addr()))
+			}
+		}
+		if len(hosts) > 1 {
+			out = append(out, driver.Problem{
+				Cause:  fmt.Sprintf("%d hosts are called %s: %s", len(hosts), name, strings.Join(hosts, ", ")),
+				Remedy: "set another NODE_NAME on all but one of them",
+			})
+		}
+	}
+	return out
+}
+
+// ConflictProblems lists addresses of a pool that something else on the LAN uses.
+func ConflictProblems(p ipam.PoolStatus) []driver.Problem {
+	var out []driver.Problem
+	for _, c := range p.Conflicts {
+		out = append(out, driver.Problem{
+			Cause:  fmt.Sprintf("address %s of pool %s is in use on the LAN by %s: no container of this host gets it", c.Addr, p.Pool, c.Holder),
+			Remedy: "keep the cluster off it with --ip-range or --aux-address, or free it there",
+		})
+	}
+	return out
+}
+
+// LeaseProblems lists DHCP leases that are lost or not renewed.
+func LeaseProblems(leases []Lease) []driver.Problem {
+	var out []driver.Problem
+	for _, l := range leases {
+		who := "container " + l.Name
+		switch l.Name {
+		case "":
+			who = "a container"
+		case ipam.HostName:
+			who = l.Name
+		}
+		p := driver.Problem{Cause: fmt.Sprintf("address %s of pool %s, which %s has from DHCP server %s, ", l.Addr, l.Pool, who, l.Server)}
+		switch {
+		case l.Lost:
+			p.Cause += "belongs to the server again: " + cmp.Or(l.Problem, "its time is over")
+			p.Remedy = "restart " + who + ", which gets another address then; isthmus goes on asking for this one"
+			if l.Name == ipam.HostName {
+				p.Remedy = "remove the network here and create it again; isthmus goes on asking for this one"
+			}
+		case l.Problem != "":
+			p.Cause += "is not renewed: " + l.Problem
+			p.Remedy = "look at the server; the address is good until " + TimeText(l.Expires)
+			if l.Expires.IsZero() {
+				p.Remedy = "look at the server"
+			}
+		default:
+			continue
+		}
+		out = append(out, p)
+	}
+	return out
+}
