@@ -3,14 +3,21 @@ package underlay
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"net"
 	"net/netip"
 	"os"
 	"path/filepath"
 	"slices"
+	"sync"
+	"time"
+
+	"github.com/sirupsen/logrus"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/plugin/config"
 	"github.com/isthmus-net/isthmus/plugin/disk"
 )
@@ -164,4 +171,179 @@ func Store(dir string, u kernel.UnderlayLink) error {
 		return fmt.Errorf("store the underlay: %w", err)
 	}
 	return nil
+}
+
+// unadvertised finds the underlay where the user names none. The default route says which address it is at first, and when
+// that is gone. In between it says nothing: a VPN or a phone takes it, and leads to no other host. See also Detour.
+func unadvertised(ctx context.Context, k kernel.Kernel, was kernel.UnderlayLink) (kernel.UnderlayLink, error) {
+	u, err := wayOut(ctx, k, was)
+	if was.Addr.IsValid() && !was.Addr.IsLoopback() && (err != nil || u.Addr != was.Addr) {
+		links, failed := k.Links(ctx)
+		if failed != nil {
+			return kernel.UnderlayLink{}, fmt.Errorf("find the underlay: %w", failed)
+		}
+		switch l, held := holder(links, was.Addr); {
+		case !held:
+		case l.Loopback, err == nil && l.Name == u.Name:
+			u.Addr = was.Addr
+		default:
+			u, err = kernel.UnderlayLink{Name: l.Name, MTU: l.MTU, Addr: was.Addr}, nil
+			if l.MAC != (cluster.MAC{}) {
+				u.MAC = l.MAC.String()
+			}
+		}
+	}
+	if err == nil && !u.Addr.IsValid() { // its link has a route left, and no address
+		u, err = k.LinkTowards(ctx, netip.Addr{})
+	}
+	switch {
+	case err != nil:
+		return kernel.UnderlayLink{}, fmt.Errorf("find the underlay by the default route: %w; set ADVERTISE where there is none", err)
+	case !u.Addr.IsValid():
+		return kernel.UnderlayLink{}, errors.New("find the underlay by the default route: there is none yet; set ADVERTISE where there never is")
+	case was.Addr.Is4() && u.Addr.Is6(): // the other hosts are not reached from there
+		return kernel.UnderlayLink{}, fmt.Errorf("find the underlay by the default route: the one of %s is gone; if this host is to change over to %s, set ADVERTISE", was.Addr, u.Addr)
+	}
+	return u, nil
+}
+
+// wayOut is the link of a default route: the one in use as long as it has one, else that of the best.
+func wayOut(ctx context.Context, k kernel.Kernel, was kernel.UnderlayLink) (kernel.UnderlayLink, error) {
+	best, err := k.LinkTowards(ctx, netip.Addr{})
+	if err != nil || was.Name == "" || best.Name == was.Name {
+		return best, err
+	}
+	if u, err := k.DefaultRouteBy(ctx, was.Name); err == nil && !(was.Addr.Is4() && u.Addr.Is6()) {
+		return u, nil
+	}
+	return best, nil
+}
+
+// holder finds the link that is up and has an address.
+func holder(links []kernel.Device, a netip.Addr) (kernel.Device, bool) {
+	for _, l := range links {
+		if l.Up && slices.ContainsFunc(l.Addrs, func(p netip.Prefix) bool { return p.Addr() == a }) {
+			return l, true
+		}
+	}
+	return kernel.Device{}, false
+}
+
+// Move is a change of the underlay, in words for people. As an error, it ends a node that has to begin anew with another
+// address.
+type Move struct {
+	From, To kernel.UnderlayLink
+	Why      string // of another address
+}
+
+// Found is the move to what Find returned.
+func Found(how config.Advertise, from, to kernel.UnderlayLink) Move {
+	if how != (config.Advertise{}) {
+		return Move{from, to, "it is what ADVERTISE=" + how.String() + " means now"}
+	}
+	if from.Relayed() {
+		return Move{from, to, "the default route changed"}
+	}
+	return Move{from, to, "the old one is gone, and the new one has a default route"}
+}
+
+// Routed is the move that a Router found.
+func Routed(from, to kernel.UnderlayLink) Move {
+	if to.Relayed() {
+		return Move{from, to, "others reach it by relays alone"}
+	}
+	return Move{from, to, "others reach it without relays"}
+}
+
+func (m Move) Error() string {
+	if own(m.From) == own(m.To) {
+		return fmt.Sprintf("the underlay link changed from %s with MTU %d to %s with MTU %d", m.From.Name, m.From.MTU, m.To.Name, m.To.MTU)
+	}
+	return fmt.Sprintf("this host's address changed from %s on %s to %s on %s: %s", own(m.From), m.From.Name, own(m.To), m.To.Name, m.Why)
+}
+
+// Shows reports whether the move changes anything that its words tell of.
+func (m Move) Shows() bool {
+	return own(m.From) != own(m.To) || m.From.Name != m.To.Name || m.From.MTU != m.To.MTU
+}
+
+func own(u kernel.UnderlayLink) string {
+	if u.Relayed() {
+		return fmt.Sprintf("%s (behind %s)", u.Inside, u.Router)
+	}
+	return u.Addr.String()
+}
+
+// Every is how often a Watch looks.
+const Every = 2 * time.Second
+
+// movedTwice: a route that flaps is no new address.
+const movedTwice = 2
+
+// Watch follows the address and the link that the tunnels use. A new address ends the node. While there is
+// no address at all, the last one stays in use.
+type Watch struct {
+	Kernel  kernel.Kernel
+	How     config.Advertise
+	State   string                                     // directory
+	Every   time.Duration                              // how often to look
+	Changed func(Move)                                 // another link or MTU
+	Found   func(context.Context, kernel.UnderlayLink) // the same address as before, after each look
+	Log     logrus.FieldLogger
+
+	mu  sync.Mutex
+	Now kernel.UnderlayLink // set before Run; see Current
+	err error               // of the newest look
+}
+
+func (w *Watch) Run(ctx context.Context) error {
+	moved := 0
+	for {
+		was := w.Current()
+		u, err := Find(ctx, w.Kernel, w.How, was)
+		w.mu.Lock()
+		w.err = err
+		w.mu.Unlock()
+		switch {
+		case err != nil:
+		case u.Addr != was.Addr:
+			if moved++; moved == movedTwice {
+				return errors.Join(Found(w.How, was, u), Store(w.State, u))
+			}
+		default:
+			moved = 0
+			if u != was {
+				w.set(u)
+			}
+			w.Found(ctx, u)
+		}
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-notify.Tick(w.Every):
+		}
+	}
+}
+
+func (w *Watch) set(u kernel.UnderlayLink) {
+	w.mu.Lock()
+	was := w.Now
+	w.Now = u
+	w.mu.Unlock()
+	w.Changed(Found(w.How, was, u))
+	if err := Store(w.State, u); err != nil {
+		w.Log.WithError(err).Warn("the underlay will be looked up at the next start")
+	}
+}
+
+func (w *Watch) Current() kernel.UnderlayLink {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.Now
+}
+
+func (w *Watch) Problem() error {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.err
 }

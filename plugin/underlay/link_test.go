@@ -10,8 +10,11 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/sirupsen/logrus/hooks/test"
+
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/kernel/kerneltest"
+	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/plugin/config"
 )
 
@@ -171,5 +174,86 @@ func TestBehindRouter(t *testing.T) {
 		if got := behindRouter(own, netip.MustParseAddr(c.address)); got != c.want {
 			t.Errorf("%q as %s: %t", c.own, c.address, got)
 		}
+	}
+}
+
+func TestDetour(t *testing.T) {
+	const old, other = "192.0.2.1", "198.51.100.1"
+	peer := netip.MustParseAddrPort("203.0.113.2:7950")
+	neighbour := netip.MustParseAddrPort("192.0.2.3:7950")
+	failed, alive := []cluster.Member{{ID: "b", Address: peer, State: cluster.Failed}}, []cluster.Member{{ID: "b", Address: peer, State: cluster.Alive}}
+	onlyOther := func(from string, _ int) bool { return from == other }
+	for name, c := range map[string]struct {
+		now     string
+		members []cluster.Member
+		answers func(from string, try int) bool
+		moves   bool
+	}{
+		"only the other address is answered": {old, failed, onlyOther, true},
+		"before it joined":                   {old, nil, onlyOther, true},
+		"IPv6 came first at boot":            {"2001:db8::1", alive, onlyOther, true},
+		"it is heard at a former address":    {old, alive, onlyOther, true},
+		"a neighbour answers":                {old, append(failed, cluster.Member{ID: "c", Address: neighbour}), onlyOther, false},
+		"both are answered":                  {old, failed, func(string, int) bool { return true }, false},
+		"the others are down":                {old, failed, func(string, int) bool { return false }, false},
+		"the other host just goes":           {old, failed, func(_ string, try int) bool { return try == 2 }, false},
+		"the other host just comes":          {old, failed, func(_ string, try int) bool { return try > 1 }, false},
+	} {
+		tries, moved := 0, false
+		d := Detour{
+			Kernel: addressed{addrs: []string{other}}, Self: "a",
+			Now:     func() kernel.UnderlayLink { return kernel.UnderlayLink{Addr: netip.MustParseAddr(c.now)} },
+			Members: func() []cluster.Member { return c.members },
+			Entries: func(context.Context) []netip.AddrPort { return []netip.AddrPort{peer} },
+			Reaches: func(_ context.Context, from netip.Addr, to netip.AddrPort) bool {
+				if to == neighbour {
+					return true
+				}
+				tries++
+				return c.answers(from.String(), tries)
+			},
+			Moved: func(m Move) { moved = m.To.Addr.String() == other },
+		}
+		if d.look(t.Context()); moved != c.moves {
+			t.Errorf("%s: moved: %t", name, moved)
+		}
+	}
+}
+
+// TestRivalWatch: two answers in turn are a problem, and two without one its end.
+func TestRivalWatch(t *testing.T) {
+	log, _ := test.NewNullLogger()
+	u := kernel.UnderlayLink{Name: "eth0", MAC: "02:00:00:00:00:01", Addr: netip.MustParseAddr("192.0.2.1")}
+	other, none := cluster.MAC{2, 0, 0, 0, 0, 9}, cluster.MAC{}
+	var answer cluster.MAC
+	var failed error
+	w := Rival{Now: func() kernel.UnderlayLink { return u }, Log: log, Ask: func(context.Context, kernel.UnderlayLink) (cluster.MAC, error) { return answer, failed }}
+	for i, step := range []struct {
+		answer  cluster.MAC
+		failed  error
+		again   bool
+		problem bool
+	}{
+		{none, nil, false, false},
+		{other, nil, true, false},
+		{other, nil, false, true},
+		{none, errors.New("no socket"), false, true},
+		{none, nil, true, true},
+		{none, nil, false, false},
+	} {
+		answer, failed = step.answer, step.failed
+		if again := w.look(t.Context()); again != step.again || (len(w.Problems()) > 0) != step.problem {
+			t.Errorf("step %d: %v, %v", i, again, w.Problems())
+		}
+		for _, p := range w.Problems() {
+			if !strings.Contains(p.Cause, other.String()) || !strings.Contains(p.Cause, "192.0.2.1") {
+				t.Error(p)
+			}
+		}
+	}
+	u.Addr = netip.MustParseAddr("2001:db8::1")
+	answer = other
+	if w.look(t.Context()) {
+		t.Error("asked by ARP for an address of IPv6")
 	}
 }
