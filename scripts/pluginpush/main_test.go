@@ -9,7 +9,9 @@ import (
 	"io"
 	"maps"
 	"net/http"
+	"net/http/httptest"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -148,5 +150,136 @@ func unpacked(t *testing.T, packed []byte) map[string]string {
 			t.Fatal(err)
 		}
 		files[h.Name] = string(b)
+	}
+}
+
+// registry is as strict as Docker Hub: it wants a token, and takes a plugin only with one for plugins.
+type registry struct {
+	host    string
+	blobs   map[digest.Digest][]byte
+	tags    map[string][]byte
+	uploads int
+}
+
+func newRegistry(t *testing.T) *registry {
+	r := &registry{blobs: map[digest.Digest][]byte{}, tags: map[string][]byte{}}
+	s := httptest.NewServer(r)
+	t.Cleanup(s.Close)
+	r.host = s.Listener.Addr().String()
+	return r
+}
+
+func (r *registry) ServeHTTP(w http.ResponseWriter, q *http.Request) {
+	body, err := io.ReadAll(q.Body)
+	if err != nil {
+		w.WriteHeader(http.StatusBadRequest)
+		return
+	}
+	if q.URL.Path == "/token" {
+		if user, password, _ := q.BasicAuth(); user != "user" || password != "right" {
+			w.WriteHeader(http.StatusUnauthorized)
+			return
+		}
+		fmt.Fprintf(w, `{"token":%q}`, strings.Join(q.URL.Query()["scope"], " "))
+		return
+	}
+	name, what, found := strings.Cut(strings.TrimPrefix(q.URL.Path, "/v2/"), "/blobs/")
+	if !found {
+		name, what, _ = strings.Cut(name, "/manifests/")
+	}
+	switch scope := q.Header.Get("Authorization"); {
+	case scope == "":
+		w.Header().Set("WWW-Authenticate", fmt.Sprintf(`Bearer realm="http://%s/token",service="x",scope="repository:%s:pull,push"`, r.host, name))
+		w.WriteHeader(http.StatusUnauthorized)
+	case strings.HasPrefix(name, "closed/"), !strings.Contains(scope, "repository(plugin):"+name+":pull,push"):
+		w.WriteHeader(http.StatusForbidden)
+	case q.Method == http.MethodPost:
+		w.Header().Set("Location", "/v2/"+name+"/blobs/uploads/1")
+		w.WriteHeader(http.StatusAccepted)
+	case q.Method == http.MethodPut:
+		d := digest.FromBytes(body)
+		if found {
+			r.uploads++
+		} else if d.String() != what {
+			r.tags[what] = body
+		}
+		r.blobs[d] = body
+		w.Header().Set("Docker-Content-Digest", d.String())
+		w.WriteHeader(http.StatusCreated)
+	default:
+		b, ok := r.blobs[digest.Digest(what)]
+		if !ok {
+			w.WriteHeader(http.StatusNotFound)
+			return
+		}
+		w.Header().Set("Docker-Content-Digest", what)
+		w.Header().Set("Content-Length", fmt.Sprint(len(b)))
+		if !found {
+			w.Header().Set("Content-Type", manifestType)
+		}
+		w.Write(b)
+	}
+}
+
+// TestTags has scripts/push say what it would push, in a repository with some releases.
+func TestTags(t *testing.T) {
+	dir := t.TempDir()
+	sh := func(script string, env ...string) (string, error) {
+		cmd := exec.CommandContext(t.Context(), "sh", "-euc", script)
+		cmd.Dir = dir
+		cmd.Env = append(os.Environ(), "PATH="+dir+":"+os.Getenv("PATH"), "GIT_CONFIG_GLOBAL=/dev/null")
+		cmd.Env = append(cmd.Env, env...)
+		out, err := cmd.CombinedOutput()
+		return strings.TrimSpace(string(out)), err
+	}
+	here, err := filepath.Abs("..")
+	if err != nil {
+		t.Fatal(err)
+	}
+	// The program that would push says so instead. Nothing but the plugins is built, each just before it is pushed.
+	if out, err := sh(`
+		mkdir scripts && cp "$HERE/push" "$HERE/version" scripts
+		printf '#!/bin/sh\nshift 4; echo "$*"\n' >go
+		printf '#!/bin/sh\necho "$GOARCH" >>built\n' >scripts/build
+		printf '#!/bin/sh\n[ "$(wc -l <built)" = 1 ] || exit 1; mv built "$2"\n' >scripts/pluginarchive
+		printf '#!/bin/sh\necho "${MACHINE:-x86_64}"\n' >uname
+		chmod +x go uname scripts/build scripts/pluginarchive
+		git init -q
+		git -c user.name=x -c user.email=x commit -q --allow-empty -m x`, "HERE="+here); err != nil {
+		t.Fatalf("make the repository: %v: %s", err, out)
+	}
+	if got, err := sh("scripts/push registry.example/isthmus", "VERSION=0123456789ab"); err != nil || !strings.HasPrefix(got, "0.0.0-1.g0123456789ab latest\n") {
+		t.Errorf("before the first release: %v, pushed as %s", err, got)
+	}
+	if out, err := sh("for tag in v1.1.0 v1.1.1 v1.2.0 v1.10.0 v2.0.0-rc.1 other; do git tag $tag; done"); err != nil {
+		t.Fatalf("tag releases: %v: %s", err, out)
+	}
+	const said = "latest stays the newest release: install this as registry.example/isthmus:"
+	for _, c := range []struct{ version, want string }{
+		{"v1.10.0", "1.10.0 1.10 latest\n1.10.0-arm64 1.10-arm64 latest-arm64\n1.10.0-armv7 1.10-armv7 latest-armv7"},
+		{"v1.2.0", "1.2.0 1.2\n1.2.0-arm64 1.2-arm64\n1.2.0-armv7 1.2-armv7"},
+		{"v1.1.0", "1.1.0\n1.1.0-arm64\n1.1.0-armv7"},
+		{"v2.0.0-rc.1", said + "2.0.0-rc.1\n2.0.0-rc.1\n2.0.0-rc.1-arm64\n2.0.0-rc.1-armv7"},
+		{"v1.10.0-4-g0123456789ab", said + "1.10.0-4.g0123456789ab\n1.10.0-4.g0123456789ab\n1.10.0-4.g0123456789ab-arm64\n1.10.0-4.g0123456789ab-armv7"},
+	} {
+		if got, err := sh("scripts/push registry.example/isthmus", "VERSION="+c.version); err != nil || got != c.want {
+			t.Errorf("%s: %v, pushed as\n%s\nwant\n%s", c.version, err, got, c.want)
+		}
+	}
+	const arm = "1.1.0-arm64\n1.1.0\n1.1.0-armv7"
+	if got, err := sh("scripts/push registry.example/isthmus", "VERSION=v1.1.0", "MACHINE=aarch64"); err != nil || got != arm {
+		t.Errorf("on ARM: %v, pushed as\n%s\nwant\n%s", err, got, arm)
+	}
+	for ref, want := range map[string]string{
+		"":                       "REF is missing",
+		"registry.example/x:1":   "has a tag",
+		"registry.example:5/x:1": "has a tag",
+		"registry.example/x@y":   "has a tag",
+		"team/isthmus":           "does not begin with a registry",
+		"registry.example":       "does not begin with a registry",
+	} {
+		if got, err := sh(`scripts/push "$REF"`, "REF="+ref); err == nil || !strings.Contains(got, want) {
+			t.Errorf("REF %q: %v, %s; want %q", ref, err, got, want)
+		}
 	}
 }
