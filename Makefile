@@ -1,5 +1,5 @@
 # A menu: every target is one line that calls a script.
-.PHONY: help build plugin release push licenses install lint test test-all test-unit test-race test-kernel test-page test-e2e test-modes test-stock test-machine test-engines test-kernels test-release test-upgrade soak nightly bench demo demo-down lab clean
+.PHONY: help build plugin release push licenses install lint test test-all test-unit test-race test-kernel test-page test-e2e test-modes test-stock test-machine test-engines test-kernels test-release test-upgrade soak nightly bench bench-scale demo demo-down lab clean
 
 help: ## this list
 	@sed -n 's/^\([a-z0-9-]*\):.*## /\1\t/p' Makefile | expand -t 14
@@ -58,7 +58,7 @@ test-machine: ## all that is about kernels there; needs root
 test-kernels: ## the same on newer Debian kernels and engines
 	@scripts/test kernels
 
-test-engines: ## what depends on the engine, on engines 26, 28 and 29, fetched and built the first time
+test-engines: ## what depends on the engine, on engines 26, 28 and 29 and with Compose v5, fetched and built the first time
 	@scripts/test engines
 
 test-release: ## make release twice, and what it makes, also on emulated machines; needs root
@@ -75,6 +75,9 @@ nightly: ## the simulation and the log under faults, at length
 
 bench: ## against the plain host path and Docker's own drivers, on the same engines
 	@scripts/bench
+
+bench-scale: ## what a lease, a network and a change of leader cost one of 10, 100 and 1,000 hosts
+	@go run ./internal/scale
 
 demo: ## three hosts, the plugin from a registry, one network; stays up
 	@scripts/demo up

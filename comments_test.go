@@ -16,7 +16,7 @@ import (
 // theirs are names in comments that other projects have.
 var theirs = []string{
 	"BuildKit", "ConntrackDeleteFilters", "DefaultTimeoutStopSec", "EnvironmentFile", "EtherTypes", "LinkModify",
-	"ResolveName", "SetStopped", "assignAddressVersion", "exprsFromBytes", "failedRemote", "requestPoolHelper", "serveDNS",
+	"ResolveName", "SetStopped", "allocateNetwork", "assignAddressVersion", "exprsFromBytes", "failedRemote", "ipamAllocate", "requestPoolHelper", "serveDNS",
 }
 
 var (

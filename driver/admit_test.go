@@ -10,13 +10,12 @@ import (
 	"time"
 
 	"github.com/docker/go-plugins-helpers/network"
-	"github.com/sirupsen/logrus"
-	logtest "github.com/sirupsen/logrus/hooks/test"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 func registered(n byte, session uint64, tombstone bool) cluster.Host {
@@ -74,35 +73,17 @@ func TestForgottenHost(t *testing.T) {
 func TestDuplicateIsLoud(t *testing.T) {
 	h := startHost(t)
 	h.ok(h.create("app", []string{"other|10.1.0.0/16"}, "ipam=foreign"))
-	hook := logtest.NewLocal(h.log.(*logrus.Logger))
 	h.run("0123456789abcdef0123456789abcdef", "app", "10.1.0.2/16")
 	h.heard.say("host2", remote(1, "fedcba9876543210fedcba9876543210", "10.1.0.2", "02:00:00:00:02:02"))
-	const want = "network 10.1.0.0/16: 10.1.0.2 is held twice: by host1 with endpoint 0123456789ab and by host2 with endpoint fedcba987654: remove one of the two"
-	is := func() bool {
-		for _, p := range h.Status().Problems {
-			if p.String() == want {
-				return true
-			}
-		}
-		return false
-	}
+	const want = "network 10.1.0.0/16: others reach only one of 0123456789ab on host1 and fedcba987654 on host2: both have the address 10.1.0.2: " +
+		"run `docker restart fedcba987654` on host2: it gets another one"
+	is := h.problem(problem.ContainerTwice, want)
 	h.await("it is a problem", is)
 	for range 5 {
 		h.ok(h.loop.Sync(context.Background(), 0))
 	}
 	if n := h.networkProblems(); n != 1 {
 		t.Errorf("%d problems of the network", n)
-	}
-	said := func() (n int) {
-		for _, e := range hook.AllEntries() {
-			if e.Message == want && e.Level == logrus.WarnLevel {
-				n++
-			}
-		}
-		return n
-	}
-	if said() != 1 {
-		t.Errorf("said %d times", said())
 	}
 	h.lacks("neigh 10.1.0.2")
 	// The other host's plan, of the same two records.
@@ -116,14 +97,14 @@ func TestDuplicateIsLoud(t *testing.T) {
 	theirs := &intent.Intent{Networks: in.Networks, Endpoints: map[string]intent.Endpoint{"e": {
 		ID: "fedcba9876543210fedcba9876543210", Network: "app", MAC: cluster.MAC{2, 0, 0, 0, 2, 2}, IPv4: netip.MustParsePrefix("10.1.0.2/16"), Sandbox: "/s/e",
 	}}}
-	if p := plan.Make(theirs, v).Problems; len(p) != 1 || p[0].String() != want {
+	if p := plan.Make(theirs, v).Problems; len(p) != 1 || p[0].String() != want || p[0].On != problem.Here || !p[0].About("host1") {
 		t.Errorf("the other host says %v", p)
 	}
 	h.heard.say("host2")
 	h.await("it is none any more", func() bool { return !is() })
 	h.ok(h.loop.Sync(context.Background(), 0))
 	h.heard.say("host2", remote(1, "fedcba9876543210fedcba9876543210", "10.1.0.2", "02:00:00:00:02:02"))
-	h.await("it is said again", func() bool { return said() == 2 })
+	h.await("it is one again", is)
 }
 
 func (h *host) networkProblems() (n int) {
@@ -150,14 +131,7 @@ func TestUnleasedRecord(t *testing.T) {
 	lease.ID, lease.Holder = 70, "host3"
 	h.ledger.lease(70, lease)
 	h.awaitNot("02:00:00:00:02:03")
-	h.await("it is a problem", func() bool {
-		for _, p := range h.Status().Problems {
-			if strings.Contains(p.String(), "10.1.0.3 is used by host2 with endpoint 646200000000, but leased to host3: others do not send to it there") {
-				return true
-			}
-		}
-		return false
-	})
+	h.await("it is a problem", h.problem(problem.ContainerIgnored, "646200000000 on host2: its address 10.1.0.3 belongs to host3"))
 }
 
 // TestCutOff: the endpoint on it is cut off and nothing is told of it, who
@@ -194,7 +168,7 @@ func TestCutOff(t *testing.T) {
 				h.await("it is cut off", cut)
 				h.awaitHas("neigh 10.1.0.2 dev is-v4097 lladdr 02:00:00:00:02:02")
 				h.await("nothing is told of it", func() bool { return h.heard.told() == "net 1, 10.1.0.9" })
-				const want = "network 10.1.0.0/16 + fd01::/64: address 10.1.0.2 of container web.1 here (endpoint web) is cut off: this host has no lease of it any more: restart that container, so that it gets another address"
+				const want = "network 10.1.0.0/16 + fd01::/64: container web.1 reaches nobody: its address 10.1.0.2 belongs to no host by now: run `docker restart web.1`: it gets another one"
 				problems := h.Status().Problems
 				if len(problems) != 1 || problems[0].String() != want {
 					t.Errorf("problems %v", problems)
@@ -243,11 +217,7 @@ func TestCutOffOrphan(t *testing.T) {
 	down := func() bool { in, _ := h.kernel.Interface("/s/web", "eth0"); return in.Link.Down }
 	h.addresses.lose("10.1.0.0/16", "10.1.0.2", "")
 	h.await("it is cut off", down)
-	found := false
-	for _, p := range h.Status().Problems {
-		found = found || strings.Contains(p.Cause, "address 10.1.0.2 of container in sandbox /s/web here")
-	}
-	if !found {
+	if !h.problem(problem.ContainerCut, "container web ", "10.1.0.2")() {
 		t.Errorf("problems %v", h.Status().Problems)
 	}
 	h.stop()
@@ -263,11 +233,8 @@ func TestCutOffFails(t *testing.T) {
 	h.run("web", "app", "10.1.0.2/16")
 	h.kernel.Fail(-1, "disconnect ", errors.New("operation not permitted"))
 	h.addresses.lose("10.1.0.0/16", "10.1.0.2", "web.1")
-	h.await("it is a problem", func() bool {
-		return slices.ContainsFunc(h.Status().Problems, func(p plan.Problem) bool {
-			return p.Cause == "container of endpoint web cannot be cut off although another host may have its address: operation not permitted" && p.Remedy == "stop the container"
-		})
-	})
+	h.await("it is a problem", h.problem(problem.ContainerUncut, "operation not permitted", "`docker restart web`"))
+	h.check(!h.problem(problem.KernelRefuses)(), "it is told twice")
 	h.kernel.Heal()
 	h.await("it is cut off", func() bool { in, _ := h.kernel.Interface("/s/web", "eth0"); return in.Link.Down })
 	h.ok(h.Leave(context.Background(), &network.LeaveRequest{EndpointID: "web"}))
@@ -391,7 +358,7 @@ func TestHostCutOffInALAN(t *testing.T) {
 			h.lacks("addr ")
 			h.lacks("fib ")
 			h.check(h.heard.told() == "net 1, net 2", "told: "+h.heard.told())
-			h.await("it is a problem", h.problem("containers of this host are cut off from other hosts: this host was removed: run isthmus reset"))
+			h.await("it is a problem", h.problem(problem.HostCut, "this host was removed: run isthmus reset"))
 			h.stop()
 			h.start(hasty)
 			h.SetCutOff("this host was removed: run isthmus reset")

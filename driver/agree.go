@@ -1,6 +1,7 @@
 package driver
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -16,6 +17,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/notify"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // checkOthers compares a network with what the cluster agreed on, as far as this host knows, where others are in either.
@@ -41,8 +43,11 @@ func (r *registrar) expected(pools []cluster.PoolKey, asked cluster.Definition) 
 // it leaves no question. If no host has the network any more, its old definition only counts
 // where it is asked for again.
 func (r *registrar) agreeOn(ctx context.Context, n intent.Network, asked cluster.Definition) (cluster.Network, error) {
+	if n.Options.Everywhere {
+		r.awaitRemoval(ctx, n, asked)
+	}
 	agreed, known := r.ledger.Registry().NetworkOf(n.Pools)
-	others := slices.ContainsFunc(agreed.Holders, func(h cluster.HostID) bool { return h != r.host })
+	others := r.heldByOthers(agreed)
 	switch {
 	case !known:
 	case others || r.store.Intent().HasNetwork(agreed.Pools):
@@ -63,8 +68,55 @@ func (r *registrar) agreeOn(ctx context.Context, n intent.Network, asked cluster
 	agreed, err := r.attach(ctx, n, asked)
 	if why, refused := errors.AsType[*cluster.Refusal](err); refused && why.Code == cluster.Overlap {
 		return r.replace(ctx, n, asked, why)
+	} else if refused && why.Code == cluster.Contradiction {
+		err = cmp.Or(r.contradiction(n, asked, why.Holders), err)
 	}
 	return agreed, err
+}
+
+func (r *registrar) heldByOthers(n cluster.Network) bool {
+	return slices.ContainsFunc(n.Holders, func(h cluster.HostID) bool { return h != r.host })
+}
+
+// removalTime is how long a network with other options or subnets waits until all hosts have removed the one before.
+const removalTime = 4 * time.Second
+
+// awaitRemoval waits for that. Compose creates a network that has changed right after it removed it.
+func (r *registrar) awaitRemoval(ctx context.Context, n intent.Network, asked cluster.Definition) {
+	ctx, cancel := context.WithTimeout(ctx, removalTime)
+	defer cancel()
+	for !r.store.Intent().HasNetwork(n.Pools) {
+		agreed, _ := r.ledger.Registry().NetworkOf(n.Pools)
+		if !r.heldByOthers(agreed) || !intent.Contradicts(asked, agreed.Def) || !notify.Wait(ctx, nil, removalTime/80) {
+			return
+		}
+	}
+}
+
+// contradiction says who has a network with other options, how to go on with these, and how to change them. It is nil if no
+// option differs.
+func (r *registrar) contradiction(n intent.Network, asked cluster.Definition, holders []cluster.HostID) error {
+	agreed, _ := r.ledger.Registry().NetworkOf(n.Pools)
+	var has, asks, remedies, hosts []string
+	for _, d := range agreed.Def.Differences(asked) {
+		has, asks, remedies = append(has, d.Option+"="+d.Has), append(asks, d.Option+"="+d.Asks), append(remedies, d.Remedy())
+	}
+	for _, h := range holders {
+		if h != r.host || r.store.Intent().HasNetwork(n.Pools) {
+			hosts = append(hosts, r.hostName(h))
+		}
+	}
+	if len(has) == 0 || len(hosts) == 0 {
+		return nil
+	}
+	const most = 5
+	if slices.Sort(hosts); len(hosts) > most {
+		hosts = append(hosts[:most], fmt.Sprintf("%d more", len(hosts)-most))
+	}
+	// Compose has disconnected its containers by now, and would start them without the network.
+	return fmt.Errorf("network %s has %s on %s, and this one asks for %s: to join it as it is, %s; to change it, remove it there first. "+
+		"With Compose, run `docker compose up -d --force-recreate` here afterwards",
+		intent.PoolText(n.Pools), strings.Join(has, " "), strings.Join(hosts, ", "), strings.Join(asks, " "), strings.Join(remedies, ", "))
 }
 
 // replace has a network take the place of others that have some of its subnets, and that no host has any more: the cluster
@@ -74,7 +126,7 @@ func (r *registrar) replace(ctx context.Context, n intent.Network, asked cluster
 	var forget []string
 	for _, id := range slices.Sorted(maps.Keys(reg.Networks)) {
 		old := reg.Networks[id]
-		if !slices.ContainsFunc(old.Pools, func(p cluster.PoolKey) bool { return slices.Contains(n.Pools, p) }) {
+		if slices.Equal(old.Pools, n.Pools) || !slices.ContainsFunc(old.Pools, func(p cluster.PoolKey) bool { return slices.Contains(n.Pools, p) }) {
 			continue
 		}
 		others := slices.ContainsFunc(old.Holders, func(h cluster.HostID) bool { return h != r.host })
@@ -89,11 +141,12 @@ func (r *registrar) replace(ctx context.Context, n intent.Network, asked cluster
 		forget = append(forget, fmt.Sprintf("`isthmus networks forget %s`", old.Pools[0].Prefix))
 	}
 	err := r.redefine(ctx, n.Pools)
+	agreed, failed := r.attachSoon(ctx, n, asked)
+	if failed == nil {
+		return agreed, nil
+	}
 	if err == nil {
-		var agreed cluster.Network
-		if agreed, err = r.attach(ctx, n, asked); err == nil {
-			return agreed, nil
-		}
+		err = failed
 		why, _ = errors.AsType[*cluster.Refusal](err)
 	}
 	if why == nil || len(forget) == 0 {
@@ -107,6 +160,18 @@ func (r *registrar) replace(ctx context.Context, n intent.Network, asked cluster
 	}
 	return cluster.Network{}, fmt.Errorf("%w; nobody has that network any more, but addresses of it are kept for a day: to free them now, run %s on %s",
 		why, strings.Join(forget, " and "), strings.Join(who, ", "))
+}
+
+// attachSoon attaches a network once those that overlap it are gone. A host that creates it at the same time gives back no
+// addresses when it is asked, but by itself a moment later.
+func (r *registrar) attachSoon(ctx context.Context, n intent.Network, asked cluster.Definition) (cluster.Network, error) {
+	for begun := time.Now(); ; {
+		agreed, err := r.attach(ctx, n, asked)
+		why, refused := errors.AsType[*cluster.Refusal](err)
+		if !refused || why.Code != cluster.Overlap || time.Since(begun) > removalTime || !notify.Wait(ctx, nil, removalTime/16) {
+			return agreed, err
+		}
+	}
 }
 
 // registrar keeps the cluster's registry as intent requires: this host is entered as a holder
@@ -375,13 +440,13 @@ func (r *registrar) noteRefusal(network uint32, err error) {
 }
 
 // problems lists the networks of this host that the cluster refuses.
-func (r *registrar) problems(held []*plan.Segment) []plan.Problem {
+func (r *registrar) problems(held []*plan.Segment) []problem.Problem {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	var out []plan.Problem
+	var out []problem.Problem
 	for _, s := range held {
 		if cause, ok := r.refusals[s.Cluster]; ok {
-			out = append(out, plan.Problem{Network: intent.PoolText(s.Pools), Cause: cause, Remedy: "it works on this host meanwhile; see the ledger's status"})
+			out = append(out, problem.New(problem.NetworkUnagreed, problem.Facts{Network: intent.PoolText(s.Pools), Seen: cause}))
 		}
 	}
 	return out

@@ -156,7 +156,7 @@ func TestCreateNetworkRefusals(t *testing.T) {
 		{"underlay too small for IPv6", func(h *host) { h.ok(h.SetUnderlay(netip.Addr{}, 1280)) }, []string{"fd01::/64"}, nil, "create network: the underlay carries 1280 bytes, and IPv6 in this network needs 1330: raise its MTU, or use no IPv6 subnet"},
 		{"mtu of another host", func(h *host) { h.elsewhere(cluster.Definition{Mode: "vxlan", MTU: 8000}) }, []string{"10.1.0.0/16"}, nil, "create network: host2 created the network with mtu=8000 needs packets of 8050 bytes, but the underlay carries 1500: remove it on all hosts and create it with -o mtu=1450 or less"},
 		{"contradiction", func(h *host) { h.elsewhere(cluster.Definition{Mode: "vxlan", ARP: "flood"}) }, []string{"10.1.0.0/16"}, []string{"arp=suppress"}, "create network: attach network 10.1.0.0/16: network 10.1.0.0/16 is {Mode:vxlan VNI:4097 MTU:0 ARP:flood BUM:replicate Encrypt:off Underlay: Submode: Flag: VLAN: Fallback: Gateway:docker RouteTo:}"},
-		{"encrypted without a key", nil, []string{"10.1.0.0/16"}, []string{"encrypted="}, "create network: encrypt=wireguard: the cluster has no key, so anybody could join and read: give all hosts one (key.source=FILE)"},
+		{"encrypted without a key", nil, []string{"10.1.0.0/16"}, []string{"encrypted="}, "create network: encrypt=wireguard: the cluster has no key, so anybody could join and read: give all hosts one (KEY_FILE=/etc/isthmus.key)"},
 		{"no answer", func(h *host) { h.ledger.cut(true) }, []string{"10.1.0.0/16"}, nil, "create network: attach network 10.1.0.0/16: ask the cluster: host9 does not answer"},
 		{"no addresses", func(h *host) { h.addresses.fail(errors.New("pool is full")) }, []string{"10.1.0.0/16"}, nil, "create network: pool is full"},
 		{"device in the way", func(h *host) { h.kernel.Fail(-1, "add link is-v4097", errors.New("VNI is in use")) }, []string{"10.1.0.0/16"}, nil, "create network: add link is-v4097: VNI is in use\nadd link is-a4097: no such parent is-v4097"},
@@ -332,7 +332,7 @@ func TestCreateEndpointRefusals(t *testing.T) {
 		{"multicast MAC", &network.EndpointInterface{Address: "10.1.0.3/16", MacAddress: "01:00:5e:00:00:01"}, nil, "create endpoint: MAC address 01:00:5e:00:00:01 is not one of a single host: choose another --mac-address"},
 		{"bad MAC", &network.EndpointInterface{Address: "10.1.0.3/16", MacAddress: "x"}, nil, `create endpoint: parse MAC address "x": need six hexadecimal pairs`},
 		{"option", &network.EndpointInterface{Address: "10.1.0.3/16"}, map[string]any{"ingress": "1"}, "create endpoint: endpoint option ingress is unknown: isthmus has no endpoint options, but for Docker's own"},
-		{"name", &network.EndpointInterface{Address: "10.1.0.3/16"}, map[string]any{ifnameKey: "is-1"}, `create endpoint: interface name "is-1": need a letter and at most 11 letters, digits, dots, dashes or underscores, and a number`},
+		{"name", &network.EndpointInterface{Address: "10.1.0.3/16"}, map[string]any{ifnameKey: "is-1"}, `create endpoint: interface name "is-1": isthmus knows its own links by "is-" at the beginning: choose another one`},
 	} {
 		t.Run(c.name, func(t *testing.T) { h.refused(ask(c.i, c.options), c.err) })
 	}
@@ -439,16 +439,24 @@ func TestSwarmCalls(t *testing.T) {
 }
 
 func TestIfname(t *testing.T) {
-	for _, c := range []struct{ in, want, err string }{
-		{"vpn0", "vpn", ""},
-		{"eth", "eth", ""},
-		{"7", "", `interface name "7": need a letter and at most 11 letters, digits, dots, dashes or underscores, and a number`},
-		{"is-v1", "", `interface name "is-v1": need a letter and at most 11 letters, digits, dots, dashes or underscores, and a number`},
-		{"averyverylongname0", "", `interface name "averyverylongname0": need a letter and at most 11 letters, digits, dots, dashes or underscores, and a number`},
+	for _, c := range []struct{ in, whole, prefix, err string }{
+		{"lan5", "lan5", "lan", ""},
+		{"wan", "wan", "wan", ""},
+		{"7", "7", "", ""},
+		{"fifteen-letters", "fifteen-letters", "fifteen-lett", ""},
+		{"vpn1234567890123", "", "vpn", ""},
+		{"is-v1", "", "", "isthmus knows its own links"},
+		{"averyverylongname0", "", "", "need up to 15"},
+		{"", "", "", "need up to 15"},
+		{"..", "", "", "need up to 15"},
+		{"a b", "", "", "need up to 15"},
+		{"a/b", "", "", "need up to 15"},
+		{"eth0:1", "", "", "need up to 15"},
+		{"eth%d", "", "", "need up to 15"},
 	} {
-		got, err := ifname(c.in)
-		if got != c.want || errorText(err) != c.err {
-			t.Errorf("ifname(%q) = %q, %q; want %q, %q", c.in, got, errorText(err), c.want, c.err)
+		whole, prefix, err := ifname(c.in)
+		if whole != c.whole || prefix != c.prefix || (err == nil) != (c.err == "") || !strings.Contains(errorText(err), c.err) {
+			t.Errorf("ifname(%q) = %q, %q, %v; want %+v", c.in, whole, prefix, err, c)
 		}
 	}
 }

@@ -1,13 +1,14 @@
 // Package driver answers Docker's NetworkDriver calls. It stores what Docker asked for and
 // keeps the kernel, the records of this host and the cluster's registry as that requires.
 //
-//	calls            edit the intent on disk, and wait for a pass that includes the edit
-//	world.go         adds up what the parts know: World, from which a plan is made
-//	plan             pure: from intent and World to what this host should hold
-//	reconcile        applies plans, again and again
-//	monitor          asks other hosts how they are reached
-//	inventory.go     what was found on this host, in sandboxes too
-//	registrar.go     tells the cluster which networks this host has; agree.go has it agree on new ones
+//	network.go, endpoint.go, join.go   Docker's calls: they edit the intent on disk, and wait for a pass that includes the edit
+//	agree.go       has the cluster agree on networks, and tells it which ones this host has
+//	addresses.go   which addresses containers and the host may use, and who is cut off
+//	inventory.go   what was found on this host, in sandboxes too
+//	world.go       adds up what the parts know: World, from which a plan is made
+//	plan           pure: from intent and World to what this host should hold
+//	reconcile      applies plans, again and again
+//	monitor        asks other hosts how they are reached
 //
 // No call changes the kernel by itself, but for Join: it makes the one interface that Docker
 // will take. No call waits for another host where this one has what it takes.

@@ -18,6 +18,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/monitor"
+	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/driver/reconcile"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
@@ -53,6 +54,8 @@ type Heard interface {
 
 // Addresses is the part of address management that networks need.
 type Addresses interface {
+	// Requested is told at once that Docker has requested the pools of a new network.
+	Requested(pools []cluster.PoolKey)
 	// Prepare leases this host's first block of each pool.
 	Prepare(ctx context.Context, pools []cluster.PoolKey) error
 	// Redefine has the cluster drop what is kept of networks on these pools that no
@@ -98,8 +101,8 @@ type Wire interface {
 	Loses(ctx context.Context, to netip.AddrPort, size int) bool
 }
 
-// Config is what a Driver needs. All fields but Hosts, DHCP, Wire, Everywhere, Resolve,
-// Name, MTU and Passed are required.
+// Config is what a Driver needs. All fields but Hosts, DHCP, Wire, Everywhere, Containers, Named,
+// Resolve, Name, MTU and Passed are required.
 type Config struct {
 	DB         *bbolt.DB
 	Host       cluster.HostID
@@ -112,6 +115,9 @@ type Config struct {
 	DHCP       DHCP          // nil: no pool has its addresses from a LAN's server
 	Wire       Wire          // nil: no network is refused for its paths
 	Everywhere Everywhere    // nil: everywhere=on is refused
+	Containers Containers    // nil: nothing is known of them
+	// Named returns the name of the container in a sandbox, as the engine told it. It must not block. nil or empty: unknown.
+	Named func(sandbox string) string
 	// Resolve finds the addresses of machines by their names, or what of them can be found, with an error. nil: vteps= is
 	// refused.
 	Resolve   func(ctx context.Context, names []string) ([]netip.Addr, error)
@@ -125,7 +131,7 @@ type Config struct {
 	Secret    cluster.TunnelKey // of the cluster, for encrypted networks; zero: they are refused
 	Encrypt   bool              // new networks are encrypted where nobody says otherwise
 	Name      string            // by which users call the plugin, "isthmus:latest" if empty
-	// Passed is called whenever the kernel was compared with what it should hold: after each change, and every 10 s.
+	// Passed is called whenever the kernel was compared with what it should hold: after each change, and every 10 s or so.
 	Passed func([]Repair)
 	Log    logrus.FieldLogger
 }
@@ -187,12 +193,13 @@ func open(cfg Config, i intervals) (*Driver, error) {
 	if err != nil {
 		return nil, err
 	}
-	d := &Driver{cfg: cfg, log: cfg.Log, intervals: i, store: s, ports: ports{store: s}}
+	container := plan.World{Named: cfg.Named}.ContainerName
+	d := &Driver{cfg: cfg, log: cfg.Log, intervals: i, store: s, ports: ports{store: s, container: container}}
 	d.inventory = newInventory(cfg, s, i)
 	d.loop = reconcile.New(reconcile.Config{
 		Kernel: cfg.Kernel, Store: s, Gather: d.gather, Planned: d.planned, Publish: cfg.Heard.Publish,
 		Passed:  func(r []reconcile.Repair) { d.inventory.passed(); d.fast.passed(); cfg.Passed(r) },
-		LeaseOf: cfg.Addresses.LeaseOf, Log: cfg.Log, Intervals: i.Intervals,
+		LeaseOf: cfg.Addresses.LeaseOf, Container: container, Log: cfg.Log, Intervals: i.Intervals,
 	})
 	d.registrar = &registrar{
 		host: cfg.Host, ledger: cfg.Ledger, store: s, define: d.define, orphans: d.inventory.holdsNetwork,
@@ -273,6 +280,12 @@ var defaultIntervals = intervals{
 		Announce: []time.Duration{0, 1200 * time.Millisecond, 3 * time.Second},
 	},
 }
+
+// Names for those who ask the driver how it is.
+type (
+	PathStatus = plan.PathStatus
+	Repair     = reconcile.Repair
+)
 
 // store keeps Intent on disk and in memory. Readers share an immutable copy;
 // an edit is on disk before anybody sees it.
@@ -420,4 +433,11 @@ func firstError(errs ...error) error {
 		}
 	}
 	return nil
+}
+
+// RenewTunnelKey has this host make new keys for encrypted networks, and tell the others.
+func (d *Driver) RenewTunnelKey(ctx context.Context) error {
+	err := d.cfg.Kernel.RenewTunnelKey(ctx)
+	d.loop.Wake()
+	return err
 }

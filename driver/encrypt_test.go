@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -75,6 +76,23 @@ func TestEncryptAll(t *testing.T) {
 		if got != c.want {
 			t.Errorf("%v: %s, want %s", c.options, got, c.want)
 		}
+	}
+}
+
+// TestNoTunnelDevice: without the WireGuard device, encrypted networks are refused, and others are not.
+func TestNoTunnelDevice(t *testing.T) {
+	h := newHost(t, t.TempDir())
+	h.secret = cluster.TunnelKey{1}
+	h.start(hasty)
+	t.Cleanup(func() { h.stop() })
+	h.kernel.Fail(-1, "add link "+kernel.TunnelLink, errors.New("UDP port 8476 is held"))
+	for i, mode := range []string{"mode=vxlan", "mode=host-gw"} {
+		r := request("secret", []string{"10.1.0.0/16"}, mode, "encrypt=wireguard")
+		r.IPv4Data[0].Gateway = "10.1.0.1/16"
+		if err := h.CreateNetwork(t.Context(), r); !strings.Contains(errorText(err), "8476 is held") || h.Has("secret") {
+			t.Errorf("%s: %v", mode, err)
+		}
+		h.ok(h.create(mode, []string{fmt.Sprintf("10.%d.0.0/16", i+2)}))
 	}
 }
 

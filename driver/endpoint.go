@@ -14,6 +14,7 @@ import (
 	"github.com/docker/go-plugins-helpers/network"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
+	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
@@ -126,7 +127,7 @@ func parseEndpoint(r *network.CreateEndpointRequest) (e intent.Endpoint, given b
 	for _, key := range slices.Sorted(maps.Keys(r.Options)) {
 		switch {
 		case key == ifnameKey:
-			if e.Ifname, err = ifname(fmt.Sprint(r.Options[key])); err != nil {
+			if e.Name, e.Ifname, err = ifname(fmt.Sprint(r.Options[key])); err != nil {
 				return e, given, err
 			}
 		case !strings.HasPrefix(key, "com.docker."):
@@ -136,16 +137,26 @@ func parseEndpoint(r *network.CreateEndpointRequest) (e intent.Endpoint, given b
 	return e, given, nil
 }
 
-var ifnames = regexp.MustCompile(`^[A-Za-z][A-Za-z0-9._-]{0,11}$`)
+// ifnames are those that the kernel takes (dev_valid_name in net/core/dev.c), but for patterns with a %.
+var ifnames = regexp.MustCompile(`^[!-$&-.0-9;-~]+$`)
 
-// ifname takes the interface name that a user asked for, without the number at its end:
-// Docker appends one, counting from 0 for each beginning.
-func ifname(name string) (string, error) {
-	begin := strings.TrimRight(name, "0123456789")
-	if !ifnames.MatchString(begin) || strings.HasPrefix(begin, "is-") {
-		return "", fmt.Errorf("interface name %q: need a letter and at most 11 letters, digits, dots, dashes or underscores, and a number", name)
+// longestIfname is IFNAMSIZ without the zero at the end.
+const longestIfname = 15
+
+// ifname takes the interface name that a user asked for. Engines that take no whole name from a plugin append a number to a
+// prefix, counting from 0 for each. A name that is too long for the kernel counts by its prefix alone.
+func ifname(name string) (whole, prefix string, err error) {
+	const longestPrefix = longestIfname - 3
+	prefix = strings.TrimRight(name, "0123456789")
+	switch {
+	case !ifnames.MatchString(name) || name == "." || name == ".." || len(name) > longestIfname && (prefix == "" || len(prefix) > longestPrefix):
+		return "", "", fmt.Errorf("interface name %q: need up to %d letters, digits or signs other than '/', ':' and '%%'", name, longestIfname)
+	case strings.HasPrefix(name, kernel.Prefix):
+		return "", "", fmt.Errorf("interface name %q: isthmus knows its own links by %q at the beginning: choose another one", name, kernel.Prefix)
+	case len(name) > longestIfname:
+		return "", prefix, nil
 	}
-	return begin, nil
+	return name, prefix[:min(len(prefix), longestPrefix)], nil
 }
 
 // admit refuses an endpoint whose address or MAC does not fit into the network, or is in use.

@@ -232,9 +232,9 @@ func (f *fakeLedger) register(h cluster.Host) {
 // lease makes leases all there are, as of an index.
 func (f *fakeLedger) lease(index uint64, leases ...cluster.Lease) {
 	f.agree(func(reg *cluster.Registry) {
-		reg.Index, reg.Leases = index, map[uint64]cluster.Lease{}
+		reg.Index, reg.Leases = index, cluster.Leases{}
 		for _, l := range leases {
-			reg.Leases[l.ID] = l
+			reg.Leases = reg.Leases.With(l)
 		}
 	})
 }
@@ -324,6 +324,8 @@ func (f *fakeAddresses) Prepare(context.Context, []cluster.PoolKey) error {
 	defer f.mu.Unlock()
 	return f.err
 }
+
+func (f *fakeAddresses) Requested([]cluster.PoolKey) {}
 
 func (f *fakeAddresses) Redefine(context.Context, []cluster.PoolKey) error { return nil }
 

@@ -66,30 +66,21 @@ func (f *fastPath) plan(ctx context.Context, w plan.World, segments []*plan.Segm
 
 // spareCounted moves networks from own to plain that have a rule which has to see each packet, or may have one.
 func (f *fastPath) spareCounted(ctx context.Context, w plan.World, segments []*plan.Segment, uplinks []kernel.FastLink, own map[uint32][]kernel.FastLink, plain map[uint32]string) {
-	networks := map[kernel.Flows][]uint32{} // overlays share their tunnels
-	var flows []kernel.Flows
-	for _, s := range segments {
-		if own[s.Cluster] == nil {
-			continue
-		}
-		for _, flow := range w.FastFlows(s, uplinks) {
-			if networks[flow] == nil {
-				flows = append(flows, flow)
-			}
-			networks[flow] = append(networks[flow], s.Cluster)
-		}
+	fast := slices.DeleteFunc(slices.Clone(segments), func(s *plan.Segment) bool { return own[s.Cluster] == nil })
+	chains, err := f.kernel.Counted(ctx, w.FastFlows(uplinks, fast...))
+	if err == nil && len(chains) == 0 {
+		return
 	}
-	chains, err := f.kernel.Counted(ctx, flows)
-	for _, flow := range flows {
-		why := "a rule in chain " + chains[flow] + " has to see each packet"
-		if err != nil {
-			why = "a rule may have to see each packet: " + err.Error()
-		} else if chains[flow] == "" {
-			continue
-		}
-		for _, id := range networks[flow] {
-			delete(own, id)
-			plain[id] = cmp.Or(plain[id], why)
+	for _, s := range fast {
+		for _, flow := range w.FastFlows(uplinks, s) {
+			why := "a rule in chain " + chains[flow] + " has to see each packet"
+			if err != nil {
+				why = "a rule may have to see each packet: " + err.Error()
+			} else if chains[flow] == "" {
+				continue
+			}
+			delete(own, s.Cluster)
+			plain[s.Cluster] = cmp.Or(plain[s.Cluster], why)
 		}
 	}
 }

@@ -19,6 +19,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/driver/portmap"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // Status says what firewalld rejects as long as it does, with the commands that
@@ -28,7 +29,7 @@ func TestFirewalldIsAProblem(t *testing.T) {
 	h.app()
 	h.heard.say("host2", cluster.Record{Network: 1})
 	h.ok(h.create("rt", []string{"10.2.0.0/16"}, "mode=routed"))
-	forwards, arrives := h.problem("rejects what it forwards for containers"), h.problem("to UDP port 8475")
+	forwards, arrives := h.problem(problem.FirewalldForward), h.problem(problem.FirewalldDrops, "--add-port=8475/udp")
 	h.kernel.SetRejecting(func(c kernel.Packet) bool { return c.Out != "" })
 	h.await("it is said", func() bool { return forwards() && !arrives() })
 	h.kernel.SetRejecting(func(c kernel.Packet) bool { return c.Out == "" })
@@ -38,9 +39,9 @@ func TestFirewalldIsAProblem(t *testing.T) {
 
 	docs, err := os.ReadFile("../docs/routing.md")
 	h.ok(err)
-	for _, args := range firewalldRemedy {
-		if !strings.Contains(string(docs), "    firewall-cmd --permanent "+args+"\n") {
-			t.Errorf("docs/routing.md does not say: firewall-cmd --permanent %s", args)
+	for command := range strings.SplitSeq(problem.FirewalldForward.Kind().Run, "; ") {
+		if !strings.Contains(string(docs), "    "+command+"\n") {
+			t.Errorf("docs/routing.md does not say: %s", command)
 		}
 	}
 }
@@ -66,28 +67,25 @@ func TestChainIsAProblem(t *testing.T) {
 	w := h.worldWithLeases()
 	for _, c := range []struct {
 		chain  string
-		causes []string // how they begin
+		code   problem.Code
 		remedy []string
 	}{
-		{"inet filter forward", []string{"chain inet filter forward of nftables on this host drops packets of containers, such as from is-"}, []string{
+		{"inet filter forward", problem.ChainDrops, []string{
 			"run `nft insert rule inet filter forward iifname 'is-*' accept; nft insert rule inet filter forward oifname 'is-*' accept`, and put both rules first in the file that makes the chain",
 		}},
-		{"ip filter DOCKER-USER", []string{
-			"chain DOCKER-USER on this host drops what containers of other hosts in 10.2.0.0/16 send to those here",
-			"chain DOCKER-USER on this host drops what containers of other hosts in 10.3.0.0/16 send to those here",
-		}, []string{
+		{"ip filter DOCKER-USER", problem.RuleDrops, []string{
 			"run `iptables -I DOCKER-USER -s 10.2.0.0/16 -d 10.2.0.0/16 -j RETURN`, and put that rule before your others",
 			"run `iptables -I DOCKER-USER -s 10.3.0.0/16 -d 10.3.0.0/16 -j RETURN`, and put that rule before your others",
 		}},
 	} {
 		got := firewallProblems(t.Context(), closing{h.kernel, c.chain}, h.log, w, plan.Make(h.store.Intent(), w).Segments)
-		slices.SortFunc(got, func(a, b plan.Problem) int { return strings.Compare(a.Remedy, b.Remedy) })
-		if len(got) != len(c.causes) {
+		slices.SortFunc(got, func(a, b problem.Problem) int { return strings.Compare(a.Remedy, b.Remedy) })
+		if len(got) != len(c.remedy) {
 			t.Fatalf("%s: %v", c.chain, got)
 		}
 		for i, p := range got {
-			if !strings.HasPrefix(p.Cause, c.causes[i]) || p.Remedy != c.remedy[i] {
-				t.Errorf("%s: %+v, want %s: %s", c.chain, p, c.causes[i], c.remedy[i])
+			if p.Code != c.code || p.Remedy != c.remedy[i] {
+				t.Errorf("%s: %+v, want %s: %s", c.chain, p, c.code, c.remedy[i])
 			}
 		}
 	}
@@ -101,14 +99,58 @@ func TestSysctlIsAdvice(t *testing.T) {
 	r.IPv4Data[0].Gateway = "10.1.0.1/16"
 	h.ok(h.CreateNetwork(anyContext, r))
 	h.awaitHas("uplink dev eth0")
-	h.kernel.Fail(-1, "set uplink", errors.New("eth0 does not forward: run sysctl"))
+	h.kernel.Fail(-1, "set uplink", errors.Join(
+		problem.New(problem.ForwardOff, problem.Facts{Subject: "net.ipv4.ip_forward"}),
+		problem.New(problem.SourceStrict, problem.Facts{Link: "eth0", Words: problem.Words{"settings": "net.ipv4.conf.eth0.rp_filter=2"}})))
 	h.kernel.Put(kernel.Uplink{Dev: "eth0", Loose: true, Broken: true})
 	advised := func() bool {
-		return slices.ContainsFunc(h.Status().Problems, func(p plan.Problem) bool { return strings.Contains(p.Cause, "run sysctl") })
+		return h.problem(problem.ForwardOff, "`sysctl -w net.ipv4.ip_forward=1`")() && h.problem(problem.SourceStrict)() && !h.problem(problem.KernelRefuses)()
 	}
 	h.await("the sysctl is named", advised)
 	h.ok(h.loop.Sync(anyContext, 0))
 	h.check(h.Status().Error == "" && advised(), "the pass failed for it: "+h.Status().Error)
+}
+
+// TestDroppedPorts: the firewall is asked only while a path is cut, and what it drops explains that.
+func TestDroppedPorts(t *testing.T) {
+	h := startHost(t)
+	h.app()
+	h.elsewhere(cluster.Definition{Mode: "vxlan"}, "10.1.0.0/16", "fd01::/64")
+	h.heard.say("host2", cluster.Record{Network: 1})
+	h.kernel.SetRejecting(func(p kernel.Packet) bool { return p.Cut && p.In != "" && p.Port == 8475 })
+	if got := h.DroppedPorts(t.Context(), nil); len(got) > 0 {
+		t.Errorf("without a cut: %v", got)
+	}
+	cut := []problem.Problem{problem.New(problem.TunnelCut, problem.Facts{
+		Hosts: h.world().About("host2"), Seen: "no VXLAN packet arrives", Words: problem.Words{"pass": "UDP port 8475", "between": ""},
+	})}
+	got := h.DroppedPorts(t.Context(), cut)
+	if causes, _ := problem.Causes(problem.Explain(append(cut, got...))); len(causes) != 1 || causes[0].Code != problem.FirewalldDrops || causes[0].Port != "8475/udp" {
+		t.Errorf("causes %v", causes)
+	}
+}
+
+// TestLetPass: the remedy is for the program that made the chain, and opens the port for the hosts that are cut off alone.
+func TestLetPass(t *testing.T) {
+	a := netip.MustParseAddr
+	hosts := map[netip.Addr]problem.Host{a("192.0.2.2"): {Name: "host2"}, a("192.0.2.3"): {Name: "host3"}, a("fd00::2"): {Name: "host2"}}
+	from := func(chain, host string) kernel.Packet {
+		return kernel.Packet{In: "eth0", Src: a(host), Port: 8475, Chain: chain}
+	}
+	to := func(chain, host string) kernel.Packet {
+		return kernel.Packet{Out: "eth0", Dst: a(host), Port: 8475, Chain: chain}
+	}
+	for want, dropped := range map[string][]kernel.Packet{
+		"iptables -I INPUT -s 192.0.2.2,192.0.2.3 -p udp --dport 8475 -j ACCEPT":           {from("ip filter INPUT", "192.0.2.2"), from("ip filter INPUT", "192.0.2.3")},
+		"ip6tables -I OUTPUT -t raw -d fd00::2 -p udp --dport 8475 -j ACCEPT":              {to("ip6 raw OUTPUT", "fd00::2")},
+		"nft insert rule inet filter input ip saddr '{ 192.0.2.2 }' udp dport 8475 accept": {from("inet filter input", "192.0.2.2")},
+		"nft insert rule ip6 own 'a;b' ip6 daddr '{ fd00::2 }' udp dport 8475 accept":      {to("ip6 own a;b", "fd00::2")},
+	} {
+		got := droppedPorts(dropped, hosts, "eth0")
+		if len(got) != 1 || got[0].Code != problem.PortDropped || got[0].Run != want || len(got[0].Hosts) != len(dropped) {
+			t.Errorf("%+v, want %s", got, want)
+		}
+	}
 }
 
 // asks publishes ports of an endpoint as Docker does for -p 127.0.0.1:HOST:80.
@@ -166,14 +208,7 @@ func TestPublishedPortsOutliveTheProcess(t *testing.T) {
 	h.start(hasty)
 	h.ok(err)
 	h.awaitNot(p.String())
-	said := func() bool {
-		for _, problem := range h.Status().Problems {
-			if strings.Contains(problem.Cause, "lost its port "+p.Host.String()+"/tcp: ") && strings.Contains(problem.Cause, " is taken: by ") {
-				return true
-			}
-		}
-		return false
-	}
+	said := h.problem(problem.PortLost, fmt.Sprintf("lost its port %d/tcp: ", p.Host.Port()), " is taken: by ")
 	h.await("status names the port", said)
 	h.ok(taker.Close())
 	h.awaitHas(p.String())

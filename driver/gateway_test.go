@@ -17,6 +17,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // A container may be in two networks that are joined, unless one is internal: Docker lets
@@ -144,7 +145,7 @@ func TestStandInIsDeaf(t *testing.T) {
 	h.ok(h.CreateNetwork(anyContext, r))
 	h.await("host2 answers", func() bool { return door.answers.Load() > 1 })
 	h.kernel.SetUnanswered(netip.MustParseAddr("192.0.2.2"), true)
-	h.await("host0 stands in", h.problem("host0 stands in"))
+	h.await("host0 stands in", h.problem(problem.GatewayOff, "leave by host0"))
 	before := door.answers.Load()
 	h.await("host0 answers", func() bool { return door.answers.Load() > before+1 })
 	h.kernel.SetUnanswered(netip.MustParseAddr("192.0.2.0"), true)
@@ -257,7 +258,7 @@ func TestHostAccessIsProbed(t *testing.T) {
 		in.Networks["lan"] = n
 	})
 	h.start(hasty)
-	h.await("it is a problem", h.problem("this host has no address in it"))
+	h.await("it is a problem", h.problem(problem.OwnAddressMissing))
 	h.lan("mode=macvlan", "parent=eth1.50", "host_access=on") // Docker tries again
 	h.contains("addr 10.1.0.9/32")
 	h.check(len(h.Status().Problems) == 0, "it still is a problem")
@@ -276,7 +277,7 @@ func TestHostLosesItsAddress(t *testing.T) {
 	h.ok(h.loop.Sync(anyContext, 0))
 	h.lacks("fib 10.1.0.2/32")
 	h.contains("fib fd01::2/128")
-	h.await("it is a problem", h.problem("address 10.1.0.9 of the host itself is cut off: this host has no lease of it any more"))
+	h.await("it is a problem", h.problem(problem.OwnAddressLost, "10.1.0.9"))
 	h.addresses.lose("", "", "")
 	h.await("all is as before", func() bool { return h.kernel.String() == before && len(h.Status().Problems) == 0 })
 }
@@ -298,6 +299,63 @@ func TestHostReachesOneOfTwo(t *testing.T) {
 	h.ok(h.CreateNetwork(anyContext, in("b", "other")))
 	h.run("web", "a", "10.1.0.2/16")
 	h.run("db", "b", "10.1.0.2/16")
-	h.await("it is a problem", h.problem("another network of this host routes 10.1.0.2/32 elsewhere"))
+	h.await("it is a problem", h.problem(problem.RouteTwice, "10.1.0.2/32"))
 	h.contains("fib 10.1.0.2/32 dev " + plan.HostLink(pools("10.1.0.0/16")))
+}
+
+// starting is an engine with one container.
+type starting struct {
+	name     string
+	bridge   bool
+	networks []string
+	err      error
+}
+
+func (s *starting) Name(cluster.PoolKey, netip.Addr) string { return s.name }
+
+func (s *starting) Awaits(context.Context, string) (bool, []string, error) {
+	return s.bridge, s.networks, s.err
+}
+
+// TestNamedInterface: its name is in the answer, and docker_gwbridge stays away only where another gateway is to come.
+func TestNamedInterface(t *testing.T) {
+	h, engine := newHost(t, t.TempDir()), &starting{}
+	h.containers = engine
+	h.start(hasty)
+	t.Cleanup(func() { h.stop() })
+	h.app()
+	routed := request("routed", []string{"10.2.0.0/16"}, "mode=host-gw")
+	routed.IPv4Data[0].Gateway = "10.2.0.1/16"
+	h.ok(h.CreateNetwork(t.Context(), routed))
+	silent := errors.New("no answer")
+	for _, c := range []struct {
+		what, ifname string
+		engine       starting
+		without      bool
+	}{
+		{"alone", "eth1", starting{name: "web", networks: []string{"app"}}, false},
+		{"the engine starts, and nothing is known", "eth1", starting{name: "web", err: silent}, false},
+		{"no name was asked for", "", starting{name: "web", bridge: true}, false},
+		{"an engine before 29", "eth1", starting{bridge: true}, false},
+		{"beside a bridge", "eth1", starting{name: "web", bridge: true}, true},
+		{"the engine starts", "eth1", starting{name: "web", err: silent}, true},
+		{"the engine starts another container", "eth1", starting{name: "db", err: silent}, false},
+		{"beside host-gw", "lan5", starting{name: "web", networks: []string{"app", "routed"}}, true},
+		{"alone again", "eth1", starting{name: "web"}, false},
+		{"the engine starts after that", "eth1", starting{name: "web", err: silent}, false},
+	} {
+		*engine = c.engine
+		h.restart(hasty)
+		r := &network.CreateEndpointRequest{NetworkID: "app", EndpointID: "web", Interface: &network.EndpointInterface{Address: "10.1.0.2/16"}}
+		if c.ifname != "" {
+			r.Options = map[string]any{ifnameKey: c.ifname}
+		}
+		_, err := h.CreateEndpoint(t.Context(), r)
+		h.ok(err)
+		got, err := h.joins("web")
+		if h.ok(err); got.InterfaceName.DstName != c.ifname || got.DisableGatewayService != c.without {
+			t.Errorf("%s: answered %+v", c.what, got)
+		}
+		h.ok(h.DeleteEndpoint(t.Context(), &network.DeleteEndpointRequest{EndpointID: "web"}))
+	}
 }

@@ -23,6 +23,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/driver/reconcile"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // testT is what the tests and the property checks have in common.
@@ -45,6 +46,7 @@ type host struct {
 	dhcp       DHCP       // nil: none
 	routers    bool       // there are some that speak BGP
 	everywhere Everywhere // nil: none
+	containers Containers // nil: none
 	secret     cluster.TunnelKey
 	encrypt    bool // new networks
 	boot       string
@@ -93,7 +95,7 @@ func (h *host) start(p intervals) {
 	log.SetOutput(io.Discard)
 	d, err := open(Config{
 		DB: db, Host: "host1", Boot: h.boot, Kernel: h.door, Ledger: h.ledger, Heard: h.heard, Addresses: h.addresses, Hosts: h.hosts, DHCP: h.dhcp,
-		VTEP: netip.MustParseAddr("192.0.2.1"), MTU: 1500, BGP: h.routers, Everywhere: h.everywhere, Port: 8475, Secret: h.secret, Encrypt: h.encrypt, Log: log,
+		VTEP: netip.MustParseAddr("192.0.2.1"), MTU: 1500, BGP: h.routers, Everywhere: h.everywhere, Containers: h.containers, Port: 8475, Secret: h.secret, Encrypt: h.encrypt, Log: log,
 	}, p)
 	if err != nil {
 		h.t.Fatalf("open driver: %v", err)
@@ -231,7 +233,7 @@ func (h *host) endpoint(id, networkID, ip string) error {
 	return err
 }
 
-func (h *host) joins(id string) (*network.JoinResponse, error) {
+func (h *host) joins(id string) (*JoinResponse, error) {
 	return h.Join(context.Background(), &network.JoinRequest{EndpointID: id, SandboxKey: "/s/" + id})
 }
 
@@ -402,14 +404,14 @@ func TestSilentHost(t *testing.T) {
 	holds := cluster.Record{Network: 1, IPv4: host}
 	h.heard.say("host2", holds, remote(1, "db", "10.1.0.9", "02:00:00:00:02:09"))
 	h.ok(h.create("rt", []string{"10.1.0.0/16"}, "mode=routed"))
-	lost := h.problem("containers on host2 are not reached: an ICMP echo to its own address in the network is not answered by way of 192.0.2.2")
+	lost := h.problem(problem.Unreached, "on host2: an ICMP echo to its own address in the network is not answered by way of 192.0.2.2")
 	h.await("nobody there answers", lost)
 	h.kernel.SetUnanswered(container, false)
-	h.await("the container answers", func() bool { return !h.problem("are not reached")() })
+	h.await("the container answers", func() bool { return !h.problem(problem.Unreached)() })
 	h.kernel.SetUnanswered(container, true)
 	h.await("it does not any more", lost)
 	h.heard.say("host2", holds)
-	h.await("nobody is there", func() bool { return !h.problem("are not reached")() })
+	h.await("nobody is there", func() bool { return !h.problem(problem.Unreached)() })
 }
 
 // BenchmarkReport is what isthmus status and the page ask for, on one of 300 hosts with 10,000 containers in one network.

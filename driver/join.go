@@ -18,11 +18,19 @@ import (
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/driver/portmap"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// Join makes the interface that Docker will take. It answers when the other hosts have been
-// told of the endpoint.
-func (d *Driver) Join(ctx context.Context, r *network.JoinRequest) (*network.JoinResponse, error) {
+// JoinResponse adds to that of go-plugins-helpers the whole name of the interface, which engines from 29.8 on take (moby,
+// daemon/libnetwork/drivers/remote/api, InterfaceName). Earlier ones pass over it.
+type JoinResponse struct {
+	network.JoinResponse
+	InterfaceName struct{ SrcName, DstPrefix, DstName string }
+}
+
+// Join makes the interface that Docker will take. It answers when gossip has the endpoint,
+// which other hosts may not have heard yet.
+func (d *Driver) Join(ctx context.Context, r *network.JoinRequest) (*JoinResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTime)
 	defer cancel()
 	e, n, err := d.endpoint(r.EndpointID)
@@ -35,10 +43,9 @@ func (d *Driver) Join(ctx context.Context, r *network.JoinRequest) (*network.Joi
 	if err != nil {
 		return nil, fmt.Errorf("join: %w", err)
 	}
-	answer := &network.JoinResponse{
-		InterfaceName:         network.InterfaceName{SrcName: e.LinkName(), DstPrefix: cmp.Or(e.Ifname, "eth")},
-		DisableGatewayService: n.Options.Internal || n.Options.Gateway == "none",
-	}
+	answer := &JoinResponse{}
+	answer.InterfaceName.SrcName, answer.InterfaceName.DstPrefix, answer.InterfaceName.DstName = e.LinkName(), cmp.Or(e.Ifname, "eth"), e.Name
+	answer.DisableGatewayService = n.Options.Internal || n.Options.Gateway == "none" || d.getsGateway(ctx, e, n)
 	var routes []kernel.SandboxRoute
 	if n.Kind() != intent.LAN {
 		v := d.world()
@@ -205,6 +212,70 @@ func (d *Driver) Held() []Held {
 	return out
 }
 
+// The engine connects a container to its networks in random order (moby, daemon/container_operations.go, allocateNetwork). If
+// an overlay comes first, it adds docker_gwbridge under the first free name, until a network with a gateway follows. If the user
+// gave that name to this one, the start fails. So containers that name their interfaces do without docker_gwbridge where
+// the engine would take it away again.
+
+// Containers asks the engine about a container that it is starting.
+type Containers interface {
+	// Name returns that of the container which was given an address. Engines before 29 tell none.
+	Name(cluster.PoolKey, netip.Addr) string
+	// Awaits reports whether a container is to be in a bridge of Docker's with a gateway, and lists the ids of all its networks.
+	// One that runs awaits nothing.
+	Awaits(ctx context.Context, name string) (bridge bool, networks []string, err error)
+}
+
+const (
+	awaitsTime     = 2 * time.Second
+	mostRemembered = 256 // of Network.OwnGateway
+)
+
+// getsGateway reports whether the container of an endpoint with a name is about to get a gateway from another network. An
+// engine that is starting answers nobody, and starts containers all the same: then it is as at their last start.
+func (d *Driver) getsGateway(ctx context.Context, e intent.Endpoint, n intent.Network) bool {
+	if e.Name == "" || !n.ByDocker() || d.cfg.Containers == nil {
+		return false
+	}
+	pool, _ := n.PoolOf(e.IPs()[0])
+	name := d.cfg.Containers.Name(pool, e.IPs()[0])
+	if name == "" {
+		return false
+	}
+	ctx, cancel := context.WithTimeout(ctx, awaitsTime)
+	defer cancel()
+	gets, networks, err := d.cfg.Containers.Awaits(ctx, name)
+	if err != nil {
+		d.log.WithError(err).WithField("container", name).Debug("the engine does not tell the networks of a container")
+		return slices.Contains(n.OwnGateway, name)
+	}
+	for _, id := range networks {
+		other, ours := d.store.Intent().Networks[id]
+		gets = gets || ours && !other.Options.Internal && len(other.Gateways) > 0 && !other.L3()
+	}
+	if gets != slices.Contains(n.OwnGateway, name) {
+		d.rememberGateway(n.ID, name, gets)
+	}
+	return gets
+}
+
+func (d *Driver) rememberGateway(network, container string, gets bool) {
+	err := d.store.Edit(func(in *intent.Intent) error {
+		if n, ok := in.Networks[network]; ok {
+			names := slices.DeleteFunc(slices.Clone(n.OwnGateway), func(name string) bool { return name == container })
+			if gets {
+				names = append(names, container)
+			}
+			n.OwnGateway = names[max(0, len(names)-mostRemembered):]
+			in.Networks[network] = n
+		}
+		return nil
+	})
+	if err != nil {
+		d.log.WithError(err).WithField("container", container).Warn("remember that a container needs no docker_gwbridge")
+	}
+}
+
 // ProgramExternalConnectivity publishes the ports of an endpoint that became the way out of its
 // container. If the way out is Docker's own bridge, that publishes them. Engines from 29 on may ask
 // again without revoking first: then the new ports replace the old ones.
@@ -258,7 +329,8 @@ func (d *Driver) portsFor(ctx context.Context, e intent.Endpoint, wants []portma
 // ports are what the containers of this host have published.
 type ports struct {
 	portmap.Table
-	store *store
+	store     *store
+	container func(intent.Endpoint) string // names it for people
 	// mu makes binding a port and storing it one step. Otherwise keep could release a port that is
 	// bound and not stored yet.
 	mu sync.Mutex
@@ -303,7 +375,7 @@ func (d *Driver) RevokeExternalConnectivity(ctx context.Context, r *network.Revo
 
 // keep binds exactly the ports that are stored, also those of an earlier process, and gives up
 // those of containers that are gone. lost are the ports that another program has now.
-func (p *ports) keep() (lost map[kernel.PublishedPort]bool, problems []plan.Problem) {
+func (p *ports) keep() (lost map[kernel.PublishedPort]bool, problems []problem.Problem) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	in := p.store.Intent()
@@ -324,10 +396,10 @@ func (p *ports) keep() (lost map[kernel.PublishedPort]bool, problems []plan.Prob
 				continue
 			}
 			lost[g] = true
-			problems = append(problems, plan.Problem{
-				Network: intent.PoolText(in.Networks[e.Network].Pools), Cause: fmt.Sprintf("container of endpoint %s lost its port %s/%s: %v", intent.ShortID(id), g.Host, g.Proto, causes[g]),
-				Remedy: "free that port, or restart the container", Alarm: true,
-			})
+			problems = append(problems, problem.New(problem.PortLost, problem.Facts{
+				Network: intent.PoolText(in.Networks[e.Network].Pools), Container: p.container(e), Address: g.Host.Addr().String(),
+				Port: fmt.Sprintf("%d/%s", g.Host.Port(), g.Proto), Seen: causes[g].Error(), Words: problem.Words{"number": g.Host.Port()},
+			}))
 		}
 	}
 	return lost, problems

@@ -21,6 +21,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel/linux"
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // stage is a host, a machine of its LAN and a container, as network namespaces
@@ -187,7 +188,7 @@ func TestLANOnThisKernel(t *testing.T) {
 				s.until("the MTU follows", "ip -n %W link show eth0 | grep -q 'mtu "+mtu+" '")
 			}
 			s.sh("ip -n %H link del eth1")
-			s.await("it is a problem", s.problem("does not exist on this host"))
+			s.await("it is a problem", s.problem(problem.ParentMissing))
 			s.cable(vlan, routed)
 			reach()
 			s.await("all is well", func() bool { return len(s.Status().Problems) == 0 && s.Status().Error == "" })
@@ -224,7 +225,7 @@ func TestHostKeepsLAN(t *testing.T) {
 			s.sh("ip -n %H addr add 10.1.0.200/24 dev eth1; ip -n %H route add default via 10.1.0.1 dev eth1")
 			s.until("the host reaches its router", "ip -n %H route get 10.1.0.1 | grep -q 'dev eth1' && ip netns exec %H ping -c1 -W1 10.1.0.1")
 			s.refused(s.create("again", []string{"10.1.0.0/24"}, options), "create network: subnet 10.1.0.0/24 overlaps 10.1.0.0/24 of eth1, which this host would lose: choose another --subnet")
-			s.await("it is a problem", s.problem("as far as it overlaps 10.1.0.0/24 of eth1"))
+			s.await("it is a problem", s.problem(problem.SubnetNeeded, "10.1.0.0/24 of eth1"))
 			s.check(s.Status().Error == "", "the pass fails: "+s.Status().Error)
 		})
 	}
@@ -308,7 +309,7 @@ func TestSmallLinksOnThisKernel(t *testing.T) {
 	s.ok(s.create("six", []string{"10.2.0.0/16", "fd02::/64"}))
 	s.until("the containers elsewhere are known", "ip -n %H neigh show nud permanent | grep 10.1.0.9 && ip -n %H -6 neigh show nud permanent | grep fe80::ff:fe00:219")
 	s.ok(s.SetUnderlay(netip.Addr{}, 1280))
-	s.await("it is told", s.problem("its MTU of 1280 does not fit an underlay of 1280: have it carry 1330, which IPv6 needs"))
+	s.await("it is told", s.problem(problem.MTUIPv6, "needs 1330", "the smallest link carries 1280"))
 	s.ok(s.loop.Sync(anyContext, 0))
 	if st := s.Status(); st.Error != "" {
 		t.Error(st.Error)

@@ -14,6 +14,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 func link(name string) kernel.Key { return kernel.Link{Name: name}.Key() }
@@ -123,14 +124,7 @@ func TestMendTriesAgain(t *testing.T) {
 	h.await("the interface is back", func() bool { _, ok := h.kernel.Interface("/s/web", "eth0"); return ok })
 	h.kernel.Fail(-1, "restore", errors.New("no memory"))
 	h.kernel.Delete(link("is-v4097"))
-	h.await("it is a problem", func() bool {
-		for _, p := range h.Status().Problems {
-			if strings.Contains(p.String(), "interface eth0 of the container of endpoint web is gone and cannot be made again: no memory: restart the container") {
-				return true
-			}
-		}
-		return false
-	})
+	h.await("it is a problem", h.problem(problem.InterfaceLost, "eth0", "no memory", "`docker restart web`"))
 	h.kernel.Heal()
 	h.await("the interface is back", func() bool { _, ok := h.kernel.Interface("/s/web", "eth0"); return ok })
 	h.await("no problem is left", func() bool { return len(h.Status().Problems) == 0 })
@@ -255,7 +249,7 @@ func TestUnseenSandbox(t *testing.T) {
 				h.kernel.RemoveSandbox("/s/gone")
 			}
 			says := func() bool {
-				return slices.ContainsFunc(h.Status().Problems, func(p Problem) bool { return c.remedy != "" && strings.Contains(p.Remedy, c.remedy) })
+				return slices.ContainsFunc(h.Status().Problems, func(p problem.Problem) bool { return c.remedy != "" && strings.Contains(p.Remedy, c.remedy) })
 			}
 			if c.remedy != "" {
 				h.await("it is a problem", says)
@@ -386,8 +380,8 @@ func TestStaleRecordBeforeJoin(t *testing.T) {
 	_, err := h.joins("web")
 	h.ok(err)
 	h.lacks("neigh 10.1.0.2 ")
-	if p := fmt.Sprint(h.Status().Problems); !strings.Contains(p, "10.1.0.2 is held twice: by host1 with endpoint 776562000000 and by host2 with endpoint 6f6c64000000") {
-		t.Fatalf("problems: %s", p)
+	if !h.problem(problem.ContainerTwice, "10.1.0.2", "web on host1", "6f6c64000000 on host2")() {
+		t.Fatalf("problems: %s", h.Status().Problems)
 	}
 }
 
@@ -410,16 +404,20 @@ func TestUnderlayChanges(t *testing.T) {
 
 func TestPathMTU(t *testing.T) {
 	h := startHost(t)
+	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.0.2.1/24") }))
 	h.app()
 	h.elsewhere(cluster.Definition{Mode: "vxlan"}, "10.1.0.0/16", "fd01::/64")
 	h.heard.say("host2", cluster.Record{Network: 1})
 	h.PathMTU("host2", 1400)
-	want := "[network 10.1.0.0/16 + fd01::/64: path to host2 carries 1400 bytes, not 1500: the network makes do with mtu=1350; mend the path, or give the link of the host behind it an MTU of 1400]"
+	want := "[big packets to host2 get lost: the way there carries 1400 bytes, and links say 1500: run `ip link set eth0 mtu 1400` here, and at each boot; networks follow within seconds]"
 	if got := fmt.Sprint(h.Status().Problems); got != want {
 		t.Fatalf("problems %s, want %s", got, want)
 	}
 	h.awaitHas("fdb 00:00:00:00:00:00 dev is-v4097 dst 192.0.2.2")
 	h.awaitHas("mtu 1350")
+	h.ok(h.SetUnderlay(netip.Addr{}, 1400))
+	h.check(len(h.Status().Problems) == 0, "the remedy does not end it")
+	h.ok(h.SetUnderlay(netip.Addr{}, 1500))
 	h.PathMTU("host2", 0)
 	h.awaitHas("mtu 1450")
 	if got := h.Status().Problems; len(got) != 0 {
@@ -544,4 +542,38 @@ func TestRoutesOfRemovedNetworks(t *testing.T) {
 	h.ok(h.delete("rt"))
 	h.awaitNot("fib 10.1.0.8/29")
 	h.contains("fib 10.2.0.8/29 via 192.0.2.2")
+}
+
+// TestPathTooSmall: nobody is told to lower a link to where it loses IPv6.
+func TestPathTooSmall(t *testing.T) {
+	h := startHost(t)
+	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.0.2.1/24") }))
+	for _, subnet := range []string{"10.1.0.0/16", "10.2.0.0/16"} {
+		h.ok(h.create(subnet, []string{subnet}))
+		h.elsewhere(cluster.Definition{Mode: "vxlan"}, subnet)
+	}
+	h.heard.say("host2", cluster.Record{Network: 1})
+	h.PathMTU("host2", 1200)
+	if got := h.Status().Problems; len(got) != 1 || got[0].Code != problem.PathSmall || got[0].Run != "" || !got[0].About("host2") {
+		t.Errorf("problems %+v", got)
+	}
+}
+
+// TestKernelRefuses: that is one problem, however much fails, and names only the network that lacks something.
+func TestKernelRefuses(t *testing.T) {
+	h := startHost(t)
+	h.app()
+	h.ok(h.create("other", []string{"10.2.0.0/16"}))
+	h.kernel.Fail(-1, "add link is-v4097", errors.New("no memory"))
+	h.kernel.Delete(link("is-v4097"))
+	h.await("it is a problem", h.problem(problem.KernelRefuses, "is-v4097", "no memory"))
+	if got := h.Pulse().Problems; len(got) != 1 || got[0].Code != problem.KernelRefuses {
+		t.Errorf("problems %v", got)
+	}
+	h.ok(h.loop.Sync(anyContext, 2))
+	if failed, ok := errors.AsType[*kernel.ObjectError](h.loop.Sync(anyContext, 1)); !ok || !failed.Explains(link("is-v4097")) {
+		t.Errorf("the network is told %v", failed)
+	}
+	h.kernel.Heal()
+	h.await("no problem is left", func() bool { return len(h.Status().Problems) == 0 })
 }

@@ -26,6 +26,7 @@ func (d *Driver) CreateNetwork(ctx context.Context, r *network.CreateNetworkRequ
 	ctx, cancel := context.WithTimeout(ctx, callTime)
 	defer cancel()
 	n, err := d.parseNetwork(r)
+	d.cfg.Addresses.Requested(n.Pools)
 	if err == nil {
 		n.Options.Attach, err = plan.Attach(n.Options, d.makes(ctx))
 	}

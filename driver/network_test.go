@@ -21,6 +21,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // TestSubnetOfHost: where the host would have routes for a network, the network's subnets are not
@@ -112,8 +113,7 @@ func TestHiddenLAN(t *testing.T) {
 	h.start(hasty)
 	t.Cleanup(func() { h.stop() })
 	h.elsewhere(cluster.Definition{Mode: "vxlan"}, "192.0.2.0/24")
-	said := h.problem("network 192.0.2.0/24: its containers do not reach 192.0.2.0/24 of eth0, since the network has the same addresses: " +
-		"remove the network and create it with another --subnet, or with -o overlap=on if they need not")
+	said := h.problem(problem.SubnetHidden, "network 192.0.2.0/24: its containers do not reach 192.0.2.0/24 of eth0")
 	for _, name := range []string{"joined", "again"} {
 		h.ok(h.create(name, []string{"192.0.2.0/24"}))
 		h.await("it is a problem", said)
@@ -138,7 +138,7 @@ func TestHostGetsAddress(t *testing.T) {
 	h.awaitHas("fib 10.1.0.0/29 blackhole")
 	h.kernel.SetDevice(nic("eth1", func(d *kernel.Device) { d.Addrs = prefixes("10.1.0.200/24") }))
 	h.awaitNot("fib 10.1.0.")
-	h.await("it is a problem", h.problem("not served here as far as it overlaps 10.1.0.0/24 of eth1, which this host needs"))
+	h.await("it is a problem", h.problem(problem.SubnetNeeded, "10.1.0.0/24 of eth1"))
 	h.refused(h.endpoint("late", "rt", "10.1.0.3/16"), "create endpoint: its address is in 10.1.0.0/24 of eth1, which this host needs: remove the network on all hosts and create it with another --subnet")
 	h.ok(h.endpoint("other", "rt", "10.1.1.3/16"))
 	h.kernel.SetDevice(nic("eth1"))

@@ -18,6 +18,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/kernel/kerneltest"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // strange runs a container in the network "app" that the plugin's state, set
@@ -58,14 +59,11 @@ func (h *host) edit(change func(in *intent.Intent)) {
 	h.ok(s.Edit(func(in *intent.Intent) error { change(in); return nil }))
 }
 
-func (h *host) problem(text string) func() bool {
+func (h *host) problem(code problem.Code, texts ...string) func() bool {
 	return func() bool {
-		for _, p := range h.Status().Problems {
-			if strings.Contains(p.String(), text) {
-				return true
-			}
-		}
-		return false
+		return slices.ContainsFunc(h.Status().Problems, func(p problem.Problem) bool {
+			return p.Code == code && !slices.ContainsFunc(texts, func(text string) bool { return !strings.Contains(p.String(), text) })
+		})
 	}
 }
 
@@ -76,8 +74,7 @@ func TestOrphanInKnownNetwork(t *testing.T) {
 		t.Run(attach, func(t *testing.T) {
 			h := strange(t, attach, forgetEndpoint)
 			h.await("it is published", func() bool { return strings.Contains(h.heard.told(), "10.1.0.3") })
-			const cause = "interface eth0 (10.1.0.3, fd01::3) of the container in sandbox /s/web is not known to this plugin"
-			h.await("it is a problem", h.problem(cause))
+			h.await("it is a problem", h.problem(problem.ContainerUnknown, "eth0 (10.1.0.3, fd01::3)", "`docker restart web`"))
 			if log := h.kernel.Log(); len(log) > 0 {
 				t.Errorf("changed:\n%s", strings.Join(log, "\n"))
 			}
@@ -148,7 +145,7 @@ func TestOrphanInUnknownNetwork(t *testing.T) {
 				forgetAll(h)
 				h.ledger = newFakeLedger("host1")
 			})
-			h.await("it is a problem", h.problem("of the container in sandbox /s/web is not known to this plugin"))
+			h.await("it is a problem", h.problem(problem.NetworkUnknown, "container web "))
 			h.ok(h.loop.Sync(context.Background(), 0))
 			h.contains("neigh 10.1.0.9")
 			h.contains("guard drop-strangers tunnel 192.0.2.1:8475")
@@ -254,7 +251,7 @@ func TestOrphanWithoutAddress(t *testing.T) {
 // TestResetTakesOrphans: who resets a host wants it empty.
 func TestResetTakesOrphans(t *testing.T) {
 	h := strange(t, "bridge", forgetEndpoint)
-	h.await("it is a problem", h.problem("is not known to this plugin"))
+	h.await("it is a problem", h.problem(problem.ContainerUnknown))
 	h.ok(h.Reset(context.Background()))
 	if left := h.kernel.String(); strings.Contains(left, "link is-") && !strings.HasPrefix(left, "sandbox ") {
 		t.Fatalf("left in the kernel:\n%s", left)
@@ -297,7 +294,7 @@ func TestOrphanThatIsRoutedFor(t *testing.T) {
 	forgetAll(h)
 	h.kernel.ResetLog()
 	h.start(hasty)
-	h.await("it is a problem", h.problem("interface eth0 (10.1.0.3) of the container in sandbox /s/web is not known to this plugin"))
+	h.await("it is a problem", h.problem(problem.NetworkUnknown, "container web is left alone with eth0 (10.1.0.3)"))
 	h.ok(h.loop.Sync(context.Background(), 0))
 	for _, what := range stays {
 		h.contains(what)
@@ -305,7 +302,7 @@ func TestOrphanThatIsRoutedFor(t *testing.T) {
 			t.Errorf("%s was removed for a while:\n%s", what, log)
 		}
 	}
-	h.check(!h.problem("are not reached")(), "hosts are missed that nobody could ask")
+	h.check(!h.problem(problem.Unreached)(), "hosts are missed that nobody could ask")
 
 	h.stop()
 	h.addresses.counted()
@@ -354,7 +351,7 @@ func TestCutOffInALAN(t *testing.T) {
 				h.lacks("fib fd01::2/128")
 				h.check(alone || !h.down("bystander"), "the bystander is cut off")
 				h.check(!strings.Contains(h.heard.told(), "10.1.0.2"), "it is told of: "+h.heard.told())
-				h.await("it is a problem", h.problem("address 10.1.0.2 of container web.1 here (endpoint web) is cut off"))
+				h.await("it is a problem", h.problem(problem.ContainerCut, "container web.1 ", "10.1.0.2"))
 				h.check(slices.ContainsFunc(h.Endpoints(), func(e EndpointStatus) bool { return e.IPv4.String() == "10.1.0.2" && e.State == "cut off" }), "status does not say so")
 				if restart {
 					h.restart(hasty)
@@ -393,7 +390,7 @@ func TestCutOffOrphanInALAN(t *testing.T) {
 			h.await("it is found", func() bool { return len(h.world().Orphans) == 1 })
 			h.addresses.lose("10.1.0.0/16", "10.1.0.2", "")
 			h.await("it is cut off", func() bool { return h.down("web") })
-			h.await("it is a problem", h.problem("address 10.1.0.2 of container in sandbox /s/web here"))
+			h.await("it is a problem", h.problem(problem.ContainerCut, "container web ", "10.1.0.2"))
 			h.stop()
 			h.addresses.lose("", "", "")
 			h.start(hasty)

@@ -12,6 +12,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 func TestParentGoesAndReturns(t *testing.T) {
@@ -23,7 +24,7 @@ func TestParentGoesAndReturns(t *testing.T) {
 			h.await("all is well", func() bool { return len(h.Status().Problems) == 0 })
 			before := h.kernel.String()
 			h.kernel.RemoveDevice("eth1")
-			h.await("it is a problem", h.problem("does not exist on this host"))
+			h.await("it is a problem", h.problem(problem.ParentMissing))
 			if _, ok := h.kernel.Interface("/s/web", "eth0"); ok {
 				t.Fatal("the interface outlived its parent")
 			}
@@ -35,7 +36,7 @@ func TestParentGoesAndReturns(t *testing.T) {
 			}
 			h.check(h.Status().Error == "", "the pass fails: "+h.Status().Error)
 			h.restart(hasty)
-			h.await("it still is a problem", h.problem("does not exist on this host"))
+			h.await("it still is a problem", h.problem(problem.ParentMissing))
 			h.kernel.SetDevice(nic("eth1"))
 			h.await("all is as before", func() bool { return h.kernel.String() == before && len(h.Status().Problems) == 0 })
 			in, _ := h.kernel.Interface("/s/web", "eth0")
@@ -66,13 +67,13 @@ func TestParentGoesDown(t *testing.T) {
 	h.run("web", "lan", "10.1.0.2/16")
 	before := h.kernel.String()
 	h.kernel.SetDevice(nic("eth1", func(d *kernel.Device) { d.Up, d.Carrier = false, false }))
-	h.await("it is a problem", h.problem("parent eth1 is down: its containers are cut off: run `ip link set eth1 up`"))
+	h.await("it is a problem", h.problem(problem.ParentDown, "`ip link set eth1 up`"))
 	h.ok(h.loop.Sync(anyContext, 0))
 	h.contains("eth1.50 type vlan link eth1 protocol 802.1Q id 50 mtu 1500 down")
 	h.kernel.SetDevice(nic("eth1"))
 	h.await("all is as before", func() bool { return h.kernel.String() == before && len(h.Status().Problems) == 0 })
 	h.kernel.SetDevice(nic("eth1", func(d *kernel.Device) { d.Carrier = false }))
-	h.await("no carrier is a problem", h.problem("parent eth1 has no carrier"))
+	h.await("no carrier is a problem", h.problem(problem.ParentUnplugged, "eth1"))
 }
 
 func TestVLANs(t *testing.T) {
@@ -127,7 +128,7 @@ func TestLowMTU(t *testing.T) {
 		return func() bool { in, _ := h.kernel.Interface("/s/web", "eth0"); return in.Link.MTU == n }
 	}
 	h.kernel.SetDevice(nic("eth1", func(d *kernel.Device) { d.MTU = 1300 }))
-	h.await("it is a problem", h.problem("parent eth1 carries 1300 bytes, so its MTU is not 1400: raise that of eth1, or create the network with -o mtu=1300"))
+	h.await("it is a problem", h.problem(problem.ParentNarrow, "carries 1300 bytes", "`ip link set eth1 mtu 1400`"))
 	h.await("lowered", mtu(1300))
 	h.kernel.SetDevice(nic("eth1", func(d *kernel.Device) { d.MTU = 9000 }))
 	h.await("as agreed again", mtu(1400))
@@ -144,7 +145,7 @@ func TestParentRenamed(t *testing.T) {
 			h.ok(h.loop.Sync(anyContext, 0))
 			before := h.kernel.String()
 			h.kernel.RenameDevice("eth1", "lan0")
-			h.await("it is a problem", h.problem("does not exist on this host"))
+			h.await("it is a problem", h.problem(problem.ParentMissing))
 			h.ok(h.endpoint("db", "lan", "10.1.0.3/16"))
 			_, err := h.joins("db")
 			h.check(err != nil && strings.HasPrefix(err.Error(), "join: parent eth1") && strings.Contains(err.Error(), "lan0"), fmt.Sprint(err))
@@ -160,7 +161,7 @@ func TestParentRenamed(t *testing.T) {
 			_, err = h.joins("db")
 			h.ok(err)
 			h.kernel.RenameDevice("eth1", "lan0")
-			h.await("it is a problem again", h.problem("does not exist on this host"))
+			h.await("it is a problem again", h.problem(problem.ParentMissing))
 			h.ok(h.DeleteEndpoint(anyContext, &network.DeleteEndpointRequest{EndpointID: "db"}))
 			h.ends("web")
 			h.ok(h.delete("lan"))
@@ -175,7 +176,7 @@ func TestConflictLater(t *testing.T) {
 	h.kernel.SetDevice(nic("eth1", func(d *kernel.Device) {
 		d.Children = []kernel.Child{{Name: "mv0", Kind: kernel.Macvlan, Mode: "bridge"}}
 	}))
-	h.await("it is a problem", h.problem("parent eth1 serves macvlan for link mv0 of this host, and cannot serve ipvlan at the same time"))
+	h.await("it is a problem", h.problem(problem.ParentUnfit, "parent eth1 serves macvlan for link mv0 of this host, and cannot serve ipvlan at the same time"))
 	h.ok(h.endpoint("web", "lan", "10.1.0.2/16"))
 	_, err := h.joins("web")
 	h.refused(err, "join: parent eth1 serves macvlan for link mv0 of this host, and cannot serve ipvlan at the same time: use another parent, or a VLAN of it, such as -o parent=eth1.50")
@@ -224,7 +225,8 @@ func TestOrphanInALAN(t *testing.T) {
 				before := h.kernel.String()
 				h.start(hasty)
 				h.await("it is published", func() bool { return h.heard.told() == "net 1, 10.1.0.3" })
-				h.await("it is a problem", h.problem("of the container in sandbox /s/web is not known to this plugin"))
+				code := map[string]problem.Code{"endpoint": problem.ContainerUnknown, "all": problem.NetworkUnknown}[name]
+				h.await("it is a problem", h.problem(code, "container web "))
 				h.ok(h.loop.Sync(anyContext, 0))
 				if now := h.kernel.String(); now != before {
 					t.Fatalf("changed:\n%s\nfrom:\n%s", now, before)
@@ -251,7 +253,7 @@ func TestOrphanNobodyKnows(t *testing.T) {
 	h.ledger.agree(func(reg *cluster.Registry) { reg.Networks = map[uint32]cluster.Network{} })
 	before := h.kernel.String()
 	h.start(hasty)
-	h.await("it is a problem", h.problem("is not known to this plugin"))
+	h.await("it is a problem", h.problem(problem.NetworkUnknown))
 	for range 2 {
 		h.ok(h.loop.Sync(anyContext, 0))
 	}
@@ -287,7 +289,7 @@ func TestBlocksOfARenamedParent(t *testing.T) {
 	h.awaitHas("fib 10.9.0.64/26 via 192.0.2.2 dev eth0")
 	h.kernel.ResetLog()
 	h.kernel.RenameDevice("eth0", "lan0")
-	h.await("it is a problem", h.problem("parent eth0 does not exist on this host"))
+	h.await("it is a problem", h.problem(problem.ParentMissing, "eth0"))
 	h.ok(h.loop.Sync(anyContext, 0))
 	h.contains("fib 10.9.0.64/26 via 192.0.2.2 dev lan0")
 	h.check(len(h.kernel.Log()) == 0, strings.Join(h.kernel.Log(), "\n"))
@@ -379,7 +381,7 @@ func TestDHCPTerms(t *testing.T) {
 			r.IPv4Data[0].Gateway = c.given
 			h.ok(h.CreateNetwork(anyContext, r))
 			h.ok(h.endpoint("web", "lan", "10.1.0.5/16"))
-			var joined *network.JoinResponse
+			var joined *JoinResponse
 			joined, err := h.joins("web")
 			h.ok(err)
 			h.check(joined.Gateway == c.gateway, "the gateway is "+joined.Gateway)

@@ -8,8 +8,8 @@ import (
 	"testing"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
-	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // TestBlocksAreToldToRouters: what this host holds of a bgp=on network is announced,
@@ -64,8 +64,8 @@ func TestRoutesOfRouters(t *testing.T) {
 	h.lacks("fib 198.51.100.0/24")
 	h.lacks("fib 10.1.5.0/24")
 	h.await("the one that is left out is said", func() bool {
-		return slices.ContainsFunc(h.Status().Problems, func(p plan.Problem) bool {
-			return strings.HasPrefix(p.Cause, "routes of BGP routers are left out: their next hop: find the way to 10.9.9.9")
+		return slices.ContainsFunc(h.Status().Problems, func(p problem.Problem) bool {
+			return p.Code == problem.NextHopUnfit && p.Address == "10.9.9.9" && strings.Contains(p.Seen, "find the way to 10.9.9.9")
 		})
 	})
 

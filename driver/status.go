@@ -2,6 +2,7 @@ package driver
 
 import (
 	"cmp"
+	"fmt"
 	"maps"
 	"net/netip"
 	"slices"
@@ -13,22 +14,23 @@ import (
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/driver/reconcile"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // Status is the driver on one screen.
 type Status struct {
-	VTEP      netip.Addr     `json:"vtep"`
-	Port      uint16         `json:"vxlanPort"`
-	MTU       int            `json:"underlayMTU"`
-	Settled   bool           `json:"settled"`
-	CutOff    string         `json:"detached,omitempty"` // why this host's containers are cut off from others
-	Networks  int            `json:"networks"`
-	Endpoints int            `json:"endpoints"`
-	Fast      FastPackets    `json:"fast"`
-	WireGuard string         `json:"wireguard,omitempty"` // who encrypts for this host: its kernel, or the plugin; empty: it has no encrypted network
-	Relayed   []Relayed      `json:"relayed,omitempty"`   // hosts that encrypted packets reach by way of another one
-	Error     string         `json:"error,omitempty"`     // of the newest pass
-	Problems  []plan.Problem `json:"problems,omitempty"`
+	VTEP      netip.Addr        `json:"vtep"`
+	Port      uint16            `json:"vxlanPort"`
+	MTU       int               `json:"underlayMTU"`
+	Settled   bool              `json:"settled"`
+	CutOff    string            `json:"detached,omitempty"` // why this host's containers are cut off from others
+	Networks  int               `json:"networks"`
+	Endpoints int               `json:"endpoints"`
+	Fast      FastPackets       `json:"fast"`
+	WireGuard string            `json:"wireguard,omitempty"` // who encrypts for this host: its kernel, or the plugin; empty: it has no encrypted network
+	Relayed   []Relayed         `json:"relayed,omitempty"`   // hosts that encrypted packets reach by way of another one
+	Error     string            `json:"error,omitempty"`     // of the newest pass
+	Problems  []problem.Problem `json:"problems,omitempty"`
 }
 
 // Relayed is a host behind a router, to which a third one passes packets on that it cannot read.
@@ -71,7 +73,7 @@ type NetworkStatus struct {
 	Fallback string            `json:"fallback,omitempty"` // of host-gw
 	Ways     []plan.PathStatus `json:"ways,omitempty"`     // how other hosts' blocks are reached, where this host routes
 	Fast     string            `json:"fast,omitempty"`     // "on", or why packets to other hosts take the plain path of the kernel; empty in a LAN
-	Problems []plan.Problem    `json:"problems,omitempty"`
+	Problems []problem.Problem `json:"problems,omitempty"`
 }
 
 // EndpointStatus is one endpoint, here or elsewhere.
@@ -89,6 +91,19 @@ type EndpointStatus struct {
 	State   string        `json:"state"`             // created, joined, gone, found (in a sandbox, and not known otherwise), cut off (its address is not leased to this host any more); remote ones: alive, failed
 	Inside  string        `json:"inside,omitempty"`  // interface name inside the container
 	Sandbox string        `json:"sandbox,omitempty"` // of local ones
+	Ports   []PortStatus  `json:"ports,omitempty"`   // of local ones: those that isthmus publishes, which Docker does not list
+}
+
+// PortStatus is a published port.
+type PortStatus struct {
+	Protocol  string         `json:"protocol"`
+	Host      netip.AddrPort `json:"host"`
+	Container netip.AddrPort `json:"container"`
+}
+
+// String is as in docker ps.
+func (p PortStatus) String() string {
+	return fmt.Sprintf("%s->%d/%s", p.Host, p.Container.Port(), p.Protocol)
 }
 
 // Status describes the driver.
@@ -158,7 +173,7 @@ func WireGuardOverhead(vtep netip.Addr) int { return plan.WireGuardOverhead(vtep
 // TunnelDevice names this host's end of an IPIP or GRE tunnel to the host with that address.
 func TunnelDevice(kind string, vtep netip.Addr) string { return plan.TunnelDevice(kind, vtep.Unmap()) }
 
-func (d *Driver) describe(segments []*plan.Segment, v plan.World, problems []plan.Problem) []NetworkStatus {
+func (d *Driver) describe(segments []*plan.Segment, v plan.World, problems []problem.Problem) []NetworkStatus {
 	out := make([]NetworkStatus, 0, len(segments))
 	for _, s := range segments {
 		n := NetworkStatus{
@@ -196,9 +211,11 @@ func (d *Driver) describe(segments []*plan.Segment, v plan.World, problems []pla
 			}
 		}
 		n.Hosts = slices.Sorted(maps.Keys(hosts))
-		for _, problem := range problems {
-			if problem.Network == intent.PoolText(s.Pools) {
-				n.Problems = append(n.Problems, problem)
+		for _, p := range problems {
+			narrow := (p.Code == problem.PathNarrow || p.Code == problem.PathSmall) && s.Kind() != intent.LAN && // one problem for all networks
+				slices.ContainsFunc(p.Hosts, func(h problem.Host) bool { return hosts[h.Name] })
+			if narrow || p.Network == intent.PoolText(s.Pools) {
+				n.Problems = append(n.Problems, p)
 			}
 		}
 		out = append(out, n)
@@ -221,9 +238,15 @@ func (d *Driver) Endpoints() []EndpointStatus {
 			if lost[e.ID] {
 				state = "cut off"
 			}
+			var ports []PortStatus
+			for _, p := range in.Ports[e.ID].Got {
+				if e.Joined() {
+					ports = append(ports, PortStatus{p.Proto, p.Host, p.To})
+				}
+			}
 			out = append(out, EndpointStatus{
 				Network: intent.PoolText(n.Pools), VNI: n.Def.VNI, ID: cluster.EndpointIDOf(e.ID).String(), Host: v.HostName(v.Host), VTEP: v.VTEP,
-				MAC: e.MAC, IPv4: e.IPv4.Addr(), IPv6: e.IPv6.Addr(), State: state, Inside: e.Inside, Sandbox: e.Sandbox,
+				MAC: e.MAC, IPv4: e.IPv4.Addr(), IPv6: e.IPv6.Addr(), State: state, Inside: e.Inside, Sandbox: e.Sandbox, Ports: ports,
 			})
 		}
 	}
@@ -253,6 +276,7 @@ type Peer struct {
 	VNI     uint32 // of a network that both hosts have a VXLAN device for; 0: none
 	// WireGuard is the UDP port of encrypted tunnels, if both have an encrypted network; 0: they do not.
 	WireGuard uint16
+	Routed    bool // both have a network that is no overlay, of whose packets Driver.Sent does not tell
 }
 
 // peers are those of the newest registry: a thousand hosts with a thousand networks take 61 ms to go through.
@@ -310,6 +334,7 @@ func peersOf(self cluster.HostID, networks map[uint32]cluster.Network, paths map
 				peer.Tunnels[kind] = peer.Tunnels[kind] || intent.KindOf(n.Def.Mode) == intent.Overlay || !direct(n, h, paths)
 				peer.VNI = max(peer.VNI, n.Def.VNI)
 			}
+			peer.Routed = peer.Routed || intent.KindOf(n.Def.Mode) == intent.Routed
 			out[h] = peer
 		}
 	}

@@ -19,12 +19,13 @@ import (
 	"github.com/isthmus-net/isthmus/driver/reconcile"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/notify"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // world is what this host knows now, but for what only address management does.
 func (d *Driver) world() plan.World {
 	// This host comes first: it is let in again because of a newer registry, which must be in the same world.
-	w := plan.World{Cluster: plan.Cluster{Host: d.cfg.Host}, Port: d.cfg.Port, Forward: d.cfg.Forward}
+	w := plan.World{Cluster: plan.Cluster{Host: d.cfg.Host}, Port: d.cfg.Port, Forward: d.cfg.Forward, Named: d.cfg.Named}
 	w.HostCutOff, _ = d.hostCutOff.why()
 	w.Forwarded, w.WireGuard.Secret = d.cfg.Forwarded, d.cfg.Secret
 	w.WireGuard.Key, _ = d.cfg.Kernel.TunnelKey()
@@ -52,7 +53,7 @@ func (d *Driver) gather(ctx context.Context) (reconcile.Input, error) {
 	if err := d.inventory.refreshLinks(ctx, d.intervals.Sandbox); err != nil {
 		return reconcile.Input{}, err
 	}
-	var problems []plan.Problem
+	var problems []problem.Problem
 	if len(d.store.Intent().ByBGP()) > 0 {
 		problems = d.routers.resolve(ctx, d.inventory.allLinks())
 	}
@@ -66,7 +67,7 @@ func (d *Driver) gather(ctx context.Context) (reconcile.Input, error) {
 
 // planned tells the monitors, the routers and the fast path of a new plan, and finds out what firewalld
 // rejects of it.
-func (d *Driver) planned(ctx context.Context, w plan.World, p plan.Plan) []plan.Problem {
+func (d *Driver) planned(ctx context.Context, w plan.World, p plan.Plan) []problem.Problem {
 	d.paths.Watch(p.Echoes)
 	d.gateways.Watch(p.GatewayHosts)
 	d.routers.announce(p.BGP)
@@ -74,11 +75,9 @@ func (d *Driver) planned(ctx context.Context, w plan.World, p plan.Plan) []plan.
 	return firewallProblems(ctx, d.cfg.Kernel, d.log, w, p.Segments)
 }
 
-// RenewTunnelKey has this host make new keys for encrypted networks, and tell the others.
-func (d *Driver) RenewTunnelKey(ctx context.Context) error {
-	err := d.cfg.Kernel.RenewTunnelKey(ctx)
-	d.loop.Wake()
-	return err
+// NeedsOwnAddress reports whether a host behind a router cannot have a network.
+func NeedsOwnAddress(def cluster.Definition) bool {
+	return intent.KindOf(def.Mode) != intent.LAN && !intent.Encrypted(def)
 }
 
 // underlay is the network between the hosts, as this host sees it.
@@ -251,15 +250,12 @@ func (v *vteps) keep(id string, found []netip.Addr) {
 }
 
 // problems lists the networks some of whose VTEPs were not found last.
-func (v *vteps) problems() (out []plan.Problem) {
+func (v *vteps) problems() (out []problem.Problem) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	for _, id := range slices.Sorted(maps.Keys(v.failed)) {
 		if n, ok := v.store.Intent().Networks[id]; ok {
-			out = append(out, plan.Problem{
-				Network: intent.PoolText(n.Pools), Cause: v.failed[id].Error() + "; their last addresses stay in use",
-				Remedy: "have DNS answer for them, or create the network with their addresses",
-			})
+			out = append(out, problem.New(problem.VTEPsUnresolved, problem.Facts{Network: intent.PoolText(n.Pools), Seen: v.failed[id].Error()}))
 		}
 	}
 	return out
@@ -322,7 +318,7 @@ func (r *routers) addTo(w *plan.World) {
 // resolve finds the links to the next hops that routers gave. It does so at every pass,
 // because a link may go and return without a word from a router. Next hops that this host
 // does not reach directly are left out.
-func (r *routers) resolve(ctx context.Context, links []kernel.Device) (problems []plan.Problem) {
+func (r *routers) resolve(ctx context.Context, links []kernel.Device) (problems []problem.Problem) {
 	r.mu.Lock()
 	offered, heard := r.offered, r.heard
 	r.mu.Unlock()
@@ -333,9 +329,7 @@ func (r *routers) resolve(ctx context.Context, links []kernel.Device) (problems 
 		if _, known := dev[via]; !known {
 			var err error
 			if dev[via], err = r.linkTo(ctx, via, links); err != nil {
-				problems = append(problems, plan.Problem{
-					Cause: "routes of BGP routers are left out: " + err.Error(), Remedy: "have the routers say a next hop in a subnet of this host", Alarm: true,
-				})
+				problems = append(problems, problem.New(problem.NextHopUnfit, problem.Facts{Address: via.String(), Seen: err.Error()}))
 			}
 		}
 		if dev[via] != "" {

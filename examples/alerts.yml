@@ -17,18 +17,18 @@ groups:
           summary: "Docker on {{ $labels.instance }} cannot start containers on isthmus networks: run `isthmus status` there"
 
       - alert: IsthmusFault
-        expr: isthmus_problems{level="fault"} > 0 and on (job, instance) isthmus_ready == 1
+        expr: isthmus_problems_by_code{level="fault"} > 0 and on (job, instance) isthmus_ready == 1
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "Containers on {{ $labels.instance }} lack something, for {{ $value }} reasons: run `isthmus status` there"
+          summary: "Containers on {{ $labels.instance }} lack something, {{ $labels.code }}: run `isthmus status` there"
 
       - alert: IsthmusWarning
-        expr: isthmus_problems{level="warning"} > 0
+        expr: isthmus_problems_by_code{level="warning"} > 0
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value }} warnings: run `isthmus status` there"
+          summary: "{{ $labels.instance }} has a warning, {{ $labels.code }}: run `isthmus status` there"
 
       # All hosts see it, so this is one alert for the cluster.
       - alert: IsthmusHostFailed

@@ -137,6 +137,20 @@ func (c *Cluster) enter(id cluster.ID) error {
 	return nil
 }
 
+// Stop tells the others that this host is about to end Run, and that its records stay true. It waits for no answer: a host
+// that does not hear of it, directly or from another one, takes the end for a failure.
+func (c *Cluster) Stop() {
+	c.mu.Lock()
+	m := c.member
+	if c.stopping = c.hasPublished; c.stopping {
+		c.updateOwnStream()
+	}
+	c.mu.Unlock()
+	if m != nil {
+		c.sendUpdate(m, false)
+	}
+}
+
 // Leave tells the others that this host leaves: they drop its records and do
 // not dial it any more. It returns when one of them knows. To take part again,
 // the program must start anew.

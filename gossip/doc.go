@@ -5,14 +5,14 @@
 // one stream of entries that only it writes, with a version (epoch, seq) and a
 // signature over the whole content. A newer version replaces an older one, so
 // there are no conflicts and no tombstones, and any host may pass any stream on.
-// Hosts compare digests of their streams every few seconds and fetch what they
+// Hosts compare digests of their streams every second, more rarely without news, and fetch what they
 // lack (anti-entropy). Broadcasts only make that faster.
 //
 // memberlist does not heal a partition by itself. So this package keeps an
 // address book on disk and dials hosts that do not answer, for ever. The records
 // of a host that failed stay, since its containers may well run.
 //
-// Cluster (cluster.go) runs the loops: join.go, sync.go, broadcast.go. They share
+// Cluster (cluster.go) runs the loops: join.go and sync.go. They share
 // the state in state.go, which builds on the pure table.go.
 //
 // # Traps
@@ -26,5 +26,5 @@
 //     with a higher incarnation, at the latest with the next join.
 //   - A stream is at most 4 MiB on the wire, about 50,000 records.
 //   - Hosts of all releases refuse a message with an entry of more than 4 KiB. What is
-//     longer needs several, such as the names of a proxy (record.go).
+//     longer needs several, such as the names of a proxy (wire.go).
 package gossip

@@ -159,7 +159,7 @@ func (c *Cluster) joinDone(m *membership, err error, complete bool) {
 	alone := len(c.alivePeers()) == 0
 	c.joinError = nil
 	if alone && err != nil {
-		c.joinError = fmt.Errorf("no other host answers: %w", err)
+		c.joinError = err
 		if c.throttle.allow("no other host answers") {
 			c.log.WithError(err).Warn("no other host answers; trying on")
 		}

@@ -158,7 +158,7 @@ func TestThreeHostsOnLoopback(t *testing.T) {
 	y.Publish(nil)
 	said := func() bool {
 		return len(x.transport.Refusals()) > 0 && len(y.transport.Refusals()) > 0 && len(a.transport.Refusals()) >= 2 &&
-			x.Trouble() != nil && y.Trouble() != nil
+			x.Trouble().Alone != nil && y.Trouble().Alone != nil
 	}
 	for deadline := time.Now().Add(limit); !said(); time.Sleep(20 * time.Millisecond) {
 		if time.Now().After(deadline) {

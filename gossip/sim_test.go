@@ -352,7 +352,7 @@ func TestHostWithoutLinkDoubtsAll(t *testing.T) {
 				return s.hosts[0].state(n) != cluster.Failed || s.hosts[n].state(0) != cluster.Failed
 			})
 		})
-		s.await(time.Minute, "it says that it is alone", func() bool { return s.hosts[0].Trouble() != nil })
+		s.await(time.Minute, "it says that it is alone", func() bool { return s.hosts[0].Trouble().Alone != nil })
 		s.setDown(addrOf(0), false)
 		s.await(15*time.Second, "the link is back", func() bool { return s.agree(all(4)) })
 	})
@@ -400,7 +400,7 @@ func TestRegisteredHostIsMissed(t *testing.T) {
 			s.kill(0)
 		}
 		s.start(0, nil, registered(map[cluster.HostID]cluster.Host{})).Publish(nil)
-		s.await(10*time.Second, "it left", func() bool { return len(s.hosts[0].Members()) == 1 && s.hosts[0].Trouble() == nil })
+		s.await(10*time.Second, "it left", func() bool { return len(s.hosts[0].Members()) == 1 && s.hosts[0].Trouble().none() })
 	})
 }
 
@@ -575,7 +575,7 @@ func TestSettled(t *testing.T) {
 		if s.hosts[2].Settled() {
 			s.Error("settled although nobody answered")
 		}
-		if err := s.hosts[2].Trouble(); err == nil || !strings.Contains(err.Error(), "connection refused") {
+		if err := s.hosts[2].Trouble().Alone; err == nil || !strings.Contains(err.Error(), "connection refused") {
 			s.Errorf("trouble: %v, want the reason of the dial", err)
 		}
 		s.kill(2)
@@ -583,7 +583,7 @@ func TestSettled(t *testing.T) {
 		h := s.start(3, []int{0})
 		sub := h.Subscribe()
 		s.await(2*time.Second, "a joiner settles", h.Settled)
-		if err := h.Trouble(); err != nil {
+		if err := h.Trouble(); !err.none() {
 			s.Errorf("trouble of a member: %v", err)
 		}
 		<-sub
@@ -682,8 +682,7 @@ func TestAdmit(t *testing.T) {
 		s.await(10*time.Second, "a host that admits it hears it", func() bool { return s.hosts[3].holds(2, record(1, 159)) })
 		for n := range 2 {
 			s.await(5*time.Minute, "trouble tells why", func() bool {
-				err := s.hosts[n].Trouble()
-				return err != nil && strings.Contains(err.Error(), "host host002 ("+hostID(2).Short()+") is refused: it was removed from the cluster: reset it")
+				return slices.Contains(s.hosts[n].Trouble().Refused, hostID(2))
 			})
 		}
 		s.kill(0)
@@ -700,12 +699,14 @@ func TestAdmit(t *testing.T) {
 		s.await(time.Minute, "all hosts hear all", func() bool { return s.agree(all(4)) })
 		time.Sleep(2 * rejectionAge)
 		for n := range 4 {
-			if err := s.hosts[n].Trouble(); err != nil {
+			if err := s.hosts[n].Trouble(); !err.none() {
 				s.Errorf("host %d: trouble is %v", n, err)
 			}
 		}
 	})
 }
+
+func (t Trouble) none() bool { return t.Alone == nil && len(t.Refused) == 0 }
 
 // TestReset: a refused host is reset, and comes back as another one at the same
 // address. Nobody is told to reset it any more.
@@ -716,11 +717,11 @@ func TestReset(t *testing.T) {
 		s.start(1, []int{0}).Publish(nil)
 		s.await(time.Minute, "both hear both", func() bool { return s.agree(all(2)) })
 		g.refuse(1, errors.New("it was removed from the cluster: reset it"))
-		s.await(time.Minute, "trouble tells why", func() bool { return s.hosts[0].Trouble() != nil })
+		s.await(time.Minute, "trouble tells why", func() bool { return !s.hosts[0].Trouble().none() })
 		s.kill(1)
 		s.start(2, []int{0}, func(c *simConfig) { c.at = addrOf(1) }).Publish(nil)
 		s.await(10*time.Second, "the new host is in", func() bool { return s.hosts[0].state(2) == cluster.Alive })
-		if err := s.hosts[0].Trouble(); err != nil {
+		if err := s.hosts[0].Trouble(); !err.none() {
 			s.Errorf("trouble is %v", err)
 		}
 	})

@@ -3,7 +3,6 @@ package gossip
 import (
 	"cmp"
 	"errors"
-	"fmt"
 	"maps"
 	"net/netip"
 	"slices"
@@ -43,14 +42,15 @@ type state struct {
 	records      []cluster.Record
 	hasPublished bool // Publish was called
 	leaving      bool // Leave was called
+	stopping     bool // Stop was called
 	lastRenewal  time.Time
 
 	settling
-	outdated  map[cluster.HostID]sighting // streams of which a newer version exists
-	syncWith  map[cluster.HostID]bool     // partners of the next exchanges
-	rejected  map[cluster.HostID]rejection
-	joinError error       // of the last round of dials, while this host is alone
-	member    *membership // the present one; nil while there is none
+	outdated  map[cluster.HostID]sighting  // streams of which a newer version exists
+	syncWith  map[cluster.HostID]bool      // partners of the next exchanges
+	rejected  map[cluster.HostID]time.Time // when a refused host last opened a stream
+	joinError error                        // of the last round of dials, while this host is alone
+	member    *membership                  // the present one; nil while there is none
 }
 
 // settleAfter is when a host counts as settled although no other host has (all
@@ -81,7 +81,7 @@ func newState(cfg Config, addr netip.AddrPort, t *table, book *addressBook) *sta
 		info:      cfg.Info,
 		outdated:  map[cluster.HostID]sighting{},
 		syncWith:  map[cluster.HostID]bool{},
-		rejected:  map[cluster.HostID]rejection{},
+		rejected:  map[cluster.HostID]time.Time{},
 	}
 	if s.admit == nil {
 		s.admit = func(cluster.HostID) error { return nil }
@@ -124,7 +124,9 @@ func (s *state) currentInfo() cluster.HostInfo {
 
 // updateOwnStream makes a new version of the own stream; call with mu held.
 func (s *state) updateOwnStream() {
-	entries := entriesOf(s.info, s.records)
+	info := s.info
+	info.Stopped = s.stopping
+	entries := entriesOf(info, s.records)
 	if s.leaving {
 		entries = append(entriesOf(s.info, nil), entry{leftKey, "1"})
 	}
@@ -193,12 +195,17 @@ func (s *state) Settled() bool {
 	return s.settled
 }
 
-// Trouble says why this host is alone although others are known or named in
-// Join, and which refused hosts lately tried to take part; nil if neither holds.
-func (s *state) Trouble() error {
+// Trouble is what keeps hosts out of gossip.
+type Trouble struct {
+	Alone   error            // why no dial succeeds, while this host is alone although others are known or named in Join
+	Refused []cluster.HostID // by Config.Admit, and they lately tried to take part
+}
+
+// Trouble is zero while all is well.
+func (s *state) Trouble() Trouble {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return errors.Join(append([]error{s.joinError}, s.rejections()...)...)
+	return Trouble{Alone: s.joinError, Refused: s.rejections()}
 }
 
 // Subscribe returns a channel that receives a value after Members, Streams or
@@ -250,12 +257,6 @@ func (s *state) settle() {
 
 // rejectionAge is how long Trouble tells of a refused host's last attempt.
 const rejectionAge = time.Minute
-
-// rejection is the last attempt of a refused host to open a stream.
-type rejection struct {
-	at     time.Time
-	reason error
-}
 
 // Review asks Config.Admit about all hosts again, and drops the streams of those
 // that it refuses now. It runs every second; call it to have that at once.
@@ -316,20 +317,15 @@ func (s *state) reject(id cluster.HostID) bool {
 	defer s.mu.Unlock()
 	reason := s.updateAdmission(id)
 	if reason != nil {
-		s.rejected[id] = rejection{time.Now(), reason}
+		s.rejected[id] = time.Now()
 	}
 	return reason != nil
 }
 
-// rejections describes the refused hosts that lately opened a stream; call with
-// mu held.
-func (s *state) rejections() []error {
-	maps.DeleteFunc(s.rejected, func(id cluster.HostID, r rejection) bool { return time.Since(r.at) > rejectionAge || s.replaced(id) })
-	var errs []error
-	for _, id := range slices.Sorted(maps.Keys(s.rejected)) {
-		errs = append(errs, fmt.Errorf("host %s is refused: %w", s.nameOf(id), s.rejected[id].reason))
-	}
-	return errs
+// rejections lists the refused hosts that lately opened a stream; call with mu held.
+func (s *state) rejections() []cluster.HostID {
+	maps.DeleteFunc(s.rejected, func(id cluster.HostID, at time.Time) bool { return time.Since(at) > rejectionAge || s.replaced(id) })
+	return slices.Sorted(maps.Keys(s.rejected))
 }
 
 // replaced reports whether another host is alive at the address of this one, as

@@ -20,6 +20,10 @@ const (
 	// Every exchangeEvery-th time there is an exchange instead: datagrams may be
 	// blocked where streams are not.
 	exchangeEvery = 10
+	// A host that has had no news for quietAfter does both quietFactor times more rarely. One that has some does not, and whoever
+	// gets its root fetches them.
+	quietAfter  = time.Minute
+	quietFactor = 6
 	// minInterval is the least time between two exchanges while there is something
 	// to fetch or to pass on.
 	minInterval = 200 * time.Millisecond
@@ -37,6 +41,7 @@ const (
 func (c *Cluster) keepSynced(m *membership, g *errgroup.Group) error {
 	slots := make(chan struct{}, parallelCalls)
 	var last time.Time
+	root, news, skipped := c.root(), time.Now(), 0
 	for rounds := 1; ; {
 		requested := false
 		timer := time.NewTimer(c.random.jitter(rootEvery))
@@ -57,6 +62,12 @@ func (c *Cluster) keepSynced(m *membership, g *errgroup.Group) error {
 		c.settle()
 		settled := c.settled
 		c.mu.Unlock()
+		if now := c.root(); now != root || requested || !settled {
+			root, news = now, time.Now()
+		}
+		if skipped = (skipped + 1) % quietFactor; skipped > 0 && time.Since(news) > quietAfter {
+			continue
+		}
 		if !requested {
 			rounds++
 			if settled && rounds%exchangeEvery != 0 {
@@ -295,6 +306,10 @@ func (c *Cluster) sendUpdates(m *membership) error {
 func (c *Cluster) sendUpdate(m *membership, isNew bool) {
 	c.mu.Lock()
 	u, ok := c.table.newest(c.self, m.maxUpdate-1)
+	kind := msgDirect
+	if c.stopping { // there will be no gossip of the owner's
+		kind = msgGossip
+	}
 	peers := c.alivePeers()
 	c.random.shuffle(len(peers), func(i, j int) { peers[i], peers[j] = peers[j], peers[i] })
 	to := make(map[cluster.HostID]netip.AddrPort, maxDirect)
@@ -308,7 +323,7 @@ func (c *Cluster) sendUpdate(m *membership, isNew bool) {
 	if isNew {
 		c.queue.QueueBroadcast(broadcast{c.self, appendUpdate([]byte{msgGossip}, u)})
 	}
-	msg := appendUpdate([]byte{msgDirect}, u)
+	msg := appendUpdate([]byte{kind}, u)
 	for id, a := range to {
 		c.sendMessage(m, id, a, msg)
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"net/netip"
 	"slices"
 
@@ -42,12 +43,14 @@ func (i *IPAM) RequestAddress(ctx context.Context, req *docker.RequestAddressReq
 	}
 	name := req.Options[endpointName]
 	answer := netip.PrefixFrom(asked, p.key.Prefix.Bits())
+	isGateway := req.Options[requestType] == gatewayType
+	isAuxiliary := asked.IsValid() && creating && name == ""
 	switch {
-	case req.Options[requestType] == gatewayType:
+	case isGateway:
 		var gateway netip.Addr
 		gateway, err = i.dockerGateway(ctx, p, id, asked)
 		answer = netip.PrefixFrom(gateway, p.key.Prefix.Bits())
-	case asked.IsValid() && creating && name == "":
+	case isAuxiliary:
 		err = i.reserve(ctx, p, asked)
 	case id.dhcp:
 		answer, err = i.lan.obtain(ctx, p, Endpoint{Name: name, MAC: req.Options[endpointMAC], Want: asked}, i.takeExact)
@@ -59,7 +62,10 @@ func (i *IPAM) RequestAddress(ctx context.Context, req *docker.RequestAddressReq
 	if err != nil {
 		return nil, err
 	}
-	if req.Options[requestType] != gatewayType && i.cfg.Routed(p.key) {
+	if (isGateway || isAuxiliary) && p.key.Prefix.Addr().Is4() {
+		i.creation.begin(ctx, p.key)
+	}
+	if !isGateway && i.cfg.Routed(p.key) {
 		answer = netip.PrefixFrom(answer.Addr(), answer.Addr().BitLen())
 	}
 	return &docker.RequestAddressResponse{Address: answer.String(), Data: map[string]string{}}, nil
@@ -170,8 +176,8 @@ func (i *IPAM) knowsEndpoints(p *pool) bool { return i.cfg.Networked(p.key) || !
 // container. No container can have this name.
 const HostName = "this host"
 
-// HostAddress hands out an address of a pool to the host itself. It is allocated
-// like an endpoint's, but is the highest one that nobody had. It stays the host's
+// HostAddress hands out an address of a pool to the host itself. It is the
+// highest one that is free, since people give low ones to containers. It stays the host's
 // until ReleaseHostAddress, or until Config.Live has denied it for a minute. One
 // that was handed out before and is not live is handed out again. If the pool is
 // full, the address may be one of another subnet of the same network.
@@ -189,13 +195,73 @@ func (i *IPAM) HostAddress(ctx context.Context, key cluster.PoolKey) (netip.Addr
 		if id.dhcp {
 			answer, err = i.lan.obtain(ctx, p, Endpoint{Name: HostName}, i.takeExact)
 		} else {
-			answer, err = i.lan.probed(ctx, p, netip.Addr{}, func() (netip.Prefix, error) { return i.allocateInAny(ctx, p, id.within, HostName) })
+			answer, err = i.lan.probed(ctx, p, netip.Addr{}, func() (netip.Prefix, error) { return i.allocateForHost(ctx, p, id.within) })
 		}
 		if err == nil || !errors.As(err, &full) {
 			break
 		}
 	}
 	return answer.Addr(), err
+}
+
+// allocateForHost hands out an address from the end of a range. Where that cannot be leased, one of this host's blocks
+// has to do: a network can be created again without any other host.
+func (i *IPAM) allocateForHost(ctx context.Context, p *pool, within netip.Prefix) (netip.Prefix, error) {
+	if err := i.blocks.awaitTrusted(ctx); err != nil {
+		return netip.Prefix{}, err
+	}
+	a, ok, err := i.reuseByName(p, HostName)
+	if ok || err != nil {
+		return netip.PrefixFrom(a, p.key.Prefix.Bits()), err
+	}
+	if a, err = i.takeHighest(ctx, p, within); err == nil {
+		return netip.PrefixFrom(a, p.key.Prefix.Bits()), nil
+	}
+	i.cfg.Log.WithField("pool", p.key.String()).WithError(err).Info("the host takes an address of its blocks, and none of the highest")
+	return i.allocateInAny(ctx, p, within, HostName)
+}
+
+// takeHighest takes the highest address that no other host has leased. All hosts may want that at once, so those that lose
+// draw among ever more.
+func (i *IPAM) takeHighest(ctx context.Context, p *pool, within netip.Prefix) (netip.Addr, error) {
+	ctx, cancel := context.WithTimeout(ctx, taskTime)
+	defer cancel()
+	const most = 4096
+	lost := map[netip.Addr]bool{}
+	for among := 1; ; among = min(4*among, most) {
+		free := p.highest(within, among, lost)
+		if len(free) == 0 {
+			return netip.Addr{}, errors.New("other hosts have leased all that is free")
+		}
+		a := free[rand.IntN(len(free))]
+		_, err := p.take(a, HostName)
+		if errors.Is(err, lease.ErrUncovered) {
+			if err = i.blocks.leaseFree(ctx, p, a); err == nil {
+				_, err = p.take(a, HostName)
+			}
+		}
+		if _, held := refused(err, cluster.Held); !held && !changedHands(err) {
+			return a, err
+		}
+		lost[a] = true
+	}
+}
+
+// highest lists up to n addresses for the host itself, from the end of a range. If it still leases one that it had, that is
+// the only one.
+func (p *pool) highest(within netip.Prefix, n int, lost map[netip.Addr]bool) []netip.Addr {
+	r := p.held.cfg.Ledger.Registry()
+	foreign := slices.DeleteFunc(r.LeasesOf(p.key, ""), func(l cluster.Lease) bool { return l.Holder == p.held.cfg.Host })
+	p.held.mu.Lock()
+	defer p.held.mu.Unlock()
+	s := p.scope(r, within)
+	taken := func(a netip.Addr) bool { return lost[a] || p.Taken(a) }
+	for _, b := range p.Active(true) {
+		if a := b.Prefix.Addr(); b.Exact && p.Freed[a].Name == HostName && s.Within.Contains(a) && s.Usable(a) && !taken(a) {
+			return []netip.Addr{a}
+		}
+	}
+	return s.HighestOutside(foreign, n, taken)
 }
 
 // ReleaseHostAddress frees an address of the host itself; another one is no

@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
@@ -343,7 +344,7 @@ func (h *holdings) Adopt(key cluster.PoolKey, a netip.Addr, name string) error {
 	}
 	p.unconfirmed[a] = !h.machine.Confirmed
 	b, covered := p.Covering(a)
-	p.alarm(fmt.Sprintf("address %s was found in a running container, and not in what this host remembers: taken as used", a), h.cfg.Now(), a)
+	p.alarm(problem.New(problem.AddressFound, problem.Facts{Address: a.String()}), h.cfg.Now(), a)
 	h.cfg.Log.WithFields(map[string]any{"pool": key.String(), "address": a.String(), "name": name, "covered": covered && !b.Draining}).
 		Error("address found in a running container that this host does not remember")
 	return h.storeAndUnlock(s)

@@ -36,8 +36,8 @@ func (b *blocks) takeTurn(ctx context.Context, p *pool) (done func(), err error)
 		return func() { <-p.turn }, nil
 	case <-ctx.Done():
 		err := ctx.Err()
-		if problem := locked(p, func(s *poolState) string { return s.problem }); problem != "" {
-			err = errors.New(problem)
+		if why := locked(p, func(s *poolState) string { return s.problem }); why != "" {
+			err = errors.New(why)
 		}
 		return nil, fmt.Errorf("wait for an earlier request on pool %s: %w", p.key, err)
 	}
@@ -186,6 +186,19 @@ func (b *blocks) leaseExact(ctx context.Context, p *pool, a netip.Addr) error {
 		return fmt.Errorf("address %s lies in no block of this host, and cannot be leased: %w", a, err)
 	}
 	return nil
+}
+
+// leaseFree leases one address, unless another host has it.
+func (b *blocks) leaseFree(ctx context.Context, p *pool, a netip.Addr) error {
+	done, err := b.takeTurn(ctx, p)
+	if err != nil {
+		return err
+	}
+	defer done()
+	if err := b.releaseDrained(ctx, p); err != nil {
+		return err
+	}
+	return b.acquire(ctx, p, cluster.Command{GrantExact: &cluster.GrantExact{Pool: p.key, Addr: a}})
 }
 
 // acquire asks for a lease and adds the block (rule H2). If another host claims
@@ -401,6 +414,8 @@ func (p *pool) drainAsked(a netip.Addr) error {
 	switch b, ok := p.Covering(a); {
 	case !ok || b.Draining:
 		return nil // it may be on its way
+	case used && u.Name == HostName:
+		return refuseRecall(host, fmt.Errorf("address %s of subnet %s is that of host %s in the network; choose another one", a, p.key, r.HostName(host)))
 	case used:
 		who := "a container"
 		if u.Name != "" {

@@ -117,7 +117,7 @@ func TestEveryLastAddressIsServed(t *testing.T) {
 						h.work()
 					}
 				}
-				if r := l.log.Registry(); len(r.Leases)+len(r.Pools) > 0 {
+				if r := l.log.Registry(); r.Leases.Len()+len(r.Pools) > 0 {
 					t.Errorf("left at the end: %v %v", r.Leases, r.Pools)
 				}
 			})

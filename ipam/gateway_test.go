@@ -1,6 +1,8 @@
 package ipam
 
 import (
+	"context"
+	"fmt"
 	"net/netip"
 	"testing"
 	"time"
@@ -276,6 +278,78 @@ func TestByDHCP(t *testing.T) {
 		id, _, err := h.requestPool(c.subnet, "", options{"dhcp": c.value})
 		if err != nil || h.ByDHCP(keyOf(id)) != c.want {
 			t.Errorf("%s with dhcp=%s: %v, %v", c.subnet, c.value, h.ByDHCP(keyOf(id)), err)
+		}
+	}
+}
+
+// TestHostAddressIsHighest: the addresses that people write into Compose files are free, whichever host came first.
+func TestHostAddressIsHighest(t *testing.T) {
+	for _, c := range []struct {
+		subnet, within, gateway string
+		want                    [2]string
+	}{
+		{"10.48.0.0/24", "", "", [2]string{"10.48.0.254", "10.48.0.253"}},
+		{"10.48.0.0/24", "", "10.48.0.254", [2]string{"10.48.0.253", "10.48.0.252"}},
+		{"10.48.0.0/16", "10.48.5.0/25", "", [2]string{"10.48.5.127", "10.48.5.126"}},
+		{"fd48::/64", "", "", [2]string{"fd48::ffff:ffff:ffff:ff7f", "fd48::ffff:ffff:ffff:ff7e"}},
+		{"fd48::/120", "", "", [2]string{"fd48::ff", "fd48::fe"}},
+	} {
+		l := newLab(t, "h1", "h2")
+		var id string
+		for i, h := range l.hosts {
+			id = must[string](t)(h.network(c.subnet, c.within, c.gateway))
+			a := must[netip.Addr](t)(h.HostAddress(t.Context(), keyOf(id)))
+			if h.setLive(id, a, true); a != addr(c.want[i]) {
+				t.Errorf("%s has %s in %s, want %s", h.name, a, c.subnet, c.want[i])
+			}
+		}
+		fixed := keyOf(id).Prefix.Addr().Next()
+		for range 20 {
+			fixed = fixed.Next()
+			must[netip.Addr](t)(l.hosts[0].start(id, fixed.String(), "web-"+fixed.String()))
+		}
+		_, err := l.hosts[0].start(id, c.want[1], "db")
+		wantErr(t, err, "address "+c.want[1]+" of subnet "+c.subnet+" is that of host h2 in the network; choose another one")
+	}
+}
+
+// TestHostAddressesAtOnce: hosts whose copies know nothing of each other's addresses all get one of the highest.
+func TestHostAddressesAtOnce(t *testing.T) {
+	var names []string
+	for i := range 20 {
+		names = append(names, fmt.Sprint("h", i))
+	}
+	l := newLab(t, names...)
+	var id string
+	for _, h := range l.hosts {
+		id = must[string](t)(h.network("10.48.0.0/16", "", ""))
+	}
+	before, seen := l.log.Registry(), map[netip.Addr]bool{}
+	for _, h := range l.hosts {
+		granted := l.log.Registry().Leases.Len()
+		h.seen, h.lag = before, func() bool { return l.log.Registry().Leases.Len() == granted }
+		a := must[netip.Addr](t)(h.HostAddress(t.Context(), keyOf(id)))
+		if seen[a] || !netip.MustParsePrefix("10.48.224.0/19").Contains(a) {
+			t.Errorf("%s has %s", h.name, a)
+		}
+		seen[a] = true
+	}
+}
+
+// TestHostAddressAlone: without the cluster, a host gets the address that it had, or one of its blocks.
+func TestHostAddressAlone(t *testing.T) {
+	l := newLab(t, "h1", "h2")
+	had, never := l.hosts[0], l.hosts[1]
+	id := must[string](t)(had.network("10.48.0.0/24", "", ""))
+	must[string](t)(never.network("10.48.0.0/24", "", ""))
+	first := must[netip.Addr](t)(had.HostAddress(t.Context(), keyOf(id)))
+	if err := had.ReleaseHostAddress(t.Context(), keyOf(id), first); err != nil {
+		t.Fatal(err)
+	}
+	for h, want := range map[*host]netip.Addr{had: first, never: addr("10.48.0.15")} {
+		h.refuse = func(context.Context) error { return errDown }
+		if a := must[netip.Addr](t)(h.HostAddress(t.Context(), keyOf(id))); a != want {
+			t.Errorf("%s has %s, want %s", h.name, a, want)
 		}
 	}
 }

@@ -155,7 +155,7 @@ func (h *host) setBack() {
 func (l *lab) witness(h *host) cluster.Witness {
 	r := l.log.Registry()
 	w := cluster.Witness{Cluster: r.Cluster, Gen: r.Gen, Index: r.Index, Host: r.Hosts[h.ID()]}
-	for _, lease := range r.Leases {
+	for _, lease := range r.Leases.All() {
 		if lease.Holder == h.ID() {
 			w.Leases = append(w.Leases, lease)
 		}
@@ -337,6 +337,7 @@ func (h *host) network(subnet, ipRange, gateway string, aux ...string) (string, 
 		}
 	}
 	key := keyOf(id)
+	h.Requested([]cluster.PoolKey{key})
 	if err := h.Prepare(h.lab.t.Context(), []cluster.PoolKey{key}); err != nil {
 		return undo(err)
 	}

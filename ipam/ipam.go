@@ -103,6 +103,7 @@ type IPAM struct {
 	*holdings // Adopt, Barred, ByDHCP, Claims, Free, Holds, Keeps, LeaseOf, NameOf, Rebuilt, Revoked, Subscribe, Suspect, Used
 	blocks    *blocks
 	lan       *lan
+	creation  creation
 	idle      map[lease.Address]idleUse // by sweep, which Run calls
 }
 
@@ -287,6 +288,9 @@ func (b *blocks) registry() (*cluster.Registry, bool) {
 func (b *blocks) awaitCluster(ctx context.Context) (cluster.ID, error) {
 	ctx, cancel := context.WithTimeout(ctx, proposeTime)
 	defer cancel()
+	if b.cfg.Ledger.Registry().Cluster == "" { // any proposal founds one; detaching the discard prefix (RFC 6666) changes nothing else
+		_, _ = b.propose(ctx, cluster.Command{DetachPool: &cluster.DetachPool{Pool: cluster.PoolKey{Prefix: netip.MustParsePrefix("100::/64")}}})
+	}
 	for {
 		news := b.news.Changed()
 		if id := b.cfg.Ledger.Registry().Cluster; id != "" {

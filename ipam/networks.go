@@ -6,8 +6,11 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
+	"sync"
+	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
@@ -249,4 +252,84 @@ func (i *IPAM) redefine(ctx context.Context, p *pool) error {
 		return err
 	}
 	return p.replaceRecord(record{Pool: res.Pool, Index: res.Index, Auto: old.Auto, Uses: old.Uses})
+}
+
+// A network with --ipv6 and no IPv6 subnet gets the same one on all hosts: that of its IPv4 subnet. Docker does not say for
+// which network it requests a pool. But it asks for the IPv6 pool right after the gateway and the auxiliary addresses of the
+// IPv4 one (moby, daemon/libnetwork/network.go, ipamAllocate). Compose creates several networks at once, so only one of them
+// at a time gets such an answer, and the next request for any IPv6 pool is its own. A network without IPv4 waits like the
+// others, at the call before.
+
+// followTime is how long others wait for Docker to go on with a network. It passes in full before each further IPv4 subnet
+// of the same network, which looks like another one.
+const followTime = 2 * time.Second
+
+// creation is the IPv4 pool of the network that Docker goes on with.
+type creation struct {
+	mu    sync.Mutex
+	pool  cluster.PoolKey // zero: it has no IPv4
+	since time.Time       // zero: there is none
+	ended notify.Broadcast
+}
+
+// begin waits until Docker has gone on with the network before, or ctx ends.
+func (c *creation) begin(ctx context.Context, pool cluster.PoolKey) {
+	for {
+		c.mu.Lock()
+		ended, left := c.ended.Changed(), followTime-time.Since(c.since)
+		if c.pool == pool && pool.Prefix.IsValid() || left <= 0 || ctx.Err() != nil {
+			c.pool, c.since = pool, time.Now()
+			c.mu.Unlock()
+			return
+		}
+		c.mu.Unlock()
+		notify.Wait(ctx, ended, left)
+	}
+}
+
+// end ends the creation, if its pool is one that is meant, and returns the pool.
+func (c *creation) end(meant func(cluster.PoolKey) bool) (cluster.PoolKey, bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if time.Since(c.since) > startTime || !meant(c.pool) {
+		return cluster.PoolKey{}, false
+	}
+	c.since = time.Time{}
+	c.ended.Notify()
+	return c.pool, true
+}
+
+// AwaitIPv6Only returns when Docker may request the pools of a network without IPv4.
+func (i *IPAM) AwaitIPv6Only(ctx context.Context) { i.creation.begin(ctx, cluster.PoolKey{}) }
+
+// Requested says that Docker has all that it needs of these pools for a new network.
+func (i *IPAM) Requested(pools []cluster.PoolKey) {
+	i.creation.end(func(key cluster.PoolKey) bool { return slices.Contains(pools, key) })
+}
+
+// besideIPv4 completes a request for any IPv6 pool: by the one that the network on the IPv4 pool has, or by a name under which
+// hosts that create it at once get the same.
+func (i *IPAM) besideIPv4(ask poolRequest) poolRequest {
+	// One that names its pool may be the second of some network, and says nothing about whose turn it is.
+	open := !ask.prefix.IsValid() && ask.name == ""
+	four, ok := i.creation.end(func(key cluster.PoolKey) bool { return !key.Prefix.IsValid() || open && key.Space == ask.space })
+	if !ok || !four.Prefix.IsValid() {
+		return ask
+	}
+	for _, n := range i.cfg.Ledger.Registry().Networks {
+		six := slices.IndexFunc(n.Pools, func(key cluster.PoolKey) bool { return key.Prefix.Addr().Is6() })
+		if six < 0 || !slices.Contains(n.Pools, four) {
+			continue
+		}
+		// If the network is only kept for its return, another one may be about to take its pool.
+		held, fits := len(n.Holders) > 0, n.Pools[six].Prefix.Bits() == ask.bits
+		if held && (fits || !ask.sized) || !held && fits && !i.Holds(n.Pools[six]) {
+			ask.prefix = n.Pools[six].Prefix
+			return ask
+		}
+	}
+	if p, ok := i.find(four); ok && locked(p, func(s *poolState) bool { return s.rec != nil && !s.rec.Auto }) {
+		ask.name = fmt.Sprintf("%s+ipv6/%d", four.Prefix, ask.bits) // none that users can give
+	}
+	return ask
 }

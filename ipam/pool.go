@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
@@ -155,24 +156,28 @@ func (p *poolState) userList() string {
 
 // alarm is what status says for an hour, or for as long as it is about an address in use.
 type alarm struct {
+	problem.Problem
 	seen time.Time
 	of   netip.Addr // invalid: of none
 }
 
 // alarm adds an alarm for status, and reports whether it is new.
-func (p *poolState) alarm(text string, now time.Time, of netip.Addr) bool {
-	_, known := p.alarms[text]
-	p.alarms[text] = alarm{now, of}
+func (p *poolState) alarm(what problem.Problem, now time.Time, of netip.Addr) bool {
+	_, known := p.alarms[what.Key()]
+	p.alarms[what.Key()] = alarm{what, now, of}
 	return !known
 }
 
 // currentAlarms drops what is over, and lists the others.
-func (p *poolState) currentAlarms(now time.Time) []string {
+func (p *poolState) currentAlarms(now time.Time) (out []problem.Problem) {
 	maps.DeleteFunc(p.alarms, func(_ string, a alarm) bool {
 		_, used := p.Used[a.of]
 		return now.Sub(a.seen) >= alarmTime || a.of.IsValid() && !used
 	})
-	return slices.Sorted(maps.Keys(p.alarms))
+	for _, key := range slices.Sorted(maps.Keys(p.alarms)) {
+		out = append(out, p.alarms[key].Problem)
+	}
+	return out
 }
 
 // locked calls a function of a pool that needs the lock of the holdings.

@@ -2,10 +2,13 @@ package ipam
 
 import (
 	"context"
+	"fmt"
 	"net/netip"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	docker "github.com/docker/go-plugins-helpers/ipam"
@@ -275,7 +278,7 @@ func TestParkedPoolsMakeRoom(t *testing.T) {
 		}
 		l.pass(time.Minute)
 		h.work()
-		if r := l.log.Registry(); len(r.Pools)+len(r.Leases) != 0 {
+		if r := l.log.Registry(); len(r.Pools)+r.Leases.Len() != 0 {
 			t.Errorf("left %v %v", r.Pools, r.Leases)
 		}
 	})
@@ -315,10 +318,108 @@ func TestForget(t *testing.T) {
 		t.Error("held after forget")
 	}
 	h.work()
-	if r := l.log.Registry(); len(r.Pools)+len(r.Leases) != 0 {
+	if r := l.log.Registry(); len(r.Pools)+r.Leases.Len() != 0 {
 		t.Errorf("left %v %v", r.Pools, r.Leases)
 	}
 	if err := h.Forget(t.Context(), keyOf(id)); err != nil {
 		t.Errorf("forget again: %v", err)
 	}
+}
+
+// dualStack asks for the pools of a network with --ipv6 as Docker does, and returns them. six is the IPv6 subnet, if any.
+func (h *host) dualStack(four, six string) (pools []cluster.PoolKey, err error) {
+	for _, ask := range []struct{ subnet, v6 string }{{four, ""}, {six, "yes"}} {
+		id, _, err := h.requestPool(ask.subnet, "", options{"v6": ask.v6})
+		if err == nil {
+			_, err = h.requestAddress(id, "", forGateway)
+		}
+		if err != nil {
+			return nil, err
+		}
+		pools = append(pools, keyOf(id))
+		time.Sleep(time.Millisecond) // the engine takes its time
+	}
+	h.Requested(pools)
+	return pools, nil
+}
+
+// TestSameIPv6Subnet: hosts that create several networks at once, none of which the cluster has yet, agree about the IPv6
+// subnet of each. Networks that name theirs, or have no IPv4, are not in the way.
+func TestSameIPv6Subnet(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := newLab(t, "h1", "h2", "h3")
+		var got [3][8]netip.Prefix
+		var all sync.WaitGroup
+		begun := time.Now()
+		for i, h := range l.hosts {
+			for n := range got[i] {
+				all.Go(func() {
+					pools, err := h.dualStack(fmt.Sprintf("10.48.%d.0/24", n), "")
+					if err != nil {
+						t.Error(err)
+						return
+					}
+					got[i][n] = pools[1].Prefix
+				})
+				all.Go(func() {
+					if _, err := h.dualStack(fmt.Sprintf("10.49.%d.0/24", n), fmt.Sprintf("fd49:%d::/64", n)); err != nil {
+						t.Error(err)
+					}
+				})
+				all.Go(func() {
+					h.AwaitIPv6Only(t.Context())
+					time.Sleep(time.Millisecond)
+					if _, _, err := h.requestPool([]string{"", fmt.Sprintf("fd50:%d::/64", n)}[n%2], "", options{"v6": "yes"}); err != nil {
+						t.Error(err)
+					}
+				})
+			}
+		}
+		all.Wait()
+		distinct := map[netip.Prefix]bool{}
+		for _, p := range got[0] {
+			distinct[p] = true
+		}
+		if got[0] != got[1] || got[0] != got[2] || len(distinct) != len(got[0]) {
+			t.Errorf("the hosts have\n%v\n%v\n%v", got[0], got[1], got[2])
+		}
+		if waited := time.Since(begun); waited >= followTime {
+			t.Errorf("they waited for %s", waited)
+		}
+	})
+}
+
+// TestIPv6SubnetOfTheNetwork: who names none gets the one that the network has, however it came by it.
+func TestIPv6SubnetOfTheNetwork(t *testing.T) {
+	l := newLab(t, "h1", "h2")
+	first := must[[]cluster.PoolKey](t)(l.hosts[0].dualStack("10.48.0.0/24", "fd48::/80"))
+	must[cluster.Result](t)(l.hosts[0].Host.Propose(t.Context(), cluster.Command{AttachNetwork: &cluster.AttachNetwork{Pools: first}}))
+	for six, same := range map[string]bool{"": true, "::/80": true, "::/64": false} {
+		if got := must[[]cluster.PoolKey](t)(l.hosts[1].dualStack("10.48.0.0/24", six)); (got[1] == first[1]) != same {
+			t.Errorf("asked for %q, got %s", six, got[1])
+		}
+	}
+	if _, got, err := l.hosts[1].requestPool("", "", options{"v6": "yes"}); err != nil || got == first[1].Prefix {
+		t.Errorf("a network without IPv4 gets %s, %v", got, err)
+	}
+}
+
+// TestCreationGivenUp: a network that Docker does not go on with delays the next one, and no more.
+func TestCreationGivenUp(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := newLab(t, "h1").hosts[0]
+		for released, want := range map[bool]time.Duration{true: 0, false: followTime} {
+			id, _, _ := h.requestPool("10.47.0.0/24", "", nil)
+			must[netip.Addr](t)(h.requestAddress(id, "", forGateway))
+			begun := time.Now()
+			if released {
+				h.remove(id)
+			}
+			must[[]cluster.PoolKey](t)(h.dualStack("10.48.0.0/24", ""))
+			if waited := time.Since(begun); waited.Truncate(time.Second) != want {
+				t.Errorf("released: %t: waited for %s", released, waited)
+			}
+			h.remove(id)
+		}
+	})
 }

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
@@ -224,8 +225,8 @@ func (b *blocks) checkClaims(ctx context.Context) {
 // reportDoubleClaim raises an alarm for a block of this host that another one keeps as well.
 func (p *pool) reportDoubleClaim(own cluster.Claim, c lease.ClaimConflict) {
 	name := p.held.cfg.Ledger.Registry().HostName(c.Host)
-	text := fmt.Sprintf("block %s of this host (lease %d) is kept by host %s too (block %s, lease %d): an address may be in use twice", own.Block, own.Lease, name, c.Claim.Block, c.Claim.Lease)
-	if locked(p, func(s *poolState) bool { return s.alarm(text, p.held.cfg.Now(), netip.Addr{}) }) {
+	what := problem.New(problem.BlockTwice, problem.Facts{Hosts: []problem.Host{{ID: c.Host, Name: name}}, Address: own.Block.String()})
+	if locked(p, func(s *poolState) bool { return s.alarm(what, p.held.cfg.Now(), netip.Addr{}) }) {
 		p.held.cfg.Log.WithFields(map[string]any{"pool": own.Pool.String(), "block": own.Block.String(), "peer": name, "lease": c.Claim.Lease}).
 			Error("block of this host is kept by another host too")
 	}
@@ -234,8 +235,8 @@ func (p *pool) reportDoubleClaim(own cluster.Claim, c lease.ClaimConflict) {
 // reportClaimConflict raises an alarm for a granted block that another host keeps. The caller
 // holds holdings.mu.
 func (p *pool) reportClaimConflict(r *cluster.Registry, l cluster.Lease, c lease.ClaimConflict) {
-	text := fmt.Sprintf("block %s was granted to this host, but host %s says that it keeps %s (lease %d): not used, and given back", l.Block, r.HostName(c.Host), c.Claim.Block, c.Claim.Lease)
-	if p.alarm(text, p.held.cfg.Now(), netip.Addr{}) {
+	what := problem.New(problem.BlockRefused, problem.Facts{Hosts: []problem.Host{{ID: c.Host, Name: r.HostName(c.Host)}}, Address: l.Block.String()})
+	if p.alarm(what, p.held.cfg.Now(), netip.Addr{}) {
 		p.held.cfg.Log.WithFields(map[string]any{"pool": l.Pool.String(), "block": l.Block.String(), "peer": r.HostName(c.Host), "lease": c.Claim.Lease}).
 			Error("block was granted that another host keeps")
 	}
@@ -314,7 +315,7 @@ func (h *holdings) report(r *cluster.Registry, s lease.Step, conflicts map[uint6
 	for _, b := range s.Dropped {
 		p := h.pool(b.Pool)
 		if c, ok := conflicts[b.Lease]; ok {
-			p.reportClaimConflict(r, r.Leases[b.Lease], c)
+			p.reportClaimConflict(r, r.Leases.Get(b.Lease), c)
 		} else if !b.Draining && p.rec != nil && !p.unused() && p.useful(r, b) {
 			p.problem = "the cluster took block " + b.Prefix.String() + " from this host"
 			h.cfg.Log.WithFields(map[string]any{"pool": b.Pool.String(), "block": b.Prefix.String(), "lease": b.Lease}).
@@ -326,7 +327,7 @@ func (h *holdings) report(r *cluster.Registry, s lease.Step, conflicts map[uint6
 		if _, used := p.Used[a.Addr]; !used {
 			continue // pool.use refuses it
 		}
-		p.alarm(fmt.Sprintf("address %s is in use here, but the cluster took its block from this host: its endpoint is cut off", a.Addr), h.cfg.Now(), a.Addr)
+		p.alarm(problem.New(problem.AddressTaken, problem.Facts{Address: a.Addr.String()}), h.cfg.Now(), a.Addr)
 		h.cfg.Log.WithFields(map[string]any{"pool": a.Pool.String(), "address": a.Addr.String()}).Error("address in use belongs to this host no more")
 	}
 }

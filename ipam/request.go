@@ -73,6 +73,7 @@ type poolRequest struct {
 	within      netip.Prefix // invalid: the whole pool
 	v6          bool
 	bits        int
+	sized       bool // the user said bits
 	dhcp        bool // addresses come from the LAN's server
 	wantsDHCP   bool // dhcp=on was said of an IPv6 pool, where it does nothing
 }
@@ -120,7 +121,7 @@ func parsePoolRequest(req *docker.RequestPoolRequest) (poolRequest, error) {
 		if req.SubPool != "" {
 			return r, fmt.Errorf("--ip-range %s: needs a --subnet that it is part of, not %s", req.SubPool, prefix)
 		}
-		r.bits = prefix.Bits()
+		r.bits, r.sized = prefix.Bits(), true
 		return r, nil
 	case prefix.Addr().IsMulticast() || prefix.Addr().IsLoopback() || prefix.Addr().Is4In6():
 		return r, fmt.Errorf("--subnet %s: no addresses that containers can have", prefix)
@@ -191,6 +192,9 @@ func (i *IPAM) RequestPool(ctx context.Context, req *docker.RequestPoolRequest) 
 		if err := i.lan.checkDHCP(ask); err != nil {
 			return nil, err
 		}
+	}
+	if ask.v6 {
+		ask = i.besideIPv4(ask)
 	}
 	var id poolID
 	if ask.prefix.IsValid() {
@@ -345,10 +349,17 @@ func (i *IPAM) ReleasePool(ctx context.Context, req *docker.ReleasePoolRequest) 
 		}
 		i.wake()
 	}
+	i.creation.end(func(key cluster.PoolKey) bool { return key == id.key && !i.Holds(key) })
 	if id.dhcp && i.cfg.DHCP != nil && !i.Holds(id.key) {
 		i.cfg.DHCP.ReleaseIdle(ctx, id.key) // the driver may remove the link to the LAN next
 	}
 	return nil
+}
+
+// PoolOf returns the pool in an answer of RequestPool.
+func PoolOf(resp *docker.RequestPoolResponse) cluster.PoolKey {
+	id, _ := parsePoolID(resp.PoolID)
+	return id.key
 }
 
 // Spare lists the pools that nothing on this host needs: unused ones, and those

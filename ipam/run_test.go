@@ -55,7 +55,7 @@ func TestLeasesAheadOfNeedAndGivesBack(t *testing.T) {
 	if n := len(blocksOf(h, id)); n != 1 {
 		t.Errorf("%d blocks left without any use", n)
 	}
-	if n := len(l.log.Registry().Leases); n != 1 {
+	if n := l.log.Registry().Leases.Len(); n != 1 {
 		t.Errorf("%d leases left without any use", n)
 	}
 	must[netip.Addr](t)(h.start(id, "", ""))

@@ -92,7 +92,7 @@ func TestShapesOfSubnets(t *testing.T) {
 				t.Fatal(err)
 			}
 			h.work()
-			if r := h.Registry(); len(r.Pools)+len(r.Leases) > 0 {
+			if r := h.Registry(); len(r.Pools)+r.Leases.Len() > 0 {
 				t.Errorf("left behind: %v %v", r.Pools, r.Leases)
 			}
 		})

@@ -232,7 +232,7 @@ func (s *sim) check() {
 			continue // uses nothing of what it remembers
 		}
 		for _, c := range h.Claims() {
-			l, ok := r.Leases[c.Lease]
+			l, ok := r.Leases.Get(c.Lease), r.Leases.Has(c.Lease)
 			if !ok || l.Holder != h.ID() || l.Block != c.Block {
 				s.t.Fatalf("%s uses block %s of lease %d, which the log has as %+v", h.name, c.Block, c.Lease, l)
 			}
@@ -312,7 +312,7 @@ func (s *sim) settle() {
 		s.pass(unusedTime)
 	}
 	s.check()
-	if r := s.log.Registry(); len(r.Leases)+len(r.Pools) != 0 {
+	if r := s.log.Registry(); r.Leases.Len()+len(r.Pools) != 0 {
 		s.t.Errorf("left at the end: pools %v, leases %v", r.Pools, r.Leases)
 	}
 	for _, h := range s.hosts {

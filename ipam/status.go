@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
@@ -57,6 +58,8 @@ type PoolStatus struct {
 	Problem   string          `json:"problem,omitempty"`   // why no block could be leased, or what was lost
 	Conflicts []Conflict      `json:"conflicts,omitempty"` // addresses that are in use on the LAN
 	Alarms    []string        `json:"alarms,omitempty"`    // of the last hour, such as conflicting blocks and addresses without a lease
+
+	Problems []problem.Problem `json:"-"` // Problem and Alarms, as values
 }
 
 // Holds reports whether a Docker network of this host has requested the pool
@@ -131,7 +134,13 @@ func (h *holdings) status() []PoolStatus {
 		def, s := p.definition(r), p.scope(r, netip.Prefix{})
 		st := PoolStatus{
 			Pool: key, Name: def.Name, Gateway: def.Gateway, Reserved: def.Reserved, Size: s.Size(key.Prefix),
-			Used: p.users(), Shares: shares(r, key, s), Unleased: p.unleased(r), Problem: p.problem, Alarms: p.currentAlarms(h.cfg.Now()),
+			Used: p.users(), Shares: shares(r, key, s), Unleased: p.unleased(r), Problem: p.problem, Problems: p.currentAlarms(h.cfg.Now()),
+		}
+		for _, alarm := range st.Problems {
+			st.Alarms = append(st.Alarms, alarm.Cause)
+		}
+		if p.problem != "" {
+			st.Problems = append(st.Problems, problem.New(problem.NoAddresses, problem.Facts{Network: key.String(), Seen: p.problem}))
 		}
 		if p.rec != nil {
 			st.Uses = p.rec.networks()

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
@@ -197,11 +198,11 @@ func (p *pool) reportUncovered(a netip.Addr, err error) {
 		return
 	}
 	p.coverAfter = now.Add(leaseAheadPause)
-	text := fmt.Sprintf("address %s is in use here without a lease", a)
+	why := ""
 	if err != nil {
-		text += ": " + err.Error()
+		why = ": " + err.Error()
 	}
-	p.alarm(text, now, a)
+	p.alarm(problem.New(problem.AddressUnleased, problem.Facts{Address: a.String(), Words: problem.Words{"why": why}}), now, a)
 }
 
 // Leave gives back all leases and pools of this host. While a Docker network or
@@ -224,6 +225,16 @@ func (i *IPAM) Leave(ctx context.Context) error {
 	var errs []error
 	for _, p := range pools {
 		errs = append(errs, i.blocks.leavePool(ctx, p))
+	}
+	return errors.Join(errs...)
+}
+
+// Drain ends the use of all blocks, and asks nobody: for a host that is about to leave the cluster with all its leases. Pools
+// with an address in use stay as they are.
+func (i *IPAM) Drain() error {
+	var errs []error
+	for _, p := range i.all() {
+		errs = append(errs, i.blocks.freeIdle(p), p.drainAll())
 	}
 	return errors.Join(errs...)
 }

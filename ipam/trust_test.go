@@ -156,7 +156,7 @@ func TestGrantAgainstAClaim(t *testing.T) {
 				t.Fatal(err)
 			}
 			base := *l.log.Registry()
-			base.Leases = nil
+			base.Leases = cluster.Leases{}
 			kept := h1.Claims()
 			h2.claims = map[netip.Prefix]foreign{kept[0].Block: {h1.ID(), kept[0]}}
 			c.mutate(l, h1, h2)
@@ -186,7 +186,7 @@ func TestGrantAgainstAClaim(t *testing.T) {
 				t.Errorf("addresses %v: h1 keeps %s", got, kept[0].Block)
 			}
 			wantErr(t, exact, "address 10.0.0.2: host h1 keeps block 10.0.0.0/29 of subnet 10.0.0.0/28, although the cluster granted it to this host: it is not used; see the alarm in isthmus status")
-			if !strings.Contains(alarms, "but host h1 says that it keeps 10.0.0.0/29") {
+			if !strings.Contains(alarms, "it was granted to this host, but h1 keeps some") {
 				t.Errorf("alarms %q", alarms)
 			}
 			h2.blocks.checkClaims(t.Context())
@@ -200,7 +200,7 @@ func TestGrantAgainstAClaim(t *testing.T) {
 				h1.blocks.checkClaims(t.Context())
 			}
 			h2.silent, h1.claims = false, nil
-			if got := strings.Join(h1.Status()[0].Alarms, "\n"); !strings.Contains(got, "is kept by host h2 too (block 10.0.0.0/29, lease 999): an address may be in use twice") {
+			if got := strings.Join(h1.Status()[0].Alarms, "\n"); !strings.Contains(got, "here and on h2 may have the same addresses: both hosts keep some of 10.0.0.0/29") {
 				t.Errorf("alarms of h1: %q", got)
 			}
 			l.pass(alarmTime)
@@ -272,8 +272,8 @@ func TestAdopt(t *testing.T) {
 	}
 	alarms := strings.Join(h1.Status()[0].Alarms, "\n")
 	for _, want := range []string{
-		"address 10.0.0.3 was found in a running container, and not in what this host remembers: taken as used",
-		"address " + other.String() + " is in use here without a lease: address " + other.String() + " of pool 10.0.0.0/24 is in the block",
+		"a running container has 10.0.0.3, which this host did not remember",
+		other.String() + " reaches no other host: this host could not lease that address: address " + other.String() + " of pool 10.0.0.0/24 is in the block",
 	} {
 		if !strings.Contains(alarms, want) {
 			t.Errorf("alarms\n%s\nlack\n%s", alarms, want)
@@ -312,7 +312,7 @@ func TestLeave(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if r := l.log.Registry(); len(r.Leases)+len(r.Pools) > 0 {
+	if r := l.log.Registry(); r.Leases.Len()+len(r.Pools) > 0 {
 		t.Errorf("left behind: %v %v", r.Leases, r.Pools)
 	}
 	if st := h.Status(); len(st) > 0 {
@@ -331,6 +331,20 @@ func TestShares(t *testing.T) {
 	want := []Share{{Host: l.hosts[0].ID(), Name: "h1", Blocks: 1, Addresses: 5}, {Host: l.hosts[1].ID(), Name: "h2", Blocks: 2, Addresses: 9}}
 	if !slices.Equal(st.Shares, want) || st.Size != 253 || st.Free != 5 {
 		t.Errorf("status %+v", st)
+	}
+}
+
+// TestDrain: a host that crashes on its way out of the cluster uses none of its blocks again.
+func TestDrain(t *testing.T) {
+	h := newLab(t, "h1").hosts[0]
+	id := must[string](t)(h.network("10.0.0.0/24", "", ""))
+	h.refuse = func(context.Context) error { return errDown }
+	if err := h.Drain(); err != nil {
+		t.Fatal(err)
+	}
+	h.reboot()
+	if a, err := h.start(id, "", "web"); err == nil || len(h.Claims()) > 0 {
+		t.Errorf("it hands out %s, and claims %v", a, h.Claims())
 	}
 }
 
@@ -419,7 +433,7 @@ func TestLostWhileHandedOut(t *testing.T) {
 		t.Fatal(err)
 	}
 	gone := *h.Registry()
-	gone.Leases = nil
+	gone.Leases = cluster.Leases{}
 	taken, errs := h.machine.Reconcile(&gone, nil)
 	if err := errors.Join(append(errs, h.commit(taken))...); err != nil {
 		t.Fatal(err)

@@ -49,18 +49,19 @@ func (s *server) addAPI(mux *http.ServeMux) {
 	mux.HandleFunc("POST "+report.Path+"trace", post(s, 15*time.Second, withNode(func(n *node, ctx context.Context, req report.TraceRequest) (report.Trace, error) {
 		return n.tracer.Trace(ctx, req)
 	})))
-	mux.HandleFunc("POST "+report.Path+"reset", post(s, 60*time.Second, (*server).reset))
+	mux.HandleFunc("POST "+report.Path+"reset", post(s, 80*time.Second, (*server).reset))
 	mux.Handle(report.Path+"page/", http.StripPrefix(report.Path+"page", s.statusPage()))
 	s.addMembership(mux)
 }
 
 // addMembership registers the part of it that changes the members of the cluster.
 func (s *server) addMembership(mux *http.ServeMux) {
-	mux.HandleFunc("POST "+report.Path+"node/rm", post(s, 15*time.Second, withNode((*node).remove)))
+	mux.HandleFunc("POST "+report.Path+"node/rm", post(s, 60*time.Second, withNode((*node).remove)))
 	mux.HandleFunc("POST "+report.Path+"leave", post(s, 60*time.Second, withNode((*node).leave)))
 	mux.HandleFunc("POST "+report.Path+"key/rotate", post(s, 30*time.Second, (*server).rotate))
 	mux.HandleFunc("POST "+report.Path+"adopt", post(s, 15*time.Second, withNode((*node).adopt)))
-	mux.HandleFunc("POST "+report.Path+"recover", post(s, 60*time.Second, withNode((*node).recover)))
+	s.addRescue(mux, "recover", func(n *node, _ []byte) rescue { return n.ledger.Recover })
+	s.addRescue(mux, "restore", (*node).restore)
 	mux.HandleFunc("GET "+report.Path+"backup", func(w http.ResponseWriter, r *http.Request) {
 		n, err := s.gate.Wait(r.Context())
 		var b bytes.Buffer
@@ -74,21 +75,34 @@ func (s *server) addMembership(mux *http.ServeMux) {
 		w.Header().Set("Content-Type", "application/json")
 		_, _ = b.WriteTo(w)
 	})
-	mux.HandleFunc("POST "+report.Path+"restore", func(w http.ResponseWriter, r *http.Request) {
-		ctx, cancel := context.WithTimeout(r.Context(), 60*time.Second)
-		defer cancel()
-		n, err := s.gate.Wait(ctx)
-		var done ledger.Report
-		if err == nil {
-			done, err = n.ledger.Restore(ctx, io.LimitReader(r.Body, report.MaxBackup))
-		}
-		if err != nil {
-			s.log.WithError(err).Warn("restore refused")
-			encodeError(w, err)
-			return
-		}
-		encodeReport(w, done)
+}
+
+// addRescue registers a request that makes a new registry, and its rehearsal. They take as long as the registry needs, which may be
+// large: what they wait for has bounds of its own.
+func (s *server) addRescue(mux *http.ServeMux, name string, of func(n *node, body []byte) rescue) {
+	handle := func(path string, fn func(*node, *http.Request, rescue) (any, error)) {
+		mux.HandleFunc("POST "+report.Path+path, func(w http.ResponseWriter, r *http.Request) {
+			var n *node
+			var done any
+			body, err := io.ReadAll(io.LimitReader(r.Body, report.MaxBackup))
+			if err == nil {
+				n, err = s.gate.Wait(r.Context())
+			}
+			if err == nil {
+				done, err = fn(n, r, of(n, body))
+			}
+			if err != nil {
+				s.log.WithField("request", r.URL.Path).WithError(err).Warn("request refused")
+				encodeError(w, err)
+				return
+			}
+			encodeReport(w, done)
+		})
+	}
+	handle(name, func(n *node, r *http.Request, do rescue) (any, error) {
+		return n.rescue(r.Context(), do, r.URL.Query().Has("force"))
 	})
+	handle(name+"/rehearse", func(n *node, r *http.Request, do rescue) (any, error) { return n.rehearse(r.Context(), do) })
 }
 
 // post makes the handler of a request that changes something.

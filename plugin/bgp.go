@@ -15,6 +15,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/bgp"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // bgpRoutes announces the blocks that this host leases to the routers of the network, and passes the routes on that it
@@ -137,19 +138,23 @@ func (b *bgpRoutes) status() *bgp.Status {
 	return &s
 }
 
-// problems lists the sessions that are down.
-func (b *bgpRoutes) problems() (out []driver.Problem) {
+// problems lists the sessions that are down, or not as they should be.
+func (b *bgpRoutes) problems() (out []problem.Problem) {
 	s := b.status()
 	if s == nil {
 		return nil
 	}
 	for _, peer := range s.Sessions {
-		if peer.Problem != "" {
-			out = append(out, driver.Problem{Cause: "BGP session with " + peer.Peer + ": " + peer.Problem, Alarm: true})
+		switch {
+		case peer.Problem == "":
+		case peer.State == bgp.Established:
+			out = append(out, problem.New(problem.BGPStrained, problem.Facts{Subject: peer.Peer, Seen: peer.Problem}))
+		default:
+			out = append(out, problem.New(problem.BGPDown, problem.Facts{Subject: peer.Peer, Seen: peer.Problem, Words: problem.Words{"as": s.AS}}))
 		}
 	}
 	if s.LeftOut > 0 {
-		out = append(out, driver.Problem{Cause: fmt.Sprintf("%d routes of BGP routers were left out", s.LeftOut), Remedy: "raise BGP_IMPORT_MAX, or narrow BGP_IMPORT"})
+		out = append(out, problem.New(problem.BGPLeftOut, problem.Facts{Words: problem.Words{"count": s.LeftOut}}))
 	}
 	return out
 }

@@ -5,9 +5,16 @@
 // do not import each other; open.go connects them. When the address changes, one node ends and another begins. The
 // kernel keeps its state meanwhile.
 //
-// A call of Docker comes by socket.go and rpc.go to the table in calls.go, which names the method that answers; gate.go has it
-// wait until there is a node. api.go is for the command line, and the other files connect two parts each.
+//	server.go    the socket, and the gate at which calls wait until there is a node
+//	docker.go    the table of Docker's calls, which names the method that answers each
+//	api.go       what the command line asks, and most of what other hosts do
+//	node.go      runs the parts
+//	state.go     what this host is, on disk: its identity, its machine, its key; rotate.go replaces that
+//	leave.go     leave, reset, forget; rescue.go has recover and restore
+//	status.go    status, metrics, the page's snapshot, events; problems.go collects what is wrong
 //
-// Traps: nothing asks the engine during a driver call, which would deadlock at boot. The engine may retry a request with
+// The other files connect two parts each.
+//
+// Traps: no driver call depends on an answer of the engine, which would deadlock at boot. The engine may retry a request with
 // an empty body. In a managed plugin /run/docker/plugins is a mount of its own, and /proc/sys is read-only.
 package plugin

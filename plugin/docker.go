@@ -158,6 +158,7 @@ func encodeStatus(w http.ResponseWriter, status int, text string) {
 
 func driverOf(n *node) *driver.Driver { return n.driver }
 func ipamOf(n *node) *ipam.IPAM       { return n.ipam }
+func whole(n *node) *node             { return n }
 
 // routes is the protocol of engines 20.10 to 29 (moby, daemon/libnetwork/drivers/remote and ipams/remote). The types of
 // go-plugins-helpers lack GwAllocCheck, its capability, and RequiresRequestReplay.
@@ -181,7 +182,7 @@ var routes = []route{
 	// The plugin stores pools and addresses, so the engine need not request them again when it starts.
 	{"IpamDriver.GetCapabilities", true, static(ipamCapabilities{})},
 	{"IpamDriver.GetDefaultAddressSpaces", true, static(addressSpaces{ipam.AddressSpace, ipam.AddressSpace})},
-	{"IpamDriver.RequestPool", false, answer(ipamOf, (*ipam.IPAM).RequestPool)},
+	{"IpamDriver.RequestPool", false, answer(whole, (*node).requestPool)},
 	{"IpamDriver.ReleasePool", false, act(ipamOf, (*ipam.IPAM).ReleasePool)},
 	{"IpamDriver.RequestAddress", false, answer(ipamOf, (*ipam.IPAM).RequestAddress)},
 	{"IpamDriver.ReleaseAddress", false, act(ipamOf, (*ipam.IPAM).ReleaseAddress)},
@@ -199,7 +200,7 @@ func capabilities(_ context.Context, s *server, _ []byte) (any, error) {
 	if n, _ := s.gate.Now(); n != nil {
 		n.names.service.EngineStarted()
 	}
-	return networkCapabilities{CapabilitiesResponse: network.CapabilitiesResponse{Scope: network.LocalScope, ConnectivityScope: network.GlobalScope}}, nil
+	return networkCapabilities{network.CapabilitiesResponse{Scope: network.LocalScope, ConnectivityScope: network.GlobalScope}, true}, nil
 }
 
 type ipamCapabilities struct {
@@ -211,10 +212,13 @@ type addressSpaces struct {
 	LocalDefaultAddressSpace, GlobalDefaultAddressSpace string
 }
 
-// gwAllocCheck has the engine reserve a gateway address in every network, so that no endpoint gets it. Engines call it
-// only if the capability GwAllocChecker is set.
-func gwAllocCheck(_ context.Context, _ *server, body []byte) (any, error) {
-	_, err := decode[struct{ Options map[string]any }](body)
+// gwAllocCheck has the engine reserve a gateway address in every network, so that no endpoint gets it. Engines from 28 on
+// call it before they request any pool, and only these have networks without IPv4.
+func gwAllocCheck(ctx context.Context, s *server, body []byte) (any, error) {
+	req, err := decode[struct{ Options map[string]any }](body)
+	if n, _ := s.gate.Now(); n != nil && err == nil && req.Options["com.docker.network.enable_ipv4"] == false {
+		n.ipam.AwaitIPv6Only(ctx)
+	}
 	return struct{ SkipIPv4, SkipIPv6 bool }{}, err
 }
 

@@ -9,10 +9,15 @@ import (
 	"path"
 	"strings"
 
+	docker "github.com/docker/go-plugins-helpers/ipam"
+
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/everywhere"
+	"github.com/isthmus-net/isthmus/internal/problem"
+	"github.com/isthmus-net/isthmus/ipam"
+	"github.com/isthmus-net/isthmus/plugin/underlay"
 )
 
 func (n *node) openEverywhere() (err error) {
@@ -23,17 +28,28 @@ func (n *node) openEverywhere() (err error) {
 		Ledger: n.ledger,
 		Heard:  n.gossip,
 		Driver: func(network string) bool { return n.driver.Has(network) },
-		Remedy: setting(giveSocket),
+		Holds:  n.ipam.Holds,
+		Remedy: giveSocket(),
 		Log:    n.logOf("everywhere"),
 	})
 	return err
 }
 
-func (n *node) everywhereProblems() (out []driver.Problem) {
-	for _, p := range n.everywhere.Problems() {
-		out = append(out, driver.Problem{Cause: p.Cause, Remedy: p.Remedy})
+// requestPool is the first call of the engine for a new network, whoever creates it.
+func (n *node) requestPool(ctx context.Context, req *docker.RequestPoolRequest) (*docker.RequestPoolResponse, error) {
+	for {
+		resp, err := n.ipam.RequestPool(ctx, req)
+		if err != nil {
+			return nil, err
+		}
+		contest := n.everywhere.Requested(ipam.PoolOf(resp))
+		if contest == nil {
+			return resp, nil
+		}
+		if err := errors.Join(n.ipam.ReleasePool(ctx, &docker.ReleasePoolRequest{PoolID: resp.PoolID}), contest(ctx)); err != nil {
+			return nil, err
+		}
 	}
-	return out
 }
 
 // networkEngine is the engine in terms of templates, which are the same on all hosts.
@@ -43,10 +59,11 @@ type networkEngine struct {
 	managed  bool   // by the engine
 	registry func() *cluster.Registry
 	names    *networkNames // learns those of all listings
+	underlay *underlay.Watch
 }
 
 func (n *node) networkEngine() networkEngine {
-	return networkEngine{n.engine, n.cfg.Socket, managed(), n.ledger.Registry, &n.networkNames}
+	return networkEngine{n.engine, n.cfg.Socket, managed(), n.ledger.Registry, &n.networkNames, n.underlay}
 }
 
 // driverName is by which name this host's engine knows isthmus. A managed plugin may have any.
@@ -102,7 +119,13 @@ func (e networkEngine) Create(ctx context.Context, t cluster.Template) (string, 
 	if err != nil {
 		return "", err
 	}
+	if shared, known := e.registry().NetworkOf(t.Pools()); known && driver.NeedsOwnAddress(shared.Def) && e.underlay.Current().Forwarded {
+		return "", problem.New(problem.NetworkRefused, problem.Facts{Subject: t.Name})
+	}
 	id, err := e.CreateNetwork(ctx, detailsOf(t, name))
+	if refusal, ok := errors.AsType[*engine.Error](err); ok { // which is that of this driver, as a rule
+		return "", errors.New(strings.TrimPrefix(refusal.Message, "NetworkDriver.CreateNetwork: create network: "))
+	}
 	if err != nil || !t.NoIPv4 {
 		return id, err
 	}

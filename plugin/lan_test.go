@@ -11,11 +11,11 @@ import (
 	"testing"
 	"time"
 
-	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/lan/dhcp"
 	"github.com/isthmus-net/isthmus/internal/lan/lantest"
+	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/plugin/cli"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
@@ -148,7 +148,7 @@ func onLAN(t *testing.T, n int) []*host {
 }
 
 func (h *host) hasProblem(text string) bool {
-	return slices.ContainsFunc(h.status().Problems, func(p driver.Problem) bool { return strings.Contains(p.String(), text) })
+	return slices.ContainsFunc(h.status().Problems, func(p problem.Problem) bool { return strings.Contains(p.String(), text) })
 }
 
 // TestStrangersOnTheLAN: what others have in the LAN is not handed out, and said
@@ -162,7 +162,7 @@ func TestStrangersOnTheLAN(t *testing.T) {
 		t.Fatal(err)
 	}
 	own := h.status().Networks[0].Host
-	if len(own) != 1 || own[0] != netip.MustParseAddr("10.50.0.7") {
+	if len(own) != 1 || own[0] != netip.MustParseAddr("10.50.0.254") {
 		t.Errorf("the host has %v", own)
 	}
 	e := h.startContainer(id64("01"), pool, id64("e1"))
@@ -170,8 +170,8 @@ func TestStrangersOnTheLAN(t *testing.T) {
 		t.Errorf("the container has %s and gateway %s", e.addr, e.gateway)
 	}
 	for _, text := range []string{
-		"address 10.50.0.2 of pool 10.50.0.0/24 is in use on the LAN by 02:09:09:09:09:09: no container of this host gets it: keep the cluster off it",
-		"address 10.50.0.3 of pool 10.50.0.0/24 is in use on the LAN by this host itself",
+		"no container here gets 10.50.0.2: it is in use on the LAN by 02:09:09:09:09:09: keep the cluster off it",
+		"10.50.0.3: it is in use on the LAN by this host itself",
 	} {
 		if !h.hasProblem(text) {
 			t.Errorf("not said: %s; but %v", text, h.status().Problems)
@@ -181,11 +181,11 @@ func TestStrangersOnTheLAN(t *testing.T) {
 	if !errors.Is(err, cli.ErrNotWell) || !strings.Contains(out, "10.50.0.2 is in use on the LAN by 02:09:09:09:09:09") {
 		t.Errorf("isthmus ipam: %v\n%s", err, out)
 	}
-	if out, err := runCommand(t, "--socket", h.cfg.Socket, "networks"); err != nil || !strings.Contains(out, "eth1") || !strings.Contains(out, "This host has 10.50.0.7 in 10.50.0.0/24.") || strings.Contains(out, "VNI") {
+	if out, err := runCommand(t, "--socket", h.cfg.Socket, "networks"); err != nil || !strings.Contains(out, "eth1") || !strings.Contains(out, "This host has 10.50.0.254 in 10.50.0.0/24.") || strings.Contains(out, "VNI") {
 		t.Errorf("isthmus networks: %v\n%s", err, out)
 	}
 	text := h.kernel.String()
-	for _, want := range []string{"addr 10.50.0.7/32", "10.50.0.4/32"} {
+	for _, want := range []string{"addr 10.50.0.254/32", "10.50.0.4/32"} {
 		if !strings.Contains(text, want) {
 			t.Errorf("the kernel has no %s:\n%s", want, text)
 		}
@@ -263,14 +263,14 @@ func TestAddressesByDHCP(t *testing.T) {
 	h.start()
 	h.awaitUp()
 	h.await("says that it is not renewed", func() bool {
-		return h.hasProblem("address 10.50.0.100 of pool 10.50.0.0/24, which container web has from DHCP server 10.50.0.253, is not renewed: no DHCP server answers")
+		return h.hasProblem("container web may lose 10.50.0.100, which is not renewed: no DHCP server answers")
 	})
 	h.stop()
 	h.server.fail(&dhcp.NAK{})
 	h.start()
 	h.awaitUp()
 	h.await("says that it is lost", func() bool {
-		return h.hasProblem("belongs to the server again") && h.hasProblem("restart container web")
+		return h.hasProblem("belongs to the server again") && h.hasProblem("container web may share") && h.hasProblem("restart it")
 	})
 	h.stop()
 	h.server.fail(nil)

@@ -12,6 +12,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger"
+	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
@@ -25,14 +26,18 @@ func (n *node) remove(ctx context.Context, req report.RemoveRequest) (report.Rem
 	if h.ID == n.id {
 		return report.Removed{}, badRequest{fmt.Errorf("remove host %s: that is this host; use `isthmus leave`", h.Name)}
 	}
+	if req.Dead && !req.Force {
+		if err := n.checkDead(ctx, h); err != nil {
+			return report.Removed{}, fmt.Errorf("remove host %s: %w", h.Name, err)
+		}
+	}
 	res, err := n.ledger.Propose(ctx, cluster.Command{Forget: &cluster.Forget{Host: h.ID, Dead: req.Dead}})
 	if err != nil {
 		return report.Removed{}, fmt.Errorf("remove host %s: %w", h.Name, err)
 	}
 	r := report.Removed{Host: h.ID, Name: h.Name, Freed: []cluster.Lease{}, Quarantine: report.List(res.Leases)}
-	for _, l := range before.Leases {
-		kept := slices.ContainsFunc(res.Leases, func(k cluster.Lease) bool { return k.ID == l.ID })
-		if l.Holder == h.ID && !kept {
+	for l := range before.Leases.OfHost(h.ID) {
+		if !slices.ContainsFunc(res.Leases, func(k cluster.Lease) bool { return k.ID == l.ID }) {
 			r.Freed = append(r.Freed, l)
 		}
 	}
@@ -114,10 +119,6 @@ func (n *node) leave(ctx context.Context, _ struct{}) (_ report.Left, failed err
 	return report.Left{}, nil
 }
 
-func (n *node) recover(ctx context.Context, _ struct{}) (ledger.Report, error) {
-	return n.ledger.Recover(ctx)
-}
-
 // readyBound is how long a reset waits for the new host.
 const readyBound = 15 * time.Second
 
@@ -173,6 +174,10 @@ func (n *node) reset(ctx context.Context, req report.ResetRequest) (report.Reset
 			return report.Reset{}, err
 		}
 	}
+	served := n.ledger.Status().Reachable // a voter that resigns has no leader for a moment
+	if err := n.resign(ctx); err != nil && !req.Force {
+		return report.Reset{}, err
+	}
 	n.log.Warn("resetting this host")
 	n.dhcp.releaseAll(ctx) // as long as there are links to the LANs
 	if err := n.driver.Reset(ctx); err != nil {
@@ -181,8 +186,8 @@ func (n *node) reset(ctx context.Context, req report.ResetRequest) (report.Reset
 	n.rememberMembers()
 	n.bgp.withdraw()
 	var left []string
-	if why := n.ledger.Status().Refused; why != cluster.Forgotten && why != cluster.Clone { // else it holds nothing, and nobody listens to it
-		left = n.giveBack(ctx)
+	if !isOutcast(n.ledger.Status()) {
+		left = n.giveBack(ctx, served)
 		bye, cancel := context.WithTimeout(ctx, goodByeBound)
 		defer cancel()
 		if err := n.gossip.Leave(bye); err != nil {
@@ -213,56 +218,108 @@ func (n *node) mayReset(ctx context.Context) error {
 	return nil
 }
 
-// How long an unreachable cluster may delay a reset.
+// isOutcast reports whether the cluster has no place for this host: it holds nothing there, and nobody listens to it.
+func isOutcast(st ledger.Status) bool {
+	return st.Refused == cluster.Forgotten || st.Refused == cluster.Clone
+}
+
+// resign hands on this host's vote, before anything is removed: a voter that is reset with its vote counts as failed until
+// a majority replaces it. It fails if the host keeps its vote, and the other voters are no majority.
+func (n *node) resign(ctx context.Context) error {
+	if st := n.ledger.Status(); st.Role != ledger.Voter || st.Quorum.Voters == 1 || isOutcast(st) {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, resignBound)
+	defer cancel()
+	if err := n.ledger.Resign(ctx); err != nil {
+		n.log.WithError(err).Warn("this host keeps its vote")
+		return majorityWithout(n.id, n.ledger.Status(), n.gossip.Members())
+	}
+	return nil
+}
+
+// majorityWithout fails if the voters but one are no majority. A leader knows which of them are well. Without one, this host
+// may be the one that is cut off, so all count that did not say good-bye.
+func majorityWithout(host cluster.HostID, st ledger.Status, members []cluster.Member) error {
+	var missing []string
+	remain := 0
+	for _, v := range st.Voters {
+		left := slices.ContainsFunc(members, func(m cluster.Member) bool { return m.ID == v.Host && m.State == cluster.Left })
+		switch {
+		case v.Host == host || v.Suffrage != ledger.Voting:
+		case left || st.Reachable && !v.Healthy:
+			missing = append(missing, v.Name)
+		default:
+			remain++
+		}
+	}
+	if remain >= st.Quorum.Needed {
+		return nil
+	}
+	remedy := "try again when `isthmus status` has a leader"
+	if len(missing) > 0 {
+		slices.Sort(missing)
+		remedy = "try again when the votes of " + strings.Join(missing, ", ") + " are back or replaced"
+	}
+	return fmt.Errorf("reset: this host is a voter, and without it %d of %d remain, %d needed: no network could be made in the cluster any more; %s; --force if that is meant",
+		remain, st.Quorum.Voters, st.Quorum.Needed, remedy)
+}
+
+// How long the cluster may delay a reset.
 const (
-	giveBackBound = 5 * time.Second
+	resignBound   = 20 * time.Second
+	giveBackBound = 25 * time.Second // where a leader serves this host
+	aloneBound    = 5 * time.Second  // where none does
 	goodByeBound  = 3 * time.Second
 )
 
-// giveBack releases what this host holds in the cluster, and returns what failed.
-func (n *node) giveBack(ctx context.Context) []string {
-	ctx, cancel := context.WithTimeout(ctx, giveBackBound)
-	defer cancel()
-	var left []string
+// giveBack takes this host out of the cluster with all that it holds, and returns what failed. served says that a leader served
+// it a moment ago.
+func (n *node) giveBack(ctx context.Context, served bool) (left []string) {
 	for _, p := range n.ipam.Status() {
 		if err := n.ipam.Forget(ctx, p.Pool); err != nil {
 			left = append(left, err.Error())
 		}
 	}
-	// This keeps addresses that a container is about to use. The commands below release them too.
-	if err := n.ipam.Leave(ctx); err != nil {
-		n.log.WithError(err).Debug("give back the pools")
+	if err := n.ipam.Drain(); err != nil { // it keeps addresses that a container is about to use
+		n.log.WithError(err).Debug("give up the blocks")
 	}
-	for _, c := range append(releases(n.ledger.Registry(), n.id), cluster.Command{Leave: &cluster.Leave{}}) {
-		if _, err := n.ledger.Propose(ctx, c); err != nil {
-			left = append(left, err.Error())
-			if ctx.Err() != nil || !errors.As(err, new(*cluster.Refusal)) {
-				break // nobody answers: more of the same would only take longer
-			}
+	for begun := time.Now(); ; {
+		err := n.proposeAll(ctx, departure(n.ledger.Registry(), n.id), begun.Add(giveBackBound))
+		if err == nil {
+			return left
+		}
+		why, refused := errors.AsType[*cluster.Refusal](err)
+		bound := aloneBound
+		if served = served || n.ledger.Status().Reachable; served {
+			bound = giveBackBound
+		}
+		if refused && why.Code != cluster.InUse || time.Since(begun) >= bound || !notify.Wait(ctx, nil, aloneBound/25) {
+			return append(left, err.Error())
 		}
 	}
-	return left
 }
 
-// releases are the commands that release all that a host holds.
-func releases(r *cluster.Registry, host cluster.HostID) []cluster.Command {
-	var out []cluster.Command
+// proposeAll stops at the first command that fails.
+func (n *node) proposeAll(ctx context.Context, commands []cluster.Command, until time.Time) error {
+	ctx, cancel := context.WithDeadline(ctx, until)
+	defer cancel()
+	for _, c := range commands {
+		if _, err := n.ledger.Propose(ctx, c); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// departure is the fewest commands that take a host out of the cluster. The last one ends its leases, however many they are.
+func departure(r *cluster.Registry, host cluster.HostID) (out []cluster.Command) {
 	for _, net := range r.Networks {
 		if slices.Contains(net.Holders, host) {
 			out = append(out, cluster.Command{DetachNetwork: &cluster.DetachNetwork{Network: net.ID}})
 		}
 	}
-	for _, l := range r.Leases {
-		if l.Holder == host {
-			out = append(out, cluster.Command{Release: &cluster.Release{Lease: l.ID}})
-		}
-	}
-	for key, p := range r.Pools {
-		if slices.Contains(p.Holders, host) {
-			out = append(out, cluster.Command{DetachPool: &cluster.DetachPool{Pool: key}})
-		}
-	}
-	return out
+	return append(out, cluster.Command{Leave: &cluster.Leave{}})
 }
 
 // resetWithout clears a host without a node: what isthmus made in the kernel, and the state.

@@ -6,32 +6,34 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
+	"sync"
 	"testing"
 
 	"github.com/google/go-cmp/cmp"
 
+	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger"
+	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/plugin/cli"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-// TestReleases: a reset gives back networks before leases before pools, for
-// the cluster drops each only when nothing stands on it.
-func TestReleases(t *testing.T) {
+// TestDeparture: a reset needs no command for a lease, of which a host may have more than a busy cluster ends in time.
+func TestDeparture(t *testing.T) {
 	a := pool("10.32.0.0/16")
 	r := &cluster.Registry{
 		Networks: map[uint32]cluster.Network{1: {ID: 1, Holders: []cluster.HostID{host1, host2}}, 2: {ID: 2, Holders: []cluster.HostID{host2}}},
-		Leases:   map[uint64]cluster.Lease{7: {ID: 7, Holder: host1, Pool: a}, 9: {ID: 9, Holder: host2, Pool: a}},
+		Leases:   cluster.NewLeases(cluster.Lease{ID: 7, Holder: host1, Pool: a}, cluster.Lease{ID: 9, Holder: host2, Pool: a}),
 		Pools:    map[cluster.PoolKey]cluster.Pool{a: {Key: a, Holders: []cluster.HostID{host1}}},
 	}
 	want := []cluster.Command{
 		{DetachNetwork: &cluster.DetachNetwork{Network: 1}},
-		{Release: &cluster.Release{Lease: 7}},
-		{DetachPool: &cluster.DetachPool{Pool: a}},
+		{Leave: &cluster.Leave{}},
 	}
-	if diff := cmp.Diff(want, releases(r, host1), cmp.Comparer(func(a, b netip.Prefix) bool { return a == b }), cmp.Comparer(func(a, b netip.Addr) bool { return a == b })); diff != "" {
+	if diff := cmp.Diff(want, departure(r, host1), cmp.Comparer(func(a, b netip.Prefix) bool { return a == b }), cmp.Comparer(func(a, b netip.Addr) bool { return a == b })); diff != "" {
 		t.Errorf("(-want +got):\n%s", diff)
 	}
 }
@@ -76,6 +78,97 @@ func TestReset(t *testing.T) {
 		hosts[0].get("ipam", &pools)
 		return len(pools) == 0
 	})
+}
+
+// threeVoters are hosts of one cluster that know each other as healthy voters.
+func threeVoters(t *testing.T) []*host {
+	hosts := newHosts(t, 3, "a secret of the cluster")
+	for _, h := range hosts {
+		h.start()
+		h.awaitUp()
+	}
+	hosts[0].createNetwork(id64("01"), "10.32.0.0/16")
+	for _, h := range hosts {
+		h.await("knows three voters", func() bool { st := h.status().Ledger; return st.Reachable && st.Quorum.Reachable == 3 })
+	}
+	return hosts
+}
+
+// TestResetVoters: of two voters that are reset at once, each has handed on its vote when it is done, or is refused.
+func TestResetVoters(t *testing.T) {
+	t.Parallel()
+	hosts := threeVoters(t)
+	var resets sync.WaitGroup
+	var gone [2]cluster.HostID
+	for i, h := range hosts[:2] {
+		id := h.status().Host
+		resets.Go(func() {
+			if _, err := runCommand(t, "--socket", h.cfg.Socket, "reset"); err == nil {
+				gone[i] = id
+			} else if !strings.Contains(err.Error(), "voter") {
+				t.Errorf("%s: %v", h.cfg.Name, err)
+			}
+		})
+	}
+	resets.Wait()
+	if gone == [2]cluster.HostID{} {
+		t.Error("both were refused")
+	}
+	rest := hosts[2]
+	rest.await("has a leader, and no voter that was reset", func() bool {
+		st := rest.status().Ledger
+		return st.Reachable && !slices.ContainsFunc(st.Voters, func(v ledger.Server) bool { return slices.Contains(gone[:], v.Host) })
+	})
+}
+
+// TestResetBesideDeadVoter: while one of three voters is down, another one that is reset leaves the log to the third.
+func TestResetBesideDeadVoter(t *testing.T) {
+	t.Parallel()
+	hosts := threeVoters(t)
+	hosts[2].stop()
+	hosts[0].await("misses a voter", func() bool { st := hosts[0].status().Ledger; return st.Reachable && st.Quorum.Reachable == 2 })
+	if _, err := runCommand(t, "--socket", hosts[0].cfg.Socket, "reset"); err != nil {
+		t.Fatal(err)
+	}
+	hosts[0].stop()
+	hosts[1].createNetwork(id64("02"), "10.33.0.0/16")
+}
+
+func TestMajorityWithout(t *testing.T) {
+	for _, c := range []struct {
+		name   string
+		leader bool
+		others string // h: healthy, s: silent, l: left, n: healthy and without a vote
+		want   string
+	}{
+		{"all are well", true, "hh", ""},
+		{"one is down", true, "hs", "1 of 3 remain, 2 needed"},
+		{"one was just reset", true, "hl", "votes of l"},
+		{"who has no vote does not count", true, "hsn", "1 of 3 remain"},
+		{"one of five is down", true, "hhhs", ""},
+		{"two of five are down", true, "hhss", "votes of s, s"},
+		{"cut off", false, "ss", ""},
+		{"no leader, and one was reset", false, "sl", "votes of l"},
+		{"one of two", false, "h", "try again"},
+	} {
+		st := ledger.Status{Reachable: c.leader, Voters: []ledger.Server{{Host: host1, Suffrage: ledger.Voting, Healthy: true}}}
+		var members []cluster.Member
+		for i, is := range c.others {
+			v := ledger.Server{Host: cluster.HostID(fmt.Sprint(i)), Name: string(is), Suffrage: ledger.Voting, Healthy: is != 's'}
+			switch is {
+			case 'n':
+				v.Suffrage = ledger.Nonvoting
+			case 'l':
+				members = append(members, cluster.Member{ID: v.Host, State: cluster.Left})
+			}
+			st.Voters = append(st.Voters, v)
+		}
+		st.Quorum.Voters = len(st.Voters) - strings.Count(c.others, "n")
+		st.Quorum.Needed = st.Quorum.Voters/2 + 1
+		if err := majorityWithout(host1, st, members); (err == nil) != (c.want == "") || err != nil && !strings.Contains(err.Error(), c.want) {
+			t.Errorf("%s: %v, want %q", c.name, err, c.want)
+		}
+	}
 }
 
 // TestResetHalfDead: a host whose state is damaged says so, and is reset all
@@ -251,5 +344,65 @@ func TestCutOffReason(t *testing.T) {
 		if got := cutOffReason(c.status, c.boot, c.suspect, c.barred); got != c.want {
 			t.Errorf("%s: %q, want %q", c.name, got, c.want)
 		}
+	}
+}
+
+func (h *host) awaitProblem(code problem.Code) {
+	h.t.Helper()
+	h.await("says "+string(code), func() bool { _, ok := problem.Find(h.status().Problems, code); return ok })
+}
+
+// TestRescueRefuses: what takes a host for lost does nothing while its machine answers, or while this one is cut off, unless it is
+// forced.
+func TestRescueRefuses(t *testing.T) {
+	hosts := newHosts(t, 2, "a secret of the cluster")
+	for i, h := range hosts {
+		h.start()
+		h.awaitUp()
+		h.createNetwork(id64(fmt.Sprint("0", i)), "10.32.0.0/16")
+	}
+	voter, h := hosts[0], hosts[1]
+	typed := func(line string) error {
+		_, err := runCommand(t, append([]string{"--socket", h.cfg.Socket}, strings.Fields(line)...)...)
+		return err
+	}
+	refused := func(why string, lines ...string) {
+		t.Helper()
+		for _, line := range lines {
+			if err := typed(line); err == nil || !strings.Contains(err.Error(), why) || !strings.Contains(err.Error(), "--force") {
+				t.Errorf("isthmus %s: %v, want it refused with %q", line, err, why)
+			}
+		}
+	}
+	refused("host1 is not lost", "node rm host1 --dead")
+
+	voter.stop()
+	h.awaitProblem(problem.PluginOff)
+	h.awaitProblem(problem.VotersAway)
+	backup := filepath.Join(t.TempDir(), "backup")
+	if err := typed("backup " + backup); err != nil {
+		t.Fatal(err)
+	}
+	refused("host1 is not lost", "recover", "restore "+backup)
+
+	h.kernel.SetDevice(kernel.Device{Name: "eth0", Kind: "device", MTU: 1500, Up: true})
+	refused("this host is cut off", "recover", "restore "+backup)
+	_, err := h.create(id64("09"), "10.33.0.0/16", nil, nil)
+	st := h.status()
+	if causes, _ := problem.Causes(st.Problems); len(causes) != 1 || causes[0].Code != problem.LinkDown {
+		t.Errorf("without a cable: %v", causes)
+	}
+	if said := fmt.Sprint(err, st.Problems, st.Ledger.Error); err == nil || strings.Contains(said, "isthmus recover") {
+		t.Errorf("without a cable: %s", said)
+	}
+	if st.Ledger.Gen != 1 {
+		t.Fatalf("generation %d after refusals", st.Ledger.Gen)
+	}
+
+	if err := typed("recover --force"); err != nil || h.status().Ledger.Gen != 2 {
+		t.Errorf("recover --force: %v, generation %d", err, h.status().Ledger.Gen)
+	}
+	if err := typed("node rm host1 --dead --force"); err != nil {
+		t.Error(err)
 	}
 }

@@ -2,7 +2,6 @@ package plugin
 
 import (
 	"context"
-	"fmt"
 	"maps"
 	"net/netip"
 	"slices"
@@ -16,6 +15,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/names"
+	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
@@ -34,6 +34,16 @@ func (n *node) openNames() error {
 		Host: n.id, Gossip: n.gossip, Publisher: n.names.publisher, Sandboxes: n.sandboxes, Dir: sandbox.Dir, Log: n.logOf("names"),
 	})
 	return nil
+}
+
+// containerIn returns the name of the container in a sandbox; empty if the engine has not told it.
+func (s *nameService) containerIn(sandbox string) string {
+	for _, e := range s.containers.Endpoints() {
+		if e.Sandbox == sandbox {
+			return e.Name
+		}
+	}
+	return ""
 }
 
 // nameByCall returns the name of a container that engines from 29 on told with the request for its address.
@@ -128,40 +138,33 @@ func (n *node) runNames(ctx context.Context) error {
 const unnamedTime = 20 * time.Second
 
 // nameProblems tells of containers that others do not find, and that find nobody.
-func (n *node) nameProblems() []driver.Problem {
+func (n *node) nameProblems() []problem.Problem {
 	if !n.cfg.Names {
 		return nil
 	}
-	var out []driver.Problem
+	var out []problem.Problem
 	if lost := n.names.publisher.Unnamed(unnamedTime); lost > 0 {
 		out = append(out, unnamed(lost, n.engine.Withheld(), n.names.containers.Err()))
 	}
 	if name := n.names.publisher.Cut(); name != "" {
-		out = append(out, driver.Problem{
-			Cause:  fmt.Sprintf("other hosts do not find container %s by all its names: it has more than %d KiB of them, or one that is too long for DNS", name, cluster.NamesMax>>10),
-			Remedy: "give it fewer aliases, or spread them over several containers",
-		})
+		out = append(out, problem.New(problem.NamesCut, problem.Facts{Container: name, Words: problem.Words{"most": cluster.NamesMax >> 10}}))
 	}
 	if err := n.names.service.Err(); err != nil {
-		out = append(out, driver.Problem{Cause: "a container of this host does not find those of other hosts by name: " + err.Error(), Remedy: "tried again by itself"})
+		out = append(out, problem.New(problem.NamesUnserved, problem.Facts{Seen: err.Error()}))
 	}
 	return out
 }
 
 // unnamed says why the engine told no names of some containers.
-func unnamed(lost int, withheld bool, err error) driver.Problem {
-	p := driver.Problem{Cause: fmt.Sprintf("other hosts do not find %d of the containers here by name: ", lost)}
-	switch {
-	case withheld:
-		p.Cause += "the plugin has not got the engine's socket, and this engine tells no names without"
-		p.Remedy = setting(giveSocket)
-	case err != nil:
-		p.Cause += err.Error()
-	default:
-		p.Cause += "the engine does not list them as running"
-		p.Remedy = "start them again, if they do not start just now"
+func unnamed(lost int, withheld bool, err error) problem.Problem {
+	if withheld {
+		return problem.New(problem.NamesWithheld, problem.Facts{Words: problem.Words{"count": lost, "how": giveSocket()}})
 	}
-	return p
+	seen := "the engine does not list them as running"
+	if err != nil {
+		seen = err.Error()
+	}
+	return problem.New(problem.NamesUntold, problem.Facts{Seen: seen, Words: problem.Words{"count": lost}})
 }
 
 // named is gossip for the driver: what it publishes gets names on the way.

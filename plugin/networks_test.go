@@ -100,6 +100,64 @@ func TestNetworkGetsAnotherSubnet(t *testing.T) {
 	}
 }
 
+// TestAnotherSubnetAtOnce: a host that is making the same change is waited for.
+func TestAnotherSubnetAtOnce(t *testing.T) {
+	hosts := newHosts(t, 2, "a secret of the cluster")
+	for _, h := range hosts {
+		h.start()
+		h.awaitUp()
+		h.createNetwork(id64("01"), "10.32.0.0/16")
+	}
+	for _, h := range hosts {
+		h.call("NetworkDriver.DeleteNetwork", map[string]any{"NetworkID": id64("01")})
+		h.call("IpamDriver.ReleasePool", map[string]any{"PoolID": "|10.32.0.0/16"})
+	}
+	registry := func() *cluster.Registry {
+		var backup struct{ Registry cluster.Registry }
+		hosts[0].get("backup", &backup)
+		return &backup.Registry
+	}
+	old := pool("10.32.0.0/16")
+	hosts[0].await("nobody has the network", func() bool { n, _ := registry().NetworkOf([]cluster.PoolKey{old}); return len(n.Holders) == 0 })
+	late := hosts[1]
+	late.call("IpamDriver.RequestPool", map[string]any{"AddressSpace": "isthmus", "Pool": old.Prefix.String()}) // its engine has begun
+	first := make(chan error)
+	go func() { first <- hosts[0].createDual(id64("02"), "10.32.0.0/16", "fd32::/64") }()
+	hosts[0].await("the first has given back its own", func() bool { return len(registry().LeasesOf(old, "")) < 2 })
+	late.call("IpamDriver.ReleasePool", map[string]any{"PoolID": "|10.32.0.0/16"})
+	if err := errors.Join(late.createDual(id64("02"), "10.32.0.0/16", "fd32::/64"), <-first); err != nil {
+		t.Error(err)
+	}
+}
+
+// TestOtherMTU: the refusal names who has the network now, and its remedy works.
+func TestOtherMTU(t *testing.T) {
+	hosts := newHosts(t, 2, "a secret of the cluster")
+	for _, h := range hosts {
+		h.start()
+		h.awaitUp()
+		h.createNetwork(id64("01"), "10.32.0.0/16")
+	}
+	creator, other := hosts[0], hosts[1]
+	remove := func(h *host) {
+		h.call("IpamDriver.ReleasePool", map[string]any{"PoolID": "|10.32.0.0/16"})
+		h.call("NetworkDriver.DeleteNetwork", map[string]any{"NetworkID": id64("01")})
+	}
+	create := func() error {
+		_, err := creator.create(id64("02"), "10.32.0.0/16", nil, map[string]string{"mtu": "1400"})
+		return err
+	}
+	other.await("the cluster knows that it has the network", func() bool { return len(other.status().Networks[0].Hosts) == 2 && len(other.status().Problems) == 0 })
+	remove(creator)
+	const want = "create network: network 10.32.0.0/16 has mtu=computed on host2, and this one asks for mtu=1400: " +
+		"to join it as it is, leave -o mtu out; to change it, remove it there first. With Compose, run `docker compose up -d --force-recreate` here afterwards"
+	if err := create(); err == nil || err.Error() != want {
+		t.Errorf("got %v\nwant %s", err, want)
+	}
+	remove(other)
+	creator.await("the network can be changed", func() bool { return create() == nil })
+}
+
 // TestTemplates: engines of all versions, with whatever name for the driver, describe one network in the same way.
 func TestTemplates(t *testing.T) {
 	prefix, prefix6 := netip.MustParsePrefix("10.1.0.0/16"), netip.MustParsePrefix("fd01::/64")
@@ -152,7 +210,7 @@ func TestCreateWithoutIPv4(t *testing.T) {
 	})}
 	go srv.Serve(l)
 	defer srv.Close()
-	e := networkEngine{engine.New(socket), "/run/isthmus.sock", false, func() *cluster.Registry { return &cluster.Registry{} }, new(networkNames)}
+	e := networkEngine{engine.New(socket), "/run/isthmus.sock", false, func() *cluster.Registry { return &cluster.Registry{} }, new(networkNames), nil}
 	for _, c := range []struct {
 		answer  string
 		refused bool
@@ -205,15 +263,34 @@ func TestUnnamed(t *testing.T) {
 		err         error
 		says, helps string
 	}{
-		{true, errors.New("not listed"), "has not got the engine's socket", "docker.source="},
+		{true, errors.New("not listed"), "lacks the engine's socket", "docker.source="},
 		{false, errors.New("read the engine's events: EOF"), "events: EOF", ""},
-		{false, nil, "the engine does not list them", "start them again"},
+		{false, nil, "the engine does not list them", "start those again"},
 	} {
 		p := unnamed(2, c.withheld, c.err)
 		if !strings.Contains(p.Cause, c.says) || !strings.Contains(p.Remedy, c.helps) || strings.Contains(p.Remedy, "docker.source=") != c.withheld {
 			t.Errorf("withheld %t, error %v: %+v", c.withheld, c.err, p)
 		}
 	}
+}
+
+// TestStopIsTold: other hosts hear that a plugin stops, and that it is back.
+func TestStopIsTold(t *testing.T) {
+	hosts := newHosts(t, 2, "a secret of the cluster")
+	for _, h := range hosts {
+		h.start()
+		h.awaitUp()
+		h.createNetwork(id64("01"), "10.32.0.0/16")
+	}
+	stopped := func() bool {
+		return slices.ContainsFunc(hosts[0].status().Members, func(m cluster.Member) bool { return m.Info.Stopped })
+	}
+	hosts[0].await("hears of the other's network", func() bool { return len(hosts[0].status().Networks[0].Hosts) == 2 })
+	hosts[1].awaitAlive(2)
+	hosts[1].stop()
+	hosts[0].await("hears of the stop", stopped)
+	hosts[1].start()
+	hosts[0].await("hears of the start", func() bool { return !stopped() })
 }
 
 // TestMemberRoutes: what any member routes is avoided, also when the
@@ -331,9 +408,11 @@ func TestRoutersHearOfBlocks(t *testing.T) {
 		defer r.mu.Unlock()
 		return slices.Clone(r.heard)
 	}
-	h.await("the router knows the block", func() bool {
+	h.await("the router knows the block, and the host's own address", func() bool {
 		heard := hears()
-		return len(heard) == 1 && heard[0].NextHop == host.Addr() && netip.MustParsePrefix("10.66.0.0/16").Overlaps(heard[0].Prefix)
+		return len(heard) == 2 && !slices.ContainsFunc(heard, func(r bgp.Route) bool {
+			return r.NextHop != host.Addr() || !netip.MustParsePrefix("10.66.0.0/16").Overlaps(r.Prefix)
+		})
 	})
 	h.await("what the settings let in is led there", func() bool { return strings.Contains(h.kernel.String(), "fib 203.0.113.0/24 via 127.0.1.254") })
 	h.await("a link-local next hop is on the router's link", func() bool { return strings.Contains(h.kernel.String(), "fib 2001:db8::/48 via fe80::1 dev eth0") })

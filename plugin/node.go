@@ -9,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/sirupsen/logrus"
@@ -26,6 +27,7 @@ import (
 	"github.com/isthmus-net/isthmus/ipam"
 	"github.com/isthmus-net/isthmus/plugin/config"
 	"github.com/isthmus-net/isthmus/plugin/events"
+	"github.com/isthmus-net/isthmus/plugin/health"
 	"github.com/isthmus-net/isthmus/plugin/paths"
 	"github.com/isthmus-net/isthmus/plugin/report"
 	"github.com/isthmus-net/isthmus/plugin/trace"
@@ -49,7 +51,6 @@ type node struct {
 
 	keyKept bool    // see keepKey
 	rotated rotated // what the key became since
-	renew   bool    // encrypted networks need new keys; of followKeys alone
 
 	db        *bbolt.DB
 	transport *transport.Transport
@@ -62,6 +63,8 @@ type node struct {
 	relays     *underlay.Relays
 	router     *underlay.Router
 	rival      *underlay.Rival
+	lookout    *underlay.Lookout
+	wasCutOff  atomic.Bool // by what the lookout found last
 	routes     *memberRoutes
 	lan        *lanProbe
 	dhcp       dhcpLeases
@@ -78,6 +81,9 @@ type node struct {
 	networkNames networkNames
 
 	history *events.Log // of the server
+	web     *web        // of the server
+	health  *health.Watch
+	lasting *events.Problems
 	passes  passes
 
 	near6, far6 netip.Addr // as info returned last
@@ -128,7 +134,7 @@ func (n *node) Run(ctx context.Context) error {
 			n.router.AskFirst(ctx, n.ledger.ID() == "")
 			return n.ledger.Run(ctx)
 		},
-		"gossip":           n.gossip.Run,
+		"gossip":           n.runGossip,
 		"ipam":             n.ipam.Run,
 		"driver":           n.driver.Run,
 		"BGP":              n.bgp.Run,
@@ -138,6 +144,7 @@ func (n *node) Run(ctx context.Context) error {
 		"router":           n.router.Run,
 		"detour":           n.detour().Run,
 		"address probe":    n.rival.Run,
+		"lookout":          n.runLookout,
 		"names":            n.runNames,
 		"removed networks": n.forgetRemoved,
 		"everywhere":       n.everywhere.Run,
@@ -166,6 +173,14 @@ func (n *node) Run(ctx context.Context) error {
 	err := group.Wait()
 	cancel()
 	return errors.Join(err, wire.Wait())
+}
+
+// runGossip says that the plugin stops before gossip ends.
+func (n *node) runGossip(ctx context.Context) error {
+	running, end := context.WithCancel(context.WithoutCancel(ctx))
+	defer end()
+	defer context.AfterFunc(ctx, func() { n.gossip.Stop(); end() })()
+	return n.gossip.Run(running)
 }
 
 // discard closes what openNode opened of a node that will not run.

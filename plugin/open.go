@@ -19,9 +19,11 @@ import (
 	"github.com/isthmus-net/isthmus/internal/lan"
 	"github.com/isthmus-net/isthmus/internal/lan/dhcp"
 	"github.com/isthmus-net/isthmus/internal/ledger"
+	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/internal/transport"
 	"github.com/isthmus-net/isthmus/ipam"
 	"github.com/isthmus-net/isthmus/plugin/config"
+	"github.com/isthmus-net/isthmus/plugin/health"
 	"github.com/isthmus-net/isthmus/plugin/paths"
 	"github.com/isthmus-net/isthmus/plugin/stored"
 	"github.com/isthmus-net/isthmus/plugin/trace"
@@ -39,6 +41,7 @@ type sockets struct {
 // at once. Parts ask each other by functions, since some need one that is opened after them.
 func openNode(cfg config.Config, k kernel.Kernel, to sockets, u kernel.UnderlayLink, log logrus.FieldLogger) (*node, error) {
 	n := &node{cfg: cfg, kernel: k, engine: engine.New(engineSocket(cfg)), log: log, end: make(chan error, 1), passes: passes{passed: make(chan struct{}, 1)}}
+	n.health = &health.Watch{Kernel: k, State: cfg.State, Log: log}
 	n.underlay = &underlay.Watch{
 		Kernel: k, How: cfg.Advertise, State: cfg.State, Every: underlay.Every, Now: u, Log: log,
 		Changed: func(m underlay.Move) {
@@ -47,6 +50,7 @@ func openNode(cfg config.Config, k kernel.Kernel, to sockets, u kernel.UnderlayL
 		},
 		Found: func(ctx context.Context, u kernel.UnderlayLink) { n.gossip.SetInfo(n.info(ctx, u)) },
 	}
+	n.lookout = n.newLookout()
 	for _, open := range []func() error{
 		n.openState,
 		n.openCluster,
@@ -77,7 +81,7 @@ func (n *node) newTracer() *trace.Tracer {
 		Registry: n.ledger.Registry, Members: n.gossip.Members, Streams: n.gossip.Streams, Records: n.names.publisher.Records,
 		Address: n.peers.address, Underlay: func() netip.Addr { return n.underlay.Current().Addr },
 		Resolves: func(sandbox, name string) bool { return n.cfg.Names && n.names.service.Knows(sandbox, name) },
-		Cut:      n.paths.CutTunnels, Ping: n.kernel.Ping, Log: n.log,
+		Problems: func() []problem.Problem { return n.status().Problems }, Ping: n.kernel.Ping, Log: n.log,
 	}}
 }
 
@@ -147,14 +151,15 @@ func (n *node) openCluster() (err error) {
 			Address:   n.transport.Addr(),
 			Machine:   machineOf(n.cfg.State, machine(u.MAC)),
 		},
-		Join:    n.cfg.Join,
-		Port:    n.cfg.GossipPort,
-		Force:   n.cfg.FoundForce,
-		Former:  formerMembers(n.cfg.State),
-		Strict:  n.cfg.StrictBoot,
-		Claims:  func() []cluster.Claim { return n.ipam.Claims() },
-		Prepare: func(ctx context.Context, gen uint64) error { return n.cutOff.prepare(ctx, gen) },
-		Log:     n.logOf("ledger"),
+		Join:      n.cfg.Join,
+		Port:      n.cfg.GossipPort,
+		Force:     n.cfg.FoundForce,
+		Former:    formerMembers(n.cfg.State),
+		Strict:    n.cfg.StrictBoot,
+		Claims:    func() []cluster.Claim { return n.ipam.Claims() },
+		Prepare:   func(ctx context.Context, gen uint64) error { return n.cutOff.prepare(ctx, gen) },
+		MayBeLost: n.mayBeLost,
+		Log:       n.logOf("ledger"),
 	})
 	if err != nil {
 		return err
@@ -237,6 +242,14 @@ func resolve(ctx context.Context, names []string) (out []netip.Addr, err error) 
 	return out, err
 }
 
+// containers is what the driver may know of those that start.
+type containers struct {
+	*engine.Client
+	ipam *ipam.IPAM
+}
+
+func (c containers) Name(pool cluster.PoolKey, a netip.Addr) string { return c.ipam.NameOf(pool, a) }
+
 // openDriver opens the driver, and what follows from its networks.
 func (n *node) openDriver() (err error) {
 	u := n.underlay.Current()
@@ -255,6 +268,8 @@ func (n *node) openDriver() (err error) {
 		Hosts:      n.ipam,
 		DHCP:       n.dhcp,
 		Everywhere: n.everywhere,
+		Containers: containers{n.engine, n.ipam},
+		Named:      n.names.containerIn,
 		Wire:       n.transport,
 		Resolve:    resolve,
 		VTEP:       u.Addr,
@@ -275,7 +290,7 @@ func (n *node) openDriver() (err error) {
 	n.paths = paths.New(paths.Config{
 		Wire: n.transport, Self: n.id, Addr: u.Addr, Port: n.cfg.VXLANPort, Members: n.gossip.Members, Peers: n.driver.Peers, Records: n.gossip.Version,
 		Link: func() string { return n.underlay.Current().Name }, MTU: func() int { return n.underlay.Current().MTU },
-		Sent: n.driver.Sent, Counter: paths.Received, Report: n.driver.PathMTU, Log: n.logOf("prober"),
+		Sent: n.driver.Sent, Counter: paths.Received, Report: n.driver.PathMTU, Doubt: n.lookout.Doubt, Log: n.logOf("prober"),
 	})
 	n.cutOff = &cutOff{ledger: n.ledger, ipam: n.ipam, driver: n.driver, log: n.log}
 	n.bgp, err = openBGP(n.cfg.BGP, n.db, u.Addr, n.id, n.driver, n.logOf("bgp"))

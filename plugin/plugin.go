@@ -44,6 +44,7 @@ func Serve(ctx context.Context, cfg config.Config, refused error) error {
 		if err := linkProgram(programLink); err != nil {
 			log.WithError(err).Warnf("no link to this program in %s", programLink)
 		}
+		cfg.KeyFile, cfg.PasswordFile = sourceOf(cfg.KeyFile), sourceOf(cfg.PasswordFile)
 	}
 	return newServer(cfg, func() (kernel.Kernel, error) {
 		return linux.Open(linux.Config{Log: log.WithField("part", "kernel"), Keys: filepath.Join(cfg.State, wireguardKeys)})
@@ -98,7 +99,7 @@ func engineSocket(cfg config.Config) string {
 	if !managed() && cfg.DockerSocket == config.DockerSocketMount {
 		return "/var/run/docker.sock"
 	}
-	return cfg.DockerSocket
+	return config.SocketIn(cfg.DockerSocket)
 }
 
 // programLink is where people find the program of a managed plugin: isthmus install puts it on their PATH. The directory
@@ -109,17 +110,9 @@ const programLink = "/var/run/docker/isthmus"
 // linkProgram makes a link to the program of this managed plugin. It goes on leading there after an upgrade, which keeps
 // the plugin's id (moby, daemon/pkg/plugin/manager_linux.go).
 func linkProgram(link string) error {
-	own, err := os.ReadFile("/proc/self/mountinfo")
+	root, err := onHost("/")
 	if err != nil {
 		return err
-	}
-	host, err := os.ReadFile("/host/proc/1/mountinfo")
-	if err != nil {
-		return err
-	}
-	root, ok := rootOnHost(string(own), string(host))
-	if !ok {
-		return errors.New("no mount of the host has the plugin's files")
 	}
 	if was, err := os.Lstat(link); err == nil && was.Mode().Type() != fs.ModeSymlink {
 		return fmt.Errorf("%s is something else", link)
@@ -138,11 +131,28 @@ func linkProgram(link string) error {
 	return os.Rename(next, link)
 }
 
-// rootOnHost finds where the host has the root directory of this process, by what both have mounted (proc_pid_mountinfo(5)).
-func rootOnHost(own, host string) (string, bool) {
+// onHost finds where the host has what this managed plugin has at a mount point.
+func onHost(point string) (string, error) {
+	own, err := os.ReadFile("/proc/self/mountinfo")
+	if err != nil {
+		return "", err
+	}
+	host, err := os.ReadFile("/host/proc/1/mountinfo")
+	if err != nil {
+		return "", err
+	}
+	source, ok := mountOnHost(point, string(own), string(host))
+	if !ok {
+		return "", fmt.Errorf("no mount of the host has the plugin's %s", point)
+	}
+	return source, nil
+}
+
+// mountOnHost does so by what both have mounted (proc_pid_mountinfo(5)).
+func mountOnHost(point, own, host string) (string, bool) {
 	var root mount
 	for _, m := range mounts(own) {
-		if m.on == "/" {
+		if m.on == point {
 			root = m // the last one covers the others
 		}
 	}
@@ -181,7 +191,7 @@ func tellService(refused error) error {
 	}
 	state := "READY=1\nSTATUS="
 	if refused != nil {
-		state += strings.ReplaceAll(refused.Error(), "\n", "; ")
+		state += refused.Error()
 	}
 	c, err := net.Dial("unixgram", os.Getenv(notifySocket))
 	if err != nil {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"flag"
 	"net"
 	"os"
 	"os/exec"
@@ -20,6 +21,23 @@ import (
 
 	"github.com/isthmus-net/isthmus/plugin/config"
 )
+
+func TestMountOnHost(t *testing.T) {
+	own := func(device, dir string) string {
+		return "600 500 " + device + " " + dir + " / rw,relatime - ext4 /dev/sda1 rw\n601 600 0:60 / /proc rw - proc proc rw\n"
+	}
+	for name, tt := range map[string]struct{ own, host, want string }{
+		"one file system":       {own("8:1", "/var/lib/docker/plugins/ab/rootfs"), "20 1 8:1 / / rw - ext4 /dev/sda1 rw\n21 20 0:5 / /proc rw - proc proc rw\n", "/var/lib/docker/plugins/ab/rootfs"},
+		"a disk for Docker":     {own("8:17", "/plugins/ab/rootfs"), "20 1 8:1 / / rw - ext4 /dev/sda1 rw\n30 20 8:17 / /var/lib/docker rw - ext4 /dev/sdb1 rw\n", "/var/lib/docker/plugins/ab/rootfs"},
+		"a directory of a disk": {own("0:30", "/@docker/plugins/ab/rootfs"), "20 1 0:30 /@ / rw - btrfs /dev/sda1 rw\n30 20 0:30 /@docker /srv/my\\040docker rw - btrfs /dev/sda1 rw\n", "/srv/my docker/plugins/ab/rootfs"},
+		"not on this host":      {own("8:1", "/var/lib/docker/plugins/ab/rootfs"), "20 1 8:2 / / rw - ext4 /dev/sda2 rw\n", ""},
+		"nothing":               {"", "", ""},
+	} {
+		if got, ok := mountOnHost("/", tt.own, tt.host); got != tt.want || ok != (tt.want != "") {
+			t.Errorf("%s: %q, %v; want %q", name, got, ok, tt.want)
+		}
+	}
+}
 
 // TestService: systemd hears that the plugin is ready when its socket is open, and with refused settings also why nothing
 // works; isthmus status tells the same.
@@ -39,10 +57,11 @@ func TestService(t *testing.T) {
 	b := make([]byte, 1000)
 	heard.SetReadDeadline(time.Now().Add(30 * time.Second))
 	n, err := heard.Read(b)
-	if want := "READY=1\nSTATUS=the settings are refused: read JOIN; read NAMES; then systemctl restart isthmus"; err != nil || string(b[:n]) != want {
+	if want := "READY=1\nSTATUS=containers cannot join networks here: the settings are refused: read JOIN; read NAMES: " +
+		"correct that in /etc/isthmus/isthmus.conf, and run `systemctl restart isthmus`"; err != nil || string(b[:n]) != want {
 		t.Errorf("systemd hears %q, %v; want %q", b[:n], err, want)
 	}
-	if out, _ := runCommand(t, "--socket", socket, "status"); !strings.Contains(out, "read NAMES; then systemctl restart isthmus") {
+	if out, _ := runCommand(t, "--socket", socket, "status"); !strings.Contains(out, "read NAMES") || !strings.Contains(out, "`systemctl restart isthmus`") {
 		t.Errorf("status: %s", out)
 	}
 	stop()
@@ -110,6 +129,10 @@ func TestDocsNameSettings(t *testing.T) {
 	for _, f := range reflect.VisibleFields(reflect.TypeFor[config.Settings]()) {
 		name, fallback := f.Tag.Get("env"), f.Tag.Get("default")
 		if mount := f.Tag.Get("mount"); mount != "" {
+			if _, ok := documented[name]; name != "" && !ok {
+				t.Errorf("docs/settings.md lacks %s", name)
+			}
+			delete(documented, name)
 			name, fallback = mount, sources[mount]
 		}
 		if name == "" || strings.Contains("`SCOPE"+after, "`"+name) {
@@ -136,11 +159,15 @@ type pluginConfig struct {
 	Network         struct{ Type string }
 	PropagatedMount string
 	Linux           struct{ Capabilities []string }
-	Env             []struct {
-		Name, Description, Value string
-		Settable                 []string
-	}
-	Mounts []pluginMount
+	Env             []pluginVariable
+	Mounts          []pluginMount
+}
+
+type pluginVariable struct {
+	Name        string   `json:"name"`
+	Description string   `json:"description"`
+	Settable    []string `json:"settable"`
+	Value       string   `json:"value"`
 }
 
 type pluginMount struct {
@@ -163,15 +190,36 @@ func readManifest(t *testing.T) pluginConfig {
 	return c
 }
 
-func TestManifestSettings(t *testing.T) {
-	c := readManifest(t)
-	env := map[string]string{}
-	for _, e := range c.Env {
-		env[e.Name] = e.Value
-		if !slices.Equal(e.Settable, []string{"value"}) || e.Description == "" {
-			t.Errorf("env %s: want a description, and value settable", e.Name)
+var writeManifest = flag.Bool("update", false, "write the variables of config.json")
+
+// The variables of the managed plugin are made from config.Settings.
+func TestManifestVariables(t *testing.T) {
+	var want []pluginVariable
+	for field := range reflect.TypeFor[config.Settings]().Fields() {
+		tag := field.Tag
+		v := pluginVariable{tag.Get("env"), tag.Get("help") + " [" + tag.Get("placeholder") + "]", []string{"value"}, tag.Get("default")}
+		if tag.Get("mount") != "" { // which is its default
+			v.Value = ""
+		}
+		if v.Name != "" {
+			want = append(want, v)
 		}
 	}
+	if *writeManifest {
+		was, err := os.ReadFile("config.json")
+		list, _ := json.MarshalIndent(want, "\t", "\t")
+		now := regexp.MustCompile(`(?s)"env": \[.*?\n\t\]`).ReplaceAllLiteral(was, append([]byte(`"env": `), list...))
+		if err != nil || os.WriteFile("config.json", now, 0o644) != nil {
+			t.Fatal("cannot write config.json")
+		}
+	}
+	if !reflect.DeepEqual(readManifest(t).Env, want) {
+		t.Error("config.json is not as the settings say: go test ./plugin -run TestManifestVariables -update")
+	}
+}
+
+func TestManifestSettings(t *testing.T) {
+	c := readManifest(t)
 	mounts := map[string]pluginMount{}
 	for _, m := range c.Mounts {
 		mounts[m.Name] = m
@@ -179,17 +227,10 @@ func TestManifestSettings(t *testing.T) {
 	settings := reflect.TypeFor[config.Settings]()
 	for i := range settings.NumField() {
 		tag := settings.Field(i).Tag
-		if name, ok := tag.Lookup("env"); ok {
-			value, ok := env[name]
-			if !ok || value != tag.Get("default") {
-				t.Errorf("setting %s: config.json has %q (%t), the default is %q", name, value, ok, tag.Get("default"))
-			}
-			delete(env, name)
-		}
 		if name, ok := tag.Lookup("mount"); ok {
 			source := "/dev/null"
 			if name == "docker" {
-				source = "/var/run/docker.sock"
+				source = "/var/run"
 			}
 			m, ok := mounts[name]
 			if !ok || m.Destination != tag.Get("default") || m.Source != source {
@@ -200,15 +241,17 @@ func TestManifestSettings(t *testing.T) {
 			t.Errorf("propagatedMount is %q, state is in %q", c.PropagatedMount, tag.Get("default"))
 		}
 	}
-	for name := range env {
-		t.Errorf("config.json has env %s, and no setting has it", name)
-	}
 }
 
 func TestManifestMounts(t *testing.T) {
 	c := readManifest(t)
 	byName := map[string]pluginMount{}
-	for _, m := range c.Mounts {
+	// A mount point stays in the plugin's files as a file or a directory, and the other kind could not be mounted there later.
+	scratch, binds := c.Mounts[0], c.Mounts[1:]
+	if scratch.Type != "tmpfs" || scratch.Destination != path.Dir(config.DockerSocketMount) {
+		t.Errorf("the first mount is %+v; want a tmpfs for the engine's socket to be mounted in", scratch)
+	}
+	for _, m := range binds {
 		byName[m.Name] = m
 		if m.Type != "bind" || m.Description == "" || !slices.Equal(m.Settable, []string{"source"}) {
 			t.Errorf("mount %s: want a bind with a description and a settable source", m.Name)
@@ -216,9 +259,8 @@ func TestManifestMounts(t *testing.T) {
 		if !slices.Contains(m.Options, "bind") && !slices.Contains(m.Options, "rbind") {
 			t.Errorf("mount %s: options %v do not bind", m.Name, m.Options)
 		}
-		// A missing source makes enabling fail, on each host that lacks it. The engine opens its socket before it starts
-		// plugins (moby, daemon/command/daemon.go).
-		if !slices.Contains([]string{"/dev/null", "/var/run/docker", "/var/run/docker.sock", "/lib", "/proc", "/etc"}, m.Source) {
+		// The engine does not start on a host that lacks a source.
+		if !slices.Contains([]string{"/dev/null", "/var/run/docker", "/var/run", "/lib", "/proc", "/etc"}, m.Source) {
 			t.Errorf("mount %s: source %s does not exist on every host", m.Name, m.Source)
 		}
 		for _, own := range []string{path.Dir(config.PluginSocket), "/proc", "/sys", "/dev", "/etc/hosts", "/etc/resolv.conf", c.PropagatedMount} {
@@ -226,7 +268,7 @@ func TestManifestMounts(t *testing.T) {
 				t.Errorf("mount %s: destination %s and Docker's own mount %s shadow each other", m.Name, m.Destination, own)
 			}
 		}
-		for _, other := range c.Mounts {
+		for _, other := range binds {
 			if other.Name != m.Name && strings.HasPrefix(other.Destination+"/", m.Destination+"/") {
 				t.Errorf("mounts %s and %s shadow each other", m.Name, other.Name)
 			}
@@ -238,7 +280,7 @@ func TestManifestMounts(t *testing.T) {
 	if p := byName["proc"]; p.Destination != "/host/proc" || slices.Contains(p.Options, "ro") {
 		t.Errorf("proc: %+v; want the host's /proc at /host/proc, to be written", p)
 	}
-	for _, name := range []string{"key", "etc", "modules"} {
+	for _, name := range []string{"key", "docker", "etc", "modules"} {
 		if !slices.Contains(byName[name].Options, "ro") {
 			t.Errorf("mount %s: want it read-only", name)
 		}

@@ -1,7 +1,410 @@
 package plugin
 
-// giveSocket is the setting that gives the plugin the engine's socket, as most hosts have it.
-const giveSocket = "docker.source=/var/run/docker.sock"
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/isthmus-net/isthmus/driver"
+	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/gossip"
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/ledger"
+	"github.com/isthmus-net/isthmus/internal/problem"
+	"github.com/isthmus-net/isthmus/internal/transport"
+	"github.com/isthmus-net/isthmus/plugin/report"
+	"github.com/isthmus-net/isthmus/plugin/underlay"
+)
+
+// clusterProblems lists what keeps this host from the others, and them from this one.
+func (n *node) clusterProblems(st report.Status) []problem.Problem {
+	return append(n.rival.Problems(), n.standing(st.Ledger, st.Members, n.lookout.Signs()).problems()...)
+}
+
+// standing is what a host knows of its place in the cluster. Its methods are pure.
+type standing struct {
+	self     cluster.HostID
+	name     string
+	port     uint16
+	key      keyPlace
+	own      []problem.Problem // of its link and its address
+	registry *cluster.Registry
+	ledger   ledger.Status
+	members  []cluster.Member
+	others   []cluster.Member // those of them that should answer
+	unheard  bool             // there are several of these, and none does
+	signs    underlay.Signs
+	gossip   gossip.Trouble
+	refusals []transport.Refusal
+}
+
+func (n *node) standing(st ledger.Status, members []cluster.Member, signs underlay.Signs) standing {
+	others := n.others(members)
+	return standing{
+		self: n.id, name: n.cfg.Name, port: n.cfg.GossipPort, key: n.keyPlace(), own: n.linkProblems(),
+		registry: n.ledger.Registry(), ledger: st, members: members, others: others, unheard: n.paths.Alone(others, time.Now()),
+		signs: signs, gossip: n.gossip.Trouble(), refusals: n.transport.Refusals(),
+	}
+}
+
+// others are the hosts that should answer.
+func (n *node) others(members []cluster.Member) []cluster.Member {
+	registry := n.ledger.Registry()
+	return slices.DeleteFunc(slices.Clone(members), func(m cluster.Member) bool {
+		return m.ID == n.id || m.State == cluster.Left || m.State == cluster.Waiting ||
+			registry.Hosts[m.ID].Replaced != "" // its new self says what is left of a former one
+	})
+}
+
+var linkStates = map[kernel.LinkState]string{
+	kernel.NoCarrier: "has no carrier, as without its cable",
+	kernel.SetDown:   "is set down",
+	kernel.Gone:      "is gone",
+}
+
+// linkProblems looks at the link to the other hosts as it is now.
+func (n *node) linkProblems() (out []problem.Problem) {
+	u := n.underlay.Current()
+	if state, err := n.kernel.LinkState(u.Name); err == nil && state != kernel.Running {
+		out = append(out, problem.New(problem.LinkDown, problem.Facts{Link: u.Name, Seen: linkStates[state]}))
+	}
+	if err := n.underlay.Problem(); err != nil {
+		if u.Relayed() {
+			u.Addr = u.Inside
+		}
+		out = append(out, problem.New(problem.AddressLost, problem.Facts{Link: u.Name, Address: u.Addr.String(), Seen: err.Error()}))
+	}
+	return out
+}
+
+func (s standing) problems() []problem.Problem {
+	switch s.ledger.Refused { // all else comes of these
+	case cluster.Forgotten:
+		return append(s.own, problem.New(problem.Removed, problem.Facts{Seen: s.ledger.Seen}))
+	case cluster.Clone:
+		return append(s.own, problem.New(problem.Copied, problem.Facts{Seen: s.ledger.Seen}))
+	}
+	cut, routes, refusals := s.cutOff(), s.routeProblems(), s.refusalProblems()
+	out := slices.Concat(cut, routes, refusals, s.hostProblems(slices.Concat(routes, refusals)), s.registryProblems(len(cut) > 0))
+	if s.gossip.Alone != nil && len(s.others) == 0 && len(refusals) == 0 {
+		out = append(out, problem.New(problem.JoinSilent, problem.Facts{Seen: s.gossip.Alone.Error()}))
+	}
+	out = append(out, report.ReplacedHosts(s.registry, s.self)...)
+	return append(out, report.Namesakes(s.registry, s.members)...)
+}
+
+// sign returns that of a member, unless gossip has met it again since.
+func (s standing) sign(m cluster.Member) (underlay.Sign, bool) {
+	sign, ok := s.signs.Hosts[m.ID]
+	if !ok || m.State == cluster.Alive && m.Since.After(sign.At) {
+		return underlay.Sign{}, false
+	}
+	return sign, true
+}
+
+// cutOff lists what shows that it is this host which has lost the others.
+func (s standing) cutOff() []problem.Problem {
+	out := slices.Clone(s.own)
+	if router := s.silentRouter(); router.IP.IsValid() {
+		out = append(out, problem.New(problem.RouterSilent, problem.Facts{Link: router.Dev, Address: router.IP.String()}))
+	}
+	if s.alone() {
+		out = append(out, problem.New(problem.Alone, problem.Facts{Port: fmt.Sprintf("TCP and UDP port %d", s.port)}))
+	}
+	return out
+}
+
+// silentRouter is, while no host answers, that of the default route or the one on the way to several hosts that are all there are.
+func (s standing) silentRouter() kernel.Nearby {
+	routers := map[kernel.Nearby]bool{}
+	for _, m := range s.others {
+		sign, asked := s.sign(m)
+		if sign.Life != underlay.Silent || !asked && m.State == cluster.Alive && !s.unheard {
+			return kernel.Nearby{}
+		}
+		if asked {
+			routers[sign.Router] = true
+		}
+	}
+	if all := slices.Collect(maps.Keys(routers)); len(all) == 1 && all[0].IP.IsValid() && len(s.others) > 1 {
+		return all[0]
+	}
+	return s.signs.Router
+}
+
+// fewHosts may well be off at the same time. If more are silent, it is rather this one.
+const fewHosts = 2
+
+// alone reports whether nobody answers, and the others seem to run.
+func (s standing) alone() bool {
+	if !s.unheard {
+		return false
+	}
+	likely, barred := len(s.others) > fewHosts, true
+	for _, m := range s.others {
+		sign, _ := s.sign(m)
+		switch sign.Life {
+		case underlay.Shut, underlay.Refuses, underlay.Replaced:
+			return false // packets pass
+		case underlay.InLAN, underlay.Pings, underlay.Answers:
+			likely = true
+		}
+		barred = barred && sign.Barred()
+	}
+	return likely && !barred
+}
+
+// routeProblems lists the hosts to which this one has no way, by the router that is in it.
+func (s standing) routeProblems() (out []problem.Problem) {
+	var routers []kernel.Nearby // zero: there is no route
+	behind := map[kernel.Nearby][]cluster.Member{}
+	for _, m := range s.others {
+		if sign, _ := s.sign(m); sign.Barred() {
+			if behind[sign.Router] == nil {
+				routers = append(routers, sign.Router)
+			}
+			behind[sign.Router] = append(behind[sign.Router], m)
+		}
+	}
+	for _, router := range routers {
+		var hosts []problem.Host
+		for _, m := range behind[router] {
+			hosts = append(hosts, problem.Host{ID: m.ID, Name: m.Info.Name})
+		}
+		if to := behind[router][0].Address.Addr(); router.IP.IsValid() {
+			out = append(out, problem.New(problem.RouteDead, problem.Facts{Hosts: hosts, Address: router.IP.String(), Words: problem.Words{"to": to}}))
+		} else {
+			out = append(out, problem.New(problem.RouteMissing, problem.Facts{Hosts: hosts, Words: problem.Words{"to": to}}))
+		}
+	}
+	return out
+}
+
+// hostProblems lists the hosts that failed, by what is left of them, but for those that other problems tell of.
+func (s standing) hostProblems(told []problem.Problem) (out []problem.Problem) {
+	var off, shut, filtered []cluster.Member
+	for _, m := range s.others {
+		switch sign, _ := s.sign(m); {
+		case m.State != cluster.Failed, slices.ContainsFunc(told, func(p problem.Problem) bool { return p.About(m.ID) }):
+		case sign.Life == underlay.Shut:
+			shut = append(shut, m)
+		case sign.Life == underlay.Pings:
+			filtered = append(filtered, m)
+		default:
+			off = append(off, m)
+		}
+	}
+	for _, o := range report.Outages(off) {
+		out = append(out, problem.New(problem.HostOff, problem.Facts{Hosts: o.Hosts, Since: o.Since}))
+	}
+	for _, o := range report.Outages(shut) {
+		out = append(out, problem.New(problem.PluginOff, problem.Facts{Hosts: o.Hosts, Since: o.Since}))
+	}
+	for _, o := range report.Outages(filtered) {
+		out = append(out, problem.New(problem.HostFiltered, problem.Facts{Hosts: o.Hosts, Since: o.Since, Port: strconv.Itoa(int(s.port))}))
+	}
+	return out
+}
+
+// registryProblems says what keeps this host from the registry. cut says that it is cut off itself.
+func (s standing) registryProblems(cut bool) []problem.Problem {
+	var p problem.Problem
+	switch seen := s.ledger.Seen; s.ledger.Trouble {
+	case ledger.Well, ledger.Rivalled: // see refusalProblems
+		return nil
+	case ledger.Unsaved:
+		p = problem.New(problem.RegistryUnsaved, problem.Facts{Seen: seen})
+	case ledger.Stranded:
+		p = problem.New(problem.Stranded, problem.Facts{Seen: seen})
+	case ledger.Unjoined:
+		p = problem.New(problem.NotJoined, problem.Facts{Seen: seen})
+	case ledger.Unadmitted:
+		if s.ledger.Refused != cluster.NameTaken {
+			p = problem.New(problem.NotAdmitted, problem.Facts{Seen: seen})
+		} else {
+			p = problem.New(problem.NameTwice, problem.Facts{Subject: s.name, Seen: s.namesake() + " and this host"})
+		}
+	case ledger.NoQuorum:
+		missing, lost := s.missingVoters()
+		if q := s.ledger.Quorum; !cut && len(lost) > q.Voters-q.Needed {
+			p = problem.New(problem.VotersAway, problem.Facts{Hosts: lost, Since: s.ledger.Away, Seen: seen, Words: problem.Words{"voters": cluster.Listed(namesOf(lost))}})
+		} else {
+			p = problem.New(problem.RegistryAway, problem.Facts{Hosts: missing, Since: s.ledger.Away, Seen: seen})
+		}
+	case ledger.Unserved:
+		missing, _ := s.missingVoters() // the leader among them, if only the way there is cut
+		p = problem.New(problem.RegistryAway, problem.Facts{Hosts: missing, Since: s.ledger.Away, Seen: seen})
+	}
+	return []problem.Problem{p}
+}
+
+// namesake describes the host that the cluster knows by the name of this one.
+func (s standing) namesake() string {
+	for _, h := range s.registry.Hosts {
+		if h.Name == s.name && h.ID != s.self && !h.Tombstone {
+			return fmt.Sprintf("%s (%s)", h.ID.Short(), h.Address.Addr())
+		}
+	}
+	return "a member"
+}
+
+// missingVoters lists the others that serve no log, and those of them that may be lost, as far as this host has asked them.
+func (s standing) missingVoters() (missing, lost []problem.Host) {
+	for _, v := range s.ledger.Missing() {
+		if v.Host == s.self {
+			continue
+		}
+		h := problem.Host{ID: v.Host, Name: v.Name}
+		missing = append(missing, h)
+		if sign, asked := s.signs.Hosts[v.Host]; asked && !sign.Barred() && sign.Life != underlay.Answers && sign.Life != underlay.Refuses {
+			lost = append(lost, h)
+		}
+	}
+	slices.SortFunc(missing, byName)
+	slices.SortFunc(lost, byName)
+	return missing, lost
+}
+
+// keyPlace says how a host is given another key. Others are taken to be installed as this one is.
+type keyPlace struct{ file, restart string }
+
+func (n *node) keyPlace() keyPlace {
+	if service() {
+		return keyPlace{cmp.Or(n.cfg.KeyFile.Name, "/etc/isthmus/key"), "systemctl restart isthmus"}
+	}
+	return keyPlace{cmp.Or(n.cfg.KeyFile.Name, "/etc/isthmus.key"), "docker plugin disable -f isthmus; docker plugin enable isthmus"}
+}
+
+// refusalProblems lists the hosts that this one turns away, or is turned away by: each once, whoever called whom.
+func (s standing) refusalProblems() (out []problem.Problem) {
+	by, seen := map[transport.Cause][]problem.Host{}, map[transport.Cause]string{}
+	clusters := map[cluster.ID][]problem.Host{}
+	removed, keyRefused := slices.Clone(s.gossip.Refused), false
+	for _, r := range s.refusals {
+		h := s.peer(r)
+		switch {
+		case overcome(r, s.members), s.silentSince(h.ID, r):
+		case r.Cause == transport.NotAdmitted && r.Host != "":
+			removed = append(removed, r.Host)
+		case r.Cause == transport.OtherCluster:
+			clusters[r.Cluster] = withHost(clusters[r.Cluster], h)
+		default: // that others do not admit this host, the registry tells
+			by[r.Cause], seen[r.Cause] = withHost(by[r.Cause], h), r.Reason
+			keyRefused = keyRefused || r.Cause == transport.OtherKey && r.Outgoing
+		}
+	}
+	out = s.keyProblems(by[transport.OtherKey], keyRefused, seen[transport.OtherKey])
+	if hosts := by[transport.OtherVersion]; len(hosts) > 0 {
+		out = append(out, problem.New(problem.ReleaseDiffers, problem.Facts{Hosts: hosts, Seen: seen[transport.OtherVersion]}))
+	}
+	if hosts := by[transport.NotIsthmus]; len(hosts) > 0 {
+		out = append(out, problem.New(problem.NotIsthmus, problem.Facts{Hosts: hosts, Seen: seen[transport.NotIsthmus]}))
+	}
+	for _, r := range s.ledger.Rivals { // they are asked for again and again, while refusals come and go
+		clusters[r.Cluster] = append(slices.DeleteFunc(clusters[r.Cluster], func(h problem.Host) bool { return h.ID == "" }), problem.Host{Name: r.Member})
+	}
+	for _, id := range slices.Sorted(maps.Keys(clusters)) {
+		out = append(out, problem.New(problem.TwoClusters, problem.Facts{Hosts: clusters[id], Subject: string(id), Words: problem.Words{"own": s.ledger.Cluster}}))
+	}
+	slices.Sort(removed)
+	for _, id := range slices.Compact(removed) {
+		hosts := []problem.Host{{ID: id, Name: s.registry.HostName(id)}}
+		out = append(out, problem.New(problem.HostRemoved, problem.Facts{Hosts: hosts, Words: problem.Words{"become": "reach nobody"}}))
+	}
+	return out
+}
+
+// keyProblems finds out whose key is the odd one, of this host and some that have another. It is this one's if it asks in vain to
+// be let in, and has no company.
+func (s standing) keyProblems(hosts []problem.Host, asked bool, seen string) (out []problem.Problem) {
+	if len(hosts) == 0 {
+		return nil
+	}
+	company := s.ledger.Reachable || slices.ContainsFunc(s.members, func(m cluster.Member) bool {
+		return m.ID != s.self && (m.State == cluster.Alive || m.State == cluster.Waiting) &&
+			!slices.ContainsFunc(hosts, func(h problem.Host) bool { return m.ID != "" && h.ID == m.ID })
+	})
+	if asked && !company {
+		names := namesOf(hosts)
+		p := problem.New(problem.KeyDiffers, problem.Facts{Seen: seen, Words: problem.Words{
+			"odd": s.name, "others": cluster.Listed(names), "member": names[0], "file": s.key.file, "restart": s.key.restart,
+		}})
+		p.Level = problem.Fault // it is the containers of this host that are left out
+		return []problem.Problem{p}
+	}
+	var strangers []problem.Host
+	for _, h := range hosts {
+		if h.ID == "" {
+			strangers = append(strangers, h)
+			continue
+		}
+		out = append(out, problem.New(problem.KeyDiffers, problem.Facts{Hosts: []problem.Host{h}, Seen: seen, Words: problem.Words{
+			"odd": h.Name, "others": s.name, "member": s.name, "file": s.key.file, "restart": s.key.restart,
+		}}))
+	}
+	if len(strangers) > 0 {
+		out = append(out, problem.New(problem.KeyUnknown, problem.Facts{Hosts: strangers, Seen: seen}))
+	}
+	return out
+}
+
+// peer names who is at the other end of a refusal: a member, an entry of JOIN, or an address.
+func (s standing) peer(r transport.Refusal) problem.Host {
+	for _, m := range s.others {
+		if m.Address.Addr() == r.Peer.Addr() {
+			return problem.Host{ID: m.ID, Name: m.Info.Name}
+		}
+	}
+	for _, w := range s.ledger.Waiting {
+		if w.Address.Addr() == r.Peer.Addr() && !w.Self {
+			return problem.Host{Name: cmp.Or(w.Name, w.Entry)}
+		}
+	}
+	return problem.Host{Name: r.Peer.Addr().String()}
+}
+
+// overcome reports whether a refusal is a thing of the past: the host there became a member later, such as after a reset.
+func overcome(r transport.Refusal, members []cluster.Member) bool {
+	return slices.ContainsFunc(members, func(m cluster.Member) bool {
+		return m.State == cluster.Alive && m.Address.Addr() == r.Peer.Addr() && m.Since.After(r.Time)
+	})
+}
+
+// silentSince reports whether isthmus on a host was found to be away after a refusal.
+func (s standing) silentSince(host cluster.HostID, r transport.Refusal) bool {
+	sign, asked := s.signs.Hosts[host]
+	return asked && sign.At.After(r.Time) && sign.Life <= underlay.Shut
+}
+
+func withHost(hosts []problem.Host, h problem.Host) []problem.Host {
+	if !slices.Contains(hosts, h) {
+		hosts = append(hosts, h)
+		slices.SortFunc(hosts, byName)
+	}
+	return hosts
+}
+
+func namesOf(hosts []problem.Host) (out []string) {
+	for _, h := range hosts {
+		out = append(out, h.Name)
+	}
+	return out
+}
+
+func byName(a, b problem.Host) int { return cmp.Compare(a.Name, b.Name) }
+
+// giveSocket says how to give the plugin the engine's socket, as most hosts have it. A managed one gets its directory: the
+// engine does not start where a file that it should mount is gone.
+func giveSocket() string {
+	if service() {
+		return setting("docker.source=/var/run/docker.sock")
+	}
+	return setting("docker.source=/var/run")
+}
 
 // setting says in a message how to give this plugin a setting: that depends on how it is run.
 func setting(s string) string {
@@ -9,4 +412,21 @@ func setting(s string) string {
 		return "write " + s + " into /etc/isthmus/isthmus.conf, and run `systemctl restart isthmus`"
 	}
 	return "run `docker plugin disable -f isthmus; docker plugin set isthmus " + s + "; docker plugin enable isthmus`"
+}
+
+// problems is the one diagnosis of this host, made of what all parts found. local is what the driver says.
+func (n *node) problems(st report.Status, local driver.Status) []problem.Problem {
+	now := time.Now()
+	found := slices.Concat(
+		n.clusterProblems(st), n.health.Problems(now, &st), n.startProblems(), n.paths.Problems(now), local.Problems,
+		n.bgp.problems(), n.nameProblems(), n.everywhere.Problems(), report.LeaseProblems(n.dhcpReports()), n.web.problems(),
+	)
+	found = append(found, n.driver.DroppedPorts(context.Background(), found)...)
+	for _, net := range st.Networks {
+		found = append(found, net.Problems...)
+	}
+	for _, p := range n.ipam.Status() {
+		found = append(found, report.PoolProblems(p)...)
+	}
+	return n.lasting.Date(now, problem.Explain(found))
 }

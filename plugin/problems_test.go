@@ -4,7 +4,9 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
+	"net"
 	"net/http"
 	"net/netip"
 	"slices"
@@ -15,11 +17,208 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/ledger"
+	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/internal/transport"
 	"github.com/isthmus-net/isthmus/plugin/cli"
 	"github.com/isthmus-net/isthmus/plugin/page"
 	"github.com/isthmus-net/isthmus/plugin/report"
+	"github.com/isthmus-net/isthmus/plugin/underlay"
 )
+
+// scene is the standing of host1, among hosts of which the first three vote; of two, the second does.
+type scene struct{ standing }
+
+var (
+	sceneTime   = time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
+	sceneRouter = kernel.Nearby{Dev: "eth0", IP: netip.MustParseAddr("192.0.2.254")}
+)
+
+func sceneHost(i int) cluster.HostID { return cluster.HostID(fmt.Sprint("id", i)) }
+func sceneAddr(i int) netip.AddrPort {
+	return netip.MustParseAddrPort(fmt.Sprintf("192.0.2.%d:7950", i))
+}
+
+func newScene(hosts int) *scene {
+	s := &scene{standing{
+		self: sceneHost(1), name: "host1", port: 7950, key: keyPlace{"/etc/isthmus.key", "restart"},
+		registry: &cluster.Registry{Hosts: map[cluster.HostID]cluster.Host{}}, signs: underlay.Signs{Hosts: map[cluster.HostID]underlay.Sign{}},
+		ledger: ledger.Status{Cluster: "c1", Reachable: true},
+	}}
+	for i := 1; i <= hosts; i++ {
+		id, name := sceneHost(i), fmt.Sprint("host", i)
+		s.registry.Hosts[id] = cluster.Host{ID: id, Name: name}
+		s.members = append(s.members, cluster.Member{ID: id, Address: sceneAddr(i), State: cluster.Alive, Info: cluster.HostInfo{Name: name}})
+		if hosts == 2 && i == 2 || hosts > 2 && i <= 3 {
+			s.ledger.Voters = append(s.ledger.Voters, ledger.Server{Host: id, Name: name, Suffrage: ledger.Voting, Healthy: true})
+		}
+	}
+	s.others = s.members[1:]
+	s.ledger.Quorum = ledger.Quorum{Voters: len(s.ledger.Voters), Needed: len(s.ledger.Voters)/2 + 1}
+	return s
+}
+
+// fail has gossip and the ledger miss hosts, which nobody has asked yet.
+func (s *scene) fail(hosts ...int) *scene {
+	for _, i := range hosts {
+		s.members[i-1].State, s.members[i-1].Since = cluster.Failed, sceneTime
+		for j, v := range s.ledger.Voters {
+			s.ledger.Voters[j].Healthy = v.Healthy && v.Host != sceneHost(i)
+		}
+	}
+	if q := s.ledger.Quorum; q.Voters-len(s.ledger.Missing()) < q.Needed {
+		s.ledger.Reachable, s.ledger.Trouble = false, ledger.NoQuorum
+	}
+	s.unheard = len(s.others) > 1
+	for _, m := range s.others {
+		s.unheard = s.unheard && m.State == cluster.Failed
+	}
+	return s
+}
+
+func (s *scene) asked(sign underlay.Sign, hosts ...int) *scene {
+	sign.At = sceneTime.Add(time.Second)
+	for _, i := range hosts {
+		s.signs.Hosts[sceneHost(i)] = sign
+	}
+	return s
+}
+
+// gone has hosts fail, and give a sign.
+func (s *scene) gone(life underlay.Life, hosts ...int) *scene {
+	return s.fail(hosts...).asked(underlay.Sign{Life: life}, hosts...)
+}
+
+// refused has hosts call this one and be called by it, in vain.
+func (s *scene) refused(cause transport.Cause, hosts ...int) *scene {
+	for _, i := range hosts {
+		for _, outgoing := range []bool{true, false} {
+			s.refusals = append(s.refusals, transport.Refusal{Time: sceneTime, Peer: sceneAddr(i), Outgoing: outgoing, Cause: cause, Cluster: "c2"})
+		}
+	}
+	return s
+}
+
+func (s *scene) with(change func(*standing)) *scene {
+	change(&s.standing)
+	return s
+}
+
+func routerDead(s *standing) { s.signs.Router = sceneRouter }
+func cableOut(s *standing) {
+	s.own = []problem.Problem{
+		problem.New(problem.LinkDown, problem.Facts{Link: "eth0", Seen: linkStates[kernel.NoCarrier]}),
+		problem.New(problem.AddressLost, problem.Facts{Link: "eth0", Address: "192.0.2.1"}),
+	}
+}
+
+// TestStanding: each fault is told by its cause, and only a host that is not cut off itself advises to recover.
+func TestStanding(t *testing.T) {
+	const silent = underlay.Silent
+	for _, c := range []struct {
+		name  string
+		scene *scene
+		want  string // the causes, with their hosts
+	}{
+		{"all is well", newScene(3), ""},
+		{"a host is off", newScene(3).gone(silent, 3), "host-off host3"},
+		{"a host is off in a cloud", newScene(3).gone(underlay.InLAN, 3), "host-off host3"},
+		{"a host is off, and so is the way to the world", newScene(3).gone(silent, 3).with(routerDead), "host-off host3"},
+		{"a plugin is off", newScene(3).gone(underlay.Shut, 3), "plugin-off host3"},
+		{"a host drops the port", newScene(3).gone(underlay.Pings, 3), "host-filtered host3"},
+		{"a host and a plugin are off", newScene(5).gone(silent, 4).gone(underlay.Shut, 5), "host-off host4, plugin-off host5"},
+		{"the other of two is off", newScene(2).gone(silent, 2), "host-off host2, voters-away host2"},
+		{"two voters are off", newScene(3).gone(silent, 2, 3), "host-off host2 host3, voters-away host2 host3"},
+		{"two voters were not asked yet", newScene(3).fail(2, 3), "host-off host2 host3"},
+		{"the plugins of all others are off", newScene(4).gone(underlay.Shut, 2, 3, 4), "plugin-off host2 host3 host4, voters-away host2 host3"},
+		{"the cable is out", newScene(3).fail(2, 3).with(cableOut), "link-down"},
+		{"the cable is out since they were asked", newScene(2).gone(silent, 2).with(cableOut), "link-down"},
+		{"the switch passes nothing", newScene(3).gone(silent, 2, 3).with(routerDead), "router-silent"},
+		{"the router to all is off", newScene(3).fail(2, 3).asked(underlay.Sign{Router: sceneRouter}, 2, 3), "router-silent"},
+		{"this host drops the port", newScene(3).gone(underlay.Pings, 2, 3), "alone"},
+		{"many are silent", newScene(5).gone(silent, 2, 3, 4, 5), "alone"},
+		{"a wrong route", newScene(3).asked(underlay.Sign{Router: sceneRouter}, 2), "route-dead host2"},
+		{"a wrong route to the only voter", newScene(2).fail(2).asked(underlay.Sign{Router: sceneRouter}, 2), "route-dead host2"},
+		{"no route", newScene(3).fail(3).asked(underlay.Sign{NoRoute: true}, 3), "route-missing host3"},
+		{"a host is back since it was asked", newScene(3).asked(underlay.Sign{NoRoute: true}, 3).with(func(s *standing) { s.members[2].Since = sceneTime.Add(time.Minute) }), ""},
+		{"another host has an odd key", newScene(3).gone(underlay.Refuses, 3).refused(transport.OtherKey, 3), "key-differs host3"},
+		{"this host has an odd key", newScene(3).gone(underlay.Refuses, 2, 3).refused(transport.OtherKey, 2, 3), "key-differs"},
+		{"the voter of two has another key", newScene(2).gone(underlay.Refuses, 2).refused(transport.OtherKey, 2), "key-differs"},
+		{"a host with an odd key was switched off", newScene(3).gone(silent, 3).refused(transport.OtherKey, 3), "host-off host3"},
+		{"a stranger has another key", newScene(3).refused(transport.OtherKey, 9), "key-unknown 192.0.2.9"},
+		{"another release", newScene(3).gone(underlay.Refuses, 3).refused(transport.OtherVersion, 3), "release-differs host3"},
+		{"another cluster", newScene(3).refused(transport.OtherCluster, 9).with(func(s *standing) {
+			s.ledger.Trouble, s.ledger.Rivals = ledger.Rivalled, []ledger.Rival{{Cluster: "c2", Member: "host9"}}
+		}), "two-clusters host9"},
+		{"a removed host calls", newScene(3).with(func(s *standing) { s.gossip.Refused = []cluster.HostID{sceneHost(3)} }), "host-removed host3"},
+		{"this host was removed", newScene(3).fail(2, 3).with(func(s *standing) { s.ledger.Refused = cluster.Forgotten }), "removed"},
+		{"nobody in JOIN answers", newScene(1).with(func(s *standing) { s.gossip.Alone = errors.New("no answer") }), "join-silent"},
+	} {
+		all := problem.Explain(c.scene.problems())
+		causes, _ := problem.Causes(all)
+		var got []string
+		for _, p := range causes {
+			text := string(p.Code)
+			for _, h := range p.Hosts {
+				text += " " + h.Name
+			}
+			got = append(got, text)
+		}
+		if text := strings.Join(got, ", "); text != c.want {
+			t.Errorf("%s: %q, want %q", c.name, text, c.want)
+		}
+		if advised := strings.Contains(fmt.Sprint(all), "isthmus recover"); advised != strings.Contains(c.want, "voters-away") {
+			t.Errorf("%s: recover is advised: %t: %v", c.name, advised, all)
+		}
+	}
+}
+
+// TestOddKey: both ends name the same host as the odd one, and only there it is a fault.
+func TestOddKey(t *testing.T) {
+	for _, c := range []struct {
+		scene       *scene
+		odd, member string
+		level       problem.Level
+	}{
+		{newScene(3).gone(underlay.Refuses, 3).refused(transport.OtherKey, 3), "host3", "host1", problem.Warning},
+		{newScene(3).gone(underlay.Refuses, 2, 3).refused(transport.OtherKey, 2, 3), "host1", "host2", problem.Fault},
+	} {
+		p, _ := problem.Find(c.scene.problems(), problem.KeyDiffers)
+		if p.Words["odd"] != c.odd || p.Words["member"] != c.member || p.Level != c.level {
+			t.Errorf("%s, a %s; want the key of %s on %s", p, p.Level, c.member, c.odd)
+		}
+	}
+}
+
+// TestAgainstLost: host2 and host3 count as lost only if they are silent, and this host could hear them.
+func TestAgainstLost(t *testing.T) {
+	const silent = underlay.Silent
+	for _, c := range []struct {
+		name  string
+		scene *scene
+		code  problem.Code // of the refusal
+		says  string
+	}{
+		{"both are off", newScene(3).gone(silent, 2, 3), "", ""},
+		{"all of many are off", newScene(5).gone(silent, 2, 3, 4, 5), "", ""},
+		{"one was installed anew", newScene(3).gone(silent, 2).gone(underlay.Replaced, 3), "", ""},
+		{"the router is off, and another host answers", newScene(4).gone(silent, 2, 3).with(routerDead), "", ""},
+		{"a plugin is off", newScene(3).gone(silent, 2).gone(underlay.Shut, 3), "", "host3 is not lost"},
+		{"one answers ping", newScene(3).gone(underlay.Pings, 2).gone(silent, 3), "", "host2 is not lost"},
+		{"one answers ARP", newScene(3).gone(underlay.InLAN, 2).gone(silent, 3), "", "host2 is not lost"},
+		{"they have another key", newScene(3).gone(underlay.Refuses, 2, 3), "", "host2 is not lost"},
+		{"others hear one", newScene(4).gone(silent, 2).asked(underlay.Sign{}, 3), "", "still hear of host3"},
+		{"the cable is out", newScene(3).gone(silent, 2, 3).with(cableOut), problem.LinkDown, "cut off"},
+		{"the router is silent", newScene(3).gone(silent, 2, 3).with(routerDead), problem.RouterSilent, "cut off"},
+		{"the router to one is silent", newScene(4).gone(silent, 2, 3).asked(underlay.Sign{Router: sceneRouter}, 3), problem.RouteDead, "cut off"},
+	} {
+		err := c.scene.againstLost(c.scene.ledger.Voters[1:])
+		p, _ := errors.AsType[problem.Problem](err)
+		if (err == nil) != (c.says == "") || !strings.Contains(fmt.Sprint(err), c.says) || p.Code != c.code {
+			t.Errorf("%s: %v, want %q [%s]", c.name, err, c.says, c.code)
+		}
+	}
+}
 
 func TestOvercome(t *testing.T) {
 	now := time.Now()
@@ -47,7 +246,12 @@ func TestOvercome(t *testing.T) {
 // TestStatusPage: each host shows the containers and the problems of all. Before there is a node, it shows why.
 func TestStatusPage(t *testing.T) {
 	hosts := newHosts(t, 3, "secret")
-	hosts[1].cfg.Warnings = []string{"a setting of host2 is odd"}
+	other, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer other.Close()
+	hosts[1].cfg.Metrics = netip.MustParseAddrPort(other.Addr().String())
 	for _, h := range hosts {
 		h.start()
 		h.awaitUp()
@@ -68,8 +272,8 @@ func TestStatusPage(t *testing.T) {
 			h.get("page/status.json", &a)
 			return a.Told == 3 && a.Found == 3
 		})
-		odd := slices.IndexFunc(a.Problems, func(p page.Problem) bool { return p.Cause == hosts[1].cfg.Warnings[0] })
-		if odd < 0 || len(a.Problems[odd].On) != 1 || a.Hosts[a.Problems[odd].On[0]].Name != "host2" {
+		odd := slices.IndexFunc(a.Problems, func(p page.Problem) bool { return p.Code == problem.PagePort })
+		if odd < 0 || len(a.Problems[odd].On) != 1 || a.Hosts[a.Problems[odd].On[0]].Name != "host2" || !slices.Equal(a.Problems[odd].RunOn, []string{"host2"}) {
 			t.Errorf("the page of %s lacks the problem of host2: %+v", h.cfg.Name, a.Problems)
 		}
 		if len(a.Networks) != 1 || a.Networks[0].Subnets != "10.32.0.0/16" || a.Networks[0].Hosts != 3 || a.Networks[0].Used != 3 {
@@ -127,9 +331,9 @@ func TestWatch(t *testing.T) {
 	h.await("a member joins", screen.has("host2 (127.0.1.2) joined the cluster\n"))
 	other.awaitUp()
 	other.stop()
-	h.await("it fails", screen.has("joined the cluster", "host2 (127.0.1.2) does not answer"))
+	h.await("it fails", screen.has("joined the cluster", "isthmus is off on host2"))
 	other.start()
-	h.await("it returns", screen.has("does not answer", "host2 (127.0.1.2) answers again, after "))
+	h.await("it returns", screen.has("isthmus is off", "host2 (127.0.1.2) answers again, after "))
 
 	var networks []struct{ Device string }
 	h.get("networks", &networks)

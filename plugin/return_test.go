@@ -13,9 +13,9 @@ import (
 	"github.com/sirupsen/logrus"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/plugin/cli"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
@@ -58,7 +58,7 @@ func TestHostReturns(t *testing.T) {
 	h.start()
 	h.awaitSocket()
 	h.await("it is told that it was removed", func() bool { return h.status().Ledger.Refused == cluster.Forgotten })
-	if p := h.status().Problems; len(p) != 1 || strings.Count(p[0].String(), "isthmus reset") != 1 {
+	if p, _ := problem.Causes(h.status().Problems); len(p) != 1 || p[0].Code != problem.Removed || strings.Count(p[0].String(), "isthmus reset") != 1 {
 		t.Errorf("problems of a removed host: %v", p)
 	}
 	for _, text := range []string{"after it was removed", "once more"} {
@@ -205,7 +205,7 @@ func TestNamesake(t *testing.T) {
 	hosts[2].await("the other one is told", func() bool { return hosts[2].status().Ledger.Refused == cluster.Forgotten })
 }
 
-func has(problems []driver.Problem, texts ...string) bool {
+func has(problems []problem.Problem, texts ...string) bool {
 	for _, p := range problems {
 		all := true
 		for _, text := range texts {

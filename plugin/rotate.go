@@ -10,6 +10,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	random "math/rand/v2"
 	"os"
 	"path/filepath"
 	"slices"
@@ -31,6 +32,7 @@ var errRotated = errors.New("the cluster has a new key")
 const (
 	rotatedFile = "rotated" // in the directory of the state
 	nextFile    = "rotated.next"
+	renewFile   = "rotated.renew" // is there while encrypted networks need new keys
 
 	// newKeyMethod hands the newest key to a host that knows the one before, takeKeyMethod brings one that is not used yet,
 	// and useKeyMethod has it used.
@@ -118,6 +120,14 @@ func (r rotated) former() (out []transport.Former) {
 	return out
 }
 
+// status is nil while the key is that of the users.
+func (r rotated) status() *report.KeyStatus {
+	if r.Number == 0 {
+		return nil
+	}
+	return &report.KeyStatus{At: r.At, Until: r.Former[0].Until}
+}
+
 func (r rotated) write(state, file string) error {
 	b, err := json.Marshal(r)
 	if err == nil {
@@ -172,6 +182,9 @@ func (n *node) useNext(v version) error {
 		err = errors.New("somebody else replaces it at the same time")
 	}
 	if err == nil {
+		err = disk.WriteFile(filepath.Join(n.cfg.State, renewFile), nil)
+	}
+	if err == nil {
 		err = os.Rename(path, filepath.Join(n.cfg.State, rotatedFile))
 	}
 	if err != nil {
@@ -197,7 +210,7 @@ func (s *server) rotate(ctx context.Context, req report.RotateRequest) (report.R
 
 func (n *node) replaceKey(ctx context.Context, keep time.Duration) (done report.Rotated, err error) {
 	if len(n.cfg.Secret) == 0 {
-		return done, badRequest{errors.New("it has none: give all hosts one first (key.source=FILE)")}
+		return done, badRequest{errors.New("it has none: give all hosts one first (KEY_FILE=/etc/isthmus.key)")}
 	}
 	if keep < leastKeep {
 		return done, badRequest{fmt.Errorf("--keep=%s is too short for hosts to change over: give %s or more", keep, leastKeep)}
@@ -247,20 +260,30 @@ func (n *node) replaceKey(ctx context.Context, keep time.Duration) (done report.
 	return done, n.useNext(next.version())
 }
 
+// renewTunnelKey makes new keys for encrypted networks if a rotation still owes them, also one before a restart.
+func (n *node) renewTunnelKey(ctx context.Context) error {
+	owed := filepath.Join(n.cfg.State, renewFile)
+	if _, err := os.Stat(owed); err != nil || !n.gossip.Settled() {
+		return nil
+	}
+	if err := n.driver.RenewTunnelKey(ctx); err != nil {
+		return err
+	}
+	return os.Remove(owed)
+}
+
 // followKeys asks others for a newer key than this host has, and after a rotation makes new keys for encrypted networks, once
 // the others hear of them at once.
 func (n *node) followKeys(ctx context.Context) error {
-	for wait := askKeySoon; ; wait = askKeyEvery {
+	// Not all at one moment: two hosts that begin a handshake at once both have to wait 5 s for the next.
+	for wait := askKeySoon + random.N(askKeySoon); ; wait = askKeyEvery {
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-notify.Tick(wait):
 		}
-		if n.renew && n.gossip.Settled() {
-			if err := n.driver.RenewTunnelKey(ctx); err != nil {
-				n.log.WithError(err).Warn("encrypted networks keep their keys")
-			}
-			n.renew = false
+		if err := n.renewTunnelKey(ctx); err != nil {
+			n.log.WithError(err).Warn("encrypted networks keep their keys for now")
 		}
 		if len(n.cfg.Secret) == 0 {
 			continue

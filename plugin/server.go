@@ -9,20 +9,27 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"slices"
+	"strings"
 	"sync"
+	"syscall"
 	"time"
 
 	"github.com/docker/go-plugins-helpers/sdk"
 	"github.com/sirupsen/logrus"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/ledger"
+	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/plugin/config"
 	"github.com/isthmus-net/isthmus/plugin/disk"
 	"github.com/isthmus-net/isthmus/plugin/events"
 	"github.com/isthmus-net/isthmus/plugin/metrics"
+	"github.com/isthmus-net/isthmus/plugin/report"
 	"github.com/isthmus-net/isthmus/plugin/underlay"
 )
 
@@ -45,7 +52,6 @@ type server struct {
 	stopping   chan struct{} // closed when the socket stops
 
 	engineStarted chan struct{} // has room for one
-	rotated       bool          // the last node ended for a new key; of runNodes alone
 }
 
 func newServer(cfg config.Config, openKernel func() (kernel.Kernel, error), log logrus.FieldLogger) *server {
@@ -53,7 +59,7 @@ func newServer(cfg config.Config, openKernel func() (kernel.Kernel, error), log 
 		cfg: cfg, openKernel: openKernel, gate: newGate(), bound: callBound, look: underlay.Every, log: log, engineStarted: make(chan struct{}, 1),
 		history: events.Open(filepath.Join(cfg.State, eventsFile), log), stopping: make(chan struct{}),
 	}
-	s.metrics, s.web = newMetrics(s.pulse), newWeb(cfg.Metrics, log)
+	s.metrics, s.web = newMetrics(s.pulse), newWeb(cfg.Metrics, cfg.Name, log)
 	s.web.mux.Handle("/metrics", s.metrics.Handler())
 	s.web.mux.Handle("/", s.statusPage())
 	return s
@@ -75,11 +81,7 @@ func (s *server) Run(ctx context.Context, refused error) error {
 	})
 	group.Go(func() error { return s.web.Run(ctx) })
 	if refused != nil {
-		remedy := "disable, set and enable the plugin"
-		if service() {
-			remedy = "systemctl restart isthmus"
-		}
-		refused = fmt.Errorf("the settings are refused: %w; then %s", refused, remedy)
+		refused = settingsRefused(refused)
 		s.log.Error(refused)
 		s.gate.Shut(&refusedSettings{refused})
 	}
@@ -100,9 +102,9 @@ func (s *server) Run(ctx context.Context, refused error) error {
 
 // watchEngine ends a managed plugin that outlived its engine (live-restore), if that made its socket anew: the mount still
 // has the old one. The next engine starts the plugin again at once, with the new one. A socket that nobody served since the
-// plugin started is no reason: it would be the same one then.
+// plugin started is no reason: it would be the same one then. A mount of its directory always has the new one.
 func (s *server) watchEngine(ctx context.Context) error {
-	client, served := engine.New(s.cfg.DockerSocket), false
+	client, served := engine.New(engineSocket(s.cfg)), false
 	for {
 		select {
 		case <-ctx.Done():
@@ -124,10 +126,7 @@ func (s *server) runNodes(ctx context.Context) error {
 		err := s.runNode(ctx)
 		s.tellEnd(err)
 		switch {
-		case errors.As(err, new(underlay.Move)), errors.Is(err, errAdopted):
-			continue
-		case errors.Is(err, errRotated):
-			s.rotated = true
+		case errors.As(err, new(underlay.Move)), errors.Is(err, errAdopted), errors.Is(err, errRotated):
 			continue
 		case errors.Is(err, ledger.ErrDissolved):
 			s.log.Info("the cluster of this host had no networks, and is no more")
@@ -172,7 +171,6 @@ func (s *server) runNode(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	n.renew, s.rotated = s.rotated, false
 	err = n.Run(ctx)
 	s.gate.Shut(errors.New("isthmus is starting again"))
 	return errors.Join(err, n.close())
@@ -184,6 +182,10 @@ func (s *server) open(ctx context.Context, k kernel.Kernel) (*node, error) {
 	defer s.opening.Unlock()
 	if err := os.MkdirAll(s.cfg.State, 0o700); err != nil {
 		return nil, fmt.Errorf("open state: %w", err)
+	}
+	cfg, err := s.withSecrets()
+	if err != nil {
+		return nil, err
 	}
 	last, known := underlay.Last(s.cfg.State)
 	u, err := underlay.Find(ctx, k, s.cfg.Advertise, last)
@@ -207,11 +209,11 @@ func (s *server) open(ctx context.Context, k kernel.Kernel) (*node, error) {
 			s.log.WithError(err).Warn("this host needs its hostname at the next start")
 		}
 	}
-	n, err := openNode(s.cfg, k, s.sockets, u, s.log)
+	n, err := openNode(cfg, k, s.sockets, u, s.log)
 	if err != nil {
 		return nil, err
 	}
-	n.underlay.Every, n.history = s.look, s.history
+	n.underlay.Every, n.history, n.web, n.lasting = s.look, s.history, s.web, events.ResumeProblems(s.history.Newest())
 	s.log.WithFields(logrus.Fields{"host": n.id, "name": s.cfg.Name, "link": u.Name, "address": n.transport.Addr(), "mtu": u.MTU}).Info("ready")
 	s.gate.Open(n)
 	return n, nil
@@ -300,7 +302,7 @@ func (g *gate) Next(ctx context.Context, n *node) error {
 	}
 }
 
-// refusedSettings is the only reason for which calls do not wait.
+// refusedSettings is the only reason for which calls do not wait: a person has to mend settings, or the files that they name.
 type refusedSettings struct{ error }
 
 func (r *refusedSettings) Unwrap() error { return r.error }
@@ -375,4 +377,59 @@ func listen(path string) (net.Listener, error) {
 		return nil, fmt.Errorf("open plugin socket: %w", errors.Join(err, l.Close()))
 	}
 	return l, nil
+}
+
+// packagedKey is where the service of a package finds the key.
+const packagedKey = "/etc/isthmus/key"
+
+// statusWithout is the status while there is no node.
+func (s *server) statusWithout(reason error) report.Status {
+	return report.Status{
+		Version: s.cfg.Version, Name: s.cfg.Name, Encrypted: len(s.cfg.Secret) > 0 || s.cfg.KeyFile.Gone, VXLANPort: s.cfg.VXLANPort,
+		Members: []cluster.Member{}, Networks: []driver.NetworkStatus{},
+		Problems: append([]problem.Problem{notReady(reason)}, s.web.problems()...),
+	}
+}
+
+// notReady is the problem of a plugin that has no node.
+func notReady(reason error) problem.Problem {
+	if p, ok := errors.AsType[problem.Problem](reason); ok {
+		return p
+	}
+	if errors.Is(reason, syscall.ENOSPC) || errors.Is(reason, syscall.EDQUOT) {
+		return problem.New(problem.DiskFull, problem.Facts{})
+	}
+	if errors.Is(reason, syscall.EROFS) {
+		return problem.New(problem.DiskReadOnly, problem.Facts{})
+	}
+	if op, ok := errors.AsType[*net.OpError](reason); ok && op.Addr != nil && errors.Is(op, syscall.EADDRINUSE) {
+		if _, port, err := net.SplitHostPort(op.Addr.String()); err == nil {
+			return problem.New(problem.PortTaken, problem.Facts{Port: fmt.Sprintf("%s/%s", port, op.Addr.Network()), Seen: "another program"})
+		}
+	}
+	return problem.New(problem.NotReady, problem.Facts{Seen: oneLine(reason)})
+}
+
+// settingsRefused says how to change them, too: that depends on how the plugin is run.
+func settingsRefused(why error) problem.Problem {
+	where, start := "by `docker plugin disable -f isthmus; docker plugin set isthmus NAME=value`", "docker plugin enable isthmus"
+	if service() {
+		where, start = "in /etc/isthmus/isthmus.conf", "systemctl restart isthmus"
+	}
+	return problem.New(problem.SettingsRefused, problem.Facts{Seen: oneLine(why), Words: problem.Words{"where": where, "start": problem.Shell(start)}})
+}
+
+func oneLine(err error) string { return strings.ReplaceAll(err.Error(), "\n", "; ") }
+
+// startProblems lists what is wrong with the settings and the files that the plugin began with.
+func (n *node) startProblems() []problem.Problem {
+	out, key := slices.Clone(n.cfg.Warnings), n.cfg.KeyFile
+	switch {
+	case !n.keyKept || key.Gone:
+	case service():
+		key = config.SecretFile{Name: packagedKey, Path: packagedKey}
+	default:
+		out = append(out, problem.New(problem.KeyKept, problem.Facts{}))
+	}
+	return slices.Concat(out, fileProblems(key, n.cfg.State, config.KeyCopy), fileProblems(n.cfg.PasswordFile, n.cfg.State, config.PasswordCopy))
 }

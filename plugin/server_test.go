@@ -85,12 +85,12 @@ func TestCommandsWithoutNode(t *testing.T) {
 	ctx, cancel := context.WithCancel(context.Background())
 	s := newServer(config.Config{Name: "host1", Secret: config.Secret("0123456789abcdef"), State: t.TempDir()}, nil, quiet())
 	s.bound = time.Second
-	s.gate.Shut(&refusedSettings{errors.New("the settings are refused: read SCOPE")})
+	s.gate.Shut(&refusedSettings{settingsRefused(errors.New("read SCOPE"))})
 	done := make(chan error)
 	go func() { done <- s.Serve(ctx, l) }()
 	t.Cleanup(func() { cancel(); <-done })
 
-	if out, err := runCommand(t, "--socket", path, "status"); !errors.Is(err, cli.ErrNotWell) || !strings.Contains(out, "isthmus is not ready: the settings are refused: read SCOPE") {
+	if out, err := runCommand(t, "--socket", path, "status"); !errors.Is(err, cli.ErrNotWell) || !strings.Contains(out, "the settings are refused: read SCOPE") {
 		t.Errorf("status: %v\n%s", err, out)
 	}
 	for _, command := range []string{"members", "networks", "endpoints", "ipam", "networks forget x", "reset"} {
@@ -160,7 +160,7 @@ func TestStaticCalls(t *testing.T) {
 	h := testServer(t, time.Second)
 	for _, tt := range []struct{ method, body, want string }{
 		{"Plugin.Activate", "", `{"Implements": ["NetworkDriver", "IpamDriver"]}`},
-		{"NetworkDriver.GetCapabilities", "", `{"Scope":"local","ConnectivityScope":"global","GwAllocChecker":false}`},
+		{"NetworkDriver.GetCapabilities", "", `{"Scope":"local","ConnectivityScope":"global","GwAllocChecker":true}`},
 		{"NetworkDriver.GwAllocCheck", `{"Options":{"com.docker.network.generic":{}}}`, `{"SkipIPv4":false,"SkipIPv6":false}`},
 		{"IpamDriver.GetCapabilities", "", `{"RequiresMACAddress":false,"RequiresRequestReplay":false}`},
 		{"IpamDriver.GetDefaultAddressSpaces", "", `{"LocalDefaultAddressSpace":"isthmus","GlobalDefaultAddressSpace":"isthmus"}`},

@@ -12,11 +12,14 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
+	"sync"
 
 	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/plugin/config"
 	"github.com/isthmus-net/isthmus/plugin/disk"
 	"github.com/isthmus-net/isthmus/plugin/report"
@@ -156,14 +159,15 @@ func formerMembers(state string) (out []netip.AddrPort) {
 }
 
 // keptKey, in the directory of the state, is the cluster's key as this host ran with it last.
-const keptKey = "key"
+const keptKey = config.KeyCopy
 
 // keepKey returns the key to run with: the one that was given, else the one that was kept, and whether it is that.
 //
 // `docker plugin upgrade` forgets the sources of mounts, and a host without its key is alone. A copy risks little, since
 // the identity of the host beside it is as secret. It is the key that the host would still have without the upgrade, and
 // any other one wins. That none was given does not withdraw it, since it looks the same after an upgrade: only
-// CLUSTER_KEY=none, a reset and leaving the cluster do.
+// CLUSTER_KEY=none, a reset and leaving the cluster do. A host that is to have a key, and has neither its file nor the copy,
+// does not run.
 //
 // What the first releases took for a part of the key, such as quotes, stays one on hosts that ran with it: all others of
 // their cluster have it, too.
@@ -182,6 +186,8 @@ func keepKey(cfg config.Config) (key config.Secret, kept bool, err error) {
 		err = disk.WriteFile(path, given)
 	case len(given) == 0 && !none && len(last) > 0:
 		return last, true, nil
+	case len(given) == 0 && cfg.KeyFile.Gone:
+		return nil, false, &refusedSettings{problem.New(problem.KeyGone, problem.Facts{Subject: cfg.KeyFile.Name, Words: problem.Words{"then": problem.Shell("")}})}
 	default:
 		err = nil
 	}
@@ -189,4 +195,78 @@ func keepKey(cfg config.Config) (key config.Secret, kept bool, err error) {
 		return nil, false, fmt.Errorf("keep the cluster's key: %w", err)
 	}
 	return given, false, nil
+}
+
+// withSecrets returns the settings for the next node. Files that were gone at the start may be back.
+func (s *server) withSecrets() (config.Config, error) {
+	cfg := s.cfg
+	if cfg.KeyFile.Gone || cfg.PasswordFile.Gone {
+		now, err := cfg.Again()
+		if err != nil {
+			return cfg, &refusedSettings{settingsRefused(err)}
+		}
+		cfg.Secret, cfg.SecretBefore, cfg.Passwords, cfg.BGP = now.Secret, now.SecretBefore, now.Passwords, now.BGP
+	}
+	if cfg.PasswordFile.Gone && len(cfg.Passwords) == 0 && len(cfg.BGP.Peers) > 0 { // also while somebody writes the file
+		return cfg, &refusedSettings{problem.New(problem.PasswordGone, problem.Facts{Subject: cfg.PasswordFile.Name, Words: problem.Words{"then": problem.Shell("")}})}
+	}
+	if err := keepPasswords(cfg); err != nil { // as on a full disk
+		s.log.WithError(err).Warn("this host needs the file with BGP's password at the next start")
+	}
+	return cfg, nil
+}
+
+// keepPasswords keeps a copy of those of routers, as long as some are given.
+func keepPasswords(cfg config.Config) error {
+	path := filepath.Join(cfg.State, config.PasswordCopy)
+	last, _ := os.ReadFile(path)
+	switch {
+	case slices.Equal(last, cfg.Passwords):
+		return nil
+	case len(cfg.Passwords) == 0:
+		return os.Remove(path)
+	}
+	return disk.WriteFile(path, cfg.Passwords)
+}
+
+// sourceOf finds out which file of the host a managed plugin has as a mount. If that is in /etc, it sees when the file is gone.
+func sourceOf(f config.SecretFile) config.SecretFile {
+	if !f.Mounted {
+		return f
+	}
+	source, err := onHost(f.Path)
+	if err != nil {
+		return f
+	}
+	f.Name = source
+	mounted, _ := os.Stat(f.Path)
+	if seen, err := os.Stat("/host" + source); err == nil && os.SameFile(seen, mounted) {
+		f.Path = "/host" + source
+	}
+	return f
+}
+
+// managedState is where the host has the state of a managed plugin.
+var managedState = sync.OnceValues(func() (string, error) { return onHost("/var/lib/isthmus") })
+
+// fileProblems looks at a file with a secret, of which the state has a copy.
+func fileProblems(f config.SecretFile, state, kept string) []problem.Problem {
+	if f.Name == "" {
+		return nil
+	}
+	info, err := os.Stat(f.Path)
+	if err == nil && kept == config.KeyCopy && info.Mode().Perm()&0o077 != 0 {
+		return []problem.Problem{problem.New(problem.KeyReadable, problem.Facts{Subject: f.Name, Seen: fmt.Sprintf("%04o", info.Mode().Perm())})}
+	}
+	if !errors.Is(err, fs.ErrNotExist) || !disk.Exists(filepath.Join(state, kept)) { // without a copy, nothing of it is in use
+		return nil
+	}
+	if dir, err := managedState(); err == nil {
+		state = dir
+	}
+	mend := problem.PutBack(f.Name, filepath.Join(state, kept))
+	if f.Mounted {
+		return []problem.Problem{problem.New(problem.MountAtRisk, problem.Facts{Subject: f.Name, Words: problem.Words{"mend": mend}})}
+	}
+	return []problem.Problem{problem.New(problem.FileGone, problem.Facts{Subject: f.Name, Words: problem.Words{"mend": mend}})}
 }

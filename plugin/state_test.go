@@ -3,17 +3,23 @@ package plugin
 import (
 	"bytes"
 	"errors"
+	"fmt"
 	"io/fs"
+	"net"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
-	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
+	"github.com/isthmus-net/isthmus/plugin/cli"
 	"github.com/isthmus-net/isthmus/plugin/config"
+	"github.com/isthmus-net/isthmus/plugin/disk"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
@@ -165,7 +171,7 @@ func TestKeyOutlivesUpgrade(t *testing.T) {
 	h.cfg.Secret = nil
 	h.start()
 	h.awaitUp()
-	if s := h.status(); !s.Encrypted || len(s.Problems) != 1 || !strings.Contains(s.Problems[0].Remedy, "docker plugin set isthmus key.source=") {
+	if s := h.status(); !s.Encrypted || len(s.Problems) != 1 || s.Problems[0].Code != problem.KeyKept {
 		t.Errorf("encrypted: %t; problems: %v", s.Encrypted, s.Problems)
 	}
 	old := h.status().Host
@@ -176,6 +182,115 @@ func TestKeyOutlivesUpgrade(t *testing.T) {
 		s := h.status()
 		return s.Ready && s.Host != old && !s.Encrypted && len(s.Problems) == 0 // at first it says that it is starting
 	})
+}
+
+// restartWith starts a host with the secrets that some settings lead to now.
+func (h *host) restartWith(s config.Settings) {
+	h.t.Helper()
+	h.stop()
+	s.NodeName, s.State = h.cfg.Name, h.cfg.State
+	c, err := s.Check()
+	if err != nil {
+		h.t.Fatal(err)
+	}
+	h.cfg.Secret, h.cfg.KeyFile, h.cfg.Passwords, h.cfg.PasswordFile, h.cfg.BGP, h.cfg.Again = c.Secret, c.KeyFile, c.Passwords, c.PasswordFile, c.BGP, s.Check
+	h.start()
+	h.await("listens", func() bool {
+		_, err := cli.Connect(h.t.Context(), h.cfg.Socket)
+		return err == nil
+	})
+}
+
+// mends waits for a problem, types its command with some input, and waits until the host is ready and without it.
+func (h *host) mends(code problem.Code, ready bool, input string) {
+	h.t.Helper()
+	var p problem.Problem
+	h.await("has "+string(code), func() (found bool) {
+		s := h.status()
+		p, found = problem.Find(s.Problems, code)
+		return found && s.Ready == ready
+	})
+	sh := exec.CommandContext(h.t.Context(), "sh", "-c", p.Run)
+	sh.Stdin = strings.NewReader(input)
+	if out, err := sh.CombinedOutput(); err != nil {
+		h.t.Fatalf("%s: %v: %s", p.Run, err, out)
+	}
+	h.await("is rid of "+string(code), func() bool {
+		s := h.status()
+		_, found := problem.Find(s.Problems, code)
+		return s.Ready && !found
+	})
+}
+
+// TestKeyFileGone: a host goes on with its copy, and waits for the file if it has none.
+func TestKeyFileGone(t *testing.T) {
+	const key = "a secret of the cluster"
+	h, file := newHosts(t, 1, "")[0], filepath.Join(t.TempDir(), "the key")
+	h.restartWith(config.Settings{KeyFile: file})
+	h.await("waits for its key", func() bool {
+		_, found := problem.Find(h.status().Problems, problem.KeyGone)
+		return found
+	})
+	if disk.Exists(filepath.Join(h.cfg.State, identityFile)) {
+		t.Error("it began to be a host without its key")
+	}
+	h.mends(problem.KeyGone, false, key+"\n")
+
+	if err := os.Remove(file); err != nil {
+		t.Fatal(err)
+	}
+	h.restartWith(config.Settings{KeyFile: file})
+	h.mends(problem.FileGone, true, "")
+	if b, err := os.ReadFile(file); string(b) != key || !h.status().Encrypted {
+		t.Errorf("the file has %q, %v; encrypted: %t", b, err, h.status().Encrypted)
+	}
+
+	if err := os.Chmod(file, 0o644); err != nil {
+		t.Fatal(err)
+	}
+	h.mends(problem.KeyReadable, true, "")
+}
+
+// TestPasswordFileGone: so it does with the password of routers, and forgets one that is no longer given.
+func TestPasswordFileGone(t *testing.T) {
+	h, file := newHosts(t, 1, "")[0], filepath.Join(t.TempDir(), "bgp")
+	s := config.Settings{BGPPasswordFile: file, BGPAS: "65001", BGPPeers: fmt.Sprintf("127.0.1.9 as=65000 port=%d", freePort(t))}
+	h.restartWith(s)
+	h.mends(problem.PasswordGone, false, "correct-horse\n")
+
+	if err := os.Remove(file); err != nil {
+		t.Fatal(err)
+	}
+	h.restartWith(s)
+	if got := h.cfg.BGP.Peers[0].Password; got != "correct-horse" {
+		t.Errorf("the password is %q", string(got))
+	}
+	h.mends(problem.FileGone, true, "")
+
+	h.restartWith(config.Settings{})
+	h.awaitUp()
+	if disk.Exists(filepath.Join(h.cfg.State, config.PasswordCopy)) {
+		t.Error("it keeps a password that it has no use for")
+	}
+}
+
+func TestWhyNotReady(t *testing.T) {
+	taken := &net.OpError{Op: "listen", Net: "udp", Addr: &net.UDPAddr{Port: 7950}, Err: os.NewSyscallError("bind", syscall.EADDRINUSE)}
+	for _, c := range []struct {
+		reason error
+		code   problem.Code
+		port   string
+	}{
+		{errors.New("isthmus is starting"), problem.NotReady, ""},
+		{&os.PathError{Op: "write", Path: "state.db", Err: syscall.ENOSPC}, problem.DiskFull, ""},
+		{&os.PathError{Op: "open", Path: "state.db", Err: syscall.EROFS}, problem.DiskReadOnly, ""},
+		{taken, problem.PortTaken, "7950/udp"},
+		{&refusedSettings{settingsRefused(errors.New("read JOIN"))}, problem.SettingsRefused, ""},
+	} {
+		if p := notReady(errors.Join(fmt.Errorf("open: %w", c.reason))); p.Code != c.code || p.Port != c.port {
+			t.Errorf("%v: %s, port %q", c.reason, p.Code, p.Port)
+		}
+	}
 }
 
 func (h *host) key() string {
@@ -234,7 +349,7 @@ func TestRotate(t *testing.T) {
 	stranger.start()
 	stranger.awaitSocket()
 	stranger.await("a new host learns that it has an old key", func() bool {
-		return slices.ContainsFunc(stranger.status().Problems, func(p driver.Problem) bool { return strings.Contains(p.Cause, "key") })
+		return slices.ContainsFunc(stranger.status().Problems, func(p problem.Problem) bool { return strings.Contains(p.Cause, "key") })
 	})
 	members[0].stop()
 	members[0].start() // its settings still have the old one
@@ -242,6 +357,20 @@ func TestRotate(t *testing.T) {
 	if members[0].key() != members[1].key() {
 		t.Error("a restart takes the new key away")
 	}
+}
+
+// A host that restarts right after a rotation still makes new keys for encrypted networks.
+func TestRotateAndRestart(t *testing.T) {
+	h := newHosts(t, 1, "a secret of the cluster")[0]
+	h.start()
+	h.awaitUp()
+	h.createNetwork(id64("01"), "10.1.0.0/16")
+	if out, err := runCommand(t, "--socket", h.cfg.Socket, "key", "rotate"); err != nil {
+		t.Fatalf("%v: %s", err, out)
+	}
+	h.stop()
+	h.start()
+	h.await("it has new keys", func() bool { return h.kernel.Renewals() > 0 })
 }
 
 // TestRotatedKey: which key a host has.

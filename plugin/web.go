@@ -7,21 +7,23 @@ import (
 	"net"
 	"net/http"
 	"net/netip"
+	"net/url"
+	"slices"
+	"strings"
 	"sync"
 	"syscall"
 	"time"
 
 	"github.com/sirupsen/logrus"
-	"golang.org/x/net/netutil"
 
-	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/notify"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // What others may ask of the plugin, whose first job is Docker.
 const (
 	webRequests    = 32  // at a time; one more is refused at once
-	webConnections = 128 // one more waits
+	webConnections = 128 // for one more, that which has waited longest is closed
 	webRetry       = 2 * time.Second
 )
 
@@ -29,6 +31,7 @@ const (
 // answers while no node is ready, and only ever reads.
 type web struct {
 	at       netip.AddrPort // zero: nobody wants it
+	name     string         // of this host
 	mux      *http.ServeMux
 	requests chan struct{}
 	log      logrus.FieldLogger
@@ -37,8 +40,8 @@ type web struct {
 	failure error // why it does not serve
 }
 
-func newWeb(at netip.AddrPort, log logrus.FieldLogger) *web {
-	return &web{at: at, mux: http.NewServeMux(), requests: make(chan struct{}, webRequests), log: log}
+func newWeb(at netip.AddrPort, name string, log logrus.FieldLogger) *web {
+	return &web{at: at, name: name, mux: http.NewServeMux(), requests: make(chan struct{}, webRequests), log: log}
 }
 
 // Run serves until ctx ends. What keeps it from that is a problem for status, and tried again: an address may come later.
@@ -51,7 +54,8 @@ func (w *web) Run(ctx context.Context) error {
 		if w.setFailure(err); err == nil {
 			err = serveUntil(ctx, &http.Server{
 				Handler: w, ReadHeaderTimeout: 5 * time.Second, ReadTimeout: 10 * time.Second, WriteTimeout: 30 * time.Second, IdleTimeout: 2 * time.Minute, MaxHeaderBytes: 16 << 10,
-			}, netutil.LimitListener(l, webConnections))
+				ConnState: (&connections{most: webConnections}).follow,
+			}, l)
 			w.setFailure(err)
 		}
 		if !notify.Wait(ctx, nil, webRetry) {
@@ -80,23 +84,20 @@ func (w *web) setFailure(err error) {
 	w.failure = err
 }
 
-func (w *web) problems() []driver.Problem {
+func (w *web) problems() []problem.Problem {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.failure == nil {
 		return nil
 	}
-	why := w.failure.Error()
-	switch {
-	case errors.Is(w.failure, syscall.EADDRINUSE):
-		why = "another program listens there"
-	case errors.Is(w.failure, syscall.EADDRNOTAVAIL):
-		why = "this host does not have the address"
+	port, why := fmt.Sprintf("%d/tcp", w.at.Port()), w.failure
+	if errors.Is(why, syscall.EADDRINUSE) {
+		return []problem.Problem{problem.New(problem.PagePort, problem.Facts{Port: port, Words: problem.Words{"number": w.at.Port()}})}
 	}
-	return []driver.Problem{{
-		Cause:  fmt.Sprintf("metrics are not served at %s: %s", w.at, why),
-		Remedy: "change that, or choose another address and port: " + setting("METRICS=ADDRESS:PORT"),
-	}}
+	if errno, ok := errors.AsType[syscall.Errno](why); ok { // the rest repeats the address
+		why = errno
+	}
+	return []problem.Problem{problem.New(problem.PageAddress, problem.Facts{Address: w.at.Addr().String(), Port: port, Seen: why.Error()})}
 }
 
 func (w *web) ServeHTTP(to http.ResponseWriter, r *http.Request) {
@@ -104,6 +105,10 @@ func (w *web) ServeHTTP(to http.ResponseWriter, r *http.Request) {
 	if r.Method != http.MethodGet && r.Method != http.MethodHead {
 		to.Header().Set("Allow", "GET, HEAD")
 		http.Error(to, "this server only answers GET and HEAD", http.StatusMethodNotAllowed)
+		return
+	}
+	if err := checkName(r, w.name); err != nil {
+		http.Error(to, err.Error(), http.StatusMisdirectedRequest)
 		return
 	}
 	select {
@@ -114,4 +119,85 @@ func (w *web) ServeHTTP(to http.ResponseWriter, r *http.Request) {
 		to.Header().Set("Retry-After", "1")
 		http.Error(to, fmt.Sprintf("%d requests are being answered; try again", webRequests), http.StatusServiceUnavailable)
 	}
+}
+
+// connections bounds those of a server. A new one takes the place of that which has been silent longest, so that nobody keeps others
+// out by holding connections open.
+type connections struct {
+	most int
+
+	mu           sync.Mutex
+	silent, busy []net.Conn // the oldest first
+}
+
+// follow is the server's ConnState.
+func (cs *connections) follow(c net.Conn, state http.ConnState) {
+	cs.mu.Lock()
+	defer cs.mu.Unlock()
+	if state == http.StateNew {
+		cs.makeRoom()
+	} else if !cs.drop(c) {
+		return // it has made room
+	}
+	switch state {
+	case http.StateNew, http.StateIdle:
+		cs.silent = append(cs.silent, c)
+	case http.StateActive:
+		cs.busy = append(cs.busy, c)
+	}
+}
+
+func (cs *connections) makeRoom() {
+	if len(cs.silent)+len(cs.busy) < cs.most {
+		return
+	}
+	oldest := slices.Concat(cs.silent, cs.busy)[0]
+	cs.drop(oldest)
+	_ = oldest.Close()
+}
+
+// drop forgets a connection, and reports whether it was known.
+func (cs *connections) drop(c net.Conn) bool {
+	for _, list := range []*[]net.Conn{&cs.silent, &cs.busy} {
+		if i := slices.Index(*list, c); i >= 0 {
+			*list = slices.Delete(*list, i, i+1)
+			return true
+		}
+	}
+	return false
+}
+
+// privateDomains are those in which nobody on the internet can have a name.
+var privateDomains = []string{".internal", ".local", ".localdomain", ".home.arpa", ".lan", ".home", ".corp"}
+
+// checkName refuses a request that came by a name which may be a stranger's. Their DNS can lead it here, so that their web page, in
+// the browser of somebody who reaches this host, reads page and metrics. That needs a browser: Prometheus may use any name.
+func checkName(r *http.Request, host string) error {
+	name := strings.TrimSuffix(strings.ToLower((&url.URL{Host: r.Host}).Hostname()), ".")
+	at, _ := r.Context().Value(http.LocalAddrContextKey).(*net.TCPAddr)
+	if _, err := netip.ParseAddr(name); err == nil || at == nil || name == "" || name == "localhost" || strings.HasSuffix(name, ".localhost") {
+		return nil
+	}
+	own, loopback := isOwnName(name, host), at.IP.IsLoopback()
+	switch {
+	case own && !loopback:
+		return nil
+	case r.URL.Path == "/metrics" && !isBrowser(r) && (own || !loopback || r.Header.Get("X-Prometheus-Scrape-Timeout-Seconds") != ""):
+		return nil
+	case loopback:
+		return fmt.Errorf("this address is for localhost alone: open http://localhost:%d, or have the proxy send Host: localhost", at.Port)
+	}
+	return fmt.Errorf("this host does not know the name %q as its own: open http://%s, or have the proxy send Host: localhost", name, at)
+}
+
+// isOwnName reports whether a name is that of a host, in whichever domain, or one that only its own network can give.
+func isOwnName(name, host string) bool {
+	first, domain, _ := strings.Cut(name, ".")
+	short, _, _ := strings.Cut(host, ".")
+	return domain == "" || strings.EqualFold(first, short) || slices.ContainsFunc(privateDomains, func(d string) bool { return strings.HasSuffix(name, d) })
+}
+
+// isBrowser goes by two headers of all browsers. A web page can change what Accept-Language says, but not leave it out.
+func isBrowser(r *http.Request) bool {
+	return len(r.Header.Values("Accept-Language")) > 0 || strings.HasPrefix(r.UserAgent(), "Mozilla/")
 }

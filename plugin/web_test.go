@@ -1,6 +1,7 @@
 package plugin
 
 import (
+	"bufio"
 	"context"
 	"fmt"
 	"io"
@@ -8,13 +9,16 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"net/netip"
+	"os"
 	"strings"
+	"syscall"
 	"testing"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus/testutil/promlint"
 
-	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // scrape gets the metrics as Prometheus does. Without them it returns "".
@@ -45,8 +49,9 @@ func TestMetrics(t *testing.T) {
 	h.kernel.Fail(-1, "underlay", fmt.Errorf("network is unreachable"))
 	h.start()
 	h.awaitSocket()
-	taken := func(problems []driver.Problem) bool {
-		return len(problems) > 0 && strings.Contains(problems[len(problems)-1].String(), "metrics are not served at "+other.Addr().String()+": another program listens there: ")
+	taken := func(problems []problem.Problem) bool {
+		p, found := problem.Find(problems, problem.PagePort)
+		return found && p.Run == fmt.Sprintf("ss -ltnp sport = :%d", h.cfg.Metrics.Port())
 	}
 	h.await("says that the port is taken, and that there is no network", func() bool { p := h.status().Problems; return len(p) == 2 && taken(p) })
 	other.Close()
@@ -89,7 +94,7 @@ func TestMetrics(t *testing.T) {
 
 // TestWebLimits: the server only reads, and refuses quickly what would be too much.
 func TestWebLimits(t *testing.T) {
-	w := newWeb(netip.AddrPort{}, quiet())
+	w := newWeb(netip.AddrPort{}, "host1", quiet())
 	begun, end := make(chan struct{}), make(chan struct{})
 	w.mux.HandleFunc("/", func(http.ResponseWriter, *http.Request) { begun <- struct{}{}; <-end })
 	w.mux.HandleFunc("/metrics", func(http.ResponseWriter, *http.Request) {})
@@ -111,4 +116,99 @@ func TestWebLimits(t *testing.T) {
 		t.Errorf("request %d at a time: status %d", webRequests+1, got)
 	}
 	close(end)
+}
+
+// TestWebAddress: an address that the host lacks is no port that another program has.
+func TestWebAddress(t *testing.T) {
+	w := newWeb(netip.MustParseAddrPort("192.0.2.7:7951"), "host1", quiet())
+	w.setFailure(&net.OpError{Op: "listen", Err: os.NewSyscallError("bind", syscall.EADDRNOTAVAIL)})
+	if p := w.problems(); len(p) != 1 || p[0].Code != problem.PageAddress || p[0].Address != "192.0.2.7" || p[0].Seen != syscall.EADDRNOTAVAIL.Error() {
+		t.Errorf("%+v", p)
+	}
+}
+
+// TestWebConnections: connections that are only held open keep nobody out, and no more of them stay than the limit.
+func TestWebConnections(t *testing.T) {
+	free, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	at := netip.MustParseAddrPort(free.Addr().String())
+	free.Close()
+	w := newWeb(at, "host1", quiet())
+	w.mux.HandleFunc("/", func(http.ResponseWriter, *http.Request) {})
+	ctx, end := context.WithCancel(t.Context())
+	ended := make(chan error)
+	go func() { ended <- w.Run(ctx) }()
+	defer func() { end(); <-ended }()
+
+	ask := func(c net.Conn) error {
+		_ = c.SetDeadline(time.Now().Add(4 * time.Second)) // before the server gives up on a silent one
+		fmt.Fprint(c, "GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
+		_, err := http.ReadResponse(bufio.NewReader(c), nil)
+		return err
+	}
+	var held []net.Conn
+	for begun := time.Now(); len(held) < 2*webConnections; {
+		c, err := net.Dial("tcp", at.String())
+		if err != nil && len(held) == 0 && time.Since(begun) < 10*time.Second {
+			time.Sleep(10 * time.Millisecond)
+			continue // it does not listen yet
+		} else if err != nil {
+			t.Fatal(err)
+		}
+		defer c.Close()
+		if held = append(held, c); len(held)%2 == 0 { // the others never say anything
+			if err := ask(c); err != nil {
+				t.Fatalf("beside %d idle connections: %v", len(held)-1, err)
+			}
+		}
+	}
+	open := 0
+	for _, c := range held {
+		if ask(c) == nil {
+			open++
+		}
+	}
+	if open != webConnections {
+		t.Errorf("%d connections are open, want %d", open, webConnections)
+	}
+}
+
+// TestWebNames: no browser gets anything by a name that a stranger's DNS may have led here, and Prometheus gets metrics by each name.
+func TestWebNames(t *testing.T) {
+	w := newWeb(netip.AddrPort{}, "Host1", quiet())
+	w.mux.HandleFunc("/", func(http.ResponseWriter, *http.Request) {})
+	clients := map[string]http.Header{
+		"browser":    {"User-Agent": {"Mozilla/5.0"}, "Accept-Language": {"en"}},
+		"script":     {"User-Agent": {"Prometheus/3.5.0"}, "X-Prometheus-Scrape-Timeout-Seconds": {"10"}, "Accept-Language": {""}}, // of a web page
+		"prometheus": {"User-Agent": {"Prometheus/3.5.0"}, "X-Prometheus-Scrape-Timeout-Seconds": {"10"}},
+		"curl":       {"User-Agent": {"curl/8.14.1"}},
+	}
+	const all = "browser script prometheus curl"
+	for _, c := range []struct {
+		at, names     string
+		page, metrics string // who gets them
+	}{
+		{"127.0.0.1", "localhost localhost:7951 LOCALHOST. isthmus.localhost 127.0.0.1:7951 [::1]:7951 [::1]", all, all},
+		{"127.0.1.1", "host1:7951 host1.example.com:7951", "", "prometheus curl"},
+		{"127.0.0.1", "other.example other.example:7951 localhost.other.example", "", "prometheus"},
+		{"10.0.0.1", "10.0.0.1:7951 192.0.2.7 [fe80::1%eth0]:7951 localhost host1:7951 HOST1.example.com. alias nas.local host.docker.internal:7951", all, all},
+		{"10.0.0.1", "other.example:7951 10.0.0.1.other.example a.host1.example lan.example other.plan", "", "prometheus curl"},
+	} {
+		ctx := context.WithValue(t.Context(), http.LocalAddrContextKey, &net.TCPAddr{IP: net.ParseIP(c.at), Port: 7951})
+		for name := range strings.FieldsSeq(c.names) {
+			for path, who := range map[string]string{"/": c.page, "/status.json": c.page, "/metrics": c.metrics} {
+				for client, header := range clients {
+					to, r := httptest.NewRecorder(), httptest.NewRequestWithContext(ctx, "GET", path, nil)
+					r.Host, r.Header = name, header
+					w.ServeHTTP(to, r)
+					refused := to.Code == http.StatusMisdirectedRequest && strings.Contains(to.Body.String(), ":7951, or have the proxy")
+					if want := strings.Contains(who, client); want != (to.Code == http.StatusOK) || want == refused {
+						t.Errorf("%s asks %s for %s as %s: %d %s", client, c.at, path, name, to.Code, to.Body)
+					}
+				}
+			}
+		}
+	}
 }

@@ -169,7 +169,8 @@ type Endpoint struct {
 	IPv6    netip.Prefix `json:"ipv6,omitzero"`
 	Lease4  uint64       `json:"lease4,omitempty"` // cover the addresses
 	Lease6  uint64       `json:"lease6,omitempty"`
-	Ifname  string       `json:"ifname,omitempty"`  // prefix of the interface name, where asked for
+	Name    string       `json:"name,omitempty"`    // of the interface, where asked for
+	Ifname  string       `json:"ifname,omitempty"`  // prefix of that, for engines that append a number themselves
 	Sandbox string       `json:"sandbox,omitempty"` // empty while not joined
 	Inside  string       `json:"inside,omitempty"`  // interface name in the sandbox, once seen there
 	Router  netip.Addr   `json:"router,omitzero"`   // from the LAN's DHCP server: the default route where the network has none

@@ -30,6 +30,8 @@ type Network struct {
 	HostAddrs []netip.Addr `json:"hostAddrs,omitempty"`
 	// VTEPs are the addresses that Options.VTEPs last had.
 	VTEPs []netip.Addr `json:"vteps,omitempty"`
+	// OwnGateway names containers that did without docker_gwbridge at their last start, since another network gave them a gateway.
+	OwnGateway []string `json:"ownGateway,omitempty"`
 }
 
 // sealed begins the mode of an encrypted network where that is stored. Releases that cannot encrypt know no such mode: they

@@ -361,7 +361,7 @@ func Changeable(l, w Link) bool {
 func sameLink(l, w Link) bool {
 	l, w = l.Normal(), w.Normal()
 	return (w.MAC.IsZero() || l.MAC == w.MAC) && (w.MTU == 0 || l.MTU == w.MTU) &&
-		l.Master == w.Master && l.Local == w.Local && l.Down == w.Down &&
+		l.Master == w.Master && l.Hindered == w.Hindered && l.Local == w.Local && l.Down == w.Down &&
 		l.Mode == w.Mode && l.Flag == w.Flag && l.BCQueue == w.BCQueue && (w.Mode != "source" || l.Sources == w.Sources)
 }
 

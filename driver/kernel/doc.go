@@ -2,9 +2,9 @@
 // comparable values: links, addresses, routes, neighbours and rules of the firewall.
 //
 // A pass of the driver reads the State of our objects (Kernel.Dump), compares it with the
-// wanted one (Diff), and applies the difference (Kernel.Do). Nothing is remembered between
-// passes, so a restart, a failed pass and a device that somebody deleted are repaired in the
-// same way. Package linux implements Kernel, and kerneltest.Fake does so for tests.
+// wanted one (Diff), and applies the difference (Kernel.Do). A restart, a failed pass and a device
+// that somebody deleted are repaired in the same way.
+// Package linux implements Kernel, and kerneltest.Fake does so for tests.
 //
 // Interfaces of containers are apart from this, since Docker moves and renames them.
 // MakeInterface, RestoreInterface, Disconnect and SandboxInterfaces are for them.

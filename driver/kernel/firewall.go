@@ -144,6 +144,11 @@ type Packet struct {
 	// Forward: chain FORWARD of iptables counts as well, in which somebody may have a rule before all others. It is for the
 	// packet of two known containers.
 	Forward bool
+	// Cut: it is of a path that is known to be cut, so all chains count that it meets. Without In, this host sends it.
+	Cut bool
+	// Published: it is from anybody to a published port. Its addresses only tell the family, and without Out, that link is
+	// unknown, too: only what drops all such packets counts.
+	Published bool
 	// Chain is the one of nftables that drops the packet; Rejected sets it. Empty: firewalld does.
 	Chain string
 }

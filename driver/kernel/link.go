@@ -87,6 +87,8 @@ type Link struct {
 	Parent    string // of a macvlan, ipvlan or vlan, and of a vxlan with a group: the link below, which need not be ours
 	Peer      string // of a veth: the name of the other end, ignored in comparison
 	Down      bool   // administratively down: what stands on it is cut off, and recovers
+	// Hindered has flags of the port that keep frames away, such as "isolated on". No plan has any.
+	Hindered string
 
 	// VXLAN only.
 	VNI   uint32
@@ -191,6 +193,9 @@ func (l Link) String() string {
 	if l.Master != "" {
 		fmt.Fprintf(&b, " master %s", l.Master)
 	}
+	if l.Hindered != "" {
+		b.WriteString(" " + l.Hindered)
+	}
 	if !l.MAC.IsZero() {
 		fmt.Fprintf(&b, " address %s", l.MAC)
 	}
@@ -264,6 +269,11 @@ func (h Interface) Below() string {
 		return h.Host.Name
 	}
 	return h.Link.Parent
+}
+
+// HasLinkLocalGateway reports whether a route leads to a gateway in 169.254.0.0/16.
+func (h Interface) HasLinkLocalGateway() bool {
+	return slices.ContainsFunc(h.Routes, func(r SandboxRoute) bool { return r.Via.Is4() && r.Via.IsLinkLocalUnicast() })
 }
 
 // SandboxInterface is an interface of ours that was found inside a sandbox.

@@ -27,6 +27,9 @@ type Key struct {
 
 func (k Key) String() string { return strings.Join(strings.Fields(k.Type+" "+k.Dev+" "+k.Sub), " ") }
 
+// IsEntry reports whether it is that of an FDB or Neighbour.
+func (k Key) IsEntry() bool { return k.Type == "fdb" || k.Type == "neigh" }
+
 // Object is one thing in the kernel: Link, Addr, FDB, Neighbour, Peer, Route, HostRule or Guard,
 // or what routes (Gateway, Uplink, Source, Pool, Passage, PublishedPort). All are comparable, so
 // that Diff is ==.

@@ -334,7 +334,7 @@ func withoutTunnel(have kernel.State) (out []kernel.Route) {
 func withHolders(routes []kernel.Route, r *cluster.Registry) []oldRoute {
 	holders := map[netip.Prefix]cluster.HostID{}
 	if r != nil {
-		for _, l := range r.Leases {
+		for _, l := range r.Leases.All() {
 			holders[l.Block] = l.Holder
 		}
 	}

@@ -42,14 +42,14 @@ func restarted(t *testing.T, previous ...kernel.Object) *world {
 	w := &world{kernel: kerneltest.New(), intent: &intent.Intent{}, orphans: true}
 	w.kernel.SetDevice(eth0("192.0.2.1/24"))
 	w.kernel.Put(previous...)
-	reg := &cluster.Registry{Index: 1, Hosts: map[cluster.HostID]cluster.Host{}, Leases: map[uint64]cluster.Lease{}}
+	reg := &cluster.Registry{Index: 1, Hosts: map[cluster.HostID]cluster.Host{}}
 	for i, l := range []struct{ holder, vtep, block string }{
 		{"host2", "192.0.2.2", "10.1.0.8/29"}, {"host2", "192.0.2.2", "fd01::8/125"},
 		{"host3", "192.0.2.3", "10.1.0.16/29"}, {"host3", "192.0.2.3", "fd01::10/125"},
 	} {
 		id := cluster.HostID(l.holder)
 		reg.Hosts[id] = cluster.Host{ID: id, Name: l.holder, VTEP: netip.MustParseAddr(l.vtep), Session: 1}
-		reg.Leases[uint64(i+1)] = cluster.Lease{ID: uint64(i + 1), Holder: id, Block: netip.MustParsePrefix(l.block)}
+		reg.Leases = reg.Leases.With(cluster.Lease{ID: uint64(i + 1), Holder: id, Block: netip.MustParsePrefix(l.block)})
 	}
 	log := logrus.New()
 	log.SetOutput(io.Discard)

@@ -2,7 +2,9 @@ package plan_test
 
 import (
 	"fmt"
+	"maps"
 	"net/netip"
+	"slices"
 	"testing"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
@@ -24,6 +26,28 @@ func BenchmarkPlanDiff(b *testing.B) {
 				if name == "still" && len(ops) > 0 {
 					b.Fatalf("%d operations for nothing", len(ops))
 				}
+			}
+		})
+	}
+}
+
+// BenchmarkNews is a pass without the kernel over 100 networks with 100,000 remote endpoints: whole, as an audit is, and after
+// one endpoint came or went.
+func BenchmarkNews(b *testing.B) {
+	for _, kind := range []string{"audit", "endpoint"} {
+		b.Run(kind, func(b *testing.B) {
+			in, v := large(100, 1000)
+			var p plan.Planner
+			records := [2]map[cluster.RecordKey]cluster.Record{v.Streams[0].Records, maps.Clone(v.Streams[0].Records)}
+			delete(records[1], slices.Collect(maps.Keys(records[1]))[0])
+			p.Make(in, v)
+			for i := 1; b.Loop(); i++ {
+				if v.Streams[0].Records = records[i%2]; kind == "audit" {
+					p.WakeAll()
+				}
+				want := p.Make(in, v)
+				v.FastFlows(nil, want.Segments...)
+				kernel.Diff(want.State, want.State, kernel.Options{})
 			}
 		})
 	}
@@ -55,7 +79,7 @@ func BenchmarkPlanRouted(b *testing.B) {
 func large(networks, records int) (*intent.Intent, plan.World) {
 	in := &intent.Intent{Networks: map[string]intent.Network{}, Endpoints: map[string]intent.Endpoint{}}
 	v := plan.World{Cluster: plan.Cluster{Host: "self"}, VTEP: netip.MustParseAddr("192.0.2.100"), Port: 8475, MTU: 1500}
-	v.Registry = &cluster.Registry{Index: 1 << 32, Leases: map[uint64]cluster.Lease{}}
+	v.Registry = &cluster.Registry{Index: 1 << 32}
 	for h := range 20 {
 		s := cluster.Stream{Owner: cluster.HostID(fmt.Sprint("h", h)), Info: cluster.HostInfo{VTEP: netip.AddrFrom4([4]byte{192, 0, 2, byte(h)})}, Records: map[cluster.RecordKey]cluster.Record{}}
 		v.Members = append(v.Members, cluster.Member{ID: s.Owner, State: cluster.Alive, Info: s.Info})
@@ -71,7 +95,7 @@ func large(networks, records int) (*intent.Intent, plan.World) {
 		for i := 0; i < records; i += 8 {
 			block := netip.PrefixFrom(netip.AddrFrom4([4]byte{10, byte(n), byte(i >> 8), byte(i)}), 29)
 			l := cluster.Lease{ID: uint64(n<<16 + i + 1), Pool: in.Networks[id].Pools[0], Block: block, Holder: cluster.HostID(fmt.Sprint("h", i/8%20))}
-			v.Registry.Leases[l.ID] = l
+			v.Registry.Leases = v.Registry.Leases.With(l)
 		}
 		for i := range records {
 			r := cluster.Record{Network: uint32(n + 1), Endpoint: cluster.EndpointIDOf(fmt.Sprint("remote", n, ".", i)), MAC: cluster.MAC{2, 2, byte(n), 4: byte(i >> 8), 5: byte(i)}, IPv4: netip.AddrFrom4([4]byte{10, byte(n), byte(i >> 8), byte(i)})}
@@ -85,7 +109,7 @@ func large(networks, records int) (*intent.Intent, plan.World) {
 func routedOver(hosts int) (*intent.Intent, plan.World) {
 	in := &intent.Intent{Networks: map[string]intent.Network{}}
 	v := plan.World{Cluster: plan.Cluster{Host: "self"}, VTEP: netip.MustParseAddr("192.0.2.1"), MTU: 1500, Paths: map[plan.Target]plan.Path{}}
-	v.Registry = &cluster.Registry{Index: 1, Hosts: map[cluster.HostID]cluster.Host{}, Leases: map[uint64]cluster.Lease{}}
+	v.Registry = &cluster.Registry{Index: 1, Hosts: map[cluster.HostID]cluster.Host{}}
 	for h := range hosts {
 		id, vtep := cluster.HostID(fmt.Sprintf("host%04d", h)), netip.AddrFrom4([4]byte{192, 1, byte(h >> 8), byte(h)})
 		s := cluster.Stream{Owner: id, Info: cluster.HostInfo{Name: string(id), VTEP: vtep, MTU: 1500}, Records: map[cluster.RecordKey]cluster.Record{}}
@@ -95,7 +119,7 @@ func routedOver(hosts int) (*intent.Intent, plan.World) {
 		for n := range 2 {
 			l := cluster.Lease{ID: uint64(n*hosts + h + 1), Pool: cluster.PoolKey{Prefix: netip.PrefixFrom(netip.AddrFrom4([4]byte{10, byte(n), 0, 0}), 16)}, Holder: id}
 			l.Block = netip.PrefixFrom(netip.AddrFrom4([4]byte{10, byte(n), byte(h >> 5), byte(h << 3)}), 29)
-			v.Registry.Leases[l.ID] = l
+			v.Registry.Leases = v.Registry.Leases.With(l)
 			r := cluster.Record{Network: uint32(n + 1), IPv4: l.Block.Addr().Next(), Lease4: l.ID}
 			s.Records[r.Key()] = r
 		}

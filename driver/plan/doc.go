@@ -3,22 +3,22 @@
 // people. It is pure. Make takes what Docker asked for (intent) and what is
 // known of the host and the cluster (World), and returns a Plan.
 //
-// To learn it, read plan.go, segment.go and macvlan.go. Each mode is a file of
-// its own, and a line in the table of mode.go:
+// A Planner returns the same from one pass to the next, without planning networks again of which there is no news.
 //
-//	overlay  vxlan.go               hosts carry frames in tunnels
-//	LAN      macvlan.go, ipvlan.go  shared parts are in lan.go and parent.go
-//	routed   routed.go              path.go says how other hosts are reached
+// To learn it, read plan.go, segment.go and vxlan.go. Each kind of network has a file, and each mode a line in the table of plan.go:
 //
-// Networks whose gateways are hosts of the cluster (gateway.go) also need the
-// firewall (firewall.go), and may tell routers of their blocks (bgp.go).
+//	overlay  vxlan.go   hosts carry frames in tunnels, and may be gateways
+//	LAN      lan.go     macvlan and ipvlan; parent.go has the links below them
+//	routed   routed.go  how the blocks of other hosts are reached, and what routers are told
+//
+// Networks whose gateways are hosts of the cluster also need the firewall (firewall.go).
 //
 // # Traps
 //
 //   - A host's own endpoints are never neighbours or forwarding entries on its
 //     own device: duplicate address detection would fail.
 //   - A record of another host counts for an address only if that host leases
-//     the address (lease.go). So no two hosts are reached there.
+//     the address (remote.go). So no two hosts are reached there.
 //   - A parent may be deleted and made again between two looks. Only its new
 //     index shows that the interfaces on it are gone.
 package plan

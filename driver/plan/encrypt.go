@@ -10,6 +10,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // With encrypt=wireguard, packets between hosts leave by one WireGuard device. Each host has an address inside of it, which
@@ -78,13 +79,10 @@ func (w World) onWire(def cluster.Definition, packet int) int {
 // checkEncrypted refuses an encrypted network that this host could not take part in, and one that would have to be.
 func (s Site) checkEncrypted(n intent.Network) error {
 	if !intent.Encrypted(n.Def) {
-		if why := s.needsEncryption(); why != nil {
-			return why
-		}
-		return nil
+		return s.needsEncryption()
 	}
 	if s.WireGuard.Secret.IsZero() {
-		return errors.New("encrypt=wireguard: the cluster has no key, so anybody could join and read: give all hosts one (key.source=FILE)")
+		return errors.New("encrypt=wireguard: the cluster has no key, so anybody could join and read: give all hosts one (KEY_FILE=/etc/isthmus.key)")
 	}
 	if _, err := s.Makes(kernel.WireGuard); err != nil { // neither the kernel nor this process can
 		return fmt.Errorf("encrypt=wireguard: %w", err)
@@ -94,15 +92,15 @@ func (s Site) checkEncrypted(n intent.Network) error {
 
 // needsEncryption says why this host takes part in encrypted networks alone: others send tunnels of another kind to the
 // router before it, which does not know them.
-func (w World) needsEncryption() *fault {
+func (w World) needsEncryption() error {
 	if !w.Forwarded {
 		return nil
 	}
 	const remedy = "create the network with -o encrypt=wireguard on all hosts"
 	if cluster.Relayed(w.VTEP) {
-		return faulty(remedy, "this host is behind a router that lets nobody connect to it")
+		return errors.New("this host is behind a router that lets nobody connect to it: " + remedy)
 	}
-	return faulty(remedy, "this host is behind a router, which has its address %s", w.VTEP)
+	return fmt.Errorf("this host is behind a router, which has its address %s: %s", w.VTEP, remedy)
 }
 
 // end is a host's VTEP in an overlay, whose underlay address is another one if the overlay is encrypted.
@@ -144,8 +142,8 @@ func (w World) planWireGuard(plan *Plan) {
 			texts = append(texts, p.String())
 		}
 		met := w.meet(s.Owner, s.Info, tunnel.Port)
-		if met.fault != nil {
-			plan.Problems = append(plan.Problems, Problem{Cause: met.fault.cause, Remedy: met.fault.remedy})
+		if met.Nowhere {
+			plan.report(nil, problem.New(problem.NoRelay, problem.Facts{Hosts: w.About(s.Owner)}))
 		}
 		if met.Relay != "" {
 			plan.Relayed[s.Owner] = met.Relay
@@ -186,10 +184,7 @@ func (w World) reportUnready(ready map[cluster.HostID]bool, plan *Plan) {
 		}
 		for host := range s.holders() {
 			if !ready[host] && w.StateOf(host) == cluster.Alive {
-				plan.Problems = append(plan.Problems, Problem{
-					Network: intent.PoolText(s.Pools), Cause: fmt.Sprintf("containers on %s are not reached: it has no keys for the encryption yet", w.HostName(host)),
-					Remedy: "look at its status",
-				})
+				plan.report(s.Pools, problem.New(problem.HostKeyless, problem.Facts{Hosts: w.About(host)}))
 			}
 		}
 	}
@@ -217,10 +212,10 @@ func (s *Segment) planEncryptedPaths(w World, plan *Plan) {
 
 // meeting is where WireGuard finds another host.
 type meeting struct {
-	At    netip.AddrPort // invalid: the other host begins
-	Keep  bool           // a router on the way forgets connections that are silent
-	Relay cluster.HostID // that passes packets on; "" for none
-	fault *fault         // there is no such place
+	At      netip.AddrPort // invalid: the other host begins
+	Keep    bool           // a router on the way forgets connections that are silent
+	Relay   cluster.HostID // that passes packets on; "" for none
+	Nowhere bool           // there is no such place
 }
 
 func (w World) meet(other cluster.HostID, info cluster.HostInfo, port uint16) meeting {
@@ -235,8 +230,7 @@ func (w World) meet(other cluster.HostID, info cluster.HostInfo, port uint16) me
 	}
 	relay, ok := cluster.RelayBetween(w.Host, other, w.Members)
 	if !ok {
-		return meeting{fault: faulty("have a host in the cluster that both can connect to",
-			"containers on %s are not reached: a router is before each of the two hosts, and no third one passes packets on", w.HostName(other))}
+		return meeting{Nowhere: true}
 	}
 	return meeting{At: relay.Address, Keep: true, Relay: relay.ID}
 }

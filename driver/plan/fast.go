@@ -1,7 +1,6 @@
 package plan
 
 import (
-	"maps"
 	"net/netip"
 	"slices"
 
@@ -56,28 +55,32 @@ func (w World) FastUplinks() (links []kernel.FastLink) {
 	return links
 }
 
-// FastFlows are those of a network that pass by the host's rules on the fast path: the tunnels of an overlay, and else all that
-// containers exchange with whomever behind the uplinks.
-func (w World) FastFlows(s *Segment, uplinks []kernel.FastLink) (flows []kernel.Flows) {
-	var wires []string
-	if intent.Encrypted(s.Def) {
-		wires = []string{kernel.TunnelLink}
-	}
-	if s.Kind() == intent.Routed || !intent.Encrypted(s.Def) {
-		for _, l := range uplinks {
-			wires = append(wires, l.Dev)
+// FastFlows are those of networks that pass by the host's rules on the fast path: the tunnels of an overlay, and else all that
+// containers exchange with whomever behind the uplinks. Overlays share their tunnels.
+func (w World) FastFlows(uplinks []kernel.FastLink, segments ...*Segment) (flows []kernel.Flows) {
+	tunnels := [2]map[netip.Addr]bool{{}, {}} // the VTEPs that are listed, in the clear and encrypted
+	for _, s := range segments {
+		var wires []string
+		listed := tunnels[0]
+		if intent.Encrypted(s.Def) {
+			wires, listed = []string{kernel.TunnelLink}, tunnels[1]
 		}
-	}
-	for _, f := range w.leaving(s) {
-		for _, f.Out = range wires {
-			flows = append(flows, f, f.Back())
+		if s.Kind() == intent.Routed || !intent.Encrypted(s.Def) {
+			for _, l := range uplinks {
+				wires = append(wires, l.Dev)
+			}
+		}
+		for _, f := range w.leaving(s, listed) {
+			for _, f.Out = range wires {
+				flows = append(flows, f, f.Back())
+			}
 		}
 	}
 	return flows
 }
 
-// leaving are the flows of a network to other hosts, by whichever link.
-func (w World) leaving(s *Segment) (flows []kernel.Flows) {
+// leaving are the flows of a network to other hosts, by whichever link, but for tunnels that are listed already.
+func (w World) leaving(s *Segment, listed map[netip.Addr]bool) (flows []kernel.Flows) {
 	if s.Kind() == intent.Routed {
 		in := s.Device
 		if s.Def.Mode == intent.ModeRouted {
@@ -88,14 +91,21 @@ func (w World) leaving(s *Segment) (flows []kernel.Flows) {
 		}
 		return flows
 	}
-	port, own, others := w.Port, s.end(w.Host, w.VTEP), map[netip.Addr]bool{}
+	port, own, others := w.Port, s.end(w.Host, w.VTEP), []netip.Addr{}
 	if intent.Encrypted(s.Def) {
 		port = encryptedPort(w.Port)
 	}
-	for _, r := range s.Remotes {
-		others[s.end(r.Host, r.Vtep)] = true
+	for i := range s.Remotes {
+		r := &s.Remotes[i]
+		if i > 0 && r.Host == s.Remotes[i-1].Host {
+			continue
+		}
+		if end := s.end(r.Host, r.Vtep); !listed[end] {
+			listed[end], others = true, append(others, end)
+		}
 	}
-	for _, other := range slices.SortedFunc(maps.Keys(others), netip.Addr.Compare) {
+	slices.SortFunc(others, netip.Addr.Compare)
+	for _, other := range others {
 		if own.IsValid() && own.BitLen() == other.BitLen() {
 			flows = append(flows, kernel.Flows{Src: netip.PrefixFrom(own, own.BitLen()), Dst: netip.PrefixFrom(other, other.BitLen()), Port: port})
 		}

@@ -10,6 +10,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // RoutedNetwork is a network that this host routes for, as the firewall needs to know it.
@@ -226,17 +227,10 @@ func (w World) passages(plan *Plan) (out [][2]uint32) {
 	for _, s := range plan.Segments {
 		here[s.Cluster] = s
 	}
-	report := func(s *Segment, cause, remedy string) {
-		plan.Problems = append(plan.Problems, Problem{Network: intent.PoolText(s.Pools), Cause: cause, Remedy: remedy})
-	}
 	lacks := func(s *Segment, other cluster.Network) {
-		cause := "containers here do not reach the network on %s, which this host does not hold"
-		if s.GatewayHost == w.Host {
-			cause = "containers do not reach the network on %s, since this host is their gateway and does not hold it"
-		} else if len(s.Local) == 0 {
-			return
+		if s.GatewayHost == w.Host || len(s.Local) > 0 {
+			plan.report(s.Pools, problem.New(problem.RouteToAbsent, problem.Facts{Address: intent.PoolText(other.Pools)}))
 		}
-		report(s, fmt.Sprintf(cause, intent.PoolText(other.Pools)), "create that network here, too")
 	}
 	for _, id := range slices.Sorted(maps.Keys(w.Registry.Networks)) {
 		from := w.Registry.Networks[id]
@@ -245,10 +239,10 @@ func (w World) passages(plan *Plan) (out [][2]uint32) {
 			a, b := here[from.ID], here[to.ID]
 			switch {
 			case !known && a != nil:
-				report(a, fmt.Sprintf("route_to: %s is no subnet of a network of the cluster", p), "create that network, or this one without it")
+				plan.report(a.Pools, problem.New(problem.RouteToUnknown, problem.Facts{Address: p.String()}))
 			case !known:
 			case !intent.HostGateway(to.Def) && a != nil:
-				report(a, fmt.Sprintf("route_to: hosts do not route for the network on %s", intent.PoolText(to.Pools)), "create that with -o gateway=distributed, or in mode host-gw or routed")
+				plan.report(a.Pools, problem.New(problem.RouteToUnrouted, problem.Facts{Address: intent.PoolText(to.Pools)}))
 			case a != nil && b != nil:
 				out = append(out, [2]uint32{from.ID, to.ID})
 			case a != nil:

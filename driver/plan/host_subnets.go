@@ -10,6 +10,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // A network that this host routes for has routes more specific than those of the host's own
@@ -90,22 +91,24 @@ func (c Cluster) hostSubnetText(h hostSubnet) string {
 	return fmt.Sprintf("%s, the underlay address of %s", h.Addr(), c.holderName(h.host))
 }
 
+// neededText is hostSubnetText for problems.
+func (c Cluster) neededText(h hostSubnet) string {
+	if h.link != "" {
+		return c.hostSubnetText(h)
+	}
+	return fmt.Sprintf("%s of %s", h.Addr(), c.holderName(h.host))
+}
+
 // reportOverlap reports that the host keeps a part of a network's subnets, or that the network
 // hides from its containers what the host has there.
 func (w World) reportOverlap(n intent.Merged, plan *Plan) {
 	if n.ByDocker() && !n.Options.Overlap && len(n.DockerIDs) > 0 {
 		for _, h := range w.overlapped(n.Network) {
-			plan.Problems = append(plan.Problems, Problem{
-				Network: intent.PoolText(n.Pools), Cause: fmt.Sprintf("its containers do not reach %s, since the network has the same addresses", w.hostSubnetText(h)),
-				Remedy: "remove the network and create it with another --subnet, or with -o overlap=on if they need not",
-			})
+			plan.report(n.Pools, problem.New(problem.SubnetHidden, problem.Facts{Address: h.String(), Link: h.link, Words: problem.Words{"what": w.neededText(h)}}))
 		}
 	}
 	for _, h := range w.neededOf(n.Network) {
-		plan.Problems = append(plan.Problems, Problem{
-			Network: intent.PoolText(n.Pools), Cause: fmt.Sprintf("it is not served here as far as it overlaps %s, which this host needs", w.hostSubnetText(h)),
-			Remedy: "remove the network on all hosts and create it with another --subnet", Alarm: true,
-		})
+		plan.report(n.Pools, problem.New(problem.SubnetNeeded, problem.Facts{Address: h.String(), Link: h.link, Words: problem.Words{"what": w.neededText(h)}}))
 	}
 }
 

@@ -12,6 +12,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // In a LAN, the LAN delivers the frames, so no forwarding entries are needed. Nor can other hosts
@@ -52,8 +53,8 @@ func checkLAN(n intent.Network, s Site) error {
 	if n.Def.MTU > parent.Device.MTU && parent.Device.MTU > 0 {
 		return fmt.Errorf("%smtu=%d is more than parent %s carries, which is %d: use -o mtu=%d or less, or %s", who, n.Def.MTU, parent.Link, parent.Device.MTU, parent.Device.MTU, drop)
 	}
-	if f := parent.withoutIPv6(n); f != nil {
-		return f
+	if parent.withoutIPv6(n) {
+		return fmt.Errorf("parent %s carries %d bytes, and IPv6 needs %d: raise the MTU of %s, or use no IPv6 subnet", parent.Link, parent.Device.MTU, leastIPv6, parent.Base)
 	}
 	if mtu := n.Def.MTU; n.HasFamily(false) && mtu > 0 && mtu < leastIPv6 {
 		return fmt.Errorf("%smtu=%d is too small for IPv6, which needs 1280: use -o mtu=1280 or more, or no IPv6 subnet", who, mtu)
@@ -102,10 +103,11 @@ func planLAN(s *Segment, w World, plan *Plan, link func(intent.Endpoint) kernel.
 		s.MTU = min(s.MTU, s.Def.MTU)
 	}
 	blocked := w.ParentConflict(s.Network, parent, s.earlier, false)
-	for _, f := range slices.Concat([]*fault{blocked}, parent.warnings(s.Network)) {
-		if f != nil {
-			plan.Problems = append(plan.Problems, Problem{Network: intent.PoolText(s.Pools), Cause: f.cause, Remedy: f.remedy, Alarm: true})
-		}
+	if blocked != nil {
+		plan.report(s.Pools, blocked.Problem(s.Network))
+	}
+	for _, p := range parent.warnings(s.Network) {
+		plan.report(s.Pools, p)
 	}
 	for _, o := range parent.Made {
 		dev := o.Key().Dev
@@ -262,11 +264,7 @@ func planBlocks(s *Segment, parent Parent, w World, plan *Plan) {
 	holders := s.holders()
 	maps.DeleteFunc(away, func(host cluster.HostID, _ string) bool { return !holders[host] })
 	for _, host := range slices.SortedFunc(maps.Keys(away), func(a, b cluster.HostID) int { return cmp.Compare(w.HostName(a), w.HostName(b)) }) {
-		plan.Problems = append(plan.Problems, Problem{
-			Network: intent.PoolText(s.Pools),
-			Cause:   fmt.Sprintf("this host routes nothing to the containers on %s: its address %s", w.HostName(host), away[host]),
-			Remedy:  "have the router of the LAN lead the blocks there that isthmus ipam lists",
-		})
+		plan.report(s.Pools, problem.New(problem.Unrouted, problem.Facts{Hosts: w.About(host), Seen: away[host]}))
 	}
 }
 
@@ -278,10 +276,7 @@ func planHostAccess(s *Segment, parent Parent, w World, plan *Plan, link func(in
 		return
 	}
 	if len(s.HostAddrs) == 0 {
-		plan.Problems = append(plan.Problems, Problem{
-			Network: intent.PoolText(s.Pools), Cause: "this host has no address in it, so that it and its containers do not reach each other",
-			Remedy: "remove the network here and create it again",
-		})
+		plan.report(s.Pools, problem.New(problem.OwnAddressMissing, problem.Facts{}))
 		return
 	}
 	name := HostLink(s.Pools)

@@ -7,10 +7,12 @@ import (
 	"math"
 	"net/netip"
 	"slices"
+	"strconv"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // leastIPv6 is the smallest MTU of a link that carries IPv6 (RFC 8200, section 5).
@@ -65,31 +67,58 @@ func (w World) planMTU(s *Segment, plan *Plan) {
 	if s.HasFamily(false) { // a smaller one would take IPv6 from running containers for good
 		s.MTU = max(s.MTU, leastIPv6)
 	}
-	report := func(carries int, cause string, args ...any) {
-		mtu := w.room(s.Def, carries, widest)
-		remedy := fmt.Sprintf("remove the network on all hosts and create it with -o mtu=%d", mtu)
-		switch {
-		case s.HasFamily(false) && mtu < leastIPv6:
-			remedy = fmt.Sprintf("have it carry %d, which IPv6 needs", w.onWire(s.Def, leastIPv6))
-		case s.MTU <= mtu:
-			remedy = fmt.Sprintf("the network makes do with mtu=%d; mend the path, or give the link of the host behind it an MTU of %d", s.MTU, carries)
+	// report says that links, or the paths to some hosts, carry less than they should.
+	report := func(carries int, narrow []cluster.HostID) {
+		fits, way, about := w.room(s.Def, carries, widest), "the smallest link", w.aboutAll(narrow)
+		if len(narrow) > 0 {
+			way = "the way to " + hostNames(about)
 		}
-		plan.Problems = append(plan.Problems, Problem{Network: intent.PoolText(s.Pools), Cause: fmt.Sprintf(cause, args...), Remedy: remedy})
+		switch {
+		case s.HasFamily(false) && fits < leastIPv6:
+			plan.report(s.Pools, problem.New(problem.MTUIPv6, problem.Facts{
+				Hosts: about, Words: problem.Words{"needs": w.onWire(s.Def, leastIPv6), "way": way, "carries": carries},
+			}))
+		case s.MTU > fits:
+			plan.report(s.Pools, problem.New(problem.MTUFixed, problem.Facts{
+				Hosts: about, Words: problem.Words{"mtu": s.MTU, "needs": w.onWire(s.Def, s.MTU), "way": way, "carries": carries, "fits": fits},
+			}))
+		default:
+			for _, host := range narrow {
+				plan.narrow[host] = true
+			}
+		}
 	}
 	if s.MTU > link-over {
-		report(link, "its MTU of %d does not fit an underlay of %d", s.MTU, link)
+		report(link, nil)
 	} else if s.Kind() == intent.Overlay {
 		least = max(least, w.onWire(s.Def, s.MTU))
 	}
-	narrow := map[int][]string{} // names, by what the paths carry
+	narrow := map[int][]cluster.HostID{} // by what the paths carry
 	for _, host := range hosts {
 		if carries := w.pathMTU(host); host != w.Host && carries < least && w.StateOf(host) == cluster.Alive {
-			narrow[carries] = append(narrow[carries], w.HostName(host))
+			narrow[carries] = append(narrow[carries], host)
 		}
 	}
-	for _, carries := range slices.Sorted(maps.Keys(narrow)) {
-		slices.Sort(narrow[carries])
-		report(carries, "path to %s carries %d bytes, not %d", cluster.Listed(narrow[carries]), carries, least)
+	for carries, hosts := range narrow {
+		report(carries, hosts)
+	}
+}
+
+// reportNarrow reports the paths that carry less than their links say, once for all networks. A lower MTU of this host's link
+// ends that, whichever end the narrow place is near: paths are tried with the smaller of two links.
+func (w World) reportNarrow(plan *Plan) {
+	byWidth := map[int][]cluster.HostID{}
+	for host := range plan.narrow {
+		byWidth[w.pathMTU(host)] = append(byWidth[w.pathMTU(host)], host)
+	}
+	own := slices.IndexFunc(w.Links, func(l kernel.Device) bool { return !l.Loopback && l.Kind != kernel.Dummy && hasAddr(l, w.VTEP) })
+	for carries, hosts := range byWidth {
+		about, size, links := w.aboutAll(hosts), strconv.Itoa(carries), w.UnderlayMTU(hosts...)
+		if own >= 0 && carries >= leastIPv6 {
+			plan.report(nil, problem.New(problem.PathNarrow, problem.Facts{Hosts: about, Link: w.Links[own].Name, Subject: size, Words: problem.Words{"links": links}}))
+		} else {
+			plan.report(nil, problem.New(problem.PathSmall, problem.Facts{Hosts: about, Subject: size, Words: problem.Words{"links": links}}))
+		}
 	}
 }
 

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"crypto/sha256"
 	"encoding/hex"
-	"fmt"
 	"maps"
 	"net/netip"
 	"slices"
@@ -14,6 +13,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // AddOrphans adds interfaces that intent does not know to the networks, as endpoints while they
@@ -34,16 +34,12 @@ func (w World) AddOrphans(networks []intent.Merged, plan *Plan) []intent.Merged 
 		for _, a := range t.Addrs {
 			addrs = append(addrs, a.Addr().String())
 		}
-		remedy := "remove the container and its Docker network, and create both again"
+		container, addresses := w.ContainerName(t.endpoint(n.ID)), strings.Join(addrs, ", ")
 		if slices.ContainsFunc(networks, func(h intent.Merged) bool { return h.Cluster == n.Cluster && len(h.DockerIDs) > 0 }) {
-			remedy = "restart the container"
+			plan.report(n.Pools, problem.New(problem.ContainerUnknown, problem.Facts{Container: container, Link: t.Name, Address: addresses}))
+		} else {
+			plan.report(n.Pools, problem.New(problem.NetworkUnknown, problem.Facts{Container: container, Link: t.Name, Address: addresses}))
 		}
-		plan.Problems = append(plan.Problems, Problem{
-			Network: intent.PoolText(n.Pools),
-			Cause:   fmt.Sprintf("interface %s (%s) of the container in sandbox %s is not known to this plugin, whose state was lost or set back: it is left alone", t.Name, strings.Join(addrs, ", "), t.Sandbox),
-			Remedy:  remedy,
-			Alarm:   true,
-		})
 		switch {
 		case n.Cluster == 0 && t.InLAN():
 			for link, ok := t.Below, true; ok && !plan.KeepLinks[link]; {
@@ -268,10 +264,7 @@ func (w World) leaveUnknown(networks []intent.Merged, plan *Plan) []intent.Merge
 		s.hostAddrs = n.HostAddrs
 		plan.KeepAll = true
 		plan.Records = append(plan.Records, w.records(s)...)
-		plan.Problems = append(plan.Problems, Problem{
-			Network: intent.PoolText(n.Pools), Cause: fmt.Sprintf("only a later release knows its mode, %s: the network is left as it is", n.Def.Mode),
-			Remedy: "upgrade isthmus on this host", Alarm: true,
-		})
+		plan.report(n.Pools, problem.New(problem.ModeUnknown, problem.Facts{Subject: n.Def.Mode}))
 		return true
 	})
 }

@@ -20,7 +20,7 @@ func (w World) parentWithOthers(n intent.Network) Parent {
 	})
 	switch {
 	case i < 0 && o.Below != "":
-		parent.Fault = faulty("use "+w.SuggestParent()+", and -o parent.HOST= where hosts differ", "parent %s does not exist on this host", o.Below)
+		parent.Fault = faulty("use "+w.SuggestParent()+", and -o parent.HOST= where hosts differ", "parent %s does not exist on this host", o.Below).lacking(o.Below)
 	case i < 0:
 		parent.Fault = faulty("wait, or set ADVERTISE", "no interface has this host's underlay address %s", w.VTEP)
 	case o.Port == w.Port:

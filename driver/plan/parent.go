@@ -9,6 +9,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // Parent is the link that a network in a LAN uses on this host.
@@ -58,10 +59,10 @@ func (w World) ParentOf(n intent.Network) Parent {
 			parent.Fault = faulty("use "+w.SuggestParent(), "parent %s is a link that isthmus made for itself", base)
 			return parent
 		case !tagged && len(tags) == 0:
-			parent.Fault = faulty("use "+w.SuggestParent()+", and -o parent.HOST= where hosts differ", "parent %s does not exist on this host", base)
+			parent.Fault = faulty("use "+w.SuggestParent()+", and -o parent.HOST= where hosts differ", "parent %s does not exist on this host", base).lacking(base)
 			return parent
 		case !tagged:
-			parent.Fault = faulty("use a VLAN of "+w.SuggestParent()+", and -o parent.HOST= where hosts differ", "parent %s does not exist on this host, and neither does %s", parent.Link, base)
+			parent.Fault = faulty("use a VLAN of "+w.SuggestParent()+", and -o parent.HOST= where hosts differ", "parent %s does not exist on this host, and neither does %s", parent.Link, base).lacking(base)
 			return parent
 		case vid < 1 || vid > 4094:
 			parent.Fault = faulty("a VLAN is a number from 1 to 4094", "parent %s does not exist on this host, and %d is no VLAN that could be made on %s", base, vid, below)
@@ -237,7 +238,7 @@ func (w World) ParentConflict(n intent.Network, parent Parent, before []intent.M
 		}
 	}
 	if want.Kind == kernel.Macvlan && !want.Exclusive() {
-		return filtered(dev, true)
+		return filtered(dev)
 	}
 	if want.Exclusive() {
 		for _, p := range dev.Addrs {
@@ -303,58 +304,57 @@ var filters = []struct {
 	{"vmxnet3", "VMware", false},
 }
 
-// filtered explains that frames of the containers' own MACs do not arrive: for certain, or else
-// unless somebody allowed them.
-func filtered(dev kernel.Device, certain bool) *fault {
+// filtered explains that frames of the containers' own MACs never arrive.
+func filtered(dev kernel.Device) *fault {
 	const remedy = "use -o mode=ipvlan, whose containers have the MAC of the host, or mode vxlan"
-	if certain && dev.Wireless {
+	if dev.Wireless {
 		return faulty(remedy, "parent %s is wireless, and an access point takes the frames of one MAC from each station", dev.Name)
 	}
 	for _, f := range filters {
-		switch {
-		case f.driver != dev.Driver || f.always != certain:
-		case certain:
+		if f.driver == dev.Driver && f.always {
 			return faulty(remedy+", which needs no addresses of the cloud's network", "parent %s is an interface of %s (driver %s), which drops the frames of all MACs that it did not assign", dev.Name, f.where, f.driver)
-		default:
-			return faulty("allow promiscuous mode, forged transmits and MAC changes there, or "+remedy, "parent %s is an interface of %s (driver %s): its switch drops the frames of the containers' MACs, unless that was allowed", dev.Name, f.where, f.driver)
 		}
 	}
 	return nil
 }
 
 // warnings lists what limits a network in a LAN, but does not prevent it.
-func (parent Parent) warnings(n intent.Network) []*fault {
-	var out []*fault
+func (parent Parent) warnings(n intent.Network) (out []problem.Problem) {
 	dev, want := parent.Device, intent.ParentUseOf(n.Def)
 	if parent.Alone || dev.Name == "" {
 		return nil
 	}
 	switch {
 	case !dev.Up:
-		out = append(out, faulty("run `ip link set "+parent.Base+" up`", "parent %s is down: its containers are cut off", parent.Base))
+		out = append(out, problem.New(problem.ParentDown, problem.Facts{Link: parent.Base}))
 	case !dev.Carrier:
-		out = append(out, faulty("look at its cable and switch port", "parent %s has no carrier: its containers reach nobody outside of this host", parent.Base))
+		out = append(out, problem.New(problem.ParentUnplugged, problem.Facts{Link: parent.Base}))
+	}
+	// A VXLAN with others takes its headers from what the link below it carries.
+	headers := 0
+	if vxlan, ok := parent.vxlan(); ok {
+		headers = vxlanOverhead(vxlan.Local)
 	}
 	if n.Def.MTU > dev.MTU && dev.MTU > 0 {
-		out = append(out, faulty("raise that of "+parent.Base+", or create the network with -o mtu="+fmt.Sprint(dev.MTU), "parent %s carries %d bytes, so its MTU is not %d", dev.Name, dev.MTU, n.Def.MTU))
+		out = append(out, problem.New(problem.ParentNarrow, problem.Facts{
+			Link: dev.Name, Words: problem.Words{"mtu": n.Def.MTU, "carries": dev.MTU, "base": parent.Base, "needs": n.Def.MTU + headers},
+		}))
 	}
-	if f := parent.withoutIPv6(n); f != nil {
-		out = append(out, f)
+	if parent.withoutIPv6(n) {
+		out = append(out, problem.New(problem.ParentWithoutIPv6, problem.Facts{
+			Link: parent.Link, Words: problem.Words{"carries": dev.MTU, "base": parent.Base, "needs": leastIPv6 + headers},
+		}))
 	}
-	if want.Kind == kernel.Macvlan && !want.Exclusive() {
-		if f := filtered(dev, false); f != nil {
-			out = append(out, f)
+	for _, f := range filters {
+		if f.driver == dev.Driver && !f.always && want.Kind == kernel.Macvlan && !want.Exclusive() {
+			out = append(out, problem.New(problem.ParentFilters, problem.Facts{Link: dev.Name, Words: problem.Words{"where": f.where}}))
 		}
 	}
 	return out
 }
 
-// withoutIPv6 explains that a network's containers have no IPv6, since the parent's frames are too
+// withoutIPv6 reports whether a network's containers have no IPv6, since the parent's frames are too
 // small for it.
-func (parent Parent) withoutIPv6(n intent.Network) *fault {
-	mtu := parent.Device.MTU
-	if !n.HasFamily(false) || mtu == 0 || mtu >= leastIPv6 {
-		return nil
-	}
-	return faulty(fmt.Sprintf("raise the MTU of %s, or use no IPv6 subnet", parent.Base), "parent %s carries %d bytes, and IPv6 needs %d", parent.Link, mtu, leastIPv6)
+func (parent Parent) withoutIPv6(n intent.Network) bool {
+	return n.HasFamily(false) && parent.Device.MTU > 0 && parent.Device.MTU < leastIPv6
 }

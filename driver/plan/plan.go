@@ -6,46 +6,62 @@ import (
 	"encoding/hex"
 	"fmt"
 	"net/netip"
+	"path"
 	"slices"
 	"strings"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// Make computes the plan. What cannot be planned becomes a Problem.
-func Make(in *intent.Intent, w World) Plan {
+// Make computes the plan. What cannot be planned becomes a problem.
+func Make(in *intent.Intent, w World) Plan { return (*Planner)(nil).plan(in, w) }
+
+func newPlan(w World, objects int) *Plan {
+	return &Plan{
+		State: make(kernel.State, objects), ByEndpoint: map[string]Interface{}, Devices: map[string]*Segment{}, Owners: map[Address]cluster.MAC{}, BGP: map[netip.Prefix]netip.Addr{},
+		Echoes: map[Target]Echo{}, GatewayHosts: map[cluster.HostID]netip.Addr{}, Relayed: map[cluster.HostID]cluster.HostID{}, KeepLinks: map[string]bool{}, blind: w.Blind,
+		Resting: map[string]bool{}, narrow: map[cluster.HostID]bool{},
+	}
+}
+
+// plan is Make. Without a Planner nothing rests.
+func (p *Planner) plan(in *intent.Intent, w World) Plan {
 	w.Index = IndexOf(w.Members)
 	uplinks, _ := Uplinks(w.Links, w.VTEP)
 	w.needed = w.hostSubnets(uplinks)
-	plan := &Plan{
-		ByEndpoint: map[string]Interface{}, Devices: map[string]*Segment{}, Owners: map[Address]cluster.MAC{}, BGP: map[netip.Prefix]netip.Addr{},
-		Echoes: map[Target]Echo{}, GatewayHosts: map[cluster.HostID]netip.Addr{}, Relayed: map[cluster.HostID]cluster.HostID{}, KeepLinks: map[string]bool{}, blind: w.Blind,
-	}
+	plan, leases := newPlan(w, 0), w.Leases()
 	networks := w.AddOrphans(w.leaveUnknown(in.Merged(), plan), plan)
-	_, refused := w.vteps()
-	plan.RefusedVTEPs = refused
-	remotes := map[uint32][]remote{}
-	if w.HostCutOff == "" {
-		remotes = w.Remotes(networks, plan)
-	} else {
-		plan.Problems = append(plan.Problems, Problem{Cause: "containers of this host are cut off from other hosts", Remedy: w.HostCutOff})
-	}
-	count := 0
-	for _, list := range remotes {
-		count += len(list)
-	}
-	plan.State = make(kernel.State, 3*count) // about as many as there will be
-
-	leases := w.Leases(networks)
+	_, plan.RefusedVTEPs = w.vteps()
+	cutOff := make([]map[string]bool, len(networks))
 	for i, n := range networks {
 		w.reportOverlap(n, plan)
-		s := newSegment(n, w.CutOff(n, leases, plan))
-		s.earlier = networks[:i]
-		plan.Segments = append(plan.Segments, s)
-		w.planSegment(s, remotes[n.Cluster], leases, plan)
+		cutOff[i] = w.CutOff(n, leases, plan)
 	}
+	records := allRecords
+	var mayRest map[uint32]bool
+	if p != nil {
+		mayRest = p.review(w, networks, cutOff)
+		records = p.records(networks)
+	}
+	var remotes map[uint32][]remote
+	if w.HostCutOff == "" {
+		remotes = w.remotes(networks, records, plan)
+	} else {
+		plan.report(nil, problem.New(problem.HostCut, problem.Facts{Seen: w.HostCutOff}))
+	}
+	for i, n := range networks {
+		s := newSegment(n, cutOff[i])
+		if s.earlier = networks[:i]; mayRest[n.Cluster] {
+			s = p.planPart(s, remotes[n.Cluster], w, plan)
+		} else {
+			w.planSegment(s, remotes[n.Cluster], leases, plan)
+		}
+		plan.Segments = append(plan.Segments, s)
+	}
+	w.reportNarrow(plan)
 	w.planWireGuard(plan)
 	w.planFirewall(in, plan)
 	w.spareHost(plan)
@@ -66,12 +82,12 @@ func Make(in *intent.Intent, w World) Plan {
 
 // planSegment has the mode plan one network, and checks what hosts say of its addresses.
 func (w World) planSegment(s *Segment, remotes []remote, leases Leases, plan *Plan) {
-	leases.checkLocal(s, w.Cluster, plan)
-	s.Remotes = resolveDuplicates(s, leases.dropUnleased(s, remotes, w.Cluster, plan), w.Cluster, plan)
+	leases.checkLocal(s, w, plan)
+	s.Remotes = resolveDuplicates(s, leases.dropUnleased(s, remotes, w.Cluster, plan), w, plan)
 	if s.Kind() != intent.LAN {
 		w.planMTU(s, plan)
-		if why := w.needsEncryption(); why != nil && !intent.Encrypted(s.Def) {
-			plan.Problems = append(plan.Problems, Problem{Network: intent.PoolText(s.Pools), Cause: why.cause, Remedy: why.remedy})
+		if w.Forwarded && !intent.Encrypted(s.Def) {
+			plan.report(s.Pools, problem.New(problem.NotEncrypted, problem.Facts{}))
 		}
 	}
 	ModeOf(s.Def.Mode).Plan(s, w, plan)
@@ -99,7 +115,8 @@ type Plan struct {
 	ByEndpoint map[string]Interface // of all endpoints here, joined or not
 	Segments   []*Segment           // by cluster network
 	Devices    map[string]*Segment  // by link
-	Problems   []Problem
+	Problems   []problem.Problem
+	Resting    map[string]bool // links whose entries are as in an earlier plan, and left out: see Planner
 
 	// For the other hosts and for routers.
 	Records []cluster.Record
@@ -117,6 +134,8 @@ type Plan struct {
 	KeepAll      bool                // see leaveUnknown
 	RefusedVTEPs map[netip.Addr]bool // of hosts that are not admitted
 	blind        bool                // see World.Blind
+
+	narrow map[cluster.HostID]bool // hosts whose paths carry less than links say, which overlays make do with
 }
 
 // Echo asks whether packets from this host's own address in a network to that of another host
@@ -155,10 +174,7 @@ func (plan *Plan) replaceBlackhole(s *Segment, r kernel.Route) {
 // route adds a route of the host, which has one table for all networks.
 func (plan *Plan) route(s *Segment, r kernel.Route) {
 	if have, ok := plan.State[r.Key()]; ok && have != kernel.Object(r) {
-		plan.Problems = append(plan.Problems, Problem{
-			Network: intent.PoolText(s.Pools), Cause: fmt.Sprintf("another network of this host routes %s elsewhere", r.Dst),
-			Remedy: "use one subnet in one network only where the host routes",
-		})
+		plan.report(s.Pools, problem.New(problem.RouteTwice, problem.Facts{Address: r.Dst.String()}))
 		return
 	}
 	plan.State.Put(r)
@@ -167,10 +183,10 @@ func (plan *Plan) route(s *Segment, r kernel.Route) {
 func (plan *Plan) sort() {
 	slices.Sort(plan.WatchLinks)
 	plan.WatchLinks = slices.Compact(plan.WatchLinks)
-	slices.SortFunc(plan.Problems, func(a, b Problem) int {
-		return cmp.Or(strings.Compare(a.Network, b.Network), strings.Compare(a.Cause, b.Cause))
+	slices.SortFunc(plan.Problems, func(a, b problem.Problem) int {
+		return cmp.Or(strings.Compare(a.Network, b.Network), strings.Compare(a.Key(), b.Key()), strings.Compare(a.Cause, b.Cause))
 	})
-	plan.Problems = slices.Compact(plan.Problems)
+	plan.Problems = slices.CompactFunc(plan.Problems, problem.Problem.Same)
 }
 
 // Mode is how the containers of a network reach each other. Its functions are pure.
@@ -240,35 +256,73 @@ func fallbackMAC(host cluster.HostID, vni uint32) cluster.MAC {
 	return intent.DeriveMAC(host, fmt.Sprintf("fallback %d", vni))
 }
 
-// Problem is something that a person should know of.
-type Problem struct {
-	Network string `json:"network,omitempty"` // the pools
-	Cause   string `json:"cause"`
-	Remedy  string `json:"remedy"`
-
-	Alarm bool `json:"-"` // it is a fault, of which containers suffer now: worth a line in the log, and a metric of its own
+// report adds a problem of the network on some pools; without any, it is one of this host as a whole.
+func (plan *Plan) report(pools []cluster.PoolKey, p problem.Problem) {
+	p.Network = intent.PoolText(pools)
+	plan.Problems = append(plan.Problems, p)
 }
 
-func (p Problem) String() string {
-	s := p.Cause
-	if p.Network != "" {
-		s = "network " + p.Network + ": " + s
-	}
-	if p.Remedy != "" {
-		s += ": " + p.Remedy
-	}
-	return s
+// About names a host as the one that a problem is about.
+func (c Cluster) About(host cluster.HostID) []problem.Host {
+	return []problem.Host{{ID: host, Name: c.HostName(host)}}
 }
 
-// fault is a cause with its remedy: the reason of a refusal when a network is created, and a
-// Problem later.
-type fault struct{ cause, remedy string }
+// aboutAll does so for several, by name.
+func (c Cluster) aboutAll(hosts []cluster.HostID) (out []problem.Host) {
+	for _, host := range hosts {
+		out = append(out, c.About(host)...)
+	}
+	slices.SortFunc(out, func(a, b problem.Host) int { return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.ID, b.ID)) })
+	return out
+}
+
+func hostNames(hosts []problem.Host) string {
+	names := make([]string, len(hosts))
+	for i, h := range hosts {
+		names[i] = h.Name
+	}
+	return cluster.Listed(names)
+}
+
+// ContainerName names the container of an endpoint here as the engine does. Where that has not told, the endpoint's id stands in,
+// or that of its sandbox.
+func (w World) ContainerName(e intent.Endpoint) string {
+	if w.Named != nil && e.Sandbox != "" {
+		if name := w.Named(e.Sandbox); name != "" {
+			return name
+		}
+	}
+	if e.Found {
+		return path.Base(e.Sandbox)
+	}
+	return intent.ShortID(e.ID)
+}
+
+// fault is why a network cannot use its parent: the reason of a refusal when it is created, and a problem later.
+type fault struct {
+	cause, remedy string
+	missing       string // the link that is not there, if that is all
+}
 
 func faulty(remedy, cause string, args ...any) *fault {
-	return &fault{fmt.Sprintf(cause, args...), remedy}
+	return &fault{cause: fmt.Sprintf(cause, args...), remedy: remedy}
+}
+
+// lacking marks a fault as that of a link which does not exist.
+func (f *fault) lacking(link string) *fault {
+	f.missing = link
+	return f
 }
 
 func (f *fault) Error() string { return f.cause + ": " + f.remedy }
+
+// Problem is the fault in a network that exists already.
+func (f *fault) Problem(n intent.Network) problem.Problem {
+	if f.missing != "" {
+		return problem.New(problem.ParentMissing, problem.Facts{Link: f.missing})
+	}
+	return problem.New(problem.ParentUnfit, problem.Facts{Link: cmp.Or(n.Options.Below, n.Options.Parent), Seen: f.Error()})
+}
 
 func addrText(a netip.Addr) string {
 	if !a.IsValid() {

@@ -81,14 +81,14 @@ func TestPlanProperties(t *testing.T) {
 			}
 			v.Streams = append(v.Streams, s)
 		}
-		reg := &cluster.Registry{Index: rapid.Uint64Range(1, 4).Draw(t, "index"), Hosts: map[cluster.HostID]cluster.Host{}, Leases: map[uint64]cluster.Lease{}}
+		reg := &cluster.Registry{Index: rapid.Uint64Range(1, 4).Draw(t, "index"), Hosts: map[cluster.HostID]cluster.Host{}}
 		for i := range rapid.IntRange(0, 3).Draw(t, "registered") {
 			id := cluster.HostID(fmt.Sprint("h", i))
 			reg.Hosts[id] = cluster.Host{ID: id, VTEP: netip.AddrFrom4([4]byte{192, 0, 2, byte(10 + i)}), Session: rapid.Uint64Range(0, 1).Draw(t, "session"), Tombstone: rapid.Bool().Draw(t, "tombstone")}
 		}
 		for i := range rapid.Uint64Range(0, 3).Draw(t, "leases") {
 			block := netip.PrefixFrom(netip.AddrFrom4([4]byte{10, 1, 0, byte(2 * i)}), 31)
-			reg.Leases[i] = cluster.Lease{ID: i, Pool: in.Networks["n"].Pools[0], Block: block, Holder: cluster.HostID(fmt.Sprint("h", rapid.IntRange(0, 4).Draw(t, "holder")))}
+			reg.Leases = reg.Leases.With(cluster.Lease{ID: i, Pool: in.Networks["n"].Pools[0], Block: block, Holder: cluster.HostID(fmt.Sprint("h", rapid.IntRange(0, 4).Draw(t, "holder")))})
 		}
 		v.Registry = reg
 		d := plan.Make(in, v)
@@ -129,7 +129,7 @@ func TestPlanProperties(t *testing.T) {
 				if o.IP.IsLinkLocalUnicast() {
 					continue
 				}
-				for _, l := range reg.Leases {
+				for _, l := range reg.Leases.All() {
 					for _, r := range v.Streams[slices.IndexFunc(v.Streams, func(s cluster.Stream) bool { return s.Info.VTEP == f.Dst })].Records {
 						if r.Network == 1 && r.IPv4 == o.IP && l.Covers(o.IP) && l.Holder != byVTEP[f.Dst] && r.Lease4 <= reg.Index && r.MAC == o.MAC && soleClaim(v, f.Dst, o) {
 							t.Fatalf("%s leads to %s, which does not lease it", o, byVTEP[f.Dst])

@@ -3,11 +3,13 @@ package plan
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"net/netip"
 	"slices"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // remote is a record of another host in a network of this one. An address or a MAC is zero if
@@ -39,11 +41,19 @@ func (p *remote) lease(ip netip.Addr) uint64 {
 	return p.Lease6
 }
 
-func (p *remote) text(c Cluster) string { return endpointText(c.HostName(p.Host), p.Endpoint, p.Name) }
+// container names it for people: by the id of its endpoint, where its host has told no name.
+func (p *remote) container() string { return cmp.Or(p.Name, intent.ShortID(p.Endpoint.String())) }
 
 // Remotes lists the other hosts' records by cluster network. It leaves out hosts that are not
 // admitted, and those that no tunnel of ours can reach if the network needs one.
 func (w World) Remotes(networks []intent.Merged, plan *Plan) map[uint32][]remote {
+	return w.remotes(networks, allRecords, plan)
+}
+
+func allRecords(s cluster.Stream) []cluster.Record { return slices.Collect(maps.Values(s.Records)) }
+
+// remotes does so with some of the records of each host that gives no reason for a problem.
+func (w World) remotes(networks []intent.Merged, some func(cluster.Stream) []cluster.Record, plan *Plan) map[uint32][]remote {
 	out, tunnel := make(map[uint32][]remote, len(networks)), make(map[uint32]bool, len(networks))
 	for _, n := range networks {
 		out[n.Cluster], tunnel[n.Cluster] = nil, intent.UsesVXLAN(n.Def)
@@ -58,7 +68,11 @@ func (w World) Remotes(networks []intent.Merged, plan *Plan) map[uint32][]remote
 		alive := w.StateOf(s.Owner) == cluster.Alive
 		admitted := w.Admits(s.Owner)
 		useful, wanted := false, false // whether networks here have the records, and whether any of these needs a tunnel
-		for _, r := range s.Records {
+		records := some
+		if !reachable || !admitted {
+			records = allRecords
+		}
+		for _, r := range records(s) {
 			list, ok := out[r.Network]
 			if !ok {
 				continue
@@ -71,66 +85,37 @@ func (w World) Remotes(networks []intent.Merged, plan *Plan) map[uint32][]remote
 		switch {
 		case useful && !admitted && (vtep == w.VTEP || current[vtep]): // the machine is a new host by now
 		case useful && !admitted:
-			plan.Problems = append(plan.Problems, w.notAdmitted(s.Owner, wanted))
+			plan.report(nil, w.notAdmitted(s.Owner, wanted))
 		case wanted && !reachable:
-			plan.Problems = append(plan.Problems, w.unreachable(s))
+			plan.report(nil, w.unreachable(s))
 		}
 	}
 	return out
 }
 
-func (w World) unreachable(s cluster.Stream) Problem {
-	name := w.HostName(s.Owner)
+func (w World) unreachable(s cluster.Stream) problem.Problem {
+	hosts, vtep := w.About(s.Owner), s.Info.VTEP.Unmap()
 	switch {
-	case !s.Info.VTEP.IsValid():
-		return Problem{Cause: fmt.Sprintf("host %s does not say its underlay address", name), Remedy: "look at its status"}
-	case s.Info.VTEP.Unmap() == w.VTEP:
-		return Problem{Cause: fmt.Sprintf("host %s says that it has this host's underlay address %s", name, w.VTEP), Remedy: "set ADVERTISE on it to its own address"}
+	case !vtep.IsValid():
+		return problem.New(problem.HostAddressless, problem.Facts{Hosts: hosts})
+	case vtep == w.VTEP:
+		return problem.New(problem.HostSameAddress, problem.Facts{Hosts: hosts, Address: vtep.String()})
 	}
-	return Problem{
-		Cause:  fmt.Sprintf("host %s has an %s underlay (%s), this host an %s one (%s)", name, intent.Family(s.Info.VTEP), s.Info.VTEP, intent.Family(w.VTEP), w.VTEP),
-		Remedy: "set ADVERTISE to addresses of one family on all hosts",
-	}
+	return problem.New(problem.HostOtherFamily, problem.Facts{Hosts: hosts, Address: vtep.String(), Words: problem.Words{"own": w.VTEP}})
 }
 
 // Leases tells which host may use an address, by the registry.
 type Leases struct {
 	index uint64 // of the registry
-	pools map[cluster.PoolKey]leaseTable
+	all   cluster.Leases
 }
 
-// leaseTable holds the leases of one pool. One may lie inside another, but then the outer one
-// does not cover its addresses.
-type leaseTable struct {
-	lengths []int // of prefixes, the longest first
-	leases  map[netip.Prefix]cluster.Lease
-}
-
-// Leases reads the leases of the networks' pools from the registry.
-func (c Cluster) Leases(networks []intent.Merged) Leases {
-	h := Leases{pools: map[cluster.PoolKey]leaseTable{}}
+// Leases reads those of the registry.
+func (c Cluster) Leases() Leases {
 	if c.Registry == nil {
-		return h
+		return Leases{}
 	}
-	h.index = c.Registry.Index
-	for _, n := range networks {
-		for _, p := range n.Pools {
-			h.pools[p] = leaseTable{leases: map[netip.Prefix]cluster.Lease{}}
-		}
-	}
-	for _, l := range c.Registry.Leases {
-		b, ok := h.pools[l.Pool]
-		if !ok {
-			continue
-		}
-		b.leases[l.Block] = l
-		if !slices.Contains(b.lengths, l.Block.Bits()) {
-			b.lengths = append(b.lengths, l.Block.Bits())
-			slices.SortFunc(b.lengths, func(x, y int) int { return y - x })
-			h.pools[l.Pool] = b
-		}
-	}
-	return h
+	return Leases{c.Registry.Index, c.Registry.Leases}
 }
 
 // dropUnleased returns the remotes without the addresses that their hosts may not use, and
@@ -149,7 +134,9 @@ func (h Leases) dropUnleased(s *Segment, remotes []remote, c Cluster, plan *Plan
 			if inside && ok {
 				continue
 			}
-			plan.Problems = append(plan.Problems, withoutLease(s, ip, remotes[i].text(c), c.holderName(holder)))
+			plan.report(s.Pools, problem.New(problem.ContainerIgnored, problem.Facts{
+				Hosts: c.About(p.Host), Container: p.container(), Address: ip.String(), Words: problem.Words{"holder": cmp.Or(c.holderName(holder), "no host")},
+			}))
 			if ip == p.IPv4 {
 				p.IPv4 = netip.Addr{}
 			} else {
@@ -165,7 +152,7 @@ func (h Leases) dropUnleased(s *Segment, remotes []remote, c Cluster, plan *Plan
 
 // checkLocal reports endpoints here with addresses that other hosts lease, unless they are cut
 // off for that.
-func (h Leases) checkLocal(s *Segment, c Cluster, plan *Plan) {
+func (h Leases) checkLocal(s *Segment, w World, plan *Plan) {
 	if s.Options.Foreign {
 		return
 	}
@@ -174,8 +161,8 @@ func (h Leases) checkLocal(s *Segment, c Cluster, plan *Plan) {
 			continue
 		}
 		for a, pool := range s.PoolsOf(e) {
-			if holder, ok := h.mayUse(c.Host, pool, a, e.Lease(a)); !ok && holder != "" && e.Joined() {
-				plan.Problems = append(plan.Problems, withoutLease(s, a, endpointText(c.HostName(c.Host), cluster.EndpointIDOf(e.ID), ""), c.holderName(holder)))
+			if holder, ok := h.mayUse(w.Host, pool, a, e.Lease(a)); !ok && holder != "" && e.Joined() {
+				plan.report(s.Pools, w.cut(w.ContainerName(e), a, holder))
 			}
 		}
 	}
@@ -191,38 +178,14 @@ func (h Leases) mayUse(host cluster.HostID, pool cluster.PoolKey, ip netip.Addr,
 
 // Holder returns the host that leases an address; empty if none does.
 func (h Leases) Holder(pool cluster.PoolKey, ip netip.Addr) cluster.HostID {
-	b := h.pools[pool]
-	for _, bits := range b.lengths {
-		p, err := ip.Prefix(bits)
-		if err != nil {
-			continue // of the other family
-		}
-		if l, ok := b.leases[p]; ok && l.Covers(ip) {
-			return l.Holder
-		}
-	}
-	return ""
-}
-
-// withoutLease is what all hosts of the network report of an address that is used without a
-// lease.
-func withoutLease(s *Segment, ip netip.Addr, by, holder string) Problem {
-	lease := "which has no lease of it"
-	if holder != "" {
-		lease = "but leased to " + holder
-	}
-	return Problem{
-		Network: intent.PoolText(s.Pools),
-		Cause:   fmt.Sprintf("%s is used by %s, %s: others do not send to it there", ip, by, lease),
-		Remedy:  "restart that container, so that it gets another address",
-		Alarm:   true,
-	}
+	l, _ := h.all.Covering(pool, ip)
+	return l.Holder
 }
 
 // resolveDuplicates settles who has an address or a MAC that several endpoints claim. An own
 // endpoint wins on its host; then the higher lease wins, then a host that is alive, then the
 // lower id. The claims of the others are zero in the result.
-func resolveDuplicates(s *Segment, remotes []remote, c Cluster, plan *Plan) []remote {
+func resolveDuplicates(s *Segment, remotes []remote, w World, plan *Plan) []remote {
 	byIP, byMAC := make(map[netip.Addr]*remote, len(remotes)), make(map[cluster.MAC]*remote, len(remotes))
 	for i := range remotes {
 		p := &remotes[i]
@@ -242,11 +205,14 @@ func resolveDuplicates(s *Segment, remotes []remote, c Cluster, plan *Plan) []re
 	loses := func(p *remote, own *intent.Endpoint, winner *remote, what fmt.Stringer) bool {
 		switch {
 		case own != nil:
-			plan.Problems = append(plan.Problems, duplicate(s, what, endpointText(c.HostName(c.Host), cluster.EndpointIDOf(own.ID), ""), p.text(c)))
+			here := &remote{Host: w.Host, alive: true, Record: cluster.Record{
+				Endpoint: cluster.EndpointIDOf(own.ID), Name: w.ContainerName(*own), IPv4: own.IPv4.Addr(), Lease4: own.Lease4, Lease6: own.Lease6,
+			}}
+			plan.report(s.Pools, w.duplicate(what, here, p))
 		case winner == p:
 			return false
 		case winner.Host != p.Host:
-			plan.Problems = append(plan.Problems, duplicate(s, what, winner.text(c), p.text(c)))
+			plan.report(s.Pools, w.duplicate(what, winner, p))
 		}
 		return true
 	}
@@ -290,23 +256,25 @@ func (p *remote) beats(q *remote, mine, theirs uint64) bool {
 	return cmp.Or(cmp.Compare(p.Host, q.Host), slices.Compare(p.Endpoint[:], q.Endpoint[:])) < 0
 }
 
-// duplicate is what all hosts of the network report, in the same words.
-func duplicate(s *Segment, what fmt.Stringer, a, b string) Problem {
-	return Problem{
-		Network: intent.PoolText(s.Pools),
-		Cause:   fmt.Sprintf("%s is held twice: by %s and by %s", what, min(a, b), max(a, b)),
-		Remedy:  "remove one of the two",
-		Alarm:   true,
+// duplicate is what all hosts of the network report, in the same words: the container with the weaker claim is to be restarted.
+func (c Cluster) duplicate(what fmt.Stringer, keeps, yields *remote) problem.Problem {
+	claim := func(p *remote) uint64 {
+		if ip, ok := what.(netip.Addr); ok {
+			return p.lease(ip)
+		}
+		return max(p.Lease4, p.Lease6)
 	}
-}
-
-// endpointText names an endpoint for people. The host comes first, for sorting.
-func endpointText(host string, id cluster.EndpointID, name string) string {
-	text := fmt.Sprintf("%s with endpoint %s", host, id.String()[:12])
-	if name != "" {
-		text += " (container " + name + ")"
+	if yields.beats(keeps, claim(yields), claim(keeps)) {
+		keeps, yields = yields, keeps
 	}
-	return text
+	p := problem.New(problem.ContainerTwice, problem.Facts{
+		Hosts: c.About(yields.Host), Container: yields.container(), Address: what.String(),
+		Words: problem.Words{"host": c.HostName(yields.Host), "other": keeps.container() + " on " + c.HostName(keeps.Host)},
+	})
+	if yields.Host == c.Host {
+		p.Hosts, p.On = c.About(keeps.Host), problem.Here
+	}
+	return p
 }
 
 // CutOff lists the endpoints of a network that use an address without a lease, and reports
@@ -338,19 +306,18 @@ func (w World) CutOff(n intent.Merged, leases Leases, plan *Plan) map[string]boo
 			if !e.Joined() {
 				continue
 			}
-			holder := leases.Holder(pool, a)
-			text := "this host has no lease of it any more"
-			if holder != "" && holder != w.Host {
-				text = "it is leased to " + w.holderName(holder)
-			}
-			plan.Problems = append(plan.Problems, Problem{
-				Network: intent.PoolText(n.Pools),
-				Cause: fmt.Sprintf("address %s of container %s here (endpoint %s) is cut off: %s",
-					a, cmp.Or(name, "in sandbox "+e.Sandbox), intent.ShortID(e.ID), text),
-				Remedy: "restart that container, so that it gets another address",
-				Alarm:  true,
-			})
+			plan.report(n.Pools, w.cut(cmp.Or(name, w.ContainerName(e)), a, leases.Holder(pool, a)))
 		}
 	}
 	return out
+}
+
+// cut is the problem of a container here whose address this host does not lease.
+func (c Cluster) cut(container string, a netip.Addr, holder cluster.HostID) problem.Problem {
+	if holder == c.Host {
+		holder = "" // the local copy of the registry is behind
+	}
+	return problem.New(problem.ContainerCut, problem.Facts{
+		Container: container, Address: a.String(), Words: problem.Words{"holder": cmp.Or(c.holderName(holder), "no host")},
+	})
 }

@@ -4,13 +4,14 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
-	"maps"
 	"net/netip"
 	"slices"
+	"strings"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // The modes host-gw and routed have no frames between hosts. Each host is the gateway of its
@@ -146,6 +147,7 @@ func planPaths(s *Segment, w World, plan *Plan) {
 // planOpenPaths does so directly, or by the fallback tunnel.
 func (s *Segment) planOpenPaths(w World, plan *Plan) {
 	hosts, containers, holders := s.remoteHostAddrs(), s.remoteContainers(), s.holders()
+	reasons := map[cluster.HostID][]string{} // why hosts are not reached, which may differ between IPv4 and IPv6
 	for _, pool := range s.Pools {
 		for _, l := range w.Registry.LeasesOf(pool, "") {
 			if l.Holder == w.Host || !w.Admits(l.Holder) {
@@ -154,10 +156,13 @@ func (s *Segment) planOpenPaths(w World, plan *Plan) {
 			w.addTunnel(s, l.Holder, plan)
 			to := Target{Host: l.Holder, V4: l.Block.Addr().Is4()}
 			why := w.routeBlock(s, l, hosts[to], containers[to], plan)
-			if why != "" && holders[l.Holder] {
-				plan.reportUnreachable(s, w.Cluster, l.Holder, why)
+			if why != "" && holders[l.Holder] && !slices.Contains(reasons[l.Holder], why) {
+				reasons[l.Holder] = append(reasons[l.Holder], why)
 			}
 		}
+	}
+	for host, why := range reasons {
+		plan.reportUnreachable(s, w.Cluster, host, strings.Join(why, "; "))
 	}
 	if s.fallback() == "vxlan" {
 		plan.State.Put(kernel.Link{
@@ -242,16 +247,15 @@ func (plan *Plan) reportUnreachable(s *Segment, c Cluster, host cluster.HostID, 
 	if len(s.DockerIDs) == 0 {
 		return
 	}
-	remedy := "put the hosts into one subnet, have ICMP pass between them, or create the network with -o fallback=vxlan"
-	switch {
-	case s.fallback() != "none":
-		remedy = "have isthmus status say there what it lacks"
-	case s.Def.Mode == intent.ModeRouted:
-		remedy = "put the hosts into one subnet and have ICMP pass between them, use -o bgp=on with a router that speaks BGP, or -o mode=host-gw with a fallback"
+	if s.fallback() != "none" {
+		plan.report(s.Pools, problem.New(problem.FallbackFails, problem.Facts{Hosts: c.About(host), Seen: why}))
+		return
 	}
-	plan.Problems = append(plan.Problems, Problem{
-		Network: intent.PoolText(s.Pools), Cause: fmt.Sprintf("containers on %s are not reached: %s", c.HostName(host), why), Remedy: remedy,
-	})
+	options := "-o fallback=vxlan"
+	if s.Def.Mode == intent.ModeRouted {
+		options = "-o bgp=on, or -o mode=host-gw"
+	}
+	plan.report(s.Pools, problem.New(problem.Unreached, problem.Facts{Hosts: c.About(host), Seen: why, Words: problem.Words{"options": options}}))
 }
 
 // reportOtherRoutes reports routes of others to subnets of the network. They are never changed,
@@ -261,10 +265,7 @@ func (w World) reportOtherRoutes(s *Segment, plan *Plan) {
 		for _, p := range s.Pools {
 			needed := slices.ContainsFunc(w.needed, func(h hostSubnet) bool { return h.Prefix == f.Dst }) // reportOverlap says so
 			if f.Dst.Overlaps(p.Prefix) && f.Dst.Bits() >= p.Prefix.Bits() && !needed {
-				plan.Problems = append(plan.Problems, Problem{
-					Network: intent.PoolText(s.Pools), Cause: fmt.Sprintf("conflict: somebody else routes %s on this host", f),
-					Remedy: "use another subnet for one of the two", Alarm: true,
-				})
+				plan.report(s.Pools, problem.New(problem.RouteForeign, problem.Facts{Address: f.Dst.String(), Subject: f.String()}))
 			}
 		}
 	}
@@ -323,20 +324,15 @@ func (w World) planBGP(plan *Plan) {
 			continue
 		}
 		any = true
-		faults := map[fault]bool{}
 		for _, c := range w.Claims {
 			if w.HostCutOff != "" || !slices.Contains(s.Pools, c.Pool) {
 				continue
 			}
-			via, f := w.nextHop(s.Network, c.Block.Addr())
-			if f != nil {
-				faults[*f] = true
-				continue
+			if via, lacks := w.nextHop(s.Network, c.Block.Addr()); via.IsValid() {
+				plan.BGP[c.Block] = via
+			} else {
+				plan.report(s.Pools, lacks)
 			}
-			plan.BGP[c.Block] = via
-		}
-		for _, f := range slices.SortedFunc(maps.Keys(faults), func(a, b fault) int { return cmp.Compare(a.cause, b.cause) }) {
-			plan.Problems = append(plan.Problems, Problem{Network: intent.PoolText(s.Pools), Cause: f.cause, Remedy: f.remedy})
 		}
 	}
 	if !any {
@@ -350,26 +346,25 @@ func (w World) planBGP(plan *Plan) {
 }
 
 // nextHop is the address at which this host receives packets for containers of one family;
-// 0.0.0.0 stands for any address that it has.
-func (w World) nextHop(n intent.Network, like netip.Addr) (netip.Addr, *fault) {
+// 0.0.0.0 stands for any address that it has. Where there is none, the problem says why.
+func (w World) nextHop(n intent.Network, like netip.Addr) (via netip.Addr, lacks problem.Problem) {
 	far6 := w.Member(w.Host).Info.Far6
 	switch parent := w.ParentOf(n); {
 	case n.L3() && parent.Fault == nil: // else the parent may just have another name
 		return w.parentAddr(parent.Device, like)
 	case like.Is4():
-		return netip.IPv4Unspecified(), nil
+		return netip.IPv4Unspecified(), lacks
 	case w.VTEP.Is6():
-		return w.VTEP, nil
+		return w.VTEP, lacks
 	case far6.IsValid():
-		return far6, nil
+		return far6, lacks
 	}
-	return netip.Addr{}, faulty("give it an address, and set FORWARD=on or the sysctl that docs/routing.md names",
-		"its IPv6 blocks are not announced to routers: the underlay link of this host has no global IPv6 address, or does not forward IPv6")
+	return netip.Addr{}, problem.New(problem.BlocksWithoutIPv6, problem.Facts{})
 }
 
 // parentAddr is the next hop to ipvlan containers, which only get what arrives on their parent.
 // If the parent has several addresses, it is the one that other hosts know.
-func (w World) parentAddr(dev kernel.Device, like netip.Addr) (netip.Addr, *fault) {
+func (w World) parentAddr(dev kernel.Device, like netip.Addr) (via netip.Addr, lacks problem.Problem) {
 	var own []netip.Addr
 	for _, p := range dev.Addrs {
 		if a := p.Addr(); a.Is4() == like.Is4() && !a.IsLinkLocalUnicast() {
@@ -378,19 +373,18 @@ func (w World) parentAddr(dev kernel.Device, like netip.Addr) (netip.Addr, *faul
 	}
 	for _, known := range []netip.Addr{w.VTEP, w.Member(w.Host).Info.Far6} {
 		if slices.Contains(own, known) {
-			return known, nil
+			return known, lacks
 		}
 	}
 	if len(own) > 0 {
-		return own[0], nil
+		return own[0], lacks
 	}
 	if slices.ContainsFunc(dev.Addrs, func(p netip.Prefix) bool { return like.Is4() && p.Addr() == w.VTEP }) {
-		return w.VTEP, nil // IPv4 by an IPv6 next hop (RFC 8950)
+		return w.VTEP, lacks // IPv4 by an IPv6 next hop (RFC 8950)
 	}
 	family := "IPv4"
 	if like.Is6() {
 		family = "IPv6"
 	}
-	return netip.Addr{}, faulty("give it one in a subnet of the routers, or use the underlay's link as parent",
-		"its %s blocks are not announced to routers: parent %s has no %s address, and ipvlan takes only what arrives there", family, dev.Name, family)
+	return netip.Addr{}, problem.New(problem.BlocksWithoutHop, problem.Facts{Link: dev.Name, Subject: family})
 }

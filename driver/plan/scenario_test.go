@@ -78,7 +78,7 @@ func parseScenario(t *testing.T, text string) (*intent.Intent, plan.World) {
 	in := &intent.Intent{Networks: map[string]intent.Network{}, Endpoints: map[string]intent.Endpoint{}, Ports: map[string]intent.Ports{}}
 	v := plan.World{Port: 8475, PathMTU: map[cluster.HostID]int{}, Paths: map[plan.Target]plan.Path{}, DeadGateways: map[cluster.HostID]bool{}}
 	streams := map[string]*cluster.Stream{}
-	reg := &cluster.Registry{Hosts: map[cluster.HostID]cluster.Host{}, Leases: map[uint64]cluster.Lease{}, Networks: map[uint32]cluster.Network{}}
+	reg := &cluster.Registry{Hosts: map[cluster.HostID]cluster.Host{}, Networks: map[uint32]cluster.Network{}}
 	v.Registry = reg
 	for number, line := range strings.Split(text, "\n") {
 		words := strings.Fields(line)
@@ -153,7 +153,7 @@ func parseScenario(t *testing.T, text string) (*intent.Intent, plan.World) {
 			for _, a := range args["without"] {
 				l.Without = append(l.Without, netip.MustParseAddr(a))
 			}
-			reg.Leases[l.ID] = l
+			reg.Leases = reg.Leases.With(l)
 		case "agreed":
 			id := uint32(value())
 			reg.Networks[id] = cluster.Network{ID: id, Pools: keys, Def: cluster.Definition{Mode: cmp.Or(get("mode"), "vxlan"), VNI: uint32(num("vni")), Submode: get("submode"), Gateway: get("router"), RouteTo: get("route_to")}}
@@ -334,7 +334,7 @@ func render(d plan.Plan) string {
 		fmt.Fprintln(&b)
 	}
 	for _, p := range d.Problems {
-		fmt.Fprintln(&b, "problem", p)
+		fmt.Fprintf(&b, "problem [%s] %s\n", p.Code, p)
 	}
 	return b.String()
 }

@@ -2,13 +2,13 @@ package plan
 
 import (
 	"cmp"
-	"fmt"
 	"net/netip"
 	"slices"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // Segment is one cluster network on this host, while it is planned.
@@ -101,10 +101,7 @@ func (s *Segment) leasedHostAddrs(w World, plan *Plan) (out []netip.Addr) {
 			out = append(out, a)
 			continue
 		}
-		plan.Problems = append(plan.Problems, Problem{
-			Network: intent.PoolText(s.Pools), Cause: fmt.Sprintf("address %s of the host itself is cut off: this host has no lease of it any more", a),
-			Remedy: "remove the network here and create it again", Alarm: true,
-		})
+		plan.report(s.Pools, problem.New(problem.OwnAddressLost, problem.Facts{Address: a.String()}))
 	}
 	return out
 }

@@ -2,7 +2,6 @@ package plan
 
 import (
 	"cmp"
-	"fmt"
 	"maps"
 	"net/netip"
 	"slices"
@@ -10,6 +9,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // vxlan carries Ethernet frames between hosts in UDP (RFC 7348). Each network has a device that
@@ -211,8 +211,7 @@ func (w World) chooseGateway(s *Segment, plan *Plan) cluster.HostID {
 			plan.GatewayHosts[host] = vtep
 		}
 	}
-	why := "does not hold the network"
-	var standIn cluster.HostID
+	var silent, standIn cluster.HostID
 	isNamed := w.isNamed(name)
 	for _, h := range slices.Sorted(maps.Keys(hosts)) {
 		named := isNamed(h)
@@ -223,17 +222,25 @@ func (w World) chooseGateway(s *Segment, plan *Plan) cluster.HostID {
 		case named && hosts[h]:
 			return h
 		case named:
-			why = "is not reached"
+			silent = h
 		case hosts[h] && standIn == "":
 			standIn = h
 		}
 	}
-	p := Problem{Network: intent.PoolText(s.Pools), Cause: fmt.Sprintf("its gateway, host %s, %s", name, why), Remedy: "start that host, and create the network there"}
+	other := "no host"
 	if standIn != "" {
 		watch(standIn)
-		p.Cause += fmt.Sprintf(": %s stands in", w.HostName(standIn))
+		other = w.HostName(standIn)
 	}
-	plan.Problems = append(plan.Problems, p)
+	if silent != "" && silent != w.Host {
+		plan.report(s.Pools, problem.New(problem.GatewayOff, problem.Facts{Hosts: w.About(silent), Words: problem.Words{"standin": other}}))
+	} else if silent == "" { // else this host is cut off, and says so
+		usual := problem.Host{Name: name}
+		if i := slices.IndexFunc(w.Members, func(m cluster.Member) bool { return isNamed(m.ID) }); i >= 0 {
+			usual.ID = w.Members[i].ID
+		}
+		plan.report(s.Pools, problem.New(problem.GatewayAbsent, problem.Facts{Hosts: []problem.Host{usual}, Words: problem.Words{"standin": other}}))
+	}
 	return standIn
 }
 

@@ -12,6 +12,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // World is all that Make knows beside the intent. It is gathered once for each pass.
@@ -36,6 +37,7 @@ type World struct {
 	Claims  []cluster.Claim                           // blocks that this host leases
 	Revoked map[cluster.PoolKey]map[netip.Addr]string // addresses in use without a lease, with the container's name
 	Orphans []Found                                   // interfaces in sandboxes that intent does not know
+	Named   func(sandbox string) string               // tells the name of a container here, for problems; nil or empty: unknown
 	Blind   bool                                      // the sandboxes were not looked into yet
 
 	// Ways to other hosts; only where this host routes for a network.
@@ -259,15 +261,15 @@ func (w World) vtepsBut(hosts map[cluster.HostID]bool) (admitted, refused map[ne
 
 // notAdmitted explains why a host that still publishes is ignored. Only a tunnel can keep its
 // containers out.
-func (c Cluster) notAdmitted(host cluster.HostID, tunnel bool) Problem {
+func (c Cluster) notAdmitted(host cluster.HostID, tunnel bool) problem.Problem {
 	become := "are cut off"
 	if !tunnel {
 		become = "stay in the LAN"
 	}
 	if h, _ := c.registered(host); h.Tombstone {
-		return Problem{Cause: fmt.Sprintf("host %s was removed from the cluster and still runs containers: they %s", c.HostName(host), become), Remedy: "run `isthmus reset` on it"}
+		return problem.New(problem.HostRemoved, problem.Facts{Hosts: c.About(host), Words: problem.Words{"become": become}})
 	}
-	return Problem{Cause: fmt.Sprintf("host %s has not confirmed its addresses since the cluster's registry was rebuilt: its containers %s", c.HostName(host), become), Remedy: "look at its status"}
+	return problem.New(problem.HostUnconfirmed, problem.Facts{Hosts: c.About(host), Words: problem.Words{"become": become}})
 }
 
 // Site is this host when a network is created on it.

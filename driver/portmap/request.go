@@ -141,9 +141,9 @@ func ends(r Request, addrs []netip.Addr) (out []kernel.PublishedPort, err error)
 	return out, nil
 }
 
-// whoHolds names the program that has a port. A managed plugin does not see the processes of
+// WhoHolds names the program that has a port. A managed plugin does not see the processes of
 // the host, and names the user instead.
-func whoHolds(proto string, at netip.AddrPort) string {
+func WhoHolds(proto string, at netip.AddrPort) string {
 	ask := map[string]string{"tcp": "ss -Hlntp", "udp": "ss -Hlnup", "sctp": "ss -HlnSp"}[proto]
 	remedy := fmt.Sprintf("on the host, %s 'sport = :%d' names it", ask, at.Port())
 	// The main thread may be in a container's network namespace just now, so ask for this one.

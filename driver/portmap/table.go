@@ -190,7 +190,7 @@ func (t *Table) socketFor(owner string, e kernel.PublishedPort, mine []binding) 
 	}
 	s, err := bind(e.Proto, e.Host)
 	if errors.Is(err, errTaken) {
-		return nil, fmt.Errorf("%s is taken: %s: choose another host port, or stop that program", e.Host, whoHolds(e.Proto, e.Host))
+		return nil, fmt.Errorf("%s is taken: %s: choose another host port, or stop that program", e.Host, WhoHolds(e.Proto, e.Host))
 	}
 	return s, err
 }

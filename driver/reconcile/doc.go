@@ -4,6 +4,9 @@
 // the difference. A restart, a crash between any two steps, a device deleted by hand
 // and a new endpoint of another host all take the same path.
 //
+// A pass leaves out the entries of networks of which there is no news, neither in the world (plan.Planner) nor from the kernel. An
+// audit compares all: every ten seconds, or as rarely as its cost demands.
+//
 // What a comparison cannot see follows: interfaces inside of sandboxes that died with
 // the device below them (restorer), interfaces to disconnect there (disconnector), and
 // containers that still know the old MAC of an address (announcer).

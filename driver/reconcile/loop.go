@@ -17,6 +17,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/notify"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // Config is what the loop needs. All fields are required.
@@ -27,11 +28,13 @@ type Config struct {
 	// that of the kernel.
 	Gather func(context.Context) (Input, error)
 	// Planned is called with each plan before it is applied, and adds problems to it.
-	Planned func(context.Context, plan.World, plan.Plan) []plan.Problem
+	Planned func(context.Context, plan.World, plan.Plan) []problem.Problem
 	Publish func([]cluster.Record) // tells the other hosts what this one has
 	Passed  func([]Repair)         // is called after each pass
 	LeaseOf func(cluster.PoolKey, netip.Addr) uint64
-	Log     logrus.FieldLogger
+	// Container names that of an endpoint, for problems.
+	Container func(intent.Endpoint) string
+	Log       logrus.FieldLogger
 	Intervals
 }
 
@@ -47,13 +50,13 @@ type Store interface {
 type Input struct {
 	Intent       *intent.Intent
 	World        plan.World
-	Problems     []plan.Problem  // found while it was gathered
-	Disconnected map[string]bool // interfaces found disconnected in sandboxes since the last pass, by plan.Identity
+	Problems     []problem.Problem // found while it was gathered
+	Disconnected map[string]bool   // interfaces found disconnected in sandboxes since the last pass, by plan.Identity
 }
 
 // Intervals say how often things are done.
 type Intervals struct {
-	Audit    time.Duration   // between passes that nothing asked for
+	Audit    time.Duration   // between passes that nothing asked for, where those are quick
 	Sandbox  time.Duration   // between looks into all sandboxes
 	Unseen   time.Duration   // between looks for an interface that Docker is taking
 	Forget   time.Duration   // after which an endpoint without a container is dropped
@@ -77,8 +80,8 @@ type Loop struct {
 	// Of the goroutine in Run alone:
 	failures     int               // passes in a row
 	logged       string            // newest error that was logged
-	alarms       map[string]bool   // problems of the last pass that were logged
 	networks     map[string]uint32 // cluster network by link, of this pass and the one before
+	planner      plan.Planner
 	restorer     restorer
 	disconnector disconnector
 	announcer    announcer
@@ -91,11 +94,13 @@ type result struct {
 	err      error
 	general  error            // what failed all networks
 	errs     map[uint32]error // by cluster network: its links, and its share of the firewall
-	problems []plan.Problem
-	planned  []plan.Problem // of the plan itself
+	problems []problem.Problem
+	planned  []problem.Problem // of the plan itself
 
 	planning, applying time.Duration
 	repairs            []Repair
+	whole              bool // no network rested
+	objects            int  // that were planned
 }
 
 // New returns a loop that does nothing before Run.
@@ -144,14 +149,14 @@ func (l *Loop) Sync(ctx context.Context, network uint32) error {
 }
 
 // Last returns the error and the problems of the newest pass.
-func (l *Loop) Last() ([]plan.Problem, error) {
+func (l *Loop) Last() ([]problem.Problem, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.last.problems, l.last.err
 }
 
 // Problems returns all problems of the newest pass, those of its plan included.
-func (l *Loop) Problems() []plan.Problem {
+func (l *Loop) Problems() []problem.Problem {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return slices.Concat(l.last.planned, l.last.problems)
@@ -190,7 +195,7 @@ func (l *Loop) Watch(ctx context.Context) error {
 func (l *Loop) Run(ctx context.Context) error {
 	timer := time.NewTimer(0) // the first pass needs no reason
 	defer timer.Stop()
-	var due, rested time.Time // of the next pass; of the earliest one that nobody waits for
+	var due, rested, audit time.Time // of the next pass; of the earliest one that nobody waits for; of the next audit
 	for {
 		select {
 		case <-ctx.Done():
@@ -202,13 +207,17 @@ func (l *Loop) Run(ctx context.Context) error {
 		case <-timer.C:
 		}
 		if now := time.Now(); !now.Before(due) {
-			r := l.pass(ctx)
+			r := l.pass(ctx, !now.Before(audit))
 			if ctx.Err() != nil {
 				return nil
 			}
 			l.logError(r.err)
 			end := time.Now()
-			rested, due = end.Add(l.rest(end.Sub(now))), end.Add(l.pause(end))
+			unasked := l.between(end.Sub(now), r.objects)
+			if r.whole || r.planning == 0 {
+				audit = end.Add(unasked)
+			}
+			rested, due = end.Add(l.rest(end.Sub(now))), earlier(audit, end.Add(l.pause(end, unasked)))
 			l.finish(r)
 			l.cfg.Passed(r.repairs)
 		}
@@ -226,11 +235,16 @@ func (l *Loop) rest(took time.Duration) time.Duration {
 	return min(max(took, 5*time.Millisecond, l.backoff()), time.Second)
 }
 
+// between is how long after a pass one like it may come that nothing asked for. Audits and the passes between them take half a
+// percent of a processor each. A small pass that took long only met a busy machine.
+func (l *Loop) between(took time.Duration, objects int) time.Duration {
+	return max(l.cfg.Audit, min(200*took, time.Duration(objects)*5*time.Millisecond))
+}
+
 // pause is how long the next pass may wait if nothing happens.
-func (l *Loop) pause(now time.Time) time.Duration {
-	wait := l.cfg.Audit
+func (l *Loop) pause(now time.Time, wait time.Duration) time.Duration {
 	if l.failures > 0 {
-		wait = min(wait, l.backoff())
+		wait = min(l.cfg.Audit, l.backoff())
 	}
 	if l.restorer.waiting(now) {
 		wait = min(wait, l.cfg.Unseen)
@@ -263,6 +277,7 @@ func (l *Loop) logError(err error) {
 }
 
 func (l *Loop) finish(r result) {
+	r.problems = append(r.problems, problemsOf(r.err)...)
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.last = r

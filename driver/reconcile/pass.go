@@ -14,10 +14,11 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// pass makes everything as it should be once.
-func (l *Loop) pass(ctx context.Context) result {
+// pass makes everything as it should be once. An audit takes nobody's word for what has not changed.
+func (l *Loop) pass(ctx context.Context, audit bool) result {
 	if err := l.Lock(ctx); err != nil {
 		return result{err: err}
 	}
@@ -32,14 +33,19 @@ func (l *Loop) pass(ctx context.Context) result {
 		r.err, r.general = err, err
 		return r
 	}
-	want := plan.Make(in.Intent, in.World)
+	if stirred, known := l.cfg.Kernel.Stirred(); audit || !known {
+		l.planner.WakeAll()
+	} else {
+		l.planner.Wake(stirred)
+	}
+	want := l.planner.Make(in.Intent, in.World)
+	r.whole, r.objects = len(want.Resting) == 0, len(want.State)
 	r.planned, r.planning = want.Problems, time.Since(began)
 	r.problems = append(in.Problems, l.cfg.Planned(ctx, in.World, want)...)
 	l.cfg.Kernel.WatchLinks(want.WatchLinks...)
 	for dev, s := range want.Devices {
 		l.networks[dev] = s.Cluster
 	}
-	l.logProblems(append(want.Problems, r.problems...))
 	a := l.apply(ctx, want, in.World, &r)
 	if key, _ := l.cfg.Kernel.TunnelKey(); key != in.World.WireGuard.Key {
 		l.Wake() // a new device has a new key, of which the others have to hear
@@ -55,6 +61,9 @@ func (l *Loop) pass(ctx context.Context) result {
 	if r.err != nil {
 		l.damage = damage{}
 	}
+	if r.err != nil || a.unfinished || in.World.Partial || want.Keep(in.World) != nil {
+		l.planner.WakeAll() // the kernel may have other entries than the plan
+	}
 	return r
 }
 
@@ -63,6 +72,8 @@ type applied struct {
 	first kernel.State    // before anything was done; nil when it cannot be known
 	have  kernel.State    // after links were made, before the rest
 	made  map[string]bool // links that were created or changed
+
+	unfinished bool // something failed, or a link changed whose entries were not planned
 }
 
 // apply compares the kernel with the plan and does what is missing. When links were
@@ -73,7 +84,7 @@ func (l *Loop) apply(ctx context.Context, want plan.Plan, w plan.World, r *resul
 	rules := kernel.Options{KeepRemote: w.Partial, Leave: want.Keep(w)}
 	var failed error
 	for attempt := 0; attempt < 2; attempt++ {
-		have, err := l.cfg.Kernel.Dump(ctx)
+		have, err := l.cfg.Kernel.DumpBut(ctx, want.Resting)
 		if err != nil {
 			r.err = fmt.Errorf("read the kernel's state: %w", err)
 			r.general = r.err
@@ -82,7 +93,7 @@ func (l *Loop) apply(ctx context.Context, want plan.Plan, w plan.World, r *resul
 		rules.Stale = want.Stale(have)
 		ops := kernel.Diff(have, want.State, rules)
 		if a.first == nil {
-			a.first, r.repairs = have, repairs(l.damage.find(have, want.State, ops), have, want.Devices)
+			a.first, r.repairs = have, repairs(l.damage.find(have, want, ops), have, want.Devices)
 			for _, repair := range r.repairs {
 				l.cfg.Log.WithField("network", repair.Network).Info(repair.Text)
 			}
@@ -98,6 +109,10 @@ func (l *Loop) apply(ctx context.Context, want plan.Plan, w plan.World, r *resul
 		for _, op := range ops {
 			if o, ok := op.Object.(kernel.Link); ok && op.Action != kernel.Remove {
 				a.made[o.Name] = true
+				if want.Resting[o.Name] { // the kernel's word of it was still on its way
+					a.unfinished = true
+					l.Wake()
+				}
 			}
 		}
 		if failed == nil && !touchesLinks(ops) {
@@ -105,6 +120,7 @@ func (l *Loop) apply(ctx context.Context, want plan.Plan, w plan.World, r *resul
 		}
 	}
 	if failed != nil {
+		a.unfinished = true
 		l.attribute(ctx, want, rules, failed, r)
 	}
 	return a
@@ -114,28 +130,12 @@ func touchesLinks(ops []kernel.Op) bool {
 	return slices.ContainsFunc(ops, func(op kernel.Op) bool { return op.Object.Key().Type == "link" })
 }
 
-// logProblems logs what is new of the problems that are worth it.
-func (l *Loop) logProblems(problems []plan.Problem) {
-	now := map[string]bool{}
-	for _, p := range problems {
-		if !p.Alarm {
-			continue
-		}
-		text := p.String()
-		now[text] = true
-		if !l.alarms[text] {
-			l.cfg.Log.Warn(text)
-		}
-	}
-	l.alarms = now
-}
-
 // attribute sorts an error of the kernel by network, so that a network whose links and
 // firewall rules are complete does not fail for another one. A second comparison tells
 // what is missing; the error only says why.
 func (l *Loop) attribute(ctx context.Context, want plan.Plan, rules kernel.Options, failed error, r *result) {
 	r.err = failed
-	have, err := l.cfg.Kernel.Dump(ctx)
+	have, err := l.cfg.Kernel.DumpBut(ctx, want.Resting)
 	if err != nil {
 		r.general = failed
 		return
@@ -143,26 +143,25 @@ func (l *Loop) attribute(ctx context.Context, want plan.Plan, rules kernel.Optio
 	rules.Stale = want.Stale(have)
 	ops := kernel.Diff(have, want.State, rules)
 	if len(ops) > 0 && !slices.ContainsFunc(ops, func(op kernel.Op) bool { return !forUser(op) }) {
-		r.err = nil
-		for _, one := range split(failed) {
-			r.problems = append(r.problems, plan.Problem{Cause: one.Error()})
-		}
+		r.err, r.problems = nil, append(r.problems, problemsOf(failed)...)
 		return
 	}
 	for _, op := range ops {
-		network, ok := l.networkOf(want, op)
-		if !ok {
+		networks := l.networksOf(want, op)
+		if len(networks) == 0 {
 			continue
 		}
 		cause := fmt.Errorf("%s: %w", op, failed)
 		for _, one := range split(failed) {
-			if names(one.Error(), op.Object.Key()) {
+			if e, ok := errors.AsType[*kernel.ObjectError](one); ok && e.Explains(op.Object.Key()) {
 				cause = one
 				break
 			}
 		}
-		if !errors.Is(r.errs[network], cause) { // one transaction may be the cause of many
-			r.errs[network] = errors.Join(r.errs[network], cause)
+		for _, network := range networks {
+			if !errors.Is(r.errs[network], cause) { // one transaction may be the cause of many
+				r.errs[network] = errors.Join(r.errs[network], cause)
+			}
 		}
 	}
 }
@@ -177,7 +176,21 @@ func forUser(op kernel.Op) bool {
 	return false
 }
 
-// networkOf finds the network whose containers cannot do without an operation that failed.
+// networksOf finds the networks whose containers cannot do without an operation that failed.
+func (l *Loop) networksOf(want plan.Plan, op kernel.Op) (networks []uint32) {
+	if o, ok := op.Object.(kernel.Link); ok && o.Name == kernel.TunnelLink {
+		for _, s := range want.Segments {
+			if intent.Encrypted(s.Def) {
+				networks = append(networks, s.Cluster)
+			}
+		}
+	} else if network, ok := l.networkOf(want, op); ok {
+		networks = append(networks, network)
+	}
+	return networks
+}
+
+// networkOf is networksOf for what belongs to one network.
 func (l *Loop) networkOf(want plan.Plan, op kernel.Op) (network uint32, ok bool) {
 	switch o := op.Object.(type) {
 	case kernel.Link, kernel.Guard:
@@ -199,12 +212,36 @@ func (l *Loop) networkOf(want plan.Plan, op kernel.Op) (network uint32, ok bool)
 	return 0, false
 }
 
-// names reports whether an error is about an object: it has the link's name, or, where
-// there is none, what else the key says.
-func names(text string, key kernel.Key) bool {
-	return slices.ContainsFunc([]string{" ", ":", ",", ")"}, func(end string) bool {
-		return strings.Contains(text+" ", " "+cmp.Or(key.Dev, key.Sub)+end)
-	})
+// problemsOf lists the problems that are in an error, and one more for all else in it.
+func problemsOf(err error) []problem.Problem {
+	if err == nil {
+		return nil
+	}
+	var out []problem.Problem
+	var others []string
+	for _, one := range split(err) {
+		if known := problemsIn(one); len(known) > 0 {
+			out = append(out, known...)
+		} else {
+			others = append(others, strings.ReplaceAll(one.Error(), "\n", "; "))
+		}
+	}
+	if len(others) > 0 {
+		out = append(out, problem.New(problem.KernelRefuses, problem.Facts{Seen: strings.Join(others, "; ")}))
+	}
+	return out
+}
+
+// problemsIn finds all of them, where errors.AsType stops at the first: one link may lack several sysctls.
+func problemsIn(err error) (out []problem.Problem) {
+	for _, one := range split(err) {
+		if p, ok := one.(problem.Problem); ok {
+			out = append(out, p)
+		} else if inner := errors.Unwrap(one); inner != nil {
+			out = append(out, problemsIn(inner)...)
+		}
+	}
+	return out
 }
 
 // split takes apart what errors.Join put together.
@@ -263,6 +300,7 @@ func (a *announcer) queueChanges(want plan.Plan, first kernel.State, now time.Ti
 		a.owners[addr] = mac
 	}
 	joined := map[string]bool{}
+	before := a.segments
 	a.segments = make(map[uint32]*plan.Segment, len(want.Segments))
 	for _, s := range want.Segments {
 		a.segments[s.Cluster] = s
@@ -277,9 +315,9 @@ func (a *announcer) queueChanges(want plan.Plan, first kernel.State, now time.Ti
 		}
 	}
 	a.joined = joined
-	for addr := range a.owners {
-		if a.segments[addr.Network] == nil {
-			delete(a.owners, addr)
+	for network := range before {
+		if a.segments[network] == nil {
+			maps.DeleteFunc(a.owners, func(addr plan.Address, _ cluster.MAC) bool { return addr.Network == network })
 		}
 	}
 	slices.SortFunc(changed, func(a, b plan.Address) int {

@@ -18,13 +18,30 @@ type Repair struct {
 
 // damage tells repairs from all else that a pass does.
 type damage struct {
-	planned kernel.State        // by the pass before; nil: there was none, or it failed
-	touched map[kernel.Key]bool // what that had to change, or did not find
+	last    compared            // by the pass before; zero: there was none, or it failed
+	resting map[string]compared // by the last pass that planned the entries of a link, where that was an earlier one
+}
+
+// compared is what a pass planned, and what of that it had to change, or did not find.
+type compared struct {
+	planned kernel.State
+	touched map[kernel.Key]bool
+}
+
+// wasWell reports whether an object was as planned when it was last compared.
+func (d *damage) wasWell(o kernel.Object) bool {
+	key := o.Key()
+	c, rested := d.resting[key.Dev]
+	if !rested || !key.IsEntry() {
+		c = d.last
+	}
+	return c.planned[key] == o && !c.touched[key]
 }
 
 // find returns the operations that repair: the object was as planned when the pass before began, is planned still, and yet is not
 // there or is another one.
-func (d *damage) find(have, want kernel.State, ops []kernel.Op) (out []kernel.Op) {
+func (d *damage) find(have kernel.State, p plan.Plan, ops []kernel.Op) (out []kernel.Op) {
+	want := p.State
 	touched := make(map[kernel.Key]bool, len(ops))
 	for _, op := range ops {
 		touched[op.Object.Key()] = true
@@ -36,7 +53,7 @@ func (d *damage) find(have, want kernel.State, ops []kernel.Op) (out []kernel.Op
 	}
 	for _, op := range ops {
 		key := op.Object.Key()
-		if op.Action == kernel.Remove || d.planned[key] != op.Object || d.touched[key] {
+		if op.Action == kernel.Remove || !d.wasWell(op.Object) {
 			continue
 		}
 		if _, gateway := op.Object.(kernel.Gateway); gateway && op.Action == kernel.Set {
@@ -48,7 +65,13 @@ func (d *damage) find(have, want kernel.State, ops []kernel.Op) (out []kernel.Op
 		}
 		out = append(out, op)
 	}
-	d.planned, d.touched = want, touched
+	resting := make(map[string]compared, len(p.Resting))
+	for link := range p.Resting {
+		if resting[link] = d.resting[link]; resting[link].planned == nil {
+			resting[link] = d.last
+		}
+	}
+	d.last, d.resting = compared{want, touched}, resting
 	return out
 }
 
@@ -144,6 +167,8 @@ func difference(was, is kernel.Link) string {
 		return fmt.Sprintf("had MTU %d, not %d", was.MTU, is.MTU)
 	case was.Master != is.Master && was.Master == "":
 		return "was not in bridge " + is.Master
+	case was.Hindered != "":
+		return "had " + was.Hindered
 	case !is.MAC.IsZero() && was.MAC != is.MAC:
 		return fmt.Sprintf("had MAC %s, not %s", was.MAC, is.MAC)
 	}

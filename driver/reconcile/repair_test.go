@@ -6,6 +6,7 @@ import (
 	"net/netip"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/plan"
@@ -66,14 +67,14 @@ func TestRepairs(t *testing.T) {
 			tt.plan(want)
 		}
 		var got []string
-		d, ops := damage{planned: left}, kernel.Diff(have, want, kernel.Options{})
-		for _, r := range repairs(d.find(have, want, ops), have, devices) {
+		d, ops := damage{last: compared{planned: left}}, kernel.Diff(have, want, kernel.Options{})
+		for _, r := range repairs(d.find(have, plan.Plan{State: want}, ops), have, devices) {
 			got = append(got, fmt.Sprintf("%s: %s", r.Network, r.Text))
 		}
 		if !slices.Equal(got, tt.want) {
 			t.Errorf("%s: %q, want %q", tt.name, got, tt.want)
 		}
-		if first := (&damage{}).find(have, want, ops); len(first) > 0 {
+		if first := (&damage{}).find(have, plan.Plan{State: want}, ops); len(first) > 0 {
 			t.Errorf("%s: the first pass repairs %v", tt.name, first)
 		}
 	}
@@ -84,11 +85,44 @@ func TestWaitingIsNoDamage(t *testing.T) {
 	port := kernel.Link{Name: "is-p1", Kind: kernel.Veth, Ownership: kernel.Adopted}
 	want, have := kernel.State{}, kernel.State{}
 	want.Put(port, kernel.Addr{Dev: "is-p1", Prefix: netip.MustParsePrefix("169.254.47.15/32")})
-	d := damage{planned: want}
-	d.find(have, want, kernel.Diff(have, want, kernel.Options{}))
+	d := damage{last: compared{planned: want}}
+	d.find(have, plan.Plan{State: want}, kernel.Diff(have, want, kernel.Options{}))
 	have.Put(port)
 	ops := kernel.Diff(have, want, kernel.Options{})
-	if got := d.find(have, want, ops); len(ops) != 1 || len(got) > 0 {
+	if got := d.find(have, plan.Plan{State: want}, ops); len(ops) != 1 || len(got) > 0 {
 		t.Errorf("%v of %v are repairs", got, ops)
+	}
+}
+
+// An entry that somebody deletes while its network rests is a repair, too.
+func TestRepairAfterRest(t *testing.T) {
+	link := kernel.Link{Name: "is-v1", Kind: kernel.VXLAN}
+	without, with := kernel.State{}, kernel.State{}
+	without.Put(link)
+	with.Put(link, kernel.FDB{Dev: link.Name, MAC: cluster.MAC{2, 1}, Dst: netip.MustParseAddr("192.0.2.2")})
+	var d damage
+	d.find(with, plan.Plan{State: with}, nil)
+	for range 2 {
+		d.find(without, plan.Plan{State: without, Resting: map[string]bool{link.Name: true}}, nil)
+	}
+	if got := d.find(without, plan.Plan{State: with}, kernel.Diff(without, with, kernel.Options{})); len(got) != 1 {
+		t.Errorf("repairs: %v", got)
+	}
+}
+
+func TestAuditsTakeTheirShare(t *testing.T) {
+	l := New(Config{Intervals: Intervals{Audit: 10 * time.Second}})
+	for _, tt := range []struct {
+		took    time.Duration
+		objects int
+		want    time.Duration
+	}{
+		{5 * time.Millisecond, 100, 10 * time.Second},
+		{2 * time.Second, 100, 10 * time.Second},
+		{2 * time.Second, 300_000, 400 * time.Second},
+	} {
+		if got := l.between(tt.took, tt.objects); got != tt.want {
+			t.Errorf("%v after %d objects in %v, want %v", got, tt.objects, tt.took, tt.want)
+		}
 	}
 }

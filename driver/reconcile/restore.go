@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"maps"
 	"path/filepath"
 	"slices"
@@ -16,6 +15,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // restorer looks after interfaces that Docker moved into a sandbox. An interface dies
@@ -129,10 +129,23 @@ func (r *restorer) observe(ctx context.Context, h plan.Interface) bool {
 	delete(r.unseen, h.Endpoint.ID)
 	// Without a name, Docker is still moving it, or it died before it was seen.
 	r.pending[h.Endpoint.ID] = err == nil && name == ""
-	if name != "" {
+	if name != "" && r.rightSource(ctx, h) {
 		r.edit(h.Endpoint, func(e *intent.Endpoint) { e.Inside = name })
 	}
 	return true
+}
+
+// rightSource sees to it that a container with a link-local gateway does not send all from a link-local address that its user
+// gave it, too. It reports false if it is too early for that.
+func (r *restorer) rightSource(ctx context.Context, h plan.Interface) bool {
+	if !h.HasLinkLocalGateway() {
+		return true
+	}
+	done, err := r.cfg.Kernel.ScopeLinkLocal(ctx, h.Interface)
+	if err != nil && !errors.Is(err, kernel.ErrNoSandbox) {
+		r.cfg.Log.WithError(err).WithField("endpoint", intent.ShortID(h.Endpoint.ID)).Warn("a container may send from its link-local address, and get no answers")
+	}
+	return done || err != nil
 }
 
 // remake makes the interface again where it is missing. It reports whether the sandbox
@@ -145,11 +158,9 @@ func (r *restorer) remake(ctx context.Context, h plan.Interface, res *result) (g
 		r.edit(h.Endpoint, func(e *intent.Endpoint) { e.Gone = true })
 		return true
 	case err != nil:
-		res.err = errors.Join(res.err, err)
-		res.problems = append(res.problems, plan.Problem{
-			Cause:  "interface " + cmp.Or(h.Name, h.Link.Name) + " of the container of endpoint " + intent.ShortID(h.Endpoint.ID) + " is gone and cannot be made again: " + err.Error(),
-			Remedy: "restart the container",
-		})
+		res.err = errors.Join(res.err, problem.New(problem.InterfaceLost, problem.Facts{
+			Container: r.cfg.Container(h.Endpoint), Link: cmp.Or(h.Name, h.Link.Name), Seen: err.Error(),
+		}))
 		return false
 	}
 	delete(r.pending, h.Endpoint.ID)
@@ -226,25 +237,23 @@ func (r *restorer) notSeen(id, path string, why error) {
 
 // unseenProblems tells of an engine that keeps its sandboxes to itself. One without a file proves that only while no other one
 // was ever seen: its container may be gone.
-func (r *restorer) unseenProblems(now time.Time) (out []plan.Problem) {
-	remedies := map[string]bool{}
+func (r *restorer) unseenProblems(now time.Time) (out []problem.Problem) {
+	found := map[string]problem.Problem{}
 	for _, u := range r.unseen {
 		root := filepath.Dir(filepath.Dir(u.path)) // the engine's --exec-root
+		var p problem.Problem
 		switch {
 		case now.Sub(u.since) < 50*r.cfg.Unseen || !u.empty && r.sighted:
+			continue
 		case u.empty || root == "/run/docker" || root == "/var/run/docker":
-			remedies["remove MountFlags= from docker.service and restart the engine; if it has none, run "+
-				"`mount --make-rshared /; docker plugin disable -f isthmus; docker plugin enable isthmus`"] = true
-		default: // a managed plugin sees no other directory than this setting names
-			remedies[fmt.Sprintf("run `docker plugin disable -f isthmus; docker plugin set isthmus sandboxes.source=%s; docker plugin enable isthmus`", root)] = true
+			p = problem.New(problem.SandboxesUnshared, problem.Facts{})
+		default: // a managed plugin sees no other directory than a setting names
+			p = problem.New(problem.SandboxesElsewhere, problem.Facts{Subject: root})
 		}
+		found[p.Key()] = p
 	}
-	for _, remedy := range slices.Sorted(maps.Keys(remedies)) {
-		out = append(out, plan.Problem{
-			Cause: "the plugin does not see the sandboxes of containers here: they do not find those of other hosts by name, " +
-				"and get no interface back that was lost",
-			Remedy: remedy,
-		})
+	for _, key := range slices.Sorted(maps.Keys(found)) {
+		out = append(out, found[key])
 	}
 	return out
 }
@@ -295,11 +304,7 @@ func (d *disconnector) disconnect(ctx context.Context, h plan.Interface, r *resu
 	case errors.Is(err, kernel.ErrNoSandbox):
 		return
 	case err != nil:
-		r.err = errors.Join(r.err, err)
-		r.problems = append(r.problems, plan.Problem{
-			Cause:  "container of endpoint " + intent.ShortID(e.ID) + " cannot be cut off although another host may have its address: " + err.Error(),
-			Remedy: "stop the container",
-		})
+		r.err = errors.Join(r.err, problem.New(problem.ContainerUncut, problem.Facts{Container: d.cfg.Container(e), Seen: err.Error()}))
 		return
 	}
 	d.all[who] = true

@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/driver/plan"
 )
 
 // TestDamage: only what others deleted or changed is a repair, and what the kernel takes with a link is none of its own.
@@ -45,7 +46,7 @@ func TestDamage(t *testing.T) {
 				h, w := kernel.State{}, kernel.State{}
 				h.Put(have...)
 				w.Put(want...)
-				for _, r := range repairs(d.find(h, w, kernel.Diff(h, w, kernel.Options{})), h, nil) {
+				for _, r := range repairs(d.find(h, plan.Plan{State: w}, kernel.Diff(h, w, kernel.Options{})), h, nil) {
 					if r.Kind.Object != "" {
 						kinds = append(kinds, r.Kind)
 					}

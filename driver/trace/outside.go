@@ -6,6 +6,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // This file has the ways that do not lead through tunnels and routes of the cluster alone.
@@ -17,29 +18,23 @@ func (w *walk) lan() {
 	if s.Def.VLAN != "" {
 		text += ", VLAN " + s.Def.VLAN
 	}
-	var blocked error
-	for _, e := range s.Endpoints {
-		if i := w.Plan.ByEndpoint[e.ID]; i.Blocked != nil {
-			blocked = i.Blocked
-		}
-	}
 	dev, there := w.World.Link(s.Device)
 	private := use.Mode == "private" || use.Flag == "private"
-	switch {
-	case blocked != nil:
-		w.wrong("parent", text, blocked.Error(), "")
+	switch p, blocked := w.ofNetwork(func(problem.Problem) bool { return true }, problem.ParentMissing, problem.ParentUnfit); {
+	case blocked:
+		w.wrong("parent", text, p)
 	case !there:
-		w.wrong("parent", text, s.Device+" does not exist on this host", "give the host that interface, or create the network with -o parent= and another one")
+		w.wrong("parent", text, problem.New(problem.ParentMissing, problem.Facts{Link: s.Device}))
 	case !dev.Up:
-		w.wrong("parent", text, s.Device+" is down", "run `ip link set "+s.Device+" up`")
+		w.wrong("parent", text, problem.New(problem.ParentDown, problem.Facts{Link: s.Device}))
 	case !dev.Carrier:
-		w.wrong("parent", text, s.Device+" has no carrier", "see to its cable, or to the link below it")
+		w.wrong("parent", text, problem.New(problem.ParentUnplugged, problem.Facts{Link: s.Device}))
 	case w.here() && private && w.peer.Network == s.Cluster:
-		w.wrong("parent", text, "containers of one parent do not reach each other in mode private", "create the network in mode bridge")
+		w.wrong("parent", text, problem.New(problem.TracePrivate, problem.Facts{}))
 	case w.here() && w.peer.Network == 0 && !s.Options.HostAccess && !s.L3():
-		w.wrong("parent", text, "the kernel passes nothing between a parent and what stands on it", "create the network with -o host_access=on")
+		w.wrong("parent", text, problem.New(problem.TraceHostInLAN, problem.Facts{}))
 	default:
-		w.add("parent", fmt.Sprintf("%s, MTU %d", text, dev.MTU))
+		w.Hops = append(w.Hops, Hop{Kind: "parent", Text: fmt.Sprintf("%s, MTU %d", text, dev.MTU)}.With(w.loss(s.Device)))
 	}
 	if r, ok := w.longest(); ok && s.L3() && !w.here() {
 		w.object("route", routeText(r), r)
@@ -58,7 +53,15 @@ func (w *walk) byDocker() {
 	if w.Inside.Via.IsValid() {
 		w.add("gateway", fmt.Sprintf("%s on %s, of Docker", w.Inside.Via, w.Inside.Dev))
 	}
+	w.forwards()
 	w.underlay()
+}
+
+// forwards says why this host forwards nothing to the world, unless an echo shows that it does.
+func (w *walk) forwards() {
+	if p, ok := w.Known.Unforwarded(); ok && !w.here() && !w.Echo.End {
+		w.wrong("gateway", "this host forwards", p)
+	}
 }
 
 // nat says with which address packets leave the cluster.
@@ -103,22 +106,20 @@ func (w *walk) fromHost() {
 		w.underlay()
 	default:
 		w.Apart = true
-		w.wrong("route", fmt.Sprintf("none to %s", w.peer.Addr), fmt.Sprintf("this host itself is not in %s", intent.PoolText(there.Pools)), hostRemedy(there.Def.Mode))
+		p := problem.New(problem.TraceHostOutside, problem.Facts{Address: intent.PoolText(there.Pools)})
+		if intent.KindOf(there.Def.Mode) == intent.LAN {
+			p = problem.New(problem.TraceHostInLAN, problem.Facts{})
+		}
+		w.wrong("route", fmt.Sprintf("none to %s", w.peer.Addr), p)
 	}
-}
-
-func hostRemedy(mode string) string {
-	if intent.KindOf(mode) == intent.LAN {
-		return "create the network with -o host_access=on"
-	}
-	return "publish a port of the container, or create the network with -o gateway=distributed"
 }
 
 // Published is the way from a published port of this host to the container that has it.
 func Published(h Host, port kernel.PublishedPort, own End) Way {
 	w := begin(h, own, End{Host: h.World.Host, Addr: h.World.VTEP})
+	w.published = true
 	if w.container() {
-		w.delivery()
+		w.Delivers = w.delivery()
 	}
 	slices.Reverse(w.Hops)
 	inside := w.Hops
@@ -126,4 +127,14 @@ func Published(h Host, port kernel.PublishedPort, own End) Way {
 	w.object("port", fmt.Sprintf("%s %s leads to %s", port.Proto, port.Host, port.To), port)
 	w.Hops = append(w.Hops, inside...)
 	return w.end()
+}
+
+// Outside says what keeps everybody outside from the published ports of a host, if anything does. dropped are the chains that drop
+// all of their packets.
+func Outside(known Known, dropped []problem.Problem) (Hop, bool) {
+	p, ok := known.Unforwarded()
+	if !ok && len(dropped) > 0 {
+		p, ok = dropped[0], true
+	}
+	return Hop{Kind: "gateway", Text: "this host forwards"}.With(p), ok
 }

@@ -16,6 +16,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"github.com/isthmus-net/isthmus/e2e/lab/tree"
 )
 
 // Host is one Docker host of a lab.
@@ -24,6 +26,8 @@ type Host struct {
 	Name  string // host1
 	Index int    // 1
 	lab   *Lab
+
+	panics bool // see ExpectEnginePanic
 }
 
 // IP is the host's address on the underlay: IPv4, but with IPv6Underlay.
@@ -355,6 +359,21 @@ func (h *Host) Compose(ctx context.Context, file, project string, args ...string
 		return "", err
 	}
 	return h.Exec(ctx, append([]string{"docker-compose", "-f", copied, "-p", project}, args...)...)
+}
+
+// InstallCompose makes the newest Compose the docker compose of all hosts.
+func (l *Lab) InstallCompose(ctx context.Context) error {
+	path, err := tree.Compose(ctx, l.config.Progress)
+	if err != nil {
+		return err
+	}
+	program, err := os.ReadFile(path)
+	for _, h := range l.hosts {
+		if err == nil {
+			err = h.WriteFile("/usr/local/lib/docker/cli-plugins/docker-compose", string(program), 0o755)
+		}
+	}
+	return err
 }
 
 // Swarm joins all engines into one Swarm, host1 being the manager.

@@ -11,6 +11,7 @@ import (
 	"os/signal"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -338,7 +339,7 @@ func New(t testing.TB, c Config) *Lab {
 	t.Cleanup(func() {
 		defer close(over)
 		for _, h := range l.hosts {
-			if crash := crashIn(h.Logs()); crash != "" {
+			if crash := crashIn(h.watchedLogs()); crash != "" {
 				t.Errorf("a program on %s crashed:\n%s", h.Name, crash)
 			}
 		}
@@ -364,6 +365,17 @@ func Must(t testing.TB) func(answer string, err error) string {
 		}
 		return answer
 	}
+}
+
+// ExpectEnginePanic is for a test that makes the engine itself panic. A crash of a plugin still fails it.
+func (h *Host) ExpectEnginePanic() { h.panics = true }
+
+// watchedLogs are the lines in which no crash may be.
+func (h *Host) watchedLogs() string {
+	if !h.panics {
+		return h.Logs()
+	}
+	return strings.Join(slices.DeleteFunc(strings.Split(h.Logs(), "\n"), func(line string) bool { return !strings.Contains(line, " plugin=") }), "\n")
 }
 
 // trace begins the stack of a Go program that ended by a panic, a fault of its own or a signal.

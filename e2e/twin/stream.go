@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"maps"
+	"math/rand/v2"
 	"net"
 	"net/netip"
 	"slices"
@@ -118,8 +119,10 @@ func (s *Stream) datagram(i int, look uint32) []byte {
 	return b
 }
 
+// send keeps no beat: of two streams that pass one limit in step, the later one would always find that used up.
 func (s *Stream) send() {
-	for range time.Tick(pace) {
+	for {
+		time.Sleep(pace/2 + rand.N(pace))
 		s.mu.Lock()
 		look := s.look
 		if s.sent++; s.sent > perLook {

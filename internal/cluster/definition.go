@@ -56,6 +56,14 @@ func (d Definition) WithDefaults() Definition {
 // Difference is an option by which a host asks for something else than a network has.
 type Difference struct{ Option, Asks, Has string }
 
+// Remedy says how to ask for what the network has.
+func (d Difference) Remedy() string {
+	if d.Option == "mode" || d.Option == "gateway" { // without a word they are vxlan and docker
+		return "use -o " + d.Option + "=" + d.Has
+	}
+	return "leave -o " + d.Option + " out"
+}
+
 // Differences lists the options in which a request contradicts a definition. What the request leaves out contradicts nothing.
 // VLAN and underlay are no options, and left to the caller.
 func (d Definition) Differences(asked Definition) (out []Difference) {

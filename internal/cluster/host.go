@@ -77,6 +77,8 @@ type HostInfo struct {
 	Relays bool       `json:"relays,omitempty"`
 	Router netip.Addr `json:"router,omitzero"`
 	Inside netip.Addr `json:"inside,omitzero"`
+	// Stopped says that the plugin ended in good order, as for an upgrade. The containers that it told of go on running.
+	Stopped bool `json:"stopped,omitempty"`
 }
 
 // MemberState says whether a host is in contact with the others.

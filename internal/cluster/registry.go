@@ -102,7 +102,9 @@ func (l Lease) Claim() Claim {
 }
 
 // BlockMax is the size of the largest block, in addresses.
-const BlockMax = 64
+const BlockMax = 1 << blockBits
+
+const blockBits = 6
 
 // Claim is a block that a host publishes as its own. It is a comparable value.
 type Claim struct {
@@ -177,12 +179,12 @@ type Registry struct {
 	Hosts     map[HostID]Host    `json:"hosts"`
 	Pools     map[PoolKey]Pool   `json:"pools"`
 	Networks  map[uint32]Network `json:"networks"`
-	Leases    map[uint64]Lease   `json:"leases"`
+	Leases    Leases             `json:"leases"`
 	NextVNI   uint32             `json:"nextVNI"`
 	NextNet   uint32             `json:"nextNet"`
 	// Requests remembers the newest answer per host, so that a repeated
 	// command is answered, not done again.
-	Requests map[HostID]Answered `json:"requests"`
+	Requests map[HostID]*Answered `json:"requests"` // pointers, since each command copies the map
 }
 
 // Answered is the newest request of a host, with its result.
@@ -191,10 +193,18 @@ type Answered struct {
 	Result  Result `json:"result"`
 }
 
+// Answered returns that of a host; zero if it has none.
+func (r *Registry) Answered(host HostID) Answered {
+	if a := r.Requests[host]; a != nil {
+		return *a
+	}
+	return Answered{}
+}
+
 // Empty reports whether the cluster has no pools, and hence no networks and
 // leases that another cluster would have to take over.
 func (r *Registry) Empty() bool {
-	return len(r.Pools) == 0 && len(r.Leases) == 0 && len(r.Networks) == 0
+	return len(r.Pools) == 0 && r.Leases.Len() == 0 && len(r.Networks) == 0
 }
 
 // NetworkOf finds the network with exactly these pools, in any order.
@@ -224,12 +234,11 @@ func (r *Registry) Shared() []Network {
 // host means all hosts.
 func (r *Registry) LeasesOf(pool PoolKey, host HostID) []Lease {
 	var out []Lease
-	for _, l := range r.Leases {
-		if l.Pool == pool && (host == "" || l.Holder == host) {
+	for l := range r.Leases.InPool(pool) {
+		if host == "" || l.Holder == host {
 			out = append(out, l)
 		}
 	}
-	slices.SortFunc(out, func(a, b Lease) int { return a.Block.Addr().Compare(b.Block.Addr()) })
 	return out
 }
 

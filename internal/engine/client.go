@@ -311,8 +311,12 @@ type Plugin struct {
 	Name      string // with its tag, as networks name it
 	Reference string `json:"PluginReference"` // see Pulled
 	Enabled   bool
-	Config    struct{ Interface struct{ Socket string } }
-	Settings  struct {
+	Config    struct {
+		Interface struct{ Socket string }
+		Mounts    []Mount                 // what the engine mounts: those of Settings stay behind after an upgrade
+		Env       []struct{ Name string } // what may be set
+	}
+	Settings struct {
 		Mounts []Mount
 		Env    []string
 	}
@@ -323,6 +327,19 @@ type Plugin struct {
 func (p Plugin) Pulled() bool {
 	registry, _, found := strings.Cut(p.Reference, "/")
 	return found && (strings.ContainsAny(registry, ".:") || registry == "localhost")
+}
+
+// Setting returns the value of a variable, and whether the plugin has one of that name.
+func (p Plugin) Setting(name string) (value string, known bool) {
+	for _, e := range p.Config.Env {
+		known = known || e.Name == name
+	}
+	for _, e := range p.Settings.Env {
+		if v, ok := strings.CutPrefix(e, name+"="); ok {
+			value = v
+		}
+	}
+	return value, known
 }
 
 // Mount is a place of the host in a plugin.

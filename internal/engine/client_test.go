@@ -195,11 +195,33 @@ func TestUsed(t *testing.T) {
 		fmt.Fprint(w, `[{"State":"exited","NetworkSettings":{"Networks":{"app":{"NetworkID":"77aa"},"new":{"NetworkID":""}}}}]`)
 	})
 	for _, c := range []struct {
-		id, name string
-		want     bool
-	}{{"77aa", "app", true}, {"88bb", "app", false}, {"99cc", "new", true}} { // 88bb took the place of the container's
-		if used, err := client.Used(t.Context(), c.id, c.name); used != c.want || err != nil {
-			t.Errorf("%s %s: %t, %v", c.id, c.name, used, err)
+		id, name     string
+		byID, byName bool
+	}{{"77aa", "app", true, false}, {"88bb", "app", false, false}, {"99cc", "new", false, true}} { // 88bb took the place of the container's
+		if byID, byName, err := client.Used(t.Context(), c.id, c.name); byID != c.byID || byName != c.byName || err != nil {
+			t.Errorf("%s %s: %t, %t, %v", c.id, c.name, byID, byName, err)
+		}
+	}
+}
+
+func TestAwaits(t *testing.T) {
+	var container string
+	client := serve(t, func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Path == "/networks" {
+			fmt.Fprint(w, `[{"Id":"1","Name":"app","Driver":"isthmus"},{"Id":"2","Name":"front","Driver":"bridge"},{"Id":"3","Name":"back","Driver":"bridge","Internal":true}]`)
+		} else if r.FormValue("filters") == `{"name":{"^/?web\\.1$":true}}` {
+			fmt.Fprint(w, container)
+		}
+	})
+	for listed, want := range map[string]string{
+		`[{"State":"created","NetworkSettings":{"Networks":{"app":{},"front":{}}}}]`: "true [1 2] <nil>",
+		`[{"State":"exited","NetworkSettings":{"Networks":{"app":{},"back":{}}}}]`:   "false [1 3] <nil>",
+		`[{"State":"running","NetworkSettings":{"Networks":{"app":{},"front":{}}}}]`: "false [] <nil>",
+		`[]`: "false [] <nil>",
+	} {
+		container = listed
+		if got := fmt.Sprint(client.Awaits(t.Context(), "web.1")); got != want {
+			t.Errorf("%s: %s, want %s", listed, got, want)
 		}
 	}
 }

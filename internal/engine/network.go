@@ -8,6 +8,7 @@ import (
 	"io"
 	"net/http"
 	"net/url"
+	"regexp"
 	"time"
 )
 
@@ -65,11 +66,11 @@ func (c *Client) CreateNetwork(ctx context.Context, n Network) (string, error) {
 	return made.ID, err
 }
 
-// Used reports whether any container is to be in a network, running or not. One that never started knows it by name.
-func (c *Client) Used(ctx context.Context, id, name string) (bool, error) {
+// Used reports whether any container is to be in a network, running or not. One that never started knows it by name alone.
+func (c *Client) Used(ctx context.Context, id, name string) (byID, byName bool, err error) {
 	filters, err := json.Marshal(map[string]map[string]bool{"network": {name: true}})
 	if err != nil {
-		return false, err
+		return false, false, err
 	}
 	var containers []struct {
 		NetworkSettings struct {
@@ -77,14 +78,40 @@ func (c *Client) Used(ctx context.Context, id, name string) (bool, error) {
 		}
 	}
 	if err := c.call(ctx, http.MethodGet, "/containers/json", url.Values{"all": {"1"}, "filters": {string(filters)}}, nil, &containers); err != nil {
-		return false, fmt.Errorf("list containers: %w", err)
+		return false, false, fmt.Errorf("list containers: %w", err)
 	}
 	for _, ctr := range containers {
-		if at, ok := ctr.NetworkSettings.Networks[name]; ok && (at.NetworkID == id || at.NetworkID == "") {
-			return true, nil
+		if at, ok := ctr.NetworkSettings.Networks[name]; ok {
+			byID, byName = byID || at.NetworkID == id, byName || at.NetworkID == ""
 		}
 	}
-	return false, nil
+	return byID, byName, nil
+}
+
+// Awaits reports whether a container that does not run yet is to be in a bridge with a gateway, and lists the ids of all its
+// networks. It works while the engine starts the container: a list does not wait for its lock, as an inspection does.
+func (c *Client) Awaits(ctx context.Context, name string) (bridge bool, networks []string, err error) {
+	filters, err := json.Marshal(map[string]map[string]bool{"name": {"^/?" + regexp.QuoteMeta(name) + "$": true}})
+	if err != nil {
+		return false, nil, err
+	}
+	var containers []struct {
+		State           string
+		NetworkSettings struct{ Networks map[string]struct{} }
+	}
+	if err := c.call(ctx, http.MethodGet, "/containers/json", url.Values{"all": {"1"}, "filters": {string(filters)}}, nil, &containers); err != nil {
+		return false, nil, fmt.Errorf("list containers: %w", err)
+	}
+	if len(containers) != 1 || containers[0].State == "running" || containers[0].State == "paused" {
+		return false, nil, nil
+	}
+	listed, err := c.Networks(ctx)
+	for _, n := range listed {
+		if _, awaited := containers[0].NetworkSettings.Networks[n.Name]; awaited {
+			bridge, networks = bridge || n.Driver == "bridge" && !n.Internal, append(networks, n.ID)
+		}
+	}
+	return bridge, networks, err
 }
 
 // RemoveNetwork removes a network, or fails with ErrInUse. One that is not there is removed.

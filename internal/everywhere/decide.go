@@ -15,6 +15,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/internal/choice"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // Network is a Docker network of this host.
@@ -64,6 +65,8 @@ type view struct {
 	inUse    map[uint32]bool   // cluster networks in which containers of other hosts run
 	settled  bool              // inUse is complete
 	kept     map[string]string // made.Shared of Docker networks that were not removed, since containers use them
+
+	justRemoved map[string]bool // names of networks that the user removed here less than graceTime ago
 }
 
 // keeps reports whether containers kept the engine from removing a network, as which it was shared then.
@@ -77,14 +80,15 @@ type decision struct {
 	memory   memory // to be stored before the steps
 	create   []cluster.Shared
 	remove   []Network
+	doubles  []Network // to remove, since another network has their name
 	share    []cluster.Share
 	unshare  []string
-	problems []Problem
+	problems []problem.Problem
 	waits    bool // for news of the registry, or of other hosts' containers
 }
 
 func (d *decision) empty() bool {
-	return len(d.create)+len(d.remove)+len(d.share)+len(d.unshare) == 0
+	return len(d.create)+len(d.remove)+len(d.doubles)+len(d.share)+len(d.unshare) == 0
 }
 
 // decide compares what the cluster agreed about with what this host has.
@@ -94,13 +98,14 @@ func decide(v view, m memory) decision {
 	d.forgetVanished(v)
 	d.decideRemoved(v, shared)
 	there := map[string]bool{} // by Shared.ID
+	doubled := d.decideDoubles(v)
 	for _, n := range v.networks {
-		if n.shareable() {
+		if n.shareable() && !doubled[n.Template.Name] {
 			d.decideNetwork(v, n, shared, there)
 		}
 	}
 	for _, n := range shared {
-		if _, going := d.memory.Removed[n.Shared.ID]; !going && !there[n.Shared.ID] {
+		if _, going := d.memory.Removed[n.Shared.ID]; !going && !there[n.Shared.ID] && !doubled[n.Shared.Name] {
 			d.decideMissing(v, n)
 		}
 	}
@@ -126,7 +131,7 @@ func (d *decision) decideRemoved(v view, shared []cluster.Network) {
 			delete(d.memory.Removed, id)
 		case i < 0:
 			d.unshare = append(d.unshare, id) // comes after the proposal to share it, which may be under way yet
-		case !v.settled:
+		case !v.settled, v.inUse[shared[i].ID] && v.justRemoved[shared[i].Shared.Name]:
 			d.waits = true
 		case v.inUse[shared[i].ID]:
 			delete(d.memory.Removed, id)
@@ -134,6 +139,48 @@ func (d *decision) decideRemoved(v view, shared []cluster.Network) {
 			d.unshare = append(d.unshare, id)
 		}
 	}
+}
+
+// decideDoubles removes one of the networks that have the same name, which engines before 25 allow, and returns these names.
+// Each command that has such a name fails. What the loop made goes first.
+func (d *decision) decideDoubles(v view) map[string]bool {
+	byName, doubled := map[string][]Network{}, map[string]bool{}
+	for _, n := range v.networks {
+		byName[n.Template.Name] = append(byName[n.Template.Name], n)
+	}
+	for _, name := range slices.Sorted(maps.Keys(byName)) {
+		all := byName[name]
+		if len(all) == 1 || !slices.ContainsFunc(all, Network.shareable) {
+			continue
+		}
+		doubled[name] = true
+		var ids []string
+		var spare Network
+		for _, n := range all {
+			ids = append(ids, fmt.Sprintf("%.12s", n.ID))
+			if own, known := d.memory.Made[n.ID]; n.shareable() && !v.keeps(n, own) && (known || spare.ID == "") {
+				spare = n
+			}
+		}
+		if spare.ID != "" {
+			d.doubles = append(d.doubles, spare)
+			continue
+		}
+		slices.Sort(ids)
+		d.problems = append(d.problems, problem.New(problem.NetworkTwice, problem.Facts{Subject: name, Seen: strings.Join(ids, ", ")}))
+	}
+	return doubled
+}
+
+// alike reports whether two templates make the same network. Compose labels one with its own version and project, and
+// engines 28.0 and 28.1 add whether it has IPv4 and IPv6 to its options.
+func alike(a, b cluster.Template) bool {
+	for _, t := range []*cluster.Template{&a, &b} {
+		t.Labels, t.Options = maps.Clone(t.Labels), maps.Clone(t.Options)
+		maps.DeleteFunc(t.Labels, func(key, _ string) bool { return strings.HasPrefix(key, "com.docker.compose.") })
+		maps.DeleteFunc(t.Options, func(key, _ string) bool { return strings.HasPrefix(key, "com.docker.network.enable_ipv") })
+	}
+	return a.Equal(b)
 }
 
 // decideNetwork finds the shared network that a Docker network is, or shares it, or removes it.
@@ -161,7 +208,7 @@ func (d *decision) decideNetwork(v view, n Network, shared []cluster.Network, th
 			d.replace(v, n, at)
 			there[same.ID] = true
 		}
-	case same != nil && (own.Shared == same.ID || own.Template.Equal(same.Template)):
+	case same != nil && (own.Shared == same.ID || alike(own.Template, same.Template)):
 		there[same.ID] = true
 		delete(d.memory.Removed, same.ID) // the user wants it again
 		d.memory.Made[n.ID] = made{Shared: same.ID, Template: same.Template, Agreed: true, Era: eraOf(v.registry)}
@@ -184,11 +231,7 @@ func (d *decision) replace(v view, n Network, by cluster.Network) {
 		d.remove = append(d.remove, n)
 		return
 	}
-	d.problems = append(d.problems, Problem{
-		Cause: fmt.Sprintf("network %s here is another one than that on all hosts, which %s created on %s, and containers use it",
-			text(n.Template.Name), v.registry.HostName(by.Shared.Host), prefixes(by)),
-		Remedy: fmt.Sprintf("remove these containers, then run `docker network rm %s`; the other one takes its place", text(n.Template.Name)),
-	})
+	d.problems = append(d.problems, otherNetwork(v.registry, by))
 }
 
 // shareNetwork proposes a network once the registry has it, with this host.
@@ -199,11 +242,9 @@ func (d *decision) shareNetwork(v view, n Network, own made) {
 		return
 	}
 	if at.Shared != nil {
-		d.problems = append(d.problems, Problem{
-			Cause: fmt.Sprintf("network %s is on this host only: all hosts have its subnets %s as network %s",
-				text(n.Template.Name), prefixes(at), text(at.Shared.Name)),
-			Remedy: fmt.Sprintf("use %s, or create %s with other subnets", text(at.Shared.Name), text(n.Template.Name)),
-		})
+		d.problems = append(d.problems, problem.New(problem.NetworkLocal, problem.Facts{
+			Subject: n.Template.Name, Address: prefixes(at), Words: problem.Words{"other": at.Shared.Name},
+		}))
 		return
 	}
 	if own.Shared == "" || own.Agreed {
@@ -226,19 +267,12 @@ func (d *decision) decideMissing(v view, n cluster.Network) {
 			continue
 		}
 		if !other.Ours || !slices.Equal(other.Template.Pools(), n.Pools) {
-			d.problems = append(d.problems, Problem{
-				Cause: fmt.Sprintf("this host has another network %s than the one on all hosts, which %s created on %s",
-					text(n.Shared.Name), v.registry.HostName(n.Shared.Host), prefixes(n)),
-				Remedy: fmt.Sprintf("run `docker network rm %s`; the other one takes its place", text(n.Shared.Name)),
-			})
+			d.problems = append(d.problems, otherNetwork(v.registry, n))
 		}
 		return
 	}
 	d.create = append(d.create, *n.Shared)
 }
-
-// Problem is what keeps a network from being on all hosts, or from being removed, with what helps.
-type Problem struct{ Cause, Remedy string }
 
 // text is a name of a user for people, who may type it into a shell: one that could be taken for something else is quoted.
 func text(name string) string {
@@ -268,7 +302,7 @@ const (
 )
 
 // Problems says what is not as users want it.
-func (l *Loop) Problems() []Problem {
+func (l *Loop) Problems() []problem.Problem {
 	r := l.Ledger.Registry()
 	shared := r.Shared()
 	if !l.Engine.Given() {
@@ -281,7 +315,7 @@ func (l *Loop) Problems() []Problem {
 		if len(missing) == 0 {
 			return nil
 		}
-		return []Problem{{Cause: fmt.Sprintf("%s, so it does not have what all hosts have: %s", notGiven, strings.Join(missing, ", ")), Remedy: l.Remedy}}
+		return []problem.Problem{problem.New(problem.EverywhereWithheld, problem.Facts{Seen: strings.Join(missing, ", "), Words: problem.Words{"how": l.Remedy}})}
 	}
 	users := l.users(r)
 	l.mu.Lock()
@@ -290,10 +324,9 @@ func (l *Loop) Problems() []Problem {
 	for _, n := range shared {
 		when, removed := l.lately[n.Shared.Name]
 		if _, going := l.memory.Removed[n.Shared.ID]; removed && !going && time.Since(when) < remindTime && len(users[n.ID]) > 0 && !l.uses(n.ID) {
-			out = append(out, Problem{
-				Cause:  fmt.Sprintf("network %s was removed here at %s, and all hosts keep it: it is used by %s", text(n.Shared.Name), when.Format(time.TimeOnly), list(users[n.ID])),
-				Remedy: fmt.Sprintf("remove these containers, then run `docker network rm %s`", text(n.Shared.Name)),
-			})
+			out = append(out, problem.New(problem.NetworkKept, problem.Facts{
+				Subject: n.Shared.Name, Seen: list(users[n.ID]), Words: problem.Words{"at": when.Format(time.TimeOnly)},
+			}))
 		}
 	}
 	return out
@@ -331,6 +364,13 @@ func (l *Loop) uses(network uint32) bool {
 		}
 	}
 	return false
+}
+
+// otherNetwork is the problem of a host that has a network of its own under the name of a shared one.
+func otherNetwork(r *cluster.Registry, shared cluster.Network) problem.Problem {
+	return problem.New(problem.NetworkOther, problem.Facts{
+		Subject: shared.Shared.Name, Address: prefixes(shared), Words: problem.Words{"by": r.HostName(shared.Shared.Host)},
+	})
 }
 
 func list(names []string) string {

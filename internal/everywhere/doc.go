@@ -9,4 +9,6 @@
 // Docker does not ask a driver whether a network may go, so the cluster decides afterwards: a network that containers of any
 // host use stays, and is made again where it was removed. All hosts know of containers that run. Those that are stopped are
 // known to their own host, which shares the network anew when the others gave it up. Networks without everywhere=on are never touched.
+//
+// Where the user and the loop create a network at the same moment, the user's stays (race.go).
 package everywhere

@@ -13,17 +13,19 @@ import (
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/notify"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // Engine is this host's. It calls the driver while it makes or removes a network, so nothing that the driver waits for may
-// wait for it.
+// wait for it, but for a bounded time and about another network.
 type Engine interface {
 	// Given reports whether the user lets isthmus ask it at all.
 	Given() bool
 	Networks(ctx context.Context) ([]Network, error)
 	Create(ctx context.Context, t cluster.Template) (id string, err error)
-	// Used reports whether any container is to be in a network, running or not.
-	Used(ctx context.Context, id, name string) (bool, error)
+	// Used reports whether any container is to be in a network, running or not: one that knows it by its id, and one that
+	// never started, and will take any network of the name.
+	Used(ctx context.Context, id, name string) (byID, byName bool, err error)
 	// Remove fails with ErrInUse while containers run in the network. One that is not there is removed.
 	Remove(ctx context.Context, id string) error
 	// WatchNetworks calls changed when it will miss nothing more, and whenever networks came or went. It returns nil to be
@@ -60,15 +62,17 @@ type Config struct {
 	Engine Engine
 	Ledger Ledger
 	Heard  Heard
-	Driver func(network string) bool // whether the driver has a Docker network
-	Remedy string                    // how users give the plugin the engine's socket
+	Driver func(network string) bool  // whether the driver has a Docker network
+	Holds  func(cluster.PoolKey) bool // whether the engine has requested a pool, and not released it
+	Remedy string                     // how users give the plugin the engine's socket
 	Log    logrus.FieldLogger
 }
 
 // Loop keeps the networks of this host as all hosts have them. Its methods may be called at the same time.
 type Loop struct {
 	Config
-	kick chan struct{}
+	kick  chan struct{}
+	grace time.Duration // see graceTime
 
 	mu       sync.Mutex
 	memory   memory               // as stored
@@ -77,15 +81,19 @@ type Loop struct {
 	going    map[string]bool      // Docker networks that this loop removes
 	paused   bool                 // this host leaves the cluster
 	lately   map[string]time.Time // when the user removed a network here, by name
-	problems []Problem
-	failures []Problem // of the newest steps
+	problems []problem.Problem
+	failures []problem.Problem // of the newest steps
+
+	requested map[cluster.PoolKey]time.Time // when the engine requested pools last
+	attempts  []*attempt
+	contests  int // requests that wait for an attempt
 }
 
 // Open reads what earlier runs remembered.
 func Open(c Config) (*Loop, error) {
 	m, err := load(c.DB)
 	return &Loop{
-		Config: c, kick: make(chan struct{}, 1), memory: m,
+		Config: c, kick: make(chan struct{}, 1), grace: graceTime, memory: m, requested: map[cluster.PoolKey]time.Time{},
 		kept: map[string]string{}, going: map[string]bool{}, lately: map[string]time.Time{},
 	}, err
 }
@@ -93,6 +101,9 @@ func Open(c Config) (*Loop, error) {
 const (
 	retryFirst = time.Second
 	retryMost  = time.Minute
+	// graceTime is how long a network that others use stays away after the user removed it. They may be stopping, too, or the
+	// user is about to create it again.
+	graceTime = 5 * time.Second
 )
 
 // Run follows the registry and the engine until ctx ends.
@@ -199,7 +210,10 @@ func (l *Loop) look(ctx context.Context) (*decision, error) {
 			v.driver[id] = l.Driver(id)
 		}
 	}
-	v.kept = l.kept
+	v.kept, v.justRemoved = l.kept, map[string]bool{}
+	for name, when := range l.lately {
+		v.justRemoved[name] = time.Since(when) < l.grace
+	}
 	d := decide(v, l.memory)
 	for id, own := range d.memory.Made {
 		if _, known := l.memory.Made[id]; !known {
@@ -233,26 +247,33 @@ func (l *Loop) update(change func(m memory)) error {
 
 // do takes all steps, whatever becomes of each.
 func (l *Loop) do(ctx context.Context, d *decision) error {
-	var failures []Problem
+	var failures []problem.Problem
 	var errs []error
-	note := func(err error, format string, args ...any) {
-		if err != nil {
-			err = fmt.Errorf(format+": %w", append(args, err)...)
-			errs = append(errs, err)
-			failures = append(failures, Problem{Cause: err.Error(), Remedy: "tried again by itself"})
+	note := func(err error, do, name, where string) {
+		if err == nil {
+			return
+		}
+		errs = append(errs, fmt.Errorf("%s network %s %s: %w", do, text(name), where, err))
+		if p, known := errors.AsType[problem.Problem](err); known {
+			failures = append(failures, p)
+		} else if !errors.Is(err, errUser) {
+			failures = append(failures, problem.New(problem.NetworkFails, problem.Facts{Subject: name, Seen: err.Error(), Words: problem.Words{"do": do, "where": where}}))
 		}
 	}
 	for _, id := range d.unshare {
-		note(l.unshare(ctx, id), "remove network %s from all hosts", text(d.memory.Removed[id].Name))
+		note(l.unshare(ctx, id), "remove", d.memory.Removed[id].Name, "from all hosts")
 	}
 	for _, c := range d.share {
-		note(l.share(ctx, c), "create network %s on all hosts", text(c.Template.Name))
+		note(l.share(ctx, c), "create", c.Template.Name, "on all hosts")
 	}
 	for _, n := range d.remove {
-		note(l.remove(ctx, n), "remove network %s, as on all hosts", text(n.Template.Name))
+		note(l.remove(ctx, n, false), "remove", n.Template.Name, "as all hosts did")
+	}
+	for _, n := range d.doubles {
+		note(l.remove(ctx, n, true), "remove", n.Template.Name, "of which it has two")
 	}
 	for _, s := range d.create {
-		note(l.create(ctx, s), "create network %s, as on all hosts", text(s.Name))
+		note(l.create(ctx, s), "create", s.Name, "as all hosts have it")
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -287,7 +308,12 @@ func (l *Loop) unshare(ctx context.Context, id string) error {
 }
 
 func (l *Loop) create(ctx context.Context, s cluster.Shared) error {
+	end, err := l.attempt(s.Template)
+	if err != nil {
+		return err
+	}
 	id, err := l.Engine.Create(ctx, s.Template)
+	defer end(id)
 	if err != nil {
 		return err
 	}
@@ -296,14 +322,9 @@ func (l *Loop) create(ctx context.Context, s cluster.Shared) error {
 	return l.update(func(m memory) { m.Made[id] = made{Shared: s.ID, Template: s.Template, Agreed: true, Era: era} })
 }
 
-// remove removes a Docker network here, and keeps it if containers use it.
-func (l *Loop) remove(ctx context.Context, n Network) error {
-	l.setGoing(n.ID, true)
-	defer l.setGoing(n.ID, false)
-	err := l.mayRemove(ctx, n)
-	if err == nil {
-		err = l.Engine.Remove(ctx, n.ID)
-	}
+// remove removes a Docker network here, and keeps it if containers use it. double says that another one has its name.
+func (l *Loop) remove(ctx context.Context, n Network, double bool) error {
+	err := l.removeUnused(ctx, n, double)
 	if errors.Is(err, ErrInUse) {
 		l.mu.Lock()
 		defer l.mu.Unlock()
@@ -311,22 +332,26 @@ func (l *Loop) remove(ctx context.Context, n Network) error {
 		return nil
 	}
 	if err == nil {
-		l.Log.WithField("network", n.Template.Name).Info("removed a network that is not on all hosts any more")
+		l.Log.WithField("network", n.Template.Name).Info("removed a network that is not on all hosts any more, or twice on this one")
 	}
 	return err
 }
 
-// mayRemove speaks for stopped containers. The engine does not, and they could never start again: they know a network by its
+// removeUnused speaks for stopped containers. The engine does not, and they could never start again: they know a network by its
 // id. One that the driver does not have is lost to them anyway.
-func (l *Loop) mayRemove(ctx context.Context, n Network) error {
-	if !l.Driver(n.ID) {
-		return nil
+func (l *Loop) removeUnused(ctx context.Context, n Network, double bool) error {
+	l.setGoing(n.ID, true)
+	defer l.setGoing(n.ID, false)
+	if l.Driver(n.ID) {
+		byID, byName, err := l.Engine.Used(ctx, n.ID, n.Template.Name)
+		if err != nil {
+			return err
+		}
+		if byID || byName && !double {
+			return ErrInUse
+		}
 	}
-	used, err := l.Engine.Used(ctx, n.ID, n.Template.Name)
-	if err == nil && used {
-		err = ErrInUse
-	}
-	return err
+	return l.Engine.Remove(ctx, n.ID)
 }
 
 func (l *Loop) setGoing(id string, is bool) {
@@ -349,6 +374,7 @@ func (l *Loop) Removed(network string) error {
 		if !l.going[network] {
 			m.Removed[own.Shared] = removed{Name: own.Template.Name, Docker: network, Agreed: own.Agreed}
 			l.lately[own.Template.Name] = time.Now()
+			time.AfterFunc(l.grace, func() { notify.Send(l.kick) })
 		}
 	})
 }

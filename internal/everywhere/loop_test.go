@@ -2,11 +2,17 @@ package everywhere
 
 import (
 	"context"
+	"errors"
+	"fmt"
+	"maps"
 	"math/rand/v2"
 	"net/netip"
+	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger/rules"
@@ -215,5 +221,168 @@ func TestOldCopy(t *testing.T) {
 	h.loop.settle(t.Context())
 	if len(h.networks) != 1 {
 		t.Errorf("it has %v", h.networks)
+	}
+}
+
+// oldEngine is one before 25: it looks whether a name is free, and takes it later, whoever has it by then.
+type oldEngine struct {
+	*host
+	mu     sync.Mutex
+	holds  int
+	double bool // there were two networks at some time
+}
+
+// create takes some time before it requests the pool, and some after.
+func (e *oldEngine) create(ctx context.Context, t cluster.Template, before time.Duration) (string, error) {
+	if listed, _ := e.Networks(ctx); len(listed) > 0 {
+		return "", errors.New("the name is taken")
+	}
+	time.Sleep(before)
+	for contest := e.loop.Requested(t.Pools()[0]); contest != nil; contest = e.loop.Requested(t.Pools()[0]) {
+		if err := contest(ctx); err != nil {
+			return "", err
+		}
+	}
+	e.mu.Lock()
+	e.holds++
+	e.mu.Unlock()
+	time.Sleep(300 * time.Millisecond)
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	e.double = e.double || len(e.networks) > 0
+	return e.add(t), nil
+}
+
+func (e *oldEngine) Create(ctx context.Context, t cluster.Template) (string, error) {
+	return e.create(ctx, t, 50*time.Millisecond)
+}
+
+func (e *oldEngine) Networks(ctx context.Context) ([]Network, error) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return e.host.Networks(ctx)
+}
+
+func (e *oldEngine) Remove(ctx context.Context, id string) error {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	e.holds--
+	return e.host.Remove(ctx, id)
+}
+
+// shared has the first host of a new world share a network, which the second does not have yet.
+func shared(t *testing.T) (*world, *host) {
+	w := calmWorld(t)
+	if _, err := w.hosts[0].Create(t.Context(), app("everywhere")); err != nil {
+		t.Fatal(err)
+	}
+	w.hosts[0].sync()
+	w.hosts[0].loop.settle(t.Context())
+	w.hosts[1].sync()
+	return w, w.hosts[1]
+}
+
+// TestUserAndLoop: whenever the user begins, there is one network at most at any time, and it is the user's, unless the engine
+// itself refuses the name.
+func TestUserAndLoop(t *testing.T) {
+	const loopBegins = 500 * time.Millisecond
+	for begins := 3 * time.Millisecond; begins < 2*loopBegins; begins += 20 * time.Millisecond {
+		for _, before := range []time.Duration{time.Millisecond, 400 * time.Millisecond} {
+			synctest.Test(t, func(t *testing.T) {
+				_, h := shared(t)
+				e := &oldEngine{host: h}
+				h.loop.Engine = e
+				h.loop.Holds = func(cluster.PoolKey) bool { e.mu.Lock(); defer e.mu.Unlock(); return e.holds > 0 }
+				var loop sync.WaitGroup
+				loop.Go(func() {
+					time.Sleep(loopBegins)
+					if d, err := h.loop.look(t.Context()); err == nil {
+						h.loop.do(t.Context(), d)
+					}
+				})
+				time.Sleep(begins)
+				id, err := e.create(t.Context(), app("everywhere"), before)
+				loop.Wait()
+				said := h.loop.Problems()
+				if e.double || len(h.networks) != 1 || err == nil && h.networks[id] == nil || err != nil && !strings.Contains(err.Error(), "name is taken") ||
+					len(said) > 0 && !strings.Contains(said[0].Cause, "name is taken") || len(h.loop.memory.Removed) > 0 {
+					t.Errorf("the user begins after %s and requests %s later: got %q, %v; the host has %v, two at some time: %t; it says %v",
+						begins, before, id, err, h.networks, e.double, said)
+				}
+			})
+		}
+	}
+}
+
+// TestDoubles: of two networks with one name, one stays, and all hosts keep it.
+func TestDoubles(t *testing.T) {
+	for _, c := range []struct {
+		name            string
+		other           cluster.Template
+		made, users     int // containers in them
+		awaited         bool
+		stays, problems string
+	}{
+		{name: "unused", other: app("everywhere"), stays: "user's"},
+		{name: "a container could not start", other: app("everywhere"), awaited: true, stays: "user's"},
+		{name: "containers in the loop's", other: app("everywhere"), made: 1, stays: "loop's"},
+		{name: "containers in both", other: app("everywhere"), made: 1, users: 1, stays: "loop's user's", problems: "several networks app"},
+		{name: "the user's is not for all hosts", other: app(), stays: "user's"},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			w, h := shared(t)
+			w.settle(t.Context())
+			made := slices.Collect(maps.Keys(h.networks))[0]
+			users := h.add(c.other)
+			h.networks[made].containers, h.networks[users].containers, h.awaited = c.made, c.users, c.awaited
+			if _, err := h.loop.settle(t.Context()); err != nil {
+				t.Fatal(err)
+			}
+			var stays []string
+			for _, id := range slices.Sorted(maps.Keys(h.networks)) {
+				stays = append(stays, map[string]string{made: "loop's", users: "user's"}[id])
+			}
+			said := h.loop.Problems()
+			if strings.Join(stays, " ") != c.stays || len(w.r.Shared()) != 1 || (len(said) == 0) != (c.problems == "") || !strings.Contains(fmt.Sprint(said), c.problems) {
+				t.Errorf("there are %v, on all hosts %v; it says %v", stays, w.r.Shared(), said)
+			}
+		})
+	}
+}
+
+// TestRemovedOnBoth: a network goes if its last containers elsewhere go a moment after the user removed it here, and is back
+// after graceTime if they stay.
+func TestRemovedOnBoth(t *testing.T) {
+	for _, stay := range []int{0, 1} {
+		synctest.Test(t, func(t *testing.T) {
+			w, h := shared(t)
+			w.settle(t.Context())
+			h.loop.grace = graceTime
+			used := slices.Collect(maps.Values(w.hosts[0].networks))[0]
+			used.containers = 1
+			h.sync()
+			h.drop(slices.Collect(maps.Keys(h.networks))[0])
+			if h.loop.settle(t.Context()); len(h.networks) > 0 {
+				t.Error("it is back at once")
+			}
+			used.containers = stay
+			h.sync()
+			h.loop.settle(t.Context())
+			time.Sleep(graceTime)
+			if w.settle(t.Context()); len(h.networks) != stay || len(w.r.Shared()) != stay {
+				t.Errorf("with %d containers elsewhere it has %v, and all hosts %v", stay, h.networks, w.r.Shared())
+			}
+		})
+	}
+}
+
+// TestOtherCompose: the network of another release of Compose is the same one.
+func TestOtherCompose(t *testing.T) {
+	_, h := shared(t)
+	own := app("everywhere")
+	own.Labels = map[string]string{"com.docker.compose.version": "2.26.1"}
+	id := h.add(own)
+	if h.loop.settle(t.Context()); h.networks[id] == nil || len(h.loop.Problems()) > 0 {
+		t.Errorf("it has %v, and says %v", h.networks, h.loop.Problems())
 	}
 }

@@ -74,6 +74,7 @@ type host struct {
 	heard    []cluster.Stream
 	byHand   map[string]bool // networks without everywhere=on, which only users may remove
 
+	awaited  bool // a container that never started names one of its networks
 	noSocket bool
 	news     notify.List // of registry and gossip
 	changed  func()      // tells the loop of the engine's networks
@@ -121,6 +122,7 @@ func (h *host) start() {
 	if err != nil {
 		h.w.t.Fatal(err)
 	}
+	h.loop.grace = 0
 	h.sync()
 }
 
@@ -241,12 +243,17 @@ func (h *host) Create(ctx context.Context, t cluster.Template) (string, error) {
 			return "", err
 		}
 	}
+	return h.add(t), h.crash("after it created")
+}
+
+// add is the last step of that.
+func (h *host) add(t cluster.Template) string {
 	h.created++
 	id := fmt.Sprintf("%s-%d", h.name, h.created)
 	h.networks[id] = &docker{Network: Network{ID: id, Template: t, Ours: true}}
 	h.driver[id] = true
 	h.w.tell("%s creates %s: %s", h.name, id, describe(t))
-	return id, h.crash("after it created")
+	return id
 }
 
 func (h *host) attach(ctx context.Context, pools []cluster.PoolKey) error {
@@ -259,9 +266,9 @@ func (h *host) attach(ctx context.Context, pools []cluster.PoolKey) error {
 	return err
 }
 
-func (h *host) Used(_ context.Context, id, _ string) (bool, error) {
+func (h *host) Used(_ context.Context, id, _ string) (byID, byName bool, err error) {
 	n, ok := h.networks[id]
-	return ok && (n.stopped || n.containers > 0), h.crash("when it looks for containers")
+	return ok && (n.stopped || n.containers > 0), h.awaited, h.crash("when it looks for containers")
 }
 
 func (h *host) Remove(_ context.Context, id string) error {

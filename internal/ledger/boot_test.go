@@ -207,7 +207,7 @@ func TestCloneSpeaksFirst(t *testing.T) {
 		t.Errorf("the original is registered as %+v", at)
 	}
 	host.on(here, join[0]).fresh()
-	if got := host.Registry().Leases[lease.ID]; !got.Equal(lease) || host.Boot().Suspect != "" {
+	if got := host.Registry().Leases.Get(lease.ID); !got.Equal(lease) || host.Boot().Suspect != "" {
 		t.Errorf("the original has %+v, boot %+v", got, host.Boot())
 	}
 	host.must(grant("10.1.0.0/16"))
@@ -281,7 +281,7 @@ func TestCloneOfTheOnlyVoter(t *testing.T) {
 	if s := clone.Status(); s.Reachable || !strings.Contains(s.Error, "runs already at "+founder.addr.String()) {
 		t.Errorf("status %+v", s)
 	}
-	if _, err := clone.Recover(t.Context()); err == nil {
+	if _, err := clone.Recover(t.Context(), nil); err == nil {
 		t.Error("the copy recovered the log")
 	}
 	client.block(pool)

@@ -319,7 +319,7 @@ func TestNoHelloBeforeTheHostIsPrepared(t *testing.T) {
 	}
 	nodes[0].kill()
 	host.await("the leader is missed", func() bool { return !host.Status().Reachable })
-	if _, err := host.Recover(t.Context()); err != nil {
+	if _, err := host.Recover(t.Context(), nil); err != nil {
 		t.Fatal(err)
 	}
 	host.await("it is to prepare", func() bool { return len(at.told()) > 0 })

@@ -15,7 +15,7 @@
 //	identity    whether the disk is current, and no copy of another host's
 //	peers       this host among the others: where they are, and who leads
 //	replica     raft itself, its connections and its state machine
-//	storage     what is on disk: the copy of the registry, small values, raft's log
+//	storage     what is on disk: the copy of the registry and its journal, small values, raft's log
 //	rpc         what hosts ask each other
 //	rules       pure: what each command does
 //	bootstrap   pure: who founds a cluster
@@ -23,22 +23,22 @@
 //
 // # Paths
 //
-// A host joins: discovery/search.go asks the others until bootstrap knows a cluster, and
-// discovery/join.go enters it with a Hello, which client/session.go proposes. It follows the leader
-// then. After ten seconds package autopilot may want it to vote, if the cluster has three hosts.
+// A host joins: discovery/discovery.go asks the others until bootstrap knows a cluster, and enters it with a Hello, which
+// client/follow.go proposes. It follows the leader then. After ten seconds package autopilot may want it to vote, if the cluster has
+// three hosts.
 //
-// A command is proposed: client/propose.go numbers it, peers/leader.go finds the leader,
-// client/submit.go sends it there until it is answered, server/serve.go commits it there, and replica/fsm.go applies the rules on each voter. The leader
-// streams it to all hosts, where client/follow.go brings the copy up to date.
+// A command is proposed: client/client.go numbers it, and sends it to the leader (peers/leader.go) until it is answered.
+// server/serve.go commits it there, and replica/fsm.go applies the rules on each voter. The leader streams it to all hosts
+// (server/follow.go), where client/follow.go brings the copy up to date, and storage/cache.go writes it down.
 //
-// The log of a voter is not what it was. Whoever finds out, server/voters.go has the leader add the
+// The log of a voter is not what it was. Whoever finds out, server/lead.go has the leader add the
 // host again, with an empty log:
 //
-//	set back    replica/state.go finds out when servers meet, and server/run.go deletes the log
-//	damaged     server/closed.go keeps it aside once the others go on without it
-//	gone        server/followers.go sees that the host has another server, or none
+//	set back    replica/positions.go finds out when servers meet, and server/server.go deletes the log
+//	damaged     server/server.go keeps it aside once the others go on without it
+//	gone        server/follow.go sees that the host has another server, or none
 //
-// Where nobody else votes, server/lead.go finds that others have seen more, and recovery/rebuild.go
+// Where nobody else votes, server/lead.go finds that others have seen more, and recovery/recovery.go
 // makes a new log from that.
 //
 // # Use

@@ -243,7 +243,7 @@ func TestLeave(t *testing.T) {
 		lead.kill()
 	}
 	if rest[0] != nodes[1] {
-		if len(rest[0].Registry().Leases) != 0 {
+		if rest[0].Registry().Leases.Len() != 0 {
 			t.Errorf("leases %v", rest[0].Registry().Leases)
 		}
 	} else {
@@ -288,7 +288,7 @@ func TestRecoverFromAMinority(t *testing.T) {
 		n.block(pool)
 	}
 	survivor := nodes[2]
-	if _, err := survivor.Recover(t.Context()); err == nil || !strings.Contains(err.Error(), "the log is in reach") {
+	if _, err := survivor.Recover(t.Context(), nil); err == nil || !strings.Contains(err.Error(), "the log is in reach") {
 		t.Errorf("recover while all is well: %v", err)
 	}
 	last := nodes[0].Registry().Index
@@ -296,7 +296,7 @@ func TestRecoverFromAMinority(t *testing.T) {
 	nodes[0].kill()
 	nodes[1].kill()
 	survivor.await("it has no leader", func() bool { return !survivor.Status().Reachable })
-	report, err := survivor.Recover(t.Context())
+	report, err := survivor.Recover(t.Context(), nil)
 	if err != nil {
 		t.Fatal(err)
 	}

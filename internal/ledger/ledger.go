@@ -9,6 +9,7 @@ import (
 	"maps"
 	"math/rand/v2"
 	"net/netip"
+	"path/filepath"
 	"slices"
 	"strings"
 	"time"
@@ -69,7 +70,7 @@ func Open(cfg Config) (*Ledger, error) {
 func (l *Ledger) open() (err error) {
 	cfg, log := l.cfg, l.cfg.Log
 	db := storage.DB{DB: cfg.DB}
-	if l.cache, err = storage.OpenCache(db); err != nil {
+	if l.cache, err = storage.OpenCache(db, filepath.Join(filepath.Dir(cfg.Dir), storage.JournalFile)); err != nil {
 		return err
 	}
 	l.self = &peers.Self{Host: cfg.Host, Hello: cfg.Self, Version: cfg.Version, Claims: cfg.Claims, DB: db, Log: log}
@@ -89,17 +90,17 @@ func (l *Ledger) open() (err error) {
 	}); err != nil {
 		return err
 	}
-	positions, err := replica.OpenPositions(db)
+	positions, err := replica.OpenPositions(l.cache)
 	if err != nil {
 		return err
 	}
 	l.server = server.New(server.Config{
-		Timing: cfg.Timing, Dir: cfg.Dir,
+		Timing: cfg.Timing, Dir: cfg.Dir, MaxRegistry: cfg.MaxRegistry,
 		Self: l.self, Cache: l.cache, Positions: positions, Peers: l.peers, Identity: l.identity, Log: log,
 	})
 	l.client = client.New(client.Config{
-		Prepare: cfg.Prepare,
-		Self:    l.self, Cache: l.cache, Peers: l.peers, Identity: l.identity, Server: l.server, Log: log,
+		Prepare: cfg.Prepare, MayBeLost: cfg.MayBeLost,
+		Self: l.self, Cache: l.cache, Peers: l.peers, Identity: l.identity, Server: l.server, Log: log,
 	})
 	l.recovery = recovery.New(recovery.Config{
 		Problem: func() string { return l.Status().Error },
@@ -253,12 +254,12 @@ func (l *Ledger) Backup(_ context.Context, to io.Writer) error {
 // each other it must be said in one alone: when they meet, the voters of the
 // lower generation drop their log.
 //
-// Run must be running; it takes at most about ten seconds.
-func (l *Ledger) Recover(ctx context.Context) (Report, error) {
+// Run must be running. guard may be nil.
+func (l *Ledger) Recover(ctx context.Context, guard Guard) (Report, error) {
 	if l.ID() == "" {
 		return Report{}, errors.New("recover the log: this host belongs to no cluster; `isthmus restore` takes a backup here")
 	}
-	return l.recovery.Recover(ctx)
+	return l.recovery.Recover(ctx, guard)
 }
 
 // Restore rebuilds the log with this host as its only voter, from a Backup and
@@ -266,9 +267,9 @@ func (l *Ledger) Recover(ctx context.Context) (Report, error) {
 // back: while a leader is in reach, whose registry is newer than any backup,
 // and while any host in reach has a newer copy, from which Recover goes on.
 // This host may belong to no cluster yet.
-func (l *Ledger) Restore(ctx context.Context, from io.Reader) (Report, error) {
+func (l *Ledger) Restore(ctx context.Context, from io.Reader, guard Guard) (Report, error) {
 	defer l.discovery.Pause()()
-	return l.recovery.Restore(ctx, from)
+	return l.recovery.Restore(ctx, from, guard)
 }
 
 // Config is what a Ledger is made from.
@@ -298,9 +299,13 @@ type Config struct {
 	// error, and never twice at a time. ctx bounds it. nil means that there is nothing to
 	// prepare.
 	Prepare func(ctx context.Context, gen uint64) error
-	Timing  Timing // zero fields have their defaults
-	Version uint64 // of the log that this host understands, for tests; 0: rules.Version
-	Log     logrus.FieldLogger
+	// MayBeLost reports whether voters that do not answer may be gone, as far as this host can tell: not while it is cut off
+	// itself. Only then do errors advise to recover. It must not block; nil means that they may.
+	MayBeLost   func(voters []cluster.HostID) bool
+	Timing      Timing // zero fields have their defaults
+	Version     uint64 // of the log that this host understands, for tests; 0: rules.Version
+	MaxRegistry int    // in bytes, for tests; 0: server.MaxRegistry
+	Log         logrus.FieldLogger
 }
 
 // Timing is how patient the voters are.
@@ -311,7 +316,10 @@ func (c Config) withDefaults() Config {
 	if c.Claims == nil {
 		c.Claims = func() []cluster.Claim { return nil }
 	}
-	c.Version = cmp.Or(c.Version, rules.Version)
+	if c.MayBeLost == nil {
+		c.MayBeLost = func([]cluster.HostID) bool { return true }
+	}
+	c.Version, c.MaxRegistry = cmp.Or(c.Version, rules.Version), cmp.Or(c.MaxRegistry, server.MaxRegistry)
 	c.Self.Nonce = rand.Uint64() | 1
 	c.Timing = Timing{
 		Election: cmp.Or(c.Timing.Election, time.Second),
@@ -348,6 +356,16 @@ func (l *Ledger) Leave(ctx context.Context) error {
 		return fmt.Errorf("leave the cluster: %w", err)
 	}
 	return nil
+}
+
+// Resign returns when other hosts keep the log without this one, which stays a member. The leader lets one voter go at a
+// time, and none without which the rest would be no majority. Unless the host leaves, it may get a vote again later.
+func (l *Ledger) Resign(ctx context.Context) error {
+	id := l.ID()
+	if id == "" {
+		return nil
+	}
+	return l.handOver(ctx, id)
 }
 
 // handOver returns when this host has no log any more. The last host of a cluster

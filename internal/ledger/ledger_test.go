@@ -131,7 +131,7 @@ func TestFounderRestarts(t *testing.T) {
 		}
 	}
 
-	if s := client.Status().Error; !strings.Contains(s, "0 of 1 voters answer, 1 needed; if lost for good, run `isthmus recover`") {
+	if s := client.Status().Error; !strings.Contains(s, "0 of 1 voters answer, 1 needed; only if lost for good, run `isthmus recover`") {
 		t.Errorf("status %q", s)
 	}
 
@@ -140,7 +140,7 @@ func TestFounderRestarts(t *testing.T) {
 	if d := time.Since(began); d > 5*time.Second {
 		t.Errorf("the founder needed %v to be back", d)
 	}
-	if founder.ID() != id || !founder.Registry().Leases[lease.ID].Equal(lease) {
+	if founder.ID() != id || !founder.Registry().Leases.Get(lease.ID).Equal(lease) {
 		t.Errorf("the founder forgot: cluster %s, %+v", founder.ID(), founder.Registry().Leases)
 	}
 	client.must(grant("10.1.0.0/16"))
@@ -250,7 +250,7 @@ func TestLostAnswer(t *testing.T) {
 	if again := reply.Result; !again.Lease.Equal(first.Lease) || again.Index != first.Index {
 		t.Errorf("again %+v (%v), first %+v", again, err, first)
 	}
-	if n := len(founder.Registry().Leases); n != 1 {
+	if n := founder.Registry().Leases.Len(); n != 1 {
 		t.Errorf("%d leases", n)
 	}
 }
@@ -302,7 +302,7 @@ func TestSnapshotsAreRestored(t *testing.T) {
 		t.Fatal(err)
 	}
 	n.start().fresh()
-	if r := n.Registry(); !r.Leases[lease.ID].Equal(lease) || !r.Leases[after.ID].Equal(after) {
+	if r := n.Registry(); !r.Leases.Get(lease.ID).Equal(lease) || !r.Leases.Get(after.ID).Equal(after) {
 		t.Errorf("leases %v", r.Leases)
 	}
 }
@@ -320,7 +320,7 @@ func TestPowerLoss(t *testing.T) {
 	n.kill()
 	n.dir = image
 	n.start().fresh()
-	if !n.Registry().Leases[lease.ID].Equal(lease) {
+	if !n.Registry().Leases.Get(lease.ID).Equal(lease) {
 		t.Errorf("leases %v", n.Registry().Leases)
 	}
 }
@@ -377,8 +377,8 @@ func TestVoterComesAndGoes(t *testing.T) {
 			t.Error(err)
 		}
 		for id, l := range granted {
-			if !n.Registry().Leases[id].Equal(l) {
-				t.Errorf("%s: lease %d is %v, answered was %v", n.name, id, n.Registry().Leases[id], l)
+			if !n.Registry().Leases.Get(id).Equal(l) {
+				t.Errorf("%s: lease %d is %v, answered was %v", n.name, id, n.Registry().Leases.Get(id), l)
 			}
 		}
 	}

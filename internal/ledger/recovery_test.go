@@ -24,7 +24,7 @@ const pool = "10.1.0.0/16"
 func (n *node) holds(host *node, want ...cluster.Lease) {
 	n.t.Helper()
 	for _, l := range want {
-		if got := n.Registry().Leases[l.ID]; !got.Equal(l) {
+		if got := n.Registry().Leases.Get(l.ID); !got.Equal(l) {
 			n.t.Errorf("%s: lease %d is %+v, want %+v", n.name, l.ID, got, l)
 		}
 	}
@@ -163,7 +163,7 @@ func TestRecover(t *testing.T) {
 	for _, n := range nodes {
 		leases[n] = n.block(pool)
 	}
-	if _, err := client.Recover(t.Context()); err == nil || !strings.Contains(err.Error(), "host1 ("+founder.addr.String()+") serves it") {
+	if _, err := client.Recover(t.Context(), nil); err == nil || !strings.Contains(err.Error(), "host1 ("+founder.addr.String()+") serves it") {
 		t.Errorf("recover while all is well: %v", err)
 	}
 	away.kill()
@@ -171,7 +171,7 @@ func TestRecover(t *testing.T) {
 	client.await("it notices", func() bool { return !client.Status().Reachable })
 	other.await("it notices", func() bool { return !other.Status().Reachable })
 
-	report, err := client.Recover(t.Context())
+	report, err := client.Recover(t.Context(), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -210,7 +210,7 @@ func TestOutdatedVoterWithASilentMember(t *testing.T) {
 	founder, client := nodes[0].start().fresh(), nodes[1].start(join[0]).fresh()
 	founder.kill()
 	client.await("it notices", func() bool { return !client.Status().Reachable })
-	if _, err := client.Recover(t.Context()); err != nil {
+	if _, err := client.Recover(t.Context(), nil); err != nil {
 		t.Fatal(err)
 	}
 	silent := nextAddr()
@@ -241,11 +241,11 @@ func TestClaimsOutliveTheLog(t *testing.T) {
 	client.kept[lost.Lease] = lost
 	away.kept[late.Lease], away.kept[taken.Lease] = late, taken
 	client.await("it notices", func() bool { return !client.Status().Reachable })
-	if _, err := client.Recover(t.Context()); err != nil {
+	if _, err := client.Recover(t.Context(), nil); err != nil {
 		t.Fatal(err)
 	}
 	has := func(n *node, c cluster.Claim) bool {
-		l, ok := client.Registry().Leases[c.Lease]
+		l, ok := client.Registry().Leases.Get(c.Lease), client.Registry().Leases.Has(c.Lease)
 		return ok && l.Holder == n.id() && l.Block == c.Block
 	}
 	if !has(client, lost) {
@@ -279,18 +279,18 @@ func TestBackupAndRestore(t *testing.T) {
 		t.Error("the backup has a secret")
 	}
 	from := func() io.Reader { return bytes.NewReader(file.Bytes()) }
-	if _, err := client.Restore(t.Context(), from()); err == nil || !strings.Contains(err.Error(), "the log is in reach") {
+	if _, err := client.Restore(t.Context(), from(), nil); err == nil || !strings.Contains(err.Error(), "the log is in reach") {
 		t.Errorf("restore while all is well: %v", err)
 	}
 	late := client.block(pool)
 	founder.kill()
 	client.await("it notices", func() bool { return !client.Status().Reachable })
 	// The client has seen more than the backup.
-	if _, err := client.Restore(t.Context(), from()); err == nil || !strings.Contains(err.Error(), "the copy on host2 is newer") || !strings.Contains(err.Error(), "isthmus recover") {
+	if _, err := client.Restore(t.Context(), from(), nil); err == nil || !strings.Contains(err.Error(), "the copy on host2 is newer") || !strings.Contains(err.Error(), "isthmus recover") {
 		t.Errorf("restore over a newer copy: %v", err)
 	}
 	empty := nodes[2].start(join...)
-	if _, err := empty.Restore(t.Context(), from()); err == nil || !strings.Contains(err.Error(), "the copy on host2 is newer") {
+	if _, err := empty.Restore(t.Context(), from(), nil); err == nil || !strings.Contains(err.Error(), "the copy on host2 is newer") {
 		t.Errorf("restore beside a newer copy: %v", err)
 	}
 	if err := empty.Backup(t.Context(), io.Discard); err == nil {
@@ -298,7 +298,7 @@ func TestBackupAndRestore(t *testing.T) {
 	}
 	client.kill()
 	// Nobody is left: a new host takes the backup.
-	report, err := empty.Restore(t.Context(), from())
+	report, err := empty.Restore(t.Context(), from(), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -359,16 +359,16 @@ func TestRestoreRefuses(t *testing.T) {
 		{"changed", other, strings.Replace(good.String(), `10.1.0.0/16`, `10.2.0.0/16`, -1), "checksum"},
 		{"other head", other, strings.Replace(good.String(), `"index": `, `"index": 1`, 1), "head"},
 	} {
-		_, err := tt.on.Restore(t.Context(), strings.NewReader(tt.file))
+		_, err := tt.on.Restore(t.Context(), strings.NewReader(tt.file), nil)
 		if err == nil || !strings.Contains(err.Error(), "restore the registry: ") || !strings.Contains(err.Error(), tt.says) {
 			t.Errorf("%s: %v", tt.name, err)
 		}
 	}
 	other.fresh()
-	if _, err := other.Restore(t.Context(), bytes.NewReader(good.Bytes())); err == nil || !strings.Contains(err.Error(), "this host belongs to cluster "+string(other.ID())) {
+	if _, err := other.Restore(t.Context(), bytes.NewReader(good.Bytes()), nil); err == nil || !strings.Contains(err.Error(), "this host belongs to cluster "+string(other.ID())) {
 		t.Errorf("another cluster: %v", err)
 	}
-	if _, err := newNode(t, "host4").start().Recover(t.Context()); err == nil || !strings.Contains(err.Error(), "belongs to no cluster") {
+	if _, err := newNode(t, "host4").start().Recover(t.Context(), nil); err == nil || !strings.Contains(err.Error(), "belongs to no cluster") {
 		t.Errorf("recover without a cluster: %v", err)
 	}
 }

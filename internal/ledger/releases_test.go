@@ -45,7 +45,7 @@ func (n *node) says(text string) {
 // leasesNothing checks that the cluster grants no block to the host.
 func (n *node) leasesNothing(seenBy *node) {
 	n.t.Helper()
-	before := len(seenBy.Registry().Leases)
+	before := seenBy.Registry().Leases.Len()
 	ctx, cancel := context.WithTimeout(n.t.Context(), time.Second)
 	defer cancel()
 	if res, err := n.Propose(ctx, grant(pool)); err == nil {
@@ -54,7 +54,7 @@ func (n *node) leasesNothing(seenBy *node) {
 	if err := seenBy.Sync(n.t.Context()); err != nil {
 		n.t.Error(err)
 	}
-	if got := len(seenBy.Registry().Leases); got != before {
+	if got := seenBy.Registry().Leases.Len(); got != before {
 		n.t.Errorf("there are %d leases after %d", got, before)
 	}
 }
@@ -186,7 +186,7 @@ func TestUnreadableLog(t *testing.T) {
 			return err == nil
 		})
 		awaitVoters(t, nodes, 3)
-		if got := len(nodes[0].Registry().Leases); got != i+1 {
+		if got := nodes[0].Registry().Leases.Len(); got != i+1 {
 			t.Errorf("%d blocks are leased for %d", got, i+1)
 		}
 		if err := os.RemoveAll(kept); err != nil {
@@ -213,7 +213,7 @@ func TestRecoverWhenNoLogCanBeRead(t *testing.T) {
 	for _, n := range nodes {
 		n.says("isthmus recover")
 	}
-	if _, err := nodes[1].Recover(t.Context()); err != nil {
+	if _, err := nodes[1].Recover(t.Context(), nil); err != nil {
 		t.Fatal(err)
 	}
 	for _, n := range nodes {
@@ -253,6 +253,9 @@ func TestEncodings(t *testing.T) {
 		{"ledger/" + storage.Dissolved, &map[cluster.ID]cluster.ID{}},
 		{"ledger/" + storage.Positions, &map[string]rpc.LogState{}},
 		{"ledger/" + storage.Cluster, nil},
+		{string(rpc.AwaitLeader), [2]any{&rpc.InfoRequest{}, &rpc.HostInfo{}}},
+		{string(rpc.TakeWhole), [2]any{&rpc.InventoryRequest{}, &rpc.Piece{}}},
+		{storage.JournalFile, &storage.Line{}},
 		{"backup", &recovery.Backup{}},
 		{"status", &Status{}},
 		{"report", &Report{}},
@@ -312,6 +315,13 @@ func fill(v reflect.Value, depth int) {
 	case *time.Time:
 		v.Set(reflect.ValueOf(time.Unix(5, 0).UTC()))
 		return
+	case *cluster.Leases:
+		var l cluster.Lease
+		fill(reflect.ValueOf(&l).Elem(), depth+2)
+		v.Set(reflect.ValueOf(cluster.NewLeases(l)))
+		return
+	case **cluster.Answered: // as deep as when it was no pointer
+		depth--
 	case *json.RawMessage:
 		v.Set(reflect.ValueOf(json.RawMessage(`{"a":1}`)))
 		return

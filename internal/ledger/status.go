@@ -8,6 +8,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger/bootstrap"
 	"github.com/isthmus-net/isthmus/internal/ledger/client"
+	"github.com/isthmus-net/isthmus/internal/ledger/discovery"
 	"github.com/isthmus-net/isthmus/internal/ledger/recovery"
 	"github.com/isthmus-net/isthmus/internal/ledger/rpc"
 )
@@ -20,6 +21,8 @@ type (
 	Report       = recovery.Report
 	Heard        = recovery.Heard
 	RefusedClaim = recovery.RefusedClaim
+	Guard        = recovery.Guard
+	Rival        = discovery.Rival
 )
 
 const (
@@ -64,6 +67,31 @@ type Status struct {
 	// Error says what the host waits for, or what is wrong: empty when all is
 	// well. While joining it begins with "joining: ".
 	Error string `json:"error,omitempty"`
+
+	// What Error says, for programs on this host.
+	Trouble Trouble `json:"-"`
+	Seen    string  `json:"-"` // what shows it
+	Rivals  []Rival `json:"-"`
+}
+
+// Trouble is the kind of what is wrong.
+type Trouble int
+
+// The kinds.
+const (
+	Well       Trouble = iota
+	Unsaved            // the copy of the registry cannot be written
+	Unadmitted         // this host has no session: see Status.Refused
+	Stranded           // its cluster dissolved into another one while it was away with networks
+	Rivalled           // see Status.Rivals
+	NoQuorum           // too few voters answer: see Status.Missing
+	Unserved           // no leader serves it, for another reason
+	Unjoined           // it finds no cluster
+)
+
+// Missing lists the voters that do not count as reachable.
+func (s Status) Missing() []Server {
+	return slices.DeleteFunc(slices.Clone(s.Voters), func(v Server) bool { return v.Healthy || v.Suffrage == Nonvoting })
 }
 
 // Status describes the ledger for people.
@@ -72,7 +100,7 @@ func (l *Ledger) Status() Status {
 	own := l.Registry()
 	s := Status{
 		Cluster: l.ID(), Gen: own.Gen, Index: own.Index, Fresh: l.Fresh(),
-		Voters: slices.Clone(l.peers.Servers()), Reachable: available, Away: l.self.Available.Away(), Error: reason,
+		Voters: slices.Clone(l.peers.Servers()), Reachable: available, Away: l.self.Available.Away(),
 	}
 	answered := l.peers.Answered()
 	s.count(answered)
@@ -85,19 +113,29 @@ func (l *Ledger) Status() Status {
 		s.Role = Client
 	}
 	saveError, refused, unprepared, stuck := l.cache.Failure(), l.self.Refused(), l.client.Unprepared(), l.discovery.Stuck()
+	conflict, rivals := l.discovery.Conflict()
+	s.Rivals = rivals
 	switch {
 	case saveError != nil:
-		s.Error = saveError.Error()
+		s.Trouble, s.Seen = Unsaved, saveError.Error()
 	case refused != nil:
-		s.Error, s.Refused = refused.Text, refused.Code
+		s.Trouble, s.Seen, s.Refused = Unadmitted, refused.Text, refused.Code
 	case stuck != "":
-		s.Error = stuck
+		s.Trouble, s.Seen = Stranded, stuck
 	case unprepared != nil:
-		s.Error = unprepared.Error()
-	case s.Error == "":
-		s.Error = l.discovery.Conflict()
+		s.Trouble, s.Seen = Unadmitted, unprepared.Error()
+	case reason == "" && len(rivals) > 0:
+		s.Trouble, s.Seen = Rivalled, conflict
+	case reason == "" && conflict != "":
+		s.Trouble, s.Seen = Unjoined, conflict
+	case reason == "":
 	case !available && answered != nil && s.Quorum.Voters > 0 && s.Quorum.Reachable < s.Quorum.Needed:
-		s.Error += fmt.Sprintf("; %d of %d voters answer, %d needed%s", s.Quorum.Reachable, s.Quorum.Voters, s.Quorum.Needed, client.LostRemedy(l.peers))
+		s.Trouble, s.Seen = NoQuorum, fmt.Sprintf("%s; %d of %d voters answer, %d needed", reason, s.Quorum.Reachable, s.Quorum.Voters, s.Quorum.Needed)
+	default:
+		s.Trouble, s.Seen = Unserved, reason
+	}
+	if s.Error = s.Seen; s.Trouble == NoQuorum {
+		s.Error += l.client.LostRemedy(s.Missing())
 	}
 	if s.Role != Joining {
 		return s
@@ -106,11 +144,13 @@ func (l *Ledger) Status() Status {
 	s.Founding, s.Waiting = search.Text, search.Members
 	switch closed := l.server.Closed(); {
 	case closed != nil: // it founds a cluster, and its log cannot be opened
-		s.Error = "joining: " + closed.Error()
+		s.Trouble, s.Seen, s.Error = Unjoined, closed.Error(), "joining: "+closed.Error()
 	case search.Running && !search.Stuck:
-		s.Error = ""
+		s.Trouble, s.Seen, s.Error = Well, "", ""
 	default:
-		s.Error = "joining: " + s.Error
+		if s.Error = "joining: " + s.Error; s.Trouble != Unsaved && s.Trouble != Unadmitted {
+			s.Trouble = Unjoined
+		}
 	}
 	return s
 }

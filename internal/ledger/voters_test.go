@@ -131,8 +131,8 @@ func TestLeaderDies(t *testing.T) {
 	for _, n := range nodes {
 		n.must(attach("10.1.0.0/16"))
 		for _, l := range leases {
-			if !n.Registry().Leases[l.ID].Equal(l) {
-				t.Errorf("%s: lease %d is %+v, granted was %+v", n.name, l.ID, n.Registry().Leases[l.ID], l)
+			if !n.Registry().Leases.Get(l.ID).Equal(l) {
+				t.Errorf("%s: lease %d is %+v, granted was %+v", n.name, l.ID, n.Registry().Leases.Get(l.ID), l)
 			}
 		}
 	}
@@ -345,8 +345,8 @@ func TestVoterIsSetBack(t *testing.T) {
 			t.Error("the copy lags")
 		}
 		for _, l := range leases {
-			if !n.Registry().Leases[l.ID].Equal(l) {
-				t.Errorf("%s: lease %d is %+v", n.name, l.ID, n.Registry().Leases[l.ID])
+			if !n.Registry().Leases.Get(l.ID).Equal(l) {
+				t.Errorf("%s: lease %d is %+v", n.name, l.ID, n.Registry().Leases.Get(l.ID))
 			}
 		}
 		if err := rules.Check(n.Registry()); err != nil {
@@ -464,7 +464,7 @@ func TestOtherHardware(t *testing.T) {
 	}
 	awaitVoters(t, nodes, 3)
 	for _, l := range leases {
-		if got := nodes[1].Registry().Leases[l.ID]; got.Holder != nodes[0].id() {
+		if got := nodes[1].Registry().Leases.Get(l.ID); got.Holder != nodes[0].id() {
 			t.Errorf("lease %+v is held by %s, want %s", l, got.Holder, nodes[0].id())
 		}
 	}

@@ -257,3 +257,45 @@ func TestManyAliases(t *testing.T) {
 		}
 	}
 }
+
+// heard is gossip of other hosts.
+type heard struct {
+	streams []cluster.Stream
+	members []cluster.Member
+}
+
+func (h *heard) Streams() []cluster.Stream  { return h.streams }
+func (h *heard) Members() []cluster.Member  { return h.members }
+func (h *heard) Subscribe() <-chan struct{} { return nil }
+
+// TestStoppedPlugin: the containers of a host that said that its plugin stops are found for a while, unless others have their
+// names. Those of a host that just fell silent are not.
+func TestStoppedPlugin(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := &heard{}
+		for i, host := range []string{"alive", "stopped", "silent"} {
+			r := cluster.Record{Network: 1, Endpoint: cluster.EndpointID{byte(i + 1)}, Names: cluster.NamesOf([]string{host, "web"}), IPv4: netip.AddrFrom4([4]byte{10, 0, 0, byte(i + 1)})}
+			g.streams = append(g.streams, cluster.Stream{Owner: cluster.HostID(host), Seq: 1, Info: cluster.HostInfo{Stopped: host == "stopped"}, Records: records{r.Key(): r}})
+			g.members = append(g.members, cluster.Member{ID: cluster.HostID(host), State: cluster.Alive, Since: time.Now()})
+		}
+		s := NewService(Config{Host: "own", Gossip: g, Publisher: &Publisher{}})
+		s.directory.Keep([]uint32{1})
+		finds := func(when, want string) (until time.Time) {
+			until, got := s.learn(), ""
+			for _, name := range []string{"stopped", "silent", "web"} {
+				addrs, _ := View{Directory: &s.directory, Networks: []Network{{ID: 1}}}.Lookup(name, false)
+				got += fmt.Sprint(addrs)
+			}
+			if got != want {
+				t.Errorf("%s: found %s, want %s", when, got, want)
+			}
+			return until
+		}
+		finds("all answer", "[10.0.0.2][10.0.0.3][10.0.0.1 10.0.0.2 10.0.0.3]")
+		g.members[1].State, g.members[2].State = cluster.Failed, cluster.Failed
+		time.Sleep(time.Until(finds("two do not answer", "[10.0.0.2][][10.0.0.1]")))
+		finds("much later", "[][][10.0.0.1]")
+		g.members[1].State = cluster.Alive
+		finds("one is back", "[10.0.0.2][][10.0.0.1 10.0.0.2]")
+	})
+}

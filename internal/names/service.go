@@ -23,6 +23,8 @@ const (
 	settle  = 10 * time.Millisecond // after a change, since many come at once
 	retry   = 5 * time.Second
 	refused = time.Minute // after which a container's own firewall may let us ask again
+	// stoppedTime is how long names outlast a plugin that said that it stops. After that its machine may well be off.
+	stoppedTime = 10 * time.Minute
 )
 
 // Gossip has what other hosts tell.
@@ -69,6 +71,7 @@ type Service struct {
 type version struct {
 	epoch uint32
 	seq   uint64
+	away  bool // its plugin is stopped
 }
 
 // NewService returns a service that Run starts.
@@ -84,9 +87,13 @@ func (s *Service) Run(ctx context.Context) error {
 	defer s.running.Wait()
 	gossip, own := s.cfg.Gossip.Subscribe(), s.cfg.Publisher.changed.Subscribe()
 	for {
-		s.learn()
+		var expired <-chan time.Time
+		if until := s.learn(); !until.IsZero() {
+			expired = time.After(time.Until(until))
+		}
 		s.follow(ctx)
 		select {
+		case <-expired:
 		case <-ctx.Done():
 			return nil
 		case <-gossip:
@@ -121,21 +128,33 @@ func (s *Service) setFailed(path string, err error) {
 	}
 }
 
-// learn brings the directory up to date. The containers of a failed host are not to be found until it returns.
-func (s *Service) learn() {
-	failed := map[cluster.HostID]bool{}
+// learn brings the directory up to date, until a time if that is not zero. The containers of a failed host are not to be found
+// until it returns. Those of a host whose plugin is stopped are, for a while, where no others have their names: they run, but
+// know nothing of containers that started since.
+func (s *Service) learn() (until time.Time) {
+	failed := map[cluster.HostID]time.Time{}
 	for _, m := range s.cfg.Gossip.Members() {
-		failed[m.ID] = m.State == cluster.Failed
+		if m.State == cluster.Failed {
+			failed[m.ID] = m.Since
+		}
 	}
 	now := map[cluster.HostID]version{}
 	for _, stream := range s.cfg.Gossip.Streams() {
-		if failed[stream.Owner] {
+		since, away := failed[stream.Owner]
+		if end := since.Add(stoppedTime); away && (!stream.Info.Stopped || !time.Now().Before(end)) {
+			continue
+		} else if away && (until.IsZero() || end.Before(until)) {
+			until = end
+		}
+		v := version{stream.Epoch, stream.Seq, away}
+		if now[stream.Owner] = v; s.seen[stream.Owner] == v {
 			continue
 		}
-		v := version{stream.Epoch, stream.Seq}
-		if now[stream.Owner] = v; s.seen[stream.Owner] != v {
-			s.directory.Tell(stream.Owner, stream.Records)
+		told := stream.Records
+		if away {
+			told = lastChoice(told)
 		}
+		s.directory.Tell(stream.Owner, told)
 	}
 	for host := range s.seen {
 		if _, there := now[host]; !there {
@@ -144,6 +163,17 @@ func (s *Service) learn() {
 	}
 	s.seen = now
 	s.directory.Tell(s.cfg.Host, s.cfg.Publisher.Records())
+	return until
+}
+
+// lastChoice has containers count like those whose health check has not passed.
+func lastChoice(told records) records {
+	out := make(records, len(told))
+	for key, r := range told {
+		r.Waiting = true
+		out[key] = r
+	}
+	return out
 }
 
 // follow has a server in each sandbox, and in no others.

@@ -225,7 +225,7 @@ func (b *box) testify(from *box) bool {
 	}
 	c := o.copy
 	w := cluster.Witness{Cluster: c.Cluster, Gen: c.Gen, Index: c.Index, Host: c.Hosts[b.id]}
-	for _, l := range c.Leases {
+	for _, l := range c.Leases.All() {
 		if l.Holder == b.id {
 			w.Leases = append(w.Leases, l)
 		}
@@ -279,7 +279,7 @@ func (b *box) evident() bool {
 	seen := func(id uint64, a netip.Addr) bool {
 		for _, o := range b.site.boxes {
 			if said := b.run.said[o.at]; said != nil && o.id != b.id && said.Index >= id {
-				if l, ok := said.Leases[id]; !ok || l.Holder != b.id || a.IsValid() && !l.Covers(a) {
+				if l, ok := said.Leases.Get(id), said.Leases.Has(id); !ok || l.Holder != b.id || a.IsValid() && !l.Covers(a) {
 					return true
 				}
 			}
@@ -288,7 +288,7 @@ func (b *box) evident() bool {
 	}
 	for _, shelf := range b.disk.lease.Pools {
 		for id, block := range shelf.Blocks {
-			l, ok := b.site.log.Leases[id]
+			l, ok := b.site.log.Leases.Get(id), b.site.log.Leases.Has(id)
 			if ok = ok && l.Holder == b.id; block.Draining || !ok && seen(id, netip.Addr{}) {
 				continue
 			}

@@ -113,7 +113,7 @@ func (s *site) early(c cluster.Command) bool {
 // alter changes a command before it is applied.
 func (s *site) alter(c cluster.Command) cluster.Command {
 	h, known := s.log.Hosts[c.Host]
-	last := s.log.Requests[c.Host].Request
+	last := s.log.Answered(c.Host).Request
 	switch s.mutation {
 	case "session fence", "readopt and session":
 		if c.Hello == nil && known && c.Session != h.Session {
@@ -125,9 +125,9 @@ func (s *site) alter(c cluster.Command) cluster.Command {
 			break
 		}
 		c.Request = max(c.Request, last+1)
-		if _, there := s.log.Leases[c.Release.Lease]; !there {
+		if there := s.log.Leases.Has(c.Release.Lease); !there {
 			old, ok := s.former(c.Release.Lease)
-			for id, l := range s.log.Leases {
+			for id, l := range s.log.Leases.All() {
 				if ok && l.Holder == c.Host && l.Pool == old.Pool && l.Block == old.Block {
 					c.Release = &cluster.Release{Lease: id, Addr: c.Release.Addr}
 				}
@@ -152,7 +152,7 @@ func (s *site) alter(c cluster.Command) cluster.Command {
 // former finds a lease that is over.
 func (s *site) former(id uint64) (cluster.Lease, bool) {
 	for _, r := range slices.Backward(s.past) {
-		if l, ok := r.Leases[id]; ok {
+		if l, ok := r.Leases.Get(id), r.Leases.Has(id); ok {
 			return l, true
 		}
 	}

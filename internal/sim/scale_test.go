@@ -135,7 +135,7 @@ func (w *town) check() (used, leased int) {
 			seen[a] = true
 		}
 	}
-	for _, l := range w.log.Leases {
+	for _, l := range w.log.Leases.All() {
 		leased += 1<<(32-l.Block.Bits()) - len(l.Without)
 	}
 	return len(seen), leased
@@ -145,7 +145,7 @@ func (w *town) report(what string) (unused float64) {
 	used, leased := w.check()
 	unused = 1 - float64(used)/float64(leased)
 	w.tb.Logf("%s: %d starts, %.4f grants a start, %d starts waited, %d blocks given back; %d in use, %d leased in %d blocks, %.1f %% of that unused",
-		what, w.starts, float64(w.grants)/float64(max(1, w.starts)), w.waited, w.releases, used, leased, len(w.log.Leases), 100*unused)
+		what, w.starts, float64(w.grants)/float64(max(1, w.starts)), w.waited, w.releases, used, leased, w.log.Leases.Len(), 100*unused)
 	return unused
 }
 

@@ -259,8 +259,8 @@ func (s *site) judge(before *cluster.Registry, c cluster.Command, res cluster.Re
 	if s.mutation != "" {
 		return // what is defeated is seen by its outcome
 	}
-	for id, l := range before.Leases {
-		if _, still := s.log.Leases[id]; still {
+	for id, l := range before.Leases.All() {
+		if still := s.log.Leases.Has(id); still {
 			continue
 		}
 		switch {
@@ -361,7 +361,7 @@ func (s *site) rightful(b *box) string {
 	}
 	for key, shelf := range b.disk.lease.Pools {
 		for id, block := range shelf.Blocks {
-			l, ok := s.log.Leases[id]
+			l, ok := s.log.Leases.Get(id), s.log.Leases.Has(id)
 			switch {
 			case block.Draining:
 			case !ok || l.Holder != b.id || l.Pool != key || l.Block != block.Prefix:
@@ -405,8 +405,8 @@ func (s *site) String() string {
 		}
 		fmt.Fprintln(&w)
 	}
-	for _, id := range sortedKeys(r.Leases) {
-		l := r.Leases[id]
+	for _, id := range sortedKeys(maps.Collect(r.Leases.All())) {
+		l := r.Leases.Get(id)
 		fmt.Fprintf(&w, "  lease %d: %s of %s without %v\n", id, l.Block, r.HostName(l.Holder), l.Without)
 	}
 	for _, b := range s.boxes {

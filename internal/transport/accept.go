@@ -77,7 +77,7 @@ func (t *Transport) acceptConn(tcp net.Conn, from netip.AddrPort) *Conn {
 	if err != nil {
 		err = t.explainIncoming(err)
 		cause := causeOf(err)
-		t.refused.add(Refusal{Time: time.Now(), Peer: from, Cause: cause, Reason: err.Error()})
+		t.refused.add(refusalOf(from, false, err))
 		if cause != "" {
 			linger(tcp)
 		} else {
@@ -92,7 +92,7 @@ func (t *Transport) acceptConn(tcp net.Conn, from netip.AddrPort) *Conn {
 
 // acceptHandshake is the handshake of the end that accepts.
 func (t *Transport) acceptHandshake(tcp net.Conn) (*Conn, error) {
-	c := &Conn{Conn: tls.Server(tcp, &tls.Config{GetConfigForClient: t.answer}), t: t, tcp: tcp}
+	c := &Conn{Conn: tls.Server(meteredConn{tcp, &t.meter}, &tls.Config{GetConfigForClient: t.answer}), t: t, tcp: tcp}
 	if err := c.Handshake(); err != nil {
 		return nil, err
 	}

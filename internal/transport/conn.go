@@ -14,6 +14,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
@@ -64,7 +65,7 @@ func (t *Transport) Dial(ctx context.Context, to netip.AddrPort, p Protocol) (*C
 		return c, nil
 	}
 	failed := &DialError{Peer: to, Cause: causeOf(err), Err: err}
-	t.refused.add(Refusal{Time: time.Now(), Peer: to, Outgoing: true, Cause: failed.Cause, Reason: err.Error()})
+	t.refused.add(refusalOf(to, true, err))
 	return nil, failed
 }
 
@@ -146,7 +147,7 @@ func Anonymous(ctx context.Context) context.Context {
 func (t *Transport) dialHandshake(tcp net.Conn, p Protocol, own prelude) (*Conn, error) {
 	config := t.ring.dialer(t.tls)
 	config.NextProtos = t.wire.alpn(p)
-	c := &Conn{Conn: tls.Client(tcp, config), t: t, tcp: tcp, protocol: p}
+	c := &Conn{Conn: tls.Client(meteredConn{tcp, &t.meter}, config), t: t, tcp: tcp, protocol: p}
 	if err := c.Handshake(); err != nil {
 		return nil, err
 	}
@@ -188,7 +189,7 @@ func (t *Transport) checkAdmitted(p Protocol, peer cluster.HostID) error {
 		return nil
 	}
 	if err := t.admits(peer); err != nil {
-		return &fault{cause: NotAdmitted, text: err.Error(), err: err}
+		return &fault{cause: NotAdmitted, text: err.Error(), err: about{error: err, host: peer}}
 	}
 	return nil
 }
@@ -205,6 +206,31 @@ func linger(tcp net.Conn) {
 	}
 	tcp.SetReadDeadline(time.Now().Add(250 * time.Millisecond))
 	io.Copy(io.Discard, io.LimitReader(tcp, 64<<10))
+}
+
+// Traffic counts the bytes of streams, with their TLS, and of membership packets.
+type Traffic struct{ Sent, Received uint64 }
+
+// Traffic returns the counts since Listen.
+func (t *Transport) Traffic() Traffic { return Traffic{t.meter.sent.Load(), t.meter.received.Load()} }
+
+type meter struct{ sent, received atomic.Uint64 }
+
+type meteredConn struct {
+	net.Conn
+	*meter
+}
+
+func (c meteredConn) Read(b []byte) (int, error) {
+	n, err := c.Conn.Read(b)
+	c.received.Add(uint64(n))
+	return n, err
+}
+
+func (c meteredConn) Write(b []byte) (int, error) {
+	n, err := c.Conn.Write(b)
+	c.sent.Add(uint64(n))
+	return n, err
 }
 
 // preludeLimit bounds a prelude, in bytes.
@@ -265,7 +291,8 @@ func (own prelude) check(peer prelude, p Protocol, proven cluster.HostID) error 
 	case peer.Host != proven:
 		return errNotIsthmus("it claims to be another host than its key proves")
 	case peer.Cluster != "" && own.Cluster != "" && peer.Cluster != own.Cluster:
-		return &fault{cause: OtherCluster, text: fmt.Sprintf("the peer belongs to cluster %s and this host to cluster %s (run `isthmus reset` on the one that should join the other)", peer.Cluster, own.Cluster)}
+		err := fmt.Errorf("the peer belongs to cluster %s and this host to cluster %s (run `isthmus reset` on the one that should join the other)", peer.Cluster, own.Cluster)
+		return &fault{OtherCluster, err.Error(), about{error: err, cluster: peer.Cluster}}
 	case !p.forMembers():
 		return nil
 	case own.Cluster == "":

@@ -302,3 +302,27 @@ func TestRefusalsAreFewAndLoggedSparingly(t *testing.T) {
 		t.Errorf("%d old ones are listed", len(got))
 	}
 }
+
+// TestKnock: a machine without isthmus is told from one with it, and from silence.
+func TestKnock(t *testing.T) {
+	t.Parallel()
+	a, other, odd := start(t, "a secret", "c1"), start(t, "a secret", "c2"), start(t, "another secret", "c1")
+	gone := open(t, "127.0.0.1:0", "a secret", "c1")
+	run(t, gone)()
+	for _, c := range []struct {
+		name   string
+		at     netip.AddrPort
+		within time.Duration
+		want   Door
+	}{
+		{"a host of another cluster", other.Addr(), time.Minute, Opens},
+		{"another key", odd.Addr(), time.Minute, Refuses},
+		{"nobody listens", gone.Addr(), time.Minute, Shut},
+		{"it hangs", service(t, func(c net.Conn) { io.Copy(io.Discard, c) }), time.Second, Shut},
+		{"no answer in time", other.Addr(), 0, Silent},
+	} {
+		if door, who := a.Knock(within(t, c.within), c.at); door != c.want || (who == other.Host()) != (door == Opens) {
+			t.Errorf("%s: door %d, host %q; want %d", c.name, door, who, c.want)
+		}
+	}
+}

@@ -51,6 +51,7 @@ func (t *Transport) WritePacket(b []byte, to netip.AddrPort) (time.Time, error) 
 	if err != nil {
 		return time.Time{}, fmt.Errorf("send packet to %s: %w", to, err)
 	}
+	t.meter.sent.Add(uint64(len(b)))
 	return time.Now(), nil
 }
 
@@ -89,6 +90,7 @@ func (t *Transport) receive(ctx context.Context) error {
 
 // deliver passes a membership packet to Packets.
 func (t *Transport) deliver(p Packet) {
+	t.meter.received.Add(uint64(len(p.Data)))
 	select {
 	case t.packets <- p:
 	default:

@@ -16,6 +16,8 @@ import (
 	"time"
 
 	"github.com/sirupsen/logrus"
+
+	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
 // Cause says why two hosts cannot talk, for callers that branch on it.
@@ -72,6 +74,24 @@ type Refusal struct {
 	Cause    Cause          `json:"cause"`
 	Reason   string         `json:"reason"` // for people: cause and remedy
 	Count    int            `json:"count"`
+
+	Host    cluster.HostID `json:"host,omitempty"`    // the peer, where this host does not admit it
+	Cluster cluster.ID     `json:"cluster,omitempty"` // of the peer, where that is another one
+}
+
+// about is an error below a fault, with what the peer has proved to be.
+type about struct {
+	error
+	host    cluster.HostID
+	cluster cluster.ID
+}
+
+func (a about) Unwrap() error { return a.error }
+
+// refusalOf describes a handshake that has just failed.
+func refusalOf(peer netip.AddrPort, outgoing bool, err error) Refusal {
+	a, _ := errors.AsType[about](err)
+	return Refusal{Time: time.Now(), Peer: peer, Outgoing: outgoing, Cause: causeOf(err), Reason: err.Error(), Host: a.host, Cluster: a.cluster}
 }
 
 const (
@@ -188,7 +208,7 @@ func (t *Transport) explainHandshake(ctx context.Context, err error) error {
 		return f
 	}
 	if ctx.Err() != nil {
-		return &fault{Unreachable, "the port accepts connections and then says nothing (not an isthmus port? check the port in JOIN, and GOSSIP_PORT on both hosts; or the host hangs)", context.DeadlineExceeded}
+		return &fault{Unreachable, "the port accepts connections and then says nothing (not an isthmus port? check the port in JOIN, and GOSSIP_PORT on both hosts; or the host hangs)", errors.Join(errMute, context.DeadlineExceeded)}
 	}
 	if tls := (tls.RecordHeaderError{}); errors.As(err, &tls) {
 		return errNotIsthmus("what listens there does not speak TLS")
@@ -255,4 +275,34 @@ func (t *Transport) explainAlert(alert string) error {
 func connectionLost(err error) bool {
 	return errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) ||
 		errors.Is(err, syscall.ECONNRESET) || errors.Is(err, syscall.EPIPE)
+}
+
+// Door is what a knock found at an address.
+type Door int
+
+// What may be there.
+const (
+	Silent  Door = iota // no answer, or no way there
+	Shut                // a machine on which isthmus does not listen, or hangs
+	Refuses             // something that turns this host away: see Refusals
+	Opens               // a host with the same key, of whatever cluster
+)
+
+// errMute is below the fault of a port that accepts a connection, and says nothing.
+var errMute = errors.New("nothing is said")
+
+// Knock finds out what is at an address, and which host if that opens.
+func (t *Transport) Knock(ctx context.Context, to netip.AddrPort) (Door, cluster.HostID) {
+	c, err := t.Dial(Anonymous(ctx), to, RPC)
+	switch cause := causeOf(err); {
+	case err == nil:
+		defer c.Close()
+		return Opens, c.Peer()
+	case cause == OtherKey, cause == OtherVersion, cause == NotIsthmus:
+		return Refuses, ""
+	case cluster.Relayed(to.Addr()): // the error may be that of a relay
+	case errors.Is(err, syscall.ECONNREFUSED), errors.Is(err, errMute), connectionLost(err):
+		return Shut, ""
+	}
+	return Silent, ""
 }

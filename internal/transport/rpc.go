@@ -10,11 +10,13 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
 const (
-	requestLimit  = 1 << 20
-	responseLimit = 64 << 20
+	requestLimit = 1 << 20
+	// MaxMessage bounds a response, and each message of a stream.
+	MaxMessage = 64 << 20
 
 	// handlerTime bounds a handler of Handle, by its context.
 	handlerTime = 10 * time.Second
@@ -41,6 +43,9 @@ const (
 	isError     = 'e' // and its text; the last frame
 	isEnd       = '.' // the last frame
 )
+
+// ErrNoMethod is the error of a call that the release of the peer does not know. Its text is part of the wire protocol.
+var ErrNoMethod = errors.New("no such method on this host (run one isthmus release on both)")
 
 type handler struct {
 	stream bool
@@ -118,7 +123,7 @@ func (t *Transport) serve(ctx context.Context, c *Conn) {
 	h, ok := t.handlers[req.Method]
 	t.mu.Unlock()
 	if !ok || h.stream != req.Stream {
-		out.finish(errors.New("no such method on this host (run one isthmus release on both)"))
+		out.finish(ErrNoMethod)
 		return
 	}
 
@@ -147,7 +152,7 @@ type replies struct {
 func (r *replies) write(kind byte, body []byte) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return writeFrame(r.w, responseLimit, []byte{kind}, body)
+	return writeFrame(r.w, MaxMessage, []byte{kind}, body)
 }
 
 func (r *replies) send(v any) error {
@@ -176,13 +181,11 @@ func (r *replies) finish(err error) {
 // sendHeartbeats shows the caller that this host lives, and ends the call when
 // nothing can be written any more.
 func (r *replies) sendHeartbeats(ctx context.Context, cancel context.CancelFunc) {
-	tick := time.NewTicker(heartbeat)
-	defer tick.Stop()
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case <-tick.C:
+		case <-notify.Tick(heartbeat):
 			if r.write(isHeartbeat, nil) != nil {
 				cancel()
 				return
@@ -248,7 +251,7 @@ func (t *Transport) call(ctx context.Context, to netip.AddrPort, method string, 
 		return fail(err)
 	}
 	for {
-		b, err := readFrame(s, responseLimit)
+		b, err := readFrame(s, MaxMessage)
 		if err != nil {
 			return fail(fmt.Errorf("connection lost: %w", err))
 		}
@@ -268,6 +271,9 @@ func (t *Transport) call(ctx context.Context, to netip.AddrPort, method string, 
 			}
 			return fail(refusal)
 		case isError:
+			if string(body) == ErrNoMethod.Error() {
+				return fail(ErrNoMethod)
+			}
 			return fail(errors.New(string(body)))
 		case isEnd:
 			return nil

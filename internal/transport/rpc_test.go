@@ -80,7 +80,7 @@ func TestCall(t *testing.T) {
 	if err != nil || len(large) != 8<<20 {
 		t.Errorf("large = %d bytes, %v", len(large), err)
 	}
-	if err := (&replies{}).write(isMessage, make([]byte, responseLimit)); err == nil {
+	if err := (&replies{}).write(isMessage, make([]byte, MaxMessage)); err == nil {
 		t.Error("a response above the limit was sent")
 	} else {
 		wantText(t, "error", err.Error(), "exceeds the limit")

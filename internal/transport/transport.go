@@ -107,6 +107,7 @@ type Transport struct {
 
 	packets chan Packet
 	dropped atomic.Uint64
+	meter   meter
 
 	refused    refusals
 	handshakes handshakeLimit

@@ -289,3 +289,29 @@ func (s Scope) LowestOutside(foreign []netip.Prefix, taken func(netip.Addr) bool
 	}
 	return netip.Addr{}, false
 }
+
+// anycast is how many addresses at the end of an IPv6 subnet are reserved (RFC 2526).
+const anycast = 128
+
+// HighestOutside lists up to n usable addresses that no foreign lease covers and that are not taken, from the end of Within.
+func (s Scope) HighestOutside(foreign []cluster.Lease, n int, taken func(netip.Addr) bool) (out []netip.Addr) {
+	covered := map[netip.Addr]bool{}
+	for _, l := range foreign {
+		each(l.Block, s.Within, func(a netip.Addr) bool {
+			covered[a] = covered[a] || l.Covers(a)
+			return true
+		})
+	}
+	a := Last(s.Within)
+	if a.Is6() && a == Last(s.Pool) && s.Size(s.Within) > 2*anycast {
+		for range anycast {
+			a = a.Prev()
+		}
+	}
+	for ; s.Within.Contains(a) && len(out) < n; a = a.Prev() {
+		if s.Usable(a) && !covered[a] && !taken(a) {
+			out = append(out, a)
+		}
+	}
+	return out
+}

@@ -31,9 +31,9 @@ func leaseOf(id uint64, block string, holder cluster.HostID, without ...string) 
 }
 
 func registry(index uint64, leases ...cluster.Lease) *cluster.Registry {
-	r := &cluster.Registry{Index: index, Leases: map[uint64]cluster.Lease{}}
+	r := &cluster.Registry{Index: index}
 	for _, l := range leases {
-		r.Leases[l.ID] = l
+		r.Leases = r.Leases.With(l)
 	}
 	return r
 }
@@ -386,13 +386,13 @@ func TestReconcileNeedsNoOrder(t *testing.T) {
 		copies := []*cluster.Registry{now}
 		for index := range uint64(rapid.IntRange(0, 30).Draw(t, "steps")) {
 			next := registry(index + 1)
-			for id, l := range now.Leases {
-				next.Leases[id] = l
+			for _, l := range now.Leases.All() {
+				next.Leases = next.Leases.With(l)
 			}
 			l := cluster.Lease{ID: next.Index, Pool: pool, Block: netip.PrefixFrom(offset(pool.Prefix, int(next.Index)), 32)}
 			switch l.Holder = rapid.SampledFrom([]cluster.HostID{me, other}).Draw(t, "holder"); rapid.IntRange(0, 2).Draw(t, "step") {
 			case 0:
-				next.Leases[l.ID] = l
+				next.Leases = next.Leases.With(l)
 				if msg := m.Ask(cluster.Command{Grant: &cluster.Grant{Pool: pool}}); l.Holder == me && rapid.Bool().Draw(t, "answered") {
 					s, err := m.Answered(msg.Request, cluster.Result{Lease: l}, nil)
 					if err != nil {
@@ -407,7 +407,7 @@ func TestReconcileNeedsNoOrder(t *testing.T) {
 						t.Fatal(err)
 					}
 					m.Done(s, nil)
-					delete(next.Leases, b.Lease)
+					next.Leases = next.Leases.Without(b.Lease)
 					if s, err = m.Answered(m.Ask(s.Send[0]).Request, cluster.Result{Index: next.Index}, nil); err != nil {
 						t.Fatal(err)
 					}
@@ -430,7 +430,7 @@ func TestReconcileNeedsNoOrder(t *testing.T) {
 		s, errs := m.Reconcile(old, nil)
 		m.Done(s, nil)
 		for id := range held() {
-			if now.Leases[id].Holder != me {
+			if now.Leases.Get(id).Holder != me {
 				t.Fatalf("lease %d taken up from the copy at %d, but it is not held", id, old.Index)
 			}
 		}
@@ -441,7 +441,7 @@ func TestReconcileNeedsNoOrder(t *testing.T) {
 		}
 		s, _ = m.Reconcile(now, nil)
 		m.Done(s, nil)
-		for id, l := range now.Leases {
+		for id, l := range now.Leases.All() {
 			if held()[id] != (l.Holder == me) {
 				t.Fatalf("lease %d of %s after the newest copy: held %v", id, l.Holder, held()[id])
 			}

@@ -1,7 +1,6 @@
 package lease
 
 import (
-	"cmp"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -198,18 +197,17 @@ func (m *Machine) Outdated(r *cluster.Registry) bool {
 // first.
 func (m *Machine) Unknown(r *cluster.Registry) []cluster.Lease {
 	var out []cluster.Lease
-	for id, l := range r.Leases {
-		if l.Holder != m.Host || m.Returned[id] {
+	for l := range r.Leases.OfHost(m.Host) {
+		if m.Returned[l.ID] {
 			continue
 		}
 		if p, ok := m.Pools[l.Pool]; ok {
-			if _, known := p.Blocks[id]; known || p.isChanging(id) {
+			if _, known := p.Blocks[l.ID]; known || p.isChanging(l.ID) {
 				continue
 			}
 		}
 		out = append(out, l)
 	}
-	slices.SortFunc(out, func(a, b cluster.Lease) int { return cmp.Compare(a.ID, b.ID) })
 	return out
 }
 
@@ -232,8 +230,7 @@ func (m *Machine) Reconcile(r *cluster.Registry, conflicts map[uint64]ClaimConfl
 	var stay []Block
 	for _, key := range m.sortedKeys() {
 		for _, b := range m.Pools[key].Sorted() {
-			l, held := r.Leases[b.Lease]
-			switch held = held && l.Holder == m.Host; {
+			switch l, held := r.Leases.Held(m.Host, b.Lease); {
 			case m.Pools[key].isChanging(b.Lease): // settled by the next one
 			case held:
 				delete(m.Unconfirmed, b.Lease)

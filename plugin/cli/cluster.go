@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"bufio"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -10,7 +11,9 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"golang.org/x/sys/unix"
 
+	"github.com/isthmus-net/isthmus/internal/choice"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger"
 	"github.com/isthmus-net/isthmus/plugin/config"
@@ -20,17 +23,18 @@ import (
 
 func nodeCommand(c *console) *cobra.Command {
 	node := &cobra.Command{Use: "node COMMAND", Short: "Take another host out of the cluster"}
-	var dead bool
+	var dead, force bool
 	remove := &cobra.Command{
 		Use: "rm HOST", Aliases: []string{"remove"}, Short: "Remove another host for good", Example: "isthmus node rm host3 --dead",
 		Long: "Remove another host for good, with all that it holds. It must be reset before it can join again.\n" +
 			"HOST is its name, its id, or the first eight digits of that.",
 		ValidArgsFunction: fromPlugin(c, "status", otherHosts),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return change(cmd, c, "node/rm", report.RemoveRequest{What: args[0], Dead: dead}, renderRemove)
+			return change(cmd, c, "node/rm", report.RemoveRequest{What: args[0], Dead: dead, Force: force}, renderRemove)
 		},
 	}
 	toggle(remove.Flags(), &dead, "dead", "It is off and will not come back: what it had may be used by others at once.")
+	toggle(remove.Flags(), &force, "force", "With --dead: although it shows a sign of life.")
 	node.AddCommand(remove)
 	return node
 }
@@ -74,13 +78,15 @@ func adoptCommand(c *console) *cobra.Command {
 }
 
 func recoverCommand(c *console) *cobra.Command {
-	return &cobra.Command{
+	var force bool
+	cmd := &cobra.Command{
 		Use: "recover", Short: "Go on from this host when most voters are lost", Example: "isthmus recover",
-		Long: "Go on from this host when the majority of the voters is lost for good.",
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			return change(cmd, c, "recover", struct{}{}, renderRebuilt)
-		},
+		Long: "Go on from this host when the majority of the voters is lost for good.\n" +
+			"It refuses while this host is cut off or a voter shows a sign of life, and asks in a terminal.",
+		RunE: func(cmd *cobra.Command, _ []string) error { return rescue(cmd, c, "recover", struct{}{}, force) },
 	}
+	toggle(cmd.Flags(), &force, "force", forceRescue)
+	return cmd
 }
 
 // backupCommand replaces an older backup only when the new one is complete.
@@ -106,7 +112,8 @@ func backupCommand(c *console) *cobra.Command {
 }
 
 func restoreCommand(c *console) *cobra.Command {
-	return &cobra.Command{
+	var force bool
+	cmd := &cobra.Command{
 		Use: "restore FILE", Short: "Go on from a backup when no host has a newer copy", Example: "isthmus restore /root/isthmus.json",
 		Long: "Go on from a backup when no host has a newer copy.\nFILE is what isthmus backup wrote; - is the standard input.",
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -114,9 +121,11 @@ func restoreCommand(c *console) *cobra.Command {
 			if err != nil {
 				return fmt.Errorf("read backup: %w", err)
 			}
-			return change(cmd, c, "restore", b, renderRebuilt)
+			return rescue(cmd, c, "restore", b, force)
 		},
 	}
+	toggle(cmd.Flags(), &force, "force", forceRescue)
+	return cmd
 }
 
 func readBackup(file string) (json.RawMessage, error) {
@@ -181,6 +190,66 @@ func renderRebuilt(w io.Writer, r ledger.Report) {
 	}
 }
 
+const forceRescue = "Although this host seems cut off, or a voter shows a sign of life; and ask nothing."
+
+// rescue has the plugin make a new registry, by recover or restore. A person is asked first: only they know whether hosts that are
+// silent are lost.
+func rescue(cmd *cobra.Command, c *console, name string, body any, force bool) error {
+	plugin, err := Connect(cmd.Context(), c.socket)
+	if err != nil {
+		return err
+	}
+	if force {
+		name += "?force"
+	} else if terminal(cmd.InOrStdin()) {
+		var plan report.Rehearsed
+		if err := plugin.Await(cmd.Context(), name+"/rehearse", body, &plan); err != nil {
+			return err
+		}
+		if err := confirmLost(cmd, plan.Lost); err != nil {
+			return err
+		}
+	}
+	var done ledger.Report
+	if err := plugin.Await(cmd.Context(), name, body, &done); err != nil {
+		return err
+	}
+	return c.show(cmd, done, func(w io.Writer) { renderRebuilt(w, done) })
+}
+
+func terminal(r io.Reader) bool {
+	f, ok := r.(*os.File)
+	if !ok {
+		return false
+	}
+	_, err := unix.IoctlGetTermios(int(f.Fd()), unix.TCGETS)
+	return err == nil
+}
+
+var errNotConfirmed = errors.New("nothing was changed")
+
+// confirmLost fails unless the answer is yes.
+func confirmLost(cmd *cobra.Command, hosts []string) error {
+	if len(hosts) == 0 {
+		return nil
+	}
+	fmt.Fprintf(cmd.ErrOrStderr(), "No answer from %s.\nIf they still run, there will be two registries, and addresses are given out twice.\nAre they lost for good? [y/N] ",
+		printable(cluster.Listed(hosts)))
+	typed := make(chan string, 1)
+	go func() { // Ctrl-C ends no read
+		line, _ := bufio.NewReader(cmd.InOrStdin()).ReadString('\n')
+		typed <- strings.TrimSpace(line)
+	}()
+	select {
+	case line := <-typed:
+		if word, _ := choice.Of(line, "off", "on"); word == "on" || strings.EqualFold(line, "y") {
+			return nil
+		}
+	case <-cmd.Context().Done():
+	}
+	return errNotConfirmed
+}
+
 func resetCommand(c *console) *cobra.Command {
 	var force bool
 	var state string
@@ -201,7 +270,7 @@ func resetCommand(c *console) *cobra.Command {
 			})
 		},
 	}
-	toggle(cmd.Flags(), &force, "force", "Although containers are attached, or this is the cluster's only voter.")
+	toggle(cmd.Flags(), &force, "force", "Although containers are attached, or the cluster needs this host's vote.")
 	cmd.Flags().StringVar(&state, "state", "/var/lib/isthmus", "Where no plugin answers, clear `DIR`, the state of a plain install.")
 	return cmd
 }

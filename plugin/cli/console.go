@@ -141,21 +141,28 @@ func Connect(ctx context.Context, named string) (*Client, error) {
 
 // Get asks for a report, and decodes it into out.
 func (c *Client) Get(ctx context.Context, name string, out any) error {
-	return c.do(ctx, 10*time.Second, http.MethodGet, name, nil, out)
+	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
+	defer cancel()
+	return c.do(ctx, http.MethodGet, name, nil, out)
 }
 
 // Post asks for a change, and decodes what was done into out.
 func (c *Client) Post(ctx context.Context, name string, in, out any) error {
+	ctx, cancel := context.WithTimeout(ctx, 90*time.Second)
+	defer cancel()
+	return c.Await(ctx, name, in, out)
+}
+
+// Await is Post for a change that takes the longer the larger the cluster is.
+func (c *Client) Await(ctx context.Context, name string, in, out any) error {
 	body, err := json.Marshal(in)
 	if err != nil {
 		return err
 	}
-	return c.do(ctx, 90*time.Second, http.MethodPost, name, body, out)
+	return c.do(ctx, http.MethodPost, name, body, out)
 }
 
-func (c *Client) do(ctx context.Context, bound time.Duration, method, name string, body []byte, out any) error {
-	ctx, cancel := context.WithTimeout(ctx, bound)
-	defer cancel()
+func (c *Client) do(ctx context.Context, method, name string, body []byte, out any) error {
 	req, err := http.NewRequestWithContext(ctx, method, "http://isthmus"+report.Path+name, bytes.NewReader(body))
 	if err != nil {
 		return err

@@ -60,7 +60,7 @@ func doctorCommand(c *console) *cobra.Command {
 func (c *console) host(cmd *cobra.Command) *doctor.Host {
 	h := &doctor.Host{Version: c.Version, Packaged: disk.Exists(packagedService), Engine: engineSocket(), Kernel: c.Kernel}
 	if h.Inside = disk.Exists("/host/proc/1"); h.Inside {
-		h.Engine = config.DockerSocketMount
+		h.Engine = config.SocketIn(config.DockerSocketMount)
 	}
 	plugin, err := Connect(cmd.Context(), c.socket)
 	if err != nil {
@@ -94,20 +94,19 @@ func renderDoctor(w io.Writer, e examined, all bool, bundle string) {
 		paragraph(screen{&lines, columns(w)}, label, "%s", text)
 		fmt.Fprint(w, coloured+strings.TrimPrefix(lines.String(), label))
 	}
-	unasked, wrong := map[string][]string{}, map[string]bool{}
+	unasked := map[string][]string{}
 	var how, well []string // remedies of what was not checked; groups
 	for _, f := range e.Findings {
 		f.Cause, f.Remedy = printable(f.Cause), printable(f.Remedy)
 		switch {
 		case f.Level == doctor.Fault, f.Level == doctor.Warning, all:
-			wrong[f.Group] = wrong[f.Group] || f.Level == doctor.Fault || f.Level == doctor.Warning
-			show(f.Level, f.Group+": "+f.String())
+			show(f.Level, f.Group+": "+f.String()+codeText(f.Code))
 		case f.Level == doctor.Unasked:
 			if unasked[f.Remedy] == nil {
 				how = append(how, f.Remedy)
 			}
 			unasked[f.Remedy] = append(unasked[f.Remedy], f.Cause)
-		case !wrong[f.Group] && !slices.Contains(well, f.Group): // what is wrong comes first
+		case !slices.Contains(well, f.Group):
 			well = append(well, f.Group)
 		}
 	}
@@ -221,7 +220,12 @@ func renderTrace(w io.Writer, t report.Trace, probed bool) {
 	case t.Well:
 		fmt.Fprintln(w, "All is well.")
 	default:
-		paragraph(w, "", "%s", driver.Problem{Cause: printable(cause), Remedy: printable(remedy)})
+		if columns(w) == 0 || remedy == "" { // one line, for grep
+			paragraph(w, "", "%s", strings.TrimSuffix(printable(cause)+": "+printable(remedy), ": ")+codeText(t.Code))
+			return
+		}
+		paragraph(w, "", "%s", printable(cause))
+		paragraph(w, "  ", "%s", printable(remedy)+codeText(t.Code))
 	}
 }
 

@@ -214,15 +214,28 @@ func invite(ctx context.Context, plugin *Client, encrypted bool) (invitation, er
 		return in, errors.New("the plugin was made on this host, and others cannot install it; push it to a registry, and install it from there on all hosts")
 	}
 	if encrypted {
-		in.KeyFile = "/etc/isthmus.key"
-		for _, m := range p.Settings.Mounts {
-			if m.Name == "key" && m.Source != os.DevNull {
-				in.KeyFile = m.Source
-			}
-		}
-		in.Settings = append([]string{"key.source=" + in.KeyFile}, in.Settings...)
+		var setting string
+		setting, in.KeyFile = keySetting(p)
+		in.Settings = append([]string{setting + "=" + in.KeyFile}, in.Settings...)
 	}
 	return in, nil
+}
+
+// keySetting says how another host gives its key to the same plugin: in the same file, if a setting can name that.
+func keySetting(p engine.Plugin) (setting, file string) {
+	file, known := p.Setting("KEY_FILE")
+	for _, m := range p.Config.Mounts {
+		if m.Name == "key" && file == "" {
+			file = m.Source
+		}
+	}
+	if !strings.HasPrefix(file, "/etc/") {
+		file = "/etc/isthmus.key"
+	}
+	if !known { // an earlier release
+		return "key.source", file
+	}
+	return "KEY_FILE", file
 }
 
 // engineSocket is where this host's engine listens.

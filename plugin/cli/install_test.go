@@ -2,6 +2,8 @@ package cli
 
 import (
 	"bytes"
+	"encoding/json"
+	"fmt"
 	"net/netip"
 	"os"
 	"os/exec"
@@ -10,6 +12,7 @@ import (
 	"testing"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/ledger"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
@@ -30,6 +33,26 @@ func TestSharedSettings(t *testing.T) {
 	} {
 		if got := strings.Join(sharedSettings(s), " "); got != want {
 			t.Errorf("%s, want %s", got, want)
+		}
+	}
+}
+
+func TestKeySetting(t *testing.T) {
+	const knows = `"Env": [{"Name": "KEY_FILE"}], `
+	for _, c := range []struct{ config, source, env, want string }{
+		{knows, "/dev/null", "KEY_FILE=/etc/secrets/key", "KEY_FILE=/etc/secrets/key"},
+		{knows, "/etc/mounted.key", "KEY_FILE=", "KEY_FILE=/etc/mounted.key"},
+		{knows, "/root/key", "", "KEY_FILE=/etc/isthmus.key"},
+		{knows, "/dev/null", "CLUSTER_KEY=a secret", "KEY_FILE=/etc/isthmus.key"},
+		{"", "/etc/mounted.key", "", "key.source=/etc/mounted.key"},
+	} {
+		var p engine.Plugin
+		text := fmt.Sprintf(`{"Config": {%s"Mounts": [{"Name": "key", "Source": %q}]}, "Settings": {"Env": [%q]}}`, c.config, c.source, c.env)
+		if err := json.Unmarshal([]byte(text), &p); err != nil {
+			t.Fatal(err)
+		}
+		if setting, file := keySetting(p); setting+"="+file != c.want {
+			t.Errorf("%s: %s=%s, want %s", text, setting, file, c.want)
 		}
 	}
 }

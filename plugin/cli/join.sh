@@ -42,7 +42,7 @@ join_by_service() {
 	systemctl restart isthmus
 }
 
-keep_key() { [ -z "$key" ] || (umask 077 && printf '%s\n' "$key" >"$file"); }
+keep_key() { [ -z "$key" ] || (umask 077 && mkdir -p "${file%/*}" && printf '%s\n' "$key" >"$file"); }
 
 set -e
 [ "$(id -u)" = 0 ] || fail 'a host joins as root: isthmus invite | ssh root@HOST sh'

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -61,13 +62,34 @@ func dockerText(n driver.NetworkStatus) string {
 	return strings.Join(out, ",")
 }
 
+func isEncrypted(n driver.NetworkStatus) bool { return n.Encrypt != "off" && n.Encrypt != "" }
+
+// encryptedText says in which networks hosts encrypt the packets of containers.
+func encryptedText(networks []driver.NetworkStatus) string {
+	var encrypted, readable []string
+	for _, n := range networks {
+		name := cmp.Or(printable(dockerText(n)), report.PoolsText(n.Pools))
+		if isEncrypted(n) {
+			encrypted = append(encrypted, name)
+		} else {
+			readable = append(readable, name)
+		}
+	}
+	switch {
+	case len(encrypted) == 0:
+		return "not encrypted in any network"
+	case len(readable) == 0:
+		return "encrypted in all networks"
+	}
+	return fmt.Sprintf("encrypted in %s; not in %s", cluster.Listed(encrypted), cluster.Listed(readable))
+}
+
 // onText is the VNI of a network, or its parent, with the VLAN if the parent's name does not have it.
 func onText(n driver.NetworkStatus) string {
-	encrypted := n.Encrypt != "off" && n.Encrypt != ""
 	switch {
-	case encrypted && n.VNI != 0:
+	case isEncrypted(n) && n.VNI != 0:
 		return fmt.Sprintf("VNI %d, encrypted", n.VNI)
-	case encrypted:
+	case isEncrypted(n):
 		return "encrypted"
 	case n.Mode == "host-gw":
 		return "fallback " + n.Fallback
@@ -94,9 +116,13 @@ func pathText(w driver.PathStatus) string {
 	return fmt.Sprintf("by %s, since %s", w.By, w.Why)
 }
 
-// renderNetworksWith adds the addresses of this host, who else may be there, networks with several names, the paths to other hosts, and problems.
+// renderNetworksWith adds what is encrypted, the addresses of this host, who else may be there, networks with several names,
+// the paths to other hosts, and problems.
 func renderNetworksWith(w io.Writer, networks []driver.NetworkStatus) {
 	renderNetworks(w, networks)
+	if len(networks) > 0 {
+		paragraph(w, "", "Traffic of containers is %s.", encryptedText(networks))
+	}
 	for _, n := range networks {
 		if len(n.Host) > 0 {
 			paragraph(w, "", "This host has %s in %s.", addrsText(n.Host), report.PoolsText(n.Pools))
@@ -126,6 +152,9 @@ func renderForget(w io.Writer, r report.Forgotten) {
 }
 
 func renderEndpoints(w io.Writer, endpoints []driver.EndpointStatus) {
+	endpoints = slices.SortedStableFunc(slices.Values(endpoints), func(a, b driver.EndpointStatus) int {
+		return cmp.Or(cmp.Compare(a.Network, b.Network), cmp.Compare(a.Host, b.Host), cmp.Compare(a.Name, b.Name), a.IPv4.Compare(b.IPv4), a.IPv6.Compare(b.IPv6))
+	})
 	var rows [][]string
 	for _, e := range endpoints {
 		var addrs []string
@@ -140,6 +169,15 @@ func renderEndpoints(w io.Writer, endpoints []driver.EndpointStatus) {
 		})
 	}
 	table(w, "No endpoint.", "ADDRESS MAC HOST VTEP STATE NAME NETWORK ENDPOINT", rows)
+	for _, e := range endpoints {
+		var ports []string
+		for _, p := range e.Ports {
+			ports = append(ports, p.String())
+		}
+		if len(ports) > 0 {
+			paragraph(w, "", "%s publishes %s.", cmp.Or(e.Name, e.Ports[0].Container.Addr().String()), strings.Join(ports, ", "))
+		}
+	}
 }
 
 func ipamCommand(c *console) *cobra.Command {

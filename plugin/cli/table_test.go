@@ -7,6 +7,7 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -19,6 +20,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/bgp"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger"
+	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/ipam"
 	"github.com/isthmus-net/isthmus/plugin/doctor"
 	"github.com/isthmus-net/isthmus/plugin/report"
@@ -53,7 +55,7 @@ func pool(s string) cluster.PoolKey { return cluster.PoolKey{Prefix: netip.MustP
 
 func sampleStatus() report.Status {
 	since := time.Date(2026, 8, 1, 12, 0, 0, 0, time.UTC)
-	problem := driver.Problem{Network: "10.32.0.0/16", Cause: "the path to host2 carries 1450 bytes, the links say 1500", Remedy: "create the network with -o mtu=1400"}
+	trouble := problem.Problem{Facts: problem.Facts{Network: "10.32.0.0/16"}, Cause: "the path to host2 carries 1450 bytes, the links say 1500", Remedy: "create the network with -o mtu=1400"}
 	return report.Status{
 		Version: "1.0", Ready: true, Host: host1, Name: "host1", Cluster: "0123456789abcdef", Encrypted: true,
 		Underlay: report.Underlay{Link: "eth0", MTU: 1500, Addr: netip.MustParseAddr("10.0.0.1")},
@@ -67,9 +69,9 @@ func sampleStatus() report.Status {
 		Networks: []driver.NetworkStatus{{
 			ID: 1, Docker: []string{"0123456789abcdef0123456789abcdef"}, Names: map[string]string{"0123456789abcdef0123456789abcdef": "shop_default"}, Pools: []cluster.PoolKey{pool("10.32.0.0/16"), pool("fd32::/64")},
 			Mode: "vxlan", VNI: 4096, Attach: "macvlan", MTU: 1450, Gateway: "docker", Hosts: []string{"host1", "host2"}, Local: 2, Remote: 1,
-			Problems: []driver.Problem{problem},
+			Problems: []problem.Problem{trouble},
 		}},
-		Problems: []driver.Problem{problem, {Cause: "host host2 does not answer"}},
+		Problems: []problem.Problem{trouble, {Cause: "host host2 does not answer"}},
 	}
 }
 
@@ -123,7 +125,7 @@ func TestRender(t *testing.T) {
 			s := well
 			s.BGP = sampleBGP()
 			down := s.BGP.Sessions[1]
-			s.Problems = []driver.Problem{{Cause: "BGP session with " + down.Peer + ": " + down.Problem}}
+			s.Problems = []problem.Problem{{Cause: "BGP session with " + down.Peer + ": " + down.Problem}}
 			renderStatus(b, s)
 		},
 		"ledgeraway": func(b *bytes.Buffer) {
@@ -149,7 +151,7 @@ func TestNarrow(t *testing.T) {
 	s.Members[0].Info.Version = "0.0.0+1234.g0123456789ab"
 	s.BGP = sampleBGP()
 	const command = "`docker plugin disable -f isthmus; docker plugin set isthmus docker.source=/var/run/docker.sock; docker plugin enable isthmus`"
-	s.Problems = append(s.Problems, driver.Problem{Cause: "the plugin has not got the engine's socket", Remedy: "run " + command + ", and look again at what the status of this host says"})
+	s.Problems = append(s.Problems, problem.Problem{Cause: "the plugin has not got the engine's socket", Remedy: "run " + command + ", and look again at what the status of this host says"})
 	var b bytes.Buffer
 	renderStatus(screen{&b, 80}, s)
 	golden(t, "narrow", b.String())
@@ -221,10 +223,10 @@ func samplePools() []report.Pool {
 			a: {Key: a, Gateway: addr("10.32.0.1"), Holders: []cluster.HostID{host1, host2}},
 			b: {Key: b, Name: "lab", Holders: []cluster.HostID{host2}},
 		},
-		Leases: map[uint64]cluster.Lease{
-			7: {ID: 7, Pool: a, Block: prefix("10.32.0.0/24"), Holder: host1},
-			9: {ID: 9, Pool: a, Block: prefix("10.32.1.0/24"), Holder: host2},
-		},
+		Leases: cluster.NewLeases([]cluster.Lease{
+			{ID: 7, Pool: a, Block: prefix("10.32.0.0/24"), Holder: host1},
+			{ID: 9, Pool: a, Block: prefix("10.32.1.0/24"), Holder: host2},
+		}...),
 	}
 	here := []ipam.PoolStatus{{
 		Pool: a, Used: []ipam.Use{{Addr: addr("10.32.0.2")}}, Problem: "lost block 10.32.9.0/24",
@@ -267,6 +269,41 @@ func TestFastText(t *testing.T) {
 	}
 }
 
+// TestEncryptedNetworks: a cluster with a key does not pass for one whose containers talk encrypted.
+func TestEncryptedNetworks(t *testing.T) {
+	s := sampleStatus()
+	shop, vault := s.Networks[0], driver.NetworkStatus{Pools: []cluster.PoolKey{pool("10.33.0.0/16")}, Encrypt: "wireguard"}
+	for want, networks := range map[string][]driver.NetworkStatus{
+		"of containers is not encrypted in any network":                   {shop},
+		"of containers is encrypted in all networks":                      {vault},
+		"of containers is encrypted in 10.33.0.0/16; not in shop_default": {shop, vault},
+	} {
+		var b bytes.Buffer
+		s.Networks = networks
+		renderStatus(&b, s)
+		renderNetworksWith(&b, networks)
+		if strings.Count(b.String(), want) != 2 {
+			t.Errorf("status and networks should both say %q:\n%s", want, &b)
+		}
+	}
+}
+
+// TestEndpointOrder: containers are listed by network, host, name and address.
+func TestEndpointOrder(t *testing.T) {
+	ip := netip.MustParseAddr
+	var b bytes.Buffer
+	renderEndpoints(&b, []driver.EndpointStatus{
+		{ID: "#5", Network: "10.33.0.0/16", Host: "host1", Name: "a", IPv4: ip("10.33.0.2")},
+		{ID: "#4", Network: "10.32.0.0/16", Host: "host2", IPv4: ip("10.32.0.10")},
+		{ID: "#3", Network: "10.32.0.0/16", Host: "host2", IPv4: ip("10.32.0.9")},
+		{ID: "#2", Network: "10.32.0.0/16", Host: "host1", Name: "web", IPv4: ip("10.32.1.2")},
+		{ID: "#1", Network: "10.32.0.0/16", Host: "host1", Name: "db", IPv4: ip("10.32.1.3")},
+	})
+	if got := strings.Join(regexp.MustCompile(`#\d`).FindAllString(b.String(), -1), ""); got != "#1#2#3#4#5" {
+		t.Errorf("in this order:\n%s", &b)
+	}
+}
+
 // TestRenderDoctor: faults come whole, with colour on a screen alone; what is well takes a line.
 func TestRenderDoctor(t *testing.T) {
 	well := examined{Report: doctor.Report{Well: true, Findings: []doctor.Finding{
@@ -276,9 +313,9 @@ func TestRenderDoctor(t *testing.T) {
 		{Group: "kernel", Level: doctor.Well, Cause: "eth0 forwards packets of containers"},
 	}}}
 	sick := examined{Report: doctor.Report{Findings: append([]doctor.Finding{
-		{Group: "kernel", Level: doctor.Fault, Cause: "this host does not forward packets, so that containers get no answers from outside", Remedy: "run `sysctl -w net.ipv4.ip_forward=1`, and see what in /etc/sysctl.d switched it off"},
+		{Group: "kernel", Level: doctor.Fault, Code: problem.ForwardOff, Cause: "this host does not forward packets, so that containers get no answers from outside", Remedy: "run `sysctl -w net.ipv4.ip_forward=1`, and see what in /etc/sysctl.d switched it off"},
 		{Group: "state", Level: doctor.Warning, Cause: "5 MB are left on the disk\x1b[2J", Remedy: "free some space there"},
-	}, well.Findings...)}}
+	}, slices.DeleteFunc(slices.Clone(well.Findings), func(f doctor.Finding) bool { return f.Group == "kernel" })...)}}
 	bundled := well
 	bundled.Bundle = []doctor.Part{{Name: "doctor.json", What: "what the checks found"}, {Name: "log.txt", What: "the newest 7 lines that the plugin logged"}}
 	t.Setenv("TERM", "xterm")
@@ -329,7 +366,7 @@ func sampleTrace() report.Trace {
 		Echoes: []report.TraceEcho{{From: "web", To: "db", Size: 64}, {From: "web", To: "db", Size: 1450}, {From: "db", To: "web", Size: 64, Millis: 0.25}},
 		First:  3,
 	}
-	t.Hops[3].Fault, t.Hops[3].Remedy = "it is missing", "isthmus mends it by itself within 15 s"
+	t.Hops[3], t.Code = t.Hops[3].With(problem.New(problem.TraceMissing, problem.Facts{})), problem.TraceMissing
 	return t
 }
 

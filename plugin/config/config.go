@@ -3,7 +3,6 @@ package config
 import (
 	"errors"
 	"fmt"
-	"io/fs"
 	"net/netip"
 	"os"
 	"path/filepath"
@@ -16,6 +15,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/internal/bgp"
 	"github.com/isthmus-net/isthmus/internal/choice"
+	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/internal/transport"
 	"github.com/isthmus-net/isthmus/plugin/disk"
 )
@@ -29,6 +29,7 @@ type Config struct {
 	Secret       Secret
 	SecretBefore Secret // as the first releases read the same text, if that is another one: hosts that have it keep it
 	NoSecret     bool   // the user said that there is none, and not just nothing
+	KeyFile      SecretFile
 	GossipPort   uint16
 	VXLANPort    uint16
 	FoundForce   bool
@@ -40,11 +41,16 @@ type Config struct {
 	Socket       string
 	State        string
 	Forward      bool
-	NoFast       bool           // packets stay on the plain path of the kernel
-	Encrypt      bool           // new networks are encrypted
-	BGP          bgp.Config     // without peers: none
-	Metrics      netip.AddrPort // where metrics are served; zero: nowhere but on the socket
-	Warnings     []string       // what works but should be changed; for status
+	NoFast       bool       // packets stay on the plain path of the kernel
+	Encrypt      bool       // new networks are encrypted
+	BGP          bgp.Config // without peers: none
+	Passwords    Secret     // of routers, as their file has them, or its copy if it is gone
+	PasswordFile SecretFile
+	Metrics      netip.AddrPort    // where metrics are served; zero: nowhere but on the socket
+	Warnings     []problem.Problem // what works but should be changed
+
+	// Again checks the same settings anew, for a file that was gone.
+	Again func() (Config, error) `json:"-"`
 }
 
 // Advertise says how the underlay address is picked: at most one field is set,
@@ -110,36 +116,45 @@ func (s Settings) Check() (Config, error) {
 	c.Names = s.Names == "on"
 	check(oneOf("SCOPE", &s.Scope, "local", "global"))
 	if s.Scope == "global" {
-		c.Warnings = append(c.Warnings, "SCOPE=global has no effect: set it to local, and for Swarm services use docker network create --config-only on each node (docs/swarm.md)")
+		c.Warnings = append(c.Warnings, problem.New(problem.ScopeGlobal, problem.Facts{}))
 	}
-	c.BGP, err = s.bgp()
-	check(err)
+	check(s.bgp(&c))
 	c.Metrics, err = parseMetrics(s.Metrics, c)
 	check(err)
-	var warnings []string
-	if c.NoSecret = strings.EqualFold(unquote(strings.TrimSpace(s.ClusterKey)), noKey); c.NoSecret {
-		s.ClusterKey = ""
-	}
-	c.Secret, c.SecretBefore, warnings, err = readSecret(s.KeyFile, s.ClusterKey)
-	if c.NoSecret && len(c.Secret) > 0 {
-		err = errors.New("read the cluster's key: CLUSTER_KEY=none, and there is a key file; give one of them")
-	}
-	check(err)
-	c.Warnings = append(c.Warnings, warnings...)
+	check(s.key(&c))
 	return c, errors.Join(errs...)
 }
 
-// bgp reads the settings of BGP, and the file of passwords, which need not be there.
-func (s Settings) bgp() (bgp.Config, error) {
-	b, err := os.ReadFile(s.BGPPasswordFile)
-	if err != nil && !(errors.Is(err, fs.ErrNotExist) && s.BGPPasswordFile == defaultBGPFile) {
-		return bgp.Config{}, fmt.Errorf("read the BGP password file: %w; give a readable file, or none", err)
+// key reads the cluster's key.
+func (s Settings) key(c *Config) (err error) {
+	if c.NoSecret = strings.EqualFold(unquote(strings.TrimSpace(s.ClusterKey)), noKey); c.NoSecret {
+		s.ClusterKey = ""
 	}
-	return bgp.Parse(bgp.Settings{
-		AS: s.BGPAS, RouterID: s.BGPRouterID, Listen: s.BGPListen, Peers: s.BGPPeers, Passwords: withoutComments(Text(b)),
+	var text []byte
+	if c.KeyFile, text, err = readSecretFile("KEY_FILE", s.KeyFile, defaultKeyFile); err != nil {
+		return err
+	}
+	c.Secret, c.SecretBefore, err = readSecret(c.KeyFile, text, s.ClusterKey)
+	if c.NoSecret && (len(c.Secret) > 0 || c.KeyFile.Gone) {
+		return errors.New("read the cluster's key: CLUSTER_KEY=none, and there is a key file; give one of them")
+	}
+	return err
+}
+
+// bgp reads the settings of BGP, and the file of passwords.
+func (s Settings) bgp(c *Config) (err error) {
+	if c.PasswordFile, c.Passwords, err = readSecretFile("BGP_PASSWORD_FILE", s.BGPPasswordFile, defaultBGPFile); err != nil {
+		return err
+	}
+	if c.PasswordFile.Gone {
+		c.Passwords, _ = os.ReadFile(filepath.Join(s.State, PasswordCopy)) // without one, the plugin waits for the file
+	}
+	c.BGP, err = bgp.Parse(bgp.Settings{
+		AS: s.BGPAS, RouterID: s.BGPRouterID, Listen: s.BGPListen, Peers: s.BGPPeers, Passwords: withoutComments(Text(c.Passwords)),
 		Communities: s.BGPCommunities, Hold: s.BGPHold, TTLSecurity: s.BGPTTLSecurity, GracefulRestart: s.BGPGracefulRestart,
 		BFD: s.BGPBFD, Import: s.BGPImport, ImportMax: s.BGPImportMax,
 	})
+	return err
 }
 
 // oneOf replaces a value by the word that it means.

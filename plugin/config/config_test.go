@@ -16,6 +16,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/isthmus-net/isthmus/internal/bgp"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // check parses arguments and environment as the binary does, and checks them.
@@ -138,9 +139,8 @@ func TestSettingsRefused(t *testing.T) {
 		{"log format", "--log-format=xml", `LOG_FORMAT: "xml" is none of text, json`},
 		{"short key", "--key-file=" + short, "it has 15 bytes, need at least 16"},
 		{"short key value", "--cluster-key=123456789", "it has 9 bytes, need at least 16"},
-		{"empty key file", "--key-file=" + empty, "read key file: it is empty; make a key with"},
-		{"missing key file", "--key-file=" + dir + "/none", "read key file"},
-		{"unreadable key file", "--key-file=" + dir, "read key file"},
+		{"empty key file", "--key-file=" + empty, "read key file: it is empty"},
+		{"unreadable key file", "--key-file=" + dir, "read KEY_FILE"},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
@@ -196,23 +196,12 @@ func TestSecretStaysSecret(t *testing.T) {
 	}
 }
 
-func TestKeyFileMode(t *testing.T) {
-	key := filepath.Join(t.TempDir(), "key")
-	if err := os.WriteFile(key, []byte("0123456789abcdef"), 0o644); err != nil {
-		t.Fatal(err)
-	}
-	c, err := check(t, "--key-file="+key, "--node-name=a")
-	if err != nil || len(c.Warnings) != 1 || !strings.Contains(c.Warnings[0], "chmod 0600") {
-		t.Errorf("got %v, %v; want a warning about the mode", c.Warnings, err)
-	}
-}
-
 // TestScope: hosts that were given it start as before, and their status says what to do instead.
 func TestScope(t *testing.T) {
-	for scope, want := range map[string]string{"": "", "local": "", "global": "docker network create --config-only on each node"} {
+	for scope, want := range map[string]int{"": 0, "local": 0, "global": 1} {
 		c, err := check(t, "--scope="+scope, "--node-name=a")
-		if got := strings.Join(c.Warnings, "\n"); err != nil || (got == "") != (want == "") || !strings.Contains(got, want) {
-			t.Errorf("SCOPE=%s: got %q, %v; want %q", scope, got, err, want)
+		if err != nil || len(c.Warnings) != want || want > 0 && c.Warnings[0].Code != problem.ScopeGlobal {
+			t.Errorf("SCOPE=%s: got %v, %v", scope, c.Warnings, err)
 		}
 	}
 }

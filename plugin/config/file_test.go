@@ -1,6 +1,7 @@
 package config
 
 import (
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -47,7 +48,7 @@ func TestSettingsFileRefused(t *testing.T) {
 		"NAMES=on\nJION=host1":      `line 2: no setting is called "JION"`,
 		"CLUSTER-KEY=0123456789abc": `line 1: no setting is called "CLUSTER-KEY"`,
 		"GOSSIP_PORT=http":          `GOSSIP_PORT: "http" is no port`,
-		"key.source=/none":          "read key file: open /none",
+		"key.source=/":              "read KEY_FILE: read /",
 	} {
 		_, err := check(t, "--node-name=host1", "--settings="+settingsFile(t, text))
 		if err == nil || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), "0123") {
@@ -61,7 +62,7 @@ func TestSettingsFileRefused(t *testing.T) {
 
 // TestSettingsFileAndMore: flags win over the file, and the key lies beside it.
 func TestSettingsFileAndMore(t *testing.T) {
-	file := settingsFile(t, "GOSSIP_PORT=1\nVXLAN_PORT=2\ndocker.source=/run/other.sock")
+	file := settingsFile(t, "GOSSIP_PORT=1\nVXLAN_PORT=2\nKEY_FILE=\ndocker.source=/run/other.sock")
 	if err := os.WriteFile(filepath.Join(filepath.Dir(file), "key"), []byte("0123456789abcdef"), 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -191,4 +192,50 @@ func FuzzSecretText(f *testing.F) {
 			t.Errorf("%q becomes %q", s, got)
 		}
 	})
+}
+
+// TestSecretFileOfManagedPlugin: a setting names a file of the host, which may be gone.
+func TestSecretFileOfManagedPlugin(t *testing.T) {
+	const secret = "0123456789abcdef"
+	was := hostFiles
+	hostFiles = t.TempDir()
+	t.Cleanup(func() { hostFiles = was })
+	in := func(name string) string { return filepath.Join(hostFiles, name) }
+	if err := errors.Join(os.MkdirAll(in("proc/1"), 0o700), os.Mkdir(in("etc"), 0o700),
+		os.WriteFile(in("etc/key"), []byte(secret), 0o600), os.Symlink("/nowhere/key", in("etc/link"))); err != nil {
+		t.Fatal(err)
+	}
+	mount := write(t, secret)
+	for _, c := range []struct {
+		name, mount string
+		want        SecretFile
+		text, says  string
+	}{
+		{name: "/etc/key", mount: os.DevNull, want: SecretFile{Name: "/etc/key", Path: in("etc/key")}, text: secret},
+		{name: "/etc/key", mount: mount, want: SecretFile{Name: "/etc/key", Path: in("etc/key")}, text: secret},
+		{name: "/etc/gone", mount: os.DevNull, want: SecretFile{Name: "/etc/gone", Path: in("etc/gone"), Gone: true}},
+		{name: mount, mount: mount, want: SecretFile{Name: mount, Path: mount, Mounted: true}, text: secret},
+		{name: os.DevNull, mount: os.DevNull},
+		{name: "/etc/key", mount: write(t, "another secret of it"), says: "give one of them"},
+		{name: "/etc/link", mount: os.DevNull, says: "is a link"},
+		{name: "/etc/../root/key", mount: os.DevNull, says: "a file in /etc"},
+		{name: secret, mount: os.DevNull, says: "a file in /etc"},
+	} {
+		f, b, err := readSecretFile("KEY_FILE", c.name, c.mount)
+		if f != c.want || string(b) != c.text || (err != nil) != (c.says != "") {
+			t.Errorf("%s: %+v, %q, %v", c.name, f, b, err)
+		}
+		if err != nil && (!strings.Contains(err.Error(), c.says) || strings.Contains(err.Error(), secret)) {
+			t.Errorf("%s: %v; want %q", c.name, err, c.says)
+		}
+	}
+}
+
+func TestSocketIn(t *testing.T) {
+	dir := t.TempDir()
+	for path, want := range map[string]string{dir: dir + "/docker.sock", os.DevNull: os.DevNull, dir + "/later.sock": dir + "/later.sock"} {
+		if got := SocketIn(path); got != want {
+			t.Errorf("%s: %s, want %s", path, got, want)
+		}
+	}
 }

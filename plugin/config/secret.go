@@ -1,11 +1,15 @@
 package config
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"io/fs"
 	"os"
+	"path/filepath"
 	"strings"
+
+	"github.com/isthmus-net/isthmus/plugin/disk"
 )
 
 // minSecret is the least length of the cluster's secret, in bytes.
@@ -54,33 +58,76 @@ func SecretText(s Secret) string {
 	return `"` + string(s) + `"`
 }
 
-// readSecret takes the secret from the key file or from the value, and also as the first releases did. The default file may
-// be missing, as in a plain install without a key.
-func readSecret(file, given string) (key, before Secret, warnings []string, err error) {
-	b, err := os.ReadFile(file)
-	if err != nil && !(errors.Is(err, fs.ErrNotExist) && file == defaultKeyFile) {
-		return nil, nil, nil, fmt.Errorf("read key file: %w; give a readable file, or none for no encryption", err)
-	}
+// readSecret takes the secret from the text of the key file or from the value, and also as the first releases did.
+func readSecret(file SecretFile, b []byte, given string) (key, before Secret, err error) {
 	inFile, value := secretIn(b), secretIn([]byte(given))
-	info, err := os.Stat(file)
-	regular := err == nil && info.Mode().IsRegular() // /dev/null is not
-	if regular && inFile == "" {
-		return nil, nil, nil, errors.New("read key file: it is empty; make a key with: head -c 32 /dev/urandom | base64; or give /dev/null for no encryption")
-	}
-	if regular && info.Mode().Perm()&0o077 != 0 {
-		warnings = append(warnings, fmt.Sprintf("the key file may be read by others (mode %04o): chmod 0600 it", info.Mode().Perm()))
+	if file.Name != "" && !file.Gone && inFile == "" {
+		return nil, nil, errors.New("read key file: it is empty; write into it what isthmus invite --key prints on another host, or make a key with: head -c 32 /dev/urandom | base64")
 	}
 	if inFile != "" && value != "" && inFile != value {
-		return nil, nil, nil, errors.New("read the cluster's key: the key file and CLUSTER_KEY differ; give one of them")
+		return nil, nil, errors.New("read the cluster's key: the key file and CLUSTER_KEY differ; give one of them")
 	}
 	if inFile == "" {
 		b = []byte(given)
 	}
 	if key = Secret(secretIn(b)); len(key) > 0 && len(key) < minSecret {
-		return nil, nil, nil, fmt.Errorf("read the cluster's key: it has %d bytes, need at least %d; make one with: head -c 32 /dev/urandom | base64", len(key), minSecret)
+		return nil, nil, fmt.Errorf("read the cluster's key: it has %d bytes, need at least %d; make one with: head -c 32 /dev/urandom | base64", len(key), minSecret)
 	}
 	if literal(b) != string(key) {
 		before = Secret(literal(b))
 	}
-	return key, before, warnings, nil
+	return key, before, nil
+}
+
+// The directory of the state has copies of the secrets with which this host ran last.
+const (
+	KeyCopy      = "key"
+	PasswordCopy = "bgp-passwords"
+)
+
+// SecretFile is where the key is from, or the passwords of routers. Zero: there is no file.
+type SecretFile struct {
+	Name    string // as people on the host know it
+	Path    string // where this process finds it
+	Mounted bool   // by the engine, which does not start without it
+	Gone    bool   // when it was to be read
+}
+
+// hostFiles is where a managed plugin has the host's /etc. Others have nothing there.
+var hostFiles = "/host"
+
+// readSecretFile reads the file that a setting names, or else the mount that a managed plugin has for it.
+//
+// A setting is the safer way, since /etc is always there. If the source of a mount is gone, the engine fails to start the plugin
+// and leaves it enabled, without a client (moby, plugin/manager_linux.go, enable). It then asks that client for the capabilities
+// of the driver, and panics (libnetwork/drivers/remote/driver.go, in Init; seen with 20.10 and 26): no container runs.
+func readSecretFile(setting, name, mount string) (SecretFile, []byte, error) {
+	managed := disk.Exists(filepath.Join(hostFiles, "proc/1"))
+	f := SecretFile{Name: name, Path: name, Mounted: managed && name == mount}
+	if managed && !f.Mounted && name != os.DevNull {
+		if !strings.HasPrefix(filepath.Clean(name), "/etc/") { // the value may be the secret itself
+			return SecretFile{}, nil, fmt.Errorf("read %s: need the name of a file in /etc, since the plugin sees no others of the host", setting)
+		}
+		f.Path = filepath.Join(hostFiles, name)
+	}
+	b, err := os.ReadFile(f.Path)
+	switch {
+	case errors.Is(err, fs.ErrNotExist) && name == mount: // a plain install has no mounts
+		return SecretFile{}, nil, nil
+	case errors.Is(err, fs.ErrNotExist):
+		if _, err := os.Readlink(f.Path); err == nil && managed {
+			return SecretFile{}, nil, fmt.Errorf("read %s: %s is a link that the plugin cannot follow; put the file itself into /etc", setting, name)
+		}
+		f.Gone = true
+		return f, nil, nil
+	case err != nil:
+		return SecretFile{}, nil, fmt.Errorf("read %s: %w; give a readable file, or none", setting, err)
+	}
+	if mounted, _ := os.ReadFile(mount); managed && len(mounted) > 0 && !bytes.Equal(mounted, b) {
+		return SecretFile{}, nil, fmt.Errorf("read %s: it differs from the file of %s.source; give one of them", setting, filepath.Base(mount))
+	}
+	if info, err := os.Stat(f.Path); err != nil || !info.Mode().IsRegular() { // /dev/null is not
+		return SecretFile{}, b, nil
+	}
+	return f, b, nil
 }

@@ -3,6 +3,7 @@ package config
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"os"
@@ -25,7 +26,7 @@ type Settings struct {
 	Join       string `env:"JOIN" placeholder:"HOST[:PORT],..." help:"Members to join. Empty: found a cluster. May list this host itself."`
 	Advertise  string `env:"ADVERTISE" placeholder:"ADDRESS|INTERFACE|PREFIX" help:"The underlay: an address, an interface, or a prefix that picks an address. Empty: the address of the default route."`
 	NodeName   string `env:"NODE_NAME" placeholder:"NAME" help:"Name of this host for people. Empty: the hostname."`
-	ClusterKey string `env:"CLUSTER_KEY" placeholder:"SECRET" help:"The cluster's secret as a value, for trials: docker plugin inspect shows it. none: no encryption, although this host had a key."`
+	ClusterKey string `env:"CLUSTER_KEY" placeholder:"SECRET" help:"The cluster's secret as a value, for trials: docker plugin inspect shows it, unlike KEY_FILE. none: no encryption, although this host had a key."`
 	GossipPort string `env:"GOSSIP_PORT" default:"7950" placeholder:"PORT" help:"TCP and UDP port between hosts."`
 	VXLANPort  string `env:"VXLAN_PORT" default:"8475" placeholder:"PORT" help:"UDP port of VXLAN, the same in the whole cluster."`
 	StrictBoot string `env:"STRICT_BOOT" default:"off" placeholder:"off|on" help:"After a boot, use no stored block before the cluster confirmed it."`
@@ -51,8 +52,8 @@ type Settings struct {
 	BGPImport          string `env:"BGP_IMPORT" placeholder:"PREFIX[+],..." help:"Prefixes that are taken from routers; with + what lies inside, too. Empty: none."`
 	BGPImportMax       string `env:"BGP_IMPORT_MAX" placeholder:"NUMBER" help:"How many of these at most. Empty: 1000."`
 
-	BGPPasswordFile string `name:"bgp-passwords" mount:"bgp" default:"/run/isthmus/bgp" placeholder:"FILE" help:"File with the password of BGP sessions, one for all or lines ROUTER PASSWORD. None: no TCP MD5 signatures."`
-	KeyFile         string `name:"key-file" mount:"key" default:"/run/isthmus/key" placeholder:"FILE" help:"File with the secret that every member shares. None: no encryption."`
+	BGPPasswordFile string `env:"BGP_PASSWORD_FILE" name:"bgp-passwords" mount:"bgp" default:"/run/isthmus/bgp" placeholder:"FILE" help:"File with the password of BGP sessions, one for all or lines ROUTER PASSWORD; for the managed plugin, one in /etc. None: no TCP MD5 signatures."`
+	KeyFile         string `env:"KEY_FILE" mount:"key" default:"/run/isthmus/key" placeholder:"FILE" help:"File with the secret that every member shares; for the managed plugin, one in /etc. None: no encryption."`
 	DockerSocket    string `name:"docker-socket" mount:"docker" default:"/run/isthmus/docker.sock" placeholder:"FILE" help:"The engine's socket, never used inside a driver call; a plain install uses /var/run/docker.sock. /dev/null: do without."`
 	State           string `name:"state" default:"/var/lib/isthmus" placeholder:"DIR" help:"Where state is kept."`
 	File            string `name:"settings" placeholder:"FILE" help:"File with more settings, lines NAME=value, and beside it the files key and bgp."`
@@ -62,7 +63,7 @@ type Settings struct {
 const (
 	defaultKeyFile = "/run/isthmus/key"
 	defaultBGPFile = "/run/isthmus/bgp"
-	// DockerSocketMount is where a managed plugin has the engine's socket.
+	// DockerSocketMount is where a managed plugin has the engine's socket, or the directory with that.
 	DockerSocketMount = "/run/isthmus/docker.sock"
 	// PluginSocket is where Docker looks for the plugin.
 	PluginSocket = "/run/docker/plugins/isthmus.sock"
@@ -85,7 +86,7 @@ func (s *Settings) AddTo(flags *pflag.FlagSet) {
 		name, help := tag.Get("name"), tag.Get("help")
 		if env := tag.Get("env"); env != "" {
 			*text = os.Getenv(env)
-			name = strings.ToLower(strings.ReplaceAll(env, "_", "-"))
+			name = cmp.Or(name, strings.ToLower(strings.ReplaceAll(env, "_", "-")))
 			help += " [$" + env + "]"
 		}
 		flags.VarPF(value{text, tag.Get("placeholder")}, name, "", help).DefValue = tag.Get("default")
@@ -120,6 +121,14 @@ func (s *Settings) fillDefaults() {
 	}
 }
 
+// SocketIn finds the engine's socket where its directory was given. A mount of that lets the engine start without the socket.
+func SocketIn(path string) string {
+	if info, err := os.Stat(path); err == nil && info.IsDir() {
+		return path + "/docker.sock"
+	}
+	return path
+}
+
 // readFile takes settings from the lines NAME=value of the file that the user named. They are called as for docker plugin
 // install: JOIN=host1, docker.source=/run/other.sock. The files key and bgp beside it are those that the managed plugin has
 // as mounts. What a flag or a variable sets stays.
@@ -134,7 +143,7 @@ func (s *Settings) readFile() error {
 	if err != nil {
 		return fmt.Errorf("read settings: %w", err)
 	}
-	fields := map[string]reflect.Value{}
+	fields, mounts := map[string]reflect.Value{}, map[string]reflect.Value{}
 	v := reflect.ValueOf(s).Elem()
 	for i := range v.NumField() {
 		f, tag := v.Field(i), v.Type().Field(i).Tag
@@ -145,10 +154,7 @@ func (s *Settings) readFile() error {
 			fields[strings.ToLower(name)] = f
 		}
 		if mount := tag.Get("mount"); mount != "" {
-			fields[mount+".source"] = f
-			if beside := filepath.Join(filepath.Dir(s.File), mount); disk.Exists(beside) {
-				f.SetString(beside)
-			}
+			fields[mount+".source"], mounts[mount] = f, f
 		}
 	}
 	var errs []error
@@ -162,6 +168,11 @@ func (s *Settings) readFile() error {
 			f.SetString(value)
 		} else { // the rest of the line may be a secret
 			errs = append(errs, fmt.Errorf("read %s, line %d: no setting is called %q", s.File, i+1, name))
+		}
+	}
+	for mount, f := range mounts {
+		if beside := filepath.Join(filepath.Dir(s.File), mount); f.String() == "" && disk.Exists(beside) {
+			f.SetString(beside)
 		}
 	}
 	return errors.Join(errs...)

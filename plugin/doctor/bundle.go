@@ -172,15 +172,20 @@ func (h *Host) secrets(ctx context.Context, f Facts) (out []string) {
 		}
 	}
 	files := []string{"/etc/isthmus/key", "/etc/isthmus/bgp", h.argument("--key-file", ""), h.argument("--bgp-passwords", "")}
+	for _, line := range h.assignments(f) {
+		if name, file, _ := strings.Cut(line, "="); name == "KEY_FILE" || name == "BGP_PASSWORD_FILE" {
+			files = append(files, disk.HostPath(file))
+		}
+	}
 	for _, p := range f.Plugins {
-		for _, m := range p.Settings.Mounts {
+		for _, m := range slices.Concat(p.Config.Mounts, p.Settings.Mounts) {
 			if m.Name == "key" || m.Name == "bgp" {
 				files = append(files, m.Source)
 			}
 		}
 	}
-	for _, name := range []string{"key", "rotated", "identity", "wireguard"} {
-		files = append(files, filepath.Join(f.StateDir, name))
+	for _, name := range []string{config.KeyCopy, config.PasswordCopy, "rotated", "identity", "wireguard"} {
+		files = append(files, filepath.Join(f.Disk.Dir, name))
 	}
 	for _, file := range files {
 		if info, err := os.Stat(file); err == nil && info.Mode().IsRegular() {

@@ -11,35 +11,47 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"syscall"
 
-	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/engine"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // Level is how a check ended.
 type Level string
 
-// The levels, worst first.
+// The levels.
 const (
-	Fault   Level = "fault"
-	Warning Level = "warning"
+	Fault         = Level(problem.Fault)
+	Warning       = Level(problem.Warning)
 	Unasked Level = "not checked" // the cause says why, the remedy how it can be
 	Well    Level = "well"
 )
 
-var levels = []Level{Fault, Warning, Unasked, Well}
+// The groups of checks.
+const (
+	groupPlugin   = "plugin"
+	groupEngine   = "engine"
+	groupCluster  = "cluster" // what the plugin says of itself, of other hosts and of networks
+	groupKernel   = "kernel"
+	groupFirewall = "firewall"
+	groupPorts    = "ports"
+	groupSubnets  = "subnets"
+	groupLinks    = "links"
+	groupState    = "state"
+	groupClock    = "clock"
+	groupNames    = "names"
+)
 
-// Finding is what one check found.
+// Finding is what one check found. Where all is well, or nobody could look, it has no code.
 type Finding struct {
 	Group  string `json:"group"`
 	Level  Level  `json:"level"`
 	Cause  string `json:"cause"` // where all is well: what was found
 	Remedy string `json:"remedy,omitempty"`
 
-	// explains are words of problems that the plugin has because of this one. They are left out then.
-	explains string
+	Code    problem.Code    `json:"code,omitempty"`
+	Problem problem.Problem `json:"problem,omitzero"` // as isthmus status has it
 }
 
 func (f Finding) String() string {
@@ -52,60 +64,67 @@ func (f Finding) String() string {
 // Report is the answer of isthmus doctor.
 type Report struct {
 	Version  string    `json:"version"` // of the command
-	Well     bool      `json:"well"`    // the plugin runs, and nothing is a fault
+	Well     bool      `json:"well"`    // the plugin runs, nothing is a fault, and the cluster has no problem
 	Findings []Finding `json:"findings"`
 }
 
-// Examine judges the facts: faults first, and else in the order of the checks.
+// Examine judges the facts. Problems come first, as isthmus status would have them if it knew all: causes without their consequences.
 func Examine(f Facts) Report {
 	var found []Finding
 	for _, check := range []func(Facts) []Finding{
-		plugin, engineHealth, problems, kernelKinds, fastPath, forwarding, neighbours, firewall, ports, subnets, linkMTU, state, clock, names,
+		mounts, plugin, engineHealth, machine, kernelKinds, fastPath, ports, subnets, state, names, told,
 	} {
 		found = append(found, check(f)...)
 	}
 	found = explained(found)
-	slices.SortStableFunc(found, func(a, b Finding) int {
-		return cmp.Compare(slices.Index(levels, a.Level), slices.Index(levels, b.Level))
-	})
 	return Report{
 		Version: f.Version, Findings: found,
-		Well: !slices.ContainsFunc(found, func(f Finding) bool { return f.Level == Fault || f.Level == Unasked && f.Group == groupPlugin }),
+		Well: !slices.ContainsFunc(found, func(f Finding) bool {
+			return f.Level == Fault || f.Level == Warning && f.Group == groupCluster || f.Level == Unasked && f.Group == groupPlugin
+		}),
 	}
 }
 
-// explained leaves out the problems of the plugin that another fault explains. That one says it if the plugin does not start for
-// it, and comes first then.
-func explained(found []Finding) []Finding {
-	for i, why := range found {
-		if why.explains == "" || why.Level != Fault {
+// explained makes one diagnosis of the problems among the findings. A group with a problem is not well in part.
+func explained(found []Finding) (out []Finding) {
+	var problems []problem.Problem
+	var rest []Finding
+	first, wrong := map[string]Finding{}, map[string]bool{}
+	for _, f := range found {
+		if f.Level != Fault && f.Level != Warning {
+			rest = append(rest, f)
 			continue
 		}
-		for j, told := range found {
-			if i == j || !strings.Contains(told.Cause, why.explains) {
-				continue
-			}
-			switch told.Group {
-			case groupCluster:
-				found[j].Level = "" // told by the other one
-			case groupPlugin:
-				found[j] = Finding{Group: groupPlugin, Level: Fault, Cause: "isthmus is not ready: " + why.Cause, Remedy: why.Remedy}
-				found[i].Level = ""
-			}
+		if have, twice := first[f.Problem.Key()]; twice { // in the words of doctor, at the place that it has in the status
+			f, problems = have, slices.DeleteFunc(problems, f.Problem.Same)
 		}
+		first[f.Problem.Key()], problems, wrong[f.Group] = f, append(problems, f.Problem), true
 	}
-	return slices.DeleteFunc(found, func(f Finding) bool { return f.Level == "" })
+	causes, _ := problem.Causes(problem.Explain(problems))
+	for _, p := range causes {
+		out = append(out, first[p.Key()])
+	}
+	rest = slices.DeleteFunc(rest, func(f Finding) bool { return f.Level == Well && wrong[f.Group] })
+	slices.SortStableFunc(rest, func(a, b Finding) int { return cmp.Compare(a.Level, b.Level) }) // what was not checked first
+	return append(out, rest...)
 }
 
-func one(group string, level Level, cause, remedy string) []Finding {
-	return []Finding{{Group: group, Level: level, Cause: cause, Remedy: remedy}}
+// wrong is the finding of a problem. One that a plugin of an earlier release tells has no level.
+func wrong(group string, p problem.Problem) []Finding {
+	return []Finding{{Group: group, Level: cmp.Or(Level(p.Level), Fault), Cause: p.What(), Remedy: p.Remedy, Code: p.Code, Problem: p}}
 }
 
-const (
-	groupKernel = "kernel"
-	groupLinks  = "links"
-	groupClock  = "clock"
-)
+func well(group, what string) []Finding { return []Finding{{Group: group, Level: Well, Cause: what}} }
+
+// unchecked says how what was not checked can be.
+func unchecked(f Facts, group, what, how string) []Finding {
+	if !f.Root {
+		how = askRoot
+	}
+	return []Finding{{Group: group, Level: Unasked, Cause: what, Remedy: how}}
+}
+
+const askRoot = "only root can see that: put sudo before the command"
 
 // kinds are the links that isthmus makes, with what does not work without them.
 var kinds = []struct {
@@ -124,7 +143,7 @@ var kinds = []struct {
 // kernelKinds says what the kernel can do. What it lacks beside VXLAN is no fault: who creates a network that needs it is told.
 func kernelKinds(f Facts) []Finding {
 	if f.NoKernel != nil {
-		return one(groupKernel, Unasked, "what the kernel can do", why(f, f.NoKernel.Error()))
+		return unchecked(f, groupKernel, "what the kernel can do", f.NoKernel.Error())
 	}
 	var out []Finding
 	var lacks []string
@@ -132,21 +151,21 @@ func kernelKinds(f Facts) []Finding {
 		switch able, asked := f.Kinds[k.kind]; {
 		case able || !asked:
 		case k.lacks == "":
-			out = append(out, Finding{Group: groupKernel, Level: Fault, Cause: kernel.Unsupported(k.kind).Error(), explains: "kernel lacks " + string(k.kind)})
+			out = append(out, wrong(groupKernel, problem.New(problem.KernelLacks, problem.Facts{Subject: string(k.kind), Words: problem.Words{"module": k.kind.Module()}}))...)
 		default:
 			lacks = append(lacks, k.lacks+" (module "+k.kind.Module()+")")
 		}
 	}
 	if f.NoDump != nil {
-		out = append(out, Finding{Group: groupKernel, Level: Fault, Cause: f.NoDump.Error(), Remedy: "load the module nf_tables, if the kernel lacks nftables", explains: f.NoDump.Error()})
+		out = append(out, wrong(groupKernel, problem.New(problem.KernelUnread, problem.Facts{Seen: f.NoDump.Error()}))...)
 	}
 	switch {
 	case len(out) > 0:
 		return out
 	case len(lacks) > 0:
-		return one(groupKernel, Well, "the kernel has what isthmus needs, but for "+strings.Join(lacks, ", "), "")
+		return well(groupKernel, "the kernel has what isthmus needs, but for "+strings.Join(lacks, ", "))
 	}
-	return one(groupKernel, Well, "the kernel has all that isthmus can use", "")
+	return well(groupKernel, "the kernel has all that isthmus can use")
 }
 
 // fastPath says why packets go the plain way, which is no fault.
@@ -168,139 +187,82 @@ func fastPath(f Facts) (out []Finding) {
 	return out
 }
 
-// forwarding says whether the host passes on what containers get from elsewhere. Docker switches that on when it starts.
-func forwarding(f Facts) []Finding {
-	switch {
-	case f.Uplink == "":
-		return one(groupKernel, Unasked, "whether the host forwards packets", why(f, "it has no default route"))
-	case f.Forwards:
-		return one(groupKernel, Well, f.Uplink+" forwards packets of containers", "")
-	}
-	return []Finding{{groupKernel, Fault, "this host does not forward packets, so that containers get no answers from outside",
-		"run `sysctl -w net.ipv4.ip_forward=1`, and see what in /etc/sysctl.d switched it off", "does not forward what it receives"}}
+// groups has that of each problem of the machine.
+var groups = map[problem.Code]string{
+	problem.ForwardOff: groupKernel, problem.NeighboursFull: groupKernel, problem.ForwardDropped: groupFirewall, problem.ForwardPolicy: groupFirewall,
+	problem.LinkNarrow: groupLinks, problem.ClockAdrift: groupClock,
+	problem.DiskFull: groupState, problem.DiskLow: groupState, problem.DiskReadOnly: groupState, problem.DiskFails: groupState,
 }
 
-// neighbours says whether the tables of neighbours have room for the containers of other hosts. They count what they refused
-// since the boot, so a table that was enlarged is well.
-func neighbours(f Facts) []Finding {
-	var out []Finding
-	for _, t := range f.Neighbours {
-		if t.Refused > 0 && t.Entries > t.Most*3/4 {
-			out = append(out, Finding{
-				Group: groupKernel, Level: Fault, Cause: fmt.Sprintf("the neighbour table is full: it has %d entries of %d, and refused %d", t.Entries, t.Most, t.Refused),
-				Remedy: fmt.Sprintf("run `sysctl -w %s=%d`, and write that into /etc/sysctl.d", t.Sysctl, 8*t.Most),
-			})
-		}
+// machine judges it as the plugin does, by a look of its own: there may be no plugin. It says what was looked at, too.
+func machine(f Facts) (out []Finding) {
+	for _, p := range f.Problems(f.Uplink, f.Status) {
+		out = append(out, wrong(groups[p.Code], p)...)
 	}
-	if len(out) == 0 && len(f.Neighbours) > 0 {
-		return one(groupKernel, Well, fmt.Sprintf("neighbour tables have room for %d entries", f.Neighbours[0].Most), "")
-	}
-	return out
+	return slices.Concat(out, uplink(f), firewall(f), neighbours(f), clock(f))
 }
 
-// linkMTU says whether a link below that of the underlay carries less than that one sends.
-func linkMTU(f Facts) []Finding {
-	at := slices.IndexFunc(f.Links, func(d kernel.Device) bool { return d.Name == f.Uplink })
-	if at < 0 {
-		return one(groupLinks, Unasked, "the MTU of links", why(f, "this host has no default route"))
+func uplink(f Facts) []Finding {
+	var way []string
+	for _, link := range f.Way(f.Uplink) {
+		way = append(way, fmt.Sprintf("%s %d", link.Name, link.MTU))
 	}
-	way := []string{}
-	for upper := f.Links[at]; ; {
-		way = append(way, fmt.Sprintf("%s %d", upper.Name, upper.MTU))
-		lower, there := below(f.Links, upper)
-		if !there || len(way) > len(f.Links) {
-			return one(groupLinks, Well, "packets leave by links with these MTUs: "+strings.Join(way, ", "), "")
-		}
-		if lower.MTU < upper.MTU {
-			return one(groupLinks, Fault, fmt.Sprintf("%s sends packets of %d bytes by %s, which carries %d", upper.Name, upper.MTU, lower.Name, lower.MTU),
-				fmt.Sprintf("run `ip link set %s mtu %d`, or raise that of %s", upper.Name, lower.MTU, lower.Name))
-		}
-		upper = lower
+	if len(way) == 0 {
+		const none = "this host has no default route"
+		return slices.Concat(unchecked(f, groupKernel, "whether the host forwards packets", none), unchecked(f, groupLinks, "the MTU of links", none))
 	}
+	return slices.Concat(
+		well(groupKernel, f.Uplink+" forwards packets of containers"),
+		well(groupLinks, "packets leave by links with these MTUs: "+strings.Join(way, ", ")),
+	)
 }
 
-// below is the link by which another one sends: its parent, or the widest port of a bridge or bond. Ports of virtual machines
-// and containers lead nowhere.
-func below(links []kernel.Device, upper kernel.Device) (lower kernel.Device, found bool) {
-	for _, d := range links {
-		leads := d.Name == upper.Parent || d.Master == upper.Name && slices.Contains([]kernel.Kind{"device", "bond", "team", kernel.VLAN}, d.Kind)
-		if leads && (!found || d.MTU > lower.MTU) {
-			lower, found = d, true
-		}
-	}
-	return lower, found
-}
-
-// clock warns where time decides: a replaced key counts up to a date. All else in the cluster does without clocks.
-func clock(f Facts) []Finding {
-	switch {
-	case f.Synchronised:
-		return one(groupClock, Well, "the clock is synchronised", "")
-	case f.Status != nil && f.Status.Rotated != nil:
-		return one(groupClock, Warning, "the clock is not synchronised, and by it the cluster's former key ends", "run `systemctl enable --now systemd-timesyncd`, or another NTP client")
-	}
-	return one(groupClock, Well, "the clock is not synchronised, which matters only to who compares logs", "")
-}
-
-const (
-	groupFirewall = "firewall"
-	groupPorts    = "ports"
-	groupSubnets  = "subnets"
-	groupNames    = "names"
-)
-
-// firewall finds chains that drop all that the host forwards. Docker's policy is DROP too, with rules that accept; and what the
-// rules of others drop of isthmus' packets, the plugin finds.
 func firewall(f Facts) []Finding {
 	if f.NoKernel != nil {
-		return one(groupFirewall, Unasked, "what the firewall drops", why(f, f.NoKernel.Error()))
+		return unchecked(f, groupFirewall, "what the firewall drops", f.NoKernel.Error())
 	}
-	var out []Finding
-	var programs []string
+	text, between := "no chain FORWARD drops everything", ": looked at "
 	for _, c := range f.Chains {
-		if c.Drops && c.Rules == 0 && (!c.IPv6 || f.IPv6) {
-			out = append(out, Finding{
-				Group: groupFirewall, Level: Fault, Cause: fmt.Sprintf("chain FORWARD of %s drops what containers and the world send each other", c.Program),
-				Remedy: fmt.Sprintf("run `%s -P FORWARD ACCEPT`", c.Program),
-			})
-		}
-		programs = append(programs, c.Program)
+		text, between = text+between+c.Program, ", "
 	}
-	if len(out) > 0 {
-		return out
+	return well(groupFirewall, text)
+}
+
+func neighbours(f Facts) []Finding {
+	if len(f.Neighbours) == 0 {
+		return nil
 	}
-	text := "no chain FORWARD drops everything"
-	if len(programs) > 0 {
-		text += ": looked at " + strings.Join(programs, ", ")
+	return well(groupKernel, fmt.Sprintf("neighbour tables have room for %d entries", f.Neighbours[0].Most))
+}
+
+func clock(f Facts) []Finding {
+	switch {
+	case f.NoKernel != nil:
+		return unchecked(f, groupClock, "the clock", f.NoKernel.Error())
+	case f.ClockAdrift:
+		return well(groupClock, "the clock is not synchronised, which matters only to who compares logs")
 	}
-	return one(groupFirewall, Well, text, "")
+	return well(groupClock, "the clock is synchronised")
 }
 
 // ports finds who has those that isthmus needs.
 func ports(f Facts) []Finding {
 	if len(f.Ports) == 0 {
-		return one(groupPorts, Unasked, "who has the ports of isthmus", why(f, "ask from the host itself"))
+		return unchecked(f, groupPorts, "who has the ports of isthmus", "ask from the host itself")
 	}
 	var out []Finding
 	var others []string
 	for _, p := range f.Ports {
-		name := fmt.Sprintf("%s port %d", strings.ToUpper(p.Protocol), p.Port)
-		setting := "VXLAN_PORT on all hosts"
+		port, setting := fmt.Sprintf("%d/%s", p.Port, p.Protocol), "VXLAN_PORT"
 		if p.Port == f.gossipPort() {
-			setting = "GOSSIP_PORT on all hosts"
+			setting = "GOSSIP_PORT"
 		}
 		switch {
-		case p.Container != "" && p.For != "":
-			out = append(out, Finding{
-				Group: groupPorts, Level: Fault, Cause: fmt.Sprintf("container %s publishes %s, and gets %s", p.Container, name, p.For),
-				Remedy: "publish another port, or set another " + setting, explains: inUse,
-			})
-		case p.Held && p.Process != "" && !p.Ours && p.For != "":
-			out = append(out, Finding{
-				Group: groupPorts, Level: Fault, Cause: fmt.Sprintf("%s has %s, which isthmus needs for %s", p.Process, name, p.For),
-				Remedy: "stop that program, or set another " + setting, explains: inUse,
-			})
-		case p.Held && p.For == "":
+		case p.Container != "" && p.Needed:
+			out = append(out, wrong(groupPorts, problem.New(problem.PortPublished, problem.Facts{Container: p.Container, Port: port, Words: problem.Words{"setting": setting}}))...)
+		case p.Held && p.Process != "" && !p.Ours && p.Needed:
+			out = append(out, wrong(groupPorts, problem.New(problem.PortTaken, problem.Facts{Port: port, Seen: p.Process}))...)
+		case p.Held && !p.Needed:
 			others = append(others, strings.TrimSpace(fmt.Sprintf("%s %d %s", strings.ToUpper(p.Protocol), p.Port, p.Process)))
 		}
 	}
@@ -311,10 +273,8 @@ func ports(f Facts) []Finding {
 	if len(others) > 0 {
 		text += "; other overlays have " + strings.Join(others, ", ")
 	}
-	return one(groupPorts, Well, text, "")
+	return well(groupPorts, text)
 }
-
-const inUse = "address already in use"
 
 // dockerPools are where Docker takes subnets from that nobody chose (moby, daemon/libnetwork/ipamutils/utils.go).
 var dockerPools = []netip.Prefix{
@@ -326,7 +286,7 @@ var dockerPools = []netip.Prefix{
 // routes and VPNs are among the plugin's problems.
 func subnets(f Facts) []Finding {
 	if f.Status == nil || f.NoEngine != nil {
-		return one(groupSubnets, Unasked, "subnets that Docker may use twice", why(f, "the plugin and the engine have to answer"))
+		return unchecked(f, groupSubnets, "subnets that Docker may use twice", "the plugin and the engine have to answer")
 	}
 	var pools []netip.Prefix
 	for _, p := range f.Engine.DefaultAddressPools {
@@ -339,14 +299,11 @@ func subnets(f Facts) []Finding {
 	has := prefixes(*f.Status)
 	for _, p := range slices.SortedFunc(maps.Keys(has), netip.Prefix.Compare) {
 		if i := slices.IndexFunc(pools, p.Overlaps); i >= 0 {
-			out = append(out, Finding{
-				Group: groupSubnets, Level: Warning, Cause: fmt.Sprintf("Docker may give %s of network %s to another network, too: it takes subnets from %s", p, has[p], pools[i]),
-				Remedy: "set default-address-pools in /etc/docker/daemon.json to others",
-			})
+			out = append(out, wrong(groupSubnets, problem.New(problem.SubnetOffered, problem.Facts{Network: has[p], Address: p.String(), Words: problem.Words{"from": pools[i]}}))...)
 		}
 	}
 	if len(out) == 0 {
-		return one(groupSubnets, Well, "Docker takes no subnet of the cluster for others", "")
+		return well(groupSubnets, "Docker takes no subnet of the cluster for others")
 	}
 	return out
 }
@@ -355,54 +312,45 @@ func subnets(f Facts) []Finding {
 func names(f Facts) []Finding {
 	switch {
 	case f.NoAnswer != nil:
-		return one(groupNames, Fault, fmt.Sprintf("the resolver of container %s does not answer: %v", f.Asked, f.NoAnswer), "start the container again")
+		return wrong(groupNames, problem.New(problem.ResolverSilent, problem.Facts{Container: f.Asked, Seen: f.NoAnswer.Error()}))
 	case f.Asked == "":
-		return one(groupNames, Unasked, "whether containers find names", why(f, "that needs one that runs in a network of isthmus"))
+		return unchecked(f, groupNames, "whether containers find names", "that needs one that runs in a network of isthmus")
 	}
-	return one(groupNames, Well, "the resolver of container "+f.Asked+" answers", "")
+	return well(groupNames, "the resolver of container "+f.Asked+" answers")
 }
-
-const (
-	groupPlugin  = "plugin"
-	groupEngine  = "engine"
-	groupCluster = "cluster" // what the plugin says of itself, of other hosts and of networks
-	groupState   = "state"
-
-	askRoot = "only root can see that: put sudo before the command"
-)
 
 // plugin says whether it runs, and else why not.
 func plugin(f Facts) []Finding {
-	report := func(level Level, remedy, cause string, args ...any) []Finding {
-		return one(groupPlugin, level, fmt.Sprintf(cause, args...), remedy)
-	}
-	off := slices.IndexFunc(f.Plugins, func(p engine.Plugin) bool { return !p.Enabled })
 	last := ""
 	if f.Last != "" {
 		last = "; it said last: " + f.Last
 	}
+	var p problem.Problem
 	switch {
+	case f.unmountable():
+		return nil
 	case f.Status != nil && !f.Status.Ready:
-		return problemsOf(groupPlugin, f.Status.Problems) // that say why
+		return nil // it tells why
 	case f.Status != nil && len(f.Lacks) > 0:
-		return report(Fault, "install it again, and grant it all that it asks for", "isthmus runs without %s", strings.Join(f.Lacks, ", "))
+		p = problem.New(problem.NotGranted, problem.Facts{Seen: strings.Join(f.Lacks, ", ")})
 	case f.Status != nil:
-		return report(Well, "", "isthmus %s runs as %s", f.Status.Version, f.Status.Name)
+		return well(groupPlugin, fmt.Sprintf("isthmus %s runs as %s", f.Status.Version, f.Status.Name))
 	case !f.Root:
-		return report(Unasked, askRoot, "whether the plugin runs")
+		return unchecked(f, groupPlugin, "whether the plugin runs", askRoot)
 	case f.Service != "" && f.Service != "active":
-		return report(Fault, "run `systemctl restart isthmus`", "the service isthmus is %s%s", f.Service, last)
+		p = problem.New(problem.ServiceOff, problem.Facts{Seen: f.Service + last})
 	case f.Service == "" && f.NoEngine != nil:
-		return report(Unasked, "see the engine first", "whether the plugin runs: the engine starts it")
-	case off >= 0 && len(f.Plugins) == 1:
-		return report(Fault, "run `docker plugin enable "+f.Plugins[off].Name+"`", "the plugin %s is disabled", f.Plugins[off].Name)
+		return unchecked(f, groupPlugin, "whether the plugin runs: the engine starts it", "see the engine first")
 	case f.Service == "" && len(f.Plugins) == 0:
-		return report(Fault, "install it, or name the --socket of isthmus serve", "isthmus is not installed on this host, or not by Docker or a package")
-	case len(f.Plugins) == 1:
-		name := f.Plugins[0].Name
-		return report(Fault, fmt.Sprintf("run `docker plugin disable -f %s; docker plugin enable %s`", name, name), "the plugin %s is enabled, and does not answer%s", name, last)
+		p = problem.New(problem.NotInstalled, problem.Facts{})
+	case len(f.Plugins) != 1:
+		p = problem.New(problem.NoAnswer, problem.Facts{Seen: fmt.Sprint(f.NoStatus, last)})
+	case f.Plugins[0].Enabled:
+		p = problem.New(problem.PluginSilent, problem.Facts{Subject: f.Plugins[0].Name, Seen: "does not answer" + last})
+	default:
+		p = problem.New(problem.PluginDisabled, problem.Facts{Subject: f.Plugins[0].Name})
 	}
-	return report(Fault, "", "%v%s", f.NoStatus, last)
+	return wrong(groupPlugin, p)
 }
 
 var release = regexp.MustCompile(`^v?(\d+)\.(\d+)\.(\d+)`)
@@ -410,12 +358,17 @@ var release = regexp.MustCompile(`^v?(\d+)\.(\d+)\.(\d+)`)
 // engineHealth says whether the engine answers, and whether plugins work with its version.
 func engineHealth(f Facts) []Finding {
 	switch {
+	case f.NoEngine != nil && f.unmountable():
+		return nil
 	case errors.Is(f.NoEngine, fs.ErrPermission):
-		return one(groupEngine, Unasked, "the engine", askRoot)
+		return unchecked(f, groupEngine, "the engine", askRoot)
 	case errors.Is(f.NoEngine, engine.ErrStopped):
-		return one(groupEngine, Fault, "the Docker engine does not run", "run `systemctl start docker`")
+		return wrong(groupEngine, problem.New(problem.EngineOff, problem.Facts{}))
 	case f.NoEngine != nil:
-		return one(groupEngine, Fault, "the Docker engine does not answer: "+f.NoEngine.Error(), "if it listens elsewhere, set DOCKER_HOST=unix://FILE")
+		return wrong(groupEngine, problem.New(problem.EngineSilent, problem.Facts{Seen: f.NoEngine.Error()}))
+	}
+	unfit := func(why, least string) []Finding {
+		return wrong(groupEngine, problem.New(problem.EngineUnfit, problem.Facts{Subject: f.Engine.ServerVersion, Seen: why, Words: problem.Words{"least": least}}))
 	}
 	var v [3]int
 	if m := release.FindStringSubmatch(f.Engine.ServerVersion); m != nil {
@@ -424,60 +377,37 @@ func engineHealth(f Facts) []Finding {
 		}
 		switch {
 		case slices.Compare(v[:], []int{20, 10, 0}) < 0:
-			return one(groupEngine, Fault, "engine "+f.Engine.ServerVersion+" is too old for isthmus", "install 20.10 or newer")
+			return unfit("is too old", "20.10")
 		case v[0] == 29 && v[1] == 0 && v[2] < 3:
-			return one(groupEngine, Fault, "engine "+f.Engine.ServerVersion+" panics with any network plugin", "install 29.0.3 or newer")
+			return unfit("panics with any network plugin", "29.0.3")
 		}
 	}
-	return one(groupEngine, Well, "engine "+f.Engine.ServerVersion+" answers", "")
+	return well(groupEngine, "engine "+f.Engine.ServerVersion+" answers")
 }
 
-// problems are those of isthmus status.
-func problems(f Facts) []Finding {
-	switch {
-	case f.Status == nil || !f.Status.Ready:
+// told has the problems of isthmus status. It is the last check, so that of a problem found twice the words with more in them stay.
+func told(f Facts) (out []Finding) {
+	if f.Status == nil {
 		return nil
-	case len(f.Status.Problems) > 0:
-		return problemsOf(groupCluster, f.Status.Problems)
 	}
-	return one(groupCluster, Well, fmt.Sprintf("the plugin has no problem; members: %d, networks: %d", len(f.Status.Members), len(f.Status.Networks)), "")
-}
-
-func problemsOf(group string, problems []driver.Problem) (out []Finding) {
-	for _, p := range problems {
-		cause := p.Cause
-		if p.Network != "" {
-			cause = "network " + p.Network + ": " + cause
-		}
-		out = append(out, Finding{Group: group, Level: Fault, Cause: cause, Remedy: p.Remedy})
+	group := groupPlugin
+	if f.Status.Ready {
+		group = groupCluster
+		out = well(group, fmt.Sprintf("the plugin has no problem; members: %d, networks: %d", len(f.Status.Members), len(f.Status.Networks)))
+	}
+	for _, p := range f.Status.Problems {
+		out = append(out, wrong(cmp.Or(groups[p.Code], group), p)...)
 	}
 	return out
 }
 
-// spare is how much room the state should have: many times what it grows by before it is compacted.
-const spare = 100 << 20
-
-// state says whether the plugin can store what it is asked to.
+// state says whether the plugin can open what it stored.
 func state(f Facts) []Finding {
 	switch {
-	case f.StateDir == "" || errors.Is(f.NoState, fs.ErrPermission):
-		return one(groupState, Unasked, "the plugin's state", why(f, "it is not known where that is"))
-	case errors.Is(f.NoState, syscall.ENOSPC), errors.Is(f.NoState, syscall.EDQUOT):
-		return []Finding{{groupState, Fault, "the disk is full that has the plugin's state, " + f.StateDir, "free some space there", syscall.ENOSPC.Error()}}
-	case errors.Is(f.NoState, syscall.EROFS):
-		return []Finding{{groupState, Fault, "the disk is read-only that has the plugin's state, " + f.StateDir, "see the kernel's log, and mount it to be written", syscall.EROFS.Error()}}
-	case f.NoState != nil:
-		return one(groupState, Fault, f.NoState.Error(), "")
-	case f.Free < spare:
-		return one(groupState, Warning, fmt.Sprintf("%d MB are left on the disk with the plugin's state, %s", f.Free>>20, f.StateDir), "free some space there")
+	case f.Disk.Dir == "" || errors.Is(f.Disk.Unwritable, fs.ErrPermission):
+		return unchecked(f, groupState, "the plugin's state", "it is not known where that is")
+	case f.Damage != nil:
+		return wrong(groupState, problem.New(problem.StateDamaged, problem.Facts{Subject: f.Disk.Dir, Seen: f.Damage.Error()}))
 	}
-	return one(groupState, Well, fmt.Sprintf("the state in %s can be written, with %d MB left", f.StateDir, f.Free>>20), "")
-}
-
-// why says how what was not checked can be.
-func why(f Facts, otherwise string) string {
-	if !f.Root {
-		return askRoot
-	}
-	return otherwise
+	return well(groupState, fmt.Sprintf("the state in %s can be written, with %d MB left", f.Disk.Dir, f.Disk.Free>>20))
 }

@@ -5,6 +5,7 @@ package page
 import (
 	"context"
 	"flag"
+	"fmt"
 	"net/http/httptest"
 	"os"
 	"slices"
@@ -22,7 +23,7 @@ import (
 	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
 
-	"github.com/isthmus-net/isthmus/driver"
+	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
@@ -135,7 +136,7 @@ func (b *browser) well() {
 // TestPage looks at the page of a small and of a large cluster.
 func TestPage(t *testing.T) {
 	in := chromium(t)
-	for name, test := range map[string]func(*testing.T, context.Context){"looks": looks, "finds": finds, "keyboard": keyboard, "text": text} {
+	for name, test := range map[string]func(*testing.T, context.Context){"looks": looks, "finds": finds, "keyboard": keyboard, "text": text, "advice": advice, "labels": labels} {
 		t.Run(name, func(t *testing.T) { test(t, in) })
 	}
 }
@@ -183,6 +184,68 @@ func (b *browser) picture(file string) {
 	}
 }
 
+// advice: causes are counted and have numbers, a command has its host and its risk, and what comes of them is one line.
+func advice(t *testing.T, in context.Context) {
+	s := home()
+	s.problem(1, earlier(`{"code": "later", "level": "fault", "cause": "all is lost", "remedy": "only if so, run \u0060reboot\u0060", "run": "reboot", "on": "here", "harm": "ends containers"}`))
+	b := open(t, in, s, 1600, 1000, "light")
+	for selector, want := range map[string][]string{
+		"#verdict":                         {"3 problems"},
+		"#problems summary code":           {"later", "route-dead", "page-port"},
+		"#problems .command p:first-child": {"Type on mini", "Type on attic-pi", "Type on mini"},
+		"#problems .doubt":                 {"Risk: ends containers"},
+		"#problems li:last-child p":        {"Side effects, which need no remedy of their own: 1 more problem"},
+		"#hosts td:has(.mark)":             {"1 3 mini", "2 attic-pi"},
+		"#picture .badge":                  {"2", "2"},
+		"#events tr:last-child span":       nil, // its text names the host
+	} {
+		got := eval[[]string](b, `[...document.querySelectorAll('`+selector+`')].filter(e => e.checkVisibility()).map(e => e.textContent)`)
+		if !slices.Equal(got, want) {
+			t.Errorf("%s: %q, want %q", selector, got, want)
+		}
+	}
+	for selector, want := range map[string]string{
+		"#networks tbody tr": "tunnel · encrypted", "#networks tbody tr:last-child": "not\u00a0encrypted", "#foot": "traffic of containers is encrypted in 1 of 3 networks",
+	} {
+		if got := eval[string](b, `document.querySelector('`+selector+`').textContent`); !strings.Contains(got, want) {
+			t.Errorf("%s: %q lacks %q", selector, got, want)
+		}
+	}
+	b.well()
+}
+
+// labels: in the picture of a few hosts no label is behind another one or a host, and a release is in one piece.
+func labels(t *testing.T, in context.Context) {
+	const release = "0.0.0+1234.g0123456789ab"
+	for _, n := range []int{4, 6, 8} {
+		s := plain([]string{"host1", "host2", "host3", "host4", "host5", "host6", "host7", "host8"}[:n]...)
+		s.hosts[1].Info.Version = release
+		s.way(1, 2, "xx")
+		s.cut(1, 2)
+		b := open(t, in, s, 1600, 1000, "light")
+		for _, size := range []int64{1600, 1100, 660, 360} {
+			call(b, emulation.SetDeviceMetricsOverride, emulation.SetDeviceMetricsOverrideParams{Width: size, Height: 1000, DeviceScaleFactor: 1})
+			b.until(fmt.Sprintf(`innerWidth === %d && width === room()`, size))
+			const hidden = `(boxes => boxes.filter(([e, a]) => boxes.some(([f, b]) => e !== f && a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom))
+				.map(([e]) => e.textContent))([...document.querySelectorAll('#picture :is(.host, .trip, .badge)')].map(e => [e, e.getBoundingClientRect()]))`
+			if out := eval[[]string](b, hidden); len(out) > 0 {
+				t.Errorf("%d hosts, %d wide: %q cover each other", n, size, out)
+			}
+			if got := eval[int](b, `document.querySelectorAll('#picture :is(.trip, .badge)').length`); n == 4 && size > 640 && got != n*(n-1)/2 {
+				t.Errorf("%d hosts, %d wide: %d ways have a label", n, size, got)
+			}
+			const lines = `(range => (range.selectNodeContents(document.querySelector('#hosts tbody tr:nth-child(2) td:last-child span')), range.getClientRects().length))(new Range())`
+			if got := eval[int](b, lines); size > 640 && got != 1 {
+				t.Errorf("%d hosts, %d wide: %s has %d lines", n, size, release, got)
+			}
+			if dir := os.Getenv("ISTHMUS_PICTURES"); dir != "" {
+				b.picture(fmt.Sprintf("%s/%d-hosts-%d.png", dir, n, size))
+			}
+		}
+		b.well()
+	}
+}
+
 // finds: the page finds a container that it did not list, by its name and by a link, and shows the ways of a host.
 func finds(t *testing.T, in context.Context) {
 	b := open(t, in, racks(), 1600, 1000, "light")
@@ -222,8 +285,8 @@ func text(t *testing.T, in context.Context) {
 	s := home()
 	s.hosts[1].Info.Name = evil
 	s.network(evil, "10.50.0.0/24", "vxlan", []int{0, 1}, evil+" "+evil+"2")
-	s.problem(0, driver.Problem{Network: "10.50.0.0/24", Cause: evil + " is `" + evil + "`", Remedy: evil + " `" + evil + "`"})
-	s.events = append(s.events, report.Event{Time: ago(0), Host: evil, Text: evil})
+	s.problem(1, problem.New(problem.LinkDown, problem.Facts{Network: "10.50.0.0/24", Link: evil, Seen: evil}))
+	s.events = append(s.events, report.Event{Time: ago(0), Text: evil})
 	b := open(t, in, s, 1600, 1000, "light")
 	for _, section := range []string{"problems", "hosts", "networks", "containers", "events"} {
 		if !strings.Contains(eval[string](b, `document.querySelector('#`+section+`').textContent`), evil) {

@@ -15,6 +15,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger"
+	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/ipam/lease"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
@@ -28,9 +29,7 @@ func compose(s Snapshot, views map[cluster.HostID]View) Answer {
 	if registry == nil { // there is no cluster yet
 		registry = &cluster.Registry{}
 	}
-	if s.Status.Host != "" {
-		views[s.Status.Host] = s.View()
-	}
+	views[s.Status.Host] = s.View()
 	a := Answer{
 		Host: s.Status.Name, Version: s.Status.Version, Cluster: s.Status.Cluster, Encrypted: s.Status.Encrypted, Voters: s.Status.Ledger.Quorum,
 		Told: len(views), Hosts: hostsOf(s.Status.Members),
@@ -50,7 +49,7 @@ func compose(s Snapshot, views map[cluster.HostID]View) Answer {
 			h.First = append(h.First, e.Name)
 		}
 	}
-	a.Problems, a.Hidden = problemsOf(s.Status, views, a.Hosts, at, a.Networks)
+	a.Problems, a.Hidden = problemsOf(problem.Host{ID: s.Status.Host, Name: s.Status.Name}, views, a.Hosts, at, a.Networks)
 	a.Events = eventsOf(views, a.Hosts, at)
 	return a
 }
@@ -75,7 +74,7 @@ func hostsOf(members []cluster.Member) []Host {
 // engine has, or else those of their subnets.
 func networksOf(r *cluster.Registry, here []driver.NetworkStatus) ([]Network, map[uint32]int) {
 	leased := map[cluster.PoolKey]int{}
-	for _, l := range r.Leases {
+	for _, l := range r.Leases.All() {
 		if have := leased[l.Pool]; have < math.MaxInt32 { // of an IPv6 subnet, nobody counts them
 			leased[l.Pool] = have + min(scopeOf(r, l.Pool).Size(l.Block)-len(l.Without), math.MaxInt32)
 		}
@@ -89,7 +88,7 @@ func networksOf(r *cluster.Registry, here []driver.NetworkStatus) ([]Network, ma
 	})
 	out, at := []Network{}, map[uint32]int{}
 	for i, n := range nets {
-		net := Network{Mode: n.Def.Mode, MTU: n.Def.MTU, Hosts: len(n.Holders), Size: math.MaxInt}
+		net := Network{Mode: n.Def.Mode, MTU: n.Def.MTU, Hosts: len(n.Holders), Size: math.MaxInt, Encrypted: n.Def.Encrypt != "" && n.Def.Encrypt != "off"}
 		var subnets []string
 		for _, key := range n.Pools {
 			subnets = append(subnets, key.String())
@@ -155,57 +154,77 @@ func newest(events []report.Event) []report.Event {
 	return out[:min(len(out), eventsMost)]
 }
 
-// eventsOf joins the events of several hosts. What many notice at about the same time is told once.
-func eventsOf(views map[cluster.HostID]View, hosts []Host, at map[cluster.HostID]int) []report.Event {
-	var all []report.Event
+// eventsOf joins the events of several hosts, the newest one first. What many notice at about the same time is told once.
+func eventsOf(views map[cluster.HostID]View, hosts []Host, at map[cluster.HostID]int) []Event {
+	all := []Event{}
 	for id, view := range views {
-		for _, e := range view.Events {
-			if i, ok := at[id]; ok && e.Host == "" {
-				e.Host = hosts[i].Name
+		for _, told := range view.Events {
+			e := Event{Event: told}
+			if i, ok := at[id]; ok && (e.Host == "" || e.Kind != "member") {
+				e.By = hosts[i].Name
 			}
+			e.Host = cmp.Or(e.Host, e.By)
 			all = append(all, e)
 		}
 	}
-	slices.SortFunc(all, func(a, b report.Event) int {
-		return cmp.Or(a.Time.Compare(b.Time), cmp.Compare(a.Host, b.Host), cmp.Compare(a.Text, b.Text))
+	slices.SortFunc(all, func(a, b Event) int {
+		return cmp.Or(a.Time.Compare(b.Time), cmp.Compare(a.Host, b.Host), cmp.Compare(a.Text, b.Text), cmp.Compare(a.By, b.By))
 	})
 	last := map[[3]string]int64{}
-	all = slices.DeleteFunc(all, func(e report.Event) bool {
+	all = slices.DeleteFunc(all, func(e Event) bool {
 		key, now := [3]string{e.Kind, e.Host, e.Text}, e.Time.Unix()
 		before, known := last[key]
 		last[key] = now
 		return known && now-before < 60
 	})
-	return newest(all)
+	slices.SortStableFunc(all, func(a, b Event) int { return b.Time.Compare(a.Time) })
+	return all[:min(len(all), eventsMost)]
 }
 
 // Answer is what the page shows; web/answer.d.ts has it for the page's code. Hosts and networks are meant by their positions.
 // There is no clock in it: it stays the same while nothing happens.
 type Answer struct {
-	Host      string         `json:"host"` // that answers
-	Version   string         `json:"version"`
-	Cluster   cluster.ID     `json:"cluster"`
-	Encrypted bool           `json:"encrypted"`
-	Voters    ledger.Quorum  `json:"voters"`
-	Told      int            `json:"told"`             // hosts that told what they see
-	Asking    bool           `json:"asking,omitempty"` // more are about to
-	Problems  []Problem      `json:"problems"`
-	Hidden    int            `json:"hidden,omitempty"` // problems above problemsMost
-	Hosts     []Host         `json:"hosts"`            // by address
-	Ways      []string       `json:"ways"`             // see waysOf
-	Networks  []Network      `json:"networks"`
-	Endpoints []Endpoint     `json:"endpoints"` // the first of those that were asked for
-	Found     int            `json:"found"`     // how many these are
-	Events    []report.Event `json:"events"`    // the newest one first
+	Host      string        `json:"host"` // that answers
+	Version   string        `json:"version"`
+	Cluster   cluster.ID    `json:"cluster"`
+	Encrypted bool          `json:"encrypted"` // what hosts tell each other; each network says it of its containers
+	Voters    ledger.Quorum `json:"voters"`
+	Told      int           `json:"told"`             // hosts that told what they see
+	Asking    bool          `json:"asking,omitempty"` // more are about to
+	Problems  []Problem     `json:"problems"`
+	Hidden    int           `json:"hidden,omitempty"` // problems above problemsMost
+	Hosts     []Host        `json:"hosts"`            // by address
+	Ways      []string      `json:"ways"`             // see waysOf
+	Networks  []Network     `json:"networks"`
+	Endpoints []Endpoint    `json:"endpoints"` // the first of those that were asked for
+	Found     int           `json:"found"`     // how many these are
+	Events    []Event       `json:"events"`    // the newest one first
 }
 
-// Problem is one that some hosts have.
+// Problem is one that some hosts have. Those of earlier releases have no code, and are about nobody.
 type Problem struct {
 	Cause   string `json:"cause"`
 	Remedy  string `json:"remedy,omitempty"` // commands are in backquotes
-	On      []int  `json:"on"`               // hosts that have it
-	About   []int  `json:"about,omitempty"`  // other hosts that it names
+	On      []int  `json:"on"`               // hosts that have it; the words are those of the first one
+	About   []int  `json:"about,omitempty"`  // other hosts that it is about
 	Network *int   `json:"network,omitempty"`
+
+	Code    problem.Code  `json:"code,omitempty"`
+	Level   problem.Level `json:"level,omitempty"`
+	Since   time.Time     `json:"since,omitzero"`
+	Because problem.Code  `json:"because,omitempty"` // it comes of another problem, and ends with that
+	Behind  *int          `json:"behind,omitempty"`  // where that one is in the list
+
+	Run       string   `json:"run,omitempty"`       // the command of the remedy
+	RunOn     []string `json:"runOn,omitempty"`     // names of the hosts on which to type it, which need not be members
+	Harm      string   `json:"harm,omitempty"`      // what it does where the diagnosis is wrong
+	Otherwise []int    `json:"otherwise,omitempty"` // hosts whose own remedy differs, such as by the name of a link
+}
+
+// Event is something that happened in the cluster.
+type Event struct {
+	report.Event
+	By string `json:"by,omitempty"` // the host that means itself by "here" in it; empty: it tells of a member, and names that
 }
 
 // Host is a member of the cluster.
@@ -231,6 +250,8 @@ type Network struct {
 	Size    int    `json:"size"`   // addresses that containers can have
 	Leased  int    `json:"leased"` // of these, that hosts hold
 	Used    int    `json:"used"`
+
+	Encrypted bool `json:"encrypted"` // packets of its containers, between hosts
 }
 
 // Endpoint is a container in a network.

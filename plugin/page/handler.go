@@ -2,7 +2,6 @@ package page
 
 import (
 	"bytes"
-	"cmp"
 	"compress/gzip"
 	"context"
 	"crypto/sha256"
@@ -11,17 +10,15 @@ import (
 	"encoding/json"
 	"fmt"
 	"io/fs"
-	"net"
 	"net/http"
-	"net/netip"
 	"regexp"
 	"slices"
 	"strings"
 	"sync"
 	"time"
 
-	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
@@ -39,7 +36,7 @@ func Handler(source Source) http.Handler {
 		send(w, r, "text/html; charset=utf-8", "no-cache", html.text)
 	})
 	mux.HandleFunc("GET /status.json", s.serveStatus)
-	return local(mux)
+	return mux
 }
 
 type server struct {
@@ -91,24 +88,6 @@ func send(w http.ResponseWriter, r *http.Request, kind, cache string, body []byt
 	_, _ = w.Write(body)
 }
 
-// local refuses requests that came to a loopback address by a name of somebody else's. Their DNS may say that the name is here
-// so that their web page, in a browser on this machine, can read this one.
-func local(next http.Handler) http.Handler {
-	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		name, _, err := net.SplitHostPort(r.Host)
-		if err != nil {
-			name = strings.Trim(r.Host, "[]")
-		}
-		_, notAddress := netip.ParseAddr(name)
-		to, _ := r.Context().Value(http.LocalAddrContextKey).(*net.TCPAddr)
-		if to != nil && to.IP.IsLoopback() && notAddress != nil && cmp.Or(name, "localhost") != "localhost" {
-			http.Error(w, "this address is for localhost alone: open http://localhost, or have the proxy send Host: localhost", http.StatusMisdirectedRequest)
-			return
-		}
-		next.ServeHTTP(w, r)
-	})
-}
-
 // Source is the host that serves the page.
 type Source interface {
 	Snapshot() Snapshot
@@ -125,10 +104,10 @@ type Snapshot struct {
 	Events   []report.Event
 }
 
-// View is what only the host itself can tell.
+// View is what only the host itself can tell. Hosts of all releases read each other's: fields are only ever added.
 type View struct {
 	Ways     map[cluster.HostID]Way `json:"ways"` // to and from the hosts that it shares networks with
-	Problems []driver.Problem       `json:"problems"`
+	Problems []problem.Problem      `json:"problems"`
 	Events   []report.Event         `json:"events"`
 }
 
@@ -136,7 +115,7 @@ type View struct {
 func (s Snapshot) View() View {
 	v := View{Ways: make(map[cluster.HostID]Way, len(s.Paths)), Problems: s.Status.Problems, Events: newest(s.Events)}
 	for _, p := range s.Paths {
-		v.Ways[p.Host] = wayOf(p)
+		v.Ways[p.Host] = wayOf(p).or(v.Ways[p.Host]) // there is a path for each kind of tunnel
 	}
 	return v
 }

@@ -2,15 +2,16 @@ package page
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"net/netip"
 	"strings"
 	"time"
 
-	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger"
+	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
@@ -28,7 +29,7 @@ type sample struct {
 // newSample makes hosts, each with the address of its position and a way to all others.
 func newSample(names []string, address func(i int) netip.Addr) *sample {
 	s := &sample{
-		registry: &cluster.Registry{Hosts: map[cluster.HostID]cluster.Host{}, Pools: map[cluster.PoolKey]cluster.Pool{}, Networks: map[uint32]cluster.Network{}, Leases: map[uint64]cluster.Lease{}},
+		registry: &cluster.Registry{Hosts: map[cluster.HostID]cluster.Host{}, Pools: map[cluster.PoolKey]cluster.Pool{}, Networks: map[uint32]cluster.Network{}},
 		silent:   map[cluster.HostID]bool{},
 	}
 	for i, name := range names {
@@ -59,8 +60,60 @@ func ago(minutes int) time.Time {
 func (s *sample) way(i, j int, way Way) { s.views[i].Ways[s.hosts[j].ID] = way }
 
 // problem has host i report one.
-func (s *sample) problem(i int, p driver.Problem) {
-	s.views[i].Problems = append(s.views[i].Problems, p)
+func (s *sample) problem(i int, p problem.Problem) {
+	s.views[i].Problems = problem.Explain(append(s.views[i].Problems, p))
+}
+
+// earlier reads a problem as hosts of earlier releases tell it.
+func earlier(text string) (p problem.Problem) {
+	if err := json.Unmarshal([]byte(text), &p); err != nil {
+		panic(err)
+	}
+	return p
+}
+
+// named are hosts as problems have them.
+func (s *sample) named(hosts ...int) (out []problem.Host) {
+	for _, i := range hosts {
+		out = append(out, problem.Host{ID: s.hosts[i].ID, Name: s.hosts[i].Info.Name})
+	}
+	return out
+}
+
+// cut has host i report that its tunnels to others carry nothing.
+func (s *sample) cut(i int, others ...int) {
+	s.problem(i, problem.New(problem.TunnelCut, problem.Facts{
+		Hosts: s.named(others...), Seen: "no VXLAN packet from here arrives there", Words: problem.Words{"pass": "UDP port 8475", "between": s.between(i, others[0])},
+	}))
+}
+
+// unanswered has host i report that others do not answer it.
+func (s *sample) unanswered(i int, others ...int) {
+	s.problem(i, problem.New(problem.HostSilent, problem.Facts{
+		Hosts: s.named(others...), Since: ago(4), Words: problem.Words{"pass": "UDP port 7950", "between": s.between(i, others[0])},
+	}))
+}
+
+func (s *sample) between(i, j int) string {
+	return fmt.Sprintf("between %s and %s", s.hosts[i].Address.Addr(), s.hosts[j].Address.Addr())
+}
+
+// encrypt has hosts encrypt the newest network.
+func (s *sample) encrypt() {
+	n := s.registry.Networks[uint32(len(s.registry.Networks))]
+	n.Def.Encrypt = "wireguard"
+	s.registry.Networks[n.ID] = n
+}
+
+// plain is a cluster of some hosts in which all is well.
+func plain(names ...string) *sample {
+	s := newSample(names, func(i int) netip.Addr { return netip.AddrFrom4([4]byte{192, 168, 1, byte(10 + i)}) })
+	all := make([]int, len(names))
+	for i := range all {
+		all[i] = i
+	}
+	s.network("app", "10.32.0.0/16", "vxlan", all, "web", "db")
+	return s
 }
 
 // network makes one with containers, which are spread over hosts.
@@ -76,9 +129,9 @@ func (s *sample) network(name, subnet, mode string, hosts []int, containers ...s
 	for k, text := range containers {
 		host := hosts[k%len(hosts)]
 		if addr = addr.Next(); k%16 == 0 || key.Prefix.Bits() > 28 {
-			lease, bits := uint64(len(s.registry.Leases)+1), max(28, key.Prefix.Bits())
+			lease, bits := uint64(s.registry.Leases.Len()+1), max(28, key.Prefix.Bits())
 			if block := netip.PrefixFrom(addr, bits).Masked(); k == 0 || bits == 28 {
-				s.registry.Leases[lease] = cluster.Lease{ID: lease, Pool: key, Block: block, Holder: s.hosts[host].ID}
+				s.registry.Leases = s.registry.Leases.With(cluster.Lease{ID: lease, Pool: key, Block: block, Holder: s.hosts[host].ID})
 			}
 		}
 		called := strings.Fields(text)
@@ -111,42 +164,35 @@ func (s *sample) Ask(_ context.Context, host cluster.Member) (View, error) {
 	return View{}, errors.New("no such method on this host")
 }
 
-// home is a small cluster: the firewall of one host drops what the others send, and a network is full.
+// home is a small cluster: one host has a wrong route to the others, and a network is full.
 func home() *sample {
 	s := newSample([]string{"nas", "mini", "attic-pi"}, func(i int) netip.Addr { return netip.AddrFrom4([4]byte{192, 168, 1, byte(10 + i)}) })
 	all := []int{0, 1, 2}
 	s.network("home", "10.32.0.0/16", "vxlan", all, "cloud nextcloud", "db postgres", "photos", "proxy", "cache", "backup", "mail", "wiki")
 	s.network("cameras", "10.40.0.0/29", "vxlan", all, "cam-door", "cam-yard", "recorder", "cam-hall", "motion")
+	s.encrypt()
 	s.network("lan", "192.168.1.192/27", "macvlan", all[:2], "printer", "dns")
-	for i, other := range []string{"nas", "mini"} {
-		s.way(i, 2, "x4")
-		s.way(2, i, "4x")
-		s.problem(i, driver.Problem{
-			Cause:  "attic-pi (192.168.1.12:7950) gets no VXLAN packets of this host: containers of the two do not reach each other",
-			Remedy: fmt.Sprintf("let UDP port 8475 pass between 192.168.1.1%d and 192.168.1.12", i),
-		})
-		s.problem(2, driver.Problem{
-			Cause:  fmt.Sprintf("no VXLAN packets of %s (192.168.1.1%d:7950) arrive here: containers of the two do not reach each other", other, i),
-			Remedy: fmt.Sprintf("let UDP port 8475 pass between 192.168.1.12 and 192.168.1.1%d", i),
-		})
+	for i := range 2 {
+		s.way(i, 2, "4x")
+		s.way(2, i, "x4")
+		s.unanswered(i, 2)
 	}
-	s.paths = []report.PeerPath{{Host: s.hosts[1].ID, Name: "mini", By: "vxlan", Millis: .3}, {Host: s.hosts[2].ID, Name: "attic-pi", By: "vxlan", Fault: "cut-out", Millis: 1.4}}
-	s.problem(2, driver.Problem{
-		Cause:  "firewalld on this host rejects what containers of other hosts send, which comes by eth0 to UDP port 8475",
-		Remedy: "run `firewall-cmd --permanent --add-port=8475/udp; firewall-cmd --reload`, with --zone= if that link is not in the default one",
-	})
+	s.unanswered(2, 0, 1)
+	s.problem(2, problem.New(problem.RouteDead, problem.Facts{Hosts: s.named(0, 1), Address: "192.168.1.9", Since: ago(4), Words: problem.Words{"to": "192.168.1.10"}}))
+	s.problem(1, problem.New(problem.PagePort, problem.Facts{Port: "7951/tcp", Since: ago(180), Words: problem.Words{"number": 7951}}))
+	s.paths = []report.PeerPath{{Host: s.hosts[1].ID, Name: "mini", By: "vxlan", Millis: .3}, {Host: s.hosts[2].ID, Name: "attic-pi", By: "vxlan", Fault: "cut-in", Millis: 1.4}}
 	s.events = []report.Event{
-		{Time: ago(4), Kind: "path", Level: "fault", Host: "attic-pi", Text: "VXLAN packets of other hosts do not arrive there any more"},
-		{Time: ago(5), Kind: "repair", Host: "attic-pi", Text: "its firewall rules had changed: isthmus put its own back"},
+		{Time: ago(4), Kind: "path", Level: "fault", Text: s.views[0].Problems[0].Cause},
+		{Time: ago(5), Kind: "repair", Text: "its firewall rules had changed: isthmus put its own back"},
 		{Time: ago(47), Kind: "address", Level: "warning", Network: "10.40.0.0/29", Text: "the subnet has no free address left"},
-		{Time: ago(48), Kind: "endpoint", Host: "mini", Network: "10.40.0.0/29", Text: "container motion started with 10.40.0.6"},
-		{Time: ago(312), Kind: "member", Host: "attic-pi", Text: "the host is back after 2 minutes"},
+		{Time: ago(48), Kind: "endpoint", Network: "10.40.0.0/29", Text: "container motion started with 10.40.0.6"},
+		{Time: ago(312), Kind: "member", Host: "attic-pi", Text: "attic-pi (192.168.1.12) answers again, after 2m4s"},
 	}
 	return s
 }
 
 // racks is a large cluster: 300 hosts in 12 racks, with 10,000 containers. One host is away, one gets nothing of another, and
-// between two racks large packets are lost.
+// between two racks large packets are lost, which hosts of an earlier release say.
 func racks() *sample {
 	names := make([]string, 300)
 	for i := range names {
@@ -174,10 +220,7 @@ func racks() *sample {
 	s.hosts[161].State, s.hosts[161].Since = cluster.Failed, ago(2)
 	s.silent[s.hosts[299].ID] = true
 	for i := range s.hosts {
-		s.problem(i, driver.Problem{
-			Cause:  "host r07-n12 (10.20.7.22:7950) does not answer since " + ago(2).Add(time.Duration(i)*time.Millisecond*99).Format(time.DateTime),
-			Remedy: "its containers' records are kept until it returns",
-		})
+		s.problem(i, problem.New(problem.HostOff, problem.Facts{Hosts: s.named(161), Since: ago(2).Add(time.Duration(i) * time.Second / 10)}))
 		for j := range 300 {
 			if i != j {
 				s.way(i, j, []Way{"22", "11"}[(i+j)%2])
@@ -189,20 +232,14 @@ func racks() *sample {
 			s.way(i, j, "mm")
 			s.way(j, i, "mm")
 		}
-		s.problem(i, driver.Problem{Network: "10.64.0.0/14", Cause: "25 hosts in 10.20.8.0/24 get no packets of more than 1400 bytes", Remedy: "raise the MTU of the switch or router in between"})
+		s.problem(i, earlier(`{"network": "10.64.0.0/14", "cause": "25 hosts in 10.20.8.0/24 get no packets of more than 1400 bytes", "remedy": "raise the MTU of the switch or router in between"}`))
 	}
 	s.way(53, 219, "x4")
 	s.way(219, 53, "4x")
-	s.problem(53, driver.Problem{
-		Cause:  "r09-n20 (10.20.9.30:7950) gets no VXLAN packets of this host: containers of the two do not reach each other",
-		Remedy: "let UDP port 8475 pass between 10.20.3.14 and 10.20.9.30",
-	})
-	s.problem(219, driver.Problem{
-		Cause:  "chain filter input of nftables on this host drops packets of containers, such as from eth0 to is-v4096",
-		Remedy: "run `nft insert rule inet filter input iifname 'is-*' accept`, and put the rule first in the file that makes the chain",
-	})
+	s.cut(53, 219)
+	s.problem(219, problem.New(problem.ForwardOff, problem.Facts{Subject: "net.ipv4.ip_forward"}))
 	for i := range 100 {
-		s.events = append(s.events, report.Event{Time: ago(3 + 2*i), Kind: "endpoint", Host: names[(i*37)%300], Text: fmt.Sprintf("container web-%d started with 10.64.3.%d", i, i)})
+		s.events = append(s.events, report.Event{Time: ago(3 + 2*i), Kind: "endpoint", Text: fmt.Sprintf("container web-%d started with 10.64.3.%d", i, i)})
 	}
 	return s
 }

@@ -1,2 +1,8 @@
 // Package paths finds out whether containers of this host and of others reach each other, and how well.
+//
+//	paths.go    visits each host, and keeps what is known of the path there
+//	measure.go  looks for lost packets and damaged segments, and names the fault
+//	turns.go    pure: whose turn it is, and what lost packets mean
+//
+// The packets themselves are in package transport, since they share its socket and its keys.
 package paths

@@ -10,7 +10,6 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/internal/probe"
 	"github.com/isthmus-net/isthmus/internal/transport"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
@@ -34,7 +33,7 @@ type measured struct {
 
 // way is how packets of containers get to a host. A pair of hosts may have several, for different networks.
 type way struct {
-	out, in probe.Loss
+	out, in loss
 	trip    time.Duration
 	at      time.Time
 	told    bool // by the other host
@@ -79,7 +78,7 @@ func (p *Watch) wayOf(to *path, kind string) transport.Way {
 
 // measure sends small packets, of which the path may lose some, and long segments of TCP, which a NIC may damage. fits is the
 // largest packet that arrived; 0: none did.
-func (p *Watch) measure(ctx context.Context, to path, visit probe.Visit, fits int) {
+func (p *Watch) measure(ctx context.Context, to path, visit turn, fits int) {
 	if fits == 0 {
 		p.findElsewhere(ctx, to)
 		return

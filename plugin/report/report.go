@@ -16,6 +16,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/lan/dhcp"
 	"github.com/isthmus-net/isthmus/internal/ledger"
+	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/ipam"
 )
 
@@ -44,7 +45,7 @@ type Status struct {
 	Relayed   []driver.Relayed       `json:"relayed,omitempty"`   // see driver.Status
 	Rotated   *KeyStatus             `json:"rotated,omitempty"`   // nil: the cluster's key is that of the users
 	BGP       *bgp.Status            `json:"bgp,omitempty"`
-	Problems  []driver.Problem       `json:"problems"`
+	Problems  []problem.Problem      `json:"problems"`
 }
 
 // RotateRequest asks for a new key of the cluster.
@@ -147,8 +148,14 @@ type Reset struct {
 // RemoveRequest names the host to take out of the cluster: its name, its id, or
 // the first eight digits of that.
 type RemoveRequest struct {
-	What string `json:"what"`
-	Dead bool   `json:"dead"` // it is off for good: what it had may be used by others at once
+	What  string `json:"what"`
+	Dead  bool   `json:"dead"`            // it is off for good: what it had may be used by others at once
+	Force bool   `json:"force,omitempty"` // although it shows a sign of life
+}
+
+// Rehearsed names the hosts that recover or restore would take for lost.
+type Rehearsed struct {
+	Lost []string `json:"lost"`
 }
 
 // Removed lists the blocks that the host had.
@@ -168,7 +175,7 @@ type Adopted struct {
 }
 
 // MaxBackup bounds what restore reads.
-const MaxBackup = 256 << 20
+const MaxBackup = 1 << 30
 
 // String is the text with the network that it is about.
 func (e Event) String() string {
@@ -194,6 +201,7 @@ type Trace struct {
 	Echoes []TraceEcho       `json:"echoes"`
 	First  int               `json:"first"` // hop that is wrong, the first of them; -1: none is
 	Well   bool              `json:"well"`
+	Code   problem.Code      `json:"code,omitempty"`  // of the first hop that is wrong, or of Cause
 	Cause  string            `json:"cause,omitempty"` // why it is not, if no hop says so
 	Remedy string            `json:"remedy,omitempty"`
 }
@@ -306,63 +314,56 @@ func Leases(leases []dhcp.Status, used func(cluster.PoolKey) []ipam.Use) []Lease
 // together is how far apart gossip notices hosts that failed for one reason.
 const together = time.Minute
 
-// FailedHosts lists the members that do not answer. Those that failed at the same time, as a rack without power does, are one problem.
-func FailedHosts(members []cluster.Member) (out []driver.Problem) {
+// Outage is hosts that failed at the same time, as a rack without power does.
+type Outage struct {
+	Hosts []problem.Host // by name
+	Since time.Time
+}
+
+// Outages lists the members that do not answer, the earliest first.
+func Outages(members []cluster.Member) (out []Outage) {
 	failed := slices.DeleteFunc(slices.Clone(members), func(m cluster.Member) bool { return m.State != cluster.Failed })
 	slices.SortFunc(failed, func(a, b cluster.Member) int { return a.Since.Compare(b.Since) })
 	for len(failed) > 0 {
-		var names []string
-		first := failed[0].Since
-		for last := first; len(failed) > 0 && failed[0].Since.Sub(last) <= together; failed = failed[1:] {
+		o := Outage{Since: failed[0].Since}
+		for last := o.Since; len(failed) > 0 && failed[0].Since.Sub(last) <= together; failed = failed[1:] {
 			last = failed[0].Since
-			names = append(names, fmt.Sprintf("%s (%s)", failed[0].Info.Name, failed[0].Address))
+			o.Hosts = append(o.Hosts, problem.Host{ID: failed[0].ID, Name: failed[0].Info.Name})
 		}
-		p := driver.Problem{Cause: "host %s does not answer since %s", Remedy: "its containers' records are kept until it returns"}
-		if len(names) > 1 {
-			p = driver.Problem{Cause: "hosts %s do not answer since %s", Remedy: "their containers' records are kept until they return"}
-		}
-		p.Cause = fmt.Sprintf(p.Cause, cluster.Listed(names), first.Format(time.DateTime))
-		out = append(out, p)
+		slices.SortFunc(o.Hosts, func(a, b problem.Host) int { return strings.Compare(a.Name, b.Name) })
+		out = append(out, o)
 	}
 	return out
 }
 
 // ReplacedHosts lists the earlier identities of this host, which was installed again without its state. They keep their
 // leases until the user says that none of their containers runs.
-func ReplacedHosts(r *cluster.Registry, self cluster.HostID) []driver.Problem {
-	var out []driver.Problem
+func ReplacedHosts(r *cluster.Registry, self cluster.HostID) []problem.Problem {
+	var out []problem.Problem
 	for _, h := range r.Hosts {
 		if h.Replaced != self || h.Tombstone {
 			continue
 		}
-		blocks := 0
-		for _, l := range r.Leases {
-			if l.Holder == h.ID {
-				blocks++
-			}
-		}
+		blocks := len(slices.Collect(r.Leases.OfHost(h.ID)))
 		if blocks == 0 {
 			continue // it was reset in order
 		}
-		out = append(out, driver.Problem{
-			Cause:  fmt.Sprintf("this host was installed anew; its former self, %s, still holds %d address blocks", h.Name, blocks),
-			Remedy: "if none of its containers runs any more: `isthmus node rm " + h.Name + " --dead`",
-		})
+		out = append(out, problem.New(problem.FormerSelf, problem.Facts{Subject: h.Name, Words: problem.Words{"blocks": blocks}}))
 	}
-	slices.SortFunc(out, func(a, b driver.Problem) int { return cmp.Compare(a.Cause, b.Cause) })
+	slices.SortFunc(out, func(a, b problem.Problem) int { return cmp.Compare(a.Subject, b.Subject) })
 	return out
 }
 
 // Namesakes lists the names that more than one member has now. The cluster goes on with the former name of the one that
 // changed its own.
-func Namesakes(r *cluster.Registry, members []cluster.Member) []driver.Problem {
+func Namesakes(r *cluster.Registry, members []cluster.Member) []problem.Problem {
 	at, names := map[cluster.HostID]netip.AddrPort{}, map[string]bool{}
 	for _, m := range members {
 		if at[m.ID] = m.Address; m.Info.Name != r.Hosts[m.ID].Name { // no two are called so in the registry
 			names[m.Info.Name] = true
 		}
 	}
-	var out []driver.Problem
+	var out []problem.Problem
 	for _, name := range slices.Sorted(maps.Keys(names)) {
 		var hosts []string
 		for _, h := range r.HostsCalledNow(name, members) {
@@ -371,56 +372,45 @@ func Namesakes(r *cluster.Registry, members []cluster.Member) []driver.Problem {
 			}
 		}
 		if len(hosts) > 1 {
-			out = append(out, driver.Problem{
-				Cause:  fmt.Sprintf("%d hosts are called %s: %s", len(hosts), name, strings.Join(hosts, ", ")),
-				Remedy: "set another NODE_NAME on all but one of them",
-			})
+			out = append(out, problem.New(problem.NameTwice, problem.Facts{Subject: name, Seen: strings.Join(hosts, ", ")}))
 		}
 	}
 	return out
 }
 
-// ConflictProblems lists addresses of a pool that something else on the LAN uses.
-func ConflictProblems(p ipam.PoolStatus) []driver.Problem {
-	var out []driver.Problem
+// PoolProblems lists what is wrong with the addresses of a pool.
+func PoolProblems(p ipam.PoolStatus) []problem.Problem {
+	out := slices.Clone(p.Problems)
 	for _, c := range p.Conflicts {
-		out = append(out, driver.Problem{
-			Cause:  fmt.Sprintf("address %s of pool %s is in use on the LAN by %s: no container of this host gets it", c.Addr, p.Pool, c.Holder),
-			Remedy: "keep the cluster off it with --ip-range or --aux-address, or free it there",
-		})
+		out = append(out, problem.New(problem.AddressOnLAN, problem.Facts{Address: c.Addr.String(), Seen: fmt.Sprint(c.Holder)}))
 	}
 	return out
 }
 
 // LeaseProblems lists DHCP leases that are lost or not renewed.
-func LeaseProblems(leases []Lease) []driver.Problem {
-	var out []driver.Problem
+func LeaseProblems(leases []Lease) (out []problem.Problem) {
 	for _, l := range leases {
-		who := "container " + l.Name
+		who, container, how := "container "+l.Name, l.Name, "restart it"
 		switch l.Name {
 		case "":
 			who = "a container"
 		case ipam.HostName:
-			who = l.Name
+			who, container, how = l.Name, "", "remove the network here and create it again"
 		}
-		p := driver.Problem{Cause: fmt.Sprintf("address %s of pool %s, which %s has from DHCP server %s, ", l.Addr, l.Pool, who, l.Server)}
+		until := "for ever"
+		if !l.Expires.IsZero() {
+			until = "until " + TimeText(l.Expires)
+		}
 		switch {
 		case l.Lost:
-			p.Cause += "belongs to the server again: " + cmp.Or(l.Problem, "its time is over")
-			p.Remedy = "restart " + who + ", which gets another address then; isthmus goes on asking for this one"
-			if l.Name == ipam.HostName {
-				p.Remedy = "remove the network here and create it again; isthmus goes on asking for this one"
-			}
+			out = append(out, problem.New(problem.DHCPLost, problem.Facts{
+				Container: container, Address: l.Addr.String(), Seen: cmp.Or(l.Problem, "its time is over"), Words: problem.Words{"who": who, "server": l.Server, "how": how},
+			}))
 		case l.Problem != "":
-			p.Cause += "is not renewed: " + l.Problem
-			p.Remedy = "look at the server; the address is good until " + TimeText(l.Expires)
-			if l.Expires.IsZero() {
-				p.Remedy = "look at the server"
-			}
-		default:
-			continue
+			out = append(out, problem.New(problem.DHCPLate, problem.Facts{
+				Container: container, Address: l.Addr.String(), Seen: l.Problem, Words: problem.Words{"who": who, "server": l.Server, "until": until},
+			}))
 		}
-		out = append(out, p)
 	}
 	return out
 }

@@ -6,12 +6,14 @@ import (
 	"fmt"
 	"net/netip"
 	"os"
+	"slices"
 	"sync"
 	"time"
 
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 	"github.com/isthmus-net/isthmus/internal/sandbox/within"
 	"github.com/isthmus-net/isthmus/internal/transport"
@@ -82,6 +84,12 @@ func answerAny[Req, Resp any](fn func(context.Context, Req) (Resp, error)) func(
 // echoTime is how long echoes are waited for.
 const echoTime = 1500 * time.Millisecond
 
+// So many echoes show whether a way loses packets, and so long the last of them is waited for.
+const (
+	manyEchoes = 100
+	lossTime   = 700 * time.Millisecond
+)
+
 func (t *Tracer) ownPart(ctx context.Context, req partRequest) (part partReply, err error) {
 	ns, unseen := t.namespaceOf(req.Own)
 	if ns != nil {
@@ -95,7 +103,7 @@ func (t *Tracer) ownPart(ctx context.Context, req partRequest) (part partReply, 
 		}
 	}
 	way, err := t.Driver.Trace(ctx, own, req.Peer, driver.TraceSight{
-		Inside: inside, Back: req.Back, Tunnels: t.Cut(time.Now()),
+		Inside: inside, Back: req.Back, Known: t.Problems(),
 		Echo: func(way driver.TraceWay) (e driver.TraceEcho) {
 			if inside.Unseen == "" {
 				part.Echoes, e = t.echoes(ctx, ns, own, req, way)
@@ -142,6 +150,7 @@ func (t *Tracer) echoes(ctx context.Context, ns *os.File, own driver.TraceEnd, r
 	if !to.IsValid() || own.Addr.Is4() != to.Is4() {
 		return nil, e
 	}
+	whole := ctx
 	ctx, cancel := context.WithTimeout(ctx, echoTime)
 	defer cancel()
 	there := t.vtepOf(req.Peer.Host)
@@ -166,6 +175,11 @@ func (t *Tracer) echoes(ctx context.Context, ns *os.File, own driver.TraceEnd, r
 		e.End = e.End || t > 0
 		out = append(out, report.TraceEcho{From: own.String(), To: name, Size: sizes[i], Millis: float64(t.Microseconds()) / 1000})
 	}
+	if took[0] > 0 && req.Peer.Network != 0 && req.Peer.Host != t.Self { // hosts and routers may limit what they answer
+		if lost, err := within.Lost(whole, ns, to, manyEchoes, lossTime); err == nil {
+			e.Sent, e.Lost = manyEchoes, lost
+		}
+	}
 	return out, e
 }
 
@@ -184,7 +198,8 @@ func (t *Tracer) ownName(ctx context.Context, req nameRequest) (nameReply, error
 	hop := &driver.TraceHop{Host: t.Name, Kind: "name", Text: req.Name}
 	ns, err := t.namespaceOf(req.Own)
 	if err != nil {
-		hop.Fault, hop.Unknown, hop.Remedy = "the namespace of "+req.Own.String()+" cannot be seen: "+err.Error(), true, "see `isthmus status` there"
+		hop.Unknown = true
+		*hop = hop.With(problem.New(problem.TraceUnseen, problem.Facts{Container: req.Own.String(), Seen: err.Error()}))
 		return nameReply{Hop: hop}, nil
 	}
 	defer ns.Close()
@@ -200,9 +215,9 @@ func (t *Tracer) ownName(ctx context.Context, req nameRequest) (nameReply, error
 	}
 	switch {
 	case err != nil:
-		hop.Fault, hop.Remedy = fmt.Sprintf("%s asks %s for it in vain: %v", req.Own, by, err), "connect both to one network, or correct the name"
+		*hop = hop.With(problem.New(problem.TraceNameUnknown, problem.Facts{Container: req.Own.String(), Subject: by, Seen: err.Error()}))
 	case len(addrs) == 0:
-		hop.Fault, hop.Remedy = fmt.Sprintf("%s knows it, and no address of it", by), "correct the name"
+		*hop = hop.With(problem.New(problem.TraceNameEmpty, problem.Facts{Subject: by}))
 	default:
 		also := ""
 		if more := len(addrs) - 1; more > 0 {
@@ -228,11 +243,25 @@ func (t *Tracer) ownPort(ctx context.Context, req portRequest) (out portReply, e
 	if ns != nil {
 		defer ns.Close()
 	}
-	way, err := t.Driver.TracePublished(ctx, port, own, look(ns, unseen, own.Addr, t.Underlay()))
+	known := t.Problems()
+	way, err := t.Driver.TracePublished(ctx, port, own, driver.TraceSight{Inside: look(ns, unseen, own.Addr, t.Underlay()), Known: known})
 	if err != nil {
 		return out, err
 	}
+	if !port.Host.Addr().IsLoopback() {
+		way.Hops = slices.Insert(way.Hops, 1, t.outside(ctx, known, way.Delivers)...)
+	}
 	return portReply{append(way.Hops, t.listener(ns, unseen, own.String(), req.Proto, port.To.Port())), own.String(), port.To.String()}, nil
+}
+
+// outside is the hop that keeps everybody outside from a published port, if there is one.
+func (t *Tracer) outside(ctx context.Context, known driver.TraceKnown, delivers string) []driver.TraceHop {
+	hop, wrong := t.Driver.TraceOutside(ctx, known, delivers)
+	if !wrong {
+		return nil
+	}
+	hop.Host = t.Name
+	return []driver.TraceHop{hop}
 }
 
 func (t *Tracer) dockerPort(ctx context.Context, req portRequest) (out portReply, err error) {
@@ -242,15 +271,15 @@ func (t *Tracer) dockerPort(ctx context.Context, req portRequest) (out portReply
 	}
 	hop := driver.TraceHop{Host: t.Name, Kind: "port", Text: fmt.Sprintf("%s %d", req.Proto, req.Port)}
 	if p.Name == "" {
-		hop.Fault, hop.Remedy = "no running container has it published", "start one with -p"
-		return portReply{Hops: []driver.TraceHop{hop}}, nil
+		return portReply{Hops: []driver.TraceHop{hop.With(problem.New(problem.TraceUnpublished, problem.Facts{}))}}, nil
 	}
 	hop.Text += fmt.Sprintf(" leads to port %d of %s, by Docker", p.Port, p.Name)
 	ns, unseen := sandbox.Open(p.Sandbox, sandbox.Dir)
 	if unseen == nil {
 		defer ns.Close()
 	}
-	return portReply{[]driver.TraceHop{hop, t.listener(ns, unseen, p.Name, req.Proto, p.Port)}, p.Name, ""}, nil
+	hops := append([]driver.TraceHop{hop}, t.outside(ctx, t.Problems(), "")...)
+	return portReply{append(hops, t.listener(ns, unseen, p.Name, req.Proto, p.Port)), p.Name, ""}, nil
 }
 
 // listener says whether a program in a container takes what comes to its port.
@@ -262,10 +291,11 @@ func (t *Tracer) listener(ns *os.File, unseen error, who, proto string, port uin
 	}
 	switch {
 	case err != nil:
-		hop.Fault, hop.Unknown, hop.Remedy = "nobody can tell: "+err.Error(), true, "see `ss -ln` in it"
+		hop.Unknown = true
+		hop = hop.With(problem.New(problem.TraceUnseen, problem.Facts{Container: who, Seen: err.Error()}))
 	case !found:
 		hop.Text = fmt.Sprintf("%s %d of %s", proto, port, who)
-		hop.Fault, hop.Remedy = "no program in it listens there, but perhaps at 127.0.0.1", "have it listen at 0.0.0.0 or ::, or publish the port that it has"
+		hop = hop.With(problem.New(problem.TraceNoListener, problem.Facts{}))
 	}
 	return hop
 }

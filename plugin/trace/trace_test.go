@@ -1,7 +1,7 @@
 package trace
 
 import (
-	"errors"
+	"context"
 	"fmt"
 	"net/netip"
 	"strings"
@@ -9,6 +9,8 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
+	"github.com/isthmus-net/isthmus/internal/transport"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
@@ -63,29 +65,52 @@ func TestTraceEnds(t *testing.T) {
 
 // TestTraceJudged: a way is well only if no hop is wrong and all echoes are answered.
 func TestTraceJudged(t *testing.T) {
-	well, wrong := driver.TraceHop{}, driver.TraceHop{Fault: "it is missing"}
-	old := unanswered("host2", errors.New("ask host host2: call trace.part at 192.0.2.2:7950: no such method on this host"))
+	well, wrong := driver.TraceHop{}, driver.TraceHop{}.With(problem.New(problem.TraceMissing, problem.Facts{}))
+	old := unanswered(problem.Host{Name: "host2"}, fmt.Errorf("ask host host2: %w", transport.ErrNoMethod), nil)
 	answered, lost := report.TraceEcho{Millis: 1}, report.TraceEcho{}
 	for _, c := range []struct {
 		hops   []driver.TraceHop
 		echoes []report.TraceEcho
-		want   string // whether it is well, the first wrong hop, and what is said without one
+		want   string // whether it is well, the first wrong hop, and the code
 	}{
 		{[]driver.TraceHop{well}, nil, "true -1 "},
 		{[]driver.TraceHop{well}, []report.TraceEcho{answered, answered}, "true -1 "},
-		{[]driver.TraceHop{well}, []report.TraceEcho{answered, lost}, "false -1 all hops are as they should be, but some packets are lost"},
-		{[]driver.TraceHop{well}, []report.TraceEcho{lost, lost}, "false -1 all hops are as they should be, but no echo is answered"},
-		{[]driver.TraceHop{well, wrong, wrong}, []report.TraceEcho{answered}, "false 1 "},
-		{[]driver.TraceHop{old, well, wrong}, nil, "false 2 "}, // what is known to be wrong comes first
-		{[]driver.TraceHop{well, old}, []report.TraceEcho{answered}, "false 1 "},
+		{[]driver.TraceHop{well}, []report.TraceEcho{answered, lost}, "false -1 trace-big-lost"},
+		{[]driver.TraceHop{well}, []report.TraceEcho{lost, lost}, "false -1 trace-no-echo"},
+		{[]driver.TraceHop{well, wrong, wrong}, []report.TraceEcho{answered}, "false 1 trace-missing"},
+		{[]driver.TraceHop{old, well, wrong}, nil, "false 2 trace-missing"}, // what is known to be wrong comes first
+		{[]driver.TraceHop{well, old}, []report.TraceEcho{answered}, "false 1 trace-earlier"},
 	} {
 		r := report.Trace{Hops: c.hops, Echoes: c.echoes}
 		judge(&r, true)
-		if got := fmt.Sprint(r.Well, " ", r.First, " ", r.Cause); got != c.want {
+		if got := fmt.Sprint(r.Well, " ", r.First, " ", r.Code); got != c.want || (r.Cause == "") != (r.Well || r.First >= 0) {
 			t.Errorf("%+v %+v: %q, want %q", c.hops, c.echoes, got, c.want)
 		}
 	}
 	if !old.Unknown || old.Remedy != "upgrade it" {
 		t.Errorf("an earlier release: %+v", old)
+	}
+}
+
+// TestTraceOfDeadHost: the name of a container there is right, and the host is what is wrong.
+func TestTraceOfDeadHost(t *testing.T) {
+	host2, web := problem.Host{ID: "2", Name: "host2"}, driver.TraceEnd{Name: "web"}
+	off := driver.TraceKnown{problem.New(problem.HostOff, problem.Facts{Hosts: []problem.Host{host2}})}
+	stopped := driver.TraceKnown{problem.New(problem.PluginOff, problem.Facts{Hosts: []problem.Host{host2}})}
+	for _, c := range []struct {
+		known      driver.TraceKnown
+		name, part problem.Code
+		wrong      bool
+	}{
+		{off, problem.HostOff, problem.HostOff, true},
+		{stopped, problem.PluginOff, problem.PluginOff, false},
+		{nil, problem.TraceNameWithheld, problem.TraceUnanswered, false},
+	} {
+		if got := withheld(web, host2, c.known); got.Code != c.name {
+			t.Errorf("the name: %s, want %s", got.Code, c.name)
+		}
+		if got := unanswered(host2, context.DeadlineExceeded, c.known); got.Code != c.part || got.Wrong() != c.wrong {
+			t.Errorf("its part: %+v, want %s", got, c.part)
+		}
 	}
 }

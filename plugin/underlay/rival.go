@@ -2,7 +2,6 @@ package underlay
 
 import (
 	"context"
-	"fmt"
 	"math/rand/v2"
 	"net/netip"
 	"slices"
@@ -14,10 +13,10 @@ import (
 	"github.com/sirupsen/logrus"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/notify"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 const (
@@ -73,16 +72,13 @@ func (w *Rival) look(ctx context.Context) bool {
 	return changed
 }
 
-func (w *Rival) Problems() []driver.Problem {
+func (w *Rival) Problems() []problem.Problem {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.found == (cluster.MAC{}) {
 		return nil
 	}
-	return []driver.Problem{{
-		Cause:  fmt.Sprintf("the machine %s has this host's address %s, too: packets for one of the two go to the other", w.found, w.Now().Addr),
-		Remedy: "give one of them another address", Alarm: true,
-	}}
+	return []problem.Problem{problem.New(problem.AddressTwice, problem.Facts{Address: w.Now().Addr.String(), Seen: w.found.String()})}
 }
 
 const (

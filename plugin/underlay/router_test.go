@@ -8,6 +8,8 @@ import (
 	"slices"
 	"sync"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/sirupsen/logrus/hooks/test"
 
@@ -144,4 +146,84 @@ func TestWays(t *testing.T) {
 	if got := meetingsOf("self", members[:2]); got != nil {
 		t.Errorf("it registers at %v", got)
 	}
+}
+
+// TestAsk: the best sign counts, and a router is blamed only for a host that is silent.
+func TestAsk(t *testing.T) {
+	addr := netip.MustParseAddr
+	near, far, router := addr("192.0.2.2"), addr("198.51.100.2"), kernel.Nearby{Dev: "eth0", IP: addr("192.0.2.254")}
+	for _, c := range []struct {
+		name      string
+		at        netip.Addr
+		door      transport.Door
+		who       cluster.HostID
+		deaf      []netip.Addr
+		want      Sign
+		noDefault bool // its router is silent
+	}{
+		{"it answers", near, transport.Opens, "it", []netip.Addr{router.IP}, Sign{Life: Answers}, false},
+		{"another one does", near, transport.Opens, "other", nil, Sign{Life: Replaced}, false},
+		{"its port is shut", near, transport.Shut, "", nil, Sign{Life: Shut}, false},
+		{"it answers ARP", near, transport.Silent, "", nil, Sign{Life: InLAN}, false},
+		{"it is off", near, transport.Silent, "", []netip.Addr{near}, Sign{}, false},
+		{"all are silent", near, transport.Silent, "", []netip.Addr{near, router.IP}, Sign{}, true},
+		{"it is off behind a router", far, transport.Silent, "", []netip.Addr{far}, Sign{}, false},
+		{"it answers ping", far, transport.Silent, "", nil, Sign{Life: Pings}, false},
+		{"the router is off", far, transport.Silent, "", []netip.Addr{far, router.IP}, Sign{Router: router}, true},
+		{"it is the router", router.IP, transport.Silent, "", []netip.Addr{router.IP}, Sign{}, false},
+		{"no route", addr("203.0.113.2"), transport.Silent, "", nil, Sign{NoRoute: true}, false},
+		{"it is reached by relays", cluster.RelayedAddr("aaaaaaaa000000000000000000000000"), transport.Silent, "", nil, Sign{}, false},
+	} {
+		k := kerneltest.New()
+		for _, to := range []netip.Addr{far, {}} {
+			k.SetNextHop(to, kernel.NextHop{Dev: "eth0", Via: router.IP})
+		}
+		for _, a := range c.deaf {
+			k.SetUnanswered(a, true)
+		}
+		log, _ := test.NewNullLogger()
+		signs := Asker{
+			Kernel: k, Log: log, Now: func() kernel.UnderlayLink { return kernel.UnderlayLink{Name: "eth0", Addr: addr("192.0.2.1")} },
+			Knock: func(context.Context, netip.AddrPort) (transport.Door, cluster.HostID) { return c.door, c.who },
+		}.Ask(t.Context(), map[cluster.HostID]netip.AddrPort{"it": netip.AddrPortFrom(c.at, 7950)})
+		got := signs.Hosts["it"]
+		if got.At = (time.Time{}); got != c.want || (signs.Router == router) != c.noDefault {
+			t.Errorf("%s: %+v, silent router %v", c.name, got, signs.Router)
+		}
+	}
+}
+
+// TestLookout: it does nothing while all is well, asks a host as long as it is doubted, and forgets it then.
+func TestLookout(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		looks, asks := make(chan struct{}, 1000), make(chan struct{}, 1000)
+		l := &Lookout{
+			Missed: func(doubted []cluster.HostID) map[cluster.HostID]netip.AddrPort {
+				looks <- struct{}{}
+				if slices.Contains(doubted, "it") {
+					return map[cluster.HostID]netip.AddrPort{"it": {}}
+				}
+				return nil
+			},
+			Ask: func(context.Context, map[cluster.HostID]netip.AddrPort) Signs {
+				asks <- struct{}{}
+				return Signs{Hosts: map[cluster.HostID]Sign{"it": {At: time.Now(), Life: Shut}}}
+			},
+			Found: func(Signs) {},
+		}
+		go l.Run(t.Context(), nil, nil)
+		time.Sleep(time.Hour)
+		if len(looks) != 1 || len(asks) != 0 {
+			t.Errorf("%d looks and %d questions while all is well", len(looks), len(asks))
+		}
+		l.Doubt("it")
+		synctest.Wait()
+		if l.Signs().Hosts["it"].Life != Shut {
+			t.Errorf("a host is in doubt: %+v", l.Signs())
+		}
+		time.Sleep(time.Hour)
+		if len(looks) > 10 || len(asks) != 2 || len(l.Signs().Hosts) > 0 {
+			t.Errorf("an hour later: %d looks, %d questions, %+v", len(looks), len(asks), l.Signs())
+		}
+	})
 }

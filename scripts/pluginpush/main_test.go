@@ -13,6 +13,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -224,13 +225,18 @@ func (r *registry) ServeHTTP(w http.ResponseWriter, q *http.Request) {
 // TestTags has scripts/push say what it would push, in a repository with some releases.
 func TestTags(t *testing.T) {
 	dir := t.TempDir()
+	progress, told := regexp.MustCompile(`(?m)^push: .*\n`), ""
 	sh := func(script string, env ...string) (string, error) {
 		cmd := exec.CommandContext(t.Context(), "sh", "-euc", script)
 		cmd.Dir = dir
 		cmd.Env = append(os.Environ(), "PATH="+dir+":"+os.Getenv("PATH"), "GIT_CONFIG_GLOBAL=/dev/null")
 		cmd.Env = append(cmd.Env, env...)
 		out, err := cmd.CombinedOutput()
-		return strings.TrimSpace(string(out)), err
+		if err != nil {
+			return string(out), err
+		}
+		told = strings.Join(progress.FindAllString(string(out), -1), "")
+		return strings.TrimSpace(progress.ReplaceAllString(string(out), "")), nil
 	}
 	here, err := filepath.Abs("..")
 	if err != nil {
@@ -269,6 +275,9 @@ func TestTags(t *testing.T) {
 	const arm = "1.1.0-arm64\n1.1.0\n1.1.0-armv7"
 	if got, err := sh("scripts/push registry.example/isthmus", "VERSION=v1.1.0", "MACHINE=aarch64"); err != nil || got != arm {
 		t.Errorf("on ARM: %v, pushed as\n%s\nwant\n%s", err, got, arm)
+	}
+	if !regexp.MustCompile(`(?s)building the plugin for arm64.*arm64 can install it now.*building the plugin for amd64`).MatchString(told) {
+		t.Errorf("it does not tell which plugin is there while it builds the next:\n%s", told)
 	}
 	for ref, want := range map[string]string{
 		"":                       "REF is missing",

@@ -12,7 +12,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// This file holds the links of others, and how links stand on each other.
+// What follows holds the links of others, and how links stand on each other.
 
 // SetDevice does what somebody does by hand: a link of his appears, or changes.
 // Its Children are those that Fake knows nothing else of. As with Linux, a lower
@@ -303,6 +303,9 @@ func (f *Fake) InterfaceName(ctx context.Context, h kernel.Interface) (string, e
 	}
 	return f.find(h), nil
 }
+
+// ScopeLinkLocal finds nothing to do: the fake's containers have no such addresses.
+func (f *Fake) ScopeLinkLocal(context.Context, kernel.Interface) (bool, error) { return true, nil }
 
 func (f *Fake) Bypassed(ctx context.Context, h kernel.Interface) (four, six bool, err error) {
 	f.mu.Lock()

@@ -9,7 +9,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// This file is how the kernel behaves. The lock is held.
+// What follows is how the kernel behaves. The lock is held.
 
 func (f *Fake) link(name string) (kernel.Link, bool) {
 	l, ok := f.state[kernel.Link{Name: name}.Key()].(kernel.Link)

@@ -130,6 +130,39 @@ func (f *Fake) OtherRoutes(ctx context.Context) ([]kernel.OtherRoute, error) {
 	return slices.Clone(f.otherRoutes), f.fails(ctx, "foreign routes")
 }
 
+// LinkState implements kernel.Kernel.
+func (f *Fake) LinkState(name string) (kernel.LinkState, error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	switch d, ok := f.devices[name]; {
+	case !ok:
+		return kernel.Gone, nil
+	case !d.Up:
+		return kernel.SetDown, nil
+	case !d.Carrier:
+		return kernel.NoCarrier, nil
+	}
+	return kernel.Running, nil
+}
+
+// DefaultRouter implements kernel.Kernel: it is what SetNextHop said of the zero address.
+func (f *Fake) DefaultRouter(ctx context.Context, link string, _ netip.Addr) (netip.Addr, error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.hops[netip.Addr{}].Via, f.fails(ctx, "router of "+link)
+}
+
+// Solicit implements kernel.Kernel: all answer but those of SetUnanswered.
+func (f *Fake) Solicit(ctx context.Context, who []kernel.Nearby) (map[kernel.Nearby]bool, error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	out := map[kernel.Nearby]bool{}
+	for _, n := range who {
+		out[n] = !f.unanswered[n.IP]
+	}
+	return out, f.fails(ctx, "solicit")
+}
+
 // Counted implements kernel.Kernel.
 func (f *Fake) Counted(ctx context.Context, flows []kernel.Flows) (map[kernel.Flows]string, error) {
 	f.mu.Lock()
@@ -184,5 +217,14 @@ func (f *Fake) TunnelKey() (key cluster.TunnelKey, inside bool) {
 	return key, false
 }
 
+// Examine implements kernel.Kernel: the host is well.
+func (f *Fake) Examine(context.Context, string) (kernel.Health, error) { return kernel.Health{}, nil }
+
 // RenewTunnelKey implements kernel.Kernel.
-func (f *Fake) RenewTunnelKey(context.Context) error { return nil }
+func (f *Fake) RenewTunnelKey(context.Context) error {
+	f.renewals.Add(1)
+	return nil
+}
+
+// Renewals counts the calls of RenewTunnelKey.
+func (f *Fake) Renewals() int { return int(f.renewals.Load()) }

@@ -185,7 +185,7 @@ func (fw *firewall) acceptForward(ops []kernel.Op) error {
 	return nil
 }
 
-// This file says where in FORWARD our accept rules belong. They are an exception to the chain's policy, and to nothing
+// What follows says where in FORWARD our accept rules belong. They are an exception to the chain's policy, and to nothing
 // else: so they come last, but before the rules that a firewall has in place of a policy.
 
 // dockerUser is the chain of table filter that Docker leaves to the operator, and that

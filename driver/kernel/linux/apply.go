@@ -23,7 +23,10 @@ import (
 // Dump implements Kernel: one dump of all links, one of all forwarding entries,
 // one of each family's neighbours and of its routes of our protocol, one of the
 // addresses, the rules, and our tables.
-func (k *Kernel) Dump(ctx context.Context) (kernel.State, error) {
+func (k *Kernel) Dump(ctx context.Context) (kernel.State, error) { return k.DumpBut(ctx, nil) }
+
+// DumpBut implements Kernel.
+func (k *Kernel) DumpBut(ctx context.Context, resting map[string]bool) (kernel.State, error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	state := kernel.State{}
@@ -32,7 +35,7 @@ func (k *Kernel) Dump(ctx context.Context) (kernel.State, error) {
 		err = k.dumpPeers(state)
 	}
 	if err == nil && len(links.ours) > 0 {
-		if err = k.dumpEntries(ctx, state, links); err == nil {
+		if err = k.dumpEntries(ctx, state, links, resting); err == nil {
 			err = k.dumpAddrs(ctx, state, links.ours)
 		}
 	}
@@ -90,7 +93,7 @@ func (k *Kernel) Do(ctx context.Context, ops []kernel.Op) error {
 				errs = append(errs, others)
 			}
 			if tables != nil {
-				errs = append(errs, tables)
+				errs = append(errs, kernel.Failed(tables, keysOf(ops[i:n])...))
 				for _, op := range ops[i:n] {
 					if g, ok := op.Object.(kernel.Guard); ok && g.Dev != "" && g.Rule != kernel.AcceptForward && op.Action != kernel.Remove {
 						failed[g.Dev] = 0
@@ -133,7 +136,7 @@ func (k *Kernel) Do(ctx context.Context, ops []kernel.Op) error {
 			}
 		}
 		if err != nil {
-			errs = append(errs, fmt.Errorf("%s %s: %w", op.Action, key, err))
+			errs = append(errs, kernel.Failed(fmt.Errorf("%s %s: %w", op.Action, key, err), key))
 		}
 	}
 	for _, dev := range slices.Sorted(maps.Keys(failed)) {
@@ -142,6 +145,14 @@ func (k *Kernel) Do(ctx context.Context, ops []kernel.Op) error {
 		}
 	}
 	return errors.Join(errs...)
+}
+
+func keysOf(ops []kernel.Op) []kernel.Key {
+	keys := make([]kernel.Key, len(ops))
+	for i, op := range ops {
+		keys[i] = op.Object.Key()
+	}
+	return keys
 }
 
 // inTables reports whether o is in our tables of nftables.
@@ -351,7 +362,7 @@ func (fw *firewall) apply(conn *nftables.Conn, ops []kernel.Op) (tables, others 
 	var errs []error
 	for _, key := range slices.SortedFunc(maps.Keys(want), kernel.CompareKeys) {
 		if err := nft.Check(want[key], want); err != nil {
-			errs = append(errs, fmt.Errorf("%s: %w", key, err))
+			errs = append(errs, kernel.Failed(fmt.Errorf("%s: %w", key, err), key))
 			delete(want, key)
 		}
 	}
@@ -369,7 +380,7 @@ func (fw *firewall) apply(conn *nftables.Conn, ops []kernel.Op) (tables, others 
 		errs = append(errs, err)
 	}
 	if err := fw.acceptForward(accepts); err != nil {
-		errs = append(errs, err)
+		errs = append(errs, kernel.Failed(err, keysOf(accepts)...))
 	}
 	return tables, errors.Join(errs...)
 }
@@ -407,7 +418,7 @@ func (fw *firewall) applySettings(ops []kernel.Op, before kernel.State) error {
 			moved = append(moved, o)
 		}
 		if err != nil {
-			errs = append(errs, fmt.Errorf("%s %s: %w", op.Action, op.Object.Key(), err))
+			errs = append(errs, kernel.Failed(fmt.Errorf("%s %s: %w", op.Action, op.Object.Key(), err), op.Object.Key()))
 		}
 	}
 	if err := fw.forgetPorts(moved); err != nil {

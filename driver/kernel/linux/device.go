@@ -264,7 +264,7 @@ func (k *Kernel) describeLink(ctx context.Context, index int, src netip.Addr, mt
 	return u, fmt.Errorf("link %s: %w", u.Name, errNoAddress)
 }
 
-// This file is what stands on a parent: macvlan and ipvlan links, by the words
+// What follows is what stands on a parent: macvlan and ipvlan links, by the words
 // that ip has for their modes.
 
 var (

@@ -413,3 +413,17 @@ func TestLinuxLearningVXLAN(t *testing.T) {
 		})
 	}
 }
+
+// TestLinuxPortFlags: flags of a bridge's port that keep frames away are seen, and set back.
+func TestLinuxPortFlags(t *testing.T) {
+	t.Parallel()
+	s := newSpace(t)
+	k, want := s.open(), networks("192.0.2.1", "192.0.2.9")
+	apply(t, k, want)
+	for _, flags := range []string{"isolated on", "flood off", "mcast_flood off", "isolated on bcast_flood off"} {
+		s.sh("bridge link set dev is-v2 %s", flags)
+		contains(t, render(mustDump(t, k)), "master is-b2 "+flags)
+		apply(t, k, want)
+		contains(t, s.sh("bridge -d link show dev is-v2"), "isolated off", " flood on", "mcast_flood on", "bcast_flood on")
+	}
+}

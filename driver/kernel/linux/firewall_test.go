@@ -18,6 +18,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/kernel/kerneltest"
 	"github.com/isthmus-net/isthmus/driver/kernel/linux"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // site is a host that routes two networks with bridges is-b1 and is-b2, beside a
@@ -530,7 +531,11 @@ func TestLinuxForwarding(t *testing.T) {
 	s := newSpace(t)
 	s.parent()
 	k := s.open()
-	s.sh("echo 0 > /proc/sys/net/ipv4/conf/eth0/forwarding")
+	s.sh("echo 1 > /proc/sys/net/ipv4/ip_forward; echo 0 > /proc/sys/net/ipv4/conf/eth0/forwarding")
+	if p, _ := errors.AsType[problem.Problem](do(k, t, stateOf(kernel.Uplink{Dev: "eth0"}))); p.Code != problem.ForwardOff || p.Run != "sysctl -w net.ipv4.conf.eth0.forwarding=1" {
+		t.Errorf("where only that link does not forward: %+v", p)
+	}
+	s.sh("echo 0 > /proc/sys/net/ipv4/ip_forward")
 	all := "cat /proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv6/conf/all/forwarding"
 	before := s.sh("%s", all)
 	file := "/proc/sys/net/ipv4/conf/eth0/forwarding"
@@ -539,7 +544,7 @@ func TestLinuxForwarding(t *testing.T) {
 	if err == nil {
 		t.Fatal("no error")
 	}
-	contains(t, err.Error(), "sysctl -w net.ipv4.conf.eth0.forwarding=1")
+	contains(t, err.Error(), "sysctl -w net.ipv4.ip_forward=1")
 	s.sh("echo 1 > /proc/sys/net/ipv4/conf/eth0/forwarding")
 	err, want = do(k, t, want), stateOf(kernel.Uplink{Dev: "eth0", IPv6: true, Forward: true})
 	s.sh("echo 0 > /proc/sys/net/ipv4/conf/eth0/forwarding")

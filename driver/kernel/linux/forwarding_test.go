@@ -5,7 +5,6 @@ package linux
 import (
 	"os/exec"
 	"runtime"
-	"strings"
 	"testing"
 
 	"golang.org/x/sys/unix"
@@ -28,11 +27,11 @@ func TestForwardAll(t *testing.T) {
 	sh(`ip link add eth0.7 type veth peer name sw; ip link set eth0.7 up; ip link set sw up
 		echo 0 >/proc/sys/net/ipv6/conf/all/forwarding
 		ip -6 route add 2001:db8::/32 via fe80::1 dev eth0.7 proto ra`)
-	const want = "run `sysctl -w net.ipv6.conf.eth0/7.accept_ra=2 net.ipv6.conf.all.forwarding=1`"
+	const want = "net.ipv6.conf.eth0/7.accept_ra=2 net.ipv6.conf.all.forwarding=1"
 	if got := forwardAll(); got != want {
 		t.Errorf("%s, want %s", got, want)
 	}
-	sh(strings.Trim(strings.TrimPrefix(want, "run "), "`"))
+	sh("sysctl -w " + want)
 	if got := sh("cat /proc/sys/net/ipv6/conf/eth0.7/accept_ra /proc/sys/net/ipv6/conf/all/forwarding"); got != "2\n1\n" {
 		t.Errorf("set to %q", got)
 	}

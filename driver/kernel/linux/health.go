@@ -1,13 +1,111 @@
 package linux
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
+	"net/netip"
+	"os"
+	"slices"
+	"strconv"
+	"strings"
 
 	"github.com/google/nftables"
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/driver/portmap"
+	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
+
+// Examine implements Kernel.
+func (k *Kernel) Examine(ctx context.Context, uplink string) (h kernel.Health, err error) {
+	h.ClockAdrift = clockAdrift()
+	if err := sandbox.Enter(int(k.ns), func() error {
+		h.NotForwarding, h.IPv6, h.Neighbours = forwardingOff(uplink), readConf("ipv6", "all", "forwarding") == "1", neighbourTables()
+		return nil
+	}); err != nil {
+		return h, err
+	}
+	if h.Links, err = k.linksFrom(ctx, uplink); err != nil {
+		return h, err
+	}
+	h.Chains, err = k.ForwardChains(ctx)
+	return h, err
+}
+
+// forwardingOff names the sysctl because of which a link forwards no IPv4.
+func forwardingOff(dev string) string {
+	switch {
+	case dev == "" || readConf("ipv4", dev, "forwarding") != "0":
+		return ""
+	case readConf("ipv4", "all", "forwarding") == "0":
+		return "net.ipv4.ip_forward" // which sets that of all links
+	}
+	return confName("ipv4", dev, "forwarding")
+}
+
+// linksFrom lists all links only where others may lie below the uplink: a host has one for each container.
+func (k *Kernel) linksFrom(ctx context.Context, uplink string) ([]kernel.Device, error) {
+	k.mu.Lock()
+	l, err := k.handle.LinkByName(uplink)
+	k.mu.Unlock()
+	switch {
+	case err != nil:
+		return nil, nil // that it is gone is told elsewhere
+	case l.Type() == "device", l.Type() == "veth":
+		return []kernel.Device{{Name: uplink, Kind: kernel.Kind(l.Type()), MTU: l.Attrs().MTU}}, nil
+	}
+	return k.Links(ctx)
+}
+
+// clockAdrift says of the clock what timedatectl does: an NTP client sets a greatest error, which grows up to 16 s without one
+// (NTP_PHASE_LIMIT in kernel/time/ntp.c). The kernel's flag STA_UNSYNC is about the clock of the hardware, too.
+func clockAdrift() bool {
+	var now unix.Timex
+	_, err := unix.Adjtimex(&now)
+	return err != nil || now.Maxerror >= 16_000_000
+}
+
+// neighbourTables reads what the kernel counts, a line for each processor. Only the first network namespace has these files.
+func neighbourTables() (out []kernel.NeighbourTable) {
+	for _, of := range []struct{ family, file string }{{"ipv4", "arp_cache"}, {"ipv6", "ndisc_cache"}} {
+		most, err := os.ReadFile("/proc/sys/net/" + of.family + "/neigh/default/gc_thresh3")
+		if err != nil {
+			continue
+		}
+		counts, err := os.ReadFile("/proc/thread-self/net/stat/" + of.file)
+		if err != nil {
+			continue
+		}
+		t := parseNeighbours(string(counts))
+		t.Sysctl = "net." + of.family + ".neigh.default.gc_thresh3"
+		if t.Most, err = strconv.Atoi(strings.TrimSpace(string(most))); err == nil {
+			out = append(out, t)
+		}
+	}
+	return out
+}
+
+func parseNeighbours(text string) (t kernel.NeighbourTable) {
+	lines := strings.Split(strings.TrimSpace(text), "\n")
+	head := strings.Fields(lines[0])
+	refused := slices.Index(head, "table_fulls")
+	for _, line := range lines[1:] {
+		f := strings.Fields(line)
+		number := func(i int) int {
+			if i < 0 || i >= len(f) {
+				return 0
+			}
+			n, _ := strconv.ParseUint(f[i], 16, 32)
+			return int(n)
+		}
+		t.Entries, t.Refused = number(0), t.Refused+number(refused)
+	}
+	return t
+}
 
 // ForwardChains lists the chains FORWARD of iptables, in nftables and in iptables-legacy.
 func (fw *firewall) ForwardChains(context.Context) (out []kernel.ForwardChain, err error) {
@@ -17,7 +115,11 @@ func (fw *firewall) ForwardChains(context.Context) (out []kernel.ForwardChain, e
 			return fmt.Errorf("list chains of nftables: %w", err)
 		}
 		drops := map[nftables.TableFamily]bool{}
+		docker := map[bool]bool{} // whether the engine has rules somewhere, for IPv6 or not
 		for _, c := range chains {
+			if c.Table.Name == "docker-bridges" { // moby, daemon/libnetwork/drivers/bridge/internal/nftabler
+				docker[c.Table.Family == nftables.TableFamilyIPv6] = true
+			}
 			if c.Table.Name == "filter" && c.Name == "FORWARD" && c.Policy != nil {
 				drops[c.Table.Family] = *c.Policy == nftables.ChainPolicyDrop
 			}
@@ -42,6 +144,9 @@ func (fw *firewall) ForwardChains(context.Context) (out []kernel.ForwardChain, e
 				if r.comment == "" {
 					at.chain.Rules++
 				}
+				if strings.HasPrefix(r.jump, "DOCKER") {
+					docker[at.chain.IPv6] = true
+				}
 			}
 			if f, legacy := at.backend.(legacyFilter); legacy {
 				if at.chain.Drops, err = f.drops(); err != nil {
@@ -49,6 +154,9 @@ func (fw *firewall) ForwardChains(context.Context) (out []kernel.ForwardChain, e
 				}
 			}
 			out = append(out, at.chain)
+		}
+		for i, c := range out {
+			out[i].DockerElsewhere = c.Rules == 0 && docker[c.IPv6]
 		}
 		return nil
 	})
@@ -77,4 +185,47 @@ func (t *xtable) drops(chain string) bool {
 		}
 	}
 	return false
+}
+
+// explainSocket adds cause and remedy to an error of the socket that the kernel opens when a tunnel is set up.
+func (k *Kernel) explainSocket(l kernel.Link, err error) error {
+	switch {
+	case errors.Is(err, unix.EADDRINUSE) && l.Port != 0:
+		remedy := "set another VXLAN_PORT on all hosts"
+		if l.Learns {
+			remedy = "use another port on all VTEPs, here with -o port="
+		}
+		return fmt.Errorf("UDP port %d is held %s: free it, or %s: %w", l.Port, k.holder(l), remedy, err)
+	// All devices of a port have one socket, which joins their groups (ip_mc_join_group, ipv6_sock_mc_join).
+	case errors.Is(err, unix.ENOBUFS) && l.Group.Is4():
+		return fmt.Errorf("the VXLANs of port %d are in as many multicast groups as the kernel allows, at first 20: allow more (sysctl -w net.ipv4.igmp_max_memberships=1024), or use one group for several: %w", l.Port, err)
+	}
+	return err
+}
+
+// holder names who has the port of a tunnel. VXLAN devices share a port only if their flags are alike (vxlan_find_sock in
+// drivers/net/vxlan/vxlan_core.c).
+func (k *Kernel) holder(l kernel.Link) (who string) {
+	links, _ := k.handle.LinkList()
+	for _, other := range links {
+		v, ok := other.(*netlink.Vxlan)
+		if !ok || v.Port != int(l.Port) || v.Name == l.Name || v.RawFlags&unix.IFF_UP == 0 {
+			continue
+		}
+		if v.Name == fmt.Sprint("vxlan_sys_", l.Port) {
+			return "by Open vSwitch (" + v.Name + ")"
+		}
+		if who == "" || v.FlowBased || v.GBP {
+			who = "by the VXLAN device " + v.Name
+		}
+	}
+	all := netip.IPv4Unspecified()
+	if l.Local.Is6() {
+		all = netip.IPv6Unspecified()
+	}
+	_ = sandbox.Enter(int(k.ns), func() error {
+		who = cmp.Or(who, portmap.WhoHolds("udp", netip.AddrPortFrom(all, l.Port)))
+		return nil
+	})
+	return who
 }

@@ -7,6 +7,7 @@ import (
 	"net"
 	"net/netip"
 	"os"
+	"strconv"
 	"strings"
 
 	"github.com/vishvananda/netlink"
@@ -14,6 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
 // MakeInterface implements Kernel.
@@ -164,7 +166,7 @@ func (k *Kernel) RestoreInterface(ctx context.Context, h kernel.Interface) (bool
 			return err
 		}
 		if l != nil && l.Attrs().Group != unfinished {
-			return update(in, l, h)
+			return errors.Join(announceMTU(ns, in, l), update(in, l, h))
 		}
 		if h.Link.Down {
 			return nil // to finish one would set it up
@@ -214,6 +216,27 @@ func update(in *netlink.Handle, l netlink.Link, h kernel.Interface) error {
 		return nil
 	}
 	return setMode(nl.NewNetlinkRequest, in, l, have, h.Link)
+}
+
+// announceMTU has IPv6 in a sandbox follow an ipvlan link that followed its parent down. The kernel changes that link's MTU without
+// telling the protocols (ipvlan_adjust_mtu in drivers/net/ipvlan/ipvlan_main.c), and IPv6 goes on sending what it has noted. Only
+// a change is announced, so this makes two.
+func announceMTU(ns *os.File, in *netlink.Handle, l netlink.Link) error {
+	if l.Type() != string(kernel.IPvlan) {
+		return nil
+	}
+	noted, mtu := 0, l.Attrs().MTU
+	err := sandbox.Enter(int(ns.Fd()), func() error {
+		noted, _ = strconv.Atoi(readConf("ipv6", l.Attrs().Name, "mtu")) // there is none without IPv6
+		return nil
+	})
+	if err == nil && noted > mtu {
+		err = errors.Join(in.LinkSetMTU(l, mtu+1), in.LinkSetMTU(l, mtu))
+	}
+	if err != nil {
+		return fmt.Errorf("tell IPv6 of mtu %d: %w", mtu, err)
+	}
+	return nil
 }
 
 // addToSandbox makes h's interface directly inside the sandbox, under the name that

@@ -53,20 +53,23 @@ func (k *Kernel) dumpLinks(ctx context.Context, state kernel.State) (indexed, er
 	for _, l := range links {
 		names[l.Attrs().Index] = l.Attrs().Name
 	}
-	found := indexed{names, map[int]string{}, map[int]string{}}
+	found, ports := indexed{names, map[int]string{}, map[int]string{}}, false
 	for _, l := range links {
 		if !ours(l, names) {
 			continue
 		}
 		if o, ok := linkOf(l, names); ok {
 			state.Put(o)
-			found.ours[l.Attrs().Index] = o.Name
+			found.ours[l.Attrs().Index], ports = o.Name, ports || o.Master != ""
 			if o.Kind == kernel.VXLAN {
 				found.tunnels[l.Attrs().Index] = o.Name
 			}
 		}
 	}
-	return found, nil
+	if ports {
+		err = k.dumpPorts(ctx, state, found.ours)
+	}
+	return found, err
 }
 
 // linkOf reads a link of the library; names are by index.
@@ -140,9 +143,9 @@ func (k *Kernel) ownLink(name string) (netlink.Link, error) {
 func (k *Kernel) link(action kernel.Action, l kernel.Link) error {
 	switch action {
 	case kernel.Add:
-		return k.addLink(l)
+		return k.explainSocket(l, k.addLink(l))
 	case kernel.Set:
-		return k.setLink(l)
+		return k.explainSocket(l, k.setLink(l))
 	case kernel.Remove:
 		return k.removeLink(l.Name)
 	}
@@ -347,6 +350,10 @@ func (k *Kernel) setLink(l kernel.Link) error {
 	if have.Master != l.Master {
 		if err := k.setMaster(cur, l.Master); err != nil {
 			return fmt.Errorf("set master %q: %w", l.Master, err)
+		}
+	} else if l.Master != "" {
+		if err := k.letPass(cur.Attrs().Index); err != nil {
+			return fmt.Errorf("set the flags of the port: %w", err)
 		}
 	}
 	switch {

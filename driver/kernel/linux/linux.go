@@ -128,6 +128,7 @@ func (k *Kernel) Close() {
 	}
 	if k.packetSocket >= 0 {
 		_ = unix.Close(k.packetSocket)
+		k.packetSocket = -1 // a second Close would hit whatever has the number by then
 	}
 	if k.ns.IsOpen() {
 		_ = k.ns.Close()
@@ -163,7 +164,7 @@ func (k *Kernel) namesOf(indexes ...int) (map[int]string, error) {
 	return names, nil
 }
 
-// This file says by hand what the libraries cannot.
+// What follows says by hand what the libraries cannot.
 
 func (a *access) request(typ, flags int) *nl.NetlinkRequest {
 	r := nl.NewNetlinkRequest(typ, flags)

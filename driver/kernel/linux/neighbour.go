@@ -4,9 +4,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net"
 	"net/netip"
 	"os"
+	"slices"
 	"strings"
 	"time"
 
@@ -39,17 +41,19 @@ func (k *Kernel) ownIndex(name string) (int, error) {
 }
 
 // dumpEntries adds the permanent neighbours on our links to state, and the forwarding
-// entries of our VXLAN devices.
-func (k *Kernel) dumpEntries(ctx context.Context, state kernel.State, links indexed) error {
+// entries of our VXLAN devices, but for links that rest.
+func (k *Kernel) dumpEntries(ctx context.Context, state kernel.State, links indexed, resting map[string]bool) error {
 	sent := map[netip.Addr]time.Time{}
+	if len(resting) > 0 {
+		maps.Copy(sent, k.Sent())
+	}
 	defer func() { k.sent.Store(&sent) }()
 	for family, on := range map[int]map[int]string{unix.AF_BRIDGE: links.tunnels, unix.AF_INET: links.ours, unix.AF_INET6: links.ours} {
-		if len(on) == 0 {
+		on = maps.Clone(on)
+		if maps.DeleteFunc(on, func(_ int, dev string) bool { return resting[dev] }); len(on) == 0 {
 			continue
 		}
-		list, err := retry(ctx, func() ([]netlink.Neigh, error) {
-			return k.handle.NeighList(0, family)
-		})
+		list, err := retry(ctx, func() ([]netlink.Neigh, error) { return k.entries(family, on, len(resting) > 0 && len(on) <= fewLinks) })
 		if err != nil && !(family == unix.AF_INET6 && isNoFamily(err)) {
 			return fmt.Errorf("neighbours of family %d: %w", family, err)
 		}
@@ -76,6 +80,41 @@ func (k *Kernel) dumpEntries(ctx context.Context, state kernel.State, links inde
 		}
 	}
 	return nil
+}
+
+// fewLinks is for how many links it pays to ask one by one: for each, the kernel goes through all neighbours of the machine.
+const fewLinks = 8
+
+// entries lists those of some links, by index. The library would have the kernel send all, and read each.
+func (k *Kernel) entries(family int, on map[int]string, oneByOne bool) (out []netlink.Neigh, err error) {
+	indexes := []int{0} // all at once
+	if oneByOne {
+		indexes = slices.Collect(maps.Keys(on))
+	}
+	for _, index := range indexes {
+		req := k.request(unix.RTM_GETNEIGH, unix.NLM_F_DUMP)
+		if family == unix.AF_BRIDGE { // which is asked by the header of a link (valid_fdb_dump_legacy in net/core/rtnetlink.c)
+			link := nl.NewIfInfomsg(family)
+			link.Index = int32(index)
+			req.AddData(link)
+		} else {
+			req.AddData(&netlink.Ndmsg{Family: uint8(family)})
+			req.AddData(nl.NewRtAttr(unix.NDA_IFINDEX, nl.Uint32Attr(uint32(index))))
+		}
+		msgs, err := req.Execute(unix.NETLINK_ROUTE, unix.RTM_NEWNEIGH)
+		if err != nil {
+			return nil, err
+		}
+		for _, m := range msgs {
+			if len(m) < unix.SizeofNdMsg || int(m[0]) != family || on[int(nl.NativeEndian().Uint32(m[4:]))] == "" {
+				continue
+			}
+			if n, err := netlink.NeighDeserialize(m); err == nil {
+				out = append(out, *n)
+			}
+		}
+	}
+	return out, nil
 }
 
 // entry does one operation on an FDB or neighbour entry of the link at index.
@@ -120,45 +159,109 @@ func bridgeFiltered(v6 bool) bool {
 	return err == nil && strings.TrimSpace(string(b)) == "1"
 }
 
-// portsWithoutHairpin lists the ports, by their bridges, that send nothing back to where it came
-// from. With br_netfilter, a container that asks for its own published port is led
-// back to itself while its frames are still bridged, which only a port in hairpin
-// mode lets happen.
-func (fw *firewall) portsWithoutHairpin() (map[int][]int, error) {
-	req := fw.request(unix.RTM_GETLINK, unix.NLM_F_DUMP)
+// bridgePort is a link in a bridge.
+type bridgePort struct {
+	index, master int
+	flags         map[uint16]bool // by IFLA_BRPORT_*, as far as the kernel has them
+}
+
+// bridgePorts lists those of all bridges.
+func bridgePorts(req *nl.NetlinkRequest) ([]bridgePort, error) {
 	req.AddData(nl.NewIfInfomsg(unix.AF_BRIDGE))
 	msgs, err := req.Execute(unix.NETLINK_ROUTE, unix.RTM_NEWLINK)
 	if err != nil {
 		return nil, fmt.Errorf("list bridge ports: %w", err)
 	}
-	out := map[int][]int{}
+	var out []bridgePort
 	for _, m := range msgs {
 		attrs, err := nl.ParseRouteAttr(m[unix.SizeofIfInfomsg:])
 		if err != nil {
 			return nil, fmt.Errorf("list bridge ports: %w", err)
 		}
-		master, hairpin := 0, true
+		p := bridgePort{index: int(nl.DeserializeIfInfomsg(m).Index), flags: map[uint16]bool{}}
 		for _, a := range attrs {
 			switch a.Attr.Type &^ unix.NLA_F_NESTED {
 			case unix.IFLA_MASTER:
-				master = int(nl.NativeEndian().Uint32(a.Value))
+				p.master = int(nl.NativeEndian().Uint32(a.Value))
 			case unix.IFLA_PROTINFO:
 				inner, err := nl.ParseRouteAttr(a.Value)
 				if err != nil {
 					return nil, fmt.Errorf("list bridge ports: %w", err)
 				}
 				for _, i := range inner {
-					if i.Attr.Type == nl.IFLA_BRPORT_MODE {
-						hairpin = i.Value[0] == 1
+					if len(i.Value) == 1 {
+						p.flags[i.Attr.Type] = i.Value[0] == 1
 					}
 				}
 			}
 		}
-		if index := int(nl.DeserializeIfInfomsg(m).Index); master != 0 && master != index && !hairpin {
-			out[master] = append(out[master], index)
+		if p.master != 0 && p.master != p.index {
+			out = append(out, p)
 		}
 	}
 	return out, nil
+}
+
+// passing are the flags of a new port. With another value, each of them keeps frames from a container.
+var passing = []struct {
+	flag  uint16
+	on    bool
+	other string // as bridge link set has it
+}{
+	{unix.IFLA_BRPORT_ISOLATED, false, "isolated on"},
+	{unix.IFLA_BRPORT_LOCKED, false, "locked on"},
+	{unix.IFLA_BRPORT_UNICAST_FLOOD, true, "flood off"},
+	{unix.IFLA_BRPORT_MCAST_FLOOD, true, "mcast_flood off"},
+	{unix.IFLA_BRPORT_BCAST_FLOOD, true, "bcast_flood off"},
+}
+
+// dumpPorts adds to our links in state what keeps frames from them as ports. ours are their names, by index.
+func (k *Kernel) dumpPorts(ctx context.Context, state kernel.State, ours map[int]string) error {
+	ports, err := retry(ctx, func() ([]bridgePort, error) { return bridgePorts(k.request(unix.RTM_GETLINK, unix.NLM_F_DUMP)) })
+	for _, p := range ports {
+		l, ok := state[kernel.Link{Name: ours[p.index]}.Key()].(kernel.Link)
+		for _, want := range passing {
+			if is, known := p.flags[want.flag]; ok && known && is != want.on {
+				l.Hindered = strings.TrimSpace(l.Hindered + " " + want.other)
+				state.Put(l)
+			}
+		}
+	}
+	return err
+}
+
+// letPass gives a port the flags that it had when it was new.
+func (k *Kernel) letPass(index int) error {
+	msg := nl.NewIfInfomsg(unix.AF_BRIDGE)
+	msg.Index = int32(index)
+	flags := nl.NewRtAttr(unix.IFLA_PROTINFO|unix.NLA_F_NESTED, nil)
+	for _, want := range passing {
+		value := []byte{0}
+		if want.on {
+			value[0] = 1
+		}
+		flags.AddRtAttr(int(want.flag), value)
+	}
+	req := k.request(unix.RTM_SETLINK, unix.NLM_F_ACK)
+	req.AddData(msg)
+	req.AddData(flags)
+	_, err := req.Execute(unix.NETLINK_ROUTE, 0)
+	return err
+}
+
+// portsWithoutHairpin lists the ports, by their bridges, that send nothing back to where it came
+// from. With br_netfilter, a container that asks for its own published port is led
+// back to itself while its frames are still bridged, which only a port in hairpin
+// mode lets happen.
+func (fw *firewall) portsWithoutHairpin() (map[int][]int, error) {
+	ports, err := bridgePorts(fw.request(unix.RTM_GETLINK, unix.NLM_F_DUMP))
+	out := map[int][]int{}
+	for _, p := range ports {
+		if on, known := p.flags[nl.IFLA_BRPORT_MODE]; known && !on {
+			out[p.master] = append(out[p.master], p.index)
+		}
+	}
+	return out, err
 }
 
 // needHairpin lists the ports to containers that are not in hairpin mode although they

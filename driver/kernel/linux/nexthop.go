@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"net"
 	"net/netip"
+	"slices"
 	"time"
 
 	"github.com/vishvananda/netlink"
@@ -17,10 +18,11 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
-// This file is how other hosts are reached, and whether they are.
+// What follows is how other hosts are reached, and whether they are.
 
 // NextHop implements Kernel.
 func (k *Kernel) NextHop(_ context.Context, to netip.Addr) (kernel.NextHop, error) {
@@ -196,4 +198,113 @@ func (k *Kernel) ping(ctx context.Context, f echoFamily, echoes []kernel.Echo, m
 		}
 	}
 	return nil
+}
+
+// What follows is whether the first step towards other hosts works.
+
+// LinkState implements Kernel. Unlike netlink, the ioctl waits for no change of another link.
+func (k *Kernel) LinkState(name string) (kernel.LinkState, error) {
+	req, err := unix.NewIfreq(name)
+	if err == nil {
+		err = unix.IoctlIfreq(k.packetSocket, unix.SIOCGIFFLAGS, req)
+	}
+	switch {
+	case errors.Is(err, unix.ENODEV):
+		return kernel.Gone, nil
+	case err != nil:
+		return kernel.Running, fmt.Errorf("read the flags of link %s: %w", name, err)
+	case req.Uint16()&unix.IFF_UP == 0:
+		return kernel.SetDown, nil
+	case req.Uint16()&unix.IFF_RUNNING == 0:
+		return kernel.NoCarrier, nil
+	}
+	return kernel.Running, nil
+}
+
+// DefaultRouter implements Kernel.
+func (k *Kernel) DefaultRouter(ctx context.Context, link string, like netip.Addr) (netip.Addr, error) {
+	l, err := k.handle.LinkByName(link)
+	var routes []netlink.Route
+	if err == nil {
+		routes, err = k.routes(ctx, neighbourFamily(like), unix.RT_TABLE_MAIN)
+	}
+	if err != nil {
+		return netip.Addr{}, fmt.Errorf("find the router of link %s: %w", link, err)
+	}
+	routes = slices.DeleteFunc(routes, func(r netlink.Route) bool { return !isDefault(r) || routeIndex(r) != l.Attrs().Index })
+	if len(routes) == 0 {
+		return netip.Addr{}, nil
+	}
+	return viaOf(slices.MinFunc(routes, func(a, b netlink.Route) int { return a.Priority - b.Priority })), nil
+}
+
+func neighbourFamily(of netip.Addr) int {
+	if of.Is4() {
+		return netlink.FAMILY_V4
+	}
+	return netlink.FAMILY_V6
+}
+
+// solicitFirst is when Solicit first reads what the kernel has found out. The pauses double from there.
+const solicitFirst = 20 * time.Millisecond
+
+// Solicit implements Kernel.
+func (k *Kernel) Solicit(ctx context.Context, who []kernel.Nearby) (map[kernel.Nearby]bool, error) {
+	indexes := map[kernel.Nearby]int{}
+	for _, n := range who {
+		if l, err := k.handle.LinkByName(n.Dev); err == nil && l.Attrs().RawFlags&(unix.IFF_NOARP|unix.IFF_LOOPBACK) == 0 {
+			indexes[n] = l.Attrs().Index
+		}
+	}
+	entries, err := k.entriesOf(ctx, indexes)
+	if err != nil {
+		return nil, err
+	}
+	answers := map[kernel.Nearby]bool{}
+	for n, index := range indexes {
+		// An entry stays reachable for half a minute after its machine died, so the kernel is made to doubt it. It is used meanwhile.
+		ask := netlink.Neigh{LinkIndex: index, IP: net.IP(n.IP.AsSlice()), Family: neighbourFamily(n.IP), Flags: netlink.NTF_USE}
+		switch e := entries[n]; {
+		case e.State&(netlink.NUD_PERMANENT|netlink.NUD_NOARP) != 0, e.Flags&netlink.NTF_EXT_LEARNED != 0:
+			delete(indexes, n)
+			continue
+		case e.State&(netlink.NUD_REACHABLE|netlink.NUD_STALE|netlink.NUD_DELAY|netlink.NUD_PROBE) != 0:
+			ask.State, ask.Flags = netlink.NUD_PROBE, e.Flags&netlink.NTF_ROUTER
+		}
+		if err := k.handle.NeighSet(&ask); err != nil {
+			return nil, fmt.Errorf("ask for the neighbour %s: %w", n.IP, err)
+		}
+		answers[n] = false
+	}
+	for pause, more := solicitFirst, true; more && len(indexes) > 0; pause *= 2 {
+		more = notify.Wait(ctx, nil, pause)
+		if entries, err = k.entriesOf(context.WithoutCancel(ctx), indexes); err != nil {
+			return nil, err
+		}
+		for n, e := range entries {
+			if answers[n] = e.State&netlink.NUD_REACHABLE != 0; answers[n] {
+				delete(indexes, n)
+			}
+		}
+	}
+	return answers, nil
+}
+
+// entriesOf reads those of neighbours, which are given with the index of their link.
+func (k *Kernel) entriesOf(ctx context.Context, indexes map[kernel.Nearby]int) (map[kernel.Nearby]netlink.Neigh, error) {
+	out, tables := map[kernel.Nearby]netlink.Neigh{}, map[int][]netlink.Neigh{}
+	for n, index := range indexes {
+		family := neighbourFamily(n.IP)
+		if _, read := tables[family]; !read {
+			table, err := retry(ctx, func() ([]netlink.Neigh, error) { return k.handle.NeighList(0, family) })
+			if err != nil {
+				return nil, fmt.Errorf("list neighbours: %w", err)
+			}
+			tables[family] = table
+		}
+		if i := slices.IndexFunc(tables[family], func(e netlink.Neigh) bool { return e.LinkIndex == index && addrOf(e.IP) == n.IP }); i >= 0 {
+			out[n] = tables[family][i]
+		}
+	}
+	return out, nil
 }

@@ -5,6 +5,7 @@ package linux_test
 import (
 	"context"
 	"fmt"
+	"maps"
 	"net/netip"
 	"slices"
 	"strings"
@@ -386,6 +387,67 @@ func TestLinuxTunnels(t *testing.T) {
 					t.Errorf("left: %s", left)
 				}
 			})
+		}
+	}
+}
+
+// TestLinkState: a link that carries nothing says why.
+func TestLinkState(t *testing.T) {
+	s := newSpace(t)
+	k := s.open()
+	for _, step := range []struct {
+		typed string
+		want  kernel.LinkState
+	}{
+		{"ip link add near type veth peer name far", kernel.SetDown},
+		{"ip link set near up", kernel.NoCarrier},
+		{"ip link set far up", kernel.Running},
+		{"ip link delete near", kernel.Gone},
+	} {
+		s.sh("%s", step.typed)
+		await(t, step.typed, func() error {
+			got, err := k.LinkState("near")
+			if err == nil && got != step.want {
+				err = fmt.Errorf("state %d, want %d", got, step.want)
+			}
+			return err
+		})
+	}
+}
+
+// TestSolicit: a neighbour that is gone is silent at once, though the kernel has just heard it.
+func TestSolicit(t *testing.T) {
+	for _, family := range []struct{ net, bits string }{{"192.0.2.", "/24"}, {"fd00::", "/64"}} {
+		a, b := newSpace(t), newSpace(t)
+		join(a, b, family.net+"1"+family.bits, family.net+"2"+family.bits)
+		k := a.open()
+		nearby := func(last string) kernel.Nearby { return kernel.Nearby{Dev: "u0", IP: addr(family.net + last)} }
+		there, nobody, fixed := nearby("2"), nearby("3"), nearby("4")
+		a.sh("ip neigh add %s dev u0 lladdr 02:00:00:00:00:04", fixed.IP)
+		solicit := func(want map[kernel.Nearby]bool) error {
+			ctx, cancel := context.WithTimeout(t.Context(), 700*time.Millisecond)
+			defer cancel()
+			got, err := k.Solicit(ctx, []kernel.Nearby{there, nobody, fixed})
+			if err == nil && !maps.Equal(got, want) {
+				err = fmt.Errorf("answers %v, want %v", got, want)
+			}
+			return err
+		}
+		for _, entry := range []string{"new", "known"} {
+			await(t, "the neighbour answers, "+entry, func() error { return solicit(map[kernel.Nearby]bool{there: true, nobody: false}) })
+		}
+		b.sh("ip address flush dev u0")
+		if err := solicit(map[kernel.Nearby]bool{there: false, nobody: false}); err != nil {
+			t.Error(err)
+		}
+		contains(t, a.sh("ip neigh show %s", fixed.IP), "PERMANENT")
+
+		if router, err := k.DefaultRouter(t.Context(), "u0", there.IP); err != nil || router.IsValid() {
+			t.Errorf("without a default route: %v, %v", router, err)
+		}
+		a.sh("ip route add default via %s", there.IP)
+		if router, err := k.DefaultRouter(t.Context(), "u0", there.IP); err != nil || router != there.IP {
+			t.Errorf("the router is %v, %v", router, err)
 		}
 	}
 }

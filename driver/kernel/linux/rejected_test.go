@@ -278,3 +278,43 @@ func TestLinuxForwardDrops(t *testing.T) {
 		t.Errorf("%s drops an example of a packet", got)
 	}
 }
+
+// TestLinuxRejectedWhereCut: plain rules that drop a port are found in each chain that its packets meet, and those that keep
+// everybody from published ports. Rules for some senders, or for other ports, are not.
+func TestLinuxRejectedWhereCut(t *testing.T) {
+	t.Parallel()
+	in := kernel.Packet{In: "eth0", Src: addr("192.0.2.2"), Dst: addr("192.0.2.1"), Port: 8475, Cut: true}
+	out := kernel.Packet{Out: "eth0", Src: addr("192.0.2.1"), Dst: addr("192.0.2.2"), Port: 8475, Cut: true}
+	published := kernel.Packet{In: "eth0", Src: addr("192.0.2.1"), Dst: addr("192.0.2.1"), Forward: true, Published: true}
+	const own = "nft add table inet own; nft 'add chain inet own c { type filter hook %s priority 0; policy %s; }'; nft add rule inet own c %s"
+	for _, c := range []struct{ rules, want string }{
+		{"iptables-nft -A INPUT -p udp --dport 8475 -j DROP", "ip filter INPUT"},
+		{"iptables-nft -A INPUT -p udp --dport 8476 -j DROP", ""},
+		{"iptables-nft -A INPUT -s 192.0.2.3 -p udp --dport 8475 -j DROP", ""},
+		{"iptables-nft -A INPUT -p udp --dport 8000:9000 -j REJECT", "ip filter INPUT"},
+		{"iptables-nft -A OUTPUT -p udp --dport 8475 -j DROP", "ip filter OUTPUT"},
+		{"iptables-nft -t raw -A PREROUTING -p udp --dport 8475 -j DROP", "ip raw PREROUTING"},
+		{"ip6tables-nft -A INPUT -p udp --dport 8475 -j DROP", ""},
+		{"iptables-nft -P INPUT DROP; iptables-nft -A INPUT -p udp --dport 53 -j ACCEPT", "ip filter INPUT"},
+		{"iptables-nft -P INPUT DROP; iptables-nft -A INPUT -s 192.0.2.2 -p udp --dport 8475 -j ACCEPT", ""},
+		{fmt.Sprintf(own, "input", "drop", "ct state established accept"), "inet own c"},
+		{fmt.Sprintf(own, "prerouting", "accept", "iifname eth0 udp dport 8475 drop"), "inet own c"},
+		{"iptables-nft -A FORWARD -j DROP", "ip filter FORWARD"},
+		{"iptables-nft -A FORWARD -s 192.0.2.0/24 -j DROP", ""},
+		{"iptables-nft -P FORWARD DROP; iptables-nft -A FORWARD -d 172.18.0.2 -o docker_gwbridge -p tcp --dport 80 -j ACCEPT", ""},
+		{"iptables-nft -P FORWARD DROP; iptables-nft -A FORWARD -m conntrack --ctstate DNAT -j ACCEPT", ""},
+		{fmt.Sprintf(own, "forward", "drop", "ct status dnat accept"), ""},
+		{fmt.Sprintf(own, "forward", "drop", "ct state established accept"), "inet own c"},
+	} {
+		s := newSpace(t)
+		s.sh("%s", c.rules)
+		dropped, err := s.open().Rejected(t.Context(), []kernel.Packet{in, out, published})
+		var chains []string
+		for _, p := range dropped {
+			chains = append(chains, p.Chain)
+		}
+		if got := strings.Join(chains, ", "); err != nil || got != c.want {
+			t.Errorf("%s: %q, %v, want %q", c.rules, got, err, c.want)
+		}
+	}
+}

@@ -17,7 +17,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
-// This file is what the host itself has on our links: addresses and routes.
+// What follows is what the host itself has on our links: addresses and routes.
 
 // dumpAddrs adds the addresses of our links to state.
 func (k *Kernel) dumpAddrs(ctx context.Context, state kernel.State, links map[int]string) error {
@@ -151,7 +151,7 @@ func (k *Kernel) applyRoute(op kernel.Op, r netlink.Route) error {
 	return nil
 }
 
-// This file reads the routes of the host, whoever made them.
+// What follows reads the routes of the host, whoever made them.
 
 // Destinations implements Kernel. The host's own addresses are among them, link-local
 // ones are not.

@@ -6,6 +6,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 
@@ -224,6 +225,9 @@ func holds(op expr.CmpOp, is int) bool {
 }
 
 func (r *ruleset) meta(p packet, key expr.MetaKey) []byte {
+	if p.Published && (key == expr.MetaKeyL4PROTO || p.Out == "" && (key == expr.MetaKeyOIFNAME || key == expr.MetaKeyOIF)) {
+		return nil
+	}
 	switch key {
 	case expr.MetaKeyIIFNAME:
 		return append([]byte(p.In), make([]byte, unix.IFNAMSIZ-len(p.In))...)
@@ -251,24 +255,30 @@ func (p packet) protocol() []byte {
 	return []byte{unix.IPPROTO_TCP}
 }
 
-// connection is that of p, which is not translated.
+// connection is that of p, which is not translated unless it is for a published port.
 func (p packet) connection(key expr.CtKey) []byte {
-	switch key {
-	case expr.CtKeySTATE:
+	switch {
+	case key == expr.CtKeySTATE:
 		return binary.NativeEndian.AppendUint32(nil, expr.CtStateBitNEW)
-	case expr.CtKeySTATUS:
+	case key == expr.CtKeySTATUS && !p.Published:
 		return make([]byte, 4)
 	}
 	return nil
 }
 
-// matchXT knows the extensions of iptables that many rules have: comments, and the state of connections.
+// matchXT knows the extensions of iptables that many rules have: comments, UDP ports, and the state of connections.
 func (p packet) matchXT(m *expr.Match) (matches, known bool) {
 	if m.Name == "comment" {
 		return true, true
 	}
+	if u, is := m.Info.(*xt.Udp); is && p.Port != 0 {
+		inside := u.DstPorts[0] <= p.Port && p.Port <= u.DstPorts[1]
+		matches = inside == (u.InvFlags&xt.UdpInvDestPorts == 0)
+		return matches, !matches || u.SrcPorts == [2]uint16{0, math.MaxUint16} && u.InvFlags&xt.UdpInvSrcPorts == 0
+	}
+	const translated = 1 << 7 // XT_CONNTRACK_STATE_DNAT
 	c, is := m.Info.(*xt.ConntrackMtinfo3)
-	if !is || c.MatchFlags&^uint16(xt.ConntrackState|xt.ConntrackStateAlias) != 0 {
+	if !is || p.Published && c.StateMask&translated != 0 || c.MatchFlags&^uint16(xt.ConntrackState|xt.ConntrackStateAlias) != 0 {
 		return true, false
 	}
 	return uint32(c.StateMask)&expr.CtStateBitNEW != 0 == (c.InvertFlags&uint16(xt.ConntrackState) == 0), true
@@ -281,6 +291,8 @@ func (p packet) payload(e *expr.Payload) []byte {
 		first, protocol = 8, 6
 	}
 	switch {
+	case p.Published:
+		return nil
 	case e.Base == expr.PayloadBaseTransportHeader && p.Port != 0:
 		known, first = binary.BigEndian.AppendUint16(nil, p.Port), 2
 	case e.Base != expr.PayloadBaseNetworkHeader:
@@ -316,7 +328,7 @@ func masked(b, mask []byte) []byte {
 	return out
 }
 
-// This file tells what the rules of others drop. An accept in one table does not override a drop in another one.
+// What follows tells what the rules of others drop. An accept in one table does not override a drop in another one.
 
 const firewalldTable = "firewalld"
 
@@ -383,11 +395,16 @@ var nftFamilies = map[nftables.TableFamily]string{
 }
 
 // enters reports whether p meets a chain of which is asked here. Of tables other than firewalld's those are the chains that
-// forward: what drops tunnels is found by sending some. In FORWARD of iptables-nft we have rules, see accept.go. Before
+// forward: what drops tunnels is found by sending some, and sought only then. In FORWARD of iptables-nft we have rules, see accept.go. Before
 // them come DOCKER-USER and the other rules by which operators keep others out, and may drop containers of other hosts unawares.
 func enters(p kernel.Packet, chain *nftables.Chain) bool {
 	hook, family := nftables.ChainHookForward, chain.Table.Family
 	switch {
+	case p.Cut && chain.Table.Name != firewalldTable:
+		return meets(p, chain)
+	case p.Cut && p.In == "":
+		return false
+	case p.Published:
 	case p.Asymmetric:
 		hook = nftables.ChainHookPrerouting
 	case p.Out == "":
@@ -409,6 +426,21 @@ func enters(p kernel.Packet, chain *nftables.Chain) bool {
 		return p.Forward || !strings.HasPrefix(p.In, kernel.Prefix) || chain.Table.Name != "filter" || chain.Name != "FORWARD"
 	}
 	return family == nftables.TableFamilyINet
+}
+
+// meets reports whether a packet that this host receives or sends itself meets a chain of somebody else.
+func meets(p kernel.Packet, chain *nftables.Chain) bool {
+	hooks := []*nftables.ChainHook{nftables.ChainHookPrerouting, nftables.ChainHookInput}
+	if p.In == "" {
+		hooks = []*nftables.ChainHook{nftables.ChainHookOutput, nftables.ChainHookPostrouting}
+	}
+	own := nftables.TableFamilyIPv4
+	if p.Src.Is6() {
+		own = nftables.TableFamilyIPv6
+	}
+	table := chain.Table
+	return (table.Family == own || table.Family == nftables.TableFamilyINet) && table.Name != nft.TableName && !strings.HasPrefix(table.Name, firewalldTable) &&
+		chain.Hooknum != nil && chain.Type != nftables.ChainTypeNAT && slices.ContainsFunc(hooks, func(h *nftables.ChainHook) bool { return *h == *chain.Hooknum })
 }
 
 // linkIndex is 0 for a link that does not exist.

@@ -43,6 +43,28 @@ func (s sandboxes) InterfaceName(ctx context.Context, h kernel.Interface) (strin
 	return name, nil
 }
 
+// ScopeLinkLocal implements Kernel. Docker adds those of --link-local-ip as global ones in 169.254.0.0/16, before it sets the
+// link up. The kernel prefers a global source in the subnet of the gateway (inet_select_addr in net/ipv4/devinet.c).
+func (s sandboxes) ScopeLinkLocal(ctx context.Context, h kernel.Interface) (bool, error) {
+	return s.withInterface(ctx, h, func(in *netlink.Handle, l netlink.Link) (bool, error) {
+		if l.Attrs().RawFlags&unix.IFF_UP == 0 {
+			return false, nil
+		}
+		addrs, err := retry(ctx, func() ([]netlink.Addr, error) { return in.AddrList(l, netlink.FAMILY_V4) })
+		addrs = slices.DeleteFunc(addrs, func(a netlink.Addr) bool {
+			own := slices.ContainsFunc(h.Addrs, func(p netip.Prefix) bool { return p.Addr() == addrOf(a.IP) })
+			return own || !a.IP.IsLinkLocalUnicast() || a.Scope != unix.RT_SCOPE_UNIVERSE
+		})
+		for _, a := range slices.Backward(addrs) { // a scope cannot be changed, and is the same in a subnet
+			err = errors.Join(err, in.AddrDel(l, &netlink.Addr{IPNet: a.IPNet}))
+		}
+		for _, a := range addrs {
+			err = errors.Join(err, in.AddrAdd(l, &netlink.Addr{IPNet: a.IPNet, Scope: unix.RT_SCOPE_LINK}))
+		}
+		return true, err
+	})
+}
+
 // Bypassed implements Kernel.
 func (s sandboxes) Bypassed(ctx context.Context, h kernel.Interface) (four, six bool, err error) {
 	_, err = s.withInterface(ctx, h, func(in *netlink.Handle, l netlink.Link) (_ bool, err error) {

@@ -274,6 +274,26 @@ func TestLinuxNoSandbox(t *testing.T) {
 	}
 }
 
+// TestLinuxScopeLinkLocal: a container with a link-local gateway sends from its own address, and keeps its link-local ones.
+func TestLinuxScopeLinkLocal(t *testing.T) {
+	t.Parallel()
+	s, box := newSpace(t), newSpace(t)
+	k, h := s.open(), interfaceOf(kernel.Veth, box)
+	box.sh("ip link add eth0 address %s group %d type veth peer name far; ip link set far up", h.Link.MAC, kernel.Group)
+	if done, err := k.ScopeLinkLocal(t.Context(), h); done || err != nil {
+		t.Errorf("while the link is down: %t, %v", done, err)
+	}
+	box.sh(`for a in 10.0.0.31/32 169.254.8.7/16 169.254.8.8/16; do ip addr add $a dev eth0; done; ip link set eth0 up
+		ip route add 169.254.1.1 dev eth0; ip route add default via 169.254.1.1`)
+	contains(t, box.sh("ip route get 10.0.0.9"), "src 169.254.8.7")
+	for range 2 {
+		if done, err := k.ScopeLinkLocal(t.Context(), h); !done || err != nil {
+			t.Errorf("%t, %v", done, err)
+		}
+		contains(t, box.sh("ip route get 10.0.0.9; ip route get 169.254.9.9; ip addr"), "src 10.0.0.31", "src 169.254.8.7", "169.254.8.8/16")
+	}
+}
+
 // SandboxInterfaces finds what stands on our devices, in whatever sandbox it is, and
 // nothing else.
 func TestLinuxSandboxInterfaces(t *testing.T) {

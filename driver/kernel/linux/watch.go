@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"syscall"
 	"time"
@@ -24,6 +25,36 @@ import (
 type watcher struct {
 	*access
 	watched atomic.Pointer[map[string]bool] // links of others, by name: see WatchLinks
+
+	mu      sync.Mutex
+	stirred map[string]bool // nil while nothing is watched
+	missed  bool            // there was such a time since Stirred was called
+}
+
+// Stirred implements Kernel.
+func (w *watcher) Stirred() (links map[string]bool, known bool) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if links, known = w.stirred, w.stirred != nil && !w.missed; links != nil {
+		w.stirred, w.missed = map[string]bool{}, false
+	}
+	return links, known
+}
+
+func (w *watcher) setWatching(on bool) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.stirred, w.missed = nil, true; on {
+		w.stirred = map[string]bool{}
+	}
+}
+
+func (w *watcher) stir(link string) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.stirred != nil {
+		w.stirred[link] = true
+	}
 }
 
 // Watch implements Kernel. It signals once at the start, and again whenever it
@@ -67,12 +98,14 @@ func (w *watcher) watch(ctx context.Context, signal func()) error {
 	if err != nil {
 		return fmt.Errorf("list links: %w", err)
 	}
-	seen := linkStates{links: map[int]linkState{}, watched: w.isWatched}
+	seen := linkStates{links: map[int]linkState{}, watched: w.isWatched, stir: w.stir}
 	for range 2 { // a VLAN device is told by its parent's name
 		for _, l := range links {
 			seen.links[l.Attrs().Index] = seen.stateOf(l)
 		}
 	}
+	w.setWatching(true)
+	defer w.setWatching(false)
 	signal()
 
 	g, ctx := errgroup.WithContext(ctx)
@@ -139,6 +172,7 @@ func (w *watcher) isWatched(name string) bool {
 type linkStates struct {
 	links   map[int]linkState      // of all, since the underlay's MTU is part of ours
 	watched func(name string) bool // whether to signal changes of this link of others
+	stir    func(name string)      // is told of a link of ours that changed, or whose entries did
 }
 
 // linkState has what Watch signals when it changes.
@@ -174,7 +208,7 @@ func (s *linkStates) concernsUs(m syscall.NetlinkMessage) bool {
 		n, err := netlink.NeighDeserialize(m.Data)
 		// What a bridge learns about its ports does not matter, nor do the moments in which a probe has an entry (a multicast MAC).
 		probe := len(n.HardwareAddr) > 0 && n.HardwareAddr[0]&1 != 0
-		return err == nil && s.links[n.LinkIndex].own && (n.Family != unix.AF_BRIDGE || n.Flags&netlink.NTF_SELF != 0 && !probe)
+		return err == nil && (n.Family != unix.AF_BRIDGE || n.Flags&netlink.NTF_SELF != 0 && !probe) && s.stirs(s.links[n.LinkIndex])
 	case unix.RTM_NEWADDR, unix.RTM_DELADDR:
 		if len(m.Data) < unix.SizeofIfAddrmsg {
 			return false
@@ -199,12 +233,21 @@ func (s *linkStates) concernsUs(m syscall.NetlinkMessage) bool {
 	return false
 }
 
+// stirs notes a change of a link, and reports whether that is ours.
+func (s *linkStates) stirs(l linkState) bool {
+	if l.own {
+		s.stir(l.name)
+	}
+	return l.own
+}
+
 func (s *linkStates) link(m syscall.NetlinkMessage) bool {
 	if len(m.Data) < unix.SizeofIfInfomsg {
 		return false
 	}
 	msg := nl.DeserializeIfInfomsg(m.Data)
 	was, known := s.links[int(msg.Index)]
+	s.stirs(was)
 	if m.Header.Type == unix.RTM_DELLINK && msg.Family == unix.AF_UNSPEC {
 		delete(s.links, int(msg.Index))
 		return was.own || s.watched(was.name)
@@ -218,7 +261,7 @@ func (s *linkStates) link(m syscall.NetlinkMessage) bool {
 	}
 	is := s.stateOf(l)
 	s.links[int(msg.Index)] = is
-	return was.own || is.own || known && was.mtu != is.mtu || was != is && (s.watched(was.name) || s.watched(is.name))
+	return s.stirs(is) || was.own || known && was.mtu != is.mtu || was != is && (s.watched(was.name) || s.watched(is.name))
 }
 
 // concernsTables reports whether an nftables notification is about our tables,

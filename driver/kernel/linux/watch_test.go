@@ -4,6 +4,10 @@ package linux_test
 
 import (
 	"context"
+	"fmt"
+	"io"
+	"maps"
+	"net"
 	"net/netip"
 	"os"
 	"slices"
@@ -11,6 +15,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/kernel/linux"
 )
 
@@ -70,6 +75,46 @@ func TestLinuxUnderlay(t *testing.T) {
 	for _, p := range routes {
 		if p.Bits() == 0 || p.Addr().IsLinkLocalUnicast() || p.Addr().IsMulticast() {
 			t.Errorf("%s is not a route to avoid", p)
+		}
+	}
+}
+
+// All that takes entries from a link stirs it, and those of other links need not be read.
+func TestLinuxStirred(t *testing.T) {
+	t.Parallel()
+	s := newSpace(t)
+	k, want := s.open(), networks("192.0.2.1", "192.0.2.9")
+	apply(t, k, want)
+	all, err := k.Dump(t.Context())
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, link := range []string{"is-v1", "is-v2"} {
+		rest := maps.Clone(all)
+		maps.DeleteFunc(rest, func(k kernel.Key, _ kernel.Object) bool { return k.IsEntry() && k.Dev == link })
+		if got, err := k.DumpBut(t.Context(), map[string]bool{link: true}); err != nil || render(got) != render(rest) || len(rest) == len(all) {
+			t.Errorf("without the entries of %s: %v\n%s\nwant\n%s", link, err, render(got), render(rest))
+		}
+	}
+	if _, known := k.Stirred(); known {
+		t.Error("known while nothing is watched")
+	}
+	w := watch(t, s, k)
+	w.wakes("ip link set is-v1 mtu 1300")
+	if _, known := k.Stirred(); known {
+		t.Error("known of the time before the watch")
+	}
+	for _, command := range []string{
+		"bridge fdb del 02:00:00:00:00:09 dev is-v1 dst 192.0.2.9 self", "ip neigh del 10.0.0.9 dev is-v1", "ip -6 neigh del fd02::9 dev is-v1",
+		"ip link set is-v1 address 02:00:00:00:01:01", "ip link set is-v1 down", "ip link del is-v1",
+	} {
+		apply(t, k, want)
+		w.quiet()
+		k.Stirred()
+		w.wakes(command)
+		w.quiet()
+		if links, known := k.Stirred(); !known || !links["is-v1"] || links["is-v2"] {
+			t.Errorf("%s: stirred %v, %v", command, links, known)
 		}
 	}
 }
@@ -213,4 +258,55 @@ func (w *watcher) ignores(command string) {
 		}
 	}
 	w.t.Errorf("signalled by %s", command)
+}
+
+// TestLinuxPortHeld: the error of a tunnel says who has its port, and how to choose another one.
+func TestLinuxPortHeld(t *testing.T) {
+	t.Parallel()
+	shared := kernel.Link{Name: "is-m1", Kind: kernel.VXLAN, MTU: 1400, VNI: 1, Local: addr("192.0.2.1"), Port: 4789, Learns: true}
+	own := kernel.Link{Name: "is-v1", Kind: kernel.VXLAN, MTU: 1400, VNI: 1, Local: addr("192.0.2.1"), Port: 8475}
+	encrypted := kernel.Link{Name: kernel.TunnelLink, Kind: kernel.WireGuard, MTU: 1420, Port: 8476}
+	for _, c := range []struct {
+		link        kernel.Link
+		device      string // that has the port; empty: this process
+		who, remedy string
+	}{
+		{shared, "vxlan_sys_4789", "by Open vSwitch", "-o port="},
+		{shared, "vx0", "by the VXLAN device vx0", "-o port="},
+		{own, "", "(process ", "VXLAN_PORT"},
+		{encrypted, "", "(process ", "VXLAN_PORT"},
+	} {
+		s := newSpace(t)
+		var socket io.Closer
+		if c.device != "" {
+			s.sh("ip link add %[1]s type vxlan external dstport %[2]d; ip link set %[1]s up", c.device, c.link.Port)
+		} else if err := s.in(func() (err error) { socket, err = net.ListenPacket("udp4", fmt.Sprint(":", c.link.Port)); return err }); err != nil {
+			t.Fatal(err)
+		}
+		k := s.open()
+		contains(t, fmt.Sprint(do(k, t, stateOf(c.link))), fmt.Sprintf("UDP port %d is held", c.link.Port), c.who, c.remedy)
+		if left := s.sh("ip -br link"); strings.Contains(left, "is-") {
+			t.Errorf("left: %s", left)
+		}
+		if socket != nil {
+			socket.Close()
+			apply(t, k, stateOf(c.link))
+		}
+	}
+}
+
+// TestLinuxManyGroups: the remedy for the 21st multicast group helps.
+func TestLinuxManyGroups(t *testing.T) {
+	t.Parallel()
+	s := newSpace(t)
+	s.parent()
+	k, want := s.open(), stateOf()
+	for i := range 21 {
+		want.Put(kernel.Link{
+			Name: fmt.Sprint("is-m", i+1), Kind: kernel.VXLAN, MTU: 1400, VNI: uint32(i + 1), Local: addr("192.0.2.1"), Port: 4789, Learns: true,
+			Parent: "eth0", Group: addr(fmt.Sprint("239.1.2.", i+1)),
+		})
+	}
+	heed(t, s, do(k, t, want), "sysctl -w")
+	apply(t, k, want)
 }

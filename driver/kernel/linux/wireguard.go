@@ -26,6 +26,7 @@ type encrypted struct {
 	key      cluster.TunnelKey
 	// endpoints are where peers were said to be. They may have moved since, which is no difference to mend.
 	endpoints map[cluster.TunnelKey]netip.AddrPort
+	keyAt     map[netip.AddrPort]cluster.TunnelKey // of the peer that was there last
 }
 
 // open takes up the device that exists.
@@ -43,7 +44,7 @@ func (e *encrypted) open(l netlink.Link) error {
 		} else {
 			e.device, err = wireguard.OfKernel(kernel.TunnelLink)
 		}
-		e.inside, e.endpoints = inside, map[cluster.TunnelKey]netip.AddrPort{}
+		e.inside, e.endpoints, e.keyAt = inside, map[cluster.TunnelKey]netip.AddrPort{}, map[netip.AddrPort]cluster.TunnelKey{}
 		return err
 	})
 }
@@ -105,6 +106,7 @@ func (k *Kernel) dumpPeers(state kernel.State) error {
 		if !said {
 			at = p.Endpoint
 		}
+		k.keyAt[at] = p.Key
 		state.Put(kernel.Peer{Public: p.Key, Secret: kernel.Secret(p.Secret), Endpoint: at, KeepAlive: p.Keep, Allowed: joined(p.Allowed)})
 	}
 	return nil
@@ -191,10 +193,15 @@ func (k *Kernel) peer(op kernel.Op, p kernel.Peer) error {
 		}
 		one.Allowed = append(one.Allowed, a)
 	}
+	if former, known := k.keyAt[p.Endpoint]; known && former != p.Public && p.Endpoint.IsValid() {
+		if err := wireguard.Greet(k.device, one); err != nil {
+			return err
+		}
+	}
 	if err := k.device.SetPeer(one); err != nil {
 		return err
 	}
-	k.endpoints[p.Public] = p.Endpoint
+	k.endpoints[p.Public], k.keyAt[p.Endpoint] = p.Endpoint, p.Public
 	return nil
 }
 

@@ -156,6 +156,32 @@ func TestLinuxWireGuard(t *testing.T) {
 	}
 }
 
+// A host with a new key sends before the other one knows that key. The other one begins the handshake once it does, with nothing
+// to send itself, so that nobody waits for the second try.
+func TestLinuxWireGuardGreetsNewKey(t *testing.T) {
+	t.Parallel()
+	a, b := encryptedPair(t)
+	a.mustReach(t, "10.32.2.1:80")
+	if err := a.k.RenewTunnelKey(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	// Nothing but the greeting may begin a handshake: neither one of a (message type 1), nor what b has left of the connection.
+	a.sh("nft 'add table ip mute; add chain ip mute out { type filter hook output priority 0; }; add rule ip mute out udp dport 8476 @th,64,8 1 drop'")
+	b.sh("ip route add blackhole 10.32.1.1/32")
+	b.knows(t, a, 1, kernel.Secret{7})
+	if ops := apply(t, b.k, b.want); len(ops) != 0 {
+		t.Errorf("the greeting changed the peer:\n%s", text(ops))
+	}
+	b.sh("nft 'add table ip heard; add chain ip heard in { type filter hook prerouting priority -300; }; add rule ip heard in ip saddr 10.32.1.1 counter'")
+	await(t, "a packet arrives", func() error {
+		_ = a.reach("10.32.2.1:80", 100*time.Millisecond) // no answer finds its way
+		if strings.Contains(b.sh("nft list table ip heard"), "packets 0 ") {
+			return errors.New("none did")
+		}
+		return nil
+	})
+}
+
 // A host says only what is its own, and without the cluster's secret, or with keys that it gave up, nothing.
 func TestLinuxWireGuardRefuses(t *testing.T) {
 	t.Parallel()

@@ -20,7 +20,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
-// This file reads and edits a table of iptables-legacy as the bytes that the kernel
+// What follows reads and edits a table of iptables-legacy as the bytes that the kernel
 // gives and takes: x_tables.h, ip_tables.h and ip6_tables.h in include/uapi/linux, as
 // they are laid out on 64-bit machines.
 //

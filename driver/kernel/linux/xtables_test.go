@@ -238,3 +238,14 @@ func TestSteady(t *testing.T) {
 		}
 	}
 }
+
+// TestParseNeighbours reads what a kernel with two processors says.
+func TestParseNeighbours(t *testing.T) {
+	got := parseNeighbours(`entries  allocs   destroys hash_grows lookups  hits     res_failed rcv_probes_mcast rcv_probes_ucast periodic_gc_runs forced_gc_runs unresolved_discards table_fulls
+000003e9 00000006 00000004 00000000 00000009 00000007 00000000 00000000 00000000 00000abc 00000000 00000000 00000002
+000003e9 00000006 00000004 00000000 00000009 00000007 00000000 00000000 00000000 00000000 00000000 00000000 0000000a
+`)
+	if want := (kernel.NeighbourTable{Entries: 1001, Refused: 12}); got != want {
+		t.Errorf("got %+v, want %+v", got, want)
+	}
+}

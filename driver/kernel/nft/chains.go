@@ -8,7 +8,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// This file is the rules of each chain. Those that could match nothing are left
+// What follows is the rules of each chain. Those that could match nothing are left
 // out: each costs every packet of the host something. What most packets lack and
 // is cheap to ask comes first: a look into a set costs as much as several comparisons.
 

@@ -17,9 +17,8 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// This file is pure: what our tables hold, as values that print themselves as nft
-// does. sets.go has the sets, chains.go and tunnels.go the rules, statement.go their
-// words, and write.go and read.go write and read them.
+// What our tables hold is made of values that print themselves as nft does. sets.go has the sets, chains.go the rules, statement.go
+// their words, and read.go reads them back.
 
 // TableName is the name of our nftables tables, in the families inet and arp.
 const TableName = "isthmus"

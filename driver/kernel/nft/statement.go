@@ -299,7 +299,7 @@ func multicast() statement {
 	return statement{"meta pkttype != host", []expr.Any{&expr.Meta{Key: expr.MetaKeyPKTTYPE, Register: 1}, &expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: []byte{unix.PACKET_HOST}}}}
 }
 
-// This file keeps containers out of the tunnels between hosts. A host knows a tunnel's packets by their source alone, and
+// What follows keeps containers out of the tunnels between hosts. A host knows a tunnel's packets by their source alone, and
 // masquerading gives a container that of its host. So the container's host drops them on their way to a VTEP, and the
 // other one takes them at no address but its VTEP.
 

@@ -51,6 +51,14 @@ type Device interface {
 	Close()
 }
 
+// Greet begins a handshake with a peer that has a new key. The peer may have tried before this host knew that key, and would try
+// again only after 5 s (REKEY_TIMEOUT). WireGuard has no call for it, but sends a keepalive as soon as these are switched on
+// (set_peer in drivers/net/wireguard/netlink.c), so the peer has to be set as it should be afterwards.
+func Greet(d Device, p Peer) error {
+	p.Keep = true
+	return d.SetPeer(p)
+}
+
 func newKey() (cluster.TunnelKey, error) {
 	key, err := wgtypes.GenerateKey()
 	return cluster.TunnelKey(key), err

@@ -5,6 +5,7 @@ package tree
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
@@ -124,7 +125,7 @@ const (
 
 // HostPackages is what a host needs of a Debian release, beyond the base system.
 func HostPackages(release string) []string {
-	list := []string{"docker.io", "docker-compose", "iptables", "nftables", "iproute2", "procps", "kmod", "ca-certificates"}
+	list := []string{"docker.io", "docker-compose", "iptables", "nftables", "iproute2", "procps", "kmod", "ca-certificates", "curl"}
 	if release != "bookworm" { // part of docker.io there
 		list = append(list, "docker-cli")
 	}
@@ -172,4 +173,37 @@ func Systemd(ctx context.Context, release string, progress func(string)) (string
 		progress("fetching Debian " + release + " with systemd")
 		return Debian(ctx, release, append(HostPackages(release), "systemd-sysv", "dbus"), dir)
 	})
+}
+
+// The Compose that Debian does not have yet.
+const (
+	composeModule  = "github.com/docker/compose/v5"
+	ComposeVersion = "v5.6.0"
+)
+
+// Compose returns the path of that program, which it builds if it is not in the cache. That takes minutes.
+func Compose(ctx context.Context, progress func(string)) (string, error) {
+	const program = "docker-compose"
+	dir, err := Cached("compose-"+ComposeVersion, func(dir string) error {
+		progress("building Compose " + ComposeVersion)
+		// go install refuses a module with exclude directives, so it is built where it was downloaded.
+		download := exec.CommandContext(ctx, "go", "mod", "download", "-json", composeModule+"@"+ComposeVersion)
+		download.Dir = os.TempDir()
+		out, err := download.Output()
+		var module struct{ Dir string }
+		if err == nil {
+			err = json.Unmarshal(out, &module)
+		}
+		if err != nil {
+			return fmt.Errorf("go mod download: %w: %s", err, out)
+		}
+		build := exec.CommandContext(ctx, "go", "build", "-trimpath", "-ldflags", "-s -w -X "+composeModule+"/internal.Version="+ComposeVersion,
+			"-o", filepath.Join(dir, program), "./cmd")
+		build.Dir, build.Env = module.Dir, append(os.Environ(), "GOFLAGS=", "CGO_ENABLED=0")
+		if out, err := build.CombinedOutput(); err != nil {
+			return fmt.Errorf("go build: %w: %s", err, tail(string(out), 5))
+		}
+		return nil
+	})
+	return filepath.Join(dir, program), err
 }

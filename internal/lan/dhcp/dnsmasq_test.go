@@ -104,10 +104,10 @@ func (s *site) serve(options ...string) {
 		"--dhcp-option=option:mtu,1400", "--dhcp-option=option:dns-server,192.0.2.2,192.0.2.3", "--domain=example.org"}, options...)
 	s.cmd = exec.Command("dnsmasq", args...)
 	s.cmd.Stdout, s.cmd.Stderr = &s.log, &s.log
+	before := strings.Count(s.log.String(), "DHCP, IP range")
 	if err := s.far.In(s.cmd.Start); err != nil {
 		s.Fatalf("%v (scripts/install brings it)", err)
 	}
-	before := strings.Count(s.log.String(), "DHCP, IP range")
 	lantest.Await(s, "start dnsmasq", func() error {
 		if strings.Count(s.log.String(), "DHCP, IP range") == before {
 			return fmt.Errorf("it says %s", &s.log)

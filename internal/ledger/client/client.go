@@ -39,13 +39,14 @@ const (
 type Config struct {
 	// Prepare makes this host ready for a registry that was rebuilt; see
 	// ledger.Config.
-	Prepare  func(ctx context.Context, gen uint64) error
-	Self     *peers.Self
-	Cache    *storage.Cache
-	Peers    *peers.Directory
-	Identity *identity.Checker
-	Server   *server.Server
-	Log      logrus.FieldLogger
+	Prepare   func(ctx context.Context, gen uint64) error
+	MayBeLost func(voters []cluster.HostID) bool // see ledger.Config
+	Self      *peers.Self
+	Cache     *storage.Cache
+	Peers     *peers.Directory
+	Identity  *identity.Checker
+	Server    *server.Server
+	Log       logrus.FieldLogger
 }
 
 // Client is this host in its session.
@@ -59,6 +60,8 @@ type Client struct {
 	prepared uint64 // the generation that this run is prepared for
 	newest   uint64 // the newest generation that a refusal named
 	left     bool   // this host left, and must not come back by itself
+
+	differs bool // of Follow alone: the copy is not what the leader's log made
 
 	mu         sync.Mutex
 	session    uint64 // 0: none
@@ -265,7 +268,7 @@ type Unreachable struct {
 
 // Unreachable names the voters that gave no answer.
 func (c *Client) Unreachable(cause error) error {
-	u := &Unreachable{Cause: rpc.Explain(cause), last: rpc.Explain(cause), remedy: LostRemedy(c.Peers)}
+	u := &Unreachable{Cause: rpc.Explain(cause), last: rpc.Explain(cause)}
 	if c.Self.Cluster() != "" {
 		answered := c.Peers.Answered()
 		for _, s := range c.Peers.Servers() {
@@ -278,6 +281,7 @@ func (c *Client) Unreachable(cause error) error {
 			}
 		}
 	}
+	u.remedy = c.LostRemedy(u.Missing)
 	if _, reason := c.Self.Available.Get(); reason != "" && (len(u.Voters) == 0 || errors.Is(cause, context.DeadlineExceeded)) {
 		u.Cause = errors.New(reason)
 	}
@@ -290,13 +294,19 @@ func (u *Unreachable) LastTry(servers []rpc.Server) error {
 	return &Unreachable{Voters: servers, Cause: u.last}
 }
 
-// LostRemedy is what helps when too few voters are left. It is empty while a host answers that turns this one away: that has
-// another remedy, and a new log would be a second one.
-func LostRemedy(p *peers.Directory) string {
-	if p.Refused() {
+// LostRemedy is what helps when too few voters are left. It is empty while a host answers that turns this one away, and while
+// this one is cut off: that has another remedy, and a new log would be a second one.
+func (c *Client) LostRemedy(missing []rpc.Server) string {
+	var hosts []cluster.HostID
+	for _, v := range missing {
+		if v.Host != c.Self.Host {
+			hosts = append(hosts, v.Host)
+		}
+	}
+	if len(missing) == 0 || c.Peers.Refused() || !c.MayBeLost(hosts) {
 		return ""
 	}
-	return "; if lost for good, run `isthmus recover` on one remaining host"
+	return "; only if lost for good, run `isthmus recover` on one remaining host"
 }
 
 func (u *Unreachable) Error() string {

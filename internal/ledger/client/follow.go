@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -13,48 +14,76 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/peers"
 	"github.com/isthmus-net/isthmus/internal/ledger/rpc"
 	"github.com/isthmus-net/isthmus/internal/ledger/rules"
+	"github.com/isthmus-net/isthmus/internal/ledger/storage"
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
-// findEvery is how many tries come to one question where the servers are: usually the
-// leader is just down.
-const findEvery = 4
+const (
+	// findEvery is the longest pause between two questions where the servers are: usually the leader is just down.
+	findEvery = 18 * time.Second
+	// refusedEvery is the longest one between two tries of a leader that does not serve this host.
+	refusedEvery = 10 * time.Second
+)
 
 // Follow keeps the copy of the registry up to date from whoever leads, until ctx ends.
 // findServers asks other hosts where the servers are.
 func (c *Client) Follow(ctx context.Context, findServers func(context.Context)) {
-	for try := 0; ctx.Err() == nil; try++ {
-		changed := c.Self.Changed()
-		if c.Self.Leads() || c.Server.IsSoleVoter() {
-			notify.Wait(ctx, changed, time.Minute)
-			continue
-		}
-		at, err := c.Peers.FindLeader(ctx, c.Self.Cluster())
-		if err == nil {
-			began := time.Now()
-			if err = c.follow(ctx, at); err != nil {
-				err = fmt.Errorf("follow the leader at %s: %w", at, rpc.Explain(err))
-			}
-			if time.Since(began) > rpc.Timeout {
-				try = 1 // nobody need be asked yet
-			}
-			c.Peers.ForgetLeader(at)
-		}
-		if ctx.Err() != nil {
-			return
-		}
-		if err == nil {
-			continue // the leader has changed, or this host's server
-		}
-		if try%findEvery == 0 {
+	lost := time.Now() // since when no leader serves this host
+	var next time.Time // to ask where the servers are
+	fail := func(err error) {
+		if now := time.Now(); now.After(next) {
 			findServers(ctx)
+			next = time.Now().Add(max(3*peers.MaxPause, min(3*now.Sub(lost), findEvery)))
 		}
 		if why := c.Server.Closed(); why != nil && !strings.Contains(err.Error(), why.Error()) {
 			err = fmt.Errorf("%w; %w", why, err)
 		}
 		c.Self.Available.Set(err.Error())
-		notify.Wait(ctx, c.Self.Changed(), peers.Pause())
 	}
+	for ctx.Err() == nil {
+		if changed := c.Self.Changed(); c.servesItself() {
+			notify.Wait(ctx, changed, time.Minute)
+			lost = time.Now()
+			continue
+		}
+		at, found := c.awaitLeader(ctx, fail)
+		if !found {
+			continue
+		}
+		began := time.Now()
+		err := c.follow(ctx, at)
+		if time.Since(began) > rpc.Timeout {
+			lost, next = time.Now(), time.Now().Add(2*peers.MaxPause) // nobody need be asked yet
+		}
+		c.Peers.ForgetLeader(at)
+		if err == nil || ctx.Err() != nil {
+			continue // the leader has changed, or this host's server
+		}
+		fail(fmt.Errorf("follow the leader at %s: %w", at, rpc.Explain(err)))
+		pause := peers.Pause()
+		if errors.As(err, new(*cluster.Refusal)) {
+			pause = peers.Backoff(time.Since(lost), refusedEvery)
+		}
+		notify.Wait(ctx, c.Self.Changed(), pause)
+	}
+}
+
+func (c *Client) servesItself() bool { return c.Self.Leads() || c.Server.IsSoleVoter() }
+
+// awaitLeader looks for one until it is found, or this host needs none. It tells of each try that failed.
+func (c *Client) awaitLeader(ctx context.Context, fail func(error)) (netip.AddrPort, bool) {
+	vigil := c.Peers.Vigil(ctx)
+	defer vigil.End()
+	for ctx.Err() == nil && !c.servesItself() {
+		tried := time.Now()
+		at, err := vigil.FindLeader(c.Self.Cluster())
+		if err == nil || ctx.Err() != nil {
+			return at, err == nil
+		}
+		fail(err)
+		vigil.Rest(tried)
+	}
+	return netip.AddrPort{}, false
 }
 
 // follow keeps the copy up to date until the stream breaks. It returns nil when there
@@ -77,47 +106,90 @@ func (c *Client) follow(ctx context.Context, at netip.AddrPort) error {
 			}
 		}
 	})
-	var r *cluster.Registry // none before the first update that has one
-	req := rpc.FollowRequest{Cluster: c.Self.Cluster(), Gen: own.Gen, Index: own.Index, Server: server, Version: c.Self.Version}
-	err := rpc.Follow.Call(ctx, c.Peers.Client, at, req, func(u rpc.Update) error {
-		if u.Registry != nil {
-			if err := c.check(ctx, at, u); err != nil {
-				return err
-			}
-			r = u.Registry
-		}
-		for _, e := range u.Entries {
-			var err error
-			if r, _, err = e.Apply(r, c.Self.Version); err != nil {
-				return err
-			}
-		}
-		if r != nil {
-			c.Cache.Advance(r)
-		}
-		if u.Servers != nil {
-			c.Peers.SetServers(u.Servers)
-		}
-		if r != nil {
-			c.Self.Available.Set("")
-		}
-		return c.Server.Review(r, u)
-	})
+	req := rpc.FollowRequest{Cluster: c.Self.Cluster(), Gen: own.Gen, Index: own.Index, Server: server, Version: c.Self.Version, Pieces: true, GoesOn: !c.differs}
+	s := stream{Client: c, at: at, own: own, feed: c.Cache.Feed(own)}
+	err := rpc.Follow.Call(ctx, c.Peers.Client, at, req, func(u rpc.Update) error { return s.take(ctx, u) })
 	cancel()
 	watching.Wait()
-	if moved {
+	if moved || errors.Is(err, errDiffers) {
 		return nil
 	}
 	return err
 }
 
+// stream is what one leader sends.
+type stream struct {
+	*Client
+	at     netip.AddrPort
+	own    *cluster.Registry // the copy that this host named, until now is known
+	now    *cluster.Registry // what the leader has; nil before it said so
+	feed   *storage.Feed
+	pieces rpc.Pieces
+}
+
+var errDiffers = errors.New("the copy here is not what the leader's log made")
+
+func (s *stream) take(ctx context.Context, u rpc.Update) error {
+	if u.Piece != nil {
+		text, err := s.pieces.Add(*u.Piece)
+		if text == nil {
+			return err
+		}
+		if u.Registry, err = rules.Decode(text); err != nil {
+			return err
+		}
+	}
+	from := cmp.Or(u.Registry, s.now)
+	if from == nil && u.Sum != nil {
+		from = s.own
+	}
+	if from != nil {
+		if err := s.advance(ctx, from, u); err != nil {
+			return err
+		}
+	}
+	if u.Servers != nil {
+		s.Peers.SetServers(u.Servers)
+	}
+	if s.now != nil {
+		s.Self.Available.Set("")
+	}
+	return s.Server.Review(s.now, u)
+}
+
+// advance applies the entries of an update, and has the copy go on if nothing is wrong with what they make.
+func (s *stream) advance(ctx context.Context, from *cluster.Registry, u rpc.Update) (err error) {
+	to := from
+	for _, e := range u.Entries {
+		if to, _, err = e.Apply(to, s.Self.Version); err != nil {
+			return err
+		}
+	}
+	if u.Sum != nil && *u.Sum != rules.Sum(to) {
+		s.Log.WithField("index", to.Index).Warn("the copy of the registry is not what the leader has; taking a whole one")
+		s.differs = true
+		return errDiffers
+	}
+	if from != s.now {
+		if err := s.check(ctx, s.at, to, u); err != nil {
+			return err
+		}
+	}
+	if s.own, s.now, s.differs = nil, to, false; u.Registry != nil {
+		s.feed.Replace(to)
+	} else {
+		s.feed.Advance(from, u.Entries, to)
+	}
+	return nil
+}
+
 // check refuses a registry that this host does not understand, and that of a leader whose log
 // was rolled back.
-func (c *Client) check(ctx context.Context, at netip.AddrPort, u rpc.Update) error {
-	if u.Registry.Version > c.Self.Version {
+func (c *Client) check(ctx context.Context, at netip.AddrPort, r *cluster.Registry, u rpc.Update) error {
+	if r.Version > c.Self.Version {
 		return rules.ErrLaterRelease
 	}
-	if own := c.Cache.Registry(); own.Gen > u.Registry.Gen || own.Gen == u.Registry.Gen && own.Index > max(u.End, u.Registry.Index) {
+	if own := c.Cache.Registry(); own.Gen > r.Gen || own.Gen == r.Gen && own.Index > max(u.End, r.Index) {
 		return fmt.Errorf("its log ends at %d and this host has seen %d already: the disk there was set back; bring back its newer state", u.End, own.Index)
 	}
 	servers := u.Servers
@@ -126,13 +198,13 @@ func (c *Client) check(ctx context.Context, at netip.AddrPort, u rpc.Update) err
 	}
 	// Of several voters none is rolled back without the others noticing. Then it was
 	// this host, which claims again what it had given back.
-	why := c.missingLease(u.Registry)
+	why := c.missingLease(r)
 	if why == "" || len(servers) != 1 {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, rpc.Timeout)
 	defer cancel()
-	_, err := rpc.LogRolledBack.Call(ctx, c.Peers.Client, at, rpc.LogRolledBackRequest{Cluster: u.Registry.Cluster, Gen: u.Registry.Gen, Why: why})
+	_, err := rpc.LogRolledBack.Call(ctx, c.Peers.Client, at, rpc.LogRolledBackRequest{Cluster: r.Cluster, Gen: r.Gen, Why: why})
 	return errors.Join(errors.New(why), err)
 }
 
@@ -144,7 +216,7 @@ func (c *Client) missingLease(r *cluster.Registry) string {
 		return ""
 	}
 	for _, claim := range c.Self.Claims() {
-		if lease := r.Leases[claim.Lease]; claim.Lease > r.Offset && claim.Lease <= r.Index && (lease.Holder != c.Self.Host || lease.Block != claim.Block || lease.Pool != claim.Pool) {
+		if lease, held := r.Leases.Held(c.Self.Host, claim.Lease); claim.Lease > r.Offset && claim.Lease <= r.Index && (!held || lease.Block != claim.Block || lease.Pool != claim.Pool) {
 			return fmt.Sprintf("it ends at %d and does not know the block %s, which it leased to this host as number %d: the disk there was set back", r.Index, claim.Block, claim.Lease)
 		}
 	}
@@ -212,13 +284,29 @@ func (c *Client) Run(ctx context.Context) {
 			}
 			continue
 		}
-		if err := c.OpenSession(ctx, c.Self.Cluster()); errors.As(err, new(*cluster.Refusal)) {
+		err := c.OpenSession(ctx, c.Self.Cluster())
+		if errors.As(err, new(*cluster.Refusal)) {
 			pause = min(2*pause, longestPause)
 		} else {
 			pause = helloPause
 		}
+		if errors.As(err, new(*Unreachable)) && c.leaderReturns(ctx) {
+			continue
+		}
 		notify.Wait(ctx, nil, pause)
 	}
+}
+
+// leaderReturns waits a while for Follow to find a leader, which costs less than a Hello that looks for one. It reports false at
+// once if there is one.
+func (c *Client) leaderReturns(ctx context.Context) bool {
+	away := c.Self.Available.Away()
+	if away.IsZero() {
+		return false
+	}
+	ctx, cancel := context.WithTimeout(ctx, peers.Backoff(time.Since(away), time.Minute))
+	defer cancel()
+	return c.Self.Available.Await(ctx) == nil
 }
 
 // OpenSession opens a session with a cluster, unless there is one.

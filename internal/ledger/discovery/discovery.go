@@ -51,8 +51,9 @@ type Discovery struct {
 	status   Status
 	callers  callers
 	others   map[cluster.ID]other
-	conflict string // what users should know of other clusters
-	stuck    string // why this host does not leave a cluster that is no more
+	conflict string  // what users should know of other clusters
+	rivals   []Rival // those among them that have networks
+	stuck    string  // why this host does not leave a cluster that is no more
 	next     successor
 	lost     bool // the cluster of this host ended without a successor
 }

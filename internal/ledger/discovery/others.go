@@ -23,8 +23,10 @@ import (
 const (
 	// askEvery is how often the members of JOIN are asked for their cluster.
 	askEvery = 10 * time.Second
-	// askAgreed is how often while all of them are in the cluster of this host.
+	// askAgreed is how often while all of them are in the cluster of this host. That grows to askCalm while the registry does not
+	// change either: a host that begins elsewhere asks this one itself.
 	askAgreed = 30 * time.Second
+	askCalm   = 5 * time.Minute
 	// lastTime is how long a server of a dissolved cluster still tells the others.
 	lastTime = time.Second
 )
@@ -37,11 +39,17 @@ type other struct {
 	seen      time.Time
 }
 
-// Conflict is what users should know of other clusters; "" when all is well.
-func (d *Discovery) Conflict() string {
+// Rival is another cluster that has networks, as that of this host has.
+type Rival struct {
+	Cluster cluster.ID
+	Member  string // that was met, for people
+}
+
+// Conflict is what users should know of other clusters, and those of them that neither can join; "" when all is well.
+func (d *Discovery) Conflict() (string, []Rival) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return d.conflict
+	return d.conflict, d.rivals
 }
 
 // Stuck is why this host does not leave a cluster that is no more; "" when it has none such.
@@ -101,24 +109,34 @@ func (d *Discovery) watch(ctx context.Context) error {
 	tick := time.NewTimer(0)
 	defer tick.Stop()
 	var agreed time.Time // when all were last asked, if none was elsewhere
+	news := time.Now()
 	for {
 		select {
 		case <-ctx.Done():
 			return ctx.Err()
 		case <-copied:
+			news = time.Now()
 		case <-d.met:
+			news = time.Now()
 			d.compare(ctx)
 		case <-tick.C:
 			next := askEvery - peers.MaxPause + peers.Pause()
 			available, _ := d.Self.Available.Get()
-			if !available && (d.Server.HasLog() || d.Cache.Registry().Empty()) {
-				next = peers.MaxPause + peers.Pause()
+			// The cluster may have gone on without this log, or ended. Other hosts ask as they look for a leader, by FindServers.
+			doubts := !available && (d.Server.HasLog() || d.Cache.Registry().Empty())
+			if doubts {
+				next = peers.MaxPause + peers.Backoff(time.Since(d.Self.Available.Away()), askEvery-peers.MaxPause)
 			}
 			tick.Reset(next)
-			if !available || time.Since(agreed) > askAgreed-askEvery/2 {
+			if !available {
+				news = time.Now()
+			}
+			if doubts || available && time.Since(agreed) > min(max(time.Since(news)/2, askAgreed), askCalm)-askEvery/2 {
 				asked := time.Now()
 				if agreed = (time.Time{}); d.ask(ctx) {
 					agreed = asked
+				} else {
+					news = asked
 				}
 			}
 			d.askVoters(ctx)
@@ -187,11 +205,13 @@ func (d *Discovery) compare(ctx context.Context) {
 	others := maps.Clone(d.others)
 	d.mu.Unlock()
 	var conflicts []string
+	var rivals []Rival
 	for _, id := range slices.Sorted(maps.Keys(others)) {
 		o := others[id]
 		verdict := bootstrap.Compare(own, registry.Empty(), id, o.empty)
 		switch {
 		case verdict == bootstrap.Conflict:
+			rivals = append(rivals, Rival{id, o.member})
 			conflicts = append(conflicts, fmt.Sprintf("%s belongs to cluster %s and this host to cluster %s, and both have networks: both go on, and refuse each other; run `isthmus reset` on the hosts that should join the other", o.member, id, own))
 		case verdict == bootstrap.Dissolve && fresh:
 			d.Log.WithField("into", id).Warn("this cluster has no networks, and dissolves into another that it met")
@@ -205,7 +225,7 @@ func (d *Discovery) compare(ctx context.Context) {
 	d.mu.Lock()
 	changed := d.conflict != text && ctx.Err() == nil && d.next.id == ""
 	if changed {
-		d.conflict = text
+		d.conflict, d.rivals = text, rivals
 	}
 	d.mu.Unlock()
 	if changed && text != "" {

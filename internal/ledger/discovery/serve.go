@@ -4,18 +4,21 @@ import (
 	"context"
 	"errors"
 	"net/netip"
+	"reflect"
 	"slices"
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger/bootstrap"
 	"github.com/isthmus-net/isthmus/internal/ledger/rpc"
+	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
 // Handle answers other hosts that look for a cluster, or for the leader of theirs.
 func (d *Discovery) Handle(t *transport.Transport) {
 	rpc.Info.Handle(t, d.serveInfo)
+	rpc.AwaitLeader.Handle(t, d.serveAwait)
 	rpc.Bootstrap.Handle(t, d.serveBootstrap)
 	rpc.RecordPromise.Handle(t, d.serveRecord)
 }
@@ -26,6 +29,21 @@ func (d *Discovery) serveInfo(ctx context.Context, _ cluster.HostID, req rpc.Inf
 		d.askedBy(ctx, req)
 	}
 	return info, err
+}
+
+// serveAwait says what serveInfo does, and again whenever that changes.
+func (d *Discovery) serveAwait(ctx context.Context, _ cluster.HostID, req rpc.InfoRequest, send func(any) error) error {
+	var told rpc.HostInfo
+	for {
+		changed := d.Self.Changed()
+		info, err := d.info(req.Cluster)
+		if err == nil && !reflect.DeepEqual(info, told) {
+			err, told = send(info), info
+		}
+		if err != nil || !notify.Wait(ctx, changed, time.Minute) {
+			return err
+		}
+	}
 }
 
 // info is what this host says of itself to a member of a cluster.

@@ -298,12 +298,7 @@ func (c *Checker) serveLookup(_ context.Context, _ cluster.HostID, req rpc.Looku
 	claims := c.Self.Claims() // first: a lease that is given back in between is missing in neither
 	r := c.Cache.Registry()
 	w := cluster.Witness{Cluster: r.Cluster, Gen: r.Gen, Index: r.Index, Host: r.Hosts[req.Host], Claims: claims}
-	for _, lease := range r.Leases {
-		if lease.Holder == req.Host {
-			w.Leases = append(w.Leases, lease)
-		}
-	}
-	slices.SortFunc(w.Leases, func(a, b cluster.Lease) int { return cmp.Compare(a.ID, b.ID) })
+	w.Leases = slices.Collect(r.Leases.OfHost(req.Host))
 	return rpc.HostRecord{Witness: w, From: c.Self.Host, Nonce: c.Self.Hello.Nonce}, nil
 }
 

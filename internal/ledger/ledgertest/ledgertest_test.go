@@ -27,7 +27,7 @@ func TestHostsShareOneLog(t *testing.T) {
 	if err != nil || first.Lease.Block.String() != "10.32.0.0/29" {
 		t.Fatalf("grant: %v %v", first.Lease, err)
 	}
-	if len(b.Registry().Leases) != 0 {
+	if b.Registry().Leases.Len() != 0 {
 		t.Error("a host that is cut off saw a change")
 	}
 	if _, err := b.Propose(t.Context(), cluster.Command{Grant: &cluster.Grant{Pool: key, Want: 8}}); !errors.Is(err, ledgertest.ErrUnreachable) {
@@ -43,7 +43,7 @@ func TestHostsShareOneLog(t *testing.T) {
 	if _, err := a.Propose(t.Context(), cluster.Command{Release: &cluster.Release{Lease: first.Lease.ID}}); !errors.Is(err, ledgertest.ErrLost) {
 		t.Errorf("lost answer: %v", err)
 	}
-	if len(a.Registry().Leases) != 0 {
+	if a.Registry().Leases.Len() != 0 {
 		t.Error("the release whose answer was lost was not done")
 	}
 	a.Restart()
@@ -89,7 +89,7 @@ func TestARebuiltRegistryFencesUntilHello(t *testing.T) {
 		if err := h.Hello(); err != nil || !h.Fresh() {
 			t.Fatalf("hello: %v", err)
 		}
-		if got := c.Registry().Leases[lost[i].ID]; !got.Equal(lost[i]) {
+		if got := c.Registry().Leases.Get(lost[i].ID); !got.Equal(lost[i]) {
 			t.Errorf("lease %+v, want %+v", got, lost[i])
 		}
 	}

@@ -52,7 +52,7 @@ type Directory struct {
 // Open reads which servers were known last.
 func Open(c Config) (*Directory, error) {
 	d := &Directory{Config: c, joined: map[string][]netip.AddrPort{}}
-	return d, c.Self.DB.Load(storage.Servers, &d.servers)
+	return d, c.Cache.Load(storage.Servers, &d.servers)
 }
 
 // SetAddresses says where gossip hears hosts now.
@@ -86,7 +86,7 @@ func (d *Directory) SetServers(servers []rpc.Server) {
 	if slices.Equal(d.Servers(), servers) {
 		return
 	}
-	if err := d.Self.DB.Save(storage.Servers, servers); err != nil {
+	if err := d.Cache.Save(storage.Servers, servers); err != nil {
 		d.Log.WithError(err).Warn("cannot remember the voters over a restart")
 	}
 	d.mu.Lock()

@@ -31,11 +31,11 @@ func TestSample(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer file.Close()
-	cache, err := storage.OpenCache(storage.DB{DB: file})
+	cache, err := storage.OpenCache(storage.DB{DB: file}, file.Path()+".journal")
 	if err != nil {
 		t.Fatal(err)
 	}
-	cache.Advance(&cluster.Registry{Index: 1, Hosts: map[cluster.HostID]cluster.Host{"left": {ID: "left", Tombstone: true}}})
+	cache.Feed(nil).Replace(&cluster.Registry{Index: 1, Hosts: map[cluster.HostID]cluster.Host{"left": {ID: "left", Tombstone: true}}})
 	d := Directory{
 		Config:    Config{Self: &Self{Host: "self"}, Cache: cache},
 		addresses: map[cluster.HostID]netip.AddrPort{"self": at("192.0.2.1"), "a": at("192.0.2.2"), "b": at("192.0.2.3"), "left": at("192.0.2.4")},

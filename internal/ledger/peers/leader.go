@@ -16,6 +16,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger/rpc"
 	"github.com/isthmus-net/isthmus/internal/ledger/storage"
+	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
@@ -71,6 +72,12 @@ func (d *Directory) DoubtLeader() {
 	d.doubtful = true
 }
 
+func (d *Directory) doubts() bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.doubtful
+}
+
 // LeadsItself notes that this host leads.
 func (d *Directory) LeadsItself() {
 	d.mu.Lock()
@@ -97,13 +104,24 @@ func (d *Directory) Refused() bool {
 // FindLeader returns where the leader of a cluster is. It searches only when that
 // is in doubt, and for at most rpc.Timeout.
 func (d *Directory) FindLeader(ctx context.Context, id cluster.ID) (netip.AddrPort, error) {
+	return d.findLeader(ctx, id, d.askInfo)
+}
+
+// asker asks the host at an address who leads.
+type asker func(context.Context, netip.AddrPort) (rpc.HostInfo, error)
+
+func (d *Directory) askInfo(ctx context.Context, at netip.AddrPort) (rpc.HostInfo, error) {
+	return rpc.Info.Call(ctx, d.Client, at, d.request())
+}
+
+func (d *Directory) findLeader(ctx context.Context, id cluster.ID, ask asker) (netip.AddrPort, error) {
 	d.mu.Lock()
 	at, sure := d.leader, !d.doubtful
 	d.mu.Unlock()
 	if at.IsValid() && sure {
 		return at, nil
 	}
-	at, err := d.search(ctx, id)
+	at, err := d.search(ctx, id, ask)
 	if err == nil {
 		d.SetLeader(at)
 	}
@@ -111,7 +129,7 @@ func (d *Directory) FindLeader(ctx context.Context, id cluster.ID) (netip.AddrPo
 }
 
 // search asks all servers of a cluster, wherever they may be, which of them leads.
-func (d *Directory) search(ctx context.Context, id cluster.ID) (netip.AddrPort, error) {
+func (d *Directory) search(ctx context.Context, id cluster.ID, ask asker) (netip.AddrPort, error) {
 	addresses := d.candidates()
 	if len(addresses) == 0 {
 		return netip.AddrPort{}, errors.New("nobody in reach knows where the voters are")
@@ -123,7 +141,7 @@ func (d *Directory) search(ctx context.Context, id cluster.ID) (netip.AddrPort, 
 	defer cancel()
 	for _, at := range addresses {
 		asking.Go(func() {
-			info, err := rpc.Info.Call(ctx, d.Client, at, d.request())
+			info, err := ask(ctx, at)
 			if err == nil && info.Cluster != id {
 				err = fmt.Errorf("it belongs to cluster %q, not to %q", info.Cluster, id)
 			}
@@ -246,6 +264,109 @@ func (d *Directory) HasResigned(ctx context.Context, leader rpc.Server) bool {
 	defer cancel()
 	info, err := rpc.Info.Call(ctx, d.Client, leader.Address, rpc.InfoRequest{})
 	return err == nil && !info.IsLeader
+}
+
+const (
+	// electionTime is how long a host asks for a leader as if one were about to be elected.
+	electionTime = 2 * time.Second
+	// MaxKnock is the longest time between two tries of a voter that does not answer, which cost no handshake. One that comes back
+	// without its state must hear of its cluster within two seconds, or it may found another (see package bootstrap).
+	MaxKnock = 1500 * time.Millisecond
+)
+
+// Backoff is the pause before a question is asked again that has had no good answer for so long. It grows from Pause to most.
+func Backoff(lasts, most time.Duration) time.Duration {
+	grown := min(lasts/4, most)
+	return max(Pause(), grown-rand.N(grown/8+1))
+}
+
+// Vigil waits for a leader. It keeps a connection to each voter that answers, by which that says what changes: asking again and
+// again, a thousand hosts would keep the voters busy with handshakes. One goroutine may use it.
+type Vigil struct {
+	d     *Directory
+	ctx   context.Context
+	end   context.CancelFunc
+	began time.Time
+	tasks sync.WaitGroup
+
+	mu        sync.Mutex
+	kept      map[netip.AddrPort]*rpc.HostInfo // the newest word of each; nil: its release cannot tell, and is asked
+	interrupt context.CancelFunc               // ends the search that is under way
+}
+
+// Vigil begins one.
+func (d *Directory) Vigil(ctx context.Context) *Vigil {
+	v := &Vigil{d: d, began: time.Now(), kept: map[netip.AddrPort]*rpc.HostInfo{}, interrupt: func() {}}
+	v.ctx, v.end = context.WithCancel(ctx)
+	return v
+}
+
+// End closes the connections.
+func (v *Vigil) End() {
+	v.end()
+	v.tasks.Wait()
+}
+
+// FindLeader is that of the Directory, but asks only those of which it has no word.
+func (v *Vigil) FindLeader(id cluster.ID) (netip.AddrPort, error) {
+	ctx, cancel := context.WithCancel(v.ctx)
+	defer cancel()
+	v.mu.Lock()
+	v.interrupt = cancel
+	v.mu.Unlock()
+	at, err := v.d.findLeader(ctx, id, v.ask)
+	if told := v.d.LeaderAddress(); err != nil && ctx.Err() != nil && told.IsValid() {
+		return told, nil
+	}
+	return at, err
+}
+
+// Rest waits until it is time for the next try, after one that began at some time, or until something changes.
+func (v *Vigil) Rest(tried time.Time) {
+	changed := v.d.Self.Changed()
+	if !v.d.LeaderAddress().IsValid() || v.d.doubts() {
+		notify.Wait(v.ctx, changed, max(MaxPause/8, Backoff(time.Since(v.began), MaxKnock)-time.Since(tried)))
+	}
+}
+
+func (v *Vigil) ask(ctx context.Context, at netip.AddrPort) (rpc.HostInfo, error) {
+	v.mu.Lock()
+	word, known := v.kept[at]
+	v.mu.Unlock()
+	if word != nil {
+		return *word, nil
+	}
+	info, err := v.d.askInfo(ctx, at)
+	if err == nil && !known && info.Cluster == v.d.Self.Cluster() && time.Since(v.began) > electionTime {
+		v.note(at, info)
+		v.tasks.Go(func() { v.keep(at) })
+	}
+	return info, err
+}
+
+// keep listens to a voter until the connection ends.
+func (v *Vigil) keep(at netip.AddrPort) {
+	err := rpc.AwaitLeader.Call(v.ctx, v.d.Client, at, v.d.request(), func(info rpc.HostInfo) error {
+		v.note(at, info)
+		if info.IsLeader && info.Cluster == v.d.Self.Cluster() {
+			v.d.SetLeader(at)
+			v.mu.Lock()
+			defer v.mu.Unlock()
+			v.interrupt() // it may wait for a silent one
+		}
+		return nil
+	})
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	if v.kept[at] = nil; !errors.Is(err, transport.ErrNoMethod) {
+		delete(v.kept, at)
+	}
+}
+
+func (v *Vigil) note(at netip.AddrPort, info rpc.HostInfo) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	v.kept[at] = &info
 }
 
 // Answer is what one address said of itself, or why it said nothing.

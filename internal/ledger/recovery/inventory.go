@@ -3,6 +3,7 @@ package recovery
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"maps"
 	"net/netip"
@@ -40,6 +41,32 @@ func (r *Recovery) inventory() (rpc.Inventory, error) {
 	return out, nil
 }
 
+// briefFrom is the size of a registry, in bytes, that a thousand hosts cannot all send within inventoryTimeout.
+const briefFrom = 64 << 10
+
+func (r *Recovery) serveInventory(_ context.Context, from cluster.HostID, req rpc.InventoryRequest) (rpc.Inventory, error) {
+	if id := r.Self.Cluster(); id != req.Cluster || id == "" {
+		return rpc.Inventory{}, fmt.Errorf("this host belongs to cluster %q, not to %q", id, req.Cluster)
+	}
+	i, err := r.inventory()
+	if all := i.Registry; err == nil && req.Brief && rules.Size(all) > briefFrom {
+		i.Brief, i.Registry = true, &cluster.Registry{Cluster: all.Cluster, Gen: all.Gen, Index: all.Index, Hosts: map[cluster.HostID]cluster.Host{from: all.Hosts[from]}}
+	}
+	return i, err
+}
+
+func (r *Recovery) serveWhole(ctx context.Context, from cluster.HostID, req rpc.InventoryRequest, send func(any) error) error {
+	i, err := r.serveInventory(ctx, from, rpc.InventoryRequest{Cluster: req.Cluster})
+	if err != nil {
+		return err
+	}
+	pieces, err := rpc.Pack(i)
+	for n := 0; err == nil && n < len(pieces); n++ {
+		err = send(pieces[n])
+	}
+	return err
+}
+
 // leader is the leader that serves this host now, zero when none does.
 func (r *Recovery) leader() rpc.Server {
 	if available, _ := r.Self.Available.Get(); !available {
@@ -54,11 +81,11 @@ func (r *Recovery) leader() rpc.Server {
 }
 
 // askAll asks every host that this one can think of, also by another registry. Its own
-// inventory comes first.
-func (r *Recovery) askAll(ctx context.Context, id cluster.ID, more *cluster.Registry) ([]rpc.Inventory, error) {
+// inventory comes first. It also returns where each was met.
+func (r *Recovery) askAll(ctx context.Context, id cluster.ID, more *cluster.Registry) ([]rpc.Inventory, []netip.AddrPort, error) {
 	own, err := r.inventory()
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, inventoryTimeout)
 	defer cancel()
@@ -79,35 +106,62 @@ func (r *Recovery) askAll(ctx context.Context, id cluster.ID, more *cluster.Regi
 	cancelJoin()
 	var mu sync.Mutex
 	var asking sync.WaitGroup
-	answers := map[cluster.HostID]rpc.Inventory{}
+	answers := map[cluster.HostID]answer{}
 	for at := range addresses {
 		asking.Go(func() {
-			i, err := rpc.TakeInventory.Call(ctx, r.Peers.Client, at, rpc.InventoryRequest{Cluster: id})
+			i, err := rpc.TakeInventory.Call(ctx, r.Peers.Client, at, rpc.InventoryRequest{Cluster: id, Brief: true})
 			if err != nil || i.Registry == nil || i.Host.ID == r.Self.Host {
 				return
 			}
 			mu.Lock()
 			defer mu.Unlock()
-			answers[i.Host.ID] = i
+			answers[i.Host.ID] = answer{i, at}
 		})
 	}
 	asking.Wait()
-	out := []rpc.Inventory{own}
+	out, places := []rpc.Inventory{own}, []netip.AddrPort{{}}
 	for _, host := range slices.Sorted(maps.Keys(answers)) {
-		out = append(out, answers[host])
+		out, places = append(out, answers[host].Inventory), append(places, answers[host].at)
 	}
-	return out, nil
+	return out, places, nil
+}
+
+type answer struct {
+	rpc.Inventory
+	at netip.AddrPort
+}
+
+// complete fetches what a rebuild needs of brief inventories: the newest copy, and those that the end of a log follows.
+func (r *Recovery) complete(ctx context.Context, id cluster.ID, all []rpc.Inventory, places []netip.AddrPort, have *cluster.Registry) error {
+	best := newestCopy(all)
+	for n, i := range all {
+		if !i.Brief || len(i.Tail) == 0 && (n != best || !rules.Newer(i.Registry, have)) {
+			continue
+		}
+		var pieces rpc.Pieces
+		var whole rpc.Inventory
+		err := rpc.TakeWhole.Call(ctx, r.Peers.Client, places[n], rpc.InventoryRequest{Cluster: id}, func(p rpc.Piece) error {
+			text, err := pieces.Add(p)
+			if text == nil {
+				return err
+			}
+			return json.Unmarshal(text, &whole)
+		})
+		if err == nil && (whole.Registry == nil || whole.Host.ID != i.Host.ID) {
+			err = errors.New("another host answers there")
+		}
+		if err != nil {
+			return fmt.Errorf("fetch the copy on %s, which may know more than all others: %w; try again", i.Host.Name, rpc.Explain(err))
+		}
+		all[n] = whole
+	}
+	return nil
 }
 
 // newest finds the newest copy, and applies the end of a voter's log that continues it.
 // It says whose they were.
 func newest(all []rpc.Inventory) (*cluster.Registry, string) {
-	best := all[0]
-	for _, i := range all[1:] {
-		if rules.Newer(i.Registry, best.Registry) {
-			best = i
-		}
-	}
+	best := all[newestCopy(all)]
 	var tail []rules.Entry
 	var from rpc.Inventory
 	for _, i := range all {
@@ -133,10 +187,20 @@ func newest(all []rpc.Inventory) (*cluster.Registry, string) {
 	return base, whose
 }
 
+// newestCopy is the first of those that have the newest copy.
+func newestCopy(all []rpc.Inventory) (best int) {
+	for n, i := range all {
+		if rules.Newer(i.Registry, all[best].Registry) {
+			best = n
+		}
+	}
+	return best
+}
+
 // continues returns what a voter's log has after a committed registry; false when the
 // log has something else at its place.
 func continues(base *cluster.Registry, i rpc.Inventory) ([]rules.Entry, bool) {
-	if i.Registry.Gen != base.Gen {
+	if len(i.Tail) == 0 || i.Registry.Gen != base.Gen {
 		return nil, false
 	}
 	r, rest := i.Registry, i.Tail
@@ -150,9 +214,7 @@ func continues(base *cluster.Registry, i rpc.Inventory) ([]rules.Entry, bool) {
 	if r.Index != base.Index {
 		return nil, false
 	}
-	a, e1 := json.Marshal(r)
-	b, e2 := json.Marshal(base)
-	return rest, e1 == nil && e2 == nil && string(a) == string(b)
+	return rest, rules.Sum(r) == rules.Sum(base)
 }
 
 // Report says how the registry was rebuilt.

@@ -10,6 +10,8 @@ import (
 	"fmt"
 	"io"
 	"net/netip"
+	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -50,6 +52,7 @@ func New(c Config) *Recovery { return &Recovery{Config: c, turn: make(chan struc
 // Handle answers what other hosts ask about a lost log.
 func (r *Recovery) Handle(t *transport.Transport) {
 	rpc.TakeInventory.Handle(t, r.serveInventory)
+	rpc.TakeWhole.Handle(t, r.serveWhole)
 	rpc.LogRebuilt.Handle(t, r.serveRebuilt)
 }
 
@@ -70,7 +73,7 @@ func (r *Recovery) Run(ctx context.Context) {
 		case own = <-r.Server.Rebuild:
 		}
 		for r.Self.Replica() == own && ctx.Err() == nil {
-			report, err := r.rebuild(ctx, nil, true)
+			report, err := r.rebuild(ctx, nil, true, nil)
 			if err != nil {
 				r.Log.WithError(err).Error("cannot rebuild the log, which was set back")
 				notify.Wait(ctx, nil, peers.MaxPause)
@@ -82,20 +85,21 @@ func (r *Recovery) Run(ctx context.Context) {
 	}
 }
 
-func (r *Recovery) serveInventory(_ context.Context, _ cluster.HostID, req rpc.InventoryRequest) (rpc.Inventory, error) {
-	if id := r.Self.Cluster(); id != req.Cluster || id == "" {
-		return rpc.Inventory{}, fmt.Errorf("this host belongs to cluster %q, not to %q", id, req.Cluster)
-	}
-	return r.inventory()
-}
+const (
+	// timeout bounds what a rebuild waits for, so that one that hangs does not keep the next one from its turn.
+	timeout = 30 * time.Second
+	// startFactor is how many times as long as it took to check and write a log it may take to start it, beyond timeout. Both grow with the
+	// registry, and with how slow the machine is.
+	startFactor = 20
+)
 
-// timeout bounds a rebuild, so that one that hangs does not keep the next one from its
-// turn.
-const timeout = 30 * time.Second
+// Guard has the last word before a log is rebuilt. It gets the voters that did not answer; all such hosts where this one does not
+// know who votes.
+type Guard func(ctx context.Context, unheard []rpc.Server) error
 
 // Recover rebuilds the log from what the hosts in reach know.
-func (r *Recovery) Recover(ctx context.Context) (Report, error) {
-	report, err := r.rebuild(ctx, nil, false)
+func (r *Recovery) Recover(ctx context.Context, guard Guard) (Report, error) {
+	report, err := r.rebuild(ctx, nil, false, guard)
 	if err != nil {
 		return Report{}, fmt.Errorf("recover the log: %w", err)
 	}
@@ -103,14 +107,14 @@ func (r *Recovery) Recover(ctx context.Context) (Report, error) {
 }
 
 // Restore does the same from a backup as well.
-func (r *Recovery) Restore(ctx context.Context, from io.Reader) (Report, error) {
+func (r *Recovery) Restore(ctx context.Context, from io.Reader, guard Guard) (Report, error) {
 	backup, err := readBackup(from)
 	var report Report
 	if err == nil {
 		err = r.checkCluster(ctx, backup)
 	}
 	if err == nil {
-		report, err = r.rebuild(ctx, backup, false)
+		report, err = r.rebuild(ctx, backup, false, guard)
 	}
 	if err != nil {
 		return Report{}, fmt.Errorf("restore the registry: %w", err)
@@ -141,12 +145,12 @@ func (r *Recovery) checkCluster(ctx context.Context, backup *cluster.Registry) e
 
 // rebuild makes this host the only voter of a new log. backup may be nil. With alone,
 // this host is the only voter there is, and its log was rolled back.
-func (r *Recovery) rebuild(ctx context.Context, backup *cluster.Registry, alone bool) (Report, error) {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
+func (r *Recovery) rebuild(ctx context.Context, backup *cluster.Registry, alone bool, guard Guard) (Report, error) {
 	select {
 	case r.turn <- struct{}{}:
 		defer func() { <-r.turn }()
+	case <-time.After(timeout):
+		return Report{}, errors.New("another rebuild is under way")
 	case <-ctx.Done():
 		return Report{}, fmt.Errorf("another rebuild is under way: %w", ctx.Err())
 	}
@@ -154,7 +158,7 @@ func (r *Recovery) rebuild(ctx context.Context, backup *cluster.Registry, alone 
 	if backup != nil {
 		id, more = backup.Cluster, backup
 	}
-	all, err := r.askAll(ctx, id, more)
+	all, places, err := r.askAll(ctx, id, more)
 	if err == nil {
 		err = ctx.Err() // else hosts that would object were not heard
 	}
@@ -174,6 +178,9 @@ func (r *Recovery) rebuild(ctx context.Context, backup *cluster.Registry, alone 
 			known = append(known, i.Leader.Address)
 		}
 	}
+	if err := r.complete(ctx, id, all, places, more); err != nil {
+		return Report{}, err
+	}
 	if backup != nil {
 		all = append([]rpc.Inventory{{Host: cluster.Host{Name: "the backup"}, Registry: backup}}, all...)
 	}
@@ -185,12 +192,21 @@ func (r *Recovery) rebuild(ctx context.Context, backup *cluster.Registry, alone 
 		r.Self.Refuse(why)
 		return Report{}, why
 	}
+	if guard != nil {
+		if err := guard(ctx, r.unheard(base, all)); err != nil {
+			return Report{}, err
+		}
+	}
+	began := time.Now()
 	next, report := renew(base, all)
 	report.Base = whose
+	if err := rules.Check(next); err != nil { // as the new log will, when the old one is gone
+		return Report{}, err
+	}
 	if err := r.Server.CreateLog(ctx, cluster.Command{Host: r.Self.Host, Rebuild: &cluster.Rebuild{Registry: next}}); err != nil {
 		return Report{}, err
 	}
-	if err := r.await(ctx, next.Gen); err != nil {
+	if err := r.await(ctx, next.Gen, timeout+startFactor*time.Since(began)); err != nil {
 		return Report{}, err
 	}
 	r.Log.WithField("generation", next.Gen).WithField("base", whose).WithField("fenced", len(report.Fenced)).Warn("the registry was put together again")
@@ -198,15 +214,38 @@ func (r *Recovery) rebuild(ctx context.Context, backup *cluster.Registry, alone 
 	return report, nil
 }
 
-// await waits until this host serves a registry of that generation.
-func (r *Recovery) await(ctx context.Context, gen uint64) error {
+// unheard lists what a Guard gets.
+func (r *Recovery) unheard(base *cluster.Registry, all []rpc.Inventory) (out []rpc.Server) {
+	heard := map[cluster.HostID]bool{r.Self.Host: true}
+	for _, i := range all {
+		heard[i.Host.ID] = true
+	}
+	voters := slices.Clone(r.Peers.Servers())
+	if len(voters) == 0 {
+		for id := range r.Peers.Members(base) {
+			voters = append(voters, rpc.Server{Host: id, Name: base.HostName(id), Address: base.Hosts[id].Address, Suffrage: rpc.Voting})
+		}
+	}
+	for _, v := range voters {
+		if v.Suffrage == rpc.Voting && !heard[v.Host] && !base.Hosts[v.Host].Tombstone {
+			out = append(out, v)
+		}
+	}
+	slices.SortFunc(out, func(a, b rpc.Server) int { return strings.Compare(a.Name, b.Name) })
+	return out
+}
+
+// await waits until this host serves a registry of that generation. The log is written by then, and starts whoever waits.
+func (r *Recovery) await(ctx context.Context, gen uint64, patience time.Duration) error {
+	ctx, cancel := context.WithTimeout(ctx, patience)
+	defer cancel()
 	for {
 		changed := r.Self.Changed()
 		if available, _ := r.Self.Available.Get(); available && r.Self.Leads() && r.Cache.Registry().Gen >= gen {
 			return nil
 		}
 		if !notify.Wait(ctx, changed, time.Second) {
-			return fmt.Errorf("start the new log: %w (%s)", ctx.Err(), r.Problem())
+			return fmt.Errorf("the new log is written, and does not serve yet (%s): do not repeat this, but see `isthmus status`", r.Problem())
 		}
 	}
 }
@@ -228,7 +267,7 @@ func (r *Recovery) announce(ctx context.Context, registry *cluster.Registry) {
 
 const (
 	backupFormat = 1
-	backupLimit  = 256 << 20
+	backupLimit  = rpc.MaxPacked
 )
 
 // Backup is the registry as a file, without the results of requests.

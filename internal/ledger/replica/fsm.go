@@ -4,31 +4,38 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"slices"
+	"sort"
 	"sync"
+	"time"
 
 	"github.com/hashicorp/raft"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/ledger/rpc"
 	"github.com/isthmus-net/isthmus/internal/ledger/rules"
+	"github.com/isthmus-net/isthmus/internal/ledger/storage"
+	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
 // fsm is raft's state machine: the rules, run on what was committed.
 type fsm struct {
-	version uint64                  // of the log that this host understands
-	applied func(*cluster.Registry) // called in order, for each new registry
-	stopped func(error)             // called once the log goes on with what this host does not understand
+	version uint64        // of the log that this host understands
+	feed    *storage.Feed // gets each new registry
+	stopped func(error)   // called once the log goes on with what this host does not understand
+	changes notify.Broadcast
 
 	mu       sync.Mutex
 	stop     error // why nothing is applied any more
 	registry *cluster.Registry
 	servers  []raft.Server // the newest configuration that is known to be committed
-	watchers map[*Watcher]struct{}
+	recent   recent
 }
 
 var _ raft.ConfigurationStore = (*fsm)(nil)
 
-func newFSM(version uint64, applied func(*cluster.Registry), stopped func(error)) *fsm {
-	return &fsm{version: version, applied: applied, stopped: stopped, registry: rules.New(), watchers: map[*Watcher]struct{}{}}
+func newFSM(version uint64, feed *storage.Feed, stopped func(error)) *fsm {
+	return &fsm{version: version, feed: feed, stopped: stopped, registry: rules.New()}
 }
 
 func (f *fsm) Registry() *cluster.Registry {
@@ -46,11 +53,10 @@ func (f *fsm) Apply(log *raft.Log) any {
 	if f.halt(err) {
 		return cluster.Result{Refused: cluster.Refuse(cluster.Invalid, "%v", f.stop)}
 	}
+	f.recent.add(e, f.registry, next)
+	f.feed.Advance(f.registry, []rules.Entry{e}, next)
 	f.registry = next
-	for w := range f.watchers {
-		w.add(e, next)
-	}
-	f.applied(next)
+	f.changes.Notify()
 	return res
 }
 
@@ -102,13 +108,14 @@ func (f *fsm) Restore(from io.ReadCloser) error {
 	if r.Version > f.version && f.halt(rules.ErrLaterRelease) {
 		return nil
 	}
-	f.registry = r
-	for w := range f.watchers {
-		w.reset(r)
-	}
-	f.applied(r)
+	f.registry, f.recent = r, recent{begin: r.Index}
+	f.feed.Replace(r)
+	f.changes.Notify()
 	return nil
 }
+
+// snapshotEvery is after how many entries a snapshot is written: so that each pays as much for it in a registry of any size.
+func snapshotEvery(r *cluster.Registry) uint64 { return 1024 * uint64(1+r.Leases.Len()>>16) }
 
 // snapshot needs no copy, since registries are never changed.
 type snapshot struct{ *cluster.Registry }
@@ -122,3 +129,100 @@ func (s snapshot) Persist(sink raft.SnapshotSink) error {
 }
 
 func (s snapshot) Release() {}
+
+// What follows is what a leader has for hosts that follow it: the entries that their copies lack, or a whole copy.
+
+// recent has the newest entries of the log.
+type recent struct {
+	begin   uint64 // index of the registry before the first one
+	entries []rules.Entry
+}
+
+// kept is how many entries are there at least. A larger registry takes longer to send, and the log goes on meanwhile.
+func kept(r *cluster.Registry) int { return max(1024, r.Leases.Len()/16) }
+
+func (l *recent) add(e rules.Entry, before, after *cluster.Registry) {
+	if before.Gen != after.Gen {
+		*l = recent{begin: after.Index}
+		return
+	}
+	if old := len(l.entries) - kept(after); old >= kept(after) {
+		*l = recent{l.entries[old-1].Index + after.Offset, slices.Clone(l.entries[old:])}
+	}
+	l.entries = append(l.entries, e)
+}
+
+// Applied returns a channel that is closed when the registry changes next.
+func (r *Replica) Applied() <-chan struct{} { return r.fsm.changes.Changed() }
+
+// Behind returns the registry, and the entries by which a copy comes to it; false if they are not here.
+func (r *Replica) Behind(gen, index uint64) (*cluster.Registry, []rules.Entry, bool) {
+	return r.fsm.behind(gen, index)
+}
+
+func (f *fsm) behind(gen, index uint64) (*cluster.Registry, []rules.Entry, bool) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	now, entries := f.registry, f.recent.entries
+	if gen != now.Gen || index < f.recent.begin || index > now.Index {
+		return now, nil, false
+	}
+	first := sort.Search(len(entries), func(i int) bool { return entries[i].Index+now.Offset > index })
+	return now, slices.Clip(entries[first:]), true
+}
+
+// Packed is a whole copy in pieces.
+type Packed struct {
+	Gen, Index uint64
+	Pieces     []rpc.Piece
+}
+
+// packedTime is how long a whole copy is kept for the next host.
+const packedTime = time.Minute
+
+// shared is what is computed once for all hosts that come at a time.
+type shared struct {
+	packing sync.Mutex
+	packed  *Packed
+
+	summing sync.Mutex
+	sum     uint64
+	summed  uint64 // the index of that registry
+}
+
+// Packed returns a whole copy behind which the entries are still here.
+func (r *Replica) Packed() (*Packed, error) {
+	s := &r.shared
+	s.packing.Lock()
+	defer s.packing.Unlock()
+	if p := s.packed; p != nil {
+		if now, entries, ok := r.Behind(p.Gen, p.Index); ok && len(entries) < kept(now)/4 {
+			return p, nil
+		}
+	}
+	now := r.Registry()
+	pieces, err := rpc.Pack(now)
+	if err != nil {
+		return nil, err
+	}
+	s.packed = &Packed{now.Gen, now.Index, pieces}
+	time.AfterFunc(packedTime, func() {
+		s.packing.Lock()
+		defer s.packing.Unlock()
+		if s.packed != nil && s.packed.Index == now.Index {
+			s.packed = nil
+		}
+	})
+	return s.packed, nil
+}
+
+// Sum is rules.Sum of a registry of this log.
+func (r *Replica) Sum(of *cluster.Registry) uint64 {
+	s := &r.shared
+	s.summing.Lock()
+	defer s.summing.Unlock()
+	if s.summed != of.Index {
+		s.sum, s.summed = rules.Sum(of), of.Index
+	}
+	return s.sum
+}

@@ -18,7 +18,7 @@ import (
 
 // Positions remembers, over restarts, how far the logs of other servers were.
 type Positions struct {
-	db    storage.DB
+	disk  *storage.Cache
 	saved map[string]rpc.LogState // used by Save alone
 
 	mu   sync.Mutex
@@ -26,9 +26,9 @@ type Positions struct {
 }
 
 // OpenPositions reads what is on disk.
-func OpenPositions(db storage.DB) (*Positions, error) {
-	p := &Positions{db: db, seen: map[string]rpc.LogState{}}
-	if err := db.Load(storage.Positions, &p.seen); err != nil {
+func OpenPositions(disk *storage.Cache) (*Positions, error) {
+	p := &Positions{disk: disk, seen: map[string]rpc.LogState{}}
+	if err := disk.Load(storage.Positions, &p.seen); err != nil {
 		return nil, fmt.Errorf("read the positions of voters: %w", err)
 	}
 	p.saved = maps.Clone(p.seen)
@@ -67,7 +67,7 @@ func (p *Positions) Save(servers []string) error {
 	if maps.Equal(now, p.saved) {
 		return nil
 	}
-	err := p.db.Save(storage.Positions, now)
+	err := p.disk.Save(storage.Positions, now)
 	if err == nil {
 		p.saved = now
 	}

@@ -35,7 +35,8 @@ type Config struct {
 	Positions *Positions
 	Election  time.Duration // without a leader, before the server stands for election
 	Interval  time.Duration // between two exchanges of positions
-	Applied   func(*cluster.Registry)
+	Await     time.Duration // for which a new server waits to be added to the configuration
+	Feed      *storage.Feed // of the copy
 	// LeaderChanged is called when there is another leader, and Ready when this
 	// server became the leader, or ceased to be.
 	LeaderChanged, Ready func()
@@ -65,6 +66,8 @@ type Replica struct {
 	start     rpc.Position  // where the log ended when it was opened
 	ready     atomic.Bool   // leader, and everything committed before is applied
 	recheck   chan struct{} // the disk writes again: this server may lead
+	shared    shared
+	reloading sync.Mutex
 
 	mu   sync.Mutex
 	told map[string]rpc.Position // how far the other servers know this log to be
@@ -79,11 +82,8 @@ func (r *Replica) Discard(why error) { r.cfg.Discard(why) }
 // Registry is what the committed log says.
 func (r *Replica) Registry() *cluster.Registry { return r.fsm.Registry() }
 
-// Watch begins to queue updates for a follower, the present registry first.
-func (r *Replica) Watch() *Watcher { return r.fsm.watch() }
-
-// Unwatch ends a Watcher.
-func (r *Replica) Unwatch(w *Watcher) { r.fsm.unwatch(w) }
+// Overdue reports whether a new server should be in the configuration by now.
+func (r *Replica) Overdue() bool { return time.Since(r.Opened) > r.cfg.Await }
 
 // Ready reports whether this server leads and has applied all that was committed
 // before.
@@ -160,7 +160,7 @@ func Open(c Config) (*Replica, error) {
 	}
 	r := &Replica{
 		Opened: time.Now(), Store: store,
-		cfg: c, fsm: newFSM(c.Version, c.Applied, c.Discard), run: rand.Uint64(), recheck: make(chan struct{}, 1), told: map[string]rpc.Position{},
+		cfg: c, fsm: newFSM(c.Version, c.Feed, c.Discard), run: rand.Uint64(), recheck: make(chan struct{}, 1), told: map[string]rpc.Position{},
 	}
 	if err := r.open(); err != nil {
 		r.Close()
@@ -202,13 +202,13 @@ func (r *Replica) open() (err error) {
 	config.Logger = logger
 	config.NoLegacyTelemetry = true
 	config.ShutdownOnRemove = false
-	config.SnapshotThreshold = 1024
+	config.SnapshotThreshold = snapshotEvery(r.Registry())
 	config.TrailingLogs = 256
 	// Each message to another voter says how far the log is committed. This is how long raft waits before it sends one for that
 	// alone, again and again while there is nothing new (raft/replication.go). Hosts need not wait for it: the leader streams
 	// them what was committed at once.
-	config.CommitTimeout = r.cfg.Election / 2
-	config.HeartbeatTimeout, config.ElectionTimeout, config.LeaderLeaseTimeout = r.cfg.Election, r.cfg.Election, r.cfg.Election*4/5
+	config.CommitTimeout = r.cfg.Election
+	config.HeartbeatTimeout, config.ElectionTimeout, config.LeaderLeaseTimeout = r.cfg.Election, r.cfg.Election, r.cfg.Election*49/50
 	if r.raft, err = raft.NewRaft(config, r.fsm, r.Store, r.Store, snapshots, r.transport); err != nil {
 		return err
 	}
@@ -254,13 +254,8 @@ func (r *Replica) Close() error {
 	return errors.Join(append(errs, r.Store.Close())...)
 }
 
-const (
-	// diskTimeout is how long a leader may take to write before the others choose
-	// another one.
-	diskTimeout = 5 * time.Second
-	// AddTimeout is how long a server waits to be added to the configuration.
-	AddTimeout = 30 * time.Second
-)
+// diskTimeout is how long a leader may take to write before the others choose another one.
+const diskTimeout = 5 * time.Second
 
 // Run watches the leadership, the disk and the other servers. It returns some time
 // after ctx ended, and only once the server is closed.
@@ -293,17 +288,28 @@ func (r *Replica) watchLeadership(ctx context.Context) {
 	}
 }
 
-// pace sets how often a leader sends heartbeats: raft does it five to ten times within the timeout. Two thirds of that are enough,
+// pace sets how often a leader sends heartbeats: raft does it five to ten times within the timeout. Two to four are enough,
 // and bear half a second in which a busy machine does nothing. Who follows waits no longer than before.
 func (r *Replica) pace(leader bool) {
+	r.reload(func(c *raft.ReloadableConfig) {
+		c.HeartbeatTimeout = r.cfg.Election
+		if leader {
+			c.HeartbeatTimeout = r.cfg.Election * 12 / 5
+		}
+		c.ElectionTimeout = c.HeartbeatTimeout // may not be less
+	})
+}
+
+// reload changes settings of raft.
+func (r *Replica) reload(change func(*raft.ReloadableConfig)) {
+	r.reloading.Lock()
+	defer r.reloading.Unlock()
 	c := r.raft.ReloadableConfig()
-	c.HeartbeatTimeout = r.cfg.Election
-	if leader {
-		c.HeartbeatTimeout += c.HeartbeatTimeout / 2
+	if change(&c); c == r.raft.ReloadableConfig() {
+		return
 	}
-	c.ElectionTimeout = c.HeartbeatTimeout // may not be less
 	if err := r.raft.ReloadConfig(c); err != nil {
-		r.cfg.Log.WithError(err).Warn("cannot set the time between heartbeats")
+		r.cfg.Log.WithError(err).Warn("cannot change the settings of raft")
 	}
 }
 
@@ -351,7 +357,8 @@ func (r *Replica) exchangePositions(ctx context.Context) {
 			}
 		}
 		asking.Wait()
-		if !r.Includes(r.ID) && time.Since(r.Opened) > AddTimeout {
+		r.reload(func(c *raft.ReloadableConfig) { c.SnapshotThreshold = snapshotEvery(r.Registry()) })
+		if !r.Includes(r.ID) && r.Overdue() {
 			r.cfg.Discard(errors.New("no leader has taken it up"))
 		}
 		if err := r.cfg.Positions.Save(servers); err != nil {

@@ -62,7 +62,8 @@ func (s *switchboard) start(t *testing.T, host cluster.HostID, first *cluster.Co
 	if err != nil {
 		t.Fatal(err)
 	}
-	positions, err := OpenPositions(storage.DB{DB: db})
+	cache := cacheIn(t, db)
+	positions, err := OpenPositions(cache)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -77,7 +78,7 @@ func (s *switchboard) start(t *testing.T, host cluster.HostID, first *cluster.Co
 		Dial:     func(_ context.Context, to cluster.HostID) (net.Conn, error) { return s.dial(host, to) },
 		Known:    func(raft.ServerID) bool { return true },
 		Exchange: func(context.Context, rpc.Handshake) (rpc.Handshake, error) { return rpc.Handshake{}, nil },
-		Applied:  func(*cluster.Registry) {}, LeaderChanged: func() {}, Ready: func() {}, Discard: func(error) {},
+		Await:    time.Minute, Feed: cache.Feed(nil), LeaderChanged: func() {}, Ready: func() {}, Discard: func(error) {},
 		Log: log.WithField("host", host),
 	})
 	if err != nil {
@@ -132,6 +133,15 @@ func TestVoteForAVoterThatWasUnknown(t *testing.T) {
 	await(t, "the second one follows it", func() bool { return len(second.Voters()) == 3 })
 }
 
+func cacheIn(t *testing.T, db *bolt.DB) *storage.Cache {
+	t.Helper()
+	c, err := storage.OpenCache(storage.DB{DB: db}, db.Path()+".journal")
+	if err != nil {
+		t.Fatal(err)
+	}
+	return c
+}
+
 func TestPositions(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "state.db")
 	open := func() (*Positions, func()) {
@@ -140,7 +150,7 @@ func TestPositions(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		w, err := OpenPositions(storage.DB{DB: db})
+		w, err := OpenPositions(cacheIn(t, db))
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -1,9 +1,13 @@
 package replica
 
 import (
+	"bytes"
 	"context"
+	"encoding/binary"
 	"errors"
 	"fmt"
+	"io"
+	"math"
 	"net"
 	"sync"
 	"time"
@@ -102,6 +106,7 @@ func (s *conns) accept(conn net.Conn) {
 		}
 	}
 	own := s.handshake(theirs.Own.Server)
+	own.Terse = true
 	if err != nil {
 		own.Refused = err.Error()
 	}
@@ -112,7 +117,7 @@ func (s *conns) accept(conn net.Conn) {
 	s.sent(own)
 	conn.SetDeadline(time.Time{})
 	select {
-	case s.accepted <- c:
+	case s.accepted <- agreed(c, theirs):
 	case <-s.ctx.Done():
 		c.Close()
 	}
@@ -131,37 +136,46 @@ func (s *conns) Dial(address raft.ServerAddress, timeout time.Duration) (net.Con
 		return nil, net.ErrClosed
 	}
 	c := &trackedConn{Conn: conn, s: s}
-	if err := s.introduce(c, string(to)); err != nil {
+	theirs, err := s.introduce(c, string(to))
+	if err != nil {
 		c.Close()
 		return nil, fmt.Errorf("greet voter %s: %w", storage.HostOf(to).Short(), err)
 	}
-	return c, nil
+	return agreed(c, theirs), nil
 }
 
-func (s *conns) introduce(conn net.Conn, to string) error {
+// agreed is the connection as raft uses it after a handshake.
+func agreed(c net.Conn, theirs rpc.Handshake) net.Conn {
+	if theirs.Terse {
+		return &terse{Conn: c}
+	}
+	return c
+}
+
+func (s *conns) introduce(conn net.Conn, to string) (theirs rpc.Handshake, err error) {
 	conn.SetDeadline(time.Now().Add(handshakeTimeout))
 	own := s.handshake(to)
+	own.Terse = true
 	if err := writeHandshake(conn, own); err != nil {
-		return err
+		return theirs, err
 	}
-	theirs, err := readHandshake(conn)
-	if err != nil {
-		return err
+	if theirs, err = readHandshake(conn); err != nil {
+		return theirs, err
 	}
 	// What it says of this host's log counts even if it refuses.
 	if theirs.Own.Server == to {
 		if err := s.check(theirs); err != nil {
-			return err
+			return theirs, err
 		}
 	}
 	if theirs.Refused != "" {
-		return errors.New(theirs.Refused)
+		return theirs, errors.New(theirs.Refused)
 	}
 	if theirs.Own.Server != to {
-		return fmt.Errorf("server %s answers there", theirs.Own.Server)
+		return theirs, fmt.Errorf("server %s answers there", theirs.Own.Server)
 	}
 	s.sent(own)
-	return conn.SetDeadline(time.Time{})
+	return theirs, conn.SetDeadline(time.Time{})
 }
 
 // Accept returns the next connection of another server, after its handshake.
@@ -229,4 +243,89 @@ func (c *trackedConn) Close() error {
 	delete(c.s.tracked, c.Conn)
 	c.s.mu.Unlock()
 	return c.Conn.Close()
+}
+
+// shortWrite is the length up to which both ends remember a write.
+const shortWrite = 1024
+
+// terse is a connection on which a write that repeats the one before costs a byte. An idle log consists of such: raft's heartbeats and
+// their answers spell out the same names and numbers each time, in some hundred bytes.
+//
+// On the wire each write follows its length, as a uvarint. Length 0 stands for the last short write. After an error the
+// connection is of no use, and raft closes it.
+type terse struct {
+	net.Conn
+	written []byte // the last short write
+
+	read   []byte // the last short one of the other end
+	unread []byte // of that
+	long   int    // bytes of a long one that are still to come
+}
+
+func (c *terse) Write(b []byte) (int, error) {
+	if len(b) == 0 {
+		return 0, nil
+	}
+	frame := binary.AppendUvarint(nil, uint64(len(b)))
+	switch {
+	case len(b) > shortWrite:
+		if _, err := c.Conn.Write(frame); err != nil {
+			return 0, err
+		}
+		return c.Conn.Write(b)
+	case bytes.Equal(b, c.written):
+		frame = []byte{0}
+	default:
+		frame, c.written = append(frame, b...), append(c.written[:0], b...)
+	}
+	if _, err := c.Conn.Write(frame); err != nil {
+		return 0, err
+	}
+	return len(b), nil
+}
+
+func (c *terse) Read(b []byte) (int, error) {
+	if len(c.unread) == 0 && c.long == 0 {
+		if err := c.next(); err != nil {
+			return 0, err
+		}
+	}
+	if c.long > 0 {
+		n, err := c.Conn.Read(b[:min(len(b), c.long)])
+		c.long -= n
+		return n, err
+	}
+	n := copy(b, c.unread)
+	c.unread = c.unread[n:]
+	return n, nil
+}
+
+// next begins to read a write of the other end.
+func (c *terse) next() error {
+	length, err := binary.ReadUvarint(byteReader{c.Conn})
+	switch {
+	case err != nil:
+		return err
+	case length > math.MaxInt32, length == 0 && c.read == nil:
+		return fmt.Errorf("read a message of raft: it has length %d", length)
+	case length > shortWrite:
+		c.long = int(length)
+		return nil
+	case length > 0:
+		c.read = make([]byte, length)
+		if _, err := io.ReadFull(c.Conn, c.read); err != nil {
+			return err
+		}
+	}
+	c.unread = c.read
+	return nil
+}
+
+// byteReader needs no buffer of its own above TLS.
+type byteReader struct{ io.Reader }
+
+func (r byteReader) ReadByte() (byte, error) {
+	var b [1]byte
+	_, err := io.ReadFull(r, b[:])
+	return b[0], err
 }

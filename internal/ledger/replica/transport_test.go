@@ -1,6 +1,7 @@
 package replica
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"io"
@@ -8,9 +9,11 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/iotest"
 	"time"
 
 	"github.com/hashicorp/raft"
+	"pgregory.net/rapid"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger/rpc"
@@ -126,4 +129,51 @@ func TestHandshake(t *testing.T) {
 			}
 		})
 	}
+}
+
+// tape is a connection that reads what was written to it.
+type tape struct {
+	net.Conn
+	bytes.Buffer
+}
+
+func (t *tape) Read(b []byte) (int, error)  { return t.Buffer.Read(b) }
+func (t *tape) Write(b []byte) (int, error) { return t.Buffer.Write(b) }
+
+// All that is written arrives, and a short write that repeats the last such takes one byte.
+func TestTerse(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		var wire tape
+		var all, last []byte
+		out := &terse{Conn: &wire}
+		for range 20 {
+			length := rapid.SampledFrom([]int{0, 1, 300, shortWrite, shortWrite + 1, 5000}).Draw(t, "length")
+			b, before := bytes.Repeat([]byte{rapid.ByteMax(1).Draw(t, "byte")}, length), wire.Len()
+			if n, err := out.Write(b); n != length || err != nil {
+				t.Fatalf("wrote %d of %d: %v", n, length, err)
+			}
+			if all = append(all, b...); length > 0 && length <= shortWrite {
+				if took := wire.Len() - before; bytes.Equal(b, last) != (took == 1) {
+					t.Fatalf("%d bytes took %d", length, took)
+				}
+				last = bytes.Clone(b)
+			}
+			clear(b) // raft uses its buffer again
+		}
+		if err := iotest.TestReader(&terse{Conn: &wire}, all); err != nil {
+			t.Fatal(err)
+		}
+	})
+}
+
+// No byte stands for more than a short write.
+func FuzzTerse(f *testing.F) {
+	for _, seed := range []string{"\x00", "\x02ab\x00\x00", "\x05ab", "\xff\xff\xff\xff\xff\x01", "\x81\x08long"} {
+		f.Add([]byte(seed))
+	}
+	f.Fuzz(func(t *testing.T, b []byte) {
+		if n, _ := io.Copy(io.Discard, &terse{Conn: &tape{Buffer: *bytes.NewBuffer(b)}}); n > int64(len(b))*shortWrite {
+			t.Errorf("%d bytes became %d", len(b), n)
+		}
+	})
 }

@@ -1,10 +1,15 @@
 package rpc
 
 import (
+	"bytes"
+	"compress/gzip"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"net/netip"
+	"slices"
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
@@ -112,3 +117,62 @@ func Explain(err error) error {
 	}
 	return err
 }
+
+const (
+	pieceSize = 256 << 10
+	// MaxPacked bounds the JSON of what comes in pieces, and a backup.
+	MaxPacked = 1 << 30
+)
+
+// Piece is a part of what may be too large for one message: JSON, compressed by gzip.
+type Piece struct {
+	Data []byte `json:"data"`
+	Last bool   `json:"last,omitempty"`
+}
+
+// Pack makes one piece at least.
+func Pack(v any) ([]Piece, error) {
+	var packed bytes.Buffer
+	z, _ := gzip.NewWriterLevel(&packed, gzip.BestSpeed) // which is a level
+	err := json.NewEncoder(z).Encode(v)
+	if err == nil {
+		err = z.Close()
+	}
+	if err != nil {
+		return nil, fmt.Errorf("pack message: %w", err)
+	}
+	var out []Piece
+	for data := range slices.Chunk(packed.Bytes(), pieceSize) {
+		out = append(out, Piece{Data: data})
+	}
+	out[len(out)-1].Last = true
+	return out, nil
+}
+
+// Pieces puts together what Pack made. The zero value is ready for use.
+type Pieces struct{ packed []byte }
+
+// Add takes the next piece. For the last one it returns the JSON, and is ready for others.
+func (p *Pieces) Add(piece Piece) ([]byte, error) {
+	if p.packed = append(p.packed, piece.Data...); len(p.packed) > MaxPacked {
+		return nil, errTooLarge
+	}
+	if !piece.Last {
+		return nil, nil
+	}
+	z, err := gzip.NewReader(bytes.NewReader(p.packed))
+	p.packed = nil
+	var whole []byte
+	if err == nil {
+		whole, err = io.ReadAll(io.LimitReader(z, MaxPacked+1))
+	}
+	switch {
+	case err != nil:
+		return nil, fmt.Errorf("unpack message: %w", err)
+	case len(whole) > MaxPacked:
+		return nil, errTooLarge
+	}
+	return whole, nil
+}
+
+var errTooLarge = fmt.Errorf("unpack message: it has more than %d MiB", MaxPacked>>20)

@@ -42,16 +42,21 @@ type FollowRequest struct {
 	Index   uint64     `json:"index"`
 	Server  string     `json:"server,omitempty"`
 	Version uint64     `json:"log,omitempty"` // of the log that the follower understands; 0 is 1
+	// Releases up to commit 8a99f6a know neither of these, and begin with a whole copy in one message.
+	Pieces bool `json:"pieces,omitempty"` // a whole copy may come in pieces
+	GoesOn bool `json:"goesOn,omitempty"` // the entries behind the follower's copy will do
 }
 
-// Update is one message to a follower. Entries come after Registry. Servers is
-// the configuration when the leader had committed Committed.
+// Update is one message to a follower. Entries come after a whole copy, which is Registry or ends with Piece; else after
+// those sent before; or, with Sum, after the follower's own copy. Servers is the configuration when the leader had committed Committed.
 type Update struct {
 	Servers   []Server          `json:"voters,omitempty"`
 	Committed Position          `json:"committed"`
 	End       uint64            `json:"end"` // of the leader's log, as the registry counts
 	Registry  *cluster.Registry `json:"registry,omitempty"`
 	Entries   []rules.Entry     `json:"entries,omitempty"`
+	Piece     *Piece            `json:"piece,omitempty"`
+	Sum       *uint64           `json:"sum,omitempty"` // rules.Sum of the leader's registry after Entries
 }
 
 type ReadIndexRequest struct {
@@ -84,6 +89,8 @@ type LeavingReply struct {
 const (
 	// Info asks any host for its cluster, and who leads it.
 	Info Method[InfoRequest, HostInfo] = "ledger.where"
+	// AwaitLeader asks a server the same, and to answer again whenever that changes.
+	AwaitLeader StreamMethod[InfoRequest, HostInfo] = "ledger.await"
 	// Bootstrap asks a host without a cluster to found one.
 	Bootstrap Method[BootstrapRequest, HostInfo] = "ledger.found"
 	// RecordPromise asks a host without a cluster to agree that another founds one.
@@ -157,7 +164,8 @@ type Handshake struct {
 	Own     LogState  `json:"here"`           // of the server that speaks
 	Seen    *LogState `json:"seen,omitempty"` // what it last heard of the other log
 	Refused string    `json:"refused,omitempty"`
-	Version uint64    `json:"log,omitempty"` // of the log that the host understands; 0 is 1
+	Version uint64    `json:"log,omitempty"`   // of the log that the host understands; 0 is 1
+	Terse   bool      `json:"terse,omitempty"` // it leaves out repetitions on this connection, if the other end says so too
 }
 
 const (
@@ -165,6 +173,8 @@ const (
 	LookupHost Method[LookupHostRequest, HostRecord] = "ledger.witness"
 	// TakeInventory asks a member for all that it knows of the log.
 	TakeInventory Method[InventoryRequest, Inventory] = "ledger.census"
+	// TakeWhole asks for the Inventory in pieces, where the first answer was brief.
+	TakeWhole StreamMethod[InventoryRequest, Piece] = "ledger.census.whole"
 	// LogRebuilt tells a member that the log was rebuilt.
 	LogRebuilt Method[LogRebuiltRequest, struct{}] = "ledger.rebuilt"
 	// LogRolledBack tells the leader that its log was rolled back.
@@ -184,6 +194,7 @@ type HostRecord struct {
 
 type InventoryRequest struct {
 	Cluster cluster.ID `json:"cluster"`
+	Brief   bool       `json:"brief,omitempty"` // the answer may be
 }
 
 // Inventory is all that one host knows of the log.
@@ -197,6 +208,8 @@ type Inventory struct {
 	Term   uint64          `json:"term,omitempty"`
 	Claims []cluster.Claim `json:"claims,omitempty"`
 	Leader Server          `json:"leader,omitzero"` // that the host follows now
+	// Brief says that the registry is large, and that Registry has only its numbers and the host that asks.
+	Brief bool `json:"brief,omitempty"`
 }
 
 type LogRebuiltRequest struct {

@@ -6,7 +6,10 @@ import (
 	"fmt"
 	"maps"
 	"reflect"
+	"slices"
 	"strings"
+
+	"github.com/cespare/xxhash/v2"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
@@ -24,8 +27,7 @@ func New() *cluster.Registry {
 		Hosts:    map[cluster.HostID]cluster.Host{},
 		Pools:    map[cluster.PoolKey]cluster.Pool{},
 		Networks: map[uint32]cluster.Network{},
-		Leases:   map[uint64]cluster.Lease{},
-		Requests: map[cluster.HostID]cluster.Answered{},
+		Requests: map[cluster.HostID]*cluster.Answered{},
 	}
 }
 
@@ -49,9 +51,6 @@ func whole(r *cluster.Registry) *cluster.Registry {
 	}
 	if next.Networks == nil {
 		next.Networks = empty.Networks
-	}
-	if next.Leases == nil {
-		next.Leases = empty.Leases
 	}
 	if next.Requests == nil {
 		next.Requests = empty.Requests
@@ -83,7 +82,7 @@ func Apply(r *cluster.Registry, c cluster.Command, index uint64) (*cluster.Regis
 	if _, stays := d.Hosts[c.Host]; remember && stays {
 		kept := res // without what each host would remember of all others
 		kept.Pool.Holders, kept.Network.Holders, kept.Network.Shared = nil, nil, nil
-		d.requests()[c.Host] = cluster.Answered{Request: c.Request, Result: kept}
+		d.requests()[c.Host] = &cluster.Answered{Request: c.Request, Result: kept}
 	}
 	return d.Registry, res
 }
@@ -94,7 +93,7 @@ func (d *draft) run(c cluster.Command) (cluster.Result, bool) {
 		return cluster.Result{Refused: why}, false
 	}
 	why := d.admit(c)
-	last := d.Requests[c.Host]
+	last := d.Answered(c.Host)
 	switch {
 	case c.Rebuild != nil:
 		return d.rebuild(c.Rebuild.Registry), false
@@ -190,7 +189,7 @@ func refused(code cluster.Code, format string, args ...any) cluster.Result {
 type draft struct {
 	*cluster.Registry
 	at  uint64 // the command's index in the log; Index is its number
-	own struct{ hosts, pools, networks, leases, requests bool }
+	own struct{ hosts, pools, networks, requests bool }
 }
 
 // edit begins the registry that follows r with the command at an index of the
@@ -215,8 +214,7 @@ func (d *draft) pools() map[cluster.PoolKey]cluster.Pool {
 func (d *draft) networks() map[uint32]cluster.Network {
 	return writable(&d.Networks, &d.own.networks)
 }
-func (d *draft) leases() map[uint64]cluster.Lease { return writable(&d.Leases, &d.own.leases) }
-func (d *draft) requests() map[cluster.HostID]cluster.Answered {
+func (d *draft) requests() map[cluster.HostID]*cluster.Answered {
 	return writable(&d.Requests, &d.own.requests)
 }
 
@@ -283,3 +281,41 @@ var ErrLaterRelease = errors.New("the cluster runs a later release than this hos
 
 // EarlierRelease refuses a command that a host, which it names, does not understand.
 const EarlierRelease = "%s runs an earlier release: upgrade it first"
+
+// Sum tells registries apart: hosts compare it before one goes on from its own copy. It does not look at each lease.
+func Sum(r *cluster.Registry) uint64 {
+	h := xxhash.New()
+	write := func(v any, holders []cluster.HostID) {
+		_ = json.NewEncoder(h).Encode(v) // a registry can always be written
+		for _, id := range holders {     // of which there are as many as leases
+			_, _ = h.WriteString(string(id))
+		}
+	}
+	head := *whole(r)
+	head.Pools, head.Networks, head.Leases = nil, nil, cluster.Leases{}
+	write(&head, nil)
+	for _, key := range poolsByKey(r) {
+		p := r.Pools[key]
+		p.Holders = nil
+		write([]any{p, r.Leases.Sum(key)}, r.Pools[key].Holders)
+	}
+	for _, id := range slices.Sorted(maps.Keys(r.Networks)) {
+		n := r.Networks[id]
+		n.Holders = nil
+		write(n, r.Networks[id].Holders)
+	}
+	return h.Sum64()
+}
+
+// Size is how many bytes of JSON a registry has at least. It does not look at each lease.
+func Size(r *cluster.Registry) int {
+	const lease, holder, host = 100, 35, 200
+	size := lease*r.Leases.Len() + host*len(r.Hosts)
+	for _, p := range r.Pools {
+		size += holder * len(p.Holders)
+	}
+	for _, n := range r.Networks {
+		size += holder * len(n.Holders)
+	}
+	return size
+}

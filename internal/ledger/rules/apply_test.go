@@ -214,14 +214,14 @@ func TestRequestsAreDoneOnce(t *testing.T) {
 	c.Host, c.Session, c.Request = id("a"), l.sessions["a"], 100
 	first := l.apply(c)
 	again := l.apply(c)
-	if !first.Lease.Equal(again.Lease) || first.Index != again.Index || len(l.r.Leases) != 1 || !slices.Equal(first.Pool.Holders, again.Pool.Holders) {
+	if !first.Lease.Equal(again.Lease) || first.Index != again.Index || l.r.Leases.Len() != 1 || !slices.Equal(first.Pool.Holders, again.Pool.Holders) {
 		t.Errorf("repeated: %+v, first %+v", again, first)
 	}
-	if kept := l.r.Requests[id("a")].Result; len(first.Pool.Holders) != 1 || len(kept.Pool.Holders) != 0 {
+	if kept := l.r.Answered(id("a")).Result; len(first.Pool.Holders) != 1 || len(kept.Pool.Holders) != 0 {
 		t.Errorf("the registry remembers for each host who all the others are: %+v", kept)
 	}
 	c.Request = 99
-	if res := l.apply(c); res.Refused == nil || res.Refused.Code != cluster.StaleSession || len(l.r.Leases) != 1 {
+	if res := l.apply(c); res.Refused == nil || res.Refused.Code != cluster.StaleSession || l.r.Leases.Len() != 1 {
 		t.Errorf("late: %+v", res)
 	}
 	c = exact("10.1.0.0/16", "10.9.9.9")
@@ -326,7 +326,7 @@ func TestNetworkLivesWithItsLeases(t *testing.T) {
 	l.must("b", leaveNet(n.ID))
 	l.must("b", detach("10.1.0.0/16"))
 	l.must("a", release(lease.ID))
-	if len(l.r.Networks)+len(l.r.Pools)+len(l.r.Leases) != 0 {
+	if len(l.r.Networks)+len(l.r.Pools)+l.r.Leases.Len() != 0 {
 		t.Errorf("left over: %+v %+v", l.r.Networks, l.r.Pools)
 	}
 	l.must("b", leaveNet(n.ID))

@@ -30,7 +30,7 @@ func TestAnAddressIsCarvedOutOfABlock(t *testing.T) {
 			l.must("a", carve(block.ID, addr))
 		}
 	}
-	got := l.r.Leases[block.ID]
+	got := l.r.Leases.Get(block.ID)
 	if !slices.Equal(got.Without, []netip.Addr{netip.MustParseAddr("10.1.0.3"), netip.MustParseAddr("10.1.0.5")}) {
 		t.Errorf("without %v", got.Without)
 	}
@@ -75,7 +75,7 @@ func TestALeaseWithNothingLeftEnds(t *testing.T) {
 	block := l.must("a", in).Lease
 	l.must("a", carve(block.ID, "10.1.0.2"))
 	l.must("a", carve(block.ID, "10.1.0.3"))
-	if _, ok := l.r.Leases[block.ID]; ok {
+	if ok := l.r.Leases.Has(block.ID); ok {
 		t.Error("a lease without an address for an endpoint is still there")
 	}
 	if res := l.must("a", carve(block.ID, "10.1.0.3")); res.Lease.ID != 0 {
@@ -88,7 +88,7 @@ func TestALeaseWithNothingLeftEnds(t *testing.T) {
 	l.must("a", attach("fd00::/64"))
 	one := l.must("a", exact("fd00::/64", "fd00::9")).Lease
 	l.must("a", carve(one.ID, "fd00::9"))
-	if len(l.r.Leases) != 0 {
+	if l.r.Leases.Len() != 0 {
 		t.Error("an exact lease outlived its address")
 	}
 }
@@ -175,7 +175,7 @@ func TestASmallPoolServesItsLastAddress(t *testing.T) {
 		r, _ := rules.Apply(nil, cluster.Command{Found: &cluster.Found{Cluster: "c1"}}, 1)
 		do := func(c cluster.Command) cluster.Result {
 			h := r.Hosts[c.Host]
-			c.Session, c.Request = h.Session, r.Requests[h.ID].Request+1
+			c.Session, c.Request = h.Session, r.Answered(h.ID).Request+1
 			next, res := rules.Apply(r, c, after(r))
 			if err := rules.Check(next); err != nil {
 				t.Fatalf("after %+v: %v", c, err)

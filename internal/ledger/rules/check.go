@@ -90,7 +90,7 @@ func checkHosts(r *cluster.Registry, bad func(string, ...any)) {
 			bad("host %s has answers, but no session", id)
 			continue
 		}
-		if at := r.Requests[id].Result.Index; at <= h.Session || at > r.Index {
+		if at := r.Answered(id).Result.Index; at <= h.Session || at > r.Index {
 			bad("host %s has an answer of number %d, outside of its session %d", id, at, h.Session)
 		}
 	}
@@ -143,10 +143,11 @@ func checkLeases(r *cluster.Registry, bad func(string, ...any)) {
 	}
 	d := edit(r, r.Index)
 	pools := map[cluster.PoolKey][]piece{}
-	for _, id := range slices.Sorted(maps.Keys(r.Leases)) {
-		l := r.Leases[id]
-		if l.ID != id || id == 0 || id > r.Index {
-			bad("lease %d is filed as %d at index %d", l.ID, id, r.Index)
+	leases := maps.Collect(r.Leases.All())
+	for _, id := range slices.Sorted(maps.Keys(leases)) {
+		l := leases[id]
+		if id == 0 || id > r.Index {
+			bad("lease %d is filed at index %d", id, r.Index)
 		}
 		if h, ok := r.Hosts[l.Holder]; !ok {
 			bad("lease %d is held by the unknown host %s", id, l.Holder)

@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/ledger/ledgertest"
 	"github.com/isthmus-net/isthmus/internal/ledger/rules"
 )
 
@@ -28,7 +29,7 @@ func TestCheckSees(t *testing.T) {
 		return func(r *cluster.Registry) { p := r.Pools[key]; change(&p); r.Pools[key] = p }
 	}
 	lease := func(n uint64, change func(l *cluster.Lease)) func(*cluster.Registry) {
-		return func(r *cluster.Registry) { l := r.Leases[n]; change(&l); r.Leases[n] = l }
+		return func(r *cluster.Registry) { l := r.Leases.Get(n); change(&l); r.Leases = r.Leases.Without(n).With(l) }
 	}
 	net := func(key cluster.PoolKey, change func(n *cluster.Network)) func(*cluster.Registry) {
 		return func(r *cluster.Registry) {
@@ -57,9 +58,9 @@ func TestCheckSees(t *testing.T) {
 		{"was replaced by", host("b", func(h *cluster.Host) { h.Replaced = id("c") })},
 		{"is forgotten and has session", host("a", func(h *cluster.Host) { h.Session, h.Gen = 2, 1 })},
 		{"share the name c", host("b", func(h *cluster.Host) { h.Name = "c" })},
-		{"has answers, but no session", func(r *cluster.Registry) { r.Requests[id("a")] = cluster.Answered{} }},
-		{"has answers, but no session", func(r *cluster.Registry) { r.Requests["x"] = cluster.Answered{} }},
-		{"outside of its session", func(r *cluster.Registry) { r.Requests[id("b")] = cluster.Answered{Request: 1} }},
+		{"has answers, but no session", func(r *cluster.Registry) { r.Requests[id("a")] = &cluster.Answered{} }},
+		{"has answers, but no session", func(r *cluster.Registry) { r.Requests["x"] = &cluster.Answered{} }},
+		{"outside of its session", func(r *cluster.Registry) { r.Requests[id("b")] = &cluster.Answered{Request: 1} }},
 
 		{"is filed as 10.1.0.0/24", pools(vxlan, func(p *cluster.Pool) { p.Key.Space = "x" })},
 		{"cannot be", func(r *cluster.Registry) {
@@ -80,9 +81,8 @@ func TestCheckSees(t *testing.T) {
 		{"unknown or forgotten", pools(vxlan, func(p *cluster.Pool) { p.Holders = []cluster.HostID{id("a")} })},
 		{"kept for nobody", func(r *cluster.Registry) { r.Pools[pool("10.3.0.0/24")] = cluster.Pool{Key: pool("10.3.0.0/24")} }},
 
-		{"is filed as", lease(kept, func(l *cluster.Lease) { l.ID++ })},
 		{"at index", func(r *cluster.Registry) {
-			r.Leases[1000] = cluster.Lease{ID: 1000, Pool: vxlan, Block: netip.MustParsePrefix("10.1.0.128/32"), Holder: id("b")}
+			r.Leases = r.Leases.With(cluster.Lease{ID: 1000, Pool: vxlan, Block: netip.MustParsePrefix("10.1.0.128/32"), Holder: id("b")})
 		}},
 		{"unknown host", lease(kept, func(l *cluster.Lease) { l.Holder = "x" })},
 		{"in quarantine for no network", func(r *cluster.Registry) {
@@ -102,7 +102,7 @@ func TestCheckSees(t *testing.T) {
 			}
 		})},
 		{"overlap", func(r *cluster.Registry) {
-			r.Leases[1] = cluster.Lease{ID: 1, Pool: vxlan, Block: netip.PrefixFrom(r.Leases[kept].Block.Addr(), 32), Holder: id("c")}
+			r.Leases = r.Leases.With(cluster.Lease{ID: 1, Pool: vxlan, Block: netip.PrefixFrom(r.Leases.Get(kept).Block.Addr(), 32), Holder: id("c")})
 		}},
 
 		{"network", net(vxlan, func(n *cluster.Network) { n.ID = 0 })},
@@ -141,7 +141,7 @@ func TestCheckSees(t *testing.T) {
 	}
 	// An address that was carved out is nobody's, so it can be another's.
 	r, _ := rules.Decode([]byte(text(t, l.r)))
-	r.Leases[1] = cluster.Lease{ID: 1, Pool: vxlan, Block: netip.PrefixFrom(r.Leases[kept].Without[0], 32), Holder: id("c")}
+	r.Leases = r.Leases.With(cluster.Lease{ID: 1, Pool: vxlan, Block: netip.PrefixFrom(r.Leases.Get(kept).Without[0], 32), Holder: id("c")})
 	if err := rules.Check(r); err != nil {
 		t.Error(err)
 	}
@@ -159,7 +159,7 @@ func keeps(before, after *cluster.Registry, c cluster.Command, res cluster.Resul
 		if res.Refused.Text == "" || res.Refused.Code == "" {
 			return fmt.Errorf("a refusal without words")
 		}
-		if len(after.Leases) != len(before.Leases) || len(after.Pools) != len(before.Pools) || len(after.Networks) != len(before.Networks) {
+		if after.Leases.Len() != before.Leases.Len() || len(after.Pools) != len(before.Pools) || len(after.Networks) != len(before.Networks) {
 			return fmt.Errorf("a refused command changed something")
 		}
 		if res.Refused.Code == cluster.Full && c.Grant != nil {
@@ -194,7 +194,7 @@ func keeps(before, after *cluster.Registry, c cluster.Command, res cluster.Resul
 			return fmt.Errorf("wrong lease")
 		}
 	case c.Release != nil:
-		if l, ok := after.Leases[c.Release.Lease]; ok && (!c.Release.Addr.IsValid() || l.Covers(c.Release.Addr)) {
+		if l, ok := after.Leases.Get(c.Release.Lease), after.Leases.Has(c.Release.Lease); ok && (!c.Release.Addr.IsValid() || l.Covers(c.Release.Addr)) {
 			return fmt.Errorf("still leased")
 		}
 	case c.Hello != nil:
@@ -205,13 +205,13 @@ func keeps(before, after *cluster.Registry, c cluster.Command, res cluster.Resul
 		if !after.Hosts[c.Forget.Host].Tombstone {
 			return fmt.Errorf("not forgotten")
 		}
-		for _, l := range after.Leases {
+		for _, l := range after.Leases.All() {
 			if l.Holder == c.Forget.Host && c.Forget.Dead {
 				return fmt.Errorf("lease %d outlives its holder", l.ID)
 			}
 		}
 	case c.Confirm != nil, c.Leave != nil:
-		for _, l := range after.Leases {
+		for _, l := range after.Leases.All() {
 			if l.Holder == c.Host {
 				return fmt.Errorf("lease %d stayed behind", l.ID)
 			}
@@ -242,8 +242,8 @@ func keeps(before, after *cluster.Registry, c cluster.Command, res cluster.Resul
 // lease to another only over the free space, a lease only ends by its holder's
 // word or with its holder, numbers rise, and who was forgotten stays so.
 func still(before, after *cluster.Registry, c cluster.Command, res cluster.Result) error {
-	for id, l := range after.Leases {
-		old, had := before.Leases[id]
+	for id, l := range after.Leases.All() {
+		old, had := before.Leases.Get(id), before.Leases.Has(id)
 		if had {
 			if old.Holder != l.Holder || old.Pool != l.Pool || old.Block != l.Block || len(old.Without) > len(l.Without) {
 				return fmt.Errorf("lease %+v became %+v", old, l)
@@ -262,8 +262,8 @@ func still(before, after *cluster.Registry, c cluster.Command, res cluster.Resul
 			}
 		}
 	}
-	for id, l := range before.Leases {
-		now, stays := after.Leases[id]
+	for id, l := range before.Leases.All() {
+		now, stays := after.Leases.Get(id), after.Leases.Has(id)
 		if stays && len(now.Without) == len(l.Without) {
 			continue
 		}
@@ -353,7 +353,7 @@ func newBench(b *testing.B, hosts int) *bench {
 
 func (l *bench) do(host int, c cluster.Command) cluster.Result {
 	h := l.r.Hosts[id(fmt.Sprint("host", host))]
-	c.Host, c.Session, c.Request = h.ID, h.Session, l.r.Requests[h.ID].Request+1
+	c.Host, c.Session, c.Request = h.ID, h.Session, l.r.Answered(h.ID).Request+1
 	next, res := rules.Apply(l.r, c, l.r.Index+1)
 	if l.r = next; res.Refused != nil {
 		l.b.Fatal(res.Refused)
@@ -415,5 +415,26 @@ func BenchmarkOneLargePool(b *testing.B) {
 	b.ReportMetric(float64(grants)/200, "blocks/host")
 	if err := rules.Check(l.r); err != nil {
 		b.Fatal(err)
+	}
+}
+
+// What each host does for a lease, where all have 300 networks and each was answered before.
+func BenchmarkLeaseBySize(b *testing.B) {
+	for _, hosts := range []int{30, 1000} {
+		b.Run(fmt.Sprint(hosts, " hosts"), func(b *testing.B) {
+			r := ledgertest.Large(hosts, 300)
+			var c cluster.Command
+			for id, h := range r.Hosts {
+				r.Index++
+				h.Session, r.Requests[id] = r.Index, &cluster.Answered{Request: 1}
+				r.Hosts[id], c = h, cluster.Command{Host: id, Session: h.Session, Request: 2, Grant: &cluster.Grant{Pool: ledgertest.PoolOf(7)}}
+			}
+			b.ReportAllocs()
+			for b.Loop() {
+				if _, res := rules.Apply(r, c, r.Index+1); res.Refused != nil {
+					b.Fatal(res.Refused)
+				}
+			}
+		})
 	}
 }

@@ -167,14 +167,7 @@ func hostsByID(r *cluster.Registry) []cluster.Host {
 
 // leasesOfHost lists what a host holds, by lease id.
 func leasesOfHost(r *cluster.Registry, id cluster.HostID) []cluster.Lease {
-	var out []cluster.Lease
-	for _, l := range r.Leases {
-		if l.Holder == id {
-			out = append(out, l)
-		}
-	}
-	slices.SortFunc(out, func(a, b cluster.Lease) int { return cmp.Compare(a.ID, b.ID) })
-	return out
+	return slices.Collect(r.Leases.OfHost(id))
 }
 
 // with and less keep a sorted set of hosts. The set passed in is not
@@ -261,15 +254,18 @@ func (d *draft) unheard(key cluster.PoolKey) *cluster.Refusal {
 		return nil
 	}
 	var ids []cluster.HostID
-	var remedies []string
-	for _, h := range hostsByID(d.Registry) {
+	for id, h := range d.Hosts {
 		if h.Gen < d.Gen && (!h.Tombstone || h.Unheard) {
-			ids = append(ids, h.ID)
-			remedies = append(remedies, fmt.Sprintf("`isthmus node rm %s --dead`", d.nameOf(h.ID)))
+			ids = append(ids, id)
 		}
 	}
 	if len(ids) == 0 {
 		return nil
+	}
+	slices.Sort(ids)
+	var remedies []string
+	for _, id := range ids {
+		remedies = append(remedies, fmt.Sprintf("`isthmus node rm %s --dead`", d.nameOf(id)))
 	}
 	why := cluster.Refuse(cluster.Unheard,
 		"nothing new is leased of pool %s: %s %s not heard since the registry was rebuilt, and may use addresses of it that the lost log leased. Start %s, or say that %s off for good: %s",
@@ -320,7 +316,7 @@ func (d *draft) removeHost(id cluster.HostID, keep func(cluster.Lease) bool) {
 	var touched []cluster.PoolKey
 	for _, l := range leasesOfHost(d.Registry, id) {
 		if keep == nil || !keep(l) {
-			delete(d.leases(), l.ID)
+			d.Leases = d.Leases.Without(l.ID)
 			touched = append(touched, l.Pool)
 		}
 	}

@@ -97,7 +97,7 @@ func TestReinstalledHostTakesItsNameBack(t *testing.T) {
 	if h := l.r.Hosts[id("a")]; h.Name != former || h.Session != 0 || h.Replaced != id("a2") || h.Address.IsValid() {
 		t.Errorf("the old identity: %+v", h)
 	}
-	if !l.r.Leases[block.ID].Equal(block) {
+	if !l.r.Leases.Get(block.ID).Equal(block) {
 		t.Error("the old identity lost its lease")
 	}
 	l.refused("a", grant("10.1.0.0/16", 8), cluster.StaleSession)
@@ -154,7 +154,7 @@ func TestForgetKeepsWhatCannotBeFenced(t *testing.T) {
 	if !slices.EqualFunc(res.Leases, []cluster.Lease{leases["a macvlan"]}, cluster.Lease.Equal) {
 		t.Errorf("in quarantine: %v", res.Leases)
 	}
-	if _, ok := l.r.Leases[leases["a vxlan"].ID]; ok {
+	if ok := l.r.Leases.Has(leases["a vxlan"].ID); ok {
 		t.Error("a block behind a fence is still leased")
 	}
 	h := l.r.Hosts[id("a")]
@@ -202,7 +202,7 @@ func TestConfirmEndsQuarantine(t *testing.T) {
 		if res := l.apply(confirm("a")); res.Refused != nil || res.Index != l.r.Index {
 			t.Errorf("confirm: %+v", res)
 		}
-		if _, ok := l.r.Leases[leases["a macvlan"].ID]; ok {
+		if ok := l.r.Leases.Has(leases["a macvlan"].ID); ok {
 			t.Error("still in quarantine")
 		}
 	}
@@ -224,7 +224,7 @@ func TestQuarantineOutlivesTheModeOfItsNetwork(t *testing.T) {
 		t.Fatalf("network %+v", m)
 	}
 	l.must("b", forget("a", false))
-	if _, ok := l.r.Leases[lease.ID]; !ok {
+	if ok := l.r.Leases.Has(lease.ID); !ok {
 		t.Error("the quarantine ended with the mode")
 	}
 	l.must("b", leaveNet(n.ID))
@@ -269,10 +269,10 @@ func TestLeave(t *testing.T) {
 		l.must("a", leaveNet(n.ID))
 	}
 	l.must("a", leave)
-	if _, ok := l.r.Hosts[id("a")]; ok || len(l.r.Leases) != 2 {
+	if _, ok := l.r.Hosts[id("a")]; ok || l.r.Leases.Len() != 2 {
 		t.Errorf("after leaving: hosts %v, leases %v", l.r.Hosts, l.r.Leases)
 	}
-	if _, ok := l.r.Leases[leases["a vxlan"].ID]; ok {
+	if ok := l.r.Leases.Has(leases["a vxlan"].ID); ok {
 		t.Error("a lease stayed behind")
 	}
 	l.must("a", leave) // its answer may have been lost
@@ -350,14 +350,14 @@ func TestACloneDoesNotConfirm(t *testing.T) {
 	if res := l.apply(c); res.Refused == nil || res.Refused.Code != cluster.Clone || !strings.Contains(res.Refused.Text, "may still run") {
 		t.Errorf("confirm by a clone: %+v", res)
 	}
-	if _, ok := l.r.Leases[lease.ID]; !ok {
+	if ok := l.r.Leases.Has(lease.ID); !ok {
 		t.Fatal("a clone ended the quarantine")
 	}
 	c.Confirm.Machine = first.Hello.Machine
 	if res := l.apply(c); res.Refused != nil {
 		t.Error(res.Refused)
 	}
-	if _, ok := l.r.Leases[lease.ID]; ok {
+	if ok := l.r.Leases.Has(lease.ID); ok {
 		t.Error("still in quarantine")
 	}
 }

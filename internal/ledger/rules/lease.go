@@ -45,7 +45,7 @@ func (d *draft) grant(host cluster.HostID, c cluster.Grant) cluster.Result {
 			continue
 		}
 		l := cluster.Lease{ID: d.Index, Pool: p.Key, Block: at.prefix(width, k), Holder: host}
-		d.leases()[l.ID] = l
+		d.Leases = d.Leases.With(l)
 		if next, ok := at.last.after(); ok && spanOf(p.Key.Prefix).contains(next) {
 			p.Cursor = next.addr(width)
 		} else {
@@ -74,10 +74,7 @@ func (d *draft) full(p cluster.Pool, in span, asked netip.Prefix) cluster.Result
 	useless := unusable(p)
 	held := map[cluster.HostID]int{}
 	total := 0
-	for _, l := range d.Leases {
-		if l.Pool != p.Key {
-			continue
-		}
+	for l := range d.Leases.InPool(p.Key) {
 		if n := countUsable(coveredSpans(l), in, useless); n > 0 {
 			held[l.Holder] += n
 			total += n
@@ -110,20 +107,20 @@ func (d *draft) grantExact(host cluster.HostID, c cluster.GrantExact) cluster.Re
 	if why := d.assignable(p, c.Addr, host); why != nil {
 		return cluster.Result{Refused: why}
 	}
-	l, ok := d.covering(p.Key, c.Addr)
+	l, ok := d.Leases.Covering(p.Key, c.Addr)
 	if !ok {
 		if why := d.unheard(p.Key); why != nil {
 			return cluster.Result{Refused: why}
 		}
 		l = cluster.Lease{ID: d.Index, Pool: p.Key, Block: netip.PrefixFrom(c.Addr, c.Addr.BitLen()), Holder: host}
-		d.leases()[l.ID] = l
+		d.Leases = d.Leases.With(l)
 	}
 	return cluster.Result{Pool: p, Lease: l}
 }
 
 func (d *draft) release(host cluster.HostID, c cluster.Release) cluster.Result {
-	l, ok := d.Leases[c.Lease]
-	if !ok {
+	l := d.Leases.Get(c.Lease)
+	if l.ID == 0 {
 		return cluster.Result{}
 	}
 	if l.Holder != host {
@@ -134,7 +131,7 @@ func (d *draft) release(host cluster.HostID, c cluster.Release) cluster.Result {
 	if c.Addr.IsValid() {
 		return d.carve(l, c.Addr)
 	}
-	delete(d.leases(), l.ID)
+	d.Leases = d.Leases.Without(l.ID)
 	d.dropUnused(l.Pool)
 	return cluster.Result{Lease: l}
 }
@@ -168,9 +165,9 @@ func without(l cluster.Lease, gone ...netip.Addr) cluster.Lease {
 // keep enters a lease that got smaller, if it is still good for anything.
 func (d *draft) keep(l cluster.Lease) {
 	if countUsable(coveredSpans(l), spanOf(l.Block), unusable(d.Pools[l.Pool])) == 0 {
-		delete(d.leases(), l.ID)
+		d.Leases = d.Leases.Without(l.ID)
 	} else {
-		d.leases()[l.ID] = l
+		d.Leases = d.Leases.With(l)
 	}
 }
 
@@ -200,23 +197,17 @@ func coveredSpans(l cluster.Lease) []span {
 // covered lists the spans of a pool that leases cover, sorted and disjoint:
 // all leases, or those that which picks.
 func (d *draft) covered(key cluster.PoolKey, which func(cluster.Lease) bool) []span {
-	var out []span
-	for _, l := range d.Leases {
-		if l.Pool == key && (which == nil || which(l)) {
+	out := make([]span, 0, d.Leases.Count(key))
+	for l := range d.Leases.InPool(key) {
+		switch {
+		case which != nil && !which(l):
+		case len(l.Without) == 0: // as nearly all are, of a thousand
+			out = append(out, spanOf(l.Block))
+		default:
 			out = append(out, coveredSpans(l)...)
 		}
 	}
 	return disjoint(out)
-}
-
-// covering finds the lease that covers an address.
-func (d *draft) covering(key cluster.PoolKey, a netip.Addr) (cluster.Lease, bool) {
-	for _, l := range d.Leases {
-		if l.Pool == key && l.Covers(a) {
-			return l, true
-		}
-	}
-	return cluster.Lease{}, false
 }
 
 // countUsable counts the addresses of spans, within one, that endpoints can have.
@@ -368,10 +359,10 @@ func (s span) within(o span) span {
 	return s
 }
 
-// disjoint sorts spans and joins those that overlap.
+// disjoint sorts spans and joins those that overlap, in place.
 func disjoint(spans []span) []span {
 	slices.SortFunc(spans, func(a, b span) int { return a.first.compare(b.first) })
-	var out []span
+	out := spans[:0]
 	for _, s := range spans {
 		if n := len(out); n > 0 && s.first.compare(out[n-1].last) <= 0 {
 			if s.last.compare(out[n-1].last) > 0 {

@@ -118,11 +118,7 @@ func (d *draft) define(host cluster.HostID, n cluster.Network, def cluster.Defin
 func (d *draft) contradicts(host cluster.HostID, n cluster.Network, ask cluster.Definition) *cluster.Refusal {
 	var wants, has, remedies []string
 	for _, c := range n.Def.Differences(ask) {
-		remedy := "leave -o " + c.Option + " out"
-		if c.Option == "mode" || c.Option == "gateway" { // without a word they are vxlan and docker
-			remedy = "use -o " + c.Option + "=" + c.Has
-		}
-		wants, has, remedies = append(wants, c.Option+"="+c.Asks), append(has, c.Option+"="+c.Has), append(remedies, remedy)
+		wants, has, remedies = append(wants, c.Option+"="+c.Asks), append(has, c.Option+"="+c.Has), append(remedies, c.Remedy())
 	}
 	if len(wants) > 0 {
 		why := cluster.Refuse(cluster.Contradiction, "the network on %s was created on %s with %s, and this one asks for %s: %s",

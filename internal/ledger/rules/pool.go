@@ -138,14 +138,7 @@ func (d *draft) isUnused(key cluster.PoolKey) bool {
 	return len(d.Pools[key].Holders) == 0 && !d.leased(key) && !d.networked(key)
 }
 
-func (d *draft) leased(key cluster.PoolKey) bool {
-	for _, l := range d.Leases {
-		if l.Pool == key {
-			return true
-		}
-	}
-	return false
-}
+func (d *draft) leased(key cluster.PoolKey) bool { return d.Leases.Count(key) > 0 }
 
 func (d *draft) networked(key cluster.PoolKey) bool {
 	for _, n := range d.Networks {
@@ -160,10 +153,8 @@ func (d *draft) networked(key cluster.PoolKey) bool {
 // a network on it.
 func (d *draft) holdersOf(key cluster.PoolKey) []cluster.HostID {
 	set := d.Pools[key].Holders
-	for _, l := range d.Leases {
-		if l.Pool == key {
-			set = with(set, l.Holder)
-		}
+	for l := range d.Leases.InPool(key) {
+		set = with(set, l.Holder)
 	}
 	for _, n := range d.Networks {
 		if slices.Contains(n.Pools, key) {
@@ -248,7 +239,7 @@ func (d *draft) assignable(p cluster.Pool, a netip.Addr, host cluster.HostID) *c
 	if slices.Contains(p.Reserved, a) {
 		return cluster.Refuse(cluster.Held, "address %s of pool %s is reserved by --aux-address: choose another one", a, p.Key)
 	}
-	if l, ok := d.covering(p.Key, a); ok && l.Holder != host {
+	if l, ok := d.Leases.Covering(p.Key, a); ok && l.Holder != host {
 		why := cluster.Refuse(cluster.Held, "address %s of pool %s is in the block %s of host %s, which may be using it: choose another address, or free it there%s",
 			a, p.Key, l.Block, d.nameOf(l.Holder), d.remedies([]cluster.HostID{l.Holder}))
 		why.Holders = []cluster.HostID{l.Holder}

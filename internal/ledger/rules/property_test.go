@@ -25,7 +25,7 @@ var (
 // are mostly right.
 func anyCommand(t *rapid.T, r *cluster.Registry) cluster.Command {
 	name := rapid.SampledFrom(someHosts).Draw(t, "host")
-	c := cluster.Command{Host: id(name), Session: r.Hosts[id(name)].Session, Request: r.Requests[id(name)].Request + 1}
+	c := cluster.Command{Host: id(name), Session: r.Hosts[id(name)].Session, Request: r.Answered(id(name)).Request + 1}
 	switch rapid.IntRange(0, 19).Draw(t, "slip") {
 	case 0:
 		c.Session = rapid.Uint64Range(0, r.Index+1).Draw(t, "session")
@@ -77,10 +77,10 @@ func anyCommand(t *rapid.T, r *cluster.Registry) cluster.Command {
 	case 9:
 		c.GrantExact = &cluster.GrantExact{Pool: k, Addr: addr}
 	case 10, 13, 14, 15:
-		lease := r.Leases[rapid.SampledFrom(append(slices.Sorted(maps.Keys(r.Leases)), 0)).Draw(t, "lease")]
+		lease := r.Leases.Get(rapid.SampledFrom(append(slices.Sorted(maps.Keys(maps.Collect(r.Leases.All()))), 0)).Draw(t, "lease"))
 		c.Release = &cluster.Release{Lease: lease.ID}
 		if lease.ID != 0 && rapid.IntRange(0, 3).Draw(t, "right") > 0 {
-			c.Host, c.Session, c.Request = lease.Holder, r.Hosts[lease.Holder].Session, r.Requests[lease.Holder].Request+1
+			c.Host, c.Session, c.Request = lease.Holder, r.Hosts[lease.Holder].Session, r.Answered(lease.Holder).Request+1
 		}
 		if lease.ID != 0 && rapid.IntRange(0, 3).Draw(t, "carve") > 0 {
 			c.Release.Addr = lease.Block.Addr()
@@ -218,8 +218,8 @@ func (h *history) repeat(r *cluster.Registry, c cluster.Command, index uint64, r
 // claimsOf is what a host truly holds.
 func claimsOf(r *cluster.Registry, host cluster.HostID) []cluster.Claim {
 	var out []cluster.Claim
-	for _, n := range slices.Sorted(maps.Keys(r.Leases)) {
-		if l := r.Leases[n]; l.Holder == host {
+	for _, n := range slices.Sorted(maps.Keys(maps.Collect(r.Leases.All()))) {
+		if l := r.Leases.Get(n); l.Holder == host {
 			out = append(out, l.Claim())
 		}
 	}
@@ -331,8 +331,8 @@ func TestTruthfulClaimsSurvive(t *testing.T) {
 				t.Fatalf("refused %+v", u)
 			}
 		}
-		for n, l := range now.Leases {
-			got, kept := next.Leases[n]
+		for n, l := range now.Leases.All() {
+			got, kept := next.Leases.Get(n), next.Leases.Has(n)
 			if now.Hosts[l.Holder].Tombstone || lost[n] {
 				continue
 			}
@@ -340,8 +340,8 @@ func TestTruthfulClaimsSurvive(t *testing.T) {
 				t.Fatalf("lease %+v became %+v", l, got)
 			}
 		}
-		for n := range next.Leases {
-			if _, was := base.Leases[n]; !was && now.Leases[n].ID == 0 {
+		for n := range next.Leases.All() {
+			if was := base.Leases.Has(n); !was && now.Leases.Get(n).ID == 0 {
 				t.Fatalf("lease %d came from nowhere", n)
 			}
 		}

@@ -68,7 +68,7 @@ func (d *draft) leaseClaims(host cluster.HostID, claims []cluster.Claim) {
 
 // lease adds a claimed lease, and its pool if that is not known.
 func (d *draft) lease(l cluster.Lease) {
-	d.leases()[l.ID] = l
+	d.Leases = d.Leases.With(l)
 	if _, ok := d.Pools[l.Pool]; !ok {
 		d.pools()[l.Pool] = cluster.Pool{Key: l.Pool}
 	}
@@ -79,7 +79,7 @@ func (d *draft) invalidClaim(l cluster.Lease) string {
 	if l.ID == 0 || validKey(l.Pool) != nil || masked(l.Pool) != l.Pool || !fits(l.Pool.Prefix, l.Block) || len(coveredSpans(l)) == 0 {
 		return fmt.Sprintf("%s is no block of pool %s", l.Block, l.Pool)
 	}
-	if other, used := d.Leases[l.ID]; used {
+	if other := d.Leases.Get(l.ID); other.ID != 0 {
 		return fmt.Sprintf("lease %d is the block %s of host %s", l.ID, other.Block, d.nameOf(other.Holder))
 	}
 	if _, ok := d.Pools[l.Pool]; ok {
@@ -196,7 +196,7 @@ func (d *draft) leaseClaim(host cluster.HostID, c cluster.Claim, known uint64) s
 		return fmt.Sprintf("no lease has the number %d", c.Lease)
 	}
 	l := cluster.Lease{ID: c.Lease, Pool: c.Pool, Block: c.Block, Holder: host, Without: c.Given()}
-	if same := d.Leases[l.ID]; same.Holder == host && same.Pool == l.Pool && same.Block == l.Block {
+	if same, ok := d.Leases.Held(host, l.ID); ok && same.Pool == l.Pool && same.Block == l.Block {
 		// Addresses that either side knows to be given back are free.
 		if less := without(same, l.Without...); !less.Equal(same) {
 			d.keep(less)

@@ -85,7 +85,7 @@ func TestRebuildBeginsALog(t *testing.T) {
 		"dissolved":        edit(func(r *cluster.Registry) { r.Dissolved = "c0" }),
 		"a has a session":  l.r2(t),
 		"generation 2":     edit(func(r *cluster.Registry) { h := r.Hosts[id("b")]; h.Gen = 2; r.Hosts[id("b")] = h }),
-		"answers":          edit(func(r *cluster.Registry) { r.Requests[id("a")] = cluster.Answered{Request: 1} }),
+		"answers":          edit(func(r *cluster.Registry) { r.Requests[id("a")] = &cluster.Answered{Request: 1} }),
 		"unknown or":       edit(func(r *cluster.Registry) { delete(r.Hosts, id("a")) }),
 		"out of order":     edit(func(r *cluster.Registry) { r.Networks[1] = cluster.Network{ID: 1} }),
 	} {
@@ -149,7 +149,7 @@ func TestClaimsAreLeasedAgain(t *testing.T) {
 	two := l.must("b", grant("10.1.0.0/24", 8)).Lease
 	l.must("a", carve(one.ID, "10.1.0.5"))
 	hole := l.must("b", exact("10.1.0.0/24", "10.1.0.5")).Lease
-	one = l.r.Leases[one.ID]
+	one = l.r.Leases.Get(one.ID)
 	l.must("c", attach("10.9.0.0/24"))
 	far := l.must("c", grant("10.9.0.0/24", 8)).Lease
 	beyond := cluster.Claim{Lease: 1 << 60, Pool: pool("10.1.0.0/24"), Block: netip.MustParsePrefix("10.1.0.128/29")}
@@ -204,7 +204,7 @@ func TestClaimsAreLeasedAgain(t *testing.T) {
 			t.Errorf("refused: %v", no)
 		}
 		for _, want := range []cluster.Lease{one, two, hole, far} {
-			if got := l.r.Leases[want.ID]; !got.Equal(want) {
+			if got := l.r.Leases.Get(want.ID); !got.Equal(want) {
 				t.Errorf("lease %+v, want %+v", got, want)
 			}
 		}
@@ -236,7 +236,7 @@ func TestTheNewestClaimIsTheTrueOne(t *testing.T) {
 	b := l.must("b", exact("10.1.0.0/27", first.Next().String())).Lease
 	l.must("a", carve(kept.ID, kept.Block.Addr().String()))
 	c := l.must("c", exact("10.1.0.0/27", kept.Block.Addr().String())).Lease
-	kept = l.r.Leases[kept.ID]
+	kept = l.r.Leases.Get(kept.ID)
 
 	stale := cluster.Lease{ID: kept.ID + 1, Pool: kept.Pool, Block: netip.PrefixFrom(kept.Block.Addr().Next().Next(), 32), Holder: id("b")}
 	mad := cluster.Lease{ID: 1 << 60, Pool: kept.Pool, Block: netip.MustParsePrefix("10.1.0.24/32")}
@@ -245,13 +245,13 @@ func TestTheNewestClaimIsTheTrueOne(t *testing.T) {
 		t.Errorf("refused: %v", no)
 	}
 	for _, want := range []cluster.Lease{kept, b, c} {
-		if got := l.r.Leases[want.ID]; !got.Equal(want) {
+		if got := l.r.Leases.Get(want.ID); !got.Equal(want) {
 			t.Errorf("lease %+v, want %+v", got, want)
 		}
 	}
 	// a had given the whole block back. What nobody claims of it stays with
 	// a, who will give it back again.
-	if got := l.r.Leases[whole.ID]; got.Holder != id("a") || got.Covers(first.Next()) || !got.Covers(first.Next().Next()) {
+	if got := l.r.Leases.Get(whole.ID); got.Holder != id("a") || got.Covers(first.Next()) || !got.Covers(first.Next().Next()) {
 		t.Errorf("the lease that ended: %+v", got)
 	}
 }
@@ -268,7 +268,7 @@ func TestHostsThatBaseDoesNotKnow(t *testing.T) {
 	if len(no) != 1 || no[0].Host != forged.Host.ID || !strings.Contains(no[0].Why, "key") {
 		t.Errorf("refused: %v", no)
 	}
-	if h := l.r.Hosts[id("b")]; h.Session != 0 || h.Name != "b" || !l.r.Leases[lease.ID].Equal(lease) {
+	if h := l.r.Hosts[id("b")]; h.Session != 0 || h.Name != "b" || !l.r.Leases.Get(lease.ID).Equal(lease) {
 		t.Errorf("host %+v, leases %v", h, l.r.Leases)
 	}
 	if got := l.r.HostName(id("c")); got != "a-"+id("c").Short() {
@@ -287,10 +287,10 @@ func TestTheForgottenStayForgotten(t *testing.T) {
 	if res := l.apply(hello("a", 99)); res.Refused == nil || res.Refused.Code != cluster.Forgotten {
 		t.Errorf("hello: %+v", res)
 	}
-	if _, ok := l.r.Leases[leases["a macvlan"].ID]; !ok {
+	if ok := l.r.Leases.Has(leases["a macvlan"].ID); !ok {
 		t.Error("the quarantine ended with the registry")
 	}
-	if res := l.apply(confirm("a")); res.Refused != nil || len(l.r.Leases) != 2 {
+	if res := l.apply(confirm("a")); res.Refused != nil || l.r.Leases.Len() != 2 {
 		t.Errorf("confirm: %+v, leases %v", res, l.r.Leases)
 	}
 }

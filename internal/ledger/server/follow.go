@@ -1,12 +1,131 @@
 package server
 
 import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
 	"sync"
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger/autopilot"
+	"github.com/isthmus-net/isthmus/internal/ledger/replica"
+	"github.com/isthmus-net/isthmus/internal/ledger/rpc"
+	"github.com/isthmus-net/isthmus/internal/ledger/rules"
+	"github.com/isthmus-net/isthmus/internal/transport"
 )
+
+// serveFollow keeps the copy of another host up to date, for as long as this one leads.
+func (s *Server) serveFollow(ctx context.Context, from cluster.HostID, req rpc.FollowRequest, send func(any) error) error {
+	r, err := s.Serving(req.Cluster)
+	if err != nil {
+		return err
+	}
+	if err := s.checkFollower(r, from, req); err != nil {
+		return err
+	}
+	defer s.followers.add(from, req.Server, !req.Pieces)()
+	st := stream{log: r, send: send, pieces: req.Pieces}
+	if req.GoesOn {
+		st.gen, st.index = req.Gen, req.Index
+	}
+	var told []rpc.Server
+	for {
+		changed, applied := s.Self.Changed(), r.Applied()
+		u, err := st.next()
+		if err != nil {
+			return err
+		}
+		u.Committed = r.Committed() // before the servers: they are as new as that
+		if servers := s.Peers.Servers(); !slices.Equal(told, servers) {
+			u.Servers, told = servers, servers
+		}
+		if u.Servers != nil || u.Registry != nil || u.Piece != nil || u.Sum != nil || len(u.Entries) > 0 {
+			u.End = r.LastIndex()
+			if err := send(u); err != nil {
+				return err
+			}
+		}
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-applied:
+		case <-changed:
+			if _, err := s.Serving(req.Cluster); err != nil {
+				return err
+			}
+		}
+	}
+}
+
+// stream knows how far the copy of one follower is.
+type stream struct {
+	log        *replica.Replica
+	send       func(any) error
+	pieces     bool   // the follower takes a whole copy in pieces
+	gen, index uint64 // of its copy; 0: it gets a whole one
+	begun      bool   // the copy is known to be one of this log
+}
+
+// next returns what the copy lacks. Of a whole one, it sends all pieces but the last itself.
+func (st *stream) next() (u rpc.Update, err error) {
+	now, entries, ok := st.log.Behind(st.gen, st.index)
+	switch {
+	case ok && !st.begun:
+		u.Sum = new(st.log.Sum(now))
+	case ok:
+	case st.pieces:
+		whole, err := st.log.Packed()
+		if err != nil {
+			return u, err
+		}
+		last := len(whole.Pieces) - 1
+		for i := range last {
+			if err := st.send(rpc.Update{Piece: &whole.Pieces[i]}); err != nil {
+				return u, err
+			}
+		}
+		if now, entries, ok = st.log.Behind(whole.Gen, whole.Index); !ok {
+			return u, errTooSlow
+		}
+		u.Piece = &whole.Pieces[last]
+	case rules.Size(now) > transport.MaxMessage:
+		return u, cluster.Refuse(cluster.Invalid, "the registry has more than the %d MiB that the release of this host can take: upgrade this host", transport.MaxMessage>>20)
+	default:
+		u.Registry = now
+	}
+	u.Entries, st.gen, st.index, st.begun = entries, now.Gen, now.Index, true
+	return u, nil
+}
+
+var errTooSlow = errors.New("the registry changes faster than the way to this host carries it")
+
+// checkFollower refuses a follower that would not understand the registry, or has seen more
+// than this log has: the log was rolled back, or another one took its place.
+func (s *Server) checkFollower(r *replica.Replica, from cluster.HostID, req rpc.FollowRequest) error {
+	own, name := r.Registry(), s.Cache.Registry().HostName(from)
+	switch end := r.LastIndex(); {
+	case own.Version > max(1, req.Version):
+		return laterRelease
+	case req.Gen > own.Gen:
+		err := fmt.Errorf("the registry on host %s is of generation %d, and the log here of %d: another one took its place", name, req.Gen, own.Gen)
+		if r.IsSoleVoter() {
+			s.Distrust(err) // it may be the only voter of that one too; see Outdated
+		} else {
+			r.Discard(err)
+		}
+		return err
+	case req.Gen == own.Gen && req.Index > end:
+		err := fmt.Errorf("its log ends at %d and host %s has seen %d already: the disk there was set back; bring back its newer state", end, name, req.Index)
+		s.Distrust(err)
+		if r.IsSoleVoter() {
+			s.rolledBack(r, rolledBackText(own, req.Gen, req.Index))
+		}
+		return err
+	}
+	return nil
+}
 
 // leaveTime is how long the wish of a host to leave counts.
 const leaveTime = 30 * time.Second
@@ -22,6 +141,7 @@ type followers struct {
 
 type follower struct {
 	server   string    // that it runs, "" for none
+	earlier  bool      // its release takes a whole copy in one message only
 	streams  int       // that are open
 	since    time.Time // when it began to follow
 	ended    time.Time // when its last stream did
@@ -33,7 +153,7 @@ func newFollowers(grace time.Duration) followers {
 }
 
 // add notes that a host follows; what it returns notes the end.
-func (f *followers) add(host cluster.HostID, server string) (remove func()) {
+func (f *followers) add(host cluster.HostID, server string, earlier bool) (remove func()) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	h := f.hosts[host]
@@ -41,7 +161,7 @@ func (f *followers) add(host cluster.HostID, server string) (remove func()) {
 		h = &follower{}
 		f.hosts[host] = h
 	}
-	if h.server = server; h.streams == 0 && time.Since(h.ended) > f.grace {
+	if h.server, h.earlier = server, earlier; h.streams == 0 && time.Since(h.ended) > f.grace {
 		h.since = time.Now()
 	}
 	h.streams++
@@ -98,4 +218,16 @@ func (f *followers) replaced(host cluster.HostID, server string, after time.Dura
 	defer f.mu.Unlock()
 	h := f.hosts[host]
 	return h != nil && h.streams > 0 && h.server != server && time.Since(h.since) > after
+}
+
+// ofEarlierRelease finds a host that takes a whole copy in one message only; "" if none that follows does.
+func (f *followers) ofEarlierRelease() cluster.HostID {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for id, h := range f.hosts {
+		if h.earlier && h.streams > 0 {
+			return id
+		}
+	}
+	return ""
 }

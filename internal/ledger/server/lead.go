@@ -157,8 +157,10 @@ func (s *Server) manageVoters(ctx context.Context, r *replica.Replica) {
 				log.WithError(err).Warn("cannot change the voters")
 			}
 		}
-		if !notify.Wait(ctx, nil, s.Position/2) {
+		select {
+		case <-ctx.Done():
 			return
+		case <-notify.Tick(s.Position / 2):
 		}
 	}
 }

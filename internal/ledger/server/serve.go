@@ -88,69 +88,6 @@ func (s *Server) serveLeaving(_ context.Context, from cluster.HostID, req rpc.Le
 	return rpc.LeavingReply{}, nil
 }
 
-func (s *Server) serveFollow(ctx context.Context, from cluster.HostID, req rpc.FollowRequest, send func(any) error) error {
-	r, err := s.Serving(req.Cluster)
-	if err != nil {
-		return err
-	}
-	if err := s.checkFollower(r, from, req); err != nil {
-		return err
-	}
-	defer s.followers.add(from, req.Server)()
-	w := r.Watch()
-	defer r.Unwatch(w)
-	var told []rpc.Server
-	for {
-		changed := s.Self.Changed()
-		u := rpc.Update{Committed: r.Committed()}
-		if servers := s.Peers.Servers(); !slices.Equal(told, servers) {
-			u.Servers, told = servers, servers
-		}
-		u.Registry, u.Entries = w.Take()
-		if u.Servers != nil || u.Registry != nil || u.Entries != nil {
-			u.End = r.LastIndex()
-			if err := send(u); err != nil {
-				return err
-			}
-		}
-		select {
-		case <-ctx.Done():
-			return ctx.Err()
-		case <-w.Changed:
-		case <-changed:
-			if _, err := s.Serving(req.Cluster); err != nil {
-				return err
-			}
-		}
-	}
-}
-
-// checkFollower refuses a follower that would not understand the registry, or has seen more
-// than this log has: the log was rolled back, or another one took its place.
-func (s *Server) checkFollower(r *replica.Replica, from cluster.HostID, req rpc.FollowRequest) error {
-	own, name := r.Registry(), s.Cache.Registry().HostName(from)
-	switch end := r.LastIndex(); {
-	case own.Version > max(1, req.Version):
-		return laterRelease
-	case req.Gen > own.Gen:
-		err := fmt.Errorf("the registry on host %s is of generation %d, and the log here of %d: another one took its place", name, req.Gen, own.Gen)
-		if r.IsSoleVoter() {
-			s.Distrust(err) // it may be the only voter of that one too; see Outdated
-		} else {
-			r.Discard(err)
-		}
-		return err
-	case req.Gen == own.Gen && req.Index > end:
-		err := fmt.Errorf("its log ends at %d and host %s has seen %d already: the disk there was set back; bring back its newer state", end, name, req.Index)
-		s.Distrust(err)
-		if r.IsSoleVoter() {
-			s.rolledBack(r, rolledBackText(own, req.Gen, req.Index))
-		}
-		return err
-	}
-	return nil
-}
-
 // ReadIndex returns the index of the newest registry, once it is in the copy here.
 func (s *Server) ReadIndex(ctx context.Context, id cluster.ID) (uint64, error) {
 	r, err := s.Serving(id)
@@ -236,15 +173,39 @@ func (s *Server) serveExchange(_ context.Context, from cluster.HostID, h rpc.Han
 // hosts each time.
 func (s *Server) refuse(ctx context.Context, r *replica.Replica, c cluster.Command) (*cluster.Result, error) {
 	term, own := r.Committed().Term, r.Registry()
-	_, res := rules.Apply(own, c, own.Index-own.Offset+1)
-	res.Index = own.Index // which the refusal follows from
+	next, res := rules.Apply(own, c, own.Index-own.Offset+1)
+	if res.Refused == nil && c.AttachPool != nil {
+		res.Refused = s.tooLarge(own, next)
+	}
 	if c.Session != 0 && c.Session == own.Hosts[c.Host].Session {
-		res.Refused = s.requests.note(c, term, own.Requests[c.Host].Request, res.Refused)
+		res.Refused = s.requests.note(c, term, own.Answered(c.Host).Request, res.Refused)
 	}
 	if res.Refused == nil {
 		return nil, nil
 	}
-	return &res, r.Verify(ctx) // another leader may know better
+	return &cluster.Result{Index: own.Index, Refused: res.Refused}, r.Verify(ctx) // another leader may know better
+}
+
+// What a registry may grow to by new networks, in bytes by rules.Size. The second holds beside hosts of releases that take a whole
+// copy in one message. Both leave room for the leases of the networks that are there.
+const (
+	MaxRegistry  = 256 << 20
+	maxInMessage = transport.MaxMessage * 3 / 4
+)
+
+// tooLarge refuses a subnet by which the registry would outgrow its limit.
+func (s *Server) tooLarge(before, after *cluster.Registry) *cluster.Refusal {
+	size := rules.Size(after)
+	if size <= rules.Size(before) {
+		return nil
+	}
+	if size > s.MaxRegistry {
+		return cluster.Refuse(cluster.Invalid, "the registry has reached its limit of %d MiB: remove networks from hosts that do not need them", s.MaxRegistry>>20)
+	}
+	if host := s.followers.ofEarlierRelease(); host != "" && size > maxInMessage {
+		return cluster.Refuse(cluster.Invalid, "the registry has reached the limit of %d MiB that holds while %s runs an earlier release: upgrade it", maxInMessage>>20, after.HostName(host))
+	}
+	return nil
 }
 
 // requests is what this leader knows of the newest request of each host. The log keeps the

@@ -35,13 +35,14 @@ type Timing struct {
 // Config is what a Server is made from.
 type Config struct {
 	Timing
-	Dir       string // of the log
-	Self      *peers.Self
-	Cache     *storage.Cache
-	Positions *replica.Positions
-	Peers     *peers.Directory
-	Identity  *identity.Checker
-	Log       logrus.FieldLogger
+	Dir         string // of the log
+	MaxRegistry int    // see the constant
+	Self        *peers.Self
+	Cache       *storage.Cache
+	Positions   *replica.Positions
+	Peers       *peers.Directory
+	Identity    *identity.Checker
+	Log         logrus.FieldLogger
 }
 
 // Server is this host's part in the raft group.
@@ -240,6 +241,11 @@ func (s *Server) runReplica(ctx context.Context) error {
 	return nil
 }
 
+// addTime is how long a new server waits for the leader, which first sends it all of a registry.
+func addTime(r *cluster.Registry) time.Duration {
+	return 30*time.Second + time.Duration(rules.Size(r)>>20)*time.Second
+}
+
 // open opens the log on this host until that succeeds; nil when there is none any more, or
 // ctx ended. The log of a clone stays closed: the original would lack what it took in.
 func (s *Server) open(ctx context.Context, discard func(error), leaderChanged func()) *replica.Replica {
@@ -257,7 +263,8 @@ func (s *Server) open(ctx context.Context, discard func(error), leaderChanged fu
 				r, err = replica.Open(replica.Config{
 					Dir: s.Dir, Version: s.Self.Version, Listener: s.Peers.Client.Transport.Listener(transport.Raft), Dial: s.Peers.DialRaft, Known: s.knows, Exchange: s.exchange,
 					Positions: s.Positions, Election: s.Election, Interval: s.Position,
-					Applied: s.Cache.Advance, LeaderChanged: leaderChanged, Ready: s.leadershipChanged, Discard: discard, Log: s.Log,
+					Await: addTime(s.Cache.Registry()), Feed: s.Cache.Feed(nil),
+					LeaderChanged: leaderChanged, Ready: s.leadershipChanged, Discard: discard, Log: s.Log,
 				})
 				if err == nil {
 					s.setClosed(nil)
@@ -383,7 +390,7 @@ func (s *Server) Review(registry *cluster.Registry, u rpc.Update) error {
 	case registry.Gen > r.Gen:
 		r.Discard(fmt.Errorf("another log took its place: the registry is of generation %d now", registry.Gen))
 	case !r.Includes(r.ID): // it is being added, or never was
-		if time.Since(r.Opened) > replica.AddTimeout {
+		if r.Overdue() {
 			r.Discard(errors.New("the leader did not come back to it"))
 		}
 	case end.Term < u.Committed.Term || end.Term == u.Committed.Term && end.Index <= u.Committed.Index:

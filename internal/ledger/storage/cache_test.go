@@ -1,14 +1,197 @@
 package storage
 
 import (
+	"crypto/ed25519"
+	"encoding/json"
+	"fmt"
+	"os"
 	"path/filepath"
 	"testing"
 
 	bolt "go.etcd.io/bbolt"
+	"pgregory.net/rapid"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/ledger/ledgertest"
 	"github.com/isthmus-net/isthmus/internal/ledger/rules"
 )
+
+// disk has a copy that is large enough for a journal, and knows what each index of its log makes of that.
+type disk struct {
+	*Cache
+	t       rapid.TB
+	db      DB
+	path    string
+	log     []*cluster.Registry
+	entries []rules.Entry // the one at i makes log[i+1]
+}
+
+func newDisk(t rapid.TB, dir string) *disk {
+	db, err := bolt.Open(filepath.Join(dir, "state.db"), 0o600, &bolt.Options{NoSync: true})
+	if err != nil {
+		t.Fatal(err)
+	}
+	d := &disk{t: t, db: DB{db}, path: filepath.Join(dir, JournalFile), log: []*cluster.Registry{ledgertest.Large(30, 25)}}
+	d.must(d.db.Save(Registry, d.log[0]))
+	d.start()
+	return d
+}
+
+func (d *disk) must(err error) {
+	d.t.Helper()
+	if err != nil {
+		d.t.Fatal(err)
+	}
+}
+
+func (d *disk) start() {
+	var err error
+	d.Cache, err = OpenCache(d.db, d.path)
+	d.must(err)
+}
+
+// at returns the registry after so many entries, in each of which another host says Hello.
+func (d *disk) at(n int) *cluster.Registry {
+	for i := len(d.entries); i < n; i++ {
+		hello := cluster.Hello{PublicKey: ledgertest.KeyOf(1000 + i).Public().(ed25519.PublicKey), Name: fmt.Sprint("host", i), Nonce: 1}
+		command, _ := json.Marshal(cluster.Command{Host: cluster.HostIDOf(hello.PublicKey), Hello: &hello})
+		e := rules.Entry{Index: d.log[i].Index + 2, Command: command} // raft has entries of its own
+		next, res, _ := e.Apply(d.log[i], rules.Version)
+		if res.Refused != nil {
+			d.t.Fatal(res.Refused)
+		}
+		d.log, d.entries = append(d.log, next), append(d.entries, e)
+	}
+	return d.log[n]
+}
+
+func (d *disk) feed(f *Feed, from, to int) {
+	last := d.at(to)
+	f.Advance(d.at(from), d.entries[from:to], last)
+}
+
+// position checks that the copy is one of the log, and says which.
+func (d *disk) position() int {
+	d.t.Helper()
+	n := int(d.Registry().Index-d.log[0].Index) / 2
+	if rules.Sum(d.Registry()) != rules.Sum(d.at(n)) {
+		d.t.Fatalf("the copy at %d is not what the log makes", d.Registry().Index)
+	}
+	return n
+}
+
+func (d *disk) whole() *cluster.Registry {
+	b, err := d.db.Get(Registry)
+	d.must(err)
+	r, err := rules.Decode(b)
+	d.must(err)
+	return r
+}
+
+// Whatever two feeds bring, and wherever a crash ends the journal, a start finds a copy that the log made, and all that was saved.
+func TestJournal(t *testing.T) {
+	rapid.Check(t, func(rt *rapid.T) {
+		d := newDisk(rt, t.TempDir())
+		defer d.db.Close()
+		var feeds [2]*Feed
+		var at [2]int
+		saved, value := 0, 0
+		start := func() {
+			d.start()
+			feeds, at = [2]*Feed{d.Feed(d.Registry()), d.Feed(nil)}, [2]int{d.position(), 0}
+		}
+		start()
+		for range 25 {
+			switch i, n := rapid.IntRange(0, 1).Draw(rt, "feed"), rapid.IntRange(1, 3).Draw(rt, "entries"); rapid.IntRange(0, 9).Draw(rt, "step") {
+			case 0:
+				at[i] += n
+				feeds[i].Replace(d.at(at[i]))
+			case 1:
+				value++
+				d.must(d.Save(Servers, value))
+			case 2: // a crash in the middle of a line
+				f, err := os.OpenFile(d.path, os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o600)
+				d.must(err)
+				fmt.Fprint(f, rapid.SampledFrom([]string{`{"entry":{"index":9999,"command":{}}}`, "\x00\x00\n", `{"ent`}).Draw(rt, "rest"))
+				f.Close()
+				start()
+				got := 0
+				if d.must(d.Load(Servers, &got)); at[0] != saved || got != value {
+					rt.Fatalf("after a crash at entry %d with value %d; want %d and %d", at[0], got, saved, value)
+				}
+			case 3, 4, 5:
+				d.must(d.save(false))
+				saved = d.position()
+			default:
+				d.feed(feeds[i], at[i], at[i]+n)
+				at[i] += n
+			}
+		}
+		d.must(d.save(true))
+		if rapid.Bool().Draw(rt, "late") {
+			value++
+			d.must(d.Save(Servers, value))
+		}
+		got := 0
+		if d.must(d.db.Load(Servers, &got)); rules.Sum(d.whole()) != rules.Sum(d.Registry()) || got != value {
+			rt.Fatalf("after a planned stop an earlier release finds the copy at %d of %d, and value %d of %d", d.whole().Index, d.Registry().Index, got, value)
+		}
+	})
+}
+
+// Neither a change nor a value has the whole copy written, whichever feed is first, until the journal is as costly as that.
+func TestChangesAreNoCopies(t *testing.T) {
+	d := newDisk(t, t.TempDir())
+	defer d.db.Close()
+	feeds, writes := []*Feed{d.Feed(d.Registry()), d.Feed(nil)}, func() int64 { s := d.db.Stats(); return s.TxStats.GetWrite() }
+	before, lines := writes(), d.journal.size/lineCost
+	d.must(d.Save(Servers, 1))
+	n := 0
+	for ; writes() == before; n++ {
+		d.feed(feeds[n%2], n, n+1)
+		d.feed(feeds[1-n%2], n, n+1)
+		d.must(d.save(false))
+	}
+	if n < lines-2 || n > lines || d.whole().Index != d.at(n).Index {
+		t.Errorf("the copy was written after %d changes, at %d; want about %d", n, d.whole().Index, lines)
+	}
+}
+
+func TestJournalOfAnotherCopy(t *testing.T) {
+	d := newDisk(t, t.TempDir())
+	defer d.db.Close()
+	d.feed(d.Feed(d.Registry()), 0, 1)
+	d.must(d.save(false))
+	d.must(d.db.Save(Registry, d.at(3))) // as an earlier release does
+	if d.start(); d.position() != 3 {
+		t.Errorf("the copy is at entry %d, want 3", d.position())
+	}
+
+	// A log that went on differently, after a disk was set back, replaces the copy on disk as well.
+	other := *d.at(3)
+	other.NextNet++
+	d.at(4)
+	next, _, _ := d.entries[3].Apply(&other, rules.Version)
+	d.Feed(nil).Advance(&other, d.entries[3:4], next)
+	d.must(d.save(false))
+	if d.start(); rules.Sum(d.Registry()) != rules.Sum(next) {
+		t.Error("an entry of another log was written behind the copy")
+	}
+}
+
+func TestJournalCannotBeWritten(t *testing.T) {
+	d := newDisk(t, t.TempDir())
+	defer d.db.Close()
+	d.must(os.Symlink("/dev/full", d.path))
+	d.feed(d.Feed(d.Registry()), 0, 2)
+	if d.save(false) == nil {
+		t.Error("no error")
+	}
+	d.must(d.save(false))
+	if d.start(); d.position() != 2 {
+		t.Errorf("the copy is at entry %d, want 2", d.position())
+	}
+}
 
 func TestCacheMovesForward(t *testing.T) {
 	db, err := bolt.Open(filepath.Join(t.TempDir(), "state.db"), 0o600, nil)
@@ -16,7 +199,7 @@ func TestCacheMovesForward(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer db.Close()
-	c, err := OpenCache(DB{DB: db})
+	c, err := OpenCache(DB{DB: db}, db.Path()+".journal")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -31,7 +214,7 @@ func TestCacheMovesForward(t *testing.T) {
 		want       bool
 	}{{1, 5, true}, {1, 4, false}, {1, 5, false}, {1, 6, true}, {2, 3, true}, {1, 7, false}} {
 		r := at(step.gen, step.index)
-		c.Advance(r)
+		c.Feed(nil).Replace(r)
 		if got := c.Registry() == r; got != step.want {
 			t.Errorf("generation %d, index %d: taken %v", step.gen, step.index, got)
 		}
@@ -46,7 +229,7 @@ func TestCacheMovesForward(t *testing.T) {
 			}
 		}
 	}
-	if err := c.save(); err != nil {
+	if err := c.save(false); err != nil {
 		t.Fatal(err)
 	}
 	c.Unsubscribe(changed)
@@ -54,7 +237,7 @@ func TestCacheMovesForward(t *testing.T) {
 	if len(changed) != 0 {
 		t.Error("woken after unsubscribing")
 	}
-	again, err := OpenCache(DB{DB: db})
+	again, err := OpenCache(DB{DB: db}, db.Path()+".journal")
 	if err != nil || again.Registry().Gen != 2 || again.Registry().Index != 3 {
 		t.Errorf("after a restart: %+v %v", again.Registry(), err)
 	}

@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"io/fs"
 	"os"
 	"path/filepath"
@@ -11,6 +12,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/ledger/rules"
 )
 
 // A log is written aside and put in its place by renaming, so that a crash
@@ -138,25 +140,53 @@ func write(dir string, host cluster.HostID, gen uint64, first *cluster.Command) 
 	if err != nil {
 		return err
 	}
-	err = s.init(newID(host), gen, first)
+	err = s.init(dir, newID(host), gen, first)
 	return errors.Join(err, s.Close(), syncDir(dir))
 }
 
 // init writes what a new log begins with.
-func (s *LogStore) init(id raft.ServerID, gen uint64, first *cluster.Command) error {
+func (s *LogStore) init(dir string, id raft.ServerID, gen uint64, first *cluster.Command) error {
 	if err := errors.Join(s.SetUint64(genKey, gen), s.Set(serverKey, []byte(id))); err != nil || first == nil {
-		return err
-	}
-	body, err := json.Marshal(first)
-	if err != nil {
 		return err
 	}
 	alone := raft.Configuration{Servers: []raft.Server{{ID: id, Address: RaftAddress(id)}}}
 	if err := s.SetUint64([]byte(termKey), 1); err != nil {
 		return err
 	}
+	if first.Rebuild != nil && rules.Size(first.Rebuild.Registry) > maxEntry {
+		return writeSnapshot(dir, alone, *first)
+	}
+	body, err := json.Marshal(first)
+	if err != nil {
+		return err
+	}
 	return s.StoreLogs([]*raft.Log{ // a sole voter commits what is in its log when it starts
 		{Index: 1, Term: 1, Type: raft.LogConfiguration, Data: raft.EncodeConfiguration(alone)},
 		{Index: 2, Term: 1, Type: raft.LogCommand, Data: body},
 	})
+}
+
+// maxEntry is the size of a registry that raft is trusted to send within its timeout for entries. That for snapshots grows with
+// their size (NetworkTransport.TimeoutScale).
+const maxEntry = 512 << 10
+
+// writeSnapshot writes what the first two entries would make, in their place.
+func writeSnapshot(dir string, c raft.Configuration, first cluster.Command) error {
+	r, res := rules.Apply(nil, first, 2)
+	if res.Refused != nil {
+		return res.Refused
+	}
+	store, err := raft.NewFileSnapshotStore(dir, 1, io.Discard)
+	if err != nil {
+		return err
+	}
+	_, names := raft.NewInmemTransport("") // only writes the addresses of servers
+	sink, err := store.Create(raft.SnapshotVersionMax, 2, 1, c, 1, names)
+	if err != nil {
+		return err
+	}
+	if err := json.NewEncoder(sink).Encode(r); err != nil {
+		return errors.Join(err, sink.Cancel())
+	}
+	return sink.Close()
 }

@@ -12,7 +12,6 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 	"github.com/hashicorp/raft"
-	"go.etcd.io/bbolt"
 	bolt "go.etcd.io/bbolt"
 )
 
@@ -137,7 +136,7 @@ func TestEncoding(t *testing.T) {
 // A damaged file is an error, each time, wherever it is damaged.
 func TestDamagedFile(t *testing.T) {
 	whole := filepath.Join(t.TempDir(), "whole.db")
-	db, err := OpenFile(whole, time.Second, func(tx *bbolt.Tx) error {
+	db, err := OpenFile(whole, time.Second, func(tx *bolt.Tx) error {
 		b, err := tx.CreateBucket([]byte("things"))
 		for i := 0; i < 500 && err == nil; i++ {
 			err = b.Put(fmt.Append(nil, i), make([]byte, 100))

@@ -9,7 +9,6 @@ import (
 	"syscall"
 	"time"
 
-	"go.etcd.io/bbolt"
 	bolt "go.etcd.io/bbolt"
 )
 
@@ -108,7 +107,7 @@ var ErrDamaged = errors.New("is damaged")
 
 // OpenFile opens a database of bbolt, which panics where a file is damaged, and makes it when there is none. prepare may be nil. All that is stored is
 // read once, so that damage is an error here, and no panic later.
-func OpenFile(path string, timeout time.Duration, prepare func(*bbolt.Tx) error) (db *bbolt.DB, err error) {
+func OpenFile(path string, timeout time.Duration, prepare func(*bolt.Tx) error) (db *bolt.DB, err error) {
 	var file *os.File
 	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true)) // of a file that was cut short
 	defer func() {
@@ -118,7 +117,7 @@ func OpenFile(path string, timeout time.Duration, prepare func(*bbolt.Tx) error)
 			file.Close()
 		}
 	}()
-	db, err = bbolt.Open(path, 0o600, &bbolt.Options{
+	db, err = bolt.Open(path, 0o600, &bolt.Options{
 		Timeout: timeout,
 		OpenFile: func(name string, flag int, mode os.FileMode) (_ *os.File, err error) {
 			file, err = os.OpenFile(name, flag, mode)
@@ -128,7 +127,7 @@ func OpenFile(path string, timeout time.Duration, prepare func(*bbolt.Tx) error)
 	if err != nil {
 		return nil, err
 	}
-	if err = db.View(func(tx *bbolt.Tx) error { return tx.ForEach(func(_ []byte, b *bbolt.Bucket) error { return read(b) }) }); err == nil && prepare != nil {
+	if err = db.View(func(tx *bolt.Tx) error { return tx.ForEach(func(_ []byte, b *bolt.Bucket) error { return read(b) }) }); err == nil && prepare != nil {
 		err = db.Update(prepare)
 	}
 	if err != nil {
@@ -137,7 +136,7 @@ func OpenFile(path string, timeout time.Duration, prepare func(*bbolt.Tx) error)
 	return db, nil
 }
 
-func read(b *bbolt.Bucket) error {
+func read(b *bolt.Bucket) error {
 	return b.ForEach(func(k, v []byte) error {
 		if v == nil {
 			return read(b.Bucket(k))

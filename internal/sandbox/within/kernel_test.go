@@ -150,3 +150,23 @@ func TestResolve(t *testing.T) {
 		t.Error("nobody has an address")
 	}
 }
+
+// TestLost: each echo is sent once, so that those which get lost are counted.
+func TestLost(t *testing.T) {
+	_, b, ns := pair(t)
+	if _, err := Echo(t.Context(), ns, there, 64); err != nil { // they know each other's MAC then
+		t.Fatal(err)
+	}
+	for _, c := range []struct {
+		change string
+		want   int
+	}{
+		{"true", 0},
+		{"nft 'add table ip lossy; add chain ip lossy in { type filter hook input priority 0; }; add rule ip lossy in icmp type echo-request numgen inc mod 10 0 drop'", 10},
+	} {
+		b.Sh("%s", c.change)
+		if lost, err := Lost(t.Context(), ns, there, 100, time.Second); err != nil || lost != c.want {
+			t.Errorf("%s: %d lost, %v, want %d", c.change, lost, err, c.want)
+		}
+	}
+}

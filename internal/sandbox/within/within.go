@@ -82,12 +82,8 @@ const again = 500 * time.Millisecond
 // 0 where none came before ctx ended, which must end.
 func Echo(ctx context.Context, ns *os.File, to netip.Addr, sizes ...int) ([]time.Duration, error) {
 	took := make([]time.Duration, len(sizes))
-	var conn net.PacketConn
 	family := familyOf(to)
-	err := sandbox.Enter(int(ns.Fd()), func() (err error) {
-		conn, err = (&net.ListenConfig{Control: family.control}).ListenPacket(ctx, family.network, family.any)
-		return err
-	})
+	conn, err := family.open(ctx, ns)
 	if err != nil {
 		return took, fmt.Errorf("ask %s by ICMP: %w", to, err)
 	}
@@ -96,21 +92,57 @@ func Echo(ctx context.Context, ns *os.File, to netip.Addr, sizes ...int) ([]time
 	id, sent := rand.IntN(1<<16), time.Now()
 	for round := 0; ctx.Err() == nil && round < 3; round++ {
 		for i, size := range sizes {
-			if took[i] != 0 {
-				continue
+			if took[i] == 0 {
+				family.send(conn, to, id, i, size)
 			}
-			m := icmp.Message{Type: family.request, Body: &icmp.Echo{ID: id, Seq: i, Data: make([]byte, max(0, size-family.headers))}}
-			b, err := m.Marshal(nil) // the kernel fills in the checksum of ICMPv6
-			if err != nil {
-				return took, err
-			}
-			_, _ = conn.WriteTo(b, &net.IPAddr{IP: to.AsSlice()}) // one that cannot be sent is not answered
 		}
 		if family.receive(conn, to, id, sent, time.Now().Add(again), took) {
 			break
 		}
 	}
 	return took, nil
+}
+
+// Lost asks an address by n small echoes, each once, and counts those without an answer after a time.
+func Lost(ctx context.Context, ns *os.File, to netip.Addr, n int, wait time.Duration) (lost int, err error) {
+	family := familyOf(to)
+	conn, err := family.open(ctx, ns)
+	if err != nil {
+		return 0, fmt.Errorf("ask %s by ICMP: %w", to, err)
+	}
+	defer conn.Close()
+	const atOnce, pause = 10, 20 * time.Millisecond // so that no queue overflows, that of the socket among them
+	id, sent, took := rand.IntN(1<<16), time.Now(), make([]time.Duration, n)
+	for i := 0; i < n && ctx.Err() == nil; i++ {
+		family.send(conn, to, id, i, 64)
+		if (i+1)%atOnce == 0 {
+			family.receive(conn, to, id, sent, time.Now().Add(pause), took[:i+1])
+		}
+	}
+	family.receive(conn, to, id, sent, time.Now().Add(wait), took)
+	for _, t := range took {
+		if t == 0 {
+			lost++
+		}
+	}
+	return lost, ctx.Err()
+}
+
+// open returns a socket in a namespace.
+func (f family) open(ctx context.Context, ns *os.File) (conn net.PacketConn, err error) {
+	err = sandbox.Enter(int(ns.Fd()), func() (err error) {
+		conn, err = (&net.ListenConfig{Control: f.control}).ListenPacket(ctx, f.network, f.any)
+		return err
+	})
+	return conn, err
+}
+
+// send sends an echo in an IP packet of a size. One that cannot be sent is not answered.
+func (f family) send(conn net.PacketConn, to netip.Addr, id, seq, size int) {
+	m := icmp.Message{Type: f.request, Body: &icmp.Echo{ID: id, Seq: seq, Data: make([]byte, max(0, size-f.headers))}}
+	if b, err := m.Marshal(nil); err == nil { // the kernel fills in the checksum of ICMPv6
+		_, _ = conn.WriteTo(b, &net.IPAddr{IP: to.AsSlice()})
+	}
 }
 
 // family is what differs between ICMP and ICMPv6.

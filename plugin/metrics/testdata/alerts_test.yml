@@ -61,8 +61,20 @@ tests:
     interval: 1m
     input_series:
       - {series: 'isthmus_ready{job="isthmus", instance="a"}', values: '0x20'}
-      - {series: 'isthmus_problems{job="isthmus", instance="a", level="fault"}', values: '1x20'}
+      - {series: 'isthmus_problems_by_code{job="isthmus", instance="a", code="not-ready", level="fault"}', values: '1x20'}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 10m
         exp_samples: [{labels: '{alertname="IsthmusNotReady"}', value: 1}]
+
+  - name: an alert names the cause
+    interval: 1m
+    input_series:
+      - {series: 'isthmus_ready{job="isthmus", instance="a"}', values: '1x20'}
+      - {series: 'isthmus_problems_by_code{job="isthmus", instance="a", code="forward-off", level="fault"}', values: '1x20'}
+    alert_rule_test:
+      - alertname: IsthmusFault
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: isthmus, instance: a, code: forward-off, level: fault}
+            exp_annotations: {summary: "Containers on a lack something, forward-off: run `isthmus status` there"}

@@ -1,5 +1,5 @@
 'use strict'
-// Problems, and the tables of hosts, networks, containers and events.
+// The tables of hosts, networks, containers and events.
 
 /** @typedef {{ title: string, width: string, wide?: boolean }} Column wide: not on a phone */
 
@@ -10,50 +10,6 @@ const plenty = 2 ** 31 // addresses, that nobody counts
 
 /** @type {Map<string, number>} how many rows somebody wants to see, by section */
 const wanted = new Map()
-/** @type {Map<string, boolean>} problems that somebody opened or closed */
-const opened = new Map()
-
-/** Copies a command. Without https browsers have no clipboard, but still an old command for it. @param {HTMLButtonElement} button */
-async function copy(button) {
-  const code = /** @type {HTMLElement} */ (button.previousElementSibling)
-  let done = true
-  try {
-    await navigator.clipboard.writeText(code.textContent ?? '')
-  } catch {
-    getSelection()?.selectAllChildren(code)
-    done = document.execCommand('copy')
-    if (done) getSelection()?.removeAllRanges()
-  }
-  button.textContent = done ? 'Copied' : 'Selected'
-  setTimeout(() => { button.textContent = 'Copy' }, 2000)
-}
-
-/** @param {string} text */
-const capital = text => text.charAt(0).toUpperCase() + text.slice(1)
-
-/**
- * Splits a text into sentences and commands, which stand in backquotes. What only leads to a command is left out.
- * @param {string} text
- */
-const steps = text => text.split('`').map((part, k) => k % 2 ? { command: part } : { words: capital(part.replace(/^[\s,;.]+|[\s,;:]+$/g, '')) })
-  .filter(({ command, words }) => command || words && words !== 'Run')
-
-/**
- * One problem, with its remedy. Some have that in their cause.
- * @param {Answer} answer @param {Problem} problem @param {number} i @param {boolean} open
- */
-function problemItem({ hosts }, { cause, remedy = '', on }, i, open) {
-  const cut = cause.includes('`') ? cause.lastIndexOf(': ', cause.indexOf('`')) : -1
-  const what = cut < 0 ? cause : cause.slice(0, cut), head = what.split(/(?<=[:;.]) /)[0]
-  const todo = [...steps(cut < 0 ? '' : cause.slice(cut + 2)), ...steps(remedy)].map(({ command, words }, k) => command
-    ? h('div', { class: 'command' }, h('code', {}, command.split(/( +)/).map((word, k) => k % 2 ? word : h('span', {}, word))), h('button', { click: e => copy(e.target), 'aria-label': 'Copy: ' + command, 'data-key': `copy ${i} ${k}` }, 'Copy'))
-    : h('p', {}, words))
-  return h('li', {}, h('details', { open },
-    h('summary', { 'data-key': `problem ${i}`, click: e => opened.set(cause, !e.currentTarget.parentElement.open) }, h('span', { class: 'mark' }, i + 1), h('div', {},
-      on.length > 0 && h('p', { class: 'soft small' }, 'On ', some(on.map(k => hosts[k].name))),
-      h('p', {}, h('b', {}, hosts.some(x => head.startsWith(x.name)) ? head : capital(head)), what.slice(head.length)))),
-    h('div', { class: 'remedy' }, todo.length ? todo : h('p', { class: 'soft' }, 'isthmus knows no remedy for this one.'))))
-}
 
 /**
  * Puts the first rows into a section, and a button for more.
@@ -75,17 +31,17 @@ function table(section, columns, rows, first, draw) {
     rows.length > shown && h('button', { 'data-key': 'more ' + section, click: () => { wanted.set(section, shown + 5 * first); render() } }, `Show more (${shown} of ${number(rows.length)})`))
 }
 
-/** The numbers of the problems with something. @param {Answer} answer @param {(p: Problem) => boolean | undefined} which */
-const marks = ({ problems }, which) => problems.flatMap((p, i) => which(p) ? [h('span', { class: 'mark' }, i + 1), ' '] : [])
-
 /** @param {Answer} answer @param {number[]} shown @param {(host: number) => void} choose */
 function listHosts(answer, shown, choose) {
-  table('hosts', [{ title: 'Host', width: '35%' }, { title: 'Address', width: '37%' }, { title: 'Containers', width: '28%' },
-    { title: 'Since', width: '80px', wide: true }, { title: 'Release', width: '110px', wide: true }],
+  /** Room for the longest of some texts to stay in one piece. @param {(x: Host) => string} text @param {number} most */
+  const room = (text, most) => `${Math.min(most, Math.max(7, ...answer.hosts.map(x => text(x).length))) + 1}ch`
+  table('hosts', [{ title: 'Host', width: 'auto' }, { title: 'Address', width: room(x => x.address, 15) }, { title: 'Containers', width: '80px' },
+    { title: 'Since', width: '80px', wide: true }, { title: 'Release', width: `calc(13 / 15 * ${room(x => x.version, 32)})`, wide: true }],
     shown, 8, i => {
       const x = answer.hosts[i]
-      return [[...marks(answer, p => p.about?.includes(i)), hostLink(answer, i, choose), x.state !== 'alive' && h('span', { class: 'bad' }, ' ' + x.state)],
-        x.address, number(x.containers), ago(x.since), x.version]
+      const toMend = (/** @type {Problem} */ p) => !p.because && (p.runOn?.includes(x.name) ?? (p.about ?? p.on).includes(i))
+      return [[...marks(answer, toMend), hostLink(answer, i, choose), x.state !== 'alive' && h('span', { class: 'bad' }, ' ' + x.state)],
+        x.address, number(x.containers), ago(x.since), h('span', { class: 'small' }, x.version)]
     })
 }
 
@@ -98,7 +54,7 @@ function listWays(answer, from, choose) {
   const to = hosts.map((_, j) => j).filter(j => j !== from && ways[from][j] !== '-').sort((i, j) => ill(i) - ill(j) || i - j)
   const cell = (/** @type {string} */ way) => h('span', { class: isFault(way) && 'bad' }, say(way))
   table('hosts', [{ title: 'Other host', width: '34%' }, { title: 'To there', width: '33%' }, { title: 'From there', width: '33%' }], to, 8, j => [
-    [...marks(answer, p => blame({ ...answer, problems: [p] }, from, j) === 0), hostLink(answer, j, choose)], cell(ways[from][j]), cell(ways[j][from])])
+    [...marks(answer, p => isBetween(p, from, j)), hostLink(answer, j, choose)], cell(ways[from][j]), cell(ways[j][from])])
 }
 
 /** @param {Answer} answer @param {[Network, number][]} shown */
@@ -107,7 +63,7 @@ function listNetworks(answer, shown) {
     const full = n.used >= n.size, part = (/** @type {number} */ count) => `width:${Math.min(100, 100 * count / n.size)}%`
     return [
       [...marks(answer, p => p.network === i), h('b', {}, n.name || n.subnets),
-        h('div', { class: 'soft small' }, [n.name && n.subnets, modes.get(n.mode) ?? n.mode, many(n.hosts, 'host'), n.mtu && `MTU\u00a0${n.mtu}`].filter(Boolean).join(' · '))],
+        h('div', { class: 'soft small' }, [n.name && n.subnets, modes.get(n.mode) ?? n.mode, n.encrypted ? 'encrypted' : 'not\u00a0encrypted', many(n.hosts, 'host').replace(' ', '\u00a0'), n.mtu && `MTU\u00a0${n.mtu}`].filter(Boolean).join(' · '))],
       n.size > plenty ? [number(n.used), h('div', { class: 'soft small' }, 'of more than it needs')] : [
         h('div', { class: n.used > .85 * n.size ? 'bar tight' : 'bar' }, h('i', { class: 'leased', style: part(n.leased) }), h('i', { style: part(n.used) })),
         h('div', { class: 'small' }, `${number(n.used)} of ${number(n.size)}`, full ? h('span', { class: 'doubt' }, ' full') : h('span', { class: 'soft' }, `, hosts hold ${number(n.leased)}`))],
@@ -131,5 +87,5 @@ function listContainers(answer, choose) {
 /** @param {PastEvent[]} events */
 function listEvents(events) {
   table('events', [{ title: 'Ago', width: '70px' }, { title: 'What', width: 'auto' }], events, 10, e => [
-    ago(e.time), [e.level && h('span', { class: e.level === 'fault' ? 'bad' : 'doubt' }, e.level === 'fault' ? '✕ ' : '! '), e.host && h('span', { class: 'soft' }, e.host, ' '), e.text]])
+    ago(e.time), [e.level && h('span', { class: e.level === 'fault' ? 'bad' : 'doubt' }, e.level === 'fault' ? '✕ ' : '! '), e.by && h('span', { class: 'soft' }, e.by, ': '), e.text]])
 }

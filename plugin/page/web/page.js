@@ -23,20 +23,23 @@ function choose(host) {
 /** Says in a few words how the cluster is, and whose view that is. @param {Answer} answer */
 function headline(answer) {
   const { hosts, networks, problems, hidden = 0, voters, told } = answer
-  const verdict = problems.length ? many(problems.length + hidden, 'problem') : 'All is well'
+  const causes = problems.filter(p => !p.because).length, sealed = networks.filter(n => n.encrypted).length
+  const verdict = problems.length ? many(causes < problems.length ? causes : causes + hidden, 'problem') : 'All is well' // causes come first
   if ($('verdict').textContent !== verdict) $('verdict').textContent = verdict // else a screen reader would say it again
   document.title = `${verdict} – isthmus`
   $1('[rel=icon]').setAttribute('href', `data:image/svg+xml,<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 8 8"><circle cx="4" cy="4" r="4" fill="${problems.length ? '%23b3123f' : '%232a6fb5'}"/></svg>`)
   fill($('sum'), `${many(hosts.reduce((n, x) => n + x.containers, 0), 'container')} on ${many(hosts.length, 'host')} in ${many(networks.length, 'network')}`)
   fill($('foot'), [
     `As ${answer.host} sees it`, told > 1 && `with what ${many(told - 1, 'other host')} told`, `isthmus ${answer.version}`, answer.cluster && `cluster ${answer.cluster.slice(0, 8)}`,
-    answer.encrypted ? 'hosts talk encrypted' : 'hosts talk unencrypted, since there is no key', voters.voters > 0 && `${voters.reachable} of ${many(voters.voters, 'voter')} in reach`,
+    answer.encrypted ? 'what hosts tell each other is encrypted' : 'what hosts tell each other is not encrypted, since there is no key',
+    networks.length > 0 && `traffic of containers is encrypted in ${sealed} of ${many(networks.length, 'network')}`,
+    voters.voters > 0 && `${voters.reachable} of ${many(voters.voters, 'voter')} in reach`,
   ].filter(Boolean).join(' · '))
 }
 
 function render() {
   if (!answer) return
-  const { hosts, networks, problems, events, hidden = 0 } = answer
+  const { hosts, networks, problems, events } = answer
   const focus = document.activeElement?.getAttribute('data-key')
   const words = find.value.toLowerCase().split(/\s+/).filter(Boolean), searching = words.length > 0
   /** @param {(string | undefined)[]} texts */
@@ -44,17 +47,16 @@ function render() {
   const self = searching ? -1 : hosts.findIndex(x => x.id === chosen)
 
   headline(answer)
-  const wrong = problems.flatMap((p, i) => has(p.cause, p.remedy, ...p.on.map(k => hosts[k].name)) ? [i] : [])
-  const atOnce = innerWidth < 640 ? 1 : 3 // so that a phone shows the next ones, too
-  fill($1('#problems ol'), wrong.map((i, k) => problemItem(/** @type {Answer} */ (answer), problems[i], i, opened.get(problems[i].cause) ?? k < atOnce)))
-  fill($1('#problems > p'), hidden > 0 && `And ${many(hidden, 'more problem')}, which may end with these.`)
+  const wrong = problems.flatMap((p, i) => has(p.cause, p.remedy, p.code, ...p.on.map(k => hosts[k].name)) ? [i] : [])
+  listProblems(answer, wrong, searching)
 
   const shownHosts = hosts.map((_, i) => i).filter(i => has(hosts[i].name, hosts[i].address, hosts[i].version, hosts[i].state))
   for (const id of ['picture', 'legend']) $(id).hidden = searching
   if (!searching) {
-    const { picture, kinds } = (hosts.length > 8 ? drawRing : drawFew)(answer, self, width, choose)
+    const ring = hosts.length > (width < 560 ? 6 : 8)
+    const { picture, kinds } = (ring ? drawRing : drawFew)(answer, self, width, choose)
     fill($('picture'), picture)
-    fill($('legend'), legend(kinds), hosts.length > 8 && self < 0 && h('span', {}, 'Each mark is a host. Only what is wrong has a line.'))
+    fill($('legend'), legend(kinds), ring && self < 0 && h('span', {}, 'Each mark is a host. Only what is wrong has a line.'))
   }
   $('chosen').hidden = self < 0
   if (self >= 0) {
@@ -70,7 +72,7 @@ function render() {
   listNetworks(answer, shownNetworks.sort(([a], [b]) => b.used / b.size - a.used / a.size))
   fill($1('#containers h2'), self < 0 ? 'Containers' : `Containers on ${hosts[self].name}`)
   listContainers(answer, choose)
-  const shownEvents = events.filter(e => has(e.text, e.host, e.network))
+  const shownEvents = events.filter(e => has(e.text, e.host, e.by, e.network))
   listEvents(shownEvents)
 
   const found = { problems: wrong.length, hosts: shownHosts.length, networks: shownNetworks.length, containers: answer.endpoints.length, events: shownEvents.length }

@@ -49,7 +49,7 @@ function faultsOf({ ways }, subnets) {
  * @param {(host: number) => void} choose
  */
 function drawRing(answer, chosen, width, choose) {
-  const { hosts, ways, problems } = answer, subnets = subnetsOf(hosts), slim = width < 560
+  const { hosts, ways } = answer, subnets = subnetsOf(hosts), slim = width < 560
   const margin = slim ? 34 : 130, height = Math.min(width, 640), radius = height / 2 - margin
   const gap = subnets.length > 1 ? Math.min(.06, 1 / subnets.length) : 0, step = (2 * Math.PI - gap * subnets.length) / hosts.length
   const angles = subnets.flatMap((x, k) => hosts.slice(x.first, x.last + 1).map((_, i) => gap * (k + .5) + step * (x.first + i + .5) - Math.PI / 2))
@@ -92,7 +92,7 @@ function drawRing(answer, chosen, width, choose) {
       lines.push(...road(place(i), bend(i, j), place(j), ways[i][j], ways[j][i], pairs.length > 60 ? 'thin' : ''))
       if (problem >= 0) spots.set(problem, [...spots.get(problem) ?? [], p])
     }
-    for (const [problem, points] of spots) badges.push(badge(points[points.length >> 1], problem))
+    for (const [problem, points] of spots) badges.push(badge(answer, points[points.length >> 1], problem))
   }
 
   // Each host is a mark. Names stand at all of them, or at those that matter and at the subnets.
@@ -100,7 +100,7 @@ function drawRing(answer, chosen, width, choose) {
   const labels = []
   const ticks = hosts.map((x, i) => {
     const kind = x.state !== 'alive' ? 'away' : i === chosen ? 'chosen' : ill.has(i) && pairs.length <= 60 ? 'ill' : 'alive'
-    const problem = kind === 'away' ? problems.findIndex(p => p.about?.includes(i)) : -1
+    const problem = kind === 'away' ? firstCause(answer, p => p.about?.includes(i)) : -1
     if (kind !== 'alive' || !crowded) labels.push({ angle: angles[i], text: x.name, kind, problem })
     return s('path', {
       class: `tick ${kind}`, d: `M${at(angles[i], radius)}L${at(angles[i], radius + (kind === 'alive' ? 7 : 13))}`, 'stroke-width': Math.min(12, Math.max(1, step * radius * .65)),
@@ -117,7 +117,7 @@ function drawRing(answer, chosen, width, choose) {
   })
   const names = labels.map(({ angle, text, kind, problem = -1 }) => {
     const left = Math.cos(angle) < 0, far = radius + 18
-    if (problem >= 0) badges.push(badge(at(angle, far + 4), problem))
+    if (problem >= 0) badges.push(badge(answer, at(angle, far + 4), problem))
     return !slim && s('text', {
       class: `label ${kind}`, 'text-anchor': left ? 'end' : 'start',
       transform: `translate(${at(angle, far + (problem >= 0 ? 20 : 0))}) rotate(${angle * 180 / Math.PI + (left ? 180 : 0)})`,

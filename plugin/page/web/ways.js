@@ -66,15 +66,19 @@ function road(a, bend, b, there, back, extra) {
 
 /**
  * The number of a problem, in a picture.
- * @param {Point} at @param {number} problem
+ * @param {Answer} answer @param {Point} at @param {number} problem
  */
-const badge = ([x, y], problem) => s('g', { class: 'badge' }, s('circle', { cx: x, cy: y, r: 10 }), s('text', { x, y: y + 4 }, problem + 1))
+const badge = ({ problems }, [x, y], problem) => s('g', { class: problems[problem].level === 'warning' ? 'badge warning' : 'badge' },
+  s('circle', { cx: x, cy: y, r: 10 }), s('text', { x, y: y + 4 }, problem + 1))
+
+/** Whether one of two hosts has a problem with the other. @param {Problem} problem @param {number} i @param {number} j */
+const isBetween = ({ on, about = [] }, i, j) => on.includes(i) && about.includes(j) || on.includes(j) && about.includes(i)
 
 /**
  * Which problem explains the ways between two hosts; -1: none does.
  * @param {Answer} answer @param {number} i @param {number} j
  */
-const blame = ({ problems }, i, j) => problems.findIndex(({ on, about = [] }) => on.includes(i) && about.includes(j) || on.includes(j) && about.includes(i))
+const blame = (answer, i, j) => firstCause(answer, p => isBetween(p, i, j))
 
 /**
  * Explains the lines that a picture has.

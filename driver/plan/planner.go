@@ -1,0 +1,272 @@
+package plan
+
+import (
+	"cmp"
+	"maps"
+	"net/netip"
+	"reflect"
+	"slices"
+
+	"github.com/isthmus-net/isthmus/driver/intent"
+	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/cluster"
+)
+
+// Planner makes one plan after the other, at the cost of what is news. The endpoints of other hosts are most of the work
+// of any plan. While nothing changes that a network is planned from, it rests: it is not planned again, and the plan leaves out
+// its forwarding entries, neighbours and Owners. All else is what Make returns.
+//
+// Networks in a LAN do not rest, since they depend on each other by their parents. Nor do routed ones that overlap another.
+//
+// The zero Planner is ready for use, and plans everything.
+type Planner struct {
+	world   World // what was last planned from, see common
+	paths   map[Target]Path
+	streams map[cluster.HostID]indexedStream
+	resting map[uint32]*part
+}
+
+// indexedStream has the records of a host by network.
+type indexedStream struct {
+	cluster.Stream
+	of map[uint32][]cluster.Record
+}
+
+// part is the plan of one network, and what it was made from beside the world and the records.
+type part struct {
+	*Plan
+	segment *Segment
+	from    input
+	newest  uint64 // of the leases that its endpoints name
+}
+
+type input struct {
+	network intent.Merged
+	cutOff  map[string]bool
+	holders []cluster.HostID
+	leases  []uint64 // the sums of its pools
+	joined  []netip.Prefix
+	agreed  bool            // there is a registry
+	claims  []cluster.Claim // of a routed one
+}
+
+// Make is the function of that name, but for what rests.
+func (p *Planner) Make(in *intent.Intent, w World) Plan { return p.plan(in, w) }
+
+// Wake has the networks planned again that have one of these links.
+func (p *Planner) Wake(links map[string]bool) {
+	maps.DeleteFunc(p.resting, func(_ uint32, o *part) bool {
+		for dev := range o.Devices {
+			if links[dev] {
+				return true
+			}
+		}
+		return false
+	})
+}
+
+// WakeAll has all planned again.
+func (p *Planner) WakeAll() { p.resting = nil }
+
+// common takes from a world what not all networks that rest are planned from, so that none depends on it unnoticed.
+func (w World) common() World {
+	w.Streams, w.Claims, w.Links, w.Orphans, w.Paths, w.Imported = nil, nil, nil, nil, nil, nil
+	return w
+}
+
+// sameCommon compares all of two such worlds, but for the parts of the registry that input has.
+func sameCommon(a, b World) bool {
+	if (a.Registry == nil) != (b.Registry == nil) || !slices.Equal(a.Members, b.Members) {
+		return false
+	}
+	if a.Registry != b.Registry && !reflect.DeepEqual(a.Registry.Hosts, b.Registry.Hosts) {
+		return false
+	}
+	for _, w := range []*World{&a, &b} {
+		w.Registry, w.Members, w.Index, w.Named = nil, nil, nil, nil // names are in problems alone, and who has one does not rest
+	}
+	return reflect.DeepEqual(a, b)
+}
+
+func (w World) inputOf(n intent.Merged, cutOff map[string]bool) input {
+	in := input{network: n, cutOff: cutOff}
+	if n.Options.Internal {
+		in.joined = w.joinedSubnets(n.Network)
+	}
+	if n.Kind() == intent.Routed {
+		for _, c := range w.Claims {
+			if slices.Contains(n.Pools, c.Pool) {
+				in.claims = append(in.claims, c)
+			}
+		}
+	}
+	if r := w.Registry; r != nil {
+		in.holders, in.agreed = r.Networks[n.Cluster].Holders, r.Index > 0
+		for _, pool := range n.Pools {
+			in.leases = append(in.leases, r.Leases.Sum(pool))
+		}
+	}
+	return in
+}
+
+// review wakes the networks of which there is news, and returns those that may rest.
+func (p *Planner) review(w World, networks []intent.Merged, cutOff []map[string]bool) (mayRest map[uint32]bool) {
+	now, samePaths := w.common(), maps.Equal(p.paths, w.Paths)
+	if !sameCommon(p.world, now) {
+		p.WakeAll()
+	}
+	if p.world = now; !samePaths {
+		p.paths = maps.Clone(w.Paths)
+	}
+	p.reviewStreams(w.Streams)
+	mayRest, overlap := map[uint32]bool{}, overlappingEachOther(networks)
+	resting := map[uint32]*part{}
+	for i, n := range networks {
+		routed := n.Kind() == intent.Routed
+		if n.Kind() == intent.LAN || routed && overlap[n.Cluster] {
+			continue
+		}
+		mayRest[n.Cluster] = true
+		if o := p.resting[n.Cluster]; o != nil && (samePaths || !routed) && reflect.DeepEqual(o.from, w.inputOf(n, cutOff[i])) && w.Leases().knows(o.newest) {
+			resting[n.Cluster] = o
+		}
+	}
+	p.resting = resting
+	return mayRest
+}
+
+// overlappingEachOther finds the networks whose routes may meet those of another.
+func overlappingEachOther(networks []intent.Merged) map[uint32]bool {
+	type subnet struct {
+		netip.Prefix
+		network uint32
+	}
+	var all []subnet
+	for _, n := range networks {
+		for _, p := range n.Prefixes() {
+			all = append(all, subnet{p, n.Cluster})
+		}
+	}
+	slices.SortFunc(all, func(a, b subnet) int { return a.Compare(b.Prefix) }) // each before those that it contains
+	out := map[uint32]bool{}
+	var outer subnet
+	for _, s := range all {
+		if outer.Overlaps(s.Prefix) {
+			out[outer.network], out[s.network] = true, true
+		} else {
+			outer = s
+		}
+	}
+	return out
+}
+
+// knows reports whether the registry is as new as a lease. Until then each change of it may end the doubt that mayUse grants.
+func (h Leases) knows(lease uint64) bool { return h.index == 0 || lease <= h.index }
+
+func (p *Planner) reviewStreams(streams []cluster.Stream) {
+	was := p.streams
+	p.streams = make(map[cluster.HostID]indexedStream, len(streams))
+	for _, s := range streams {
+		old := was[s.Owner]
+		delete(was, s.Owner)
+		if old.Info == s.Info && reflect.ValueOf(old.Records).UnsafePointer() == reflect.ValueOf(s.Records).UnsafePointer() {
+			p.streams[s.Owner] = old // records are never changed
+			continue
+		}
+		now := indexedStream{s, map[uint32][]cluster.Record{}}
+		for key, r := range s.Records {
+			if r.Network != 0 {
+				now.of[r.Network] = append(now.of[r.Network], r)
+			}
+			if old.Info != s.Info || old.Records[key] != r {
+				delete(p.resting, r.Network)
+			}
+		}
+		for network, records := range old.of {
+			if len(records) != len(now.of[network]) {
+				delete(p.resting, network)
+			}
+		}
+		p.streams[s.Owner] = now
+	}
+	for _, gone := range was {
+		for network := range gone.of {
+			delete(p.resting, network)
+		}
+	}
+}
+
+// records lists those of a host that networks need which do not rest.
+func (p *Planner) records(networks []intent.Merged) func(cluster.Stream) []cluster.Record {
+	var awake []uint32
+	for _, n := range networks {
+		if p.resting[n.Cluster] == nil {
+			awake = append(awake, n.Cluster)
+		}
+	}
+	var out []cluster.Record
+	return func(s cluster.Stream) []cluster.Record {
+		of := p.streams[s.Owner].of
+		out = out[:0]
+		for _, network := range awake {
+			out = append(out, of[network]...)
+		}
+		return out
+	}
+}
+
+// planPart adds a network to a plan, and returns its segment: the one of an earlier plan if it rests.
+func (p *Planner) planPart(s *Segment, remotes []remote, whole World, plan *Plan) *Segment {
+	if o := p.resting[s.Cluster]; o != nil {
+		plan.add(o.segment, o.Plan)
+		for dev := range o.Devices {
+			plan.Resting[dev] = true
+		}
+		return o.segment
+	}
+	w, from, objects := p.world, whole.inputOf(s.Merged, s.CutOff), 3*len(remotes)
+	if s.Kind() == intent.Routed {
+		w.Claims, w.Paths, objects = from.claims, p.paths, 0
+	}
+	o := &part{Plan: newPlan(w, objects), segment: s, from: from}
+	w.planSegment(s, remotes, w.Leases(), o.Plan)
+	plan.add(s, o.Plan)
+	for _, r := range remotes {
+		o.newest = max(o.newest, r.Lease4, r.Lease6)
+	}
+	for _, e := range s.Endpoints {
+		o.newest = max(o.newest, e.Lease4, e.Lease6)
+	}
+	if len(o.Problems) == 0 && w.Leases().knows(o.newest) {
+		rest := kernel.State{}
+		for key, object := range o.State {
+			if !key.IsEntry() {
+				rest[key] = object
+			}
+		}
+		o.State, o.Owners, s.earlier, p.resting[s.Cluster] = rest, nil, nil, o
+	}
+	return s
+}
+
+// add adds what was planned for a network by itself.
+func (plan *Plan) add(s *Segment, part *Plan) {
+	for key, o := range part.State {
+		if r, ok := o.(kernel.Route); ok {
+			plan.route(s, r)
+		} else {
+			plan.State[key] = o
+		}
+	}
+	plan.Interfaces, plan.CutOff = append(plan.Interfaces, part.Interfaces...), append(plan.CutOff, part.CutOff...)
+	plan.Problems, plan.Records = append(plan.Problems, part.Problems...), append(plan.Records, part.Records...)
+	maps.Copy(plan.ByEndpoint, part.ByEndpoint)
+	maps.Copy(plan.Devices, part.Devices)
+	maps.Copy(plan.Owners, part.Owners)
+	maps.Copy(plan.GatewayHosts, part.GatewayHosts)
+	maps.Copy(plan.narrow, part.narrow)
+	for to, echo := range part.Echoes {
+		echo.Container = cmp.Or(echo.Container, plan.Echoes[to].Container)
+		plan.Echoes[to] = echo
+	}
+}

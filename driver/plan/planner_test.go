@@ -1,0 +1,242 @@
+package plan
+
+import (
+	"fmt"
+	"maps"
+	"net/netip"
+	"reflect"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/google/go-cmp/cmp"
+	"pgregory.net/rapid"
+
+	"github.com/isthmus-net/isthmus/driver/intent"
+	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/cluster"
+)
+
+// changing is a host among three others, with networks of several kinds. No change touches what an earlier world has.
+type changing struct {
+	in *intent.Intent
+	w  World
+}
+
+var (
+	otherHosts = []cluster.HostID{"a", "b", "c"}
+	someKinds  = []intent.Network{
+		{Def: cluster.Definition{Mode: intent.ModeVXLAN}},
+		{Def: cluster.Definition{Mode: intent.ModeVXLAN, Encrypt: intent.EncryptWireGuard, ARP: "flood"}},
+		{Def: cluster.Definition{Mode: intent.ModeVXLAN, Gateway: "host:a"}, Options: intent.Options{Attach: "bridge", Internal: true}},
+		{Def: cluster.Definition{Mode: intent.ModeVXLAN, Gateway: "host"}, Options: intent.Options{Attach: "bridge"}},
+		{Def: cluster.Definition{Mode: intent.ModeHostGW, Fallback: "vxlan"}},
+		{Def: cluster.Definition{Mode: intent.ModeHostGW, Fallback: "none"}},
+		{Def: cluster.Definition{Mode: intent.ModeRouted, Fallback: "ipip"}, Options: intent.Options{BGP: true}},
+		{Def: cluster.Definition{Mode: intent.ModeRouted, Fallback: "none", Encrypt: intent.EncryptWireGuard}},
+	}
+)
+
+func addressIn(network uint32, last int) netip.Addr {
+	return netip.AddrFrom4([4]byte{10, byte(network), 0, byte(last)})
+}
+
+func poolOf(network uint32) cluster.PoolKey {
+	return cluster.PoolKey{Prefix: netip.PrefixFrom(addressIn(network, 0), 24)}
+}
+
+func newChanging() *changing {
+	c := &changing{in: &intent.Intent{Networks: map[string]intent.Network{}, Endpoints: map[string]intent.Endpoint{}}}
+	c.w = World{Cluster: Cluster{Host: "self"}, VTEP: netip.MustParseAddr("192.0.2.100"), Port: 8475, MTU: 1500}
+	r := &cluster.Registry{Index: 100, Hosts: map[cluster.HostID]cluster.Host{}, Networks: map[uint32]cluster.Network{}}
+	for i, n := range someKinds {
+		n.Cluster = uint32(i + 1)
+		n.ID, n.Pools, n.Def.VNI = fmt.Sprint(n.Cluster), []cluster.PoolKey{poolOf(n.Cluster)}, 4096+n.Cluster
+		if intent.HostGateway(n.Def) {
+			n.Gateways, n.HostAddrs = []netip.Addr{addressIn(n.Cluster, 254)}, []netip.Addr{addressIn(n.Cluster, 33)}
+		}
+		c.in.Networks[n.ID], r.Networks[n.Cluster] = n, cluster.Network{ID: n.Cluster, Pools: n.Pools, Def: n.Def, Holders: otherHosts}
+		for h, host := range append(otherHosts, "self") {
+			r.Leases = r.Leases.With(cluster.Lease{ID: uint64(10*i + h + 1), Pool: n.Pools[0], Holder: host, Block: netip.PrefixFrom(addressIn(n.Cluster, 8*h+8), 29)})
+		}
+	}
+	for h, host := range otherHosts {
+		info := cluster.HostInfo{Name: string(host), VTEP: netip.AddrFrom4([4]byte{192, 0, 2, byte(h + 1)}), MTU: 1500}
+		s := cluster.Stream{Owner: host, Info: info, Records: map[cluster.RecordKey]cluster.Record{}}
+		for id := range r.Networks {
+			for _, record := range []cluster.Record{hostIn(id, h), endpointOf(id, h, 1)} {
+				s.Records[record.Key()] = record
+			}
+		}
+		r.Hosts[host] = cluster.Host{ID: host, Name: info.Name, VTEP: info.VTEP, Session: 1}
+		c.w.Members, c.w.Streams = append(c.w.Members, cluster.Member{ID: host, State: cluster.Alive, Info: info}), append(c.w.Streams, s)
+	}
+	c.w.Registry = r
+	return c
+}
+
+func endpointOf(network uint32, host, number int) cluster.Record {
+	return cluster.Record{
+		Network: network, Endpoint: cluster.EndpointIDOf(fmt.Sprint(network, host, number)), MAC: cluster.MAC{2, byte(network), byte(host), byte(number)},
+		IPv4: addressIn(network, 8*host+8+number), Lease4: uint64(10*(int(network)-1) + host + 1),
+	}
+}
+
+// hostIn is the record of a host itself, which has an address where it routes.
+func hostIn(network uint32, host int) cluster.Record {
+	r := cluster.Record{Network: network}
+	if e := endpointOf(network, host, 7); intent.KindOf(someKinds[network-1].Def.Mode) == intent.Routed {
+		r.IPv4, r.Lease4 = e.IPv4, e.Lease4
+	}
+	return r
+}
+
+func toggle[K comparable, V any](m map[K]V, key K, val V) map[K]V {
+	out := map[K]V{}
+	maps.Copy(out, m)
+	if _, ok := m[key]; ok {
+		delete(out, key)
+	} else {
+		out[key] = val
+	}
+	return out
+}
+
+// changes are all kinds of news, of a network and a host. Most are undone when they come again.
+func (c *changing) changes(network uint32, h, number int) map[string]func() {
+	w, host, id := &c.w, otherHosts[h], fmt.Sprint(network)
+	r := *w.Registry
+	w.Registry, w.Members, w.Streams = &r, slices.Clone(w.Members), slices.Clone(w.Streams)
+	c.in = &intent.Intent{Networks: maps.Clone(c.in.Networks), Endpoints: c.in.Endpoints}
+	r.Hosts, r.Networks = maps.Clone(r.Hosts), maps.Clone(r.Networks)
+	s, m, registered, agreed, own := &cluster.Stream{}, &w.Members[h], r.Hosts[host], r.Networks[network], endpointOf(network, 3, 2+number)
+	if h < len(w.Streams) {
+		s = &w.Streams[h]
+	}
+	record := func(change func(*cluster.Record)) func() {
+		return func() {
+			e := endpointOf(network, h, number)
+			change(&e)
+			s.Records = toggle(s.Records, e.Key(), e)
+		}
+	}
+	return map[string]func(){
+		"nothing":       func() {},
+		"endpoint":      record(func(*cluster.Record) {}),
+		"address twice": record(func(e *cluster.Record) { e.IPv4 = addressIn(network, 9) }),
+		"lease to come": record(func(e *cluster.Record) { e.IPv4, e.Lease4 = addressIn(network, 200), r.Index+1 }),
+		"narrow path":   record(func(e *cluster.Record) { *e = cluster.Record{Network: network, PathMTU: 1400} }),
+		"tunnel": record(func(e *cluster.Record) {
+			*e = cluster.Record{Tunnel: cluster.TunnelEnd{Key: cluster.TunnelKey{byte(h + 1)}, Port: 1}}
+		}),
+		"endpoint moves": func() { record(func(*cluster.Record) {})(); record(func(e *cluster.Record) { e.MAC[5]++ })() },
+		"host moves":     func() { s.Info.VTEP = s.Info.VTEP.Next().Next().Next() },
+		"stream ends":    func() { w.Streams = w.Streams[:max(2, len(w.Streams)-1)] },
+		"host fails": func() {
+			m.State = map[bool]cluster.MemberState{true: cluster.Failed, false: cluster.Alive}[m.State == cluster.Alive]
+		},
+		"link of a host": func() { m.Info.MTU = 1500 - 50*number },
+		"session":        func() { registered.Session ^= 1; r.Hosts[host] = registered },
+		"index":          func() { r.Index++ },
+		"lease ends":     func() { r.Leases = r.Leases.Without(endpointOf(network, h, 0).Lease4) },
+		"holders":        func() { agreed.Holders = otherHosts[:number]; r.Networks[network] = agreed },
+		"route_to": func() {
+			agreed.Def.RouteTo = []string{"", poolOf(3).Prefix.String()}[number%2]
+			r.Networks[network] = agreed
+		},
+		"path": func() { w.PathMTU = toggle(w.PathMTU, host, 1300) },
+		"direct path": func() {
+			w.Paths = toggle(w.Paths, Target{Host: host, V4: true}, Path{Via: m.Info.VTEP, Dev: "eth0", Native: number > 1, OwnTable: number%2 > 0})
+		},
+		"claim": func() {
+			claim := cluster.Claim{Pool: poolOf(network), Block: netip.PrefixFrom(addressIn(network, 32+8*number), 29)}
+			w.Claims = append(slices.Clone(w.Claims[min(len(w.Claims), number%2):]), claim)
+		},
+		"subnet of another": func() {
+			n := newChanging().in.Networks[id]
+			n.Pools = []cluster.PoolKey{poolOf(uint32(number + 4))}
+			c.in.Networks[id] = n
+		},
+		"dead gateway": func() { w.DeadGateways = toggle(w.DeadGateways, host, true) },
+		"partial":      func() { w.Partial = !w.Partial },
+		"cut off":      func() { w.HostCutOff = strings.Repeat("why", number%2) },
+		"revoked":      func() { w.Revoked = toggle(w.Revoked, poolOf(network), map[netip.Addr]string{own.IPv4: ""}) },
+		"links": func() {
+			w.Links = []kernel.Device{{Name: "eth0", Up: true, Addrs: []netip.Prefix{netip.PrefixFrom(w.VTEP, 24), netip.PrefixFrom(own.IPv4, 28)}[:1+number%2]}}
+		},
+		"container": func() {
+			e := intent.Endpoint{ID: fmt.Sprint("own", id, number), Network: id, MAC: own.MAC, IPv4: netip.PrefixFrom(own.IPv4, 24), Sandbox: "/s", Lease4: own.Lease4}
+			c.in.Endpoints = toggle(c.in.Endpoints, e.ID, e)
+		},
+		"network": func() { c.in.Networks = toggle(c.in.Networks, id, newChanging().in.Networks[id]) },
+	}
+}
+
+// After any changes, what a Planner leaves to the kernel and what it says make the plan that Make does.
+func TestPlannerIsMake(t *testing.T) {
+	rested := 0
+	rapid.Check(t, func(t *rapid.T) {
+		c, p := newChanging(), Planner{}
+		var last Plan
+		for range 25 {
+			all := c.changes(rapid.Uint32Range(1, uint32(len(someKinds))).Draw(t, "network"), rapid.IntRange(0, 2).Draw(t, "host"), rapid.IntRange(0, 3).Draw(t, "number"))
+			all[rapid.SampledFrom(slices.Sorted(maps.Keys(all))).Draw(t, "change")]()
+			got, want := p.Make(c.in, c.w), Make(c.in, c.w)
+			for key, o := range last.State {
+				if key.IsEntry() && got.Resting[key.Dev] {
+					got.State[key] = o
+					rested++
+				}
+			}
+			for at, mac := range last.Owners {
+				if slices.ContainsFunc(got.Segments, func(s *Segment) bool { return s.Cluster == at.Network && got.Resting[s.Device] }) {
+					got.Owners[at] = mac
+				}
+			}
+			for _, p := range []*Plan{&got, &want} { // what is in no order, or of no use afterwards
+				p.Resting = nil
+				for _, s := range p.Segments {
+					s.earlier = nil
+					slices.SortFunc(s.Remotes, func(a, b remote) int {
+						return strings.Compare(fmt.Sprint(a.Host, a.Endpoint, a.Lease4, a.IPv4), fmt.Sprint(b.Host, b.Endpoint, b.Lease4, b.IPv4))
+					})
+				}
+			}
+			if !reflect.DeepEqual(want, got) {
+				t.Fatal(cmp.Diff(want, got, cmp.Exporter(func(reflect.Type) bool { return true })))
+			}
+			last = got
+		}
+	})
+	if rested == 0 {
+		t.Error("nothing ever rested")
+	}
+}
+
+// News wake the networks that they are about.
+func TestNewsWakeTheirNetworks(t *testing.T) {
+	for change, want := range map[string]string{
+		"nothing": "", "index": "", "endpoint": "4 5", "holders": "4 5", "container": "4 5", "claim": "5", "direct path": "5 6 7 8", "host fails": "1 2 3 4 5 6 7 8",
+	} {
+		c, p := newChanging(), Planner{}
+		for h := range otherHosts { // a network with a problem does not rest
+			c.changes(4, h, 3)["direct path"]()
+		}
+		p.Make(c.in, c.w)
+		c.changes(4, 1, 2)[change]()
+		c.changes(5, 2, 2)[change]()
+		var awake []string
+		plan := p.Make(c.in, c.w)
+		for _, s := range plan.Segments {
+			if !plan.Resting[s.Device] {
+				awake = append(awake, s.ID)
+			}
+		}
+		if got := strings.Join(awake, " "); got != want {
+			t.Errorf("%s: planned %s, want %s", change, got, want)
+		}
+		if p.Wake(map[string]bool{VXLANDevice(4097): true}); p.Make(c.in, c.w).Resting[VXLANDevice(4097)] {
+			t.Errorf("%s: a network rests whose link changed", change)
+		}
+	}
+}

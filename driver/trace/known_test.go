@@ -1,0 +1,129 @@
+package trace_test
+
+import (
+	"net/netip"
+	"testing"
+
+	"github.com/isthmus-net/isthmus/driver/intent"
+	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/driver/trace"
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
+)
+
+// about is a problem with a host, or of this one as a whole, without its words.
+func about(code problem.Code, host cluster.HostID) problem.Problem {
+	p := problem.Problem{Code: code}
+	p.Cause = string(code)
+	if host != "" {
+		p.Hosts = []problem.Host{{ID: host, Name: string(host)}}
+	}
+	return p
+}
+
+// TestConclusions: a trace names the cause that the diagnosis of the host has, if that is of this way and the echoes agree.
+func TestConclusions(t *testing.T) {
+	answered, silent, dead := trace.Echo{Asked: true, End: true, Host: true}, trace.Echo{Asked: true, Host: true}, trace.Echo{Asked: true}
+	lossy := func(lost int) trace.Echo {
+		return trace.Echo{Asked: true, End: true, Host: true, Sent: 100, Lost: lost}
+	}
+	for _, c := range []struct {
+		name  string
+		peer  trace.End
+		echo  trace.Echo
+		known []problem.Problem
+		want  problem.Code
+	}{
+		{"a cut tunnel", peer(1), silent, []problem.Problem{about(problem.TunnelCut, "host2")}, problem.TunnelCut},
+		{"one to another host", peer(1), silent, []problem.Problem{about(problem.TunnelCut, "host22")}, ""},
+		{"one that is mended", peer(1), answered, []problem.Problem{about(problem.TunnelCut, "host2")}, ""},
+		{"a rule here", peer(1), silent, []problem.Problem{about(problem.TunnelCut, "host2"), about(problem.PortDropped, "host2")}, problem.PortDropped},
+		{"a dead host", peer(1), dead, []problem.Problem{about(problem.HostOff, "host2")}, problem.HostOff},
+		{"a wrong route", peer(1), dead, []problem.Problem{about(problem.HostOff, "host2"), about(problem.RouteDead, "host2")}, problem.RouteDead},
+		{"one that nobody has missed yet", peer(1), dead, nil, problem.TraceSilent},
+		{"the cable of this host", peer(1), dead, []problem.Problem{about(problem.HostOff, "host2"), about(problem.LinkDown, "")}, problem.LinkDown},
+		{"a narrow path", peer(1), answered, []problem.Problem{about(problem.PathNarrow, "host2")}, problem.PathNarrow},
+		{"loss that is known", peer(1), lossy(19), []problem.Problem{about(problem.PacketsLost, "host2")}, problem.PacketsLost},
+		{"loss that is new", peer(1), lossy(19), nil, problem.TraceLoss},
+		{"one lost echo", peer(1), lossy(1), nil, ""},
+		{"no forwarding, to the world", world, silent, []problem.Problem{about(problem.ForwardOff, "")}, problem.ForwardOff},
+		{"no forwarding, inside of an overlay", peer(1), answered, []problem.Problem{about(problem.ForwardOff, "")}, ""},
+	} {
+		h := host1(true)
+		h.Inside, h.Echo, h.Known = inside(), c.echo, problem.Explain(c.known)
+		if c.peer == world {
+			h.Inside.Dev, h.Inside.Via = "eth1", addr("172.18.0.1")
+		}
+		if got := firstCode(trace.Make(h, own(1), c.peer)); got != c.want {
+			t.Errorf("%s: %q, want %q", c.name, got, c.want)
+		}
+	}
+}
+
+func firstCode(w trace.Way) problem.Code {
+	if i := trace.First(w.Hops); i >= 0 {
+		return w.Hops[i].Code
+	}
+	return ""
+}
+
+// TestRerouted: a default route that somebody replaced is named, unless it works.
+func TestRerouted(t *testing.T) {
+	for _, c := range []struct {
+		network  uint32
+		dev, via string
+		answered bool
+		want     problem.Code
+	}{
+		{1, "eth1", "172.18.0.1", false, ""},
+		{1, "eth1", "172.18.0.99", false, problem.TraceOtherGateway},
+		{1, "eth2", "192.0.2.254", false, ""}, // a network of another driver
+		{1, "eth0", "10.1.0.99", false, problem.TraceOtherGateway},
+		{1, "eth0", "10.1.0.99", true, ""},
+		{4, "eth0", "10.4.0.1", false, ""},
+		{4, "eth0", "10.4.0.5", false, problem.TraceOtherGateway},
+		{5, "eth0", "10.5.0.254", false, ""}, // it was given no router
+		{6, "eth0", "10.6.0.1", false, ""},
+		{6, "eth0", "10.6.0.99", false, problem.TraceOtherGateway},
+	} {
+		h := host1(true)
+		h.World.Links = append(h.World.Links, kernel.Device{Name: "gwbridge", Kind: kernel.Bridge, Up: true, Addrs: []netip.Prefix{prefix("172.18.0.1/16")}})
+		h.Inside, h.Echo = inside(), trace.Echo{Asked: true, Host: true, End: c.answered}
+		h.Inside.Dev, h.Inside.Via = c.dev, addr(c.via)
+		if got := firstCode(trace.Make(h, own(c.network), world)); got != c.want {
+			t.Errorf("%+v: %q", c, got)
+		}
+	}
+	// Routes as they were given are never blamed, in any mode.
+	for id := range definitions {
+		h := host1(true)
+		h.Inside, h.Echo = inside(), trace.Echo{Asked: true, Host: true}
+		for _, s := range h.Plan.Segments {
+			if s.Cluster == id && s.Kind() == intent.Routed {
+				h.Inside.Via = s.GatewayOf(at(id, 2))
+			}
+		}
+		if got := firstCode(trace.Make(h, own(id), peer(id))); got != "" {
+			t.Errorf("network %d: %q", id, got)
+		}
+	}
+}
+
+// TestOutside: a published port is not well where the host forwards nothing to it.
+func TestOutside(t *testing.T) {
+	rule := []problem.Problem{about(problem.TraceUnforwarded, "")}
+	for _, c := range []struct {
+		known   problem.Code
+		dropped []problem.Problem
+		want    problem.Code
+	}{
+		{problem.DiskFull, nil, ""},
+		{problem.ForwardOff, nil, problem.ForwardOff},
+		{problem.ForwardDropped, rule, problem.ForwardDropped},
+		{problem.DiskFull, rule, problem.TraceUnforwarded},
+	} {
+		if hop, wrong := trace.Outside(trace.Known{about(c.known, "")}, c.dropped); hop.Code != c.want || wrong != hop.Wrong() || wrong != (c.want != "") {
+			t.Errorf("%s: %+v, %t, want %q", c.known, hop, wrong, c.want)
+		}
+	}
+}

@@ -1,0 +1,170 @@
+package plugin
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/ledger"
+	"github.com/isthmus-net/isthmus/internal/notify"
+	"github.com/isthmus-net/isthmus/internal/problem"
+	"github.com/isthmus-net/isthmus/plugin/report"
+	"github.com/isthmus-net/isthmus/plugin/underlay"
+)
+
+// This file is the commands that take hosts for lost, and harm if they are not.
+
+// gossipPatience is how long they wait for gossip to give up a host that has just died.
+const gossipPatience = 30 * time.Second
+
+// rescue is recover or restore on a node.
+type rescue func(context.Context, ledger.Guard) (ledger.Report, error)
+
+func (n *node) restore(backup []byte) rescue {
+	return func(ctx context.Context, guard ledger.Guard) (ledger.Report, error) {
+		return n.ledger.Restore(ctx, bytes.NewReader(backup), guard)
+	}
+}
+
+// rescue makes a new registry, unless the one that there is may go on elsewhere.
+func (n *node) rescue(ctx context.Context, do rescue, force bool) (ledger.Report, error) {
+	if force {
+		return do(ctx, nil)
+	}
+	return n.guarded(ctx, do, func([]ledger.Server) error { return nil })
+}
+
+var errRehearsed = errors.New("nothing was to be changed")
+
+// rehearse refuses as rescue does, and else only says whom that would take for lost.
+func (n *node) rehearse(ctx context.Context, do rescue) (report.Rehearsed, error) {
+	out := report.Rehearsed{Lost: []string{}}
+	_, err := n.guarded(ctx, do, func(lost []ledger.Server) error {
+		for _, v := range lost {
+			out.Lost = append(out.Lost, v.Name)
+		}
+		return errRehearsed
+	})
+	if errors.Is(err, errRehearsed) {
+		err = nil
+	}
+	return out, err
+}
+
+// guarded does a rescue if the voters that it does not hear seem lost, and last has nothing against it.
+func (n *node) guarded(ctx context.Context, do rescue, last func(lost []ledger.Server) error) (done ledger.Report, err error) {
+	const harm = "a second registry would give out the same addresses"
+	if own := n.linkProblems(); len(own) > 0 { // the registry may seem to be in reach for some seconds yet
+		return done, refusal(cutOffItself(own[0]), harm)
+	}
+	err = patiently(ctx, func() (err error) {
+		done, err = do(ctx, func(ctx context.Context, unheard []ledger.Server) error {
+			if why := n.checkLost(ctx, unheard); why != nil {
+				return refusal(why, harm)
+			}
+			return last(unheard)
+		})
+		return err
+	})
+	return done, err
+}
+
+// checkDead refuses to give away the addresses of a host that shows a sign of life. A former self has none of its own.
+func (n *node) checkDead(ctx context.Context, h cluster.Host) error {
+	if h.Replaced != "" {
+		return nil
+	}
+	return patiently(ctx, func() error {
+		if why := n.checkLost(ctx, []ledger.Server{{Host: h.ID, Name: h.Name, Address: h.Address}}); why != nil {
+			return refusal(why, "others would get the addresses of its containers")
+		}
+		return nil
+	})
+}
+
+func refusal(why error, harm string) error {
+	return fmt.Errorf("%w. Nothing was changed, since %s; --force only if they are lost for good all the same", why, harm)
+}
+
+func cutOffItself(p problem.Problem) error {
+	return fmt.Errorf("this host is cut off, and the others may be well: %w", p)
+}
+
+// stillHeard is the refusal for hosts of which only gossip says that they live.
+type stillHeard struct{ error }
+
+// patiently tries again while only gossip objects.
+func patiently(ctx context.Context, try func() error) error {
+	for began := time.Now(); ; {
+		err := try()
+		if !errors.As(err, new(stillHeard)) || time.Since(began) > gossipPatience || !notify.Wait(ctx, nil, time.Second) {
+			return err
+		}
+	}
+}
+
+// checkLost asks hosts afresh, and says what speaks against their being lost.
+func (n *node) checkLost(ctx context.Context, hosts []ledger.Server) error {
+	if len(hosts) == 0 {
+		return nil
+	}
+	heard, places := n.peers.addresses(), map[cluster.HostID]netip.AddrPort{}
+	for _, h := range hosts {
+		if places[h.Host] = h.Address; heard[h.Host].IsValid() {
+			places[h.Host] = heard[h.Host]
+		}
+	}
+	signs := n.askHosts(ctx, places)
+	if err := ctx.Err(); err != nil { // they had no time to answer
+		return err
+	}
+	s := n.standing(ledger.Status{}, n.gossip.Members(), signs)
+	for _, h := range hosts { // one that restores may have met none of them
+		if !slices.ContainsFunc(s.others, func(m cluster.Member) bool { return m.ID == h.Host }) {
+			s.others = append(s.others, cluster.Member{ID: h.Host, Address: places[h.Host], State: cluster.Failed, Info: cluster.HostInfo{Name: h.Name}})
+		}
+	}
+	return s.againstLost(hosts)
+}
+
+var signsOfLife = map[underlay.Life]string{
+	underlay.InLAN:   "its address answers in the LAN",
+	underlay.Pings:   "it answers ping",
+	underlay.Shut:    "its machine answers, though isthmus does not",
+	underlay.Refuses: "it answers, and turns this host away",
+	underlay.Answers: "it answers",
+}
+
+// againstLost is nil if hosts are silent, though this one has a way to them.
+func (s standing) againstLost(hosts []ledger.Server) error {
+	var living, heard []string
+	for _, h := range hosts {
+		if sign := signsOfLife[s.signs.Hosts[h.Host].Life]; sign != "" {
+			living = append(living, fmt.Sprintf("%s is not lost: %s", h.Name, sign))
+		}
+		if slices.ContainsFunc(s.others, func(m cluster.Member) bool { return m.ID == h.Host && m.State == cluster.Alive }) {
+			heard = append(heard, h.Name)
+		}
+	}
+	if len(living) > 0 {
+		return fmt.Errorf("%s: type `isthmus doctor` there, or switch it off for good", strings.Join(living[:min(len(living), 5)], "; "))
+	}
+	if p, ok := problem.Find(s.cutOff(), problem.LinkDown, problem.AddressLost, problem.RouterSilent); ok {
+		return cutOffItself(p)
+	}
+	for _, p := range s.routeProblems() {
+		if slices.ContainsFunc(hosts, func(h ledger.Server) bool { return p.About(h.Host) }) {
+			return cutOffItself(p)
+		}
+	}
+	if len(heard) > 0 {
+		return stillHeard{fmt.Errorf("other hosts still hear of %s: mend the way there, or try again in a minute", cluster.Listed(heard))}
+	}
+	return nil
+}
