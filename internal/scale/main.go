@@ -1,0 +1,287 @@
+// Scale prints what the size of a cluster costs one host: make bench-scale.
+//
+// Seven hosts are whole, with ledger and gossip, each in a process of its own so that the kernel says what it cost: five voters, and
+// two that only follow. Of the others the registry has all, and they follow the leader over real connections, but keep no copy and
+// do not gossip: a thousand copies do not fit one machine. All talk over loopback.
+package main
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"math/rand/v2"
+	"net/netip"
+	"os"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/ledger"
+	"github.com/isthmus-net/isthmus/internal/ledger/ledgertest"
+	"github.com/isthmus-net/isthmus/internal/ledger/rpc"
+	"github.com/isthmus-net/isthmus/internal/ledger/rules"
+	"github.com/isthmus-net/isthmus/internal/transport"
+)
+
+const wholeHosts = 7
+
+func main() {
+	sizes := flag.String("hosts", "10,30,100,1000", "sizes of the cluster, from 8")
+	networks := flag.Int("networks", 300, "that each host has")
+	joinOnly := flag.Bool("join", false, "end when the first hosts have joined")
+	if flag.Parse(); flag.Arg(0) == "host" {
+		check(serve(flag.Args()[1:]))
+		return
+	}
+	for text := range strings.SplitSeq(*sizes, ",") {
+		hosts, err := strconv.Atoi(text)
+		if err != nil || hosts <= wholeHosts {
+			check(fmt.Errorf("-hosts: %q is no number above %d", text, wholeHosts))
+		}
+		check(measure(hosts, *networks, *joinOnly))
+	}
+}
+
+func check(err error) {
+	if err != nil {
+		fmt.Fprintln(os.Stderr, "scale:", err)
+		os.Exit(1)
+	}
+}
+
+// run is one cluster. After its first error it does nothing more.
+type run struct {
+	hosts, voters []*process
+	follower      *process
+	idle          map[*process]cost // in a second
+	err           error
+}
+
+func measure(hosts, networks int, joinOnly bool) error {
+	dir, err := os.MkdirTemp("", "isthmus-scale")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(dir)
+	r := &run{}
+	defer func() {
+		for _, p := range r.hosts {
+			p.kill()
+		}
+	}()
+	fmt.Printf("\n%d hosts, each with %d networks\n", hosts, networks)
+	r.assemble(dir, hosts-wholeHosts, networks, joinOnly)
+	if joinOnly || r.err != nil {
+		return r.err
+	}
+	ctx, cancel := context.WithCancel(context.Background())
+	crowd, err := gather(ctx, hosts-wholeHosts, r.ask(r.follower, order{}).Status)
+	defer crowd.Wait()
+	defer cancel()
+	if r.err = errors.Join(r.err, err); r.await(func() bool { return crowd.following() == hosts-wholeHosts }) {
+		r.costs(crowd, networks)
+	}
+	return r.err
+}
+
+// assemble has the first host restore a registry, and the others join.
+func (r *run) assemble(dir string, others, networks int, joinOnly bool) {
+	add := func() *process {
+		p := &process{dir: dir, index: len(r.hosts)}
+		r.hosts, r.err = append(r.hosts, p), errors.Join(r.err, p.start())
+		return p
+	}
+	first := add()
+	size := r.ask(first, order{Restore: &[2]int{others, networks}}).Size
+	begun := time.Now()
+	p := add()
+	r.await(func() bool { return r.ask(p, order{}).Status.Fresh })
+	follows := time.Since(begun)
+	r.network(p, networks)
+	made := time.Since(begun)
+	add() // two voters are never wanted
+	r.await(func() bool { return r.ask(p, order{}).Status.Role == ledger.Voter })
+	fmt.Printf("  the registry has %.1f MB; a new host follows after %.1f s, has a new network after %.1f s, and a vote after %.0f s\n",
+		float64(size)/1e6, follows.Seconds(), made.Seconds(), time.Since(begun).Seconds())
+	if joinOnly {
+		return
+	}
+	for len(r.hosts) < wholeHosts {
+		add()
+	}
+	r.await(func() bool { return r.ask(first, order{}).Status.Quorum.Reachable == 5 })
+	for _, p := range r.hosts {
+		if r.ask(p, order{}).Status.Role == ledger.Voter {
+			r.voters = append(r.voters, p)
+		} else {
+			r.follower = p
+		}
+	}
+}
+
+// costs prints the table. Another voter than the leader makes the changes.
+func (r *run) costs(crowd *crowd, networks int) {
+	const changes, apart = 40, 300 * time.Millisecond // so that each is written by itself
+	leader := r.leader()
+	voters := slices.DeleteFunc(r.voters, func(p *process) bool { return p == leader })
+	fmt.Printf("  %-24s %-9s %12s %10s %10s %12s %10s\n", "", "", "processor ms", "disk kB", "sent kB", "received kB", "memory MB")
+	time.Sleep(5 * time.Second) // what joining began comes to rest
+	r.row("idle, a minute", 0.5, leader, func() { time.Sleep(30 * time.Second) })
+	r.row("a lease", changes, leader, func() {
+		for i := range changes {
+			r.ask(voters[0], order{Propose: []cluster.Command{{Grant: &cluster.Grant{Pool: ledgertest.PoolOf(i % networks)}}}})
+			time.Sleep(apart)
+		}
+	})
+	r.row("a network", changes/2, leader, func() {
+		for i := range changes / 2 {
+			r.network(voters[0], networks+1+i)
+			time.Sleep(apart)
+		}
+	})
+	r.row("a new leader", 1, nil, func() {
+		leader.kill()
+		r.await(func() bool { return r.leader() != leader && crowd.following() == crowd.size })
+	})
+	leader = r.leader()
+	voters = slices.DeleteFunc(voters, func(p *process) bool { return p == leader })
+	r.idle = nil
+	r.row("no leader, a minute", 1, nil, func() {
+		leader.kill()
+		voters[0].kill()
+		time.Sleep(time.Minute)
+	})
+	r.row("no leader, the next one", 1, nil, func() { time.Sleep(time.Minute) })
+	r.err = errors.Join(r.err, voters[0].start())
+	r.await(func() bool {
+		return slices.ContainsFunc(voters, func(p *process) bool { s := r.ask(p, order{}).Status; return s.Leader == p.id() })
+	})
+	begun := time.Now()
+	r.ask(r.follower, order{Propose: []cluster.Command{{Grant: &cluster.Grant{Pool: ledgertest.PoolOf(0)}}}})
+	fmt.Printf("  with a leader again, the follower has a lease after %.2f s\n", time.Since(begun).Seconds())
+}
+
+// row prints what one of so many things costs the follower, and the leader if there is one. The first row says what idle hosts
+// cost, which later ones leave out.
+func (r *run) row(what string, count float64, leader *process, do func()) {
+	who := []*process{r.follower}
+	if leader != nil {
+		who = append(who, leader)
+	}
+	var before []cost
+	for _, p := range who {
+		before = append(before, r.ask(p, order{Collect: true}).Cost)
+	}
+	begun := time.Now()
+	do()
+	seconds, first := time.Since(begun).Seconds(), strings.HasPrefix(what, "idle")
+	if first {
+		r.idle = map[*process]cost{}
+	}
+	for i, p := range who {
+		after := r.ask(p, order{})
+		c := after.Cost.plus(before[i], -1).plus(r.idle[p], -seconds)
+		if first {
+			r.idle[p] = cost{}.plus(c, 1/seconds)
+		}
+		if c = (cost{}).plus(c, 1/count); r.err == nil {
+			fmt.Printf("  %-24s %-9s %12.1f %10.1f %10.1f %12.1f %10.0f\n", what, []string{"follower", "leader"}[i], c[0]*1e3, c[1]/1e3, c[2]/1e3, c[3]/1e3, after.Memory/1e6)
+		}
+	}
+}
+
+// network has a host make one that is new, with its first block.
+func (r *run) network(p *process, number int) {
+	pool := ledgertest.PoolOf(number)
+	r.ask(p, order{Propose: []cluster.Command{
+		{AttachPool: &cluster.AttachPool{Prefix: pool.Prefix}}, {SetGateway: &cluster.SetGateway{Pool: pool}},
+		{AttachNetwork: &cluster.AttachNetwork{Pools: []cluster.PoolKey{pool}}}, {Grant: &cluster.Grant{Pool: pool}},
+	}})
+}
+
+// leader is the one that the follower follows.
+func (r *run) leader() (leader *process) {
+	r.await(func() bool {
+		id := r.ask(r.follower, order{}).Status.Leader
+		i := slices.IndexFunc(r.hosts, func(p *process) bool { return p.id() == id })
+		if i >= 0 {
+			leader = r.hosts[i]
+		}
+		return i >= 0
+	})
+	return leader
+}
+
+func (r *run) ask(p *process, o order) (a answer) {
+	if r.err == nil {
+		a, r.err = p.ask(o)
+	}
+	return a
+}
+
+func (r *run) await(ok func() bool) bool {
+	for begun := time.Now(); r.err == nil && !ok(); time.Sleep(100 * time.Millisecond) {
+		if time.Since(begun) > 2*time.Minute {
+			r.err = fmt.Errorf("nothing goes on: %+v", r.ask(r.hosts[len(r.hosts)-1], order{}).Status)
+		}
+	}
+	return r.err == nil
+}
+
+// crowd is the hosts that only load the voters.
+type crowd struct {
+	sync.WaitGroup
+	size   int
+	served atomic.Int64
+}
+
+func (c *crowd) following() int { return int(c.served.Load()) }
+
+// gather has hosts follow who leads a cluster, until ctx ends.
+func gather(ctx context.Context, size int, of ledger.Status) (*crowd, error) {
+	c := &crowd{size: size}
+	for i := range size {
+		t, err := transport.Listen(transport.Config{
+			Address: netip.AddrPortFrom(of.Voters[0].Address.Addr(), 0), Secret: secret, Identity: ledgertest.KeyOf(i), Log: quiet(),
+			Cluster: func() cluster.ID { return of.Cluster },
+		})
+		if err != nil {
+			return c, err
+		}
+		c.Go(func() { _ = t.Run(ctx) })
+		c.Go(func() { c.follow(ctx, &rpc.Client{Transport: t}, of) })
+	}
+	return c, nil
+}
+
+// follow waits at a voter until that knows a leader, and says there that it is up to date.
+func (c *crowd) follow(ctx context.Context, client *rpc.Client, of ledger.Status) {
+	req := rpc.FollowRequest{Cluster: of.Cluster, Gen: of.Gen, Index: of.Index, Version: rules.Version, Pieces: true, GoesOn: true}
+	for ; ctx.Err() == nil; time.Sleep(rand.N(time.Second)) {
+		var leader netip.AddrPort
+		_ = rpc.AwaitLeader.Call(ctx, client, of.Voters[rand.N(len(of.Voters))].Address, rpc.InfoRequest{}, func(info rpc.HostInfo) error {
+			for _, v := range info.Servers {
+				if v.Host == info.Leader {
+					leader, req.Index = v.Address, info.Index
+					return context.Canceled
+				}
+			}
+			return nil
+		})
+		if !leader.IsValid() {
+			continue
+		}
+		counted := int64(0)
+		_ = rpc.Follow.Call(ctx, client, leader, req, func(rpc.Update) error {
+			c.served.Add(1 - counted)
+			counted = 1
+			return nil
+		})
+		c.served.Add(-counted)
+	}
+}
