@@ -12,6 +12,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -148,4 +149,44 @@ func (c *client) network(ctx context.Context, n, endpoints int) error {
 		}
 	}
 	return nil
+}
+
+// TestIdle bounds what a host sends while nothing happens, with all headers, and says what else it costs: one of three, with five
+// networks and twenty containers. With ISTHMUS_SOAK it looks after ten minutes.
+func TestIdle(t *testing.T) {
+	t.Parallel()
+	s := newSite(t, lab.Config{Hosts: 3})
+	for n := range 5 {
+		name := fmt.Sprint("net", n)
+		s.createNetwork(t, name, []string{"--subnet", fmt.Sprintf("10.64.%d.0/24", n)})
+		for _, h := range s.Hosts() {
+			quick(t, h, name, name, 4)
+		}
+	}
+	read := func() (all [][3]float64) {
+		const counters = `cd /proc/$(pidof isthmus); awk '{ print $14 + $15 }' stat; cat task/*/schedstat | awk '{ runs += $3 } END { print runs }'
+			cat /sys/class/net/eth0/statistics/tx_bytes`
+		for _, h := range s.Hosts() {
+			var c [3]float64
+			if _, err := fmt.Sscan(lab.Must(t)(h.Exec(t.Context(), "sh", "-ec", counters)), &c[0], &c[1], &c[2]); err != nil {
+				t.Fatal(err)
+			}
+			all = append(all, c)
+		}
+		return all
+	}
+	time.Sleep(atLength(time.Minute, 10*time.Minute)) // that nothing happens is the point
+	seconds := atLength(60.0, 300)
+	before := read()
+	time.Sleep(time.Duration(seconds) * time.Second)
+	var rates []float64
+	for i, after := range read() {
+		name, sent := s.Hosts()[i].Name, (after[2]-before[i][2])/1e3/seconds
+		t.Logf("%s: %.2f %% of a processor, %.0f wake-ups/s, %.2f kB/s", name, (after[0]-before[i][0])/seconds, (after[1]-before[i][1])/seconds, sent)
+		rates = append(rates, sent)
+	}
+	slices.Sort(rates)
+	if most := atLength(5.0, 2); rates[1] > most || rates[2] > most+1 {
+		t.Errorf("who follows may send %g kB/s, and the leader one more", most)
+	}
 }

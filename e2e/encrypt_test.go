@@ -227,6 +227,14 @@ func TestForwarded(t *testing.T) {
 	if _, err := createNetwork(t.Context(), far, "clear", "--subnet", "10.49.0.0/24"); err == nil || !strings.Contains(err.Error(), "encrypt=wireguard") {
 		t.Errorf("a network that cannot work: %v", err)
 	}
+	s.createNetwork(t, "all", []string{"--subnet", "10.50.0.0/24", "-o", "everywhere=on"}, near)
+	eventually(t, time.Minute, func() error {
+		out, err := isthmus(t.Context(), far, "status")
+		if err == nil && !strings.Contains(out, "this host lacks network all: it is behind a router, and all is not encrypted") {
+			err = fmt.Errorf("a network of all hosts that cannot work here:\n%s", out)
+		}
+		return err
+	})
 }
 
 // Either of the two guards of encrypted subnets may be taken away.

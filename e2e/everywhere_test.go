@@ -6,6 +6,8 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"net/http"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -82,6 +84,7 @@ func TestEverywhere(t *testing.T) {
 			s.nowhere(t, "app")
 		}},
 		{"at-once", func(t *testing.T) { createTwice(t, s) }},
+		{"same-moment", func(t *testing.T) { sameMoment(t, s) }},
 		{"alone", func(t *testing.T) {
 			lone := s.Host(3)
 			if err := s.Isolate(lone.Index); err != nil {
@@ -123,6 +126,44 @@ func createTwice(t *testing.T, s *site) {
 	boxes[0].must(t, "box", "tcp", boxes[1].ip4)
 	boxes[2].must(t, "box", "tcp", boxes[0].ip4)
 	removeBoxes(t, boxes...)
+}
+
+// sameMoment: users create a network while their hosts do so, as on all hosts. The engine's own look at the name does not keep
+// the second out, if it is one before 25.
+func sameMoment(t *testing.T, s *site) {
+	create := map[string]any{ // by the API, since a command takes longer to start than the moment lasts
+		"Name": "same", "CheckDuplicate": true, "Driver": driverName, "Options": map[string]string{"everywhere": "on", "mode": "host-gw"},
+		"IPAM": map[string]any{"Driver": driverName, "Config": []any{map[string]string{"Subnet": "10.72.0.0/24"}}},
+	}
+	for round := range 8 {
+		created := make(chan struct{})
+		each(t, s.Hosts(), func(h *lab.Host) error {
+			if h.Index > 1 {
+				<-created
+				time.Sleep(time.Duration(2*round+h.Index-2) * 5 * time.Millisecond) // the moment is all that differs
+			}
+			err := engine(t.Context(), h, http.MethodPost, "/networks/create", create, nil)
+			if h.Index == 1 {
+				close(created)
+			}
+			if err == nil || strings.Contains(err.Error(), "already exists") {
+				_, err = h.Docker(t.Context(), "run", "--rm", "--network", "same", lab.Image, "true")
+			}
+			return err
+		})
+		s.everywhere(t, "same")
+		// On all hosts: one whose own creation still waits for that of its user would take the network for a new one, and share it.
+		each(t, s.Hosts(), func(h *lab.Host) error {
+			if err := removeNetwork(h, "same"); err != nil && !regexp.MustCompile("No such network|not found").MatchString(err.Error()) {
+				return err
+			}
+			return nil
+		})
+		s.nowhere(t, "same")
+	}
+	for _, h := range s.Hosts() {
+		t.Logf("on %s, two creations met %d times", h.Name, strings.Count(h.Logs(), "created twice at the same moment"))
+	}
 }
 
 // everywhere waits until the hosts, or all, have the same network.

@@ -592,6 +592,13 @@ func recovers(t *testing.T, s *site) {
 	if err == nil || !strings.Contains(err.Error(), "voters reachable") {
 		t.Fatalf("a network without a quorum: %v, want it refused with the reason", err)
 	}
+	eventually(t, 60*time.Second, func() error { // the advice comes once the host has asked the voters, and its router
+		if err != nil && strings.Contains(err.Error(), "isthmus recover") {
+			return nil
+		}
+		_, err = createNetwork(t.Context(), left[0], "late", "--subnet", "10.64.0.0/24")
+		return fmt.Errorf("no advice in: %w", err)
+	})
 	if err := heedText(t.Context(), err.Error(), "isthmus recover", left[0]); err != nil {
 		t.Fatal(err)
 	}

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // TestGateways runs what three hosts must do whose overlay networks have gateways of
@@ -154,9 +155,8 @@ func (r *routes) failOver(t *testing.T) {
 	}
 	eventually(t, 20*time.Second, func() error { // and all say the same
 		for _, h := range r.Hosts()[1:] {
-			out, err := isthmus(t.Context(), h, "status")
-			if !strings.Contains(out, "its gateway, host host1, is not reached: "+second.Name+" stands in") {
-				return fmt.Errorf("status of %s does not say who is the gateway: %v\n%s", h.Name, err, out)
+			if _, err := listed(t.Context(), h, problem.GatewayOff, "leave by "+second.Name, "their gateway host1"); err != nil {
+				return err
 			}
 			if err := leavesBy(r.boxes["one"][h.Index-1], second); err != nil {
 				return err

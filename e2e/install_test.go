@@ -3,6 +3,7 @@
 package e2e
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"os"
@@ -28,7 +29,14 @@ func TestReadme(t *testing.T) {
 	}
 	_, section, _ := strings.Cut(string(page), "\n## Your first network\n")
 	section, _, _ = strings.Cut(section, "\n## ")
-	typed := regexp.MustCompile(`(?m)^    host([123])# (.*)$`).FindAllStringSubmatch(section, -1)
+	section, _, _ = strings.Cut(section, "`isthmus status`")
+	var typed [][2]string // a host's number, and what is typed there: the text before names it
+	on := ""
+	for _, m := range regexp.MustCompile(`(?m)^    (.*)$|\b[Oo]n host([123])\b`).FindAllStringSubmatch(section, -1) {
+		if on = cmp.Or(m[2], on); m[1] != "" && on != "" {
+			typed = append(typed, [2]string{on, m[1]})
+		}
+	}
 	if len(typed) < 6 {
 		t.Fatalf("the README has %d commands", len(typed))
 	}
@@ -40,7 +48,7 @@ func TestReadme(t *testing.T) {
 		standIns(t, h)
 	}
 	for _, line := range typed {
-		h, command := l.Host(int(line[1][0]-'0')), strings.ReplaceAll(line[2], "REGISTRY/isthmus", registry)
+		h, command := l.Host(int(line[0][0]-'0')), strings.ReplaceAll(line[1], "REGISTRY/isthmus", registry)
 		out := ""
 		do := func() error {
 			cmd := h.Command(ctx, "sh", "-c", "PATH=/usr/local/bin:$PATH; "+command) // as for people
@@ -135,8 +143,11 @@ func TestManualUpgrade(t *testing.T) {
 		if identity() != was {
 			t.Error("the host is a new one")
 		}
-		if out := sh(t, h, "isthmus status || true"); strings.Contains(out, "no key was given") || strings.Contains(out, "not ready") {
-			t.Errorf("after the upgrade:\n%s", out)
+		if found, err := wrongOn(t.Context(), h, "status"); err != nil || len(found) > 0 {
+			t.Errorf("after the upgrade: %+v, %v", found, err)
+		}
+		if key := strings.TrimSpace(sh(t, h, "isthmus invite --key")); key != clusterKey {
+			t.Errorf("after the upgrade, the key is %q", key)
 		}
 	}
 	t.Run("registry", func(t *testing.T) {

@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 const (
@@ -45,7 +46,8 @@ func (l *lan) faults(t *testing.T) {
 		if err := l.HostDown(2); err != nil {
 			t.Fatal(err)
 		}
-		l.status(t, two, "parent eth0 has no carrier", "cable")
+		lists(t, two, problem.ParentUnplugged, "parent eth0")
+		l.status(t, two, "eth0 has no carrier", "cable")
 		if err := l.HostUp(2); err != nil {
 			t.Fatal(err)
 		}
@@ -63,7 +65,7 @@ func (l *lan) faults(t *testing.T) {
 			lab.Must(t)(one.Exec(t.Context(), "sh", "-ec", fmt.Sprintf("ip link set %[1]s down; ip link set %[1]s name %[2]s; ip link set %[2]s up", from, to)))
 		}
 		rename("lan0", "lan9")
-		l.status(t, one, "parent lan0 does not exist", "use ")
+		l.status(t, one, "parent lan0 does not exist", "ip -br link")
 		if err := works(); err != nil { // what runs goes on
 			t.Error(err)
 		}
@@ -85,7 +87,7 @@ func (l *lan) faults(t *testing.T) {
 	})
 	t.Run("deleted", func(t *testing.T) {
 		lab.Must(t)(one.Exec(t.Context(), "ip", "link", "del", "lan0"))
-		l.status(t, one, "parent lan0 does not exist", "use ")
+		l.status(t, one, "parent lan0 does not exist", "ip -br link")
 		if err := l.AddLink(t.Context(), 1, "lan0"); err != nil {
 			t.Fatal(err)
 		}

@@ -351,26 +351,17 @@ func (l *lan) refusals(t *testing.T) {
 	eventually(t, 15*time.Second, func() error { return unchanged(t.Context(), h, before) })
 }
 
-// commandsIn returns the commands of a page that are typed at a prompt.
-func commandsIn(t *testing.T, page, prompt string) []string {
+// commandsIn returns the commands of a page that stand below a text which ends so.
+func commandsIn(t *testing.T, page, lead string) []string {
 	t.Helper()
 	text, err := os.ReadFile(page)
 	if err != nil {
 		t.Fatal(err)
 	}
 	var all []string
-	goesOn := false
-	for line := range strings.Lines(string(text)) {
-		line = strings.TrimSpace(line)
-		if rest, ok := strings.CutPrefix(line, prompt); ok {
-			all = append(all, "")
-			line, goesOn = rest, true
-		}
-		if !goesOn {
-			continue
-		}
-		line, goesOn = strings.CutSuffix(line, "\\")
-		all[len(all)-1] += line + " "
+	for _, below := range strings.Split(string(text), lead+"\n\n")[1:] {
+		command, _, _ := strings.Cut(below, "\n\n")
+		all = append(all, strings.TrimSpace(strings.ReplaceAll(command, "\\\n", "")))
 	}
 	return all
 }
@@ -379,7 +370,7 @@ func commandsIn(t *testing.T, page, prompt string) []string {
 // containers reach each other at every step.
 func (l *lan) migrate(t *testing.T) {
 	const subnet = "192.168.7.0/24"
-	lines := [][]string{commandsIn(t, "../docs/migrate.md", "host1$ "), commandsIn(t, "../docs/migrate.md", "host2$ ")}
+	lines := [][]string{commandsIn(t, "../docs/migrate.md", "on host1:"), commandsIn(t, "../docs/migrate.md", "on host2:")}
 	for _, of := range lines {
 		of0, of1 := slices.ContainsFunc(of[:1], dockers), slices.ContainsFunc(of[1:], dockers)
 		if len(of) != 2 || !of0 || of1 {

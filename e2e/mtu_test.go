@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // A sortOfNetwork is a kind of network that big transfers are tried in.
@@ -294,4 +295,27 @@ func TestMTUOfThirdHost(t *testing.T) {
 		t.Fatal(err)
 	}
 	have("1450")
+}
+
+// TestMTURemedy: what status advises for a narrow path ends the problem on both ends, and touches no container.
+func TestMTURemedy(t *testing.T) {
+	t.Parallel()
+	s := newSite(t, lab.Config{Hosts: 2})
+	s.createNetwork(t, "app", []string{"--subnet", "10.48.0.0/24"})
+	boxes := s.oneOnEach(t, "app")
+	each(t, s.Hosts(), func(h *lab.Host) error { // see become
+		_, err := h.Exec(t.Context(), "ip", "link", "set", "eth0", "gso_max_segs", "1")
+		return err
+	})
+	if err := s.PathMTU(1, 2, 1400); err != nil {
+		t.Fatal(err)
+	}
+	lists(t, s.Host(2), problem.PathNarrow, "host1")
+	if err := heedText(t.Context(), lists(t, s.Host(1), problem.PathNarrow, "host2").Remedy, "ip link set", s.Host(1)); err != nil {
+		t.Fatal(err)
+	}
+	for _, h := range s.Hosts() {
+		says(t, h, true, []string{"All is well."})
+	}
+	boxes[0].must(t, "box", "tcp", "--size", "3000000", "--timeout", patient(20*time.Second).String(), boxes[1].ip4)
 }

@@ -30,6 +30,7 @@ func names(t *testing.T, s *site) {
 		{"internal", func(t *testing.T) { internal(t, s) }},
 		{"healthy", func(t *testing.T) { healthy(t, s) }},
 		{"plugin-ends", func(t *testing.T) { pluginEnds(t, s) }},
+		{"plugin-stopped", func(t *testing.T) { pluginStopped(t, s) }},
 		{"changes", func(t *testing.T) { nameChanges(t, s) }},
 		{"live-restore", func(t *testing.T) { liveRestore(t, s) }},
 		{"without-socket", func(t *testing.T) { withoutSocket(t, s) }},
@@ -241,6 +242,25 @@ func isHealthy(t *testing.T, b *box) error {
 	return err
 }
 
+// pluginStopped: the containers of a host whose plugin was stopped are found although it has long been missed, but after
+// others that have the same name.
+func pluginStopped(t *testing.T, s *site) {
+	h := s.Host(1)
+	far := run(t, h, "far", "app", "--network-alias", "web")
+	other := run(t, s.Host(2), "other", "app", "--network-alias", "web")
+	asker := run(t, s.Host(3), "asker", "app")
+	defer removeBoxes(t, far, other, asker)
+	asker.finds(t, "web", far.ip4, far.ip6, other.ip4, other.ip6)
+	docker(t, h, "plugin", "disable", "-f", driverName)
+	s.awaitMembers(t, len(s.Hosts())-1, asker.host)
+	asker.finds(t, "web", other.ip4, other.ip6)
+	asker.finds(t, "far", far.ip4, far.ip6)
+	asker.must(t, "box", "tcp", "far")
+	docker(t, h, "plugin", "enable", driverName)
+	s.awaitMembers(t, len(s.Hosts()))
+	asker.finds(t, "web", far.ip4, far.ip6, other.ip4, other.ip6)
+}
+
 // pluginEnds: names of the own host are answered all the time, at the latest when a client asks again; those of others when
 // the plugin is back.
 func pluginEnds(t *testing.T, s *site) {
@@ -324,7 +344,7 @@ func withoutSocket(t *testing.T, s *site) {
 	if telling {
 		far.finds(t, "silent", silent.ip4, silent.ip6)
 	}
-	const remedy = "docker plugin set isthmus docker.source=/var/run/docker.sock"
+	const remedy = "docker plugin set isthmus docker.source=/var/run;"
 	eventually(t, time.Minute, func() error {
 		out, err := isthmus(t.Context(), h, "status")
 		if err == nil && strings.Contains(out, remedy) == telling {
@@ -332,7 +352,7 @@ func withoutSocket(t *testing.T, s *site) {
 		}
 		return err
 	})
-	setPlugin(t, h, "docker.source=/var/run/docker.sock")
+	setPlugin(t, h, "docker.source=/var/run")
 	far.finds(t, "silent", silent.ip4, silent.ip6)
 }
 

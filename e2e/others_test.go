@@ -24,7 +24,7 @@ import (
 
 // othersArgs make the network of docs/lan.md, with IPv6.
 var othersArgs = []string{
-	"--subnet", "10.77.0.0/24", "--ip-range", "10.77.0.128/25", "--ipv6", "--subnet", "fd77::/64",
+	"--subnet", "10.77.0.0/24", "--gateway", "10.77.0.9", "--ip-range", "10.77.0.128/25", "--ipv6", "--subnet", "fd77::/64",
 	"-o", "discovery=multicast", "-o", "group=239.1.2.3", "-o", "vni=100",
 }
 
@@ -202,7 +202,7 @@ func (l *lan) othersVTEPs(t *testing.T) {
 	for _, h := range l.Hosts() {
 		sh(t, h, "echo "+machine4+" switch1.example >>/etc/hosts")
 	}
-	l.createNetwork(t, "fixed", []string{"--subnet", "10.78.0.0/24", "--ip-range", "10.78.0.128/25", "-o", "vteps=switch1.example", "-o", "vni=101"})
+	l.createNetwork(t, "fixed", []string{"--subnet", "10.78.0.0/24", "--gateway", "10.78.0.9", "--ip-range", "10.78.0.128/25", "-o", "vteps=switch1.example", "-o", "vni=101"})
 	boxes := l.oneOnEach(t, "fixed")
 	commands := strings.ReplaceAll(block(t, "../docs/lan.md", "bridge fdb append"), "192.0.2.9", machine4)
 	commands, last, _ := strings.Cut(commands, "    bridge")

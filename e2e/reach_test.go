@@ -93,7 +93,7 @@ func captures(t *testing.T, h *lab.Host, do func()) (tunnel, resolution []string
 	return out[0], out[1]
 }
 
-// byProbers are the packets by which hosts find out whether tunnels get through, see transport/tunnel.go. Each part looks
+// byProbers are the packets by which hosts find out whether tunnels get through, see transport/series.go. Each part looks
 // only into packets that are long enough, since the kernel takes none that is too short for a filter.
 const byProbers = "(udp port 8475 and udp[28:2] = 0x88b5) or (ip6 and udp port 8475 and ip6[68:2] = 0x88b5) or " +
 	"(ip proto 4 and ip[36:4] = 0xe00000fe) or (ip proto 47 and ip[40:4] = 0xe00000fe)"

@@ -3,6 +3,7 @@
 package e2e
 
 import (
+	"context"
 	"fmt"
 	"slices"
 	"strings"
@@ -11,6 +12,129 @@ import (
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
+
+// TestRecover: isthmus recover is typed where status advises it, and in the situations that look like that. Only voters that are
+// off give way to a new registry.
+func TestRecover(t *testing.T) {
+	t.Parallel()
+	s := newSite(t, lab.Config{Hosts: 3})
+	s.createNetwork(t, "app", []string{"--subnet", "10.64.0.0/24"})
+	h, voters := s.Host(1), s.Hosts()[1:]
+	must := func(t *testing.T, err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	onVoters := func(t *testing.T, args ...string) {
+		t.Helper()
+		each(t, voters, func(v *lab.Host) error { _, err := v.Docker(t.Context(), args...); return err })
+	}
+	refused := func(t *testing.T, why string) {
+		t.Helper()
+		if out, err := h.Exec(t.Context(), "isthmus", "recover"); err == nil || !strings.Contains(err.Error(), why) {
+			t.Fatalf("isthmus recover: %v, want it refused with %q: %s", err, why, out)
+		} else {
+			t.Log(err)
+		}
+	}
+	cutOff := func(t *testing.T, code string) {
+		t.Helper()
+		awaitCauses(t, h, code)
+		_, err := createNetwork(t.Context(), h, "late", "--subnet", "10.65.0.0/24")
+		status := lab.Must(t)(isthmus(t.Context(), h, "status", "--json"))
+		if err == nil || strings.Contains(err.Error()+status, "isthmus recover") {
+			t.Errorf("a host that is cut off makes a network, or advises to recover: %v\n%s", err, status)
+		}
+		refused(t, "this host is cut off")
+	}
+	oneRegistry(t, s, 1)
+
+	t.Run("cable-out", func(t *testing.T) {
+		must(t, s.HostDown(1))
+		cutOff(t, "link-down")
+		must(t, s.HostUp(1))
+		oneRegistry(t, s, 1)
+	})
+	t.Run("switch-silent", func(t *testing.T) {
+		lab.Must(t)(h.Exec(t.Context(), "nft", `add table netdev dead; add chain netdev dead in { type filter hook ingress device eth0 priority 0; policy drop; }`))
+		cutOff(t, "router-silent")
+		lab.Must(t)(h.Exec(t.Context(), "nft", "delete table netdev dead"))
+		oneRegistry(t, s, 1)
+	})
+	t.Run("plugins-off", func(t *testing.T) {
+		onVoters(t, "plugin", "disable", "-f", driverName)
+		awaitCauses(t, h, "plugin-off", "voters-away")
+		refused(t, "host2 is not lost")
+		onVoters(t, "plugin", "enable", driverName)
+		oneRegistry(t, s, 1)
+	})
+	t.Run("voters-lost", func(t *testing.T) {
+		each(t, voters, func(v *lab.Host) error { return v.PowerOff(t.Context()) })
+		advice := awaitCauses(t, h, "host-off", "voters-away")[1]
+
+		// script gives it a terminal.
+		asked, err := h.Exec(t.Context(), "sh", "-c", "echo n | script -qec 'isthmus recover' /dev/null; echo status $?")
+		if err != nil || !strings.Contains(asked, "No answer from host2, host3.") || !strings.Contains(asked, "status 1") {
+			t.Errorf("in a terminal: %v: %s", err, asked)
+		}
+		if st, err := statusOf(t.Context(), h); err != nil || st.Ledger.Gen != 1 {
+			t.Fatalf("after no for an answer: %v, %+v", err, st.Ledger)
+		}
+
+		must(t, heedText(t.Context(), advice, "isthmus recover", h))
+		s.createNetwork(t, "late", []string{"--subnet", "10.65.0.0/24"}, h)
+		awaitCauses(t, h, "host-off")
+	})
+}
+
+// awaitCauses waits until status has problems of these codes that come of no other one, and no more. It returns their remedies.
+func awaitCauses(t *testing.T, h *lab.Host, want ...string) (remedies []string) {
+	t.Helper()
+	var said []string
+	took := eventually(t, time.Minute, func() error {
+		var st struct {
+			Problems []struct{ Code, Because, Cause, Remedy string }
+		}
+		out, err := isthmus(t.Context(), h, "status", "--json")
+		if err == nil {
+			err = decode(out, &st)
+		}
+		var codes []string
+		remedies, said = nil, nil
+		for _, p := range st.Problems {
+			if p.Because == "" {
+				codes, remedies, said = append(codes, p.Code), append(remedies, p.Remedy), append(said, p.Cause+": "+p.Remedy)
+			}
+		}
+		if err == nil && !slices.Equal(codes, want) {
+			err = fmt.Errorf("%s says %+v, want %q", h.Name, st.Problems, want)
+		}
+		return err
+	})
+	t.Logf("%s after %.0f s: %q", h.Name, took.Seconds(), said)
+	return remedies
+}
+
+// oneRegistry waits until all hosts have three healthy voters, and a registry of that generation.
+func oneRegistry(t *testing.T, s *site, gen uint64) {
+	t.Helper()
+	for _, h := range s.Hosts() {
+		eventually(t, 90*time.Second, func() error { return ofGeneration(t.Context(), h, gen) })
+	}
+	s.awaitMembers(t, len(s.Hosts()))
+}
+
+func ofGeneration(ctx context.Context, h *lab.Host, gen uint64) error {
+	st, err := statusOf(ctx, h)
+	if err == nil && st.Ledger.Gen != gen {
+		return fmt.Errorf("%s has generation %d, want %d", h.Name, st.Ledger.Gen, gen)
+	}
+	if err == nil && st.Ledger.Role != "voter" {
+		return fmt.Errorf("%s is no voter yet", h.Name)
+	}
+	return confirmed(ctx, h)
+}
 
 const keptSubnet = "10.68.0.0/24"
 
@@ -71,7 +195,15 @@ func restores(t *testing.T, s *site) {
 	if err := empty.WriteFile("/var/tmp/registry.json", backup, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	out, err := isthmus(t.Context(), empty, "restore", "/var/tmp/registry.json", "--json")
+	// The host that was cut off names its leader for some seconds more, and that cannot say that it leads no more while it starts.
+	// Until then restore rightly refuses.
+	var out string
+	eventually(t, 20*time.Second, func() error {
+		if out, err = isthmus(t.Context(), empty, "restore", "/var/tmp/registry.json", "--json"); err != nil && strings.Contains(err.Error(), "the log is in reach") {
+			return err
+		}
+		return nil
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -113,7 +245,7 @@ func restores(t *testing.T, s *site) {
 	if bad := twice(t.Context(), s.Hosts(), "kept"); len(bad) > 0 {
 		t.Error(bad)
 	}
-	if st, err := statusOf(t.Context(), knows); err != nil || strings.Contains(fmt.Sprint(st.Problems), "its endpoint is cut off") {
+	if st, err := statusOf(t.Context(), knows); err != nil || strings.Contains(fmt.Sprint(st.Problems), "the cluster took that address") {
 		t.Errorf("%s: %v, %+v; want none of its addresses cut off", knows.Name, err, st.Problems)
 	}
 	eventually(t, 30*time.Second, func() error {

@@ -132,7 +132,7 @@ func (f fabric) raise(t *testing.T) *routed {
 	return r
 }
 
-// learnt waits until the router was told of so many blocks.
+// learnt waits until the router was told of so many blocks. Where hosts route, the address of each is one, too.
 func (r *routed) learnt(t *testing.T, want int) {
 	t.Helper()
 	r.learntOf(t, r.family, want)
@@ -185,10 +185,10 @@ func (f fabric) test(t *testing.T) {
 	r.create(t, "gw", "--subnet 10.60.0.0/16 -o mode=host-gw -o bgp=on --ipv6 --subnet fd60::/64")
 	r.create(t, "rt", "--subnet 10.62.0.0/16 -o mode=routed -o bgp=on --ipv6 --subnet fd62::/64")
 	r.create(t, "refused", "--subnet "+refused4+" -o mode=host-gw -o bgp=on --ipv6 --subnet "+refused6)
-	r.learnt(t, 6)
+	r.learnt(t, 12)
 	addresses := []func(*box) string{f.address}
 	if f.also.IsValid() {
-		r.learntOf(t, "-6", 6)
+		r.learntOf(t, "-6", 12)
 		addresses = append(addresses, func(b *box) string { return b.ip6 })
 	}
 	if out, err := isthmus(t.Context(), r.Host(1), "status"); err != nil || !strings.Contains(out, "established") || !regexp.MustCompile(`Announced by AS 65001: .*\b`+f.block).MatchString(out) {
@@ -256,8 +256,8 @@ func (f fabric) test(t *testing.T) {
 			return err
 		})
 		lab.Must(t)(r.router.Exec(t.Context(), "touch", enough))
-		if err := watch.Wait(); err != nil || len(strings.Fields(lines.String())) != 2 || strings.Fields(lines.String())[1] != "2" {
-			t.Errorf("how often the router had how many routes to host1 over a plugin's %s: %q %v, want 2 at all times", what, lines.String(), err)
+		if err := watch.Wait(); err != nil || len(strings.Fields(lines.String())) != 2 || strings.Fields(lines.String())[1] != "4" {
+			t.Errorf("how often the router had how many routes to host1 over a plugin's %s: %q %v, want 4 at all times", what, lines.String(), err)
 		}
 	}
 
@@ -270,11 +270,11 @@ func (f fabric) test(t *testing.T) {
 	lab.Must(t)(r.router.Exec(t.Context(), "sh", "-ec", `p=$(cat "$1/pid"); kill $p; while kill -0 $p 2>&-; do sleep 0.1; done`, "sh", r.dir))
 	meet(map[string]string{"gw": "by vxlan", "refused": "by vxlan"})
 	lab.Must(t)(r.router.Exec(t.Context(), "sh", "-ec", f.daemon, "sh", "", r.dir))
-	r.learnt(t, 6)
+	r.learnt(t, 12)
 	meet(usual)
 
 	// What a host holds no more is led there no more.
 	removeBoxes(t, r.boxes["rt"][1])
 	r.removeNetwork(t, "rt", r.Host(2))
-	r.learnt(t, 5)
+	r.learnt(t, 10)
 }

@@ -53,7 +53,7 @@ func TestRoutes(t *testing.T) {
 	// The hosts' own LAN is the world even where containers are in it.
 	r.createNetwork(t, "lan", slices.Concat(lanArgs, []string{"-o", "mode=macvlan", "-o", "parent=eth0"}))
 	r.networks(t)
-	says(t, r.Host(1), true, []string{"conflict: somebody else routes " + foreign, "conflict: somebody else routes " + foreign6})
+	says(t, r.Host(1), true, []string{"somebody else routes " + foreign, "somebody else routes " + foreign6})
 	parts := []part{
 		{"legacy", r.legacy},
 		{"reach", r.reach},
@@ -716,10 +716,13 @@ func (r *routes) stateLost(t *testing.T) {
 	former := formerSelf(t, h)
 	for _, network := range []string{"gw", "rt"} {
 		from, old := r.boxes[network][near.Index-1], r.boxes[network][h.Index-1]
-		says(t, h, true, []string{"interface eth0 (" + old.ip4, "create both again"})
-		if !strings.Contains(h.Logs(), "interface eth0 ("+old.ip4) {
-			t.Errorf("the log does not name %s", old.ip4)
-		}
+		says(t, h, true, []string{"with eth0 (" + old.ip4, "create both again"})
+		eventually(t, 30*time.Second, func() error {
+			if !strings.Contains(h.Logs(), "with eth0 ("+old.ip4) {
+				return fmt.Errorf("the log does not name %s", old.ip4)
+			}
+			return nil
+		})
 		if out, err := from.exec(t.Context(), "ping", "-c", "1", "-W", "1", old.ip4); err == nil {
 			t.Errorf("%s is reached without a lease: %s", old.name, out)
 		}
@@ -750,7 +753,7 @@ func (r *routes) stateLost(t *testing.T) {
 	old = r.boxes["rt"][h.Index-1]
 	removeBoxes(t, old)
 	docker(t, h, "stop", "-t", "1", r.boxes["gw2"][h.Index-1].name, r.boxes["rt2"][h.Index-1].name)
-	says(t, h, false, []string{"is not known to this plugin"})
+	says(t, h, false, []string{"is left alone"})
 	if err := heed(t.Context(), h, "its former self, "+former, "isthmus node rm", h); err != nil {
 		t.Fatal(err)
 	}

@@ -392,9 +392,9 @@ func everywhere(hosts []*lab.Host, says ...string) told {
 }
 
 // What status says of another host. Gossip may believe in one that is gone for longer than it takes to miss its answers.
-func outOfReach(h *lab.Host) string { return h.Name + ` \(.* alive, but do(es)? not answer` }
+func outOfReach(h *lab.Host) string { return `those on [^:]*` + h.Name + `.*\[host-silent\]` }
 func absent(h *lab.Host) string {
-	return h.Name + ` \(.* do(es)? not answer since|` + outOfReach(h) + "|" + saysAlone
+	return `containers on .*` + h.Name + `.* are out of reach|isthmus is off on .*` + h.Name + `|` + outOfReach(h) + "|" + saysAlone
 }
 func hasMTU(h *lab.Host, mtu int) string {
 	return fmt.Sprintf(`(?m)^ *%s .* %d `, h.Name, mtu) // in the table of members
@@ -403,11 +403,11 @@ func alive(h *lab.Host) string { return fmt.Sprintf(`(?m)^ *%s +\S+ +alive `, h.
 
 // What status says of the host itself, and of networks.
 const (
-	saysAlone   = "no other host answers"
+	saysAlone   = "containers here reach no other host"
 	saysRemoved = "was removed from the cluster"
-	saysCopied  = "was copied from there"
+	saysCopied  = "was copied from another machine"
 	saysOldDisk = "the disk was set back"
-	saysNarrow  = "create it with -o mtu=|makes do with mtu="
+	saysNarrow  = "big packets .*get lost"
 )
 
 // shown waits until status tells of a fault, ends that, and waits until status does not tell of it

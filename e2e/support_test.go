@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // A part is one of the things that a test does on its lab, one after the other.
@@ -53,6 +54,34 @@ func runAllParts(t *testing.T, parts []part) {
 }
 
 func countParts(t *testing.T, parts []part) { t.Attr("parts", strconv.Itoa(len(parts))) }
+
+// listed returns the problem of a host that has a code and all of some words, be it a cause or what comes of one.
+func listed(ctx context.Context, h *lab.Host, code problem.Code, words ...string) (problem.Problem, error) {
+	var st struct{ Problems []problem.Problem }
+	out, err := isthmus(ctx, h, "status", "--json")
+	if err == nil {
+		err = decode(out, &st)
+	}
+	if err != nil {
+		return problem.Problem{}, err
+	}
+	for _, p := range st.Problems {
+		if p.Code == code && !slices.ContainsFunc(words, func(word string) bool { return !strings.Contains(p.String(), word) }) {
+			return p, nil
+		}
+	}
+	return problem.Problem{}, fmt.Errorf("%s has no %s with %q: %v", h.Name, code, words, st.Problems)
+}
+
+// lists waits for such a problem.
+func lists(t *testing.T, h *lab.Host, code problem.Code, words ...string) (p problem.Problem) {
+	t.Helper()
+	eventually(t, time.Minute, func() (err error) {
+		p, err = listed(t.Context(), h, code, words...)
+		return err
+	})
+	return p
+}
 
 // heed waits until status of a host says something, does on a host what that line tells people to type, which begins with
 // command, and waits until status does not say so any more. remedies_test.go lists who calls it with what.

@@ -3,13 +3,16 @@
 package e2e
 
 import (
+	"context"
 	"encoding/json"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // TestTrace: whichever host is asked, it names the hop where packets end.
@@ -18,11 +21,11 @@ func TestTrace(t *testing.T) {
 	s := newSite(t, lab.Config{Hosts: 3})
 	s.createNetwork(t, "app", []string{"--subnet", "10.60.0.0/24", "--ipv6", "--subnet", "fd60::/64"})
 	s.createNetwork(t, "gw", []string{"--subnet", "10.61.0.0/24", "-o", "mode=host-gw", "-o", "fallback=vxlan"})
-	web, db := run(t, s.Host(1), "web", "app"), run(t, s.Host(2), "db", "app")
+	web, db := run(t, s.Host(1), "web", "app", "-p", "8081:80"), run(t, s.Host(2), "db", "app")
 	shop, till := run(t, s.Host(1), "shop", "gw", "-p", "8080:80"), run(t, s.Host(2), "till", "gw")
 	runParts(t, []part{
 		{"well", func(t *testing.T) {
-			for _, ends := range [][]string{{"web", "db"}, {"db", web.ip6}, {"shop", "till"}, {"host1", "till"}, {"shop", "198.51.100.1"}, {"host1:8080"}} {
+			for _, ends := range [][]string{{"web", "db"}, {"db", web.ip6}, {"shop", "till"}, {"host1", "till"}, {"shop", "198.51.100.1"}, {"host1:8080"}, {"host1:8081"}} {
 				eventually(t, 20*time.Second, func() error { // names are heard, and the hosts have asked each other
 					w, err := trace(t, s.Host(3), ends...)
 					if err == nil && !w.Well {
@@ -62,7 +65,27 @@ func TestTrace(t *testing.T) {
 			}
 		}},
 		{"no-network", func(t *testing.T) { endsAt(t, s.Host(3), "host1", "network", "web", "till") }},
+		{"loss", func(t *testing.T) {
+			defer s.Heal()
+			if err := s.Loss(1, 2, 10); err != nil {
+				t.Fatal(err)
+			}
+			concludes(t, s.Host(3), []string{"web", "db"}, problem.TraceLoss, problem.PacketsLost)
+		}},
+		{"rerouted", func(t *testing.T) { tracesRerouted(t, s) }},
+		{"unforwarded", func(t *testing.T) { tracesUnforwarded(t, s) }},
+		{"port-dropped", func(t *testing.T) { tracesPortDropped(t, s) }},
 		{"nobody", func(t *testing.T) { tracesNobody(t, s, db) }},
+		{"dead-host", func(t *testing.T) {
+			if err := s.Host(2).PowerOff(t.Context()); err != nil {
+				t.Fatal(err)
+			}
+			lists(t, s.Host(1), problem.HostOff, "host2")
+			w := concludes(t, s.Host(1), []string{"web", "db"}, problem.HostOff)
+			if strings.Contains(fmt.Sprint(w), "correct the name") {
+				t.Errorf("%+v", w)
+			}
+		}},
 	})
 }
 
@@ -72,6 +95,7 @@ type way struct {
 	// First is the hop where packets end; -1: none.
 	First int
 	Well  bool
+	Code  problem.Code
 	Cause string
 }
 
@@ -97,6 +121,68 @@ func endsAt(t *testing.T, asked *lab.Host, host, kind string, ends ...string) {
 		}
 		return nil
 	})
+}
+
+// concludes waits until a trace ends with one of some codes, or is well where there is none.
+func concludes(t *testing.T, asked *lab.Host, ends []string, codes ...problem.Code) (w way) {
+	t.Helper()
+	eventually(t, time.Minute, func() (err error) {
+		if w, err = trace(t, asked, ends...); err == nil && !slices.Contains(codes, w.Code) && (len(codes) > 0 || !w.Well) {
+			err = fmt.Errorf("trace %v does not conclude %q: %+v", ends, codes, w)
+		}
+		return err
+	})
+	return w
+}
+
+// tracesRerouted: somebody replaced the default route of a container, and a restart gives it back.
+func tracesRerouted(t *testing.T, s *site) {
+	h := s.Host(1)
+	for network, nobody := range map[string]string{"app": "10.60.0.99", "gw": "10.61.0.99"} {
+		b, ends := run(t, h, "astray", network), []string{"astray", "198.51.100.1"}
+		concludes(t, h, ends)
+		lab.Must(t)(h.Exec(t.Context(), "sh", "-ec", "nsenter -t $(docker inspect -f '{{.State.Pid}}' astray) -n ip route replace default via "+nobody+" dev eth0 onlink"))
+		w := concludes(t, h, ends, problem.TraceOtherGateway)
+		if err := heedText(t.Context(), w.Hops[w.First].Remedy, "docker restart", h); err != nil {
+			t.Fatal(err)
+		}
+		concludes(t, h, ends)
+		removeBoxes(t, b)
+	}
+}
+
+// tracesUnforwarded: published ports that nobody reaches, those of isthmus and those of Docker.
+func tracesUnforwarded(t *testing.T, s *site) {
+	for _, c := range []struct {
+		do, undo string
+		code     problem.Code
+	}{
+		{"sysctl -w net.ipv4.ip_forward=0", "sysctl -w net.ipv4.ip_forward=1", problem.ForwardOff},
+		{"iptables -I FORWARD -j DROP", "iptables -D FORWARD -j DROP", problem.TraceUnforwarded},
+	} {
+		for _, step := range []struct {
+			command string
+			codes   []problem.Code
+		}{{c.do, []problem.Code{c.code}}, {c.undo, nil}} {
+			lab.Must(t)(s.Host(1).Exec(t.Context(), "sh", "-ec", step.command))
+			for _, port := range []string{"host1:8080", "host1:8081"} {
+				concludes(t, s.Host(3), []string{port}, step.codes...)
+			}
+		}
+	}
+}
+
+// tracesPortDropped: the host whose own rule drops the tunnels' port says so, and what it advises lets them pass.
+func tracesPortDropped(t *testing.T, s *site) {
+	h, ends := s.Host(1), []string{"web", "db"}
+	lab.Must(t)(h.Exec(t.Context(), "iptables", "-A", "INPUT", "-s", s.Host(2).IP().String(), "-p", "udp", "--dport", "8475", "-j", "DROP"))
+	defer h.Exec(context.Background(), "iptables", "-F", "INPUT")
+	p := lists(t, h, problem.PortDropped, "host2", "8475/udp")
+	concludes(t, h, ends, problem.PortDropped)
+	if err := heedText(t.Context(), p.Remedy, "iptables", h); err != nil {
+		t.Fatal(err)
+	}
+	concludes(t, h, ends)
 }
 
 // tracesDeleted deletes things on host 1 as fast as isthmus makes them again, within milliseconds, so that a trace meets them missing
@@ -131,13 +217,17 @@ func tracesDeleted(t *testing.T, s *site, db, till *box) {
 
 // tracesNobody: who cannot be traced, and what helps.
 func tracesNobody(t *testing.T, s *site, db *box) {
+	try := func(ends ...string) (string, error) {
+		out, err := s.Host(3).Command(t.Context(), append([]string{"isthmus", "trace"}, ends...)...).CombinedOutput()
+		return string(out), err
+	}
 	ask := func(ends ...string) string {
 		t.Helper()
-		out, err := s.Host(3).Command(t.Context(), append([]string{"isthmus", "trace"}, ends...)...).CombinedOutput()
+		out, err := try(ends...)
 		if err == nil {
 			t.Errorf("trace %v succeeds: %s", ends, out)
 		}
-		return string(out)
+		return out
 	}
 	if out := ask("web", "nosuch"); !strings.Contains(out, `nobody knows "nosuch"`) {
 		t.Error(out)
@@ -147,8 +237,8 @@ func tracesNobody(t *testing.T, s *site, db *box) {
 	}
 	twin := run(t, s.Host(1), "db", "app")
 	eventually(t, 20*time.Second, func() error {
-		if out := ask("db", "web"); !strings.Contains(out, `several containers are called "db"`) || !strings.Contains(out, twin.ip4) {
-			return fmt.Errorf("%s", out)
+		if out, err := try("db", "web"); err == nil || !strings.Contains(out, `several containers are called "db"`) || !strings.Contains(out, twin.ip4) {
+			return fmt.Errorf("%s", out) // it succeeds until this host has heard the name
 		}
 		return nil
 	})

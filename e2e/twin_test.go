@@ -424,9 +424,9 @@ func twinChanges() []twinChange {
 			"inside 'ip link set eth0 mtu $(ip link show eth0 | grep -Po \"alias \\K\\d+\")'", harmless | unannounced | alone},
 		{"tbf-container", 2, "links 'is-p*' 'tc qdisc add dev $link $tbf'", "links 'is-p*' 'tc qdisc del dev $link root'", byChance},
 		{"tbf-tunnel", 1, "links 'is-v*' 'tc qdisc add dev $link $tbf'", "links 'is-v*' 'tc qdisc del dev $link root'", byChance},
-		{"ifb", 1, `ip link add twin up type ifb; tc qdisc add dev twin $tbf
-			links 'is-p*' 'tc qdisc replace dev $link clsact; tc filter add dev $link ingress u32 match u32 0 0 action mirred egress redirect dev twin'`,
-			"links 'is-p*' 'tc qdisc del dev $link clsact'; ip link del twin", byChance | unannounced},
+		{"ifb", 1, `links 'is-p*' 'ifb=twin${link#is-p}; ip link add $ifb up type ifb; tc qdisc add dev $ifb $tbf; tc qdisc replace dev $link clsact
+			tc filter add dev $link ingress u32 match u32 0 0 action mirred egress redirect dev $ifb'`,
+			"links 'is-p*' 'tc qdisc del dev $link clsact; ip link del twin${link#is-p}'", byChance | unannounced},
 
 		// Containers, and the plugin.
 		{"disconnected", 2, "docker network disconnect $net $name", "docker network connect $addresses $net $name; docker restart -t 0 $name", ofContainer | alone | unannounced},

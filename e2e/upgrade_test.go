@@ -7,7 +7,9 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"net"
+	"net/netip"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -107,7 +109,7 @@ func (m *mixed) create(t *testing.T, first *lab.Host, options string) string {
 }
 
 // change gives a host another plugin, while another host's containers send to its own. No packet
-// is lost.
+// is lost, and the host keeps its addresses.
 func (m *mixed) change(t *testing.T, h *lab.Host, ref string) {
 	t.Helper()
 	var streams []*session
@@ -115,6 +117,10 @@ func (m *mixed) change(t *testing.T, h *lab.Host, ref string) {
 		from, to := boxes[h.Index%len(boxes)], boxes[h.Index-1]
 		streams = append(streams, from.begin(t, "box", "stream", "--over", "udp", "--for", "10s", "--interval", "10ms", to.ip4))
 	}
+	own := func() string {
+		return lab.Must(t)(h.Exec(t.Context(), "sh", "-c", `ip -o address | awk '$4 ~ /^(10[.]80|fd80)/ { print $4 }' | sort -u`))
+	}
+	before := own()
 	if err := replacePlugin(t.Context(), h, ref); err != nil {
 		t.Fatal(err)
 	}
@@ -123,6 +129,9 @@ func (m *mixed) change(t *testing.T, h *lab.Host, ref string) {
 	}
 	m.awaitMembers(t, 3)
 	m.reach(t)
+	if after := own(); after != before || before == "" {
+		t.Errorf("in its networks %s had the addresses\n%sand has\n%s", h.Name, before, after)
+	}
 }
 
 // work is what users do meanwhile: a network more, a container restarted, and a network removed.
@@ -206,7 +215,9 @@ func keepsSettings(t *testing.T, old, present string) {
 			lines[i] = append(lines[i], fmt.Sprint(setting))
 		}
 		for _, mount := range config.Mounts {
-			lines[i] = append(lines[i], fmt.Sprint(mount))
+			for _, option := range mount.Options { // more of them may narrow it
+				lines[i] = append(lines[i], fmt.Sprintln(mount.Name, mount.Type, mount.Destination, mount.Settable, option))
+			}
 		}
 		config.Env, config.Mounts = nil, nil
 		lines[i] = append(lines[i], fmt.Sprint(config))
@@ -272,6 +283,30 @@ func flat(path string, v any) []string {
 	return lines
 }
 
+// ofEngine is what the engine tells, which has none of the stored containers and networks.
+var ofEngine = regexp.MustCompile(`^(endpoints|networks)\[\d+\]\.name`)
+
+// lasting has the pools of isthmus ipam by name, without what is kept for a day after its use: the stored states are older. That
+// is pools without a network, and single addresses that nobody here uses, which count in the shares.
+func lasting(pools any, networks string) map[string]any {
+	out := map[string]any{}
+	for _, p := range pools.([]any) {
+		pool, blocks := maps.Clone(p.(map[string]any)), map[string]any{}
+		name := pool["pool"].(string)
+		for _, b := range pool["blocks"].([]any) {
+			block := b.(map[string]any)
+			if text := block["block"].(string); block["used"] != 0.0 || !netip.MustParsePrefix(text).IsSingleIP() {
+				blocks[text] = block
+			}
+		}
+		delete(pool, "shares")
+		if pool["blocks"] = blocks; strings.Contains(networks, name) {
+			out[name] = pool
+		}
+	}
+	return out
+}
+
 // storedKey is the secret of the clusters in testdata, and protects nothing.
 const storedKey = "a key for the archive of states"
 
@@ -280,7 +315,8 @@ const storedKey = "a key for the archive of states"
 //
 // testdata/COMMIT has the propagated mount of host N after docker plugin disable -f, and just before that the answers
 // of isthmus. The hosts had all modes, spaces, named pools and published ports; a third one was
-// taken out by node rm. A host's state belongs to its machine: host N has the machine
+// taken out by node rm. 4f32766 adds everywhere=on, 8a99f6a encryption, other machines in a VXLAN, and a key that was
+// replaced. A host's state belongs to its machine: host N has the machine
 // id N, the MAC address 02:da:00:00:00:0N, the address 10.213.13.N and the name dahN.
 func TestStoredState(t *testing.T) {
 	t.Parallel()
@@ -304,7 +340,10 @@ func TestStoredState(t *testing.T) {
 						if err := decode(out, &now); err != nil {
 							return err
 						}
-						return lacks(flat(name, want), flat(name, now))
+						if networks := fmt.Sprint(said[h.Index-1]["networks"]); name == "ipam" {
+							return lacks(flat(name, lasting(want, networks)), flat(name, lasting(now, networks)))
+						}
+						return lacks(slices.DeleteFunc(flat(name, want), ofEngine.MatchString), flat(name, now))
 					})
 					if err != nil {
 						t.Errorf("isthmus %s of %s does not say what the release said:\n%v", name, h.Name, err)

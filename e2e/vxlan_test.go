@@ -361,7 +361,7 @@ func (r *routes) firewalld(t *testing.T) {
 	}
 	r.createNetwork(t, "joined", strings.Fields("--subnet 10.66.0.0/24 --ipv6 --subnet fd66::/64 -o gateway=distributed -o route_to=fd60::/64"), h)
 	defer r.removeNetwork(t, "joined", h)
-	says(t, h, true, []string{"firewalld on this host takes packets of containers for forged", "set IPv6_rpfilter=no in /etc/firewalld/firewalld.conf"})
+	says(t, h, true, []string{"firewalld on this host takes them for forged", "set IPv6_rpfilter=no in /etc/firewalld/firewalld.conf"})
 	lab.Must(t)(h.Exec(t.Context(), "sh", "-ec", noIPv6SourceCheck)) // it is reloaded below
 	// The second command has the plugin look at once.
 	if out, err := h.Exec(t.Context(), "sh", "-ec", "firewall-cmd -q --zone=isthmus --remove-interface=is-+; iptables -D FORWARD -i is-+ -o eth0 -m comment --comment 'isthmus is-+ eth0' -j ACCEPT"); err != nil {
@@ -401,7 +401,7 @@ func (r *routes) closed(t *testing.T) {
 		}
 	}`))
 	defer h.Exec(context.Background(), "nft", "delete table inet own")
-	if err := heed(t.Context(), h, "chain inet own forward of nftables", "nft insert", h); err != nil {
+	if err := heed(t.Context(), h, "chain inet own forward of this host drops", "nft insert", h); err != nil {
 		t.Fatal(err)
 	}
 	for _, network := range []string{"gw", "rt"} {
@@ -417,7 +417,7 @@ func (r *routes) dockerUser(t *testing.T) {
 	h, here, there := r.Host(1), r.boxes["rt"][0], r.boxes["rt"][1]
 	lab.Must(t)(h.Exec(t.Context(), "sh", "-ec", "iptables -I DOCKER-USER -i eth0 -d 10.62.0.0/16 -m conntrack --ctstate NEW,UNTRACKED -j DROP"))
 	defer h.Exec(context.Background(), "sh", "-c", "iptables -D DOCKER-USER 1; iptables -D DOCKER-USER 1")
-	if err := heed(t.Context(), h, "chain DOCKER-USER on this host drops", "iptables", h); err != nil {
+	if err := heed(t.Context(), h, "a rule in DOCKER-USER drops", "iptables", h); err != nil {
 		t.Fatal(err)
 	}
 	eventually(t, 5*time.Second, func() error { return asked(there.exec).reaches(t, here.ip4) })

@@ -1,0 +1,414 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/isthmus-net/isthmus/e2e/lab"
+	"github.com/isthmus-net/isthmus/internal/problem"
+)
+
+// A nightFault is what goes wrong, what each of three hosts says of it, and how it ends.
+type nightFault struct {
+	name string
+	do   []func() error
+	says [3]string // for each host, a pattern of the codes of its causes in their order; off: it has no plugin to ask
+	// typed is the host whose first remedy is typed as it is printed, and has to heal. byHand is what a person has to do in its
+	// place, or, with typed, what is left then.
+	typed  int
+	byHand []func() error
+	undo   []func() error // what made the fault, where the remedy heals without that
+}
+
+const off = "(off)"
+
+// night is three hosts with an overlay, and a published port.
+type night struct {
+	*site
+	boxes []*box
+	ill   bool // since a fault that did not end
+}
+
+// TestNight: status, doctor, the page and the metrics agree about each fault, name its cause and nothing else, and the remedy heals
+// it or says what is left to a person. The table has two halves, since most of its time is waiting.
+func TestNight(t *testing.T) {
+	t.Parallel()
+	for name, faults := range map[string]func(*night, *testing.T) []nightFault{"hosts": (*night).ofHosts, "ways": (*night).ofWays} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			n := &night{site: newSite(t, lab.Config{Hosts: 3}, "METRICS=127.0.0.1:7951")}
+			n.createNetwork(t, "app", []string{"--subnet", "10.64.0.0/24"})
+			n.boxes = n.oneOnEach(t, "app", "--restart", "always", "-p", "7070:7000")
+			eventually(t, time.Minute, func() error {
+				out, err := isthmus(t.Context(), n.Host(1), "status")
+				if err == nil && !strings.Contains(out, "3 of 3 in reach") {
+					err = errors.New("not all hosts vote:\n" + out)
+				}
+				return err
+			})
+			parts := []part{{"silent", n.silent}}
+			for _, f := range faults(n, t) {
+				parts = append(parts, part{f.name, func(t *testing.T) { n.suffer(t, f) }})
+			}
+			if name == "hosts" { // which is the shorter half
+				parts = append(parts, part{"mistaken", n.mistaken})
+			}
+			runAllParts(t, parts)
+		})
+	}
+}
+
+// silent: without a fault nobody says anything, however often they are asked.
+func (n *night) silent(t *testing.T) {
+	n.well(t)
+	for i := range atLength(5, 100) {
+		if err := n.agree(t, [3]string{}); err != nil {
+			t.Fatalf("look %d: %v", i+1, err)
+		}
+	}
+}
+
+func (n *night) suffer(t *testing.T, f nightFault) {
+	all := func(steps []func() error) {
+		t.Helper()
+		for _, step := range steps {
+			if err := step(); err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
+	if n.ill {
+		t.Fatal("the fault before has not ended")
+	}
+	n.ill = true
+	all(f.do)
+	begun := time.Now()
+	if err := retry(75*time.Second, time.Second, func() error { return n.agree(t, f.says) }); err != nil {
+		t.Error(err) // and go on: the next fault needs hosts that are well
+	}
+	t.Logf("all agree after %.0f s", time.Since(begun).Seconds())
+	for i, h := range n.Hosts() {
+		if f.says[i] != "" && f.says[i] != off {
+			t.Log(lab.Must(t)(isthmus(t.Context(), h, "status")))
+		}
+	}
+	if f.typed > 0 {
+		n.heedFirst(t, n.Host(f.typed))
+	}
+	all(f.byHand)
+	n.well(t)
+	if all(f.undo); f.undo != nil {
+		n.well(t)
+	}
+}
+
+// heedFirst types the command of the first problem of a host, where that says. One that asks another host is followed there.
+func (n *night) heedFirst(t *testing.T, h *lab.Host) {
+	t.Helper()
+	found, err := (&doctored{n.site, h}).finds(t.Context())
+	if err != nil || len(found) == 0 {
+		t.Fatalf("%s finds %v, %v", h.Name, found, err)
+	}
+	p := found[0].Problem
+	if p.On == "there" {
+		h = n.Hosts()[slices.IndexFunc(n.Hosts(), func(h *lab.Host) bool { return h.Name == p.Hosts[0].Name })]
+	}
+	t.Logf("on %s: %s", h.Name, p.Run)
+	switch p.Run {
+	case "isthmus doctor":
+		n.heedFirst(t, h)
+	case "systemctl restart docker": // these hosts have no systemd
+		err = errors.Join(h.StopEngine(t.Context()), h.StartEngine(t.Context()))
+	default:
+		err = heedText(t.Context(), p.Remedy, p.Run, h)
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// well waits until nobody has a problem, containers reach each other, and their ports are reached.
+func (n *night) well(t *testing.T) {
+	t.Helper()
+	eventually(t, 75*time.Second, func() error {
+		if err := n.agree(t, [3]string{}); err != nil {
+			return err
+		}
+		for i, from := range n.boxes {
+			to := n.boxes[(i+1)%3]
+			if _, err := from.exec(t.Context(), "box", "tcp", "--size", "100000", "--timeout", "3s", to.name); err != nil {
+				return err
+			}
+			if _, err := from.host.Exec(t.Context(), "box", "tcp", "--timeout", "3s", "--port", "7070", to.host.IP().String()); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+	n.ill = false
+}
+
+// diagnosis is a part of problem.Problem.
+type diagnosis struct {
+	Remedy, Run, On string
+	Hosts           []struct{ Name string }
+}
+
+var (
+	codeInStatus  = regexp.MustCompile(`(?m)^  - .* \[(\S+)\]$`)
+	codeInMetrics = regexp.MustCompile(`(?m)^isthmus_problems_by_code\{code="([^"]*)"`)
+)
+
+// agree compares all that the hosts say with what they should.
+func (n *night) agree(t *testing.T, says [3]string) error {
+	captured := func(pattern *regexp.Regexp, text string) (out []string) {
+		for _, m := range pattern.FindAllStringSubmatch(text, -1) {
+			out = append(out, m[1])
+		}
+		return out
+	}
+	set := func(codes []string) string { return fmt.Sprint(slices.Compact(slices.Sorted(slices.Values(codes)))) }
+	var firsts []string
+	pages := map[string][]string{}
+	for i, h := range n.Hosts() {
+		if says[i] == off {
+			continue
+		}
+		text, err := isthmus(t.Context(), h, "status")
+		if err != nil {
+			return err
+		}
+		status := captured(codeInStatus, text)
+		if !regexp.MustCompile("^("+says[i]+")$").MatchString(strings.Join(status, " ")) || strings.Contains(text, "All is well.") != (status == nil) {
+			return fmt.Errorf("want %q of %s:\n%s", says[i], h.Name, text)
+		}
+		findings, err := (&doctored{n.site, h}).finds(t.Context())
+		if err != nil {
+			return err
+		}
+		var doctor []string
+		for _, f := range findings {
+			doctor = append(doctor, f.Code)
+		}
+		metrics, err := h.Exec(t.Context(), "box", "get", "http://127.0.0.1:7951/metrics")
+		if err != nil {
+			return err
+		}
+		var page struct {
+			Problems []struct{ Code, Because string }
+		}
+		answer, err := h.Exec(t.Context(), "box", "get", "http://127.0.0.1:7951/status.json")
+		if err = errors.Join(err, decode(answer, &page)); err != nil {
+			return err
+		}
+		var onPage []string // also as the consequence of what another host says
+		for _, p := range page.Problems {
+			if p.Because == "" {
+				pages[h.Name] = append(pages[h.Name], p.Code)
+			}
+			if slices.Contains(status, p.Code) {
+				onPage = append(onPage, p.Code)
+			}
+		}
+		if alerts := captured(codeInMetrics, metrics); !slices.Equal(doctor, status) || set(alerts) != set(status) || set(onPage) != set(status) {
+			return fmt.Errorf("on %s, status has %v, doctor %v, the metrics %v, and the page %v", h.Name, status, doctor, alerts, pages[h.Name])
+		}
+		firsts = append(firsts, status[:min(1, len(status))]...)
+	}
+	for name, codes := range pages {
+		if len(codes) > 0 && !slices.Contains(firsts, codes[0]) {
+			return fmt.Errorf("the page of %s begins with %v, and the hosts with %v", name, codes, firsts)
+		}
+	}
+	return nil
+}
+
+func steps(s ...func() error) []func() error { return s }
+
+// on is a script for a host.
+func (n *night) on(host int, format string, args ...any) func() error {
+	return func() error {
+		_, err := n.Host(host).Exec(context.Background(), "sh", "-ec", fmt.Sprintf(format, args...))
+		return err
+	}
+}
+
+// mangle has a rule in a host's link, below its firewall, as a fault of the wire or of the NIC would be.
+func (n *night) mangle(host int, rule string, args ...any) func() error {
+	return n.on(host, "nft 'add table netdev faulty; add chain netdev faulty in { type filter hook ingress device eth0 priority -500; }; add rule netdev faulty in "+rule+"'", args...)
+}
+
+func (n *night) unmangle(host int) func() error { return n.on(host, "nft delete table netdev faulty") }
+
+func (n *night) powerOff(host int) func() error {
+	return func() error { return n.Host(host).PowerOff(context.Background()) }
+}
+
+func (n *night) boot(host int) func() error {
+	return func() error { return n.Host(host).Reboot(context.Background()) }
+}
+
+const (
+	forwardOff = "sysctl -qw net.ipv4.ip_forward=0"
+	forwardOn  = "sysctl -qw net.ipv4.ip_forward=1"
+	pluginOff  = "docker plugin disable -f isthmus"
+	pluginOn   = "docker plugin enable isthmus"
+)
+
+// ofHosts are faults of a host itself.
+func (n *night) ofHosts(t *testing.T) []nightFault {
+	state := lab.Must(t)(stateDir(t.Context(), n.Host(1)))
+	smallDisk := n.on(1, pluginOff+"; cp -a %[1]s /root/state; mount -t tmpfs -o size=130m,mode=700 none %[1]s; cp -a /root/state/. %[1]s; "+pluginOn, state)
+	// The engine unmounts that when the plugin stops (moby, plugin/manager.go), which would set its state back.
+	largeDisk := n.on(1, "mkdir /root/small; mount --bind %[1]s /root/small; "+pluginOff+"; cp -a /root/small /root/newest; umount /root/small; umount %[1]s || true; "+
+		"find %[1]s -mindepth 1 -delete; cp -a /root/newest/. %[1]s; "+pluginOn, state)
+	fill, empty := n.on(1, "! cat /dev/zero >%s/filler", state), n.on(1, "rm %s/filler", state)
+	// closed: what ends a fault of the firewall leaves it as tight as it was.
+	closed := func() error {
+		out, err := n.Host(1).Exec(context.Background(), "iptables", "-S", "FORWARD")
+		if err == nil && !strings.Contains(out, "-P FORWARD DROP") {
+			err = errors.New("the host is open now:\n" + out)
+		}
+		return err
+	}
+	return []nightFault{
+		{name: "forwarding-off", do: steps(n.on(1, forwardOff)), says: [3]string{"forward-off"}, typed: 1},
+		{name: "other-iptables-drops", do: steps(n.on(2, "iptables-legacy -P FORWARD DROP")), says: [3]string{1: "forward-policy"}, typed: 2},
+		{name: "firewall-flushed", do: steps(n.on(1, "iptables -F; iptables -P FORWARD DROP")), says: [3]string{"forward-dropped"}, typed: 1, byHand: steps(closed)},
+		{name: "own-chain-drops", do: steps(n.on(2, "nft 'add table inet strict; add chain inet strict in { type filter hook input priority 0; }; add rule inet strict in udp dport 8475 drop'")),
+			says: [3]string{"tunnel-cut", "port-dropped", "tunnel-cut"}, typed: 2, undo: steps(n.on(2, "nft delete table inet strict"))},
+		{name: "disk-low", do: steps(smallDisk, n.on(1, "head -c 60M /dev/zero >%s/filler", state)), says: [3]string{"disk-low"}, byHand: steps(empty)},
+		{name: "disk-full", do: steps(fill), says: [3]string{"disk-full"}, byHand: steps(empty)},
+		{name: "plugin-disabled", do: steps(n.on(2, pluginOff)), says: [3]string{"plugin-off", off, "plugin-off"}, typed: 1},
+		{name: "two-plugins-disabled", do: steps(n.on(2, pluginOff), n.on(3, pluginOff)), says: [3]string{"plugin-off( plugin-off)?( voters-away| registry-away)?", off, off},
+			typed: 1, byHand: steps(n.on(2, pluginOn+" || true"), n.on(3, pluginOn+" || true"))},
+		{name: "other-key", do: steps(n.on(3, "cp /etc/isthmus.key /root/key; echo 'another key, and long enough' >/etc/isthmus.key; "+pluginOff+"; "+pluginOn)),
+			says: [3]string{"key-differs", "key-differs", "key-differs"}, byHand: steps(n.on(3, "cat /root/key >/etc/isthmus.key; "+pluginOff+"; "+pluginOn))},
+		{name: "power-off", do: steps(n.powerOff(3)), says: [3]string{"host-off", "host-off", off}, byHand: steps(n.boot(3))},
+		{name: "power-off-and-forwarding-off", do: steps(n.powerOff(3), n.on(1, forwardOff)), says: [3]string{"forward-off host-off", "host-off", off}, typed: 1, byHand: steps(n.boot(3))},
+		{name: "disk-full-and-plugin-disabled", do: steps(fill, n.on(3, pluginOff)), says: [3]string{"disk-full plugin-off", "plugin-off", off}, typed: 2, byHand: steps(empty), undo: steps(largeDisk)},
+		{name: "forwarding-off-twice", do: steps(n.on(2, forwardOff), n.on(2, "iptables-legacy -P FORWARD DROP")), says: [3]string{1: "forward-off forward-policy"},
+			typed: 2, byHand: steps(n.on(2, "iptables-legacy -P FORWARD ACCEPT"))},
+	}
+}
+
+// ofWays are faults between hosts.
+func (n *night) ofWays(*testing.T) []nightFault {
+	one, two := n.Host(1).IP(), n.Host(2).IP()
+	nobody := two.As4()
+	nobody[3] = 99
+	elsewhere := netip.AddrFrom4(nobody)
+	var stranger *lab.Station
+	heal := steps(n.Heal)
+	cut := func() error { return n.Cut(1, 2) }
+	cableOut, cableIn := func() error { return n.HostDown(3) }, func() error { return n.HostUp(3) }
+	return []nightFault{
+		{name: "cable-out", do: steps(cableOut), says: [3]string{"host-off", "host-off", "link-down"}, byHand: steps(cableIn)},
+		{name: "link-set-down", do: steps(n.on(3, "ip route show default >/root/route; ip link set eth0 down")), says: [3]string{"host-off", "host-off", "link-down"},
+			typed: 3, byHand: steps(n.on(3, "ip route replace $(cat /root/route)"))},
+		{name: "tunnel-dropped", do: steps(n.mangle(1, "ip saddr %s udp dport 8475 drop", two)), says: [3]string{"tunnel-cut", "tunnel-cut"}, byHand: steps(n.unmangle(1))},
+		{name: "cut", do: steps(cut), says: [3]string{"host-silent", "host-silent"}, byHand: heal},
+		{name: "cut-one-way", do: steps(func() error { return n.CutOneWay(1, 2) }), says: [3]string{"host-silent", "host-silent"}, byHand: heal},
+		{name: "loss", do: steps(func() error { return n.Loss(1, 2, 10) }), says: [3]string{"packets-lost", "packets-lost"}, byHand: heal},
+		{name: "route-to-nobody", do: steps(n.on(1, "ip route add %s via %s", two, elsewhere)), says: [3]string{"route-dead", "host-silent"}, byHand: steps(n.on(1, "ip route del %s", two))},
+		{name: "translated", do: steps(n.mangle(1, "ip saddr %s ip saddr set %s", two, elsewhere)), says: [3]string{"address-translated", "host-silent"}, byHand: steps(n.unmangle(1))},
+		{name: "nic-damages", do: steps(n.mangle(2, "ip saddr %s udp dport 8475 meta length > 1600 drop", one)), says: [3]string{"nic-offload"}, typed: 1, undo: steps(n.unmangle(2))},
+		{name: "address-twice", do: steps(func() (err error) {
+			stranger, err = n.Station(context.Background(), "stranger", netip.PrefixFrom(two, 24))
+			return err
+		}), says: [3]string{`|host-\w+|plugin-off`, "address-twice", `|host-\w+|plugin-off`}, byHand: steps(func() error { return stranger.Remove(context.Background()) })},
+		{name: "cable-out-and-forwarding-off", do: steps(cableOut, n.on(3, forwardOff)), says: [3]string{"host-off", "host-off", "link-down forward-off"}, byHand: steps(cableIn, n.on(3, forwardOn))},
+		{name: "cable-out-and-tunnel-dropped", do: steps(cableOut, n.mangle(1, "ip saddr %s udp dport 8475 drop", two)),
+			says: [3]string{"tunnel-cut host-off", "tunnel-cut host-off", "link-down"}, byHand: steps(cableIn, n.unmangle(1))},
+		{name: "narrow", do: steps(func() error { return n.PathMTU(1, 2, 1400) }), says: [3]string{"path-narrow", "path-narrow", "|path-narrow"}, typed: 1},
+	}
+}
+
+// mistaken types each remedy on a host that is well, as if its diagnosis were wrong. What names no harm does none, and the commands
+// of isthmus that would do some refuse.
+func (n *night) mistaken(t *testing.T) {
+	h := n.Host(1)
+	n.well(t)
+	kept := func() string {
+		const look = "cat /etc/isthmus.key; iptables -S FORWARD | head -1; docker ps --format '{{.Names}}'; docker network ls -q"
+		st, err := statusOf(t.Context(), h)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return fmt.Sprint(lab.Must(t)(h.Exec(t.Context(), "sh", "-ec", look)), st.Cluster, st.Ledger.Gen)
+	}
+	before := kept()
+	lab.Must(t)(h.Exec(t.Context(), "nft", "table inet own { chain forward { type filter hook forward priority 5; }; }"))
+	typed := map[string]bool{}
+	for _, k := range problem.Kinds() {
+		command := problem.New(k.Code, n.wrongFacts(k.Code)).Run
+		program, _, _ := strings.Cut(command, " ")
+		refuses := program == "isthmus" && (strings.Contains(command, "reset") || strings.Contains(command, "recover") || strings.Contains(command, "node rm"))
+		if command == "" || typed[command] || k.Harm != "" && !refuses {
+			continue
+		}
+		typed[command] = true
+		shell := "-ec"
+		if beyondLab[program] {
+			shell = "-nc"
+		}
+		out, err := h.Exec(t.Context(), "sh", shell, command)
+		if fails := refuses || failsIfWell[k.Code]; (err != nil) != fails {
+			t.Errorf("%s: %s: %v, %s; want it to fail: %t", k.Code, command, err, out, fails)
+		}
+	}
+	t.Logf("%d commands", len(typed))
+	lab.Must(t)(h.Exec(t.Context(), "nft", "delete table inet own"))
+	if err := n.boxes[0].inspect(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	n.well(t)
+	if after := kept(); after != before {
+		t.Errorf("before:\n%s\nafterwards:\n%s", before, after)
+	}
+}
+
+// beyondLab are programs that hosts of a lab lack, or that would reach the machine below them: the shell only reads these commands.
+// ":" stands for one that the caller makes, and TestEngineStarts or the night's table types.
+var beyondLab = map[string]bool{"systemctl": true, "firewall-cmd": true, "modprobe": true, "dmesg": true, ":": true}
+
+var failsIfWell = map[problem.Code]bool{
+	problem.KeyGone: true, problem.PasswordGone: true, // the file is there, and stays
+	problem.PluginDisabled: true, // it is enabled
+	problem.NoAnswer:       true, // ls finds one of its two places
+}
+
+// wrongFacts are what a problem of host1 would name.
+func (n *night) wrongFacts(code problem.Code) problem.Facts {
+	f := problem.Facts{Container: n.boxes[0].name, Link: "eth0", Address: "10.64.0.0/24", Port: "7950/tcp", Words: problem.Words{
+		"base": "eth0", "needs": 1500, "carries": 1500, "number": 7951, "to": n.Host(2).IP(), "module": "vxlan", "program": "iptables", "more": 1,
+		"chain": problem.Shell("inet own forward"), "settings": problem.Shell("net.ipv4.conf.eth0.rp_filter=2"),
+		"then": problem.Shell(""), "mend": problem.Shell(": mend"), "command": problem.Shell(": command"), "start": problem.Shell(": start"),
+	}}
+	switch code {
+	case problem.KeyGone, problem.PasswordGone, problem.KeyReadable:
+		f.Subject = "/etc/isthmus.key"
+	case problem.ForwardOff, problem.NeighboursFull: // the sysctls of the second are the machine's
+		f.Subject = "net.ipv4.ip_forward"
+	case problem.PluginDisabled, problem.PluginSilent:
+		f.Subject = driverName
+	case problem.SandboxesElsewhere:
+		f.Subject = "/var/run/docker"
+	case problem.PathNarrow:
+		f.Subject = "1450"
+	case problem.TraceRule:
+		f.Subject = "DOCKER-USER"
+	case problem.FormerSelf:
+		f.Subject = n.Host(2).Name
+	}
+	return f
+}
