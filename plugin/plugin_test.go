@@ -304,3 +304,17 @@ func TestManifestRest(t *testing.T) {
 		t.Errorf("capabilities %v, want %v: a change makes every user approve anew", c.Linux.Capabilities, want)
 	}
 }
+
+// TestStopAtAnyMoment: a plugin stops however far its parts have come, and leaves its state to the next one.
+func TestStopAtAnyMoment(t *testing.T) {
+	h := newHosts(t, 1, "a secret of the cluster")[0]
+	h.start()
+	h.awaitUp()
+	h.createNetwork(id64("01"), "10.1.0.0/16")
+	for round := range 40 {
+		h.stop()
+		h.start()
+		time.Sleep(time.Duration(round*round) * 100 * time.Microsecond) // the moment
+	}
+	h.awaitUp()
+}

@@ -292,7 +292,7 @@ func TestSnapshotsAreRestored(t *testing.T) {
 	n := newNode(t, "host1").start().fresh()
 	n.must(attach("10.1.0.0/16"))
 	lease := n.must(grant("10.1.0.0/16")).Lease
-	if err := n.self.Replica().Snapshot(); err != nil {
+	if err := n.self.Replica().Snapshot(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	after := n.must(grant("10.1.0.0/16")).Lease

@@ -137,10 +137,10 @@ func (r *Replica) Verify(ctx context.Context) error {
 }
 
 // Snapshot writes a snapshot now.
-func (r *Replica) Snapshot() error { return r.raft.Snapshot().Error() }
+func (r *Replica) Snapshot(ctx context.Context) error { return wait(ctx, r.raft.Snapshot()) }
 
-// wait waits for raft, but no longer than ctx when a disk hangs. Raft answers
-// every future, at the latest when it is shut down.
+// wait waits for raft, but no longer than ctx: a disk may hang, and a raft that is shut down never answers for what was
+// committed and not yet applied (raft/fsm.go, runFSM).
 func wait(ctx context.Context, future raft.Future) error {
 	done := make(chan error, 1)
 	go func() { done <- future.Error() }()
@@ -278,7 +278,7 @@ func (r *Replica) watchLeadership(ctx context.Context) {
 			leader = r.raft.State() == raft.Leader
 		}
 		r.pace(leader)
-		ready := leader && r.raft.Barrier(0).Error() == nil
+		ready := leader && wait(ctx, r.raft.Barrier(0)) == nil
 		if ready {
 			r.Health.reset()
 			r.fsm.setCommitted(r.Servers())

@@ -7,6 +7,7 @@ import (
 	"net"
 	"path/filepath"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -26,6 +27,9 @@ type switchboard struct {
 	hosts map[cluster.HostID]*wire
 	apart map[cluster.HostID]cluster.HostID
 	open  []net.Conn
+
+	stop    func() // ends Run of the replica that was started last
+	stopped atomic.Bool
 }
 
 func (s *switchboard) dial(by, to cluster.HostID) (net.Conn, error) {
@@ -86,7 +90,8 @@ func (s *switchboard) start(t *testing.T, host cluster.HostID, first *cluster.Co
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
-	running.Go(func() { r.Run(ctx) })
+	s.stop = cancel
+	running.Go(func() { r.Run(ctx); s.stopped.Store(true) })
 	t.Cleanup(func() {
 		cancel()
 		r.Close()
@@ -103,6 +108,21 @@ func await(t *testing.T, what string, done func() bool) {
 			t.Fatal("waited too long until ", what)
 		}
 	}
+}
+
+// A server is stopped when it has just become the leader, and has not applied its log yet.
+func TestStopBeforeTheLogIsApplied(t *testing.T) {
+	s := &switchboard{hosts: map[cluster.HostID]*wire{}}
+	r := s.start(t, "a", &cluster.Command{Found: &cluster.Found{Cluster: "00000000c0ffee00"}})
+	await(t, "it leads", r.Ready)
+	r.fsm.mu.Lock()
+	defer r.fsm.mu.Unlock()
+	r.raft.Apply([]byte("{}"), 0)
+	last := r.raft.LastIndex()
+	r.recheck <- struct{}{}
+	await(t, "it waits for the log", func() bool { return len(r.recheck) == 0 && r.raft.LastIndex() > last })
+	s.stop()
+	await(t, "it has stopped", s.stopped.Load)
 }
 
 // The leader dies right after it gave a third server a vote, and the second one has not
