@@ -24,12 +24,13 @@
 // # Paths
 //
 // A host joins: discovery/discovery.go asks the others until bootstrap knows a cluster, and enters it with a Hello, which
-// client/follow.go proposes. It follows the leader then. After ten seconds package autopilot may want it to vote, if the cluster has
+// client/session.go proposes. It follows the leader then. After ten seconds package autopilot may want it to vote, if the cluster has
 // three hosts.
 //
 // A command is proposed: client/client.go numbers it, and sends it to the leader (peers/leader.go) until it is answered.
 // server/serve.go commits it there, and replica/fsm.go applies the rules on each voter. The leader streams it to all hosts
-// (server/follow.go), where client/follow.go brings the copy up to date, and storage/cache.go writes it down.
+// (server/follow.go), where client/follow.go brings the copy up to date, and storage/cache.go writes it down. In a large cluster it comes
+// by way of another host (client/parent.go).
 //
 // The log of a voter is not what it was. Whoever finds out, server/lead.go has the leader add the
 // host again, with an empty log:

@@ -154,7 +154,7 @@ func TestOneWay(t *testing.T) {
 	awaitVoters(t, nodes, 3)
 }
 
-// assembleIn makes a cluster whose links can be cut.
+// assembleIn makes a cluster whose links can be cut. Of the hosts without a vote, one is the parent of the others.
 func assembleIn(t *testing.T, count int) ([]*node, *network) {
 	t.Helper()
 	nodes, join := hosts(t, count)
@@ -162,6 +162,7 @@ func assembleIn(t *testing.T, count int) ([]*node, *network) {
 	t.Cleanup(w.close)
 	for _, n := range nodes {
 		w.join(n)
+		n.parents = 1
 		n.startHasty(join...)
 	}
 	for _, n := range nodes {

@@ -1,8 +1,8 @@
 // Scale prints what the size of a cluster costs one host: make bench-scale.
 //
-// Seven hosts are whole, with ledger and gossip, each in a process of its own so that the kernel says what it cost: five voters, and
-// two that only follow. Of the others the registry has all, and they follow the leader over real connections, but keep no copy and
-// do not gossip: a thousand copies do not fit one machine. All talk over loopback.
+// Eight hosts are whole, with ledger and gossip, each in a process of its own so that the kernel says what it cost: five voters, two
+// that follow first, and so are parents, and one that comes last. Of the others the registry has all, and they follow and pass on
+// over real connections, but keep no copy and do not gossip: a thousand copies do not fit one machine. All talk over loopback.
 package main
 
 import (
@@ -28,10 +28,10 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
-const wholeHosts = 7
+const wholeHosts = 8
 
 func main() {
-	sizes := flag.String("hosts", "10,30,100,1000", "sizes of the cluster, from 8")
+	sizes := flag.String("hosts", "10,30,100,1000", "sizes of the cluster, from 9")
 	networks := flag.Int("networks", 300, "that each host has")
 	joinOnly := flag.Bool("join", false, "end when the first hosts have joined")
 	if flag.Parse(); flag.Arg(0) == "host" {
@@ -56,10 +56,10 @@ func check(err error) {
 
 // run is one cluster. After its first error it does nothing more.
 type run struct {
-	hosts, voters []*process
-	follower      *process
-	idle          map[*process]cost // in a second
-	err           error
+	hosts, voters    []*process
+	parent, follower *process
+	idle             map[*process]cost // in a second
+	err              error
 }
 
 func measure(hosts, networks int, joinOnly bool) error {
@@ -80,46 +80,49 @@ func measure(hosts, networks int, joinOnly bool) error {
 		return r.err
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	crowd, err := gather(ctx, hosts-wholeHosts, r.ask(r.follower, order{}).Status)
+	crowd, err := gather(ctx, hosts-wholeHosts, r.ask(r.parent, order{}).Status)
 	defer crowd.Wait()
 	defer cancel()
 	if r.err = errors.Join(r.err, err); r.await(func() bool { return crowd.following() == hosts-wholeHosts }) {
+		r.follower = r.add(dir)
+		r.await(func() bool { return r.ask(r.follower, order{}).Status.Fresh })
 		r.costs(crowd, networks)
 	}
 	return r.err
 }
 
+func (r *run) add(dir string) *process {
+	p := &process{dir: dir, index: len(r.hosts)}
+	r.hosts, r.err = append(r.hosts, p), errors.Join(r.err, p.start())
+	return p
+}
+
 // assemble has the first host restore a registry, and the others join.
 func (r *run) assemble(dir string, others, networks int, joinOnly bool) {
-	add := func() *process {
-		p := &process{dir: dir, index: len(r.hosts)}
-		r.hosts, r.err = append(r.hosts, p), errors.Join(r.err, p.start())
-		return p
-	}
-	first := add()
+	first := r.add(dir)
 	size := r.ask(first, order{Restore: &[2]int{others, networks}}).Size
 	begun := time.Now()
-	p := add()
+	p := r.add(dir)
 	r.await(func() bool { return r.ask(p, order{}).Status.Fresh })
 	follows := time.Since(begun)
 	r.network(p, networks)
 	made := time.Since(begun)
-	add() // two voters are never wanted
+	r.add(dir) // two voters are never wanted
 	r.await(func() bool { return r.ask(p, order{}).Status.Role == ledger.Voter })
 	fmt.Printf("  the registry has %.1f MB; a new host follows after %.1f s, has a new network after %.1f s, and a vote after %.0f s\n",
 		float64(size)/1e6, follows.Seconds(), made.Seconds(), time.Since(begun).Seconds())
 	if joinOnly {
 		return
 	}
-	for len(r.hosts) < wholeHosts {
-		add()
+	for len(r.hosts) < wholeHosts-1 {
+		r.add(dir)
 	}
 	r.await(func() bool { return r.ask(first, order{}).Status.Quorum.Reachable == 5 })
 	for _, p := range r.hosts {
 		if r.ask(p, order{}).Status.Role == ledger.Voter {
 			r.voters = append(r.voters, p)
 		} else {
-			r.follower = p
+			r.parent = p
 		}
 	}
 }
@@ -166,12 +169,12 @@ func (r *run) costs(crowd *crowd, networks int) {
 	fmt.Printf("  with a leader again, the follower has a lease after %.2f s\n", time.Since(begun).Seconds())
 }
 
-// row prints what one of so many things costs the follower, and the leader if there is one. The first row says what idle hosts
+// row prints what one of so many things costs the follower, and under a leader that stays also it and a parent. The first row says what idle hosts
 // cost, which later ones leave out.
 func (r *run) row(what string, count float64, leader *process, do func()) {
 	who := []*process{r.follower}
 	if leader != nil {
-		who = append(who, leader)
+		who = append(who, r.parent, leader)
 	}
 	var before []cost
 	for _, p := range who {
@@ -190,7 +193,7 @@ func (r *run) row(what string, count float64, leader *process, do func()) {
 			r.idle[p] = cost{}.plus(c, 1/seconds)
 		}
 		if c = (cost{}).plus(c, 1/count); r.err == nil {
-			fmt.Printf("  %-24s %-9s %12.1f %10.1f %10.1f %12.1f %10.0f\n", what, []string{"follower", "leader"}[i], c[0]*1e3, c[1]/1e3, c[2]/1e3, c[3]/1e3, after.Memory/1e6)
+			fmt.Printf("  %-24s %-9s %12.1f %10.1f %10.1f %12.1f %10.0f\n", what, []string{"follower", "parent", "leader"}[i], c[0]*1e3, c[1]/1e3, c[2]/1e3, c[3]/1e3, after.Memory/1e6)
 		}
 	}
 }
@@ -254,14 +257,32 @@ func gather(ctx context.Context, size int, of ledger.Status) (*crowd, error) {
 			return c, err
 		}
 		c.Go(func() { _ = t.Run(ctx) })
-		c.Go(func() { c.follow(ctx, &rpc.Client{Transport: t}, of) })
+		one := &bystander{crowd: c, client: &rpc.Client{Transport: t}}
+		rpc.FollowParent.Handle(t, one.serveChild)
+		c.Go(func() { one.follow(ctx, of) })
 	}
 	return c, nil
 }
 
+// bystander is one of the crowd.
+type bystander struct {
+	*crowd
+	client   *rpc.Client
+	children sync.Map // of their functions that send, by host
+}
+
+// serveChild passes on what comes from now on. The registry does not change while hosts begin to follow.
+func (c *bystander) serveChild(ctx context.Context, from cluster.HostID, _ rpc.FollowRequest, send func(any) error) error {
+	c.children.Store(from, &send)
+	defer c.children.CompareAndDelete(from, &send)
+	<-ctx.Done()
+	return nil
+}
+
 // follow waits at a voter until that knows a leader, and says there that it is up to date.
-func (c *crowd) follow(ctx context.Context, client *rpc.Client, of ledger.Status) {
-	req := rpc.FollowRequest{Cluster: of.Cluster, Gen: of.Gen, Index: of.Index, Version: rules.Version, Pieces: true, GoesOn: true}
+func (c *bystander) follow(ctx context.Context, of ledger.Status) {
+	client := c.client
+	req := rpc.FollowRequest{Cluster: of.Cluster, Gen: of.Gen, Index: of.Index, Version: rules.Version, Pieces: true, GoesOn: true, Tree: true}
 	for ; ctx.Err() == nil; time.Sleep(rand.N(time.Second)) {
 		var leader netip.AddrPort
 		_ = rpc.AwaitLeader.Call(ctx, client, of.Voters[rand.N(len(of.Voters))].Address, rpc.InfoRequest{}, func(info rpc.HostInfo) error {
@@ -277,11 +298,24 @@ func (c *crowd) follow(ctx context.Context, client *rpc.Client, of ledger.Status
 			continue
 		}
 		counted := int64(0)
-		_ = rpc.Follow.Call(ctx, client, leader, req, func(rpc.Update) error {
+		following, end := context.WithCancel(ctx)
+		_ = rpc.Follow.Call(following, client, leader, req, func(u rpc.Update) error {
 			c.served.Add(1 - counted)
 			counted = 1
+			if req := req; u.Parent.IsValid() {
+				req.Index = u.End
+				c.Go(func() {
+					_ = rpc.FollowParent.Call(following, client, u.Parent, req, func([]rules.Entry) error { return nil })
+				})
+			}
+			for _, send := range c.children.Range {
+				if len(u.Entries) > 0 {
+					_ = (*send.(*func(any) error))(u.Entries)
+				}
+			}
 			return nil
 		})
+		end()
 		c.served.Add(-counted)
 	}
 }

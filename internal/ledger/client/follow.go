@@ -5,9 +5,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"net/netip"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
@@ -86,43 +88,58 @@ func (c *Client) awaitLeader(ctx context.Context, fail func(error)) (netip.AddrP
 	return netip.AddrPort{}, false
 }
 
-// follow keeps the copy up to date until the stream breaks. It returns nil when there
-// is another leader, or another server on this host.
+// errAnew ends a stream that did not fail.
+var errAnew = errors.New("there is another leader, server or parent")
+
+// follow keeps the copy up to date until the stream breaks. It returns nil when another one may begin at once.
 func (c *Client) follow(ctx context.Context, at netip.AddrPort) error {
-	ctx, cancel := context.WithCancel(ctx)
-	server, own := c.Server.ID(), c.Cache.Registry()
-	moved := false
-	var watching sync.WaitGroup
-	watching.Go(func() {
+	ctx, end := context.WithCancelCause(ctx)
+	server, own, tree := c.Server.ID(), c.Cache.Registry(), time.Now().After(c.direct)
+	s := &stream{Client: c, at: at, tree: tree, end: end, ended: ctx.Done(), own: own, feed: c.Cache.Feed(own)}
+	c.stream.Store(s)
+	defer c.stream.Store(nil)
+	s.tasks.Go(func() {
 		for {
 			changed := c.Self.Changed()
-			if c.Peers.LeaderAddress() != at || c.Server.ID() != server || c.Self.Leads() {
-				moved = true
-				cancel()
-				return
+			if c.Peers.LeaderAddress() != at || c.Server.ID() != server || c.Self.Leads() || !tree && time.Now().After(c.direct) {
+				end(errAnew)
 			}
 			if !notify.Wait(ctx, changed, time.Minute) {
 				return
 			}
 		}
 	})
-	req := rpc.FollowRequest{Cluster: c.Self.Cluster(), Gen: own.Gen, Index: own.Index, Server: server, Version: c.Self.Version, Pieces: true, GoesOn: !c.differs}
-	s := stream{Client: c, at: at, own: own, feed: c.Cache.Feed(own)}
-	err := rpc.Follow.Call(ctx, c.Peers.Client, at, req, func(u rpc.Update) error { return s.take(ctx, u) })
-	cancel()
-	watching.Wait()
-	if moved || errors.Is(err, errDiffers) {
-		return nil
+	req := rpc.FollowRequest{
+		Cluster: c.Self.Cluster(), Gen: own.Gen, Index: own.Index, Server: server, Version: c.Self.Version, Pieces: true, GoesOn: !c.differs, Tree: tree,
 	}
-	return err
+	err := rpc.Follow.Call(ctx, c.Peers.Client, at, req, func(u rpc.Update) error { return s.take(ctx, u) })
+	end(nil)
+	s.tasks.Wait()
+	switch why := context.Cause(ctx); {
+	case errors.Is(why, errParent):
+		c.Log.WithError(why).Info("this host follows the leader itself for a while")
+		c.direct = time.Now().Add(directFor + rand.N(directFor))
+	case why != errAnew && !errors.Is(err, errDiffers):
+		return err
+	}
+	return nil
 }
 
-// stream is what one leader sends.
+// stream is what one leader sends, and the parent that it names.
 type stream struct {
 	*Client
 	at     netip.AddrPort
+	end    context.CancelCauseFunc
+	ended  <-chan struct{}
+	tasks  sync.WaitGroup
+	tree   bool                           // this host takes a parent
+	parent atomic.Pointer[netip.AddrPort] // nil: it has none
+	taken  notify.Broadcast               // of each update
+
+	taking sync.Mutex
 	own    *cluster.Registry // the copy that this host named, until now is known
 	now    *cluster.Registry // what the leader has; nil before it said so
+	recent rules.Recent      // for children
 	feed   *storage.Feed
 	pieces rpc.Pieces
 }
@@ -130,6 +147,9 @@ type stream struct {
 var errDiffers = errors.New("the copy here is not what the leader's log made")
 
 func (s *stream) take(ctx context.Context, u rpc.Update) error {
+	s.taking.Lock()
+	defer s.taking.Unlock()
+	defer s.taken.Notify()
 	if u.Piece != nil {
 		text, err := s.pieces.Add(*u.Piece)
 		if text == nil {
@@ -154,6 +174,9 @@ func (s *stream) take(ctx context.Context, u rpc.Update) error {
 	if s.now != nil {
 		s.Self.Available.Set("")
 	}
+	if now := s.now; now != nil && u.Parent.IsValid() && s.parent.CompareAndSwap(nil, &u.Parent) {
+		s.tasks.Go(func() { s.end(s.followParent(ctx, u.Parent, now)) })
+	}
 	return s.Server.Review(s.now, u)
 }
 
@@ -173,6 +196,13 @@ func (s *stream) advance(ctx context.Context, from *cluster.Registry, u rpc.Upda
 	if from != s.now {
 		if err := s.check(ctx, s.at, to, u); err != nil {
 			return err
+		}
+	}
+	if from != s.now || s.parent.Load() != nil {
+		s.recent = rules.RecentAfter(to)
+	} else {
+		for _, e := range u.Entries {
+			s.recent.Add(e, from, to)
 		}
 	}
 	if s.own, s.now, s.differs = nil, to, false; u.Registry != nil {
@@ -221,163 +251,4 @@ func (c *Client) missingLease(r *cluster.Registry) string {
 		}
 	}
 	return ""
-}
-
-// The pause between two Hellos, which are entries in the log: two clones of a host that
-// send them in turn must not fill it. It doubles while they are refused, which usually lasts
-// until a user acts.
-const (
-	helloPause   = time.Second
-	longestPause = 16 * time.Second
-)
-
-// Session is the session of this run, 0 when there is none.
-func (c *Client) Session() uint64 {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.session
-}
-
-func (c *Client) endSession(session uint64) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.session == session {
-		c.session = 0
-		c.Self.Notify()
-	}
-}
-
-// Unprepared is why this host asks for no session.
-func (c *Client) Unprepared() error {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.unprepared
-}
-
-func (c *Client) setUnprepared(err error) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if err == c.unprepared || err != nil && c.unprepared != nil && err.Error() == c.unprepared.Error() {
-		return
-	}
-	if c.unprepared = err; err != nil {
-		c.Log.WithError(err).Error("the rebuilt registry cannot let this host in")
-	}
-	c.Self.Notify()
-}
-
-// Run opens a session when there is none, and when the copy shows that another run of
-// this host took over, or that the registry was rebuilt.
-func (c *Client) Run(ctx context.Context) {
-	changed := c.Cache.Subscribe()
-	defer c.Cache.Unsubscribe(changed)
-	pause := helloPause
-	for ctx.Err() == nil {
-		registry, session := c.Cache.Registry(), c.Session()
-		if session != 0 && registry.Hosts[c.Self.Host].Session != session && registry.Index >= session {
-			c.endSession(session)
-			session = 0
-		}
-		if session != 0 {
-			if !notify.Wait(ctx, changed, time.Minute) {
-				return
-			}
-			continue
-		}
-		err := c.OpenSession(ctx, c.Self.Cluster())
-		if errors.As(err, new(*cluster.Refusal)) {
-			pause = min(2*pause, longestPause)
-		} else {
-			pause = helloPause
-		}
-		if errors.As(err, new(*Unreachable)) && c.leaderReturns(ctx) {
-			continue
-		}
-		notify.Wait(ctx, nil, pause)
-	}
-}
-
-// leaderReturns waits a while for Follow to find a leader, which costs less than a Hello that looks for one. It reports false at
-// once if there is one.
-func (c *Client) leaderReturns(ctx context.Context) bool {
-	away := c.Self.Available.Away()
-	if away.IsZero() {
-		return false
-	}
-	ctx, cancel := context.WithTimeout(ctx, peers.Backoff(time.Since(away), time.Minute))
-	defer cancel()
-	return c.Self.Available.Await(ctx) == nil
-}
-
-// OpenSession opens a session with a cluster, unless there is one.
-func (c *Client) OpenSession(ctx context.Context, id cluster.ID) error {
-	ctx, cancel := context.WithTimeout(ctx, Timeout)
-	defer cancel()
-	if err := c.take(ctx); err != nil {
-		return err
-	}
-	defer c.release()
-	if c.Session() != 0 {
-		return nil
-	}
-	return c.hello(ctx, id)
-}
-
-// hello opens a session. All Hellos of a run have one nonce, so that one whose answer
-// was lost opens only one session. The caller holds the turn.
-func (c *Client) hello(ctx context.Context, id cluster.ID) error {
-	if c.left {
-		return errors.New("this host left the cluster: it joins again when it is started anew")
-	}
-	for {
-		if err := c.prepare(ctx); err != nil {
-			return err
-		}
-		hello := c.Identity.Hello()
-		hello.Gen, hello.Claims = c.prepared, c.Self.Claims()
-		c.Identity.BeforeHello()
-		res, err := c.submit(ctx, id, cluster.Command{Host: c.Self.Host, Hello: &hello})
-		if err != nil {
-			return err
-		}
-		why := res.Refused
-		if why == nil {
-			c.Identity.AfterHello(res.Index)
-		} else if why.Code == cluster.OtherGen && why.Gen > c.prepared {
-			c.newest = max(c.newest, why.Gen)
-			continue
-		}
-		c.Self.Refuse(why)
-		if why == nil {
-			c.mu.Lock()
-			c.session = res.Index
-			c.mu.Unlock()
-			c.Self.Notify()
-			return nil
-		}
-		if why.Code == cluster.Forgotten {
-			if err := c.Identity.SaveRemoved(); err != nil {
-				c.Log.WithError(err).Error("the next start will ask the cluster again")
-			}
-		}
-		return why
-	}
-}
-
-// prepare makes this host ready for the newest registry that it knows of, if that was
-// rebuilt. The caller holds the turn.
-func (c *Client) prepare(ctx context.Context) error {
-	gen := max(1, c.prepared, c.newest, c.Cache.Registry().Gen)
-	if gen == max(1, c.prepared) || c.Prepare == nil {
-		c.prepared = gen
-		return nil
-	}
-	err := c.Prepare(ctx, gen)
-	if err != nil {
-		err = fmt.Errorf("prepare for the registry that was rebuilt (generation %d): %w", gen, err)
-	} else {
-		c.prepared = gen
-	}
-	c.setUnprepared(err)
-	return err
 }

@@ -4,8 +4,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
-	"slices"
-	"sort"
 	"sync"
 	"time"
 
@@ -29,7 +27,7 @@ type fsm struct {
 	stop     error // why nothing is applied any more
 	registry *cluster.Registry
 	servers  []raft.Server // the newest configuration that is known to be committed
-	recent   recent
+	recent   rules.Recent
 }
 
 var _ raft.ConfigurationStore = (*fsm)(nil)
@@ -53,7 +51,7 @@ func (f *fsm) Apply(log *raft.Log) any {
 	if f.halt(err) {
 		return cluster.Result{Refused: cluster.Refuse(cluster.Invalid, "%v", f.stop)}
 	}
-	f.recent.add(e, f.registry, next)
+	f.recent.Add(e, f.registry, next)
 	f.feed.Advance(f.registry, []rules.Entry{e}, next)
 	f.registry = next
 	f.changes.Notify()
@@ -108,7 +106,7 @@ func (f *fsm) Restore(from io.ReadCloser) error {
 	if r.Version > f.version && f.halt(rules.ErrLaterRelease) {
 		return nil
 	}
-	f.registry, f.recent = r, recent{begin: r.Index}
+	f.registry, f.recent = r, rules.RecentAfter(r)
 	f.feed.Replace(r)
 	f.changes.Notify()
 	return nil
@@ -132,26 +130,6 @@ func (s snapshot) Release() {}
 
 // What follows is what a leader has for hosts that follow it: the entries that their copies lack, or a whole copy.
 
-// recent has the newest entries of the log.
-type recent struct {
-	begin   uint64 // index of the registry before the first one
-	entries []rules.Entry
-}
-
-// kept is how many entries are there at least. A larger registry takes longer to send, and the log goes on meanwhile.
-func kept(r *cluster.Registry) int { return max(1024, r.Leases.Len()/16) }
-
-func (l *recent) add(e rules.Entry, before, after *cluster.Registry) {
-	if before.Gen != after.Gen {
-		*l = recent{begin: after.Index}
-		return
-	}
-	if old := len(l.entries) - kept(after); old >= kept(after) {
-		*l = recent{l.entries[old-1].Index + after.Offset, slices.Clone(l.entries[old:])}
-	}
-	l.entries = append(l.entries, e)
-}
-
 // Applied returns a channel that is closed when the registry changes next.
 func (r *Replica) Applied() <-chan struct{} { return r.fsm.changes.Changed() }
 
@@ -163,12 +141,8 @@ func (r *Replica) Behind(gen, index uint64) (*cluster.Registry, []rules.Entry, b
 func (f *fsm) behind(gen, index uint64) (*cluster.Registry, []rules.Entry, bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	now, entries := f.registry, f.recent.entries
-	if gen != now.Gen || index < f.recent.begin || index > now.Index {
-		return now, nil, false
-	}
-	first := sort.Search(len(entries), func(i int) bool { return entries[i].Index+now.Offset > index })
-	return now, slices.Clip(entries[first:]), true
+	entries, ok := f.recent.Behind(f.registry, gen, index)
+	return f.registry, entries, ok
 }
 
 // Packed is a whole copy in pieces.
@@ -196,7 +170,7 @@ func (r *Replica) Packed() (*Packed, error) {
 	s.packing.Lock()
 	defer s.packing.Unlock()
 	if p := s.packed; p != nil {
-		if now, entries, ok := r.Behind(p.Gen, p.Index); ok && len(entries) < kept(now)/4 {
+		if now, entries, ok := r.Behind(p.Gen, p.Index); ok && len(entries) < rules.Kept(now)/4 {
 			return p, nil
 		}
 	}

@@ -14,6 +14,8 @@ const (
 	Propose Method[ProposeRequest, ProposeReply] = "ledger.propose"
 	// Follow asks the leader for the registry, and for each command after it.
 	Follow StreamMethod[FollowRequest, Update] = "ledger.follow"
+	// FollowParent asks the host that the leader named for each command after a copy.
+	FollowParent StreamMethod[FollowRequest, []rules.Entry] = "ledger.follow.parent"
 	// ReadIndex asks the leader for the index of the newest registry.
 	ReadIndex Method[ReadIndexRequest, ReadIndexReply] = "ledger.latest"
 	// CreateServer comes from the leader: the host makes an empty log, to become a
@@ -42,9 +44,10 @@ type FollowRequest struct {
 	Index   uint64     `json:"index"`
 	Server  string     `json:"server,omitempty"`
 	Version uint64     `json:"log,omitempty"` // of the log that the follower understands; 0 is 1
-	// Releases up to commit 8a99f6a know neither of these, and begin with a whole copy in one message.
+	// Releases up to commit 8a99f6a know none of these, and begin with a whole copy in one message.
 	Pieces bool `json:"pieces,omitempty"` // a whole copy may come in pieces
 	GoesOn bool `json:"goesOn,omitempty"` // the entries behind the follower's copy will do
+	Tree   bool `json:"tree,omitempty"`   // the follower may be given a parent, or be one
 }
 
 // Update is one message to a follower. Entries come after a whole copy, which is Registry or ends with Piece; else after
@@ -57,6 +60,8 @@ type Update struct {
 	Entries   []rules.Entry     `json:"entries,omitempty"`
 	Piece     *Piece            `json:"piece,omitempty"`
 	Sum       *uint64           `json:"sum,omitempty"` // rules.Sum of the leader's registry after Entries
+	// Parent is the host from which the follower takes all entries after these: the leader sends no more.
+	Parent netip.AddrPort `json:"parent,omitzero"`
 }
 
 type ReadIndexRequest struct {

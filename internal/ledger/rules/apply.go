@@ -7,6 +7,7 @@ import (
 	"maps"
 	"reflect"
 	"slices"
+	"sort"
 	"strings"
 
 	"github.com/cespare/xxhash/v2"
@@ -318,4 +319,37 @@ func Size(r *cluster.Registry) int {
 		size += holder * len(n.Holders)
 	}
 	return size
+}
+
+// Recent has the newest entries by which a registry came to be, for hosts whose copies lack them.
+type Recent struct {
+	begin   uint64 // index of the registry before the first one
+	entries []Entry
+}
+
+// RecentAfter begins behind a whole copy.
+func RecentAfter(r *cluster.Registry) Recent { return Recent{begin: r.Index} }
+
+// Kept is how many entries a Recent has at least. A larger registry takes longer to send, and the log goes on meanwhile.
+func Kept(r *cluster.Registry) int { return max(1024, r.Leases.Len()/16) }
+
+// Add takes an entry that made one registry of another.
+func (l *Recent) Add(e Entry, before, after *cluster.Registry) {
+	if before.Gen != after.Gen {
+		*l = RecentAfter(after)
+		return
+	}
+	if old := len(l.entries) - Kept(after); old >= Kept(after) {
+		*l = Recent{l.entries[old-1].Index + after.Offset, slices.Clone(l.entries[old:])}
+	}
+	l.entries = append(l.entries, e)
+}
+
+// Behind returns the entries by which a copy comes to now, the registry that the last one made; false if they are not here.
+func (l *Recent) Behind(now *cluster.Registry, gen, index uint64) ([]Entry, bool) {
+	if gen != now.Gen || index < l.begin || index > now.Index {
+		return nil, false
+	}
+	first := sort.Search(len(l.entries), func(i int) bool { return l.entries[i].Index+now.Offset > index })
+	return slices.Clip(l.entries[first:]), true
 }

@@ -1,0 +1,171 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/ledger/peers"
+	"github.com/isthmus-net/isthmus/internal/notify"
+)
+
+// The pause between two Hellos, which are entries in the log: two clones of a host that
+// send them in turn must not fill it. It doubles while they are refused, which usually lasts
+// until a user acts.
+const (
+	helloPause   = time.Second
+	longestPause = 16 * time.Second
+)
+
+// Session is the session of this run, 0 when there is none.
+func (c *Client) Session() uint64 {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.session
+}
+
+func (c *Client) endSession(session uint64) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.session == session {
+		c.session = 0
+		c.Self.Notify()
+	}
+}
+
+// Unprepared is why this host asks for no session.
+func (c *Client) Unprepared() error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.unprepared
+}
+
+func (c *Client) setUnprepared(err error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if err == c.unprepared || err != nil && c.unprepared != nil && err.Error() == c.unprepared.Error() {
+		return
+	}
+	if c.unprepared = err; err != nil {
+		c.Log.WithError(err).Error("the rebuilt registry cannot let this host in")
+	}
+	c.Self.Notify()
+}
+
+// Run opens a session when there is none, and when the copy shows that another run of
+// this host took over, or that the registry was rebuilt.
+func (c *Client) Run(ctx context.Context) {
+	changed := c.Cache.Subscribe()
+	defer c.Cache.Unsubscribe(changed)
+	pause := helloPause
+	for ctx.Err() == nil {
+		registry, session := c.Cache.Registry(), c.Session()
+		if session != 0 && registry.Hosts[c.Self.Host].Session != session && registry.Index >= session {
+			c.endSession(session)
+			session = 0
+		}
+		if session != 0 {
+			if !notify.Wait(ctx, changed, time.Minute) {
+				return
+			}
+			continue
+		}
+		err := c.OpenSession(ctx, c.Self.Cluster())
+		if errors.As(err, new(*cluster.Refusal)) {
+			pause = min(2*pause, longestPause)
+		} else {
+			pause = helloPause
+		}
+		if errors.As(err, new(*Unreachable)) && c.leaderReturns(ctx) {
+			continue
+		}
+		notify.Wait(ctx, nil, pause)
+	}
+}
+
+// leaderReturns waits a while for Follow to find a leader, which costs less than a Hello that looks for one. It reports false at
+// once if there is one.
+func (c *Client) leaderReturns(ctx context.Context) bool {
+	away := c.Self.Available.Away()
+	if away.IsZero() {
+		return false
+	}
+	ctx, cancel := context.WithTimeout(ctx, peers.Backoff(time.Since(away), time.Minute))
+	defer cancel()
+	return c.Self.Available.Await(ctx) == nil
+}
+
+// OpenSession opens a session with a cluster, unless there is one.
+func (c *Client) OpenSession(ctx context.Context, id cluster.ID) error {
+	ctx, cancel := context.WithTimeout(ctx, Timeout)
+	defer cancel()
+	if err := c.take(ctx); err != nil {
+		return err
+	}
+	defer c.release()
+	if c.Session() != 0 {
+		return nil
+	}
+	return c.hello(ctx, id)
+}
+
+// hello opens a session. All Hellos of a run have one nonce, so that one whose answer
+// was lost opens only one session. The caller holds the turn.
+func (c *Client) hello(ctx context.Context, id cluster.ID) error {
+	if c.left {
+		return errors.New("this host left the cluster: it joins again when it is started anew")
+	}
+	for {
+		if err := c.prepare(ctx); err != nil {
+			return err
+		}
+		hello := c.Identity.Hello()
+		hello.Gen, hello.Claims = c.prepared, c.Self.Claims()
+		c.Identity.BeforeHello()
+		res, err := c.submit(ctx, id, cluster.Command{Host: c.Self.Host, Hello: &hello})
+		if err != nil {
+			return err
+		}
+		why := res.Refused
+		if why == nil {
+			c.Identity.AfterHello(res.Index)
+		} else if why.Code == cluster.OtherGen && why.Gen > c.prepared {
+			c.newest = max(c.newest, why.Gen)
+			continue
+		}
+		c.Self.Refuse(why)
+		if why == nil {
+			c.mu.Lock()
+			c.session = res.Index
+			c.mu.Unlock()
+			c.Self.Notify()
+			return nil
+		}
+		if why.Code == cluster.Forgotten {
+			if err := c.Identity.SaveRemoved(); err != nil {
+				c.Log.WithError(err).Error("the next start will ask the cluster again")
+			}
+		}
+		return why
+	}
+}
+
+// prepare makes this host ready for the newest registry that it knows of, if that was
+// rebuilt. The caller holds the turn.
+func (c *Client) prepare(ctx context.Context) error {
+	gen := max(1, c.prepared, c.newest, c.Cache.Registry().Gen)
+	if gen == max(1, c.prepared) || c.Prepare == nil {
+		c.prepared = gen
+		return nil
+	}
+	err := c.Prepare(ctx, gen)
+	if err != nil {
+		err = fmt.Errorf("prepare for the registry that was rebuilt (generation %d): %w", gen, err)
+	} else {
+		c.prepared = gen
+	}
+	c.setUnprepared(err)
+	return err
+}
