@@ -40,7 +40,7 @@ const (
 	takeKeyMethod = "key.take"
 	useKeyMethod  = "key.use"
 
-	// A host that was away asks for the newest key when it starts, and then every now and then.
+	// A host that was away asks for the newest key when it starts, and every now and then while it misses another one.
 	askKeySoon  = 2 * time.Second
 	askKeyEvery = time.Minute
 
@@ -275,6 +275,7 @@ func (n *node) renewTunnelKey(ctx context.Context) error {
 // followKeys asks others for a newer key than this host has, and after a rotation makes new keys for encrypted networks, once
 // the others hear of them at once.
 func (n *node) followKeys(ctx context.Context) error {
+	answered := false
 	// Not all at one moment: two hosts that begin a handshake at once both have to wait 5 s for the next.
 	for wait := askKeySoon + random.N(askKeySoon); ; wait = askKeyEvery {
 		select {
@@ -285,7 +286,8 @@ func (n *node) followKeys(ctx context.Context) error {
 		if err := n.renewTunnelKey(ctx); err != nil {
 			n.log.WithError(err).Warn("encrypted networks keep their keys for now")
 		}
-		if len(n.cfg.Secret) == 0 {
+		// Gossip does not hear a host that has a newer key.
+		if len(n.cfg.Secret) == 0 || answered && !slices.ContainsFunc(n.gossip.Members(), func(m cluster.Member) bool { return m.State != cluster.Alive }) {
 			continue
 		}
 		for host := range n.peers.addresses() { // in random order
@@ -293,7 +295,7 @@ func (n *node) followKeys(ctx context.Context) error {
 			if err != nil {
 				continue // an earlier release, or away
 			}
-			if n.rotated.version().before(r.version()) {
+			if answered = true; n.rotated.version().before(r.version()) {
 				if err := r.write(n.cfg.State, nextFile); err != nil {
 					return err
 				}

@@ -85,6 +85,7 @@ type Router struct {
 
 	mu     sync.Mutex // of one look at a time
 	direct int        // how often in turn all said that they reach a relayed host
+	calm   bool       // all who were asked last reach this host directly: one is enough to ask
 	unseen int        // how often in turn somebody said that he does not reach a direct one
 }
 
@@ -127,8 +128,11 @@ func (w *Router) look(ctx context.Context) bool {
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	answered, reached := 0, 0
-	for _, to := range w.others(ctx) {
+	answered, reached, others := 0, 0, w.others(ctx)
+	if w.calm {
+		others, w.calm = others[:min(len(others), 1)], false
+	}
+	for _, to := range others {
 		r, err := w.Ask(ctx, to, netip.AddrPortFrom(own, w.Port))
 		switch {
 		case err != nil:
@@ -149,7 +153,7 @@ func (w *Router) look(ctx context.Context) bool {
 		}
 		answered++
 	}
-	w.unseen = 0
+	w.unseen, w.calm = 0, !u.Relayed() && reached > 0
 	switch {
 	case !u.Relayed() || answered == 0 || reached < answered:
 		w.direct = 0
