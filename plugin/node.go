@@ -29,6 +29,7 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/events"
 	"github.com/isthmus-net/isthmus/plugin/health"
 	"github.com/isthmus-net/isthmus/plugin/paths"
+	"github.com/isthmus-net/isthmus/plugin/paths/probe"
 	"github.com/isthmus-net/isthmus/plugin/report"
 	"github.com/isthmus-net/isthmus/plugin/trace"
 	"github.com/isthmus-net/isthmus/plugin/underlay"
@@ -71,6 +72,7 @@ type node struct {
 	bgp        *bgpRoutes
 	cutOff     *cutOff
 	underlay   *underlay.Watch
+	prober     *probe.Prober
 	paths      *paths.Watch
 	tracer     *trace.Tracer
 	engine     *engine.Client
@@ -139,6 +141,7 @@ func (n *node) Run(ctx context.Context) error {
 		"driver":           n.driver.Run,
 		"BGP":              n.bgp.Run,
 		"underlay":         n.underlay.Run,
+		"probes":           n.prober.Run,
 		"path prober":      n.paths.Run,
 		"relays":           n.relays.Run,
 		"router":           n.router.Run,
@@ -198,6 +201,9 @@ func (n *node) discard() error {
 // close closes what the parts share.
 func (n *node) close() error {
 	n.engine.Close()
+	if n.prober != nil {
+		n.prober.Close()
+	}
 	if n.db == nil {
 		return nil
 	}

@@ -25,6 +25,7 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/config"
 	"github.com/isthmus-net/isthmus/plugin/health"
 	"github.com/isthmus-net/isthmus/plugin/paths"
+	"github.com/isthmus-net/isthmus/plugin/paths/probe"
 	"github.com/isthmus-net/isthmus/plugin/stored"
 	"github.com/isthmus-net/isthmus/plugin/trace"
 	"github.com/isthmus-net/isthmus/plugin/underlay"
@@ -128,15 +129,14 @@ func (n *node) openCluster() (err error) {
 			}
 			return ""
 		},
-		Admit:     admit,
-		Tell:      func(asker cluster.HostID) transport.Answer { return n.paths.Tell(asker) },
-		Tunnelled: func(from cluster.HostID) { n.paths.Tunnelled(from) },
-		Counted:   func(from cluster.HostID, by string, c transport.Count) { n.paths.Counted(from, by, c) },
-		Back:      func(asker cluster.HostID) transport.Way { return n.paths.AnswerBy(asker) },
-		Ways:      n.relays.Ways,
-		Log:       n.logOf("transport"),
+		Admit: admit,
+		Ways:  n.relays.Ways,
+		Log:   n.logOf("transport"),
 	})
 	if err != nil {
+		return err
+	}
+	if n.prober, err = probe.Open(n.transport, n.logOf("prober")); err != nil {
 		return err
 	}
 	n.ledger, err = ledger.Open(ledger.Config{
@@ -270,7 +270,7 @@ func (n *node) openDriver() (err error) {
 		Everywhere: n.everywhere,
 		Containers: containers{n.engine, n.ipam},
 		Named:      n.names.containerIn,
-		Wire:       n.transport,
+		Wire:       n.prober,
 		Resolve:    resolve,
 		VTEP:       u.Addr,
 		MTU:        u.MTU,
@@ -288,10 +288,11 @@ func (n *node) openDriver() (err error) {
 		return err
 	}
 	n.paths = paths.New(paths.Config{
-		Wire: n.transport, Self: n.id, Addr: u.Addr, Port: n.cfg.VXLANPort, Members: n.gossip.Members, Peers: n.driver.Peers, Records: n.gossip.Version,
+		Prober: n.prober, Self: n.id, Addr: u.Addr, Port: n.cfg.VXLANPort, Members: n.gossip.Members, Peers: n.driver.Peers, Records: n.gossip.Version,
 		Link: func() string { return n.underlay.Current().Name }, MTU: func() int { return n.underlay.Current().MTU },
 		Sent: n.driver.Sent, Counter: paths.Received, Report: n.driver.PathMTU, Doubt: n.lookout.Doubt, Log: n.logOf("prober"),
 	})
+	n.prober.AnswerFor(n.paths)
 	n.cutOff = &cutOff{ledger: n.ledger, ipam: n.ipam, driver: n.driver, log: n.log}
 	n.bgp, err = openBGP(n.cfg.BGP, n.db, u.Addr, n.id, n.driver, n.logOf("bgp"))
 	return err

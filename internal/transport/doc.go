@@ -1,5 +1,5 @@
 // Package transport carries all control traffic between the hosts of a cluster on
-// one port number: TCP for streams, UDP for membership packets and trials.
+// one port number: TCP for streams, UDP for membership packets and probes.
 //
 // Streams are TLS 1.3 with certificates on both ends; ALPN selects the protocol.
 // Both ends then exchange a prelude: wire versions, cluster, host. They speak the highest

@@ -379,13 +379,13 @@ func TestKeysDeriveFromTheSecretAlone(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if !bytes.Equal(a1.gossip, a2.gossip) || !bytes.Equal(a1.trial, a2.trial) || !a1.authority.Equal(a2.authority) {
+	if !bytes.Equal(a1.gossip, a2.gossip) || !bytes.Equal(a1.datagram, a2.datagram) || !a1.authority.Equal(a2.authority) {
 		t.Error("one secret gave two sets of keys")
 	}
 	if len(a1.gossip) != 32 || none.gossip != nil {
 		t.Errorf("membership keys of %d and %d bytes", len(a1.gossip), len(none.gossip))
 	}
-	distinct := [][]byte{a1.gossip, a1.trial, a1.authority.Seed(), b.gossip, b.trial, b.authority.Seed(), none.trial, none.authority.Seed()}
+	distinct := [][]byte{a1.gossip, a1.datagram, a1.authority.Seed(), b.gossip, b.datagram, b.authority.Seed(), none.datagram, none.authority.Seed()}
 	for i, x := range distinct {
 		for _, y := range distinct[:i] {
 			if bytes.Equal(x, y) {

@@ -5,49 +5,14 @@ package transport
 import (
 	"context"
 	"errors"
-	"fmt"
-	"net"
-	"net/netip"
-	"strings"
-	"syscall"
 	"testing"
 	"time"
 
-	"github.com/google/nftables"
-	"github.com/google/nftables/expr"
 	"github.com/vishvananda/netlink"
-	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/lan/lantest"
 )
-
-// site is two hosts with a router between them; the link to the far host is
-// the narrow one.
-type site struct{ near, router, far *lantest.Space }
-
-const (
-	wideMTU   = 1500
-	narrowMTU = 1350
-)
-
-func newSite(t *testing.T) site {
-	t.Helper()
-	s := site{lantest.NewSpace(t), lantest.NewSpace(t), lantest.NewSpace(t)}
-	s.router.Sh("echo 1 > /proc/sys/net/ipv4/ip_forward; echo 1 > /proc/sys/net/ipv6/conf/all/forwarding")
-	s.link(s.near, 1, wideMTU)
-	s.link(s.far, 2, narrowMTU)
-	return s
-}
-
-// link joins a host to the router as 10.0.n.2 and fd00:n::2. Only the router's
-// end has the given MTU: the host believes its link to be wide.
-func (s site) link(host *lantest.Space, n, mtu int) {
-	s.router.Sh(`ip link add r%[1]d type veth peer name eth0 netns %[3]s; ip link set r%[1]d mtu %[2]d up
-		ip addr add 10.0.%[1]d.1/24 dev r%[1]d; ip addr add fd00:%[1]d::1/64 dev r%[1]d nodad`, n, mtu, host.Path())
-	host.Sh(`ip link set eth0 mtu %[2]d up; ip addr add 10.0.%[1]d.2/24 dev eth0; ip addr add fd00:%[1]d::2/64 dev eth0 nodad
-		ip route add default via 10.0.%[1]d.1; ip route add default via fd00:%[1]d::1`, n, wideMTU)
-}
 
 // in runs fn within a namespace. Sockets that fn opens stay there.
 func in(t *testing.T, s *lantest.Space, fn func() error) {
@@ -55,32 +20,6 @@ func in(t *testing.T, s *lantest.Space, fn func() error) {
 	if err := s.In(fn); err != nil {
 		t.Fatal(err)
 	}
-}
-
-// mute makes the router keep its ICMP errors to itself.
-func (s site) mute(t *testing.T) {
-	t.Helper()
-	in(t, s.router, func() error {
-		c, err := nftables.New()
-		if err != nil {
-			return err
-		}
-		table := c.AddTable(&nftables.Table{Family: nftables.TableFamilyINet, Name: "mute"})
-		chain := c.AddChain(&nftables.Chain{
-			Name: "out", Table: table, Type: nftables.ChainTypeFilter,
-			Hooknum: nftables.ChainHookOutput, Priority: nftables.ChainPriorityFilter,
-		})
-		for proto, kind := range map[byte]byte{unix.IPPROTO_ICMP: 3, unix.IPPROTO_ICMPV6: 2} {
-			c.AddRule(&nftables.Rule{Table: table, Chain: chain, Exprs: []expr.Any{
-				&expr.Meta{Key: expr.MetaKeyL4PROTO, Register: 1},
-				&expr.Cmp{Op: expr.CmpOpEq, Register: 1, Data: []byte{proto}},
-				&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Len: 1},
-				&expr.Cmp{Op: expr.CmpOpEq, Register: 1, Data: []byte{kind}},
-				&expr.Verdict{Kind: expr.VerdictDrop},
-			}})
-		}
-		return c.Flush()
-	})
 }
 
 // openIn runs a transport in a namespace.
@@ -95,263 +34,9 @@ func openIn(t *testing.T, s *lantest.Space, at string) node {
 	return n
 }
 
-func TestNarrowPath(t *testing.T) {
-	for _, muted := range []bool{false, true} {
-		for _, hosts := range [][2]string{{"10.0.1.2:7950", "10.0.2.2:7950"}, {"[fd00:1::2]:7950", "[fd00:2::2]:7950"}} {
-			t.Run(fmt.Sprintf("%s muted=%v", hosts[0], muted), func(t *testing.T) {
-				s := newSite(t)
-				if muted {
-					s.mute(t)
-				}
-				near, far := openIn(t, s.near, hosts[0]), openIn(t, s.far, hosts[1])
-				trial := func(from *lantest.Space, n node, to netip.AddrPort, size int) error {
-					return from.In(func() error { _, err := n.TryMTU(context.Background(), to, size); return err })
-				}
-
-				eventually(t, "the links carry packets", func() bool {
-					return trial(s.near, near, far.Addr(), 1280) == nil
-				})
-				// Twice: the second time the kernel remembers the path's MTU
-				// where the router told it, and must not cut, nor refuse IPv4.
-				for again := range 2 {
-					if err := trial(s.near, near, far.Addr(), narrowMTU); err != nil {
-						t.Error(err)
-					}
-					err := trial(s.near, near, far.Addr(), narrowMTU+1)
-					if err == nil {
-						t.Fatal("a packet above the MTU of the path arrived")
-					}
-					if muted {
-						wantText(t, "error", err.Error(), "no answer to 3 of them")
-					} else if !errors.Is(err, syscall.EMSGSIZE) {
-						t.Errorf("probe: %v", err)
-					} else if again == 0 || far.Addr().Addr().Is4() {
-						wantText(t, "error", err.Error(), "exceeds the MTU of a link on the path")
-					}
-				}
-				err := trial(s.near, near, far.Addr(), wideMTU+1)
-				if !errors.Is(err, syscall.EMSGSIZE) {
-					t.Errorf("probe: %v", err)
-				} else {
-					wantText(t, "error", err.Error(), "packet of 1501 bytes exceeds the MTU of the link")
-				}
-				in(t, s.near, func() error {
-					fit, err := near.FitMTU(context.Background(), far.Addr(), 1280, wideMTU)
-					if fit != narrowMTU {
-						t.Errorf("fit %d, %v", fit, err)
-					}
-					return nil
-				})
-
-				// Control traffic passes, though full packets are lost.
-				Handle(far.Transport, "echo", func(_ context.Context, _ cluster.HostID, s string) (string, error) { return s, nil })
-				in(t, s.near, func() error {
-					long := strings.Repeat("x", 500_000)
-					got, err := Call[string, string](context.Background(), near.Transport, far.Addr(), "echo", long)
-					if got != long {
-						t.Errorf("echo of %d bytes, %v", len(got), err)
-					}
-					return nil
-				})
-				if netip.MustParseAddrPort(hosts[0]).Addr().Is4() { // routers fragment IPv4 alone
-					if _, err := near.WritePacket(make([]byte, 1400), far.Addr()); err != nil {
-						t.Fatal(err)
-					}
-					if p := receive(t, far); len(p.Data) != 1400 {
-						t.Errorf("a packet of %d bytes", len(p.Data))
-					}
-				}
-			})
-		}
-	}
-}
-
-// TestTunnel: a trial reaches the other host through its VXLAN device, whatever containers are attached to that.
-func TestTunnel(t *testing.T) {
-	for _, tt := range []struct{ name, attach, near, far string }{
-		{"macvlan", "ip link add with link vxlan type macvlan mode bridge", "10.0.1.2:7950", "10.0.2.2:7950"},
-		{"bridge", "ip link add with type bridge; ip link set vxlan master with", "[fd00:1::2]:7950", "[fd00:2::2]:7950"},
-	} {
-		t.Run(tt.name, func(t *testing.T) {
-			const vni, port = 300, 8475
-			s := newSite(t)
-			near, far := openIn(t, s.near, tt.near), openIn(t, s.far, tt.far)
-			came := make(chan cluster.HostID, 100)
-			far.tunnelled = func(from cluster.HostID) { came <- from }
-			s.far.Sh("ip link add vxlan address 02:00:00:00:00:09 type vxlan id %d dstport %d local %s nolearning; %s; ip link set vxlan up; ip link set with up",
-				vni, port, far.Addr().Addr(), tt.attach)
-			trial := func() {
-				in(t, s.near, func() error {
-					return near.TryTunnel(context.Background(), "vxlan", netip.AddrPortFrom(far.Addr().Addr(), port), vni)
-				})
-			}
-			eventually(t, "a probe by VXLAN arrives", func() bool {
-				trial()
-				select {
-				case from := <-came:
-					return from == near.Host()
-				case <-time.After(100 * time.Millisecond):
-					return false
-				}
-			})
-		})
-	}
-}
-
-// TestOverlay: what goes by an overlay and back is counted, and long segments of TCP arrive unless somebody drops or damages them,
-// which small packets do not show.
-func TestOverlay(t *testing.T) {
-	for _, tt := range []struct{ name, attach, near, far string }{
-		{"macvlan", "ip link add with link vxlan type macvlan mode bridge", "10.0.1.2:7950", "10.0.2.2:7950"},
-		{"bridge", "ip link add with type bridge; ip link set vxlan master with", "[fd00:1::2]:7950", "[fd00:2::2]:7950"},
-	} {
-		t.Run(tt.name, func(t *testing.T) {
-			const vni, port = 300, 8475
-			s := newSite(t)
-			near, far := openIn(t, s.near, tt.near), openIn(t, s.far, tt.far)
-			to := func(h node) func(cluster.HostID) Way {
-				return func(cluster.HostID) Way { return Way{To: netip.AddrPortFrom(h.Addr().Addr(), port), VNI: vni} }
-			}
-			near.back, far.back = to(far), to(near)
-			for space, h := range map[*lantest.Space]node{s.near: near, s.far: far} {
-				space.Sh("ip link add vxlan mtu 1280 type vxlan id %d dstport %d local %s nolearning; %s; ip link set vxlan up; ip link set with up",
-					vni, port, h.Addr().Addr(), tt.attach)
-			}
-			counts := func(by Way) (c Count, err error) {
-				err = s.near.In(func() (err error) {
-					c, err = near.CountLost(context.Background(), by, 20)
-					return err
-				})
-				return c, err
-			}
-			told := make(chan string, 100)
-			far.counted = func(from cluster.HostID, by string, c Count) { told <- fmt.Sprint(from, by, c.Sent, c.Arrived, c.Back) }
-			for kind, by := range map[string]Way{"vxlan": near.back(""), "direct": {To: far.Addr()}} {
-				eventually(t, "nothing is lost", func() bool {
-					c, err := counts(by)
-					return err == nil && c.Sent == 20 && c.Arrived == 20 && c.Back == 20 && c.Trip > 0 && (by.VNI != 0 || c.From == far.Addr().Addr())
-				})
-				eventually(t, "the other host is told", func() bool { return <-told == fmt.Sprint(near.host, kind, 20, 20, 20) })
-			}
-			segments := func() (arrived bool, err error) {
-				err = s.near.In(func() (err error) {
-					arrived, err = near.SendSegments(context.Background(), near.back(""), "vxlan", 9000)
-					return err
-				})
-				return arrived, err
-			}
-			if arrived, err := segments(); !arrived || err != nil {
-				t.Errorf("long segments arrive: %t, %v", arrived, err)
-			}
-			for i, fault := range []string{"meta length > 1400 drop", "meta length > 1000 @th,640,8 set 7"} {
-				s.router.Sh("nft 'add table inet faulty; add chain inet faulty forward { type filter hook forward priority 0; }; add rule inet faulty forward udp dport %d %s'", port, fault)
-				if arrived, err := segments(); arrived || err != nil {
-					t.Errorf("with %q long segments arrive: %t, %v", fault, arrived, err)
-				}
-				if c, err := counts(near.back("")); err != nil || c.Back != 20 {
-					t.Errorf("with %q small packets do not: %+v, %v", fault, c, err)
-				}
-				s.near.Sh("ethtool -K vxlan tx off") // the remedy for the first one, and for the second one the first time that there is a checksum
-				if arrived, err := segments(); arrived != (i == 0) || err != nil {
-					t.Errorf("with %q and without offloads long segments arrive: %t, %v", fault, arrived, err)
-				}
-				s.router.Sh("nft delete table inet faulty")
-			}
-			if left := s.near.Sh("bridge fdb show dev vxlan"); strings.Contains(left, "01:80:c2:00:00:0e") {
-				t.Errorf("an entry is left: %s", left)
-			}
-		})
-	}
-}
-
-// TestTunnelsOfIP: an IPv4 packet goes to the other host by IPIP and GRE, over both families.
-func TestTunnelsOfIP(t *testing.T) {
-	s := newSite(t)
-	for _, tt := range []struct{ kind, network, near, far, begins string }{
-		{"ipip", "ip4:4", "10.0.1.2:7950", "10.0.2.2", "\x45\x00\x00\x14"},
-		{"ipip", "ip6:4", "[fd00:1::2]:7950", "fd00:2::2", "\x45\x00\x00\x14"},
-		{"gre", "ip4:47", "10.0.1.2:7950", "10.0.2.2", "\x00\x00\x08\x00\x45"},
-		{"gre", "ip6:47", "[fd00:1::2]:7950", "fd00:2::2", "\x00\x00\x08\x00\x45"},
-	} {
-		t.Run(tt.kind+" "+tt.far, func(t *testing.T) {
-			near := openIn(t, s.near, tt.near)
-			var far net.PacketConn
-			in(t, s.far, func() (err error) {
-				far, err = net.ListenPacket(tt.network, tt.far)
-				return err
-			})
-			defer far.Close()
-			in(t, s.near, func() error {
-				return near.TryTunnel(context.Background(), tt.kind, netip.AddrPortFrom(netip.MustParseAddr(tt.far), 0), 0)
-			})
-			b := make([]byte, 100)
-			far.SetReadDeadline(time.Now().Add(10 * time.Second))
-			n, from, err := far.ReadFrom(b)
-			if err != nil || !strings.HasPrefix(string(b[:n]), tt.begins) || from.String() != near.Addr().Addr().String() {
-				t.Errorf("%x from %v: %v", b[:n], from, err)
-			}
-		})
-	}
-}
-
-func TestSpeaksFromTheAdvertisedAddressWhileItIsThere(t *testing.T) {
-	for _, tt := range []struct{ second, plain, far string }{
-		{"10.0.1.77/24", "10.0.1.2", "10.0.2.2:7950"},
-		{"fd00:1::77/64", "fd00:1::2", "[fd00:2::2]:7950"},
-	} {
-		t.Run(tt.second, func(t *testing.T) {
-			s := newSite(t)
-			s.near.Sh("ip addr add %s dev eth0 nodad", tt.second)
-			own := netip.MustParsePrefix(tt.second).Addr()
-			near := openIn(t, s.near, netip.AddrPortFrom(own, 7950).String())
-			far := openIn(t, s.far, tt.far)
-			l := far.Listener(Gossip)
-			eventually(t, "the links carry packets", func() bool {
-				return s.near.In(func() error { _, err := near.TryMTU(context.Background(), far.Addr(), 1280); return err }) == nil
-			})
-
-			speaks := func(from netip.Addr) {
-				t.Helper()
-				if _, err := near.WritePacket([]byte("x"), far.Addr()); err != nil {
-					t.Fatal(err)
-				}
-				if p := receive(t, far); p.From != netip.AddrPortFrom(from, 7950) {
-					t.Errorf("a packet from %v, want %v", p.From, from)
-				}
-				in(t, s.near, func() error {
-					c, err := near.Dial(context.Background(), far.Addr(), Gossip)
-					if err != nil {
-						return err
-					}
-					defer c.Close()
-					accepted, err := l.Accept()
-					if err != nil {
-						return err
-					}
-					defer accepted.Close()
-					if got := addrPortOf(accepted.RemoteAddr()).Addr(); got != from {
-						t.Errorf("a stream from %v, want %v", got, from)
-					}
-					_, err = near.TryMTU(context.Background(), far.Addr(), 1280)
-					return err
-				})
-				in(t, s.far, func() error {
-					_, err := far.TryMTU(context.Background(), netip.AddrPortFrom(from, 7950), 1280)
-					return err
-				})
-			}
-			speaks(own)
-
-			// DHCP takes the address away: the sockets live on.
-			s.near.Sh("ip addr del %s dev eth0", tt.second)
-			speaks(netip.MustParseAddr(tt.plain))
-		})
-	}
-}
-
 func TestCutCableIsNoticedOnBothEnds(t *testing.T) {
-	s := newSite(t)
-	near, far := openIn(t, s.near, "10.0.1.2:7950"), openIn(t, s.far, "10.0.2.2:7950")
+	s := lantest.NewSite(t)
+	near, far := openIn(t, s.Near, "10.0.1.2:7950"), openIn(t, s.Far, "10.0.2.2:7950")
 	alive, left, done := make(chan struct{}), make(chan struct{}), make(chan error, 1)
 	HandleStream(far.Transport, "follow", func(ctx context.Context, _ cluster.HostID, _ int, send func(any) error) error {
 		defer close(left)
@@ -362,7 +47,7 @@ func TestCutCableIsNoticedOnBothEnds(t *testing.T) {
 		return ctx.Err()
 	})
 	go func() {
-		done <- s.near.In(func() error {
+		done <- s.Near.In(func() error {
 			return CallStream(context.Background(), near.Transport, far.Addr(), "follow", 0, func(int) error {
 				close(alive)
 				return nil
@@ -370,7 +55,7 @@ func TestCutCableIsNoticedOnBothEnds(t *testing.T) {
 		})
 	}()
 	<-alive
-	in(t, s.router, func() error {
+	in(t, s.Router, func() error {
 		r1, err := netlink.LinkByName("r1")
 		if err != nil {
 			return err
@@ -393,7 +78,7 @@ func TestCutCableIsNoticedOnBothEnds(t *testing.T) {
 	}
 
 	// What dials now is told what to look at.
-	err := s.near.In(func() error {
+	err := s.Near.In(func() error {
 		_, err := near.Dial(context.Background(), far.Addr(), Gossip)
 		return err
 	})

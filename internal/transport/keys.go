@@ -28,7 +28,7 @@ const organization = "isthmus"
 type keys struct {
 	authority ed25519.PrivateKey
 	gossip    []byte // nil without a secret
-	trial     []byte
+	datagram  []byte
 	secret    bool // there is one
 }
 
@@ -44,7 +44,7 @@ func deriveKeys(secret []byte) (keys, error) {
 		return b
 	}
 	seed := derive("certificate authority")
-	k.trial = derive("probe")
+	k.datagram = derive("probe")
 	if k.secret {
 		k.gossip = derive("gossip")
 	}
@@ -219,20 +219,10 @@ func (r ring) dialer(config *tls.Config) *tls.Config {
 	return config
 }
 
-// trialKeys are those that protect single datagrams.
-func (r ring) trialKeys() (out [][]byte) {
-	for _, k := range r.now() {
-		out = append(out, k.trial)
+// DatagramKeys are those that protect single datagrams, the newest first.
+func (t *Transport) DatagramKeys() (out [][]byte) {
+	for _, k := range t.ring.now() {
+		out = append(out, k.datagram)
 	}
 	return out
-}
-
-// parseTrial finds the secret that a trial was made with.
-func (r ring) parseTrial(b []byte) (trial, []byte, bool) {
-	for _, k := range r.now() {
-		if p, ok := parseTrial(k.trial, b); ok {
-			return p, k.trial, true
-		}
-	}
-	return trial{}, nil, false
 }

@@ -23,9 +23,11 @@ const (
 
 	// ownMagic begins all datagrams but the membership packets of wire version 1, which
 	// carry no version: their first byte is a message type or an encryption version, both
-	// small, or 244 for a label. The next byte is the kind: of a trial, or the version of a
+	// small, or 244 for a label. The next byte is the kind: of a probe, or the version of a
 	// membership packet, once there is another one.
 	ownMagic = "\xf5is"
+	// ProbeMagic begins those that are for the Prober.
+	ProbeMagic = ownMagic + "p"
 )
 
 // Packet is one membership datagram. Its receiver owns Data.
@@ -55,7 +57,7 @@ func (t *Transport) WritePacket(b []byte, to netip.AddrPort) (time.Time, error) 
 	return time.Now(), nil
 }
 
-// receive answers trials, and passes all other datagrams to Packets, until ctx
+// receive answers probes, and passes all other datagrams to Packets, until ctx
 // ends.
 func (t *Transport) receive(ctx context.Context) error {
 	buf := make([]byte, 64<<10)
@@ -73,8 +75,8 @@ func (t *Transport) receive(ctx context.Context) error {
 		}
 		now, from := time.Now(), unmap(from)
 		switch {
-		case isTrial(buf[:n]):
-			t.answerTrial(buf[:n], oob[:oobn], from)
+		case bytes.HasPrefix(buf[:n], []byte(ProbeMagic)):
+			t.answerProbe(buf[:n], oob[:oobn], from)
 			continue
 		case bytes.HasPrefix(buf[:n], []byte(passedMagic)):
 			t.passPacket(buf[:n])
@@ -96,6 +98,44 @@ func (t *Transport) deliver(p Packet) {
 	default:
 		t.dropped.Add(1)
 	}
+}
+
+// Prober measures paths by datagrams that share the port of the transport (plugin/paths/probe).
+type Prober interface {
+	// AnswerProbe returns nil for one that gets no answer. It must not block, nor keep b.
+	AnswerProbe(b []byte, from netip.AddrPort) []byte
+}
+
+// AnswerProbes gives all probes to p from now on.
+func (t *Transport) AnswerProbes(p Prober) { t.prober.Store(&p) }
+
+// answerProbe answers from the address that the probe was sent to.
+func (t *Transport) answerProbe(b, oob []byte, from netip.AddrPort) {
+	p := t.prober.Load()
+	if p == nil {
+		return
+	}
+	answer := (*p).AnswerProbe(b, from)
+	if answer == nil {
+		return
+	}
+	own, ifindex := t.udp.destination(oob)
+	if !own.IsLinkLocalUnicast() {
+		ifindex = 0 // the way back is the routes' choice
+	}
+	if err := t.udp.send(answer, own, ifindex, from); err != nil {
+		t.log.WithField("peer", from).WithError(err).Debug("answer an MTU probe")
+	}
+}
+
+// WriteProbe sends one datagram as it is, by no relay.
+func (t *Transport) WriteProbe(b []byte, to netip.AddrPort) error {
+	return t.udp.send(b, source(t.addr.Addr(), to.Addr()), 0, to)
+}
+
+// DialUDP opens a socket that sends from this host's address, for probes that need options of their own. tune may be nil.
+func (t *Transport) DialUDP(ctx context.Context, to netip.AddrPort, tune func(network, address string, c syscall.RawConn) error) (net.Conn, error) {
+	return dial(ctx, "udp", t.addr.Addr(), to, tune)
 }
 
 // packetSocket is a UDP socket that can choose the source of each datagram.

@@ -336,7 +336,7 @@ func (t *Transport) passPacket(b []byte) {
 // there for it. Only a packet from that very port shows the relay which one the router made of it. The kernel has a socket
 // there, so this one is written as a whole, without a checksum (RFC 768).
 func (t *Transport) RegisterTunnel(by netip.AddrPort, port uint16, key cluster.TunnelKey) error {
-	datagram := relay.Registration{Key: key, Count: uint64(time.Now().UnixNano())}.Encode(t.keys.trial)
+	datagram := relay.Registration{Key: key, Count: uint64(time.Now().UnixNano())}.Encode(t.keys.datagram)
 	b := binary.BigEndian.AppendUint16(nil, port)
 	b = binary.BigEndian.AppendUint16(b, by.Port())
 	b = binary.BigEndian.AppendUint16(b, uint16(8+len(datagram)))
@@ -355,7 +355,7 @@ func (t *Transport) RegisterTunnel(by netip.AddrPort, port uint16, key cluster.T
 // passTunnel passes on what came for another WireGuard device, and reports whether it did.
 func (t *Transport) passTunnel(b []byte, from netip.AddrPort) bool {
 	if bytes.HasPrefix(b, []byte(ownMagic)) {
-		r, ok := relay.ParseRegistration(t.ring.trialKeys(), b)
+		r, ok := relay.ParseRegistration(t.DatagramKeys(), b)
 		return ok && t.tunnels.Register(r, from, time.Now())
 	}
 	if !t.tunnels.Knows(from) {

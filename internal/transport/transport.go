@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
-	"os"
 	"strconv"
 	"sync"
 	"sync/atomic"
@@ -60,16 +59,6 @@ type Config struct {
 	// all. RPC is open to everybody, so that a host can be told. It must not
 	// block.
 	Admit func(cluster.HostID) error
-	// Tell says what a host that tries the path to this one shall know; nil: nothing. It must
-	// not block.
-	Tell func(cluster.HostID) Answer
-	// Tunnelled is called when a trial of a host came by a tunnel; nil: nobody is told.
-	Tunnelled func(cluster.HostID)
-	// Back is the overlay by which a host gets answers to what came by one; nil, or without a VNI: it gets none.
-	Back func(cluster.HostID) Way
-	// Counted is called with what a series of another host showed, see CountLost: to whom it came by vxlan, wireguard or neither
-	// ("direct"). nil: nobody is told.
-	Counted func(host cluster.HostID, by string, count Count)
 	// Ways says how a relayed host is reached (cluster.Relayed); nil: only hosts that have an uplink to this one are. It must
 	// not block.
 	Ways func(netip.Addr) Ways
@@ -87,26 +76,18 @@ type Transport struct {
 	wire    versions
 	cluster func() cluster.ID
 	admits  func(cluster.HostID) error
-	tell    func(cluster.HostID) Answer
 	log     logrus.FieldLogger
 
-	tunnelled func(cluster.HostID)
-	back      func(cluster.HostID) Way
-	counted   func(cluster.HostID, string, Count)
-	answers   listeners
-	arrivals  arrivals
-	listening sync.Mutex // held while pieces is in use
-	ways      func(netip.Addr) Ways
-	uplinks   uplinks
-	tunnels   *relay.Table
+	ways    func(netip.Addr) Ways
+	uplinks uplinks
+	tunnels *relay.Table
 
-	tcp    *net.TCPListener
-	udp    *packetSocket
-	tunnel *os.File // nil: see listenTunnel
-	pieces *os.File // the same: see listenSegments
+	tcp *net.TCPListener
+	udp *packetSocket
 
 	packets chan Packet
 	dropped atomic.Uint64
+	prober  atomic.Pointer[Prober]
 	meter   meter
 
 	refused    refusals
@@ -129,18 +110,6 @@ func Listen(c Config) (*Transport, error) {
 	if c.Admit == nil {
 		c.Admit = func(cluster.HostID) error { return nil }
 	}
-	if c.Tell == nil {
-		c.Tell = func(cluster.HostID) Answer { return Answer{} }
-	}
-	if c.Tunnelled == nil {
-		c.Tunnelled = func(cluster.HostID) {}
-	}
-	if c.Back == nil {
-		c.Back = func(cluster.HostID) Way { return Way{} }
-	}
-	if c.Counted == nil {
-		c.Counted = func(cluster.HostID, string, Count) {}
-	}
 	if c.Ways == nil {
 		c.Ways = func(netip.Addr) Ways { return Ways{} }
 	}
@@ -151,18 +120,8 @@ func Listen(c Config) (*Transport, error) {
 	if err != nil {
 		return nil, fmt.Errorf("open transport: %w", err)
 	}
-	tunnel, err := listenTunnel()
-	if err != nil {
-		return nil, err
-	}
-	pieces, err := listenSegments()
-	if err != nil {
-		closeAll(tunnel)
-		return nil, err
-	}
 	tcp, udp, err := bind(c.Address)
 	if err != nil {
-		closeAll(tunnel, pieces)
 		return nil, err
 	}
 	port := tcp.Addr().(*net.TCPAddr).AddrPort().Port()
@@ -174,17 +133,11 @@ func Listen(c Config) (*Transport, error) {
 		wire:       wire,
 		cluster:    c.Cluster,
 		admits:     c.Admit,
-		tell:       c.Tell,
-		tunnelled:  c.Tunnelled,
-		back:       c.Back,
-		counted:    c.Counted,
 		ways:       c.Ways,
 		tunnels:    relay.NewTable(),
 		log:        c.Log,
 		tcp:        tcp,
 		udp:        udp,
-		tunnel:     tunnel,
-		pieces:     pieces,
 		packets:    make(chan Packet, packetQueue),
 		refused:    refusals{log: c.Log},
 		handshakes: handshakeLimit{perAddr: map[netip.Addr]int{}},
@@ -239,7 +192,6 @@ func (t *Transport) Run(ctx context.Context) error {
 		return nil
 	})
 	g.Go(func() error { return t.receive(ctx) })
-	g.Go(func() error { return t.receiveTunnel(ctx) })
 	g.Go(func() error { return t.accept(ctx, g) })
 	return g.Wait()
 }
@@ -248,7 +200,6 @@ func (t *Transport) close() {
 	close(t.done)
 	t.tcp.Close()
 	t.udp.Close()
-	closeAll(t.tunnel, t.pieces)
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.closed = true
@@ -259,12 +210,6 @@ func (t *Transport) close() {
 	}
 	for _, l := range t.listeners {
 		l.stop()
-	}
-}
-
-func closeAll(files ...*os.File) {
-	for _, f := range files {
-		f.Close() // a nil one says so
 	}
 }
 

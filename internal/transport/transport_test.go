@@ -11,12 +11,15 @@ import (
 	"io"
 	"net"
 	"net/netip"
+	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/iotest"
 	"time"
 
+	"github.com/hashicorp/memberlist"
 	"github.com/sirupsen/logrus"
 	"go.uber.org/goleak"
 
@@ -198,11 +201,13 @@ func TestWildcardSocketSpeaksBothFamilies(t *testing.T) {
 			t.Fatal(err)
 		}
 		c.Close()
-		if _, err := a.TryMTU(t.Context(), to, 1400); err != nil {
-			t.Error(err)
-		}
 	}
 }
+
+// hearing notes that a probe came.
+type hearing struct{ atomic.Bool }
+
+func (h *hearing) AnswerProbe([]byte, netip.AddrPort) []byte { h.Store(true); return nil }
 
 func TestSlowPacketReaderLosesPackets(t *testing.T) {
 	t.Parallel()
@@ -215,10 +220,10 @@ func TestSlowPacketReaderLosesPackets(t *testing.T) {
 		}
 		return b.dropped.Load() > 0
 	})
-	// The reader of the socket is not held up: trials are answered.
-	if _, err := a.TryMTU(t.Context(), b.Addr(), 1000); err != nil {
-		t.Error(err)
-	}
+	// The reader of the socket is not held up: probes get through.
+	var probed hearing
+	b.AnswerProbes(&probed)
+	eventually(t, "a probe arrives", func() bool { return a.WriteProbe([]byte(ProbeMagic), b.Addr()) == nil && probed.Load() })
 	if len(b.Packets()) != packetQueue {
 		t.Errorf("%d packets wait", len(b.Packets()))
 	}
@@ -396,4 +401,41 @@ func FuzzPrelude(f *testing.F) {
 			t.Errorf("let in %+v", p)
 		}
 	})
+}
+
+// TestMagicIsNoMembershipPacket watches what memberlist itself puts on the
+// wire.
+func TestMagicIsNoMembershipPacket(t *testing.T) {
+	t.Parallel()
+	for _, secret := range [][]byte{nil, bytes.Repeat([]byte{7}, 32)} {
+		for _, label := range []string{"", "c1"} {
+			network := &memberlist.MockNetwork{}
+			other := network.NewTransport("other")
+			config := memberlist.DefaultLANConfig()
+			config.Transport = network.NewTransport("self")
+			config.SecretKey, config.Label = secret, label
+			config.LogOutput = &journal{}
+			m, err := memberlist.Create(config)
+			if err != nil {
+				t.Fatal(err)
+			}
+			_, port, err := other.FinalAdvertiseAddr("", 0)
+			if err != nil {
+				t.Fatal(err)
+			}
+			to := memberlist.Address{Addr: net.JoinHostPort("127.0.0.1", strconv.Itoa(port)), Name: "other"}
+			sent := make(chan error, 1)
+			go func() { sent <- m.SendToAddress(to, []byte(strings.Repeat("x", 50))) }() // blocks until it is received
+			p := <-other.PacketCh()
+			if err := <-sent; err != nil {
+				t.Fatal(err)
+			}
+			if p.Buf[0] == ProbeMagic[0] {
+				t.Errorf("a membership packet begins with % x", p.Buf[:4])
+			}
+			if err := m.Shutdown(); err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
 }

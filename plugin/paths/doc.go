@@ -3,6 +3,5 @@
 //	paths.go    visits each host, and keeps what is known of the path there
 //	measure.go  looks for lost packets and damaged segments, and names the fault
 //	turns.go    pure: whose turn it is, and what lost packets mean
-//
-// The packets themselves are in package transport, since they share its socket and its keys.
+//	probe/      the packets themselves
 package paths

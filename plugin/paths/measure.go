@@ -10,7 +10,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/internal/transport"
+	"github.com/isthmus-net/isthmus/plugin/paths/probe"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
@@ -52,7 +52,7 @@ func (m *measured) doubt() bool {
 // kinds are those of the ways in use. What goes by IPIP, GRE or no tunnel is measured beside the tunnel: their devices are for
 // packets of containers alone.
 func (to *path) kinds() (out []string) {
-	for _, kind := range transport.Tunnels {
+	for _, kind := range probe.Tunnels {
 		if to.Tunnels[kind] {
 			out = append(out, kind)
 		}
@@ -66,14 +66,14 @@ func (to *path) kinds() (out []string) {
 	return out
 }
 
-func (p *Watch) wayOf(to *path, kind string) transport.Way {
+func (p *Watch) wayOf(to *path, kind string) probe.Way {
 	switch kind {
 	case "vxlan":
-		return transport.Way{To: netip.AddrPortFrom(to.Info.VTEP, p.Port), VNI: to.VNI}
+		return probe.Way{To: netip.AddrPortFrom(to.Info.VTEP, p.Port), VNI: to.VNI}
 	case "wireguard":
-		return transport.Way{To: netip.AddrPortFrom(cluster.TunnelAddr(to.ID), to.Address.Port())}
+		return probe.Way{To: netip.AddrPortFrom(cluster.TunnelAddr(to.ID), to.Address.Port())}
 	}
-	return transport.Way{To: to.Address}
+	return probe.Way{To: to.Address}
 }
 
 // measure sends small packets, of which the path may lose some, and long segments of TCP, which a NIC may damage. fits is the
@@ -114,7 +114,7 @@ func (p *Watch) countLost(ctx context.Context, to *path, kind string, n int) {
 	p.mu.Unlock()
 	ctx, cancel := context.WithTimeout(ctx, measureBound)
 	defer cancel()
-	c, err := p.Wire.CountLost(ctx, p.wayOf(to, kind), n)
+	c, err := p.Prober.CountLost(ctx, p.wayOf(to, kind), n)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if err != nil { // whether nothing arrives is known otherwise
@@ -129,7 +129,7 @@ func (p *Watch) countLost(ctx context.Context, to *path, kind string, n int) {
 }
 
 // Counted takes in what another host found out about a way between both.
-func (p *Watch) Counted(from cluster.HostID, by string, c transport.Count) {
+func (p *Watch) Counted(from cluster.HostID, by string, c probe.Count) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	to := p.paths[from]
@@ -158,15 +158,15 @@ func (p *Watch) came(to *path, kind string, trip time.Duration, told bool) *way 
 	w.at, w.trip, w.told = time.Now(), trip, told
 	to.elsewhere = netip.Addr{}
 	if have := p.paths[to.ID]; have != nil && kind == "vxlan" {
-		have.tunnels[slices.Index(transport.Tunnels[:], kind)] = tunnel{sent: w.at, came: w.at}
+		have.tunnels[slices.Index(probe.Tunnels[:], kind)] = tunnel{sent: w.at, came: w.at}
 	}
 	return w
 }
 
-func (p *Watch) sendBulk(ctx context.Context, to path, by transport.Way) {
+func (p *Watch) sendBulk(ctx context.Context, to path, by probe.Way) {
 	ctx, cancel := context.WithTimeout(ctx, measureBound)
 	defer cancel()
-	arrived, err := p.Wire.SendSegments(ctx, by, driver.OverlayDevice(by.VNI), to.size-tunnelMost)
+	arrived, err := p.Prober.SendSegments(ctx, by, driver.OverlayDevice(by.VNI), to.size-tunnelMost)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	to.bulk = time.Now()
@@ -192,7 +192,7 @@ func (p *Watch) findElsewhere(ctx context.Context, to path) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, measureBound)
 	defer cancel()
-	count, err := p.Wire.CountLost(ctx, transport.Way{To: to.Address}, deafSeries)
+	count, err := p.Prober.CountLost(ctx, probe.Way{To: to.Address}, deafSeries)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if to.elsewhere = count.From.Unmap(); err != nil || to.elsewhere == to.Address.Addr().Unmap() {
@@ -201,13 +201,13 @@ func (p *Watch) findElsewhere(ctx context.Context, to path) {
 }
 
 // AnswerBy is the overlay by which a host gets answers.
-func (p *Watch) AnswerBy(host cluster.HostID) transport.Way {
+func (p *Watch) AnswerBy(host cluster.HostID) probe.Way {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if to := p.paths[host]; to != nil && to.Info.VTEP.IsValid() {
 		return p.wayOf(to, "vxlan")
 	}
-	return transport.Way{}
+	return probe.Way{}
 }
 
 // Known lists what is known of all paths, sorted by the names of the hosts.
@@ -244,7 +244,7 @@ func (p *Watch) Known(now time.Time) (out []report.PeerPath) {
 // fault names what is wrong with a way, the worst first.
 func (to *path) fault(kind string, missed func(time.Time) bool, now time.Time) string {
 	var t tunnel
-	if i := slices.Index(transport.Tunnels[:], kind); i >= 0 {
+	if i := slices.Index(probe.Tunnels[:], kind); i >= 0 {
 		t = to.tunnels[i]
 	} else {
 		t.sent, t.came = now, now
@@ -263,7 +263,7 @@ func (to *path) fault(kind string, missed func(time.Time) bool, now time.Time) s
 		return "cut-in"
 	case to.carries > 0 && to.carries < to.size, to.back > 0 && to.back < to.size:
 		return "narrow"
-	case !to.damaged.IsZero() && late(to.damaged, to.lost): // seen again: a plugin may be replaced in the midst of a trial
+	case !to.damaged.IsZero() && late(to.damaged, to.lost): // seen again: a plugin may be replaced in the midst of a probe
 		return "offload"
 	case w != nil && (w.out.Lasts() || w.in.Lasts()):
 		return "loss"

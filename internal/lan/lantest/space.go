@@ -106,3 +106,32 @@ func Await(t testing.TB, what string, check func() error) {
 		time.Sleep(20 * time.Millisecond)
 	}
 }
+
+// Site is two hosts with a router between them; the link to the far host is
+// the narrow one.
+type Site struct{ Near, Router, Far *Space }
+
+// The MTUs of its links.
+const (
+	WideMTU   = 1500
+	NarrowMTU = 1350
+)
+
+// NewSite needs root.
+func NewSite(t testing.TB) Site {
+	t.Helper()
+	s := Site{NewSpace(t), NewSpace(t), NewSpace(t)}
+	s.Router.Sh("echo 1 > /proc/sys/net/ipv4/ip_forward; echo 1 > /proc/sys/net/ipv6/conf/all/forwarding")
+	s.link(s.Near, 1, WideMTU)
+	s.link(s.Far, 2, NarrowMTU)
+	return s
+}
+
+// link joins a host to the router as 10.0.n.2 and fd00:n::2. Only the router's
+// end has the given MTU: the host believes its link to be wide.
+func (s Site) link(host *Space, n, mtu int) {
+	s.Router.Sh(`ip link add r%[1]d type veth peer name eth0 netns %[3]s; ip link set r%[1]d mtu %[2]d up
+		ip addr add 10.0.%[1]d.1/24 dev r%[1]d; ip addr add fd00:%[1]d::1/64 dev r%[1]d nodad`, n, mtu, host.Path())
+	host.Sh(`ip link set eth0 mtu %[2]d up; ip addr add 10.0.%[1]d.2/24 dev eth0; ip addr add fd00:%[1]d::2/64 dev eth0 nodad
+		ip route add default via 10.0.%[1]d.1; ip route add default via fd00:%[1]d::1`, n, WideMTU)
+}

@@ -140,7 +140,7 @@ func (r *Replica) Verify(ctx context.Context) error {
 func (r *Replica) Snapshot(ctx context.Context) error { return wait(ctx, r.raft.Snapshot()) }
 
 // wait waits for raft, but no longer than ctx: a disk may hang, and a raft that is shut down never answers for what was
-// committed and not yet applied (raft/fsm.go, runFSM).
+// committed and not yet applied (raft/fsm.go).
 func wait(ctx context.Context, future raft.Future) error {
 	done := make(chan error, 1)
 	go func() { done <- future.Error() }()

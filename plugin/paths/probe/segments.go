@@ -1,4 +1,4 @@
-package transport
+package probe
 
 import (
 	"context"
@@ -35,28 +35,28 @@ const (
 
 // SendSegments reports whether long segments of TCP get to a host by an overlay, whose device here has that name, and are whole
 // there. None of them is a longer packet than mtu says. An error says that nobody can tell.
-func (t *Transport) SendSegments(ctx context.Context, by Way, device string, mtu int) (bool, error) {
-	arrived, err := t.sendSegments(ctx, by, device, mtu)
+func (pr *Prober) SendSegments(ctx context.Context, by Way, device string, mtu int) (bool, error) {
+	arrived, err := pr.sendSegments(ctx, by, device, mtu)
 	if err != nil {
 		return false, fmt.Errorf("send segments to %s by %s: %w", by.To.Addr(), device, err)
 	}
 	return arrived, nil
 }
 
-func (t *Transport) sendSegments(ctx context.Context, by Way, device string, mtu int) (bool, error) {
+func (pr *Prober) sendSegments(ctx context.Context, by Way, device string, mtu int) (bool, error) {
 	link, err := net.InterfaceByName(device)
 	if err != nil {
 		return false, err
 	}
-	p, answers := t.newTrial(trialListen), make(chan uint16, 2*trialTries)
-	defer t.answers.listen(p.nonce, func(a trial, _ netip.Addr) {
+	p, answers := pr.newProbe(probeListen), make(chan uint16, 2*probeTries)
+	defer pr.answers.listen(p.nonce, func(a probe, _ netip.Addr) {
 		select {
 		case answers <- a.got:
 		default:
 		}
 	})()
 	await := func(want uint16) bool {
-		late := time.After(trialWait)
+		late := time.After(probeWait)
 		for {
 			select {
 			case got := <-answers:
@@ -71,9 +71,9 @@ func (t *Transport) sendSegments(ctx context.Context, by Way, device string, mtu
 		}
 	}
 	ready := false
-	for try := 0; try < trialTries && !ready; try++ {
+	for try := 0; try < probeTries && !ready; try++ {
 		binary.BigEndian.PutUint16(p.nonce[6:], uint16(try))
-		if err := t.udp.send(frame(by.VNI, t.host, p.encode(t.keys.trial)), source(t.addr.Addr(), by.To.Addr()), 0, by.To); err != nil {
+		if err := pr.wire.WriteProbe(frame(by.VNI, pr.host(), p.encode(pr.key())), by.To); err != nil {
 			return false, err
 		}
 		ready = await(0)
@@ -89,8 +89,8 @@ func (t *Transport) sendSegments(ctx context.Context, by Way, device string, mtu
 		return false, fmt.Errorf("lead there: %w", err)
 	}
 	defer netlink.NeighDel(entry)
-	for range trialTries {
-		if err := sendPiece(link, piece(min(mtu, link.MTU), tunnelFrom(t.host), p.nonce)); err != nil {
+	for range probeTries {
+		if err := sendPiece(link, piece(min(mtu, link.MTU), tunnelFrom(pr.host()), p.nonce)); err != nil {
 			return false, err
 		}
 		if await(1) {
@@ -140,20 +140,20 @@ func sendPiece(link *net.Interface, b []byte) error {
 
 // awaitSegments answers 0 once it listens at a link, and 1 when a whole piece with that nonce came there. Meanwhile it listens to
 // nobody else.
-func (t *Transport) awaitSegments(link int, nonce [8]byte, answer func(got uint16)) error {
-	if !t.listening.TryLock() {
+func (pr *Prober) awaitSegments(link int, nonce [8]byte, answer func(got uint16)) error {
+	if !pr.listening.TryLock() {
 		return errors.New("another host is sending some")
 	}
-	if err := bindPacket(t.pieces, unix.ETH_P_IP, link); err != nil {
-		t.listening.Unlock()
+	if err := bindPacket(pr.pieces, unix.ETH_P_IP, link); err != nil {
+		pr.listening.Unlock()
 		return err
 	}
-	t.pieces.SetReadDeadline(time.Now().Add(segmentWait))
+	pr.pieces.SetReadDeadline(time.Now().Add(segmentWait))
 	go func() {
-		defer t.listening.Unlock()
-		defer bindPacket(t.pieces, idleType, link)
+		defer pr.listening.Unlock()
+		defer bindPacket(pr.pieces, idleType, link)
 		for b, left := make([]byte, pieceMost), -1; left != 0; {
-			packet, whole, err := readSegment(t.pieces, b)
+			packet, whole, err := readSegment(pr.pieces, b)
 			if err != nil {
 				return
 			}

@@ -1,4 +1,4 @@
-package transport
+package probe
 
 import (
 	"context"
@@ -17,6 +17,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
 const (
@@ -43,8 +44,8 @@ type Count struct {
 
 // CountLost sends n small packets, ten at a time, which the other host answers by the same way, and tells it what came of them, so that
 // one of both needs to look. An error says that no answer came: all are lost, or that host runs a release that does not know them.
-func (t *Transport) CountLost(ctx context.Context, by Way, n int) (Count, error) {
-	count, err := t.countLost(ctx, by, n)
+func (pr *Prober) CountLost(ctx context.Context, by Way, n int) (Count, error) {
+	count, err := pr.countLost(ctx, by, n)
 	if err == nil && count.Back == 0 {
 		err = errors.New("no answer")
 	}
@@ -54,19 +55,19 @@ func (t *Transport) CountLost(ctx context.Context, by Way, n int) (Count, error)
 	return count, nil
 }
 
-func (t *Transport) countLost(ctx context.Context, by Way, n int) (Count, error) {
-	send := func(p trial) error {
-		b := p.encode(t.keys.trial)
+func (pr *Prober) countLost(ctx context.Context, by Way, n int) (Count, error) {
+	send := func(p probe) error {
+		b := p.encode(pr.key())
 		if by.VNI != 0 {
-			b = frame(by.VNI, t.host, b)
+			b = frame(by.VNI, pr.host(), b)
 		}
-		return t.udp.send(b, source(t.addr.Addr(), by.To.Addr()), 0, by.To)
+		return pr.wire.WriteProbe(b, by.To)
 	}
 	var mu sync.Mutex
 	var count Count
 	var trips []time.Duration
-	p, sent, all := t.newTrial(trialCount), make([]time.Time, n), make(chan struct{})
-	defer t.answers.listen(p.nonce, func(a trial, from netip.Addr) {
+	p, sent, all := pr.newProbe(probeCount), make([]time.Time, n), make(chan struct{})
+	defer pr.answers.listen(p.nonce, func(a probe, from netip.Addr) {
 		mu.Lock()
 		defer mu.Unlock()
 		i := int(binary.BigEndian.Uint16(a.nonce[6:]))
@@ -107,33 +108,33 @@ func (t *Transport) countLost(ctx context.Context, by Way, n int) (Count, error)
 		count.Trip = trips[len(trips)/seriesOf]
 	}
 	count.Arrived = min(max(count.Arrived, count.Back), count.Sent)
-	if p.kind, p.count = trialTold, count; count.Back > 0 {
+	if p.kind, p.count = probeTold, count; count.Back > 0 {
 		_ = send(p) // who does not hear of it looks itself
 	}
 	return count, nil
 }
 
-// newTrial has a nonce that others of a series may continue.
-func (t *Transport) newTrial(kind byte) trial {
-	p := trial{kind: kind, length: trialNamed}
+// newProbe has a nonce that others of a series may continue.
+func (pr *Prober) newProbe(kind byte) probe {
+	p := probe{kind: kind, length: probeNamed}
 	rand.Read(p.nonce[:6])
-	hex.Decode(p.host[:], []byte(t.host))
+	hex.Decode(p.host[:], []byte(pr.host()))
 	return p
 }
 
 // listeners wait for the answers to their series.
 type listeners struct {
 	mu  sync.Mutex
-	all map[[6]byte]func(trial, netip.Addr)
+	all map[[6]byte]func(probe, netip.Addr)
 }
 
 // listen calls f for each answer, until the function that it returns is called.
-func (l *listeners) listen(nonce [8]byte, f func(answer trial, from netip.Addr)) (end func()) {
+func (l *listeners) listen(nonce [8]byte, f func(answer probe, from netip.Addr)) (end func()) {
 	id := [6]byte(nonce[:6])
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.all == nil {
-		l.all = map[[6]byte]func(trial, netip.Addr){}
+		l.all = map[[6]byte]func(probe, netip.Addr){}
 	}
 	l.all[id] = f
 	return func() {
@@ -143,7 +144,7 @@ func (l *listeners) listen(nonce [8]byte, f func(answer trial, from netip.Addr))
 	}
 }
 
-func (l *listeners) tell(p trial, from netip.Addr) {
+func (l *listeners) tell(p probe, from netip.Addr) {
 	l.mu.Lock()
 	f := l.all[[6]byte(p.nonce[:6])]
 	l.mu.Unlock()
@@ -198,9 +199,9 @@ func (a *arrivals) end(nonce [8]byte) *arrived {
 	return s
 }
 
-func (t *Transport) told(p trial) {
-	if s := t.arrivals.end(p.nonce); s != nil {
-		t.counted(s.from, s.by, p.count)
+func (pr *Prober) told(p probe) {
+	if s := pr.arrivals.end(p.nonce); s != nil {
+		pr.watch.Counted(s.from, s.by, p.count)
 	}
 }
 
@@ -210,7 +211,7 @@ var Tunnels = [...]string{"vxlan", "ipip", "gre"}
 // A firewall may let the hosts' own port pass and drop tunnels. So hosts also send each other packets by the way that those
 // of containers take. They get no answer. The other host tells when the newest came (Answer.Tunnels).
 //
-// By VXLAN that is a trial in a frame of an overlay that both have. Two choices keep these frames from everybody else. Their
+// By VXLAN that is a probe in a frame of an overlay that both have. Two choices keep these frames from everybody else. Their
 // EtherType is for private use (IEEE 802, local experimental 1), so the socket that waits for them costs other packets
 // nothing. Their destination is that of LLDP, which the device itself receives, below a bridge too: bridges forward nothing
 // to it (br_handle_frame in Linux).
@@ -239,11 +240,11 @@ func listenTunnel() (*os.File, error) {
 
 // TryTunnel sends a small packet to a VTEP by one of Tunnels, as those of containers are sent. Port and VNI are for VXLAN.
 // An error says that it did not leave.
-func (t *Transport) TryTunnel(ctx context.Context, kind string, vtep netip.AddrPort, vni uint32) error {
+func (pr *Prober) TryTunnel(ctx context.Context, kind string, vtep netip.AddrPort, vni uint32) error {
 	var conn net.Conn
 	var err error
 	var b []byte
-	own, to := &net.IPAddr{IP: t.addr.Addr().AsSlice()}, &net.IPAddr{IP: vtep.Addr().AsSlice()}
+	own, to := &net.IPAddr{IP: pr.wire.Addr().Addr().AsSlice()}, &net.IPAddr{IP: vtep.Addr().AsSlice()}
 	switch kind {
 	case "ipip":
 		b = emptyPacket
@@ -252,9 +253,9 @@ func (t *Transport) TryTunnel(ctx context.Context, kind string, vtep netip.AddrP
 		b = emptyByGRE
 		conn, err = net.DialIP("ip:47", own, to)
 	default:
-		p := t.newTrial(trialTunnel)
-		b = frame(vni, t.host, p.encode(t.keys.trial))
-		conn, err = dial(ctx, "udp", t.addr.Addr(), vtep, nil)
+		p := pr.newProbe(probeTunnel)
+		b = frame(vni, pr.host(), p.encode(pr.key()))
+		conn, err = pr.wire.DialUDP(ctx, vtep, nil)
 	}
 	if err == nil {
 		defer conn.Close()
@@ -266,13 +267,13 @@ func (t *Transport) TryTunnel(ctx context.Context, kind string, vtep netip.AddrP
 	return nil
 }
 
-// frame puts a trial of a host into an overlay.
-func frame(vni uint32, from cluster.HostID, trial []byte) []byte {
+// frame puts a probe of a host into an overlay.
+func frame(vni uint32, from cluster.HostID, payload []byte) []byte {
 	b := binary.BigEndian.AppendUint32(nil, 1<<27) // a VNI follows: RFC 7348, section 5
 	b = binary.BigEndian.AppendUint32(b, vni<<8)
 	b = append(append(b, tunnelTo[:]...), tunnelFrom(from)...)
 	b = binary.BigEndian.AppendUint16(b, tunnelType)
-	return append(b, trial...)
+	return append(b, payload...)
 }
 
 // tunnelFrom is any local MAC.
@@ -282,47 +283,48 @@ func tunnelFrom(host cluster.HostID) []byte {
 }
 
 // receiveTunnel takes these frames until ctx ends.
-func (t *Transport) receiveTunnel(ctx context.Context) error {
+func (pr *Prober) receiveTunnel(ctx context.Context) {
 	b := make([]byte, 2048)
-	for t.tunnel != nil {
-		n, link, err := readFrom(t.tunnel, b)
+	for pr.tunnel != nil {
+		n, link, err := readFrom(pr.tunnel, b)
 		if err != nil {
-			if !t.pause(ctx, "receive probes of tunnels", err) {
-				return nil
+			if ctx.Err() != nil {
+				return
 			}
+			pr.log.WithError(err).Warn("receive probes of tunnels")
+			notify.Wait(ctx, nil, 100*time.Millisecond)
 			continue
 		}
-		p, key, ok := t.ring.parseTrial(b[:n])
+		p, key, ok := pr.parse(b[:n])
 		switch asker := cluster.HostID(hex.EncodeToString(p.host[:])); {
 		case !ok:
-		case p.kind == trialGot:
-			t.answers.tell(p, netip.Addr{})
-		case p.kind == trialTold:
-			t.told(p)
-		case p.kind != trialAsk && asks(p.kind):
-			t.tunnelled(asker)
-			if back := t.back(asker); back.VNI != 0 {
-				t.answerTunnel(back, p, key, link)
+		case p.kind == probeGot:
+			pr.answers.tell(p, netip.Addr{})
+		case p.kind == probeTold:
+			pr.told(p)
+		case p.kind != probeAsk && asks(p.kind):
+			pr.watch.Tunnelled(asker)
+			if back := pr.watch.AnswerBy(asker); back.VNI != 0 {
+				pr.answerTunnel(back, p, key, link)
 			}
 		}
 	}
-	return nil
 }
 
-// answerTunnel answers a trial that came by the overlay of a link.
-func (t *Transport) answerTunnel(by Way, p trial, key []byte, link int) {
+// answerTunnel answers a probe that came by the overlay of a link.
+func (pr *Prober) answerTunnel(by Way, p probe, key []byte, link int) {
 	answer := func(got uint16) {
-		b := frame(by.VNI, t.host, trial{kind: trialGot, length: p.length, nonce: p.nonce, got: got}.encode(key))
-		if err := t.udp.send(b, source(t.addr.Addr(), by.To.Addr()), 0, by.To); err != nil {
-			t.log.WithField("peer", by.To).WithError(err).Debug("answer a probe of the tunnel")
+		b := frame(by.VNI, pr.host(), probe{kind: probeGot, length: p.length, nonce: p.nonce, got: got}.encode(key))
+		if err := pr.wire.WriteProbe(b, by.To); err != nil {
+			pr.log.WithField("peer", by.To).WithError(err).Debug("answer a probe of the tunnel")
 		}
 	}
 	switch p.kind {
-	case trialCount:
-		answer(t.arrivals.count(p.nonce, cluster.HostID(hex.EncodeToString(p.host[:])), "vxlan"))
-	case trialListen:
-		if err := t.awaitSegments(link, p.nonce, answer); err != nil {
-			t.log.WithField("peer", by.To).WithError(err).Debug("wait for long segments by the tunnel")
+	case probeCount:
+		answer(pr.arrivals.count(p.nonce, cluster.HostID(hex.EncodeToString(p.host[:])), "vxlan"))
+	case probeListen:
+		if err := pr.awaitSegments(link, p.nonce, answer); err != nil {
+			pr.log.WithField("peer", by.To).WithError(err).Debug("wait for long segments by the tunnel")
 		}
 	}
 }
