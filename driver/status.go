@@ -228,11 +228,12 @@ func (d *Driver) describe(segments []*plan.Segment, v plan.World, problems []pro
 func (d *Driver) Endpoints() []EndpointStatus {
 	v := d.worldWithLeases()
 	in := d.store.Intent()
-	networks := v.AddOrphans(in.Merged(), &plan.Plan{KeepLinks: map[string]bool{}})
-	remotes := v.Remotes(networks, &plan.Plan{})
+	scratch := &plan.Plan{KeepLinks: map[string]bool{}} // takes the problems, which are not asked for here
+	networks := scratch.AddOrphans(v, in.Merged())
+	remotes := scratch.Remotes(v, networks)
 	out := []EndpointStatus{}
 	for _, n := range networks {
-		lost := v.CutOff(n, plan.Leases{}, &plan.Plan{})
+		lost := scratch.FindCutOff(v, n, plan.Leases{})
 		for _, e := range n.Endpoints {
 			state := e.State()
 			if lost[e.ID] {

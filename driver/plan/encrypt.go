@@ -111,8 +111,8 @@ func (s *Segment) end(host cluster.HostID, underlay netip.Addr) netip.Addr {
 	return underlay
 }
 
-// planWireGuard adds the device, if a network here is encrypted, and the other hosts that have one.
-func (w World) planWireGuard(plan *Plan) {
+// addWireGuard adds the device, if a network here is encrypted, and the other hosts that have one.
+func (plan *Plan) addWireGuard(w World) {
 	if !slices.ContainsFunc(plan.Segments, func(s *Segment) bool { return intent.Encrypted(s.Def) }) {
 		return
 	}
@@ -156,7 +156,7 @@ func (w World) planWireGuard(plan *Plan) {
 			kernel.Route{Dst: netip.PrefixFrom(at, at.BitLen()), Dev: kernel.TunnelLink, Src: own},
 		)
 	}
-	w.reportUnready(ready, plan)
+	plan.reportUnready(w, ready)
 }
 
 // encryptedBlocks lists what other hosts lease of the encrypted networks whose packets enter WireGuard bare: those that hosts
@@ -177,7 +177,7 @@ func (w World) encryptedBlocks(segments []*Segment) map[cluster.HostID][]netip.P
 }
 
 // reportUnready reports hosts that have an encrypted network and, after gossip has heard all, no WireGuard device.
-func (w World) reportUnready(ready map[cluster.HostID]bool, plan *Plan) {
+func (plan *Plan) reportUnready(w World, ready map[cluster.HostID]bool) {
 	for _, s := range plan.Segments {
 		if !intent.Encrypted(s.Def) || w.Partial {
 			continue
@@ -190,8 +190,8 @@ func (w World) reportUnready(ready map[cluster.HostID]bool, plan *Plan) {
 	}
 }
 
-// planEncryptedPaths routes the blocks of other hosts into WireGuard.
-func (s *Segment) planEncryptedPaths(w World, plan *Plan) {
+// addEncryptedPaths routes the blocks of other hosts into WireGuard.
+func (plan *Plan) addEncryptedPaths(s *Segment, w World) {
 	for _, pool := range s.Pools {
 		for _, l := range w.Registry.LeasesOf(pool, "") {
 			if l.Holder != w.Host && w.Admits(l.Holder) {
@@ -238,7 +238,7 @@ func (w World) meet(other cluster.HostID, info cluster.HostInfo, port uint16) me
 // seal keeps what is for the subnets of encrypted networks from the host's default route. A container that has lost its link in
 // such a network sends by its other one, and a host that has lost a link has no routes by it. A blackhole and a rule of the
 // firewall do so, each without the other. Where hosts route, the rule is that of a Sealed pool.
-func (w World) seal(plan *Plan) {
+func (plan *Plan) seal(w World) {
 	for _, s := range plan.Segments {
 		for _, p := range w.sealed(s, plan.Segments) {
 			if s.Kind() == intent.Overlay {

@@ -36,8 +36,8 @@ type RoutedNetwork struct {
 	Ports   []kernel.PublishedPort // of its containers
 }
 
-// planFirewall adds the firewall rules for the networks that this host routes for.
-func (w World) planFirewall(in *intent.Intent, plan *Plan) {
+// addFirewall adds the firewall rules for the networks that this host routes for.
+func (plan *Plan) addFirewall(w World, in *intent.Intent) {
 	var here []RoutedNetwork
 	for _, s := range plan.Segments {
 		sealed := intent.Encrypted(s.Def) && s.Kind() == intent.Routed
@@ -57,7 +57,7 @@ func (w World) planFirewall(in *intent.Intent, plan *Plan) {
 			})
 		}
 	}
-	w.PlanEgress(here, w.passages(plan), plan.State)
+	w.PlanEgress(here, plan.passages(w), plan.State)
 }
 
 // PlanEgress adds the rules for what enters and leaves the networks here. Packets between
@@ -219,7 +219,7 @@ func hasAddr(l kernel.Device, underlay netip.Addr) bool {
 
 // passages lists the networks of the cluster that route_to joins, as pairs of ids. It reports
 // what a network of this host lacks for it.
-func (w World) passages(plan *Plan) (out [][2]uint32) {
+func (plan *Plan) passages(w World) (out [][2]uint32) {
 	if w.Registry == nil {
 		return nil
 	}
@@ -307,7 +307,7 @@ func clearTunnels(def cluster.Definition) bool {
 
 // guardTunnels lets only hosts into such tunnels, and of these only those that have some, too: the others have no rules that
 // keep their containers out.
-func (w World) guardTunnels(plan *Plan) {
+func (plan *Plan) guardTunnels(w World) {
 	end := netip.AddrPortFrom(w.VTEP, w.Port)
 	plan.State.Put(kernel.Guard{Rule: kernel.NoTrack, Tunnel: end}, kernel.Guard{Rule: kernel.DropUnknownVTEPs, Tunnel: end})
 	w.isolateBridges(plan.State)
@@ -362,7 +362,7 @@ func (w World) withoutTunnels(here []*Segment) map[cluster.HostID]bool {
 
 // guardOpenVTEPs keeps the containers of this host from the VTEPs of a network with others, as far as these are known. It does
 // not where one of them is on a bridge here, as a virtual machine is: the firewall would take that for a container.
-func (w World) guardOpenVTEPs(s *Segment, parent Parent, plan *Plan) {
+func (plan *Plan) guardOpenVTEPs(s *Segment, w World, parent Parent) {
 	device, ok := parent.vxlan()
 	if !ok {
 		return

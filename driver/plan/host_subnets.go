@@ -101,7 +101,7 @@ func (c Cluster) neededText(h hostSubnet) string {
 
 // reportOverlap reports that the host keeps a part of a network's subnets, or that the network
 // hides from its containers what the host has there.
-func (w World) reportOverlap(n intent.Merged, plan *Plan) {
+func (plan *Plan) reportOverlap(w World, n intent.Merged) {
 	if n.ByDocker() && !n.Options.Overlap && len(n.DockerIDs) > 0 {
 		for _, h := range w.overlapped(n.Network) {
 			plan.report(n.Pools, problem.New(problem.SubnetHidden, problem.Facts{Address: h.String(), Link: h.link, Words: problem.Words{"what": w.neededText(h)}}))
@@ -200,7 +200,7 @@ func overlapping(n intent.Network, with netip.Prefix) netip.Prefix {
 
 // spareHost takes what this host needs out of the routes, addresses and firewall rules for
 // networks, also of those that only other hosts have.
-func (w World) spareHost(plan *Plan) {
+func (plan *Plan) spareHost(w World) {
 	var subnets, routed []netip.Prefix // routed: those that this host routes as a whole
 	for _, s := range plan.Segments {
 		subnets = append(subnets, s.Prefixes()...)

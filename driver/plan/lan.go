@@ -91,10 +91,10 @@ func CheckAgreed(n intent.Network, asked cluster.Definition, creator string) err
 	return nil
 }
 
-// planLAN is what the modes in a LAN share. link makes the interface of an endpoint, as far as
+// addLAN is what the modes in a LAN share. link makes the interface of an endpoint, as far as
 // that is the mode's own. The checks that refuse a network when it is created are problems
 // here; the network then stays as it is, and new interfaces wait.
-func planLAN(s *Segment, w World, plan *Plan, link func(intent.Endpoint) kernel.Link) {
+func (plan *Plan) addLAN(s *Segment, w World, link func(intent.Endpoint) kernel.Link) {
 	parent := w.ParentOf(s.Network)
 	s.Device = parent.Link
 	plan.WatchLinks = append(plan.WatchLinks, parent.Watch...)
@@ -117,8 +117,8 @@ func planLAN(s *Segment, w World, plan *Plan, link func(intent.Endpoint) kernel.
 			plan.Devices[dev] = s
 		}
 	}
-	planVTEPs(s, parent, plan)
-	w.guardOpenVTEPs(s, parent, plan)
+	plan.addVTEPs(s, parent)
+	plan.guardOpenVTEPs(s, w, parent)
 	for _, e := range s.Endpoints {
 		l := link(e)
 		l.Name, l.Ownership, l.Parent, l.MTU = e.LinkName(), kernel.HandedOver, parent.Link, s.mtuOf(e)
@@ -132,7 +132,7 @@ func planLAN(s *Segment, w World, plan *Plan, link func(intent.Endpoint) kernel.
 		if parent.Device.Up && !parent.Alone && w.HostCutOff == "" && !s.L3() {
 			s.Announcer = parent.Link
 		}
-		planHostAccess(s, parent, w, plan, link)
+		plan.addHostAccess(s, w, parent, link)
 	} else {
 		// The links here stay as they are: the parent may just have another name now.
 		host := HostLink(s.Pools)
@@ -153,11 +153,11 @@ func (parent Parent) hasInterface(e intent.Endpoint) bool {
 }
 
 // macvlan gives each container a MAC of its own in the LAN of the parent.
-var macvlan = Mode{Name: intent.ModeMacvlan, Define: defineLAN, Check: checkLAN, Plan: planMacvlan}
+var macvlan = Mode{Name: intent.ModeMacvlan, Define: defineLAN, Check: checkLAN, Plan: (*Plan).addMacvlan}
 
-func planMacvlan(s *Segment, w World, plan *Plan) {
+func (plan *Plan) addMacvlan(s *Segment, w World) {
 	use := intent.ParentUseOf(s.Def)
-	planLAN(s, w, plan, func(e intent.Endpoint) kernel.Link {
+	plan.addLAN(s, w, func(e intent.Endpoint) kernel.Link {
 		link := kernel.Link{Kind: kernel.Macvlan, Mode: use.Mode, MAC: e.MAC, BCQueue: s.Options.BCQueue}
 		if use.Mode == "source" {
 			link.Sources = s.sources(e)
@@ -214,22 +214,22 @@ func (w World) CheckMAC(n intent.Network, asked cluster.MAC) error {
 
 // ipvlan puts containers into the LAN of the parent under the parent's MAC. In mode l2 they
 // send frames; in l3 and l3s this host routes their packets.
-var ipvlan = Mode{Name: intent.ModeIPvlan, Define: defineLAN, Check: checkLAN, Plan: planIPvlan}
+var ipvlan = Mode{Name: intent.ModeIPvlan, Define: defineLAN, Check: checkLAN, Plan: (*Plan).addIPvlan}
 
-func planIPvlan(s *Segment, w World, plan *Plan) {
+func (plan *Plan) addIPvlan(s *Segment, w World) {
 	use := intent.ParentUseOf(s.Def)
-	planLAN(s, w, plan, func(intent.Endpoint) kernel.Link {
+	plan.addLAN(s, w, func(intent.Endpoint) kernel.Link {
 		return kernel.Link{Kind: kernel.IPvlan, Mode: use.Mode, Flag: use.Flag}
 	})
 	if parent := w.ParentOf(s.Network); s.L3() && !s.Options.Internal && (parent.Device.Up || parent.Fault != nil) && !parent.Alone && w.HostCutOff == "" {
-		planBlocks(s, parent, w, plan)
+		plan.addBlockRoutes(s, w, parent)
 	}
 }
 
-// planBlocks routes the blocks of other hosts to them. The kernel sends what containers send by
+// addBlockRoutes routes the blocks of other hosts to them. The kernel sends what containers send by
 // the parent only, so that a host must be in the same LAN, or behind a router there. While the
 // parent is missing, it may just have another name: then any link counts.
-func planBlocks(s *Segment, parent Parent, w World, plan *Plan) {
+func (plan *Plan) addBlockRoutes(s *Segment, w World, parent Parent) {
 	if w.Registry == nil {
 		return
 	}
@@ -268,10 +268,10 @@ func planBlocks(s *Segment, parent Parent, w World, plan *Plan) {
 	}
 }
 
-// planHostAccess gives this host an interface of its own in a LAN if host_access=on, with a
+// addHostAccess gives this host an interface of its own in a LAN if host_access=on, with a
 // route to each container. The kernel passes no frames between a parent and the macvlan or
 // ipvlan links on it.
-func planHostAccess(s *Segment, parent Parent, w World, plan *Plan, link func(intent.Endpoint) kernel.Link) {
+func (plan *Plan) addHostAccess(s *Segment, w World, parent Parent, link func(intent.Endpoint) kernel.Link) {
 	if !s.Options.HostAccess {
 		return
 	}
@@ -287,7 +287,7 @@ func planHostAccess(s *Segment, parent Parent, w World, plan *Plan, link func(in
 	if host.Down { // the kernel refuses routes by it, and drops its IPv6 addresses
 		return
 	}
-	own := s.leasedHostAddrs(w, plan)
+	own := plan.leasedHostAddrs(s, w)
 	for _, a := range own {
 		plan.address(host.Name, a)
 		for _, p := range s.Prefixes() {

@@ -38,10 +38,10 @@ func (w World) pathMTU(host cluster.HostID) int {
 	return min(w.UnderlayMTU(host), cmp.Or(w.PathMTU[host], math.MaxInt))
 }
 
-// planMTU chooses the MTU of a network's links. Nobody tells a container that a frame does not
+// chooseMTU chooses the MTU of a network's links. Nobody tells a container that a frame does not
 // fit an overlay, so there the smallest underlay link and the narrowest path decide for all hosts
 // that have the network. Where hosts route, each has its own MTU, and the routes to others say theirs.
-func (w World) planMTU(s *Segment, plan *Plan) {
+func (plan *Plan) chooseMTU(s *Segment, w World) {
 	var hosts []cluster.HostID // by the registry, since a new interface is planned without the streams
 	if w.Registry != nil {
 		hosts = w.Registry.Networks[s.Cluster].Holders
@@ -106,7 +106,7 @@ func (w World) planMTU(s *Segment, plan *Plan) {
 
 // reportNarrow reports the paths that carry less than their links say, once for all networks. A lower MTU of this host's link
 // ends that, whichever end the narrow place is near: paths are tried with the smaller of two links.
-func (w World) reportNarrow(plan *Plan) {
+func (plan *Plan) reportNarrow(w World) {
 	byWidth := map[int][]cluster.HostID{}
 	for host := range plan.narrow {
 		byWidth[w.pathMTU(host)] = append(byWidth[w.pathMTU(host)], host)

@@ -19,7 +19,7 @@ import (
 // AddOrphans adds interfaces that intent does not know to the networks, as endpoints while they
 // are there. They keep their connections, but are never made again. If nobody knows their
 // network, its links stay as they are.
-func (w World) AddOrphans(networks []intent.Merged, plan *Plan) []intent.Merged {
+func (plan *Plan) AddOrphans(w World, networks []intent.Merged) []intent.Merged {
 	known := func(t Found) bool { // it was stored since the sandboxes were looked into
 		return slices.ContainsFunc(networks, func(n intent.Merged) bool { return slices.ContainsFunc(n.Endpoints, t.Is) })
 	}
@@ -255,7 +255,7 @@ func (t Found) endpoint(network string) intent.Endpoint {
 // leaveUnknown takes out the networks that a later release stored with a mode of its own. Other
 // hosts still hear of their containers. What they have in the kernel cannot be told from what
 // is left of others, so nothing is removed there while this host has one.
-func (w World) leaveUnknown(networks []intent.Merged, plan *Plan) []intent.Merged {
+func (plan *Plan) leaveUnknown(w World, networks []intent.Merged) []intent.Merged {
 	return slices.DeleteFunc(networks, func(n intent.Merged) bool {
 		if intent.Knows(n.Def.Mode) {
 			return false

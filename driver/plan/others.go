@@ -104,9 +104,9 @@ func checkVTEPs(n intent.Network, parent Parent) *fault {
 	return faulty("name them by addresses of that family", "none of the VTEPs %s has an address of the family of this host's own, %s", n.Options.VTEPs, device.Local)
 }
 
-// planVTEPs has the device of a network with others flood to the VTEPs that its users named, and without a group to the other hosts
+// addVTEPs has the device of a network with others flood to the VTEPs that its users named, and without a group to the other hosts
 // that have the network.
-func planVTEPs(s *Segment, parent Parent, plan *Plan) {
+func (plan *Plan) addVTEPs(s *Segment, parent Parent) {
 	device, ok := parent.vxlan()
 	if !ok {
 		return

@@ -33,12 +33,12 @@ func (p *Planner) plan(in *intent.Intent, w World) Plan {
 	uplinks, _ := Uplinks(w.Links, w.VTEP)
 	w.needed = w.hostSubnets(uplinks)
 	plan, leases := newPlan(w, 0), w.Leases()
-	networks := w.AddOrphans(w.leaveUnknown(in.Merged(), plan), plan)
+	networks := plan.AddOrphans(w, plan.leaveUnknown(w, in.Merged()))
 	_, plan.RefusedVTEPs = w.vteps()
 	cutOff := make([]map[string]bool, len(networks))
 	for i, n := range networks {
-		w.reportOverlap(n, plan)
-		cutOff[i] = w.CutOff(n, leases, plan)
+		plan.reportOverlap(w, n)
+		cutOff[i] = plan.FindCutOff(w, n, leases)
 	}
 	records := allRecords
 	var mayRest map[uint32]bool
@@ -48,7 +48,7 @@ func (p *Planner) plan(in *intent.Intent, w World) Plan {
 	}
 	var remotes map[uint32][]remote
 	if w.HostCutOff == "" {
-		remotes = w.remotes(networks, records, plan)
+		remotes = plan.remotes(w, networks, records)
 	} else {
 		plan.report(nil, problem.New(problem.HostCut, problem.Facts{Seen: w.HostCutOff}))
 	}
@@ -57,43 +57,43 @@ func (p *Planner) plan(in *intent.Intent, w World) Plan {
 		if s.earlier = networks[:i]; mayRest[n.Cluster] {
 			s = p.planPart(s, remotes[n.Cluster], w, plan)
 		} else {
-			w.planSegment(s, remotes[n.Cluster], leases, plan)
+			plan.addSegment(s, w, remotes[n.Cluster], leases)
 		}
 		plan.Segments = append(plan.Segments, s)
 	}
-	w.reportNarrow(plan)
-	w.planWireGuard(plan)
-	w.planFirewall(in, plan)
-	w.spareHost(plan)
-	w.seal(plan)
-	w.planBGP(plan)
+	plan.reportNarrow(w)
+	plan.addWireGuard(w)
+	plan.addFirewall(w, in)
+	plan.spareHost(w)
+	plan.seal(w)
+	plan.addBGP(w)
 	if w.HostCutOff == "" {
 		for _, c := range w.Claims {
 			plan.Records = append(plan.Records, cluster.Record{Claim: c})
 		}
 	}
 	if slices.ContainsFunc(networks, func(n intent.Merged) bool { return clearTunnels(n.Def) }) || plan.keepsVXLAN() {
-		w.guardTunnels(plan)
+		plan.guardTunnels(w)
 	}
 	plan.omitIPv6()
 	plan.sort()
 	return *plan
 }
 
-// planSegment has the mode plan one network, and checks what hosts say of its addresses.
-func (w World) planSegment(s *Segment, remotes []remote, leases Leases, plan *Plan) {
-	leases.checkLocal(s, w, plan)
-	s.Remotes = resolveDuplicates(s, leases.dropUnleased(s, remotes, w.Cluster, plan), w, plan)
+// addSegment has the mode plan one network, and checks what hosts say of its addresses.
+func (plan *Plan) addSegment(s *Segment, w World, remotes []remote, leases Leases) {
+	plan.checkLocal(s, w, leases)
+	s.Remotes = plan.resolveDuplicates(s, w, plan.dropUnleased(s, w.Cluster, leases, remotes))
 	if s.Kind() != intent.LAN {
-		w.planMTU(s, plan)
+		plan.chooseMTU(s, w)
 		if w.Forwarded && !intent.Encrypted(s.Def) {
 			plan.report(s.Pools, problem.New(problem.NotEncrypted, problem.Facts{}))
 		}
 	}
-	ModeOf(s.Def.Mode).Plan(s, w, plan)
+	ModeOf(s.Def.Mode).Plan(plan, s, w)
 	plan.Records = append(plan.Records, w.records(s)...)
 	if intent.HostGateway(s.Def) {
-		w.reportOtherRoutes(s, plan)
+		plan.reportOtherRoutes(s, w)
 	}
 }
 
@@ -198,7 +198,7 @@ type Mode struct {
 	Check func(n intent.Network, s Site) error
 	// Plan adds the network's links to the plan, and what its endpoints and remotes need. It
 	// also sets the Device and the Announcer of the segment.
-	Plan func(s *Segment, w World, d *Plan)
+	Plan func(plan *Plan, s *Segment, w World)
 }
 
 // modes lists all modes, the default first.

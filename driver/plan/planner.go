@@ -229,7 +229,7 @@ func (p *Planner) planPart(s *Segment, remotes []remote, whole World, plan *Plan
 		w.Claims, w.Paths, objects = from.claims, p.paths, 0
 	}
 	o := &part{Plan: newPlan(w, objects), segment: s, from: from}
-	w.planSegment(s, remotes, w.Leases(), o.Plan)
+	o.addSegment(s, w, remotes, w.Leases())
 	plan.add(s, o.Plan)
 	for _, r := range remotes {
 		o.newest = max(o.newest, r.Lease4, r.Lease6)

@@ -46,14 +46,14 @@ func (p *remote) container() string { return cmp.Or(p.Name, intent.ShortID(p.End
 
 // Remotes lists the other hosts' records by cluster network. It leaves out hosts that are not
 // admitted, and those that no tunnel of ours can reach if the network needs one.
-func (w World) Remotes(networks []intent.Merged, plan *Plan) map[uint32][]remote {
-	return w.remotes(networks, allRecords, plan)
+func (plan *Plan) Remotes(w World, networks []intent.Merged) map[uint32][]remote {
+	return plan.remotes(w, networks, allRecords)
 }
 
 func allRecords(s cluster.Stream) []cluster.Record { return slices.Collect(maps.Values(s.Records)) }
 
 // remotes does so with some of the records of each host that gives no reason for a problem.
-func (w World) remotes(networks []intent.Merged, some func(cluster.Stream) []cluster.Record, plan *Plan) map[uint32][]remote {
+func (plan *Plan) remotes(w World, networks []intent.Merged, some func(cluster.Stream) []cluster.Record) map[uint32][]remote {
 	out, tunnel := make(map[uint32][]remote, len(networks)), make(map[uint32]bool, len(networks))
 	for _, n := range networks {
 		out[n.Cluster], tunnel[n.Cluster] = nil, intent.UsesVXLAN(n.Def)
@@ -121,8 +121,8 @@ func (c Cluster) Leases() Leases {
 // dropUnleased returns the remotes without the addresses that their hosts may not use, and
 // reports those. So two hosts that both claim an address are not both reached there. A remote
 // without any address left only says that its host has the network.
-func (h Leases) dropUnleased(s *Segment, remotes []remote, c Cluster, plan *Plan) []remote {
-	if s.Options.Foreign || h.index == 0 {
+func (plan *Plan) dropUnleased(s *Segment, c Cluster, leases Leases, remotes []remote) []remote {
+	if s.Options.Foreign || leases.index == 0 {
 		return remotes
 	}
 	out := slices.Clone(remotes)
@@ -130,7 +130,7 @@ func (h Leases) dropUnleased(s *Segment, remotes []remote, c Cluster, plan *Plan
 		p := &out[i]
 		for _, ip := range p.addrs() {
 			pool, inside := s.PoolOf(ip)
-			holder, ok := h.mayUse(p.Host, pool, ip, p.lease(ip))
+			holder, ok := leases.mayUse(p.Host, pool, ip, p.lease(ip))
 			if inside && ok {
 				continue
 			}
@@ -152,7 +152,7 @@ func (h Leases) dropUnleased(s *Segment, remotes []remote, c Cluster, plan *Plan
 
 // checkLocal reports endpoints here with addresses that other hosts lease, unless they are cut
 // off for that.
-func (h Leases) checkLocal(s *Segment, w World, plan *Plan) {
+func (plan *Plan) checkLocal(s *Segment, w World, leases Leases) {
 	if s.Options.Foreign {
 		return
 	}
@@ -161,7 +161,7 @@ func (h Leases) checkLocal(s *Segment, w World, plan *Plan) {
 			continue
 		}
 		for a, pool := range s.PoolsOf(e) {
-			if holder, ok := h.mayUse(w.Host, pool, a, e.Lease(a)); !ok && holder != "" && e.Joined() {
+			if holder, ok := leases.mayUse(w.Host, pool, a, e.Lease(a)); !ok && holder != "" && e.Joined() {
 				plan.report(s.Pools, w.cut(w.ContainerName(e), a, holder))
 			}
 		}
@@ -185,7 +185,7 @@ func (h Leases) Holder(pool cluster.PoolKey, ip netip.Addr) cluster.HostID {
 // resolveDuplicates settles who has an address or a MAC that several endpoints claim. An own
 // endpoint wins on its host; then the higher lease wins, then a host that is alive, then the
 // lower id. The claims of the others are zero in the result.
-func resolveDuplicates(s *Segment, remotes []remote, w World, plan *Plan) []remote {
+func (plan *Plan) resolveDuplicates(s *Segment, w World, remotes []remote) []remote {
 	byIP, byMAC := make(map[netip.Addr]*remote, len(remotes)), make(map[cluster.MAC]*remote, len(remotes))
 	for i := range remotes {
 		p := &remotes[i]
@@ -277,7 +277,7 @@ func (c Cluster) duplicate(what fmt.Stringer, keeps, yields *remote) problem.Pro
 	return p
 }
 
-// CutOff lists the endpoints of a network that use an address without a lease, and reports
+// FindCutOff lists the endpoints of a network that use an address without a lease, and reports
 // those in containers. Endpoints whose address the host needs for itself are among them, too.
 // Their interfaces are set down and other hosts do not hear of them, so that whoever leases the
 // address now is reached. They come back when the address is leased to this host again.
@@ -286,7 +286,7 @@ func (c Cluster) duplicate(what fmt.Stringer, keeps, yields *remote) problem.Pro
 // here: package reconcile disconnects it inside its sandbox, and marks it there, since the mark
 // outlives the plugin. All endpoints in a LAN are cut off in that way while this host is
 // cut off as a whole (World.HostCutOff); there, no tunnel can be taken down instead.
-func (w World) CutOff(n intent.Merged, leases Leases, plan *Plan) map[string]bool {
+func (plan *Plan) FindCutOff(w World, n intent.Merged, leases Leases) map[string]bool {
 	out := map[string]bool{}
 	for _, e := range n.Endpoints {
 		if _, taken := w.takenBy(n.Network, e); taken { // reportOverlap says so

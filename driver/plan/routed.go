@@ -23,8 +23,8 @@ import (
 // container's address has no subnet (/32, /128), so that the container asks for no neighbour
 // but its gateway.
 var (
-	hostGW = Mode{Name: intent.ModeHostGW, Define: defineRouted, Check: checkRouted, Plan: planRouted}
-	routed = Mode{Name: intent.ModeRouted, Define: defineRouted, Check: checkRouted, Plan: planRouted}
+	hostGW = Mode{Name: intent.ModeHostGW, Define: defineRouted, Check: checkRouted, Plan: (*Plan).addRouted}
+	routed = Mode{Name: intent.ModeRouted, Define: defineRouted, Check: checkRouted, Plan: (*Plan).addRouted}
 )
 
 func defineRouted(n intent.Network, _ World) cluster.Definition {
@@ -42,7 +42,7 @@ func checkRouted(n intent.Network, s Site) error {
 	return s.checkHostGateway(n)
 }
 
-func planRouted(s *Segment, w World, plan *Plan) {
+func (plan *Plan) addRouted(s *Segment, w World) {
 	bridge := kernel.Link{Name: routedBridge(s.Pools), Kind: kernel.Bridge, MTU: s.MTU}
 	bridge.MAC = intent.DeriveMAC(w.Host, bridge.Name)
 	plan.State.Put(bridge)
@@ -59,7 +59,7 @@ func planRouted(s *Segment, w World, plan *Plan) {
 		s.GatewayLinks = append(s.GatewayLinks, dev)
 	}
 	if w.HostCutOff == "" {
-		s.hostAddrs = s.leasedHostAddrs(w, plan)
+		s.hostAddrs = plan.leasedHostAddrs(s, w)
 	}
 	for _, a := range s.hostAddrs {
 		plan.address(bridge.Name, a)
@@ -106,7 +106,7 @@ func planRouted(s *Segment, w World, plan *Plan) {
 		}
 	}
 	if w.HostCutOff == "" {
-		planPaths(s, w, plan)
+		plan.addPaths(s, w)
 	}
 }
 
@@ -120,16 +120,16 @@ type PathStatus struct {
 	Why   string       `json:"why,omitempty"` // it is not native
 }
 
-// planPaths routes the blocks of other hosts, and adds this host's end of the tunnels that the
+// addPaths routes the blocks of other hosts, and adds this host's end of the tunnels that the
 // network falls back to.
-func planPaths(s *Segment, w World, plan *Plan) {
+func (plan *Plan) addPaths(s *Segment, w World) {
 	if w.Registry == nil {
 		return
 	}
 	if intent.Encrypted(s.Def) {
-		s.planEncryptedPaths(w, plan)
+		plan.addEncryptedPaths(s, w)
 	} else {
-		s.planOpenPaths(w, plan)
+		plan.addOpenPaths(s, w)
 	}
 	slices.Sort(s.Tunnels)
 	s.Tunnels = slices.Compact(s.Tunnels)
@@ -144,8 +144,8 @@ func planPaths(s *Segment, w World, plan *Plan) {
 	}
 }
 
-// planOpenPaths does so directly, or by the fallback tunnel.
-func (s *Segment) planOpenPaths(w World, plan *Plan) {
+// addOpenPaths does so directly, or by the fallback tunnel.
+func (plan *Plan) addOpenPaths(s *Segment, w World) {
 	hosts, containers, holders := s.remoteHostAddrs(), s.remoteContainers(), s.holders()
 	reasons := map[cluster.HostID][]string{} // why hosts are not reached, which may differ between IPv4 and IPv6
 	for _, pool := range s.Pools {
@@ -153,9 +153,9 @@ func (s *Segment) planOpenPaths(w World, plan *Plan) {
 			if l.Holder == w.Host || !w.Admits(l.Holder) {
 				continue
 			}
-			w.addTunnel(s, l.Holder, plan)
+			plan.addTunnel(s, w, l.Holder)
 			to := Target{Host: l.Holder, V4: l.Block.Addr().Is4()}
-			why := w.routeBlock(s, l, hosts[to], containers[to], plan)
+			why := plan.routeBlock(s, w, l, hosts[to], containers[to])
 			if why != "" && holders[l.Holder] && !slices.Contains(reasons[l.Holder], why) {
 				reasons[l.Holder] = append(reasons[l.Holder], why)
 			}
@@ -179,7 +179,7 @@ func (s *Segment) planOpenPaths(w World, plan *Plan) {
 // asked; it is invalid while gossip does not have it. So is container, an address of a container
 // there, if there is none. why says why containers there are out of reach; it is empty if they are
 // not, or if nobody can say.
-func (w World) routeBlock(s *Segment, l cluster.Lease, theirs, container netip.Addr, plan *Plan) (why string) {
+func (plan *Plan) routeBlock(s *Segment, w World, l cluster.Lease, theirs, container netip.Addr) (why string) {
 	at := Target{Host: l.Holder, V4: l.Block.Addr().Is4()}
 	path := w.Paths[at]
 	if path.Routed {
@@ -231,7 +231,7 @@ func (w World) routeBlock(s *Segment, l cluster.Lease, theirs, container netip.A
 		}
 		return cmp.Or(why, notAsked)
 	}
-	if err := w.routeByTunnel(s, l, theirs, plan); err != nil {
+	if err := plan.routeByTunnel(s, w, l, theirs); err != nil {
 		return fmt.Sprintf("%s, and %s cannot stand in: %v", cmp.Or(why, notAsked), s.fallback(), err)
 	}
 	s.Paths = append(s.Paths, PathStatus{Host: w.HostName(l.Holder), Block: l.Block, By: s.fallback(), Why: why})
@@ -260,7 +260,7 @@ func (plan *Plan) reportUnreachable(s *Segment, c Cluster, host cluster.HostID, 
 
 // reportOtherRoutes reports routes of others to subnets of the network. They are never changed,
 // and usually win.
-func (w World) reportOtherRoutes(s *Segment, plan *Plan) {
+func (plan *Plan) reportOtherRoutes(s *Segment, w World) {
 	for _, f := range w.OtherRoutes {
 		for _, p := range s.Pools {
 			needed := slices.ContainsFunc(w.needed, func(h hostSubnet) bool { return h.Prefix == f.Dst }) // reportOverlap says so
@@ -273,7 +273,7 @@ func (w World) reportOtherRoutes(s *Segment, plan *Plan) {
 
 // addTunnel adds this host's end of an IPIP or GRE tunnel. It is there whether this host uses
 // it or not, since the other host may send by it.
-func (w World) addTunnel(s *Segment, host cluster.HostID, plan *Plan) {
+func (plan *Plan) addTunnel(s *Segment, w World, host cluster.HostID) {
 	kind, vtep := s.fallback(), w.VtepOf(host)
 	if kind != "ipip" && kind != "gre" || !vtep.IsValid() || intent.Family(vtep) != intent.Family(w.VTEP) || vtep == w.VTEP {
 		return
@@ -287,7 +287,7 @@ func (w World) addTunnel(s *Segment, host cluster.HostID, plan *Plan) {
 
 // routeByTunnel routes a block through the network's fallback tunnel. theirs is its host's own address in the
 // network. The error says why that does not work.
-func (w World) routeByTunnel(s *Segment, l cluster.Lease, theirs netip.Addr, plan *Plan) error {
+func (plan *Plan) routeByTunnel(s *Segment, w World, l cluster.Lease, theirs netip.Addr) error {
 	vtep := w.VtepOf(l.Holder)
 	if !vtep.IsValid() || intent.Family(vtep) != intent.Family(w.VTEP) || vtep == w.VTEP {
 		return fmt.Errorf("its underlay address is %s, and this host's %s", addrText(vtep), w.VTEP)
@@ -315,9 +315,9 @@ func (w World) routeByTunnel(s *Segment, l cluster.Lease, theirs netip.Addr, pla
 	return nil
 }
 
-// planBGP says which blocks routers shall send to this host, and adds the routes that routers
+// addBGP says which blocks routers shall send to this host, and adds the routes that routers
 // sent. Those never replace routes to networks of the cluster.
-func (w World) planBGP(plan *Plan) {
+func (plan *Plan) addBGP(w World) {
 	any := false
 	for _, s := range plan.Segments {
 		if !s.ByBGP() {

@@ -91,7 +91,7 @@ func (s *Segment) published(in *intent.Intent) (out []kernel.PublishedPort) {
 
 // leasedHostAddrs lists the host's own addresses in the network, and reports those that it has
 // no lease of any more.
-func (s *Segment) leasedHostAddrs(w World, plan *Plan) (out []netip.Addr) {
+func (plan *Plan) leasedHostAddrs(s *Segment, w World) (out []netip.Addr) {
 	if w.HostCutOff != "" && s.Options.Parent != "" {
 		return nil
 	}

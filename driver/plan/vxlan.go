@@ -19,7 +19,7 @@ import (
 //
 // Frames that arrive on the device and are for no container would enter the host's own stack: a
 // container's router advertisement could give another host a default route. A guard drops them.
-var vxlan = Mode{Name: intent.ModeVXLAN, Define: defineVXLAN, Check: checkVXLAN, Plan: planVXLAN}
+var vxlan = Mode{Name: intent.ModeVXLAN, Define: defineVXLAN, Check: checkVXLAN, Plan: (*Plan).addVXLAN}
 
 func defineVXLAN(n intent.Network, w World) cluster.Definition {
 	o := n.Options
@@ -47,7 +47,7 @@ func checkVXLAN(n intent.Network, s Site) error {
 	return s.checkHidden(n)
 }
 
-func planVXLAN(s *Segment, w World, plan *Plan) {
+func (plan *Plan) addVXLAN(s *Segment, w World) {
 	device := kernel.Link{
 		Name: VXLANDevice(s.Def.VNI), Kind: kernel.VXLAN, MTU: s.MTU,
 		VNI: s.Def.VNI, Local: s.end(w.Host, w.VTEP), Port: w.Port, Proxy: s.Def.ARP != "flood", Down: w.HostCutOff != "",
@@ -72,7 +72,7 @@ func planVXLAN(s *Segment, w World, plan *Plan) {
 	}
 	device.MAC, announcer.MAC = intent.DeriveMAC(w.Host, device.Name), intent.DeriveMAC(w.Host, announcer.Name)
 	if intent.HostGateway(s.Def) {
-		w.planGateway(s, device, &announcer, plan)
+		plan.addGateway(s, w, device, &announcer)
 	}
 	plan.State.Put(device, announcer)
 	plan.State.Put(guards...)
@@ -128,17 +128,17 @@ func (s *Segment) vxlanInterface(e intent.Endpoint, w World) kernel.Interface {
 	return h
 }
 
-// planGateway makes this host the gateway of an overlay's containers, or leads them to the host
+// addGateway makes this host the gateway of an overlay's containers, or leads them to the host
 // that is. They meet it at the bridge; device leads to the other hosts.
-func (w World) planGateway(s *Segment, device kernel.Link, bridge *kernel.Link, plan *Plan) {
-	s.hostAddrs = s.leasedHostAddrs(w, plan)
+func (plan *Plan) addGateway(s *Segment, w World, device kernel.Link, bridge *kernel.Link) {
+	s.hostAddrs = plan.leasedHostAddrs(s, w)
 	for _, a := range s.hostAddrs {
 		plan.address(bridge.Name, a)
 	}
 	here := true
 	mac := intent.DeriveMAC("", "gateway "+intent.PoolText(s.Pools))
 	if intent.GatewayHost(s.Def) != "" {
-		s.GatewayHost = w.chooseGateway(s, plan)
+		s.GatewayHost = plan.chooseGateway(s, w)
 		here = s.GatewayHost == w.Host
 		// All hosts use one MAC for the gateway, so that containers go on when another one takes over.
 		if vtep := s.end(s.GatewayHost, w.VtepOf(s.GatewayHost)); here {
@@ -193,7 +193,7 @@ func (w World) planGateway(s *Segment, device kernel.Link, bridge *kernel.Link, 
 // chooseGateway chooses the host that is the gateway for all: the one that the user named, or while
 // that is away, the first by id of the others that have the network. All hosts choose the same
 // one, unless they see different hosts alive.
-func (w World) chooseGateway(s *Segment, plan *Plan) cluster.HostID {
+func (plan *Plan) chooseGateway(s *Segment, w World) cluster.HostID {
 	name := intent.GatewayHost(s.Def)
 	hosts := map[cluster.HostID]bool{w.Host: w.HostCutOff == ""}
 	for _, p := range s.Remotes {
