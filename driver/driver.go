@@ -193,14 +193,9 @@ func open(cfg Config, i intervals) (*Driver, error) {
 	if err != nil {
 		return nil, err
 	}
-	container := plan.World{Named: cfg.Named}.ContainerName
-	d := &Driver{cfg: cfg, log: cfg.Log, intervals: i, store: s, ports: ports{store: s, container: container}}
+	d := &Driver{cfg: cfg, log: cfg.Log, intervals: i, store: s, ports: ports{store: s, container: plan.World{Named: cfg.Named}.ContainerName}}
 	d.inventory = newInventory(cfg, s, i)
-	d.loop = reconcile.New(reconcile.Config{
-		Kernel: cfg.Kernel, Store: s, Gather: d.gather, Planned: d.planned, Publish: cfg.Heard.Publish,
-		Passed:  func(r []reconcile.Repair) { d.inventory.passed(); d.fast.passed(); cfg.Passed(r) },
-		LeaseOf: cfg.Addresses.LeaseOf, Container: container, Log: cfg.Log, Intervals: i.Intervals,
-	})
+	d.loop = reconcile.New(reconcile.Config{Kernel: cfg.Kernel, Store: s, Driver: forLoop{d}, Log: cfg.Log, Intervals: i.Intervals})
 	d.registrar = &registrar{
 		host: cfg.Host, ledger: cfg.Ledger, store: s, define: d.define, orphans: d.inventory.holdsNetwork,
 		leases: d.followLeases, adopted: d.loop.Wake, redefine: cfg.Addresses.Redefine, log: cfg.Log,

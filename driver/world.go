@@ -47,8 +47,11 @@ func (d *Driver) worldWithLeases() plan.World {
 	return w
 }
 
-// gather collects what a pass plans from.
-func (d *Driver) gather(ctx context.Context) (reconcile.Input, error) {
+// forLoop is the driver as its loop sees it. These methods are not for those who use a Driver.
+type forLoop struct{ *Driver }
+
+// Gather collects what a pass plans from.
+func (d forLoop) Gather(ctx context.Context) (reconcile.Input, error) {
 	d.inventory.rescan(ctx)
 	if err := d.inventory.refreshLinks(ctx, d.intervals.Sandbox); err != nil {
 		return reconcile.Input{}, err
@@ -65,14 +68,31 @@ func (d *Driver) gather(ctx context.Context) (reconcile.Input, error) {
 	}, nil
 }
 
-// planned tells the monitors, the routers and the fast path of a new plan, and finds out what firewalld
+// Planned tells the monitors, the routers and the fast path of a new plan, and finds out what firewalld
 // rejects of it.
-func (d *Driver) planned(ctx context.Context, w plan.World, p plan.Plan) []problem.Problem {
+func (d forLoop) Planned(ctx context.Context, w plan.World, p plan.Plan) []problem.Problem {
 	d.paths.Watch(p.Echoes)
 	d.gateways.Watch(p.GatewayHosts)
 	d.routers.announce(p.BGP)
 	d.fast.plan(ctx, w, p.Segments)
 	return firewallProblems(ctx, d.cfg.Kernel, d.log, w, p.Segments)
+}
+
+// Passed tells the inventory, the fast path and whoever opened the driver that a pass is over.
+func (d forLoop) Passed(repairs []Repair) {
+	d.inventory.passed()
+	d.fast.passed()
+	d.cfg.Passed(repairs)
+}
+
+func (d forLoop) Publish(records []cluster.Record) { d.cfg.Heard.Publish(records) }
+
+func (d forLoop) LeaseOf(pool cluster.PoolKey, a netip.Addr) uint64 {
+	return d.cfg.Addresses.LeaseOf(pool, a)
+}
+
+func (d forLoop) ContainerName(e intent.Endpoint) string {
+	return plan.World{Named: d.cfg.Named}.ContainerName(e)
 }
 
 // NeedsOwnAddress reports whether a host behind a router cannot have a network.

@@ -24,18 +24,26 @@ import (
 type Config struct {
 	Kernel kernel.Kernel
 	Store  Store
+	Driver Driver
+	Log    logrus.FieldLogger
+	Intervals
+}
+
+// Driver is whom the loop works for: it knows what a pass plans from, and hears what came of it.
+type Driver interface {
 	// Gather returns what a pass plans from. No lock is held while it is called, but
 	// that of the kernel.
-	Gather func(context.Context) (Input, error)
+	Gather(context.Context) (Input, error)
 	// Planned is called with each plan before it is applied, and adds problems to it.
-	Planned func(context.Context, plan.World, plan.Plan) []problem.Problem
-	Publish func([]cluster.Record) // tells the other hosts what this one has
-	Passed  func([]Repair)         // is called after each pass
-	LeaseOf func(cluster.PoolKey, netip.Addr) uint64
-	// Container names that of an endpoint, for problems.
-	Container func(intent.Endpoint) string
-	Log       logrus.FieldLogger
-	Intervals
+	Planned(context.Context, plan.World, plan.Plan) []problem.Problem
+	// Publish tells the other hosts what this one has.
+	Publish([]cluster.Record)
+	// Passed is called after each pass.
+	Passed([]Repair)
+	// LeaseOf names the lease that covers an address of this host, 0 if none.
+	LeaseOf(cluster.PoolKey, netip.Addr) uint64
+	// ContainerName names the container of an endpoint, for problems.
+	ContainerName(intent.Endpoint) string
 }
 
 // Store holds what Docker asked for.
@@ -110,7 +118,7 @@ func New(cfg Config) *Loop {
 		passed: make(chan struct{}), networks: map[string]uint32{},
 		work: Work{Repairs: noRepairs()},
 	}
-	l.restorer, l.disconnector, l.announcer = newRestorer(&l.cfg, l.Wake), newDisconnector(&l.cfg), newAnnouncer(cfg.Announce)
+	l.restorer, l.disconnector, l.announcer = newRestorer(l), newDisconnector(&l.cfg), newAnnouncer(cfg.Announce)
 	return l
 }
 
@@ -219,7 +227,7 @@ func (l *Loop) Run(ctx context.Context) error {
 			}
 			rested, due = end.Add(l.rest(end.Sub(now))), earlier(audit, end.Add(l.pause(end, unasked)))
 			l.finish(r)
-			l.cfg.Passed(r.repairs)
+			l.cfg.Driver.Passed(r.repairs)
 		}
 		next := due
 		if at := l.announce(ctx, time.Now()); !at.IsZero() {

@@ -28,7 +28,7 @@ func (l *Loop) pass(ctx context.Context, audit bool) result {
 	l.mu.Unlock()
 
 	began := time.Now()
-	in, err := l.cfg.Gather(ctx)
+	in, err := l.cfg.Driver.Gather(ctx)
 	if err != nil {
 		r.err, r.general = err, err
 		return r
@@ -41,7 +41,7 @@ func (l *Loop) pass(ctx context.Context, audit bool) result {
 	want := l.planner.Make(in.Intent, in.World)
 	r.whole, r.objects = len(want.Resting) == 0, len(want.State)
 	r.planned, r.planning = want.Problems, time.Since(began)
-	r.problems = append(in.Problems, l.cfg.Planned(ctx, in.World, want)...)
+	r.problems = append(in.Problems, l.cfg.Driver.Planned(ctx, in.World, want)...)
 	l.cfg.Kernel.WatchLinks(want.WatchLinks...)
 	for dev, s := range want.Devices {
 		l.networks[dev] = s.Cluster
@@ -53,7 +53,7 @@ func (l *Loop) pass(ctx context.Context, audit bool) result {
 	maps.DeleteFunc(l.networks, func(dev string, _ uint32) bool { return r.err == nil && want.Devices[dev] == nil })
 	if a.have != nil {
 		gone := l.restorer.restore(ctx, want, a, in.World.Partial, &r)
-		l.cfg.Publish(slices.DeleteFunc(want.Records, func(rec cluster.Record) bool { return gone[rec.Endpoint] }))
+		l.cfg.Driver.Publish(slices.DeleteFunc(want.Records, func(rec cluster.Record) bool { return gone[rec.Endpoint] }))
 		l.announcer.queueChanges(want, a.first, time.Now())
 	}
 	l.disconnector.update(ctx, want, in.Disconnected, &r)

@@ -26,7 +26,7 @@ import (
 // may have forgotten to say so.
 type restorer struct {
 	cfg  *Config
-	wake func()
+	loop *Loop
 
 	pending map[string]bool      // endpoints to look after, by id
 	unnamed map[string]time.Time // joined endpoints not seen in the sandbox yet, since when
@@ -43,8 +43,8 @@ type placement struct {
 	parent int
 }
 
-func newRestorer(cfg *Config, wake func()) restorer {
-	return restorer{cfg: cfg, wake: wake, pending: map[string]bool{}, unnamed: map[string]time.Time{}, idle: map[string]time.Time{}, placed: map[string]placement{}, unseen: map[string]unseen{}}
+func newRestorer(l *Loop) restorer {
+	return restorer{cfg: &l.cfg, loop: l, pending: map[string]bool{}, unnamed: map[string]time.Time{}, idle: map[string]time.Time{}, placed: map[string]placement{}, unseen: map[string]unseen{}}
 }
 
 // waiting reports whether Docker is about to take an interface.
@@ -159,7 +159,7 @@ func (r *restorer) remake(ctx context.Context, h plan.Interface, res *result) (g
 		return true
 	case err != nil:
 		res.err = errors.Join(res.err, problem.New(problem.InterfaceLost, problem.Facts{
-			Container: r.cfg.Container(h.Endpoint), Link: cmp.Or(h.Name, h.Link.Name), Seen: err.Error(),
+			Container: r.cfg.Driver.ContainerName(h.Endpoint), Link: cmp.Or(h.Name, h.Link.Name), Seen: err.Error(),
 		}))
 		return false
 	}
@@ -214,7 +214,7 @@ func (r *restorer) edit(seen intent.Endpoint, change func(*intent.Endpoint)) {
 	if err != nil {
 		r.cfg.Log.WithError(err).Error("remember what became of a container's interface")
 	} else if changed {
-		r.wake()
+		r.loop.Wake()
 	}
 }
 
@@ -288,7 +288,7 @@ func (d *disconnector) update(ctx context.Context, want plan.Plan, found map[str
 	}
 	maps.DeleteFunc(d.done, func(who string, _ disconnection) bool { return !cut[who] })
 	for _, who := range slices.Sorted(maps.Keys(d.all)) {
-		if h, ok := want.Entitled(who, d.cfg.LeaseOf); ok && !cut[who] {
+		if h, ok := want.Entitled(who, d.cfg.Driver.LeaseOf); ok && !cut[who] {
 			d.connect(ctx, h, r)
 		}
 	}
@@ -304,7 +304,7 @@ func (d *disconnector) disconnect(ctx context.Context, h plan.Interface, r *resu
 	case errors.Is(err, kernel.ErrNoSandbox):
 		return
 	case err != nil:
-		r.err = errors.Join(r.err, problem.New(problem.ContainerUncut, problem.Facts{Container: d.cfg.Container(e), Seen: err.Error()}))
+		r.err = errors.Join(r.err, problem.New(problem.ContainerUncut, problem.Facts{Container: d.cfg.Driver.ContainerName(e), Seen: err.Error()}))
 		return
 	}
 	d.all[who] = true
