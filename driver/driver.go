@@ -208,10 +208,7 @@ func open(cfg Config, i intervals) (*Driver, error) {
 	d.routers = routers{wake: d.loop.Wake, kernel: cfg.Kernel, enabled: cfg.BGP, told: make(chan struct{}, 1)}
 	d.fast = &fastPath{kernel: cfg.Kernel, off: cfg.NoFast, changed: make(chan struct{}, 1), log: cfg.Log}
 	d.vteps = &vteps{resolve: cfg.Resolve, store: s, wake: d.loop.Wake, log: cfg.Log}
-	monitors := monitor.Config{
-		Kernel: cfg.Kernel, Members: cfg.Heard, Intent: s.Intent, World: d.world, Orphans: d.inventory.mayHaveOrphans,
-		Changed: d.loop.Wake, Log: cfg.Log, Interval: i.echo, Audit: i.Audit,
-	}
+	monitors := monitor.Config{Kernel: cfg.Kernel, Members: cfg.Heard, Driver: forMonitors{d}, Log: cfg.Log, Interval: i.echo, Audit: i.Audit}
 	d.paths, d.gateways = monitor.NewPaths(monitors), monitor.NewGateways(monitors)
 	return d, nil
 }

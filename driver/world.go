@@ -95,6 +95,14 @@ func (d forLoop) ContainerName(e intent.Endpoint) string {
 	return plan.World{Named: d.cfg.Named}.ContainerName(e)
 }
 
+// forMonitors is the driver as its monitors see it.
+type forMonitors struct{ *Driver }
+
+func (d forMonitors) Intent() *intent.Intent { return d.store.Intent() }
+func (d forMonitors) World() plan.World      { return d.world() }
+func (d forMonitors) MayHaveOrphans() bool   { return d.inventory.mayHaveOrphans() }
+func (d forMonitors) Changed()               { d.loop.Wake() }
+
 // NeedsOwnAddress reports whether a host behind a router cannot have a network.
 func NeedsOwnAddress(def cluster.Definition) bool {
 	return intent.KindOf(def.Mode) != intent.LAN && !intent.Encrypted(def)

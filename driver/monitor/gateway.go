@@ -59,7 +59,7 @@ func (m *Gateways) ask(ctx context.Context) {
 	m.mu.Unlock()
 	dead := map[cluster.HostID]bool{}
 	if len(watch) > 0 {
-		hosts, echoes, own := []cluster.HostID{}, []kernel.Echo{}, m.cfg.World().VTEP
+		hosts, echoes, own := []cluster.HostID{}, []kernel.Echo{}, m.cfg.Driver.World().VTEP
 		for host, vtep := range watch {
 			hosts, echoes = append(hosts, host), append(echoes, kernel.Echo{Src: own, Dst: vtep})
 		}
@@ -85,7 +85,7 @@ func (m *Gateways) ask(ctx context.Context) {
 	m.dead = dead
 	m.mu.Unlock()
 	if !same {
-		m.cfg.Changed()
+		m.cfg.Driver.Changed()
 	}
 }
 
@@ -98,14 +98,19 @@ func forget[V any](known map[cluster.HostID]V, watch map[cluster.HostID]netip.Ad
 type Config struct {
 	Kernel  kernel.Kernel
 	Members Members
-	Intent  func() *intent.Intent
-	World   func() plan.World
-	Orphans func() bool // containers may be here whose networks intent does not know
-	Changed func()      // is called when a monitor found something new
+	Driver  Driver
 	Log     logrus.FieldLogger
 
 	Interval time.Duration // between two echoes of one host
 	Audit    time.Duration // between looks at hosts that are well, and at the routes of others
+}
+
+// Driver is whom the monitors work for.
+type Driver interface {
+	Intent() *intent.Intent
+	World() plan.World
+	MayHaveOrphans() bool // containers may be here whose networks intent does not know
+	Changed()             // is called when a monitor found something new
 }
 
 // Members is what gossip says of the hosts. No method blocks.

@@ -64,15 +64,15 @@ func (m *Paths) Run(ctx context.Context) error {
 
 // Look finds the next hop to every host, and the routes of others.
 func (m *Paths) Look(ctx context.Context) {
-	in := m.cfg.Intent()
-	if !in.HasKind(intent.Routed) && len(in.ByBGP()) == 0 && !m.cfg.Orphans() {
+	in := m.cfg.Driver.Intent()
+	if !in.HasKind(intent.Routed) && len(in.ByBGP()) == 0 && !m.cfg.Driver.MayHaveOrphans() {
 		clear(m.health) // it would be out of date when somebody needs it again
 		m.previous = nil
 		m.publish(nil, nil)
 		return
 	}
 	settled := m.cfg.Members.Settled() // before World: a host that is not in it is new
-	v := m.cfg.World()
+	v := m.cfg.Driver.World()
 	v.Index = plan.IndexOf(v.Members)
 	paths, otherRoutes := m.Known()
 	now := time.Now()
@@ -190,7 +190,7 @@ func (m *Paths) publish(paths map[plan.Target]plan.Path, otherRoutes []kernel.Ot
 	m.paths, m.otherRoutes = paths, otherRoutes
 	m.mu.Unlock()
 	if !same {
-		m.cfg.Changed()
+		m.cfg.Driver.Changed()
 	}
 }
 

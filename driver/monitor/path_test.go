@@ -25,15 +25,23 @@ func eth0(addrs ...string) kernel.Device {
 // world is what the monitor of a test sees: host2 and host3 lease a block of each family.
 type world struct {
 	*Paths
-	kernel  *kerneltest.Fake
-	intent  *intent.Intent
-	orphans bool
-	members []cluster.Member
-	settled bool
+	kernel   *kerneltest.Fake
+	intent   *intent.Intent
+	registry *cluster.Registry
+	orphans  bool
+	members  []cluster.Member
+	settled  bool
 }
 
 func (w *world) Members() []cluster.Member { return w.members }
 func (w *world) Settled() bool             { return w.settled }
+func (w *world) Intent() *intent.Intent    { return w.intent }
+func (w *world) MayHaveOrphans() bool      { return w.orphans }
+func (w *world) Changed()                  {}
+
+func (w *world) World() plan.World {
+	return plan.World{Cluster: plan.Cluster{Host: "host1", Members: w.members, Registry: w.registry}, VTEP: netip.MustParseAddr("192.0.2.1")}
+}
 
 // restarted returns the monitor of a process that starts beside routes of the previous
 // one. It knows the registry, and has heard no host.
@@ -53,14 +61,8 @@ func restarted(t *testing.T, previous ...kernel.Object) *world {
 	}
 	log := logrus.New()
 	log.SetOutput(io.Discard)
-	w.Paths = NewPaths(Config{
-		Kernel: w.kernel, Members: w, Log: log, Changed: func() {},
-		Intent: func() *intent.Intent { return w.intent },
-		World: func() plan.World {
-			return plan.World{Cluster: plan.Cluster{Host: "host1", Members: w.members, Registry: reg}, VTEP: netip.MustParseAddr("192.0.2.1")}
-		},
-		Orphans: func() bool { return w.orphans },
-	})
+	w.registry = reg
+	w.Paths = NewPaths(Config{Kernel: w.kernel, Members: w, Driver: w, Log: log})
 	return w
 }
 
