@@ -14,6 +14,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/driver/reconcile"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
@@ -87,7 +88,7 @@ func (d *Driver) followLeases(in *intent.Intent) {
 // are: while this host must not take part in the cluster.
 type hostCutOff struct {
 	log  logrus.FieldLogger
-	wake func()
+	loop *reconcile.Loop
 
 	mu      sync.Mutex
 	reason  string
@@ -112,7 +113,7 @@ func (c *hostCutOff) SetCutOff(reason string) {
 	c.reason = reason
 	close(c.changed)
 	c.changed = make(chan struct{})
-	c.wake()
+	c.loop.Wake()
 }
 
 func (c *hostCutOff) why() (reason string, changed <-chan struct{}) {

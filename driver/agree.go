@@ -15,6 +15,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/plan"
+	"github.com/isthmus-net/isthmus/driver/reconcile"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/internal/problem"
@@ -26,7 +27,7 @@ func (r *registrar) checkOthers(n intent.Network) error {
 	if !r.store.Intent().HasNetwork(n.Pools) && !slices.ContainsFunc(agreed.Holders, func(h cluster.HostID) bool { return h != r.host }) {
 		agreed = cluster.Network{} // it defines nothing for anybody
 	}
-	return n.Options.CheckOthers(n.Pools, agreed.Def, r.hostName(agreed.Creator))
+	return n.Options.CheckOthers(n.Pools, agreed.Def, r.driver.hostName(agreed.Creator))
 }
 
 // expected is the definition that the network will have, as far as this host knows. In a LAN
@@ -103,7 +104,7 @@ func (r *registrar) contradiction(n intent.Network, asked cluster.Definition, ho
 	}
 	for _, h := range holders {
 		if h != r.host || r.store.Intent().HasNetwork(n.Pools) {
-			hosts = append(hosts, r.hostName(h))
+			hosts = append(hosts, r.driver.hostName(h))
 		}
 	}
 	if len(has) == 0 || len(hosts) == 0 {
@@ -140,7 +141,7 @@ func (r *registrar) replace(ctx context.Context, n intent.Network, asked cluster
 		}
 		forget = append(forget, fmt.Sprintf("`isthmus networks forget %s`", old.Pools[0].Prefix))
 	}
-	err := r.redefine(ctx, n.Pools)
+	err := r.addresses.Redefine(ctx, n.Pools)
 	agreed, failed := r.attachSoon(ctx, n, asked)
 	if failed == nil {
 		return agreed, nil
@@ -155,7 +156,7 @@ func (r *registrar) replace(ctx context.Context, n intent.Network, asked cluster
 	var who []string
 	for _, h := range why.Holders {
 		if h != r.host || len(why.Holders) == 1 { // it gives back its own by itself
-			who = append(who, r.hostName(h))
+			who = append(who, r.driver.hostName(h))
 		}
 	}
 	return cluster.Network{}, fmt.Errorf("%w; nobody has that network any more, but addresses of it are kept for a day: to free them now, run %s on %s",
@@ -178,18 +179,16 @@ func (r *registrar) attachSoon(ctx context.Context, n intent.Network, asked clus
 // of the networks that it has, and of no others. Who removes a network does not wait for it, so that
 // can be created again while no other host answers.
 type registrar struct {
-	host     cluster.HostID
-	ledger   Ledger
-	store    *store
-	define   func(intent.Network) cluster.Definition        // what the options of a network ask for
-	orphans  func(network uint32) bool                      // a container that intent does not know may be in the network
-	leases   func(*intent.Intent)                           // follows the numbers of leases, which change when the registry is rebuilt
-	adopted  func()                                         // is called when a stored network changed
-	redefine func(context.Context, []cluster.PoolKey) error // see Addresses
-	hostName func(cluster.HostID) string                    // for people
-	log      logrus.FieldLogger
-	retry    time.Duration // after the first failure; doubles
-	kick     chan struct{}
+	host      cluster.HostID
+	ledger    Ledger
+	store     *store
+	driver    *Driver         // knows what the options of a network ask for, the leases of endpoints and the names of hosts
+	inventory *inventory      // knows in which networks containers may be that intent does not know
+	loop      *reconcile.Loop // is woken when a stored network changed
+	addresses Addresses
+	log       logrus.FieldLogger
+	retry     time.Duration // after the first failure; doubles
+	kick      chan struct{}
 
 	mu       sync.Mutex
 	creating map[cluster.PoolKey]int // pools of networks that calls are about to store
@@ -279,9 +278,9 @@ func (r *registrar) step(ctx context.Context) error {
 			errs = append(errs, r.enter(ctx, reg, m))
 		}
 	}
-	r.leases(in)
+	r.driver.followLeases(in)
 	for _, id := range slices.Sorted(maps.Keys(reg.Networks)) {
-		if n := reg.Networks[id]; !agreed[id] && slices.Contains(n.Holders, r.host) && !r.orphans(id) {
+		if n := reg.Networks[id]; !agreed[id] && slices.Contains(n.Holders, r.host) && !r.inventory.holdsNetwork(id) {
 			errs = append(errs, r.leave(ctx, n))
 		}
 	}
@@ -309,7 +308,7 @@ func (r *registrar) enter(ctx context.Context, reg *cluster.Registry, m intent.M
 		n, ok := reg.NetworkOf(m.Pools)
 		var err error
 		if !ok || !slices.Contains(n.Holders, r.host) {
-			n, err = r.attach(ctx, m.Network, m.Def, r.define(m.Network))
+			n, err = r.attach(ctx, m.Network, m.Def, r.driver.define(m.Network))
 		}
 		r.noteRefusal(m.Cluster, err)
 		if err != nil {
@@ -423,7 +422,7 @@ func (r *registrar) adopt(n cluster.Network) error {
 	})
 	if changed && err == nil {
 		r.log.WithField("network", intent.PoolText(n.Pools)).Info("took over the cluster's definition of a network")
-		r.adopted()
+		r.loop.Wake()
 	}
 	return err
 }

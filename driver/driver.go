@@ -197,17 +197,15 @@ func open(cfg Config, i intervals) (*Driver, error) {
 	d.inventory = newInventory(cfg, s, i)
 	d.loop = reconcile.New(reconcile.Config{Kernel: cfg.Kernel, Store: s, Driver: forLoop{d}, Log: cfg.Log, Intervals: i.Intervals})
 	d.registrar = &registrar{
-		host: cfg.Host, ledger: cfg.Ledger, store: s, define: d.define, orphans: d.inventory.holdsNetwork,
-		leases: d.followLeases, adopted: d.loop.Wake, redefine: cfg.Addresses.Redefine, log: cfg.Log,
-		hostName: func(h cluster.HostID) string { return d.world().HostName(h) }, retry: i.Retry,
-		kick: make(chan struct{}, 1), creating: map[cluster.PoolKey]int{}, refusals: map[uint32]string{},
+		host: cfg.Host, ledger: cfg.Ledger, store: s, driver: d, inventory: d.inventory, loop: d.loop, addresses: cfg.Addresses,
+		log: cfg.Log, retry: i.Retry, kick: make(chan struct{}, 1), creating: map[cluster.PoolKey]int{}, refusals: map[uint32]string{},
 	}
-	d.inventory.changed, d.inventory.wake = d.registrar.wake, d.loop.Wake
-	d.underlay = underlay{wake: d.loop.Wake, vtep: cfg.VTEP.Unmap(), mtu: cfg.MTU, pathMTU: map[cluster.HostID]int{}}
-	d.hostCutOff = hostCutOff{wake: d.loop.Wake, log: cfg.Log, changed: make(chan struct{})}
-	d.routers = routers{wake: d.loop.Wake, kernel: cfg.Kernel, enabled: cfg.BGP, told: make(chan struct{}, 1)}
+	d.inventory.registrar, d.inventory.loop = d.registrar, d.loop
+	d.underlay = underlay{loop: d.loop, vtep: cfg.VTEP.Unmap(), mtu: cfg.MTU, pathMTU: map[cluster.HostID]int{}}
+	d.hostCutOff = hostCutOff{loop: d.loop, log: cfg.Log, changed: make(chan struct{})}
+	d.routers = routers{loop: d.loop, kernel: cfg.Kernel, enabled: cfg.BGP, told: make(chan struct{}, 1)}
 	d.fast = &fastPath{kernel: cfg.Kernel, off: cfg.NoFast, changed: make(chan struct{}, 1), log: cfg.Log}
-	d.vteps = &vteps{resolve: cfg.Resolve, store: s, wake: d.loop.Wake, log: cfg.Log}
+	d.vteps = &vteps{resolve: cfg.Resolve, store: s, loop: d.loop, log: cfg.Log}
 	monitors := monitor.Config{Kernel: cfg.Kernel, Members: cfg.Heard, Driver: forMonitors{d}, Log: cfg.Log, Interval: i.echo, Audit: i.Audit}
 	d.paths, d.gateways = monitor.NewPaths(monitors), monitor.NewGateways(monitors)
 	return d, nil

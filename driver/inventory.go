@@ -18,6 +18,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/plan"
+	"github.com/isthmus-net/isthmus/driver/reconcile"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
@@ -29,12 +30,12 @@ import (
 type inventory struct {
 	kernel    kernel.Kernel
 	store     *store
-	registry  func() *cluster.Registry
+	ledger    Ledger
 	addresses Addresses
 	log       logrus.FieldLogger
 	intervals intervals
-	changed   func() // is called when an orphan came or went
-	wake      func() // asks for a pass
+	registrar *registrar // is woken when an orphan came or went
+	loop      *reconcile.Loop
 
 	mu           sync.Mutex
 	orphans      []plan.Found
@@ -49,7 +50,7 @@ type inventory struct {
 
 func newInventory(cfg Config, s *store, i intervals) *inventory {
 	return &inventory{
-		kernel: cfg.Kernel, store: s, registry: cfg.Ledger.Registry, addresses: cfg.Addresses, log: cfg.Log, intervals: i,
+		kernel: cfg.Kernel, store: s, ledger: cfg.Ledger, addresses: cfg.Addresses, log: cfg.Log, intervals: i,
 		disconnected: map[string]bool{}, schedule: scanSchedule{complete: make(chan struct{})},
 	}
 }
@@ -102,7 +103,7 @@ func (i *inventory) holdsNetwork(network uint32) bool {
 	if resetting || !scanned {
 		return !resetting
 	}
-	w, networks := plan.World{Cluster: plan.Cluster{Registry: i.registry()}}, i.store.Intent().Merged()
+	w, networks := plan.World{Cluster: plan.Cluster{Registry: i.ledger.Registry()}}, i.store.Intent().Merged()
 	return slices.ContainsFunc(orphans, func(f plan.Found) bool {
 		n, _ := w.NetworkOf(f, networks)
 		return n.Cluster == network
@@ -120,7 +121,7 @@ func (i *inventory) hasAddress(pool cluster.PoolKey, addr netip.Addr) bool {
 	if len(orphans) == 0 {
 		return false
 	}
-	w, networks := plan.World{Cluster: plan.Cluster{Registry: i.registry()}}, i.store.Intent().Merged()
+	w, networks := plan.World{Cluster: plan.Cluster{Registry: i.ledger.Registry()}}, i.store.Intent().Merged()
 	for _, f := range orphans {
 		if !slices.ContainsFunc(f.Addrs, func(p netip.Prefix) bool { return p.Addr() == addr }) {
 			continue
@@ -261,7 +262,7 @@ func (i *inventory) rescan(ctx context.Context) {
 	}
 	if i.unaddressed() && now.Sub(s.firstPass) < scanTime {
 		s.last = time.Time{}
-		i.wake()
+		i.loop.Wake()
 		return
 	}
 	s.once.Do(func() { close(s.complete) })
@@ -273,7 +274,7 @@ func (i *inventory) rescan(ctx context.Context) {
 func (i *inventory) passed() {
 	if s := &i.schedule; s.firstPass.IsZero() {
 		s.firstPass, s.last = time.Now(), time.Time{}
-		i.wake()
+		i.loop.Wake()
 	}
 }
 
@@ -298,7 +299,7 @@ func (i *inventory) scan(ctx context.Context) error {
 	}
 	interfaces, err := i.kernel.SandboxInterfaces(ctx, slices.Sorted(maps.Keys(dirs))...)
 	now := i.store.Intent() // an endpoint may have come, or gone, meanwhile
-	w, networks := plan.World{Cluster: plan.Cluster{Registry: i.registry()}}, now.Merged()
+	w, networks := plan.World{Cluster: plan.Cluster{Registry: i.ledger.Registry()}}, now.Merged()
 	found, disconnected := make([]plan.Found, 0, len(interfaces)), map[string]bool{}
 	for _, t := range interfaces {
 		found = append(found, i.withLeases(plan.Found{SandboxInterface: t}, w, networks))
@@ -324,7 +325,7 @@ func (i *inventory) scan(ctx context.Context) error {
 		return err
 	}
 	if len(orphans) != len(i.orphans) || !i.scanned {
-		i.changed()
+		i.registrar.wake()
 	}
 	i.orphans, i.scanned = orphans, err == nil
 	return err

@@ -20,6 +20,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/driver/reconcile"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
@@ -201,6 +202,9 @@ func (l refusingLedger) Propose(context.Context, cluster.Command) (cluster.Resul
 	return cluster.Result{}, cluster.Refuse(cluster.Forgotten, "host1 was removed from the cluster")
 }
 
+// noOrphans is an inventory that has looked into all sandboxes, and found nothing.
+func noOrphans(s *store, l Ledger) *inventory { return &inventory{store: s, ledger: l, scanned: true} }
+
 // TestRefusedHostIsQuiet: a host that was removed while it was off has a network that the cluster does not list for it.
 func TestRefusedHostIsQuiet(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -215,7 +219,7 @@ func TestRefusedHostIsQuiet(t *testing.T) {
 		log.SetOutput(io.Discard)
 		r := &registrar{
 			host: "host1", ledger: l, store: s, log: log, retry: defaultIntervals.Retry, kick: make(chan struct{}, 1),
-			orphans: func(uint32) bool { return false }, leases: func(*intent.Intent) {},
+			driver: &Driver{}, inventory: noOrphans(s, l),
 			creating: map[cluster.PoolKey]int{}, refusals: map[uint32]string{},
 		}
 		ctx, cancel := context.WithCancel(t.Context())
@@ -280,7 +284,7 @@ func steps(t testing.TB, networks int) func() {
 	})
 	s.now.Store(&in)
 	r := &registrar{
-		host: "host1", ledger: l, store: s, orphans: func(uint32) bool { return false }, leases: func(*intent.Intent) {},
+		host: "host1", ledger: l, store: s, driver: &Driver{}, inventory: noOrphans(s, l),
 		creating: map[cluster.PoolKey]int{}, refusals: map[uint32]string{},
 	}
 	return func() {
@@ -370,7 +374,8 @@ func TestVTEPsFollowTheirNames(t *testing.T) {
 	h.app()
 	var found []netip.Addr
 	var err error
-	v := &vteps{store: h.store, wake: func() {}, log: h.log, resolve: func(context.Context, []string) ([]netip.Addr, error) { return found, err }}
+	idle := reconcile.New(reconcile.Config{}) // never runs
+	v := &vteps{store: h.store, loop: idle, log: h.log, resolve: func(context.Context, []string) ([]netip.Addr, error) { return found, err }}
 	if e := v.store.Edit(func(in *intent.Intent) error {
 		n := in.Networks["app"]
 		n.Options.VTEPs = "switch1.example"

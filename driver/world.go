@@ -47,6 +47,9 @@ func (d *Driver) worldWithLeases() plan.World {
 	return w
 }
 
+// hostName names a host for people.
+func (d *Driver) hostName(h cluster.HostID) string { return d.world().HostName(h) }
+
 // forLoop is the driver as its loop sees it. These methods are not for those who use a Driver.
 type forLoop struct{ *Driver }
 
@@ -110,7 +113,7 @@ func NeedsOwnAddress(def cluster.Definition) bool {
 
 // underlay is the network between the hosts, as this host sees it.
 type underlay struct {
-	wake func()
+	loop *reconcile.Loop
 
 	mu      sync.Mutex
 	vtep    netip.Addr // this host's address
@@ -131,7 +134,7 @@ func (u *underlay) SetUnderlay(addr netip.Addr, mtu int) error {
 		u.vtep = addr
 	}
 	u.mtu = mtu
-	u.wake()
+	u.loop.Wake()
 	return nil
 }
 
@@ -149,7 +152,7 @@ func (u *underlay) PathMTU(host cluster.HostID, fits int) {
 	} else {
 		delete(u.pathMTU, host)
 	}
-	u.wake()
+	u.loop.Wake()
 }
 
 func (u *underlay) addTo(w *plan.World) {
@@ -197,7 +200,7 @@ const (
 type vteps struct {
 	resolve func(context.Context, []string) ([]netip.Addr, error)
 	store   *store
-	wake    func()
+	loop    *reconcile.Loop
 	log     logrus.FieldLogger
 
 	mu     sync.Mutex
@@ -256,7 +259,7 @@ func (v *vteps) lookAgain(ctx context.Context) {
 	v.failed = failed
 	v.mu.Unlock()
 	if changed {
-		v.wake()
+		v.loop.Wake()
 	}
 }
 
@@ -274,7 +277,7 @@ func (v *vteps) keep(id string, found []netip.Addr) {
 		return
 	}
 	v.log.WithField("network", intent.ShortID(id)).WithField("vteps", found).Info("VTEPs have other addresses")
-	v.wake()
+	v.loop.Wake()
 }
 
 // problems lists the networks some of whose VTEPs were not found last.
@@ -293,7 +296,7 @@ func (v *vteps) problems() (out []problem.Problem) {
 type routers struct {
 	enabled bool // there are any
 	kernel  kernel.Kernel
-	wake    func()
+	loop    *reconcile.Loop
 
 	mu       sync.Mutex
 	blocks   map[netip.Prefix]netip.Addr // to announce, as of the newest plan
@@ -334,7 +337,7 @@ func (r *routers) Import(routes map[netip.Prefix]netip.Addr) {
 	r.mu.Lock()
 	r.offered, r.heard = routes, true
 	r.mu.Unlock()
-	r.wake()
+	r.loop.Wake()
 }
 
 func (r *routers) addTo(w *plan.World) {
