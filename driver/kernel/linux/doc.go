@@ -1,9 +1,9 @@
 // Package linux implements kernel.Kernel for the machine. It is the only package that changes
 // links, routes, sysctls, sandboxes and the firewall.
 //
-// apply.go applies operations, and writes our tables of nftables. Links, neighbours and routes have a file each. interface.go makes
-// interfaces of containers, sandbox.go finds them again after a restart. accept.go adds rules to Docker's FORWARD chain, which may be
-// in nftables, in iptables-legacy (accept_legacy.go, xtables.go), or in both.
+// apply.go applies operations, firewall.go reads and writes our tables of nftables. Links, neighbours and routes have a file each.
+// interface.go makes interfaces of containers, sandbox.go finds them again after a restart. accept.go adds rules to Docker's FORWARD
+// chain, which may be in nftables, in iptables-legacy (accept_legacy.go, xtables.go), or in both.
 //
 // # Traps
 //
@@ -25,7 +25,7 @@
 //   - Connections keep their translation when tables are replaced, so flows to ports with a new
 //     target are deleted: see conntrack.go.
 //   - Rules of others are read no further than their comment, since libraries fail on matches that
-//     they do not know. ruleset.go is the exception: it tells the operator what they drop.
+//     they do not know. ruleset.go is the exception: by it, rejected.go tells the operator what they drop.
 //   - Reading a table of iptables-legacy creates it, which slows packets down, and nobody is told of
 //     changes there.
 package linux

@@ -1,0 +1,268 @@
+package linux
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"net/netip"
+	"runtime"
+	"slices"
+	"strings"
+
+	"github.com/google/nftables"
+	"github.com/mdlayher/netlink"
+	"github.com/vishvananda/netns"
+
+	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/driver/kernel/nft"
+	"github.com/isthmus-net/isthmus/internal/sandbox"
+)
+
+// transaction opens a connection to write by. What it says goes to the kernel as one
+// message, which the buffer for sending must hold, and each part of it is answered before
+// the first answer is read. The usual buffers end at some 200 networks.
+func transaction() (*nftables.Conn, error) {
+	const most = 64 << 20 // bytes; the kernel takes what is used of it
+	return nftables.New(nftables.WithSockOptions(
+		func(c *netlink.Conn) error { return c.SetWriteBuffer(most) },
+		func(c *netlink.Conn) error { return c.SetReadBuffer(most) },
+	))
+}
+
+// writeTables replaces our tables by what want says, in one transaction; where that
+// is nothing, there is no table.
+func writeTables(want kernel.State) error {
+	conn, err := transaction()
+	if err != nil {
+		return err
+	}
+	if err := nft.Replace(conn, want); err != nil {
+		return err
+	}
+	return conn.Flush()
+}
+
+// dumpTables adds what is in our tables to state.
+func (fw *firewall) dumpTables(conn *nftables.Conn, state kernel.State) error {
+	read, err := steady(fw.generation, func() (map[nftables.TableFamily]nft.Contents, error) { return fw.readTables(conn) })
+	if err != nil {
+		return err
+	}
+	for _, o := range nft.Read(read) {
+		state.Put(o)
+	}
+	return nil
+}
+
+// steady repeats a look at nftables while which somebody changed it, so that entries may be
+// missing: the kernel marks such lists (NLM_F_DUMP_INTR), but the library does not tell.
+// Where changes never end, the last look has to do.
+func steady[T any](generation func() (uint32, error), look func() (T, error)) (T, error) {
+	for n := 0; ; n++ {
+		before, err := generation()
+		found, failed := look()
+		if err != nil || n == 20 {
+			return found, errors.Join(err, failed)
+		}
+		if after, err := generation(); err == nil && after == before {
+			return found, failed
+		}
+	}
+}
+
+func (fw *firewall) readTables(conn *nftables.Conn) (map[nftables.TableFamily]nft.Contents, error) {
+	tables, err := conn.ListTables()
+	if err != nil {
+		return nil, err
+	}
+	read := map[nftables.TableFamily]nft.Contents{}
+	for _, t := range tables {
+		if t.Name != nft.TableName || t.Family != nftables.TableFamilyINet && t.Family != nftables.TableFamilyARP {
+			continue
+		}
+		if read[t.Family], err = fw.readTable(conn, t); err != nil {
+			return nil, fmt.Errorf("table %s: %w", t.Name, err)
+		}
+	}
+	return read, nil
+}
+
+func (fw *firewall) readTable(conn *nftables.Conn, t *nftables.Table) (nft.Contents, error) {
+	c := nft.Contents{Elements: map[string][]nftables.SetElement{}, Comments: map[string][]string{}}
+	sets, err := conn.GetSets(t)
+	if err != nil {
+		return c, err
+	}
+	for _, s := range sets {
+		if c.Elements[s.Name], err = conn.GetSetElements(&nftables.Set{Table: t, Name: s.Name}); err != nil {
+			return c, fmt.Errorf("set %s: %w", s.Name, err)
+		}
+	}
+	chains, err := conn.ListChainsOfTableFamily(t.Family)
+	if err != nil {
+		return c, err
+	}
+	for _, chain := range chains {
+		if chain.Table.Name == t.Name {
+			c.Comments[chain.Name] = nil
+		}
+	}
+	rules, err := fw.rules(t, "")
+	for _, r := range rules {
+		c.Comments[r.chain] = append(c.Comments[r.chain], r.comment)
+	}
+	return c, err
+}
+
+// firewall is our tables of nftables and our rules in Docker's FORWARD chain, with the sysctls that they need.
+type firewall struct {
+	*access
+	accepted map[kernel.Guard]bool // AcceptForward guards that needed no rule, under Kernel.mu: see accept.go
+	counted  counted
+}
+
+// read calls fn on a thread in the host's namespace, where sysctls and iptables-legacy
+// are, with a connection to read nftables by. A thread or a socket costs more than most of
+// what is read: there is one of each, and in the plugin, whose threads are there, no new
+// thread. What writes has a socket of its own, since an error may leave answers in it.
+func (fw *firewall) read(fn func(conn *nftables.Conn) error) error {
+	runtime.LockOSThread()
+	defer runtime.UnlockOSThread()
+	here, err := netns.Get()
+	if err != nil {
+		return fmt.Errorf("open network namespace: %w", err)
+	}
+	defer here.Close()
+	if !here.Equal(fw.ns) {
+		return sandbox.Enter(int(fw.ns), func() error { return fw.read(fn) })
+	}
+	conn, err := nftables.New(nftables.AsLasting())
+	if err != nil {
+		return fmt.Errorf("open nftables: %w", err)
+	}
+	defer func() { _ = conn.CloseLasting() }()
+	return fn(conn)
+}
+
+// apply does a run of operations on guards and on what routes: our tables are
+// replaced in one transaction, so that there is no moment without them. The first
+// error is one of the tables; the second of what is not in them, and of objects
+// that make no sense.
+func (fw *firewall) apply(conn *nftables.Conn, ops []kernel.Op) (tables, others error) {
+	have := kernel.State{}
+	if err := fw.dumpTables(conn, have); err != nil {
+		return fmt.Errorf("read nftables: %w", err), nil
+	}
+	want := kernel.State{}
+	for _, o := range have {
+		if o != nft.Damaged {
+			want.Put(kernel.Repaired(o))
+		}
+	}
+	var accepts []kernel.Op
+	var names []string
+	for _, op := range ops {
+		names = append(names, fmt.Sprintf("%s %s", op.Action, op.Object.Key()))
+		switch g, ok := op.Object.(kernel.Guard); {
+		case ok && g.Rule == kernel.AcceptForward:
+			accepts = append(accepts, op)
+		case op.Action == kernel.Remove:
+			delete(want, op.Object.Key())
+		default:
+			want.Put(kernel.Repaired(op.Object))
+		}
+	}
+	var errs []error
+	for _, key := range slices.SortedFunc(maps.Keys(want), kernel.CompareKeys) {
+		if err := nft.Check(want[key], want); err != nil {
+			errs = append(errs, kernel.Failed(fmt.Errorf("%s: %w", key, err), key))
+			delete(want, key)
+		}
+	}
+	if !maps.Equal(have, want) {
+		if err := writeTables(want); err != nil {
+			if most := 20; len(names) > most { // people read it
+				names = append(names[:most], fmt.Sprintf("and %d more", len(names)-most))
+			}
+			tables = fmt.Errorf("write nftables tables %s (%s): %w", nft.TableName, strings.Join(names, ", "), err)
+		} else if err := forgetTranslations(have, want); err != nil {
+			errs = append(errs, fmt.Errorf("forget connections of containers: %w", err))
+		}
+	}
+	if err := fw.applySettings(ops, have); err != nil {
+		errs = append(errs, err)
+	}
+	if err := fw.acceptForward(accepts); err != nil {
+		errs = append(errs, kernel.Failed(err, keysOf(accepts)...))
+	}
+	return tables, errors.Join(errs...)
+}
+
+func (fw *firewall) dump(conn *nftables.Conn, state kernel.State) error {
+	if err := fw.dumpTables(conn, state); err != nil {
+		return fmt.Errorf("nftables: %w", err)
+	}
+	if err := fw.checkSettings(state); err != nil {
+		return err
+	}
+	if err := fw.dumpAccepts(state); err != nil {
+		return fmt.Errorf("chains of Docker: %w", err)
+	}
+	return nil
+}
+
+// applySettings sets right, of a run of operations, what is no rule: sysctls, and
+// the connections that follow an earlier rule. In a dump those come as Broken.
+func (fw *firewall) applySettings(ops []kernel.Op, before kernel.State) error {
+	var errs []error
+	var moved []kernel.PublishedPort
+	for _, op := range ops {
+		var err error
+		switch o := op.Object.(type) {
+		case kernel.Gateway:
+			err = fw.setGateway(op.Action, o)
+		case kernel.Uplink:
+			old, _ := before[o.Key()].(kernel.Uplink)
+			err = fw.setUplink(op.Action, o, old)
+		case kernel.PublishedPort:
+			if op.Action == kernel.Remove {
+				o.To = netip.AddrPort{}
+			}
+			moved = append(moved, o)
+		}
+		if err != nil {
+			errs = append(errs, kernel.Failed(fmt.Errorf("%s %s: %w", op.Action, op.Object.Key(), err), op.Object.Key()))
+		}
+	}
+	if err := fw.forgetPorts(moved); err != nil {
+		errs = append(errs, fmt.Errorf("forget connections to published ports: %w", err))
+	}
+	return errors.Join(errs...)
+}
+
+// checkSettings marks as broken what lacks its sysctls, or ports that lack their mode.
+func (fw *firewall) checkSettings(state kernel.State) error {
+	var gateways []kernel.Gateway
+	var uplinks []kernel.Uplink
+	for _, o := range state {
+		switch o := o.(type) {
+		case kernel.Gateway:
+			gateways = append(gateways, o)
+		case kernel.Uplink:
+			uplinks = append(uplinks, o)
+		}
+	}
+	lacks, err := fw.needHairpin(gateways)
+	if err != nil {
+		return err
+	}
+	for _, g := range gateways {
+		g.Broken = !forwards(g.Dev, g.IPv6) || readConf("ipv4", g.Dev, "route_localnet") != "1" || acceptsRA(g.Dev) || len(lacks[g.Dev]) > 0
+		state.Put(g)
+	}
+	for _, u := range uplinks {
+		u.Broken = !forwards(u.Dev, u.IPv6) || u.Loose && fw.strict(u.Dev, u.Dev)
+		state.Put(u)
+	}
+	return nil
+}
