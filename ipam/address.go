@@ -65,7 +65,7 @@ func (i *IPAM) RequestAddress(ctx context.Context, req *docker.RequestAddressReq
 	if (isGateway || isAuxiliary) && p.key.Prefix.Addr().Is4() {
 		i.creation.begin(ctx, p.key)
 	}
-	if !isGateway && i.cfg.Routed(p.key) {
+	if !isGateway && i.cfg.Driver.Routed(p.key) {
 		answer = netip.PrefixFrom(answer.Addr(), answer.Addr().BitLen())
 	}
 	return &docker.RequestAddressResponse{Address: answer.String(), Data: map[string]string{}}, nil
@@ -84,7 +84,7 @@ func (i *IPAM) ReleaseAddress(ctx context.Context, req *docker.ReleaseAddressReq
 	}
 	a = a.Unmap().WithZone("")
 	key := i.poolOf(id.key, a)
-	if a.Is6() && i.cfg.HasEndpoint(key, a) {
+	if a.Is6() && i.cfg.Driver.HasEndpoint(key, a) {
 		// Engine 29 gives back the IPv6 address of a container that has IPv6 switched off by a
 		// sysctl, while it runs, and does not tell the network driver. sweep frees it afterwards.
 		return nil
@@ -151,7 +151,7 @@ func (i *IPAM) errInUse(p *pool, a netip.Addr, name string) error {
 	if name == HostName {
 		return fmt.Errorf("address %s of subnet %s is this host's own in the network; choose another one", a, p.key)
 	}
-	who := i.cfg.WhoHolds(p.key, a)
+	who := i.cfg.Driver.WhoHolds(p.key, a)
 	if who == "" {
 		if who = "this host"; name != "" {
 			who = name + " on this host"
@@ -166,11 +166,13 @@ func usedBy(p *pool, a netip.Addr, who string) error {
 
 // live reports whether an address in use has an endpoint. The driver does not
 // know those in networks of other drivers, so they count as live.
-func (i *IPAM) live(p *pool, a netip.Addr) bool { return i.cfg.Live(p.key, a) || !i.knowsEndpoints(p) }
+func (i *IPAM) live(p *pool, a netip.Addr) bool {
+	return i.cfg.Driver.Live(p.key, a) || !i.knowsEndpoints(p)
+}
 
 // knowsEndpoints reports whether the driver knows all endpoints on a pool: it has
 // a network there, or Docker has none.
-func (i *IPAM) knowsEndpoints(p *pool) bool { return i.cfg.Networked(p.key) || !i.Holds(p.key) }
+func (i *IPAM) knowsEndpoints(p *pool) bool { return i.cfg.Driver.Networked(p.key) || !i.Holds(p.key) }
 
 // HostName stands for the host itself where an address has the name of a
 // container. No container can have this name.
@@ -178,7 +180,7 @@ const HostName = "this host"
 
 // HostAddress hands out an address of a pool to the host itself. It is the
 // highest one that is free, since people give low ones to containers. It stays the host's
-// until ReleaseHostAddress, or until Config.Live has denied it for a minute. One
+// until ReleaseHostAddress, or until Driver.Live has denied it for a minute. One
 // that was handed out before and is not live is handed out again. If the pool is
 // full, the address may be one of another subnet of the same network.
 func (i *IPAM) HostAddress(ctx context.Context, key cluster.PoolKey) (netip.Addr, error) {

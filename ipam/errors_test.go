@@ -130,25 +130,26 @@ type street struct {
 	all    string // answers for every address
 }
 
-func (s *street) watch(h *host) {
-	h.cfg.Probe = func(_ context.Context, _ cluster.PoolKey, a netip.Addr) (string, bool) {
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		s.probed = append(s.probed, a)
-		who, taken := s.alien[a]
-		if s.all != "" {
-			who, taken = s.all, true
-		}
-		if delete(s.found, a); taken {
-			s.found[a] = true
-		}
-		return who, taken
+func (s *street) watch(h *host) { h.cfg.LAN = s }
+
+func (s *street) Probe(_ context.Context, _ cluster.PoolKey, a netip.Addr) (string, bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.probed = append(s.probed, a)
+	who, taken := s.alien[a]
+	if s.all != "" {
+		who, taken = s.all, true
 	}
-	h.cfg.Conflicts = func(key cluster.PoolKey) []netip.Addr {
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		return slices.DeleteFunc(slices.Collect(maps.Keys(s.found)), func(a netip.Addr) bool { return !key.Prefix.Contains(a) })
+	if delete(s.found, a); taken {
+		s.found[a] = true
 	}
+	return who, taken
+}
+
+func (s *street) Conflicts(key cluster.PoolKey) []netip.Addr {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.DeleteFunc(slices.Collect(maps.Keys(s.found)), func(a netip.Addr) bool { return !key.Prefix.Contains(a) })
 }
 
 func newStreet(t *testing.T, alien ...string) (*street, *host) {

@@ -42,6 +42,7 @@ type host struct {
 	down bool // crashed
 
 	silent bool   // does not answer other hosts
+	deaf   bool   // cannot ask them what they claim
 	id     string // of its network, for tests with one
 
 	mu        sync.Mutex
@@ -92,6 +93,52 @@ var quiet = func() *logrus.Logger {
 	return log
 }()
 
+type noLAN struct{}
+
+func (noLAN) Probe(context.Context, cluster.PoolKey, netip.Addr) (string, bool) { return "", false }
+func (noLAN) Conflicts(cluster.PoolKey) []netip.Addr                            { return nil }
+
+// around is the other hosts and the driver, as the IPAM of a host sees them.
+type around struct{ h *host }
+
+func (a around) Routes(context.Context) ([]netip.Prefix, error) { return a.h.routes, nil }
+
+func (a around) Recall(ctx context.Context, host cluster.HostID, key cluster.PoolKey, at netip.Addr) error {
+	return a.h.lab.recall(ctx, host, key, at)
+}
+
+func (a around) Claimed(key cluster.PoolKey, block netip.Prefix) (cluster.HostID, cluster.Claim, bool) {
+	if a.h.foreign != nil {
+		return a.h.foreign(key, block)
+	}
+	for p, f := range a.h.claims {
+		if p.Overlaps(block) {
+			return f.host, f.claim, true
+		}
+	}
+	return "", cluster.Claim{}, false
+}
+
+func (a around) StillClaims(ctx context.Context, host cluster.HostID, c cluster.Claim) (bool, error) {
+	if a.h.deaf {
+		return false, errDown
+	}
+	return a.h.lab.stillClaims(ctx, host, c)
+}
+
+func (a around) Networked(k cluster.PoolKey) bool {
+	a.h.mu.Lock()
+	defer a.h.mu.Unlock()
+	return a.h.networked[k]
+}
+
+func (a around) Routed(cluster.PoolKey) bool                { return false }
+func (a around) Live(k cluster.PoolKey, at netip.Addr) bool { return a.h.isLive(k, at) }
+func (a around) HasEndpoint(k cluster.PoolKey, at netip.Addr) bool {
+	return !a.h.orphans && a.h.isLive(k, at)
+}
+func (a around) WhoHolds(_ cluster.PoolKey, at netip.Addr) string { return a.h.holders[at] }
+
 func (h *host) open() {
 	h.lab.t.Helper()
 	db, err := bbolt.Open(h.path, 0o600, &bbolt.Options{NoSync: true, NoFreelistSync: true})
@@ -100,32 +147,7 @@ func (h *host) open() {
 	}
 	h.db = db
 	h.IPAM, err = Open(Config{
-		DB: db, Host: h.ID(), Ledger: cutLedger{h.Host, h}, Log: quiet, Now: h.lab.clock,
-		Routes: func(context.Context) ([]netip.Prefix, error) { return h.routes, nil },
-		Recall: h.lab.recall,
-		Networked: func(k cluster.PoolKey) bool {
-			h.mu.Lock()
-			defer h.mu.Unlock()
-			return h.networked[k]
-		},
-		Live:        h.isLive,
-		HasEndpoint: func(k cluster.PoolKey, a netip.Addr) bool { return !h.orphans && h.isLive(k, a) },
-		WhoHolds:    func(_ cluster.PoolKey, a netip.Addr) string { return h.holders[a] },
-		Claimed: func(key cluster.PoolKey, block netip.Prefix) (cluster.HostID, cluster.Claim, bool) {
-			if h.foreign != nil {
-				return h.foreign(key, block)
-			}
-			for p, f := range h.claims {
-				if p.Overlaps(block) {
-					return f.host, f.claim, true
-				}
-			}
-			return "", cluster.Claim{}, false
-		},
-		StillClaims: h.lab.stillClaims,
-		Routed:      func(cluster.PoolKey) bool { return false },
-		Probe:       func(context.Context, cluster.PoolKey, netip.Addr) (string, bool) { return "", false },
-		Conflicts:   func(cluster.PoolKey) []netip.Addr { return nil },
+		DB: db, Host: h.ID(), Ledger: cutLedger{h.Host, h}, Log: quiet, Now: h.lab.clock, Others: around{h}, Driver: around{h}, LAN: noLAN{},
 	})
 	if err != nil {
 		h.lab.t.Fatal(err)

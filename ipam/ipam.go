@@ -43,49 +43,62 @@ type Ledger interface {
 	Subscribe() <-chan struct{}
 }
 
-// Config is what an IPAM needs: all but DHCP and Now. The functions are called
+// Others are the other hosts of the cluster.
+type Others interface {
+	// Routes lists the destinations in use on the hosts of the cluster, without
+	// default routes: pools that the cluster picks avoid them.
+	Routes(ctx context.Context) ([]netip.Prefix, error)
+	// Recall asks another host to give back one address of a pool, or, with the
+	// zero address, what it does not use (its IPAM.Recalled). The error is a
+	// *cluster.Refusal if it refuses, and another one if it does not answer.
+	Recall(ctx context.Context, host cluster.HostID, pool cluster.PoolKey, addr netip.Addr) error
+	// Claimed finds another admitted host whose claims, as gossip knows them,
+	// overlap a block.
+	Claimed(pool cluster.PoolKey, block netip.Prefix) (cluster.HostID, cluster.Claim, bool)
+	// StillClaims asks a host whether it claims an address of a block that this
+	// host was granted (its IPAM.Keeps).
+	StillClaims(ctx context.Context, host cluster.HostID, claim cluster.Claim) (bool, error)
+}
+
+// Driver is the network driver of this host.
+type Driver interface {
+	// Networked reports whether it has a network on the pool. Only addresses of such pools are swept.
+	Networked(cluster.PoolKey) bool
+	// Routed reports whether this host is the router of the pool's containers, which
+	// have no neighbours: they get their addresses as /32 or /128.
+	Routed(cluster.PoolKey) bool
+	// Live reports whether an endpoint of this host holds the address, also one in a container
+	// that only a look into its sandbox found.
+	Live(cluster.PoolKey, netip.Addr) bool
+	// HasEndpoint is Live for the endpoints that Docker made.
+	HasEndpoint(cluster.PoolKey, netip.Addr) bool
+	// WhoHolds names who uses an address anywhere in the cluster ("web on
+	// host2"), or returns "".
+	WhoHolds(cluster.PoolKey, netip.Addr) string
+}
+
+// LAN knows of the machines that share a subnet with containers.
+type LAN interface {
+	// Probe reports who on the LAN has an address, before an endpoint gets it. It
+	// takes a second or so. A pool without a LAN has no such holders.
+	Probe(ctx context.Context, pool cluster.PoolKey, addr netip.Addr) (holder string, taken bool)
+	// Conflicts lists the addresses that Probe found taken and that are not free
+	// again.
+	Conflicts(pool cluster.PoolKey) []netip.Addr
+}
+
+// Config is what an IPAM needs: all but DHCP and Now. The parts are called
 // without a lock held that another call may wait for, and must not call the Docker API.
 type Config struct {
 	DB     *bbolt.DB
 	Host   cluster.HostID
 	Ledger Ledger
+	Others Others
+	Driver Driver
+	LAN    LAN
+	DHCP   DHCP             // serves pools made with --ipam-opt dhcp=on; nil: that is refused
+	Now    func() time.Time // time.Now when nil
 	Log    logrus.FieldLogger
-
-	// Routes lists the destinations in use on the hosts of the cluster, without
-	// default routes: pools that the cluster picks avoid them.
-	Routes func(ctx context.Context) ([]netip.Prefix, error)
-	// Recall asks another host to give back one address of a pool, or, with the
-	// zero address, what it does not use (its IPAM.Recalled). The error is a
-	// *cluster.Refusal if it refuses, and another one if it does not answer.
-	Recall func(ctx context.Context, host cluster.HostID, pool cluster.PoolKey, addr netip.Addr) error
-	// Claimed finds another admitted host whose claims, as gossip knows them,
-	// overlap a block.
-	Claimed func(pool cluster.PoolKey, block netip.Prefix) (cluster.HostID, cluster.Claim, bool)
-	// StillClaims asks a host whether it claims an address of a block that this
-	// host was granted (its IPAM.Keeps).
-	StillClaims func(ctx context.Context, host cluster.HostID, claim cluster.Claim) (bool, error)
-	// Networked reports whether the network driver has a network on the pool
-	// here. Only addresses of such pools are swept.
-	Networked func(cluster.PoolKey) bool
-	// Routed reports whether this host is the router of the pool's containers, which
-	// have no neighbours: they get their addresses as /32 or /128.
-	Routed func(cluster.PoolKey) bool
-	// Live reports whether an endpoint of this host holds the address, also one in a container
-	// that only a look into its sandbox found. HasEndpoint is for those that Docker made.
-	Live, HasEndpoint func(cluster.PoolKey, netip.Addr) bool
-	// WhoHolds names who uses an address anywhere in the cluster ("web on
-	// host2"), or returns "".
-	WhoHolds func(cluster.PoolKey, netip.Addr) string
-	// Probe reports who on the LAN has an address, before an endpoint gets it. It
-	// takes a second or so. A pool without a LAN has no such holders.
-	Probe func(ctx context.Context, pool cluster.PoolKey, addr netip.Addr) (holder string, taken bool)
-	// Conflicts lists the addresses that Probe found taken and that are not free
-	// again.
-	Conflicts func(pool cluster.PoolKey) []netip.Addr
-	// DHCP serves pools made with --ipam-opt dhcp=on; nil: that is refused.
-	DHCP DHCP
-	// Now is the clock, time.Now when nil.
-	Now func() time.Time
 }
 
 const (
@@ -218,7 +231,7 @@ func (i *IPAM) sweep() {
 			continue
 		}
 		for a, u := range p.usesThat(func(lease.Use) bool { return true }) {
-			if i.cfg.Live(p.key, a) {
+			if i.cfg.Driver.Live(p.key, a) {
 				continue
 			}
 			at := lease.Address{Pool: p.key, Addr: a}

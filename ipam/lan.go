@@ -13,7 +13,7 @@ import (
 
 // lan gets addresses in networks that are shared with machines that know nothing of the
 // cluster. It asks them before an endpoint gets an address. One that is in use there is
-// pinned, so that no endpoint gets it, until Config.Conflicts does not list it any more.
+// pinned, so that no endpoint gets it, until LAN.Conflicts does not list it any more.
 type lan struct {
 	cfg    *Config
 	held   *holdings
@@ -22,13 +22,13 @@ type lan struct {
 	leasing sync.RWMutex // for reading while an address is requested from the LAN's DHCP server
 
 	mu    sync.Mutex
-	taken map[cluster.PoolKey]map[netip.Addr]string // by whom, as Config.Probe names them
+	taken map[cluster.PoolKey]map[netip.Addr]string // by whom, as LAN.Probe names them
 }
 
 // Conflict is an address of a pool that a machine outside of the cluster uses.
 type Conflict struct {
 	Addr   netip.Addr `json:"addr"`
-	Holder string     `json:"holder"` // as Config.Probe names it
+	Holder string     `json:"holder"` // as LAN.Probe names it
 }
 
 // probeTries is how many addresses in a row may be in use on the LAN.
@@ -47,7 +47,7 @@ func (l *lan) probed(ctx context.Context, p *pool, asked netip.Addr, take func()
 		}
 		a := answer.Addr()
 		key := l.held.poolOf(p.key, a)
-		holder, taken := l.cfg.Probe(ctx, key, a)
+		holder, taken := l.cfg.LAN.Probe(ctx, key, a)
 		if !taken {
 			return answer, nil
 		}
@@ -94,7 +94,7 @@ func (l *lan) clearOldConflicts() {
 	l.mu.Unlock()
 	for _, key := range pools {
 		if known := l.conflictsIn(key); len(known) > 0 {
-			still := l.cfg.Conflicts(key)
+			still := l.cfg.LAN.Conflicts(key)
 			for _, c := range known {
 				if !slices.Contains(still, c.Addr) {
 					l.clear(key, c.Addr)

@@ -81,23 +81,13 @@ func TestLinuxLAN(t *testing.T) {
 	l := newLab(t, "h1", "h2")
 	open := func(n int) {
 		h, space := l.hosts[n], spaces[n]
-		prober := site.New(site.Config{Log: log})
-		h.cfg.Probe = func(ctx context.Context, _ cluster.PoolKey, a netip.Addr) (holder string, taken bool) {
-			_ = space.In(func() error {
-				held, err := prober.Probe(ctx, "eth0", a)
-				if mac, ok := held[a]; ok {
-					holder, taken = mac.String(), true
-				}
-				return err
-			})
-			return holder, taken
-		}
+		h.cfg.LAN = realLAN{space: space, prober: site.New(site.Config{Log: log})}
 		keeper, err := dhcp.NewKeeper(dhcp.Config{Store: dhcp.Bolt{DB: h.db}, Log: log,
 			Client: dhcp.Client{Open: func(ifname string, also cluster.MAC) (w site.Wire, err error) {
 				return w, space.In(func() error { w, err = dhcp.Open(ifname, also); return err })
 			}},
 			Probe: func(ctx context.Context, _ string, a netip.Addr) string {
-				holder, _ := h.cfg.Probe(ctx, cluster.PoolKey{}, a)
+				holder, _ := h.cfg.LAN.Probe(ctx, cluster.PoolKey{}, a)
 				return holder
 			}})
 		if err != nil {
@@ -160,4 +150,22 @@ func TestLinuxLAN(t *testing.T) {
 	if got := conflicts(h); !strings.HasPrefix(got, "10.1.0.2 ") {
 		t.Errorf("status: %q", got)
 	}
+}
+
+// realLAN asks by the link of a namespace.
+type realLAN struct {
+	noLAN
+	space  *lantest.Space
+	prober *site.Prober
+}
+
+func (l realLAN) Probe(ctx context.Context, _ cluster.PoolKey, a netip.Addr) (holder string, taken bool) {
+	_ = l.space.In(func() error {
+		held, err := l.prober.Probe(ctx, "eth0", a)
+		if mac, ok := held[a]; ok {
+			holder, taken = mac.String(), true
+		}
+		return err
+	})
+	return holder, taken
 }

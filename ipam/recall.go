@@ -57,7 +57,7 @@ func (b *blocks) recallAll(ctx context.Context, key cluster.PoolKey, hosts []clu
 }
 
 func (b *blocks) recallOne(ctx context.Context, host cluster.HostID, key cluster.PoolKey) error {
-	err := b.cfg.Recall(ctx, host, key, netip.Addr{})
+	err := b.cfg.Others.Recall(ctx, host, key, netip.Addr{})
 	if err != nil {
 		b.cfg.Log.WithFields(map[string]any{"pool": key.String(), "peer": host.Short()}).WithError(err).Debug("peer keeps what it has of the pool")
 	}
@@ -111,12 +111,12 @@ func (b *blocks) recallUntilOne(ctx context.Context, key cluster.PoolKey, hosts 
 // recallExact asks the host whose block contains an address to give it back. The
 // error names who uses the address, or the host that does not answer.
 func (b *blocks) recallExact(ctx context.Context, p *pool, a netip.Addr, holder cluster.HostID) error {
-	if who := b.cfg.WhoHolds(p.key, a); who != "" {
+	if who := b.cfg.Driver.WhoHolds(p.key, a); who != "" {
 		return usedBy(p, a, who)
 	}
 	ctx, cancel := context.WithTimeout(ctx, recallTime)
 	defer cancel()
-	err := b.cfg.Recall(ctx, holder, p.key, a)
+	err := b.cfg.Others.Recall(ctx, holder, p.key, a)
 	if err == nil || isRefusal(err) {
 		return err
 	}
@@ -184,7 +184,7 @@ func (b *blocks) findClaimConflict(ctx context.Context, l cluster.Lease) *lease.
 	own := l.Claim()
 	asked := map[lease.ClaimConflict]bool{}
 	check := func(block netip.Prefix) (conflict *lease.ClaimConflict, heard bool) {
-		host, claim, ok := b.cfg.Claimed(l.Pool, block)
+		host, claim, ok := b.cfg.Others.Claimed(l.Pool, block)
 		if !ok || host == b.cfg.Host {
 			return nil, false
 		}
@@ -193,7 +193,7 @@ func (b *blocks) findClaimConflict(ctx context.Context, l cluster.Lease) *lease.
 			return nil, true
 		}
 		asked[c] = true
-		if still, err := b.cfg.StillClaims(ctx, host, own); err == nil && !still {
+		if still, err := b.cfg.Others.StillClaims(ctx, host, own); err == nil && !still {
 			return nil, true
 		}
 		return &c, true
@@ -256,7 +256,7 @@ func (b *blocks) reconcile(ctx context.Context, r *cluster.Registry) bool {
 	networked := map[cluster.PoolKey]bool{}
 	for key, def := range r.Pools {
 		if slices.Contains(def.Holders, b.cfg.Host) {
-			networked[key] = b.cfg.Networked(key)
+			networked[key] = b.cfg.Driver.Networked(key)
 		}
 	}
 	unknown, outdated := b.held.unknown(r)

@@ -269,7 +269,7 @@ func (i *IPAM) requestAny(ctx context.Context, ask poolRequest) (poolID, error) 
 // usedPrefixes lists what a new pool must not overlap: routes of the hosts, and
 // this host's pools in other address spaces.
 func (i *IPAM) usedPrefixes(ctx context.Context, ask poolRequest) ([]netip.Prefix, error) {
-	routes, err := i.cfg.Routes(ctx)
+	routes, err := i.cfg.Others.Routes(ctx)
 	if err != nil {
 		return nil, fmt.Errorf("list routes of this host, which a new subnet must avoid: %w", err)
 	}
@@ -368,7 +368,7 @@ func (i *IPAM) Spare() []cluster.PoolKey {
 	var out []cluster.PoolKey
 	for _, p := range i.all() {
 		unused, orphan := p.spare()
-		if unused || orphan && !i.cfg.Networked(p.key) {
+		if unused || orphan && !i.cfg.Driver.Networked(p.key) {
 			out = append(out, p.key)
 		}
 	}

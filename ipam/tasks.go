@@ -290,7 +290,7 @@ func (b *blocks) releaseOnePool(ctx context.Context, p *pool) error {
 	// Checked before the pool is locked: a request on a pool in use may hold that
 	// lock, and wait for the very host that recalls. An unused pool that has a
 	// network but no blocks belongs to another IPAM.
-	networked := b.cfg.Networked(p.key)
+	networked := b.cfg.Driver.Networked(p.key)
 	if locked(p, func(s *poolState) bool { return s.rec != nil && (!s.unused() || networked && len(s.Blocks) == 0) }) {
 		return p.errInUse()
 	}
@@ -329,7 +329,7 @@ func (b *blocks) detach(ctx context.Context, p *pool, uses int) error {
 func (b *blocks) freeIdle(p *pool) error {
 	var errs []error
 	for a := range p.usesThat(b.held.started) {
-		if !b.cfg.Live(p.key, a) { // no network of another driver is on it
+		if !b.cfg.Driver.Live(p.key, a) { // no network of another driver is on it
 			errs = append(errs, p.free(a))
 		}
 	}

@@ -134,9 +134,7 @@ func TestGrantAgainstAClaim(t *testing.T) {
 	}{
 		{"the holder still claims it", func(*lab, *host, *host) {}, false},
 		{"the holder does not answer", func(_ *lab, h1, _ *host) { h1.silent = true }, false},
-		{"the holder is not to be asked", func(_ *lab, _, h2 *host) {
-			h2.cfg.StillClaims = func(context.Context, cluster.HostID, cluster.Claim) (bool, error) { return false, errDown }
-		}, false},
+		{"the holder is not to be asked", func(_ *lab, _, h2 *host) { h2.deaf = true }, false},
 		{"the claim is out of date", func(l *lab, h1, _ *host) {
 			h1.remove(h1.id)
 			if err := h1.Recalled(l.t.Context(), keyOf(h1.id), netip.Addr{}); err != nil {

@@ -20,6 +20,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/ipam"
+	"github.com/isthmus-net/isthmus/plugin/config"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
@@ -328,4 +329,32 @@ func (s *removedNetworks) compare(ctx context.Context) error {
 	}
 	s.missing = missing
 	return errors.Join(errs...)
+}
+
+func (n *node) removedNetworks() *removedNetworks {
+	return &removedNetworks{
+		list: n.networkEngine().known,
+		known: func() []string {
+			var ids []string
+			for _, net := range n.driver.Held() {
+				ids = append(ids, net.Docker...)
+			}
+			return ids
+		},
+		forget: func(ctx context.Context, id string) error {
+			_, err := n.forget(ctx, report.ForgetRequest{What: id})
+			return err
+		},
+		log: n.log.WithField("part", "sweeper"),
+	}
+}
+
+// forgetRemoved forgets what Docker removed, where it is sure that the socket is that of the engine which this plugin serves:
+// a plain install may serve another one than that at the usual place.
+func (n *node) forgetRemoved(ctx context.Context) error {
+	if n.engine.Withheld() || !managed() && n.cfg.DockerSocket == config.DockerSocketMount {
+		<-ctx.Done()
+		return nil
+	}
+	return n.removed.Run(ctx)
 }

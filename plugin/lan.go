@@ -25,27 +25,25 @@ const lanProbeBound = time.Second
 
 // lanProbe asks by ARP and neighbour discovery who else on the LANs of this host's networks has an address.
 type lanProbe struct {
-	prober   *lan.Prober
-	lan      func(cluster.PoolKey) (driver.LAN, bool)
-	live     func(cluster.PoolKey, netip.Addr) bool   // in use on this host, by one of its containers or itself
-	whoHolds func(cluster.PoolKey, netip.Addr) string // the cluster's host that uses it, or ""
-	log      logrus.FieldLogger
+	prober *lan.Prober
+	driver *lateDriver
+	log    logrus.FieldLogger
 
 	mu    sync.Mutex
 	asked map[cluster.PoolKey]string // links by which pools were asked for
 }
 
-// taken is ipam's Config.Probe.
-func (p *lanProbe) taken(ctx context.Context, pool cluster.PoolKey, a netip.Addr) (holder string, taken bool) {
-	at, ok := p.lan(pool)
-	if !ok || p.live(pool, a) {
+// Probe implements ipam.LAN.
+func (p *lanProbe) Probe(ctx context.Context, pool cluster.PoolKey, a netip.Addr) (holder string, taken bool) {
+	at, ok := p.driver.LAN(pool)
+	if !ok || p.driver.Live(pool, a) {
 		return "", false
 	}
 	p.mu.Lock()
 	p.asked[pool] = at.Link
 	p.mu.Unlock()
 	mac, taken := p.ask(ctx, at.Link, a)
-	switch host := p.whoHolds(pool, a); {
+	switch host := p.driver.WhoHolds(pool, a); {
 	case !taken:
 		return "", false
 	case mac == at.MAC:
@@ -75,9 +73,9 @@ func (p *lanProbe) ask(ctx context.Context, link string, a netip.Addr) (cluster.
 	return mac, taken
 }
 
-// conflicts is ipam's Config.Conflicts.
-func (p *lanProbe) conflicts(pool cluster.PoolKey) []netip.Addr {
-	at, ok := p.lan(pool)
+// Conflicts implements ipam.LAN.
+func (p *lanProbe) Conflicts(pool cluster.PoolKey) []netip.Addr {
+	at, ok := p.driver.LAN(pool)
 	if !ok {
 		p.forget(pool)
 		return nil
@@ -121,8 +119,8 @@ type dhcpLeases struct {
 	*dhcp.Keeper
 	host   cluster.HostID
 	name   string // of the host
-	lan    func(cluster.PoolKey) (driver.LAN, bool)
-	serves func(cluster.PoolKey) bool // a network of this host gets its addresses from a server
+	driver *lateDriver
+	ipam   *ipam.IPAM
 	idle   *idleIdentities
 	log    logrus.FieldLogger
 }
@@ -163,7 +161,7 @@ func groupOf(pool cluster.PoolKey) string {
 // Obtain implements ipam.DHCP. The client identifier is made of host, pool and container name, so that a container gets
 // its address again. If the engine tells no name, the address of --ip replaces it, else an idle or new identifier is
 // used. If the engine tells a MAC, the identifier is the one that a machine with this MAC has.
-func (l dhcpLeases) Obtain(ctx context.Context, pool cluster.PoolKey, e ipam.Endpoint) (netip.Addr, error) {
+func (l *dhcpLeases) Obtain(ctx context.Context, pool cluster.PoolKey, e ipam.Endpoint) (netip.Addr, error) {
 	at, err := l.await(ctx, pool)
 	if err != nil {
 		return netip.Addr{}, err
@@ -179,7 +177,7 @@ func (l dhcpLeases) Obtain(ctx context.Context, pool cluster.PoolKey, e ipam.End
 	return lease.Prefix.Addr(), nil
 }
 
-func (l dhcpLeases) request(pool cluster.PoolKey, e ipam.Endpoint, at driver.LAN) (dhcp.Request, error) {
+func (l *dhcpLeases) request(pool cluster.PoolKey, e ipam.Endpoint, at driver.LAN) (dhcp.Request, error) {
 	who := e.Name
 	switch {
 	case who != "":
@@ -211,7 +209,7 @@ func (l dhcpLeases) request(pool cluster.PoolKey, e ipam.Endpoint, at driver.LAN
 	return r, nil
 }
 
-func (l dhcpLeases) identity(pool cluster.PoolKey, who string) []byte {
+func (l *dhcpLeases) identity(pool cluster.PoolKey, who string) []byte {
 	return dhcp.Identity(string(l.host), groupOf(pool), who)
 }
 
@@ -219,13 +217,13 @@ func (l dhcpLeases) identity(pool cluster.PoolKey, who string) []byte {
 func nameOf(a netip.Addr) string { return "at " + a.String() }
 
 // await waits for the link to a pool's LAN.
-func (l dhcpLeases) await(ctx context.Context, pool cluster.PoolKey) (driver.LAN, error) {
+func (l *dhcpLeases) await(ctx context.Context, pool cluster.PoolKey) (driver.LAN, error) {
 	ctx, cancel := context.WithTimeout(ctx, linkBound)
 	defer cancel()
 	tick := time.NewTicker(linkEvery)
 	defer tick.Stop()
 	for {
-		if at, ok := l.lan(pool); ok {
+		if at, ok := l.driver.LAN(pool); ok {
 			return at, nil
 		}
 		select {
@@ -237,7 +235,7 @@ func (l dhcpLeases) await(ctx context.Context, pool cluster.PoolKey) (driver.LAN
 }
 
 // Held implements ipam.DHCP.
-func (l dhcpLeases) Held() map[cluster.PoolKey][]netip.Addr {
+func (l *dhcpLeases) Held() map[cluster.PoolKey][]netip.Addr {
 	out := map[cluster.PoolKey][]netip.Addr{}
 	for _, s := range l.Status() {
 		var pool cluster.PoolKey
@@ -249,7 +247,7 @@ func (l dhcpLeases) Held() map[cluster.PoolKey][]netip.Addr {
 }
 
 // Release implements ipam.DHCP.
-func (l dhcpLeases) Release(_ context.Context, pool cluster.PoolKey, a netip.Addr) error {
+func (l *dhcpLeases) Release(_ context.Context, pool cluster.PoolKey, a netip.Addr) error {
 	key := dhcp.Key{Group: groupOf(pool), Addr: a}
 	lease, ok := l.Keeper.Lease(key)
 	l.Leave(key)
@@ -262,35 +260,35 @@ func (l dhcpLeases) Release(_ context.Context, pool cluster.PoolKey, a netip.Add
 }
 
 // ReleaseIdle implements ipam.DHCP.
-func (l dhcpLeases) ReleaseIdle(ctx context.Context, pool cluster.PoolKey) {
+func (l *dhcpLeases) ReleaseIdle(ctx context.Context, pool cluster.PoolKey) {
 	l.release(ctx, func(s dhcp.Status) bool { return s.Idle && s.Key.Group == groupOf(pool) })
 }
 
 // Decline implements ipam.DHCP.
-func (l dhcpLeases) Decline(ctx context.Context, pool cluster.PoolKey, a netip.Addr, why string) error {
+func (l *dhcpLeases) Decline(ctx context.Context, pool cluster.PoolKey, a netip.Addr, why string) error {
 	return l.Keeper.Decline(ctx, dhcp.Key{Group: groupOf(pool), Addr: a}, why)
 }
 
 // Serves implements driver.DHCP.
-func (l dhcpLeases) Serves(pool cluster.PoolKey) bool { return l.serves(pool) }
+func (l *dhcpLeases) Serves(pool cluster.PoolKey) bool { return l.ipam.ByDHCP(pool) }
 
 // Terms implements driver.DHCP.
-func (l dhcpLeases) Terms(pool cluster.PoolKey, a netip.Addr) (driver.Terms, bool) {
+func (l *dhcpLeases) Terms(pool cluster.PoolKey, a netip.Addr) (driver.Terms, bool) {
 	lease, ok := l.Keeper.Lease(dhcp.Key{Group: groupOf(pool), Addr: a})
 	return driver.Terms{Router: lease.Router, MTU: lease.MTU, MAC: lease.MAC}, ok
 }
 
 // Bears implements driver.DHCP.
-func (l dhcpLeases) Bears(pool cluster.PoolKey, a netip.Addr, mac cluster.MAC) {
+func (l *dhcpLeases) Bears(pool cluster.PoolKey, a netip.Addr, mac cluster.MAC) {
 	l.Keeper.UseMAC(dhcp.Key{Group: groupOf(pool), Addr: a}, mac)
 }
 
 // releaseAll gives all addresses back.
-func (l dhcpLeases) releaseAll(ctx context.Context) {
+func (l *dhcpLeases) releaseAll(ctx context.Context) {
 	l.release(ctx, func(dhcp.Status) bool { return true })
 }
 
-func (l dhcpLeases) release(ctx context.Context, which func(dhcp.Status) bool) {
+func (l *dhcpLeases) release(ctx context.Context, which func(dhcp.Status) bool) {
 	ctx, cancel := context.WithTimeout(ctx, releaseBound)
 	defer cancel()
 	for _, s := range l.Status() {

@@ -6,11 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
-	"os"
-	"path/filepath"
-	"sync"
 	"sync/atomic"
-	"time"
 
 	"github.com/sirupsen/logrus"
 	"go.etcd.io/bbolt"
@@ -30,7 +26,6 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/health"
 	"github.com/isthmus-net/isthmus/plugin/paths"
 	"github.com/isthmus-net/isthmus/plugin/paths/probe"
-	"github.com/isthmus-net/isthmus/plugin/report"
 	"github.com/isthmus-net/isthmus/plugin/trace"
 	"github.com/isthmus-net/isthmus/plugin/underlay"
 )
@@ -59,16 +54,16 @@ type node struct {
 	gossip    *gossip.Cluster
 	ipam      *ipam.IPAM
 	driver    *driver.Driver
+	later     lateDriver
 
-	peers      peers
+	hosts      otherHosts
 	relays     *underlay.Relays
 	router     *underlay.Router
 	rival      *underlay.Rival
 	lookout    *underlay.Lookout
 	wasCutOff  atomic.Bool // by what the lookout found last
-	routes     *memberRoutes
 	lan        *lanProbe
-	dhcp       dhcpLeases
+	dhcp       *dhcpLeases
 	bgp        *bgpRoutes
 	cutOff     *cutOff
 	underlay   *underlay.Watch
@@ -151,7 +146,7 @@ func (n *node) Run(ctx context.Context) error {
 		"names":            n.runNames,
 		"removed networks": n.forgetRemoved,
 		"everywhere":       n.everywhere.Run,
-		"addresses":        n.peers.shareAddresses,
+		"addresses":        n.hosts.shareAddresses,
 		"keys":             n.followKeys,
 		"isolation":        n.cutOff.Run,
 		"LAN prober":       n.lan.prober.Run,
@@ -219,137 +214,4 @@ func (n *node) stop(reason error) {
 	case n.end <- reason:
 	default:
 	}
-}
-
-func (n *node) removedNetworks() *removedNetworks {
-	return &removedNetworks{
-		list: n.networkEngine().known,
-		known: func() []string {
-			var ids []string
-			for _, net := range n.driver.Held() {
-				ids = append(ids, net.Docker...)
-			}
-			return ids
-		},
-		forget: func(ctx context.Context, id string) error {
-			_, err := n.forget(ctx, report.ForgetRequest{What: id})
-			return err
-		},
-		log: n.log.WithField("part", "sweeper"),
-	}
-}
-
-// forgetRemoved forgets what Docker removed, where it is sure that the socket is that of the engine which this plugin serves:
-// a plain install may serve another one than that at the usual place.
-func (n *node) forgetRemoved(ctx context.Context) error {
-	if n.engine.Withheld() || !managed() && n.cfg.DockerSocket == config.DockerSocketMount {
-		<-ctx.Done()
-		return nil
-	}
-	return n.removed.Run(ctx)
-}
-
-// wipe deletes the state, which makes this a new host. The directory stays, since it may be a mount.
-func wipe(dir string) error {
-	entries, err := os.ReadDir(dir)
-	if err != nil && !errors.Is(err, os.ErrNotExist) {
-		return fmt.Errorf("delete state: %w", err)
-	}
-	var errs []error
-	for _, e := range entries {
-		if e.Name() != formerFile {
-			errs = append(errs, os.RemoveAll(filepath.Join(dir, e.Name())))
-		}
-	}
-	if err := errors.Join(errs...); err != nil {
-		return fmt.Errorf("delete state: %w", err)
-	}
-	return nil
-}
-
-// cutOff cuts this host's containers off from other hosts while the cluster refuses the host, or while its stored
-// leases are in doubt: others may use the same addresses then.
-type cutOff struct {
-	ledger *ledger.Ledger
-	ipam   *ipam.IPAM
-	driver *driver.Driver
-	log    logrus.FieldLogger
-
-	mu sync.Mutex // one update at a time, so that the last one has the newest state
-}
-
-// confirmEvery is how often a removed host tries to tell the cluster that it is cut off.
-const confirmEvery = 10 * time.Second
-
-func (c *cutOff) Run(ctx context.Context) error {
-	agreed, addresses := c.ledger.Subscribe(), c.ipam.Subscribe()
-	confirmed := false
-	var again <-chan time.Time // nil before the first try
-	for {
-		if c.update().Refused == cluster.Forgotten && !confirmed && again == nil {
-			confirmed = c.confirm(ctx)
-			again = time.After(confirmEvery)
-		}
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-agreed:
-		case <-addresses:
-		case <-again:
-			again = nil
-		}
-	}
-}
-
-// update tells the driver whether to cut the containers off.
-func (c *cutOff) update() ledger.Status {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	st := c.ledger.Status()
-	c.driver.SetCutOff(cutOffReason(st, c.ledger.Boot(), c.ipam.Suspect(), c.ipam.Barred()))
-	return st
-}
-
-// cutOffReason is "" where containers may talk to other hosts. After a restart of the plugin they go on until the
-// cluster was asked, unless the disk has a reason (barred) not to.
-func cutOffReason(st ledger.Status, boot cluster.Boot, suspect, barred string) string {
-	switch {
-	case st.Refused == cluster.Forgotten, st.Refused == cluster.Clone:
-		return st.Error
-	case barred != "":
-		return barred
-	case boot.Settled:
-		return suspect
-	}
-	return ""
-}
-
-// prepare cuts this host off before it joins a registry that was rebuilt. It stays so, over restarts too, until that
-// registry has confirmed its leases: others may have got its addresses meanwhile.
-func (c *cutOff) prepare(ctx context.Context, gen uint64) error {
-	if err := c.ipam.Rebuilt(c.ledger.ID(), gen); err != nil {
-		return err
-	}
-	if c.ipam.Barred() == "" {
-		return nil // it holds nothing, or was confirmed before
-	}
-	c.update()
-	if err := c.driver.Sync(ctx, 0); err != nil {
-		return fmt.Errorf("cut this host's containers off: %w", err)
-	}
-	return nil
-}
-
-// confirm tells the cluster, which removed this host, that its containers are cut off: others may have its addresses.
-func (c *cutOff) confirm(ctx context.Context) bool {
-	err := c.driver.Sync(ctx, 0)
-	if err == nil {
-		_, err = c.ledger.Propose(ctx, cluster.Command{Confirm: &cluster.Confirm{}})
-	}
-	if err != nil {
-		c.log.WithError(err).Debug("cannot confirm yet that this host's containers are cut off")
-		return false
-	}
-	c.log.Info("confirmed that this host's containers are cut off: what it held is free for others")
-	return true
 }

@@ -39,7 +39,7 @@ type sockets struct {
 }
 
 // openNode opens all parts over the state in cfg.State. None of them waits for another host: what is on disk serves
-// at once. Parts ask each other by functions, since some need one that is opened after them.
+// at once.
 func openNode(cfg config.Config, k kernel.Kernel, to sockets, u kernel.UnderlayLink, log logrus.FieldLogger) (*node, error) {
 	n := &node{cfg: cfg, kernel: k, engine: engine.New(engineSocket(cfg)), log: log, end: make(chan error, 1), passes: passes{passed: make(chan struct{}, 1)}}
 	n.health = &health.Watch{Kernel: k, State: cfg.State, Log: log}
@@ -67,23 +67,30 @@ func openNode(cfg config.Config, k kernel.Kernel, to sockets, u kernel.UnderlayL
 	n.removed = n.removedNetworks()
 	n.cutOff.update()
 	n.driver.Find(context.Background())
-	n.answerPeers()
+	n.answerOthers()
 	n.answerKeys()
 	underlay.AnswerSeen(n.transport, len(n.cfg.Secret) > 0)
 	n.answerPages()
-	n.tracer = n.newTracer()
+	n.tracer = &trace.Tracer{Config: trace.Config{
+		Self: n.id, Name: n.cfg.Name, Transport: n.transport, Driver: n.driver, Engine: n.engine, Kernel: n.kernel, Node: traced{n}, Log: n.log,
+	}}
 	n.tracer.Answer()
 	return n, nil
 }
 
-func (n *node) newTracer() *trace.Tracer {
-	return &trace.Tracer{Config: trace.Config{
-		Self: n.id, Name: n.cfg.Name, Transport: n.transport, Driver: n.driver, Engine: n.engine,
-		Registry: n.ledger.Registry, Members: n.gossip.Members, Streams: n.gossip.Streams, Records: n.names.publisher.Records,
-		Address: n.peers.address, Underlay: func() netip.Addr { return n.underlay.Current().Addr },
-		Resolves: func(sandbox, name string) bool { return n.cfg.Names && n.names.service.Knows(sandbox, name) },
-		Problems: func() []problem.Problem { return n.status().Problems }, Ping: n.kernel.Ping, Log: n.log,
-	}}
+// traced is the node as a trace needs it.
+type traced struct{ *node }
+
+func (n traced) Registry() *cluster.Registry                         { return n.ledger.Registry() }
+func (n traced) Members() []cluster.Member                           { return n.gossip.Members() }
+func (n traced) Streams() []cluster.Stream                           { return n.gossip.Streams() }
+func (n traced) Records() map[cluster.RecordKey]cluster.Record       { return n.names.publisher.Records() }
+func (n traced) Address(host cluster.HostID) (netip.AddrPort, error) { return n.hosts.address(host) }
+func (n traced) Underlay() netip.Addr                                { return n.underlay.Current().Addr }
+func (n traced) Problems() []problem.Problem                         { return n.status().Problems }
+
+func (n traced) Resolves(sandbox, name string) bool {
+	return n.cfg.Names && n.names.service.Knows(sandbox, name)
 }
 
 func (n *node) logOf(part string) logrus.FieldLogger { return n.log.WithField("part", part) }
@@ -184,54 +191,42 @@ func (n *node) openCluster() (err error) {
 	n.relays.Transport, n.relays.Gossip = n.transport, n.gossip
 	n.relays.Find()
 	n.router = n.routerWatch()
-	n.peers = peers{self: n.id, transport: n.transport, ledger: n.ledger, gossip: n.gossip}
-	n.ledger.UpdateAddresses(n.peers.addresses()) // stored by earlier runs, for asking these hosts at once
+	n.hosts = otherHosts{self: n.id, transport: n.transport, ledger: n.ledger, gossip: n.gossip, memberRoutes: &memberRoutes{
+		own: n.kernel.Destinations, members: n.gossip.Members, ask: askRoutes(n.transport), self: n.id, bound: routesBound, log: n.logOf("ipam"),
+	}}
+	n.ledger.UpdateAddresses(n.hosts.addresses()) // stored by earlier runs, for asking these hosts at once
 	return nil
 }
 
 // openAddresses opens address management, with what it asks the LANs and the other hosts.
 func (n *node) openAddresses(to sockets) error {
-	n.routes = &memberRoutes{
-		own: n.kernel.Destinations, members: n.gossip.Members, ask: askRoutes(n.transport), self: n.id, bound: routesBound, log: n.logOf("ipam"),
-	}
-	lanOf := func(p cluster.PoolKey) (driver.LAN, bool) { return n.driver.LAN(p) }
-	live := func(p cluster.PoolKey, a netip.Addr) bool { return n.driver.Live(p, a) }
-	whoHolds := func(p cluster.PoolKey, a netip.Addr) string { return n.driver.WhoHolds(p, a) }
-	n.lan = &lanProbe{
-		prober: lan.New(lan.Config{Open: to.lan, Log: n.logOf("lan")}), lan: lanOf, asked: map[cluster.PoolKey]string{},
-		live: live, whoHolds: whoHolds, log: n.logOf("lan"),
-	}
+	n.lan = &lanProbe{prober: lan.New(lan.Config{Open: to.lan, Log: n.logOf("lan")}), driver: &n.later, asked: map[cluster.PoolKey]string{}, log: n.logOf("lan")}
 	keeper, err := dhcp.NewKeeper(dhcp.Config{Store: dhcp.Bolt{DB: n.db}, Client: to.dhcp, Probe: n.lan.holder, Linger: to.linger, Log: n.logOf("dhcp")})
 	if err != nil {
 		return err
 	}
 	n.rival = n.rivalWatch()
-	n.dhcp = dhcpLeases{
-		Keeper: keeper, host: n.id, name: n.cfg.Name, lan: lanOf,
-		serves: func(p cluster.PoolKey) bool { return n.ipam.ByDHCP(p) },
-		idle:   &idleIdentities{byPool: map[cluster.PoolKey][]dhcp.Request{}},
-		log:    n.logOf("dhcp"),
+	n.dhcp = &dhcpLeases{
+		Keeper: keeper, host: n.id, name: n.cfg.Name, driver: &n.later,
+		idle: &idleIdentities{byPool: map[cluster.PoolKey][]dhcp.Request{}},
+		log:  n.logOf("dhcp"),
 	}
 	n.ipam, err = ipam.Open(ipam.Config{
-		DB:          n.db,
-		Host:        n.id,
-		Ledger:      n.ledger,
-		Routes:      n.routes.Routes,
-		Recall:      n.peers.recall,
-		Claimed:     n.peers.claimed,
-		StillClaims: n.peers.stillClaims,
-		Networked:   func(p cluster.PoolKey) bool { return n.driver.Networked(p) },
-		Routed:      func(p cluster.PoolKey) bool { return n.driver.Routed(p) },
-		Live:        live,
-		HasEndpoint: func(p cluster.PoolKey, a netip.Addr) bool { return n.driver.HasEndpoint(p, a) },
-		WhoHolds:    whoHolds,
-		Probe:       n.lan.taken,
-		Conflicts:   n.lan.conflicts,
-		DHCP:        n.dhcp,
-		Log:         n.logOf("ipam"),
+		DB:     n.db,
+		Host:   n.id,
+		Ledger: n.ledger,
+		Others: n.hosts,
+		Driver: &n.later,
+		LAN:    n.lan,
+		DHCP:   n.dhcp,
+		Log:    n.logOf("ipam"),
 	})
+	n.dhcp.ipam = n.ipam
 	return err
 }
+
+// lateDriver is the driver for the parts that it needs, which are opened before it.
+type lateDriver struct{ *driver.Driver }
 
 // resolve finds machines by their names.
 func resolve(ctx context.Context, names []string) (out []netip.Addr, err error) {
@@ -287,10 +282,10 @@ func (n *node) openDriver() (err error) {
 	if err != nil {
 		return err
 	}
+	n.later.Driver = n.driver
 	n.paths = paths.New(paths.Config{
-		Prober: n.prober, Self: n.id, Addr: u.Addr, Port: n.cfg.VXLANPort, Members: n.gossip.Members, Peers: n.driver.Peers, Records: n.gossip.Version,
-		Link: func() string { return n.underlay.Current().Name }, MTU: func() int { return n.underlay.Current().MTU },
-		Sent: n.driver.Sent, Counter: paths.Received, Report: n.driver.PathMTU, Doubt: n.lookout.Doubt, Log: n.logOf("prober"),
+		Self: n.id, Addr: u.Addr, Port: n.cfg.VXLANPort,
+		Prober: n.prober, Gossip: n.gossip, Driver: n.driver, Underlay: n.underlay, Lookout: n.lookout, Log: n.logOf("prober"),
 	})
 	n.prober.AnswerFor(n.paths)
 	n.cutOff = &cutOff{ledger: n.ledger, ipam: n.ipam, driver: n.driver, log: n.log}

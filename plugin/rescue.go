@@ -114,7 +114,7 @@ func (n *node) checkLost(ctx context.Context, hosts []ledger.Server) error {
 	if len(hosts) == 0 {
 		return nil
 	}
-	heard, places := n.peers.addresses(), map[cluster.HostID]netip.AddrPort{}
+	heard, places := n.hosts.addresses(), map[cluster.HostID]netip.AddrPort{}
 	for _, h := range hosts {
 		if places[h.Host] = h.Address; heard[h.Host].IsValid() {
 			places[h.Host] = heard[h.Host]

@@ -240,7 +240,7 @@ func (n *node) replaceKey(ctx context.Context, keep time.Duration) (done report.
 		return group.Wait()
 	}
 	if err := each(func(ctx context.Context, host cluster.HostID) error {
-		_, err := callHost[rotated, struct{}](ctx, n.peers, host, takeKeyMethod, next)
+		_, err := callHost[rotated, struct{}](ctx, n.hosts, host, takeKeyMethod, next)
 		return err
 	}); err != nil {
 		return done, fmt.Errorf("nothing was changed: %w", err)
@@ -249,7 +249,7 @@ func (n *node) replaceKey(ctx context.Context, keep time.Duration) (done report.
 		return done, err
 	}
 	late := each(func(ctx context.Context, host cluster.HostID) error {
-		_, err := callHost[version, struct{}](ctx, n.peers, host, useKeyMethod, next.version())
+		_, err := callHost[version, struct{}](ctx, n.hosts, host, useKeyMethod, next.version())
 		return err
 	})
 	if late != nil { // such a host asks for it soon
@@ -290,8 +290,8 @@ func (n *node) followKeys(ctx context.Context) error {
 		if len(n.cfg.Secret) == 0 || answered && !slices.ContainsFunc(n.gossip.Members(), func(m cluster.Member) bool { return m.State != cluster.Alive }) {
 			continue
 		}
-		for host := range n.peers.addresses() { // in random order
-			r, err := callHost[version, rotated](ctx, n.peers, host, newKeyMethod, n.rotated.version())
+		for host := range n.hosts.addresses() { // in random order
+			r, err := callHost[version, rotated](ctx, n.hosts, host, newKeyMethod, n.rotated.version())
 			if err != nil {
 				continue // an earlier release, or away
 			}

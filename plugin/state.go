@@ -270,3 +270,21 @@ func fileProblems(f config.SecretFile, state, kept string) []problem.Problem {
 	}
 	return []problem.Problem{problem.New(problem.FileGone, problem.Facts{Subject: f.Name, Words: problem.Words{"mend": mend}})}
 }
+
+// wipe deletes the state, which makes this a new host. The directory stays, since it may be a mount.
+func wipe(dir string) error {
+	entries, err := os.ReadDir(dir)
+	if err != nil && !errors.Is(err, os.ErrNotExist) {
+		return fmt.Errorf("delete state: %w", err)
+	}
+	var errs []error
+	for _, e := range entries {
+		if e.Name() != formerFile {
+			errs = append(errs, os.RemoveAll(filepath.Join(dir, e.Name())))
+		}
+	}
+	if err := errors.Join(errs...); err != nil {
+		return fmt.Errorf("delete state: %w", err)
+	}
+	return nil
+}

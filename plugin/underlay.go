@@ -24,10 +24,17 @@ import (
 // joinBound is within which the names in JOIN have to have addresses.
 const joinBound = 2 * time.Second
 
+// underlaid is the node as those see it who watch its underlay.
+type underlaid struct{ *node }
+
+func (n underlaid) Now() kernel.UnderlayLink                     { return n.underlay.Current() }
+func (n underlaid) Members() []cluster.Member                    { return n.gossip.Members() }
+func (n underlaid) Entries(ctx context.Context) []netip.AddrPort { return n.joinEntries(ctx) }
+
 func (n *node) routerWatch() *underlay.Router {
 	return &underlay.Router{
 		Self: n.id, Port: n.transport.Addr().Port(), Off: n.cfg.Advertise != (config.Advertise{}) || len(n.cfg.Secret) == 0,
-		Now: n.underlay.Current, Members: n.gossip.Members, Entries: n.joinEntries, Ask: underlay.AskSeen(n.transport),
+		Node: underlaid{n}, Ask: underlay.AskSeen(n.transport),
 		Bound: func() bool {
 			return slices.ContainsFunc(n.driver.Held(), func(h driver.Held) bool { return !h.Encrypted && !h.LAN })
 		},
@@ -41,7 +48,7 @@ func (n *node) routerWatch() *underlay.Router {
 func (n *node) detour() *underlay.Detour {
 	return &underlay.Detour{
 		Kernel: n.kernel, Self: n.id, Off: n.cfg.Advertise != (config.Advertise{}),
-		Now: n.underlay.Current, Members: n.gossip.Members, Entries: n.joinEntries, Reaches: n.transport.Reaches,
+		Node: underlaid{n}, Reaches: n.transport.Reaches,
 		Moved: func(m underlay.Move) {
 			if err := underlay.Store(n.cfg.State, m.To); err != nil { // the next node would have the old one again
 				n.log.WithError(err).WithField("address", m.To.Addr).Warn("this host cannot change over to the address that others answer")

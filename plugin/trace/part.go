@@ -157,7 +157,7 @@ func (t *Tracer) echoes(ctx context.Context, ns *os.File, own driver.TraceEnd, r
 	var host sync.WaitGroup
 	if there.IsValid() && req.Peer.Host != t.Self {
 		host.Go(func() {
-			answered, err := t.Ping(ctx, []kernel.Echo{{Dst: there}})
+			answered, err := t.Kernel.Ping(ctx, []kernel.Echo{{Dst: there}})
 			e.Host = err != nil || answered[0]
 		})
 	} else {

@@ -202,9 +202,7 @@ func TestDetour(t *testing.T) {
 		tries, moved := 0, false
 		d := Detour{
 			Kernel: addressed{addrs: []string{other}}, Self: "a",
-			Now:     func() kernel.UnderlayLink { return kernel.UnderlayLink{Addr: netip.MustParseAddr(c.now)} },
-			Members: func() []cluster.Member { return c.members },
-			Entries: func(context.Context) []netip.AddrPort { return []netip.AddrPort{peer} },
+			Node: fakeNode{kernel.UnderlayLink{Addr: netip.MustParseAddr(c.now)}, c.members, []netip.AddrPort{peer}},
 			Reaches: func(_ context.Context, from netip.Addr, to netip.AddrPort) bool {
 				if to == neighbour {
 					return true

@@ -90,12 +90,10 @@ const (
 // Detour moves a host whose address is still there, but reaches nobody, to one that does. That nobody answers is no reason
 // by itself: the others may be down. And that gossip hears of them is none to stay: they also connect to former addresses.
 type Detour struct {
-	Kernel  kernel.Kernel
-	Self    cluster.HostID
-	Off     bool // the user says how the host is reached
-	Now     func() kernel.UnderlayLink
-	Members func() []cluster.Member
-	Entries func(context.Context) []netip.AddrPort // of JOIN
+	Kernel kernel.Kernel
+	Self   cluster.HostID
+	Off    bool // the user says how the host is reached
+	Node
 	Reaches func(ctx context.Context, from netip.Addr, to netip.AddrPort) bool
 	Moved   func(Move)
 }

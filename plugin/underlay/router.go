@@ -69,19 +69,24 @@ func AnswerSeen(t *transport.Transport, key bool) {
 	})
 }
 
+// Node is what this host knows of itself and the others.
+type Node interface {
+	Now() kernel.UnderlayLink
+	Members() []cluster.Member
+	Entries(context.Context) []netip.AddrPort // of JOIN
+}
+
 // Router finds out whether a router is before this host that lets nobody connect to it. Then the host goes on as a
 // relayed one.
 type Router struct {
-	Self    cluster.HostID
-	Port    uint16
-	Off     bool // the user says how the host is reached, or there can be no relays
-	Now     func() kernel.UnderlayLink
-	Members func() []cluster.Member
-	Entries func(context.Context) []netip.AddrPort // of JOIN
-	Ask     func(ctx context.Context, to netip.AddrPort, own netip.AddrPort) (seenReply, error)
-	Bound   func() bool // it has networks that relays cannot carry
-	Moved   func(kernel.UnderlayLink)
-	Log     logrus.FieldLogger
+	Self cluster.HostID
+	Port uint16
+	Off  bool // the user says how the host is reached, or there can be no relays
+	Node
+	Ask   func(ctx context.Context, to netip.AddrPort, own netip.AddrPort) (seenReply, error)
+	Bound func() bool // it has networks that relays cannot carry
+	Moved func(kernel.UnderlayLink)
+	Log   logrus.FieldLogger
 
 	mu     sync.Mutex // of one look at a time
 	direct int        // how often in turn all said that they reach a relayed host

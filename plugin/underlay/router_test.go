@@ -23,6 +23,35 @@ import (
 // errBound is of a host that does not answer, beside one with networks that are not encrypted.
 var errBound = errors.New("away")
 
+type fakeNode struct {
+	now     kernel.UnderlayLink
+	members []cluster.Member
+	entries []netip.AddrPort
+}
+
+func (n fakeNode) Now() kernel.UnderlayLink                 { return n.now }
+func (n fakeNode) Members() []cluster.Member                { return n.members }
+func (n fakeNode) Entries(context.Context) []netip.AddrPort { return slices.Clone(n.entries) }
+
+// A host that all reach asks one of them from then on, and all again as soon as that one does not.
+func TestRouterWatchRests(t *testing.T) {
+	log, _ := test.NewNullLogger()
+	asked, reached := 0, true
+	w := Router{
+		Log: log, Node: fakeNode{now: kernel.UnderlayLink{Addr: netip.MustParseAddr("192.168.1.5")}, entries: make([]netip.AddrPort, 3)},
+		Ask: func(context.Context, netip.AddrPort, netip.AddrPort) (seenReply, error) {
+			asked++
+			return seenReply{Reached: reached}, nil
+		},
+	}
+	for i, want := range []int{3, 1, 1, 1, 3} {
+		asked, reached = 0, i != 3
+		if w.look(t.Context()); asked != want {
+			t.Errorf("look %d asks %d hosts, want %d", i, asked, want)
+		}
+	}
+}
+
 // TestRouterWatch: when a host goes on as a relayed one, and when not any more.
 func TestRouterWatch(t *testing.T) {
 	own, router := netip.MustParseAddr("192.168.1.5"), netip.MustParseAddr("203.0.113.1")
@@ -66,7 +95,7 @@ func TestRouterWatch(t *testing.T) {
 			var moved *kernel.UnderlayLink
 			w := Router{
 				Self: "self", Port: 7950, Off: c.off, Log: log,
-				Now: func() kernel.UnderlayLink { return c.is }, Members: func() []cluster.Member { return members },
+				Node: fakeNode{now: c.is, members: members},
 				Ask: func(_ context.Context, to, from netip.AddrPort) (seenReply, error) {
 					if from != netip.AddrPortFrom(own, 7950) {
 						t.Errorf("it says that it is %s", from)
@@ -95,10 +124,7 @@ func TestRouterWatch(t *testing.T) {
 // TestRouterWatchAtOnce: a host that joins may still wait for an answer when the next look is due. The race detector tells.
 func TestRouterWatchAtOnce(t *testing.T) {
 	log, _ := test.NewNullLogger()
-	w := Router{
-		Log: log, Now: func() kernel.UnderlayLink { return kernel.UnderlayLink{Addr: netip.MustParseAddr("192.168.1.5")} },
-		Members: func() []cluster.Member { return nil }, Entries: func(context.Context) []netip.AddrPort { return nil },
-	}
+	w := Router{Log: log, Node: fakeNode{now: kernel.UnderlayLink{Addr: netip.MustParseAddr("192.168.1.5")}}}
 	var both sync.WaitGroup
 	both.Go(func() { w.AskFirst(t.Context(), true) })
 	both.Go(func() { w.look(t.Context()) })
