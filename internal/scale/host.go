@@ -35,6 +35,7 @@ var secret = []byte("of hosts on loopback")
 // order is what a host is told to do, and answer how it is afterwards.
 type order struct {
 	Restore *[2]int // a registry of so many hosts and networks
+	Crowd   int     // so many of its hosts are at addresses, as gossip would tell
 	Propose []cluster.Command
 	Collect bool // garbage, as Go does every two minutes in any case
 }
@@ -183,6 +184,13 @@ func (h *host) do(o order) (a answer) {
 	var err error
 	if o.Restore != nil {
 		a.Size, err = h.restore(o.Restore[0], o.Restore[1])
+	}
+	if o.Crowd > 0 {
+		at := map[cluster.HostID]netip.AddrPort{}
+		for i := range o.Crowd {
+			at[cluster.HostIDOf(ledgertest.KeyOf(i).Public().(ed25519.PublicKey))] = addressOf(os.Getppid(), wholeHosts+i)
+		}
+		h.ledger.UpdateAddresses(at)
 	}
 	for i := 0; err == nil && i < len(o.Propose); i++ {
 		var res cluster.Result

@@ -79,6 +79,9 @@ func measure(hosts, networks int, joinOnly bool) error {
 	if joinOnly || r.err != nil {
 		return r.err
 	}
+	for _, p := range r.voters {
+		r.ask(p, order{Crowd: hosts - wholeHosts})
+	}
 	ctx, cancel := context.WithCancel(context.Background())
 	crowd, err := gather(ctx, hosts-wholeHosts, r.ask(r.parent, order{}).Status)
 	defer crowd.Wait()
@@ -250,7 +253,7 @@ func gather(ctx context.Context, size int, of ledger.Status) (*crowd, error) {
 	c := &crowd{size: size}
 	for i := range size {
 		t, err := transport.Listen(transport.Config{
-			Address: netip.AddrPortFrom(of.Voters[0].Address.Addr(), 0), Secret: secret, Identity: ledgertest.KeyOf(i), Log: quiet(),
+			Address: addressOf(os.Getpid(), wholeHosts+i), Secret: secret, Identity: ledgertest.KeyOf(i), Log: quiet(),
 			Cluster: func() cluster.ID { return of.Cluster },
 		})
 		if err != nil {
