@@ -283,6 +283,8 @@ type store struct {
 	db  *bbolt.DB
 	mu  sync.Mutex // one edit at a time
 	now atomic.Pointer[intent.Intent]
+
+	rebooted bool // see noteBoot
 }
 
 var (

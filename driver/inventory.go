@@ -369,6 +369,9 @@ func (i *inventory) countAddresses(found []plan.Found, w plan.World, networks []
 
 var bootBucket, bootKey = []byte("driver.boot"), []byte("last")
 
+// Rebooted reports whether the machine began anew since a driver was last opened on this state.
+func (d *Driver) Rebooted() bool { return d.store.rebooted }
+
 // noteBoot remembers the boot of the machine. No container outlives it, and that matters for those whose sandbox was never seen
 // from here: nobody could tell an invisible one from one that is gone, and the endpoint would keep its address for ever.
 func (s *store) noteBoot(boot string) error {
@@ -387,7 +390,7 @@ func (s *store) noteBoot(boot string) error {
 	if last == boot {
 		return nil
 	}
-	if last != "" {
+	if s.rebooted = last != ""; s.rebooted {
 		if err := s.Edit(func(in *intent.Intent) error {
 			for id, e := range in.Endpoints {
 				if e.Joined() && e.Inside == "" {

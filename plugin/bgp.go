@@ -6,7 +6,6 @@ import (
 	"encoding/hex"
 	"fmt"
 	"net/netip"
-	"os"
 
 	"github.com/sirupsen/logrus"
 	"go.etcd.io/bbolt"
@@ -27,6 +26,7 @@ type bgpRoutes struct {
 	log      logrus.FieldLogger
 }
 
+// The bucket says under which kernel a speaker ran last. Whether that kernel still has the routes is for the driver to say, by boot.
 var bgpBucket, bootKey = []byte("plugin.bgp"), []byte("boot")
 
 // openBGP makes the speaker, if there are routers. If another process
@@ -43,7 +43,7 @@ func openBGP(c bgp.Config, db *bbolt.DB, vtep netip.Addr, id cluster.HostID, d *
 			return nil, err
 		}
 	}
-	boot, err := os.ReadFile("/proc/sys/kernel/random/boot_id")
+	boot, err := bootID()
 	if err != nil {
 		return nil, fmt.Errorf("read the boot id: %w", err)
 	}
@@ -52,7 +52,7 @@ func openBGP(c bgp.Config, db *bbolt.DB, vtep netip.Addr, id cluster.HostID, d *
 		if err != nil {
 			return err
 		}
-		c.Restarting = bytes.Equal(bucket.Get(bootKey), boot)
+		c.Restarting = bytes.Equal(bucket.Get(bootKey), boot) && !d.Rebooted()
 		return bucket.Put(bootKey, boot)
 	})
 	if err != nil {

@@ -107,7 +107,7 @@ func (n *node) adopt(ctx context.Context, _ struct{}) (report.Adopted, error) {
 // boot names the time since this machine began. In a container that is a host itself, the kernel's boot id stays, and the network
 // namespace is another one; Linux tells these apart since 5.14 (SO_NETNS_COOKIE), and earlier by an inode that may come again.
 func boot() string {
-	id, err := os.ReadFile("/proc/sys/kernel/random/boot_id")
+	id, err := bootID()
 	if err != nil {
 		return ""
 	}
@@ -122,6 +122,8 @@ func boot() string {
 	}
 	return fmt.Sprintf("%s %d %d", bytes.TrimSpace(id), inode.Ino, space)
 }
+
+func bootID() ([]byte, error) { return os.ReadFile("/proc/sys/kernel/random/boot_id") }
 
 // machine reads what differs between this machine and a clone of it. What cannot be read stays empty.
 func machine(underlayMAC string) cluster.Machine {
