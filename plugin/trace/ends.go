@@ -1,0 +1,249 @@
+package trace
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/isthmus-net/isthmus/driver"
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
+	"github.com/isthmus-net/isthmus/plugin/report"
+)
+
+// candidate is an address of a running container of the cluster.
+type candidate struct {
+	driver.TraceEnd
+	id    cluster.EndpointID
+	names []string // by which others find it
+}
+
+// candidates lists the containers on all hosts, those here first.
+func (t *Tracer) candidates() []candidate {
+	var here, elsewhere []candidate
+	told := map[cluster.EndpointID]cluster.Record{}
+	for key, r := range t.Records() {
+		told[key.Endpoint] = r
+	}
+	for end, id := range t.Driver.TraceEnds() {
+		end.Name = told[id].Name
+		here = append(here, candidate{end, id, told[id].Names.List()})
+	}
+	for _, s := range t.Streams() {
+		for _, r := range s.Records {
+			for _, a := range []netip.Addr{r.IPv4, r.IPv6} {
+				if r.Endpoint != (cluster.EndpointID{}) && a.IsValid() && s.Owner != t.Self {
+					elsewhere = append(elsewhere, candidate{driver.TraceEnd{Name: r.Name, Host: s.Owner, Network: r.Network, Addr: a}, r.Endpoint, r.Names.List()})
+				}
+			}
+		}
+	}
+	for _, list := range [][]candidate{here, elsewhere} {
+		slices.SortFunc(list, func(a, b candidate) int {
+			return cmp.Or(cmp.Compare(a.Host, b.Host), cmp.Compare(a.Network, b.Network), a.Addr.Compare(b.Addr))
+		})
+	}
+	return slices.Concat(here, elsewhere)
+}
+
+// container is what a candidate is one address of.
+func (c candidate) container() string { return string(c.Host) + " " + cmp.Or(c.Name, c.id.String()) }
+
+// called reports whether a container has a name, in Docker or for others in its networks.
+func (c candidate) called(text string) bool {
+	return text != "" && c.Name == text || slices.ContainsFunc(c.names, func(name string) bool { return strings.EqualFold(name, text) })
+}
+
+// hasID compares with the id of the container, whose first twelve digits are one of its names, and with that of the endpoint.
+func (c candidate) hasID(text string) bool {
+	const least, short = 4, 12 // digits
+	if len(text) < least || strings.Trim(text, "0123456789abcdef") != "" {
+		return false
+	}
+	return strings.HasPrefix(c.id.String(), text[:min(len(text), 32)]) || slices.ContainsFunc(c.names, func(name string) bool {
+		return len(name) == short && strings.HasPrefix(name, text[:min(len(text), short)])
+	})
+}
+
+// pick returns the candidates that a text means: by address, by name, or else by id.
+func pick(known []candidate, text string) (out []candidate) {
+	if a, err := netip.ParseAddr(text); err == nil {
+		return matching(known, func(c candidate) bool { return c.Addr == a.Unmap() })
+	}
+	if out = matching(known, func(c candidate) bool { return c.called(text) }); out == nil {
+		out = matching(known, func(c candidate) bool { return c.hasID(text) })
+	}
+	return out
+}
+
+func matching(known []candidate, is func(candidate) bool) (out []candidate) {
+	for _, c := range known {
+		if is(c) {
+			out = append(out, c)
+		}
+	}
+	return out
+}
+
+// one demands that all candidates are addresses of one container. Docker's names mean a container of this host first.
+func one(found []candidate, text string, here cluster.HostID, hostName func(cluster.HostID) string) ([]candidate, error) {
+	containers := func(list []candidate) (out []string) {
+		for _, c := range list {
+			if !slices.Contains(out, c.container()) {
+				out = append(out, c.container())
+			}
+		}
+		return out
+	}
+	if own := matching(found, func(c candidate) bool { return c.Host == here }); len(containers(own)) == 1 {
+		return own, nil
+	}
+	if len(containers(found)) < 2 {
+		return found, nil
+	}
+	var list []string
+	for _, c := range found[:min(len(found), 8)] {
+		list = append(list, fmt.Sprintf("%s on %s", c.Addr, hostName(c.Host)))
+	}
+	return nil, fmt.Errorf("several containers are called %q: name one by its address, of %s", text, strings.Join(list, ", "))
+}
+
+// ends returns the ends of candidates, those of the wanted family first.
+func ends(found []candidate, v6 bool) (out []driver.TraceEnd) {
+	for _, family := range []bool{v6, !v6} {
+		for _, c := range found {
+			if c.Addr.Is6() == family {
+				out = append(out, c.TraceEnd)
+			}
+		}
+	}
+	return out
+}
+
+// from finds the end at which packets begin.
+func (t *Tracer) from(ctx context.Context, req report.TraceRequest, known []candidate) ([]driver.TraceEnd, error) {
+	found, err := one(pick(known, req.From), req.From, t.Self, t.Registry().HostName)
+	if err != nil {
+		return nil, err
+	}
+	if len(found) > 0 {
+		return ends(found, req.IPv6), nil
+	}
+	if id, at, ok := t.host(req.From); ok {
+		return []driver.TraceEnd{{Name: t.Registry().HostName(id), Host: id, Addr: at}}, nil
+	}
+	return nil, t.notFound(ctx, req.From)
+}
+
+// to finds the end to which they go. Where that has a name, hop says what the container at the other end is answered.
+func (t *Tracer) to(ctx context.Context, req report.TraceRequest, from []driver.TraceEnd, known []candidate) (to []driver.TraceEnd, hop *driver.TraceHop, err error) {
+	found := pick(known, req.To)
+	id, at, isHost := t.host(req.To)
+	a, notAddr := netip.ParseAddr(req.To)
+	switch {
+	case len(found) == 0 && isHost:
+		return []driver.TraceEnd{{Name: t.Registry().HostName(id), Host: id, Addr: at}}, nil, nil
+	case len(found) == 0 && notAddr == nil:
+		return []driver.TraceEnd{t.addressOfNobody(a.Unmap(), from)}, nil, nil
+	case len(found) > 0 && (notAddr == nil || !share(from, ends(found, false))): // no resolver tells of it
+		return ends(found, req.IPv6), nil, nil
+	case from[0].Network == 0 || len(found) > 0 && !found[0].called(req.To): // a host, or an id
+		if found, err = one(found, req.To, t.Self, t.Registry().HostName); err == nil && len(found) == 0 {
+			err = t.notFound(ctx, req.To)
+		}
+		return ends(found, req.IPv6), nil, err
+	}
+	return t.named(ctx, req, from, known, found)
+}
+
+// addressOfNobody is an end that no container has, in the network of the other end or outside.
+func (t *Tracer) addressOfNobody(a netip.Addr, from []driver.TraceEnd) driver.TraceEnd {
+	end := driver.TraceEnd{Addr: a}
+	for _, own := range from {
+		for _, p := range t.Registry().Networks[own.Network].Pools {
+			if p.Prefix.Contains(a) {
+				end.Network = own.Network
+			}
+		}
+	}
+	return end
+}
+
+// named has the container at the other end ask for a name. found are those in its networks that should be the answer.
+func (t *Tracer) named(ctx context.Context, req report.TraceRequest, from []driver.TraceEnd, known, found []candidate) (to []driver.TraceEnd, hop *driver.TraceHop, err error) {
+	answer, err := ask(ctx, t, from[0].Host, nameMethod, nameRequest{from[0], req.To, req.IPv6}, t.ownName)
+	if err != nil {
+		h := unanswered(t.about(from[0].Host), err, t.Problems())
+		answer.Hop = &h
+	} else if len(found) > 0 && answer.Hop.Wrong() {
+		*answer.Hop = answer.Hop.With(withheld(from[0], t.about(found[0].Host), t.Problems()))
+	}
+	for _, a := range answer.Addrs {
+		near := matching(known, func(c candidate) bool { return c.Addr == a && share(from, []driver.TraceEnd{c.TraceEnd}) })
+		if to = append(to, ends(near, a.Is6())...); len(near) == 0 {
+			to = append(to, driver.TraceEnd{Name: req.To, Addr: a})
+		}
+	}
+	if len(to) == 0 {
+		to = ends(found, req.IPv6)
+	}
+	if len(to) == 0 {
+		return nil, nil, fmt.Errorf("%w; %s", t.notFound(ctx, req.To), answer.Hop.Fault)
+	}
+	return to, answer.Hop, nil
+}
+
+// withheld says why a container is not told the address of one that runs in its network: the name is right.
+func withheld(asks driver.TraceEnd, host problem.Host, known driver.TraceKnown) problem.Problem {
+	if p, ok := known.About(host.ID, problem.HostOff, problem.PluginOff, problem.HostFiltered); ok {
+		return p
+	}
+	return problem.New(problem.TraceNameWithheld, problem.Facts{Container: asks.String(), Hosts: []problem.Host{host}})
+}
+
+// share reports whether two containers are in one network.
+func share(from, to []driver.TraceEnd) bool {
+	return slices.ContainsFunc(from, func(a driver.TraceEnd) bool {
+		return slices.ContainsFunc(to, func(b driver.TraceEnd) bool { return a.Network == b.Network })
+	})
+}
+
+// host finds a host of the cluster by its name or address.
+func (t *Tracer) host(text string) (cluster.HostID, netip.Addr, bool) {
+	a, _ := netip.ParseAddr(text)
+	for _, m := range t.Members() {
+		if at := m.Info.VTEP.Unmap(); m.State != cluster.Left && (m.Info.Name == text || at.IsValid() && at == a.Unmap()) {
+			return m.ID, at, true
+		}
+	}
+	return "", netip.Addr{}, false
+}
+
+// findMost bounds how many hosts are asked for a container that is in no network of the cluster.
+const findMost = 64
+
+// notFound asks the engines of all hosts why nobody hears of a container.
+func (t *Tracer) notFound(ctx context.Context, name string) error {
+	var mu sync.Mutex
+	var wait sync.WaitGroup
+	var said []string
+	members := slices.DeleteFunc(t.Members(), func(m cluster.Member) bool { return m.State != cluster.Alive })
+	for _, m := range members[:min(len(members), findMost)] {
+		wait.Go(func() {
+			if found, err := ask(ctx, t, m.ID, findMethod, findRequest{name}, t.ownFind); err == nil && found.State != "" {
+				mu.Lock()
+				defer mu.Unlock()
+				said = append(said, fmt.Sprintf("container %q on %s %s", name, m.Info.Name, found.State))
+			}
+		})
+	}
+	wait.Wait()
+	if slices.Sort(said); len(said) > 0 {
+		return fmt.Errorf("%s", strings.Join(said, "; "))
+	}
+	return fmt.Errorf("nobody knows %q: it is no running container in a network of the cluster, no host and no address; see isthmus endpoints", name)
+}
