@@ -27,9 +27,9 @@ func (d *Driver) checkLeased(n intent.Network, e intent.Endpoint) error {
 	if n.Options.Foreign {
 		return nil
 	}
-	revoked := d.cfg.Addresses.Revoked()
+	unleased := d.cfg.Addresses.Unleased()
 	for a, pool := range n.PoolsOf(e) {
-		if _, is := revoked[pool][a]; is {
+		if _, is := unleased[pool][a]; is {
 			return fmt.Errorf("address %s is not leased to this host any more: start the container again, so that it gets another one", a)
 		}
 	}
@@ -97,7 +97,7 @@ type hostCutOff struct {
 
 // SetCutOff cuts this host's containers off from those of other hosts, for a reason that
 // people are told, with the remedy; "" lets them in again. Meanwhile their devices are down
-// but stay, those in a LAN are disconnected inside their sandboxes, other hosts are told of
+// but stay, those in a LAN are cut off inside their sandboxes, other hosts are told of
 // no endpoint, and no container starts. Running containers recover without a restart.
 func (c *hostCutOff) SetCutOff(reason string) {
 	c.mu.Lock()

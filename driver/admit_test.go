@@ -231,7 +231,7 @@ func TestCutOffFails(t *testing.T) {
 	h := startHost(t)
 	h.app()
 	h.run("web", "app", "10.1.0.2/16")
-	h.kernel.Fail(-1, "disconnect ", errors.New("operation not permitted"))
+	h.kernel.Fail(-1, "cut-off ", errors.New("operation not permitted"))
 	h.addresses.lose("10.1.0.0/16", "10.1.0.2", "web.1")
 	h.await("it is a problem", h.problem(problem.ContainerUncut, "operation not permitted", "`docker restart web`"))
 	h.check(!h.problem(problem.KernelRefuses)(), "it is told twice")

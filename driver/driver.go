@@ -67,13 +67,13 @@ type Addresses interface {
 	Holds(cluster.PoolKey) bool
 	// Claims lists the blocks that this host keeps as its own.
 	Claims() []cluster.Claim
-	// Revoked lists the addresses in use here that this host has no right to, with
+	// Unleased lists the addresses in use here that this host has no right to, with
 	// the name of the container, where it is known.
-	Revoked() map[cluster.PoolKey]map[netip.Addr]string
+	Unleased() map[cluster.PoolKey]map[netip.Addr]string
 	// Adopt takes an address as used that a container was found to have; what is
 	// known to be used stays as it is. The name is for people.
 	Adopt(pool cluster.PoolKey, addr netip.Addr, name string) error
-	// Subscribe returns a new one-slot channel, signalled when Claims, Revoked, or
+	// Subscribe returns a new one-slot channel, signalled when Claims, Unleased, or
 	// what LeaseOf answers, changed.
 	Subscribe() <-chan struct{}
 }
@@ -95,8 +95,8 @@ type HostAddresses interface {
 	ReleaseHostAddress(ctx context.Context, pool cluster.PoolKey, addr netip.Addr) error
 }
 
-// Wire tries the paths to other hosts.
-type Wire interface {
+// Prober tries the paths to other hosts.
+type Prober interface {
 	// Loses reports whether packets of a size are sure not to reach a host that small ones reach.
 	Loses(ctx context.Context, to netip.AddrPort, size int) bool
 }
@@ -113,7 +113,7 @@ type Config struct {
 	Addresses  Addresses
 	Hosts      HostAddresses // nil: host_access=on is refused
 	DHCP       DHCP          // nil: no pool has its addresses from a LAN's server
-	Wire       Wire          // nil: no network is refused for its paths
+	Prober     Prober        // nil: no network is refused for its paths
 	Everywhere Everywhere    // nil: everywhere=on is refused
 	Containers Containers    // nil: nothing is known of them
 	// Named returns the name of the container in a sandbox, as the engine told it. It must not block. nil or empty: unknown.

@@ -285,7 +285,7 @@ type fakeAddresses struct {
 	asked   func()   // happens when a pass asks for claims, which is after it took its view
 }
 
-func (f *fakeAddresses) Revoked() map[cluster.PoolKey]map[netip.Addr]string {
+func (f *fakeAddresses) Unleased() map[cluster.PoolKey]map[netip.Addr]string {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.lost
@@ -336,7 +336,7 @@ func (f *fakeAddresses) fail(err error) {
 }
 
 func (f *fakeAddresses) LeaseOf(p cluster.PoolKey, a netip.Addr) uint64 {
-	if _, lost := f.Revoked()[p][a]; lost {
+	if _, lost := f.Unleased()[p][a]; lost {
 		return 0
 	}
 	return 7

@@ -92,7 +92,7 @@ func (d *Driver) DroppedPorts(ctx context.Context, found []problem.Problem) []pr
 	if err != nil {
 		return nil // there are worse problems
 	}
-	hosts, peers := map[netip.Addr]problem.Host{}, d.Peers()
+	hosts, peers := map[netip.Addr]problem.Host{}, d.Ways()
 	dropped := func(found []problem.Problem) []kernel.Packet {
 		var packets []kernel.Packet
 		for _, p := range found {
@@ -134,7 +134,7 @@ func (d *Driver) DroppedPorts(ctx context.Context, found []problem.Problem) []pr
 }
 
 // portsInDoubt lists the UDP ports that may be the reason of a problem with a host.
-func portsInDoubt(w plan.World, code problem.Code, host cluster.HostID, peer Peer) (ports []uint16) {
+func portsInDoubt(w plan.World, code problem.Code, host cluster.HostID, peer Ways) (ports []uint16) {
 	if code == problem.HostSilent {
 		return []uint16{w.Member(host).Address.Port()}
 	}

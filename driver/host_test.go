@@ -310,9 +310,9 @@ func (v *visits) InterfaceName(ctx context.Context, h kernel.Interface) (string,
 	return v.Kernel.InterfaceName(ctx, h)
 }
 
-func (v *visits) Disconnect(ctx context.Context, h kernel.Interface) (bool, error) {
+func (v *visits) CutOff(ctx context.Context, h kernel.Interface) (bool, error) {
 	v.n.Add(1)
-	return v.Kernel.Disconnect(ctx, h)
+	return v.Kernel.CutOff(ctx, h)
 }
 
 func (v *visits) SandboxInterfaces(ctx context.Context, dirs ...string) ([]kernel.SandboxInterface, error) {
@@ -492,7 +492,7 @@ func TestPeersAfterAChange(t *testing.T) {
 	var p peers
 	first, direct := network("self", "near"), map[plan.Target]plan.Path{{Host: "near", V4: true}: {Native: true}}
 	made := p.of("self", first, direct, 8476)
-	made["mark"] = Peer{}
+	made["mark"] = Ways{}
 	if again := p.of("self", first, maps.Clone(direct), 8476); len(again) != 2 {
 		t.Errorf("it looked again: %v", again)
 	}

@@ -37,13 +37,13 @@ type inventory struct {
 	registrar *registrar // is woken when an orphan came or went
 	loop      *reconcile.Loop
 
-	mu           sync.Mutex
-	orphans      []plan.Found
-	scanned      bool            // all sandboxes were seen once
-	disconnected map[string]bool // interfaces found disconnected since they were asked for, by plan.Identity
-	resetting    bool            // nothing is kept for orphans
-	links        []kernel.Device
-	children     children
+	mu        sync.Mutex
+	orphans   []plan.Found
+	scanned   bool            // all sandboxes were seen once
+	cutOff    map[string]bool // interfaces found cut off since they were asked for, by plan.Identity
+	resetting bool            // nothing is kept for orphans
+	links     []kernel.Device
+	children  children
 
 	schedule scanSchedule
 }
@@ -51,7 +51,7 @@ type inventory struct {
 func newInventory(cfg Config, s *store, i intervals) *inventory {
 	return &inventory{
 		kernel: cfg.Kernel, store: s, ledger: cfg.Ledger, addresses: cfg.Addresses, log: cfg.Log, intervals: i,
-		disconnected: map[string]bool{}, schedule: scanSchedule{complete: make(chan struct{})},
+		cutOff: map[string]bool{}, schedule: scanSchedule{complete: make(chan struct{})},
 	}
 }
 
@@ -79,12 +79,12 @@ func (i *inventory) reset() {
 	i.resetting = true
 }
 
-// takeDisconnected returns the interfaces that were found disconnected since the last call.
-func (i *inventory) takeDisconnected() map[string]bool {
+// takeCutOff returns the interfaces that were found cut off since the last call.
+func (i *inventory) takeCutOff() map[string]bool {
 	i.mu.Lock()
 	defer i.mu.Unlock()
-	found := i.disconnected
-	i.disconnected = map[string]bool{}
+	found := i.cutOff
+	i.cutOff = map[string]bool{}
 	return found
 }
 
@@ -300,11 +300,11 @@ func (i *inventory) scan(ctx context.Context) error {
 	interfaces, err := i.kernel.SandboxInterfaces(ctx, slices.Sorted(maps.Keys(dirs))...)
 	now := i.store.Intent() // an endpoint may have come, or gone, meanwhile
 	w, networks := plan.World{Cluster: plan.Cluster{Registry: i.ledger.Registry()}}, now.Merged()
-	found, disconnected := make([]plan.Found, 0, len(interfaces)), map[string]bool{}
+	found, cutOff := make([]plan.Found, 0, len(interfaces)), map[string]bool{}
 	for _, t := range interfaces {
 		found = append(found, i.withLeases(plan.Found{SandboxInterface: t}, w, networks))
-		if t.Disconnected {
-			disconnected[plan.Identity(t.MAC, t.Link)] = true
+		if t.CutOff {
+			cutOff[plan.Identity(t.MAC, t.Link)] = true
 		}
 	}
 	slices.SortFunc(found, func(a, b plan.Found) int {
@@ -320,7 +320,7 @@ func (i *inventory) scan(ctx context.Context) error {
 	i.countAddresses(toCount, w, networks) // asks address management, which may ask the driver: no lock is held
 	i.mu.Lock()
 	defer i.mu.Unlock()
-	maps.Copy(i.disconnected, disconnected)
+	maps.Copy(i.cutOff, cutOff)
 	if err != nil && i.scanned {
 		return err
 	}

@@ -161,8 +161,8 @@ func (d *Driver) makeInterface(ctx context.Context, id string) error {
 	switch {
 	case !ok:
 		return fmt.Errorf("endpoint %s was deleted meanwhile", intent.ShortID(id))
-	case h.Blocked != nil:
-		return h.Blocked
+	case h.Fault != nil:
+		return h.Fault
 	}
 	return d.cfg.Kernel.MakeInterface(ctx, h.Interface)
 }

@@ -269,8 +269,8 @@ func (d *Driver) Endpoints() []EndpointStatus {
 	return out
 }
 
-// Peer says how packets of containers travel to another host.
-type Peer struct {
+// Ways says how packets of containers travel to another host.
+type Ways struct {
 	// Tunnels has the kinds of tunnels that both hosts are ready for: vxlan, ipip and gre. True: packets go by it now,
 	// and not only where a direct way fails.
 	Tunnels map[string]bool
@@ -285,16 +285,16 @@ type peers struct {
 	mu       sync.Mutex
 	registry *cluster.Registry
 	paths    map[plan.Target]plan.Path
-	known    map[cluster.HostID]Peer
+	known    map[cluster.HostID]Ways
 }
 
-// Peers lists the other hosts whose containers those of this host reach by the underlay. It must not be changed.
-func (d *Driver) Peers() map[cluster.HostID]Peer {
+// Ways lists the other hosts whose containers those of this host reach by the underlay. It must not be changed.
+func (d *Driver) Ways() map[cluster.HostID]Ways {
 	paths, _ := d.paths.Known()
 	return d.peers.of(d.cfg.Host, d.cfg.Ledger.Registry(), paths, plan.WireGuardPort(d.cfg.Port))
 }
 
-func (p *peers) of(self cluster.HostID, registry *cluster.Registry, paths map[plan.Target]plan.Path, wireguard uint16) map[cluster.HostID]Peer {
+func (p *peers) of(self cluster.HostID, registry *cluster.Registry, paths map[plan.Target]plan.Path, wireguard uint16) map[cluster.HostID]Ways {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.registry != registry || !maps.Equal(p.paths, paths) {
@@ -310,8 +310,8 @@ func (d *Driver) Sent() map[netip.Addr]time.Time { return d.cfg.Kernel.Sent() }
 // OverlayDevice names this host's device of an overlay.
 func OverlayDevice(vni uint32) string { return plan.VXLANDevice(vni) }
 
-func peersOf(self cluster.HostID, networks map[uint32]cluster.Network, paths map[plan.Target]plan.Path, wireguard uint16) map[cluster.HostID]Peer {
-	out := map[cluster.HostID]Peer{}
+func peersOf(self cluster.HostID, networks map[uint32]cluster.Network, paths map[plan.Target]plan.Path, wireguard uint16) map[cluster.HostID]Ways {
+	out := map[cluster.HostID]Ways{}
 	for _, n := range networks {
 		kind := n.Def.Fallback
 		switch intent.KindOf(n.Def.Mode) {

@@ -43,7 +43,7 @@ func (d *Driver) world() plan.World {
 // be asking the driver.
 func (d *Driver) worldWithLeases() plan.World {
 	w := d.world()
-	w.Claims, w.Revoked = d.cfg.Addresses.Claims(), d.cfg.Addresses.Revoked()
+	w.Claims, w.Unleased = d.cfg.Addresses.Claims(), d.cfg.Addresses.Unleased()
 	return w
 }
 
@@ -67,7 +67,7 @@ func (d forLoop) Gather(ctx context.Context) (reconcile.Input, error) {
 	w := d.worldWithLeases()
 	return reconcile.Input{
 		Intent: d.store.Intent().WithoutPorts(lost), World: w, // in this order: intent is newer than the world
-		Problems: slices.Concat(problems, more, d.vteps.problems()), Disconnected: d.inventory.takeDisconnected(),
+		Problems: slices.Concat(problems, more, d.vteps.problems()), CutOff: d.inventory.takeCutOff(),
 	}, nil
 }
 
@@ -138,7 +138,7 @@ func (u *underlay) SetUnderlay(addr netip.Addr, mtu int) error {
 	return nil
 }
 
-// PathMTU tells what a trial found: the largest IP packet, in bytes, that the path to the host
+// PathMTU tells what a probe found: the largest IP packet, in bytes, that the path to the host
 // carries whole; 0 when it carries what the links promise. Routes to the host say so, and
 // overlays follow it.
 func (u *underlay) PathMTU(host cluster.HostID, fits int) {
@@ -165,7 +165,7 @@ func (u *underlay) addTo(w *plan.World) {
 // tried: if one is reached, the narrow place is not this host's.
 func (d *Driver) checkPaths(ctx context.Context, n intent.Network, w plan.World) error {
 	size, remedy := w.PathNeeded(n)
-	if size == 0 || d.cfg.Wire == nil || cluster.Relayed(w.VTEP) {
+	if size == 0 || d.cfg.Prober == nil || cluster.Relayed(w.VTEP) {
 		return nil
 	}
 	const few = 3
@@ -177,7 +177,7 @@ func (d *Driver) checkPaths(ctx context.Context, n intent.Network, w plan.World)
 	for _, host := range agreed.Holders {
 		if m := w.Member(host); len(names) < few && host != w.Host && m.State == cluster.Alive && m.Address.IsValid() && !cluster.Relayed(m.Address.Addr()) {
 			names = append(names, w.HostName(host))
-			go func() { loses <- d.cfg.Wire.Loses(ctx, m.Address, size) }()
+			go func() { loses <- d.cfg.Prober.Loses(ctx, m.Address, size) }()
 		}
 	}
 	narrow := len(names) > 0

@@ -20,8 +20,8 @@ import (
 // changed may change back.
 const addressesKept = 4
 
-// host is an entry of the address book.
-type host struct {
+// contact is an entry of the address book.
+type contact struct {
 	Name      string           `json:"name,omitempty"`
 	Addresses []netip.AddrPort `json:"addresses,omitempty"` // newest first
 	Seen      time.Time        `json:"seen"`                // when it was last known to be alive
@@ -33,7 +33,7 @@ type host struct {
 	refused error     // why it may not take part, see state.updateAdmission
 }
 
-func (h *host) state() cluster.MemberState {
+func (h *contact) state() cluster.MemberState {
 	switch {
 	case h.alive:
 		return cluster.Alive
@@ -45,15 +45,15 @@ func (h *host) state() cluster.MemberState {
 }
 
 // expected reports whether the host should be there.
-func (h *host) expected() bool { return !h.Left && h.refused == nil }
+func (h *contact) expected() bool { return !h.Left && h.refused == nil }
 
 // active reports whether the host is alive and may take part.
-func (h *host) active() bool { return h.alive && h.refused == nil }
+func (h *contact) active() bool { return h.alive && h.refused == nil }
 
-func (h *host) isAt(a netip.AddrPort) bool { return len(h.Addresses) > 0 && h.Addresses[0] == a }
+func (h *contact) isAt(a netip.AddrPort) bool { return len(h.Addresses) > 0 && h.Addresses[0] == a }
 
 // setAddress makes an address the newest one.
-func (h *host) setAddress(a netip.AddrPort) {
+func (h *contact) setAddress(a netip.AddrPort) {
 	if h.isAt(a) {
 		return
 	}
@@ -63,16 +63,16 @@ func (h *host) setAddress(a netip.AddrPort) {
 
 // addressBook is all hosts ever met, except this one.
 type addressBook struct {
-	hosts map[cluster.HostID]*host
+	hosts map[cluster.HostID]*contact
 	dirty map[cluster.HostID]bool // not yet on disk
 }
 
 // edit returns the entry of a host for the caller to change, a new one if need
 // be.
-func (b *addressBook) edit(id cluster.HostID) *host {
+func (b *addressBook) edit(id cluster.HostID) *contact {
 	h := b.hosts[id]
 	if h == nil {
-		h = &host{since: time.Now()}
+		h = &contact{since: time.Now()}
 		b.hosts[id] = h
 	}
 	b.dirty[id] = true
@@ -80,7 +80,7 @@ func (b *addressBook) edit(id cluster.HostID) *host {
 }
 
 // list returns the hosts for which keep holds, by id.
-func (b *addressBook) list(keep func(*host) bool) []cluster.HostID {
+func (b *addressBook) list(keep func(*contact) bool) []cluster.HostID {
 	var ids []cluster.HostID
 	for _, id := range slices.Sorted(maps.Keys(b.hosts)) {
 		if keep(b.hosts[id]) {
@@ -110,7 +110,7 @@ var (
 
 // loadAddressBook reads what earlier runs stored, and begins the next epoch.
 func loadAddressBook(db *bbolt.DB) (b *addressBook, epoch uint32, err error) {
-	b = &addressBook{hosts: map[cluster.HostID]*host{}, dirty: map[cluster.HostID]bool{}}
+	b = &addressBook{hosts: map[cluster.HostID]*contact{}, dirty: map[cluster.HostID]bool{}}
 	err = db.Update(func(tx *bbolt.Tx) error {
 		root, err := tx.CreateBucketIfNotExists(bucketGossip)
 		if err != nil {
@@ -128,7 +128,7 @@ func loadAddressBook(db *bbolt.DB) (b *addressBook, epoch uint32, err error) {
 			return err
 		}
 		return hosts.ForEach(func(k, v []byte) error {
-			h := &host{}
+			h := &contact{}
 			if err := json.Unmarshal(v, h); err != nil {
 				return fmt.Errorf("read host %s: %w", k, err)
 			}

@@ -49,7 +49,7 @@ type Config struct {
 type Cluster struct {
 	*state
 	cfg      Config
-	net      network
+	net      carrier
 	dialer   *dialer
 	random   *random
 	throttle *logThrottle
@@ -67,7 +67,7 @@ func Open(cfg Config) (*Cluster, error) {
 	return open(cfg, hostNetwork{cfg.Transport}, rand.Uint64())
 }
 
-func open(cfg Config, n network, seed uint64) (*Cluster, error) {
+func open(cfg Config, n carrier, seed uint64) (*Cluster, error) {
 	if id := cluster.HostIDOf(cfg.Identity.Public().(ed25519.PublicKey)); id != cfg.ID {
 		return nil, fmt.Errorf("open gossip: identity key belongs to host %s, not %s", id.Short(), cfg.ID.Short())
 	}

@@ -50,7 +50,7 @@ func (c *Cluster) joinAll(m *membership) {
 	c.noteRegistered()
 	targets, err := c.joinTargets(m.ctx)
 	c.mu.Lock()
-	for _, id := range c.book.list((*host).expected) {
+	for _, id := range c.book.list((*contact).expected) {
 		targets = append(targets, c.book.targets(id)...)
 	}
 	c.mu.Unlock()
@@ -86,7 +86,7 @@ func (c *Cluster) joinAll(m *membership) {
 func (c *Cluster) redial(m *membership) {
 	c.noteRegistered()
 	c.mu.Lock()
-	absent, _ := pick(c.random, c.book.list(func(h *host) bool { return h.expected() && !h.alive && len(h.Addresses) > 0 }))
+	absent, _ := pick(c.random, c.book.list(func(h *contact) bool { return h.expected() && !h.alive && len(h.Addresses) > 0 }))
 	targets := c.book.targets(absent)
 	c.mu.Unlock()
 
@@ -157,7 +157,7 @@ func (c *Cluster) joinDone(m *membership, err error, complete bool) {
 			c.log.WithError(err).Warn("no other host answers; trying on")
 		}
 	}
-	if alone && complete && err == nil && len(c.book.list((*host).expected)) == 0 && !c.settled {
+	if alone && complete && err == nil && len(c.book.list((*contact).expected)) == 0 && !c.settled {
 		c.settled = true
 		c.changed.Notify()
 	}

@@ -242,9 +242,9 @@ func nodeAddress(n *memberlist.Node) netip.AddrPort {
 	return netip.AddrPortFrom(a.Unmap(), n.Port)
 }
 
-// network is what gossip needs of the transport. Tests replace it by one with
+// carrier is what gossip needs of the transport. Tests replace it by one with
 // partitions, loss and delay.
-type network interface {
+type carrier interface {
 	// Addr is where peers reach this host.
 	Addr() netip.AddrPort
 	// Dial opens a stream; it gives up when ctx ends.
@@ -280,7 +280,7 @@ func (n hostNetwork) Dial(ctx context.Context, to netip.AddrPort, p transport.Pr
 // dialer opens streams, and remembers who answers at which address.
 type dialer struct {
 	self  cluster.HostID
-	net   network
+	net   carrier
 	admit func(cluster.HostID) error
 
 	mu      sync.Mutex
@@ -293,7 +293,7 @@ type dialResult struct {
 	err  error
 }
 
-func newDialer(self cluster.HostID, n network, admit func(cluster.HostID) error) *dialer {
+func newDialer(self cluster.HostID, n carrier, admit func(cluster.HostID) error) *dialer {
 	return &dialer{self: self, net: n, admit: admit, results: map[netip.AddrPort]dialResult{}}
 }
 
@@ -339,7 +339,7 @@ func (d *dialer) lastResult(a netip.AddrPort) dialResult {
 // memberTransport connects memberlist with the network, during one membership.
 type memberTransport struct {
 	ctx     context.Context
-	net     network
+	net     carrier
 	dialer  *dialer
 	packets <-chan *memberlist.Packet
 	streams <-chan net.Conn

@@ -86,7 +86,7 @@ type memNode struct {
 	listeners map[transport.Protocol]*memListener
 }
 
-var _ network = (*memNode)(nil)
+var _ carrier = (*memNode)(nil)
 
 // node puts a host on the network, in the place of one that was there.
 func (n *memNet) node(id cluster.HostID, addr netip.AddrPort, key []byte) *memNode {

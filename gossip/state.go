@@ -228,7 +228,7 @@ func (s *state) forgetOthers() {
 }
 
 // alivePeers are the other hosts that are alive; call with mu held.
-func (s *state) alivePeers() []cluster.HostID { return s.book.list((*host).active) }
+func (s *state) alivePeers() []cluster.HostID { return s.book.list((*contact).active) }
 
 // countAlive updates the number of hosts, by which memberlist decides how often
 // it repeats a broadcast; call with mu held.
@@ -248,7 +248,7 @@ func (s *state) settle() {
 	if s.settled || s.firstExchange.IsZero() {
 		return
 	}
-	incomplete := slices.ContainsFunc(s.book.list((*host).expected), func(id cluster.HostID) bool { return s.table.streams[id] == nil })
+	incomplete := slices.ContainsFunc(s.book.list((*contact).expected), func(id cluster.HostID) bool { return s.table.streams[id] == nil })
 	if s.peerSettled || !incomplete || time.Since(s.firstExchange) > settleAfter {
 		s.settled = true
 		s.changed.Notify()
@@ -333,7 +333,7 @@ func (s *state) rejections() []cluster.HostID {
 func (s *state) replaced(id cluster.HostID) bool {
 	h := s.book.hosts[id]
 	return h != nil && len(h.Addresses) > 0 &&
-		len(s.book.list(func(other *host) bool { return other != h && other.active() && other.isAt(h.Addresses[0]) })) > 0
+		len(s.book.list(func(other *contact) bool { return other != h && other.active() && other.isAt(h.Addresses[0]) })) > 0
 }
 
 // nameOf names a host for people; call with mu held.

@@ -356,7 +356,7 @@ func TestHoleIsStoredBeforeItIsGiven(t *testing.T) {
 			h1.free(id, addr("10.0.0.5"))
 			must[netip.Addr](t)(h2.start(id, "10.0.0.5", "db"))
 			h1.work()
-			if due := h1.machine.Releases(keyOf(id)); len(due) > 0 {
+			if due := h1.keeper.Releases(keyOf(id)); len(due) > 0 {
 				t.Errorf("still to be told: %+v", due)
 			}
 		})

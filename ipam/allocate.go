@@ -212,7 +212,7 @@ func (p *pool) allocate(within netip.Prefix, name string, exact bool) (netip.Add
 	}
 	scope := p.scope(h.cfg.Ledger.Registry(), within)
 	scope.Highest = name == HostName
-	s, a, err := h.machine.Allocate(p.key, scope, name, exact, h.cfg.Now())
+	s, a, err := h.keeper.Allocate(p.key, scope, name, exact, h.cfg.Now())
 	if err != nil {
 		h.mu.Unlock()
 		return a, err
@@ -232,7 +232,7 @@ func (p *pool) take(a netip.Addr, name string) (lease.Use, error) {
 		}
 		var s lease.Step
 		if err == nil {
-			s, err = h.machine.Take(p.key, a, name, h.cfg.Now())
+			s, err = h.keeper.Take(p.key, a, name, h.cfg.Now())
 		}
 		switch {
 		case err == nil:
@@ -251,7 +251,7 @@ func (p *pool) take(a netip.Addr, name string) (lease.Use, error) {
 func (p *pool) renew(a netip.Addr, seq uint64, name string) error {
 	h := p.held
 	h.mu.Lock()
-	s, err := h.machine.Renew(p.key, a, seq, name, h.cfg.Now())
+	s, err := h.keeper.Renew(p.key, a, seq, name, h.cfg.Now())
 	if err != nil {
 		h.mu.Unlock()
 		return err
@@ -292,7 +292,7 @@ func (p *pool) freeIf(a netip.Addr, is func(lease.Use) bool) (bool, error) {
 		h.mu.Unlock()
 		return false, nil
 	}
-	s, _ := h.machine.Free(p.key, a, h.cfg.Now())
+	s, _ := h.keeper.Free(p.key, a, h.cfg.Now())
 	return true, h.storeAndUnlock(s)
 }
 
@@ -337,12 +337,12 @@ func (h *holdings) Adopt(key cluster.PoolKey, a netip.Addr, name string) error {
 	}
 	h.mu.Lock()
 	p := h.pool(key)
-	s, ok := h.machine.Adopt(key, a, name, h.cfg.Now())
+	s, ok := h.keeper.Adopt(key, a, name, h.cfg.Now())
 	if !ok {
 		h.mu.Unlock()
 		return nil // it is known
 	}
-	p.unconfirmed[a] = !h.machine.Confirmed
+	p.unconfirmed[a] = !h.keeper.Confirmed
 	b, covered := p.Covering(a)
 	p.alarm(problem.New(problem.AddressFound, problem.Facts{Address: a.String()}), h.cfg.Now(), a)
 	h.cfg.Log.WithFields(map[string]any{"pool": key.String(), "address": a.String(), "name": name, "covered": covered && !b.Draining}).

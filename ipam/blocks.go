@@ -299,21 +299,21 @@ func (b *blocks) releaseDrained(ctx context.Context, p *pool) error {
 func (h *holdings) ask(c cluster.Command) lease.Message {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return h.machine.Ask(c)
+	return h.keeper.Ask(c)
 }
 
 // abandon gives up a command that got no answer.
 func (h *holdings) abandon(request uint64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.machine.Abandon(request)
+	h.keeper.Abandon(request)
 }
 
 // released takes in the answer to a release.
 func (h *holdings) released(request uint64, res cluster.Result) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	step, err := h.machine.Answered(request, res, nil)
+	step, err := h.keeper.Answered(request, res, nil)
 	if err != nil {
 		return err
 	}
@@ -328,13 +328,13 @@ func (p *pool) granted(request uint64, res cluster.Result, conflict *lease.Claim
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if p.rec == nil {
-		h.machine.Abandon(request)
+		h.keeper.Abandon(request)
 		return nil, p.errGone()
 	}
 	// The pool is stored together with the block: the block may contain a gateway
 	// or a reserved address that is newer than the stored pool.
 	rec := p.recordAfter(res)
-	step, err := h.machine.Answered(request, res, conflict)
+	step, err := h.keeper.Answered(request, res, conflict)
 	if stored := h.commit(step, put(poolBucket, poolKey(p.key), rec)); stored != nil {
 		err = errors.Join(err, stored)
 	} else {
@@ -350,7 +350,7 @@ func (p *pool) granted(request uint64, res cluster.Result, conflict *lease.Claim
 func (p *pool) releases() []cluster.Command {
 	p.held.mu.Lock()
 	defer p.held.mu.Unlock()
-	return p.held.machine.Releases(p.key)
+	return p.held.keeper.Releases(p.key)
 }
 
 // drain begins to give back blocks, which must be empty: none of their addresses
@@ -359,7 +359,7 @@ func (p *pool) drain(leases []uint64) error {
 	if len(leases) == 0 {
 		return nil
 	}
-	s, err := p.held.machine.Drain(p.key, leases...)
+	s, err := p.held.keeper.Drain(p.key, leases...)
 	if err != nil {
 		return err
 	}
@@ -368,7 +368,7 @@ func (p *pool) drain(leases []uint64) error {
 
 // drainAddress begins to give back one address of a block. The caller holds holdings.mu.
 func (p *pool) drainAddress(r *cluster.Registry, a netip.Addr) error {
-	s, err := p.held.machine.DrainAddress(p.key, p.scope(r, netip.Prefix{}), a)
+	s, err := p.held.keeper.DrainAddress(p.key, p.scope(r, netip.Prefix{}), a)
 	if err != nil {
 		return err
 	}

@@ -113,7 +113,7 @@ const (
 
 // IPAM answers the IpamDriver calls. Its methods are safe for concurrent use.
 type IPAM struct {
-	*holdings // Adopt, Barred, ByDHCP, Claims, Free, Holds, Keeps, LeaseOf, NameOf, Rebuilt, Revoked, Subscribe, Suspect, Used
+	*holdings // Adopt, ByDHCP, Claims, Free, Holds, Keeps, LeaseOf, NameOf, Rebuilt, Subscribe, Suspect, Unleased, Used, WhyCutOff
 	blocks    *blocks
 	lan       *lan
 	creation  creation
@@ -320,7 +320,7 @@ func (b *blocks) awaitCluster(ctx context.Context) (cluster.ID, error) {
 func (h *holdings) checkTrusted() error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return h.machine.CheckTrusted()
+	return h.keeper.CheckTrusted()
 }
 
 // updateBoot takes in what the ledger knows about the disk, until the cluster has confirmed this
@@ -329,12 +329,12 @@ func (h *holdings) updateBoot() bool {
 	boot := h.cfg.Ledger.Boot()
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.machine.Confirmed {
+	if h.keeper.Confirmed {
 		return false
 	}
-	h.machine.Boot(boot)
+	h.keeper.Boot(boot)
 	h.notifyTrust()
-	return h.machine.Doubt != ""
+	return h.keeper.Doubt != ""
 }
 
 // Rebuilt stores that the registry of this host's cluster was rebuilt, with its
@@ -345,25 +345,25 @@ func (h *holdings) updateBoot() bool {
 func (h *holdings) Rebuilt(id cluster.ID, gen uint64) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if err := h.commit(h.machine.Rebuilt(id, gen)); err != nil {
+	if err := h.commit(h.keeper.Rebuilt(id, gen)); err != nil {
 		return fmt.Errorf("store that the registry was rebuilt: %w", err)
 	}
 	h.notifyTrust()
 	return nil
 }
 
-// Barred says why a rebuilt registry must confirm the blocks of this host first,
+// WhyCutOff says why a rebuilt registry must confirm the blocks of this host first,
 // "" if none must. It needs only this host's disk, so it is known from the start.
-func (h *holdings) Barred() string {
+func (h *holdings) WhyCutOff() string {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return h.machine.Barred()
+	return h.keeper.WhyCutOff()
 }
 
-// notifyTrust logs a change of the machine's Suspect, and tells the subscribers.
+// notifyTrust logs a change of the keeper's Suspect, and tells the subscribers.
 // The caller holds h.mu.
 func (h *holdings) notifyTrust() {
-	why := h.machine.Suspect()
+	why := h.keeper.Suspect()
 	if why == h.lastSuspect {
 		return
 	}
@@ -384,5 +384,5 @@ func (h *holdings) Suspect() string {
 	h.updateBoot()
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return h.machine.Suspect()
+	return h.keeper.Suspect()
 }

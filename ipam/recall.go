@@ -277,15 +277,15 @@ func (b *blocks) reconcile(ctx context.Context, r *cluster.Registry) bool {
 func (h *holdings) unknown(r *cluster.Registry) (_ []cluster.Lease, outdated bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return h.machine.Unknown(r), h.machine.Outdated(r)
+	return h.keeper.Unknown(r), h.keeper.Outdated(r)
 }
 
 // settle stores what the registry says, given who else claims blocks. networked are the pools on which the network driver has a network.
 func (h *holdings) settle(r *cluster.Registry, conflicts map[uint64]lease.ClaimConflict, networked map[cluster.PoolKey]bool) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	confirmed := h.machine.Confirmed
-	step, errs := h.machine.Reconcile(r, conflicts)
+	confirmed := h.keeper.Confirmed
+	step, errs := h.keeper.Reconcile(r, conflicts)
 	for _, err := range errs {
 		if !errors.As(err, new(*lease.ClaimConflict)) {
 			h.cfg.Log.WithError(err).Error("block of this host cannot be taken up")
@@ -295,7 +295,7 @@ func (h *holdings) settle(r *cluster.Registry, conflicts map[uint64]lease.ClaimC
 		h.cfg.Log.WithError(err).Error("what the cluster says of this host's blocks cannot be stored")
 		return false
 	}
-	if !confirmed && h.machine.Confirmed {
+	if !confirmed && h.keeper.Confirmed {
 		for _, p := range h.pools {
 			clear(p.unconfirmed)
 		}

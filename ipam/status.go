@@ -200,19 +200,19 @@ func shares(r *cluster.Registry, key cluster.PoolKey, s lease.Scope) []Share {
 	})
 }
 
-// Revoked lists the addresses in use here that no active lease of this host
+// Unleased lists the addresses in use here that no active lease of this host
 // covers (rule H4), with the names of their containers, if known. Their endpoints
 // must be cut off until the address is leased again, or freed.
 //
 // An address that was found in a container but not on disk is listed only after
 // the cluster has said what this host has: the disk may be older than the lease.
-func (h *holdings) Revoked() map[cluster.PoolKey]map[netip.Addr]string {
+func (h *holdings) Unleased() map[cluster.PoolKey]map[netip.Addr]string {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	out := map[cluster.PoolKey]map[netip.Addr]string{}
 	for key, p := range h.pools {
 		for _, a := range p.Uncovered() {
-			if p.unconfirmed[a] && !h.machine.Confirmed {
+			if p.unconfirmed[a] && !h.keeper.Confirmed {
 				continue
 			}
 			if out[key] == nil {

@@ -250,9 +250,9 @@ type holdings struct {
 	changed notify.List
 	wakeRun chan struct{} // one slot: wakes IPAM.Run
 
-	mu          sync.Mutex     // never held while a function of Config is called, but Now, or the ledger is asked for more than its copy
-	machine     *lease.Machine // blocks and addresses; changed by its steps only
-	stepDone    *sync.Cond     // of mu: a step is done
+	mu          sync.Mutex    // never held while a part in Config is called, but Now, or the ledger is asked for more than its copy
+	keeper      *lease.Keeper // blocks and addresses; changed by its steps only
+	stepDone    *sync.Cond    // of mu: a step is done
 	pools       map[cluster.PoolKey]*pool
 	orphans     map[cluster.PoolKey]time.Time // since when the cluster lists this host for a pool that is unknown here
 	lastSuspect string                        // as told to the subscribers
@@ -265,7 +265,7 @@ func openHoldings(cfg *Config) (*holdings, error) {
 	if err != nil {
 		return nil, err
 	}
-	h.machine = lease.Load(cfg.Host, disk)
+	h.keeper = lease.Load(cfg.Host, disk)
 	for key := range disk.Pools {
 		h.pool(key)
 	}
@@ -278,8 +278,8 @@ func openHoldings(cfg *Config) (*holdings, error) {
 	if err := h.Rebuilt(r.Cluster, r.Gen); err != nil {
 		return nil, err
 	}
-	h.machine.Boot(cfg.Ledger.Boot())
-	h.lastSuspect = h.machine.Suspect()
+	h.keeper.Boot(cfg.Ledger.Boot())
+	h.lastSuspect = h.keeper.Suspect()
 	return h, nil
 }
 
@@ -288,7 +288,7 @@ func (h *holdings) pool(key cluster.PoolKey) *pool {
 	p, ok := h.pools[key]
 	if !ok {
 		p = &pool{held: h, turn: make(chan struct{}, 1), poolState: poolState{
-			key: key, Pool: h.machine.Pool(key), unconfirmed: map[netip.Addr]bool{}, alarms: map[string]alarm{},
+			key: key, Pool: h.keeper.Pool(key), unconfirmed: map[netip.Addr]bool{}, alarms: map[string]alarm{},
 		}}
 		h.pools[key] = p
 	}
@@ -345,7 +345,7 @@ func (h *holdings) wake() { notify.Send(h.wakeRun) }
 func (h *holdings) commit(s lease.Step, more ...op) error {
 	ops := append(opsOf(s.Writes), more...)
 	if len(ops) == 0 {
-		h.machine.Done(s, nil)
+		h.keeper.Done(s, nil)
 		return nil
 	}
 	err := h.store.commit(ops...)
@@ -368,14 +368,14 @@ func (h *holdings) storeAndUnlock(s lease.Step) error {
 
 // done applies a step. The caller holds h.mu.
 func (h *holdings) done(s lease.Step, err error) {
-	h.machine.Done(s, err)
+	h.keeper.Done(s, err)
 	h.stepDone.Broadcast()
 	if slices.ContainsFunc(s.Writes, h.isVisible) {
 		h.changed.Notify()
 	}
 }
 
-// isVisible reports whether a write may change Claims, LeaseOf or Revoked. The
+// isVisible reports whether a write may change Claims, LeaseOf or Unleased. The
 // caller holds h.mu.
 func (h *holdings) isVisible(w lease.Write) bool {
 	switch {
@@ -384,11 +384,11 @@ func (h *holdings) isVisible(w lease.Write) bool {
 	case w.Generation != nil:
 		return false
 	}
-	b, ok := h.machine.Pool(w.Pool).Covering(w.Addr)
+	b, ok := h.keeper.Pool(w.Pool).Covering(w.Addr)
 	return !ok || b.Draining
 }
 
-// Subscribe returns a one-slot channel that is signalled when Claims, Revoked or
+// Subscribe returns a one-slot channel that is signalled when Claims, Unleased or
 // Suspect have changed.
 func (h *holdings) Subscribe() <-chan struct{} { return h.changed.Subscribe() }
 
@@ -396,7 +396,7 @@ func (h *holdings) Subscribe() <-chan struct{} { return h.changed.Subscribe() }
 func (h *holdings) Claims() []cluster.Claim {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return h.machine.Claims()
+	return h.keeper.Claims()
 }
 
 // Keeps reports whether this host claims an address that a claim of another host
@@ -404,5 +404,5 @@ func (h *holdings) Claims() []cluster.Claim {
 func (h *holdings) Keeps(claim cluster.Claim) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return h.machine.Keeps(claim)
+	return h.keeper.Keeps(claim)
 }

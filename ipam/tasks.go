@@ -34,11 +34,11 @@ func (p *pool) findTasks(r *cluster.Registry, fresh bool) (tasks, error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	var c tasks
-	if h.machine.CheckTrusted() != nil {
+	if h.keeper.CheckTrusted() != nil {
 		return c, nil
 	}
 	if p.rec == nil {
-		c.sendReleases = len(h.machine.Releases(p.key)) > 0
+		c.sendReleases = len(h.keeper.Releases(p.key)) > 0
 		return c, nil
 	}
 	gone := fresh && r.Index >= p.rec.Index && !slices.Contains(r.Pools[p.key].Holders, h.cfg.Host)
@@ -66,11 +66,11 @@ func (p *pool) findTasks(r *cluster.Registry, fresh bool) (tasks, error) {
 				return c, err
 			}
 		}
-		if fresh && h.machine.Confirmed && !now.Before(p.coverAfter) {
+		if fresh && h.keeper.Confirmed && !now.Before(p.coverAfter) {
 			c.cover = p.Uncovered()
 		}
 	}
-	c.sendReleases = len(h.machine.Releases(p.key)) > 0
+	c.sendReleases = len(h.keeper.Releases(p.key)) > 0
 	return c, nil
 }
 
@@ -390,7 +390,7 @@ func (p *pool) forget() error {
 // deleteRecord deletes the record of a pool that this host was detached from. The
 // caller holds holdings.mu.
 func (p *pool) deleteRecord() error {
-	if err := p.held.commit(p.held.machine.ForgetFreed(p.key), del(poolBucket, poolKey(p.key))); err != nil {
+	if err := p.held.commit(p.held.keeper.ForgetFreed(p.key), del(poolBucket, poolKey(p.key))); err != nil {
 		return err
 	}
 	p.rec, p.problem = nil, ""

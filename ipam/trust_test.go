@@ -354,7 +354,7 @@ func TestLost(t *testing.T) {
 	key := keyOf(id)
 	lost := func(when, want string) {
 		t.Helper()
-		if got := fmt.Sprint(h1.Revoked()[key]); got != want {
+		if got := fmt.Sprint(h1.Unleased()[key]); got != want {
 			t.Errorf("%s: lost %s, want %s", when, got, want)
 		}
 	}
@@ -426,20 +426,20 @@ func TestLostWhileHandedOut(t *testing.T) {
 	h.blocks.reconcile(t.Context(), h.Registry())
 	p, _ := h.find(keyOf(id))
 	h.IPAM.mu.Lock()
-	s, a, err := h.machine.Allocate(p.key, p.scope(h.Registry(), netip.Prefix{}), "web", false, h.cfg.Now())
+	s, a, err := h.keeper.Allocate(p.key, p.scope(h.Registry(), netip.Prefix{}), "web", false, h.cfg.Now())
 	if err != nil {
 		t.Fatal(err)
 	}
 	gone := *h.Registry()
 	gone.Leases = cluster.Leases{}
-	taken, errs := h.machine.Reconcile(&gone, nil)
+	taken, errs := h.keeper.Reconcile(&gone, nil)
 	if err := errors.Join(append(errs, h.commit(taken))...); err != nil {
 		t.Fatal(err)
 	}
 	h.report(&gone, taken, nil)
 	err = p.use(a, s) // releases the lock
 	wantErr(t, err, "address 10.0.0.2: the cluster took its block from this host just now; try again")
-	if used, lost := h.Used(p.key), h.Revoked(); len(used)+len(lost) > 0 {
+	if used, lost := h.Used(p.key), h.Unleased(); len(used)+len(lost) > 0 {
 		t.Errorf("used %v, lost %v", used, lost)
 	}
 	if alarms := h.Status()[0].Alarms; len(alarms) > 0 {

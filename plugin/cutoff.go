@@ -53,18 +53,18 @@ func (c *cutOff) update() ledger.Status {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	st := c.ledger.Status()
-	c.driver.SetCutOff(cutOffReason(st, c.ledger.Boot(), c.ipam.Suspect(), c.ipam.Barred()))
+	c.driver.SetCutOff(cutOffReason(st, c.ledger.Boot(), c.ipam.Suspect(), c.ipam.WhyCutOff()))
 	return st
 }
 
 // cutOffReason is "" where containers may talk to other hosts. After a restart of the plugin they go on until the
-// cluster was asked, unless the disk has a reason (barred) not to.
-func cutOffReason(st ledger.Status, boot cluster.Boot, suspect, barred string) string {
+// cluster was asked, unless the disk has a reason (unconfirmed) not to.
+func cutOffReason(st ledger.Status, boot cluster.Boot, suspect, unconfirmed string) string {
 	switch {
 	case st.Refused == cluster.Forgotten, st.Refused == cluster.Clone:
 		return st.Error
-	case barred != "":
-		return barred
+	case unconfirmed != "":
+		return unconfirmed
 	case boot.Settled:
 		return suspect
 	}
@@ -77,7 +77,7 @@ func (c *cutOff) prepare(ctx context.Context, gen uint64) error {
 	if err := c.ipam.Rebuilt(c.ledger.ID(), gen); err != nil {
 		return err
 	}
-	if c.ipam.Barred() == "" {
+	if c.ipam.WhyCutOff() == "" {
 		return nil // it holds nothing, or was confirmed before
 	}
 	c.update()

@@ -148,7 +148,7 @@ func (n *node) Run(ctx context.Context) error {
 		"everywhere":       n.everywhere.Run,
 		"addresses":        n.hosts.shareAddresses,
 		"keys":             n.followKeys,
-		"isolation":        n.cutOff.Run,
+		"cut-off":          n.cutOff.Run,
 		"LAN prober":       n.lan.prober.Run,
 		"DHCP leases":      n.dhcp.Run,
 		"events":           n.observe,

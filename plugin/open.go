@@ -265,7 +265,7 @@ func (n *node) openDriver() (err error) {
 		Everywhere: n.everywhere,
 		Containers: containers{n.engine, n.ipam},
 		Named:      n.names.containerIn,
-		Wire:       n.prober,
+		Prober:     n.prober,
 		Resolve:    resolve,
 		VTEP:       u.Addr,
 		MTU:        u.MTU,

@@ -144,7 +144,7 @@ func (s standing) alone() bool {
 	if !s.unheard {
 		return false
 	}
-	likely, barred := len(s.others) > fewHosts, true
+	likely, noWay := len(s.others) > fewHosts, true
 	for _, m := range s.others {
 		sign, _ := s.sign(m)
 		switch sign.Life {
@@ -153,9 +153,9 @@ func (s standing) alone() bool {
 		case underlay.InLAN, underlay.Pings, underlay.Answers:
 			likely = true
 		}
-		barred = barred && sign.Barred()
+		noWay = noWay && sign.NoWay()
 	}
-	return likely && !barred
+	return likely && !noWay
 }
 
 // routeProblems lists the hosts to which this one has no way, by the router that is in it.
@@ -163,7 +163,7 @@ func (s standing) routeProblems() (out []problem.Problem) {
 	var routers []kernel.Nearby // zero: there is no route
 	behind := map[kernel.Nearby][]cluster.Member{}
 	for _, m := range s.others {
-		if sign, _ := s.sign(m); sign.Barred() {
+		if sign, _ := s.sign(m); sign.NoWay() {
 			if behind[sign.Router] == nil {
 				routers = append(routers, sign.Router)
 			}
@@ -260,7 +260,7 @@ func (s standing) missingVoters() (missing, lost []problem.Host) {
 		}
 		h := problem.Host{ID: v.Host, Name: v.Name}
 		missing = append(missing, h)
-		if sign, asked := s.signs.Hosts[v.Host]; asked && !sign.Barred() && sign.Life != underlay.Answers && sign.Life != underlay.Refuses {
+		if sign, asked := s.signs.Hosts[v.Host]; asked && !sign.NoWay() && sign.Life != underlay.Answers && sign.Life != underlay.Refuses {
 			lost = append(lost, h)
 		}
 	}

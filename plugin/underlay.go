@@ -144,6 +144,6 @@ func (n *node) mayBeLost(voters []cluster.HostID) bool {
 	signs := n.lookout.Signs()
 	return !n.wasCutOff.Load() && len(n.linkProblems()) == 0 && !slices.ContainsFunc(voters, func(id cluster.HostID) bool {
 		sign, asked := signs.Hosts[id]
-		return !asked || sign.Barred()
+		return !asked || sign.NoWay()
 	})
 }

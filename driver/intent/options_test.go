@@ -147,7 +147,7 @@ func TestCheckOthers(t *testing.T) {
 		}
 		return o
 	}
-	multicast, others := cluster.Definition{Mode: "macvlan", VLAN: parse("group=239.1.2.3 vni=100").Segment()}, cluster.Definition{Mode: "macvlan", VLAN: parse("vteps=192.0.2.9 vni=100 port=8472").Segment()}
+	multicast, others := cluster.Definition{Mode: "macvlan", VLAN: parse("group=239.1.2.3 vni=100").OthersVXLAN()}, cluster.Definition{Mode: "macvlan", VLAN: parse("vteps=192.0.2.9 vni=100 port=8472").OthersVXLAN()}
 	const told = "network 10.77.0.0/24 was created on host1 in a vxlan that others are in: use "
 	for _, c := range []struct {
 		asked  string

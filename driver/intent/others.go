@@ -57,7 +57,7 @@ func (o *Options) share() error {
 func (o Options) CheckOthers(pools []cluster.PoolKey, agreed cluster.Definition, creator string) error {
 	has, is := strings.CutPrefix(agreed.VLAN, segmentBegin)
 	switch {
-	case is && o.Segment() != agreed.VLAN:
+	case is && o.OthersVXLAN() != agreed.VLAN:
 		how := "-o vteps=ADDRESSES"
 		if strings.Contains(has, "group=") {
 			how = "-o discovery=multicast"
@@ -79,8 +79,8 @@ func (o Options) CheckOthers(pools []cluster.PoolKey, agreed cluster.Definition,
 	return nil
 }
 
-// Segment names the VXLAN of a network with others for cluster.Definition.VLAN; it is empty for other networks.
-func (o Options) Segment() string {
+// OthersVXLAN names the VXLAN of a network with others for cluster.Definition.VLAN; it is empty for other networks.
+func (o Options) OthersVXLAN() string {
 	if !o.HasOthers() {
 		return ""
 	}

@@ -7,7 +7,7 @@
 // Package linux implements Kernel, and kerneltest.Fake does so for tests.
 //
 // Interfaces of containers are apart from this, since Docker moves and renames them.
-// MakeInterface, RestoreInterface, Disconnect and SandboxInterfaces are for them.
+// MakeInterface, RestoreInterface, CutOff and SandboxInterfaces are for them.
 //
 // # How our objects are recognised
 //

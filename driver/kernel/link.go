@@ -278,16 +278,16 @@ func (h Interface) HasLinkLocalGateway() bool {
 
 // SandboxInterface is an interface of ours that was found inside a sandbox.
 type SandboxInterface struct {
-	Sandbox      string // path of its network namespace
-	Name         string // of the interface, inside
-	Link         string // its Interface.Link.Name, where MAC is zero
-	MAC          cluster.MAC
-	Addrs        []netip.Prefix // all but link-local ones, and those with a lifetime
-	Kind         Kind           // Macvlan, IPvlan or Veth
-	Below        string         // link in the host's namespace: the VXLAN device, the parent, or the host end
-	Master       string         // of a host end: its bridge
-	Disconnected bool           // see Kernel.Disconnect
-	Subnets      []netip.Prefix // to which it has routes, if an address of it is of none
+	Sandbox string // path of its network namespace
+	Name    string // of the interface, inside
+	Link    string // its Interface.Link.Name, where MAC is zero
+	MAC     cluster.MAC
+	Addrs   []netip.Prefix // all but link-local ones, and those with a lifetime
+	Kind    Kind           // Macvlan, IPvlan or Veth
+	Below   string         // link in the host's namespace: the VXLAN device, the parent, or the host end
+	Master  string         // of a host end: its bridge
+	CutOff  bool           // see Kernel.CutOff
+	Subnets []netip.Prefix // to which it has routes, if an address of it is of none
 }
 
 // SandboxRoute is a route inside a sandbox. An invalid Via means connected.

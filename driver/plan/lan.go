@@ -27,7 +27,7 @@ func defineLAN(n intent.Network, w World) cluster.Definition {
 	}
 	return cluster.Definition{
 		Mode: o.Mode, MTU: cmp.Or(o.MTU, o.UnderlayMTU), Encrypt: "off",
-		Submode: cmp.Or(o.MacvlanMode, o.IPvlanMode), Flag: o.IPvlanFlag, VLAN: cmp.Or(o.Segment(), w.VLANOf(w.ParentOf(n))),
+		Submode: cmp.Or(o.MacvlanMode, o.IPvlanMode), Flag: o.IPvlanFlag, VLAN: cmp.Or(o.OthersVXLAN(), w.VLANOf(w.ParentOf(n))),
 	}
 }
 
@@ -102,9 +102,9 @@ func (plan *Plan) addLAN(s *Segment, w World, link func(intent.Endpoint) kernel.
 	if s.Def.MTU > 0 {
 		s.MTU = min(s.MTU, s.Def.MTU)
 	}
-	blocked := w.ParentConflict(s.Network, parent, s.earlier, false)
-	if blocked != nil {
-		plan.report(s.Pools, blocked.Problem(s.Network))
+	unfit := w.ParentConflict(s.Network, parent, s.earlier, false)
+	if unfit != nil {
+		plan.report(s.Pools, unfit.Problem(s.Network))
 	}
 	for _, p := range parent.warnings(s.Network) {
 		plan.report(s.Pools, p)
@@ -126,9 +126,9 @@ func (plan *Plan) addLAN(s *Segment, w World, link func(intent.Endpoint) kernel.
 		h := kernel.Interface{Link: l, Sandbox: e.Sandbox, Name: e.Inside, Addrs: e.Addrs(), Routes: s.LANRoutes(e)}
 		plan.State.Put(h.Link)
 		plan.Devices[h.Link.Name] = s
-		plan.addInterface(e, Interface{Interface: h, Blocked: blocked, InLAN: true, InPlace: parent.hasInterface(e), ParentIndex: parent.Device.Index})
+		plan.addInterface(e, Interface{Interface: h, Fault: unfit, InLAN: true, InPlace: parent.hasInterface(e), ParentIndex: parent.Device.Index})
 	}
-	if blocked == nil {
+	if unfit == nil {
 		if parent.Device.Up && !parent.Alone && w.HostCutOff == "" && !s.L3() {
 			s.Announcer = parent.Link
 		}

@@ -126,7 +126,7 @@ func (plan *Plan) addVTEPs(s *Segment, parent Parent) {
 
 // othersConflict explains that another network here has the same device for another VXLAN.
 func othersConflict(n, other intent.Network) *fault {
-	if a, b := n.Options.Segment(), other.Options.Segment(); a != b {
+	if a, b := n.Options.OthersVXLAN(), other.Options.OthersVXLAN(); a != b {
 		return faulty("use another -o vni for one of them", "network %s is in another VXLAN with the same number (%s)", intent.PoolText(other.Pools), cmp.Or(strings.TrimPrefix(b, "vxlan "), "none"))
 	}
 	return nil

@@ -111,7 +111,7 @@ func (plan *Plan) keepsVXLAN() bool {
 type Plan struct {
 	State      kernel.State         // links, addresses, routes, forwarding entries, firewall
 	Interfaces []Interface          // of containers
-	CutOff     []Interface          // to disconnect inside their sandboxes
+	CutOff     []Interface          // to cut off inside their sandboxes
 	ByEndpoint map[string]Interface // of all endpoints here, joined or not
 	Segments   []*Segment           // by cluster network
 	Devices    map[string]*Segment  // by link

@@ -160,7 +160,7 @@ func (c *changing) changes(network uint32, h, number int) map[string]func() {
 		"dead gateway": func() { w.DeadGateways = toggle(w.DeadGateways, host, true) },
 		"partial":      func() { w.Partial = !w.Partial },
 		"cut off":      func() { w.HostCutOff = strings.Repeat("why", number%2) },
-		"revoked":      func() { w.Revoked = toggle(w.Revoked, poolOf(network), map[netip.Addr]string{own.IPv4: ""}) },
+		"revoked":      func() { w.Unleased = toggle(w.Unleased, poolOf(network), map[netip.Addr]string{own.IPv4: ""}) },
 		"links": func() {
 			w.Links = []kernel.Device{{Name: "eth0", Up: true, Addrs: []netip.Prefix{netip.PrefixFrom(w.VTEP, 24), netip.PrefixFrom(own.IPv4, 28)}[:1+number%2]}}
 		},

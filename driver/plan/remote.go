@@ -283,7 +283,7 @@ func (c Cluster) duplicate(what fmt.Stringer, keeps, yields *remote) problem.Pro
 // address now is reached. They come back when the address is leased to this host again.
 //
 // A veth is set down at its host end, by the plan. A macvlan or ipvlan interface has no end
-// here: package reconcile disconnects it inside its sandbox, and marks it there, since the mark
+// here: package reconcile cuts it off inside its sandbox, and marks it there, since the mark
 // outlives the plugin. All endpoints in a LAN are cut off in that way while this host is
 // cut off as a whole (World.HostCutOff); there, no tunnel can be taken down instead.
 func (plan *Plan) FindCutOff(w World, n intent.Merged, leases Leases) map[string]bool {
@@ -293,13 +293,13 @@ func (plan *Plan) FindCutOff(w World, n intent.Merged, leases Leases) map[string
 			out[e.ID] = true
 		}
 	}
-	if n.Options.Foreign || len(w.Revoked) == 0 {
+	if n.Options.Foreign || len(w.Unleased) == 0 {
 		return out
 	}
 	for _, e := range n.Endpoints {
 		for a, pool := range n.PoolsOf(e) {
-			name, revoked := w.Revoked[pool][a]
-			if !revoked {
+			name, unleased := w.Unleased[pool][a]
+			if !unleased {
 				continue
 			}
 			out[e.ID] = true

@@ -282,7 +282,7 @@ func render(d plan.Plan) string {
 		if h.InPlace {
 			b.WriteString(" seen")
 		}
-		if h.Blocked != nil {
+		if h.Fault != nil {
 			b.WriteString(" blocked")
 		}
 		fmt.Fprintln(&b)

@@ -97,7 +97,7 @@ func (plan *Plan) leasedHostAddrs(s *Segment, w World) (out []netip.Addr) {
 	}
 	for _, a := range s.HostAddrs {
 		pool, _ := s.PoolOf(a)
-		if _, revoked := w.Revoked[pool][a]; !revoked {
+		if _, unleased := w.Unleased[pool][a]; !unleased {
 			out = append(out, a)
 			continue
 		}
@@ -210,7 +210,7 @@ type Interface struct {
 	InLAN       bool
 	InPlace     bool   // it was seen in its sandbox
 	ParentIndex int    // index of the parent
-	Blocked     *fault // why it cannot be made now
+	Fault       *fault // why it cannot be made now
 }
 
 // addInterface adds an endpoint's interface.

@@ -34,11 +34,11 @@ type World struct {
 	Partial bool             // gossip has not heard all hosts yet
 
 	// Addresses of this host's containers.
-	Claims  []cluster.Claim                           // blocks that this host leases
-	Revoked map[cluster.PoolKey]map[netip.Addr]string // addresses in use without a lease, with the container's name
-	Orphans []Found                                   // interfaces in sandboxes that intent does not know
-	Named   func(sandbox string) string               // tells the name of a container here, for problems; nil or empty: unknown
-	Blind   bool                                      // the sandboxes were not looked into yet
+	Claims   []cluster.Claim                           // blocks that this host leases
+	Unleased map[cluster.PoolKey]map[netip.Addr]string // addresses in use without a lease, with the container's name
+	Orphans  []Found                                   // interfaces in sandboxes that intent does not know
+	Named    func(sandbox string) string               // tells the name of a container here, for problems; nil or empty: unknown
+	Blind    bool                                      // the sandboxes were not looked into yet
 
 	// Ways to other hosts; only where this host routes for a network.
 	Paths         map[Target]Path         // without a tunnel

@@ -8,7 +8,7 @@
 // audit compares all: every ten seconds, or as rarely as its cost demands.
 //
 // What a comparison cannot see follows: interfaces inside of sandboxes that died with
-// the device below them (restorer), interfaces to disconnect there (disconnector), and
+// the device below them (restorer), interfaces to cut off there (cutter), and
 // containers that still know the old MAC of an address (announcer).
 //
 // The order of a pass matters:

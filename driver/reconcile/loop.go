@@ -56,10 +56,10 @@ type Store interface {
 
 // Input is what a pass plans from.
 type Input struct {
-	Intent       *intent.Intent
-	World        plan.World
-	Problems     []problem.Problem // found while it was gathered
-	Disconnected map[string]bool   // interfaces found disconnected in sandboxes since the last pass, by plan.Identity
+	Intent   *intent.Intent
+	World    plan.World
+	Problems []problem.Problem // found while it was gathered
+	CutOff   map[string]bool   // interfaces found cut off in sandboxes since the last pass, by plan.Identity
 }
 
 // Intervals say how often things are done.
@@ -86,14 +86,14 @@ type Loop struct {
 	passed chan struct{} // closed when last changes
 
 	// Of the goroutine in Run alone:
-	failures     int               // passes in a row
-	logged       string            // newest error that was logged
-	networks     map[string]uint32 // cluster network by link, of this pass and the one before
-	planner      plan.Planner
-	restorer     restorer
-	disconnector disconnector
-	announcer    announcer
-	damage       damage
+	failures  int               // passes in a row
+	logged    string            // newest error that was logged
+	networks  map[string]uint32 // cluster network by link, of this pass and the one before
+	planner   plan.Planner
+	restorer  restorer
+	cutter    cutter
+	announcer announcer
+	damage    damage
 }
 
 // result is what a pass came to.
@@ -118,7 +118,7 @@ func New(cfg Config) *Loop {
 		passed: make(chan struct{}), networks: map[string]uint32{},
 		work: Work{Repairs: noRepairs()},
 	}
-	l.restorer, l.disconnector, l.announcer = newRestorer(l), newDisconnector(&l.cfg), newAnnouncer(cfg.Announce)
+	l.restorer, l.cutter, l.announcer = newRestorer(l), newCutter(&l.cfg), newAnnouncer(cfg.Announce)
 	return l
 }
 

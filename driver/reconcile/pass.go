@@ -56,7 +56,7 @@ func (l *Loop) pass(ctx context.Context, audit bool) result {
 		l.cfg.Driver.Publish(slices.DeleteFunc(want.Records, func(rec cluster.Record) bool { return gone[rec.Endpoint] }))
 		l.announcer.queueChanges(want, a.first, time.Now())
 	}
-	l.disconnector.update(ctx, want, in.Disconnected, &r)
+	l.cutter.update(ctx, want, in.CutOff, &r)
 	r.applying = time.Since(began) - r.planning
 	if r.err != nil {
 		l.damage = damage{}

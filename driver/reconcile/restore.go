@@ -83,7 +83,7 @@ func (r *restorer) restore(ctx context.Context, want plan.Plan, a applied, parti
 		case e.Gone && !all:
 		case e.Inside == "" && !r.observe(ctx, h):
 			untaken[id] = r.sighted
-		case h.Blocked != nil || partial && h.Incomplete():
+		case h.Fault != nil || partial && h.Incomplete():
 			// It stays pending until it can be made, and all hosts were heard that it needs.
 		case r.pending[id]:
 			if r.remake(ctx, h, res) {
@@ -258,35 +258,35 @@ func (r *restorer) unseenProblems(now time.Time) (out []problem.Problem) {
 	return out
 }
 
-// disconnector disconnects macvlan and ipvlan interfaces inside their sandboxes. They have no
-// end on the host that the plan could set down. A disconnected interface carries a mark,
+// cutter cuts macvlan and ipvlan interfaces off inside their sandboxes. They have no
+// end on the host that the plan could set down. One that is cut off carries a mark,
 // which outlives the plugin and its state.
-type disconnector struct {
+type cutter struct {
 	cfg  *Config
-	done map[string]disconnection // interfaces that were seen disconnected, by plan.Identity
-	all  map[string]bool          // interfaces that may be disconnected: by this process or an earlier one
+	done map[string]lastCut // interfaces that were seen cut off, by plan.Identity
+	all  map[string]bool    // interfaces that may be cut off: by this process or an earlier one
 }
 
-// disconnection is when an interface was last seen disconnected, and where.
-type disconnection struct {
+// lastCut is when an interface was last seen cut off, and where.
+type lastCut struct {
 	sandbox string
 	seen    time.Time
 }
 
-func newDisconnector(cfg *Config) disconnector {
-	return disconnector{cfg: cfg, done: map[string]disconnection{}, all: map[string]bool{}}
+func newCutter(cfg *Config) cutter {
+	return cutter{cfg: cfg, done: map[string]lastCut{}, all: map[string]bool{}}
 }
 
-// update disconnects the interfaces that the plan cuts off, and connects those again that
-// have a right to their addresses. found are those that were found disconnected.
-func (d *disconnector) update(ctx context.Context, want plan.Plan, found map[string]bool, r *result) {
+// update cuts off the interfaces that the plan names, and connects those again that
+// have a right to their addresses. found are those that were found cut off.
+func (d *cutter) update(ctx context.Context, want plan.Plan, found map[string]bool, r *result) {
 	maps.Copy(d.all, found)
 	cut := map[string]bool{}
 	for _, h := range want.CutOff {
 		cut[h.Identity()] = true
-		d.disconnect(ctx, h, r)
+		d.cutOff(ctx, h, r)
 	}
-	maps.DeleteFunc(d.done, func(who string, _ disconnection) bool { return !cut[who] })
+	maps.DeleteFunc(d.done, func(who string, _ lastCut) bool { return !cut[who] })
 	for _, who := range slices.Sorted(maps.Keys(d.all)) {
 		if h, ok := want.Entitled(who, d.cfg.Driver.LeaseOf); ok && !cut[who] {
 			d.connect(ctx, h, r)
@@ -294,12 +294,12 @@ func (d *disconnector) update(ctx context.Context, want plan.Plan, found map[str
 	}
 }
 
-func (d *disconnector) disconnect(ctx context.Context, h plan.Interface, r *result) {
+func (d *cutter) cutOff(ctx context.Context, h plan.Interface, r *result) {
 	e, who, now := h.Endpoint, h.Identity(), time.Now()
 	if at, ok := d.done[who]; ok && at.sandbox == e.Sandbox && now.Sub(at.seen) < d.cfg.Audit {
 		return // each look is a visit to the sandbox
 	}
-	changed, err := d.cfg.Kernel.Disconnect(ctx, h.Interface)
+	changed, err := d.cfg.Kernel.CutOff(ctx, h.Interface)
 	switch {
 	case errors.Is(err, kernel.ErrNoSandbox):
 		return
@@ -308,15 +308,15 @@ func (d *disconnector) disconnect(ctx context.Context, h plan.Interface, r *resu
 		return
 	}
 	d.all[who] = true
-	if e.Inside != "" { // else Docker may be moving it, and it is not disconnected yet
-		d.done[who] = disconnection{e.Sandbox, now}
+	if e.Inside != "" { // else Docker may be moving it, and it is not cut off yet
+		d.done[who] = lastCut{e.Sandbox, now}
 	}
 	if changed {
 		d.log(e).Warn("cut a container off: this host has no right to its address any more")
 	}
 }
 
-func (d *disconnector) connect(ctx context.Context, h plan.Interface, r *result) {
+func (d *cutter) connect(ctx context.Context, h plan.Interface, r *result) {
 	changed, err := d.cfg.Kernel.Reconnect(ctx, h.Interface)
 	if err != nil && !errors.Is(err, kernel.ErrNoSandbox) {
 		r.err = errors.Join(r.err, err)
@@ -328,6 +328,6 @@ func (d *disconnector) connect(ctx context.Context, h plan.Interface, r *result)
 	}
 }
 
-func (d *disconnector) log(e intent.Endpoint) logrus.FieldLogger {
+func (d *cutter) log(e intent.Endpoint) logrus.FieldLogger {
 	return d.cfg.Log.WithFields(logrus.Fields{"endpoint": intent.ShortID(e.ID), "sandbox": e.Sandbox})
 }

@@ -20,8 +20,8 @@ func (w *walk) lan() {
 	}
 	dev, there := w.World.Link(s.Device)
 	private := use.Mode == "private" || use.Flag == "private"
-	switch p, blocked := w.ofNetwork(func(problem.Problem) bool { return true }, problem.ParentMissing, problem.ParentUnfit); {
-	case blocked:
+	switch p, unfit := w.ofNetwork(func(problem.Problem) bool { return true }, problem.ParentMissing, problem.ParentUnfit); {
+	case unfit:
 		w.wrong("parent", text, p)
 	case !there:
 		w.wrong("parent", text, problem.New(problem.ParentMissing, problem.Facts{Link: s.Device}))
@@ -115,7 +115,7 @@ func (w *walk) fromHost() {
 }
 
 // Published is the way from a published port of this host to the container that has it.
-func Published(h Host, port kernel.PublishedPort, own End) Way {
+func Published(h Snapshot, port kernel.PublishedPort, own End) Way {
 	w := begin(h, own, End{Host: h.World.Host, Addr: h.World.VTEP})
 	w.published = true
 	if w.container() {

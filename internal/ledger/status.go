@@ -17,7 +17,7 @@ import (
 type (
 	Server       = rpc.Server
 	Unreachable  = client.Unreachable
-	JoinState    = bootstrap.Member
+	JoinState    = bootstrap.Contact
 	Report       = recovery.Report
 	Heard        = recovery.Heard
 	RefusedClaim = recovery.RefusedClaim

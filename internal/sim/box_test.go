@@ -68,7 +68,7 @@ type container struct {
 type run struct {
 	number  uint64
 	nonce   uint64
-	m       *lease.Machine
+	m       *lease.Keeper
 	steps   []step // decided, not on disk yet
 	copy    *cluster.Registry
 	asked   []bool              // boxes that testified

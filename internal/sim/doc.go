@@ -2,7 +2,7 @@
 // everything that can go wrong, and looks after every step whether they did.
 //
 // What it drives is the code that runs in the product: the registry's rules
-// (ledger/rules), the lease machine of a host (ipam/lease) and the rules of
+// (ledger/rules), the keeper of the leases of a host (ipam/lease) and the rules of
 // founding (ledger/bootstrap). What it makes up is the world around them: hosts
 // that crash, disks that are set back or copied, a network that delays, orders
 // anew, repeats and loses, copies of the registry and claims that lag,

@@ -30,7 +30,7 @@ type founder struct {
 	at   int
 	join []string
 	id   cluster.HostID
-	m    *bootstrap.Machine // nil while it does not run
+	m    *bootstrap.Seeker // nil while it does not run
 	run  int
 
 	// On its disk.

@@ -26,7 +26,7 @@ type town struct {
 type house struct {
 	*town
 	identity
-	m       *lease.Machine
+	m       *lease.Keeper
 	session uint64
 	used    []netip.Addr
 }

@@ -23,7 +23,7 @@ var (
 // one that the name had last, else the lowest that nobody had, else the one that
 // was freed first. With exact it may use blocks that are kept for the return of
 // some --ip. The error is *Untrusted or ErrNone.
-func (m *Machine) Allocate(pool cluster.PoolKey, s Scope, name string, exact bool, now time.Time) (Step, netip.Addr, error) {
+func (m *Keeper) Allocate(pool cluster.PoolKey, s Scope, name string, exact bool, now time.Time) (Step, netip.Addr, error) {
 	if err := m.CheckTrusted(); err != nil {
 		return Step{}, netip.Addr{}, err
 	}
@@ -37,7 +37,7 @@ func (m *Machine) Allocate(pool cluster.PoolKey, s Scope, name string, exact boo
 
 // Take hands out a certain address (rule H1). The error is *Untrusted,
 // ErrUncovered, ErrBusy, or ErrInUse.
-func (m *Machine) Take(pool cluster.PoolKey, a netip.Addr, name string, now time.Time) (Step, error) {
+func (m *Keeper) Take(pool cluster.PoolKey, a netip.Addr, name string, now time.Time) (Step, error) {
 	if err := m.CheckTrusted(); err != nil {
 		return Step{}, err
 	}
@@ -57,7 +57,7 @@ func (m *Machine) Take(pool cluster.PoolKey, a netip.Addr, name string, now time
 // Renew hands an address that is in use to its next user: Docker asked for it
 // again, or an unclean shutdown left it in use. seq says which use the caller
 // saw. The error is *Untrusted, ErrBusy, or ErrInUse if that use has ended.
-func (m *Machine) Renew(pool cluster.PoolKey, a netip.Addr, seq uint64, name string, now time.Time) (Step, error) {
+func (m *Keeper) Renew(pool cluster.PoolKey, a netip.Addr, seq uint64, name string, now time.Time) (Step, error) {
 	if err := m.CheckTrusted(); err != nil {
 		return Step{}, err
 	}
@@ -80,7 +80,7 @@ func (m *Machine) Renew(pool cluster.PoolKey, a netip.Addr, seq uint64, name str
 
 // Free ends the use of an address. From Done on it can be handed out again. It
 // returns false if the address is not in use, or another step changes it.
-func (m *Machine) Free(pool cluster.PoolKey, a netip.Addr, now time.Time) (Step, bool) {
+func (m *Keeper) Free(pool cluster.PoolKey, a netip.Addr, now time.Time) (Step, bool) {
 	p := m.Pool(pool)
 	u, ok := p.Used[a]
 	if !ok || p.busy[a] {
@@ -97,7 +97,7 @@ func (m *Machine) Free(pool cluster.PoolKey, a netip.Addr, now time.Time) (Step,
 // Adopt marks an address as used that was found in a running container, whether a
 // block covers it or not, and whether the blocks are trusted or not. It returns
 // false if the address is known already.
-func (m *Machine) Adopt(pool cluster.PoolKey, a netip.Addr, name string, now time.Time) (Step, bool) {
+func (m *Keeper) Adopt(pool cluster.PoolKey, a netip.Addr, name string, now time.Time) (Step, bool) {
 	p := m.Pool(pool)
 	if _, used := p.Used[a]; used || p.busy[a] {
 		return Step{}, false
@@ -106,7 +106,7 @@ func (m *Machine) Adopt(pool cluster.PoolKey, a netip.Addr, name string, now tim
 }
 
 // ForgetFreed forgets who had the free addresses of a pool.
-func (m *Machine) ForgetFreed(pool cluster.PoolKey) Step {
+func (m *Keeper) ForgetFreed(pool cluster.PoolKey) Step {
 	var s Step
 	p := m.Pool(pool)
 	for _, a := range slices.SortedFunc(maps.Keys(p.Freed), netip.Addr.Compare) {
@@ -117,7 +117,7 @@ func (m *Machine) ForgetFreed(pool cluster.PoolKey) Step {
 	return s
 }
 
-func (m *Machine) markUsed(pool cluster.PoolKey, a netip.Addr, name string, now time.Time) Step {
+func (m *Keeper) markUsed(pool cluster.PoolKey, a netip.Addr, name string, now time.Time) Step {
 	m.lastSeq++
 	m.Pool(pool).busy[a] = true
 	return Step{Writes: []Write{{Pool: pool, Addr: a, Used: &Use{Name: name, Since: now, Seq: m.lastSeq}}}}
@@ -202,7 +202,7 @@ func each(a, b netip.Prefix, yield func(netip.Addr) bool) {
 	}
 }
 
-// choose picks an address for an endpoint of that name, see Machine.Allocate.
+// choose picks an address for an endpoint of that name, see Keeper.Allocate.
 func choose(s Scope, blocks []Block, taken func(netip.Addr) bool, before map[netip.Addr]Freed, name string) (netip.Addr, bool) {
 	var named, fresh, oldest netip.Addr
 	for _, b := range blocks {

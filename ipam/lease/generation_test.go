@@ -152,7 +152,7 @@ func TestAnotherClusterBeginsAnew(t *testing.T) {
 	done(t, m)(first(m.Reconcile(r, nil)))
 	allocate(t, m)
 	done(t, m)(m.Rebuilt("b", 2), nil)
-	if m = Load(me, m.Disk()); m.Barred() == "" {
+	if m = Load(me, m.Disk()); m.WhyCutOff() == "" {
 		t.Error("the registry of the other cluster was rebuilt, and all is trusted")
 	}
 }

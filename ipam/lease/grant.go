@@ -29,7 +29,7 @@ var ErrGivenBack = errors.New("it was given back meanwhile")
 
 // granted adds a block that was granted (rule H2), or gives it back unused if
 // another host claims it (rule H7).
-func (m *Machine) granted(pool cluster.PoolKey, l cluster.Lease, exact bool, conflict *ClaimConflict) (Step, error) {
+func (m *Keeper) granted(pool cluster.PoolKey, l cluster.Lease, exact bool, conflict *ClaimConflict) (Step, error) {
 	b := Block{Lease: l.ID, Pool: l.Pool, Prefix: l.Block, Holes: slices.Clone(l.Without), Exact: exact && l.Block.IsSingleIP()}
 	if l.Pool != pool {
 		return Step{}, fmt.Errorf("keep %s: not one of pool %s", b, pool)
@@ -39,7 +39,7 @@ func (m *Machine) granted(pool cluster.PoolKey, l cluster.Lease, exact bool, con
 
 // addBlock is the only way by which a block becomes active. others are the blocks
 // of the pool that this host has.
-func (m *Machine) addBlock(b Block, others []Block, conflict *ClaimConflict) (Step, error) {
+func (m *Keeper) addBlock(b Block, others []Block, conflict *ClaimConflict) (Step, error) {
 	p := m.Pool(b.Pool)
 	if b.Lease == 0 || !inside(b.Pool.Prefix, b.Prefix) {
 		return Step{}, fmt.Errorf("keep %s: not one of pool %s", b, b.Pool)
@@ -70,7 +70,7 @@ func (m *Machine) addBlock(b Block, others []Block, conflict *ClaimConflict) (St
 
 // Claims lists the blocks that this host claims against others (rule H7), by
 // number: the active ones, and those that a step is just adding.
-func (m *Machine) Claims() []cluster.Claim {
+func (m *Keeper) Claims() []cluster.Claim {
 	var out []cluster.Claim
 	for _, p := range m.Pools {
 		for b := range p.claimedBlocks() {
@@ -101,7 +101,7 @@ func (p *Pool) claimedBlocks() func(func(Block) bool) {
 
 // Keeps reports whether this host claims an address that another host's claim
 // covers: the answer to a host that was granted it.
-func (m *Machine) Keeps(claim cluster.Claim) bool {
+func (m *Keeper) Keeps(claim cluster.Claim) bool {
 	p, ok := m.Pools[claim.Pool]
 	if !ok {
 		return false
@@ -265,7 +265,7 @@ func releaseOf(b Block, a netip.Addr) cluster.Command {
 // Drain begins to give blocks back (rule H3): from Done on none of their
 // addresses is handed out. If an address is taken, the error is ErrInUse and no
 // block drains. Unknown and draining blocks are skipped.
-func (m *Machine) Drain(pool cluster.PoolKey, leases ...uint64) (Step, error) {
+func (m *Keeper) Drain(pool cluster.PoolKey, leases ...uint64) (Step, error) {
 	var s Step
 	if err := m.CheckTrusted(); err != nil {
 		return s, err
@@ -296,7 +296,7 @@ func (m *Machine) Drain(pool cluster.PoolKey, leases ...uint64) (Step, error) {
 // DrainAddress begins to give back one address: from Done on it is a hole of its
 // block, and never handed out from it again. If no address for endpoints would be
 // left, the whole block drains. scope says which addresses are for endpoints.
-func (m *Machine) DrainAddress(pool cluster.PoolKey, scope Scope, a netip.Addr) (Step, error) {
+func (m *Keeper) DrainAddress(pool cluster.PoolKey, scope Scope, a netip.Addr) (Step, error) {
 	if err := m.CheckTrusted(); err != nil {
 		return Step{}, err
 	}
@@ -323,7 +323,7 @@ func (m *Machine) DrainAddress(pool cluster.PoolKey, scope Scope, a netip.Addr) 
 // Releases lists what is stored as given back but may not have reached the
 // cluster, to be sent again. What turned out to be in use is left out: it is
 // neither handed out here nor given to others.
-func (m *Machine) Releases(pool cluster.PoolKey) []cluster.Command {
+func (m *Keeper) Releases(pool cluster.PoolKey) []cluster.Command {
 	p, ok := m.Pools[pool]
 	if !ok {
 		return nil
@@ -346,7 +346,7 @@ func (m *Machine) Releases(pool cluster.PoolKey) []cluster.Command {
 }
 
 // released processes that the cluster took back a block, or one address of it.
-func (m *Machine) released(r cluster.Release, index uint64) Step {
+func (m *Keeper) released(r cluster.Release, index uint64) Step {
 	b, ok := m.find(r.Lease)
 	switch {
 	case !ok:
@@ -361,7 +361,7 @@ func (m *Machine) released(r cluster.Release, index uint64) Step {
 }
 
 // forget drops a block, and who had its free addresses.
-func (m *Machine) forget(b Block) Step {
+func (m *Keeper) forget(b Block) Step {
 	p := m.Pool(b.Pool)
 	p.changing[b.Lease] = nil
 	s := Step{Writes: []Write{{Lease: b.Lease, Pool: b.Pool}}}

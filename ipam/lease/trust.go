@@ -11,7 +11,7 @@ import (
 // Boot takes over what the ledger says about this host's disk (rule H5). Call it
 // at the start, and again when the ledger knows more, until a registry confirms
 // this run. Doubt stays until then.
-func (m *Machine) Boot(b cluster.Boot) {
+func (m *Keeper) Boot(b cluster.Boot) {
 	if m.Confirmed {
 		return
 	}
@@ -28,7 +28,7 @@ func (m *Machine) Boot(b cluster.Boot) {
 // knows: an active block whose lease is over, or a block that still contains an
 // address that was given back. A lease that is unknown here proves nothing: its
 // answer may have been lost.
-func (m *Machine) findRollback(w cluster.Witness) string {
+func (m *Keeper) findRollback(w cluster.Witness) string {
 	held := map[uint64]cluster.Lease{}
 	for _, l := range w.Leases {
 		held[l.ID] = l
@@ -56,7 +56,7 @@ func (m *Machine) findRollback(w cluster.Witness) string {
 }
 
 // Suspect says why the stored blocks are not used, "" when they are trusted.
-func (m *Machine) Suspect() string {
+func (m *Keeper) Suspect() string {
 	switch {
 	case m.Confirmed:
 		return ""
@@ -84,14 +84,14 @@ func (e *Untrusted) Error() string {
 
 // CheckTrusted returns *Untrusted while there is doubt about the disk. Every step
 // that hands out or gives back addresses calls it.
-func (m *Machine) CheckTrusted() error {
+func (m *Keeper) CheckTrusted() error {
 	if why := m.Suspect(); why != "" {
 		return &Untrusted{why, m.Refused}
 	}
 	return nil
 }
 
-func (m *Machine) sortedKeys() []cluster.PoolKey {
+func (m *Keeper) sortedKeys() []cluster.PoolKey {
 	keys := make([]cluster.PoolKey, 0, len(m.Pools))
 	for key := range m.Pools {
 		keys = append(keys, key)
@@ -136,7 +136,7 @@ func (g Generation) merge(other Generation) Generation {
 // do not count any more. A host without blocks has nothing to confirm.
 //
 // This host must not say Hello to the new registry before Done.
-func (m *Machine) Rebuilt(id cluster.ID, gen uint64) Step {
+func (m *Keeper) Rebuilt(id cluster.ID, gen uint64) Step {
 	before := m.Generation.of(id)
 	next := before.merge(Generation{Cluster: id, Seen: gen})
 	if m.empty() {
@@ -148,9 +148,9 @@ func (m *Machine) Rebuilt(id cluster.ID, gen uint64) Step {
 	return Step{Writes: []Write{{Generation: &next}}}
 }
 
-// Barred says why this host must not use any block until the rebuilt registry has
+// WhyCutOff says why this host must not use any block until the rebuilt registry has
 // confirmed them; "" if it may. It needs only this host's disk.
-func (m *Machine) Barred() string {
+func (m *Keeper) WhyCutOff() string {
 	if !m.Generation.pending() {
 		return ""
 	}
@@ -158,7 +158,7 @@ func (m *Machine) Barred() string {
 }
 
 // empty reports whether there is nothing that a registry would have to confirm.
-func (m *Machine) empty() bool {
+func (m *Keeper) empty() bool {
 	for _, p := range m.Pools {
 		if len(p.Blocks)+len(p.Used)+len(p.busy)+len(p.changing) > 0 {
 			return false
@@ -167,7 +167,7 @@ func (m *Machine) empty() bool {
 	return len(m.Outstanding) == 0
 }
 
-func (m *Machine) setGeneration(next Generation) {
+func (m *Keeper) setGeneration(next Generation) {
 	before := m.Generation.of(next.Cluster)
 	m.Generation = before.merge(next)
 	if m.Generation.Seen > before.Seen && m.Generation.pending() {
@@ -175,9 +175,9 @@ func (m *Machine) setGeneration(next Generation) {
 	}
 }
 
-func (m *Machine) distrustBlocks() {
+func (m *Keeper) distrustBlocks() {
 	m.Confirmed = false
-	m.Doubt = m.Barred()
+	m.Doubt = m.WhyCutOff()
 	clear(m.Outstanding)
 	for _, p := range m.Pools {
 		for id := range p.Blocks {
@@ -188,14 +188,14 @@ func (m *Machine) distrustBlocks() {
 
 // Outdated reports whether a registry is older than the newest generation that
 // this host heard of.
-func (m *Machine) Outdated(r *cluster.Registry) bool {
+func (m *Keeper) Outdated(r *cluster.Registry) bool {
 	return max(r.Gen, 1) < max(m.Generation.of(r.Cluster).Seen, 1)
 }
 
 // Unknown lists the leases of this host in a registry that it does not know, by
 // number. Reconcile would add them; check them against the claims of other hosts
 // first.
-func (m *Machine) Unknown(r *cluster.Registry) []cluster.Lease {
+func (m *Keeper) Unknown(r *cluster.Registry) []cluster.Lease {
 	var out []cluster.Lease
 	for l := range r.Leases.OfHost(m.Host) {
 		if m.Returned[l.ID] {
@@ -222,7 +222,7 @@ func (m *Machine) Unknown(r *cluster.Registry) []cluster.Lease {
 //
 // From its Done on the disk is trusted. The errors are of leases that cannot be
 // added. A registry of an older generation changes nothing.
-func (m *Machine) Reconcile(r *cluster.Registry, conflicts map[uint64]ClaimConflict) (Step, []error) {
+func (m *Keeper) Reconcile(r *cluster.Registry, conflicts map[uint64]ClaimConflict) (Step, []error) {
 	var s Step
 	if m.Outdated(r) {
 		return s, nil
@@ -266,7 +266,7 @@ func (m *Machine) Reconcile(r *cluster.Registry, conflicts map[uint64]ClaimConfl
 }
 
 // updateHoles compares the holes of a block with the registry.
-func (m *Machine) updateHoles(b Block, l cluster.Lease, index uint64) Step {
+func (m *Keeper) updateHoles(b Block, l cluster.Lease, index uint64) Step {
 	var s Step
 	var more []netip.Addr
 	p := m.Pool(b.Pool)

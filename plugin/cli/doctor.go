@@ -57,8 +57,8 @@ func doctorCommand(c *console) *cobra.Command {
 }
 
 // host is what doctor looks at, with the plugin's socket if there is one.
-func (c *console) host(cmd *cobra.Command) *doctor.Host {
-	h := &doctor.Host{Version: c.Version, Packaged: disk.Exists(packagedService), Engine: engineSocket(), Kernel: c.Kernel}
+func (c *console) host(cmd *cobra.Command) *doctor.Places {
+	h := &doctor.Places{Version: c.Version, Packaged: disk.Exists(packagedService), Engine: engineSocket(), Kernel: c.Kernel}
 	if h.Inside = disk.Exists("/host/proc/1"); h.Inside {
 		h.Engine = config.SocketIn(config.DockerSocketMount)
 	}

@@ -36,7 +36,7 @@ type Part struct {
 }
 
 // Bundle writes a file with all that a report of a bug needs, and lists what is in it. It replaces no file.
-func (h *Host) Bundle(ctx context.Context, file string, f Facts, r Report) ([]Part, error) {
+func (h *Places) Bundle(ctx context.Context, file string, f Facts, r Report) ([]Part, error) {
 	to, err := os.OpenFile(file, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if errors.Is(err, fs.ErrExist) {
 		return nil, fmt.Errorf("write bundle: %s is there already: name another file", file)
@@ -68,7 +68,7 @@ func archive(to io.Writer, parts []Part, clean redactor) error {
 }
 
 // parts has what is known, secrets included.
-func (h *Host) parts(ctx context.Context, f Facts, r Report) []Part {
+func (h *Places) parts(ctx context.Context, f Facts, r Report) []Part {
 	found, _ := json.MarshalIndent(r, "", "  ")
 	sysctls := ""
 	out := []Part{
@@ -121,7 +121,7 @@ func versions(f Facts) string {
 
 // settings are lines NAME=value, of the variables and flags of the plugin's process, its file of settings, or of what the engine
 // has for a plugin that is off. No other variables are among them, nor the key.
-func (h *Host) settings(f Facts) (out []string) {
+func (h *Places) settings(f Facts) (out []string) {
 	for _, line := range h.assignments(f) {
 		name, _, _ := strings.Cut(line, "=")
 		if name = strings.ToUpper(strings.TrimSpace(name)); name != keyVariable && slices.Contains(settingNames, name) && !slices.Contains(out, line) {
@@ -143,7 +143,7 @@ var settingNames = func() (out []string) {
 }()
 
 // assignments are all lines that may be settings.
-func (h *Host) assignments(f Facts) (out []string) {
+func (h *Places) assignments(f Facts) (out []string) {
 	if h.process != 0 {
 		b, _ := os.ReadFile(filepath.Join("/proc", strconv.Itoa(h.process), "environ"))
 		out = strings.Split(string(b), "\x00")
@@ -161,7 +161,7 @@ func (h *Host) assignments(f Facts) (out []string) {
 }
 
 // secrets lists all that this host has: the cluster's keys and those of routers, and what is secret in the plugin's state.
-func (h *Host) secrets(ctx context.Context, f Facts) (out []string) {
+func (h *Places) secrets(ctx context.Context, f Facts) (out []string) {
 	var key report.Key
 	if h.Socket != "" && h.Ask(ctx, "key", &key) == nil {
 		out = append(out, secretsIn(key.Key)...)

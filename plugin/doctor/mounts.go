@@ -28,7 +28,7 @@ type LostMount struct {
 var copies = map[string]string{"key": config.KeyCopy, "bgp": config.PasswordCopy}
 
 // lookAtMounts asks the engine's files if the engine does not answer.
-func (h *Host) lookAtMounts(f *Facts) {
+func (h *Places) lookAtMounts(f *Facts) {
 	if h.Inside { // the sources are not in sight
 		return
 	}

@@ -17,7 +17,7 @@ type Plugin struct {
 }
 
 // New returns the metrics of a plugin. host is asked for each scrape; the methods are those that Docker calls.
-func New(host func() Host, methods []string) *Plugin {
+func New(host func() Pulse, methods []string) *Plugin {
 	p := &Plugin{
 		registry: prometheus.NewRegistry(),
 		calls: prometheus.NewHistogramVec(prometheus.HistogramOpts{

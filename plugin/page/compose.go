@@ -54,19 +54,19 @@ func compose(s Snapshot, views map[cluster.HostID]View) Answer {
 	return a
 }
 
-func hostsOf(members []cluster.Member) []Host {
-	out := []Host{}
+func hostsOf(members []cluster.Member) []Member {
+	out := []Member{}
 	for _, m := range members {
 		if m.State == cluster.Left {
 			continue
 		}
-		h := Host{ID: m.ID, Name: m.Info.Name, Address: m.Address.Addr().Unmap(), State: m.State, Since: m.Since, MTU: m.Info.MTU, Version: m.Info.Version}
+		h := Member{ID: m.ID, Name: m.Info.Name, Address: m.Address.Addr().Unmap(), State: m.State, Since: m.Since, MTU: m.Info.MTU, Version: m.Info.Version}
 		if m.Info.Inside.IsValid() { // nobody knows it by the other one
 			h.Address = m.Info.Inside
 		}
 		out = append(out, h)
 	}
-	slices.SortFunc(out, func(a, b Host) int { return cmp.Or(a.Address.Compare(b.Address), cmp.Compare(a.ID, b.ID)) })
+	slices.SortFunc(out, func(a, b Member) int { return cmp.Or(a.Address.Compare(b.Address), cmp.Compare(a.ID, b.ID)) })
 	return out
 }
 
@@ -155,7 +155,7 @@ func newest(events []report.Event) []report.Event {
 }
 
 // eventsOf joins the events of several hosts, the newest one first. What many notice at about the same time is told once.
-func eventsOf(views map[cluster.HostID]View, hosts []Host, at map[cluster.HostID]int) []Event {
+func eventsOf(views map[cluster.HostID]View, hosts []Member, at map[cluster.HostID]int) []Event {
 	all := []Event{}
 	for id, view := range views {
 		for _, told := range view.Events {
@@ -193,7 +193,7 @@ type Answer struct {
 	Asking    bool          `json:"asking,omitempty"` // more are about to
 	Problems  []Problem     `json:"problems"`
 	Hidden    int           `json:"hidden,omitempty"` // problems above problemsMost
-	Hosts     []Host        `json:"hosts"`            // by address
+	Hosts     []Member      `json:"hosts"`            // by address
 	Ways      []string      `json:"ways"`             // see waysOf
 	Networks  []Network     `json:"networks"`
 	Endpoints []Endpoint    `json:"endpoints"` // the first of those that were asked for
@@ -227,8 +227,8 @@ type Event struct {
 	By string `json:"by,omitempty"` // the host that means itself by "here" in it; empty: it tells of a member, and names that
 }
 
-// Host is a member of the cluster.
-type Host struct {
+// Member is one host on the page.
+type Member struct {
 	ID         cluster.HostID      `json:"id"`
 	Name       string              `json:"name"`
 	Address    netip.Addr          `json:"address"`

@@ -100,7 +100,7 @@ type Snapshot struct {
 	Status   report.Status
 	Registry *cluster.Registry
 	Records  []cluster.Stream // of all hosts, this one included
-	Paths    []report.PeerPath
+	Paths    []report.PathStatus
 	Events   []report.Event
 }
 

@@ -21,7 +21,7 @@ type sample struct {
 	registry *cluster.Registry
 	records  []map[cluster.RecordKey]cluster.Record // by host
 	views    []View
-	paths    []report.PeerPath
+	paths    []report.PathStatus
 	events   []report.Event
 	silent   map[cluster.HostID]bool // hosts of earlier releases, which tell nothing
 }
@@ -180,7 +180,7 @@ func home() *sample {
 	s.unanswered(2, 0, 1)
 	s.problem(2, problem.New(problem.RouteDead, problem.Facts{Hosts: s.named(0, 1), Address: "192.168.1.9", Since: ago(4), Words: problem.Words{"to": "192.168.1.10"}}))
 	s.problem(1, problem.New(problem.PagePort, problem.Facts{Port: "7951/tcp", Since: ago(180), Words: problem.Words{"number": 7951}}))
-	s.paths = []report.PeerPath{{Host: s.hosts[1].ID, Name: "mini", By: "vxlan", Millis: .3}, {Host: s.hosts[2].ID, Name: "attic-pi", By: "vxlan", Fault: "cut-in", Millis: 1.4}}
+	s.paths = []report.PathStatus{{Host: s.hosts[1].ID, Name: "mini", By: "vxlan", Millis: .3}, {Host: s.hosts[2].ID, Name: "attic-pi", By: "vxlan", Fault: "cut-in", Millis: 1.4}}
 	s.events = []report.Event{
 		{Time: ago(4), Kind: "path", Level: "fault", Text: s.views[0].Problems[0].Cause},
 		{Time: ago(5), Kind: "repair", Text: "its firewall rules had changed: isthmus put its own back"},

@@ -211,13 +211,13 @@ func (p *Watch) AnswerBy(host cluster.HostID) probe.Way {
 }
 
 // Known lists what is known of all paths, sorted by the names of the hosts.
-func (p *Watch) Known(now time.Time) (out []report.PeerPath) {
+func (p *Watch) Known(now time.Time) (out []report.PathStatus) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, to := range p.paths {
 		missed := func(t time.Time) bool { return to.missed(t, now) }
 		for _, kind := range to.kinds() {
-			r := report.PeerPath{
+			r := report.PathStatus{
 				Host: to.ID, Name: to.Info.Name, By: kind, Address: to.Address, MTUOut: to.carries, MTUIn: to.back, Asked: to.begun,
 				Silent: missed(to.answered),
 			}
@@ -235,7 +235,7 @@ func (p *Watch) Known(now time.Time) (out []report.PeerPath) {
 			out = append(out, r)
 		}
 	}
-	slices.SortFunc(out, func(a, b report.PeerPath) int {
+	slices.SortFunc(out, func(a, b report.PathStatus) int {
 		return cmp.Or(strings.Compare(a.Name, b.Name), strings.Compare(string(a.Host), string(b.Host)), strings.Compare(a.By, b.By))
 	})
 	return out

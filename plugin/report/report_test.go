@@ -15,10 +15,10 @@ import (
 // TestPathProblems: a cause is one line, for however many hosts.
 func TestPathProblems(t *testing.T) {
 	here := Here{Addr: netip.MustParseAddr("10.0.0.1"), Link: "eth0", VXLAN: 8475}
-	paths := func(by string, faulty func(i int) bool, set func(*PeerPath)) (out []PeerPath) {
+	paths := func(by string, faulty func(i int) bool, set func(*PathStatus)) (out []PathStatus) {
 		for i := range 60 { // three racks
 			rack, n := i/20+1, i%20+1
-			p := PeerPath{
+			p := PathStatus{
 				Host: cluster.HostID(fmt.Sprint(i)), Name: fmt.Sprintf("host%d-%d", rack, n), By: by,
 				Address: netip.AddrPortFrom(netip.AddrFrom4([4]byte{10, 0, byte(rack), byte(n)}), 7950),
 			}
@@ -29,14 +29,14 @@ func TestPathProblems(t *testing.T) {
 		}
 		return out
 	}
-	fault := func(f string) func(*PeerPath) { return func(p *PeerPath) { p.Fault = f } }
-	silent := func(p *PeerPath) { p.Fault, p.Silent = "cut", true }
+	fault := func(f string) func(*PathStatus) { return func(p *PathStatus) { p.Fault = f } }
+	silent := func(p *PathStatus) { p.Fault, p.Silent = "cut", true }
 	const let = "see `nft list ruleset | grep -E 'table|chain|drop|reject'` on both ends, and let "
 	rack := func(i int) bool { return i/20 == 1 }
 	only := func(hosts ...int) func(int) bool { return func(i int) bool { return slices.Contains(hosts, i) } }
 	for _, c := range []struct {
 		name  string
-		paths []PeerPath
+		paths []PathStatus
 		want  []string
 	}{
 		{"all is well", paths("vxlan", only(), nil), nil},
@@ -62,7 +62,7 @@ func TestPathProblems(t *testing.T) {
 			"connections to containers on host1-2 hang: the NIC damages long packets in tunnels: " +
 				"run `ethtool -K eth0 tx-udp_tnl-segmentation off tx-udp_tnl-csum-segmentation off` here, and at each boot",
 		}},
-		{"detour", paths("vxlan", only(1), func(p *PeerPath) { p.Fault, p.Silent, p.From = "detour", true, netip.MustParseAddr("192.0.2.1") }), []string{
+		{"detour", paths("vxlan", only(1), func(p *PathStatus) { p.Fault, p.Silent, p.From = "detour", true, netip.MustParseAddr("192.0.2.1") }), []string{
 			"containers here do not reach those on host1-2: answers come from 192.0.2.1, and are dropped: have no router and no rule of NAT translate addresses between 10.0.0.1 and 10.0.1.2",
 		}},
 	} {

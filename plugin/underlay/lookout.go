@@ -135,8 +135,8 @@ type Sign struct {
 	NoRoute bool
 }
 
-// Barred reports whether this host has no way there.
-func (s Sign) Barred() bool { return s.NoRoute || s.Router.IP.IsValid() }
+// NoWay reports whether this host has no way there.
+func (s Sign) NoWay() bool { return s.NoRoute || s.Router.IP.IsValid() }
 
 // Signs are what asking found out.
 type Signs struct {

@@ -261,15 +261,15 @@ func (f *Fake) RestoreInterface(ctx context.Context, h kernel.Interface) (bool, 
 	return made, err
 }
 
-func (f *Fake) Disconnect(ctx context.Context, h kernel.Interface) (bool, error) {
-	return f.setDisconnected(ctx, "disconnect", h, true)
+func (f *Fake) CutOff(ctx context.Context, h kernel.Interface) (bool, error) {
+	return f.setCutOff(ctx, "cut-off", h, true)
 }
 
 func (f *Fake) Reconnect(ctx context.Context, h kernel.Interface) (bool, error) {
-	return f.setDisconnected(ctx, "reconnect", h, false)
+	return f.setCutOff(ctx, "reconnect", h, false)
 }
 
-func (f *Fake) setDisconnected(ctx context.Context, verb string, h kernel.Interface, muted bool) (bool, error) {
+func (f *Fake) setCutOff(ctx context.Context, verb string, h kernel.Interface, muted bool) (bool, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	text := verb + " " + h.Link.Name
@@ -331,7 +331,7 @@ func (f *Fake) SandboxInterfaces(ctx context.Context, _ ...string) ([]kernel.San
 	for _, path := range slices.Sorted(maps.Keys(f.sandboxes)) {
 		for _, name := range slices.Sorted(maps.Keys(f.sandboxes[path])) {
 			in := f.sandboxes[path][name]
-			t := kernel.SandboxInterface{Sandbox: path, Name: name, MAC: in.Link.MAC, Addrs: in.Addrs, Kind: in.Link.Kind, Below: in.Link.Parent, Disconnected: in.Link.Down}
+			t := kernel.SandboxInterface{Sandbox: path, Name: name, MAC: in.Link.MAC, Addrs: in.Addrs, Kind: in.Link.Kind, Below: in.Link.Parent, CutOff: in.Link.Down}
 			if t.MAC.IsZero() {
 				t.Link = in.Link.Name
 			}

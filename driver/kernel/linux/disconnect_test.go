@@ -30,7 +30,7 @@ func TestLinuxDisconnect(t *testing.T) {
 		t.Fatal(err)
 	}
 	s.sh("ip link set is-c1 netns %s", box.path())
-	if changed, err := k.Disconnect(ctx, h); changed || err != nil {
+	if changed, err := k.CutOff(ctx, h); changed || err != nil {
 		t.Errorf("muted what Docker is configuring: %v, %v", changed, err)
 	}
 	box.sh("ip link set is-c1 name eth0; ip addr add 10.0.0.31/24 dev eth0; ip addr add fd02::31/64 nodad dev eth0; ip link set eth0 up")
@@ -48,19 +48,19 @@ func TestLinuxDisconnect(t *testing.T) {
 	}
 	reach()
 	for _, keeps := range []bool{true, false} {
-		if changed, err := k.Disconnect(ctx, h); !changed || err != nil {
+		if changed, err := k.CutOff(ctx, h); !changed || err != nil {
 			t.Fatalf("muted: %v, %v", changed, err)
 		}
-		if changed, err := k.Disconnect(ctx, h); changed || err != nil {
+		if changed, err := k.CutOff(ctx, h); changed || err != nil {
 			t.Errorf("muted again: %v, %v", changed, err)
 		}
 		contains(t, box.sh("ip link show eth0"), "state DOWN")
 		interfaces, err := k.SandboxInterfaces(ctx, sandboxes(t, box))
-		if err != nil || len(interfaces) != 1 || !interfaces[0].Disconnected || len(interfaces[0].Addrs) != 2 {
+		if err != nil || len(interfaces) != 1 || !interfaces[0].CutOff || len(interfaces[0].Addrs) != 2 {
 			t.Errorf("interfaces %+v, %v", interfaces, err)
 		}
 		box.sh("ip link set eth0 up") // by somebody in the container
-		if changed, err := k.Disconnect(ctx, h); !changed || err != nil {
+		if changed, err := k.CutOff(ctx, h); !changed || err != nil {
 			t.Errorf("muted what came up: %v, %v", changed, err)
 		}
 		if !keeps { // where the setting cannot be made
@@ -79,10 +79,10 @@ func TestLinuxDisconnect(t *testing.T) {
 		t.Errorf("set up what somebody else took down: %v, %v", changed, err)
 	}
 	h.Link.MAC = mac(0x77)
-	if changed, err := k.Disconnect(ctx, h); changed || err != nil {
+	if changed, err := k.CutOff(ctx, h); changed || err != nil {
 		t.Errorf("muted nothing: %v, %v", changed, err)
 	}
-	if _, err := k.Disconnect(ctx, kernel.Interface{Link: h.Link, Sandbox: "/nowhere"}); !errors.Is(err, kernel.ErrNoSandbox) {
+	if _, err := k.CutOff(ctx, kernel.Interface{Link: h.Link, Sandbox: "/nowhere"}); !errors.Is(err, kernel.ErrNoSandbox) {
 		t.Errorf("in no sandbox: %v", err)
 	}
 	h.Link.Down = true
@@ -128,7 +128,7 @@ func TestLinuxDisconnectInALAN(t *testing.T) {
 					_, err := lan.try("ping -c1 -W1 10.0.0.31; ping -c1 -W1 fd02::31")
 					return err
 				})
-				if changed, err := k.Disconnect(ctx, h); !changed || err != nil {
+				if changed, err := k.CutOff(ctx, h); !changed || err != nil {
 					t.Fatalf("muted: %v, %v", changed, err)
 				}
 				lan.sh("ip neigh flush dev port; ip -6 neigh flush dev port")
@@ -141,7 +141,7 @@ func TestLinuxDisconnectInALAN(t *testing.T) {
 					}
 				}
 				interfaces, err := k.SandboxInterfaces(ctx, sandboxes(t, box))
-				if err != nil || len(interfaces) != 1 || !interfaces[0].Disconnected || (interfaces[0].Link == link.Name) != link.MAC.IsZero() {
+				if err != nil || len(interfaces) != 1 || !interfaces[0].CutOff || (interfaces[0].Link == link.Name) != link.MAC.IsZero() {
 					t.Errorf("interfaces %+v, %v", interfaces, err)
 				}
 				if name, err := k.InterfaceName(ctx, h); name != "eth0" || err != nil {

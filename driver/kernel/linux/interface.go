@@ -350,20 +350,20 @@ func freeName(in *netlink.Handle, current string, h kernel.Interface) (string, e
 	return "", fmt.Errorf("no interface name %sN is free", row)
 }
 
-// disconnectedMark ends the alias of a link that Disconnect took down. Reconnect leaves links
+// cutOffMark ends the alias of a link that CutOff took down. Reconnect leaves links
 // without it down.
-const disconnectedMark = " isthmus: cut off"
+const cutOffMark = " isthmus: cut off"
 
-// Disconnect implements Kernel. The mark comes first and goes last, so that one that
+// CutOff implements Kernel. The mark comes first and goes last, so that one that
 // was killed half-way is taken up again.
-func (s sandboxes) Disconnect(ctx context.Context, h kernel.Interface) (bool, error) {
+func (s sandboxes) CutOff(ctx context.Context, h kernel.Interface) (bool, error) {
 	changed, err := s.withInterface(ctx, h, func(in *netlink.Handle, l netlink.Link) (bool, error) {
 		a := l.Attrs()
-		up, marked := a.RawFlags&unix.IFF_UP != 0, strings.HasSuffix(a.Alias, disconnectedMark)
+		up, marked := a.RawFlags&unix.IFF_UP != 0, strings.HasSuffix(a.Alias, cutOffMark)
 		if strings.HasPrefix(a.Name, kernel.Prefix) || !up && marked {
 			return false, nil
 		}
-		if err := in.LinkSetAlias(l, strings.TrimSuffix(a.Alias, disconnectedMark)+disconnectedMark); err != nil {
+		if err := in.LinkSetAlias(l, strings.TrimSuffix(a.Alias, cutOffMark)+cutOffMark); err != nil {
 			return false, fmt.Errorf("mark: %w", err)
 		}
 		// Without it the kernel drops the IPv6 addresses; Reconnect adds those that it
@@ -383,7 +383,7 @@ func (s sandboxes) Disconnect(ctx context.Context, h kernel.Interface) (bool, er
 // Reconnect implements Kernel.
 func (s sandboxes) Reconnect(ctx context.Context, h kernel.Interface) (bool, error) {
 	changed, err := s.withInterface(ctx, h, func(in *netlink.Handle, l netlink.Link) (bool, error) {
-		alias, marked := strings.CutSuffix(l.Attrs().Alias, disconnectedMark)
+		alias, marked := strings.CutSuffix(l.Attrs().Alias, cutOffMark)
 		if !marked {
 			return false, nil
 		}

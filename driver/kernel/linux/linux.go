@@ -44,7 +44,7 @@ type Config struct {
 type Kernel struct {
 	*access
 	*firewall // Rejected
-	sandboxes // InterfaceName, Bypassed, Disconnect, Reconnect, SandboxChildren
+	sandboxes // InterfaceName, Bypassed, CutOff, Reconnect, SandboxChildren
 	watcher   // Watch, WatchLinks
 	fastLinks // SetFastLinks
 	encrypted

@@ -134,7 +134,7 @@ func findInterface(ctx context.Context, in *netlink.Handle, h kernel.Interface) 
 	mac := h.Link.MAC
 	for _, l := range links {
 		a := l.Attrs()
-		if mac.IsZero() && (strings.TrimSuffix(a.Alias, disconnectedMark) == h.Link.Name || a.Name == h.Link.Name) ||
+		if mac.IsZero() && (strings.TrimSuffix(a.Alias, cutOffMark) == h.Link.Name || a.Name == h.Link.Name) ||
 			!mac.IsZero() && (a.Group == kernel.Group || a.Group == unfinished) && len(a.HardwareAddr) == len(mac) && cluster.MAC(a.HardwareAddr) == mac {
 			return l, nil
 		}
@@ -223,7 +223,7 @@ func (s sandboxes) interfacesOf(ctx context.Context, sandbox string, below map[i
 			return nil
 		}
 		t := kernel.SandboxInterface{Sandbox: sandbox, Name: a.Name, MAC: o.MAC, Kind: o.Kind, Below: on.Name}
-		t.Link, t.Disconnected = strings.CutSuffix(a.Alias, disconnectedMark)
+		t.Link, t.CutOff = strings.CutSuffix(a.Alias, cutOffMark)
 		if o.Kind == kernel.Veth {
 			t.Master = on.Master
 		}

@@ -12,7 +12,7 @@ import (
 type State struct {
 	Leader  string // ID of its own server
 	Servers []Server
-	Hosts   []Host // that are members of the cluster
+	Hosts   []Candidate // that are members of the cluster
 	// Stable is how long a host must have been healthy before it becomes a
 	// voter, and Replace how long a voter must have been out before another
 	// takes its place.
@@ -30,8 +30,8 @@ type Server struct {
 	Lost    bool          // its log does not exist any more
 }
 
-// Host is a member that is, or could become, a voter.
-type Host struct {
+// Candidate is a member that is, or could become, a voter.
+type Candidate struct {
 	ID      cluster.HostID
 	Healthy bool // follows the leader
 	For     time.Duration
@@ -216,20 +216,20 @@ func (v *view) add() (Change, bool) {
 }
 
 // candidates are the hosts that may be added, the longest healthy one first, and relayed ones last.
-func (v *view) candidates() []Host {
-	var out []Host
+func (v *view) candidates() []Candidate {
+	var out []Candidate
 	for _, h := range v.Hosts {
 		if !h.Gone && h.Healthy && h.For >= v.Stable && !slices.ContainsFunc(v.Servers, func(s Server) bool { return s.Host == h.ID }) {
 			out = append(out, h)
 		}
 	}
-	last := func(h Host) int {
+	last := func(h Candidate) int {
 		if h.Relayed {
 			return 1
 		}
 		return 0
 	}
-	slices.SortFunc(out, func(a, b Host) int {
+	slices.SortFunc(out, func(a, b Candidate) int {
 		return cmp.Or(cmp.Compare(last(a), last(b)), cmp.Compare(b.For, a.For), cmp.Compare(a.ID, b.ID))
 	})
 	return out

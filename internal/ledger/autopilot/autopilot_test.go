@@ -19,7 +19,7 @@ import (
 func parse(t *testing.T, servers, hosts string) State {
 	t.Helper()
 	s := State{Stable: 10 * time.Second, Replace: time.Minute}
-	members := map[cluster.HostID]Host{}
+	members := map[cluster.HostID]Candidate{}
 	for _, word := range strings.Fields(servers) {
 		host, flags := cluster.HostID(word[:1]), word[1:]
 		srv := Server{ID: string(host) + "1", Host: host, Voter: !strings.Contains(flags, "-"), Healthy: !strings.Contains(flags, "!"),
@@ -31,10 +31,10 @@ func parse(t *testing.T, servers, hosts string) State {
 			s.Leader = srv.ID
 		}
 		s.Servers = append(s.Servers, srv)
-		members[host] = Host{ID: host, Healthy: srv.Healthy, For: srv.For}
+		members[host] = Candidate{ID: host, Healthy: srv.Healthy, For: srv.For}
 	}
 	for _, word := range strings.Fields(hosts) {
-		h := Host{ID: cluster.HostID(word[:1]), Healthy: true, For: time.Hour}
+		h := Candidate{ID: cluster.HostID(word[:1]), Healthy: true, For: time.Hour}
 		switch word[1:] {
 		case ".":
 			h.For = time.Second
@@ -123,7 +123,7 @@ func TestNext(t *testing.T) {
 // world is a cluster as the leader sees it, and time.
 type world struct {
 	t      *rapid.T
-	hosts  map[cluster.HostID]*Host
+	hosts  map[cluster.HostID]*Candidate
 	state  State
 	serial int
 }
@@ -218,13 +218,13 @@ func (w *world) settle() (changes int) {
 
 func TestProperties(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		w := &world{t: t, hosts: map[cluster.HostID]*Host{}, state: State{
+		w := &world{t: t, hosts: map[cluster.HostID]*Candidate{}, state: State{
 			Leader: "a0", Servers: []Server{{ID: "a0", Host: "a", Voter: true, Healthy: true, Current: true}}, Stable: 10 * time.Second, Replace: time.Minute,
 		}}
 		letters := "abcdefghij"[:rapid.IntRange(1, 10).Draw(t, "hosts")]
 		for _, l := range letters {
 			id := cluster.HostID(l)
-			w.hosts[id] = &Host{ID: id, Healthy: true}
+			w.hosts[id] = &Candidate{ID: id, Healthy: true}
 		}
 		for range rapid.IntRange(0, 30).Draw(t, "events") {
 			id := cluster.HostID(rapid.SampledFrom([]byte(letters)).Draw(t, "host"))
@@ -346,7 +346,7 @@ func TestOrderDoesNotMatter(t *testing.T) {
 		s := State{Leader: "a1", Stable: time.Second, Replace: time.Minute}
 		for _, l := range "abcdefgh" {
 			id := cluster.HostID(l)
-			s.Hosts = append(s.Hosts, Host{ID: id, Healthy: rapid.Bool().Draw(t, "healthy"), For: time.Hour, Gone: rapid.IntRange(0, 5).Draw(t, "gone") == 0})
+			s.Hosts = append(s.Hosts, Candidate{ID: id, Healthy: rapid.Bool().Draw(t, "healthy"), For: time.Hour, Gone: rapid.IntRange(0, 5).Draw(t, "gone") == 0})
 			if l == 'a' || rapid.Bool().Draw(t, "server") {
 				s.Servers = append(s.Servers, Server{ID: string(id) + "1", Host: id, Voter: l == 'a' || rapid.Bool().Draw(t, "voter"),
 					Healthy: rapid.Bool().Draw(t, "well"), For: time.Hour, Current: true})

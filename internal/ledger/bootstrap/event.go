@@ -147,8 +147,8 @@ func Compare(own cluster.ID, empty bool, other cluster.ID, otherEmpty bool) Verd
 	return Remain
 }
 
-// Member is an entry of JOIN, or another host that is known.
-type Member struct {
+// Contact is an entry of JOIN, or another host that is known.
+type Contact struct {
 	Entry   string         `json:"entry"`
 	Name    string         `json:"name,omitempty"` // once it answered
 	Address netip.AddrPort `json:"address"`        // zero while the entry cannot be resolved
@@ -158,10 +158,10 @@ type Member struct {
 }
 
 // Members lists JOIN in its order, and then the others.
-func (m *Machine) Members() []Member {
-	var out []Member
+func (m *Seeker) Members() []Contact {
+	var out []Contact
 	for _, p := range m.peers {
-		s := Member{Entry: p.name, Address: p.at, Self: p.self}
+		s := Contact{Entry: p.name, Address: p.at, Self: p.self}
 		switch {
 		case p.answered:
 			s.Name, s.Cluster = p.answer.Name, p.answer.Cluster
@@ -177,7 +177,7 @@ func (m *Machine) Members() []Member {
 
 // Text says what the host waits for. It is stuck when nothing happens unless a
 // user acts.
-func (m *Machine) Text() (text string, stuck bool) {
+func (m *Seeker) Text() (text string, stuck bool) {
 	ids, _ := m.clusters()
 	switch {
 	case len(ids) > 1:
@@ -198,7 +198,7 @@ func (m *Machine) Text() (text string, stuck bool) {
 		why = m.firstMissing()
 	}
 	if why != "" {
-		return why, !slices.ContainsFunc(m.peers, func(p peer) bool { return !p.answered && p.err == "" })
+		return why, !slices.ContainsFunc(m.peers, func(p contact) bool { return !p.answered && p.err == "" })
 	}
 	text = "no cluster yet: it is founded with the first network"
 	if who := m.whoAnswers(); who != "" {
@@ -208,7 +208,7 @@ func (m *Machine) Text() (text string, stuck bool) {
 }
 
 // firstMissing says why the first entry of JOIN, which is to found, does not.
-func (m *Machine) firstMissing() string {
+func (m *Seeker) firstMissing() string {
 	first := m.peers[0]
 	switch {
 	case first.err != "" && !first.answered:
@@ -220,7 +220,7 @@ func (m *Machine) firstMissing() string {
 }
 
 // obstacle says why this host may not found the cluster now.
-func (m *Machine) obstacle() string {
+func (m *Seeker) obstacle() string {
 	if m.cfg.Force {
 		return ""
 	}
@@ -251,7 +251,7 @@ func (m *Machine) obstacle() string {
 		len(free), m.voterCount(), strings.Join(missing, "; "))
 }
 
-func (p *peer) host(own cluster.HostID) cluster.HostID {
+func (p *contact) host(own cluster.HostID) cluster.HostID {
 	if p.self {
 		return own
 	}
@@ -259,7 +259,7 @@ func (p *peer) host(own cluster.HostID) cluster.HostID {
 }
 
 // whoAnswers says who of JOIN answers.
-func (m *Machine) whoAnswers() string {
+func (m *Seeker) whoAnswers() string {
 	var here, away []string
 	for _, p := range m.peers {
 		switch {
@@ -291,7 +291,7 @@ func (m *Machine) whoAnswers() string {
 
 // label names a peer for users: by its name while it answers, and else so
 // that it can be found.
-func (p *peer) label() string {
+func (p *contact) label() string {
 	switch {
 	case p.answered && p.answer.Name != "":
 		return p.answer.Name

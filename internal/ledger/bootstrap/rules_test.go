@@ -10,7 +10,7 @@ import (
 )
 
 // founder returns a machine that heard all of its JOIN, and is first in it.
-func founder(force bool) *Machine {
+func founder(force bool) *Seeker {
 	m := New(Config{Host: "own", Join: []string{"own", "a", "b"}, Force: force})
 	m.Step(Tick{Fresh: "ff"})
 	m.Step(Answered{Peer: "own", Self: true})

@@ -42,7 +42,7 @@ type host struct {
 	cluster cluster.ID // on disk
 	promise Promise    // on disk
 	log     cluster.ID // on disk: the log that it founded
-	m       *Machine
+	m       *Seeker
 	run     int
 	wants   int
 }

@@ -18,7 +18,7 @@ func TestCallers(t *testing.T) {
 		t.Error("news is what was not known")
 	}
 	listed := func(at time.Time) (names []string) {
-		for _, m := range c.list([]bootstrap.Member{{Entry: "one", Address: one}}, at) {
+		for _, m := range c.list([]bootstrap.Contact{{Entry: "one", Address: one}}, at) {
 			names = append(names, m.Entry)
 		}
 		return names

@@ -66,7 +66,7 @@ type Status struct {
 	First   cluster.HostID // who is to found, when it is not this host
 	Text    string
 	Stuck   bool // nothing happens unless a user acts
-	Members []bootstrap.Member
+	Members []bootstrap.Contact
 }
 
 // New reads which clusters this host was in. It does not search yet.
@@ -115,10 +115,10 @@ func (d *Discovery) pause(more int) {
 	d.Self.Notify()
 }
 
-// search is one search for a cluster. The machine of package bootstrap decides what it does.
+// search is one search for a cluster. The seeker of package bootstrap decides what it does.
 type search struct {
 	*Discovery
-	machine *bootstrap.Machine
+	seeker  *bootstrap.Seeker
 	tasks   errgroup.Group
 	replies map[string]rpc.HostInfo // the newest of each peer
 	failed  bool                    // the last promise could not be written
@@ -132,7 +132,7 @@ func (d *Discovery) find(ctx context.Context) error {
 		cancel()
 		return err
 	}
-	s := &search{Discovery: d, machine: bootstrap.New(config), replies: map[string]rpc.HostInfo{}}
+	s := &search{Discovery: d, seeker: bootstrap.New(config), replies: map[string]rpc.HostInfo{}}
 	defer func() {
 		cancel()
 		s.tasks.Wait()
@@ -152,9 +152,9 @@ func (d *Discovery) find(ctx context.Context) error {
 		case paused:
 			notify.Wait(ctx, changed, time.Minute)
 			continue
-		case wanted && !s.machine.Wanted():
+		case wanted && !s.seeker.Wanted():
 			e = bootstrap.Wanted{}
-		case !wanted && s.machine.Wanted():
+		case !wanted && s.seeker.Wanted():
 			e = bootstrap.NotWanted{}
 		default:
 			select {
@@ -171,7 +171,7 @@ func (d *Discovery) find(ctx context.Context) error {
 		if r, ok := e.(replied); ok {
 			s.replies[r.peer], e = r.info, r.Event
 		}
-		for _, effect := range s.machine.Step(e) {
+		for _, effect := range s.seeker.Step(e) {
 			s.do(ctx, effect)
 		}
 		s.publish()
@@ -204,8 +204,8 @@ func newID() cluster.ID {
 
 // publish shows the other hosts, and users, how the search stands.
 func (s *search) publish() {
-	now := Status{Running: true, Founds: s.machine.Founds(), Promise: s.machine.Promise(), First: s.machine.First(), Members: s.machine.Members()}
-	now.Text, now.Stuck = s.machine.Text()
+	now := Status{Running: true, Founds: s.seeker.Founds(), Promise: s.seeker.Promise(), First: s.seeker.First(), Members: s.seeker.Members()}
+	now.Text, now.Stuck = s.seeker.Text()
 	s.mu.Lock()
 	was := s.status
 	s.status = now
@@ -236,7 +236,7 @@ type replied struct {
 	info rpc.HostInfo
 }
 
-// do does what the machine decided.
+// do does what the seeker decided.
 func (s *search) do(ctx context.Context, e bootstrap.Effect) {
 	task := func(timeout time.Duration, do func(context.Context) bootstrap.Event) {
 		s.tasks.Go(func() error {
@@ -297,7 +297,7 @@ func (s *search) do(ctx context.Context, e bootstrap.Effect) {
 
 // addressOf is where a peer was reached.
 func (s *search) addressOf(peer string) netip.AddrPort {
-	for _, m := range s.machine.Members() {
+	for _, m := range s.seeker.Members() {
 		if m.Entry == peer {
 			return m.Address
 		}

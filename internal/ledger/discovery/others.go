@@ -333,14 +333,14 @@ func (c callers) add(name string, at netip.AddrPort, now time.Time) bool {
 }
 
 // list adds the callers to members that are listed already.
-func (c callers) list(members []bootstrap.Member, now time.Time) []bootstrap.Member {
+func (c callers) list(members []bootstrap.Contact, now time.Time) []bootstrap.Contact {
 	out := slices.Clone(members)
 	for at, who := range c {
-		if now.Sub(who.seen) > callerTime || slices.ContainsFunc(members, func(m bootstrap.Member) bool { return m.Address == at }) {
+		if now.Sub(who.seen) > callerTime || slices.ContainsFunc(members, func(m bootstrap.Contact) bool { return m.Address == at }) {
 			continue
 		}
-		out = append(out, bootstrap.Member{Entry: cmp.Or(who.name, at.String()), Name: who.name, Address: at})
+		out = append(out, bootstrap.Contact{Entry: cmp.Or(who.name, at.String()), Name: who.name, Address: at})
 	}
-	slices.SortFunc(out[len(members):], func(a, b bootstrap.Member) int { return a.Address.Compare(b.Address) })
+	slices.SortFunc(out[len(members):], func(a, b bootstrap.Contact) int { return a.Address.Compare(b.Address) })
 	return out
 }

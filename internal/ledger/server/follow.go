@@ -253,10 +253,10 @@ func (f *followers) setLeaving(host cluster.HostID) {
 
 // host describes a member as the choice of voters needs it. A host whose server could
 // not be made counts as unhealthy for a while.
-func (f *followers) host(h cluster.Host, leader bool, leads, pause time.Duration) autopilot.Host {
+func (f *followers) host(h cluster.Host, leader bool, leads, pause time.Duration) autopilot.Candidate {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	out := autopilot.Host{
+	out := autopilot.Candidate{
 		ID: h.ID, Healthy: leader, For: leads, Relayed: cluster.Relayed(h.Address.Addr()),
 		// One without an address was replaced by another on its machine.
 		Gone: h.Tombstone || !h.Address.IsValid() || time.Since(f.leaving[h.ID]) < leaveTime,

@@ -39,7 +39,7 @@ func registry(index uint64, leases ...cluster.Lease) *cluster.Registry {
 }
 
 // trusted returns a machine that holds these leases, and its disk.
-func trusted(t testing.TB, leases ...cluster.Lease) *Machine {
+func trusted(t testing.TB, leases ...cluster.Lease) *Keeper {
 	t.Helper()
 	m := New(me)
 	m.Boot(cluster.Boot{Settled: true})
@@ -50,7 +50,7 @@ func trusted(t testing.TB, leases ...cluster.Lease) *Machine {
 }
 
 // done is for steps that have to succeed.
-func done(t testing.TB, m *Machine) func(Step, error) Step {
+func done(t testing.TB, m *Keeper) func(Step, error) Step {
 	return func(s Step, err error) Step {
 		t.Helper()
 		if err != nil {
@@ -61,7 +61,7 @@ func done(t testing.TB, m *Machine) func(Step, error) Step {
 	}
 }
 
-func allocate(t testing.TB, m *Machine) netip.Addr {
+func allocate(t testing.TB, m *Keeper) netip.Addr {
 	t.Helper()
 	s, a, err := m.Allocate(pool, all, "", false, noon)
 	done(t, m)(s, err)

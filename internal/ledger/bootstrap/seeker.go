@@ -7,7 +7,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// Config is what a Machine is made from.
+// Config is what a Seeker is made from.
 type Config struct {
 	Host    cluster.HostID
 	Join    []string         // entries of JOIN
@@ -24,10 +24,10 @@ const voterLimit = 5
 // founds. If it was a member and was installed anew, the others call it all the time.
 const callTicks = 5
 
-// Machine is a host without a cluster. Not for concurrent use.
-type Machine struct {
+// Seeker is a host without a cluster. Not for concurrent use.
+type Seeker struct {
 	cfg     Config
-	peers   []peer // JOIN in its order, then others
+	peers   []contact // JOIN in its order, then others
 	wanted  bool
 	ticks   int
 	nextID  cluster.ID // for the next attempt
@@ -50,8 +50,8 @@ type attempt struct {
 	refused bool
 }
 
-// peer is somebody who may know of a cluster.
-type peer struct {
+// contact is somebody who may know of a cluster.
+type contact struct {
 	name          string // as in JOIN, or its address
 	join          bool
 	at            netip.AddrPort
@@ -69,11 +69,11 @@ type peer struct {
 	refusal       string // why it did not found
 }
 
-// New makes the machine of a host.
-func New(c Config) *Machine {
-	m := &Machine{cfg: c, promise: c.Promise, mayRetry: true}
+// New makes the seeker of a host.
+func New(c Config) *Seeker {
+	m := &Seeker{cfg: c, promise: c.Promise, mayRetry: true}
 	for _, name := range c.Join {
-		m.peers = append(m.peers, peer{name: name, join: true, stale: true})
+		m.peers = append(m.peers, contact{name: name, join: true, stale: true})
 	}
 	for _, at := range c.Known {
 		m.meet(at).member = true
@@ -88,36 +88,36 @@ func New(c Config) *Machine {
 }
 
 // meet adds a peer whose cluster this host shall enter.
-func (m *Machine) meet(at netip.AddrPort) *peer {
+func (m *Seeker) meet(at netip.AddrPort) *contact {
 	p := m.hint(at)
 	p.hint = false
 	return p
 }
 
 // hint adds a peer whose cluster this host shall enter rather than found another one.
-func (m *Machine) hint(at netip.AddrPort) *peer {
+func (m *Seeker) hint(at netip.AddrPort) *contact {
 	if !at.IsValid() {
-		return &peer{}
+		return &contact{}
 	}
-	i := slices.IndexFunc(m.peers, func(p peer) bool { return p.name == at.String() || p.at == at })
+	i := slices.IndexFunc(m.peers, func(p contact) bool { return p.name == at.String() || p.at == at })
 	if i < 0 {
 		i = len(m.peers)
-		m.peers = append(m.peers, peer{name: at.String(), at: at, stale: true, hint: true})
+		m.peers = append(m.peers, contact{name: at.String(), at: at, stale: true, hint: true})
 	}
 	return &m.peers[i]
 }
 
-func (m *Machine) peer(name string) *peer {
+func (m *Seeker) peer(name string) *contact {
 	for i := range m.peers {
 		if m.peers[i].name == name {
 			return &m.peers[i]
 		}
 	}
-	return &peer{}
+	return &contact{}
 }
 
 // Founds is the cluster that this host is about to found, "" for none.
-func (m *Machine) Founds() cluster.ID {
+func (m *Seeker) Founds() cluster.ID {
 	if m.attempt != nil {
 		return m.attempt.id
 	}
@@ -126,7 +126,7 @@ func (m *Machine) Founds() cluster.ID {
 
 // First is the host whose entry is the first of JOIN, when that one is to
 // found and not this one; "" while it is not known.
-func (m *Machine) First() cluster.HostID {
+func (m *Seeker) First() cluster.HostID {
 	if m.mayFound() || !m.peers[0].answered {
 		return ""
 	}
@@ -134,13 +134,13 @@ func (m *Machine) First() cluster.HostID {
 }
 
 // Promise is what this host promised another.
-func (m *Machine) Promise() Promise { return m.promise }
+func (m *Seeker) Promise() Promise { return m.promise }
 
 // Wanted reports whether somebody waits for a cluster.
-func (m *Machine) Wanted() bool { return m.wanted }
+func (m *Seeker) Wanted() bool { return m.wanted }
 
 // Step takes one event.
-func (m *Machine) Step(e Event) []Effect {
+func (m *Seeker) Step(e Event) []Effect {
 	if m.done {
 		if e, ok := e.(PromiseAsked); ok {
 			return []Effect{AnswerPromise{e.Token, false}}
@@ -189,7 +189,7 @@ func (m *Machine) Step(e Event) []Effect {
 	return append(out, m.decide()...)
 }
 
-func (m *Machine) failed(err string) {
+func (m *Seeker) failed(err string) {
 	if err == "" {
 		m.done = true
 		return
@@ -199,13 +199,13 @@ func (m *Machine) failed(err string) {
 }
 
 // markStale has all peers asked again before this host founds.
-func (m *Machine) markStale() {
+func (m *Seeker) markStale() {
 	for i := range m.peers {
 		m.peers[i].stale = !m.peers[i].self
 	}
 }
 
-func (m *Machine) ask() []Effect {
+func (m *Seeker) ask() []Effect {
 	var out []Effect
 	for i := range m.peers {
 		if p := &m.peers[i]; !p.asking {
@@ -216,7 +216,7 @@ func (m *Machine) ask() []Effect {
 	return out
 }
 
-func (m *Machine) answered(e Answered) []Effect {
+func (m *Seeker) answered(e Answered) []Effect {
 	p := m.peer(e.Peer)
 	p.asking, p.stale = false, false
 	p.self = e.Self || e.Err == "" && e.Answer.Host == m.cfg.Host
@@ -233,7 +233,7 @@ func (m *Machine) answered(e Answered) []Effect {
 }
 
 // asked decides whether to give a founder the promise.
-func (m *Machine) asked(e PromiseAsked) []Effect {
+func (m *Seeker) asked(e PromiseAsked) []Effect {
 	switch is := m.promise; {
 	case m.founds != "", m.joins != "":
 		return []Effect{AnswerPromise{e.Token, false}}
@@ -257,7 +257,7 @@ func (m *Machine) asked(e PromiseAsked) []Effect {
 	return []Effect{SavePromise{e.Promise}, AnswerPromise{e.Token, true}}
 }
 
-func (m *Machine) recorded(e PromiseAnswered) {
+func (m *Seeker) recorded(e PromiseAnswered) {
 	p, a := m.peer(e.Peer), m.attempt
 	if e.Err == "" {
 		p.answered, p.answer, p.err = true, e.Answer, ""
@@ -279,7 +279,7 @@ func (m *Machine) recorded(e PromiseAnswered) {
 }
 
 // decide does what is due now.
-func (m *Machine) decide() []Effect {
+func (m *Seeker) decide() []Effect {
 	if m.done || m.founds != "" || m.joins != "" || !m.mayRetry {
 		return nil
 	}
@@ -317,9 +317,9 @@ func (m *Machine) decide() []Effect {
 }
 
 // begin starts an attempt, if nothing prevents it.
-func (m *Machine) begin() []Effect {
-	asking := slices.ContainsFunc(m.peers, func(p peer) bool { return p.stale })
-	alone := !slices.ContainsFunc(m.peers, func(p peer) bool { return p.answered && !p.self })
+func (m *Seeker) begin() []Effect {
+	asking := slices.ContainsFunc(m.peers, func(p contact) bool { return p.stale })
+	alone := !slices.ContainsFunc(m.peers, func(p contact) bool { return p.answered && !p.self })
 	if asking || alone && !m.cfg.Force && m.ticks < callTicks || m.nextID == "" || m.obstacle() != "" {
 		return nil
 	}
@@ -339,23 +339,23 @@ func (m *Machine) begin() []Effect {
 }
 
 // mayFound reports whether this host may found at all.
-func (m *Machine) mayFound() bool {
+func (m *Seeker) mayFound() bool {
 	return m.cfg.Force || len(m.cfg.Join) == 0 || m.peers[0].self
 }
 
 // clusters lists the clusters that this host may join: none, one, or several
 // between which a user must choose; and who belongs to the first. Those that hints lead to
 // only count where this host would found another one, and JOIN names none.
-func (m *Machine) clusters() (ids []cluster.ID, peers []string) {
-	ids, peers = m.clustersOf(func(p peer) bool { return !p.hint })
-	asking := slices.ContainsFunc(m.peers, func(p peer) bool { return p.join && !p.answered && p.err == "" })
+func (m *Seeker) clusters() (ids []cluster.ID, peers []string) {
+	ids, peers = m.clustersOf(func(p contact) bool { return !p.hint })
+	asking := slices.ContainsFunc(m.peers, func(p contact) bool { return p.join && !p.answered && p.err == "" })
 	if len(ids) == 0 && m.mayFound() && !asking {
-		return m.clustersOf(func(peer) bool { return true })
+		return m.clustersOf(func(contact) bool { return true })
 	}
 	return ids, peers
 }
 
-func (m *Machine) clustersOf(counts func(peer) bool) (ids []cluster.ID, peers []string) {
+func (m *Seeker) clustersOf(counts func(contact) bool) (ids []cluster.ID, peers []string) {
 	full := map[cluster.ID]bool{}
 	for _, p := range m.peers {
 		if id := p.answer.Cluster; p.answered && id != "" && counts(p) {
@@ -385,20 +385,20 @@ func (m *Machine) clustersOf(counts func(peer) bool) (ids []cluster.ID, peers []
 }
 
 // hasVote reports whether a peer has a vote on founding.
-func (m *Machine) hasVote(p *peer) bool {
-	i := slices.IndexFunc(m.peers, func(q peer) bool { return q.name == p.name })
+func (m *Seeker) hasVote(p *contact) bool {
+	i := slices.IndexFunc(m.peers, func(q contact) bool { return q.name == p.name })
 	return p.join && i < voterLimit
 }
 
 // majority reports whether so many hosts of JOIN, this one among them, are
 // enough. A host that is in the list twice counts once.
-func (m *Machine) majority(n int) bool {
+func (m *Seeker) majority(n int) bool {
 	all := m.voterCount()
 	return all == 0 || 2*n > all
 }
 
 // voterCount is how many hosts have a vote.
-func (m *Machine) voterCount() int {
+func (m *Seeker) voterCount() int {
 	n, self := 0, false
 	var seen []cluster.HostID
 	for i := range m.peers {

@@ -12,11 +12,11 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// Machine is the state of one host's address blocks. It is not safe for
+// Keeper is the state of one host's address blocks. It is not safe for
 // concurrent use: the caller holds a lock during each call, but need not hold it
 // from a step to its Done. Callers may read the exported fields, and change them
 // only by steps.
-type Machine struct {
+type Keeper struct {
 	Host cluster.HostID
 
 	// What is on disk, and the volatile state of each pool.
@@ -89,13 +89,13 @@ type Message struct {
 	Command cluster.Command
 }
 
-// New returns the machine of a host without stored state.
-func New(host cluster.HostID) *Machine { return Load(host, Disk{}) }
+// New returns the keeper of a host without stored state.
+func New(host cluster.HostID) *Keeper { return Load(host, Disk{}) }
 
-// Load returns the machine of a host that starts with what is on disk. The
-// machine owns d from then on. It hands out nothing before Boot has settled.
-func Load(host cluster.HostID, d Disk) *Machine {
-	m := &Machine{
+// Load returns the keeper of a host that starts with what is on disk. The
+// keeper owns d from then on. It hands out nothing before Boot has settled.
+func Load(host cluster.HostID, d Disk) *Keeper {
+	m := &Keeper{
 		Host:          host,
 		Generation:    d.Generation,
 		Pools:         map[cluster.PoolKey]*Pool{},
@@ -121,12 +121,12 @@ func newPool(s *StoredPool) *Pool {
 }
 
 // Disk returns a copy of what is on disk, after all steps that are Done.
-func (m *Machine) Disk() Disk {
+func (m *Keeper) Disk() Disk {
 	d := m.disk()
 	return d.Clone()
 }
 
-func (m *Machine) disk() *Disk {
+func (m *Keeper) disk() *Disk {
 	d := &Disk{Generation: m.Generation, Pools: make(map[cluster.PoolKey]*StoredPool, len(m.Pools))}
 	for key, p := range m.Pools {
 		d.Pools[key] = p.StoredPool
@@ -135,7 +135,7 @@ func (m *Machine) disk() *Disk {
 }
 
 // Pool returns the state of a pool, a new one if need be.
-func (m *Machine) Pool(key cluster.PoolKey) *Pool {
+func (m *Keeper) Pool(key cluster.PoolKey) *Pool {
 	p, ok := m.Pools[key]
 	if !ok {
 		p = newPool(newStoredPool())
@@ -146,7 +146,7 @@ func (m *Machine) Pool(key cluster.PoolKey) *Pool {
 
 // Done ends a step. If err is nil, its writes are on disk and count now;
 // otherwise they never happened.
-func (m *Machine) Done(s Step, err error) {
+func (m *Keeper) Done(s Step, err error) {
 	for _, w := range s.Writes {
 		if w.Generation != nil {
 			if err == nil {
@@ -182,7 +182,7 @@ func (m *Machine) Done(s Step, err error) {
 
 // Ask gives a number to a command that is sent now. Pass its answer to Answered,
 // or call Abandon if there is none.
-func (m *Machine) Ask(c cluster.Command) Message {
+func (m *Keeper) Ask(c cluster.Command) Message {
 	m.Request++
 	m.Outstanding[m.Request] = c
 	return Message{m.Request, c}
@@ -190,7 +190,7 @@ func (m *Machine) Ask(c cluster.Command) Message {
 
 // Abandon gives up a request: a late answer does not count. The next registry
 // shows what the command did.
-func (m *Machine) Abandon(request uint64) { delete(m.Outstanding, request) }
+func (m *Keeper) Abandon(request uint64) { delete(m.Outstanding, request) }
 
 // ErrStale is the error of an answer that nobody waits for.
 var ErrStale = errors.New("take up an answer: no request waits for it")
@@ -199,7 +199,7 @@ var ErrStale = errors.New("take up an answer: no request waits for it")
 // block that the cluster took back. Other answers and refused grants change
 // nothing. If another host claims the granted block (conflict), the block is
 // given back unused, and the error is that conflict.
-func (m *Machine) Answered(request uint64, res cluster.Result, conflict *ClaimConflict) (Step, error) {
+func (m *Keeper) Answered(request uint64, res cluster.Result, conflict *ClaimConflict) (Step, error) {
 	c, ok := m.Outstanding[request]
 	if !ok {
 		return Step{}, ErrStale
@@ -221,7 +221,7 @@ func (m *Machine) Answered(request uint64, res cluster.Result, conflict *ClaimCo
 	return Step{}, nil
 }
 
-func (m *Machine) find(lease uint64) (Block, bool) {
+func (m *Keeper) find(lease uint64) (Block, bool) {
 	for _, p := range m.Pools {
 		if b, ok := p.Blocks[lease]; ok {
 			return b, true
@@ -232,7 +232,7 @@ func (m *Machine) find(lease uint64) (Block, bool) {
 
 // changeBlock returns the write of a block's new value, and marks the block as
 // changing.
-func (m *Machine) changeBlock(b Block) Write {
+func (m *Keeper) changeBlock(b Block) Write {
 	m.Pool(b.Pool).changing[b.Lease] = &b
 	return Write{Lease: b.Lease, Block: &b, Pool: b.Pool}
 }
