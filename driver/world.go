@@ -88,6 +88,7 @@ func (d forLoop) Passed(repairs []Repair) {
 	d.cfg.Passed(repairs)
 }
 
+// Publish goes to gossip; the plugin adds the names of containers on the way.
 func (d forLoop) Publish(records []cluster.Record) { d.cfg.Heard.Publish(records) }
 
 func (d forLoop) LeaseOf(pool cluster.PoolKey, a netip.Addr) uint64 {

@@ -20,6 +20,23 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/underlay"
 )
 
+// problems is the one diagnosis of this host, made of what all parts found. local is what the driver says.
+func (n *node) problems(st report.Status, local driver.Status) []problem.Problem {
+	now := time.Now()
+	found := slices.Concat(
+		n.clusterProblems(st), n.health.Problems(now, &st), n.startProblems(), n.paths.Problems(now), local.Problems,
+		n.bgp.problems(), n.nameProblems(), n.everywhere.Problems(), report.LeaseProblems(n.dhcpReports()), n.web.problems(),
+	)
+	found = append(found, n.driver.DroppedPorts(context.Background(), found)...)
+	for _, net := range st.Networks {
+		found = append(found, net.Problems...)
+	}
+	for _, p := range n.ipam.Status() {
+		found = append(found, report.PoolProblems(p)...)
+	}
+	return n.lasting.Date(now, problem.Explain(found))
+}
+
 // clusterProblems lists what keeps this host from the others, and them from this one.
 func (n *node) clusterProblems(st report.Status) []problem.Problem {
 	return append(n.rival.Problems(), n.standing(st.Ledger, st.Members, n.lookout.Signs()).problems()...)
@@ -412,21 +429,4 @@ func setting(s string) string {
 		return "write " + s + " into /etc/isthmus/isthmus.conf, and run `systemctl restart isthmus`"
 	}
 	return "run `docker plugin disable -f isthmus; docker plugin set isthmus " + s + "; docker plugin enable isthmus`"
-}
-
-// problems is the one diagnosis of this host, made of what all parts found. local is what the driver says.
-func (n *node) problems(st report.Status, local driver.Status) []problem.Problem {
-	now := time.Now()
-	found := slices.Concat(
-		n.clusterProblems(st), n.health.Problems(now, &st), n.startProblems(), n.paths.Problems(now), local.Problems,
-		n.bgp.problems(), n.nameProblems(), n.everywhere.Problems(), report.LeaseProblems(n.dhcpReports()), n.web.problems(),
-	)
-	found = append(found, n.driver.DroppedPorts(context.Background(), found)...)
-	for _, net := range st.Networks {
-		found = append(found, net.Problems...)
-	}
-	for _, p := range n.ipam.Status() {
-		found = append(found, report.PoolProblems(p)...)
-	}
-	return n.lasting.Date(now, problem.Explain(found))
 }
