@@ -45,6 +45,7 @@ type node struct {
 	book    map[cluster.HostID]netip.AddrPort       // what its gossip remembers
 	secret  string                                  // the cluster's secret, if it has another one
 	parents int                                     // see Config
+	timing  Timing                                  // in place of hasty
 	stop    func() error
 	ran     chan error // the end of Ledger.Run
 

@@ -157,12 +157,17 @@ func TestOneWay(t *testing.T) {
 // assembleIn makes a cluster whose links can be cut. Of the hosts without a vote, one is the parent of the others.
 func assembleIn(t *testing.T, count int) ([]*node, *network) {
 	t.Helper()
+	return assembleWith(t, count, hasty)
+}
+
+func assembleWith(t *testing.T, count int, timing Timing) ([]*node, *network) {
+	t.Helper()
 	nodes, join := hosts(t, count)
 	w := newNetwork()
 	t.Cleanup(w.close)
 	for _, n := range nodes {
 		w.join(n)
-		n.parents = 1
+		n.parents, n.timing = 1, timing
 		n.startHasty(join...)
 	}
 	for _, n := range nodes {

@@ -170,8 +170,10 @@ func (l *Ledger) Adopt(ctx context.Context) (cluster.Machine, error) {
 	if rules.OtherMachine(h, l.cfg.Self.Machine) == "" {
 		return cluster.Machine{}, errors.New("the cluster does not take this host for a copy on another machine: there is nothing to adopt")
 	}
-	if why := l.identity.Elsewhere(ctx, h, l.peers.Addresses()[l.cfg.Host]); why != nil {
-		return cluster.Machine{}, why
+	for range 5 { // a busy one may miss a question
+		if why := l.identity.Elsewhere(ctx, h, l.peers.Addresses()[l.cfg.Host]); why != nil {
+			return cluster.Machine{}, why
+		}
 	}
 	return h.Machine, nil
 }

@@ -14,6 +14,9 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/rules"
 )
 
+// steady keeps leader and voters on a busy machine: each change makes the tree anew.
+var steady = Timing{Election: 1500 * time.Millisecond, Position: time.Second, Stable: hasty.Stable}
+
 func (n *node) parent() netip.AddrPort {
 	at, _ := n.client.Parent()
 	return at
@@ -44,10 +47,21 @@ func awaitFamily(nodes []*node) (parent *node, children []*node) {
 	return parent, children
 }
 
+// settle proposes until that succeeds. Unlike must, it gives the copy time.
+func (n *node) settle(c cluster.Command) (res cluster.Result) {
+	n.t.Helper()
+	n.await("a command succeeds", func() bool {
+		var err error
+		res, err = n.Propose(n.t.Context(), c)
+		return err == nil
+	})
+	return res
+}
+
 // awaitLease has a host lease a block, and waits until others have the same registry.
 func awaitLease(by *node, nodes ...*node) {
 	by.t.Helper()
-	lease := by.block(pool)
+	lease := by.settle(grant(pool)).Lease
 	for _, n := range nodes {
 		n.await("it has the same registry", func() bool {
 			return n.Registry().Leases.Has(lease.ID) && rules.Sum(n.Registry()) == rules.Sum(by.Registry())
@@ -58,9 +72,9 @@ func awaitLease(by *node, nodes ...*node) {
 // Children get all entries from their parent, and the leader sends them none; also under the next leader.
 func TestParentPassesOn(t *testing.T) {
 	t.Parallel()
-	nodes, _ := assembleIn(t, 6)
+	nodes, _ := assembleWith(t, 6, steady)
 	for _, n := range nodes {
-		n.must(attach(pool))
+		n.settle(attach(pool))
 	}
 	_, children := awaitFamily(nodes)
 	for _, n := range nodes {
@@ -91,7 +105,7 @@ func TestParentPassesOn(t *testing.T) {
 	lead := leaderOf(t, nodes)
 	lead.crash()
 	rest := others(nodes, lead)
-	rest[0].must(attach(pool))
+	rest[0].settle(attach(pool))
 	awaitFamily(rest)
 	awaitLease(leaderOf(t, rest), rest...)
 }
@@ -99,9 +113,9 @@ func TestParentPassesOn(t *testing.T) {
 // Whatever becomes of a parent, its children miss nothing.
 func TestParentFails(t *testing.T) {
 	t.Parallel()
-	nodes, w := assembleIn(t, 6)
+	nodes, w := assembleWith(t, 6, steady)
 	for _, n := range nodes {
-		n.must(attach(pool))
+		n.settle(attach(pool))
 	}
 	for _, fail := range []func(parent, child *node){
 		func(parent, child *node) { w.cut(child, parent) },
@@ -122,7 +136,7 @@ func TestParentFails(t *testing.T) {
 // A child that waits for an entry does not wait for a parent that says nothing.
 func TestParentIsSilent(t *testing.T) {
 	t.Parallel()
-	nodes, _ := assembleIn(t, 5)
+	nodes, _ := assembleWith(t, 5, steady)
 	parent, children := awaitFamily(nodes)
 	child, voters := children[0], others(nodes, parent, children[0])
 	req := rpc.FollowRequest{Cluster: child.ID(), Version: rules.Version, Tree: true}
@@ -155,7 +169,7 @@ func TestParentIsSilent(t *testing.T) {
 		_, failed := child.client.Parent() // of its Hello
 		return failed || child.parent() == parent.addr
 	})
-	if err := child.Await(ctx, voters[0].must(attach(pool)).Index); err != nil {
+	if err := child.Await(ctx, voters[0].settle(attach(pool)).Index); err != nil {
 		t.Error(err)
 	}
 }

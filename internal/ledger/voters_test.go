@@ -1,6 +1,7 @@
 package ledger
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -27,7 +28,7 @@ var hasty = Timing{Election: 300 * time.Millisecond, Position: 100 * time.Millis
 // startHasty runs the host with voters in a hurry.
 func (n *node) startHasty(join ...string) *node {
 	n.t.Helper()
-	return n.startWith(func(c *Config) { c.Join, c.Timing = join, hasty })
+	return n.startWith(func(c *Config) { c.Join, c.Timing = join, cmp.Or(n.timing, hasty) })
 }
 
 // voters lists who votes, as this host knows.

@@ -333,7 +333,7 @@ func (s *Service) serve(ctx context.Context, srv *server) error {
 		stop()
 	})()
 	err = resolver.New(resolver.Config{
-		UDP: sockets.UDP, TCP: sockets.TCP, Source: intercept.Source, Docker: sockets.Docker, DialDocker: sockets.DialDocker, Names: srv, Queries: &s.queries, Log: s.cfg.Log,
+		UDP: sockets.UDP, TCP: sockets.TCP, Source: intercept.Source, Docker: sockets.Docker, DialDocker: sockets.DialDocker, Names: srv.sight, Queries: &s.queries, Log: s.cfg.Log,
 	}).Run(serving)
 	return errors.Join(err, sockets.Close())
 }
