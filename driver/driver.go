@@ -121,16 +121,16 @@ type Config struct {
 	// Resolve finds the addresses of machines by their names, or what of them can be found, with an error. nil: vteps= is
 	// refused.
 	Resolve   func(ctx context.Context, names []string) ([]netip.Addr, error)
-	VTEP      netip.Addr        // this host's address on the underlay
-	MTU       int               // of the underlay link, in bytes; 0: as Heard says of this host
-	Port      uint16            // UDP port of VXLAN
-	Forwarded bool              // others reach the VTEP through a router, and no link here has it
-	BGP       bool              // there are routers to tell of bgp=on networks
-	Forward   bool              // uplinks shall forward what they receive, where that is for containers
-	NoFast    bool              // packets stay on the plain path of the kernel
-	Secret    cluster.TunnelKey // of the cluster, for encrypted networks; zero: they are refused
-	Encrypt   bool              // new networks are encrypted where nobody says otherwise
-	Name      string            // by which users call the plugin, "isthmus:latest" if empty
+	VTEP      netip.Addr           // this host's address on the underlay
+	MTU       int                  // of the underlay link, in bytes; 0: as Heard says of this host
+	Port      uint16               // UDP port of VXLAN
+	Forwarded bool                 // others reach the VTEP through a router, and no link here has it
+	BGP       bool                 // there are routers to tell of bgp=on networks
+	Forward   bool                 // uplinks shall forward what they receive, where that is for containers
+	NoFast    bool                 // packets stay on the plain path of the kernel
+	Secret    cluster.WireGuardKey // of the cluster, for encrypted networks; zero: they are refused
+	Encrypt   bool                 // new networks are encrypted where nobody says otherwise
+	Name      string               // by which users call the plugin, "isthmus:latest" if empty
 	// Passed is called whenever the kernel was compared with what it should hold: after each change, and every 10 s or so.
 	Passed func([]Repair)
 	Log    logrus.FieldLogger
@@ -427,9 +427,9 @@ func firstError(errs ...error) error {
 	return nil
 }
 
-// RenewTunnelKey has this host make new keys for encrypted networks, and tell the others.
-func (d *Driver) RenewTunnelKey(ctx context.Context) error {
-	err := d.cfg.Kernel.RenewTunnelKey(ctx)
+// RenewWireGuardKey has this host make new keys for encrypted networks, and tell the others.
+func (d *Driver) RenewWireGuardKey(ctx context.Context) error {
+	err := d.cfg.Kernel.RenewWireGuardKey(ctx)
 	d.loop.Wake()
 	return err
 }

@@ -26,20 +26,20 @@ func (unwatched) Watch(ctx context.Context, _ chan<- struct{}) error {
 func TestNewTunnelKeyIsTold(t *testing.T) {
 	h := newHost(t, t.TempDir())
 	h.door = unwatched{h.kernel}
-	h.secret = cluster.TunnelKey{1}
+	h.secret = cluster.WireGuardKey{1}
 	rare := hasty
 	rare.Audit, rare.Sandbox = time.Hour, time.Hour
 	h.start(rare)
 	t.Cleanup(func() { h.stop() })
 	h.ok(h.CreateNetwork(t.Context(), request("app", []string{"10.1.0.0/16"}, "encrypt=wireguard")))
 	told := func() bool {
-		key, _ := h.kernel.TunnelKey()
+		key, _ := h.kernel.WireGuardKey()
 		h.heard.mu.Lock()
 		defer h.heard.mu.Unlock()
-		return key != cluster.TunnelKey{} && slices.ContainsFunc(h.heard.published, func(r cluster.Record) bool { return r.Tunnel.Key == key })
+		return key != cluster.WireGuardKey{} && slices.ContainsFunc(h.heard.published, func(r cluster.Record) bool { return r.Tunnel.Key == key })
 	}
 	h.await("the key is published", told)
-	h.kernel.Delete(kernel.Link{Name: kernel.TunnelLink}.Key())
+	h.kernel.Delete(kernel.Link{Name: kernel.WireGuardLink}.Key())
 	h.loop.Wake()
 	h.await("the key of the next device is published", told)
 }
@@ -47,7 +47,7 @@ func TestNewTunnelKeyIsTold(t *testing.T) {
 // TestEncryptAll: with ENCRYPT=on, no new network that leaves the host is in the clear unless somebody says so.
 func TestEncryptAll(t *testing.T) {
 	h := newHost(t, t.TempDir())
-	h.secret, h.encrypt = cluster.TunnelKey{1}, true
+	h.secret, h.encrypt = cluster.WireGuardKey{1}, true
 	h.start(hasty)
 	t.Cleanup(func() { h.stop() })
 	h.elsewhere(cluster.Definition{Mode: "vxlan"}, "10.9.0.0/16")
@@ -82,10 +82,10 @@ func TestEncryptAll(t *testing.T) {
 // TestNoTunnelDevice: without the WireGuard device, encrypted networks are refused, and others are not.
 func TestNoTunnelDevice(t *testing.T) {
 	h := newHost(t, t.TempDir())
-	h.secret = cluster.TunnelKey{1}
+	h.secret = cluster.WireGuardKey{1}
 	h.start(hasty)
 	t.Cleanup(func() { h.stop() })
-	h.kernel.Fail(-1, "add link "+kernel.TunnelLink, errors.New("UDP port 8476 is held"))
+	h.kernel.Fail(-1, "add link "+kernel.WireGuardLink, errors.New("UDP port 8476 is held"))
 	for i, mode := range []string{"mode=vxlan", "mode=host-gw"} {
 		r := request("secret", []string{"10.1.0.0/16"}, mode, "encrypt=wireguard")
 		r.IPv4Data[0].Gateway = "10.1.0.1/16"
@@ -99,7 +99,7 @@ func TestNoTunnelDevice(t *testing.T) {
 // Encrypted networks have the fast path by WireGuard's device, and need no other link to the hosts.
 func TestFastPathEncrypted(t *testing.T) {
 	h := newHost(t, t.TempDir())
-	h.secret = cluster.TunnelKey{1}
+	h.secret = cluster.WireGuardKey{1}
 	h.start(hasty)
 	t.Cleanup(func() { h.stop() })
 	h.ok(h.create("overlay", []string{"10.1.0.0/16"}, "encrypt=wireguard"))
@@ -107,7 +107,7 @@ func TestFastPathEncrypted(t *testing.T) {
 	h.run("web", "gw", "10.2.0.2/16")
 	want := fmt.Sprint([]kernel.FastLink{
 		{Dev: h.store.Intent().Endpoints["web"].PeerName(), Kind: kernel.Veth}, {Dev: "is-v4097", Kind: kernel.VXLAN, Encrypted: []netip.Prefix{netip.MustParsePrefix("10.1.0.0/16")}},
-		{Dev: kernel.TunnelLink, Kind: kernel.WireGuard},
+		{Dev: kernel.WireGuardLink, Kind: kernel.WireGuard},
 	})
 	h.await("the fast path by "+want, func() bool { return fmt.Sprint(h.kernel.FastLinks()) == want })
 }

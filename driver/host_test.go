@@ -47,7 +47,7 @@ type host struct {
 	routers    bool       // there are some that speak BGP
 	everywhere Everywhere // nil: none
 	containers Containers // nil: none
-	secret     cluster.TunnelKey
+	secret     cluster.WireGuardKey
 	encrypt    bool // new networks
 	boot       string
 

@@ -126,7 +126,7 @@ func (d *Driver) Report() (Status, []NetworkStatus) {
 		s.Error = err.Error()
 	}
 	s.Fast.Out, s.Fast.In = d.cfg.Kernel.FastPackets()
-	if key, inside := d.cfg.Kernel.TunnelKey(); inside {
+	if key, inside := d.cfg.Kernel.WireGuardKey(); inside {
 		s.WireGuard = "plugin"
 	} else if !key.IsZero() {
 		s.WireGuard = "kernel"

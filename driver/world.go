@@ -28,7 +28,7 @@ func (d *Driver) world() plan.World {
 	w := plan.World{Cluster: plan.Cluster{Host: d.cfg.Host}, Port: d.cfg.Port, Forward: d.cfg.Forward, Named: d.cfg.Named}
 	w.HostCutOff, _ = d.hostCutOff.why()
 	w.Forwarded, w.WireGuard.Secret = d.cfg.Forwarded, d.cfg.Secret
-	w.WireGuard.Key, _ = d.cfg.Kernel.TunnelKey()
+	w.WireGuard.Key, _ = d.cfg.Kernel.WireGuardKey()
 	w.Paths, w.OtherRoutes = d.paths.Known()
 	w.DeadGateways = d.gateways.Dead()
 	d.underlay.addTo(&w)

@@ -39,11 +39,11 @@ var (
 
 // node is all parts of the plugin, plugged together for one underlay address.
 type node struct {
-	cfg    config.Config
-	id     cluster.HostID
-	key    ed25519.PrivateKey
-	kernel kernel.Kernel
-	log    logrus.FieldLogger
+	cfg      config.Config
+	id       cluster.HostID
+	identity ed25519.PrivateKey
+	kernel   kernel.Kernel
+	log      logrus.FieldLogger
 
 	keyKept bool    // see keepKey
 	rotated rotated // what the key became since

@@ -103,10 +103,10 @@ func (n *node) openState() (err error) {
 		return err
 	}
 	n.cfg.Secret = config.Secret(n.rotated.Key)
-	if n.key, err = identity(n.cfg.State); err != nil {
+	if n.identity, err = identity(n.cfg.State); err != nil {
 		return err
 	}
-	n.id = cluster.HostIDOf(n.key.Public().(ed25519.PublicKey))
+	n.id = cluster.HostIDOf(n.identity.Public().(ed25519.PublicKey))
 	n.db, err = stored.Open(n.cfg.State, n.cfg.Version)
 	return err
 }
@@ -114,7 +114,7 @@ func (n *node) openState() (err error) {
 // openCluster opens what talks to the other hosts.
 func (n *node) openCluster() (err error) {
 	u := n.underlay.Current()
-	n.relays = &underlay.Relays{Self: n.id, Relayed: u.Relayed(), Entries: n.joinEntries, TunnelKey: n.kernel.TunnelKey, Tunnel: driver.WireGuardPort(n.cfg.VXLANPort), Log: n.logOf("relays")}
+	n.relays = &underlay.Relays{Self: n.id, Relayed: u.Relayed(), Entries: n.joinEntries, WireGuardKey: n.kernel.WireGuardKey, Tunnel: driver.WireGuardPort(n.cfg.VXLANPort), Log: n.logOf("relays")}
 	// The transport asks the ledger for the cluster and who is in it, and the
 	// ledger needs the transport to be opened.
 	var agreed atomic.Pointer[ledger.Ledger]
@@ -129,7 +129,7 @@ func (n *node) openCluster() (err error) {
 		Secret:   n.cfg.Secret,
 		Former:   n.rotated.former(),
 		Knows:    func(id cluster.HostID) bool { return agreed.Load() != nil && n.knownHost(id) },
-		Identity: n.key,
+		Identity: n.identity,
 		Cluster: func() cluster.ID {
 			if l := agreed.Load(); l != nil {
 				return l.ID()
@@ -152,7 +152,7 @@ func (n *node) openCluster() (err error) {
 		Dir:       filepath.Join(n.cfg.State, "raft"),
 		Host:      n.id,
 		Self: cluster.Hello{
-			PublicKey: n.key.Public().(ed25519.PublicKey),
+			PublicKey: n.identity.Public().(ed25519.PublicKey),
 			Name:      n.cfg.Name,
 			VTEP:      u.Addr,
 			Address:   n.transport.Addr(),
@@ -181,7 +181,7 @@ func (n *node) openCluster() (err error) {
 		Port:       n.cfg.GossipPort,
 		Registered: func() map[cluster.HostID]cluster.Host { return n.ledger.Registry().Hosts },
 		DB:         n.db,
-		Identity:   n.key,
+		Identity:   n.identity,
 		Admit:      admit,
 		Log:        n.logOf("gossip"),
 	})
@@ -248,7 +248,7 @@ func (c containers) Name(pool cluster.PoolKey, a netip.Addr) string { return c.i
 // openDriver opens the driver, and what follows from its networks.
 func (n *node) openDriver() (err error) {
 	u := n.underlay.Current()
-	secret, err := transport.TunnelSecret(n.cfg.Secret)
+	secret, err := transport.WireGuardSecret(n.cfg.Secret)
 	if err != nil {
 		return err
 	}

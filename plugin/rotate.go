@@ -260,13 +260,13 @@ func (n *node) replaceKey(ctx context.Context, keep time.Duration) (done report.
 	return done, n.useNext(next.version())
 }
 
-// renewTunnelKey makes new keys for encrypted networks if a rotation still owes them, also one before a restart.
-func (n *node) renewTunnelKey(ctx context.Context) error {
+// renewWireGuardKey makes new keys for encrypted networks if a rotation still owes them, also one before a restart.
+func (n *node) renewWireGuardKey(ctx context.Context) error {
 	owed := filepath.Join(n.cfg.State, renewFile)
 	if _, err := os.Stat(owed); err != nil || !n.gossip.Settled() {
 		return nil
 	}
-	if err := n.driver.RenewTunnelKey(ctx); err != nil {
+	if err := n.driver.RenewWireGuardKey(ctx); err != nil {
 		return err
 	}
 	return os.Remove(owed)
@@ -283,7 +283,7 @@ func (n *node) followKeys(ctx context.Context) error {
 			return nil
 		case <-notify.Tick(wait):
 		}
-		if err := n.renewTunnelKey(ctx); err != nil {
+		if err := n.renewWireGuardKey(ctx); err != nil {
 			n.log.WithError(err).Warn("encrypted networks keep their keys for now")
 		}
 		// Gossip does not hear a host that has a newer key.

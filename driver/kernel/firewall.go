@@ -63,7 +63,7 @@ type Pool struct {
 	// Bridge is the link of an overlay here. What leaves by it keeps its source, though
 	// br_netfilter shows it: a container may be the router to somewhere else.
 	Bridge string
-	// Sealed drops what is from it or for it, and neither comes by TunnelLink or a Gateway nor leaves
+	// Sealed drops what is from it or for it, and neither comes by WireGuardLink or a Gateway nor leaves
 	// by one: other hosts must get and send it encrypted.
 	Sealed bool
 }
@@ -224,7 +224,7 @@ const (
 	// isthmus, chain forward, and chain output where it is of a Pool. Where not, what is from Subnet is dropped as well.
 	OnlyInOverlay GuardRule = "only-in-overlay"
 	// OnlyEncrypted drops what is for the tunnels at Tunnel, an address inside of WireGuard, and did not
-	// come by TunnelLink to that address, and what is for such addresses of other hosts and would not leave by it: table
+	// come by WireGuardLink to that address, and what is for such addresses of other hosts and would not leave by it: table
 	// inet isthmus, chains input and output. What others send through this host, as its containers may,
 	// is dropped in chain forward.
 	OnlyEncrypted GuardRule = "only-encrypted"

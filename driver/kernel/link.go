@@ -25,7 +25,7 @@ const (
 	// kinds are ip6tnl and ip6gre. IPIP over IPv4 carries IPv4 only.
 	IPIP Kind = "ipip"
 	GRE  Kind = "gre"
-	// WireGuard is TunnelLink. Where the kernel has none, this process encrypts what is sent there.
+	// WireGuard is WireGuardLink. Where the kernel has none, this process encrypts what is sent there.
 	WireGuard Kind = "wireguard"
 )
 

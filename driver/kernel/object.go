@@ -168,12 +168,12 @@ func (r HostRule) String() string {
 	return "own routes " + map[bool]string{true: "ipv4", false: "ipv6"}[r.IPv4]
 }
 
-// TunnelLink is the WireGuard device, by which hosts send each other what is encrypted.
-const TunnelLink = Prefix + "w"
+// WireGuardLink is the WireGuard device, by which hosts send each other what is encrypted.
+const WireGuardLink = Prefix + "w"
 
 // Peer is another host at the WireGuard device. What comes from an address that is not Allowed is dropped there.
 type Peer struct {
-	Public   cluster.TunnelKey
+	Public   cluster.WireGuardKey
 	Secret   Secret         // of the two hosts
 	Endpoint netip.AddrPort // where it is asked first; it is followed when it moves. Invalid: it begins itself
 	// KeepAlive sends it something every now and then, so that a router between the two lets it answer.
@@ -182,11 +182,11 @@ type Peer struct {
 }
 
 // Secret is a key that is never printed.
-type Secret cluster.TunnelKey
+type Secret cluster.WireGuardKey
 
 func (Secret) String() string { return "set" }
 
-func (p Peer) Key() Key { return Key{"peer", TunnelLink, p.Public.String()} }
+func (p Peer) Key() Key { return Key{"peer", WireGuardLink, p.Public.String()} }
 
 func (p Peer) String() string {
 	at, keep := "", ""
@@ -196,5 +196,5 @@ func (p Peer) String() string {
 	if p.KeepAlive {
 		keep = " keepalive"
 	}
-	return fmt.Sprintf("peer %s dev %s%s%s allowed-ips %s", p.Public, TunnelLink, at, keep, p.Allowed)
+	return fmt.Sprintf("peer %s dev %s%s%s allowed-ips %s", p.Public, WireGuardLink, at, keep, p.Allowed)
 }

@@ -22,8 +22,8 @@ import (
 
 // WireGuard says how this host takes part in encrypted networks.
 type WireGuard struct {
-	Secret cluster.TunnelKey // of the cluster; zero: it has no key
-	Key    cluster.TunnelKey // public, of the device; zero: there is none yet
+	Secret cluster.WireGuardKey // of the cluster; zero: it has no key
+	Key    cluster.WireGuardKey // public, of the device; zero: there is none yet
 }
 
 // WireGuardPort is next to that of VXLAN. The one after it is for the overlays inside, and never seen on the wire.
@@ -43,7 +43,7 @@ func WireGuardOverhead(vtep netip.Addr) int {
 func overhead(def cluster.Definition, vtep netip.Addr) int {
 	taken := 0
 	if intent.Encrypted(def) {
-		taken, vtep = WireGuardOverhead(vtep), cluster.TunnelNet.Addr()
+		taken, vtep = WireGuardOverhead(vtep), cluster.WireGuardNet.Addr()
 	}
 	if intent.KindOf(def.Mode) == intent.Overlay {
 		taken += vxlanOverhead(vtep)
@@ -106,7 +106,7 @@ func (w World) needsEncryption() error {
 // end is a host's VTEP in an overlay, whose underlay address is another one if the overlay is encrypted.
 func (s *Segment) end(host cluster.HostID, underlay netip.Addr) netip.Addr {
 	if intent.Encrypted(s.Def) && underlay.IsValid() {
-		return cluster.TunnelAddr(host)
+		return cluster.WireGuardAddr(host)
 	}
 	return underlay
 }
@@ -116,12 +116,12 @@ func (plan *Plan) addWireGuard(w World) {
 	if !slices.ContainsFunc(plan.Segments, func(s *Segment) bool { return intent.Encrypted(s.Def) }) {
 		return
 	}
-	own := cluster.TunnelAddr(w.Host)
+	own := cluster.WireGuardAddr(w.Host)
 	end := netip.AddrPortFrom(own, encryptedPort(w.Port))
 	plan.State.Put(
-		kernel.Link{Name: kernel.TunnelLink, Kind: kernel.WireGuard, MTU: w.wireGuardMTU(w.UnderlayMTU()), Port: WireGuardPort(w.Port)},
-		kernel.Addr{Dev: kernel.TunnelLink, Prefix: netip.PrefixFrom(own, own.BitLen())},
-		kernel.Route{Dst: cluster.TunnelNet},
+		kernel.Link{Name: kernel.WireGuardLink, Kind: kernel.WireGuard, MTU: w.wireGuardMTU(w.UnderlayMTU()), Port: WireGuardPort(w.Port)},
+		kernel.Addr{Dev: kernel.WireGuardLink, Prefix: netip.PrefixFrom(own, own.BitLen())},
+		kernel.Route{Dst: cluster.WireGuardNet},
 		kernel.Guard{Rule: kernel.OnlyEncrypted, Tunnel: end}, kernel.Guard{Rule: kernel.NoTrack, Tunnel: end},
 	)
 	if !w.WireGuard.Key.IsZero() && w.HostCutOff == "" {
@@ -134,7 +134,7 @@ func (plan *Plan) addWireGuard(w World) {
 			continue
 		}
 		ready[s.Owner] = true
-		at := cluster.TunnelAddr(s.Owner)
+		at := cluster.WireGuardAddr(s.Owner)
 		allowed := append(blocks[s.Owner], netip.PrefixFrom(at, at.BitLen()))
 		slices.SortFunc(allowed, netip.Prefix.Compare)
 		var texts []string
@@ -153,7 +153,7 @@ func (plan *Plan) addWireGuard(w World) {
 				Public: tunnel.Key, Secret: kernel.Secret(cluster.PairSecret(w.WireGuard.Secret, w.Host, s.Owner)),
 				Endpoint: met.At, KeepAlive: met.Keep, Allowed: strings.Join(texts, ","),
 			},
-			kernel.Route{Dst: netip.PrefixFrom(at, at.BitLen()), Dev: kernel.TunnelLink, Src: own},
+			kernel.Route{Dst: netip.PrefixFrom(at, at.BitLen()), Dev: kernel.WireGuardLink, Src: own},
 		)
 	}
 	plan.reportUnready(w, ready)
@@ -195,7 +195,7 @@ func (plan *Plan) addEncryptedPaths(s *Segment, w World) {
 	for _, pool := range s.Pools {
 		for _, l := range w.Registry.LeasesOf(pool, "") {
 			if l.Holder != w.Host && w.Admits(l.Holder) {
-				to := kernel.Route{Dst: l.Block, Dev: kernel.TunnelLink, Src: s.hostAddr(l.Block.Addr())}
+				to := kernel.Route{Dst: l.Block, Dev: kernel.WireGuardLink, Src: s.hostAddr(l.Block.Addr())}
 				if room := w.room(s.Def, w.pathMTU(l.Holder), w.UnderlayMTU()); room < s.MTU {
 					to.MTU = room // so that this host tells containers whose packets do not fit
 				}
@@ -204,7 +204,7 @@ func (plan *Plan) addEncryptedPaths(s *Segment, w World) {
 			}
 		}
 	}
-	s.Tunnels = []string{kernel.TunnelLink}
+	s.Tunnels = []string{kernel.WireGuardLink}
 }
 
 // A relayed host (cluster.Relayed) begins to talk to all others, and keeps the way back open. Two of them meet at a third host,

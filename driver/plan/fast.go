@@ -20,7 +20,7 @@ func (w World) FastLinks(s *Segment, segments []*Segment) (links []kernel.FastLi
 	case intent.Encrypted(s.Def) && s.Kind() == intent.Overlay && shared(s, segments):
 		return nil, "another network here has its subnet"
 	case intent.Encrypted(s.Def) && s.Kind() == intent.Overlay:
-		return []kernel.FastLink{{Dev: s.Device, Kind: kernel.VXLAN, Encrypted: s.Prefixes()}, {Dev: kernel.TunnelLink, Kind: kernel.WireGuard}}, ""
+		return []kernel.FastLink{{Dev: s.Device, Kind: kernel.VXLAN, Encrypted: s.Prefixes()}, {Dev: kernel.WireGuardLink, Kind: kernel.WireGuard}}, ""
 	case s.Kind() == intent.Overlay && w.VTEP.Is6():
 		return nil, "its tunnels are over IPv6"
 	case s.Kind() == intent.Overlay:
@@ -32,7 +32,7 @@ func (w World) FastLinks(s *Segment, segments []*Segment) (links []kernel.FastLi
 		}
 	}
 	if len(links) > 0 && intent.Encrypted(s.Def) {
-		links = append(links, kernel.FastLink{Dev: kernel.TunnelLink, Kind: kernel.WireGuard})
+		links = append(links, kernel.FastLink{Dev: kernel.WireGuardLink, Kind: kernel.WireGuard})
 	}
 	return links, ""
 }
@@ -63,7 +63,7 @@ func (w World) FastFlows(uplinks []kernel.FastLink, segments ...*Segment) (flows
 		var wires []string
 		listed := tunnels[0]
 		if intent.Encrypted(s.Def) {
-			wires, listed = []string{kernel.TunnelLink}, tunnels[1]
+			wires, listed = []string{kernel.WireGuardLink}, tunnels[1]
 		}
 		if s.Kind() == intent.Routed || !intent.Encrypted(s.Def) {
 			for _, l := range uplinks {

@@ -298,7 +298,7 @@ func (w World) FirewallPackets(segments []*Segment, underlay string) (out []kern
 		case s.Kind() == intent.Routed:
 			way := underlay
 			if intent.Encrypted(s.Def) {
-				way = kernel.TunnelLink
+				way = kernel.WireGuardLink
 			}
 			links = [][2]string{{s.Device, s.Device}, {s.Device, way}, {way, s.Device}}
 		case intent.HostGateway(s.Def):

@@ -127,7 +127,7 @@ func (c *changing) changes(network uint32, h, number int) map[string]func() {
 		"lease to come": record(func(e *cluster.Record) { e.IPv4, e.Lease4 = addressIn(network, 200), r.Index+1 }),
 		"narrow path":   record(func(e *cluster.Record) { *e = cluster.Record{Network: network, PathMTU: 1400} }),
 		"tunnel": record(func(e *cluster.Record) {
-			*e = cluster.Record{Tunnel: cluster.TunnelEnd{Key: cluster.TunnelKey{byte(h + 1)}, Port: 1}}
+			*e = cluster.Record{Tunnel: cluster.TunnelEnd{Key: cluster.WireGuardKey{byte(h + 1)}, Port: 1}}
 		}),
 		"endpoint moves": func() { record(func(*cluster.Record) {})(); record(func(e *cluster.Record) { e.MAC[5]++ })() },
 		"host moves":     func() { s.Info.VTEP = s.Info.VTEP.Next().Next().Next() },

@@ -125,7 +125,7 @@ func parseScenario(t *testing.T, text string) (*intent.Intent, plan.World) {
 			if s := streams[name]; s != nil {
 				s.Records[cluster.RecordKey{}] = cluster.Record{Tunnel: tunnel}
 			} else {
-				v.WireGuard = plan.WireGuard{Key: tunnel.Key, Secret: cluster.TunnelKey{1}}
+				v.WireGuard = plan.WireGuard{Key: tunnel.Key, Secret: cluster.WireGuardKey{1}}
 			}
 		case "partial":
 			v.Partial = true

@@ -237,7 +237,7 @@ func (w World) vtepsBut(hosts map[cluster.HostID]bool) (admitted, refused map[ne
 		case w.Admits(host):
 			admitted[vtep] = true
 		default:
-			refused[vtep], refused[cluster.TunnelAddr(host)] = true, true
+			refused[vtep], refused[cluster.WireGuardAddr(host)] = true, true
 		}
 	}
 	if w.Registry != nil {

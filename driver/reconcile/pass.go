@@ -47,7 +47,7 @@ func (l *Loop) pass(ctx context.Context, audit bool) result {
 		l.networks[dev] = s.Cluster
 	}
 	a := l.apply(ctx, want, in.World, &r)
-	if key, _ := l.cfg.Kernel.TunnelKey(); key != in.World.WireGuard.Key {
+	if key, _ := l.cfg.Kernel.WireGuardKey(); key != in.World.WireGuard.Key {
 		l.Wake() // a new device has a new key, of which the others have to hear
 	}
 	maps.DeleteFunc(l.networks, func(dev string, _ uint32) bool { return r.err == nil && want.Devices[dev] == nil })
@@ -178,7 +178,7 @@ func forUser(op kernel.Op) bool {
 
 // networksOf finds the networks whose containers cannot do without an operation that failed.
 func (l *Loop) networksOf(want plan.Plan, op kernel.Op) (networks []uint32) {
-	if o, ok := op.Object.(kernel.Link); ok && o.Name == kernel.TunnelLink {
+	if o, ok := op.Object.(kernel.Link); ok && o.Name == kernel.WireGuardLink {
 		for _, s := range want.Segments {
 			if intent.Encrypted(s.Def) {
 				networks = append(networks, s.Cluster)

@@ -32,14 +32,14 @@ const (
 // Table knows the registered hosts, and which of them talk to each other. Its methods are safe for concurrent use.
 type Table struct {
 	mu       sync.Mutex
-	hosts    map[cluster.TunnelKey]*host
+	hosts    map[cluster.WireGuardKey]*host
 	at       map[netip.AddrPort]*host
 	sessions map[session]receiver
 	tidied   time.Time
 }
 
 type host struct {
-	key   cluster.TunnelKey
+	key   cluster.WireGuardKey
 	mac1  hash.Hash
 	at    []netip.AddrPort // always one, and never changed in place: Forward returns it
 	count uint64
@@ -48,18 +48,18 @@ type host struct {
 
 // session is what a data packet shows: who sends it, and the index that the receiver chose. Others may have chosen the same.
 type session struct {
-	sender cluster.TunnelKey
+	sender cluster.WireGuardKey
 	index  uint32
 }
 
 type receiver struct {
-	key   cluster.TunnelKey // no pointer, as the host may be forgotten and come again meanwhile
+	key   cluster.WireGuardKey // no pointer, as the host may be forgotten and come again meanwhile
 	since time.Time
 }
 
 // NewTable returns a table without hosts.
 func NewTable() *Table {
-	return &Table{hosts: map[cluster.TunnelKey]*host{}, at: map[netip.AddrPort]*host{}, sessions: map[session]receiver{}}
+	return &Table{hosts: map[cluster.WireGuardKey]*host{}, at: map[netip.AddrPort]*host{}, sessions: map[session]receiver{}}
 }
 
 // Register has a host be where its registration came from. It refuses a registration that is no newer than the last one,
@@ -147,7 +147,7 @@ func (t *Table) tidy(now time.Time) {
 		return
 	}
 	t.tidied = now
-	maps.DeleteFunc(t.hosts, func(_ cluster.TunnelKey, h *host) bool { return now.Sub(h.heard) > hostLife })
+	maps.DeleteFunc(t.hosts, func(_ cluster.WireGuardKey, h *host) bool { return now.Sub(h.heard) > hostLife })
 	maps.DeleteFunc(t.at, func(_ netip.AddrPort, h *host) bool { return now.Sub(h.heard) > hostLife })
 	maps.DeleteFunc(t.sessions, func(_ session, r receiver) bool { return now.Sub(r.since) > sessionLife })
 }
@@ -188,7 +188,7 @@ func kindOf(b []byte) kind {
 func index(b []byte) uint32 { return binary.LittleEndian.Uint32(b[4:]) }
 
 // newMAC1 is the hash by which a handshake names its receiver.
-func newMAC1(receiver cluster.TunnelKey) hash.Hash {
+func newMAC1(receiver cluster.WireGuardKey) hash.Hash {
 	key := blake2s.Sum256(append([]byte("mac1----"), receiver[:]...))
 	mac, err := blake2s.New128(key[:])
 	if err != nil {
@@ -210,13 +210,13 @@ func fits(mac hash.Hash, b []byte) bool {
 //	magic 4 | count 8 | key 32 | HMAC-SHA256 32
 const (
 	magic              = "\xf5isr"
-	registrationLength = len(magic) + 8 + len(cluster.TunnelKey{}) + sha256.Size
+	registrationLength = len(magic) + 8 + len(cluster.WireGuardKey{}) + sha256.Size
 )
 
 // Registration says from where a host's WireGuard device speaks: from where it comes.
 type Registration struct {
-	Key   cluster.TunnelKey // public, of the device
-	Count uint64            // grows, also when the host starts anew, so that an old one that is sent again changes nothing
+	Key   cluster.WireGuardKey // public, of the device
+	Count uint64               // grows, also when the host starts anew, so that an old one that is sent again changes nothing
 }
 
 // Encode returns the datagram.
@@ -235,7 +235,7 @@ func ParseRegistration(keys [][]byte, b []byte) (Registration, bool) {
 	if len(b) != registrationLength || string(b[:len(magic)]) != magic {
 		return Registration{}, false
 	}
-	r := Registration{Count: binary.BigEndian.Uint64(b[len(magic):]), Key: cluster.TunnelKey(b[len(magic)+8:])}
+	r := Registration{Count: binary.BigEndian.Uint64(b[len(magic):]), Key: cluster.WireGuardKey(b[len(magic)+8:])}
 	for _, k := range keys {
 		if hmac.Equal(r.Encode(k), b) {
 			return r, true

@@ -16,7 +16,7 @@ import (
 var start = time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
 
 // keyOf and addressOf are of the n-th host.
-func keyOf(n int) cluster.TunnelKey { return cluster.TunnelKey{1, byte(n), byte(n >> 8)} }
+func keyOf(n int) cluster.WireGuardKey { return cluster.WireGuardKey{1, byte(n), byte(n >> 8)} }
 
 func addressOf(n int) netip.AddrPort {
 	return netip.AddrPortFrom(netip.AddrFrom4([4]byte{192, 0, 2, byte(n)}), uint16(1000+n))
@@ -221,7 +221,7 @@ func BenchmarkForward(b *testing.B) {
 
 func TestRegistration(t *testing.T) {
 	old, current := []byte("old"), []byte("current")
-	want := Registration{Key: cluster.TunnelKey{1, 31: 2}, Count: 1<<63 + 5}
+	want := Registration{Key: cluster.WireGuardKey{1, 31: 2}, Count: 1<<63 + 5}
 	good := want.Encode(old)
 	if !bytes.HasPrefix(good, []byte("\xf5isr")) {
 		t.Errorf("it begins with % x", good[:4])
@@ -258,8 +258,8 @@ func TestRegistration(t *testing.T) {
 
 func FuzzParseRegistration(f *testing.F) {
 	keys := [][]byte{[]byte("current"), []byte("old")}
-	f.Add(Registration{Key: cluster.TunnelKey{1}, Count: 1}.Encode(keys[0]))
-	f.Add(Registration{Key: cluster.TunnelKey{2}, Count: 2}.Encode(keys[1]))
+	f.Add(Registration{Key: cluster.WireGuardKey{1}, Count: 1}.Encode(keys[0]))
+	f.Add(Registration{Key: cluster.WireGuardKey{2}, Count: 2}.Encode(keys[1]))
 	f.Add([]byte(magic))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if r, ok := ParseRegistration(keys, b); ok && !bytes.Equal(r.Encode(keys[0]), b) && !bytes.Equal(r.Encode(keys[1]), b) {

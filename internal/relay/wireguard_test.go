@@ -151,7 +151,7 @@ func (h *behind) meet(other *behind, by *between) {
 func (h *behind) register(by *between) {
 	h.t.Helper()
 	h.count++
-	r := Registration{Key: cluster.TunnelKey(h.private.PublicKey().Bytes()), Count: h.count}
+	r := Registration{Key: cluster.WireGuardKey(h.private.PublicKey().Bytes()), Count: h.count}
 	if _, err := h.socket.Load().WriteTo(r.Encode(secret), by.socket.LocalAddr()); err != nil {
 		h.t.Fatal(err)
 	}

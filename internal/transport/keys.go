@@ -55,8 +55,8 @@ func deriveKeys(secret []byte) (keys, error) {
 	return k, nil
 }
 
-// TunnelSecret derives what encrypted networks need of the cluster's secret; zero if there is none.
-func TunnelSecret(secret []byte) (key cluster.TunnelKey, err error) {
+// WireGuardSecret derives what encrypted networks need of the cluster's secret; zero if there is none.
+func WireGuardSecret(secret []byte) (key cluster.WireGuardKey, err error) {
 	if len(secret) == 0 {
 		return key, nil
 	}

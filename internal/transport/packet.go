@@ -81,7 +81,7 @@ func (t *Transport) receive(ctx context.Context) error {
 		case bytes.HasPrefix(buf[:n], []byte(passedMagic)):
 			t.passPacket(buf[:n])
 			continue
-		case t.keys.secret && t.passTunnel(buf[:n], from):
+		case t.keys.secret && t.passWireGuard(buf[:n], from):
 			continue
 		case bytes.HasPrefix(buf[:n], []byte(ownMagic)):
 			continue // of a later version

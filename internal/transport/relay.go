@@ -332,10 +332,10 @@ func (t *Transport) passPacket(b []byte) {
 	}
 }
 
-// RegisterTunnel tells a relay that the WireGuard device of this host speaks from a port, so that it passes on what others send
+// RegisterWireGuard tells a relay that the WireGuard device of this host speaks from a port, so that it passes on what others send
 // there for it. Only a packet from that very port shows the relay which one the router made of it. The kernel has a socket
 // there, so this one is written as a whole, without a checksum (RFC 768).
-func (t *Transport) RegisterTunnel(by netip.AddrPort, port uint16, key cluster.TunnelKey) error {
+func (t *Transport) RegisterWireGuard(by netip.AddrPort, port uint16, key cluster.WireGuardKey) error {
 	datagram := relay.Registration{Key: key, Count: uint64(time.Now().UnixNano())}.Encode(t.keys.datagram)
 	b := binary.BigEndian.AppendUint16(nil, port)
 	b = binary.BigEndian.AppendUint16(b, by.Port())
@@ -352,8 +352,8 @@ func (t *Transport) RegisterTunnel(by netip.AddrPort, port uint16, key cluster.T
 	return nil
 }
 
-// passTunnel passes on what came for another WireGuard device, and reports whether it did.
-func (t *Transport) passTunnel(b []byte, from netip.AddrPort) bool {
+// passWireGuard passes on what came for another WireGuard device, and reports whether it did.
+func (t *Transport) passWireGuard(b []byte, from netip.AddrPort) bool {
 	if bytes.HasPrefix(b, []byte(ownMagic)) {
 		r, ok := relay.ParseRegistration(t.DatagramKeys(), b)
 		return ok && t.tunnels.Register(r, from, time.Now())

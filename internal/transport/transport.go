@@ -316,7 +316,7 @@ func bindError(network string, port uint16, err error) error {
 // kernel choose. Inside of WireGuard, a host has another address.
 func source(own, peer netip.Addr) netip.Addr {
 	own, peer = own.Unmap(), peer.Unmap()
-	if cluster.TunnelNet.Contains(peer) || cluster.Relayed(own) || !own.IsValid() || own.IsUnspecified() || own.IsLoopback() || own.IsLinkLocalUnicast() || own.Is4() != peer.Is4() {
+	if cluster.WireGuardNet.Contains(peer) || cluster.Relayed(own) || !own.IsValid() || own.IsUnspecified() || own.IsLoopback() || own.IsLinkLocalUnicast() || own.Is4() != peer.Is4() {
 		return netip.Addr{}
 	}
 	return own

@@ -71,7 +71,7 @@ func (p *Watch) wayOf(to *path, kind string) probe.Way {
 	case "vxlan":
 		return probe.Way{To: netip.AddrPortFrom(to.Info.VTEP, p.Port), VNI: to.VNI}
 	case "wireguard":
-		return probe.Way{To: netip.AddrPortFrom(cluster.TunnelAddr(to.ID), to.Address.Port())}
+		return probe.Way{To: netip.AddrPortFrom(cluster.WireGuardAddr(to.ID), to.Address.Port())}
 	}
 	return probe.Way{To: to.Address}
 }

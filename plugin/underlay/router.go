@@ -204,14 +204,14 @@ const (
 
 // Relays finds the hosts by which relayed ones are reached, and keeps the uplinks of this one if it is relayed itself.
 type Relays struct {
-	Self      cluster.HostID
-	Relayed   bool
-	Transport *transport.Transport
-	Gossip    *gossip.Cluster
-	Entries   func(context.Context) []netip.AddrPort // of JOIN
-	TunnelKey func() (cluster.TunnelKey, bool)       // of the WireGuard device
-	Tunnel    uint16                                 // its port
-	Log       logrus.FieldLogger
+	Self         cluster.HostID
+	Relayed      bool
+	Transport    *transport.Transport
+	Gossip       *gossip.Cluster
+	Entries      func(context.Context) []netip.AddrPort // of JOIN
+	WireGuardKey func() (cluster.WireGuardKey, bool)    // of the WireGuard device
+	Tunnel       uint16                                 // its port
+	Log          logrus.FieldLogger
 
 	known atomic.Pointer[map[netip.Addr]transport.Ways]
 
@@ -323,12 +323,12 @@ func (r *Relays) Run(ctx context.Context) error {
 
 // register tells the relays by which other relayed hosts send encrypted packets from where those of this one come.
 func (r *Relays) register() {
-	key, _ := r.TunnelKey()
+	key, _ := r.WireGuardKey()
 	if key.IsZero() {
 		return
 	}
 	for _, to := range meetingsOf(r.Self, r.Gossip.Members()) {
-		if err := r.Transport.RegisterTunnel(to, r.Tunnel, key); err != nil {
+		if err := r.Transport.RegisterWireGuard(to, r.Tunnel, key); err != nil {
 			r.Log.WithError(err).Warn("containers behind other routers may be out of reach")
 		}
 	}

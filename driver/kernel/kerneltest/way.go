@@ -207,12 +207,12 @@ func (f *Fake) FastLinks() []kernel.FastLink {
 // Sent implements kernel.Kernel.
 func (f *Fake) Sent() map[netip.Addr]time.Time { return nil }
 
-// TunnelKey implements kernel.Kernel: one that no other device has had, once there is one.
-func (f *Fake) TunnelKey() (key cluster.TunnelKey, inside bool) {
+// WireGuardKey implements kernel.Kernel: one that no other device has had, once there is one.
+func (f *Fake) WireGuardKey() (key cluster.WireGuardKey, inside bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if _, there := f.state[kernel.Link{Name: kernel.TunnelLink}.Key()]; there {
-		copy(key[:], fmt.Sprintf("%p %d", f, f.index(kernel.TunnelLink)))
+	if _, there := f.state[kernel.Link{Name: kernel.WireGuardLink}.Key()]; there {
+		copy(key[:], fmt.Sprintf("%p %d", f, f.index(kernel.WireGuardLink)))
 	}
 	return key, false
 }
@@ -220,11 +220,11 @@ func (f *Fake) TunnelKey() (key cluster.TunnelKey, inside bool) {
 // Examine implements kernel.Kernel: the host is well.
 func (f *Fake) Examine(context.Context, string) (kernel.Health, error) { return kernel.Health{}, nil }
 
-// RenewTunnelKey implements kernel.Kernel.
-func (f *Fake) RenewTunnelKey(context.Context) error {
+// RenewWireGuardKey implements kernel.Kernel.
+func (f *Fake) RenewWireGuardKey(context.Context) error {
 	f.renewals.Add(1)
 	return nil
 }
 
-// Renewals counts the calls of RenewTunnelKey.
+// Renewals counts the calls of RenewWireGuardKey.
 func (f *Fake) Renewals() int { return int(f.renewals.Load()) }

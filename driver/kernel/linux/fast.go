@@ -121,7 +121,7 @@ func (f *fastLinks) attach(ctx context.Context, links []kernel.FastLink) (out []
 		}
 	}
 	f.attached = attached
-	if _, want := wanted[kernel.TunnelLink]; want {
+	if _, want := wanted[kernel.WireGuardLink]; want {
 		blocks, err := f.blocks()
 		if err == nil {
 			err = f.programs.Load().SetBlocks(blocks, devices)

@@ -206,7 +206,7 @@ func (x *boxed) allow(t *testing.T, prefixes string) {
 func (x *boxed) fast(t *testing.T, more ...kernel.FastLink) {
 	t.Helper()
 	subnets := []netip.Prefix{netip.MustParsePrefix("10.33.0.0/16"), netip.MustParsePrefix("fd33::/32")}
-	links := []kernel.FastLink{{Dev: "is-v1", Kind: kernel.VXLAN, Encrypted: subnets}, {Dev: "is-p1", Kind: kernel.Veth}, {Dev: kernel.TunnelLink, Kind: kernel.WireGuard}}
+	links := []kernel.FastLink{{Dev: "is-v1", Kind: kernel.VXLAN, Encrypted: subnets}, {Dev: "is-p1", Kind: kernel.Veth}, {Dev: kernel.WireGuardLink, Kind: kernel.WireGuard}}
 	if got, err := x.k.SetFastLinks(t.Context(), append(links, more...)); err != nil || len(got) != 2+len(more) {
 		t.Fatalf("%v: %v", got, err)
 	}
@@ -363,7 +363,7 @@ func TestLinuxFastEncryptedForged(t *testing.T) {
 	a, b := encryptedOverlay(t)
 	a.fast(t)
 	b.fast(t)
-	a.sh("ip addr add 10.33.1.2/32 dev lo; ip addr add 10.33.9.2/32 dev lo; ip route add 10.33.2.2/32 dev %s", kernel.TunnelLink)
+	a.sh("ip addr add 10.33.1.2/32 dev lo; ip addr add 10.33.9.2/32 dev lo; ip route add 10.33.2.2/32 dev %s", kernel.WireGuardLink)
 	a.box.sh("ip addr add 10.33.9.2/16 dev eth0")
 	b.sh("ip neigh add 10.33.9.2 lladdr %s dev is-v1 nud permanent", containerMAC(1))
 	to := b.repeats(t, "10.33.2.2:81")
@@ -419,8 +419,8 @@ func TestLinuxFastEncryptedForged(t *testing.T) {
 func TestLinuxFastEncryptedStays(t *testing.T) {
 	t.Parallel()
 	a, b := encryptedOverlay(t)
-	a.sh("ip addr add 10.33.1.2/32 dev lo; ip route add 10.33.2.2/32 dev %s", kernel.TunnelLink)
-	b.sh("echo 1 > /proc/sys/net/ipv4/ip_forward; ip route add default via 192.0.2.1; ip route add 10.33.1.2/32 dev %s", kernel.TunnelLink)
+	a.sh("ip addr add 10.33.1.2/32 dev lo; ip route add 10.33.2.2/32 dev %s", kernel.WireGuardLink)
+	b.sh("echo 1 > /proc/sys/net/ipv4/ip_forward; ip route add default via 192.0.2.1; ip route add 10.33.1.2/32 dev %s", kernel.WireGuardLink)
 	stop := b.capture("u0")
 	await(t, "it is dropped", func() error {
 		if out, err := a.try("ping -c 1 -W 1 -I 10.33.1.2 10.33.2.2"); err == nil {

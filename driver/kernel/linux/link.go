@@ -161,7 +161,7 @@ func (k *Kernel) addLink(l kernel.Link) error {
 	case kernel.Veth:
 		err = k.addPair(made)
 	case kernel.WireGuard:
-		err = k.addTunnelLink(made)
+		err = k.addWireGuardLink(made)
 	default:
 		err = k.handle.LinkAdd(made)
 	}
@@ -181,7 +181,7 @@ func (k *Kernel) addLink(l kernel.Link) error {
 	}
 	err = k.ignoreRouters(l)
 	if err == nil && l.Kind == kernel.WireGuard {
-		err = k.begin(l.Port)
+		err = k.makeKeys(l.Port)
 	}
 	if err == nil {
 		err = k.setLink(l)
@@ -393,7 +393,7 @@ func (k *Kernel) removeLink(name string) error {
 	if err := k.handle.LinkDel(l); err != nil && !isNotFound(err) {
 		return err
 	}
-	if name == kernel.TunnelLink {
+	if name == kernel.WireGuardLink {
 		return k.encrypted.close(true)
 	}
 	return nil

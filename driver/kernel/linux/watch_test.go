@@ -265,7 +265,7 @@ func TestLinuxPortHeld(t *testing.T) {
 	t.Parallel()
 	shared := kernel.Link{Name: "is-m1", Kind: kernel.VXLAN, MTU: 1400, VNI: 1, Local: addr("192.0.2.1"), Port: 4789, Learns: true}
 	own := kernel.Link{Name: "is-v1", Kind: kernel.VXLAN, MTU: 1400, VNI: 1, Local: addr("192.0.2.1"), Port: 8475}
-	encrypted := kernel.Link{Name: kernel.TunnelLink, Kind: kernel.WireGuard, MTU: 1420, Port: 8476}
+	encrypted := kernel.Link{Name: kernel.WireGuardLink, Kind: kernel.WireGuard, MTU: 1420, Port: 8476}
 	for _, c := range []struct {
 		link        kernel.Link
 		device      string // that has the port; empty: this process

@@ -16,17 +16,17 @@ import (
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
-// encrypted is kernel.TunnelLink, and what this process knows of it. Its fields are guarded by Kernel.mu.
+// encrypted is kernel.WireGuardLink, and what this process knows of it. Its fields are guarded by Kernel.mu.
 type encrypted struct {
 	*access
 	file     string // where a device in this process keeps its keys; empty: nowhere
 	onlooker bool   // see Config
 	device   wireguard.Device
 	inside   bool // it is in this process
-	key      cluster.TunnelKey
+	key      cluster.WireGuardKey
 	// endpoints are where peers were said to be. They may have moved since, which is no difference to mend.
-	endpoints map[cluster.TunnelKey]netip.AddrPort
-	keyAt     map[netip.AddrPort]cluster.TunnelKey // of the peer that was there last
+	endpoints map[cluster.WireGuardKey]netip.AddrPort
+	keyAt     map[netip.AddrPort]cluster.WireGuardKey // of the peer that was there last
 }
 
 // open takes up the device that exists.
@@ -40,18 +40,18 @@ func (e *encrypted) open(l netlink.Link) error {
 	}
 	return sandbox.Enter(int(e.ns), func() (err error) {
 		if inside {
-			e.device, err = wireguard.InProcess(kernel.TunnelLink, e.file, e.log)
+			e.device, err = wireguard.InProcess(kernel.WireGuardLink, e.file, e.log)
 		} else {
-			e.device, err = wireguard.OfKernel(kernel.TunnelLink)
+			e.device, err = wireguard.OfKernel(kernel.WireGuardLink)
 		}
-		e.inside, e.endpoints, e.keyAt = inside, map[cluster.TunnelKey]netip.AddrPort{}, map[netip.AddrPort]cluster.TunnelKey{}
+		e.inside, e.endpoints, e.keyAt = inside, map[cluster.WireGuardKey]netip.AddrPort{}, map[netip.AddrPort]cluster.WireGuardKey{}
 		return err
 	})
 }
 
 // takeUp goes on with the device of an earlier process: what is sent there is lost until then.
 func (k *Kernel) takeUp() error {
-	l, err := k.ownLink(kernel.TunnelLink)
+	l, err := k.ownLink(kernel.WireGuardLink)
 	if err == nil && l != nil {
 		if err := k.encrypted.open(l); err != nil {
 			k.log.WithError(err).Warn("encrypted packets wait until the device is made anew")
@@ -65,7 +65,7 @@ func (e *encrypted) close(forget bool) error {
 	if e.device != nil {
 		e.device.Close()
 	}
-	e.device, e.key = nil, cluster.TunnelKey{}
+	e.device, e.key = nil, cluster.WireGuardKey{}
 	if !forget || e.file == "" {
 		return nil
 	}
@@ -81,7 +81,7 @@ func (e *encrypted) resized(l kernel.Link) {
 
 // dumpPeers adds to the device's link in state what only WireGuard tells, and its peers.
 func (k *Kernel) dumpPeers(state kernel.State) error {
-	l, there := state[kernel.Link{Name: kernel.TunnelLink}.Key()].(kernel.Link)
+	l, there := state[kernel.Link{Name: kernel.WireGuardLink}.Key()].(kernel.Link)
 	if !there {
 		return k.encrypted.close(false) // somebody deleted it
 	}
@@ -125,7 +125,7 @@ func (k *Kernel) encryptedBlocks() (map[netip.Prefix]netip.Addr, error) {
 		return nil, err
 	}
 	for _, p := range has.Peers {
-		at := slices.IndexFunc(p.Allowed, func(a netip.Prefix) bool { return cluster.TunnelNet.Contains(a.Addr()) })
+		at := slices.IndexFunc(p.Allowed, func(a netip.Prefix) bool { return cluster.WireGuardNet.Contains(a.Addr()) })
 		for i, block := range p.Allowed {
 			if at >= 0 && i != at {
 				out[block] = p.Allowed[at].Addr()
@@ -143,8 +143,8 @@ func joined(list []netip.Prefix) string {
 	return strings.Join(texts, ",")
 }
 
-// addTunnelLink makes the device: the kernel's, or one in this process.
-func (k *Kernel) addTunnelLink(made netlink.Link) error {
+// addWireGuardLink makes the device: the kernel's, or one in this process.
+func (k *Kernel) addWireGuardLink(made netlink.Link) error {
 	err := k.handle.LinkAdd(made)
 	if able, failed := k.supports(kernel.WireGuard); err == nil || able || failed != nil {
 		return err
@@ -155,16 +155,16 @@ func (k *Kernel) addTunnelLink(made netlink.Link) error {
 	if err := k.encrypted.open(&netlink.Tuntap{}); err != nil {
 		return err
 	}
-	l, err := k.handle.LinkByName(kernel.TunnelLink)
+	l, err := k.handle.LinkByName(kernel.WireGuardLink)
 	if err != nil {
 		return err
 	}
 	return k.handle.LinkSetGroup(l, kernel.Group)
 }
 
-// begin gives a new device its keys.
-func (k *Kernel) begin(port uint16) error {
-	l, err := k.handle.LinkByName(kernel.TunnelLink)
+// makeKeys gives a new device its keys.
+func (k *Kernel) makeKeys(port uint16) error {
+	l, err := k.handle.LinkByName(kernel.WireGuardLink)
 	if err == nil {
 		err = k.encrypted.open(l)
 	}
@@ -185,7 +185,7 @@ func (k *Kernel) peer(op kernel.Op, p kernel.Peer) error {
 		delete(k.endpoints, p.Public)
 		return k.device.RemovePeer(p.Public)
 	}
-	one := wireguard.Peer{Key: p.Public, Secret: cluster.TunnelKey(p.Secret), Endpoint: p.Endpoint, Keep: p.KeepAlive}
+	one := wireguard.Peer{Key: p.Public, Secret: cluster.WireGuardKey(p.Secret), Endpoint: p.Endpoint, Keep: p.KeepAlive}
 	for text := range strings.SplitSeq(p.Allowed, ",") {
 		a, err := netip.ParsePrefix(text)
 		if err != nil {
@@ -205,8 +205,8 @@ func (k *Kernel) peer(op kernel.Op, p kernel.Peer) error {
 	return nil
 }
 
-// TunnelKey implements Kernel.
-func (k *Kernel) TunnelKey() (key cluster.TunnelKey, inside bool) {
+// WireGuardKey implements Kernel.
+func (k *Kernel) WireGuardKey() (key cluster.WireGuardKey, inside bool) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	return k.key, k.inside
@@ -222,8 +222,8 @@ func (k *Kernel) possible(kind kernel.Kind) (bool, error) {
 	return able, err
 }
 
-// RenewTunnelKey implements Kernel.
-func (k *Kernel) RenewTunnelKey(context.Context) error {
+// RenewWireGuardKey implements Kernel.
+func (k *Kernel) RenewWireGuardKey(context.Context) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if k.device == nil {
@@ -231,7 +231,7 @@ func (k *Kernel) RenewTunnelKey(context.Context) error {
 	}
 	has, err := k.device.Read()
 	if err == nil {
-		err = k.begin(has.Port)
+		err = k.makeKeys(has.Port)
 	}
 	if err == nil {
 		has, err = k.device.Read()

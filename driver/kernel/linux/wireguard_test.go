@@ -34,7 +34,7 @@ type encryptedHost struct {
 	keep bool // the way to others is kept open
 }
 
-func tunnelAddr(n int) netip.Addr { return cluster.TunnelAddr(cluster.HostID(fmt.Sprint(n))) }
+func tunnelAddr(n int) netip.Addr { return cluster.WireGuardAddr(cluster.HostID(fmt.Sprint(n))) }
 
 // encryptedPair are two hosts that have each other as peers.
 func encryptedPair(t *testing.T) (a, b *encryptedHost) {
@@ -47,12 +47,12 @@ func encryptedPair(t *testing.T) (a, b *encryptedHost) {
 		x.reopen(t)
 		end := netip.AddrPortFrom(tunnelAddr(n), 8477)
 		x.want = stateOf(
-			kernel.Link{Name: kernel.TunnelLink, Kind: kernel.WireGuard, MTU: 1440, Port: 8476},
-			kernel.Addr{Dev: kernel.TunnelLink, Prefix: netip.PrefixFrom(tunnelAddr(n), 128)},
-			kernel.Route{Dst: cluster.TunnelNet}, kernel.Route{Dst: prefix("10.32.0.0/16")},
+			kernel.Link{Name: kernel.WireGuardLink, Kind: kernel.WireGuard, MTU: 1440, Port: 8476},
+			kernel.Addr{Dev: kernel.WireGuardLink, Prefix: netip.PrefixFrom(tunnelAddr(n), 128)},
+			kernel.Route{Dst: cluster.WireGuardNet}, kernel.Route{Dst: prefix("10.32.0.0/16")},
 			kernel.Guard{Rule: kernel.OnlyEncrypted, Tunnel: end},
-			kernel.Route{Dst: netip.PrefixFrom(tunnelAddr(3-n), 128), Dev: kernel.TunnelLink, Src: tunnelAddr(n)},
-			kernel.Route{Dst: prefix(fmt.Sprintf("10.32.%d.0/24", 3-n)), Dev: kernel.TunnelLink, Src: addr(fmt.Sprintf("10.32.%d.1", n))},
+			kernel.Route{Dst: netip.PrefixFrom(tunnelAddr(3-n), 128), Dev: kernel.WireGuardLink, Src: tunnelAddr(n)},
+			kernel.Route{Dst: prefix(fmt.Sprintf("10.32.%d.0/24", 3-n)), Dev: kernel.WireGuardLink, Src: addr(fmt.Sprintf("10.32.%d.1", n))},
 		)
 		apply(t, x.k, x.want)
 	}
@@ -83,7 +83,7 @@ func (x *encryptedHost) knows(t *testing.T, y *encryptedHost, n int, secret kern
 	if _, err := y.k.Dump(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	key, _ := y.k.TunnelKey()
+	key, _ := y.k.WireGuardKey()
 	x.want.Put(kernel.Peer{Public: key, Secret: secret, KeepAlive: x.keep, Endpoint: netip.MustParseAddrPort(fmt.Sprintf("192.0.2.%d:8476", n)), Allowed: fmt.Sprintf("10.32.%d.0/24,%s/128", n, tunnelAddr(n))})
 	apply(t, x.k, x.want)
 }
@@ -123,17 +123,17 @@ func TestLinuxWireGuard(t *testing.T) {
 		t.Errorf("a new process begins anew:\n%s", text(ops))
 	}
 
-	old, _ := a.k.TunnelKey()
-	if err := a.k.RenewTunnelKey(t.Context()); err != nil {
+	old, _ := a.k.WireGuardKey()
+	if err := a.k.RenewWireGuardKey(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	if now, _ := a.k.TunnelKey(); now == old || now.IsZero() {
+	if now, _ := a.k.WireGuardKey(); now == old || now.IsZero() {
 		t.Errorf("the key was %s, and is %s", old, now)
 	}
 	b.knows(t, a, 1, kernel.Secret{7})
 	a.mustReach(t, "10.32.2.1:80")
 
-	a.sh("ip link del %s", kernel.TunnelLink)
+	a.sh("ip link del %s", kernel.WireGuardLink)
 	a.mustNotReach(t, "10.32.2.1:80", "the device is gone")
 	a.sh("nft flush ruleset")
 	a.mustNotReach(t, "10.32.2.1:80", "the device is gone, and all rules")
@@ -162,7 +162,7 @@ func TestLinuxWireGuardGreetsNewKey(t *testing.T) {
 	t.Parallel()
 	a, b := encryptedPair(t)
 	a.mustReach(t, "10.32.2.1:80")
-	if err := a.k.RenewTunnelKey(t.Context()); err != nil {
+	if err := a.k.RenewWireGuardKey(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	// Nothing but the greeting may begin a handshake: neither one of a (message type 1), nor what b has left of the connection.
@@ -189,12 +189,12 @@ func TestLinuxWireGuardRefuses(t *testing.T) {
 	a.mustReach(t, "10.32.2.1:80")
 
 	a.sh("ip addr add 10.32.9.1/32 dev lo") // of a block that somebody else leases
-	b.sh("ip route add 10.32.9.0/24 dev %s", kernel.TunnelLink)
+	b.sh("ip route add 10.32.9.0/24 dev %s", kernel.WireGuardLink)
 	if out, err := a.try("ping -c 1 -W 1 -I 10.32.9.1 10.32.2.1"); err == nil {
 		t.Errorf("it may use another host's address:\n%s", out)
 	}
 
-	a.sh("ip link del %s", kernel.TunnelLink) // a session that exists would go on for minutes
+	a.sh("ip link del %s", kernel.WireGuardLink) // a session that exists would go on for minutes
 	apply(t, a.k, a.want)
 	b.knows(t, a, 1, kernel.Secret{8})
 	a.mustNotReach(t, "10.32.2.1:80", "the secrets differ")
@@ -347,7 +347,7 @@ func TestLinuxWireGuardPadding(t *testing.T) {
 		t.Log("link of", link)
 		for _, x := range []*encryptedHost{a, b} {
 			x.sh("ip link set u0 mtu %d", link)
-			x.want.Put(kernel.Link{Name: kernel.TunnelLink, Kind: kernel.WireGuard, MTU: link - 60, Port: 8476})
+			x.want.Put(kernel.Link{Name: kernel.WireGuardLink, Kind: kernel.WireGuard, MTU: link - 60, Port: 8476})
 			apply(t, x.k, x.want)
 		}
 		a.pour(t, b, 0)
@@ -382,7 +382,7 @@ func TestLinuxWireGuardLeavesItsFile(t *testing.T) {
 	t.Parallel()
 	a, _ := encryptedPair(t)
 	for n := range byte(8) {
-		a.want.Put(kernel.Peer{Public: cluster.TunnelKey{9, n}, Allowed: fmt.Sprintf("10.33.%d.0/24", n)})
+		a.want.Put(kernel.Peer{Public: cluster.WireGuardKey{9, n}, Allowed: fmt.Sprintf("10.33.%d.0/24", n)})
 	}
 	apply(t, a.k, a.want)
 	if err := os.RemoveAll(a.keys); err != nil {
@@ -415,8 +415,8 @@ func TestLinuxWireGuardNarrowPath(t *testing.T) {
 		b.sh(`nft 'add table ip narrow; add chain ip narrow in { type filter hook prerouting priority -500; }
 			add rule ip narrow in ip frag-off & 0x3fff != 0 drop; add rule ip narrow in iifname u0 meta length > %d drop'`, c.path)
 		a.want.Put(
-			kernel.Link{Name: kernel.TunnelLink, Kind: kernel.WireGuard, MTU: c.device, Port: 8476},
-			kernel.Route{Dst: prefix("10.32.2.0/24"), Dev: kernel.TunnelLink, Src: addr("10.32.1.1"), MTU: c.route},
+			kernel.Link{Name: kernel.WireGuardLink, Kind: kernel.WireGuard, MTU: c.device, Port: 8476},
+			kernel.Route{Dst: prefix("10.32.2.0/24"), Dev: kernel.WireGuardLink, Src: addr("10.32.1.1"), MTU: c.route},
 		)
 		apply(t, a.k, a.want)
 		a.pour(t, b, 0)

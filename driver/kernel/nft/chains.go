@@ -109,7 +109,7 @@ func (s objects) sealed(forwards bool) (out []rule) {
 	for _, g := range s.onlyEncrypted {
 		inside := []statement{families[1].daddr(netip.PrefixFrom(g.Tunnel.Addr(), 64).Masked(), true)}
 		if !forwards {
-			inside = append(inside, leavesNotBy(kernel.TunnelLink))
+			inside = append(inside, leavesNotBy(kernel.WireGuardLink))
 		}
 		out = append(out, is(append(inside, drop())...))
 		if forwards { // the fast path takes packets of overlays before: without it they would go on in the clear
@@ -125,9 +125,9 @@ func (s objects) sealed(forwards bool) (out []rule) {
 		}
 		f := familyOf(p.Prefix.Addr())
 		if forwards {
-			out = append(out, is(f.saddr(p.Prefix, true), arrivesNotBy(kernel.TunnelLink), iifnameNot("gateways"), drop()))
+			out = append(out, is(f.saddr(p.Prefix, true), arrivesNotBy(kernel.WireGuardLink), iifnameNot("gateways"), drop()))
 		}
-		out = append(out, is(f.daddr(p.Prefix, true), leavesNotBy(kernel.TunnelLink), oifnameNot("gateways"), drop()))
+		out = append(out, is(f.daddr(p.Prefix, true), leavesNotBy(kernel.WireGuardLink), oifnameNot("gateways"), drop()))
 	}
 	return out
 }
@@ -152,7 +152,7 @@ func (s objects) onlyInOverlay(g kernel.Guard, forwards bool) (out []rule) {
 
 // onlyToContainers drops what WireGuard brings and is for none here.
 func (s objects) onlyToContainers() rule {
-	by := iifnameLike([]string{kernel.TunnelLink})
+	by := iifnameLike([]string{kernel.WireGuardLink})
 	if len(s.gateways) == 0 {
 		return is(by, drop())
 	}

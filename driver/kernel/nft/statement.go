@@ -318,7 +318,7 @@ func (s objects) tunnelsIn() (out []rule) {
 		out = append(out, rule{append(outer(g), f.saddrIn("admitted"+f.digit, false), drop()), g.Comment()}, onlyAtVTEP(g, s.closedPorts))
 	}
 	for _, g := range s.onlyEncrypted { // WireGuard also brings what containers send to this host's addresses in their networks
-		out = append(out, rule{append(outer(g), arrivesNotBy(kernel.TunnelLink), drop()), g.Comment()}, onlyAtVTEP(g, s.onlyEncrypted))
+		out = append(out, rule{append(outer(g), arrivesNotBy(kernel.WireGuardLink), drop()), g.Comment()}, onlyAtVTEP(g, s.onlyEncrypted))
 	}
 	for _, g := range s.clearTunnels() {
 		for _, packet := range outer(g) {

@@ -20,11 +20,11 @@ import (
 
 // Peer is another host.
 type Peer struct {
-	Key      cluster.TunnelKey // public
-	Secret   cluster.TunnelKey // that both hosts must have beside their keys
-	Endpoint netip.AddrPort    // where it was said to be; it may be followed elsewhere. Invalid: it begins itself
-	Keep     bool              // the way to it is kept open
-	Allowed  []netip.Prefix    // what it may send from, and is sent to, sorted
+	Key      cluster.WireGuardKey // public
+	Secret   cluster.WireGuardKey // that both hosts must have beside their keys
+	Endpoint netip.AddrPort       // where it was said to be; it may be followed elsewhere. Invalid: it begins itself
+	Keep     bool                 // the way to it is kept open
+	Allowed  []netip.Prefix       // what it may send from, and is sent to, sorted
 }
 
 // keepEvery is what WireGuard's manual advises: few routers forget a connection sooner.
@@ -32,8 +32,8 @@ const keepEvery = 25 * time.Second
 
 // State is what a device has.
 type State struct {
-	Key   cluster.TunnelKey // public
-	Port  uint16            // UDP
+	Key   cluster.WireGuardKey // public
+	Port  uint16               // UDP
 	Peers []Peer
 }
 
@@ -46,7 +46,7 @@ type Device interface {
 	Resized(mtu int)
 	// SetPeer adds a peer, or changes it. A prefix that another one has is that peer's no more.
 	SetPeer(Peer) error
-	RemovePeer(cluster.TunnelKey) error
+	RemovePeer(cluster.WireGuardKey) error
 	// Close lets go of the device. What the kernel has stays as it is.
 	Close()
 }
@@ -59,9 +59,9 @@ func Greet(d Device, p Peer) error {
 	return d.SetPeer(p)
 }
 
-func newKey() (cluster.TunnelKey, error) {
+func newKey() (cluster.WireGuardKey, error) {
 	key, err := wgtypes.GenerateKey()
-	return cluster.TunnelKey(key), err
+	return cluster.WireGuardKey(key), err
 }
 
 // ofKernel is a device of the kernel.
@@ -93,9 +93,9 @@ func (d ofKernel) Read() (s State, err error) {
 	if err != nil {
 		return s, fmt.Errorf("read %s: %w", d.name, err)
 	}
-	s = State{Key: cluster.TunnelKey(have.PublicKey), Port: uint16(have.ListenPort)}
+	s = State{Key: cluster.WireGuardKey(have.PublicKey), Port: uint16(have.ListenPort)}
 	for _, p := range have.Peers {
-		one := Peer{Key: cluster.TunnelKey(p.PublicKey), Secret: cluster.TunnelKey(p.PresharedKey), Keep: p.PersistentKeepaliveInterval > 0}
+		one := Peer{Key: cluster.WireGuardKey(p.PublicKey), Secret: cluster.WireGuardKey(p.PresharedKey), Keep: p.PersistentKeepaliveInterval > 0}
 		if p.Endpoint != nil {
 			at := p.Endpoint.AddrPort()
 			one.Endpoint = netip.AddrPortFrom(at.Addr().Unmap(), at.Port())
@@ -128,7 +128,7 @@ func (d ofKernel) SetPeer(p Peer) error {
 	return d.ConfigureDevice(d.name, wgtypes.Config{Peers: []wgtypes.PeerConfig{c}})
 }
 
-func (d ofKernel) RemovePeer(key cluster.TunnelKey) error {
+func (d ofKernel) RemovePeer(key cluster.WireGuardKey) error {
 	return d.ConfigureDevice(d.name, wgtypes.Config{Peers: []wgtypes.PeerConfig{{PublicKey: wgtypes.Key(key), Remove: true}}})
 }
 
@@ -136,7 +136,7 @@ func (d ofKernel) Close() { _ = d.Client.Close() }
 
 // The words by which a device in a process is configured: https://www.wireguard.com/xplatform.
 
-func beginText(private cluster.TunnelKey, port uint16) string {
+func beginText(private cluster.WireGuardKey, port uint16) string {
 	return fmt.Sprintf("private_key=%x\nlisten_port=%d\n", private[:], port)
 }
 
@@ -157,7 +157,7 @@ func peerText(p Peer) string {
 	return b.String()
 }
 
-func removeText(key cluster.TunnelKey) string {
+func removeText(key cluster.WireGuardKey) string {
 	return fmt.Sprintf("public_key=%x\nremove=true\n", key[:])
 }
 
@@ -200,7 +200,7 @@ func parse(text string) (s State, err error) {
 	return s, err
 }
 
-func keyIn(text string) (key cluster.TunnelKey, err error) {
+func keyIn(text string) (key cluster.WireGuardKey, err error) {
 	b, err := hex.DecodeString(text)
 	if err == nil && len(b) != len(key) {
 		err = fmt.Errorf("it has %d bytes", len(b))
@@ -211,14 +211,14 @@ func keyIn(text string) (key cluster.TunnelKey, err error) {
 	return key, err
 }
 
-func publicOf(private string) (cluster.TunnelKey, error) {
+func publicOf(private string) (cluster.WireGuardKey, error) {
 	key, err := keyIn(private)
 	if err != nil || key.IsZero() {
-		return cluster.TunnelKey{}, err
+		return cluster.WireGuardKey{}, err
 	}
 	k, err := ecdh.X25519().NewPrivateKey(key[:])
 	if err != nil {
-		return cluster.TunnelKey{}, err
+		return cluster.WireGuardKey{}, err
 	}
-	return cluster.TunnelKey(k.PublicKey().Bytes()), nil
+	return cluster.WireGuardKey(k.PublicKey().Bytes()), nil
 }

@@ -100,7 +100,7 @@ func (d inProcess) Resized(mtu int) { d.link.resized(mtu) }
 
 func (d inProcess) SetPeer(p Peer) error { return d.set(peerText(p)) }
 
-func (d inProcess) RemovePeer(key cluster.TunnelKey) error { return d.set(removeText(key)) }
+func (d inProcess) RemovePeer(key cluster.WireGuardKey) error { return d.set(removeText(key)) }
 
 // set changes the device, and then the file.
 func (d inProcess) set(text string) error {

@@ -21,7 +21,7 @@ func TestText(t *testing.T) {
 		t.Fatal(err)
 	}
 	p := Peer{
-		Key: cluster.TunnelKey{1}, Secret: cluster.TunnelKey{2}, Endpoint: netip.MustParseAddrPort("[2001:db8::1]:8476"),
+		Key: cluster.WireGuardKey{1}, Secret: cluster.WireGuardKey{2}, Endpoint: netip.MustParseAddrPort("[2001:db8::1]:8476"),
 		Allowed: []netip.Prefix{netip.MustParsePrefix("10.1.0.8/29"), netip.MustParsePrefix("fd69:7374:686d:7573::1/128")},
 	}
 	text := beginText(private, 8476) + peerText(p)

@@ -105,7 +105,7 @@ func (pr *Prober) AnswerProbe(b []byte, from netip.AddrPort) []byte {
 		return nil
 	case ok && p.kind == probeCount:
 		by := "direct"
-		if from.Addr() == cluster.TunnelAddr(asker) {
+		if from.Addr() == cluster.WireGuardAddr(asker) {
 			by = "wireguard"
 		}
 		p.kind, p.got = probeGot, pr.arrivals.count(p.nonce, asker, by)
