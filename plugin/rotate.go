@@ -26,7 +26,7 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-// errRotated ends a node: the next one has the cluster's new key.
+// errRotated ends a node: runNodes opens the next one, whose openState reads the cluster's new key.
 var errRotated = errors.New("the cluster has a new key")
 
 const (
@@ -34,9 +34,9 @@ const (
 	nextFile    = "rotated.next"
 	renewFile   = "rotated.renew" // is there while encrypted networks need new keys
 
-	// newKeyMethod hands the newest key to a host that knows the one before, takeKeyMethod brings one that is not used yet,
+	// askKeyMethod hands the newest key to a host that knows the one before, takeKeyMethod brings one that is not used yet,
 	// and useKeyMethod has it used.
-	newKeyMethod  = "key.new"
+	askKeyMethod  = "key.new"
 	takeKeyMethod = "key.take"
 	useKeyMethod  = "key.use"
 
@@ -147,7 +147,7 @@ func (n *node) knownHost(id cluster.HostID) bool {
 
 // answerKeys answers what hosts ask about keys.
 func (n *node) answerKeys() {
-	transport.Handle(n.transport, newKeyMethod, func(_ context.Context, from cluster.HostID, have version) (rotated, error) {
+	transport.Handle(n.transport, askKeyMethod, func(_ context.Context, from cluster.HostID, have version) (rotated, error) {
 		if !have.before(n.rotated.version()) || !n.knownHost(from) {
 			return rotated{}, nil
 		}
@@ -291,7 +291,7 @@ func (n *node) followKeys(ctx context.Context) error {
 			continue
 		}
 		for host := range n.hosts.addresses() { // in random order
-			r, err := callHost[version, rotated](ctx, n.hosts, host, newKeyMethod, n.rotated.version())
+			r, err := callHost[version, rotated](ctx, n.hosts, host, askKeyMethod, n.rotated.version())
 			if err != nil {
 				continue // an earlier release, or away
 			}

@@ -70,7 +70,7 @@ func (q *Queries) count(reply []byte, pass bool) {
 // New returns a server that Run starts.
 func New(cfg Config) *Server {
 	s := &Server{cfg: cfg}
-	s.relay = relay{docker: cfg.Docker, answer: s.answer}
+	s.relay = relay{docker: cfg.Docker, answer: s.send}
 	return s
 }
 
@@ -111,8 +111,8 @@ func (s *Server) close() {
 	_, _ = s.cfg.UDP.Close(), s.cfg.TCP.Close()
 }
 
-// answer sends an answer by UDP. If that fails, the client asks again.
-func (s *Server) answer(reply []byte, client netip.AddrPort) {
+// send sends an answer by UDP. If that fails, the client asks again.
+func (s *Server) send(reply []byte, client netip.AddrPort) {
 	_, _, _ = s.cfg.UDP.WriteMsgUDPAddrPort(reply, s.cfg.Source, client)
 }
 
@@ -148,7 +148,7 @@ func (s *Server) receive() error {
 		}
 	}
 	if reply != nil {
-		s.answer(reply, client)
+		s.send(reply, client)
 	}
 	return nil
 }
