@@ -292,7 +292,9 @@ func TestBlocksOfARenamedParent(t *testing.T) {
 	h.await("it is a problem", h.problem(problem.ParentMissing, "eth0"))
 	h.ok(h.loop.Sync(anyContext, 0))
 	h.contains("fib 10.9.0.64/26 via 192.0.2.2 dev lan0")
-	h.check(len(h.kernel.Log()) == 0, strings.Join(h.kernel.Log(), "\n"))
+	// A pass that had planned just before may try the old name.
+	changed := slices.DeleteFunc(h.kernel.Log(), func(op string) bool { return strings.HasSuffix(op, " # no such link eth0") })
+	h.check(len(changed) == 0, strings.Join(changed, "\n"))
 	h.kernel.SetDevice(nic("lan0", func(d *kernel.Device) { d.Up = false }))
 	h.ok(h.loop.Sync(anyContext, 0))
 	h.check(h.Status().Error == "", h.Status().Error)
