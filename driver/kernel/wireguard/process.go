@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"time"
 
 	"github.com/sirupsen/logrus"
 	"github.com/vishvananda/netlink"
@@ -234,6 +235,10 @@ func (l *link) Close() error {
 	return l.Device.Close()
 }
 
+// releaseTime is how long to wait for a device that was just closed. It is busy until the last reader has returned, and the last
+// child that was forked meanwhile has begun its own program.
+const releaseTime = 2 * time.Second
+
 // openTUN opens a TUN device that stays when it is closed.
 func openTUN(name string) (int, error) {
 	fd, err := openCloner()
@@ -243,7 +248,12 @@ func openTUN(name string) (int, error) {
 	request, err := unix.NewIfreq(name)
 	if err == nil {
 		request.SetUint16(unix.IFF_TUN | unix.IFF_NO_PI | unix.IFF_VNET_HDR)
-		if err = unix.IoctlIfreq(fd, unix.TUNSETIFF, request); err == nil {
+		err = unix.IoctlIfreq(fd, unix.TUNSETIFF, request)
+		for end := time.Now().Add(releaseTime); errors.Is(err, unix.EBUSY) && time.Now().Before(end); {
+			time.Sleep(5 * time.Millisecond)
+			err = unix.IoctlIfreq(fd, unix.TUNSETIFF, request)
+		}
+		if err == nil {
 			err = unix.IoctlSetInt(fd, unix.TUNSETPERSIST, 1)
 		}
 	}
