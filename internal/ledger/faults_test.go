@@ -140,6 +140,24 @@ func TestProposalOutlivesTheLeader(t *testing.T) {
 	w.heal()
 }
 
+// The leader resigns while a voter is silent. Its heir, none of whose heartbeats has failed yet, must not count on that one.
+func TestResignBesideSilentVoter(t *testing.T) {
+	t.Parallel()
+	nodes, _ := assembleWith(t, 3, Timing{Election: steady.Election, Position: steady.Position, Stable: 3 * time.Second})
+	lead := leaderOf(t, nodes)
+	heir, silent := others(nodes, lead)[0], others(nodes, lead)[1]
+	silent.kill()
+	silence(t, silent.addr)
+	lead.await("it misses a voter", func() bool { s := lead.Status(); return s.Reachable && s.Quorum.Reachable == 2 })
+	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	defer cancel()
+	if err := lead.Resign(ctx); err != nil {
+		t.Fatal(err)
+	}
+	lead.kill()
+	heir.must(attach(pool))
+}
+
 // One voter does not hear another, which hears it.
 func TestOneWay(t *testing.T) {
 	t.Parallel()

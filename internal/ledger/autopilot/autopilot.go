@@ -26,6 +26,7 @@ type Server struct {
 	Voter   bool
 	Healthy bool          // answers the leader, and keeps up
 	For     time.Duration // since Healthy is as it is
+	Silent  bool          // has not answered just now, or not yet: no majority may depend on it
 	Current bool          // its log reaches the end of the leader's
 	Lost    bool          // its log does not exist any more
 }
@@ -108,7 +109,7 @@ func newView(s State) *view {
 	for i := range v.Servers {
 		srv := &v.Servers[i]
 		if srv.ID == s.Leader {
-			srv.Healthy, srv.Lost = true, false
+			srv.Healthy, srv.Silent, srv.Lost = true, false, false
 		}
 		if srv.Voter {
 			v.voters = append(v.voters, *srv)
@@ -125,10 +126,13 @@ func newView(s State) *view {
 }
 
 func rank(s Server) int {
-	if s.Healthy {
-		return 0
+	switch {
+	case !s.Healthy:
+		return 2
+	case s.Silent:
+		return 1
 	}
-	return 1
+	return 0
 }
 
 // unwanted reports whether a server is to go, whatever the number of voters.
@@ -141,7 +145,7 @@ func (v *view) unwanted(s Server) bool {
 // its place.
 func (v *view) isDown(s Server) bool { return !s.Healthy && s.For >= v.Replace }
 
-// safe reports whether a majority of the voters is healthy after one voter
+// safe reports whether a majority of the voters is healthy and answers after one voter
 // left, and one joined; "" is none.
 func (v *view) safe(leaves, joins string) bool {
 	voters, healthy := 0, 0
@@ -149,7 +153,7 @@ func (v *view) safe(leaves, joins string) bool {
 		if s.ID != joins && (!s.Voter || s.ID == leaves) {
 			continue
 		}
-		if voters++; s.Healthy {
+		if voters++; s.Healthy && !s.Silent {
 			healthy++
 		}
 	}
@@ -169,7 +173,7 @@ func (v *view) removeUnwanted() (Change, bool) {
 		}
 		switch {
 		case s.ID == v.Leader:
-			if i := slices.IndexFunc(v.active, func(s Server) bool { return s.Healthy && s.Current }); i >= 0 {
+			if i := slices.IndexFunc(v.active, func(s Server) bool { return s.Healthy && !s.Silent && s.Current }); i >= 0 {
 				return Change{Action: Transfer, Host: v.active[i].Host, Server: v.active[i].ID, Why: "the leader's host is leaving"}, true
 			}
 		case !s.Voter || v.safe(s.ID, ""):

@@ -12,7 +12,7 @@ import (
 )
 
 // parse reads a state. Servers: "a" a voter, "a-" without a vote; then "!" not
-// healthy, "!!" out for long, "~" not current, "?" lost. The first one leads.
+// healthy, "!!" out for long, "~" not current, "_" silent, "?" lost. The first one leads.
 // Hosts: every letter of the servers, and "a" a candidate, "a." one that is too
 // new, "a!" one that is not healthy, "a*" one that is gone, "a>" a relayed one, "a0" a
 // server's host that is no member.
@@ -23,7 +23,7 @@ func parse(t *testing.T, servers, hosts string) State {
 	for _, word := range strings.Fields(servers) {
 		host, flags := cluster.HostID(word[:1]), word[1:]
 		srv := Server{ID: string(host) + "1", Host: host, Voter: !strings.Contains(flags, "-"), Healthy: !strings.Contains(flags, "!"),
-			Current: !strings.Contains(flags, "~"), Lost: strings.Contains(flags, "?"), For: 30 * time.Second}
+			Current: !strings.Contains(flags, "~"), Silent: strings.Contains(flags, "_"), Lost: strings.Contains(flags, "?"), For: 30 * time.Second}
 		if strings.Contains(flags, "!!") {
 			srv.For = time.Hour
 		}
@@ -110,6 +110,10 @@ func TestNext(t *testing.T) {
 		{"the only voter makes its heir", "a b-", "a*", "promote b"},
 		{"the only voter hands over", "a b", "a*", "yield b"},
 		{"the heir removes it", "b a", "a*", "remove a"},
+		{"the heir does not count on a silent voter", "b a c_", "a* d!", ""},
+		{"which goes first if one voter is enough", "b a c_", "a*", "remove c"},
+		{"a silent voter is no heir", "a b_ c", "a*", "yield c"},
+		{"a silent server gets no vote that the quorum would need", "a b-_", "a*", ""},
 		{"the only voter of many leaves", "a", "a* b c d", "enlist b"},
 		{"the last one cannot leave", "a", "a*", ""},
 	} {

@@ -196,7 +196,7 @@ func (r *Replica) open() (err error) {
 		Timeout:                 2 * r.cfg.Election,
 		Logger:                  logger,
 		MsgpackUseNewTimeFormat: true,
-	}), make(chan raft.RPC)}
+	}), make(chan raft.RPC), &r.Health}
 	config := raft.DefaultConfig()
 	config.LocalID = r.ID
 	config.Logger = logger

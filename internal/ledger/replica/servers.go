@@ -109,6 +109,7 @@ type Health struct {
 
 type serverHealth struct {
 	unreachable bool      // heartbeats fail
+	answered    time.Time // when it last answered one
 	behind      time.Time // since when its log lags; zero when it does not
 	healthy     bool
 	since       time.Time // of the last change of healthy
@@ -187,13 +188,33 @@ func (h *Health) Healthy(id raft.ServerID) bool {
 	return h.of(id).healthy
 }
 
+// Silent reports whether another server has not answered this leader within the last few heartbeats. It may count as healthy
+// nevertheless: a heartbeat takes seconds to fail.
+func (r *Replica) Silent(id raft.ServerID) bool {
+	r.Health.mu.Lock()
+	defer r.Health.mu.Unlock()
+	return id != r.ID && time.Since(r.Health.of(id).answered) > r.cfg.Election
+}
+
 // requests stands between raft and its transport.
 type requests struct {
 	*raft.NetworkTransport
 	passed chan raft.RPC
+	health *Health
 }
 
 func (r requests) Consumer() <-chan raft.RPC { return r.passed }
+
+// AppendEntries notes who answers. Raft tells observers only of heartbeats that fail (heartbeat in raft/replication.go).
+func (r requests) AppendEntries(id raft.ServerID, at raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
+	if err := r.NetworkTransport.AppendEntries(id, at, req, resp); err != nil {
+		return err
+	}
+	r.health.mu.Lock()
+	defer r.health.mu.Unlock()
+	r.health.of(id).answered = time.Now()
+	return nil
+}
 
 // pass lets this server vote for one that it does not know to be a voter yet. When a leader
 // gives a server a vote and dies before it told the others, only that server may be able to

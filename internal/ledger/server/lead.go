@@ -199,7 +199,7 @@ func (s *Server) voting(r *replica.Replica, committed uint64) autopilot.State {
 		healthy, since := r.Health.Update(srv.ID, current, s.Stable)
 		state.Servers = append(state.Servers, autopilot.Server{
 			ID: id, Host: host, Voter: srv.Suffrage == raft.Voter,
-			Healthy: healthy, For: now.Sub(since), Current: current,
+			Healthy: healthy, For: now.Sub(since), Silent: r.Silent(srv.ID), Current: current,
 			Lost: srv.ID != r.ID && r.Health.Unreachable(srv.ID) && s.followers.replaced(host, id, s.Position),
 		})
 	}
