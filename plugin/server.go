@@ -9,27 +9,20 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
-	"slices"
-	"strings"
 	"sync"
-	"syscall"
 	"time"
 
 	"github.com/docker/go-plugins-helpers/sdk"
 	"github.com/sirupsen/logrus"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/driver/kernel"
-	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/ledger"
-	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/plugin/config"
 	"github.com/isthmus-net/isthmus/plugin/disk"
 	"github.com/isthmus-net/isthmus/plugin/events"
 	"github.com/isthmus-net/isthmus/plugin/metrics"
-	"github.com/isthmus-net/isthmus/plugin/report"
 	"github.com/isthmus-net/isthmus/plugin/underlay"
 )
 
@@ -377,59 +370,4 @@ func listen(path string) (net.Listener, error) {
 		return nil, fmt.Errorf("open plugin socket: %w", errors.Join(err, l.Close()))
 	}
 	return l, nil
-}
-
-// packagedKey is where the service of a package finds the key.
-const packagedKey = "/etc/isthmus/key"
-
-// statusWithout is the status while there is no node.
-func (s *server) statusWithout(reason error) report.Status {
-	return report.Status{
-		Version: s.cfg.Version, Name: s.cfg.Name, Encrypted: len(s.cfg.Secret) > 0 || s.cfg.KeyFile.Gone, VXLANPort: s.cfg.VXLANPort,
-		Members: []cluster.Member{}, Networks: []driver.NetworkStatus{},
-		Problems: append([]problem.Problem{notReady(reason)}, s.web.problems()...),
-	}
-}
-
-// notReady is the problem of a plugin that has no node.
-func notReady(reason error) problem.Problem {
-	if p, ok := errors.AsType[problem.Problem](reason); ok {
-		return p
-	}
-	if errors.Is(reason, syscall.ENOSPC) || errors.Is(reason, syscall.EDQUOT) {
-		return problem.New(problem.DiskFull, problem.Facts{})
-	}
-	if errors.Is(reason, syscall.EROFS) {
-		return problem.New(problem.DiskReadOnly, problem.Facts{})
-	}
-	if op, ok := errors.AsType[*net.OpError](reason); ok && op.Addr != nil && errors.Is(op, syscall.EADDRINUSE) {
-		if _, port, err := net.SplitHostPort(op.Addr.String()); err == nil {
-			return problem.New(problem.PortTaken, problem.Facts{Port: fmt.Sprintf("%s/%s", port, op.Addr.Network()), Seen: "another program"})
-		}
-	}
-	return problem.New(problem.NotReady, problem.Facts{Seen: oneLine(reason)})
-}
-
-// settingsRefused says how to change them, too: that depends on how the plugin is run.
-func settingsRefused(why error) problem.Problem {
-	where, start := "by `docker plugin disable -f isthmus; docker plugin set isthmus NAME=value`", "docker plugin enable isthmus"
-	if service() {
-		where, start = "in /etc/isthmus/isthmus.conf", "systemctl restart isthmus"
-	}
-	return problem.New(problem.SettingsRefused, problem.Facts{Seen: oneLine(why), Words: problem.Words{"where": where, "start": problem.Shell(start)}})
-}
-
-func oneLine(err error) string { return strings.ReplaceAll(err.Error(), "\n", "; ") }
-
-// startProblems lists what is wrong with the settings and the files that the plugin began with.
-func (n *node) startProblems() []problem.Problem {
-	out, key := slices.Clone(n.cfg.Warnings), n.cfg.KeyFile
-	switch {
-	case !n.keyKept || key.Gone:
-	case service():
-		key = config.SecretFile{Name: packagedKey, Path: packagedKey}
-	default:
-		out = append(out, problem.New(problem.KeyKept, problem.Facts{}))
-	}
-	return slices.Concat(out, fileProblems(key, n.cfg.State, config.KeyCopy), fileProblems(n.cfg.PasswordFile, n.cfg.State, config.PasswordCopy))
 }

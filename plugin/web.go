@@ -16,8 +16,13 @@ import (
 
 	"github.com/sirupsen/logrus"
 
+	"github.com/isthmus-net/isthmus/driver"
+	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/internal/problem"
+	"github.com/isthmus-net/isthmus/internal/transport"
+	"github.com/isthmus-net/isthmus/plugin/metrics"
+	"github.com/isthmus-net/isthmus/plugin/page"
 )
 
 // What others may ask of the plugin, whose first job is Docker.
@@ -200,4 +205,71 @@ func isOwnName(name, host string) bool {
 // isBrowser goes by two headers of all browsers. A web page can change what Accept-Language says, but not leave it out.
 func isBrowser(r *http.Request) bool {
 	return len(r.Header.Values("Accept-Language")) > 0 || strings.HasPrefix(r.UserAgent(), "Mozilla/")
+}
+
+// viewMethod asks a host for what only it can tell on the status page. Earlier releases do not have it.
+const viewMethod = "page.view"
+
+// statusPage serves the status page, also while there is no node.
+func (s *server) statusPage() http.Handler { return page.Handler(pageSource{s}) }
+
+type pageSource struct{ *server }
+
+func (s pageSource) Snapshot() page.Snapshot {
+	n, err := s.gate.Now()
+	if err != nil {
+		return page.Snapshot{Status: s.statusWithout(err)}
+	}
+	return n.snapshot()
+}
+
+func (s pageSource) Ask(ctx context.Context, host cluster.Member) (page.View, error) {
+	n, err := s.gate.Now()
+	if err != nil {
+		return page.View{}, err
+	}
+	return transport.Call[struct{}, page.View](ctx, n.transport, host.Address, viewMethod, struct{}{})
+}
+
+// snapshot is what the page shows of this host.
+func (n *node) snapshot() page.Snapshot {
+	return page.Snapshot{
+		Status: n.status(), Registry: n.ledger.Registry(), Records: append(n.gossip.Streams(), n.gossip.Own()),
+		Paths: n.paths.Known(time.Now()), Events: n.events(),
+	}
+}
+
+// answerPages answers the hosts whose status page somebody looks at.
+func (n *node) answerPages() {
+	var recent page.Recent[page.View]
+	transport.Handle(n.transport, viewMethod, func(context.Context, cluster.HostID, struct{}) (page.View, error) {
+		return recent.Get(page.Fresh, func() page.View { return n.snapshot().View() }), nil
+	})
+}
+
+func newMetrics(host func() metrics.Pulse) *metrics.Plugin {
+	var methods []string
+	for _, r := range routes {
+		methods = append(methods, r.method)
+	}
+	return metrics.New(host, methods)
+}
+
+// pulse is what is at hand for a scrape.
+func (s *server) pulse() metrics.Pulse {
+	h := metrics.Pulse{Now: time.Now()}
+	if n, err := s.gate.Now(); err != nil {
+		h.Status = s.statusWithout(err)
+	} else {
+		n.pulse(&h)
+	}
+	return h
+}
+
+func (n *node) pulse(h *metrics.Pulse) {
+	var local driver.Status
+	h.Status, local = n.glance()
+	h.Settled, h.Work, h.Pools = local.Settled, n.driver.Work(), n.ipam.Status()
+	h.Paths = n.paths.Known(time.Now())
+	h.Queries.Isthmus, h.Queries.Docker = n.names.service.Queries()
 }

@@ -1,0 +1,150 @@
+package cli
+
+import (
+	"bufio"
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"net/url"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/isthmus-net/isthmus/plugin/report"
+)
+
+// watchAgain is the pause before the plugin is asked again after it went away.
+const watchAgain = time.Second
+
+func watchCommand(c *console) *cobra.Command {
+	since := ""
+	cmd := &cobra.Command{
+		Use: "watch", Short: "What happens on this host, as it happens", Example: "isthmus watch --since 1h",
+		Long: "What happened last on this host, and then what happens, until Ctrl-C.",
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			from := url.Values{"newest": {"10"}}
+			if since != "" {
+				at, err := moment(since, time.Now())
+				if err != nil {
+					return misused(cmd, err)
+				}
+				from = url.Values{"since": {at.Format(time.RFC3339Nano)}}
+			}
+			return c.watch(cmd.Context(), from, cmd.OutOrStdout(), cmd.ErrOrStderr())
+		},
+	}
+	cmd.Flags().StringVar(&since, "since", "", "Begin at a `TIME`: 1h ago, 15:04, or \"2006-01-02 15:04\".")
+	return cmd
+}
+
+// moment reads a time of this host's clock, or how long ago it was.
+func moment(text string, now time.Time) (time.Time, error) {
+	if d, err := time.ParseDuration(text); err == nil {
+		return now.Add(-d.Abs()), nil
+	}
+	for _, layout := range []string{time.RFC3339, "2006-01-02T15:04:05", time.DateTime, "2006-01-02 15:04", time.DateOnly} {
+		if at, err := time.ParseInLocation(layout, text, now.Location()); err == nil {
+			return at, nil
+		}
+	}
+	for _, layout := range []string{time.TimeOnly, "15:04"} { // of the last 24 hours
+		if at, err := time.Parse(layout, text); err == nil {
+			at = time.Date(now.Year(), now.Month(), now.Day(), at.Hour(), at.Minute(), at.Second(), 0, now.Location())
+			if at.After(now) {
+				at = at.AddDate(0, 0, -1)
+			}
+			return at, nil
+		}
+	}
+	return now, fmt.Errorf("--since=%q is no time: say 1h, 15:04 or 2006-01-02", text)
+}
+
+// watch prints events until ctx ends, which is no error. Once the plugin has answered, it waits for the next one when that ends.
+func (c *console) watch(ctx context.Context, from url.Values, out, notes io.Writer) error {
+	answered, waiting := false, false
+	from.Set("follow", "true")
+	for {
+		plugin, err := Connect(ctx, c.socket)
+		if err == nil {
+			err = plugin.events(ctx, from, func(line []byte) error {
+				var e report.Event
+				if err := json.Unmarshal(line, &e); err != nil {
+					return nil // cut off as the plugin ended
+				}
+				from.Del("newest")
+				from.Set("since", e.Time.Format(time.RFC3339Nano))
+				if c.json {
+					_, err := out.Write(line)
+					return err
+				}
+				return renderEvent(screenOf(out), e)
+			})
+			answered = answered || err == nil
+			waiting = waiting && err != nil
+		}
+		switch {
+		case ctx.Err() != nil:
+			return nil
+		case !answered || errors.As(err, new(refusal)):
+			return err
+		case err != nil && !waiting:
+			waiting = true
+			fmt.Fprintln(notes, "The plugin does not answer: waiting for it.")
+		}
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-time.After(watchAgain):
+		}
+	}
+}
+
+// refusal is an answer that will be the same when asked again.
+type refusal struct{ error }
+
+// events calls each with the lines of a stream, until that ends. It fails if none began.
+func (c *Client) events(ctx context.Context, from url.Values, each func([]byte) error) error {
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://isthmus"+report.Path+"events?"+from.Encode(), nil)
+	if err != nil {
+		return err
+	}
+	defer c.http.CloseIdleConnections()
+	resp, err := c.http.Do(req)
+	if err != nil {
+		return fmt.Errorf("ask the plugin: %w", err)
+	}
+	defer resp.Body.Close()
+	if resp.StatusCode != http.StatusOK {
+		b, _ := io.ReadAll(io.LimitReader(resp.Body, 1<<16))
+		return refusal{refused(resp.Status, b)}
+	}
+	for lines := bufio.NewReader(resp.Body); ; {
+		line, err := lines.ReadBytes('\n')
+		if err != nil {
+			return nil
+		}
+		if err := each(line); err != nil {
+			return refusal{fmt.Errorf("print an event: %w", err)}
+		}
+	}
+}
+
+// colours of events, by level.
+var colours = map[string]colour{"warning": yellow, "fault": red}
+
+// renderEvent prints an event. On a screen, trouble has a colour.
+func renderEvent(w io.Writer, e report.Event) error {
+	var b bytes.Buffer
+	paragraph(screen{&b, columns(w)}, e.Time.Local().Format(time.Stamp)+" ", "%s", printable(e.String()))
+	text := strings.TrimSuffix(b.String(), "\n")
+	if c, ok := colours[e.Level]; ok {
+		text = inColour(w, c, text)
+	}
+	_, err := fmt.Fprintln(w, text)
+	return err
+}

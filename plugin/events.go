@@ -1,0 +1,229 @@
+package plugin
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"regexp"
+	"slices"
+	"strconv"
+	"sync"
+	"time"
+
+	"github.com/isthmus-net/isthmus/driver"
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/notify"
+	"github.com/isthmus-net/isthmus/internal/problem"
+	"github.com/isthmus-net/isthmus/plugin/events"
+	"github.com/isthmus-net/isthmus/plugin/report"
+	"github.com/isthmus-net/isthmus/plugin/underlay"
+)
+
+// eventsFile, in the directory of the state, has the events of this host.
+const eventsFile = "events"
+
+const (
+	// lookRest is the least time between two looks at what happened: what comes together is told together.
+	lookRest = 2 * time.Second
+	// problemsShare bounds what looks at problems cost, which need a plan of all networks, to this part of a processor.
+	problemsShare = 200
+)
+
+// passes has what the driver did since the last look. All that changes comes by the driver's loop, so this is the only signal.
+type passes struct {
+	mu      sync.Mutex
+	repairs []driver.Repair
+	passed  chan struct{}
+}
+
+func (p *passes) add(repairs []driver.Repair) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.repairs = append(p.repairs, repairs...)
+	notify.Send(p.passed)
+}
+
+func (p *passes) take() []driver.Repair {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	out := p.repairs
+	p.repairs = nil
+	return out
+}
+
+// events returns the newest events of this host, the oldest first.
+func (n *node) events() []report.Event { return n.history.Newest() }
+
+// observe tells the log what happened.
+func (n *node) observe(ctx context.Context) error {
+	o := events.NewObserver(n.view())
+	var due time.Time // to look at problems
+	for {
+		var soon <-chan time.Time
+		if o.Waiting() {
+			soon = notify.Tick(lookRest)
+		}
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-n.passes.passed:
+		case <-soon:
+		}
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-notify.Tick(lookRest):
+		}
+		now := time.Now()
+		n.history.Add(o.Look(now, n.view(), n.passes.take())...)
+		if now.After(due) {
+			st, _ := n.glance()
+			n.tell(n.lasting.Look(now, st.Problems))
+			due = now.Add(problemsShare * time.Since(now))
+		}
+	}
+}
+
+// tell has problems that began or ended among the events, and in the log.
+func (n *node) tell(changes events.Changes) {
+	n.history.Add(changes.Few()...)
+	for _, e := range changes.All() {
+		line := n.log.WithField("code", e.Code)
+		switch problem.Level(e.Level) {
+		case problem.Fault:
+			line.WithField("remedy", e.Remedy).Error(e)
+		case problem.Warning:
+			line.WithField("remedy", e.Remedy).Warn(e)
+		default:
+			line.Info(e)
+		}
+	}
+}
+
+// view looks at this host.
+func (n *node) view() events.View {
+	v := events.View{Cluster: n.ledger.ID(), Networks: map[string]string{}, Containers: map[string]events.Container{}, Blocks: map[events.Block]bool{}}
+	if n.gossip.Settled() {
+		v.Members = slices.DeleteFunc(n.gossip.Members(), func(m cluster.Member) bool { return m.ID == n.id })
+	}
+	subnets := map[uint32]string{}
+	for _, h := range n.driver.Held() {
+		subnets[h.Network] = report.PoolsText(h.Pools)
+		v.Networks[subnets[h.Network]] = h.Mode
+	}
+	names := map[cluster.EndpointID]string{}
+	for key, r := range n.names.publisher.Records() {
+		names[key.Endpoint] = r.Name
+	}
+	for _, j := range n.driver.Joined() {
+		name := cmp.Or(names[j.Endpoint], n.nameByCall(cluster.Record{Network: j.Network, IPv4: j.Addr}))
+		v.Containers[j.Endpoint.String()] = events.Container{Name: name, Addr: j.Addr, Network: subnets[j.Network]}
+	}
+	for l := range n.ledger.Registry().Leases.OfHost(n.id) {
+		v.Blocks[events.Block{Pool: l.Pool, Block: l.Block}] = true
+	}
+	return v
+}
+
+// began is the event of a plugin that starts.
+func began(version string, log []report.Event) report.Event {
+	e := report.Event{Kind: "plugin", Text: "isthmus " + version + " started"}
+	i := len(log) - 1
+	for ; i >= 0; i-- {
+		if log[i].Kind == "plugin" && startText.MatchString(log[i].Text) {
+			break
+		}
+	}
+	if i < 0 {
+		return e
+	}
+	if former := startText.FindStringSubmatch(log[i].Text)[1]; former != version {
+		e.Text += "; before, it was " + former
+	}
+	if !slices.ContainsFunc(log[i:], func(e report.Event) bool { return e.Text == stopText }) {
+		e.Level, e.Text = "warning", e.Text+"; before, it was killed or the host went down"
+	}
+	return e
+}
+
+var startText = regexp.MustCompile(`^isthmus (\S*) started`)
+
+const stopText = "isthmus stops; packets of containers go on"
+
+// endEvents ends the streams of events, after one that says so.
+func (s *server) endEvents() {
+	s.history.Add(report.Event{Kind: "plugin", Text: stopText})
+	close(s.stopping)
+}
+
+// tellEnd adds the event of a node that ended, if users have to do with that. What was before goes with the state.
+func (s *server) tellEnd(reason error) {
+	text := ""
+	var move underlay.Move
+	switch {
+	case errors.Is(reason, errRotated):
+		text = "the cluster's key was replaced"
+	case errors.As(reason, &move):
+		tellMove(s.history, s.log, move)
+		return
+	case errors.Is(reason, errAdopted):
+		text = "this machine goes on as the host whose state it has, by isthmus adopt"
+	case errors.Is(reason, errReset):
+		s.history.Clear()
+		text = "this host was reset: it is a new one now"
+	case errors.Is(reason, errLeft):
+		s.history.Clear()
+		text = "this host left its cluster, by isthmus leave"
+	default:
+		return
+	}
+	s.history.Add(report.Event{Kind: "plugin", Text: text})
+}
+
+// serveEvents writes the newest events, one a line, and then new ones as they come.
+func (s *server) serveEvents(w http.ResponseWriter, r *http.Request) {
+	var since time.Time
+	var err error
+	newest, follow := -1, false
+	q := r.URL.Query()
+	if text := q.Get("since"); text != "" {
+		since, err = time.Parse(time.RFC3339Nano, text)
+	}
+	if text := q.Get("newest"); text != "" && err == nil {
+		newest, err = strconv.Atoi(text)
+	}
+	if text := q.Get("follow"); text != "" && err == nil {
+		follow, err = strconv.ParseBool(text)
+	}
+	if err != nil {
+		encodeError(w, badRequest{fmt.Errorf("read request: %w", err)})
+		return
+	}
+	list, next, more := s.history.From(0)
+	list = slices.DeleteFunc(list, func(e report.Event) bool { return !e.Time.After(since) })
+	if newest >= 0 {
+		list = list[max(0, len(list)-newest):]
+	}
+	w.Header().Set("Content-Type", "application/jsonl")
+	lines, out := json.NewEncoder(w), http.NewResponseController(w)
+	for ending := !follow; ; list, next, more = s.history.From(next) {
+		for _, e := range list {
+			if lines.Encode(e) != nil {
+				return
+			}
+		}
+		if out.Flush() != nil || ending {
+			return
+		}
+		select {
+		case <-more:
+		case <-s.stopping:
+			ending = true // after the event that says so
+		case <-r.Context().Done():
+			return
+		}
+	}
+}
