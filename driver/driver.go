@@ -2,20 +2,14 @@ package driver
 
 import (
 	"context"
-	"encoding/json"
 	"fmt"
-	"maps"
 	"net/netip"
-	"reflect"
-	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/sirupsen/logrus"
 	"go.etcd.io/bbolt"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/monitor"
 	"github.com/isthmus-net/isthmus/driver/plan"
@@ -276,160 +270,3 @@ type (
 	PathStatus = plan.PathStatus
 	Repair     = reconcile.Repair
 )
-
-// store keeps Intent on disk and in memory. Readers share an immutable copy;
-// an edit is on disk before anybody sees it.
-type store struct {
-	db  *bbolt.DB
-	mu  sync.Mutex // one edit at a time
-	now atomic.Pointer[intent.Intent]
-
-	rebooted bool // see noteBoot
-}
-
-var (
-	networkBucket  = []byte("driver.networks")
-	endpointBucket = []byte("driver.endpoints")
-	partingBucket  = []byte("driver.parting")
-	portsBucket    = []byte("driver.ports")
-)
-
-// openStore reads what is on disk.
-func openStore(db *bbolt.DB) (*store, error) {
-	in := &intent.Intent{Networks: map[string]intent.Network{}, Endpoints: map[string]intent.Endpoint{}, Detaching: map[cluster.PoolKey]cluster.PoolKey{}, Ports: map[string]intent.Ports{}}
-	err := db.Update(func(tx *bbolt.Tx) error {
-		return firstError(
-			load(tx, networkBucket, func(n intent.Network) { in.Networks[n.ID] = n }),
-			load(tx, endpointBucket, func(e intent.Endpoint) { in.Endpoints[e.ID] = e }),
-			load(tx, partingBucket, func(p cluster.PoolKey) { in.Detaching[p] = p }),
-			load(tx, portsBucket, func(p intent.Ports) { in.Ports[p.Endpoint] = p }),
-		)
-	})
-	if err != nil {
-		return nil, fmt.Errorf("open networks: %w", err)
-	}
-	s := &store{db: db}
-	s.now.Store(in)
-	return s, nil
-}
-
-// Intent returns the newest copy.
-func (s *store) Intent() *intent.Intent { return s.now.Load() }
-
-// Edit applies fn to a copy and commits what it changed; nothing is changed
-// when fn or the disk fails.
-func (s *store) Edit(fn func(in *intent.Intent) error) error {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	old := s.now.Load()
-	in := &intent.Intent{Networks: maps.Clone(old.Networks), Endpoints: maps.Clone(old.Endpoints), Detaching: maps.Clone(old.Detaching), Ports: maps.Clone(old.Ports)}
-	if err := fn(in); err != nil {
-		return err
-	}
-	in.DropStalePorts()
-	var writes []write
-	writes = changes(writes, networkBucket, old.Networks, in.Networks, func(a, b intent.Network) bool { return reflect.DeepEqual(a, b) })
-	writes = changes(writes, endpointBucket, old.Endpoints, in.Endpoints, func(a, b intent.Endpoint) bool { return a == b })
-	writes = changes(writes, partingBucket, old.Detaching, in.Detaching, func(a, b cluster.PoolKey) bool { return a == b })
-	writes = changes(writes, portsBucket, old.Ports, in.Ports, func(a, b intent.Ports) bool { return reflect.DeepEqual(a, b) })
-	if len(writes) == 0 {
-		return nil
-	}
-	err := s.db.Update(func(tx *bbolt.Tx) error {
-		for _, w := range writes {
-			if err := w.do(tx); err != nil {
-				return err
-			}
-		}
-		return nil
-	})
-	if err != nil {
-		return fmt.Errorf("store networks: %w", err)
-	}
-	s.now.Store(in)
-	return nil
-}
-
-// EditEndpoint changes an endpoint, or deletes it if change is nil, unless it has changed
-// since it was seen.
-func (s *store) EditEndpoint(seen intent.Endpoint, change func(*intent.Endpoint)) (changed bool, err error) {
-	err = s.Edit(func(in *intent.Intent) error {
-		e, ok := in.Endpoints[seen.ID]
-		switch {
-		case !ok || e != seen:
-			return nil
-		case change == nil:
-			delete(in.Endpoints, seen.ID)
-		default:
-			change(&e)
-			in.Endpoints[seen.ID] = e
-		}
-		changed = in.Endpoints[seen.ID] != seen
-		return nil
-	})
-	return changed, err
-}
-
-// write is one changed key; a nil value deletes it.
-type write struct {
-	bucket []byte
-	key    string
-	value  any
-}
-
-func (w write) do(tx *bbolt.Tx) error {
-	b := tx.Bucket(w.bucket)
-	if w.value == nil {
-		return b.Delete([]byte(w.key))
-	}
-	text, err := json.Marshal(w.value)
-	if err != nil {
-		return err
-	}
-	return b.Put([]byte(w.key), text)
-}
-
-func changes[K comparable, V any](to []write, bucket []byte, old, now map[K]V, equal func(a, b V) bool) []write {
-	for k, v := range now {
-		if o, ok := old[k]; !ok || !equal(o, v) {
-			to = append(to, write{bucket, fmt.Sprint(k), v})
-		}
-	}
-	for k := range old {
-		if _, ok := now[k]; !ok {
-			to = append(to, write{bucket, fmt.Sprint(k), nil})
-		}
-	}
-	return to
-}
-
-func load[V any](tx *bbolt.Tx, bucket []byte, put func(V)) error {
-	b, err := tx.CreateBucketIfNotExists(bucket)
-	if err != nil {
-		return err
-	}
-	return b.ForEach(func(k, text []byte) error {
-		var v V
-		if err := json.Unmarshal(text, &v); err != nil {
-			return fmt.Errorf("read %s of %s: %w", k, bucket, err)
-		}
-		put(v)
-		return nil
-	})
-}
-
-func firstError(errs ...error) error {
-	for _, err := range errs {
-		if err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// RenewWireGuardKey has this host make new keys for encrypted networks, and tell the others.
-func (d *Driver) RenewWireGuardKey(ctx context.Context) error {
-	err := d.cfg.Kernel.RenewWireGuardKey(ctx)
-	d.loop.Wake()
-	return err
-}

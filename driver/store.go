@@ -1,0 +1,213 @@
+package driver
+
+import (
+	"encoding/json"
+	"fmt"
+	"maps"
+	"reflect"
+	"sync"
+	"sync/atomic"
+
+	"go.etcd.io/bbolt"
+
+	"github.com/isthmus-net/isthmus/driver/intent"
+	"github.com/isthmus-net/isthmus/internal/cluster"
+)
+
+// store keeps Intent on disk and in memory. Readers share an immutable copy;
+// an edit is on disk before anybody sees it.
+type store struct {
+	db  *bbolt.DB
+	mu  sync.Mutex // one edit at a time
+	now atomic.Pointer[intent.Intent]
+
+	rebooted bool // see noteBoot
+}
+
+var (
+	networkBucket  = []byte("driver.networks")
+	endpointBucket = []byte("driver.endpoints")
+	partingBucket  = []byte("driver.parting")
+	portsBucket    = []byte("driver.ports")
+)
+
+// openStore reads what is on disk.
+func openStore(db *bbolt.DB) (*store, error) {
+	in := &intent.Intent{Networks: map[string]intent.Network{}, Endpoints: map[string]intent.Endpoint{}, Detaching: map[cluster.PoolKey]cluster.PoolKey{}, Ports: map[string]intent.Ports{}}
+	err := db.Update(func(tx *bbolt.Tx) error {
+		return firstError(
+			load(tx, networkBucket, func(n intent.Network) { in.Networks[n.ID] = n }),
+			load(tx, endpointBucket, func(e intent.Endpoint) { in.Endpoints[e.ID] = e }),
+			load(tx, partingBucket, func(p cluster.PoolKey) { in.Detaching[p] = p }),
+			load(tx, portsBucket, func(p intent.Ports) { in.Ports[p.Endpoint] = p }),
+		)
+	})
+	if err != nil {
+		return nil, fmt.Errorf("open networks: %w", err)
+	}
+	s := &store{db: db}
+	s.now.Store(in)
+	return s, nil
+}
+
+// Intent returns the newest copy.
+func (s *store) Intent() *intent.Intent { return s.now.Load() }
+
+// Edit applies fn to a copy and commits what it changed; nothing is changed
+// when fn or the disk fails.
+func (s *store) Edit(fn func(in *intent.Intent) error) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	old := s.now.Load()
+	in := &intent.Intent{Networks: maps.Clone(old.Networks), Endpoints: maps.Clone(old.Endpoints), Detaching: maps.Clone(old.Detaching), Ports: maps.Clone(old.Ports)}
+	if err := fn(in); err != nil {
+		return err
+	}
+	in.DropStalePorts()
+	var writes []write
+	writes = changes(writes, networkBucket, old.Networks, in.Networks, func(a, b intent.Network) bool { return reflect.DeepEqual(a, b) })
+	writes = changes(writes, endpointBucket, old.Endpoints, in.Endpoints, func(a, b intent.Endpoint) bool { return a == b })
+	writes = changes(writes, partingBucket, old.Detaching, in.Detaching, func(a, b cluster.PoolKey) bool { return a == b })
+	writes = changes(writes, portsBucket, old.Ports, in.Ports, func(a, b intent.Ports) bool { return reflect.DeepEqual(a, b) })
+	if len(writes) == 0 {
+		return nil
+	}
+	err := s.db.Update(func(tx *bbolt.Tx) error {
+		for _, w := range writes {
+			if err := w.do(tx); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+	if err != nil {
+		return fmt.Errorf("store networks: %w", err)
+	}
+	s.now.Store(in)
+	return nil
+}
+
+// EditEndpoint changes an endpoint, or deletes it if change is nil, unless it has changed
+// since it was seen.
+func (s *store) EditEndpoint(seen intent.Endpoint, change func(*intent.Endpoint)) (changed bool, err error) {
+	err = s.Edit(func(in *intent.Intent) error {
+		e, ok := in.Endpoints[seen.ID]
+		switch {
+		case !ok || e != seen:
+			return nil
+		case change == nil:
+			delete(in.Endpoints, seen.ID)
+		default:
+			change(&e)
+			in.Endpoints[seen.ID] = e
+		}
+		changed = in.Endpoints[seen.ID] != seen
+		return nil
+	})
+	return changed, err
+}
+
+// write is one changed key; a nil value deletes it.
+type write struct {
+	bucket []byte
+	key    string
+	value  any
+}
+
+func (w write) do(tx *bbolt.Tx) error {
+	b := tx.Bucket(w.bucket)
+	if w.value == nil {
+		return b.Delete([]byte(w.key))
+	}
+	text, err := json.Marshal(w.value)
+	if err != nil {
+		return err
+	}
+	return b.Put([]byte(w.key), text)
+}
+
+func changes[K comparable, V any](to []write, bucket []byte, old, now map[K]V, equal func(a, b V) bool) []write {
+	for k, v := range now {
+		if o, ok := old[k]; !ok || !equal(o, v) {
+			to = append(to, write{bucket, fmt.Sprint(k), v})
+		}
+	}
+	for k := range old {
+		if _, ok := now[k]; !ok {
+			to = append(to, write{bucket, fmt.Sprint(k), nil})
+		}
+	}
+	return to
+}
+
+func load[V any](tx *bbolt.Tx, bucket []byte, put func(V)) error {
+	b, err := tx.CreateBucketIfNotExists(bucket)
+	if err != nil {
+		return err
+	}
+	return b.ForEach(func(k, text []byte) error {
+		var v V
+		if err := json.Unmarshal(text, &v); err != nil {
+			return fmt.Errorf("read %s of %s: %w", k, bucket, err)
+		}
+		put(v)
+		return nil
+	})
+}
+
+func firstError(errs ...error) error {
+	for _, err := range errs {
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+var bootBucket, bootKey = []byte("driver.boot"), []byte("last")
+
+// Rebooted reports whether the machine began anew since a driver was last opened on this state.
+func (d *Driver) Rebooted() bool { return d.store.rebooted }
+
+// noteBoot remembers the boot of the machine. No container outlives it, and that matters for those whose sandbox was never seen
+// from here: nobody could tell an invisible one from one that is gone, and the endpoint would keep its address for ever.
+func (s *store) noteBoot(boot string) error {
+	if boot == "" {
+		return nil
+	}
+	last := ""
+	if err := s.db.View(func(tx *bbolt.Tx) error {
+		if b := tx.Bucket(bootBucket); b != nil {
+			last = string(b.Get(bootKey))
+		}
+		return nil
+	}); err != nil {
+		return fmt.Errorf("read the last boot: %w", err)
+	}
+	if last == boot {
+		return nil
+	}
+	if s.rebooted = last != ""; s.rebooted {
+		if err := s.Edit(func(in *intent.Intent) error {
+			for id, e := range in.Endpoints {
+				if e.Joined() && e.Inside == "" {
+					e.Gone = true
+					in.Endpoints[id] = e
+				}
+			}
+			return nil
+		}); err != nil {
+			return err
+		}
+	}
+	if err := s.db.Update(func(tx *bbolt.Tx) error {
+		b, err := tx.CreateBucketIfNotExists(bootBucket)
+		if err == nil {
+			err = b.Put(bootKey, []byte(boot))
+		}
+		return err
+	}); err != nil {
+		return fmt.Errorf("store the boot: %w", err)
+	}
+	return nil
+}
