@@ -2,13 +2,15 @@ package resolver
 
 import (
 	"context"
-	"encoding/binary"
 	"errors"
 	"fmt"
-	"io"
+	"math/rand/v2"
 	"net"
 	"net/netip"
 	"os"
+	"slices"
+	"strconv"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -170,201 +172,185 @@ func waitReadable(conn syscall.Conn) error {
 }
 
 const (
-	// maxClients is how many clients are served by TCP at a time. One more takes the
-	// place of the one that has asked nothing for the longest time.
-	maxClients = 128
-	// acceptPause follows a failure to accept, as when the process has too many files.
-	acceptPause = 100 * time.Millisecond
+	// maxQuery is the size of the largest query that is read. One name and some
+	// options fit well; it is also the size that every path carries in one piece.
+	maxQuery = 1232
+	// maxUDP is the largest payload of a UDP packet over IPv4.
+	maxUDP = 65507
 )
 
-// serveTCP serves until nobody can connect any more, and then the last clients for some time.
-func (s *Server) serveTCP() error {
-	ctx, cancel := context.WithCancel(context.Background())
-	defer cancel()
-	clients := clients{places: make(chan struct{}, maxClients)}
-	failing := false
-	for {
-		conn, err := s.cfg.TCP.AcceptTCP()
-		switch {
-		case err == nil:
-			failing = false
-			clients.serve(ctx, newClient(s.cfg, conn))
-		case errors.Is(err, net.ErrClosed), errors.Is(err, os.ErrDeadlineExceeded):
-			defer time.AfterFunc(lastAnswers, cancel).Stop()
-			clients.running.Wait()
-			return err
-		default:
-			if !failing {
-				failing = true
-				s.cfg.Log.WithError(err).Warn("cannot accept DNS queries by TCP; trying on")
-			}
-			time.Sleep(acceptPause)
-		}
+// answer answers a message of a client. If that is for Docker's resolver to do,
+// pass is true. Neither reply nor pass: the message deserves no answer. The reply
+// may lie in the memory of the message.
+func answer(names Names, message []byte, tcp bool) (reply []byte, pass bool) {
+	var query dns.Msg
+	err := query.Unpack(message)
+	switch {
+	case len(message) < 12 || query.Response:
+		return nil, false
+	case query.Opcode != dns.OpcodeQuery && len(message) <= maxQuery:
+		return nil, true
+	case err != nil || len(message) > maxQuery || len(query.Question) != 1 || countOptions(&query) > 1:
+		query.Question, query.Extra = nil, nil // they may be broken
+		return pack(respond(&query, dns.RcodeFormatError), message), false
 	}
+	records, known := lookup(names, query.Question[0])
+	if !known {
+		return nil, true
+	}
+	opt := query.IsEdns0()
+	if opt != nil && opt.Version() != 0 {
+		return pack(respond(&query, dns.RcodeBadVers), message), false
+	}
+	size := dns.MinMsgSize
+	switch {
+	case tcp:
+		size = dns.MaxMsgSize
+	case opt != nil:
+		size = min(int(opt.UDPSize()), maxUDP)
+	}
+	response := respond(&query, dns.RcodeSuccess)
+	response.Answer = records
+	response.Truncate(size)
+	return pack(response, message), false
 }
 
-// clients are those served at the moment.
-type clients struct {
-	running sync.WaitGroup
-	places  chan struct{}
-
-	mu   sync.Mutex
-	open map[*client]context.CancelFunc
-}
-
-// serve starts to serve a client, and ends another one if there is no place.
-func (s *clients) serve(ctx context.Context, c *client) {
-	select {
-	case s.places <- struct{}{}:
-	default:
-		s.endOldest()
-		s.places <- struct{}{}
-	}
-	ctx, cancel := context.WithCancel(ctx)
-	s.mu.Lock()
-	if s.open == nil {
-		s.open = map[*client]context.CancelFunc{}
-	}
-	s.open[c] = cancel
-	s.mu.Unlock()
-	s.running.Go(func() {
-		c.serve(ctx)
-		cancel()
-		s.mu.Lock()
-		delete(s.open, c)
-		s.mu.Unlock()
-		<-s.places
-	})
-}
-
-func (s *clients) endOldest() {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	var oldest *client
-	for c := range s.open {
-		if oldest == nil || c.asked.Load() < oldest.asked.Load() {
-			oldest = c
-		}
-	}
-	if oldest != nil { // else one has just ended
-		s.open[oldest]()
-	}
-}
-
-const (
-	// clientTimeout is how long a client may take for its next query, as at Docker's
-	// resolver.
-	clientTimeout = 8 * time.Second
-	// dialTimeout is for a connection to Docker's resolver.
-	dialTimeout = 2 * time.Second
-	// writeTimeout is for clients that do not read.
-	writeTimeout = 2 * time.Second
-)
-
-// A client asks by TCP. With its first query that is not for us it gets a
-// connection to Docker's resolver for itself. Both end together.
-type client struct {
-	cfg  Config
-	conn *net.TCPConn
-
-	docker  net.Conn // nil: not needed yet
-	answers sync.WaitGroup
-
-	writing sync.Mutex   // keeps answers apart
-	asked   atomic.Int64 // when, in ns
-}
-
-func newClient(cfg Config, conn *net.TCPConn) *client {
-	c := &client{cfg: cfg, conn: conn}
-	c.asked.Store(time.Now().UnixNano())
-	return c
-}
-
-func (c *client) serve(ctx context.Context) {
-	defer c.conn.Close()
-	defer context.AfterFunc(ctx, func() { _ = c.conn.Close() })()
-	for c.serveQuery(ctx) == nil {
-	}
-	// Some clients end their side before they have all answers.
-	if c.docker != nil {
-		_ = c.docker.SetReadDeadline(time.Now().Add(dockerTimeout))
-		if half, ok := c.docker.(interface{ CloseWrite() error }); ok {
-			_ = half.CloseWrite()
-		}
-		c.answers.Wait()
-	}
-}
-
-func (c *client) serveQuery(ctx context.Context) error {
-	_ = c.conn.SetReadDeadline(time.Now().Add(clientTimeout))
-	message, err := readMessage(c.conn, maxQuery)
-	if err != nil {
-		return err
-	}
-	c.asked.Store(time.Now().UnixNano())
-	reply, pass := answer(c.cfg.Names, message, true)
-	c.cfg.Queries.count(reply, pass)
-	if pass {
-		if err := c.connect(ctx); err == nil {
-			return writeMessage(c.docker, message)
-		}
-		reply = serverFailure(message)
-	}
-	if reply == nil {
-		return errors.New("not a query")
-	}
-	return c.write(reply)
-}
-
-// connect connects the client to Docker's resolver, and passes its answers back.
-func (c *client) connect(ctx context.Context) error {
-	if c.docker != nil {
+// serverFailure answers a query that could not be passed on.
+func serverFailure(message []byte) []byte {
+	var query dns.Msg
+	if query.Unpack(message) != nil {
 		return nil
 	}
-	dialing, cancel := context.WithTimeout(ctx, dialTimeout)
-	defer cancel()
-	docker, err := c.cfg.DialDocker(dialing)
-	if err != nil {
-		return err
+	return pack(respond(&query, dns.RcodeServerFailure), nil)
+}
+
+func respond(query *dns.Msg, rcode int) *dns.Msg {
+	response := new(dns.Msg).SetReply(query)
+	response.Rcode = rcode
+	// glibc takes an empty answer without it for a referral, and asks the next server.
+	response.RecursionAvailable = true
+	if opt := query.IsEdns0(); opt != nil {
+		response.SetEdns0(maxQuery, opt.Do())
 	}
-	c.docker = docker
-	c.answers.Go(func() {
-		defer c.conn.Close()
-		defer docker.Close()
-		defer context.AfterFunc(ctx, func() { _ = docker.Close() })()
-		for {
-			reply, err := readMessage(docker, dns.MaxMsgSize)
-			if err != nil || c.write(reply) != nil {
-				return
+	return response
+}
+
+// pack writes a response, into memory if it fits.
+func pack(response *dns.Msg, memory []byte) []byte {
+	packed, err := response.PackBuffer(memory[:cap(memory)])
+	if err != nil { // a container has a name that no message can hold
+		response.Answer = nil
+		response.Rcode = dns.RcodeServerFailure
+		packed, _ = response.PackBuffer(nil)
+	}
+	return packed
+}
+
+func countOptions(m *dns.Msg) int {
+	n := 0
+	for _, record := range m.Extra {
+		if record.Header().Rrtype == dns.TypeOPT {
+			n++
+		}
+	}
+	return n
+}
+
+// ttl is short, since a container may get another address at any time.
+const ttl = 2
+
+// lookup returns the records that answer a question, of the types of which Docker's resolver has answers of its own (moby,
+// daemon/libnetwork/resolver.go, serveDNS). A known name may have none of them. The domain of that name may have all the
+// other types elsewhere: who asks for a certificate looks for SOA and TXT, and a proxy bears the names of domains.
+func lookup(names Names, q dns.Question) (records []dns.RR, known bool) {
+	name := unescape(strings.TrimSuffix(q.Name, "."))
+	if name == "" || q.Qclass != dns.ClassINET && q.Qclass != dns.ClassANY {
+		return nil, false
+	}
+	switch q.Qtype {
+	case dns.TypeA, dns.TypeAAAA:
+		var addrs []netip.Addr
+		addrs, known = names.Lookup(name, q.Qtype == dns.TypeAAAA)
+		records = appendAddrs(records, q.Name, addrs)
+		// Many clients take the first one: share the load.
+		rand.Shuffle(len(records), func(i, j int) { records[i], records[j] = records[j], records[i] })
+	case dns.TypeMX: // none: mail goes to the address
+		_, known = names.Lookup(name, false)
+	case dns.TypePTR:
+		if addr, ok := parseReverse(strings.ToLower(name)); ok {
+			if host := names.Reverse(addr); host != "" {
+				return []dns.RR{&dns.PTR{Hdr: header(q.Name, dns.TypePTR), Ptr: dns.Fqdn(host)}}, true
 			}
 		}
-	})
-	return nil
-}
-
-func (c *client) write(reply []byte) error {
-	c.writing.Lock()
-	defer c.writing.Unlock()
-	return writeMessage(c.conn, reply)
-}
-
-// readMessage reads a message that follows its length.
-func readMessage(r io.Reader, limit int) ([]byte, error) {
-	length := make([]byte, 2)
-	if _, err := io.ReadFull(r, length); err != nil {
-		return nil, err
 	}
-	n := int(binary.BigEndian.Uint16(length))
-	if n > limit {
-		return nil, errors.New("the message is too long")
-	}
-	message := make([]byte, n)
-	_, err := io.ReadFull(r, message)
-	return message, err
+	return records, known
 }
 
-func writeMessage(conn net.Conn, message []byte) error {
-	_ = conn.SetWriteDeadline(time.Now().Add(writeTimeout))
-	_, err := conn.Write(append(binary.BigEndian.AppendUint16(nil, uint16(len(message))), message...))
-	return err
+// unescape undoes the escapes of zone files (\X and \DDD), with which the library reads names.
+func unescape(name string) string {
+	if !strings.Contains(name, `\`) {
+		return name
+	}
+	var out []byte
+	for i := 0; i < len(name); i++ {
+		if name[i] != '\\' || i+1 == len(name) {
+			out = append(out, name[i])
+			continue
+		}
+		if i+3 < len(name) {
+			if code, err := strconv.ParseUint(name[i+1:i+4], 10, 8); err == nil {
+				out = append(out, byte(code))
+				i += 3
+				continue
+			}
+		}
+		i++
+		out = append(out, name[i])
+	}
+	return string(out)
+}
+
+func appendAddrs(records []dns.RR, name string, addrs []netip.Addr) []dns.RR {
+	records = slices.Grow(records, len(addrs))
+	for _, addr := range addrs {
+		if addr.Is4() {
+			records = append(records, &dns.A{Hdr: header(name, dns.TypeA), A: addr.AsSlice()})
+		} else {
+			records = append(records, &dns.AAAA{Hdr: header(name, dns.TypeAAAA), AAAA: addr.AsSlice()})
+		}
+	}
+	return records
+}
+
+func header(name string, rrtype uint16) dns.RR_Header {
+	return dns.RR_Header{Name: name, Rrtype: rrtype, Class: dns.ClassINET, Ttl: ttl}
+}
+
+// parseReverse returns the address that a name in in-addr.arpa or ip6.arpa is for.
+func parseReverse(name string) (netip.Addr, bool) {
+	var text string
+	if digits, ok := strings.CutSuffix(name, ".in-addr.arpa"); ok {
+		labels := strings.Split(digits, ".")
+		slices.Reverse(labels)
+		text = strings.Join(labels, ".")
+	} else if digits, ok := strings.CutSuffix(name, ".ip6.arpa"); ok && len(digits) == 63 {
+		// The digits are at even places, the last one first.
+		var b strings.Builder
+		for i := 62; i >= 0; i -= 2 {
+			b.WriteByte(digits[i])
+			if i%8 == 0 && i > 0 {
+				b.WriteByte(':')
+			}
+		}
+		text = b.String()
+	} else {
+		return netip.Addr{}, false
+	}
+	addr, err := netip.ParseAddr(text)
+	if err != nil {
+		return netip.Addr{}, false
+	}
+	// There is one way to write it, so this finds what else is wrong.
+	back, err := dns.ReverseAddr(addr.String())
+	return addr, err == nil && back == name+"."
 }

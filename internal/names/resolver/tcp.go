@@ -1,0 +1,215 @@
+package resolver
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"io"
+	"net"
+	"os"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/miekg/dns"
+)
+
+const (
+	// maxClients is how many clients are served by TCP at a time. One more takes the
+	// place of the one that has asked nothing for the longest time.
+	maxClients = 128
+	// acceptPause follows a failure to accept, as when the process has too many files.
+	acceptPause = 100 * time.Millisecond
+)
+
+// serveTCP serves until nobody can connect any more, and then the last clients for some time.
+func (s *Server) serveTCP() error {
+	ctx, cancel := context.WithCancel(context.Background())
+	defer cancel()
+	clients := clients{places: make(chan struct{}, maxClients)}
+	failing := false
+	for {
+		conn, err := s.cfg.TCP.AcceptTCP()
+		switch {
+		case err == nil:
+			failing = false
+			clients.serve(ctx, newClient(s.cfg, conn))
+		case errors.Is(err, net.ErrClosed), errors.Is(err, os.ErrDeadlineExceeded):
+			defer time.AfterFunc(lastAnswers, cancel).Stop()
+			clients.running.Wait()
+			return err
+		default:
+			if !failing {
+				failing = true
+				s.cfg.Log.WithError(err).Warn("cannot accept DNS queries by TCP; trying on")
+			}
+			time.Sleep(acceptPause)
+		}
+	}
+}
+
+// clients are those served at the moment.
+type clients struct {
+	running sync.WaitGroup
+	places  chan struct{}
+
+	mu   sync.Mutex
+	open map[*client]context.CancelFunc
+}
+
+// serve starts to serve a client, and ends another one if there is no place.
+func (s *clients) serve(ctx context.Context, c *client) {
+	select {
+	case s.places <- struct{}{}:
+	default:
+		s.endOldest()
+		s.places <- struct{}{}
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	s.mu.Lock()
+	if s.open == nil {
+		s.open = map[*client]context.CancelFunc{}
+	}
+	s.open[c] = cancel
+	s.mu.Unlock()
+	s.running.Go(func() {
+		c.serve(ctx)
+		cancel()
+		s.mu.Lock()
+		delete(s.open, c)
+		s.mu.Unlock()
+		<-s.places
+	})
+}
+
+func (s *clients) endOldest() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	var oldest *client
+	for c := range s.open {
+		if oldest == nil || c.asked.Load() < oldest.asked.Load() {
+			oldest = c
+		}
+	}
+	if oldest != nil { // else one has just ended
+		s.open[oldest]()
+	}
+}
+
+const (
+	// clientTimeout is how long a client may take for its next query, as at Docker's
+	// resolver.
+	clientTimeout = 8 * time.Second
+	// dialTimeout is for a connection to Docker's resolver.
+	dialTimeout = 2 * time.Second
+	// writeTimeout is for clients that do not read.
+	writeTimeout = 2 * time.Second
+)
+
+// A client asks by TCP. With its first query that is not for us it gets a
+// connection to Docker's resolver for itself. Both end together.
+type client struct {
+	cfg  Config
+	conn *net.TCPConn
+
+	docker  net.Conn // nil: not needed yet
+	answers sync.WaitGroup
+
+	writing sync.Mutex   // keeps answers apart
+	asked   atomic.Int64 // when, in ns
+}
+
+func newClient(cfg Config, conn *net.TCPConn) *client {
+	c := &client{cfg: cfg, conn: conn}
+	c.asked.Store(time.Now().UnixNano())
+	return c
+}
+
+func (c *client) serve(ctx context.Context) {
+	defer c.conn.Close()
+	defer context.AfterFunc(ctx, func() { _ = c.conn.Close() })()
+	for c.serveQuery(ctx) == nil {
+	}
+	// Some clients end their side before they have all answers.
+	if c.docker != nil {
+		_ = c.docker.SetReadDeadline(time.Now().Add(dockerTimeout))
+		if half, ok := c.docker.(interface{ CloseWrite() error }); ok {
+			_ = half.CloseWrite()
+		}
+		c.answers.Wait()
+	}
+}
+
+func (c *client) serveQuery(ctx context.Context) error {
+	_ = c.conn.SetReadDeadline(time.Now().Add(clientTimeout))
+	message, err := readMessage(c.conn, maxQuery)
+	if err != nil {
+		return err
+	}
+	c.asked.Store(time.Now().UnixNano())
+	reply, pass := answer(c.cfg.Names, message, true)
+	c.cfg.Queries.count(reply, pass)
+	if pass {
+		if err := c.connect(ctx); err == nil {
+			return writeMessage(c.docker, message)
+		}
+		reply = serverFailure(message)
+	}
+	if reply == nil {
+		return errors.New("not a query")
+	}
+	return c.write(reply)
+}
+
+// connect connects the client to Docker's resolver, and passes its answers back.
+func (c *client) connect(ctx context.Context) error {
+	if c.docker != nil {
+		return nil
+	}
+	dialing, cancel := context.WithTimeout(ctx, dialTimeout)
+	defer cancel()
+	docker, err := c.cfg.DialDocker(dialing)
+	if err != nil {
+		return err
+	}
+	c.docker = docker
+	c.answers.Go(func() {
+		defer c.conn.Close()
+		defer docker.Close()
+		defer context.AfterFunc(ctx, func() { _ = docker.Close() })()
+		for {
+			reply, err := readMessage(docker, dns.MaxMsgSize)
+			if err != nil || c.write(reply) != nil {
+				return
+			}
+		}
+	})
+	return nil
+}
+
+func (c *client) write(reply []byte) error {
+	c.writing.Lock()
+	defer c.writing.Unlock()
+	return writeMessage(c.conn, reply)
+}
+
+// readMessage reads a message that follows its length.
+func readMessage(r io.Reader, limit int) ([]byte, error) {
+	length := make([]byte, 2)
+	if _, err := io.ReadFull(r, length); err != nil {
+		return nil, err
+	}
+	n := int(binary.BigEndian.Uint16(length))
+	if n > limit {
+		return nil, errors.New("the message is too long")
+	}
+	message := make([]byte, n)
+	_, err := io.ReadFull(r, message)
+	return message, err
+}
+
+func writeMessage(conn net.Conn, message []byte) error {
+	_ = conn.SetWriteDeadline(time.Now().Add(writeTimeout))
+	_, err := conn.Write(append(binary.BigEndian.AppendUint16(nil, uint16(len(message))), message...))
+	return err
+}
