@@ -4,8 +4,10 @@
 //	network.go, endpoint.go, join.go   Docker's calls: they edit the intent on disk, and wait for a pass that includes the edit
 //	agree.go       has the cluster agree on networks, and tells it which ones this host has
 //	addresses.go   which addresses containers and the host may use, and who is cut off
+//	store.go       keeps the intent on disk
 //	inventory.go   what was found on this host, in sandboxes too
 //	world.go       adds up what the parts know: World, from which a plan is made
+//	routers.go     what BGP announces and imports
 //	plan           pure: from intent and World to what this host should hold
 //	reconcile      applies plans, again and again
 //	monitor        asks other hosts how they are reached

@@ -32,8 +32,8 @@ type Ledger interface {
 	Subscribe() <-chan struct{}
 }
 
-// Heard is what the cluster says of itself. No method blocks.
-type Heard interface {
+// Gossip is what the cluster says of itself. No method blocks.
+type Gossip interface {
 	// Streams returns the other hosts' records, those of failed hosts too.
 	Streams() []cluster.Stream
 	// Members returns all hosts, this one included.
@@ -103,7 +103,7 @@ type Config struct {
 	Boot       string // of the machine, another one after each; empty: unknown
 	Kernel     kernel.Kernel
 	Ledger     Ledger
-	Heard      Heard
+	Gossip     Gossip
 	Addresses  Addresses
 	Hosts      HostAddresses // nil: host_access=on is refused
 	DHCP       DHCP          // nil: no pool has its addresses from a LAN's server
@@ -116,7 +116,7 @@ type Config struct {
 	// refused.
 	Resolve   func(ctx context.Context, names []string) ([]netip.Addr, error)
 	VTEP      netip.Addr           // this host's address on the underlay
-	MTU       int                  // of the underlay link, in bytes; 0: as Heard says of this host
+	MTU       int                  // of the underlay link, in bytes; 0: as Gossip says of this host
 	Port      uint16               // UDP port of VXLAN
 	Forwarded bool                 // others reach the VTEP through a router, and no link here has it
 	BGP       bool                 // there are routers to tell of bgp=on networks
@@ -132,7 +132,7 @@ type Config struct {
 
 func (c Config) check() error {
 	switch {
-	case c.DB == nil || c.Kernel == nil || c.Ledger == nil || c.Heard == nil || c.Addresses == nil || c.Log == nil:
+	case c.DB == nil || c.Kernel == nil || c.Ledger == nil || c.Gossip == nil || c.Addresses == nil || c.Log == nil:
 		return fmt.Errorf("open driver: incomplete configuration")
 	case c.Host == "":
 		return fmt.Errorf("open driver: no host identity")
@@ -200,7 +200,7 @@ func open(cfg Config, i intervals) (*Driver, error) {
 	d.routers = routers{loop: d.loop, kernel: cfg.Kernel, enabled: cfg.BGP, told: make(chan struct{}, 1)}
 	d.fast = &fastPath{kernel: cfg.Kernel, off: cfg.NoFast, changed: make(chan struct{}, 1), log: cfg.Log}
 	d.vteps = &vteps{resolve: cfg.Resolve, store: s, loop: d.loop, log: cfg.Log}
-	monitors := monitor.Config{Kernel: cfg.Kernel, Members: cfg.Heard, Driver: forMonitors{d}, Log: cfg.Log, Interval: i.echo, Audit: i.Audit}
+	monitors := monitor.Config{Kernel: cfg.Kernel, Members: cfg.Gossip, Driver: forMonitors{d}, Log: cfg.Log, Interval: i.echo, Audit: i.Audit}
 	d.paths, d.gateways = monitor.NewPaths(monitors), monitor.NewGateways(monitors)
 	return d, nil
 }
@@ -212,7 +212,7 @@ func (d *Driver) Run(ctx context.Context) error {
 	defer d.ports.Close()
 	// Both come before the first pass: it removes routes that are not planned, and later news must not be missed.
 	d.paths.Look(ctx)
-	news := []<-chan struct{}{d.cfg.Heard.Subscribe(), d.cfg.Ledger.Subscribe(), d.cfg.Addresses.Subscribe()}
+	news := []<-chan struct{}{d.cfg.Gossip.Subscribe(), d.cfg.Ledger.Subscribe(), d.cfg.Addresses.Subscribe()}
 	g, ctx := errgroup.WithContext(ctx)
 	for _, changed := range news {
 		g.Go(func() error { return d.forward(ctx, changed) })

@@ -119,7 +119,7 @@ func (d *Driver) Report() (Status, []NetworkStatus) {
 	made, err := d.loop.Last()
 	problems := slices.Concat(p.Problems, d.registrar.problems(p.Segments), made)
 	s := Status{
-		VTEP: v.VTEP, Port: v.Port, MTU: v.UnderlayMTU(), Settled: d.cfg.Heard.Settled(), CutOff: v.HostCutOff,
+		VTEP: v.VTEP, Port: v.Port, MTU: v.UnderlayMTU(), Settled: d.cfg.Gossip.Settled(), CutOff: v.HostCutOff,
 		Networks: len(p.Segments), Endpoints: len(in.Endpoints), Problems: problems,
 	}
 	if err != nil {
@@ -147,7 +147,7 @@ func (d *Driver) Pulse() Status {
 	for _, n := range in.Merged() {
 		held = append(held, &plan.Segment{Merged: n})
 	}
-	s := Status{Settled: d.cfg.Heard.Settled(), Endpoints: len(in.Endpoints), Problems: slices.Concat(d.loop.Problems(), d.registrar.problems(held))}
+	s := Status{Settled: d.cfg.Gossip.Settled(), Endpoints: len(in.Endpoints), Problems: slices.Concat(d.loop.Problems(), d.registrar.problems(held))}
 	if err != nil {
 		s.Error = err.Error()
 	}

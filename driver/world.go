@@ -33,8 +33,8 @@ func (d *Driver) world() plan.World {
 	d.underlay.addTo(&w)
 	d.inventory.addTo(&w)
 	d.routers.addTo(&w)
-	w.Partial = !d.cfg.Heard.Settled() // before the rest: a host that is missing there is not alive
-	w.Members, w.Streams, w.Registry = d.cfg.Heard.Members(), d.cfg.Heard.Streams(), d.cfg.Ledger.Registry()
+	w.Partial = !d.cfg.Gossip.Settled() // before the rest: a host that is missing there is not alive
+	w.Members, w.Streams, w.Registry = d.cfg.Gossip.Members(), d.cfg.Gossip.Streams(), d.cfg.Ledger.Registry()
 	return w
 }
 
@@ -95,7 +95,7 @@ func (d forLoop) Passed(repairs []Repair) {
 }
 
 // Publish goes to gossip; the plugin adds the names of containers on the way.
-func (d forLoop) Publish(records []cluster.Record) { d.cfg.Heard.Publish(records) }
+func (d forLoop) Publish(records []cluster.Record) { d.cfg.Gossip.Publish(records) }
 
 func (d forLoop) LeaseOf(pool cluster.PoolKey, a netip.Addr) uint64 {
 	return d.cfg.Addresses.LeaseOf(pool, a)

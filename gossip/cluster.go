@@ -26,22 +26,25 @@ import (
 type Config struct {
 	ID        cluster.HostID       // the hash of Identity
 	Transport *transport.Transport // its Gossip and Sync streams and its packets belong to this package
-	// Cluster returns the cluster that this host belongs to, and blocks while
-	// there is none. It is called again every few seconds.
-	Cluster func(ctx context.Context) (cluster.ID, error)
-	Info    cluster.HostInfo
-	Join    []string // host[:port] of members; may name this host as well
-	Port    uint16   // for entries of Join without one
-	// Registered returns the hosts that the cluster's registry lists. This host
-	// dials those that it never met. May be nil.
-	Registered func() map[cluster.HostID]cluster.Host
-	DB         *bbolt.DB
-	Identity   ed25519.PrivateKey
-	// Admit says why a host may not take part, such as that the cluster forgot
-	// it; nil lets it. It is called often, with locks held: it must not block, nor
-	// call this package. Without Admit every host may take part.
-	Admit func(cluster.HostID) error
-	Log   logrus.FieldLogger
+	Ledger    Ledger
+	Info      cluster.HostInfo
+	Join      []string // host[:port] of members; may name this host as well
+	Port      uint16   // for entries of Join without one
+	DB        *bbolt.DB
+	Identity  ed25519.PrivateKey
+	Log       logrus.FieldLogger
+}
+
+// Ledger is what the hosts agreed about.
+type Ledger interface {
+	// Cluster returns the cluster that this host belongs to, and blocks while there is none. It is called again every few
+	// seconds.
+	Cluster(ctx context.Context) (cluster.ID, error)
+	// Registry lists the hosts. This one dials those that it never met.
+	Registry() *cluster.Registry
+	// Admit says why a host may not take part, such as that the cluster forgot it. It is called often, with locks held: it must
+	// not block, nor call this package.
+	Admit(cluster.HostID) error
 }
 
 // Cluster finds the other hosts, and exchanges records with them. Its methods
@@ -100,7 +103,7 @@ func (c *Cluster) Run(caller context.Context) error {
 	g.Go(func() error { return c.keepAddressBook(ctx) })
 	g.Go(func() error {
 		for {
-			id, err := c.cfg.Cluster(ctx)
+			id, err := c.cfg.Ledger.Cluster(ctx)
 			if err != nil {
 				return fmt.Errorf("learn cluster: %w", err)
 			}

@@ -111,10 +111,7 @@ func (c *Cluster) redial(m *membership) {
 // in the cluster although JOIN leads it to nobody: one that was installed anew is
 // found by its old address, and only the registry tells it of the others then.
 func (c *Cluster) noteRegistered() {
-	if c.cfg.Registered == nil {
-		return
-	}
-	registered := c.cfg.Registered()
+	registered := c.cfg.Ledger.Registry().Hosts
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	changed := false

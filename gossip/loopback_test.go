@@ -10,12 +10,13 @@ import (
 	"testing"
 	"time"
 
-	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/internal/transport"
 	"github.com/sirupsen/logrus"
 	"go.etcd.io/bbolt"
 	"go.uber.org/goleak"
 	"golang.org/x/sync/errgroup"
+
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
 // loopHost is a host on a real transport.
@@ -31,7 +32,7 @@ func startLoop(t *testing.T, addr netip.AddrPort, key ed25519.PrivateKey, secret
 	log.SetOutput(io.Discard)
 	tr, err := transport.Listen(transport.Config{
 		Address: addr, Secret: []byte(secret), Identity: key, Log: log,
-		Cluster: func() cluster.ID { return id },
+		Cluster: transport.OpenCluster(id),
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -42,8 +43,8 @@ func startLoop(t *testing.T, addr netip.AddrPort, key ed25519.PrivateKey, secret
 	}
 	c, err := Open(Config{
 		ID: tr.Host(), Transport: tr, Identity: key, DB: store, Log: log, Join: join,
-		Info:    cluster.HostInfo{Name: tr.Addr().String()},
-		Cluster: func(context.Context) (cluster.ID, error) { return id, nil },
+		Info:   cluster.HostInfo{Name: tr.Addr().String()},
+		Ledger: &fakeLedger{id: func() cluster.ID { return id }},
 	})
 	if err != nil {
 		t.Fatal(err)

@@ -112,7 +112,7 @@ var errMoved = errors.New("this host belongs to another cluster now")
 
 func (c *Cluster) watchCluster(ctx context.Context, current cluster.ID) error {
 	for sleep(ctx, c.random.jitter(5*time.Second)) {
-		id, err := c.cfg.Cluster(ctx)
+		id, err := c.cfg.Ledger.Cluster(ctx)
 		if err != nil {
 			return err
 		}

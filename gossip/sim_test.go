@@ -18,9 +18,10 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/sirupsen/logrus"
 	"go.etcd.io/bbolt"
+
+	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
 // sim is many hosts in one bubble of virtual time.
@@ -73,13 +74,29 @@ type simOption func(*simConfig)
 
 type simConfig struct {
 	Config
-	at netip.AddrPort
+	at     netip.AddrPort
+	ledger *fakeLedger // that of Config
+}
+
+// fakeLedger answers as a test wants.
+type fakeLedger struct {
+	id    func() cluster.ID
+	hosts map[cluster.HostID]cluster.Host
+	admit func(cluster.HostID) error // nil: all hosts
+}
+
+func (l *fakeLedger) Cluster(context.Context) (cluster.ID, error) { return l.id(), nil }
+func (l *fakeLedger) Registry() *cluster.Registry                 { return &cluster.Registry{Hosts: l.hosts} }
+
+func (l *fakeLedger) Admit(id cluster.HostID) error {
+	if l.admit == nil {
+		return nil
+	}
+	return l.admit(id)
 }
 
 func inCluster(id func() cluster.ID) simOption {
-	return func(c *simConfig) {
-		c.Cluster = func(context.Context) (cluster.ID, error) { return id(), nil }
-	}
+	return func(c *simConfig) { c.ledger.id = id }
 }
 
 // start begins host n, or begins it again with the state that it had. It joins
@@ -92,10 +109,11 @@ func (s *sim) start(n int, join []int, opts ...simOption) *simHost {
 	}
 	log := logrus.New()
 	log.SetOutput(io.Discard)
-	cfg := simConfig{at: addrOf(n), Config: Config{
+	ledger := &fakeLedger{id: func() cluster.ID { return simCluster }}
+	cfg := simConfig{at: addrOf(n), ledger: ledger, Config: Config{
 		ID: hostID(n), Identity: identity(n), DB: db, Port: 7950, Log: log.WithField("host", n),
-		Info:    cluster.HostInfo{Name: fmt.Sprintf("host%03d", n), VTEP: addrOf(n).Addr(), MTU: 1500},
-		Cluster: func(context.Context) (cluster.ID, error) { return simCluster, nil },
+		Info:   cluster.HostInfo{Name: fmt.Sprintf("host%03d", n), VTEP: addrOf(n).Addr(), MTU: 1500},
+		Ledger: ledger,
 	}}
 	for _, m := range join {
 		cfg.Join = append(cfg.Join, addrOf(m).String())
@@ -358,9 +376,9 @@ func TestHostWithoutLinkDoubtsAll(t *testing.T) {
 	})
 }
 
-// registered has Config.Registered return hosts, as a registry that all share.
+// registered has hosts in the registry, which all share.
 func registered(hosts map[cluster.HostID]cluster.Host) simOption {
-	return func(c *simConfig) { c.Registered = func() map[cluster.HostID]cluster.Host { return hosts } }
+	return func(c *simConfig) { c.ledger.hosts = hosts }
 }
 
 // Host 2 is in the cluster's registry, and its JOIN leads to nobody.
@@ -652,7 +670,7 @@ func (g *gate) admit(id cluster.HostID) error {
 func TestAdmit(t *testing.T) {
 	simulate(t, func(s *sim) {
 		gates := []*gate{{}, {}}
-		guarded := func(n int) simOption { return func(c *simConfig) { c.Admit = gates[n].admit } }
+		guarded := func(n int) simOption { return func(c *simConfig) { c.ledger.admit = gates[n].admit } }
 		s.start(0, []int{0}, guarded(0)).Publish(recordsOf(1, 0, 1))
 		s.start(1, []int{0}, guarded(1)).Publish(recordsOf(1, 1, 2))
 		s.start(2, []int{0}).Publish(recordsOf(1, 2, 3))
@@ -713,7 +731,7 @@ func (t Trouble) none() bool { return t.Alone == nil && len(t.Refused) == 0 }
 func TestReset(t *testing.T) {
 	simulate(t, func(s *sim) {
 		var g gate
-		s.start(0, []int{0}, func(c *simConfig) { c.Admit = g.admit }).Publish(nil)
+		s.start(0, []int{0}, func(c *simConfig) { c.ledger.admit = g.admit }).Publish(nil)
 		s.start(1, []int{0}).Publish(nil)
 		s.await(time.Minute, "both hear both", func() bool { return s.agree(all(2)) })
 		g.refuse(1, errors.New("it was removed from the cluster: reset it"))

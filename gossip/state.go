@@ -20,8 +20,8 @@ import (
 // nothing: it signals the loops of Cluster.
 type state struct {
 	self    cluster.HostID
-	addr    netip.AddrPort             // where others reach this host
-	admit   func(cluster.HostID) error // Config.Admit
+	addr    netip.AddrPort // where others reach this host
+	ledger  Ledger
 	log     logrus.FieldLogger
 	started time.Time
 	alive   atomic.Int32 // hosts, with this one
@@ -72,7 +72,7 @@ type sighting struct {
 
 func newState(cfg Config, addr netip.AddrPort, t *table, book *addressBook) *state {
 	s := &state{
-		self: cfg.ID, addr: addr, admit: cfg.Admit, log: cfg.Log, started: time.Now(),
+		self: cfg.ID, addr: addr, ledger: cfg.Ledger, log: cfg.Log, started: time.Now(),
 		published: make(chan struct{}, 1),
 		syncSoon:  make(chan struct{}, 1),
 		saveBook:  make(chan struct{}, 1),
@@ -82,9 +82,6 @@ func newState(cfg Config, addr netip.AddrPort, t *table, book *addressBook) *sta
 		outdated:  map[cluster.HostID]sighting{},
 		syncWith:  map[cluster.HostID]bool{},
 		rejected:  map[cluster.HostID]time.Time{},
-	}
-	if s.admit == nil {
-		s.admit = func(cluster.HostID) error { return nil }
 	}
 	s.alive.Store(1)
 	return s
@@ -198,7 +195,7 @@ func (s *state) Settled() bool {
 // Trouble is what keeps hosts out of gossip.
 type Trouble struct {
 	Alone   error            // why no dial succeeds, while this host is alone although others are known or named in Join
-	Refused []cluster.HostID // by Config.Admit, and they lately tried to take part
+	Refused []cluster.HostID // by Ledger.Admit, and they lately tried to take part
 }
 
 // Trouble is zero while all is well.
@@ -258,7 +255,7 @@ func (s *state) settle() {
 // rejectionAge is how long Trouble tells of a refused host's last attempt.
 const rejectionAge = time.Minute
 
-// Review asks Config.Admit about all hosts again, and drops the streams of those
+// Review asks Ledger.Admit about all hosts again, and drops the streams of those
 // that it refuses now. It runs every second; call it to have that at once.
 func (s *state) Review() {
 	s.mu.Lock()
@@ -284,7 +281,7 @@ func (s *state) checkAdmission(id cluster.HostID) error {
 func (s *state) updateAdmission(id cluster.HostID) error {
 	var reason error
 	if id != s.self {
-		reason = s.admit(id)
+		reason = s.ledger.Admit(id)
 	}
 	changed := false
 	if h := s.book.hosts[id]; h != nil {

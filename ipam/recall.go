@@ -59,7 +59,7 @@ func (b *blocks) recallAll(ctx context.Context, key cluster.PoolKey, hosts []clu
 func (b *blocks) recallOne(ctx context.Context, host cluster.HostID, key cluster.PoolKey) error {
 	err := b.cfg.Others.Recall(ctx, host, key, netip.Addr{})
 	if err != nil {
-		b.cfg.Log.WithFields(map[string]any{"pool": key.String(), "peer": host.Short()}).WithError(err).Debug("peer keeps what it has of the pool")
+		b.cfg.Log.WithFields(map[string]any{"pool": key.String(), "peer": host.Short()}).WithError(err).Debug("another host keeps what it has of the pool")
 	}
 	return err
 }

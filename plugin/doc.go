@@ -11,7 +11,8 @@
 //	node.go      runs the parts
 //	state.go     what this host is, on disk: its identity, its machine, its key; rotate.go replaces that
 //	leave.go     leave, reset, forget; rescue.go has recover and restore
-//	status.go    status, metrics, the page's snapshot, events; problems.go collects what is wrong
+//	status.go    status; problems.go collects what is wrong
+//	events.go    what happened; web.go has metrics and the page
 //
 // The other files connect two parts each.
 //

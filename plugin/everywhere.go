@@ -26,7 +26,7 @@ func (n *node) openEverywhere() (err error) {
 		DB:     n.db,
 		Engine: n.networkEngine(),
 		Ledger: n.ledger,
-		Heard:  n.gossip,
+		Gossip: n.gossip,
 		Driver: func(network string) bool { return n.driver.Has(network) },
 		Holds:  n.ipam.Holds,
 		Remedy: giveSocket(),

@@ -29,12 +29,18 @@ type nameService struct {
 // openNames opens it, before the driver: what that publishes goes through it.
 func (n *node) openNames() error {
 	n.names.containers = engine.NewContainers(n.engine, n.logOf("engine"))
-	n.names.publisher = &names.Publisher{Containers: n.names.containers.Endpoints, Called: n.nameByCall, To: n.gossip.Publish}
+	n.names.publisher = &names.Publisher{Local: forNames{n}, Gossip: n.gossip}
 	n.names.service = names.NewService(names.Config{
-		Host: n.id, Gossip: n.gossip, Publisher: n.names.publisher, Sandboxes: n.sandboxes, Dir: sandbox.Dir, Log: n.logOf("names"),
+		Host: n.id, Local: forNames{n}, Gossip: n.gossip, Publisher: n.names.publisher, Dir: sandbox.Dir, Log: n.logOf("names"),
 	})
 	return nil
 }
+
+// forNames is the node as package names sees it.
+type forNames struct{ *node }
+
+func (n forNames) Endpoints() map[string]engine.Endpoint { return n.names.containers.Endpoints() }
+func (n forNames) Called(r cluster.Record) string        { return n.nameByCall(r) }
 
 // containerIn returns the name of the container in a sandbox; empty if the engine has not told it.
 func (s *nameService) containerIn(sandbox string) string {
@@ -60,8 +66,8 @@ func (n *node) nameByCall(r cluster.Record) string {
 	return ""
 }
 
-// sandboxes lists those of this host, with what the engine says of them.
-func (n *node) sandboxes() []names.Sandbox {
+// Sandboxes lists those of this host, with what the engine says of them.
+func (n forNames) Sandboxes() []names.Sandbox {
 	joined := map[string]map[string]uint32{} // networks of the cluster, by sandbox and Docker's id
 	for _, j := range n.driver.Joined() {
 		if joined[j.Sandbox] == nil {
@@ -167,18 +173,18 @@ func unnamed(lost int, withheld bool, err error) problem.Problem {
 	return problem.New(problem.NamesUntold, problem.Facts{Seen: seen, Words: problem.Words{"count": lost}})
 }
 
-// named is gossip for the driver: what it publishes gets names on the way.
-type named struct {
+// gossipWithNames is gossip for the driver: what it publishes gets names on the way.
+type gossipWithNames struct {
 	*gossip.Cluster
 	publisher *names.Publisher
 }
 
-func (g named) Publish(records []cluster.Record) { g.publisher.Publish(records) }
+func (g gossipWithNames) Publish(records []cluster.Record) { g.publisher.Publish(records) }
 
-// heard is what the driver hears and publishes by.
-func (n *node) heard() driver.Heard {
+// driversGossip is what the driver hears and publishes by.
+func (n *node) driversGossip() driver.Gossip {
 	if !n.cfg.Names {
 		return n.gossip
 	}
-	return named{n.gossip, n.names.publisher}
+	return gossipWithNames{n.gossip, n.names.publisher}
 }

@@ -88,14 +88,6 @@ type node struct {
 	end chan error // why to end
 }
 
-// admitted refuses a host that was taken out of the cluster.
-func admitted(r *cluster.Registry, id cluster.HostID) error {
-	if h := r.Hosts[id]; h.Tombstone {
-		return fmt.Errorf("host %s (%s) was removed from the cluster: run `isthmus reset` on it, then it joins as a new host", h.Name, id.Short())
-	}
-	return nil
-}
-
 // info is what gossip tells other hosts about this one. An address that cannot be looked up now stays as it was, since
 // other hosts route by it. One goroutine calls it at a time.
 func (n *node) info(ctx context.Context, u kernel.UnderlayLink) cluster.HostInfo {

@@ -96,13 +96,9 @@ func (n traced) Resolves(sandbox, name string) bool {
 func (n *node) logOf(part string) logrus.FieldLogger { return n.log.WithField("part", part) }
 
 func (n *node) openState() (err error) {
-	if n.cfg.Secret, n.keyKept, err = keepKey(n.cfg); err != nil { // before there is an identity for certain
+	if err := n.openKey(); err != nil { // before there is an identity for certain
 		return err
 	}
-	if n.rotated, err = rotatedFrom(n.cfg.State, n.cfg.Secret); err != nil {
-		return err
-	}
-	n.cfg.Secret = config.Secret(n.rotated.Key)
 	if n.identity, err = identity(n.cfg.State); err != nil {
 		return err
 	}
@@ -115,30 +111,14 @@ func (n *node) openState() (err error) {
 func (n *node) openCluster() (err error) {
 	u := n.underlay.Current()
 	n.relays = &underlay.Relays{Self: n.id, Relayed: u.Relayed(), Entries: n.joinEntries, WireGuardKey: n.kernel.WireGuardKey, Tunnel: driver.WireGuardPort(n.cfg.VXLANPort), Log: n.logOf("relays")}
-	// The transport asks the ledger for the cluster and who is in it, and the
-	// ledger needs the transport to be opened.
-	var agreed atomic.Pointer[ledger.Ledger]
-	admit := func(id cluster.HostID) error {
-		if l := agreed.Load(); l != nil {
-			return admitted(l.Registry(), id)
-		}
-		return nil
-	}
+	of := &forTransport{relays: n.relays}
 	n.transport, err = transport.Listen(transport.Config{
 		Address:  netip.AddrPortFrom(u.Addr, n.cfg.GossipPort),
 		Secret:   n.cfg.Secret,
 		Former:   n.rotated.former(),
-		Knows:    func(id cluster.HostID) bool { return agreed.Load() != nil && n.knownHost(id) },
 		Identity: n.identity,
-		Cluster: func() cluster.ID {
-			if l := agreed.Load(); l != nil {
-				return l.ID()
-			}
-			return ""
-		},
-		Admit: admit,
-		Ways:  n.relays.Ways,
-		Log:   n.logOf("transport"),
+		Cluster:  of,
+		Log:      n.logOf("transport"),
 	})
 	if err != nil {
 		return err
@@ -158,32 +138,28 @@ func (n *node) openCluster() (err error) {
 			Address:   n.transport.Addr(),
 			Machine:   machineOf(n.cfg.State, machine(u.MAC)),
 		},
-		Join:      n.cfg.Join,
-		Port:      n.cfg.GossipPort,
-		Force:     n.cfg.FoundForce,
-		Former:    formerMembers(n.cfg.State),
-		Strict:    n.cfg.StrictBoot,
-		Claims:    func() []cluster.Claim { return n.ipam.Claims() },
-		Prepare:   func(ctx context.Context, gen uint64) error { return n.cutOff.prepare(ctx, gen) },
-		MayBeLost: n.mayBeLost,
-		Log:       n.logOf("ledger"),
+		Join:          n.cfg.Join,
+		Port:          n.cfg.GossipPort,
+		Force:         n.cfg.FoundForce,
+		FormerMembers: formerMembers(n.cfg.State),
+		Strict:        n.cfg.StrictBoot,
+		Local:         forLedger{n},
+		Log:           n.logOf("ledger"),
 	})
 	if err != nil {
 		return err
 	}
-	agreed.Store(n.ledger)
+	of.ledger.Store(n.ledger)
 	n.gossip, err = gossip.Open(gossip.Config{
-		ID:         n.id,
-		Transport:  n.transport,
-		Cluster:    n.ledger.Cluster,
-		Info:       n.info(context.Background(), u),
-		Join:       n.cfg.Join,
-		Port:       n.cfg.GossipPort,
-		Registered: func() map[cluster.HostID]cluster.Host { return n.ledger.Registry().Hosts },
-		DB:         n.db,
-		Identity:   n.identity,
-		Admit:      admit,
-		Log:        n.logOf("gossip"),
+		ID:        n.id,
+		Transport: n.transport,
+		Ledger:    n.ledger,
+		Info:      n.info(context.Background(), u),
+		Join:      n.cfg.Join,
+		Port:      n.cfg.GossipPort,
+		DB:        n.db,
+		Identity:  n.identity,
+		Log:       n.logOf("gossip"),
 	})
 	if err != nil {
 		return err
@@ -197,6 +173,40 @@ func (n *node) openCluster() (err error) {
 	n.ledger.UpdateAddresses(n.hosts.addresses()) // stored by earlier runs, for asking these hosts at once
 	return nil
 }
+
+// forTransport is the cluster as the transport sees it. The ledger comes later: it needs the transport to be opened.
+type forTransport struct {
+	ledger atomic.Pointer[ledger.Ledger]
+	relays *underlay.Relays
+}
+
+func (c *forTransport) ID() cluster.ID {
+	if l := c.ledger.Load(); l != nil {
+		return l.ID()
+	}
+	return ""
+}
+
+func (c *forTransport) Admit(id cluster.HostID) error {
+	if l := c.ledger.Load(); l != nil {
+		return l.Admit(id)
+	}
+	return nil
+}
+
+func (c *forTransport) Knows(id cluster.HostID) bool {
+	l := c.ledger.Load()
+	return l != nil && l.Knows(id)
+}
+
+func (c *forTransport) Ways(to netip.Addr) transport.Ways { return c.relays.Ways(to) }
+
+// forLedger is the node as the ledger sees it.
+type forLedger struct{ *node }
+
+func (n forLedger) Claims() []cluster.Claim                       { return n.ipam.Claims() }
+func (n forLedger) Prepare(ctx context.Context, gen uint64) error { return n.cutOff.prepare(ctx, gen) }
+func (n forLedger) MayBeLost(voters []cluster.HostID) bool        { return n.mayBeLost(voters) }
 
 // openAddresses opens address management, with what it asks the LANs and the other hosts.
 func (n *node) openAddresses(to sockets) error {
@@ -258,7 +268,7 @@ func (n *node) openDriver() (err error) {
 		Boot:       boot(),
 		Kernel:     n.kernel,
 		Ledger:     n.ledger,
-		Heard:      n.heard(),
+		Gossip:     n.driversGossip(),
 		Addresses:  n.ipam,
 		Hosts:      n.ipam,
 		DHCP:       n.dhcp,

@@ -26,7 +26,14 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-// errRotated ends a node: runNodes opens the next one, whose openState reads the cluster's new key.
+// A key is replaced in four steps, all of them in this file:
+//
+//	replaceKey   the host on which the command was typed has all others store the new key, and then use it
+//	useNext      each host ends its node, and the server opens the next one at once, in the same process
+//	openKey      that node begins with the new key; the transport lets former ones count for a while
+//	followKeys   runs in each node: it gives WireGuard a new key pair, and fetches a key that this host missed
+
+// errRotated ends a node, so that the next one has the cluster's new key.
 var errRotated = errors.New("the cluster has a new key")
 
 const (
@@ -139,22 +146,29 @@ func (r rotated) write(state, file string) error {
 	return nil
 }
 
-// knownHost reports whether the cluster has a host, and did not remove it.
-func (n *node) knownHost(id cluster.HostID) bool {
-	h, known := n.ledger.Registry().Hosts[id]
-	return known && !h.Tombstone
+// openKey reads the key with which a node runs. The transport gets it with the former ones, and the driver what WireGuard's peers
+// derive their preshared keys from.
+func (n *node) openKey() (err error) {
+	if n.cfg.Secret, n.keyKept, err = keepKey(n.cfg); err != nil {
+		return err
+	}
+	if n.rotated, err = rotatedFrom(n.cfg.State, n.cfg.Secret); err != nil {
+		return err
+	}
+	n.cfg.Secret = config.Secret(n.rotated.Key)
+	return nil
 }
 
 // answerKeys answers what hosts ask about keys.
 func (n *node) answerKeys() {
 	transport.Handle(n.transport, askKeyMethod, func(_ context.Context, from cluster.HostID, have version) (rotated, error) {
-		if !have.before(n.rotated.version()) || !n.knownHost(from) {
+		if !have.before(n.rotated.version()) || !n.ledger.Knows(from) {
 			return rotated{}, nil
 		}
 		return n.rotated, nil
 	})
 	transport.Handle(n.transport, takeKeyMethod, func(_ context.Context, from cluster.HostID, r rotated) (struct{}, error) {
-		if !n.knownHost(from) {
+		if !n.ledger.Knows(from) {
 			return struct{}{}, errors.New("only a member may replace the cluster's key")
 		}
 		if !n.rotated.version().before(r.version()) {
@@ -163,7 +177,7 @@ func (n *node) answerKeys() {
 		return struct{}{}, r.write(n.cfg.State, nextFile)
 	})
 	transport.Handle(n.transport, useKeyMethod, func(_ context.Context, from cluster.HostID, v version) (struct{}, error) {
-		if !n.rotated.version().before(v) || !n.knownHost(from) {
+		if !n.rotated.version().before(v) || !n.ledger.Knows(from) {
 			return struct{}{}, nil
 		}
 		return struct{}{}, n.useNext(v)
@@ -194,8 +208,8 @@ func (n *node) useNext(v version) error {
 	return nil
 }
 
-// rotate replaces the cluster's key on all hosts, and has each make new ones for encrypted networks. All get the key before
-// any uses it.
+// rotate answers isthmus key rotate: it replaces the cluster's key on all hosts, and has each make new ones for encrypted
+// networks. All get the key before any uses it. It returns when this host has its next node.
 func (s *server) rotate(ctx context.Context, req report.RotateRequest) (report.Rotated, error) {
 	n, err := s.gate.Wait(ctx)
 	if err != nil {

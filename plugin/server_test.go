@@ -100,7 +100,7 @@ func TestCommandsWithoutNode(t *testing.T) {
 	}
 	out, err := runCommand(t, "--socket", path, "--json", "status")
 	var st report.Status
-	if !errors.Is(err, cli.ErrNotWell) || json.Unmarshal([]byte(out), &st) != nil || st.Ready || !st.Encrypted || st.Name != "host1" {
+	if !errors.Is(err, cli.ErrNotWell) || json.Unmarshal([]byte(out), &st) != nil || st.Ready || !st.HasKey || st.Name != "host1" {
 		t.Errorf("status --json: %v\n%s", err, out)
 	}
 	var version bytes.Buffer

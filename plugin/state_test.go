@@ -171,8 +171,8 @@ func TestKeyOutlivesUpgrade(t *testing.T) {
 	h.cfg.Secret = nil
 	h.start()
 	h.awaitUp()
-	if s := h.status(); !s.Encrypted || len(s.Problems) != 1 || s.Problems[0].Code != problem.KeyKept {
-		t.Errorf("encrypted: %t; problems: %v", s.Encrypted, s.Problems)
+	if s := h.status(); !s.HasKey || len(s.Problems) != 1 || s.Problems[0].Code != problem.KeyKept {
+		t.Errorf("encrypted: %t; problems: %v", s.HasKey, s.Problems)
 	}
 	old := h.status().Host
 	if _, err := runCommand(t, "--socket", h.cfg.Socket, "reset"); err != nil {
@@ -180,7 +180,7 @@ func TestKeyOutlivesUpgrade(t *testing.T) {
 	}
 	h.await("is a new host without a key", func() bool {
 		s := h.status()
-		return s.Ready && s.Host != old && !s.Encrypted && len(s.Problems) == 0 // at first it says that it is starting
+		return s.Ready && s.Host != old && !s.HasKey && len(s.Problems) == 0 // at first it says that it is starting
 	})
 }
 
@@ -241,8 +241,8 @@ func TestKeyFileGone(t *testing.T) {
 	}
 	h.restartWith(config.Settings{KeyFile: file})
 	h.mends(problem.FileGone, true, "")
-	if b, err := os.ReadFile(file); string(b) != key || !h.status().Encrypted {
-		t.Errorf("the file has %q, %v; encrypted: %t", b, err, h.status().Encrypted)
+	if b, err := os.ReadFile(file); string(b) != key || !h.status().HasKey {
+		t.Errorf("the file has %q, %v; encrypted: %t", b, err, h.status().HasKey)
 	}
 
 	if err := os.Chmod(file, 0o644); err != nil {

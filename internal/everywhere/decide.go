@@ -335,7 +335,7 @@ func (l *Loop) Problems() []problem.Problem {
 // users lists the containers of other hosts, by cluster network. Those of a host that does not answer are among them.
 func (l *Loop) users(r *cluster.Registry) map[uint32][]string {
 	out := map[uint32][]string{}
-	for _, s := range l.Heard.Streams() {
+	for _, s := range l.Gossip.Streams() {
 		h, known := r.Hosts[s.Owner]
 		if s.Owner == l.Host || !known || h.Tombstone {
 			continue
@@ -356,7 +356,7 @@ func (l *Loop) users(r *cluster.Registry) map[uint32][]string {
 
 // uses reports whether containers of this host run in a network, so that its user wants it again.
 func (l *Loop) uses(network uint32) bool {
-	for _, s := range l.Heard.Streams() {
+	for _, s := range l.Gossip.Streams() {
 		for key := range s.Records {
 			if s.Owner == l.Host && key.Network == network && key.Endpoint != (cluster.EndpointID{}) {
 				return true

@@ -47,8 +47,8 @@ type Ledger interface {
 	Subscribe() <-chan struct{}
 }
 
-// Heard is what hosts say of themselves.
-type Heard interface {
+// Gossip is what hosts say of themselves.
+type Gossip interface {
 	Streams() []cluster.Stream
 	// Settled reports whether absence from Streams means absence.
 	Settled() bool
@@ -61,7 +61,7 @@ type Config struct {
 	DB     *bbolt.DB
 	Engine Engine
 	Ledger Ledger
-	Heard  Heard
+	Gossip Gossip
 	Driver func(network string) bool  // whether the driver has a Docker network
 	Holds  func(cluster.PoolKey) bool // whether the engine has requested a pool, and not released it
 	Remedy string                     // how users give the plugin the engine's socket
@@ -108,7 +108,7 @@ const (
 
 // Run follows the registry and the engine until ctx ends.
 func (l *Loop) Run(ctx context.Context) error {
-	agreed, heard := l.Ledger.Subscribe(), l.Heard.Subscribe()
+	agreed, heard := l.Ledger.Subscribe(), l.Gossip.Subscribe()
 	var watching sync.WaitGroup
 	defer watching.Wait()
 	watching.Go(func() { l.watch(ctx) })
@@ -196,7 +196,7 @@ func (l *Loop) look(ctx context.Context) (*decision, error) {
 	if v.networks, err = l.Engine.Networks(ctx); err != nil {
 		return nil, fmt.Errorf("list the engine's networks: %w", err)
 	}
-	v.settled, v.inUse = l.Heard.Settled(), map[uint32]bool{}
+	v.settled, v.inUse = l.Gossip.Settled(), map[uint32]bool{}
 	for network := range l.users(v.registry) {
 		v.inUse[network] = true
 	}

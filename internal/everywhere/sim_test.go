@@ -51,7 +51,7 @@ func (w *world) apply(c cluster.Command) cluster.Result {
 	return res
 }
 
-// host is one with its engine, driver and loop. It is the loop's Engine, Ledger and Heard.
+// host is one with its engine, driver and loop. It is the loop's Engine, Ledger and Gossip.
 type host struct {
 	w    *world
 	name string
@@ -118,7 +118,7 @@ func (h *host) start() {
 	log.SetOutput(io.Discard)
 	var err error
 	h.off, h.fresh, h.session = false, false, 0
-	h.loop, err = Open(Config{Host: h.id(), DB: h.db, Engine: h, Ledger: h, Heard: h, Driver: func(id string) bool { return h.driver[id] }, Remedy: "give docker.source=", Log: log})
+	h.loop, err = Open(Config{Host: h.id(), DB: h.db, Engine: h, Ledger: h, Gossip: h, Driver: func(id string) bool { return h.driver[id] }, Remedy: "give docker.source=", Log: log})
 	if err != nil {
 		h.w.t.Fatal(err)
 	}

@@ -103,16 +103,40 @@ func (n *node) logger() logrus.FieldLogger {
 	return log.WithField("host", n.name)
 }
 
+// nodesCluster is the cluster to which the ledger of a node belongs.
+type nodesCluster struct {
+	transport.OpenCluster
+	node *node
+}
+
+func (c nodesCluster) ID() cluster.ID {
+	if c.node.Ledger == nil {
+		return ""
+	}
+	return c.node.ID()
+}
+
+// nodesRest is the rest of a host: the blocks that it keeps, and how it gets ready.
+type nodesRest struct {
+	ledgerOnly
+	node  *node
+	ready *readying // nil: at once
+}
+
+func (r nodesRest) Claims() []cluster.Claim { return r.node.claims() }
+
+func (r nodesRest) Prepare(ctx context.Context, gen uint64) error {
+	if r.ready == nil {
+		return nil
+	}
+	return r.ready.prepare(ctx, gen)
+}
+
 func (n *node) listen() *transport.Transport {
 	n.t.Helper()
 	tr, err := transport.Listen(transport.Config{
 		Address: n.addr, Secret: []byte(cmp.Or(n.secret, "secret")), Identity: n.key, Log: n.logger(),
-		Cluster: func() cluster.ID {
-			if n.Ledger == nil {
-				return ""
-			}
-			return n.ID()
-		},
+		Cluster: nodesCluster{node: n},
 	})
 	if err != nil {
 		n.t.Fatal(err)
@@ -139,7 +163,7 @@ func (n *node) startWith(change func(*Config)) *node {
 	}
 	cfg := Config{
 		Transport: tr, DB: db, Dir: filepath.Join(n.dir, "raft"), Host: n.id(), Port: n.addr.Port(), Log: n.logger(),
-		Claims: n.claims, Parents: n.parents,
+		Local: nodesRest{node: n}, Parents: n.parents,
 		Self: cluster.Hello{PublicKey: n.key.Public().(ed25519.PublicKey), Name: n.name, VTEP: n.addr.Addr(), Address: n.addr},
 	}
 	change(&cfg)
@@ -306,7 +330,7 @@ func (r *readying) told() []uint64 {
 
 func (n *node) ready(r *readying, join ...string) *node {
 	n.t.Helper()
-	return n.startWith(func(c *Config) { c.Join, c.Prepare = join, r.prepare })
+	return n.startWith(func(c *Config) { c.Join, c.Local = join, nodesRest{node: n, ready: r} })
 }
 
 // A host is let in by a registry that was rebuilt once it has prepared for it.

@@ -376,7 +376,7 @@ func TestFounderReturns(t *testing.T) {
 					t.Fatal(err)
 				}
 				members := founder.Members()
-				change = func(c *Config) { c.Former = members }
+				change = func(c *Config) { c.FormerMembers = members }
 			}
 			founder.kill()
 			again.startWith(change)

@@ -232,7 +232,7 @@ func TestEmptyClusterWithoutVoters(t *testing.T) {
 	nodes[0].kill()
 	wiped := newNode(t, "host1")
 	wiped.addr = nodes[0].addr
-	wiped.startWith(func(c *Config) { c.Former = []netip.AddrPort{nodes[1].addr, nodes[2].addr} })
+	wiped.startWith(func(c *Config) { c.FormerMembers = []netip.AddrPort{nodes[1].addr, nodes[2].addr} })
 	for _, n := range nodes[1:] {
 		if err := n.ended(); !errors.Is(err, ErrDissolved) {
 			t.Fatalf("%s: %v", n.name, err)

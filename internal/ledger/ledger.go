@@ -74,7 +74,7 @@ func (l *Ledger) open() (err error) {
 	if l.cache, err = storage.OpenCache(db, filepath.Join(filepath.Dir(cfg.Dir), storage.JournalFile)); err != nil {
 		return err
 	}
-	l.self = &peers.Self{Host: cfg.Host, Hello: cfg.Self, Version: cfg.Version, Claims: cfg.Claims, DB: db, Log: log}
+	l.self = &peers.Self{Host: cfg.Host, Hello: cfg.Self, Version: cfg.Version, Local: cfg.Local, DB: db, Log: log}
 	l.self.Also(l.cache.Notify)
 	if err := l.self.Open(); err != nil {
 		return err
@@ -100,7 +100,6 @@ func (l *Ledger) open() (err error) {
 		Self: l.self, Cache: l.cache, Positions: positions, Peers: l.peers, Identity: l.identity, Log: log,
 	})
 	l.client = client.New(client.Config{
-		Prepare: cfg.Prepare, MayBeLost: cfg.MayBeLost,
 		Self: l.self, Cache: l.cache, Peers: l.peers, Identity: l.identity, Server: l.server, Log: log,
 	})
 	l.recovery = recovery.New(recovery.Config{
@@ -108,7 +107,7 @@ func (l *Ledger) open() (err error) {
 		Self:    l.self, Cache: l.cache, Peers: l.peers, Identity: l.identity, Server: l.server, Log: log,
 	})
 	l.discovery, err = discovery.New(discovery.Config{
-		Force: cfg.Force, Former: cfg.Former,
+		Force: cfg.Force, Former: cfg.FormerMembers,
 		Self: l.self, Cache: l.cache, Peers: l.peers, Identity: l.identity, Server: l.server, Client: l.client, Log: log,
 	})
 	return err
@@ -277,34 +276,20 @@ func (l *Ledger) Restore(ctx context.Context, from io.Reader, guard Guard) (Repo
 
 // Config is what a Ledger is made from.
 type Config struct {
-	// Transport must be run by the caller. Its Config.Cluster should be the
-	// Ledger's ID method.
-	Transport *transport.Transport
-	DB        *bolt.DB         // holds the copy, the cluster and the last known servers
-	Dir       string           // holds a server's log; made when needed
-	Host      cluster.HostID   // this host
-	Self      cluster.Hello    // what it says of itself; the nonce is set here
-	Join      []string         // host[:port] entries, resolved anew at each try
-	Port      uint16           // of entries of Join that have none
-	Force     bool             // found a cluster although members of Join do not answer
-	Former    []netip.AddrPort // members of the cluster that this host left; asked before it founds one
+	// Transport must be run by the caller. The ID of its Cluster should be the
+	// Ledger's.
+	Transport     *transport.Transport
+	DB            *bolt.DB         // holds the copy, the cluster and the last known servers
+	Dir           string           // holds a server's log; made when needed
+	Host          cluster.HostID   // this host
+	Self          cluster.Hello    // what it says of itself; the nonce is set here
+	Join          []string         // host[:port] entries, resolved anew at each try
+	Port          uint16           // of entries of Join that have none
+	Force         bool             // found a cluster although members of Join do not answer
+	FormerMembers []netip.AddrPort // members of the cluster that this host left; asked before it founds one
 	// Strict makes Boot suspect until the cluster has confirmed this run.
-	Strict bool
-	// Claims lists the blocks that this host uses, for its Hello and for a rebuild. It
-	// must not block; nil means none.
-	Claims func() []cluster.Claim
-	// Prepare makes this host ready for a registry that was rebuilt, by its generation
-	// (2 or more): a log was lost, and what it had leased to this host may be another's
-	// now. After Prepare returned nil, this host must use nothing until it has compared
-	// its blocks with a registry of that generation, over restarts too.
-	//
-	// It is called before the first Hello to a generation in each run, again after an
-	// error, and never twice at a time. ctx bounds it. nil means that there is nothing to
-	// prepare.
-	Prepare func(ctx context.Context, gen uint64) error
-	// MayBeLost reports whether voters that do not answer may be gone, as far as this host can tell: not while it is cut off
-	// itself. Only then do errors advise to recover. It must not block; nil means that they may.
-	MayBeLost   func(voters []cluster.HostID) bool
+	Strict      bool
+	Local       Local  // nil: this host has nothing but a ledger
 	Timing      Timing // zero fields have their defaults
 	Version     uint64 // of the log that this host understands, for tests; 0: rules.Version
 	MaxRegistry int    // in bytes, for tests; 0: server.MaxRegistry
@@ -312,16 +297,23 @@ type Config struct {
 	Log         logrus.FieldLogger
 }
 
+// Local is the rest of this host.
+type Local = peers.Local
+
+// ledgerOnly is a host that uses no blocks.
+type ledgerOnly struct{}
+
+func (ledgerOnly) Claims() []cluster.Claim               { return nil }
+func (ledgerOnly) Prepare(context.Context, uint64) error { return nil }
+func (ledgerOnly) MayBeLost([]cluster.HostID) bool       { return true }
+
 // Timing is how patient the voters are.
 type Timing = server.Timing
 
 func (c Config) withDefaults() Config {
 	c.Join = slices.DeleteFunc(slices.Clone(c.Join), func(s string) bool { return strings.TrimSpace(s) == "" })
-	if c.Claims == nil {
-		c.Claims = func() []cluster.Claim { return nil }
-	}
-	if c.MayBeLost == nil {
-		c.MayBeLost = func([]cluster.HostID) bool { return true }
+	if c.Local == nil {
+		c.Local = ledgerOnly{}
 	}
 	c.Version, c.MaxRegistry = cmp.Or(c.Version, rules.Version), cmp.Or(c.MaxRegistry, server.MaxRegistry)
 	c.Parents = cmp.Or(c.Parents, server.Parents)

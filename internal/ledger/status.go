@@ -175,3 +175,17 @@ func (s *Status) count(answered map[cluster.HostID]bool) {
 	}
 	s.Quorum.Needed = s.Quorum.Voters/2 + 1
 }
+
+// Admit refuses a host that was taken out of the cluster.
+func (l *Ledger) Admit(id cluster.HostID) error {
+	if h := l.Registry().Hosts[id]; h.Tombstone {
+		return fmt.Errorf("host %s (%s) was removed from the cluster: run `isthmus reset` on it, then it joins as a new host", h.Name, id.Short())
+	}
+	return nil
+}
+
+// Knows reports whether the cluster has a host, and did not remove it.
+func (l *Ledger) Knows(id cluster.HostID) bool {
+	h, known := l.Registry().Hosts[id]
+	return known && !h.Tombstone
+}

@@ -222,22 +222,22 @@ func (v View) Reverse(addr netip.Addr) string {
 // patience is how long a container that just started waits for the engine to tell of its networks, with its first query.
 const patience = time.Second
 
-// sight is what a sandbox sees at the moment. It answers for the resolver.
-type sight struct {
+// liveView is what a sandbox sees at the moment. It answers for the resolver.
+type liveView struct {
 	view  atomic.Pointer[View]
 	whole chan struct{} // closed when the view is not partial, or that takes too long
 	hurry func()        // has it closed soon
 	close func()
 }
 
-func newSight() *sight {
-	s := &sight{whole: make(chan struct{})}
+func newLiveView() *liveView {
+	s := &liveView{whole: make(chan struct{})}
 	s.close = sync.OnceFunc(func() { close(s.whole) })
 	s.hurry = sync.OnceFunc(func() { time.AfterFunc(patience, s.close) })
 	return s
 }
 
-func (s *sight) set(v View) {
+func (s *liveView) set(v View) {
 	s.view.Store(&v)
 	if !v.Partial {
 		s.close()
@@ -245,7 +245,7 @@ func (s *sight) set(v View) {
 }
 
 // now returns the view, but waits if that is partial and knows something: others may come first.
-func (s *sight) now(known func(*View) bool) *View {
+func (s *liveView) now(known func(*View) bool) *View {
 	if v := s.view.Load(); !v.Partial || !known(v) {
 		return v
 	}
@@ -255,22 +255,18 @@ func (s *sight) now(known func(*View) bool) *View {
 }
 
 // Lookup and Reverse are those of the view.
-func (s *sight) Lookup(name string, v6 bool) ([]netip.Addr, bool) {
+func (s *liveView) Lookup(name string, v6 bool) ([]netip.Addr, bool) {
 	return s.now(func(v *View) bool { return v.find(name) != nil }).Lookup(name, v6)
 }
 
-func (s *sight) Reverse(addr netip.Addr) string {
+func (s *liveView) Reverse(addr netip.Addr) string {
 	return s.now(func(v *View) bool { return v.Reverse(addr) != "" }).Reverse(addr)
 }
 
 // Publisher adds the names of this host's containers to what the driver publishes of their endpoints.
 type Publisher struct {
-	// Containers returns the endpoints that the engine knows, by id.
-	Containers func() map[string]engine.Endpoint
-	// Called returns the name of a container that the engine did not tell of yet, if it came with a call.
-	Called func(cluster.Record) string
-	// To takes the records with their names.
-	To func([]cluster.Record)
+	Local  Local
+	Gossip Gossip
 
 	changed notify.List
 
@@ -309,7 +305,7 @@ func (p *Publisher) Run(ctx context.Context, names <-chan struct{}) error {
 
 func (p *Publisher) publish() {
 	known := map[cluster.EndpointID]engine.Endpoint{}
-	for id, e := range p.Containers() {
+	for id, e := range p.Local.Endpoints() {
 		known[cluster.EndpointIDOf(id)] = e
 	}
 	records, unnamed := slices.Clone(p.driver), map[cluster.EndpointID]time.Time{}
@@ -323,7 +319,7 @@ func (p *Publisher) publish() {
 			if len(records[i].Names.List()) < len(e.Names) {
 				p.cut = e.Name
 			}
-		} else if name := p.Called(r); name != "" {
+		} else if name := p.Local.Called(r); name != "" {
 			records[i].Name, records[i].Names = name, cluster.NamesOf([]string{name})
 		} else if since, ok := p.unnamed[r.Endpoint]; ok {
 			unnamed[r.Endpoint] = since
@@ -332,7 +328,7 @@ func (p *Publisher) publish() {
 		}
 	}
 	p.unnamed = unnamed
-	p.To(records)
+	p.Gossip.Publish(records)
 	if slices.Equal(records, p.published) {
 		return
 	}

@@ -120,7 +120,7 @@ func TestPartialView(t *testing.T) {
 		d.Tell("host1", told(container(1, 2, false, "db"), container(2, 2, false, "db")))
 		d.Keep([]uint32{1, 2})
 		begun := time.Now()
-		ask := func(s *sight, want string, after time.Duration) {
+		ask := func(s *liveView, want string, after time.Duration) {
 			t.Helper()
 			addrs, _ := s.Lookup("db", false)
 			if got := fmt.Sprint(addrs); got != want || time.Since(begun) != after {
@@ -128,7 +128,7 @@ func TestPartialView(t *testing.T) {
 			}
 		}
 		partial := View{Directory: &d, Networks: []Network{{ID: 1}, {ID: 2}}, Partial: true}
-		s := newSight()
+		s := newLiveView()
 		s.set(partial)
 		time.AfterFunc(50*time.Millisecond, func() {
 			s.set(View{Directory: &d, Networks: []Network{{ID: 2, Name: "own"}, {ID: 1, Name: "shared"}}})
@@ -139,7 +139,7 @@ func TestPartialView(t *testing.T) {
 		ask(s, "[10.2.0.2]", 50*time.Millisecond)
 
 		// The engine says nothing: all queries together wait once.
-		s, begun = newSight(), time.Now()
+		s, begun = newLiveView(), time.Now()
 		s.set(partial)
 		ask(s, "[10.1.0.2]", patience)
 		ask(s, "[10.1.0.2]", patience)
@@ -246,27 +246,37 @@ func TestManyAliases(t *testing.T) {
 		for n := range tc.aliases {
 			proxy.Names = append(proxy.Names, fmt.Sprintf("shop-%d.example.com", n))
 		}
-		var published []cluster.Record
-		p := Publisher{
-			Containers: func() map[string]engine.Endpoint { return map[string]engine.Endpoint{"proxy": proxy} },
-			To:         func(r []cluster.Record) { published = r },
-		}
+		g := &heard{}
+		p := Publisher{Local: local{endpoints: map[string]engine.Endpoint{"proxy": proxy}}, Gossip: g}
 		p.Publish([]cluster.Record{{Network: 1, Endpoint: cluster.EndpointIDOf("proxy")}})
-		if all := len(published[0].Names.List()) == len(proxy.Names); all != (tc.cut == "") || p.Cut() != tc.cut {
+		if all := len(g.published[0].Names.List()) == len(proxy.Names); all != (tc.cut == "") || p.Cut() != tc.cut {
 			t.Errorf("%d aliases: all told %t, cut %q", tc.aliases, all, p.Cut())
 		}
 	}
 }
 
-// heard is gossip of other hosts.
-type heard struct {
-	streams []cluster.Stream
-	members []cluster.Member
+// local is the containers of this host.
+type local struct {
+	endpoints map[string]engine.Endpoint
+	called    string
+	sandboxes []Sandbox
 }
 
-func (h *heard) Streams() []cluster.Stream  { return h.streams }
-func (h *heard) Members() []cluster.Member  { return h.members }
-func (h *heard) Subscribe() <-chan struct{} { return nil }
+func (l local) Endpoints() map[string]engine.Endpoint { return l.endpoints }
+func (l local) Called(cluster.Record) string          { return l.called }
+func (l local) Sandboxes() []Sandbox                  { return l.sandboxes }
+
+// heard is gossip of other hosts.
+type heard struct {
+	published []cluster.Record
+	streams   []cluster.Stream
+	members   []cluster.Member
+}
+
+func (h *heard) Publish(records []cluster.Record) { h.published = records }
+func (h *heard) Streams() []cluster.Stream        { return h.streams }
+func (h *heard) Members() []cluster.Member        { return h.members }
+func (h *heard) Subscribe() <-chan struct{}       { return nil }
 
 // TestStoppedPlugin: the containers of a host that said that its plugin stops are found for a while, unless others have their
 // names. Those of a host that just fell silent are not.

@@ -12,6 +12,7 @@ import (
 	"github.com/sirupsen/logrus"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/names/intercept"
 	"github.com/isthmus-net/isthmus/internal/names/resolver"
 	"github.com/isthmus-net/isthmus/internal/notify"
@@ -27,8 +28,18 @@ const (
 	stoppedTime = 10 * time.Minute
 )
 
-// Gossip has what other hosts tell.
+// Local knows the containers of this host.
+type Local interface {
+	// Endpoints returns those that the engine knows, by id.
+	Endpoints() map[string]engine.Endpoint
+	// Called returns the name of a container that the engine did not tell of yet, if it came with a call.
+	Called(cluster.Record) string
+	Sandboxes() []Sandbox
+}
+
+// Gossip has what other hosts tell, and tells them.
 type Gossip interface {
+	Publish([]cluster.Record)
 	Streams() []cluster.Stream
 	Members() []cluster.Member
 	Subscribe() <-chan struct{}
@@ -46,7 +57,7 @@ type Config struct {
 	Host      cluster.HostID
 	Gossip    Gossip
 	Publisher *Publisher
-	Sandboxes func() []Sandbox
+	Local     Local
 	Dir       string // where Docker has its sandboxes
 	Log       logrus.FieldLogger
 }
@@ -179,7 +190,7 @@ func lastChoice(told records) records {
 // follow has a server in each sandbox, and in no others.
 func (s *Service) follow(ctx context.Context) {
 	wanted, networks := map[string]Sandbox{}, map[uint32]bool{}
-	for _, b := range s.cfg.Sandboxes() {
+	for _, b := range s.cfg.Local.Sandboxes() {
 		wanted[b.Path] = b
 		for _, n := range b.Networks {
 			networks[n.ID] = true
@@ -212,7 +223,7 @@ type server struct {
 	stop  context.CancelFunc
 	begin func()        // once it has a view
 	ended chan struct{} // closed when nothing of it is left in the sandbox
-	*sight
+	*liveView
 	front atomic.Pointer[front]
 
 	finder *intercept.Finder // while the sandbox is awaited
@@ -226,7 +237,7 @@ type front struct {
 
 // newServer returns the server of a sandbox, which follows on the one before.
 func (s *Service) newServer(ctx context.Context, path string, before *server) *server {
-	srv := &server{path: path, ended: make(chan struct{}), sight: newSight()}
+	srv := &server{path: path, ended: make(chan struct{}), liveView: newLiveView()}
 	srv.ctx, srv.stop = context.WithCancel(ctx)
 	srv.begin = sync.OnceFunc(func() {
 		s.running.Add(1)
@@ -333,7 +344,7 @@ func (s *Service) serve(ctx context.Context, srv *server) error {
 		stop()
 	})()
 	err = resolver.New(resolver.Config{
-		UDP: sockets.UDP, TCP: sockets.TCP, Source: intercept.Source, Docker: sockets.Docker, DialDocker: sockets.DialDocker, Names: srv.sight, Queries: &s.queries, Log: s.cfg.Log,
+		UDP: sockets.UDP, TCP: sockets.TCP, Source: intercept.Source, Docker: sockets.Docker, DialDocker: sockets.DialDocker, Names: srv.liveView, Queries: &s.queries, Log: s.cfg.Log,
 	}).Run(serving)
 	return errors.Join(err, sockets.Close())
 }
@@ -393,7 +404,7 @@ func (s *Service) find(path string) (intercept.Ports, error) {
 
 // Knows reports whether the containers in a sandbox get the answer to a name from here. If not, Docker's resolver answers them.
 func (s *Service) Knows(path, name string) bool {
-	for _, b := range s.cfg.Sandboxes() {
+	for _, b := range s.cfg.Local.Sandboxes() {
 		if b.Path == path {
 			_, known := View{Directory: &s.directory, Networks: b.Networks}.Lookup(name, false)
 			return known

@@ -21,7 +21,6 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
@@ -122,16 +121,11 @@ func TestService(t *testing.T) {
 	log := logrus.New()
 	log.SetOutput(io.Discard)
 	web := cluster.Record{Network: 1, Endpoint: cluster.EndpointID{1}, Names: cluster.NamesOf([]string{"web"}), IPv4: netip.MustParseAddr("10.0.0.2")}
-	p := &Publisher{
-		Containers: func() map[string]engine.Endpoint { return nil }, To: func([]cluster.Record) {},
-		Called: func(cluster.Record) string { return "web" },
-	}
-	p.Publish([]cluster.Record{web})
 	d := newDockerSandbox(t)
-	s := NewService(Config{
-		Gossip: silence{}, Publisher: p, Dir: t.TempDir(), Log: log,
-		Sandboxes: func() []Sandbox { return []Sandbox{{Path: d.path, Networks: []Network{{ID: 1, Name: "app"}}}} },
-	})
+	host := local{called: "web", sandboxes: []Sandbox{{Path: d.path, Networks: []Network{{ID: 1, Name: "app"}}}}}
+	p := &Publisher{Local: host, Gossip: silence{}}
+	p.Publish([]cluster.Record{web})
+	s := NewService(Config{Local: host, Gossip: silence{}, Publisher: p, Dir: t.TempDir(), Log: log})
 	ended := make(chan error, 1)
 	go func() { ended <- s.Run(t.Context()) }()
 
@@ -163,6 +157,7 @@ func TestService(t *testing.T) {
 // silence is a cluster of which nothing is heard.
 type silence struct{}
 
+func (silence) Publish([]cluster.Record)   {}
 func (silence) Streams() []cluster.Stream  { return nil }
 func (silence) Members() []cluster.Member  { return nil }
 func (silence) Subscribe() <-chan struct{} { return nil }
@@ -182,8 +177,8 @@ func BenchmarkSandboxes(b *testing.B) {
 		}
 		before := resident(b)
 		s := NewService(Config{
-			Gossip: silence{}, Sandboxes: func() []Sandbox { return sandboxes }, Dir: b.TempDir(), Log: log,
-			Publisher: &Publisher{Containers: func() map[string]engine.Endpoint { return nil }},
+			Gossip: silence{}, Local: local{sandboxes: sandboxes}, Dir: b.TempDir(), Log: log,
+			Publisher: &Publisher{},
 		})
 		go s.Run(b.Context())
 		for begun := time.Now(); s.served.Load() < count; time.Sleep(10 * time.Millisecond) {

@@ -15,7 +15,6 @@ import (
 	"runtime/debug"
 	"runtime/metrics"
 	"strconv"
-	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -158,8 +157,7 @@ func open(dir string, index int) (*host, error) {
 		return nil, err
 	}
 	h, key, at, name, log := &host{}, keyOf(index), addressOf(os.Getppid(), index), fmt.Sprint("host", index), quiet()
-	var opened atomic.Pointer[ledger.Ledger]
-	if h.transport, err = transport.Listen(transport.Config{Address: at, Secret: secret, Identity: key, Log: log, Cluster: func() cluster.ID { return opened.Load().ID() }}); err != nil {
+	if h.transport, err = transport.Listen(transport.Config{Address: at, Secret: secret, Identity: key, Log: log, Cluster: ledgersCluster{host: h}}); err != nil {
 		return nil, err
 	}
 	var join []string
@@ -172,13 +170,25 @@ func open(dir string, index int) (*host, error) {
 	}); err != nil {
 		return nil, err
 	}
-	opened.Store(h.ledger)
 	h.gossip, err = gossip.Open(gossip.Config{
-		ID: h.transport.Host(), Transport: h.transport, Cluster: h.ledger.Cluster, Join: join, DB: db, Identity: key, Log: log,
+		ID: h.transport.Host(), Transport: h.transport, Ledger: unlisted{h.ledger}, Join: join, DB: db, Identity: key, Log: log,
 		Info: cluster.HostInfo{Name: name, VTEP: at.Addr(), MTU: 1500},
 	})
 	return h, err
 }
+
+// ledgersCluster is the cluster to which the ledger of a host belongs.
+type ledgersCluster struct {
+	transport.OpenCluster
+	host *host
+}
+
+func (c ledgersCluster) ID() cluster.ID { return c.host.ledger.ID() }
+
+// unlisted keeps gossip from dialling the hosts of the registry: most of them only follow the log.
+type unlisted struct{ *ledger.Ledger }
+
+func (unlisted) Registry() *cluster.Registry { return &cluster.Registry{} }
 
 func (h *host) do(o order) (a answer) {
 	var err error

@@ -254,7 +254,7 @@ func gather(ctx context.Context, size int, of ledger.Status) (*crowd, error) {
 	for i := range size {
 		t, err := transport.Listen(transport.Config{
 			Address: addressOf(os.Getpid(), wholeHosts+i), Secret: secret, Identity: ledgertest.KeyOf(i), Log: quiet(),
-			Cluster: func() cluster.ID { return of.Cluster },
+			Cluster: transport.OpenCluster(of.Cluster),
 		})
 		if err != nil {
 			return c, err

@@ -188,14 +188,14 @@ func (t *Transport) checkAdmitted(p Protocol, peer cluster.HostID) error {
 	if !p.forMembers() {
 		return nil
 	}
-	if err := t.admits(peer); err != nil {
+	if err := t.cluster.Admit(peer); err != nil {
 		return &fault{cause: NotAdmitted, text: err.Error(), err: about{error: err, host: peer}}
 	}
 	return nil
 }
 
 func (t *Transport) prelude() prelude {
-	return prelude{Min: t.wire.min, Max: t.wire.max, Cluster: t.cluster(), Host: t.host}
+	return prelude{Min: t.wire.min, Max: t.wire.max, Cluster: t.cluster.ID(), Host: t.host}
 }
 
 // linger gives the peer time to read why it was refused: closing a socket with

@@ -14,8 +14,6 @@ import (
 	"time"
 
 	"github.com/sirupsen/logrus"
-
-	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
 // knock speaks to a transport as the test says.
@@ -234,17 +232,17 @@ func TestRunEndsEverything(t *testing.T) {
 	if _, err := b.Listener(Sync).Accept(); !errors.Is(err, net.ErrClosed) {
 		t.Errorf("accept on a listener of a stopped transport: %v", err)
 	}
-	again, err := Listen(Config{Address: b.Addr(), Identity: identity(t), Cluster: func() cluster.ID { return "" }, Log: b.Transport.log})
+	again, err := Listen(Config{Address: b.Addr(), Identity: identity(t), Cluster: OpenCluster(""), Log: b.Transport.log})
 	if err != nil {
 		t.Fatalf("the port is not free: %v", err)
 	}
-	run(t, node{again, b.log})
+	run(t, node{Transport: again, log: b.log})
 }
 
 func TestPortTaken(t *testing.T) {
 	t.Parallel()
 	a := start(t, keyA, "c1")
-	_, err := Listen(Config{Address: a.Addr(), Identity: identity(t), Cluster: func() cluster.ID { return "" }, Log: a.Transport.log})
+	_, err := Listen(Config{Address: a.Addr(), Identity: identity(t), Cluster: OpenCluster(""), Log: a.Transport.log})
 	if err == nil {
 		t.Fatal("bound twice")
 	}

@@ -125,7 +125,7 @@ func TestPeerThatGetsThroughIsNoLongerListed(t *testing.T) {
 	t.Parallel()
 	var joined atomic.Bool
 	a, b := start(t, keyA, "c1"), open(t, "127.0.0.1:0", keyA, "")
-	b.cluster = func() cluster.ID {
+	b.of.id = func() cluster.ID {
 		if joined.Load() {
 			return "c1"
 		}
@@ -308,7 +308,7 @@ func TestTurnedAwayHostHasOnlyRPC(t *testing.T) {
 	t.Parallel()
 	gone := start(t, keyA, "c1")
 	member := open(t, "127.0.0.1:0", keyA, "c1")
-	member.admits = func(id cluster.HostID) error {
+	member.of.admits = func(id cluster.HostID) error {
 		if id == gone.Host() {
 			return errors.New("host höst3 was removed from the cluster: run `isthmus reset` on it")
 		}

@@ -146,12 +146,12 @@ func (k ringKey) name() string {
 
 // ring has the keys of all secrets, the newest first.
 type ring struct {
-	all   []ringKey
-	knows func(cluster.HostID) bool // who may use others than the newest
+	all     []ringKey
+	cluster Cluster // knows who may use others than the newest
 }
 
 func newRing(c Config) (r ring, err error) {
-	r.knows = c.Knows
+	r.cluster = c.Cluster
 	for i, f := range append([]Former{{Secret: c.Secret}}, c.Former...) {
 		k := ringKey{until: f.Until}
 		if k.keys, err = deriveKeys(f.Secret); err == nil {
@@ -196,7 +196,7 @@ func (r ring) verify(state tls.ConnectionState) (ed25519.PublicKey, ringKey, err
 		key, failed := k.verify(state)
 		switch {
 		case failed != nil:
-		case r.knows(cluster.HostIDOf(key)):
+		case r.cluster.Knows(cluster.HostIDOf(key)):
 			return key, k, nil
 		default:
 			return nil, k, &fault{cause: OtherKey, text: "the cluster has another key by now: isthmus invite --key prints it on a member"}

@@ -257,7 +257,7 @@ func (t *Transport) waysTo(to netip.AddrPort) (out []way) {
 	if u := t.uplinks.of(to.Addr()); u != nil {
 		out = append(out, func(context.Context) (net.Conn, error) { return u.stream() })
 	}
-	ways := t.ways(to.Addr())
+	ways := t.cluster.Ways(to.Addr())
 	if ways.Near.IsValid() {
 		out = append(out, func(ctx context.Context) (net.Conn, error) {
 			ctx, cancel := context.WithTimeout(ctx, nearTime)
@@ -302,7 +302,7 @@ func (t *Transport) writeRelayed(b []byte, to netip.Addr) error {
 		u.pass(b)
 		return nil
 	}
-	ways := t.ways(to)
+	ways := t.cluster.Ways(to)
 	var errs []error
 	if ways.Near.IsValid() {
 		errs = append(errs, t.udp.send(b, netip.Addr{}, 0, ways.Near))

@@ -18,7 +18,7 @@ func relayedNode(t *testing.T, ways func(netip.Addr) Ways) node {
 	t.Helper()
 	n := open(t, "127.0.0.1:0", keyA, "c1")
 	n.addr = netip.AddrPortFrom(cluster.RelayedAddr(n.Host()), n.addr.Port())
-	n.ways = ways
+	n.of.ways = ways
 	run(t, n)
 	return n
 }
@@ -47,7 +47,7 @@ func TestRelayed(t *testing.T) {
 	one, two := start(t, keyA, "c1"), start(t, keyA, "c1")
 	ways := func(netip.Addr) Ways { return Ways{Relays: []netip.AddrPort{one.Addr(), two.Addr()}} }
 	far, other, near := relayedNode(t, ways), relayedNode(t, ways), start(t, keyA, "c1")
-	near.ways = ways
+	near.of.ways = ways
 	far.keepUplink(t, one)
 	lost := far.keepUplink(t, two)
 	other.keepUplink(t, two)

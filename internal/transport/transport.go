@@ -48,22 +48,32 @@ type Config struct {
 	// Secret is the cluster's; empty means no authentication and no
 	// membership key. It is not kept.
 	Secret   []byte
-	Former   []Former                  // secrets that it had before, the newest first
-	Knows    func(cluster.HostID) bool // whether a host may use these; nil: none may
+	Former   []Former // secrets that it had before, the newest first
 	Identity ed25519.PrivateKey
-	// Cluster is asked at every stream for the cluster of this host, "" while
-	// it has none. Where both ends name one, they must be equal; where either
-	// is "", only RPC is let through. It must not block.
-	Cluster func() cluster.ID
-	// Admit says whether a host may speak to this one, and why not; nil admits
-	// all. RPC is open to everybody, so that a host can be told. It must not
-	// block.
-	Admit func(cluster.HostID) error
-	// Ways says how a relayed host is reached (cluster.Relayed); nil: only hosts that have an uplink to this one are. It must
-	// not block.
-	Ways func(netip.Addr) Ways
-	Log  logrus.FieldLogger
+	Cluster  Cluster
+	Log      logrus.FieldLogger
 }
+
+// Cluster is what a transport has to know of the cluster of its host. No method may block.
+type Cluster interface {
+	// ID is asked at every stream, and "" while this host has no cluster. Where both ends name one, they must be equal; where
+	// either is "", only RPC is let through.
+	ID() cluster.ID
+	// Admit says whether a host may speak to this one, and why not. RPC is open to everybody, so that a host can be told.
+	Admit(cluster.HostID) error
+	// Knows reports whether a host may use former secrets.
+	Knows(cluster.HostID) bool
+	// Ways says how a relayed host is reached (cluster.Relayed). Without any, only hosts that have an uplink to this one are.
+	Ways(netip.Addr) Ways
+}
+
+// OpenCluster is a Cluster, by its id, that admits every host which has the newest secret, and has no relays.
+type OpenCluster cluster.ID
+
+func (c OpenCluster) ID() cluster.ID           { return cluster.ID(c) }
+func (OpenCluster) Admit(cluster.HostID) error { return nil }
+func (OpenCluster) Knows(cluster.HostID) bool  { return false }
+func (OpenCluster) Ways(netip.Addr) Ways       { return Ways{} }
 
 // Transport is one host's end of all control traffic. All methods may be
 // called at the same time, and before Run.
@@ -74,11 +84,9 @@ type Transport struct {
 	ring    ring
 	tls     *tls.Config
 	wire    versions
-	cluster func() cluster.ID
-	admits  func(cluster.HostID) error
+	cluster Cluster
 	log     logrus.FieldLogger
 
-	ways    func(netip.Addr) Ways
 	uplinks uplinks
 	tunnels *relay.Table
 
@@ -107,15 +115,6 @@ func Listen(c Config) (*Transport, error) {
 	if len(c.Identity) != ed25519.PrivateKeySize || c.Cluster == nil || c.Log == nil {
 		return nil, errors.New("open transport: Identity, Cluster and Log are needed")
 	}
-	if c.Admit == nil {
-		c.Admit = func(cluster.HostID) error { return nil }
-	}
-	if c.Ways == nil {
-		c.Ways = func(netip.Addr) Ways { return Ways{} }
-	}
-	if c.Knows == nil {
-		c.Knows = func(cluster.HostID) bool { return false }
-	}
 	r, err := newRing(c)
 	if err != nil {
 		return nil, fmt.Errorf("open transport: %w", err)
@@ -132,8 +131,6 @@ func Listen(c Config) (*Transport, error) {
 		ring:       r,
 		wire:       wire,
 		cluster:    c.Cluster,
-		admits:     c.Admit,
-		ways:       c.Ways,
 		tunnels:    relay.NewTable(),
 		log:        c.Log,
 		tcp:        tcp,

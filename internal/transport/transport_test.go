@@ -37,7 +37,20 @@ const (
 type node struct {
 	*Transport
 	log *journal
+	of  *fakeCluster
 }
+
+// fakeCluster answers as a test wants.
+type fakeCluster struct {
+	OpenCluster
+	id     func() cluster.ID
+	admits func(cluster.HostID) error
+	ways   func(netip.Addr) Ways
+}
+
+func (c *fakeCluster) ID() cluster.ID                { return c.id() }
+func (c *fakeCluster) Admit(id cluster.HostID) error { return c.admits(id) }
+func (c *fakeCluster) Ways(to netip.Addr) Ways       { return c.ways(to) }
 
 // journal collects log lines.
 type journal struct {
@@ -71,17 +84,19 @@ func open(t *testing.T, at, secret string, id cluster.ID) node {
 	log := logrus.New()
 	j := &journal{}
 	log.SetOutput(j)
+	all := OpenCluster(id)
+	of := &fakeCluster{id: all.ID, admits: all.Admit, ways: all.Ways}
 	tr, err := Listen(Config{
 		Address:  netip.MustParseAddrPort(at),
 		Secret:   []byte(secret),
 		Identity: identity(t),
-		Cluster:  func() cluster.ID { return id },
+		Cluster:  of,
 		Log:      log,
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	return node{tr, j}
+	return node{tr, j, of}
 }
 
 // start runs a transport until the test ends.

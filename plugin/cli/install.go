@@ -281,7 +281,7 @@ func sharedSettings(s report.Status) []string {
 	if s.VXLANPort != 8475 {
 		out = append(out, fmt.Sprintf("VXLAN_PORT=%d", s.VXLANPort))
 	}
-	if s.Encrypts { // or the new host would create networks in the clear
+	if s.EncryptsNew { // or the new host would create networks in the clear
 		out = append(out, "ENCRYPT=on")
 	}
 	return out

@@ -24,7 +24,7 @@ func TestSharedSettings(t *testing.T) {
 	for want, s := range map[string]report.Status{
 		"JOIN=10.0.0.1": {Host: "a", Address: netip.MustParseAddrPort("10.0.0.1:7950"), VXLANPort: 8475,
 			Members: []cluster.Member{member("a", "10.0.0.1:7950", cluster.Alive)}},
-		"JOIN=fd00::5,fd00::4,fd00::1 GOSSIP_PORT=7000 VXLAN_PORT=4789 ENCRYPT=on": {Host: "e", Encrypts: true, Address: netip.MustParseAddrPort("[fd00::5]:7000"), VXLANPort: 4789,
+		"JOIN=fd00::5,fd00::4,fd00::1 GOSSIP_PORT=7000 VXLAN_PORT=4789 ENCRYPT=on": {Host: "e", EncryptsNew: true, Address: netip.MustParseAddrPort("[fd00::5]:7000"), VXLANPort: 4789,
 			Ledger: ledger.Status{Voters: []ledger.Server{{ID: "c"}, {ID: "d"}}},
 			Members: []cluster.Member{
 				member("a", "[fd00::1]:7000", cluster.Alive), member("b", "[fd00::2]:7000", cluster.Alive), member("c", "[fd00::3]:7000", cluster.Failed),

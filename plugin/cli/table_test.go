@@ -57,7 +57,7 @@ func sampleStatus() report.Status {
 	since := time.Date(2026, 8, 1, 12, 0, 0, 0, time.UTC)
 	trouble := problem.Problem{Facts: problem.Facts{Network: "10.32.0.0/16"}, Cause: "the path to host2 carries 1450 bytes, the links say 1500", Remedy: "create the network with -o mtu=1400"}
 	return report.Status{
-		Version: "1.0", Ready: true, Host: host1, Name: "host1", Cluster: "0123456789abcdef", Encrypted: true,
+		Version: "1.0", Ready: true, Host: host1, Name: "host1", Cluster: "0123456789abcdef", HasKey: true,
 		Underlay: report.Underlay{Link: "eth0", MTU: 1500, Addr: netip.MustParseAddr("10.0.0.1")},
 		Address:  netip.MustParseAddrPort("10.0.0.1:7950"), VXLANPort: 8475, Docker: true, Endpoints: 2,
 		Ledger: ledger.Status{Role: ledger.Client, Cluster: "0123456789abcdef", Index: 42, Reachable: true,
@@ -78,7 +78,7 @@ func sampleStatus() report.Status {
 func TestRender(t *testing.T) {
 	ill := sampleStatus()
 	well := sampleStatus()
-	well.Problems, well.Encrypted, well.Docker, well.Ledger.Role = nil, false, false, ledger.Voter
+	well.Problems, well.HasKey, well.Docker, well.Ledger.Role = nil, false, false, ledger.Voter
 	well.Networks[0].Problems = nil
 	endpoints := []driver.EndpointStatus{
 		{Network: "10.32.0.0/16", ID: "00112233445566778899aabbccddeeff", Host: "host1", VTEP: netip.MustParseAddr("10.0.0.1"), MAC: cluster.MAC{2, 0, 0, 0, 0, 1},

@@ -31,7 +31,7 @@ func compose(s Snapshot, views map[cluster.HostID]View) Answer {
 	}
 	views[s.Status.Host] = s.View()
 	a := Answer{
-		Host: s.Status.Name, Version: s.Status.Version, Cluster: s.Status.Cluster, Encrypted: s.Status.Encrypted, Voters: s.Status.Ledger.Quorum,
+		Host: s.Status.Name, Version: s.Status.Version, Cluster: s.Status.Cluster, Encrypted: s.Status.HasKey, Voters: s.Status.Ledger.Quorum,
 		Told: len(views), Hosts: hostsOf(s.Status.Members),
 	}
 	at := map[cluster.HostID]int{}

@@ -144,7 +144,7 @@ func (s *sample) Snapshot() Snapshot {
 	self := s.hosts[0]
 	out := Snapshot{
 		Status: report.Status{
-			Version: self.Info.Version, Ready: true, Host: self.ID, Name: self.Info.Name, Cluster: "4c1f20aa97d3e601", Encrypted: true, Members: s.hosts,
+			Version: self.Info.Version, Ready: true, Host: self.ID, Name: self.Info.Name, Cluster: "4c1f20aa97d3e601", HasKey: true, Members: s.hosts,
 			Ledger: ledger.Status{Quorum: ledger.Quorum{Voters: 3, Needed: 2, Reachable: 3}}, Problems: s.views[0].Problems,
 		},
 		Registry: s.registry, Paths: s.paths, Events: s.events,

@@ -25,27 +25,27 @@ const Path = "/isthmus/v1/"
 
 // Status is the answer of isthmus status.
 type Status struct {
-	Version   string                 `json:"version"`
-	Ready     bool                   `json:"ready"`
-	Host      cluster.HostID         `json:"host,omitempty"`
-	Name      string                 `json:"name"`
-	Cluster   cluster.ID             `json:"cluster,omitempty"`
-	Encrypted bool                   `json:"encrypted"`
-	Underlay  Underlay               `json:"underlay"`
-	Address   netip.AddrPort         `json:"address,omitzero"` // where other hosts reach this one
-	VXLANPort uint16                 `json:"vxlanPort"`
-	Docker    bool                   `json:"docker"`             // the engine's socket was given
-	Encrypts  bool                   `json:"encrypts,omitempty"` // new networks, by the settings
-	Ledger    ledger.Status          `json:"ledger"`
-	Members   []cluster.Member       `json:"members"`
-	Networks  []driver.NetworkStatus `json:"networks"`
-	Endpoints int                    `json:"endpoints"` // of this host
-	Fast      driver.FastPackets     `json:"fast"`
-	WireGuard string                 `json:"wireguard,omitempty"` // see driver.Status
-	Relayed   []driver.Relayed       `json:"relayed,omitempty"`   // see driver.Status
-	Rotated   *KeyStatus             `json:"rotated,omitempty"`   // nil: the cluster's key is that of the users
-	BGP       *bgp.Status            `json:"bgp,omitempty"`
-	Problems  []problem.Problem      `json:"problems"`
+	Version     string                 `json:"version"`
+	Ready       bool                   `json:"ready"`
+	Host        cluster.HostID         `json:"host,omitempty"`
+	Name        string                 `json:"name"`
+	Cluster     cluster.ID             `json:"cluster,omitempty"`
+	HasKey      bool                   `json:"encrypted"` // what hosts tell each other is encrypted
+	Underlay    Underlay               `json:"underlay"`
+	Address     netip.AddrPort         `json:"address,omitzero"` // where other hosts reach this one
+	VXLANPort   uint16                 `json:"vxlanPort"`
+	Docker      bool                   `json:"docker"`             // the engine's socket was given
+	EncryptsNew bool                   `json:"encrypts,omitempty"` // new networks, by the settings
+	Ledger      ledger.Status          `json:"ledger"`
+	Members     []cluster.Member       `json:"members"`
+	Networks    []driver.NetworkStatus `json:"networks"`
+	Endpoints   int                    `json:"endpoints"` // of this host
+	Fast        driver.FastPackets     `json:"fast"`
+	WireGuard   string                 `json:"wireguard,omitempty"` // see driver.Status
+	Relayed     []driver.Relayed       `json:"relayed,omitempty"`   // see driver.Status
+	Rotated     *KeyStatus             `json:"rotated,omitempty"`   // nil: the cluster's key is that of the users
+	BGP         *bgp.Status            `json:"bgp,omitempty"`
+	Problems    []problem.Problem      `json:"problems"`
 }
 
 // RotateRequest asks for a new key of the cluster.

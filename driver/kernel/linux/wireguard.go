@@ -169,7 +169,7 @@ func (k *Kernel) makeKeys(port uint16) error {
 		err = k.encrypted.open(l)
 	}
 	if err == nil {
-		err = sandbox.Enter(int(k.ns), func() error { return k.device.Begin(port) }) // where its sockets have to be
+		err = sandbox.Enter(int(k.ns), func() error { return k.device.NewKeys(port) }) // where its sockets have to be
 	}
 	return err
 }

@@ -39,8 +39,8 @@ type State struct {
 
 // Device is a WireGuard device. Its methods are not safe for concurrent use.
 type Device interface {
-	// Begin gives it a new key pair and a port.
-	Begin(port uint16) error
+	// NewKeys gives it a new key pair and a port.
+	NewKeys(port uint16) error
 	Read() (State, error)
 	// Resized tells it the MTU that its link has now, beyond which it pads no packet.
 	Resized(mtu int)
@@ -79,7 +79,7 @@ func OfKernel(name string) (Device, error) {
 	return ofKernel{c, name}, nil
 }
 
-func (d ofKernel) Begin(port uint16) error {
+func (d ofKernel) NewKeys(port uint16) error {
 	key, err := newKey()
 	if err != nil {
 		return err

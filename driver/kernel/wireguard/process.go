@@ -78,7 +78,7 @@ func (d inProcess) greet() {
 	}
 }
 
-func (d inProcess) Begin(port uint16) error {
+func (d inProcess) NewKeys(port uint16) error {
 	key, err := newKey()
 	if err != nil {
 		return err

@@ -38,16 +38,12 @@ const (
 
 // Config is what a Client is made from.
 type Config struct {
-	// Prepare makes this host ready for a registry that was rebuilt; see
-	// ledger.Config.
-	Prepare   func(ctx context.Context, gen uint64) error
-	MayBeLost func(voters []cluster.HostID) bool // see ledger.Config
-	Self      *peers.Self
-	Cache     *storage.Cache
-	Peers     *peers.Directory
-	Identity  *identity.Checker
-	Server    *server.Server
-	Log       logrus.FieldLogger
+	Self     *peers.Self
+	Cache    *storage.Cache
+	Peers    *peers.Directory
+	Identity *identity.Checker
+	Server   *server.Server
+	Log      logrus.FieldLogger
 }
 
 // Client is this host in its session.
@@ -308,7 +304,7 @@ func (c *Client) LostRemedy(missing []rpc.Server) string {
 			hosts = append(hosts, v.Host)
 		}
 	}
-	if len(missing) == 0 || c.Peers.Refused() || !c.MayBeLost(hosts) {
+	if len(missing) == 0 || c.Peers.Refused() || !c.Self.MayBeLost(hosts) {
 		return ""
 	}
 	return "; only if lost for good, run `isthmus recover` on one remaining host"

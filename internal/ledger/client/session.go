@@ -156,11 +156,11 @@ func (c *Client) hello(ctx context.Context, id cluster.ID) error {
 // rebuilt. The caller holds the turn.
 func (c *Client) prepare(ctx context.Context) error {
 	gen := max(1, c.prepared, c.newest, c.Cache.Registry().Gen)
-	if gen == max(1, c.prepared) || c.Prepare == nil {
+	if gen == max(1, c.prepared) {
 		c.prepared = gen
 		return nil
 	}
-	err := c.Prepare(ctx, gen)
+	err := c.Self.Prepare(ctx, gen)
 	if err != nil {
 		err = fmt.Errorf("prepare for the registry that was rebuilt (generation %d): %w", gen, err)
 	} else {

@@ -198,16 +198,32 @@ func (d *Directory) DialRaft(ctx context.Context, host cluster.HostID) (net.Conn
 	return nil, err
 }
 
+// Local is what the ledger asks the rest of this host.
+type Local interface {
+	// Claims lists the blocks that this host uses, for its Hello and for a rebuild. It must not block.
+	Claims() []cluster.Claim
+	// Prepare makes this host ready for a registry that was rebuilt, by its generation (2 or more): a log was lost, and what it
+	// had leased to this host may be another's now. After Prepare returned nil, this host must use nothing until it has compared
+	// its blocks with a registry of that generation, over restarts too.
+	//
+	// It is called before the first Hello to a generation in each run, again after an error, and never twice at a time. ctx
+	// bounds it.
+	Prepare(ctx context.Context, gen uint64) error
+	// MayBeLost reports whether voters that do not answer may be gone, as far as this host can tell: not while it is cut off
+	// itself. Only then do errors advise to recover. It must not block.
+	MayBeLost(voters []cluster.HostID) bool
+}
+
 // Self is what the parts of the ledger know of this host. Whoever learns more says so here, and
 // the others wait for it: it signals a change of any part. Subscribers of the copy hear of those changes, too, but not the
 // other way round.
 type Self struct {
 	Host    cluster.HostID
-	Hello   cluster.Hello          // what it says of itself, with the nonce of this run
-	Version uint64                 // of the log that it understands
-	Claims  func() []cluster.Claim // the blocks that it uses
-	DB      storage.DB
-	Log     logrus.FieldLogger
+	Hello   cluster.Hello // what it says of itself, with the nonce of this run
+	Version uint64        // of the log that it understands
+	Local
+	DB  storage.DB
+	Log logrus.FieldLogger
 
 	notify.Broadcast
 	Available *Availability

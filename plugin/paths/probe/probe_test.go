@@ -48,7 +48,7 @@ func open(t *testing.T, at, secret string) node {
 	log, _ := test.NewNullLogger()
 	_, identity, _ := ed25519.GenerateKey(nil)
 	wire, err := transport.Listen(transport.Config{
-		Address: netip.MustParseAddrPort(at), Secret: []byte(secret), Identity: identity, Cluster: func() cluster.ID { return "c1" }, Log: log,
+		Address: netip.MustParseAddrPort(at), Secret: []byte(secret), Identity: identity, Cluster: transport.OpenCluster("c1"), Log: log,
 	})
 	if err != nil {
 		t.Fatal(err)

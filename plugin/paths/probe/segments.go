@@ -38,7 +38,7 @@ const (
 func (pr *Prober) SendSegments(ctx context.Context, by Way, device string, mtu int) (bool, error) {
 	arrived, err := pr.sendSegments(ctx, by, device, mtu)
 	if err != nil {
-		return false, fmt.Errorf("send segments to %s by %s: %w", by.To.Addr(), device, err)
+		return false, fmt.Errorf("send TCP segments to %s by %s: %w", by.To.Addr(), device, err)
 	}
 	return arrived, nil
 }
@@ -180,7 +180,7 @@ func listenSegments() (*os.File, error) {
 		err = unix.SetsockoptInt(fd, unix.SOL_PACKET, unix.PACKET_AUXDATA, 1)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("listen for long segments by tunnels: %w", err)
+		return nil, fmt.Errorf("listen for long TCP segments by tunnels: %w", err)
 	}
 	return os.NewFile(uintptr(fd), "long segments"), nil
 }

@@ -324,7 +324,7 @@ func (pr *Prober) answerTunnel(by Way, p probe, key []byte, link int) {
 		answer(pr.arrivals.count(p.nonce, cluster.HostID(hex.EncodeToString(p.host[:])), "vxlan"))
 	case probeListen:
 		if err := pr.awaitSegments(link, p.nonce, answer); err != nil {
-			pr.log.WithField("peer", by.To).WithError(err).Debug("wait for long segments by the tunnel")
+			pr.log.WithField("peer", by.To).WithError(err).Debug("wait for long TCP segments by the tunnel")
 		}
 	}
 }
