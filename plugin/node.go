@@ -6,7 +6,10 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
+	"os"
+	"path/filepath"
 	"sync/atomic"
+	"time"
 
 	"github.com/sirupsen/logrus"
 	"go.etcd.io/bbolt"
@@ -22,6 +25,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 	"github.com/isthmus-net/isthmus/ipam"
 	"github.com/isthmus-net/isthmus/plugin/config"
+	"github.com/isthmus-net/isthmus/plugin/disk"
 	"github.com/isthmus-net/isthmus/plugin/events"
 	"github.com/isthmus-net/isthmus/plugin/health"
 	"github.com/isthmus-net/isthmus/plugin/paths"
@@ -205,5 +209,115 @@ func (n *node) stop(reason error) {
 	select {
 	case n.end <- reason:
 	default:
+	}
+}
+
+// retryEvery is the pause after a node failed, or could not be opened. Calls get the reason meanwhile.
+const retryEvery = 2 * time.Second
+
+// runNodes opens the next node when one ends, until ctx ends.
+func (s *server) runNodes(ctx context.Context) error {
+	var last string
+	for ctx.Err() == nil {
+		err := s.runNode(ctx)
+		s.tellEnd(err)
+		switch {
+		case errors.As(err, new(underlay.Move)), errors.Is(err, errAdopted), errors.Is(err, errRotated):
+			continue
+		case errors.Is(err, ledger.ErrDissolved):
+			s.log.Info("the cluster of this host had no networks, and is no more")
+			continue
+		case errors.Is(err, errLeft):
+			s.log.Info("this host left its cluster")
+			// A host that left does not join again by itself, even if its state could not be deleted.
+			s.gate.Shut(errors.Join(errLeft, wipe(s.cfg.State)))
+			<-ctx.Done()
+			return nil
+		case errors.Is(err, errReset):
+			if err = wipe(s.cfg.State); err == nil {
+				s.log.Info("reset: this is a new host now")
+				continue
+			}
+		case ctx.Err() != nil:
+			if err != nil {
+				s.log.WithError(err).Warn("stopped, but not in order")
+			}
+			return nil
+		}
+		s.gate.Shut(err)
+		if err.Error() != last { // once, although it is tried again and again
+			last = err.Error()
+			s.log.WithError(err).Error("not ready")
+		}
+		select {
+		case <-ctx.Done():
+		case <-time.After(retryEvery):
+		}
+	}
+	return nil
+}
+
+func (s *server) runNode(ctx context.Context) error {
+	k, err := s.openKernel()
+	if err != nil {
+		return err
+	}
+	defer closeKernel(k)
+	n, err := s.open(ctx, k)
+	if err != nil {
+		return err
+	}
+	err = n.Run(ctx)
+	s.gate.Shut(errors.New("isthmus is starting again"))
+	return errors.Join(err, n.close())
+}
+
+// open opens a node for calls.
+func (s *server) open(ctx context.Context, k kernel.Kernel) (*node, error) {
+	s.opening.Lock()
+	defer s.opening.Unlock()
+	if err := os.MkdirAll(s.cfg.State, 0o700); err != nil {
+		return nil, fmt.Errorf("open state: %w", err)
+	}
+	cfg, err := s.withSecrets()
+	if err != nil {
+		return nil, err
+	}
+	last, known := underlay.Last(s.cfg.State)
+	u, err := underlay.Find(ctx, k, s.cfg.Advertise, last)
+	switch {
+	case err == nil && u != last:
+		if known {
+			tellMove(s.history, s.log, underlay.Found(s.cfg.Advertise, last, u))
+		}
+		if err := underlay.Store(s.cfg.State, u); err != nil { // as on a full disk
+			s.log.WithError(err).Warn("the underlay will be looked up at the next start")
+		}
+	case err != nil && known: // networks and containers of this host need not wait for it
+		s.log.WithError(err).Warn("going on with the underlay that was")
+		u, err = last, nil
+	}
+	if err != nil {
+		return nil, err
+	}
+	if last, _ := os.ReadFile(filepath.Join(s.cfg.State, config.NameFile)); string(last) != s.cfg.Name {
+		if err := disk.WriteFile(filepath.Join(s.cfg.State, config.NameFile), []byte(s.cfg.Name)); err != nil {
+			s.log.WithError(err).Warn("this host needs its hostname at the next start")
+		}
+	}
+	n, err := openNode(cfg, k, s.sockets, u, s.log)
+	if err != nil {
+		return nil, err
+	}
+	n.underlay.Every, n.history, n.web, n.lasting = s.look, s.history, s.web, events.ResumeProblems(s.history.Newest())
+	s.log.WithFields(logrus.Fields{"host": n.id, "name": s.cfg.Name, "link": u.Name, "address": n.transport.Addr(), "mtu": u.MTU}).Info("ready")
+	s.gate.Open(n)
+	return n, nil
+}
+
+// closeKernel closes the real kernel. The fake has no Close.
+func closeKernel(k kernel.Kernel) {
+	if c, ok := k.(interface{ Close() }); ok {
+		c.Close()
 	}
 }

@@ -1,7 +1,6 @@
 package names
 
 import (
-	"context"
 	"net/netip"
 	"slices"
 	"strings"
@@ -10,8 +9,6 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/internal/engine"
-	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
 // Directory knows the containers of some networks by their names. The zero Directory has no network.
@@ -261,106 +258,4 @@ func (s *liveView) Lookup(name string, v6 bool) ([]netip.Addr, bool) {
 
 func (s *liveView) Reverse(addr netip.Addr) string {
 	return s.now(func(v *View) bool { return v.Reverse(addr) != "" }).Reverse(addr)
-}
-
-// Publisher adds the names of this host's containers to what the driver publishes of their endpoints.
-type Publisher struct {
-	Local  Local
-	Gossip Gossip
-
-	changed notify.List
-
-	mu        sync.Mutex
-	driver    []cluster.Record // without names
-	published []cluster.Record
-	byKey     records                          // the same
-	unnamed   map[cluster.EndpointID]time.Time // containers of which no name is known, and since when
-	cut       string                           // a container that has more names than others are told
-}
-
-// Publish takes all records of this host.
-func (p *Publisher) Publish(driver []cluster.Record) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.driver = driver
-	p.publish()
-}
-
-// Run publishes again whenever the engine tells of other containers, until ctx ends. That may also change who sees whom.
-func (p *Publisher) Run(ctx context.Context, names <-chan struct{}) error {
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-names:
-		}
-		p.mu.Lock()
-		if p.driver != nil { // else the driver has not looked yet, and what earlier runs published still counts
-			p.publish()
-		}
-		p.mu.Unlock()
-		p.changed.Notify()
-	}
-}
-
-func (p *Publisher) publish() {
-	known := map[cluster.EndpointID]engine.Endpoint{}
-	for id, e := range p.Local.Endpoints() {
-		known[cluster.EndpointIDOf(id)] = e
-	}
-	records, unnamed := slices.Clone(p.driver), map[cluster.EndpointID]time.Time{}
-	p.cut = ""
-	for i, r := range records {
-		if r.Endpoint == (cluster.EndpointID{}) {
-			continue
-		}
-		if e, ok := known[r.Endpoint]; ok {
-			records[i].Name, records[i].Names, records[i].Waiting = e.Name, cluster.NamesOf(e.Names), e.Waiting
-			if len(records[i].Names.List()) < len(e.Names) {
-				p.cut = e.Name
-			}
-		} else if name := p.Local.Called(r); name != "" {
-			records[i].Name, records[i].Names = name, cluster.NamesOf([]string{name})
-		} else if since, ok := p.unnamed[r.Endpoint]; ok {
-			unnamed[r.Endpoint] = since
-		} else {
-			unnamed[r.Endpoint] = time.Now()
-		}
-	}
-	p.unnamed = unnamed
-	p.Gossip.Publish(records)
-	if slices.Equal(records, p.published) {
-		return
-	}
-	p.published, p.byKey = records, make(map[cluster.RecordKey]cluster.Record, len(records))
-	for _, r := range records {
-		p.byKey[r.Key()] = r
-	}
-	p.changed.Notify()
-}
-
-// Unnamed counts the containers of which no name is known for some time.
-func (p *Publisher) Unnamed(d time.Duration) (n int) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	for _, since := range p.unnamed {
-		if time.Since(since) > d {
-			n++
-		}
-	}
-	return n
-}
-
-// Cut returns a container that has more names than others are told, if there is one.
-func (p *Publisher) Cut() string {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return p.cut
-}
-
-// Records returns what was published last, not to be changed.
-func (p *Publisher) Records() map[cluster.RecordKey]cluster.Record {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return p.byKey
 }

@@ -1,0 +1,194 @@
+package cli
+
+import (
+	"fmt"
+	"io"
+	"net/netip"
+	"os"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"text/tabwriter"
+	"unicode"
+	"unicode/utf8"
+
+	"golang.org/x/sys/unix"
+)
+
+// screen is a terminal that a report is folded for. Where the output is something else, scripts find each line whole.
+type screen struct {
+	io.Writer
+	columns int
+}
+
+// screenOf returns w as a screen if it is a terminal that says its width.
+func screenOf(w io.Writer) io.Writer {
+	if f, ok := w.(*os.File); ok {
+		if size, err := unix.IoctlGetWinsize(int(f.Fd()), unix.TIOCGWINSZ); err == nil && size.Col > 0 {
+			return screen{w, int(size.Col)}
+		}
+	}
+	return w
+}
+
+// colour is for what stands out on a screen.
+type colour int
+
+const (
+	red    colour = 31
+	green  colour = 32
+	yellow colour = 33
+)
+
+// inColour is a text as it stands out on a screen, unless the user wants none (https://no-color.org).
+func inColour(w io.Writer, c colour, text string) string {
+	if columns(w) == 0 || os.Getenv("NO_COLOR") != "" || os.Getenv("TERM") == "dumb" {
+		return text
+	}
+	return fmt.Sprintf("\x1b[%dm%s\x1b[0m", c, text)
+}
+
+// columns is the width of a screen; 0: w is none.
+func columns(w io.Writer) int {
+	s, _ := w.(screen)
+	return s.columns
+}
+
+// piece is what stays on one line of a text: a command in quotes or brackets, so that it works when pasted, an option with its
+// value, or a word.
+var piece = regexp.MustCompile("[^\\s`]*`[^`]*`\\S*|\\([^()]{1,40}\\)\\S*|-o \\S+|\\S+")
+
+// paragraph prints what begins with a label. On a screen, the text goes on in further lines beside that.
+func paragraph(w io.Writer, label, format string, args ...any) {
+	text := fmt.Sprintf(format, args...)
+	if width := columns(w) - len(label); columns(w) > 0 && utf8.RuneCountInString(text) > width {
+		text = strings.Join(fold(piece.FindAllString(text, -1), " ", width), "\n"+strings.Repeat(" ", len(label)))
+	}
+	fmt.Fprintln(w, label+text)
+}
+
+// fold joins pieces to lines. A piece that is longer than a line has one of its own.
+func fold(pieces []string, between string, width int) (lines []string) {
+	for _, p := range pieces {
+		last := len(lines) - 1
+		if last >= 0 && utf8.RuneCountInString(lines[last]+between+p) <= width {
+			lines[last] += between + p
+		} else {
+			lines = append(lines, p)
+		}
+	}
+	return lines
+}
+
+// part is what stays on one line of a table's cell.
+var part = regexp.MustCompile(`\d{4}-\d\d-\d\dT|[^,+ _]*[,+ _]?`)
+
+const gap = 2 // between the columns of a table
+
+// foldRows breaks the cells of a table that is wider than a screen, the widest first, as far as they have parts.
+func foldRows(rows [][]string, width int) (out [][]string) {
+	parts := func(cell string) []string {
+		return slices.DeleteFunc(part.FindAllString(cell, -1), func(p string) bool { return p == "" })
+	}
+	widths, least, total := make([]int, len(rows[0])), make([]int, len(rows[0])), -gap
+	for i := range widths {
+		for _, r := range rows {
+			widths[i] = max(widths[i], utf8.RuneCountInString(r[i]))
+			for _, p := range parts(r[i]) {
+				least[i] = max(least[i], utf8.RuneCountInString(strings.TrimRight(p, " ")))
+			}
+		}
+		total += widths[i] + gap
+	}
+	for ; total > width; total-- {
+		widest := -1
+		for i := range widths {
+			if widths[i] > least[i] && (widest < 0 || widths[i] > widths[widest]) {
+				widest = i
+			}
+		}
+		if widest < 0 {
+			break
+		}
+		widths[widest]--
+	}
+	for _, r := range rows {
+		cells, height := make([][]string, len(r)), 1
+		for i := range r {
+			cells[i] = fold(parts(r[i]), "", widths[i])
+			height = max(height, len(cells[i]))
+		}
+		for n := range height {
+			line := make([]string, len(r))
+			for i := range r {
+				if n < len(cells[i]) {
+					line[i] = strings.TrimRight(cells[i][n], " ")
+				}
+			}
+			out = append(out, line)
+		}
+	}
+	return out
+}
+
+// table draws rows under a head; without rows it says so.
+func table(w io.Writer, none string, head string, rows [][]string) {
+	if len(rows) == 0 {
+		fmt.Fprintln(w, none)
+		return
+	}
+	for _, r := range rows {
+		for i, cell := range r {
+			if r[i] = printable(cell); cell == "" {
+				r[i] = "-"
+			}
+		}
+	}
+	rows = append([][]string{strings.Fields(head)}, rows...)
+	if width := columns(w); width > 0 {
+		rows = foldRows(rows, width)
+	}
+	var aligned strings.Builder
+	t := tabwriter.NewWriter(&aligned, 0, 0, gap, ' ', 0)
+	for _, r := range rows {
+		fmt.Fprintln(t, strings.Join(r, "\t"))
+	}
+	t.Flush()
+	for line := range strings.Lines(aligned.String()) {
+		fmt.Fprintln(w, strings.TrimRight(line, " \n"))
+	}
+}
+
+// printable quotes a text with characters that a terminal obeys. Users and other hosts choose many of these texts.
+func printable(text string) string {
+	if strings.ContainsFunc(text, func(r rune) bool { return !unicode.IsPrint(r) }) {
+		return strconv.Quote(text)
+	}
+	return text
+}
+
+// number leaves out what is not known.
+func number(n int) string {
+	if n == 0 {
+		return ""
+	}
+	return fmt.Sprint(n)
+}
+
+func addrsText(addrs []netip.Addr) string {
+	var out []string
+	for _, a := range addrs {
+		out = append(out, a.String())
+	}
+	return strings.Join(out, " and ")
+}
+
+func anyOf[T any](s []T, f func(T) bool) bool {
+	for _, v := range s {
+		if f(v) {
+			return true
+		}
+	}
+	return false
+}
