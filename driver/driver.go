@@ -231,6 +231,9 @@ func (d *Driver) Run(ctx context.Context) error {
 // call; see reconcile.Loop.
 func (d *Driver) Sync(ctx context.Context, network uint32) error { return d.loop.Sync(ctx, network) }
 
+// Wake has a pass made soon, for a change of which the kernel does not tell.
+func (d *Driver) Wake() { d.loop.Wake() }
+
 // forward tells the loop of news.
 func (d *Driver) forward(ctx context.Context, news <-chan struct{}) error {
 	for {

@@ -46,13 +46,6 @@ func (d *Driver) worldWithLeases() plan.World {
 	return w
 }
 
-// RenewWireGuardKey has this host make new keys for encrypted networks, and tell the others.
-func (d *Driver) RenewWireGuardKey(ctx context.Context) error {
-	err := d.cfg.Kernel.RenewWireGuardKey(ctx)
-	d.loop.Wake()
-	return err
-}
-
 // hostName names a host for people.
 func (d *Driver) hostName(h cluster.HostID) string { return d.world().HostName(h) }
 

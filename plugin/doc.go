@@ -8,7 +8,7 @@
 //	server.go    the socket, and the gate at which calls wait until there is a node
 //	docker.go    the table of Docker's calls, which names the method that answers each
 //	api.go       what the command line asks, and most of what other hosts do
-//	node.go      runs the parts
+//	node.go      runs the parts, and one node after the other
 //	state.go     what this host is, on disk: its identity, its machine, its key; rotate.go replaces that
 //	leave.go     leave, reset, forget; rescue.go has recover and restore
 //	status.go    status; problems.go collects what is wrong

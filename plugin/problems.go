@@ -39,11 +39,11 @@ func (n *node) problems(st report.Status, local driver.Status) []problem.Problem
 
 // clusterProblems lists what keeps this host from the others, and them from this one.
 func (n *node) clusterProblems(st report.Status) []problem.Problem {
-	return append(n.rival.Problems(), n.standing(st.Ledger, st.Members, n.lookout.Signs()).problems()...)
+	return append(n.rival.Problems(), n.clusterFacts(st.Ledger, st.Members, n.lookout.Signs()).problems()...)
 }
 
-// standing is what a host knows of its place in the cluster. Its methods are pure.
-type standing struct {
+// clusterFacts is what a host knows of its place in the cluster. Its methods are pure.
+type clusterFacts struct {
 	self     cluster.HostID
 	name     string
 	port     uint16
@@ -59,9 +59,9 @@ type standing struct {
 	refusals []transport.Refusal
 }
 
-func (n *node) standing(st ledger.Status, members []cluster.Member, signs underlay.Signs) standing {
+func (n *node) clusterFacts(st ledger.Status, members []cluster.Member, signs underlay.Signs) clusterFacts {
 	others := n.others(members)
-	return standing{
+	return clusterFacts{
 		self: n.id, name: n.cfg.Name, port: n.cfg.GossipPort, key: n.keyPlace(), own: n.linkProblems(),
 		registry: n.ledger.Registry(), ledger: st, members: members, others: others, unheard: n.paths.Alone(others, time.Now()),
 		signs: signs, gossip: n.gossip.Trouble(), refusals: n.transport.Refusals(),
@@ -98,7 +98,7 @@ func (n *node) linkProblems() (out []problem.Problem) {
 	return out
 }
 
-func (s standing) problems() []problem.Problem {
+func (s clusterFacts) problems() []problem.Problem {
 	switch s.ledger.Refused { // all else comes of these
 	case cluster.Forgotten:
 		return append(s.own, problem.New(problem.Removed, problem.Facts{Seen: s.ledger.Seen}))
@@ -115,7 +115,7 @@ func (s standing) problems() []problem.Problem {
 }
 
 // sign returns that of a member, unless gossip has met it again since.
-func (s standing) sign(m cluster.Member) (underlay.Sign, bool) {
+func (s clusterFacts) sign(m cluster.Member) (underlay.Sign, bool) {
 	sign, ok := s.signs.Hosts[m.ID]
 	if !ok || m.State == cluster.Alive && m.Since.After(sign.At) {
 		return underlay.Sign{}, false
@@ -124,7 +124,7 @@ func (s standing) sign(m cluster.Member) (underlay.Sign, bool) {
 }
 
 // cutOff lists what shows that it is this host which has lost the others.
-func (s standing) cutOff() []problem.Problem {
+func (s clusterFacts) cutOff() []problem.Problem {
 	out := slices.Clone(s.own)
 	if router := s.silentRouter(); router.IP.IsValid() {
 		out = append(out, problem.New(problem.RouterSilent, problem.Facts{Link: router.Dev, Address: router.IP.String()}))
@@ -136,7 +136,7 @@ func (s standing) cutOff() []problem.Problem {
 }
 
 // silentRouter is, while no host answers, that of the default route or the one on the way to several hosts that are all there are.
-func (s standing) silentRouter() kernel.Nearby {
+func (s clusterFacts) silentRouter() kernel.Nearby {
 	routers := map[kernel.Nearby]bool{}
 	for _, m := range s.others {
 		sign, asked := s.sign(m)
@@ -157,7 +157,7 @@ func (s standing) silentRouter() kernel.Nearby {
 const fewHosts = 2
 
 // alone reports whether nobody answers, and the others seem to run.
-func (s standing) alone() bool {
+func (s clusterFacts) alone() bool {
 	if !s.unheard {
 		return false
 	}
@@ -176,7 +176,7 @@ func (s standing) alone() bool {
 }
 
 // routeProblems lists the hosts to which this one has no way, by the router that is in it.
-func (s standing) routeProblems() (out []problem.Problem) {
+func (s clusterFacts) routeProblems() (out []problem.Problem) {
 	var routers []kernel.Nearby // zero: there is no route
 	behind := map[kernel.Nearby][]cluster.Member{}
 	for _, m := range s.others {
@@ -202,7 +202,7 @@ func (s standing) routeProblems() (out []problem.Problem) {
 }
 
 // hostProblems lists the hosts that failed, by what is left of them, but for those that other problems tell of.
-func (s standing) hostProblems(told []problem.Problem) (out []problem.Problem) {
+func (s clusterFacts) hostProblems(told []problem.Problem) (out []problem.Problem) {
 	var off, shut, filtered []cluster.Member
 	for _, m := range s.others {
 		switch sign, _ := s.sign(m); {
@@ -228,7 +228,7 @@ func (s standing) hostProblems(told []problem.Problem) (out []problem.Problem) {
 }
 
 // registryProblems says what keeps this host from the registry. cut says that it is cut off itself.
-func (s standing) registryProblems(cut bool) []problem.Problem {
+func (s clusterFacts) registryProblems(cut bool) []problem.Problem {
 	var p problem.Problem
 	switch seen := s.ledger.Seen; s.ledger.Trouble {
 	case ledger.Well, ledger.Rivalled: // see refusalProblems
@@ -260,7 +260,7 @@ func (s standing) registryProblems(cut bool) []problem.Problem {
 }
 
 // namesake describes the host that the cluster knows by the name of this one.
-func (s standing) namesake() string {
+func (s clusterFacts) namesake() string {
 	for _, h := range s.registry.Hosts {
 		if h.Name == s.name && h.ID != s.self && !h.Tombstone {
 			return fmt.Sprintf("%s (%s)", h.ID.Short(), h.Address.Addr())
@@ -270,7 +270,7 @@ func (s standing) namesake() string {
 }
 
 // missingVoters lists the others that serve no log, and those of them that may be lost, as far as this host has asked them.
-func (s standing) missingVoters() (missing, lost []problem.Host) {
+func (s clusterFacts) missingVoters() (missing, lost []problem.Host) {
 	for _, v := range s.ledger.Missing() {
 		if v.Host == s.self {
 			continue
@@ -297,7 +297,7 @@ func (n *node) keyPlace() keyPlace {
 }
 
 // refusalProblems lists the hosts that this one turns away, or is turned away by: each once, whoever called whom.
-func (s standing) refusalProblems() (out []problem.Problem) {
+func (s clusterFacts) refusalProblems() (out []problem.Problem) {
 	by, seen := map[transport.Cause][]problem.Host{}, map[transport.Cause]string{}
 	clusters := map[cluster.ID][]problem.Host{}
 	removed, keyRefused := slices.Clone(s.gossip.Refused), false
@@ -337,7 +337,7 @@ func (s standing) refusalProblems() (out []problem.Problem) {
 
 // keyProblems finds out whose key is the odd one, of this host and some that have another. It is this one's if it asks in vain to
 // be let in, and has no company.
-func (s standing) keyProblems(hosts []problem.Host, asked bool, seen string) (out []problem.Problem) {
+func (s clusterFacts) keyProblems(hosts []problem.Host, asked bool, seen string) (out []problem.Problem) {
 	if len(hosts) == 0 {
 		return nil
 	}
@@ -370,7 +370,7 @@ func (s standing) keyProblems(hosts []problem.Host, asked bool, seen string) (ou
 }
 
 // peer names who is at the other end of a refusal: a member, an entry of JOIN, or an address.
-func (s standing) peer(r transport.Refusal) problem.Host {
+func (s clusterFacts) peer(r transport.Refusal) problem.Host {
 	for _, m := range s.others {
 		if m.Address.Addr() == r.Peer.Addr() {
 			return problem.Host{ID: m.ID, Name: m.Info.Name}
@@ -392,7 +392,7 @@ func overcome(r transport.Refusal, members []cluster.Member) bool {
 }
 
 // silentSince reports whether isthmus on a host was found to be away after a refusal.
-func (s standing) silentSince(host cluster.HostID, r transport.Refusal) bool {
+func (s clusterFacts) silentSince(host cluster.HostID, r transport.Refusal) bool {
 	sign, asked := s.signs.Hosts[host]
 	return asked && sign.At.After(r.Time) && sign.Life <= underlay.Shut
 }

@@ -26,8 +26,8 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/underlay"
 )
 
-// scene is the standing of host1, among hosts of which the first three vote; of two, the second does.
-type scene struct{ standing }
+// scene is what host1 knows, among hosts of which the first three vote; of two, the second does.
+type scene struct{ clusterFacts }
 
 var (
 	sceneTime   = time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
@@ -40,7 +40,7 @@ func sceneAddr(i int) netip.AddrPort {
 }
 
 func newScene(hosts int) *scene {
-	s := &scene{standing{
+	s := &scene{clusterFacts{
 		self: sceneHost(1), name: "host1", port: 7950, key: keyPlace{"/etc/isthmus.key", "restart"},
 		registry: &cluster.Registry{Hosts: map[cluster.HostID]cluster.Host{}}, signs: underlay.Signs{Hosts: map[cluster.HostID]underlay.Sign{}},
 		ledger: ledger.Status{Cluster: "c1", Reachable: true},
@@ -99,13 +99,13 @@ func (s *scene) refused(cause transport.Cause, hosts ...int) *scene {
 	return s
 }
 
-func (s *scene) with(change func(*standing)) *scene {
-	change(&s.standing)
+func (s *scene) with(change func(*clusterFacts)) *scene {
+	change(&s.clusterFacts)
 	return s
 }
 
-func routerDead(s *standing) { s.signs.Router = sceneRouter }
-func cableOut(s *standing) {
+func routerDead(s *clusterFacts) { s.signs.Router = sceneRouter }
+func cableOut(s *clusterFacts) {
 	s.own = []problem.Problem{
 		problem.New(problem.LinkDown, problem.Facts{Link: "eth0", Seen: linkStates[kernel.NoCarrier]}),
 		problem.New(problem.AddressLost, problem.Facts{Link: "eth0", Address: "192.0.2.1"}),
@@ -140,19 +140,19 @@ func TestStanding(t *testing.T) {
 		{"a wrong route", newScene(3).asked(underlay.Sign{Router: sceneRouter}, 2), "route-dead host2"},
 		{"a wrong route to the only voter", newScene(2).fail(2).asked(underlay.Sign{Router: sceneRouter}, 2), "route-dead host2"},
 		{"no route", newScene(3).fail(3).asked(underlay.Sign{NoRoute: true}, 3), "route-missing host3"},
-		{"a host is back since it was asked", newScene(3).asked(underlay.Sign{NoRoute: true}, 3).with(func(s *standing) { s.members[2].Since = sceneTime.Add(time.Minute) }), ""},
+		{"a host is back since it was asked", newScene(3).asked(underlay.Sign{NoRoute: true}, 3).with(func(s *clusterFacts) { s.members[2].Since = sceneTime.Add(time.Minute) }), ""},
 		{"another host has an odd key", newScene(3).gone(underlay.Refuses, 3).refused(transport.OtherKey, 3), "key-differs host3"},
 		{"this host has an odd key", newScene(3).gone(underlay.Refuses, 2, 3).refused(transport.OtherKey, 2, 3), "key-differs"},
 		{"the voter of two has another key", newScene(2).gone(underlay.Refuses, 2).refused(transport.OtherKey, 2), "key-differs"},
 		{"a host with an odd key was switched off", newScene(3).gone(silent, 3).refused(transport.OtherKey, 3), "host-off host3"},
 		{"a stranger has another key", newScene(3).refused(transport.OtherKey, 9), "key-unknown 192.0.2.9"},
 		{"another release", newScene(3).gone(underlay.Refuses, 3).refused(transport.OtherVersion, 3), "release-differs host3"},
-		{"another cluster", newScene(3).refused(transport.OtherCluster, 9).with(func(s *standing) {
+		{"another cluster", newScene(3).refused(transport.OtherCluster, 9).with(func(s *clusterFacts) {
 			s.ledger.Trouble, s.ledger.Rivals = ledger.Rivalled, []ledger.Rival{{Cluster: "c2", Member: "host9"}}
 		}), "two-clusters host9"},
-		{"a removed host calls", newScene(3).with(func(s *standing) { s.gossip.Refused = []cluster.HostID{sceneHost(3)} }), "host-removed host3"},
-		{"this host was removed", newScene(3).fail(2, 3).with(func(s *standing) { s.ledger.Refused = cluster.Forgotten }), "removed"},
-		{"nobody in JOIN answers", newScene(1).with(func(s *standing) { s.gossip.Alone = errors.New("no answer") }), "join-silent"},
+		{"a removed host calls", newScene(3).with(func(s *clusterFacts) { s.gossip.Refused = []cluster.HostID{sceneHost(3)} }), "host-removed host3"},
+		{"this host was removed", newScene(3).fail(2, 3).with(func(s *clusterFacts) { s.ledger.Refused = cluster.Forgotten }), "removed"},
+		{"nobody in JOIN answers", newScene(1).with(func(s *clusterFacts) { s.gossip.Alone = errors.New("no answer") }), "join-silent"},
 	} {
 		all := problem.Explain(c.scene.problems())
 		causes, _ := problem.Causes(all)

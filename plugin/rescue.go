@@ -124,7 +124,7 @@ func (n *node) checkLost(ctx context.Context, hosts []ledger.Server) error {
 	if err := ctx.Err(); err != nil { // they had no time to answer
 		return err
 	}
-	s := n.standing(ledger.Status{}, n.gossip.Members(), signs)
+	s := n.clusterFacts(ledger.Status{}, n.gossip.Members(), signs)
 	for _, h := range hosts { // one that restores may have met none of them
 		if !slices.ContainsFunc(s.others, func(m cluster.Member) bool { return m.ID == h.Host }) {
 			s.others = append(s.others, cluster.Member{ID: h.Host, Address: places[h.Host], State: cluster.Failed, Info: cluster.HostInfo{Name: h.Name}})
@@ -142,7 +142,7 @@ var signsOfLife = map[underlay.Life]string{
 }
 
 // againstLost is nil if hosts are silent, though this one has a way to them.
-func (s standing) againstLost(hosts []ledger.Server) error {
+func (s clusterFacts) againstLost(hosts []ledger.Server) error {
 	var living, heard []string
 	for _, h := range hosts {
 		if sign := signsOfLife[s.signs.Hosts[h.Host].Life]; sign != "" {

@@ -26,11 +26,11 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-// A key is replaced in four steps, all of them in this file:
+// A key is replaced in four steps:
 //
 //	replaceKey   the host on which the command was typed has all others store the new key, and then use it
-//	useNext      each host ends its node, and the server opens the next one at once, in the same process
-//	openKey      that node begins with the new key; the transport lets former ones count for a while
+//	useNext      each host ends its node, and runNodes in node.go opens the next one at once, in the same process
+//	openKey      that node begins with the new key, from which the transport and WireGuard's preshared keys are derived
 //	followKeys   runs in each node: it gives WireGuard a new key pair, and fetches a key that this host missed
 
 // errRotated ends a node, so that the next one has the cluster's new key.
@@ -280,7 +280,8 @@ func (n *node) renewWireGuardKey(ctx context.Context) error {
 	if _, err := os.Stat(owed); err != nil || !n.gossip.Settled() {
 		return nil
 	}
-	if err := n.driver.RenewWireGuardKey(ctx); err != nil {
+	defer n.driver.Wake() // its next pass publishes the public key
+	if err := n.kernel.RenewWireGuardKey(ctx); err != nil {
 		return err
 	}
 	return os.Remove(owed)

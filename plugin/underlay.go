@@ -113,7 +113,7 @@ func (n *node) askByLink(ctx context.Context, hosts map[cluster.HostID]netip.Add
 
 func (n *node) newLookout() *underlay.Lookout {
 	return &underlay.Lookout{Missed: n.missed, Ask: n.askByLink, Found: func(signs underlay.Signs) {
-		n.wasCutOff.Store(len(n.standing(ledger.Status{}, n.gossip.Members(), signs).cutOff()) > 0)
+		n.wasCutOff.Store(len(n.clusterFacts(ledger.Status{}, n.gossip.Members(), signs).cutOff()) > 0)
 	}}
 }
 

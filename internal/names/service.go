@@ -67,7 +67,7 @@ type Service struct {
 	cfg       Config
 	directory Directory
 	seen      map[cluster.HostID]version // of what the directory has
-	servers   map[string]*server         // by the path of the sandbox
+	servers   map[string]*servedSandbox  // by the path of the sandbox
 	running   sync.WaitGroup
 	slots     chan struct{}
 	engine    chan struct{} // see EngineStarted
@@ -87,7 +87,7 @@ type version struct {
 
 // NewService returns a service that Run starts.
 func NewService(cfg Config) *Service {
-	return &Service{cfg: cfg, seen: map[cluster.HostID]version{}, servers: map[string]*server{}, failed: map[string]error{}, slots: make(chan struct{}, opening), engine: make(chan struct{}, 1)}
+	return &Service{cfg: cfg, seen: map[cluster.HostID]version{}, servers: map[string]*servedSandbox{}, failed: map[string]error{}, slots: make(chan struct{}, opening), engine: make(chan struct{}, 1)}
 }
 
 // EngineStarted says that the engine began anew. Below running containers (live-restore), its resolvers have other ports then.
@@ -216,8 +216,8 @@ func (s *Service) follow(ctx context.Context) {
 	}
 }
 
-// server is the resolver of one sandbox.
-type server struct {
+// servedSandbox is the resolver of one sandbox.
+type servedSandbox struct {
 	path  string
 	ctx   context.Context
 	stop  context.CancelFunc
@@ -236,8 +236,8 @@ type front struct {
 }
 
 // newServer returns the server of a sandbox, which follows on the one before.
-func (s *Service) newServer(ctx context.Context, path string, before *server) *server {
-	srv := &server{path: path, ended: make(chan struct{}), liveView: newLiveView()}
+func (s *Service) newServer(ctx context.Context, path string, before *servedSandbox) *servedSandbox {
+	srv := &servedSandbox{path: path, ended: make(chan struct{}), liveView: newLiveView()}
 	srv.ctx, srv.stop = context.WithCancel(ctx)
 	srv.begin = sync.OnceFunc(func() {
 		s.running.Add(1)
@@ -246,7 +246,7 @@ func (s *Service) newServer(ctx context.Context, path string, before *server) *s
 	return srv
 }
 
-func (s *server) over() bool {
+func (s *servedSandbox) over() bool {
 	select {
 	case <-s.ended:
 		return true
@@ -258,7 +258,7 @@ func (s *server) over() bool {
 // await has a sandbox served from the moment on in which Docker's resolver is there, and the server before is gone. The
 // container, which may ask for a name at once, starts some 10 ms later or more. A timer waits, since a goroutine would take
 // 8 kB.
-func (s *Service) await(srv, before *server, begun time.Time) {
+func (s *Service) await(srv, before *servedSandbox, begun time.Time) {
 	if srv.ctx.Err() == nil && (before != nil && !before.over() || !s.there(srv)) {
 		time.AfterFunc(pause(begun), func() { s.await(srv, before, begun) })
 		return
@@ -280,7 +280,7 @@ func pause(begun time.Time) time.Duration {
 }
 
 // there reports whether a sandbox can be served, or why not can be told.
-func (s *Service) there(srv *server) bool {
+func (s *Service) there(srv *servedSandbox) bool {
 	if srv.finder == nil {
 		ns, err := sandbox.Open(srv.path, s.cfg.Dir)
 		if errors.Is(err, sandbox.ErrNone) {
@@ -298,7 +298,7 @@ func (s *Service) there(srv *server) bool {
 }
 
 // keep serves a sandbox until ctx ends.
-func (s *Service) keep(ctx context.Context, srv *server) {
+func (s *Service) keep(ctx context.Context, srv *servedSandbox) {
 	defer s.setFailed(srv.path, nil)
 	for ctx.Err() == nil {
 		err := s.serve(ctx, srv)
@@ -322,7 +322,7 @@ func (s *Service) keep(ctx context.Context, srv *server) {
 }
 
 // serve answers in a sandbox until ctx ends, or Docker's resolver is elsewhere.
-func (s *Service) serve(ctx context.Context, srv *server) error {
+func (s *Service) serve(ctx context.Context, srv *servedSandbox) error {
 	sockets, err := s.open(srv.path)
 	if err != nil {
 		return err
@@ -373,8 +373,8 @@ func (s *Service) open(path string) (*intercept.Sockets, error) {
 }
 
 // search has servers go where Docker's resolver is now. One that is nowhere yet goes on answering until there is another.
-func (s *Service) search(servers []*server, begun time.Time) {
-	var left []*server
+func (s *Service) search(servers []*servedSandbox, begun time.Time) {
+	var left []*servedSandbox
 	for _, srv := range servers {
 		f := srv.front.Load()
 		if f == nil || srv.ctx.Err() != nil {
