@@ -22,6 +22,7 @@ import (
 	"go.etcd.io/bbolt"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/race"
 )
 
 // sim is many hosts in one bubble of virtual time.
@@ -46,7 +47,7 @@ const simCluster = "00000000000000c1"
 // simulate runs fn in a bubble, and ends all hosts after it.
 func simulate(t *testing.T, fn func(s *sim)) {
 	t.Helper()
-	if raceEnabled {
+	if race.Enabled {
 		t.Skip("synctest bubbles crash under the race detector before Go 1.27; TestThreeHostsOnLoopback covers it")
 	}
 	dir := t.TempDir()

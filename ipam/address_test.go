@@ -15,6 +15,7 @@ import (
 	docker "github.com/docker/go-plugins-helpers/ipam"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/race"
 )
 
 func TestStartsAskNobodyAfterPrepare(t *testing.T) {
@@ -376,7 +377,7 @@ func TestHolderThatIsDown(t *testing.T) {
 // TestSilentHoldersCostLittle: hosts that never answer do not keep a start from
 // the one that does, nor longer than the bound of a call.
 func TestSilentHoldersCostLittle(t *testing.T) {
-	if raceEnabled {
+	if race.Enabled {
 		t.Skip("measures virtual time, which crashes under the race detector before Go 1.27; the others cover the code")
 	}
 	synctest.Test(t, func(t *testing.T) {

@@ -14,6 +14,7 @@ import (
 
 	"go.etcd.io/bbolt"
 
+	"github.com/isthmus-net/isthmus/internal/race"
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
@@ -21,7 +22,7 @@ import (
 // load of the machine; not under the race detector, which cannot.
 func bubble(t *testing.T, test func(*testing.T)) {
 	t.Helper()
-	if raceEnabled {
+	if race.Enabled {
 		test(t)
 		return
 	}

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/race"
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
@@ -80,7 +81,7 @@ func TestErrorsSayWhichItIs(t *testing.T) {
 // bound, not even when many wait for one another.
 func TestNoCallHangs(t *testing.T) {
 	bubble(t, func(t *testing.T) {
-		if raceEnabled {
+		if race.Enabled {
 			return // takes its bounds in real time
 		}
 		l := newLab(t, "h1", "h2")

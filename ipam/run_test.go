@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/race"
 )
 
 // blocks lists the prefixes of the blocks that a host holds.
@@ -267,7 +268,7 @@ func TestBlockWaitsForTheCopy(t *testing.T) {
 		begin := time.Now()
 		err = h1.Prepare(t.Context(), []cluster.PoolKey{keyOf(other)})
 		wantErr(t, err, "use block 10.1.0.0/29 of subnet 10.1.0.0/24, which was just leased: this host's copy of the registry lags behind; try again: context deadline exceeded")
-		if took := time.Since(begin); !raceEnabled && took != awaitCopyTime {
+		if took := time.Since(begin); !race.Enabled && took != awaitCopyTime {
 			t.Errorf("refused after %s", took)
 		}
 		if got := h1.Claims(); len(got) != 1 {
@@ -275,7 +276,7 @@ func TestBlockWaitsForTheCopy(t *testing.T) {
 		}
 		begin = time.Now()
 		must[netip.Addr](t)(h1.start(id, "", ""))
-		if took := time.Since(begin); !raceEnabled && took > 0 {
+		if took := time.Since(begin); !race.Enabled && took > 0 {
 			t.Errorf("an address at hand took %s", took)
 		}
 		h1.lag = nil
@@ -334,7 +335,7 @@ func TestSweep(t *testing.T) {
 }
 
 func TestRun(t *testing.T) {
-	if raceEnabled {
+	if race.Enabled {
 		t.Skip("testing/synctest crashes under the race detector before Go 1.27; TestRunConcurrently covers that")
 	}
 	synctest.Test(t, func(t *testing.T) {

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/race"
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
@@ -247,7 +248,7 @@ func (s *sim) check() {
 
 func TestSimulation(t *testing.T) {
 	seeds, steps := 12, 600
-	if testing.Short() || raceEnabled {
+	if testing.Short() || race.Enabled {
 		seeds = 4
 	}
 	total, backs := 0, 0

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/race"
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
@@ -44,7 +45,7 @@ func TestSuspectHandsOutNothing(t *testing.T) {
 			begin := time.Now()
 			_, err := h.start(id, asked, "db")
 			wantErr(t, err, want)
-			if took := time.Since(begin); !raceEnabled && took != trustTime {
+			if took := time.Since(begin); !race.Enabled && took != trustTime {
 				t.Errorf("refused after %s", took)
 			}
 		}
@@ -81,7 +82,7 @@ func TestCallsWaitForTheOthersToBeAsked(t *testing.T) {
 		h.boot = func() cluster.Boot { return cluster.Boot{Settled: time.Since(begin) >= time.Second} }
 		h.reboot()
 		must[netip.Addr](t)(h.start(id, "", ""))
-		if took := time.Since(begin); !raceEnabled && (took < time.Second || took > 1200*time.Millisecond) {
+		if took := time.Since(begin); !race.Enabled && (took < time.Second || took > 1200*time.Millisecond) {
 			t.Errorf("started after %s", took)
 		}
 		h.boot = func() cluster.Boot { return cluster.Boot{} }

@@ -154,6 +154,7 @@ func (h *host) hasProblem(text string) bool {
 // TestStrangersOnTheLAN: what others have in the LAN is not handed out, and said
 // to be in conflict until it is gone; the host has an address of its own.
 func TestStrangersOnTheLAN(t *testing.T) {
+	t.Parallel()
 	h := onLAN(t, 1)[0]
 	h.lan.Join(stranger("10.50.0.2", cluster.MAC{2, 9, 9, 9, 9, 9}))
 	h.lan.Own = []netip.Addr{netip.MustParseAddr("10.50.0.3")} // of the host, on some other interface
@@ -217,6 +218,7 @@ func TestStrangersOnTheLAN(t *testing.T) {
 // TestAddressesByDHCP: the LAN's server chooses, with the router and the MTU; the
 // leases are shown, outlive the plugin, and go back.
 func TestAddressesByDHCP(t *testing.T) {
+	t.Parallel()
 	hosts := onLAN(t, 2)
 	h := hosts[0]
 	options := map[string]string{"mode": "macvlan", "parent": "eth1.50"}

@@ -41,6 +41,7 @@ func TestDeparture(t *testing.T) {
 // TestReset: refused while containers are attached; then all goes, and the
 // host that starts is a new one.
 func TestReset(t *testing.T) {
+	t.Parallel()
 	hosts := newHosts(t, 2, "a secret of the cluster")
 	for _, h := range hosts {
 		h.start()
@@ -174,6 +175,7 @@ func TestMajorityWithout(t *testing.T) {
 // TestResetHalfDead: a host whose state is damaged says so, and is reset all
 // the same.
 func TestResetHalfDead(t *testing.T) {
+	t.Parallel()
 	h := newHosts(t, 1, "")[0]
 	h.start()
 	h.awaitUp()
@@ -206,6 +208,7 @@ func TestResetHalfDead(t *testing.T) {
 
 // TestResetWithout clears the kernel of a host on which no plugin runs.
 func TestResetWithout(t *testing.T) {
+	t.Parallel()
 	hosts := newHosts(t, 1, "")
 	h := hosts[0]
 	h.start()
@@ -355,6 +358,7 @@ func (h *host) awaitProblem(code problem.Code) {
 // TestRescueRefuses: what takes a host for lost does nothing while its machine answers, or while this one is cut off, unless it is
 // forced.
 func TestRescueRefuses(t *testing.T) {
+	t.Parallel()
 	hosts := newHosts(t, 2, "a secret of the cluster")
 	for i, h := range hosts {
 		h.start()

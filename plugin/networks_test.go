@@ -24,6 +24,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/engine/enginetest"
+	"github.com/isthmus-net/isthmus/internal/race"
 )
 
 // createDual does what docker network create --ipv6 does with two subnets.
@@ -53,6 +54,7 @@ func (h *host) createDual(id, four, six string) error {
 // TestNetworkGetsAnotherSubnet: a network is removed on all hosts and made again with an IPv6 subnet beside the one that it
 // had. A host that is off keeps addresses of the former one, and the refusal says what frees them.
 func TestNetworkGetsAnotherSubnet(t *testing.T) {
+	t.Parallel()
 	hosts := newHosts(t, 2, "a secret of the cluster")
 	remove := func(h *host, network, poolID string) {
 		h.call("NetworkDriver.DeleteNetwork", map[string]any{"NetworkID": network})
@@ -102,6 +104,7 @@ func TestNetworkGetsAnotherSubnet(t *testing.T) {
 
 // TestAnotherSubnetAtOnce: a host that is making the same change is waited for.
 func TestAnotherSubnetAtOnce(t *testing.T) {
+	t.Parallel()
 	hosts := newHosts(t, 2, "a secret of the cluster")
 	for _, h := range hosts {
 		h.start()
@@ -132,6 +135,7 @@ func TestAnotherSubnetAtOnce(t *testing.T) {
 
 // TestOtherMTU: the refusal names who has the network now, and its remedy works.
 func TestOtherMTU(t *testing.T) {
+	t.Parallel()
 	hosts := newHosts(t, 2, "a secret of the cluster")
 	for _, h := range hosts {
 		h.start()
@@ -276,6 +280,7 @@ func TestUnnamed(t *testing.T) {
 
 // TestStopIsTold: other hosts hear that a plugin stops, and that it is back.
 func TestStopIsTold(t *testing.T) {
+	t.Parallel()
 	hosts := newHosts(t, 2, "a secret of the cluster")
 	for _, h := range hosts {
 		h.start()
@@ -375,7 +380,7 @@ func startRouter(t *testing.T, at, host netip.AddrPort) *router {
 // TestRoutersHearOfBlocks: a router hears of the blocks of a bgp=on network, is let in
 // with what the settings say and no more, is in the status, and forgets at the farewell.
 func TestRoutersHearOfBlocks(t *testing.T) {
-	if raceEnabled {
+	if race.Enabled {
 		t.Skip("two speakers of one process share variables of the library")
 	}
 	h := newHosts(t, 1, "")[0]

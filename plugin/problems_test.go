@@ -245,6 +245,7 @@ func TestOvercome(t *testing.T) {
 
 // TestStatusPage: each host shows the containers and the problems of all. Before there is a node, it shows why.
 func TestStatusPage(t *testing.T) {
+	t.Parallel()
 	hosts := newHosts(t, 3, "secret")
 	other, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -312,6 +313,7 @@ func (s *said) has(parts ...string) func() bool {
 
 // TestWatch: a member joins, fails and returns, somebody deletes a link, and the plugin restarts, all before the eyes of a user.
 func TestWatch(t *testing.T) {
+	t.Parallel()
 	hosts := newHosts(t, 2, "a secret of the cluster")
 	h, other := hosts[0], hosts[1]
 	h.start()

@@ -44,6 +44,7 @@ func (h *host) isNew(was cluster.HostID, with *host) {
 // TestHostReturns: a host that was removed while it was off is told one thing, and does it.
 // Then it is reset once more, and leaves nothing behind.
 func TestHostReturns(t *testing.T) {
+	t.Parallel()
 	hosts := newHosts(t, 2, "a secret of the cluster")
 	for i, h := range hosts {
 		h.start()
@@ -79,6 +80,7 @@ func TestHostReturns(t *testing.T) {
 // TestFounderReturns: the host that may found a cluster by its settings leaves, and is asked for a network as soon as it
 // is back.
 func TestFounderReturns(t *testing.T) {
+	t.Parallel()
 	hosts := newHosts(t, 2, "a secret of the cluster")
 	founder, network := hosts[0], id64("01")
 	founder.start()
@@ -106,6 +108,7 @@ func TestFounderReturns(t *testing.T) {
 
 // TestMove: a host moves to another cluster while its former one lives, as its status says: JOIN first, then a reset.
 func TestMove(t *testing.T) {
+	t.Parallel()
 	hosts := newHosts(t, 3, "a secret of the clusters")
 	target, moving, former := hosts[0], hosts[1], hosts[2]
 	join := moving.cfg.Join[:1]
@@ -130,6 +133,7 @@ func TestMove(t *testing.T) {
 
 // TestAllReset: three hosts are reset at once, of which two have an empty JOIN. They agree on one cluster.
 func TestAllReset(t *testing.T) {
+	t.Parallel()
 	hosts := newHosts(t, 3, "a secret of the cluster")
 	for i, h := range hosts {
 		h.start()
@@ -172,6 +176,7 @@ func TestAllReset(t *testing.T) {
 
 // TestNamesake: a host is given the name of another one by mistake. All hosts say so, and neither is removed for the other.
 func TestNamesake(t *testing.T) {
+	t.Parallel()
 	hosts := newHosts(t, 3, "a secret of the cluster")
 	for i, h := range hosts {
 		h.start()
@@ -221,6 +226,7 @@ func has(problems []problem.Problem, texts ...string) bool {
 // TestPrepare: before this host is let in by a rebuilt registry its containers
 // are cut off, and still are from the first moment of its next start.
 func TestPrepare(t *testing.T) {
+	t.Parallel()
 	log := logrus.New()
 	log.SetOutput(io.Discard)
 	const want = "the registry of the cluster was rebuilt (generation 2)"

@@ -164,6 +164,7 @@ func TestKeyOfFirstReleases(t *testing.T) {
 
 // TestKeyOutlivesUpgrade: a host that was started without its key uses the one that it had, and says so; a reset forgets it.
 func TestKeyOutlivesUpgrade(t *testing.T) {
+	t.Parallel()
 	h := newHosts(t, 1, "a secret of the cluster")[0]
 	h.start()
 	h.awaitUp()
@@ -224,6 +225,7 @@ func (h *host) mends(code problem.Code, ready bool, input string) {
 
 // TestKeyFileGone: a host goes on with its copy, and waits for the file if it has none.
 func TestKeyFileGone(t *testing.T) {
+	t.Parallel()
 	const key = "a secret of the cluster"
 	h, file := newHosts(t, 1, "")[0], filepath.Join(t.TempDir(), "the key")
 	h.restartWith(config.Settings{KeyFile: file})
@@ -302,6 +304,7 @@ func (h *host) key() string {
 
 // TestRotate: a cluster gets a new key while it works. A host that was away returns by the one before, and nobody else does.
 func TestRotate(t *testing.T) {
+	t.Parallel()
 	const secret = "a secret of the cluster"
 	hosts := newHosts(t, 4, secret)
 	members, stranger := hosts[:3], hosts[3]
@@ -361,6 +364,7 @@ func TestRotate(t *testing.T) {
 
 // A host that restarts right after a rotation still makes new keys for encrypted networks.
 func TestRotateAndRestart(t *testing.T) {
+	t.Parallel()
 	h := newHosts(t, 1, "a secret of the cluster")[0]
 	h.start()
 	h.awaitUp()

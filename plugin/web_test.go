@@ -39,6 +39,7 @@ func scrape(t *testing.T, client *http.Client, url string) string {
 // TestMetrics: a running host tells the same on its socket and at the address of METRICS, and goes on there without a node.
 // A port that another program has is a problem for status, until it is free, and none for Docker.
 func TestMetrics(t *testing.T) {
+	t.Parallel()
 	h := newHosts(t, 1, "a secret of the cluster")[0]
 	other, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

@@ -16,6 +16,8 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"github.com/sirupsen/logrus"
 	"go.uber.org/goleak"
+
+	"github.com/isthmus-net/isthmus/internal/race"
 )
 
 func TestMain(m *testing.M) {
@@ -103,7 +105,7 @@ func start(t *testing.T, c Config, change ...func(*Speaker)) *node {
 // and 127.0.n.2, which connects and has AS 65001.
 func pair(t *testing.T, n int) (router, host Config) {
 	t.Helper()
-	if raceEnabled {
+	if race.Enabled {
 		t.Skip("two speakers of one process share variables of the library")
 	}
 	a, b := addr(fmt.Sprintf("127.0.%d.1", n)), addr(fmt.Sprintf("127.0.%d.2", n))

@@ -11,6 +11,8 @@ import (
 	"time"
 
 	"go.uber.org/goleak"
+
+	"github.com/isthmus-net/isthmus/internal/race"
 )
 
 func TestContainersFollowEvents(t *testing.T) {
@@ -62,7 +64,7 @@ func TestBurstIsInspectedOnce(t *testing.T) {
 			want = append(want, id+" on app")
 		}
 		b.names(want...)
-		if raceEnabled {
+		if race.Enabled {
 			return // which takes its time between two events
 		}
 		time.Sleep(time.Minute)
@@ -98,7 +100,7 @@ func TestLockedContainersHoldUpNoOther(t *testing.T) {
 		}
 		b.engine.start("c2", "db", "app")
 		b.await("so is a new one", func() bool { return len(b.list.Endpoints()) == 2 })
-		if !raceEnabled {
+		if !race.Enabled {
 			time.Sleep(patience + time.Second)
 			if n := b.engine.inspections("locked0"); n != 2 {
 				b.Errorf("after %s the locked one was inspected %d times", patience, n)
@@ -151,7 +153,7 @@ func TestEngineRestarts(t *testing.T) {
 }
 
 func TestStreamIsRenewed(t *testing.T) {
-	if raceEnabled {
+	if race.Enabled {
 		t.Skip("takes minutes of simulated time")
 	}
 	bubble(t, func(f *fake) {
@@ -254,7 +256,7 @@ func TestOrder(t *testing.T) {
 // TestStoppedEngineStaysStopped: where systemd holds the engine's socket, whoever connects to it starts the engine again.
 // Nobody does, from the moment in which an engine takes no connections any more, until it was started.
 func TestStoppedEngineStaysStopped(t *testing.T) {
-	if raceEnabled {
+	if race.Enabled {
 		t.Skip("takes minutes of simulated time")
 	}
 	for name, begin := range map[string]func(*bench){

@@ -18,6 +18,7 @@ import (
 	"github.com/sirupsen/logrus"
 
 	"github.com/isthmus-net/isthmus/internal/notify"
+	"github.com/isthmus-net/isthmus/internal/race"
 )
 
 // fake is an engine with containers that a test starts and stops.
@@ -249,7 +250,7 @@ func bubble(t *testing.T, prepare func(*fake), f func(*bench)) {
 		}()
 		f(b)
 	}
-	if raceEnabled {
+	if race.Enabled {
 		socket := filepath.Join(t.TempDir(), "docker.sock")
 		connect := func(ctx context.Context) (net.Conn, error) { return new(net.Dialer).DialContext(ctx, "unix", socket) }
 		run(t, connect, func() net.Listener {

@@ -18,6 +18,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/lan"
 	"github.com/isthmus-net/isthmus/internal/lan/lantest"
+	"github.com/isthmus-net/isthmus/internal/race"
 )
 
 func addr(s string) netip.Addr { return netip.MustParseAddr(s) }
@@ -55,7 +56,7 @@ type bench struct {
 // bubble runs a test in time that does not pass by itself.
 func bubble(t *testing.T, test func(b *bench)) {
 	t.Helper()
-	if raceEnabled {
+	if race.Enabled {
 		t.Skip("synctest bubbles crash under the race detector before Go 1.27; TestLinuxProbe covers it")
 	}
 	synctest.Test(t, func(t *testing.T) {

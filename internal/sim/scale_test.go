@@ -153,9 +153,6 @@ func (w *town) report(what string) (unused float64) {
 // cluster, and what lies idle. The bounds are not far above what is measured.
 func TestTwoHundredHosts(t *testing.T) {
 	hosts, endpoints, pool := 200, 200, "10.0.0.0/16"
-	if raceEnabled { // one goroutine: nothing to find there
-		hosts, pool = 20, "10.0.0.0/19"
-	}
 	w := newTown(t, hosts, pool)
 	rng := rand.New(rand.NewPCG(1, 7))
 	for _, h := range w.hosts {

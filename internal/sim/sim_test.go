@@ -23,9 +23,6 @@ func budget() int {
 	if n, err := strconv.Atoi(os.Getenv("ISTHMUS_STEPS")); err == nil && n > 0 {
 		return n
 	}
-	if raceEnabled { // one goroutine: nothing to find there
-		return 100_000
-	}
 	return 200_000
 }
 

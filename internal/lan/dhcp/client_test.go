@@ -18,6 +18,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/lan"
 	"github.com/isthmus-net/isthmus/internal/lan/dhcp"
 	"github.com/isthmus-net/isthmus/internal/lan/lantest"
+	"github.com/isthmus-net/isthmus/internal/race"
 )
 
 // bench is a host on a LAN with one server, in time that does not pass by
@@ -32,7 +33,7 @@ type bench struct {
 
 func bubble(t *testing.T, test func(b *bench)) {
 	t.Helper()
-	if raceEnabled {
+	if race.Enabled {
 		t.Skip("synctest bubbles crash under the race detector before Go 1.27; TestDnsmasq covers it")
 	}
 	synctest.Test(t, func(t *testing.T) {

@@ -314,7 +314,6 @@ func names(n int) []string {
 // The same list on all hosts, which start in any order and all want a cluster:
 // exactly one comes out, within five seconds after the last of them started.
 func TestSameListGivesOneCluster(t *testing.T) {
-	withoutRace(t)
 	for seed := range uint64(2000) {
 		w := newWorld(t, seed)
 		list := names(1 + w.rng.IntN(7))
@@ -373,7 +372,6 @@ func TestNothingIsFoundedUnasked(t *testing.T) {
 // entries, up to five of them in any order: never two clusters, and one in the
 // end where the order is the same.
 func TestOneClusterInAWorldOfFaults(t *testing.T) {
-	withoutRace(t)
 	for seed := range uint64(600) {
 		w := newWorld(t, seed)
 		w.loss = []float64{0, 0.1, 0.3}[seed%3]
@@ -420,7 +418,6 @@ func TestOneClusterInAWorldOfFaults(t *testing.T) {
 // A founder that lost its disk does not found a second cluster while any of
 // those that agreed to the first is in reach.
 func TestWipedFounderFoundsNoSecondCluster(t *testing.T) {
-	withoutRace(t)
 	for seed := range uint64(300) {
 		w := newWorld(t, seed)
 		list := names(3 + w.rng.IntN(3))

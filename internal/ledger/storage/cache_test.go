@@ -14,6 +14,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger/ledgertest"
 	"github.com/isthmus-net/isthmus/internal/ledger/rules"
+	"github.com/isthmus-net/isthmus/internal/race"
 )
 
 // disk has a copy that is large enough for a journal, and knows what each index of its log makes of that.
@@ -90,6 +91,9 @@ func (d *disk) whole() *cluster.Registry {
 
 // Whatever two feeds bring, and wherever a crash ends the journal, a start finds a copy that the log made, and all that was saved.
 func TestJournal(t *testing.T) {
+	if race.Enabled {
+		t.Skip("one goroutine: nothing to find there")
+	}
 	rapid.Check(t, func(rt *rapid.T) {
 		d := newDisk(rt, t.TempDir())
 		defer d.db.Close()

@@ -1,7 +1,0 @@
-//go:build race
-
-package gossip
-
-// raceEnabled: the race detector crashes on synctest bubbles with many timers
-// before Go 1.27. Bubbles run without it, real sockets with it.
-const raceEnabled = true

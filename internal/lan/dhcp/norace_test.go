@@ -1,5 +1,0 @@
-//go:build !race
-
-package dhcp_test
-
-const raceEnabled = false

@@ -1,5 +1,0 @@
-//go:build !race
-
-package lan_test
-
-const raceEnabled = false

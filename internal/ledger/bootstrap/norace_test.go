@@ -1,7 +1,0 @@
-//go:build !race
-
-package bootstrap
-
-import "testing"
-
-func withoutRace(*testing.T) {}
