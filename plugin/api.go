@@ -14,7 +14,7 @@ import (
 
 // addAPI registers the API of the command line.
 func (s *server) addAPI(mux *http.ServeMux) {
-	get := func(name string, fn func(n *node) any) {
+	get := func(name string, fn func(n *instance) any) {
 		mux.HandleFunc("GET "+report.Path+name, func(w http.ResponseWriter, r *http.Request) {
 			n, err := s.gate.Wait(r.Context())
 			if err != nil {
@@ -28,14 +28,14 @@ func (s *server) addAPI(mux *http.ServeMux) {
 		encodeReport(w, s.status())
 	})
 	mux.HandleFunc("GET "+report.Path+"events", s.serveEvents)
-	get("key", func(n *node) any { return report.Key{Key: config.SecretText(n.cfg.Secret)} }) // for root, as all of the socket
-	get("members", func(n *node) any { return n.members() })
-	get("networks", func(n *node) any { return n.networkNames.addTo(n.driver.Networks()) })
-	get("endpoints", func(n *node) any { return report.List(n.endpoints()) })
-	get("paths", func(n *node) any { return report.List(n.paths.Known(time.Now())) })
-	get("ipam", func(n *node) any { return n.poolReports() })
-	mux.HandleFunc("POST "+report.Path+"networks/forget", post(s, 30*time.Second, withNode((*node).forget)))
-	mux.HandleFunc("POST "+report.Path+"trace", post(s, 15*time.Second, withNode(func(n *node, ctx context.Context, req report.TraceRequest) (report.Trace, error) {
+	get("key", func(n *instance) any { return report.Key{Key: config.SecretText(n.cfg.Secret)} }) // for root, as all of the socket
+	get("members", func(n *instance) any { return n.members() })
+	get("networks", func(n *instance) any { return n.networkNames.addTo(n.driver.Networks()) })
+	get("endpoints", func(n *instance) any { return report.List(n.endpoints()) })
+	get("paths", func(n *instance) any { return report.List(n.paths.Known(time.Now())) })
+	get("ipam", func(n *instance) any { return n.poolReports() })
+	mux.HandleFunc("POST "+report.Path+"networks/forget", post(s, 30*time.Second, withInstance((*instance).forget)))
+	mux.HandleFunc("POST "+report.Path+"trace", post(s, 15*time.Second, withInstance(func(n *instance, ctx context.Context, req report.TraceRequest) (report.Trace, error) {
 		return n.tracer.Trace(ctx, req)
 	})))
 	mux.HandleFunc("POST "+report.Path+"reset", post(s, 80*time.Second, (*server).reset))
@@ -45,12 +45,12 @@ func (s *server) addAPI(mux *http.ServeMux) {
 
 // addMembership registers the part of it that changes the members of the cluster.
 func (s *server) addMembership(mux *http.ServeMux) {
-	mux.HandleFunc("POST "+report.Path+"node/rm", post(s, 60*time.Second, withNode((*node).remove)))
-	mux.HandleFunc("POST "+report.Path+"leave", post(s, 60*time.Second, withNode((*node).leave)))
+	mux.HandleFunc("POST "+report.Path+"node/rm", post(s, 60*time.Second, withInstance((*instance).remove)))
+	mux.HandleFunc("POST "+report.Path+"leave", post(s, 60*time.Second, withInstance((*instance).leave)))
 	mux.HandleFunc("POST "+report.Path+"key/rotate", post(s, 30*time.Second, (*server).rotate))
-	mux.HandleFunc("POST "+report.Path+"adopt", post(s, 15*time.Second, withNode((*node).adopt)))
-	s.addRescue(mux, "recover", func(n *node, _ []byte) rescue { return n.ledger.Recover })
-	s.addRescue(mux, "restore", (*node).restore)
+	mux.HandleFunc("POST "+report.Path+"adopt", post(s, 15*time.Second, withInstance((*instance).adopt)))
+	s.addRescue(mux, "recover", func(n *instance, _ []byte) rescue { return n.ledger.Recover })
+	s.addRescue(mux, "restore", (*instance).restore)
 	mux.HandleFunc("GET "+report.Path+"backup", func(w http.ResponseWriter, r *http.Request) {
 		n, err := s.gate.Wait(r.Context())
 		var b bytes.Buffer
@@ -68,10 +68,10 @@ func (s *server) addMembership(mux *http.ServeMux) {
 
 // addRescue registers a request that makes a new registry, and its rehearsal. They take as long as the registry needs, which may be
 // large: what they wait for has bounds of its own.
-func (s *server) addRescue(mux *http.ServeMux, name string, of func(n *node, body []byte) rescue) {
-	handle := func(path string, fn func(*node, *http.Request, rescue) (any, error)) {
+func (s *server) addRescue(mux *http.ServeMux, name string, of func(n *instance, body []byte) rescue) {
+	handle := func(path string, fn func(*instance, *http.Request, rescue) (any, error)) {
 		mux.HandleFunc("POST "+report.Path+path, func(w http.ResponseWriter, r *http.Request) {
-			var n *node
+			var n *instance
 			var done any
 			body, err := io.ReadAll(io.LimitReader(r.Body, report.MaxBackup))
 			if err == nil {
@@ -88,10 +88,10 @@ func (s *server) addRescue(mux *http.ServeMux, name string, of func(n *node, bod
 			encodeReport(w, done)
 		})
 	}
-	handle(name, func(n *node, r *http.Request, do rescue) (any, error) {
+	handle(name, func(n *instance, r *http.Request, do rescue) (any, error) {
 		return n.rescue(r.Context(), do, r.URL.Query().Has("force"))
 	})
-	handle(name+"/rehearse", func(n *node, r *http.Request, do rescue) (any, error) { return n.rehearse(r.Context(), do) })
+	handle(name+"/rehearse", func(n *instance, r *http.Request, do rescue) (any, error) { return n.rehearse(r.Context(), do) })
 }
 
 // post makes the handler of a request that changes something.
@@ -122,8 +122,8 @@ func encodeReport(w http.ResponseWriter, v any) {
 	_ = json.NewEncoder(w).Encode(v)
 }
 
-// withNode has fn wait for a node.
-func withNode[Req, Resp any](fn func(*node, context.Context, Req) (Resp, error)) func(*server, context.Context, Req) (Resp, error) {
+// withInstance has fn wait for an instance.
+func withInstance[Req, Resp any](fn func(*instance, context.Context, Req) (Resp, error)) func(*server, context.Context, Req) (Resp, error) {
 	return func(s *server, ctx context.Context, req Req) (Resp, error) {
 		n, err := s.gate.Wait(ctx)
 		if err != nil {

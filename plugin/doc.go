@@ -1,14 +1,14 @@
 // Package plugin is the Docker plugin. It serves Docker's calls, and the API of its own command line, on one socket.
 //
 // The server opens the socket before all else, since dockerd disables a plugin that does not listen within ten seconds.
-// Calls wait for a node: that has all parts (transport, ledger, gossip, ipam, driver) for one underlay address. The parts
-// do not import each other; open.go connects them. When the address changes, one node ends and another begins. The
+// Calls wait for an instance: that has all parts (transport, ledger, gossip, ipam, driver) for one underlay address. The parts
+// do not import each other; open.go connects them. When the address changes, one instance ends and another begins. The
 // kernel keeps its state meanwhile.
 //
-//	server.go    the socket, and the gate at which calls wait until there is a node
+//	server.go    the socket, and the gate at which calls wait until there is an instance
 //	docker.go    the table of Docker's calls, which names the method that answers each
 //	api.go       what the command line asks, and most of what other hosts do
-//	node.go      runs the parts, and one node after the other
+//	instance.go  runs the parts, and one instance after the other
 //	state.go     what this host is, on disk: its identity, its machine, its key; rotate.go replaces that
 //	leave.go     leave, reset, forget; rescue.go has recover and restore
 //	status.go    status; problems.go collects what is wrong

@@ -24,7 +24,7 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-// callBound is how long a call of Docker may take, and callWait how long it may wait for a node. Docker itself has no
+// callBound is how long a call of Docker may take, and callWait how long it may wait for an instance. Docker itself has no
 // limit, and holds locks meanwhile.
 const (
 	callBound = 10 * time.Second
@@ -48,8 +48,8 @@ type route struct {
 // badRequest is an error of the caller.
 type badRequest struct{ error }
 
-// answer makes a call that waits for a node, and then calls fn of one of its parts.
-func answer[Part, Req, Resp any](part func(*node) Part, fn func(Part, context.Context, *Req) (Resp, error)) call {
+// answer makes a call that waits for an instance, and then calls fn of one of its parts.
+func answer[Part, Req, Resp any](part func(*instance) Part, fn func(Part, context.Context, *Req) (Resp, error)) call {
 	return func(ctx context.Context, s *server, body []byte) (any, error) {
 		req, err := decode[Req](body)
 		if err != nil {
@@ -64,13 +64,13 @@ func answer[Part, Req, Resp any](part func(*node) Part, fn func(Part, context.Co
 }
 
 // act is answer for calls without a result.
-func act[Part, Req any](part func(*node) Part, fn func(Part, context.Context, *Req) error) call {
+func act[Part, Req any](part func(*instance) Part, fn func(Part, context.Context, *Req) error) call {
 	return answer(part, func(p Part, ctx context.Context, req *Req) (struct{}, error) {
 		return struct{}{}, fn(p, ctx, req)
 	})
 }
 
-// static makes a call that always has the same result, and needs no node.
+// static makes a call that always has the same result, and needs no instance.
 func static(v any) call {
 	return func(context.Context, *server, []byte) (any, error) { return v, nil }
 }
@@ -157,9 +157,9 @@ func encodeStatus(w http.ResponseWriter, status int, text string) {
 	_ = json.NewEncoder(w).Encode(map[string]string{"Err": text, "Error": text})
 }
 
-func driverOf(n *node) *driver.Driver { return n.driver }
-func ipamOf(n *node) *ipam.IPAM       { return n.ipam }
-func whole(n *node) *node             { return n }
+func driverOf(n *instance) *driver.Driver { return n.driver }
+func ipamOf(n *instance) *ipam.IPAM       { return n.ipam }
+func whole(n *instance) *instance         { return n }
 
 // routes is the protocol of engines 20.10 to 29 (moby, daemon/libnetwork/drivers/remote and ipams/remote). The types of
 // go-plugins-helpers lack GwAllocCheck, its capability, and RequiresRequestReplay.
@@ -183,7 +183,7 @@ var routes = []route{
 	// The plugin stores pools and addresses, so the engine need not request them again when it starts.
 	{"IpamDriver.GetCapabilities", true, static(ipamCapabilities{})},
 	{"IpamDriver.GetDefaultAddressSpaces", true, static(addressSpaces{ipam.AddressSpace, ipam.AddressSpace})},
-	{"IpamDriver.RequestPool", false, answer(whole, (*node).requestPool)},
+	{"IpamDriver.RequestPool", false, answer(whole, (*instance).requestPool)},
 	{"IpamDriver.ReleasePool", false, act(ipamOf, (*ipam.IPAM).ReleasePool)},
 	{"IpamDriver.RequestAddress", false, answer(ipamOf, (*ipam.IPAM).RequestAddress)},
 	{"IpamDriver.ReleaseAddress", false, act(ipamOf, (*ipam.IPAM).ReleaseAddress)},
@@ -331,7 +331,7 @@ func (s *removedNetworks) compare(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-func (n *node) removedNetworks() *removedNetworks {
+func (n *instance) removedNetworks() *removedNetworks {
 	return &removedNetworks{
 		list: n.networkEngine().known,
 		known: func() []string {
@@ -351,7 +351,7 @@ func (n *node) removedNetworks() *removedNetworks {
 
 // forgetRemoved forgets what Docker removed, where it is sure that the socket is that of the engine which this plugin serves:
 // a plain install may serve another one than that at the usual place.
-func (n *node) forgetRemoved(ctx context.Context) error {
+func (n *instance) forgetRemoved(ctx context.Context) error {
 	if n.engine.Withheld() || !managed() && n.cfg.DockerSocket == config.DockerSocketMount {
 		<-ctx.Done()
 		return nil

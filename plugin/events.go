@@ -55,10 +55,10 @@ func (p *passes) take() []driver.Repair {
 }
 
 // events returns the newest events of this host, the oldest first.
-func (n *node) events() []report.Event { return n.history.Newest() }
+func (n *instance) events() []report.Event { return n.history.Newest() }
 
 // observe tells the log what happened.
-func (n *node) observe(ctx context.Context) error {
+func (n *instance) observe(ctx context.Context) error {
 	o := events.NewObserver(n.view())
 	var due time.Time // to look at problems
 	for {
@@ -88,7 +88,7 @@ func (n *node) observe(ctx context.Context) error {
 }
 
 // tell has problems that began or ended among the events, and in the log.
-func (n *node) tell(changes events.Changes) {
+func (n *instance) tell(changes events.Changes) {
 	n.history.Add(changes.Few()...)
 	for _, e := range changes.All() {
 		line := n.log.WithField("code", e.Code)
@@ -104,7 +104,7 @@ func (n *node) tell(changes events.Changes) {
 }
 
 // view looks at this host.
-func (n *node) view() events.View {
+func (n *instance) view() events.View {
 	v := events.View{Cluster: n.ledger.ID(), Networks: map[string]string{}, Containers: map[string]events.Container{}, Blocks: map[events.Block]bool{}}
 	if n.gossip.Settled() {
 		v.Members = slices.DeleteFunc(n.gossip.Members(), func(m cluster.Member) bool { return m.ID == n.id })
@@ -159,7 +159,7 @@ func (s *server) endEvents() {
 	close(s.stopping)
 }
 
-// tellEnd adds the event of a node that ended, if users have to do with that. What was before goes with the state.
+// tellEnd adds the event of an instance that ended, if users have to do with that. What was before goes with the state.
 func (s *server) tellEnd(reason error) {
 	text := ""
 	var move underlay.Move

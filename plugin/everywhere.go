@@ -20,7 +20,7 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/underlay"
 )
 
-func (n *node) openEverywhere() (err error) {
+func (n *instance) openEverywhere() (err error) {
 	n.everywhere, err = everywhere.Open(everywhere.Config{
 		Host:   n.id,
 		DB:     n.db,
@@ -36,7 +36,7 @@ func (n *node) openEverywhere() (err error) {
 }
 
 // requestPool is the first call of the engine for a new network, whoever creates it.
-func (n *node) requestPool(ctx context.Context, req *docker.RequestPoolRequest) (*docker.RequestPoolResponse, error) {
+func (n *instance) requestPool(ctx context.Context, req *docker.RequestPoolRequest) (*docker.RequestPoolResponse, error) {
 	for {
 		resp, err := n.ipam.RequestPool(ctx, req)
 		if err != nil {
@@ -62,7 +62,7 @@ type networkEngine struct {
 	underlay *underlay.Watch
 }
 
-func (n *node) networkEngine() networkEngine {
+func (n *instance) networkEngine() networkEngine {
 	return networkEngine{n.engine, n.cfg.Socket, managed(), n.ledger.Registry, &n.networkNames, n.underlay}
 }
 
@@ -107,7 +107,7 @@ func (e networkEngine) Networks(ctx context.Context) ([]everywhere.Network, erro
 	}
 	out := make([]everywhere.Network, 0, len(listed))
 	for _, n := range listed {
-		ours := n.Driver == name && n.Scope != "swarm" // a Swarm has its networks on all nodes by itself
+		ours := n.Driver == name && n.Scope != "swarm" // a Swarm has its networks on all instances by itself
 		out = append(out, everywhere.Network{ID: n.ID, Template: templateOf(n, name, e.registry()), Ours: ours})
 	}
 	return out, nil

@@ -17,7 +17,7 @@ import (
 )
 
 // remove takes a host out of the cluster for good.
-func (n *node) remove(ctx context.Context, req report.RemoveRequest) (report.Removed, error) {
+func (n *instance) remove(ctx context.Context, req report.RemoveRequest) (report.Removed, error) {
 	before := n.ledger.Registry()
 	h, err := findHost(before, n.gossip.Members(), req.What, req.Dead)
 	if err != nil {
@@ -77,9 +77,9 @@ func whichHost(h cluster.Host, members []cluster.Member) string {
 	return string(h.ID)
 }
 
-// leave gives back all that this host holds in the cluster, and ends the node. It removes the networks that all hosts have,
+// leave gives back all that this host holds in the cluster, and ends the instance. It removes the networks that all hosts have,
 // and refuses while this one has others.
-func (n *node) leave(ctx context.Context, _ struct{}) (_ report.Left, failed error) {
+func (n *instance) leave(ctx context.Context, _ struct{}) (_ report.Left, failed error) {
 	if c := n.driver.Attached(ctx); c > 0 {
 		return report.Left{}, fmt.Errorf("leave: %d containers of this host are attached: remove them and their networks first", c)
 	}
@@ -136,8 +136,8 @@ func (s *server) reset(ctx context.Context, req report.ResetRequest) (report.Res
 	return done, nil
 }
 
-// resetNow returns the node that there was, if any.
-func (s *server) resetNow(ctx context.Context, req report.ResetRequest) (*node, report.Reset, error) {
+// resetNow returns the instance that there was, if any.
+func (s *server) resetNow(ctx context.Context, req report.ResetRequest) (*instance, report.Reset, error) {
 	n, _ := s.gate.Now()
 	if n == nil {
 		s.opening.Lock()
@@ -152,7 +152,7 @@ func (s *server) resetNow(ctx context.Context, req report.ResetRequest) (*node, 
 	return n, done, err
 }
 
-// resetUnready resets this host without a node: damaged state may keep one from opening.
+// resetUnready resets this host without an instance: damaged state may keep one from opening.
 func (s *server) resetUnready(ctx context.Context, req report.ResetRequest, reason error) (report.Reset, error) {
 	if !req.Force {
 		return report.Reset{}, fmt.Errorf("reset: isthmus is not ready, so nobody knows what is attached: --force if nothing is: %w", reason)
@@ -167,8 +167,8 @@ func (s *server) resetUnready(ctx context.Context, req report.ResetRequest, reas
 }
 
 // reset removes the networks of this host, gives back what it holds in the cluster as far as that can be reached, and
-// ends the node. The server deletes the state then.
-func (n *node) reset(ctx context.Context, req report.ResetRequest) (report.Reset, error) {
+// ends the instance. The server deletes the state then.
+func (n *instance) reset(ctx context.Context, req report.ResetRequest) (report.Reset, error) {
 	if !req.Force {
 		if err := n.mayReset(ctx); err != nil {
 			return report.Reset{}, err
@@ -199,7 +199,7 @@ func (n *node) reset(ctx context.Context, req report.ResetRequest) (report.Reset
 }
 
 // mayReset refuses a reset while containers are attached, or if the cluster would lose its only voter.
-func (n *node) mayReset(ctx context.Context) error {
+func (n *instance) mayReset(ctx context.Context) error {
 	if c := n.driver.Attached(ctx); c > 0 {
 		return fmt.Errorf("reset: %d containers of this host are attached: stop them, or cut them off by `isthmus reset --force`", c)
 	}
@@ -225,7 +225,7 @@ func isOutcast(st ledger.Status) bool {
 
 // resign hands on this host's vote, before anything is removed: a voter that is reset with its vote counts as failed until
 // a majority replaces it. It fails if the host keeps its vote, and the other voters are no majority.
-func (n *node) resign(ctx context.Context) error {
+func (n *instance) resign(ctx context.Context) error {
 	if st := n.ledger.Status(); st.Role != ledger.Voter || st.Quorum.Voters == 1 || isOutcast(st) {
 		return nil
 	}
@@ -275,7 +275,7 @@ const (
 
 // giveBack takes this host out of the cluster with all that it holds, and returns what failed. served says that a leader served
 // it a moment ago.
-func (n *node) giveBack(ctx context.Context, served bool) (left []string) {
+func (n *instance) giveBack(ctx context.Context, served bool) (left []string) {
 	for _, p := range n.ipam.Status() {
 		if err := n.ipam.Forget(ctx, p.Pool); err != nil {
 			left = append(left, err.Error())
@@ -301,7 +301,7 @@ func (n *node) giveBack(ctx context.Context, served bool) (left []string) {
 }
 
 // proposeAll stops at the first command that fails.
-func (n *node) proposeAll(ctx context.Context, commands []cluster.Command, until time.Time) error {
+func (n *instance) proposeAll(ctx context.Context, commands []cluster.Command, until time.Time) error {
 	ctx, cancel := context.WithDeadline(ctx, until)
 	defer cancel()
 	for _, c := range commands {
@@ -322,7 +322,7 @@ func departure(r *cluster.Registry, host cluster.HostID) (out []cluster.Command)
 	return append(out, cluster.Command{Leave: &cluster.Leave{}})
 }
 
-// resetWithout clears a host without a node: what isthmus made in the kernel, and the state.
+// resetWithout clears a host without an instance: what isthmus made in the kernel, and the state.
 func resetWithout(ctx context.Context, k kernel.Kernel, state string) error {
 	have, err := k.Dump(ctx)
 	if err != nil {
@@ -339,7 +339,7 @@ func resetWithout(ctx context.Context, k kernel.Kernel, state string) error {
 
 // forget removes a network that Docker does not have any more, with its addresses. It also removes pools that are kept
 // in case a removed network returns.
-func (n *node) forget(ctx context.Context, req report.ForgetRequest) (report.Forgotten, error) {
+func (n *instance) forget(ctx context.Context, req report.ForgetRequest) (report.Forgotten, error) {
 	if req.What == "" {
 		return report.Forgotten{}, badRequest{errors.New("forget network: say which, by Docker network id, VNI or subnet")}
 	}

@@ -27,7 +27,7 @@ type nameService struct {
 }
 
 // openNames opens it, before the driver: what that publishes goes through it.
-func (n *node) openNames() error {
+func (n *instance) openNames() error {
 	n.names.containers = engine.NewContainers(n.engine, n.logOf("engine"))
 	n.names.publisher = &names.Publisher{Local: forNames{n}, Gossip: n.gossip}
 	n.names.service = names.NewService(names.Config{
@@ -36,8 +36,8 @@ func (n *node) openNames() error {
 	return nil
 }
 
-// forNames is the node as package names sees it.
-type forNames struct{ *node }
+// forNames is the instance as package names sees it.
+type forNames struct{ *instance }
 
 func (n forNames) Endpoints() map[string]engine.Endpoint { return n.names.containers.Endpoints() }
 func (n forNames) Called(r cluster.Record) string        { return n.nameByCall(r) }
@@ -53,7 +53,7 @@ func (s *nameService) containerIn(sandbox string) string {
 }
 
 // nameByCall returns the name of a container that engines from 29 on told with the request for its address.
-func (n *node) nameByCall(r cluster.Record) string {
+func (n *instance) nameByCall(r cluster.Record) string {
 	for _, pool := range n.ledger.Registry().Networks[r.Network].Pools {
 		for _, a := range []netip.Addr{r.IPv4, r.IPv6} {
 			if pool.Prefix.Contains(a) {
@@ -110,7 +110,7 @@ func (n forNames) Sandboxes() []names.Sandbox {
 }
 
 // endpoints lists those of the networks of this host, with their names.
-func (n *node) endpoints() []driver.EndpointStatus {
+func (n *instance) endpoints() []driver.EndpointStatus {
 	own := map[string]cluster.Record{}
 	for key, r := range n.names.publisher.Records() {
 		own[key.Endpoint.String()] = r
@@ -125,7 +125,7 @@ func (n *node) endpoints() []driver.EndpointStatus {
 }
 
 // runNames runs it, unless the user does not want it.
-func (n *node) runNames(ctx context.Context) error {
+func (n *instance) runNames(ctx context.Context) error {
 	if !n.cfg.Names {
 		<-ctx.Done()
 		return nil
@@ -144,7 +144,7 @@ func (n *node) runNames(ctx context.Context) error {
 const unnamedTime = 20 * time.Second
 
 // nameProblems tells of containers that others do not find, and that find nobody.
-func (n *node) nameProblems() []problem.Problem {
+func (n *instance) nameProblems() []problem.Problem {
 	if !n.cfg.Names {
 		return nil
 	}
@@ -182,7 +182,7 @@ type gossipWithNames struct {
 func (g gossipWithNames) Publish(records []cluster.Record) { g.publisher.Publish(records) }
 
 // driversGossip is what the driver hears and publishes by.
-func (n *node) driversGossip() driver.Gossip {
+func (n *instance) driversGossip() driver.Gossip {
 	if !n.cfg.Names {
 		return n.gossip
 	}

@@ -31,17 +31,17 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/underlay"
 )
 
-// sockets are how a node talks to the LANs of this host. Nil fields are real sockets; tests have others.
+// sockets are how an instance talks to the LANs of this host. Nil fields are real sockets; tests have others.
 type sockets struct {
 	lan    func(ifname string, groups ...cluster.MAC) (lan.Wire, error)
 	dhcp   dhcp.Exchanger
 	linger time.Duration // see dhcp.Config
 }
 
-// openNode opens all parts over the state in cfg.State. None of them waits for another host: what is on disk serves
+// openInstance opens all parts over the state in cfg.State. None of them waits for another host: what is on disk serves
 // at once.
-func openNode(cfg config.Config, k kernel.Kernel, to sockets, u kernel.UnderlayLink, log logrus.FieldLogger) (*node, error) {
-	n := &node{cfg: cfg, kernel: k, engine: engine.New(engineSocket(cfg)), log: log, end: make(chan error, 1), passes: passes{passed: make(chan struct{}, 1)}}
+func openInstance(cfg config.Config, k kernel.Kernel, to sockets, u kernel.UnderlayLink, log logrus.FieldLogger) (*instance, error) {
+	n := &instance{cfg: cfg, kernel: k, engine: engine.New(engineSocket(cfg)), log: log, end: make(chan error, 1), passes: passes{passed: make(chan struct{}, 1)}}
 	n.health = &health.Watch{Kernel: k, State: cfg.State, Log: log}
 	n.underlay = &underlay.Watch{
 		Kernel: k, How: cfg.Advertise, State: cfg.State, Every: underlay.Every, Now: u, Log: log,
@@ -72,14 +72,14 @@ func openNode(cfg config.Config, k kernel.Kernel, to sockets, u kernel.UnderlayL
 	underlay.AnswerSeen(n.transport, len(n.cfg.Secret) > 0)
 	n.answerPages()
 	n.tracer = &trace.Tracer{Config: trace.Config{
-		Self: n.id, Name: n.cfg.Name, Transport: n.transport, Driver: n.driver, Engine: n.engine, Kernel: n.kernel, Node: traced{n}, Log: n.log,
+		Self: n.id, Name: n.cfg.Name, Transport: n.transport, Driver: n.driver, Engine: n.engine, Kernel: n.kernel, Instance: traced{n}, Log: n.log,
 	}}
 	n.tracer.Answer()
 	return n, nil
 }
 
-// traced is the node as a trace needs it.
-type traced struct{ *node }
+// traced is the instance as a trace needs it.
+type traced struct{ *instance }
 
 func (n traced) Registry() *cluster.Registry                         { return n.ledger.Registry() }
 func (n traced) Members() []cluster.Member                           { return n.gossip.Members() }
@@ -93,9 +93,9 @@ func (n traced) Resolves(sandbox, name string) bool {
 	return n.cfg.Names && n.names.service.Knows(sandbox, name)
 }
 
-func (n *node) logOf(part string) logrus.FieldLogger { return n.log.WithField("part", part) }
+func (n *instance) logOf(part string) logrus.FieldLogger { return n.log.WithField("part", part) }
 
-func (n *node) openState() (err error) {
+func (n *instance) openState() (err error) {
 	if err := n.openKey(); err != nil { // before there is an identity for certain
 		return err
 	}
@@ -108,7 +108,7 @@ func (n *node) openState() (err error) {
 }
 
 // openCluster opens what talks to the other hosts.
-func (n *node) openCluster() (err error) {
+func (n *instance) openCluster() (err error) {
 	u := n.underlay.Current()
 	n.relays = &underlay.Relays{Self: n.id, Relayed: u.Relayed(), Entries: n.joinEntries, WireGuardKey: n.kernel.WireGuardKey, Tunnel: driver.WireGuardPort(n.cfg.VXLANPort), Log: n.logOf("relays")}
 	of := &forTransport{relays: n.relays}
@@ -201,15 +201,15 @@ func (c *forTransport) Knows(id cluster.HostID) bool {
 
 func (c *forTransport) Ways(to netip.Addr) transport.Ways { return c.relays.Ways(to) }
 
-// forLedger is the node as the ledger sees it.
-type forLedger struct{ *node }
+// forLedger is the instance as the ledger sees it.
+type forLedger struct{ *instance }
 
 func (n forLedger) Claims() []cluster.Claim                       { return n.ipam.Claims() }
 func (n forLedger) Prepare(ctx context.Context, gen uint64) error { return n.cutOff.prepare(ctx, gen) }
 func (n forLedger) MayBeLost(voters []cluster.HostID) bool        { return n.mayBeLost(voters) }
 
 // openAddresses opens address management, with what it asks the LANs and the other hosts.
-func (n *node) openAddresses(to sockets) error {
+func (n *instance) openAddresses(to sockets) error {
 	n.lan = &lanProbe{prober: lan.New(lan.Config{Open: to.lan, Log: n.logOf("lan")}), driver: &n.later, asked: map[cluster.PoolKey]string{}, log: n.logOf("lan")}
 	keeper, err := dhcp.NewKeeper(dhcp.Config{Store: dhcp.Bolt{DB: n.db}, Client: to.dhcp, Probe: n.lan.holder, Linger: to.linger, Log: n.logOf("dhcp")})
 	if err != nil {
@@ -256,7 +256,7 @@ type containers struct {
 func (c containers) Name(pool cluster.PoolKey, a netip.Addr) string { return c.ipam.NameOf(pool, a) }
 
 // openDriver opens the driver, and what follows from its networks.
-func (n *node) openDriver() (err error) {
+func (n *instance) openDriver() (err error) {
 	u := n.underlay.Current()
 	secret, err := transport.WireGuardSecret(n.cfg.Secret)
 	if err != nil {

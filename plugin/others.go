@@ -43,7 +43,7 @@ type routesReply struct {
 const routesMost = 4096
 
 // answerOthers answers what other hosts ask.
-func (n *node) answerOthers() {
+func (n *instance) answerOthers() {
 	transport.Handle(n.transport, recallMethod, func(ctx context.Context, _ cluster.HostID, req recallRequest) (struct{}, error) {
 		return struct{}{}, n.ipam.Recalled(ctx, req.Pool, req.Addr)
 	})

@@ -21,7 +21,7 @@ import (
 )
 
 // problems is the one diagnosis of this host, made of what all parts found. local is what the driver says.
-func (n *node) problems(st report.Status, local driver.Status) []problem.Problem {
+func (n *instance) problems(st report.Status, local driver.Status) []problem.Problem {
 	now := time.Now()
 	found := slices.Concat(
 		n.clusterProblems(st), n.health.Problems(now, &st), n.startProblems(), n.paths.Problems(now), local.Problems,
@@ -38,7 +38,7 @@ func (n *node) problems(st report.Status, local driver.Status) []problem.Problem
 }
 
 // clusterProblems lists what keeps this host from the others, and them from this one.
-func (n *node) clusterProblems(st report.Status) []problem.Problem {
+func (n *instance) clusterProblems(st report.Status) []problem.Problem {
 	return append(n.rival.Problems(), n.clusterFacts(st.Ledger, st.Members, n.lookout.Signs()).problems()...)
 }
 
@@ -59,7 +59,7 @@ type clusterFacts struct {
 	refusals []transport.Refusal
 }
 
-func (n *node) clusterFacts(st ledger.Status, members []cluster.Member, signs underlay.Signs) clusterFacts {
+func (n *instance) clusterFacts(st ledger.Status, members []cluster.Member, signs underlay.Signs) clusterFacts {
 	others := n.others(members)
 	return clusterFacts{
 		self: n.id, name: n.cfg.Name, port: n.cfg.GossipPort, key: n.keyPlace(), own: n.linkProblems(),
@@ -69,7 +69,7 @@ func (n *node) clusterFacts(st ledger.Status, members []cluster.Member, signs un
 }
 
 // others are the hosts that should answer.
-func (n *node) others(members []cluster.Member) []cluster.Member {
+func (n *instance) others(members []cluster.Member) []cluster.Member {
 	registry := n.ledger.Registry()
 	return slices.DeleteFunc(slices.Clone(members), func(m cluster.Member) bool {
 		return m.ID == n.id || m.State == cluster.Left || m.State == cluster.Waiting ||
@@ -84,7 +84,7 @@ var linkStates = map[kernel.LinkState]string{
 }
 
 // linkProblems looks at the link to the other hosts as it is now.
-func (n *node) linkProblems() (out []problem.Problem) {
+func (n *instance) linkProblems() (out []problem.Problem) {
 	u := n.underlay.Current()
 	if state, err := n.kernel.LinkState(u.Name); err == nil && state != kernel.Running {
 		out = append(out, problem.New(problem.LinkDown, problem.Facts{Link: u.Name, Seen: linkStates[state]}))
@@ -289,7 +289,7 @@ func (s clusterFacts) missingVoters() (missing, lost []problem.Host) {
 // keyPlace says how a host is given another key. Others are taken to be installed as this one is.
 type keyPlace struct{ file, restart string }
 
-func (n *node) keyPlace() keyPlace {
+func (n *instance) keyPlace() keyPlace {
 	if service() {
 		return keyPlace{cmp.Or(n.cfg.KeyFile.Name, "/etc/isthmus/key"), "systemctl restart isthmus"}
 	}

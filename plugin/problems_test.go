@@ -243,7 +243,7 @@ func TestOvercome(t *testing.T) {
 	}
 }
 
-// TestStatusPage: each host shows the containers and the problems of all. Before there is a node, it shows why.
+// TestStatusPage: each host shows the containers and the problems of all. Before there is an instance, it shows why.
 func TestStatusPage(t *testing.T) {
 	t.Parallel()
 	hosts := newHosts(t, 3, "secret")

@@ -23,17 +23,17 @@ import (
 // gossipPatience is how long they wait for gossip to give up a host that has just died.
 const gossipPatience = 30 * time.Second
 
-// rescue is recover or restore on a node.
+// rescue is recover or restore on an instance.
 type rescue func(context.Context, ledger.Guard) (ledger.Report, error)
 
-func (n *node) restore(backup []byte) rescue {
+func (n *instance) restore(backup []byte) rescue {
 	return func(ctx context.Context, guard ledger.Guard) (ledger.Report, error) {
 		return n.ledger.Restore(ctx, bytes.NewReader(backup), guard)
 	}
 }
 
 // rescue makes a new registry, unless the one that there is may go on elsewhere.
-func (n *node) rescue(ctx context.Context, do rescue, force bool) (ledger.Report, error) {
+func (n *instance) rescue(ctx context.Context, do rescue, force bool) (ledger.Report, error) {
 	if force {
 		return do(ctx, nil)
 	}
@@ -43,7 +43,7 @@ func (n *node) rescue(ctx context.Context, do rescue, force bool) (ledger.Report
 var errRehearsed = errors.New("nothing was to be changed")
 
 // rehearse refuses as rescue does, and else only says whom that would take for lost.
-func (n *node) rehearse(ctx context.Context, do rescue) (report.Rehearsed, error) {
+func (n *instance) rehearse(ctx context.Context, do rescue) (report.Rehearsed, error) {
 	out := report.Rehearsed{Lost: []string{}}
 	_, err := n.guarded(ctx, do, func(lost []ledger.Server) error {
 		for _, v := range lost {
@@ -58,7 +58,7 @@ func (n *node) rehearse(ctx context.Context, do rescue) (report.Rehearsed, error
 }
 
 // guarded does a rescue if the voters that it does not hear seem lost, and last has nothing against it.
-func (n *node) guarded(ctx context.Context, do rescue, last func(lost []ledger.Server) error) (done ledger.Report, err error) {
+func (n *instance) guarded(ctx context.Context, do rescue, last func(lost []ledger.Server) error) (done ledger.Report, err error) {
 	const harm = "a second registry would give out the same addresses"
 	if own := n.linkProblems(); len(own) > 0 { // the registry may seem to be in reach for some seconds yet
 		return done, refusal(cutOffItself(own[0]), harm)
@@ -76,7 +76,7 @@ func (n *node) guarded(ctx context.Context, do rescue, last func(lost []ledger.S
 }
 
 // checkDead refuses to give away the addresses of a host that shows a sign of life. A former self has none of its own.
-func (n *node) checkDead(ctx context.Context, h cluster.Host) error {
+func (n *instance) checkDead(ctx context.Context, h cluster.Host) error {
 	if h.Replaced != "" {
 		return nil
 	}
@@ -110,7 +110,7 @@ func patiently(ctx context.Context, try func() error) error {
 }
 
 // checkLost asks hosts afresh, and says what speaks against their being lost.
-func (n *node) checkLost(ctx context.Context, hosts []ledger.Server) error {
+func (n *instance) checkLost(ctx context.Context, hosts []ledger.Server) error {
 	if len(hosts) == 0 {
 		return nil
 	}

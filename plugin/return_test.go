@@ -234,13 +234,13 @@ func TestPrepare(t *testing.T) {
 	if err := os.MkdirAll(h.cfg.State, 0o700); err != nil {
 		t.Fatal(err)
 	}
-	open := func() *node {
+	open := func() *instance {
 		t.Helper()
 		u, err := h.kernel.LinkTowards(t.Context(), netip.Addr{})
 		if err != nil {
 			t.Fatal(err)
 		}
-		n, err := openNode(h.cfg, h.kernel, sockets{}, u, log)
+		n, err := openInstance(h.cfg, h.kernel, sockets{}, u, log)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -301,7 +301,7 @@ func TestIPv6IsSaidOn(t *testing.T) {
 	log.SetOutput(io.Discard)
 	near := netip.MustParseAddr("fe80::1")
 	k := &forwarder{near: near}
-	n := &node{kernel: k, log: log}
+	n := &instance{kernel: k, log: log}
 	for _, step := range []struct {
 		answer netip.Addr
 		err    error

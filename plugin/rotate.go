@@ -29,11 +29,11 @@ import (
 // A key is replaced in four steps:
 //
 //	replaceKey   the host on which the command was typed has all others store the new key, and then use it
-//	useNext      each host ends its node, and runNodes in node.go opens the next one at once, in the same process
-//	openKey      that node begins with the new key, from which the transport and WireGuard's preshared keys are derived
-//	followKeys   runs in each node: it gives WireGuard a new key pair, and fetches a key that this host missed
+//	useNext      each host ends its instance, and runInstances in instance.go opens the next one at once, in the same process
+//	openKey      that instance begins with the new key, from which the transport and WireGuard's preshared keys are derived
+//	followKeys   runs in each instance: it gives WireGuard a new key pair, and fetches a key that this host missed
 
-// errRotated ends a node, so that the next one has the cluster's new key.
+// errRotated ends an instance, so that the next one has the cluster's new key.
 var errRotated = errors.New("the cluster has a new key")
 
 const (
@@ -146,9 +146,9 @@ func (r rotated) write(state, file string) error {
 	return nil
 }
 
-// openKey reads the key with which a node runs. The transport gets it with the former ones, and the driver what WireGuard's peers
+// openKey reads the key with which an instance runs. The transport gets it with the former ones, and the driver what WireGuard's peers
 // derive their preshared keys from.
-func (n *node) openKey() (err error) {
+func (n *instance) openKey() (err error) {
 	if n.cfg.Secret, n.keyKept, err = keepKey(n.cfg); err != nil {
 		return err
 	}
@@ -160,7 +160,7 @@ func (n *node) openKey() (err error) {
 }
 
 // answerKeys answers what hosts ask about keys.
-func (n *node) answerKeys() {
+func (n *instance) answerKeys() {
 	transport.Handle(n.transport, askKeyMethod, func(_ context.Context, from cluster.HostID, have version) (rotated, error) {
 		if !have.before(n.rotated.version()) || !n.ledger.Knows(from) {
 			return rotated{}, nil
@@ -184,8 +184,8 @@ func (n *node) answerKeys() {
 	})
 }
 
-// useNext ends the node, so that the next one uses the key that was taken.
-func (n *node) useNext(v version) error {
+// useNext ends the instance, so that the next one uses the key that was taken.
+func (n *instance) useNext(v version) error {
 	path := filepath.Join(n.cfg.State, nextFile)
 	b, err := os.ReadFile(path)
 	var taken rotated
@@ -209,7 +209,7 @@ func (n *node) useNext(v version) error {
 }
 
 // rotate answers isthmus key rotate: it replaces the cluster's key on all hosts, and has each make new ones for encrypted
-// networks. All get the key before any uses it. It returns when this host has its next node.
+// networks. All get the key before any uses it. It returns when this host has its next instance.
 func (s *server) rotate(ctx context.Context, req report.RotateRequest) (report.Rotated, error) {
 	n, err := s.gate.Wait(ctx)
 	if err != nil {
@@ -222,7 +222,7 @@ func (s *server) rotate(ctx context.Context, req report.RotateRequest) (report.R
 	return done, s.gate.Next(ctx, n)
 }
 
-func (n *node) replaceKey(ctx context.Context, keep time.Duration) (done report.Rotated, err error) {
+func (n *instance) replaceKey(ctx context.Context, keep time.Duration) (done report.Rotated, err error) {
 	if len(n.cfg.Secret) == 0 {
 		return done, badRequest{errors.New("it has none: give all hosts one first (KEY_FILE=/etc/isthmus.key)")}
 	}
@@ -275,7 +275,7 @@ func (n *node) replaceKey(ctx context.Context, keep time.Duration) (done report.
 }
 
 // renewWireGuardKey makes new keys for encrypted networks if a rotation still owes them, also one before a restart.
-func (n *node) renewWireGuardKey(ctx context.Context) error {
+func (n *instance) renewWireGuardKey(ctx context.Context) error {
 	owed := filepath.Join(n.cfg.State, renewFile)
 	if _, err := os.Stat(owed); err != nil || !n.gossip.Settled() {
 		return nil
@@ -289,7 +289,7 @@ func (n *node) renewWireGuardKey(ctx context.Context) error {
 
 // followKeys asks others for a newer key than this host has, and after a rotation makes new keys for encrypted networks, once
 // the others hear of them at once.
-func (n *node) followKeys(ctx context.Context) error {
+func (n *instance) followKeys(ctx context.Context) error {
 	answered := false
 	// Not all at one moment: two hosts that begin a handshake at once both have to wait 5 s for the next.
 	for wait := askKeySoon + random.N(askKeySoon); ; wait = askKeyEvery {

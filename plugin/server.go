@@ -24,15 +24,15 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/underlay"
 )
 
-// server has the plugin's socket, from start to end, and opens one node after the other below it.
+// server has the plugin's socket, from start to end, and opens one instance after the other below it.
 type server struct {
 	cfg        config.Config
 	openKernel func() (kernel.Kernel, error)
 	gate       *gate
-	opening    sync.Mutex    // while a node opens, or the host is reset without one
+	opening    sync.Mutex    // while an instance opens, or the host is reset without one
 	bound      time.Duration // of one call of Docker
 	look       time.Duration // how often the underlay is looked at
-	sockets    sockets       // of nodes
+	sockets    sockets       // of instances
 	metrics    *metrics.Plugin
 	web        *web
 	log        logrus.FieldLogger
@@ -53,7 +53,7 @@ func newServer(cfg config.Config, openKernel func() (kernel.Kernel, error), log 
 	return s
 }
 
-// Run opens the socket, and then one node after the other, until ctx ends. If refused is not nil, calls only get this
+// Run opens the socket, and then one instance after the other, until ctx ends. If refused is not nil, calls only get this
 // error.
 func (s *server) Run(ctx context.Context, refused error) error {
 	l, err := listen(s.cfg.Socket)
@@ -61,8 +61,8 @@ func (s *server) Run(ctx context.Context, refused error) error {
 		return err
 	}
 	group, ctx := errgroup.WithContext(ctx)
-	// The node outlives the socket: calls that have begun still need it.
-	nodes, end := context.WithCancel(context.WithoutCancel(ctx))
+	// The instance outlives the socket: calls that have begun still need it.
+	instances, end := context.WithCancel(context.WithoutCancel(ctx))
 	group.Go(func() error {
 		defer end()
 		return s.Serve(ctx, l)
@@ -80,8 +80,8 @@ func (s *server) Run(ctx context.Context, refused error) error {
 		return group.Wait()
 	}
 	s.history.Add(began(s.cfg.Version, s.history.Newest()))
-	group.Go(func() error { return s.history.Run(nodes) })
-	group.Go(func() error { return s.runNodes(nodes) })
+	group.Go(func() error { return s.history.Run(instances) })
+	group.Go(func() error { return s.runInstances(instances) })
 	if managed() {
 		group.Go(func() error { return s.watchEngine(ctx) })
 	}
@@ -107,12 +107,12 @@ func (s *server) watchEngine(ctx context.Context) error {
 	}
 }
 
-// gate has calls wait for a node. Without one it has the reason.
+// gate has calls wait for an instance. Without one it has the reason.
 type gate struct {
-	mu      sync.Mutex
-	node    *node
-	reason  error
-	changed chan struct{} // closed and replaced on every change
+	mu       sync.Mutex
+	instance *instance
+	reason   error
+	changed  chan struct{} // closed and replaced on every change
 }
 
 func newGate() *gate {
@@ -120,33 +120,33 @@ func newGate() *gate {
 }
 
 // Open lets calls through to n.
-func (g *gate) Open(n *node) { g.set(n, nil) }
+func (g *gate) Open(n *instance) { g.set(n, nil) }
 
 // Shut has calls wait. They fail with reason when they cannot wait longer.
 func (g *gate) Shut(reason error) { g.set(nil, reason) }
 
-func (g *gate) set(n *node, reason error) {
+func (g *gate) set(n *instance, reason error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	g.node, g.reason = n, reason
+	g.instance, g.reason = n, reason
 	close(g.changed)
 	g.changed = make(chan struct{})
 }
 
-// Now returns the node, or nil and the reason.
-func (g *gate) Now() (*node, error) {
+// Now returns the instance, or nil and the reason.
+func (g *gate) Now() (*instance, error) {
 	n, _, reason := g.now()
 	return n, reason
 }
 
-func (g *gate) now() (*node, <-chan struct{}, error) {
+func (g *gate) now() (*instance, <-chan struct{}, error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	return g.node, g.changed, g.reason
+	return g.instance, g.changed, g.reason
 }
 
-// Wait returns the node, as soon as there is one, for at most callWait.
-func (g *gate) Wait(ctx context.Context) (*node, error) {
+// Wait returns the instance, as soon as there is one, for at most callWait.
+func (g *gate) Wait(ctx context.Context) (*instance, error) {
 	ctx, cancel := context.WithTimeout(ctx, callWait)
 	defer cancel()
 	for {
@@ -165,8 +165,8 @@ func (g *gate) Wait(ctx context.Context) (*node, error) {
 	}
 }
 
-// Next waits until there is another node than n, and fails with the reason why there is none.
-func (g *gate) Next(ctx context.Context, n *node) error {
+// Next waits until there is another instance than n, and fails with the reason why there is none.
+func (g *gate) Next(ctx context.Context, n *instance) error {
 	for {
 		is, changed, reason := g.now()
 		if is != nil && is != n {

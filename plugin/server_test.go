@@ -74,9 +74,9 @@ func TestServeStops(t *testing.T) {
 	}
 }
 
-// TestCommandsWithoutNode: status says what is waited for, and no command
+// TestCommandsWithoutInstance: status says what is waited for, and no command
 // takes that for well.
-func TestCommandsWithoutNode(t *testing.T) {
+func TestCommandsWithoutInstance(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "isthmus.sock")
 	l, err := listen(path)
 	if err != nil {
@@ -155,7 +155,7 @@ func wantError(t *testing.T, code int, body string, wantCode int, want string) {
 }
 
 // TestStaticCalls: what the engine asks when it meets a driver is answered at
-// once, whatever state the node is in.
+// once, whatever state the instance is in.
 func TestStaticCalls(t *testing.T) {
 	h := testServer(t, time.Second)
 	for _, tt := range []struct{ method, body, want string }{
@@ -206,7 +206,7 @@ func TestOversizedCall(t *testing.T) {
 	wantError(t, code, body, http.StatusBadRequest, "more than")
 }
 
-// TestNotReady: a call waits for a node, and then says what the node waits for.
+// TestNotReady: a call waits for an instance, and then says what the instance waits for.
 func TestNotReady(t *testing.T) {
 	h := testServer(t, 500*time.Millisecond)
 	code, body := ask(t, h, "NetworkDriver.Join", `{"NetworkID":"n","EndpointID":"e","SandboxKey":"/var/run/docker/netns/1"}`)
@@ -242,12 +242,12 @@ func TestCallsGoWrong(t *testing.T) {
 
 func TestGateWakesCalls(t *testing.T) {
 	g := newGate()
-	got := make(chan *node)
+	got := make(chan *instance)
 	go func() {
 		n, _ := g.Wait(context.Background())
 		got <- n
 	}()
-	want := &node{}
+	want := &instance{}
 	g.Shut(errors.New("not yet"))
 	g.Open(want)
 	if n := <-got; n != want {

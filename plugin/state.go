@@ -91,7 +91,7 @@ func keepAdopted(state string, a adopted) error {
 }
 
 // adopt has this machine go on as the host whose state it has: with a new mainboard, or on another hypervisor.
-func (n *node) adopt(ctx context.Context, _ struct{}) (report.Adopted, error) {
+func (n *instance) adopt(ctx context.Context, _ struct{}) (report.Adopted, error) {
 	known, err := n.ledger.Adopt(ctx)
 	if err == nil {
 		err = keepAdopted(n.cfg.State, adopted{Known: known, Here: machine(n.underlay.Current().MAC)})
@@ -142,7 +142,7 @@ func machine(underlayMAC string) cluster.Machine {
 // its settings this host may found a cluster, and would found a second one on the same subnets.
 const formerFile = "former"
 
-func (n *node) rememberMembers() {
+func (n *instance) rememberMembers() {
 	b, err := json.Marshal(n.ledger.Members())
 	if err == nil {
 		err = disk.WriteFile(filepath.Join(n.cfg.State, formerFile), b)
@@ -199,7 +199,7 @@ func keepKey(cfg config.Config) (key config.Secret, kept bool, err error) {
 	return given, false, nil
 }
 
-// withSecrets returns the settings for the next node. Files that were gone at the start may be back.
+// withSecrets returns the settings for the next instance. Files that were gone at the start may be back.
 func (s *server) withSecrets() (config.Config, error) {
 	cfg := s.cfg
 	if cfg.KeyFile.Gone || cfg.PasswordFile.Gone {

@@ -24,17 +24,17 @@ import (
 // joinBound is within which the names in JOIN have to have addresses.
 const joinBound = 2 * time.Second
 
-// underlaid is the node as those see it who watch its underlay.
-type underlaid struct{ *node }
+// underlaid is the instance as those see it who watch its underlay.
+type underlaid struct{ *instance }
 
 func (n underlaid) Now() kernel.UnderlayLink                     { return n.underlay.Current() }
 func (n underlaid) Members() []cluster.Member                    { return n.gossip.Members() }
 func (n underlaid) Entries(ctx context.Context) []netip.AddrPort { return n.joinEntries(ctx) }
 
-func (n *node) routerWatch() *underlay.Router {
+func (n *instance) routerWatch() *underlay.Router {
 	return &underlay.Router{
 		Self: n.id, Port: n.transport.Addr().Port(), Off: n.cfg.Advertise != (config.Advertise{}) || len(n.cfg.Secret) == 0,
-		Node: underlaid{n}, Ask: underlay.AskSeen(n.transport),
+		Instance: underlaid{n}, Ask: underlay.AskSeen(n.transport),
 		Bound: func() bool {
 			return slices.ContainsFunc(n.driver.Held(), func(h driver.Held) bool { return !h.Encrypted && !h.LAN })
 		},
@@ -45,12 +45,12 @@ func (n *node) routerWatch() *underlay.Router {
 	}
 }
 
-func (n *node) detour() *underlay.Detour {
+func (n *instance) detour() *underlay.Detour {
 	return &underlay.Detour{
 		Kernel: n.kernel, Self: n.id, Off: n.cfg.Advertise != (config.Advertise{}),
-		Node: underlaid{n}, Reaches: n.transport.Reaches,
+		Instance: underlaid{n}, Reaches: n.transport.Reaches,
 		Moved: func(m underlay.Move) {
-			if err := underlay.Store(n.cfg.State, m.To); err != nil { // the next node would have the old one again
+			if err := underlay.Store(n.cfg.State, m.To); err != nil { // the next instance would have the old one again
 				n.log.WithError(err).WithField("address", m.To.Addr).Warn("this host cannot change over to the address that others answer")
 				return
 			}
@@ -68,7 +68,7 @@ func tellMove(history *events.Log, log logrus.FieldLogger, m underlay.Move) {
 }
 
 // joinEntries are the addresses in JOIN.
-func (n *node) joinEntries(ctx context.Context) []netip.AddrPort {
+func (n *instance) joinEntries(ctx context.Context) []netip.AddrPort {
 	ctx, cancel := context.WithTimeout(ctx, joinBound)
 	defer cancel()
 	out, err := transport.Resolve(ctx, n.cfg.Join, n.cfg.GossipPort)
@@ -78,7 +78,7 @@ func (n *node) joinEntries(ctx context.Context) []netip.AddrPort {
 	return out
 }
 
-func (n *node) rivalWatch() *underlay.Rival {
+func (n *instance) rivalWatch() *underlay.Rival {
 	return &underlay.Rival{
 		Now: n.underlay.Current, Log: n.logOf("underlay"),
 		Ask: func(ctx context.Context, u kernel.UnderlayLink) (cluster.MAC, error) {
@@ -97,12 +97,12 @@ func (n *node) rivalWatch() *underlay.Rival {
 }
 
 // askHosts looks afresh for signs of life.
-func (n *node) askHosts(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort) underlay.Signs {
+func (n *instance) askHosts(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort) underlay.Signs {
 	return underlay.Asker{Kernel: n.kernel, Now: n.underlay.Current, Knock: n.transport.Knock, Log: n.logOf("lookout")}.Ask(ctx, hosts)
 }
 
 // askByLink finds nothing without a link: that would tell nothing of the hosts, and stay for a while after the link is back.
-func (n *node) askByLink(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort) underlay.Signs {
+func (n *instance) askByLink(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort) underlay.Signs {
 	if len(n.linkProblems()) == 0 {
 		if signs := n.askHosts(ctx, hosts); len(n.linkProblems()) == 0 {
 			return signs
@@ -111,18 +111,18 @@ func (n *node) askByLink(ctx context.Context, hosts map[cluster.HostID]netip.Add
 	return underlay.Signs{}
 }
 
-func (n *node) newLookout() *underlay.Lookout {
+func (n *instance) newLookout() *underlay.Lookout {
 	return &underlay.Lookout{Missed: n.missed, Ask: n.askByLink, Found: func(signs underlay.Signs) {
 		n.wasCutOff.Store(len(n.clusterFacts(ledger.Status{}, n.gossip.Members(), signs).cutOff()) > 0)
 	}}
 }
 
-func (n *node) runLookout(ctx context.Context) error {
+func (n *instance) runLookout(ctx context.Context) error {
 	return n.lookout.Run(ctx, n.gossip.Subscribe(), n.ledger.Subscribe())
 }
 
 // missed lists the hosts that do not answer, and where they were.
-func (n *node) missed(doubted []cluster.HostID) map[cluster.HostID]netip.AddrPort {
+func (n *instance) missed(doubted []cluster.HostID) map[cluster.HostID]netip.AddrPort {
 	out := map[cluster.HostID]netip.AddrPort{}
 	if st := n.ledger.Status(); st.Trouble == ledger.NoQuorum {
 		for _, v := range st.Missing() {
@@ -140,7 +140,7 @@ func (n *node) missed(doubted []cluster.HostID) map[cluster.HostID]netip.AddrPor
 
 // mayBeLost reports whether voters were asked, and nothing showed that it is this host which is cut off. The driver may wait for
 // the error that needs this, so it takes what the lookout found last.
-func (n *node) mayBeLost(voters []cluster.HostID) bool {
+func (n *instance) mayBeLost(voters []cluster.HostID) bool {
 	signs := n.lookout.Signs()
 	return !n.wasCutOff.Load() && len(n.linkProblems()) == 0 && !slices.ContainsFunc(voters, func(id cluster.HostID) bool {
 		sign, asked := signs.Hosts[id]

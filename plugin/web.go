@@ -33,7 +33,7 @@ const (
 )
 
 // web is the HTTP server at the address of the setting METRICS, for Prometheus and browsers. It lives as long as the plugin,
-// answers while no node is ready, and only ever reads.
+// answers while no instance is ready, and only ever reads.
 type web struct {
 	at       netip.AddrPort // zero: nobody wants it
 	name     string         // of this host
@@ -210,7 +210,7 @@ func isBrowser(r *http.Request) bool {
 // viewMethod asks a host for what only it can tell on the status page. Earlier releases do not have it.
 const viewMethod = "page.view"
 
-// statusPage serves the status page, also while there is no node.
+// statusPage serves the status page, also while there is no instance.
 func (s *server) statusPage() http.Handler { return page.Handler(pageSource{s}) }
 
 type pageSource struct{ *server }
@@ -232,7 +232,7 @@ func (s pageSource) Ask(ctx context.Context, host cluster.Member) (page.View, er
 }
 
 // snapshot is what the page shows of this host.
-func (n *node) snapshot() page.Snapshot {
+func (n *instance) snapshot() page.Snapshot {
 	return page.Snapshot{
 		Status: n.status(), Registry: n.ledger.Registry(), Records: append(n.gossip.Streams(), n.gossip.Own()),
 		Paths: n.paths.Known(time.Now()), Events: n.events(),
@@ -240,7 +240,7 @@ func (n *node) snapshot() page.Snapshot {
 }
 
 // answerPages answers the hosts whose status page somebody looks at.
-func (n *node) answerPages() {
+func (n *instance) answerPages() {
 	var recent page.Recent[page.View]
 	transport.Handle(n.transport, viewMethod, func(context.Context, cluster.HostID, struct{}) (page.View, error) {
 		return recent.Get(page.Fresh, func() page.View { return n.snapshot().View() }), nil
@@ -266,7 +266,7 @@ func (s *server) pulse() metrics.Pulse {
 	return h
 }
 
-func (n *node) pulse(h *metrics.Pulse) {
+func (n *instance) pulse(h *metrics.Pulse) {
 	var local driver.Status
 	h.Status, local = n.glance()
 	h.Settled, h.Work, h.Pools = local.Settled, n.driver.Work(), n.ipam.Status()

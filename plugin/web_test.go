@@ -36,7 +36,7 @@ func scrape(t *testing.T, client *http.Client, url string) string {
 	return string(b)
 }
 
-// TestMetrics: a running host tells the same on its socket and at the address of METRICS, and goes on there without a node.
+// TestMetrics: a running host tells the same on its socket and at the address of METRICS, and goes on there without an instance.
 // A port that another program has is a problem for status, until it is free, and none for Docker.
 func TestMetrics(t *testing.T) {
 	t.Parallel()
@@ -58,7 +58,7 @@ func TestMetrics(t *testing.T) {
 	other.Close()
 	web := "http://" + other.Addr().String() + "/metrics"
 	client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true}}
-	h.await("serves without a node", func() bool {
+	h.await("serves without an instance", func() bool {
 		return strings.Contains(scrape(t, client, web), "\nisthmus_ready 0\n") && !taken(h.status().Problems)
 	})
 

@@ -229,7 +229,7 @@ func holder(links []kernel.Device, a netip.Addr) (kernel.Device, bool) {
 	return kernel.Device{}, false
 }
 
-// Move is a change of the underlay, in words for people. As an error, it ends a node that has to begin anew with another
+// Move is a change of the underlay, in words for people. As an error, it ends an instance that has to begin anew with another
 // address.
 type Move struct {
 	From, To kernel.UnderlayLink
@@ -280,7 +280,7 @@ const Every = 2 * time.Second
 // movedTwice: a route that flaps is no new address.
 const movedTwice = 2
 
-// Watch follows the address and the link that the tunnels use. A new address ends the node. While there is
+// Watch follows the address and the link that the tunnels use. A new address ends the instance. While there is
 // no address at all, the last one stays in use.
 type Watch struct {
 	Kernel  kernel.Kernel

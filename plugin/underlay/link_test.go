@@ -202,7 +202,7 @@ func TestDetour(t *testing.T) {
 		tries, moved := 0, false
 		d := Detour{
 			Kernel: addressed{addrs: []string{other}}, Self: "a",
-			Node: fakeNode{kernel.UnderlayLink{Addr: netip.MustParseAddr(c.now)}, c.members, []netip.AddrPort{peer}},
+			Instance: fakeInstance{kernel.UnderlayLink{Addr: netip.MustParseAddr(c.now)}, c.members, []netip.AddrPort{peer}},
 			Reaches: func(_ context.Context, from netip.Addr, to netip.AddrPort) bool {
 				if to == neighbour {
 					return true

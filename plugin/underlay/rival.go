@@ -93,7 +93,7 @@ type Detour struct {
 	Kernel kernel.Kernel
 	Self   cluster.HostID
 	Off    bool // the user says how the host is reached
-	Node
+	Instance
 	Reaches func(ctx context.Context, from netip.Addr, to netip.AddrPort) bool
 	Moved   func(Move)
 }

@@ -69,8 +69,8 @@ func AnswerSeen(t *transport.Transport, key bool) {
 	})
 }
 
-// Node is what this host knows of itself and the others.
-type Node interface {
+// Instance is what this host knows of itself and the others.
+type Instance interface {
 	Now() kernel.UnderlayLink
 	Members() []cluster.Member
 	Entries(context.Context) []netip.AddrPort // of JOIN
@@ -82,7 +82,7 @@ type Router struct {
 	Self cluster.HostID
 	Port uint16
 	Off  bool // the user says how the host is reached, or there can be no relays
-	Node
+	Instance
 	Ask   func(ctx context.Context, to netip.AddrPort, own netip.AddrPort) (seenReply, error)
 	Bound func() bool // it has networks that relays cannot carry
 	Moved func(kernel.UnderlayLink)

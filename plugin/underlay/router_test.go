@@ -23,22 +23,22 @@ import (
 // errBound is of a host that does not answer, beside one with networks that are not encrypted.
 var errBound = errors.New("away")
 
-type fakeNode struct {
+type fakeInstance struct {
 	now     kernel.UnderlayLink
 	members []cluster.Member
 	entries []netip.AddrPort
 }
 
-func (n fakeNode) Now() kernel.UnderlayLink                 { return n.now }
-func (n fakeNode) Members() []cluster.Member                { return n.members }
-func (n fakeNode) Entries(context.Context) []netip.AddrPort { return slices.Clone(n.entries) }
+func (n fakeInstance) Now() kernel.UnderlayLink                 { return n.now }
+func (n fakeInstance) Members() []cluster.Member                { return n.members }
+func (n fakeInstance) Entries(context.Context) []netip.AddrPort { return slices.Clone(n.entries) }
 
 // A host that all reach asks one of them from then on, and all again as soon as that one does not.
 func TestRouterWatchRests(t *testing.T) {
 	log, _ := test.NewNullLogger()
 	asked, reached := 0, true
 	w := Router{
-		Log: log, Node: fakeNode{now: kernel.UnderlayLink{Addr: netip.MustParseAddr("192.168.1.5")}, entries: make([]netip.AddrPort, 3)},
+		Log: log, Instance: fakeInstance{now: kernel.UnderlayLink{Addr: netip.MustParseAddr("192.168.1.5")}, entries: make([]netip.AddrPort, 3)},
 		Ask: func(context.Context, netip.AddrPort, netip.AddrPort) (seenReply, error) {
 			asked++
 			return seenReply{Reached: reached}, nil
@@ -95,7 +95,7 @@ func TestRouterWatch(t *testing.T) {
 			var moved *kernel.UnderlayLink
 			w := Router{
 				Self: "self", Port: 7950, Off: c.off, Log: log,
-				Node: fakeNode{now: c.is, members: members},
+				Instance: fakeInstance{now: c.is, members: members},
 				Ask: func(_ context.Context, to, from netip.AddrPort) (seenReply, error) {
 					if from != netip.AddrPortFrom(own, 7950) {
 						t.Errorf("it says that it is %s", from)
@@ -124,7 +124,7 @@ func TestRouterWatch(t *testing.T) {
 // TestRouterWatchAtOnce: a host that joins may still wait for an answer when the next look is due. The race detector tells.
 func TestRouterWatchAtOnce(t *testing.T) {
 	log, _ := test.NewNullLogger()
-	w := Router{Log: log, Node: fakeNode{now: kernel.UnderlayLink{Addr: netip.MustParseAddr("192.168.1.5")}}}
+	w := Router{Log: log, Instance: fakeInstance{now: kernel.UnderlayLink{Addr: netip.MustParseAddr("192.168.1.5")}}}
 	var both sync.WaitGroup
 	both.Go(func() { w.AskFirst(t.Context(), true) })
 	both.Go(func() { w.look(t.Context()) })

@@ -34,15 +34,15 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/underlay"
 )
 
-// Reasons for which a node ends while the plugin goes on.
+// Reasons for which an instance ends while the plugin goes on.
 var (
 	errAdopted = errors.New("this machine goes on as another one")
 	errReset   = errors.New("this host was reset")
 	errLeft    = errors.New("this host left its cluster; to join again, disable and enable the plugin, or start it again")
 )
 
-// node is all parts of the plugin, plugged together for one underlay address.
-type node struct {
+// instance is all parts of the plugin, plugged together for one underlay address.
+type instance struct {
 	cfg      config.Config
 	id       cluster.HostID
 	identity ed25519.PrivateKey
@@ -94,7 +94,7 @@ type node struct {
 
 // info is what gossip tells other hosts about this one. An address that cannot be looked up now stays as it was, since
 // other hosts route by it. One goroutine calls it at a time.
-func (n *node) info(ctx context.Context, u kernel.UnderlayLink) cluster.HostInfo {
+func (n *instance) info(ctx context.Context, u kernel.UnderlayLink) cluster.HostInfo {
 	near, far, err := n.kernel.ForwardingAddrs6(ctx, u.Name)
 	if err != nil {
 		n.log.WithError(err).Debug("cannot tell by which address IPv6 comes here without a tunnel")
@@ -109,7 +109,7 @@ func (n *node) info(ctx context.Context, u kernel.UnderlayLink) cluster.HostInfo
 
 // Run runs all parts until ctx ends, one of them fails, or stop is called. It leaves the kernel as it is. The transport
 // ends last, so that its end is no failure for the others.
-func (n *node) Run(ctx context.Context) error {
+func (n *instance) Run(ctx context.Context) error {
 	below, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	defer cancel()
 	var wire errgroup.Group
@@ -170,15 +170,15 @@ func (n *node) Run(ctx context.Context) error {
 }
 
 // runGossip says that the plugin stops before gossip ends.
-func (n *node) runGossip(ctx context.Context) error {
+func (n *instance) runGossip(ctx context.Context) error {
 	running, end := context.WithCancel(context.WithoutCancel(ctx))
 	defer end()
 	defer context.AfterFunc(ctx, func() { n.gossip.Stop(); end() })()
 	return n.gossip.Run(running)
 }
 
-// discard closes what openNode opened of a node that will not run.
-func (n *node) discard() error {
+// discard closes what openInstance opened of an instance that will not run.
+func (n *instance) discard() error {
 	var err error
 	if n.transport != nil {
 		// Run closes the port when it ends, here at once.
@@ -190,7 +190,7 @@ func (n *node) discard() error {
 }
 
 // close closes what the parts share.
-func (n *node) close() error {
+func (n *instance) close() error {
 	n.engine.Close()
 	if n.prober != nil {
 		n.prober.Close()
@@ -204,22 +204,22 @@ func (n *node) close() error {
 	return nil
 }
 
-// stop ends the node, for a reason.
-func (n *node) stop(reason error) {
+// stop ends the instance, for a reason.
+func (n *instance) stop(reason error) {
 	select {
 	case n.end <- reason:
 	default:
 	}
 }
 
-// retryEvery is the pause after a node failed, or could not be opened. Calls get the reason meanwhile.
+// retryEvery is the pause after an instance failed, or could not be opened. Calls get the reason meanwhile.
 const retryEvery = 2 * time.Second
 
-// runNodes opens the next node when one ends, until ctx ends.
-func (s *server) runNodes(ctx context.Context) error {
+// runInstances opens the next instance when one ends, until ctx ends.
+func (s *server) runInstances(ctx context.Context) error {
 	var last string
 	for ctx.Err() == nil {
-		err := s.runNode(ctx)
+		err := s.runInstance(ctx)
 		s.tellEnd(err)
 		switch {
 		case errors.As(err, new(underlay.Move)), errors.Is(err, errAdopted), errors.Is(err, errRotated):
@@ -257,7 +257,7 @@ func (s *server) runNodes(ctx context.Context) error {
 	return nil
 }
 
-func (s *server) runNode(ctx context.Context) error {
+func (s *server) runInstance(ctx context.Context) error {
 	k, err := s.openKernel()
 	if err != nil {
 		return err
@@ -272,8 +272,8 @@ func (s *server) runNode(ctx context.Context) error {
 	return errors.Join(err, n.close())
 }
 
-// open opens a node for calls.
-func (s *server) open(ctx context.Context, k kernel.Kernel) (*node, error) {
+// open opens an instance for calls.
+func (s *server) open(ctx context.Context, k kernel.Kernel) (*instance, error) {
 	s.opening.Lock()
 	defer s.opening.Unlock()
 	if err := os.MkdirAll(s.cfg.State, 0o700); err != nil {
@@ -305,7 +305,7 @@ func (s *server) open(ctx context.Context, k kernel.Kernel) (*node, error) {
 			s.log.WithError(err).Warn("this host needs its hostname at the next start")
 		}
 	}
-	n, err := openNode(cfg, k, s.sockets, u, s.log)
+	n, err := openInstance(cfg, k, s.sockets, u, s.log)
 	if err != nil {
 		return nil, err
 	}

@@ -470,7 +470,7 @@ func TestThreeHosts(t *testing.T) {
 }
 
 // TestUnderlayChanges: a new MTU is told to all; a new address makes a new
-// node, with the same identity, below the same socket.
+// instance, with the same identity, below the same socket.
 func TestUnderlayChanges(t *testing.T) {
 	t.Parallel()
 	hosts := newHosts(t, 2, "")
