@@ -81,7 +81,7 @@ func (n *instance) observe(ctx context.Context) error {
 		n.history.Add(o.Look(now, n.view(), n.passes.take())...)
 		if now.After(due) {
 			st, _ := n.glance()
-			n.tell(n.lasting.Look(now, st.Problems))
+			n.tell(n.knownProblems.Look(now, st.Problems))
 			due = now.Add(problemsShare * time.Since(now))
 		}
 	}

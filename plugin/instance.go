@@ -81,11 +81,11 @@ type instance struct {
 
 	networkNames networkNames
 
-	history *events.Log // of the server
-	web     *web        // of the server
-	health  *health.Watch
-	lasting *events.Problems
-	passes  passes
+	history       *events.Log // of the server
+	web           *web        // of the server
+	health        *health.Watch
+	knownProblems *events.Problems
+	passes        passes
 
 	near6, far6 netip.Addr // as info returned last
 
@@ -143,7 +143,7 @@ func (n *instance) Run(ctx context.Context) error {
 		"removed networks": n.forgetRemoved,
 		"everywhere":       n.everywhere.Run,
 		"addresses":        n.hosts.shareAddresses,
-		"keys":             n.followKeys,
+		"keys":             n.keepKeysCurrent,
 		"cut-off":          n.cutOff.Run,
 		"LAN prober":       n.lan.prober.Run,
 		"DHCP leases":      n.dhcp.Run,
@@ -309,7 +309,7 @@ func (s *server) open(ctx context.Context, k kernel.Kernel) (*instance, error) {
 	if err != nil {
 		return nil, err
 	}
-	n.underlay.Every, n.history, n.web, n.lasting = s.look, s.history, s.web, events.ResumeProblems(s.history.Newest())
+	n.underlay.Every, n.history, n.web, n.knownProblems = s.look, s.history, s.web, events.ResumeProblems(s.history.Newest())
 	s.log.WithFields(logrus.Fields{"host": n.id, "name": s.cfg.Name, "link": u.Name, "address": n.transport.Addr(), "mtu": u.MTU}).Info("ready")
 	s.gate.Open(n)
 	return n, nil

@@ -40,7 +40,7 @@ func (n *instance) openNames() error {
 type forNames struct{ *instance }
 
 func (n forNames) Endpoints() map[string]engine.Endpoint { return n.names.containers.Endpoints() }
-func (n forNames) Called(r cluster.Record) string        { return n.nameByCall(r) }
+func (n forNames) NameByCall(r cluster.Record) string    { return n.nameByCall(r) }
 
 // containerIn returns the name of the container in a sandbox; empty if the engine has not told it.
 func (s *nameService) containerIn(sandbox string) string {

@@ -393,3 +393,20 @@ func TestBegan(t *testing.T) {
 		}
 	}
 }
+
+// TestOutages: those that fail together are one.
+func TestOutages(t *testing.T) {
+	var members []cluster.Member
+	start := time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
+	for i := range 12 {
+		members = append(members, cluster.Member{
+			State: cluster.Failed, Since: start.Add(time.Duration(i) * 10 * time.Second), Info: cluster.HostInfo{Name: fmt.Sprintf("host%02d", 11-i)},
+		})
+	}
+	members[11].Since = start.Add(time.Hour)
+	got := outages(append(members, cluster.Member{State: cluster.Alive}))
+	if len(got) != 2 || len(got[0].Hosts) != 11 || got[0].Since != start || got[0].Hosts[0].Name != "host01" ||
+		len(got[1].Hosts) != 1 || got[1].Since != members[11].Since {
+		t.Errorf("%v", got)
+	}
+}

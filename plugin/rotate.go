@@ -28,10 +28,10 @@ import (
 
 // A key is replaced in four steps:
 //
-//	replaceKey   the host on which the command was typed has all others store the new key, and then use it
-//	useNext      each host ends its instance, and runInstances in instance.go opens the next one at once, in the same process
-//	openKey      that instance begins with the new key, from which the transport and WireGuard's preshared keys are derived
-//	followKeys   runs in each instance: it gives WireGuard a new key pair, and fetches a key that this host missed
+//	replaceKey        the host on which the command was typed has all others store the new key, and then use it
+//	useNext           each host ends its instance, and runInstances in instance.go opens the next one at once, in the same process
+//	openKey           that instance begins with the new key, from which the transport and WireGuard's preshared keys are derived
+//	keepKeysCurrent   runs in each instance: it gives WireGuard a new key pair, and fetches a key that this host missed
 
 // errRotated ends an instance, so that the next one has the cluster's new key.
 var errRotated = errors.New("the cluster has a new key")
@@ -287,9 +287,9 @@ func (n *instance) renewWireGuardKey(ctx context.Context) error {
 	return os.Remove(owed)
 }
 
-// followKeys asks others for a newer key than this host has, and after a rotation makes new keys for encrypted networks, once
+// keepKeysCurrent asks others for a newer key than this host has, and after a rotation makes new keys for encrypted networks, once
 // the others hear of them at once.
-func (n *instance) followKeys(ctx context.Context) error {
+func (n *instance) keepKeysCurrent(ctx context.Context) error {
 	answered := false
 	// Not all at one moment: two hosts that begin a handshake at once both have to wait 5 s for the next.
 	for wait := askKeySoon + random.N(askKeySoon); ; wait = askKeyEvery {

@@ -263,7 +263,7 @@ func (plan *Plan) leaveUnknown(w World, networks []intent.Merged) []intent.Merge
 		s := newSegment(n, nil)
 		s.hostAddrs = n.HostAddrs
 		plan.KeepAll = true
-		plan.Records = append(plan.Records, w.records(s)...)
+		plan.Records = append(plan.Records, w.ownRecords(s)...)
 		plan.report(n.Pools, problem.New(problem.ModeUnknown, problem.Facts{Subject: n.Def.Mode}))
 		return true
 	})

@@ -44,7 +44,7 @@ func (p *Planner) plan(in *intent.Intent, w World) Plan {
 	var mayRest map[uint32]bool
 	if p != nil {
 		mayRest = p.review(w, networks, cutOff)
-		records = p.records(networks)
+		records = p.recordsOfOthers(networks)
 	}
 	var remotes map[uint32][]remote
 	if w.HostCutOff == "" {
@@ -91,7 +91,7 @@ func (plan *Plan) addSegment(s *Segment, w World, remotes []remote, leases Lease
 		}
 	}
 	ModeOf(s.Def.Mode).Plan(plan, s, w)
-	plan.Records = append(plan.Records, w.records(s)...)
+	plan.Records = append(plan.Records, w.ownRecords(s)...)
 	if intent.HostGateway(s.Def) {
 		plan.reportOtherRoutes(s, w)
 	}

@@ -196,8 +196,8 @@ func (p *Planner) reviewStreams(streams []cluster.Stream) {
 	}
 }
 
-// records lists those of a host that networks need which do not rest.
-func (p *Planner) records(networks []intent.Merged) func(cluster.Stream) []cluster.Record {
+// recordsOfOthers lists those of a host that networks need which do not rest.
+func (p *Planner) recordsOfOthers(networks []intent.Merged) func(cluster.Stream) []cluster.Record {
 	var awake []uint32
 	for _, n := range networks {
 		if p.resting[n.Cluster] == nil {

@@ -59,9 +59,9 @@ func newSegment(n intent.Merged, cutOff map[string]bool) *Segment {
 	return s
 }
 
-// records are what this host publishes of a network: that it has the network, with its own
+// ownRecords are what this host publishes of a network: that it has the network, with its own
 // addresses there, and the endpoints that others may send to.
-func (w World) records(s *Segment) []cluster.Record {
+func (w World) ownRecords(s *Segment) []cluster.Record {
 	holds := cluster.Record{Network: s.Cluster, PathMTU: s.pathMTU}
 	for _, a := range s.hostAddrs {
 		if a.Is4() {

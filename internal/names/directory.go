@@ -57,9 +57,9 @@ func (d *Directory) Keep(networks []uint32) {
 	}
 }
 
-// Tell replaces what a host tells of its containers. It takes as long as there are records, and keeps them: they are not
+// Set replaces what a host tells of its containers. It takes as long as there are records, and keeps them: they are not
 // to be changed any more.
-func (d *Directory) Tell(host cluster.HostID, told records) {
+func (d *Directory) Set(host cluster.HostID, told records) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	before := d.hosts[host]

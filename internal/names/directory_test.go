@@ -35,12 +35,12 @@ func TestWhatASandboxFinds(t *testing.T) {
 	only4 := container(1, 9, false, "only4")
 	only4.IPv6 = netip.Addr{}
 	var d Directory
-	d.Tell("host1", told(
+	d.Set("host1", told(
 		cluster.Record{Network: 1}, // that it has the network
 		container(1, 2, false, "web1", "web", "a1b2c3"), container(1, 3, false, "web2", "WEB"), container(1, 4, true, "web3", "web"),
 		container(1, 5, true, "db1", "db"), container(1, 6, true, "db2", "db"), only4, container(1, 7, false, "a.b", "a"),
 	))
-	d.Tell("host2", told(container(2, 2, false, "web", "mail"), container(3, 2, false, "secret")))
+	d.Set("host2", told(container(2, 2, false, "web", "mail"), container(3, 2, false, "secret")))
 	d.Keep([]uint32{1, 2})
 	one := View{Directory: &d, Networks: []Network{{ID: 1, Name: "app"}}}
 	both := View{Directory: &d, Networks: []Network{{ID: 1, Name: "app"}, {ID: 2, Name: "app.back"}}}
@@ -117,7 +117,7 @@ func TestWhatASandboxFinds(t *testing.T) {
 func TestPartialView(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var d Directory
-		d.Tell("host1", told(container(1, 2, false, "db"), container(2, 2, false, "db")))
+		d.Set("host1", told(container(1, 2, false, "db"), container(2, 2, false, "db")))
 		d.Keep([]uint32{1, 2})
 		begun := time.Now()
 		ask := func(s *liveView, want string, after time.Duration) {
@@ -170,12 +170,12 @@ func TestDirectoryFollows(t *testing.T) {
 				now[r.Key()] = r
 			}
 			last[host] = now
-			d.Tell(host, now)
+			d.Set(host, now)
 		}
 		var fresh Directory
 		fresh.Keep(kept)
 		for host, r := range last {
-			fresh.Tell(host, r)
+			fresh.Set(host, r)
 		}
 		for _, id := range []uint32{1, 2, 3} {
 			if a, b := sizes(d.networks[id]), sizes(fresh.networks[id]); !maps.Equal(a, b) {
@@ -220,12 +220,12 @@ func BenchmarkDirectory(b *testing.B) {
 		return out
 	}
 	for host := range 1000 {
-		d.Tell(cluster.HostID(fmt.Sprint(host)), stream(host, 0))
+		d.Set(cluster.HostID(fmt.Sprint(host)), stream(host, 0))
 	}
 	both := []records{stream(0, 1), stream(0, 0)}
 	b.Run("change", func(b *testing.B) {
 		for i := range b.N {
-			d.Tell("0", both[i%2])
+			d.Set("0", both[i%2])
 		}
 	})
 	v := View{Directory: &d, Networks: []Network{{ID: 1, Name: "app"}}}
@@ -263,7 +263,7 @@ type local struct {
 }
 
 func (l local) Endpoints() map[string]engine.Endpoint { return l.endpoints }
-func (l local) Called(cluster.Record) string          { return l.called }
+func (l local) NameByCall(cluster.Record) string      { return l.called }
 func (l local) Sandboxes() []Sandbox                  { return l.sandboxes }
 
 // heard is gossip of other hosts.

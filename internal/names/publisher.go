@@ -67,7 +67,7 @@ func (p *Publisher) publish() {
 			if len(records[i].Names.List()) < len(e.Names) {
 				p.cut = e.Name
 			}
-		} else if name := p.Local.Called(r); name != "" {
+		} else if name := p.Local.NameByCall(r); name != "" {
 			records[i].Name, records[i].Names = name, cluster.NamesOf([]string{name})
 		} else if since, ok := p.unnamed[r.Endpoint]; ok {
 			unnamed[r.Endpoint] = since

@@ -32,8 +32,8 @@ const (
 type Local interface {
 	// Endpoints returns those that the engine knows, by id.
 	Endpoints() map[string]engine.Endpoint
-	// Called returns the name of a container that the engine did not tell of yet, if it came with a call.
-	Called(cluster.Record) string
+	// NameByCall returns the name of a container that the engine did not tell of yet, if it came with a call.
+	NameByCall(cluster.Record) string
 	Sandboxes() []Sandbox
 }
 
@@ -165,15 +165,15 @@ func (s *Service) learn() (until time.Time) {
 		if away {
 			told = lastChoice(told)
 		}
-		s.directory.Tell(stream.Owner, told)
+		s.directory.Set(stream.Owner, told)
 	}
 	for host := range s.seen {
 		if _, there := now[host]; !there {
-			s.directory.Tell(host, nil)
+			s.directory.Set(host, nil)
 		}
 	}
 	s.seen = now
-	s.directory.Tell(s.cfg.Host, s.cfg.Publisher.Records())
+	s.directory.Set(s.cfg.Host, s.cfg.Publisher.Records())
 	return until
 }
 
@@ -259,7 +259,7 @@ func (s *servedSandbox) over() bool {
 // container, which may ask for a name at once, starts some 10 ms later or more. A timer waits, since a goroutine would take
 // 8 kB.
 func (s *Service) await(srv, before *servedSandbox, begun time.Time) {
-	if srv.ctx.Err() == nil && (before != nil && !before.over() || !s.there(srv)) {
+	if srv.ctx.Err() == nil && (before != nil && !before.over() || !s.canServe(srv)) {
 		time.AfterFunc(pause(begun), func() { s.await(srv, before, begun) })
 		return
 	}
@@ -269,7 +269,7 @@ func (s *Service) await(srv, before *servedSandbox, begun time.Time) {
 	go func() {
 		defer s.running.Done()
 		defer close(srv.ended)
-		s.keep(srv.ctx, srv)
+		s.keepServing(srv.ctx, srv)
 	}()
 }
 
@@ -279,8 +279,8 @@ func pause(begun time.Time) time.Duration {
 	return min(max(first, time.Since(begun)/50), last)
 }
 
-// there reports whether a sandbox can be served, or why not can be told.
-func (s *Service) there(srv *servedSandbox) bool {
+// canServe reports whether a sandbox can be served, or why not can be told.
+func (s *Service) canServe(srv *servedSandbox) bool {
 	if srv.finder == nil {
 		ns, err := sandbox.Open(srv.path, s.cfg.Dir)
 		if errors.Is(err, sandbox.ErrNone) {
@@ -297,8 +297,8 @@ func (s *Service) there(srv *servedSandbox) bool {
 	return !errors.Is(err, intercept.ErrNone)
 }
 
-// keep serves a sandbox until ctx ends.
-func (s *Service) keep(ctx context.Context, srv *servedSandbox) {
+// keepServing serves a sandbox until ctx ends.
+func (s *Service) keepServing(ctx context.Context, srv *servedSandbox) {
 	defer s.setFailed(srv.path, nil)
 	for ctx.Err() == nil {
 		err := s.serve(ctx, srv)

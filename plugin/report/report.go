@@ -311,31 +311,6 @@ func Leases(leases []dhcp.Status, used func(cluster.PoolKey) []ipam.Use) []Lease
 	return out
 }
 
-// together is how far apart gossip notices hosts that failed for one reason.
-const together = time.Minute
-
-// Outage is hosts that failed at the same time, as a rack without power does.
-type Outage struct {
-	Hosts []problem.Host // by name
-	Since time.Time
-}
-
-// Outages lists the members that do not answer, the earliest first.
-func Outages(members []cluster.Member) (out []Outage) {
-	failed := slices.DeleteFunc(slices.Clone(members), func(m cluster.Member) bool { return m.State != cluster.Failed })
-	slices.SortFunc(failed, func(a, b cluster.Member) int { return a.Since.Compare(b.Since) })
-	for len(failed) > 0 {
-		o := Outage{Since: failed[0].Since}
-		for last := o.Since; len(failed) > 0 && failed[0].Since.Sub(last) <= together; failed = failed[1:] {
-			last = failed[0].Since
-			o.Hosts = append(o.Hosts, problem.Host{ID: failed[0].ID, Name: failed[0].Info.Name})
-		}
-		slices.SortFunc(o.Hosts, func(a, b problem.Host) int { return strings.Compare(a.Name, b.Name) })
-		out = append(out, o)
-	}
-	return out
-}
-
 // ReplacedHosts lists the earlier identities of this host, which was installed again without its state. They keep their
 // leases until the user says that none of their containers runs.
 func ReplacedHosts(r *cluster.Registry, self cluster.HostID) []problem.Problem {

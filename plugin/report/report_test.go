@@ -6,7 +6,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/problem"
@@ -75,23 +74,6 @@ func TestPathProblems(t *testing.T) {
 				t.Errorf("got\n%s\nwant\n%s", strings.Join(got, "\n"), strings.Join(c.want, "\n"))
 			}
 		})
-	}
-}
-
-// TestOutages: those that fail together are one.
-func TestOutages(t *testing.T) {
-	var members []cluster.Member
-	start := time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
-	for i := range 12 {
-		members = append(members, cluster.Member{
-			State: cluster.Failed, Since: start.Add(time.Duration(i) * 10 * time.Second), Info: cluster.HostInfo{Name: fmt.Sprintf("host%02d", 11-i)},
-		})
-	}
-	members[11].Since = start.Add(time.Hour)
-	got := Outages(append(members, cluster.Member{State: cluster.Alive}))
-	if len(got) != 2 || len(got[0].Hosts) != 11 || got[0].Since != start || got[0].Hosts[0].Name != "host01" ||
-		len(got[1].Hosts) != 1 || got[1].Since != members[11].Since {
-		t.Errorf("%v", got)
 	}
 }
 

@@ -1,0 +1,131 @@
+package plugin
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
+	"github.com/isthmus-net/isthmus/internal/transport"
+	"github.com/isthmus-net/isthmus/plugin/underlay"
+)
+
+// keyPlace says how a host is given another key. Others are taken to be installed as this one is.
+type keyPlace struct{ file, restart string }
+
+func (n *instance) keyPlace() keyPlace {
+	if service() {
+		return keyPlace{cmp.Or(n.cfg.KeyFile.Name, "/etc/isthmus/key"), "systemctl restart isthmus"}
+	}
+	return keyPlace{cmp.Or(n.cfg.KeyFile.Name, "/etc/isthmus.key"), "docker plugin disable -f isthmus; docker plugin enable isthmus"}
+}
+
+// refusalProblems lists the hosts that this one turns away, or is turned away by: each once, whoever called whom.
+func (s clusterFacts) refusalProblems() (out []problem.Problem) {
+	by, seen := map[transport.Cause][]problem.Host{}, map[transport.Cause]string{}
+	clusters := map[cluster.ID][]problem.Host{}
+	removed, keyRefused := slices.Clone(s.gossip.Refused), false
+	for _, r := range s.refusals {
+		h := s.peer(r)
+		switch {
+		case overcome(r, s.members), s.silentSince(h.ID, r):
+		case r.Cause == transport.NotAdmitted && r.Host != "":
+			removed = append(removed, r.Host)
+		case r.Cause == transport.OtherCluster:
+			clusters[r.Cluster] = withHost(clusters[r.Cluster], h)
+		default: // that others do not admit this host, the registry tells
+			by[r.Cause], seen[r.Cause] = withHost(by[r.Cause], h), r.Reason
+			keyRefused = keyRefused || r.Cause == transport.OtherKey && r.Outgoing
+		}
+	}
+	out = s.keyProblems(by[transport.OtherKey], keyRefused, seen[transport.OtherKey])
+	if hosts := by[transport.OtherVersion]; len(hosts) > 0 {
+		out = append(out, problem.New(problem.ReleaseDiffers, problem.Facts{Hosts: hosts, Seen: seen[transport.OtherVersion]}))
+	}
+	if hosts := by[transport.NotIsthmus]; len(hosts) > 0 {
+		out = append(out, problem.New(problem.NotIsthmus, problem.Facts{Hosts: hosts, Seen: seen[transport.NotIsthmus]}))
+	}
+	for _, r := range s.ledger.Rivals { // they are asked for again and again, while refusals come and go
+		clusters[r.Cluster] = append(slices.DeleteFunc(clusters[r.Cluster], func(h problem.Host) bool { return h.ID == "" }), problem.Host{Name: r.Member})
+	}
+	for _, id := range slices.Sorted(maps.Keys(clusters)) {
+		out = append(out, problem.New(problem.TwoClusters, problem.Facts{Hosts: clusters[id], Subject: string(id), Words: problem.Words{"own": s.ledger.Cluster}}))
+	}
+	slices.Sort(removed)
+	for _, id := range slices.Compact(removed) {
+		hosts := []problem.Host{{ID: id, Name: s.registry.HostName(id)}}
+		out = append(out, problem.New(problem.HostRemoved, problem.Facts{Hosts: hosts, Words: problem.Words{"become": "reach nobody"}}))
+	}
+	return out
+}
+
+// keyProblems finds out whose key is the odd one, of this host and some that have another. It is this one's if it asks in vain to
+// be let in, and has no company.
+func (s clusterFacts) keyProblems(hosts []problem.Host, asked bool, seen string) (out []problem.Problem) {
+	if len(hosts) == 0 {
+		return nil
+	}
+	company := s.ledger.Reachable || slices.ContainsFunc(s.members, func(m cluster.Member) bool {
+		return m.ID != s.self && (m.State == cluster.Alive || m.State == cluster.Waiting) &&
+			!slices.ContainsFunc(hosts, func(h problem.Host) bool { return m.ID != "" && h.ID == m.ID })
+	})
+	if asked && !company {
+		names := namesOf(hosts)
+		p := problem.New(problem.KeyDiffers, problem.Facts{Seen: seen, Words: problem.Words{
+			"odd": s.name, "others": cluster.Listed(names), "member": names[0], "file": s.key.file, "restart": s.key.restart,
+		}})
+		p.Level = problem.Fault // it is the containers of this host that are left out
+		return []problem.Problem{p}
+	}
+	var strangers []problem.Host
+	for _, h := range hosts {
+		if h.ID == "" {
+			strangers = append(strangers, h)
+			continue
+		}
+		out = append(out, problem.New(problem.KeyDiffers, problem.Facts{Hosts: []problem.Host{h}, Seen: seen, Words: problem.Words{
+			"odd": h.Name, "others": s.name, "member": s.name, "file": s.key.file, "restart": s.key.restart,
+		}}))
+	}
+	if len(strangers) > 0 {
+		out = append(out, problem.New(problem.KeyUnknown, problem.Facts{Hosts: strangers, Seen: seen}))
+	}
+	return out
+}
+
+// peer names who is at the other end of a refusal: a member, an entry of JOIN, or an address.
+func (s clusterFacts) peer(r transport.Refusal) problem.Host {
+	for _, m := range s.others {
+		if m.Address.Addr() == r.Peer.Addr() {
+			return problem.Host{ID: m.ID, Name: m.Info.Name}
+		}
+	}
+	for _, w := range s.ledger.Waiting {
+		if w.Address.Addr() == r.Peer.Addr() && !w.Self {
+			return problem.Host{Name: cmp.Or(w.Name, w.Entry)}
+		}
+	}
+	return problem.Host{Name: r.Peer.Addr().String()}
+}
+
+// overcome reports whether a refusal is a thing of the past: the host there became a member later, such as after a reset.
+func overcome(r transport.Refusal, members []cluster.Member) bool {
+	return slices.ContainsFunc(members, func(m cluster.Member) bool {
+		return m.State == cluster.Alive && m.Address.Addr() == r.Peer.Addr() && m.Since.After(r.Time)
+	})
+}
+
+// silentSince reports whether isthmus on a host was found to be away after a refusal.
+func (s clusterFacts) silentSince(host cluster.HostID, r transport.Refusal) bool {
+	sign, asked := s.signs.Hosts[host]
+	return asked && sign.At.After(r.Time) && sign.Life <= underlay.Shut
+}
+
+func withHost(hosts []problem.Host, h problem.Host) []problem.Host {
+	if !slices.Contains(hosts, h) {
+		hosts = append(hosts, h)
+		slices.SortFunc(hosts, byName)
+	}
+	return hosts
+}
