@@ -1,6 +1,8 @@
 package peers
 
 import (
+	"context"
+	"errors"
 	"maps"
 	"net/netip"
 	"path/filepath"
@@ -9,7 +11,9 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/ledger/rpc"
 	"github.com/isthmus-net/isthmus/internal/ledger/storage"
+	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
 func TestMembers(t *testing.T) {
@@ -43,5 +47,27 @@ func TestSample(t *testing.T) {
 	}
 	if got := d.Sample(); !slices.Equal(got, []netip.AddrPort{at("192.0.2.3")}) {
 		t.Errorf("besides the host of JOIN, %v is asked", got)
+	}
+}
+
+// A search that ends with the request of a user must not make a host with another key advise to recover.
+func TestRefusalOutlastsASearchCutShort(t *testing.T) {
+	d := &Directory{Config: Config{Self: &Self{}}, hints: []netip.AddrPort{netip.MustParseAddrPort("192.0.2.1:7950")}}
+	over, cancel := context.WithCancel(t.Context())
+	cancel()
+	for _, step := range []struct {
+		name    string
+		ctx     context.Context
+		answer  error
+		refused bool
+	}{
+		{"another key", t.Context(), &transport.DialError{Cause: transport.OtherKey, Err: errors.New("another key")}, true},
+		{"cut short", over, context.Canceled, true},
+		{"silence", t.Context(), context.DeadlineExceeded, false},
+	} {
+		_, err := d.search(step.ctx, "c1", func(context.Context, netip.AddrPort) (rpc.HostInfo, error) { return rpc.HostInfo{}, step.answer })
+		if err == nil || d.Refused() != step.refused {
+			t.Errorf("%s: refused is %v, after %v", step.name, d.Refused(), err)
+		}
 	}
 }

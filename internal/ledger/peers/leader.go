@@ -133,6 +133,7 @@ func (d *Directory) search(ctx context.Context, id cluster.ID, ask asker) (netip
 	if len(addresses) == 0 {
 		return netip.AddrPort{}, errors.New("nobody in reach knows where the voters are")
 	}
+	caller := ctx
 	ctx, cancel := context.WithTimeout(ctx, rpc.Timeout)
 	answers := make(chan Answer, len(addresses))
 	var asking sync.WaitGroup
@@ -163,7 +164,19 @@ func (d *Directory) search(ctx context.Context, id cluster.ID, ask asker) (netip
 			done = true
 		}
 	}
+	// A search that its caller cut short does not show that nobody refuses this host any more.
+	if end, bounded := caller.Deadline(); caller.Err() == nil && (!bounded || time.Now().Before(end)) {
+		d.mu.Lock()
+		d.refused = slices.ContainsFunc(all, isRefusal)
+		d.mu.Unlock()
+	}
 	return d.choose(all)
+}
+
+// isRefusal reports whether a host answered with another key, or another release.
+func isRefusal(a Answer) bool {
+	dial, ok := errors.AsType[*transport.DialError](a.Err)
+	return ok && (dial.Cause == transport.OtherKey || dial.Cause == transport.OtherVersion)
 }
 
 // count notes which hosts with a log answered, and returns how many voters there are, and how
@@ -176,14 +189,10 @@ func (d *Directory) count(all []Answer) (answered, voters int) {
 	if hasLog {
 		d.answered[d.Self.Host] = true
 	}
-	d.refused = false
+	d.refused = d.refused || slices.ContainsFunc(all, isRefusal)
 	for _, a := range all {
-		var dial *transport.DialError
-		switch {
-		case a.Err == nil:
+		if a.Err == nil {
 			d.answered[a.Info.Host] = a.Info.Term > 0 // else it has lost its log
-		case errors.As(a.Err, &dial):
-			d.refused = d.refused || dial.Cause == transport.OtherKey || dial.Cause == transport.OtherVersion
 		}
 	}
 	for _, s := range d.servers {
