@@ -8,32 +8,12 @@ import (
 	"net/http"
 	"time"
 
-	"github.com/isthmus-net/isthmus/plugin/config"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
 // addAPI registers the API of the command line.
 func (s *server) addAPI(mux *http.ServeMux) {
-	get := func(name string, fn func(n *instance) any) {
-		mux.HandleFunc("GET "+report.Path+name, func(w http.ResponseWriter, r *http.Request) {
-			n, err := s.gate.Wait(r.Context())
-			if err != nil {
-				encodeError(w, err)
-				return
-			}
-			encodeReport(w, fn(n))
-		})
-	}
-	mux.HandleFunc("GET "+report.Path+"status", func(w http.ResponseWriter, r *http.Request) {
-		encodeReport(w, s.status())
-	})
-	mux.HandleFunc("GET "+report.Path+"events", s.serveEvents)
-	get("key", func(n *instance) any { return report.Key{Key: config.SecretText(n.cfg.Secret)} }) // for root, as all of the socket
-	get("members", func(n *instance) any { return n.members() })
-	get("networks", func(n *instance) any { return n.networkNames.addTo(n.driver.Networks()) })
-	get("endpoints", func(n *instance) any { return report.List(n.endpoints()) })
-	get("paths", func(n *instance) any { return report.List(n.paths.Known(time.Now())) })
-	get("ipam", func(n *instance) any { return n.poolReports() })
+	s.addReports(mux)
 	mux.HandleFunc("POST "+report.Path+"networks/forget", post(s, 30*time.Second, withInstance((*instance).forget)))
 	mux.HandleFunc("POST "+report.Path+"trace", post(s, 15*time.Second, withInstance(func(n *instance, ctx context.Context, req report.TraceRequest) (report.Trace, error) {
 		return n.tracer.Trace(ctx, req)

@@ -51,7 +51,7 @@ func openInstance(cfg config.Config, k kernel.Kernel, to sockets, u kernel.Under
 		},
 		Found: func(ctx context.Context, u kernel.UnderlayLink) { n.gossip.SetInfo(n.info(ctx, u)) },
 	}
-	n.lookout = n.newLookout()
+	n.lookout = &underlay.Lookout{Hosts: forLookout{n}}
 	for _, open := range []func() error{
 		n.openState,
 		n.openCluster,

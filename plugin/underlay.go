@@ -101,8 +101,11 @@ func (n *instance) askHosts(ctx context.Context, hosts map[cluster.HostID]netip.
 	return underlay.Asker{Kernel: n.kernel, Now: n.underlay.Current, Knock: n.transport.Knock, Log: n.logOf("lookout")}.Ask(ctx, hosts)
 }
 
-// askByLink finds nothing without a link: that would tell nothing of the hosts, and stay for a while after the link is back.
-func (n *instance) askByLink(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort) underlay.Signs {
+// forLookout is the instance as its lookout sees it.
+type forLookout struct{ *instance }
+
+// Ask finds nothing without a link: that would tell nothing of the hosts, and stay for a while after the link is back.
+func (n forLookout) Ask(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort) underlay.Signs {
 	if len(n.linkProblems()) == 0 {
 		if signs := n.askHosts(ctx, hosts); len(n.linkProblems()) == 0 {
 			return signs
@@ -111,18 +114,17 @@ func (n *instance) askByLink(ctx context.Context, hosts map[cluster.HostID]netip
 	return underlay.Signs{}
 }
 
-func (n *instance) newLookout() *underlay.Lookout {
-	return &underlay.Lookout{Missed: n.missed, Ask: n.askByLink, Found: func(signs underlay.Signs) {
-		n.wasCutOff.Store(len(n.clusterFacts(ledger.Status{}, n.gossip.Members(), signs).cutOff()) > 0)
-	}}
+// Found notes whether signs show that it is this host which is cut off.
+func (n forLookout) Found(signs underlay.Signs) {
+	n.wasCutOff.Store(len(n.clusterFacts(ledger.Status{}, n.gossip.Members(), signs).cutOff()) > 0)
 }
 
 func (n *instance) runLookout(ctx context.Context) error {
 	return n.lookout.Run(ctx, n.gossip.Subscribe(), n.ledger.Subscribe())
 }
 
-// missed lists the hosts that do not answer, and where they were.
-func (n *instance) missed(doubted []cluster.HostID) map[cluster.HostID]netip.AddrPort {
+// Missed lists the hosts that do not answer, and where they were.
+func (n forLookout) Missed(doubted []cluster.HostID) map[cluster.HostID]netip.AddrPort {
 	out := map[cluster.HostID]netip.AddrPort{}
 	if st := n.ledger.Status(); st.Trouble == ledger.NoQuorum {
 		for _, v := range st.Missing() {

@@ -23,12 +23,19 @@ const (
 	doubtFor    = 20 * time.Second
 )
 
-// Lookout keeps the signs of hosts that are missed. While none is, it asks nobody and sleeps.
+// Sought are the hosts that a Lookout asks.
+type Sought interface {
+	// Missed lists them. doubted are those that Doubt was lately told of.
+	Missed(doubted []cluster.HostID) map[cluster.HostID]netip.AddrPort
+	// Ask has an Asker try them.
+	Ask(context.Context, map[cluster.HostID]netip.AddrPort) Signs
+	// Found is told of signs before Signs has them.
+	Found(Signs)
+}
+
+// Lookout keeps the signs of hosts that gossip or the ledger miss. While none is missed, it asks nobody and sleeps.
 type Lookout struct {
-	// Missed lists the hosts to ask. doubted are those that Doubt was lately told of.
-	Missed func(doubted []cluster.HostID) map[cluster.HostID]netip.AddrPort
-	Ask    func(context.Context, map[cluster.HostID]netip.AddrPort) Signs
-	Found  func(Signs) // is told before Signs has them
+	Hosts Sought
 
 	doubts notify.List
 
@@ -63,7 +70,7 @@ func (l *Lookout) look(ctx context.Context) bool {
 	maps.DeleteFunc(l.doubted, func(_ cluster.HostID, at time.Time) bool { return time.Since(at) > doubtFor })
 	doubted, was := slices.Collect(maps.Keys(l.doubted)), l.signs
 	l.mu.Unlock()
-	missed := l.Missed(doubted)
+	missed := l.Hosts.Missed(doubted)
 	if len(missed) == 0 && len(was.Hosts) == 0 {
 		return false
 	}
@@ -79,12 +86,12 @@ func (l *Lookout) look(ctx context.Context) bool {
 		}
 	}
 	if len(due) > 0 {
-		found := l.Ask(ctx, due)
+		found := l.Hosts.Ask(ctx, due)
 		maps.DeleteFunc(now.Hosts, func(id cluster.HostID, _ Sign) bool { _, asked := due[id]; return asked })
 		maps.Copy(now.Hosts, found.Hosts)
 		now.Router = found.Router
 	}
-	l.Found(now)
+	l.Hosts.Found(now)
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.signs = now

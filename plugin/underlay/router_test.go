@@ -223,20 +223,20 @@ func TestAsk(t *testing.T) {
 func TestLookout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		looks, asks := make(chan struct{}, 1000), make(chan struct{}, 1000)
-		l := &Lookout{
-			Missed: func(doubted []cluster.HostID) map[cluster.HostID]netip.AddrPort {
+		l := &Lookout{Hosts: sought{
+			missed: func(doubted []cluster.HostID) map[cluster.HostID]netip.AddrPort {
 				looks <- struct{}{}
 				if slices.Contains(doubted, "it") {
 					return map[cluster.HostID]netip.AddrPort{"it": {}}
 				}
 				return nil
 			},
-			Ask: func(context.Context, map[cluster.HostID]netip.AddrPort) Signs {
+			ask: func(context.Context, map[cluster.HostID]netip.AddrPort) Signs {
 				asks <- struct{}{}
 				return Signs{Hosts: map[cluster.HostID]Sign{"it": {At: time.Now(), Life: Shut}}}
 			},
-			Found: func(Signs) {},
-		}
+			found: func(Signs) {},
+		}}
 		go l.Run(t.Context(), nil, nil)
 		time.Sleep(time.Hour)
 		if len(looks) != 1 || len(asks) != 0 {
@@ -253,3 +253,18 @@ func TestLookout(t *testing.T) {
 		}
 	})
 }
+
+// sought answers as a test wants.
+type sought struct {
+	missed func([]cluster.HostID) map[cluster.HostID]netip.AddrPort
+	ask    func(context.Context, map[cluster.HostID]netip.AddrPort) Signs
+	found  func(Signs)
+}
+
+func (s sought) Missed(doubted []cluster.HostID) map[cluster.HostID]netip.AddrPort {
+	return s.missed(doubted)
+}
+func (s sought) Ask(ctx context.Context, at map[cluster.HostID]netip.AddrPort) Signs {
+	return s.ask(ctx, at)
+}
+func (s sought) Found(signs Signs) { s.found(signs) }
