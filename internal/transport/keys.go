@@ -226,3 +226,13 @@ func (t *Transport) DatagramKeys() (out [][]byte) {
 	}
 	return out
 }
+
+// GossipKeys returns the 32-byte membership keys, the newest first; none without a secret.
+func (t *Transport) GossipKeys() (out [][]byte) {
+	for _, k := range t.ring.now() {
+		if k.secret {
+			out = append(out, k.gossip)
+		}
+	}
+	return out
+}

@@ -163,16 +163,6 @@ func (t *Transport) Addr() netip.AddrPort { return t.addr }
 // Host is the identity that this host proves to its peers.
 func (t *Transport) Host() cluster.HostID { return t.host }
 
-// GossipKeys returns the 32-byte membership keys, the newest first; none without a secret.
-func (t *Transport) GossipKeys() (out [][]byte) {
-	for _, k := range t.ring.now() {
-		if k.secret {
-			out = append(out, k.gossip)
-		}
-	}
-	return out
-}
-
 // Refusals lists the peers of the last ten minutes that refused this host or
 // were refused by it, newest first. A peer that got through since is not
 // listed.
