@@ -7,7 +7,7 @@
 //	store.go       keeps the intent on disk
 //	inventory.go   what was found on this host, in sandboxes too
 //	world.go       adds up what the parts know: World, from which a plan is made
-//	routers.go     what BGP announces and imports
+//	routers.go     what BGP announces and imports; lan.go what a LAN and its DHCP server have to know
 //	plan           pure: from intent and World to what this host should hold
 //	reconcile      applies plans, again and again
 //	monitor        asks other hosts how they are reached

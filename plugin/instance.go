@@ -49,8 +49,8 @@ type instance struct {
 	kernel   kernel.Kernel
 	log      logrus.FieldLogger
 
-	keyKept bool    // see keepKey
-	rotated rotated // what the key became since
+	keyKept bool       // see keepKey
+	key     clusterKey // what the key became since
 
 	db        *bbolt.DB
 	transport *transport.Transport

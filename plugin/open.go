@@ -115,7 +115,7 @@ func (n *instance) openCluster() (err error) {
 	n.transport, err = transport.Listen(transport.Config{
 		Address:  netip.AddrPortFrom(u.Addr, n.cfg.GossipPort),
 		Secret:   n.cfg.Secret,
-		Former:   n.rotated.former(),
+		Former:   n.key.former(),
 		Identity: n.identity,
 		Cluster:  of,
 		Log:      n.logOf("transport"),

@@ -55,8 +55,8 @@ const (
 	leastKeep = 5 * askKeyEvery
 )
 
-// rotated is what the cluster's key became since users gave it.
-type rotated struct {
+// clusterKey is what the cluster's key became since users gave it.
+type clusterKey struct {
 	Number uint64    `json:"number"` // of rotations; 0: none
 	Key    string    `json:"key"`
 	At     time.Time `json:"at"`
@@ -76,11 +76,11 @@ func sumOf(key string) string {
 	return hex.EncodeToString(sum[:])
 }
 
-// rotatedFrom reads what the key that users gave has become. Another one than those that were replaced is theirs to choose.
-func rotatedFrom(state string, given config.Secret) (r rotated, err error) {
+// readClusterKey reads what the key that users gave has become. Another one than those that were replaced is theirs to choose.
+func readClusterKey(state string, given config.Secret) (r clusterKey, err error) {
 	b, err := os.ReadFile(filepath.Join(state, rotatedFile))
 	if errors.Is(err, fs.ErrNotExist) {
-		return rotated{Key: string(given)}, nil
+		return clusterKey{Key: string(given)}, nil
 	}
 	if err == nil {
 		err = json.Unmarshal(b, &r)
@@ -89,7 +89,7 @@ func rotatedFrom(state string, given config.Secret) (r rotated, err error) {
 		return r, fmt.Errorf("read the cluster's key: %w", err)
 	}
 	if string(given) != r.Key && !slices.Contains(r.Replaced, sumOf(string(given))) {
-		return rotated{Key: string(given)}, nil
+		return clusterKey{Key: string(given)}, nil
 	}
 	return r, nil
 }
@@ -100,27 +100,27 @@ type version struct {
 	Sum    string `json:"sum"` // of the key
 }
 
-func (r rotated) version() version { return version{r.Number, sumOf(r.Key)} }
+func (r clusterKey) version() version { return version{r.Number, sumOf(r.Key)} }
 
 func (v version) before(w version) bool {
 	return v.Number < w.Number || v.Number == w.Number && v.Number > 0 && v.Sum < w.Sum
 }
 
 // next makes a new key, beside which the present one counts for a while.
-func (r rotated) next(keep time.Duration, now time.Time) (rotated, error) {
+func (r clusterKey) next(keep time.Duration, now time.Time) (clusterKey, error) {
 	raw := make([]byte, 32)
 	if _, err := rand.Read(raw); err != nil {
 		return r, fmt.Errorf("make a key: %w", err)
 	}
 	former := slices.DeleteFunc(slices.Clone(r.Former), func(f formerKey) bool { return now.After(f.Until) })
-	return rotated{
+	return clusterKey{
 		Number: r.Number + 1, Key: base64.StdEncoding.EncodeToString(raw), At: now.UTC().Truncate(time.Second),
 		Former: slices.Insert(former, 0, formerKey{r.Key, now.Add(keep).UTC().Truncate(time.Second)}), Replaced: append(slices.Clone(r.Replaced), sumOf(r.Key)),
 	}, nil
 }
 
 // former are the keys before, for the transport.
-func (r rotated) former() (out []transport.Former) {
+func (r clusterKey) former() (out []transport.Former) {
 	for _, f := range r.Former {
 		out = append(out, transport.Former{Secret: []byte(f.Key), Until: f.Until})
 	}
@@ -128,14 +128,14 @@ func (r rotated) former() (out []transport.Former) {
 }
 
 // status is nil while the key is that of the users.
-func (r rotated) status() *report.KeyStatus {
+func (r clusterKey) status() *report.KeyStatus {
 	if r.Number == 0 {
 		return nil
 	}
 	return &report.KeyStatus{At: r.At, Until: r.Former[0].Until}
 }
 
-func (r rotated) write(state, file string) error {
+func (r clusterKey) write(state, file string) error {
 	b, err := json.Marshal(r)
 	if err == nil {
 		err = disk.WriteFile(filepath.Join(state, file), b)
@@ -152,32 +152,32 @@ func (n *instance) openKey() (err error) {
 	if n.cfg.Secret, n.keyKept, err = keepKey(n.cfg); err != nil {
 		return err
 	}
-	if n.rotated, err = rotatedFrom(n.cfg.State, n.cfg.Secret); err != nil {
+	if n.key, err = readClusterKey(n.cfg.State, n.cfg.Secret); err != nil {
 		return err
 	}
-	n.cfg.Secret = config.Secret(n.rotated.Key)
+	n.cfg.Secret = config.Secret(n.key.Key)
 	return nil
 }
 
 // answerKeys answers what hosts ask about keys.
 func (n *instance) answerKeys() {
-	transport.Handle(n.transport, askKeyMethod, func(_ context.Context, from cluster.HostID, have version) (rotated, error) {
-		if !have.before(n.rotated.version()) || !n.ledger.Knows(from) {
-			return rotated{}, nil
+	transport.Handle(n.transport, askKeyMethod, func(_ context.Context, from cluster.HostID, have version) (clusterKey, error) {
+		if !have.before(n.key.version()) || !n.ledger.Knows(from) {
+			return clusterKey{}, nil
 		}
-		return n.rotated, nil
+		return n.key, nil
 	})
-	transport.Handle(n.transport, takeKeyMethod, func(_ context.Context, from cluster.HostID, r rotated) (struct{}, error) {
+	transport.Handle(n.transport, takeKeyMethod, func(_ context.Context, from cluster.HostID, r clusterKey) (struct{}, error) {
 		if !n.ledger.Knows(from) {
 			return struct{}{}, errors.New("only a member may replace the cluster's key")
 		}
-		if !n.rotated.version().before(r.version()) {
+		if !n.key.version().before(r.version()) {
 			return struct{}{}, errors.New("this host has a newer key: try again in a minute")
 		}
 		return struct{}{}, r.write(n.cfg.State, nextFile)
 	})
 	transport.Handle(n.transport, useKeyMethod, func(_ context.Context, from cluster.HostID, v version) (struct{}, error) {
-		if !n.rotated.version().before(v) || !n.ledger.Knows(from) {
+		if !n.key.version().before(v) || !n.ledger.Knows(from) {
 			return struct{}{}, nil
 		}
 		return struct{}{}, n.useNext(v)
@@ -188,7 +188,7 @@ func (n *instance) answerKeys() {
 func (n *instance) useNext(v version) error {
 	path := filepath.Join(n.cfg.State, nextFile)
 	b, err := os.ReadFile(path)
-	var taken rotated
+	var taken clusterKey
 	if err == nil {
 		err = json.Unmarshal(b, &taken)
 	}
@@ -229,7 +229,7 @@ func (n *instance) replaceKey(ctx context.Context, keep time.Duration) (done rep
 	if keep < leastKeep {
 		return done, badRequest{fmt.Errorf("--keep=%s is too short for hosts to change over: give %s or more", keep, leastKeep)}
 	}
-	next, err := n.rotated.next(keep, time.Now())
+	next, err := n.key.next(keep, time.Now())
 	if err != nil {
 		return done, err
 	}
@@ -254,7 +254,7 @@ func (n *instance) replaceKey(ctx context.Context, keep time.Duration) (done rep
 		return group.Wait()
 	}
 	if err := each(func(ctx context.Context, host cluster.HostID) error {
-		_, err := callHost[rotated, struct{}](ctx, n.hosts, host, takeKeyMethod, next)
+		_, err := callHost[clusterKey, struct{}](ctx, n.hosts, host, takeKeyMethod, next)
 		return err
 	}); err != nil {
 		return done, fmt.Errorf("nothing was changed: %w", err)
@@ -306,11 +306,11 @@ func (n *instance) keepKeysCurrent(ctx context.Context) error {
 			continue
 		}
 		for host := range n.hosts.addresses() { // in random order
-			r, err := callHost[version, rotated](ctx, n.hosts, host, askKeyMethod, n.rotated.version())
+			r, err := callHost[version, clusterKey](ctx, n.hosts, host, askKeyMethod, n.key.version())
 			if err != nil {
 				continue // an earlier release, or away
 			}
-			if answered = true; n.rotated.version().before(r.version()) {
+			if answered = true; n.key.version().before(r.version()) {
 				if err := r.write(n.cfg.State, nextFile); err != nil {
 					return err
 				}

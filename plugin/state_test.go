@@ -380,7 +380,7 @@ func TestRotateAndRestart(t *testing.T) {
 // TestRotatedKey: which key a host has.
 func TestRotatedKey(t *testing.T) {
 	now, dir := time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC), t.TempDir()
-	first := rotated{Key: "the first key of all"}
+	first := clusterKey{Key: "the first key of all"}
 	second, err := first.next(time.Hour, now)
 	if err != nil {
 		t.Fatal(err)
@@ -400,7 +400,7 @@ func TestRotatedKey(t *testing.T) {
 		t.Fatal(err)
 	}
 	for given, want := range map[string]string{first.Key: third.Key, second.Key: third.Key, third.Key: third.Key, "another one that the user chose": "another one that the user chose"} {
-		if got, err := rotatedFrom(dir, config.Secret(given)); err != nil || got.Key != want {
+		if got, err := readClusterKey(dir, config.Secret(given)); err != nil || got.Key != want {
 			t.Errorf("with %q it has %q, %v, want %q", given, got.Key, err, want)
 		}
 	}

@@ -102,7 +102,7 @@ func (s *Service) Run(ctx context.Context) error {
 		if until := s.learn(); !until.IsZero() {
 			expired = time.After(time.Until(until))
 		}
-		s.follow(ctx)
+		s.serveSandboxes(ctx)
 		select {
 		case <-expired:
 		case <-ctx.Done():
@@ -187,8 +187,8 @@ func lastChoice(told records) records {
 	return out
 }
 
-// follow has a server in each sandbox, and in no others.
-func (s *Service) follow(ctx context.Context) {
+// serveSandboxes has a server in each sandbox, and in no others.
+func (s *Service) serveSandboxes(ctx context.Context) {
 	wanted, networks := map[string]Sandbox{}, map[uint32]bool{}
 	for _, b := range s.cfg.Local.Sandboxes() {
 		wanted[b.Path] = b
