@@ -25,7 +25,7 @@ install: ## what lab, demo and tests need from Debian
 lint: ## formatting, vet, staticcheck, the import rule
 	@scripts/lint
 
-test: ## in ten minutes: race, unit and kernel tests, each mode on real engines; needs root
+test: ## in eight minutes: race, unit and kernel tests, each mode on real engines; needs root
 	@scripts/test
 
 test-all: ## lint, and all tests that need no other release of Debian, in an hour; needs root
@@ -34,7 +34,7 @@ test-all: ## lint, and all tests that need no other release of Debian, in an hou
 test-unit: ## the tests that need nothing but Go
 	@scripts/test unit
 
-test-race: ## the same under the race detector
+test-race: ## those of packages with goroutines, under the race detector
 	@scripts/test race
 
 test-kernel: ## the kernel door, in network namespaces of its own; needs root
