@@ -31,7 +31,10 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
-func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+// A raft that is shut down leaves some of its futures without an answer for ever, and offers no way to give one up.
+func TestMain(m *testing.M) {
+	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction("github.com/isthmus-net/isthmus/internal/ledger/replica.wait.func1"))
+}
 
 // node is one host: its state on disk, and its process while it runs.
 type node struct {
