@@ -143,7 +143,7 @@ func (n *instance) Run(ctx context.Context) error {
 		"removed networks": n.forgetRemoved,
 		"everywhere":       n.everywhere.Run,
 		"addresses":        n.hosts.shareAddresses,
-		"keys":             n.keepKeysCurrent,
+		"keys":             n.catchUpWithKeys,
 		"cut-off":          n.cutOff.Run,
 		"LAN prober":       n.lan.prober.Run,
 		"DHCP leases":      n.dhcp.Run,

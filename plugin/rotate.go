@@ -31,7 +31,7 @@ import (
 //	replaceKey        the host on which the command was typed has all others store the new key, and then use it
 //	useNext           each host ends its instance, and runInstances in instance.go opens the next one at once, in the same process
 //	openKey           that instance begins with the new key, from which the transport and WireGuard's preshared keys are derived
-//	keepKeysCurrent   runs in each instance: it gives WireGuard a new key pair, and fetches a key that this host missed
+//	catchUpWithKeys   runs in each instance: it gives WireGuard a new key pair, and fetches a key that this host missed
 
 // errRotated ends an instance, so that the next one has the cluster's new key.
 var errRotated = errors.New("the cluster has a new key")
@@ -287,9 +287,9 @@ func (n *instance) renewWireGuardKey(ctx context.Context) error {
 	return os.Remove(owed)
 }
 
-// keepKeysCurrent asks others for a newer key than this host has, and after a rotation makes new keys for encrypted networks, once
+// catchUpWithKeys asks others for a newer key than this host has, and after a rotation makes new keys for encrypted networks, once
 // the others hear of them at once.
-func (n *instance) keepKeysCurrent(ctx context.Context) error {
+func (n *instance) catchUpWithKeys(ctx context.Context) error {
 	answered := false
 	// Not all at one moment: two hosts that begin a handshake at once both have to wait 5 s for the next.
 	for wait := askKeySoon + random.N(askKeySoon); ; wait = askKeyEvery {
@@ -305,18 +305,22 @@ func (n *instance) keepKeysCurrent(ctx context.Context) error {
 		if len(n.cfg.Secret) == 0 || answered && !slices.ContainsFunc(n.gossip.Members(), func(m cluster.Member) bool { return m.State != cluster.Alive }) {
 			continue
 		}
-		for host := range n.hosts.addresses() { // in random order
-			r, err := callHost[version, clusterKey](ctx, n.hosts, host, askKeyMethod, n.key.version())
-			if err != nil {
-				continue // an earlier release, or away
+		theirs, ok := n.askForKey(ctx)
+		if answered = answered || ok; ok && n.key.version().before(theirs.version()) {
+			if err := theirs.write(n.cfg.State, nextFile); err != nil {
+				return err
 			}
-			if answered = true; n.key.version().before(r.version()) {
-				if err := r.write(n.cfg.State, nextFile); err != nil {
-					return err
-				}
-				return n.useNext(r.version())
-			}
-			break
+			return n.useNext(theirs.version())
 		}
 	}
+}
+
+// askForKey asks other hosts, in random order, until one answers: with its key if that is newer.
+func (n *instance) askForKey(ctx context.Context) (theirs clusterKey, answered bool) {
+	for host := range n.hosts.addresses() {
+		if theirs, err := callHost[version, clusterKey](ctx, n.hosts, host, askKeyMethod, n.key.version()); err == nil {
+			return theirs, true
+		} // else it is of an earlier release, or away
+	}
+	return clusterKey{}, false
 }
