@@ -409,7 +409,7 @@ func TestPathMTU(t *testing.T) {
 	h.elsewhere(cluster.Definition{Mode: "vxlan"}, "10.1.0.0/16", "fd01::/64")
 	h.heard.say("host2", cluster.Record{Network: 1})
 	h.PathMTU("host2", 1400)
-	want := "[big packets to host2 get lost: the way there carries 1400 bytes, and links say 1500: run `ip link set eth0 mtu 1400` here, and at each boot; networks follow within seconds]"
+	want := "[big packets to host2 get lost: the path there carries 1400 bytes, and links say 1500: run `ip link set eth0 mtu 1400` here, and at each boot; networks follow within seconds]"
 	if got := fmt.Sprint(h.Status().Problems); got != want {
 		t.Fatalf("problems %s, want %s", got, want)
 	}

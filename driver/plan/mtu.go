@@ -71,7 +71,7 @@ func (plan *Plan) chooseMTU(s *Segment, w World) {
 	report := func(carries int, narrow []cluster.HostID) {
 		fits, way, about := w.room(s.Def, carries, widest), "the smallest link", w.aboutAll(narrow)
 		if len(narrow) > 0 {
-			way = "the way to " + hostNames(about)
+			way = "the path to " + hostNames(about)
 		}
 		switch {
 		case s.HasFamily(false) && fits < leastIPv6:

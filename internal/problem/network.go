@@ -85,15 +85,15 @@ var (
 var (
 	PathNarrow = declare(Kind{
 		Code: "path-narrow", Level: Warning, Of: []Code{HostSilent},
-		Cause:  "big packets to {hosts} get lost: the way there carries {subject} bytes, and links say {links}",
+		Cause:  "big packets to {hosts} get lost: the path there carries {subject} bytes, and links say {links}",
 		Remedy: "run {run} here, and at each boot; networks follow within seconds",
 		Run:    "ip link set {link} mtu {subject}", On: Here,
-		More: "Overlays make do with a smaller MTU meanwhile; what the hosts themselves send does not. One end of the way is enough. " +
+		More: "Overlays make do with a smaller MTU meanwhile; what the hosts themselves send does not. One end of the path is enough. " +
 			"A switch or router that carries what the links say mends it, too ([more](operating.md#the-paths-mtu)).",
 	})
 	PathSmall = declare(Kind{
 		Code: "path-small", Level: Warning, Of: []Code{HostSilent},
-		Cause:  "big packets to {hosts} get lost: the way there carries {subject} bytes, and links say {links}",
+		Cause:  "big packets to {hosts} get lost: the path there carries {subject} bytes, and links say {links}",
 		Remedy: "have the switches, routers and tunnels on the way carry {links} bytes",
 		More: "This stands for `path-narrow` where no link is to be lowered: one with less than 1280 bytes would lose its IPv6 addresses, " +
 			"or the host's address is not on the link that leads there ([more](operating.md#the-paths-mtu)).",
