@@ -7,11 +7,11 @@
 //
 //	server.go    the socket, and the gate at which calls wait until there is an instance
 //	docker.go    the table of Docker's calls, which names the method that answers each
-//	api.go       what the command line has changed; others.go what other hosts do
+//	api.go       the commands that change something; others.go has what other hosts ask
 //	instance.go  runs the parts, and one instance after the other
 //	state.go     what this host is, on disk: its identity, its machine, its key; rotate.go replaces that
 //	leave.go     leave, reset, forget; rescue.go has recover and restore
-//	status.go    what it reads; problems.go collects what is wrong, refusals.go who is turned away
+//	status.go    status and the other reports; problems.go collects what is wrong, refusals.go who is turned away
 //	events.go    what happened; web.go has metrics and the page
 //
 // The other files connect two parts each.
