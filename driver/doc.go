@@ -1,12 +1,13 @@
 // Package driver answers Docker's NetworkDriver calls. It stores what Docker asked for and
 // keeps the kernel, the records of this host and the cluster's registry as that requires.
 //
-//	network.go, endpoint.go, join.go   Docker's calls: they edit the intent on disk, and wait for a pass that includes the edit
-//	agree.go       has the cluster agree on networks, and tells it which ones this host has
+//	network.go, endpoint.go, join.go, ports.go   Docker's calls: they edit the intent on disk, and wait for a pass that includes the edit
+//	agree.go       has the cluster agree on a new network; registrar.go tells it all the time which ones this host has
 //	addresses.go   which addresses containers and the host may use, and who is cut off
 //	store.go       keeps the intent on disk
 //	inventory.go   what was found on this host, in sandboxes too
 //	world.go       adds up what the parts know: World, from which a plan is made
+//	underlay.go    this host's VTEP and MTU, narrow paths, and the VTEPs that users name
 //	routers.go     what BGP announces and imports; lan.go what a LAN and its DHCP server have to know
 //	plan           pure: from intent and World to what this host should hold
 //	reconcile      applies plans, again and again

@@ -262,3 +262,29 @@ func (d *Driver) EndpointOperInfo(_ context.Context, r *network.InfoRequest) (*n
 	}
 	return info, nil
 }
+
+// Joined is a container's place in a network.
+type Joined struct {
+	Network uint32 // of the cluster
+	Docker  string // id of the Docker network
+	Sandbox string // path of its network namespace
+
+	Endpoint cluster.EndpointID
+	Addr     netip.Addr // IPv6 where it has no other
+}
+
+// Joined lists the places of this host's containers.
+func (d *Driver) Joined() []Joined {
+	in := d.store.Intent()
+	var out []Joined
+	for _, e := range in.Endpoints {
+		if e.Joined() {
+			j := Joined{Network: in.Networks[e.Network].Cluster, Docker: e.Network, Sandbox: e.Sandbox, Endpoint: cluster.EndpointIDOf(e.ID), Addr: e.IPv4.Addr()}
+			if !j.Addr.IsValid() {
+				j.Addr = e.IPv6.Addr()
+			}
+			out = append(out, j)
+		}
+	}
+	return out
+}

@@ -5,10 +5,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"net/netip"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/docker/go-plugins-helpers/network"
@@ -16,9 +14,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/plan"
-	"github.com/isthmus-net/isthmus/driver/portmap"
 	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // JoinResponse adds to that of go-plugins-helpers the whole name of the interface, which engines from 29.8 on take (moby,
@@ -167,51 +163,6 @@ func (d *Driver) makeInterface(ctx context.Context, id string) error {
 	return d.cfg.Kernel.MakeInterface(ctx, h.Interface)
 }
 
-// Joined is a container's place in a network.
-type Joined struct {
-	Network uint32 // of the cluster
-	Docker  string // id of the Docker network
-	Sandbox string // path of its network namespace
-
-	Endpoint cluster.EndpointID
-	Addr     netip.Addr // IPv6 where it has no other
-}
-
-// Joined lists the places of this host's containers.
-func (d *Driver) Joined() []Joined {
-	in := d.store.Intent()
-	var out []Joined
-	for _, e := range in.Endpoints {
-		if e.Joined() {
-			j := Joined{Network: in.Networks[e.Network].Cluster, Docker: e.Network, Sandbox: e.Sandbox, Endpoint: cluster.EndpointIDOf(e.ID), Addr: e.IPv4.Addr()}
-			if !j.Addr.IsValid() {
-				j.Addr = e.IPv6.Addr()
-			}
-			out = append(out, j)
-		}
-	}
-	return out
-}
-
-// Held is a network of this host.
-type Held struct {
-	Network uint32   // of the cluster
-	Docker  []string // ids of the Docker networks that are it
-	Pools   []cluster.PoolKey
-	Mode    string
-	// LAN says that its packets do not go from host to host, and Encrypted that nobody between these can read them.
-	LAN, Encrypted bool
-}
-
-// Held lists them. Unlike Networks, it makes no plan.
-func (d *Driver) Held() []Held {
-	var out []Held
-	for _, n := range d.store.Intent().Merged() {
-		out = append(out, Held{Network: n.Cluster, Docker: n.DockerIDs, Pools: n.Pools, Mode: n.Def.Mode, LAN: intent.KindOf(n.Def.Mode) == intent.LAN, Encrypted: intent.Encrypted(n.Def)})
-	}
-	return out
-}
-
 // The engine connects a container to its networks in random order (moby, daemon/container_operations.go, allocateNetwork). If
 // an overlay comes first, it adds docker_gwbridge under the first free name, until a network with a gateway follows. If the user
 // gave that name to this one, the start fails. So containers that name their interfaces do without docker_gwbridge where
@@ -274,133 +225,4 @@ func (d *Driver) rememberGateway(network, container string, gets bool) {
 	if err != nil {
 		d.log.WithError(err).WithField("container", container).Warn("remember that a container needs no docker_gwbridge")
 	}
-}
-
-// ProgramExternalConnectivity publishes the ports of an endpoint that became the way out of its
-// container. If the way out is Docker's own bridge, that publishes them. Engines from 29 on may ask
-// again without revoking first: then the new ports replace the old ones.
-func (d *Driver) ProgramExternalConnectivity(ctx context.Context, r *network.ProgramExternalConnectivityRequest) error {
-	ctx, cancel := context.WithTimeout(ctx, callTime)
-	defer cancel()
-	wants, err := portmap.ParseRequests(r.Options)
-	e, n, unknown := d.endpoint(r.EndpointID)
-	if unknown != nil && len(wants) > 0 {
-		err = unknown
-	}
-	if err == nil && !n.PublishesPorts() {
-		return nil
-	}
-	if err == nil {
-		wants, addrs := d.portsFor(ctx, e, wants)
-		err = d.ports.publish(e, wants, addrs)
-	}
-	if err == nil {
-		err = d.loop.Sync(ctx, n.Cluster)
-	}
-	if err != nil {
-		return fmt.Errorf("publish ports: %w", err)
-	}
-	return nil
-}
-
-// portsFor returns which of the container's ports an endpoint has to publish, and at which of its
-// addresses. Engines from 28 on may choose one way out for IPv4 and another for IPv6. They ask both
-// endpoints for all ports, and only the routes in the sandbox tell which family is whose. Older
-// engines have one way out for both, and ask before there is a sandbox.
-func (d *Driver) portsFor(ctx context.Context, e intent.Endpoint, wants []portmap.Request) ([]portmap.Request, []netip.Addr) {
-	four, six, err := d.cfg.Kernel.Bypassed(ctx, kernel.Interface{Sandbox: e.Sandbox, Link: kernel.Link{Name: e.LinkName(), MAC: e.MAC}})
-	if errors.Is(err, kernel.ErrNoSandbox) {
-		return wants, e.IPs()
-	}
-	if err != nil {
-		d.log.WithError(err).WithField("endpoint", intent.ShortID(e.ID)).Warn("cannot see which ports another network publishes: trying all")
-	}
-	addrs := slices.DeleteFunc(e.IPs(), func(a netip.Addr) bool { return a.Is4() && four || a.Is6() && six })
-	if len(addrs) == 0 { // the engine only asks a way out, so somebody else set these routes
-		addrs = e.IPs()
-	}
-	// A port at an address of the other family is left to the other network. It may join later.
-	others := func(w portmap.Request) bool {
-		return w.Host.IsValid() && !slices.ContainsFunc(addrs, func(a netip.Addr) bool { return a.Is4() == w.Host.Is4() })
-	}
-	return slices.DeleteFunc(wants, others), addrs
-}
-
-// ports are what the containers of this host have published.
-type ports struct {
-	portmap.Table
-	store     *store
-	container func(intent.Endpoint) string // names it for people
-	// mu makes binding a port and storing it one step. Otherwise keep could release a port that is
-	// bound and not stored yet.
-	mu sync.Mutex
-}
-
-// publish binds the ports of an endpoint and stores them.
-func (p *ports) publish(e intent.Endpoint, wants []portmap.Request, addrs []netip.Addr) error {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	before := p.store.Intent().Ports[e.ID]
-	got, err := p.Hold(e.ID, wants, addrs, before.Got)
-	if err != nil {
-		return err
-	}
-	err = p.store.Edit(func(in *intent.Intent) error {
-		switch _, ok := in.Endpoints[e.ID]; {
-		case !ok:
-			return fmt.Errorf("endpoint %s was deleted meanwhile", intent.ShortID(e.ID))
-		case len(wants) == 0:
-			delete(in.Ports, e.ID)
-		default:
-			in.Ports[e.ID] = intent.Ports{Endpoint: e.ID, Got: got}
-		}
-		return nil
-	})
-	if err != nil {
-		p.Keep(e.ID, before.Got) // the store still has these; the next pass reports what is not free any more
-	}
-	return err
-}
-
-// RevokeExternalConnectivity gives up the ports of an endpoint. Not all engines call it: Leave does
-// the same.
-func (d *Driver) RevokeExternalConnectivity(ctx context.Context, r *network.RevokeExternalConnectivityRequest) error {
-	ctx, cancel := context.WithTimeout(ctx, callTime)
-	defer cancel()
-	if _, ok := d.store.Intent().Ports[r.EndpointID]; !ok {
-		return nil
-	}
-	return d.remove(ctx, "revoke ports", r.EndpointID, func(in *intent.Intent, e intent.Endpoint) { delete(in.Ports, e.ID) })
-}
-
-// keep binds exactly the ports that are stored, also those of an earlier process, and gives up
-// those of containers that are gone. lost are the ports that another program has now.
-func (p *ports) keep() (lost map[kernel.PublishedPort]bool, problems []problem.Problem) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	in := p.store.Intent()
-	for _, owner := range p.Owners() {
-		if _, ok := in.Ports[owner]; !ok || !in.Endpoints[owner].Joined() {
-			p.Release(owner)
-		}
-	}
-	lost = map[kernel.PublishedPort]bool{}
-	for _, id := range slices.Sorted(maps.Keys(in.Ports)) {
-		got, e := in.Ports[id].Got, in.Endpoints[id]
-		if !e.Joined() {
-			continue
-		}
-		causes := p.Keep(id, got)
-		for _, g := range got {
-			if causes[g] == nil {
-				continue
-			}
-			lost[g] = true
-			problems = append(problems, problem.New(problem.PortLost, problem.Facts{
-				Network: intent.PoolText(in.Networks[e.Network].Pools), Container: p.container(e), Address: g.Host.Addr().String(),
-				Port: fmt.Sprintf("%d/%s", g.Host.Port(), g.Proto), Seen: causes[g].Error(), Words: problem.Words{"number": g.Host.Port()},
-			}))
-		}
-	}
-	return lost, problems
 }

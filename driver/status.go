@@ -112,6 +112,25 @@ func (d *Driver) Status() Status { s, _ := d.Report(); return s }
 // Networks lists the cluster networks that this host holds, by id.
 func (d *Driver) Networks() []NetworkStatus { _, n := d.Report(); return n }
 
+// Held is a network of this host.
+type Held struct {
+	Network uint32   // of the cluster
+	Docker  []string // ids of the Docker networks that are it
+	Pools   []cluster.PoolKey
+	Mode    string
+	// LAN says that its packets do not go from host to host, and Encrypted that nobody between these can read them.
+	LAN, Encrypted bool
+}
+
+// Held lists them. Unlike Networks, it makes no plan.
+func (d *Driver) Held() []Held {
+	var out []Held
+	for _, n := range d.store.Intent().Merged() {
+		out = append(out, Held{Network: n.Cluster, Docker: n.DockerIDs, Pools: n.Pools, Mode: n.Def.Mode, LAN: intent.KindOf(n.Def.Mode) == intent.LAN, Encrypted: intent.Encrypted(n.Def)})
+	}
+	return out
+}
+
 // Report is both, of one moment and out of one plan.
 func (d *Driver) Report() (Status, []NetworkStatus) {
 	in, v := d.store.Intent(), d.worldWithLeases()
