@@ -33,23 +33,6 @@ type contact struct {
 	refused error     // why it may not take part, see state.updateAdmission
 }
 
-func (h *contact) state() cluster.MemberState {
-	switch {
-	case h.alive:
-		return cluster.Alive
-	case h.Left:
-		return cluster.Left
-	default:
-		return cluster.Failed
-	}
-}
-
-// expected reports whether the host should be there.
-func (h *contact) expected() bool { return !h.Left && h.refused == nil }
-
-// active reports whether the host is alive and may take part.
-func (h *contact) active() bool { return h.alive && h.refused == nil }
-
 func (h *contact) isAt(a netip.AddrPort) bool { return len(h.Addresses) > 0 && h.Addresses[0] == a }
 
 // setAddress makes an address the newest one.

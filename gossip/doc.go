@@ -13,7 +13,8 @@
 // of a host that failed stay, since its containers may well run.
 //
 // Cluster (cluster.go) runs the loops: join.go and sync.go. They share
-// the state in state.go, which builds on the pure table.go.
+// the state in state.go, which builds on the pure table.go. members.go decides who is alive,
+// failed, gone or refused; memberlist.go fits the library to the transport.
 //
 // # Traps
 //

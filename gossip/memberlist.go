@@ -16,7 +16,6 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
@@ -182,48 +181,6 @@ func (d *delegate) NotifyAlive(n *memberlist.Node) error {
 		return errors.New("its name is not a host id")
 	}
 	return d.checkAdmission(cluster.HostID(n.Name))
-}
-
-func (d *delegate) NotifyJoin(n *memberlist.Node)   { d.updateMember(n, true) }
-func (d *delegate) NotifyUpdate(n *memberlist.Node) { d.updateMember(n, true) }
-func (d *delegate) NotifyLeave(n *memberlist.Node)  { d.updateMember(n, false) }
-
-func (d *delegate) updateMember(n *memberlist.Node, alive bool) {
-	if n.Name == string(d.self) || d.ctx.Err() != nil {
-		return // memberlist's timers outlive the membership
-	}
-	d.setAlive(cluster.HostID(n.Name), nodeAddress(n), nameIn(n.Meta), alive)
-}
-
-// setAlive stores whether memberlist believes a host to be alive.
-func (s *state) setAlive(id cluster.HostID, addr netip.AddrPort, name string, alive bool) {
-	now := time.Now()
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	h := s.book.edit(id)
-	h.Seen = now
-	if alive {
-		h.setAddress(addr)
-		h.Left = h.Left && h.alive // a host that comes back has not left
-		if name != "" {
-			h.Name = name
-		}
-	}
-	if h.alive != alive {
-		h.alive, h.since = alive, now
-		s.log.WithFields(logrus.Fields{
-			"host": id.Short(), "name": h.Name, "address": addr, "state": h.state(),
-		}).Info("member changed")
-	}
-	if s.updateAdmission(id) == nil && alive {
-		s.joinError = nil
-		if !s.settled {
-			s.requestSync(id)
-		}
-	}
-	s.countAlive()
-	notify.Send(s.saveBook)
-	s.changed.Notify()
 }
 
 // NotifyConflict is called when a second address claims to be a host that is
