@@ -377,7 +377,7 @@ func TestCrowd(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	r := relay{docker: docker.(*net.UDPConn)}
+	r := forwarder{docker: docker.(*net.UDPConn)}
 	r.waiting = map[uint16]question{} // as if somebody read
 	client := silent.LocalAddr().(*net.UDPAddr).AddrPort()
 	query := packed(t, ask("example.com.", dns.TypeA))

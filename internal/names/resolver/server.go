@@ -48,8 +48,8 @@ type Config struct {
 
 // Server is the DNS server of one sandbox.
 type Server struct {
-	cfg   Config
-	relay relay
+	cfg       Config
+	forwarder forwarder
 }
 
 // Queries counts those of many servers.
@@ -72,7 +72,7 @@ func (q *Queries) count(reply []byte, pass bool) {
 // New returns a server that Run starts.
 func New(cfg Config) *Server {
 	s := &Server{cfg: cfg}
-	s.relay = relay{docker: cfg.Docker, answer: s.send}
+	s.forwarder = forwarder{docker: cfg.Docker, answer: s.send}
 	return s
 }
 
@@ -90,7 +90,7 @@ func (s *Server) Run(ctx context.Context) error {
 	var tcpErr error
 	running.Go(func() { tcpErr = s.until(s.serveTCP) })
 	udpErr := s.until(s.serveUDP)
-	s.relay.end()
+	s.forwarder.end()
 	running.Wait()
 	s.close()
 	return errors.Join(udpErr, tcpErr)
@@ -141,7 +141,7 @@ func (s *Server) receive() error {
 	reply, pass := answer(s.cfg.Names, buffer[:n], false)
 	s.cfg.Queries.count(reply, pass)
 	if pass {
-		err := s.relay.pass(buffer[:n], client)
+		err := s.forwarder.pass(buffer[:n], client)
 		if errors.Is(err, syscall.EPERM) {
 			return ErrRefused
 		}

@@ -36,9 +36,9 @@ func Reach(docker *net.UDPConn) error {
 	return nil
 }
 
-// relay passes queries by UDP on to Docker's resolver, and its answers back to who asked. It has a goroutine only if somebody
+// forwarder passes queries by UDP on to Docker's resolver, and its answers back to who asked. It has a goroutine only if somebody
 // asked of late.
-type relay struct {
+type forwarder struct {
 	docker *net.UDPConn
 	answer func(reply []byte, client netip.AddrPort)
 
@@ -61,7 +61,7 @@ func (q question) id() uint16 { return binary.BigEndian.Uint16(q.query) }
 
 // pass passes a query on. It keeps the id if no other client waits with that, so that Docker's resolver gets what it would
 // have got without us; otherwise nobody can guess the new one.
-func (r *relay) pass(query []byte, client netip.AddrPort) error {
+func (r *forwarder) pass(query []byte, client netip.AddrPort) error {
 	q := question{client, bytes.Clone(query), time.Now()}
 	id, err := r.expect(q)
 	if err != nil {
@@ -81,7 +81,7 @@ func (r *relay) pass(query []byte, client netip.AddrPort) error {
 }
 
 // expect has the answer to a question awaited, and returns its id.
-func (r *relay) expect(q question) (uint16, error) {
+func (r *forwarder) expect(q question) (uint16, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if q.asked.Sub(r.swept) > dockerTimeout {
@@ -107,7 +107,7 @@ func (r *relay) expect(q question) (uint16, error) {
 }
 
 // forget gives up, under the lock, what waited too long.
-func (r *relay) forget(now time.Time) {
+func (r *forwarder) forget(now time.Time) {
 	r.swept = now
 	for id, q := range r.waiting {
 		if now.Sub(q.asked) > dockerTimeout {
@@ -117,7 +117,7 @@ func (r *relay) forget(now time.Time) {
 }
 
 // read passes answers back until nobody has asked for some time: a goroutine for each query would take much longer.
-func (r *relay) read() {
+func (r *forwarder) read() {
 	var err error
 	for r.more(err) {
 		err = r.receive()
@@ -125,7 +125,7 @@ func (r *relay) read() {
 }
 
 // more reports whether to read on, after the error of the last time.
-func (r *relay) more(err error) bool {
+func (r *forwarder) more(err error) bool {
 	now := time.Now()
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -148,7 +148,7 @@ func (r *relay) more(err error) bool {
 	return true
 }
 
-func (r *relay) receive() error {
+func (r *forwarder) receive() error {
 	if err := waitReadable(r.docker); err != nil {
 		return err
 	}
@@ -171,7 +171,7 @@ func (r *relay) receive() error {
 }
 
 // end waits for the last answers, for some time, when nothing is passed on any more.
-func (r *relay) end() {
+func (r *forwarder) end() {
 	late := time.AfterFunc(lastAnswers, func() { _ = r.docker.Close() })
 	defer late.Stop()
 	r.mu.Lock()
