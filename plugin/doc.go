@@ -7,14 +7,15 @@
 //
 //	server.go    the socket, and the gate at which calls wait until there is an instance
 //	docker.go    the table of Docker's calls, which names the method that answers each
-//	api.go       the commands that change something; others.go has what other hosts ask
+//	api.go       the commands that change something; hosts.go has what hosts ask each other
 //	instance.go  runs the parts, and one instance after the other
 //	state.go     what this host is, on disk: its identity, its machine, its key; rotate.go replaces that
 //	leave.go     leave, reset, forget; rescue.go has recover and restore
-//	status.go    status and the other reports; problems.go collects what is wrong, refusals.go who is turned away
+//	status.go    status and the other reports, and the list of all that is wrong
+//	problems.go  what keeps this host from others, by their signs of life; refusals.go who is turned away
 //	events.go    what happened; web.go has metrics and the page
 //
-// The other files connect two parts each.
+// The other files connect two parts each. One that is named as a package, such as underlay.go, gives that package what it needs.
 //
 // Traps: no driver call depends on an answer of the engine, which would deadlock at boot. The engine may retry a request with
 // an empty body. In a managed plugin /run/docker/plugins is a mount of its own, and /proc/sys is read-only.

@@ -216,3 +216,20 @@ func relaxTimers() {
 		_ = unix.Exec(program, os.Args, os.Environ()) // else it goes on as it is
 	}
 }
+
+// giveSocket says how to give the plugin the engine's socket, as most hosts have it. A managed one gets its directory: the
+// engine does not start where a file that it should mount is gone.
+func giveSocket() string {
+	if service() {
+		return setting("docker.source=/var/run/docker.sock")
+	}
+	return setting("docker.source=/var/run")
+}
+
+// setting says in a message how to give this plugin a setting: that depends on how it is run.
+func setting(s string) string {
+	if service() {
+		return "write " + s + " into /etc/isthmus/isthmus.conf, and run `systemctl restart isthmus`"
+	}
+	return "run `docker plugin disable -f isthmus; docker plugin set isthmus " + s + "; docker plugin enable isthmus`"
+}

@@ -5,12 +5,12 @@ import (
 	"context"
 	"fmt"
 	"maps"
+	"net/netip"
 	"slices"
 	"strconv"
 	"strings"
 	"time"
 
-	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/gossip"
 	"github.com/isthmus-net/isthmus/internal/cluster"
@@ -20,23 +20,6 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 	"github.com/isthmus-net/isthmus/plugin/underlay"
 )
-
-// problems is the one diagnosis of this host, made of what all parts found. local is what the driver says.
-func (n *instance) problems(st report.Status, local driver.Status) []problem.Problem {
-	now := time.Now()
-	found := slices.Concat(
-		n.clusterProblems(st), n.health.Problems(now, &st), n.startProblems(), n.paths.Problems(now), local.Problems,
-		n.bgp.problems(), n.nameProblems(), n.everywhere.Problems(), report.LeaseProblems(n.dhcpReports()), n.web.problems(),
-	)
-	found = append(found, n.driver.DroppedPorts(context.Background(), found)...)
-	for _, net := range st.Networks {
-		found = append(found, net.Problems...)
-	}
-	for _, p := range n.ipam.Status() {
-		found = append(found, report.PoolProblems(p)...)
-	}
-	return n.knownProblems.AddSince(now, problem.Explain(found))
-}
 
 // clusterProblems lists what keeps this host from the others, and them from this one.
 func (n *instance) clusterProblems(st report.Status) []problem.Problem {
@@ -97,6 +80,60 @@ func (n *instance) linkProblems() (out []problem.Problem) {
 		out = append(out, problem.New(problem.AddressLost, problem.Facts{Link: u.Name, Address: u.Addr.String(), Seen: err.Error()}))
 	}
 	return out
+}
+
+// askHosts looks afresh for signs of life.
+func (n *instance) askHosts(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort) underlay.Signs {
+	return underlay.Asker{Kernel: n.kernel, Now: n.underlay.Current, Knock: n.transport.Knock, Log: n.logOf("lookout")}.Ask(ctx, hosts)
+}
+
+// forLookout is the instance as its lookout sees it.
+type forLookout struct{ *instance }
+
+// Ask finds nothing without a link: that would tell nothing of the hosts, and stay for a while after the link is back.
+func (n forLookout) Ask(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort) underlay.Signs {
+	if len(n.linkProblems()) == 0 {
+		if signs := n.askHosts(ctx, hosts); len(n.linkProblems()) == 0 {
+			return signs
+		}
+	}
+	return underlay.Signs{}
+}
+
+// Found notes whether signs show that it is this host which is cut off.
+func (n forLookout) Found(signs underlay.Signs) {
+	n.wasCutOff.Store(len(n.clusterFacts(ledger.Status{}, n.gossip.Members(), signs).cutOff()) > 0)
+}
+
+func (n *instance) runLookout(ctx context.Context) error {
+	return n.lookout.Run(ctx, n.gossip.Subscribe(), n.ledger.Subscribe())
+}
+
+// Missed lists the hosts that do not answer, and where they were.
+func (n forLookout) Missed(doubted []cluster.HostID) map[cluster.HostID]netip.AddrPort {
+	out := map[cluster.HostID]netip.AddrPort{}
+	if st := n.ledger.Status(); st.Trouble == ledger.NoQuorum {
+		for _, v := range st.Missing() {
+			out[v.Host] = v.Address
+		}
+		delete(out, n.id)
+	}
+	for _, m := range n.others(n.gossip.Members()) {
+		if _, votes := out[m.ID]; m.Address.IsValid() && (votes || m.State == cluster.Failed || slices.Contains(doubted, m.ID)) {
+			out[m.ID] = m.Address
+		}
+	}
+	return out
+}
+
+// mayBeLost reports whether voters were asked, and nothing showed that it is this host which is cut off. The driver may wait for
+// the error that needs this, so it takes what the lookout found last.
+func (n *instance) mayBeLost(voters []cluster.HostID) bool {
+	signs := n.lookout.Signs()
+	return !n.wasCutOff.Load() && len(n.linkProblems()) == 0 && !slices.ContainsFunc(voters, func(id cluster.HostID) bool {
+		sign, asked := signs.Hosts[id]
+		return !asked || sign.NoWay()
+	})
 }
 
 func (s clusterFacts) problems() []problem.Problem {
@@ -320,20 +357,3 @@ func namesOf(hosts []problem.Host) (out []string) {
 }
 
 func byName(a, b problem.Host) int { return cmp.Compare(a.Name, b.Name) }
-
-// giveSocket says how to give the plugin the engine's socket, as most hosts have it. A managed one gets its directory: the
-// engine does not start where a file that it should mount is gone.
-func giveSocket() string {
-	if service() {
-		return setting("docker.source=/var/run/docker.sock")
-	}
-	return setting("docker.source=/var/run")
-}
-
-// setting says in a message how to give this plugin a setting: that depends on how it is run.
-func setting(s string) string {
-	if service() {
-		return "write " + s + " into /etc/isthmus/isthmus.conf, and run `systemctl restart isthmus`"
-	}
-	return "run `docker plugin disable -f isthmus; docker plugin set isthmus " + s + "; docker plugin enable isthmus`"
-}

@@ -13,7 +13,6 @@ import (
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/internal/ledger"
 	"github.com/isthmus-net/isthmus/internal/transport"
 	"github.com/isthmus-net/isthmus/plugin/config"
 	"github.com/isthmus-net/isthmus/plugin/events"
@@ -94,58 +93,4 @@ func (n *instance) rivalWatch() *underlay.Rival {
 			return mac, err
 		},
 	}
-}
-
-// askHosts looks afresh for signs of life.
-func (n *instance) askHosts(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort) underlay.Signs {
-	return underlay.Asker{Kernel: n.kernel, Now: n.underlay.Current, Knock: n.transport.Knock, Log: n.logOf("lookout")}.Ask(ctx, hosts)
-}
-
-// forLookout is the instance as its lookout sees it.
-type forLookout struct{ *instance }
-
-// Ask finds nothing without a link: that would tell nothing of the hosts, and stay for a while after the link is back.
-func (n forLookout) Ask(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort) underlay.Signs {
-	if len(n.linkProblems()) == 0 {
-		if signs := n.askHosts(ctx, hosts); len(n.linkProblems()) == 0 {
-			return signs
-		}
-	}
-	return underlay.Signs{}
-}
-
-// Found notes whether signs show that it is this host which is cut off.
-func (n forLookout) Found(signs underlay.Signs) {
-	n.wasCutOff.Store(len(n.clusterFacts(ledger.Status{}, n.gossip.Members(), signs).cutOff()) > 0)
-}
-
-func (n *instance) runLookout(ctx context.Context) error {
-	return n.lookout.Run(ctx, n.gossip.Subscribe(), n.ledger.Subscribe())
-}
-
-// Missed lists the hosts that do not answer, and where they were.
-func (n forLookout) Missed(doubted []cluster.HostID) map[cluster.HostID]netip.AddrPort {
-	out := map[cluster.HostID]netip.AddrPort{}
-	if st := n.ledger.Status(); st.Trouble == ledger.NoQuorum {
-		for _, v := range st.Missing() {
-			out[v.Host] = v.Address
-		}
-		delete(out, n.id)
-	}
-	for _, m := range n.others(n.gossip.Members()) {
-		if _, votes := out[m.ID]; m.Address.IsValid() && (votes || m.State == cluster.Failed || slices.Contains(doubted, m.ID)) {
-			out[m.ID] = m.Address
-		}
-	}
-	return out
-}
-
-// mayBeLost reports whether voters were asked, and nothing showed that it is this host which is cut off. The driver may wait for
-// the error that needs this, so it takes what the lookout found last.
-func (n *instance) mayBeLost(voters []cluster.HostID) bool {
-	signs := n.lookout.Signs()
-	return !n.wasCutOff.Load() && len(n.linkProblems()) == 0 && !slices.ContainsFunc(voters, func(id cluster.HostID) bool {
-		sign, asked := signs.Hosts[id]
-		return !asked || sign.NoWay()
-	})
 }
