@@ -110,7 +110,9 @@ func (n *instance) openState() (err error) {
 // openCluster opens what talks to the other hosts.
 func (n *instance) openCluster() (err error) {
 	u := n.underlay.Current()
-	n.relays = &underlay.Relays{Self: n.id, Relayed: u.Relayed(), Entries: n.joinEntries, WireGuardKey: n.kernel.WireGuardKey, Tunnel: driver.WireGuardPort(n.cfg.VXLANPort), Log: n.logOf("relays")}
+	n.relays = &underlay.Relays{
+		Self: n.id, Relayed: u.Relayed(), Instance: underlaid{n}, Kernel: n.kernel, Tunnel: driver.WireGuardPort(n.cfg.VXLANPort), Log: n.logOf("relays"),
+	}
 	of := &forTransport{relays: n.relays}
 	n.transport, err = transport.Listen(transport.Config{
 		Address:  netip.AddrPortFrom(u.Addr, n.cfg.GossipPort),
@@ -215,7 +217,7 @@ func (n *instance) openAddresses(to sockets) error {
 	if err != nil {
 		return err
 	}
-	n.rival = n.rivalWatch()
+	n.rival = &underlay.Rival{Instance: underlaid{n}, Log: n.logOf("underlay")}
 	n.dhcp = &dhcpLeases{
 		Keeper: keeper, host: n.id, name: n.cfg.Name, driver: &n.later,
 		idle: &idleIdentities{byPool: map[cluster.PoolKey][]dhcp.Request{}},

@@ -84,7 +84,7 @@ func (n *instance) linkProblems() (out []problem.Problem) {
 
 // askHosts looks afresh for signs of life.
 func (n *instance) askHosts(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort) underlay.Signs {
-	return underlay.Asker{Kernel: n.kernel, Now: n.underlay.Current, Knock: n.transport.Knock, Log: n.logOf("lookout")}.Ask(ctx, hosts)
+	return underlay.Asker{Kernel: n.kernel, Instance: underlaid{n}, Log: n.logOf("lookout")}.Ask(ctx, hosts)
 }
 
 // forLookout is the instance as its lookout sees it.

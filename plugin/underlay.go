@@ -30,13 +30,39 @@ func (n underlaid) Now() kernel.UnderlayLink                     { return n.unde
 func (n underlaid) Members() []cluster.Member                    { return n.gossip.Members() }
 func (n underlaid) Entries(ctx context.Context) []netip.AddrPort { return n.joinEntries(ctx) }
 
+func (n underlaid) NeedsOwnAddress() bool {
+	return slices.ContainsFunc(n.driver.Held(), func(h driver.Held) bool { return !h.Encrypted && !h.LAN })
+}
+
+func (n underlaid) AskSeen(ctx context.Context, to, own netip.AddrPort) (underlay.Seen, error) {
+	return underlay.AskSeen(ctx, n.transport, to, own)
+}
+
+func (n underlaid) Reaches(ctx context.Context, from netip.Addr, to netip.AddrPort) bool {
+	return n.transport.Reaches(ctx, from, to)
+}
+
+func (n underlaid) Knock(ctx context.Context, at netip.AddrPort) (transport.Door, cluster.HostID) {
+	return n.transport.Knock(ctx, at)
+}
+
+func (n underlaid) WhoElseHas(ctx context.Context, u kernel.UnderlayLink) (cluster.MAC, error) {
+	mac, err := n.lan.prober.Rival(ctx, u.Name, u.Addr)
+	if mac == (cluster.MAC{}) || err != nil {
+		return mac, err
+	}
+	// Linux answers by each link of a host that is in the same LAN (arp_ignore).
+	links, err := net.Interfaces()
+	if slices.ContainsFunc(links, func(l net.Interface) bool { return l.HardwareAddr.String() == mac.String() }) {
+		mac = cluster.MAC{}
+	}
+	return mac, err
+}
+
 func (n *instance) routerWatch() *underlay.Router {
 	return &underlay.Router{
 		Self: n.id, Port: n.transport.Addr().Port(), Off: n.cfg.Advertise != (config.Advertise{}) || len(n.cfg.Secret) == 0,
-		Instance: underlaid{n}, Ask: underlay.AskSeen(n.transport),
-		Bound: func() bool {
-			return slices.ContainsFunc(n.driver.Held(), func(h driver.Held) bool { return !h.Encrypted && !h.LAN })
-		},
+		Instance: underlaid{n},
 		Moved: func(u kernel.UnderlayLink) {
 			n.stop(errors.Join(underlay.Routed(n.underlay.Current(), u), underlay.Store(n.cfg.State, u)))
 		},
@@ -47,7 +73,7 @@ func (n *instance) routerWatch() *underlay.Router {
 func (n *instance) detour() *underlay.Detour {
 	return &underlay.Detour{
 		Kernel: n.kernel, Self: n.id, Off: n.cfg.Advertise != (config.Advertise{}),
-		Instance: underlaid{n}, Reaches: n.transport.Reaches,
+		Instance: underlaid{n},
 		Moved: func(m underlay.Move) {
 			if err := underlay.Store(n.cfg.State, m.To); err != nil { // the next instance would have the old one again
 				n.log.WithError(err).WithField("address", m.To.Addr).Warn("this host cannot change over to the address that others answer")
@@ -75,22 +101,4 @@ func (n *instance) joinEntries(ctx context.Context) []netip.AddrPort {
 		n.log.WithError(err).Debug("a name in JOIN has no address")
 	}
 	return out
-}
-
-func (n *instance) rivalWatch() *underlay.Rival {
-	return &underlay.Rival{
-		Now: n.underlay.Current, Log: n.logOf("underlay"),
-		Ask: func(ctx context.Context, u kernel.UnderlayLink) (cluster.MAC, error) {
-			mac, err := n.lan.prober.Rival(ctx, u.Name, u.Addr)
-			if mac == (cluster.MAC{}) || err != nil {
-				return mac, err
-			}
-			// Linux answers by each link of a host that is in the same LAN (arp_ignore).
-			links, err := net.Interfaces()
-			if slices.ContainsFunc(links, func(l net.Interface) bool { return l.HardwareAddr.String() == mac.String() }) {
-				mac = cluster.MAC{}
-			}
-			return mac, err
-		},
-	}
 }

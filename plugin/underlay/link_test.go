@@ -202,13 +202,15 @@ func TestDetour(t *testing.T) {
 		tries, moved := 0, false
 		d := Detour{
 			Kernel: addressed{addrs: []string{other}}, Self: "a",
-			Instance: fakeInstance{kernel.UnderlayLink{Addr: netip.MustParseAddr(c.now)}, c.members, []netip.AddrPort{peer}},
-			Reaches: func(_ context.Context, from netip.Addr, to netip.AddrPort) bool {
-				if to == neighbour {
-					return true
-				}
-				tries++
-				return c.answers(from.String(), tries)
+			Instance: fakeInstance{
+				now: kernel.UnderlayLink{Addr: netip.MustParseAddr(c.now)}, members: c.members, entries: []netip.AddrPort{peer},
+				reaches: func(from netip.Addr, to netip.AddrPort) bool {
+					if to == neighbour {
+						return true
+					}
+					tries++
+					return c.answers(from.String(), tries)
+				},
 			},
 			Moved: func(m Move) { moved = m.To.Addr.String() == other },
 		}
@@ -225,7 +227,7 @@ func TestRivalWatch(t *testing.T) {
 	other, none := cluster.MAC{2, 0, 0, 0, 0, 9}, cluster.MAC{}
 	var answer cluster.MAC
 	var failed error
-	w := Rival{Now: func() kernel.UnderlayLink { return u }, Log: log, Ask: func(context.Context, kernel.UnderlayLink) (cluster.MAC, error) { return answer, failed }}
+	w := Rival{Log: log, Instance: fakeInstance{now: u, rival: func() (cluster.MAC, error) { return answer, failed }}}
 	for i, step := range []struct {
 		answer  cluster.MAC
 		failed  error

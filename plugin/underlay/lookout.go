@@ -154,9 +154,8 @@ type Signs struct {
 // Asker finds out what is left of hosts that do not answer, and whether it is this one that is cut off.
 type Asker struct {
 	Kernel kernel.Kernel
-	Now    func() kernel.UnderlayLink
-	Knock  func(context.Context, netip.AddrPort) (transport.Door, cluster.HostID)
-	Log    logrus.FieldLogger
+	Instance
+	Log logrus.FieldLogger
 }
 
 // Ask asks hosts afresh, by all means at once, for signsBound at most.

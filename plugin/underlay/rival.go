@@ -28,8 +28,7 @@ const (
 // Rival finds out whether another machine has this host's underlay address, too: what is sent to it then goes to either
 // of them, as their answers to ARP come. For IPv6 the kernel does so itself, and gives such an address up.
 type Rival struct {
-	Now func() kernel.UnderlayLink
-	Ask func(ctx context.Context, u kernel.UnderlayLink) (cluster.MAC, error)
+	Instance
 	Log logrus.FieldLogger
 
 	mu          sync.Mutex
@@ -58,7 +57,7 @@ func (w *Rival) look(ctx context.Context) bool {
 	}
 	ctx, cancel := context.WithTimeout(ctx, rivalBound)
 	defer cancel()
-	mac, err := w.Ask(ctx, u)
+	mac, err := w.WhoElseHas(ctx, u)
 	if err != nil {
 		w.Log.WithError(err).Debug("nobody could be asked who else has the underlay address")
 		return false
@@ -94,8 +93,7 @@ type Detour struct {
 	Self   cluster.HostID
 	Off    bool // the user says how the host is reached
 	Instance
-	Reaches func(ctx context.Context, from netip.Addr, to netip.AddrPort) bool
-	Moved   func(Move)
+	Moved func(Move)
 }
 
 // Run looks every now and then until ctx ends.

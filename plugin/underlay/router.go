@@ -26,7 +26,8 @@ type seenRequest struct {
 	Address netip.AddrPort `json:"address"` // that this host has
 }
 
-type seenReply struct {
+// Seen is how another host sees this one.
+type Seen struct {
 	From    netip.Addr `json:"from"`
 	Reached bool       `json:"reached"`
 }
@@ -40,18 +41,16 @@ const (
 	unseenLooks  = 3 // in turn make a member a relayed host: a packet may get lost
 )
 
-// AskSeen is how a Router asks.
-func AskSeen(t *transport.Transport) func(ctx context.Context, to, own netip.AddrPort) (seenReply, error) {
-	return func(ctx context.Context, to, own netip.AddrPort) (seenReply, error) {
-		return transport.Call[seenRequest, seenReply](ctx, t, to, seenMethod, seenRequest{own})
-	}
+// AskSeen asks a host how it sees this one, which has the address own.
+func AskSeen(ctx context.Context, t *transport.Transport, to, own netip.AddrPort) (Seen, error) {
+	return transport.Call[seenRequest, Seen](ctx, t, to, seenMethod, seenRequest{own})
 }
 
 // AnswerSeen connects only to who asks, and to no public address, so that nobody has others looked at by this host. Without a key
 // it connects to nobody.
 func AnswerSeen(t *transport.Transport, key bool) {
-	transport.Handle(t, seenMethod, func(ctx context.Context, from cluster.HostID, req seenRequest) (seenReply, error) {
-		reply := seenReply{From: transport.CallerAddr(ctx).Addr()}
+	transport.Handle(t, seenMethod, func(ctx context.Context, from cluster.HostID, req seenRequest) (Seen, error) {
+		reply := Seen{From: transport.CallerAddr(ctx).Addr()}
 		if reply.From == req.Address.Addr() {
 			reply.Reached = true // no router changes addresses in between
 			return reply, nil
@@ -69,11 +68,19 @@ func AnswerSeen(t *transport.Transport, key bool) {
 	})
 }
 
-// Instance is what this host knows of itself and the others.
+// Instance is what this host knows of itself and the others, and how it asks them.
 type Instance interface {
 	Now() kernel.UnderlayLink
 	Members() []cluster.Member
 	Entries(context.Context) []netip.AddrPort // of JOIN
+	// NeedsOwnAddress reports whether it has networks that relays cannot carry.
+	NeedsOwnAddress() bool
+
+	AskSeen(ctx context.Context, to, own netip.AddrPort) (Seen, error)
+	Reaches(ctx context.Context, from netip.Addr, to netip.AddrPort) bool
+	Knock(context.Context, netip.AddrPort) (transport.Door, cluster.HostID)
+	// WhoElseHas returns the MAC of another machine in the LAN that has the address of the link; zero if there is none.
+	WhoElseHas(context.Context, kernel.UnderlayLink) (cluster.MAC, error)
 }
 
 // Router finds out whether a router is before this host that lets nobody connect to it. Then the host goes on as a
@@ -83,8 +90,6 @@ type Router struct {
 	Port uint16
 	Off  bool // the user says how the host is reached, or there can be no relays
 	Instance
-	Ask   func(ctx context.Context, to netip.AddrPort, own netip.AddrPort) (seenReply, error)
-	Bound func() bool // it has networks that relays cannot carry
 	Moved func(kernel.UnderlayLink)
 	Log   logrus.FieldLogger
 
@@ -138,7 +143,7 @@ func (w *Router) look(ctx context.Context) bool {
 		others, w.calm = others[:min(len(others), 1)], false
 	}
 	for _, to := range others {
-		r, err := w.Ask(ctx, to, netip.AddrPortFrom(own, w.Port))
+		r, err := w.AskSeen(ctx, to, netip.AddrPortFrom(own, w.Port))
 		switch {
 		case err != nil:
 			continue // an earlier release, or away
@@ -147,7 +152,7 @@ func (w *Router) look(ctx context.Context) bool {
 		case !u.Relayed() && w.unseen < unseenLooks:
 			w.unseen++
 			return false
-		case !u.Relayed() && w.Bound():
+		case !u.Relayed() && w.NeedsOwnAddress():
 			w.Log.WithField("router", r.From).WithField("host", to).Warn("a host cannot connect to this one, which would need relays, and has networks that are not encrypted")
 			return true
 		case !u.Relayed() || u.Router != r.From:
@@ -204,14 +209,14 @@ const (
 
 // Relays finds the hosts by which relayed ones are reached, and keeps the uplinks of this one if it is relayed itself.
 type Relays struct {
-	Self         cluster.HostID
-	Relayed      bool
-	Transport    *transport.Transport
-	Gossip       *gossip.Cluster
-	Entries      func(context.Context) []netip.AddrPort // of JOIN
-	WireGuardKey func() (cluster.WireGuardKey, bool)    // of the WireGuard device
-	Tunnel       uint16                                 // its port
-	Log          logrus.FieldLogger
+	Self      cluster.HostID
+	Relayed   bool
+	Transport *transport.Transport
+	Gossip    *gossip.Cluster
+	Instance  Instance
+	Kernel    kernel.Kernel
+	Tunnel    uint16 // the port of WireGuard
+	Log       logrus.FieldLogger
 
 	known atomic.Pointer[map[netip.Addr]transport.Ways]
 
@@ -240,7 +245,7 @@ func (r *Relays) set(to netip.AddrPort, up bool) {
 	r.up[to] = up
 }
 
-// Ways implements transport.Config.Ways.
+// Ways says how a relayed host is reached.
 func (r *Relays) Ways(to netip.Addr) transport.Ways {
 	if known := r.known.Load(); known != nil {
 		return (*known)[to]
@@ -323,7 +328,7 @@ func (r *Relays) Run(ctx context.Context) error {
 
 // register tells the relays by which other relayed hosts send encrypted packets from where those of this one come.
 func (r *Relays) register() {
-	key, _ := r.WireGuardKey()
+	key, _ := r.Kernel.WireGuardKey()
 	if key.IsZero() {
 		return
 	}
@@ -354,7 +359,7 @@ func (r *Relays) wanted(ctx context.Context) (out []netip.AddrPort) {
 		out = append(out, m.Address)
 	}
 	if len(out) == 0 {
-		out = r.Entries(ctx)
+		out = r.Instance.Entries(ctx)
 	}
 	return out
 }

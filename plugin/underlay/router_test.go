@@ -27,23 +27,47 @@ type fakeInstance struct {
 	now     kernel.UnderlayLink
 	members []cluster.Member
 	entries []netip.AddrPort
+	bound   bool
+	door    transport.Door
+	who     cluster.HostID
+
+	seen    func(to, own netip.AddrPort) (Seen, error)
+	reaches func(from netip.Addr, to netip.AddrPort) bool
+	rival   func() (cluster.MAC, error)
 }
 
 func (n fakeInstance) Now() kernel.UnderlayLink                 { return n.now }
 func (n fakeInstance) Members() []cluster.Member                { return n.members }
 func (n fakeInstance) Entries(context.Context) []netip.AddrPort { return slices.Clone(n.entries) }
+func (n fakeInstance) NeedsOwnAddress() bool                    { return n.bound }
+
+func (n fakeInstance) AskSeen(_ context.Context, to, own netip.AddrPort) (Seen, error) {
+	return n.seen(to, own)
+}
+
+func (n fakeInstance) Reaches(_ context.Context, from netip.Addr, to netip.AddrPort) bool {
+	return n.reaches(from, to)
+}
+
+func (n fakeInstance) Knock(context.Context, netip.AddrPort) (transport.Door, cluster.HostID) {
+	return n.door, n.who
+}
+
+func (n fakeInstance) WhoElseHas(context.Context, kernel.UnderlayLink) (cluster.MAC, error) {
+	return n.rival()
+}
 
 // A host that all reach asks one of them from then on, and all again as soon as that one does not.
 func TestRouterWatchRests(t *testing.T) {
 	log, _ := test.NewNullLogger()
 	asked, reached := 0, true
-	w := Router{
-		Log: log, Instance: fakeInstance{now: kernel.UnderlayLink{Addr: netip.MustParseAddr("192.168.1.5")}, entries: make([]netip.AddrPort, 3)},
-		Ask: func(context.Context, netip.AddrPort, netip.AddrPort) (seenReply, error) {
+	w := Router{Log: log, Instance: fakeInstance{
+		now: kernel.UnderlayLink{Addr: netip.MustParseAddr("192.168.1.5")}, entries: make([]netip.AddrPort, 3),
+		seen: func(_, _ netip.AddrPort) (Seen, error) {
 			asked++
-			return seenReply{Reached: reached}, nil
+			return Seen{Reached: reached}, nil
 		},
-	}
+	}}
 	for i, want := range []int{3, 1, 1, 1, 3} {
 		asked, reached = 0, i != 3
 		if w.look(t.Context()); asked != want {
@@ -57,7 +81,7 @@ func TestRouterWatch(t *testing.T) {
 	own, router := netip.MustParseAddr("192.168.1.5"), netip.MustParseAddr("203.0.113.1")
 	direct := kernel.UnderlayLink{Name: "eth0", MTU: 1500, Addr: own}
 	relayed := kernel.UnderlayLink{Name: "eth0", MTU: 1500, Addr: cluster.RelayedAddr("self"), Inside: own, Router: router, Forwarded: true}
-	well, translated := seenReply{From: own, Reached: true}, seenReply{From: router}
+	well, translated := Seen{From: own, Reached: true}, Seen{From: router}
 	member := func(last byte, relays bool) cluster.Member {
 		a := netip.AddrFrom4([4]byte{192, 0, 2, last})
 		return cluster.Member{ID: cluster.HostID(a.String()), State: cluster.Alive, Address: netip.AddrPortFrom(a, 7950), Info: cluster.HostInfo{Relays: relays}}
@@ -75,7 +99,7 @@ func TestRouterWatch(t *testing.T) {
 		{"one cannot connect", direct, false, []any{well, translated}, 4, &relayed, true},
 		{"one could not connect for a moment", direct, false, []any{well, translated}, 3, nil, false},
 		{"one cannot connect, and there are other networks", direct, false, []any{translated, errBound}, 9, nil, true},
-		{"the router forwards", direct, false, []any{seenReply{From: router, Reached: true}}, 1, nil, true},
+		{"the router forwards", direct, false, []any{Seen{From: router, Reached: true}}, 1, nil, true},
 		{"nobody answers", direct, false, []any{errors.New("away")}, 1, nil, false},
 		{"the user says how", direct, true, []any{translated}, 1, nil, true},
 		{"a public address", kernel.UnderlayLink{Addr: netip.MustParseAddr("192.0.2.99")}, false, []any{translated}, 1, nil, true},
@@ -95,19 +119,17 @@ func TestRouterWatch(t *testing.T) {
 			var moved *kernel.UnderlayLink
 			w := Router{
 				Self: "self", Port: 7950, Off: c.off, Log: log,
-				Instance: fakeInstance{now: c.is, members: members},
-				Ask: func(_ context.Context, to, from netip.AddrPort) (seenReply, error) {
+				Instance: fakeInstance{now: c.is, members: members, bound: slices.Contains(c.answers, any(errBound)), seen: func(to, from netip.AddrPort) (Seen, error) {
 					if from != netip.AddrPortFrom(own, 7950) {
 						t.Errorf("it says that it is %s", from)
 					}
 					switch answer := c.answers[to.Addr().As4()[3]-1].(type) {
-					case seenReply:
+					case Seen:
 						return answer, nil
 					default:
-						return seenReply{}, answer.(error)
+						return Seen{}, answer.(error)
 					}
-				},
-				Bound: func() bool { return slices.Contains(c.answers, any(errBound)) },
+				}},
 				Moved: func(u kernel.UnderlayLink) { moved = &u },
 			}
 			done := false
@@ -209,8 +231,7 @@ func TestAsk(t *testing.T) {
 		}
 		log, _ := test.NewNullLogger()
 		signs := Asker{
-			Kernel: k, Log: log, Now: func() kernel.UnderlayLink { return kernel.UnderlayLink{Name: "eth0", Addr: addr("192.0.2.1")} },
-			Knock: func(context.Context, netip.AddrPort) (transport.Door, cluster.HostID) { return c.door, c.who },
+			Kernel: k, Log: log, Instance: fakeInstance{now: kernel.UnderlayLink{Name: "eth0", Addr: addr("192.0.2.1")}, door: c.door, who: c.who},
 		}.Ask(t.Context(), map[cluster.HostID]netip.AddrPort{"it": netip.AddrPortFrom(c.at, 7950)})
 		got := signs.Hosts["it"]
 		if got.At = (time.Time{}); got != c.want || (signs.Router == router) != c.noDefault {
