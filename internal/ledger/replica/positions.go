@@ -112,7 +112,7 @@ func (r *Replica) check(h rpc.Handshake) error {
 		return fmt.Errorf("host %s runs an earlier release than the cluster: upgrade it", storage.HostOf(raft.ServerID(h.Own.Server)).Short())
 	}
 	if h.Seen != nil && h.Seen.RolledBack(r.state()) {
-		r.cfg.Discard(fmt.Errorf("%w: host %s saw it at entry %d of term %d, and it was opened at entry %d of term %d",
+		r.cfg.Server.Discard(fmt.Errorf("%w: host %s saw it at entry %d of term %d, and it was opened at entry %d of term %d",
 			ErrRolledBack, storage.HostOf(raft.ServerID(h.Own.Server)).Short(), h.Seen.Now.Index, h.Seen.Now.Term, r.start.Index, r.start.Term))
 		return ErrRolledBack
 	}

@@ -21,29 +21,35 @@ import (
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
+// Server is who runs a replica: it finds the other servers, and is told what happens.
+type Server interface {
+	Dial(context.Context, cluster.HostID) (net.Conn, error)
+	// Knows reports whether a server that is not in the configuration of this log
+	// may connect all the same.
+	Knows(raft.ServerID) bool
+	// Exchange sends a handshake to another server, and returns its answer.
+	Exchange(context.Context, rpc.Handshake) (rpc.Handshake, error)
+	// LeaderChanged is called when there is another leader.
+	LeaderChanged()
+	// ReadyChanged is called when this server became the leader, or ceased to be.
+	ReadyChanged()
+	// Discard is called when the log must not be used any more, with ErrLaterRelease when
+	// this host must not. It must not block.
+	Discard(why error)
+}
+
 // Config is what a Replica is made from.
 type Config struct {
-	Dir      string // of the log, which must exist
-	Version  uint64 // of the log that this host understands
-	Listener net.Listener
-	Dial     func(context.Context, cluster.HostID) (net.Conn, error)
-	// Known reports whether a server that is not in the configuration of this log
-	// may connect all the same.
-	Known func(raft.ServerID) bool
-	// Exchange sends a handshake to another server, and returns its answer.
-	Exchange  func(context.Context, rpc.Handshake) (rpc.Handshake, error)
+	Dir       string // of the log, which must exist
+	Version   uint64 // of the log that this host understands
+	Listener  net.Listener
+	Server    Server
 	Positions *Positions
 	Election  time.Duration // without a leader, before the server stands for election
 	Interval  time.Duration // between two exchanges of positions
 	Await     time.Duration // for which a new server waits to be added to the configuration
 	Feed      *storage.Feed // of the copy
-	// LeaderChanged is called when there is another leader, and Ready when this
-	// server became the leader, or ceased to be.
-	LeaderChanged, Ready func()
-	// Discard is called when the log must not be used any more, with ErrLaterRelease when
-	// this host must not. It must not block.
-	Discard func(why error)
-	Log     logrus.FieldLogger
+	Log       logrus.FieldLogger
 }
 
 // Replica is a running server.
@@ -77,7 +83,7 @@ type Replica struct {
 var ErrRolledBack = errors.New("the log on this host was set back to an older state of its disk")
 
 // Discard says that the log must not be used any more.
-func (r *Replica) Discard(why error) { r.cfg.Discard(why) }
+func (r *Replica) Discard(why error) { r.cfg.Server.Discard(why) }
 
 // Registry is what the committed log says.
 func (r *Replica) Registry() *cluster.Registry { return r.fsm.Registry() }
@@ -160,7 +166,7 @@ func Open(c Config) (*Replica, error) {
 	}
 	r := &Replica{
 		Opened: time.Now(), Store: store,
-		cfg: c, fsm: newFSM(c.Version, c.Feed, c.Discard), run: rand.Uint64(), recheck: make(chan struct{}, 1), told: map[string]rpc.Position{},
+		cfg: c, fsm: newFSM(c.Version, c.Feed, c.Server.Discard), run: rand.Uint64(), recheck: make(chan struct{}, 1), told: map[string]rpc.Position{},
 	}
 	if err := r.open(); err != nil {
 		r.Close()
@@ -185,9 +191,9 @@ func (r *Replica) open() (err error) {
 		return err
 	}
 	r.conns = newConns(connConfig{
-		server: r.ID, listener: r.cfg.Listener, dial: r.cfg.Dial,
+		server: r.ID, listener: r.cfg.Listener, dial: r.cfg.Server.Dial,
 		handshake: r.handshake, sent: r.sent, check: r.check,
-		admit: func(id raft.ServerID) bool { return r.Includes(id) || r.cfg.Known(id) },
+		admit: func(id raft.ServerID) bool { return r.Includes(id) || r.cfg.Server.Knows(id) },
 	})
 	r.transport = requests{raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
 		ServerAddressProvider:   addressProvider{},
@@ -213,7 +219,7 @@ func (r *Replica) open() (err error) {
 		return err
 	}
 	r.start.Index = r.raft.LastIndex()
-	r.raft.RegisterObserver(raft.NewObserver(nil, false, r.Health.observe(r.cfg.LeaderChanged)))
+	r.raft.RegisterObserver(raft.NewObserver(nil, false, r.Health.observe(r.cfg.Server.LeaderChanged)))
 	r.conns.tasks.Go(r.pass)
 	r.conns.open()
 	if !r.IsSoleVoter() {
@@ -284,7 +290,7 @@ func (r *Replica) watchLeadership(ctx context.Context) {
 			r.fsm.setCommitted(r.Servers())
 		}
 		r.ready.Store(ready)
-		r.cfg.Ready()
+		r.cfg.Server.ReadyChanged()
 	}
 }
 
@@ -330,7 +336,7 @@ func (r *Replica) watchDisk(ctx context.Context) {
 		r.conns.pause(paused)
 		if paused {
 			r.ready.Store(false)
-			r.cfg.Ready()
+			r.cfg.Server.ReadyChanged()
 		} else {
 			notify.Send(r.recheck)
 		}
@@ -359,7 +365,7 @@ func (r *Replica) exchangePositions(ctx context.Context) {
 		asking.Wait()
 		r.reload(func(c *raft.ReloadableConfig) { c.SnapshotThreshold = snapshotEvery(r.Registry()) })
 		if !r.Includes(r.ID) && r.Overdue() {
-			r.cfg.Discard(errors.New("no leader has taken it up"))
+			r.cfg.Server.Discard(errors.New("no leader has taken it up"))
 		}
 		if err := r.cfg.Positions.Save(servers); err != nil {
 			r.cfg.Log.WithError(err).Warn("cannot remember the positions of the other voters over a restart")
@@ -370,7 +376,7 @@ func (r *Replica) exchangePositions(ctx context.Context) {
 // exchange exchanges positions with one server.
 func (r *Replica) exchange(ctx context.Context, server string) {
 	own := r.handshake(server)
-	if reply, err := r.cfg.Exchange(ctx, own); err == nil {
+	if reply, err := r.cfg.Server.Exchange(ctx, own); err == nil {
 		r.sent(own)
 		_ = r.check(reply) // the connections of raft act on what it says
 	}

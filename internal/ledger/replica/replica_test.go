@@ -79,10 +79,7 @@ func (s *switchboard) start(t *testing.T, host cluster.HostID, first *cluster.Co
 	s.mu.Unlock()
 	r, err := Open(Config{
 		Dir: dir, Version: 1, Listener: ear, Positions: positions, Election: 300 * time.Millisecond, Interval: time.Hour,
-		Dial:     func(_ context.Context, to cluster.HostID) (net.Conn, error) { return s.dial(host, to) },
-		Known:    func(raft.ServerID) bool { return true },
-		Exchange: func(context.Context, rpc.Handshake) (rpc.Handshake, error) { return rpc.Handshake{}, nil },
-		Await:    time.Minute, Feed: cache.Feed(nil), LeaderChanged: func() {}, Ready: func() {}, Discard: func(error) {},
+		Server: server{dial: func(to cluster.HostID) (net.Conn, error) { return s.dial(host, to) }}, Await: time.Minute, Feed: cache.Feed(nil),
 		Log: log.WithField("host", host),
 	})
 	if err != nil {
@@ -230,4 +227,19 @@ func TestRaftRepeatsNothing(t *testing.T) {
 	if len(got) != 2 || got[0] != logrus.InfoLevel || got[1] != logrus.WarnLevel {
 		t.Errorf("levels %v", got)
 	}
+}
+
+// server knows all others, and wants to hear of nothing.
+type server struct {
+	dial func(cluster.HostID) (net.Conn, error)
+}
+
+func (s server) Dial(_ context.Context, to cluster.HostID) (net.Conn, error) { return s.dial(to) }
+func (server) Knows(raft.ServerID) bool                                      { return true }
+func (server) LeaderChanged()                                                {}
+func (server) ReadyChanged()                                                 {}
+func (server) Discard(error)                                                 {}
+
+func (server) Exchange(context.Context, rpc.Handshake) (rpc.Handshake, error) {
+	return rpc.Handshake{}, nil
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"slices"
 	"sync"
 	"time"
@@ -147,8 +148,28 @@ func (s *Server) serveCreate(ctx context.Context, from cluster.HostID, req rpc.C
 	}
 }
 
-// exchange sends a handshake to another server, wherever its host is now.
-func (s *Server) exchange(ctx context.Context, h rpc.Handshake) (rpc.Handshake, error) {
+// forReplica is the server as one replica sees it.
+type forReplica struct {
+	*Server
+	end   context.CancelCauseFunc
+	moved chan struct{} // there is another leader
+}
+
+func (s forReplica) LeaderChanged()    { notify.Send(s.moved) }
+func (s forReplica) ReadyChanged()     { s.leadershipChanged() }
+func (s forReplica) Discard(why error) { s.end(discard{why}) }
+
+func (s forReplica) Dial(ctx context.Context, host cluster.HostID) (net.Conn, error) {
+	return s.Peers.DialRaft(ctx, host)
+}
+
+// Knows reports whether the leader named a server.
+func (s forReplica) Knows(id raft.ServerID) bool {
+	return slices.ContainsFunc(s.Peers.Servers(), func(v rpc.Server) bool { return v.ID == string(id) })
+}
+
+// Exchange sends a handshake to another server, wherever its host is now.
+func (s forReplica) Exchange(ctx context.Context, h rpc.Handshake) (rpc.Handshake, error) {
 	ctx, cancel := context.WithTimeout(ctx, rpc.Timeout)
 	defer cancel()
 	for _, at := range s.Peers.AddressesOf(storage.HostOf(raft.ServerID(h.To))) {

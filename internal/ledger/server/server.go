@@ -10,7 +10,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/hashicorp/raft"
 	"github.com/sirupsen/logrus"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
@@ -159,11 +158,6 @@ func (s *Server) otherLeader() netip.AddrPort {
 	return netip.AddrPort{}
 }
 
-// knows reports whether the leader named a server.
-func (s *Server) knows(id raft.ServerID) bool {
-	return slices.ContainsFunc(s.Peers.Servers(), func(v rpc.Server) bool { return v.ID == string(id) })
-}
-
 // Run runs a replica while there is a log, until ctx ends. A log that must not be used
 // any more is deleted. The host is a client then, until the leader adds it again.
 func (s *Server) Run(ctx context.Context) error {
@@ -219,7 +213,7 @@ func (s *Server) runReplica(ctx context.Context) error {
 	ctx, end := context.WithCancelCause(ctx)
 	defer end(nil)
 	moved := make(chan struct{}, 1)
-	r := s.open(ctx, func(why error) { end(discard{why}) }, func() { notify.Send(moved) })
+	r := s.open(ctx, forReplica{s, end, moved})
 	if r == nil {
 		return nil
 	}
@@ -250,7 +244,7 @@ func addTime(r *cluster.Registry) time.Duration {
 
 // open opens the log on this host until that succeeds; nil when there is none any more, or
 // ctx ended. The log of a clone stays closed: the original would lack what it took in.
-func (s *Server) open(ctx context.Context, discard func(error), leaderChanged func()) *replica.Replica {
+func (s *Server) open(ctx context.Context, server forReplica) *replica.Replica {
 	for storage.LogExists(s.Dir) {
 		err := storage.FinishLog(s.Dir)
 		if err == nil {
@@ -263,10 +257,9 @@ func (s *Server) open(ctx context.Context, discard func(error), leaderChanged fu
 			if err = s.Closed(); !errors.Is(err, rules.ErrLaterRelease) { // only another run can change that
 				var r *replica.Replica
 				r, err = replica.Open(replica.Config{
-					Dir: s.Dir, Version: s.Self.Version, Listener: s.Peers.Client.Transport.Listener(transport.Raft), Dial: s.Peers.DialRaft, Known: s.knows, Exchange: s.exchange,
+					Dir: s.Dir, Version: s.Self.Version, Listener: s.Peers.Client.Transport.Listener(transport.Raft), Server: server,
 					Positions: s.Positions, Election: s.Election, Interval: s.Position,
-					Await: addTime(s.Cache.Registry()), Feed: s.Cache.Feed(nil),
-					LeaderChanged: leaderChanged, Ready: s.leadershipChanged, Discard: discard, Log: s.Log,
+					Await: addTime(s.Cache.Registry()), Feed: s.Cache.Feed(nil), Log: s.Log,
 				})
 				if err == nil {
 					s.setClosed(nil)
