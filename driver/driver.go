@@ -40,10 +40,14 @@ type Gossip interface {
 	Members() []cluster.Member
 	// Settled reports whether absence from Streams means absence.
 	Settled() bool
-	// Publish replaces this host's own records.
-	Publish([]cluster.Record)
 	// Subscribe returns a new one-slot channel, signalled on any change.
 	Subscribe() <-chan struct{}
+}
+
+// Publisher takes what other hosts are to know of this one: gossip does, or what adds the names of containers first.
+type Publisher interface {
+	// Publish replaces this host's own records. It does not block.
+	Publish([]cluster.Record)
 }
 
 // Addresses is the part of address management that networks need.
@@ -104,6 +108,7 @@ type Config struct {
 	Kernel     kernel.Kernel
 	Ledger     Ledger
 	Gossip     Gossip
+	Publisher  Publisher
 	Addresses  Addresses
 	Hosts      HostAddresses // nil: host_access=on is refused
 	DHCP       DHCP          // nil: no pool has its addresses from a LAN's server
@@ -132,7 +137,7 @@ type Config struct {
 
 func (c Config) check() error {
 	switch {
-	case c.DB == nil || c.Kernel == nil || c.Ledger == nil || c.Gossip == nil || c.Addresses == nil || c.Log == nil:
+	case c.DB == nil || c.Kernel == nil || c.Ledger == nil || c.Gossip == nil || c.Publisher == nil || c.Addresses == nil || c.Log == nil:
 		return fmt.Errorf("open driver: incomplete configuration")
 	case c.Host == "":
 		return fmt.Errorf("open driver: no host identity")

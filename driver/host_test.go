@@ -94,7 +94,7 @@ func (h *host) start(p intervals) {
 	log := logrus.New()
 	log.SetOutput(io.Discard)
 	d, err := open(Config{
-		DB: db, Host: "host1", Boot: h.boot, Kernel: h.door, Ledger: h.ledger, Gossip: h.heard, Addresses: h.addresses, Hosts: h.hosts, DHCP: h.dhcp,
+		DB: db, Host: "host1", Boot: h.boot, Kernel: h.door, Ledger: h.ledger, Gossip: h.heard, Publisher: h.heard, Addresses: h.addresses, Hosts: h.hosts, DHCP: h.dhcp,
 		VTEP: netip.MustParseAddr("192.0.2.1"), MTU: 1500, BGP: h.routers, Everywhere: h.everywhere, Containers: h.containers, Port: 8475, Secret: h.secret, Encrypt: h.encrypt, Log: log,
 	}, p)
 	if err != nil {

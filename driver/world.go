@@ -78,8 +78,7 @@ func (d forLoop) Passed(repairs []Repair) {
 	d.cfg.Passed(repairs)
 }
 
-// Publish goes to gossip; the plugin adds the names of containers on the way.
-func (d forLoop) Publish(records []cluster.Record) { d.cfg.Gossip.Publish(records) }
+func (d forLoop) Publish(records []cluster.Record) { d.cfg.Publisher.Publish(records) }
 
 func (d forLoop) LeaseOf(pool cluster.PoolKey, a netip.Addr) uint64 {
 	return d.cfg.Addresses.LeaseOf(pool, a)

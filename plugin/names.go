@@ -11,7 +11,6 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/isthmus-net/isthmus/driver"
-	"github.com/isthmus-net/isthmus/gossip"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/names"
@@ -173,18 +172,10 @@ func unnamed(lost int, withheld bool, err error) problem.Problem {
 	return problem.New(problem.NamesUntold, problem.Facts{Seen: seen, Words: problem.Words{"count": lost}})
 }
 
-// gossipWithNames is gossip for the driver: what it publishes gets names on the way.
-type gossipWithNames struct {
-	*gossip.Cluster
-	publisher *names.Publisher
-}
-
-func (g gossipWithNames) Publish(records []cluster.Record) { g.publisher.Publish(records) }
-
-// driversGossip is what the driver hears and publishes by.
-func (n *instance) driversGossip() driver.Gossip {
+// publisher takes the records of the driver.
+func (n *instance) publisher() driver.Publisher {
 	if !n.cfg.Names {
 		return n.gossip
 	}
-	return gossipWithNames{n.gossip, n.names.publisher}
+	return n.names.publisher
 }
