@@ -260,7 +260,7 @@ func (c containers) Name(pool cluster.PoolKey, a netip.Addr) string { return c.i
 // openDriver opens the driver, and what follows from its networks.
 func (n *instance) openDriver() (err error) {
 	u := n.underlay.Current()
-	secret, err := transport.WireGuardSecret(n.cfg.Secret)
+	secret, err := cluster.WireGuardSecret(n.cfg.Secret)
 	if err != nil {
 		return err
 	}

@@ -55,16 +55,6 @@ func deriveKeys(secret []byte) (keys, error) {
 	return k, nil
 }
 
-// WireGuardSecret derives what encrypted networks need of the cluster's secret; zero if there is none.
-func WireGuardSecret(secret []byte) (key cluster.WireGuardKey, err error) {
-	if len(secret) == 0 {
-		return key, nil
-	}
-	b, err := hkdf.Key(sha256.New, secret, nil, "isthmus/1 wireguard", len(key))
-	copy(key[:], b)
-	return key, err
-}
-
 // publicAuthority is the authority of clusters without a secret.
 var publicAuthority = func() ed25519.PublicKey {
 	k, err := deriveKeys(nil)

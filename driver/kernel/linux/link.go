@@ -181,7 +181,7 @@ func (k *Kernel) addLink(l kernel.Link) error {
 	}
 	err = k.ignoreRouters(l)
 	if err == nil && l.Kind == kernel.WireGuard {
-		err = k.makeKeys(l.Port)
+		err = k.newWireGuardKeys(l.Port)
 	}
 	if err == nil {
 		err = k.setLink(l)

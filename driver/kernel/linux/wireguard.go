@@ -143,7 +143,7 @@ func joined(list []netip.Prefix) string {
 	return strings.Join(texts, ",")
 }
 
-// addWireGuardLink makes the device: the kernel's, or one in this process.
+// addWireGuardLink makes the device for addLink: the kernel's, or one in this process.
 func (k *Kernel) addWireGuardLink(made netlink.Link) error {
 	err := k.handle.LinkAdd(made)
 	if able, failed := k.supports(kernel.WireGuard); err == nil || able || failed != nil {
@@ -162,8 +162,8 @@ func (k *Kernel) addWireGuardLink(made netlink.Link) error {
 	return k.handle.LinkSetGroup(l, kernel.Group)
 }
 
-// makeKeys gives a new device its keys.
-func (k *Kernel) makeKeys(port uint16) error {
+// newWireGuardKeys gives the device a new key pair: when addLink has made it, and after the cluster's key was replaced.
+func (k *Kernel) newWireGuardKeys(port uint16) error {
 	l, err := k.handle.LinkByName(kernel.WireGuardLink)
 	if err == nil {
 		err = k.encrypted.open(l)
@@ -231,7 +231,7 @@ func (k *Kernel) RenewWireGuardKey(context.Context) error {
 	}
 	has, err := k.device.Read()
 	if err == nil {
-		err = k.makeKeys(has.Port)
+		err = k.newWireGuardKeys(has.Port)
 	}
 	if err == nil {
 		has, err = k.device.Read()
