@@ -72,7 +72,7 @@ type ports struct {
 	portmap.Table
 	store     *store
 	container func(intent.Endpoint) string // names it for people
-	// mu makes binding a port and storing it one step. Otherwise keep could release a port that is
+	// mu makes binding a port and storing it one step. Otherwise rebind could release a port that is
 	// bound and not stored yet.
 	mu sync.Mutex
 }
@@ -98,7 +98,7 @@ func (p *ports) publish(e intent.Endpoint, wants []portmap.Request, addrs []neti
 		return nil
 	})
 	if err != nil {
-		p.Keep(e.ID, before.Got) // the store still has these; the next pass reports what is not free any more
+		p.Rebind(e.ID, before.Got) // the store still has these; the next pass reports what is not free any more
 	}
 	return err
 }
@@ -114,9 +114,9 @@ func (d *Driver) RevokeExternalConnectivity(ctx context.Context, r *network.Revo
 	return d.remove(ctx, "revoke ports", r.EndpointID, func(in *intent.Intent, e intent.Endpoint) { delete(in.Ports, e.ID) })
 }
 
-// keep binds exactly the ports that are stored, also those of an earlier process, and gives up
+// rebind binds exactly the ports that are stored, also those of an earlier process, and gives up
 // those of containers that are gone. lost are the ports that another program has now.
-func (p *ports) keep() (lost map[kernel.PublishedPort]bool, problems []problem.Problem) {
+func (p *ports) rebind() (lost map[kernel.PublishedPort]bool, problems []problem.Problem) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	in := p.store.Intent()
@@ -131,7 +131,7 @@ func (p *ports) keep() (lost map[kernel.PublishedPort]bool, problems []problem.P
 		if !e.Joined() {
 			continue
 		}
-		causes := p.Keep(id, got)
+		causes := p.Rebind(id, got)
 		for _, g := range got {
 			if causes[g] == nil {
 				continue

@@ -166,7 +166,7 @@ func (v *vteps) lookAgain(ctx context.Context) {
 			found = slices.Compact(found)
 		}
 		if !slices.Equal(found, n.VTEPs) {
-			v.keep(id, found)
+			v.save(id, found)
 		}
 	}
 	v.mu.Lock()
@@ -178,8 +178,8 @@ func (v *vteps) lookAgain(ctx context.Context) {
 	}
 }
 
-// keep stores new addresses of a network, if that is still there.
-func (v *vteps) keep(id string, found []netip.Addr) {
+// save stores new addresses of a network, if that is still there.
+func (v *vteps) save(id string, found []netip.Addr) {
 	err := v.store.Edit(func(in *intent.Intent) error {
 		if n, ok := in.Networks[id]; ok {
 			n.VTEPs = found

@@ -53,7 +53,7 @@ func (d forLoop) Gather(ctx context.Context) (reconcile.Input, error) {
 	if len(d.store.Intent().ByBGP()) > 0 {
 		problems = d.routers.resolve(ctx, d.inventory.allLinks())
 	}
-	lost, more := d.ports.keep()
+	lost, more := d.ports.rebind()
 	w := d.worldWithLeases()
 	return reconcile.Input{
 		Intent: d.store.Intent().WithoutPorts(lost), World: w, // in this order: intent is newer than the world

@@ -203,9 +203,9 @@ func storeHosts(db *bbolt.DB, hosts map[cluster.HostID][]byte) error {
 	return nil
 }
 
-// keepAddressBook stores the address book when it changes. After a failed write
+// runAddressBook stores the address book when it changes. After a failed write
 // the entries stay dirty, so the next write includes them.
-func (c *Cluster) keepAddressBook(ctx context.Context) error {
+func (c *Cluster) runAddressBook(ctx context.Context) error {
 	for {
 		select {
 		case <-ctx.Done():

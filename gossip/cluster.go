@@ -100,7 +100,7 @@ func (c *Cluster) Run(caller context.Context) error {
 	g.Go(func() error { return c.acceptPackets(ctx) })
 	g.Go(func() error { return c.acceptStreams(ctx) })
 	g.Go(func() error { return c.answerExchanges(ctx) })
-	g.Go(func() error { return c.keepAddressBook(ctx) })
+	g.Go(func() error { return c.runAddressBook(ctx) })
 	g.Go(func() error {
 		for {
 			id, err := c.cfg.Ledger.Cluster(ctx)

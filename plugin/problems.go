@@ -36,7 +36,7 @@ type clusterFacts struct {
 	registry *cluster.Registry
 	ledger   ledger.Status
 	members  []cluster.Member
-	others   []cluster.Member // those of them that should answer
+	expected []cluster.Member // those of them that should answer
 	unheard  bool             // there are several of these, and none does
 	signs    underlay.Signs
 	gossip   gossip.Trouble
@@ -44,16 +44,16 @@ type clusterFacts struct {
 }
 
 func (n *instance) clusterFacts(st ledger.Status, members []cluster.Member, signs underlay.Signs) clusterFacts {
-	others := n.others(members)
+	expected := n.expected(members)
 	return clusterFacts{
 		self: n.id, name: n.cfg.Name, port: n.cfg.GossipPort, key: n.keyPlace(), own: n.linkProblems(),
-		registry: n.ledger.Registry(), ledger: st, members: members, others: others, unheard: n.paths.Alone(others, time.Now()),
+		registry: n.ledger.Registry(), ledger: st, members: members, expected: expected, unheard: n.paths.Alone(expected, time.Now()),
 		signs: signs, gossip: n.gossip.Trouble(), refusals: n.transport.Refusals(),
 	}
 }
 
-// others are the hosts that should answer.
-func (n *instance) others(members []cluster.Member) []cluster.Member {
+// expected are the other hosts that should answer.
+func (n *instance) expected(members []cluster.Member) []cluster.Member {
 	registry := n.ledger.Registry()
 	return slices.DeleteFunc(slices.Clone(members), func(m cluster.Member) bool {
 		return m.ID == n.id || m.State == cluster.Left || m.State == cluster.Waiting ||
@@ -118,7 +118,7 @@ func (n forLookout) Missed(doubted []cluster.HostID) map[cluster.HostID]netip.Ad
 		}
 		delete(out, n.id)
 	}
-	for _, m := range n.others(n.gossip.Members()) {
+	for _, m := range n.expected(n.gossip.Members()) {
 		if _, votes := out[m.ID]; m.Address.IsValid() && (votes || m.State == cluster.Failed || slices.Contains(doubted, m.ID)) {
 			out[m.ID] = m.Address
 		}
@@ -145,7 +145,7 @@ func (s clusterFacts) problems() []problem.Problem {
 	}
 	cut, routes, refusals := s.cutOff(), s.routeProblems(), s.refusalProblems()
 	out := slices.Concat(cut, routes, refusals, s.hostProblems(slices.Concat(routes, refusals)), s.registryProblems(len(cut) > 0))
-	if s.gossip.Alone != nil && len(s.others) == 0 && len(refusals) == 0 {
+	if s.gossip.Alone != nil && len(s.expected) == 0 && len(refusals) == 0 {
 		out = append(out, problem.New(problem.JoinSilent, problem.Facts{Seen: s.gossip.Alone.Error()}))
 	}
 	out = append(out, report.ReplacedHosts(s.registry, s.self)...)
@@ -176,7 +176,7 @@ func (s clusterFacts) cutOff() []problem.Problem {
 // silentRouter is, while no host answers, that of the default route or the one on the way to several hosts that are all there are.
 func (s clusterFacts) silentRouter() kernel.Nearby {
 	routers := map[kernel.Nearby]bool{}
-	for _, m := range s.others {
+	for _, m := range s.expected {
 		sign, asked := s.sign(m)
 		if sign.Life != underlay.Silent || !asked && m.State == cluster.Alive && !s.unheard {
 			return kernel.Nearby{}
@@ -185,7 +185,7 @@ func (s clusterFacts) silentRouter() kernel.Nearby {
 			routers[sign.Router] = true
 		}
 	}
-	if all := slices.Collect(maps.Keys(routers)); len(all) == 1 && all[0].IP.IsValid() && len(s.others) > 1 {
+	if all := slices.Collect(maps.Keys(routers)); len(all) == 1 && all[0].IP.IsValid() && len(s.expected) > 1 {
 		return all[0]
 	}
 	return s.signs.Router
@@ -199,8 +199,8 @@ func (s clusterFacts) alone() bool {
 	if !s.unheard {
 		return false
 	}
-	likely, noWay := len(s.others) > fewHosts, true
-	for _, m := range s.others {
+	likely, noWay := len(s.expected) > fewHosts, true
+	for _, m := range s.expected {
 		sign, _ := s.sign(m)
 		switch sign.Life {
 		case underlay.Shut, underlay.Refuses, underlay.Replaced:
@@ -217,7 +217,7 @@ func (s clusterFacts) alone() bool {
 func (s clusterFacts) routeProblems() (out []problem.Problem) {
 	var routers []kernel.Nearby // zero: there is no route
 	behind := map[kernel.Nearby][]cluster.Member{}
-	for _, m := range s.others {
+	for _, m := range s.expected {
 		if sign, _ := s.sign(m); sign.NoWay() {
 			if behind[sign.Router] == nil {
 				routers = append(routers, sign.Router)
@@ -242,7 +242,7 @@ func (s clusterFacts) routeProblems() (out []problem.Problem) {
 // hostProblems lists the hosts that failed, by what is left of them, but for those that other problems tell of.
 func (s clusterFacts) hostProblems(told []problem.Problem) (out []problem.Problem) {
 	var off, shut, filtered []cluster.Member
-	for _, m := range s.others {
+	for _, m := range s.expected {
 		switch sign, _ := s.sign(m); {
 		case m.State != cluster.Failed, slices.ContainsFunc(told, func(p problem.Problem) bool { return p.About(m.ID) }):
 		case sign.Life == underlay.Shut:

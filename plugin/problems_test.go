@@ -53,7 +53,7 @@ func newScene(hosts int) *scene {
 			s.ledger.Voters = append(s.ledger.Voters, ledger.Server{Host: id, Name: name, Suffrage: ledger.Voting, Healthy: true})
 		}
 	}
-	s.others = s.members[1:]
+	s.expected = s.members[1:]
 	s.ledger.Quorum = ledger.Quorum{Voters: len(s.ledger.Voters), Needed: len(s.ledger.Voters)/2 + 1}
 	return s
 }
@@ -69,8 +69,8 @@ func (s *scene) fail(hosts ...int) *scene {
 	if q := s.ledger.Quorum; q.Voters-len(s.ledger.Missing()) < q.Needed {
 		s.ledger.Reachable, s.ledger.Trouble = false, ledger.NoQuorum
 	}
-	s.unheard = len(s.others) > 1
-	for _, m := range s.others {
+	s.unheard = len(s.expected) > 1
+	for _, m := range s.expected {
 		s.unheard = s.unheard && m.State == cluster.Failed
 	}
 	return s

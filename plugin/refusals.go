@@ -96,7 +96,7 @@ func (s clusterFacts) keyProblems(hosts []problem.Host, asked bool, seen string)
 
 // peer names who is at the other end of a refusal: a member, an entry of JOIN, or an address.
 func (s clusterFacts) peer(r transport.Refusal) problem.Host {
-	for _, m := range s.others {
+	for _, m := range s.expected {
 		if m.Address.Addr() == r.Peer.Addr() {
 			return problem.Host{ID: m.ID, Name: m.Info.Name}
 		}

@@ -126,8 +126,8 @@ func (n *instance) checkLost(ctx context.Context, hosts []ledger.Server) error {
 	}
 	s := n.clusterFacts(ledger.Status{}, n.gossip.Members(), signs)
 	for _, h := range hosts { // one that restores may have met none of them
-		if !slices.ContainsFunc(s.others, func(m cluster.Member) bool { return m.ID == h.Host }) {
-			s.others = append(s.others, cluster.Member{ID: h.Host, Address: places[h.Host], State: cluster.Failed, Info: cluster.HostInfo{Name: h.Name}})
+		if !slices.ContainsFunc(s.expected, func(m cluster.Member) bool { return m.ID == h.Host }) {
+			s.expected = append(s.expected, cluster.Member{ID: h.Host, Address: places[h.Host], State: cluster.Failed, Info: cluster.HostInfo{Name: h.Name}})
 		}
 	}
 	return s.againstLost(hosts)
@@ -148,7 +148,7 @@ func (s clusterFacts) againstLost(hosts []ledger.Server) error {
 		if sign := signsOfLife[s.signs.Hosts[h.Host].Life]; sign != "" {
 			living = append(living, fmt.Sprintf("%s is not lost: %s", h.Name, sign))
 		}
-		if slices.ContainsFunc(s.others, func(m cluster.Member) bool { return m.ID == h.Host && m.State == cluster.Alive }) {
+		if slices.ContainsFunc(s.expected, func(m cluster.Member) bool { return m.ID == h.Host && m.State == cluster.Alive }) {
 			heard = append(heard, h.Name)
 		}
 	}

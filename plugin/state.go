@@ -82,7 +82,7 @@ func machineOf(state string, here cluster.Machine) cluster.Machine {
 	return a.Known
 }
 
-func keepAdopted(state string, a adopted) error {
+func storeAdopted(state string, a adopted) error {
 	b, err := json.Marshal(a)
 	if err != nil {
 		return err
@@ -94,7 +94,7 @@ func keepAdopted(state string, a adopted) error {
 func (n *instance) adopt(ctx context.Context, _ struct{}) (report.Adopted, error) {
 	known, err := n.ledger.Adopt(ctx)
 	if err == nil {
-		err = keepAdopted(n.cfg.State, adopted{Known: known, Here: machine(n.underlay.Current().MAC)})
+		err = storeAdopted(n.cfg.State, adopted{Known: known, Here: machine(n.underlay.Current().MAC)})
 	}
 	if err != nil {
 		return report.Adopted{}, fmt.Errorf("adopt: %w", err)
@@ -212,14 +212,14 @@ func (s *server) withSecrets() (config.Config, error) {
 	if cfg.PasswordFile.Gone && len(cfg.Passwords) == 0 && len(cfg.BGP.Peers) > 0 { // also while somebody writes the file
 		return cfg, &refusedSettings{problem.New(problem.PasswordGone, problem.Facts{Subject: cfg.PasswordFile.Name, Words: problem.Words{"then": problem.Shell("")}})}
 	}
-	if err := keepPasswords(cfg); err != nil { // as on a full disk
+	if err := storePasswords(cfg); err != nil { // as on a full disk
 		s.log.WithError(err).Warn("this host needs the file with BGP's password at the next start")
 	}
 	return cfg, nil
 }
 
-// keepPasswords keeps a copy of those of routers, as long as some are given.
-func keepPasswords(cfg config.Config) error {
+// storePasswords keeps a copy of those of routers, as long as some are given.
+func storePasswords(cfg config.Config) error {
 	path := filepath.Join(cfg.State, config.PasswordCopy)
 	last, _ := os.ReadFile(path)
 	switch {

@@ -86,7 +86,7 @@ func TestMachineOf(t *testing.T) {
 		if got := machineOf(dir, c.here); got != c.here {
 			t.Errorf("%s: %+v before anything was adopted", c.what, got)
 		}
-		if err := keepAdopted(dir, adopted{Known: was, Here: c.here}); err != nil {
+		if err := storeAdopted(dir, adopted{Known: was, Here: c.here}); err != nil {
 			t.Fatal(err)
 		}
 		want := c.next

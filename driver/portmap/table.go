@@ -66,9 +66,9 @@ func (t *Table) Hold(owner string, wants []Request, addrs []netip.Addr, before [
 	return out, nil
 }
 
-// Keep holds the ports that owner got before, from this process or an earlier one, and no
+// Rebind holds the ports that owner got before, from this process or an earlier one, and no
 // others. lost says why some are not free any more.
-func (t *Table) Keep(owner string, before []kernel.PublishedPort) (lost map[kernel.PublishedPort]error) {
+func (t *Table) Rebind(owner string, before []kernel.PublishedPort) (lost map[kernel.PublishedPort]error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.closed {

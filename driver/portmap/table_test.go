@@ -203,7 +203,7 @@ func BenchmarkPortsKeep(b *testing.B) {
 	}
 	defer p.Release("one")
 	for b.Loop() {
-		if lost := p.Keep("one", got); len(lost) > 0 {
+		if lost := p.Rebind("one", got); len(lost) > 0 {
 			b.Fatal(lost)
 		}
 	}

@@ -32,8 +32,8 @@ type bearer struct {
 	waiting  bool // its health check has not passed
 }
 
-// Keep makes these networks the ones that the directory knows.
-func (d *Directory) Keep(networks []uint32) {
+// SetNetworks makes these networks the ones that the directory knows.
+func (d *Directory) SetNetworks(networks []uint32) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	kept := map[uint32]*network{}

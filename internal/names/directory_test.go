@@ -41,7 +41,7 @@ func TestWhatASandboxFinds(t *testing.T) {
 		container(1, 5, true, "db1", "db"), container(1, 6, true, "db2", "db"), only4, container(1, 7, false, "a.b", "a"),
 	))
 	d.Set("host2", told(container(2, 2, false, "web", "mail"), container(3, 2, false, "secret")))
-	d.Keep([]uint32{1, 2})
+	d.SetNetworks([]uint32{1, 2})
 	one := View{Directory: &d, Networks: []Network{{ID: 1, Name: "app"}}}
 	both := View{Directory: &d, Networks: []Network{{ID: 1, Name: "app"}, {ID: 2, Name: "app.back"}}}
 	back := View{Directory: &d, Networks: []Network{both.Networks[1], both.Networks[0]}}
@@ -118,7 +118,7 @@ func TestPartialView(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var d Directory
 		d.Set("host1", told(container(1, 2, false, "db"), container(2, 2, false, "db")))
-		d.Keep([]uint32{1, 2})
+		d.SetNetworks([]uint32{1, 2})
 		begun := time.Now()
 		ask := func(s *liveView, want string, after time.Duration) {
 			t.Helper()
@@ -160,7 +160,7 @@ func TestDirectoryFollows(t *testing.T) {
 		for range rapid.IntRange(1, 20).Draw(t, "steps") {
 			if rapid.IntRange(0, 4).Draw(t, "keep") == 0 {
 				kept = rapid.SliceOfNDistinct(rapid.Uint32Range(1, 3), 0, 3, rapid.ID).Draw(t, "networks")
-				d.Keep(kept)
+				d.SetNetworks(kept)
 				continue
 			}
 			host := cluster.HostID(rapid.SampledFrom([]string{"a", "b"}).Draw(t, "host"))
@@ -173,7 +173,7 @@ func TestDirectoryFollows(t *testing.T) {
 			d.Set(host, now)
 		}
 		var fresh Directory
-		fresh.Keep(kept)
+		fresh.SetNetworks(kept)
 		for host, r := range last {
 			fresh.Set(host, r)
 		}
@@ -209,7 +209,7 @@ func sizes(n *network) map[string]int {
 // BenchmarkDirectory: one container starts on a host with a hundred, in a cluster with a hundred thousand.
 func BenchmarkDirectory(b *testing.B) {
 	var d Directory
-	d.Keep([]uint32{1})
+	d.SetNetworks([]uint32{1})
 	stream := func(host, extra int) records {
 		out := records{}
 		for n := range 100 + extra {
@@ -289,7 +289,7 @@ func TestStoppedPlugin(t *testing.T) {
 			g.members = append(g.members, cluster.Member{ID: cluster.HostID(host), State: cluster.Alive, Since: time.Now()})
 		}
 		s := NewService(Config{Host: "own", Gossip: g, Publisher: &Publisher{}})
-		s.directory.Keep([]uint32{1})
+		s.directory.SetNetworks([]uint32{1})
 		finds := func(when, want string) (until time.Time) {
 			until, got := s.learn(), ""
 			for _, name := range []string{"stopped", "silent", "web"} {

@@ -196,7 +196,7 @@ func (s *Service) serveSandboxes(ctx context.Context) {
 			networks[n.ID] = true
 		}
 	}
-	s.directory.Keep(slices.Collect(maps.Keys(networks)))
+	s.directory.SetNetworks(slices.Collect(maps.Keys(networks)))
 	for path, srv := range s.servers {
 		if _, ok := wanted[path]; !ok {
 			srv.stop()

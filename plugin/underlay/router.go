@@ -313,7 +313,7 @@ func (r *Relays) Run(ctx context.Context) error {
 				if uplinks[to] == nil {
 					one, stop := context.WithCancel(ctx)
 					uplinks[to] = stop
-					kept.Go(func() { r.keep(one, to) })
+					kept.Go(func() { r.holdUplink(one, to) })
 				}
 			}
 		}
@@ -364,8 +364,8 @@ func (r *Relays) wanted(ctx context.Context) (out []netip.AddrPort) {
 	return out
 }
 
-// keep holds one uplink until ctx ends.
-func (r *Relays) keep(ctx context.Context, to netip.AddrPort) {
+// holdUplink holds one uplink until ctx ends.
+func (r *Relays) holdUplink(ctx context.Context, to netip.AddrPort) {
 	for ctx.Err() == nil {
 		err := r.Transport.KeepUplink(ctx, to, func() {
 			r.set(to, true)

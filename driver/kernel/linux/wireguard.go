@@ -107,7 +107,7 @@ func (k *Kernel) dumpPeers(state kernel.State) error {
 			at = p.Endpoint
 		}
 		k.keyAt[at] = p.Key
-		state.Put(kernel.Peer{Public: p.Key, Secret: kernel.Secret(p.Secret), Endpoint: at, KeepAlive: p.Keep, Allowed: joined(p.Allowed)})
+		state.Put(kernel.Peer{Public: p.Key, Secret: kernel.Secret(p.Secret), Endpoint: at, KeepAlive: p.KeepAlive, Allowed: joined(p.Allowed)})
 	}
 	return nil
 }
@@ -185,7 +185,7 @@ func (k *Kernel) peer(op kernel.Op, p kernel.Peer) error {
 		delete(k.endpoints, p.Public)
 		return k.device.RemovePeer(p.Public)
 	}
-	one := wireguard.Peer{Key: p.Public, Secret: cluster.WireGuardKey(p.Secret), Endpoint: p.Endpoint, Keep: p.KeepAlive}
+	one := wireguard.Peer{Key: p.Public, Secret: cluster.WireGuardKey(p.Secret), Endpoint: p.Endpoint, KeepAlive: p.KeepAlive}
 	for text := range strings.SplitSeq(p.Allowed, ",") {
 		a, err := netip.ParsePrefix(text)
 		if err != nil {

@@ -104,7 +104,7 @@ func render(state kernel.State) []ruleset {
 	nat := func(name string, hook *nftables.ChainHook, word string, priority nftables.ChainPriority, rules []rule) ruleChain {
 		return ruleChain{name: name, typ: nftables.ChainTypeNAT, hook: hook, word: word, priority: priority, rules: rules}
 	}
-	inet.keep(
+	inet.addUsed(
 		filter("prerouting", nftables.ChainHookPrerouting, s.prerouting()),
 		ruleChain{name: "refused", rules: s.refused()},
 		ruleChain{name: "checked", rules: s.checked()},
@@ -122,16 +122,16 @@ func render(state kernel.State) []ruleset {
 		ruleChain{name: "translate", rules: s.masquerade()},
 		nat("egress", nftables.ChainHookPostrouting, "postrouting", 95, s.egress()),
 	)
-	inet.keep(s.tunnelChains()...)
-	inet.keep(s.networkChains()...)
+	inet.addUsed(s.tunnelChains()...)
+	inet.addUsed(s.networkChains()...)
 	arp.sets = []ruleSet{linkSet("drop_links", s.dropLinks), linkSet("drop_bridges", s.dropBridges)}
-	arp.keep(ruleChain{name: "input", typ: nftables.ChainTypeFilter, hook: nftables.ChainHookRef(0), rules: s.inputARP()})
+	arp.addUsed(ruleChain{name: "input", typ: nftables.ChainTypeFilter, hook: nftables.ChainHookRef(0), rules: s.inputARP()})
 	return []ruleset{inet.trimmed(), arp.trimmed()}
 }
 
-// keep adds the chains that have rules: each that is entered costs every packet of
+// addUsed adds the chains that have rules: each that is entered costs every packet of
 // the host something.
-func (r *ruleset) keep(chains ...ruleChain) {
+func (r *ruleset) addUsed(chains ...ruleChain) {
 	for _, c := range chains {
 		if len(c.rules) > 0 {
 			r.chains = append(r.chains, c)

@@ -20,15 +20,15 @@ import (
 
 // Peer is another host.
 type Peer struct {
-	Key      cluster.WireGuardKey // public
-	Secret   cluster.WireGuardKey // that both hosts must have beside their keys
-	Endpoint netip.AddrPort       // where it was said to be; it may be followed elsewhere. Invalid: it begins itself
-	Keep     bool                 // the way to it is kept open
-	Allowed  []netip.Prefix       // what it may send from, and is sent to, sorted
+	Key       cluster.WireGuardKey // public
+	Secret    cluster.WireGuardKey // that both hosts must have beside their keys
+	Endpoint  netip.AddrPort       // where it was said to be; it may be followed elsewhere. Invalid: it begins itself
+	KeepAlive bool                 // the way to it is kept open
+	Allowed   []netip.Prefix       // what it may send from, and is sent to, sorted
 }
 
-// keepEvery is what WireGuard's manual advises: few routers forget a connection sooner.
-const keepEvery = 25 * time.Second
+// keepAliveEvery is what WireGuard's manual advises: few routers forget a connection sooner.
+const keepAliveEvery = 25 * time.Second
 
 // State is what a device has.
 type State struct {
@@ -55,7 +55,7 @@ type Device interface {
 // again only after 5 s (REKEY_TIMEOUT). WireGuard has no call for it, but sends a keepalive as soon as these are switched on
 // (set_peer in drivers/net/wireguard/netlink.c), so the peer has to be set as it should be afterwards.
 func Greet(d Device, p Peer) error {
-	p.Keep = true
+	p.KeepAlive = true
 	return d.SetPeer(p)
 }
 
@@ -95,7 +95,7 @@ func (d ofKernel) Read() (s State, err error) {
 	}
 	s = State{Key: cluster.WireGuardKey(have.PublicKey), Port: uint16(have.ListenPort)}
 	for _, p := range have.Peers {
-		one := Peer{Key: cluster.WireGuardKey(p.PublicKey), Secret: cluster.WireGuardKey(p.PresharedKey), Keep: p.PersistentKeepaliveInterval > 0}
+		one := Peer{Key: cluster.WireGuardKey(p.PublicKey), Secret: cluster.WireGuardKey(p.PresharedKey), KeepAlive: p.PersistentKeepaliveInterval > 0}
 		if p.Endpoint != nil {
 			at := p.Endpoint.AddrPort()
 			one.Endpoint = netip.AddrPortFrom(at.Addr().Unmap(), at.Port())
@@ -115,8 +115,8 @@ func (ofKernel) Resized(int) {} // the kernel knows
 
 func (d ofKernel) SetPeer(p Peer) error {
 	secret, keep := wgtypes.Key(p.Secret), time.Duration(0)
-	if p.Keep {
-		keep = keepEvery
+	if p.KeepAlive {
+		keep = keepAliveEvery
 	}
 	c := wgtypes.PeerConfig{PublicKey: wgtypes.Key(p.Key), PresharedKey: &secret, PersistentKeepaliveInterval: &keep, ReplaceAllowedIPs: true}
 	if p.Endpoint.IsValid() {
@@ -147,8 +147,8 @@ func peerText(p Peer) string {
 		fmt.Fprintf(&b, "endpoint=%s\n", p.Endpoint)
 	}
 	keep := 0
-	if p.Keep {
-		keep = int(keepEvery.Seconds())
+	if p.KeepAlive {
+		keep = int(keepAliveEvery.Seconds())
 	}
 	fmt.Fprintf(&b, "persistent_keepalive_interval=%d\n", keep)
 	for _, a := range p.Allowed {
@@ -182,7 +182,7 @@ func parse(text string) (s State, err error) {
 		case key == "preshared_key":
 			p.Secret, wrong = keyIn(value)
 		case key == "persistent_keepalive_interval":
-			p.Keep = value != "0"
+			p.KeepAlive = value != "0"
 		case key == "endpoint":
 			p.Endpoint, wrong = netip.ParseAddrPort(value)
 		case key == "allowed_ip":

@@ -91,7 +91,7 @@ func (d inProcess) Read() (State, error) {
 	if err != nil {
 		return State{}, fmt.Errorf("read WireGuard: %w", err)
 	}
-	if err := d.keep(text); err != nil { // a peer moved, and may be one that only this host can greet
+	if err := d.save(text); err != nil { // a peer moved, and may be one that only this host can greet
 		return State{}, err
 	}
 	return parse(text)
@@ -112,11 +112,11 @@ func (d inProcess) set(text string) error {
 	if err != nil {
 		return fmt.Errorf("keep the keys of WireGuard: %w", err)
 	}
-	return d.keep(text)
+	return d.save(text)
 }
 
-// keep writes the file for the next process, if something changed.
-func (d inProcess) keep(text string) error {
+// save writes the file for the next process, if something changed.
+func (d inProcess) save(text string) error {
 	text = lasting(text)
 	if d.file == "" || text == *d.kept {
 		return nil

@@ -137,7 +137,7 @@ func (k *Keeper) Obtain(ctx context.Context, group string, r Request) (Lease, er
 			return Lease{}, err
 		}
 		key := Key{group, l.Prefix.Addr()}
-		if err := k.keep(key, l, confirmed); err != nil {
+		if err := k.save(key, l, confirmed); err != nil {
 			return Lease{}, err
 		}
 		holder := k.cfg.Probe(ctx, r.Interface, key.Addr)
@@ -201,9 +201,9 @@ func (k *Keeper) resume(ctx context.Context, group string, r Request) (held, boo
 	return held{}, false
 }
 
-// keep stores a lease that is in use from now on, in place of one that was kept of
+// save stores a lease that is in use from now on, in place of one that was kept of
 // the same address.
-func (k *Keeper) keep(key Key, l Lease, confirmed bool) error {
+func (k *Keeper) save(key Key, l Lease, confirmed bool) error {
 	if err := k.cfg.Store.Put(key, l); err != nil {
 		return fmt.Errorf("store the DHCP lease of %s: %w", key.Addr, err)
 	}

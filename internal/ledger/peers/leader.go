@@ -347,13 +347,13 @@ func (v *Vigil) ask(ctx context.Context, at netip.AddrPort) (rpc.HostInfo, error
 	info, err := v.d.askInfo(ctx, at)
 	if err == nil && !known && info.Cluster == v.d.Self.Cluster() && time.Since(v.began) > electionTime {
 		v.note(at, info)
-		v.tasks.Go(func() { v.keep(at) })
+		v.tasks.Go(func() { v.listen(at) })
 	}
 	return info, err
 }
 
-// keep listens to a voter until the connection ends.
-func (v *Vigil) keep(at netip.AddrPort) {
+// listen listens to a voter until the connection ends.
+func (v *Vigil) listen(at netip.AddrPort) {
 	err := rpc.AwaitLeader.Call(v.ctx, v.d.Client, at, v.d.request(), func(info rpc.HostInfo) error {
 		v.note(at, info)
 		if info.IsLeader && info.Cluster == v.d.Self.Cluster() {

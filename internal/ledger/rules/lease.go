@@ -146,7 +146,7 @@ func (d *draft) carve(l cluster.Lease, a netip.Addr) cluster.Result {
 		return cluster.Result{Lease: l}
 	}
 	l = without(l, a)
-	d.keep(l)
+	d.putShrunk(l)
 	d.dropUnused(l.Pool)
 	return cluster.Result{Lease: l}
 }
@@ -162,8 +162,8 @@ func without(l cluster.Lease, gone ...netip.Addr) cluster.Lease {
 	return l
 }
 
-// keep enters a lease that got smaller, if it is still good for anything.
-func (d *draft) keep(l cluster.Lease) {
+// putShrunk enters a lease that got smaller, if it is still good for anything.
+func (d *draft) putShrunk(l cluster.Lease) {
 	if countUsable(coveredSpans(l), spanOf(l.Block), unusable(d.Pools[l.Pool])) == 0 {
 		d.Leases = d.Leases.Without(l.ID)
 	} else {

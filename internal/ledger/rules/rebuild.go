@@ -199,7 +199,7 @@ func (d *draft) leaseClaim(host cluster.HostID, c cluster.Claim, known uint64) s
 	if same, ok := d.Leases.Held(host, l.ID); ok && same.Pool == l.Pool && same.Block == l.Block {
 		// Addresses that either side knows to be given back are free.
 		if less := without(same, l.Without...); !less.Equal(same) {
-			d.keep(less)
+			d.putShrunk(less)
 		}
 		return ""
 	}
@@ -224,7 +224,7 @@ func (d *draft) leaseClaim(host cluster.HostID, c cluster.Claim, known uint64) s
 				out = append(out, a)
 			}
 		}
-		d.keep(without(o, out...))
+		d.putShrunk(without(o, out...))
 	}
 	d.lease(l)
 	return ""
