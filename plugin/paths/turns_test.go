@@ -8,11 +8,15 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/race"
 )
 
 // TestTurns: few hosts are visited as soon as they are due; more of them at a rate that does not grow, those first that containers
 // talk with or that are in doubt. Nobody is forgotten.
 func TestTurns(t *testing.T) {
+	if race.Enabled {
+		t.Skip("one goroutine: nothing to find there")
+	}
 	const due = 10 * time.Second
 	for _, c := range []struct {
 		hosts, talk, doubt         int
