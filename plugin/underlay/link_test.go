@@ -227,7 +227,8 @@ func TestRivalWatch(t *testing.T) {
 	other, none := cluster.MAC{2, 0, 0, 0, 0, 9}, cluster.MAC{}
 	var answer cluster.MAC
 	var failed error
-	w := Rival{Log: log, Instance: fakeInstance{now: u, rival: func() (cluster.MAC, error) { return answer, failed }}}
+	host := &fakeInstance{now: u, rival: func() (cluster.MAC, error) { return answer, failed }}
+	w := Rival{Log: log, Instance: host}
 	for i, step := range []struct {
 		answer  cluster.MAC
 		failed  error
@@ -251,7 +252,7 @@ func TestRivalWatch(t *testing.T) {
 			}
 		}
 	}
-	u.Addr = netip.MustParseAddr("2001:db8::1")
+	host.now.Addr = netip.MustParseAddr("2001:db8::1")
 	answer = other
 	if w.look(t.Context()) {
 		t.Error("asked by ARP for an address of IPv6")
