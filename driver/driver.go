@@ -220,7 +220,7 @@ func (d *Driver) Run(ctx context.Context) error {
 	news := []<-chan struct{}{d.cfg.Gossip.Subscribe(), d.cfg.Ledger.Subscribe(), d.cfg.Addresses.Subscribe()}
 	g, ctx := errgroup.WithContext(ctx)
 	for _, changed := range news {
-		g.Go(func() error { return d.forward(ctx, changed) })
+		g.Go(func() error { return d.noticeNews(ctx, changed) })
 	}
 	g.Go(func() error { return d.paths.Run(ctx) })
 	g.Go(func() error { return d.gateways.Run(ctx) })
@@ -239,8 +239,8 @@ func (d *Driver) Sync(ctx context.Context, network uint32) error { return d.loop
 // Wake has a pass made soon, for a change of which the kernel does not tell.
 func (d *Driver) Wake() { d.loop.Wake() }
 
-// forward tells the loop of news.
-func (d *Driver) forward(ctx context.Context, news <-chan struct{}) error {
+// noticeNews tells the loop of news.
+func (d *Driver) noticeNews(ctx context.Context, news <-chan struct{}) error {
 	for {
 		select {
 		case <-ctx.Done():

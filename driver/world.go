@@ -78,6 +78,7 @@ func (d forLoop) Passed(repairs []Repair) {
 	d.cfg.Passed(repairs)
 }
 
+// Publish goes to names.Publisher, which adds the names of containers and passes all on to gossip; with NAMES=off straight there.
 func (d forLoop) Publish(records []cluster.Record) { d.cfg.Publisher.Publish(records) }
 
 func (d forLoop) LeaseOf(pool cluster.PoolKey, a netip.Addr) uint64 {

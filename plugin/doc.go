@@ -12,7 +12,7 @@
 //	state.go     what this host is, on disk: its identity, its machine, its key; rotate.go replaces that
 //	leave.go     leave, reset, forget; rescue.go has recover and restore
 //	status.go    status and the other reports, and the list of all that is wrong
-//	problems.go  what keeps this host from others, by their signs of life; refusals.go who is turned away
+//	cluster_problems.go  what keeps this host from others, by their signs of life; refusals.go who is turned away
 //	events.go    what happened; web.go has metrics and the page
 //
 // The other files connect two parts each. One that is named as a package, such as underlay.go, gives that package what it needs.

@@ -155,7 +155,7 @@ func (s clusterFacts) againstLost(hosts []ledger.Server) error {
 	if len(living) > 0 {
 		return fmt.Errorf("%s: type `isthmus doctor` there, or switch it off for good", strings.Join(living[:min(len(living), 5)], "; "))
 	}
-	if p, ok := problem.Find(s.cutOff(), problem.LinkDown, problem.AddressLost, problem.RouterSilent); ok {
+	if p, ok := problem.Find(s.lostOthers(), problem.LinkDown, problem.AddressLost, problem.RouterSilent); ok {
 		return cutOffItself(p)
 	}
 	for _, p := range s.routeProblems() {

@@ -28,7 +28,7 @@ import (
 
 // A key is replaced in four steps:
 //
-//	replaceKey        the host on which the command was typed has all others store the new key, and then use it
+//	replaceKey        the host on which the command was typed has all that are alive store the new key, and then use it
 //	useNext           each host ends its instance, and runInstances in instance.go opens the next one at once, in the same process
 //	openKey           that instance begins with the new key, from which the transport and WireGuard's preshared keys are derived
 //	catchUpWithKeys   runs in each instance: it gives WireGuard a new key pair, and fetches a key that this host missed
@@ -209,7 +209,7 @@ func (n *instance) useNext(v version) error {
 }
 
 // rotate answers isthmus key rotate: it replaces the cluster's key on all hosts, and has each make new ones for encrypted
-// networks. All get the key before any uses it. It returns when this host has its next instance.
+// networks. All that are alive get the key before any uses it. It returns when this host has its next instance.
 func (s *server) rotate(ctx context.Context, req report.RotateRequest) (report.Rotated, error) {
 	n, err := s.gate.Wait(ctx)
 	if err != nil {

@@ -129,7 +129,7 @@ func (plan *Plan) addWireGuard(w World) {
 	}
 	blocks, ready := w.encryptedBlocks(plan.Segments), map[cluster.HostID]bool{}
 	for _, s := range w.Streams {
-		tunnel, vtep := s.Records[cluster.RecordKey{}].Tunnel, s.Info.VTEP.Unmap() // the one record that is of no network
+		tunnel, vtep := s.Tunnel(), s.Info.VTEP.Unmap()
 		if s.Owner == w.Host || tunnel.Key.IsZero() || !vtep.IsValid() || !w.Admits(s.Owner) || w.HostCutOff != "" {
 			continue
 		}

@@ -197,7 +197,8 @@ type Mode struct {
 	// Check refuses a network that cannot work on this host as it is defined.
 	Check func(n intent.Network, s Site) error
 	// Plan adds the network's links to the plan, and what its endpoints and remotes need. It
-	// also sets the Device and the Announcer of the segment.
+	// also sets the Device and the Announcer of the segment. It is addVXLAN, addMacvlan, and so on,
+	// each in the file that declares its mode.
 	Plan func(plan *Plan, s *Segment, w World)
 }
 

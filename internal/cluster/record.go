@@ -116,6 +116,9 @@ type Stream struct {
 	Records map[RecordKey]Record // not to be changed by receivers
 }
 
+// Tunnel is the WireGuard device of the owner; zero if it has none. Its record is the one without a key.
+func (s Stream) Tunnel() TunnelEnd { return s.Records[RecordKey{}].Tunnel }
+
 // Names are the DNS names of an endpoint as one comparable value.
 type Names string
 

@@ -19,9 +19,6 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-// ErrNotWell sets the exit status after a report with problems.
-var ErrNotWell = errors.New("not all is well, see above")
-
 // console is what each command gets: where to ask, and how to print.
 type console struct {
 	Program
@@ -48,21 +45,6 @@ func get[T any](ctx context.Context, c *console, name string) (T, error) {
 		err = plugin.Get(ctx, name, &v)
 	}
 	return v, err
-}
-
-// ask prints a report of the plugin. It fails if that is not well.
-func ask[T any](cmd *cobra.Command, c *console, name string, render func(io.Writer, T), well func(T) bool) error {
-	v, err := get[T](cmd.Context(), c, name)
-	if err != nil {
-		return err
-	}
-	if err := c.show(cmd, v, func(w io.Writer) { render(w, v) }); err != nil {
-		return err
-	}
-	if !well(v) {
-		return ErrNotWell
-	}
-	return nil
 }
 
 // change has the plugin do something, and prints what it did.

@@ -53,7 +53,7 @@ func keyCommand(c *console) *cobra.Command {
 	rotate := &cobra.Command{
 		Use: "rotate", Short: "Replace the cluster's key, and those of encrypted networks", Example: "isthmus key rotate --keep 48h",
 		Long: "Replace the cluster's key, and those of encrypted networks, on all hosts, while containers talk.\n" +
-			"Hosts that are away get it when they return, by the key that they have, for a week.",
+			"Hosts that are away get it when they return, by the key that they have, for as long as --keep says.",
 		RunE: func(cmd *cobra.Command, _ []string) error { return change(cmd, c, "key/rotate", req, renderRotated) },
 	}
 	rotate.Flags().DurationVar(&req.Keep, "keep", 7*24*time.Hour, "How long the present key lets hosts return: `TIME`, such as 48h.")

@@ -332,7 +332,7 @@ func (k *Kernel) setLink(l kernel.Link) error {
 		if err := k.handle.LinkSetMTU(cur, l.MTU); err != nil {
 			return fmt.Errorf("set mtu %d: %w", l.MTU, err)
 		}
-		k.encrypted.resized(l)
+		k.wg.resized(l)
 	}
 	if l.Kind == kernel.VLAN && cur.Attrs().Alias != kernel.Alias {
 		if err := k.handle.LinkSetAlias(cur, kernel.Alias); err != nil {
@@ -394,7 +394,7 @@ func (k *Kernel) removeLink(name string) error {
 		return err
 	}
 	if name == kernel.WireGuardLink {
-		return k.encrypted.close(true)
+		return k.wg.close(true)
 	}
 	return nil
 }

@@ -47,7 +47,7 @@ type Kernel struct {
 	sandboxes // InterfaceName, Bypassed, CutOff, Reconnect, SandboxChildren
 	watcher   // Watch, WatchLinks
 	fastLinks // SetFastLinks
-	encrypted
+	wg        encrypted
 
 	sent atomic.Pointer[map[netip.Addr]time.Time] // see Sent
 
@@ -77,7 +77,7 @@ func Open(c Config) (*Kernel, error) {
 	k := &Kernel{
 		access: a, firewall: &firewall{access: a, accepted: map[kernel.Guard]bool{}}, sandboxes: sandboxes{a, cmp.Or(c.Sandboxes, sandbox.Dir)}, watcher: watcher{access: a},
 		fastLinks:    fastLinks{access: a},
-		encrypted:    encrypted{access: a, file: c.Keys, onlooker: c.Onlooker},
+		wg:           encrypted{access: a, file: c.Keys, onlooker: c.Onlooker},
 		packetSocket: -1,
 	}
 	k.fastLinks.blocks = k.encryptedBlocks
@@ -119,7 +119,7 @@ func (k *Kernel) open() (err error) {
 // Close releases the sockets. It changes nothing in the kernel.
 func (k *Kernel) Close() {
 	k.fastLinks.close()
-	_ = k.encrypted.close(false) // which forgets nothing
+	_ = k.wg.close(false) // which forgets nothing
 	if k.handle != nil {
 		k.handle.Close()
 	}

@@ -53,7 +53,7 @@ func (e *encrypted) open(l netlink.Link) error {
 func (k *Kernel) takeUp() error {
 	l, err := k.ownLink(kernel.WireGuardLink)
 	if err == nil && l != nil {
-		if err := k.encrypted.open(l); err != nil {
+		if err := k.wg.open(l); err != nil {
 			k.log.WithError(err).Warn("encrypted packets wait until the device is made anew")
 		}
 	}
@@ -83,30 +83,30 @@ func (e *encrypted) resized(l kernel.Link) {
 func (k *Kernel) dumpPeers(state kernel.State) error {
 	l, there := state[kernel.Link{Name: kernel.WireGuardLink}.Key()].(kernel.Link)
 	if !there {
-		return k.encrypted.close(false) // somebody deleted it
+		return k.wg.close(false) // somebody deleted it
 	}
 	found, err := k.handle.LinkByName(l.Name)
 	if err == nil {
-		err = k.encrypted.open(found)
+		err = k.wg.open(found)
 	}
 	if err != nil {
 		// A link without a port is made anew.
 		k.log.WithError(err).Warn("WireGuard begins anew")
-		return k.encrypted.close(true)
+		return k.wg.close(true)
 	}
-	k.encrypted.resized(l)
-	has, err := k.device.Read()
+	k.wg.resized(l)
+	has, err := k.wg.device.Read()
 	if err != nil {
 		return err
 	}
-	k.key, l.Port = has.Key, has.Port
+	k.wg.key, l.Port = has.Key, has.Port
 	state.Put(l)
 	for _, p := range has.Peers {
-		at, said := k.endpoints[p.Key]
+		at, said := k.wg.endpoints[p.Key]
 		if !said {
 			at = p.Endpoint
 		}
-		k.keyAt[at] = p.Key
+		k.wg.keyAt[at] = p.Key
 		state.Put(kernel.Peer{Public: p.Key, Secret: kernel.Secret(p.Secret), Endpoint: at, KeepAlive: p.KeepAlive, Allowed: joined(p.Allowed)})
 	}
 	return nil
@@ -117,10 +117,10 @@ func (k *Kernel) encryptedBlocks() (map[netip.Prefix]netip.Addr, error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	out := map[netip.Prefix]netip.Addr{}
-	if k.device == nil {
+	if k.wg.device == nil {
 		return out, nil
 	}
-	has, err := k.device.Read()
+	has, err := k.wg.device.Read()
 	if err != nil {
 		return nil, err
 	}
@@ -149,10 +149,10 @@ func (k *Kernel) addWireGuardLink(made netlink.Link) error {
 	if able, failed := k.supports(kernel.WireGuard); err == nil || able || failed != nil {
 		return err
 	}
-	if err := k.encrypted.close(true); err != nil { // a new device has new keys
+	if err := k.wg.close(true); err != nil { // a new device has new keys
 		return err
 	}
-	if err := k.encrypted.open(&netlink.Tuntap{}); err != nil {
+	if err := k.wg.open(&netlink.Tuntap{}); err != nil {
 		return err
 	}
 	l, err := k.handle.LinkByName(kernel.WireGuardLink)
@@ -166,10 +166,10 @@ func (k *Kernel) addWireGuardLink(made netlink.Link) error {
 func (k *Kernel) newWireGuardKeys(port uint16) error {
 	l, err := k.handle.LinkByName(kernel.WireGuardLink)
 	if err == nil {
-		err = k.encrypted.open(l)
+		err = k.wg.open(l)
 	}
 	if err == nil {
-		err = sandbox.Enter(int(k.ns), func() error { return k.device.NewKeys(port) }) // where its sockets have to be
+		err = sandbox.Enter(int(k.ns), func() error { return k.wg.device.NewKeys(port) }) // where its sockets have to be
 	}
 	return err
 }
@@ -177,13 +177,13 @@ func (k *Kernel) newWireGuardKeys(port uint16) error {
 // peer does one operation on a peer.
 func (k *Kernel) peer(op kernel.Op, p kernel.Peer) error {
 	switch {
-	case k.device == nil && op.Action == kernel.Remove:
+	case k.wg.device == nil && op.Action == kernel.Remove:
 		return nil
-	case k.device == nil:
+	case k.wg.device == nil:
 		return errNoLink
 	case op.Action == kernel.Remove:
-		delete(k.endpoints, p.Public)
-		return k.device.RemovePeer(p.Public)
+		delete(k.wg.endpoints, p.Public)
+		return k.wg.device.RemovePeer(p.Public)
 	}
 	one := wireguard.Peer{Key: p.Public, Secret: cluster.WireGuardKey(p.Secret), Endpoint: p.Endpoint, KeepAlive: p.KeepAlive}
 	for text := range strings.SplitSeq(p.Allowed, ",") {
@@ -193,15 +193,15 @@ func (k *Kernel) peer(op kernel.Op, p kernel.Peer) error {
 		}
 		one.Allowed = append(one.Allowed, a)
 	}
-	if former, known := k.keyAt[p.Endpoint]; known && former != p.Public && p.Endpoint.IsValid() {
-		if err := wireguard.Greet(k.device, one); err != nil {
+	if former, known := k.wg.keyAt[p.Endpoint]; known && former != p.Public && p.Endpoint.IsValid() {
+		if err := wireguard.Greet(k.wg.device, one); err != nil {
 			return err
 		}
 	}
-	if err := k.device.SetPeer(one); err != nil {
+	if err := k.wg.device.SetPeer(one); err != nil {
 		return err
 	}
-	k.endpoints[p.Public], k.keyAt[p.Endpoint] = p.Endpoint, p.Public
+	k.wg.endpoints[p.Public], k.wg.keyAt[p.Endpoint] = p.Endpoint, p.Public
 	return nil
 }
 
@@ -209,7 +209,7 @@ func (k *Kernel) peer(op kernel.Op, p kernel.Peer) error {
 func (k *Kernel) WireGuardKey() (key cluster.WireGuardKey, inside bool) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	return k.key, k.inside
+	return k.wg.key, k.wg.inside
 }
 
 // possible reports whether there can be a device of a kind, if not by the kernel then by this process.
@@ -226,16 +226,16 @@ func (k *Kernel) possible(kind kernel.Kind) (bool, error) {
 func (k *Kernel) RenewWireGuardKey(context.Context) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	if k.device == nil {
+	if k.wg.device == nil {
 		return nil
 	}
-	has, err := k.device.Read()
+	has, err := k.wg.device.Read()
 	if err == nil {
 		err = k.newWireGuardKeys(has.Port)
 	}
 	if err == nil {
-		has, err = k.device.Read()
-		k.key = has.Key
+		has, err = k.wg.device.Read()
+		k.wg.key = has.Key
 	}
 	return err
 }

@@ -102,7 +102,7 @@ func (n forLookout) Ask(ctx context.Context, hosts map[cluster.HostID]netip.Addr
 
 // Found notes whether signs show that it is this host which is cut off.
 func (n forLookout) Found(signs underlay.Signs) {
-	n.wasCutOff.Store(len(n.clusterFacts(ledger.Status{}, n.gossip.Members(), signs).cutOff()) > 0)
+	n.wasCutOff.Store(len(n.clusterFacts(ledger.Status{}, n.gossip.Members(), signs).lostOthers()) > 0)
 }
 
 func (n *instance) runLookout(ctx context.Context) error {
@@ -143,7 +143,7 @@ func (s clusterFacts) problems() []problem.Problem {
 	case cluster.Clone:
 		return append(s.own, problem.New(problem.Copied, problem.Facts{Seen: s.ledger.Seen}))
 	}
-	cut, routes, refusals := s.cutOff(), s.routeProblems(), s.refusalProblems()
+	cut, routes, refusals := s.lostOthers(), s.routeProblems(), s.refusalProblems()
 	out := slices.Concat(cut, routes, refusals, s.hostProblems(slices.Concat(routes, refusals)), s.registryProblems(len(cut) > 0))
 	if s.gossip.Alone != nil && len(s.expected) == 0 && len(refusals) == 0 {
 		out = append(out, problem.New(problem.JoinSilent, problem.Facts{Seen: s.gossip.Alone.Error()}))
@@ -161,8 +161,8 @@ func (s clusterFacts) sign(m cluster.Member) (underlay.Sign, bool) {
 	return sign, true
 }
 
-// cutOff lists what shows that it is this host which has lost the others.
-func (s clusterFacts) cutOff() []problem.Problem {
+// lostOthers lists what shows that it is this host which has lost the others.
+func (s clusterFacts) lostOthers() []problem.Problem {
 	out := slices.Clone(s.own)
 	if router := s.silentRouter(); router.IP.IsValid() {
 		out = append(out, problem.New(problem.RouterSilent, problem.Facts{Link: router.Dev, Address: router.IP.String()}))
