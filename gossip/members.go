@@ -14,7 +14,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
-// state is what others are told of a member. It has failed if memberlist gets no answer, and it said no good-bye.
+// state is what others are told of a member. It has failed if memberlist gets no answer, and it did not leave the cluster.
 func (h *contact) state() cluster.MemberState {
 	switch {
 	case h.alive:

@@ -26,7 +26,7 @@ type state struct {
 	alive   atomic.Int32 // hosts, with this one
 
 	// One-slot signals.
-	published chan struct{} // the own stream changed
+	published chan struct{} // the own stream changed: for sendUpdates
 	syncSoon  chan struct{} // an exchange is due
 	saveBook  chan struct{} // the address book changed
 

@@ -6,8 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
-	"os"
-	"path/filepath"
 	"sync/atomic"
 	"time"
 
@@ -25,7 +23,6 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 	"github.com/isthmus-net/isthmus/ipam"
 	"github.com/isthmus-net/isthmus/plugin/config"
-	"github.com/isthmus-net/isthmus/plugin/disk"
 	"github.com/isthmus-net/isthmus/plugin/events"
 	"github.com/isthmus-net/isthmus/plugin/health"
 	"github.com/isthmus-net/isthmus/plugin/paths"
@@ -270,49 +267,6 @@ func (s *server) runInstance(ctx context.Context) error {
 	err = n.Run(ctx)
 	s.gate.Shut(errors.New("isthmus is starting again"))
 	return errors.Join(err, n.close())
-}
-
-// open opens an instance for calls.
-func (s *server) open(ctx context.Context, k kernel.Kernel) (*instance, error) {
-	s.opening.Lock()
-	defer s.opening.Unlock()
-	if err := os.MkdirAll(s.cfg.State, 0o700); err != nil {
-		return nil, fmt.Errorf("open state: %w", err)
-	}
-	cfg, err := s.withSecrets()
-	if err != nil {
-		return nil, err
-	}
-	last, known := underlay.Last(s.cfg.State)
-	u, err := underlay.Find(ctx, k, s.cfg.Advertise, last)
-	switch {
-	case err == nil && u != last:
-		if known {
-			tellMove(s.history, s.log, underlay.Found(s.cfg.Advertise, last, u))
-		}
-		if err := underlay.Store(s.cfg.State, u); err != nil { // as on a full disk
-			s.log.WithError(err).Warn("the underlay will be looked up at the next start")
-		}
-	case err != nil && known: // networks and containers of this host need not wait for it
-		s.log.WithError(err).Warn("going on with the underlay that was")
-		u, err = last, nil
-	}
-	if err != nil {
-		return nil, err
-	}
-	if last, _ := os.ReadFile(filepath.Join(s.cfg.State, config.NameFile)); string(last) != s.cfg.Name {
-		if err := disk.WriteFile(filepath.Join(s.cfg.State, config.NameFile), []byte(s.cfg.Name)); err != nil {
-			s.log.WithError(err).Warn("this host needs its hostname at the next start")
-		}
-	}
-	n, err := openInstance(cfg, k, s.sockets, u, s.log)
-	if err != nil {
-		return nil, err
-	}
-	n.underlay.Every, n.history, n.web, n.knownProblems = s.look, s.history, s.web, events.ResumeProblems(s.history.Newest())
-	s.log.WithFields(logrus.Fields{"host": n.id, "name": s.cfg.Name, "link": u.Name, "address": n.transport.Addr(), "mtu": u.MTU}).Info("ready")
-	s.gate.Open(n)
-	return n, nil
 }
 
 // closeKernel closes the real kernel. The fake has no Close.

@@ -4,7 +4,9 @@ import (
 	"context"
 	"crypto/ed25519"
 	"errors"
+	"fmt"
 	"net/netip"
+	"os"
 	"path/filepath"
 	"sync/atomic"
 	"time"
@@ -23,6 +25,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 	"github.com/isthmus-net/isthmus/ipam"
 	"github.com/isthmus-net/isthmus/plugin/config"
+	"github.com/isthmus-net/isthmus/plugin/disk"
+	"github.com/isthmus-net/isthmus/plugin/events"
 	"github.com/isthmus-net/isthmus/plugin/health"
 	"github.com/isthmus-net/isthmus/plugin/paths"
 	"github.com/isthmus-net/isthmus/plugin/paths/probe"
@@ -36,6 +40,49 @@ type sockets struct {
 	lan    func(ifname string, groups ...cluster.MAC) (lan.Wire, error)
 	dhcp   dhcp.Exchanger
 	linger time.Duration // see dhcp.Config
+}
+
+// open opens an instance for calls.
+func (s *server) open(ctx context.Context, k kernel.Kernel) (*instance, error) {
+	s.opening.Lock()
+	defer s.opening.Unlock()
+	if err := os.MkdirAll(s.cfg.State, 0o700); err != nil {
+		return nil, fmt.Errorf("open state: %w", err)
+	}
+	cfg, err := s.withSecrets()
+	if err != nil {
+		return nil, err
+	}
+	last, known := underlay.Last(s.cfg.State)
+	u, err := underlay.Find(ctx, k, s.cfg.Advertise, last)
+	switch {
+	case err == nil && u != last:
+		if known {
+			tellMove(s.history, s.log, underlay.Found(s.cfg.Advertise, last, u))
+		}
+		if err := underlay.Store(s.cfg.State, u); err != nil { // as on a full disk
+			s.log.WithError(err).Warn("the underlay will be looked up at the next start")
+		}
+	case err != nil && known: // networks and containers of this host need not wait for it
+		s.log.WithError(err).Warn("going on with the underlay that was")
+		u, err = last, nil
+	}
+	if err != nil {
+		return nil, err
+	}
+	if last, _ := os.ReadFile(filepath.Join(s.cfg.State, config.NameFile)); string(last) != s.cfg.Name {
+		if err := disk.WriteFile(filepath.Join(s.cfg.State, config.NameFile), []byte(s.cfg.Name)); err != nil {
+			s.log.WithError(err).Warn("this host needs its hostname at the next start")
+		}
+	}
+	n, err := openInstance(cfg, k, s.sockets, u, s.log)
+	if err != nil {
+		return nil, err
+	}
+	n.underlay.Every, n.history, n.web, n.knownProblems = s.look, s.history, s.web, events.ResumeProblems(s.history.Newest())
+	s.log.WithFields(logrus.Fields{"host": n.id, "name": s.cfg.Name, "link": u.Name, "address": n.transport.Addr(), "mtu": u.MTU}).Info("ready")
+	s.gate.Open(n)
+	return n, nil
 }
 
 // openInstance opens all parts over the state in cfg.State. None of them waits for another host: what is on disk serves

@@ -287,8 +287,8 @@ func (n *instance) renewWireGuardKey(ctx context.Context) error {
 	return os.Remove(owed)
 }
 
-// catchUpWithKeys asks others for a newer key than this host has, and after a rotation makes new keys for encrypted networks, once
-// the others hear of them at once.
+// catchUpWithKeys asks others for a newer key than this host has, and after a rotation gives WireGuard a new key pair. For that it waits
+// until gossip has settled: others have to hear of the public key at once.
 func (n *instance) catchUpWithKeys(ctx context.Context) error {
 	answered := false
 	// Not all at one moment: two hosts that begin a handshake at once both have to wait 5 s for the next.

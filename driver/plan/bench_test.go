@@ -43,7 +43,7 @@ func BenchmarkNews(b *testing.B) {
 			p.Make(in, v)
 			for i := 1; b.Loop(); i++ {
 				if v.Streams[0].Records = records[i%2]; kind == "audit" {
-					p.WakeAll()
+					p.InvalidateAll()
 				}
 				want := p.Make(in, v)
 				v.FastFlows(nil, want.Segments...)

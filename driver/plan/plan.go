@@ -17,7 +17,7 @@ import (
 )
 
 // Make computes the plan. What cannot be planned becomes a problem.
-func Make(in *intent.Intent, w World) Plan { return (*Planner)(nil).plan(in, w) }
+func Make(in *intent.Intent, w World) Plan { return (*Planner)(nil).Make(in, w) }
 
 func newPlan(w World, objects int) *Plan {
 	return &Plan{
@@ -27,8 +27,8 @@ func newPlan(w World, objects int) *Plan {
 	}
 }
 
-// plan is Make. Without a Planner nothing rests.
-func (p *Planner) plan(in *intent.Intent, w World) Plan {
+// Make computes a plan, but for the networks that rest (planner.go). With a nil Planner none does.
+func (p *Planner) Make(in *intent.Intent, w World) Plan {
 	w.Index = IndexOf(w.Members)
 	uplinks, _ := Uplinks(w.Links, w.VTEP)
 	w.needed = w.hostSubnets(uplinks)

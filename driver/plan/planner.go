@@ -50,11 +50,8 @@ type input struct {
 	claims  []cluster.Claim // of a routed one
 }
 
-// Make is the function of that name, but for what rests.
-func (p *Planner) Make(in *intent.Intent, w World) Plan { return p.plan(in, w) }
-
-// Wake has the networks planned again that have one of these links.
-func (p *Planner) Wake(links map[string]bool) {
+// Invalidate has the networks planned again that have one of these links.
+func (p *Planner) Invalidate(links map[string]bool) {
 	maps.DeleteFunc(p.resting, func(_ uint32, o *part) bool {
 		for dev := range o.Devices {
 			if links[dev] {
@@ -65,8 +62,8 @@ func (p *Planner) Wake(links map[string]bool) {
 	})
 }
 
-// WakeAll has all planned again.
-func (p *Planner) WakeAll() { p.resting = nil }
+// InvalidateAll has all planned again.
+func (p *Planner) InvalidateAll() { p.resting = nil }
 
 // common takes from a world what not all networks that rest are planned from, so that none depends on it unnoticed.
 func (w World) common() World {
@@ -113,7 +110,7 @@ func (w World) inputOf(n intent.Merged, cutOff map[string]bool) input {
 func (p *Planner) review(w World, networks []intent.Merged, cutOff []map[string]bool) (mayRest map[uint32]bool) {
 	now, samePaths := w.common(), maps.Equal(p.paths, w.Paths)
 	if !sameCommon(p.world, now) {
-		p.WakeAll()
+		p.InvalidateAll()
 	}
 	if p.world = now; !samePaths {
 		p.paths = maps.Clone(w.Paths)

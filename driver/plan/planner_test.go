@@ -235,7 +235,7 @@ func TestNewsWakeTheirNetworks(t *testing.T) {
 		if got := strings.Join(awake, " "); got != want {
 			t.Errorf("%s: planned %s, want %s", change, got, want)
 		}
-		if p.Wake(map[string]bool{VXLANDevice(4097): true}); p.Make(c.in, c.w).Resting[VXLANDevice(4097)] {
+		if p.Invalidate(map[string]bool{VXLANDevice(4097): true}); p.Make(c.in, c.w).Resting[VXLANDevice(4097)] {
 			t.Errorf("%s: a network rests whose link changed", change)
 		}
 	}

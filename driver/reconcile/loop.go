@@ -29,7 +29,8 @@ type Config struct {
 	Intervals
 }
 
-// Driver is whom the loop works for: it knows what a pass plans from, and hears what came of it.
+// Driver is whom the loop works for: it knows what a pass plans from, and hears what came of it. That is forLoop in
+// driver/world.go.
 type Driver interface {
 	// Gather returns what a pass plans from. No lock is held while it is called, but
 	// that of the kernel.
@@ -72,7 +73,7 @@ type Intervals struct {
 	Announce []time.Duration // when to announce a changed address, after the change
 }
 
-// Loop runs the passes. But for Join, nothing else in the driver changes the kernel.
+// Loop runs the passes. But for Join and the fast path, nothing else in the driver changes the kernel.
 type Loop struct {
 	cfg    Config
 	kick   chan struct{} // somebody waits for a pass

@@ -34,9 +34,9 @@ func (l *Loop) pass(ctx context.Context, audit bool) result {
 		return r
 	}
 	if stirred, known := l.cfg.Kernel.Stirred(); audit || !known {
-		l.planner.WakeAll()
+		l.planner.InvalidateAll()
 	} else {
-		l.planner.Wake(stirred)
+		l.planner.Invalidate(stirred)
 	}
 	want := l.planner.Make(in.Intent, in.World)
 	r.whole, r.objects = len(want.Resting) == 0, len(want.State)
@@ -62,7 +62,7 @@ func (l *Loop) pass(ctx context.Context, audit bool) result {
 		l.damage = damage{}
 	}
 	if r.err != nil || a.unfinished || in.World.Partial || want.Keep(in.World) != nil {
-		l.planner.WakeAll() // the kernel may have other entries than the plan
+		l.planner.InvalidateAll() // the kernel may have other entries than the plan
 	}
 	return r
 }

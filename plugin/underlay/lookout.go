@@ -23,7 +23,7 @@ const (
 	doubtFor    = 20 * time.Second
 )
 
-// Sought are the hosts that a Lookout asks.
+// Sought are the hosts that a Lookout asks: forLookout in plugin/cluster_problems.go.
 type Sought interface {
 	// Missed lists them. doubted are those that Doubt was lately told of.
 	Missed(doubted []cluster.HostID) map[cluster.HostID]netip.AddrPort

@@ -16,7 +16,7 @@ import (
 
 // Dump implements Kernel: one dump of all links, one of all forwarding entries,
 // one of each family's neighbours and of its routes of our protocol, one of the
-// addresses, the rules, and our tables.
+// addresses, the rules, our tables, and WireGuard's peers.
 func (k *Kernel) Dump(ctx context.Context) (kernel.State, error) { return k.DumpBut(ctx, nil) }
 
 // DumpBut implements Kernel.
