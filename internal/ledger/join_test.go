@@ -263,11 +263,11 @@ func TestClustersWithNetworksStayApart(t *testing.T) {
 		})
 		n.fresh().must(grant("10." + n.name[len("host"):] + ".0.0/16"))
 	}
-	// A list that names two clusters is refused.
+	// A host whose list names both says so, too. It joins the one that answers first, and sees the other as its members do.
 	nodes[2].start(join[:2]...)
-	nodes[2].await("it refuses", func() bool {
+	nodes[2].await("it says so", func() bool {
 		s := nodes[2].Status().Error
-		return strings.Contains(s, string(nodes[0].ID())) && strings.Contains(s, string(nodes[1].ID())) && strings.Contains(s, "two clusters")
+		return strings.Contains(s, string(nodes[0].ID())) && strings.Contains(s, string(nodes[1].ID())) && strings.Contains(s, "isthmus reset")
 	})
 }
 
