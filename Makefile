@@ -25,7 +25,7 @@ install: ## what lab, demo and tests need from Debian
 lint: ## formatting, vet, staticcheck, the import rule
 	@scripts/lint
 
-test: ## in some eight minutes: race, unit and kernel tests, each mode on real engines; needs root
+test: ## in eight to ten minutes: race, unit and kernel tests, each mode on real engines; needs root
 	@scripts/test
 
 test-all: ## lint, and all tests that need no other release of Debian, in an hour; needs root

@@ -352,7 +352,7 @@ func (v *Vigil) ask(ctx context.Context, at netip.AddrPort) (rpc.HostInfo, error
 	return info, err
 }
 
-// listen listens to a voter until the connection ends.
+// listen takes in what a voter says of its leader, until the connection ends.
 func (v *Vigil) listen(at netip.AddrPort) {
 	err := rpc.AwaitLeader.Call(v.ctx, v.d.Client, at, v.d.request(), func(info rpc.HostInfo) error {
 		v.note(at, info)
