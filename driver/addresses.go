@@ -18,38 +18,6 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// checkLeased refuses an endpoint that would be cut off at once, since this host lost the
-// lease of its address, or needs the address for itself.
-func (d *Driver) checkLeased(n intent.Network, e intent.Endpoint) error {
-	if err := d.world().CheckServed(n, e); err != nil {
-		return err
-	}
-	if n.Options.Foreign {
-		return nil
-	}
-	unleased := d.cfg.Addresses.Unleased()
-	for a, pool := range n.PoolsOf(e) {
-		if _, is := unleased[pool][a]; is {
-			return fmt.Errorf("address %s is not leased to this host any more: start the container again, so that it gets another one", a)
-		}
-	}
-	return nil
-}
-
-// markUsed has the addresses of an endpoint counted as used. They are, unless the state was
-// set back after Docker was given them.
-func (d *Driver) markUsed(n intent.Network, e intent.Endpoint) error {
-	for a, pool := range n.PoolsOf(e) {
-		if n.Options.Foreign || !pool.Prefix.IsValid() { // admit refuses it
-			continue
-		}
-		if err := d.cfg.Addresses.Adopt(pool, a, ""); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
 // leased fills in the leases that cover the endpoint's addresses.
 func (d *Driver) leased(n intent.Network, e intent.Endpoint) intent.Endpoint {
 	if n.Options.Foreign {

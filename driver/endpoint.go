@@ -91,6 +91,38 @@ func (d *Driver) checkAddresses(ctx context.Context, e intent.Endpoint) error {
 	return d.checkLeased(n, e)
 }
 
+// checkLeased refuses an endpoint that would be cut off at once, since this host lost the
+// lease of its address, or needs the address for itself.
+func (d *Driver) checkLeased(n intent.Network, e intent.Endpoint) error {
+	if err := d.world().CheckServed(n, e); err != nil {
+		return err
+	}
+	if n.Options.Foreign {
+		return nil
+	}
+	unleased := d.cfg.Addresses.Unleased()
+	for a, pool := range n.PoolsOf(e) {
+		if _, is := unleased[pool][a]; is {
+			return fmt.Errorf("address %s is not leased to this host any more: start the container again, so that it gets another one", a)
+		}
+	}
+	return nil
+}
+
+// markUsed has the addresses of an endpoint counted as used. They are, unless the state was
+// set back after Docker was given them.
+func (d *Driver) markUsed(n intent.Network, e intent.Endpoint) error {
+	for a, pool := range n.PoolsOf(e) {
+		if n.Options.Foreign || !pool.Prefix.IsValid() { // admit refuses it
+			continue
+		}
+		if err := d.cfg.Addresses.Adopt(pool, a, ""); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // parseEndpoint turns a request into an Endpoint, and reports whether Docker gave it a MAC.
 func parseEndpoint(r *network.CreateEndpointRequest) (e intent.Endpoint, given bool, err error) {
 	e = intent.Endpoint{ID: r.EndpointID, Network: r.NetworkID}
