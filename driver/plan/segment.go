@@ -59,26 +59,6 @@ func newSegment(n intent.Merged, cutOff map[string]bool) *Segment {
 	return s
 }
 
-// ownRecords are what this host publishes of a network: that it has the network, with its own
-// addresses there, and the endpoints that others may send to.
-func (w World) ownRecords(s *Segment) []cluster.Record {
-	holds := cluster.Record{Network: s.Cluster, PathMTU: s.pathMTU}
-	for _, a := range s.hostAddrs {
-		if a.Is4() {
-			holds.IPv4 = a
-		} else {
-			holds.IPv6 = a
-		}
-	}
-	out := []cluster.Record{holds}
-	for _, e := range s.Endpoints {
-		if e.Joined() && !s.CutOff[e.ID] && w.HostCutOff == "" {
-			out = append(out, e.Record(s.Cluster))
-		}
-	}
-	return out
-}
-
 // published lists the ports of the network's containers.
 func (s *Segment) published(in *intent.Intent) (out []kernel.PublishedPort) {
 	for _, e := range s.Endpoints {
