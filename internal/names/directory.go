@@ -5,6 +5,8 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
+	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
@@ -134,4 +136,126 @@ func (n *network) remove(r cluster.Record) {
 			delete(n.byAddr, a)
 		}
 	}
+}
+
+// Network is a network that a sandbox is on.
+type Network struct {
+	ID   uint32 // of the cluster
+	Name string // as this host's Docker calls it
+	// Docker has the names on a network of Docker's own, in lower case. Its resolver knows whose they are.
+	Docker map[string]bool
+	// Links has names that the container itself gave to others there (docker run --link), and what these are called.
+	Links map[string]string
+}
+
+// View is what the containers in one sandbox find in a directory.
+type View struct {
+	Directory *Directory
+	Networks  []Network // in the order in which Docker looks for names
+	Partial   bool      // the engine has not told of the container yet: there may be other networks, in another order
+}
+
+// Lookup returns the addresses of one family of the containers that have a name, NAME or NAME.NETWORK, in the first network
+// where somebody has it. While some of them are healthy, the others are left out. known is true also if there is none of
+// that family, and false if Docker's resolver is to answer.
+func (v View) Lookup(name string, v6 bool) (addrs []netip.Addr, known bool) {
+	found := v.find(name)
+	if slices.ContainsFunc(found, func(b bearer) bool { return !b.waiting }) {
+		found = slices.DeleteFunc(found, func(b bearer) bool { return b.waiting })
+	}
+	for _, b := range found {
+		a := b.ipv4
+		if v6 {
+			a = b.ipv6
+		}
+		if a.IsValid() {
+			addrs = append(addrs, a)
+		}
+	}
+	return addrs, len(found) > 0
+}
+
+// find looks for a name as Docker's resolver does (moby, daemon/libnetwork/sandbox.go, ResolveName): for the name as it is,
+// and then for each beginning of it in the network that the rest names, since both may have dots. A link comes before the
+// names that others have, and hides them in its network. Only these are the same in any letter case.
+func (v View) find(name string) []bearer {
+	for end := len(name); end > 0; end = strings.LastIndexByte(name[:end], '.') {
+		name, network := name[:end], strings.TrimPrefix(name[end:], ".")
+		for _, linked := range []bool{true, false} {
+			for _, n := range v.Networks {
+				called, link := n.Links[name]
+				if link != linked || network != "" && network != n.Name {
+					continue
+				}
+				if !link {
+					called = name
+				}
+				called = strings.ToLower(called)
+				if n.Docker[called] {
+					return nil
+				}
+				if found := v.Directory.find(n.ID, called); len(found) > 0 {
+					return found
+				}
+			}
+		}
+	}
+	return nil
+}
+
+// Reverse returns the name of a container by its address, NAME.NETWORK as Docker's resolver says it.
+func (v View) Reverse(addr netip.Addr) string {
+	for _, n := range v.Networks {
+		switch name := v.Directory.nameOf(n.ID, addr); {
+		case name != "" && n.Name != "":
+			return name + "." + n.Name
+		case name != "":
+			return name
+		}
+	}
+	return ""
+}
+
+// patience is how long a container that just started waits for the engine to tell of its networks, with its first query.
+const patience = time.Second
+
+// liveView is what a sandbox sees at the moment. It answers for the resolver.
+type liveView struct {
+	view  atomic.Pointer[View]
+	whole chan struct{} // closed when the view is not partial, or that takes too long
+	hurry func()        // has it closed soon
+	close func()
+}
+
+func newLiveView() *liveView {
+	s := &liveView{whole: make(chan struct{})}
+	s.close = sync.OnceFunc(func() { close(s.whole) })
+	s.hurry = sync.OnceFunc(func() { time.AfterFunc(patience, s.close) })
+	return s
+}
+
+func (s *liveView) set(v View) {
+	s.view.Store(&v)
+	if !v.Partial {
+		s.close()
+	}
+}
+
+// now returns the view, but waits if that is partial and knows something: others may come first.
+func (s *liveView) now(known func(*View) bool) *View {
+	if v := s.view.Load(); !v.Partial || !known(v) {
+		return v
+	}
+	s.hurry()
+	<-s.whole
+	return s.view.Load()
+}
+
+// Lookup and Reverse are those of the view.
+func (s *liveView) Lookup(name string, v6 bool) ([]netip.Addr, bool) {
+	return s.now(func(v *View) bool { return v.find(name) != nil }).Lookup(name, v6)
+}
+
+func (s *liveView) Reverse(addr netip.Addr) string {
+	return s.now(func(v *View) bool { return v.Reverse(addr) != "" }).Reverse(addr)
 }
