@@ -31,7 +31,7 @@ import (
 //	replaceKey        the host on which the command was typed has all that are alive store the new key, and then use it
 //	useNext           each host ends its instance, and runInstances in instance.go opens the next one at once, in the same process
 //	openKey           that instance begins with the new key, from which the transport and WireGuard's preshared keys are derived
-//	catchUpWithKeys   runs in each instance: it gives WireGuard a new key pair, and fetches a key that this host missed
+//	finishRotations   runs in each instance: it gives WireGuard a new key pair, and fetches a key that this host missed
 
 // errRotated ends an instance, so that the next one has the cluster's new key.
 var errRotated = errors.New("the cluster has a new key")
@@ -287,9 +287,9 @@ func (n *instance) renewWireGuardKey(ctx context.Context) error {
 	return os.Remove(owed)
 }
 
-// catchUpWithKeys asks others for a newer key than this host has, and after a rotation gives WireGuard a new key pair. For that it waits
+// finishRotations asks others for a newer key than this host has, and after a rotation gives WireGuard a new key pair. For that it waits
 // until gossip has settled: others have to hear of the public key at once.
-func (n *instance) catchUpWithKeys(ctx context.Context) error {
+func (n *instance) finishRotations(ctx context.Context) error {
 	answered := false
 	// Not all at one moment: two hosts that begin a handshake at once both have to wait 5 s for the next.
 	for wait := askKeySoon + random.N(askKeySoon); ; wait = askKeyEvery {

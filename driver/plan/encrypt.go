@@ -103,8 +103,8 @@ func (w World) needsEncryption() error {
 	return fmt.Errorf("this host is behind a router, which has its address %s: %s", w.VTEP, remedy)
 }
 
-// end is a host's VTEP in an overlay, whose underlay address is another one if the overlay is encrypted.
-func (s *Segment) end(host cluster.HostID, underlay netip.Addr) netip.Addr {
+// vtep is a host's VTEP in an overlay: its underlay address, or that inside WireGuard if the overlay is encrypted.
+func (s *Segment) vtep(host cluster.HostID, underlay netip.Addr) netip.Addr {
 	if intent.Encrypted(s.Def) && underlay.IsValid() {
 		return cluster.WireGuardAddr(host)
 	}

@@ -91,7 +91,7 @@ func (w World) leaving(s *Segment, listed map[netip.Addr]bool) (flows []kernel.F
 		}
 		return flows
 	}
-	port, own, others := w.Port, s.end(w.Host, w.VTEP), []netip.Addr{}
+	port, own, others := w.Port, s.vtep(w.Host, w.VTEP), []netip.Addr{}
 	if intent.Encrypted(s.Def) {
 		port = encryptedPort(w.Port)
 	}
@@ -100,7 +100,7 @@ func (w World) leaving(s *Segment, listed map[netip.Addr]bool) (flows []kernel.F
 		if i > 0 && r.Host == s.Remotes[i-1].Host {
 			continue
 		}
-		if end := s.end(r.Host, r.Vtep); !listed[end] {
+		if end := s.vtep(r.Host, r.Vtep); !listed[end] {
 			listed[end], others = true, append(others, end)
 		}
 	}

@@ -50,7 +50,7 @@ func checkVXLAN(n intent.Network, s Site) error {
 func (plan *Plan) addVXLAN(s *Segment, w World) {
 	device := kernel.Link{
 		Name: VXLANDevice(s.Def.VNI), Kind: kernel.VXLAN, MTU: s.MTU,
-		VNI: s.Def.VNI, Local: s.end(w.Host, w.VTEP), Port: w.Port, Proxy: s.Def.ARP != "flood", Down: w.HostCutOff != "",
+		VNI: s.Def.VNI, Local: s.vtep(w.Host, w.VTEP), Port: w.Port, Proxy: s.Def.ARP != "flood", Down: w.HostCutOff != "",
 	}
 	if intent.Encrypted(s.Def) {
 		device.Port = encryptedPort(w.Port)
@@ -91,7 +91,7 @@ func (plan *Plan) addVXLAN(s *Segment, w World) {
 		}
 	}
 	for _, p := range s.Remotes {
-		vtep := s.end(p.Host, p.Vtep)
+		vtep := s.vtep(p.Host, p.Vtep)
 		if s.Def.BUM != "none" {
 			plan.State.Put(kernel.FDB{Dev: device.Name, Dst: vtep})
 		}
@@ -141,7 +141,7 @@ func (plan *Plan) addGateway(s *Segment, w World, device kernel.Link, bridge *ke
 		s.GatewayHost = plan.chooseGateway(s, w)
 		here = s.GatewayHost == w.Host
 		// All hosts use one MAC for the gateway, so that containers go on when another one takes over.
-		if vtep := s.end(s.GatewayHost, w.VtepOf(s.GatewayHost)); here {
+		if vtep := s.vtep(s.GatewayHost, w.VtepOf(s.GatewayHost)); here {
 			bridge.MAC = mac
 		} else if s.GatewayHost != "" && vtep.IsValid() {
 			plan.addRemoteHost(device, bridge.Name, mac, vtep, s.Gateways...)
@@ -166,7 +166,7 @@ func (plan *Plan) addGateway(s *Segment, w World, device kernel.Link, bridge *ke
 		}
 	}
 	for _, p := range s.Remotes {
-		vtep := s.end(p.Host, p.Vtep)
+		vtep := s.vtep(p.Host, p.Vtep)
 		switch {
 		case !p.IsHost():
 			for _, a := range p.addrs() {

@@ -110,7 +110,7 @@ func (s *Service) Run(ctx context.Context) error {
 		case <-gossip:
 		case <-own:
 		case <-s.engine:
-			s.search(slices.Collect(maps.Values(s.servers)), time.Now())
+			s.followResolvers(slices.Collect(maps.Values(s.servers)), time.Now())
 		}
 		notify.Wait(ctx, nil, settle)
 	}
@@ -372,15 +372,15 @@ func (s *Service) open(path string) (*intercept.Sockets, error) {
 	return sockets, nil
 }
 
-// search has servers go where Docker's resolver is now. One that is nowhere yet goes on answering until there is another.
-func (s *Service) search(servers []*servedSandbox, begun time.Time) {
+// followResolvers has servers go where Docker's resolver is now. One that is nowhere yet goes on answering until there is another.
+func (s *Service) followResolvers(servers []*servedSandbox, begun time.Time) {
 	var left []*servedSandbox
 	for _, srv := range servers {
 		f := srv.front.Load()
 		if f == nil || srv.ctx.Err() != nil {
 			continue
 		}
-		now, err := s.find(srv.path)
+		now, err := s.findResolver(srv.path)
 		switch {
 		case errors.Is(err, intercept.ErrNone):
 			left = append(left, srv)
@@ -389,11 +389,12 @@ func (s *Service) search(servers []*servedSandbox, begun time.Time) {
 		}
 	}
 	if len(left) > 0 {
-		time.AfterFunc(pause(begun), func() { s.search(left, begun) })
+		time.AfterFunc(pause(begun), func() { s.followResolvers(left, begun) })
 	}
 }
 
-func (s *Service) find(path string) (intercept.Ports, error) {
+// findResolver tells where Docker's resolver listens in a sandbox.
+func (s *Service) findResolver(path string) (intercept.Ports, error) {
 	ns, err := sandbox.Open(path, s.cfg.Dir)
 	if err != nil {
 		return intercept.Ports{}, err
