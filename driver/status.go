@@ -119,14 +119,18 @@ type Held struct {
 	Pools   []cluster.PoolKey
 	Mode    string
 	// LAN says that its packets do not go from host to host, and Encrypted that nobody between these can read them.
-	LAN, Encrypted bool
+	LAN, Encrypted  bool
+	NeedsOwnAddress bool // see the function
 }
 
 // Held lists them. Unlike Networks, it makes no plan.
 func (d *Driver) Held() []Held {
 	var out []Held
 	for _, n := range d.store.Intent().Merged() {
-		out = append(out, Held{Network: n.Cluster, Docker: n.DockerIDs, Pools: n.Pools, Mode: n.Def.Mode, LAN: intent.KindOf(n.Def.Mode) == intent.LAN, Encrypted: intent.Encrypted(n.Def)})
+		out = append(out, Held{
+			Network: n.Cluster, Docker: n.DockerIDs, Pools: n.Pools, Mode: n.Def.Mode,
+			LAN: intent.KindOf(n.Def.Mode) == intent.LAN, Encrypted: intent.Encrypted(n.Def), NeedsOwnAddress: NeedsOwnAddress(n.Def),
+		})
 	}
 	return out
 }

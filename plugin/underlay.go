@@ -31,7 +31,7 @@ func (n underlaid) Members() []cluster.Member                    { return n.goss
 func (n underlaid) Entries(ctx context.Context) []netip.AddrPort { return n.joinEntries(ctx) }
 
 func (n underlaid) NeedsOwnAddress() bool {
-	return slices.ContainsFunc(n.driver.Held(), func(h driver.Held) bool { return !h.Encrypted && !h.LAN })
+	return slices.ContainsFunc(n.driver.Held(), func(h driver.Held) bool { return h.NeedsOwnAddress })
 }
 
 func (n underlaid) AskSeen(ctx context.Context, to, own netip.AddrPort) (underlay.Seen, error) {
