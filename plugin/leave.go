@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/http"
 	"slices"
 	"strings"
 	"time"
@@ -15,6 +16,14 @@ import (
 	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
+
+// addLeaving registers the requests by which a host or a network leaves the cluster.
+func (s *server) addLeaving(mux *http.ServeMux) {
+	mux.HandleFunc("POST "+report.Path+"node/rm", post(s, 60*time.Second, withInstance((*instance).remove)))
+	mux.HandleFunc("POST "+report.Path+"leave", post(s, 60*time.Second, withInstance((*instance).leave)))
+	mux.HandleFunc("POST "+report.Path+"reset", post(s, 80*time.Second, (*server).reset))
+	mux.HandleFunc("POST "+report.Path+"networks/forget", post(s, 30*time.Second, withInstance((*instance).forget)))
+}
 
 // remove takes a host out of the cluster for good.
 func (n *instance) remove(ctx context.Context, req report.RemoveRequest) (report.Removed, error) {

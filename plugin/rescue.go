@@ -5,6 +5,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
+	"net/http"
 	"net/netip"
 	"slices"
 	"strings"
@@ -25,6 +27,53 @@ const gossipPatience = 30 * time.Second
 
 // rescue is recover or restore on an instance.
 type rescue func(context.Context, ledger.Guard) (ledger.Report, error)
+
+// addRescues registers recover and restore, and the request for a backup.
+func (s *server) addRescues(mux *http.ServeMux) {
+	s.addRescue(mux, "recover", func(n *instance, _ []byte) rescue { return n.ledger.Recover })
+	s.addRescue(mux, "restore", (*instance).restore)
+	mux.HandleFunc("GET "+report.Path+"backup", func(w http.ResponseWriter, r *http.Request) {
+		n, err := s.gate.Wait(r.Context())
+		var b bytes.Buffer
+		if err == nil {
+			err = n.ledger.Backup(r.Context(), &b)
+		}
+		if err != nil {
+			encodeError(w, err)
+			return
+		}
+		w.Header().Set("Content-Type", "application/json")
+		_, _ = b.WriteTo(w)
+	})
+}
+
+// addRescue registers a request that makes a new registry, and its rehearsal. They take as long as the registry needs, which may be
+// large: what they wait for has bounds of its own.
+func (s *server) addRescue(mux *http.ServeMux, name string, of func(n *instance, body []byte) rescue) {
+	handle := func(path string, fn func(*instance, *http.Request, rescue) (any, error)) {
+		mux.HandleFunc("POST "+report.Path+path, func(w http.ResponseWriter, r *http.Request) {
+			var n *instance
+			var done any
+			body, err := io.ReadAll(io.LimitReader(r.Body, report.MaxBackup))
+			if err == nil {
+				n, err = s.gate.Wait(r.Context())
+			}
+			if err == nil {
+				done, err = fn(n, r, of(n, body))
+			}
+			if err != nil {
+				s.log.WithField("request", r.URL.Path).WithError(err).Warn("request refused")
+				encodeError(w, err)
+				return
+			}
+			encodeReport(w, done)
+		})
+	}
+	handle(name, func(n *instance, r *http.Request, do rescue) (any, error) {
+		return n.rescue(r.Context(), do, r.URL.Query().Has("force"))
+	})
+	handle(name+"/rehearse", func(n *instance, r *http.Request, do rescue) (any, error) { return n.rehearse(r.Context(), do) })
+}
 
 func (n *instance) restore(backup []byte) rescue {
 	return func(ctx context.Context, guard ledger.Guard) (ledger.Report, error) {

@@ -11,6 +11,7 @@ import (
 	"fmt"
 	"io/fs"
 	random "math/rand/v2"
+	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
@@ -206,6 +207,11 @@ func (n *instance) useNext(v version) error {
 	}
 	n.stop(errRotated)
 	return nil
+}
+
+// addRotation registers the request of isthmus key rotate.
+func (s *server) addRotation(mux *http.ServeMux) {
+	mux.HandleFunc("POST "+report.Path+"key/rotate", post(s, 30*time.Second, (*server).rotate))
 }
 
 // rotate answers isthmus key rotate: it replaces the cluster's key on all hosts, and has each make new ones for encrypted
