@@ -47,7 +47,7 @@ type instance struct {
 	log      logrus.FieldLogger
 
 	keyKept bool       // see keepKey
-	key     clusterKey // what the key became since
+	key     clusterKey // what the key became since: the one in use, which cfg.Secret need not be
 
 	db        *bbolt.DB
 	transport *transport.Transport
@@ -100,7 +100,7 @@ func (n *instance) info(ctx context.Context, u kernel.UnderlayLink) cluster.Host
 	}
 	return cluster.HostInfo{
 		Name: n.cfg.Name, VTEP: u.Addr, MTU: u.MTU, Version: n.cfg.Version, Near6: n.near6, Far6: n.far6,
-		Relays: len(n.cfg.Secret) > 0 && !u.Relayed(), Inside: u.Inside, Router: u.Router,
+		Relays: n.key.isSet() && !u.Relayed(), Inside: u.Inside, Router: u.Router,
 	}
 }
 

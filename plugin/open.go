@@ -116,7 +116,7 @@ func openInstance(cfg config.Config, k kernel.Kernel, to sockets, u kernel.Under
 	n.driver.Find(context.Background())
 	n.answerOthers()
 	n.answerKeys()
-	underlay.AnswerSeen(n.transport, len(n.cfg.Secret) > 0)
+	underlay.AnswerSeen(n.transport, n.key.isSet())
 	n.answerPages()
 	n.tracer = &trace.Tracer{Config: trace.Config{
 		Self: n.id, Name: n.cfg.Name, Transport: n.transport, Driver: n.driver, Engine: n.engine, Kernel: n.kernel, Instance: traced{n}, Log: n.log,
@@ -163,7 +163,7 @@ func (n *instance) openCluster() (err error) {
 	of := &forTransport{relays: n.relays}
 	n.transport, err = transport.Listen(transport.Config{
 		Address:  netip.AddrPortFrom(u.Addr, n.cfg.GossipPort),
-		Secret:   n.cfg.Secret,
+		Secret:   n.key.secret(),
 		Former:   n.key.former(),
 		Identity: n.identity,
 		Cluster:  of,
@@ -307,7 +307,7 @@ func (c containers) Name(pool cluster.PoolKey, a netip.Addr) string { return c.i
 // openDriver opens the driver, and what follows from its networks.
 func (n *instance) openDriver() (err error) {
 	u := n.underlay.Current()
-	secret, err := cluster.WireGuardSecret(n.cfg.Secret)
+	secret, err := n.key.wireGuard()
 	if err != nil {
 		return err
 	}

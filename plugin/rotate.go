@@ -2,6 +2,7 @@ package plugin
 
 import (
 	"context"
+	"crypto/hkdf"
 	"crypto/rand"
 	"crypto/sha256"
 	"encoding/base64"
@@ -31,7 +32,7 @@ import (
 //
 //	replaceKey        the host on which the command was typed has all that are alive store the new key, and then use it
 //	useNext           each host ends its instance, and runInstances in instance.go opens the next one at once, in the same process
-//	openKey           that instance begins with the new key, from which the transport and WireGuard's preshared keys are derived
+//	openKey           that instance begins with the new key, and opens transport and driver with its secret, former and wireGuard
 //	finishRotations   runs in each instance: it gives WireGuard a new key pair, and fetches a key that this host missed
 
 // errRotated ends an instance, so that the next one has the cluster's new key.
@@ -120,6 +121,22 @@ func (r clusterKey) next(keep time.Duration, now time.Time) (clusterKey, error) 
 	}, nil
 }
 
+// isSet reports whether the cluster has a key at all.
+func (r clusterKey) isSet() bool { return r.Key != "" }
+
+// secret is the key for the transport, which derives its own from it.
+func (r clusterKey) secret() []byte { return []byte(r.Key) }
+
+// wireGuard is what the driver derives the preshared key of each peer from; zero if there is no key.
+func (r clusterKey) wireGuard() (key cluster.WireGuardKey, err error) {
+	if !r.isSet() {
+		return key, nil
+	}
+	b, err := hkdf.Key(sha256.New, r.secret(), nil, "isthmus/1 wireguard", len(key))
+	copy(key[:], b)
+	return key, err
+}
+
 // former are the keys before, for the transport.
 func (r clusterKey) former() (out []transport.Former) {
 	for _, f := range r.Former {
@@ -147,17 +164,15 @@ func (r clusterKey) write(state, file string) error {
 	return nil
 }
 
-// openKey reads the key with which an instance runs. The transport gets it with the former ones, and the driver what WireGuard's peers
-// derive their preshared keys from.
-func (n *instance) openKey() (err error) {
-	if n.cfg.Secret, n.keyKept, err = keepKey(n.cfg); err != nil {
+// openKey reads the key with which an instance runs: the one that users gave, or what rotations made of it.
+func (n *instance) openKey() error {
+	given, kept, err := keepKey(n.cfg)
+	if err != nil {
 		return err
 	}
-	if n.key, err = readClusterKey(n.cfg.State, n.cfg.Secret); err != nil {
-		return err
-	}
-	n.cfg.Secret = config.Secret(n.key.Key)
-	return nil
+	n.keyKept = kept
+	n.key, err = readClusterKey(n.cfg.State, given)
+	return err
 }
 
 // answerKeys answers what hosts ask about keys.
@@ -229,7 +244,7 @@ func (s *server) rotate(ctx context.Context, req report.RotateRequest) (report.R
 }
 
 func (n *instance) replaceKey(ctx context.Context, keep time.Duration) (done report.Rotated, err error) {
-	if len(n.cfg.Secret) == 0 {
+	if !n.key.isSet() {
 		return done, badRequest{errors.New("it has none: give all hosts one first (KEY_FILE=/etc/isthmus.key)")}
 	}
 	if keep < leastKeep {
@@ -308,7 +323,7 @@ func (n *instance) finishRotations(ctx context.Context) error {
 			n.log.WithError(err).Warn("encrypted networks keep their keys for now")
 		}
 		// Gossip does not hear a host that has a newer key.
-		if len(n.cfg.Secret) == 0 || answered && !slices.ContainsFunc(n.gossip.Members(), func(m cluster.Member) bool { return m.State != cluster.Alive }) {
+		if !n.key.isSet() || answered && !slices.ContainsFunc(n.gossip.Members(), func(m cluster.Member) bool { return m.State != cluster.Alive }) {
 			continue
 		}
 		theirs, ok := n.askForKey(ctx)

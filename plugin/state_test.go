@@ -405,3 +405,12 @@ func TestRotatedKey(t *testing.T) {
 		}
 	}
 }
+
+// Hosts of all releases derive the same from the cluster's key, and nothing from none.
+func TestKeyForWireGuard(t *testing.T) {
+	for key, want := range map[string]string{"secret": "FMAgaD9C+fjwPQAMQFFulDu57UczWmDN2+RiENkpIgg=", "": cluster.WireGuardKey{}.String()} {
+		if got, err := (clusterKey{Key: key}).wireGuard(); err != nil || got.String() != want {
+			t.Errorf("of %q: %s, %v, want %s", key, got, err, want)
+		}
+	}
+}

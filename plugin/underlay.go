@@ -61,7 +61,7 @@ func (n underlaid) WhoElseHas(ctx context.Context, u kernel.UnderlayLink) (clust
 
 func (n *instance) routerWatch() *underlay.Router {
 	return &underlay.Router{
-		Self: n.id, Port: n.transport.Addr().Port(), Off: n.cfg.Advertise != (config.Advertise{}) || len(n.cfg.Secret) == 0,
+		Self: n.id, Port: n.transport.Addr().Port(), Off: n.cfg.Advertise != (config.Advertise{}) || !n.key.isSet(),
 		Instance: underlaid{n},
 		Moved: func(u kernel.UnderlayLink) {
 			n.stop(errors.Join(underlay.Routed(n.underlay.Current(), u), underlay.Store(n.cfg.State, u)))

@@ -1,6 +1,8 @@
 package plan
 
 import (
+	"crypto/hmac"
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -150,13 +152,21 @@ func (plan *Plan) addWireGuard(w World) {
 		}
 		plan.State.Put(
 			kernel.Peer{
-				Public: tunnel.Key, Secret: kernel.Secret(cluster.PairSecret(w.WireGuard.Secret, w.Host, s.Owner)),
+				Public: tunnel.Key, Secret: pairSecret(w.WireGuard.Secret, w.Host, s.Owner),
 				Endpoint: met.At, KeepAlive: met.Keep, Allowed: strings.Join(texts, ","),
 			},
 			kernel.Route{Dst: netip.PrefixFrom(at, at.BitLen()), Dev: kernel.WireGuardLink, Src: own},
 		)
 	}
 	plan.reportUnready(w, ready)
+}
+
+// pairSecret is the preshared key of two hosts. Who does not know the cluster's secret does not know it.
+func pairSecret(secret cluster.WireGuardKey, a, b cluster.HostID) (out kernel.Secret) {
+	mac := hmac.New(sha256.New, secret[:])
+	fmt.Fprintf(mac, "%s %s", min(a, b), max(a, b))
+	copy(out[:], mac.Sum(nil))
+	return out
 }
 
 // encryptedBlocks lists what other hosts lease of the encrypted networks whose packets enter WireGuard bare: those that hosts

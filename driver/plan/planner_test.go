@@ -240,3 +240,13 @@ func TestNewsWakeTheirNetworks(t *testing.T) {
 		}
 	}
 }
+
+// Two hosts come to the same preshared key, also if one is of an earlier release.
+func TestPairSecret(t *testing.T) {
+	const want = "QKqIdqFYq35w6EP+m4n+e0qOOt7bnnazkyUvcYLoBTI="
+	for _, pair := range [][2]cluster.HostID{{"a", "b"}, {"b", "a"}} {
+		if got := cluster.WireGuardKey(pairSecret(cluster.WireGuardKey{1}, pair[0], pair[1])).String(); got != want {
+			t.Errorf("%v: %s, want %s", pair, got, want)
+		}
+	}
+}

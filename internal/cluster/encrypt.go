@@ -2,8 +2,6 @@ package cluster
 
 import (
 	"cmp"
-	"crypto/hkdf"
-	"crypto/hmac"
 	"crypto/sha256"
 	"encoding/base64"
 	"fmt"
@@ -46,24 +44,6 @@ func WireGuardAddr(host HostID) netip.Addr {
 	sum, a := sha256.Sum256([]byte(host)), WireGuardNet.Addr().As16()
 	copy(a[8:], sum[:8])
 	return netip.AddrFrom16(a)
-}
-
-// WireGuardSecret derives what encrypted networks need of the cluster's secret; zero if there is none.
-func WireGuardSecret(secret []byte) (key WireGuardKey, err error) {
-	if len(secret) == 0 {
-		return key, nil
-	}
-	b, err := hkdf.Key(sha256.New, secret, nil, "isthmus/1 wireguard", len(key))
-	copy(key[:], b)
-	return key, err
-}
-
-// PairSecret is what two hosts of a cluster share beside their keys. Who does not know the cluster's secret does not know it.
-func PairSecret(secret WireGuardKey, a, b HostID) (out WireGuardKey) {
-	mac := hmac.New(sha256.New, secret[:])
-	fmt.Fprintf(mac, "%s %s", min(a, b), max(a, b))
-	copy(out[:], mac.Sum(nil))
-	return out
 }
 
 // A host behind a router that forwards nothing to it is reached by way of other hosts of the cluster, its relays, to which it
