@@ -78,6 +78,7 @@ type Instance interface {
 
 	AskSeen(ctx context.Context, to, own netip.AddrPort) (Seen, error)
 	Reaches(ctx context.Context, from netip.Addr, to netip.AddrPort) bool
+	// Knock is that of the transport: what answers at the port of a host.
 	Knock(context.Context, netip.AddrPort) (transport.Door, cluster.HostID)
 	// WhoElseHas returns the MAC of another machine in the LAN that has the address of the link; zero if there is none.
 	WhoElseHas(context.Context, kernel.UnderlayLink) (cluster.MAC, error)
