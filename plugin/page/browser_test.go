@@ -45,7 +45,7 @@ func chromium(t *testing.T) context.Context {
 	options := append(slices.Clone(chromedp.DefaultExecAllocatorOptions[:]), chromedp.NoSandbox, chromedp.Flag("host-resolver-rules", "MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"))
 	ctx, end := chromedp.NewExecAllocator(context.Background(), options...)
 	t.Cleanup(end)
-	ctx, end = chromedp.NewContext(ctx)
+	ctx, end = chromedp.NewContext(ctx, chromedp.WithNewWindow(false)) // a window costs as much as the page in it
 	t.Cleanup(end)
 	if err := chromedp.Do(ctx); err != nil {
 		t.Fatalf("start Chromium, which scripts/install chromium brings: %v", err)
