@@ -8,6 +8,7 @@ import (
 	"log"
 	"net"
 	"net/netip"
+	"slices"
 	"sync"
 	"time"
 
@@ -30,6 +31,8 @@ const (
 	// reclaimTime is how long a failed host's name stays bound to its old
 	// address, against flapping between two hosts with one identity.
 	reclaimTime = 5 * time.Second
+	// expireEvery is how long a former key of the cluster may be heard beyond its time.
+	expireEvery = 5 * time.Second
 	// datagramSize is memberlist's packet size where the underlay's MTU allows it.
 	datagramSize = 1400
 	// headerSize leaves room for IPv6, UDP, and a tunnel on the path.
@@ -84,6 +87,7 @@ func (c *Cluster) runMembership(ctx context.Context, id cluster.ID) error {
 	m := &membership{ctx: ctx, list: list, maxUpdate: min(maxUpdateSize, conf.UDPBufferSize-packetOverhead-len(conf.Label))}
 	c.setMember(m)
 	g.Go(func() error { return c.watchCluster(ctx, id) })
+	g.Go(func() error { return c.expireKeys(ctx, conf.Keyring) })
 	g.Go(func() error { return c.keepJoined(m) })
 	g.Go(func() error { return c.keepSynced(m, g) })
 	g.Go(func() error { return c.sendUpdates(m) })
@@ -121,6 +125,28 @@ func (c *Cluster) watchCluster(ctx context.Context, current cluster.ID) error {
 		}
 	}
 	return ctx.Err()
+}
+
+// expireKeys takes the cluster's former keys from memberlist when they count no more. New keys come with a new Cluster.
+func (c *Cluster) expireKeys(ctx context.Context, ring *memberlist.Keyring) error {
+	for ring != nil && len(ring.GetKeys()) > 1 && sleep(ctx, expireEvery) {
+		held, valid := ring.GetKeys(), c.net.GossipKeys()
+		if len(valid) >= len(held) {
+			continue
+		}
+		// From the end: for any other key, RemoveKey (keyring.go) shifts the list under those who decrypt with it.
+		var err error
+		for _, key := range slices.Backward(held[1:]) {
+			err = errors.Join(err, ring.RemoveKey(key))
+		}
+		for _, key := range valid[1:] {
+			err = errors.Join(err, ring.AddKey(key))
+		}
+		if err != nil {
+			return fmt.Errorf("drop a former key: %w", err)
+		}
+	}
+	return nil
 }
 
 // delegate is what memberlist calls, mostly with its own lock held and from its

@@ -81,7 +81,7 @@ type memNode struct {
 	net       *memNet
 	id        cluster.HostID
 	addr      netip.AddrPort
-	key       []byte
+	keys      func() [][]byte
 	packets   chan transport.Packet
 	listeners map[transport.Protocol]*memListener
 }
@@ -89,8 +89,8 @@ type memNode struct {
 var _ carrier = (*memNode)(nil)
 
 // node puts a host on the network, in the place of one that was there.
-func (n *memNet) node(id cluster.HostID, addr netip.AddrPort, key []byte) *memNode {
-	node := &memNode{net: n, id: id, addr: addr, key: key, packets: make(chan transport.Packet, 256)}
+func (n *memNet) node(id cluster.HostID, addr netip.AddrPort, keys func() [][]byte) *memNode {
+	node := &memNode{net: n, id: id, addr: addr, keys: keys, packets: make(chan transport.Packet, 256)}
 	node.listeners = map[transport.Protocol]*memListener{
 		transport.Gossip: newMemListener(addr),
 		transport.Sync:   newMemListener(addr),
@@ -111,7 +111,7 @@ func (n *memNode) unplug() {
 }
 
 func (n *memNode) Addr() netip.AddrPort                       { return n.addr }
-func (n *memNode) GossipKeys() [][]byte                       { return [][]byte{n.key} }
+func (n *memNode) GossipKeys() [][]byte                       { return n.keys() }
 func (n *memNode) Packets() <-chan transport.Packet           { return n.packets }
 func (n *memNode) Listener(p transport.Protocol) net.Listener { return n.listeners[p] }
 

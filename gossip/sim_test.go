@@ -1,6 +1,7 @@
 package gossip
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -75,6 +76,7 @@ type simOption func(*simConfig)
 
 type simConfig struct {
 	Config
+	keys   func() [][]byte
 	at     netip.AddrPort
 	ledger *fakeLedger // that of Config
 }
@@ -111,7 +113,8 @@ func (s *sim) start(n int, join []int, opts ...simOption) *simHost {
 	log := logrus.New()
 	log.SetOutput(io.Discard)
 	ledger := &fakeLedger{id: func() cluster.ID { return simCluster }}
-	cfg := simConfig{at: addrOf(n), ledger: ledger, Config: Config{
+	keys := [][]byte{s.key}
+	cfg := simConfig{at: addrOf(n), ledger: ledger, keys: func() [][]byte { return keys }, Config: Config{
 		ID: hostID(n), Identity: identity(n), DB: db, Port: 7950, Log: log.WithField("host", n),
 		Info:   cluster.HostInfo{Name: fmt.Sprintf("host%03d", n), VTEP: addrOf(n).Addr(), MTU: 1500},
 		Ledger: ledger,
@@ -122,7 +125,7 @@ func (s *sim) start(n int, join []int, opts ...simOption) *simHost {
 	for _, o := range opts {
 		o(&cfg)
 	}
-	node := s.node(cfg.ID, cfg.at, s.key)
+	node := s.node(cfg.ID, cfg.at, cfg.keys)
 	c, err := open(cfg.Config, node, uint64(n))
 	if err != nil {
 		s.Fatal(err)
@@ -574,6 +577,36 @@ func TestWrongKeyIsNotHeard(t *testing.T) {
 		time.Sleep(time.Minute)
 		if got := s.hosts[0].state(1); got != "" {
 			s.Errorf("a host with another key is %s", got)
+		}
+	})
+}
+
+// A former key of the cluster is not heard after its time, and one that counts for longer still is.
+func TestFormerKeyExpires(t *testing.T) {
+	simulate(t, func(s *sim) {
+		key := func(b byte) []byte { return bytes.Repeat([]byte{b}, 32) }
+		newest, brief, lasting, until := key(1), key(2), key(3), time.Now().Add(5*time.Minute)
+		with := func(keys ...[]byte) simOption {
+			return func(c *simConfig) { c.keys = func() [][]byte { return keys } }
+		}
+		h := s.start(0, nil, func(c *simConfig) {
+			c.keys = func() [][]byte {
+				if time.Now().After(until) {
+					return [][]byte{newest, lasting}
+				}
+				return [][]byte{newest, brief, lasting}
+			}
+		})
+		s.start(1, []int{0}, with(brief, newest))
+		s.start(2, []int{0}, with(lasting, newest))
+		time.Sleep(time.Until(until))
+		if h.state(1) != cluster.Alive || h.state(2) != cluster.Alive {
+			s.Fatalf("while their keys count, the hosts are %q and %q", h.state(1), h.state(2))
+		}
+		s.await(time.Minute, "the host whose key expired fails", func() bool { return h.state(1) == cluster.Failed })
+		time.Sleep(time.Minute)
+		if h.state(1) != cluster.Failed || h.state(2) != cluster.Alive {
+			s.Errorf("the host whose key expired is %q, and the other one %q", h.state(1), h.state(2))
 		}
 	})
 }
