@@ -123,6 +123,21 @@ func (d *Driver) markUsed(n intent.Network, e intent.Endpoint) error {
 	return nil
 }
 
+// leased fills in the leases that cover the endpoint's addresses.
+func (d *Driver) leased(n intent.Network, e intent.Endpoint) intent.Endpoint {
+	if n.Options.Foreign {
+		return e
+	}
+	for a, pool := range n.PoolsOf(e) {
+		if lease := d.cfg.Addresses.LeaseOf(pool, a); a.Is4() {
+			e.Lease4 = lease
+		} else {
+			e.Lease6 = lease
+		}
+	}
+	return e
+}
+
 // parseEndpoint turns a request into an Endpoint, and reports whether Docker gave it a MAC.
 func parseEndpoint(r *network.CreateEndpointRequest) (e intent.Endpoint, given bool, err error) {
 	e = intent.Endpoint{ID: r.EndpointID, Network: r.NetworkID}
