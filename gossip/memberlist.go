@@ -186,15 +186,6 @@ func nameIn(meta []byte) string {
 	return string(meta[1:])
 }
 
-// NotifyMsg passes a copy to receiveMessages. When that is busy the message is
-// lost, as any datagram may be.
-func (d *delegate) NotifyMsg(b []byte) {
-	select {
-	case d.messages <- append([]byte(nil), b...):
-	default:
-	}
-}
-
 // LocalState goes with memberlist's own state exchange.
 func (d *delegate) LocalState(bool) []byte { return d.rootMessage() }
 

@@ -337,6 +337,15 @@ func (c *Cluster) sendMessage(m *membership, id cluster.HostID, a netip.AddrPort
 	}
 }
 
+// NotifyMsg passes a copy to receiveMessages. When that is busy the message is
+// lost, as any datagram may be.
+func (d *delegate) NotifyMsg(b []byte) {
+	select {
+	case d.messages <- append([]byte(nil), b...):
+	default:
+	}
+}
+
 func (c *Cluster) receiveMessages(ctx context.Context) error {
 	for {
 		select {
