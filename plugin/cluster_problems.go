@@ -178,7 +178,7 @@ func (s clusterFacts) silentRouter() kernel.Nearby {
 	routers := map[kernel.Nearby]bool{}
 	for _, m := range s.expected {
 		sign, asked := s.sign(m)
-		if sign.Life != underlay.Silent || !asked && m.State == cluster.Alive && !s.unheard {
+		if sign.Life != underlay.NoSign || !asked && m.State == cluster.Alive && !s.unheard {
 			return kernel.Nearby{}
 		}
 		if asked {

@@ -114,7 +114,7 @@ func cableOut(s *clusterFacts) {
 
 // TestStanding: each fault is told by its cause, and only a host that is not cut off itself advises to recover.
 func TestStanding(t *testing.T) {
-	const silent = underlay.Silent
+	const silent = underlay.NoSign
 	for _, c := range []struct {
 		name  string
 		scene *scene
@@ -192,7 +192,7 @@ func TestOddKey(t *testing.T) {
 
 // TestAgainstLost: host2 and host3 count as lost only if they are silent, and this host could hear them.
 func TestAgainstLost(t *testing.T) {
-	const silent = underlay.Silent
+	const silent = underlay.NoSign
 	for _, c := range []struct {
 		name  string
 		scene *scene

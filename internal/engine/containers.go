@@ -185,7 +185,7 @@ func (c *Containers) list(ctx context.Context, all bool) error {
 		}
 		if all || ctr.stale {
 			inspected.Add(1)
-			c.inspect(ctx, ctr, inspected.Done)
+			c.inspectSoon(ctx, ctr, inspected.Done)
 		}
 	}
 	for id := range before {
@@ -249,7 +249,7 @@ func (c *Containers) apply(ctx context.Context, e event, old bool) {
 		ctr.stale = ctr.busy
 		return
 	}
-	c.inspect(ctx, ctr, func() {})
+	c.inspectSoon(ctx, ctr, func() {})
 }
 
 // set stores, under the lock, what endpoints a container has.
@@ -260,8 +260,8 @@ func (c *Containers) set(ctr *container, endpoints []Endpoint) {
 	}
 }
 
-// inspect has a container inspected soon, under the lock. It calls answered once: when that is done, or takes long.
-func (c *Containers) inspect(ctx context.Context, ctr *container, answered func()) {
+// inspectSoon has a container inspected, under the lock. It calls answered once: when that is done, or takes long.
+func (c *Containers) inspectSoon(ctx context.Context, ctr *container, answered func()) {
 	ctr.stale = true
 	if ctr.busy {
 		answered()

@@ -317,7 +317,7 @@ func TestKnock(t *testing.T) {
 		{"another key", odd.Addr(), time.Minute, Refuses},
 		{"nobody listens", gone.Addr(), time.Minute, Shut},
 		{"it hangs", service(t, func(c net.Conn) { io.Copy(io.Discard, c) }), time.Second, Shut},
-		{"no answer in time", other.Addr(), 0, Silent},
+		{"no answer in time", other.Addr(), 0, Nothing},
 	} {
 		if door, who := a.Knock(within(t, c.within), c.at); door != c.want || (who == other.Host()) != (door == Opens) {
 			t.Errorf("%s: door %d, host %q; want %d", c.name, door, who, c.want)

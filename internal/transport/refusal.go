@@ -282,7 +282,7 @@ type Door int
 
 // What may be there.
 const (
-	Silent  Door = iota // no answer, or no way there
+	Nothing Door = iota // no answer, or no way there
 	Shut                // a machine on which isthmus does not listen, or hangs
 	Refuses             // something that turns this host away: see Refusals
 	Opens               // a host with the same key, of whatever cluster
@@ -304,5 +304,5 @@ func (t *Transport) Knock(ctx context.Context, to netip.AddrPort) (Door, cluster
 	case errors.Is(err, syscall.ECONNREFUSED), errors.Is(err, errMute), connectionLost(err):
 		return Shut, ""
 	}
-	return Silent, ""
+	return Nothing, ""
 }

@@ -124,7 +124,7 @@ type Life int
 
 // The signs.
 const (
-	Silent   Life = iota
+	NoSign   Life = iota
 	InLAN         // its address answers ARP or neighbour discovery, and nothing else. In a cloud, all do
 	Pings         // it answers ping, and its port is silent
 	Shut          // the machine answers, and isthmus does not
