@@ -57,6 +57,7 @@ func (s *state) Members() []cluster.Member {
 }
 
 // NotifyJoin, NotifyUpdate and NotifyLeave are memberlist's verdicts. It says "leave" also of a host that does not answer.
+// It probes with the defaults for a LAN: one host a second, and who misses a probe has 4 s to object, more in a large cluster.
 func (d *delegate) NotifyJoin(n *memberlist.Node)   { d.updateMember(n, true) }
 func (d *delegate) NotifyUpdate(n *memberlist.Node) { d.updateMember(n, true) }
 func (d *delegate) NotifyLeave(n *memberlist.Node)  { d.updateMember(n, false) }

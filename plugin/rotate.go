@@ -32,7 +32,7 @@ import (
 //
 //	replaceKey        the host on which the command was typed has all that are alive store the new key, and then use it
 //	useNext           each host ends its instance, and runInstances in instance.go opens the next one at once, in the same process
-//	openKey           that instance begins with the new key, and opens transport and driver with its secret, former and wireGuard
+//	openKey           that instance reads the new key, whose secret, former and wireGuard go to transport and driver (open.go)
 //	finishRotations   runs in each instance: it gives WireGuard a new key pair, and fetches a key that this host missed
 
 // errRotated ends an instance, so that the next one has the cluster's new key.

@@ -28,7 +28,7 @@ const (
 	stoppedTime = 10 * time.Minute
 )
 
-// Local knows the containers of this host.
+// Local knows the containers of this host: forNames in plugin/names.go.
 type Local interface {
 	// Endpoints returns those that the engine knows, by id.
 	Endpoints() map[string]engine.Endpoint

@@ -21,7 +21,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Names answers for the containers on the networks of a sandbox. Its methods are
+// Names answers for the containers on the networks of a sandbox: liveView in package names. Its methods are
 // called at the same time, for each query. While one waits, so do all queries by UDP.
 type Names interface {
 	// Lookup returns the addresses of one family that a name has, in any order; they
