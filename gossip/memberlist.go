@@ -134,7 +134,7 @@ func (c *Cluster) expireKeys(ctx context.Context, ring *memberlist.Keyring) erro
 		if len(valid) >= len(held) {
 			continue
 		}
-		// From the end: for any other key, RemoveKey (keyring.go) shifts the list under those who decrypt with it.
+		// From the end: for any other key, Keyring.RemoveKey shifts the list under those who decrypt with it.
 		var err error
 		for _, key := range slices.Backward(held[1:]) {
 			err = errors.Join(err, ring.RemoveKey(key))
