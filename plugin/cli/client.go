@@ -47,19 +47,6 @@ func get[T any](ctx context.Context, c *console, name string) (T, error) {
 	return v, err
 }
 
-// change has the plugin do something, and prints what it did.
-func change[Req, Resp any](cmd *cobra.Command, c *console, name string, req Req, render func(io.Writer, Resp)) error {
-	plugin, err := Connect(cmd.Context(), c.socket)
-	if err != nil {
-		return err
-	}
-	var done Resp
-	if err := plugin.Post(cmd.Context(), name, req, &done); err != nil {
-		return err
-	}
-	return c.show(cmd, done, func(w io.Writer) { render(w, done) })
-}
-
 // managedSockets is where the sockets of managed plugins lie on the host, below the --exec-root of their engine.
 const managedSockets = "/run/*/plugins/*/isthmus.sock"
 

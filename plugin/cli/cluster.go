@@ -69,6 +69,19 @@ func renderRotated(w io.Writer, r report.Rotated) {
 	fmt.Fprintln(w, ".\nNew hosts need the new one: `isthmus invite` has it.")
 }
 
+// change has the plugin do something, and prints what it did.
+func change[Req, Resp any](cmd *cobra.Command, c *console, name string, req Req, render func(io.Writer, Resp)) error {
+	plugin, err := Connect(cmd.Context(), c.socket)
+	if err != nil {
+		return err
+	}
+	var done Resp
+	if err := plugin.Post(cmd.Context(), name, req, &done); err != nil {
+		return err
+	}
+	return c.show(cmd, done, func(w io.Writer) { render(w, done) })
+}
+
 func adoptCommand(c *console) *cobra.Command {
 	return &cobra.Command{
 		Use: "adopt", Short: "Keep this host on other hardware", Example: "isthmus adopt",
