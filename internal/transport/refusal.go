@@ -276,33 +276,3 @@ func connectionLost(err error) bool {
 	return errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) ||
 		errors.Is(err, syscall.ECONNRESET) || errors.Is(err, syscall.EPIPE)
 }
-
-// Door is what a knock found at an address.
-type Door int
-
-// What may be there.
-const (
-	Nothing Door = iota // no answer, or no way there
-	Shut                // a machine on which isthmus does not listen, or hangs
-	Refuses             // something that turns this host away: see Refusals
-	Opens               // a host with the same key, of whatever cluster
-)
-
-// errMute is below the fault of a port that accepts a connection, and says nothing.
-var errMute = errors.New("nothing is said")
-
-// Knock finds out what is at an address, and which host if that opens.
-func (t *Transport) Knock(ctx context.Context, to netip.AddrPort) (Door, cluster.HostID) {
-	c, err := t.Dial(Anonymous(ctx), to, RPC)
-	switch cause := causeOf(err); {
-	case err == nil:
-		defer c.Close()
-		return Opens, c.Peer()
-	case cause == OtherKey, cause == OtherVersion, cause == NotIsthmus:
-		return Refuses, ""
-	case cluster.Relayed(to.Addr()): // the error may be that of a relay
-	case errors.Is(err, syscall.ECONNREFUSED), errors.Is(err, errMute), connectionLost(err):
-		return Shut, ""
-	}
-	return Nothing, ""
-}

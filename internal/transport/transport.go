@@ -168,6 +168,36 @@ func (t *Transport) Host() cluster.HostID { return t.host }
 // listed.
 func (t *Transport) Refusals() []Refusal { return t.refused.list(time.Now()) }
 
+// Door is what a knock found at an address.
+type Door int
+
+// What may be there.
+const (
+	Nothing Door = iota // no answer, or no way there
+	Shut                // a machine on which isthmus does not listen, or hangs
+	Refuses             // something that turns this host away: see Refusals
+	Opens               // a host with the same key, of whatever cluster
+)
+
+// errMute is below the fault of a port that accepts a connection, and says nothing.
+var errMute = errors.New("nothing is said")
+
+// Knock finds out what is at an address, and which host if that opens.
+func (t *Transport) Knock(ctx context.Context, to netip.AddrPort) (Door, cluster.HostID) {
+	c, err := t.Dial(Anonymous(ctx), to, RPC)
+	switch cause := causeOf(err); {
+	case err == nil:
+		defer c.Close()
+		return Opens, c.Peer()
+	case cause == OtherKey, cause == OtherVersion, cause == NotIsthmus:
+		return Refuses, ""
+	case cluster.Relayed(to.Addr()): // the error may be that of a relay
+	case errors.Is(err, syscall.ECONNREFUSED), errors.Is(err, errMute), connectionLost(err):
+		return Shut, ""
+	}
+	return Nothing, ""
+}
+
 // Run serves until ctx ends, then closes sockets, listeners and every stream,
 // dialed ones too, and waits for the handlers. It returns an error only when a
 // socket failed before ctx ended. It may be called once.
