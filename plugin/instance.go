@@ -140,7 +140,7 @@ func (n *instance) Run(ctx context.Context) error {
 		"removed networks": n.forgetRemoved,
 		"everywhere":       n.everywhere.Run,
 		"addresses":        n.hosts.shareAddresses,
-		"keys":             n.finishRotations,
+		"keys":             n.renewAndFetchKeys,
 		"cut-off":          n.cutOff.Run,
 		"LAN prober":       n.lan.prober.Run,
 		"DHCP leases":      n.dhcp.Run,

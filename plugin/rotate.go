@@ -30,10 +30,10 @@ import (
 
 // A key is replaced in four steps:
 //
-//	replaceKey        the host on which the command was typed has all that are alive store the new key, and then use it
-//	useNext           each host ends its instance, and runInstances in instance.go opens the next one at once, in the same process
-//	openKey           that instance reads the new key, whose secret, former and wireGuard go to transport and driver (open.go)
-//	finishRotations   runs in each instance: it gives WireGuard a new key pair, and fetches a key that this host missed
+//	replaceKey         the host on which the command was typed has all that are alive store the new key, and then use it
+//	useNext            each host ends its instance, and runInstances in instance.go opens the next one at once, in the same process
+//	openKey            that instance reads the new key, whose secret, former and wireGuard go to transport and driver (open.go)
+//	renewAndFetchKeys  runs in each instance: it gives WireGuard a new key pair, and fetches a key that this host missed
 
 // errRotated ends an instance, so that the next one has the cluster's new key.
 var errRotated = errors.New("the cluster has a new key")
@@ -295,8 +295,8 @@ func (n *instance) replaceKey(ctx context.Context, keep time.Duration) (done rep
 	return done, n.useNext(next.version())
 }
 
-// renewWireGuardKey makes new keys for encrypted networks if a rotation still owes them, also one before a restart.
-func (n *instance) renewWireGuardKey(ctx context.Context) error {
+// renewOwedKeyPair makes new keys for encrypted networks if a rotation still owes them, also one before a restart.
+func (n *instance) renewOwedKeyPair(ctx context.Context) error {
 	owed := filepath.Join(n.cfg.State, renewFile)
 	if _, err := os.Stat(owed); err != nil || !n.gossip.Settled() {
 		return nil
@@ -308,9 +308,9 @@ func (n *instance) renewWireGuardKey(ctx context.Context) error {
 	return os.Remove(owed)
 }
 
-// finishRotations asks others for a newer key than this host has, and after a rotation gives WireGuard a new key pair. For that it waits
+// renewAndFetchKeys asks others for a newer key than this host has, and after a rotation gives WireGuard a new key pair. For that it waits
 // until gossip has settled: others have to hear of the public key at once.
-func (n *instance) finishRotations(ctx context.Context) error {
+func (n *instance) renewAndFetchKeys(ctx context.Context) error {
 	answered := false
 	// Not all at one moment: two hosts that begin a handshake at once both have to wait 5 s for the next.
 	for wait := askKeySoon + random.N(askKeySoon); ; wait = askKeyEvery {
@@ -319,7 +319,7 @@ func (n *instance) finishRotations(ctx context.Context) error {
 			return nil
 		case <-notify.Tick(wait):
 		}
-		if err := n.renewWireGuardKey(ctx); err != nil {
+		if err := n.renewOwedKeyPair(ctx); err != nil {
 			n.log.WithError(err).Warn("encrypted networks keep their keys for now")
 		}
 		// Gossip does not hear a host that has a newer key.

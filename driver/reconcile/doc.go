@@ -9,7 +9,7 @@
 //
 // What a comparison cannot see follows: interfaces inside of sandboxes that died with
 // the device below them (restorer), interfaces to cut off there (cutter), and
-// containers that still know the old MAC of an address (announcer).
+// containers that still know the old MAC of an address (announcements).
 //
 // The order of a pass matters:
 //   - It holds the kernel lock from planning to its end. Whoever makes an interface for

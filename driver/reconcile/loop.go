@@ -87,14 +87,14 @@ type Loop struct {
 	passed chan struct{} // closed when last changes
 
 	// Of the goroutine in Run alone:
-	failures  int               // passes in a row
-	logged    string            // newest error that was logged
-	networks  map[string]uint32 // cluster network by link, of this pass and the one before
-	planner   plan.Planner
-	restorer  restorer
-	cutter    cutter
-	announcer announcer
-	damage    damage
+	failures      int               // passes in a row
+	logged        string            // newest error that was logged
+	networks      map[string]uint32 // cluster network by link, of this pass and the one before
+	planner       plan.Planner
+	restorer      restorer
+	cutter        cutter
+	announcements announcements
+	damage        damage
 }
 
 // result is what a pass came to.
@@ -119,7 +119,7 @@ func New(cfg Config) *Loop {
 		passed: make(chan struct{}), networks: map[string]uint32{},
 		work: Work{Repairs: noRepairs()},
 	}
-	l.restorer, l.cutter, l.announcer = newRestorer(l), newCutter(&l.cfg), newAnnouncer(cfg.Announce)
+	l.restorer, l.cutter, l.announcements = newRestorer(l), newCutter(&l.cfg), newAnnouncements(cfg.Announce)
 	return l
 }
 

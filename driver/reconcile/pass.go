@@ -54,7 +54,7 @@ func (l *Loop) pass(ctx context.Context, audit bool) result {
 	if a.have != nil {
 		gone := l.restorer.restore(ctx, want, a, in.World.Partial, &r)
 		l.cfg.Driver.Publish(slices.DeleteFunc(want.Records, func(rec cluster.Record) bool { return gone[rec.Endpoint] }))
-		l.announcer.queueChanges(want, a.first, time.Now())
+		l.announcements.queueChanges(want, a.first, time.Now())
 	}
 	l.cutter.update(ctx, want, in.CutOff, &r)
 	r.applying = time.Since(began) - r.planning
@@ -257,10 +257,10 @@ func split(err error) []error {
 	return out
 }
 
-// announcer tells this host's containers which MAC an address has now. The host answers
+// announcements tell this host's containers which MAC an address has now. The host answers
 // ARP itself, so no gratuitous ARP comes from other hosts, and each host announces to its
 // own containers only. In a LAN it announces its containers to the LAN.
-type announcer struct {
+type announcements struct {
 	delays []time.Duration // each change is announced after each of these
 	// owners is who had an address at the last pass. An address that vanished stays: a
 	// container may still know its MAC when it comes back elsewhere.
@@ -276,14 +276,14 @@ type announcement struct {
 	plan.Address
 }
 
-func newAnnouncer(delays []time.Duration) announcer {
-	return announcer{delays: delays, owners: map[plan.Address]cluster.MAC{}}
+func newAnnouncements(delays []time.Duration) announcements {
+	return announcements{delays: delays, owners: map[plan.Address]cluster.MAC{}}
 }
 
 // queueChanges compares the owners of addresses with the last pass, and queues
 // announcements of those that changed and of endpoints that just joined. Before the first
 // pass, the kernel's neighbours tell what containers may know.
-func (a *announcer) queueChanges(want plan.Plan, first kernel.State, now time.Time) {
+func (a *announcements) queueChanges(want plan.Plan, first kernel.State, now time.Time) {
 	begin := a.joined == nil
 	if begin {
 		for _, o := range first {
@@ -334,19 +334,19 @@ func (a *announcer) queueChanges(want plan.Plan, first kernel.State, now time.Ti
 // announce sends what is due, and returns when the next announcement is; the zero time
 // for none.
 func (l *Loop) announce(ctx context.Context, now time.Time) time.Time {
-	if out := l.announcer.takeDue(now); len(out) > 0 {
+	if out := l.announcements.takeDue(now); len(out) > 0 {
 		if err := l.cfg.Kernel.Announce(ctx, out); err != nil {
 			l.cfg.Log.WithError(err).Warn("announce a changed address to this host's containers")
 		}
 	}
-	if len(l.announcer.queue) == 0 {
+	if len(l.announcements.queue) == 0 {
 		return time.Time{}
 	}
-	return l.announcer.queue[0].at
+	return l.announcements.queue[0].at
 }
 
 // takeDue takes what is due from the queue, and says it as things are now.
-func (a *announcer) takeDue(now time.Time) (out []kernel.Announcement) {
+func (a *announcements) takeDue(now time.Time) (out []kernel.Announcement) {
 	for len(a.queue) > 0 && !a.queue[0].at.After(now) {
 		addr := a.queue[0].Address
 		a.queue = a.queue[1:]
