@@ -9,7 +9,7 @@ import (
 	"slices"
 )
 
-// WireGuardKey is a key of WireGuard: 32 bytes.
+// WireGuardKey is 32 bytes for WireGuard: a public key, or the secret from which preshared keys derive.
 type WireGuardKey [32]byte
 
 // String is how WireGuard's own tools write a public key. No other one is ever written.

@@ -217,7 +217,8 @@ func (t *Transport) DatagramKeys() (out [][]byte) {
 	return out
 }
 
-// GossipKeys returns the 32-byte membership keys, the newest first; none without a secret.
+// GossipKeys returns the 32-byte membership keys, the newest first; none without a secret. Gossip gives them to memberlist
+// when it starts, and takes a former one back when it is no longer among them.
 func (t *Transport) GossipKeys() (out [][]byte) {
 	for _, k := range t.ring.now() {
 		if k.secret {
