@@ -1,17 +1,14 @@
 package paths
 
 import (
-	"cmp"
 	"context"
 	"net/netip"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/plugin/paths/probe"
-	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
 const (
@@ -208,65 +205,4 @@ func (p *Watch) AnswerBy(host cluster.HostID) probe.Way {
 		return p.wayOf(to, "vxlan")
 	}
 	return probe.Way{}
-}
-
-// Known lists what is known of all paths, sorted by the names of the hosts.
-func (p *Watch) Known(now time.Time) (out []report.PathStatus) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	for _, to := range p.paths {
-		missed := func(t time.Time) bool { return to.missed(t, now) }
-		for _, kind := range to.kinds() {
-			r := report.PathStatus{
-				Host: to.ID, Name: to.Info.Name, By: kind, Address: to.Address, MTUOut: to.carries, MTUIn: to.back, Asked: to.begun,
-				Silent: missed(to.answered),
-			}
-			r.Unheard = !r.Silent && missed(to.known)
-			if w := to.ways[kind]; w != nil {
-				r.Millis, r.LossOut, r.LossIn, r.Asked = float64(w.trip.Microseconds())/1000, w.out.Part(), w.in.Part(), w.at
-			}
-			if r.Silent {
-				r.Millis, r.MTUOut, r.MTUIn = 0, 0, 0
-			}
-			r.Fault = to.fault(kind, missed, now)
-			if r.Fault == "detour" {
-				r.From = to.elsewhere
-			}
-			out = append(out, r)
-		}
-	}
-	slices.SortFunc(out, func(a, b report.PathStatus) int {
-		return cmp.Or(strings.Compare(a.Name, b.Name), strings.Compare(string(a.Host), string(b.Host)), strings.Compare(a.By, b.By))
-	})
-	return out
-}
-
-// fault names what is wrong with a way, the worst first.
-func (to *path) fault(kind string, missed func(time.Time) bool, now time.Time) string {
-	var t tunnel
-	if i := slices.Index(probe.Tunnels[:], kind); i >= 0 {
-		t = to.tunnels[i]
-	} else {
-		t.sent, t.came = now, now
-	}
-	w := to.ways[kind]
-	switch {
-	case missed(to.answered) && to.elsewhere.IsValid():
-		return "detour"
-	case missed(to.answered) && to.asked.Sub(to.answered) > tryGood+2*time.Second: // its packets arrive here
-		return "cut-out"
-	case missed(to.answered), kind == "wireguard" && missed(to.encrypted), missed(t.sent) && missed(t.came):
-		return "cut"
-	case missed(t.sent):
-		return "cut-out"
-	case missed(t.came):
-		return "cut-in"
-	case to.carries > 0 && to.carries < to.size, to.back > 0 && to.back < to.size:
-		return "narrow"
-	case !to.damaged.IsZero() && late(to.damaged, to.lost): // seen again: a plugin may be replaced in the midst of a probe
-		return "offload"
-	case w != nil && (w.out.Lasts() || w.in.Lasts()):
-		return "loss"
-	}
-	return ""
 }
