@@ -1,11 +1,13 @@
 package plugin
 
 import (
+	"cmp"
 	"context"
 	"crypto/ed25519"
 	"errors"
 	"fmt"
 	"net/netip"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -273,5 +275,81 @@ func (s *server) runInstance(ctx context.Context) error {
 func closeKernel(k kernel.Kernel) {
 	if c, ok := k.(interface{ Close() }); ok {
 		c.Close()
+	}
+}
+
+// gate has calls wait for an instance. Without one it has the reason.
+type gate struct {
+	mu       sync.Mutex
+	instance *instance
+	reason   error
+	changed  chan struct{} // closed and replaced on every change
+}
+
+func newGate() *gate {
+	return &gate{reason: errors.New("isthmus is starting"), changed: make(chan struct{})}
+}
+
+// Open lets calls through to n.
+func (g *gate) Open(n *instance) { g.set(n, nil) }
+
+// Shut has calls wait. They fail with reason when they cannot wait longer.
+func (g *gate) Shut(reason error) { g.set(nil, reason) }
+
+func (g *gate) set(n *instance, reason error) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.instance, g.reason = n, reason
+	close(g.changed)
+	g.changed = make(chan struct{})
+}
+
+// Now returns the instance, or nil and the reason.
+func (g *gate) Now() (*instance, error) {
+	n, _, reason := g.now()
+	return n, reason
+}
+
+func (g *gate) now() (*instance, <-chan struct{}, error) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return g.instance, g.changed, g.reason
+}
+
+// Wait returns the instance, as soon as there is one, for at most callWait.
+func (g *gate) Wait(ctx context.Context) (*instance, error) {
+	ctx, cancel := context.WithTimeout(ctx, callWait)
+	defer cancel()
+	for {
+		n, changed, reason := g.now()
+		if n != nil {
+			return n, nil
+		}
+		if errors.As(reason, new(*refusedSettings)) {
+			return nil, reason
+		}
+		select {
+		case <-changed:
+		case <-ctx.Done():
+			return nil, fmt.Errorf("isthmus is not ready: %w", reason)
+		}
+	}
+}
+
+// Next waits until there is another instance than n, and fails with the reason why there is none.
+func (g *gate) Next(ctx context.Context, n *instance) error {
+	for {
+		is, changed, reason := g.now()
+		if is != nil && is != n {
+			return nil
+		}
+		if errors.As(reason, new(*refusedSettings)) || errors.Is(reason, errLeft) {
+			return reason
+		}
+		select {
+		case <-changed:
+		case <-ctx.Done():
+			return cmp.Or(reason, ctx.Err())
+		}
 	}
 }
