@@ -239,18 +239,6 @@ func (d *Driver) Sync(ctx context.Context, network uint32) error { return d.loop
 // Wake has a pass made soon, for a change of which the kernel does not tell.
 func (d *Driver) Wake() { d.loop.Wake() }
 
-// noticeNews tells the loop of news.
-func (d *Driver) noticeNews(ctx context.Context, news <-chan struct{}) error {
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-news:
-			d.loop.Notice()
-		}
-	}
-}
-
 // intervals say how often things are done; tests have shorter ones.
 type intervals struct {
 	echo  time.Duration // between two echoes of one host

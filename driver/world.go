@@ -66,6 +66,18 @@ func (d forLoop) Gather(ctx context.Context) (reconcile.Input, error) {
 	}, nil
 }
 
+// noticeNews tells the loop of news.
+func (d *Driver) noticeNews(ctx context.Context, news <-chan struct{}) error {
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-news:
+			d.loop.Notice()
+		}
+	}
+}
+
 // Planned tells the monitors, the routers and the fast path of a new plan, and finds out what firewalld
 // rejects of it.
 func (d forLoop) Planned(ctx context.Context, w plan.World, p plan.Plan) []problem.Problem {
