@@ -67,7 +67,15 @@ func encryptedPair(t *testing.T) (a, b *encryptedHost) {
 func (x *encryptedHost) reopen(t *testing.T) {
 	t.Helper()
 	if x.k != nil {
+		_, inside := x.k.WireGuardKey()
 		x.k.Close()
+		// A child that another test has just forked holds our socket until it begins its program. The plugin forks none.
+		await(t, "the port is free", func() error {
+			if held := x.sh("ss -Huan sport = :8476"); inside && held != "" {
+				return errors.New(held)
+			}
+			return nil
+		})
 	}
 	x.k = x.openWith(linux.Config{Keys: x.keys})
 }
