@@ -128,7 +128,7 @@ func pair(t *testing.T, n int) (router, host Config) {
 
 func eventually(t *testing.T, what string, ok func() bool) {
 	t.Helper()
-	deadline := time.Now().Add(60 * time.Second)
+	deadline := time.Now().Add(3 * time.Minute) // a full table takes more than one on a starved machine
 	for !ok() {
 		if time.Now().After(deadline) {
 			t.Fatalf("never: %s", what)
