@@ -3,10 +3,10 @@
 //
 //	network.go, endpoint.go, join.go, ports.go   Docker's calls: they edit the intent on disk, and wait for a pass that includes the edit
 //	agree.go       has the cluster agree on a new network; registrar.go tells it all the time which ones this host has
-//	addresses.go   which addresses containers and the host may use, and who is cut off
+//	addresses.go   which addresses containers and the host may use
 //	store.go       keeps the intent on disk
 //	inventory.go   what was found on this host, in sandboxes too
-//	world.go       adds up what the parts know: World, from which a plan is made
+//	world.go       adds up what the parts know: World, from which a plan is made, and whether this host is cut off
 //	underlay.go    this host's VTEP and MTU, narrow paths, and the VTEPs that users name
 //	routers.go     what BGP announces and imports; lan.go what a LAN and its DHCP server have to know
 //	plan           pure: from intent and World to what this host should hold

@@ -5,10 +5,10 @@
 // do not import each other; open.go connects them. When the address changes, one instance ends and another begins. The
 // kernel keeps its state meanwhile.
 //
-//	server.go    the socket, and the gate at which calls wait until there is an instance
+//	server.go    the socket, and what is served there
 //	docker.go    the table of Docker's calls, which names the method that answers each
-//	api.go       the commands that change something; hosts.go has what hosts ask each other
-//	instance.go  runs the parts, and one instance after the other
+//	api.go       what the requests of the command line share; hosts.go has what hosts ask each other
+//	instance.go  runs the parts, and one instance after the other; calls wait at its gate until there is one
 //	state.go     what this host is, on disk: its identity, its machine, its key; rotate.go replaces that
 //	leave.go     leave, reset, forget; rescue.go has recover and restore
 //	status.go    status and the other reports, and the list of all that is wrong
