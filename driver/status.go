@@ -120,7 +120,7 @@ type Held struct {
 	Mode    string
 	// LAN says that its packets do not go from host to host, and Encrypted that nobody between these can read them.
 	LAN, Encrypted  bool
-	NeedsOwnAddress bool // see the function
+	NeedsOwnAddress bool // a host behind a router cannot have it
 }
 
 // Held lists them. Unlike Networks, it makes no plan.

@@ -35,12 +35,12 @@ func (p *Publisher) Publish(driver []cluster.Record) {
 }
 
 // Run publishes again whenever the engine tells of other containers, until ctx ends. That may also change who sees whom.
-func (p *Publisher) Run(ctx context.Context, renamed <-chan struct{}) error {
+func (p *Publisher) Run(ctx context.Context, containersChanged <-chan struct{}) error {
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-renamed:
+		case <-containersChanged:
 		}
 		p.mu.Lock()
 		if p.driver != nil { // else the driver has not looked yet, and what earlier runs published still counts

@@ -37,8 +37,8 @@ import (
 )
 
 var (
-	// dockers is where Docker's resolver listens.
-	dockers = [4]byte{127, 0, 0, 11}
+	// dockerIP is where Docker's resolver listens.
+	dockerIP = [4]byte{127, 0, 0, 11}
 	// own is where we do, at the same ports: answers must come from the port that was asked. What comes from here is for
 	// Docker's resolver, so all isthmus plugins of a host must have the same address, or two would ask each other for ever.
 	own = [4]byte{127, 0, 0, 12}
@@ -57,7 +57,7 @@ type Sockets struct {
 }
 
 // Source has what is sent by UDP leave from the address that was asked.
-var Source = unix.PktInfo4(&unix.Inet4Pktinfo{Spec_dst: dockers})
+var Source = unix.PktInfo4(&unix.Inet4Pktinfo{Spec_dst: dockerIP})
 
 // Open makes sockets in a network namespace, in front of Docker's resolver. The namespace lives on as long as the sockets do.
 func Open(ns *os.File, docker Ports) (*Sockets, error) {
@@ -84,7 +84,7 @@ func (s *Sockets) open() (err error) {
 		return err
 	}
 	s.TCP = streams.(*net.TCPListener)
-	if s.Docker, err = net.DialUDP("udp4", net.UDPAddrFromAddrPort(at(own, 0)), net.UDPAddrFromAddrPort(at(dockers, s.Ports.UDP))); err != nil {
+	if s.Docker, err = net.DialUDP("udp4", net.UDPAddrFromAddrPort(at(own, 0)), net.UDPAddrFromAddrPort(at(dockerIP, s.Ports.UDP))); err != nil {
 		return err
 	}
 	program, err := attach(s)
@@ -104,7 +104,7 @@ func (s *Sockets) open() (err error) {
 func (s *Sockets) DialDocker(ctx context.Context) (conn net.Conn, err error) {
 	dialer := net.Dialer{LocalAddr: net.TCPAddrFromAddrPort(at(own, 0))}
 	err = sandbox.Enter(int(s.ns.Fd()), func() error {
-		conn, err = dialer.DialContext(ctx, "tcp4", at(dockers, s.Ports.TCP).String())
+		conn, err = dialer.DialContext(ctx, "tcp4", at(dockerIP, s.Ports.TCP).String())
 		return err
 	})
 	return conn, err
@@ -197,7 +197,7 @@ func listener(table *os.File, state string) (found uint16, err error) {
 	if err != nil {
 		return 0, fmt.Errorf("look for Docker's resolver: %w", err)
 	}
-	at := fmt.Sprintf("%08X:", binary.NativeEndian.Uint32(dockers[:]))
+	at := fmt.Sprintf("%08X:", binary.NativeEndian.Uint32(dockerIP[:]))
 	for line := range strings.Lines(string(text)) {
 		const local, status, user = 1, 3, 7
 		f := strings.Fields(line)
@@ -205,7 +205,7 @@ func listener(table *os.File, state string) (found uint16, err error) {
 			continue
 		}
 		if found != 0 {
-			return 0, fmt.Errorf("several programs of root listen at %s, and one is Docker's resolver: which?", netip.AddrFrom4(dockers))
+			return 0, fmt.Errorf("several programs of root listen at %s, and one is Docker's resolver: which?", netip.AddrFrom4(dockerIP))
 		}
 		n, err := strconv.ParseUint(f[local][len(at):], 16, 16)
 		if err != nil {
@@ -265,7 +265,7 @@ func put(sockets *ebpf.Map, key uint32, socket syscall.Conn) error {
 
 // choose is, in C:
 //
-//	if (ctx->local_ip4 == dockers && ctx->remote_ip4 != own) {
+//	if (ctx->local_ip4 == dockerIP && ctx->remote_ip4 != own) {
 //		if (ctx->protocol == IPPROTO_UDP ? ctx->local_port == udp : ctx->local_port == tcp)
 //			assign the socket of the protocol, if it is still open
 //	}
@@ -277,7 +277,7 @@ func choose(sockets int, docker Ports) asm.Instructions {
 	return asm.Instructions{
 		asm.Mov.Reg(asm.R6, asm.R1),
 		asm.LoadMem(asm.R2, asm.R6, localIP4, asm.Word),
-		asm.JNE.Imm(asm.R2, ip(dockers), "pass"),
+		asm.JNE.Imm(asm.R2, ip(dockerIP), "pass"),
 		asm.LoadMem(asm.R2, asm.R6, remoteIP4, asm.Word),
 		asm.JEq.Imm(asm.R2, ip(own), "pass"),
 		asm.LoadMem(asm.R2, asm.R6, localPort, asm.Word),

@@ -86,11 +86,11 @@ func (r *rules) add(alive []expr.Any) {
 	}{{unix.IPPROTO_UDP, r.ports.UDP}, {unix.IPPROTO_TCP, r.ports.TCP}} {
 		r.conn.AddRule(&nftables.Rule{Table: table, Chain: queries, Exprs: slices.Concat(
 			ip(source), []expr.Any{&expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: own[:]}},
-			ip(destination), equals(dockers[:]), port(p.protocol, to, p.port), alive, rewrite(destination, own),
+			ip(destination), equals(dockerIP[:]), port(p.protocol, to, p.port), alive, rewrite(destination, own),
 		)})
 	}
 	r.conn.AddRule(&nftables.Rule{Table: table, Chain: answers, Exprs: slices.Concat(
-		ip(source), equals(own[:]), port(unix.IPPROTO_TCP, from, r.ports.TCP), rewrite(source, dockers),
+		ip(source), equals(own[:]), port(unix.IPPROTO_TCP, from, r.ports.TCP), rewrite(source, dockerIP),
 	)})
 }
 
