@@ -277,7 +277,7 @@ func (d *dhcpSite) serve(t *testing.T) {
 	defer log.Close()
 	cmd.Stdout, cmd.Stderr = log, log
 	if err := cmd.Start(); err != nil {
-		t.Fatalf("%v (scripts/install brings it)", err)
+		t.Fatalf("%v (run scripts/install e2e)", err)
 	}
 	go cmd.Wait() // nobody needs to know how it ends
 	eventually(t, 10*time.Second, func() error {

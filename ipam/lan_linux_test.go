@@ -72,7 +72,7 @@ func TestLinuxLAN(t *testing.T) {
 	server := exec.Command("dnsmasq", "--keep-in-foreground", "--conf-file=/dev/null", "--port=0", "--user=root", "--pid-file", "--no-ping", "--log-facility=-",
 		"--interface=eth0", "--bind-interfaces", "--dhcp-leasefile="+leases, "--dhcp-range=10.0.0.70,10.0.0.73,255.255.255.0,1h")
 	if err := far.In(server.Start); err != nil {
-		t.Fatalf("%v (scripts/install brings it)", err)
+		t.Fatalf("%v (run scripts/install kernel)", err)
 	}
 	t.Cleanup(func() { _ = server.Process.Kill(); _ = server.Wait() })
 

@@ -154,7 +154,7 @@ func buildImage(tool string) ([]byte, error) {
 	w := tar.NewWriter(&b)
 	out, err := exec.Command(busybox, "--list").Output()
 	if err != nil {
-		return nil, fmt.Errorf("build image: %w; scripts/install brings busybox", err)
+		return nil, fmt.Errorf("build image: %w; install busybox with scripts/install lab", err)
 	}
 	add := func(h tar.Header, content []byte) {
 		h.Size = int64(len(content))

@@ -45,7 +45,7 @@ func (r *router) giveTo(t *testing.T, name string) {
 	t.Helper()
 	u, err := user.Lookup(name)
 	if err != nil {
-		t.Fatalf("find the user %s: %v; run scripts/install", name, err)
+		t.Fatalf("find the user %s: %v; run scripts/install kernel", name, err)
 	}
 	id, err := strconv.Atoi(u.Uid)
 	if err != nil {

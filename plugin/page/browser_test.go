@@ -48,7 +48,7 @@ func chromium(t *testing.T) context.Context {
 	ctx, end = chromedp.NewContext(ctx, chromedp.WithNewWindow(false)) // a window costs as much as the page in it
 	t.Cleanup(end)
 	if err := chromedp.Do(ctx); err != nil {
-		t.Fatalf("start Chromium, which scripts/install chromium brings: %v", err)
+		t.Fatalf("start Chromium, which scripts/install page installs: %v", err)
 	}
 	return ctx
 }

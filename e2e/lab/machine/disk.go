@@ -28,9 +28,8 @@ type Disk struct {
 // has none of. Network modules are all there.
 const kernelPackage = "linux-image-cloud-amd64"
 
-// packages is what hosts, labs and their tests need inside a machine: what
-// scripts/install brings, without that which builds, and without compose, which
-// drags in as much as all else and has nothing to do with the kernel.
+// packages lists what hosts, labs and their tests need inside a machine. Compose is
+// left out, because it would double the size and does not depend on the kernel.
 func packages(release string) []string {
 	list := slices.DeleteFunc(tree.HostPackages(release), func(p string) bool { return p == "docker-compose" })
 	return append(list, kernelPackage, "docker-registry", "busybox-static", "tcpdump", "ethtool", "dnsmasq-base", "iputils-ping", "frr", "bird2")

@@ -156,7 +156,7 @@ func power(ctx context.Context, d Disk, payload, port, console string) (*qemu, e
 		}
 	}()
 	if err := <-started; err != nil {
-		return nil, fmt.Errorf("start machine: %w; scripts/install brings qemu", err)
+		return nil, fmt.Errorf("start machine: %w; install qemu with scripts/install machine", err)
 	}
 	return q, nil
 }

@@ -106,7 +106,7 @@ func (s *site) serve(options ...string) {
 	s.cmd.Stdout, s.cmd.Stderr = &s.log, &s.log
 	before := strings.Count(s.log.String(), "DHCP, IP range")
 	if err := s.far.In(s.cmd.Start); err != nil {
-		s.Fatalf("%v (scripts/install brings it)", err)
+		s.Fatalf("%v (run scripts/install kernel)", err)
 	}
 	lantest.Await(s, "start dnsmasq", func() error {
 		if strings.Count(s.log.String(), "DHCP, IP range") == before {
