@@ -19,14 +19,14 @@ push: ## the plugins to a registry, that for this machine first: make push REF=R
 licenses: ## the licences of all that the program is linked from, which isthmus licenses prints
 	@go run ./scripts/licenses plugin/cli/licenses.txt
 
-install: ## what lab, demo and tests need from Debian
-	@scripts/install
+install: ## the Debian packages for the demo and the lab; each test tier installs its own
+	@scripts/install lab
 
 lint: ## formatting, vet, staticcheck, the import rule
 	@scripts/lint
 
-test: ## in eight to ten minutes: race, unit and kernel tests, each mode on real engines; needs root
-	@scripts/test
+test: ## unit, race and kernel tests, and each mode on real engines; ALSO='TIER...' adds tiers; needs root
+	@scripts/test default $(ALSO)
 
 test-all: ## lint, and all tests that need no other release of Debian, in an hour; needs root
 	@scripts/test all
@@ -77,7 +77,7 @@ bench: ## against the plain host path and Docker's own drivers, on the same engi
 	@scripts/bench
 
 bench-scale: ## what a lease, a network and a change of leader cost one of 10, 100 and 1,000 hosts
-	@go run ./internal/scale
+	@go run ./e2e/scale
 
 demo: ## three hosts, the plugin from a registry, one network; stays up
 	@scripts/demo up

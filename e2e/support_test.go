@@ -10,7 +10,6 @@ import (
 	"net/netip"
 	"regexp"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
 	"testing"
@@ -32,10 +31,9 @@ func (s *site) part(name string, do func(*testing.T, *site)) part {
 }
 
 // runParts runs parts in their order. Each begins where the one before ended, so
-// the first that fails is the last. scripts/test shows how many are left.
+// the first that fails is the last.
 func runParts(t *testing.T, parts []part) {
 	t.Helper()
-	countParts(t, parts)
 	for _, p := range parts {
 		if !t.Run(p.name, p.do) {
 			return
@@ -47,13 +45,10 @@ func runParts(t *testing.T, parts []part) {
 // although one failed.
 func runAllParts(t *testing.T, parts []part) {
 	t.Helper()
-	countParts(t, parts)
 	for _, p := range parts {
 		t.Run(p.name, p.do)
 	}
 }
-
-func countParts(t *testing.T, parts []part) { t.Attr("parts", strconv.Itoa(len(parts))) }
 
 // listed returns the problem of a host that has a code and all of some words, be it a cause or what comes of one.
 func listed(ctx context.Context, h *lab.Host, code problem.Code, words ...string) (problem.Problem, error) {

@@ -1,6 +1,6 @@
 //go:build !race
 
-// Package race tells tests whether the race detector runs. Some cannot run under it, and scripts/test runs those again without:
+// Package race tells tests whether the race detector runs. Some cannot run under it, and run only in the unit tier of scripts/test:
 //
 //   - It crashes on synctest bubbles with many timers, before Go 1.27.
 //   - Speakers of BGP in one process share variables of the library, which it reports.

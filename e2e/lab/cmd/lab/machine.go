@@ -27,6 +27,7 @@ func machineCommand() *cobra.Command {
 	})
 	test.Flags().StringVar(&suite.Tags, "tags", "", "Build tags, joined by commas.")
 	test.Flags().StringVar(&suite.Run, "run", ".", "Pattern, as for go test.")
+	test.Flags().StringVar(&suite.Skip, "skip", "", "Pattern of the tests to leave out, as for go test.")
 	test.Flags().DurationVar(&suite.Limit, "limit", 20*time.Minute, "For the tests of a package.")
 	test.Flags().StringVar(&suite.Plugin, "plugin", "build/plugin", "Directory of the managed plugin.")
 	run := program.Command("exec COMMAND [ARGUMENT]...", "Start a machine, run a command on it, power it off", func(ctx context.Context, args []string) error {
@@ -37,11 +38,7 @@ func machineCommand() *cobra.Command {
 		return runIn(ctx, d, console, args)
 	})
 	run.Flags().SetInterspersed(false)
-	cmd := program.Group("machine", "Run tests or a command on another kernel, in a machine that qemu emulates", test, run,
-		program.Command("disk", "Make what a machine starts from, if the cache has it not", func(ctx context.Context, _ []string) error {
-			_, err := disk(ctx)
-			return err
-		}))
+	cmd := program.Group("machine", "Run tests or a command on another kernel, in a machine that qemu emulates", test, run)
 	cmd.PersistentFlags().StringVar(&release, "release", "bookworm",
 		"Debian release whose kernel and engine to run: bookworm has Linux 6.1, trixie 6.12.")
 	cmd.PersistentFlags().StringVar(&console, "console", "build/console", "File that gets what the kernel says.")
