@@ -1,0 +1,231 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"net/netip"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/isthmus-net/isthmus/e2e/lab"
+)
+
+// voterArchivedEarly lists the releases whose two archives are not from the same moment. host1, the only voter, was
+// archived and enabled again before host2 was archived, so host2 has five Raft entries that the archive of host1 lacks.
+// Opening both archives together is therefore a real rollback of host1.
+var voterArchivedEarly = []string{"9081024", "4f32766"}
+
+// TestStoredState opens what two hosts had stored at each release, and compares the answers of
+// the plugin with the answers of that release.
+//
+// testdata/COMMIT has the propagated mount of host N after docker plugin disable -f, and the answers of isthmus just
+// before that. The hosts had all modes, spaces, named pools and published ports; a third host was removed with node rm.
+// 4f32766 adds everywhere=on. 8a99f6a adds encryption, external VTEPs and a rotated key. A host's state belongs to its
+// machine: host N has the machine ID N, the MAC address 02:da:00:00:00:0N, the address 10.213.13.N and the name dahN.
+func TestStoredState(t *testing.T) {
+	t.Parallel()
+	for _, commit := range releases {
+		// Each archive is complete by itself: the voter continues its stored Raft log, and no host needs the other's copy.
+		t.Run(commit+"/partitioned", func(t *testing.T) {
+			s := newStoredSite(t, commit)
+			if err := s.Cut(1, 2); err != nil {
+				t.Fatal(err)
+			}
+			s.enable(t)
+			s.awaitGeneration(t, 1, s.voter(t))
+			s.awaitAnswers(t, "ipam")
+		})
+		t.Run(commit+"/connected", func(t *testing.T) {
+			s := newStoredSite(t, commit)
+			s.enable(t)
+			generation := 1 // A rebuild of the cluster state starts the next generation.
+			if slices.Contains(voterArchivedEarly, commit) {
+				generation = 2
+			}
+			s.awaitGeneration(t, generation, s.Hosts()...)
+			s.awaitAnswers(t, "networks", "endpoints", "ipam")
+		})
+	}
+}
+
+// A storedSite has two hosts with the archived state of a release.
+type storedSite struct {
+	*site
+	answers [2]map[string]any // For each host, the JSON that the release printed, by command.
+}
+
+// newStoredSite leaves the plugins disabled, so that no host meets a peer that still has an empty state.
+func newStoredSite(t *testing.T, commit string) *storedSite {
+	s := &storedSite{site: &site{Lab: lab.New(t, lab.Config{Hosts: 2})}}
+	s.ref = lab.Must(t)(s.PushPlugin(t.Context(), pluginDir(t)))
+	each(t, s.Hosts(), func(h *lab.Host) error { return s.restore(t, h, filepath.Join("testdata", commit, h.Name)) })
+	return s
+}
+
+// enable starts host2 first, so that host1 always finds it during its startup check.
+func (s *storedSite) enable(t *testing.T) {
+	t.Helper()
+	for _, h := range slices.Backward(s.Hosts()) {
+		docker(t, h, "plugin", "enable", driverName)
+		eventually(t, 30*time.Second, func() error {
+			if err := linkBinary(t.Context(), h); err != nil {
+				return err
+			}
+			_, err := h.Exec(t.Context(), "isthmus", "networks")
+			return err
+		})
+	}
+}
+
+// voter returns the host whose state has the Raft log.
+func (s *storedSite) voter(t *testing.T) *lab.Host {
+	t.Helper()
+	for _, h := range s.Hosts() {
+		if _, err := os.Stat(h.Path(lab.Must(t)(stateDir(t.Context(), h)) + "/raft/log.db")); err == nil {
+			return h
+		}
+	}
+	t.Fatal("no host has a Raft log")
+	return nil
+}
+
+// awaitGeneration waits until a leader serves the hosts with this generation of the cluster state.
+func (s *storedSite) awaitGeneration(t *testing.T, want int, hosts ...*lab.Host) {
+	t.Helper()
+	for _, h := range hosts {
+		eventually(t, time.Minute, func() error {
+			var status struct {
+				Ledger struct {
+					Gen              int
+					Reachable, Fresh bool
+				}
+			}
+			out, err := isthmus(t.Context(), h, "status", "--json")
+			if err == nil {
+				err = decode(out, &status)
+			}
+			if l := status.Ledger; err == nil && (l.Gen != want || !l.Reachable || !l.Fresh) {
+				err = fmt.Errorf("the cluster state on %s is %+v, want generation %d from a leader", h.Name, l, want)
+			}
+			return err
+		})
+	}
+}
+
+// awaitAnswers waits until the commands print everything that the release printed, on both hosts.
+func (s *storedSite) awaitAnswers(t *testing.T, commands ...string) {
+	t.Helper()
+	for _, h := range s.Hosts() {
+		answers := s.answers[h.Index-1]
+		for _, name := range commands {
+			err := retry(time.Minute, 500*time.Millisecond, func() error {
+				out, err := isthmus(t.Context(), h, name, "--json")
+				if err != nil {
+					return err
+				}
+				var now any
+				if err := decode(out, &now); err != nil {
+					return err
+				}
+				if networks := fmt.Sprint(answers["networks"]); name == "ipam" {
+					return lacks(flat(name, lasting(answers[name], networks)), flat(name, lasting(now, networks)))
+				}
+				return lacks(slices.DeleteFunc(flat(name, answers[name]), ofEngine.MatchString), flat(name, now))
+			})
+			if err != nil {
+				t.Errorf("isthmus %s on %s: %v", name, h.Name, err)
+			}
+		}
+	}
+}
+
+// restore turns the host into the machine whose state is archived, with empty sandboxes in place of its containers.
+func (s *storedSite) restore(t *testing.T, h *lab.Host, archive string) error {
+	b, err := os.ReadFile(archive + ".json")
+	if err != nil {
+		return err
+	}
+	if err := json.Unmarshal(b, &s.answers[h.Index-1]); err != nil {
+		return err
+	}
+	script := []string{fmt.Sprintf("ip link set eth0 address 02:da:00:00:00:%02x; ip address add 10.213.13.%d/24 dev eth0; mkdir -p /run/docker/netns", h.Index, h.Index)}
+	for _, e := range s.answers[h.Index-1]["endpoints"].([]any) {
+		if sandbox, ok := e.(map[string]any)["sandbox"]; ok {
+			script = append(script, fmt.Sprintf("touch %[1]s; unshare --net=%[1]s true", sandbox))
+		}
+	}
+	if _, err := h.Exec(t.Context(), "sh", "-ec", strings.Join(script, "\n")); err != nil {
+		return err
+	}
+	if err := errors.Join(h.WriteFile("/etc/machine-id", fmt.Sprintf("%032d\n", h.Index), 0o644), h.WriteFile("/etc/isthmus.key", storedKey, 0o600)); err != nil {
+		return err
+	}
+	if err := h.InstallPlugin(t.Context(), s.ref, "--disable", "key.source=/etc/isthmus.key", "JOIN=10.213.13.1,10.213.13.2", "ADVERTISE=10.213.13.0/24", fmt.Sprintf("NODE_NAME=dah%d", h.Index)); err != nil {
+		return err
+	}
+	unpacked := t.TempDir()
+	if out, err := exec.CommandContext(t.Context(), "tar", "-xzf", archive+".tar.gz", "-C", unpacked).CombinedOutput(); err != nil {
+		return fmt.Errorf("unpack %s.tar.gz: %w: %s", archive, err, out)
+	}
+	dir, err := stateDir(t.Context(), h)
+	if err != nil {
+		return err
+	}
+	return h.CopyDir(unpacked, dir)
+}
+
+// flat lists all values of what JSON holds, each with its path: ipam[0].size = 253.
+func flat(path string, v any) []string {
+	var lines []string
+	switch v := v.(type) {
+	case map[string]any:
+		for key, value := range v {
+			lines = append(lines, flat(path+"."+key, value)...)
+		}
+	case []any:
+		for i, value := range v {
+			lines = append(lines, flat(fmt.Sprintf("%s[%d]", path, i), value)...)
+		}
+	}
+	if len(lines) == 0 {
+		lines = []string{fmt.Sprintf("%s = %v", path, v)}
+	}
+	return lines
+}
+
+// ofEngine is what the engine tells, which has none of the stored containers and networks.
+var ofEngine = regexp.MustCompile(`^(endpoints|networks)\[\d+\]\.name`)
+
+// lasting has the pools of isthmus ipam by name, without what is kept for a day after its use: the stored states are older. That
+// is pools without a network, and single addresses that nobody here uses, which count in the shares.
+func lasting(pools any, networks string) map[string]any {
+	out := map[string]any{}
+	for _, p := range pools.([]any) {
+		pool, blocks := maps.Clone(p.(map[string]any)), map[string]any{}
+		name := pool["pool"].(string)
+		for _, b := range pool["blocks"].([]any) {
+			block := b.(map[string]any)
+			if text := block["block"].(string); block["used"] != 0.0 || !netip.MustParsePrefix(text).IsSingleIP() {
+				blocks[text] = block
+			}
+		}
+		delete(pool, "shares")
+		if pool["blocks"] = blocks; strings.Contains(networks, name) {
+			out[name] = pool
+		}
+	}
+	return out
+}
+
+// storedKey is the secret of the clusters in testdata, and protects nothing.
+const storedKey = "a key for the archive of states"
