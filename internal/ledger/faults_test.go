@@ -108,10 +108,10 @@ func TestLeaderIsCutOff(t *testing.T) {
 	lead.must(grant("10.1.0.0/16"))
 }
 
-// The leader vanishes in silence, and not much hastier than in production: a
-// proposal outlives that, on a voter and on a client.
+// The leader vanishes silently, with election timeouts close to those in production. A proposal
+// survives that on a voter and on a client. Each call must succeed within its real time limit, so
+// the test does not share the CPU with the parallel tests.
 func TestProposalOutlivesTheLeader(t *testing.T) {
-	t.Parallel()
 	nodes, join := hosts(t, 4)
 	w := newNetwork()
 	t.Cleanup(w.close)

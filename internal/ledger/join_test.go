@@ -39,9 +39,9 @@ func TestSameListEverywhere(t *testing.T) {
 	}
 }
 
-// All hosts start at once, and all want a network at once.
+// All hosts start at once, and all want a network at once. Each call must succeed within its
+// real time limit, so the test does not share the CPU with the parallel tests.
 func TestAllAtOnce(t *testing.T) {
-	t.Parallel()
 	nodes, join := hosts(t, 5)
 	var wg sync.WaitGroup
 	for _, n := range nodes {
