@@ -28,7 +28,7 @@ lint: ## formatting, vet, staticcheck, the import rule
 test: ## unit, race and kernel tests, and each mode on real engines; ALSO='TIER...' adds tiers; needs root
 	@scripts/test default $(ALSO)
 
-test-all: ## lint, and all tests that need no other release of Debian, in an hour; needs root
+test-all: ## lint, and all tests that need no other release of Debian; needs root
 	@scripts/test all
 
 test-unit: ## the tests that need nothing but Go
