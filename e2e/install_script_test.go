@@ -69,10 +69,12 @@ func TestInstallScript(t *testing.T) {
 		}
 	}
 	const (
-		purge       = "dpkg --purge " + serverPackages + "\n"
-		allowStarts = `printf '#!/bin/sh\nexit 0\n' >/usr/sbin/policy-rc.d; chmod 755 /usr/sbin/policy-rc.d` + "\n"
+		policy      = `install /dev/null /usr/sbin/policy-rc.d; printf >/usr/sbin/policy-rc.d '#!/bin/sh\nexit %d\n' `
+		allowStarts = policy + "0\n"
+		// The policy keeps dpkg from stopping docker-registry, which fails if the service is not running.
+		purge = policy + "101; dpkg --purge " + serverPackages + "; rm /usr/sbin/policy-rc.d\n"
 	)
-	sh(t, makeRepository+"\n"+purge+"rm -f /usr/sbin/policy-rc.d")
+	sh(t, makeRepository+"\n"+purge)
 
 	runParts(t, []part{
 		{"without-apt", func(t *testing.T) {
@@ -105,7 +107,7 @@ func TestInstallScript(t *testing.T) {
 		}},
 		// This control shows that the parts above would notice a service that is enabled or started.
 		{"plain-apt", func(t *testing.T) {
-			sh(t, purge+"apt-get install -y --no-install-recommends docker-registry firewalld")
+			sh(t, purge+allowStarts+"apt-get install -y --no-install-recommends docker-registry firewalld")
 			wantText(t, sh(t, listServices), "\ndocker-registry.service\n", "\nfirewalld.service\n", "/etc/rc2.d/S01docker-registry\n", " docker-registry\n")
 		}},
 	})
