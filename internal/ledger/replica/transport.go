@@ -124,8 +124,9 @@ func (s *conns) accept(conn net.Conn) {
 }
 
 // Dial connects to another server, and does the handshake.
-func (s *conns) Dial(address raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
-	ctx, cancel := context.WithTimeout(s.ctx, timeout)
+func (s *conns) Dial(address raft.ServerAddress, _ time.Duration) (net.Conn, error) {
+	// Raft's timeout follows the election timeout. If a TLS handshake took longer, no election would ever succeed.
+	ctx, cancel := context.WithTimeout(s.ctx, handshakeTimeout)
 	defer cancel()
 	to := raft.ServerID(address)
 	conn, err := s.dial(ctx, storage.HostOf(to))
