@@ -247,21 +247,32 @@ func (n *instance) resign(ctx context.Context) error {
 	return nil
 }
 
-// majorityWithout fails if the voters but one are no majority. A leader knows which of them are well. Without one, this host
-// may be the one that is cut off, so all count that did not say good-bye.
+// majorityWithout fails if the other voters have no quorum without this host. A leader knows which voters are healthy. During
+// an election, gossip decides, provided that this host reaches a quorum. Otherwise this host may be the partitioned one, so
+// every voter that has not left counts as available.
 func majorityWithout(host cluster.HostID, st ledger.Status, members []cluster.Member) error {
-	var missing []string
-	remain := 0
-	for _, v := range st.Voters {
-		left := slices.ContainsFunc(members, func(m cluster.Member) bool { return m.ID == v.Host && m.State == cluster.Left })
-		switch {
-		case v.Host == host || v.Suffrage != ledger.Voting:
-		case left || st.Reachable && !v.Healthy:
-			missing = append(missing, v.Name)
-		default:
-			remain++
+	states := map[cluster.HostID]cluster.MemberState{}
+	for _, m := range members {
+		states[m.ID] = m.State
+	}
+	others := slices.DeleteFunc(slices.Clone(st.Voters), func(v ledger.Server) bool { return v.Host == host || v.Suffrage != ledger.Voting })
+	alive := 1 // this host
+	for _, v := range others {
+		if states[v.Host] == cluster.Alive {
+			alive++
 		}
 	}
+	var missing []string
+	for _, v := range others {
+		failed := !v.Healthy
+		if !st.Reachable {
+			failed = alive >= st.Quorum.Needed && states[v.Host] == cluster.Failed
+		}
+		if failed || states[v.Host] == cluster.Left {
+			missing = append(missing, v.Name)
+		}
+	}
+	remain := len(others) - len(missing)
 	if remain >= st.Quorum.Needed {
 		return nil
 	}

@@ -149,6 +149,10 @@ func TestMajorityWithout(t *testing.T) {
 		{"one of five is down", true, "hhhs", ""},
 		{"two of five are down", true, "hhss", "votes of s, s"},
 		{"cut off", false, "ss", ""},
+		{"election, and all are alive", false, "hh", ""},
+		{"election, and one is down", false, "hs", "votes of s"},
+		{"election, and two of five are down", false, "hhss", "votes of s, s"},
+		{"partitioned with one other of five", false, "hsss", ""},
 		{"no leader, and one was reset", false, "sl", "votes of l"},
 		{"one of two", false, "h", "try again"},
 	} {
@@ -159,6 +163,10 @@ func TestMajorityWithout(t *testing.T) {
 			switch is {
 			case 'n':
 				v.Suffrage = ledger.Nonvoting
+			case 'h':
+				members = append(members, cluster.Member{ID: v.Host, State: cluster.Alive})
+			case 's':
+				members = append(members, cluster.Member{ID: v.Host, State: cluster.Failed})
 			case 'l':
 				members = append(members, cluster.Member{ID: v.Host, State: cluster.Left})
 			}
