@@ -163,7 +163,22 @@ func (h *host) call(method string, req map[string]any) map[string]any {
 	return resp
 }
 
-func (h *host) try(method string, req map[string]any) (map[string]any, error) {
+// try repeats a call while the cluster is unavailable, as its error tells users to. The hosts of all tests share
+// one machine, so an election or a join can take longer than the five seconds that a call waits.
+func (h *host) try(method string, req map[string]any) (resp map[string]any, err error) {
+	h.t.Helper()
+	h.await("the cluster answers "+method, func() bool {
+		resp, err = h.tryOnce(method, req)
+		if err != nil && strings.Contains(err.Error(), "networks and blocks wait") {
+			h.t.Logf("%s: %s: %v", h.cfg.Name, method, err)
+			return false
+		}
+		return true
+	})
+	return resp, err
+}
+
+func (h *host) tryOnce(method string, req map[string]any) (map[string]any, error) {
 	h.t.Helper()
 	body, _ := json.Marshal(req)
 	resp, err := h.socket.Post("http://plugin/"+method, "application/json", bytes.NewReader(body))

@@ -399,7 +399,7 @@ func TestRescueRefuses(t *testing.T) {
 
 	h.kernel.SetDevice(kernel.Device{Name: "eth0", Kind: "device", MTU: 1500, Up: true})
 	refused("this host is cut off", "recover", "restore "+backup)
-	_, err := h.create(id64("09"), "10.33.0.0/16", nil, nil)
+	_, err := h.tryOnce("IpamDriver.RequestPool", map[string]any{"AddressSpace": "isthmus", "Pool": "10.33.0.0/16"})
 	st := h.status()
 	if causes, _ := problem.Causes(st.Problems); len(causes) != 1 || causes[0].Code != problem.LinkDown {
 		t.Errorf("without a cable: %v", causes)
