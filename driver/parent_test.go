@@ -1,15 +1,18 @@
 package driver
 
 import (
+	"context"
 	"fmt"
 	"net/netip"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 
 	"github.com/docker/go-plugins-helpers/network"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/driver/kernel/kerneltest"
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/problem"
@@ -166,6 +169,42 @@ func TestParentRenamed(t *testing.T) {
 			h.ends("web")
 			h.ok(h.delete("lan"))
 			h.clean()
+		})
+	}
+}
+
+// renamingKernel renames eth1 once, after a reconcile has made its plan and before it reads the kernel's state.
+type renamingKernel struct {
+	*kerneltest.Fake
+	armed atomic.Bool
+}
+
+func (k *renamingKernel) DumpBut(ctx context.Context, links map[string]bool) (kernel.State, error) {
+	if k.armed.CompareAndSwap(true, false) {
+		k.RenameDevice("eth1", "lan0")
+	}
+	return k.Fake.DumpBut(ctx, links)
+}
+
+// TestParentRenamedDuringReconcile: a plan that has the old name must not replace the interfaces on the parent.
+func TestParentRenamedDuringReconcile(t *testing.T) {
+	for _, options := range [][]string{{"mode=macvlan", "host_access=on"}, {"mode=macvlan", "parent=eth1.50", "host_access=on"}, {"mode=ipvlan", "parent=eth1.50.7"}} {
+		t.Run(at(options), func(t *testing.T) {
+			h := newHost(t, t.TempDir())
+			k := &renamingKernel{Fake: h.kernel}
+			h.door = k
+			h.start(hasty)
+			defer func() { h.stop() }()
+			h.lan(options...)
+			h.run("web", "lan", "10.1.0.2/16")
+			h.ok(h.loop.Sync(anyContext, 0))
+			want := strings.ReplaceAll(h.kernel.String(), " eth1 ", " lan0 ")
+			k.armed.Store(true)
+			h.await("the parent is missing", h.problem(problem.ParentMissing))
+			h.ok(h.loop.Sync(anyContext, 0))
+			if now := h.kernel.String(); now != want {
+				t.Errorf("the kernel has:\n%s\nwant:\n%s", now, want)
+			}
 		})
 	}
 }

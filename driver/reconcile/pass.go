@@ -92,6 +92,10 @@ func (l *Loop) apply(ctx context.Context, want plan.Plan, w plan.World, r *resul
 		}
 		rules.Stale = want.Stale(have)
 		ops := kernel.Diff(have, want.State, rules)
+		if err := l.checkRenames(ctx, w.Links, ops); err != nil {
+			r.err, r.general = err, err
+			return a
+		}
 		if a.first == nil {
 			a.first, r.repairs = have, repairs(l.damage.find(have, want, ops), have, want.Devices)
 			for _, repair := range r.repairs {
@@ -124,6 +128,34 @@ func (l *Loop) apply(ctx context.Context, want plan.Plan, w plan.World, r *resul
 		l.attribute(ctx, want, rules, failed, r)
 	}
 	return a
+}
+
+// checkRenames fails if ops would remove a link whose parent was renamed after the plan was made. Such a link only
+// looks misplaced, and removing it would also remove the interfaces of running containers.
+func (l *Loop) checkRenames(ctx context.Context, planned []kernel.Device, ops []kernel.Op) error {
+	parents := map[string]bool{}
+	for _, op := range ops {
+		if link, ok := op.Object.(kernel.Link); ok && op.Action == kernel.Remove && link.Parent != "" {
+			parents[link.Parent] = true
+		}
+	}
+	if len(parents) == 0 {
+		return nil
+	}
+	current, err := l.cfg.Kernel.Links(ctx)
+	if err != nil {
+		return fmt.Errorf("list the interfaces: %w", err)
+	}
+	names := map[int]string{}
+	for _, d := range planned {
+		names[d.Index] = d.Name
+	}
+	for _, d := range current {
+		if old, ok := names[d.Index]; ok && old != d.Name && parents[d.Name] {
+			return fmt.Errorf("interface %s was renamed to %s while its network was being updated: isthmus retries automatically", old, d.Name)
+		}
+	}
+	return nil
 }
 
 func touchesLinks(ops []kernel.Op) bool {
