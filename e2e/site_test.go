@@ -150,18 +150,24 @@ func decode(out string, into any) error {
 	return nil
 }
 
-// createNetwork creates a network on the given hosts, or on all. The first one founds
-// the cluster, which may take an emulated machine longer than a call may last.
+// createNetwork creates a network on the given hosts, or on all.
 func (s *site) createNetwork(t *testing.T, name string, args []string, hosts ...*lab.Host) {
 	t.Helper()
 	each(t, s.orAll(hosts), func(h *lab.Host) error {
 		for begun := time.Now(); ; {
 			_, err := createNetwork(t.Context(), h, name, args...)
-			if err == nil || time.Since(begun) > patient(2*time.Minute) || !strings.Contains(err.Error(), "networks and blocks wait until") {
+			if err == nil || time.Since(begun) > patient(2*time.Minute) || !mayRetry(err) {
 				return err
 			}
 		}
 	})
+}
+
+// mayRetry reports whether the first network has only outlasted the time limit of a call. That network bootstraps
+// the cluster. In an emulated machine, where tests run with -short, it also waits for kernel modules to load.
+func mayRetry(err error) bool {
+	return strings.Contains(err.Error(), "networks and blocks wait until") ||
+		testing.Short() && strings.Contains(err.Error(), "the kernel did not answer in time")
 }
 
 func createNetwork(ctx context.Context, h *lab.Host, name string, args ...string) (string, error) {
