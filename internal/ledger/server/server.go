@@ -256,8 +256,9 @@ func (s *Server) open(ctx context.Context, server forReplica) *replica.Replica {
 		if err == nil {
 			if err = s.Closed(); !errors.Is(err, rules.ErrLaterRelease) { // only another run can change that
 				var r *replica.Replica
+				listener := s.Peers.Client.Transport.Listener(transport.Raft)
 				r, err = replica.Open(replica.Config{
-					Dir: s.Dir, Version: s.Self.Version, Listener: s.Peers.Client.Transport.Listener(transport.Raft), Server: server,
+					Dir: s.Dir, Version: s.Self.Version, Listener: listener, Server: server,
 					Positions: s.Positions, Election: s.Election, Interval: s.Position,
 					Await: addTime(s.Cache.Registry()), Feed: s.Cache.Feed(nil), Log: s.Log,
 				})
@@ -265,6 +266,7 @@ func (s *Server) open(ctx context.Context, server forReplica) *replica.Replica {
 					s.setClosed(nil)
 					return r
 				}
+				listener.Close() // Otherwise the other voters would wait for a handshake that nobody answers.
 				err = fmt.Errorf("this host cannot use its log: %w (if no voter can, `isthmus recover` on one host makes a new log from the copies)", err)
 			}
 			if s.setClosed(err); s.giveUp() {
