@@ -261,7 +261,19 @@ func (n *node) must(c cluster.Command) cluster.Result {
 	var res cluster.Result
 	var err error
 	// On a starved machine voters take longer to agree on a leader than a call waits.
+	before := n.Registry().Index
 	n.await("a command is answered", func() bool {
+		if err != nil && c.Grant != nil { // The try that timed out may have leased a block, and another try would lease a second one.
+			if n.Sync(context.Background()) != nil {
+				return false
+			}
+			for lease := range n.Registry().Leases.OfHost(n.id()) {
+				if lease.ID > before && lease.Pool == c.Grant.Pool {
+					res, err = cluster.Result{Index: lease.ID, Pool: n.Registry().Pools[lease.Pool], Lease: lease}, nil
+					return true
+				}
+			}
+		}
 		res, err = n.Propose(context.Background(), c)
 		return err == nil || errors.As(err, new(*cluster.Refusal))
 	})

@@ -52,9 +52,7 @@ func (n *node) leasesNothing(seenBy *node) {
 	if res, err := n.Propose(ctx, grant(pool)); err == nil {
 		n.t.Errorf("%s was granted %v", n.name, res.Lease)
 	}
-	if err := seenBy.Sync(n.t.Context()); err != nil {
-		n.t.Error(err)
-	}
+	seenBy.await("it has the newest state", func() bool { return seenBy.Sync(n.t.Context()) == nil }) // An election may come first.
 	if got := seenBy.Registry().Leases.Len(); got != before {
 		n.t.Errorf("there are %d leases after %d", got, before)
 	}

@@ -56,8 +56,9 @@ func (n *node) firstUpdates(leader *node, req rpc.FollowRequest) (out []rpc.Upda
 
 // A registry that is too large for an entry of raft reaches new hosts and new voters. A new leader does not send it again, and it
 // is recovered from the newest copy, of which the others only say that they have it.
+//
+// The test is not parallel. It keeps every thread of the process busy, which makes the leaders in other tests miss heartbeats.
 func TestLargeRegistry(t *testing.T) {
-	t.Parallel()
 	nodes, join := hosts(t, 3)
 	nodes[0].start(join...).restoreLarge(100, 60).must(attach(pool))
 	size := rules.Size(nodes[0].Registry())
@@ -182,7 +183,7 @@ func TestCalmWithoutLeader(t *testing.T) {
 
 // TestRestoreLarge: a restore takes as long as its backup needs, and tells its guard of the hosts that it does not hear.
 func TestRestoreLarge(t *testing.T) {
-	t.Parallel()
+	// The test is not parallel, for the same reason as TestLargeRegistry.
 	n := newNode(t, "host1").start().fresh()
 	n.must(attach(pool))
 	r := *n.Registry()
