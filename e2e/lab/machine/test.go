@@ -25,7 +25,6 @@ type Suite struct {
 	Packages []string      // as for go test
 	Tags     string        // build tags, joined by commas
 	Run      string        // pattern, as for go test
-	Skip     string        // pattern of the tests to leave out, as for go test
 	Limit    time.Duration // for each package
 	Plugin   string        // directory of the managed plugin; tests find it as build/plugin of the repository
 	Console  string        // file that gets what the machine's kernel says
@@ -83,7 +82,7 @@ func (s Suite) fill(ctx context.Context, dir string) (names []string, jobs []Job
 		}
 		names = append(names, p.ImportPath)
 		jobs = append(jobs, Job{Dir: p.dir(), Args: []string{"./" + binary, "-test.v=test2json", "-test.paniconexit0",
-			"-test.short", "-test.run=" + s.Run, "-test.skip=" + s.Skip, "-test.timeout=" + s.Limit.String()}})
+			"-test.short", "-test.run=" + s.Run, "-test.timeout=" + s.Limit.String()}})
 	}
 	return names, jobs, copyIfThere(s.Plugin, filepath.Join(dir, "build/plugin"))
 }

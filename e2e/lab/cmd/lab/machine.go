@@ -27,7 +27,6 @@ func machineCommand() *cobra.Command {
 	})
 	test.Flags().StringVar(&suite.Tags, "tags", "", "Build tags, joined by commas.")
 	test.Flags().StringVar(&suite.Run, "run", ".", "Pattern, as for go test.")
-	test.Flags().StringVar(&suite.Skip, "skip", "", "Pattern of the tests to leave out, as for go test.")
 	test.Flags().DurationVar(&suite.Limit, "limit", 20*time.Minute, "For the tests of a package.")
 	test.Flags().StringVar(&suite.Plugin, "plugin", "build/plugin", "Directory of the managed plugin.")
 	run := program.Command("exec COMMAND [ARGUMENT]...", "Start a machine, run a command on it, power it off", func(ctx context.Context, args []string) error {
