@@ -76,6 +76,38 @@ func (d inProcess) greet() {
 			_ = peer.SendHandshakeInitiation(false) // the next packet tries again
 		}
 	}
+	time.AfterFunc(handshakeRetry, func() { d.retryHandshakes(s.Key) })
+}
+
+// handshakeRetry is how long a handshake after a restart may take before it is repeated.
+const handshakeRetry = 300 * time.Millisecond
+
+// retryHandshakes repeats the handshakes that have not completed. A key rotation restarts the devices of all hosts at once.
+// If the handshakes of two hosts cross, both fail, and WireGuard would retry only after 5 s. Only the host with the lower
+// public key repeats its handshake, so the second attempts cannot cross.
+func (d inProcess) retryHandshakes(own cluster.WireGuardKey) {
+	text, err := d.IpcGet()
+	if err != nil {
+		return
+	}
+	for _, key := range handshakesToRetry(text, own) {
+		if peer := d.LookupPeer(device.NoisePublicKey(key)); peer != nil { // A closed device has no peers.
+			peer.ExpireCurrentKeypairs() // This also lifts the limit of one initiation in 5 s.
+			_ = peer.SendHandshakeInitiation(false)
+		}
+	}
+}
+
+// handshakesToRetry lists the peers in a device's text that have had no handshake and whose key is higher than own.
+func handshakesToRetry(text string, own cluster.WireGuardKey) (keys []cluster.WireGuardKey) {
+	for _, peer := range strings.Split(text, "\npublic_key=")[1:] {
+		encoded, _, _ := strings.Cut(peer, "\n")
+		key, err := keyIn(encoded)
+		if err == nil && slices.Compare(own[:], key[:]) < 0 && strings.Contains(peer, "\nlast_handshake_time_sec=0\n") {
+			keys = append(keys, key)
+		}
+	}
+	return keys
 }
 
 func (d inProcess) NewKeys(port uint16) error {
