@@ -313,11 +313,11 @@ func (n *instance) renewOwedKeyPair(ctx context.Context) error {
 func (n *instance) renewAndFetchKeys(ctx context.Context) error {
 	answered := false
 	// Not all at one moment: two hosts that begin a handshake at once both have to wait 5 s for the next.
-	for wait := askKeySoon + random.N(askKeySoon); ; wait = askKeyEvery {
+	for due := time.After(askKeySoon + random.N(askKeySoon)); ; due = notify.Tick(askKeyEvery) {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-notify.Tick(wait):
+		case <-due:
 		}
 		if err := n.renewOwedKeyPair(ctx); err != nil {
 			n.log.WithError(err).Warn("encrypted networks keep their keys for now")
