@@ -1,12 +1,14 @@
 package dhcp
 
 import (
+	"cmp"
 	"context"
 	crand "crypto/rand"
 	"errors"
 	"fmt"
 	"math/rand/v2"
 	"net/netip"
+	"sync"
 	"time"
 
 	"github.com/insomniacslk/dhcp/dhcpv4"
@@ -21,24 +23,42 @@ var (
 	ErrOwn    = errors.New("the DHCP server offers the address of this host itself: it tells clients apart by MAC; let the host's own DHCP client send a client identifier")
 )
 
-// patience is how long each copy of a message waits for an answer, less up to a
-// tenth. A server may look for three seconds whether an address is free before it
-// offers it.
-var patience = []time.Duration{time.Second, 2 * time.Second, 3 * time.Second}
+// retransmissions are the waits after each copy of a message, less up to a tenth. They begin below the 4 s of RFC 2131
+// section 4.1, because a container is waiting.
+var retransmissions = []time.Duration{time.Second, 2 * time.Second, 3 * time.Second, 4 * time.Second, 4 * time.Second, 8 * time.Second, 8 * time.Second}
+
+const (
+	// minCopies is how many copies are sent although no server shows any activity.
+	minCopies = 3
+	// busyGap is the longest pause of a server that is working through a queue. dnsmasq pings each new address for 3 s,
+	// and serves no other client meanwhile.
+	busyGap = 5 * time.Second
+	// offerTries is how many offers may be followed by a NAK, as when two clients were offered one address.
+	offerTries = 3
+)
 
 // Client exchanges messages with DHCP servers. The zero
 // value is ready for use in the namespace of the calling thread. Its methods
-// are safe for concurrent use, and bounded by their ctx and by seconds.
+// are safe for concurrent use, and bounded by their ctx and by the retransmissions.
 type Client struct {
 	// Open opens the interface for one exchange; nil: the package's Open.
 	Open func(ifname string, mac cluster.MAC) (lan.Wire, error)
 	// Random draws from [0, 1), so that the clients of hosts that booted together
 	// do not speak at the same time for ever; nil: rand.Float64.
 	Random func() float64
+
+	heard sync.Map // interface name → time.Time, see LastHeard
+}
+
+// LastHeard returns when an exchange on an interface last saw a server answer any client, including those of other hosts.
+func (c *Client) LastHeard(ifname string) time.Time {
+	value, _ := c.heard.Load(ifname)
+	at, _ := value.(time.Time)
+	return at
 }
 
 // sooner takes up to a tenth off a time.
-func (c Client) sooner(t time.Duration) time.Duration {
+func (c *Client) sooner(t time.Duration) time.Duration {
 	random := c.Random
 	if random == nil {
 		random = rand.Float64
@@ -47,7 +67,7 @@ func (c Client) sooner(t time.Duration) time.Duration {
 }
 
 // open opens the interface of r, and completes r.
-func (c Client) open(r *Request) (lan.Wire, error) {
+func (c *Client) open(r *Request) (lan.Wire, error) {
 	if len(r.ClientID) < 2 || len(r.ClientID) > 255 {
 		return nil, errors.New("a client identifier of 2 to 255 bytes is needed")
 	}
@@ -56,100 +76,111 @@ func (c Client) open(r *Request) (lan.Wire, error) {
 		open = Open
 	}
 	w, err := open(r.Interface, r.MAC)
-	if err == nil && r.MAC.IsZero() {
+	if err != nil {
+		return nil, unreachable(err)
+	}
+	if r.MAC.IsZero() {
 		r.MAC = w.MAC()
 	}
-	return w, err
+	return w, nil
 }
 
-// Obtain gets an address for a client that has none: DISCOVER, OFFER, REQUEST,
-// ACK. The first offer is taken. A lease of the same client identifier at the
-// server is given again.
-func (c Client) Obtain(ctx context.Context, r Request) (Lease, error) {
-	l, err := c.obtain(ctx, r, netip.Addr{})
+// unreachable marks an error of the interface as silence: a lease stays valid while its interface is down.
+func unreachable(err error) error { return fmt.Errorf("%w: %w", ErrSilent, err) }
+
+// Obtain gets an address for a client that has none: DISCOVER, OFFER, REQUEST, ACK. It takes the first offer, unless the
+// request is Exact. It keeps retransmitting for half a minute, also on a silent LAN.
+func (c *Client) Obtain(ctx context.Context, r Request) (Lease, error) {
+	l, err := c.obtain(ctx, r, true)
 	if err != nil {
 		return Lease{}, fmt.Errorf("obtain an address by DHCP on %s: %w", r.Interface, err)
 	}
 	return l, nil
 }
 
-// Regain is Obtain for a lease that was lost: no other address will do.
-func (c Client) Regain(ctx context.Context, l Lease) (Lease, error) {
-	fresh, err := c.obtain(ctx, l.again(), l.Prefix.Addr())
+// Regain gets a new lease of the same address, after the lease has expired or the server has forgotten it.
+func (c *Client) Regain(ctx context.Context, l Lease) (Lease, error) {
+	r := l.again()
+	r.Exact = true
+	fresh, err := c.obtain(ctx, r, false)
 	if err != nil {
 		return Lease{}, fmt.Errorf("regain address %s by DHCP on %s: %w", l.Prefix.Addr(), l.Interface, err)
 	}
+	fresh.Exact = l.Exact
 	return fresh, nil
 }
 
-// obtain takes the first offer, or when only is valid the first one of that.
-func (c Client) obtain(ctx context.Context, r Request, only netip.Addr) (Lease, error) {
+// obtain runs the states SELECTING and REQUESTING.
+func (c *Client) obtain(ctx context.Context, r Request, persist bool) (l Lease, err error) {
+	var only netip.Addr
+	if r.Exact {
+		only = r.Addr
+	}
 	w, err := c.open(&r)
 	if err != nil {
 		return Lease{}, err
 	}
 	defer w.Close()
-	refused := error(nil)
-	for range 2 { // an address may go to somebody else between offer and request
-		var other netip.Addr
-		offer, err := c.exchange(ctx, w, discover(r), Lease{}, false, func(a answer) bool {
-			addr := addrOf(a.YourIPAddr)
-			if a.MessageType() != dhcpv4.MessageTypeOffer || !addr.IsValid() || !a.server().IsValid() {
-				return false
+	for range offerTries {
+		var offer answer
+		offer, err = c.exchange(ctx, w, step{ask: discover(r), persist: persist}, Lease{}, func(a answer) verdict {
+			switch addr := addrOf(a.YourIPAddr); {
+			case a.MessageType() != dhcpv4.MessageTypeOffer || !addr.IsValid() || !a.server().IsValid():
+				return ignore
+			case only.IsValid() && addr != only:
+				return secondBest // Another server may still offer the right address.
 			}
-			if only.IsValid() && addr != only {
-				other = addr // another server may still offer the right one
-				return false
-			}
-			return true
+			return accept
 		})
-		switch {
-		case err != nil && other.IsValid() && errors.Is(err, ErrSilent):
-			return Lease{}, fmt.Errorf("the DHCP server offers %s now instead", other)
-		case err != nil && refused != nil:
-			return Lease{}, fmt.Errorf("%w; then: %w", refused, err)
-		case err != nil:
+		if err != nil {
 			return Lease{}, err
 		}
-		addr := addrOf(offer.YourIPAddr)
+		offered := addrOf(offer.YourIPAddr)
+		// A server that pings before it offers never offers the address of a running container. It does grant that
+		// address on request if it has no other lease for it, so the REQUEST may differ from the offer.
+		addr := cmp.Or(only, offered)
 		if w.Has(addr) {
 			return Lease{}, fmt.Errorf("address %s: %w", addr, ErrOwn)
 		}
-		l, err := c.grant(ctx, w, request(r, addr, offer), Lease{}, false)
-		if nak := (*NAK)(nil); !errors.As(err, &nak) {
-			return l, err
+		l, err = c.grant(ctx, w, step{ask: request(r, addr, offer), persist: persist && addr == offered}, Lease{})
+		_, refused := errors.AsType[*NAK](err)
+		if addr != offered && (refused || errors.Is(err, ErrSilent) && ctx.Err() == nil) {
+			return Lease{}, &NAK{offer.server(), fmt.Sprintf("it offers %s instead", offered)}
 		}
-		refused = err
+		if !refused {
+			break
+		}
 	}
-	return Lease{}, refused
+	return l, err
 }
 
 // Reboot asks whether a lease from an earlier run still holds, and extends it:
 // INIT-REBOOT. The question and its answer are broadcast, so that it matters
 // neither whether the container is up nor which server answers. *NAK: it does
 // not hold; ErrSilent: no server knows it.
-func (c Client) Reboot(ctx context.Context, l Lease) (Lease, error) {
-	return c.extend(ctx, l, "confirm", step{reboot(l), false})
+func (c *Client) Reboot(ctx context.Context, l Lease) (Lease, error) {
+	return c.extend(ctx, l, "confirm", step{ask: reboot(l)})
 }
 
 // Renew extends a lease at the server that gave it: RENEWING.
-func (c Client) Renew(ctx context.Context, l Lease) (Lease, error) {
-	return c.extend(ctx, l, "renew", step{renew(l), true}, step{reboot(l), false})
+func (c *Client) Renew(ctx context.Context, l Lease) (Lease, error) {
+	return c.extend(ctx, l, "renew", step{ask: renew(l), toServer: true}, step{ask: reboot(l)})
 }
 
 // Rebind extends a lease at any server: REBINDING.
-func (c Client) Rebind(ctx context.Context, l Lease) (Lease, error) {
-	return c.extend(ctx, l, "rebind", step{renew(l), false}, step{reboot(l), false})
+func (c *Client) Rebind(ctx context.Context, l Lease) (Lease, error) {
+	return c.extend(ctx, l, "rebind", step{ask: renew(l)}, step{ask: reboot(l)})
 }
 
-// step is a message, and whether it goes to the lease's server alone.
+// step is a message and how it is sent.
 type step struct {
 	ask
-	toServer bool
+	toServer bool // unicast to the server of the lease
+	persist  bool // all retransmissions are sent, even if no server shows activity
 }
 
 // extend tries one question after the other until one is answered.
-func (c Client) extend(ctx context.Context, l Lease, verb string, steps ...step) (Lease, error) {
+func (c *Client) extend(ctx context.Context, l Lease, verb string, steps ...step) (Lease, error) {
 	fail := func(err error) (Lease, error) {
 		return Lease{}, fmt.Errorf("%s address %s by DHCP on %s: %w", verb, l.Prefix.Addr(), l.Interface, err)
 	}
@@ -161,10 +192,7 @@ func (c Client) extend(ctx context.Context, l Lease, verb string, steps ...step)
 	for _, s := range steps {
 		s.MAC = l.MAC
 		var fresh Lease
-		if fresh, err = c.grant(ctx, w, s.ask, l, s.toServer); err == nil {
-			if fresh.Prefix.Addr() != l.Prefix.Addr() {
-				return fail(fmt.Errorf("the DHCP server acknowledges %s instead", fresh.Prefix.Addr()))
-			}
+		if fresh, err = c.grant(ctx, w, s, l); err == nil {
 			return fresh, nil
 		}
 		if !errors.Is(err, ErrSilent) || ctx.Err() != nil {
@@ -175,7 +203,7 @@ func (c Client) extend(ctx context.Context, l Lease, verb string, steps ...step)
 }
 
 // Release gives a lease back: RELEASE, which nobody answers.
-func (c Client) Release(ctx context.Context, l Lease) error {
+func (c *Client) Release(ctx context.Context, l Lease) error {
 	if err := c.tell(ctx, l, release(l), true); err != nil {
 		return fmt.Errorf("release address %s by DHCP on %s: %w", l.Prefix.Addr(), l.Interface, err)
 	}
@@ -185,14 +213,14 @@ func (c Client) Release(ctx context.Context, l Lease) error {
 // Decline gives a lease back that cannot be used, so that the server does not
 // offer the address for a while: DECLINE, which nobody answers. why is for its
 // log.
-func (c Client) Decline(ctx context.Context, l Lease, why string) error {
+func (c *Client) Decline(ctx context.Context, l Lease, why string) error {
 	if err := c.tell(ctx, l, decline(l, why), false); err != nil {
 		return fmt.Errorf("decline address %s by DHCP on %s: %w", l.Prefix.Addr(), l.Interface, err)
 	}
 	return nil
 }
 
-func (c Client) tell(ctx context.Context, l Lease, a ask, toServer bool) error {
+func (c *Client) tell(ctx context.Context, l Lease, a ask, toServer bool) error {
 	if err := ctx.Err(); err != nil {
 		return err
 	}
@@ -208,85 +236,115 @@ func (c Client) tell(ctx context.Context, l Lease, a ask, toServer bool) error {
 	return w.Send(wrap(a.path(l, toServer), b))
 }
 
-// grant sends a REQUEST and reads the lease that its ACK brings. A NAK comes
-// as *NAK: at once from the server that was asked, or that gave l; from any other
-// only if no ACK comes after it.
-func (c Client) grant(ctx context.Context, w lan.Wire, a ask, l Lease, toServer bool) (Lease, error) {
+// grant sends a REQUEST and returns the lease in the ACK. A NAK is returned as *NAK: at once if it comes from the selected
+// server or from the server of l, and from any other server only if no ACK arrives.
+func (c *Client) grant(ctx context.Context, w lan.Wire, s step, l Lease) (Lease, error) {
 	asked := time.Now()
-	var nak *NAK
-	got, err := c.exchange(ctx, w, a, l, toServer, func(got answer) bool {
-		from := got.server()
-		if a.server.IsValid() && from != a.server {
-			return false
+	var foreign *NAK
+	got, err := c.exchange(ctx, w, s, l, func(got answer) verdict {
+		from, kind := got.server(), got.MessageType()
+		switch {
+		case s.server.IsValid() && from != s.server:
+		case kind == dhcpv4.MessageTypeAck, kind == dhcpv4.MessageTypeNak && (from == s.server || from == l.Server):
+			return accept
+		case kind == dhcpv4.MessageTypeNak:
+			foreign = &NAK{from, got.Message()}
 		}
-		if got.MessageType() == dhcpv4.MessageTypeNak {
-			nak = &NAK{from, got.Message()}
-			return from == a.server || from == l.Server
-		}
-		return got.MessageType() == dhcpv4.MessageTypeAck
+		return ignore
 	})
 	switch {
-	case nak != nil && (err == nil && got.MessageType() == dhcpv4.MessageTypeNak || errors.Is(err, ErrSilent)):
-		return Lease{}, nak
+	case foreign != nil && errors.Is(err, ErrSilent):
+		return Lease{}, foreign
 	case err != nil:
 		return Lease{}, err
+	case got.MessageType() == dhcpv4.MessageTypeNak:
+		return Lease{}, &NAK{got.server(), got.Message()}
 	}
-	r := a.Request
-	if l.Prefix.IsValid() {
-		r.Hostname = l.Hostname
+	fresh, err := got.lease(s.Request, asked)
+	if err != nil {
+		return Lease{}, err
 	}
-	fresh, err := got.lease(r, asked)
-	if err == nil && !fresh.Expires.IsZero() { // RFC 2131 section 4.4.5
+	// In the state REQUESTING the ACK decides. An address that is in use cannot change.
+	if fresh.Addr != cmp.Or(s.ciaddr, s.Addr) && (l.Prefix.IsValid() || s.Exact) {
+		return Lease{}, &NAK{fresh.Server, fmt.Sprintf("it acknowledges %s instead", fresh.Addr)}
+	}
+	if !fresh.Expires.IsZero() { // RFC 2131 section 4.4.5
 		fresh.Rebind = fresh.Renew.Add(c.sooner(fresh.Rebind.Sub(fresh.Renew)))
 		fresh.Renew = asked.Add(c.sooner(fresh.Renew.Sub(asked)))
 	}
-	return fresh, err
+	return fresh, nil
 }
 
-// exchange sends a message, again and again with patience, until an answer to
-// it is accepted.
-func (c Client) exchange(ctx context.Context, w lan.Wire, a ask, l Lease, toServer bool, accept func(answer) bool) (answer, error) {
-	t, start := a.goesOn, time.Now()
+// verdict says what an exchange does with a reply.
+type verdict int
+
+const (
+	ignore     verdict = iota
+	secondBest         // returned if nothing is accepted before the next retransmission is due
+	accept
+)
+
+// exchange retransmits a message until it gets a usable reply. It continues beyond minCopies while a server is answering
+// other clients, because the message is then probably waiting in the server's queue.
+func (c *Client) exchange(ctx context.Context, w lan.Wire, s step, l Lease, judge func(answer) verdict) (answer, error) {
+	t, start := s.goesOn, time.Now()
 	follows := t != transaction{}
 	if !follows {
 		t.id = newXID()
 	}
-	for _, wait := range patience {
+	for copies, wait := range retransmissions {
+		if copies >= minCopies && !s.persist && time.Since(c.LastHeard(s.Interface)) > busyGap {
+			break
+		}
 		if !follows {
 			t.since = time.Since(start)
 		}
-		b, err := a.encode(t)
+		b, err := s.encode(t)
 		if err != nil {
 			return answer{}, err
 		}
-		if err := w.Send(wrap(a.path(l, toServer), b)); err != nil {
-			return answer{}, err
+		if err := w.Send(wrap(s.path(l, s.toServer), b)); err != nil {
+			return answer{}, unreachable(err)
 		}
-		got, err := await(ctx, w, a, t, c.sooner(wait), accept)
-		if !errors.Is(err, ErrSilent) || ctx.Err() != nil {
+		got, err := c.await(ctx, w, s.ask, t, c.sooner(wait), judge)
+		if err != nil || got.DHCPv4 != nil {
 			return got, err
 		}
 	}
 	return answer{}, ErrSilent
 }
 
-func await(ctx context.Context, w lan.Wire, a ask, t transaction, wait time.Duration, accept func(answer) bool) (answer, error) {
+// await returns the best reply that arrives within wait, or the zero answer.
+func (c *Client) await(ctx context.Context, w lan.Wire, q ask, t transaction, wait time.Duration, judge func(answer) verdict) (best answer, err error) {
 	within, cancel := context.WithTimeout(ctx, wait)
 	defer cancel()
 	for {
-		b, err := w.Receive(within)
+		frame, err := w.Receive(within)
 		switch {
-		case err == nil:
-			if got, ok := answerTo(a, t, b); ok && accept(got) {
-				return got, nil
-			}
+		case errors.Is(ctx.Err(), context.DeadlineExceeded):
+			return answer{}, fmt.Errorf("%w (%w)", ErrSilent, ctx.Err())
+		case ctx.Err() != nil:
+			return answer{}, ctx.Err()
 		case errors.Is(err, context.DeadlineExceeded):
-			if ctx.Err() != nil {
-				return answer{}, fmt.Errorf("%w (%w)", ErrSilent, ctx.Err())
+			return best, nil
+		case err != nil:
+			return answer{}, unreachable(err)
+		}
+		got, ok := parseAnswer(frame)
+		if !ok {
+			continue
+		}
+		c.heard.Store(q.Interface, time.Now())
+		if got.of = t; !got.answers(q, t) {
+			continue
+		}
+		switch judge(got) {
+		case accept:
+			return got, nil
+		case secondBest:
+			if best.DHCPv4 == nil {
+				best = got
 			}
-			return answer{}, ErrSilent
-		default:
-			return answer{}, err
 		}
 	}
 }

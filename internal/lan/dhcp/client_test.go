@@ -204,11 +204,11 @@ func TestObtainFails(t *testing.T) {
 		}
 		b.silent = true
 		took, err := try(time.Minute, of("web"))
-		if !errors.Is(err, dhcp.ErrSilent) || took != 6*time.Second || err.Error() != "obtain an address by DHCP on eth0: no DHCP server answers" {
+		if !errors.Is(err, dhcp.ErrSilent) || took != 30*time.Second || err.Error() != "obtain an address by DHCP on eth0: no DHCP server answers" {
 			b.Errorf("without a server: %v after %s", err, took)
 		}
 		line := "DISCOVER from 02:00:00:00:00:32, called web"
-		b.heard(line, line, line)
+		b.heard(slices.Repeat([]string{line}, 7)...)
 		sent := b.Sent()
 		if !reflect.DeepEqual(sent[0].Frame[46:50], sent[2].Frame[46:50]) || sent[2].Frame[51] != 3 { // xid; secs
 			b.Error("a repeated DISCOVER is another exchange, or does not say since when")
@@ -231,7 +231,7 @@ func TestObtainFails(t *testing.T) {
 		if nak := (*dhcp.NAK)(nil); !errors.As(err, &nak) || err.Error() != "obtain an address by DHCP on eth0: DHCP server 192.0.2.1 refuses the address: go away" {
 			b.Errorf("refused: %v", err)
 		}
-		if n := strings.Count(b.said(), "DISCOVER"); n != 2 {
+		if n := strings.Count(b.said(), "DISCOVER"); n != 3 {
 			b.Errorf("after a refusal %d DISCOVERs", n)
 		}
 		for want, r := range map[string]dhcp.Request{
@@ -309,11 +309,11 @@ func TestRegainAnother(t *testing.T) {
 		delete(b.given, string(l.ClientID))
 		b.given["another"] = l.Addr
 		b.said()
-		if _, err := b.Regain(b.Context(), l); err == nil || err.Error() != "regain address 192.0.2.10 by DHCP on eth0: the DHCP server offers 192.0.2.11 now instead" {
+		if _, err := b.Regain(b.Context(), l); err == nil || err.Error() != "regain address 192.0.2.10 by DHCP on eth0: DHCP server 192.0.2.1 refuses the address: it offers 192.0.2.11 instead" {
 			b.Error(err)
 		}
-		line := "DISCOVER from 02:00:00:00:00:32, wants 192.0.2.10, called web"
-		b.heard(line, line, line)
+		line := "REQUEST from 02:00:00:00:00:32, wants 192.0.2.10, of 192.0.2.1, called web"
+		b.heard("DISCOVER from 02:00:00:00:00:32, wants 192.0.2.10, called web", line, line, line)
 	})
 }
 
@@ -341,14 +341,55 @@ func TestExtendBesideAnother(t *testing.T) {
 		for name, extend := range map[string]func(context.Context, dhcp.Lease) (dhcp.Lease, error){"rebind": b.Rebind, "reboot": b.Reboot} {
 			start := time.Now()
 			var nak *dhcp.NAK
-			if _, err := extend(b.Context(), l); !errors.As(err, &nak) || nak.Server != addr("192.0.2.2") || time.Since(start) != 6*time.Second {
+			if _, err := extend(b.Context(), l); !errors.As(err, &nak) || nak.Server != addr("192.0.2.2") || time.Since(start) > 30*time.Second {
 				b.Errorf("%s: %v after %s", name, err, time.Since(start))
 			}
 		}
-		if _, err := b.Regain(b.Context(), l); err == nil || !strings.HasSuffix(err.Error(), "the DHCP server offers 192.0.2.20 now instead") {
+		if _, err := b.Regain(b.Context(), l); err == nil || !strings.HasSuffix(err.Error(), "it offers 192.0.2.20 instead") {
 			b.Errorf("regain: %v", err)
 		}
 	})
+}
+
+// TestReplies covers the contents of an ACK: routes (RFC 3442), overloaded fields, and replies that cannot be used.
+func TestReplies(t *testing.T) {
+	option := func(code dhcpv4.OptionCode, value ...byte) func(*dhcpv4.DHCPv4) {
+		return func(m *dhcpv4.DHCPv4) { m.UpdateOption(dhcpv4.OptGeneric(code, value)) }
+	}
+	const routes = dhcpv4.OptionClasslessStaticRoute
+	for _, c := range []struct {
+		name   string
+		change func(*dhcpv4.DHCPv4)
+		want   string // router and routes, or the end of the error
+	}{
+		{"routes replace the router", option(routes, 16, 10, 1, 192, 0, 2, 7, 24, 10, 2, 3, 0, 0, 0, 0), "invalid IP [{10.1.0.0/16 192.0.2.7} {10.2.3.0/24 invalid IP}]"},
+		{"default route", option(routes, 0, 192, 0, 2, 9, 25, 10, 1, 1, 255, 192, 0, 2, 7), "192.0.2.9 [{10.1.1.128/25 192.0.2.7}]"},
+		{"truncated routes", option(routes, 16, 10, 1, 192), "192.0.2.1 []"},
+		{"prefix longer than 32", option(routes, 33, 10, 1, 1, 1, 1, 192, 0, 2, 7), "192.0.2.1 []"},
+		{"no router", func(m *dhcpv4.DHCPv4) { m.Options.Del(dhcpv4.OptionRouter) }, "invalid IP []"},
+		{"options in the file field", func(m *dhcpv4.DHCPv4) {
+			option(dhcpv4.OptionOptionOverload, 1)(m)
+			m.BootFileName = string([]byte{121, 6, 8, 10, 192, 1, 2, 7, 255})
+		}, "invalid IP [{10.0.0.0/8 192.1.2.7}]"},
+		{"no lease time", func(m *dhcpv4.DHCPv4) { m.Options.Del(dhcpv4.OptionIPAddressLeaseTime) }, "names no lease time"},
+		{"no address", func(m *dhcpv4.DHCPv4) { m.YourIPAddr = nil }, "names no address"},
+		{"another address", func(m *dhcpv4.DHCPv4) { m.YourIPAddr = []byte{192, 0, 2, 12} }, "refuses the address: it acknowledges 192.0.2.12 instead"},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			bubble(t, func(b *bench) {
+				l := b.obtain(of("web"))
+				b.extra = c.change
+				l, err := b.Reboot(b.Context(), l)
+				got := fmt.Sprint(l.Router, l.Routes)
+				if err != nil {
+					got = err.Error()
+				}
+				if !strings.HasSuffix(got, c.want) {
+					b.Errorf("got %s, want %s", got, c.want)
+				}
+			})
+		})
+	}
 }
 
 func TestGiveBack(t *testing.T) {

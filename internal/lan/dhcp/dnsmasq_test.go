@@ -346,7 +346,7 @@ func TestDnsmasqKeeper(t *testing.T) {
 	log := logrus.New()
 	log.SetOutput(t.Output())
 	run := func() (*dhcp.Keeper, func()) {
-		k, err := dhcp.NewKeeper(dhcp.Config{Store: dhcp.Bolt{DB: db}, Log: log, Client: s.Client})
+		k, err := dhcp.NewKeeper(dhcp.Config{Store: dhcp.Bolt{DB: db}, Log: log, Client: &s.Client})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -387,7 +387,9 @@ func TestDnsmasqKeeper(t *testing.T) {
 	if st := k.Status(); len(st) != 1 || st[0].Lost || st[0].Problem != "" {
 		t.Errorf("status %+v", st)
 	}
-	k.UseMAC(key, mac(77))
+	if err := k.SetMAC(key, mac(77), true); err != nil {
+		t.Fatal(err)
+	}
 	lantest.Await(t, "another MAC", func() error {
 		if f := s.lease(l.Addr); f == nil || f[1] != mac(77).String() {
 			return fmt.Errorf("dnsmasq has %v", f)

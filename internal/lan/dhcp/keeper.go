@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -12,7 +11,6 @@ import (
 	"time"
 
 	"github.com/sirupsen/logrus"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/notify"
@@ -24,7 +22,7 @@ type Key struct {
 	Addr  netip.Addr `json:"addr"`
 }
 
-// Exchanger does the exchanges; Client is one.
+// Exchanger exchanges messages with servers. Client implements it.
 type Exchanger interface {
 	Obtain(context.Context, Request) (Lease, error)
 	Regain(context.Context, Lease) (Lease, error)
@@ -33,78 +31,80 @@ type Exchanger interface {
 	Rebind(context.Context, Lease) (Lease, error)
 	Release(context.Context, Lease) error
 	Decline(ctx context.Context, l Lease, why string) error
-}
-
-// Store keeps leases over a restart. Put and Delete return when it is on disk.
-type Store interface {
-	Load() (map[Key]Lease, error)
-	Put(Key, Lease) error
-	Delete(Key) error
+	LastHeard(ifname string) time.Time
 }
 
 // Config is what a Keeper needs. Store and Log are required.
 type Config struct {
 	Store Store
 	Log   logrus.FieldLogger
-	// Client exchanges messages with the servers; nil: Client{}.
+	// Client exchanges messages with the servers. The default is a zero Client.
 	Client Exchanger
-	// Probe reports who else answers for an address that a server just gave,
-	// or ""; nil: nobody is asked.
+	// Probe returns the MAC of the machine that answers ARP for an address, or "". The default finds no machine.
 	Probe func(ctx context.Context, ifname string, addr netip.Addr) (holder string)
-	// Linger is how long a lease that nobody uses is kept for the return of its
-	// user, see Leave; 0: 30 s.
+	// Linger is how long an unused lease is kept for the return of its container. The default is 30 s.
 	Linger time.Duration
 }
 
-const (
-	renewTime = 20 * time.Second // of one renewal
-	checkTime = time.Minute      // at least that often the clock is looked at
-	renewals  = 8                // renewals at the same time
-	askTime   = 4 * time.Second  // for a lease where the old one will do; dnsmasq pings an address for three
-	// declines is how many addresses are declined before an Obtain fails. RFC 2131 section
-	// 3.1 wants ten seconds before each new try, which the start of a container does not have.
-	declines = 3
-)
+// maxRemembered is how many ended leases are kept for a group, so that their containers can request the same addresses.
+const maxRemembered = 1000
 
 // Keeper holds leases and renews them. Its methods are safe for concurrent use.
 type Keeper struct {
-	cfg  Config
-	kick chan struct{} // one slot: wakes Run
-
+	cfg     Config
+	started time.Time
+	kick    chan struct{} // wakes Run
 	changed notify.List
 
-	mu     sync.Mutex
-	leases map[Key]*held
+	// Exchanges run in goroutines that end with Run.
+	ctx       context.Context
+	cancel    context.CancelFunc
+	exchanges sync.WaitGroup
+
+	// writing keeps the store and leases in the same order. It is taken before mu, and held across a disk write.
+	writing sync.Mutex
+
+	mu       sync.Mutex // never held across a call that can block
+	leases   map[Key]*held
+	attempts map[client]*attempt
+	waiting  map[client]int       // calls of Obtain in progress
+	silentAt map[string]time.Time // by interface: when Obtain last waited in vain
 }
 
-// held is one lease. Its fields are guarded by Keeper.mu.
+// client identifies a DHCP client.
+type client struct{ group, id string }
+
+// held is one lease. Lease never changes: a new value replaces the whole held. The other fields are guarded by Keeper.mu.
 type held struct {
-	turn chan struct{} // one slot: taken during an exchange about it
 	Lease
 	condition
-	problem string
-	gone    bool        // given back
-	newMAC  cluster.MAC // that the server is to be told of; zero: none
+	problem   string
+	left      time.Time          // when its container stopped
+	loaded    bool               // it comes from the store, and no container has started with it since
+	unclaimed bool               // it was granted, and no call of Obtain has returned it yet
+	cancel    context.CancelFunc // of the running maintenance, or nil
 }
+
+func (h *held) idle() bool               { return !h.leave.IsZero() }
+func (h *held) ended(now time.Time) bool { return h.lost || h.Expired(now) }
 
 // Status describes a lease.
 type Status struct {
-	Key     Key    `json:"key"`
-	Lease   Lease  `json:"lease"`
-	Idle    bool   `json:"idle,omitempty"`    // nobody uses it, see Leave
-	Lost    bool   `json:"lost,omitempty"`    // it expired or was taken back: the address belongs to the server again
-	Problem string `json:"problem,omitempty"` // why it was not renewed
+	Key        Key       `json:"key"`
+	Lease      Lease     `json:"lease"`
+	Idle       bool      `json:"idle,omitempty"`       // no container uses it, see Leave
+	Left       time.Time `json:"left,omitzero"`        // when it became idle
+	Lost       bool      `json:"lost,omitempty"`       // it has expired, or was refused or released
+	MACRefused bool      `json:"macRefused,omitempty"` // the server refuses the address for Lease.UserMAC
+	Problem    string    `json:"problem,omitempty"`    // why it was not renewed
 }
 
-// NewKeeper takes up the leases that an earlier run stored. Run asks the
-// servers whether they still hold.
+// NewKeeper loads the stored leases. Run asks the servers to confirm them.
 func NewKeeper(cfg Config) (*Keeper, error) {
 	if cfg.Client == nil {
-		cfg.Client = Client{}
+		cfg.Client = &Client{}
 	}
-	if cfg.Linger == 0 {
-		cfg.Linger = 30 * time.Second
-	}
+	cfg.Linger = cmp.Or(cfg.Linger, 30*time.Second)
 	if cfg.Probe == nil {
 		cfg.Probe = func(context.Context, string, netip.Addr) string { return "" }
 	}
@@ -112,215 +112,204 @@ func NewKeeper(cfg Config) (*Keeper, error) {
 	if err != nil {
 		return nil, fmt.Errorf("open DHCP leases: %w", err)
 	}
-	k := &Keeper{cfg: cfg, kick: make(chan struct{}, 1), leases: map[Key]*held{}}
+	k := &Keeper{
+		cfg: cfg, started: time.Now(), kick: make(chan struct{}, 1),
+		leases: map[Key]*held{}, attempts: map[client]*attempt{}, waiting: map[client]int{}, silentAt: map[string]time.Time{},
+	}
+	k.ctx, k.cancel = context.WithCancel(context.Background())
 	for key, l := range stored {
-		k.leases[key] = newHeld(l, false)
+		k.leases[key] = &held{Lease: l, loaded: true}
+		if l.Released {
+			k.leases[key].leave = k.started
+		}
 	}
 	return k, nil
 }
 
-func newHeld(l Lease, confirmed bool) *held {
-	return &held{turn: make(chan struct{}, 1), Lease: l, condition: condition{confirmed: confirmed}}
+// put stores a lease in place of the one with its key. The caller holds writing.
+func (k *Keeper) put(key Key, h held) error {
+	if err := k.cfg.Store.Put(key, h.Lease); err != nil {
+		return fmt.Errorf("store the DHCP lease of %s: %w", key.Addr, err)
+	}
+	k.replace(key, &h)
+	return nil
 }
 
-// Obtain gets a lease for a group and keeps it from then on. One that is kept
-// for the same client identifier is given again, also where no server answers,
-// until it ends (RFC 2131 section 3.2). It is stored before this returns.
-func (k *Keeper) Obtain(ctx context.Context, group string, r Request) (Lease, error) {
-	old, resumable := k.resume(ctx, group, r)
-	if resumable && old.confirmed && old.leave.IsZero() {
-		return old.Lease, nil
+// remove forgets a lease. The caller holds writing.
+func (k *Keeper) remove(key Key) error {
+	if err := k.cfg.Store.Delete(key); err != nil {
+		return fmt.Errorf("forget the DHCP lease of %s: %w", key.Addr, err)
 	}
-	for try := 1; ; try++ {
-		l, confirmed, err := k.ask(ctx, r, old, resumable)
-		if err != nil {
-			return Lease{}, err
-		}
-		key := Key{group, l.Prefix.Addr()}
-		if err := k.save(key, l, confirmed); err != nil {
-			return Lease{}, err
-		}
-		holder := k.cfg.Probe(ctx, r.Interface, key.Addr)
-		if holder == "" {
-			return l, nil
-		}
-		err = fmt.Errorf("DHCP server %s gives address %s, which %s on the LAN answers for", l.Server, key.Addr, holder)
-		if derr := k.Decline(ctx, key, "in use by "+holder); derr != nil {
-			return Lease{}, fmt.Errorf("%w; %w", err, derr)
-		}
-		if try == declines {
-			return Lease{}, err
-		}
-		resumable = false
-		k.cfg.Log.WithField("interface", r.Interface).WithError(err).Warn("address of the DHCP server declined")
+	k.replace(key, nil)
+	return nil
+}
+
+// replace changes a lease in memory, or removes it if h is nil. It cancels the maintenance of the former lease, whose
+// result is then discarded. The caller holds writing.
+func (k *Keeper) replace(key Key, h *held) {
+	k.mu.Lock()
+	old := k.leases[key]
+	if old != nil && old.cancel != nil {
+		old.cancel()
+	}
+	if h == nil {
+		delete(k.leases, key)
+	} else {
+		h.cancel, k.leases[key] = nil, h
+	}
+	k.mu.Unlock()
+	notify.Send(k.kick)
+	if old == nil || h == nil || !sameTerms(old.Lease, h.Lease) || old.problem != h.problem {
+		k.changed.Notify()
 	}
 }
 
-// ask gets a lease from a server, or else goes on with the old one.
-func (k *Keeper) ask(ctx context.Context, r Request, old held, resumable bool) (l Lease, confirmed bool, err error) {
-	if !resumable {
-		l, err = k.cfg.Client.Obtain(ctx, r)
-		return l, true, err
-	}
-	if !r.Addr.IsValid() {
-		r.Addr = old.Prefix.Addr()
-	}
-	within, cancel := context.WithTimeout(ctx, askTime)
-	defer cancel()
-	l, err = k.cfg.Client.Obtain(within, r)
-	if !errors.Is(err, ErrSilent) || old.Expired(time.Now()) {
-		return l, true, err
-	}
-	k.cfg.Log.WithFields(map[string]any{"address": old.Prefix.Addr().String(), "interface": r.Interface}).WithError(err).Warn("address is used again without asking: its DHCP lease has not ended")
-	if !r.MAC.IsZero() {
-		old.MAC = r.MAC // that of the lease may be one that the last user chose
-	}
-	return old.Lease, false, nil
-}
-
-// resume finds the lease of a client identifier, which is in use from now on, and
-// reports whether it is good.
-func (k *Keeper) resume(ctx context.Context, group string, r Request) (held, bool) {
+// get returns a copy of a lease.
+func (k *Keeper) get(key Key) (held, bool) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	for key, h := range k.leases {
-		if key.Group != group || !bytes.Equal(h.ClientID, r.ClientID) || h.Interface != r.Interface {
-			continue
-		}
-		was := *h
-		if h.gone || !h.leave.IsZero() && r.Addr.IsValid() && r.Addr != key.Addr {
-			// A server has one address for a client, so this one must be back there first.
-			k.mu.Unlock()
-			_ = k.Release(ctx, key)
-			k.mu.Lock()
-			return was, false
-		}
-		h.leave = time.Time{}
-		return was, !h.lost && !h.Expired(time.Now())
+	if h, ok := k.leases[key]; ok {
+		return *h, true
 	}
 	return held{}, false
 }
 
-// save stores a lease that is in use from now on, in place of one that was kept of
-// the same address.
-func (k *Keeper) save(key Key, l Lease, confirmed bool) error {
-	if err := k.cfg.Store.Put(key, l); err != nil {
-		return fmt.Errorf("store the DHCP lease of %s: %w", key.Addr, err)
+// prune forgets the unused leases that the lease at key supersedes, and the oldest ended leases above maxRemembered. The
+// caller holds writing.
+func (k *Keeper) prune(key Key, id []byte) {
+	remembered := 0
+	for _, s := range newestFirst(k.Status()) {
+		if s.Key.Group != key.Group || s.Key == key || !s.Idle {
+			continue
+		}
+		if s.Lost {
+			remembered++
+		}
+		if bytes.Equal(s.Lease.ClientID, id) || s.Lost && remembered > maxRemembered {
+			if err := k.remove(s.Key); err != nil {
+				k.cfg.Log.WithError(err).Warn("an obsolete DHCP lease is kept")
+			}
+		}
 	}
-	k.mu.Lock()
-	if old, ok := k.leases[key]; ok {
-		old.gone = true
-	}
-	k.leases[key] = newHeld(l, confirmed)
-	k.mu.Unlock()
-	k.wake()
-	return nil
 }
 
-// Leave says that nobody uses an address any more. Its lease is kept for a while,
-// so that a container can restart while no server answers, and then given back
-// under Run.
+// Leave reports that no container uses an address any more. Run releases the lease after Config.Linger, so that a
+// container can restart while no server answers.
 func (k *Keeper) Leave(key Key) {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	if h, ok := k.leases[key]; ok && h.leave.IsZero() {
-		h.leave = time.Now().Add(k.cfg.Linger)
-		notify.Send(k.kick)
+	k.writing.Lock()
+	defer k.writing.Unlock()
+	h, ok := k.get(key)
+	if !ok || h.idle() {
+		return
 	}
+	h.left = time.Now()
+	h.leave = h.left.Add(k.cfg.Linger)
+	if h.loaded && time.Since(k.started) < 2*k.cfg.Linger {
+		// The engine frees all addresses when it starts, and may need minutes to start all containers again.
+		h.leave = h.left.Add(20 * k.cfg.Linger)
+	}
+	k.replace(key, &h)
 }
 
-// Release gives a lease back to its server, which sends no answer, and forgets it. It succeeds if there is no such lease.
+// Release returns a lease to its server, and forgets it. It succeeds if there is no such lease.
 func (k *Keeper) Release(ctx context.Context, key Key) error {
-	return k.drop(ctx, key, func(l Lease) error { return k.cfg.Client.Release(ctx, l) })
+	return k.drop(key, func(l Lease) error { return k.cfg.Client.Release(ctx, l) })
 }
 
-// Decline gives a lease back that cannot be used, so that the server gives
-// another address next.
+// Decline returns a lease whose address cannot be used, so that the server offers another address next time.
 func (k *Keeper) Decline(ctx context.Context, key Key, why string) error {
-	return k.drop(ctx, key, func(l Lease) error { return k.cfg.Client.Decline(ctx, l, why) })
+	return k.drop(key, func(l Lease) error { return k.cfg.Client.Decline(ctx, l, why) })
 }
 
-func (k *Keeper) drop(ctx context.Context, key Key, tell func(Lease) error) error {
-	k.mu.Lock()
-	h, ok := k.leases[key]
-	k.mu.Unlock()
+// drop forgets a lease before it sends the message, because the server may reassign the address from then on.
+func (k *Keeper) drop(key Key, send func(Lease) error) error {
+	k.writing.Lock()
+	defer k.writing.Unlock()
+	h, ok := k.get(key)
 	if !ok {
 		return nil
 	}
-	select {
-	case h.turn <- struct{}{}:
-		defer func() { <-h.turn }()
-	case <-ctx.Done():
-		return fmt.Errorf("give back the DHCP lease of %s: %w", key.Addr, ctx.Err())
+	if err := k.remove(key); err != nil {
+		return err
 	}
-	return k.forget(key, h, false, tell)
-}
-
-// forget drops a lease, or only one that nobody uses, and tells the server unless
-// it has ended: last, since the address may be given out anew from then on. The
-// caller has the lease's turn.
-func (k *Keeper) forget(key Key, h *held, idle bool, tell func(Lease) error) error {
-	k.mu.Lock()
-	l, ended := h.Lease, h.lost || h.Expired(time.Now())
-	skip := h.gone || idle && h.leave.IsZero()
-	h.gone = h.gone || !skip
-	k.mu.Unlock()
-	if skip {
-		return nil
+	if !h.ended(time.Now()) {
+		k.logUnsent(key, send(h.Lease))
 	}
-	err := k.cfg.Store.Delete(key)
-	k.mu.Lock()
-	if h.gone = err == nil; h.gone && k.leases[key] == h {
-		delete(k.leases, key)
-	}
-	k.mu.Unlock()
-	if err != nil {
-		return fmt.Errorf("forget the DHCP lease of %s: %w", key.Addr, err)
-	}
-	if !ended {
-		if err := tell(l); err != nil { // the lease ends by itself
-			k.cfg.Log.WithField("address", key.Addr.String()).WithError(err).Warn("DHCP server cannot be told that an address is free")
-		}
-	}
-	k.changed.Notify()
 	return nil
 }
 
-// UseMAC tells the server, under Run, with which MAC an address is in use: another
-// one than it was asked for. A server that does not take it keeps the lease as it
-// is.
-func (k *Keeper) UseMAC(key Key, mac cluster.MAC) {
-	k.mu.Lock()
-	h, ok := k.leases[key]
-	if ok = ok && h.MAC != mac; ok {
-		h.newMAC = mac
-	}
-	k.mu.Unlock()
-	if ok {
-		notify.Send(k.kick)
+func (k *Keeper) logUnsent(key Key, err error) {
+	if err != nil {
+		k.cfg.Log.WithField("address", key.Addr.String()).WithError(err).Warn("the DHCP server was not told that an address is free; the lease will expire")
 	}
 }
 
-// Lease returns what is kept of an address.
+// SetName records the name of the container that uses a lease. Run sends the name to the server.
+func (k *Keeper) SetName(key Key, name string) error {
+	return k.update(key, func(l *Lease, own bool) {
+		if own {
+			l.Hostname = name
+		} else if l.Hostname == name {
+			l.Hostname = ""
+		}
+	})
+}
+
+// SetMAC records the MAC of the container that uses a lease, and whether the user chose it. Run sends a MAC that is new
+// to the server. If the server refuses a chosen MAC, the lease continues with the former one.
+func (k *Keeper) SetMAC(key Key, mac cluster.MAC, chosen bool) error {
+	return k.update(key, func(l *Lease, own bool) {
+		switch {
+		case own && chosen:
+			l.UserMAC = mac
+		case own:
+			l.MAC, l.UserMAC = mac, cluster.MAC{}
+		case l.UserMAC == mac:
+			l.UserMAC = cluster.MAC{}
+		}
+	})
+}
+
+// update applies change to the lease at key, with own set, and to the unused leases of its group, which must not keep
+// describing the same container.
+func (k *Keeper) update(key Key, change func(l *Lease, own bool)) error {
+	k.writing.Lock()
+	defer k.writing.Unlock()
+	for _, s := range k.Status() {
+		if s.Key != key && (s.Key.Group != key.Group || !s.Idle) {
+			continue
+		}
+		h, _ := k.get(s.Key)
+		change(&h.Lease, s.Key == key)
+		if sameTerms(h.Lease, s.Lease) {
+			continue
+		}
+		if s.Key == key && (h.Hostname != s.Lease.Hostname || h.MAC != s.Lease.MAC) {
+			h.confirmed, h.next = false, time.Time{}
+		}
+		if err := k.put(s.Key, h); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// Lease returns the lease of an address that is in use.
 func (k *Keeper) Lease(key Key) (Lease, bool) {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	if h, ok := k.leases[key]; ok {
-		return h.Lease, true
-	}
-	return Lease{}, false
+	h, ok := k.get(key)
+	return h.Lease, ok && !h.idle()
 }
 
-// Status lists all leases, by group and address.
+// Status lists all leases by group and address, including the ended leases that are remembered.
 func (k *Keeper) Status() []Status {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	var out []Status
 	now := time.Now()
 	for key, h := range k.leases {
-		s := Status{Key: key, Lease: h.Lease, Idle: !h.leave.IsZero()}
+		s := Status{Key: key, Lease: h.Lease, Idle: h.idle(), Left: h.left, Lost: h.ended(now)}
 		if !s.Idle {
-			s.Lost, s.Problem = h.lost || h.Expired(now), h.problem
+			s.Problem, s.MACRefused = h.problem, h.macRefused
 		}
 		out = append(out, s)
 	}
@@ -330,58 +319,18 @@ func (k *Keeper) Status() []Status {
 	return out
 }
 
-// Subscribe returns a channel that receives a value after leases changed.
-func (k *Keeper) Subscribe() <-chan struct{} {
-	return k.changed.Subscribe()
-}
-
-func (k *Keeper) wake() {
-	notify.Send(k.kick)
-	k.changed.Notify()
-}
-
-// Run renews the leases. It returns when ctx ends; leases stay, for the next
-// run.
-func (k *Keeper) Run(ctx context.Context) error {
-	for {
-		next := k.round(ctx)
-		timer := time.NewTimer(next)
-		select {
-		case <-ctx.Done():
-			timer.Stop()
-			return nil
-		case <-k.kick:
-		case <-timer.C:
+// newestFirst sorts leases: valid before ended, then by when their containers stopped, then by when they were granted.
+func newestFirst(leases []Status) []Status {
+	ended := func(s Status) int {
+		if s.Lost {
+			return 1
 		}
-		timer.Stop()
+		return 0
 	}
+	return slices.SortedStableFunc(slices.Values(leases), func(a, b Status) int {
+		return cmp.Or(ended(a)-ended(b), b.Left.Compare(a.Left), b.Lease.Granted.Compare(a.Lease.Granted))
+	})
 }
 
-// round does what is due, and says how long nothing will be.
-func (k *Keeper) round(ctx context.Context) time.Duration {
-	var work errgroup.Group
-	work.SetLimit(renewals)
-	k.mu.Lock()
-	now := time.Now()
-	for key, h := range k.leases {
-		if what, _ := due(h.Lease, h.condition, now); what != wait || !h.newMAC.IsZero() {
-			work.Go(func() error { k.maintain(ctx, key, h); return nil })
-		}
-	}
-	k.mu.Unlock()
-	_ = work.Wait()
-
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	now = time.Now()
-	next := checkTime
-	for _, h := range k.leases {
-		if !h.newMAC.IsZero() { // set meanwhile, or another exchange is under way
-			next = min(next, time.Second)
-		}
-		if _, at := due(h.Lease, h.condition, now); !at.IsZero() {
-			next = min(next, at.Sub(now))
-		}
-	}
-	return max(next, 0)
-}
+// Subscribe returns a channel that receives a value after leases have changed in more than their times.
+func (k *Keeper) Subscribe() <-chan struct{} { return k.changed.Subscribe() }

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"maps"
 	"net/netip"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -84,7 +85,7 @@ func (k *keeping) run() {
 	log := logrus.New()
 	log.SetOutput(&k.log)
 	var err error
-	k.Keeper, err = dhcp.NewKeeper(dhcp.Config{Store: k.disk, Log: log, Client: k.Client,
+	k.Keeper, err = dhcp.NewKeeper(dhcp.Config{Store: k.disk, Log: log, Client: &k.Client,
 		Probe: func(_ context.Context, _ string, a netip.Addr) string { return k.holders[a] }})
 	if err != nil {
 		k.Fatal(err)
@@ -120,6 +121,13 @@ func (k *keeping) obtainKept(r dhcp.Request) dhcp.Lease {
 		k.Fatal(err)
 	}
 	return l
+}
+
+func (k *keeping) must(err error) {
+	k.Helper()
+	if err != nil {
+		k.Fatal(err)
+	}
 }
 
 // pass lets time pass to a time since the start of the test.
@@ -181,21 +189,18 @@ func TestKeeperRenews(t *testing.T) {
 	})
 }
 
-// The container got another MAC than the server was asked for: the server is told,
-// and if it does not take it, all stays as it was.
-func TestKeeperBears(t *testing.T) {
+// The container has another MAC than the server was asked for. If the server refuses that MAC, the lease continues.
+func TestKeeperSetMAC(t *testing.T) {
 	keep(t, func(k *keeping) {
 		k.reaches = func(netip.Addr) bool { return true }
 		key := k.get("web")
 		was, _ := k.Keeper.Lease(key)
-		k.Keeper.UseMAC(key, was.MAC)
-		k.Keeper.UseMAC(dhcp.Key{Group: "lab", Addr: addr("192.0.2.99")}, mac(77))
+		k.must(k.SetMAC(key, was.MAC, false))
+		k.must(k.SetMAC(dhcp.Key{Group: "lab", Addr: addr("192.0.2.99")}, mac(77), true))
 		k.said()
 		k.pass(time.Minute)
-		if got := k.said(); got != "" {
-			k.Errorf("said %s", got)
-		}
-		k.Keeper.UseMAC(key, mac(77))
+		k.heard()
+		k.must(k.SetMAC(key, mac(77), true))
 		k.pass(2 * time.Minute)
 		l, _ := k.Keeper.Lease(key)
 		if l.MAC != mac(77) || k.disk.leases[key].MAC != mac(77) || !bytes.Equal(l.ClientID, was.ClientID) {
@@ -203,17 +208,31 @@ func TestKeeperBears(t *testing.T) {
 		}
 		k.is(false, "")
 		k.do(func() { k.refuse = "no" })
-		k.Keeper.UseMAC(key, mac(78))
-		k.pass(3 * time.Minute)
-		if l, _ := k.Keeper.Lease(key); l.MAC != mac(77) || !strings.Contains(k.log.String(), "another MAC") {
-			k.Errorf("the lease is %+v; log:\n%s", l, &k.log)
+		k.said()
+		k.must(k.SetMAC(key, mac(78), true))
+		k.pass(10 * time.Minute)
+		k.heard("REQUEST from 02:00:00:00:00:4e, wants 192.0.2.10, called web")
+		if s := k.Status()[0]; s.Lease.MAC != mac(77) || s.Lease.UserMAC != mac(78) || !s.MACRefused {
+			k.Errorf("the status is %+v", s)
 		}
 		k.is(false, "")
 		k.do(func() { k.refuse = "" })
 		k.pass(24 * time.Hour)
 		k.is(false, "")
-		if err := k.Keeper.Release(k.Context(), key); err != nil {
-			k.Error(err)
+	})
+}
+
+// A name reaches the server, and moves from a stopped container's lease to the lease that the container has now.
+func TestKeeperSetName(t *testing.T) {
+	keep(t, func(k *keeping) {
+		old, key := k.get("web"), k.get("db")
+		k.Leave(old)
+		k.said()
+		k.must(k.SetName(key, "web"))
+		time.Sleep(time.Second)
+		k.heard("REQUEST from 02:00:00:00:00:32, wants 192.0.2.11, called web")
+		if k.disk.leases[old].Hostname != "" || k.disk.leases[key].Hostname != "web" {
+			k.Errorf("on disk: %+v", k.disk.leases)
 		}
 	})
 }
@@ -231,8 +250,8 @@ func TestKeeperSilence(t *testing.T) {
 			k.Error(got)
 		}
 		k.pass(52 * time.Minute)
-		// Each try: three to the server, three to all, twelve seconds; then half of what is left to T2.
-		if got := k.times(); !strings.HasPrefix(got, "30m0s REQUEST, 30m1s REQUEST, 30m3s REQUEST, 30m6s REQUEST, 30m7s REQUEST, 30m9s REQUEST, 41m21s REQUEST, ") {
+		// Each try: three to the server, three to all, three DISCOVERs; then half of what is left to T2.
+		if got := k.times(); !strings.HasPrefix(got, "30m0s REQUEST, 30m1s REQUEST, 30m3s REQUEST, 30m6s REQUEST, 30m7s REQUEST, 30m9s REQUEST, 30m12s DISCOVER, 30m13s DISCOVER, 30m15s DISCOVER, 41m24s REQUEST, ") {
 			k.Error(got)
 		}
 		k.is(false, "renew address 192.0.2.10 by DHCP on eth0: no DHCP server answers")
@@ -245,7 +264,7 @@ func TestKeeperSilence(t *testing.T) {
 		k.is(false, "rebind address")
 		k.pass(65 * time.Minute)
 		k.is(true, "regain address 192.0.2.10")
-		if n := strings.Count(k.log.String(), "belongs to the DHCP server again"); n != 1 {
+		if n := strings.Count(k.log.String(), "the DHCP lease of a container is lost"); n != 1 {
 			k.Errorf("the loss is told %d times", n)
 		}
 		k.said()
@@ -256,7 +275,7 @@ func TestKeeperSilence(t *testing.T) {
 		k.do(func() { k.silent = false })
 		k.pass(77 * time.Minute)
 		k.is(false, "")
-		if !strings.Contains(k.log.String(), "DHCP lease is back") {
+		if !strings.Contains(k.log.String(), "the DHCP lease was regained") {
 			k.Error("the return is not told")
 		}
 	})
@@ -279,7 +298,7 @@ func TestKeeperRefused(t *testing.T) {
 		k.is(false, "")
 		k.do(func() { k.given = map[string]netip.Addr{"another": key.Addr}; k.refuse = "who are you" })
 		k.pass(64 * time.Minute)
-		k.is(true, "offers 192.0.2.11 now instead")
+		k.is(true, "offers 192.0.2.11 instead")
 		k.said()
 		if err := k.Keeper.Release(k.Context(), key); err != nil {
 			k.Error(err)
@@ -299,11 +318,11 @@ func TestKeeperRestart(t *testing.T) {
 		if again := k.get("web"); again != key {
 			k.Errorf("asked again: %s", again.Addr)
 		}
-		k.heard() // it is kept
+		k.heard(confirm)
 
 		k.do(func() { k.silent = true })
 		k.restart(time.Minute)
-		time.Sleep(10 * time.Second)
+		time.Sleep(15 * time.Second)
 		k.is(false, "confirm address 192.0.2.10 by DHCP on eth0: no DHCP server answers")
 		k.do(func() { k.silent = false })
 		time.Sleep(20 * time.Minute)
@@ -318,7 +337,7 @@ func TestKeeperRestart(t *testing.T) {
 		k.do(func() { k.given = map[string]netip.Addr{string(dhcp.Identity("web")): addr("192.0.2.12")} })
 		k.restart(time.Minute) // the server gave it another one
 		time.Sleep(10 * time.Second)
-		k.is(true, "offers 192.0.2.12 now instead")
+		k.is(true, "offers 192.0.2.12 instead")
 		if next := k.get("web"); next.Addr != addr("192.0.2.12") {
 			k.Errorf("asked again: %s", next.Addr)
 		}
@@ -391,7 +410,7 @@ func TestKeeperWithoutServer(t *testing.T) {
 				time.Sleep(c.after)
 				r, start := of("web"), time.Now()
 				if c.after == 0 {
-					r.Addr = addr("192.0.2.12")
+					r.Addr, r.Exact = addr("192.0.2.12"), true
 				}
 				l, err := k.Keeper.Obtain(k.Context(), "lab", r)
 				if c.want != "" {
@@ -403,7 +422,7 @@ func TestKeeperWithoutServer(t *testing.T) {
 				if err != nil || l.Prefix != was.Prefix || !l.Expires.Equal(was.Expires) || time.Since(start) > 5*time.Second {
 					k.Errorf("lease %+v, %v, after %s; had %+v", l, err, time.Since(start), was)
 				}
-				time.Sleep(10 * time.Second)
+				time.Sleep(15 * time.Second)
 				k.is(false, "no DHCP server answers")
 				k.do(func() { k.silent = false })
 				time.Sleep(2 * time.Minute)
@@ -422,7 +441,7 @@ func TestKeeperWithoutServerMAC(t *testing.T) {
 	for _, after := range []time.Duration{0, time.Second} { // later, the old one is being asked for
 		keep(t, func(k *keeping) {
 			key := k.get("web")
-			k.Keeper.UseMAC(key, mac(77))
+			k.must(k.SetMAC(key, mac(77), true))
 			time.Sleep(time.Second)
 			k.do(func() { k.silent = true })
 			k.Leave(key)
@@ -430,7 +449,7 @@ func TestKeeperWithoutServerMAC(t *testing.T) {
 				k.Errorf("MAC %s", l.MAC)
 			}
 			time.Sleep(after)
-			k.Keeper.UseMAC(key, mac(78))
+			k.must(k.SetMAC(key, mac(78), true))
 			time.Sleep(time.Minute)
 			k.do(func() { k.silent = false })
 			time.Sleep(2 * time.Minute)
@@ -454,7 +473,7 @@ func TestKeeperLeave(t *testing.T) {
 		k.heard()
 		time.Sleep(11 * time.Second)
 		k.heard(release)
-		if len(k.disk.leases)+len(k.Keeper.Status()) > 0 {
+		if s := k.Keeper.Status(); !k.disk.leases[key].Released || len(s) != 1 || !s[0].Idle || !s[0].Lost {
 			k.Errorf("on disk %v, status %v", k.disk.leases, k.Keeper.Status())
 		}
 
@@ -475,7 +494,7 @@ func TestKeeperLeave(t *testing.T) {
 
 		k.Leave(key) // and wants another address
 		other := of("web")
-		other.Addr = addr("192.0.2.12")
+		other.Addr, other.Exact = addr("192.0.2.12"), true
 		if l := k.obtainKept(other); l.Addr != other.Addr {
 			k.Errorf("got %s", l.Addr)
 		}
@@ -491,7 +510,7 @@ func TestKeeperLeave(t *testing.T) {
 		}
 		k.do(func() { k.silent = false })
 		time.Sleep(2 * time.Minute)
-		if got := k.said(); !strings.Contains(got, "RELEASE") || len(k.disk.leases) > 0 {
+		if got := k.said(); !strings.Contains(got, "RELEASE") {
 			k.Errorf("after its return: said %s", got)
 		}
 	})
@@ -516,23 +535,189 @@ func TestKeeperDeclines(t *testing.T) {
 	})
 }
 
-// While a lease is renewed it cannot be given back, and afterwards it is.
-func TestKeeperTurns(t *testing.T) {
+// Release ends a renewal in progress, which must not store the lease again.
+func TestKeeperReleaseDuringRenewal(t *testing.T) {
 	keep(t, func(k *keeping) {
 		k.reaches = func(netip.Addr) bool { return true }
 		web := k.get("web")
-		k.do(func() { k.deaf = func(m *dhcpv4.DHCPv4) bool { return m.MessageType() == dhcpv4.MessageTypeRequest } })
+		k.do(func() { k.silent = true })
 		k.pass(30*time.Minute + 2*time.Second)
-		ctx, cancel := context.WithTimeout(k.Context(), time.Second)
-		defer cancel()
-		if err := k.Keeper.Release(ctx, web); !errors.Is(err, context.DeadlineExceeded) {
-			k.Errorf("while it is renewed: %v", err)
-		}
-		if err := k.Keeper.Release(k.Context(), web); err != nil || len(k.held("lab")) > 0 {
-			k.Errorf("afterwards: %v, held %v", err, k.held("lab"))
-		}
+		k.do(func() { k.silent = false })
+		k.must(k.Keeper.Release(k.Context(), web))
 		k.said()
 		time.Sleep(2 * time.Hour)
 		k.heard()
+		if len(k.held("lab"))+len(k.disk.leases) > 0 {
+			k.Errorf("held %v, on disk %v", k.held("lab"), k.disk.leases)
+		}
+	})
+}
+
+// Ten times as many leases as are maintained at once are due together, with and without a server.
+func TestKeeperManyLeases(t *testing.T) {
+	const count = 320
+	keep(t, func(k *keeping) {
+		k.reaches = func(netip.Addr) bool { return true }
+		k.free = nil
+		for a := addr("192.0.3.1"); len(k.free) < count; a = a.Next() {
+			k.free = append(k.free, a)
+		}
+		for n := range count {
+			k.get(fmt.Sprint("c", n))
+		}
+		renewed := func(since time.Time) (n int) {
+			for _, s := range k.Status() {
+				if s.Lease.Granted.After(since) && s.Problem == "" {
+					n++
+				}
+			}
+			return n
+		}
+		before := time.Now()
+		if k.restart(time.Minute); renewed(before) != count {
+			k.Errorf("%d leases are confirmed a second after a restart", renewed(before))
+		}
+		k.do(func() { k.silent = true })
+		before = time.Now()
+		k.restart(time.Minute)
+		time.Sleep(5 * time.Minute)
+		k.do(func() { k.silent = false })
+		if time.Sleep(90 * time.Second); renewed(before) != count {
+			k.Errorf("%d leases are confirmed after the server's return", renewed(before))
+		}
+	})
+}
+
+// A server without a record of a lease stays silent, and does not offer an address that answers its ping.
+func TestKeeperForgotten(t *testing.T) {
+	keep(t, func(k *keeping) {
+		key := k.get("web")
+		k.do(func() {
+			clear(k.given)
+			k.extra = func(m *dhcpv4.DHCPv4) {
+				if m.MessageType() == dhcpv4.MessageTypeOffer {
+					m.YourIPAddr = []byte{192, 0, 2, 12}
+				}
+			}
+		})
+		k.restart(time.Minute)
+		time.Sleep(10 * time.Second)
+		k.is(false, "")
+		k.do(func() {
+			if got := k.given[string(dhcp.Identity("web"))]; got != key.Addr {
+				k.Errorf("the server has %s", got)
+			}
+		})
+	})
+}
+
+// The answer of a slow server arrives after Obtain has failed, and serves the next call without another exchange.
+func TestKeeperSlowServer(t *testing.T) {
+	keep(t, func(k *keeping) {
+		k.Delay = 12 * time.Second
+		if _, err := k.Keeper.Obtain(k.Context(), "lab", of("web")); !errors.Is(err, dhcp.ErrSilent) || time.Since(k.start) != 7*time.Second {
+			k.Errorf("the first call: %v after %s", err, time.Since(k.start))
+		}
+		k.pass(time.Minute)
+		k.said()
+		if key := k.get("web"); key.Addr != addr("192.0.2.10") || time.Since(k.start) != time.Minute {
+			k.Errorf("the second call: %s after %s", key.Addr, time.Since(k.start))
+		}
+		k.heard()
+	})
+}
+
+// While the server answers other clients, Obtain waits for its turn.
+func TestKeeperBusyServer(t *testing.T) {
+	keep(t, func(k *keeping) {
+		k.deaf = func(m *dhcpv4.DHCPv4) bool { return m.HostName() == "web" && time.Since(k.start) < 17*time.Second }
+		var others sync.WaitGroup
+		defer others.Wait()
+		others.Go(func() {
+			for range 6 {
+				time.Sleep(3 * time.Second)
+				if _, err := k.Client.Obtain(k.Context(), of("on another host")); err != nil {
+					k.Error(err)
+				}
+			}
+		})
+		k.get("web")
+	})
+}
+
+// At boot without a server, only the first container waits. Containers whose leases have expired fail, and request their
+// former addresses later.
+func TestKeeperBoot(t *testing.T) {
+	names := []string{"web", "db", "mail"}
+	for _, off := range []time.Duration{time.Minute, 2 * time.Hour} {
+		keep(t, func(k *keeping) {
+			keys := map[string]dhcp.Key{}
+			for _, name := range names {
+				keys[name] = k.get(name)
+			}
+			k.do(func() { k.silent, k.given = true, map[string]netip.Addr{} })
+			k.restart(off)
+			start := time.Now()
+			for _, name := range names {
+				k.Leave(keys[name])
+				if _, err := k.Keeper.Obtain(k.Context(), "lab", of(name)); errors.Is(err, dhcp.ErrSilent) != (off > time.Hour) {
+					k.Errorf("%s after %s without power: %v", name, off, err)
+				}
+			}
+			if took := time.Since(start); took > 8*time.Second {
+				k.Errorf("the starts took %s", took)
+			}
+			time.Sleep(5 * time.Minute)
+			k.do(func() { k.silent = false })
+			time.Sleep(2 * time.Minute)
+			for _, name := range slices.Backward(names) {
+				if key := k.get(name); key != keys[name] {
+					k.Errorf("%s has %s instead of %s", name, key.Addr, keys[name].Addr)
+				}
+			}
+		})
+	}
+}
+
+// A released lease is remembered across restarts, up to a limit.
+func TestKeeperRemembers(t *testing.T) {
+	keep(t, func(k *keeping) {
+		first, second := k.get("web"), k.get("db")
+		k.Leave(first)
+		k.Leave(second)
+		time.Sleep(time.Minute)
+		k.stop()
+		for n, a := 0, addr("10.0.0.1"); n < 1100; n, a = n+1, a.Next() {
+			k.disk.leases[dhcp.Key{Group: "lab", Addr: a}] = dhcp.Lease{Request: of(a.String()), Released: true}
+		}
+		k.run()
+		if key := k.get("db"); key != second || len(k.disk.leases) != 1001 {
+			k.Errorf("db has %s, and %d leases are stored", key.Addr, len(k.disk.leases))
+		}
+		if key := k.get("web"); key != first {
+			k.Errorf("web has %s", key.Addr)
+		}
+	})
+}
+
+// A forgetful server offers the address of a container on this host, which ARP probes from the parent cannot detect.
+func TestKeeperOwnContainer(t *testing.T) {
+	keep(t, func(k *keeping) {
+		web := k.get("web")
+		k.do(func() { clear(k.given) })
+		if db := k.get("db"); db == web || k.disk.leases[web].Hostname != "web" {
+			k.Errorf("db has %s; on disk: %+v", db.Addr, k.disk.leases)
+		}
+	})
+}
+
+// A second user of a MAC must not decline the lease of the first.
+func TestKeeperDuplicateMAC(t *testing.T) {
+	keep(t, func(k *keeping) {
+		k.holders[addr("192.0.2.10")] = mac(50).String()
+		_, err := k.Keeper.Obtain(k.Context(), "lab", of("web"))
+		if said := k.said(); err == nil || !strings.Contains(err.Error(), "already in use on the LAN") || strings.Contains(said, "DECLINE") {
+			k.Errorf("%v; the server heard\n%s", err, said)
+		}
 	})
 }

@@ -93,7 +93,8 @@ func (a ask) encode(t transaction) ([]byte, error) {
 		}
 		m.UpdateOption(dhcpv4.OptMaxMessageSize(1500))
 		m.UpdateOption(dhcpv4.OptParameterRequestList(
-			dhcpv4.OptionSubnetMask, dhcpv4.OptionRouter, dhcpv4.OptionDomainNameServer, dhcpv4.OptionDomainName,
+			dhcpv4.OptionSubnetMask, dhcpv4.OptionClasslessStaticRoute, dhcpv4.OptionRouter, // in this order: RFC 3442
+			dhcpv4.OptionDomainNameServer, dhcpv4.OptionDomainName,
 			dhcpv4.OptionInterfaceMTU, dhcpv4.OptionIPAddressLeaseTime, dhcpv4.OptionRenewTimeValue, dhcpv4.OptionRebindingTimeValue))
 	} else {
 		m.SetUnicast() // it has no answer
@@ -108,20 +109,31 @@ type answer struct {
 	of transaction
 }
 
-// answerTo reads a frame, and reports whether it answers a in that transaction.
-func answerTo(a ask, t transaction, frame []byte) (answer, bool) {
+// parseAnswer reads a frame, and reports whether it is a server's message to any client.
+func parseAnswer(frame []byte) (answer, bool) {
 	payload, ends, ok := unwrap(frame)
 	if !ok {
 		return answer{}, false
 	}
 	m, err := dhcpv4.FromBytes(payload)
-	if err != nil || m.OpCode != dhcpv4.OpcodeBootReply || m.TransactionID != t.id || !bytes.Equal(m.ClientHWAddr, a.MAC[:]) {
+	if err != nil || m.OpCode != dhcpv4.OpcodeBootReply {
 		return answer{}, false
 	}
-	if id := m.GetOneOption(dhcpv4.OptionClientIdentifier); id != nil && !bytes.Equal(id, a.ClientID) { // RFC 6842
-		return answer{}, false
+	// With option 52, more options follow in the fields "file" and "sname", in that order (RFC 2131 section 4.1).
+	if overload := m.GetOneOption(dhcpv4.OptionOptionOverload); len(overload) == 1 {
+		for bit, field := range [][]byte{payload[108:236], payload[44:108]} {
+			if overload[0]&(1<<bit) != 0 && m.Options.FromBytes(field) != nil {
+				return answer{}, false
+			}
+		}
 	}
-	return answer{m, ends, t}, true
+	return answer{DHCPv4: m, ends: ends}, true
+}
+
+// answers reports whether the message is the reply to q in transaction t.
+func (a answer) answers(q ask, t transaction) bool {
+	id := a.GetOneOption(dhcpv4.OptionClientIdentifier) // RFC 6842
+	return a.TransactionID == t.id && bytes.Equal(a.ClientHWAddr, q.MAC[:]) && (id == nil || bytes.Equal(id, q.ClientID))
 }
 
 // NAK is a server's refusal: the address cannot be had, or not here.
@@ -160,9 +172,7 @@ func (a answer) lease(r Request, asked time.Time) (Lease, error) {
 		}
 	}
 	l.Prefix = netip.PrefixFrom(l.Addr, bits)
-	if routers := addrsOf(a.DHCPv4.Router()); len(routers) > 0 {
-		l.Router = routers[0]
-	}
+	l.Router, l.Routes = a.routes()
 	l.DNS = addrsOf(a.DHCPv4.DNS())
 	if b := a.GetOneOption(dhcpv4.OptionInterfaceMTU); len(b) == 2 {
 		if mtu := int(b[0])<<8 | int(b[1]); mtu >= 68 { // RFC 2132 section 5.1
@@ -186,6 +196,24 @@ func (a answer) lease(r Request, asked time.Time) (Lease, error) {
 	}
 	l.Renew, l.Rebind, l.Expires = asked.Add(t1), asked.Add(t2), asked.Add(whole)
 	return l, nil
+}
+
+// routes returns the default gateway and the other routes. A valid option 121 replaces the router option (RFC 3442).
+func (a answer) routes() (router netip.Addr, routes []Route) {
+	classless := a.ClasslessStaticRoute()
+	if routers := addrsOf(a.DHCPv4.Router()); len(classless) == 0 && len(routers) > 0 {
+		return routers[0], nil
+	}
+	for _, r := range classless {
+		ip, _ := netip.AddrFromSlice(r.Dest.IP)
+		bits, _ := r.Dest.Mask.Size()
+		if bits > 0 {
+			routes = append(routes, Route{netip.PrefixFrom(ip.Unmap(), bits).Masked(), addrOf(r.Router)})
+		} else if !router.IsValid() {
+			router = addrOf(r.Router)
+		}
+	}
+	return router, routes
 }
 
 func addrOf(ip net.IP) netip.Addr {
@@ -234,8 +262,8 @@ var (
 	anyIP        = netip.AddrFrom4([4]byte{})
 )
 
-// answers is the filter of a client: UDP over IPv4 to port 68, no fragments.
-var answers = []bpf.Instruction{
+// answerFilter is the filter of a client: UDP over IPv4 to port 68, no fragments.
+var answerFilter = []bpf.Instruction{
 	bpf.LoadAbsolute{Off: 12, Size: 2},
 	bpf.JumpIf{Cond: bpf.JumpNotEqual, Val: 0x0800, SkipTrue: 8},
 	bpf.LoadAbsolute{Off: 14 + 9, Size: 1},
@@ -253,9 +281,9 @@ var answers = []bpf.Instruction{
 // everybody, in the network namespace of the calling thread.
 func Open(ifname string, mac cluster.MAC) (lan.Wire, error) {
 	if mac.IsZero() {
-		return lan.Open(ifname, answers)
+		return lan.Open(ifname, answerFilter)
 	}
-	return lan.Open(ifname, answers, mac)
+	return lan.Open(ifname, answerFilter, mac)
 }
 
 // ends says between whom a packet goes.

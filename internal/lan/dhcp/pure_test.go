@@ -54,7 +54,7 @@ func TestDue(t *testing.T) {
 		{"idle for long enough", some, condition{confirmed: true, leave: at(2)}, 2, giveBack, at(2)},
 		{"idle, of an earlier run", some, condition{leave: at(2)}, 3, confirm, at(3)},
 		{"idle while the server is away", some, condition{leave: at(2), next: at(4)}, 3, wait, at(4)},
-		{"idle, expired", some, condition{leave: at(70)}, 61, giveBack, at(61)},
+		{"idle, expired", some, condition{leave: at(70)}, 61, wait, time.Time{}},
 		{"for ever", forever, condition{confirmed: true}, 1e6, wait, time.Time{}},
 		{"for ever, of an earlier run", forever, condition{}, 1, confirm, at(1)},
 	} {
@@ -234,7 +234,7 @@ func TestUnwrap(t *testing.T) {
 		b[at] = to
 		return b
 	}
-	vm, err := bpf.NewVM(answers)
+	vm, err := bpf.NewVM(answerFilter)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -287,7 +287,8 @@ func FuzzAnswer(f *testing.F) {
 	seed[36], seed[37] = 0, clientPort
 	f.Add(seed)
 	f.Fuzz(func(t *testing.T, b []byte) {
-		got, ok := answerTo(a, transaction{id: dhcpv4.TransactionID{1}}, b)
+		got, ok := parseAnswer(b)
+		ok = ok && got.answers(a, transaction{id: dhcpv4.TransactionID{1}})
 		if !ok {
 			return
 		}

@@ -1,0 +1,222 @@
+package dhcp
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/isthmus-net/isthmus/internal/notify"
+)
+
+const (
+	// checkTime is the longest sleep of Run. A timer does not count the time during which a machine is suspended.
+	checkTime = time.Minute
+	// retryTime is the shortest time between two tries (RFC 2131 section 4.4.5).
+	retryTime = time.Minute
+	// maxRenewals limits the leases that are maintained at the same time. Each needs a packet socket.
+	maxRenewals = 32
+)
+
+// action is what a lease needs.
+type action int
+
+const (
+	wait      action = iota // nothing, until a time
+	confirm                 // INIT-REBOOT
+	extend                  // RENEWING
+	rebind                  // REBINDING
+	regain                  // INIT, for the same address: the lease has ended
+	changeMAC               // INIT-REBOOT with the MAC that the user chose
+	giveBack                // RELEASE
+)
+
+func (a action) String() string {
+	return [...]string{"wait", "confirm", "extend", "rebind", "regain", "change MAC", "give back"}[a]
+}
+
+// condition is the state of a lease that is not stored.
+type condition struct {
+	confirmed  bool      // a server has confirmed the lease, with its current name and MAC, in this run
+	lost       bool      // a server refused it
+	macRefused bool      // a server refused the address for UserMAC
+	next       time.Time // of the next try after a failure; zero: at once
+	leave      time.Time // when to release the unused lease; zero: it is in use
+}
+
+// due says what a lease needs now. With wait it also says when to check again; the zero time means never.
+func due(l Lease, c condition, now time.Time) (action, time.Time) {
+	ended := c.lost || l.Expired(now)
+	switch {
+	case c.leave.IsZero():
+	case ended:
+		return wait, time.Time{}
+	case !c.confirmed: // The server may be down, and the container may need the lease to start.
+	case reached(now, c.leave):
+		return giveBack, now
+	default:
+		return wait, c.leave
+	}
+	switch {
+	case !c.next.IsZero() && !reached(now, c.next):
+		return wait, c.next
+	case ended:
+		return regain, now
+	case !c.confirmed:
+		return confirm, now
+	case !l.Expires.IsZero() && reached(now, l.Rebind):
+		return rebind, now
+	case !l.Expires.IsZero() && reached(now, l.Renew):
+		return extend, now
+	case !l.UserMAC.IsZero() && l.UserMAC != l.MAC && !c.macRefused:
+		return changeMAC, now
+	}
+	return wait, l.Renew
+}
+
+// retry says when to repeat an exchange that failed at now: after half of the time until the lease's next phase, but no
+// sooner than retryTime, unless that phase comes first. A lease that is lost or unconfirmed is retried every retryTime.
+func retry(l Lease, c condition, now time.Time) time.Time {
+	if c.lost || !c.confirmed || l.Expires.IsZero() {
+		return now.Add(retryTime)
+	}
+	for _, phase := range []time.Time{l.Renew, l.Rebind, l.Expires} {
+		if rest := phase.Sub(now); rest > 0 {
+			return now.Add(min(max(rest/2, retryTime), rest))
+		}
+	}
+	return now.Add(retryTime)
+}
+
+// Run maintains the leases until ctx ends. The leases stay in the store for the next run.
+func (k *Keeper) Run(ctx context.Context) error {
+	slots := make(chan struct{}, maxRenewals)
+	for ctx.Err() == nil {
+		notify.Wait(ctx, k.kick, k.startDue(slots))
+	}
+	k.mu.Lock()
+	k.cancel()
+	k.mu.Unlock()
+	k.exchanges.Wait()
+	return nil
+}
+
+// startDue starts the maintenance that is due, as far as slots are free, and returns how long Run may sleep. It never blocks.
+func (k *Keeper) startDue(slots chan struct{}) time.Duration {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	now, sleep := time.Now(), checkTime
+	for key, h := range k.leases {
+		c := client{key.Group, string(h.ClientID)}
+		what, at := due(h.Lease, h.condition, now)
+		switch {
+		case h.cancel != nil || k.waiting[c] > 0 || k.attempts[c] != nil: // Run is woken when these end.
+		case what == wait && !at.IsZero():
+			sleep = min(sleep, at.Sub(now))
+		case what != wait && len(slots) < cap(slots): // Only this goroutine fills slots.
+			slots <- struct{}{}
+			ctx, cancel := context.WithCancel(k.ctx)
+			h.cancel = cancel
+			k.exchanges.Go(func() {
+				defer notify.Send(k.kick)
+				defer func() { <-slots }()
+				defer cancel()
+				if what == giveBack {
+					k.giveBack(ctx, key, h.Lease)
+				} else {
+					k.maintain(ctx, key, h.Lease, what)
+				}
+			})
+		}
+	}
+	return max(sleep, 0)
+}
+
+// maintain runs the exchange that a lease needs, and records the result. ctx ends when the lease is replaced.
+func (k *Keeper) maintain(ctx context.Context, key Key, old Lease, what action) {
+	fresh, lost, err := k.exchange(ctx, old, what)
+	k.writing.Lock()
+	defer k.writing.Unlock()
+	if ctx.Err() != nil {
+		return
+	}
+	h, _ := k.get(key)
+	log := k.cfg.Log.WithFields(map[string]any{"address": key.Addr.String(), "interface": h.Interface})
+	if err == nil {
+		renewed := h
+		renewed.Lease, renewed.problem = fresh, ""
+		renewed.condition = condition{confirmed: true, macRefused: h.macRefused, leave: h.leave}
+		if err = k.put(key, renewed); err == nil {
+			if what == regain {
+				log.Info("the DHCP lease was regained")
+			}
+			return
+		}
+	}
+	log = log.WithError(err)
+	switch {
+	case what == changeMAC && lost:
+		h.macRefused = true
+		log.Warn("the DHCP server refuses an address for the MAC that its container has")
+	case what == changeMAC:
+		h.next = time.Now().Add(retryTime)
+	default:
+		h.lost = h.lost || lost
+		h.next = retry(h.Lease, h.condition, time.Now())
+		if h.problem != err.Error() && h.ended(time.Now()) {
+			log.Error("the DHCP lease of a container is lost; the server may assign its address to another machine")
+		} else if h.problem != err.Error() {
+			log.Warn("a DHCP lease was not renewed")
+		}
+		h.problem = err.Error()
+	}
+	k.replace(key, &h)
+}
+
+// exchange asks the server for what a lease needs, and reports whether the server refused it.
+func (k *Keeper) exchange(ctx context.Context, l Lease, what action) (fresh Lease, refused bool, err error) {
+	switch what {
+	case confirm:
+		fresh, err = k.cfg.Client.Reboot(ctx, l)
+	case extend:
+		fresh, err = k.cfg.Client.Renew(ctx, l)
+	case rebind:
+		fresh, err = k.cfg.Client.Rebind(ctx, l)
+	case regain:
+		fresh, err = k.cfg.Client.Regain(ctx, l)
+	case changeMAC:
+		l.MAC = l.UserMAC
+		fresh, err = k.cfg.Client.Reboot(ctx, l)
+	}
+	_, refused = errors.AsType[*NAK](err)
+	if err == nil || what == regain || what == changeMAC || ctx.Err() != nil {
+		return fresh, refused, err
+	}
+	// A server that has forgotten the lease sends a NAK or stays silent (RFC 2131 section 4.3.2), but answers a DISCOVER.
+	fresh, again := k.cfg.Client.Regain(ctx, l)
+	if nak, ok := errors.AsType[*NAK](again); again == nil || refused || ok && nak.Server == l.Server {
+		return fresh, again != nil, again
+	}
+	return Lease{}, false, err
+}
+
+// giveBack releases a lease whose container has not returned. The record stays, so that the container can request the
+// same address later.
+func (k *Keeper) giveBack(ctx context.Context, key Key, l Lease) {
+	// If the address answers, a container with the same --mac-address has taken over the lease on another host.
+	moved := k.cfg.Probe(ctx, l.Interface, key.Addr) != ""
+	k.writing.Lock()
+	defer k.writing.Unlock()
+	if ctx.Err() != nil {
+		return
+	}
+	h, _ := k.get(key)
+	released := h
+	released.Released, released.Expires = true, time.Now() // Earlier releases know only Expires.
+	if err := k.put(key, released); err != nil {
+		k.cfg.Log.WithError(err).Warn("an unused DHCP lease is kept")
+		h.leave = time.Now().Add(retryTime)
+		k.replace(key, &h)
+	} else if !moved {
+		k.logUnsent(key, k.cfg.Client.Release(k.ctx, l))
+	}
+}

@@ -1,0 +1,269 @@
+package dhcp
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/isthmus-net/isthmus/internal/notify"
+)
+
+const (
+	// confirmTime is how long a container with a valid lease waits for the server to confirm it.
+	confirmTime = 4 * time.Second
+	// silenceTime is how long a container without a valid lease waits while no server answers any client.
+	silenceTime = 7 * time.Second
+	// skipTime is how long returning containers do not wait after one has waited in vain. Docker starts the containers of
+	// a network one at a time, and does not serve its API at boot until all have started.
+	skipTime = 15 * time.Second
+	// declines is how many addresses are declined before Obtain fails. RFC 2131 section 3.1 recommends a pause of 10 s
+	// after each, which is longer than a starting container can wait.
+	declines = 3
+)
+
+// attempt is an exchange for a new lease. It continues when Obtain has given up, so that the answer of a slow server serves
+// the next call.
+type attempt struct {
+	request Request
+	cancel  context.CancelFunc
+	done    chan struct{}
+	key     Key // of the lease that was stored, when done
+	err     error
+}
+
+// Obtain gets a lease, stores it and renews it from then on. A client that has had a lease requests the same address.
+// If no server answers, the client continues with a lease that has not ended (RFC 2131 section 3.2).
+func (k *Keeper) Obtain(ctx context.Context, group string, r Request) (Lease, error) {
+	c := client{group, string(r.ClientID)}
+	k.addWaiting(c, 1)
+	defer k.addWaiting(c, -1)
+	for try := 1; ; try++ {
+		h, err := k.negotiate(ctx, c, r)
+		if taken, ok := errors.AsType[*conflict](err); ok {
+			k.logUnsent(Key{group, taken.Prefix.Addr()}, k.cfg.Client.Decline(ctx, taken.Lease, "in use on this host"))
+			if try < declines {
+				continue
+			}
+		}
+		if err != nil {
+			return Lease{}, err
+		}
+		key := Key{group, h.Prefix.Addr()}
+		holder := k.cfg.Probe(ctx, r.Interface, key.Addr)
+		if holder == "" {
+			return h.Lease, k.save(key, held{Lease: h.Lease, condition: condition{confirmed: h.confirmed}})
+		}
+		if holder == r.MAC.String() { // A DECLINE would end the lease of the other container.
+			return Lease{}, fmt.Errorf("MAC address %s is already in use on the LAN, with address %s: stop the other container or machine, or choose another --mac-address", r.MAC, key.Addr)
+		}
+		err = fmt.Errorf("DHCP server %s gives address %s, which %s on the LAN answers for", h.Server, key.Addr, holder)
+		if derr := k.Decline(ctx, key, "in use by "+holder); derr != nil {
+			return Lease{}, fmt.Errorf("%w; %w", err, derr)
+		}
+		if try == declines {
+			return Lease{}, err
+		}
+		k.cfg.Log.WithField("interface", r.Interface).WithError(err).Warn("address of the DHCP server declined")
+	}
+}
+
+// addWaiting counts the calls of Obtain for a client. Run leaves the leases of such a client alone.
+func (k *Keeper) addWaiting(c client, n int) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	if k.waiting[c] += n; k.waiting[c] == 0 {
+		delete(k.waiting, c)
+		notify.Send(k.kick)
+	}
+}
+
+// negotiate returns the lease that a client is to use: its former lease (INIT-REBOOT) or a new one (INIT).
+func (k *Keeper) negotiate(ctx context.Context, c client, r Request) (held, error) {
+	key, old, known := k.suspend(c)
+	if known && r.Exact && r.Addr != key.Addr { // A server has one address for each client.
+		if err := k.Release(ctx, key); err != nil {
+			return held{}, err
+		}
+		known = false
+	}
+	if known {
+		r.Addr = key.Addr
+	}
+	valid := known && !old.ended(time.Now())
+	sameMAC := r.MAC.IsZero() || r.MAC == old.MAC
+	resumed := held{Lease: old.Lease}
+	if resumed.Request = r; r.MAC.IsZero() {
+		resumed.MAC = old.MAC
+	}
+	skip := known && k.recentlySilent(r.Interface)
+
+	if valid && sameMAC {
+		if skip || old.unclaimed {
+			resumed.confirmed = old.unclaimed && old.Hostname == r.Hostname
+			return resumed, nil
+		}
+		within, cancel := context.WithTimeout(ctx, confirmTime)
+		defer cancel()
+		l, err := k.cfg.Client.Reboot(within, resumed.Lease)
+		if err == nil {
+			return held{Lease: l, condition: condition{confirmed: true}}, nil
+		}
+		if errors.Is(err, ErrSilent) {
+			return k.resume(resumed, err), nil
+		}
+		if _, refused := errors.AsType[*NAK](err); !refused {
+			return held{}, err
+		}
+		valid = false
+		k.markLost(key)
+	}
+
+	// A different MAC may have a reservation, so it begins with a DISCOVER.
+	a := k.begin(c, r)
+	err := k.await(ctx, a, skip)
+	if err == nil {
+		if h, ok := k.get(a.key); ok {
+			h.Hostname, h.UserMAC, h.confirmed = r.Hostname, r.UserMAC, h.Hostname == r.Hostname
+			return h, nil
+		}
+		err = fmt.Errorf("the DHCP lease of %s was released before it was used: start the container again", a.key.Addr)
+	}
+	if valid && errors.Is(err, ErrSilent) {
+		a.cancel()
+		<-a.done
+		return k.resume(resumed, err), nil
+	}
+	return held{}, err
+}
+
+// suspend returns the newest lease of a client, and ends its maintenance.
+func (k *Keeper) suspend(c client) (Key, held, bool) {
+	k.writing.Lock()
+	defer k.writing.Unlock()
+	for _, s := range newestFirst(k.Status()) {
+		if s.Key.Group == c.group && string(s.Lease.ClientID) == c.id {
+			h, _ := k.get(s.Key)
+			k.replace(s.Key, new(h))
+			return s.Key, h, true
+		}
+	}
+	return Key{}, held{}, false
+}
+
+// markLost records that a server refused a lease, so that no later call continues with it.
+func (k *Keeper) markLost(key Key) {
+	k.writing.Lock()
+	defer k.writing.Unlock()
+	if h, ok := k.get(key); ok {
+		h.lost = true
+		k.replace(key, &h)
+	}
+}
+
+// resume logs that a lease is used without confirmation.
+func (k *Keeper) resume(h held, cause error) held {
+	k.markSilent(h.Interface)
+	k.cfg.Log.WithFields(map[string]any{"address": h.Prefix.Addr().String(), "interface": h.Interface}).WithError(cause).
+		Warn("a DHCP lease that has not expired is used without confirmation")
+	return h
+}
+
+// markSilent starts the skipTime of an interface, unless it is running.
+func (k *Keeper) markSilent(ifname string) {
+	if !k.recentlySilent(ifname) {
+		k.mu.Lock()
+		defer k.mu.Unlock()
+		k.silentAt[ifname] = time.Now()
+	}
+}
+
+// recentlySilent reports whether Obtain has just waited in vain on an interface, and no server has been heard since.
+func (k *Keeper) recentlySilent(ifname string) bool {
+	heard := k.cfg.Client.LastHeard(ifname)
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	return time.Since(k.silentAt[ifname]) < skipTime && heard.Before(k.silentAt[ifname])
+}
+
+// begin starts an attempt, or returns the running attempt for the same request.
+func (k *Keeper) begin(c client, r Request) *attempt {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	if a := k.attempts[c]; a != nil {
+		if a.request.Interface == r.Interface && a.request.MAC == r.MAC && a.request.Addr == r.Addr && a.request.Exact == r.Exact {
+			return a
+		}
+		a.cancel()
+	}
+	ctx, cancel := context.WithCancel(k.ctx)
+	a := &attempt{request: r, cancel: cancel, done: make(chan struct{}), err: ctx.Err()}
+	if a.err != nil { // Run has returned.
+		close(a.done)
+		return a
+	}
+	k.attempts[c] = a
+	k.exchanges.Go(func() {
+		defer cancel()
+		l, err := k.cfg.Client.Obtain(ctx, r)
+		if a.key = (Key{c.group, l.Prefix.Addr()}); err == nil {
+			now := time.Now()
+			err = k.save(a.key, held{Lease: l, condition: condition{confirmed: true, leave: now.Add(10 * k.cfg.Linger)}, left: now, unclaimed: true})
+		}
+		k.mu.Lock()
+		if k.attempts[c] == a {
+			delete(k.attempts, c)
+		}
+		k.mu.Unlock()
+		a.err = err
+		close(a.done)
+		notify.Send(k.kick)
+	})
+	return a
+}
+
+// await waits for an attempt until no server has answered any client for silenceTime. With skip it hardly waits.
+func (k *Keeper) await(ctx context.Context, a *attempt, skip bool) error {
+	ifname, start := a.request.Interface, time.Now()
+	wait := silenceTime
+	if skip {
+		wait = 100 * time.Millisecond
+	}
+	for wait > 0 && ctx.Err() == nil {
+		select {
+		case <-a.done:
+			return a.err
+		case <-ctx.Done():
+		case <-time.After(wait):
+			wait = silenceTime - time.Since(k.cfg.Client.LastHeard(ifname))
+		}
+	}
+	if k.cfg.Client.LastHeard(ifname).After(start) {
+		return fmt.Errorf("%w this client on %s, although a server answers other clients: the server is busy or has no free address; start the container again", ErrSilent, ifname)
+	}
+	k.markSilent(ifname)
+	return fmt.Errorf("%w on %s: check the server and the cable, and start the container again", ErrSilent, ifname)
+}
+
+// save stores the lease of a client that is starting. It refuses an address that another client of this host uses, which
+// a server offers after it has forgotten its leases.
+func (k *Keeper) save(key Key, h held) error {
+	k.writing.Lock()
+	defer k.writing.Unlock()
+	if other, ok := k.get(key); ok && !other.idle() && !bytes.Equal(other.ClientID, h.ClientID) {
+		return &conflict{h.Lease}
+	}
+	if err := k.put(key, h); err != nil {
+		return err
+	}
+	k.prune(key, h.ClientID)
+	return nil
+}
+
+// conflict is the error for a new lease whose address another container of this host uses.
+type conflict struct{ Lease }
+
+func (c *conflict) Error() string {
+	return fmt.Sprintf("DHCP server %s gives address %s, which another container of this host uses", c.Server, c.Prefix.Addr())
+}

@@ -1,0 +1,123 @@
+package dhcp
+
+import (
+	"bytes"
+	"encoding/json"
+	"fmt"
+	"net/netip"
+	"os"
+	"time"
+
+	"go.etcd.io/bbolt"
+	"golang.org/x/sys/unix"
+)
+
+// Store keeps leases across restarts. Put and Delete return when the change is on disk.
+type Store interface {
+	Load() (map[Key]Lease, error)
+	Put(Key, Lease) error
+	Delete(Key) error
+}
+
+// clock says how the wall clock stood when a lease was stored. It may have been
+// set since.
+type clock struct {
+	Boot    string    `json:"boot,omitempty"`   // names the run of the machine
+	Started time.Time `json:"started,omitzero"` // when that began, by the wall clock
+}
+
+func readClock() clock {
+	id, _ := os.ReadFile("/proc/sys/kernel/random/boot_id") // without one, the wall clock is taken as it is
+	var up unix.Timespec
+	if err := unix.ClockGettime(unix.CLOCK_BOOTTIME, &up); err != nil {
+		return clock{}
+	}
+	return clock{string(bytes.TrimSpace(id)), time.Now().Add(-time.Duration(up.Nano()))}
+}
+
+// readAgain returns a stored lease with its times by the clocks of now. After a
+// boot only the wall clock tells how long the machine was off. If it is behind the
+// time of the grant it is wrong, so that the lease counts as ended.
+func (l Lease) readAgain(then, today clock, now time.Time) Lease {
+	if l.Expires.IsZero() {
+		return l
+	}
+	var set time.Duration
+	switch {
+	case then.Boot != "" && then.Boot == today.Boot:
+		set = today.Started.Sub(then.Started)
+	case now.Before(l.Granted):
+		l.Expires = now
+	}
+	for _, t := range []*time.Time{&l.Granted, &l.Renew, &l.Rebind, &l.Expires} {
+		*t = now.Add(t.Sub(now) + set) // with a monotonic reading
+	}
+	return l
+}
+
+// bucket holds group, NUL, address in text → entry as JSON.
+var bucket = []byte("dhcp")
+
+type entry struct {
+	Lease
+	clock
+}
+
+// Bolt keeps leases in a bucket "dhcp" of a database.
+type Bolt struct{ DB *bbolt.DB }
+
+func (k Key) bytes() []byte { return append(append([]byte(k.Group), 0), k.Addr.String()...) }
+
+// Load implements Store.
+func (s Bolt) Load() (map[Key]Lease, error) {
+	out := map[Key]Lease{}
+	today, now := readClock(), time.Now()
+	err := s.DB.View(func(tx *bbolt.Tx) error {
+		b := tx.Bucket(bucket)
+		if b == nil {
+			return nil
+		}
+		return b.ForEach(func(name, value []byte) error {
+			var e entry
+			cut := bytes.LastIndexByte(name, 0)
+			addr, err := netip.ParseAddr(string(name[cut+1:]))
+			if err != nil || cut < 0 {
+				return fmt.Errorf("key %q is not one of a lease", name)
+			}
+			if err := json.Unmarshal(value, &e); err != nil {
+				return fmt.Errorf("key %q: %w", name, err)
+			}
+			out[Key{string(name[:cut]), addr}] = e.readAgain(e.clock, today, now)
+			return nil
+		})
+	})
+	if err != nil {
+		return nil, fmt.Errorf("read bucket %s: %w", bucket, err)
+	}
+	return out, nil
+}
+
+// Put implements Store.
+func (s Bolt) Put(k Key, l Lease) error {
+	value, err := json.Marshal(entry{l, readClock()})
+	if err != nil {
+		return err
+	}
+	return s.DB.Update(func(tx *bbolt.Tx) error {
+		b, err := tx.CreateBucketIfNotExists(bucket)
+		if err != nil {
+			return err
+		}
+		return b.Put(k.bytes(), value)
+	})
+}
+
+// Delete implements Store.
+func (s Bolt) Delete(k Key) error {
+	return s.DB.Update(func(tx *bbolt.Tx) error {
+		if b := tx.Bucket(bucket); b != nil {
+			return b.Delete(k.bytes())
+		}
+		return nil
+	})
+}
