@@ -32,6 +32,7 @@ type Client struct {
 	socket   string
 	presence *presence
 	http     http.Client
+	ping     ping
 }
 
 // New returns a client. Neither the socket nor an engine need be there yet.
@@ -58,7 +59,10 @@ func newClient(socket string, find func() (string, error), connect func(context.
 }
 
 // Close closes the connections that are kept for the next call.
-func (c *Client) Close() { c.http.CloseIdleConnections() }
+func (c *Client) Close() {
+	c.ping.close()
+	c.http.CloseIdleConnections()
+}
 
 // Given reports whether there is a socket.
 func (c *Client) Given() bool {

@@ -1,0 +1,142 @@
+// Package restart starts containers again whose start failed for a temporary reason in isthmus.
+//
+// Docker applies a restart policy to a container that exits, but does not repeat a start that fails (moby, daemon/daemon.go,
+// restore, and daemon/monitor.go). After a power cut, a parent interface, a DHCP server or the cluster's quorum may become
+// available later than the engine.
+//
+// The package stores nothing. The plugin ends temporary errors with Marker, and the engine stores the error of the last start
+// with each container.
+package restart
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/sirupsen/logrus"
+
+	"github.com/isthmus-net/isthmus/internal/engine"
+	"github.com/isthmus-net/isthmus/internal/notify"
+	"github.com/isthmus-net/isthmus/internal/problem"
+)
+
+// Marker ends a temporary error. Engines store it, so later releases must recognize it.
+const Marker = " [isthmus: temporary]"
+
+// The pause between rounds doubles from firstPause to longestPause.
+const (
+	firstPause   = time.Second
+	longestPause = 16 * time.Second
+)
+
+// Engine is the Docker engine of this host.
+type Engine interface {
+	Failed(ctx context.Context, matches func(networkID string) bool) ([]engine.Failed, error)
+	Start(ctx context.Context, id string) error
+}
+
+// Restarter retries the failed starts on one host.
+type Restarter struct {
+	engine Engine
+	ours   func(networkID string) bool
+	log    logrus.FieldLogger
+	wake   chan struct{}
+
+	mu       sync.Mutex
+	waiting  []engine.Failed
+	starting string
+}
+
+// New returns a Restarter for the containers in the networks that ours matches.
+func New(e Engine, ours func(networkID string) bool, log logrus.FieldLogger) *Restarter {
+	return &Restarter{engine: e, ours: ours, log: log, wake: make(chan struct{}, 1)}
+}
+
+// Wake reports that a start has failed with Marker.
+func (r *Restarter) Wake() { notify.Send(r.wake) }
+
+// Starting returns the name of the container that Run is starting, or "". Run starts one container at a time.
+func (r *Restarter) Starting() string {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.starting
+}
+
+// Problems lists the containers that wait for another try.
+func (r *Restarter) Problems() (out []problem.Problem) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, c := range r.waiting {
+		cause, _, _ := strings.Cut(c.Error, Marker)
+		if _, own, found := strings.Cut(cause, "Driver."); found { // The engine's prefix ends with the name of the call.
+			_, cause, _ = strings.Cut(own, ": ")
+		}
+		out = append(out, problem.New(problem.ContainerWaiting, problem.Facts{Container: c.Name, Seen: cause}))
+	}
+	return out
+}
+
+// Run looks for failed starts at the beginning and after each Wake, and retries them until none is left.
+func (r *Restarter) Run(ctx context.Context) error {
+	for pause := firstPause; notify.Wait(ctx, nil, pause); {
+		if !r.round(ctx) {
+			pause = min(2*pause, longestPause)
+			continue
+		}
+		pause = firstPause
+		select {
+		case <-r.wake:
+		case <-ctx.Done():
+		}
+	}
+	return nil
+}
+
+// round tries each waiting container once. It reports whether there was none.
+func (r *Restarter) round(ctx context.Context) (idle bool) {
+	failed, err := r.engine.Failed(ctx, r.ours)
+	if err != nil {
+		r.log.WithError(err).Debug("the engine does not list its stopped containers")
+		return false
+	}
+	waiting := slices.DeleteFunc(slices.Clone(failed), func(c engine.Failed) bool { return !strings.Contains(c.Error, Marker) })
+	r.mu.Lock()
+	r.waiting = slices.Clone(waiting)
+	r.mu.Unlock()
+	for _, c := range waiting {
+		if !r.start(ctx, c) {
+			continue
+		}
+		// Containers with --network container:NAME failed because that container was not running.
+		for _, other := range failed {
+			if other.Shares != "" && (other.Shares == c.Name || strings.HasPrefix(c.ID, other.Shares)) {
+				r.start(ctx, other)
+			}
+		}
+	}
+	return len(waiting) == 0
+}
+
+// start starts one container, and reports whether it runs.
+func (r *Restarter) start(ctx context.Context, c engine.Failed) bool {
+	r.mu.Lock()
+	r.starting = c.Name
+	r.mu.Unlock()
+	err := r.engine.Start(ctx, c.ID)
+	log := r.log.WithField("container", c.Name)
+	r.mu.Lock()
+	r.starting = ""
+	if err == nil {
+		r.waiting = slices.DeleteFunc(r.waiting, func(w engine.Failed) bool { return w.ID == c.ID })
+	}
+	r.mu.Unlock()
+	switch {
+	case err == nil:
+		log.Info("started a container whose previous start had failed")
+	case ctx.Err() == nil && !strings.Contains(err.Error(), Marker):
+		log.WithError(err).Warn("a container cannot be started")
+	}
+	return err == nil
+}
