@@ -21,6 +21,9 @@ import (
 // whose pools carry another one gets its addresses from a foreign IPAM driver.
 const AddressSpace = "isthmus"
 
+// DHCPAddressSpace is the address space and the name of the second IPAM driver, to which Docker passes the MAC of each container.
+const DHCPAddressSpace = "isthmus-dhcp"
+
 // Ledger is what the cluster agreed. All methods are safe for concurrent use.
 type Ledger interface {
 	// Propose asks for one change. It blocks until ctx ends or for 5 s; a

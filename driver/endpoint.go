@@ -1,6 +1,7 @@
 package driver
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"fmt"
@@ -25,9 +26,14 @@ func (d *Driver) CreateEndpoint(ctx context.Context, r *network.CreateEndpointRe
 	if err == nil {
 		err = d.checkAddresses(ctx, e)
 	}
+	var terms Terms
+	if err == nil {
+		terms, err = d.dhcpTerms(ctx, e, given, r.Options[macKey] != nil)
+	}
 	if err != nil {
 		return nil, fmt.Errorf("create endpoint: %w", err)
 	}
+	routes := d.withoutDockerSubnets(terms.Routes, e)
 	err = d.store.Edit(func(in *intent.Intent) error {
 		n, ok := in.Networks[e.Network]
 		if !ok {
@@ -55,7 +61,10 @@ func (d *Driver) CreateEndpoint(ctx context.Context, r *network.CreateEndpointRe
 			e = old
 			return nil
 		}
-		e = d.withDHCP(n, e, given)
+		e.Router, e.MTU, e.Routes = terms.Router, terms.MTU, routes
+		if !given && !n.SharesParentMAC() {
+			e.MAC = cmp.Or(terms.MAC, e.MAC)
+		}
 		if err := d.admit(in, n, e); err != nil {
 			return err
 		}
@@ -318,6 +327,7 @@ type Joined struct {
 
 	Endpoint cluster.EndpointID
 	Addr     netip.Addr // IPv6 where it has no other
+	MAC      cluster.MAC
 }
 
 // Joined lists the places of this host's containers.
@@ -326,7 +336,7 @@ func (d *Driver) Joined() []Joined {
 	var out []Joined
 	for _, e := range in.Endpoints {
 		if e.Joined() {
-			j := Joined{Network: in.Networks[e.Network].Cluster, Docker: e.Network, Sandbox: e.Sandbox, Endpoint: cluster.EndpointIDOf(e.ID), Addr: e.IPv4.Addr()}
+			j := Joined{Network: in.Networks[e.Network].Cluster, Docker: e.Network, Sandbox: e.Sandbox, Endpoint: cluster.EndpointIDOf(e.ID), Addr: e.IPv4.Addr(), MAC: e.MAC}
 			if !j.Addr.IsValid() {
 				j.Addr = e.IPv6.Addr()
 			}

@@ -15,6 +15,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // JoinResponse adds to that of go-plugins-helpers the whole name of the interface, which engines from 29.8 on take (moby,
@@ -41,15 +42,15 @@ func (d *Driver) Join(ctx context.Context, r *network.JoinRequest) (*JoinRespons
 	}
 	answer := &JoinResponse{}
 	answer.InterfaceName.SrcName, answer.InterfaceName.DstPrefix, answer.InterfaceName.DstName = e.LinkName(), cmp.Or(e.Ifname, "eth"), e.Name
-	answer.DisableGatewayService = n.Options.Internal || n.Options.Gateway == "none" || d.getsGateway(ctx, e, n)
-	var routes []kernel.SandboxRoute
-	if n.Kind() != intent.LAN {
-		v := d.world()
-		elsewhere := v.RoutesElsewhere(d.store.Intent(), r.SandboxKey, e.ID)
-		routes = slices.DeleteFunc(v.ContainerRoutes(n, e), func(r kernel.SandboxRoute) bool { return elsewhere[r.Dst] })
+	if n.Kind() == intent.LAN {
+		// A LAN whose DHCP server names no router must not get a default route through docker_gwbridge.
+		answer.DisableGatewayService = n.Options.Internal || n.L3() || d.usesDHCP(n.Pools)
 	} else {
-		answer.DisableGatewayService, routes = n.Options.Internal || n.L3(), n.LANRoutes(e)
+		answer.DisableGatewayService = n.Options.Internal || n.Options.Gateway == "none" || d.getsGateway(ctx, e, n)
 	}
+	v := d.world()
+	elsewhere := v.RoutesElsewhere(d.store.Intent(), r.SandboxKey, e.ID)
+	routes := slices.DeleteFunc(v.ContainerRoutes(n, e), func(r kernel.SandboxRoute) bool { return elsewhere[r.Dst] })
 	for _, r := range routes {
 		switch {
 		case !r.Via.IsValid():
@@ -91,7 +92,7 @@ func (d *Driver) join(ctx context.Context, e intent.Endpoint, n intent.Network, 
 		if err := d.makeInterface(ctx, e.ID); err != nil {
 			// The link below it may have been deleted just now.
 			if sync := d.loop.Sync(ctx, n.Cluster); sync != nil {
-				return sync
+				return problem.Temporary(sync)
 			}
 			if err := d.makeInterface(ctx, e.ID); err != nil {
 				return err
@@ -119,7 +120,7 @@ func (d *Driver) join(ctx context.Context, e intent.Endpoint, n intent.Network, 
 			d.log.WithError(undo).Warn("undo a join")
 		}
 		d.loop.Wake()
-		return err
+		return problem.Temporary(err)
 	}
 	return nil
 }
@@ -139,7 +140,7 @@ func (d *Driver) interfaceName(ctx context.Context, e intent.Endpoint) (string, 
 // lock: a pass that began before the endpoint was stored would remove the interface.
 func (d *Driver) makeInterface(ctx context.Context, id string) error {
 	if err := d.loop.Lock(ctx); err != nil {
-		return err
+		return problem.Temporary(err)
 	}
 	defer d.loop.Unlock()
 	in := d.store.Intent().Around(id)
@@ -158,7 +159,7 @@ func (d *Driver) makeInterface(ctx context.Context, id string) error {
 	case !ok:
 		return fmt.Errorf("endpoint %s was deleted meanwhile", intent.ShortID(id))
 	case h.Fault != nil:
-		return h.Fault
+		return problem.Temporary(h.Fault)
 	}
 	return d.cfg.Kernel.MakeInterface(ctx, h.Interface)
 }

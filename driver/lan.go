@@ -1,32 +1,33 @@
 package driver
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"net/netip"
 	"slices"
+	"strings"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
+	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// DHCP keeps the addresses that containers have from the DHCP server of their LAN. No method
-// blocks.
+// DHCP keeps the addresses that containers have from the DHCP server of their LAN.
 type DHCP interface {
 	// Serves reports whether a Docker network of this host asked for the server's addresses
 	// in a pool. It does so for IPv6 pools too, which no server serves.
 	Serves(cluster.PoolKey) bool
-	// Terms returns what the server said with an address that is kept here.
-	Terms(cluster.PoolKey, netip.Addr) (Terms, bool)
-	// Bears tells which MAC the container with an address has, where it is not that of the
-	// address's Terms.
-	Bears(cluster.PoolKey, netip.Addr, cluster.MAC)
+	// Attach reports the MAC that Docker has given the endpoint with an address, or zero, and whether the user chose that
+	// MAC. It returns the terms of the lease, which are zero if the address is not from a server. It may wait for the server.
+	Attach(ctx context.Context, pool cluster.PoolKey, a netip.Addr, mac cluster.MAC, chosen bool) (Terms, error)
 }
 
 // Terms is what comes with an address of a LAN's DHCP server. Zero fields were
 // not said.
 type Terms struct {
 	Router netip.Addr
+	Routes []kernel.SandboxRoute
 	MTU    int
 	MAC    cluster.MAC // for which the server was asked
 }
@@ -55,46 +56,63 @@ func (d *Driver) checkDHCP(n intent.Network, def cluster.Definition) error {
 	return nil
 }
 
-// withDHCP completes an endpoint with what the DHCP server said with its address. Unless the
-// user chose a MAC, it gets the one for which the server was asked.
-func (d *Driver) withDHCP(n intent.Network, e intent.Endpoint, given bool) intent.Endpoint {
+// UsesDHCP reports whether a Docker network gets addresses from a DHCP server.
+func (d *Driver) UsesDHCP(network string) bool {
+	return d.usesDHCP(d.store.Intent().Networks[network].Pools)
+}
+
+// IsOn reports whether a Docker network uses a pool.
+func (d *Driver) IsOn(network string, pool cluster.PoolKey) bool {
+	return slices.Contains(d.store.Intent().Networks[network].Pools, pool)
+}
+
+// dhcpTerms returns the terms of an endpoint's DHCP lease, if it has one. given says that Docker has set the MAC of e.
+func (d *Driver) dhcpTerms(ctx context.Context, e intent.Endpoint, given, chosen bool) (Terms, error) {
+	n := d.store.Intent().Networks[e.Network]
 	pool, ok := n.PoolOf(e.IPv4.Addr())
-	if !ok || n.Kind() != intent.LAN || d.cfg.DHCP == nil {
-		return e
+	if !ok || n.Kind() != intent.LAN || !d.usesDHCP(n.Pools) {
+		return Terms{}, nil
 	}
-	t, ok := d.cfg.DHCP.Terms(pool, e.IPv4.Addr())
-	if !ok {
-		return e
+	if !given || n.SharesParentMAC() {
+		e.MAC, chosen = cluster.MAC{}, false
 	}
-	e.Router, e.MTU = t.Router, t.MTU
-	switch {
-	case n.SharesParentMAC() || t.MAC.IsZero():
-	case !given:
-		e.MAC = t.MAC
-	case e.MAC != t.MAC:
-		d.cfg.DHCP.Bears(pool, e.IPv4.Addr(), e.MAC)
-	}
-	return e
+	return d.cfg.DHCP.Attach(ctx, pool, e.IPv4.Addr(), e.MAC, chosen)
 }
 
-// LAN is a link of this host that leads to a network's LAN.
-type LAN struct {
-	Link   string
-	MAC    cluster.MAC // its own
-	Shared bool        // the containers have that MAC, and none of their own
-}
-
-// LAN returns the link of this host that leads to the LAN of a pool's network. By that link,
-// address management probes for addresses and asks the DHCP server. There is none for networks
-// without a LAN, or whose containers send no frames, nor while the link is down.
-func (d *Driver) LAN(pool cluster.PoolKey) (LAN, bool) {
-	w := d.world()
-	for _, n := range d.store.Intent().Merged() {
-		if !slices.Contains(n.Pools, pool) || n.Kind() != intent.LAN || n.L3() || n.Options.Parent == "" {
-			continue
+// withoutDockerSubnets removes the subnets of this host's other Docker networks from the routes of a DHCP server. Docker
+// refuses to connect a container to a network that overlaps one of its routes (moby, daemon/libnetwork/osl, checkRouteConflict).
+func (d *Driver) withoutDockerSubnets(routes []kernel.SandboxRoute, e intent.Endpoint) intent.Routes {
+	if len(routes) == 0 {
+		return ""
+	}
+	var subnets []netip.Prefix
+	for _, n := range d.store.Intent().Networks {
+		subnets = append(subnets, n.Prefixes()...)
+	}
+	for _, dev := range d.inventory.allLinks() {
+		if dev.Kind == kernel.Bridge && (strings.HasPrefix(dev.Name, "docker") || strings.HasPrefix(dev.Name, "br-")) {
+			subnets = append(subnets, dev.Addrs...)
 		}
-		if dev, ok := w.Link(n.Options.Parent); ok && dev.Up {
-			return LAN{dev.Name, dev.MAC, n.SharesParentMAC()}, true
+	}
+	return intent.RoutesAvoiding(routes, slices.DeleteFunc(subnets, e.IPv4.Overlaps))
+}
+
+// LAN is the interface of this host that leads to a network's LAN.
+type LAN struct {
+	Link    string
+	MAC     cluster.MAC // of the interface
+	Shared  bool        // the containers use that MAC
+	Missing bool        // the interface does not exist
+	Up      bool
+}
+
+// LAN returns the interface on which address management probes for the addresses of a pool and asks the DHCP server. There is
+// none for networks without a LAN, or whose containers send no frames.
+func (d *Driver) LAN(pool cluster.PoolKey) (LAN, bool) {
+	for _, n := range d.store.Intent().Networks {
+		if slices.Contains(n.Pools, pool) && n.Kind() == intent.LAN && !n.L3() && n.Options.Parent != "" {
+			dev, exists := d.world().Link(n.Options.Parent)
+			return LAN{n.Options.Parent, dev.MAC, n.SharesParentMAC(), !exists, dev.Up}, true
 		}
 	}
 	return LAN{}, false

@@ -268,6 +268,7 @@ const (
 const (
 	genericKey  = intent.DockerPrefix + "generic"
 	internalKey = intent.DockerPrefix + "internal"
+	macKey      = intent.DockerPrefix + "endpoint.macaddress" // present only if the user chose the MAC
 	ifnameKey   = intent.DockerPrefix + "endpoint.ifname"
 )
 
@@ -314,14 +315,17 @@ func (d *Driver) parseNetwork(r *network.CreateNetworkRequest) (intent.Network, 
 // parsePool adds a subnet to the network, with its gateway where that is not Docker's bridge.
 func (d *Driver) parsePool(n *intent.Network, data *network.IPAMData) error {
 	prefix, err := netip.ParsePrefix(data.Pool)
+	ours := data.AddressSpace == AddressSpace || data.AddressSpace == DHCPAddressSpace
 	switch {
 	case err != nil:
 		return fmt.Errorf("parse pool: %w", err)
 	case prefix.Bits() == 0:
 		return fmt.Errorf("the network has no subnet: add --ipam-driver %s", d.cfg.Name)
-	case data.AddressSpace == AddressSpace && n.Options.Foreign:
+	case data.AddressSpace == DHCPAddressSpace && (n.Options.Mode == intent.ModeIPvlan || n.Options.MacvlanMode == "passthru"):
+		return fmt.Errorf("--ipam-driver %s makes Docker assign a MAC to each container, but containers in this mode use the MAC of the parent: use --ipam-driver %s --ipam-opt dhcp=on", DHCPAddressSpace, d.cfg.Name)
+	case ours && n.Options.Foreign:
 		return errors.New("option ipam=foreign: the addresses come from isthmus: drop the option, or choose another --ipam-driver")
-	case data.AddressSpace != AddressSpace && !n.Options.Foreign:
+	case !ours && !n.Options.Foreign:
 		return fmt.Errorf("addresses of %s come from another IPAM driver, which does not know what other hosts use: add --ipam-driver %s (or -o ipam=foreign, and see to it that no two hosts use one address)", prefix, d.cfg.Name)
 	}
 	if err := n.Options.CheckSubnet(prefix.Masked()); err != nil {

@@ -2,6 +2,7 @@ package driver
 
 import (
 	"context"
+	"context"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -309,14 +310,14 @@ func TestLANOf(t *testing.T) {
 	h.ok(h.create("l3", []string{"10.2.0.0/16"}, "mode=ipvlan", "ipvlan_mode=l3", "parent=eth0"))
 	h.ok(h.create("alone", []string{"10.3.0.0/16"}, "mode=macvlan", "--internal"))
 	h.ok(h.create("tunnel", []string{"10.4.0.0/16"}))
-	h.await("the VLAN is seen", func() bool { _, ok := h.LAN(pools("10.1.0.0/16")[0]); return ok })
+	h.await("the VLAN is seen", func() bool { at, _ := h.LAN(pools("10.1.0.0/16")[0]); return at.Up })
 	for pool, want := range map[string]string{"10.1.0.0/16": "eth1.50", "fd01::/64": "eth1.50", "10.2.0.0/16": "", "10.3.0.0/16": "", "10.4.0.0/16": "", "10.5.0.0/16": ""} {
 		if got, ok := h.LAN(pools(pool)[0]); got.Link != want || ok != (want != "") {
 			t.Errorf("LAN of %s is %+v, want %q", pool, got, want)
 		}
 	}
 	h.kernel.RemoveDevice("eth1")
-	h.await("it is away", func() bool { _, ok := h.LAN(pools("10.1.0.0/16")[0]); return !ok })
+	h.await("it is away", func() bool { at, _ := h.LAN(pools("10.1.0.0/16")[0]); return at.Missing })
 }
 
 // TestBlocksOfARenamedParent: the routes to other hosts' containers go on, too.
@@ -348,11 +349,12 @@ type fakeDHCP struct {
 
 func (f *fakeDHCP) Serves(p cluster.PoolKey) bool { return f.pools[p.Prefix.String()] }
 
-func (f *fakeDHCP) Terms(p cluster.PoolKey, a netip.Addr) (Terms, bool) {
-	return f.terms, f.Serves(p) && a.Is4()
+func (f *fakeDHCP) Attach(_ context.Context, _ cluster.PoolKey, _ netip.Addr, mac cluster.MAC, chosen bool) (Terms, error) {
+	if chosen {
+		f.borne = mac
+	}
+	return f.terms, nil
 }
-
-func (f *fakeDHCP) Bears(_ cluster.PoolKey, _ netip.Addr, mac cluster.MAC) { f.borne = mac }
 
 // TestDHCPAndMACAddress: the server is told of a MAC that the user chose.
 func TestDHCPAndMACAddress(t *testing.T) {
@@ -365,6 +367,7 @@ func TestDHCPAndMACAddress(t *testing.T) {
 	h.ok(h.create("lan", []string{"10.1.0.0/16"}, "mode=macvlan", "parent=eth1"))
 	_, err := h.CreateEndpoint(anyContext, &network.CreateEndpointRequest{
 		NetworkID: "lan", EndpointID: "web", Interface: &network.EndpointInterface{Address: "10.1.0.5/16", MacAddress: "02:00:00:00:00:77"},
+		Options: map[string]any{macKey: "AgAAAAB3"},
 	})
 	h.ok(err)
 	h.check(f.borne == cluster.MAC{2, 0, 0, 0, 0, 0x77} && h.mac("web") == "02:00:00:00:00:77", "the server was told of "+f.borne.String())
@@ -426,6 +429,7 @@ func TestDHCPTerms(t *testing.T) {
 			joined, err := h.joins("web")
 			h.ok(err)
 			h.check(joined.Gateway == c.gateway, "the gateway is "+joined.Gateway)
+			h.check(joined.DisableGatewayService, "the container may get docker_gwbridge")
 			h.contains(c.is)
 			h.check(c.mac == "" || h.mac("web") == c.mac, "the MAC is "+h.mac("web"))
 			// A restart asks nobody.

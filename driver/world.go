@@ -165,7 +165,7 @@ func (c *hostCutOff) awaitLetIn(ctx context.Context, limit time.Duration) error 
 		select {
 		case <-changed:
 		case <-ctx.Done():
-			return fmt.Errorf("this host's containers are cut off from other hosts: %s", reason)
+			return problem.Temporary(fmt.Errorf("this host's containers are cut off from other hosts: %s", reason))
 		}
 	}
 }

@@ -67,6 +67,9 @@ func TestEngines(t *testing.T) {
 	}
 }
 
+// TestEnginesDHCP repeats TestDHCP on engine 29, which reveals the name of a starting container.
+func TestEnginesDHCP(t *testing.T) { testDHCP(t, "moby", 100) }
+
 // beside: the engine's own rules are in the way of nothing that hosts route.
 func (r *routes) beside(t *testing.T) {
 	r.networks(t)

@@ -18,12 +18,16 @@ import (
 // network that Docker is creating, or an endpoint's. The address is on disk
 // before this returns.
 func (i *IPAM) RequestAddress(ctx context.Context, req *docker.RequestAddressRequest) (*docker.RequestAddressResponse, error) {
-	ctx, cancel := context.WithTimeout(ctx, callTime)
-	defer cancel()
 	id, err := parsePoolID(req.PoolID)
 	if err != nil {
 		return nil, err
 	}
+	limit := callTime
+	if WaitsForDHCP(req) {
+		limit = dhcpCallTime
+	}
+	ctx, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
 	p, creating, err := i.poolInUse(id)
 	if err != nil {
 		return nil, err
@@ -71,6 +75,12 @@ func (i *IPAM) RequestAddress(ctx context.Context, req *docker.RequestAddressReq
 	return &docker.RequestAddressResponse{Address: answer.String(), Data: map[string]string{}}, nil
 }
 
+// WaitsForDHCP reports whether the answer to a request may have to wait for a DHCP server.
+func WaitsForDHCP(req *docker.RequestAddressRequest) bool {
+	id, err := parsePoolID(req.PoolID)
+	return err == nil && id.dhcp && req.Address == "" && req.Options[requestType] != gatewayType
+}
+
 // ReleaseAddress frees an address; an unknown one is no error. Gateway and
 // auxiliary addresses belong to the pool on all hosts, and stay.
 func (i *IPAM) ReleaseAddress(ctx context.Context, req *docker.ReleaseAddressRequest) error {
@@ -91,7 +101,7 @@ func (i *IPAM) ReleaseAddress(ctx context.Context, req *docker.ReleaseAddressReq
 	}
 	err = i.Free(ctx, key, a)
 	if err == nil && id.dhcp {
-		i.lan.returnUnused(ctx) // a container that restarts asks for it next
+		err = i.lan.release(ctx, key, a) // At once: a container that restarts requests it next.
 	}
 	return err
 }

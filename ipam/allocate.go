@@ -84,7 +84,7 @@ func (i *IPAM) allocate(ctx context.Context, p *pool, within netip.Prefix, name 
 	if full := (*poolFullError)(nil); errors.As(err, &full) {
 		return netip.Addr{}, err
 	}
-	return netip.Addr{}, fmt.Errorf("no free address of subnet %s is left on this host, and none can be leased: %w", p.key, err)
+	return netip.Addr{}, problem.Temporary(fmt.Errorf("no free address of subnet %s is left on this host, and none can be leased: %w", p.key, err))
 }
 
 // allocateFromNewBlock leases blocks until one of them has a free address.

@@ -11,6 +11,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/notify"
+	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
@@ -166,7 +167,7 @@ func (b *blocks) lease(ctx context.Context, p *pool, within netip.Prefix, want i
 // one is asked to give it back. The caller has the turn of the pool.
 func (b *blocks) leaseExact(ctx context.Context, p *pool, a netip.Addr) error {
 	if err := b.releaseDrained(ctx, p); err != nil {
-		return fmt.Errorf("address %s: %w", a, err)
+		return problem.Temporary(fmt.Errorf("address %s: %w", a, err))
 	}
 	c := cluster.Command{GrantExact: &cluster.GrantExact{Pool: p.key, Addr: a}}
 	err := b.acquire(ctx, p, c)
@@ -183,7 +184,7 @@ func (b *blocks) leaseExact(ctx context.Context, p *pool, a netip.Addr) error {
 		return fmt.Errorf("address %s: %w", a, conflict)
 	}
 	if err != nil {
-		return fmt.Errorf("address %s lies in no block of this host, and cannot be leased: %w", a, err)
+		return problem.Temporary(fmt.Errorf("address %s lies in no block of this host, and cannot be leased: %w", a, err))
 	}
 	return nil
 }

@@ -93,6 +93,12 @@ func (d *desk) Obtain(_ context.Context, pool cluster.PoolKey, e Endpoint) (neti
 	return a, nil
 }
 
+func (d *desk) Expect(_ cluster.PoolKey, e Endpoint) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.log = append(d.log, d.host+" expects "+e.Name+" at "+e.Want.String())
+}
+
 func (d *desk) Held() map[cluster.PoolKey][]netip.Addr {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -242,7 +248,7 @@ func TestDHCPAddresses(t *testing.T) {
 	if got := o.said(); got != "h1 releases 10.0.0.70" {
 		t.Errorf("after the stop: %s", got)
 	}
-	// The same name wishes for what it had; --ip must be what the server gives.
+	// The same name wishes for what it had. With --ip the server is asked later.
 	o.free = []netip.Addr{addr("10.0.0.80"), addr("10.0.0.70"), addr("10.0.0.81")}
 	if a := must[netip.Addr](t)(h.start(id, "", "web")); a != web {
 		t.Errorf("web had %s, and got %s", web, a)
@@ -250,11 +256,8 @@ func TestDHCPAddresses(t *testing.T) {
 	if a := must[netip.Addr](t)(h.start(id, "10.0.0.81", "mail")); a != addr("10.0.0.81") {
 		t.Errorf("--ip got %s", a)
 	}
-	_, err := h.start(id, "10.0.0.99", "ftp")
-	wantErr(t, err, "address 10.0.0.99: the DHCP server of the LAN gives 10.0.0.80 instead; reserve 10.0.0.99 there, or leave --ip out")
-	h.lan.returnUnused(t.Context())
-	if got := o.said(); got != "h1 releases 10.0.0.80" {
-		t.Errorf("after the refusal: %s", got)
+	if got := o.said(); got != "h1 expects mail at 10.0.0.81" {
+		t.Errorf("with --ip: %s", got)
 	}
 }
 

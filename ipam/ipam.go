@@ -13,6 +13,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/notify"
+	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
@@ -102,7 +103,8 @@ type Config struct {
 }
 
 const (
-	callTime     = 9 * time.Second // of a whole call; dockerd is answered within 10 s
+	callTime     = 9 * time.Second  // of a whole call; dockerd is answered within 10 s
+	dhcpCallTime = 24 * time.Second // of a call that may wait for a busy DHCP server
 	proposeTime  = 5 * time.Second
 	taskTime     = 3 * time.Second  // of a proposal that nobody waits for
 	unusedTime   = lease.KeepTime   // that an unused pool is kept for the return of its network
@@ -274,7 +276,7 @@ func (b *blocks) awaitTrusted(ctx context.Context) error {
 			return nil
 		}
 		if !notify.Wait(ctx, news, trustTime/15) { // Run may wait for this call, and cannot signal then
-			return err
+			return problem.Temporary(err)
 		}
 	}
 }

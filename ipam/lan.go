@@ -2,6 +2,7 @@ package ipam
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"net/netip"
@@ -9,6 +10,7 @@ import (
 	"sync"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // lan gets addresses in networks that are shared with machines that know nothing of the
@@ -133,7 +135,7 @@ func (p *pool) setPinned(a netip.Addr, pinned bool) {
 type Endpoint struct {
 	Name string     // of the container, if known: the same name gets the same address again
 	MAC  string     // if known
-	Want netip.Addr // preferred address, or zero
+	Want netip.Addr // the address that the container had last, or that of --ip; zero: none
 }
 
 // DHCP gets addresses from the DHCP server of the LAN.
@@ -141,6 +143,9 @@ type DHCP interface {
 	// Obtain gets an address for an endpoint of a network on the pool, and keeps
 	// it over restarts, until Release or Decline.
 	Obtain(ctx context.Context, pool cluster.PoolKey, e Endpoint) (netip.Addr, error)
+	// Expect announces an endpoint with --ip. Its lease is requested when Docker creates the endpoint, because Docker
+	// reveals the MAC only then.
+	Expect(pool cluster.PoolKey, e Endpoint)
 	// Held lists the addresses that are kept.
 	Held() map[cluster.PoolKey][]netip.Addr
 	// Release says that nobody uses an address. It goes back to the server soon, unless
@@ -179,40 +184,47 @@ func (l *lan) obtain(ctx context.Context, p *pool, e Endpoint, take func(context
 	if err := l.blocks.awaitTrusted(ctx); err != nil {
 		return netip.Prefix{}, err
 	}
+	if e.Want.IsValid() {
+		if err := take(ctx, p, e.Want, e.Name); err != nil {
+			return netip.Prefix{}, err
+		}
+		l.cfg.DHCP.Expect(p.key, e)
+		return netip.PrefixFrom(e.Want, p.key.Prefix.Bits()), nil
+	}
 	// For a moment the new address has no user: returnUnused must wait.
 	l.leasing.RLock()
 	defer l.leasing.RUnlock()
-	asked := e.Want
-	if !asked.IsValid() {
-		e.Want = locked(p, func(s *poolState) netip.Addr { return s.lastAddressOf(e.Name) })
-	}
+	e.Want = locked(p, func(s *poolState) netip.Addr { return s.lastAddressOf(e.Name) })
 	for try := 1; ; try++ {
 		a, err := l.cfg.DHCP.Obtain(ctx, p.key, e)
 		if err != nil {
 			return netip.Prefix{}, fmt.Errorf("subnet %s: %w", p.key, err)
 		}
-		switch {
-		case !p.key.Prefix.Contains(a):
+		if !p.key.Prefix.Contains(a) {
 			err = fmt.Errorf("the DHCP server of the LAN gives %s, which is not part of --subnet %s: create the network on the LAN's own subnet", a, p.key.Prefix)
-		case asked.IsValid() && a != asked:
-			err = fmt.Errorf("address %s: the DHCP server of the LAN gives %s instead; reserve %s there, or leave --ip out", asked, a, asked)
-		default:
-			if err = take(ctx, p, a, e.Name); err == nil {
-				return netip.PrefixFrom(a, p.key.Prefix.Bits()), nil
-			}
+		} else if err = take(ctx, p, a, e.Name); err == nil {
+			return netip.PrefixFrom(a, p.key.Prefix.Bits()), nil
 		}
 		if locked(p, func(s *poolState) bool { _, used := s.Used[a]; return used }) { // by the endpoint that had it before
 			return netip.Prefix{}, err
 		}
-		if asked.IsValid() || try == dhcpTries || !p.key.Prefix.Contains(a) {
-			l.held.wake() // returnUnused releases it
-			return netip.Prefix{}, err
+		// Without a quorum nothing is known against the address, and the next attempt needs the lease.
+		if problem.IsTemporary(err) || try == dhcpTries || !p.key.Prefix.Contains(a) {
+			return netip.Prefix{}, errors.Join(err, l.release(ctx, p.key, a))
 		}
 		if derr := l.cfg.DHCP.Decline(ctx, p.key, a, "not free in the cluster"); derr != nil {
 			return netip.Prefix{}, derr
 		}
 		l.cfg.Log.WithFields(map[string]any{"pool": p.key.String(), "address": a.String()}).WithError(err).Warn("address of the DHCP server declined")
 	}
+}
+
+// release reports that no endpoint uses an address of the DHCP server.
+func (l *lan) release(ctx context.Context, key cluster.PoolKey, a netip.Addr) error {
+	if l.cfg.DHCP == nil || l.held.isUsed(key, a) {
+		return nil
+	}
+	return l.cfg.DHCP.Release(ctx, key, a)
 }
 
 // lastAddressOf returns the address that a container of that name had last, or none.
@@ -240,10 +252,7 @@ func (l *lan) returnUnused(ctx context.Context) {
 	defer cancel()
 	for key, addrs := range l.cfg.DHCP.Held() {
 		for _, a := range addrs {
-			if l.held.isUsed(key, a) {
-				continue
-			}
-			if err := l.cfg.DHCP.Release(ctx, key, a); err != nil {
+			if err := l.release(ctx, key, a); err != nil {
 				l.cfg.Log.WithFields(map[string]any{"pool": key.String(), "address": a.String()}).WithError(err).Warn("address is not given back to the DHCP server")
 			}
 		}

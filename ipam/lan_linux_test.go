@@ -55,6 +55,8 @@ func (k keeperDHCP) Release(ctx context.Context, pool cluster.PoolKey, a netip.A
 	return k.Keeper.Release(ctx, dhcp.Key{Group: group(pool), Addr: a})
 }
 
+func (k keeperDHCP) Expect(cluster.PoolKey, Endpoint) {}
+
 func (k keeperDHCP) ReleaseIdle(context.Context, cluster.PoolKey) {} // Release leaves nothing
 
 func (k keeperDHCP) Decline(ctx context.Context, pool cluster.PoolKey, a netip.Addr, why string) error {
@@ -83,7 +85,7 @@ func TestLinuxLAN(t *testing.T) {
 		h, space := l.hosts[n], spaces[n]
 		h.cfg.LAN = realLAN{space: space, prober: site.New(site.Config{Log: log})}
 		keeper, err := dhcp.NewKeeper(dhcp.Config{Store: dhcp.Bolt{DB: h.db}, Log: log,
-			Client: dhcp.Client{Open: func(ifname string, also cluster.MAC) (w site.Wire, err error) {
+			Client: &dhcp.Client{Open: func(ifname string, also cluster.MAC) (w site.Wire, err error) {
 				return w, space.In(func() error { w, err = dhcp.Open(ifname, also); return err })
 			}},
 			Probe: func(ctx context.Context, _ string, a netip.Addr) string {

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
@@ -227,10 +228,35 @@ func (p *pool) setProblem(err error) {
 // needs one, so it gets the subnet's own address, which no host can have. The
 // network driver treats that as none.
 func (i *IPAM) dockerGateway(ctx context.Context, p *pool, id poolID, asked netip.Addr) (netip.Addr, error) {
-	if id.dhcp && !asked.IsValid() && !p.gateway().IsValid() {
-		return p.key.Prefix.Masked().Addr(), nil
+	if !id.dhcp || asked.IsValid() {
+		return i.gateway(ctx, p, asked)
 	}
-	return i.gateway(ctx, p, asked)
+	if err := i.dropUnusedGateway(ctx, p); err != nil {
+		return netip.Addr{}, fmt.Errorf("subnet %s still has the gateway %s of a removed network, which would replace the router of the DHCP server: try again (%w)", p.key, p.gateway(), err)
+	}
+	return cmp.Or(p.gateway(), p.key.Prefix.Masked().Addr()), nil
+}
+
+// dropUnusedGateway removes the gateway of a pool, unless a network of any host is still on the pool.
+func (i *IPAM) dropUnusedGateway(ctx context.Context, p *pool) error {
+	elsewhere := func(n cluster.Network) bool {
+		return slices.Contains(n.Pools, p.key) && slices.ContainsFunc(n.Holders, func(h cluster.HostID) bool { return h != i.cfg.Host })
+	}
+	if !p.gateway().IsValid() || i.cfg.Driver.Networked(p.key) || slices.ContainsFunc(slices.Collect(maps.Values(i.cfg.Ledger.Registry().Networks)), elsewhere) {
+		return nil
+	}
+	// The driver reports the removal of this host's network to the cluster in the background.
+	for networked(i.cfg.Ledger.Registry(), p.key) {
+		if !notify.Wait(ctx, nil, 50*time.Millisecond) {
+			return ctx.Err()
+		}
+	}
+	done, err := i.blocks.takeTurn(ctx, p)
+	if err != nil {
+		return err
+	}
+	defer done()
+	return i.redefine(ctx, p)
 }
 
 // gateway returns the gateway of a pool. It is the same on all hosts: the first

@@ -8,14 +8,18 @@ import (
 	"io"
 	"net/http"
 	"runtime/debug"
+	"slices"
 	"time"
 
+	dockeripam "github.com/docker/go-plugins-helpers/ipam"
 	"github.com/docker/go-plugins-helpers/network"
 	"github.com/docker/go-plugins-helpers/sdk"
 	"github.com/sirupsen/logrus"
 
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/notify"
+	"github.com/isthmus-net/isthmus/internal/problem"
+	"github.com/isthmus-net/isthmus/internal/restart"
 	"github.com/isthmus-net/isthmus/ipam"
 )
 
@@ -24,6 +28,9 @@ import (
 const (
 	callBound = 10 * time.Second
 	callWait  = 8 * time.Second
+	// dhcpExtra is added for a call that may wait for a busy DHCP server. The sum stays below the 30 s after which the engine
+	// gives up on a plugin that was started by docker plugin enable.
+	dhcpExtra = 15 * time.Second
 	// answerMargin is kept for the answer to get out within callBound.
 	answerMargin = 250 * time.Millisecond
 	maxBody      = 4 << 20
@@ -52,7 +59,7 @@ func answer[Part, Req, Resp any](part func(*instance) Part, fn func(Part, contex
 		}
 		n, err := s.gate.Wait(ctx)
 		if err != nil {
-			return nil, err
+			return nil, problem.Temporary(err)
 		}
 		return fn(part(n), ctx, req)
 	}
@@ -100,18 +107,50 @@ func (s *server) serveCall(w http.ResponseWriter, r *http.Request, rt route) {
 	log = log.WithField("took", took.Round(time.Millisecond))
 	if err != nil {
 		log.WithError(err).Warn("call refused")
-		encodeError(w, err)
+		encodeError(w, s.markTemporary(rt.method, err))
 		return
 	}
 	log.Debug("call answered")
 	sdk.EncodeResponse(w, resp, false)
 }
 
+// startCalls are the calls whose failure makes the start of a container fail.
+var startCalls = []string{"IpamDriver.RequestAddress", "NetworkDriver.CreateEndpoint", "NetworkDriver.Join"}
+
+// markTemporary marks the error of a start that is to be retried.
+func (s *server) markTemporary(method string, err error) error {
+	if !problem.IsTemporary(err) || !slices.Contains(startCalls, method) {
+		return err
+	}
+	if n, _ := s.gate.Now(); n != nil { // A new instance looks for failed starts by itself.
+		n.restarter.Wake()
+	}
+	return fmt.Errorf("%w%s", err, restart.Marker)
+}
+
+// boundOf returns how long a call may take.
+func (s *server) boundOf(method string, body []byte) time.Duration {
+	var dhcp bool
+	switch n, _ := s.gate.Now(); method {
+	case "IpamDriver.RequestAddress":
+		req, err := decode[dockeripam.RequestAddressRequest](body)
+		dhcp = err == nil && ipam.WaitsForDHCP(req)
+	case "NetworkDriver.CreateEndpoint":
+		req, err := decode[network.CreateEndpointRequest](body)
+		dhcp = err == nil && n != nil && n.driver.UsesDHCP(req.NetworkID)
+	}
+	if dhcp {
+		return s.bound + dhcpExtra
+	}
+	return s.bound
+}
+
 // run returns in time even if a part ignores its context. Such a part may finish later: that does no harm, since the
 // engine repeats or undoes a call that failed, and all calls allow both.
 func (s *server) run(rt route, body []byte, log logrus.FieldLogger) (any, error) {
 	// Not the request's context: a call that has begun should finish although the user pressed ^C.
-	ctx, cancel := context.WithTimeout(context.Background(), s.bound-answerMargin)
+	bound := s.boundOf(rt.method, body)
+	ctx, cancel := context.WithTimeout(context.Background(), bound-answerMargin)
 	type result struct {
 		v   any
 		err error
@@ -131,8 +170,8 @@ func (s *server) run(rt route, body []byte, log logrus.FieldLogger) (any, error)
 	select {
 	case r := <-done:
 		return r.v, r.err
-	case <-time.After(s.bound):
-		return nil, fmt.Errorf("answer %s: not done within %s; see isthmus status, then try again", rt.method, s.bound)
+	case <-time.After(bound):
+		return nil, problem.Temporary(fmt.Errorf("answer %s: not done within %s; see isthmus status, then try again", rt.method, bound))
 	}
 }
 

@@ -22,6 +22,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/everywhere"
 	"github.com/isthmus-net/isthmus/internal/ledger"
+	"github.com/isthmus-net/isthmus/internal/restart"
 	"github.com/isthmus-net/isthmus/internal/transport"
 	"github.com/isthmus-net/isthmus/ipam"
 	"github.com/isthmus-net/isthmus/plugin/config"
@@ -74,6 +75,7 @@ type instance struct {
 	paths      *paths.Watch
 	tracer     *trace.Tracer
 	engine     *engine.Client
+	restarter  *restart.Restarter
 	removed    *removedNetworks
 	names      nameService
 	everywhere *everywhere.Loop
@@ -146,6 +148,8 @@ func (n *instance) Run(ctx context.Context) error {
 		"cut-off":          n.cutOff.Run,
 		"LAN prober":       n.lan.prober.Run,
 		"DHCP leases":      n.dhcp.Run,
+		"DHCP names":       func(ctx context.Context) error { return n.dhcp.followNames(ctx, n.names.containers) },
+		"restarter":        n.runRestarter,
 		"events":           n.observe,
 		"end": func(ctx context.Context) error {
 			select {
@@ -166,6 +170,14 @@ func (n *instance) Run(ctx context.Context) error {
 	err := group.Wait()
 	cancel()
 	return errors.Join(err, wire.Wait())
+}
+
+// runRestarter retries failed starts of containers, unless the user withholds the engine's socket.
+func (n *instance) runRestarter(ctx context.Context) error {
+	if n.engine.Withheld() {
+		return nil
+	}
+	return n.restarter.Run(ctx)
 }
 
 // runGossip says that the plugin stops before gossip ends.

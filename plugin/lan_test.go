@@ -16,6 +16,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/lan/dhcp"
 	"github.com/isthmus-net/isthmus/internal/lan/lantest"
 	"github.com/isthmus-net/isthmus/internal/problem"
+	"github.com/isthmus-net/isthmus/internal/restart"
 	"github.com/isthmus-net/isthmus/plugin/cli"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
@@ -100,6 +101,8 @@ func (l *landlord) Decline(_ context.Context, old dhcp.Lease, why string) error 
 	l.log = append(l.log, "decline "+old.Prefix.Addr().String()+": "+why)
 	return nil
 }
+
+func (l *landlord) LastHeard(string) time.Time { return time.Time{} }
 
 // fail is what is answered from now on; nil: as usual.
 func (l *landlord) fail(err error) {
@@ -272,7 +275,7 @@ func TestAddressesByDHCP(t *testing.T) {
 	h.start()
 	h.awaitUp()
 	h.await("says that it is lost", func() bool {
-		return h.hasProblem("belongs to the server again") && h.hasProblem("container web may share") && h.hasProblem("restart it")
+		return h.hasProblem("belongs to the server again") && h.hasProblem("container web may share") && h.hasProblem("restart container web")
 	})
 	h.stop()
 	h.server.fail(nil)
@@ -360,7 +363,7 @@ func TestWithoutALAN(t *testing.T) {
 		t.Errorf("asked %d times in a LAN that is not there", len(sent))
 	}
 	_, err = h.try("IpamDriver.RequestAddress", map[string]any{"PoolID": leased, "Address": "", "Options": map[string]string{}})
-	if err == nil || !strings.Contains(err.Error(), "leads to no LAN now, so no DHCP server can be asked: see isthmus status") {
+	if err == nil || !strings.Contains(err.Error(), "parent eth1 does not exist, so no DHCP server can be asked: see isthmus status"+restart.Marker) {
 		t.Errorf("by DHCP: %v", err)
 	}
 	// Nor by one that is there, and does not let anything be asked.

@@ -22,6 +22,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/lan/dhcp"
 	"github.com/isthmus-net/isthmus/internal/ledger"
 	"github.com/isthmus-net/isthmus/internal/problem"
+	"github.com/isthmus-net/isthmus/internal/restart"
 	"github.com/isthmus-net/isthmus/internal/transport"
 	"github.com/isthmus-net/isthmus/ipam"
 	"github.com/isthmus-net/isthmus/plugin/config"
@@ -265,10 +266,10 @@ func (n *instance) openAddresses(to sockets) error {
 		return err
 	}
 	n.rival = &underlay.Rival{Instance: underlaid{n}, Log: n.logOf("underlay")}
+	n.restarter = restart.New(n.engine, func(id string) bool { return n.driver.Has(id) }, n.logOf("restart"))
 	n.dhcp = &dhcpLeases{
-		Keeper: keeper, host: n.id, name: n.cfg.Name, driver: &n.later,
-		idle: &idleIdentities{byPool: map[cluster.PoolKey][]dhcp.Request{}},
-		log:  n.logOf("dhcp"),
+		Keeper: keeper, host: n.id, name: n.cfg.Name, driver: &n.later, engine: n.engine, restarter: n.restarter,
+		expected: map[dhcp.Key]ipam.Endpoint{}, log: n.logOf("dhcp"),
 	}
 	n.ipam, err = ipam.Open(ipam.Config{
 		DB:     n.db,

@@ -66,6 +66,11 @@ func (s *server) Run(ctx context.Context, refused error) error {
 		defer end()
 		return s.Serve(ctx, l)
 	})
+	if l, err := listen(dhcpSocket(s.cfg)); err != nil {
+		s.log.WithError(err).Warn("the IPAM driver " + dhcpDriver + " is not available")
+	} else {
+		group.Go(func() error { return s.serveDHCPDriver(ctx, l) })
+	}
 	group.Go(func() error { return s.web.Run(ctx) })
 	if refused != nil {
 		refused = settingsRefused(refused)
@@ -116,6 +121,14 @@ const manifest = `{"Implements": ["NetworkDriver", "IpamDriver"]}`
 
 // handler serves Docker's calls and the plugin's own API.
 func (s *server) handler(routes []route) http.Handler {
+	mux := s.protocol(manifest, routes)
+	s.addAPI(mux)
+	mux.Handle("GET /metrics", s.metrics.Handler())
+	return mux
+}
+
+// protocol serves Docker's calls.
+func (s *server) protocol(manifest string, routes []route) *http.ServeMux {
 	mux := http.NewServeMux()
 	mux.HandleFunc("/Plugin.Activate", func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Content-Type", sdk.DefaultContentTypeV1_1)
@@ -124,8 +137,6 @@ func (s *server) handler(routes []route) http.Handler {
 	for _, rt := range routes {
 		mux.HandleFunc("/"+rt.method, func(w http.ResponseWriter, r *http.Request) { s.serveCall(w, r, rt) })
 	}
-	s.addAPI(mux)
-	mux.Handle("GET /metrics", s.metrics.Handler())
 	mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
 		encodeStatus(w, http.StatusNotFound, "call "+r.URL.Path+": isthmus does not have it")
 	})

@@ -174,6 +174,7 @@ type Endpoint struct {
 	Sandbox string       `json:"sandbox,omitempty"` // empty while not joined
 	Inside  string       `json:"inside,omitempty"`  // interface name in the sandbox, once seen there
 	Router  netip.Addr   `json:"router,omitzero"`   // from the LAN's DHCP server: the default route where the network has none
+	Routes  Routes       `json:"routes,omitempty"`  // from the LAN's DHCP server
 	MTU     int          `json:"mtu,omitempty"`     // from the LAN's DHCP server
 	Gone    bool         `json:"gone,omitempty"`    // its sandbox is no more
 

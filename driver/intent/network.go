@@ -121,32 +121,6 @@ func (n Network) PoolOf(a netip.Addr) (cluster.PoolKey, bool) {
 	return cluster.PoolKey{}, false
 }
 
-// LANRoutes lists the default routes of an endpoint's interface in a LAN.
-func (n Network) LANRoutes(e Endpoint) []kernel.SandboxRoute {
-	if n.Options.Internal {
-		return nil
-	}
-	var out []kernel.SandboxRoute
-	for _, p := range e.Addrs() {
-		dst := netip.PrefixFrom(netip.IPv4Unspecified(), 0)
-		if p.Addr().Is6() {
-			dst = netip.PrefixFrom(netip.IPv6Unspecified(), 0)
-		}
-		if n.L3() {
-			out = append(out, kernel.SandboxRoute{Dst: dst})
-			continue
-		}
-		via := n.GatewayOf(p.Addr())
-		if !via.IsValid() && e.Router.IsValid() && p.Contains(e.Router) {
-			via = e.Router
-		}
-		if via.IsValid() {
-			out = append(out, kernel.SandboxRoute{Dst: dst, Via: via})
-		}
-	}
-	return out
-}
-
 // GatewayOf returns the gateway of a container with an address of the network; it is
 // invalid where Docker asked for none.
 func (n Network) GatewayOf(a netip.Addr) netip.Addr {

@@ -241,13 +241,16 @@ func (plan *Plan) Entitled(who string, leaseOf func(cluster.PoolKey, netip.Addr)
 	return Interface{}, false
 }
 
-// ContainerRoutes lists the routes of a container's interface, beside that to its subnet, in a
-// network that is not in a LAN. These are the other subnets of the same segment. If a host of
+// ContainerRoutes lists the routes of a container's interface, beside that to its subnet. Outside
+// a LAN, these are the other subnets of the same segment. If a host of
 // the cluster is the gateway, all else goes through it; of an internal network, only what it is
 // joined with. A routed container also needs a route to the gateway itself, and reaches its own
 // subnets through it. There must be no more: Docker lets a container into no network to which
 // it has a route already.
 func (w World) ContainerRoutes(n intent.Network, e intent.Endpoint) (out []kernel.SandboxRoute) {
+	if n.Kind() == intent.LAN {
+		return n.LANRoutes(e)
+	}
 	for _, p := range e.Addrs() {
 		var via netip.Addr
 		if intent.HostGateway(n.Def) {
@@ -288,8 +291,8 @@ func (w World) ContainerRoutes(n intent.Network, e intent.Endpoint) (out []kerne
 func (w World) RoutesElsewhere(in *intent.Intent, sandbox, but string) map[netip.Prefix]bool {
 	out := map[netip.Prefix]bool{}
 	for id, e := range in.Endpoints {
-		if n := in.Networks[e.Network]; id != but && e.Sandbox == sandbox && n.Kind() != intent.LAN {
-			for _, r := range w.ContainerRoutes(n, e) {
+		if id != but && e.Sandbox == sandbox {
+			for _, r := range w.ContainerRoutes(in.Networks[e.Network], e) {
 				out[r.Dst] = r.Dst.Bits() > 0 // Docker chooses one of several default routes
 			}
 		}

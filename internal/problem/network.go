@@ -169,6 +169,16 @@ var (
 		Cause:  "{who} may share {address} with another machine: it belongs to the server again: {seen}",
 		Remedy: "look at DHCP server {server}, which isthmus goes on asking; for another address, {how}",
 	})
+	DHCPMACRefused = declare(Kind{
+		Code: "dhcp-mac-refused", Level: Warning, Event: "address",
+		Cause:  "DHCP server {server} refuses {address} for MAC {mac} of {who}, probably because another address is reserved for that MAC; Docker revealed the MAC only after the address was assigned",
+		Remedy: "recreate the container with the reserved address as --ip, or recreate the network with --ipam-driver isthmus-dhcp",
+	})
+	ContainerWaiting = declare(Kind{
+		Code: "container-waiting", Level: Fault, Event: "container", Of: []Code{ParentMissing, ParentDown, ParentUnplugged, LinkDown},
+		Cause:  "container {container} has a restart policy but is not running, because its start failed: {seen}",
+		Remedy: "resolve that cause; isthmus retries the start automatically as long as the container has a restart policy",
+	})
 )
 
 // unnamed is what the manual says wherever a remedy names a container.

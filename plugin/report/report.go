@@ -122,6 +122,8 @@ type Lease struct {
 	Expires time.Time  `json:"expires,omitzero"` // zero: never
 	Lost    bool       `json:"lost,omitempty"`   // the server may give it to others
 	Problem string     `json:"problem,omitempty"`
+
+	RefusedMAC cluster.MAC `json:"refusedMAC,omitzero"` // the container's MAC, if the server refuses the address for it
 }
 
 // ForgetRequest names a network: a Docker network id or its beginning, a VNI
@@ -293,15 +295,24 @@ func Pools(r *cluster.Registry, here []ipam.PoolStatus, self cluster.HostID) []P
 func Leases(leases []dhcp.Status, used func(cluster.PoolKey) []ipam.Use) []Lease {
 	var out []Lease
 	for _, s := range leases {
+		if s.Idle && s.Lost { // It is only remembered.
+			continue
+		}
 		r := Lease{
-			Pool: s.Key.Group, Addr: s.Key.Addr, Server: s.Lease.Server, Router: s.Lease.Router, MTU: s.Lease.MTU,
+			Pool: s.Key.Group, Addr: s.Key.Addr, Name: s.Lease.Hostname, Server: s.Lease.Server, Router: s.Lease.Router, MTU: s.Lease.MTU,
 			Expires: s.Lease.Expires, Lost: s.Lost, Problem: s.Problem,
+		}
+		if s.Idle {
+			r.Name = ""
+		}
+		if s.MACRefused {
+			r.RefusedMAC = s.Lease.UserMAC
 		}
 		var pool cluster.PoolKey
 		if pool.UnmarshalText([]byte(s.Key.Group)) == nil {
 			r.Pool = pool.String()
 			for _, u := range used(pool) {
-				if u.Addr == s.Key.Addr {
+				if u.Addr == s.Key.Addr && (r.Name == "" || u.Name == ipam.HostName) {
 					r.Name = u.Name
 				}
 			}
@@ -365,10 +376,10 @@ func PoolProblems(p ipam.PoolStatus) []problem.Problem {
 // LeaseProblems lists DHCP leases that are lost or not renewed.
 func LeaseProblems(leases []Lease) (out []problem.Problem) {
 	for _, l := range leases {
-		who, container, how := "container "+l.Name, l.Name, "restart it"
+		who, container, how := "container "+l.Name, l.Name, "restart container "+l.Name
 		switch l.Name {
 		case "":
-			who = "a container"
+			who, how = "a container", "restart the container that has "+l.Addr.String()
 		case ipam.HostName:
 			who, container, how = l.Name, "", "remove the network here and create it again"
 		}
@@ -384,6 +395,10 @@ func LeaseProblems(leases []Lease) (out []problem.Problem) {
 		case l.Problem != "":
 			out = append(out, problem.New(problem.DHCPLate, problem.Facts{
 				Container: container, Address: l.Addr.String(), Seen: l.Problem, Words: problem.Words{"who": who, "server": l.Server, "until": until},
+			}))
+		case !l.RefusedMAC.IsZero():
+			out = append(out, problem.New(problem.DHCPMACRefused, problem.Facts{
+				Container: container, Address: l.Addr.String(), Words: problem.Words{"who": who, "server": l.Server, "mac": l.RefusedMAC},
 			}))
 		}
 	}

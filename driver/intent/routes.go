@@ -1,0 +1,87 @@
+package intent
+
+import (
+	"net/netip"
+	"slices"
+	"strings"
+
+	"github.com/isthmus-net/isthmus/driver/kernel"
+)
+
+// Routes is a list of routes as text, such as "10.1.0.0/16 via 192.0.2.1,10.2.0.0/16". Text keeps Endpoint comparable.
+type Routes string
+
+// RoutesAvoiding returns the routes without the addresses of some subnets. A route that contains such a subnet is split.
+func RoutesAvoiding(routes []kernel.SandboxRoute, subnets []netip.Prefix) Routes {
+	var out []string
+	seen := map[netip.Prefix]bool{}
+	for _, r := range routes {
+		for _, dst := range subtract(r.Dst, subnets) {
+			switch {
+			case seen[dst]:
+			case r.Via.IsValid():
+				out = append(out, dst.String()+" via "+r.Via.String())
+			default:
+				out = append(out, dst.String())
+			}
+			seen[dst] = true
+		}
+	}
+	return Routes(strings.Join(out, ","))
+}
+
+// subtract returns the prefixes that cover an IPv4 prefix without the holes.
+func subtract(p netip.Prefix, holes []netip.Prefix) []netip.Prefix {
+	switch {
+	case !slices.ContainsFunc(holes, p.Overlaps):
+		return []netip.Prefix{p}
+	case slices.ContainsFunc(holes, func(h netip.Prefix) bool { return h.Overlaps(p) && h.Bits() <= p.Bits() }):
+		return nil
+	}
+	upper := p.Addr().As4()
+	upper[p.Bits()/8] |= 0x80 >> (p.Bits() % 8)
+	return append(subtract(netip.PrefixFrom(p.Addr(), p.Bits()+1), holes), subtract(netip.PrefixFrom(netip.AddrFrom4(upper), p.Bits()+1), holes)...)
+}
+
+// List returns the routes.
+func (r Routes) List() (out []kernel.SandboxRoute) {
+	for text := range strings.SplitSeq(string(r), ",") {
+		to, via, _ := strings.Cut(text, " via ")
+		if dst, err := netip.ParsePrefix(to); err == nil {
+			router, _ := netip.ParseAddr(via) // An on-link route has none.
+			out = append(out, kernel.SandboxRoute{Dst: dst, Via: router})
+		}
+	}
+	return out
+}
+
+// LANRoutes lists the routes of an endpoint's interface in a LAN, apart from the routes to its own subnets. It leaves out
+// routes from the DHCP server that the kernel would refuse, because Docker would then fail to start the container.
+func (n Network) LANRoutes(e Endpoint) []kernel.SandboxRoute {
+	if n.Options.Internal {
+		return nil
+	}
+	subnet := e.IPv4.Masked()
+	static := slices.DeleteFunc(e.Routes.List(), func(r kernel.SandboxRoute) bool { return r.Dst == subnet })
+	onLink := slices.DeleteFunc(slices.Clone(static), func(r kernel.SandboxRoute) bool { return r.Via.IsValid() })
+	reachable := func(via netip.Addr) bool {
+		if subnet.Contains(via) {
+			return via != e.IPv4.Addr() && via != subnet.Addr() && subnet.Contains(via.Next())
+		}
+		return slices.ContainsFunc(onLink, func(r kernel.SandboxRoute) bool { return r.Dst.Contains(via) })
+	}
+	out := slices.Concat(onLink, slices.DeleteFunc(static, func(r kernel.SandboxRoute) bool { return !reachable(r.Via) }))
+	for _, p := range e.Addrs() {
+		via := n.GatewayOf(p.Addr())
+		if !via.IsValid() && p.Addr().Is4() && reachable(e.Router) {
+			via = e.Router
+		}
+		dst := netip.PrefixFrom(p.Addr(), 0).Masked()
+		if n.L3() {
+			out = append(out, kernel.SandboxRoute{Dst: dst})
+		} else if via.IsValid() {
+			out = append(out, kernel.SandboxRoute{Dst: dst, Via: via})
+		}
+	}
+	return out
+}

@@ -1,0 +1,326 @@
+package plugin
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/sirupsen/logrus"
+
+	"github.com/isthmus-net/isthmus/driver"
+	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/engine"
+	"github.com/isthmus-net/isthmus/internal/lan/dhcp"
+	"github.com/isthmus-net/isthmus/internal/notify"
+	"github.com/isthmus-net/isthmus/internal/problem"
+	"github.com/isthmus-net/isthmus/internal/restart"
+	"github.com/isthmus-net/isthmus/ipam"
+)
+
+const (
+	// linkBound is how long to wait for the parent of a network without leases: a new network may still lack its VLAN interface.
+	linkBound = 2 * time.Second
+	linkEvery = 20 * time.Millisecond
+	// releaseBound is how long it may take to release all addresses of this host.
+	releaseBound = 3 * time.Second
+)
+
+// dhcpLeases connects ipam and driver to the DHCP client. Its main job is to find out which container is starting.
+type dhcpLeases struct {
+	*dhcp.Keeper
+	host      cluster.HostID
+	name      string // of the host
+	driver    *lateDriver
+	ipam      *ipam.IPAM
+	engine    *engine.Client
+	restarter *restart.Restarter
+	log       logrus.FieldLogger
+
+	mu       sync.Mutex
+	expected map[dhcp.Key]ipam.Endpoint // with --ip, between RequestAddress and CreateEndpoint
+}
+
+// groupOf names a pool to the Keeper.
+func groupOf(pool cluster.PoolKey) string {
+	text, _ := pool.MarshalText() // never fails
+	return string(text)
+}
+
+func keyOf(pool cluster.PoolKey, a netip.Addr) dhcp.Key {
+	return dhcp.Key{Group: groupOf(pool), Addr: a}
+}
+
+// hostID is the client identifier of the host's own address in a pool, for host_access=on.
+func (l *dhcpLeases) hostID(pool cluster.PoolKey) []byte {
+	return dhcp.Identity(string(l.host), groupOf(pool), ipam.HostName)
+}
+
+// identities returns the leases of the containers in a pool.
+func (l *dhcpLeases) identities(pool cluster.PoolKey) dhcp.Identities {
+	ids := dhcp.Identities{Host: string(l.host), Group: groupOf(pool), InUse: func(a netip.Addr) bool { return l.driver.Live(pool, a) }}
+	host := l.hostID(pool)
+	ids.Leases = slices.DeleteFunc(l.Status(), func(s dhcp.Status) bool {
+		return s.Key.Group != ids.Group || bytes.Equal(s.Lease.ClientID, host)
+	})
+	return ids
+}
+
+// Obtain implements ipam.DHCP.
+func (l *dhcpLeases) Obtain(ctx context.Context, pool cluster.PoolKey, e ipam.Endpoint) (netip.Addr, error) {
+	at, err := l.parent(ctx, pool)
+	if err != nil {
+		return netip.Addr{}, err
+	}
+	r := dhcp.Request{ClientID: l.hostID(pool), MAC: dhcp.MACOf(l.hostID(pool)), Hostname: l.name}
+	if e.Name != ipam.HostName {
+		c, err := l.identify(ctx, pool, e, at)
+		if err != nil {
+			return netip.Addr{}, err
+		}
+		if r, err = l.identities(pool).Request(c); err != nil {
+			return netip.Addr{}, err
+		}
+	}
+	r.Addr = e.Want
+	lease, err := l.obtain(ctx, pool, r, at)
+	l.takeExpected(keyOf(pool, lease.Prefix.Addr()))
+	return lease.Prefix.Addr(), err
+}
+
+func (l *dhcpLeases) obtain(ctx context.Context, pool cluster.PoolKey, r dhcp.Request, at driver.LAN) (dhcp.Lease, error) {
+	if r.Interface = at.Link; at.Shared {
+		r.MAC, r.UserMAC = cluster.MAC{}, cluster.MAC{}
+	}
+	lease, err := l.Keeper.Obtain(ctx, groupOf(pool), r)
+	if errors.Is(err, dhcp.ErrSilent) {
+		err = problem.Temporary(err)
+	}
+	return lease, err
+}
+
+// parent returns the interface that leads to a pool's LAN. The interface may be down: a valid lease is usable anyway.
+func (l *dhcpLeases) parent(ctx context.Context, pool cluster.PoolKey) (driver.LAN, error) {
+	ctx, cancel := context.WithTimeout(ctx, linkBound)
+	defer cancel()
+	for {
+		at, ok := l.driver.LAN(pool)
+		switch {
+		case !ok:
+			return at, errors.New("no network of isthmus on this host connects the subnet to a LAN, so no DHCP server can be asked: use mode macvlan or ipvlan")
+		case !at.Missing:
+			return at, nil
+		case len(l.identities(pool).Leases) > 0 || !notify.Wait(ctx, nil, linkEvery):
+			return at, problem.Temporary(fmt.Errorf("parent %s does not exist, so no DHCP server can be asked: see isthmus status", at.Link))
+		}
+	}
+}
+
+// errUnidentified postpones a start until the restarter repeats it, and thereby knows the container.
+var errUnidentified = problem.Temporary(errors.New("engines before version 29 do not tell which container is starting, and a container with --mac-address must get its previous address: " +
+	"isthmus starts the containers of this network one at a time as soon as the engine has booted; a network with --ipam-driver " + dhcpDriver + " avoids this delay"))
+
+// identify finds out as much as possible about the container for which Docker requests an address.
+func (l *dhcpLeases) identify(ctx context.Context, pool cluster.PoolKey, e ipam.Endpoint, at driver.LAN) (c dhcp.Container, err error) {
+	c.Name = e.Name
+	switch {
+	case e.MAC != "": // The network uses dhcpDriver.
+		c.Origin = dhcp.ChosenOrRandom
+		c.MAC, err = cluster.ParseMAC(e.MAC)
+	case e.Name == "":
+		c.Name = l.restarter.Starting()
+		mustKeep := func(s dhcp.Status) bool {
+			return s.Idle && !s.Lease.UserMAC.IsZero() && s.Lease.Hostname != "" && !s.Lease.Exact
+		}
+		if c.Name == "" && slices.ContainsFunc(l.identities(pool).Leases, mustKeep) && l.engine.Booting(ctx) {
+			err = errUnidentified
+		}
+	case !at.Shared && l.engine.Given() && !l.engine.Booting(ctx):
+		mac, known, lookup := l.engine.FirstMAC(ctx, e.Name, func(id string) bool { return l.driver.IsOn(id, pool) })
+		if lookup != nil {
+			l.log.WithError(lookup).WithField("container", e.Name).Warn("the engine does not tell whether a container has a --mac-address")
+		}
+		if known {
+			c.Origin = dhcp.Chosen
+			c.MAC, _ = cluster.ParseMAC(mac) // zero if there is none
+		}
+	}
+	return c, err
+}
+
+// Expect implements ipam.DHCP.
+func (l *dhcpLeases) Expect(pool cluster.PoolKey, e ipam.Endpoint) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.expected[keyOf(pool, e.Want)] = e
+}
+
+func (l *dhcpLeases) takeExpected(key dhcp.Key) (ipam.Endpoint, bool) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	e, ok := l.expected[key]
+	delete(l.expected, key)
+	return e, ok
+}
+
+// Attach implements driver.DHCP.
+func (l *dhcpLeases) Attach(ctx context.Context, pool cluster.PoolKey, a netip.Addr, mac cluster.MAC, chosen bool) (driver.Terms, error) {
+	key := keyOf(pool, a)
+	if e, ok := l.takeExpected(key); ok {
+		c := dhcp.Container{Name: e.Name, MAC: mac, Origin: dhcp.Chosen, Addr: a}
+		if !chosen && !mac.IsZero() {
+			c.Origin = dhcp.ChosenOrRandom
+		}
+		if err := l.obtainExact(ctx, pool, c); err != nil {
+			return driver.Terms{}, fmt.Errorf("address %s: %w", a, err)
+		}
+	}
+	lease, ok := l.Keeper.Lease(key)
+	if !ok {
+		return driver.Terms{}, nil
+	}
+	if at, _ := l.driver.LAN(pool); !at.Shared {
+		// Docker's own restart of another container may have used the name that the restarter announced.
+		if l.restarter.Starting() != "" && l.misassigned(pool, lease, mac) {
+			return driver.Terms{}, errUnidentified
+		}
+		mac = cmp.Or(mac, dhcp.MACOf(lease.ClientID))
+		if err := l.SetMAC(key, mac, chosen); err != nil {
+			return driver.Terms{}, err
+		}
+	}
+	terms := driver.Terms{Router: lease.Router, MTU: lease.MTU, MAC: mac}
+	for _, r := range lease.Routes {
+		terms.Routes = append(terms.Routes, kernel.SandboxRoute(r))
+	}
+	return terms, nil
+}
+
+// misassigned reports whether the lease belongs to a container with another --mac-address, or the MAC to another lease.
+func (l *dhcpLeases) misassigned(pool cluster.PoolKey, lease dhcp.Lease, mac cluster.MAC) bool {
+	if !lease.UserMAC.IsZero() || mac.IsZero() {
+		return lease.UserMAC != mac
+	}
+	return slices.ContainsFunc(l.identities(pool).Leases, func(s dhcp.Status) bool { return s.Lease.UserMAC == mac && s.Lease.Hostname != "" })
+}
+
+// obtainExact gets the lease of a container with --ip.
+func (l *dhcpLeases) obtainExact(ctx context.Context, pool cluster.PoolKey, c dhcp.Container) error {
+	at, err := l.parent(ctx, pool)
+	if err != nil {
+		return err
+	}
+	r, err := l.identities(pool).Request(c)
+	if err != nil {
+		return err
+	}
+	_, err = l.obtain(ctx, pool, r, at)
+	if _, refused := errors.AsType[*dhcp.NAK](err); refused {
+		return fmt.Errorf("%w: give the container a --mac-address and reserve %s for that MAC at the server, or leave --ip out", err, c.Addr)
+	}
+	return err
+}
+
+// followNames passes the names of running containers on to their leases. Engines before 29 reveal a name only after the
+// start, and any engine may rename a container.
+func (l *dhcpLeases) followNames(ctx context.Context, containers *engine.Containers) error {
+	for changed := containers.Subscribe(); ; {
+		if leases := l.Status(); len(leases) > 0 && containers.Err() == nil {
+			l.updateNames(leases, containers.Endpoints())
+		}
+		select {
+		case <-changed:
+		case <-ctx.Done():
+			return nil
+		}
+	}
+}
+
+func (l *dhcpLeases) updateNames(leases []dhcp.Status, endpoints map[string]engine.Endpoint) {
+	names := map[cluster.EndpointID]string{}
+	for id, e := range endpoints {
+		names[cluster.EndpointIDOf(id)] = e.Name
+	}
+	byAddr := map[netip.Addr][]driver.Joined{}
+	for _, j := range l.driver.Joined() {
+		byAddr[j.Addr] = append(byAddr[j.Addr], j)
+	}
+	for _, s := range leases {
+		var pool cluster.PoolKey
+		if s.Idle || pool.UnmarshalText([]byte(s.Key.Group)) != nil {
+			continue
+		}
+		for _, j := range byAddr[s.Key.Addr] {
+			name := names[j.Endpoint]
+			if name == "" || !l.driver.IsOn(j.Docker, pool) {
+				continue
+			}
+			var err error
+			if name != s.Lease.Hostname {
+				err = l.SetName(s.Key, name)
+			}
+			if s.Lease.HidesUserMAC(j.MAC) {
+				err = errors.Join(err, l.SetMAC(s.Key, j.MAC, true))
+			}
+			if err != nil {
+				l.log.WithError(err).WithField("container", name).Warn("the DHCP lease of a container was not updated")
+			}
+		}
+	}
+}
+
+// Held implements ipam.DHCP.
+func (l *dhcpLeases) Held() map[cluster.PoolKey][]netip.Addr {
+	out := map[cluster.PoolKey][]netip.Addr{}
+	for _, s := range l.Status() {
+		var pool cluster.PoolKey
+		if !s.Idle && pool.UnmarshalText([]byte(s.Key.Group)) == nil {
+			out[pool] = append(out[pool], s.Key.Addr)
+		}
+	}
+	return out
+}
+
+// Release implements ipam.DHCP.
+func (l *dhcpLeases) Release(_ context.Context, pool cluster.PoolKey, a netip.Addr) error {
+	l.takeExpected(keyOf(pool, a))
+	l.Leave(keyOf(pool, a))
+	return nil
+}
+
+// ReleaseIdle implements ipam.DHCP.
+func (l *dhcpLeases) ReleaseIdle(ctx context.Context, pool cluster.PoolKey) {
+	l.release(ctx, func(s dhcp.Status) bool { return s.Idle && s.Key.Group == groupOf(pool) })
+}
+
+// Decline implements ipam.DHCP.
+func (l *dhcpLeases) Decline(ctx context.Context, pool cluster.PoolKey, a netip.Addr, why string) error {
+	return l.Keeper.Decline(ctx, keyOf(pool, a), why)
+}
+
+// Serves implements driver.DHCP.
+func (l *dhcpLeases) Serves(pool cluster.PoolKey) bool { return l.ipam.ByDHCP(pool) }
+
+// releaseAll gives all addresses back.
+func (l *dhcpLeases) releaseAll(ctx context.Context) {
+	l.release(ctx, func(dhcp.Status) bool { return true })
+}
+
+func (l *dhcpLeases) release(ctx context.Context, which func(dhcp.Status) bool) {
+	ctx, cancel := context.WithTimeout(ctx, releaseBound)
+	defer cancel()
+	for _, s := range l.Status() {
+		if !which(s) {
+			continue
+		}
+		if err := l.Keeper.Release(ctx, s.Key); err != nil {
+			l.log.WithField("address", s.Key.Addr.String()).WithError(err).Warn("address is not given back to the DHCP server")
+		}
+	}
+}

@@ -1,0 +1,66 @@
+package plugin
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"net/http"
+	"path/filepath"
+	"time"
+
+	docker "github.com/docker/go-plugins-helpers/ipam"
+
+	"github.com/isthmus-net/isthmus/driver"
+	"github.com/isthmus-net/isthmus/internal/choice"
+	"github.com/isthmus-net/isthmus/ipam"
+	"github.com/isthmus-net/isthmus/plugin/config"
+)
+
+// dhcpDriver is a second IPAM driver. It is the first one with dhcp=on, except that it asks Docker for the MAC of each
+// container. Before engine 29, the MAC is all that identifies a container when its address is requested.
+//
+// The capability RequiresMACAddress applies to a whole IPAM driver, and makes Docker set a random MAC on every interface
+// that has no --mac-address (moby, daemon/libnetwork/network.go, createEndpoint). In the first driver it would replace the
+// stable MACs of macvlan containers, and no ipvlan container could start.
+const dhcpDriver = driver.DHCPAddressSpace
+
+// dhcpSocket returns where Docker discovers dhcpDriver. A managed plugin can register only one name, so this is an
+// ordinary plugin socket, which the managed plugin creates through its mount "sandboxes".
+func dhcpSocket(cfg config.Config) string {
+	if managed() {
+		return filepath.Join(filepath.Dir(programLink), "plugins", dhcpDriver+".sock")
+	}
+	name := filepath.Base(cfg.Socket)
+	return filepath.Join(filepath.Dir(cfg.Socket), name[:len(name)-len(filepath.Ext(name))]+"-dhcp.sock")
+}
+
+var dhcpRoutes = []route{
+	{"IpamDriver.GetCapabilities", true, static(ipamCapabilities{RequiresMACAddress: true})},
+	{"IpamDriver.GetDefaultAddressSpaces", true, static(addressSpaces{driver.DHCPAddressSpace, driver.DHCPAddressSpace})},
+	{"IpamDriver.RequestPool", false, answer(whole, (*instance).requestDHCPPool)},
+	{"IpamDriver.ReleasePool", false, act(ipamOf, (*ipam.IPAM).ReleasePool)},
+	{"IpamDriver.RequestAddress", false, answer(ipamOf, (*ipam.IPAM).RequestAddress)},
+	{"IpamDriver.ReleaseAddress", false, act(ipamOf, (*ipam.IPAM).ReleaseAddress)},
+}
+
+// serveDHCPDriver answers on l until ctx ends.
+func (s *server) serveDHCPDriver(ctx context.Context, l net.Listener) error {
+	handler := s.protocol(`{"Implements": ["IpamDriver"]}`, dhcpRoutes)
+	if err := serveUntil(ctx, &http.Server{Handler: handler, ReadHeaderTimeout: 5 * time.Second}, l); err != nil {
+		return fmt.Errorf("serve the socket of %s: %w", dhcpDriver, err)
+	}
+	return nil
+}
+
+func (n *instance) requestDHCPPool(ctx context.Context, req *docker.RequestPoolRequest) (*docker.RequestPoolResponse, error) {
+	if value, set := req.Options["dhcp"]; set {
+		if _, on := choice.Of(value, "on"); !on {
+			return nil, fmt.Errorf("--ipam-opt dhcp=%s: the IPAM driver %s always uses DHCP; remove the option", value, dhcpDriver)
+		}
+	}
+	if req.Options == nil {
+		req.Options = map[string]string{}
+	}
+	req.Options["dhcp"] = "on"
+	return n.requestPool(ctx, req)
+}
