@@ -113,8 +113,9 @@ func (r Request) candidates(ends, before []kernel.PublishedPort) (out []uint16) 
 	if r.First == 0 {
 		return append(out, make([]uint16, 20)...)
 	}
+	previous := out
 	for port := int(r.First); port <= int(r.Last); port++ {
-		if !slices.Contains(out, uint16(port)) {
+		if !slices.Contains(previous, uint16(port)) {
 			out = append(out, uint16(port))
 		}
 	}

@@ -21,6 +21,7 @@ import (
 type Table struct {
 	mu     sync.Mutex
 	bound  map[string][]binding // by owner
+	byPort portIndex            // the same bindings
 	closed bool
 }
 
@@ -28,6 +29,19 @@ type Table struct {
 type binding struct {
 	kernel.PublishedPort
 	socket socket
+	owner  string
+}
+
+// portIndex finds bindings by their host port, because one container may publish tens of thousands of ports.
+type portIndex map[uint16][]binding
+
+func (x portIndex) add(h binding) { x[h.Host.Port()] = append(x[h.Host.Port()], h) }
+
+func (x portIndex) remove(h binding) {
+	port := h.Host.Port()
+	if x[port] = slices.DeleteFunc(x[port], func(other binding) bool { return other == h }); len(x[port]) == 0 {
+		delete(x, port)
+	}
 }
 
 // Hold makes the ports of owner exactly those that wants asks for. Either it gets all of them,
@@ -42,13 +56,18 @@ func (t *Table) Hold(owner string, wants []Request, addrs []netip.Addr, before [
 	if t.closed {
 		return nil, errors.New("isthmus is starting again")
 	}
-	old := t.bound[owner]
+	previous := map[uint16][]kernel.PublishedPort{} // by the container's port
+	for _, b := range before {
+		previous[b.To.Port()] = append(previous[b.To.Port()], b)
+	}
+	mine := portIndex{}
 	var fresh, all []binding
 	for _, w := range wants {
-		got, err := t.find(owner, w, addrs, before, all)
+		got, err := t.find(owner, w, addrs, previous[w.Port], mine)
 		for _, h := range got {
 			all = append(all, h)
-			if !slices.ContainsFunc(old, func(o binding) bool { return o.socket == h.socket }) {
+			mine.add(h)
+			if !t.owns(h) {
 				fresh = append(fresh, h)
 			}
 		}
@@ -89,7 +108,7 @@ func (t *Table) Rebind(owner string, before []kernel.PublishedPort) (lost map[ke
 				continue
 			}
 		}
-		all = append(all, binding{b, s})
+		all = append(all, binding{b, s, owner})
 	}
 	t.replace(owner, all)
 	return lost
@@ -99,8 +118,7 @@ func (t *Table) Rebind(owner string, before []kernel.PublishedPort) (lost map[ke
 func (t *Table) Release(owner string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	release(t.bound[owner])
-	delete(t.bound, owner)
+	t.replace(owner, nil)
 }
 
 // Owners lists who holds ports, sorted.
@@ -117,12 +135,12 @@ func (t *Table) Close() {
 	for _, held := range t.bound {
 		release(held)
 	}
-	t.bound, t.closed = nil, true
+	t.bound, t.byPort, t.closed = nil, nil, true
 }
 
 // find binds the port of one request, in one or both address families. mine are the ports of
 // earlier requests of the same call.
-func (t *Table) find(owner string, w Request, addrs []netip.Addr, before []kernel.PublishedPort, mine []binding) ([]binding, error) {
+func (t *Table) find(owner string, w Request, addrs []netip.Addr, before []kernel.PublishedPort, mine portIndex) ([]binding, error) {
 	ends, err := ends(w, addrs)
 	if err != nil {
 		return nil, err
@@ -145,10 +163,10 @@ func (t *Table) find(owner string, w Request, addrs []netip.Addr, before []kerne
 
 // take binds one port at all ends. It leaves IPv6 out if the host does not have it, unless the
 // request names an IPv6 address.
-func (t *Table) take(owner string, port uint16, ends []kernel.PublishedPort, mine []binding) (out []binding, err error) {
+func (t *Table) take(owner string, port uint16, ends []kernel.PublishedPort, mine portIndex) (out []binding, err error) {
 	defer func() {
 		if err != nil {
-			release(slices.DeleteFunc(out, func(h binding) bool { return t.owns(owner, h.socket) }))
+			release(slices.DeleteFunc(out, t.owns))
 			out = nil
 		}
 	}()
@@ -165,27 +183,25 @@ func (t *Table) take(owner string, port uint16, ends []kernel.PublishedPort, min
 			port = s.port()
 			e.Host = netip.AddrPortFrom(e.Host.Addr(), port)
 		}
-		out = append(out, binding{e, s})
+		out = append(out, binding{e, s, owner})
 	}
 	return out, nil
 }
 
 // socketFor returns the socket for the port of e. That is the owner's own, if it has the port
 // already.
-func (t *Table) socketFor(owner string, e kernel.PublishedPort, mine []binding) (socket, error) {
-	for _, h := range mine {
+func (t *Table) socketFor(owner string, e kernel.PublishedPort, mine portIndex) (socket, error) {
+	for _, h := range mine[e.Host.Port()] {
 		if overlaps(h.PublishedPort, e) {
 			return nil, fmt.Errorf("%s is published twice, for ports %d and %d", e.Host, h.To.Port(), e.To.Port())
 		}
 	}
-	for _, name := range slices.Sorted(maps.Keys(t.bound)) {
-		for _, h := range t.bound[name] {
-			switch {
-			case name == owner && h.Proto == e.Proto && h.Host == e.Host:
-				return h.socket, nil
-			case name != owner && overlaps(h.PublishedPort, e):
-				return nil, fmt.Errorf("%s is taken: it is published for container endpoint %s on %s: choose another host port, or stop that container", e.Host, name, h.To.Addr())
-			}
+	for _, h := range t.byPort[e.Host.Port()] {
+		switch {
+		case h.owner == owner && h.Proto == e.Proto && h.Host == e.Host:
+			return h.socket, nil
+		case h.owner != owner && overlaps(h.PublishedPort, e):
+			return nil, fmt.Errorf("%s is taken: it is published for container endpoint %s on %s: choose another host port, or stop that container", e.Host, h.owner, h.To.Addr())
 		}
 	}
 	s, err := bind(e.Proto, e.Host)
@@ -201,20 +217,25 @@ func overlaps(a, b kernel.PublishedPort) bool {
 		(a.Host.Addr() == b.Host.Addr() || a.Host.Addr().IsUnspecified() || b.Host.Addr().IsUnspecified())
 }
 
-func (t *Table) owns(owner string, s socket) bool {
-	return slices.ContainsFunc(t.bound[owner], func(h binding) bool { return h.socket == s })
+// owns reports whether the table already has the socket of h.
+func (t *Table) owns(h binding) bool {
+	return slices.ContainsFunc(t.byPort[h.Host.Port()], func(held binding) bool { return held.owner == h.owner && held.socket == h.socket })
 }
 
 // replace gives owner these bindings, and closes the others that it had.
 func (t *Table) replace(owner string, all []binding) {
+	if t.bound == nil {
+		t.bound, t.byPort = map[string][]binding{}, portIndex{}
+	}
+	for _, h := range t.bound[owner] {
+		t.byPort.remove(h)
+	}
 	kept := map[socket]bool{}
 	for _, h := range all {
+		t.byPort.add(h)
 		kept[h.socket] = true
 	}
 	release(slices.DeleteFunc(t.bound[owner], func(h binding) bool { return kept[h.socket] }))
-	if t.bound == nil {
-		t.bound = map[string][]binding{}
-	}
 	t.bound[owner] = all
 	if len(all) == 0 {
 		delete(t.bound, owner)
