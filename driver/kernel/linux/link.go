@@ -381,7 +381,11 @@ func (k *Kernel) setMaster(l netlink.Link, master string) error {
 	if err != nil {
 		return err
 	}
-	return k.handle.LinkSetMasterByIndex(l, m.Attrs().Index)
+	err = k.handle.LinkSetMasterByIndex(l, m.Attrs().Index)
+	if errors.Is(err, unix.EXFULL) { // See BR_MAX_PORTS in net/bridge/br_private.h.
+		return fmt.Errorf("the bridge has the 1,023 ports that Linux allows: run the container on another host or in another network: %w", err)
+	}
+	return err
 }
 
 // removeLink deletes a link of ours; any other one of this name is left alone.
