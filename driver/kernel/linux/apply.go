@@ -57,6 +57,7 @@ func (k *Kernel) Do(ctx context.Context, ops []kernel.Op) error {
 	var errs []error
 	failed := map[string]int{} // links that failed, and how many operations were skipped for it
 	index := map[string]int{}
+	var peers []kernel.Key // that were changed
 	for i := 0; i < len(ops); i++ {
 		if err := ctx.Err(); err != nil {
 			errs = append(errs, fmt.Errorf("%d operations not tried: %w", len(ops)-i, err))
@@ -101,7 +102,7 @@ func (k *Kernel) Do(ctx context.Context, ops []kernel.Op) error {
 				failed[o.Name] = 0
 			}
 		case kernel.Peer:
-			err = k.peer(op, o)
+			err, peers = k.peer(op, o), append(peers, key)
 		case kernel.Addr:
 			err = k.addr(op, o)
 		case kernel.Route:
@@ -131,6 +132,11 @@ func (k *Kernel) Do(ctx context.Context, ops []kernel.Op) error {
 		}
 		if err != nil {
 			errs = append(errs, kernel.Failed(fmt.Errorf("%s %s: %w", op.Action, key, err), key))
+		}
+	}
+	if len(peers) > 0 && k.wg.device != nil {
+		if err := k.wg.device.Save(); err != nil {
+			errs = append(errs, kernel.Failed(err, peers...))
 		}
 	}
 	for _, dev := range slices.Sorted(maps.Keys(failed)) {

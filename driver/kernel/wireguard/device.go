@@ -47,6 +47,8 @@ type Device interface {
 	// SetPeer adds a peer, or changes it. A prefix that another one has is that peer's no more.
 	SetPeer(Peer) error
 	RemovePeer(cluster.WireGuardKey) error
+	// Save stores the peers for the next process. Call it once after a series of changes: it writes all peers.
+	Save() error
 	// Close lets go of the device. What the kernel has stays as it is.
 	Close()
 }
@@ -131,6 +133,8 @@ func (d ofKernel) SetPeer(p Peer) error {
 func (d ofKernel) RemovePeer(key cluster.WireGuardKey) error {
 	return d.ConfigureDevice(d.name, wgtypes.Config{Peers: []wgtypes.PeerConfig{{PublicKey: wgtypes.Key(key), Remove: true}}})
 }
+
+func (ofKernel) Save() error { return nil } // The kernel keeps the peers.
 
 func (d ofKernel) Close() { _ = d.Client.Close() }
 

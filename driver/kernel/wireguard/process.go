@@ -115,7 +115,10 @@ func (d inProcess) NewKeys(port uint16) error {
 	if err != nil {
 		return err
 	}
-	return d.set(beginText(key, port))
+	if err := d.set(beginText(key, port)); err != nil {
+		return err
+	}
+	return d.Save()
 }
 
 func (d inProcess) Read() (State, error) {
@@ -135,11 +138,15 @@ func (d inProcess) SetPeer(p Peer) error { return d.set(peerText(p)) }
 
 func (d inProcess) RemovePeer(key cluster.WireGuardKey) error { return d.set(removeText(key)) }
 
-// set changes the device, and then the file.
+// set changes the device, but not the file.
 func (d inProcess) set(text string) error {
 	if err := d.IpcSet(text); err != nil {
 		return fmt.Errorf("configure WireGuard: %w", err)
 	}
+	return nil
+}
+
+func (d inProcess) Save() error {
 	text, err := d.IpcGet()
 	if err != nil {
 		return fmt.Errorf("keep the keys of WireGuard: %w", err)
