@@ -35,7 +35,7 @@ func Serve(ctx context.Context, cfg config.Config, refused error) error {
 	if os.Getenv("GOGC") == "" {
 		debug.SetGCPercent(gcPercent)
 	}
-	log := newLogger(cfg)
+	log := newLogger(cfg, os.Stderr)
 	if refused != nil && !managed() && !service() {
 		return refused
 	}
@@ -80,19 +80,6 @@ func OpenKernel() (doctor.Kernel, error) {
 // managed reports whether this is the managed plugin, by a mount that only its
 // manifest makes.
 func managed() bool { return disk.Exists("/host/proc/1") }
-
-func newLogger(cfg config.Config) *logrus.Logger {
-	log := logrus.New()
-	log.SetOutput(os.Stderr)
-	if cfg.LogLevel != 0 {
-		log.SetLevel(cfg.LogLevel)
-	}
-	log.SetFormatter(&logrus.TextFormatter{DisableColors: true, FullTimestamp: true})
-	if cfg.LogJSON {
-		log.SetFormatter(&logrus.JSONFormatter{})
-	}
-	return log
-}
 
 // engineSocket is where the engine is asked. A plain install has no mount, but what that has by default.
 func engineSocket(cfg config.Config) string {
