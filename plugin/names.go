@@ -152,7 +152,7 @@ func (n *instance) nameProblems() []problem.Problem {
 		out = append(out, unnamed(lost, n.engine.Withheld(), n.names.containers.Err()))
 	}
 	if name := n.names.publisher.Cut(); name != "" {
-		out = append(out, problem.New(problem.NamesCut, problem.Facts{Container: name, Words: problem.Words{"most": cluster.NamesMax >> 10}}))
+		out = append(out, problem.New(problem.NamesCut, problem.Facts{Container: name, Words: problem.Words{"most": cluster.NamesMax >> 10, "total": cluster.HostNamesMax >> 20}}))
 	}
 	if err := n.names.service.Err(); err != nil {
 		out = append(out, problem.New(problem.NamesUnserved, problem.Facts{Seen: err.Error()}))

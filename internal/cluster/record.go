@@ -125,6 +125,10 @@ type Names string
 // NamesMax is how many bytes hosts take of the names of one endpoint. A proxy may have those of a thousand domains.
 const NamesMax = 64 << 10
 
+// HostNamesMax is how many bytes of names one host publishes for all its endpoints. Gossip sends the records of a host in one
+// message of at most 4 MiB, and the other half is for addresses and blocks.
+const HostNamesMax = 2 << 20
+
 // nameMax is how long a name can be in DNS.
 const nameMax = 255
 

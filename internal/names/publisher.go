@@ -76,6 +76,9 @@ func (p *Publisher) publish() {
 		}
 	}
 	p.unnamed = unnamed
+	if cut := limitNames(records); cut != "" {
+		p.cut = cut
+	}
 	p.Gossip.Publish(records)
 	if slices.Equal(records, p.published) {
 		return
@@ -85,6 +88,27 @@ func (p *Publisher) publish() {
 		p.byKey[r.Key()] = r
 	}
 	p.changed.Notify()
+}
+
+// limitNames shortens the longest lists of names until all names fit into cluster.HostNamesMax. Every container keeps at least
+// its first name. The result is a container that lost names, or "".
+func limitNames(records []cluster.Record) (cut string) {
+	const oneName = 256
+	for limit := cluster.NamesMax / 2; limit >= oneName && namesSize(records) > cluster.HostNamesMax; limit /= 2 {
+		for i, r := range records {
+			if kept, rest := r.Names.Cut(limit); rest != "" {
+				records[i].Names, cut = kept, r.Name
+			}
+		}
+	}
+	return cut
+}
+
+func namesSize(records []cluster.Record) (size int) {
+	for _, r := range records {
+		size += len(r.Names)
+	}
+	return size
 }
 
 // Unnamed counts the containers of which no name is known for some time.

@@ -261,8 +261,8 @@ var (
 	})
 	NamesCut = declare(Kind{
 		Code: "names-cut", Level: Warning,
-		Cause:  "other hosts do not find container {container} by all its names: over {most} KiB, or one too long for DNS",
-		Remedy: "give it fewer aliases, or spread them over several containers",
+		Cause:  "container {container} has unpublished names: too long, over {most} KiB, or over {total} MiB per host",
+		Remedy: "give it fewer aliases, or spread them over several containers and hosts",
 	})
 	NamesUnserved = declare(Kind{
 		Code: "names-unserved", Level: Warning,
