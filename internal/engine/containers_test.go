@@ -327,3 +327,19 @@ func TestEngineIn(t *testing.T) {
 }
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+
+// TestManyContainersAreInspected lists ten times as many containers as are inspected at a time, and starts as many again.
+func TestManyContainersAreInspected(t *testing.T) {
+	const count = 10 * inspectors
+	bubble(t, func(f *fake) {
+		for n := range count {
+			f.set(fmt.Sprint("old", n), fmt.Sprint("old", n), "", "app")
+		}
+	}, func(b *bench) {
+		b.await("the listed containers are known", func() bool { return len(b.list.Endpoints()) == count })
+		for n := range count {
+			b.engine.start(fmt.Sprint("new", n), fmt.Sprint("new", n), "app")
+		}
+		b.await("the new containers are known", func() bool { return len(b.list.Endpoints()) == 2*count && b.list.Err() == nil })
+	})
+}

@@ -1,0 +1,48 @@
+//go:build kernel
+
+package fastpath
+
+import (
+	"encoding/binary"
+	"fmt"
+	"net"
+	"testing"
+	"time"
+
+	"github.com/isthmus-net/isthmus/internal/lan/lantest"
+)
+
+// awaitFast waits until the packets of a connection take the fast path on a host.
+func awaitFast(t *testing.T, c net.Conn, h *host) {
+	t.Helper()
+	before, _ := h.programs.Carried()
+	lantest.Await(t, "the connection takes the fast path", func() error {
+		if err := askWithin(c, 100, 5*time.Second); err != nil {
+			t.Fatal(err)
+		}
+		if now, _ := h.programs.Carried(); now == before {
+			return fmt.Errorf("the count remains %d", now)
+		}
+		return nil
+	})
+}
+
+// TestFlowTableOverflows overfills the table of flows, as a port scan would. A running connection and a new one must lose no
+// packet, and both must take the fast path.
+func TestFlowTableOverflows(t *testing.T) {
+	t.Parallel()
+	a, b := pair(t)
+	echo(t, b.box, "10.0.2.2:53")
+	running := dial(t, a.box, "udp", "10.0.2.2:53")
+	until(t, running, a, b)
+	table := a.programs.Maps["flows"]
+	key, value := make([]byte, table.KeySize()), make([]byte, table.ValueSize())
+	for n := range table.MaxEntries() * 5 / 4 {
+		binary.BigEndian.PutUint32(key, n)
+		if err := table.Put(key, value); err != nil {
+			t.Fatal(err)
+		}
+	}
+	awaitFast(t, running, a)
+	awaitFast(t, dial(t, a.box, "udp", "10.0.2.2:53"), a)
+}

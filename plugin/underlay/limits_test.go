@@ -1,0 +1,71 @@
+package underlay
+
+import (
+	"context"
+	"fmt"
+	"net/netip"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/isthmus-net/isthmus/internal/cluster"
+)
+
+func hostAddress(n int) netip.AddrPort {
+	return netip.AddrPortFrom(netip.AddrFrom4([4]byte{10, 0, byte(n >> 8), byte(n)}), 7950)
+}
+
+// TestLookoutAsksAllOfManyHosts misses ten times as many hosts as one round asks.
+func TestLookoutAsksAllOfManyHosts(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		missed := map[cluster.HostID]netip.AddrPort{}
+		for n := range 10 * signsAtOnce {
+			missed[cluster.HostID(fmt.Sprint(n))] = hostAddress(n)
+		}
+		l := &Lookout{Hosts: sought{
+			missed: func([]cluster.HostID) map[cluster.HostID]netip.AddrPort { return missed },
+			ask: func(_ context.Context, hosts map[cluster.HostID]netip.AddrPort) Signs {
+				if len(hosts) > signsAtOnce {
+					t.Errorf("%d hosts are asked at once", len(hosts))
+				}
+				signs := Signs{Hosts: map[cluster.HostID]Sign{}}
+				for id := range hosts {
+					signs.Hosts[id] = Sign{At: time.Now()}
+				}
+				return signs
+			},
+			found: func(Signs) {},
+		}}
+		go l.Run(t.Context(), nil, nil)
+		time.Sleep(5 * time.Minute)
+		signs := l.Signs()
+		for id := range missed {
+			if age := time.Since(signs.Hosts[id].At); age > time.Minute {
+				t.Fatalf("host %s was last asked %v ago", id, age)
+			}
+		}
+	})
+}
+
+// TestDetourDialsAllOfManyHosts has ten times as many hosts as are dialed at a time, and only the last one answers.
+func TestDetourDialsAllOfManyHosts(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var hosts []netip.AddrPort
+		for n := range 10 * detourDials {
+			hosts = append(hosts, hostAddress(n))
+		}
+		var dialing atomic.Int32
+		d := Detour{Instance: fakeInstance{reaches: func(_ netip.Addr, to netip.AddrPort) bool {
+			if n := dialing.Add(1); n > detourDials {
+				t.Errorf("%d dials at once", n)
+			}
+			defer dialing.Add(-1)
+			time.Sleep(time.Second)
+			return to == hosts[len(hosts)-1]
+		}}}
+		if !d.reachesAny(t.Context(), netip.Addr{}, hosts) {
+			t.Error("the host that answers was not found")
+		}
+	})
+}
