@@ -38,6 +38,7 @@ type Uplink struct {
 
 // Source is an address that may be the source of what arrives on Dev. Where there
 // is one, anything else from there is dropped, unless it is link-local IPv6.
+// On an interface with the guard HostAccess, the rules of that guard apply instead.
 type Source struct {
 	Dev string
 	IP  netip.Addr
@@ -187,6 +188,10 @@ type Guard struct {
 // OverlayBridge begins the names of the bridges of overlays.
 const OverlayBridge = Prefix + "b"
 
+// HostLinkPrefix begins the names of the interfaces that host_access=on creates. If such an interface is
+// an Uplink, it forwards only replies and connections to published ports to a Gateway.
+const HostLinkPrefix = Prefix + "h"
+
 // GuardRule says what a Guard does.
 type GuardRule string
 
@@ -202,6 +207,14 @@ const (
 	// with br_netfilter on, that also sees frames that are only bridged. Not by
 	// meta ibrname in a bridge table: kernels lack it.
 	DropBridgeInput GuardRule = "drop-bridge-input"
+	// HostAccess hides the host's interface Dev from the LAN that it shares with its parent. The Sources of Dev
+	// are the addresses of the local containers, and the IPv4 addresses of Dev itself.
+	//
+	// Only Sources can open connections through Dev, because firewall rules for the parent do not match
+	// there: table inet isthmus, chains input and forward. Dev uses the host's other addresses in ARP only to
+	// reply to Sources: table arp isthmus, chain output, and arp_announce=2. IPv6 needs no such rule, because
+	// neighbour discovery uses only the addresses of the interface itself.
+	HostAccess GuardRule = "host-access"
 	// IsolateBridge keeps the containers of somebody else's bridge Dev, Docker's own among
 	// them, from those of the pools: table inet isthmus, chain forward, for all but answers and
 	// what is for a published port. DropUnknownVTEPs and NoContainers know containers by it.

@@ -57,6 +57,7 @@ func (plan *Plan) addFirewall(w World, in *intent.Intent) {
 			})
 		}
 	}
+	plan.forwardToHostLinks(here)
 	w.PlanEgress(here, plan.passages(w), plan.State)
 }
 
@@ -148,16 +149,17 @@ func (w World) isolateBridges(state kernel.State) {
 // forwardRules are rules in Docker's own chain that accept packets between gateways, and
 // between gateways and uplinks. The kernel compares every forwarded packet with them, so they
 // are few: one prefix of names stands for all our links, or for each kind of them if this host
-// has a link in a LAN, which is no gateway.
+// has a link in a LAN, which is no gateway. Such a link is named in full, because other links of its kind
+// may belong to internal networks.
 func forwardRules(state kernel.State) (out []kernel.Object) {
 	begin := len(kernel.Prefix)
 	for k := range state {
-		if strings.HasPrefix(k.Dev, hostLinkPrefix) {
-			begin = len(hostLinkPrefix)
+		if strings.HasPrefix(k.Dev, kernel.HostLinkPrefix) {
+			begin = len(kernel.HostLinkPrefix)
 		}
 	}
 	alike := func(dev string) string {
-		if strings.HasPrefix(dev, kernel.Prefix) && len(dev) > begin {
+		if strings.HasPrefix(dev, kernel.Prefix) && !strings.HasPrefix(dev, kernel.HostLinkPrefix) && len(dev) > begin {
 			return dev[:begin] + "+"
 		}
 		return dev

@@ -142,6 +142,9 @@ func (plan *Plan) addLAN(s *Segment, w World, link func(intent.Endpoint) kernel.
 				plan.KeepLinks[name] = true
 			}
 		}
+		if plan.KeepLinks[host] {
+			plan.guardHostAccess(s)
+		}
 	}
 }
 
@@ -284,6 +287,7 @@ func (plan *Plan) addHostAccess(s *Segment, w World, parent Parent, link func(in
 	host.Name, host.Parent, host.MTU, host.Down = name, parent.Link, s.MTU, !parent.Device.Up
 	plan.State.Put(host)
 	plan.Devices[host.Name] = s
+	plan.guardHostAccess(s)
 	if host.Down { // the kernel refuses routes by it, and drops its IPv6 addresses
 		return
 	}
@@ -303,6 +307,52 @@ func (plan *Plan) addHostAccess(s *Segment, w World, parent Parent, link func(in
 				continue
 			}
 			plan.route(s, kernel.Route{Dst: netip.PrefixFrom(p.Addr(), p.Addr().BitLen()), Dev: host.Name, Src: own[i]})
+			// The interface has no link-local address, so the kernel solicits no neighbour for a
+			// packet with another source address than own[i], such as a forwarded packet.
+			if p.Addr().Is6() {
+				plan.neighbour(host.Name, p.Addr(), e.MAC)
+			}
+		}
+	}
+}
+
+// guardHostAccess restricts the host's interface to the local containers, so that other machines reach
+// the host only through the parent. In a VXLAN with external VTEPs, the host has no other interface.
+func (plan *Plan) guardHostAccess(s *Segment) {
+	if s.Options.HasOthers() {
+		return
+	}
+	name := HostLink(s.Pools)
+	plan.State.Put(kernel.Guard{Rule: kernel.HostAccess, Dev: name})
+	for _, a := range s.HostAddrs {
+		if a.Is4() {
+			plan.State.Put(kernel.Source{Dev: name, IP: a})
+		}
+	}
+	for _, e := range s.Endpoints {
+		for _, p := range e.Addrs() {
+			if e.Joined() && !s.CutOff[e.ID] {
+				plan.State.Put(kernel.Source{Dev: name, IP: p.Addr()})
+			}
+		}
+	}
+}
+
+// forwardToHostLinks lets the containers that this host routes for reach its containers in a LAN, as
+// they reach other machines of that LAN. Internal networks are excluded.
+func (plan *Plan) forwardToHostLinks(here []RoutedNetwork) {
+	var routes, six bool
+	for _, n := range here {
+		if !n.Internal {
+			routes, six = true, six || slices.ContainsFunc(n.Pools, func(p netip.Prefix) bool { return p.Addr().Is6() })
+		}
+	}
+	for _, s := range plan.Segments {
+		if !routes || !s.Options.HostAccess || s.Options.Internal {
+			continue
+		}
+		if l, ok := plan.State[kernel.Link{Name: HostLink(s.Pools)}.Key()].(kernel.Link); ok {
+			plan.State.Put(kernel.Uplink{Dev: l.Name, IPv6: six && s.HasFamily(false), Forward: true})
 		}
 	}
 }

@@ -253,9 +253,7 @@ func LoneDevice(pools []cluster.PoolKey) (name, end string) {
 }
 
 // HostLink names the link by which this host is in the LAN of its containers.
-func HostLink(pools []cluster.PoolKey) string { return lanDevice(hostLinkPrefix, pools) }
-
-const hostLinkPrefix = "is-h"
+func HostLink(pools []cluster.PoolKey) string { return lanDevice(kernel.HostLinkPrefix, pools) }
 
 // lanDevice names a link after the network's pools, so that it is the same after every restart,
 // and when the cluster numbers its networks anew.

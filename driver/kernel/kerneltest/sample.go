@@ -72,6 +72,7 @@ func TypicalHost() kernel.State {
 		kernel.Pool{Prefix: netip.MustParsePrefix("10.6.0.0/16"), Network: 6, Hosts: true, Bridge: "is-b2"},
 		kernel.Pool{Prefix: netip.MustParsePrefix("10.7.0.0/16"), Network: 7, NAT: true, Sealed: true}, kernel.Passage{A: 1, B: 3}, kernel.Passage{A: 3, B: 5, Untracked: true},
 		kernel.Source{Dev: "is-p0123456789a", IP: netip.MustParseAddr("10.3.0.7")},
+		kernel.Guard{Rule: kernel.HostAccess, Dev: "is-h9"}, kernel.Source{Dev: "is-h9", IP: netip.MustParseAddr("10.9.0.7")},
 		port("tcp", "0.0.0.0:8080", "10.1.0.2:80"), port("tcp", "[::]:8080", "[fd01::2]:80"),
 		port("udp", "192.0.2.1:53", "10.1.0.3:53"), port("sctp", "127.0.0.1:3868", "10.1.0.4:3868"),
 	)

@@ -219,6 +219,10 @@ func (fw *firewall) applySettings(ops []kernel.Op, before kernel.State) error {
 	for _, op := range ops {
 		var err error
 		switch o := op.Object.(type) {
+		case kernel.Guard:
+			if o.Rule == kernel.HostAccess && op.Action != kernel.Remove {
+				err = fw.repairHostLink(o.Dev)
+			}
 		case kernel.Gateway:
 			err = fw.setGateway(op.Action, o)
 		case kernel.Uplink:
@@ -246,6 +250,11 @@ func (fw *firewall) checkSettings(state kernel.State) error {
 	var uplinks []kernel.Uplink
 	for _, o := range state {
 		switch o := o.(type) {
+		case kernel.Guard:
+			if o.Rule == kernel.HostAccess && announcesOtherAddrs(o.Dev) {
+				o.Broken = true
+				state.Put(o)
+			}
 		case kernel.Gateway:
 			gateways = append(gateways, o)
 		case kernel.Uplink:

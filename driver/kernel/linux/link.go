@@ -180,6 +180,9 @@ func (k *Kernel) addLink(l kernel.Link) error {
 		return k.explain(l, err)
 	}
 	err = k.ignoreRouters(l)
+	if err == nil && strings.HasPrefix(l.Name, kernel.HostLinkPrefix) {
+		err = sandbox.Enter(int(k.ns), func() error { return announceOwnAddrs(l.Name) })
+	}
 	if err == nil && l.Kind == kernel.WireGuard {
 		err = k.newWireGuardKeys(l.Port)
 	}

@@ -51,8 +51,6 @@ type Kernel struct {
 
 	sent atomic.Pointer[map[netip.Addr]time.Time] // see Sent
 
-	packetSocket int // sends announcements; it has no protocol, so it receives nothing
-
 	// mu is held by each Dump and Do: a dump never shows half of a Do, and no two calls make a
 	// link of the same name.
 	mu sync.Mutex
@@ -64,6 +62,8 @@ type access struct {
 	ns      netns.NsHandle
 	handle  *netlink.Handle
 	sockets map[int]*nl.SocketHandle // for requests that the library cannot make, by netlink family
+
+	packetSocket int // sends announcements; it has no protocol, so it receives nothing
 }
 
 var _ kernel.Kernel = (*Kernel)(nil)
@@ -73,12 +73,11 @@ var _ kernel.Kernel = (*Kernel)(nil)
 func Open(c Config) (*Kernel, error) {
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
-	a := &access{log: c.Log, ns: netns.None(), sockets: map[int]*nl.SocketHandle{}}
+	a := &access{log: c.Log, ns: netns.None(), sockets: map[int]*nl.SocketHandle{}, packetSocket: -1}
 	k := &Kernel{
 		access: a, firewall: &firewall{access: a, accepted: map[kernel.Guard]bool{}}, sandboxes: sandboxes{a, cmp.Or(c.Sandboxes, sandbox.Dir)}, watcher: watcher{access: a},
-		fastLinks:    fastLinks{access: a},
-		wg:           encrypted{access: a, file: c.Keys, onlooker: c.Onlooker},
-		packetSocket: -1,
+		fastLinks: fastLinks{access: a},
+		wg:        encrypted{access: a, file: c.Keys, onlooker: c.Onlooker},
 	}
 	k.fastLinks.blocks = k.encryptedBlocks
 	if err := k.open(); err != nil {

@@ -304,7 +304,7 @@ func (s sandboxes) eachOnHostLink(ctx context.Context, sandbox string, seen map[
 // bridge mode delivers them to its sibling, a bridge to the port of that MAC, and
 // nothing reaches the wire; they are from the sending link's own MAC, of which no
 // bridge learns anything. Those to a LAN leave by the parent.
-func (k *Kernel) Announce(ctx context.Context, list []kernel.Announcement) error {
+func (k *access) Announce(ctx context.Context, list []kernel.Announcement) error {
 	type device struct {
 		index int
 		mac   cluster.MAC

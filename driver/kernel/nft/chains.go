@@ -101,7 +101,7 @@ func (s objects) input() (out []rule) {
 	if len(s.dropBridges) > 0 {
 		out = append(out, is(iifnameLike(s.dropBridges), iifname("drop_bridges"), drop()))
 	}
-	return append(out, s.tunnelsIn()...)
+	return slices.Concat(out, s.tunnelsIn(), s.hostAccessInput())
 }
 
 // sealed drops what should be encrypted and is not, of what this host sends or forwards.
@@ -173,7 +173,7 @@ func (s objects) inputARP() (out []rule) {
 // forward decides about what this host forwards, or what br_netfilter shows of
 // frames that are bridged: those have the bridge on both sides.
 func (s objects) forward() (out []rule) {
-	out = append(s.sealed(true), s.tunnelsThrough()...)
+	out = slices.Concat(s.sealed(true), s.tunnelsThrough(), s.hostAccessForward())
 	if len(s.dropBridges) > 0 {
 		out = append(out, is(iifnameLike(s.dropBridges), iifname("drop_bridges"), oifnameNot("drop_bridges"), drop()))
 	}

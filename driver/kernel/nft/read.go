@@ -102,6 +102,9 @@ func (c Contents) objects(out kernel.State) {
 	for dev := range names("drop_bridges") {
 		out.Put(kernel.Guard{Rule: kernel.DropBridgeInput, Dev: dev})
 	}
+	for dev := range names("host_links") {
+		out.Put(kernel.Guard{Rule: kernel.HostAccess, Dev: dev})
+	}
 	for dev := range names("others") {
 		out.Put(kernel.Guard{Rule: kernel.IsolateBridge, Dev: dev})
 	}
@@ -221,6 +224,7 @@ type objects struct {
 
 	dropLinks, dropBridges []string
 	otherBridges           []string
+	hostLinks              []string
 	peers, idle            []netip.Addr
 	untracked, closedPorts []kernel.Guard
 	openVTEPs, overlays    []kernel.Guard
@@ -259,6 +263,8 @@ func sortObjects(state kernel.State) (s objects) {
 				s.dropLinks = append(s.dropLinks, o.Dev)
 			case kernel.DropBridgeInput:
 				s.dropBridges = append(s.dropBridges, o.Dev)
+			case kernel.HostAccess:
+				s.hostLinks = append(s.hostLinks, o.Dev)
 			case kernel.IsolateBridge:
 				s.otherBridges = append(s.otherBridges, o.Dev)
 			case kernel.IdleVTEP:

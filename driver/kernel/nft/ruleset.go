@@ -124,8 +124,10 @@ func render(state kernel.State) []ruleset {
 	)
 	inet.addUsed(s.tunnelChains()...)
 	inet.addUsed(s.networkChains()...)
+	inet.addUsed(s.hostAccessChains()...)
 	arp.sets = []ruleSet{linkSet("drop_links", s.dropLinks), linkSet("drop_bridges", s.dropBridges)}
 	arp.addUsed(ruleChain{name: "input", typ: nftables.ChainTypeFilter, hook: nftables.ChainHookRef(0), rules: s.inputARP()})
+	s.addHostAccessARP(&arp)
 	return []ruleset{inet.trimmed(), arp.trimmed()}
 }
 
@@ -253,7 +255,7 @@ func Check(o kernel.Object, want kernel.State) error {
 	switch o := o.(type) {
 	case kernel.Guard:
 		switch {
-		case o.Rule == kernel.DropInput || o.Rule == kernel.DropBridgeInput || o.Rule == kernel.IsolateBridge:
+		case o.Rule == kernel.DropInput || o.Rule == kernel.DropBridgeInput || o.Rule == kernel.IsolateBridge || o.Rule == kernel.HostAccess:
 			return checkDev(o.Dev)
 		case o.Rule == kernel.OnlyInOverlay:
 			return Check(kernel.Pool{Prefix: o.Subnet}, want)

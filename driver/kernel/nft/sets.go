@@ -53,7 +53,7 @@ func (s objects) linkSets() []ruleSet {
 		links.elements = append(links.elements, verdictElement(fmt.Sprintf("%q", dev), ifname(dev), expr.VerdictGoto, arriving[dev]))
 	}
 	return []ruleSet{linkSet("drop_links", s.dropLinks), linkSet("drop_bridges", s.dropBridges), linkSet("others", s.otherBridges), linkSet("gateways", gateways), linkSet("gateways6", gateways6),
-		linkSet("uplinks", uplinks), linkSet("uplinks6", uplinks6), linkSet("forwarded", forwarded), linkSet("loose", loose), links}
+		linkSet("uplinks", uplinks), linkSet("uplinks6", uplinks6), linkSet("forwarded", forwarded), linkSet("loose", loose), linkSet("host_links", s.hostLinks), links}
 }
 
 // arriving says by which chain what arrives on a link goes on.
@@ -63,7 +63,9 @@ func (s objects) arriving() map[string]string {
 		out[g.Dev] = "sent"
 	}
 	for _, a := range s.sources {
-		out[a.Dev] = "checked"
+		if !slices.Contains(s.hostLinks, a.Dev) {
+			out[a.Dev] = "checked"
+		}
 	}
 	for _, dev := range s.dropLinks {
 		out[dev] = "refused"
@@ -89,14 +91,19 @@ func (f ipFamily) peerSet(name string, peers []netip.Addr) ruleSet {
 	return set
 }
 
-// addressSets are the sets of one family.
-func (s objects) addressSets(f ipFamily) []ruleSet {
+// sourceSet contains the Sources of one family.
+func (s objects) sourceSet(f ipFamily) ruleSet {
 	sources := ruleSet{name: "sources" + f.digit, key: []nftables.SetDatatype{nftables.TypeIFName, f.typ}, native: true}
 	for _, a := range s.sources {
 		if f.has(a.IP) {
 			sources.elements = append(sources.elements, element{text: fmt.Sprintf("%q . %s", a.Dev, a.IP), key: append(ifname(a.Dev), a.IP.AsSlice()...)})
 		}
 	}
+	return sources
+}
+
+// addressSets are the sets of one family.
+func (s objects) addressSets(f ipFamily) []ruleSet {
 	ports := ruleSet{name: "ports" + f.digit, data: []nftables.SetDatatype{f.typ, nftables.TypeInetService},
 		key: []nftables.SetDatatype{f.typ, nftables.TypeInetProto, nftables.TypeInetService}}
 	every := ruleSet{name: "every" + f.digit, key: ports.key[1:], data: ports.data}
@@ -128,7 +135,7 @@ func (s objects) addressSets(f ipFamily) []ruleSet {
 	from.elements = intervals(apart, expr.VerdictGoto, func(p kernel.Pool) string { return chainFrom(p.Network) })
 	into.elements = intervals(slices.DeleteFunc(apart, func(p kernel.Pool) bool { return !s.internal(p.Network) }), expr.VerdictJump,
 		func(p kernel.Pool) string { return chainInto(p.Network) })
-	return []ruleSet{sources, ports, every, pools, from, into, joined}
+	return []ruleSet{s.sourceSet(f), ports, every, pools, from, into, joined}
 }
 
 // untrackedPairs lists the pools of a family that have a passage which is not tracked: from

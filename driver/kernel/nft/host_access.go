@@ -1,0 +1,99 @@
+package nft
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/google/nftables"
+	"github.com/google/nftables/expr"
+	"golang.org/x/sys/unix"
+
+	"github.com/isthmus-net/isthmus/driver/kernel"
+)
+
+// This file contains the rules for the interfaces that host_access=on creates. See kernel.HostAccess.
+
+// hostAccessInput checks the packets that arrive on a guarded interface.
+func (s objects) hostAccessInput() []rule {
+	if len(s.hostLinks) == 0 {
+		return nil
+	}
+	return []rule{is(iifnameLike(s.hostLinks), iifname("host_links"), jump("host_access"))}
+}
+
+// hostAccessForward also keeps connections from being opened in the reverse direction of an Uplink, because the
+// accept rules in Docker's chain are stateless. An interface without a guard is open to all machines of its
+// network, so it forwards new connections to no interface at all.
+func (s objects) hostAccessForward() []rule {
+	out := s.hostAccessInput()
+	for _, u := range s.uplinks {
+		switch {
+		case slices.Contains(s.hostLinks, u.Dev):
+			out = append(out, is(arrivesBy(u.Dev), oifname("gateways"), jump("only_replies")))
+		case isHostLink(u):
+			out = append(out, is(arrivesBy(u.Dev), jump("only_replies")))
+		}
+	}
+	return out
+}
+
+func isHostLink(u kernel.Uplink) bool { return strings.HasPrefix(u.Dev, kernel.HostLinkPrefix) }
+
+// hostAccessChains are the chains to which those rules jump. Neighbour discovery passes, so that the
+// interface defends its IPv6 address against duplicates.
+func (s objects) hostAccessChains() (out []ruleChain) {
+	if len(s.hostLinks) > 0 {
+		out = append(out, ruleChain{name: "host_access", rules: []rule{
+			is(families[0].from("sources4"), back()),
+			is(families[1].from("sources6"), back()),
+			is(message(unix.IPPROTO_ICMPV6, 135, "icmpv6 type nd-neighbor-solicit"), back()),
+			is(message(unix.IPPROTO_ICMPV6, 136, "icmpv6 type nd-neighbor-advert"), back()),
+			is(begins(), drop()),
+		}})
+	}
+	if slices.ContainsFunc(s.uplinks, isHostLink) {
+		out = append(out, ruleChain{name: "only_replies", rules: []rule{is(dnatted(), back()), is(begins(), drop())}})
+	}
+	return out
+}
+
+// addHostAccessARP lets a guarded interface send two kinds of ARP packets: those with its own address as the
+// sender, and replies to local containers. These replies are unicast and never leave the host. No sysctl does
+// the same: arp_ignore also ignores the containers, and arp_filter does not apply to probes (RFC 5227) and would
+// keep a DHCP server from resolving the interface's own address.
+func (s objects) addHostAccessARP(arp *ruleset) {
+	if len(s.hostLinks) == 0 {
+		return
+	}
+	guarded := objects{sources: slices.DeleteFunc(slices.Clone(s.sources), func(a kernel.Source) bool { return !slices.Contains(s.hostLinks, a.Dev) })}
+	arp.sets = append(arp.sets, linkSet("host_links", s.hostLinks), guarded.sourceSet(families[0]))
+	arp.addUsed(ruleChain{name: "output", typ: nftables.ChainTypeFilter, hook: nftables.ChainHookRef(arpOutputHook), rules: []rule{
+		is(arpSource("saddr", arpSenderIP), back()),
+		is(arpReply(), arpSource("daddr", arpTargetIP), back()),
+		is(oifname("host_links"), drop()),
+	}})
+}
+
+const arpOutputHook = 1 // NF_ARP_OUT
+
+// Offsets in an ARP packet for Ethernet and IPv4 (RFC 826).
+const (
+	arpOperation = 6
+	arpSenderIP  = 14
+	arpTargetIP  = 24
+)
+
+func arpReply() statement {
+	return statement{"arp operation reply", []expr.Any{
+		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseNetworkHeader, Offset: arpOperation, Len: 2}, equals(0, 2),
+	}}
+}
+
+// arpSource matches if an address of an ARP packet is a Source of the outgoing interface.
+func arpSource(field string, offset uint32) statement {
+	return statement{fmt.Sprintf("oifname . arp %s ip @sources4", field), []expr.Any{
+		&expr.Meta{Key: expr.MetaKeyOIFNAME, Register: 1}, families[0].load(offset, reg32+unix.IFNAMSIZ/4),
+		&expr.Lookup{SourceRegister: 1, SetName: "sources4"},
+	}}
+}
