@@ -251,14 +251,14 @@ func TestLANAgrees(t *testing.T) {
 func TestLANContradictionOnOneHost(t *testing.T) {
 	h := startHost(t)
 	h.lan("mode=macvlan")
-	for _, c := range []struct{ option, err string }{
-		{"parent=eth0", "the first has parent=eth1, the second parent=eth0"},
-		{"bcqueue=5", "the first has bcqueue=1000, the second bcqueue=5"},
-		{"host_access=on", "the first has host_access=off, the second host_access=on"},
-		{"vlan_protocol=802.1ad", "the first has vlan_protocol=802.1q, the second vlan_protocol=802.1ad"},
+	for _, c := range []struct{ option, err, more string }{
+		{"parent=eth0", "the first has parent=eth1, the second parent=eth0", ". If the parents are in separate LANs, add --ipam-opt space=NAME -o space=NAME"},
+		{"bcqueue=5", "the first has bcqueue=1000, the second bcqueue=5", ""},
+		{"host_access=on", "the first has host_access=off, the second host_access=on", ""},
+		{"vlan_protocol=802.1ad", "the first has vlan_protocol=802.1q, the second vlan_protocol=802.1ad", ""},
 	} {
 		h.refused(h.create("other", []string{"10.1.0.0/16", "fd01::/64"}, "mode=macvlan", "parent=eth1", c.option),
-			"create network: networks lan and other of this host have the same subnets (10.1.0.0/16 + fd01::/64) and so are one network, but "+c.err+": use the same, or other subnets")
+			"create network: networks lan and other of this host have the same subnets (10.1.0.0/16 + fd01::/64) and so are one network, but "+c.err+": use the same, or other subnets"+c.more)
 	}
 	h.ok(h.create("same", []string{"10.1.0.0/16", "fd01::/64"}, "mode=macvlan", "parent=eth1"))
 	h.run("web", "same", "10.1.0.2/16")
