@@ -8,6 +8,7 @@ import (
 	"maps"
 	"net/http"
 	"net/netip"
+	"os/exec"
 	"slices"
 	"strings"
 	"sync"
@@ -105,6 +106,8 @@ type company struct {
 	guests []guest
 	quiet  time.Duration // how long those who do not meet are listened to
 	pace   time.Duration // between two questions
+	// baseline, if set, returns the same company without isthmus. It shows which duplicates the kernel causes.
+	baseline func(*testing.T) company
 }
 
 func (c company) guest(name string) (guest, bool) {
@@ -462,6 +465,27 @@ func (l *lan) holds(t *testing.T, r reach, args []string, names ...string) {
 	})
 }
 
+// plainMacvlan returns a company in which A, B and C are network namespaces with macvlan interfaces in bridge
+// mode that ip(8) created.
+func (l *lan) plainMacvlan(t *testing.T) company {
+	t.Helper()
+	c := l.company(nil)
+	for i, name := range []string{"A", "B", "C"} {
+		h, ns := l.hostOf(name), "plain-"+name
+		g := guest{name: name, dev: "plain0", ip4: fmt.Sprint("10.99.0.", 71+i), ip6: fmt.Sprint("fd99::", 71+i)}
+		g.command = func(ctx context.Context, args ...string) *exec.Cmd {
+			return h.Command(ctx, append([]string{"nsenter", "--net=/run/netns/" + ns}, args...)...)
+		}
+		lab.Must(t)(h.Exec(t.Context(), "sh", "-ec", fmt.Sprintf(`ip netns add %[1]s; ip link add plain0 link eth0 netns %[1]s type macvlan mode bridge
+			nsenter --net=/run/netns/%[1]s sh -ec 'ip link set plain0 up; ip address add %[2]s/24 dev plain0; ip address add %[3]s/64 dev plain0 nodad'`, ns, g.ip4, g.ip6)))
+		t.Cleanup(func() { // the kernel deletes a namespace and its interfaces only later
+			lab.Must(t)(h.Exec(context.Background(), "sh", "-ec", fmt.Sprintf("nsenter --net=/run/netns/%[1]s ip link del plain0; ip netns del %[1]s", ns)))
+		})
+		c.guests = append(c.guests, g)
+	}
+	return c
+}
+
 func (l *lan) bySwitch(t *testing.T, r reach, c company) {
 	t.Run("straight", func(t *testing.T) { c.holds(t, r.straight) })
 	if r.hairpin == "" {
@@ -469,6 +493,9 @@ func (l *lan) bySwitch(t *testing.T, r reach, c company) {
 	}
 	l.hairpin(t, true)
 	defer l.hairpin(t, false)
+	if r.of == "bridge" { // some kernels deliver a reflected broadcast to the sender's siblings again
+		c.baseline = l.plainMacvlan
+	}
 	t.Run("hairpin", func(t *testing.T) { c.holds(t, r.hairpin) })
 }
 

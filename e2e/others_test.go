@@ -333,21 +333,37 @@ type talk struct {
 
 // meet lets all guests ask all others, and say something to everybody, at once.
 // It waits until all that must be was heard, and then a while for what need not.
-// Nobody may hear a word twice.
+// Nobody may hear a word twice, unless the company has a baseline with as many copies.
 func (c company) meet(t *testing.T, must []hearing) map[hearing]bool {
+	t.Helper()
+	heard, baseline := map[hearing]bool{}, map[hearing]int{}
+	if c.baseline != nil {
+		baseline = c.baseline(t).countCopies(t, must)
+	}
+	for h, n := range c.countCopies(t, must) {
+		heard[h] = true
+		if most := max(1, baseline[h]); n > most {
+			t.Errorf("%v in %d copies, want %d", h, n, most)
+		} else if n > 1 {
+			t.Logf("%v in %d copies, as with plain macvlan interfaces", h, n)
+		}
+	}
+	return heard
+}
+
+// countCopies runs a meeting, and returns the largest number of copies in which one datagram of each kind arrived.
+func (c company) countCopies(t *testing.T, must []hearing) map[hearing]int {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
 	defer cancel()
-	var mu sync.Mutex // guards heard and twice
-	heard, twice := map[hearing]bool{}, []hearing{}
+	var mu sync.Mutex // guards heard
+	heard := map[hearing]int{}
 	talks, meeting := make([]*talk, len(c.guests)), rand.Text()
 	for i, g := range c.guests {
-		k, err := c.begin(ctx, g, meeting, func(h hearing, again bool) {
+		k, err := c.begin(ctx, g, meeting, func(h hearing, copies int) {
 			mu.Lock()
 			defer mu.Unlock()
-			if heard[h] = true; again {
-				twice = append(twice, h)
-			}
+			heard[h] = copies
 		})
 		if err != nil {
 			t.Fatalf("%s: %v", g.name, err)
@@ -366,7 +382,7 @@ func (c company) meet(t *testing.T, must []hearing) map[hearing]bool {
 		mu.Lock()
 		defer mu.Unlock()
 		for _, h := range must {
-			if !heard[h] {
+			if heard[h] == 0 {
 				return fmt.Errorf("not yet: %v", h)
 			}
 		}
@@ -380,14 +396,11 @@ func (c company) meet(t *testing.T, must []hearing) map[hearing]bool {
 			t.Errorf("%s: %v: %s", c.guests[i].name, err, k.stderr.String())
 		}
 	}
-	for _, h := range twice {
-		t.Errorf("twice: %v", h)
-	}
 	return heard
 }
 
 // begin lets a guest talk, until its input is closed.
-func (c company) begin(ctx context.Context, g guest, meeting string, tell func(h hearing, again bool)) (*talk, error) {
+func (c company) begin(ctx context.Context, g guest, meeting string, tell func(h hearing, copies int)) (*talk, error) {
 	args := []string{"box", "meet", g.name, "--meeting", meeting, "--iface", g.dev, "--interval", c.pace.String()}
 	for _, other := range c.guests {
 		if other.name == g.name {
@@ -418,7 +431,7 @@ func (c company) begin(ctx context.Context, g guest, meeting string, tell func(h
 			var said struct {
 				Ready      bool
 				From, Kind string
-				Twice      bool
+				Copies     int
 			}
 			if err := json.Unmarshal(scan.Bytes(), &said); err != nil {
 				continue // its exit status tells
@@ -427,7 +440,7 @@ func (c company) begin(ctx context.Context, g guest, meeting string, tell func(h
 				close(k.ready)
 				continue
 			}
-			tell(hearing{by: g.name, from: said.From, kind: said.Kind}, said.Twice)
+			tell(hearing{by: g.name, from: said.From, kind: said.Kind}, said.Copies)
 		}
 	}()
 	return k, nil

@@ -42,12 +42,12 @@ var (
 )
 
 // heard is what came from another one: its question, its answer to a question of
-// ours, or what it sent to everybody. Only the first of a kind is told, and the
-// first that came twice.
+// ours, or what it sent to everybody. A kind is reported when it first arrives,
+// and whenever one datagram has arrived in more copies than any before.
 type heard struct {
-	From  string `json:"from"`
-	Kind  string `json:"kind"`
-	Twice bool   `json:"twice,omitempty"`
+	From   string `json:"from"`
+	Kind   string `json:"kind"`
+	Copies int    `json:"copies"`
 }
 
 // word is one datagram: who said what as the how many.
@@ -114,7 +114,7 @@ func (m *meeting) run(ctx context.Context, args []string) error {
 	addrs = append(addrs, everyone, meetGroup4, meetGroup6)
 	tick := time.NewTicker(m.interval)
 	defer tick.Stop()
-	said, told := map[word]bool{}, map[heard]bool{}
+	copies, told := map[word]int{}, map[heard]bool{}
 	for round := 0; ; {
 		select {
 		case <-ctx.Done():
@@ -133,11 +133,11 @@ func (m *meeting) run(ctx context.Context, args []string) error {
 			}
 			round++
 		case w := <-words:
-			if h := (heard{From: w.from, Kind: w.kind, Twice: said[w]}); !told[h] {
+			copies[w]++
+			if h := (heard{From: w.from, Kind: w.kind, Copies: copies[w]}); !told[h] {
 				told[h] = true
 				report(h)
 			}
-			said[w] = true
 		}
 	}
 }
