@@ -35,6 +35,7 @@ type restorer struct {
 	sighted bool                 // sandboxes can be seen from here at all
 	unseen  map[string]unseen    // by endpoint
 	placed  map[string]placement // what interfaces were last found or made like
+	recheck map[string]time.Time // when to look at a new interface in a LAN a second time; zero once that is done
 }
 
 // placement is an interface and, in a LAN, the index of its parent.
@@ -44,7 +45,7 @@ type placement struct {
 }
 
 func newRestorer(l *Loop) restorer {
-	return restorer{cfg: &l.cfg, loop: l, pending: map[string]bool{}, unnamed: map[string]time.Time{}, idle: map[string]time.Time{}, placed: map[string]placement{}, unseen: map[string]unseen{}}
+	return restorer{cfg: &l.cfg, loop: l, pending: map[string]bool{}, unnamed: map[string]time.Time{}, idle: map[string]time.Time{}, placed: map[string]placement{}, unseen: map[string]unseen{}, recheck: map[string]time.Time{}}
 }
 
 // waiting reports whether Docker is about to take an interface.
@@ -71,7 +72,7 @@ func (r *restorer) restore(ctx context.Context, want plan.Plan, a applied, parti
 		id, e := h.Endpoint.ID, h.Endpoint
 		known[id], unnamed[id] = true, e.Inside == ""
 		r.sighted = r.sighted || e.Inside != "" // before the plugin was started anew
-		if all || r.affected(h, a) {
+		if r.recheckDue(h, now) || all || r.affected(h, a) {
 			r.pending[id] = true
 		}
 		_, here := a.have[kernel.Link{Name: h.Link.Name}.Key()]
@@ -93,11 +94,28 @@ func (r *restorer) restore(ctx context.Context, want plan.Plan, a applied, parti
 	}
 	maps.DeleteFunc(r.pending, func(id string, _ bool) bool { return !known[id] })
 	maps.DeleteFunc(r.placed, func(id string, _ placement) bool { return !known[id] })
+	maps.DeleteFunc(r.recheck, func(id string, _ time.Time) bool { return !known[id] })
 	maps.DeleteFunc(r.unseen, func(id string, _ unseen) bool { return !unnamed[id] })
 	res.problems = append(res.problems, r.unseenProblems(now)...)
 	noteSince(r.unnamed, unnamed, now)
 	r.dropForgotten(untaken, now)
 	return gone
+}
+
+// recheckDue reports true once for an interface in a LAN, shortly after it appeared in its sandbox. The
+// container runtime applies --sysctl after Docker has moved the interface, so the first look may miss
+// sysctls that RestoreInterface has to remember.
+func (r *restorer) recheckDue(h plan.Interface, now time.Time) bool {
+	id := h.Endpoint.ID
+	switch at, scheduled := r.recheck[id]; {
+	case !h.InLAN || h.Endpoint.Inside == "":
+	case !scheduled:
+		r.recheck[id] = now.Add(10 * r.cfg.Unseen)
+	case !at.IsZero() && now.After(at):
+		r.recheck[id] = time.Time{}
+		return true
+	}
+	return false
 }
 
 // affected reports whether an interface may have gone, or has to be changed.

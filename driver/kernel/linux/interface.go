@@ -166,6 +166,9 @@ func (k *Kernel) RestoreInterface(ctx context.Context, h kernel.Interface) (bool
 			return err
 		}
 		if l != nil && l.Attrs().Group != unfinished {
+			if h.Link.Kind != kernel.Veth {
+				k.autoconf.save(h, l.Attrs().Name, k.sandboxes.dir)
+			}
 			return errors.Join(announceMTU(ns, in, l), update(in, l, h))
 		}
 		if h.Link.Down {
@@ -191,7 +194,7 @@ func (k *Kernel) RestoreInterface(ctx context.Context, h kernel.Interface) (bool
 			}
 		}
 		made = true
-		return configure(in, l, h)
+		return errors.Join(k.autoconf.restore(h, l.Attrs().Name), configure(in, l, h))
 	})
 	if err != nil {
 		return false, fmt.Errorf("make interface %s in sandbox %s again: %w", h.Link.Name, h.Sandbox, err)

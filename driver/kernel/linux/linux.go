@@ -48,6 +48,7 @@ type Kernel struct {
 	watcher   // Watch, WatchLinks
 	fastLinks // SetFastLinks
 	wg        encrypted
+	autoconf  autoconf
 
 	sent atomic.Pointer[map[netip.Addr]time.Time] // see Sent
 
@@ -79,6 +80,7 @@ func Open(c Config) (*Kernel, error) {
 		fastLinks: fastLinks{access: a},
 		wg:        encrypted{access: a, file: c.Keys, onlooker: c.Onlooker},
 	}
+	k.autoconf.saved = map[autoconfKey]map[string]string{}
 	k.fastLinks.blocks = k.encryptedBlocks
 	if err := k.open(); err != nil {
 		k.Close()
