@@ -122,17 +122,18 @@ type Config struct {
 	Named func(sandbox string) string
 	// Resolve finds the addresses of machines by their names, or what of them can be found, with an error. nil: vteps= is
 	// refused.
-	Resolve   func(ctx context.Context, names []string) ([]netip.Addr, error)
-	VTEP      netip.Addr           // this host's address on the underlay
-	MTU       int                  // of the underlay link, in bytes; 0: as Gossip says of this host
-	Port      uint16               // UDP port of VXLAN
-	Forwarded bool                 // others reach the VTEP through a router, and no link here has it
-	BGP       bool                 // there are routers to tell of bgp=on networks
-	Forward   bool                 // uplinks shall forward what they receive, where that is for containers
-	NoFast    bool                 // packets stay on the plain path of the kernel
-	Secret    cluster.WireGuardKey // of the cluster, for encrypted networks; zero: they are refused
-	Encrypt   bool                 // new networks are encrypted where nobody says otherwise
-	Name      string               // by which users call the plugin, "isthmus:latest" if empty
+	Resolve    func(ctx context.Context, names []string) ([]netip.Addr, error)
+	VTEP       netip.Addr           // this host's address on the underlay
+	MTU        int                  // of the underlay link, in bytes; 0: as Gossip says of this host
+	Port       uint16               // UDP port of VXLAN
+	Forwarded  bool                 // others reach the VTEP through a router, and no link here has it
+	BGP        bool                 // there are routers to tell of bgp=on networks
+	Unnumbered []string             // interfaces with link-local BGP sessions
+	Forward    bool                 // uplinks shall forward what they receive, where that is for containers
+	NoFast     bool                 // packets stay on the plain path of the kernel
+	Secret     cluster.WireGuardKey // of the cluster, for encrypted networks; zero: they are refused
+	Encrypt    bool                 // new networks are encrypted where nobody says otherwise
+	Name       string               // by which users call the plugin, "isthmus:latest" if empty
 	// Passed is called whenever the kernel was compared with what it should hold: after each change, and every 10 s or so.
 	Passed func([]Repair)
 	Log    logrus.FieldLogger
@@ -205,7 +206,7 @@ func open(cfg Config, i intervals) (*Driver, error) {
 	d.inventory.registrar, d.inventory.loop = d.registrar, d.loop
 	d.underlay = underlay{loop: d.loop, vtep: cfg.VTEP.Unmap(), mtu: cfg.MTU, pathMTU: map[cluster.HostID]int{}}
 	d.hostCutOff = hostCutOff{loop: d.loop, log: cfg.Log, changed: make(chan struct{})}
-	d.routers = routers{loop: d.loop, kernel: cfg.Kernel, enabled: cfg.BGP, told: make(chan struct{}, 1)}
+	d.routers = routers{loop: d.loop, kernel: cfg.Kernel, inventory: d.inventory, enabled: cfg.BGP, unnumbered: cfg.Unnumbered, told: make(chan struct{}, 1)}
 	d.fast = &fastPath{kernel: cfg.Kernel, off: cfg.NoFast, changed: make(chan struct{}, 1), log: cfg.Log}
 	d.vteps = &vteps{resolve: cfg.Resolve, store: s, loop: d.loop, log: cfg.Log}
 	monitors := monitor.Config{Kernel: cfg.Kernel, Members: cfg.Gossip, Driver: forMonitors{d}, Log: cfg.Log, Interval: i.echo, Audit: i.Audit}

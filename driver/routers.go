@@ -1,6 +1,7 @@
 package driver
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -17,22 +18,27 @@ import (
 
 // routers is what this host and its BGP routers tell each other.
 type routers struct {
-	enabled bool // there are any
-	kernel  kernel.Kernel
-	loop    *reconcile.Loop
+	enabled    bool     // there are any
+	unnumbered []string // interfaces with link-local sessions
+	kernel     kernel.Kernel
+	inventory  *inventory
+	loop       *reconcile.Loop
 
 	mu       sync.Mutex
-	blocks   map[netip.Prefix]netip.Addr // to announce, as of the newest plan
-	planned  bool                        // there was one
-	told     chan struct{}               // one slot, see Told
-	offered  map[netip.Prefix]netip.Addr // next hops by destination, see Import
-	heard    bool                        // Import was called, if only to say that there is nothing
-	imported []kernel.Route              // those that this host has a link to
-	resolved bool                        // imported has what was heard
+	blocks   map[netip.Prefix]netip.Addr     // to announce, as of the newest plan
+	far6     netip.Addr                      // global IPv6 address of the underlay interface, as of the newest plan
+	planned  bool                            // there was one
+	told     chan struct{}                   // one slot, see Told
+	offered  map[netip.Prefix][][]netip.Addr // see Import
+	heard    bool                            // Import was called, if only to say that there is nothing
+	imported []kernel.Route                  // with the best next hops that are reachable
+	links    []string                        // interfaces of all offered next hops, with or without carrier
+	resolved bool                            // imported has what was heard
+	rerouted bool                            // imported changed since takeRerouted was called
 }
 
 // Announced returns the blocks that routers shall lead to this host, with the next hop to
-// each; false before the first plan. The next hop 0.0.0.0 is any address of this host.
+// each; false before the first plan. The next hops 0.0.0.0 and :: stand for any address of this host.
 func (r *routers) Announced() (nextHops map[netip.Prefix]netip.Addr, known bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -43,20 +49,20 @@ func (r *routers) Announced() (nextHops map[netip.Prefix]netip.Addr, known bool)
 func (r *routers) Told() <-chan struct{} { return r.told }
 
 // announce takes the blocks of a new plan.
-func (r *routers) announce(blocks map[netip.Prefix]netip.Addr) {
+func (r *routers) announce(blocks map[netip.Prefix]netip.Addr, far6 netip.Addr) {
 	r.mu.Lock()
 	same := r.planned && maps.Equal(r.blocks, blocks)
-	r.blocks, r.planned = blocks, true
+	r.blocks, r.far6, r.planned = blocks, far6, true
 	r.mu.Unlock()
 	if !same {
 		notify.Send(r.told)
 	}
 }
 
-// Import takes the full set of routes that routers gave, next hops by destination; a
-// link-local next hop has the name of its link as zone. It keeps the map. Until the first
-// call, the routes that the previous process imported stay.
-func (r *routers) Import(routes map[netip.Prefix]netip.Addr) {
+// Import takes the full set of routes that routers gave. Each destination has groups of equally good next hops, the best
+// group first; a link-local next hop has the name of its link as zone. Import keeps the map. Until the first call, the
+// routes that the previous process imported stay.
+func (r *routers) Import(routes map[netip.Prefix][][]netip.Addr) {
 	r.mu.Lock()
 	r.offered, r.heard = routes, true
 	r.mu.Unlock()
@@ -67,39 +73,100 @@ func (r *routers) addTo(w *plan.World) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	w.Imported, w.RoutersSilent = r.imported, r.enabled && !r.resolved
+	w.RouterLinks = slices.Concat(r.unnumbered, r.links)
 }
 
-// resolve finds the links to the next hops that routers gave. It does so at every pass,
-// because a link may go and return without a word from a router. Next hops that this host
-// does not reach directly are left out.
+// resolve chooses the next hops of imported routes: the best ones that are direct neighbors on an interface with carrier.
+// It does so at every pass, because an interface may go down and return without a message from a router.
 func (r *routers) resolve(ctx context.Context, links []kernel.Device) (problems []problem.Problem) {
 	r.mu.Lock()
 	offered, heard := r.offered, r.heard
 	r.mu.Unlock()
+	type found struct {
+		dev     string
+		carrier bool
+		err     error
+	}
+	known, used, unfit := map[netip.Addr]found{}, map[string]bool{}, map[netip.Addr]error{}
+	lookUp := func(via netip.Addr) found {
+		f, ok := known[via]
+		if !ok {
+			if f.dev, f.err = r.linkTo(ctx, via, links); f.err == nil {
+				f.carrier, used[f.dev] = r.HasCarrier(f.dev), true
+			}
+			known[via] = f
+		}
+		return f
+	}
 	var list []kernel.Route
-	dev := map[netip.Addr]string{} // "" of those left out
 	for _, dst := range slices.SortedFunc(maps.Keys(offered), netip.Prefix.Compare) {
-		via := offered[dst]
-		if _, known := dev[via]; !known {
-			var err error
-			if dev[via], err = r.linkTo(ctx, via, links); err != nil {
-				problems = append(problems, problem.New(problem.NextHopUnfit, problem.Facts{Address: via.String(), Seen: err.Error()}))
+		var hops []kernel.NextHop
+		for groups := offered[dst]; len(groups) > 0 && len(hops) == 0; groups = groups[1:] {
+			for _, via := range groups[0] {
+				if f := lookUp(via); f.carrier {
+					hops = append(hops, kernel.NextHop{Via: via.WithZone(""), Dev: f.dev})
+				}
 			}
 		}
-		if dev[via] != "" {
-			list = append(list, kernel.Route{Dst: dst, Via: via.WithZone(""), Dev: dev[via]})
+		if len(hops) > 0 {
+			list = append(list, kernel.Route{Dst: dst}.WithHops(hops))
+			continue
+		}
+		for _, via := range slices.Concat(offered[dst]...) {
+			if err := known[via].err; err != nil {
+				unfit[via] = err
+			}
 		}
 	}
+	for _, via := range slices.SortedFunc(maps.Keys(unfit), netip.Addr.Compare) {
+		problems = append(problems, problem.New(problem.NextHopUnfit, problem.Facts{Address: via.String(), Seen: unfit[via].Error()}))
+	}
 	r.mu.Lock()
-	r.imported, r.resolved = list, heard
-	r.mu.Unlock()
+	defer r.mu.Unlock()
+	r.rerouted = r.rerouted || !slices.Equal(r.imported, list)
+	r.imported, r.links, r.resolved = list, slices.Sorted(maps.Keys(used)), heard
 	return problems
 }
 
-// LinkTo names the link that a router is on, if it is a neighbour of this host.
-func (r *routers) LinkTo(router netip.Addr) string {
-	link, _ := r.linkTo(context.Background(), router, nil) // if there is none, the problems of its routes say why
-	return link
+// takeRerouted reports whether the imported routes changed since the last call.
+func (r *routers) takeRerouted() (changed bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	changed, r.rerouted = r.rerouted, false
+	return changed
+}
+
+// HasCarrier reports whether an interface exists, is up and has carrier.
+func (r *routers) HasCarrier(name string) bool {
+	state, err := r.kernel.LinkState(name)
+	return err != nil || state == kernel.Running // a failed query is no reason to drop routes
+}
+
+// RouterLink is the interface that leads to a router. The fields are those of bgp.Link.
+type RouterLink struct {
+	Name  string
+	Addrs []netip.Prefix
+	IPv6  netip.Addr
+}
+
+// LinkTo describes the interface of a router. The name is empty if the router is not a direct neighbor.
+func (r *routers) LinkTo(ctx context.Context, router netip.Addr) (RouterLink, error) {
+	links := r.inventory.allLinks()
+	link := RouterLink{Name: router.Zone()}
+	if link.Name == "" {
+		link.Name, _ = r.linkTo(ctx, router, links) // the session reports a router that is unreachable
+	}
+	if link.Name == "" {
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		return RouterLink{IPv6: r.far6}, nil
+	}
+	if i := slices.IndexFunc(links, func(l kernel.Device) bool { return l.Name == link.Name }); i >= 0 {
+		link.Addrs = links[i].Addrs
+	}
+	local, global, err := r.kernel.ForwardingAddrs6(ctx, link.Name)
+	link.IPv6 = cmp.Or(global, local)
+	return link, err
 }
 
 // linkTo names the link that a neighbour is on.

@@ -50,12 +50,12 @@ func TestRoutesOfRouters(t *testing.T) {
 	up := nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.0.2.1/24") })
 	h.kernel.SetDevice(up)
 	h.ok(h.create("gw", []string{"10.1.0.0/16", "fd01::/64"}, "mode=routed", "bgp=on"))
-	h.Import(map[netip.Prefix]netip.Addr{
-		netip.MustParsePrefix("203.0.113.0/24"):  netip.MustParseAddr("192.0.2.254"),
-		netip.MustParsePrefix("2001:db8:5::/48"): netip.MustParseAddr("fe80::1%eth0"),
-		netip.MustParsePrefix("2001:db8:6::/48"): netip.MustParseAddr("fe80::1"),
-		netip.MustParsePrefix("198.51.100.0/24"): netip.MustParseAddr("10.9.9.9"),
-		netip.MustParsePrefix("10.1.5.0/24"):     netip.MustParseAddr("192.0.2.254"), // the cluster's own
+	h.Import(map[netip.Prefix][][]netip.Addr{
+		netip.MustParsePrefix("203.0.113.0/24"):  {nextHops("192.0.2.254")},
+		netip.MustParsePrefix("2001:db8:5::/48"): {nextHops("fe80::1%eth0")},
+		netip.MustParsePrefix("2001:db8:6::/48"): {nextHops("fe80::1")},
+		netip.MustParsePrefix("198.51.100.0/24"): {nextHops("10.9.9.9")},
+		netip.MustParsePrefix("10.1.5.0/24"):     {nextHops("192.0.2.254")}, // the cluster's own
 	})
 	const four, six = "fib 203.0.113.0/24 via 192.0.2.254 dev eth0", "fib 2001:db8:5::/48 via fe80::1 dev eth0"
 	h.awaitHas(four)
@@ -86,6 +86,51 @@ func TestRoutesOfRouters(t *testing.T) {
 	h.Import(nil)
 	h.awaitNot(four)
 	h.awaitNot(six)
+}
+
+func nextHops(addrs ...string) (out []netip.Addr) {
+	for _, a := range addrs {
+		out = append(out, netip.MustParseAddr(a))
+	}
+	return out
+}
+
+// TestImportedRoutesFollowCarrier checks that routes use the best next hops whose interfaces have carrier, without a
+// message from the routers.
+func TestImportedRoutesFollowCarrier(t *testing.T) {
+	h := newHost(t, t.TempDir())
+	h.routers = true
+	h.start(hasty)
+	defer func() { h.stop() }()
+	plug := func(name, addr string, carrier bool) {
+		h.kernel.SetDevice(nic(name, func(d *kernel.Device) { d.Addrs, d.Carrier = prefixes(addr), carrier }))
+	}
+	plug("eth1", "198.51.100.1/31", true)
+	plug("eth2", "fe80::2/64", true)
+	h.ok(h.create("gw", []string{"10.1.0.0/16"}, "mode=routed", "bgp=on"))
+	h.Import(map[netip.Prefix][][]netip.Addr{
+		netip.MustParsePrefix("203.0.113.0/25"):   {nextHops("fe80::1%eth2", "198.51.100.0")},
+		netip.MustParsePrefix("203.0.113.128/25"): {nextHops("10.9.9.9"), nextHops("198.51.100.0"), nextHops("fe80::1%eth2")},
+	})
+	const both = "fib 203.0.113.0/25 via 198.51.100.0 dev eth1 via fe80::1 dev eth2"
+	h.awaitHas(both)
+	h.awaitHas("fib 203.0.113.128/25 via 198.51.100.0 dev eth1")
+	h.awaitHas("uplink dev eth2") // an interface without a global address is an uplink as well
+	if got := h.kernel.WatchedLinks(); !slices.Equal(got, []string{"eth1", "eth2"}) {
+		t.Errorf("watched interfaces: %v", got)
+	}
+	if _, found := problem.Find(h.Status().Problems, problem.NextHopUnfit); found {
+		t.Error("an unreachable next hop is reported although the prefix has a route")
+	}
+
+	plug("eth1", "198.51.100.1/31", false)
+	h.awaitHas("fib 203.0.113.0/25 via fe80::1 dev eth2")
+	h.awaitHas("fib 203.0.113.128/25 via fe80::1 dev eth2")
+	plug("eth2", "fe80::2/64", false)
+	h.awaitNot("fib 203.0.113.")
+	plug("eth1", "198.51.100.1/31", true)
+	plug("eth2", "fe80::2/64", true)
+	h.awaitHas(both)
 }
 
 // TestBlocksBehindARouter: routers that are told of the blocks lead to those of an

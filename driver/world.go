@@ -83,7 +83,7 @@ func (d *Driver) noticeNews(ctx context.Context, news <-chan struct{}) error {
 func (d forLoop) Planned(ctx context.Context, w plan.World, p plan.Plan) []problem.Problem {
 	d.paths.Watch(p.Echoes)
 	d.gateways.Watch(p.GatewayHosts)
-	d.routers.announce(p.BGP)
+	d.routers.announce(p.BGP, w.Member(w.Host).Info.Far6)
 	d.fast.plan(ctx, w, p.Segments)
 	return firewallProblems(ctx, d.cfg.Kernel, d.log, w, p.Segments)
 }
@@ -92,6 +92,9 @@ func (d forLoop) Planned(ctx context.Context, w plan.World, p plan.Plan) []probl
 func (d forLoop) Passed(repairs []Repair) {
 	d.inventory.passed()
 	d.fast.passed()
+	if d.routers.takeRerouted() {
+		d.paths.Reroute()
+	}
 	d.cfg.Passed(repairs)
 }
 

@@ -2,6 +2,7 @@ package plugin
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/hex"
 	"fmt"
@@ -20,24 +21,41 @@ import (
 // bgpRoutes announces the blocks that this host leases to the routers of the network, and passes the routes on that it
 // imports from them.
 type bgpRoutes struct {
-	speaker  *bgp.Speaker // nil: no router is named
-	driver   *driver.Driver
-	imported chan []bgp.Route // room for one: the newest set
-	log      logrus.FieldLogger
+	speaker *bgp.Speaker // nil: no router is named
+	driver  *driver.Driver
+	log     logrus.FieldLogger
 }
 
 // The bucket says under which kernel a speaker ran last. Whether that kernel still has the routes is for the driver to say, by boot.
 var bgpBucket, bootKey = []byte("plugin.bgp"), []byte("boot")
 
+// routerLinks is the driver as the speaker sees it.
+type routerLinks struct{ *driver.Driver }
+
+func (d routerLinks) LinkTo(ctx context.Context, router netip.Addr) (bgp.Link, error) {
+	link, err := d.Driver.LinkTo(ctx, router)
+	return bgp.Link(link), err
+}
+
+// unnumberedLinks lists the interfaces with link-local sessions.
+func unnumberedLinks(c bgp.Config) (names []string) {
+	for _, p := range c.Peers {
+		if name := p.LinkName(); name != "" {
+			names = append(names, name)
+		}
+	}
+	return names
+}
+
 // openBGP makes the speaker, if there are routers. If another process
 // announced since this host booted, its routes still work, and the routers learn that.
 func openBGP(c bgp.Config, db *bbolt.DB, vtep netip.Addr, id cluster.HostID, d *driver.Driver, log logrus.FieldLogger) (*bgpRoutes, error) {
-	b := &bgpRoutes{driver: d, imported: make(chan []bgp.Route, 1), log: log}
+	b := &bgpRoutes{driver: d, log: log}
 	if len(c.Peers) == 0 {
 		return b, nil
 	}
 	var err error
-	c.Address, c.Link = vtep.Unmap(), d.LinkTo
+	c.Address, c.Links = vtep.Unmap(), routerLinks{d}
 	if !c.RouterID.IsValid() {
 		if c.RouterID, err = routerID(vtep, id); err != nil {
 			return nil, err
@@ -58,12 +76,12 @@ func openBGP(c bgp.Config, db *bbolt.DB, vtep netip.Addr, id cluster.HostID, d *
 	if err != nil {
 		return nil, fmt.Errorf("store the boot id: %w", err)
 	}
-	c.Imported = func(routes []bgp.Route) { // one goroutine calls it
-		select {
-		case <-b.imported: // not taken yet
-		default:
+	c.Imported = func(imports []bgp.Import) {
+		set := map[netip.Prefix][][]netip.Addr{}
+		for _, i := range imports {
+			set[i.Prefix] = i.NextHops
 		}
-		b.imported <- routes
+		d.Import(set)
 	}
 	b.speaker, err = bgp.New(c, log)
 	return b, err
@@ -96,12 +114,6 @@ func (b *bgpRoutes) Run(ctx context.Context) error {
 				return nil
 			case <-b.driver.Told():
 				b.announce()
-			case routes := <-b.imported:
-				set := map[netip.Prefix]netip.Addr{}
-				for _, r := range routes {
-					set[r.Prefix] = r.NextHop
-				}
-				b.driver.Import(set)
 			}
 		}
 	})
@@ -145,8 +157,17 @@ func (b *bgpRoutes) problems() (out []problem.Problem) {
 		return nil
 	}
 	for _, peer := range s.Sessions {
+		if peer.WithheldIPv4 > 0 {
+			out = append(out, problem.New(problem.BlocksWithoutIPv4, problem.Facts{Subject: peer.Peer}))
+		}
+		if peer.WithheldIPv6 > 0 {
+			link := cmp.Or(peer.Interface, "of the underlay")
+			out = append(out, problem.New(problem.BlocksWithoutIPv6, problem.Facts{Subject: peer.Peer, Link: link}))
+		}
 		switch {
 		case peer.Problem == "":
+		case peer.NoCarrier:
+			out = append(out, problem.New(problem.BGPNoCarrier, problem.Facts{Subject: peer.Peer, Link: peer.Interface}))
 		case peer.State == bgp.Established:
 			out = append(out, problem.New(problem.BGPStrained, problem.Facts{Subject: peer.Peer, Seen: peer.Problem}))
 		default:

@@ -356,10 +356,13 @@ func startRouter(t *testing.T, at, host netip.AddrPort) *router {
 		AS: 65000, RouterID: netip.MustParseAddr("192.0.2.254"), Address: at.Addr(), Listen: at, Hold: 9 * time.Second, Restart: time.Minute, ImportMax: 100, ReceiveMax: 1000,
 		Import: []bgp.Match{{Prefix: netip.MustParsePrefix("0.0.0.0/0"), Within: true}},
 		Peers:  []bgp.Peer{{Addr: host.Addr(), AS: 65001, Port: host.Port(), Source: at.Addr(), Password: "correct-horse"}},
-		Imported: func(routes []bgp.Route) {
+		Imported: func(imports []bgp.Import) {
 			r.mu.Lock()
 			defer r.mu.Unlock()
-			r.heard = routes
+			r.heard = nil
+			for _, i := range imports {
+				r.heard = append(r.heard, bgp.Route{Prefix: i.Prefix, NextHop: i.NextHops[0][0]})
+			}
 		},
 	}, log)
 	if err != nil {

@@ -333,6 +333,7 @@ func (n *instance) openDriver() (err error) {
 		Port:       n.cfg.VXLANPort,
 		Forwarded:  u.Forwarded,
 		BGP:        len(n.cfg.BGP.Peers) > 0,
+		Unnumbered: unnumberedLinks(n.cfg.BGP),
 		Forward:    n.cfg.Forward,
 		NoFast:     n.cfg.NoFast,
 		Secret:     secret,

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"net/netip"
+	"slices"
 	"strings"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
@@ -122,6 +123,29 @@ type Route struct {
 	MTU      int        // of the path, in bytes; 0: that of Dev
 	Onlink   bool       // Via is on Dev, whatever the other routes say
 	HostOnly bool       // only for what this host itself sends, and before all others: see HostRule
+	// More has the other next hops of a multipath route, as text so that routes stay comparable. See WithHops and Hops.
+	More string
+}
+
+// WithHops returns the route with one or more next hops. The kernel distributes flows among them.
+func (f Route) WithHops(hops []NextHop) Route {
+	hops = slices.SortedFunc(slices.Values(hops), func(a, b NextHop) int { return cmp.Or(cmp.Compare(a.Dev, b.Dev), a.Via.Compare(b.Via)) })
+	hops = slices.Compact(hops)
+	f.Via, f.Dev, f.More = hops[0].Via, hops[0].Dev, ""
+	for _, h := range hops[1:] {
+		f.More += " via " + h.Via.String() + " dev " + h.Dev
+	}
+	return f
+}
+
+// Hops returns all next hops of the route.
+func (f Route) Hops() []NextHop {
+	hops := []NextHop{{Via: f.Via, Dev: f.Dev}}
+	for words := strings.Fields(f.More); len(words) >= 4; words = words[4:] {
+		via, _ := netip.ParseAddr(words[1]) // WithHops printed it
+		hops = append(hops, NextHop{Via: via, Dev: words[3]})
+	}
+	return hops
 }
 
 // Addr is an address of the host on a link of ours, but not on a VXLAN device.
@@ -144,7 +168,7 @@ func (f Route) String() string {
 	if f.Via.IsValid() {
 		text += " via " + f.Via.String()
 	}
-	text += " dev " + f.Dev + word(f.Onlink, " onlink")
+	text += " dev " + f.Dev + word(f.Onlink, " onlink") + f.More
 	if f.Src.IsValid() {
 		text += " src " + f.Src.String()
 	}

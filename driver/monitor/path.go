@@ -14,13 +14,15 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
 // Paths finds out how the containers of other hosts are reached without a tunnel:
 // the next hop to each host, and whether echoes by it are answered. It does nothing
 // while no network of this host needs that.
 type Paths struct {
-	cfg Config
+	cfg      Config
+	rerouted chan struct{} // one slot, see Reroute
 
 	mu          sync.Mutex
 	watch       map[plan.Target]plan.Echo // of the newest plan
@@ -36,7 +38,7 @@ type Paths struct {
 
 // NewPaths returns a monitor that knows no path yet.
 func NewPaths(c Config) *Paths {
-	return &Paths{cfg: c, health: map[plan.Target]health{}}
+	return &Paths{cfg: c, rerouted: make(chan struct{}, 1), health: map[plan.Target]health{}}
 }
 
 // Watch replaces the echoes to send.
@@ -54,12 +56,34 @@ func (m *Paths) Known() (map[plan.Target]plan.Path, []kernel.OtherRoute) {
 	return m.paths, m.otherRoutes
 }
 
+// Reroute makes Run look up all next hops at once. Routes to the blocks of other hosts then follow a change of the
+// imported routes without waiting for missed echoes.
+func (m *Paths) Reroute() { notify.Send(m.rerouted) }
+
 // Run looks and asks until ctx ends.
 func (m *Paths) Run(ctx context.Context) error {
-	return every(ctx, m.cfg.Interval, func(ctx context.Context) {
+	for {
+		if await(ctx, m, notify.Tick(m.cfg.Interval)); ctx.Err() != nil {
+			return nil
+		}
 		m.Look(ctx)
 		m.ask(ctx)
-	})
+	}
+}
+
+// await waits until done is ready or ctx ends, and serves Reroute meanwhile.
+func await[T any](ctx context.Context, m *Paths, done <-chan T) {
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-done:
+			return
+		case <-m.rerouted:
+			m.looked = time.Time{}
+			m.Look(ctx)
+		}
+	}
 }
 
 // Look finds the next hop to every host, and the routes of others.
@@ -218,7 +242,15 @@ func (m *Paths) ask(ctx context.Context) {
 	if len(echoes) == 0 {
 		return
 	}
-	answered, err := m.cfg.echo(ctx, echoes)
+	var answered []bool
+	var err error
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		answered, err = m.cfg.echo(ctx, echoes)
+	}()
+	await(ctx, m, done)
+	<-done
 	if err != nil {
 		m.cfg.Log.WithError(err).Warn("other hosts cannot be asked whether they are reached directly")
 		return

@@ -46,7 +46,7 @@ func shared(s *Segment, segments []*Segment) bool {
 
 // FastUplinks are the links to the world that packets may leave and come by fast: only Ethernet has the headers for it.
 func (w World) FastUplinks() (links []kernel.FastLink) {
-	uplinks, _ := Uplinks(w.Links, w.VTEP)
+	uplinks, _ := Uplinks(w.Links, w.VTEP, w.RouterLinks...)
 	for _, l := range uplinks {
 		if l.MAC != (cluster.MAC{}) {
 			links = append(links, kernel.FastLink{Dev: l.Name})

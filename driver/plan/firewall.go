@@ -124,7 +124,7 @@ func (w World) PlanEgress(here []RoutedNetwork, passages [][2]uint32, state kern
 	}
 	onLoopback := underlayOnLoopback(w.Links, w.VTEP)
 	w.isolateBridges(state)
-	uplinks, _ := Uplinks(w.Links, w.VTEP)
+	uplinks, _ := Uplinks(w.Links, w.VTEP, w.RouterLinks...)
 	for _, l := range uplinks {
 		// Neighbours may route IPv6 to a link-local address.
 		six := slices.ContainsFunc(l.Addrs, func(p netip.Prefix) bool {
@@ -190,11 +190,12 @@ func forwardRules(state kernel.State) (out []kernel.Object) {
 // rules; they reach ours by published ports.
 //
 // If the host's underlay address is on no link but lo, as with BGP on the host, an uplink may
-// have a link-local address only.
-func Uplinks(links []kernel.Device, underlay netip.Addr) (uplinks, others []kernel.Device) {
+// have a link-local address only. So may the interfaces that lead to BGP routers.
+func Uplinks(links []kernel.Device, underlay netip.Addr, toRouters ...string) (uplinks, others []kernel.Device) {
 	onLoopback := underlayOnLoopback(links, underlay)
 	for _, l := range links {
-		if l.Ours || l.Loopback || l.Master != "" || !slices.ContainsFunc(l.Addrs, func(p netip.Prefix) bool { return onLoopback || !p.Addr().IsLinkLocalUnicast() }) {
+		unnumbered := onLoopback || slices.Contains(toRouters, l.Name)
+		if l.Ours || l.Loopback || l.Master != "" || !slices.ContainsFunc(l.Addrs, func(p netip.Prefix) bool { return unnumbered || !p.Addr().IsLinkLocalUnicast() }) {
 			continue
 		}
 		hosts := func(p kernel.Device) bool {

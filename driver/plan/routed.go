@@ -338,6 +338,7 @@ func (plan *Plan) addBGP(w World) {
 	if !any {
 		return
 	}
+	plan.WatchLinks = append(plan.WatchLinks, w.RouterLinks...)
 	for _, r := range w.Imported {
 		if _, taken := plan.State[r.Key()]; !taken && !plan.Covers(r.Dst) {
 			plan.State.Put(r)
@@ -346,20 +347,15 @@ func (plan *Plan) addBGP(w World) {
 }
 
 // nextHop is the address at which this host receives packets for containers of one family;
-// 0.0.0.0 stands for any address that it has. Where there is none, the problem says why.
+// 0.0.0.0 and :: stand for any address that it has. Where there is none, the problem says why.
 func (w World) nextHop(n intent.Network, like netip.Addr) (via netip.Addr, lacks problem.Problem) {
-	far6 := w.Member(w.Host).Info.Far6
 	switch parent := w.ParentOf(n); {
 	case n.L3() && parent.Fault == nil: // else the parent may just have another name
 		return w.parentAddr(parent.Device, like)
 	case like.Is4():
 		return netip.IPv4Unspecified(), lacks
-	case w.VTEP.Is6():
-		return w.VTEP, lacks
-	case far6.IsValid():
-		return far6, lacks
 	}
-	return netip.Addr{}, problem.New(problem.BlocksWithoutIPv6, problem.Facts{})
+	return netip.IPv6Unspecified(), lacks
 }
 
 // parentAddr is the next hop to ipvlan containers, which only get what arrives on their parent.

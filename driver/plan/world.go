@@ -46,6 +46,7 @@ type World struct {
 	DeadGateways  map[cluster.HostID]bool // that answered echoes once, and do not any more
 	OtherRoutes   []kernel.OtherRoute     // that somebody else has on this host
 	Imported      []kernel.Route          // from routers, by BGP
+	RouterLinks   []string                // interfaces of unnumbered BGP sessions, and of the next hops that routers sent
 	RoutersSilent bool                    // routers have not sent their routes yet
 
 	needed []hostSubnet // what this host needs for itself; Make fills it in

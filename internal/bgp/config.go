@@ -1,6 +1,8 @@
 package bgp
 
 import (
+	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -21,12 +23,12 @@ func (s Secret) String() string {
 func (s Secret) GoString() string             { return s.String() }
 func (s Secret) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
 
-// Config is what a Speaker goes by. Parse fills all but Address, Restarting, Link
-// and Imported, and RouterID if the settings name none.
+// Config is what a Speaker goes by. Parse fills all but Address, Restarting and the fields
+// after it, and RouterID if the settings name none.
 type Config struct {
 	AS          uint32
 	RouterID    netip.Addr     // IPv4, unique among the routers' neighbours
-	Address     netip.Addr     // of this host, for routers that are spoken to by IPv6: see Route
+	Address     netip.Addr     // underlay address of this host: the next hop for routers that are not direct neighbors
 	Listen      netip.AddrPort // where routers may connect; zero: nowhere
 	Peers       []Peer
 	Communities []uint32         // on every announced prefix, RFC 1997
@@ -42,14 +44,29 @@ type Config struct {
 	// kernel still forwards by its routes. False on the first start of a host.
 	Restarting bool
 
-	// Link names the link of this host that a router is on; empty for none. Nil: no
-	// link-local next hop is heard in a session over IPv4.
-	Link func(router netip.Addr) string `json:"-"`
+	// Links describes the interfaces of this host. If it is nil, no router counts as a direct neighbor.
+	Links Links `json:"-"`
 
-	// Imported gets the full set of imported routes whenever it changes,
-	// sorted by prefix. It is called by one goroutine, may take its time, and
-	// owns the slice. Nil: nobody wants to know.
-	Imported func([]Route) `json:"-"`
+	// Imported receives the full set of imported routes whenever it changes, sorted by prefix. It must not block or
+	// modify the set. It may be nil.
+	Imported func([]Import) `json:"-"`
+}
+
+// Links describes the interfaces that lead to routers.
+type Links interface {
+	LinkTo(ctx context.Context, router netip.Addr) (Link, error)
+	// HasCarrier reports whether an interface exists, is up and has carrier. It is called twice a second.
+	HasCarrier(name string) bool
+}
+
+// Link is the interface that leads to a router.
+type Link struct {
+	Name  string         // empty if the router is not a direct neighbor
+	Addrs []netip.Prefix // of this host on the interface
+	// IPv6 is the address at which this host receives IPv6 for containers: a global address of the interface, or else its
+	// link-local address. Without Name it is the global address of the underlay interface. It is invalid if the
+	// interface does not forward IPv6.
+	IPv6 netip.Addr
 }
 
 // Peer is one router.
@@ -72,6 +89,9 @@ func (p Peer) Name() string {
 	return p.Addr.String()
 }
 
+// LinkName returns the interface of a link-local session. It is empty for other sessions.
+func (p Peer) LinkName() string { return cmp.Or(p.Interface, p.Addr.Zone()) }
+
 // LargeCommunity is a community of three numbers.
 type LargeCommunity struct{ Global, Local1, Local2 uint32 }
 
@@ -85,23 +105,19 @@ type Match struct {
 // is an IPv6 address; that of an IPv4 prefix may be of either family. A
 // link-local next hop of an imported route has its link as zone, if that is known.
 //
-// An IPv4 prefix to which any address of this host leads is announced with the
-// next hop 0.0.0.0. Each router then gets the address at which it speaks to this
-// host, as it may not reach one in the subnet of another. If that is an IPv6
-// address, which not every router takes for IPv4, it gets Config.Address.
+// A prefix that is reachable through every interface of this host is announced with the
+// next hop 0.0.0.0 or ::. Each router then gets a next hop on its own link.
 type Route struct {
 	Prefix  netip.Prefix
 	NextHop netip.Addr
 }
-
-func (r Route) compare(o Route) int { return r.Prefix.Compare(o.Prefix) }
 
 // check says what is wrong with a route that is to be announced.
 func (r Route) check() error {
 	switch {
 	case !r.Prefix.IsValid() || r.Prefix != r.Prefix.Masked():
 		return fmt.Errorf("announce %v: not a prefix without host bits", r.Prefix)
-	case !r.NextHop.IsValid() || r.NextHop == netip.IPv6Unspecified() || r.NextHop.Zone() != "":
+	case !r.NextHop.IsValid() || r.NextHop.Zone() != "":
 		return fmt.Errorf("announce %v: next hop %v is not an address that routers can use", r.Prefix, r.NextHop)
 	case r.Prefix.Addr().Is6() && !r.NextHop.Is6():
 		return fmt.Errorf("announce %v: next hop %v is not an IPv6 address; give this host one", r.Prefix, r.NextHop)

@@ -296,7 +296,7 @@ func hostConfig(t *testing.T, host, router string, change func(*Settings)) Confi
 	if err != nil {
 		t.Fatal(err)
 	}
-	c.Address = addr(host)
+	c.Address, c.Links = addr(host), hostLinks{}
 	return c
 }
 
@@ -421,12 +421,31 @@ router bgp 65000
 		if err != nil {
 			return err
 		}
-		return netlink.LinkSetDown(l)
+		own, err := netlink.ParseAddr(at + "/24")
+		if err != nil {
+			return err
+		}
+		return netlink.AddrDel(l, own) // the interface keeps its carrier
 	})
 	n.wantState(t, Connecting)
 	if log := n.log.String(); !strings.Contains(log, "BFD hears nothing from it") {
 		t.Errorf("log:\n%s", log)
 	}
+	n.stop()
+
+	// The router expects BFD packets from the address of source=.
+	const source = "10.79.0.3"
+	r.in(t, func() error { return address("host", []string{at + "/24"}) })
+	if err := address("rbfd", []string{source + "/24"}); err != nil {
+		t.Fatal(err)
+	}
+	r.say(t, "vtysh", "--vty_socket", r.dir, "-c", "configure terminal", "-c", "router bgp 65000",
+		"-c", "no neighbor "+host, "-c", "neighbor "+source+" remote-as 65001", "-c", "neighbor "+source+" bfd")
+	n = start(t, hostConfig(t, host, at, func(s *Settings) {
+		*s = Settings{AS: s.AS, RouterID: s.RouterID, Peers: s.Peers + " source=" + source, BFD: "on"}
+	}))
+	announce(t, n)
+	eventually(t, "BFD is up with source=", func() bool { return n.session().BFD == "up" })
 }
 
 // TestUnnumbered: the router is whoever is found on an interface, and IPv4
@@ -457,7 +476,8 @@ router bgp 65000
 	announce(t, n, Route{prefix("fd32::/64"), addr("fd80::2")}, Route{prefix("10.32.0.0/24"), netip.IPv4Unspecified()})
 	n.wantProblem(t, "find the router on rlink")
 	r.start(t)
-	r.wantRoutes(t, "fd32::/64 via fd80::2", "10.32.0.0/24 via fd80::2")
+	r.wantRoutes(t, "fd32::/64 via fd80::2")
+	(&uplink{router: r, host4: linkLocal(t, "rlink"), host6: addr("fd80::2")}).wantBlocks(t, 1, 1)
 	eventually(t, "the default route is imported", func() bool { return len(n.Status().Imported) == 1 })
 	if hop := n.Status().Imported[0].NextHop; !hop.Is6() || hop.IsLinkLocalUnicast() != (hop.Zone() == "rlink") {
 		t.Errorf("next hop of the default route: %v", hop)
@@ -495,7 +515,7 @@ router bgp 65000
 	announce(t, n, Route{prefix("10.32.0.0/24"), netip.IPv4Unspecified()})
 	first.wantRoutes(t, "10.32.0.0/24 via 10.81.1.2")
 	second.wantRoutes(t, "10.32.0.0/24 via 10.81.2.2")
-	if got := n.Status().Announced; len(got) != 1 || got[0].NextHop != c.Address {
+	if got := n.Status().Announced; len(got) != 1 || got[0].NextHop != addr("10.81.2.2") {
 		t.Errorf("the status tells %v", got)
 	}
 }

@@ -21,9 +21,11 @@ const (
 	connectRetry = 5
 	// idleHold is the pause after this host ended a session, in seconds.
 	idleHold = 5
-	// deferral is how long a restarted speaker waits for routers that do not
-	// come back before it announces to those that did, in seconds.
-	deferral = 5
+	// deferral is how long the library waits for the routes of a router after a restart before it announces to any router,
+	// in seconds. This is its minimum, and sessions start only after it. The routes of this host do not depend
+	// on received routes, and a router deletes the retained routes if a session ends again before they were refreshed
+	// (RFC 4724, section 4.2).
+	deferral = 1
 	// bfdInterval is the time between BFD packets, in microseconds. A path is dead when as
 	// many as bfdMissed are missing: within a second, as users are told. The library's own
 	// interval is a second.
@@ -41,10 +43,10 @@ func (c Config) global() *api.Global {
 	return g
 }
 
-// neighbor makes the library's settings of one router.
+// neighbor makes the library's settings of one router. It starts disabled: see enableSessions.
 func (c Config) neighbor(p Peer) *api.Peer {
 	n := &api.Peer{
-		Conf:      &api.PeerConf{PeerAsn: p.AS, AuthPassword: string(p.Password), NeighborInterface: p.Interface},
+		Conf:      &api.PeerConf{PeerAsn: p.AS, AuthPassword: string(p.Password), NeighborInterface: p.Interface, AdminDown: true},
 		Transport: &api.Transport{RemotePort: uint32(p.Port)},
 		Timers: &api.Timers{Config: &api.TimersConfig{
 			HoldTime: uint64(c.Hold / time.Second), KeepaliveInterval: uint64(c.Hold / time.Second / 3), ConnectRetry: connectRetry, IdleHoldTimeAfterReset: idleHold,
@@ -73,20 +75,30 @@ func (c Config) neighbor(p Peer) *api.Peer {
 	return n
 }
 
-// watches says whether BFD watches the path to a router. The library has BFD for
-// neighbours only (RFC 5881): over several hops it has another port (RFC 5883).
+// restartAnchor makes the settings of a disabled neighbor that keeps the library in its restart state for the restart
+// time. The library leaves that state when its last deferral timer expires. It then clears the Forwarding State bit in its
+// OPEN messages, and routers that connect later delete the retained routes. The anchor defers only an unused family.
+func (c Config) restartAnchor() *api.Peer {
+	unused := &api.Family{Afi: api.Family_AFI_IP, Safi: api.Family_SAFI_MULTICAST}
+	return &api.Peer{
+		Conf:            &api.PeerConf{NeighborAddress: placeholder4.String(), PeerAsn: c.AS, AdminDown: true},
+		GracefulRestart: &api.GracefulRestart{Enabled: true, DeferralTime: uint32(c.Restart / time.Second), LocalRestarting: true},
+		AfiSafis:        []*api.AfiSafi{{Config: &api.AfiSafiConfig{Family: unused, Enabled: true}}},
+	}
+}
+
+// watches says whether BFD watches the path to a router. It is used for direct
+// neighbors only (RFC 5881).
 func (c Config) watches(p Peer) bool { return c.BFD && p.Multihop == 0 }
 
 // policies makes what is let in and out: routes of this host, and from outside
 // what Import names; nothing of the latter leaves again.
-func (c Config) policies() *api.SetPoliciesRequest {
+func (c Config) policies(exports map[netip.Addr]export) *api.SetPoliciesRequest {
 	accept := &api.Actions{RouteAction: api.RouteAction_ROUTE_ACTION_ACCEPT}
 	own := &api.Statement{Name: "own", Conditions: &api.Conditions{RouteType: api.Conditions_ROUTE_TYPE_LOCAL}, Actions: accept}
 	in := &api.Policy{Name: "in", Statements: []*api.Statement{own}}
-	r := &api.SetPoliciesRequest{
-		DefinedSets: []*api.DefinedSet{{DefinedType: api.DefinedType_DEFINED_TYPE_NEIGHBOR, Name: "by-ipv4", List: []string{"0.0.0.0/0"}}},
-		Policies:    []*api.Policy{in, c.outgoing()},
-	}
+	out, routers := exportPolicy(exports)
+	r := &api.SetPoliciesRequest{DefinedSets: routers, Policies: []*api.Policy{in, out}}
 	for name, is4 := range map[string]bool{"ipv4": true, "ipv6": false} {
 		set := &api.DefinedSet{DefinedType: api.DefinedType_DEFINED_TYPE_PREFIX, Name: name}
 		for _, m := range c.Import {
@@ -112,34 +124,6 @@ func (c Config) policies() *api.SetPoliciesRequest {
 	return r
 }
 
-// here is the next hop of routes to which any address of this host leads, until
-// the policy below puts the right one in its place: the dummy address of RFC 7600.
-var here = netip.AddrFrom4([4]byte{192, 0, 0, 8})
-
-// outgoing lets out the routes of this host, with a next hop that the router reaches.
-func (c Config) outgoing() *api.Policy {
-	const accept, local = api.RouteAction_ROUTE_ACTION_ACCEPT, api.Conditions_ROUTE_TYPE_LOCAL
-	hops := []string{here.String()}
-	byIPv4 := &api.MatchSet{Type: api.MatchSet_TYPE_ANY, Name: "by-ipv4"}
-	return &api.Policy{Name: "out", Statements: []*api.Statement{
-		{
-			Name:       "here-by-ipv4",
-			Conditions: &api.Conditions{RouteType: local, NextHopInList: hops, NeighborSet: byIPv4},
-			Actions:    &api.Actions{RouteAction: accept, Nexthop: &api.NexthopAction{Self: true}},
-		},
-		{
-			Name:       "here",
-			Conditions: &api.Conditions{RouteType: local, NextHopInList: hops},
-			Actions:    &api.Actions{RouteAction: accept, Nexthop: &api.NexthopAction{Address: c.Address.String()}},
-		},
-		{
-			Name:       "own-out",
-			Conditions: &api.Conditions{RouteType: local},
-			Actions:    &api.Actions{RouteAction: accept},
-		},
-	}}
-}
-
 // listen starts the library. It may be called again after it failed: one address
 // is all that it listens at, so that nothing is left open.
 func listen(ctx context.Context, lib *server.BgpServer, c Config) error {
@@ -155,7 +139,7 @@ func listen(ctx context.Context, lib *server.BgpServer, c Config) error {
 
 // setPolicies lets nothing in or out but by policy.
 func setPolicies(ctx context.Context, lib *server.BgpServer, c Config) error {
-	request := c.policies()
+	request := c.policies(nil)
 	if err := lib.SetPolicies(ctx, request); err != nil {
 		return fmt.Errorf("set the policies of BGP: %w", err)
 	}
@@ -197,10 +181,10 @@ func (c Config) path(r Route) (*apiutil.Path, error) {
 		p.Family = bgp.RF_IPv6_UC
 	}
 	p.Attrs = append(p.Attrs, bgp.NewPathAttributeOrigin(bgp.BGP_ORIGIN_ATTR_TYPE_IGP))
+	if r.NextHop.IsUnspecified() {
+		r.NextHop = map[bgp.Family]netip.Addr{bgp.RF_IPv4_UC: placeholder4, bgp.RF_IPv6_UC: placeholder6}[p.Family]
+	}
 	if p.Family == bgp.RF_IPv4_UC && r.NextHop.Is4() {
-		if r.NextHop.IsUnspecified() {
-			r.NextHop = here
-		}
 		hop, err := bgp.NewPathAttributeNextHop(r.NextHop)
 		if err != nil {
 			return nil, fmt.Errorf("next hop %v: %w", r.NextHop, err)
@@ -224,54 +208,6 @@ func (c Config) path(r Route) (*apiutil.Path, error) {
 		p.Attrs = append(p.Attrs, bgp.NewPathAttributeLargeCommunities(values))
 	}
 	return p, nil
-}
-
-// eachImport calls each for every route that was let in; best says which of several
-// to one prefix counts.
-func (c Config) eachImport(lib *server.BgpServer, each func(r Route, router netip.Addr, best bool)) error {
-	for _, family := range []bgp.Family{bgp.RF_IPv4_UC, bgp.RF_IPv6_UC} {
-		err := lib.ListPath(apiutil.ListPathRequest{TableType: api.TableType_TABLE_TYPE_GLOBAL, Family: family}, func(nlri bgp.NLRI, paths []*apiutil.Path) {
-			prefix, ok := nlri.(*bgp.IPAddrPrefix)
-			if !ok {
-				return
-			}
-			for _, p := range paths {
-				if !p.PeerAddress.IsValid() {
-					continue // of this host
-				}
-				each(Route{Prefix: prefix.Prefix, NextHop: c.nextHop(p)}, p.PeerAddress, p.Best)
-			}
-		})
-		if err != nil {
-			return fmt.Errorf("list imported routes: %w", err)
-		}
-	}
-	return nil
-}
-
-// nextHop returns where an imported route points to. A link-local one is on the link
-// that leads to the router, which only the address of an IPv6 session may name.
-func (c Config) nextHop(p *apiutil.Path) netip.Addr {
-	var hop netip.Addr
-	for _, a := range p.Attrs {
-		switch a := a.(type) {
-		case *bgp.PathAttributeNextHop:
-			hop = a.Value
-		case *bgp.PathAttributeMpReachNLRI:
-			hop = a.Nexthop
-			if !hop.IsValid() || hop.IsUnspecified() {
-				hop = a.LinkLocalNexthop
-			}
-		}
-	}
-	if hop.Is6() && hop.IsLinkLocalUnicast() {
-		link := p.PeerAddress.Zone()
-		if link == "" && c.Link != nil {
-			link = c.Link(p.PeerAddress)
-		}
-		hop = hop.WithZone(link)
-	}
-	return hop
 }
 
 // bridge carries what the library logs to the log of the program, one level

@@ -176,7 +176,7 @@ func TestRouteCheck(t *testing.T) {
 		{Route{prefix("10.0.0.0/24"), addr("2001:db8::1")}, ""},
 		{Route{prefix("10.0.0.0/24"), addr("0.0.0.0")}, ""},
 		{Route{prefix("fd00::/64"), addr("2001:db8::1")}, ""},
-		{Route{prefix("fd00::/64"), addr("::")}, "not an address that routers can use"},
+		{Route{prefix("fd00::/64"), addr("::")}, ""},
 		{Route{prefix("fd00::/64"), addr("192.0.2.1")}, "not an IPv6 address"},
 		{Route{prefix("10.0.0.1/24"), addr("192.0.2.1")}, "without host bits"},
 		{Route{netip.Prefix{}, addr("192.0.2.1")}, "without host bits"},
@@ -203,7 +203,11 @@ func TestChoose(t *testing.T) {
 		{3, 1, []string{"0.0.0.0/0", "10.1.0.0/16", "10.2.0.0/16"}},
 		{9, 0, []string{"0.0.0.0/0", "10.0.0.0/24", "10.1.0.0/16", "10.2.0.0/16"}},
 	} {
-		kept, left := choose(append([]Route{}, all...), tt.max)
+		var imports []Import
+		for _, r := range all {
+			imports = append(imports, Import{r.Prefix, [][]netip.Addr{{r.NextHop}}})
+		}
+		kept, left := choose(imports, tt.max)
 		var got []string
 		for _, r := range kept {
 			got = append(got, r.Prefix.String())
@@ -250,7 +254,7 @@ func TestCauses(t *testing.T) {
 		{"sent notification", plain, notification(2, 3), "set BGP_ROUTER_ID to another"},
 		{"sent notification", plain, notification(4, 0), "nothing was heard for the hold time"},
 		{"sent notification", plain, notification(5, 1), "does not expect AS 65001 from this address"},
-		{"sent notification", plain, notification(6, 4), "BFD hears nothing"},
+		{"sent notification", plain, notification(6, 10), "BFD hears nothing"},
 		{"received notification", plain, notification(2, 2), "does not expect AS 65001 of this host; correct BGP_AS"},
 		{"received notification", plain, notification(6, 1), "raise its maximum-prefix"},
 		{"received notification", plain, notification(6, 2), "shut down or reconfigured there"},
@@ -297,7 +301,10 @@ func TestNextHop(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	c := Config{Link: func(router netip.Addr) string { return "to-" + router.String() }}
+	both := func(global string) bgp.PathAttributeInterface {
+		return &bgp.PathAttributeMpReachNLRI{Nexthop: addr(global), LinkLocalNexthop: addr("fe80::1")}
+	}
+	link := Link{Name: "eth1", Addrs: []netip.Prefix{prefix("2001:db8::2/64")}}
 	for _, tt := range []struct {
 		router string
 		attr   bgp.PathAttributeInterface
@@ -306,14 +313,18 @@ func TestNextHop(t *testing.T) {
 		{"fe80::9%eth7", plain, "192.0.2.1"},
 		{"fe80::9%eth7", reach(bgp.RF_IPv6_UC, "2001:db8::1"), "2001:db8::1"},
 		{"fe80::9%eth7", reach(bgp.RF_IPv4_UC, "fe80::1"), "fe80::1%eth7"},
-		{"192.0.2.9", reach(bgp.RF_IPv6_UC, "fe80::1"), "fe80::1%to-192.0.2.9"},
+		{"192.0.2.9", reach(bgp.RF_IPv6_UC, "fe80::1"), "fe80::1%eth1"},
+		{"192.0.2.9", both("2001:db8::1"), "2001:db8::1"},
+		{"192.0.2.9", both("2001:db8:1::1"), "fe80::1%eth1"},
+		{"192.0.2.9", both("::ffff:192.0.2.9"), "fe80::1%eth1"},
+		{"fe80::9%eth7", both("::"), "fe80::1%eth7"},
 	} {
-		got := c.nextHop(&apiutil.Path{PeerAddress: addr(tt.router), Attrs: []bgp.PathAttributeInterface{tt.attr}})
+		got := newCandidate(&apiutil.Path{PeerAddress: addr(tt.router), Attrs: []bgp.PathAttributeInterface{tt.attr}}, link, 65001).nextHop
 		if got != addr(tt.want) {
 			t.Errorf("next hop %v, want %s", got, tt.want)
 		}
 	}
-	if got := c.nextHop(&apiutil.Path{}); got != (netip.Addr{}) {
+	if got := newCandidate(&apiutil.Path{}, link, 65001).nextHop; got != (netip.Addr{}) {
 		t.Errorf("next hop of nothing: %v", got)
 	}
 }

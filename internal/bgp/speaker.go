@@ -1,7 +1,6 @@
 package bgp
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -30,7 +29,8 @@ const (
 	interval     = 500 * time.Millisecond
 	cutPause     = time.Minute      // before a router that sent too much is tried again
 	findPause    = 2 * time.Second  // between two looks for the neighbour on an interface
-	lookAgain    = 30 * time.Second // for a router on an interface that does not answer: it may be another one now
+	startOver    = 30 * time.Second // without a session; then the library's backoff is reset, and the neighbor is looked up again
+	linkPause    = 5 * time.Second  // between two lookups of the addresses of interfaces
 	signPause    = time.Minute      // before a password is tried to be set again
 	openPause    = 3 * time.Second  // before BGP_LISTEN is tried again
 	closeTimeout = 5 * time.Second  // for closing the sessions
@@ -45,12 +45,14 @@ type Speaker struct {
 	ended    atomic.Bool // the library's log lines mean nothing any more
 	dirty    atomic.Bool // something that may be imported has changed
 	wanted   chan struct{}
+	changed  chan struct{} // a session went up or down
+
+	exports map[netip.Addr]export // in the library's policy, by router; only drive uses it
 
 	mu        sync.Mutex
-	lib       *server.BgpServer // while it runs
-	stated    bool              // Announce was called
+	stated    bool // Announce was called
 	want      map[netip.Prefix]Route
-	imported  []Route
+	imported  []Import
 	leftOut   int
 	withdrawn bool
 }
@@ -62,7 +64,7 @@ func New(c Config, log logrus.FieldLogger) (*Speaker, error) {
 	}
 	return &Speaker{
 		config: c, log: log, sessions: newSessions(c, time.Now), cutPause: cutPause,
-		wanted: make(chan struct{}, 1), want: map[netip.Prefix]Route{},
+		wanted: make(chan struct{}, 1), changed: make(chan struct{}, 1), want: map[netip.Prefix]Route{},
 	}, nil
 }
 
@@ -113,7 +115,6 @@ func (s *Speaker) Run(ctx context.Context) error {
 	g.Go(func() error {
 		err := s.drive(ctx, lib)
 		s.mu.Lock()
-		s.lib = nil
 		withdrawn := s.withdrawn
 		s.mu.Unlock()
 		s.ended.Store(true)
@@ -136,29 +137,35 @@ func (s *Speaker) drive(ctx context.Context, lib *server.BgpServer) error {
 	if err := setPolicies(ctx, lib, s.config); err != nil {
 		return err
 	}
+	if s.config.Restarting && s.config.Restart > 0 {
+		if err := lib.AddPeer(ctx, &api.AddPeerRequest{Peer: s.config.restartAnchor()}); err != nil {
+			return fmt.Errorf("begin the graceful restart of BGP: %w", err)
+		}
+	}
 	if err := lib.WatchEvent(ctx, server.WatchEventMessageCallbacks{
 		OnPeerUpdate: s.onPeerState,
+		OnPathUpdate: func([]*apiutil.Path, time.Time) { s.dirty.Store(true) },
 		OnBestPath:   func([]*apiutil.Path, time.Time) { s.dirty.Store(true) },
 		OnPathEor:    s.onEndOfRIB,
-	}, server.WatchPeer(), server.WatchBestPath(false), server.WatchEor(false)); err != nil {
+	}, server.WatchPeer(), server.WatchUpdate(false, "", ""), server.WatchBestPath(false), server.WatchEor(false)); err != nil {
 		return fmt.Errorf("watch BGP: %w", err)
 	}
-	s.mu.Lock()
-	s.lib = lib
-	s.mu.Unlock()
 
 	held := map[netip.Prefix]Route{}
 	ticker := time.NewTicker(interval)
 	defer ticker.Stop()
-	settleBy := time.Now().Add(Settle)
+	started := time.Now()
+	var linksDue time.Time
 	settled, behind := false, false
-	s.dirty.Store(true) // the first set may be empty, and is told as well
+	s.dirty.Store(true) // the first set is delivered even if it is empty
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-s.wanted:
-			behind = true
+			behind, linksDue = true, time.Time{}
+		case <-s.changed:
+			linksDue = time.Time{}
 		case <-ticker.C:
 		}
 		s.mu.Lock()
@@ -171,13 +178,27 @@ func (s *Speaker) drive(ctx context.Context, lib *server.BgpServer) error {
 			}
 		}
 		if stated {
-			s.updateSessions(ctx, lib)
-		}
-		settled = settled || s.sessions.settled() || time.Now().After(settleBy)
-		if settled && s.dirty.Swap(false) {
-			if err := s.importAll(lib); err != nil {
-				s.log.WithError(err).Error("importing from routers failed")
+			if s.updateSessions(ctx, lib) || time.Now().After(linksDue) {
+				s.updateLinks(ctx)
+				linksDue = time.Now().Add(linkPause)
 			}
+		}
+		err := s.updateExports(ctx, lib)
+		if err == nil {
+			err = s.enableSessions(ctx, lib)
+		}
+		err = errors.Join(err, s.readSessions(ctx, lib))
+		if !settled {
+			// A router that stays silent for the hold time is dead, and must not delay the routes of the others.
+			some, all := s.sessions.synced()
+			settled = all || some && time.Since(started) > s.config.Hold+connectRetry*time.Second || time.Since(started) > Settle
+		}
+		if settled && s.dirty.Swap(false) {
+			err = errors.Join(err, s.importAll(lib))
+		}
+		if err != nil && ctx.Err() == nil {
+			s.dirty.Store(true)
+			s.log.WithError(err).Error("exchanging routes with routers failed")
 		}
 	}
 }
@@ -198,7 +219,7 @@ func (s *Speaker) open(ctx context.Context, lib *server.BgpServer) bool {
 			s.log.WithError(err).Error("BGP is down until it can listen")
 		}
 		if time.Now().After(settleBy) {
-			s.deliver([]Route{}, 0) // what an earlier process imported is out of date
+			s.deliver([]Import{}, 0) // what an earlier process imported is out of date
 		}
 		select {
 		case <-ctx.Done():
@@ -245,154 +266,34 @@ func (s *Speaker) announce(lib *server.BgpServer, held, want map[netip.Prefix]Ro
 	return errors.Join(errs...)
 }
 
-// updateSessions adds routers that are due, and removes those that must not stay. Only
-// this goroutine adds and removes.
-func (s *Speaker) updateSessions(ctx context.Context, lib *server.BgpServer) {
-	now := time.Now()
-	for _, x := range s.sessions.all {
-		s.sessions.mu.Lock()
-		overLimit, due := x.overLimit, !x.added && !now.Before(x.until)
-		replaced := x.peer.Interface != "" && x.added && x.state == Connecting && now.Sub(x.since) > lookAgain
-		s.sessions.mu.Unlock()
-		switch {
-		case overLimit:
-			s.cut(ctx, lib, x)
-		case replaced:
-			s.rediscover(ctx, lib, x)
-		case due:
-			s.add(ctx, lib, x)
+// updateExports adapts the export policy to the sessions, and resends routes to the routers that need them.
+func (s *Speaker) updateExports(ctx context.Context, lib *server.BgpServer) error {
+	exports := map[netip.Addr]export{}
+	s.sessions.each(func(x *session) {
+		if x.added {
+			exports[x.addr] = s.config.exportTo(x)
 		}
-	}
-}
-
-// cut removes a router that sent too much, and with it what it sent.
-func (s *Speaker) cut(ctx context.Context, lib *server.BgpServer, x *session) {
-	err := s.remove(ctx, lib, x)
-	s.sessions.mu.Lock()
-	defer s.sessions.mu.Unlock()
-	if err != nil {
-		x.lastError = err.Error()
-		return // tried again with the next interval
-	}
-	x.overLimit, x.until = false, time.Now().Add(s.cutPause)
-	x.lastError = fmt.Sprintf("%s offers more than %d routes of one family: the session was cut, so that they do not fill this host's memory; filter what it sends to this host", x.peer.Name(), s.config.ReceiveMax)
-	s.sessions.setState(x, Cut)
-	s.log.WithField("router", x.peer.Name()).Error(x.lastError)
-}
-
-// add makes the library open a session; with a password, only one that is
-// signed in both directions.
-func (s *Speaker) add(ctx context.Context, lib *server.BgpServer, x *session) {
-	s.sessions.mu.Lock()
-	x.added = true // before the first event comes
-	s.sessions.mu.Unlock()
-	err := lib.AddPeer(ctx, &api.AddPeerRequest{Peer: s.config.neighbor(x.peer)})
-	addr := x.peer.Addr
-	if err == nil && x.peer.Interface != "" {
-		addr, err = neighborOn(ctx, lib, x.peer.Interface)
-	}
-	s.sessions.mu.Lock()
-	unsigned := x.unsigned
-	x.unsigned = false
-	switch {
-	case err != nil && x.peer.Interface != "":
-		x.added, x.until = false, time.Now().Add(findPause)
-		x.lastError = fmt.Sprintf("find the router on %s: %v; it must be the only one there, and send router advertisements", x.peer.Interface, err)
-	case err != nil:
-		x.added, x.until = false, time.Now().Add(findPause)
-		x.lastError = fmt.Sprintf("add %s: %v", x.peer.Name(), err)
-	default:
-		x.addr = addr
-		s.sessions.setState(x, Connecting)
-	}
-	s.sessions.mu.Unlock()
-	if err != nil || !unsigned {
-		return
-	}
-	if err := s.remove(ctx, lib, x); err != nil {
-		s.log.WithError(err).Error("a session without its password could not be closed")
-		return
-	}
-	s.sessions.mu.Lock()
-	defer s.sessions.mu.Unlock()
-	x.until = time.Now().Add(signPause)
-	s.sessions.setState(x, Waiting)
-}
-
-// rediscover removes the router of an interface, so that the next interval looks for another one there.
-func (s *Speaker) rediscover(ctx context.Context, lib *server.BgpServer, x *session) {
-	if err := s.remove(ctx, lib, x); err != nil {
-		s.log.WithError(err).Error("looking again for a router failed")
-		return
-	}
-	s.sessions.mu.Lock()
-	defer s.sessions.mu.Unlock()
-	s.sessions.setState(x, Waiting)
-}
-
-// remove makes the library forget a router.
-func (s *Speaker) remove(ctx context.Context, lib *server.BgpServer, x *session) error {
-	s.sessions.mu.Lock()
-	addr := x.addr
-	x.added = false // its last events mean nothing any more
-	s.sessions.mu.Unlock()
-	err := lib.DeletePeer(ctx, &api.DeletePeerRequest{Address: addr.String()})
-	s.sessions.mu.Lock()
-	defer s.sessions.mu.Unlock()
-	if err != nil {
-		x.added = true
-		return fmt.Errorf("close the session with %s: %w", x.peer.Name(), err)
-	}
-	x.accepted = 0
-	return nil
-}
-
-// importAll delivers the routes that were let in, if they changed.
-func (s *Speaker) importAll(lib *server.BgpServer) error {
-	var routes []Route
-	accepted := map[netip.Addr]int{}
-	if err := s.config.eachImport(lib, func(r Route, router netip.Addr, best bool) {
-		accepted[router]++
-		if best {
-			routes = append(routes, r)
-		}
-	}); err != nil {
-		s.dirty.Store(true)
-		return err
-	}
-	kept, left := choose(routes, s.config.ImportMax)
-	s.sessions.mu.Lock()
-	for _, x := range s.sessions.all {
-		x.accepted = accepted[x.addr]
-	}
-	s.sessions.mu.Unlock()
-	s.deliver(kept, left)
-	return nil
-}
-
-// deliver hands on the set of imported routes, if it is another one.
-func (s *Speaker) deliver(kept []Route, left int) {
-	s.mu.Lock()
-	same := s.imported != nil && slices.Equal(s.imported, kept)
-	grown := left > 0 && s.leftOut == 0
-	s.imported, s.leftOut = kept, left
-	s.mu.Unlock()
-	if grown {
-		s.log.WithField("routes", left).Warn("routers send more routes than BGP_IMPORT_MAX; the rest is left out")
-	}
-	if !same && s.config.Imported != nil {
-		s.config.Imported(slices.Clone(kept))
-	}
-}
-
-// choose keeps at most max routes, the shortest prefixes first, and sorts them.
-// It is never nil.
-func choose(routes []Route, max int) (kept []Route, left int) {
-	slices.SortFunc(routes, func(a, b Route) int {
-		return cmp.Or(cmp.Compare(a.Prefix.Bits(), b.Prefix.Bits()), a.compare(b))
 	})
-	left = len(routes) - min(len(routes), max)
-	kept = append([]Route{}, routes[:len(routes)-left]...)
-	slices.SortFunc(kept, Route.compare)
-	return kept, left
+	if !maps.Equal(exports, s.exports) {
+		if err := lib.SetPolicies(ctx, s.config.policies(exports)); err != nil {
+			return fmt.Errorf("set the policies of BGP: %w", err)
+		}
+		s.exports = exports
+	}
+	var resend []netip.Addr
+	s.sessions.each(func(x *session) {
+		e := exports[x.addr]
+		x.export, x.resend = e, x.enabled && (x.resend || e != x.export)
+		if x.resend && x.state == Established {
+			x.resend, resend = false, append(resend, x.addr)
+		}
+	})
+	var errs []error
+	for _, router := range resend {
+		if err := lib.ResetPeer(ctx, &api.ResetPeerRequest{Address: router.String(), Soft: true, Direction: api.ResetPeerRequest_DIRECTION_OUT}); err != nil {
+			s.sessions.update(router, func(x *session) { x.resend = true })
+			errs = append(errs, fmt.Errorf("send routes to %s: %w", router, err))
+		}
+	}
+	return errors.Join(errs...)
 }

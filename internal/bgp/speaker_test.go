@@ -68,10 +68,10 @@ func (n *node) imports() [][]Route {
 func start(t *testing.T, c Config, change ...func(*Speaker)) *node {
 	t.Helper()
 	n := &node{log: &lines{}}
-	c.Imported = func(routes []Route) {
+	c.Imported = func(imports []Import) {
 		n.mu.Lock()
 		defer n.mu.Unlock()
-		n.sets = append(n.sets, routes)
+		n.sets = append(n.sets, bestRoutes(imports))
 	}
 	log := logrus.New()
 	log.SetOutput(n.log)

@@ -106,9 +106,15 @@ var (
 	})
 	BlocksWithoutIPv6 = declare(Kind{
 		Code: "blocks-without-ipv6", Level: Fault, Of: []Code{Forward6Off},
-		Cause:  "routers learn no IPv6 way to containers here: this host has no global address, or does not forward",
-		Remedy: "give its link to the other hosts a global IPv6 address, and set FORWARD=on",
-		More:   "In place of the setting, [a sysctl](routing.md#forwarding) does.",
+		Cause:  "router {subject} gets no IPv6 routes: interface {link} does not forward IPv6 or lacks an address",
+		Remedy: "set FORWARD=on; for a multihop router, also give the interface a global IPv6 address",
+		More:   "You can enable forwarding with [a sysctl](routing.md#forwarding) instead of the setting.",
+	})
+	BlocksWithoutIPv4 = declare(Kind{
+		Code: "blocks-without-ipv4", Level: Fault,
+		Cause:  "router {subject} gets no IPv4 routes: it accepts no IPv6 next hop, and its link has no IPv4 subnet",
+		Remedy: "enable extended next hops (RFC 8950) on the router, or give both ends of the link IPv4 addresses",
+		More:   "In FRR the option is `neighbor … capability extended-nexthop`. In BIRD it is `extended next hop on` in the `ipv4` channel.",
 	})
 	BlocksWithoutHop = declare(Kind{
 		Code: "blocks-without-hop", Level: Fault,

@@ -174,7 +174,8 @@ func sampleBGP() *bgp.Status {
 			{Peer: "10.0.0.254", AS: 65000, State: bgp.Established, Since: since, Announced: 2, Received: 12, Accepted: 1, Graceful: true},
 			{Peer: "eth1", AS: 4200000001, State: bgp.Connecting, Since: since.Add(time.Hour), Problem: "connect to eth1 port 179: no answer"},
 		},
-		Announced: []bgp.Route{{Prefix: netip.MustParsePrefix("10.60.0.0/29"), NextHop: via}, {Prefix: netip.MustParsePrefix("10.62.0.8/29"), NextHop: via}},
+		Announced:   []bgp.Route{{Prefix: netip.MustParsePrefix("10.60.0.0/29"), NextHop: via}, {Prefix: netip.MustParsePrefix("10.62.0.8/29"), NextHop: via}},
+		Unannounced: []netip.Prefix{netip.MustParsePrefix("fd60::/125")},
 	}
 }
 

@@ -63,9 +63,9 @@ func (k *Kernel) dumpRoutes(ctx context.Context, state kernel.State, names map[i
 				state.Put(kernel.Route{Dst: dst})
 			case unix.RTN_UNICAST:
 				state.Put(kernel.Route{
-					Dst: dst, Via: viaOf(r), Dev: names[r.LinkIndex], Src: addrOf(r.Src), MTU: r.MTU,
+					Dst: dst, Src: addrOf(r.Src), MTU: r.MTU,
 					Onlink: r.Flags&int(netlink.FLAG_ONLINK) != 0, HostOnly: r.Table == hostTable,
-				})
+				}.WithHops(hopsOf(r, names)))
 			}
 		}
 	}
@@ -117,6 +117,9 @@ func (k *Kernel) route(op kernel.Op, f kernel.Route) error {
 		r.Type = unix.RTN_BLACKHOLE
 		return k.applyRoute(op, r)
 	}
+	if f.More != "" {
+		return k.multipathRoute(op, r, f.Hops())
+	}
 	l, err := k.handle.LinkByName(f.Dev)
 	if isNotFound(err) && op.Action == kernel.Remove {
 		return nil // it went with its link
@@ -139,6 +142,38 @@ func (k *Kernel) route(op kernel.Op, f kernel.Route) error {
 		r.Src = f.Src.AsSlice()
 	}
 	return k.applyRoute(op, r)
+}
+
+// multipathRoute does one operation on a route with several next hops.
+func (k *Kernel) multipathRoute(op kernel.Op, r netlink.Route, hops []kernel.NextHop) error {
+	if op.Action == kernel.Remove {
+		return k.applyRoute(op, r) // a request without next hops removes all of them
+	}
+	for _, h := range hops {
+		l, err := k.handle.LinkByName(h.Dev)
+		if err != nil {
+			return fmt.Errorf("find %s: %w", h.Dev, err)
+		}
+		hop := &netlink.NexthopInfo{LinkIndex: l.Attrs().Index}
+		if h.Via.Is4() == addrOf(r.Dst.IP).Is4() {
+			hop.Gw = h.Via.AsSlice()
+		} else {
+			hop.Via = &netlink.Via{AddrFamily: unix.AF_INET6, Addr: h.Via.AsSlice()}
+		}
+		r.MultiPath = append(r.MultiPath, hop)
+	}
+	return k.applyRoute(op, r)
+}
+
+// hopsOf returns the next hops of a route; names of links are by index.
+func hopsOf(r netlink.Route, names map[int]string) (hops []kernel.NextHop) {
+	if len(r.MultiPath) == 0 {
+		return []kernel.NextHop{{Via: viaOf(r), Dev: names[r.LinkIndex]}}
+	}
+	for _, h := range r.MultiPath {
+		hops = append(hops, kernel.NextHop{Via: viaOf(netlink.Route{Gw: h.Gw, Via: h.Via}), Dev: names[h.LinkIndex]})
+	}
+	return hops
 }
 
 func (k *Kernel) applyRoute(op kernel.Op, r netlink.Route) error {

@@ -1,0 +1,208 @@
+package bgp
+
+import (
+	"context"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/osrg/gobgp/v4/api"
+	"github.com/osrg/gobgp/v4/pkg/server"
+)
+
+// updateSessions adds routers that are due, and removes those that must not stay. Only this goroutine adds and removes.
+// It reports whether the interfaces should be looked up again: a router was added, or an interface is not ready for IPv6.
+func (s *Speaker) updateSessions(ctx context.Context, lib *server.BgpServer) (lookUp bool) {
+	now := time.Now()
+	for _, x := range s.sessions.all {
+		// Only this goroutine writes x.link, so it reads the field without the lock.
+		lost := s.config.Links != nil && x.link.Name != "" && !s.config.Links.HasCarrier(x.link.Name)
+		s.sessions.mu.Lock()
+		if x.noCarrier && !lost {
+			x.lastError = "interface " + x.link.Name + " regained carrier, and the session is not established yet"
+		}
+		x.noCarrier = lost
+		overLimit, dead, due := x.overLimit, x.added && (lost || x.expired), !x.added && !lost && !now.Before(x.until)
+		// A router that restarts gracefully is left alone, since a reset would delete its routes.
+		stuck := x.added && x.state == Connecting && x.library.received == 0 && min(now.Sub(x.since), now.Sub(x.addedAt)) > startOver
+		lookUp = lookUp || due || x.state == Established && x.families&ipv6 != 0 && !x.export.ipv6.IsValid()
+		s.sessions.mu.Unlock()
+		switch {
+		case overLimit:
+			s.cut(ctx, lib, x)
+		case dead, stuck:
+			s.reset(ctx, lib, x)
+		case due:
+			s.add(ctx, lib, x)
+		}
+	}
+	return lookUp
+}
+
+// enableSessions lets the library connect to the routers that were added. The export policy must cover them by then,
+// and the deferral must be over, so that the first update is complete and is sent at once.
+func (s *Speaker) enableSessions(ctx context.Context, lib *server.BgpServer) error {
+	var due []*session
+	s.sessions.each(func(x *session) {
+		if x.added && !x.enabled && (!s.config.Restarting || time.Since(x.addedAt) > deferral*time.Second) {
+			due = append(due, x)
+		}
+	})
+	for _, x := range due {
+		if err := lib.EnablePeer(ctx, &api.EnablePeerRequest{Address: x.addr.String()}); err != nil {
+			return fmt.Errorf("enable the session with %s: %w", x.peer.Name(), err)
+		}
+		s.sessions.update(x.addr, func(x *session) { x.enabled = true })
+	}
+	return nil
+}
+
+// updateLinks looks up the interface of each router.
+func (s *Speaker) updateLinks(ctx context.Context) {
+	if s.config.Links == nil {
+		return
+	}
+	for _, x := range s.sessions.all {
+		if !x.addr.IsValid() {
+			continue
+		}
+		link, err := s.config.Links.LinkTo(ctx, x.addr)
+		if err != nil {
+			s.log.WithError(err).WithField("router", x.peer.Name()).Debug("cannot look up the interface of the router")
+			continue
+		}
+		if link.Name == "" && x.link.Name != "" && !s.config.Links.HasCarrier(x.link.Name) {
+			continue // an interface that is down has lost its routes, but still leads to the router
+		}
+		if link.Name != x.link.Name || !slices.Equal(link.Addrs, x.link.Addrs) {
+			s.dirty.Store(true) // the next hops of imported routes depend on the interface
+		}
+		s.sessions.mu.Lock()
+		x.link = link
+		s.sessions.mu.Unlock()
+	}
+}
+
+// readSessions copies the library's view of the sessions.
+func (s *Speaker) readSessions(ctx context.Context, lib *server.BgpServer) error {
+	known := map[netip.Addr]libraryState{}
+	err := lib.ListPeer(ctx, &api.ListPeerRequest{}, func(p *api.Peer) {
+		addr, err := netip.ParseAddr(p.GetState().GetNeighborAddress())
+		if err != nil {
+			return
+		}
+		l := libraryState{established: p.GetState().GetSessionState() == api.PeerState_SESSION_STATE_ESTABLISHED}
+		l.local, _ = netip.ParseAddr(p.GetTransport().GetLocalAddress()) // invalid without a connection
+		for _, f := range p.GetAfiSafis() {
+			l.received += int(f.GetState().GetAccepted()) // without those of this host that come back
+		}
+		l.bfd = strings.ToLower(strings.TrimPrefix(p.GetState().GetBfdState().GetSessionState().String(), "BFD_SESSION_STATE_"))
+		known[addr] = l
+	})
+	if err != nil {
+		return fmt.Errorf("list BGP sessions: %w", err)
+	}
+	s.sessions.each(func(x *session) {
+		if known[x.addr].received != x.library.received { // no event reports the expiry of retained routes
+			s.dirty.Store(true)
+		}
+		x.library = known[x.addr]
+	})
+	return nil
+}
+
+// cut removes a router that sent too much, and with it what it sent.
+func (s *Speaker) cut(ctx context.Context, lib *server.BgpServer, x *session) {
+	err := s.remove(ctx, lib, x)
+	s.sessions.mu.Lock()
+	if err != nil {
+		x.lastError = err.Error()
+		s.sessions.mu.Unlock()
+		return // tried again with the next interval
+	}
+	cause := fmt.Sprintf("%s offers more than %d routes of one family: the session was cut, so that they do not fill this host's memory; filter what it sends to this host", x.peer.Name(), s.config.ReceiveMax)
+	x.overLimit, x.until, x.lastError = false, time.Now().Add(s.cutPause), cause
+	s.sessions.setState(x, Cut)
+	s.sessions.mu.Unlock()
+	s.log.WithField("router", x.peer.Name()).Error(cause)
+}
+
+// add makes the library open a session; with a password, only one that is
+// signed in both directions.
+func (s *Speaker) add(ctx context.Context, lib *server.BgpServer, x *session) {
+	s.sessions.mu.Lock()
+	x.added, x.enabled = true, false // before the first event comes
+	s.sessions.mu.Unlock()
+	err := lib.AddPeer(ctx, &api.AddPeerRequest{Peer: s.config.neighbor(x.peer)})
+	addr := x.peer.Addr
+	if err == nil && x.peer.Interface != "" {
+		addr, err = neighborOn(ctx, lib, x.peer.Interface)
+	}
+	s.sessions.mu.Lock()
+	unsigned := x.unsigned
+	x.unsigned = false
+	switch {
+	case err != nil && x.peer.Interface != "":
+		x.added, x.until = false, time.Now().Add(findPause)
+		x.lastError = fmt.Sprintf("find the router on %s: %v; it must be the only one there, and send router advertisements", x.peer.Interface, err)
+	case err != nil:
+		x.added, x.until = false, time.Now().Add(findPause)
+		x.lastError = fmt.Sprintf("add %s: %v", x.peer.Name(), err)
+	default:
+		x.addr, x.addedAt = addr, time.Now()
+		s.sessions.setState(x, Connecting)
+	}
+	s.sessions.mu.Unlock()
+	if err != nil || !unsigned {
+		return
+	}
+	if err := s.remove(ctx, lib, x); err != nil {
+		s.log.WithError(err).Error("a session without its password could not be closed")
+		return
+	}
+	s.sessions.mu.Lock()
+	defer s.sessions.mu.Unlock()
+	x.until = time.Now().Add(signPause)
+	s.sessions.setState(x, Waiting)
+}
+
+// reset removes a router and its routes. Once the interface has carrier, updateSessions starts a new session and looks
+// up the neighbor of an interface again. The library would retain the routes after an expired hold timer, as if the
+// router were restarting.
+func (s *Speaker) reset(ctx context.Context, lib *server.BgpServer, x *session) {
+	if err := s.remove(ctx, lib, x); err != nil {
+		s.log.WithError(err).Error("resetting a BGP session failed")
+		return
+	}
+	s.sessions.mu.Lock()
+	next := Connecting
+	if x.noCarrier {
+		next, x.lastError = Waiting, noCarrier(x.link.Name)
+	}
+	down, cause := x.state == Established, x.lastError
+	s.sessions.setState(x, next)
+	s.sessions.mu.Unlock()
+	if down {
+		s.logDown(x.peer.Name(), cause)
+	}
+}
+
+// remove makes the library forget a router.
+func (s *Speaker) remove(ctx context.Context, lib *server.BgpServer, x *session) error {
+	s.sessions.mu.Lock()
+	addr := x.addr
+	x.added = false // its last events mean nothing any more
+	s.sessions.mu.Unlock()
+	err := lib.DeletePeer(ctx, &api.DeletePeerRequest{Address: addr.String()})
+	s.sessions.mu.Lock()
+	defer s.sessions.mu.Unlock()
+	if err != nil {
+		x.added = true
+		return fmt.Errorf("close the session with %s: %w", x.peer.Name(), err)
+	}
+	x.accepted, x.library, x.expired = 0, libraryState{}, false
+	s.dirty.Store(true)
+	return nil
+}

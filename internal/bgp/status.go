@@ -1,0 +1,130 @@
+package bgp
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+	"time"
+)
+
+// Session is one router in a Status.
+type Session struct {
+	Peer      string     `json:"peer"`
+	Address   netip.Addr `json:"address,omitzero"` // found on an interface, else as configured
+	AS        uint32     `json:"as"`
+	Password  Secret     `json:"password"`
+	State     State      `json:"state"`
+	Since     time.Time  `json:"since"`               // when State began
+	Announced int        `json:"announced"`           // prefixes sent with a next hop that the router can use
+	Received  int        `json:"received"`            // routes the router sent, but for those of this host
+	Accepted  int        `json:"accepted"`            // of these, what Config.Import lets in
+	Graceful  bool       `json:"graceful,omitempty"`  // the router agreed to keep routes while this host restarts
+	BFD       string     `json:"bfd,omitempty"`       // state of BFD, if asked for
+	Problem   string     `json:"problem,omitempty"`   // what is wrong, and what to do
+	LastError string     `json:"lastError,omitempty"` // why the session was last not there
+
+	Interface    string `json:"interface,omitempty"`    // that the router is a direct neighbor on
+	NoCarrier    bool   `json:"noCarrier,omitempty"`    // Interface has no carrier, is down or does not exist
+	WithheldIPv4 int    `json:"withheldIPv4,omitempty"` // prefixes of a negotiated family for which there is no usable next hop
+	WithheldIPv6 int    `json:"withheldIPv6,omitempty"`
+}
+
+// Status is what a Speaker does.
+type Status struct {
+	AS          uint32         `json:"as"`
+	RouterID    netip.Addr     `json:"routerID"`
+	Sessions    []Session      `json:"sessions"`
+	Announced   []Route        `json:"announced"`             // to at least one router, with the next hop that the first of them gets; sorted
+	Unannounced []netip.Prefix `json:"unannounced,omitempty"` // prefixes that no established session carries; sorted
+	Imported    []Route        `json:"imported,omitempty"`    // one entry for each best path; sorted
+	LeftOut     int            `json:"leftOut,omitempty"`     // routes that Import lets in, beyond ImportMax
+	Withdrawn   bool           `json:"withdrawn,omitempty"`   // Withdraw was called
+}
+
+// Status reports the state of each session, and what is announced and imported. It does not wait for the library.
+func (s *Speaker) Status() Status {
+	s.mu.Lock()
+	out := Status{AS: s.config.AS, RouterID: s.config.RouterID, Withdrawn: s.withdrawn, LeftOut: s.leftOut}
+	want, imported := s.want, s.imported
+	s.mu.Unlock()
+	out.Imported = bestRoutes(imported)
+
+	var all []session
+	s.sessions.each(func(x *session) { all = append(all, *x) })
+	sent := map[netip.Prefix]netip.Addr{}
+	for _, x := range all {
+		r := x.report(out.LeftOut)
+		for _, route := range want {
+			four := route.Prefix.Addr().Is4()
+			switch hop := x.sentNextHop(route); {
+			case x.state != Established || !x.library.established, four && x.families&ipv4 == 0, !four && x.families&ipv6 == 0:
+			case hop.IsValid():
+				r.Announced++
+				sent[route.Prefix] = cmp.Or(sent[route.Prefix], hop)
+			case four:
+				r.WithheldIPv4++
+			default:
+				r.WithheldIPv6++
+			}
+		}
+		if s.config.watches(x.peer) {
+			r.BFD = x.library.bfd
+		}
+		if s.config.BFD {
+			r.Problem = cmp.Or(r.Problem, x.unwatched(r.BFD, s.sessions.now()))
+		}
+		out.Sessions = append(out.Sessions, r)
+	}
+	for _, prefix := range slices.SortedFunc(maps.Keys(want), netip.Prefix.Compare) {
+		if hop, ok := sent[prefix]; ok {
+			out.Announced = append(out.Announced, Route{prefix, hop})
+		} else {
+			out.Unannounced = append(out.Unannounced, prefix)
+		}
+	}
+	return out
+}
+
+// ignoredMax is how many routes beyond those asked for a router may send before
+// it is a problem.
+const ignoredMax = 1000
+
+// report describes a session, except for what is announced in it.
+func (x *session) report(leftOut int) Session {
+	r := Session{
+		Peer: x.peer.Name(), Address: x.addr, AS: x.peer.AS, Password: x.peer.Password,
+		State: x.state, Since: x.since, LastError: x.lastError, Interface: x.link.Name, NoCarrier: x.noCarrier,
+		Received: x.library.received, Accepted: x.accepted, Graceful: x.graceful,
+	}
+	switch {
+	case x.noCarrier:
+		r.Problem = noCarrier(x.link.Name)
+	case x.state == Cut:
+		r.Problem = fmt.Sprintf("%s; next attempt at %s", x.lastError, x.until.Format(time.TimeOnly))
+	case x.state != Established:
+		r.Problem = x.lastError
+	case r.Received-x.accepted > ignoredMax:
+		r.Problem = fmt.Sprintf("%s sends %d routes that BGP_IMPORT does not let in: they are ignored, but cost memory; filter what it sends to this host", r.Peer, r.Received-x.accepted)
+	case leftOut > 0 && x.accepted > 0:
+		r.Problem = fmt.Sprintf("%s sends %d routes that BGP_IMPORT lets in, and %d of all routers' are left out; narrow BGP_IMPORT, or raise BGP_IMPORT_MAX", r.Peer, x.accepted, leftOut)
+	}
+	return r
+}
+
+func noCarrier(link string) string { return "interface " + link + " has no carrier" }
+
+// bfdTime is how long BFD may take to come up after BGP did.
+const bfdTime = 10 * time.Second
+
+// unwatched says why BFD, which the user asked for, does not watch a session.
+func (x *session) unwatched(bfd string, now time.Time) string {
+	switch {
+	case x.state != Established || bfd == "up" || now.Sub(x.since) < bfdTime:
+		return ""
+	case x.peer.Multihop > 0:
+		return fmt.Sprintf("BFD does not watch %s, which has multihop=: a dead path is noticed after BGP_HOLD; lower that, and set BGP_BFD off", x.peer.Name())
+	}
+	return fmt.Sprintf("BFD does not watch %s, which does not answer it: a dead path is noticed after BGP_HOLD; switch BFD on at the router, or BGP_BFD off", x.peer.Name())
+}
