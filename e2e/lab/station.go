@@ -12,6 +12,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"syscall"
@@ -45,6 +46,16 @@ func (l *Lab) Station(ctx context.Context, name string, addrs ...netip.Prefix) (
 		return nil, errors.Join(fmt.Errorf("add station: %w", err), s.Remove(context.WithoutCancel(ctx)))
 	}
 	return s, nil
+}
+
+// Cable connects a host directly to a station, by a new interface at each end. Both interfaces are down. The host's end
+// has carrier only while the station's end is up.
+func (l *Lab) Cable(ctx context.Context, host int, dev string, to *Station, toDev string) error {
+	add := l.sw.enter(ctx, []string{"-n"}, []string{
+		"ip", "link", "add", dev, "netns", strconv.Itoa(l.Host(host).pid().Pid), "type", "veth", "peer", "name", toDev, "netns", strconv.Itoa(to.node.pid().Pid),
+	})
+	_, err := l.sw.run(add, add.Args)
+	return err
 }
 
 // Switch is where commands see all that passes between the hosts. It must not be removed.
