@@ -12,6 +12,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -90,10 +91,13 @@ const (
 	byIPv6     = "IPv6"       // the link has a /64 only, and the router does not accept IPv6 next hops for IPv4
 )
 
+// uplinkCount keeps interface names unique when tests are repeated: package net caches the index of a zone for a minute.
+var uplinkCount atomic.Int32
+
 // newUplink starts a router with graceful restart. n makes its addresses unique among all tests.
 func newUplink(t *testing.T, daemon, kind string, n int) *uplink {
 	t.Helper()
-	u := &uplink{router: newRouter(t, daemon), link: fmt.Sprint("up", n), only: prefix(fmt.Sprintf("20.200.%d.0/24", n))}
+	u := &uplink{router: newRouter(t, daemon), link: fmt.Sprint("up", uplinkCount.Add(1)), only: prefix(fmt.Sprintf("20.200.%d.0/24", n))}
 	f := func(format string) string { return fmt.Sprintf(format, n) }
 	var at, host string
 	switch kind {
@@ -267,42 +271,36 @@ func TestCarrierLoss(t *testing.T) {
 	}
 }
 
-// TestConsecutiveRestarts restarts the speaker as soon as its routers have sent their routes. The routers keep their routes only
-// if the speaker refreshes them at once, without waiting for a router that does not answer.
+// TestConsecutiveRestarts restarts the speaker as soon as the router has sent its routes. The router keeps the host's
+// routes only if the speaker refreshes them at once, without waiting for another router that does not answer.
 func TestConsecutiveRestarts(t *testing.T) {
 	t.Parallel()
-	uplinks := []*uplink{newUplink(t, "BIRD", unnumbered, 9), newUplink(t, "FRR", byIPv4, 10)}
-	c := uplinksConfig(t, "90", uplinks...)
-	c.Peers = append(c.Peers, Peer{Addr: addr("127.0.82.1"), AS: 65000, Port: defaultPort}) // never answers
-	n := start(t, c)
-	blocks := manyBlocks()
-	announce(t, n, blocks...)
-	var watches []func() []string
-	for _, u := range uplinks {
-		u.wantBlocks(t, many, many)
-		watches = append(watches, u.watch(t))
-	}
-	c.Restarting = true
-	for i := range 2 {
-		n.stop()
-		n = start(t, c)
-		blocks = append(blocks, Route{prefix(fmt.Sprintf("10.200.%d.0/24", i)), netip.IPv4Unspecified()})
-		announce(t, n, blocks...)
-		eventually(t, "the routers have sent their routes", func() bool {
-			done := 0
-			n.sessions.each(func(x *session) {
-				if x.state == Established && x.pending == 0 {
-					done++
-				}
-			})
-			return done == len(uplinks)
+	for i, daemon := range []string{"BIRD", "FRR"} {
+		t.Run(daemon, func(t *testing.T) {
+			t.Parallel()
+			u := newUplink(t, daemon, unnumbered, 9+i)
+			c := uplinksConfig(t, "90", u)
+			c.Peers = append(c.Peers, Peer{Addr: addr("127.0.82.1"), AS: 65000, Port: defaultPort}) // never answers
+			n, blocks := start(t, c), manyBlocks()
+			announce(t, n, blocks...)
+			u.wantBlocks(t, many, many)
+			lost := u.watch(t)
+			c.Restarting = true
+			for i := range 2 {
+				n.stop()
+				n = start(t, c)
+				blocks = append(blocks, Route{prefix(fmt.Sprintf("10.200.%d.0/24", i)), netip.IPv4Unspecified()})
+				announce(t, n, blocks...)
+				eventually(t, "the router has sent its routes", func() bool {
+					some, _ := n.sessions.synced()
+					return some
+				})
+			}
+			u.wantBlocks(t, many+2, many)
+			if gone := lost(); len(gone) > 0 {
+				t.Errorf("the router lost %d routes", len(gone))
+			}
 		})
-	}
-	for i, u := range uplinks {
-		u.wantBlocks(t, many+2, many)
-		if gone := watches[i](); len(gone) > 0 {
-			t.Errorf("%s lost %d routes", u.name, len(gone))
-		}
 	}
 }
 

@@ -235,9 +235,8 @@ var (
 	BGPNoCarrier = declare(Kind{
 		Code: "bgp-no-carrier", Level: Fault, Of: []Code{LinkDown},
 		Cause:  "the BGP session with {subject} is down: interface {link} has no carrier, is disabled or does not exist",
-		Remedy: "check the cable and the port of the router; {run} shows the state of the interface",
-		Run:    "ip link show dev {link}", On: Here,
-		More: "Traffic uses the [other uplinks](routing.md#two-uplinks), if there are any. The session restarts when the carrier returns.",
+		Remedy: "check the cable and the port of the router, and that interface {link} is up",
+		More:   "Traffic uses the [other uplinks](routing.md#two-uplinks), if there are any. The session restarts when the carrier returns.",
 	})
 	BGPStrained = declare(Kind{
 		Code: "bgp-strained", Level: Fault,
