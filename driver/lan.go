@@ -80,7 +80,7 @@ func (d *Driver) dhcpTerms(ctx context.Context, e intent.Endpoint, given, chosen
 }
 
 // withoutDockerSubnets removes the subnets of this host's other Docker networks from the routes of a DHCP server. Docker
-// refuses to connect a container to a network that overlaps one of its routes (moby, daemon/libnetwork/osl, checkRouteConflict).
+// refuses to connect a container to a network that overlaps one of its routes (moby, daemon/libnetwork/osl/interface_linux.go).
 func (d *Driver) withoutDockerSubnets(routes []kernel.SandboxRoute, e intent.Endpoint) intent.Routes {
 	if len(routes) == 0 {
 		return ""

@@ -261,6 +261,25 @@ func TestDHCPAddresses(t *testing.T) {
 	}
 }
 
+// The gateway of a removed network does not replace the router of the DHCP server.
+func TestDHCPAfterWrongGateway(t *testing.T) {
+	l := newLab(t, "h1", "h2")
+	o := &office{given: map[string]netip.Addr{}}
+	for _, h := range l.hosts {
+		o.desk(h)
+		h.remove(must[string](t)(h.network("10.0.0.0/24", "", "10.0.0.99")))
+	}
+	for _, h := range l.hosts {
+		id, _, err := h.requestPool("10.0.0.0/24", "", options{"dhcp": "on"})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if g := must[netip.Addr](t)(h.requestAddress(id, "", forGateway)); g != addr("10.0.0.0") {
+			t.Errorf("%s has the gateway %s", h.name, g)
+		}
+	}
+}
+
 // What lingers goes back while the network's link to the LAN is still there.
 func TestDHCPNetworkRemoved(t *testing.T) {
 	o, hosts, id := newOffice(t, "10.0.0.70")

@@ -20,7 +20,7 @@ import (
 // container. Before engine 29, the MAC is all that identifies a container when its address is requested.
 //
 // The capability RequiresMACAddress applies to a whole IPAM driver, and makes Docker set a random MAC on every interface
-// that has no --mac-address (moby, daemon/libnetwork/network.go, createEndpoint). In the first driver it would replace the
+// that has no --mac-address (moby, daemon/libnetwork/network.go). In the first driver it would replace the
 // stable MACs of macvlan containers, and no ipvlan container could start.
 const dhcpDriver = driver.DHCPAddressSpace
 

@@ -171,13 +171,13 @@ var (
 	})
 	DHCPMACRefused = declare(Kind{
 		Code: "dhcp-mac-refused", Level: Warning, Event: "address",
-		Cause:  "DHCP server {server} refuses {address} for MAC {mac} of {who}, probably because another address is reserved for that MAC; Docker revealed the MAC only after the address was assigned",
-		Remedy: "recreate the container with the reserved address as --ip, or recreate the network with --ipam-driver isthmus-dhcp",
+		Cause:  "{who} has {address}, which DHCP server {server} refuses for its MAC {mac}",
+		Remedy: "pass its reserved address as --ip, or recreate the network with --ipam-driver isthmus-dhcp",
 	})
 	ContainerWaiting = declare(Kind{
 		Code: "container-waiting", Level: Fault, Event: "container", Of: []Code{ParentMissing, ParentDown, ParentUnplugged, LinkDown},
-		Cause:  "container {container} has a restart policy but is not running, because its start failed: {seen}",
-		Remedy: "resolve that cause; isthmus retries the start automatically as long as the container has a restart policy",
+		Cause:  "container {container} is not running, because its start failed: {seen}",
+		Remedy: "resolve that cause; isthmus retries the start as long as the container has a restart policy",
 	})
 )
 

@@ -4,7 +4,7 @@
 // restore, and daemon/monitor.go). After a power cut, a parent interface, a DHCP server or the cluster's quorum may become
 // available later than the engine.
 //
-// The package stores nothing. The plugin ends temporary errors with Marker, and the engine stores the error of the last start
+// Nothing is stored here. The plugin ends temporary errors with Marker, and the engine stores the error of the last start
 // with each container.
 package restart
 

@@ -284,8 +284,9 @@ const (
 	accept
 )
 
-// exchange retransmits a message until it gets a usable reply. It continues beyond minCopies while a server is answering
-// other clients, because the message is then probably waiting in the server's queue.
+// exchange retransmits a message until it gets a usable reply. A request for a new lease continues beyond minCopies while
+// a server is answering other clients, because it is then probably waiting in the server's queue. A request for an existing
+// lease does not, because a server that has forgotten the lease stays silent.
 func (c *Client) exchange(ctx context.Context, w lan.Wire, s step, l Lease, judge func(answer) verdict) (answer, error) {
 	t, start := s.goesOn, time.Now()
 	follows := t != transaction{}
@@ -293,7 +294,8 @@ func (c *Client) exchange(ctx context.Context, w lan.Wire, s step, l Lease, judg
 		t.id = newXID()
 	}
 	for copies, wait := range retransmissions {
-		if copies >= minCopies && !s.persist && time.Since(c.LastHeard(s.Interface)) > busyGap {
+		queued := !l.Prefix.IsValid() && time.Since(c.LastHeard(s.Interface)) <= busyGap
+		if copies >= minCopies && !s.persist && !queued {
 			break
 		}
 		if !follows {

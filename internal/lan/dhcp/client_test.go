@@ -341,7 +341,7 @@ func TestExtendBesideAnother(t *testing.T) {
 		for name, extend := range map[string]func(context.Context, dhcp.Lease) (dhcp.Lease, error){"rebind": b.Rebind, "reboot": b.Reboot} {
 			start := time.Now()
 			var nak *dhcp.NAK
-			if _, err := extend(b.Context(), l); !errors.As(err, &nak) || nak.Server != addr("192.0.2.2") || time.Since(start) > 30*time.Second {
+			if _, err := extend(b.Context(), l); !errors.As(err, &nak) || nak.Server != addr("192.0.2.2") || time.Since(start) != 6*time.Second {
 				b.Errorf("%s: %v after %s", name, err, time.Since(start))
 			}
 		}

@@ -1,0 +1,61 @@
+package engine
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"net/http"
+	"path/filepath"
+	"slices"
+	"testing"
+)
+
+// clientOfBootingEngine returns a client of a socket that accepts connections, and a function that begins to answer them by path.
+func clientOfBootingEngine(t *testing.T, answers map[string]string) (*Client, func()) {
+	socket := filepath.Join(t.TempDir(), "s")
+	l, err := net.Listen("unix", socket)
+	if err != nil {
+		t.Fatal(err)
+	}
+	srv := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { fmt.Fprint(w, answers[r.URL.Path]) })}
+	c := newClient(socket, func() (string, error) { return "1", nil }, func(ctx context.Context) (net.Conn, error) {
+		return new(net.Dialer).DialContext(ctx, "unix", socket)
+	})
+	t.Cleanup(func() { c.Close(); srv.Close(); l.Close() })
+	return c, func() { go srv.Serve(l) }
+}
+
+func TestBooting(t *testing.T) {
+	c, serve := clientOfBootingEngine(t, nil)
+	if !c.Booting(t.Context()) {
+		t.Fatal("an engine that does not answer is not booting")
+	}
+	answered := c.ping.done
+	serve()
+	if <-answered; c.Booting(t.Context()) {
+		t.Error("an engine that answers is booting")
+	}
+}
+
+func TestFailed(t *testing.T) {
+	answers := map[string]string{"/containers/json": `[
+		{"Id": "late", "NetworkSettings": {"Networks": {"lan": {"NetworkID": "ours"}}}},
+		{"Id": "new", "NetworkSettings": {"Networks": {"lan": {"NetworkID": "ours"}}}},
+		{"Id": "once", "NetworkSettings": {"Networks": {"lan": {"NetworkID": "ours"}}}},
+		{"Id": "stopped", "NetworkSettings": {"Networks": {"lan": {"NetworkID": "ours"}}}},
+		{"Id": "foreign", "NetworkSettings": {"Networks": {"bridge": {"NetworkID": "theirs"}}}},
+		{"Id": "sidecar", "HostConfig": {"NetworkMode": "container:late"}}]`}
+	const ran, never = "2026-01-01T00:00:00Z", "0001-01-01T00:00:00Z"
+	for id, c := range map[string][3]string{
+		"late": {"failed", ran, "always"}, "new": {"failed", never, "always"}, "once": {"failed", ran, "no"},
+		"stopped": {"", ran, "unless-stopped"}, "foreign": {"failed", ran, "always"}, "sidecar": {"failed", ran, "unless-stopped"},
+	} {
+		answers["/containers/"+id+"/json"] = fmt.Sprintf(`{"Name": "/%s", "State": {"Error": %q, "StartedAt": %q}, "HostConfig": {"RestartPolicy": {"Name": %q}}}`, id, c[0], c[1], c[2])
+	}
+	c, serve := clientOfBootingEngine(t, answers)
+	serve()
+	got, err := c.Failed(t.Context(), func(id string) bool { return id == "ours" })
+	if want := []Failed{{"late", "late", "failed", ""}, {"sidecar", "sidecar", "failed", "late"}}; err != nil || !slices.Equal(got, want) {
+		t.Errorf("got %v, %v; want %v", got, err, want)
+	}
+}

@@ -1,0 +1,83 @@
+package restart
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/sirupsen/logrus"
+
+	"github.com/isthmus-net/isthmus/internal/engine"
+)
+
+// fakeEngine fails each start with the error in next, and records the error as an engine does.
+type fakeEngine struct {
+	*Restarter
+	failed  []engine.Failed
+	next    string
+	started []string // what Starting returned during each successful start
+}
+
+func (e *fakeEngine) Failed(context.Context, func(string) bool) ([]engine.Failed, error) {
+	return slices.Clone(e.failed), nil
+}
+
+func (e *fakeEngine) Start(_ context.Context, id string) error {
+	i := slices.IndexFunc(e.failed, func(c engine.Failed) bool { return c.ID == id })
+	if e.next != "" {
+		e.failed[i].Error = e.next
+		return errors.New(e.next)
+	}
+	e.failed, e.started = slices.Delete(e.failed, i, i+1), append(e.started, e.Starting())
+	return nil
+}
+
+func newEngine(failed ...engine.Failed) *fakeEngine {
+	log := logrus.New()
+	log.SetOutput(io.Discard)
+	e := &fakeEngine{failed: failed}
+	e.Restarter = New(e, nil, log)
+	return e
+}
+
+const parentMissing = "failed to create endpoint web on network lan: NetworkDriver.Join: join: parent eth1 does not exist" + Marker
+
+func TestRetriesUntilStarted(t *testing.T) {
+	e := newEngine(
+		engine.Failed{ID: "aa01", Name: "web", Error: parentMissing},
+		engine.Failed{ID: "bb01", Name: "by-id", Error: "cannot join network of a non running container", Shares: "aa01"},
+		engine.Failed{ID: "bb02", Name: "by-name", Error: "cannot join network of a non running container", Shares: "web"},
+		engine.Failed{ID: "cc01", Name: "broken", Error: "executable file not found"},
+		engine.Failed{ID: "cc02", Name: "of-broken", Error: "cannot join network of a non running container", Shares: "broken"},
+	)
+	want := []string{"web", "by-id", "by-name"}
+	for n := range 100 {
+		want = append(want, fmt.Sprint("c", n))
+		e.failed = append(e.failed, engine.Failed{ID: fmt.Sprint("dd", n), Name: want[len(want)-1], Error: parentMissing})
+	}
+	e.next = parentMissing
+	if e.round(t.Context()) || len(e.Problems()) != 101 || !strings.HasSuffix(e.Problems()[0].Cause, "start failed: join: parent eth1 does not exist") {
+		t.Fatalf("while the cause lasts, the problems are %v", e.Problems())
+	}
+	e.next = ""
+	if e.round(t.Context()); !slices.Equal(e.started, want) || len(e.Problems()) > 0 || e.Starting() != "" {
+		t.Errorf("started %v; the problems are %v", e.started, e.Problems())
+	}
+	if !e.round(t.Context()) {
+		t.Error("containers that failed for other reasons are retried")
+	}
+}
+
+func TestStopsAtPermanentError(t *testing.T) {
+	e := newEngine(engine.Failed{ID: "aa01", Name: "web", Error: parentMissing})
+	e.next = "address 10.0.0.5 is in use by web on host2"
+	e.round(t.Context())
+	e.next = ""
+	if !e.round(t.Context()) || len(e.started)+len(e.Problems()) > 0 {
+		t.Errorf("started %v; the problems are %v", e.started, e.Problems())
+	}
+}
