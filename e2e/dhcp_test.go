@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -15,6 +16,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
+	"github.com/isthmus-net/isthmus/e2e/release"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
@@ -69,6 +71,38 @@ func testDHCP(t *testing.T, engine string, count int) {
 		{"power-cut", l.powerCut},
 		{"forgotten-leases", l.forgottenLeases},
 	})
+}
+
+// TestUpgradeDHCP checks that the containers of release 0.4.0 keep their leases, addresses and MACs through the upgrade and
+// the next engine restart. That release handles at most eight leases on a host.
+func TestUpgradeDHCP(t *testing.T) {
+	t.Parallel()
+	old, err := release.Build(t.Context(), "ab21344", t.TempDir())
+	if err != nil {
+		t.Fatal(err)
+	}
+	m := newMixed(t, old)
+	l := &homeLAN{lan: &lan{site: m.site}, dir: t.TempDir()}
+	l.router = l.station(t, "router", homeRouter+"/24")
+	l.startServer(t)
+	t.Cleanup(l.stopServer)
+	h := l.Host(1)
+	l.createNetwork(t, "lan", []string{"--subnet", homeSubnet, "--ipam-opt", "dhcp=on", "-o", "mode=macvlan", "-o", "parent=eth0"})
+	for n, args := range [][]string{nil, nil, {"--ip", "10.96.0.200"}, {"--mac-address", "02:bb:00:00:00:01"}, {"--mac-address", "02:bb:00:00:00:02"}} {
+		l.machines = append(l.machines, &dhcpContainer{host: h, name: fmt.Sprint("old", n)})
+		if err := runMachine(t.Context(), h, l.machines[n].name, "lan", args...); err != nil {
+			t.Fatal(err)
+		}
+	}
+	before := l.running(t, time.Minute)
+	if err := replacePlugin(t.Context(), h, m.present); err != nil {
+		t.Fatal(err)
+	}
+	l.check(t, time.Minute)
+	l.engineRestart(t)
+	if after := l.running(t, time.Minute); !maps.Equal(before, after) {
+		t.Errorf("addresses and MACs were %v, and are %v", before, after)
+	}
 }
 
 func (l *homeLAN) startServer(t *testing.T) {
