@@ -39,6 +39,17 @@ func tunnelAddr(n int) netip.Addr { return cluster.WireGuardAddr(cluster.HostID(
 // encryptedPair are two hosts that have each other as peers.
 func encryptedPair(t *testing.T) (a, b *encryptedHost) {
 	t.Helper()
+	a, b = encryptedHosts(t)
+	a.knows(t, b, 2, kernel.Secret{7})
+	b.knows(t, a, 1, kernel.Secret{7})
+	b.echo("10.32.2.1:80")
+	a.echo("10.32.1.1:80")
+	return a, b
+}
+
+// encryptedHosts returns the hosts of encryptedPair before they are each other's peers.
+func encryptedHosts(t *testing.T) (a, b *encryptedHost) {
+	t.Helper()
 	a, b = &encryptedHost{space: newSpace(t), keys: t.TempDir() + "/keys"}, &encryptedHost{space: newSpace(t), keys: t.TempDir() + "/keys"}
 	join(a.space, b.space, "192.0.2.1/24", "192.0.2.2/24")
 	for i, x := range []*encryptedHost{a, b} {
@@ -56,10 +67,6 @@ func encryptedPair(t *testing.T) (a, b *encryptedHost) {
 		)
 		apply(t, x.k, x.want)
 	}
-	a.knows(t, b, 2, kernel.Secret{7})
-	b.knows(t, a, 1, kernel.Secret{7})
-	b.echo("10.32.2.1:80")
-	a.echo("10.32.1.1:80")
 	return a, b
 }
 
@@ -247,8 +254,10 @@ func TestLinuxOnlyEncrypted(t *testing.T) {
 // What was recorded on the wire and is sent again brings nothing in, and disturbs nobody.
 func TestLinuxWireGuardReplayed(t *testing.T) {
 	t.Parallel()
-	a, b := encryptedPair(t)
-	stop := b.capture("u0")
+	a, b := encryptedHosts(t)
+	stop := b.capture("u0") // before any handshake is possible
+	b.knows(t, a, 1, kernel.Secret{7})
+	a.knows(t, b, 2, kernel.Secret{7})
 	var in net.PacketConn
 	err := b.in(func() (err error) {
 		in, err = net.ListenPacket("udp4", "10.32.2.1:9")
