@@ -91,6 +91,9 @@ func (d *Driver) checkAddresses(ctx context.Context, e intent.Endpoint) error {
 		return err
 	}
 	n := d.store.Intent().Networks[e.Network]
+	if err := d.checkParent(ctx, n); err != nil {
+		return err
+	}
 	if err := d.inventory.checkFree(ctx, n, e); err != nil {
 		return err
 	}

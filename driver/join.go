@@ -15,7 +15,6 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // JoinResponse adds to that of go-plugins-helpers the whole name of the interface, which engines from 29.8 on take (moby,
@@ -92,7 +91,7 @@ func (d *Driver) join(ctx context.Context, e intent.Endpoint, n intent.Network, 
 		if err := d.makeInterface(ctx, e.ID); err != nil {
 			// The link below it may have been deleted just now.
 			if sync := d.loop.Sync(ctx, n.Cluster); sync != nil {
-				return problem.Temporary(sync)
+				return sync
 			}
 			if err := d.makeInterface(ctx, e.ID); err != nil {
 				return err
@@ -120,7 +119,7 @@ func (d *Driver) join(ctx context.Context, e intent.Endpoint, n intent.Network, 
 			d.log.WithError(undo).Warn("undo a join")
 		}
 		d.loop.Wake()
-		return problem.Temporary(err)
+		return err
 	}
 	return nil
 }
@@ -140,7 +139,7 @@ func (d *Driver) interfaceName(ctx context.Context, e intent.Endpoint) (string, 
 // lock: a pass that began before the endpoint was stored would remove the interface.
 func (d *Driver) makeInterface(ctx context.Context, id string) error {
 	if err := d.loop.Lock(ctx); err != nil {
-		return problem.Temporary(err)
+		return err
 	}
 	defer d.loop.Unlock()
 	in := d.store.Intent().Around(id)
@@ -159,7 +158,7 @@ func (d *Driver) makeInterface(ctx context.Context, id string) error {
 	case !ok:
 		return fmt.Errorf("endpoint %s was deleted meanwhile", intent.ShortID(id))
 	case h.Fault != nil:
-		return problem.Temporary(h.Fault)
+		return h.Fault
 	}
 	return d.cfg.Kernel.MakeInterface(ctx, h.Interface)
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // DHCP keeps the addresses that containers have from the DHCP server of their LAN.
@@ -54,6 +55,24 @@ func (d *Driver) checkDHCP(n intent.Network, def cluster.Definition) error {
 		return errors.New(flag + " is for IPv4, and the network has IPv6 only: leave it out, isthmus hands out the addresses then")
 	}
 	return nil
+}
+
+// checkParent refuses an endpoint while the parent of its network is missing or unusable. The refusal must not wait for
+// Join, after whose failure engine 29 removes the network, with --ip and the aliases, from the container.
+func (d *Driver) checkParent(ctx context.Context, n intent.Network) error {
+	check := func() error {
+		if w := d.world(); n.Kind() == intent.LAN {
+			if fault := w.ParentConflict(n, w.ParentOf(n), nil, false); fault != nil {
+				return fault
+			}
+		}
+		return nil
+	}
+	if check() == nil {
+		return nil
+	}
+	_ = d.loop.Sync(ctx, n.Cluster) // The parent may have appeared just now. If not, its fault is the better error.
+	return problem.Temporary(check())
 }
 
 // UsesDHCP reports whether a Docker network gets addresses from a DHCP server.

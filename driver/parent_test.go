@@ -32,10 +32,8 @@ func TestParentGoesAndReturns(t *testing.T) {
 				t.Fatal("the interface outlived its parent")
 			}
 			if !strings.Contains(at(options), "passthru") {
-				h.ok(h.endpoint("late", "lan", "10.1.0.3/16"))
-				_, err := h.joins("late")
-				h.check(err != nil && strings.HasPrefix(err.Error(), "join: parent eth1") && strings.Contains(err.Error(), "does not exist on this host"), fmt.Sprint(err))
-				h.ok(h.DeleteEndpoint(anyContext, &network.DeleteEndpointRequest{EndpointID: "late"}))
+				err := h.endpoint("late", "lan", "10.1.0.3/16")
+				h.check(problem.IsTemporary(err) && strings.HasPrefix(err.Error(), "create endpoint: parent eth1") && strings.Contains(err.Error(), "does not exist on this host"), fmt.Sprint(err))
 			}
 			h.check(h.Status().Error == "", "the pass fails: "+h.Status().Error)
 			h.restart(hasty)
@@ -147,9 +145,9 @@ func TestParentRenamed(t *testing.T) {
 			h.run("web", "lan", "10.1.0.2/16")
 			h.ok(h.loop.Sync(anyContext, 0))
 			before := h.kernel.String()
+			h.ok(h.endpoint("db", "lan", "10.1.0.3/16"))
 			h.kernel.RenameDevice("eth1", "lan0")
 			h.await("it is a problem", h.problem(problem.ParentMissing))
-			h.ok(h.endpoint("db", "lan", "10.1.0.3/16"))
 			_, err := h.joins("db")
 			h.check(err != nil && strings.HasPrefix(err.Error(), "join: parent eth1") && strings.Contains(err.Error(), "lan0"), fmt.Sprint(err))
 			for range 2 {
@@ -212,11 +210,12 @@ func TestParentRenamedDuringReconcile(t *testing.T) {
 func TestConflictLater(t *testing.T) {
 	h := startHost(t)
 	h.lan("mode=ipvlan")
+	h.ok(h.endpoint("web", "lan", "10.1.0.2/16"))
 	h.kernel.SetDevice(nic("eth1", func(d *kernel.Device) {
 		d.Children = []kernel.Child{{Name: "mv0", Kind: kernel.Macvlan, Mode: "bridge"}}
 	}))
 	h.await("it is a problem", h.problem(problem.ParentUnfit, "parent eth1 serves macvlan for link mv0 of this host, and cannot serve ipvlan at the same time"))
-	h.ok(h.endpoint("web", "lan", "10.1.0.2/16"))
+	h.check(problem.IsTemporary(h.endpoint("db", "lan", "10.1.0.3/16")), "a new endpoint is not refused")
 	_, err := h.joins("web")
 	h.refused(err, "join: parent eth1 serves macvlan for link mv0 of this host, and cannot serve ipvlan at the same time: use another parent, or a VLAN of it, such as -o parent=eth1.50")
 	h.check(h.Status().Error == "", h.Status().Error)

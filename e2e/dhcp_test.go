@@ -417,6 +417,9 @@ func (l *homeLAN) powerCut(t *testing.T) {
 		}
 		return err
 	})
+	if ip := docker(t, one, "inspect", "-f", "{{.NetworkSettings.Networks.usb.IPAddress}}", "late"); ip != "10.96.1.9" {
+		t.Errorf("late has the address %q", ip)
+	}
 	for _, m := range l.machines[:6] {
 		if _, err := l.router.Exec(t.Context(), "ping", "-c", "1", "-w", "10", m.ip); err != nil {
 			t.Errorf("%s: %v", m.name, err)

@@ -114,8 +114,9 @@ func (s *server) serveCall(w http.ResponseWriter, r *http.Request, rt route) {
 	sdk.EncodeResponse(w, resp, false)
 }
 
-// startCalls are the calls whose failure makes the start of a container fail.
-var startCalls = []string{"IpamDriver.RequestAddress", "NetworkDriver.CreateEndpoint", "NetworkDriver.Join"}
+// startCalls are the calls after whose failure the start of a container can be repeated. Join is not among them: if it
+// fails, engine 29 removes the network from the container's configuration (moby, daemon/container_operations.go).
+var startCalls = []string{"IpamDriver.RequestAddress", "NetworkDriver.CreateEndpoint"}
 
 // markTemporary marks the error of a start that is to be retried.
 func (s *server) markTemporary(method string, err error) error {
