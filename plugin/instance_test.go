@@ -42,6 +42,7 @@ type host struct {
 	kernel *kerneltest.Fake
 	lan    *lantest.Net // that its interfaces lead to
 	server *landlord    // that gives addresses there
+	gate   *gate        // of the running plugin
 	stop   func()
 	socket http.Client
 }
@@ -103,6 +104,7 @@ func (h *host) start() {
 	log := logrus.New()
 	log.SetOutput(newTestWriter(h.t, h.cfg.Name))
 	s := newServer(h.cfg, func() (kernel.Kernel, error) { return h.kernel, nil }, log)
+	h.gate = s.gate
 	s.look = 100 * time.Millisecond
 	s.sockets.lan = func(string, ...cluster.MAC) (lan.Wire, error) { return h.lan.Open(), nil }
 	s.sockets.dhcp, s.sockets.linger = h.server, 500*time.Millisecond

@@ -151,7 +151,12 @@ func TestOtherMTU(t *testing.T) {
 		_, err := creator.create(id64("02"), "10.32.0.0/16", nil, map[string]string{"mtu": "1400"})
 		return err
 	}
-	other.await("the cluster knows that it has the network", func() bool { return len(other.status().Networks[0].Hosts) == 2 && len(other.status().Problems) == 0 })
+	// A host registers its network in the background, and status lists the host before that.
+	creator.await("the cluster knows that both hosts have the network", func() bool {
+		n, _ := creator.gate.Now()
+		agreed, _ := n.ledger.Registry().NetworkOf([]cluster.PoolKey{{Prefix: netip.MustParsePrefix("10.32.0.0/16")}})
+		return len(agreed.Holders) == 2
+	})
 	remove(creator)
 	const want = "create network: network 10.32.0.0/16 has mtu=computed on host2, and this one asks for mtu=1400: " +
 		"to join it as it is, leave -o mtu out; to change it, remove it there first. With Compose, run `docker compose up -d --force-recreate` here afterwards"
