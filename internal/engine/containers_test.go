@@ -4,7 +4,9 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"io"
 	"maps"
+	"net/http"
 	"slices"
 	"strings"
 	"testing"
@@ -288,6 +290,33 @@ func TestStoppedEngineStaysStopped(t *testing.T) {
 				b.names("db on app", "new on app", "web on app")
 				if late := time.Since(begun); late > 2*time.Second {
 					b.Errorf("the engine was noticed after %s", late)
+				}
+			})
+		})
+	}
+}
+
+// TestIdleConnectionsAreNoStop: a running engine closes connections on which no request arrives for five minutes.
+func TestIdleConnectionsAreNoStop(t *testing.T) {
+	if race.Enabled {
+		t.Skip("takes minutes of simulated time")
+	}
+	for name, idleTimeout := range map[string]time.Duration{"unused connections": 0, "all connections": 5 * time.Minute} {
+		t.Run(name, func(t *testing.T) {
+			bubble(t, func(f *fake) { f.idleTimeout = idleTimeout }, func(b *bench) {
+				b.names()
+				// The transport keeps such a connection if another one became free while it dialled.
+				unused, err := b.list.client.http.Transport.(*http.Transport).DialContext(b.Context(), "", "")
+				if err != nil {
+					b.Fatal(err)
+				}
+				defer unused.Close()
+				go io.Copy(io.Discard, unused)
+				for second := range 20 * 60 {
+					time.Sleep(time.Second)
+					if _, err := b.list.client.presence.check(); err != nil {
+						b.Fatalf("after %d s: %v", second, err)
+					}
 				}
 			})
 		})

@@ -34,6 +34,8 @@ type fake struct {
 	streams map[chan string]bool     // of events
 	frozen  bool                     // its streams say nothing and do not end
 
+	idleTimeout time.Duration // after which it closes a used connection; 0: never
+
 	runs   string // see findEngine
 	starts int
 	held   bool // by systemd alone: who connects now starts the engine
@@ -49,7 +51,7 @@ func (f *fake) serve(l net.Listener) (srv *http.Server, stop func()) {
 		f.starts++
 		f.runs, f.held = fmt.Sprint(f.starts), false
 	})
-	srv = &http.Server{Handler: f}
+	srv = &http.Server{Handler: f, ReadHeaderTimeout: 5 * time.Minute, IdleTimeout: f.idleTimeout}
 	var served sync.WaitGroup
 	served.Go(func() { srv.Serve(l) })
 	return srv, func() {
