@@ -92,16 +92,23 @@ func (n forNames) Sandboxes() []names.Sandbox {
 			}
 		}
 	}
+	networks := n.ledger.Registry().Networks
+	subnets := func(id uint32) (out []netip.Prefix) {
+		for _, pool := range networks[id].Pools {
+			out = append(out, pool.Prefix)
+		}
+		return out
+	}
 	var out []names.Sandbox
 	for path, at := range joined {
 		s := names.Sandbox{Path: path, Partial: told[path] == nil && !n.engine.Withheld()}
 		slices.SortFunc(told[path], engine.Order)
 		for _, e := range told[path] {
-			s.Networks = append(s.Networks, names.Network{ID: at[e.Network], Name: e.NetworkName, Docker: docker[e.Network], Links: e.Links})
+			s.Networks = append(s.Networks, names.Network{ID: at[e.Network], Name: e.NetworkName, Subnets: subnets(at[e.Network]), Docker: docker[e.Network], Links: e.Links})
 			delete(at, e.Network)
 		}
 		for _, id := range slices.Sorted(maps.Values(at)) { // the engine did not tell of them yet
-			s.Networks = append(s.Networks, names.Network{ID: id})
+			s.Networks = append(s.Networks, names.Network{ID: id, Subnets: subnets(id)})
 		}
 		out = append(out, s)
 	}

@@ -1,6 +1,7 @@
 package names
 
 import (
+	"cmp"
 	"net/netip"
 	"slices"
 	"strings"
@@ -22,8 +23,14 @@ type records = map[cluster.RecordKey]cluster.Record
 
 // network has the containers of one network.
 type network struct {
-	byName map[string][]bearer // in lower case
-	byAddr map[netip.Addr]string
+	byName map[string][]bearer    // in lower case
+	byAddr map[netip.Addr][]owner // more than one while the records of two hosts overlap
+}
+
+// owner is a container that has an address.
+type owner struct {
+	bearer
+	name string // its first name; empty if its host has published none
 }
 
 // bearer is a container that has a name.
@@ -42,7 +49,7 @@ func (d *Directory) SetNetworks(networks []uint32) {
 	added := map[uint32]*network{}
 	for _, id := range networks {
 		if kept[id] = d.networks[id]; kept[id] == nil {
-			kept[id] = &network{byName: map[string][]bearer{}, byAddr: map[netip.Addr]string{}}
+			kept[id] = &network{byName: map[string][]bearer{}, byAddr: map[netip.Addr][]owner{}}
 			added[id] = kept[id]
 		}
 	}
@@ -92,29 +99,30 @@ func (d *Directory) find(id uint32, name string) []bearer {
 	return nil
 }
 
-// nameOf returns the first name of the container that has an address in a network.
-func (d *Directory) nameOf(id uint32, addr netip.Addr) string {
+// ownersOf returns the containers that have an address in a network.
+func (d *Directory) ownersOf(id uint32, addr netip.Addr) []owner {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
 	if n := d.networks[id]; n != nil {
-		return n.byAddr[addr]
+		return slices.Clone(n.byAddr[addr])
 	}
-	return ""
+	return nil
 }
 
 // add adds a container to a network, if that is known.
 func (n *network) add(r cluster.Record) {
-	if n == nil {
+	if n == nil || r.Endpoint == (cluster.EndpointID{}) {
 		return
 	}
-	names := r.Names.List()
-	for _, name := range names {
+	o := owner{bearer: bearer{endpoint: r.Endpoint, ipv4: r.IPv4, ipv6: r.IPv6, waiting: r.Waiting}}
+	for _, name := range r.Names.List() {
 		key := strings.ToLower(name)
-		n.byName[key] = append(n.byName[key], bearer{endpoint: r.Endpoint, ipv4: r.IPv4, ipv6: r.IPv6, waiting: r.Waiting})
+		n.byName[key] = append(n.byName[key], o.bearer)
+		o.name = cmp.Or(o.name, name)
 	}
 	for _, a := range []netip.Addr{r.IPv4, r.IPv6} {
-		if a.IsValid() && len(names) > 0 {
-			n.byAddr[a] = names[0]
+		if a.IsValid() {
+			n.byAddr[a] = append(n.byAddr[a], o)
 		}
 	}
 }
@@ -123,8 +131,7 @@ func (n *network) remove(r cluster.Record) {
 	if n == nil {
 		return
 	}
-	names := r.Names.List()
-	for _, name := range names {
+	for _, name := range r.Names.List() {
 		key := strings.ToLower(name)
 		left := slices.DeleteFunc(n.byName[key], func(b bearer) bool { return b.endpoint == r.Endpoint })
 		if n.byName[key] = left; len(left) == 0 {
@@ -132,7 +139,8 @@ func (n *network) remove(r cluster.Record) {
 		}
 	}
 	for _, a := range []netip.Addr{r.IPv4, r.IPv6} {
-		if len(names) > 0 && n.byAddr[a] == names[0] { // else another container has the address by now
+		left := slices.DeleteFunc(n.byAddr[a], func(o owner) bool { return o.endpoint == r.Endpoint })
+		if n.byAddr[a] = left; len(left) == 0 {
 			delete(n.byAddr, a)
 		}
 	}
@@ -142,6 +150,8 @@ func (n *network) remove(r cluster.Record) {
 type Network struct {
 	ID   uint32 // of the cluster
 	Name string // as this host's Docker calls it
+	// Subnets is empty for a network of Docker's own.
+	Subnets []netip.Prefix
 	// Docker has the names on a network of Docker's own, in lower case. Its resolver knows whose they are.
 	Docker map[string]bool
 	// Links has names that the container itself gave to others there (docker run --link), and what these are called.
@@ -179,6 +189,9 @@ func (v View) Lookup(name string, v6 bool) (addrs []netip.Addr, known bool) {
 // and then for each beginning of it in the network that the rest names, since both may have dots. A link comes before the
 // names that others have, and hides them in its network. Only these are the same in any letter case.
 func (v View) find(name string) []bearer {
+	if found := v.findByAddress(name); found != nil {
+		return found
+	}
 	for end := len(name); end > 0; end = strings.LastIndexByte(name[:end], '.') {
 		name, network := name[:end], strings.TrimPrefix(name[end:], ".")
 		for _, linked := range []bool{true, false} {
@@ -203,17 +216,11 @@ func (v View) find(name string) []bearer {
 	return nil
 }
 
-// Reverse returns the name of a container by its address, NAME.NETWORK as Docker's resolver says it.
-func (v View) Reverse(addr netip.Addr) string {
-	for _, n := range v.Networks {
-		switch name := v.Directory.nameOf(n.ID, addr); {
-		case name != "" && n.Name != "":
-			return name + "." + n.Name
-		case name != "":
-			return name
-		}
-	}
-	return ""
+// Covers reports whether an address is in the subnet of one of the isthmus networks.
+func (v View) Covers(addr netip.Addr) bool {
+	return slices.ContainsFunc(v.Networks, func(n Network) bool {
+		return slices.ContainsFunc(n.Subnets, func(p netip.Prefix) bool { return p.Contains(addr) })
+	})
 }
 
 // patience is how long a container that just started waits for the engine to tell of its networks, with its first query.
@@ -251,7 +258,7 @@ func (s *liveView) now(known func(*View) bool) *View {
 	return s.view.Load()
 }
 
-// Lookup and Reverse are those of the view.
+// Lookup, Reverse and Covers use the current view.
 func (s *liveView) Lookup(name string, v6 bool) ([]netip.Addr, bool) {
 	return s.now(func(v *View) bool { return v.find(name) != nil }).Lookup(name, v6)
 }
@@ -259,3 +266,5 @@ func (s *liveView) Lookup(name string, v6 bool) ([]netip.Addr, bool) {
 func (s *liveView) Reverse(addr netip.Addr) string {
 	return s.now(func(v *View) bool { return v.Reverse(addr) != "" }).Reverse(addr)
 }
+
+func (s *liveView) Covers(addr netip.Addr) bool { return s.view.Load().Covers(addr) }

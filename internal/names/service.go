@@ -173,7 +173,10 @@ func (s *Service) learn() (until time.Time) {
 		}
 	}
 	s.seen = now
-	s.directory.Set(s.cfg.Host, s.cfg.Publisher.Records())
+	// Docker's resolver knows the names of local containers before the engine reports them.
+	local := maps.Clone(s.cfg.Publisher.Records())
+	maps.DeleteFunc(local, func(_ cluster.RecordKey, r cluster.Record) bool { return r.Names == "" })
+	s.directory.Set(s.cfg.Host, local)
 	return until
 }
 

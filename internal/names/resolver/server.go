@@ -30,6 +30,8 @@ type Names interface {
 	Lookup(name string, v6 bool) (addrs []netip.Addr, known bool)
 	// Reverse returns the name of an address, without the final dot; empty: unknown.
 	Reverse(addr netip.Addr) string
+	// Covers reports whether an address belongs to an isthmus network of the sandbox. It never waits.
+	Covers(addr netip.Addr) bool
 }
 
 // Config has what a server needs in its sandbox. The sockets belong to the server from New on.
@@ -72,7 +74,10 @@ func (q *Queries) count(reply []byte, pass bool) {
 // New returns a server that Run starts.
 func New(cfg Config) *Server {
 	s := &Server{cfg: cfg}
-	s.forwarder = forwarder{docker: cfg.Docker, answer: s.send}
+	s.forwarder = forwarder{docker: cfg.Docker, answer: func(reply []byte, client netip.AddrPort) {
+		shortenTTLs(cfg.Names, reply)
+		s.send(reply, client)
+	}}
 	return s
 }
 
@@ -255,9 +260,6 @@ func countOptions(m *dns.Msg) int {
 	}
 	return n
 }
-
-// ttl is short, since a container may get another address at any time.
-const ttl = 2
 
 // lookup returns the records that answer a question, of the types of which Docker's resolver has answers of its own (moby,
 // daemon/libnetwork/resolver.go, serveDNS). A known name may have none of them. The domain of that name may have all the

@@ -179,7 +179,11 @@ func (c *client) connect(ctx context.Context) error {
 		defer context.AfterFunc(ctx, func() { _ = docker.Close() })()
 		for {
 			reply, err := readMessage(docker, dns.MaxMsgSize)
-			if err != nil || c.write(reply) != nil {
+			if err != nil {
+				return
+			}
+			shortenTTLs(c.cfg.Names, reply)
+			if c.write(reply) != nil {
 				return
 			}
 		}
