@@ -136,7 +136,7 @@ func TestHostGetsAddress(t *testing.T) {
 	h.ok(h.create("rt", []string{"10.1.0.0/16"}, "mode=routed"))
 	h.run("web", "rt", "10.1.0.2/16")
 	h.awaitHas("fib 10.1.0.2/32 dev")
-	h.awaitHas("fib 10.1.0.0/29 blackhole")
+	h.awaitHas("fib 10.1.0.0/29 unreachable")
 	h.kernel.SetDevice(nic("eth1", func(d *kernel.Device) { d.Addrs = prefixes("10.1.0.200/24") }))
 	h.awaitNot("fib 10.1.0.")
 	h.await("it is a problem", h.problem(problem.SubnetNeeded, "10.1.0.0/24 of eth1"))

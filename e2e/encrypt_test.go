@@ -421,7 +421,7 @@ func (s *secrets) awaitTalks(t *testing.T) {
 	})
 	for _, h := range s.Hosts() {
 		eventually(t, time.Minute, func() error {
-			_, err := h.Exec(t.Context(), "sh", "-ec", "nft list chain inet isthmus forward | grep drop; ip -6 route show type blackhole | grep fd69:")
+			_, err := h.Exec(t.Context(), "sh", "-ec", "nft list chain inet isthmus forward | grep drop; ip -6 route show type unreachable | grep fd69:")
 			return err
 		})
 	}

@@ -176,7 +176,7 @@ type Guard struct {
 	Dev    string // empty in a dump: see nft.Damaged
 	Rule   GuardRule
 	Tunnel netip.AddrPort // of NoTrack, DropUnknownVTEPs and OnlyEncrypted, instead of Dev: VTEP of this host and UDP port; of NoContainers, any VTEP
-	Subnet netip.Prefix   // of OnlyInOverlay, instead of Dev
+	Subnet netip.Prefix   // of OnlyInOverlay and ResetUnused, instead of Dev
 	Peer   netip.Addr     // of AllowVTEP and IdleVTEP, instead of Dev: VTEP of another host
 	Out    string         // of AcceptForward: the link that it leaves by, if another one
 	Kind   Kind           // of NoTrack: IPIP or GRE, whose Tunnel has no port; empty: VXLAN
@@ -236,6 +236,10 @@ const (
 	// OnlyInOverlay drops what is routed to Subnet by another link than the bridge of an overlay: table inet
 	// isthmus, chain forward, and chain output where it is of a Pool. Where not, what is from Subnet is dropped as well.
 	OnlyInOverlay GuardRule = "only-in-overlay"
+	// ResetUnused answers TCP connection requests with a reset if their destination is in Subnet and has no route: table
+	// inet isthmus, chain unused. An unreachable route alone is not enough, because the kernel sends each client only about
+	// one ICMP error per second, and a proxy opens many connections at once.
+	ResetUnused GuardRule = "reset-unused"
 	// OnlyEncrypted drops what is for the tunnels at Tunnel, an address inside of WireGuard, and did not
 	// come by WireGuardLink to that address, and what is for such addresses of other hosts and would not leave by it: table
 	// inet isthmus, chains input and output. What others send through this host, as its containers may,

@@ -118,11 +118,13 @@ const Alias = "isthmus"
 type Route struct {
 	Dst      netip.Prefix
 	Via      netip.Addr // another host, on-link on Dev, of Dst's family or IPv6; invalid: Dst itself is on-link
-	Dev      string     // of ours or not; empty: what goes there is dropped (a blackhole)
+	Dev      string     // of ours or not; empty: an unreachable route
 	Src      netip.Addr // address that the host sends from; invalid: the kernel chooses
 	MTU      int        // of the path, in bytes; 0: that of Dev
 	Onlink   bool       // Via is on Dev, whatever the other routes say
 	HostOnly bool       // only for what this host itself sends, and before all others: see HostRule
+	// Blackhole marks, in a dump, an unreachable route that sends no ICMP errors. Earlier releases create such routes.
+	Blackhole bool
 	// More has the other next hops of a multipath route, as text so that routes stay comparable. See WithHops and Hops.
 	More string
 }
@@ -163,7 +165,7 @@ func (a Addr) Key() Key { return Key{"addr", a.Dev, a.Prefix.String()} }
 func (f Route) String() string {
 	text := "fib " + f.Dst.String() + word(f.HostOnly, " own")
 	if f.Dev == "" {
-		return text + " blackhole"
+		return text + " unreachable" + word(f.Blackhole, " blackhole")
 	}
 	if f.Via.IsValid() {
 		text += " via " + f.Via.String()

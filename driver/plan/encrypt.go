@@ -19,7 +19,7 @@ import (
 // is its VTEP in encrypted overlays. Where hosts route, the device leads to their blocks. It takes from each host only what
 // comes from that address and from the blocks that the cluster leased to it.
 //
-// Nothing leaves in the clear when the device is gone: behind its routes lies a blackhole, and firewall rules drop what
+// Nothing leaves in the clear when the device is gone: behind its routes lies an unreachable route, and firewall rules drop what
 // would take another way.
 
 // WireGuard says how this host takes part in encrypted networks.
@@ -209,7 +209,7 @@ func (plan *Plan) addEncryptedPaths(s *Segment, w World) {
 				if room := w.room(s.Def, w.pathMTU(l.Holder), w.UnderlayMTU()); room < s.MTU {
 					to.MTU = room // so that this host tells containers whose packets do not fit
 				}
-				plan.replaceBlackhole(s, to)
+				plan.replaceUnreachable(s, to)
 				s.Paths = append(s.Paths, PathStatus{Host: w.HostName(l.Holder), Block: l.Block, By: intent.EncryptWireGuard})
 			}
 		}
@@ -246,7 +246,7 @@ func (w World) meet(other cluster.HostID, info cluster.HostInfo, port uint16) me
 }
 
 // seal keeps what is for the subnets of encrypted networks from the host's default route. A container that has lost its link in
-// such a network sends by its other one, and a host that has lost a link has no routes by it. A blackhole and a rule of the
+// such a network sends by its other one, and a host that has lost a link has no routes by it. An unreachable route and a rule of the
 // firewall do so, each without the other. Where hosts route, the rule is that of a Sealed pool.
 func (plan *Plan) seal(w World) {
 	for _, s := range plan.Segments {
@@ -255,7 +255,7 @@ func (plan *Plan) seal(w World) {
 				plan.State.Put(kernel.Guard{Rule: kernel.OnlyInOverlay, Subnet: p})
 				w.isolateBridges(plan.State)
 			}
-			plan.blackholeBehind(p)
+			plan.addUnreachable(p)
 		}
 	}
 }
@@ -287,8 +287,8 @@ func (w World) sealed(s *Segment, segments []*Segment) (out []netip.Prefix) {
 	return out
 }
 
-// blackholeBehind adds a blackhole. A route to the same destination becomes one to each half of it.
-func (plan *Plan) blackholeBehind(p netip.Prefix) {
+// addUnreachable adds an unreachable route. A route to the same destination becomes one to each half of it.
+func (plan *Plan) addUnreachable(p netip.Prefix) {
 	hole := kernel.Route{Dst: p}
 	if r, ok := plan.State[hole.Key()].(kernel.Route); ok && r != hole {
 		if p.IsSingleIP() {

@@ -182,9 +182,9 @@ func (plan *Plan) neighbour(dev string, a netip.Addr, mac cluster.MAC) {
 	}
 }
 
-// replaceBlackhole adds a route to a block or an address. A block of one address has a
-// blackhole of the same destination.
-func (plan *Plan) replaceBlackhole(s *Segment, r kernel.Route) {
+// replaceUnreachable adds a route to a block or an address. The route replaces an unreachable
+// route to the same destination, which exists for a block of one address.
+func (plan *Plan) replaceUnreachable(s *Segment, r kernel.Route) {
 	if have, ok := plan.State[r.Key()].(kernel.Route); ok && have.Dev == "" {
 		delete(plan.State, r.Key())
 	}

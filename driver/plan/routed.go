@@ -72,6 +72,7 @@ func (plan *Plan) addRouted(s *Segment, w World) {
 	if w.HostCutOff == "" {
 		for _, pool := range s.Pools { // else packets to addresses that no host has would take the default route
 			plan.route(s, kernel.Route{Dst: pool.Prefix})
+			plan.State.Put(kernel.Guard{Rule: kernel.ResetUnused, Subnet: pool.Prefix})
 		}
 		for _, c := range w.Claims {
 			if slices.Contains(s.Pools, c.Pool) {
@@ -100,7 +101,7 @@ func (plan *Plan) addRouted(s *Segment, w World) {
 		for _, p := range e.Addrs() {
 			s.Sources[at] = append(s.Sources[at], p.Addr())
 			if !down && e.Joined() {
-				plan.replaceBlackhole(s, kernel.Route{Dst: netip.PrefixFrom(p.Addr(), p.Addr().BitLen()), Dev: at, Src: s.hostAddr(p.Addr())})
+				plan.replaceUnreachable(s, kernel.Route{Dst: netip.PrefixFrom(p.Addr(), p.Addr().BitLen()), Dev: at, Src: s.hostAddr(p.Addr())})
 				plan.neighbour(at, p.Addr(), e.MAC)
 			}
 		}
@@ -214,7 +215,7 @@ func (plan *Plan) routeBlock(s *Segment, w World, l cluster.Lease, theirs, conta
 		direct.MTU = carries // so that this host tells containers whose packets do not fit
 	}
 	if native {
-		plan.replaceBlackhole(s, direct)
+		plan.replaceUnreachable(s, direct)
 		s.Paths = append(s.Paths, PathStatus{Host: w.HostName(l.Holder), Block: l.Block, By: "native", Via: path.Via, Dev: path.Dev})
 		if path.Native || !container.IsValid() {
 			return ""
@@ -227,7 +228,7 @@ func (plan *Plan) routeBlock(s *Segment, w World, l cluster.Lease, theirs, conta
 	}
 	if s.fallback() == "none" {
 		if path.Via.IsValid() { // routers may know the block without BGP
-			plan.replaceBlackhole(s, direct)
+			plan.replaceUnreachable(s, direct)
 		}
 		return cmp.Or(why, notAsked)
 	}
@@ -311,7 +312,7 @@ func (plan *Plan) routeByTunnel(s *Segment, w World, l cluster.Lease, theirs net
 	} else {
 		to.Dev = TunnelDevice(kind, vtep)
 	}
-	plan.replaceBlackhole(s, to)
+	plan.replaceUnreachable(s, to)
 	return nil
 }
 

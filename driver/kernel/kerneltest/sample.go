@@ -64,6 +64,7 @@ func TypicalHost() kernel.State {
 		kernel.Guard{Rule: kernel.IdleVTEP, Peer: netip.MustParseAddr("192.0.2.8")},
 		kernel.Guard{Rule: kernel.NoContainers, Tunnel: netip.MustParseAddrPort("192.0.2.7:4789")},
 		kernel.Guard{Rule: kernel.OnlyInOverlay, Subnet: netip.MustParsePrefix("10.8.0.0/16")},
+		kernel.Guard{Rule: kernel.ResetUnused, Subnet: netip.MustParsePrefix("10.3.0.0/16")},
 		kernel.Guard{Rule: kernel.DropInput, Dev: "is-v9"}, kernel.Guard{Rule: kernel.DropBridgeInput, Dev: "is-b9"}, kernel.Guard{Rule: kernel.IsolateBridge, Dev: "docker0"},
 		kernel.Gateway{Dev: "is-b1", IPv6: true}, kernel.Gateway{Dev: "is-b2"}, kernel.Gateway{Dev: "is-p0123456789a"},
 		kernel.Uplink{Dev: "eth0", IPv6: true}, kernel.Uplink{Dev: "eth1", Forward: true, Loose: true},

@@ -48,9 +48,8 @@ func (fw *firewall) dumpTables(conn *nftables.Conn, state kernel.State) error {
 	if err != nil {
 		return err
 	}
-	for _, o := range nft.Read(read) {
-		state.Put(o)
-	}
+	maps.Copy(state, nft.Read(read))
+	maps.Copy(state, fw.omitted.guards)
 	return nil
 }
 
@@ -119,6 +118,7 @@ type firewall struct {
 	*access
 	accepted map[kernel.Guard]bool // AcceptForward guards that needed no rule, under Kernel.mu: see accept.go
 	counted  counted
+	omitted  omittedResets
 }
 
 // read calls fn on a thread in the host's namespace, where sysctls and iptables-legacy
@@ -180,7 +180,7 @@ func (fw *firewall) apply(conn *nftables.Conn, ops []kernel.Op) (tables, others 
 		}
 	}
 	if !maps.Equal(have, want) {
-		if err := writeTables(want); err != nil {
+		if err := fw.omitted.write(fw.log, want, writeTables); err != nil {
 			if most := 20; len(names) > most { // people read it
 				names = append(names[:most], fmt.Sprintf("and %d more", len(names)-most))
 			}

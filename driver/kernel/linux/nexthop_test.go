@@ -93,7 +93,7 @@ func mustEcho(t *testing.T, a, b *peer, want ...bool) {
 	})
 }
 
-// Hosts on one wire: a route to a block is a way there, and a blackhole is none.
+// Hosts on one wire: a route to a block is a way there, and an unreachable route is none.
 func TestLinuxHop(t *testing.T) {
 	t.Parallel()
 	a, b := newPeers(t, [2]string{"192.0.2.1", "192.0.2.2"})
@@ -114,7 +114,7 @@ func TestLinuxHop(t *testing.T) {
 		apply(t, a.k, a.want)
 		contains(t, a.sh("ip neigh show dev is-g1"), fmt.Sprintf("10.40.1.9 lladdr %s PERMANENT", mac(who)), fmt.Sprintf("fd40:1::9 lladdr %s PERMANENT", mac(who)))
 	}
-	contains(t, a.sh("ip route; ip -6 route"), "blackhole 10.40.99.0/24 proto 105", "blackhole fd40:99::/64", "10.40.2.0/24 via 192.0.2.2 dev u0 proto 105 src 10.40.1.1")
+	contains(t, a.sh("ip route; ip -6 route"), "unreachable 10.40.99.0/24 proto 105", "unreachable fd40:99::/64", "10.40.2.0/24 via 192.0.2.2 dev u0 proto 105 src 10.40.1.1")
 	if _, err := a.k.NextHop(context.Background(), a.vtep); err == nil || !strings.Contains(err.Error(), "it is no other host") {
 		t.Errorf("the way to itself: %v", err)
 	}

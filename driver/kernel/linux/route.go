@@ -59,8 +59,8 @@ func (k *Kernel) dumpRoutes(ctx context.Context, state kernel.State, names map[i
 				continue
 			}
 			switch r.Type {
-			case unix.RTN_BLACKHOLE: // one of IPv6 has a link all the same
-				state.Put(kernel.Route{Dst: dst})
+			case unix.RTN_UNREACHABLE, unix.RTN_BLACKHOLE: // one of IPv6 has a link all the same
+				state.Put(kernel.Route{Dst: dst, Blackhole: r.Type == unix.RTN_BLACKHOLE})
 			case unix.RTN_UNICAST:
 				state.Put(kernel.Route{
 					Dst: dst, Src: addrOf(r.Src), MTU: r.MTU,
@@ -114,7 +114,9 @@ func (k *Kernel) route(op kernel.Op, f kernel.Route) error {
 		r.Table = hostTable
 	}
 	if f.Dev == "" {
-		r.Type = unix.RTN_BLACKHOLE
+		if r.Type = unix.RTN_UNREACHABLE; f.Blackhole {
+			r.Type = unix.RTN_BLACKHOLE
+		}
 		return k.applyRoute(op, r)
 	}
 	if f.More != "" {

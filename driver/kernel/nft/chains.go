@@ -38,7 +38,7 @@ func (s objects) joined() (out []rule) {
 		}
 	}
 	if len(out) > 0 {
-		out = append([]rule{is(forHost(), back())}, out...)
+		out = slices.Concat([]rule{is(forHost(), back())}, s.toUnused(), out)
 	}
 	return out
 }

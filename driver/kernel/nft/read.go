@@ -195,8 +195,8 @@ func readObject(text string) (kernel.Object, error) {
 		return p, nil
 	}
 	word, end, _ := strings.Cut(text, " ")
-	if subnet, err := netip.ParsePrefix(end); err == nil && kernel.GuardRule(word) == kernel.OnlyInOverlay {
-		return kernel.Guard{Rule: kernel.OnlyInOverlay, Subnet: subnet}, nil
+	if subnet, err := netip.ParsePrefix(end); err == nil && slices.Contains([]kernel.GuardRule{kernel.OnlyInOverlay, kernel.ResetUnused}, kernel.GuardRule(word)) {
+		return kernel.Guard{Rule: kernel.GuardRule(word), Subnet: subnet}, nil
 	}
 	if kind, tunnel, err := readEnd(end); err == nil && slices.Contains([]kernel.GuardRule{kernel.NoTrack, kernel.DropUnknownVTEPs, kernel.OnlyEncrypted, kernel.NoContainers}, kernel.GuardRule(word)) {
 		return kernel.Guard{Rule: kernel.GuardRule(word), Kind: kind, Tunnel: tunnel}, nil
@@ -228,7 +228,7 @@ type objects struct {
 	peers, idle            []netip.Addr
 	untracked, closedPorts []kernel.Guard
 	openVTEPs, overlays    []kernel.Guard
-	onlyEncrypted          []kernel.Guard
+	onlyEncrypted, resets  []kernel.Guard
 }
 
 // tunnelPorts are the UDP ports of the host's tunnels.
@@ -279,6 +279,8 @@ func sortObjects(state kernel.State) (s objects) {
 				s.openVTEPs = append(s.openVTEPs, o)
 			case kernel.OnlyInOverlay:
 				s.overlays = append(s.overlays, o)
+			case kernel.ResetUnused:
+				s.resets = append(s.resets, o)
 			case kernel.OnlyEncrypted:
 				s.onlyEncrypted = append(s.onlyEncrypted, o)
 			}

@@ -122,6 +122,7 @@ func render(state kernel.State) []ruleset {
 		ruleChain{name: "translate", rules: s.masquerade()},
 		nat("egress", nftables.ChainHookPostrouting, "postrouting", 95, s.egress()),
 	)
+	inet.addUsed(s.unusedChains()...)
 	inet.addUsed(s.tunnelChains()...)
 	inet.addUsed(s.networkChains()...)
 	inet.addUsed(s.hostAccessChains()...)
@@ -257,7 +258,7 @@ func Check(o kernel.Object, want kernel.State) error {
 		switch {
 		case o.Rule == kernel.DropInput || o.Rule == kernel.DropBridgeInput || o.Rule == kernel.IsolateBridge || o.Rule == kernel.HostAccess:
 			return checkDev(o.Dev)
-		case o.Rule == kernel.OnlyInOverlay:
+		case o.Rule == kernel.OnlyInOverlay || o.Rule == kernel.ResetUnused:
 			return Check(kernel.Pool{Prefix: o.Subnet}, want)
 		case o.Rule == kernel.NoContainers && o.Kind == "" && o.Tunnel.IsValid(), o.Rule == kernel.IdleVTEP && o.Peer.IsValid():
 			return nil

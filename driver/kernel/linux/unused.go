@@ -1,0 +1,41 @@
+package linux
+
+import (
+	"errors"
+	"maps"
+
+	"github.com/sirupsen/logrus"
+	"golang.org/x/sys/unix"
+
+	"github.com/isthmus-net/isthmus/driver/kernel"
+)
+
+// omittedResets holds the ResetUnused guards that the kernel does not support. They need the module nft_reject_inet, and
+// Linux accepts a reject statement in prerouting from 5.11 on. Networks work without these guards, so dumps include them as if
+// they were present. Kernel.mu protects the value.
+type omittedResets struct{ guards kernel.State }
+
+// write calls write with want, and repeats the call without the ResetUnused guards if the kernel does not support them.
+func (o *omittedResets) write(log logrus.FieldLogger, want kernel.State, write func(kernel.State) error) error {
+	resets, rest := kernel.State{}, maps.Clone(want)
+	for key, object := range want {
+		if g, ok := object.(kernel.Guard); ok && g.Rule == kernel.ResetUnused {
+			resets[key] = g
+			delete(rest, key)
+		}
+	}
+	var unsupported error
+	if len(resets) > 0 && len(o.guards) == 0 {
+		if unsupported = write(want); !errors.Is(unsupported, unix.ENOENT) && !errors.Is(unsupported, unix.EOPNOTSUPP) {
+			return unsupported
+		}
+	}
+	if err := write(rest); err != nil {
+		return err
+	}
+	if unsupported != nil {
+		log.WithError(unsupported).Warn("the kernel cannot reset TCP connections to unused addresses, so many simultaneous connections to them fail slowly; this needs Linux 5.11 and the module nft_reject_inet")
+	}
+	o.guards = resets
+	return nil
+}
