@@ -202,17 +202,13 @@ func (plan *Plan) reportUnready(w World, ready map[cluster.HostID]bool) {
 
 // addEncryptedPaths routes the blocks of other hosts into WireGuard.
 func (plan *Plan) addEncryptedPaths(s *Segment, w World) {
-	for _, pool := range s.Pools {
-		for _, l := range w.Registry.LeasesOf(pool, "") {
-			if l.Holder != w.Host && w.Admits(l.Holder) {
-				to := kernel.Route{Dst: l.Block, Dev: kernel.WireGuardLink, Src: s.hostAddr(l.Block.Addr())}
-				if room := w.room(s.Def, w.pathMTU(l.Holder), w.UnderlayMTU()); room < s.MTU {
-					to.MTU = room // so that this host tells containers whose packets do not fit
-				}
-				plan.replaceUnreachable(s, to)
-				s.Paths = append(s.Paths, PathStatus{Host: w.HostName(l.Holder), Block: l.Block, By: intent.EncryptWireGuard})
-			}
+	for _, l := range s.remoteBlocks(w) {
+		to := kernel.Route{Dst: l.Block, Dev: kernel.WireGuardLink, Src: s.hostAddr(l.Block.Addr())}
+		if room := w.room(s.Def, w.pathMTU(l.Holder), w.UnderlayMTU()); room < s.MTU {
+			to.MTU = room // so that this host tells containers whose packets do not fit
 		}
+		plan.replaceUnreachable(s, to)
+		s.Paths = append(s.Paths, PathStatus{Host: w.HostName(l.Holder), Block: l.Block, By: intent.EncryptWireGuard})
 	}
 	s.Tunnels = []string{kernel.WireGuardLink}
 }

@@ -145,21 +145,35 @@ func (plan *Plan) addPaths(s *Segment, w World) {
 	}
 }
 
-// addOpenPaths does so directly, or by the fallback tunnel.
+// remoteBlocks lists the blocks that need a route to another host. A host keeps its blocks for a day after it removes the
+// network, and drops packets to them silently. Such blocks get no route, so that connections to them are refused here. Either
+// the cluster state or gossip may be out of date, so both must agree that the host has removed the network.
+func (s *Segment) remoteBlocks(w World) (out []cluster.Lease) {
+	present := s.holders()
+	agreed, known := w.Registry.Networks[s.Cluster]
+	for _, host := range agreed.Holders {
+		present[host] = true
+	}
+	for _, pool := range s.Pools {
+		for _, l := range w.Registry.LeasesOf(pool, "") {
+			if l.Holder != w.Host && w.Admits(l.Holder) && (present[l.Holder] || !known) {
+				out = append(out, l)
+			}
+		}
+	}
+	return out
+}
+
+// addOpenPaths routes the blocks of other hosts directly, or through the fallback tunnel.
 func (plan *Plan) addOpenPaths(s *Segment, w World) {
 	hosts, containers, holders := s.remoteHostAddrs(), s.remoteContainers(), s.holders()
 	reasons := map[cluster.HostID][]string{} // why hosts are not reached, which may differ between IPv4 and IPv6
-	for _, pool := range s.Pools {
-		for _, l := range w.Registry.LeasesOf(pool, "") {
-			if l.Holder == w.Host || !w.Admits(l.Holder) {
-				continue
-			}
-			plan.addTunnel(s, w, l.Holder)
-			to := Target{Host: l.Holder, V4: l.Block.Addr().Is4()}
-			why := plan.routeBlock(s, w, l, hosts[to], containers[to])
-			if why != "" && holders[l.Holder] && !slices.Contains(reasons[l.Holder], why) {
-				reasons[l.Holder] = append(reasons[l.Holder], why)
-			}
+	for _, l := range s.remoteBlocks(w) {
+		plan.addTunnel(s, w, l.Holder)
+		to := Target{Host: l.Holder, V4: l.Block.Addr().Is4()}
+		why := plan.routeBlock(s, w, l, hosts[to], containers[to])
+		if why != "" && holders[l.Holder] && !slices.Contains(reasons[l.Holder], why) {
+			reasons[l.Holder] = append(reasons[l.Holder], why)
 		}
 	}
 	for host, why := range reasons {
