@@ -21,16 +21,17 @@ import (
 )
 
 // voterArchivedEarly lists the releases whose two archives are not from the same moment. host1, the only voter, was
-// archived and enabled again before host2 was archived, so host2 has five Raft entries that the archive of host1 lacks.
+// archived and enabled again before host2 was archived, so host2 has Raft entries that the archive of host1 lacks.
 // Opening both archives together is therefore a real rollback of host1.
-var voterArchivedEarly = []string{"9081024", "4f32766"}
+var voterArchivedEarly = []string{"9081024", "4f32766", "ab21344"}
 
 // TestStoredState opens what two hosts had stored at each release, and compares the answers of
 // the plugin with the answers of that release.
 //
 // testdata/COMMIT has the propagated mount of host N after docker plugin disable -f, and the answers of isthmus just
 // before that. The hosts had all modes, spaces, named pools and published ports; a third host was removed with node rm.
-// 4f32766 adds everywhere=on. 8a99f6a adds encryption, external VTEPs and a rotated key. A host's state belongs to its
+// 4f32766 adds everywhere=on. 8a99f6a adds encryption, external VTEPs and a rotated key. ab21344 adds KEY_FILE, an IPv6
+// subnet that the cluster chose, and a cluster state that is large enough for a journal. A host's state belongs to its
 // machine: host N has the machine ID N, the MAC address 02:da:00:00:00:0N, the address 10.213.13.N and the name dahN.
 func TestStoredState(t *testing.T) {
 	t.Parallel()
