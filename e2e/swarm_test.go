@@ -132,6 +132,16 @@ func (v *service) known(t *testing.T, by *box, tasks []*box) {
 	t.Helper()
 	resolves(t, by, v.name, tasks...)
 	resolves(t, by, "tasks."+v.name, tasks...)
+	// Docker's resolver gives these answers, and its own TTL is ten minutes.
+	want := "A NOERROR" + strings.Repeat(" 2", len(tasks))
+	for _, transport := range []string{"--tcp=false", "--tcp"} {
+		eventually(t, 10*time.Second, func() error {
+			if got := by.must(t, "box", "query", "--ttl", "--type", "A", transport, v.name, "tasks."+v.name); got != want+"\n"+want {
+				return fmt.Errorf("%s gets these TTLs for %s with %s:\n%s", by.name, v.name, transport, got)
+			}
+			return nil
+		})
+	}
 }
 
 var answered = regexp.MustCompile(`(?m)^Address: ([0-9.]+)$`)

@@ -198,12 +198,14 @@ func lookup(ctx context.Context, server, name string) answer {
 type query struct {
 	types []string
 	tcp   bool
+	ttl   bool
 	size  uint16
 }
 
 func (q *query) options(flags *pflag.FlagSet) {
 	flags.StringSliceVar(&q.types, "type", []string{"A", "AAAA"}, "Types of records. PTR asks for the names of the addresses.")
 	flags.BoolVar(&q.tcp, "tcp", false, "Ask by TCP.")
+	flags.BoolVar(&q.ttl, "ttl", false, "Print the TTL of each record instead of its data.")
 	flags.Uint16Var(&q.size, "size", 0, "Answers by UDP may have so many bytes (EDNS).")
 }
 
@@ -252,7 +254,11 @@ func (q *query) ask(ctx context.Context, server, name, kind string) (status stri
 		return "no answer", nil
 	}
 	for _, rr := range r.Answer {
-		found = append(found, strings.TrimPrefix(rr.String(), rr.Header().String()))
+		if q.ttl {
+			found = append(found, fmt.Sprint(rr.Header().Ttl))
+		} else {
+			found = append(found, strings.TrimPrefix(rr.String(), rr.Header().String()))
+		}
 	}
 	slices.Sort(found)
 	return dns.RcodeToString[r.Rcode], found
