@@ -43,14 +43,18 @@ const final = 0 // NF_DROP; accepted packets meet no more rules of the table eit
 var each = []outcome{{match: somePackets}}
 
 // Counted names a chain with a rule that has to see each packet of the flows. It is empty if there is none.
-func Counted(chains []Chain, f kernel.Flows) string {
+func Counted(chains []Chain, f kernel.Flows) string { return search(chains, packet{Flows: f}) }
+
+// search is Counted for the packets that p describes, with each protocol.
+func search(chains []Chain, p packet) string {
 	protocols := []byte{unix.IPPROTO_UDP, unix.IPPROTO_TCP}
-	if f.Port != 0 {
+	if p.tunnel() {
 		protocols = protocols[:1]
 	}
 	for _, c := range chains {
 		for _, protocol := range protocols {
-			w := walk{table: c.table, packet: packet{f, protocol, c.atLink()}, ends: map[string]bool{}}
+			p.protocol, p.atLink = protocol, c.atLink()
+			w := walk{table: c.table, packet: p, ends: map[string]bool{}}
 			if !c.sees(w.packet) {
 				continue
 			}
@@ -117,6 +121,7 @@ type packet struct {
 	kernel.Flows
 	protocol byte
 	atLink   bool // it is at one of its links, or at a bridge, and not in the stack of IP
+	first    bool // its connection is new
 }
 
 func (p packet) tunnel() bool { return p.Port != 0 }
@@ -188,12 +193,15 @@ func (p packet) link(name string) value {
 }
 
 // Bits of the state of a connection. That of match conntrack has another one for the second.
-const established, untracked, untrackedXT = 1 << 1, 1 << 6, 1 << 8
+const established, newConnection, untracked, untrackedXT = 1 << 1, 1 << 3, 1 << 6, 1 << 8
 
 // state is that of its connection. Our own rules have tunnels not tracked.
 func (p packet) state() uint32 {
 	if p.tunnel() {
 		return untracked
+	}
+	if p.first {
+		return newConnection
 	}
 	return established
 }

@@ -4,4 +4,6 @@
 // Many flows are followed through the chains at once. Each bit that a rule reads of them is known, or differs from flow to flow,
 // or from packet to packet. A rule that may match by the last kind has to see each packet, and so has one that counts, logs or
 // changes them. What this package does not know is taken to be of that kind.
+//
+// The same evaluation, applied to the NAT chains, shows whether any rule masquerades a subnet.
 package netfilter

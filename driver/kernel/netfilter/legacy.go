@@ -200,7 +200,7 @@ func (x extension) multiport(p packet) match {
 func (x extension) conntrack(p packet) match {
 	const state, expires, alias = 1 << 0, 1 << 7, 1 << 13
 	asks, inverts, states := x.word(146), x.word(148), x.word(150)
-	is, m := uint16(established), all
+	is, m := uint16(p.state()), all
 	if p.state() == untracked {
 		is = untrackedXT
 	}

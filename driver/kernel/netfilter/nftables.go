@@ -25,13 +25,18 @@ var families = map[byte]string{
 }
 
 // Chains lists those that see each packet, but for those of tables with one name.
-func (n *Nftables) Chains(but string) (chains []Chain) {
+func (n *Nftables) Chains(but string) []Chain { return n.baseChains(but, false) }
+
+// NATChains lists the base chains of type nat, except those in tables with the given name.
+func (n *Nftables) NATChains(but string) []Chain { return n.baseChains(but, true) }
+
+func (n *Nftables) baseChains(but string, nat bool) (chains []Chain) {
 	n.links = map[string]uint32{}
 	tables := map[string]*nftTable{}
 	for _, m := range n.ask(unix.NFT_MSG_GETCHAIN, unix.NLM_F_DUMP, unix.NFPROTO_UNSPEC) {
 		c := parse(m[nl.SizeofNfgenmsg:])
 		t := &nftTable{Nftables: n, family: m[0], name: c.text(unix.NFTA_CHAIN_TABLE), chains: map[string][]rule{}, sets: map[string]set{}}
-		if !c.has(unix.NFTA_CHAIN_HOOK) || c.text(unix.NFTA_CHAIN_TYPE) == "nat" || t.name == but {
+		if !c.has(unix.NFTA_CHAIN_HOOK) || (c.text(unix.NFTA_CHAIN_TYPE) == "nat") != nat || t.name == but {
 			continue
 		}
 		t = cmp.Or(tables[t.String()], t)

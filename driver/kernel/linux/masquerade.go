@@ -1,0 +1,57 @@
+package linux
+
+import (
+	"context"
+	"fmt"
+	"net/netip"
+	"slices"
+
+	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/driver/kernel/netfilter"
+	"github.com/isthmus-net/isthmus/driver/kernel/nft"
+	"github.com/isthmus-net/isthmus/internal/sandbox"
+)
+
+// externalAddress stands for any destination on the internet when rules are evaluated. No packet is sent to it.
+var externalAddress = netip.MustParsePrefix("198.51.100.1/32")
+
+// LacksMasquerade implements Kernel.
+func (k *Kernel) LacksMasquerade(ctx context.Context, bridge string, subnet netip.Prefix) (bool, error) {
+	flows := kernel.Flows{In: bridge, Out: "+", Src: subnet, Dst: externalAddress}
+	if uplink, err := k.LinkTowards(ctx, netip.Addr{}); err == nil {
+		flows.Out = uplink.Name
+	}
+	translated, err := k.mayTranslate(flows)
+	if err != nil {
+		return false, fmt.Errorf("read the NAT rules for %s: %w", bridge, err)
+	}
+	if translated {
+		return false, nil
+	}
+	links, err := k.Links(ctx) // This comes last, because a host has an interface for each container.
+	return slices.ContainsFunc(links, func(d kernel.Device) bool { return d.Master == bridge }), err
+}
+
+// mayTranslate evaluates the source NAT rules of other programs, in nftables and in iptables-legacy.
+func (fw *firewall) mayTranslate(flows kernel.Flows) (translated bool, err error) {
+	err = sandbox.Enter(int(fw.ns), func() error {
+		var legacy []netfilter.Chain
+		f := legacyFilter{fw, xtables4}
+		if err := f.open("nat", func(fd int) error {
+			t, err := f.read(fd, "nat")
+			if err == nil {
+				legacy = netfilter.Legacy{Name: "nat", Rules: t.parts()}.Chains()
+			}
+			return err
+		}); err != nil {
+			return err
+		}
+		translated, err = steady(fw.generation, func() (bool, error) {
+			var nftables netfilter.Nftables
+			found := netfilter.MayTranslate(append(nftables.NATChains(nft.TableName), legacy...), flows)
+			return found, nftables.Err
+		})
+		return err
+	})
+	return translated, err
+}
