@@ -280,10 +280,18 @@ func (n *night) ofHosts(t *testing.T) []nightFault {
 		}
 		return err
 	}
+	// Another host has no route to docker_gwbridge of host2, so it answers only packets that were masqueraded.
+	masqueraded := func() error {
+		return retry(time.Minute, time.Second, func() error {
+			_, err := n.boxes[1].exec(t.Context(), "ping", "-c", "1", "-W", "2", n.Host(3).IP().String())
+			return err
+		})
+	}
 	return []nightFault{
 		{name: "forwarding-off", do: steps(n.on(1, forwardOff)), says: [3]string{"forward-off"}, typed: 1},
 		{name: "other-iptables-drops", do: steps(n.on(2, "iptables-legacy -P FORWARD DROP")), says: [3]string{1: "forward-policy"}, typed: 2},
 		{name: "firewall-flushed", do: steps(n.on(1, "iptables -F; iptables -P FORWARD DROP")), says: [3]string{"forward-dropped"}, typed: 1, byHand: steps(closed)},
+		{name: "ruleset-flushed", do: steps(n.on(2, "nft flush ruleset")), says: [3]string{1: "masquerade-missing"}, typed: 2, byHand: steps(masqueraded)},
 		{name: "own-chain-drops", do: steps(n.on(2, "nft 'add table inet strict; add chain inet strict in { type filter hook input priority 0; }; add rule inet strict in udp dport 8475 drop'")),
 			says: [3]string{"tunnel-cut", "port-dropped", "tunnel-cut"}, typed: 2, undo: steps(n.on(2, "nft delete table inet strict"))},
 		{name: "disk-low", do: steps(smallDisk, n.on(1, "head -c 60M /dev/zero >%s/filler", state)), says: [3]string{"disk-low"}, byHand: steps(empty)},

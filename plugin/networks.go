@@ -19,8 +19,9 @@ import (
 // networkNames has the names that people gave to the networks of this host's engine, as it listed them last. A status does not
 // ask for them: the engine may be busy, or off.
 type networkNames struct {
-	mu   sync.Mutex
-	byID map[string]string
+	mu     sync.Mutex
+	byID   map[string]string
+	listed []engine.Network
 }
 
 // learn takes the names out of a listing.
@@ -31,7 +32,14 @@ func (n *networkNames) learn(listed []engine.Network) {
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.byID = names
+	n.byID, n.listed = names, listed
+}
+
+// listing returns the engine's networks as it listed them last. The caller must not modify them.
+func (n *networkNames) listing() []engine.Network {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.listed
 }
 
 // of names networks for people, by their ids if the engine told no name.

@@ -24,6 +24,9 @@ func about(code problem.Code, host cluster.HostID) problem.Problem {
 // TestConclusions: a trace names the cause that the diagnosis of the host has, if that is of this way and the echoes agree.
 func TestConclusions(t *testing.T) {
 	answered, silent, dead := trace.Echo{Asked: true, End: true, Host: true}, trace.Echo{Asked: true, Host: true}, trace.Echo{Asked: true}
+	unmasqueraded := func(subnet string) []problem.Problem {
+		return []problem.Problem{problem.New(problem.MasqueradeMissing, problem.Facts{Link: "docker_gwbridge", Address: subnet})}
+	}
 	lossy := func(lost int) trace.Echo {
 		return trace.Echo{Asked: true, End: true, Host: true, Sent: 100, Lost: lost}
 	}
@@ -47,6 +50,10 @@ func TestConclusions(t *testing.T) {
 		{"loss that is new", peer(1), lossy(19), nil, problem.TraceLoss},
 		{"one lost echo", peer(1), lossy(1), nil, ""},
 		{"no forwarding, to the world", world, silent, []problem.Problem{about(problem.ForwardOff, "")}, problem.ForwardOff},
+		{"no masquerade rule", world, silent, unmasqueraded("172.18.0.0/16"), problem.MasqueradeMissing},
+		{"no masquerade rule, but the router has a return route", world, answered, unmasqueraded("172.18.0.0/16"), ""},
+		{"no masquerade rule for another bridge", world, silent, unmasqueraded("172.19.0.0/16"), ""},
+		{"no masquerade rule, inside of an overlay", peer(1), silent, unmasqueraded("172.18.0.0/16"), ""},
 		{"no forwarding, inside of an overlay", peer(1), answered, []problem.Problem{about(problem.ForwardOff, "")}, ""},
 	} {
 		h := host1(true)

@@ -2,6 +2,7 @@ package trace
 
 import (
 	"fmt"
+	"net/netip"
 	"slices"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
@@ -54,7 +55,19 @@ func (w *walk) byDocker() {
 		w.add("gateway", fmt.Sprintf("%s on %s, of Docker", w.Inside.Via, w.Inside.Dev))
 	}
 	w.forwards()
+	w.masquerades()
 	w.underlay()
+}
+
+// masquerades reports that Docker's masquerade rule for the container's gateway is missing, unless a ping was answered.
+func (w *walk) masquerades() {
+	hasGateway := func(p problem.Problem) bool {
+		subnet, err := netip.ParsePrefix(p.Address)
+		return err == nil && subnet.Contains(w.Inside.Via)
+	}
+	if p, ok := w.Known.find(hasGateway, problem.MasqueradeMissing); ok && !w.here() && !w.Echo.End {
+		w.wrong("nat", "Docker masquerades "+p.Address, p)
+	}
 }
 
 // forwards says why this host forwards nothing to the world, unless an echo shows that it does.

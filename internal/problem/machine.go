@@ -22,6 +22,14 @@ var (
 		Run:    "{subject} -P FORWARD ACCEPT", On: Here, Harm: "has the host pass packets on between its LANs, unless another chain drops them",
 		More: "Docker's own rules, in the other iptables or in nftables, go on guarding its networks.",
 	})
+	MasqueradeMissing = declare(Kind{
+		Code: "masquerade-missing", Level: Fault, Of: []Code{ForwardDropped},
+		Cause:  "containers cannot reach external networks: Docker's masquerade rule for {link} is missing",
+		Remedy: "Docker restores its firewall rules when it starts; only if containers may restart now, run {run}",
+		Run:    "systemctl restart docker", On: Here, Harm: "restarts all containers, unless the engine has live-restore",
+		More: "The usual cause is `nft flush ruleset`, which Debian's nftables service runs when it restarts. " +
+			"See [Docker's firewall rules](troubleshooting.md#dockers-firewall-rules).",
+	})
 	NeighboursFull = declare(Kind{
 		Code: "neighbours-full", Level: Fault,
 		Cause:  "containers here reach only some others: the neighbour table is full, with {entries} of {most} entries",

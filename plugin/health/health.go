@@ -16,6 +16,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
@@ -23,12 +24,13 @@ import (
 // Facts are what a look at the host found.
 type Facts struct {
 	kernel.Health
-	Disk Disk
+	Disk          Disk
+	Unmasqueraded Bridge // see FindUnmasqueraded
 }
 
 // Problems judges the facts. s is nil where no plugin answers.
 func (f Facts) Problems(uplink string, s *report.Status) []problem.Problem {
-	return slices.Concat(f.forwarding(), f.firewall(), f.neighbours(), f.mtu(uplink), f.Disk.Problems(), f.clock(s))
+	return slices.Concat(f.forwarding(), f.firewall(), f.masquerade(), f.neighbours(), f.mtu(uplink), f.Disk.Problems(), f.clock(s))
 }
 
 // forwarding is switched on by Docker when it starts.
@@ -183,10 +185,12 @@ const (
 // concurrent use.
 type Watch struct {
 	Kernel interface {
+		NATReader
 		Examine(ctx context.Context, uplink string) (kernel.Health, error)
 	}
-	State string // directory
-	Log   logrus.FieldLogger
+	Networks func() []engine.Network // returns the engine's networks without waiting for the engine
+	State    string                  // directory
+	Log      logrus.FieldLogger
 
 	mu    sync.Mutex
 	facts Facts
@@ -201,10 +205,11 @@ func (w *Watch) Problems(now time.Time, s *report.Status) []problem.Problem {
 		return w.facts.Problems(s.Underlay.Link, s)
 	}
 	found, err := w.Kernel.Examine(context.Background(), s.Underlay.Link)
-	if err != nil {
+	unmasqueraded, natErr := FindUnmasqueraded(context.Background(), w.Kernel, w.Networks())
+	if err := errors.Join(err, natErr); err != nil {
 		w.Log.WithError(err).Debug("the host was examined in part")
 	}
-	w.facts, w.until = Facts{found, LookAtDisk(w.State)}, now.Add(wellFor)
+	w.facts, w.until = Facts{found, LookAtDisk(w.State), unmasqueraded}, now.Add(wellFor)
 	problems := w.facts.Problems(s.Underlay.Link, s)
 	if len(problems) > 0 {
 		w.until = now.Add(illFor)

@@ -7,12 +7,14 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
 // What each fault is judged to be is in the table of plugin/doctor, which has these among its own.
 
 type counting struct {
+	natRules
 	health kernel.Health
 	looks  int
 }
@@ -25,7 +27,7 @@ func (c *counting) Examine(context.Context, string) (kernel.Health, error) {
 // TestWatch: a host that is well is looked at seldom, a fault shows within 15 s, and its end within one.
 func TestWatch(t *testing.T) {
 	k, now := &counting{}, time.Unix(0, 0)
-	w := Watch{Kernel: k, State: t.TempDir()}
+	w := Watch{Kernel: k, Networks: func() []engine.Network { return nil }, State: t.TempDir()}
 	for i, step := range []struct {
 		after           time.Duration
 		off             string
