@@ -190,7 +190,7 @@ func fastPath(f Facts) (out []Finding) {
 // groups has that of each problem of the machine.
 var groups = map[problem.Code]string{
 	problem.ForwardOff: groupKernel, problem.NeighboursFull: groupKernel, problem.ForwardDropped: groupFirewall, problem.ForwardPolicy: groupFirewall,
-	problem.LinkNarrow: groupLinks, problem.ClockAdrift: groupClock,
+	problem.MasqueradeMissing: groupFirewall, problem.LinkNarrow: groupLinks, problem.ClockAdrift: groupClock,
 	problem.DiskFull: groupState, problem.DiskLow: groupState, problem.DiskReadOnly: groupState, problem.DiskFails: groupState,
 }
 
