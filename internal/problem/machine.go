@@ -67,8 +67,9 @@ var (
 	DiskReadOnly = declare(Kind{
 		Code: "disk-read-only", Level: Fault,
 		Cause:  "networks and containers cannot be created here: the disk with the state of isthmus is read-only",
-		Remedy: "see {run} for why, mend that, and mount it to be written",
+		Remedy: "see {run} for the cause; after a file system error, check the file system and reboot",
 		Run:    "dmesg | tail", On: Here,
+		More: "After an error, ext4 can refuse writes although `mount` shows `rw`. Recent kernels add the option `emergency_ro`.",
 	})
 	DiskFails = declare(Kind{
 		Code: "disk-fails", Level: Fault,

@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"os"
+	"path/filepath"
 	"slices"
 	"sync"
 	"syscall"
@@ -144,16 +145,28 @@ type Disk struct {
 	Unwritable error
 }
 
-// LookAtDisk writes only where the numbers raise doubt: an idle host should not wear out its SD card, and root may go on writing
-// where nothing is left for others.
+// LookAtDisk makes a test write only if the disk is nearly full or refuses write access, so that an idle host does not wear out
+// its SD card. The write decides, because root can still use the blocks that are reserved for it.
 func LookAtDisk(dir string) Disk {
 	var fs unix.Statfs_t
 	d := Disk{Dir: dir, Unwritable: unix.Statfs(dir, &fs)}
 	d.Free = fs.Bavail * uint64(fs.Bsize)
-	if d.Unwritable == nil && (d.Free < 1<<20 || fs.Files > 0 && fs.Ffree == 0 || fs.Flags&unix.ST_RDONLY != 0) {
+	if d.Unwritable == nil && (d.Free < 1<<20 || fs.Files > 0 && fs.Ffree == 0 || !opensForWriting(dir)) {
 		d.Unwritable = write(dir)
 	}
 	return d
+}
+
+// opensForWriting reports whether the kernel grants write access to a directory and to a file in it. It changes nothing on the
+// disk. The mount flags are not enough: after an error, ext4 and XFS refuse writes on a mount that still has the flag rw.
+func opensForWriting(dir string) bool {
+	entries, err := os.ReadDir(dir)
+	i := slices.IndexFunc(entries, func(e os.DirEntry) bool { return e.Type().IsRegular() })
+	if err != nil || i < 0 || unix.Access(dir, unix.W_OK) != nil {
+		return false
+	}
+	file, err := os.OpenFile(filepath.Join(dir, entries[i].Name()), os.O_WRONLY, 0)
+	return err == nil && file.Close() == nil
 }
 
 // TryDisk always writes, and so finds quotas and broken disks, too.
