@@ -97,7 +97,7 @@ func (w *walk) nat() {
 func (w *walk) fromHost() {
 	name := w.World.HostName(w.World.Host)
 	w.add("host", fmt.Sprintf("%s, %s", name, w.own.Addr))
-	w.MTU = w.Inside.MTU
+	w.limitMTU(w.Inside.MTU, w.Inside.DevMTU)
 	if w.peer.Network == 0 {
 		w.underlay()
 		return
@@ -107,9 +107,7 @@ func (w *walk) fromHost() {
 	switch {
 	case routed && r.Dev != "":
 		w.object("route", routeText(r), r)
-		if r.MTU > 0 {
-			w.MTU = min(w.MTU, r.MTU)
-		}
+		w.limitMTU(r.MTU)
 		if s := w.Plan.Devices[r.Dev]; s != nil && s.Kind() == intent.Overlay && !w.here() {
 			w.bridged(s)
 		} else if !w.here() {

@@ -132,7 +132,7 @@ func look(ns *os.File, unseen error, from, to netip.Addr) driver.TraceInside {
 	if unseen == nil {
 		v, unseen = within.Look(ns, from, to)
 	}
-	out := driver.TraceInside{Name: v.Name, Up: v.Up, MTU: v.MTU, Dev: v.Dev, Via: v.Via}
+	out := driver.TraceInside{Name: v.Name, Up: v.Up, MTU: v.MTU, Dev: v.Dev, DevMTU: v.DevMTU, Via: v.Via}
 	if unseen != nil {
 		out.Unseen = unseen.Error()
 	}

@@ -40,10 +40,12 @@ func TestLook(t *testing.T) {
 		from, to netip.Addr
 		want     View
 	}{
-		{"true", here, there, View{Name: "eth0", Up: true, MTU: 1500, Dev: "eth0"}},
+		{"true", here, there, View{Name: "eth0", Up: true, MTU: 1500, Dev: "eth0", DevMTU: 1500}},
 		{"true", here, far, View{Name: "eth0", Up: true, MTU: 1500}},
-		{"ip route add default via 192.0.2.9", here, far, View{Name: "eth0", Up: true, MTU: 1500, Dev: "eth0", Via: netip.MustParseAddr("192.0.2.9")}},
-		{"true", netip.MustParseAddr("192.0.2.7"), there, View{Dev: "eth0"}},
+		{"ip route add default via 192.0.2.9", here, far, View{Name: "eth0", Up: true, MTU: 1500, Dev: "eth0", DevMTU: 1500, Via: netip.MustParseAddr("192.0.2.9")}},
+		{"true", netip.MustParseAddr("192.0.2.7"), there, View{Dev: "eth0", DevMTU: 1500}},
+		{"ip link add overlay mtu 1450 type veth; ip link set overlay up; ip route add 198.51.100.0/24 dev overlay", here, far,
+			View{Name: "eth0", Up: true, MTU: 1500, Dev: "overlay", DevMTU: 1450}},
 		{"ip link set eth0 mtu 1400 down", here, there, View{Name: "eth0", MTU: 1400}},
 	} {
 		a.Sh("%s", c.change)

@@ -26,11 +26,12 @@ import (
 
 // View is what a namespace has for packets from one of its addresses to another one.
 type View struct {
-	Name string // of the interface that has the address; empty: none has
-	Up   bool
-	MTU  int
-	Dev  string     // by which packets leave; empty: there is no route
-	Via  netip.Addr // their gateway
+	Name   string // of the interface that has the address; empty: none has
+	Up     bool
+	MTU    int
+	Dev    string     // by which packets leave; empty: there is no route
+	Via    netip.Addr // their gateway
+	DevMTU int        // the MTU of Dev
 }
 
 // Look returns the view from an address in a namespace.
@@ -45,9 +46,9 @@ func Look(ns *os.File, from, to netip.Addr) (v View, err error) {
 		if err != nil {
 			return err
 		}
-		names := map[int]string{}
+		byIndex := map[int]netlink.LinkAttrs{}
 		for _, l := range links {
-			names[l.Attrs().Index] = l.Attrs().Name
+			byIndex[l.Attrs().Index] = *l.Attrs()
 			addrs, err := in.AddrList(l, netlink.FAMILY_ALL)
 			if err != nil {
 				return err
@@ -60,7 +61,8 @@ func Look(ns *os.File, from, to netip.Addr) (v View, err error) {
 		}
 		routes, err := in.RouteGet(to.AsSlice())
 		if err == nil && len(routes) > 0 { // an error says that there is none
-			v.Dev, v.Via = names[routes[0].LinkIndex], addrOf(routes[0].Gw)
+			dev := byIndex[routes[0].LinkIndex]
+			v.Dev, v.DevMTU, v.Via = dev.Name, dev.MTU, addrOf(routes[0].Gw)
 		}
 		return nil
 	})
