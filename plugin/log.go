@@ -2,6 +2,9 @@ package plugin
 
 import (
 	"io"
+	"os"
+	"slices"
+	"sync"
 	"time"
 
 	"github.com/sirupsen/logrus"
@@ -9,16 +12,26 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/config"
 )
 
-func newLogger(cfg config.Config, out io.Writer) *logrus.Logger {
+// logStreams returns where lines below the level error go, and where errors go. Whatever a line says, dockerd logs a managed
+// plugin's stdout at level info and its stderr at level error (moby, daemon/pkg/plugin/manager.go, makeLoggerStreams).
+func logStreams(managed bool) (out, errOut io.Writer) {
+	if managed {
+		return os.Stdout, os.Stderr
+	}
+	return os.Stderr, os.Stderr
+}
+
+func newLogger(cfg config.Config, out, errOut io.Writer) *logrus.Logger {
 	log := logrus.New()
 	if cfg.LogLevel != 0 {
 		log.SetLevel(cfg.LogLevel)
 	}
-	log.SetFormatter(&logrus.TextFormatter{DisableColors: true, FullTimestamp: true})
+	output := &logOutput{out: out, errOut: errOut, formatter: &logrus.TextFormatter{DisableColors: true, FullTimestamp: true}}
 	if cfg.LogJSON {
-		log.SetFormatter(&logrus.JSONFormatter{})
+		output.formatter = &logrus.JSONFormatter{}
 	}
-	log.SetOutput(&logOutput{out: out, formatter: log.Formatter})
+	log.SetFormatter(output)
+	log.SetOutput(io.Discard)
 	return log
 }
 
@@ -27,35 +40,57 @@ const logTimeout = time.Second
 
 // logOutput drops log lines while their reader is stalled. The log of a managed plugin is a pipe that dockerd reads, and with
 // live-restore the plugin keeps running while dockerd is stopped. A blocked write would stop every goroutine that logs, and many
-// of them hold locks. Writes are otherwise synchronous, so a crash loses no lines. The logger serializes the calls to Write.
+// of them hold locks. Writes are otherwise synchronous, so a crash loses no lines.
+//
+// It is the logger's formatter instead of its writer, because a writer is not told the level of a line.
 type logOutput struct {
-	out       io.Writer
-	formatter logrus.Formatter
-	stalled   chan struct{} // closed when the write that timed out has finished; nil if there is no such write
-	dropped   int
+	out, errOut io.Writer
+	formatter   logrus.Formatter
+
+	mu      sync.Mutex
+	stalled chan struct{} // closed when the write that timed out has finished; nil if there is no such write
+	dropped int
 }
 
-func (o *logOutput) Write(line []byte) (int, error) {
+// Format writes an entry to the stream for its level, and returns nothing for the logger to write.
+func (o *logOutput) Format(entry *logrus.Entry) ([]byte, error) {
+	line, err := o.formatter.Format(entry)
+	if err != nil {
+		return nil, err
+	}
+	stream := o.out
+	if entry.Level <= logrus.ErrorLevel {
+		stream = o.errOut
+	}
+	o.write(stream, slices.Clone(line)) // The logger reuses the line's buffer, and a stalled write outlives this call.
+	return nil, nil
+}
+
+func (o *logOutput) write(stream io.Writer, line []byte) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
 	if o.stalled != nil {
 		select {
 		case <-o.stalled:
 			o.stalled = nil
 		default:
 			o.dropped++
-			return len(line), nil
+			return
 		}
 	}
-	text, written := append(o.takeDropped(), line...), make(chan struct{})
-	go func() {
+	dropped, written := o.takeDropped(), make(chan struct{})
+	go func() { // There is nowhere to report the error of a write.
 		defer close(written)
-		_, _ = o.out.Write(text) // There is nowhere to report an error.
+		if dropped != nil {
+			_, _ = o.out.Write(dropped)
+		}
+		_, _ = stream.Write(line)
 	}()
 	select {
 	case <-written:
 	case <-time.After(logTimeout):
 		o.stalled = written
 	}
-	return len(line), nil
 }
 
 // takeDropped returns a log line that reports the dropped lines, if there are any, and resets their count.

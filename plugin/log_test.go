@@ -4,12 +4,34 @@ import (
 	"bufio"
 	"encoding/json"
 	"os"
+	"regexp"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/sirupsen/logrus"
+
 	"github.com/isthmus-net/isthmus/plugin/config"
 )
+
+// TestLogStreams checks that only errors reach the stream that dockerd logs at level error.
+func TestLogStreams(t *testing.T) {
+	var out, errOut strings.Builder
+	log := newLogger(config.Config{LogLevel: logrus.DebugLevel}, &out, &errOut)
+	log.Debug("one")
+	log.Info("two")
+	log.WithField("part", "test").Warn("three")
+	log.Error("four")
+	levels := func(text string) string {
+		return strings.Join(regexp.MustCompile(`level=\w+`).FindAllString(text, -1), " ")
+	}
+	if levels(out.String()) != "level=debug level=info level=warning" || levels(errOut.String()) != "level=error" {
+		t.Errorf("stdout:\n%s\nstderr:\n%s", &out, &errOut)
+	}
+	if out, errOut := logStreams(false); out != os.Stderr || errOut != os.Stderr {
+		t.Error("the service and the binary do not log everything to stderr")
+	}
+}
 
 // TestLogWithoutReader logs ten times what a pipe holds while nobody reads it, as when Docker is stopped with live-restore.
 func TestLogWithoutReader(t *testing.T) {
@@ -20,7 +42,7 @@ func TestLogWithoutReader(t *testing.T) {
 	defer r.Close()
 	defer w.Close()
 	const lines = 640
-	log, logged := newLogger(config.Config{LogJSON: true}, w), make(chan struct{})
+	log, logged := newLogger(config.Config{LogJSON: true}, w, w), make(chan struct{})
 	go func() {
 		defer close(logged)
 		for range lines {

@@ -35,7 +35,8 @@ func Serve(ctx context.Context, cfg config.Config, refused error) error {
 	if os.Getenv("GOGC") == "" {
 		debug.SetGCPercent(gcPercent)
 	}
-	log := newLogger(cfg, os.Stderr)
+	out, errOut := logStreams(managed())
+	log := newLogger(cfg, out, errOut)
 	if refused != nil && !managed() && !service() {
 		return refused
 	}
