@@ -45,6 +45,7 @@ type Status struct {
 	Relayed     []driver.Relayed       `json:"relayed,omitempty"`   // see driver.Status
 	Rotated     *KeyStatus             `json:"rotated,omitempty"`   // nil: the cluster's key is that of the users
 	BGP         *bgp.Status            `json:"bgp,omitempty"`
+	Notices     []string               `json:"notices,omitempty"` // possible mistakes that are not problems and do not affect the exit status
 	Problems    []problem.Problem      `json:"problems"`
 }
 
