@@ -68,6 +68,11 @@ func findHost(r *cluster.Registry, members []cluster.Member, what string, dead b
 	case len(found) > 1:
 		return cluster.Host{}, fmt.Errorf("%s may be %s or %s: give the id", what, whichHost(found[0], members), whichHost(found[1], members))
 	}
+	if slices.ContainsFunc(members, func(m cluster.Member) bool {
+		return m.State == cluster.Left && slices.Contains([]string{m.Info.Name, string(m.ID), m.ID.Short()}, what)
+	}) {
+		return cluster.Host{}, fmt.Errorf("%s has already left the cluster, so there is nothing to remove; `isthmus members` lists it for reference", what)
+	}
 	var names []string
 	for _, h := range r.Hosts {
 		if !h.Tombstone && h.Replaced == "" {

@@ -276,6 +276,7 @@ func TestFindHost(t *testing.T) {
 		r.Hosts[h.ID] = h
 	}
 	members := []cluster.Member{ // the last one took the name of another
+		{ID: "hhhhhhhh88", State: cluster.Left, Info: cluster.HostInfo{Name: "former"}},
 		{ID: "ffffffff66", State: cluster.Alive, Address: netip.MustParseAddrPort("10.0.0.6:7950"), Info: cluster.HostInfo{Name: "app"}},
 		{ID: "gggggggg77", State: cluster.Failed, Address: netip.MustParseAddrPort("10.0.0.7:7950"), Info: cluster.HostInfo{Name: "app"}},
 	}
@@ -290,6 +291,8 @@ func TestFindHost(t *testing.T) {
 		{"db", false, "cccccccc33", ""},
 		{"old", false, "dddddddd44", ""},
 		{"old", true, "", "old may be dddddddd44 or eeeeeeee55: give the id"},
+		{"former", false, "", "former has already left the cluster"},
+		{"hhhhhhhh", false, "", "hhhhhhhh has already left the cluster"},
 		{"nobody", false, "", "there is no host nobody; there are app, app2, web"},
 		{"app", false, "", "app may be ffffffff66 (10.0.0.6) or gggggggg77 (10.0.0.7): give the id"},
 		{"app", true, "", "app may be ffffffff66 (10.0.0.6) or gggggggg77 (10.0.0.7): give the id"},
