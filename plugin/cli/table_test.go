@@ -153,7 +153,7 @@ func TestNarrow(t *testing.T) {
 	const command = "`docker plugin disable -f isthmus; docker plugin set isthmus docker.source=/var/run/docker.sock; docker plugin enable isthmus`"
 	s.Problems = append(s.Problems, problem.Problem{Cause: "the plugin has not got the engine's socket", Remedy: "run " + command + ", and look again at what the status of this host says"})
 	var b bytes.Buffer
-	renderStatus(screen{&b, 80}, s)
+	renderStatusAt(screen{&b, 80}, s, complete)
 	golden(t, "narrow", b.String())
 	for line := range strings.Lines(b.String()) {
 		if len(line) > 81 && !strings.Contains(line, command) {
@@ -264,7 +264,7 @@ func TestFastText(t *testing.T) {
 		{"plain: FAST=off on this host", []driver.NetworkStatus{network("10.1.0.0/16", "FAST=off on this host"), network("10.2.0.0/16", "FAST=off on this host")}},
 		{"plain for 10.1.0.0/16: a; plain for 10.2.0.0/16: b", []driver.NetworkStatus{network("10.1.0.0/16", "a"), network("10.2.0.0/16", "b")}},
 	} {
-		if got := fastText(report.Status{Networks: c.networks, Fast: driver.FastPackets{Out: 9, In: 8}}); got != c.want {
+		if got := fastText(report.Status{Networks: c.networks, Fast: driver.FastPackets{Out: 9, In: 8}}, complete); got != c.want {
 			t.Errorf("%q, not %q", got, c.want)
 		}
 	}
