@@ -136,7 +136,7 @@ func (b *browser) well() {
 // TestPage looks at the page of a small and of a large cluster.
 func TestPage(t *testing.T) {
 	in := chromium(t)
-	for name, test := range map[string]func(*testing.T, context.Context){"looks": looks, "finds": finds, "keyboard": keyboard, "text": text, "advice": advice, "labels": labels} {
+	for name, test := range map[string]func(*testing.T, context.Context){"looks": looks, "finds": finds, "keyboard": keyboard, "text": text, "advice": advice, "labels": labels, "removed": removed} {
 		t.Run(name, func(t *testing.T) { test(t, in) })
 	}
 }
@@ -312,4 +312,19 @@ func TestPicture(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+}
+
+// removed checks that a network that no host has any more is marked, and is not counted.
+func removed(t *testing.T, in context.Context) {
+	s := plain("one", "two")
+	before := len(s.registry.Networks)
+	s.network("old", "10.50.0.0/24", "vxlan", nil)
+	b := open(t, in, s, 1600, 1000, "light")
+	if got := eval[string](b, `document.querySelector('#networks').textContent`); strings.Count(got, "removed") != 1 {
+		t.Errorf("the networks are %q, want one that is marked as removed", got)
+	}
+	if got := eval[string](b, `document.querySelector('#sum').textContent`); !strings.Contains(got, fmt.Sprintf(" in %d network", before)) {
+		t.Errorf("the headline is %q, want %d networks", got, before)
+	}
+	b.well()
 }

@@ -89,6 +89,7 @@ func networksOf(r *cluster.Registry, here []driver.NetworkStatus) ([]Network, ma
 	out, at := []Network{}, map[uint32]int{}
 	for i, n := range nets {
 		net := Network{Mode: n.Def.Mode, MTU: n.Def.MTU, Hosts: len(n.Holders), Size: math.MaxInt, Encrypted: n.Def.Encrypt != "" && n.Def.Encrypt != "off"}
+		net.Removed = len(n.Holders) == 0
 		var subnets []string
 		for _, key := range n.Pools {
 			subnets = append(subnets, key.String())
@@ -251,7 +252,8 @@ type Network struct {
 	Leased  int    `json:"leased"` // of these, that hosts hold
 	Used    int    `json:"used"`
 
-	Encrypted bool `json:"encrypted"` // packets of its containers, between hosts
+	Encrypted bool `json:"encrypted"`         // packets of its containers, between hosts
+	Removed   bool `json:"removed,omitempty"` // no host has it, but the cluster still reserves its addresses
 }
 
 // Endpoint is a container in a network.

@@ -60,6 +60,10 @@ function listWays(answer, from, choose) {
 /** @param {Answer} answer @param {[Network, number][]} shown */
 function listNetworks(answer, shown) {
   table('networks', [{ title: 'Network', width: '58%' }, { title: 'Addresses in use', width: '42%' }], shown, 8, ([n, i]) => {
+    if (n.removed) {
+      return [[h('b', {}, n.name || n.subnets), h('div', { class: 'soft small' }, [n.name && n.subnets, 'removed'].filter(Boolean).join(' · '))],
+        h('span', { class: 'soft small' }, 'reserved for up to a day')]
+    }
     const full = n.used >= n.size, part = (/** @type {number} */ count) => `width:${Math.min(100, 100 * count / n.size)}%`
     return [
       [...marks(answer, p => p.network === i), h('b', {}, n.name || n.subnets),

@@ -22,7 +22,7 @@ function choose(host) {
 
 /** Says in a few words how the cluster is, and whose view that is. @param {Answer} answer */
 function headline(answer) {
-  const { hosts, networks, problems, hidden = 0, voters, told } = answer
+  const { hosts, problems, hidden = 0, voters, told } = answer, networks = answer.networks.filter(n => !n.removed)
   const causes = problems.filter(p => !p.because).length, sealed = networks.filter(n => n.encrypted).length
   const verdict = problems.length ? many(causes < problems.length ? causes : causes + hidden, 'problem') : 'All is well' // causes come first
   if ($('verdict').textContent !== verdict) $('verdict').textContent = verdict // else a screen reader would say it again
