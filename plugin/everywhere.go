@@ -58,12 +58,12 @@ type networkEngine struct {
 	socket   string // of the plugin
 	managed  bool   // by the engine
 	registry func() *cluster.Registry
-	names    *networkNames // learns those of all listings
+	learn    func(listed []engine.Network, driver string) // receives every listing
 	underlay *underlay.Watch
 }
 
 func (n *instance) networkEngine() networkEngine {
-	return networkEngine{n.engine, n.cfg.Socket, managed(), n.ledger.Registry, &n.networkNames, n.underlay}
+	return networkEngine{n.engine, n.cfg.Socket, managed(), n.ledger.Registry, n.learnNetworks, n.underlay}
 }
 
 // driverName is by which name this host's engine knows isthmus. A managed plugin may have any.
@@ -81,16 +81,17 @@ func (e networkEngine) driverName(ctx context.Context) (string, error) {
 
 // known lists the networks of the engine, unless it is another one than that which this plugin serves.
 func (e networkEngine) known(ctx context.Context) ([]engine.Network, error) {
-	if _, err := e.driverName(ctx); err != nil {
+	name, err := e.driverName(ctx)
+	if err != nil {
 		return nil, err
 	}
-	return e.list(ctx)
+	return e.list(ctx, name)
 }
 
-func (e networkEngine) list(ctx context.Context) ([]engine.Network, error) {
+func (e networkEngine) list(ctx context.Context, driver string) ([]engine.Network, error) {
 	listed, err := e.Client.Networks(ctx)
 	if err == nil {
-		e.names.learn(listed)
+		e.learn(listed, driver)
 	}
 	return listed, err
 }
@@ -101,7 +102,7 @@ func (e networkEngine) Networks(ctx context.Context) ([]everywhere.Network, erro
 	if err != nil {
 		return nil, err
 	}
-	listed, err := e.list(ctx)
+	listed, err := e.list(ctx, name)
 	if err != nil {
 		return nil, err
 	}

@@ -81,6 +81,7 @@ type instance struct {
 	everywhere *everywhere.Loop
 
 	networkNames networkNames
+	localBridges localBridges
 
 	history       *events.Log // of the server
 	web           *web        // of the server
@@ -241,7 +242,11 @@ func (s *server) runInstances(ctx context.Context) error {
 		case errors.Is(err, errLeft):
 			s.log.Info("this host left its cluster")
 			// A host that left does not join again by itself, even if its state could not be deleted.
-			s.gate.Shut(errors.Join(errLeft, wipe(s.cfg.State)))
+			reason := errLeft
+			if err := wipe(s.cfg.State); err != nil {
+				reason = errors.Join(errLeft, err)
+			}
+			s.gate.Shut(reason)
 			<-ctx.Done()
 			return nil
 		case errors.Is(err, errReset):

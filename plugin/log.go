@@ -13,7 +13,7 @@ import (
 )
 
 // logStreams returns where lines below the level error go, and where errors go. Whatever a line says, dockerd logs a managed
-// plugin's stdout at level info and its stderr at level error (moby, daemon/pkg/plugin/manager.go, makeLoggerStreams).
+// plugin's stdout at level info and its stderr at level error (moby, daemon/pkg/plugin/manager.go).
 func logStreams(managed bool) (out, errOut io.Writer) {
 	if managed {
 		return os.Stdout, os.Stderr

@@ -5,14 +5,17 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
 	"github.com/sirupsen/logrus"
 
 	"github.com/isthmus-net/isthmus/driver"
+	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/plugin/config"
+	"github.com/isthmus-net/isthmus/plugin/health"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
@@ -22,6 +25,26 @@ type networkNames struct {
 	mu     sync.Mutex
 	byID   map[string]string
 	listed []engine.Network
+}
+
+// learnNetworks passes a list of the engine's networks to everything that the status derives from it. driver is the name by
+// which the engine knows isthmus.
+func (n *instance) learnNetworks(listed []engine.Network, driver string) {
+	n.networkNames.learn(listed)
+	n.localBridges.update(listed, driver, n.log)
+}
+
+// networksForHealth returns the last list of the engine's networks. The engine creates docker_gwbridge without an event, so the
+// list is refreshed if that interface has appeared since.
+func (n *instance) networksForHealth() []engine.Network {
+	if !slices.ContainsFunc(n.networkNames.listing(), func(net engine.Network) bool { return net.Name == health.GatewayNetwork }) {
+		if state, err := n.kernel.LinkState(health.GatewayNetwork); err == nil && state == kernel.Running && n.engine.Given() {
+			ctx, cancel := context.WithTimeout(context.Background(), time.Second)
+			defer cancel()
+			_, _ = n.networkEngine().known(ctx) // After a failure, the next examination asks again.
+		}
+	}
+	return n.networkNames.listing()
 }
 
 // learn takes the names out of a listing.

@@ -219,7 +219,7 @@ func TestCreateWithoutIPv4(t *testing.T) {
 	})}
 	go srv.Serve(l)
 	defer srv.Close()
-	e := networkEngine{engine.New(socket), "/run/isthmus.sock", false, func() *cluster.Registry { return &cluster.Registry{} }, new(networkNames), nil}
+	e := networkEngine{engine.New(socket), "/run/isthmus.sock", false, func() *cluster.Registry { return &cluster.Registry{} }, func([]engine.Network, string) {}, nil}
 	for _, c := range []struct {
 		answer  string
 		refused bool
@@ -249,7 +249,8 @@ func TestAnotherEngine(t *testing.T) {
 	})}
 	go srv.Serve(l)
 	defer srv.Close()
-	e := networkEngine{Client: engine.New(socket), socket: "/run/docker/plugins/isthmus.sock", managed: true, names: new(networkNames)}
+	var n instance
+	e := networkEngine{Client: engine.New(socket), socket: "/run/docker/plugins/isthmus.sock", managed: true, learn: n.learnNetworks}
 	for text, ours := range map[string]bool{
 		`[]`: false,
 		`[{"Name":"other:latest","Enabled":true,"Config":{"Interface":{"Socket":"other.sock"}}}]`:     false,
@@ -260,7 +261,7 @@ func TestAnotherEngine(t *testing.T) {
 			t.Errorf("with the plugins %s: %v, %v", text, listed, err)
 		}
 	}
-	if got := e.names.addTo([]driver.NetworkStatus{{Docker: []string{"77aa", "88bb"}}, {Docker: []string{"88bb"}}}); got[0].Names["77aa"] != "bridge" || len(got[0].Names) != 1 || got[1].Names != nil {
+	if got := n.networkNames.addTo([]driver.NetworkStatus{{Docker: []string{"77aa", "88bb"}}, {Docker: []string{"88bb"}}}); got[0].Names["77aa"] != "bridge" || len(got[0].Names) != 1 || got[1].Names != nil {
 		t.Errorf("the networks of a report are called %v", got)
 	}
 }

@@ -90,7 +90,7 @@ func (s *server) open(ctx context.Context, k kernel.Kernel) (*instance, error) {
 // at once.
 func openInstance(cfg config.Config, k kernel.Kernel, to sockets, u kernel.UnderlayLink, log logrus.FieldLogger) (*instance, error) {
 	n := &instance{cfg: cfg, kernel: k, engine: engine.New(engineSocket(cfg)), log: log, end: make(chan error, 1), passes: passes{passed: make(chan struct{}, 1)}}
-	n.health = &health.Watch{Kernel: k, Networks: n.networkNames.listing, State: cfg.State, Log: log}
+	n.health = &health.Watch{Kernel: k, Networks: n.networksForHealth, State: cfg.State, Log: log}
 	n.underlay = &underlay.Watch{
 		Kernel: k, How: cfg.Advertise, State: cfg.State, Every: underlay.Every, Now: u, Log: log,
 		Changed: func(m underlay.Move) {

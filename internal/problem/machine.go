@@ -150,6 +150,12 @@ var (
 		Run:    "isthmus doctor", On: Here,
 		More: "Containers that run keep their connections, but find no others by name.",
 	})
+	LeftCluster = declare(Kind{
+		Code: "left-cluster", Level: Fault,
+		Cause:  "containers cannot join networks here: this host has left its cluster with `isthmus leave`",
+		Remedy: "nothing needs repair. Disable or uninstall isthmus; to join again instead, {restart}",
+		More:   "See [Removing hosts](operating.md#removing-hosts).",
+	})
 	PortTaken = declare(Kind{
 		Code: "port-taken", Level: Fault,
 		Cause:  "containers here cannot reach other hosts: {seen} has port {port}, which isthmus needs",

@@ -11,10 +11,10 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// gatewayNetwork is the bridge network through which containers of an overlay reach external networks.
-const gatewayNetwork = "docker_gwbridge"
+// GatewayNetwork is the bridge network through which containers of an overlay reach external networks.
+const GatewayNetwork = "docker_gwbridge"
 
-// These are options of Docker's bridge driver (moby, daemon/libnetwork/drivers/bridge/labels.go).
+// Options of Docker's bridge driver (moby, daemon/libnetwork/drivers/bridge/labels.go).
 const (
 	optionName        = "com.docker.network.bridge.name"
 	optionDefault     = "com.docker.network.bridge.default_bridge"
@@ -49,10 +49,10 @@ func FindUnmasqueraded(ctx context.Context, k NATReader, networks []engine.Netwo
 // masqueradedGateway returns docker_gwbridge if the engine is configured to masquerade its traffic.
 //
 // The engine's API does not report --iptables=false. That flag turns off masquerading on the default bridge, though (moby,
-// daemon/daemon_unix.go, verifyDaemonSettings), so a default bridge that masquerades proves that the engine writes rules.
+// daemon/daemon_unix.go), so a default bridge that masquerades proves that the engine writes rules.
 func masqueradedGateway(networks []engine.Network) (Bridge, bool) {
 	writesRules := slices.ContainsFunc(networks, func(n engine.Network) bool { return n.Options[optionDefault] == "true" && masquerades(n) })
-	i := slices.IndexFunc(networks, func(n engine.Network) bool { return n.Name == gatewayNetwork && masquerades(n) })
+	i := slices.IndexFunc(networks, func(n engine.Network) bool { return n.Name == GatewayNetwork && masquerades(n) })
 	if !writesRules || i < 0 {
 		return Bridge{}, false
 	}

@@ -201,7 +201,7 @@ type Watch struct {
 		NATReader
 		Examine(ctx context.Context, uplink string) (kernel.Health, error)
 	}
-	Networks func() []engine.Network // returns the engine's networks without waiting for the engine
+	Networks func() []engine.Network // returns the engine's networks, as far as they are known
 	State    string                  // directory
 	Log      logrus.FieldLogger
 
