@@ -29,6 +29,7 @@ func TestDiagnosis(t *testing.T) {
 		{"ruleset-flushed", func(t *testing.T) { masqueradeLost(t, s, s.Host(1), "nft flush ruleset") }},
 		{"legacy-flushed", func(t *testing.T) { masqueradeLost(t, s, s.Host(2), "iptables -t nat -F") }},
 		s.part("masquerade-not-expected", masqueradeNotExpected),
+		s.part("firewalld", masqueradeWithFirewalld),
 	})
 }
 
@@ -69,7 +70,7 @@ func localBridge(t *testing.T, s *site) {
 // traceFromHost traces from a host, whose own interface has a larger MTU than the overlay.
 func traceFromHost(t *testing.T, s *site) {
 	s.createNetwork(t, "distributed", []string{"--subnet", "10.66.0.0/24", "-o", "gateway=distributed"})
-	api := run(t, s.Host(1), "api", "distributed")
+	defer removeBoxes(t, run(t, s.Host(1), "api", "distributed"))
 	for _, from := range s.Hosts() {
 		eventually(t, 20*time.Second, func() error {
 			w, err := trace(t, s.Host(1), from.Name, "api")
@@ -79,7 +80,6 @@ func traceFromHost(t *testing.T, s *site) {
 			return err
 		})
 	}
-	removeBoxes(t, api)
 }
 
 func removedNetworkOnPage(t *testing.T, s *site) {
@@ -121,6 +121,7 @@ func masqueradeLost(t *testing.T, s *site, h *lab.Host, flush string) {
 	// The other host has no route to the container's address on docker_gwbridge, so it stands for an external network.
 	external := s.Host(3 - h.Index).IP().String()
 	b := run(t, h, "outbound", "app", "--restart", "always")
+	defer removeBoxes(t, b)
 	ping := func() error {
 		_, err := b.exec(t.Context(), "ping", "-c", "1", "-W", "1", external)
 		return err
@@ -145,7 +146,6 @@ func masqueradeLost(t *testing.T, s *site, h *lab.Host, flush string) {
 	restartEngineWith(t, h, "true")
 	eventually(t, time.Minute, ping)
 	noMasqueradeProblem(t, s, h)
-	removeBoxes(t, b)
 }
 
 // masqueradeNotExpected checks hosts on which docker_gwbridge has no masquerade rule, and needs none.
@@ -164,6 +164,16 @@ func masqueradeNotExpected(t *testing.T, s *site) {
 	docker(t, h, "network", "create", "-o", "com.docker.network.bridge.name=docker_gwbridge",
 		"-o", "com.docker.network.bridge.enable_ip_masquerade=false", "docker_gwbridge")
 	run(t, h, "without-masquerade", "app")
+	noMasqueradeProblem(t, s, h)
+}
+
+// masqueradeWithFirewalld checks that the rule is found if Docker writes it through firewalld, also after a reload.
+func masqueradeWithFirewalld(t *testing.T, s *site) {
+	h := s.Host(2)
+	s.startFirewalld(t, h)
+	run(t, h, "behind-firewalld", "app")
+	noMasqueradeProblem(t, s, h)
+	lab.Must(t)(h.Exec(t.Context(), "firewall-cmd", "--reload"))
 	noMasqueradeProblem(t, s, h)
 }
 
