@@ -39,18 +39,17 @@ func TestMain(m *testing.M) {
 // node is one host: its state on disk, and its process while it runs.
 type node struct {
 	*Ledger
-	t       *testing.T
-	name    string
-	dir     string
-	key     ed25519.PrivateKey
-	addr    netip.AddrPort
-	path    func(to netip.AddrPort) context.Context // see rpc.Client
-	book    map[cluster.HostID]netip.AddrPort       // what its gossip remembers
-	secret  string                                  // the cluster's secret, if it has another one
-	parents int                                     // see Config
-	timing  Timing                                  // in place of hasty
-	stop    func() error
-	ran     chan error // the end of Ledger.Run
+	t      *testing.T
+	name   string
+	dir    string
+	key    ed25519.PrivateKey
+	addr   netip.AddrPort
+	path   func(to netip.AddrPort) context.Context // see rpc.Client
+	book   map[cluster.HostID]netip.AddrPort       // what its gossip remembers
+	secret string                                  // the cluster's secret, if it has another one
+	timing Timing                                  // in place of hasty
+	stop   func() error
+	ran    chan error // the end of Ledger.Run
 
 	mu   sync.Mutex
 	kept map[uint64]cluster.Claim // the blocks that it keeps, as its ipam would
@@ -166,8 +165,8 @@ func (n *node) startWith(change func(*Config)) *node {
 	}
 	cfg := Config{
 		Transport: tr, DB: db, Dir: filepath.Join(n.dir, "raft"), Host: n.id(), Port: n.addr.Port(), Log: n.logger(),
-		Local: nodesRest{node: n}, Parents: n.parents,
-		Self: cluster.Hello{PublicKey: n.key.Public().(ed25519.PublicKey), Name: n.name, VTEP: n.addr.Addr(), Address: n.addr},
+		Local: nodesRest{node: n},
+		Self:  cluster.Hello{PublicKey: n.key.Public().(ed25519.PublicKey), Name: n.name, VTEP: n.addr.Addr(), Address: n.addr},
 	}
 	change(&cfg)
 	if n.Ledger, err = Open(cfg); err != nil {

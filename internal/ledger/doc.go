@@ -29,8 +29,7 @@
 //
 // A command is proposed: client/client.go numbers it, and sends it to the leader (peers/leader.go) until it is answered.
 // server/serve.go commits it there, and replica/fsm.go applies the rules on each voter. The leader streams it to all hosts
-// (server/follow.go), where client/follow.go brings the copy up to date, and storage/cache.go writes it down. In a large cluster it comes
-// by way of another host (client/parent.go).
+// (server/follow.go), where client/follow.go brings the copy up to date, and storage/cache.go writes it down.
 //
 // The log of a voter is not what it was. Whoever finds out, server/lead.go has the leader add the
 // host again, with an empty log:

@@ -172,7 +172,7 @@ func TestOneWay(t *testing.T) {
 	awaitVoters(t, nodes, 3)
 }
 
-// assembleIn makes a cluster whose links can be cut. Of the hosts without a vote, one is the parent of the others.
+// assembleIn makes a cluster whose links can be cut.
 func assembleIn(t *testing.T, count int) ([]*node, *network) {
 	t.Helper()
 	return assembleWith(t, count, hasty)
@@ -185,7 +185,7 @@ func assembleWith(t *testing.T, count int, timing Timing) ([]*node, *network) {
 	t.Cleanup(w.close)
 	for _, n := range nodes {
 		w.join(n)
-		n.parents, n.timing = 1, timing
+		n.timing = timing
 		n.startHasty(join...)
 	}
 	for _, n := range nodes {

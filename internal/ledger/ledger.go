@@ -61,7 +61,6 @@ func Open(cfg Config) (*Ledger, error) {
 	}
 	l.identity.Handle(cfg.Transport)
 	l.server.Handle(cfg.Transport)
-	l.client.Handle(cfg.Transport)
 	l.discovery.Handle(cfg.Transport)
 	l.recovery.Handle(cfg.Transport)
 	return l, nil
@@ -96,7 +95,7 @@ func (l *Ledger) open() (err error) {
 		return err
 	}
 	l.server = server.New(server.Config{
-		Timing: cfg.Timing, Dir: cfg.Dir, MaxRegistry: cfg.MaxRegistry, Parents: cfg.Parents,
+		Timing: cfg.Timing, Dir: cfg.Dir, MaxRegistry: cfg.MaxRegistry,
 		Self: l.self, Cache: l.cache, Positions: positions, Peers: l.peers, Identity: l.identity, Log: log,
 	})
 	l.client = client.New(client.Config{
@@ -241,7 +240,7 @@ func (l *Ledger) Sync(ctx context.Context) error {
 // Await blocks until the copy includes an index of the log, as Result.Index and
 // Lease.ID give it, or ctx ends. A copy of a registry that was rebuilt since
 // counts: its index is higher, and it says what became of what was there.
-func (l *Ledger) Await(ctx context.Context, index uint64) error { return l.client.Await(ctx, index) }
+func (l *Ledger) Await(ctx context.Context, index uint64) error { return l.cache.Await(ctx, index) }
 
 // Backup writes this host's copy of the registry as JSON: hosts, pools,
 // networks and leases, with their public keys and addresses, but no secret. A
@@ -293,7 +292,6 @@ type Config struct {
 	Timing      Timing // zero fields have their defaults
 	Version     uint64 // of the log that this host understands, for tests; 0: rules.Version
 	MaxRegistry int    // in bytes, for tests; 0: server.MaxRegistry
-	Parents     int    // for tests; 0: server.Parents
 	Log         logrus.FieldLogger
 }
 
@@ -316,7 +314,6 @@ func (c Config) withDefaults() Config {
 		c.Local = ledgerOnly{}
 	}
 	c.Version, c.MaxRegistry = cmp.Or(c.Version, rules.Version), cmp.Or(c.MaxRegistry, server.MaxRegistry)
-	c.Parents = cmp.Or(c.Parents, server.Parents)
 	c.Self.Nonce = rand.Uint64() | 1
 	c.Timing = Timing{
 		Election: cmp.Or(c.Timing.Election, time.Second),

@@ -21,7 +21,6 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/identity"
 	"github.com/isthmus-net/isthmus/internal/ledger/recovery"
 	"github.com/isthmus-net/isthmus/internal/ledger/rpc"
-	"github.com/isthmus-net/isthmus/internal/ledger/rules"
 	"github.com/isthmus-net/isthmus/internal/ledger/storage"
 )
 
@@ -255,7 +254,6 @@ func TestEncodings(t *testing.T) {
 		{string(rpc.AwaitLeader), [2]any{&rpc.InfoRequest{}, &rpc.HostInfo{}}},
 		{string(rpc.TakeWhole), [2]any{&rpc.InventoryRequest{}, &rpc.Piece{}}},
 		{storage.JournalFile, &storage.Line{}},
-		{string(rpc.FollowParent), [2]any{&rpc.FollowRequest{}, &[]rules.Entry{}}},
 		{"backup", &recovery.Backup{}},
 		{"status", &Status{}},
 		{"report", &Report{}},

@@ -25,6 +25,9 @@ import (
 // hasty is how patient voters are in tests.
 var hasty = Timing{Election: 300 * time.Millisecond, Position: 100 * time.Millisecond, Stable: 300 * time.Millisecond, Replace: 2 * time.Second}
 
+// steady keeps the same leader and voters on a busy machine.
+var steady = Timing{Election: 1500 * time.Millisecond, Position: time.Second, Stable: hasty.Stable}
+
 // startHasty runs the host with voters in a hurry.
 func (n *node) startHasty(join ...string) *node {
 	n.t.Helper()

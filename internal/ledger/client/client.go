@@ -10,7 +10,6 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/sirupsen/logrus"
@@ -58,11 +57,7 @@ type Client struct {
 	newest   uint64 // the newest generation that a refusal named
 	left     bool   // this host left, and must not come back by itself
 
-	// Of Follow alone:
-	differs bool      // the copy is not what the leader's log made
-	direct  time.Time // until when this host takes no parent, since one failed
-
-	stream atomic.Pointer[stream] // from the leader; nil between two
+	differs bool // the copy is not what the leader's log made; only Follow uses it
 
 	mu         sync.Mutex
 	session    uint64 // 0: none
@@ -102,7 +97,7 @@ func (c *Client) Propose(ctx context.Context, cmd cluster.Command) (cluster.Resu
 	}
 	soon, done := context.WithTimeout(ctx, followTime)
 	defer done()
-	_ = c.Await(soon, res.Index)
+	_ = c.Cache.Await(soon, res.Index)
 	if res.Refused != nil {
 		return res, res.Refused
 	}
@@ -173,7 +168,7 @@ func (c *Client) Sync(ctx context.Context, id cluster.ID) error {
 	if err != nil {
 		return err
 	}
-	return c.Await(ctx, index)
+	return c.Cache.Await(ctx, index)
 }
 
 // submit sends a command until it is answered, always as the same request.

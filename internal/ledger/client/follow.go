@@ -5,11 +5,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"net/netip"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
@@ -89,19 +87,17 @@ func (c *Client) awaitLeader(ctx context.Context, fail func(error)) (netip.AddrP
 }
 
 // errAnew ends a stream that did not fail.
-var errAnew = errors.New("there is another leader, server or parent")
+var errAnew = errors.New("there is another leader or server")
 
 // follow keeps the copy up to date until the stream breaks. It returns nil when another one may begin at once.
 func (c *Client) follow(ctx context.Context, at netip.AddrPort) error {
 	ctx, end := context.WithCancelCause(ctx)
-	server, own, tree := c.Server.ID(), c.Cache.Registry(), time.Now().After(c.direct)
-	s := &stream{Client: c, at: at, tree: tree, end: end, ended: ctx.Done(), own: own, feed: c.Cache.Feed(own)}
-	c.stream.Store(s)
-	defer c.stream.Store(nil)
-	s.tasks.Go(func() {
+	server, own := c.Server.ID(), c.Cache.Registry()
+	var watching sync.WaitGroup
+	watching.Go(func() {
 		for {
 			changed := c.Self.Changed()
-			if c.Peers.LeaderAddress() != at || c.Server.ID() != server || c.Self.Leads() || !tree && time.Now().After(c.direct) {
+			if c.Peers.LeaderAddress() != at || c.Server.ID() != server || c.Self.Leads() {
 				end(errAnew)
 			}
 			if !notify.Wait(ctx, changed, time.Minute) {
@@ -109,37 +105,25 @@ func (c *Client) follow(ctx context.Context, at netip.AddrPort) error {
 			}
 		}
 	})
+	s := &stream{Client: c, at: at, own: own, feed: c.Cache.Feed(own)}
 	req := rpc.FollowRequest{
-		Cluster: c.Self.Cluster(), Gen: own.Gen, Index: own.Index, Server: server, Version: c.Self.Version, Pieces: true, GoesOn: !c.differs, Tree: tree,
+		Cluster: c.Self.Cluster(), Gen: own.Gen, Index: own.Index, Server: server, Version: c.Self.Version, Pieces: true, GoesOn: !c.differs,
 	}
 	err := rpc.Follow.Call(ctx, c.Peers.Client, at, req, func(u rpc.Update) error { return s.take(ctx, u) })
 	end(nil)
-	s.tasks.Wait()
-	switch why := context.Cause(ctx); {
-	case errors.Is(why, errParent):
-		c.Log.WithError(why).Info("this host follows the leader itself for a while")
-		c.direct = time.Now().Add(directFor + rand.N(directFor))
-	case why != errAnew && !errors.Is(err, errDiffers):
-		return err
+	watching.Wait()
+	if context.Cause(ctx) == errAnew || errors.Is(err, errDiffers) {
+		return nil
 	}
-	return nil
+	return err
 }
 
-// stream is what one leader sends, and the parent that it names.
+// stream applies the updates that one leader sends.
 type stream struct {
 	*Client
 	at     netip.AddrPort
-	end    context.CancelCauseFunc
-	ended  <-chan struct{}
-	tasks  sync.WaitGroup
-	tree   bool                           // this host takes a parent
-	parent atomic.Pointer[netip.AddrPort] // nil: it has none
-	taken  notify.Broadcast               // of each update
-
-	taking sync.Mutex
 	own    *cluster.Registry // the copy that this host named, until now is known
 	now    *cluster.Registry // what the leader has; nil before it said so
-	recent rules.Recent      // for children
 	feed   *storage.Feed
 	pieces rpc.Pieces
 }
@@ -147,9 +131,6 @@ type stream struct {
 var errDiffers = errors.New("the copy here is not what the leader's log made")
 
 func (s *stream) take(ctx context.Context, u rpc.Update) error {
-	s.taking.Lock()
-	defer s.taking.Unlock()
-	defer s.taken.Notify()
 	if u.Piece != nil {
 		text, err := s.pieces.Add(*u.Piece)
 		if text == nil {
@@ -174,9 +155,6 @@ func (s *stream) take(ctx context.Context, u rpc.Update) error {
 	if s.now != nil {
 		s.Self.Available.Set("")
 	}
-	if now := s.now; now != nil && u.Parent.IsValid() && s.parent.CompareAndSwap(nil, &u.Parent) {
-		s.tasks.Go(func() { s.end(s.followParent(ctx, u.Parent, now)) })
-	}
 	return s.Server.Review(s.now, u)
 }
 
@@ -196,13 +174,6 @@ func (s *stream) advance(ctx context.Context, from *cluster.Registry, u rpc.Upda
 	if from != s.now {
 		if err := s.check(ctx, s.at, to, u); err != nil {
 			return err
-		}
-	}
-	if from != s.now || s.parent.Load() != nil {
-		s.recent = rules.RecentAfter(to)
-	} else {
-		for _, e := range u.Entries {
-			s.recent.Add(e, from, to)
 		}
 	}
 	if s.own, s.now, s.differs = nil, to, false; u.Registry != nil {

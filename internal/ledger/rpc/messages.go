@@ -14,8 +14,6 @@ const (
 	Propose Method[ProposeRequest, ProposeReply] = "ledger.propose"
 	// Follow asks the leader for the registry, and for each command after it.
 	Follow StreamMethod[FollowRequest, Update] = "ledger.follow"
-	// FollowParent asks the host that the leader named for each command after a copy.
-	FollowParent StreamMethod[FollowRequest, []rules.Entry] = "ledger.follow.parent"
 	// ReadIndex asks the leader for the index of the newest registry.
 	ReadIndex Method[ReadIndexRequest, ReadIndexReply] = "ledger.latest"
 	// CreateServer comes from the leader: the host makes an empty log, to become a
@@ -47,7 +45,7 @@ type FollowRequest struct {
 	// Releases up to commit 8a99f6a know none of these, and begin with a whole copy in one message.
 	Pieces bool `json:"pieces,omitempty"` // a whole copy may come in pieces
 	GoesOn bool `json:"goesOn,omitempty"` // the entries behind the follower's copy will do
-	Tree   bool `json:"tree,omitempty"`   // the follower may be given a parent, or be one
+	// Do not use the key "tree": it makes a leader of release ab21344 stop sending entries and name another host to fetch them from.
 }
 
 // Update is one message to a follower. Entries come after a whole copy, which is Registry or ends with Piece; else after
@@ -60,8 +58,6 @@ type Update struct {
 	Entries   []rules.Entry     `json:"entries,omitempty"`
 	Piece     *Piece            `json:"piece,omitempty"`
 	Sum       *uint64           `json:"sum,omitempty"` // rules.Sum of the leader's registry after Entries
-	// Parent is the host from which the follower takes all entries after these: the leader sends no more.
-	Parent netip.AddrPort `json:"parent,omitzero"`
 }
 
 type ReadIndexRequest struct {

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net/netip"
 	"slices"
 	"sync"
 	"time"
@@ -17,7 +16,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
-// serveFollow keeps the copy of another host up to date, for as long as this one leads.
+// serveFollow keeps the copy of another host up to date, for as long as this one leads. Each follower has its own
+// goroutine and no queue, so a stalled follower delays no other follower and uses no additional memory.
 func (s *Server) serveFollow(ctx context.Context, from cluster.HostID, req rpc.FollowRequest, send func(any) error) error {
 	r, err := s.Serving(req.Cluster)
 	if err != nil {
@@ -31,19 +31,13 @@ func (s *Server) serveFollow(ctx context.Context, from cluster.HostID, req rpc.F
 	if req.GoesOn {
 		st.gen, st.index = req.Gen, req.Index
 	}
-	changed, applied := s.Self.Changed(), r.Applied()
-	u, err := st.next()
-	if err != nil {
-		return err
-	}
-	if at := s.Peers.AddressesOf(from); req.Tree && req.Server == "" && len(at) > 0 {
-		var leave func()
-		u.Parent, leave = s.tree.join(at[0])
-		defer leave()
-	}
-	direct := !u.Parent.IsValid()
 	var told []rpc.Server
 	for {
+		changed, applied := s.Self.Changed(), r.Applied()
+		u, err := st.next()
+		if err != nil {
+			return err
+		}
 		u.Committed = r.Committed() // before the servers: they are as new as that
 		if servers := s.Peers.Servers(); !slices.Equal(told, servers) {
 			u.Servers, told = servers, servers
@@ -54,9 +48,6 @@ func (s *Server) serveFollow(ctx context.Context, from cluster.HostID, req rpc.F
 				return err
 			}
 		}
-		if !direct {
-			applied = nil
-		}
 		select {
 		case <-ctx.Done():
 			return ctx.Err()
@@ -66,55 +57,6 @@ func (s *Server) serveFollow(ctx context.Context, from cluster.HostID, req rpc.F
 				return err
 			}
 		}
-		changed, applied, u = s.Self.Changed(), r.Applied(), rpc.Update{}
-		if direct {
-			if u, err = st.next(); err != nil {
-				return err
-			}
-		}
-	}
-}
-
-// Parents is how many hosts without a vote a leader sends each entry to itself. They pass it on to all others, a thousand if each
-// has as many.
-const Parents = 32
-
-// tree gives followers their parents. It moves none: a host whose parent fails follows anew.
-type tree struct {
-	size int // see Parents
-
-	mu      sync.Mutex
-	parents []*parent
-}
-
-type parent struct {
-	at       netip.AddrPort
-	children int
-}
-
-// join returns the parent of a follower, none while there is room for more of them. A host behind a router is no parent: all that
-// it passes on would go by way of a third one.
-func (t *tree) join(at netip.AddrPort) (_ netip.AddrPort, leave func()) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	t.parents = slices.DeleteFunc(t.parents, func(p *parent) bool { return p.at == at }) // its last stream may not have ended here yet
-	if len(t.parents) < t.size {
-		self := &parent{at: at}
-		if !cluster.Relayed(at.Addr()) {
-			t.parents = append(t.parents, self)
-		}
-		return netip.AddrPort{}, func() {
-			t.mu.Lock()
-			defer t.mu.Unlock()
-			t.parents = slices.DeleteFunc(t.parents, func(p *parent) bool { return p == self })
-		}
-	}
-	least := slices.MinFunc(t.parents, func(a, b *parent) int { return a.children - b.children })
-	least.children++
-	return least.at, func() {
-		t.mu.Lock()
-		defer t.mu.Unlock()
-		least.children--
 	}
 }
 

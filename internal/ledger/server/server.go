@@ -36,7 +36,6 @@ type Config struct {
 	Timing
 	Dir         string // of the log
 	MaxRegistry int    // see the constant
-	Parents     int    // the same
 	Self        *peers.Self
 	Cache       *storage.Cache
 	Positions   *replica.Positions
@@ -49,7 +48,6 @@ type Config struct {
 type Server struct {
 	Config
 	followers followers
-	tree      tree
 	requests  requests
 	orders    chan order // to Run
 	// Rebuild has the only voter whose log was set back. Package recovery takes it, and rebuilds the log.
@@ -62,7 +60,7 @@ type Server struct {
 
 // New makes a Server that does not run yet.
 func New(c Config) *Server {
-	return &Server{Config: c, orders: make(chan order), Rebuild: make(chan *replica.Replica, 1), followers: newFollowers(2 * c.Position), tree: tree{size: c.Parents}}
+	return &Server{Config: c, orders: make(chan order), Rebuild: make(chan *replica.Replica, 1), followers: newFollowers(2 * c.Position)}
 }
 
 // ID names the server on this host, "" when it has none.
