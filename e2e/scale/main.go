@@ -1,7 +1,7 @@
 // Scale prints what the size of a cluster costs one host: make bench-scale.
 //
-// Eight hosts are whole, with ledger and gossip, each in a process of its own so that the kernel says what it cost: five voters, two
-// that follow first, and so are parents, and one that comes last. Of the others the registry has all, and they follow and pass on
+// Eight hosts are whole, with ledger and gossip, each in a process of its own so that the kernel says what it cost: five voters and
+// three followers, of which the last to join is measured. The other hosts are in the registry and follow the leader
 // over real connections, but keep no copy and do not gossip: a thousand copies do not fit one machine. All talk over loopback.
 package main
 
@@ -56,10 +56,10 @@ func check(err error) {
 
 // run is one cluster. After its first error it does nothing more.
 type run struct {
-	hosts, voters    []*process
-	parent, follower *process
-	idle             map[*process]cost // in a second
-	err              error
+	hosts, voters []*process
+	follower      *process
+	idle          map[*process]cost // in a second
+	err           error
 }
 
 func measure(hosts, networks int, joinOnly bool) error {
@@ -83,7 +83,7 @@ func measure(hosts, networks int, joinOnly bool) error {
 		r.ask(p, order{Crowd: hosts - wholeHosts})
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	crowd, err := gather(ctx, hosts-wholeHosts, r.ask(r.parent, order{}).Status)
+	crowd, err := gather(ctx, hosts-wholeHosts, r.ask(r.hosts[0], order{}).Status)
 	defer crowd.Wait()
 	defer cancel()
 	if r.err = errors.Join(r.err, err); r.await(func() bool { return crowd.following() == hosts-wholeHosts }) {
@@ -124,8 +124,6 @@ func (r *run) assemble(dir string, others, networks int, joinOnly bool) {
 	for _, p := range r.hosts {
 		if r.ask(p, order{}).Status.Role == ledger.Voter {
 			r.voters = append(r.voters, p)
-		} else {
-			r.parent = p
 		}
 	}
 }
@@ -172,12 +170,12 @@ func (r *run) costs(crowd *crowd, networks int) {
 	fmt.Printf("  with a leader again, the follower has a lease after %.2f s\n", time.Since(begun).Seconds())
 }
 
-// row prints what one of so many things costs the follower, and under a leader that stays also it and a parent. The first row says what idle hosts
+// row prints what one of so many things costs the follower, and under a leader that stays also the leader. The first row says what idle hosts
 // cost, which later ones leave out.
 func (r *run) row(what string, count float64, leader *process, do func()) {
 	who := []*process{r.follower}
 	if leader != nil {
-		who = append(who, r.parent, leader)
+		who = append(who, leader)
 	}
 	var before []cost
 	for _, p := range who {
@@ -196,7 +194,7 @@ func (r *run) row(what string, count float64, leader *process, do func()) {
 			r.idle[p] = cost{}.plus(c, 1/seconds)
 		}
 		if c = (cost{}).plus(c, 1/count); r.err == nil {
-			fmt.Printf("  %-24s %-9s %12.1f %10.1f %10.1f %12.1f %10.0f\n", what, []string{"follower", "parent", "leader"}[i], c[0]*1e3, c[1]/1e3, c[2]/1e3, c[3]/1e3, after.Memory/1e6)
+			fmt.Printf("  %-24s %-9s %12.1f %10.1f %10.1f %12.1f %10.0f\n", what, []string{"follower", "leader"}[i], c[0]*1e3, c[1]/1e3, c[2]/1e3, c[3]/1e3, after.Memory/1e6)
 		}
 	}
 }
@@ -260,32 +258,14 @@ func gather(ctx context.Context, size int, of ledger.Status) (*crowd, error) {
 			return c, err
 		}
 		c.Go(func() { _ = t.Run(ctx) })
-		one := &bystander{crowd: c, client: &rpc.Client{Transport: t}}
-		rpc.FollowParent.Handle(t, one.serveChild)
-		c.Go(func() { one.follow(ctx, of) })
+		c.Go(func() { c.follow(ctx, &rpc.Client{Transport: t}, of) })
 	}
 	return c, nil
 }
 
-// bystander is one of the crowd.
-type bystander struct {
-	*crowd
-	client   *rpc.Client
-	children sync.Map // of their functions that send, by host
-}
-
-// serveChild passes on what comes from now on. The registry does not change while hosts begin to follow.
-func (c *bystander) serveChild(ctx context.Context, from cluster.HostID, _ rpc.FollowRequest, send func(any) error) error {
-	c.children.Store(from, &send)
-	defer c.children.CompareAndDelete(from, &send)
-	<-ctx.Done()
-	return nil
-}
-
 // follow waits at a voter until that knows a leader, and says there that it is up to date.
-func (c *bystander) follow(ctx context.Context, of ledger.Status) {
-	client := c.client
-	req := rpc.FollowRequest{Cluster: of.Cluster, Gen: of.Gen, Index: of.Index, Version: rules.Version, Pieces: true, GoesOn: true, Tree: true}
+func (c *crowd) follow(ctx context.Context, client *rpc.Client, of ledger.Status) {
+	req := rpc.FollowRequest{Cluster: of.Cluster, Gen: of.Gen, Index: of.Index, Version: rules.Version, Pieces: true, GoesOn: true}
 	for ; ctx.Err() == nil; time.Sleep(rand.N(time.Second)) {
 		var leader netip.AddrPort
 		_ = rpc.AwaitLeader.Call(ctx, client, of.Voters[rand.N(len(of.Voters))].Address, rpc.InfoRequest{}, func(info rpc.HostInfo) error {
@@ -301,24 +281,11 @@ func (c *bystander) follow(ctx context.Context, of ledger.Status) {
 			continue
 		}
 		counted := int64(0)
-		following, end := context.WithCancel(ctx)
-		_ = rpc.Follow.Call(following, client, leader, req, func(u rpc.Update) error {
+		_ = rpc.Follow.Call(ctx, client, leader, req, func(rpc.Update) error {
 			c.served.Add(1 - counted)
 			counted = 1
-			if req := req; u.Parent.IsValid() {
-				req.Index = u.End
-				c.Go(func() {
-					_ = rpc.FollowParent.Call(following, client, u.Parent, req, func([]rules.Entry) error { return nil })
-				})
-			}
-			for _, send := range c.children.Range {
-				if len(u.Entries) > 0 {
-					_ = (*send.(*func(any) error))(u.Entries)
-				}
-			}
 			return nil
 		})
-		end()
 		c.served.Add(-counted)
 	}
 }
