@@ -21,7 +21,7 @@ import (
 )
 
 // releases are the commits that people run.
-var releases = []string{"9081024", "4f32766", "8a99f6a"}
+var releases = []string{"9081024", "4f32766", "8a99f6a", "ab21344"}
 
 // TestUpgrade brings a cluster from each release to the present commit and back, host by host,
 // while its containers talk and its users go on working. What works with a release goes on working.
@@ -29,9 +29,13 @@ func TestUpgrade(t *testing.T) {
 	t.Parallel()
 	for _, commit := range releases {
 		t.Run(commit, func(t *testing.T) {
-			old, err := release.Build(t.Context(), commit, t.TempDir())
+			source := t.TempDir()
+			old, err := release.Build(t.Context(), commit, source)
 			if err != nil {
 				t.Fatal(err)
+			}
+			if commit == treeRelease {
+				t.Run("relay-tree", func(t *testing.T) { upgradesRelayTree(t, source) })
 			}
 			runAllParts(t, []part{
 				{"settings", func(t *testing.T) { keepsSettings(t, old, pluginDir(t)) }},
