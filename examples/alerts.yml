@@ -43,7 +43,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "No leader has served {{ $labels.instance }} for {{ $value | humanizeDuration }}, so it can make no network: run `isthmus status` there"
+          summary: "The cluster state on {{ $labels.instance }} has not been current for {{ $value | humanizeDuration }}: run `isthmus status` there"
 
       - alert: IsthmusPath
         expr: sum by (job, instance) (isthmus_paths{fault!~"none|narrow"}) > 0 # a narrow path does harm only if a network needs more: see IsthmusWarning

@@ -144,7 +144,7 @@ func (s clusterFacts) problems() []problem.Problem {
 		return append(s.own, problem.New(problem.Copied, problem.Facts{Seen: s.ledger.Seen}))
 	}
 	cut, routes, refusals := s.lostOthers(), s.routeProblems(), s.refusalProblems()
-	out := slices.Concat(cut, routes, refusals, s.hostProblems(slices.Concat(routes, refusals)), s.registryProblems(len(cut) > 0))
+	out := slices.Concat(cut, routes, refusals, s.hostProblems(slices.Concat(routes, refusals)), s.registryProblems(len(cut) > 0), s.lagProblems())
 	if s.gossip.Alone != nil && len(s.expected) == 0 && len(refusals) == 0 {
 		out = append(out, problem.New(problem.JoinSilent, problem.Facts{Seen: s.gossip.Alone.Error()}))
 	}
@@ -294,7 +294,7 @@ func outages(members []cluster.Member) (out []outage) {
 func (s clusterFacts) registryProblems(cut bool) []problem.Problem {
 	var p problem.Problem
 	switch seen := s.ledger.Seen; s.ledger.Trouble {
-	case ledger.Well, ledger.Rivalled: // see refusalProblems
+	case ledger.Well, ledger.Rivalled, ledger.Lagging: // see refusalProblems and lagProblems
 		return nil
 	case ledger.Unsaved:
 		p = problem.New(problem.RegistryUnsaved, problem.Facts{Seen: seen})
@@ -320,6 +320,15 @@ func (s clusterFacts) registryProblems(cut bool) []problem.Problem {
 		p = problem.New(problem.RegistryAway, problem.Facts{Hosts: missing, Since: s.ledger.Away, Seen: seen})
 	}
 	return []problem.Problem{p}
+}
+
+// lagProblems reports a copy of the cluster state that is behind the leader's.
+func (s clusterFacts) lagProblems() []problem.Problem {
+	if s.ledger.Behind.IsZero() {
+		return nil
+	}
+	seen := fmt.Sprintf("index %d of %d", s.ledger.Index, s.ledger.LeaderIndex)
+	return []problem.Problem{problem.New(problem.RegistryBehind, problem.Facts{Since: s.ledger.Behind, Seen: seen})}
 }
 
 // namesake describes the host that the cluster knows by the name of this one.

@@ -99,7 +99,7 @@ func (l *Ledger) open() (err error) {
 		Self: l.self, Cache: l.cache, Positions: positions, Peers: l.peers, Identity: l.identity, Log: log,
 	})
 	l.client = client.New(client.Config{
-		Self: l.self, Cache: l.cache, Peers: l.peers, Identity: l.identity, Server: l.server, Log: log,
+		Self: l.self, Cache: l.cache, Peers: l.peers, Identity: l.identity, Server: l.server, MaxLag: cfg.Timing.MaxLag, Log: log,
 	})
 	l.recovery = recovery.New(recovery.Config{
 		Problem: func() string { return l.Status().Error },
@@ -126,6 +126,7 @@ func (l *Ledger) Run(ctx context.Context) error {
 			return err
 		}
 		g.Go(func() error { l.client.Run(ctx); return nil })
+		g.Go(func() error { l.client.MonitorLag(ctx); return nil })
 		l.client.Follow(ctx, l.discovery.FindServers)
 		return nil
 	})
@@ -320,6 +321,7 @@ func (c Config) withDefaults() Config {
 		Position: cmp.Or(c.Timing.Position, time.Second),
 		Stable:   cmp.Or(c.Timing.Stable, 10*time.Second),
 		Replace:  cmp.Or(c.Timing.Replace, time.Minute),
+		MaxLag:   cmp.Or(c.Timing.MaxLag, 10*time.Second),
 	}
 	return c
 }

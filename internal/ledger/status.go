@@ -58,6 +58,10 @@ type Status struct {
 	Fresh     bool           `json:"fresh"`
 	Gen       uint64         `json:"gen"`
 	Index     uint64         `json:"index"`
+	// Behind is the time since which this host's copy is known to lack entries, and LeaderIndex the newest index that was seen at
+	// the leader. Both are zero during short lags.
+	Behind      time.Time `json:"behind,omitzero"`
+	LeaderIndex uint64    `json:"leaderIndex,omitempty"`
 	// Founding says how a cluster comes to be, while this host has none, and
 	// Waiting whom it asks.
 	Founding string      `json:"founding,omitempty"`
@@ -87,7 +91,18 @@ const (
 	NoQuorum           // too few voters answer: see Status.Missing
 	Unserved           // no leader serves it, for another reason
 	Unjoined           // it finds no cluster
+	Lagging            // its copy is behind the leader's, and nothing else is wrong: see Status.Behind
 )
+
+// Age returns for how long this host's copy may have been out of date, and 0 if the copy is current.
+func (s Status) Age(now time.Time) (age time.Duration) {
+	for _, since := range []time.Time{s.Away, s.Behind} {
+		if !since.IsZero() {
+			age = max(age, now.Sub(since))
+		}
+	}
+	return age
+}
 
 // Missing lists the voters that do not count as reachable.
 func (s Status) Missing() []Server {
@@ -102,6 +117,8 @@ func (l *Ledger) Status() Status {
 		Cluster: l.ID(), Gen: own.Gen, Index: own.Index, Fresh: l.Fresh(),
 		Voters: slices.Clone(l.peers.Servers()), Reachable: available, Away: l.self.Available.Away(),
 	}
+	lag := l.client.Lag(own)
+	s.Behind, s.LeaderIndex = lag.Since, lag.Index
 	answered := l.peers.Answered()
 	s.count(answered)
 	switch r := l.self.Replica(); {
@@ -128,6 +145,8 @@ func (l *Ledger) Status() Status {
 		s.Trouble, s.Seen = Rivalled, conflict
 	case reason == "" && conflict != "":
 		s.Trouble, s.Seen = Unjoined, conflict
+	case reason == "" && !s.Behind.IsZero():
+		s.Trouble, s.Seen = Lagging, fmt.Sprintf("this host's copy of the cluster state is behind: it is at index %d, and the leader's is at %d", s.Index, s.LeaderIndex)
 	case reason == "":
 	case !available && answered != nil && s.Quorum.Voters > 0 && s.Quorum.Reachable < s.Quorum.Needed:
 		s.Trouble, s.Seen = NoQuorum, fmt.Sprintf("%s; %d of %d voters answer, %d needed", reason, s.Quorum.Reachable, s.Quorum.Voters, s.Quorum.Needed)

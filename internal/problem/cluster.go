@@ -189,6 +189,14 @@ var (
 		Run:    "isthmus status", On: There,
 		More: "`isthmus status` names the [voters](operating.md#voters).",
 	})
+	RegistryBehind = declare(Kind{
+		Code: "registry-behind", Level: Warning,
+		Cause:  "this host misses new networks and removed hosts: its copy of the cluster state is behind ({seen})",
+		Remedy: "check {run} for a hung disk; otherwise check the load here and the path to the leader",
+		Run:    "dmesg | tail", On: Here,
+		More: "The host catches up by itself once the cause is gone. Until then, it may accept traffic from a removed host. " +
+			"If you find no cause, restart the plugin; containers keep running. See [stale copies](operating.md#stale-copies).",
+	})
 	RegistryUnsaved = declare(Kind{
 		Code: "registry-unsaved", Level: Warning, Of: []Code{DiskFull},
 		Cause:  "this host would forget new networks at a restart: {seen}",

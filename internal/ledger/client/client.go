@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/sirupsen/logrus"
@@ -42,6 +43,7 @@ type Config struct {
 	Peers    *peers.Directory
 	Identity *identity.Checker
 	Server   *server.Server
+	MaxLag   time.Duration // see Lag
 	Log      logrus.FieldLogger
 }
 
@@ -58,6 +60,9 @@ type Client struct {
 	left     bool   // this host left, and must not come back by itself
 
 	differs bool // the copy is not what the leader's log made; only Follow uses it
+
+	applying atomic.Bool // Follow is processing an update
+	samples  samples
 
 	mu         sync.Mutex
 	session    uint64 // 0: none

@@ -131,6 +131,8 @@ type stream struct {
 var errDiffers = errors.New("the copy here is not what the leader's log made")
 
 func (s *stream) take(ctx context.Context, u rpc.Update) error {
+	s.applying.Store(true)
+	defer s.applying.Store(false)
 	if u.Piece != nil {
 		text, err := s.pieces.Add(*u.Piece)
 		if text == nil {

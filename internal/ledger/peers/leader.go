@@ -129,7 +129,7 @@ func (d *Directory) findLeader(ctx context.Context, id cluster.ID, ask asker) (n
 
 // search asks all servers of a cluster, wherever they may be, which of them leads.
 func (d *Directory) search(ctx context.Context, id cluster.ID, ask asker) (netip.AddrPort, error) {
-	addresses := d.candidates()
+	addresses := d.Candidates()
 	if len(addresses) == 0 {
 		return netip.AddrPort{}, errors.New("nobody in reach knows where the voters are")
 	}
@@ -238,8 +238,8 @@ func (d *Directory) choose(all []Answer) (netip.AddrPort, error) {
 	return netip.AddrPort{}, first
 }
 
-// candidates lists where to look for a server.
-func (d *Directory) candidates() []netip.AddrPort {
+// Candidates lists where to look for a server.
+func (d *Directory) Candidates() []netip.AddrPort {
 	var all []netip.AddrPort
 	var hosts []cluster.HostID
 	if r := d.Self.Replica(); r != nil {

@@ -29,6 +29,7 @@ type Timing struct {
 	Position time.Duration // between two exchanges of how far the voters' logs are; 1 s
 	Stable   time.Duration // a host follows the leader, before it becomes a voter; 10 s
 	Replace  time.Duration // a voter is out, before another takes its place; 60 s
+	MaxLag   time.Duration // a copy lacks an entry of the leader, before the host reports that; 10 s
 }
 
 // Config is what a Server is made from.

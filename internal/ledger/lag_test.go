@@ -1,0 +1,60 @@
+package ledger
+
+import (
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+)
+
+// hangDisk blocks all writes to the database of the host until the returned function is called.
+func (n *node) hangDisk() (release func()) {
+	n.t.Helper()
+	tx, err := n.cfg.DB.Begin(true)
+	if err != nil {
+		n.t.Fatal(err)
+	}
+	release = sync.OnceFunc(func() { _ = tx.Rollback() })
+	n.t.Cleanup(release)
+	return release
+}
+
+// TestStalledCopyIsReported hangs the disk of a follower. The next change of the voters blocks its stream, which stays connected.
+func TestStalledCopyIsReported(t *testing.T) {
+	t.Parallel()
+	for _, failed := range []string{"a voter fails", "the leader fails"} {
+		t.Run(failed, func(t *testing.T) {
+			t.Parallel()
+			timing := steady
+			timing.MaxLag = 200 * time.Millisecond
+			nodes, _ := assembleWith(t, 4, timing)
+			lead := leaderOf(t, nodes)
+			stalled := nodes[slices.IndexFunc(nodes, func(n *node) bool { return n.server.ID() == "" })]
+			victim := others(nodes, lead, stalled)[0]
+			if failed == "the leader fails" {
+				victim = lead
+			}
+			rest := others(nodes, stalled, victim)
+			release := stalled.hangDisk()
+			victim.crash()
+			stalled.await("it reports that its copy is behind", func() bool {
+				rest[0].must(attach(pool))
+				return !stalled.Status().Behind.IsZero()
+			})
+			index := rest[0].must(attach(pool)).Index
+			stalled.await("it knows how far the leader is", func() bool {
+				s := stalled.Status()
+				return s.LeaderIndex >= index && s.Index < index && s.Error != "" && s.Age(time.Now()) >= timing.MaxLag &&
+					(!s.Reachable || s.Trouble == Lagging && strings.Contains(s.Error, "behind"))
+			})
+			release()
+			for _, n := range others(nodes, victim) {
+				n.await("it is current", func() bool {
+					s := n.Status()
+					return s.Index >= index && s.Error == "" && s.Age(time.Now()) == 0
+				})
+			}
+		})
+	}
+}
