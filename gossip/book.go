@@ -25,8 +25,10 @@ type contact struct {
 	Name      string           `json:"name,omitempty"`
 	Addresses []netip.AddrPort `json:"addresses,omitempty"` // newest first
 	Seen      time.Time        `json:"seen"`                // when it was last known to be alive
-	Left      bool             `json:"left,omitempty"`      // said good-bye: not dialed
-	MTU       int              `json:"mtu,omitempty"`       // of its underlay link: a network keeps its MTU over a restart
+	// Ongoing is set while the host is alive, when Seen is only the time of its last change. It remains on disk only after a crash.
+	Ongoing bool `json:"ongoing,omitempty"`
+	Left    bool `json:"left,omitempty"` // said good-bye: not dialed
+	MTU     int  `json:"mtu,omitempty"`  // of its underlay link: a network keeps its MTU over a restart
 
 	alive   bool      // as membership believes
 	since   time.Time // of the present state
@@ -114,6 +116,9 @@ func loadAddressBook(db *bbolt.DB) (b *addressBook, epoch uint32, err error) {
 			h := &contact{}
 			if err := json.Unmarshal(v, h); err != nil {
 				return fmt.Errorf("read host %s: %w", k, err)
+			}
+			if h.Ongoing { // The time of the crash is unknown, and the host may have run until now.
+				h.Seen, h.Ongoing, b.dirty[cluster.HostID(k)] = time.Now(), false, true
 			}
 			if h.since = h.Seen; h.since.IsZero() { // others told of it
 				h.since = time.Now()
@@ -206,12 +211,14 @@ func storeHosts(db *bbolt.DB, hosts map[cluster.HostID][]byte) error {
 // runAddressBook stores the address book when it changes. After a failed write
 // the entries stay dirty, so the next write includes them.
 func (c *Cluster) runAddressBook(ctx context.Context) error {
+	c.storeAddressBook() // what loadAddressBook changed
 	for {
 		select {
 		case <-ctx.Done():
 			c.mu.Lock()
 			for _, id := range c.alivePeers() {
-				c.book.edit(id).Seen = time.Now()
+				h := c.book.edit(id)
+				h.Seen, h.Ongoing = time.Now(), false
 			}
 			c.mu.Unlock()
 			c.storeAddressBook()

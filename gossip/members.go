@@ -75,7 +75,7 @@ func (s *state) setAlive(id cluster.HostID, addr netip.AddrPort, name string, al
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	h := s.book.edit(id)
-	h.Seen = now
+	h.Seen, h.Ongoing = now, alive
 	if alive {
 		h.setAddress(addr)
 		h.Left = h.Left && h.alive // a host that comes back has not left
