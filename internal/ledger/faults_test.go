@@ -5,6 +5,7 @@ import (
 	"errors"
 	"math/rand/v2"
 	"net/netip"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -385,5 +386,27 @@ func TestFounderReturns(t *testing.T) {
 				t.Errorf("it is in cluster %s, and the others in cluster %s", again.ID(), nodes[1].ID())
 			}
 		})
+	}
+}
+
+// A host that cannot reach the leader still counts the other two voters, whenever its proposal ends.
+func TestOnlyLeaderIsUnreachable(t *testing.T) {
+	t.Parallel()
+	nodes, w := assembleWith(t, 4, steady)
+	lead := leaderOf(t, nodes)
+	n := nodes[slices.IndexFunc(nodes, func(n *node) bool { return n.server.ID() == "" })]
+	w.cut(n, lead)
+	n.await("it counts two voters", func() bool { s := n.Status(); return !s.Reachable && s.Quorum.Reachable == 2 })
+	for _, limit := range []time.Duration{time.Microsecond, time.Millisecond, 2 * time.Millisecond, 100 * time.Millisecond} {
+		n.peers.DoubtLeader()
+		ctx, cancel := context.WithTimeout(t.Context(), limit)
+		err := n.Sync(ctx)
+		cancel()
+		if err == nil || !strings.Contains(err.Error(), "2/3 voters reachable ("+lead.name) || strings.Contains(err.Error(), "recover") {
+			t.Errorf("after %v: %v", limit, err)
+		}
+		if s := n.Status(); s.Trouble != Unserved || s.Quorum.Reachable != 2 {
+			t.Errorf("after %v: %+v", limit, s)
+		}
 	}
 }

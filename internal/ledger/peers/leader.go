@@ -154,7 +154,7 @@ func (d *Directory) search(ctx context.Context, id cluster.ID, ask asker) (netip
 		select {
 		case a := <-answers:
 			all = append(all, a)
-			answered, voters := d.count(all)
+			answered, voters := d.count(d.responders(all))
 			majority := answered > voters/2
 			led = led || a.Err == nil && a.Info.IsLeader
 			if done = led && majority; (led || majority) && enough == nil {
@@ -164,12 +164,8 @@ func (d *Directory) search(ctx context.Context, id cluster.ID, ask asker) (netip
 			done = true
 		}
 	}
-	// A search that its caller cut short does not show that nobody refuses this host any more.
-	if end, bounded := caller.Deadline(); caller.Err() == nil && (!bounded || time.Now().Before(end)) {
-		d.mu.Lock()
-		d.refused = slices.ContainsFunc(all, isRefusal)
-		d.mu.Unlock()
-	}
+	end, bounded := caller.Deadline()
+	d.record(all, caller.Err() == nil && (!bounded || time.Now().Before(end)))
 	return d.choose(all)
 }
 
@@ -179,25 +175,39 @@ func isRefusal(a Answer) bool {
 	return ok && (dial.Cause == transport.OtherKey || dial.Cause == transport.OtherVersion)
 }
 
-// count notes which hosts with a log answered, and returns how many voters there are, and how
-// many of them answered.
-func (d *Directory) count(all []Answer) (answered, voters int) {
-	hasLog := d.Self.Replica() != nil
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	d.answered = map[cluster.HostID]bool{}
-	if hasLog {
-		d.answered[d.Self.Host] = true
+// responders returns whether each host that answered has a log. It includes this host.
+func (d *Directory) responders(all []Answer) map[cluster.HostID]bool {
+	out := map[cluster.HostID]bool{}
+	if d.Self.Replica() != nil {
+		out[d.Self.Host] = true
 	}
-	d.refused = d.refused || slices.ContainsFunc(all, isRefusal)
 	for _, a := range all {
 		if a.Err == nil {
-			d.answered[a.Info.Host] = a.Info.Term > 0 // else it has lost its log
+			out[a.Info.Host] = a.Info.Term > 0 // else it has lost its log
 		}
 	}
-	for _, s := range d.servers {
+	return out
+}
+
+// record stores the result of a search. A search that its caller cut short only adds to the previous result, since the other hosts
+// had no time to answer.
+func (d *Directory) record(all []Answer, complete bool) {
+	responders := d.responders(all)
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if complete {
+		d.answered, d.refused = responders, false
+	} else if d.answered != nil {
+		maps.Copy(d.answered, responders)
+	}
+	d.refused = d.refused || slices.ContainsFunc(all, isRefusal)
+}
+
+// count returns how many voters are among the responders, and how many voters there are.
+func (d *Directory) count(responders map[cluster.HostID]bool) (answered, voters int) {
+	for _, s := range d.Servers() {
 		if s.Suffrage == rpc.Voting {
-			if voters++; d.answered[s.Host] {
+			if voters++; responders[s.Host] {
 				answered++
 			}
 		}
@@ -208,14 +218,14 @@ func (d *Directory) count(all []Answer) (answered, voters int) {
 // choose takes the newest of those who say that they lead, else whom the newest
 // server follows. That one may have been asked, and have said nothing yet: it may only be slow, or far away.
 func (d *Directory) choose(all []Answer) (netip.AddrPort, error) {
-	answered, voters := d.count(all)
+	answered, voters := d.count(d.responders(all))
 	slices.SortStableFunc(all, func(a, b Answer) int {
 		return cmp.Or(cmp.Compare(b.Info.Gen, a.Info.Gen), cmp.Compare(b.Info.Term, a.Info.Term))
 	})
-	asked := map[netip.AddrPort]bool{}
+	asked := map[netip.AddrPort]error{}
 	var first error
 	for _, a := range all {
-		if asked[a.Address] = true; a.Err == nil && a.Info.IsLeader {
+		if asked[a.Address] = a.Err; a.Err == nil && a.Info.IsLeader {
 			return a.Address, nil
 		}
 		if a.Err == nil && a.Info.Error != "" {
@@ -225,12 +235,20 @@ func (d *Directory) choose(all []Answer) (netip.AddrPort, error) {
 			first = fmt.Errorf("%s: %w", a.Address, rpc.Explain(a.Err))
 		}
 	}
+	var unreachable error
 	for _, a := range all {
 		for _, s := range a.Info.Servers {
-			if a.Err == nil && s.Host == a.Info.Leader && s.Host != d.Self.Host && !asked[s.Address] {
+			switch err, done := asked[s.Address]; {
+			case a.Err != nil || s.Host != a.Info.Leader || s.Host == d.Self.Host:
+			case !done:
 				return s.Address, nil
+			case err != nil && unreachable == nil:
+				unreachable = fmt.Errorf("this host cannot reach the leader %s: %w", s, rpc.Explain(err))
 			}
 		}
+	}
+	if unreachable != nil {
+		return netip.AddrPort{}, unreachable
 	}
 	if first == nil || voters > 1 && answered > voters/2 {
 		first = errors.New("the voters have not agreed on a leader yet")
