@@ -241,7 +241,7 @@ func (s clusterFacts) routeProblems() (out []problem.Problem) {
 
 // hostProblems lists the hosts that failed, by what is left of them, but for those that other problems tell of.
 func (s clusterFacts) hostProblems(told []problem.Problem) (out []problem.Problem) {
-	var off, shut, filtered []cluster.Member
+	var off, shut, filtered, answering []cluster.Member
 	for _, m := range s.expected {
 		switch sign, _ := s.sign(m); {
 		case m.State != cluster.Failed, slices.ContainsFunc(told, func(p problem.Problem) bool { return p.About(m.ID) }):
@@ -249,6 +249,8 @@ func (s clusterFacts) hostProblems(told []problem.Problem) (out []problem.Proble
 			shut = append(shut, m)
 		case sign.Life == underlay.Pings:
 			filtered = append(filtered, m)
+		case sign.Life == underlay.Answers, sign.Life == underlay.Refuses:
+			answering = append(answering, m)
 		default:
 			off = append(off, m)
 		}
@@ -261,6 +263,9 @@ func (s clusterFacts) hostProblems(told []problem.Problem) (out []problem.Proble
 	}
 	for _, o := range outages(filtered) {
 		out = append(out, problem.New(problem.HostFiltered, problem.Facts{Hosts: o.Hosts, Since: o.Since, Port: strconv.Itoa(int(s.port))}))
+	}
+	for _, o := range outages(answering) {
+		out = append(out, problem.New(problem.GossipSilent, problem.Facts{Hosts: o.Hosts, Since: o.Since, Port: strconv.Itoa(int(s.port))}))
 	}
 	return out
 }

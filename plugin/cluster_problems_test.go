@@ -125,6 +125,8 @@ func TestStanding(t *testing.T) {
 		{"a host is off in a cloud", newScene(3).gone(underlay.InLAN, 3), "host-off host3"},
 		{"a host is off, and so is the way to the world", newScene(3).gone(silent, 3).with(routerDead), "host-off host3"},
 		{"a plugin is off", newScene(3).gone(underlay.Shut, 3), "plugin-off host3"},
+		{"a host that gossip misses answers on its port", newScene(3).gone(underlay.Answers, 3), "gossip-silent host3"},
+		{"a host that gossip misses refuses the handshake", newScene(3).gone(underlay.Refuses, 3), "gossip-silent host3"},
 		{"a host drops the port", newScene(3).gone(underlay.Pings, 3), "host-filtered host3"},
 		{"a host and a plugin are off", newScene(5).gone(silent, 4).gone(underlay.Shut, 5), "host-off host4, plugin-off host5"},
 		{"the other of two is off", newScene(2).gone(silent, 2), "host-off host2, voters-away host2"},

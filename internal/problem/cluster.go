@@ -73,6 +73,14 @@ var (
 		Run:    "nft list ruleset | grep -E 'table|chain|drop|reject'", On: Both,
 		More: "Open [the ports](routing.md#ports-and-protocols-between-hosts). Another machine that took the host's address looks the same.",
 	})
+	// GossipSilent is no "member" event, which would be recorded at once: every host that restarts is in this state for a moment.
+	GossipSilent = declare(Kind{
+		Code: "gossip-silent", Level: Warning, Of: []Code{Alone, PortDropped, HostSilent, Translated},
+		Cause:  "isthmus answers on {hosts}, but has not taken part in gossip since {since}",
+		Remedy: "if that lasts for a minute, run {run} there, and allow TCP and UDP port {port} both ways",
+		Run:    "isthmus status", On: There,
+		More: "Containers there may be unreachable. The host may be starting or overloaded, or a firewall may let only one side connect.",
+	})
 )
 
 // Why hosts that reach each other do not work together.
