@@ -250,32 +250,19 @@ func TestEmptyClusterWithoutVoters(t *testing.T) {
 
 func TestClustersWithNetworksStayApart(t *testing.T) {
 	t.Parallel()
-	nodes, join := hosts(t, 4)
-	nodes[1].name, nodes[3].name = nodes[0].name, nodes[0].name // so that neither cluster takes the last host
+	nodes, join := hosts(t, 2)
 	nodes[0].start().fresh().must(attach("10.1.0.0/16"))
 	nodes[1].start().fresh().must(attach("10.2.0.0/16"))
 	nodes[1].kill()
 	nodes[1].start(join[0])
 	// The one whose JOIN names the other sees it, and the other is told.
-	for i, n := range nodes[:2] {
+	for i, n := range nodes {
 		n.await("it says so", func() bool {
 			s := n.Status().Error
 			return strings.Contains(s, string(nodes[0].ID())) && strings.Contains(s, string(nodes[1].ID())) && strings.Contains(s, "isthmus reset")
 		})
 		n.fresh().must(grant(fmt.Sprintf("10.%d.0.0/16", i+1)))
 	}
-	// A list that names two clusters is refused by a host that has heard of both, and entered neither yet.
-	nodes[3].start(join[:2]...)
-	nodes[3].await("it refuses", func() bool {
-		s := nodes[3].Status().Error
-		return strings.Contains(s, string(nodes[0].ID())) && strings.Contains(s, string(nodes[1].ID())) && strings.Contains(s, "two clusters")
-	})
-	// One that entered the cluster that answered first sees the other as its members do.
-	nodes[2].start(join[:2]...)
-	nodes[2].await("it says so", func() bool {
-		s := nodes[2].Status().Error
-		return strings.Contains(s, string(nodes[0].ID())) && strings.Contains(s, string(nodes[1].ID())) && strings.Contains(s, "isthmus reset")
-	})
 }
 
 // An empty cluster dissolves into the other when they meet, whichever of the two

@@ -44,6 +44,9 @@ type DialError struct {
 func (e *DialError) Error() string { return "dial " + e.Peer.String() + ": " + e.Err.Error() }
 func (e *DialError) Unwrap() error { return e.Err }
 
+// NoConnection reports whether the dial failed before the handshake began.
+func (e *DialError) NoConnection() bool { return e.Cause == Unreachable && !errors.Is(e.Err, errMute) }
+
 // fault is an error with its cause. Its text stands alone.
 type fault struct {
 	cause Cause

@@ -10,9 +10,10 @@
 //   - A founder needs the promise of a majority of the list (of its first five
 //     entries) that it founds this cluster ([Promise]). All in reach are asked. One that
 //     has a cluster, or promised another founder, prevents it.
-//   - A host that learns of a cluster joins it, and waits for no other answer. If it knows
-//     of several by then, it joins the only one that has networks; if all are empty, that
-//     with the lowest id; else none.
+//   - A host that learns of a cluster first waits for the entries of JOIN that have not
+//     answered, until their questions time out. If it then knows of several clusters, it joins
+//     the only one that has networks, or the one with the lowest id if all are empty. If
+//     several have networks, it joins none.
 //   - A host that would found a cluster joins that of a member that asked for its own, and
 //     that which it left. One that knows nobody to ask waits a moment for such a call. Both
 //     mean nothing to a host that others found for, or once its JOIN names a cluster: users

@@ -35,15 +35,20 @@ type (
 	Wanted struct{}
 	// NotWanted says that none does any more.
 	NotWanted struct{}
-	// Tick says that it is time to ask again. Fresh is an id that nobody has.
-	Tick struct{ Fresh cluster.ID }
+	// Tick advances the clock by which peers are asked again.
+	Tick struct {
+		Fresh  cluster.ID // an id that nobody has
+		Jitter float64    // random, from 0 to 1
+	}
 	// Answered is the end of an Ask: what the peer said, or why it said nothing.
 	Answered struct {
 		Peer   string
 		At     netip.AddrPort // that was asked, where it is known
 		Self   bool           // the peer is this host
 		Answer Answer
+		Other  cluster.ID // a second cluster with networks, at another address of the same entry
 		Err    string
+		Down   bool // no connection could be opened
 	}
 	// PromiseAnswered is the end of an AskPromise. Not OK without Err is an
 	// objection, which Answer explains.
@@ -181,7 +186,7 @@ func (m *Seeker) Text() (text string, stuck bool) {
 	ids, _ := m.clusters()
 	switch {
 	case len(ids) > 1:
-		return fmt.Sprintf("the members of JOIN belong to two clusters with networks, %s and %s: run `isthmus reset` on those that should join the other, or name only one of them", ids[0], ids[1]), true
+		return m.conflictText(ids), true
 	case m.joinError != "":
 		return m.joinError, true
 	case m.foundError != "":
@@ -198,13 +203,23 @@ func (m *Seeker) Text() (text string, stuck bool) {
 		why = m.firstMissing()
 	}
 	if why != "" {
-		return why, !slices.ContainsFunc(m.peers, func(p contact) bool { return !p.answered && p.err == "" })
+		return why, !m.awaitsFirstAnswer()
 	}
 	text = "no cluster yet: it is founded with the first network"
 	if who := m.whoAnswers(); who != "" {
 		text += "; of JOIN, " + who
 	}
 	return text, false
+}
+
+// awaitsFirstAnswer reports whether the first question to a peer is still open. The extra entries of JOIN do not count.
+func (m *Seeker) awaitsFirstAnswer() bool {
+	for i, p := range m.peers {
+		if !m.extra(i) && !p.answered && p.err == "" {
+			return true
+		}
+	}
+	return false
 }
 
 // firstMissing says why the first entry of JOIN, which is to found, does not.
@@ -263,7 +278,7 @@ func (m *Seeker) whoAnswers() string {
 	var here, away []string
 	for _, p := range m.peers {
 		switch {
-		case !p.join, p.self:
+		case !p.join, p.self, !p.answered && p.err == "":
 		case p.answered:
 			here = append(here, p.label())
 		default:

@@ -92,7 +92,9 @@ func TestPromiseEndsByTheFounderAlone(t *testing.T) {
 	if m.Promise() != at {
 		t.Error("it ended although the founder is at it, or another host answered")
 	}
-	m.Step(Tick{Fresh: "fb"})
+	for range idlePause {
+		m.Step(Tick{Fresh: "fb"})
+	}
 	if got := m.Step(free("a")); len(got) != 1 || got[0] != (SavePromise{}) || m.Promise() != (Promise{}) {
 		t.Errorf("the founder gave up: %v", got)
 	}
@@ -220,8 +222,8 @@ func TestText(t *testing.T) {
 		{"no majority", Config{Host: "own", Join: list}, []Event{self, away, Answered{Peer: "host2", Err: "connection refused"}},
 			[]string{"1 of 3 members of JOIN answer", "host2 does not answer (connection refused); host3 (10.0.0.3:7950) does not answer (no answer); correct JOIN"}, true},
 		{"two clusters", Config{Host: "own", Join: list}, []Event{member("host1", "c1", false), member("host2", "c2", false)},
-			[]string{"two clusters with networks, c1 and c2", "isthmus reset"}, true},
-		{"two clusters, one empty", Config{Host: "own", Join: list}, []Event{member("host1", "c1", true), member("host2", "c2", false), Joined{Err: "name taken"}},
+			[]string{"two clusters that both have networks (cluster c1 at host1; cluster c2 at host2)", "set JOIN to the hosts of one cluster"}, true},
+		{"two clusters, one empty", Config{Host: "own", Join: list}, []Event{member("host1", "c1", true), member("host2", "c2", false), here("host3"), Joined{Err: "name taken"}},
 			[]string{"name taken"}, true},
 		{"the first founds not", Config{Host: "own", Join: list}, []Event{here("host1"), here("host2"), here("host3"), Wanted{}, FoundAnswered{Peer: "host1", Err: "1 of 3 members of JOIN answer"}},
 			[]string{"host1, the first member of JOIN, does not found the cluster: 1 of 3"}, true},
@@ -268,7 +270,7 @@ func TestWhichClusterIsEntered(t *testing.T) {
 		{"both have networks", Answer{Cluster: "c1"}, Answer{Cluster: "c2"}, ""},
 	} {
 		m := New(Config{Host: "own", Join: []string{"a", "b"}})
-		m.peers[0].answered, m.peers[0].answer, m.peers[0].asking = true, tt.a, true
+		m.Step(Answered{Peer: "a", Answer: tt.a})
 		var got cluster.ID
 		for _, e := range m.Step(Answered{Peer: "b", Answer: tt.b}) {
 			if e, ok := e.(JoinCluster); ok {
@@ -298,7 +300,8 @@ func TestForce(t *testing.T) {
 	m.Step(Tick{Fresh: "ff"})
 	m.Step(Wanted{})
 	m.Step(Answered{Peer: "a", Err: "no answer"})
-	got = m.Step(Answered{Peer: "b", Answer: Answer{Host: "b", Cluster: "c1"}})
+	m.Step(Answered{Peer: "b", Answer: Answer{Host: "b", Cluster: "c1"}})
+	got = m.Step(Answered{Peer: "a", Err: "no answer"})
 	if len(got) != 1 {
 		t.Errorf("one has a cluster: %v", got)
 	} else if e, ok := got[0].(JoinCluster); !ok || e.Cluster != "c1" {

@@ -17,8 +17,8 @@ type Config struct {
 	Promise Promise          // on disk
 }
 
-// voterLimit is how many entries of JOIN have a vote on founding a cluster.
-const voterLimit = 5
+// VoterLimit is how many entries of JOIN have a vote on founding a cluster.
+const VoterLimit = 5
 
 // callTicks is how many ticks a host that knows nobody else waits for calls before it
 // founds. If it was a member and was installed anew, the others call it all the time.
@@ -30,13 +30,17 @@ type Seeker struct {
 	peers   []contact // JOIN in its order, then others
 	wanted  bool
 	ticks   int
+	jitter  float64    // of the last tick
 	nextID  cluster.ID // for the next attempt
 	promise Promise
 
 	attempt    *attempt
 	founds     cluster.ID // Found is under way
 	joins      cluster.ID // JoinCluster is under way
-	mayRetry   bool       // a tick passed since the last attempt or JoinCluster failed
+	awaited    cluster.ID // for which awaitOthers has begun to wait
+	mayRetry   bool       // the pause after the last failed attempt or JoinCluster has ended
+	failedAt   int        // tick of the last failed Found or JoinCluster
+	retryIn    int        // ticks from then until the next try
 	joinError  string     // why the last JoinCluster failed
 	foundError string     // why the last Found failed
 	done       bool       // this host has a cluster
@@ -67,6 +71,15 @@ type contact struct {
 	askedToFound  bool
 	justAsked     bool   // no tick passed since it was asked to found
 	refusal       string // why it did not found
+
+	endedAt int     // tick at which the last question ended
+	pause   int     // ticks between two questions, before limits and jitter
+	jitter  float64 // shortens the current pause
+	down    bool    // the last question got no connection
+
+	tries    int          // questions that must fail before this host joins a cluster without its answer
+	other    cluster.ID   // see Answered.Other
+	conflict []cluster.ID // its clusters when JOIN was found to name several; kept while it does not answer
 }
 
 // New makes the seeker of a host.
@@ -153,17 +166,18 @@ func (m *Seeker) Step(e Event) []Effect {
 		if !m.wanted {
 			m.wanted = true
 			m.markStale()
-			out = m.ask()
+			out = m.askNow()
+			m.mayRetry = m.mayRetry || m.ticks > m.failedAt
 		}
 	case NotWanted:
 		m.wanted = false
 	case Tick:
 		m.ticks++
-		m.nextID, m.mayRetry = e.Fresh, true
+		m.nextID, m.jitter, m.mayRetry = e.Fresh, e.Jitter, m.wanted || m.ticks >= m.failedAt+m.retryIn
 		for i := range m.peers {
 			m.peers[i].justAsked = false
 		}
-		out = m.ask()
+		out = m.askDue()
 	case Answered:
 		out = m.answered(e)
 	case PromiseAnswered:
@@ -183,8 +197,12 @@ func (m *Seeker) Step(e Event) []Effect {
 	case PromiseAsked:
 		out = m.asked(e)
 	case MemberSeen:
-		m.hint(e.At).member = true
-		out = m.ask()
+		p := m.hint(e.At)
+		if p.member = true; p.answer.Cluster == "" && m.joins == "" {
+			if out = m.ask(p); !p.join { // JOIN may name the caller by another address.
+				out = append(out, m.askNow()...)
+			}
+		}
 	}
 	return append(out, m.decide()...)
 }
@@ -194,7 +212,7 @@ func (m *Seeker) failed(err string) {
 		m.done = true
 		return
 	}
-	m.mayRetry = false
+	m.mayRetry, m.failedAt, m.retryIn = false, m.ticks, doubled(m.retryIn, retryPause)
 	m.markStale()
 }
 
@@ -205,22 +223,19 @@ func (m *Seeker) markStale() {
 	}
 }
 
-func (m *Seeker) ask() []Effect {
-	var out []Effect
-	for i := range m.peers {
-		if p := &m.peers[i]; !p.asking {
-			p.asking, p.beforePromise = true, false
-			out = append(out, Ask{p.name})
-		}
-	}
-	return out
-}
-
 func (m *Seeker) answered(e Answered) []Effect {
 	p := m.peer(e.Peer)
 	p.asking, p.stale = false, false
 	p.self = e.Self || e.Err == "" && e.Answer.Host == m.cfg.Host
 	p.answered, p.answer, p.err = e.Err == "" || p.self, e.Answer, e.Err
+	if p.down {
+		p.pause = min(p.pause, shortPause)
+	}
+	p.endedAt, p.jitter = m.ticks, m.jitter
+	p.pause, p.down, p.other = doubled(p.pause, idlePause), e.Down, e.Other
+	if p.tries = max(0, p.tries-1); p.answered {
+		p.tries, p.conflict = 0, nil
+	}
 	if e.At.IsValid() {
 		p.at = e.At
 	}
@@ -250,7 +265,7 @@ func (m *Seeker) asked(e PromiseAsked) []Effect {
 		m.markStale()
 	}
 	m.promise = e.Promise
-	m.meet(e.Promise.At)
+	m.meet(e.Promise.At).pause = 0
 	for i := range m.peers {
 		m.peers[i].beforePromise = m.peers[i].asking
 	}
@@ -280,12 +295,19 @@ func (m *Seeker) recorded(e PromiseAnswered) {
 
 // decide does what is due now.
 func (m *Seeker) decide() []Effect {
+	ids, peers := m.clusters()
+	if len(ids) > 1 {
+		m.noteConflict(ids)
+	}
 	if m.done || m.founds != "" || m.joins != "" || !m.mayRetry {
 		return nil
 	}
-	if ids, peers := m.clusters(); len(ids) > 0 {
+	if len(ids) > 0 {
 		if m.attempt = nil; len(ids) > 1 {
 			return nil
+		}
+		if questions, wait := m.awaitOthers(ids[0]); wait || len(peers) == 0 {
+			return questions
 		}
 		m.joins = ids[0]
 		return []Effect{JoinCluster{ids[0], peers}}
@@ -357,22 +379,32 @@ func (m *Seeker) clusters() (ids []cluster.ID, peers []string) {
 
 func (m *Seeker) clustersOf(counts func(contact) bool) (ids []cluster.ID, peers []string) {
 	full := map[cluster.ID]bool{}
+	add := func(id cluster.ID, hasNetworks bool) {
+		if _, known := full[id]; !known {
+			ids = append(ids, id)
+		}
+		full[id] = full[id] || hasNetworks
+	}
 	for _, p := range m.peers {
-		if id := p.answer.Cluster; p.answered && id != "" && counts(p) {
-			if !slices.Contains(ids, id) {
-				ids = append(ids, id)
+		if p.answered && p.answer.Cluster != "" && counts(p) {
+			if add(p.answer.Cluster, !p.answer.Empty); p.other != "" {
+				add(p.other, true)
 			}
-			full[id] = full[id] || !p.answer.Empty
+		}
+	}
+	for _, p := range m.peers {
+		if !p.answered && len(ids) > 0 {
+			for _, id := range p.conflict {
+				add(id, true)
+			}
 		}
 	}
 	if len(full) > 1 {
 		with := slices.DeleteFunc(slices.Clone(ids), func(id cluster.ID) bool { return !full[id] })
-		switch len(with) {
-		case 0:
-			ids = []cluster.ID{slices.Min(ids)}
-		case 1:
-			ids = with
+		if len(with) == 0 {
+			with = []cluster.ID{slices.Min(ids)}
 		}
+		ids = with
 	}
 	if len(ids) == 1 {
 		for _, p := range m.peers {
@@ -387,7 +419,7 @@ func (m *Seeker) clustersOf(counts func(contact) bool) (ids []cluster.ID, peers 
 // hasVote reports whether a peer has a vote on founding.
 func (m *Seeker) hasVote(p *contact) bool {
 	i := slices.IndexFunc(m.peers, func(q contact) bool { return q.name == p.name })
-	return p.join && i < voterLimit
+	return p.join && i < VoterLimit
 }
 
 // majority reports whether so many hosts of JOIN, this one among them, are

@@ -45,6 +45,7 @@ type host struct {
 	m       *Seeker
 	run     int
 	wants   int
+	asked   []time.Duration // when it asked another host
 }
 
 func newWorld(t *testing.T, seed uint64) *world {
@@ -147,7 +148,7 @@ func (h *host) tick(run int) {
 		return
 	}
 	h.w.ids++
-	h.step(Tick{Fresh: cluster.ID(fmt.Sprintf("%04x-%d", h.w.rng.IntN(1<<16), h.w.ids))})
+	h.step(Tick{Fresh: cluster.ID(fmt.Sprintf("%04x-%d", h.w.rng.IntN(1<<16), h.w.ids)), Jitter: h.w.rng.Float64()})
 	h.w.after(h.w.between(250*time.Millisecond, 500*time.Millisecond), func() { h.tick(run) })
 }
 
@@ -221,10 +222,13 @@ func (h *host) do(e Effect) {
 	switch e := e.(type) {
 	case Ask:
 		to := w.find(e.Peer)
+		if to != h {
+			h.asked = append(h.asked, w.now)
+		}
 		h.call(w.patience, to, func(reply func(func())) {
 			a := to.answer()
 			reply(func() { h.step(Answered{Peer: e.Peer, Self: to == h, Answer: a}) })
-		}, func(err string) { h.step(Answered{Peer: e.Peer, Self: to == h, Err: err}) })
+		}, func(err string) { h.step(Answered{Peer: e.Peer, Self: to == h, Err: err, Down: !to.up()}) })
 	case AskPromise:
 		to := w.find(e.Peer)
 		h.call(w.patience, to, func(reply func(func())) {

@@ -6,6 +6,8 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"maps"
+	mathrand "math/rand/v2"
 	"net/netip"
 	"slices"
 	"sync"
@@ -45,6 +47,7 @@ type Discovery struct {
 	events    chan bootstrap.Event      // to the search
 	met       chan struct{}             // signalled when there is another cluster to compare with
 	dissolved map[cluster.ID]cluster.ID // earlier clusters of this host, and which took their place
+	rotation  rotation
 
 	mu       sync.Mutex
 	paused   int // above 0: no cluster is searched for
@@ -89,7 +92,21 @@ func (d *Discovery) Run(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
+	var notifying sync.WaitGroup
+	defer notifying.Wait()
+	notifying.Go(func() { d.notifyCallers(ctx) })
 	return d.watch(ctx)
+}
+
+// notifyCallers informs the hosts that asked this host while it had no cluster. They have backed off, and a question from a member
+// of a cluster makes them ask again at once.
+func (d *Discovery) notifyCallers(ctx context.Context) {
+	d.mu.Lock()
+	addresses := slices.Collect(maps.Keys(d.callers))
+	d.mu.Unlock()
+	ctx, cancel := context.WithTimeout(ctx, rpc.Timeout)
+	defer cancel()
+	d.Peers.Ask(ctx, addresses)
 }
 
 // Status is how the search stands. Its members include hosts that named this one in
@@ -165,7 +182,7 @@ func (d *Discovery) find(ctx context.Context) error {
 			case e = <-d.events:
 			case <-tick.C:
 				tick.Reset(peers.Pause())
-				e = bootstrap.Tick{Fresh: newID()}
+				e = bootstrap.Tick{Fresh: newID(), Jitter: mathrand.Float64()}
 			}
 		}
 		if r, ok := e.(replied); ok {
@@ -250,7 +267,8 @@ func (s *search) do(ctx context.Context, e bootstrap.Effect) {
 	case bootstrap.Ask:
 		task(rpc.Timeout, func(ctx context.Context) bootstrap.Event {
 			a := s.Peers.AskEntry(ctx, e.Peer)
-			return replied{bootstrap.Answered{Peer: e.Peer, At: a.Address, Self: a.Self, Answer: a.Info.Answer, Err: text(a.Err)}, e.Peer, a.Info}
+			answered := bootstrap.Answered{Peer: e.Peer, At: a.Address, Self: a.Self, Answer: a.Info.Answer, Other: a.Other, Err: text(a.Err), Down: a.Down()}
+			return replied{answered, e.Peer, a.Info}
 		})
 	case bootstrap.AskToFound:
 		to := s.addressOf(e.Peer)

@@ -159,7 +159,7 @@ func (d *Discovery) ask(ctx context.Context) bool {
 		d.answered(ctx, a)
 		agreed = agreed && a.Err == nil && a.Info.Cluster == d.Self.Cluster()
 	}
-	return agreed
+	return agreed && d.rotation.coveredAll()
 }
 
 // askOthers asks the members of JOIN and, with more, a few others: all at once, since a silent one takes all the time.
@@ -171,9 +171,13 @@ func (d *Discovery) askOthers(ctx context.Context, more bool) []peers.Answer {
 	if more {
 		asking.Go(func() { answers = d.Peers.Ask(ctx, d.Peers.Sample()) })
 	}
-	members := d.Peers.AskJoin(ctx)
+	entries := d.rotation.next(d.Peers.Join)
+	members := d.Peers.AskEntries(ctx, entries)
 	asking.Wait()
-	for _, a := range members {
+	for i, a := range members {
+		if a.Err == nil {
+			d.rotation.pin(entries[i], a.Info.Cluster != "" && a.Info.Cluster != d.Self.Cluster())
+		}
 		if !a.Self {
 			answers = append(answers, a.Answer)
 		}
@@ -321,8 +325,8 @@ type caller struct {
 	seen time.Time
 }
 
-// callerTime is how long a caller is listed. It asks again sooner.
-const callerTime = 10 * time.Second
+// callerTime is how long a caller is listed. It asks again within 16 s.
+const callerTime = 20 * time.Second
 
 // add notes a caller, and reports whether it is new or has another name.
 func (c callers) add(name string, at netip.AddrPort, now time.Time) bool {

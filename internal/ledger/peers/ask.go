@@ -2,10 +2,13 @@ package peers
 
 import (
 	"context"
+	"errors"
 	"net"
 	"net/netip"
+	"slices"
 	"sync"
 
+	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger/rpc"
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
@@ -18,17 +21,18 @@ type Answer struct {
 }
 
 // JoinAnswer is what an entry of JOIN said: the first of its addresses that
-// answered.
+// answered, unless a later one belongs to a cluster with networks.
 type JoinAnswer struct {
 	Answer
-	Self bool // the entry is this host
+	Self  bool       // the entry is this host
+	Other cluster.ID // a second cluster with networks at another address of the entry
 }
 
-// AskJoin asks all entries of JOIN at the same time.
-func (d *Directory) AskJoin(ctx context.Context) []JoinAnswer {
-	out := make([]JoinAnswer, len(d.Join))
+// AskEntries asks entries of JOIN at the same time.
+func (d *Directory) AskEntries(ctx context.Context, entries []string) []JoinAnswer {
+	out := make([]JoinAnswer, len(entries))
 	var asking sync.WaitGroup
-	for i, entry := range d.Join {
+	for i, entry := range entries {
 		asking.Go(func() { out[i] = d.AskEntry(ctx, entry) })
 	}
 	asking.Wait()
@@ -47,8 +51,27 @@ func (d *Directory) AskEntry(ctx context.Context, entry string) JoinAnswer {
 	if d.IsSelf(addresses) {
 		return JoinAnswer{Answer: Answer{Address: addresses[0]}, Self: true}
 	}
-	a := d.Ask(ctx, addresses)[0]
-	return JoinAnswer{Answer: a, Self: a.Err == nil && a.Info.Host == d.Self.Host}
+	out := summarize(d.Ask(ctx, addresses))
+	out.Self = out.Err == nil && out.Info.Host == d.Self.Host
+	return out
+}
+
+// summarize combines the answers from all addresses of one entry.
+func summarize(all []Answer) JoinAnswer {
+	hasNetworks := func(a Answer) bool { return a.Err == nil && a.Info.Cluster != "" && !a.Info.Empty }
+	out := JoinAnswer{Answer: all[max(0, slices.IndexFunc(all, hasNetworks))]}
+	for _, a := range all {
+		if hasNetworks(a) && a.Info.Cluster != out.Info.Cluster {
+			out.Other = a.Info.Cluster
+		}
+	}
+	return out
+}
+
+// Down reports whether the question failed before a connection was open.
+func (a Answer) Down() bool {
+	dial, ok := errors.AsType[*transport.DialError](a.Err)
+	return !a.Address.IsValid() || ok && dial.NoConnection()
 }
 
 // Ask asks all addresses at the same time, whatever cluster they are in. Those that

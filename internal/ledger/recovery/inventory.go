@@ -98,7 +98,7 @@ func (r *Recovery) askAll(ctx context.Context, id cluster.ID, more *cluster.Regi
 		}
 	}
 	joining, cancelJoin := context.WithTimeout(ctx, rpc.Timeout)
-	for _, a := range r.Peers.AskJoin(joining) {
+	for _, a := range r.Peers.AskEntries(joining, r.Peers.Join) {
 		if a.Err == nil && !a.Self && a.Address.IsValid() {
 			addresses[a.Address] = true
 		}

@@ -135,7 +135,7 @@ func (r *Recovery) checkCluster(ctx context.Context, backup *cluster.Registry) e
 	}
 	ctx, cancel := context.WithTimeout(ctx, rpc.Timeout)
 	defer cancel()
-	for _, a := range r.Peers.AskJoin(ctx) {
+	for _, a := range r.Peers.AskEntries(ctx, r.Peers.Join) {
 		if id := a.Info.Cluster; a.Err == nil && id != "" && id != backup.Cluster {
 			return fmt.Errorf(other, backup.Cluster, rpc.Server{Name: a.Info.Name, Address: a.Address}, id)
 		}
