@@ -30,7 +30,7 @@ var (
 		More:   "It takes over again when it answers ([more](routing.md#gateways-of-an-overlay)).",
 	})
 	GatewayAbsent = declare(Kind{
-		Code: "gateway-absent", Level: Warning, Of: []Code{HostOff, PluginOff, HostFiltered, HostCut},
+		Code: "gateway-absent", Level: Warning, Of: []Code{HostOff, PluginOff, HostFiltered, GossipSilent, HostCut},
 		Cause:  "containers leave by {standin} now: their gateway {hosts} does not have the network",
 		Remedy: "start {hosts}, and create the network there",
 		More:   "That is the host of [`gateway=host:NAME`](routing.md#gateways-of-an-overlay).",

@@ -199,7 +199,7 @@ func (t *Tracer) named(ctx context.Context, req report.TraceRequest, from []driv
 
 // withheld says why a container is not told the address of one that runs in its network: the name is right.
 func withheld(asks driver.TraceEnd, host problem.Host, known driver.TraceKnown) problem.Problem {
-	if p, ok := known.About(host.ID, problem.HostOff, problem.PluginOff, problem.HostFiltered); ok {
+	if p, ok := known.About(host.ID, problem.HostOff, problem.PluginOff, problem.HostFiltered, problem.GossipSilent); ok {
 		return p
 	}
 	return problem.New(problem.TraceNameWithheld, problem.Facts{Container: asks.String(), Hosts: []problem.Host{host}})
