@@ -1,0 +1,63 @@
+package engine
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"net/url"
+	"slices"
+	"strings"
+)
+
+// Attached returns the names of all containers, running or not, that are connected to one of the networks.
+func (c *Client) Attached(ctx context.Context, networks []Network) ([]string, error) {
+	var containers []struct {
+		Names           []string
+		NetworkSettings struct {
+			Networks map[string]struct{ NetworkID string }
+		}
+	}
+	ctx, cancel := context.WithTimeout(ctx, createTime)
+	defer cancel()
+	if err := c.exchange(ctx, http.MethodGet, "/containers/json", url.Values{"all": {"1"}}, nil, &containers); err != nil {
+		return nil, fmt.Errorf("list containers: %w", err)
+	}
+	var names []string
+	for _, ctr := range containers {
+		attached := false
+		for key, at := range ctr.NetworkSettings.Networks {
+			// A container that never started has only what the user wrote: a name or a prefix of the ID.
+			attached = attached || slices.ContainsFunc(networks, func(n Network) bool {
+				return at.NetworkID == n.ID || key == n.Name || len(key) >= 12 && strings.HasPrefix(n.ID, key)
+			})
+		}
+		for _, name := range ctr.Names {
+			if name = strings.TrimPrefix(name, "/"); attached && !strings.Contains(name, "/") { // The others are aliases of --link.
+				names = append(names, name)
+			}
+		}
+	}
+	slices.Sort(names)
+	return names, nil
+}
+
+// EnablePlugin starts a managed plugin.
+func (c *Client) EnablePlugin(ctx context.Context, id string) error {
+	return c.changePlugin(ctx, http.MethodPost, id+"/enable", url.Values{"timeout": {"30"}})
+}
+
+// DisablePlugin stops a managed plugin, even if networks use it.
+func (c *Client) DisablePlugin(ctx context.Context, id string) error {
+	return c.changePlugin(ctx, http.MethodPost, id+"/disable", url.Values{"force": {"1"}})
+}
+
+// RemovePlugin deletes a managed plugin and its state.
+func (c *Client) RemovePlugin(ctx context.Context, id string) error {
+	return c.changePlugin(ctx, http.MethodDelete, id, url.Values{"force": {"1"}})
+}
+
+func (c *Client) changePlugin(ctx context.Context, method, path string, query url.Values) error {
+	ctx, cancel := context.WithTimeout(ctx, createTime)
+	defer cancel()
+	return c.exchange(ctx, method, "/plugins/"+path, query, nil, nil)
+}
