@@ -253,10 +253,10 @@ var managedState = sync.OnceValues(func() (string, error) { return onHost("/var/
 
 // fileProblems looks at a file with a secret, of which the state has a copy.
 func fileProblems(f config.SecretFile, state, kept string) []problem.Problem {
-	if f.Name == "" {
+	if f.Name == "" || f.Outside != "" { // The warnings about settings cover a file outside /etc.
 		return nil
 	}
-	info, err := os.Stat(f.Path)
+	info, err := f.Stat()
 	if err == nil && kept == config.KeyCopy && info.Mode().Perm()&0o077 != 0 {
 		return []problem.Problem{problem.New(problem.KeyReadable, problem.Facts{Subject: f.Name, Seen: fmt.Sprintf("%04o", info.Mode().Perm())})}
 	}

@@ -10,12 +10,13 @@ import (
 	"net"
 	"net/netip"
 	"os"
-	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
 	"sync"
 	"unicode"
+
+	"github.com/isthmus-net/isthmus/internal/hostfs"
 )
 
 // Resolve turns host[:port] entries into addresses. A host is a name, an IPv4
@@ -146,11 +147,11 @@ func isName(host string) bool {
 // such a mount keeps the old. The mounted directory etc has the new files. A plain
 // install has no such directory, and needs none.
 type names struct {
-	etc  string
+	root string                                                              // contains etc
 	dial func(ctx context.Context, network, server string) (net.Conn, error) // to a DNS server
 }
 
-var hostNames = names{etc: "/host/etc", dial: new(net.Dialer).DialContext}
+var hostNames = names{root: hostfs.Root, dial: new(net.Dialer).DialContext}
 
 func (n names) lookup(ctx context.Context, host string) ([]netip.Addr, error) {
 	if found := n.inHosts(host); len(found) > 0 {
@@ -203,7 +204,7 @@ func (n names) inHosts(host string) (found []netip.Addr) {
 // of less than two words.
 func (n names) lines(file, comment string) iter.Seq[[]string] {
 	return func(yield func([]string) bool) {
-		b, _ := os.ReadFile(filepath.Join(n.etc, file)) // it may be a link that leads nowhere here
+		b, _ := os.ReadFile(hostfs.Path(n.root, "/etc/"+file)) // it may be a link that leads nowhere here
 		for s := bufio.NewScanner(bytes.NewReader(b)); s.Scan(); {
 			line := s.Text()
 			if i := strings.IndexAny(line, comment); i >= 0 {

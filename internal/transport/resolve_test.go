@@ -15,12 +15,15 @@ import (
 	"golang.org/x/net/dns/dnsmessage"
 )
 
-// etcWith makes a directory as /etc.
+// etcWith returns a host root whose files in /etc are absolute symbolic links, as configuration managers create them.
 func etcWith(t *testing.T, files map[string]string) string {
 	t.Helper()
 	dir := t.TempDir()
+	if err := os.MkdirAll(filepath.Join(dir, "etc/static"), 0o700); err != nil {
+		t.Fatal(err)
+	}
 	for name, text := range files {
-		if err := os.WriteFile(filepath.Join(dir, name), []byte(text), 0o600); err != nil {
+		if err := errors.Join(os.WriteFile(filepath.Join(dir, "etc/static", name), []byte(text), 0o600), os.Symlink("/etc/static/"+name, filepath.Join(dir, "etc", name))); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -81,7 +84,7 @@ func dnsServer(t *testing.T, want string, mute bool) func(context.Context, strin
 // which a managed plugin sees as it was at its start.
 func TestNamesFollowTheHost(t *testing.T) {
 	t.Parallel()
-	n := names{dial: dnsServer(t, "192.0.2.53:53", false), etc: etcWith(t, map[string]string{
+	n := names{dial: dnsServer(t, "192.0.2.53:53", false), root: etcWith(t, map[string]string{
 		"hosts":       "127.0.0.1 localhost\n10.9.0.7\thost7.lab Host7 # the newest\nfd00::7 host7\n# 10.9.0.8 host8\nnonsense host9\n",
 		"resolv.conf": "# by hand\nsearch lab\nnameserver 192.0.2.53 ; the new one\nnameserver\n",
 	})}
@@ -110,8 +113,8 @@ func TestNoDNSServer(t *testing.T) {
 	}
 	off.Close()
 	for what, n := range map[string]names{
-		"mute": {etc: etc, dial: dnsServer(t, "192.0.2.53:53", true)},
-		"off": {etc: etc, dial: func(ctx context.Context, _, _ string) (net.Conn, error) {
+		"mute": {root: etc, dial: dnsServer(t, "192.0.2.53:53", true)},
+		"off": {root: etc, dial: func(ctx context.Context, _, _ string) (net.Conn, error) {
 			return new(net.Dialer).DialContext(ctx, "udp", off.LocalAddr().String())
 		}},
 	} {
@@ -150,7 +153,7 @@ func TestResolveNames(t *testing.T) {
 
 func TestResolveNamesWhatFails(t *testing.T) {
 	t.Parallel()
-	n := names{dial: dnsServer(t, "192.0.2.53:53", false), etc: etcWith(t, map[string]string{"resolv.conf": "nameserver 192.0.2.53\n"})}
+	n := names{dial: dnsServer(t, "192.0.2.53:53", false), root: etcWith(t, map[string]string{"resolv.conf": "nameserver 192.0.2.53\n"})}
 	bad := []string{"host.invalid.", "10.0.0.1;10.0.0.2", "10.0.0.256", "tcp://host1", "host one", "10.0.0.1:0", "10.0.0.1:http", "10.0.0.1:70000", ":7950", "[::1", "[::1]x", "[host]:1", "1:2:3", "a b:c:d"}
 	got, err := n.resolveAll(within(t, 5*time.Second), append(bad, "10.0.0.9"), 7950)
 	if len(got) != 1 || got[0] != netip.MustParseAddrPort("10.0.0.9:7950") {

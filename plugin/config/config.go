@@ -138,7 +138,7 @@ func (s Settings) key(c *Config) (err error) {
 	if c.NoSecret && (len(c.Secret) > 0 || c.KeyFile.Gone) {
 		return errors.New("read the cluster's key: CLUSTER_KEY=none, and there is a key file; give one of them")
 	}
-	return err
+	return errors.Join(err, c.KeyFile.checkOutside(c, "key", len(c.Secret) == 0 && !disk.Exists(filepath.Join(s.State, KeyCopy))))
 }
 
 // bgp reads the settings of BGP, and the file of passwords.
@@ -154,7 +154,7 @@ func (s Settings) bgp(c *Config) (err error) {
 		Communities: s.BGPCommunities, Hold: s.BGPHold, TTLSecurity: s.BGPTTLSecurity, GracefulRestart: s.BGPGracefulRestart,
 		BFD: s.BGPBFD, Import: s.BGPImport, ImportMax: s.BGPImportMax,
 	})
-	return err
+	return errors.Join(err, c.PasswordFile.checkOutside(c, "bgp", len(c.Passwords) == 0 && len(c.BGP.Peers) > 0))
 }
 
 // oneOf replaces a value by the word that it means.

@@ -202,7 +202,8 @@ func TestSecretFileOfManagedPlugin(t *testing.T) {
 	t.Cleanup(func() { hostFiles = was })
 	in := func(name string) string { return filepath.Join(hostFiles, name) }
 	if err := errors.Join(os.MkdirAll(in("proc/1"), 0o700), os.Mkdir(in("etc"), 0o700),
-		os.WriteFile(in("etc/key"), []byte(secret), 0o600), os.Symlink("/nowhere/key", in("etc/link"))); err != nil {
+		os.WriteFile(in("etc/key"), []byte(secret), 0o600), os.Symlink("/nowhere/key", in("etc/link")),
+		os.Symlink("/etc", in("etc/dir")), os.Symlink("/etc/dir/key", in("etc/absolute")), os.Symlink("/run/secrets", in("etc/secrets"))); err != nil {
 		t.Fatal(err)
 	}
 	mount := write(t, secret)
@@ -217,7 +218,10 @@ func TestSecretFileOfManagedPlugin(t *testing.T) {
 		{name: mount, mount: mount, want: SecretFile{Name: mount, Path: mount, Mounted: true}, text: secret},
 		{name: os.DevNull, mount: os.DevNull},
 		{name: "/etc/key", mount: write(t, "another secret of it"), says: "give one of them"},
-		{name: "/etc/link", mount: os.DevNull, says: "is a link"},
+		{name: "/etc/dir/key", mount: os.DevNull, want: SecretFile{Name: "/etc/dir/key", Path: in("etc/dir/key")}, text: secret},
+		{name: "/etc/absolute", mount: os.DevNull, want: SecretFile{Name: "/etc/absolute", Path: in("etc/absolute")}, text: secret},
+		{name: "/etc/dir/gone", mount: os.DevNull, want: SecretFile{Name: "/etc/dir/gone", Path: in("etc/dir/gone"), Gone: true}},
+		{name: "/etc/link", mount: os.DevNull, want: SecretFile{Name: "/etc/link", Path: in("etc/link"), Gone: true, Outside: "/nowhere/key"}},
 		{name: "/etc/../root/key", mount: os.DevNull, says: "a file in /etc"},
 		{name: secret, mount: os.DevNull, says: "a file in /etc"},
 	} {
@@ -227,6 +231,26 @@ func TestSecretFileOfManagedPlugin(t *testing.T) {
 		}
 		if err != nil && (!strings.Contains(err.Error(), c.says) || strings.Contains(err.Error(), secret)) {
 			t.Errorf("%s: %v; want %q", c.name, err, c.says)
+		}
+		if _, err := f.Stat(); c.text != "" && err != nil {
+			t.Errorf("%s was read, but: %v", c.name, err)
+		}
+	}
+
+	// A host that has a copy of the secret keeps running if a link leaves /etc. Any other host is told the cause.
+	for copied, s := range map[string]Settings{
+		KeyCopy:      {KeyFile: "/etc/secrets/file"},
+		PasswordCopy: {BGPPasswordFile: "/etc/secrets/file", BGPAS: "65001", BGPPeers: "192.0.2.1 as=65000"},
+	} {
+		s.NodeName, s.State = "host1", t.TempDir()
+		if _, err := s.Check(); err == nil || !strings.Contains(err.Error(), "leads to /run/secrets/file") {
+			t.Errorf("without a copy of %s: %v", copied, err)
+		}
+		if err := os.WriteFile(filepath.Join(s.State, copied), []byte(secret), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		if c, err := s.Check(); err != nil || len(c.Warnings) != 1 || c.Warnings[0].Code != "file-outside" {
+			t.Errorf("with a copy of %s: %v, %v", copied, c.Warnings, err)
 		}
 	}
 }

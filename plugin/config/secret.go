@@ -9,6 +9,8 @@ import (
 	"path/filepath"
 	"strings"
 
+	"github.com/isthmus-net/isthmus/internal/hostfs"
+	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/plugin/disk"
 )
 
@@ -91,10 +93,36 @@ type SecretFile struct {
 	Path    string // where this process finds it
 	Mounted bool   // by the engine, which does not start without it
 	Gone    bool   // when it was to be read
+	Outside string // the target of a symbolic link that leaves /etc, which a managed plugin cannot follow; the file counts as Gone
 }
 
+// Stat examines the file. It follows the host's symbolic links again, because they may have changed.
+func (f SecretFile) Stat() (fs.FileInfo, error) { return os.Stat(f.resolved()) }
+
+func (f SecretFile) resolved() string {
+	if name, onHost := strings.CutPrefix(f.Path, hostFiles+"/"); onHost && managed() {
+		return hostfs.Path(hostFiles, name)
+	}
+	return f.Path
+}
+
+// checkOutside handles a file that is out of the plugin's sight. That is only a warning if the plugin can run without the file.
+func (f SecretFile) checkOutside(c *Config, mount string, needed bool) error {
+	if f.Outside == "" {
+		return nil
+	}
+	p := problem.New(problem.FileOutside, problem.Facts{Subject: f.Name, Seen: f.Outside, Words: problem.Words{"mount": mount}})
+	if needed {
+		return errors.New(p.String())
+	}
+	c.Warnings = append(c.Warnings, p)
+	return nil
+}
+
+func managed() bool { return disk.Exists(filepath.Join(hostFiles, "proc/1")) }
+
 // hostFiles is where a managed plugin has the host's /etc. Others have nothing there.
-var hostFiles = "/host"
+var hostFiles = hostfs.Root
 
 // readSecretFile reads the file that a setting names, or else the mount that a managed plugin has for it.
 //
@@ -102,22 +130,23 @@ var hostFiles = "/host"
 // and leaves it enabled, without a client (moby, plugin/manager_linux.go, enable). It then asks that client for the capabilities
 // of the driver, and panics (libnetwork/drivers/remote/driver.go, in Init; seen with 20.10 and 26): no container runs.
 func readSecretFile(setting, name, mount string) (SecretFile, []byte, error) {
-	managed := disk.Exists(filepath.Join(hostFiles, "proc/1"))
+	managed := managed()
 	f := SecretFile{Name: name, Path: name, Mounted: managed && name == mount}
 	if managed && !f.Mounted && name != os.DevNull {
 		if !strings.HasPrefix(filepath.Clean(name), "/etc/") { // the value may be the secret itself
 			return SecretFile{}, nil, fmt.Errorf("read %s: need the name of a file in /etc, since the plugin sees no others of the host", setting)
 		}
-		f.Path = filepath.Join(hostFiles, name)
+		f.Path = hostFiles + name // not cleaned, because ".." may follow a link
+		if target := hostfs.Resolve(hostFiles, name); !strings.HasPrefix(target, "/etc/") {
+			f.Gone, f.Outside = true, target
+			return f, nil, nil
+		}
 	}
-	b, err := os.ReadFile(f.Path)
+	b, err := os.ReadFile(f.resolved())
 	switch {
 	case errors.Is(err, fs.ErrNotExist) && name == mount: // a plain install has no mounts
 		return SecretFile{}, nil, nil
 	case errors.Is(err, fs.ErrNotExist):
-		if _, err := os.Readlink(f.Path); err == nil && managed {
-			return SecretFile{}, nil, fmt.Errorf("read %s: %s is a link that the plugin cannot follow; put the file itself into /etc", setting, name)
-		}
 		f.Gone = true
 		return f, nil, nil
 	case err != nil:
@@ -126,7 +155,7 @@ func readSecretFile(setting, name, mount string) (SecretFile, []byte, error) {
 	if mounted, _ := os.ReadFile(mount); managed && len(mounted) > 0 && !bytes.Equal(mounted, b) {
 		return SecretFile{}, nil, fmt.Errorf("read %s: it differs from the file of %s.source; give one of them", setting, filepath.Base(mount))
 	}
-	if info, err := os.Stat(f.Path); err != nil || !info.Mode().IsRegular() { // /dev/null is not
+	if info, err := f.Stat(); err != nil || !info.Mode().IsRegular() { // /dev/null is not
 		return SecretFile{}, b, nil
 	}
 	return f, b, nil

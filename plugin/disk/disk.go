@@ -5,12 +5,14 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+
+	"github.com/isthmus-net/isthmus/internal/hostfs"
 )
 
 // HostPath returns where a file of the host lies: below /host in a managed
 // plugin, else at its own path.
 func HostPath(path string) string {
-	if in := filepath.Join("/host", path); Exists(in) {
+	if in := hostfs.Path(hostfs.Root, path); Exists(in) {
 		return in
 	}
 	return path
