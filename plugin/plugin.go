@@ -42,6 +42,9 @@ func Serve(ctx context.Context, cfg config.Config, refused error) error {
 	}
 	log.WithField("version", cfg.Version).WithField("key", cfg.Secret.String()).Info("isthmus begins")
 	if managed() {
+		if err := protectHostMounts(); err != nil {
+			log.WithError(err).Info("mounts below the host's /etc and /proc stay writable for the plugin")
+		}
 		if err := linkProgram(programLink); err != nil {
 			log.WithError(err).Warnf("no link to this program in %s", programLink)
 		}
@@ -81,6 +84,17 @@ func OpenKernel() (doctor.Kernel, error) {
 // managed reports whether this is the managed plugin, by a mount that only its
 // manifest makes.
 func managed() bool { return disk.Exists("/host/proc/1") }
+
+// protectHostMounts makes the mounts below /host/etc and /host/proc read-only for this plugin. The option ro in the manifest
+// covers only the top mount. The recursive option rro is not usable there: runc fails to start the plugin on kernels before
+// 5.12, and Docker does not start without an enabled network plugin.
+func protectHostMounts() error {
+	var errs []error
+	for _, dir := range []string{"/host/etc", "/host/proc"} {
+		errs = append(errs, unix.MountSetattr(unix.AT_FDCWD, dir, unix.AT_RECURSIVE, &unix.MountAttr{Attr_set: unix.MOUNT_ATTR_RDONLY}))
+	}
+	return errors.Join(errs...)
+}
 
 // engineSocket is where the engine is asked. A plain install has no mount, but what that has by default.
 func engineSocket(cfg config.Config) string {

@@ -260,7 +260,7 @@ func TestManifestMounts(t *testing.T) {
 			t.Errorf("mount %s: options %v do not bind", m.Name, m.Options)
 		}
 		// The engine does not start on a host that lacks a source.
-		if !slices.Contains([]string{"/dev/null", "/var/run/docker", "/var/run", "/lib", "/proc", "/etc"}, m.Source) {
+		if !slices.Contains([]string{"/dev/null", "/var/run/docker", "/var/run", "/proc", "/etc"}, m.Source) {
 			t.Errorf("mount %s: source %s does not exist on every host", m.Name, m.Source)
 		}
 		for _, own := range []string{path.Dir(config.PluginSocket), "/proc", "/sys", "/dev", "/etc/hosts", "/etc/resolv.conf", c.PropagatedMount} {
@@ -277,10 +277,10 @@ func TestManifestMounts(t *testing.T) {
 	if s := byName["sandboxes"]; s.Source != "/var/run/docker" || s.Destination != s.Source || !slices.Contains(s.Options, "rbind") || !slices.Contains(s.Options, "rslave") {
 		t.Errorf("sandboxes: %+v; want /var/run/docker on itself, rbind and rslave: namespaces appear there later", s)
 	}
-	if p := byName["proc"]; p.Destination != "/host/proc" || slices.Contains(p.Options, "ro") {
-		t.Errorf("proc: %+v; want the host's /proc at /host/proc, to be written", p)
+	if p := byName["proc"]; p.Destination != "/host/proc" {
+		t.Errorf("proc: %+v; want the host's /proc at /host/proc", p)
 	}
-	for _, name := range []string{"key", "docker", "etc", "modules"} {
+	for _, name := range []string{"key", "docker", "etc", "proc", "modules"} {
 		if !slices.Contains(byName[name].Options, "ro") {
 			t.Errorf("mount %s: want it read-only", name)
 		}
