@@ -17,7 +17,6 @@ import (
 	"reflect"
 	"regexp"
 	"slices"
-	"strconv"
 	"strings"
 	"time"
 
@@ -145,10 +144,9 @@ var settingNames = func() (out []string) {
 // assignments are all lines that may be settings.
 func (h *Places) assignments(f Facts) (out []string) {
 	if h.process != 0 {
-		b, _ := os.ReadFile(filepath.Join("/proc", strconv.Itoa(h.process), "environ"))
-		out = strings.Split(string(b), "\x00")
+		out = strings.Split(h.process.read("environ"), "\x00")
 		for _, name := range settingNames {
-			if value := h.argument("--"+strings.ToLower(strings.ReplaceAll(name, "_", "-")), ""); value != "" {
+			if value := h.process.Argument("--"+strings.ToLower(strings.ReplaceAll(name, "_", "-")), ""); value != "" {
 				out = append(out, name+"="+value)
 			}
 		}
@@ -156,7 +154,7 @@ func (h *Places) assignments(f Facts) (out []string) {
 	for _, p := range f.Plugins {
 		out = append(out, p.Settings.Env...)
 	}
-	b, _ := os.ReadFile(h.argument("--settings", "/etc/isthmus/isthmus.conf"))
+	b, _ := os.ReadFile(h.process.Argument("--settings", "/etc/isthmus/isthmus.conf"))
 	return append(out, strings.Split(config.Text(b), "\n")...)
 }
 
@@ -171,7 +169,7 @@ func (h *Places) secrets(ctx context.Context, f Facts) (out []string) {
 			out = append(out, secretsIn(value)...)
 		}
 	}
-	files := []string{"/etc/isthmus/key", "/etc/isthmus/bgp", h.argument("--key-file", ""), h.argument("--bgp-passwords", "")}
+	files := []string{"/etc/isthmus/key", "/etc/isthmus/bgp", h.process.Argument("--key-file", ""), h.process.Argument("--bgp-passwords", "")}
 	for _, line := range h.assignments(f) {
 		if name, file, _ := strings.Cut(line, "="); name == "KEY_FILE" || name == "BGP_PASSWORD_FILE" {
 			files = append(files, disk.HostPath(file))

@@ -327,6 +327,8 @@ func plugin(f Facts) []Finding {
 	}
 	var p problem.Problem
 	switch {
+	case len(f.Running) > 1:
+		p = duplicate(f.Running)
 	case f.unmountable():
 		return nil
 	case f.Status != nil && !f.Status.Ready:

@@ -50,11 +50,14 @@ func Check(dir string) error {
 
 const file = "state.db"
 
+// ErrInUse means that another process has the database open.
+var ErrInUse = errors.New("another isthmus uses it")
+
 func read(dir string) (*bbolt.DB, error) {
 	db, err := storage.OpenFile(filepath.Join(dir, file), time.Second, nil)
 	switch {
 	case errors.Is(err, bbolterrors.ErrTimeout):
-		return nil, fmt.Errorf("open state in %s: another isthmus uses it; stop that one first", dir)
+		return nil, fmt.Errorf("open state in %s: %w; stop that one first", dir, ErrInUse)
 	case errors.Is(err, storage.ErrDamaged):
 		return nil, fmt.Errorf("open state: %w (put a copy of it back, or run `isthmus reset --force`, which makes this host a new one)", err)
 	case err != nil:
