@@ -89,7 +89,7 @@ func (p Program) Command() *cobra.Command {
 	root.AddCommand(
 		statusCommand(c), doctorCommand(c), membersCommand(c), networksCommand(c), endpointsCommand(c), ipamCommand(c), watchCommand(c), traceCommand(c),
 		inviteCommand(c), keyCommand(c), nodeCommand(c), leaveCommand(c), adoptCommand(c), recoverCommand(c), backupCommand(c), restoreCommand(c), resetCommand(c),
-		serveCommand(c), installCommand(c), completionCommand(), versionCommand(c), licensesCommand(c), metadataCommand(c),
+		serveCommand(c), installCommand(c), uninstallCommand(c), completionCommand(), versionCommand(c), licensesCommand(c), metadataCommand(c),
 	)
 	obey(root)
 	root.SetHelpCommand(helpCommand())
@@ -150,7 +150,7 @@ func arguments(cmd *cobra.Command, args []string) error {
 	names := strings.Fields(cmd.Use)[1:]
 	switch {
 	case len(args) > 0 && cmd.HasSubCommands():
-		if near := cmd.SuggestionsFor(args[0]); len(near) > 0 {
+		if near := suggestions(cmd, args[0]); len(near) > 0 {
 			return misuse{fmt.Errorf("there is no command %q; did you mean %s?", args[0], strings.Join(near, " or "))}
 		}
 		return misused(cmd, fmt.Errorf("there is no command %q", args[0]))
@@ -163,6 +163,13 @@ func arguments(cmd *cobra.Command, args []string) error {
 		return misused(cmd, fmt.Errorf("unexpected argument %q", args[len(names)]))
 	}
 	return nil
+}
+
+// destructive are the commands that delete or replace something. They are never suggested for a mistyped command.
+var destructive = []string{"rm", "forget", "leave", "reset", "uninstall", "recover", "restore", "adopt", "rotate"}
+
+func suggestions(cmd *cobra.Command, typed string) []string {
+	return slices.DeleteFunc(cmd.SuggestionsFor(typed), func(name string) bool { return slices.Contains(destructive, name) })
 }
 
 // toggle is a flag that needs no value, and takes all that settings take.

@@ -91,6 +91,15 @@ func TestCommandLines(t *testing.T) {
 		{"networks list", 0, "No network."},
 		{"networks --json", 0, "[]"},
 		{"networks forget 10.32.0.0/16", 1, `asked networks/forget {"what":"10.32.0.0/16"}`},
+		{"node ls", 0, "host1"},
+		{"node list --json", 0, `"name": "host1"`},
+		{"node ps", 80, `there is no command "ps"; did you mean ls?`},
+		{"node rn", 80, `did you mean ls?`},
+		{"networks forge", 80, `there is no command "forge"; see isthmus networks --help`},
+		{"rest", 80, `there is no command "rest"; see isthmus --help`},
+		{"lease", 80, `there is no command "lease"; see isthmus --help`},
+		{"reinstall", 80, `there is no command "reinstall"; did you mean install?`},
+		{"uninstall --yes", 1, "this program has no access to the kernel. Nothing was deleted"},
 		{"node rm host2", 1, `asked node/rm {"what":"host2","dead":false}`},
 		{"node rm --dead host2", 1, `asked node/rm {"what":"host2","dead":true}`},
 		{"node rm host2 --dead", 1, `asked node/rm {"what":"host2","dead":true}`},
@@ -202,7 +211,7 @@ func TestCompletion(t *testing.T) {
 	const files, noFiles, dirs = ":0", ":4", ":16" // what the shell adds (cobra, ShellCompDirective)
 	for line, want := range map[string]string{
 		"sta":                                    "status " + noFiles,
-		"node ":                                  "rm " + noFiles,
+		"node ":                                  "ls rm " + noFiles,
 		"networks f":                             "forget " + noFiles,
 		"completion ":                            "bash zsh fish " + noFiles,
 		"status --j":                             "--json " + noFiles,
@@ -353,6 +362,7 @@ func TestJSONFields(t *testing.T) {
 		{"leave", reflect.TypeFor[report.Left]()},
 		{"recover, restore", reflect.TypeFor[ledger.Report]()},
 		{"reset", reflect.TypeFor[report.Reset]()},
+		{"uninstall", reflect.TypeFor[uninstalled]()},
 	} {
 		fmt.Fprintln(&b, answer.command)
 		writeFields(&b, "  ", answer.of)

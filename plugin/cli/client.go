@@ -73,29 +73,37 @@ type Client struct {
 // Connect finds the plugin's socket: the one that the user named, that of a
 // plain install, or that of a managed plugin.
 func Connect(ctx context.Context, named string) (*Client, error) {
+	switch living := listening(ctx, named); {
+	case len(living) == 1:
+		return clientOf(living[0]), nil
+	case len(living) > 1:
+		return nil, fmt.Errorf("find the plugin: several are running (%s); run `isthmus doctor`, or name one by --socket", living)
+	case named != "":
+		return nil, fmt.Errorf("%w: nobody listens on %s", ErrNoPlugin, named)
+	}
+	return nil, noPlugin()
+}
+
+// listening returns the sockets on which a plugin listens. If named is not empty, it is the only candidate.
+func listening(ctx context.Context, named string) (sockets []string) {
 	candidates := []string{named}
 	if named == "" {
 		candidates, _ = filepath.Glob(managedSockets)
 		candidates = append([]string{config.PluginSocket}, candidates...)
 	}
-	var living []string
 	for _, path := range candidates {
 		if c, err := new(net.Dialer).DialContext(ctx, "unix", path); err == nil {
 			c.Close()
-			living = append(living, path)
+			sockets = append(sockets, path)
 		}
 	}
-	switch {
-	case len(living) == 1:
-		return &Client{socket: living[0], http: http.Client{Transport: &http.Transport{DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
-			return new(net.Dialer).DialContext(ctx, "unix", living[0])
-		}}}}, nil
-	case len(living) > 1:
-		return nil, fmt.Errorf("find the plugin: several are running (%s); name one by --socket", living)
-	case named != "":
-		return nil, fmt.Errorf("%w: nobody listens on %s", ErrNoPlugin, named)
-	}
-	return nil, noPlugin()
+	return sockets
+}
+
+func clientOf(socket string) *Client {
+	return &Client{socket: socket, http: http.Client{Transport: &http.Transport{DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
+		return new(net.Dialer).DialContext(ctx, "unix", socket)
+	}}}}
 }
 
 // Get asks for a report, and decodes it into out.

@@ -1,7 +1,6 @@
 package cli
 
 import (
-	"bufio"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -22,7 +21,9 @@ import (
 )
 
 func nodeCommand(c *console) *cobra.Command {
-	node := &cobra.Command{Use: "node COMMAND", Short: "Take another host out of the cluster"}
+	node := &cobra.Command{Use: "node COMMAND", Short: "List hosts, or remove another host"}
+	list := membersCommand(c)
+	list.Use, list.Aliases, list.Short, list.Example = "ls", []string{"list"}, "The same as members", "isthmus node ls"
 	var dead, force bool
 	remove := &cobra.Command{
 		Use: "rm HOST", Aliases: []string{"remove"}, Short: "Remove another host for good", Example: "isthmus node rm host3 --dead",
@@ -35,7 +36,7 @@ func nodeCommand(c *console) *cobra.Command {
 	}
 	toggle(remove.Flags(), &dead, "dead", "It is off and will not come back: what it had may be used by others at once.")
 	toggle(remove.Flags(), &force, "force", "With --dead: although it shows a sign of life.")
-	node.AddCommand(remove)
+	node.AddCommand(list, remove)
 	return node
 }
 
@@ -246,21 +247,33 @@ func confirmLost(cmd *cobra.Command, hosts []string) error {
 	if len(hosts) == 0 {
 		return nil
 	}
-	fmt.Fprintf(cmd.ErrOrStderr(), "No answer from %s.\nIf they still run, there will be two registries, and addresses are given out twice.\nAre they lost for good? [y/N] ",
-		printable(cluster.Listed(hosts)))
+	if !confirm(cmd, fmt.Sprintf("No answer from %s.\nIf they still run, there will be two registries, and addresses are given out twice.\nAre they lost for good?",
+		printable(cluster.Listed(hosts)))) {
+		return errNotConfirmed
+	}
+	return nil
+}
+
+// confirm asks a question and reports whether the answer is yes.
+func confirm(cmd *cobra.Command, question string) bool {
+	fmt.Fprintf(cmd.ErrOrStderr(), "%s [y/N] ", question)
 	typed := make(chan string, 1)
 	go func() { // Ctrl-C ends no read
-		line, _ := bufio.NewReader(cmd.InOrStdin()).ReadString('\n')
+		var line string
+		for b := make([]byte, 1); !strings.HasSuffix(line, "\n"); line += string(b) { // A buffer would swallow the next answer.
+			if _, err := io.ReadFull(cmd.InOrStdin(), b); err != nil {
+				break
+			}
+		}
 		typed <- strings.TrimSpace(line)
 	}()
 	select {
 	case line := <-typed:
-		if word, _ := choice.Of(line, "off", "on"); word == "on" || strings.EqualFold(line, "y") {
-			return nil
-		}
+		word, _ := choice.Of(line, "off", "on")
+		return word == "on" || strings.EqualFold(line, "y")
 	case <-cmd.Context().Done():
+		return false
 	}
-	return errNotConfirmed
 }
 
 func resetCommand(c *console) *cobra.Command {

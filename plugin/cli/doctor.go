@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -11,6 +12,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/isthmus-net/isthmus/driver"
+	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/plugin/config"
 	"github.com/isthmus-net/isthmus/plugin/disk"
 	"github.com/isthmus-net/isthmus/plugin/doctor"
@@ -61,6 +63,8 @@ func (c *console) host(cmd *cobra.Command) *doctor.Places {
 	h := &doctor.Places{Version: c.Version, Packaged: disk.Exists(packagedService), Engine: engineSocket(), Kernel: c.Kernel}
 	if h.Inside = disk.Exists("/host/proc/1"); h.Inside {
 		h.Engine = config.SocketIn(config.DockerSocketMount)
+	} else {
+		h.Running = runningInstallations(cmd.Context())
 	}
 	plugin, err := Connect(cmd.Context(), c.socket)
 	if err != nil {
@@ -69,6 +73,27 @@ func (c *console) host(cmd *cobra.Command) *doctor.Places {
 	}
 	h.Socket, h.Ask = plugin.socket, plugin.Get
 	return h
+}
+
+// runningInstallations lists the installations that listen on the default sockets.
+func runningInstallations(ctx context.Context) (out []doctor.Installation) {
+	sockets := listening(ctx, "")
+	if len(sockets) < 2 { // Only duplicates are of interest.
+		return nil
+	}
+	docker := engine.New(engineSocket())
+	defer docker.Close()
+	daemons, _ := managedDaemons(ctx, docker) // Doctor reports a silent engine itself.
+	if d := plainDaemon(ctx, config.PluginSocket, defaultState); d != nil {
+		daemons = append(daemons, d)
+	}
+	for _, d := range daemons {
+		if d.socket != "" {
+			s, _ := d.status(ctx)
+			out = append(out, doctor.Installation{Name: d.String(), Stop: d.stopCommand(), Process: doctor.Listener(d.socket), Ready: s.Ready, Networks: len(s.Networks)})
+		}
+	}
+	return out
 }
 
 // marks say how a check ended.

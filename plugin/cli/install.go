@@ -29,6 +29,9 @@ var dockerPluginDirs = []string{
 	"/usr/local/lib/docker/cli-plugins", "/usr/local/libexec/docker/cli-plugins", "/usr/lib/docker/cli-plugins", "/usr/libexec/docker/cli-plugins",
 }
 
+// commandDir is where install links the command.
+const commandDir = "/usr/local/bin"
+
 func installCommand(c *console) *cobra.Command {
 	return &cobra.Command{
 		Use: "install", Short: "Put this program on root's PATH, also as docker isthmus", Example: "/run/docker/isthmus install",
@@ -47,7 +50,7 @@ func installCommand(c *console) *cobra.Command {
 				return fmt.Errorf("find where docker looks for its plugins: %w", err)
 			}
 			i := installation{Program: program}
-			if err := i.install("/usr/local/bin", append([]string{dir}, dockerPluginDirs...)); err != nil {
+			if err := i.install(commandDir, append([]string{dir}, dockerPluginDirs...)); err != nil {
 				return fmt.Errorf("install: %w", err)
 			}
 			return errors.Join(c.show(cmd, i, i.render), i.found())
@@ -61,6 +64,10 @@ func rootsDockerPlugins() (string, error) {
 	if dir := os.Getenv("DOCKER_CONFIG"); dir != "" {
 		return filepath.Join(dir, "cli-plugins"), nil
 	}
+	return rootsDefaultPlugins()
+}
+
+func rootsDefaultPlugins() (string, error) {
 	root, err := user.LookupId("0") // not $HOME, which sudo may leave as it was
 	if err != nil {
 		return "", err
@@ -289,7 +296,11 @@ func sharedSettings(s report.Status) []string {
 
 // explain says what to type.
 func (in invitation) explain(w io.Writer, command string) {
-	fmt.Fprintf(w, "From here, if root of the other host lets you in by ssh:\n\n    %s | ssh root@HOST sh\n\nOr on that host, as root:\n\n", command)
+	fmt.Fprintf(w, "From here, if root of the other host lets you in by ssh:\n\n    %s | ssh root@HOST sh\n\n", command)
+	if in.Plugin != "" {
+		fmt.Fprint(w, "The commands below install the managed plugin. Do not run them on a host that has the package or the binary.\n")
+	}
+	fmt.Fprint(w, "Or on that host, as root:\n\n")
 	if in.KeyFile != "" {
 		fmt.Fprintf(w, "    (umask 077; cat >%s)    # paste what %s --key prints here, then press Enter and Ctrl+D\n", quote(in.KeyFile), command)
 	}
@@ -301,7 +312,7 @@ func (in invitation) explain(w io.Writer, command string) {
 		fmt.Fprintf(w, "    docker plugin install --alias %s %s %s\n    /run/docker/isthmus install\n", in.Plugin, in.Reference, strings.Join(settings, " "))
 		return
 	}
-	fmt.Fprintf(w, "    printf '\\n%%s\\n' %s >>/etc/isthmus/isthmus.conf\n    systemctl restart isthmus\n", strings.Join(settings, " "))
+	fmt.Fprintf(w, "    printf '\\n%%s\\n' %s >>/etc/isthmus/isthmus.conf\n    systemctl enable isthmus\n    systemctl restart isthmus\n", strings.Join(settings, " "))
 }
 
 //go:embed join.sh

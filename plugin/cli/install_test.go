@@ -63,6 +63,14 @@ func TestJoinScript(t *testing.T) {
 	note := func(before string) string {
 		return "#!/bin/sh\n" + before + "echo \"$(basename \"$0\") $*\" >>\"$NOTES\"\n"
 	}
+	// isthmus reports the cluster c1 once the script has installed or restarted it.
+	const joins = "[ \"$1\" != status ] || { grep -qs 'plugin install\\|restart' \"$NOTES\" && echo '  \"cluster\": \"c1\",'; exit; }\n"
+	program := note(joins + "[ \"$1\" = install ] || exit 1\n")
+	hasPlugin := note("case $2 in ls) echo 1; echo 2; exit;; inspect) [ $5 = 1 ] && echo 'other.sock other:latest' || echo 'isthmus.sock net:latest'; exit;; esac\n")
+	managed := invitation{Plugin: "isthmus", Reference: "registry/isthmus:1.0", Settings: []string{"KEY_FILE=/etc/isthmus.key", "JOIN=a,b", "GOSSIP_PORT=7000"}}
+	plain := invitation{Settings: managed.Settings[1:]}
+	packaged := map[string]string{"isthmus.service": "", "key": "made by the package\n", "isthmus.conf": "#JOIN=\n JOIN = old\nNAMES=off"}
+	const restarts = "systemctl enable --quiet isthmus\nsystemctl restart isthmus"
 	for _, c := range []struct {
 		name     string
 		in       invitation
@@ -71,38 +79,51 @@ func TestJoinScript(t *testing.T) {
 		says     string // that it does not join, and why
 		member   bool   // it says that there is nothing to do
 		calls    string
+		noKey    bool // the cluster has none
 	}{
 		{name: "plugin", in: invitation{Plugin: "isthmus", Reference: "registry/isthmus:1.0", Settings: []string{"JOIN=10.0.0.1,10.0.0.2"}},
-			calls: "docker plugin install --grant-all-permissions --alias isthmus registry/isthmus:1.0 JOIN=10.0.0.1,10.0.0.2\nisthmus install"},
+			calls: "docker plugin install --grant-all-permissions --alias isthmus registry/isthmus:1.0 JOIN=10.0.0.1,10.0.0.2\nlinked install"},
 		{name: "another kind of machine", in: invitation{Plugin: "isthmus", Reference: "registry/isthmus:1.0-armv7", Settings: []string{"JOIN=a"}},
 			commands: map[string]string{"uname": "#!/bin/sh\necho aarch64\n"},
-			calls:    "docker plugin install --grant-all-permissions --alias isthmus registry/isthmus:1.0-arm64 JOIN=a\nisthmus install"},
-		{name: "a member already", in: invitation{Plugin: "isthmus", Reference: "registry/isthmus:1.0", Cluster: "c1"},
-			commands: map[string]string{"isthmus": "#!/bin/sh\n[ \"$1\" != status ] || printf '{\\n  \"name\": \"host3\",\\n  \"cluster\": \"c1\",\\n'\nexit 1\n"}, member: true},
+			calls:    "docker plugin install --grant-all-permissions --alias isthmus registry/isthmus:1.0-arm64 JOIN=a\nlinked install"},
+		{name: "a member already", in: managed,
+			commands: map[string]string{"linked": "#!/bin/sh\n[ \"$1\" != status ] || printf '{\\n  \"name\": \"host3\",\\n  \"cluster\": \"c1\",\\n'\nexit 1\n"}, member: true},
 		{name: "it waits for the first network already", in: invitation{Inviter: netip.MustParseAddrPort("10.0.0.1:7950")},
 			commands: map[string]string{"isthmus": "#!/bin/sh\n[ \"$1\" != members ] || printf '[\\n  {\\n    \"address\": \"10.0.0.1:7950\",\\n'\n"}, member: true},
-		{name: "a member of another cluster", in: invitation{Plugin: "isthmus", Reference: "registry/isthmus:1.0", Cluster: "c1"},
+		{name: "a member of another cluster", in: managed,
 			commands: map[string]string{
-				"docker":  note("[ \"$2\" != inspect ] || exit 0\n"),
-				"isthmus": "#!/bin/sh\n[ \"$1\" != status ] || printf '{\\n  \"cluster\": \"c2\",\\n  \"ledger\": {\\n    \"cluster\": \"c1\",\\n'\n",
-			}, says: "this host has the plugin isthmus already"},
-		{name: "a plugin that does not answer", in: invitation{Plugin: "isthmus", Reference: "registry/isthmus:1.0"},
-			commands: map[string]string{"docker": note("[ \"$2\" != inspect ] || exit 0\n")}, says: "this host has the plugin isthmus already"},
-		{name: "another key", in: invitation{Plugin: "isthmus", Reference: "registry/isthmus:1.0"}, files: map[string]string{"key": "other\n"}, says: "key has another key"},
+				"docker": hasPlugin,
+				"linked": "#!/bin/sh\n[ \"$1\" != status ] || printf '{\\n  \"cluster\": \"c2\",\\n  \"ledger\": {\\n    \"cluster\": \"c1\",\\n'\n",
+			}, says: "this host has the plugin net:latest already"},
+		{name: "a plugin that does not answer", in: managed, commands: map[string]string{"docker": hasPlugin}, says: "this host has the plugin net:latest already"},
+		{name: "another key", in: managed, files: map[string]string{"key": "other\n"}, says: "key has another key"},
 		{name: "the same key", in: invitation{Plugin: "isthmus", Reference: "registry/isthmus:1.0"}, files: map[string]string{"key": key + "\n"},
-			calls: "docker plugin install --grant-all-permissions --alias isthmus registry/isthmus:1.0\nisthmus install"},
-		{name: "service", in: invitation{Settings: []string{"JOIN=a,b", "GOSSIP_PORT=7000"}}, files: map[string]string{"key": "made by the package\n", "isthmus.conf": "#JOIN=\n JOIN = old\nNAMES=off"},
-			calls: "systemctl restart isthmus"},
-		{name: "service with networks", in: invitation{}, commands: map[string]string{"isthmus": "#!/bin/sh\necho '[{}]'\n"}, says: "has networks already"},
+			calls: "docker plugin install --grant-all-permissions --alias isthmus registry/isthmus:1.0\nlinked install"},
+		{name: "service", in: plain, commands: map[string]string{"isthmus": program}, files: packaged, calls: restarts},
+		{name: "service with networks", in: plain, commands: map[string]string{"isthmus": "#!/bin/sh\necho '[{}]'\n"}, files: packaged, says: "has networks already"},
+		{name: "a plugin invites a package", in: managed, commands: map[string]string{"isthmus": program}, files: packaged, calls: restarts},
+		{name: "a cluster without a key invites a package", in: managed, noKey: true, commands: map[string]string{"isthmus": program}, files: packaged, says: "CLUSTER_KEY=none"},
+		{name: "a plugin invites a binary", in: managed, commands: map[string]string{"isthmus": program}, says: "run: JOIN=a,b GOSSIP_PORT=7000 isthmus serve --key-file /etc/isthmus.key\n"},
+		{name: "a package invites a binary", in: plain, commands: map[string]string{"isthmus": program}, says: "has the isthmus binary"},
+		{name: "a package invites a plugin", in: plain, commands: map[string]string{"isthmus": program, "docker": hasPlugin}, says: "has the plugin net:latest already"},
+		{name: "a package invites an empty host", in: plain, says: "install the package"},
+		{name: "the host does not join", in: plain, commands: map[string]string{"isthmus": "#!/bin/sh\nexit 1\n", "sleep": "#!/bin/sh\n"}, files: packaged,
+			calls: restarts, says: "has not joined"},
 		{name: "no root", in: invitation{Plugin: "isthmus"}, commands: map[string]string{"id": "#!/bin/sh\necho 1000\n"}, says: "isthmus invite | ssh root@HOST sh"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			dir := t.TempDir()
 			commands := map[string]string{
-				"id": "#!/bin/sh\necho 0\n", "docker": note("[ \"$2\" != inspect ] || exit 1\n"), "isthmus": note("[ \"$1\" = install ] || exit 1\n"), "systemctl": note(""),
+				"id": "#!/bin/sh\necho 0\n", "docker": note("[ \"$2\" != ls ] || exit 0\n"), "linked": program, "systemctl": note(""),
 			}
 			for name, text := range c.commands {
 				commands[name] = text
+			}
+			// The PATH has nothing else, because this machine may have isthmus installed.
+			for _, tool := range []string{"basename", "cat", "grep", "head", "mkdir", "sed", "sleep", "tr", "uname"} {
+				if path, err := exec.LookPath(tool); err == nil && commands[tool] == "" {
+					symlink(t, path, filepath.Join(dir, tool))
+				}
 			}
 			write := func(name, text string, mode os.FileMode) {
 				if err := os.WriteFile(filepath.Join(dir, name), []byte(text), mode); err != nil {
@@ -116,9 +137,16 @@ func TestJoinScript(t *testing.T) {
 				write(name, text, 0o600)
 			}
 			c.in.KeyFile = filepath.Join(dir, "key")
-			script := strings.NewReplacer("/run/docker/isthmus", "isthmus", "/etc/isthmus/", dir+"/").Replace(c.in.script(key))
+			if !c.in.Inviter.IsValid() {
+				c.in.Cluster = "c1"
+			}
+			script := c.in.script(key)
+			if c.noKey {
+				script = c.in.script("")
+			}
+			script = strings.NewReplacer("/run/docker/isthmus", "linked", "/etc/isthmus/", dir+"/", "/usr/lib/systemd/system/", dir+"/", "/run/docker/plugins/", dir+"/").Replace(script)
 			sh := exec.CommandContext(t.Context(), "sh")
-			sh.Stdin, sh.Env = strings.NewReader(script), []string{"PATH=" + dir + ":" + os.Getenv("PATH"), "NOTES=" + filepath.Join(dir, "notes")}
+			sh.Stdin, sh.Env = strings.NewReader(script), []string{"PATH=" + dir, "NOTES=" + filepath.Join(dir, "notes")}
 			var said, out bytes.Buffer
 			sh.Stderr, sh.Stdout = &said, &out
 			if err := sh.Run(); (err != nil) != (c.says != "") || !strings.Contains(said.String(), c.says) {
@@ -137,7 +165,7 @@ func TestJoinScript(t *testing.T) {
 			if got, err := os.ReadFile(filepath.Join(dir, "key")); string(got) != key+"\n" {
 				t.Errorf("the key is %q, %v", got, err)
 			}
-			if conf, _ := os.ReadFile(filepath.Join(dir, "isthmus.conf")); c.name == "service" && string(conf) != "#JOIN=\nNAMES=off\nJOIN=a,b\nGOSSIP_PORT=7000\n" {
+			if conf, _ := os.ReadFile(filepath.Join(dir, "isthmus.conf")); c.calls == restarts && string(conf) != "#JOIN=\nNAMES=off\nJOIN=a,b\nGOSSIP_PORT=7000\n" {
 				t.Errorf("settings:\n%s", conf)
 			}
 		})

@@ -14,10 +14,38 @@ is_member() {
 	fi
 }
 
+# managed_plugin prints the name of a managed isthmus plugin on this host, whatever its alias.
+managed_plugin() {
+	for id in $(docker plugin ls -q 2>/dev/null); do
+		docker plugin inspect -f '{{.Config.Interface.Socket}} {{.Name}}' "$id"
+	done | sed -n 's/^isthmus\.sock //p' | head -n 1
+}
+
+# join_settings prints the settings without the key file, whose path depends on the installation.
+join_settings() {
+	for setting; do
+		case $setting in KEY_FILE=* | key.source=*) ;; *) printf '%s\n' "$setting" ;; esac
+	done
+}
+
+refuse_plugin() {
+	fail "this host has the plugin $1 already, and is not a member of this cluster. To replace the plugin," \
+		'run isthmus uninstall on this host, and try again'
+}
+
+refuse_binary() {
+	start="$(join_settings "$@" | tr '\n' ' ')isthmus serve" save=
+	if [ -n "$key" ]; then
+		start="$start --key-file /etc/isthmus.key"
+		save=' write the output of isthmus invite --key on a member to /etc/isthmus.key with mode 600,'
+	fi
+	fail "this host has the isthmus binary ($(command -v isthmus || echo "$socket")), which an invitation cannot configure. To join with it," \
+		"stop isthmus serve,$save and run: $start
+To use another kind of installation, run isthmus uninstall, delete the binary, and try again"
+}
+
 join_by_plugin() {
 	command -v docker >/dev/null || fail 'install Docker on this host first'
-	! docker plugin inspect "$plugin" >/dev/null 2>&1 || fail "this host has the plugin $plugin already. If no" \
-		"network uses it, run: docker plugin disable $plugin && docker plugin rm $plugin; then try again"
 	[ ! -s "$file" ] || [ "$(cat "$file")" = "$key" ] || fail "$file has another key: move it away, and try again"
 	keep_key
 	case $(uname -m) in
@@ -31,25 +59,58 @@ join_by_plugin() {
 }
 
 join_by_service() {
-	command -v isthmus >/dev/null || fail 'install the package isthmus on this host first'
 	[ "$(isthmus networks --json 2>/dev/null || echo '[]')" = '[]' ] ||
 		fail 'this host has networks already: see isthmus members for its cluster'
+	file=/etc/isthmus/key
+	[ -n "$key" ] || [ ! -e "$file" ] || fail "the cluster has no key, but this host has one. Move $file away," \
+		'add CLUSTER_KEY=none to /etc/isthmus/isthmus.conf, and try again'
 	keep_key
-	for setting; do
+	join_settings "$@" | while read -r setting; do
 		sed -i -e "/^[[:space:]]*${setting%%=*}[[:space:]]*=/d" -e '$a\' /etc/isthmus/isthmus.conf # the last line may lack its end
 		echo "$setting" >>/etc/isthmus/isthmus.conf
 	done
+	systemctl enable --quiet isthmus # isthmus uninstall disables the service
 	systemctl restart isthmus
+	[ -z "$plugin" ] || echo "$(uname -n) has the isthmus package, so its driver is called isthmus, without a tag"
 }
 
 keep_key() { [ -z "$key" ] || (umask 077 && mkdir -p "${file%/*}" && printf '%s\n' "$key" >"$file"); }
 
+await_membership() {
+	tries=60
+	until is_member "$command"; do
+		tries=$((tries - 1))
+		[ "$tries" -gt 0 ] || fail "isthmus is running on $(uname -n), but has not joined after a minute and keeps trying." \
+			'Run isthmus doctor there to see why'
+		sleep 1
+	done
+}
+
+# join uses the installation that this host has. Two installations would compete for the same ports and interfaces.
+join() {
+	[ "$(id -u)" = 0 ] || fail 'a host joins as root: isthmus invite | ssh root@HOST sh'
+	socket=/run/docker/plugins/isthmus.sock
+	for command in /run/docker/isthmus isthmus; do
+		if is_member "$command"; then
+			echo "$(uname -n) is a member already"
+			return
+		fi
+	done
+	installed=$(managed_plugin)
+	if [ -n "$installed" ]; then
+		refuse_plugin "$installed"
+	elif [ -e /usr/lib/systemd/system/isthmus.service ]; then
+		join_by_service "$@"
+	elif command -v isthmus >/dev/null || [ -S "$socket" ]; then
+		refuse_binary "$@"
+	elif [ -n "$plugin" ]; then
+		command=/run/docker/isthmus
+		join_by_plugin "$@"
+	else
+		fail 'install the package isthmus on this host first'
+	fi
+	await_membership
+}
+
 set -e
-[ "$(id -u)" = 0 ] || fail 'a host joins as root: isthmus invite | ssh root@HOST sh'
-command=/run/docker/isthmus
-[ -n "$plugin" ] || command=isthmus
-if is_member "$command" </dev/null; then
-	echo "$(uname -n) is a member already"
-	exit
-fi
-if [ -n "$plugin" ]; then join_by_plugin "$@" </dev/null; else join_by_service "$@" </dev/null; fi
+join "$@" </dev/null

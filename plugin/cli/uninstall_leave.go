@@ -1,0 +1,170 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/isthmus-net/isthmus/driver"
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/engine"
+	"github.com/isthmus-net/isthmus/internal/ledger"
+	"github.com/isthmus-net/isthmus/plugin/config"
+	"github.com/isthmus-net/isthmus/plugin/report"
+)
+
+// leaderTimeout is how long uninstall waits for the plugin to start or for an election to end.
+const leaderTimeout = 20 * time.Second
+
+// findMember returns the installation that represents this host in a cluster, or nil. A daemon without an identity has left
+// already, and would join again if it were started.
+func (u *uninstallation) findMember(ctx context.Context) *daemon {
+	var best *daemon
+	for _, d := range u.daemons {
+		if s, err := d.status(ctx); err == nil && s.Ready {
+			return d
+		}
+		if d.hasIdentity() && (best == nil || best.socket == "" && d.socket != "") {
+			best = d
+		}
+	}
+	return best
+}
+
+func (u *uninstallation) leavePlan(ctx context.Context) string {
+	s, err := u.member.status(ctx)
+	switch {
+	case u.member.socket == "":
+		return fmt.Sprintf("start %s if possible, and leave the cluster", u.member)
+	case err == nil && s.Ready && !removedFromCluster(s) && len(otherMembers(s)) == 0:
+		return "delete the cluster, because this is its only host"
+	}
+	return "leave the cluster"
+}
+
+func otherMembers(s report.Status) []cluster.Member {
+	return slices.DeleteFunc(slices.Clone(s.Members), func(m cluster.Member) bool { return m.ID == s.Host || m.State == cluster.Left })
+}
+
+// removedFromCluster reports whether the cluster has no place for this host, so that there is nothing to leave.
+func removedFromCluster(s report.Status) bool {
+	return s.Ledger.Refused == cluster.Forgotten || s.Ledger.Refused == cluster.Clone
+}
+
+// leaveObstacle returns why a host cannot leave its cluster now, or nil.
+func leaveObstacle(s report.Status) error {
+	others := otherMembers(s)
+	switch {
+	case !s.Ready && len(s.Problems) > 0:
+		return errors.New(s.Problems[0].Cause)
+	case !s.Ready:
+		return errors.New("isthmus is not ready")
+	case s.Cluster == "" || removedFromCluster(s):
+		return nil
+	case !s.Ledger.Reachable:
+		return errors.New("it cannot reach a quorum")
+	case s.Ledger.Role == ledger.Voter && len(others) > 0 && !anyOf(others, func(m cluster.Member) bool { return m.State == cluster.Alive }):
+		return errors.New("it is the only voter, and no other host is reachable to take over the cluster state")
+	}
+	return nil
+}
+
+func cannotLeave(obstacle error) error {
+	if obstacle == nil {
+		return nil
+	}
+	return fmt.Errorf("this host cannot leave the cluster: %w. Correct that (`isthmus doctor` shows how), or add --force to uninstall without informing the other hosts", obstacle)
+}
+
+// prepareLeave starts the member if necessary, and returns why it cannot leave, or nil. If it cannot, a daemon that was
+// stopped is stopped again.
+func (u *uninstallation) prepareLeave(ctx context.Context) (obstacle error) {
+	d := u.member
+	if d == nil {
+		return nil
+	}
+	if d.socket == "" {
+		if err := d.start(ctx, u.docker); err != nil {
+			return err
+		}
+		defer func() {
+			if !u.force && (obstacle != nil || ctx.Err() != nil) {
+				obstacle = errors.Join(obstacle, d.stop(context.WithoutCancel(ctx), u.docker))
+			}
+		}()
+	}
+	check := func() bool {
+		var s report.Status
+		if s, obstacle = d.status(ctx); obstacle == nil {
+			obstacle = leaveObstacle(s)
+		}
+		return obstacle == nil
+	}
+	if !check() {
+		fmt.Fprintln(u.out, "Waiting for the cluster.")
+		poll(ctx, leaderTimeout, check)
+	}
+	return obstacle
+}
+
+// leave takes the host out of the cluster. With --force, a failure only results in advice for the other hosts.
+func (u *uninstallation) leave(ctx context.Context, obstacle error) error {
+	s, _ := u.member.status(ctx)
+	if removedFromCluster(s) {
+		return nil
+	}
+	if obstacle == nil {
+		fmt.Fprintln(u.out, "Leaving the cluster.")
+		plugin := clientOf(u.member.socket)
+		if obstacle = u.forgetOrphans(ctx, plugin); obstacle == nil {
+			obstacle = plugin.Post(ctx, "leave", struct{}{}, new(report.Left))
+		}
+	}
+	switch {
+	case obstacle == nil || ctx.Err() != nil:
+		return ctx.Err()
+	case !u.force:
+		return cannotLeave(obstacle)
+	}
+	host := s.Host.Short()
+	if host == "" {
+		name, _ := os.ReadFile(filepath.Join(u.member.state, config.NameFile))
+		host = strings.TrimSpace(string(name))
+	}
+	u.note("This host did not leave the cluster: %v.", obstacle)
+	// This machine may be a copy of a member that is still running, so the user has to check first.
+	u.note("If the cluster has other hosts, restore their quorum if necessary, and check there that `isthmus members` lists this host as failed. "+
+		"Only then run `isthmus node rm %s --dead --force` there to free its addresses.", quote(host))
+	return nil
+}
+
+// forgetOrphans drops the networks that Docker removed while the plugin was not running. The plugin would refuse to leave
+// with them.
+func (u *uninstallation) forgetOrphans(ctx context.Context, plugin *Client) error {
+	if u.docker == nil {
+		return nil
+	}
+	var held []driver.NetworkStatus
+	if err := plugin.Get(ctx, "networks", &held); err != nil {
+		return err
+	}
+	present, err := u.docker.Networks(ctx)
+	if err != nil {
+		return err
+	}
+	for _, n := range held {
+		for _, id := range n.Docker {
+			if slices.ContainsFunc(present, func(p engine.Network) bool { return p.ID == id }) {
+				continue
+			}
+			// A failure is harmless if the plugin has just dropped the network itself. Otherwise leaving reports the network.
+			_ = plugin.Post(ctx, "networks/forget", report.ForgetRequest{What: id}, new(report.Forgotten))
+		}
+	}
+	return nil
+}
