@@ -220,7 +220,7 @@ func TestHostKeepsLAN(t *testing.T) {
 			r := request("n", []string{"10.1.0.0/16"}, options)
 			r.IPv4Data[0].Gateway = "10.1.0.1/16" // the LAN's router
 			s.ok(s.CreateNetwork(anyContext, r))
-			s.until("the network is served", "ip -n %H route get 10.1.0.2 2>&1 | grep -E 'dev is-|Invalid argument'")
+			s.until("the network is served", "ip -n %H route get 10.1.0.2 2>&1 | grep -E 'dev is-|No route to host'")
 			s.cable(false, false)
 			s.sh("ip -n %H addr add 10.1.0.200/24 dev eth1; ip -n %H route add default via 10.1.0.1 dev eth1")
 			s.until("the host reaches its router", "ip -n %H route get 10.1.0.1 | grep -q 'dev eth1' && ip netns exec %H ping -c1 -W1 10.1.0.1")

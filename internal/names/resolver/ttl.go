@@ -12,7 +12,7 @@ import (
 const (
 	// ttl is short, since a container may get another address at any time.
 	ttl = 2
-	// dockerTTL is the TTL of all records that Docker's resolver has itself (moby, daemon/libnetwork/resolver.go, respTTL).
+	// dockerTTL is the TTL of all records that Docker's resolver has itself (moby, daemon/libnetwork/resolver.go).
 	dockerTTL = 600
 )
 
