@@ -14,6 +14,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
+// socketOptions sets how a socket fragments its datagrams.
+type socketOptions = func(network, address string, c syscall.RawConn) error
+
 // headers is what IP and UDP add to a payload.
 func headers(a netip.Addr) int {
 	if a.Unmap().Is4() {
@@ -36,7 +39,7 @@ func (pr *Prober) TryMTU(ctx context.Context, to netip.AddrPort, size int) (Answ
 	return answer, nil
 }
 
-func (pr *Prober) tryMTU(ctx context.Context, to netip.AddrPort, size int, how func(string, string, syscall.RawConn) error) (none Answer, _ error) {
+func (pr *Prober) tryMTU(ctx context.Context, to netip.AddrPort, size int, how socketOptions) (none Answer, _ error) {
 	length := size - headers(to.Addr())
 	if length <= probeShort || size > 65535 {
 		return none, fmt.Errorf("size out of range (%d to 65535)", probeShort+headers(to.Addr())+1)
@@ -46,7 +49,7 @@ func (pr *Prober) tryMTU(ctx context.Context, to netip.AddrPort, size int, how f
 	hex.Decode(p.host[:], []byte(pr.host()))
 	datagram := p.encode(pr.key())
 
-	conn, err := pr.wire.DialUDP(ctx, to, how)
+	conn, err := pr.dial(ctx, to, how)
 	if err != nil {
 		return none, err
 	}
@@ -113,21 +116,20 @@ func likeTunnels(network, address string, c syscall.RawConn) error {
 	})
 }
 
-// Loses reports whether a tunnel's packets of a size do not reach a peer, whole or in fragments, though small ones do before,
-// between and after them. It takes about 2 s if so, and says no where that is not sure.
+// Loses reports whether a tunnel's packets of a size do not reach a peer, whole or in fragments, although small packets do.
+// It takes at most 3 s, and returns false if the result is not certain.
 func (pr *Prober) Loses(ctx context.Context, to netip.AddrPort, size int) bool {
 	const small = 576
-	for _, try := range []int{small, size, small, size, small} {
-		if _, err := pr.tryMTU(ctx, unmap(to), try, likeTunnels); (err == nil) != (try == small) {
-			return false
-		}
+	if to = unmap(to); size <= small || size > 65535 {
+		return false
 	}
-	return size > small
+	_, err := pr.tryMTU(ctx, to, small, likeTunnels)
+	return err == nil && pr.confirmSizeLimit(ctx, to, small, size, likeTunnels) == nil
 }
 
 // FitMTU finds the largest size from low to high that TryMTU lets through,
-// by bisection. It fails when not even low passes, when that changes, or with ctx. A size that is
-// lost takes 0.9 s, so from 576 to 1500 it needs at most 11 s.
+// by bisection. It fails when not even low passes, when a result below high cannot be confirmed, or with ctx.
+// A size that is lost takes 0.9 s, so from 576 to 1500 it needs at most 12 s.
 func (pr *Prober) FitMTU(ctx context.Context, to netip.AddrPort, low, high int) (int, error) {
 	if _, err := pr.TryMTU(ctx, to, low); err != nil {
 		return 0, err
@@ -149,8 +151,8 @@ func (pr *Prober) FitMTU(ctx context.Context, to netip.AddrPort, low, high int) 
 	if ctx.Err() != nil {
 		return 0, fmt.Errorf("find the MTU of the path to %s: %w", to, ctx.Err())
 	}
-	if passes(high) {
-		return 0, fmt.Errorf("find the MTU of the path to %s: it changes, or loses packets of any size", to)
+	if err := pr.confirmSizeLimit(ctx, unmap(to), low, high, neverFragment); err != nil {
+		return 0, fmt.Errorf("find the MTU of the path to %s: it changes, or loses packets of any size: %w", to, err)
 	}
 	return low, nil
 }

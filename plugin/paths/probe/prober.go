@@ -3,6 +3,7 @@
 //
 //	probe.go     what they look like
 //	mtu.go       how large a packet gets through
+//	compare.go   whether packets are lost because of their size
 //	series.go    how many are lost, and whether tunnels are open
 //	segments.go  whether a NIC damages long segments of TCP
 package probe
@@ -10,6 +11,7 @@ package probe
 import (
 	"context"
 	"encoding/hex"
+	"net"
 	"net/netip"
 	"os"
 	"sync"
@@ -35,6 +37,7 @@ type Watch interface {
 // Prober sends the probes of one host, and answers those of others.
 type Prober struct {
 	wire  *transport.Transport
+	dial  func(context.Context, netip.AddrPort, socketOptions) (net.Conn, error) // opens the sockets of MTU probes
 	watch Watch
 	log   logrus.FieldLogger
 
@@ -47,7 +50,7 @@ type Prober struct {
 
 // Open opens the sockets for what comes by tunnels.
 func Open(wire *transport.Transport, log logrus.FieldLogger) (_ *Prober, err error) {
-	pr := &Prober{wire: wire, log: log}
+	pr := &Prober{wire: wire, dial: wire.DialUDP, log: log}
 	if pr.tunnel, err = listenTunnel(); err == nil {
 		pr.pieces, err = listenSegments()
 	}
