@@ -90,6 +90,10 @@ func (t *tender) run() error {
 		return fmt.Errorf("open connection tracking: %w", err)
 	}
 	defer socket.Close()
+	// Unlike the sockets that the library opens for a request, this one has no timeout by default.
+	if err := errors.Join(socket.SetSendTimeout(&nl.SocketTimeoutTv), socket.SetReceiveTimeout(&nl.SocketTimeoutTv)); err != nil {
+		return fmt.Errorf("set netlink timeout: %w", err)
+	}
 	t.conntrack = conntrack{&nl.SocketHandle{Socket: socket}}
 	defer t.leave()
 	var wish ringbuf.Record

@@ -302,10 +302,15 @@ func (f nftFilter) write(stale []string, accepts []kernel.Guard) error {
 	if err != nil {
 		return err
 	}
-	conn, err := transaction()
-	if err != nil {
-		return err
+	err = f.fw.nft.transact(func(conn *nftables.Conn) error { return f.queue(conn, c, stale, accepts) })
+	if errors.Is(err, unix.ENOENT) { // flushed by somebody meanwhile: the next pass looks again
+		return nil
 	}
+	return err
+}
+
+// queue adds the changes of write to a transaction.
+func (f nftFilter) queue(conn *nftables.Conn, c forwardRules, stale []string, accepts []kernel.Guard) error {
 	table, chain := &nftables.Table{Name: "filter", Family: f.family}, &nftables.Chain{Name: "FORWARD"}
 	for _, r := range c.rules {
 		if r.comment == "" || !slices.Contains(stale, r.comment) {
@@ -327,9 +332,6 @@ func (f nftFilter) write(stale []string, accepts []kernel.Guard) error {
 		} else {
 			conn.InsertRule(rule)
 		}
-	}
-	if err := conn.Flush(); err != nil && !errors.Is(err, unix.ENOENT) { // flushed by somebody meanwhile: the next pass looks again
-		return err
 	}
 	return nil
 }

@@ -9,6 +9,8 @@
 //
 //   - A thread that entered a sandbox is thrown away. The process's first thread never enters
 //     one, since /proc/self shows its view.
+//   - The nftables library waits forever for replies that the kernel may never send. Open its
+//     connections only through nftconn.go, which sets a deadline.
 //   - Kernels before 6.2 refuse a change that repeats the name of a link that is up, which the
 //     netlink library does. linux.go has the requests that avoid this.
 //   - A VXLAN device is not bound to a lower device: it would be deleted with it, and its MTU

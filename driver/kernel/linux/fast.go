@@ -310,17 +310,18 @@ func furnishHost(programs *fastpath.Programs, box, far int) error {
 
 // track has connections tracked, which they are once a rule asks for their state.
 func track() error {
-	var c nftables.Conn
-	table := c.AddTable(&nftables.Table{Family: nftables.TableFamilyIPv4, Name: "check"})
-	chain := c.AddChain(&nftables.Chain{Table: table, Name: "check"})
-	c.AddRule(&nftables.Rule{Table: table, Chain: chain, Exprs: []expr.Any{&expr.Ct{Key: expr.CtKeySTATE, Register: 1}}})
-	return c.Flush()
+	return nftDialer{timeout: nftTimeout}.transact(func(c *nftables.Conn) error {
+		table := c.AddTable(&nftables.Table{Family: nftables.TableFamilyIPv4, Name: "check"})
+		chain := c.AddChain(&nftables.Chain{Table: table, Name: "check"})
+		c.AddRule(&nftables.Rule{Table: table, Chain: chain, Exprs: []expr.Any{&expr.Ct{Key: expr.CtKeySTATE, Register: 1}}})
+		return nil
+	})
 }
 
 func attachTo(programs *fastpath.Programs, link string, kind fastpath.Kind) error {
-	l, err := net.InterfaceByName(link)
+	l, err := netlink.LinkByName(link)
 	if err == nil {
-		err = programs.Attach(l.Index, kind)
+		err = programs.Attach(l.Attrs().Index, kind)
 	}
 	return err
 }

@@ -10,37 +10,12 @@ import (
 	"strings"
 
 	"github.com/google/nftables"
-	"github.com/mdlayher/netlink"
 	"github.com/vishvananda/netns"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/kernel/nft"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
-
-// transaction opens a connection to write by. What it says goes to the kernel as one
-// message, which the buffer for sending must hold, and each part of it is answered before
-// the first answer is read. The usual buffers end at some 200 networks.
-func transaction() (*nftables.Conn, error) {
-	const most = 64 << 20 // bytes; the kernel takes what is used of it
-	return nftables.New(nftables.WithSockOptions(
-		func(c *netlink.Conn) error { return c.SetWriteBuffer(most) },
-		func(c *netlink.Conn) error { return c.SetReadBuffer(most) },
-	))
-}
-
-// writeTables replaces our tables by what want says, in one transaction; where that
-// is nothing, there is no table.
-func writeTables(want kernel.State) error {
-	conn, err := transaction()
-	if err != nil {
-		return err
-	}
-	if err := nft.Replace(conn, want); err != nil {
-		return err
-	}
-	return conn.Flush()
-}
 
 // dumpTables adds what is in our tables to state.
 func (fw *firewall) dumpTables(conn *nftables.Conn, state kernel.State) error {
@@ -116,6 +91,7 @@ func (fw *firewall) readTable(conn *nftables.Conn, t *nftables.Table) (nft.Conte
 // firewall is our tables of nftables and our rules in Docker's FORWARD chain, with the sysctls that they need.
 type firewall struct {
 	*access
+	nft      nftDialer
 	accepted map[kernel.Guard]bool // AcceptForward guards that needed no rule, under Kernel.mu: see accept.go
 	counted  counted
 	omitted  omittedResets
@@ -136,7 +112,7 @@ func (fw *firewall) read(fn func(conn *nftables.Conn) error) error {
 	if !here.Equal(fw.ns) {
 		return sandbox.Enter(int(fw.ns), func() error { return fw.read(fn) })
 	}
-	conn, err := nftables.New(nftables.AsLasting())
+	conn, err := fw.nft.reader()
 	if err != nil {
 		return fmt.Errorf("open nftables: %w", err)
 	}
@@ -180,7 +156,10 @@ func (fw *firewall) apply(conn *nftables.Conn, ops []kernel.Op) (tables, others 
 		}
 	}
 	if !maps.Equal(have, want) {
-		if err := fw.omitted.write(fw.log, want, writeTables); err != nil {
+		write := func(tables kernel.State) error {
+			return fw.nft.transact(func(c *nftables.Conn) error { return nft.Replace(c, tables) })
+		}
+		if err := fw.omitted.write(fw.log, want, write); err != nil {
 			if most := 20; len(names) > most { // people read it
 				names = append(names[:most], fmt.Sprintf("and %d more", len(names)-most))
 			}

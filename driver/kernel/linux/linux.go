@@ -76,7 +76,7 @@ func Open(c Config) (*Kernel, error) {
 	defer runtime.UnlockOSThread()
 	a := &access{log: c.Log, ns: netns.None(), sockets: map[int]*nl.SocketHandle{}, packetSocket: -1}
 	k := &Kernel{
-		access: a, firewall: &firewall{access: a, accepted: map[kernel.Guard]bool{}}, sandboxes: sandboxes{a, cmp.Or(c.Sandboxes, sandbox.Dir)}, watcher: watcher{access: a},
+		access: a, firewall: &firewall{access: a, nft: nftDialer{timeout: nftTimeout}, accepted: map[kernel.Guard]bool{}}, sandboxes: sandboxes{a, cmp.Or(c.Sandboxes, sandbox.Dir)}, watcher: watcher{access: a},
 		fastLinks: fastLinks{access: a},
 		wg:        encrypted{access: a, file: c.Keys, onlooker: c.Onlooker},
 	}

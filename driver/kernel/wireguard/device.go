@@ -12,10 +12,12 @@ import (
 	"strings"
 	"time"
 
+	"github.com/vishvananda/netns"
 	"golang.zx2c4.com/wireguard/wgctrl"
 	"golang.zx2c4.com/wireguard/wgctrl/wgtypes"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
 // Peer is another host.
@@ -68,17 +70,37 @@ func newKey() (cluster.WireGuardKey, error) {
 
 // ofKernel is a device of the kernel.
 type ofKernel struct {
-	*wgctrl.Client
-	name string
+	client *timedClient
+	name   string
+	ns     netns.NsHandle // in which the client opens its sockets
 }
 
 // OfKernel opens a device of the kernel, in the network namespace of the calling thread.
 func OfKernel(name string) (Device, error) {
-	c, err := wgctrl.New()
+	ns, err := netns.Get()
 	if err != nil {
+		return nil, fmt.Errorf("open network namespace: %w", err)
+	}
+	d := ofKernel{name: name, ns: ns, client: &timedClient{open: func() (c client, err error) {
+		err = sandbox.Enter(int(ns), func() error {
+			opened, err := wgctrl.New()
+			if err == nil {
+				c = opened
+			}
+			return err
+		})
+		return c, err
+	}}}
+	if err := d.client.connect(); err != nil {
+		d.Close()
 		return nil, fmt.Errorf("talk to WireGuard: %w", err)
 	}
-	return ofKernel{c, name}, nil
+	return d, nil
+}
+
+func (d ofKernel) configure(config wgtypes.Config) error {
+	_, err := request(d.client, func(c client) (struct{}, error) { return struct{}{}, c.ConfigureDevice(d.name, config) })
+	return err
 }
 
 func (d ofKernel) NewKeys(port uint16) error {
@@ -87,11 +109,11 @@ func (d ofKernel) NewKeys(port uint16) error {
 		return err
 	}
 	private, listen := wgtypes.Key(key), int(port)
-	return d.ConfigureDevice(d.name, wgtypes.Config{PrivateKey: &private, ListenPort: &listen})
+	return d.configure(wgtypes.Config{PrivateKey: &private, ListenPort: &listen})
 }
 
 func (d ofKernel) Read() (s State, err error) {
-	have, err := d.Device(d.name)
+	have, err := request(d.client, func(c client) (*wgtypes.Device, error) { return c.Device(d.name) })
 	if err != nil {
 		return s, fmt.Errorf("read %s: %w", d.name, err)
 	}
@@ -127,16 +149,19 @@ func (d ofKernel) SetPeer(p Peer) error {
 	for _, a := range p.Allowed {
 		c.AllowedIPs = append(c.AllowedIPs, net.IPNet{IP: a.Addr().AsSlice(), Mask: net.CIDRMask(a.Bits(), a.Addr().BitLen())})
 	}
-	return d.ConfigureDevice(d.name, wgtypes.Config{Peers: []wgtypes.PeerConfig{c}})
+	return d.configure(wgtypes.Config{Peers: []wgtypes.PeerConfig{c}})
 }
 
 func (d ofKernel) RemovePeer(key cluster.WireGuardKey) error {
-	return d.ConfigureDevice(d.name, wgtypes.Config{Peers: []wgtypes.PeerConfig{{PublicKey: wgtypes.Key(key), Remove: true}}})
+	return d.configure(wgtypes.Config{Peers: []wgtypes.PeerConfig{{PublicKey: wgtypes.Key(key), Remove: true}}})
 }
 
 func (ofKernel) Save() error { return nil } // The kernel keeps the peers.
 
-func (d ofKernel) Close() { _ = d.Client.Close() }
+func (d ofKernel) Close() {
+	d.client.close()
+	_ = d.ns.Close()
+}
 
 // The words by which a device in a process is configured: https://www.wireguard.com/xplatform.
 
