@@ -17,6 +17,7 @@ import (
 // rules do the same as a program, where the kernel has none: a table in one sandbox rewrites the address, behind Docker's NAT.
 type rules struct {
 	conn  *nftables.Conn
+	wire  *netlink.Conn // the socket of conn
 	ports Ports
 	// stop ends what keeps the rules alive, where the kernel cannot tell that we died.
 	stop    chan struct{}
@@ -35,15 +36,16 @@ func openRules(docker Ports) (*rules, error) {
 	if err != nil {
 		return nil, err
 	}
-	r := &rules{conn: conn, ports: docker}
+	r := &rules{conn: conn, wire: wire, ports: docker}
 	var alive []expr.Any
+	_ = wire.SetDeadline(time.Now().Add(replyTimeout)) // fails only on a closed socket
 	if err = takeTable(wire); errors.Is(err, unix.EINVAL) || errors.Is(err, unix.EOPNOTSUPP) {
 		r.stop = make(chan struct{})
 		alive, err = r.makeExpiring()
 	}
 	if err == nil {
 		r.add(alive)
-		err = conn.Flush()
+		err = r.flush()
 	}
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("make a table of nftables: %w", err), r.Close())
@@ -54,6 +56,14 @@ func openRules(docker Ports) (*rules, error) {
 	return r, nil
 }
 
+// replyTimeout ends the wait for replies that never come: without memory, the kernel answers a whole batch with one error.
+const replyTimeout = 5 * time.Second
+
+// flush sends the queued changes.
+func (r *rules) flush() error {
+	return errors.Join(r.wire.SetDeadline(time.Now().Add(replyTimeout)), r.conn.Flush())
+}
+
 // Close deletes the table at once. The kernel would do so a moment after the socket is closed.
 func (r *rules) Close() error {
 	if r.stop != nil {
@@ -61,7 +71,7 @@ func (r *rules) Close() error {
 		r.renewal.Wait()
 	}
 	r.conn.DelTable(table)
-	err := r.conn.Flush()
+	err := r.flush()
 	if errors.Is(err, unix.ENOENT) {
 		err = nil
 	}
@@ -192,6 +202,6 @@ func (r *rules) keepAlive() {
 		}
 		r.conn.FlushSet(expiring())
 		_ = r.conn.SetAddElements(expiring(), r.alive()) // fails for elements of another type only
-		_ = r.conn.Flush()                               // tried again
+		_ = r.flush()                                    // tried again
 	}
 }
