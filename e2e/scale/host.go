@@ -14,6 +14,7 @@ import (
 	"path/filepath"
 	"runtime/debug"
 	"runtime/metrics"
+	"runtime/pprof"
 	"strconv"
 	"syscall"
 	"time"
@@ -36,7 +37,10 @@ type order struct {
 	Restore *[2]int // a registry of so many hosts and networks
 	Crowd   int     // so many of its hosts are at addresses, as gossip would tell
 	Propose []cluster.Command
-	Collect bool // garbage, as Go does every two minutes in any case
+	Create  int    // starts both drivers, and creates so many networks through them
+	Records bool   // with Create: the simulated hosts publish gossip records
+	Profile string // starts a CPU profile in this file; the next order ends it
+	Collect bool   // garbage, as Go does every two minutes in any case
 }
 
 type answer struct {
@@ -115,6 +119,7 @@ type host struct {
 	transport *transport.Transport
 	ledger    *ledger.Ledger
 	gossip    *gossip.Cluster
+	db        *bbolt.DB
 	records   []cluster.Record
 }
 
@@ -156,7 +161,7 @@ func open(dir string, index int) (*host, error) {
 	if err != nil {
 		return nil, err
 	}
-	h, key, at, name, log := &host{}, keyOf(index), addressOf(os.Getppid(), index), fmt.Sprint("host", index), quiet()
+	h, key, at, name, log := &host{db: db}, keyOf(index), addressOf(os.Getppid(), index), fmt.Sprint("host", index), quiet()
 	if h.transport, err = transport.Listen(transport.Config{Address: at, Secret: secret, Identity: key, Log: log, Cluster: ledgersCluster{host: h}}); err != nil {
 		return nil, err
 	}
@@ -192,6 +197,13 @@ func (unlisted) Registry() *cluster.Registry { return &cluster.Registry{} }
 
 func (h *host) do(o order) (a answer) {
 	var err error
+	pprof.StopCPUProfile()
+	if o.Create > 0 {
+		var p *plugin
+		if p, err = startPlugin(h); err == nil {
+			err = p.createNetworks(context.Background(), o.Create, o.Records)
+		}
+	}
 	if o.Restore != nil {
 		a.Size, err = h.restore(o.Restore[0], o.Restore[1])
 	}
@@ -212,6 +224,9 @@ func (h *host) do(o order) (a answer) {
 	if o.Collect {
 		debug.FreeOSMemory()
 	}
+	if o.Profile != "" {
+		err = errors.Join(err, startProfile(o.Profile))
+	}
 	var used syscall.Rusage
 	if err = errors.Join(err, syscall.Getrusage(syscall.RUSAGE_SELF, &used)); err != nil {
 		a.Error = err.Error()
@@ -221,6 +236,14 @@ func (h *host) do(o order) (a answer) {
 	a.Status, a.Memory = h.ledger.Status(), float64(live[0].Value.Uint64())
 	a.Cost = cost{time.Duration(used.Utime.Nano() + used.Stime.Nano()).Seconds(), 512 * float64(used.Oublock), float64(traffic.Sent), float64(traffic.Received)}
 	return a
+}
+
+func startProfile(path string) error {
+	f, err := os.Create(path) // closed when the process ends
+	if err != nil {
+		return err
+	}
+	return pprof.StartCPUProfile(f)
 }
 
 func (h *host) restore(hosts, networks int) (size int, err error) {

@@ -13,6 +13,7 @@ import (
 	"math/rand/v2"
 	"net/netip"
 	"os"
+	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -30,10 +31,21 @@ import (
 
 const wholeHosts = 8
 
+// options are the flags that apply to each size of the cluster.
+type options struct {
+	networks                       int
+	joinOnly, changesOnly, records bool
+	profiles                       string
+}
+
 func main() {
 	sizes := flag.String("hosts", "10,30,100,1000", "sizes of the cluster, from 9")
-	networks := flag.Int("networks", 300, "that each host has")
-	joinOnly := flag.Bool("join", false, "end when the first hosts have joined")
+	var o options
+	flag.IntVar(&o.networks, "networks", 380, "that each host has")
+	flag.BoolVar(&o.joinOnly, "join", false, "end when the first hosts have joined")
+	flag.BoolVar(&o.changesOnly, "changes", false, "end after the rows for a lease and a network")
+	flag.BoolVar(&o.records, "records", true, "the simulated hosts publish a gossip record for each network and block")
+	flag.StringVar(&o.profiles, "profiles", "", "write a CPU profile of the measured host for each row to this `directory`")
 	if flag.Parse(); flag.Arg(0) == "host" {
 		check(serve(flag.Args()[1:]))
 		return
@@ -43,7 +55,7 @@ func main() {
 		if err != nil || hosts <= wholeHosts {
 			check(fmt.Errorf("-hosts: %q is no number above %d", text, wholeHosts))
 		}
-		check(measure(hosts, *networks, *joinOnly))
+		check(measure(hosts, o))
 	}
 }
 
@@ -56,19 +68,21 @@ func check(err error) {
 
 // run is one cluster. After its first error it does nothing more.
 type run struct {
+	options
 	hosts, voters []*process
 	follower      *process
 	idle          map[*process]cost // in a second
 	err           error
 }
 
-func measure(hosts, networks int, joinOnly bool) error {
+func measure(hosts int, o options) error {
+	networks, joinOnly := o.networks, o.joinOnly
 	dir, err := os.MkdirTemp("", "isthmus-scale")
 	if err != nil {
 		return err
 	}
 	defer os.RemoveAll(dir)
-	r := &run{}
+	r := &run{options: o}
 	defer func() {
 		for _, p := range r.hosts {
 			p.kill()
@@ -89,6 +103,7 @@ func measure(hosts, networks int, joinOnly bool) error {
 	if r.err = errors.Join(r.err, err); r.await(func() bool { return crowd.following() == hosts-wholeHosts }) {
 		r.follower = r.add(dir)
 		r.await(func() bool { return r.ask(r.follower, order{}).Status.Fresh })
+		r.ask(r.follower, order{Create: networks, Records: o.records})
 		r.costs(crowd, networks)
 	}
 	return r.err
@@ -148,6 +163,9 @@ func (r *run) costs(crowd *crowd, networks int) {
 			time.Sleep(apart)
 		}
 	})
+	if r.changesOnly {
+		return
+	}
 	r.row("a new leader", 1, nil, func() {
 		leader.kill()
 		r.await(func() bool { return r.leader() != leader && crowd.following() == crowd.size })
@@ -179,7 +197,11 @@ func (r *run) row(what string, count float64, leader *process, do func()) {
 	}
 	var before []cost
 	for _, p := range who {
-		before = append(before, r.ask(p, order{Collect: true}).Cost)
+		o := order{Collect: true}
+		if p == r.follower && r.profiles != "" {
+			o.Profile = filepath.Join(r.profiles, strings.NewReplacer(" ", "-", ",", "").Replace(what)+".pprof")
+		}
+		before = append(before, r.ask(p, o).Cost)
 	}
 	begun := time.Now()
 	do()

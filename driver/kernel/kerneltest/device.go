@@ -86,11 +86,18 @@ func (f *Fake) Links(ctx context.Context) ([]kernel.Device, error) {
 		d.Children = slices.DeleteFunc(slices.Clone(d.Children), func(c kernel.Child) bool { return c.Sandbox != "" })
 		all[name] = d
 	}
-	for _, k := range slices.SortedFunc(maps.Keys(f.state), kernel.CompareKeys) {
-		l, ok := f.state[k].(kernel.Link)
-		if !ok {
-			continue
+	var links []kernel.Link
+	addrs := map[string][]netip.Prefix{}
+	for _, o := range f.state {
+		switch o := o.(type) {
+		case kernel.Link:
+			links = append(links, o)
+		case kernel.Addr:
+			addrs[o.Dev] = append(addrs[o.Dev], o.Prefix)
 		}
+	}
+	slices.SortFunc(links, func(a, b kernel.Link) int { return strings.Compare(a.Name, b.Name) })
+	for _, l := range links {
 		d := kernel.Device{Name: l.Name, Kind: l.Kind, MTU: l.MTU, MAC: l.MAC, Up: !l.Down, Carrier: !l.Down, Parent: l.Parent, Master: l.Master, VID: l.VID, Ours: true}
 		if l.Master != "" {
 			d.MasterKind = kernel.Bridge
@@ -101,19 +108,11 @@ func (f *Fake) Links(ctx context.Context) ([]kernel.Device, error) {
 				d.Proto = l.Proto
 			}
 		}
-		for _, o := range f.state {
-			if a, ok := o.(kernel.Addr); ok && a.Dev == l.Name {
-				d.Addrs = append(d.Addrs, a.Prefix)
-			}
-		}
+		d.Addrs = addrs[l.Name]
 		slices.SortFunc(d.Addrs, netip.Prefix.Compare)
 		all[l.Name] = d
 	}
-	for _, k := range slices.SortedFunc(maps.Keys(f.state), kernel.CompareKeys) {
-		l, ok := f.state[k].(kernel.Link)
-		if !ok {
-			continue
-		}
+	for _, l := range links {
 		c, child := childOf(l, l.Name, "")
 		if d, ok := all[l.Parent]; ok && child {
 			d.Children = append(d.Children, c)
