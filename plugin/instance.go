@@ -49,8 +49,9 @@ type instance struct {
 	kernel   kernel.Kernel
 	log      logrus.FieldLogger
 
-	keyKept bool       // see keepKey
-	key     clusterKey // what the key became since: the one in use, which cfg.Secret need not be
+	keyKept  bool       // see keepKey
+	key      clusterKey // what the key became since: the one in use, which cfg.Secret need not be
+	keyFiles sync.Mutex // guards the files of a rotation
 
 	db        *bbolt.DB
 	transport *transport.Transport

@@ -31,7 +31,7 @@ import (
 // A key is replaced in four steps:
 //
 //	replaceKey         the host on which the command was typed has all that are alive store the new key, and then use it
-//	useNext            each host ends its instance, and runInstances in instance.go opens the next one at once, in the same process
+//	usePendingKey      each host ends its instance, and runInstances in instance.go opens the next one at once, in the same process
 //	openKey            that instance reads the new key, whose secret, former and wireGuard go to transport and driver (open.go)
 //	renewAndFetchKeys  runs in each instance: it gives WireGuard a new key pair, and fetches a key that this host missed
 
@@ -44,14 +44,20 @@ const (
 	renewFile   = "rotated.renew" // is there while encrypted networks need new keys
 
 	// askKeyMethod hands the newest key to a host that knows the one before, takeKeyMethod brings one that is not used yet,
-	// and useKeyMethod has it used.
+	// useKeyMethod has it used, and dropKeyMethod deletes it after the rotation failed.
 	askKeyMethod  = "key.new"
 	takeKeyMethod = "key.take"
 	useKeyMethod  = "key.use"
+	dropKeyMethod = "key.drop"
 
 	// A host that was away asks for the newest key when it starts, and every now and then while it misses another one.
 	askKeySoon  = 2 * time.Second
 	askKeyEvery = time.Minute
+	// It also asks a peer that connects with an unknown key, but at most once in askKeyPause.
+	askKeyPause = time.Second
+
+	// keyCallTime limits a request for a key, and the cleanup after a failed rotation.
+	keyCallTime = 5 * time.Second
 
 	// leastKeep lets hosts ask that are alive, but did not hear when the others began to use the new key.
 	leastKeep = 5 * askKeyEvery
@@ -190,38 +196,17 @@ func (n *instance) answerKeys() {
 		if !n.key.version().before(r.version()) {
 			return struct{}{}, errors.New("this host has a newer key: try again in a minute")
 		}
-		return struct{}{}, r.write(n.cfg.State, nextFile)
+		return struct{}{}, n.storePendingKey(r)
 	})
 	transport.Handle(n.transport, useKeyMethod, func(_ context.Context, from cluster.HostID, v version) (struct{}, error) {
 		if !n.key.version().before(v) || !n.ledger.Knows(from) {
 			return struct{}{}, nil
 		}
-		return struct{}{}, n.useNext(v)
+		return struct{}{}, n.usePendingKey(v)
 	})
-}
-
-// useNext ends the instance, so that the next one uses the key that was taken.
-func (n *instance) useNext(v version) error {
-	path := filepath.Join(n.cfg.State, nextFile)
-	b, err := os.ReadFile(path)
-	var taken clusterKey
-	if err == nil {
-		err = json.Unmarshal(b, &taken)
-	}
-	if err == nil && taken.version() != v {
-		err = errors.New("somebody else replaces it at the same time")
-	}
-	if err == nil {
-		err = disk.WriteFile(filepath.Join(n.cfg.State, renewFile), nil)
-	}
-	if err == nil {
-		err = os.Rename(path, filepath.Join(n.cfg.State, rotatedFile))
-	}
-	if err != nil {
-		return fmt.Errorf("use the cluster's new key: %w", err)
-	}
-	n.stop(errRotated)
-	return nil
+	transport.Handle(n.transport, dropKeyMethod, func(_ context.Context, from cluster.HostID, v version) (struct{}, error) {
+		return struct{}{}, n.dropPendingKey(func(pending version) bool { return pending == v && n.ledger.Knows(from) })
+	})
 }
 
 // addRotation registers the request of isthmus key rotate.
@@ -262,7 +247,7 @@ func (n *instance) replaceKey(ctx context.Context, keep time.Duration) (done rep
 			done.Away = append(done.Away, m.Info.Name)
 		}
 	}
-	each := func(do func(ctx context.Context, host cluster.HostID) error) error {
+	each := func(ctx context.Context, do func(ctx context.Context, host cluster.HostID) error) error {
 		var group errgroup.Group
 		for _, m := range hosts {
 			group.Go(func() error {
@@ -274,16 +259,26 @@ func (n *instance) replaceKey(ctx context.Context, keep time.Duration) (done rep
 		}
 		return group.Wait()
 	}
-	if err := each(func(ctx context.Context, host cluster.HostID) error {
+	err = each(ctx, func(ctx context.Context, host cluster.HostID) error {
 		_, err := callHost[clusterKey, struct{}](ctx, n.hosts, host, takeKeyMethod, next)
 		return err
-	}); err != nil {
+	})
+	if err == nil {
+		err = n.storePendingKey(next)
+	}
+	if err != nil { // The key can be deleted only here, before any host has been told to use it.
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), keyCallTime)
+		defer cancel()
+		own := n.dropPendingKey(func(pending version) bool { return pending == next.version() })
+		if failed := errors.Join(own, each(ctx, func(ctx context.Context, host cluster.HostID) error {
+			_, err := callHost[version, struct{}](ctx, n.hosts, host, dropKeyMethod, next.version())
+			return err
+		})); failed != nil {
+			n.log.WithError(failed).Info("a host deletes the unused key later")
+		}
 		return done, fmt.Errorf("nothing was changed: %w", err)
 	}
-	if err := next.write(n.cfg.State, nextFile); err != nil {
-		return done, err
-	}
-	late := each(func(ctx context.Context, host cluster.HostID) error {
+	late := each(ctx, func(ctx context.Context, host cluster.HostID) error {
 		_, err := callHost[version, struct{}](ctx, n.hosts, host, useKeyMethod, next.version())
 		return err
 	})
@@ -292,7 +287,7 @@ func (n *instance) replaceKey(ctx context.Context, keep time.Duration) (done rep
 	}
 	done.Until = next.Former[0].Until
 	n.log.WithField("until", done.Until).Info("the cluster has a new key; hosts that were away may return with the one before")
-	return done, n.useNext(next.version())
+	return done, n.usePendingKey(next.version())
 }
 
 // renewOwedKeyPair makes new keys for encrypted networks if a rotation still owes them, also one before a restart.
@@ -313,33 +308,56 @@ func (n *instance) renewOwedKeyPair(ctx context.Context) error {
 func (n *instance) renewAndFetchKeys(ctx context.Context) error {
 	answered := false
 	// Not all at one moment: two hosts that begin a handshake at once both have to wait 5 s for the next.
-	for due := time.After(askKeySoon + random.N(askKeySoon)); ; due = notify.Tick(askKeyEvery) {
+	due := time.After(askKeySoon + random.N(askKeySoon))
+	for {
+		var theirs clusterKey
 		select {
 		case <-ctx.Done():
 			return nil
+		case host := <-n.transport.UnknownKeys():
+			if theirs, _ = n.askForKey(ctx, host); !n.key.version().before(theirs.version()) {
+				notify.Wait(ctx, nil, askKeyPause)
+			}
 		case <-due:
+			due = notify.Tick(askKeyEvery)
+			if err := n.renewOwedKeyPair(ctx); err != nil {
+				n.log.WithError(err).Warn("encrypted networks keep their keys for now")
+			}
+			if err := n.dropAbandonedKey(); err != nil {
+				n.log.WithError(err).Warn("an unused key stays in the state directory")
+			}
+			// Gossip does not hear a host that has a newer key.
+			if n.key.isSet() && (!answered || slices.ContainsFunc(n.gossip.Members(), func(m cluster.Member) bool { return m.State != cluster.Alive })) {
+				var ok bool
+				theirs, ok = n.askAnyHostForKey(ctx)
+				answered = answered || ok
+			}
 		}
-		if err := n.renewOwedKeyPair(ctx); err != nil {
-			n.log.WithError(err).Warn("encrypted networks keep their keys for now")
-		}
-		// Gossip does not hear a host that has a newer key.
-		if !n.key.isSet() || answered && !slices.ContainsFunc(n.gossip.Members(), func(m cluster.Member) bool { return m.State != cluster.Alive }) {
-			continue
-		}
-		theirs, ok := n.askForKey(ctx)
-		if answered = answered || ok; ok && n.key.version().before(theirs.version()) {
-			if err := theirs.write(n.cfg.State, nextFile); err != nil {
+		if n.key.version().before(theirs.version()) {
+			if err := n.storePendingKey(theirs); err != nil {
 				return err
 			}
-			return n.useNext(theirs.version())
+			return n.usePendingKey(theirs.version())
 		}
 	}
 }
 
-// askForKey asks other hosts, in random order, until one answers: with its key if that is newer.
-func (n *instance) askForKey(ctx context.Context) (theirs clusterKey, answered bool) {
+// askForKey returns the key of a host if it is newer, and otherwise the zero key.
+func (n *instance) askForKey(ctx context.Context, host cluster.HostID) (clusterKey, error) {
+	ctx, cancel := context.WithTimeout(ctx, keyCallTime)
+	defer cancel()
+	return callHost[version, clusterKey](ctx, n.hosts, host, askKeyMethod, n.key.version())
+}
+
+// askAnyHostForKey asks other hosts, in random order, until one answers. A peer that shows an unknown key meanwhile comes first:
+// during a partition each of the others takes a timeout.
+func (n *instance) askAnyHostForKey(ctx context.Context) (theirs clusterKey, answered bool) {
 	for host := range n.hosts.addresses() {
-		if theirs, err := callHost[version, clusterKey](ctx, n.hosts, host, askKeyMethod, n.key.version()); err == nil {
+		select {
+		case host = <-n.transport.UnknownKeys():
+		default:
+		}
+		if theirs, err := n.askForKey(ctx, host); err == nil {
 			return theirs, true
 		} // else it is of an earlier release, or away
 	}

@@ -87,6 +87,7 @@ func (t *Transport) acceptConn(tcp net.Conn, from netip.AddrPort) *Conn {
 	}
 	tcp.SetDeadline(time.Time{})
 	t.refused.clear(from, false)
+	t.noteUnknownKey(c)
 	return c
 }
 

@@ -209,6 +209,22 @@ func (r ring) dialer(config *tls.Config) *tls.Config {
 	return config
 }
 
+// UnknownKeys returns a channel with room for one host. It receives members that connect with a shared secret and name a secret
+// that this host lacks, which is normally the result of a rotation that this host missed. The channel is for one reader.
+func (t *Transport) UnknownKeys() <-chan cluster.HostID { return t.unknownKeys }
+
+// noteUnknownKey examines an accepted connection after the peer has been authenticated.
+func (t *Transport) noteUnknownKey(c *Conn) {
+	name := c.ConnectionState().ServerName
+	if name == "" || slices.ContainsFunc(t.ring.all, func(k ringKey) bool { return k.name() == name }) || !t.cluster.Knows(c.Peer()) {
+		return
+	}
+	select {
+	case t.unknownKeys <- c.Peer():
+	default:
+	}
+}
+
 // DatagramKeys are those that protect single datagrams, the newest first.
 func (t *Transport) DatagramKeys() (out [][]byte) {
 	for _, k := range t.ring.now() {

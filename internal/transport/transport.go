@@ -98,6 +98,8 @@ type Transport struct {
 	prober  atomic.Pointer[Prober]
 	meter   meter
 
+	unknownKeys chan cluster.HostID
+
 	refused    refusals
 	handshakes handshakeLimit
 	done       chan struct{} // closed when Run ends
@@ -143,6 +145,7 @@ func Listen(c Config) (*Transport, error) {
 		listeners:  map[Protocol]*listener{},
 		handlers:   map[string]handler{},
 	}
+	t.unknownKeys = make(chan cluster.HostID, 1)
 	t.tls = &tls.Config{
 		MinVersion: tls.VersionTLS13,
 		// Both ends verify in VerifyConnection: by key, without names or time.
