@@ -467,10 +467,10 @@ func TestPeers(t *testing.T) {
 		{"LAN", cluster.Definition{Mode: "macvlan"}, []cluster.PoolKey{four}, nil},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			holders := []cluster.HostID{"self", near, far, routed}
+			holders := []cluster.HostID{far, near, routed, "self"}
 			got := peersOf("self", map[uint32]cluster.Network{
 				1: {ID: 1, Pools: c.pools, Def: c.def, Holders: holders},
-				2: {ID: 2, Pools: c.pools, Def: cluster.Definition{Mode: "vxlan", VNI: 400}, Holders: holders[1:]}, // not here
+				2: {ID: 2, Pools: c.pools, Def: cluster.Definition{Mode: "vxlan", VNI: 400}, Holders: holders[:3]}, // not here
 			}, paths, 8476)
 			if len(got) != len(c.want) {
 				t.Errorf("%d peers: %v", len(got), got)
@@ -490,7 +490,7 @@ func TestPeersAfterAChange(t *testing.T) {
 		return &cluster.Registry{Networks: map[uint32]cluster.Network{1: {ID: 1, Def: cluster.Definition{Mode: "host-gw", Fallback: "gre"}, Holders: holders, Pools: []cluster.PoolKey{{Prefix: netip.MustParsePrefix("10.1.0.0/16")}}}}}
 	}
 	var p peers
-	first, direct := network("self", "near"), map[plan.Target]plan.Path{{Host: "near", V4: true}: {Native: true}}
+	first, direct := network("near", "self"), map[plan.Target]plan.Path{{Host: "near", V4: true}: {Native: true}}
 	made := p.of("self", first, direct, 8476)
 	made["mark"] = Ways{}
 	if again := p.of("self", first, maps.Clone(direct), 8476); len(again) != 2 {
@@ -499,7 +499,7 @@ func TestPeersAfterAChange(t *testing.T) {
 	if now := p.of("self", first, nil, 8476); len(now) != 1 || !now["near"].Tunnels["gre"] {
 		t.Errorf("after a path changed: %v", now)
 	}
-	if now := p.of("self", network("self", "near", "far"), nil, 8476); len(now) != 2 {
+	if now := p.of("self", network("far", "near", "self"), nil, 8476); len(now) != 2 {
 		t.Errorf("after the registry changed: %v", now)
 	}
 }

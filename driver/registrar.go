@@ -124,7 +124,7 @@ func (r *registrar) step(ctx context.Context) error {
 	}
 	r.driver.followLeases(in)
 	for _, id := range slices.Sorted(maps.Keys(reg.Networks)) {
-		if n := reg.Networks[id]; !agreed[id] && slices.Contains(n.Holders, r.host) && !r.inventory.holdsNetwork(id) {
+		if n := reg.Networks[id]; !agreed[id] && n.HeldBy(r.host) && !r.inventory.holdsNetwork(id) {
 			errs = append(errs, r.leave(ctx, n))
 		}
 	}
@@ -138,7 +138,7 @@ func (r *registrar) step(ctx context.Context) error {
 // this alone does not look through the other networks.
 func (r *registrar) agreed(reg *cluster.Registry, in *intent.Intent, m intent.Merged) bool {
 	n := reg.Networks[m.Cluster]
-	return slices.Contains(n.Holders, r.host) && !slices.ContainsFunc(m.DockerIDs, func(id string) bool {
+	return n.HeldBy(r.host) && !slices.ContainsFunc(m.DockerIDs, func(id string) bool {
 		mine := in.Networks[id]
 		return !slices.Equal(mine.Pools, n.Pools) || mine.Def != n.Def
 	})
@@ -151,7 +151,7 @@ func (r *registrar) enter(ctx context.Context, reg *cluster.Registry, m intent.M
 	return r.inBackground(ctx, m.Pools, needed, func(ctx context.Context) error {
 		n, ok := reg.NetworkOf(m.Pools)
 		var err error
-		if !ok || !slices.Contains(n.Holders, r.host) {
+		if !ok || !n.HeldBy(r.host) {
 			n, err = r.attach(ctx, m.Network, m.Def, r.driver.define(m.Network))
 		}
 		r.noteRefusal(m.Cluster, err)

@@ -303,7 +303,7 @@ type Ways struct {
 	Routed    bool // both have a network that is no overlay, of whose packets Driver.Sent does not tell
 }
 
-// peers are those of the newest registry: a thousand hosts with a thousand networks take 61 ms to go through.
+// peers caches the result for the newest registry, because computing it visits every host of every network.
 type peers struct {
 	mu       sync.Mutex
 	registry *cluster.Registry
@@ -334,35 +334,44 @@ func (d *Driver) Sent() map[netip.Addr]time.Time { return d.cfg.Kernel.Sent() }
 func OverlayDevice(vni uint32) string { return plan.VXLANDevice(vni) }
 
 func peersOf(self cluster.HostID, networks map[uint32]cluster.Network, paths map[plan.Target]plan.Path, wireguard uint16) map[cluster.HostID]Ways {
-	out := map[cluster.HostID]Ways{}
+	type peer struct {
+		Ways
+		used string // a kind of tunnel that is already true in Tunnels
+	}
+	peers := map[cluster.HostID]*peer{}
 	for _, n := range networks {
-		kind := n.Def.Fallback
-		switch intent.KindOf(n.Def.Mode) {
-		case intent.LAN:
+		mode, encrypted, kind := intent.KindOf(n.Def.Mode), intent.Encrypted(n.Def), n.Def.Fallback
+		if mode == intent.LAN || !n.HeldBy(self) {
 			continue
-		case intent.Overlay:
+		}
+		if mode == intent.Overlay {
 			kind = intent.ModeVXLAN
 		}
-		if !slices.Contains(n.Holders, self) {
-			continue
-		}
 		for _, h := range n.Holders {
-			peer, known := out[h]
-			if !known {
-				peer.Tunnels = map[string]bool{}
+			p := peers[h]
+			if p == nil {
+				p = &peer{Ways: Ways{Tunnels: map[string]bool{}}}
+				peers[h] = p
 			}
 			switch {
-			case intent.Encrypted(n.Def):
-				peer.WireGuard = wireguard
+			case encrypted:
+				p.WireGuard = wireguard
 			case kind != "" && kind != "none":
-				peer.Tunnels[kind] = peer.Tunnels[kind] || intent.KindOf(n.Def.Mode) == intent.Overlay || !direct(n, h, paths)
-				peer.VNI = max(peer.VNI, n.Def.VNI)
+				if p.VNI = max(p.VNI, n.Def.VNI); p.used == kind {
+					break
+				}
+				if p.Tunnels[kind] = p.Tunnels[kind] || mode == intent.Overlay || !direct(n, h, paths); p.Tunnels[kind] {
+					p.used = kind
+				}
 			}
-			peer.Routed = peer.Routed || intent.KindOf(n.Def.Mode) == intent.Routed
-			out[h] = peer
+			p.Routed = p.Routed || mode == intent.Routed
 		}
 	}
-	delete(out, self)
+	delete(peers, self)
+	out := make(map[cluster.HostID]Ways, len(peers))
+	for h, p := range peers {
+		out[h] = p.Ways
+	}
 	return out
 }
 

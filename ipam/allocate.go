@@ -48,7 +48,7 @@ func (i *IPAM) allocateInAny(ctx context.Context, p *pool, within netip.Prefix, 
 func (i *IPAM) otherSubnets(p *pool) []*pool {
 	var keys []cluster.PoolKey
 	for _, n := range i.cfg.Ledger.Registry().Networks {
-		if slices.Contains(n.Pools, p.key) && slices.Contains(n.Holders, i.cfg.Host) {
+		if slices.Contains(n.Pools, p.key) && n.HeldBy(i.cfg.Host) {
 			keys = append(keys, n.Pools...)
 		}
 	}

@@ -234,7 +234,10 @@ func (b *blocks) acquireOnce(ctx context.Context, p *pool, c cluster.Command) er
 		b.held.abandon(request)
 		return err
 	}
-	conflict := b.findClaimConflict(ctx, res.Lease) // asks other hosts
+	var conflict *lease.ClaimConflict
+	if c, ok := b.findClaimConflicts(ctx, res.Lease.Claim())[res.Lease.ID]; ok { // asks other hosts
+		conflict = &c
+	}
 	send, err := p.granted(request, res, conflict)
 	if len(send) > 0 {
 		err = errors.Join(err, b.send(ctx, send))

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"net/netip"
 	"os"
 	"path/filepath"
@@ -51,13 +52,13 @@ type host struct {
 	networked map[cluster.PoolKey]bool
 	routes    []netip.Prefix
 	holders   map[netip.Addr]string
-	cut       func(cluster.Command) (before, after bool)                                // crash at a proposal
-	refuse    func(context.Context) error                                               // what every proposal is answered
-	lag       func() bool                                                               // the copy stays as it was
-	seen      *cluster.Registry                                                         // by a copy that lags
-	boot      func() cluster.Boot                                                       // nil: nothing speaks against the disk
-	claims    map[netip.Prefix]foreign                                                  // heard of others
-	foreign   func(cluster.PoolKey, netip.Prefix) (cluster.HostID, cluster.Claim, bool) // in their place
+	cut       func(cluster.Command) (before, after bool) // crash at a proposal
+	refuse    func(context.Context) error                // what every proposal is answered
+	lag       func() bool                                // the copy stays as it was
+	seen      *cluster.Registry                          // by a copy that lags
+	boot      func() cluster.Boot                        // nil: nothing speaks against the disk
+	claims    map[netip.Prefix]foreign                   // heard of others
+	foreign   iter.Seq2[cluster.HostID, cluster.Claim]   // in their place
 }
 
 func newLab(t testing.TB, names ...string) *lab {
@@ -107,16 +108,17 @@ func (a around) Recall(ctx context.Context, host cluster.HostID, key cluster.Poo
 	return a.h.lab.recall(ctx, host, key, at)
 }
 
-func (a around) Claimed(key cluster.PoolKey, block netip.Prefix) (cluster.HostID, cluster.Claim, bool) {
+func (a around) Claims() iter.Seq2[cluster.HostID, cluster.Claim] {
 	if a.h.foreign != nil {
-		return a.h.foreign(key, block)
+		return a.h.foreign
 	}
-	for p, f := range a.h.claims {
-		if p.Overlaps(block) {
-			return f.host, f.claim, true
+	return func(yield func(cluster.HostID, cluster.Claim) bool) {
+		for _, f := range a.h.claims {
+			if !yield(f.host, f.claim) {
+				return
+			}
 		}
 	}
-	return "", cluster.Claim{}, false
 }
 
 func (a around) StillClaims(ctx context.Context, host cluster.HostID, c cluster.Claim) (bool, error) {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"net/netip"
 	"slices"
 	"time"
@@ -53,9 +54,8 @@ type Others interface {
 	// zero address, what it does not use (its IPAM.Recalled). The error is a
 	// *cluster.Refusal if it refuses, and another one if it does not answer.
 	Recall(ctx context.Context, host cluster.HostID, pool cluster.PoolKey, addr netip.Addr) error
-	// Claimed finds another admitted host whose claims, as gossip knows them,
-	// overlap a block.
-	Claimed(pool cluster.PoolKey, block netip.Prefix) (cluster.HostID, cluster.Claim, bool)
+	// Claims yields the claims of all other admitted hosts, as gossip knows them.
+	Claims() iter.Seq2[cluster.HostID, cluster.Claim]
 	// StillClaims asks a host whether it claims an address of a block that this
 	// host was granted (its IPAM.Keeps).
 	StillClaims(ctx context.Context, host cluster.HostID, claim cluster.Claim) (bool, error)
@@ -229,10 +229,11 @@ type idleUse struct {
 func (i *IPAM) sweep() {
 	now, idle := i.cfg.Now(), map[lease.Address]idleUse{}
 	for _, p := range i.all() {
-		if !i.knowsEndpoints(p) {
+		uses := p.usesThat(func(lease.Use) bool { return true })
+		if len(uses) == 0 || !i.knowsEndpoints(p) {
 			continue
 		}
-		for a, u := range p.usesThat(func(lease.Use) bool { return true }) {
+		for a, u := range uses {
 			if i.cfg.Driver.Live(p.key, a) {
 				continue
 			}

@@ -175,49 +175,51 @@ func refuseRecall(host cluster.HostID, err error) *cluster.Refusal {
 
 const claimTime = time.Second // in which a host must answer whether it keeps a block
 
-// findClaimConflict looks for another host that claims a block which the cluster
-// granted to this one (rule H7). It takes the claims that gossip knows, and asks
-// their hosts. One that does not answer counts as claiming the block.
-func (b *blocks) findClaimConflict(ctx context.Context, l cluster.Lease) *lease.ClaimConflict {
-	ctx, cancel := context.WithTimeout(ctx, claimTime)
-	defer cancel()
-	own := l.Claim()
-	asked := map[lease.ClaimConflict]bool{}
-	check := func(block netip.Prefix) (conflict *lease.ClaimConflict, heard bool) {
-		host, claim, ok := b.cfg.Others.Claimed(l.Pool, block)
-		if !ok || host == b.cfg.Host {
-			return nil, false
-		}
-		c := lease.ClaimConflict{Host: host, Claim: claim}
-		if asked[c] || !claim.Overlaps(own) {
-			return nil, true
-		}
-		asked[c] = true
-		if still, err := b.cfg.Others.StillClaims(ctx, host, own); err == nil && !still {
-			return nil, true
-		}
-		return &c, true
+// findClaimConflicts looks for other hosts that claim blocks which the cluster
+// granted to this one (rule H7), and returns them by lease. It takes the claims that gossip
+// knows, and asks their hosts. One that does not answer counts as claiming the block.
+func (b *blocks) findClaimConflicts(ctx context.Context, own ...cluster.Claim) map[uint64]lease.ClaimConflict {
+	if len(own) == 0 {
+		return nil
 	}
-	c, heard := check(l.Block)
-	if c != nil || !heard {
-		return c
+	byPool := map[cluster.PoolKey][]cluster.Claim{}
+	for _, c := range own {
+		byPool[c.Pool] = append(byPool[c.Pool], c)
 	}
-	// Claimed returns one claim only; there may be others.
-	for a := l.Block.Addr(); l.Block.Contains(a); a = a.Next() {
-		if c, _ := check(netip.PrefixFrom(a, a.BitLen())); c != nil {
-			return c
+	heard := map[cluster.Claim][]lease.ClaimConflict{}
+	for host, theirs := range b.cfg.Others.Claims() {
+		for _, c := range byPool[theirs.Pool] {
+			if host != b.cfg.Host && theirs.Overlaps(c) {
+				heard[c] = append(heard[c], lease.ClaimConflict{Host: host, Claim: theirs})
+			}
 		}
 	}
-	return nil
+	conflicts := map[uint64]lease.ClaimConflict{}
+	for _, c := range own {
+		if len(heard[c]) == 0 {
+			continue
+		}
+		ctx, cancel := context.WithTimeout(ctx, claimTime)
+		for _, conflict := range heard[c] {
+			if still, err := b.cfg.Others.StillClaims(ctx, conflict.Host, c); err != nil || still {
+				conflicts[c.Lease] = conflict
+				break
+			}
+		}
+		cancel()
+	}
+	return conflicts
 }
 
 // checkClaims raises an alarm for each block of this host that another one claims
 // as well. That happens when the log lost its end, and one of the two leases with
 // it.
 func (b *blocks) checkClaims(ctx context.Context) {
-	for _, own := range b.held.Claims() {
-		if c := b.findClaimConflict(ctx, cluster.Lease{ID: own.Lease, Pool: own.Pool, Block: own.Block, Without: own.Given()}); c != nil {
-			b.held.get(own.Pool).reportDoubleClaim(own, *c)
+	claims := b.held.Claims()
+	conflicts := b.findClaimConflicts(ctx, claims...)
+	for _, own := range claims {
+		if c, ok := conflicts[own.Lease]; ok {
+			b.held.get(own.Pool).reportDoubleClaim(own, c)
 		}
 	}
 }
@@ -253,23 +255,28 @@ const orphanTime = time.Minute // until a pool that is unknown here counts as th
 // H4): new ones are added unless another host claims them, and missing ones are
 // dropped. It returns false if it must run again later.
 func (b *blocks) reconcile(ctx context.Context, r *cluster.Registry) bool {
-	networked := map[cluster.PoolKey]bool{}
-	for key, def := range r.Pools {
-		if slices.Contains(def.Holders, b.cfg.Host) {
-			networked[key] = b.cfg.Driver.Networked(key)
-		}
-	}
+	unused := slices.DeleteFunc(b.held.unknownPools(r), b.cfg.Driver.Networked)
 	unknown, outdated := b.held.unknown(r)
 	if outdated {
 		return false
 	}
-	conflicts := map[uint64]lease.ClaimConflict{}
+	var claims []cluster.Claim
 	for _, l := range unknown {
-		if c := b.findClaimConflict(ctx, l); c != nil {
-			conflicts[l.ID] = *c
+		claims = append(claims, l.Claim())
+	}
+	return b.held.settle(r, b.findClaimConflicts(ctx, claims...), unused)
+}
+
+// unknownPools lists the pools that this host holds according to the cluster, and of which it has no record.
+func (h *holdings) unknownPools(r *cluster.Registry) (keys []cluster.PoolKey) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for key, def := range r.Pools {
+		if p, ok := h.pools[key]; (!ok || p.rec == nil) && def.HeldBy(h.cfg.Host) {
+			keys = append(keys, key)
 		}
 	}
-	return b.held.settle(r, conflicts, networked)
+	return keys
 }
 
 // unknown lists the leases of this host that it does not have, unless the registry is older
@@ -280,8 +287,8 @@ func (h *holdings) unknown(r *cluster.Registry) (_ []cluster.Lease, outdated boo
 	return h.keeper.Unknown(r), h.keeper.Outdated(r)
 }
 
-// settle stores what the registry says, given who else claims blocks. networked are the pools on which the network driver has a network.
-func (h *holdings) settle(r *cluster.Registry, conflicts map[uint64]lease.ClaimConflict, networked map[cluster.PoolKey]bool) bool {
+// settle stores what the registry says, given who else claims blocks. unused are the unknownPools on which the network driver has no network.
+func (h *holdings) settle(r *cluster.Registry, conflicts map[uint64]lease.ClaimConflict, unused []cluster.PoolKey) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	confirmed := h.keeper.Confirmed
@@ -303,7 +310,7 @@ func (h *holdings) settle(r *cluster.Registry, conflicts map[uint64]lease.ClaimC
 	}
 	h.notifyTrust()
 	h.report(r, step, conflicts)
-	return h.adoptPools(r, networked)
+	return h.adoptPools(r, unused)
 }
 
 // report logs and shows what a reconciliation changed. The caller holds h.mu.
@@ -336,7 +343,7 @@ func (h *holdings) report(r *cluster.Registry, s lease.Step, conflicts map[uint6
 // answer was lost, as unused ones. A pool without blocks may just be in creation,
 // or belong to a network with another IPAM, so it must be unknown for orphanTime.
 // It returns false while there are such. The caller holds h.mu.
-func (h *holdings) adoptPools(r *cluster.Registry, networked map[cluster.PoolKey]bool) bool {
+func (h *holdings) adoptPools(r *cluster.Registry, unused []cluster.PoolKey) bool {
 	now := h.cfg.Now()
 	orphans := map[cluster.PoolKey]time.Time{}
 	for key, def := range r.Pools {
@@ -345,7 +352,7 @@ func (h *holdings) adoptPools(r *cluster.Registry, networked map[cluster.PoolKey
 			continue
 		}
 		if leased := ok && len(p.Blocks) > 0; !leased {
-			if !slices.Contains(def.Holders, h.cfg.Host) || networked[key] || ok && r.Index < p.detachedAt {
+			if !slices.Contains(unused, key) || ok && r.Index < p.detachedAt {
 				continue
 			}
 			since, seen := h.orphans[key]

@@ -2,6 +2,7 @@ package ipam
 
 import (
 	"fmt"
+	"iter"
 	"math/rand/v2"
 	"net/netip"
 	"slices"
@@ -70,20 +71,18 @@ func (s *sim) boot(h *host) {
 }
 
 // claimed is what gossip would say of a block at its best.
-func (s *sim) claimed(me *host) func(cluster.PoolKey, netip.Prefix) (cluster.HostID, cluster.Claim, bool) {
-	return func(key cluster.PoolKey, block netip.Prefix) (cluster.HostID, cluster.Claim, bool) {
-		ask := cluster.Claim{Pool: key, Block: block}
+func (s *sim) claimed(me *host) iter.Seq2[cluster.HostID, cluster.Claim] {
+	return func(yield func(cluster.HostID, cluster.Claim) bool) {
 		for _, h := range s.hosts {
 			if h == me || h.down {
 				continue
 			}
 			for _, c := range h.Claims() {
-				if c.Overlaps(ask) {
-					return h.ID(), c, true
+				if !yield(h.ID(), c) {
+					return
 				}
 			}
 		}
-		return "", cluster.Claim{}, false
 	}
 }
 

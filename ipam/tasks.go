@@ -41,7 +41,7 @@ func (p *pool) findTasks(r *cluster.Registry, fresh bool) (tasks, error) {
 		c.sendReleases = len(h.keeper.Releases(p.key)) > 0
 		return c, nil
 	}
-	gone := fresh && r.Index >= p.rec.Index && !slices.Contains(r.Pools[p.key].Holders, h.cfg.Host)
+	gone := fresh && r.Index >= p.rec.Index && !r.Pools[p.key].HeldBy(h.cfg.Host)
 	if p.unused() {
 		c.release = now.Sub(p.rec.UnusedSince) >= unusedTime
 		c.forget = gone && len(p.Blocks) == 0

@@ -263,7 +263,7 @@ func (w World) sealed(s *Segment, segments []*Segment) (out []netip.Prefix) {
 		return nil
 	}
 	var elsewhere []netip.Prefix
-	for _, h := range w.needed {
+	for _, h := range w.needed.overlapping(s.Prefixes()) {
 		elsewhere = append(elsewhere, h.Prefix)
 	}
 	if !routed { // nothing was refused because it has the same addresses

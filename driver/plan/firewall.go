@@ -265,7 +265,7 @@ func (c Cluster) joinedSubnets(n intent.Network) []netip.Prefix {
 	is := func(p netip.Prefix) bool { return slices.Contains(own, p) }
 	if c.Registry != nil {
 		for _, other := range c.Registry.Networks {
-			if other.Pools[0].Space == n.Pools[0].Space && slices.ContainsFunc(intent.SplitPrefixes(other.Def.RouteTo), is) {
+			if other.Def.RouteTo != "" && other.Pools[0].Space == n.Pools[0].Space && slices.ContainsFunc(intent.SplitPrefixes(other.Def.RouteTo), is) {
 				for _, p := range other.Pools {
 					out = append(out, p.Prefix)
 				}
@@ -335,20 +335,19 @@ func (w World) withoutTunnels(here []*Segment) map[cluster.HostID]bool {
 	if w.Registry == nil {
 		return nil
 	}
-	out := map[cluster.HostID]bool{}
-	for id := range w.Registry.Hosts {
-		out[id] = true
-	}
+	idle := slices.Collect(maps.Keys(w.Registry.Hosts))
 	tunnels := map[uint32]bool{0: false} // by network; records of none have 0
 	for _, s := range here {
 		tunnels[s.Cluster] = clearTunnels(s.Def)
 	}
 	for _, n := range w.Registry.Networks {
 		if tunnels[n.ID] = tunnels[n.ID] || clearTunnels(n.Def); tunnels[n.ID] {
-			for _, id := range n.Holders {
-				delete(out, id)
-			}
+			idle = slices.DeleteFunc(idle, n.HeldBy)
 		}
+	}
+	out := map[cluster.HostID]bool{}
+	for _, id := range idle {
+		out[id] = true
 	}
 	for _, s := range w.Streams {
 		if !out[s.Owner] {

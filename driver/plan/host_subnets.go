@@ -71,17 +71,12 @@ func (w World) neededOf(n intent.Network) (out []hostSubnet) {
 }
 
 // overlapped lists what this host needs, as far as it overlaps a network's subnets.
-func (w World) overlapped(n intent.Network) (out []hostSubnet) {
-	if w.needed == nil {
+func (w World) overlapped(n intent.Network) []hostSubnet {
+	if w.needed.all == nil {
 		uplinks, _ := Uplinks(w.Links, w.VTEP)
-		w.needed = w.hostSubnets(uplinks)
+		w.needed = indexSubnets(w.hostSubnets(uplinks))
 	}
-	for _, h := range w.needed {
-		if overlapping(n, h.Prefix).IsValid() {
-			out = append(out, h)
-		}
-	}
-	return out
+	return w.needed.overlapping(n.Prefixes())
 }
 
 func (c Cluster) hostSubnetText(h hostSubnet) string {
@@ -214,10 +209,8 @@ func (plan *Plan) spareHost(w World) {
 		}
 	}
 	var needed []netip.Prefix
-	for _, h := range w.needed {
-		if slices.ContainsFunc(subnets, h.Overlaps) {
-			needed = append(needed, h.Prefix)
-		}
+	for _, h := range w.needed.overlapping(subnets) {
+		needed = append(needed, h.Prefix)
 	}
 	if len(needed) == 0 {
 		return
@@ -306,6 +299,10 @@ func (w World) FirewallPackets(segments []*Segment, underlay string) (out []kern
 		case s.Kind() != intent.LAN && s.Options.Attach == "bridge":
 			links = [][2]string{{s.Announcer, s.Announcer}}
 		}
+		var joined []netip.Prefix
+		if intent.HostGateway(s.Def) {
+			joined = w.joinedSubnets(s.Network)
+		}
 		for _, p := range s.Prefixes() {
 			for _, link := range links {
 				out = append(out, kernel.Packet{In: link[0], Out: link[1], Src: p.Addr().Next(), Dst: p.Addr().Next(), Pool: p})
@@ -313,12 +310,12 @@ func (w World) FirewallPackets(segments []*Segment, underlay string) (out []kern
 			if len(links) > 0 && !intent.HostGateway(s.Def) {
 				out = append(out, kernel.Packet{In: s.Announcer, Out: s.Announcer, Src: p.Addr().Next(), Dst: p.Addr().Next(), Asymmetric: true})
 			}
-			for _, from := range w.joinedSubnets(s.Network) {
+			for _, from := range joined {
 				way := kernel.Packet{In: s.Announcer, Out: s.Announcer, Src: from.Addr().Next(), Dst: p.Addr().Next(), Asymmetric: true}
 				if s.Kind() == intent.Routed {
 					way.In, way.Out = underlay, s.Device
 				}
-				if tunnel, held := overlay[from]; intent.HostGateway(s.Def) && held && (tunnel || s.Kind() != intent.Routed) && from.Addr().Is4() == p.Addr().Is4() {
+				if tunnel, held := overlay[from]; held && (tunnel || s.Kind() != intent.Routed) && from.Addr().Is4() == p.Addr().Is4() {
 					out = append(out, way)
 				}
 			}

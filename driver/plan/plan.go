@@ -31,7 +31,7 @@ func newPlan(w World, objects int) *Plan {
 func (p *Planner) Make(in *intent.Intent, w World) Plan {
 	w.Index = IndexOf(w.Members)
 	uplinks, _ := Uplinks(w.Links, w.VTEP)
-	w.needed = w.hostSubnets(uplinks)
+	w.needed = indexSubnets(w.hostSubnets(uplinks))
 	plan, leases := newPlan(w, 0), w.Leases()
 	networks := plan.AddOrphans(w, plan.leaveUnknown(w, in.Merged()))
 	_, plan.RefusedVTEPs = w.vteps()

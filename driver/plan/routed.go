@@ -278,7 +278,7 @@ func (plan *Plan) reportUnreachable(s *Segment, c Cluster, host cluster.HostID, 
 func (plan *Plan) reportOtherRoutes(s *Segment, w World) {
 	for _, f := range w.OtherRoutes {
 		for _, p := range s.Pools {
-			needed := slices.ContainsFunc(w.needed, func(h hostSubnet) bool { return h.Prefix == f.Dst }) // reportOverlap says so
+			needed := slices.ContainsFunc(w.needed.all, func(h hostSubnet) bool { return h.Prefix == f.Dst }) // reportOverlap says so
 			if f.Dst.Overlaps(p.Prefix) && f.Dst.Bits() >= p.Prefix.Bits() && !needed {
 				plan.report(s.Pools, problem.New(problem.RouteForeign, problem.Facts{Address: f.Dst.String(), Subject: f.String()}))
 			}

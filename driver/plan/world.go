@@ -49,7 +49,7 @@ type World struct {
 	RouterLinks   []string                // interfaces of unnumbered BGP sessions, and of the next hops that routers sent
 	RoutersSilent bool                    // routers have not sent their routes yet
 
-	needed []hostSubnet // what this host needs for itself; Make fills it in
+	needed subnetIndex // what this host needs for itself; Make fills it in
 }
 
 // Path is how this host reaches the containers of another one without a tunnel.

@@ -4,10 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"maps"
 	"net/netip"
 	"slices"
 	"sync"
+	"time"
 
 	dockeripam "github.com/docker/go-plugins-helpers/ipam"
 	"github.com/docker/go-plugins-helpers/network"
@@ -49,6 +51,11 @@ func startPlugin(h *host) (*plugin, error) {
 	for _, run := range []func(context.Context) error{p.ipam.Run, p.driver.Run} {
 		go func() { check(run(context.Background())) }()
 	}
+	go func() {
+		for range time.Tick(time.Second) { // as plugin/paths does
+			p.driver.Ways()
+		}
+	}()
 	return p, nil
 }
 
@@ -107,17 +114,9 @@ func (otherHosts) StillClaims(context.Context, cluster.HostID, cluster.Claim) (b
 	return false, errSimulated
 }
 
-// Claimed searches the records of the other hosts as package plugin does.
-func (o otherHosts) Claimed(pool cluster.PoolKey, block netip.Prefix) (cluster.HostID, cluster.Claim, bool) {
-	r, granted := o.view.host.ledger.Registry(), cluster.Claim{Pool: pool, Block: block}
-	for _, s := range (viewedGossip{o.view.host.gossip, o.view}).Streams() {
-		for _, record := range s.Records {
-			if record.Claim.Lease != 0 && record.Claim.Overlaps(granted) && !r.Hosts[s.Owner].Tombstone {
-				return s.Owner, record.Claim, true
-			}
-		}
-	}
-	return "", cluster.Claim{}, false
+func (o otherHosts) Claims() iter.Seq2[cluster.HostID, cluster.Claim] {
+	h := o.view.host
+	return cluster.ClaimsOfOthers(viewedGossip{h.gossip, o.view}.Streams(), h.ledger.Registry(), h.transport.Host())
 }
 
 // noLAN implements ipam.LAN for overlay networks.

@@ -48,7 +48,7 @@ func (v *clusterView) addSimulatedHosts(records bool) {
 func publishHoldings(r *cluster.Registry, s cluster.Stream) {
 	add := func(record cluster.Record) { s.Records[record.Key()] = record }
 	for id, n := range r.Networks {
-		if _, held := slices.BinarySearch(n.Holders, s.Owner); held {
+		if n.HeldBy(s.Owner) {
 			add(cluster.Record{Network: id})
 		}
 	}

@@ -4,6 +4,7 @@ import (
 	"encoding/hex"
 	"encoding/json"
 	"fmt"
+	"iter"
 	"net"
 	"net/netip"
 	"strings"
@@ -118,6 +119,22 @@ type Stream struct {
 
 // Tunnel is the WireGuard device of the owner; zero if it has none. Its record is the one without a key.
 func (s Stream) Tunnel() TunnelEnd { return s.Records[RecordKey{}].Tunnel }
+
+// ClaimsOfOthers yields the blocks that other hosts publish, except for hosts that were removed from the cluster.
+func ClaimsOfOthers(streams []Stream, r *Registry, self HostID) iter.Seq2[HostID, Claim] {
+	return func(yield func(HostID, Claim) bool) {
+		for _, s := range streams {
+			if s.Owner == self || r.Hosts[s.Owner].Tombstone {
+				continue
+			}
+			for _, record := range s.Records {
+				if record.Claim.Lease != 0 && !yield(s.Owner, record.Claim) {
+					return
+				}
+			}
+		}
+	}
+}
 
 // Names are the DNS names of an endpoint as one comparable value.
 type Names string

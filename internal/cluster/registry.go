@@ -67,6 +67,12 @@ type Pool struct {
 	Cursor   netip.Addr   `json:"cursor"`         // where the next block is looked for (next fit)
 }
 
+// HeldBy reports whether a host has attached the pool.
+func (p Pool) HeldBy(host HostID) bool {
+	_, found := slices.BinarySearch(p.Holders, host)
+	return found
+}
+
 // Lease is a block of a pool that one host alone hands out, without a time limit.
 // Blocks are aligned powers of two. No two leases cover one address, but a block
 // may lie inside another one that gave back these addresses.
@@ -160,6 +166,12 @@ type Network struct {
 	Holders []HostID   `json:"holders"`          // hosts that created it, sorted
 	Creator HostID     `json:"creator"`          // whose definition won
 	Shared  *Shared    `json:"shared,omitempty"` // what every host makes; nil: users make it, host by host
+}
+
+// HeldBy reports whether a host has created the network.
+func (n Network) HeldBy(host HostID) bool {
+	_, found := slices.BinarySearch(n.Holders, host)
+	return found
 }
 
 // Registry is the replicated state at one index of the log. It is never changed

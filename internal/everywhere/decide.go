@@ -237,7 +237,7 @@ func (d *decision) replace(v view, n Network, by cluster.Network) {
 // shareNetwork proposes a network once the registry has it, with this host.
 func (d *decision) shareNetwork(v view, n Network, own made) {
 	at, ok := v.registry.NetworkOf(own.Template.Pools())
-	if !ok || !slices.Contains(at.Holders, v.host) {
+	if !ok || !at.HeldBy(v.host) {
 		d.waits = true
 		return
 	}
@@ -308,7 +308,7 @@ func (l *Loop) Problems() []problem.Problem {
 	if !l.Engine.Given() {
 		var missing []string
 		for _, n := range shared {
-			if !slices.Contains(n.Holders, l.Host) {
+			if !n.HeldBy(l.Host) {
 				missing = append(missing, text(n.Shared.Name))
 			}
 		}
