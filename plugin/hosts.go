@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"net/netip"
 	"slices"
 	"sync"
@@ -126,24 +127,9 @@ func (o otherHosts) shareAddresses(ctx context.Context) error {
 	}
 }
 
-// Claimed finds a claim of another host on a block, as gossip has it.
-func (o otherHosts) Claimed(pool cluster.PoolKey, block netip.Prefix) (cluster.HostID, cluster.Claim, bool) {
-	return claimant(o.gossip.Streams(), o.ledger.Registry(), o.self, cluster.Claim{Pool: pool, Block: block})
-}
-
-// claimant passes over hosts that were removed from the cluster.
-func claimant(streams []cluster.Stream, r *cluster.Registry, self cluster.HostID, granted cluster.Claim) (cluster.HostID, cluster.Claim, bool) {
-	for _, s := range streams {
-		if s.Owner == self || r.Hosts[s.Owner].Tombstone {
-			continue
-		}
-		for _, rec := range s.Records {
-			if rec.Claim.Lease != 0 && rec.Claim.Overlaps(granted) {
-				return s.Owner, rec.Claim, true
-			}
-		}
-	}
-	return "", cluster.Claim{}, false
+// Claims yields the blocks that other hosts publish by gossip.
+func (o otherHosts) Claims() iter.Seq2[cluster.HostID, cluster.Claim] {
+	return cluster.ClaimsOfOthers(o.gossip.Streams(), o.ledger.Registry(), o.self)
 }
 
 // routesBound is how long the members may take to answer: Docker waits for the pool meanwhile.

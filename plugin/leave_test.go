@@ -307,35 +307,6 @@ func TestFindHost(t *testing.T) {
 	}
 }
 
-// TestClaimant: what another member keeps is held against a grant; what this
-// host or a removed one says is not.
-func TestClaimant(t *testing.T) {
-	pool := cluster.PoolKey{Prefix: netip.MustParsePrefix("10.0.0.0/24")}
-	claim := func(lease uint64, block string) cluster.Claim {
-		return cluster.Claim{Lease: lease, Pool: pool, Block: netip.MustParsePrefix(block)}
-	}
-	stream := func(owner string, claims ...cluster.Claim) cluster.Stream {
-		s := cluster.Stream{Owner: cluster.HostID(owner), Records: map[cluster.RecordKey]cluster.Record{}}
-		for _, c := range claims {
-			r := cluster.Record{Claim: c}
-			s.Records[r.Key()] = r
-		}
-		return s
-	}
-	heard := []cluster.Stream{
-		stream("self", claim(1, "10.0.0.0/29")),
-		stream("gone", claim(2, "10.0.0.8/29")),
-		stream("peer", claim(3, "10.0.0.16/29"), claim(4, "10.0.0.24/32")),
-	}
-	r := &cluster.Registry{Hosts: map[cluster.HostID]cluster.Host{"gone": {ID: "gone", Tombstone: true}}}
-	for block, want := range map[string]uint64{"10.0.0.0/29": 0, "10.0.0.8/29": 0, "10.0.0.20/30": 3, "10.0.0.24/29": 4, "10.0.0.32/29": 0} {
-		host, got, ok := claimant(heard, r, "self", claim(0, block))
-		if got.Lease != want || ok != (want != 0) || ok && host != "peer" {
-			t.Errorf("%s: claimed by %s with lease %d, want %d", block, host, got.Lease, want)
-		}
-	}
-}
-
 // TestCutOffReason: a refusal and a settled doubt cut a host off; the moment in
 // which the others are asked does not.
 func TestCutOffReason(t *testing.T) {
