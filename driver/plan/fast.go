@@ -58,12 +58,12 @@ func (w World) FastUplinks() (links []kernel.FastLink) {
 // FastFlows are those of networks that pass by the host's rules on the fast path: the tunnels of an overlay, and else all that
 // containers exchange with whomever behind the uplinks. Overlays share their tunnels.
 func (w World) FastFlows(uplinks []kernel.FastLink, segments ...*Segment) (flows []kernel.Flows) {
-	tunnels := [2]map[netip.Addr]bool{{}, {}} // the VTEPs that are listed, in the clear and encrypted
+	var tunnels [2]addrSet // the VTEPs that are listed, in the clear and encrypted
 	for _, s := range segments {
 		var wires []string
-		listed := tunnels[0]
+		listed := &tunnels[0]
 		if intent.Encrypted(s.Def) {
-			wires, listed = []string{kernel.WireGuardLink}, tunnels[1]
+			wires, listed = []string{kernel.WireGuardLink}, &tunnels[1]
 		}
 		if s.Kind() == intent.Routed || !intent.Encrypted(s.Def) {
 			for _, l := range uplinks {
@@ -80,7 +80,7 @@ func (w World) FastFlows(uplinks []kernel.FastLink, segments ...*Segment) (flows
 }
 
 // leaving are the flows of a network to other hosts, by whichever link, but for tunnels that are listed already.
-func (w World) leaving(s *Segment, listed map[netip.Addr]bool) (flows []kernel.Flows) {
+func (w World) leaving(s *Segment, listed *addrSet) (flows []kernel.Flows) {
 	if s.Kind() == intent.Routed {
 		in := s.Device
 		if s.Def.Mode == intent.ModeRouted {
@@ -91,24 +91,48 @@ func (w World) leaving(s *Segment, listed map[netip.Addr]bool) (flows []kernel.F
 		}
 		return flows
 	}
-	port, own, others := w.Port, s.vtep(w.Host, w.VTEP), []netip.Addr{}
+	port, own := w.Port, s.vtep(w.Host, w.VTEP)
 	if intent.Encrypted(s.Def) {
 		port = encryptedPort(w.Port)
 	}
-	for i := range s.Remotes {
-		r := &s.Remotes[i]
-		if i > 0 && r.Host == s.Remotes[i-1].Host {
-			continue
-		}
-		if end := s.vtep(r.Host, r.Vtep); !listed[end] {
-			listed[end], others = true, append(others, end)
-		}
-	}
-	slices.SortFunc(others, netip.Addr.Compare)
-	for _, other := range others {
+	for _, other := range listed.add(s.remoteVTEPs) {
 		if own.IsValid() && own.BitLen() == other.BitLen() {
 			flows = append(flows, kernel.Flows{Src: netip.PrefixFrom(own, own.BitLen()), Dst: netip.PrefixFrom(other, other.BitLen()), Port: port})
 		}
 	}
 	return flows
+}
+
+// addrSet is a sorted list of distinct addresses.
+type addrSet []netip.Addr
+
+// add adds the addresses of another set, and returns those that are new.
+func (s *addrSet) add(other addrSet) (added addrSet) {
+	rest := *s
+	for _, a := range other {
+		for len(rest) > 0 && rest[0] != a && rest[0].Less(a) {
+			rest = rest[1:]
+		}
+		if len(rest) > 0 && rest[0] == a {
+			rest = rest[1:]
+		} else {
+			added = append(added, a)
+		}
+	}
+	if len(added) > 0 {
+		*s = append(*s, added...)
+		slices.SortFunc(*s, netip.Addr.Compare)
+	}
+	return added
+}
+
+// findRemoteVTEPs lists the ends of the tunnels to the hosts of s.Remotes.
+func (s *Segment) findRemoteVTEPs() (ends addrSet) {
+	for i := range s.Remotes {
+		if r := &s.Remotes[i]; i == 0 || r.Host != s.Remotes[i-1].Host {
+			ends = append(ends, s.vtep(r.Host, r.Vtep))
+		}
+	}
+	slices.SortFunc(ends, netip.Addr.Compare)
+	return slices.Compact(ends)
 }

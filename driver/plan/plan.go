@@ -84,6 +84,7 @@ func (p *Planner) Make(in *intent.Intent, w World) Plan {
 func (plan *Plan) addSegment(s *Segment, w World, remotes []remote, leases Leases) {
 	plan.checkLocal(s, w, leases)
 	s.Remotes = plan.resolveDuplicates(s, w, plan.dropUnleased(s, w.Cluster, leases, remotes))
+	s.remoteVTEPs = s.findRemoteVTEPs()
 	if s.Kind() != intent.LAN {
 		plan.chooseMTU(s, w)
 		if w.Forwarded && !intent.Encrypted(s.Def) {

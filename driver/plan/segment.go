@@ -25,6 +25,8 @@ type Segment struct {
 	LocalIP  map[netip.Addr]*intent.Endpoint // all others here, joined or not
 	localMAC map[cluster.MAC]*intent.Endpoint
 
+	remoteVTEPs addrSet // of Remotes
+
 	// Links. The mode fills them in.
 	Device    string // leads to the other hosts
 	Announcer string // the host itself sends announcements by it; empty: it sends none
