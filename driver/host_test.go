@@ -496,6 +496,11 @@ func TestPeersAfterAChange(t *testing.T) {
 	if again := p.of("self", first, maps.Clone(direct), 8476); len(again) != 2 {
 		t.Errorf("it looked again: %v", again)
 	}
+	other := network("near", "self")
+	other.Networks[2] = cluster.Network{ID: 2, Holders: []cluster.HostID{"far"}}
+	if again := p.of("self", other, direct, 8476); len(again) != 2 {
+		t.Errorf("it looked again for a network of other hosts: %v", again)
+	}
 	if now := p.of("self", first, nil, 8476); len(now) != 1 || !now["near"].Tunnels["gre"] {
 		t.Errorf("after a path changed: %v", now)
 	}

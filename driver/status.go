@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"net/netip"
+	"reflect"
 	"slices"
 	"strings"
 	"sync"
@@ -303,10 +304,11 @@ type Ways struct {
 	Routed    bool // both have a network that is no overlay, of whose packets Driver.Sent does not tell
 }
 
-// peers caches the result for the newest registry, because computing it visits every host of every network.
+// peers caches the result of peersOf, because computing it visits every host of every network.
 type peers struct {
 	mu       sync.Mutex
 	registry *cluster.Registry
+	held     map[uint32]cluster.Network // the networks of this host in registry
 	paths    map[plan.Target]plan.Path
 	known    map[cluster.HostID]Ways
 }
@@ -320,10 +322,16 @@ func (d *Driver) Ways() map[cluster.HostID]Ways {
 func (p *peers) of(self cluster.HostID, registry *cluster.Registry, paths map[plan.Target]plan.Path, wireguard uint16) map[cluster.HostID]Ways {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.registry != registry || !maps.Equal(p.paths, paths) {
-		p.registry, p.paths = registry, paths
-		p.known = peersOf(self, registry.Networks, paths, wireguard)
+	held := p.held
+	if p.registry != registry {
+		held = maps.Clone(registry.Networks)
+		maps.DeleteFunc(held, func(_ uint32, n cluster.Network) bool { return !n.HeldBy(self) })
 	}
+	// DeepEqual is quick here: versions of the registry share the lists of holders that did not change.
+	if p.known == nil || !reflect.DeepEqual(p.held, held) || !maps.Equal(p.paths, paths) {
+		p.known = peersOf(self, held, paths, wireguard)
+	}
+	p.registry, p.held, p.paths = registry, held, paths
 	return p.known
 }
 

@@ -49,7 +49,8 @@ func (p *pool) findTasks(r *cluster.Registry, fresh bool) (tasks, error) {
 	} else {
 		p.Peak = p.Peak.Step(now, len(p.Used))
 		c.attach = gone
-		low, free := p.lowRanges(r, now)
+		ranges := p.ranges()
+		low, free := p.lowRanges(r, ranges, now)
 		if len(low) == 0 || free {
 			p.problem = "" // what could not be leased is not needed any more
 		}
@@ -59,7 +60,7 @@ func (p *pool) findTasks(r *cluster.Registry, fresh bool) (tasks, error) {
 		// While the pool is locked, somebody may be about to use a new block.
 		if len(c.lease) == 0 && len(p.turn) == 0 {
 			var scopes []lease.Scope
-			for _, within := range p.ranges() {
+			for _, within := range ranges {
 				scopes = append(scopes, p.scope(r, within))
 			}
 			if err := p.drain(p.Surplus(scopes, len(p.definition(r).Holders), now)); err != nil {
@@ -76,9 +77,9 @@ func (p *pool) findTasks(r *cluster.Registry, fresh bool) (tasks, error) {
 
 // lowRanges lists the ranges in which too few cool addresses are free, and reports whether an
 // endpoint would get an address of each range at once, cool or not.
-func (p *poolState) lowRanges(r *cluster.Registry, now time.Time) (low []netip.Prefix, free bool) {
+func (p *poolState) lowRanges(r *cluster.Registry, ranges []netip.Prefix, now time.Time) (low []netip.Prefix, free bool) {
 	free = true
-	for _, within := range p.ranges() {
+	for _, within := range ranges {
 		s := p.scope(r, within)
 		if p.Low(s, len(p.definition(r).Holders), now) {
 			low = append(low, within)
@@ -111,6 +112,10 @@ func (i *IPAM) maintain(ctx context.Context) error {
 }
 
 func (i *IPAM) runTasks(ctx context.Context, p *pool, c tasks) error {
+	proposes := c.attach || c.forget || len(c.lease)+len(c.cover) > 0
+	if !proposes && !c.release && !c.sendReleases {
+		return nil
+	}
 	ctx, cancel := context.WithTimeout(ctx, taskTime)
 	defer cancel()
 	if c.release {
@@ -121,7 +126,7 @@ func (i *IPAM) runTasks(ctx context.Context, p *pool, c tasks) error {
 			return err
 		}
 	}
-	if !c.attach && !c.forget && len(c.lease)+len(c.cover) == 0 {
+	if !proposes {
 		return nil
 	}
 	select {

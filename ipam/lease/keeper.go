@@ -239,9 +239,14 @@ func (m *Keeper) changeBlock(b Block) Write {
 
 // Sorted lists the blocks of a pool by address, then by number.
 func (p *Pool) Sorted() []Block {
-	return slices.SortedFunc(maps.Values(p.Blocks), func(a, b Block) int {
+	var out []Block
+	for _, b := range p.Blocks {
+		out = append(out, b)
+	}
+	slices.SortFunc(out, func(a, b Block) int {
 		return cmp.Or(a.Prefix.Addr().Compare(b.Prefix.Addr()), cmp.Compare(a.Lease, b.Lease))
 	})
+	return out
 }
 
 // Covering returns the block that contains an address. It may be draining: then
