@@ -9,7 +9,7 @@
 //	docker.go    the table of Docker's calls, which names the method that answers each
 //	api.go       what the requests of the command line share; hosts.go has what hosts ask each other
 //	instance.go  runs the parts, and one instance after the other; calls wait at its gate until there is one
-//	state.go     what this host is, on disk: its identity, its machine, its key; rotate.go replaces that
+//	state.go     what this host is, on disk: its identity, its machine, its key; rotate.go and rotate_pending.go replace the key
 //	leave.go     leave, reset, forget; rescue.go has recover and restore
 //	status.go    status and the other reports, and the list of all that is wrong
 //	cluster_problems.go  what keeps this host from others, by their signs of life; refusals.go who is turned away

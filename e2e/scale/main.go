@@ -3,6 +3,9 @@
 // Eight hosts are whole, with ledger and gossip, each in a process of its own so that the kernel says what it cost: five voters and
 // three followers, of which the last to join is measured. The other hosts are in the registry and follow the leader
 // over real connections, but keep no copy and do not gossip: a thousand copies do not fit one machine. All talk over loopback.
+//
+// The host that comes last ("follower") is the measured host. It also runs the network driver and IPAM, on a fake kernel (plugin.go),
+// and sees the simulated hosts as members with gossip records (view.go).
 package main
 
 import (
@@ -33,9 +36,9 @@ const wholeHosts = 8
 
 // options are the flags that apply to each size of the cluster.
 type options struct {
-	networks                       int
-	joinOnly, changesOnly, records bool
-	profiles                       string
+	networks                                int
+	joinOnly, changesOnly, drivers, records bool
+	profiles                                string
 }
 
 func main() {
@@ -44,6 +47,7 @@ func main() {
 	flag.IntVar(&o.networks, "networks", 380, "that each host has")
 	flag.BoolVar(&o.joinOnly, "join", false, "end when the first hosts have joined")
 	flag.BoolVar(&o.changesOnly, "changes", false, "end after the rows for a lease and a network")
+	flag.BoolVar(&o.drivers, "drivers", true, "the measured host runs the network driver and IPAM")
 	flag.BoolVar(&o.records, "records", true, "the simulated hosts publish a gossip record for each network and block")
 	flag.StringVar(&o.profiles, "profiles", "", "write a CPU profile of the measured host for each row to this `directory`")
 	if flag.Parse(); flag.Arg(0) == "host" {
@@ -103,7 +107,9 @@ func measure(hosts int, o options) error {
 	if r.err = errors.Join(r.err, err); r.await(func() bool { return crowd.following() == hosts-wholeHosts }) {
 		r.follower = r.add(dir)
 		r.await(func() bool { return r.ask(r.follower, order{}).Status.Fresh })
-		r.ask(r.follower, order{Create: networks, Records: o.records})
+		if o.drivers {
+			r.ask(r.follower, order{Create: networks, Records: o.records})
+		}
 		r.costs(crowd, networks)
 	}
 	return r.err
