@@ -221,11 +221,13 @@ func (d *Driver) Run(ctx context.Context) error {
 	defer d.ports.Close()
 	// Both come before the first pass: it removes routes that are not planned, and later news must not be missed.
 	d.paths.Look(ctx)
-	news := []<-chan struct{}{d.cfg.Gossip.Subscribe(), d.cfg.Ledger.Subscribe(), d.cfg.Addresses.Subscribe()}
+	news := []<-chan struct{}{d.cfg.Gossip.Subscribe(), d.cfg.Addresses.Subscribe()}
+	agreed := d.cfg.Ledger.Subscribe()
 	g, ctx := errgroup.WithContext(ctx)
 	for _, changed := range news {
 		g.Go(func() error { return d.noticeNews(ctx, changed) })
 	}
+	g.Go(func() error { return d.noticeClusterState(ctx, agreed) })
 	g.Go(func() error { return d.paths.Run(ctx) })
 	g.Go(func() error { return d.gateways.Run(ctx) })
 	g.Go(func() error { return d.loop.Run(ctx) })

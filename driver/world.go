@@ -78,6 +78,23 @@ func (d *Driver) noticeNews(ctx context.Context, news <-chan struct{}) error {
 	}
 }
 
+// noticeClusterState asks for a pass when the cluster state changes, unless no plan depends on the change. The pools of orphans
+// are not in the intent.
+func (d *Driver) noticeClusterState(ctx context.Context, changed <-chan struct{}) error {
+	var noticed *cluster.Registry
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-changed:
+		}
+		if r := d.cfg.Ledger.Registry(); d.inventory.mayHaveOrphans() || !r.OnlyOtherPoolsChanged(noticed, d.cfg.Host, d.store.Intent().UsesPool) {
+			noticed = r
+			d.loop.Notice()
+		}
+	}
+}
+
 // Planned tells the monitors, the routers and the fast path of a new plan, and finds out what firewalld
 // rejects of it.
 func (d forLoop) Planned(ctx context.Context, w plan.World, p plan.Plan) []problem.Problem {

@@ -165,13 +165,16 @@ func (i *IPAM) Run(ctx context.Context) error {
 	tick := time.NewTicker(period)
 	defer tick.Stop()
 	var seen *cluster.Registry
-	settled := false
+	var settled, wasFresh, byLedger bool
 	var retry time.Time
 	wait := retryFirst
 	for {
 		i.noteRebuild()
 		i.blocks.updateTrust(ctx)
-		if r, fresh := i.blocks.registry(); (r != seen || !settled) && fresh {
+		r, fresh := i.blocks.registry()
+		unaffected := byLedger && fresh && wasFresh && settled && retry.IsZero() && r.OnlyOtherPoolsChanged(seen, i.cfg.Host, i.has)
+		wasFresh, byLedger = fresh, false
+		if (r != seen || !settled) && fresh && !unaffected {
 			if r != seen {
 				seen, retry = r, time.Time{}
 			}
@@ -179,7 +182,7 @@ func (i *IPAM) Run(ctx context.Context) error {
 		}
 		i.blocks.news.Notify()
 		i.lan.returnUnused(ctx)
-		if now := i.cfg.Now(); !now.Before(retry) {
+		if now := i.cfg.Now(); !now.Before(retry) && !unaffected {
 			if err := i.maintain(ctx); err == nil {
 				retry, wait = time.Time{}, retryFirst
 			} else if ctx.Err() == nil {
@@ -195,6 +198,7 @@ func (i *IPAM) Run(ctx context.Context) error {
 			return nil
 		case <-i.wakeRun:
 		case <-changed:
+			byLedger = true
 		case <-tick.C:
 			i.sweep()
 			i.lan.clearOldConflicts()

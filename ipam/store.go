@@ -317,6 +317,13 @@ func (h *holdings) all() []*pool {
 	return h.sorted()
 }
 
+// has reports whether this host knows a pool.
+func (h *holdings) has(key cluster.PoolKey) bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.pools[key] != nil
+}
+
 // sorted lists the pools by key. The caller holds h.mu.
 func (h *holdings) sorted() []*pool {
 	return slices.SortedFunc(maps.Values(h.pools), func(a, b *pool) int { return cluster.ComparePools(a.key, b.key) })

@@ -191,6 +191,15 @@ func (h *history) apply(c cluster.Command, gap uint64) cluster.Result {
 	if err := keeps(before, next, c, res); err != nil {
 		h.t.Fatalf("%s answered %+v: %v", b, res, err)
 	}
+	for host := range before.Hosts { // Hosts ignore such changes, so none may affect their leases.
+		claims := claimsOf(before, host)
+		leased := func(key cluster.PoolKey) bool {
+			return slices.ContainsFunc(claims, func(c cluster.Claim) bool { return c.Pool == key })
+		}
+		if next.OnlyOtherPoolsChanged(before, host, leased) && !reflect.DeepEqual(claimsOf(next, host), claims) {
+			h.t.Fatalf("%s changed the leases of %s, which ignores the command", b, host)
+		}
+	}
 	h.repeat(next, c, index+1, res)
 	h.steps = append(h.steps, step{index, b, next, encode(h.t, next)})
 	return res
