@@ -116,8 +116,10 @@ func (x *encryptedHost) mustNotReach(t *testing.T, address, why string) {
 }
 
 // What is encrypted is never seen on the wire, whatever becomes of the device, and returns with it.
+//
+// Tests that renew the key are not parallel. The renewal binds the port again at once, which fails while a child process of
+// another test holds a copy of the old socket.
 func TestLinuxWireGuard(t *testing.T) {
-	t.Parallel()
 	a, b := encryptedPair(t)
 	stop := b.capture("u0")
 	a.mustReach(t, "10.32.2.1:80")
@@ -174,7 +176,6 @@ func TestLinuxWireGuard(t *testing.T) {
 // A host with a new key sends before the other one knows that key. The other one begins the handshake once it does, with nothing
 // to send itself, so that nobody waits for the second try.
 func TestLinuxWireGuardGreetsNewKey(t *testing.T) {
-	t.Parallel()
 	a, b := encryptedPair(t)
 	a.mustReach(t, "10.32.2.1:80")
 	if err := a.k.RenewWireGuardKey(t.Context()); err != nil {
