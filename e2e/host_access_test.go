@@ -146,10 +146,12 @@ func (l *accessLab) oneMAC(t *testing.T, rpFilter int) {
 	// A machine checks the address for duplicates, and resolves the host.
 	probe := lanframe.Probe([6]byte{2, 0, 0, 0, 0, 0x90}, l.host.IP())
 	lab.Must(t)(l.machine.Exec(t.Context(), "box", "frame", "eth0", "--type", "0x0806", "--payload", hex.EncodeToString(probe[14:])))
-	eventually(t, 10*time.Second, func() error {
-		_, err := l.machine.Exec(t.Context(), "sh", "-ec", "ip neigh flush dev eth0; "+pingEach("", ip4, ip6))
-		return err
-	})
+	for range 3 { // libpcap filters the first packets of a capture in user space, where "outbound" never matches.
+		eventually(t, 10*time.Second, func() error {
+			_, err := l.machine.Exec(t.Context(), "sh", "-ec", "ip neigh flush dev eth0; "+pingEach("", ip4, ip6))
+			return err
+		})
+	}
 	// Broadcasts reach macvlan interfaces through a queue, in order: a container's reply follows those of the host.
 	lab.Must(t)(l.machine.Exec(t.Context(), "sh", "-ec", pingEach("", slices.Concat(four, six)...)))
 
