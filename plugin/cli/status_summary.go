@@ -14,8 +14,12 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-// statusLines is the height of a standard terminal without the line for the prompt.
-const statusLines = 23
+const (
+	// statusLines limits the part of the status that precedes the problems.
+	statusLines = 40
+	// problemsPerCode is the number of problems with the same code that are printed. Each may name another host or container.
+	problemsPerCode = 10
+)
 
 // brevity says how much of the status is summarized. Each level includes the levels before it.
 type brevity int
@@ -25,22 +29,27 @@ const (
 	briefHosts            // one line instead of the table of hosts
 	briefNetworks         // one line instead of the table of networks
 	briefRouting          // counts instead of relays, BGP sessions and prefixes
-	briefProblems         // only the first problem of each code
 )
 
-// renderStatus prints the most detailed status that fits on a screen. It never omits a problem code, so a host with many
-// different problems can need more lines.
+// renderStatus prints the most detailed overview that fits on a screen, and then the problems.
 func renderStatus(w io.Writer, s report.Status) {
+	overview := s
+	overview.Problems = nil
 	fits := func(level brevity, width int) bool {
 		var trial bytes.Buffer
-		renderStatusAt(screen{&trial, width}, s, level)
+		renderStatusAt(screen{&trial, width}, overview, level)
 		return bytes.Count(trial.Bytes(), []byte("\n")) <= statusLines
 	}
 	level := complete
-	for level < briefProblems && !(fits(level, 0) && fits(level, columns(w))) { // Wrapping large tables is slow, so it comes second.
+	for level < briefRouting && !(fits(level, 0) && fits(level, columns(w))) { // Wrapping large tables is slow, so it comes second.
 		level++
 	}
+	var omitted string
+	s.Problems, omitted = limitProblems(s.Problems)
 	renderStatusAt(w, s, level)
+	if omitted != "" {
+		paragraph(w, "  ", "Not shown: %s"+seeAll, omitted)
+	}
 }
 
 // hostsSummary counts the hosts by state, and names the failed hosts.
@@ -92,22 +101,25 @@ func bgpSummary(s *bgp.Status) string {
 
 const seeAll = "; see `isthmus status --all`"
 
-// firstOfEachCode drops each cause whose code occurs earlier in the list. omitted counts them by code, and is empty if there are none.
-func firstOfEachCode(problems []problem.Problem) (kept []problem.Problem, omitted string) {
+// limitProblems keeps the first causes of each code. omitted counts the others by code, and is empty if there are none.
+func limitProblems(problems []problem.Problem) (kept []problem.Problem, omitted string) {
 	count := map[problem.Code]int{}
+	var exceeded []problem.Code
 	for _, p := range problems {
 		if p.Because == "" && p.Code != "" {
-			if count[p.Code]++; count[p.Code] > 1 {
+			count[p.Code]++
+			if count[p.Code] == problemsPerCode+1 {
+				exceeded = append(exceeded, p.Code)
+			}
+			if count[p.Code] > problemsPerCode {
 				continue
 			}
 		}
 		kept = append(kept, p)
 	}
 	var parts []string
-	for _, p := range kept {
-		if p.Because == "" && count[p.Code] > 1 {
-			parts = append(parts, fmt.Sprintf("%d more%s", count[p.Code]-1, codeText(p.Code)))
-		}
+	for _, code := range exceeded {
+		parts = append(parts, fmt.Sprintf("%d more%s", count[code]-problemsPerCode, codeText(code)))
 	}
 	return kept, strings.Join(parts, ", ")
 }

@@ -63,7 +63,8 @@ func TestStatusFitsScreen(t *testing.T) {
 				for _, width := range []int{0, 80} {
 					var b bytes.Buffer
 					renderStatus(screen{&b, width}, s)
-					if lines := strings.Count(b.String(), "\n"); lines > 23 {
+					overview, problems, _ := strings.Cut(b.String(), "PROBLEMS")
+					if lines := strings.Count(overview, "\n"); lines > statusLines || strings.Count(problems, "\n  - ") != min(len(s.Problems), problemsPerCode) {
 						t.Errorf("%s, %d hosts, %d networks, width %d: %d lines:\n%.3000s", name, hosts, networks, width, lines, &b)
 					}
 				}
