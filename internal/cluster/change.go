@@ -16,7 +16,9 @@ func (r *Registry) OnlyOtherPoolsChanged(before *Registry, host HostID, uses fun
 	if !reflect.DeepEqual(rest(*r), rest(*before)) {
 		return false
 	}
-	concerns := func(key PoolKey) bool { return r.Pools[key].HeldBy(host) || before.Pools[key].HeldBy(host) || uses(key) }
+	concerns := func(key PoolKey) bool {
+		return r.Pools[key].HeldBy(host) || before.Pools[key].HeldBy(host) || uses(key)
+	}
 	for key, pool := range r.Pools {
 		if (r.Leases.Sum(key) != before.Leases.Sum(key) || !reflect.DeepEqual(pool, before.Pools[key])) && concerns(key) {
 			return false
