@@ -148,6 +148,8 @@ const settling = 200 * time.Millisecond
 
 // A flow is one of TCP with a thread at each end, which have a processor each, as on two machines.
 type flow struct {
+	congestion string // the sender's congestion control algorithm
+
 	phase atomic.Int32 // settling, measured, over
 	spent [2]time.Duration
 	busy  time.Duration // of the whole machine
@@ -155,8 +157,8 @@ type flow struct {
 
 // bulk sends one TCP flow over a path, and returns how many bytes came through in a time, and the processor time for them: that
 // of the two threads, or of the whole machine where others do a part of the work.
-func bulk(ends [2]end, length time.Duration, others bool) (bytes int64, spent time.Duration, err error) {
-	var f flow
+func bulk(ends [2]end, congestion string, length time.Duration, others bool) (bytes int64, spent time.Duration, err error) {
+	f := flow{congestion: congestion}
 	listens, done := make(chan error, 1), make(chan error, 2)
 	go func() {
 		done <- onThread(ends[1], runtime.NumCPU()-1, func() error { return f.receive(ends[1], listens, length, &bytes) })
@@ -260,9 +262,8 @@ func (f *flow) send(to end) error {
 		return err
 	}
 	defer unix.Close(c)
-	// Linux's default. Where the machine's own is BBR, how that paces would be measured.
-	if err := unix.SetsockoptString(c, unix.IPPROTO_TCP, unix.TCP_CONGESTION, "cubic"); err != nil {
-		return fmt.Errorf("use cubic: %w", err)
+	if err := unix.SetsockoptString(c, unix.IPPROTO_TCP, unix.TCP_CONGESTION, f.congestion); err != nil {
+		return fmt.Errorf("use the congestion control algorithm %q (see sysctl net.ipv4.tcp_available_congestion_control): %w", f.congestion, err)
 	}
 	if err := errors.Join(unix.SetsockoptTimeval(c, unix.SOL_SOCKET, unix.SO_SNDTIMEO, &flowPatience), unix.Connect(c, &unix.SockaddrInet4{Port: flowPort, Addr: to.addr.As4()})); err != nil {
 		return fmt.Errorf("connect to %s: %w", to.addr, err)

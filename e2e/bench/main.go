@@ -38,6 +38,7 @@ type options struct {
 	idle        time.Duration
 	idleHosts   int
 	idleAgainst string
+	congestion  string
 	paths       string
 	plugin      string
 	wire        string
@@ -55,6 +56,7 @@ func main() {
 	// Several keep all processors busy, so that throughput shows what a path
 	// costs and not how fast one process copies.
 	flag.IntVar(&o.streams, "streams", 8, "connections at once, where there are several")
+	flag.StringVar(&o.congestion, "congestion", "cubic", "congestion control algorithm of bulk TCP, such as bbr")
 	flag.DurationVar(&o.length, "for", 400*time.Millisecond, "length of each measurement")
 	flag.IntVar(&o.idleHosts, "idle-hosts", 3, "how many idle hosts to watch, with either plugin")
 	flag.StringVar(&o.idleAgainst, "idle-against", idleRelease, "commit whose plugin the others have")
@@ -96,7 +98,7 @@ func (o options) run(ctx context.Context, release string) error {
 				machine.Job{Args: []string{"modprobe", "tun"}}) // elsewhere udev has it load when it is opened
 		}
 		return inMachine(ctx, release, o.plugin, []string{"-rounds", fmt.Sprint(o.rounds), "-streams", fmt.Sprint(o.streams), "-for", o.length.String(),
-			"-paths", o.paths, "-only", o.only}, before...)
+			"-congestion", o.congestion, "-paths", o.paths, "-only", o.only}, before...)
 	}
 	kinds, tunnels, err := o.kinds()
 	if err != nil {
@@ -110,7 +112,7 @@ func (o options) run(ctx context.Context, release string) error {
 	}
 	if release != "" {
 		return inMachine(ctx, release, o.plugin, []string{"-rounds", fmt.Sprint(o.rounds), "-refills", fmt.Sprint(o.blocks),
-			"-streams", fmt.Sprint(o.streams), "-for", o.length.String(), "-paths", o.paths, "-wire", o.wire, "-only", o.only, "-idle", "0"})
+			"-streams", fmt.Sprint(o.streams), "-for", o.length.String(), "-congestion", o.congestion, "-paths", o.paths, "-wire", o.wire, "-only", o.only, "-idle", "0"})
 	}
 	if o.rounds > 0 && (tunnels || len(kinds) > 0) {
 		if err := compare(ctx, o, kinds, tunnels); err != nil {
@@ -182,8 +184,8 @@ func report(ctx context.Context, o options, l *lab.Lab, plain *path, rows []rati
 	if err := measure(ctx, o, paths); err != nil {
 		return err
 	}
-	text := fmt.Sprintf("%s\nMedians of %d interleaved rounds of %s each, in parentheses the middle half of them; ratios are of the same round.\n%s%s, load %s before.\n",
-		table(plain, rows, o.streams), o.rounds, o.length, machine, wire, before)
+	text := fmt.Sprintf("%s\nMedians of %d interleaved rounds of %s each, in parentheses the middle half of them; ratios are of the same round.\n%s%s, load %s before. Bulk TCP uses %s.\n",
+		table(plain, rows, o.streams), o.rounds, o.length, machine, wire, before, strings.ToUpper(o.congestion))
 	fmt.Print("\n", text)
 	if o.write == "" || plain == nil {
 		return nil

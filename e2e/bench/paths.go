@@ -248,19 +248,19 @@ func (p *path) note(measure int, figure float64) {
 	p.figures[measure] = append(p.figures[measure], figure)
 }
 
-func (p *path) throughput(ctx context.Context, streams int, length time.Duration) error {
+func (p *path) throughput(ctx context.Context, o options) error {
 	var got struct{ MbitPerSecond float64 }
-	err := p.ask(ctx, &got, "throughput", "--streams", fmt.Sprint(streams), "--for", length.String())
+	err := p.ask(ctx, &got, "throughput", "--streams", fmt.Sprint(o.streams), "--congestion", o.congestion, "--for", o.length.String())
 	p.note(several, got.MbitPerSecond)
 	return err
 }
 
-func (p *path) oneFlow(length time.Duration, others bool) error {
-	bytes, spent, err := bulk(p.ends, length, others)
+func (p *path) oneFlow(o options, others bool) error {
+	bytes, spent, err := bulk(p.ends, o.congestion, o.length, others)
 	if err != nil {
 		return fmt.Errorf("measure one flow by %s: %w", p.name, err)
 	}
-	p.note(one, float64(bytes)*8/1e6/length.Seconds())
+	p.note(one, float64(bytes)*8/1e6/o.length.Seconds())
 	p.note(gigabyte, spent.Seconds()*1000/(float64(bytes)/1e9))
 	return nil
 }
@@ -287,8 +287,8 @@ func measure(ctx context.Context, o options, paths []*path) error {
 	for round := range o.rounds {
 		progress(fmt.Sprintf("round %d of %d", round+1, o.rounds))
 		for _, step := range []func(p *path) error{
-			func(p *path) error { return p.oneFlow(o.length, others) },
-			func(p *path) error { return p.throughput(ctx, o.streams, o.length) },
+			func(p *path) error { return p.oneFlow(o, others) },
+			func(p *path) error { return p.throughput(ctx, o) },
 			func(p *path) error { return p.roundTrips(ctx, o.length) },
 			func(p *path) error { return p.rate(ctx, packetRate, "datagrams", o.length) },
 			func(p *path) error { return p.rate(ctx, connectRate, "connections", o.length) },

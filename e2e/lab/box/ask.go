@@ -16,6 +16,7 @@ import (
 	"slices"
 	"strconv"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"github.com/spf13/pflag"
@@ -280,14 +281,16 @@ func measureSink(c net.Conn) {
 
 type throughput struct {
 	target
-	length  time.Duration
-	streams int
+	length     time.Duration
+	streams    int
+	congestion string
 }
 
 func (t *throughput) options(flags *pflag.FlagSet) {
 	t.target.options(flags)
 	flags.DurationVar(&t.length, "for", 5*time.Second, "How long.")
 	flags.IntVar(&t.streams, "streams", 1, "Connections at once.")
+	flags.StringVar(&t.congestion, "congestion", "", "Congestion control algorithm, if not the system's default.")
 }
 
 // run prints the sum over all connections of what the other end received.
@@ -310,8 +313,22 @@ func (t *throughput) run(ctx context.Context, args []string) error {
 	return nil
 }
 
+// setCongestion selects the algorithm before the connection starts. A connection that starts with BBR keeps its pacing.
+func (t *throughput) setCongestion(_, _ string, c syscall.RawConn) (err error) {
+	if t.congestion == "" {
+		return nil
+	}
+	set := func(fd uintptr) {
+		err = syscall.SetsockoptString(int(fd), syscall.IPPROTO_TCP, syscall.TCP_CONGESTION, t.congestion)
+	}
+	if failed := c.Control(set); failed != nil {
+		return failed
+	}
+	return err
+}
+
 func (t *throughput) stream(ctx context.Context, sink string, r *received) error {
-	c, err := (&net.Dialer{Timeout: t.timeout}).DialContext(ctx, "tcp", sink)
+	c, err := (&net.Dialer{Timeout: t.timeout, Control: t.setCongestion}).DialContext(ctx, "tcp", sink)
 	if err != nil {
 		return err
 	}
