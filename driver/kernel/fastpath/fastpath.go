@@ -33,6 +33,15 @@ type Programs struct {
 // Load brings the programs into the kernel, where they do nothing until they are attached. They are for the links of the calling
 // thread's namespace.
 func Load(log logrus.FieldLogger) (*Programs, error) {
+	err := probeDecapGSO()
+	if err != nil {
+		log.WithError(err).Debug("the fast path leaves GSO packets to the VXLAN device")
+	}
+	return load(log, err == nil)
+}
+
+// load is Load with the result of probeDecapGSO.
+func load(log logrus.FieldLogger, decapGSO bool) (*Programs, error) {
 	spec, err := ebpf.LoadCollectionSpecFromReader(bytes.NewReader(object))
 	if err != nil {
 		return nil, fmt.Errorf("read programs: %w", err)
@@ -45,6 +54,9 @@ func Load(log logrus.FieldLogger) (*Programs, error) {
 		return nil, err
 	}
 	if err := spec.Variables["secret"].Set(binary.NativeEndian.Uint64(secret[:])); err != nil {
+		return nil, err
+	}
+	if err := spec.Variables["decap_gso"].Set(decapGSO); err != nil {
 		return nil, err
 	}
 	for _, kind := range []Kind{Inner, WireGuard} {

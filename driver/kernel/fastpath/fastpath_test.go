@@ -76,9 +76,15 @@ func (h *host) plug(n int) {
 // load attaches programs of a new process.
 func (h *host) load(t testing.TB) {
 	t.Helper()
+	h.loadWith(t, probeDecapGSO() == nil)
+}
+
+// loadWith is load with a given result of the probe.
+func (h *host) loadWith(t testing.TB, decapGSO bool) {
+	t.Helper()
 	log := logrus.New()
 	log.SetOutput(t.Output())
-	if err := h.In(func() (err error) { h.programs, err = Load(log); return err }); err != nil {
+	if err := h.In(func() (err error) { h.programs, err = load(log, decapGSO); return err }); err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(h.programs.Close)

@@ -26,6 +26,8 @@
 #define NEXT (-1) /* TCX_NEXT, which is TC_ACT_UNSPEC: other programs, then the stack */
 #define DROP 2    /* TC_ACT_SHOT */
 
+#define DECAP_L4_UDP (1ULL << 10) /* BPF_F_ADJ_ROOM_DECAP_L4_UDP, which older headers lack */
+
 #define VALID 600000000ULL /* ns after a packet on the plain path; a new rule may have no effect for so long */
 #define SCOUT (VALID / 2)  /* then the next packet is a scout */
 #define RARELY 16          /* of so many small packets that are not carried yet, one is marked: short flows are not worth the trouble */
@@ -130,6 +132,7 @@ struct device {
 __u16 vxlan_port; /* in network order; 0: there is no tunnel */
 __u64 tended;     /* until when: the plugin puts that off as long as it runs */
 const volatile __u64 secret; /* so that no container can make a packet with the hash of another one */
+const volatile __u8 decap_gso; /* the kernel accepts DECAP_L4_UDP; the loader probes for it */
 
 struct {
 	__uint(type, BPF_MAP_TYPE_LRU_HASH);
@@ -499,9 +502,25 @@ static __always_inline int tunnelled(struct outer *o)
 	       *(__u8 *)&o->ip == 0x45 && !(o->ip.frag_off & FRAGMENT);
 }
 
-/* Takes a frame out of its tunnel, as the VXLAN device does. A packet of several segments would still be marked as one of a
- * tunnel, and harm a container that sends it on: the device has to take those, and what comes right after them, in order.
- * It also takes those whose ECN changes the packet inside, ECT(1) and CE (RFC 6040, section 4.2). */
+/* Reports whether a GSO packet of a tunnel can be decapsulated here. The kernel must be able to clear the tunnel's GSO flags, or a
+ * container could not forward the packet. The packet must also contain exactly one TCP packet: if the outer UDP datagram is the
+ * segmented one, each segment is a frame of its own. */
+static __always_inline int can_decap_gso(struct __sk_buff *skb, struct ethhdr *eth)
+{
+	struct iphdr *ip = (void *)(eth + 1);
+	struct ipv6hdr *ip6 = (void *)(eth + 1);
+	__u32 length = skb->len - sizeof(struct outer) - ETH_HLEN;
+
+	if (!decap_gso || (void *)(ip6 + 1) > (void *)(long)skb->data_end)
+		return 0;
+	if (eth->h_proto == bpf_htons(ETH_P_IP))
+		return ip->protocol == IPPROTO_TCP && bpf_ntohs(ip->tot_len) == length;
+	return eth->h_proto == bpf_htons(ETH_P_IPV6) && ip6->nexthdr == IPPROTO_TCP && bpf_ntohs(ip6->payload_len) + sizeof(*ip6) == length;
+}
+
+/* Decapsulates a frame, as the VXLAN device does. Two kinds of packets are left to the device: GSO packets that cannot be
+ * decapsulated here, and packets whose outer ECN field changes the inner one, ECT(1) and CE (RFC 6040, section 4.2). The packets
+ * that follow them from the same sender also go to the device for a while, which keeps them in order. */
 static __always_inline int unwrap(struct __sk_buff *skb)
 {
 	struct outer *o = (void *)(long)skb->data;
@@ -513,7 +532,7 @@ static __always_inline int unwrap(struct __sk_buff *skb)
 	struct sender s = { .vtep = o->ip.saddr, .own = o->ip.daddr, .vni = o->vni };
 	struct device *d = bpf_map_lookup_elem(&senders, &s);
 	__u64 now = bpf_ktime_get_coarse_ns(), age = d ? now - d->shown : VALID;
-	if (skb->gso_size || o->ip.tos & ECT1) {
+	if ((skb->gso_size && !can_decap_gso(skb, eth)) || o->ip.tos & ECT1) {
 		if (d)
 			d->bulk = now;
 		return NEXT;
@@ -530,8 +549,20 @@ static __always_inline int unwrap(struct __sk_buff *skb)
 	}
 	__u32 to = d->link;
 	struct ethhdr inner = *eth;
-	if (bpf_skb_adjust_room(skb, -(__s32)sizeof(*o), BPF_ADJ_ROOM_MAC, 0))
+	if (skb->gso_size) {
+		/* The segments keep their size. GRO has verified their checksums, and the merged packet has no valid one. */
+		__u64 flags = BPF_F_ADJ_ROOM_FIXED_GSO | BPF_F_ADJ_ROOM_NO_CSUM_RESET;
+
+		/* Do not merge these two steps. The transport header may point at the outer UDP header, and kernels without commit
+		 * a9d08fe60fa7 move it only if it equals the network header, which the first step achieves. A single step would
+		 * leave it in front of the packet, where qdisc_pkt_len_segs_init() can crash on it. */
+		if (bpf_skb_adjust_room(skb, -(__s32)sizeof(o->ip), BPF_ADJ_ROOM_MAC, flags))
+			return NEXT;
+		if (bpf_skb_adjust_room(skb, -(__s32)(sizeof(*o) - sizeof(o->ip)), BPF_ADJ_ROOM_MAC, flags | DECAP_L4_UDP))
+			return DROP;
+	} else if (bpf_skb_adjust_room(skb, -(__s32)sizeof(*o), BPF_ADJ_ROOM_MAC, 0)) {
 		return NEXT;
+	}
 	if (bpf_skb_store_bytes(skb, 0, &inner, sizeof(inner), 0))
 		return DROP;
 	count(IN);
