@@ -502,9 +502,9 @@ static __always_inline int tunnelled(struct outer *o)
 	       *(__u8 *)&o->ip == 0x45 && !(o->ip.frag_off & FRAGMENT);
 }
 
-/* Reports whether a GSO packet of a tunnel can be decapsulated here. The kernel must be able to clear the tunnel's GSO flags, or a
- * container could not forward the packet. The packet must also contain exactly one TCP packet: if the outer UDP datagram is the
- * segmented one, each segment is a frame of its own. */
+/* Reports whether a GSO packet of a tunnel can be decapsulated here. The kernel must be able to clear the tunnel's GSO flags, or
+ * a link to which a container forwards the packet would treat it as encapsulated. The packet must also contain exactly one TCP
+ * packet: if the outer UDP datagram is the segmented one, each segment is a frame of its own. */
 static __always_inline int can_decap_gso(struct __sk_buff *skb, struct ethhdr *eth)
 {
 	struct iphdr *ip = (void *)(eth + 1);
