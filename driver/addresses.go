@@ -25,7 +25,7 @@ func (d *Driver) followLeases(in *intent.Intent) {
 			e.Lease4, e.Lease6 = cmp.Or(now.Lease4, e.Lease4), cmp.Or(now.Lease6, e.Lease6)
 		})
 		if err != nil {
-			d.log.WithError(err).Error("remember the lease of a container's address")
+			d.log.WithError(err).Error("failed to store the lease of a container's address")
 		} else if changed {
 			d.loop.Wake()
 		}
@@ -48,7 +48,7 @@ func (d *Driver) giveHostAddrs(ctx context.Context, n intent.Network) (intent.Ne
 	err = d.store.Edit(func(in *intent.Intent) error {
 		now, ok := in.Networks[n.ID]
 		if !ok {
-			return fmt.Errorf("network %s was removed meanwhile", intent.ShortID(n.ID))
+			return fmt.Errorf("network %s was removed concurrently", intent.ShortID(n.ID))
 		}
 		now.HostAddrs = n.HostAddrs
 		in.Networks[n.ID] = now
@@ -78,7 +78,7 @@ func (d *Driver) hostAddrs(ctx context.Context, n intent.Network) ([]netip.Addr,
 		a, err := d.cfg.Hosts.HostAddress(ctx, pool)
 		if err != nil {
 			d.releaseHost(ctx, n.Pools, out)
-			return nil, fmt.Errorf("take an address of %s for the host: %w", pool, err)
+			return nil, fmt.Errorf("allocate a host address from %s: %w", pool, err)
 		}
 		has[pool.Prefix.Addr().Is4()] = true
 		out = append(out, a.Unmap())
@@ -95,7 +95,7 @@ func (d *Driver) releaseHost(ctx context.Context, pools []cluster.PoolKey, addrs
 			continue
 		}
 		if err := d.cfg.Hosts.ReleaseHostAddress(ctx, pool, a); err != nil {
-			d.log.WithError(err).WithField("address", a.String()).Warn("give back an address of the host; it will be found unused")
+			d.log.WithError(err).WithField("address", a.String()).Warn("failed to release a host address; it will be reclaimed later")
 		}
 	}
 }

@@ -109,8 +109,8 @@ func (r *registrar) contradiction(n intent.Network, asked cluster.Definition, ho
 		hosts = append(hosts[:most], fmt.Sprintf("%d more", len(hosts)-most))
 	}
 	// Compose has disconnected its containers by now, and would start them without the network.
-	return fmt.Errorf("network %s has %s on %s, and this one asks for %s: to join it as it is, %s; to change it, remove it there first. "+
-		"With Compose, run `docker compose up -d --force-recreate` here afterwards",
+	return fmt.Errorf("network %s uses %s on %s, but this request specifies %s; to join the existing network, %s; to change the options, first remove the network on those hosts. "+
+		"With Compose, run `docker compose up -d --force-recreate` on this host afterwards",
 		intent.PoolText(n.Pools), strings.Join(has, " "), strings.Join(hosts, ", "), strings.Join(asks, " "), strings.Join(remedies, ", "))
 }
 
@@ -153,7 +153,7 @@ func (r *registrar) replace(ctx context.Context, n intent.Network, asked cluster
 			who = append(who, r.driver.hostName(h))
 		}
 	}
-	return cluster.Network{}, fmt.Errorf("%w; nobody has that network any more, but addresses of it are kept for a day: to free them now, run %s on %s",
+	return cluster.Network{}, fmt.Errorf("%w; no host uses that network anymore, but its addresses stay reserved for a day; to release them now, run %s on %s",
 		why, strings.Join(forget, " and "), strings.Join(who, ", "))
 }
 

@@ -37,10 +37,10 @@ func (d *Driver) CreateEndpoint(ctx context.Context, r *network.CreateEndpointRe
 	err = d.store.Edit(func(in *intent.Intent) error {
 		n, ok := in.Networks[e.Network]
 		if !ok {
-			return fmt.Errorf("network %s is not known to this plugin, whose state was lost: remove the network and create it again", intent.ShortID(e.Network))
+			return fmt.Errorf("network %s is unknown to the plugin because the plugin's state was lost; remove the network and create it again", intent.ShortID(e.Network))
 		}
 		if !intent.Knows(n.Def.Mode) {
-			return fmt.Errorf("only a later release knows the mode of the network, %s: upgrade isthmus on this host", n.Def.Mode)
+			return fmt.Errorf("the network uses mode %s, which requires a newer release; upgrade isthmus on this host", n.Def.Mode)
 		}
 		if n.SharesParentMAC() {
 			if given {
@@ -56,7 +56,7 @@ func (d *Driver) CreateEndpoint(ctx context.Context, r *network.CreateEndpointRe
 		}
 		if old, ok := in.Endpoints[e.ID]; ok {
 			if old.IPv4 != e.IPv4 || old.IPv6 != e.IPv6 || given && old.MAC != e.MAC {
-				return fmt.Errorf("endpoint %s exists already with other addresses", intent.ShortID(e.ID))
+				return fmt.Errorf("endpoint %s already exists with different addresses", intent.ShortID(e.ID))
 			}
 			e = old
 			return nil
@@ -115,7 +115,7 @@ func (d *Driver) checkLeased(n intent.Network, e intent.Endpoint) error {
 	unleased := d.cfg.Addresses.Unleased()
 	for a, pool := range n.PoolsOf(e) {
 		if _, is := unleased[pool][a]; is {
-			return fmt.Errorf("address %s is not leased to this host any more: start the container again, so that it gets another one", a)
+			return fmt.Errorf("address %s is no longer leased to this host; start the container again to get a new address", a)
 		}
 	}
 	return nil
@@ -154,7 +154,7 @@ func (d *Driver) leased(n intent.Network, e intent.Endpoint) intent.Endpoint {
 func parseEndpoint(r *network.CreateEndpointRequest) (e intent.Endpoint, given bool, err error) {
 	e = intent.Endpoint{ID: r.EndpointID, Network: r.NetworkID}
 	if e.ID == "" || r.Interface == nil {
-		return e, false, fmt.Errorf("no endpoint id or no interface")
+		return e, false, fmt.Errorf("the request has no endpoint ID or no interface")
 	}
 	for _, a := range []struct {
 		text string
@@ -168,7 +168,7 @@ func parseEndpoint(r *network.CreateEndpointRequest) (e intent.Endpoint, given b
 		}
 	}
 	if !e.IPv4.IsValid() && !e.IPv6.IsValid() {
-		return e, false, fmt.Errorf("it has no address")
+		return e, false, fmt.Errorf("the endpoint has no IP address")
 	}
 	given = r.Interface.MacAddress != ""
 	if given {
@@ -176,7 +176,7 @@ func parseEndpoint(r *network.CreateEndpointRequest) (e intent.Endpoint, given b
 			return e, given, err
 		}
 		if e.MAC[0]&1 != 0 || e.MAC.IsZero() {
-			return e, given, fmt.Errorf("MAC address %s is not one of a single host: choose another --mac-address", e.MAC)
+			return e, given, fmt.Errorf("MAC address %s is not a valid unicast address; choose another --mac-address", e.MAC)
 		}
 	} else {
 		rand.Read(e.MAC[:])
@@ -189,7 +189,7 @@ func parseEndpoint(r *network.CreateEndpointRequest) (e intent.Endpoint, given b
 				return e, given, err
 			}
 		case !strings.HasPrefix(key, "com.docker."):
-			return e, given, fmt.Errorf("endpoint option %s is unknown: isthmus has no endpoint options, but for Docker's own", key)
+			return e, given, fmt.Errorf("unknown endpoint option %s; only Docker's own endpoint options are supported", key)
 		}
 	}
 	return e, given, nil
@@ -208,9 +208,9 @@ func ifname(name string) (whole, prefix string, err error) {
 	prefix = strings.TrimRight(name, "0123456789")
 	switch {
 	case !ifnames.MatchString(name) || name == "." || name == ".." || len(name) > longestIfname && (prefix == "" || len(prefix) > longestPrefix):
-		return "", "", fmt.Errorf("interface name %q: need up to %d letters, digits or signs other than '/', ':' and '%%'", name, longestIfname)
+		return "", "", fmt.Errorf("invalid interface name %q; use up to %d letters, digits or punctuation characters other than '/', ':' and '%%'", name, longestIfname)
 	case strings.HasPrefix(name, kernel.Prefix):
-		return "", "", fmt.Errorf("interface name %q: isthmus knows its own links by %q at the beginning: choose another one", name, kernel.Prefix)
+		return "", "", fmt.Errorf("interface name %q starts with %q, which is reserved for the interfaces of isthmus; choose another name", name, kernel.Prefix)
 	case len(name) > longestIfname:
 		return "", prefix, nil
 	}
@@ -221,7 +221,7 @@ func ifname(name string) (whole, prefix string, err error) {
 func (d *Driver) admit(in *intent.Intent, n intent.Network, e intent.Endpoint) error {
 	for _, a := range e.Addrs() {
 		if _, ok := n.PoolOf(a.Addr()); !ok {
-			return fmt.Errorf("address %s is outside of the network's subnets (%s)", a.Addr(), intent.PoolText(n.Pools))
+			return fmt.Errorf("address %s is outside the network's subnets (%s)", a.Addr(), intent.PoolText(n.Pools))
 		}
 	}
 	same := func(a, b cluster.MAC) bool { return a == b && !a.IsZero() }
@@ -235,9 +235,9 @@ func (d *Driver) admit(in *intent.Intent, n intent.Network, e intent.Endpoint) e
 		case other.Gone, i >= 0 && !other.Joined():
 			delete(in.Endpoints, id) // Docker forgot it: the address was given out anew
 		case i >= 0:
-			return fmt.Errorf("address %s is in use by another container of this host (endpoint %s)", e.IPs()[i], intent.ShortID(id))
+			return fmt.Errorf("address %s is in use by another container on this host (endpoint %s)", e.IPs()[i], intent.ShortID(id))
 		default:
-			return fmt.Errorf("MAC address %s is in use by another container of this host (endpoint %s): choose another --mac-address", e.MAC, intent.ShortID(id))
+			return fmt.Errorf("MAC address %s is in use by another container on this host (endpoint %s); choose another --mac-address", e.MAC, intent.ShortID(id))
 		}
 	}
 	if err := plan.CheckExclusive(in, n, e); err != nil {
@@ -246,7 +246,7 @@ func (d *Driver) admit(in *intent.Intent, n intent.Network, e intent.Endpoint) e
 	if n.Options.Foreign {
 		for a, pool := range n.PoolsOf(e) {
 			if host := d.remoteHolder(pool, a); host != "" {
-				return fmt.Errorf("address %s is in use by a container on %s: give each host an --ip-range of its own, or use --ipam-driver %s", a, host, d.cfg.Name)
+				return fmt.Errorf("address %s is in use by a container on %s; give each host its own --ip-range, or use --ipam-driver %s", a, host, d.cfg.Name)
 			}
 		}
 	}
@@ -258,7 +258,7 @@ func (d *Driver) endpoint(id string) (intent.Endpoint, intent.Network, error) {
 	in := d.store.Intent()
 	e, ok := in.Endpoints[id]
 	if !ok {
-		return e, intent.Network{}, fmt.Errorf("endpoint %s is not known to this plugin: start the container again", intent.ShortID(id))
+		return e, intent.Network{}, fmt.Errorf("endpoint %s is unknown to the plugin; start the container again", intent.ShortID(id))
 	}
 	return e, in.Networks[e.Network], nil
 }
@@ -303,7 +303,7 @@ func (d *Driver) remove(ctx context.Context, verb, id string, change func(in *in
 	}
 	if err := d.loop.Sync(ctx, network); err != nil {
 		// Docker goes on whatever is answered, and so does the loop.
-		d.log.WithError(err).WithField("endpoint", intent.ShortID(id)).Warn(verb + "; trying again in the background")
+		d.log.WithError(err).WithField("endpoint", intent.ShortID(id)).Warn(verb + " failed; retrying in the background")
 	}
 	return nil
 }

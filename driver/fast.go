@@ -45,7 +45,7 @@ func (f *fastPath) plan(ctx context.Context, w plan.World, segments []*plan.Segm
 		case off:
 			why = "FAST=off on this host"
 		case len(uplinks) == 0 && !intent.Encrypted(s.Def):
-			why = cmp.Or(why, "no link to other hosts is Ethernet")
+			why = cmp.Or(why, "no underlay interface is an Ethernet interface")
 		}
 		if why != "" {
 			plain[s.Cluster] = why
@@ -73,9 +73,9 @@ func (f *fastPath) spareCounted(ctx context.Context, w plan.World, segments []*p
 	}
 	for _, s := range fast {
 		for _, flow := range w.FastFlows(uplinks, s) {
-			why := "a rule in chain " + chains[flow] + " has to see each packet"
+			why := "a firewall rule in chain " + chains[flow] + " must see every packet"
 			if err != nil {
-				why = "a rule may have to see each packet: " + err.Error()
+				why = "cannot check whether a firewall rule must see every packet: " + err.Error()
 			} else if chains[flow] == "" {
 				continue
 			}
@@ -122,7 +122,7 @@ func (f *fastPath) apply(ctx context.Context) {
 	f.why, f.taken = why, taken
 	f.mu.Unlock()
 	if changed && why != "" && ctx.Err() == nil {
-		f.log.WithField("cause", why).Info("packets of containers take the plain path")
+		f.log.WithField("cause", why).Info("the fast path is unavailable; container traffic uses the kernel path")
 	}
 }
 

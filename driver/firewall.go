@@ -24,7 +24,7 @@ func firewallProblems(ctx context.Context, k kernel.Kernel, log logrus.FieldLogg
 	}
 	rejected, err := k.Rejected(ctx, v.FirewallPackets(segments, u.Name))
 	if err != nil {
-		log.WithError(err).Debug("cannot tell what the firewall drops")
+		log.WithError(err).Debug("cannot determine which packets the firewall drops")
 	}
 	return rejections(rejected, u.Name)
 }
@@ -111,7 +111,7 @@ func (d *Driver) DroppedPorts(ctx context.Context, found []problem.Problem) []pr
 		}
 		packets, err := d.cfg.Kernel.Rejected(ctx, packets)
 		if err != nil {
-			d.log.WithError(err).Debug("cannot tell what the firewall drops")
+			d.log.WithError(err).Debug("cannot determine which packets the firewall drops")
 		}
 		return packets
 	}

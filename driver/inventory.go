@@ -155,7 +155,7 @@ func (i *inventory) checkFree(ctx context.Context, n intent.Network, e intent.En
 		return err
 	}
 	if a, is := taken(); is {
-		return fmt.Errorf("address %s is in use by a container of this host that the plugin does not know, whose state was lost or set back: start the container again, so that it gets another one", a)
+		return fmt.Errorf("address %s is in use by a local container that is unknown to the plugin because the plugin's state was lost or rolled back; start the container again to get a new address", a)
 	}
 	return nil
 }
@@ -221,7 +221,7 @@ func (d *Driver) Find(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, firstScanTime)
 	defer cancel()
 	if err := d.inventory.scan(ctx); err != nil {
-		d.log.WithError(err).Warn("cannot look into all containers yet: addresses that the stored state lost are not known")
+		d.log.WithError(err).Warn("cannot scan all container network namespaces yet; addresses that are missing from the stored state may go undetected")
 	}
 }
 
@@ -250,7 +250,7 @@ func (i *inventory) rescan(ctx context.Context) {
 	s.last = now
 	if err := i.scan(ctx); err != nil && ctx.Err() == nil {
 		if s.logged != err.Error() {
-			i.log.WithError(err).Warn("cannot look into all sandboxes: containers that this plugin does not know may be missed")
+			i.log.WithError(err).Warn("cannot scan all container network namespaces; containers that are unknown to the plugin may go undetected")
 		}
 		s.logged = err.Error()
 	} else {
@@ -360,7 +360,7 @@ func (i *inventory) countAddresses(found []plan.Found, w plan.World, networks []
 				continue // another IPAM driver counts it
 			}
 			if err := i.addresses.Adopt(pool, p.Addr(), ""); err != nil {
-				i.log.WithError(err).WithField("sandbox", f.Sandbox).Warn("an address in a running container cannot be taken as used")
+				i.log.WithError(err).WithField("sandbox", f.Sandbox).Warn("failed to mark the address of a running container as in use")
 			}
 		}
 	}

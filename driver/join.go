@@ -74,7 +74,7 @@ const (
 // checkJoin refuses an endpoint that could not reach others, or not all that it should.
 func (d *Driver) checkJoin(ctx context.Context, e intent.Endpoint, n intent.Network, sandbox string) error {
 	if sandbox == "" {
-		return errors.New("no sandbox")
+		return errors.New("the request has no sandbox key")
 	}
 	if err := d.awaitLetIn(ctx, d.intervals.letIn); err != nil {
 		return err
@@ -102,7 +102,7 @@ func (d *Driver) join(ctx context.Context, e intent.Endpoint, n intent.Network, 
 		return d.store.Edit(func(in *intent.Intent) error {
 			now, ok := in.Endpoints[e.ID]
 			if !ok {
-				return fmt.Errorf("endpoint %s was deleted meanwhile", intent.ShortID(e.ID))
+				return fmt.Errorf("endpoint %s was deleted concurrently", intent.ShortID(e.ID))
 			}
 			if now.Sandbox != sandbox {
 				now.Sandbox, now.Inside, now.Gone = sandbox, "", false
@@ -116,7 +116,7 @@ func (d *Driver) join(ctx context.Context, e intent.Endpoint, n intent.Network, 
 	}
 	if err := d.loop.Sync(ctx, n.Cluster); err != nil {
 		if undo := inSandbox(""); undo != nil {
-			d.log.WithError(undo).Warn("undo a join")
+			d.log.WithError(undo).Warn("failed to roll back a join")
 		}
 		d.loop.Wake()
 		return err
@@ -156,7 +156,7 @@ func (d *Driver) makeInterface(ctx context.Context, id string) error {
 	h, ok := plan.Make(in, v).ByEndpoint[id]
 	switch {
 	case !ok:
-		return fmt.Errorf("endpoint %s was deleted meanwhile", intent.ShortID(id))
+		return fmt.Errorf("endpoint %s was deleted concurrently", intent.ShortID(id))
 	case h.Fault != nil:
 		return h.Fault
 	}
@@ -197,7 +197,7 @@ func (d *Driver) getsGateway(ctx context.Context, e intent.Endpoint, n intent.Ne
 	defer cancel()
 	gets, networks, err := d.cfg.Containers.Awaits(ctx, name)
 	if err != nil {
-		d.log.WithError(err).WithField("container", name).Debug("the engine does not tell the networks of a container")
+		d.log.WithError(err).WithField("container", name).Debug("cannot query Docker for the networks of a container")
 		return slices.Contains(n.OwnGateway, name)
 	}
 	for _, id := range networks {
@@ -223,6 +223,6 @@ func (d *Driver) rememberGateway(network, container string, gets bool) {
 		return nil
 	})
 	if err != nil {
-		d.log.WithError(err).WithField("container", container).Warn("remember that a container needs no docker_gwbridge")
+		d.log.WithError(err).WithField("container", container).Warn("failed to record whether a container needs docker_gwbridge")
 	}
 }

@@ -46,13 +46,13 @@ func (d *Driver) checkDHCP(n intent.Network, def cluster.Definition) error {
 	switch {
 	case !d.usesDHCP(n.Pools):
 	case intent.KindOf(n.Options.Mode) != intent.LAN:
-		return fmt.Errorf("%s does not work with mode %s, which reaches no DHCP server of a LAN: use -o mode=macvlan or -o mode=ipvlan, with -o parent=, or leave it out", flag, n.Options.Mode)
+		return fmt.Errorf("%s does not work with mode %s, which cannot reach a DHCP server in a LAN; use -o mode=macvlan or -o mode=ipvlan together with -o parent=, or omit the option", flag, n.Options.Mode)
 	case n.L3():
-		return fmt.Errorf("%s does not work with ipvlan_mode=%s, whose containers are not in the LAN but behind this host: use ipvlan_mode=l2, or leave it out", flag, intent.ParentUseOf(def).Mode)
+		return fmt.Errorf("%s does not work with ipvlan_mode=%s, in which containers are routed by this host instead of being attached to the LAN; use ipvlan_mode=l2, or omit the option", flag, intent.ParentUseOf(def).Mode)
 	case n.Options.Parent == "":
-		return errors.New(flag + " needs a LAN with a server in it: add -o parent=, or leave it out")
+		return errors.New(flag + " requires a LAN with a DHCP server; add -o parent=, or omit the option")
 	case !n.HasFamily(true):
-		return errors.New(flag + " is for IPv4, and the network has IPv6 only: leave it out, isthmus hands out the addresses then")
+		return errors.New(flag + " supports only IPv4, but the network is IPv6-only; omit the option so that isthmus allocates the addresses")
 	}
 	return nil
 }

@@ -36,7 +36,7 @@ func (d *Driver) CreateNetwork(ctx context.Context, r *network.CreateNetworkRequ
 	if old, ok := d.store.Intent().Networks[n.ID]; ok {
 		old.Options.Encrypt = cmp.Or(old.Options.Encrypt, n.Options.Encrypt) // earlier releases did not store that it is off
 		if !slices.Equal(old.Pools, n.Pools) || old.Options != n.Options {
-			return fmt.Errorf("create network: %s exists already with other subnets or options: remove it first", intent.ShortID(n.ID))
+			return fmt.Errorf("create network: %s already exists with different subnets or options; remove it first", intent.ShortID(n.ID))
 		}
 		if err := d.loop.Sync(ctx, old.Cluster); err != nil {
 			return err
@@ -57,11 +57,11 @@ func (d *Driver) createNetwork(ctx context.Context, n intent.Network) error {
 		return err
 	}
 	if n.Options.BGP && !d.cfg.BGP {
-		return errors.New("option bgp=on: no router is named: set BGP_PEERS and BGP_AS of the plugin on this host")
+		return errors.New("option bgp=on requires a BGP peer, but none is configured; set the plugin's BGP_PEERS and BGP_AS on this host")
 	}
 	if n.Options.Everywhere {
 		if d.cfg.Everywhere == nil {
-			return errors.New("option everywhere=on: nobody here asks other hosts for networks")
+			return errors.New("option everywhere=on is not available on this host")
 		}
 		if err := d.cfg.Everywhere.Check(ctx); err != nil {
 			return fmt.Errorf("option everywhere=on: %w", err)
@@ -70,7 +70,7 @@ func (d *Driver) createNetwork(ctx context.Context, n intent.Network) error {
 	if !n.Options.Foreign {
 		for _, pool := range n.Pools {
 			if !d.cfg.Addresses.Holds(pool) {
-				return fmt.Errorf("pool %s was not handed out by isthmus: pass the same NAME to --ipam-opt space=NAME and -o space=NAME, or neither", pool)
+				return fmt.Errorf("pool %s was not allocated by isthmus; pass the same NAME to --ipam-opt space=NAME and -o space=NAME, or omit both", pool)
 			}
 		}
 	}
@@ -86,7 +86,7 @@ func (d *Driver) createNetwork(ctx context.Context, n intent.Network) error {
 		return err
 	}
 	if d.encrypts(n, site.World) && n.Options.FallsBack() {
-		return fmt.Errorf("option fallback=%s does not work with ENCRYPT=on of this host: leave fallback out, or add -o encrypt=off", n.Options.Fallback)
+		return fmt.Errorf("option fallback=%s conflicts with this host's setting ENCRYPT=on; omit fallback, or add -o encrypt=off", n.Options.Fallback)
 	}
 	mode := plan.ModeOf(n.Options.Mode)
 	asked := d.ask(n, site.World)
@@ -103,7 +103,7 @@ func (d *Driver) createNetwork(ctx context.Context, n intent.Network) error {
 	}
 	if d.store.Intent().HasNetwork(n.Pools) {
 		d.log.WithFields(logrus.Fields{"network": intent.ShortID(n.ID), "subnets": intent.PoolText(n.Pools)}).
-			Info("another Docker network of this host has these subnets: both are one network, and a container can be in one of them only")
+			Info("another Docker network on this host has the same subnets; both are treated as one network, and a container can join only one of them")
 	}
 	done := d.registrar.holdOff(n.Pools)
 	defer done()
@@ -195,13 +195,13 @@ func (d *Driver) storeNetwork(ctx context.Context, n intent.Network, asked clust
 // background.
 func (d *Driver) undoNetwork(ctx context.Context, n intent.Network) {
 	if err := d.dropNetwork(n); err != nil {
-		d.log.WithError(err).Error("undo the creation of a network")
+		d.log.WithError(err).Error("failed to roll back the creation of a network")
 	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), undoTime)
 	defer cancel()
 	if n.Cluster != 0 { // else the cluster refused it, and there is nothing of it in the kernel
 		if err := d.loop.Sync(ctx, n.Cluster); err != nil {
-			d.log.WithError(err).Warn("undo the creation of a network; trying again in the background")
+			d.log.WithError(err).Warn("failed to roll back the creation of a network; retrying in the background")
 		}
 	}
 	d.releaseHost(ctx, n.Pools, n.HostAddrs)
@@ -276,7 +276,7 @@ const (
 func (d *Driver) parseNetwork(r *network.CreateNetworkRequest) (intent.Network, error) {
 	n := intent.Network{ID: r.NetworkID}
 	if n.ID == "" {
-		return n, errors.New("no network id")
+		return n, errors.New("the request has no network ID")
 	}
 	texts := map[string]string{}
 	switch generic := r.Options[genericKey].(type) {
@@ -305,7 +305,7 @@ func (d *Driver) parseNetwork(r *network.CreateNetworkRequest) (intent.Network, 
 		}
 	}
 	if len(n.Pools) == 0 {
-		return n, fmt.Errorf("the network has no subnet: add --ipam-driver %s", d.cfg.Name)
+		return n, fmt.Errorf("the network has no subnet; add --ipam-driver %s", d.cfg.Name)
 	}
 	n.Pools = cluster.PoolSet(n.Pools)
 	slices.SortFunc(n.Gateways, netip.Addr.Compare)
@@ -320,13 +320,13 @@ func (d *Driver) parsePool(n *intent.Network, data *network.IPAMData) error {
 	case err != nil:
 		return fmt.Errorf("parse pool: %w", err)
 	case prefix.Bits() == 0:
-		return fmt.Errorf("the network has no subnet: add --ipam-driver %s", d.cfg.Name)
+		return fmt.Errorf("the network has no subnet; add --ipam-driver %s", d.cfg.Name)
 	case data.AddressSpace == DHCPAddressSpace && (n.Options.Mode == intent.ModeIPvlan || n.Options.MacvlanMode == "passthru"):
-		return fmt.Errorf("--ipam-driver %s makes Docker assign a MAC to each container, but containers in this mode use the MAC of the parent: use --ipam-driver %s --ipam-opt dhcp=on", DHCPAddressSpace, d.cfg.Name)
+		return fmt.Errorf("--ipam-driver %s makes Docker assign a MAC address to each container, but containers in this mode use the MAC address of the parent interface; use --ipam-driver %s --ipam-opt dhcp=on", DHCPAddressSpace, d.cfg.Name)
 	case ours && n.Options.Foreign:
-		return errors.New("option ipam=foreign: the addresses come from isthmus: drop the option, or choose another --ipam-driver")
+		return errors.New("option ipam=foreign is set, but the IPAM driver is isthmus; omit the option, or choose another --ipam-driver")
 	case !ours && !n.Options.Foreign:
-		return fmt.Errorf("addresses of %s come from another IPAM driver, which does not know what other hosts use: add --ipam-driver %s (or -o ipam=foreign, and see to it that no two hosts use one address)", prefix, d.cfg.Name)
+		return fmt.Errorf("addresses in %s come from another IPAM driver, which does not know which addresses other hosts use; add --ipam-driver %s (or add -o ipam=foreign and make sure that no two hosts use the same address)", prefix, d.cfg.Name)
 	}
 	if err := n.Options.CheckSubnet(prefix.Masked()); err != nil {
 		return err
@@ -365,7 +365,7 @@ func (d *Driver) DiscoverDelete(context.Context, *network.DiscoveryNotification)
 
 // ErrNoNetwork is the cause when Forget is told of a network that this host does
 // not have.
-var ErrNoNetwork = errors.New("this host has no such network: name a Docker network id, a VNI or a subnet as isthmus networks lists them")
+var ErrNoNetwork = errors.New("no such network on this host; specify a Docker network ID, a VNI or a subnet as listed by isthmus networks")
 
 // Forget drops networks that Docker no longer knows, with their endpoints: what
 // is a Docker network id (or its beginning), a VNI or a pool. It returns the
@@ -386,11 +386,11 @@ func (d *Driver) Forget(ctx context.Context, what string) ([]cluster.PoolKey, er
 	case len(found) == 0:
 		return nil, fmt.Errorf("forget network %s: %w", what, ErrNoNetwork)
 	case len(clusters) > 1:
-		return nil, fmt.Errorf("forget network %s: %d networks are meant: name one by its VNI or its subnet", what, len(clusters))
+		return nil, fmt.Errorf("forget network %s: %d networks match; specify one by its VNI or subnet", what, len(clusters))
 	}
 	for _, e := range in.Endpoints {
 		if e.Joined() && slices.ContainsFunc(found, func(n intent.Network) bool { return n.ID == e.Network }) {
-			return nil, fmt.Errorf("forget network %s: a container is on it (endpoint %s): stop it first", what, intent.ShortID(e.ID))
+			return nil, fmt.Errorf("forget network %s: a container is still connected (endpoint %s); stop it first", what, intent.ShortID(e.ID))
 		}
 	}
 	var pools []cluster.PoolKey

@@ -54,7 +54,7 @@ func (d *Driver) portsFor(ctx context.Context, e intent.Endpoint, wants []portma
 		return wants, e.IPs()
 	}
 	if err != nil {
-		d.log.WithError(err).WithField("endpoint", intent.ShortID(e.ID)).Warn("cannot see which ports another network publishes: trying all")
+		d.log.WithError(err).WithField("endpoint", intent.ShortID(e.ID)).Warn("cannot determine which ports another network publishes; trying to publish all ports")
 	}
 	addrs := slices.DeleteFunc(e.IPs(), func(a netip.Addr) bool { return a.Is4() && four || a.Is6() && six })
 	if len(addrs) == 0 { // the engine only asks a way out, so somebody else set these routes
@@ -89,7 +89,7 @@ func (p *ports) publish(e intent.Endpoint, wants []portmap.Request, addrs []neti
 	err = p.store.Edit(func(in *intent.Intent) error {
 		switch _, ok := in.Endpoints[e.ID]; {
 		case !ok:
-			return fmt.Errorf("endpoint %s was deleted meanwhile", intent.ShortID(e.ID))
+			return fmt.Errorf("endpoint %s was deleted concurrently", intent.ShortID(e.ID))
 		case len(wants) == 0:
 			delete(in.Ports, e.ID)
 		default:

@@ -88,7 +88,7 @@ func (r *registrar) run(ctx context.Context) error {
 			if errors.As(err, new(*cluster.Refusal)) {
 				news = nil // what else the cluster agrees about hardly changes that
 			}
-			r.log.WithError(err).WithField("again", wait.String()).Info("the cluster does not know yet which networks this host holds")
+			r.log.WithError(err).WithField("again", wait.String()).Info("failed to register this host's networks in the cluster state; retrying")
 		}
 		timer := time.NewTimer(wait)
 		select {
@@ -265,7 +265,7 @@ func (r *registrar) adopt(n cluster.Network) error {
 		return nil
 	})
 	if changed && err == nil {
-		r.log.WithField("network", intent.PoolText(n.Pools)).Info("took over the cluster's definition of a network")
+		r.log.WithField("network", intent.PoolText(n.Pools)).Info("adopted the cluster's definition of a network")
 		r.loop.Wake()
 	}
 	return err

@@ -173,19 +173,19 @@ func (r *routers) LinkTo(ctx context.Context, router netip.Addr) (RouterLink, er
 func (r *routers) linkTo(ctx context.Context, via netip.Addr, links []kernel.Device) (string, error) {
 	if zone := via.Zone(); zone != "" {
 		if !slices.ContainsFunc(links, func(l kernel.Device) bool { return l.Name == zone }) {
-			return "", fmt.Errorf("their next hop %s is on a link that is gone", via)
+			return "", fmt.Errorf("next hop %s is on an interface that no longer exists", via)
 		}
 		return zone, nil
 	}
 	if via.Is6() && via.IsLinkLocalUnicast() {
-		return "", fmt.Errorf("their next hop %s may be on any link", via)
+		return "", fmt.Errorf("next hop %s is link-local, and its interface is unknown", via)
 	}
 	hop, err := r.kernel.NextHop(ctx, via)
 	switch {
 	case err != nil:
-		return "", fmt.Errorf("their next hop: %w", err)
+		return "", fmt.Errorf("look up next hop: %w", err)
 	case hop.Via.IsValid():
-		return "", fmt.Errorf("their next hop %s is in no subnet of this host", via)
+		return "", fmt.Errorf("next hop %s is not in a directly connected subnet", via)
 	}
 	return hop.Dev, nil
 }

@@ -182,7 +182,7 @@ func (s *store) noteBoot(boot string) error {
 		}
 		return nil
 	}); err != nil {
-		return fmt.Errorf("read the last boot: %w", err)
+		return fmt.Errorf("read the previous boot ID: %w", err)
 	}
 	if last == boot {
 		return nil
@@ -207,7 +207,7 @@ func (s *store) noteBoot(boot string) error {
 		}
 		return err
 	}); err != nil {
-		return fmt.Errorf("store the boot: %w", err)
+		return fmt.Errorf("store the boot ID: %w", err)
 	}
 	return nil
 }

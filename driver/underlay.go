@@ -43,7 +43,7 @@ func (u *underlay) SetUnderlay(addr netip.Addr, mtu int) error {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if addr = addr.Unmap(); addr.IsValid() && intent.Family(addr) != intent.Family(u.vtep) {
-		return fmt.Errorf("change underlay address: %s is %s and %s is %s: restart the plugin to change the family", u.vtep, intent.Family(u.vtep), addr, intent.Family(addr))
+		return fmt.Errorf("change underlay address: %s is %s, but %s is %s; restart the plugin to change the address family", u.vtep, intent.Family(u.vtep), addr, intent.Family(addr))
 	}
 	if addr.IsValid() {
 		u.vtep = addr
@@ -100,7 +100,7 @@ func (d *Driver) checkPaths(ctx context.Context, n intent.Network, w plan.World)
 		narrow = narrow && <-loses
 	}
 	if narrow {
-		return fmt.Errorf("the path to %s loses packets of %d bytes, %s", cluster.Listed(names), size, remedy)
+		return fmt.Errorf("the path to %s drops packets of %d bytes, %s", cluster.Listed(names), size, remedy)
 	}
 	return nil
 }
@@ -128,7 +128,7 @@ func (v *vteps) lookUp(ctx context.Context, o intent.Options) ([]netip.Addr, err
 	case o.VTEPs == "":
 		return nil, nil
 	case v.resolve == nil:
-		return nil, errors.New("option vteps: nobody here looks up names")
+		return nil, errors.New("option vteps is not available because no name resolver is configured")
 	}
 	ctx, cancel := context.WithTimeout(ctx, lookupTime)
 	defer cancel()
@@ -188,10 +188,10 @@ func (v *vteps) save(id string, found []netip.Addr) {
 		return nil
 	})
 	if err != nil {
-		v.log.WithError(err).Warn("store the addresses of other VTEPs")
+		v.log.WithError(err).Warn("failed to store the addresses of external VTEPs")
 		return
 	}
-	v.log.WithField("network", intent.ShortID(id)).WithField("vteps", found).Info("VTEPs have other addresses")
+	v.log.WithField("network", intent.ShortID(id)).WithField("vteps", found).Info("the addresses of external VTEPs changed")
 	v.loop.Wake()
 }
 

@@ -156,9 +156,9 @@ func (c *hostCutOff) SetCutOff(reason string) {
 		return
 	}
 	if reason != "" {
-		c.log.WithField("reason", reason).Warn("this host's containers are cut off from other hosts")
+		c.log.WithField("reason", reason).Warn("local containers are fenced off from other hosts")
 	} else {
-		c.log.Info("this host's containers are let in again")
+		c.log.Info("local containers are no longer fenced")
 	}
 	c.reason = reason
 	close(c.changed)
@@ -185,7 +185,7 @@ func (c *hostCutOff) awaitLetIn(ctx context.Context, limit time.Duration) error 
 		select {
 		case <-changed:
 		case <-ctx.Done():
-			return problem.Temporary(fmt.Errorf("this host's containers are cut off from other hosts: %s", reason))
+			return problem.Temporary(fmt.Errorf("local containers are fenced off from other hosts: %s", reason))
 		}
 	}
 }

@@ -19,7 +19,7 @@ const othersPort = 4789
 // segmentBegin tells a VXLAN from a VLAN in cluster.Definition.VLAN. The options by which a host is in it follow.
 const segmentBegin = "vxlan "
 
-var errNoGroup = errors.New("option discovery=multicast needs the group that all VTEPs are in: add -o group=, such as 239.1.2.3")
+var errNoGroup = errors.New("option discovery=multicast requires the multicast group that all VTEPs use; add -o group=, such as 239.1.2.3")
 
 // HasOthers reports whether others may be in the VXLAN of a network.
 func (o Options) HasOthers() bool { return o.Port != 0 }
@@ -29,9 +29,9 @@ func (o *Options) share() error {
 	o.multicast = o.multicast || o.Group.IsValid()
 	switch {
 	case !o.multicast && o.VTEPs == "" && o.Port != 0:
-		return errors.New("option port is for a vxlan that others are in: add -o discovery=multicast, or -o vteps=")
+		return errors.New("option port applies only to a VXLAN with external VTEPs; add -o discovery=multicast or -o vteps=")
 	case !o.multicast && o.Parent != "" && o.Mode == ModeVXLAN:
-		return errors.New("option parent belongs to mode macvlan or ipvlan, or to vxlan with discovery=multicast: add one of them")
+		return errors.New("option parent applies only to mode macvlan or ipvlan, or to vxlan with discovery=multicast; add one of these options")
 	case !o.multicast && o.VTEPs == "":
 		return nil
 	case o.VTEPs != "" && o.multicast && !o.Group.IsValid():
@@ -42,7 +42,7 @@ func (o *Options) share() error {
 		said bool
 	}{{"attach", o.Attach != ""}, {"arp", o.ARP != ""}, {"bum", o.BUM != ""}, {"gateway", o.Gateway != ""}, {"nat", o.NoNAT}, {"route_to", o.RouteTo != ""}, {"overlap", o.Overlap}, {"encrypt", o.Encrypt == EncryptWireGuard}} {
 		if no.said {
-			return fmt.Errorf("option %s does not work in a vxlan that others are in, which is like a LAN: leave it out", no.key)
+			return fmt.Errorf("option %s is not supported in a VXLAN with external VTEPs, which behaves like a LAN; omit the option", no.key)
 		}
 	}
 	if o.Port == 0 {
@@ -65,14 +65,14 @@ func (o Options) CheckOthers(pools []cluster.PoolKey, agreed cluster.Definition,
 		for _, word := range strings.Fields(has) {
 			how += " -o " + word
 		}
-		return fmt.Errorf("network %s was created on %s in a vxlan that others are in: use %s", PoolText(pools), creator, how)
+		return fmt.Errorf("network %s was created on %s as a VXLAN with external VTEPs; use %s", PoolText(pools), creator, how)
 	case is || !o.HasOthers():
 		return nil
 	case agreed.Mode != "":
-		return fmt.Errorf("network %s was created on %s with mode=%s, and nobody but hosts of the cluster is in it: leave discovery, group, port and vteps out, or use another --subnet",
+		return fmt.Errorf("network %s was created on %s with mode=%s and without external VTEPs; omit discovery, group, port and vteps, or use another --subnet",
 			PoolText(pools), creator, agreed.Mode)
 	case o.VNI == 0:
-		return errors.New("a vxlan that others are in needs their vni: add -o vni=")
+		return errors.New("a VXLAN with external VTEPs requires the VNI that they use; add -o vni=")
 	case !o.Group.IsValid() && o.VTEPs == "":
 		return errNoGroup
 	}

@@ -132,11 +132,11 @@ func (in *Intent) Conflict(n Network) error {
 		theirs := other.Options.local()
 		for i, ours := range n.Options.local() {
 			if ours != theirs[i] {
-				remedy := "use the same, or other subnets"
+				remedy := "use the same value or different subnets"
 				if ours.key == "parent" {
-					remedy += ". If the parents are in separate LANs, add --ipam-opt space=NAME -o space=NAME"
+					remedy += ". If the parent interfaces are in separate LANs, add --ipam-opt space=NAME -o space=NAME"
 				}
-				return fmt.Errorf("networks %s and %s of this host have the same subnets (%s) and so are one network, but the first has %s=%s, the second %s=%s: %s",
+				return fmt.Errorf("networks %s and %s on this host have the same subnets (%s) and are therefore one network, but the first has %s=%s and the second has %s=%s; %s",
 					ShortID(id), ShortID(n.ID), PoolText(n.Pools), theirs[i].key, theirs[i].value, ours.key, ours.value, remedy)
 			}
 		}

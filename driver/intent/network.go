@@ -361,7 +361,7 @@ var special = []struct{ prefix, name string }{
 func (o Options) CheckSubnet(p netip.Prefix) error {
 	for _, s := range special {
 		if r := netip.MustParsePrefix(s.prefix); r.Overlaps(p) {
-			return fmt.Errorf("subnet %s overlaps the %s range %s: choose another --subnet", p, s.name, r)
+			return fmt.Errorf("subnet %s overlaps the %s range %s; choose another --subnet", p, s.name, r)
 		}
 	}
 	least, beside := 30, "the gateway"
@@ -372,7 +372,7 @@ func (o Options) CheckSubnet(p netip.Prefix) error {
 		least, beside = 29, "the gateway and this host"
 	}
 	if p.Bits() > least {
-		return fmt.Errorf("subnet %s has no address for a container beside %s: choose a --subnet of /%d or larger", p, beside, least)
+		return fmt.Errorf("subnet %s has no address left for a container after reserving addresses for %s; choose a --subnet of /%d or larger", p, beside, least)
 	}
 	return nil
 }

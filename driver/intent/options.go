@@ -77,7 +77,7 @@ func ParseOptions(in map[string]string, host string) (Options, error) {
 	}
 	if host != "" && o.Parent != "" {
 		if o.Parent = strings.TrimSpace(cmp.Or(in["parent."+host], in["parent"])); o.Parent == "" {
-			return o, fmt.Errorf("option parent: none is for this host: add -o parent.%s=INTERFACE, or -o parent=INTERFACE for all others", host)
+			return o, fmt.Errorf("option parent is not set for this host; add -o parent.%s=INTERFACE, or -o parent=INTERFACE as the default for all hosts", host)
 		}
 	}
 	if err := o.share(); err != nil {
@@ -93,25 +93,25 @@ func (o Options) FallsBack() bool { return o.Fallback != "" && o.Fallback != "no
 func (o Options) checkTogether() error {
 	switch {
 	case o.Source != "" && o.MacvlanMode != "source":
-		return fmt.Errorf("option source belongs to -o macvlan_mode=source")
+		return fmt.Errorf("option source requires -o macvlan_mode=source")
 	case o.HostAccess && KindOf(o.Mode) == Overlay:
-		return fmt.Errorf("option host_access=on is not built yet in this version for mode %s", o.Mode)
+		return fmt.Errorf("option host_access=on is not yet supported in mode %s", o.Mode)
 	case o.BGP && o.Mode == ModeIPvlan && (o.IPvlanMode == "" || o.IPvlanMode == "l2"):
-		return fmt.Errorf("option bgp=on does not work with ipvlan_mode=l2: there the LAN has its containers: use ipvlan_mode=l3 or l3s")
+		return fmt.Errorf("option bgp=on does not work with ipvlan_mode=l2, in which containers are attached directly to the LAN; use ipvlan_mode=l3 or l3s")
 	case KindOf(o.Mode) != Routed && !IsHostGateway(o.Gateway) && (o.NoNAT || o.RouteTo != ""):
-		return fmt.Errorf("options nat and route_to are for networks that hosts route for: add -o gateway=distributed")
+		return fmt.Errorf("options nat and route_to apply only to networks whose traffic the hosts route; add -o gateway=distributed")
 	case o.Gateway == gatewayDistributed && o.ARP == "flood":
-		return fmt.Errorf("option gateway=distributed does not work with arp=flood, by which all hosts would answer for the gateway: leave arp out")
+		return fmt.Errorf("option gateway=distributed does not work with arp=flood, because every host would answer ARP requests for the gateway; omit arp")
 	case IsHostGateway(o.Gateway) && o.Attach == "macvlan":
-		return fmt.Errorf("option gateway=%s does not work with attach=macvlan, since the gateway meets containers at a bridge: leave attach out", o.Gateway)
+		return fmt.Errorf("option gateway=%s does not work with attach=macvlan, because the gateway requires a bridge; omit attach", o.Gateway)
 	case o.Foreign && IsHostGateway(o.Gateway):
-		return fmt.Errorf("option ipam=foreign does not work with gateway=%s, whose address all hosts must agree on: use isthmus as --ipam-driver", o.Gateway)
+		return fmt.Errorf("option ipam=foreign does not work with gateway=%s, because all hosts must agree on the gateway address; use isthmus as --ipam-driver", o.Gateway)
 	case o.Foreign && KindOf(o.Mode) == Routed:
-		return fmt.Errorf("option ipam=foreign does not work with mode %s: hosts route the blocks of addresses that isthmus leases to them: use isthmus as --ipam-driver", o.Mode)
+		return fmt.Errorf("option ipam=foreign does not work with mode %s, because hosts route the address blocks that isthmus leases to them; use isthmus as --ipam-driver", o.Mode)
 	case o.Encrypt == EncryptWireGuard && o.FallsBack():
-		return fmt.Errorf("option fallback=%s does not work with encrypt=wireguard, which reaches all hosts by itself: leave fallback out", o.Fallback)
+		return fmt.Errorf("option fallback=%s does not work with encrypt=wireguard, which already tunnels to all hosts; omit fallback", o.Fallback)
 	case o.MTU != 0 && o.UnderlayMTU != 0:
-		return fmt.Errorf("options mtu and %s both say the MTU, the second one that of the underlay: use one of them", dockerMTU)
+		return fmt.Errorf("options mtu and %s both set the MTU (the latter sets the underlay MTU); use only one of them", dockerMTU)
 	}
 	return nil
 }
@@ -124,16 +124,16 @@ func (o *Options) parse(key, value string) error {
 	case i < 0 && strings.HasPrefix(key, DockerPrefix):
 		return nil
 	case i < 0:
-		return fmt.Errorf("option %s is unknown: mode %s takes %s", key, o.Mode, keysOf(o.Mode))
+		return fmt.Errorf("unknown option %s; mode %s supports %s", key, o.Mode, keysOf(o.Mode))
 	}
 	p := all[i]
 	if !p.in(o.Mode) {
-		return fmt.Errorf("option %s belongs to mode %s, not to %s, which takes %s", key, strings.Join(p.modes, " or "), o.Mode, keysOf(o.Mode))
+		return fmt.Errorf("option %s applies only to mode %s; mode %s supports %s", key, strings.Join(p.modes, " or "), o.Mode, keysOf(o.Mode))
 	}
 	said := fmt.Sprintf("option %s=%s", key, value)
 	value = cmp.Or(strings.TrimSpace(value), p.alone)
 	if value == "" { // as of a shell's variable that is not set
-		return fmt.Errorf("%s has no value: give it one, or leave the option out", said)
+		return fmt.Errorf("%s has no value; specify a value, or omit the option", said)
 	}
 	if _, on := choice.Of(value, "on"); on && p.on != "" {
 		value = p.on
@@ -141,7 +141,7 @@ func (o *Options) parse(key, value string) error {
 	if p.Values != nil {
 		word, ok := choice.Of(value, p.Values...)
 		if !ok {
-			return fmt.Errorf("%s is unknown: the values are %s", said, strings.Join(p.Values, ", "))
+			return fmt.Errorf("%s is invalid; valid values are %s", said, strings.Join(p.Values, ", "))
 		}
 		value = word
 	}
@@ -259,7 +259,7 @@ var OptionKeys = []option{
 func setVNI(o *Options, value string) error {
 	n, err := number(value, 1, 1<<24-1)
 	if err == nil && o.VNI != 0 && o.VNI != uint32(n) {
-		err = fmt.Errorf("another option says %d", o.VNI)
+		err = fmt.Errorf("conflicts with another option that specifies %d", o.VNI)
 	}
 	o.VNI = uint32(n)
 	return err
@@ -267,7 +267,7 @@ func setVNI(o *Options, value string) error {
 
 func setEncrypt(o *Options, value string) error {
 	if o.Encrypt != "" && o.Encrypt != value {
-		return fmt.Errorf("another option says %s", o.Encrypt)
+		return fmt.Errorf("conflicts with another option that specifies %s", o.Encrypt)
 	}
 	o.Encrypt = value
 	return nil
@@ -275,7 +275,7 @@ func setEncrypt(o *Options, value string) error {
 
 func setGroup(o *Options, value string) (err error) {
 	if o.Group, err = netip.ParseAddr(value); err != nil || !o.Group.IsMulticast() || o.Group.Zone() != "" {
-		return errors.New("need the address of a multicast group, such as 239.1.2.3")
+		return errors.New("must be a multicast group address, such as 239.1.2.3")
 	}
 	return nil
 }
@@ -288,11 +288,11 @@ func setVTEPs(o *Options, value string) error {
 		a, err := netip.ParseAddr(text)
 		switch {
 		case err == nil && (a.IsMulticast() || a.IsUnspecified() || a.IsLoopback() || a.Zone() != ""):
-			return fmt.Errorf("%s is not the address of a machine", text)
+			return fmt.Errorf("%s is not a valid VTEP address", text)
 		case err == nil:
 			text = a.Unmap().String()
 		case !hostName.MatchString(text):
-			return fmt.Errorf("need addresses or names of VTEPs, joined by commas, and not %q", text)
+			return fmt.Errorf("must be a comma-separated list of VTEP addresses or host names, but contains %q", text)
 		}
 		list = append(list, text)
 	}
@@ -311,7 +311,7 @@ func setGateway(o *Options, value string) error {
 	}
 	var ok bool
 	if o.Gateway, ok = choice.Of(value, GatewayDocker, gatewayDistributed, "none"); !ok {
-		return fmt.Errorf("the values are docker, distributed, host:NAME, none")
+		return fmt.Errorf("valid values are docker, distributed, host:NAME, none")
 	}
 	return nil
 }
@@ -322,7 +322,7 @@ func setRouteTo(o *Options, value string) error {
 	for text := range strings.SplitSeq(value, ",") {
 		p, err := netip.ParsePrefix(strings.TrimSpace(text))
 		if err != nil {
-			return fmt.Errorf("need subnets of other networks, joined by commas, and not %q", text)
+			return fmt.Errorf("must be a comma-separated list of subnets of other networks, but contains %q", text)
 		}
 		list = append(list, p.Masked())
 	}
@@ -367,7 +367,7 @@ func ParseMACs(list string) ([]cluster.MAC, error) {
 			return nil, err
 		}
 		if m[0]&1 != 0 || m.IsZero() {
-			return nil, fmt.Errorf("%s is not the MAC address of a single host", m)
+			return nil, fmt.Errorf("%s is not a valid unicast MAC address", m)
 		}
 		out = append(out, m)
 	}
@@ -378,9 +378,9 @@ func checkParent(name string) error {
 	const nameMax = 15 // IFNAMSIZ without the zero byte
 	switch {
 	case len(name) > nameMax:
-		return fmt.Errorf("an interface name has at most %d letters: make the VLAN device under a shorter name, and name that", nameMax)
+		return fmt.Errorf("interface names are limited to %d characters; create the VLAN interface with a shorter name and use that as the parent", nameMax)
 	case strings.ContainsAny(name, "/ \t\n"):
-		return fmt.Errorf("need the name of an interface")
+		return fmt.Errorf("must be an interface name")
 	}
 	return nil
 }
@@ -389,7 +389,7 @@ var spaceName = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$`)
 
 func setSpace(o *Options, value string) error {
 	if !spaceName.MatchString(value) {
-		return fmt.Errorf("need a name of letters, digits, dots, dashes and underscores")
+		return fmt.Errorf("must be a name that consists of letters, digits, dots, dashes and underscores")
 	}
 	o.Space = value
 	return nil
@@ -398,7 +398,7 @@ func setSpace(o *Options, value string) error {
 func number(value string, least, most int) (int, error) {
 	n, err := strconv.Atoi(value)
 	if err != nil || n < least || n > most {
-		return 0, fmt.Errorf("need a number from %d to %d", least, most)
+		return 0, fmt.Errorf("must be a number from %d to %d", least, most)
 	}
 	return n, nil
 }

@@ -65,7 +65,7 @@ func (m *Gateways) ask(ctx context.Context) {
 		}
 		answers, err := m.cfg.echo(ctx, echoes)
 		if err != nil {
-			m.cfg.Log.WithError(err).Warn("hosts that are gateways cannot be asked whether they live")
+			m.cfg.Log.WithError(err).Warn("cannot ping the gateway hosts")
 			return
 		}
 		for i, host := range hosts {

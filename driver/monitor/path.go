@@ -177,13 +177,13 @@ func (m *Paths) withHealth(to plan.Target, path plan.Path, previous []oldRoute) 
 func nextHop(ctx context.Context, k kernel.Kernel, to plan.Target, v plan.World, last plan.Path) plan.Path {
 	vtep, info := v.VtepOf(to.Host), v.Member(to.Host).Info
 	if !vtep.IsValid() {
-		return plan.Path{Why: "it does not say its underlay address"}
+		return plan.Path{Why: "the host has not announced its underlay address"}
 	}
 	apart := !to.V4 && vtep.Is4() // IPv6 does not go to the VTEP
 	// The host itself answers at an IPv6 VTEP, whether or not it forwards.
 	forwards := to.V4 || info.Near6.IsValid() || !apart && info.Far6.IsValid()
 	if !forwards && (info.VTEP.IsValid() || apart && !last.Via.IsValid()) {
-		return plan.Path{Why: "it does not forward the IPv6 that arrives on its underlay link (FORWARD=on there has it do so)"}
+		return plan.Path{Why: "the host does not forward IPv6 packets that arrive on its underlay interface (set FORWARD=on on that host to enable forwarding)"}
 	}
 	hop, err := k.NextHop(ctx, vtep)
 	if err == nil && apart {
@@ -193,7 +193,7 @@ func nextHop(ctx context.Context, k kernel.Kernel, to plan.Target, v plan.World,
 		case !hop.Via.IsValid():
 			return plan.Path{Via: info.Near6, Dev: hop.Dev}
 		case !info.Far6.IsValid():
-			return plan.Path{Why: fmt.Sprintf("it is behind router %s, and has no global IPv6 address on its underlay link", hop.Via)}
+			return plan.Path{Why: fmt.Sprintf("the host is behind router %s and has no global IPv6 address on its underlay interface", hop.Via)}
 		}
 		vtep = info.Far6
 		hop, err = k.NextHop(ctx, vtep)
@@ -252,7 +252,7 @@ func (m *Paths) ask(ctx context.Context) {
 	await(ctx, m, done)
 	<-done
 	if err != nil {
-		m.cfg.Log.WithError(err).Warn("other hosts cannot be asked whether they are reached directly")
+		m.cfg.Log.WithError(err).Warn("cannot ping other hosts to check whether they are directly reachable")
 		return
 	}
 	reached, silent := map[plan.Target]bool{}, map[plan.Target]bool{}
@@ -320,9 +320,9 @@ func (h health) why() string {
 	case h.native:
 		return ""
 	case h.known:
-		return fmt.Sprintf("an ICMP echo to its own address in the network is not answered by way of %s", h.via)
+		return fmt.Sprintf("the host does not answer pings via %s to its own address in the network", h.via)
 	}
-	return fmt.Sprintf("what is sent to its containers by %s does not arrive, or is not asked for yet", h.via)
+	return fmt.Sprintf("the direct path to the host's containers via %s does not work or has not been probed yet", h.via)
 }
 
 // After a restart, the routes in the kernel say what the previous process knew of the

@@ -51,16 +51,16 @@ func ParseRequests(options map[string]any) ([]Request, error) {
 		r := Request{Proto: protocolNames[p.Proto], Port: p.Port, First: p.HostPort, Last: max(p.HostPort, p.HostPortEnd)}
 		switch {
 		case r.Proto == "":
-			return nil, fmt.Errorf("read published ports: protocol %d is none of tcp (6), udp (17) and sctp (132)", p.Proto)
+			return nil, fmt.Errorf("read published ports: protocol %d is not tcp (6), udp (17) or sctp (132)", p.Proto)
 		case r.Port == 0:
-			return nil, fmt.Errorf("read published ports: %s/%d has no port of the container", r.Proto, p.HostPort)
+			return nil, fmt.Errorf("read published ports: %s/%d has no container port", r.Proto, p.HostPort)
 		case p.HostPortEnd != 0 && p.HostPortEnd < p.HostPort, p.HostPortEnd != 0 && p.HostPort == 0:
-			return nil, fmt.Errorf("read published ports: %d-%d is no range", p.HostPort, p.HostPortEnd)
+			return nil, fmt.Errorf("read published ports: invalid port range %d-%d", p.HostPort, p.HostPortEnd)
 		}
 		if p.HostIP != "" {
 			host, err := netip.ParseAddr(p.HostIP)
 			if err != nil || host.Zone() != "" {
-				return nil, fmt.Errorf("read published ports: host address %q is none", p.HostIP)
+				return nil, fmt.Errorf("read published ports: invalid host address %q", p.HostIP)
 			}
 			// -p 0.0.0.0:80:80 is for IPv4, and -p 80:80 for both.
 			r.Host = host.Unmap()
@@ -97,7 +97,7 @@ func (r Request) String() string {
 	default:
 		ports = fmt.Sprintf("ports %d-%d", r.First, r.Last)
 	}
-	return fmt.Sprintf("%s%s/%s for %d", host, ports, r.Proto, r.Port)
+	return fmt.Sprintf("%s%s/%s for container port %d", host, ports, r.Proto, r.Port)
 }
 
 // candidates lists the ports to try in turn. Zero lets the kernel choose. Its choice may be
@@ -146,7 +146,7 @@ func ends(r Request, addrs []netip.Addr) (out []kernel.PublishedPort, err error)
 // the host, and names the user instead.
 func WhoHolds(proto string, at netip.AddrPort) string {
 	ask := map[string]string{"tcp": "ss -Hlntp", "udp": "ss -Hlnup", "sctp": "ss -HlnSp"}[proto]
-	remedy := fmt.Sprintf("on the host, %s 'sport = :%d' names it", ask, at.Port())
+	remedy := fmt.Sprintf("on the host, %s 'sport = :%d' shows which", ask, at.Port())
 	// The main thread may be in a container's network namespace just now, so ask for this one.
 	for _, table := range []string{"/proc/thread-self/net/" + proto, "/proc/thread-self/net/" + proto + "6"} {
 		uid, inode := lookInTable(table, at)
@@ -156,7 +156,7 @@ func WhoHolds(proto string, at netip.AddrPort) string {
 		if name := processWith("socket:[" + inode + "]"); name != "" {
 			return "by " + name
 		}
-		return fmt.Sprintf("by a program of the user with id %s (%s)", uid, remedy)
+		return fmt.Sprintf("by a program that runs with user ID %s (%s)", uid, remedy)
 	}
 	return "by another program (" + remedy + ")"
 }

@@ -54,7 +54,7 @@ func (t *Table) Hold(owner string, wants []Request, addrs []netip.Addr, before [
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.closed {
-		return nil, errors.New("isthmus is starting again")
+		return nil, errors.New("isthmus is restarting")
 	}
 	previous := map[uint16][]kernel.PublishedPort{} // by the container's port
 	for _, b := range before {
@@ -156,7 +156,7 @@ func (t *Table) find(owner string, w Request, addrs []netip.Addr, before []kerne
 		}
 	}
 	if w.First != w.Last {
-		return nil, fmt.Errorf("no port of the range is free; of the first: %w", first)
+		return nil, fmt.Errorf("no port in the range is free; error for the first port: %w", first)
 	}
 	return nil, first
 }
@@ -193,7 +193,7 @@ func (t *Table) take(owner string, port uint16, ends []kernel.PublishedPort, min
 func (t *Table) socketFor(owner string, e kernel.PublishedPort, mine portIndex) (socket, error) {
 	for _, h := range mine[e.Host.Port()] {
 		if overlaps(h.PublishedPort, e) {
-			return nil, fmt.Errorf("%s is published twice, for ports %d and %d", e.Host, h.To.Port(), e.To.Port())
+			return nil, fmt.Errorf("%s is published twice, for container ports %d and %d", e.Host, h.To.Port(), e.To.Port())
 		}
 	}
 	for _, h := range t.byPort[e.Host.Port()] {
@@ -201,12 +201,12 @@ func (t *Table) socketFor(owner string, e kernel.PublishedPort, mine portIndex) 
 		case h.owner == owner && h.Proto == e.Proto && h.Host == e.Host:
 			return h.socket, nil
 		case h.owner != owner && overlaps(h.PublishedPort, e):
-			return nil, fmt.Errorf("%s is taken: it is published for container endpoint %s on %s: choose another host port, or stop that container", e.Host, h.owner, h.To.Addr())
+			return nil, fmt.Errorf("%s is already published for container endpoint %s on %s; choose another host port, or stop that container", e.Host, h.owner, h.To.Addr())
 		}
 	}
 	s, err := bind(e.Proto, e.Host)
 	if errors.Is(err, errTaken) {
-		return nil, fmt.Errorf("%s is taken: %s: choose another host port, or stop that program", e.Host, WhoHolds(e.Proto, e.Host))
+		return nil, fmt.Errorf("%s is in use %s; choose another host port, or stop that program", e.Host, WhoHolds(e.Proto, e.Host))
 	}
 	return s, err
 }
@@ -255,8 +255,8 @@ type socket interface {
 }
 
 var (
-	errTaken    = errors.New("port is taken")
-	errNoFamily = errors.New("the host has no IPv6")
+	errTaken    = errors.New("port is in use")
+	errNoFamily = errors.New("IPv6 is not available on this host")
 )
 
 // bind takes a port of the host in the network namespace of the calling process; for port 0 the
@@ -277,10 +277,10 @@ func bind(proto string, at netip.AddrPort) (socket, error) {
 	case errors.Is(err, unix.EAFNOSUPPORT), errors.Is(err, unix.EADDRNOTAVAIL) && at.Addr() == netip.IPv6Unspecified():
 		return nil, errNoFamily
 	case errors.Is(err, unix.EADDRNOTAVAIL):
-		return nil, fmt.Errorf("%s is no address of this host", at.Addr())
+		return nil, fmt.Errorf("%s is not an address of this host", at.Addr())
 	case errors.Is(err, unix.EPROTONOSUPPORT) && proto == "sctp":
 		if at.Port() == 0 {
-			return nil, errors.New("the kernel of this host has no SCTP to choose a port: name one")
+			return nil, errors.New("the kernel has no SCTP support and cannot choose a port; specify a host port")
 		}
 		return unbound(at.Port()), nil
 	}

@@ -152,7 +152,7 @@ func (l *Loop) Sync(ctx context.Context, network uint32) error {
 		select {
 		case <-passed:
 		case <-ctx.Done():
-			return fmt.Errorf("apply network: the kernel did not answer in time: %w", ctx.Err())
+			return fmt.Errorf("apply network: timed out waiting for the kernel to be updated: %w", ctx.Err())
 		}
 	}
 }
@@ -177,7 +177,7 @@ func (l *Loop) Lock(ctx context.Context) error {
 	case l.kernel <- struct{}{}:
 		return nil
 	case <-ctx.Done():
-		return fmt.Errorf("wait for the kernel: %w", ctx.Err())
+		return fmt.Errorf("acquire the kernel lock: %w", ctx.Err())
 	}
 }
 
@@ -191,7 +191,7 @@ func (l *Loop) Watch(ctx context.Context) error {
 		if ctx.Err() != nil {
 			return nil
 		}
-		l.cfg.Log.WithError(err).Warn("watching the kernel failed; looking at it periodically instead")
+		l.cfg.Log.WithError(err).Warn("failed to watch the kernel for changes; falling back to polling")
 		select {
 		case <-ctx.Done():
 			return nil
@@ -273,7 +273,7 @@ func (l *Loop) backoff() time.Duration {
 func (l *Loop) logError(err error) {
 	if err == nil {
 		if l.failures > 0 {
-			l.cfg.Log.WithField("attempts", l.failures+1).Info("kernel is as it should be again")
+			l.cfg.Log.WithField("attempts", l.failures+1).Info("reconciled the kernel state after earlier failures")
 		}
 		l.failures, l.logged = 0, ""
 		return
@@ -281,7 +281,7 @@ func (l *Loop) logError(err error) {
 	l.failures++
 	if text := err.Error(); text != l.logged {
 		l.logged = text
-		l.cfg.Log.WithError(err).Warn("kernel is not as it should be; trying again")
+		l.cfg.Log.WithError(err).Warn("failed to reconcile the kernel state; retrying")
 	}
 }
 

@@ -86,7 +86,7 @@ func (l *Loop) apply(ctx context.Context, want plan.Plan, w plan.World, r *resul
 	for attempt := 0; attempt < 2; attempt++ {
 		have, err := l.cfg.Kernel.DumpBut(ctx, want.Resting)
 		if err != nil {
-			r.err = fmt.Errorf("read the kernel's state: %w", err)
+			r.err = fmt.Errorf("read kernel state: %w", err)
 			r.general = r.err
 			return a
 		}
@@ -107,7 +107,7 @@ func (l *Loop) apply(ctx context.Context, want plan.Plan, w plan.World, r *resul
 			return a
 		}
 		for _, op := range ops {
-			l.cfg.Log.WithField("op", op.String()).Debug("change kernel")
+			l.cfg.Log.WithField("op", op.String()).Debug("applying kernel change")
 		}
 		failed = l.cfg.Kernel.Do(ctx, ops)
 		for _, op := range ops {
@@ -144,7 +144,7 @@ func (l *Loop) checkRenames(ctx context.Context, planned []kernel.Device, ops []
 	}
 	current, err := l.cfg.Kernel.Links(ctx)
 	if err != nil {
-		return fmt.Errorf("list the interfaces: %w", err)
+		return fmt.Errorf("list interfaces: %w", err)
 	}
 	names := map[int]string{}
 	for _, d := range planned {
@@ -152,7 +152,7 @@ func (l *Loop) checkRenames(ctx context.Context, planned []kernel.Device, ops []
 	}
 	for _, d := range current {
 		if old, ok := names[d.Index]; ok && old != d.Name && parents[d.Name] {
-			return fmt.Errorf("interface %s was renamed to %s while its network was being updated: isthmus retries automatically", old, d.Name)
+			return fmt.Errorf("interface %s was renamed to %s while its network was being updated; isthmus retries automatically", old, d.Name)
 		}
 	}
 	return nil
@@ -368,7 +368,7 @@ func (a *announcements) queueChanges(want plan.Plan, first kernel.State, now tim
 func (l *Loop) announce(ctx context.Context, now time.Time) time.Time {
 	if out := l.announcements.takeDue(now); len(out) > 0 {
 		if err := l.cfg.Kernel.Announce(ctx, out); err != nil {
-			l.cfg.Log.WithError(err).Warn("announce a changed address to this host's containers")
+			l.cfg.Log.WithError(err).Warn("failed to announce an address change to local containers")
 		}
 	}
 	if len(l.announcements.queue) == 0 {

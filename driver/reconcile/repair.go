@@ -107,9 +107,9 @@ func repairs(ops []kernel.Op, have kernel.State, devices map[string]*plan.Segmen
 				continue
 			}
 			if there {
-				say(l.Name, kindOf(key, true), "%s (%s) %s: set right", l.Name, l.Kind, difference(was.(kernel.Link), l))
+				say(l.Name, kindOf(key, true), "%s (%s) %s; repaired by isthmus", l.Name, l.Kind, difference(was.(kernel.Link), l))
 			} else {
-				say(l.Name, kindOf(key, false), "%s (%s) was deleted: made again", l.Name, l.Kind)
+				say(l.Name, kindOf(key, false), "%s (%s) was deleted; recreated by isthmus", l.Name, l.Kind)
 			}
 			continue
 		}
@@ -130,13 +130,13 @@ func repairs(ops []kernel.Op, have kernel.State, devices map[string]*plan.Segmen
 		what, was, kind := g.one+" "+name, "was", kindOf(members[g][0].Key(), !g.gone)
 		if n := len(members[g]); n > 1 {
 			if what, was = fmt.Sprintf("%d %s", n, g.many), "were"; g.dev != "" {
-				what += " of " + g.dev
+				what += " on " + g.dev
 			}
 		}
 		if g.gone {
-			say(g.dev, kind, "%s %s gone: made again", what, was)
+			say(g.dev, kind, "%s %s deleted; recreated by isthmus", what, was)
 		} else {
-			say(g.dev, kind, "%s %s changed: set right", what, was)
+			say(g.dev, kind, "%s %s changed; repaired by isthmus", what, was)
 		}
 	}
 	return out
@@ -164,13 +164,13 @@ func difference(was, is kernel.Link) string {
 	case was.Down != is.Down:
 		return "was down"
 	case was.MTU != is.MTU:
-		return fmt.Sprintf("had MTU %d, not %d", was.MTU, is.MTU)
+		return fmt.Sprintf("had MTU %d instead of %d", was.MTU, is.MTU)
 	case was.Master != is.Master && was.Master == "":
-		return "was not in bridge " + is.Master
+		return "was detached from bridge " + is.Master
 	case was.Hindered != "":
 		return "had " + was.Hindered
 	case !is.MAC.IsZero() && was.MAC != is.MAC:
-		return fmt.Sprintf("had MAC %s, not %s", was.MAC, is.MAC)
+		return fmt.Sprintf("had MAC %s instead of %s", was.MAC, is.MAC)
 	}
 	return "was changed to " + was.String()
 }
@@ -183,7 +183,7 @@ func words(of string) (one, many string) {
 	case "fdb":
 		return "forwarding entry", "forwarding entries"
 	case "neigh":
-		return "neighbour", "neighbours"
+		return "neighbor", "neighbors"
 	case "peer":
 		return "WireGuard peer", "WireGuard peers"
 	case "fib":

@@ -161,7 +161,7 @@ func (r *restorer) rightSource(ctx context.Context, h plan.Interface) bool {
 	}
 	done, err := r.cfg.Kernel.ScopeLinkLocal(ctx, h.Interface)
 	if err != nil && !errors.Is(err, kernel.ErrNoSandbox) {
-		r.cfg.Log.WithError(err).WithField("endpoint", intent.ShortID(h.Endpoint.ID)).Warn("a container may send from its link-local address, and get no answers")
+		r.cfg.Log.WithError(err).WithField("endpoint", intent.ShortID(h.Endpoint.ID)).Warn("failed to adjust the scope of a container's link-local address; the container may use it as the source address and get no replies")
 	}
 	return done || err != nil
 }
@@ -185,8 +185,8 @@ func (r *restorer) remake(ctx context.Context, h plan.Interface, res *result) (g
 	r.placed[h.Endpoint.ID] = placement{h.Link, h.ParentIndex}
 	r.sighted = true
 	if made {
-		res.repairs = append(res.repairs, Repair{repairedInterface, "", "interface " + h.Name + " of a container was gone: made again"})
-		r.cfg.Log.WithFields(logrus.Fields{"endpoint": intent.ShortID(h.Endpoint.ID), "interface": h.Name}).Info("made a container's interface again")
+		res.repairs = append(res.repairs, Repair{repairedInterface, "", "interface " + h.Name + " of a container was deleted; recreated by isthmus"})
+		r.cfg.Log.WithFields(logrus.Fields{"endpoint": intent.ShortID(h.Endpoint.ID), "interface": h.Name}).Info("recreated a container's interface")
 	}
 	if h.Endpoint.Gone {
 		r.edit(h.Endpoint, func(e *intent.Endpoint) { e.Gone = false })
@@ -210,7 +210,7 @@ func (r *restorer) dropForgotten(untaken map[string]bool, now time.Time) {
 			limit *= 5
 		}
 		if now.Sub(begin) >= limit && !r.unseen[id].empty {
-			r.cfg.Log.WithField("endpoint", intent.ShortID(id)).Info("drop an endpoint that has no container any more")
+			r.cfg.Log.WithField("endpoint", intent.ShortID(id)).Info("removing an endpoint whose container no longer exists")
 			r.edit(in.Endpoints[id], nil)
 		}
 	}
@@ -230,7 +230,7 @@ func noteSince(times map[string]time.Time, set map[string]bool, now time.Time) {
 func (r *restorer) edit(seen intent.Endpoint, change func(*intent.Endpoint)) {
 	changed, err := r.cfg.Store.EditEndpoint(seen, change)
 	if err != nil {
-		r.cfg.Log.WithError(err).Error("remember what became of a container's interface")
+		r.cfg.Log.WithError(err).Error("failed to store the state of a container's interface")
 	} else if changed {
 		r.loop.Wake()
 	}
@@ -330,7 +330,7 @@ func (d *cutter) cutOff(ctx context.Context, h plan.Interface, r *result) {
 		d.done[who] = lastCut{e.Sandbox, now}
 	}
 	if changed {
-		d.log(e).Warn("cut a container off: this host has no right to its address any more")
+		d.log(e).Warn("fenced a container because its address is no longer leased to this host")
 	}
 }
 
@@ -342,7 +342,7 @@ func (d *cutter) connect(ctx context.Context, h plan.Interface, r *result) {
 	}
 	delete(d.all, h.Identity())
 	if changed {
-		d.log(h.Endpoint).Info("let a container in again: its address is leased to this host")
+		d.log(h.Endpoint).Info("unfenced a container because its address is leased to this host")
 	}
 }
 

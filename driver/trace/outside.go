@@ -52,7 +52,7 @@ func (w *walk) byDocker() {
 		return
 	}
 	if w.Inside.Via.IsValid() {
-		w.add("gateway", fmt.Sprintf("%s on %s, of Docker", w.Inside.Via, w.Inside.Dev))
+		w.add("gateway", fmt.Sprintf("%s on %s, managed by Docker", w.Inside.Via, w.Inside.Dev))
 	}
 	w.forwards()
 	w.masquerades()
@@ -73,7 +73,7 @@ func (w *walk) masquerades() {
 // forwards says why this host forwards nothing to the world, unless an echo shows that it does.
 func (w *walk) forwards() {
 	if p, ok := w.Known.Unforwarded(); ok && !w.here() && !w.Echo.End {
-		w.wrong("gateway", "this host forwards", p)
+		w.wrong("gateway", "forwarding on this host", p)
 	}
 }
 
@@ -84,12 +84,12 @@ func (w *walk) nat() {
 	switch {
 	case !ok || w.Back:
 	case pool.NAT || pool.Hosts && w.peer.Host != "":
-		w.object("nat", "gives packets this host's address", pool)
+		w.object("nat", "masquerades packets with this host's address", pool)
 	default:
-		w.object("nat", fmt.Sprintf("off: the world needs a route to %s", key.Prefix), pool)
+		w.object("nat", fmt.Sprintf("off; external networks need a route to %s", key.Prefix), pool)
 	}
 	if up, ok := w.Plan.State[kernel.Uplink{Dev: w.Next.Dev}.Key()]; ok {
-		w.object("gateway", w.Next.Dev+" forwards", up)
+		w.object("gateway", w.Next.Dev+" forwards packets", up)
 	}
 }
 
@@ -121,7 +121,7 @@ func (w *walk) fromHost() {
 		if intent.KindOf(there.Def.Mode) == intent.LAN {
 			p = problem.New(problem.TraceHostInLAN, problem.Facts{})
 		}
-		w.wrong("route", fmt.Sprintf("none to %s", w.peer.Addr), p)
+		w.wrong("route", fmt.Sprintf("no route to %s", w.peer.Addr), p)
 	}
 }
 
@@ -135,7 +135,7 @@ func Published(h Snapshot, port kernel.PublishedPort, own End) Way {
 	slices.Reverse(w.Hops)
 	inside := w.Hops
 	w.Hops = nil
-	w.object("port", fmt.Sprintf("%s %s leads to %s", port.Proto, port.Host, port.To), port)
+	w.object("port", fmt.Sprintf("%s %s is forwarded to %s", port.Proto, port.Host, port.To), port)
 	w.Hops = append(w.Hops, inside...)
 	return w.end()
 }
@@ -147,5 +147,5 @@ func Outside(known Known, dropped []problem.Problem) (Hop, bool) {
 	if !ok && len(dropped) > 0 {
 		p, ok = dropped[0], true
 	}
-	return Hop{Kind: "gateway", Text: "this host forwards"}.With(p), ok
+	return Hop{Kind: "gateway", Text: "forwarding on this host"}.With(p), ok
 }

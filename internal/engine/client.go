@@ -89,7 +89,9 @@ type Error struct {
 	Message string
 }
 
-func (e *Error) Error() string { return fmt.Sprintf("the engine answers %d: %s", e.Status, e.Message) }
+func (e *Error) Error() string {
+	return fmt.Sprintf("the Docker API returned status %d: %s", e.Status, e.Message)
+}
 
 // call does one request. Without a version in its path, an engine answers as the newest version that it knows, which
 // all engines from 20.10 on do (moby, daemon/server/middleware/version.go).
@@ -110,7 +112,7 @@ func (c *Client) exchange(ctx context.Context, method, path string, query url.Va
 		return nil
 	}
 	if err := json.NewDecoder(io.LimitReader(resp.Body, answerMax)).Decode(answer); err != nil {
-		return fmt.Errorf("read the engine's answer to %s %s: %w", method, path, err)
+		return fmt.Errorf("read Docker's response to %s %s: %w", method, path, err)
 	}
 	return nil
 }

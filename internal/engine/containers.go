@@ -29,8 +29,8 @@ const (
 )
 
 var (
-	errNotListed    = errors.New("the engine has not listed its containers yet")
-	errNotInspected = errors.New("the engine has not answered yet")
+	errNotListed    = errors.New("the container list has not been received from Docker yet")
+	errNotInspected = errors.New("no response from Docker yet")
 )
 
 // Containers knows the endpoints of all running containers of an engine. Events say which containers changed, and only
@@ -127,7 +127,7 @@ func (c *Containers) follow(ctx context.Context, all bool) error {
 	defer cancel()
 	stream, err := c.client.events(ctx, containerEvents, until)
 	if err != nil {
-		return fmt.Errorf("ask the engine for events: %w", err)
+		return fmt.Errorf("subscribe to Docker events: %w", err)
 	}
 	defer stream.Close()
 	listed := time.Now()
@@ -139,7 +139,7 @@ func (c *Containers) follow(ctx context.Context, all bool) error {
 		if err := events.Decode(&e); err == io.EOF && time.Until(until) < settle { // two processes, two clocks
 			return nil
 		} else if err != nil {
-			return fmt.Errorf("read the engine's events: %w", err)
+			return fmt.Errorf("read Docker events: %w", err)
 		}
 		c.apply(ctx, e, e.TimeNano < listed.UnixNano())
 	}
@@ -150,7 +150,7 @@ func (c *Containers) lost(err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.err == nil || c.err == errNotListed {
-		c.log.WithError(err).Warn("the engine tells nothing of its containers; trying on")
+		c.log.WithError(err).Warn("cannot get container updates from Docker; retrying")
 	}
 	if c.err == nil || c.err.Error() != err.Error() {
 		c.changed.Notify()
@@ -208,7 +208,7 @@ func (c *Containers) complete(ctx context.Context) {
 		return
 	}
 	if c.err != errNotListed {
-		c.log.Info("the engine tells of its containers again")
+		c.log.Info("receiving container updates from Docker again")
 	}
 	c.err = nil
 	c.touch()
@@ -352,7 +352,7 @@ func (c *Containers) failed(ctx context.Context, ctr *container, err error) {
 		return
 	}
 	if ctr.err == nil || ctr.err == errNotInspected {
-		c.log.WithError(err).WithField("container", short(ctr.id)).Warn("a container cannot be inspected; trying on")
+		c.log.WithError(err).WithField("container", short(ctr.id)).Warn("cannot inspect a container; retrying")
 		c.touch()
 	}
 	ctr.err = err

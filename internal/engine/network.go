@@ -16,7 +16,7 @@ import (
 const createTime = time.Minute
 
 // ErrInUse is why an engine does not remove a network: containers run in it.
-var ErrInUse = errors.New("containers use the network")
+var ErrInUse = errors.New("the network is in use by containers")
 
 // Network is a network of the engine, with all that it is made from. Texts are as users gave them.
 type Network struct {
@@ -142,7 +142,7 @@ func (c *Client) WatchNetworks(ctx context.Context, changed func()) error {
 	defer cancel()
 	stream, err := c.events(ctx, networkEvents, until)
 	if err != nil {
-		return fmt.Errorf("ask the engine for events: %w", err)
+		return fmt.Errorf("subscribe to Docker events: %w", err)
 	}
 	defer stream.Close()
 	changed()
@@ -151,7 +151,7 @@ func (c *Client) WatchNetworks(ctx context.Context, changed func()) error {
 		if err := events.Decode(&e); err == io.EOF && time.Until(until) < settle {
 			return nil
 		} else if err != nil {
-			return fmt.Errorf("read the engine's events: %w", err)
+			return fmt.Errorf("read Docker events: %w", err)
 		}
 	}
 }

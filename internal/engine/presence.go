@@ -18,7 +18,7 @@ import (
 )
 
 // ErrStopped is why an engine is not asked.
-var ErrStopped = errors.New("the engine is stopped, and only its user starts it")
+var ErrStopped = errors.New("dockerd is stopped, and isthmus never starts it")
 
 const (
 	// listeners has the sockets of this machine's network namespace, which is that of the engine.
@@ -51,7 +51,7 @@ type presence struct {
 func (p *presence) check() (string, error) {
 	id, err := p.find()
 	if err != nil {
-		return "", fmt.Errorf("see whether the engine runs: %w", err)
+		return "", fmt.Errorf("check whether dockerd is running: %w", err)
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()

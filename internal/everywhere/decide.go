@@ -296,7 +296,7 @@ func prefixes(n cluster.Network) string {
 }
 
 const (
-	notGiven = "isthmus may not ask the engine of this host for its networks"
+	notGiven = "isthmus has no access to the Docker API on this host, which it needs to manage networks"
 	// remindTime is for how long a user may wonder why a network is back.
 	remindTime = 10 * time.Minute
 )

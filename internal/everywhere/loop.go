@@ -34,7 +34,7 @@ type Engine interface {
 }
 
 // ErrInUse is why an engine does not remove a network.
-var ErrInUse = errors.New("containers use the network")
+var ErrInUse = errors.New("the network is in use by containers")
 
 // Ledger is what the cluster agreed about.
 type Ledger interface {
@@ -119,7 +119,7 @@ func (l *Loop) Run(ctx context.Context) error {
 		if err == nil {
 			retry = retryFirst
 		} else if ctx.Err() == nil {
-			l.Log.WithError(err).WithField("again", retry.String()).Info("this host does not have all networks as all hosts do")
+			l.Log.WithError(err).WithField("again", retry.String()).Info("failed to synchronize the networks with everywhere=on; retrying")
 			later, retry = time.After(retry), min(2*retry, retryMost)
 		}
 		news := heard
@@ -147,7 +147,7 @@ func (l *Loop) watch(ctx context.Context) {
 	for pause := retryFirst; ctx.Err() == nil; {
 		err := l.Engine.WatchNetworks(ctx, func() { pause = retryFirst; notify.Send(l.kick) })
 		if err != nil && notify.Wait(ctx, nil, pause) {
-			l.Log.WithError(err).Debug("the engine tells nothing of its networks")
+			l.Log.WithError(err).Debug("cannot watch Docker for network changes")
 			pause = min(2*pause, retryMost)
 		}
 	}
@@ -194,7 +194,7 @@ func (l *Loop) look(ctx context.Context) (*decision, error) {
 	// it drops the network.
 	var err error
 	if v.networks, err = l.Engine.Networks(ctx); err != nil {
-		return nil, fmt.Errorf("list the engine's networks: %w", err)
+		return nil, fmt.Errorf("list Docker networks: %w", err)
 	}
 	v.settled, v.inUse = l.Gossip.Settled(), map[uint32]bool{}
 	for network := range l.users(v.registry) {
@@ -317,7 +317,7 @@ func (l *Loop) create(ctx context.Context, s cluster.Shared) error {
 	if err != nil {
 		return err
 	}
-	l.Log.WithField("network", s.Name).Info("created a network that all hosts have")
+	l.Log.WithField("network", s.Name).Info("created a network with everywhere=on on this host")
 	era := eraOf(l.Ledger.Registry())
 	return l.update(func(m memory) { m.Made[id] = made{Shared: s.ID, Template: s.Template, Agreed: true, Era: era} })
 }
@@ -332,7 +332,7 @@ func (l *Loop) remove(ctx context.Context, n Network, double bool) error {
 		return nil
 	}
 	if err == nil {
-		l.Log.WithField("network", n.Template.Name).Info("removed a network that is not on all hosts any more, or twice on this one")
+		l.Log.WithField("network", n.Template.Name).Info("removed a network with everywhere=on that was removed from the cluster or duplicated on this host")
 	}
 	return err
 }
@@ -402,7 +402,7 @@ func (l *Loop) pause(is bool) map[string]made {
 // Check says why a network cannot be created with everywhere=on.
 func (l *Loop) Check(ctx context.Context) error {
 	if !l.Engine.Given() {
-		return errors.New(notGiven + ": " + l.Remedy)
+		return errors.New(notGiven + "; " + l.Remedy)
 	}
 	return l.Ledger.Understood(ctx, cluster.ShareVersion)
 }

@@ -23,7 +23,7 @@ const (
 )
 
 // errUser is why the loop creates a network later, if at all.
-var errUser = errors.New("somebody else creates it just now")
+var errUser = errors.New("the network is being created by another request")
 
 // attempt is the loop's newest try to create a network.
 type attempt struct {
@@ -81,12 +81,12 @@ func (l *Loop) Requested(pool cluster.PoolKey) (contest func(context.Context) er
 	l.contests++
 	return func(ctx context.Context) error {
 		err := l.makeWay(ctx, a)
-		l.Log.WithField("network", a.template.Name).WithField("second goes on", err == nil).Info("a network was created twice at the same moment")
+		l.Log.WithField("network", a.template.Name).WithField("second goes on", err == nil).Info("two requests created the same network concurrently")
 		l.mu.Lock()
 		defer l.mu.Unlock()
 		l.contests--
 		if err != nil {
-			return fmt.Errorf("network %s on %s was created at the same moment, and is there now or soon: use that one: %w", text(a.template.Name), pool, err)
+			return fmt.Errorf("network %s on %s was created concurrently and exists or will exist shortly; use that network: %w", text(a.template.Name), pool, err)
 		}
 		l.requested[pool] = time.Now()
 		l.attempts = slices.DeleteFunc(l.attempts, func(b *attempt) bool { return a == b })

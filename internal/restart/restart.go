@@ -98,7 +98,7 @@ func (r *Restarter) Run(ctx context.Context) error {
 func (r *Restarter) round(ctx context.Context) (idle bool) {
 	failed, err := r.engine.Failed(ctx, r.ours)
 	if err != nil {
-		r.log.WithError(err).Debug("the engine does not list its stopped containers")
+		r.log.WithError(err).Debug("cannot list stopped containers")
 		return false
 	}
 	waiting := slices.DeleteFunc(slices.Clone(failed), func(c engine.Failed) bool { return !strings.Contains(c.Error, Marker) })
@@ -136,7 +136,7 @@ func (r *Restarter) start(ctx context.Context, c engine.Failed) bool {
 	case err == nil:
 		log.Info("started a container whose previous start had failed")
 	case ctx.Err() == nil && !strings.Contains(err.Error(), Marker):
-		log.WithError(err).Warn("a container cannot be started")
+		log.WithError(err).Warn("failed to start a container")
 	}
 	return err == nil
 }

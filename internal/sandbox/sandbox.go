@@ -16,11 +16,11 @@ import (
 const Dir = "/var/run/docker/netns"
 
 // ErrNone says that a path is not, or is no longer, a mounted network namespace.
-var ErrNone = errors.New("sandbox is gone")
+var ErrNone = errors.New("the container's network namespace does not exist")
 
 // ErrUnmounted is an ErrNone that has a file: the engine has not mounted the namespace yet,
 // or not any more, or mounts it where this program does not see it.
-var ErrUnmounted = fmt.Errorf("%w: nothing is mounted there", ErrNone)
+var ErrUnmounted = fmt.Errorf("%w: nothing is mounted at its path", ErrNone)
 
 // Open opens the namespace of a sandbox, for Enter; the caller closes it. An engine
 // with another --exec-root names its own path, and a managed plugin has that

@@ -109,7 +109,7 @@ func one(found []candidate, text string, here cluster.HostID, hostName func(clus
 	for _, c := range found[:min(len(found), 8)] {
 		list = append(list, fmt.Sprintf("%s on %s", c.Addr, hostName(c.Host)))
 	}
-	return nil, fmt.Errorf("several containers are called %q: name one by its address, of %s", text, strings.Join(list, ", "))
+	return nil, fmt.Errorf("multiple containers are named %q; specify one by its address: %s", text, strings.Join(list, ", "))
 }
 
 // ends returns the ends of candidates, those of the wanted family first.
@@ -245,5 +245,5 @@ func (t *Tracer) notFound(ctx context.Context, name string) error {
 	if slices.Sort(said); len(said) > 0 {
 		return fmt.Errorf("%s", strings.Join(said, "; "))
 	}
-	return fmt.Errorf("nobody knows %q: it is no running container in a network of the cluster, no host and no address; see isthmus endpoints", name)
+	return fmt.Errorf("%q is not a running container in an isthmus network, a host, or an IP address; see isthmus endpoints", name)
 }

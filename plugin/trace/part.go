@@ -167,7 +167,7 @@ func (t *Tracer) echoes(ctx context.Context, ns *os.File, own driver.TraceEnd, r
 	took, err := within.Echo(ctx, ns, to, sizes...)
 	host.Wait()
 	if err != nil {
-		t.Log.WithError(err).Debug("cannot send echoes for a trace")
+		t.Log.WithError(err).Debug("cannot send pings for a trace")
 		return nil, e
 	}
 	e.Asked = true
@@ -223,7 +223,7 @@ func (t *Tracer) ownName(ctx context.Context, req nameRequest) (nameReply, error
 		if more := len(addrs) - 1; more > 0 {
 			also = fmt.Sprintf(" and %d more", more)
 		}
-		hop.Text = fmt.Sprintf("%s is %s%s, says %s", req.Name, addrs[0], also, by)
+		hop.Text = fmt.Sprintf("%s resolves to %s%s (answered by %s)", req.Name, addrs[0], also, by)
 	}
 	return nameReply{Addrs: addrs, Hop: hop}, nil
 }
@@ -267,13 +267,13 @@ func (t *Tracer) outside(ctx context.Context, known driver.TraceKnown, delivers 
 func (t *Tracer) dockerPort(ctx context.Context, req portRequest) (out portReply, err error) {
 	p, err := t.Engine.Published(ctx, req.Proto, req.Port)
 	if err != nil {
-		return out, fmt.Errorf("no network of isthmus has that port published, and Docker does not say whether it has: %w", err)
+		return out, fmt.Errorf("no isthmus network publishes this port, and querying Docker for it failed: %w", err)
 	}
 	hop := driver.TraceHop{Host: t.Name, Kind: "port", Text: fmt.Sprintf("%s %d", req.Proto, req.Port)}
 	if p.Name == "" {
 		return portReply{Hops: []driver.TraceHop{hop.With(problem.New(problem.TraceUnpublished, problem.Facts{}))}}, nil
 	}
-	hop.Text += fmt.Sprintf(" leads to port %d of %s, by Docker", p.Port, p.Name)
+	hop.Text += fmt.Sprintf(" is forwarded to port %d of %s by Docker", p.Port, p.Name)
 	ns, unseen := sandbox.Open(p.Sandbox, sandbox.Dir)
 	if unseen == nil {
 		defer ns.Close()
@@ -305,11 +305,11 @@ func (t *Tracer) ownFind(ctx context.Context, req findRequest) (findReply, error
 	running, ok, err := t.Engine.Runs(ctx, req.Name)
 	switch {
 	case err != nil:
-		return findReply{}, errors.New("the engine does not say")
+		return findReply{}, errors.New("cannot query Docker")
 	case !ok:
 		return findReply{}, nil
 	case running:
-		return findReply{"runs, and is in no network of isthmus, or starts just now"}, nil
+		return findReply{"is running, but is not connected to an isthmus network or is still starting"}, nil
 	}
-	return findReply{"is stopped: run `docker start " + req.Name + "` there"}, nil
+	return findReply{"is stopped; run `docker start " + req.Name + "` on that host"}, nil
 }

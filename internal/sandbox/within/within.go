@@ -67,7 +67,7 @@ func Look(ns *os.File, from, to netip.Addr) (v View, err error) {
 		return nil
 	})
 	if err != nil {
-		return v, fmt.Errorf("look into a namespace: %w", err)
+		return v, fmt.Errorf("inspect network namespace: %w", err)
 	}
 	return v, nil
 }
@@ -87,7 +87,7 @@ func Echo(ctx context.Context, ns *os.File, to netip.Addr, sizes ...int) ([]time
 	family := familyOf(to)
 	conn, err := family.open(ctx, ns)
 	if err != nil {
-		return took, fmt.Errorf("ask %s by ICMP: %w", to, err)
+		return took, fmt.Errorf("ping %s: %w", to, err)
 	}
 	defer conn.Close()
 	defer context.AfterFunc(ctx, func() { _ = conn.SetDeadline(time.Now()) })()
@@ -110,7 +110,7 @@ func Lost(ctx context.Context, ns *os.File, to netip.Addr, n int, wait time.Dura
 	family := familyOf(to)
 	conn, err := family.open(ctx, ns)
 	if err != nil {
-		return 0, fmt.Errorf("ask %s by ICMP: %w", to, err)
+		return 0, fmt.Errorf("ping %s: %w", to, err)
 	}
 	defer conn.Close()
 	const atOnce, pause = 10, 20 * time.Millisecond // so that no queue overflows, that of the socket among them
@@ -210,7 +210,7 @@ func Listens(ns *os.File, proto string, port uint16) (found bool, err error) {
 	// The states TCP_LISTEN, and TCP_CLOSE for a UDP socket that is not connected (include/net/tcp_states.h).
 	state := map[string]string{"tcp": "0A", "udp": "07"}[proto]
 	if state == "" {
-		return false, fmt.Errorf("nobody can tell who listens for %s", proto)
+		return false, fmt.Errorf("cannot list listening sockets for protocol %s", proto)
 	}
 	err = sandbox.Enter(int(ns.Fd()), func() error {
 		for _, name := range []string{proto, proto + "6"} {
@@ -255,7 +255,7 @@ func Resolve(ctx context.Context, ns *os.File, name string, v6 bool) (out []neti
 		return err
 	})
 	if err != nil {
-		return nil, fmt.Errorf("ask for %s: %w", name, err)
+		return nil, fmt.Errorf("resolve %s: %w", name, err)
 	}
 	defer conn.Close()
 	kind := dns.TypeA
@@ -265,10 +265,10 @@ func Resolve(ctx context.Context, ns *os.File, name string, v6 bool) (out []neti
 	query := new(dns.Msg).SetQuestion(dns.Fqdn(name), kind)
 	answer, _, err := new(dns.Client).ExchangeWithConnContext(ctx, query, &dns.Conn{Conn: conn})
 	if err != nil {
-		return nil, fmt.Errorf("ask for %s: %w", name, err)
+		return nil, fmt.Errorf("resolve %s: %w", name, err)
 	}
 	if answer.Rcode != dns.RcodeSuccess {
-		return nil, fmt.Errorf("the answer is %s", dns.RcodeToString[answer.Rcode])
+		return nil, fmt.Errorf("the resolver returned %s", dns.RcodeToString[answer.Rcode])
 	}
 	for _, r := range answer.Answer {
 		switch r := r.(type) {
