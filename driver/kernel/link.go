@@ -57,7 +57,7 @@ func (k Kind) Module() string {
 
 // Unsupported is the error of a kernel that cannot make links of a kind.
 func Unsupported(kind Kind) error {
-	return fmt.Errorf("kernel lacks %[1]s: load the module %[2]s (modprobe %[2]s), or boot a kernel that has it", kind, kind.Module())
+	return fmt.Errorf("kernel does not support %[1]s; load the module %[2]s (modprobe %[2]s), or boot a kernel that includes it", kind, kind.Module())
 }
 
 // Ownership says what Diff may do with a link.

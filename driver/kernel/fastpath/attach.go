@@ -126,7 +126,7 @@ func (p *Programs) setPort(variable string, index int) error {
 	}
 	device, ok := l.(*netlink.Vxlan)
 	if !ok {
-		return fmt.Errorf("%s is no VXLAN device", l.Attrs().Name)
+		return fmt.Errorf("%s is not a VXLAN device", l.Attrs().Name)
 	}
 	return p.Variables[variable].Set(binary.NativeEndian.Uint16(binary.BigEndian.AppendUint16(nil, uint16(device.Port))))
 }
@@ -174,7 +174,7 @@ func list(index int, h hook) (all []attached, tcx bool, err error) {
 	}
 	filters, err := netlink.FilterList(&netlink.Dummy{LinkAttrs: netlink.LinkAttrs{Index: index}}, h.tc)
 	if err != nil && !errors.Is(err, unix.EINVAL) && !errors.Is(err, unix.ENOENT) { // no clsact there
-		return nil, false, fmt.Errorf("list filters: %w", err)
+		return nil, false, fmt.Errorf("list tc filters: %w", err)
 	}
 	for _, f := range filters {
 		if b, ok := f.(*netlink.BpfFilter); ok {
@@ -207,7 +207,7 @@ func put(index int, h hook, tcx bool, program *ebpf.Program, name string) error 
 	}
 	err := netlink.QdiscAdd(clsact(index))
 	if err != nil && !errors.Is(err, unix.EEXIST) {
-		return fmt.Errorf("add clsact: %w", err)
+		return fmt.Errorf("add clsact qdisc: %w", err)
 	}
 	return netlink.FilterAdd(&netlink.BpfFilter{
 		FilterAttrs: netlink.FilterAttrs{LinkIndex: index, Parent: h.tc, Priority: priority, Protocol: unix.ETH_P_ALL},
@@ -233,7 +233,7 @@ func remove(index int, h hook, tcx bool, ours []attached) error {
 	for _, a := range ours {
 		if !tcx {
 			if err := netlink.FilterDel(a.filter); err != nil && !errors.Is(err, unix.ENOENT) {
-				return fmt.Errorf("remove filter %s: %w", a.name, err)
+				return fmt.Errorf("remove tc filter %s: %w", a.name, err)
 			}
 			continue
 		}
@@ -291,12 +291,12 @@ func (q Qdiscs) Bypassed(index int, kind Kind) (string, error) {
 		}
 		for _, a := range programs {
 			if !a.isOurs() {
-				return fmt.Sprintf("the program %q", a.name), nil
+				return fmt.Sprintf("the BPF program %q", a.name), nil
 			}
 		}
 		if filters {
 			if found, err := hasFilter(index, h); found || err != nil {
-				return "a filter of tc", err
+				return "a tc filter", err
 			}
 		}
 	}
@@ -309,7 +309,7 @@ func hasFilter(index int, h hook) (bool, error) {
 	r.AddData(&nl.TcMsg{Ifindex: int32(index), Parent: h.tc})
 	filters, err := r.Execute(unix.NETLINK_ROUTE, unix.RTM_NEWTFILTER)
 	if err != nil && !errors.Is(err, nl.ErrDumpInterrupted) {
-		return false, fmt.Errorf("list filters: %w", err)
+		return false, fmt.Errorf("list tc filters: %w", err)
 	}
 	for _, f := range filters {
 		if nl.DeserializeTcMsg(f).Info>>16 != priority {

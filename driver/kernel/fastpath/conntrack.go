@@ -63,7 +63,7 @@ func tend(c *ebpf.Collection, log logrus.FieldLogger) (*tender, error) {
 	wishes, err := ringbuf.NewReader(c.Maps["wishes"])
 	if err != nil {
 		ns.Close()
-		return nil, fmt.Errorf("read what programs ask for: %w", err)
+		return nil, fmt.Errorf("open ring buffer of the BPF programs: %w", err)
 	}
 	t := &tender{
 		flows: c.Maps["flows"], eased: c.Maps["eased"], tended: c.Variables["tended"], wishes: wishes,
@@ -73,7 +73,7 @@ func tend(c *ebpf.Collection, log logrus.FieldLogger) (*tender, error) {
 		defer close(t.done)
 		defer ns.Close()
 		if err := sandbox.Enter(int(ns.Fd()), t.run); err != nil {
-			log.WithError(err).Warn("packets of containers take the plain path")
+			log.WithError(err).Warn("the fast path stopped; container traffic takes the kernel path")
 		}
 	}()
 	return t, nil
@@ -122,7 +122,7 @@ func (t *tender) run() error {
 func (t *tender) warn(err error) {
 	if err != nil && !errors.Is(err, unix.ENOENT) {
 		t.warned.Do(func() {
-			t.log.WithError(err).Warn("connections take the plain path: connection tracking cannot be told of them")
+			t.log.WithError(err).Warn("cannot update connection tracking; the affected connections take the kernel path")
 		})
 	}
 }
@@ -321,7 +321,7 @@ func (conntrack) timeouts() (t timeouts, err error) {
 		}
 		seconds, err := strconv.Atoi(strings.TrimSpace(string(text)))
 		if err != nil {
-			return t, fmt.Errorf("read timeout %s: %w", name, err)
+			return t, fmt.Errorf("read conntrack timeout %s: %w", name, err)
 		}
 		*value = time.Duration(seconds) * time.Second
 	}

@@ -44,10 +44,10 @@ func Load(log logrus.FieldLogger) (*Programs, error) {
 func load(log logrus.FieldLogger, decapGSO bool) (*Programs, error) {
 	spec, err := ebpf.LoadCollectionSpecFromReader(bytes.NewReader(object))
 	if err != nil {
-		return nil, fmt.Errorf("read programs: %w", err)
+		return nil, fmt.Errorf("read BPF programs: %w", err)
 	}
 	if spec.ByteOrder != binary.NativeEndian && binary.NativeEndian.Uint16([]byte{1, 0}) != 1 {
-		return nil, fmt.Errorf("there are no programs for %s", runtime.GOARCH)
+		return nil, fmt.Errorf("no BPF programs are available for %s", runtime.GOARCH)
 	}
 	var secret [8]byte
 	if _, err := rand.Read(secret[:]); err != nil {
@@ -68,7 +68,7 @@ func load(log logrus.FieldLogger, decapGSO bool) (*Programs, error) {
 	spec.Maps["flows"].MaxEntries, spec.Maps["eased"].MaxEntries = flows, flows
 	c, err := ebpf.NewCollection(spec)
 	if err != nil {
-		return nil, fmt.Errorf("load programs: %w", explain(err))
+		return nil, fmt.Errorf("load BPF programs: %w", explain(err))
 	}
 	t, err := tend(c, log)
 	if err != nil {
@@ -159,9 +159,9 @@ func explain(err error) error {
 	var refused *ebpf.VerifierError
 	switch {
 	case errors.Is(err, unix.EPERM):
-		return errors.New("the kernel is locked down, or this process may not: " + err.Error())
+		return errors.New("the kernel is locked down, or this process lacks permission: " + err.Error())
 	case errors.As(err, &refused):
-		return fmt.Errorf("the kernel has not all that it needs, which Linux 5.13 has: %w", refused)
+		return fmt.Errorf("the kernel lacks BPF features that are available from Linux 5.13 on: %w", refused)
 	}
 	return err
 }
@@ -191,7 +191,7 @@ func fill[V comparable](m *ebpf.Map, has, want map[netip.Prefix]V) error {
 	for prefix := range has {
 		if _, still := want[prefix]; !still {
 			if err := m.Delete(blockOf(prefix)); err != nil && !errors.Is(err, ebpf.ErrKeyNotExist) {
-				return fmt.Errorf("forget %s: %w", prefix, err)
+				return fmt.Errorf("delete %s from BPF map: %w", prefix, err)
 			}
 			delete(has, prefix)
 		}
@@ -199,7 +199,7 @@ func fill[V comparable](m *ebpf.Map, has, want map[netip.Prefix]V) error {
 	for prefix, value := range want {
 		if has[prefix] != value {
 			if err := m.Put(blockOf(prefix), value); err != nil {
-				return fmt.Errorf("tell where %s is: %w", prefix, err)
+				return fmt.Errorf("add %s to BPF map: %w", prefix, err)
 			}
 			has[prefix] = value
 		}

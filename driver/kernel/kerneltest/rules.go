@@ -29,7 +29,7 @@ func (f *Fake) do(op kernel.Op) error {
 		}
 		if !present && o.Kind == kernel.Veth {
 			if o.Peer == "" {
-				return errors.New("cannot make a veth by itself")
+				return errors.New("cannot create a veth without a peer")
 			}
 			f.state.Put(kernel.Link{Name: o.Peer, Kind: kernel.Veth, MTU: o.MTU, Peer: o.Name, Down: true})
 		}
@@ -93,12 +93,12 @@ func (f *Fake) putLink(l kernel.Link) error {
 	_, foreign := f.devices[l.Name]
 	switch {
 	case foreign:
-		return errors.New("a link of this name stands in the way that isthmus did not make")
+		return errors.New("an interface with this name already exists and was not created by isthmus")
 	case present:
 		if old.Kind != l.Kind || old.Parent != l.Parent || old.VNI != l.VNI || old.Port != l.Port ||
 			old.Proxy != l.Proxy || old.Local.Is4() != l.Local.Is4() || old.VID != l.VID || old.Proto != canonical(l).Proto ||
 			(old.Mode == "passthru") != (l.Mode == "passthru") || old.Remote != l.Remote || l.Remote.IsValid() && old.Local != l.Local {
-			return fmt.Errorf("have %s: it cannot be changed in place", old)
+			return fmt.Errorf("existing %s cannot be changed in place", old)
 		}
 		if l.MAC.IsZero() {
 			l.MAC = old.MAC
@@ -127,7 +127,7 @@ func (f *Fake) putLink(l kernel.Link) error {
 		case l.Kind == kernel.VLAN && p.Down && !l.Down:
 			return fmt.Errorf("parent %s is down", l.Parent)
 		case l.MTU > p.MTU && p.MTU != 0:
-			return fmt.Errorf("mtu %d is above that of %s", l.MTU, l.Parent)
+			return fmt.Errorf("mtu %d exceeds the mtu of %s", l.MTU, l.Parent)
 		}
 		if err := f.checkParent(l); err != nil {
 			return err
@@ -194,7 +194,7 @@ func (f *Fake) checkParent(l kernel.Link) error {
 		case l.Kind != other.Kind:
 			return fmt.Errorf("parent %s is busy", l.Parent)
 		case l.Mode == "passthru" || other.Mode == "passthru":
-			return errors.New("a passthru link is alone on its parent")
+			return errors.New("a passthru link must be the only link on its parent")
 		}
 		return nil
 	}

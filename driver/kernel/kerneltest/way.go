@@ -63,7 +63,7 @@ func (f *Fake) NextHop(ctx context.Context, to netip.Addr) (kernel.NextHop, erro
 	if dev, _ := f.neighbour(to); dev != "" {
 		return kernel.NextHop{Dev: dev}, nil
 	}
-	return kernel.NextHop{}, fmt.Errorf("find the way to %s: network is unreachable", to)
+	return kernel.NextHop{}, fmt.Errorf("find route to %s: network is unreachable", to)
 }
 
 // neighbour finds the link in whose subnet an address lies.

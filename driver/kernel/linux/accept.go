@@ -173,7 +173,7 @@ func (fw *firewall) acceptForward(ops []kernel.Op) error {
 		}
 	}
 	if err := errors.Join(errs...); err != nil {
-		return fmt.Errorf("write accept rules into FORWARD: %w", err)
+		return fmt.Errorf("write accept rules to chain FORWARD: %w", err)
 	}
 	for _, op := range ops {
 		if g := kernel.Repaired(op.Object).(kernel.Guard); op.Action == kernel.Remove {
@@ -252,7 +252,7 @@ func (f nftFilter) forward() (c forwardRules, exists bool, err error) {
 	chain := func(name string) []rawRule {
 		rules, failed := f.fw.rules(table, name)
 		if failed != nil {
-			err = fmt.Errorf("list rules of %s: %w", name, failed)
+			err = fmt.Errorf("list rules of chain %s: %w", name, failed)
 		}
 		return rules
 	}

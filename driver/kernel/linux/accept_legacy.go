@@ -67,14 +67,14 @@ func (f legacyFilter) write(stale []string, accepts []kernel.Guard) error {
 			}
 			next, was, err := t.edit(stale, accepts)
 			if err != nil {
-				return fmt.Errorf("edit FORWARD of iptables-legacy: %w", err)
+				return fmt.Errorf("edit iptables-legacy chain FORWARD: %w", err)
 			}
 			err = f.replace(fd, next, was, len(t.rules))
 			switch {
 			case errors.Is(err, unix.EAGAIN) && try < xtTries:
 				continue
 			case errors.Is(err, unix.ENOENT):
-				return fmt.Errorf("the kernel lacks the match comment: load the module xt_comment (modprobe xt_comment): %w", err)
+				return fmt.Errorf("the kernel does not support the iptables comment match; load the module xt_comment (modprobe xt_comment): %w", err)
 			}
 			return err
 		}
@@ -108,11 +108,11 @@ func (f legacyFilter) read(fd int, table string) (*xtable, error) {
 	for try := 1; ; try++ {
 		info, err := head()
 		if err != nil {
-			return nil, fmt.Errorf("read table of iptables-legacy: %w", err)
+			return nil, fmt.Errorf("read iptables-legacy table: %w", err)
 		}
 		size := order.Uint32(info[xtInfo-4:])
 		if size > xtMost {
-			return nil, fmt.Errorf("read table of iptables-legacy: it has %d bytes", size)
+			return nil, fmt.Errorf("read iptables-legacy table: size of %d bytes exceeds the limit", size)
 		}
 		entries := make([]byte, xtName+8+size) // struct ipt_get_entries
 		copy(entries, table)
@@ -127,7 +127,7 @@ func (f legacyFilter) read(fd int, table string) (*xtable, error) {
 			continue
 		}
 		if err != nil {
-			return nil, fmt.Errorf("read table of iptables-legacy: %w", err)
+			return nil, fmt.Errorf("read iptables-legacy table: %w", err)
 		}
 		return parseTable(f.xfamily, info, entries[xtName+8:])
 	}
@@ -151,7 +151,7 @@ func (f legacyFilter) replace(fd int, t *xtable, was []int, had int) error {
 	defer pin.Unpin()
 	pin.Pin(&old[0])
 	if err := unix.SetsockoptString(fd, f.level, xtReplace, string(t.replacement(had, uint64(uintptr(unsafe.Pointer(&old[0])))))); err != nil {
-		return fmt.Errorf("replace table of iptables-legacy: %w", err)
+		return fmt.Errorf("replace iptables-legacy table: %w", err)
 	}
 	counters := make([]byte, xtName+8, xtName+8+len(was)*xtCounter) // struct xt_counters_info
 	copy(counters, "filter")
@@ -164,7 +164,7 @@ func (f legacyFilter) replace(fd int, t *xtable, was []int, had int) error {
 		}
 	}
 	if err := unix.SetsockoptString(fd, f.level, xtAddCounters, string(counters)); err != nil {
-		f.fw.log.WithError(err).Warn("somebody changed iptables-legacy at the same moment: its rules count packets from 0")
+		f.fw.log.WithError(err).Warn("another program changed iptables-legacy at the same time; the rule counters were reset to 0")
 	}
 	return nil
 }

@@ -43,7 +43,7 @@ func (k *Kernel) DumpBut(ctx context.Context, resting map[string]bool) (kernel.S
 		err = k.firewall.read(func(conn *nftables.Conn) error { return k.firewall.dump(conn, state) })
 	}
 	if err != nil {
-		return nil, fmt.Errorf("dump kernel: %w", err)
+		return nil, fmt.Errorf("read kernel state: %w", err)
 	}
 	return state, nil
 }
@@ -60,7 +60,7 @@ func (k *Kernel) Do(ctx context.Context, ops []kernel.Op) error {
 	var peers []kernel.Key // that were changed
 	for i := 0; i < len(ops); i++ {
 		if err := ctx.Err(); err != nil {
-			errs = append(errs, fmt.Errorf("%d operations not tried: %w", len(ops)-i, err))
+			errs = append(errs, fmt.Errorf("%d operations were not attempted: %w", len(ops)-i, err))
 			break
 		}
 		op := ops[i]
@@ -198,9 +198,9 @@ func (k *Kernel) enableIPv6(dev string) error {
 		return err
 	}
 	if mtu := l.Attrs().MTU; mtu < 1280 {
-		return fmt.Errorf("the MTU of %s is %d, and IPv6 needs 1280: raise it, or use no IPv6 addresses in this network", dev, mtu)
+		return fmt.Errorf("the MTU of %s is %d, but IPv6 needs at least 1280; raise the MTU, or do not use IPv6 addresses in this network", dev, mtu)
 	}
 	return sandbox.Enter(int(k.ns), func() error { return allowIPv6(dev) })
 }
 
-var errNoLink = errors.New("no such link of ours")
+var errNoLink = errors.New("no such isthmus interface")

@@ -82,7 +82,7 @@ func deleteFlows(family uint8, match func(flow) bool) error {
 	}
 	list, err := request(nl.IPCTNL_MSG_CT_GET, unix.NLM_F_DUMP).Execute(unix.NETLINK_NETFILTER, 0)
 	if err != nil {
-		return fmt.Errorf("list flows: %w", err)
+		return fmt.Errorf("list conntrack entries: %w", err)
 	}
 	var errs []error
 	for _, message := range list {
@@ -97,7 +97,7 @@ func deleteFlows(family uint8, match func(flow) bool) error {
 			_, err = r.Execute(unix.NETLINK_NETFILTER, 0)
 		}
 		if err != nil && !errors.Is(err, unix.ENOENT) { // gone by itself meanwhile
-			errs = append(errs, fmt.Errorf("delete flow: %w", err))
+			errs = append(errs, fmt.Errorf("delete conntrack entry: %w", err))
 		}
 	}
 	return errors.Join(errs...)
@@ -143,7 +143,7 @@ func readFlow(attributes []byte) (f flow, err error) {
 func eachAttribute(b []byte, do func(kind uint16, value []byte) error) error {
 	list, err := nl.ParseRouteAttr(b)
 	if err != nil {
-		return fmt.Errorf("read attributes: %w", err)
+		return fmt.Errorf("parse netlink attributes: %w", err)
 	}
 	for _, a := range list {
 		if err := do(a.Attr.Type&nl.NLA_TYPE_MASK, a.Value); err != nil {

@@ -34,7 +34,7 @@ func (k *Kernel) Links(ctx context.Context) ([]kernel.Device, error) {
 	}
 	k.mu.Unlock()
 	if err != nil {
-		return nil, fmt.Errorf("list links: %w", err)
+		return nil, fmt.Errorf("list interfaces: %w", err)
 	}
 	names, kinds := map[int]string{}, map[int]kernel.Kind{}
 	for _, l := range links {
@@ -107,7 +107,7 @@ func compareChildren(a, b kernel.Child) int {
 func (s sandboxes) SandboxChildren(ctx context.Context) (map[int][]kernel.Child, error) {
 	children := map[int][]kernel.Child{}
 	if err := s.addSandboxChildren(ctx, children); err != nil {
-		return nil, fmt.Errorf("look for links of the host's in sandboxes: %w", err)
+		return nil, fmt.Errorf("list macvlan and ipvlan interfaces in containers: %w", err)
 	}
 	for _, list := range children {
 		slices.SortFunc(list, compareChildren)
@@ -138,7 +138,7 @@ func (s sandboxes) addSandboxChildren(ctx context.Context, children map[int][]ke
 			return nil
 		})
 		if err != nil && !errors.Is(err, kernel.ErrNoSandbox) {
-			s.log.WithError(err).WithField("sandbox", path).Debug("cannot look for links of a parent in a sandbox")
+			s.log.WithError(err).WithField("sandbox", path).Debug("cannot list the macvlan and ipvlan interfaces of a container")
 		}
 	}
 	return nil
@@ -158,11 +158,11 @@ func (k *Kernel) driverOf(name string) string {
 func (k *Kernel) LinkTowards(ctx context.Context, to netip.Addr) (kernel.UnderlayLink, error) {
 	u, err := k.linkTowards(ctx, to.Unmap())
 	if err != nil {
-		what := "default route"
+		what := "the default route"
 		if to.IsValid() {
 			what = to.String()
 		}
-		return kernel.UnderlayLink{}, fmt.Errorf("find link towards %s: %w", what, err)
+		return kernel.UnderlayLink{}, fmt.Errorf("find interface for %s: %w", what, err)
 	}
 	return u, nil
 }
@@ -197,7 +197,7 @@ func (k *Kernel) DefaultRouteBy(ctx context.Context, link string) (u kernel.Unde
 		u, err = k.defaultRoute(ctx, l.Attrs().Index)
 	}
 	if err != nil {
-		return u, fmt.Errorf("find default route by %s: %w", link, err)
+		return u, fmt.Errorf("find default route via %s: %w", link, err)
 	}
 	return u, nil
 }
@@ -227,10 +227,10 @@ func (k *Kernel) defaultRoute(ctx context.Context, by int) (kernel.UnderlayLink,
 		}
 		return u, err
 	}
-	return kernel.UnderlayLink{}, errors.New("there is none: add one, or set ADVERTISE to an address, an interface or a prefix of this host")
+	return kernel.UnderlayLink{}, errors.New("this host has no default route; add one, or set ADVERTISE to an address, an interface or a prefix of this host")
 }
 
-var errNoAddress = errors.New("it has no global address of that family")
+var errNoAddress = errors.New("no global address in the required address family")
 
 // describeLink describes a link. Without a source address of the route's
 // own it takes the first global one of like's family. A route's MTU counts
@@ -261,7 +261,7 @@ func (k *Kernel) describeLink(ctx context.Context, index int, src netip.Addr, mt
 			return u, nil
 		}
 	}
-	return u, fmt.Errorf("link %s: %w", u.Name, errNoAddress)
+	return u, fmt.Errorf("interface %s: %w", u.Name, errNoAddress)
 }
 
 // What follows is what stands on a parent: macvlan and ipvlan links, by the words
@@ -294,19 +294,19 @@ func macvlanOf(l kernel.Link, a netlink.LinkAttrs) (netlink.Link, error) {
 		mode, ok := ipvlanModes[cmp.Or(l.Mode, "l2")]
 		flag, known := ipvlanFlags[cmp.Or(l.Flag, "bridge")]
 		if !ok || !known {
-			return nil, fmt.Errorf("no such ipvlan mode: %q, flag %q", l.Mode, l.Flag)
+			return nil, fmt.Errorf("unknown ipvlan mode %q or flag %q", l.Mode, l.Flag)
 		}
 		if !l.MAC.IsZero() {
-			return nil, errors.New("an ipvlan link has the MAC of its parent and none of its own: use macvlan for that")
+			return nil, errors.New("an ipvlan interface always uses the MAC address of its parent; use macvlan to set a MAC address")
 		}
 		return &netlink.IPVlan{LinkAttrs: a, Mode: mode, Flag: flag}, nil
 	}
 	mode, ok := macvlanModes[cmp.Or(l.Mode, "bridge")]
 	if !ok {
-		return nil, fmt.Errorf("no such macvlan mode: %q", l.Mode)
+		return nil, fmt.Errorf("unknown macvlan mode %q", l.Mode)
 	}
 	if mode == netlink.MACVLAN_MODE_PASSTHRU && !l.MAC.IsZero() {
-		return nil, errors.New("a macvlan link in mode passthru has the MAC of its parent: one of its own would become the parent's")
+		return nil, errors.New("a macvlan interface in passthru mode shares the MAC address of its parent, so setting one would change the parent's address")
 	}
 	return &netlink.Macvlan{LinkAttrs: a, Mode: mode, BCQueueLen: uint32(l.BCQueue)}, nil
 }
@@ -350,7 +350,7 @@ func setMode(ask asker, in *netlink.Handle, l netlink.Link, have, want kernel.Li
 			return err
 		}
 		if err := in.MacvlanMACAddrSet(l, macs); err != nil {
-			return fmt.Errorf("set %d sources: %w", len(macs), err)
+			return fmt.Errorf("set %d source MAC addresses: %w", len(macs), err)
 		}
 	}
 	return nil
@@ -360,7 +360,7 @@ func splitMACs(sources string) (macs []net.HardwareAddr, err error) {
 	for _, text := range strings.FieldsFunc(sources, func(r rune) bool { return r == ',' }) {
 		m, err := net.ParseMAC(text)
 		if err != nil || len(m) != 6 {
-			return nil, fmt.Errorf("parse source %q: it is no MAC", text)
+			return nil, fmt.Errorf("parse source %q: not a MAC address", text)
 		}
 		macs = append(macs, m)
 	}

@@ -88,7 +88,7 @@ func (f *fastLinks) load(ctx context.Context) error {
 func (f *fastLinks) attach(ctx context.Context, links []kernel.FastLink) (out []kernel.FastLink, err error) {
 	all, err := retry(ctx, netlink.LinkList)
 	if err != nil {
-		return nil, fmt.Errorf("list links: %w", err)
+		return nil, fmt.Errorf("list interfaces: %w", err)
 	}
 	qdiscs, err := retry(ctx, fastpath.ListQdiscs)
 	if err != nil {
@@ -141,9 +141,9 @@ func inTheWay(qdiscs fastpath.Qdiscs, link *netlink.LinkAttrs, kind fastpath.Kin
 	}
 	switch {
 	case what != "":
-		return what + " on " + where + " has to see each packet", err
+		return what + " on " + where + " must see every packet", err
 	case kind == fastpath.Veth && peerMTU(link) < link.MTU: // a veth drops what is longer, bpf_redirect_peer does not
-		return "the container at " + link.Name + " has a lower MTU than its network", err
+		return "the container attached to " + link.Name + " has a lower MTU than its network", err
 	}
 	return "", err
 }
@@ -218,7 +218,7 @@ func checkFastPath(ctx context.Context, log logrus.FieldLogger) (err error) {
 	}
 	defer programs.Close()
 	if err := sandbox.Enter(int(host.Fd()), func() error { return furnishHost(programs, int(box.Fd()), int(far.Fd())) }); err != nil {
-		return fmt.Errorf("make links for a check: %w", err)
+		return fmt.Errorf("create interfaces for the fast path self-test: %w", err)
 	}
 	if err := sandbox.Enter(int(box.Fd()), func() error {
 		if err := address("eth0", "10.0.0.2/24"); err != nil {
@@ -226,7 +226,7 @@ func checkFastPath(ctx context.Context, log logrus.FieldLogger) (err error) {
 		}
 		return netlink.RouteAdd(&netlink.Route{Gw: net.IPv4(10, 0, 0, 1)})
 	}); err != nil {
-		return fmt.Errorf("make links for a check: %w", err)
+		return fmt.Errorf("create interfaces for the fast path self-test: %w", err)
 	}
 	var echo net.PacketConn
 	if err := sandbox.Enter(int(far.Fd()), func() (err error) {
@@ -235,7 +235,7 @@ func checkFastPath(ctx context.Context, log logrus.FieldLogger) (err error) {
 		}
 		return err
 	}); err != nil {
-		return fmt.Errorf("make links for a check: %w", err)
+		return fmt.Errorf("create interfaces for the fast path self-test: %w", err)
 	}
 	defer echo.Close()
 	go func() {
@@ -255,7 +255,7 @@ func checkFastPath(ctx context.Context, log logrus.FieldLogger) (err error) {
 	}{{"routed packets", "10.0.1.2:7", box}, {"tunnels", "10.0.2.2:7", host}} {
 		var c net.Conn
 		if err := sandbox.Enter(int(way.from.Fd()), func() (err error) { c, err = net.Dial("udp4", way.to); return err }); err != nil {
-			return fmt.Errorf("check %s: %w", way.name, err)
+			return fmt.Errorf("fast path self-test with %s: %w", way.name, err)
 		}
 		err := sendUntil(ctx, c, func() bool {
 			out, in := programs.Carried()
@@ -263,11 +263,11 @@ func checkFastPath(ctx context.Context, log logrus.FieldLogger) (err error) {
 		})
 		c.Close()
 		if err != nil {
-			return fmt.Errorf("check %s: %w", way.name, err)
+			return fmt.Errorf("fast path self-test with %s: %w", way.name, err)
 		}
 		outBefore, inBefore = programs.Carried()
 	}
-	log.Debug("the fast path works")
+	log.Debug("the fast path self-test passed")
 	return nil
 }
 
@@ -288,7 +288,7 @@ func newNamespace() (ns *os.File, err error) {
 	}()
 	<-done
 	if err != nil {
-		return nil, fmt.Errorf("make a network namespace: %w", err)
+		return nil, fmt.Errorf("create network namespace: %w", err)
 	}
 	return ns, nil
 }
@@ -353,7 +353,7 @@ func sendUntil(ctx context.Context, c net.Conn, done func() bool) error {
 		case errors.Is(err, context.Canceled):
 			return err
 		case err != nil:
-			return fmt.Errorf("%d packets were answered, and none took the fast path", answered)
+			return fmt.Errorf("%d packets were answered, but none took the fast path", answered)
 		}
 		if _, err := c.Write(sent); err != nil {
 			return err

@@ -165,7 +165,7 @@ func (fw *firewall) apply(conn *nftables.Conn, ops []kernel.Op) (tables, others 
 			}
 			tables = fmt.Errorf("write nftables tables %s (%s): %w", nft.TableName, strings.Join(names, ", "), err)
 		} else if err := forgetTranslations(have, want); err != nil {
-			errs = append(errs, fmt.Errorf("forget connections of containers: %w", err))
+			errs = append(errs, fmt.Errorf("delete conntrack entries of containers: %w", err))
 		}
 	}
 	if err := fw.applySettings(ops, have); err != nil {
@@ -185,7 +185,7 @@ func (fw *firewall) dump(conn *nftables.Conn, state kernel.State) error {
 		return err
 	}
 	if err := fw.dumpAccepts(state); err != nil {
-		return fmt.Errorf("chains of Docker: %w", err)
+		return fmt.Errorf("read FORWARD chains: %w", err)
 	}
 	return nil
 }
@@ -218,7 +218,7 @@ func (fw *firewall) applySettings(ops []kernel.Op, before kernel.State) error {
 		}
 	}
 	if err := fw.forgetPorts(moved); err != nil {
-		errs = append(errs, fmt.Errorf("forget connections to published ports: %w", err))
+		errs = append(errs, fmt.Errorf("delete conntrack entries of published ports: %w", err))
 	}
 	return errors.Join(errs...)
 }

@@ -112,7 +112,7 @@ func (fw *firewall) ForwardChains(context.Context) (out []kernel.ForwardChain, e
 	err = fw.read(func(conn *nftables.Conn) error {
 		chains, err := conn.ListChains()
 		if err != nil {
-			return fmt.Errorf("list chains of nftables: %w", err)
+			return fmt.Errorf("list nftables chains: %w", err)
 		}
 		drops := map[nftables.TableFamily]bool{}
 		docker := map[bool]bool{} // whether the engine has rules somewhere, for IPv6 or not
@@ -191,14 +191,14 @@ func (t *xtable) drops(chain string) bool {
 func (k *Kernel) explainSocket(l kernel.Link, err error) error {
 	switch {
 	case errors.Is(err, unix.EADDRINUSE) && l.Port != 0:
-		remedy := "set another VXLAN_PORT on all hosts"
+		remedy := "set a different VXLAN_PORT on all hosts"
 		if l.Learns {
-			remedy = "use another port on all VTEPs, here with -o port="
+			remedy = "use a different port on all VTEPs (on this host with -o port=)"
 		}
-		return fmt.Errorf("UDP port %d is held %s: free it, or %s: %w", l.Port, k.holder(l), remedy, err)
+		return fmt.Errorf("UDP port %d is in use %s; free the port, or %s: %w", l.Port, k.holder(l), remedy, err)
 	// All devices of a port have one socket, which joins their groups (ip_mc_join_group, ipv6_sock_mc_join).
 	case errors.Is(err, unix.ENOBUFS) && l.Group.Is4():
-		return fmt.Errorf("the VXLANs of port %d are in as many multicast groups as the kernel allows, at first 20: allow more (sysctl -w net.ipv4.igmp_max_memberships=1024), or use one group for several: %w", l.Port, err)
+		return fmt.Errorf("the VXLAN devices on port %d have joined the maximum number of multicast groups (20 by default); raise the limit (sysctl -w net.ipv4.igmp_max_memberships=1024), or share one group among several networks: %w", l.Port, err)
 	}
 	return err
 }

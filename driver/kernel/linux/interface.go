@@ -26,7 +26,7 @@ func (k *Kernel) MakeInterface(ctx context.Context, h kernel.Interface) error {
 		return err
 	}
 	if err := k.makeInterface(h); err != nil {
-		return fmt.Errorf("make interface %s: %w", h.Link.Name, err)
+		return fmt.Errorf("create interface %s: %w", h.Link.Name, err)
 	}
 	return nil
 }
@@ -88,7 +88,7 @@ func (k *Kernel) removeLeftover(h kernel.Interface) error {
 			return err
 		}
 		if g := l.Attrs().Group; g != kernel.Group && g != unfinished {
-			return fmt.Errorf("a link called %s stands in the way that isthmus did not make: delete it (ip link delete %s) or rename it", name, name)
+			return fmt.Errorf("an interface named %s already exists and was not created by isthmus; delete it (ip link delete %s) or rename it", name, name)
 		}
 		if err := k.handle.LinkDel(l); err != nil && !isNotFound(err) {
 			return err
@@ -122,7 +122,7 @@ func (k *Kernel) containerLink(h kernel.Interface, name string, group uint32) (n
 		}
 		return v, nil
 	}
-	return nil, fmt.Errorf("cannot hand over a link of kind %q", h.Link.Kind)
+	return nil, fmt.Errorf("cannot create a container interface of type %q", h.Link.Kind)
 }
 
 // setUpHostEnd marks the host end of a fresh veth pair as ours, and sets it up. (The
@@ -136,7 +136,7 @@ func (k *Kernel) setUpHostEnd(h kernel.Interface) error {
 		return fmt.Errorf("set group of %s: %w", h.Host.Name, err)
 	}
 	if err := k.setLink(h.Host); err != nil {
-		return fmt.Errorf("set up %s: %w", h.Host.Name, err)
+		return fmt.Errorf("configure %s: %w", h.Host.Name, err)
 	}
 	if h.Host.Master == "" || h.Link.MAC.IsZero() {
 		return nil
@@ -146,7 +146,7 @@ func (k *Kernel) setUpHostEnd(h kernel.Interface) error {
 	if err := k.handle.NeighSet(&netlink.Neigh{
 		LinkIndex: host.Attrs().Index, Family: unix.AF_BRIDGE, Flags: netlink.NTF_MASTER, State: netlink.NUD_NOARP, HardwareAddr: net.HardwareAddr(h.Link.MAC[:]),
 	}); err != nil {
-		return fmt.Errorf("lead %s to %s: %w", h.Link.MAC, h.Host.Name, err)
+		return fmt.Errorf("add forwarding entry for %s on %s: %w", h.Link.MAC, h.Host.Name, err)
 	}
 	return nil
 }
@@ -182,7 +182,7 @@ func (k *Kernel) RestoreInterface(ctx context.Context, h kernel.Interface) (bool
 				return err
 			}
 			if l == nil {
-				return errors.New("the new interface vanished")
+				return errors.New("the new interface disappeared")
 			}
 		}
 		if h.Link.Kind == kernel.Veth {
@@ -197,7 +197,7 @@ func (k *Kernel) RestoreInterface(ctx context.Context, h kernel.Interface) (bool
 		return errors.Join(k.autoconf.restore(h, l.Attrs().Name), configure(in, l, h))
 	})
 	if err != nil {
-		return false, fmt.Errorf("make interface %s in sandbox %s again: %w", h.Link.Name, h.Sandbox, err)
+		return false, fmt.Errorf("recreate interface %s in network namespace %s: %w", h.Link.Name, h.Sandbox, err)
 	}
 	return made, nil
 }
@@ -237,7 +237,7 @@ func announceMTU(ns *os.File, in *netlink.Handle, l netlink.Link) error {
 		err = errors.Join(in.LinkSetMTU(l, mtu+1), in.LinkSetMTU(l, mtu))
 	}
 	if err != nil {
-		return fmt.Errorf("tell IPv6 of mtu %d: %w", mtu, err)
+		return fmt.Errorf("apply mtu %d to IPv6: %w", mtu, err)
 	}
 	return nil
 }
@@ -281,7 +281,7 @@ func configure(in *netlink.Handle, l netlink.Link, h kernel.Interface) error {
 		return err
 	}
 	if err := in.LinkSetUp(l); err != nil {
-		return fmt.Errorf("set up: %w", err)
+		return fmt.Errorf("bring interface up: %w", err)
 	}
 	if err := addRoutes(in, l, h.Routes); err != nil {
 		return err
@@ -367,18 +367,18 @@ func (s sandboxes) CutOff(ctx context.Context, h kernel.Interface) (bool, error)
 			return false, nil
 		}
 		if err := in.LinkSetAlias(l, strings.TrimSuffix(a.Alias, cutOffMark)+cutOffMark); err != nil {
-			return false, fmt.Errorf("mark: %w", err)
+			return false, fmt.Errorf("mark interface as fenced: %w", err)
 		}
 		// Without it the kernel drops the IPv6 addresses; Reconnect adds those that it
 		// is told of, and the routes, which go in any case.
 		_ = setIPv6(a.Name, "keep_addr_on_down", "1")
 		if err := in.LinkSetDown(l); err != nil {
-			return false, fmt.Errorf("set down: %w", err)
+			return false, fmt.Errorf("take interface down: %w", err)
 		}
 		return true, nil
 	})
 	if err != nil {
-		return false, fmt.Errorf("cut off %s in sandbox %s: %w", describeInterface(h), h.Sandbox, err)
+		return false, fmt.Errorf("fence %s in network namespace %s: %w", describeInterface(h), h.Sandbox, err)
 	}
 	return changed, nil
 }
@@ -394,18 +394,18 @@ func (s sandboxes) Reconnect(ctx context.Context, h kernel.Interface) (bool, err
 			return false, err
 		}
 		if err := in.LinkSetUp(l); err != nil {
-			return false, fmt.Errorf("set up: %w", err)
+			return false, fmt.Errorf("bring interface up: %w", err)
 		}
 		if err := addRoutes(in, l, h.Routes); err != nil {
 			return false, err
 		}
 		if err := in.LinkSetAlias(l, alias); err != nil {
-			return false, fmt.Errorf("remove the mark: %w", err)
+			return false, fmt.Errorf("remove fence mark: %w", err)
 		}
 		return true, nil
 	})
 	if err != nil {
-		return false, fmt.Errorf("let in %s in sandbox %s: %w", describeInterface(h), h.Sandbox, err)
+		return false, fmt.Errorf("reconnect %s in network namespace %s: %w", describeInterface(h), h.Sandbox, err)
 	}
 	return changed, nil
 }

@@ -47,7 +47,7 @@ type indexed struct {
 func (k *Kernel) dumpLinks(ctx context.Context, state kernel.State) (indexed, error) {
 	links, err := retry(ctx, k.handle.LinkList)
 	if err != nil {
-		return indexed{}, fmt.Errorf("links: %w", err)
+		return indexed{}, fmt.Errorf("list interfaces: %w", err)
 	}
 	names := make(map[int]string, len(links))
 	for _, l := range links {
@@ -170,10 +170,10 @@ func (k *Kernel) addLink(l kernel.Link) error {
 			return k.setLink(l) // present already
 		}
 		if l.Kind == kernel.VLAN {
-			return fmt.Errorf("VLAN %d of %s is in use by another device of this host: name that one as the parent (ip -d link show type vlan), or delete it: %w", l.VID, l.Parent, err)
+			return fmt.Errorf("VLAN %d of %s is in use by another interface on this host; use that interface as the parent (ip -d link show type vlan), or delete it: %w", l.VID, l.Parent, err)
 		}
 		if l.Kind == kernel.VXLAN {
-			return fmt.Errorf("VNI %d on UDP port %d is in use by another VXLAN device of this host: delete that one (ip -d link show type vxlan), or choose another vni: %w", l.VNI, l.Port, err)
+			return fmt.Errorf("VNI %d on UDP port %d is in use by another VXLAN device on this host; delete that device (ip -d link show type vxlan), or choose another vni: %w", l.VNI, l.Port, err)
 		}
 	}
 	if err != nil {
@@ -241,7 +241,7 @@ func (k *Kernel) describe(l kernel.Link) (netlink.Link, error) {
 		}
 		proto, ok := vlanProtos[cmp.Or(l.Proto, "802.1q")]
 		if !ok {
-			return nil, fmt.Errorf("no such VLAN protocol: %q", l.Proto)
+			return nil, fmt.Errorf("unknown VLAN protocol %q", l.Proto)
 		}
 		return &netlink.Vlan{LinkAttrs: a, VlanId: int(l.VID), VlanProtocol: proto}, nil
 	case kernel.Dummy:
@@ -257,7 +257,7 @@ func (k *Kernel) describe(l kernel.Link) (netlink.Link, error) {
 			return v, nil
 		}
 	}
-	return nil, fmt.Errorf("cannot make a link of kind %q by itself", l.Kind)
+	return nil, fmt.Errorf("cannot create a standalone interface of type %q", l.Kind)
 }
 
 // addPair makes a veth pair that stays in the host's namespace. The near end
@@ -313,14 +313,14 @@ func (k *Kernel) setLink(l kernel.Link) error {
 		return err
 	}
 	if !ours(cur, names) {
-		return fmt.Errorf("a link of this name stands in the way that isthmus did not make: delete it (ip link delete %s) or rename it", l.Name)
+		return fmt.Errorf("an interface with this name already exists and was not created by isthmus; delete it (ip link delete %s) or rename it", l.Name)
 	}
 	have, ok := linkOf(cur, names)
 	if l.Kind == kernel.WireGuard {
 		have.Port = l.Port // which the caller knows
 	}
 	if !ok || !kernel.Changeable(have, l) {
-		return fmt.Errorf("have %s: it cannot be changed in place", have)
+		return fmt.Errorf("existing %s cannot be changed in place", have)
 	}
 	if err := k.handle.LinkSetIP6AddrGenMode(cur, addrGenNone); err != nil &&
 		!errors.Is(err, unix.EAFNOSUPPORT) && !errors.Is(err, unix.EOPNOTSUPP) { // a host without IPv6
@@ -356,21 +356,21 @@ func (k *Kernel) setLink(l kernel.Link) error {
 		}
 	} else if l.Master != "" {
 		if err := k.letPass(cur.Attrs().Index); err != nil {
-			return fmt.Errorf("set the flags of the port: %w", err)
+			return fmt.Errorf("set bridge port flags: %w", err)
 		}
 	}
 	switch {
 	case have.Down && !l.Down:
 		err := k.handle.LinkSetUp(cur)
 		if errors.Is(err, unix.ENETDOWN) && l.Kind == kernel.VLAN {
-			return fmt.Errorf("set up: its parent %[1]s is down: set that up (ip link set %[1]s up): %[2]w", l.Parent, err)
+			return fmt.Errorf("bring interface up: parent interface %[1]s is down; bring it up (ip link set %[1]s up): %[2]w", l.Parent, err)
 		}
 		if err != nil {
-			return fmt.Errorf("set up: %w", err)
+			return fmt.Errorf("bring interface up: %w", err)
 		}
 	case l.Down && !have.Down:
 		if err := k.handle.LinkSetDown(cur); err != nil {
-			return fmt.Errorf("set down: %w", err)
+			return fmt.Errorf("take interface down: %w", err)
 		}
 	}
 	return nil
@@ -386,7 +386,7 @@ func (k *Kernel) setMaster(l netlink.Link, master string) error {
 	}
 	err = k.handle.LinkSetMasterByIndex(l, m.Attrs().Index)
 	if errors.Is(err, unix.EXFULL) { // See BR_MAX_PORTS in net/bridge/br_private.h.
-		return fmt.Errorf("the bridge has the 1,023 ports that Linux allows: run the container on another host or in another network: %w", err)
+		return fmt.Errorf("the bridge has reached the Linux limit of 1,023 ports; run the container on another host or in another network: %w", err)
 	}
 	return err
 }
@@ -421,10 +421,10 @@ const (
 // it; a packet that is too large is an ICMP error, and no fragments.
 func tunnelOf(l kernel.Link, a netlink.LinkAttrs) (netlink.Link, error) {
 	if !l.Local.IsValid() || !l.Remote.IsValid() || l.Local.Is4() != l.Remote.Is4() {
-		return nil, fmt.Errorf("a tunnel needs two addresses of one family, not %q and %q", l.Local, l.Remote)
+		return nil, fmt.Errorf("a tunnel needs two addresses of the same family, got %q and %q", l.Local, l.Remote)
 	}
 	if !l.MAC.IsZero() {
-		return nil, errors.New("a tunnel has no MAC")
+		return nil, errors.New("a tunnel cannot have a MAC address")
 	}
 	local, remote := l.Local.AsSlice(), l.Remote.AsSlice()
 	switch {

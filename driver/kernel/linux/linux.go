@@ -84,7 +84,7 @@ func Open(c Config) (*Kernel, error) {
 	k.fastLinks.blocks = k.encryptedBlocks
 	if err := k.open(); err != nil {
 		k.Close()
-		return nil, fmt.Errorf("open kernel: %w", err)
+		return nil, fmt.Errorf("open kernel sockets: %w", err)
 	}
 	return k, nil
 }
@@ -230,7 +230,7 @@ func (fw *firewall) generation() (uint32, error) {
 	req.AddData(&nl.Nfgenmsg{Version: nl.NFNETLINK_V0})
 	msgs, err := req.Execute(unix.NETLINK_NETFILTER, 0)
 	if err != nil {
-		return 0, fmt.Errorf("read the generation of nftables: %w", err)
+		return 0, fmt.Errorf("read nftables generation: %w", err)
 	}
 	for _, m := range msgs {
 		attrs, err := nl.ParseRouteAttr(m[nl.SizeofNfgenmsg:])
@@ -243,7 +243,7 @@ func (fw *firewall) generation() (uint32, error) {
 			}
 		}
 	}
-	return 0, errors.New("nftables does not tell its generation")
+	return 0, errors.New("nftables did not report its generation")
 }
 
 // hasChain asks for one chain: a list of all may lack it, where somebody changes nftables
@@ -347,13 +347,13 @@ func (k *Kernel) wireless() (map[int]bool, error) {
 	req.AddData(&nl.Genlmsg{Command: nl80211GetInterface})
 	msgs, err := req.Execute(unix.NETLINK_GENERIC, family.ID)
 	if err != nil {
-		return nil, fmt.Errorf("list wireless links: %w", err)
+		return nil, fmt.Errorf("list wireless interfaces: %w", err)
 	}
 	out := map[int]bool{}
 	for _, m := range msgs {
 		attrs, err := nl.ParseRouteAttr(m[nl.SizeofGenlmsg:])
 		if err != nil {
-			return nil, fmt.Errorf("list wireless links: %w", err)
+			return nil, fmt.Errorf("list wireless interfaces: %w", err)
 		}
 		for _, a := range attrs {
 			if a.Attr.Type == nl80211Ifindex && len(a.Value) == 4 {
@@ -405,7 +405,7 @@ func (k *Kernel) supports(kind kernel.Kind) (bool, error) {
 			return true, nil
 		}
 	}
-	return false, fmt.Errorf("ask the kernel for %s: %w", kind, err)
+	return false, fmt.Errorf("check kernel support for %s: %w", kind, err)
 }
 
 // explain says what the kernel's refusal to create a link means.
@@ -420,9 +420,9 @@ func (k *Kernel) explain(l kernel.Link, err error) error {
 		}
 	case l.Parent == "":
 	case errors.Is(err, unix.EBUSY):
-		return fmt.Errorf("%s is busy: it is a port of a bridge or bond, or macvlan and ipvlan links would meet on it; name the bridge or bond as the parent, or another one: %w", l.Parent, err)
+		return fmt.Errorf("%s is busy: it is a port of a bridge or bond, or it would have both macvlan and ipvlan interfaces; use the bridge or bond as the parent, or choose another parent: %w", l.Parent, err)
 	case errors.Is(err, unix.EINVAL) && l.Kind == kernel.Macvlan:
-		return fmt.Errorf("%s takes no such link: it is no Ethernet, has a lower MTU, or one of it and its macvlan links is in mode passthru, which is alone on its parent: %w", l.Parent, err)
+		return fmt.Errorf("cannot create a macvlan interface on %s: the parent is not an Ethernet interface, its MTU is too low, or a macvlan interface in passthru mode would have to share it: %w", l.Parent, err)
 	}
 	return err
 }

@@ -55,7 +55,7 @@ func (k *Kernel) dumpEntries(ctx context.Context, state kernel.State, links inde
 		}
 		list, err := retry(ctx, func() ([]netlink.Neigh, error) { return k.entries(family, on, len(resting) > 0 && len(on) <= fewLinks) })
 		if err != nil && !(family == unix.AF_INET6 && isNoFamily(err)) {
-			return fmt.Errorf("neighbours of family %d: %w", family, err)
+			return fmt.Errorf("list neighbors of address family %d: %w", family, err)
 		}
 		for _, n := range list {
 			dev, ok := on[n.LinkIndex]

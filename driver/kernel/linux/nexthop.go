@@ -29,14 +29,14 @@ func (k *Kernel) NextHop(_ context.Context, to netip.Addr) (kernel.NextHop, erro
 	routes, err := k.handle.RouteGet(to.Unmap().AsSlice())
 	switch {
 	case err != nil:
-		return kernel.NextHop{}, fmt.Errorf("find the way to %s: %w", to, err)
+		return kernel.NextHop{}, fmt.Errorf("find route to %s: %w", to, err)
 	case len(routes) == 0 || routes[0].Type != unix.RTN_UNICAST:
-		return kernel.NextHop{}, fmt.Errorf("find the way to %s: it is no other host", to)
+		return kernel.NextHop{}, fmt.Errorf("find route to %s: not the address of another host", to)
 	}
 	r := routes[0]
 	names, err := k.namesOf(routeIndex(r))
 	if err != nil {
-		return kernel.NextHop{}, fmt.Errorf("find the way to %s: %w", to, err)
+		return kernel.NextHop{}, fmt.Errorf("find route to %s: %w", to, err)
 	}
 	return kernel.NextHop{Via: viaOf(r), Dev: names[routeIndex(r)]}, nil
 }
@@ -87,7 +87,7 @@ func (k *Kernel) Ping(ctx context.Context, echoes []kernel.Echo) ([]bool, error)
 		}
 	}
 	if err := g.Wait(); err != nil {
-		return nil, fmt.Errorf("ask other hosts by ICMP: %w", err)
+		return nil, fmt.Errorf("ping other hosts: %w", err)
 	}
 	return out, nil
 }
@@ -212,7 +212,7 @@ func (k *Kernel) LinkState(name string) (kernel.LinkState, error) {
 	case errors.Is(err, unix.ENODEV):
 		return kernel.Gone, nil
 	case err != nil:
-		return kernel.Running, fmt.Errorf("read the flags of link %s: %w", name, err)
+		return kernel.Running, fmt.Errorf("read flags of interface %s: %w", name, err)
 	case req.Uint16()&unix.IFF_UP == 0:
 		return kernel.SetDown, nil
 	case req.Uint16()&unix.IFF_RUNNING == 0:
@@ -229,7 +229,7 @@ func (k *Kernel) DefaultRouter(ctx context.Context, link string, like netip.Addr
 		routes, err = k.routes(ctx, neighbourFamily(like), unix.RT_TABLE_MAIN)
 	}
 	if err != nil {
-		return netip.Addr{}, fmt.Errorf("find the router of link %s: %w", link, err)
+		return netip.Addr{}, fmt.Errorf("find default router of interface %s: %w", link, err)
 	}
 	routes = slices.DeleteFunc(routes, func(r netlink.Route) bool { return !isDefault(r) || routeIndex(r) != l.Attrs().Index })
 	if len(routes) == 0 {
@@ -272,7 +272,7 @@ func (k *Kernel) Solicit(ctx context.Context, who []kernel.Nearby) (map[kernel.N
 			ask.State, ask.Flags = netlink.NUD_PROBE, e.Flags&netlink.NTF_ROUTER
 		}
 		if err := k.handle.NeighSet(&ask); err != nil {
-			return nil, fmt.Errorf("ask for the neighbour %s: %w", n.IP, err)
+			return nil, fmt.Errorf("probe neighbor %s: %w", n.IP, err)
 		}
 		answers[n] = false
 	}
@@ -298,7 +298,7 @@ func (k *Kernel) entriesOf(ctx context.Context, indexes map[kernel.Nearby]int) (
 		if _, read := tables[family]; !read {
 			table, err := retry(ctx, func() ([]netlink.Neigh, error) { return k.handle.NeighList(0, family) })
 			if err != nil {
-				return nil, fmt.Errorf("list neighbours: %w", err)
+				return nil, fmt.Errorf("list neighbors: %w", err)
 			}
 			tables[family] = table
 		}

@@ -26,7 +26,7 @@ func (fw *firewall) Rejected(_ context.Context, packets []kernel.Packet) (out []
 		out, err = steady(fw.generation, func() ([]kernel.Packet, error) {
 			chains, err := conn.ListChains()
 			if err != nil {
-				return nil, fmt.Errorf("list chains of nftables: %w", err)
+				return nil, fmt.Errorf("list nftables chains: %w", err)
 			}
 			return fw.rejected(conn, chains, packets)
 		})

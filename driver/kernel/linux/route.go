@@ -23,7 +23,7 @@ import (
 func (k *Kernel) dumpAddrs(ctx context.Context, state kernel.State, links map[int]string) error {
 	list, err := retry(ctx, func() ([]netlink.Addr, error) { return k.handle.AddrList(nil, netlink.FAMILY_ALL) })
 	if err != nil {
-		return fmt.Errorf("addresses: %w", err)
+		return fmt.Errorf("list addresses: %w", err)
 	}
 	for _, a := range list {
 		dev, ok := links[a.LinkIndex]
@@ -51,7 +51,7 @@ func (k *Kernel) dumpRoutes(ctx context.Context, state kernel.State, names map[i
 			return k.handle.RouteListFiltered(family, &netlink.Route{Table: unix.RT_TABLE_UNSPEC, Protocol: kernel.Protocol}, netlink.RT_FILTER_TABLE|netlink.RT_FILTER_PROTOCOL)
 		})
 		if err != nil && !(family == netlink.FAMILY_V6 && isNoFamily(err)) {
-			return fmt.Errorf("routes of family %d: %w", family, err)
+			return fmt.Errorf("list routes of address family %d: %w", family, err)
 		}
 		for _, r := range list {
 			dst := prefixOf(r.Dst)
@@ -102,7 +102,7 @@ func (k *Kernel) addr(op kernel.Op, a kernel.Addr) error {
 	}
 	err = k.handle.AddrReplace(l, &n)
 	if errors.Is(err, unix.EADDRINUSE) {
-		return fmt.Errorf("another ipvlan link of its parent has this address: %w", err)
+		return fmt.Errorf("another ipvlan interface on the same parent already has this address: %w", err)
 	}
 	return err
 }
@@ -127,7 +127,7 @@ func (k *Kernel) route(op kernel.Op, f kernel.Route) error {
 		return nil // it went with its link
 	}
 	if err != nil {
-		return fmt.Errorf("find %s: %w", f.Dev, err)
+		return fmt.Errorf("find interface %s: %w", f.Dev, err)
 	}
 	r.LinkIndex, r.Scope, r.MTU = l.Attrs().Index, netlink.SCOPE_LINK, f.MTU
 	if f.Onlink {
@@ -154,7 +154,7 @@ func (k *Kernel) multipathRoute(op kernel.Op, r netlink.Route, hops []kernel.Nex
 	for _, h := range hops {
 		l, err := k.handle.LinkByName(h.Dev)
 		if err != nil {
-			return fmt.Errorf("find %s: %w", h.Dev, err)
+			return fmt.Errorf("find interface %s: %w", h.Dev, err)
 		}
 		hop := &netlink.NexthopInfo{LinkIndex: l.Attrs().Index}
 		if h.Via.Is4() == addrOf(r.Dst.IP).Is4() {
@@ -299,7 +299,7 @@ func (k *Kernel) dumpHostRules(ctx context.Context, state kernel.State) error {
 			return k.handle.RuleListFiltered(rule.Family, rule, netlink.RT_FILTER_TABLE|netlink.RT_FILTER_PRIORITY)
 		})
 		if err != nil && !isNoFamily(err) {
-			return fmt.Errorf("rules of %s: %w", strings.TrimPrefix(r.String(), "own routes "), err)
+			return fmt.Errorf("list %s routing rules: %w", strings.TrimPrefix(r.String(), "own routes "), err)
 		}
 		if len(list) > 0 {
 			state.Put(r)

@@ -38,7 +38,7 @@ func (s sandboxes) InterfaceName(ctx context.Context, h kernel.Interface) (strin
 		return err
 	})
 	if err != nil {
-		return "", fmt.Errorf("look into sandbox %s: %w", h.Sandbox, err)
+		return "", fmt.Errorf("inspect network namespace %s: %w", h.Sandbox, err)
 	}
 	return name, nil
 }
@@ -74,7 +74,7 @@ func (s sandboxes) Bypassed(ctx context.Context, h kernel.Interface) (four, six 
 		return false, err
 	})
 	if err != nil {
-		return false, false, fmt.Errorf("read default routes in sandbox %s: %w", h.Sandbox, err)
+		return false, false, fmt.Errorf("read default routes in network namespace %s: %w", h.Sandbox, err)
 	}
 	return four, six, nil
 }
@@ -152,7 +152,7 @@ func (k *Kernel) SandboxInterfaces(ctx context.Context, dirs ...string) ([]kerne
 	links, err := retry(ctx, k.handle.LinkList)
 	k.mu.Unlock()
 	if err != nil {
-		return nil, fmt.Errorf("look into sandboxes: %w", err)
+		return nil, fmt.Errorf("inspect network namespaces of containers: %w", err)
 	}
 	names, below := map[int]string{}, map[int]hostLink{}
 	for _, l := range links {
@@ -167,7 +167,7 @@ func (k *Kernel) SandboxInterfaces(ctx context.Context, dirs ...string) ([]kerne
 	}
 	var own unix.Stat_t
 	if err := unix.Fstat(int(k.ns), &own); err != nil {
-		return nil, fmt.Errorf("look into sandboxes: %w", err)
+		return nil, fmt.Errorf("inspect network namespaces of containers: %w", err)
 	}
 	var all []kernel.SandboxInterface
 	var errs []error
@@ -176,7 +176,7 @@ func (k *Kernel) SandboxInterfaces(ctx context.Context, dirs ...string) ([]kerne
 	for _, dir := range append([]string{k.sandboxes.dir}, dirs...) {
 		entries, err := os.ReadDir(dir)
 		if err != nil && !errors.Is(err, os.ErrNotExist) && !errors.Is(err, unix.ENOTDIR) {
-			errs = append(errs, fmt.Errorf("look into sandboxes: %w", err))
+			errs = append(errs, fmt.Errorf("inspect network namespaces of containers: %w", err))
 		}
 		for _, e := range entries {
 			if ctx.Err() != nil {
@@ -185,7 +185,7 @@ func (k *Kernel) SandboxInterfaces(ctx context.Context, dirs ...string) ([]kerne
 			path := filepath.Join(dir, e.Name())
 			found, err := k.interfacesOf(ctx, path, below, seen)
 			if err != nil && !errors.Is(err, kernel.ErrNoSandbox) {
-				errs = append(errs, fmt.Errorf("look into sandbox %s: %w", path, err))
+				errs = append(errs, fmt.Errorf("inspect network namespace %s: %w", path, err))
 			}
 			all = append(all, found...)
 		}
@@ -282,7 +282,7 @@ func (s sandboxes) eachOnHostLink(ctx context.Context, sandbox string, seen map[
 		// elsewhere, the index means nothing here.
 		host, err := in.GetNetNsIdByFd(int(s.ns))
 		if err != nil {
-			return fmt.Errorf("name the host's namespace: %w", err)
+			return fmt.Errorf("get ID of the host's network namespace: %w", err)
 		}
 		links, err := retry(ctx, in.LinkList)
 		if err != nil {

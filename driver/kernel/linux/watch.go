@@ -67,10 +67,10 @@ func (w *watcher) Watch(ctx context.Context, changed chan<- struct{}) error {
 			return nil
 		}
 		if errors.Is(err, unix.ENOBUFS) {
-			w.log.Debug("kernel notifications overran their buffer; looking at everything")
+			w.log.Debug("the buffer for kernel notifications overflowed; starting a full resync")
 			continue
 		}
-		w.log.WithError(err).Warn("kernel notifications failed; subscribing again")
+		w.log.WithError(err).Warn("cannot receive kernel notifications; subscribing again")
 		select {
 		case <-ctx.Done():
 			return nil
@@ -96,7 +96,7 @@ func (w *watcher) watch(ctx context.Context, signal func()) error {
 
 	links, err := retry(ctx, w.handle.LinkList)
 	if err != nil {
-		return fmt.Errorf("list links: %w", err)
+		return fmt.Errorf("list interfaces: %w", err)
 	}
 	seen := linkStates{links: map[int]linkState{}, watched: w.isWatched, stir: w.stir}
 	for range 2 { // a VLAN device is told by its parent's name

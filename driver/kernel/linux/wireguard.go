@@ -36,7 +36,7 @@ func (e *encrypted) open(l netlink.Link) error {
 	}
 	_, inside := l.(*netlink.Tuntap)
 	if inside && e.onlooker {
-		return errors.New("another process encrypts")
+		return errors.New("the WireGuard device belongs to another process")
 	}
 	return sandbox.Enter(int(e.ns), func() (err error) {
 		if inside {
@@ -54,7 +54,7 @@ func (k *Kernel) takeUp() error {
 	l, err := k.ownLink(kernel.WireGuardLink)
 	if err == nil && l != nil {
 		if err := k.wg.open(l); err != nil {
-			k.log.WithError(err).Warn("encrypted packets wait until the device is made anew")
+			k.log.WithError(err).Warn("cannot resume the WireGuard device; encrypted traffic is interrupted until the device is recreated")
 		}
 	}
 	return err
@@ -91,7 +91,7 @@ func (k *Kernel) dumpPeers(state kernel.State) error {
 	}
 	if err != nil {
 		// A link without a port is made anew.
-		k.log.WithError(err).Warn("WireGuard begins anew")
+		k.log.WithError(err).Warn("cannot open the WireGuard device; recreating it")
 		return k.wg.close(true)
 	}
 	k.wg.resized(l)
@@ -189,7 +189,7 @@ func (k *Kernel) peer(op kernel.Op, p kernel.Peer) error {
 	for text := range strings.SplitSeq(p.Allowed, ",") {
 		a, err := netip.ParsePrefix(text)
 		if err != nil {
-			return fmt.Errorf("allow addresses: %w", err)
+			return fmt.Errorf("parse allowed IPs: %w", err)
 		}
 		one.Allowed = append(one.Allowed, a)
 	}

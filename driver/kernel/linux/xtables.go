@@ -77,7 +77,7 @@ var order = binary.NativeEndian
 // parseTable takes what IPT_SO_GET_INFO and IPT_SO_GET_ENTRIES say of a table.
 func parseTable(family *xfamily, info, data []byte) (*xtable, error) {
 	if len(info) != xtInfo {
-		return nil, fmt.Errorf("parse table: %d bytes of information", len(info))
+		return nil, fmt.Errorf("parse table: unexpected header size of %d bytes", len(info))
 	}
 	t := &xtable{family: family, data: data, chainAt: map[int]string{}}
 	t.hooks = order.Uint32(info[xtName:])
@@ -96,7 +96,7 @@ func (t *xtable) parse() error {
 	for at := 0; at < len(t.data); {
 		r, err := t.rule(at)
 		if err != nil {
-			return fmt.Errorf("rule at %d: %w", at, err)
+			return fmt.Errorf("rule at offset %d: %w", at, err)
 		}
 		for h := range xtHooks {
 			if t.enters(h) && at == int(t.entry[h]) {
@@ -114,7 +114,7 @@ func (t *xtable) parse() error {
 		at = r.end
 	}
 	if len(t.rules) == 0 {
-		return errors.New("it is empty")
+		return errors.New("table is empty")
 	}
 	return t.check()
 }
@@ -125,11 +125,11 @@ func (t *xtable) enters(hook int) bool { return t.hooks&(1<<hook) != 0 }
 func (t *xtable) rule(at int) (xrule, error) {
 	rest := t.data[at:]
 	if len(rest) < t.family.matches {
-		return xrule{}, errors.New("it is cut off")
+		return xrule{}, errors.New("rule is truncated")
 	}
 	target, size := int(order.Uint16(rest[t.family.sizes:])), int(order.Uint16(rest[t.family.sizes+2:]))
 	if target < t.family.matches || size < target+xtPart || size > len(rest) {
-		return xrule{}, fmt.Errorf("it has %d bytes, its target at %d, and %d bytes follow", size, target, len(rest))
+		return xrule{}, fmt.Errorf("invalid layout: size %d, target at offset %d, %d bytes remaining", size, target, len(rest))
 	}
 	return xrule{at: at, target: at + target, end: at + size}, nil
 }
@@ -142,13 +142,13 @@ func (t *xtable) check() error {
 	}
 	for _, r := range t.rules {
 		if to, ok := t.jump(r); ok && rules[to].end == 0 {
-			return fmt.Errorf("the rule at %d leads to %d, where none begins", r.at, to)
+			return fmt.Errorf("rule at offset %d jumps to offset %d, where no rule begins", r.at, to)
 		}
 	}
 	for h := range xtHooks {
 		policy := rules[int(t.policy[h])]
 		if t.enters(h) && (rules[int(t.entry[h])].end == 0 || policy.end == 0 || policy.target != policy.at+t.family.matches) {
-			return fmt.Errorf("hook %d begins at %d and has its policy at %d", h, t.entry[h], t.policy[h])
+			return fmt.Errorf("hook %d has an invalid entry offset %d or policy offset %d", h, t.entry[h], t.policy[h])
 		}
 	}
 	return nil
@@ -218,7 +218,7 @@ func (t *xtable) forward() (c forwardRules, at int, exists bool) {
 func (t *xtable) edit(stale []string, accepts []kernel.Guard) (*xtable, []int, error) {
 	_, place, exists := t.forward()
 	if !exists {
-		return nil, nil, errors.New("there is no such chain")
+		return nil, nil, errors.New("chain does not exist")
 	}
 	out := &xtable{family: t.family, hooks: t.hooks, entry: t.entry, policy: t.policy, chainAt: map[int]string{}}
 	var was []int

@@ -272,12 +272,12 @@ func Check(o kernel.Object, want kernel.State) error {
 		return checkDev(o.Dev)
 	case kernel.Source:
 		if !o.IP.IsValid() || o.IP != o.IP.Unmap().WithZone("") {
-			return fmt.Errorf("%q is no plain address", o.IP)
+			return fmt.Errorf("%q is not a plain IP address", o.IP)
 		}
 		return checkDev(o.Dev)
 	case kernel.Pool:
 		if !o.Prefix.IsValid() || o.Prefix != o.Prefix.Masked() || o.Prefix.Addr().Is4In6() || o.Prefix.Bits() == 0 {
-			return fmt.Errorf("%q is no subnet", o.Prefix)
+			return fmt.Errorf("%q is not a subnet", o.Prefix)
 		}
 	case kernel.Passage:
 		found := map[uint32]bool{}
@@ -287,18 +287,18 @@ func Check(o kernel.Object, want kernel.State) error {
 			}
 		}
 		if o.A >= o.B || !found[o.A] || !found[o.B] {
-			return fmt.Errorf("networks %d and %d are not two that have pools", o.A, o.B)
+			return fmt.Errorf("networks %d and %d must be in ascending order and must both have a pool", o.A, o.B)
 		}
 	case kernel.PublishedPort:
 		if _, ok := Protocols[o.Proto]; !ok {
-			return fmt.Errorf("no such protocol: %q", o.Proto)
+			return fmt.Errorf("unknown protocol %q", o.Proto)
 		}
 		if !o.Host.IsValid() || !o.To.IsValid() || o.Host.Port() == 0 || o.To.Port() == 0 || o.To.Addr().IsUnspecified() ||
 			o.Host.Addr() != o.Host.Addr().Unmap().WithZone("") || o.To.Addr() != o.To.Addr().Unmap().WithZone("") {
-			return fmt.Errorf("%s to %s is not from a port to a port", o.Host, o.To)
+			return fmt.Errorf("invalid port mapping from %s to %s", o.Host, o.To)
 		}
 		if o.Host.Addr().Is4() != o.To.Addr().Is4() {
-			return fmt.Errorf("%s and %s are not of one address family", o.Host.Addr(), o.To.Addr())
+			return fmt.Errorf("%s and %s are in different address families", o.Host.Addr(), o.To.Addr())
 		}
 	}
 	return nil
@@ -306,7 +306,7 @@ func Check(o kernel.Object, want kernel.State) error {
 
 func checkDev(dev string) error {
 	if dev == "" || len(dev) > 15 {
-		return fmt.Errorf("%q is no name of a link", dev)
+		return fmt.Errorf("%q is not a valid interface name", dev)
 	}
 	return nil
 }

@@ -93,7 +93,7 @@ func OfKernel(name string) (Device, error) {
 	}}}
 	if err := d.client.connect(); err != nil {
 		d.Close()
-		return nil, fmt.Errorf("talk to WireGuard: %w", err)
+		return nil, fmt.Errorf("connect to the kernel's WireGuard: %w", err)
 	}
 	return d, nil
 }
@@ -220,7 +220,7 @@ func parse(text string) (s State, err error) {
 			p.Allowed = append(p.Allowed, a)
 		}
 		if wrong != nil {
-			err = errors.Join(err, fmt.Errorf("read %s of WireGuard: %w", key, wrong))
+			err = errors.Join(err, fmt.Errorf("parse WireGuard setting %s: %w", key, wrong))
 		}
 	}
 	for _, p := range s.Peers {
@@ -232,7 +232,7 @@ func parse(text string) (s State, err error) {
 func keyIn(text string) (key cluster.WireGuardKey, err error) {
 	b, err := hex.DecodeString(text)
 	if err == nil && len(b) != len(key) {
-		err = fmt.Errorf("it has %d bytes", len(b))
+		err = fmt.Errorf("invalid key length of %d bytes", len(b))
 	}
 	if err == nil {
 		copy(key[:], b)

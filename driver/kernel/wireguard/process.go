@@ -44,7 +44,7 @@ func InProcess(name string, file string, log logrus.FieldLogger) (Device, error)
 	}
 	if err := d.Up(); err != nil {
 		d.Close()
-		return nil, fmt.Errorf("begin with WireGuard on %s: %w", name, err)
+		return nil, fmt.Errorf("start WireGuard on %s: %w", name, err)
 	}
 	d.greet()
 	return d, nil
@@ -60,7 +60,7 @@ func (d inProcess) resume() error {
 		err = d.IpcSet(string(text))
 	}
 	if err != nil {
-		return fmt.Errorf("go on with the keys of WireGuard: %w", err)
+		return fmt.Errorf("restore WireGuard keys: %w", err)
 	}
 	return nil
 }
@@ -124,7 +124,7 @@ func (d inProcess) NewKeys(port uint16) error {
 func (d inProcess) Read() (State, error) {
 	text, err := d.IpcGet()
 	if err != nil {
-		return State{}, fmt.Errorf("read WireGuard: %w", err)
+		return State{}, fmt.Errorf("read WireGuard configuration: %w", err)
 	}
 	if err := d.save(text); err != nil { // a peer moved, and may be one that only this host can greet
 		return State{}, err
@@ -149,7 +149,7 @@ func (d inProcess) set(text string) error {
 func (d inProcess) Save() error {
 	text, err := d.IpcGet()
 	if err != nil {
-		return fmt.Errorf("keep the keys of WireGuard: %w", err)
+		return fmt.Errorf("save WireGuard keys: %w", err)
 	}
 	return d.save(text)
 }
@@ -166,7 +166,7 @@ func (d inProcess) save(text string) error {
 		err = os.Rename(next, d.file)
 	}
 	if err != nil {
-		return fmt.Errorf("keep the keys of WireGuard: %w", err)
+		return fmt.Errorf("save WireGuard keys: %w", err)
 	}
 	*d.kept = text
 	return nil
@@ -175,7 +175,7 @@ func (d inProcess) save(text string) error {
 // Forget removes the file of a device that is gone.
 func Forget(file string) error {
 	if err := os.Remove(file); err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return fmt.Errorf("forget the keys of WireGuard: %w", err)
+		return fmt.Errorf("delete WireGuard keys: %w", err)
 	}
 	return nil
 }
@@ -226,7 +226,7 @@ func openLink(name string) (*link, error) {
 	}
 	if err != nil {
 		_ = unix.Close(fd)
-		return nil, fmt.Errorf("use %s: %w", name, err)
+		return nil, fmt.Errorf("set up TUN device %s: %w", name, err)
 	}
 	return l, nil
 }
@@ -298,7 +298,7 @@ func openTUN(name string) (int, error) {
 	}
 	if err != nil {
 		_ = unix.Close(fd)
-		return -1, fmt.Errorf("make the TUN device %s: %w", name, err)
+		return -1, fmt.Errorf("create TUN device %s: %w", name, err)
 	}
 	return fd, nil
 }
@@ -311,7 +311,7 @@ func openCloner() (int, error) {
 	if err == nil {
 		return fd, nil
 	}
-	missing := fmt.Errorf("the kernel has neither WireGuard nor TUN devices: load the module wireguard (modprobe wireguard), or tun: %w", err)
+	missing := fmt.Errorf("the kernel supports neither WireGuard nor TUN devices; load the module wireguard (modprobe wireguard) or the module tun: %w", err)
 	space, err := unix.Fsopen("devtmpfs", unix.FSOPEN_CLOEXEC)
 	if err != nil {
 		return -1, missing
