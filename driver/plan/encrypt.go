@@ -84,7 +84,7 @@ func (s Site) checkEncrypted(n intent.Network) error {
 		return s.needsEncryption()
 	}
 	if s.WireGuard.Secret.IsZero() {
-		return errors.New("encrypt=wireguard: the cluster has no key, so anybody could join and read: give all hosts one (KEY_FILE=/etc/isthmus.key)")
+		return errors.New("encrypt=wireguard: the cluster has no key, so any machine could join it and read the traffic; set the same cluster key on all hosts (KEY_FILE=/etc/isthmus.key)")
 	}
 	if _, err := s.Makes(kernel.WireGuard); err != nil { // neither the kernel nor this process can
 		return fmt.Errorf("encrypt=wireguard: %w", err)
@@ -100,9 +100,9 @@ func (w World) needsEncryption() error {
 	}
 	const remedy = "create the network with -o encrypt=wireguard on all hosts"
 	if cluster.Relayed(w.VTEP) {
-		return errors.New("this host is behind a router that lets nobody connect to it: " + remedy)
+		return errors.New("this host is behind NAT and cannot accept incoming connections; " + remedy)
 	}
-	return fmt.Errorf("this host is behind a router, which has its address %s: %s", w.VTEP, remedy)
+	return fmt.Errorf("this host is behind NAT with the public address %s; %s", w.VTEP, remedy)
 }
 
 // vtep is a host's VTEP in an overlay: its underlay address, or that inside WireGuard if the overlay is encrypted.

@@ -18,11 +18,11 @@ func (w World) FastLinks(s *Segment, segments []*Segment) (links []kernel.FastLi
 	case s.Options.NoFast:
 		return nil, "fast=off"
 	case intent.Encrypted(s.Def) && s.Kind() == intent.Overlay && shared(s, segments):
-		return nil, "another network here has its subnet"
+		return nil, "its subnet overlaps another network on this host"
 	case intent.Encrypted(s.Def) && s.Kind() == intent.Overlay:
 		return []kernel.FastLink{{Dev: s.Device, Kind: kernel.VXLAN, Encrypted: s.Prefixes()}, {Dev: kernel.WireGuardLink, Kind: kernel.WireGuard}}, ""
 	case s.Kind() == intent.Overlay && w.VTEP.Is6():
-		return nil, "its tunnels are over IPv6"
+		return nil, "its tunnels run over IPv6"
 	case s.Kind() == intent.Overlay:
 		return []kernel.FastLink{{Dev: s.Device, Kind: kernel.VXLAN}}, ""
 	}

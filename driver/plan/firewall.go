@@ -296,7 +296,7 @@ func (w World) CheckPassages(in *intent.Intent, n intent.Network, sandbox string
 		}
 		for _, p := range w.joinedSubnets(n) {
 			if intent.HostGateway(n.Def) && intent.HostGateway(other.Def) && slices.Contains(other.Prefixes(), p) {
-				return fmt.Errorf("the container is in network %s, which is joined with %s by route_to, and one of them is internal: let it be in one of the two", intent.PoolText(other.Pools), intent.PoolText(n.Pools))
+				return fmt.Errorf("the container is already in network %s, which route_to joins with %s, and one of the two is internal; connect the container to only one of them", intent.PoolText(other.Pools), intent.PoolText(n.Pools))
 			}
 		}
 	}

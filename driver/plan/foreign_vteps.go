@@ -20,11 +20,11 @@ func (w World) parentWithOthers(n intent.Network) Parent {
 	})
 	switch {
 	case i < 0 && o.Below != "":
-		parent.Fault = faulty("use "+w.SuggestParent()+", and -o parent.HOST= where hosts differ", "parent %s does not exist on this host", o.Below).lacking(o.Below)
+		parent.Fault = faulty("use "+w.SuggestParent()+", and add -o parent.HOST= for hosts whose interface has another name", "parent %s does not exist on this host", o.Below).lacking(o.Below)
 	case i < 0:
-		parent.Fault = faulty("wait, or set ADVERTISE", "no interface has this host's underlay address %s", w.VTEP)
+		parent.Fault = faulty("wait until the address is configured, or set ADVERTISE", "no interface has this host's underlay address %s", w.VTEP)
 	case o.Port == w.Port:
-		parent.Fault = faulty("use another -o port", "UDP port %d is that of the cluster's own tunnels, into which nobody else is let", o.Port)
+		parent.Fault = faulty("choose another port with -o port", "UDP port %d is used by the cluster's own tunnels, which do not accept external VTEPs", o.Port)
 	}
 	if parent.Fault != nil {
 		return parent
@@ -34,10 +34,10 @@ func (w World) parentWithOthers(n intent.Network) Parent {
 	local := w.vtepOn(below, o)
 	switch {
 	case below.Loopback && o.Group.IsValid():
-		parent.Fault = faulty("add -o parent= with "+w.SuggestParent(), "the underlay address %s is on %s, by which no multicast leaves", w.VTEP, below.Name)
+		parent.Fault = faulty("set -o parent= to "+w.SuggestParent(), "the underlay address %s is on %s, which cannot send multicast", w.VTEP, below.Name)
 		return parent
 	case !local.IsValid():
-		parent.Fault = faulty("give it one, or use a group of the other family", "%s has no address of the family of group %s", below.Name, o.Group)
+		parent.Fault = faulty("assign such an address, or use a group of the other address family", "%s has no address in the address family of multicast group %s", below.Name, o.Group)
 		return parent
 	}
 	mtu := below.MTU
@@ -101,7 +101,7 @@ func checkVTEPs(n intent.Network, parent Parent) *fault {
 	if len(n.VTEPs) == 0 {
 		return nil
 	}
-	return faulty("name them by addresses of that family", "none of the VTEPs %s has an address of the family of this host's own, %s", n.Options.VTEPs, device.Local)
+	return faulty("list the VTEPs by addresses of that family", "none of the VTEPs %s is in the same address family as this host's VTEP address %s", n.Options.VTEPs, device.Local)
 }
 
 // addVTEPs has the device of a network with others flood to the VTEPs that its users named, and without a group to the other hosts
@@ -127,7 +127,7 @@ func (plan *Plan) addVTEPs(s *Segment, parent Parent) {
 // othersConflict explains that another network here has the same device for another VXLAN.
 func othersConflict(n, other intent.Network) *fault {
 	if a, b := n.Options.OthersVXLAN(), other.Options.OthersVXLAN(); a != b {
-		return faulty("use another -o vni for one of them", "network %s is in another VXLAN with the same number (%s)", intent.PoolText(other.Pools), cmp.Or(strings.TrimPrefix(b, "vxlan "), "none"))
+		return faulty("use a different -o vni for one of the networks", "network %s uses the same VNI with different VXLAN settings (%s)", intent.PoolText(other.Pools), cmp.Or(strings.TrimPrefix(b, "vxlan "), "none"))
 	}
 	return nil
 }

@@ -81,7 +81,7 @@ func (w World) overlapped(n intent.Network) []hostSubnet {
 
 func (c Cluster) hostSubnetText(h hostSubnet) string {
 	if h.link != "" {
-		return fmt.Sprintf("%s of %s", h.Prefix, h.link)
+		return fmt.Sprintf("%s on %s", h.Prefix, h.link)
 	}
 	return fmt.Sprintf("%s, the underlay address of %s", h.Addr(), c.holderName(h.host))
 }
@@ -124,7 +124,7 @@ func (w World) takenBy(n intent.Network, e intent.Endpoint) (hostSubnet, bool) {
 // CheckServed refuses an endpoint whose address this host needs for itself.
 func (w World) CheckServed(n intent.Network, e intent.Endpoint) error {
 	if h, taken := w.takenBy(n, e); taken {
-		return fmt.Errorf("its address is in %s, which this host needs: remove the network on all hosts and create it with another --subnet", w.hostSubnetText(h))
+		return fmt.Errorf("the endpoint's address is in %s, which this host needs to reach; remove the network on all hosts and create it with another --subnet", w.hostSubnetText(h))
 	}
 	return nil
 }
@@ -140,9 +140,9 @@ func (s Site) checkSubnets(n intent.Network) error {
 		switch {
 		case !p.IsValid() || n.L3() && n.Options.Overlap:
 		case n.L3():
-			return fmt.Errorf("subnet %s overlaps %s: choose another --subnet, or add -o overlap=on and an --ip-range in which only containers are", p, s.hostSubnetText(h))
+			return fmt.Errorf("subnet %s overlaps %s; choose another --subnet, or add -o overlap=on and an --ip-range that only containers use", p, s.hostSubnetText(h))
 		default:
-			return fmt.Errorf("subnet %s overlaps %s, which this host would lose: choose another --subnet", p, s.hostSubnetText(h))
+			return fmt.Errorf("subnet %s overlaps %s, which this host could no longer reach; choose another --subnet", p, s.hostSubnetText(h))
 		}
 	}
 	for _, r := range s.OtherRoutes {
@@ -150,7 +150,7 @@ func (s Site) checkSubnets(n intent.Network) error {
 			continue
 		}
 		if p := overlapping(n, r.Dst); p.IsValid() && !n.Options.Overlap {
-			return fmt.Errorf("subnet %s overlaps a route of this host (%s): choose another --subnet, or add -o overlap=on if containers may have these addresses", p, r)
+			return fmt.Errorf("subnet %s overlaps a route of this host (%s); choose another --subnet, or add -o overlap=on if containers may use these addresses", p, r)
 		}
 	}
 	return nil
@@ -169,7 +169,7 @@ func (s Site) checkHidden(n intent.Network) error {
 		}
 	}
 	refuse := func(p netip.Prefix, what string) error {
-		return fmt.Errorf("subnet %s overlaps %s, which its containers would not reach: choose another --subnet, or add -o overlap=on if they need not", p, what)
+		return fmt.Errorf("subnet %s overlaps %s, which the network's containers could not reach; choose another --subnet, or add -o overlap=on if they do not need to reach it", p, what)
 	}
 	if hidden := s.overlapped(n); len(hidden) > 0 {
 		return refuse(overlapping(n, hidden[0].Prefix), s.hostSubnetText(hidden[0]))

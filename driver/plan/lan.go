@@ -35,7 +35,7 @@ func defineLAN(n intent.Network, w World) cluster.Definition {
 func checkLAN(n intent.Network, s Site) error {
 	parent := s.ParentOf(n)
 	if n.Options.Parent == "" && !n.Options.Internal {
-		return fmt.Errorf("mode %s needs a parent: add -o parent= with %s, or --internal for a network of this host alone", n.Def.Mode, s.SuggestParent())
+		return fmt.Errorf("mode %s needs a parent interface; set -o parent= to %s, or use --internal for a network that is local to this host", n.Def.Mode, s.SuggestParent())
 	}
 	if f := s.ParentConflict(n, parent, s.Networks, !s.has(n)); f != nil {
 		return f
@@ -46,18 +46,18 @@ func checkLAN(n intent.Network, s Site) error {
 	if err := cmp.Or(checkHostAccess(n, s.HostAddrs), s.checkSubnets(n)); err != nil {
 		return err
 	}
-	who, drop := "", "leave it out"
+	who, drop := "", "omit the option"
 	if s.Creator != "" {
-		who, drop = s.Creator+" created the network with ", "raise that of the parent"
+		who, drop = s.Creator+" created the network, and its ", "raise the MTU of the parent"
 	}
 	if n.Def.MTU > parent.Device.MTU && parent.Device.MTU > 0 {
-		return fmt.Errorf("%smtu=%d is more than parent %s carries, which is %d: use -o mtu=%d or less, or %s", who, n.Def.MTU, parent.Link, parent.Device.MTU, parent.Device.MTU, drop)
+		return fmt.Errorf("%smtu=%d exceeds the MTU of parent %s, which is %d; use -o mtu=%d or less, or %s", who, n.Def.MTU, parent.Link, parent.Device.MTU, parent.Device.MTU, drop)
 	}
 	if parent.withoutIPv6(n) {
-		return fmt.Errorf("parent %s carries %d bytes, and IPv6 needs %d: raise the MTU of %s, or use no IPv6 subnet", parent.Link, parent.Device.MTU, leastIPv6, parent.Base)
+		return fmt.Errorf("parent %s has an MTU of %d, but IPv6 needs %d; raise the MTU of %s, or omit the IPv6 subnet", parent.Link, parent.Device.MTU, leastIPv6, parent.Base)
 	}
 	if mtu := n.Def.MTU; n.HasFamily(false) && mtu > 0 && mtu < leastIPv6 {
-		return fmt.Errorf("%smtu=%d is too small for IPv6, which needs 1280: use -o mtu=1280 or more, or no IPv6 subnet", who, mtu)
+		return fmt.Errorf("%smtu=%d is too small for IPv6, which needs 1280; use -o mtu=1280 or more, or omit the IPv6 subnet", who, mtu)
 	}
 	// The kernel comes last: a module does not help where the host's network is wrong.
 	for _, o := range parent.Made {
@@ -83,10 +83,10 @@ func CheckAgreed(n intent.Network, asked cluster.Definition, creator string) err
 	}
 	if all := intent.Differences(asked, n.Def); len(all) > 0 {
 		d := all[0]
-		return fmt.Errorf("network %s was created on %s with %s=%s, and this one asks for %s=%s: use -o %s=%s", intent.PoolText(n.Pools), creator, d.Option, d.Has, d.Option, d.Asks, d.Option, d.Has)
+		return fmt.Errorf("network %s was created on %s with %s=%s, but this request has %s=%s; use -o %s=%s", intent.PoolText(n.Pools), creator, d.Option, d.Has, d.Option, d.Asks, d.Option, d.Has)
 	}
 	if asked.VLAN != "" && n.Def.VLAN != "" && asked.VLAN != n.Def.VLAN {
-		return fmt.Errorf("network %s is in VLAN %s, as created on %s, and parent %s of this host is in VLAN %s: use a parent in VLAN %s here", intent.PoolText(n.Pools), n.Def.VLAN, creator, n.Options.Parent, asked.VLAN, n.Def.VLAN)
+		return fmt.Errorf("network %s is in VLAN %s (as created on %s), but parent %s on this host is in VLAN %s; use a parent in VLAN %s", intent.PoolText(n.Pools), n.Def.VLAN, creator, n.Options.Parent, asked.VLAN, n.Def.VLAN)
 	}
 	return nil
 }
@@ -200,7 +200,7 @@ func CheckExclusive(in *intent.Intent, n intent.Network, e intent.Endpoint) erro
 	if len(others) == 0 {
 		return nil
 	}
-	return fmt.Errorf("macvlan_mode=passthru admits one container on parent %s, and endpoint %s is there: stop that one first, or use another mode", n.Options.Parent, intent.ShortID(slices.Min(others)))
+	return fmt.Errorf("macvlan_mode=passthru allows only one container on parent %s, and endpoint %s already uses it; stop that container first, or use another mode", n.Options.Parent, intent.ShortID(slices.Min(others)))
 }
 
 // CheckMAC refuses a MAC that the user chose if containers have the MAC of their parent.
@@ -208,9 +208,9 @@ func (w World) CheckMAC(n intent.Network, asked cluster.MAC) error {
 	kin := intent.ParentUseOf(n.Def)
 	switch {
 	case kin.Kind == kernel.IPvlan:
-		return fmt.Errorf("MAC address %s: all containers of an ipvlan network have the MAC address of its parent %s: leave --mac-address out, or use mode macvlan", asked, n.Options.Parent)
+		return fmt.Errorf("cannot set MAC address %s: all containers of an ipvlan network share the MAC address of parent %s; omit --mac-address, or use mode macvlan", asked, n.Options.Parent)
 	case w.ParentOf(n).Device.MAC != asked:
-		return fmt.Errorf("MAC address %s: macvlan_mode=passthru gives the container the MAC address of parent %s (%s): leave --mac-address out", asked, n.Options.Parent, w.ParentOf(n).Device.MAC)
+		return fmt.Errorf("cannot set MAC address %s: macvlan_mode=passthru gives the container the MAC address of parent %s (%s); omit --mac-address", asked, n.Options.Parent, w.ParentOf(n).Device.MAC)
 	}
 	return nil
 }
@@ -253,12 +253,12 @@ func (plan *Plan) addBlockRoutes(s *Segment, w World, parent Parent) {
 			case s.ByBGP() && path.Via.IsValid() && (path.Dev == link || link == ""):
 				via, dev = path.Via, path.Dev
 			case via.IsValid() && via.Is4() != l.Block.Addr().Is4():
-				away[l.Holder] = fmt.Sprintf("%s is not of the family of %s", via, pool)
+				away[l.Holder] = fmt.Sprintf("%s is not in the same address family as %s", via, pool)
 				continue
 			case dev == "" && parent.Fault != nil:
 				continue
 			case dev == "":
-				away[l.Holder] = fmt.Sprintf("%s is in no subnet of parent %s", addrText(via), link)
+				away[l.Holder] = fmt.Sprintf("%s is not in a subnet of parent %s", addrText(via), link)
 				continue
 			}
 			plan.route(s, kernel.Route{Dst: l.Block, Via: via, Dev: dev})
@@ -368,21 +368,21 @@ func checkHostAccess(n intent.Network, have bool) error {
 	case !n.Options.HostAccess:
 		return nil
 	case n.Options.Foreign:
-		return refuse("ipam=foreign", "the host needs an address that no other has: use isthmus as --ipam-driver")
+		return refuse("ipam=foreign", "the host needs a unique address in the network; use isthmus as --ipam-driver")
 	case !have:
-		return errors.New("option host_access=on: this host has no addresses to give")
+		return errors.New("option host_access=on: this host cannot allocate an address for itself")
 	case kin.Mode == "private":
-		return refuse("macvlan_mode=private", "that keeps containers from all others of their parent, the host among them: use macvlan_mode=bridge")
+		return refuse("macvlan_mode=private", "this mode isolates containers from all other interfaces on the parent, including the host's; use macvlan_mode=bridge")
 	case kin.Mode == "vepa":
-		return refuse("macvlan_mode=vepa", "that sends all frames to the switch, and not to the host: use macvlan_mode=bridge")
+		return refuse("macvlan_mode=vepa", "this mode sends all frames to the switch instead of the host; use macvlan_mode=bridge")
 	case kin.Mode == "source":
-		return refuse("macvlan_mode=source", "that sends all frames to the switch, and not to the host: use macvlan_mode=bridge")
+		return refuse("macvlan_mode=source", "this mode sends all frames to the switch instead of the host; use macvlan_mode=bridge")
 	case kin.Mode == "passthru":
-		return refuse("macvlan_mode=passthru", "that leaves no place for the host on the parent: use macvlan_mode=bridge")
+		return refuse("macvlan_mode=passthru", "this mode leaves no room for a host interface on the parent; use macvlan_mode=bridge")
 	case kin.Flag == "private":
-		return refuse("ipvlan_flag=private", "that keeps containers from all others of their parent, the host among them: use ipvlan_flag=bridge")
+		return refuse("ipvlan_flag=private", "this flag isolates containers from all other interfaces on the parent, including the host's; use ipvlan_flag=bridge")
 	case kin.Flag == "vepa":
-		return refuse("ipvlan_flag=vepa", "that sends all packets to the switch, and not to the host: use ipvlan_flag=bridge")
+		return refuse("ipvlan_flag=vepa", "this flag sends all packets to the switch instead of the host; use ipvlan_flag=bridge")
 	}
 	return nil
 }

@@ -124,7 +124,7 @@ func (plan *Plan) reportNarrow(w World) {
 
 // PathNeeded is what paths have to carry for a network that cannot follow them, and why, with the remedy; 0 for one that can.
 func (w World) PathNeeded(n intent.Network) (size int, why string) {
-	const remedy = ": have it carry them, or create the network on all hosts "
+	const remedy = "; raise the path MTU, or create the network on all hosts "
 	switch overlay := n.Kind() == intent.Overlay; {
 	case overlay && n.Def.MTU > 0:
 		return w.onWire(n.Def, n.Def.MTU), fmt.Sprintf("which mtu=%d needs%swith a lower MTU", n.Def.MTU, remedy)

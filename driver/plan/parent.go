@@ -56,16 +56,16 @@ func (w World) ParentOf(n intent.Network) Parent {
 		below, vid, tagged := splitVLAN(base)
 		switch {
 		case ok && dev.Kind != kernel.VLAN:
-			parent.Fault = faulty("use "+w.SuggestParent(), "parent %s is a link that isthmus made for itself", base)
+			parent.Fault = faulty("use "+w.SuggestParent(), "parent %s is an internal interface of isthmus", base)
 			return parent
 		case !tagged && len(tags) == 0:
-			parent.Fault = faulty("use "+w.SuggestParent()+", and -o parent.HOST= where hosts differ", "parent %s does not exist on this host", base).lacking(base)
+			parent.Fault = faulty("use "+w.SuggestParent()+", and add -o parent.HOST= for hosts whose interface has another name", "parent %s does not exist on this host", base).lacking(base)
 			return parent
 		case !tagged:
-			parent.Fault = faulty("use a VLAN of "+w.SuggestParent()+", and -o parent.HOST= where hosts differ", "parent %s does not exist on this host, and neither does %s", parent.Link, base).lacking(base)
+			parent.Fault = faulty("use a VLAN of "+w.SuggestParent()+", and add -o parent.HOST= for hosts whose interface has another name", "parent %s does not exist on this host, and neither does %s", parent.Link, base).lacking(base)
 			return parent
 		case vid < 1 || vid > 4094:
-			parent.Fault = faulty("a VLAN is a number from 1 to 4094", "parent %s does not exist on this host, and %d is no VLAN that could be made on %s", base, vid, below)
+			parent.Fault = faulty("use a VLAN ID from 1 to 4094", "parent %s does not exist on this host, and %d is not a valid VLAN ID to create on %s", base, vid, below)
 			return parent
 		}
 		tags = append(tags, kernel.Link{Name: base, Kind: kernel.VLAN, Parent: below, VID: uint16(vid)})
@@ -188,22 +188,22 @@ func (w World) ParentConflict(n intent.Network, parent Parent, before []intent.M
 	if f := portOf(dev, ""); f != nil {
 		return f
 	}
-	elsewhere := "use another parent, or a VLAN of it, such as -o parent=" + dev.Name + ".50"
+	elsewhere := "use another parent, or a VLAN on this one, such as -o parent=" + dev.Name + ".50"
 	// conflict compares with another use of the parent.
 	conflict := func(have intent.ParentUse, who string) *fault {
 		switch {
 		case have.Kind != want.Kind:
-			return faulty(elsewhere, "parent %s serves %s for %s, and cannot serve %s at the same time", dev.Name, have.Kind, who, want.Kind)
+			return faulty(elsewhere, "parent %s is in use for %s by %s, and cannot also be used for %s", dev.Name, have.Kind, who, want.Kind)
 		case have.Exclusive():
-			return faulty(elsewhere, "parent %s serves %s alone, in macvlan_mode=passthru", dev.Name, who)
+			return faulty(elsewhere, "parent %s is used exclusively by %s, with macvlan_mode=passthru", dev.Name, who)
 		case want.Exclusive():
-			return faulty(elsewhere, "macvlan_mode=passthru admits one interface on its parent, and %s serves %s already", dev.Name, who)
+			return faulty(elsewhere, "macvlan_mode=passthru needs exclusive use of its parent, but %s is already used by %s", dev.Name, who)
 		case want.Kind == kernel.IPvlan && have != want:
 			words := "-o ipvlan_mode=" + have.Mode
 			if have.Flag != "bridge" || want.Flag != "bridge" {
 				words += " -o ipvlan_flag=" + have.Flag
 			}
-			return faulty("use "+words+", or another parent", "parent %s serves %s for %s, and a parent has one mode: %s would change it there", dev.Name, have, who, want)
+			return faulty("use "+words+", or another parent", "parent %s is in use with %s by %s; all interfaces on a parent share one mode, so %s would change it for them", dev.Name, have, who, want)
 		}
 		return nil
 	}
@@ -214,7 +214,7 @@ func (w World) ParentConflict(n intent.Network, parent Parent, before []intent.M
 		theirs := w.ParentOf(other.Network)
 		if theirs.Link != parent.Link {
 			if l := vlanConflict(parent, theirs); l != "" {
-				return faulty("use the same -o vlan_protocol", "VLAN device %s is of the other protocol in network %s", l, intent.PoolText(other.Pools))
+				return faulty("use the same -o vlan_protocol", "VLAN interface %s uses the other VLAN protocol in network %s", l, intent.PoolText(other.Pools))
 			}
 			continue
 		}
@@ -225,7 +225,7 @@ func (w World) ParentConflict(n intent.Network, parent Parent, before []intent.M
 			return f
 		}
 		if l := vlanConflict(parent, theirs); l != "" {
-			return faulty("use the same -o vlan_protocol", "VLAN device %s is of the other protocol in network %s", l, intent.PoolText(other.Pools))
+			return faulty("use the same -o vlan_protocol", "VLAN interface %s uses the other VLAN protocol in network %s", l, intent.PoolText(other.Pools))
 		}
 	}
 	for _, c := range dev.Children {
@@ -243,7 +243,7 @@ func (w World) ParentConflict(n intent.Network, parent Parent, before []intent.M
 	if want.Exclusive() {
 		for _, p := range dev.Addrs {
 			if p.Addr() == w.VTEP {
-				return faulty("use an interface that the container may have for itself", "macvlan_mode=passthru takes all frames of parent %s, by which this host talks to the others (%s)", dev.Name, w.VTEP)
+				return faulty("use an interface that can be dedicated to the container", "macvlan_mode=passthru takes over all frames of parent %s, which this host uses to reach the other hosts (%s)", dev.Name, w.VTEP)
 			}
 		}
 	}
@@ -267,18 +267,18 @@ func childText(c kernel.Child) string {
 	if c.Sandbox != "" {
 		return fmt.Sprintf("a container (interface %s in %s)", c.Name, c.Sandbox)
 	}
-	return "link " + c.Name + " of this host"
+	return "interface " + c.Name + " on this host"
 }
 
 // unusable explains that a link can never be a parent.
 func unusable(dev kernel.Device) *fault {
 	switch {
 	case dev.Loopback:
-		return faulty("use an Ethernet interface", "parent %s is the loopback interface, which leads to no LAN", dev.Name)
+		return faulty("use an Ethernet interface", "parent %s is the loopback interface, which is not connected to a LAN", dev.Name)
 	case dev.MAC.IsZero():
-		return faulty("use an Ethernet interface", "parent %s is no Ethernet interface", dev.Name)
+		return faulty("use an Ethernet interface", "parent %s is not an Ethernet interface", dev.Name)
 	case (dev.Kind == kernel.Macvlan || dev.Kind == kernel.IPvlan) && dev.Parent != "":
-		return faulty("use -o parent="+dev.Parent, "parent %s stands on another parent itself, as its %s link", dev.Name, dev.Kind)
+		return faulty("use -o parent="+dev.Parent, "parent %s is itself a %s interface on another parent", dev.Name, dev.Kind)
 	}
 	return nil
 }
@@ -289,7 +289,7 @@ func portOf(dev kernel.Device, tail string) *fault {
 	if dev.Master == "" || dev.MasterKind == "vrf" {
 		return nil
 	}
-	return faulty(fmt.Sprintf("use -o parent=%s%s", dev.Master, tail), "parent %s is a port of %s %s, which takes all its frames", dev.Name, cmp.Or(string(dev.MasterKind), "link"), dev.Master)
+	return faulty(fmt.Sprintf("use -o parent=%s%s", dev.Master, tail), "parent %s is a port of %s %s, which receives all of its frames", dev.Name, cmp.Or(string(dev.MasterKind), "interface"), dev.Master)
 }
 
 // filters lists drivers of virtual machines' interfaces. The switch behind them drops frames of
@@ -298,21 +298,21 @@ var filters = []struct {
 	driver, where string
 	always        bool
 }{
-	{"ena", "Amazon's cloud", true},
-	{"gve", "Google's cloud", true},
+	{"ena", "AWS", true},
+	{"gve", "Google Cloud", true},
 	{"hv_netvsc", "Hyper-V or Azure", false},
 	{"vmxnet3", "VMware", false},
 }
 
 // filtered explains that frames of the containers' own MACs never arrive.
 func filtered(dev kernel.Device) *fault {
-	const remedy = "use -o mode=ipvlan, whose containers have the MAC of the host, or mode vxlan"
+	const remedy = "use -o mode=ipvlan, whose containers share the host's MAC address, or mode vxlan"
 	if dev.Wireless {
-		return faulty(remedy, "parent %s is wireless, and an access point takes the frames of one MAC from each station", dev.Name)
+		return faulty(remedy, "parent %s is wireless, and an access point accepts only one source MAC address per station", dev.Name)
 	}
 	for _, f := range filters {
 		if f.driver == dev.Driver && f.always {
-			return faulty(remedy+", which needs no addresses of the cloud's network", "parent %s is an interface of %s (driver %s), which drops the frames of all MACs that it did not assign", dev.Name, f.where, f.driver)
+			return faulty(remedy+", which needs no addresses from the cloud network", "parent %s is a virtual NIC of %s (driver %s), which drops frames from MAC addresses that it did not assign", dev.Name, f.where, f.driver)
 		}
 	}
 	return nil

@@ -334,7 +334,7 @@ func (f *fault) lacking(link string) *fault {
 	return f
 }
 
-func (f *fault) Error() string { return f.cause + ": " + f.remedy }
+func (f *fault) Error() string { return f.cause + "; " + f.remedy }
 
 // Problem is the fault in a network that exists already.
 func (f *fault) Problem(n intent.Network) problem.Problem {

@@ -247,13 +247,13 @@ func (plan *Plan) routeBlock(s *Segment, w World, l cluster.Lease, theirs, conta
 		return cmp.Or(why, notAsked)
 	}
 	if err := plan.routeByTunnel(s, w, l, theirs); err != nil {
-		return fmt.Sprintf("%s, and %s cannot stand in: %v", cmp.Or(why, notAsked), s.fallback(), err)
+		return fmt.Sprintf("%s, and the %s fallback cannot be used: %v", cmp.Or(why, notAsked), s.fallback(), err)
 	}
 	s.Paths = append(s.Paths, PathStatus{Host: w.HostName(l.Holder), Block: l.Block, By: s.fallback(), Why: why})
 	return ""
 }
 
-const notAsked = "it was not asked yet"
+const notAsked = "it has not been probed yet"
 
 // reportUnreachable reports a host whose containers are out of reach. It says nothing of a
 // network that only orphans are in: this host has no address there to ask from, and
@@ -305,12 +305,12 @@ func (plan *Plan) addTunnel(s *Segment, w World, host cluster.HostID) {
 func (plan *Plan) routeByTunnel(s *Segment, w World, l cluster.Lease, theirs netip.Addr) error {
 	vtep := w.VtepOf(l.Holder)
 	if !vtep.IsValid() || intent.Family(vtep) != intent.Family(w.VTEP) || vtep == w.VTEP {
-		return fmt.Errorf("its underlay address is %s, and this host's %s", addrText(vtep), w.VTEP)
+		return fmt.Errorf("its underlay address is %s, while this host's is %s", addrText(vtep), w.VTEP)
 	}
 	kind := s.fallback()
 	carries := map[bool]int{true: s.MTU, false: w.UnderlayMTU(l.Holder)}[kind == "vxlan"] - w.FallbackOverhead(kind)
 	if l.Block.Addr().Is6() && carries < leastIPv6 {
-		return fmt.Errorf("it carries %d bytes, and IPv6 needs %d", carries, leastIPv6)
+		return fmt.Errorf("the tunnel MTU is %d, but IPv6 needs %d", carries, leastIPv6)
 	}
 	to := kernel.Route{Dst: l.Block, Src: s.hostAddr(l.Block.Addr()), MTU: min(s.MTU, w.pathMTU(l.Holder)) - w.FallbackOverhead(kind)}
 	if kind == "vxlan" {
@@ -318,7 +318,7 @@ func (plan *Plan) routeByTunnel(s *Segment, w World, l cluster.Lease, theirs net
 		to.Dev, to.Via = VXLANDevice(s.Def.VNI), intent.LinkLocal(mac)
 		if l.Block.Addr().Is4() { // kernels before 5.2 need a next hop of that family
 			if !theirs.IsValid() {
-				return errors.New("it does not say its address in the network")
+				return errors.New("the remote host has not published its address in the network")
 			}
 			to.Via, to.Onlink = theirs, true
 		}

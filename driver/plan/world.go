@@ -212,7 +212,7 @@ func (c Cluster) CheckHostName(option, name string) error {
 	if len(ids) < 2 {
 		return nil
 	}
-	return fmt.Errorf("option %s may mean host %s: set another NODE_NAME on all but one of them", option, strings.Join(ids, " or host "))
+	return fmt.Errorf("option %s is ambiguous, because it matches host %s; set a different NODE_NAME on all but one of them", option, strings.Join(ids, " and host "))
 }
 
 // Admits reports whether frames and records of a host are accepted. They are not if the cluster
@@ -292,24 +292,24 @@ func (s Site) has(n intent.Network) bool {
 func (s Site) checkMTU(n intent.Network, overhead int) error {
 	fits := s.UnderlayMTU() - overhead
 	mtu := cmp.Or(n.Def.MTU, fits)
-	who, remedy := "", fmt.Sprintf("use -o mtu=%d or less, or leave it out", fits)
+	who, remedy := "", fmt.Sprintf("use -o mtu=%d or less, or omit the option", fits)
 	if s.Creator != "" && s.Creator != s.HostName(s.Host) {
-		who, remedy = s.Creator+" created the network with ", fmt.Sprintf("remove it on all hosts and create it with -o mtu=%d or less", fits)
+		who, remedy = s.Creator+" created the network, and its ", fmt.Sprintf("remove the network on all hosts and create it with -o mtu=%d or less", fits)
 	}
 	if mtu > fits {
-		return fmt.Errorf("%smtu=%d needs packets of %d bytes, but the underlay carries %d: %s", who, mtu, mtu+overhead, s.UnderlayMTU(), remedy)
+		return fmt.Errorf("%smtu=%d needs packets of %d bytes, but the underlay MTU is %d; %s", who, mtu, mtu+overhead, s.UnderlayMTU(), remedy)
 	}
 	if !n.HasFamily(false) {
 		return nil
 	}
 	if fits < leastIPv6 {
-		return fmt.Errorf("the underlay carries %d bytes, and IPv6 in this network needs %d: raise its MTU, or use no IPv6 subnet", s.UnderlayMTU(), leastIPv6+overhead)
+		return fmt.Errorf("the underlay MTU is %d, but IPv6 in this network needs %d; raise the underlay MTU, or omit the IPv6 subnet", s.UnderlayMTU(), leastIPv6+overhead)
 	}
 	if mtu < leastIPv6 {
-		return fmt.Errorf("%smtu=%d is too small for IPv6, which needs 1280: use -o mtu=1280 or more, or no IPv6 subnet", who, mtu)
+		return fmt.Errorf("%smtu=%d is too small for IPv6, which needs 1280; use -o mtu=1280 or more, or omit the IPv6 subnet", who, mtu)
 	}
 	if least := leastIPv6 + s.FallbackOverhead(n.Def.Fallback); mtu < least {
-		return fmt.Errorf("%smtu=%d is too small for IPv6 by fallback=%s, which needs %d: use -o mtu=%d or more if the underlay carries that, or -o fallback=none", who, mtu, n.Def.Fallback, least, least)
+		return fmt.Errorf("%smtu=%d is too small for IPv6 with fallback=%s, which needs %d; use -o mtu=%d or more if the underlay allows it, or use -o fallback=none", who, mtu, n.Def.Fallback, least, least)
 	}
 	return nil
 }
@@ -321,22 +321,22 @@ func (s Site) checkHostGateway(n intent.Network) error {
 		what = "gateway=" + n.Def.Gateway
 	}
 	if !s.HostAddrs {
-		return fmt.Errorf("%s: this host has no addresses to give to itself", what)
+		return fmt.Errorf("%s: this host cannot allocate an address for itself", what)
 	}
 	if err := cmp.Or(s.checkSubnets(n), s.checkGatewayName(n)); err != nil {
 		return err
 	}
 	for _, p := range n.Pools {
 		if !n.GatewayOf(p.Prefix.Addr()).IsValid() {
-			return fmt.Errorf("%s needs a gateway in %s, and Docker asked for none: add --gateway, or use -o mode=routed", what, p)
+			return fmt.Errorf("%s needs a gateway in %s, but Docker did not request one; add --gateway, or use -o mode=routed", what, p)
 		}
 		if p.Prefix.Addr().Is6() && n.Def.Fallback == "ipip" && intent.Family(s.VTEP) == "ipv4" {
-			return fmt.Errorf("fallback=ipip over IPv4 carries no IPv6 (%s): use -o fallback=gre or vxlan", p)
+			return fmt.Errorf("fallback=ipip over IPv4 cannot carry IPv6 (%s); use -o fallback=gre or vxlan", p)
 		}
 		for _, other := range s.Networks {
 			for _, q := range other.Pools {
 				if intent.HostGateway(other.Def) && q.Space != p.Space && q.Prefix.Overlaps(p.Prefix) {
-					return fmt.Errorf("%s overlaps %s of another network of this host, which has one table of routes for both: use other subnets here", p, q)
+					return fmt.Errorf("%s overlaps %s of another network on this host, and both would use the same routing table; use different subnets", p, q)
 				}
 			}
 		}
@@ -371,7 +371,7 @@ func (s Site) checkGatewayName(n intent.Network) error {
 		return nil
 	}
 	slices.Sort(names)
-	return fmt.Errorf("option gateway=host:%s names no member of the cluster: the members are %s", name, strings.Join(names, ", "))
+	return fmt.Errorf("option gateway=host:%s does not name a member of the cluster; the members are %s", name, strings.Join(names, ", "))
 }
 
 // checkMakes refuses links that the kernel cannot make.
@@ -403,7 +403,7 @@ func Attach(o intent.Options, makes func(kernel.Kind) (bool, error)) (string, er
 	case able:
 		return "macvlan", nil
 	case o.Attach == "macvlan":
-		return "", errors.New("option attach=macvlan: this host's kernel has no macvlan: load the module macvlan, or use -o attach=bridge")
+		return "", errors.New("option attach=macvlan: this host's kernel lacks macvlan support; load the macvlan module, or use -o attach=bridge")
 	}
 	return "bridge", nil
 }

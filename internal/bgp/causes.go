@@ -25,10 +25,10 @@ var causes = map[string]func(p Peer, as uint32, field func(string) slog.Value) s
 		return refusal(p, as, uint8(field("Code").Int64()), uint8(field("Subcode").Int64()), false)
 	},
 	unsigned: func(p Peer, _ uint32, field func(string) slog.Value) string {
-		return fmt.Sprintf("set the password of %s: %v; its connections are refused", p.Name(), field("Err").Any())
+		return fmt.Sprintf("set the password for %s: %v; connections with this router are refused", p.Name(), field("Err").Any())
 	},
 	"cannot set TTL": func(p Peer, _ uint32, field func(string) slog.Value) string {
-		return fmt.Sprintf("set the TTL towards %s: %v", p.Name(), field("Error").Any())
+		return fmt.Sprintf("set the TTL for %s: %v", p.Name(), field("Error").Any())
 	},
 }
 
@@ -46,15 +46,15 @@ func unreachable(p Peer, err string) string {
 	at := fmt.Sprintf("connect to %s port %d: ", p.Name(), p.Port)
 	switch {
 	case strings.Contains(err, "connection refused"):
-		return at + "connection refused: the router speaks no BGP there, or does not expect this host; add this host as its neighbour"
+		return at + "connection refused: the router does not run BGP on that port, or does not expect this host; add this host as a neighbor on the router"
 	case strings.Contains(err, "timeout") && p.Password != "" && strings.Trim(string(p.Password), `"'`) != string(p.Password):
-		return at + "no answer: the router is down or filtered, or has another password; the one in the password file has quotes, which belong to it: leave them out there"
+		return at + "no answer: the router is down, is behind a firewall, or has a different password; the quotes in the password file count as part of the password, so remove them"
 	case strings.Contains(err, "timeout") && p.Password != "":
-		return at + "no answer: the router is down or filtered, or has another password (BGP drops what is signed wrongly); compare the passwords"
+		return at + "no answer: the router is down, is behind a firewall, or has a different password (segments with a wrong signature are dropped silently); compare the passwords"
 	case strings.Contains(err, "timeout"):
-		return at + "no answer: the router is down or filtered, or expects a password or TTL security; check its neighbour statement for this host"
+		return at + "no answer: the router is down, is behind a firewall, or expects a password or TTL security; check the router's neighbor statement for this host"
 	case strings.Contains(err, "no route to host"), strings.Contains(err, "network is unreachable"):
-		return at + "unreachable: this host has no route to it, or nobody there has the address"
+		return at + "unreachable: this host has no route to the router, or no device has that address"
 	case strings.Contains(err, "cannot assign requested address"):
 		return at + "this host does not have the address " + p.Source.String() + "; correct source="
 	}
@@ -71,19 +71,19 @@ func refusal(p Peer, as uint32, code, subcode uint8, sent bool) string {
 	is := func(c, s uint8) bool { return code == c && subcode == s }
 	switch {
 	case is(bgp.BGP_ERROR_OPEN_MESSAGE_ERROR, bgp.BGP_ERROR_SUB_BAD_PEER_AS) && sent:
-		return fmt.Sprintf("%s: it is not of AS %d; correct as= in BGP_PEERS", who, p.AS)
+		return fmt.Sprintf("%s: the router is not in AS %d; correct as= in BGP_PEERS", who, p.AS)
 	case is(bgp.BGP_ERROR_OPEN_MESSAGE_ERROR, bgp.BGP_ERROR_SUB_BAD_PEER_AS):
-		return fmt.Sprintf("%s: it does not expect AS %d of this host; correct BGP_AS, or its remote-as", who, as)
+		return fmt.Sprintf("%s: the router does not expect this host in AS %d; correct BGP_AS, or remote-as on the router", who, as)
 	case is(bgp.BGP_ERROR_OPEN_MESSAGE_ERROR, bgp.BGP_ERROR_SUB_BAD_BGP_IDENTIFIER):
-		return who + ": both have the same router id; set BGP_ROUTER_ID to another"
+		return who + ": both have the same router ID; set BGP_ROUTER_ID to a different one"
 	case is(bgp.BGP_ERROR_CEASE, bgp.BGP_ERROR_SUB_MAXIMUM_NUMBER_OF_PREFIXES_REACHED) && !sent:
-		return who + ": this host announces more prefixes than the router allows; raise its maximum-prefix"
+		return who + ": this host announces more prefixes than the router allows; raise maximum-prefix on the router"
 	case is(bgp.BGP_ERROR_CEASE, bfdDown) && sent:
-		return who + ": BFD hears nothing from it; look at the link, and at BFD of the router"
+		return who + ": BFD receives no packets from the router; check the link and the router's BFD configuration"
 	case code == bgp.BGP_ERROR_CEASE && !sent:
-		return fmt.Sprintf("%s: it was shut down or reconfigured there (%s)", who, said)
+		return fmt.Sprintf("%s: the session was shut down or reconfigured on the router (%s)", who, said)
 	case code == bgp.BGP_ERROR_HOLD_TIMER_EXPIRED && sent:
-		return who + ": nothing was heard for the hold time; look at the link and at the router"
+		return who + ": the hold timer expired; check the link and the router"
 	case code == bgp.BGP_ERROR_FSM_ERROR && sent:
 		return notNeighbor(p, as)
 	}
@@ -92,7 +92,7 @@ func refusal(p Peer, as uint32, code, subcode uint8, sent bool) string {
 
 // notNeighbor explains a router that ends the session before it began.
 func notNeighbor(p Peer, as uint32) string {
-	return fmt.Sprintf("%s refused the session: it does not expect AS %d from this address; add this host as its neighbour, or correct BGP_AS", p.Name(), as)
+	return fmt.Sprintf("%s refused the session: the router does not expect AS %d from this address; add this host as a neighbor on the router, or correct BGP_AS", p.Name(), as)
 }
 
 // disconnected explains the end of an established session, of which the library tells
@@ -100,7 +100,7 @@ func notNeighbor(p Peer, as uint32) string {
 func disconnected(p Peer, reason api.PeerState_DisconnectReason) string {
 	switch reason {
 	case api.PeerState_DISCONNECT_REASON_READ_FAILED, api.PeerState_DISCONNECT_REASON_WRITE_FAILED, api.PeerState_DISCONNECT_REASON_GRACEFUL_RESTART:
-		return p.Name() + " closed the connection without a word: it restarts, or the link is down"
+		return p.Name() + " closed the connection without a notification: the router is restarting, or the link is down"
 	case api.PeerState_DISCONNECT_REASON_HOLD_TIMER_EXPIRED:
 		return refusal(p, 0, bgp.BGP_ERROR_HOLD_TIMER_EXPIRED, 0, true)
 	}

@@ -116,11 +116,11 @@ type Route struct {
 func (r Route) check() error {
 	switch {
 	case !r.Prefix.IsValid() || r.Prefix != r.Prefix.Masked():
-		return fmt.Errorf("announce %v: not a prefix without host bits", r.Prefix)
+		return fmt.Errorf("announce %v: the prefix is invalid or has host bits set", r.Prefix)
 	case !r.NextHop.IsValid() || r.NextHop.Zone() != "":
 		return fmt.Errorf("announce %v: next hop %v is not an address that routers can use", r.Prefix, r.NextHop)
 	case r.Prefix.Addr().Is6() && !r.NextHop.Is6():
-		return fmt.Errorf("announce %v: next hop %v is not an IPv6 address; give this host one", r.Prefix, r.NextHop)
+		return fmt.Errorf("announce %v: next hop %v is not an IPv6 address; assign an IPv6 address to this host", r.Prefix, r.NextHop)
 	}
 	return nil
 }
@@ -131,13 +131,13 @@ func (c Config) check() error {
 	case c.AS == 0:
 		return errors.New("start BGP: no AS number; set BGP_AS")
 	case !c.RouterID.Is4() || c.RouterID.IsUnspecified():
-		return errors.New("start BGP: no router id; set BGP_ROUTER_ID to an IPv4 address that no other router has")
+		return errors.New("start BGP: no router ID; set BGP_ROUTER_ID to an IPv4 address that no other router uses")
 	case !c.Address.IsValid():
-		return errors.New("start BGP: no address of this host")
+		return errors.New("start BGP: this host has no address")
 	case len(c.Peers) == 0:
 		return errors.New("start BGP: no router; set BGP_PEERS")
 	case c.Hold < 3*time.Second || c.ImportMax <= 0 || c.ReceiveMax <= 0:
-		return fmt.Errorf("start BGP: hold time %v, import of %d, receipt of %d: not a checked configuration", c.Hold, c.ImportMax, c.ReceiveMax)
+		return fmt.Errorf("start BGP: invalid configuration: hold time %v, import limit %d, receive limit %d", c.Hold, c.ImportMax, c.ReceiveMax)
 	}
 	return nil
 }

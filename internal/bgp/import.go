@@ -150,7 +150,7 @@ func (s *Speaker) deliver(kept []Import, left int) {
 	s.imported, s.leftOut = kept, left
 	s.mu.Unlock()
 	if grown {
-		s.log.WithField("routes", left).Warn("routers send more routes than BGP_IMPORT_MAX; the rest is left out")
+		s.log.WithField("routes", left).Warn("routers send more routes than BGP_IMPORT_MAX allows; the excess routes are not imported")
 	}
 	if !same && s.config.Imported != nil {
 		s.config.Imported(kept)

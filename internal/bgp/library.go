@@ -132,7 +132,7 @@ func listen(ctx context.Context, lib *server.BgpServer, c Config) error {
 	case err == nil:
 		return nil
 	case c.Listen.IsValid():
-		return fmt.Errorf("listen at %s for routers: %w; choose another BGP_LISTEN, or off", c.Listen, err)
+		return fmt.Errorf("listen for routers on %s: %w; set BGP_LISTEN to another address or to off", c.Listen, err)
 	}
 	return fmt.Errorf("start BGP: %w", err)
 }
@@ -141,7 +141,7 @@ func listen(ctx context.Context, lib *server.BgpServer, c Config) error {
 func setPolicies(ctx context.Context, lib *server.BgpServer, c Config) error {
 	request := c.policies(nil)
 	if err := lib.SetPolicies(ctx, request); err != nil {
-		return fmt.Errorf("set the policies of BGP: %w", err)
+		return fmt.Errorf("set BGP policies: %w", err)
 	}
 	for direction, policy := range map[api.PolicyDirection]*api.Policy{
 		api.PolicyDirection_POLICY_DIRECTION_IMPORT: request.Policies[0],
@@ -150,7 +150,7 @@ func setPolicies(ctx context.Context, lib *server.BgpServer, c Config) error {
 		if err := lib.SetPolicyAssignment(ctx, &api.SetPolicyAssignmentRequest{Assignment: &api.PolicyAssignment{
 			Name: "global", Direction: direction, Policies: []*api.Policy{policy}, DefaultAction: api.RouteAction_ROUTE_ACTION_REJECT,
 		}}); err != nil {
-			return fmt.Errorf("set the policies of BGP: %w", err)
+			return fmt.Errorf("set BGP policies: %w", err)
 		}
 	}
 	return nil
@@ -165,7 +165,7 @@ func neighborOn(ctx context.Context, lib *server.BgpServer, link string) (netip.
 		}
 	})
 	if err == nil && !addr.IsValid() {
-		err = fmt.Errorf("the library does not say whom it found on %s", link)
+		err = fmt.Errorf("gobgp reports no neighbor address on %s", link)
 	}
 	return addr, err
 }

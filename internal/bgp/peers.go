@@ -122,7 +122,7 @@ func (s *Speaker) cut(ctx context.Context, lib *server.BgpServer, x *session) {
 		s.sessions.mu.Unlock()
 		return // tried again with the next interval
 	}
-	cause := fmt.Sprintf("%s offers more than %d routes of one family: the session was cut, so that they do not fill this host's memory; filter what it sends to this host", x.peer.Name(), s.config.ReceiveMax)
+	cause := fmt.Sprintf("%s sends more than %d routes in one address family, so the session was closed to limit memory use; filter the routes that the router sends to this host", x.peer.Name(), s.config.ReceiveMax)
 	x.overLimit, x.until, x.lastError = false, time.Now().Add(s.cutPause), cause
 	s.sessions.setState(x, Cut)
 	s.sessions.mu.Unlock()
@@ -146,7 +146,7 @@ func (s *Speaker) add(ctx context.Context, lib *server.BgpServer, x *session) {
 	switch {
 	case err != nil && x.peer.Interface != "":
 		x.added, x.until = false, time.Now().Add(findPause)
-		x.lastError = fmt.Sprintf("find the router on %s: %v; it must be the only one there, and send router advertisements", x.peer.Interface, err)
+		x.lastError = fmt.Sprintf("find the router on %s: %v; the router must be the only neighbor on the interface and must send router advertisements", x.peer.Interface, err)
 	case err != nil:
 		x.added, x.until = false, time.Now().Add(findPause)
 		x.lastError = fmt.Sprintf("add %s: %v", x.peer.Name(), err)
@@ -159,7 +159,7 @@ func (s *Speaker) add(ctx context.Context, lib *server.BgpServer, x *session) {
 		return
 	}
 	if err := s.remove(ctx, lib, x); err != nil {
-		s.log.WithError(err).Error("a session without its password could not be closed")
+		s.log.WithError(err).Error("cannot close a BGP session whose password could not be set")
 		return
 	}
 	s.sessions.mu.Lock()

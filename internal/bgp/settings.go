@@ -113,7 +113,7 @@ func parseAS(text string) (uint32, error) {
 	}
 	n, err := strconv.ParseUint(digits, 10, 32)
 	if err != nil || n == 0 || n == 1<<32-1 || n == asTrans {
-		return 0, fmt.Errorf("%q is not the number of an AS, such as 65001", text)
+		return 0, fmt.Errorf("%q is not a valid AS number, such as 65001", text)
 	}
 	return uint32(n), nil
 }
@@ -143,7 +143,7 @@ func parseListen(text string) (netip.AddrPort, error) {
 func parseSwitch(text string) (bool, error) {
 	word, ok := choice.Of(text, "off", "on")
 	if !ok && text != "" {
-		return false, fmt.Errorf("%q is none of off, on", text)
+		return false, fmt.Errorf("%q must be off or on", text)
 	}
 	return word == "on", nil
 }
@@ -168,7 +168,7 @@ func parseSeconds(text string, fallback time.Duration, low, high int) (time.Dura
 		d, err = time.Duration(n)*time.Second, nil
 	}
 	if err != nil || d%time.Second != 0 || d < time.Duration(low)*time.Second || d > time.Duration(high)*time.Second {
-		return 0, fmt.Errorf("%q is not a time in whole seconds from %ds to %ds", text, low, high)
+		return 0, fmt.Errorf("%q is not a duration in whole seconds from %ds to %ds", text, low, high)
 	}
 	return d, nil
 }
@@ -180,10 +180,10 @@ func parseRestart(text string, bfd bool) (time.Duration, error) {
 	}
 	d, err := parseSeconds(text, defaultRestart, 1, 4095)
 	if err != nil {
-		return 0, fmt.Errorf("%w, nor off", err)
+		return 0, fmt.Errorf("%w; use off to disable graceful restart", err)
 	}
 	if bfd {
-		return 0, errors.New("routers drop at once what BFD reports dead, so that nothing restarts gracefully; choose one of BGP_BFD and BGP_GRACEFUL_RESTART")
+		return 0, errors.New("graceful restart does not work with BFD, because routers drop routes as soon as BFD reports a failure; enable only one of BGP_BFD and BGP_GRACEFUL_RESTART")
 	}
 	return d, nil
 }
@@ -200,7 +200,7 @@ func parsePeers(text string, as uint32, ttlSecurity bool) ([]Peer, error) {
 			return nil, err
 		}
 		if seen[p.Name()] {
-			return nil, fmt.Errorf("%s is named twice", p.Name())
+			return nil, fmt.Errorf("%s is listed twice", p.Name())
 		}
 		seen[p.Name()] = true
 		peers = append(peers, p)
@@ -224,9 +224,9 @@ func parsePeer(text string, as uint32, ttlSecurity bool) (Peer, error) {
 	switch {
 	case p.Interface != "":
 	case p.Addr.IsUnspecified() || p.Addr.IsMulticast() || p.Addr.Is4In6():
-		return Peer{}, fmt.Errorf("%s is not the address of a router", p.Addr)
+		return Peer{}, fmt.Errorf("%s is not a valid router address", p.Addr)
 	case p.Addr.Is6() && p.Addr.IsLinkLocalUnicast() && p.Addr.Zone() == "":
-		return Peer{}, fmt.Errorf("%s exists on every link; name the interface, as %s%%eth0", p.Addr, p.Addr)
+		return Peer{}, fmt.Errorf("%s is link-local and needs an interface; write it as %s%%eth0", p.Addr, p.Addr)
 	}
 	for _, word := range words[1:] {
 		if err := p.set(word); err != nil {
@@ -235,17 +235,17 @@ func parsePeer(text string, as uint32, ttlSecurity bool) (Peer, error) {
 	}
 	switch {
 	case p.AS == 0:
-		return Peer{}, fmt.Errorf("%s: no AS; write %s as=NUMBER", p.Name(), p.Name())
+		return Peer{}, fmt.Errorf("%s: the AS number is missing; write %s as=NUMBER", p.Name(), p.Name())
 	case p.Multihop > 0 && p.TTLSecurity:
-		return Peer{}, fmt.Errorf("%s: multihop contradicts BGP_TTL_SECURITY=on, which is for direct neighbours", p.Name())
+		return Peer{}, fmt.Errorf("%s: multihop conflicts with BGP_TTL_SECURITY=on, which allows only direct neighbors", p.Name())
 	case p.Multihop > 0 && p.AS == as:
-		return Peer{}, fmt.Errorf("%s: multihop is for routers of another AS; leave it out", p.Name())
+		return Peer{}, fmt.Errorf("%s: multihop applies only to routers in another AS; remove multihop", p.Name())
 	case p.Multihop > 0 && p.Interface != "":
-		return Peer{}, fmt.Errorf("%s: what is found on an interface is a direct neighbour; leave multihop out", p.Name())
+		return Peer{}, fmt.Errorf("%s: a router that is discovered on an interface is a direct neighbor; remove multihop", p.Name())
 	case p.Source.IsValid() && p.Interface != "":
-		return Peer{}, fmt.Errorf("%s: the source on an interface is its link-local address; leave source out", p.Name())
+		return Peer{}, fmt.Errorf("%s: a session on an interface always uses its link-local address; remove source", p.Name())
 	case p.Source.IsValid() && p.Source.Is4() != p.Addr.Is4():
-		return Peer{}, fmt.Errorf("%s: source %s is of the other family", p.Name(), p.Source)
+		return Peer{}, fmt.Errorf("%s: source %s is in a different address family", p.Name(), p.Source)
 	}
 	return p, nil
 }
@@ -254,7 +254,7 @@ func parsePeer(text string, as uint32, ttlSecurity bool) (Peer, error) {
 func (p *Peer) set(word string) error {
 	key, value, _ := strings.Cut(word, "=")
 	if value == "" {
-		return fmt.Errorf("%q is not KEY=VALUE; separate routers by commas", word)
+		return fmt.Errorf("%q is not KEY=VALUE; separate routers with commas", word)
 	}
 	var err error
 	var n int
@@ -270,7 +270,7 @@ func (p *Peer) set(word string) error {
 	case "source":
 		p.Source, err = netip.ParseAddr(value)
 	default:
-		return fmt.Errorf("unknown key %q; there are as, port, source, multihop", key)
+		return fmt.Errorf("unknown key %q; valid keys are as, port, source, multihop", key)
 	}
 	if err != nil {
 		return fmt.Errorf("%s: %w", key, err)
@@ -315,7 +315,7 @@ func setPasswords(peers []Peer, text string) error {
 			continue
 		}
 		if len(words) != 2 {
-			return fmt.Errorf("line %d is not ROUTER PASSWORD", i+1)
+			return fmt.Errorf("line %d does not have the form ROUTER PASSWORD", i+1)
 		}
 		if err := checkPassword(words[1], i+1); err != nil {
 			return err
@@ -328,12 +328,12 @@ func setPasswords(peers []Peer, text string) error {
 			}
 		}
 		if !found {
-			return fmt.Errorf("line %d begins with no router of BGP_PEERS", i+1)
+			return fmt.Errorf("line %d does not start with a router from BGP_PEERS", i+1)
 		}
 	}
 	for _, p := range peers {
 		if p.Password == "" {
-			return fmt.Errorf("no line for %s; with a password per router, each has one", p.Name())
+			return fmt.Errorf("no line for %s; when passwords are set per router, every router needs one", p.Name())
 		}
 	}
 	return nil
@@ -341,7 +341,7 @@ func setPasswords(peers []Peer, text string) error {
 
 func checkPassword(password string, line int) error {
 	if len(password) > maxPassword {
-		return fmt.Errorf("line %d has a password of %d bytes; the kernel takes %d", line, len(password), maxPassword)
+		return fmt.Errorf("line %d has a password of %d bytes; the kernel allows at most %d", line, len(password), maxPassword)
 	}
 	return nil
 }
@@ -373,7 +373,7 @@ func parseCommunities(text string) (plain []uint32, large []LargeCommunity, err 
 		}
 		switch {
 		case bad:
-			return nil, nil, fmt.Errorf("%q is none of N:N (to 65535), N:N:N, no-export, no-advertise, no-export-sub, no-peer", item)
+			return nil, nil, fmt.Errorf("%q is not a community; use N:N (up to 65535), N:N:N, no-export, no-advertise, no-export-sub or no-peer", item)
 		case bits == 16:
 			plain = append(plain, uint32(n[0]<<16|n[1]))
 		default:
@@ -393,10 +393,10 @@ func parseImport(text string) ([]Match, error) {
 		prefix, within := strings.CutSuffix(item, "+")
 		p, err := netip.ParsePrefix(prefix)
 		if err != nil || p.Addr().Is4In6() {
-			return nil, fmt.Errorf("%q is not a prefix, such as 0.0.0.0/0, or 10.0.0.0/8+ for all inside of it", item)
+			return nil, fmt.Errorf("%q is not a prefix, such as 0.0.0.0/0, or 10.0.0.0/8+ to include more specific prefixes", item)
 		}
 		if p != p.Masked() {
-			return nil, fmt.Errorf("%q has host bits; write %s", item, p.Masked())
+			return nil, fmt.Errorf("%q has host bits set; write %s", item, p.Masked())
 		}
 		out = append(out, Match{Prefix: p, Within: within})
 	}

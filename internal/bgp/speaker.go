@@ -139,7 +139,7 @@ func (s *Speaker) drive(ctx context.Context, lib *server.BgpServer) error {
 	}
 	if s.config.Restarting && s.config.Restart > 0 {
 		if err := lib.AddPeer(ctx, &api.AddPeerRequest{Peer: s.config.restartAnchor()}); err != nil {
-			return fmt.Errorf("begin the graceful restart of BGP: %w", err)
+			return fmt.Errorf("start BGP graceful restart: %w", err)
 		}
 	}
 	if err := lib.WatchEvent(ctx, server.WatchEventMessageCallbacks{
@@ -148,7 +148,7 @@ func (s *Speaker) drive(ctx context.Context, lib *server.BgpServer) error {
 		OnBestPath:   func([]*apiutil.Path, time.Time) { s.dirty.Store(true) },
 		OnPathEor:    s.onEndOfRIB,
 	}, server.WatchPeer(), server.WatchUpdate(false, "", ""), server.WatchBestPath(false), server.WatchEor(false)); err != nil {
-		return fmt.Errorf("watch BGP: %w", err)
+		return fmt.Errorf("watch BGP events: %w", err)
 	}
 
 	held := map[netip.Prefix]Route{}
@@ -276,7 +276,7 @@ func (s *Speaker) updateExports(ctx context.Context, lib *server.BgpServer) erro
 	})
 	if !maps.Equal(exports, s.exports) {
 		if err := lib.SetPolicies(ctx, s.config.policies(exports)); err != nil {
-			return fmt.Errorf("set the policies of BGP: %w", err)
+			return fmt.Errorf("set BGP policies: %w", err)
 		}
 		s.exports = exports
 	}

@@ -106,9 +106,9 @@ func (x *session) report(leftOut int) Session {
 	case x.state != Established:
 		r.Problem = x.lastError
 	case r.Received-x.accepted > ignoredMax:
-		r.Problem = fmt.Sprintf("%s sends %d routes that BGP_IMPORT does not let in: they are ignored, but cost memory; filter what it sends to this host", r.Peer, r.Received-x.accepted)
+		r.Problem = fmt.Sprintf("%s sends %d routes that do not match BGP_IMPORT, which are ignored but use memory; filter the routes that the router sends to this host", r.Peer, r.Received-x.accepted)
 	case leftOut > 0 && x.accepted > 0:
-		r.Problem = fmt.Sprintf("%s sends %d routes that BGP_IMPORT lets in, and %d of all routers' are left out; narrow BGP_IMPORT, or raise BGP_IMPORT_MAX", r.Peer, x.accepted, leftOut)
+		r.Problem = fmt.Sprintf("%s sends %d routes that match BGP_IMPORT, and %d routes from all routers together exceed the limit and are not imported; narrow BGP_IMPORT, or raise BGP_IMPORT_MAX", r.Peer, x.accepted, leftOut)
 	}
 	return r
 }
@@ -124,7 +124,7 @@ func (x *session) unwatched(bfd string, now time.Time) string {
 	case x.state != Established || bfd == "up" || now.Sub(x.since) < bfdTime:
 		return ""
 	case x.peer.Multihop > 0:
-		return fmt.Sprintf("BFD does not watch %s, which has multihop=: a dead path is noticed after BGP_HOLD; lower that, and set BGP_BFD off", x.peer.Name())
+		return fmt.Sprintf("BFD does not monitor %s because it has multihop=, so a path failure is detected only after BGP_HOLD; lower BGP_HOLD and set BGP_BFD to off", x.peer.Name())
 	}
-	return fmt.Sprintf("BFD does not watch %s, which does not answer it: a dead path is noticed after BGP_HOLD; switch BFD on at the router, or BGP_BFD off", x.peer.Name())
+	return fmt.Sprintf("BFD does not monitor %s because the router does not answer BFD packets, so a path failure is detected only after BGP_HOLD; enable BFD on the router, or set BGP_BFD to off", x.peer.Name())
 }

@@ -318,7 +318,7 @@ func (s *Service) keepServing(ctx context.Context, srv *servedSandbox) {
 			fallthrough
 		default:
 			s.setFailed(srv.path, err)
-			s.cfg.Log.WithError(err).WithField("sandbox", srv.path).Warn("containers do not find others by name")
+			s.cfg.Log.WithError(err).WithField("sandbox", srv.path).Warn("cannot serve DNS in a container; it cannot resolve containers on other hosts")
 		}
 		notify.Wait(ctx, nil, wait)
 	}
@@ -342,7 +342,7 @@ func (s *Service) serve(ctx context.Context, srv *servedSandbox) error {
 	defer stop()
 	defer context.AfterFunc(ctx, func() {
 		if err := sockets.Release(); err != nil {
-			s.cfg.Log.WithError(err).WithField("sandbox", srv.path).Warn("the rules for names end with the plugin")
+			s.cfg.Log.WithError(err).WithField("sandbox", srv.path).Warn("cannot remove the DNS interception from a container; it is removed when the plugin exits")
 		}
 		stop()
 	})()

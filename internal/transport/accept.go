@@ -23,7 +23,7 @@ func (t *Transport) accept(ctx context.Context, g *errgroup.Group) error {
 	for {
 		tcp, err := t.tcp.Accept()
 		if err != nil {
-			if t.pause(ctx, "accept a connection", err) {
+			if t.pause(ctx, "cannot accept a connection", err) {
 				continue
 			}
 			if ctx.Err() != nil {
@@ -98,7 +98,7 @@ func (t *Transport) acceptHandshake(tcp net.Conn) (*Conn, error) {
 		return nil, err
 	}
 	if c.protocol, c.version = parseALPN(c.ConnectionState().NegotiatedProtocol); c.protocol == "" {
-		return nil, errNotIsthmus("it asks for no protocol of isthmus")
+		return nil, errNotIsthmus("the peer did not request an isthmus protocol")
 	}
 	var err error
 	if c.key, _, err = t.ring.verify(c.ConnectionState()); err != nil {

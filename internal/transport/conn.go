@@ -88,11 +88,11 @@ func (t *Transport) Reaches(ctx context.Context, from netip.Addr, to netip.AddrP
 
 // open tries all ways to a host.
 func (t *Transport) open(ctx context.Context, to netip.AddrPort, p Protocol) (*Conn, error) {
-	err := error(&fault{Unreachable, "it is behind a router, and no host is known that passes on what is for it", nil})
+	err := error(&fault{Unreachable, "the peer is behind NAT, and no relay for it is known", nil})
 	for _, by := range t.waysTo(to) {
 		var c *Conn
 		if c, err = t.openBy(ctx, by, p); err == nil && cluster.Relayed(to.Addr()) && cluster.RelayedAddr(c.Peer()) != to.Addr() {
-			err = &fault{Unreachable, "another host answers in its place", nil}
+			err = &fault{Unreachable, "a different host answered at the peer's address", nil}
 			c.abort()
 		}
 		if err == nil {
@@ -153,7 +153,7 @@ func (t *Transport) dialHandshake(tcp net.Conn, p Protocol, own prelude) (*Conn,
 	}
 	var answered Protocol
 	if answered, c.version = parseALPN(c.ConnectionState().NegotiatedProtocol); answered != p {
-		return nil, errNotIsthmus("it does not know the protocol " + string(p))
+		return nil, errNotIsthmus("the peer does not support the protocol " + string(p))
 	}
 	own.Version = c.version
 	var err error
@@ -262,12 +262,12 @@ func printable(s string) string {
 func parsePrelude(b []byte) (prelude, error) {
 	var p prelude
 	if err := json.Unmarshal(b, &p); err != nil {
-		return prelude{}, errNotIsthmus("its greeting is garbled")
+		return prelude{}, errNotIsthmus("the peer's handshake message is malformed")
 	}
 	// These are shown to people.
 	for _, s := range []string{string(p.Cluster), string(p.Host), p.Refusal, string(p.Cause)} {
 		if strings.ContainsFunc(s, func(r rune) bool { return r < ' ' || r > '~' }) {
-			return prelude{}, errNotIsthmus("its greeting is garbled")
+			return prelude{}, errNotIsthmus("the peer's handshake message is malformed")
 		}
 	}
 	return p, nil
@@ -287,18 +287,18 @@ func (own prelude) check(peer prelude, p Protocol, proven cluster.HostID) error 
 	}
 	switch {
 	case peer.Version != own.Version:
-		return errNotIsthmus("it does not keep to the version that was agreed")
+		return errNotIsthmus("the peer does not use the negotiated version")
 	case peer.Host != proven:
-		return errNotIsthmus("it claims to be another host than its key proves")
+		return errNotIsthmus("the peer's host ID does not match its key")
 	case peer.Cluster != "" && own.Cluster != "" && peer.Cluster != own.Cluster:
-		err := fmt.Errorf("the peer belongs to cluster %s and this host to cluster %s (run `isthmus reset` on the one that should join the other)", peer.Cluster, own.Cluster)
+		err := fmt.Errorf("the peer belongs to cluster %s and this host to cluster %s (run `isthmus reset` on the host that should join the other cluster)", peer.Cluster, own.Cluster)
 		return &fault{OtherCluster, err.Error(), about{error: err, cluster: peer.Cluster}}
 	case !p.forMembers():
 		return nil
 	case own.Cluster == "":
-		return &fault{cause: NoCluster, text: "this host belongs to no cluster yet"}
+		return &fault{cause: NoCluster, text: "this host does not belong to a cluster yet"}
 	case peer.Cluster == "":
-		return &fault{cause: NoCluster, text: "the peer belongs to no cluster yet"}
+		return &fault{cause: NoCluster, text: "the peer does not belong to a cluster yet"}
 	}
 	return nil
 }
@@ -382,7 +382,7 @@ func (v versions) compare(peer versions) error {
 	if peer.max < v.min {
 		late = "the peer"
 	}
-	return &fault{cause: OtherVersion, text: fmt.Sprintf("the peer speaks wire version %s and this host %s: upgrade isthmus on %s", peer, v, late)}
+	return &fault{cause: OtherVersion, text: fmt.Sprintf("the peer speaks wire version %s and this host speaks %s; upgrade isthmus on %s", peer, v, late)}
 }
 
 // alpn lists the values for a protocol, the newest first.

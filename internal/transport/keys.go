@@ -78,7 +78,7 @@ func (k keys) certify(identity ed25519.PrivateKey) (tls.Certificate, error) {
 	}
 	der, err := x509.CreateCertificate(nil, leaf, &x509.Certificate{Subject: name}, identity.Public(), k.authority)
 	if err != nil {
-		return tls.Certificate{}, fmt.Errorf("make certificate of this host: %w", err)
+		return tls.Certificate{}, fmt.Errorf("create certificate for this host: %w", err)
 	}
 	return tls.Certificate{Certificate: [][]byte{der}, PrivateKey: identity}, nil
 }
@@ -87,13 +87,13 @@ func (k keys) certify(identity ed25519.PrivateKey) (tls.Certificate, error) {
 // that the peer holds that key.
 func (k keys) verify(state tls.ConnectionState) (ed25519.PublicKey, error) {
 	if len(state.PeerCertificates) == 0 {
-		return nil, errNotIsthmus("it shows no certificate")
+		return nil, errNotIsthmus("the peer presented no certificate")
 	}
 	cert := state.PeerCertificates[0]
 	key, ok := cert.PublicKey.(ed25519.PublicKey)
 	if !ok || cert.SignatureAlgorithm != x509.PureEd25519 ||
 		len(cert.Issuer.Organization) != 1 || cert.Issuer.Organization[0] != organization {
-		return nil, errNotIsthmus("its certificate is of another service")
+		return nil, errNotIsthmus("the peer's certificate belongs to another service")
 	}
 	signedBy := func(authority ed25519.PublicKey) bool {
 		return ed25519.Verify(authority, cert.RawTBSCertificate, cert.Signature)
@@ -102,11 +102,11 @@ func (k keys) verify(state tls.ConnectionState) (ed25519.PublicKey, error) {
 	case signedBy(k.authority.Public().(ed25519.PublicKey)):
 		return key, nil
 	case !k.secret:
-		return nil, &fault{cause: OtherKey, text: "the peer holds a cluster key and this host has none (set CLUSTER_KEY or the key file)"}
+		return nil, &fault{cause: OtherKey, text: "the peer has a cluster key and this host has none (set CLUSTER_KEY or the key file)"}
 	case signedBy(publicAuthority):
-		return nil, &fault{cause: OtherKey, text: "the peer has no cluster key and this host has one (set CLUSTER_KEY or the key file there)"}
+		return nil, &fault{cause: OtherKey, text: "the peer has no cluster key and this host has one (set CLUSTER_KEY or the key file on the peer)"}
 	default:
-		return nil, &fault{cause: OtherKey, text: "the peer holds another cluster key (CLUSTER_KEY or key file differ)"}
+		return nil, &fault{cause: OtherKey, text: "the peer has a different cluster key (CLUSTER_KEY or the key file differs)"}
 	}
 }
 
@@ -189,7 +189,7 @@ func (r ring) verify(state tls.ConnectionState) (ed25519.PublicKey, ringKey, err
 		case r.cluster.Knows(cluster.HostIDOf(key)):
 			return key, k, nil
 		default:
-			return nil, k, &fault{cause: OtherKey, text: "the cluster has another key by now: isthmus invite --key prints it on a member"}
+			return nil, k, &fault{cause: OtherKey, text: "the cluster key has been replaced; isthmus invite --key prints the new key on a member"}
 		}
 	}
 	return nil, all[0], err

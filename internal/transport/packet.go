@@ -65,7 +65,7 @@ func (t *Transport) receive(ctx context.Context) error {
 	for {
 		n, oobn, _, from, err := t.udp.ReadMsgUDPAddrPort(buf, oob)
 		if err != nil {
-			if t.pause(ctx, "receive a packet", err) {
+			if t.pause(ctx, "cannot receive a packet", err) {
 				continue
 			}
 			if ctx.Err() != nil {
@@ -124,7 +124,7 @@ func (t *Transport) answerProbe(b, oob []byte, from netip.AddrPort) {
 		ifindex = 0 // the way back is the routes' choice
 	}
 	if err := t.udp.send(answer, own, ifindex, from); err != nil {
-		t.log.WithField("peer", from).WithError(err).Debug("answer an MTU probe")
+		t.log.WithField("peer", from).WithError(err).Debug("cannot answer an MTU probe")
 	}
 }
 

@@ -193,11 +193,11 @@ func explainConnect(ctx context.Context, to netip.AddrPort, err error) error {
 	case errors.Is(ctx.Err(), context.Canceled):
 		return ctx.Err()
 	case ctx.Err() != nil, errors.Is(err, os.ErrDeadlineExceeded), errors.Is(err, syscall.ETIMEDOUT):
-		return &fault{Unreachable, fmt.Sprintf("no answer (is the host up? a firewall must let TCP and UDP port %d through; GOSSIP_PORT and the port in JOIN must agree)", to.Port()), context.DeadlineExceeded}
+		return &fault{Unreachable, fmt.Sprintf("no answer (is the host up? a firewall must allow TCP and UDP port %d; GOSSIP_PORT and the port in JOIN must match)", to.Port()), context.DeadlineExceeded}
 	case errors.Is(err, syscall.ECONNREFUSED):
-		return &fault{Unreachable, fmt.Sprintf("connection refused: nothing listens on TCP port %d there, or a firewall rejects it (is the plugin enabled there? GOSSIP_PORT and the port in JOIN must agree)", to.Port()), err}
+		return &fault{Unreachable, fmt.Sprintf("connection refused: nothing listens on TCP port %d of the peer, or a firewall rejects it (is the plugin enabled on the peer? GOSSIP_PORT and the port in JOIN must match)", to.Port()), err}
 	case errors.Is(err, syscall.EHOSTUNREACH), errors.Is(err, syscall.ENETUNREACH):
-		return &fault{Unreachable, "no route to the host (is it up, and is the address right? a firewall may reject TCP as well)", err}
+		return &fault{Unreachable, "no route to the host (is it up, and is the address correct? a firewall that rejects TCP also causes this)", err}
 	}
 	return err
 }
@@ -211,10 +211,10 @@ func (t *Transport) explainHandshake(ctx context.Context, err error) error {
 		return f
 	}
 	if ctx.Err() != nil {
-		return &fault{Unreachable, "the port accepts connections and then says nothing (not an isthmus port? check the port in JOIN, and GOSSIP_PORT on both hosts; or the host hangs)", errors.Join(errMute, context.DeadlineExceeded)}
+		return &fault{Unreachable, "the port accepts connections but does not respond (the host hangs, or this is not an isthmus port; check the port in JOIN, and GOSSIP_PORT on both hosts)", errors.Join(errMute, context.DeadlineExceeded)}
 	}
 	if tls := (tls.RecordHeaderError{}); errors.As(err, &tls) {
-		return errNotIsthmus("what listens there does not speak TLS")
+		return errNotIsthmus("the service on that port does not speak TLS")
 	}
 	if alert, ok := remoteAlert(err); ok {
 		return t.explainAlert(alert)
@@ -243,7 +243,7 @@ func (t *Transport) explainIncoming(err error) error {
 	case connectionLost(err) || !strings.HasPrefix(text, "tls: "):
 		return err
 	case strings.Contains(text, "application protocols") && strings.Contains(text, "isthmus-"):
-		return &fault{cause: OtherVersion, text: "the peer asks for what only a later release has: upgrade isthmus on this host"}
+		return &fault{cause: OtherVersion, text: "the peer requests a protocol that only a later release supports; upgrade isthmus on this host"}
 	default:
 		return &fault{cause: NotIsthmus, text: "not an isthmus host: " + text}
 	}
@@ -261,17 +261,17 @@ func remoteAlert(err error) (string, bool) {
 func (t *Transport) explainAlert(alert string) error {
 	switch {
 	case strings.Contains(alert, "bad certificate") && t.keys.secret:
-		return &fault{cause: OtherKey, text: "the peer holds another cluster key, or none (CLUSTER_KEY or key file differ)"}
+		return &fault{cause: OtherKey, text: "the peer has a different cluster key, or none (CLUSTER_KEY or the key file differs)"}
 	case strings.Contains(alert, "bad certificate"):
-		return &fault{cause: OtherKey, text: "the peer holds a cluster key and this host has none (set CLUSTER_KEY or the key file)"}
+		return &fault{cause: OtherKey, text: "the peer has a cluster key and this host has none (set CLUSTER_KEY or the key file)"}
 	case strings.Contains(alert, "application protocol"):
 		// Only the first release refuses without saying what it speaks.
 		if err := t.wire.compare(versions{1, 1}); err != nil {
 			return err
 		}
-		return &fault{cause: OtherVersion, text: "the peer does not know what this host asks for: upgrade isthmus on the peer"}
+		return &fault{cause: OtherVersion, text: "the peer does not support the protocol that this host requests; upgrade isthmus on the peer"}
 	}
-	return errNotIsthmus("it ended the handshake with " + alert)
+	return errNotIsthmus("the peer aborted the handshake with " + alert)
 }
 
 // connectionLost reports whether an error only says that the connection broke.

@@ -42,7 +42,7 @@ const (
 )
 
 // errNoUplink is what a relay says of a host that it cannot reach.
-var errNoUplink = errors.New("the host has no connection to the relay at the moment")
+var errNoUplink = errors.New("the host is not currently connected to the relay")
 
 // muxConfig leaves it to TCP to notice a dead peer (keepAlive).
 func muxConfig() *yamux.Config {
@@ -155,7 +155,7 @@ func (t *Transport) KeepUplink(ctx context.Context, by netip.AddrPort, up func()
 	defer context.AfterFunc(ctx, c.abort)()
 	session, err := yamux.Server(c, muxConfig())
 	if err != nil {
-		return fmt.Errorf("be reached by way of %s: %w", by, err)
+		return fmt.Errorf("uplink to relay %s: %w", by, err)
 	}
 	var streams sync.WaitGroup
 	defer streams.Wait()
@@ -163,7 +163,7 @@ func (t *Transport) KeepUplink(ctx context.Context, by netip.AddrPort, up func()
 	for first := true; ; first = false {
 		s, err := session.Accept()
 		if err != nil {
-			return fmt.Errorf("be reached by way of %s: %w", by, err)
+			return fmt.Errorf("uplink to relay %s: %w", by, err)
 		}
 		if first { // that for packets
 			up()
@@ -277,7 +277,7 @@ func (t *Transport) waysTo(to netip.AddrPort) (out []way) {
 func (t *Transport) askRelay(ctx context.Context, by netip.AddrPort, to netip.Addr) (net.Conn, error) {
 	c, err := t.open(ctx, by, passOn)
 	if err != nil {
-		return nil, fmt.Errorf("by way of %s: %w", by, err)
+		return nil, fmt.Errorf("via relay %s: %w", by, err)
 	}
 	defer context.AfterFunc(ctx, c.abort)()
 	raw := to.Unmap().As4()
@@ -290,7 +290,7 @@ func (t *Transport) askRelay(ctx context.Context, by netip.AddrPort, to netip.Ad
 	}
 	if err != nil {
 		c.abort()
-		return nil, &fault{Unreachable, fmt.Sprintf("by way of %s: %v", by, err), err}
+		return nil, &fault{Unreachable, fmt.Sprintf("via relay %s: %v", by, err), err}
 	}
 	t.untrack(c.tcp) // what is inside of it is tracked in its place
 	return passage{c}, nil
@@ -347,7 +347,7 @@ func (t *Transport) RegisterWireGuard(by netip.AddrPort, port uint16, key cluste
 		_, err = conn.Write(b)
 	}
 	if err != nil {
-		return fmt.Errorf("tell %s where WireGuard speaks: %w", by, err)
+		return fmt.Errorf("register the WireGuard port with relay %s: %w", by, err)
 	}
 	return nil
 }
@@ -363,7 +363,7 @@ func (t *Transport) passWireGuard(b []byte, from netip.AddrPort) bool {
 	}
 	for _, to := range t.tunnels.Forward(b, from, time.Now()) {
 		if err := t.udp.send(b, source(t.addr.Addr(), to.Addr()), 0, to); err != nil {
-			t.log.WithField("peer", to).WithError(err).Debug("pass on an encrypted packet")
+			t.log.WithField("peer", to).WithError(err).Debug("cannot relay a WireGuard packet")
 		}
 	}
 	return true

@@ -97,29 +97,29 @@ func splitEntry(entry string, port uint16) (string, uint16, error) {
 		} else {
 			h, p, err := net.SplitHostPort(entry)
 			if err != nil {
-				return "", 0, errors.New("need host, host:port or [IPv6]:port")
+				return "", 0, errors.New("expected host, host:port or [IPv6]:port")
 			}
 			n, err := strconv.ParseUint(p, 10, 16)
 			if err != nil || n == 0 {
-				return "", 0, fmt.Errorf("port %q: need a number from 1 to 65535", p)
+				return "", 0, fmt.Errorf("port %q: expected a number from 1 to 65535", p)
 			}
 			host, port = h, uint16(n)
 		}
 		if strings.Contains(host, ":") {
 			if _, err := netip.ParseAddr(host); err != nil {
-				return "", 0, errors.New("no IPv6 address within the brackets")
+				return "", 0, errors.New("the brackets do not contain an IPv6 address")
 			}
 		}
 	} else if strings.Contains(entry, ":") {
 		if _, err := netip.ParseAddr(entry); err != nil {
-			return "", 0, errors.New("need host, host:port or [IPv6]:port")
+			return "", 0, errors.New("expected host, host:port or [IPv6]:port")
 		}
 	}
 	if host == "" {
 		return "", 0, errors.New("no host before the port")
 	}
 	if _, err := netip.ParseAddr(host); err != nil && !isName(host) {
-		return "", 0, fmt.Errorf("%q is neither an address nor a name", host)
+		return "", 0, fmt.Errorf("%q is neither an address nor a host name", host)
 	}
 	return host, port, nil
 }
@@ -162,9 +162,9 @@ func (n names) lookup(ctx context.Context, host string) ([]netip.Addr, error) {
 		// Neither wraps e: callers would take its timeout for that of a host.
 		switch {
 		case e.IsNotFound:
-			err = errors.New("no such name: correct it, or add it to DNS or /etc/hosts")
+			err = errors.New("no such name; correct it, or add it to DNS or /etc/hosts")
 		case e.IsTimeout, strings.HasSuffix(e.Err, "connection refused"):
-			err = errors.New("no DNS server answers: correct /etc/resolv.conf, or give the address in place of the name")
+			err = errors.New("no DNS server answers; correct /etc/resolv.conf, or use an address instead of the name")
 		}
 	}
 	return found, err

@@ -91,7 +91,7 @@ func (t *Transport) handle(method string, h handler) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if _, ok := t.handlers[method]; ok {
-		panic("transport: method " + method + " has a handler already")
+		panic("transport: method " + method + " already has a handler")
 	}
 	t.handlers[method] = h
 }
@@ -256,7 +256,7 @@ func (t *Transport) call(ctx context.Context, to netip.AddrPort, method string, 
 			return fail(fmt.Errorf("connection lost: %w", err))
 		}
 		if len(b) == 0 {
-			return fail(errors.New("read message: it is empty"))
+			return fail(errors.New("read message: empty frame"))
 		}
 		switch kind, body := b[0], b[1:]; kind {
 		case isHeartbeat:

@@ -115,7 +115,7 @@ type Transport struct {
 // sockets are closed when Run ends.
 func Listen(c Config) (*Transport, error) {
 	if len(c.Identity) != ed25519.PrivateKeySize || c.Cluster == nil || c.Log == nil {
-		return nil, errors.New("open transport: Identity, Cluster and Log are needed")
+		return nil, errors.New("open transport: Identity, Cluster and Log are required")
 	}
 	r, err := newRing(c)
 	if err != nil {
@@ -183,7 +183,7 @@ const (
 )
 
 // errMute is below the fault of a port that accepts a connection, and says nothing.
-var errMute = errors.New("nothing is said")
+var errMute = errors.New("no response after connecting")
 
 // Knock finds out what is at an address, and which host if that opens.
 func (t *Transport) Knock(ctx context.Context, to netip.AddrPort) (Door, cluster.HostID) {
@@ -327,7 +327,7 @@ func bind(addr netip.AddrPort) (*net.TCPListener, *packetSocket, error) {
 
 func bindError(network string, port uint16, err error) error {
 	if errors.Is(err, syscall.EADDRINUSE) {
-		return fmt.Errorf("listen on %s port %d: another process has it (choose another GOSSIP_PORT on all hosts): %w", network, port, err)
+		return fmt.Errorf("listen on %s port %d: another process uses the port (choose another GOSSIP_PORT on all hosts): %w", network, port, err)
 	}
 	return fmt.Errorf("listen on %s port %d: %w", network, port, err)
 }

@@ -172,7 +172,7 @@ func (p *Watch) sendBulk(ctx context.Context, to path, by probe.Way) {
 		if late(to.lost, to.bulk) {
 			to.damaged = time.Time{} // see countLost
 		}
-		p.Log.WithField("host", to.Info.Name).WithError(err).Debug("nobody knows whether long TCP segments arrive")
+		p.Log.WithField("host", to.Info.Name).WithError(err).Debug("cannot determine whether large TCP segments arrive")
 	case arrived:
 		to.damaged = time.Time{}
 	default:

@@ -74,7 +74,7 @@ func Find(ctx context.Context, k kernel.Kernel, how config.Advertise, was kernel
 	case u.Addr == current:
 		return was, nil
 	default:
-		return u, fmt.Errorf("find the underlay: %s is on %s, and there is no default route that says by which link packets leave: %w", u.Addr, u.Name, err)
+		return u, fmt.Errorf("find the underlay: %s is on %s, and there is no default route to determine the outgoing interface: %w", u.Addr, u.Name, err)
 	}
 	return u, nil
 }
@@ -149,7 +149,7 @@ func pick(how config.Advertise, links []link, current netip.Addr) (kernel.Underl
 	if len(found) > 0 {
 		return found[0], nil
 	}
-	return kernel.UnderlayLink{}, fmt.Errorf("find the underlay: no address of this host fits ADVERTISE=%s; see ip address", how)
+	return kernel.UnderlayLink{}, fmt.Errorf("find the underlay: no address of this host matches ADVERTISE=%s; see ip address", how)
 }
 
 // Last is the underlay of the last run. With it, networks work although the host's own network is not up yet.
@@ -198,11 +198,11 @@ func unadvertised(ctx context.Context, k kernel.Kernel, was kernel.UnderlayLink)
 	}
 	switch {
 	case err != nil:
-		return kernel.UnderlayLink{}, fmt.Errorf("find the underlay by the default route: %w; set ADVERTISE where there is none", err)
+		return kernel.UnderlayLink{}, fmt.Errorf("find the underlay from the default route: %w; set ADVERTISE if this host has no default route", err)
 	case !u.Addr.IsValid():
-		return kernel.UnderlayLink{}, errors.New("find the underlay by the default route: there is none yet; set ADVERTISE where there never is")
+		return kernel.UnderlayLink{}, errors.New("find the underlay from the default route: there is no default route yet; set ADVERTISE if this host will not have one")
 	case was.Addr.Is4() && u.Addr.Is6(): // the other hosts are not reached from there
-		return kernel.UnderlayLink{}, fmt.Errorf("find the underlay by the default route: the one of %s is gone; if this host is to change over to %s, set ADVERTISE", was.Addr, u.Addr)
+		return kernel.UnderlayLink{}, fmt.Errorf("find the underlay from the default route: the default route of %s is gone; set ADVERTISE if this host should switch to %s", was.Addr, u.Addr)
 	}
 	return u, nil
 }
@@ -239,25 +239,25 @@ type Move struct {
 // Found is the move to what Find returned.
 func Found(how config.Advertise, from, to kernel.UnderlayLink) Move {
 	if how != (config.Advertise{}) {
-		return Move{from, to, "it is what ADVERTISE=" + how.String() + " means now"}
+		return Move{from, to, "ADVERTISE=" + how.String() + " now selects the new address"}
 	}
 	if from.Relayed() {
 		return Move{from, to, "the default route changed"}
 	}
-	return Move{from, to, "the old one is gone, and the new one has a default route"}
+	return Move{from, to, "the old address is gone, and the new address has a default route"}
 }
 
 // Routed is the move that a Router found.
 func Routed(from, to kernel.UnderlayLink) Move {
 	if to.Relayed() {
-		return Move{from, to, "others reach it by relays alone"}
+		return Move{from, to, "other hosts can reach it only through relays"}
 	}
-	return Move{from, to, "others reach it without relays"}
+	return Move{from, to, "other hosts can reach it without relays"}
 }
 
 func (m Move) Error() string {
 	if own(m.From) == own(m.To) {
-		return fmt.Sprintf("the underlay link changed from %s with MTU %d to %s with MTU %d", m.From.Name, m.From.MTU, m.To.Name, m.To.MTU)
+		return fmt.Sprintf("the underlay interface changed from %s with MTU %d to %s with MTU %d", m.From.Name, m.From.MTU, m.To.Name, m.To.MTU)
 	}
 	return fmt.Sprintf("this host's address changed from %s on %s to %s on %s: %s", own(m.From), m.From.Name, own(m.To), m.To.Name, m.Why)
 }
@@ -332,7 +332,7 @@ func (w *Watch) set(u kernel.UnderlayLink) {
 	w.mu.Unlock()
 	w.Changed(Found(w.How, was, u))
 	if err := Store(w.State, u); err != nil {
-		w.Log.WithError(err).Warn("the underlay will be looked up at the next start")
+		w.Log.WithError(err).Warn("cannot store the underlay; it will be looked up at the next start")
 	}
 }
 

@@ -249,12 +249,12 @@ func (a Asker) askMachines(ctx context.Context, addrs []netip.Addr) (map[netip.A
 	soliciting.Go(func() {
 		var err error
 		if answered, err = a.Kernel.Solicit(ctx, nearby); err != nil {
-			a.Log.WithError(err).Debug("cannot ask neighbours whether they live")
+			a.Log.WithError(err).Debug("cannot probe neighbors with ARP or neighbor discovery")
 		}
 	})
 	pinged, err := a.Kernel.Ping(ctx, echoes)
 	if err != nil {
-		a.Log.WithError(err).Debug("cannot ask other hosts whether they live")
+		a.Log.WithError(err).Debug("cannot ping other hosts")
 	}
 	soliciting.Wait()
 
@@ -291,7 +291,7 @@ func (a Asker) defaultRouter(ctx context.Context) kernel.Nearby {
 	}
 	router, err := a.Kernel.DefaultRouter(ctx, u.Name, u.Addr)
 	if err != nil {
-		a.Log.WithError(err).Debug("cannot tell which router to ask")
+		a.Log.WithError(err).Debug("cannot determine the default router")
 		return kernel.Nearby{}
 	}
 	return kernel.Nearby{Dev: u.Name, IP: router}

@@ -59,7 +59,7 @@ func (w *Rival) look(ctx context.Context) bool {
 	defer cancel()
 	mac, err := w.WhoElseHas(ctx, u)
 	if err != nil {
-		w.Log.WithError(err).Debug("nobody could be asked who else has the underlay address")
+		w.Log.WithError(err).Debug("cannot check whether another machine uses the underlay address")
 		return false
 	}
 	w.mu.Lock()
@@ -127,7 +127,7 @@ func (d *Detour) look(ctx context.Context) {
 			continue
 		}
 		if !d.reachesAny(ctx, now.Addr, others) && d.Reaches(ctx, u.Addr, to) {
-			d.Moved(Move{From: now, To: u, Why: "other hosts answer only the new one"})
+			d.Moved(Move{From: now, To: u, Why: "other hosts answer only when it uses the new address"})
 		}
 		return
 	}

@@ -56,7 +56,7 @@ func AnswerSeen(t *transport.Transport, key bool) {
 			return reply, nil
 		}
 		if !key || public(req.Address.Addr()) || req.Address.Addr().IsLoopback() {
-			return reply, errors.New("only a host of a cluster with a key, behind a router, is asked back")
+			return reply, errors.New("the connection test requires a cluster key and a private address behind NAT")
 		}
 		ctx, cancel := context.WithTimeout(ctx, connectBack)
 		defer cancel()
@@ -154,10 +154,10 @@ func (w *Router) look(ctx context.Context) bool {
 			w.unseen++
 			return false
 		case !u.Relayed() && w.NeedsOwnAddress():
-			w.Log.WithField("router", r.From).WithField("host", to).Warn("a host cannot connect to this one, which would need relays, and has networks that are not encrypted")
+			w.Log.WithField("router", r.From).WithField("host", to).Warn("another host cannot connect to this host, which cannot switch to relays because it has unencrypted networks")
 			return true
 		case !u.Relayed() || u.Router != r.From:
-			w.Log.WithField("router", r.From).WithField("host", to).Warn("this host can only connect to others, and others reach it by way of relays")
+			w.Log.WithField("router", r.From).WithField("host", to).Warn("this host cannot accept incoming connections; other hosts will reach it through relays")
 			u.Addr, u.Inside, u.Router, u.Forwarded = cluster.RelayedAddr(w.Self), own, r.From, true
 			w.Moved(u)
 			return true
@@ -171,7 +171,7 @@ func (w *Router) look(ctx context.Context) bool {
 	case w.direct == 0:
 		w.direct++ // one look may have met the wrong hosts
 	default:
-		w.Log.Info("others reach this host again without relays")
+		w.Log.Info("other hosts reach this host directly again, without relays")
 		u.Addr, u.Inside, u.Router, u.Forwarded = own, netip.Addr{}, netip.Addr{}, false
 		w.Moved(u)
 	}
@@ -335,7 +335,7 @@ func (r *Relays) register() {
 	}
 	for _, to := range meetingsOf(r.Self, r.Gossip.Members()) {
 		if err := r.Transport.RegisterWireGuard(to, r.Tunnel, key); err != nil {
-			r.Log.WithError(err).Warn("containers behind other routers may be out of reach")
+			r.Log.WithError(err).Warn("cannot register with a relay; containers behind other NAT routers may be unreachable")
 		}
 	}
 }
@@ -370,11 +370,11 @@ func (r *Relays) holdUplink(ctx context.Context, to netip.AddrPort) {
 	for ctx.Err() == nil {
 		err := r.Transport.KeepUplink(ctx, to, func() {
 			r.set(to, true)
-			r.Log.WithField("relay", to).Info("others reach this host by way of a relay")
+			r.Log.WithField("relay", to).Info("other hosts can reach this host through a relay")
 		})
 		r.set(to, false)
 		if ctx.Err() == nil {
-			r.Log.WithField("relay", to).WithError(err).Warn("a relay is out of reach")
+			r.Log.WithField("relay", to).WithError(err).Warn("a relay is unreachable")
 		}
 		select {
 		case <-ctx.Done():

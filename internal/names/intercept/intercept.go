@@ -63,7 +63,7 @@ var Source = unix.PktInfo4(&unix.Inet4Pktinfo{Spec_dst: dockerIP})
 func Open(ns *os.File, docker Ports) (*Sockets, error) {
 	fd, err := unix.FcntlInt(ns.Fd(), unix.F_DUPFD_CLOEXEC, 0)
 	if err != nil {
-		return nil, fmt.Errorf("keep a sandbox: %w", err)
+		return nil, fmt.Errorf("keep the container's network namespace open: %w", err)
 	}
 	s := &Sockets{ns: os.NewFile(uintptr(fd), ns.Name()), Ports: docker}
 	if err := sandbox.Enter(fd, s.open); err != nil {
@@ -138,7 +138,7 @@ func (s *Sockets) Close() error {
 func at(a [4]byte, port uint16) netip.AddrPort { return netip.AddrPortFrom(netip.AddrFrom4(a), port) }
 
 // ErrNone says that Docker's resolver is not in a sandbox: not yet, or not any more.
-var ErrNone = errors.New("no resolver of Docker is there")
+var ErrNone = errors.New("the container has no Docker DNS resolver")
 
 // Ports are those at which Docker's resolver listens in a sandbox. The kernel chose them.
 type Ports struct{ UDP, TCP uint16 }
@@ -166,7 +166,7 @@ func NewFinder(ns *os.File) (*Finder, error) {
 		return err
 	})
 	if err != nil {
-		return nil, errors.Join(fmt.Errorf("look for Docker's resolver: %w", err), f.Close())
+		return nil, errors.Join(fmt.Errorf("find Docker's resolver: %w", err), f.Close())
 	}
 	return f, nil
 }
@@ -195,7 +195,7 @@ func (f *Finder) Close() (err error) {
 func listener(table *os.File, state string) (found uint16, err error) {
 	text, err := io.ReadAll(io.NewSectionReader(table, 0, 1<<30))
 	if err != nil {
-		return 0, fmt.Errorf("look for Docker's resolver: %w", err)
+		return 0, fmt.Errorf("find Docker's resolver: %w", err)
 	}
 	at := fmt.Sprintf("%08X:", binary.NativeEndian.Uint32(dockerIP[:]))
 	for line := range strings.Lines(string(text)) {
@@ -205,11 +205,11 @@ func listener(table *os.File, state string) (found uint16, err error) {
 			continue
 		}
 		if found != 0 {
-			return 0, fmt.Errorf("several programs of root listen at %s, and one is Docker's resolver: which?", netip.AddrFrom4(dockerIP))
+			return 0, fmt.Errorf("cannot identify Docker's resolver: several sockets owned by root listen on %s", netip.AddrFrom4(dockerIP))
 		}
 		n, err := strconv.ParseUint(f[local][len(at):], 16, 16)
 		if err != nil {
-			return 0, fmt.Errorf("look for Docker's resolver in %q: %w", line, err)
+			return 0, fmt.Errorf("find Docker's resolver: parse %q: %w", line, err)
 		}
 		found = uint16(n)
 	}
@@ -235,20 +235,20 @@ var attach = attachProgram
 func attachProgram(s *Sockets) (link.Link, error) {
 	sockets, err := ebpf.NewMap(&ebpf.MapSpec{Type: ebpf.SockMap, KeySize: 4, ValueSize: 8, MaxEntries: socketCount})
 	if err != nil {
-		return nil, fmt.Errorf("make a map of sockets: %w", err)
+		return nil, fmt.Errorf("create socket map: %w", err)
 	}
 	defer sockets.Close()
 	if err := errors.Join(put(sockets, udpSocket, s.UDP), put(sockets, tcpSocket, s.TCP)); err != nil {
-		return nil, fmt.Errorf("put sockets into a map: %w", err)
+		return nil, fmt.Errorf("add sockets to socket map: %w", err)
 	}
 	code, err := ebpf.NewProgram(&ebpf.ProgramSpec{Type: ebpf.SkLookup, AttachType: ebpf.AttachSkLookup, License: "GPL", Instructions: choose(sockets.FD(), s.Ports)})
 	if err != nil {
-		return nil, fmt.Errorf("load a program that chooses sockets: %w", err)
+		return nil, fmt.Errorf("load sk_lookup program: %w", err)
 	}
 	defer code.Close()
 	l, err := link.AttachNetNs(int(s.ns.Fd()), code)
 	if err != nil {
-		return nil, fmt.Errorf("attach a program that chooses sockets: %w", err)
+		return nil, fmt.Errorf("attach sk_lookup program: %w", err)
 	}
 	return l, nil
 }

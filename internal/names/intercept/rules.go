@@ -48,7 +48,7 @@ func openRules(docker Ports) (*rules, error) {
 		err = r.flush()
 	}
 	if err != nil {
-		return nil, errors.Join(fmt.Errorf("make a table of nftables: %w", err), r.Close())
+		return nil, errors.Join(fmt.Errorf("create nftables table: %w", err), r.Close())
 	}
 	if r.stop != nil {
 		r.renewal.Go(r.keepAlive)

@@ -23,9 +23,9 @@ const (
 )
 
 // ErrRefused ends a server: who asks gets an answer from Docker's resolver only without it.
-var ErrRefused = errors.New("a firewall in the container keeps the plugin from Docker's resolver, so that answers alone")
+var ErrRefused = errors.New("a firewall in the container blocks the plugin's queries to Docker's resolver, so only Docker's resolver answers")
 
-var errBusy = errors.New("too many queries wait for Docker's resolver")
+var errBusy = errors.New("too many queries are waiting for Docker's resolver")
 
 // Reach returns an ErrRefused if the container lets nothing pass to Docker's resolver.
 func Reach(docker *net.UDPConn) error {

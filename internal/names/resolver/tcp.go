@@ -41,7 +41,7 @@ func (s *Server) serveTCP() error {
 		default:
 			if !failing {
 				failing = true
-				s.cfg.Log.WithError(err).Warn("cannot accept DNS queries by TCP; trying on")
+				s.cfg.Log.WithError(err).Warn("cannot accept DNS connections over TCP; retrying")
 			}
 			time.Sleep(acceptPause)
 		}

@@ -75,7 +75,7 @@ func (pr *Prober) tryMTU(ctx context.Context, to netip.AddrPort, size int, how s
 			}
 		}
 	}
-	return none, fmt.Errorf("no answer to %d of them (the path carries less, or a firewall drops UDP port %d)", probeTries, to.Port())
+	return none, fmt.Errorf("no answer to %d probes (the path MTU is lower, or a firewall drops UDP port %d)", probeTries, to.Port())
 }
 
 // explainProbe translates what the kernel says of a probe. Before anything was
@@ -85,11 +85,11 @@ func explainProbe(ctx context.Context, to netip.AddrPort, size int, first bool, 
 	case ctx.Err() != nil:
 		return ctx.Err()
 	case errors.Is(err, syscall.EMSGSIZE) && first:
-		return fmt.Errorf("packet of %d bytes exceeds the MTU of the link or the route: %w", size, syscall.EMSGSIZE)
+		return fmt.Errorf("packet of %d bytes exceeds the MTU of the interface or the route: %w", size, syscall.EMSGSIZE)
 	case errors.Is(err, syscall.EMSGSIZE):
 		return fmt.Errorf("packet of %d bytes exceeds the MTU of a link on the path: %w", size, syscall.EMSGSIZE)
 	case errors.Is(err, syscall.ECONNREFUSED):
-		return fmt.Errorf("nothing listens on UDP port %d there, or a firewall rejects it: %w", to.Port(), syscall.ECONNREFUSED)
+		return fmt.Errorf("nothing listens on UDP port %d of the remote host, or a firewall rejects it: %w", to.Port(), syscall.ECONNREFUSED)
 	}
 	return err
 }
@@ -152,7 +152,7 @@ func (pr *Prober) FitMTU(ctx context.Context, to netip.AddrPort, low, high int) 
 		return 0, fmt.Errorf("find the MTU of the path to %s: %w", to, ctx.Err())
 	}
 	if err := pr.confirmSizeLimit(ctx, unmap(to), low, high, neverFragment); err != nil {
-		return 0, fmt.Errorf("find the MTU of the path to %s: it changes, or loses packets of any size: %w", to, err)
+		return 0, fmt.Errorf("find the MTU of the path to %s: the MTU is changing, or the path loses packets of all sizes: %w", to, err)
 	}
 	return low, nil
 }

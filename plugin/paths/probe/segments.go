@@ -38,7 +38,7 @@ const (
 func (pr *Prober) SendSegments(ctx context.Context, by Way, device string, mtu int) (bool, error) {
 	arrived, err := pr.sendSegments(ctx, by, device, mtu)
 	if err != nil {
-		return false, fmt.Errorf("send TCP segments to %s by %s: %w", by.To.Addr(), device, err)
+		return false, fmt.Errorf("send TCP segments to %s via %s: %w", by.To.Addr(), device, err)
 	}
 	return arrived, nil
 }
@@ -86,7 +86,7 @@ func (pr *Prober) sendSegments(ctx context.Context, by Way, device string, mtu i
 		IP: by.To.Addr().Unmap().AsSlice(), HardwareAddr: tunnelTo[:],
 	}
 	if err := netlink.NeighAppend(entry); err != nil {
-		return false, fmt.Errorf("lead there: %w", err)
+		return false, fmt.Errorf("add forwarding entry: %w", err)
 	}
 	defer netlink.NeighDel(entry)
 	for range probeTries {
@@ -142,7 +142,7 @@ func sendPiece(link *net.Interface, b []byte) error {
 // nobody else.
 func (pr *Prober) awaitSegments(link int, nonce [8]byte, answer func(got uint16)) error {
 	if !pr.listening.TryLock() {
-		return errors.New("another host is sending some")
+		return errors.New("the offload probe of another host is in progress")
 	}
 	if err := bindPacket(pr.pieces, unix.ETH_P_IP, link); err != nil {
 		pr.listening.Unlock()
@@ -180,9 +180,9 @@ func listenSegments() (*os.File, error) {
 		err = unix.SetsockoptInt(fd, unix.SOL_PACKET, unix.PACKET_AUXDATA, 1)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("listen for long TCP segments by tunnels: %w", err)
+		return nil, fmt.Errorf("listen for offload probes: %w", err)
 	}
-	return os.NewFile(uintptr(fd), "long segments"), nil
+	return os.NewFile(uintptr(fd), "offload probes"), nil
 }
 
 func bindPacket(f *os.File, kind uint16, link int) error {

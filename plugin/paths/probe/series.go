@@ -50,7 +50,7 @@ func (pr *Prober) CountLost(ctx context.Context, by Way, n int) (Count, error) {
 		err = errors.New("no answer")
 	}
 	if err != nil {
-		return count, fmt.Errorf("send a series of packets to %s: %w", by.To, err)
+		return count, fmt.Errorf("send a series of probes to %s: %w", by.To, err)
 	}
 	return count, nil
 }
@@ -233,9 +233,9 @@ func listenTunnel() (*os.File, error) {
 	case errors.Is(err, unix.EPERM):
 		return nil, nil
 	case err != nil:
-		return nil, fmt.Errorf("listen for probes of tunnels: %w", err)
+		return nil, fmt.Errorf("listen for tunnel probes: %w", err)
 	}
-	return os.NewFile(uintptr(fd), "probes of tunnels"), nil
+	return os.NewFile(uintptr(fd), "tunnel probes"), nil
 }
 
 // TryTunnel sends a small packet to a VTEP by one of Tunnels, as those of containers are sent. Port and VNI are for VXLAN.
@@ -262,7 +262,7 @@ func (pr *Prober) TryTunnel(ctx context.Context, kind string, vtep netip.AddrPor
 		_, err = conn.Write(b)
 	}
 	if err != nil {
-		return fmt.Errorf("probe the tunnel to %s by %s: %w", vtep.Addr(), kind, err)
+		return fmt.Errorf("probe the tunnel to %s via %s: %w", vtep.Addr(), kind, err)
 	}
 	return nil
 }
@@ -291,7 +291,7 @@ func (pr *Prober) receiveTunnel(ctx context.Context) {
 			if ctx.Err() != nil {
 				return
 			}
-			pr.log.WithError(err).Warn("receive probes of tunnels")
+			pr.log.WithError(err).Warn("cannot receive tunnel probes")
 			notify.Wait(ctx, nil, 100*time.Millisecond)
 			continue
 		}
@@ -316,7 +316,7 @@ func (pr *Prober) answerTunnel(by Way, p probe, key []byte, link int) {
 	answer := func(got uint16) {
 		b := frame(by.VNI, pr.host(), probe{kind: probeGot, length: p.length, nonce: p.nonce, got: got}.encode(key))
 		if err := pr.wire.WriteProbe(b, by.To); err != nil {
-			pr.log.WithField("peer", by.To).WithError(err).Debug("answer a probe of the tunnel")
+			pr.log.WithField("peer", by.To).WithError(err).Debug("cannot answer a tunnel probe")
 		}
 	}
 	switch p.kind {
@@ -324,7 +324,7 @@ func (pr *Prober) answerTunnel(by Way, p probe, key []byte, link int) {
 		answer(pr.arrivals.count(p.nonce, cluster.HostID(hex.EncodeToString(p.host[:])), "vxlan"))
 	case probeListen:
 		if err := pr.awaitSegments(link, p.nonce, answer); err != nil {
-			pr.log.WithField("peer", by.To).WithError(err).Debug("wait for long TCP segments by the tunnel")
+			pr.log.WithField("peer", by.To).WithError(err).Debug("cannot listen for an offload probe")
 		}
 	}
 }
