@@ -229,7 +229,7 @@ func (s *Leases) UnmarshalJSON(b []byte) error {
 	list := make([]Lease, 0, len(all))
 	for id, l := range all {
 		if l == nil || l.ID != id {
-			return fmt.Errorf("what is filed as lease %d is not that lease", id)
+			return fmt.Errorf("the entry for lease %d is empty or has a different ID", id)
 		}
 		list = append(list, *l)
 	}

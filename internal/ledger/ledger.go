@@ -57,7 +57,7 @@ var ErrDissolved = discovery.ErrDissolved
 func Open(cfg Config) (*Ledger, error) {
 	l := &Ledger{cfg: cfg.withDefaults()}
 	if err := l.open(); err != nil {
-		return nil, fmt.Errorf("open ledger: %w", err)
+		return nil, fmt.Errorf("open the cluster state: %w", err)
 	}
 	l.identity.Handle(cfg.Transport)
 	l.server.Handle(cfg.Transport)
@@ -140,7 +140,7 @@ func (l *Ledger) Run(ctx context.Context) error {
 		return nil
 	}
 	if err != nil {
-		return fmt.Errorf("run ledger: %w", err)
+		return fmt.Errorf("replicate the cluster state: %w", err)
 	}
 	return nil
 }
@@ -167,7 +167,7 @@ func (l *Ledger) Cluster(ctx context.Context) (cluster.ID, error) {
 func (l *Ledger) Adopt(ctx context.Context) (cluster.Machine, error) {
 	h := l.Registry().Hosts[l.cfg.Host]
 	if rules.OtherMachine(h, l.cfg.Self.Machine) == "" {
-		return cluster.Machine{}, errors.New("the cluster does not take this host for a copy on another machine: there is nothing to adopt")
+		return cluster.Machine{}, errors.New("the cluster does not consider this host a clone on another machine, so there is nothing to adopt")
 	}
 	for range 5 { // a busy one may miss a question
 		if why := l.identity.Elsewhere(ctx, h, l.peers.Addresses()[l.cfg.Host]); why != nil {
@@ -259,7 +259,7 @@ func (l *Ledger) Backup(_ context.Context, to io.Writer) error {
 // Run must be running. guard may be nil.
 func (l *Ledger) Recover(ctx context.Context, guard Guard) (Report, error) {
 	if l.ID() == "" {
-		return Report{}, errors.New("recover the log: this host belongs to no cluster; `isthmus restore` takes a backup here")
+		return Report{}, errors.New("recover the cluster state: this host does not belong to a cluster; use `isthmus restore` to restore a backup on it")
 	}
 	return l.recovery.Recover(ctx, guard)
 }
@@ -338,7 +338,7 @@ func (l *Ledger) Leave(ctx context.Context) error {
 	}
 	for _, n := range l.Registry().Networks {
 		if slices.Contains(n.Holders, l.cfg.Host) {
-			return fmt.Errorf("leave the cluster: %w", cluster.Refuse(cluster.InUse, "this host still holds the network on %v: remove it here first", n.Pools))
+			return fmt.Errorf("leave the cluster: %w", cluster.Refuse(cluster.InUse, "this host still has the network on %v; remove the network from this host first", n.Pools))
 		}
 	}
 	err := l.handOver(ctx, id)
@@ -395,7 +395,7 @@ func (l *Ledger) handOver(ctx context.Context, id cluster.ID) error {
 			if err != nil {
 				return l.client.Unreachable(err)
 			}
-			return errors.New("this host keeps the log, and no other host is in reach that could take it over: start one, and wait until it follows")
+			return errors.New("this host stores the Raft log, and no other host that could take over is reachable; start another host and wait until it has connected")
 		}
 	}
 }

@@ -149,7 +149,7 @@ func (l *Ledger) Status() Status {
 		s.Trouble, s.Seen = Lagging, fmt.Sprintf("this host's copy of the cluster state is behind: it is at index %d, and the leader's is at %d", s.Index, s.LeaderIndex)
 	case reason == "":
 	case !available && answered != nil && s.Quorum.Voters > 0 && s.Quorum.Reachable < s.Quorum.Needed:
-		s.Trouble, s.Seen = NoQuorum, fmt.Sprintf("%s; %d of %d voters answer, %d needed", reason, s.Quorum.Reachable, s.Quorum.Voters, s.Quorum.Needed)
+		s.Trouble, s.Seen = NoQuorum, fmt.Sprintf("%s; %d of %d voters respond, %d needed", reason, s.Quorum.Reachable, s.Quorum.Voters, s.Quorum.Needed)
 	default:
 		s.Trouble, s.Seen = Unserved, reason
 	}
@@ -198,7 +198,7 @@ func (s *Status) count(answered map[cluster.HostID]bool) {
 // Admit refuses a host that was taken out of the cluster.
 func (l *Ledger) Admit(id cluster.HostID) error {
 	if h := l.Registry().Hosts[id]; h.Tombstone {
-		return fmt.Errorf("host %s (%s) was removed from the cluster: run `isthmus reset` on it, then it joins as a new host", h.Name, id.Short())
+		return fmt.Errorf("host %s (%s) was removed from the cluster; run `isthmus reset` on it, so that it joins as a new host", h.Name, id.Short())
 	}
 	return nil
 }

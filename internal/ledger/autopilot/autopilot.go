@@ -167,9 +167,9 @@ func (v *view) removeUnwanted() (Change, bool) {
 		if !v.unwanted(s) {
 			continue
 		}
-		why := "its host is not a member any more"
+		why := "its host is no longer a cluster member"
 		if s.Lost {
-			why = "its log is lost"
+			why = "its Raft log was lost"
 		}
 		switch {
 		case s.ID == v.Leader:
@@ -207,7 +207,7 @@ func (v *view) promote() (Change, bool) {
 	if need <= 0 || len(ready) < need || !v.safe("", ready[0].ID) {
 		return Change{}, false
 	}
-	return Change{Action: Promote, Host: ready[0].Host, Server: ready[0].ID, Why: "a seat is free"}, true
+	return Change{Action: Promote, Host: ready[0].Host, Server: ready[0].ID, Why: "the cluster needs another voter"}, true
 }
 
 // add adds hosts without a vote, as many as voters are missing.
@@ -216,7 +216,7 @@ func (v *view) add() (Change, bool) {
 	if len(candidates) == 0 || v.wantedVoters() <= len(v.active)+len(v.pending) {
 		return Change{}, false
 	}
-	return Change{Action: Add, Host: candidates[0].ID, Why: "a seat is free"}, true
+	return Change{Action: Add, Host: candidates[0].ID, Why: "the cluster needs another voter"}, true
 }
 
 // candidates are the hosts that may be added, the longest healthy one first, and relayed ones last.
@@ -246,7 +246,7 @@ func (v *view) removeExtra() (Change, bool) {
 			continue
 		}
 		if len(v.active) > v.target || len(v.active) == v.target && v.isDown(s) {
-			return Change{Action: Remove, Host: s.Host, Server: s.ID, Why: "there are more voters than seats"}, true
+			return Change{Action: Remove, Host: s.Host, Server: s.ID, Why: "the cluster has more voters than it needs"}, true
 		}
 	}
 	return Change{}, false
@@ -256,7 +256,7 @@ func (v *view) removeExtra() (Change, bool) {
 func (v *view) removeNonvoter() (Change, bool) {
 	for _, s := range slices.Backward(v.Servers) {
 		if !s.Voter && (v.isDown(s) || len(v.active) >= v.target) {
-			return Change{Action: Remove, Host: s.Host, Server: s.ID, Why: "no seat is free for it"}, true
+			return Change{Action: Remove, Host: s.Host, Server: s.ID, Why: "this non-voter will not be promoted"}, true
 		}
 	}
 	return Change{}, false

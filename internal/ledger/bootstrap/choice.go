@@ -56,6 +56,6 @@ func (m *Seeker) conflictText(ids []cluster.ID) string {
 		}
 		parts = append(parts, fmt.Sprintf("cluster %s at %s", id, strings.Join(entries, ", ")))
 	}
-	return fmt.Sprintf("JOIN names hosts of two clusters that both have networks (%s), so this host joins neither: set JOIN to the hosts of one cluster",
+	return fmt.Sprintf("JOIN lists hosts of two clusters that both have networks (%s), so this host joins neither; set JOIN to the hosts of one cluster",
 		strings.Join(parts, "; "))
 }

@@ -173,7 +173,7 @@ func (m *Seeker) Members() []Contact {
 		case p.err != "":
 			s.Error = p.err
 		default:
-			s.Error = "not asked yet"
+			s.Error = "not contacted yet"
 		}
 		out = append(out, s)
 	}
@@ -192,9 +192,9 @@ func (m *Seeker) Text() (text string, stuck bool) {
 	case m.foundError != "":
 		return m.foundError, true
 	case len(ids) == 1:
-		return fmt.Sprintf("entering cluster %s", ids[0]), false
+		return fmt.Sprintf("joining cluster %s", ids[0]), false
 	case m.founds != "":
-		return fmt.Sprintf("founding cluster %s", m.founds), false
+		return fmt.Sprintf("bootstrapping cluster %s", m.founds), false
 	}
 	why := ""
 	if m.mayFound() {
@@ -205,9 +205,9 @@ func (m *Seeker) Text() (text string, stuck bool) {
 	if why != "" {
 		return why, !m.awaitsFirstAnswer()
 	}
-	text = "no cluster yet: it is founded with the first network"
+	text = "no cluster yet; creating the first network bootstraps one"
 	if who := m.whoAnswers(); who != "" {
-		text += "; of JOIN, " + who
+		text += "; hosts in JOIN: " + who
 	}
 	return text, false
 }
@@ -227,9 +227,9 @@ func (m *Seeker) firstMissing() string {
 	first := m.peers[0]
 	switch {
 	case first.err != "" && !first.answered:
-		return fmt.Sprintf("%s, the first member of JOIN, founds the cluster, and does not answer (%s): correct JOIN, or start that host", first.label(), first.err)
+		return fmt.Sprintf("%s is the first host in JOIN and must bootstrap the cluster, but does not respond (%s); correct JOIN or start that host", first.label(), first.err)
 	case first.refusal != "":
-		return fmt.Sprintf("%s, the first member of JOIN, does not found the cluster: %s", first.label(), first.refusal)
+		return fmt.Sprintf("%s, the first host in JOIN, did not bootstrap the cluster: %s", first.label(), first.refusal)
 	}
 	return ""
 }
@@ -240,7 +240,7 @@ func (m *Seeker) obstacle() string {
 		return ""
 	}
 	if p := m.promise; p.Founder != "" {
-		return fmt.Sprintf("%s (%s) was about to found cluster %s together with this host: start it with the state that it had; if that is lost, FOUND=force here founds another cluster", p.Name, p.At, p.Cluster)
+		return fmt.Sprintf("%s (%s) had started to bootstrap cluster %s with this host; start that host with its previous state or, if the state is lost, set FOUND=force on this host to bootstrap a new cluster", p.Name, p.At, p.Cluster)
 	}
 	var free []cluster.HostID
 	var missing []string
@@ -249,20 +249,20 @@ func (m *Seeker) obstacle() string {
 		switch {
 		case p.answered && !p.self && p.answer.Promise.Founder != "" && p.answer.Promise.Founder != m.cfg.Host:
 			other := p.answer.Promise
-			return fmt.Sprintf("%s recorded that %s (%s) founds cluster %s: start that host with the state that it had; if that is lost, FOUND=force here founds another cluster", p.label(), other.Name, other.At, other.Cluster)
+			return fmt.Sprintf("%s reports that %s (%s) is bootstrapping cluster %s; start that host with its previous state or, if the state is lost, set FOUND=force on this host to bootstrap a new cluster", p.label(), other.Name, other.At, other.Cluster)
 		case p.member && !p.answered:
-			return fmt.Sprintf("%s belongs to a cluster that knows this host, and does not answer (%s): start it, or name another member of that cluster in JOIN", p.label(), p.err)
+			return fmt.Sprintf("%s belongs to a cluster that knows this host, but does not respond (%s); start it or add another member of that cluster to JOIN", p.label(), p.err)
 		case !m.hasVote(p):
 		case p.answered && !slices.Contains(free, p.host(m.cfg.Host)):
 			free = append(free, p.host(m.cfg.Host))
 		case !p.answered && p.err != "":
-			missing = append(missing, fmt.Sprintf("%s does not answer (%s)", p.label(), p.err))
+			missing = append(missing, fmt.Sprintf("%s does not respond (%s)", p.label(), p.err))
 		}
 	}
 	if m.majority(len(free)) {
 		return ""
 	}
-	return fmt.Sprintf("%d of %d members of JOIN answer, and a majority must agree that there is no cluster yet: %s; correct JOIN, or start them",
+	return fmt.Sprintf("%d of %d hosts in JOIN respond, but a majority must confirm that no cluster exists yet: %s; correct JOIN or start those hosts",
 		len(free), m.voterCount(), strings.Join(missing, "; "))
 }
 
@@ -289,7 +289,7 @@ func (m *Seeker) whoAnswers() string {
 	for _, g := range []struct {
 		who       []string
 		one, many string
-	}{{here, "answers", "answer"}, {away, "does not", "do not"}} {
+	}{{here, "responds", "respond"}, {away, "does not", "do not"}} {
 		switch n := len(g.who); {
 		case n == 1:
 			parts = append(parts, g.who[0]+" "+g.one)
@@ -299,7 +299,7 @@ func (m *Seeker) whoAnswers() string {
 	}
 	text := strings.Join(parts, ", ")
 	if len(here) == 0 && text != "" {
-		text += " answer"
+		text += " respond"
 	}
 	return text
 }

@@ -188,7 +188,7 @@ func (c *Client) submit(ctx context.Context, id cluster.ID, cmd cluster.Command)
 			case reply.Result != nil:
 				res = *reply.Result
 			case err == nil && !reply.Leader.IsValid():
-				err = errors.New("the leader's answer is empty")
+				err = errors.New("the leader sent an empty response")
 			}
 			return reply.Leader, err
 		})
@@ -307,7 +307,7 @@ func (c *Client) LostRemedy(missing []rpc.Server) string {
 	if len(missing) == 0 || c.Peers.Refused() || !c.Self.MayBeLost(hosts) {
 		return ""
 	}
-	return "; only if lost for good, run `isthmus recover` on one remaining host"
+	return "; only if the loss is permanent, run `isthmus recover` on one remaining host"
 }
 
 func (u *Unreachable) Error() string {
@@ -319,22 +319,22 @@ func (u *Unreachable) Error() string {
 	there := len(u.Voters) - len(u.Missing)
 	switch {
 	case len(u.Voters) == 0:
-		return fmt.Sprintf("join a cluster: %v; networks and blocks wait until then", u.Cause)
+		return fmt.Sprintf("join a cluster: %v; networks and address blocks must wait until this host has joined", u.Cause)
 	case len(u.Voters) == 1 && len(missing) == 1:
-		return fmt.Sprintf("reach the voter %s: %v; new networks and blocks wait until it returns%s", u.Voters[0], u.Cause, u.remedy)
+		return fmt.Sprintf("reach the voter %s: %v; new networks and address blocks must wait until it returns%s", u.Voters[0], u.Cause, u.remedy)
 	case len(u.Voters) == 1:
-		return fmt.Sprintf("reach the voter %s: %v; new networks and blocks wait until it returns", u.Voters[0], u.Cause)
+		return fmt.Sprintf("reach the voter %s: %v; new networks and address blocks must wait until it returns", u.Voters[0], u.Cause)
 	case there < needed:
 		back := "one of them returns"
 		if n := needed - there; n > 1 {
 			back = fmt.Sprintf("%d of them return", n)
 		}
-		return fmt.Sprintf("control quorum unavailable: %d/%d voters reachable (%s missing); new networks and blocks wait until %s%s",
+		return fmt.Sprintf("control quorum unavailable: %d/%d voters reachable (%s missing); new networks and address blocks must wait until %s%s",
 			there, len(u.Voters), strings.Join(missing, ", "), back, u.remedy)
 	case len(missing) > 0:
-		return fmt.Sprintf("control quorum unavailable: %d/%d voters reachable (%s missing), but %v; new networks and blocks wait", there, len(u.Voters), strings.Join(missing, ", "), u.Cause)
+		return fmt.Sprintf("control quorum unavailable: %d/%d voters reachable (%s missing), but %v; new networks and address blocks must wait", there, len(u.Voters), strings.Join(missing, ", "), u.Cause)
 	default:
-		return fmt.Sprintf("control quorum unavailable: %d/%d voters reachable, but %v; new networks and blocks wait", there, len(u.Voters), u.Cause)
+		return fmt.Sprintf("control quorum unavailable: %d/%d voters reachable, but %v; new networks and address blocks must wait", there, len(u.Voters), u.Cause)
 	}
 }
 
@@ -359,7 +359,7 @@ func (c *Client) CheckMembers(ctx context.Context, version uint64) error {
 	for i, host := range names {
 		asking.Go(func() {
 			name := registry.HostName(host)
-			why[i] = cluster.Refuse(cluster.Invalid, "%s does not answer, and may run an earlier release: start it, or remove it by `isthmus node rm %s`", name, name)
+			why[i] = cluster.Refuse(cluster.Invalid, "%s does not respond and may run an earlier release; start it, or remove it with `isthmus node rm %s`", name, name)
 			for _, at := range members[host] {
 				switch info, err := rpc.Info.Call(ctx, c.Peers.Client, at, rpc.InfoRequest{}); {
 				case err != nil || info.Host != host:

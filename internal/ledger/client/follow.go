@@ -87,7 +87,7 @@ func (c *Client) awaitLeader(ctx context.Context, fail func(error)) (netip.AddrP
 }
 
 // errAnew ends a stream that did not fail.
-var errAnew = errors.New("there is another leader or server")
+var errAnew = errors.New("the leader or the local Raft server changed")
 
 // follow keeps the copy up to date until the stream breaks. It returns nil when another one may begin at once.
 func (c *Client) follow(ctx context.Context, at netip.AddrPort) error {
@@ -128,7 +128,7 @@ type stream struct {
 	pieces rpc.Pieces
 }
 
-var errDiffers = errors.New("the copy here is not what the leader's log made")
+var errDiffers = errors.New("the local copy of the cluster state differs from the leader's")
 
 func (s *stream) take(ctx context.Context, u rpc.Update) error {
 	s.applying.Store(true)
@@ -169,7 +169,7 @@ func (s *stream) advance(ctx context.Context, from *cluster.Registry, u rpc.Upda
 		}
 	}
 	if u.Sum != nil && *u.Sum != rules.Sum(to) {
-		s.Log.WithField("index", to.Index).Warn("the copy of the registry is not what the leader has; taking a whole one")
+		s.Log.WithField("index", to.Index).Warn("the local copy of the cluster state differs from the leader's; fetching a full copy")
 		s.differs = true
 		return errDiffers
 	}
@@ -193,7 +193,7 @@ func (c *Client) check(ctx context.Context, at netip.AddrPort, r *cluster.Regist
 		return rules.ErrLaterRelease
 	}
 	if own := c.Cache.Registry(); own.Gen > r.Gen || own.Gen == r.Gen && own.Index > max(u.End, r.Index) {
-		return fmt.Errorf("its log ends at %d and this host has seen %d already: the disk there was set back; bring back its newer state", u.End, own.Index)
+		return fmt.Errorf("the leader's Raft log ends at index %d, but this host has already seen index %d, so the leader's disk was rolled back; restore its newer state", u.End, own.Index)
 	}
 	servers := u.Servers
 	if servers == nil {
@@ -220,7 +220,7 @@ func (c *Client) missingLease(r *cluster.Registry) string {
 	}
 	for _, claim := range c.Self.Claims() {
 		if lease, held := r.Leases.Held(c.Self.Host, claim.Lease); claim.Lease > r.Offset && claim.Lease <= r.Index && (!held || lease.Block != claim.Block || lease.Pool != claim.Pool) {
-			return fmt.Sprintf("it ends at %d and does not know the block %s, which it leased to this host as number %d: the disk there was set back", r.Index, claim.Block, claim.Lease)
+			return fmt.Sprintf("the leader's Raft log ends at index %d and lacks address block %s, which it granted as lease %d, so the leader's disk was rolled back", r.Index, claim.Block, claim.Lease)
 		}
 	}
 	return ""

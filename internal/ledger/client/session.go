@@ -49,7 +49,7 @@ func (c *Client) setUnprepared(err error) {
 		return
 	}
 	if c.unprepared = err; err != nil {
-		c.Log.WithError(err).Error("the rebuilt registry cannot let this host in")
+		c.Log.WithError(err).Error("this host cannot rejoin the cluster after the cluster state was rebuilt")
 	}
 	c.Self.Notify()
 }
@@ -115,7 +115,7 @@ func (c *Client) OpenSession(ctx context.Context, id cluster.ID) error {
 // was lost opens only one session. The caller holds the turn.
 func (c *Client) hello(ctx context.Context, id cluster.ID) error {
 	if c.left {
-		return errors.New("this host left the cluster: it joins again when it is started anew")
+		return errors.New("this host left the cluster; it joins again when isthmus is restarted")
 	}
 	for {
 		if err := c.prepare(ctx); err != nil {
@@ -145,7 +145,7 @@ func (c *Client) hello(ctx context.Context, id cluster.ID) error {
 		}
 		if why.Code == cluster.Forgotten {
 			if err := c.Identity.SaveRemoved(); err != nil {
-				c.Log.WithError(err).Error("the next start will ask the cluster again")
+				c.Log.WithError(err).Error("cannot record that this host was removed; the next start will query the cluster again")
 			}
 		}
 		return why
@@ -162,7 +162,7 @@ func (c *Client) prepare(ctx context.Context) error {
 	}
 	err := c.Self.Prepare(ctx, gen)
 	if err != nil {
-		err = fmt.Errorf("prepare for the registry that was rebuilt (generation %d): %w", gen, err)
+		err = fmt.Errorf("prepare for the rebuilt cluster state (generation %d): %w", gen, err)
 	} else {
 		c.prepared = gen
 	}

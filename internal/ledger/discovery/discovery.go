@@ -232,7 +232,7 @@ func (s *search) publish() {
 	}
 	if was.Text != now.Text || was.Founds != now.Founds || !slices.Equal(was.Members, now.Members) {
 		if was.Text != now.Text && now.Stuck {
-			s.Log.WithField("cause", now.Text).Warn("this host belongs to no cluster yet")
+			s.Log.WithField("cause", now.Text).Warn("this host has not joined a cluster yet")
 		}
 		s.Self.Notify()
 	}
@@ -286,7 +286,7 @@ func (s *search) do(ctx context.Context, e bootstrap.Effect) {
 	case bootstrap.SavePromise:
 		err := s.Self.DB.Save(storage.Promise, e.Promise)
 		if s.failed = err != nil; s.failed {
-			s.Log.WithError(err).Error("cannot record the promise to a founder")
+			s.Log.WithError(err).Error("cannot store the promise to the host that bootstraps the cluster")
 		}
 	case bootstrap.AnswerPromise:
 		e.Token.(chan bool) <- e.OK && !s.failed
@@ -337,14 +337,14 @@ func (d *Discovery) Join(ctx context.Context, id cluster.ID, servers []rpc.Serve
 		hints = append(hints, s.Address)
 	}
 	if len(hints) > 0 && !slices.ContainsFunc(hints, func(a netip.AddrPort) bool { return a != d.Self.Hello.Address }) {
-		return fmt.Errorf("the log of cluster %s was on this very host, and is gone: bring its state back, or run `isthmus recover` on another member, which goes on from its copy", id)
+		return fmt.Errorf("the Raft log of cluster %s was stored on this host and is lost; restore this host's state, or run `isthmus recover` on another member to rebuild the cluster from that member's copy", id)
 	}
 	d.Peers.SetHints(hints)
 	if err := d.Client.OpenSession(ctx, id); err != nil {
 		if u := (*client.Unreachable)(nil); errors.As(err, &u) {
 			err = u.LastTry(servers)
 		}
-		return fmt.Errorf("enter cluster %s: %w", id, err)
+		return fmt.Errorf("join cluster %s: %w", id, err)
 	}
 	d.Peers.SetServers(servers)
 	return d.Self.SetCluster(id)

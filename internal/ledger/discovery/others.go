@@ -216,12 +216,12 @@ func (d *Discovery) compare(ctx context.Context) {
 		switch {
 		case verdict == bootstrap.Conflict:
 			rivals = append(rivals, Rival{id, o.member})
-			conflicts = append(conflicts, fmt.Sprintf("%s belongs to cluster %s and this host to cluster %s, and both have networks: both go on, and refuse each other; run `isthmus reset` on the hosts that should join the other", o.member, id, own))
+			conflicts = append(conflicts, fmt.Sprintf("%s belongs to cluster %s and this host to cluster %s; both clusters have networks, so they stay separate and reject each other; run `isthmus reset` on the hosts that should join the other cluster", o.member, id, own))
 		case verdict == bootstrap.Dissolve && fresh:
-			d.Log.WithField("into", id).Warn("this cluster has no networks, and dissolves into another that it met")
+			d.Log.WithField("into", id).Warn("this cluster has no networks; dissolving it to join another cluster that was discovered")
 			_, err := d.Client.Propose(ctx, cluster.Command{Dissolve: &cluster.Dissolve{Into: id, At: o.addresses}})
 			if why := (*cluster.Refusal)(nil); err != nil && ctx.Err() == nil && !(errors.As(err, &why) && why.Code == cluster.Dissolved) {
-				conflicts = append(conflicts, fmt.Sprintf("%s belongs to cluster %s and this host to cluster %s, which has no networks, and cannot join the other yet: %v", o.member, id, own, err))
+				conflicts = append(conflicts, fmt.Sprintf("%s belongs to cluster %s and this host to cluster %s, which has no networks but cannot join the other cluster yet: %v", o.member, id, own, err))
 			}
 		}
 	}
@@ -233,7 +233,7 @@ func (d *Discovery) compare(ctx context.Context) {
 	}
 	d.mu.Unlock()
 	if changed && text != "" {
-		d.Log.WithField("cause", text).Error("another cluster was met")
+		d.Log.WithField("cause", text).Error("discovered another cluster")
 	}
 	if changed {
 		d.Self.Notify()
@@ -241,7 +241,7 @@ func (d *Discovery) compare(ctx context.Context) {
 }
 
 // ErrDissolved says that the cluster of this host dissolved into another one, or was lost before it had networks.
-var ErrDissolved = errors.New("the cluster of this host dissolved into another")
+var ErrDissolved = errors.New("this host's cluster was dissolved into another cluster")
 
 // successor is the cluster that took the place of this host's; zero while that exists.
 type successor struct {
@@ -258,7 +258,7 @@ func (d *Discovery) dissolve(a peers.Answer) {
 	switch {
 	case d.next.id != "":
 	case !empty:
-		d.stuck = fmt.Sprintf("cluster %s, to which this host belongs, dissolved into cluster %s while this host was away with networks of it: run `isthmus reset`", own, a.Info.Dissolved)
+		d.stuck = fmt.Sprintf("this host's cluster %s was dissolved into cluster %s while this host was offline, but this host still has networks of the old cluster; run `isthmus reset`", own, a.Info.Dissolved)
 	default:
 		d.next = successor{a.Info.Dissolved, []netip.AddrPort{a.Address}}
 		notify.Send(d.met)
@@ -279,7 +279,7 @@ func (d *Discovery) askVoters(ctx context.Context) {
 			return
 		}
 	}
-	d.Log.Warn("the voters of this cluster were all reset, and it has no networks: looking for a cluster again")
+	d.Log.Warn("all voters of this cluster were reset and it has no networks; searching for a cluster again")
 	d.mu.Lock()
 	d.lost = true
 	d.mu.Unlock()
@@ -311,7 +311,7 @@ func (d *Discovery) Forget() error {
 		err = d.Self.ForgetCluster(map[string]any{storage.Known: d.next.addresses, storage.Dissolved: dissolved})
 	}
 	if err != nil {
-		return fmt.Errorf("forget the cluster: %w", err)
+		return fmt.Errorf("delete the state of the dissolved cluster: %w", err)
 	}
 	return nil
 }

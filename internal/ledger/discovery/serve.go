@@ -98,7 +98,7 @@ func (d *Discovery) serveBootstrap(ctx context.Context, from cluster.HostID, _ r
 	ctx, cancel := context.WithTimeout(ctx, foundTimeout-250*time.Millisecond)
 	defer cancel()
 	if d.Status().First == from {
-		return rpc.HostInfo{}, errors.New("by its own JOIN it waits for that host in turn: give all hosts one and the same JOIN, or leave it empty on the one that is to found the cluster")
+		return rpc.HostInfo{}, errors.New("its own JOIN setting makes it wait for the requesting host; set the same JOIN on all hosts, or leave JOIN empty on the host that should bootstrap the cluster")
 	}
 	if _, err := d.Self.WantCluster(ctx); err != nil {
 		_, reason := d.Self.Available.Get()
@@ -109,7 +109,7 @@ func (d *Discovery) serveBootstrap(ctx context.Context, from cluster.HostID, _ r
 
 func (d *Discovery) serveRecord(ctx context.Context, from cluster.HostID, req rpc.RecordPromiseRequest) (rpc.RecordPromiseReply, error) {
 	if req.Promise.Founder != from || req.Promise.Cluster == "" {
-		return rpc.RecordPromiseReply{}, cluster.Refuse(cluster.Invalid, "host %s may not speak for host %s", from.Short(), req.Promise.Founder.Short())
+		return rpc.RecordPromiseReply{}, cluster.Refuse(cluster.Invalid, "host %s may not send requests on behalf of host %s", from.Short(), req.Promise.Founder.Short())
 	}
 	var out rpc.RecordPromiseReply
 	token := make(chan bool, 1)

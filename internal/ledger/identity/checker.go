@@ -81,10 +81,10 @@ func New(cfg Config) (*Checker, error) {
 // only makes a host suspect until its Hello.
 func differs(was, is cluster.Machine) string {
 	for _, f := range []struct{ what, was, is string }{
-		{"machine id", was.ID, is.ID}, {"product UUID", was.UUID, is.UUID}, {"MAC address", was.MAC, is.MAC},
+		{"machine ID", was.ID, is.ID}, {"product UUID", was.UUID, is.UUID}, {"MAC address", was.MAC, is.MAC},
 	} {
 		if f.was != "" && f.is != "" && f.was != f.is {
-			return fmt.Sprintf("its %s is %s, and was %s when the cluster last heard of it", f.what, f.is, f.was)
+			return fmt.Sprintf("its %s is %s, but was %s when it last contacted the cluster", f.what, f.is, f.was)
 		}
 	}
 	return ""
@@ -115,7 +115,7 @@ func (c *Checker) Boot() cluster.Boot {
 	}
 	var why []string
 	if c.newPlace != "" {
-		why = append(why, "this may be a copy of the host on another machine: "+c.newPlace)
+		why = append(why, "this host may be a clone on another machine: "+c.newPlace)
 	}
 	if c.evidence != "" {
 		why = append(why, c.evidence)
@@ -266,15 +266,15 @@ func (c *Checker) take(at netip.AddrPort, record rpc.HostRecord) {
 	}
 	switch {
 	case record.From == c.Self.Host:
-		c.evidence = fmt.Sprintf("this host runs already at %s: the state here was copied from there; run `isthmus reset` on the copy", at)
+		c.evidence = fmt.Sprintf("this host is already running at %s, so the local state is a copy; run `isthmus reset` on the copy", at)
 	case w.Host.Tombstone:
-		c.evidence = fmt.Sprintf("%s says that this host was removed from the cluster", who)
+		c.evidence = fmt.Sprintf("%s reports that this host was removed from the cluster", who)
 	case w.Host.ID == "" && was.Session != 0 && (w.Gen > registry.Gen || w.Gen == registry.Gen && w.Index > registry.Index):
-		c.evidence = fmt.Sprintf("%s says that the cluster does not know this host any more", who)
+		c.evidence = fmt.Sprintf("%s reports that this host is no longer registered in the cluster", who)
 	case w.Host.Session > was.Session && w.Host.Nonce != was.Nonce && w.Host.Nonce != c.Self.Hello.Nonce:
-		c.evidence = fmt.Sprintf("%s knows session %d of this host, and its own disk ends with session %d: the disk was set back, or a copy of it ran elsewhere", who, w.Host.Session, was.Session)
+		c.evidence = fmt.Sprintf("%s has seen session %d of this host, but the latest session on the local disk is %d, so the disk was rolled back or a copy of it ran elsewhere", who, w.Host.Session, was.Session)
 	case later != "":
-		c.evidence = fmt.Sprintf("%s was leased addresses of the block %s after this host, whose disk holds it: the disk was set back", who, later)
+		c.evidence = fmt.Sprintf("%s holds a newer lease for addresses in block %s, which the local disk lists as this host's, so the disk was rolled back", who, later)
 	}
 	c.mu.Unlock()
 	c.Self.Notify()
@@ -359,7 +359,7 @@ func (c *Checker) running(ctx context.Context, h cluster.Host, at []netip.AddrPo
 	for _, a := range c.Peers.Ask(ctx, at) {
 		if a.Err == nil && a.Info.Host == h.ID && other(a.Info.Nonce) {
 			why := cluster.Refuse(cluster.Clone,
-				"the host %s (%s) runs already at %s: the state of this host was copied from there. Run `isthmus reset` on the copy, so that it joins as a new host",
+				"host %s (%s) is already running at %s, so this host's state is a copy. Run `isthmus reset` on the copy, so that it joins as a new host",
 				h.Name, h.ID.Short(), a.Address)
 			why.Holders = []cluster.HostID{h.ID}
 			return why
@@ -395,7 +395,7 @@ func (c *Checker) AfterHello(session uint64) {
 // saveSession only warns: what cannot be written makes the next start suspect.
 func (c *Checker) saveSession(change func(*Session)) {
 	if err := c.save(change); err != nil {
-		c.Log.WithError(err).Warn("the next start will wait for the cluster")
+		c.Log.WithError(err).Warn("cannot store the session; the next start will wait for the cluster")
 	}
 }
 
@@ -404,10 +404,10 @@ func (c *Checker) saveSession(change func(*Session)) {
 func (c *Checker) SaveRemoved() error {
 	why := c.Self.Refused()
 	if why == nil || why.Code != cluster.Forgotten {
-		return cluster.Refuse(cluster.Invalid, "this host was not told that it was removed from the cluster, so it has nothing to confirm: to take it out, run `isthmus leave` here")
+		return cluster.Refuse(cluster.Invalid, "this host has not been notified of its removal from the cluster, so there is nothing to confirm; to remove it, run `isthmus leave` here")
 	}
 	if err := c.save(func(s *Session) { s.Removed = why.Text }); err != nil {
-		return fmt.Errorf("store that this host was removed: %w", err)
+		return fmt.Errorf("record that this host was removed: %w", err)
 	}
 	return nil
 }

@@ -16,11 +16,11 @@ import (
 )
 
 // ErrUnreachable is what Propose returns while a host is cut off.
-var ErrUnreachable = errors.New("reach the voter: cut off; new networks and blocks wait until it returns")
+var ErrUnreachable = errors.New("reach the voter: partitioned; new networks and address blocks must wait until it returns")
 
 // ErrLost is what Propose returns when the answer to a command that was done
 // got lost.
-var ErrLost = errors.New("reach the voter: the answer was lost; new networks and blocks wait until it returns")
+var ErrLost = errors.New("reach the voter: the response was lost; new networks and address blocks must wait until it returns")
 
 // TB is the part of testing.TB, and of rapid.T, that is used.
 type TB interface {
@@ -59,7 +59,7 @@ func (c *Cluster) Host(name string) *Host {
 	c.t.Helper()
 	h := c.NewHost(name)
 	if err := h.Hello(); err != nil {
-		c.t.Fatalf("say hello for %s: %v", name, err)
+		c.t.Fatalf("send Hello for %s: %v", name, err)
 	}
 	return h
 }
@@ -99,7 +99,7 @@ func (c *Cluster) Rebuild(base *cluster.Registry, heard ...rules.HostClaims) []r
 	next, rejected := rules.Renew(base, c.r.Gen+1, heard)
 	c.r, c.index = rules.New(), 0
 	if res := c.apply(cluster.Command{Rebuild: &cluster.Rebuild{Registry: next}}); res.Refused != nil {
-		c.t.Fatalf("rebuild the registry: %v", res.Refused)
+		c.t.Fatalf("rebuild the cluster state: %v", res.Refused)
 	}
 	return rejected
 }
@@ -253,7 +253,7 @@ func (h *Host) Await(ctx context.Context, index uint64) error {
 	for h.Registry().Index < index {
 		select {
 		case <-ctx.Done():
-			return fmt.Errorf("follow the log up to %d: %w", index, ctx.Err())
+			return fmt.Errorf("wait for index %d of the cluster state: %w", index, ctx.Err())
 		case <-changed:
 		}
 	}

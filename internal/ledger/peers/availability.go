@@ -80,12 +80,12 @@ func (a *Availability) Set(reason string) {
 	switch log := a.log.WithField("cause", reason); {
 	case a.reason == reason:
 	case available:
-		a.log.Info("the cluster's log is in reach")
+		a.log.Info("the cluster leader is available")
 	case a.available || time.Since(a.warned) > warnEvery:
 		a.warned = time.Now()
-		log.Warn("the cluster's log is out of reach")
+		log.Warn("the cluster leader is unavailable")
 	default:
-		log.Debug("the cluster's log is still out of reach")
+		log.Debug("the cluster leader is still unavailable")
 	}
 	a.reason = reason
 	a.become(available)

@@ -87,7 +87,7 @@ func (d *Directory) SetServers(servers []rpc.Server) {
 		return
 	}
 	if err := d.Cache.Save(storage.Servers, servers); err != nil {
-		d.Log.WithError(err).Warn("cannot remember the voters over a restart")
+		d.Log.WithError(err).Warn("cannot store the list of voters")
 	}
 	d.mu.Lock()
 	d.servers = servers
@@ -192,7 +192,7 @@ func (d *Directory) DialRaft(ctx context.Context, host cluster.HostID) (net.Conn
 		if conn.Peer() == host {
 			return conn, nil
 		}
-		err = fmt.Errorf("host %s is at %s now", conn.Peer().Short(), at)
+		err = fmt.Errorf("the address now belongs to another host: %s at %s", conn.Peer().Short(), at)
 		conn.Close()
 	}
 	return nil, err
@@ -259,12 +259,12 @@ func (s *Self) SetCluster(id cluster.ID) error {
 		return nil
 	case "":
 	default:
-		return fmt.Errorf("this host belongs to cluster %s, and the log to cluster %s: run `isthmus reset` here to join that one", s.cluster, id)
+		return fmt.Errorf("this host belongs to cluster %s, but the Raft log belongs to cluster %s; run `isthmus reset` here to join that cluster", s.cluster, id)
 	}
 	if err := s.DB.Put(storage.Cluster, []byte(id)); err != nil {
 		return err
 	}
-	s.Log.WithField("cluster", id).Info("this host belongs to a cluster now")
+	s.Log.WithField("cluster", id).Info("this host joined a cluster")
 	s.cluster = id
 	s.Notify()
 	return nil
@@ -335,7 +335,7 @@ func (s *Self) Refuse(why *cluster.Refusal) {
 		return
 	}
 	if s.refused = why; why != nil {
-		s.Log.WithField("cause", why.Text).Error("the cluster refuses this host")
+		s.Log.WithField("cause", why.Text).Error("the cluster rejects this host")
 	}
 	s.Notify()
 }

@@ -131,7 +131,7 @@ func (d *Directory) findLeader(ctx context.Context, id cluster.ID, ask asker) (n
 func (d *Directory) search(ctx context.Context, id cluster.ID, ask asker) (netip.AddrPort, error) {
 	addresses := d.Candidates()
 	if len(addresses) == 0 {
-		return netip.AddrPort{}, errors.New("nobody in reach knows where the voters are")
+		return netip.AddrPort{}, errors.New("no reachable host knows the addresses of the voters")
 	}
 	caller := ctx
 	ctx, cancel := context.WithTimeout(ctx, rpc.Timeout)
@@ -251,7 +251,7 @@ func (d *Directory) choose(all []Answer) (netip.AddrPort, error) {
 		return netip.AddrPort{}, unreachable
 	}
 	if first == nil || voters > 1 && answered > voters/2 {
-		first = errors.New("the voters have not agreed on a leader yet")
+		first = errors.New("the voters have not elected a leader yet")
 	}
 	return netip.AddrPort{}, first
 }

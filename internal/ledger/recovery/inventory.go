@@ -29,7 +29,7 @@ func (r *Recovery) inventory() (rpc.Inventory, error) {
 		}
 		var err error
 		if out.Tail, out.Term, err = own.Store.Tail(out.Registry); err != nil {
-			return rpc.Inventory{}, fmt.Errorf("read the end of the log: %w", err)
+			return rpc.Inventory{}, fmt.Errorf("read the tail of the Raft log: %w", err)
 		}
 	}
 	out.Claims = r.Self.Claims()
@@ -148,10 +148,10 @@ func (r *Recovery) complete(ctx context.Context, id cluster.ID, all []rpc.Invent
 			return json.Unmarshal(text, &whole)
 		})
 		if err == nil && (whole.Registry == nil || whole.Host.ID != i.Host.ID) {
-			err = errors.New("another host answers there")
+			err = errors.New("a different host responds at its address")
 		}
 		if err != nil {
-			return fmt.Errorf("fetch the copy on %s, which may know more than all others: %w; try again", i.Host.Name, rpc.Explain(err))
+			return fmt.Errorf("fetch the cluster state from %s, which may have the newest copy: %w; try again", i.Host.Name, rpc.Explain(err))
 		}
 		all[n] = whole
 	}
@@ -182,7 +182,7 @@ func newest(all []rpc.Inventory) (*cluster.Registry, string) {
 		base = next
 	}
 	if len(tail) > 0 && from.Host.ID != best.Host.ID {
-		whose += " and the log of " + from.Host.Name
+		whose += " and the Raft log of " + from.Host.Name
 	}
 	return base, whose
 }

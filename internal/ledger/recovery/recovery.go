@@ -75,11 +75,11 @@ func (r *Recovery) Run(ctx context.Context) {
 		for r.Self.Replica() == own && ctx.Err() == nil {
 			report, err := r.rebuild(ctx, nil, true, nil)
 			if err != nil {
-				r.Log.WithError(err).Error("cannot rebuild the log, which was set back")
+				r.Log.WithError(err).Error("cannot rebuild the Raft log after it was rolled back")
 				notify.Wait(ctx, nil, peers.MaxPause)
 			}
 			for _, c := range report.Refused {
-				r.Log.WithField("host", c.Name).WithField("block", c.Claim.Block).WithField("cause", c.Why).Error("a host must give up a block")
+				r.Log.WithField("host", c.Name).WithField("block", c.Claim.Block).WithField("cause", c.Why).Error("a host must release an address block")
 			}
 		}
 	}
@@ -101,7 +101,7 @@ type Guard func(ctx context.Context, unheard []rpc.Server) error
 func (r *Recovery) Recover(ctx context.Context, guard Guard) (Report, error) {
 	report, err := r.rebuild(ctx, nil, false, guard)
 	if err != nil {
-		return Report{}, fmt.Errorf("recover the log: %w", err)
+		return Report{}, fmt.Errorf("recover the cluster state: %w", err)
 	}
 	return report, nil
 }
@@ -117,7 +117,7 @@ func (r *Recovery) Restore(ctx context.Context, from io.Reader, guard Guard) (Re
 		report, err = r.rebuild(ctx, backup, false, guard)
 	}
 	if err != nil {
-		return Report{}, fmt.Errorf("restore the registry: %w", err)
+		return Report{}, fmt.Errorf("restore the cluster state: %w", err)
 	}
 	return report, nil
 }
@@ -125,7 +125,7 @@ func (r *Recovery) Restore(ctx context.Context, from io.Reader, guard Guard) (Re
 // checkCluster refuses a backup of another cluster than that of this host, or, while it
 // has none, than that of the members of JOIN.
 func (r *Recovery) checkCluster(ctx context.Context, backup *cluster.Registry) error {
-	const other = "the backup is of cluster %s, and %s belongs to cluster %s: run `isthmus reset` there first, on all members of the one that is to go"
+	const other = "the backup is from cluster %s, but %s belongs to cluster %s; run `isthmus reset` first on all members of the cluster that you want to replace"
 	switch id := r.Self.Cluster(); id {
 	case backup.Cluster:
 		return nil
@@ -150,9 +150,9 @@ func (r *Recovery) rebuild(ctx context.Context, backup *cluster.Registry, alone 
 	case r.turn <- struct{}{}:
 		defer func() { <-r.turn }()
 	case <-time.After(timeout):
-		return Report{}, errors.New("another rebuild is under way")
+		return Report{}, errors.New("another rebuild is in progress")
 	case <-ctx.Done():
-		return Report{}, fmt.Errorf("another rebuild is under way: %w", ctx.Err())
+		return Report{}, fmt.Errorf("another rebuild is in progress: %w", ctx.Err())
 	}
 	id, more := r.Self.Cluster(), rules.New()
 	if backup != nil {
@@ -168,10 +168,10 @@ func (r *Recovery) rebuild(ctx context.Context, backup *cluster.Registry, alone 
 	var known []netip.AddrPort // addresses of this host
 	for _, i := range all {
 		if i.Leader.Host != "" && !(alone && i.Leader.Host == r.Self.Host) && !r.Peers.HasResigned(ctx, i.Leader) {
-			return Report{}, fmt.Errorf("the log is in reach: %s serves it to %s; nothing is lost", i.Leader, i.Host.Name)
+			return Report{}, fmt.Errorf("the cluster still has a leader: %s serves %s, so there is nothing to recover", i.Leader, i.Host.Name)
 		}
 		if backup != nil && rules.Newer(i.Registry, backup) {
-			return Report{}, fmt.Errorf("the copy on %s is newer (generation %d, index %d) than the backup (generation %d, index %d), which would take back what came since: run `isthmus recover` on a member, which goes on from that copy", i.Host.Name, i.Registry.Gen, i.Registry.Index, backup.Gen, backup.Index)
+			return Report{}, fmt.Errorf("the cluster state on %s (generation %d, index %d) is newer than the backup (generation %d, index %d), so restoring would undo later changes; run `isthmus recover` on a member to rebuild the cluster from the newer state", i.Host.Name, i.Registry.Gen, i.Registry.Index, backup.Gen, backup.Index)
 		}
 		known = append(known, i.Registry.Hosts[r.Self.Host].Address)
 		if i.Leader.Host == r.Self.Host {
@@ -186,7 +186,7 @@ func (r *Recovery) rebuild(ctx context.Context, backup *cluster.Registry, alone 
 	}
 	base, whose := newest(all)
 	if base.Hosts[r.Self.Host].Tombstone {
-		return Report{}, errors.New("this host was removed from the cluster: run this on another member, and `isthmus reset` here")
+		return Report{}, errors.New("this host was removed from the cluster; run this command on another member, and `isthmus reset` here")
 	}
 	if why := r.Identity.CheckSelf(ctx, base, known...); why != nil {
 		r.Self.Refuse(why)
@@ -209,7 +209,7 @@ func (r *Recovery) rebuild(ctx context.Context, backup *cluster.Registry, alone 
 	if err := r.await(ctx, next.Gen, timeout+startFactor*time.Since(began)); err != nil {
 		return Report{}, err
 	}
-	r.Log.WithField("generation", next.Gen).WithField("base", whose).WithField("fenced", len(report.Fenced)).Warn("the registry was put together again")
+	r.Log.WithField("generation", next.Gen).WithField("base", whose).WithField("fenced", len(report.Fenced)).Warn("rebuilt the cluster state")
 	r.announce(ctx, next)
 	return report, nil
 }
@@ -245,7 +245,7 @@ func (r *Recovery) await(ctx context.Context, gen uint64, patience time.Duration
 			return nil
 		}
 		if !notify.Wait(ctx, changed, time.Second) {
-			return fmt.Errorf("the new log is written, and does not serve yet (%s): do not repeat this, but see `isthmus status`", r.Problem())
+			return fmt.Errorf("the new Raft log was written but is not in service yet (%s); do not repeat this command, and check `isthmus status`", r.Problem())
 		}
 	}
 }
@@ -283,12 +283,12 @@ type Backup struct {
 // WriteBackup writes a registry as JSON.
 func WriteBackup(to io.Writer, r cluster.Registry) error {
 	if r.Cluster == "" {
-		return errors.New("back up the registry: this host has no copy of one yet")
+		return errors.New("back up the cluster state: this host has no copy of it yet")
 	}
 	r.Requests = nil
 	body, err := json.Marshal(&r)
 	if err != nil {
-		return fmt.Errorf("back up the registry: %w", err)
+		return fmt.Errorf("back up the cluster state: %w", err)
 	}
 	sum := sha256.Sum256(body)
 	out, err := json.MarshalIndent(Backup{backupFormat, r.Cluster, r.Gen, r.Index, hex.EncodeToString(sum[:]), body}, "", "  ")
@@ -296,7 +296,7 @@ func WriteBackup(to io.Writer, r cluster.Registry) error {
 		_, err = to.Write(append(out, '\n'))
 	}
 	if err != nil {
-		return fmt.Errorf("back up the registry: %w", err)
+		return fmt.Errorf("back up the cluster state: %w", err)
 	}
 	return nil
 }
@@ -308,21 +308,21 @@ func readBackup(from io.Reader) (*cluster.Registry, error) {
 		return nil, fmt.Errorf("read the backup: %w", err)
 	}
 	if len(b) > backupLimit {
-		return nil, fmt.Errorf("read the backup: it is larger than %d bytes", backupLimit)
+		return nil, fmt.Errorf("read the backup: the file is larger than %d bytes", backupLimit)
 	}
 	var file Backup
 	if err := json.Unmarshal(b, &file); err != nil {
-		return nil, fmt.Errorf("read the backup: it is not one, or was cut short: %w", err)
+		return nil, fmt.Errorf("read the backup: the file is truncated or is not a backup: %w", err)
 	}
 	if file.Format != backupFormat {
-		return nil, fmt.Errorf("read the backup: its format is %d, and this version knows %d: use the version of isthmus that wrote it, or a later one", file.Format, backupFormat)
+		return nil, fmt.Errorf("read the backup: the file has format %d, but this version supports format %d; use the version of isthmus that wrote it, or a later one", file.Format, backupFormat)
 	}
 	var body bytes.Buffer
 	if err := json.Compact(&body, file.Registry); err != nil {
 		return nil, fmt.Errorf("read the backup: %w", err)
 	}
 	if sum := sha256.Sum256(body.Bytes()); hex.EncodeToString(sum[:]) != file.Checksum {
-		return nil, errors.New("read the backup: its checksum is wrong: the file was changed or damaged; take another")
+		return nil, errors.New("read the backup: checksum mismatch: the file was modified or damaged; use another backup")
 	}
 	r, err := rules.Decode(body.Bytes())
 	if err != nil {
@@ -332,11 +332,11 @@ func readBackup(from io.Reader) (*cluster.Registry, error) {
 	case err != nil:
 		return nil, fmt.Errorf("read the backup: %w", err)
 	case r.Cluster == "" || r.Cluster != file.Cluster || r.Gen != file.Gen || r.Index != file.Index:
-		return nil, errors.New("read the backup: its head does not belong to its registry")
+		return nil, errors.New("read the backup: the header does not match the cluster state in the file")
 	case r.Version > rules.Version:
-		return nil, errors.New("read the backup: a later release of isthmus wrote it: upgrade this host first")
+		return nil, errors.New("read the backup: it was written by a later release of isthmus; upgrade this host first")
 	case r.Dissolved != "":
-		return nil, fmt.Errorf("read the backup: cluster %s had dissolved into cluster %s: join that one", r.Cluster, r.Dissolved)
+		return nil, fmt.Errorf("read the backup: cluster %s was dissolved into cluster %s; join that cluster instead", r.Cluster, r.Dissolved)
 	}
 	return r, nil
 }

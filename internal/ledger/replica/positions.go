@@ -29,7 +29,7 @@ type Positions struct {
 func OpenPositions(disk *storage.Cache) (*Positions, error) {
 	p := &Positions{disk: disk, seen: map[string]rpc.LogState{}}
 	if err := disk.Load(storage.Positions, &p.seen); err != nil {
-		return nil, fmt.Errorf("read the positions of voters: %w", err)
+		return nil, fmt.Errorf("read the log positions of the voters: %w", err)
 	}
 	p.saved = maps.Clone(p.seen)
 	return p, nil
@@ -109,15 +109,15 @@ func (r *Replica) knows(server string, at rpc.Position) bool {
 // is refused.
 func (r *Replica) check(h rpc.Handshake) error {
 	if r.Registry().Version > max(1, h.Version) {
-		return fmt.Errorf("host %s runs an earlier release than the cluster: upgrade it", storage.HostOf(raft.ServerID(h.Own.Server)).Short())
+		return fmt.Errorf("host %s runs an earlier release than the cluster; upgrade it", storage.HostOf(raft.ServerID(h.Own.Server)).Short())
 	}
 	if h.Seen != nil && h.Seen.RolledBack(r.state()) {
-		r.cfg.Server.Discard(fmt.Errorf("%w: host %s saw it at entry %d of term %d, and it was opened at entry %d of term %d",
+		r.cfg.Server.Discard(fmt.Errorf("%w: host %s saw it at index %d in term %d, but it was opened at index %d in term %d",
 			ErrRolledBack, storage.HostOf(raft.ServerID(h.Own.Server)).Short(), h.Seen.Now.Index, h.Seen.Now.Term, r.start.Index, r.start.Term))
 		return ErrRolledBack
 	}
 	if !r.cfg.Positions.Note(h.Own) {
-		return fmt.Errorf("the log of server %s was set back to an older state of its disk", h.Own.Server)
+		return fmt.Errorf("the Raft log of server %s was rolled back to an older disk state", h.Own.Server)
 	}
 	return nil
 }
@@ -145,7 +145,7 @@ func readHandshake(r io.Reader) (rpc.Handshake, error) {
 	}
 	n := binary.BigEndian.Uint32(size[:])
 	if n > handshakeLimit {
-		return h, fmt.Errorf("read greeting: %d bytes", n)
+		return h, fmt.Errorf("read handshake: %d bytes exceed the limit", n)
 	}
 	b := make([]byte, n)
 	if _, err := io.ReadFull(r, b); err != nil {

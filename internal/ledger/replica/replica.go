@@ -80,7 +80,7 @@ type Replica struct {
 }
 
 // ErrRolledBack says that a log was replaced by an older state of itself.
-var ErrRolledBack = errors.New("the log on this host was set back to an older state of its disk")
+var ErrRolledBack = errors.New("the Raft log on this host was rolled back to an older disk state")
 
 // Discard says that the log must not be used any more.
 func (r *Replica) Discard(why error) { r.cfg.Server.Discard(why) }
@@ -100,10 +100,10 @@ var errStarting = errors.New("the voter is starting")
 // Trouble says why the only voter is not ready.
 func (r *Replica) Trouble() error {
 	if err := r.Store.Failure(); err != nil {
-		return fmt.Errorf("the voter cannot write its log: %w (is its disk full?)", err)
+		return fmt.Errorf("the voter cannot write its Raft log: %w (is its disk full?)", err)
 	}
 	if d := r.Store.Stalled(); d > diskTimeout {
-		return fmt.Errorf("the disk of the voter hangs: a write takes %s already", d.Round(time.Second))
+		return fmt.Errorf("the voter's disk is stalled: a write has been pending for %s", d.Round(time.Second))
 	}
 	return errStarting
 }
@@ -116,11 +116,11 @@ func (r *Replica) Propose(ctx context.Context, c cluster.Command) (cluster.Resul
 	}
 	b, err := json.Marshal(c)
 	if err != nil {
-		return cluster.Result{}, fmt.Errorf("write command: %w", err)
+		return cluster.Result{}, fmt.Errorf("encode command: %w", err)
 	}
 	future := r.raft.Apply(b, time.Second)
 	if err := wait(ctx, future); err != nil {
-		return cluster.Result{}, fmt.Errorf("write the log: %w", err)
+		return cluster.Result{}, fmt.Errorf("write the Raft log: %w", err)
 	}
 	return future.Response().(cluster.Result), nil
 }
@@ -129,7 +129,7 @@ func (r *Replica) Propose(ctx context.Context, c cluster.Command) (cluster.Resul
 // registry's index. The server must be ready.
 func (r *Replica) ReadIndex(ctx context.Context) (uint64, error) {
 	if err := wait(ctx, r.raft.Barrier(time.Second)); err != nil {
-		return 0, fmt.Errorf("read the log: %w", err)
+		return 0, fmt.Errorf("read the Raft log: %w", err)
 	}
 	return r.Registry().Index, nil
 }
@@ -137,7 +137,7 @@ func (r *Replica) ReadIndex(ctx context.Context) (uint64, error) {
 // Verify fails when this server leads no more.
 func (r *Replica) Verify(ctx context.Context) error {
 	if err := wait(ctx, r.raft.VerifyLeader()); err != nil {
-		return fmt.Errorf("read the log: %w", err)
+		return fmt.Errorf("read the Raft log: %w", err)
 	}
 	return nil
 }
@@ -170,7 +170,7 @@ func Open(c Config) (*Replica, error) {
 	}
 	if err := r.open(); err != nil {
 		r.Close()
-		return nil, fmt.Errorf("open log in %s: %w", c.Dir, err)
+		return nil, fmt.Errorf("open the Raft log in %s: %w", c.Dir, err)
 	}
 	return r, nil
 }
@@ -315,7 +315,7 @@ func (r *Replica) reload(change func(*raft.ReloadableConfig)) {
 		return
 	}
 	if err := r.raft.ReloadConfig(c); err != nil {
-		r.cfg.Log.WithError(err).Warn("cannot change the settings of raft")
+		r.cfg.Log.WithError(err).Warn("cannot reload the Raft settings")
 	}
 }
 
@@ -365,10 +365,10 @@ func (r *Replica) exchangePositions(ctx context.Context) {
 		asking.Wait()
 		r.reload(func(c *raft.ReloadableConfig) { c.SnapshotThreshold = snapshotEvery(r.Registry()) })
 		if !r.Includes(r.ID) && r.Overdue() {
-			r.cfg.Server.Discard(errors.New("no leader has taken it up"))
+			r.cfg.Server.Discard(errors.New("no leader added this server to the Raft configuration in time"))
 		}
 		if err := r.cfg.Positions.Save(servers); err != nil {
-			r.cfg.Log.WithError(err).Warn("cannot remember the positions of the other voters over a restart")
+			r.cfg.Log.WithError(err).Warn("cannot store the log positions of the other voters")
 		}
 	}
 }
@@ -385,7 +385,7 @@ func (r *Replica) exchange(ctx context.Context, server string) {
 // ServeExchange answers the Exchange of another server.
 func (r *Replica) ServeExchange(from cluster.HostID, h rpc.Handshake) (rpc.Handshake, error) {
 	if h.To != string(r.ID) {
-		return rpc.Handshake{}, fmt.Errorf("the log of server %s does not exist here any more", h.To)
+		return rpc.Handshake{}, fmt.Errorf("the Raft log of server %s no longer exists on this host", h.To)
 	}
 	if storage.HostOf(raft.ServerID(h.Own.Server)) != from {
 		return rpc.Handshake{}, fmt.Errorf("server %s runs on another host", h.Own.Server)

@@ -97,12 +97,12 @@ func (s *conns) accept(conn net.Conn) {
 	from := raft.ServerID(theirs.Own.Server)
 	switch {
 	case theirs.To != string(s.server):
-		err = errors.New("the log of server " + theirs.To + " does not exist here any more")
+		err = errors.New("the Raft log of server " + theirs.To + " no longer exists on this host")
 	case storage.HostOf(from) != peerOf(conn):
 		err = errors.New("server " + theirs.Own.Server + " runs on another host")
 	default:
 		if err = s.check(theirs); err == nil && !s.admit(from) {
-			err = errors.New("server " + theirs.Own.Server + " is in no configuration that is known here")
+			err = errors.New("server " + theirs.Own.Server + " is not in any Raft configuration known to this host")
 		}
 	}
 	own := s.handshake(theirs.Own.Server)
@@ -140,7 +140,7 @@ func (s *conns) Dial(address raft.ServerAddress, _ time.Duration) (net.Conn, err
 	theirs, err := s.introduce(c, string(to))
 	if err != nil {
 		c.Close()
-		return nil, fmt.Errorf("greet voter %s: %w", storage.HostOf(to).Short(), err)
+		return nil, fmt.Errorf("handshake with voter %s: %w", storage.HostOf(to).Short(), err)
 	}
 	return agreed(c, theirs), nil
 }
@@ -173,7 +173,7 @@ func (s *conns) introduce(conn net.Conn, to string) (theirs rpc.Handshake, err e
 		return theirs, errors.New(theirs.Refused)
 	}
 	if theirs.Own.Server != to {
-		return theirs, fmt.Errorf("server %s answers there", theirs.Own.Server)
+		return theirs, fmt.Errorf("a different server responded: %s", theirs.Own.Server)
 	}
 	s.sent(own)
 	return theirs, conn.SetDeadline(time.Time{})
@@ -308,7 +308,7 @@ func (c *terse) next() error {
 	case err != nil:
 		return err
 	case length > math.MaxInt32, length == 0 && c.read == nil:
-		return fmt.Errorf("read a message of raft: it has length %d", length)
+		return fmt.Errorf("read Raft message: invalid length %d", length)
 	case length > shortWrite:
 		c.long = int(length)
 		return nil

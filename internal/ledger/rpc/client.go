@@ -113,7 +113,7 @@ func Explain(err error) error {
 		return refusal
 	}
 	if errors.Is(err, context.DeadlineExceeded) {
-		return errors.New("no answer in time (is the host up? a firewall must let TCP and UDP through on its GOSSIP_PORT)")
+		return errors.New("timed out (check that the host is up and that firewalls allow TCP and UDP on its GOSSIP_PORT)")
 	}
 	return err
 }
@@ -175,4 +175,4 @@ func (p *Pieces) Add(piece Piece) ([]byte, error) {
 	return whole, nil
 }
 
-var errTooLarge = fmt.Errorf("unpack message: it has more than %d MiB", MaxPacked>>20)
+var errTooLarge = fmt.Errorf("unpack message: it exceeds %d MiB", MaxPacked>>20)

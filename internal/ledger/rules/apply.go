@@ -36,7 +36,7 @@ func New() *cluster.Registry {
 func Decode(b []byte) (*cluster.Registry, error) {
 	r := New()
 	if err := json.Unmarshal(b, r); err != nil {
-		return nil, fmt.Errorf("decode registry: %w", err)
+		return nil, fmt.Errorf("decode cluster state: %w", err)
 	}
 	return whole(r), nil
 }
@@ -101,7 +101,7 @@ func (d *draft) run(c cluster.Command) (cluster.Result, bool) {
 	case !sessionless(c) && why == nil && c.Request == last.Request:
 		return d.again(last.Result), false
 	case d.Dissolved != "":
-		return refused(cluster.Dissolved, "cluster %s was dissolved into cluster %s%s: its hosts join that one", d.Cluster, d.Dissolved, places(d.Members)), false
+		return refused(cluster.Dissolved, "cluster %s was dissolved into cluster %s%s; its hosts join that cluster", d.Cluster, d.Dissolved, places(d.Members)), false
 	case c.Found != nil:
 		return d.found(*c.Found), false
 	case d.Cluster == "":
@@ -115,7 +115,7 @@ func (d *draft) run(c cluster.Command) (cluster.Result, bool) {
 	case why != nil:
 		return cluster.Result{Refused: why}, false
 	case c.Request < last.Request:
-		return refused(cluster.StaleSession, "request %d of host %s came late: request %d was answered before it", c.Request, d.nameOf(c.Host), last.Request), false
+		return refused(cluster.StaleSession, "request %d of host %s arrived late: request %d was already answered", c.Request, d.nameOf(c.Host), last.Request), false
 	}
 	return d.do(c), true
 }
@@ -138,11 +138,11 @@ func (d *draft) admit(c cluster.Command) *cluster.Refusal {
 	h, ok := d.Hosts[c.Host]
 	switch {
 	case !ok:
-		return cluster.Refuse(cluster.UnknownHost, "host %s is not registered in cluster %s: it must say hello first", c.Host.Short(), d.Cluster)
+		return cluster.Refuse(cluster.UnknownHost, "host %s is not registered in cluster %s; it must open a session first", c.Host.Short(), d.Cluster)
 	case h.Tombstone:
 		return Forgotten(h)
 	case c.Session == 0 || c.Session != h.Session:
-		return cluster.Refuse(cluster.StaleSession, "session %d of host %s is over: its newest one is %d", c.Session, h.Name, h.Session)
+		return cluster.Refuse(cluster.StaleSession, "session %d of host %s has ended; the current session is %d", c.Session, h.Name, h.Session)
 	}
 	return nil
 }
@@ -281,7 +281,7 @@ const Version = cluster.ShareVersion
 var ErrLaterRelease = errors.New("the cluster runs a later release than this host: upgrade this host")
 
 // EarlierRelease refuses a command that a host, which it names, does not understand.
-const EarlierRelease = "%s runs an earlier release: upgrade it first"
+const EarlierRelease = "%s runs an earlier release; upgrade it first"
 
 // Sum tells registries apart: hosts compare it before one goes on from its own copy. It does not look at each lease.
 func Sum(r *cluster.Registry) uint64 {

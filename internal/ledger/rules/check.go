@@ -32,15 +32,15 @@ func Check(r *cluster.Registry) error {
 func checkHistory(r *cluster.Registry, bad func(string, ...any)) {
 	if r.Cluster == "" {
 		if r.Gen != 0 || r.Offset != 0 || len(r.Hosts) > 0 || !r.Empty() || r.Dissolved != "" {
-			bad("no cluster was founded, and there is something in it")
+			bad("the cluster was never bootstrapped, but its state is not empty")
 		}
 		return
 	}
 	if r.Gen == 0 || r.Gen == 1 && r.Offset != 0 {
-		bad("the registry has generation %d and offset %d", r.Gen, r.Offset)
+		bad("the cluster state has generation %d and offset %d", r.Gen, r.Offset)
 	}
 	if r.NextVNI < FirstVNI || r.NextVNI > MaxVNI || r.NextNet == 0 {
-		bad("the next VNI is %d, the next network %d", r.NextVNI, r.NextNet)
+		bad("the next VNI is %d and the next network ID is %d", r.NextVNI, r.NextNet)
 	}
 	if r.Dissolved != "" && (r.Dissolved == r.Cluster || !r.Empty()) {
 		bad("cluster %s was dissolved into %s with %d pools", r.Cluster, r.Dissolved, len(r.Pools))
@@ -53,29 +53,29 @@ func checkHosts(r *cluster.Registry, bad func(string, ...any)) {
 	for _, id := range slices.Sorted(maps.Keys(r.Hosts)) {
 		h := r.Hosts[id]
 		if h.ID != id || cluster.HostIDOf(h.PublicKey) != id {
-			bad("host %s is filed as %s", h.ID, id)
+			bad("host %s is stored under the key %s", h.ID, id)
 		}
 		if h.Gen > r.Gen {
-			bad("host %s was heard in generation %d, after %d", id, h.Gen, r.Gen)
+			bad("host %s registered in generation %d, which is later than the current generation %d", id, h.Gen, r.Gen)
 		}
 		if h.Unheard && (!h.Tombstone || h.Gen >= r.Gen) {
-			bad("host %s is a member, or was heard in generation %d, and is marked as unheard", id, h.Gen)
+			bad("host %s is marked as unheard, but is a member or registered in generation %d", id, h.Gen)
 		}
 		if h.Session != 0 {
 			if h.Session > r.Index || h.Session <= r.Offset || h.Gen != r.Gen {
-				bad("host %s has session %d of generation %d, not after %d, up to %d, of generation %d", id, h.Session, h.Gen, r.Offset, r.Index, r.Gen)
+				bad("host %s has session %d of generation %d, want a session above %d and at most %d of generation %d", id, h.Session, h.Gen, r.Offset, r.Index, r.Gen)
 			}
 			if other, ok := sessions[h.Session]; ok {
 				bad("hosts %s and %s share session %d", other, id, h.Session)
 			}
 			sessions[h.Session] = id
 			if h.Replaced != "" {
-				bad("host %s was replaced by %s and has session %d", id, h.Replaced, h.Session)
+				bad("host %s was replaced by %s but has session %d", id, h.Replaced, h.Session)
 			}
 		}
 		if h.Tombstone {
 			if h.Session != 0 {
-				bad("host %s is forgotten and has session %d", id, h.Session)
+				bad("host %s was removed but has session %d", id, h.Session)
 			}
 			continue
 		}
@@ -87,11 +87,11 @@ func checkHosts(r *cluster.Registry, bad func(string, ...any)) {
 	for _, id := range slices.Sorted(maps.Keys(r.Requests)) {
 		h, ok := r.Hosts[id]
 		if !ok || h.Session == 0 {
-			bad("host %s has answers, but no session", id)
+			bad("host %s has a stored result but no session", id)
 			continue
 		}
 		if at := r.Answered(id).Result.Index; at <= h.Session || at > r.Index {
-			bad("host %s has an answer of number %d, outside of its session %d", id, at, h.Session)
+			bad("host %s has a stored result at index %d, outside its session %d", id, at, h.Session)
 		}
 	}
 }
@@ -102,10 +102,10 @@ func checkPools(r *cluster.Registry, bad func(string, ...any)) {
 	for i, key := range keys {
 		p := r.Pools[key]
 		if p.Key != key || key.Prefix != key.Prefix.Masked() {
-			bad("pool %s is filed as %s", p.Key, key)
+			bad("pool %s is stored under the key %s", p.Key, key)
 		}
 		if why := validKey(key); why != nil {
-			bad("pool %s cannot be: %w", key, why)
+			bad("pool %s is invalid: %w", key, why)
 		}
 		if other, ok := named(r, key.Space, p.Name, key.Prefix.Addr().Is6()); ok && other.Key != key {
 			bad("pools %s and %s share the name %s", other.Key, key, p.Name)
@@ -116,22 +116,22 @@ func checkPools(r *cluster.Registry, bad func(string, ...any)) {
 			}
 		}
 		if p.Gateway.IsValid() && !key.Prefix.Contains(p.Gateway) {
-			bad("pool %s has its gateway %s outside", key, p.Gateway)
+			bad("pool %s does not contain its gateway %s", key, p.Gateway)
 		}
 		if p.Cursor.IsValid() && !key.Prefix.Contains(p.Cursor) {
-			bad("pool %s has its cursor %s outside", key, p.Cursor)
+			bad("pool %s does not contain its cursor %s", key, p.Cursor)
 		}
 		if !sortedSet(p.Reserved, netip.Addr.Compare) {
-			bad("pool %s has its reserved addresses unsorted", key)
+			bad("the reserved addresses of pool %s are not sorted", key)
 		}
 		for _, a := range p.Reserved {
 			if !key.Prefix.Contains(a) || a == p.Gateway {
-				bad("pool %s has reserved %s, which is outside or its gateway", key, a)
+				bad("pool %s reserves %s, which is outside the pool or is its gateway", key, a)
 			}
 		}
 		checkSet(r, "pool "+key.String(), p.Holders, bad)
 		if d.isUnused(key) {
-			bad("pool %s is kept for nobody", key)
+			bad("pool %s is unused but was not deleted", key)
 		}
 	}
 }
@@ -147,12 +147,12 @@ func checkLeases(r *cluster.Registry, bad func(string, ...any)) {
 	for _, id := range slices.Sorted(maps.Keys(leases)) {
 		l := leases[id]
 		if id == 0 || id > r.Index {
-			bad("lease %d is filed at index %d", id, r.Index)
+			bad("lease ID %d is invalid at index %d", id, r.Index)
 		}
 		if h, ok := r.Hosts[l.Holder]; !ok {
 			bad("lease %d is held by the unknown host %s", id, l.Holder)
 		} else if h.Tombstone && !d.networked(l.Pool) {
-			bad("lease %d of the forgotten host %s is in quarantine for no network", id, l.Holder)
+			bad("lease %d of the removed host %s is in quarantine, but its pool has no network", id, l.Holder)
 		}
 		if _, ok := r.Pools[l.Pool]; !ok {
 			bad("lease %d lies in the unknown pool %s", id, l.Pool)
@@ -163,12 +163,12 @@ func checkLeases(r *cluster.Registry, bad func(string, ...any)) {
 			continue
 		}
 		if !sortedSet(l.Without, netip.Addr.Compare) || !all(l.Without, l.Block.Contains) {
-			bad("lease %d: the addresses %v of block %s are unsorted, or outside", id, l.Without, l.Block)
+			bad("lease %d: the released addresses %v of block %s are not sorted or lie outside the block", id, l.Without, l.Block)
 			continue
 		}
 		own := coveredSpans(l)
 		if len(own) == 0 {
-			bad("lease %d: nothing is left of block %s", id, l.Block)
+			bad("lease %d: all addresses of block %s were released", id, l.Block)
 		}
 		for _, s := range own {
 			pools[l.Pool] = append(pools[l.Pool], piece{s, l})
@@ -194,10 +194,10 @@ func checkNetworks(r *cluster.Registry, bad func(string, ...any)) {
 	for _, id := range slices.Sorted(maps.Keys(r.Networks)) {
 		n := r.Networks[id]
 		if n.ID != id || id == 0 {
-			bad("network %d is filed as %d", n.ID, id)
+			bad("network %d is stored under the key %d", n.ID, id)
 		}
 		if !slices.Equal(n.Pools, cluster.PoolSet(n.Pools)) || len(n.Pools) == 0 {
-			bad("network %d has its pools out of order: %v", id, n.Pools)
+			bad("the pools of network %d are missing or not sorted: %v", id, n.Pools)
 		}
 		for _, k := range n.Pools {
 			if _, ok := r.Pools[k]; !ok {
@@ -219,28 +219,28 @@ func checkNetworks(r *cluster.Registry, bad func(string, ...any)) {
 		vnis[n.Def.VNI] = id
 		checkSet(r, fmt.Sprintf("network %d", id), n.Holders, bad)
 		if len(n.Holders) == 0 && !slices.ContainsFunc(n.Pools, d.leased) {
-			bad("network %d is kept for nobody", id)
+			bad("network %d is unused but was not deleted", id)
 		}
 		if n.Shared == nil {
 			continue
 		}
 		if other, ok := shared[n.Shared.Name]; ok {
-			bad("networks %d and %d are both %s on all hosts", id, other, n.Shared.Name)
+			bad("networks %d and %d are both shared under the name %s", id, other, n.Shared.Name)
 		}
 		shared[n.Shared.Name] = id
 		if n.Shared.ID == "" || n.Shared.Name == "" || !slices.Equal(n.Shared.Pools(), n.Pools) {
-			bad("network %d, on %s, is %+v on all hosts", id, prefixes(n.Pools), n.Shared)
+			bad("network %d on %s has the invalid shared template %+v", id, prefixes(n.Pools), n.Shared)
 		}
 	}
 }
 
 func checkSet(r *cluster.Registry, what string, set []cluster.HostID, bad func(string, ...any)) {
 	if !sortedSet(set, cmp.Compare[cluster.HostID]) {
-		bad("%s has its holders out of order: %v", what, set)
+		bad("the holders of %s are not sorted: %v", what, set)
 	}
 	for _, id := range set {
 		if h, ok := r.Hosts[id]; !ok || h.Tombstone {
-			bad("%s is held by the host %s, which is unknown or forgotten", what, id)
+			bad("%s is held by host %s, which is unknown or was removed", what, id)
 		}
 	}
 }

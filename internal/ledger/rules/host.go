@@ -17,7 +17,7 @@ func (d *draft) found(c cluster.Found) cluster.Result {
 		d.Cluster, d.Gen, d.NextVNI, d.NextNet = c.Cluster, 1, FirstVNI, 1
 	case c.Cluster:
 	default:
-		return refused(cluster.Contradiction, "this log belongs to cluster %s already, not to %s", d.Cluster, c.Cluster)
+		return refused(cluster.Contradiction, "this Raft log already belongs to cluster %s, not to %s", d.Cluster, c.Cluster)
 	}
 	return cluster.Result{}
 }
@@ -30,7 +30,7 @@ func (d *draft) hello(id cluster.HostID, c cluster.Hello) cluster.Result {
 	}
 	if why := OtherMachine(old, c.Machine); why != "" {
 		res := refused(cluster.Clone,
-			"the identity %s (host %s) belongs to a machine with %s: the state of this host was copied from there. Run `isthmus reset` on a copy, so that it joins as a new host, or `isthmus adopt` if this is that host on other hardware",
+			"the identity %s (host %s) belongs to a machine with %s, so this host's state was copied from that machine. Run `isthmus reset` on a copy, so that it joins as a new host, or `isthmus adopt` if this is the same host on new hardware",
 			id.Short(), old.Name, why)
 		res.Refused.Holders = []cluster.HostID{id}
 		return res
@@ -72,7 +72,7 @@ func OtherMachine(old cluster.Host, m cluster.Machine) string {
 	was := old.Machine
 	switch {
 	case differ(was.ID, m.ID):
-		return fmt.Sprintf("the machine id %s, not %s", was.ID, m.ID)
+		return fmt.Sprintf("the machine ID %s, not %s", was.ID, m.ID)
 	case differ(was.UUID, m.UUID):
 		return fmt.Sprintf("the product UUID %s, not %s", was.UUID, m.UUID)
 	case (was.UUID == "" || m.UUID == "") && differ(was.MAC, m.MAC):
@@ -135,7 +135,7 @@ func (d *draft) remedies(ids []cluster.HostID) string {
 
 func taken(h cluster.Host) *cluster.Refusal {
 	why := cluster.Refuse(cluster.NameTaken,
-		"the name %s belongs to the host %s at %s already: set another NODE_NAME on one of the two", h.Name, h.ID.Short(), h.Address)
+		"the name %s is already used by host %s at %s; set a different NODE_NAME on one of the two hosts", h.Name, h.ID.Short(), h.Address)
 	why.Holders = []cluster.HostID{h.ID}
 	return why
 }
@@ -146,10 +146,10 @@ func otherGen(gen, prepared uint64, name string) *cluster.Refusal {
 	var why *cluster.Refusal
 	if prepared < gen {
 		why = cluster.Refuse(cluster.OtherGen,
-			"the registry was rebuilt (generation %d), and host %s is prepared for generation %d: it is let in once it has let go of what the lost log leased to it; if that takes long, see `isthmus status` on it", gen, name, prepared)
+			"the cluster state was rebuilt (generation %d), but host %s is prepared for generation %d; it is admitted once it has stopped using the leases of the lost Raft log; if that takes long, see `isthmus status` on it", gen, name, prepared)
 	} else {
 		why = cluster.Refuse(cluster.OtherGen,
-			"this log is of generation %d, and host %s has seen generation %d: the registry was rebuilt elsewhere; bring a host into reach that keeps the later log, or run `isthmus recover` on host %s if none is left", gen, name, prepared, name)
+			"this Raft log has generation %d, but host %s has seen generation %d, so the cluster state was rebuilt elsewhere; reconnect a host that has the newer log, or run `isthmus recover` on host %s if none is left", gen, name, prepared, name)
 	}
 	why.Gen = gen
 	return why
@@ -158,7 +158,7 @@ func otherGen(gen, prepared uint64, name string) *cluster.Refusal {
 // Forgotten refuses a host that was removed.
 func Forgotten(h cluster.Host) *cluster.Refusal {
 	return cluster.Refuse(cluster.Forgotten,
-		"host %s (%s) was removed from the cluster: run `isthmus reset` on it, then it joins as a new host", h.Name, h.ID.Short())
+		"host %s (%s) was removed from the cluster; run `isthmus reset` on it, so that it joins as a new host", h.Name, h.ID.Short())
 }
 
 func hostsByID(r *cluster.Registry) []cluster.Host {
@@ -279,10 +279,10 @@ func (d *draft) confirm(id cluster.HostID, c cluster.Confirm) cluster.Result {
 	case !ok:
 		return cluster.Result{}
 	case !h.Tombstone:
-		return refused(cluster.Invalid, "host %s was not removed from the cluster, so it has nothing to confirm: to take it out, run `isthmus leave` on it", d.nameOf(id))
+		return refused(cluster.Invalid, "host %s was not removed from the cluster, so there is nothing to confirm; to remove it, run `isthmus leave` on it", d.nameOf(id))
 	}
 	if why := OtherMachine(d.Hosts[id], c.Machine); why != "" {
-		return refused(cluster.Clone, "host %s was removed, and the one that confirms it is another machine: it belongs to a machine with %s, which may still run", d.nameOf(id), why)
+		return refused(cluster.Clone, "host %s was removed, but the confirmation comes from a different machine; the host belongs to a machine with %s, which may still be running", d.nameOf(id), why)
 	}
 	d.removeHost(id, nil)
 	if h := d.Hosts[id]; h.Unheard {

@@ -228,9 +228,9 @@ func validShare(c cluster.Share) *cluster.Refusal {
 	text, err := json.Marshal(c.Template)
 	switch {
 	case c.ID == "" || c.Template.Name == "":
-		return cluster.Refuse(cluster.Invalid, "the network to share has no id or no name")
+		return cluster.Refuse(cluster.Invalid, "the network to share has no ID or no name")
 	case err != nil || len(text) > templateMax:
-		return cluster.Refuse(cluster.Invalid, "network %s has more options and labels than all hosts can keep: leave some out", c.Template.Name)
+		return cluster.Refuse(cluster.Invalid, "the options and labels of network %s are too large to replicate to all hosts; remove some of them", c.Template.Name)
 	}
 	return nil
 }

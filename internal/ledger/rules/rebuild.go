@@ -12,7 +12,7 @@ import (
 // rebuild makes a registry the state of an empty log.
 func (d *draft) rebuild(r *cluster.Registry) cluster.Result {
 	if d.Cluster != "" {
-		return refused(cluster.Contradiction, "this log belongs to cluster %s already, in its generation %d: a registry is rebuilt into an empty log only", d.Cluster, d.Gen)
+		return refused(cluster.Contradiction, "this Raft log already belongs to cluster %s (generation %d); the cluster state can only be rebuilt into an empty log", d.Cluster, d.Gen)
 	}
 	next := edit(whole(r), d.at)
 	if why := checkRebuilt(r, next.Index); why != nil {
@@ -25,28 +25,28 @@ func (d *draft) rebuild(r *cluster.Registry) cluster.Result {
 // checkRebuilt refuses a registry that cannot begin a log with this first index.
 func checkRebuilt(r *cluster.Registry, first uint64) *cluster.Refusal {
 	no := func(format string, args ...any) *cluster.Refusal {
-		return cluster.Refuse(cluster.Invalid, "the registry of cluster %s cannot be rebuilt: "+format, append([]any{r.Cluster}, args...)...)
+		return cluster.Refuse(cluster.Invalid, "the state of cluster %s cannot be rebuilt: "+format, append([]any{r.Cluster}, args...)...)
 	}
 	switch {
 	case r.Cluster == "":
-		return no("it names no cluster")
+		return no("it has no cluster ID")
 	case r.Gen < 2:
-		return no("its generation is %d, and must be higher than the one that was lost", r.Gen)
+		return no("its generation is %d, but must be higher than the lost generation", r.Gen)
 	case r.Index >= first:
-		return no("it ends at number %d, and its log would go on from %d: its offset is too low", r.Index, first)
+		return no("it ends at index %d and its Raft log would continue at %d, so its offset is too low", r.Index, first)
 	case r.Dissolved != "":
-		return no("that cluster was dissolved into cluster %s: join that one", r.Dissolved)
+		return no("the cluster was dissolved into cluster %s; join that cluster instead", r.Dissolved)
 	}
 	for _, h := range hostsByID(r) {
 		if h.Session != 0 {
-			return no("host %s has a session in it", h.Name)
+			return no("host %s still has a session in it", h.Name)
 		}
 		if h.Gen >= r.Gen {
-			return no("host %s was heard in generation %d, and it is of %d", h.Name, h.Gen, r.Gen)
+			return no("host %s registered in generation %d, which is not below the new generation %d", h.Name, h.Gen, r.Gen)
 		}
 	}
 	if len(r.Requests) > 0 {
-		return no("it has answers to the hosts of the lost log")
+		return no("it contains request results from the lost Raft log")
 	}
 	if err := Check(r); err != nil {
 		return no("%v", err)
@@ -77,7 +77,7 @@ func (d *draft) lease(l cluster.Lease) {
 // invalidClaim says why a claimed lease is not possible, whoever has the others.
 func (d *draft) invalidClaim(l cluster.Lease) string {
 	if l.ID == 0 || validKey(l.Pool) != nil || masked(l.Pool) != l.Pool || !fits(l.Pool.Prefix, l.Block) || len(coveredSpans(l)) == 0 {
-		return fmt.Sprintf("%s is no block of pool %s", l.Block, l.Pool)
+		return fmt.Sprintf("%s is not a valid block of pool %s", l.Block, l.Pool)
 	}
 	if other := d.Leases.Get(l.ID); other.ID != 0 {
 		return fmt.Sprintf("lease %d is the block %s of host %s", l.ID, other.Block, d.nameOf(other.Holder))
@@ -87,7 +87,7 @@ func (d *draft) invalidClaim(l cluster.Lease) string {
 	}
 	for _, key := range poolsByKey(d.Registry) {
 		if key.Space == l.Pool.Space && key.Prefix.Overlaps(l.Pool.Prefix) {
-			return fmt.Sprintf("its pool %s is not known, and overlaps the pool %s", l.Pool, key)
+			return fmt.Sprintf("its pool %s is unknown and overlaps pool %s", l.Pool, key)
 		}
 	}
 	return ""
@@ -189,11 +189,11 @@ func (d *draft) leaseClaim(host cluster.HostID, c cluster.Claim, known uint64) s
 	h, ok := d.Hosts[host]
 	switch {
 	case !ok:
-		return "that host is not known, and did not show its key"
+		return "the host is unknown and did not present its public key"
 	case h.Tombstone:
 		return fmt.Sprintf("host %s was removed from the cluster", h.Name)
 	case c.Lease > maxIndex:
-		return fmt.Sprintf("no lease has the number %d", c.Lease)
+		return fmt.Sprintf("lease ID %d is out of range", c.Lease)
 	}
 	l := cluster.Lease{ID: c.Lease, Pool: c.Pool, Block: c.Block, Holder: host, Without: c.Given()}
 	if same, ok := d.Leases.Held(host, l.ID); ok && same.Pool == l.Pool && same.Block == l.Block {
@@ -212,7 +212,7 @@ func (d *draft) leaseClaim(host cluster.HostID, c cluster.Claim, known uint64) s
 		switch {
 		case !intersect(own, coveredSpans(o)):
 		case l.ID <= known || o.ID > l.ID:
-			return fmt.Sprintf("host %s has the block %s", d.nameOf(o.Holder), o.Block)
+			return fmt.Sprintf("host %s holds block %s", d.nameOf(o.Holder), o.Block)
 		default:
 			older = append(older, o)
 		}

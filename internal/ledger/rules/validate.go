@@ -26,28 +26,28 @@ func orders(c cluster.Command) (set int) {
 // does it too; a proposer that calls it first spares the way to the voter.
 func Validate(c cluster.Command) *cluster.Refusal {
 	if set := orders(c); set != 1 {
-		return cluster.Refuse(cluster.Invalid, "the command carries %d orders that this version knows, not one: run the same version of isthmus on all hosts", set)
+		return cluster.Refuse(cluster.Invalid, "the command contains %d operations that this version knows, instead of one; run the same version of isthmus on all hosts", set)
 	}
 	switch {
 	case c.Found != nil:
 		if c.Found.Cluster == "" {
-			return cluster.Refuse(cluster.Invalid, "a cluster cannot be founded without an id")
+			return cluster.Refuse(cluster.Invalid, "a cluster cannot be bootstrapped without an ID")
 		}
 		return nil
 	case c.Hello != nil:
 		return validHello(c.Host, *c.Hello)
 	case c.Rebuild != nil:
 		if c.Rebuild.Registry == nil {
-			return cluster.Refuse(cluster.Invalid, "a cluster cannot be rebuilt without a registry")
+			return cluster.Refuse(cluster.Invalid, "a cluster cannot be rebuilt without a cluster state")
 		}
 		return nil
 	case c.Confirm != nil:
 		if c.Host == "" {
-			return cluster.Refuse(cluster.Invalid, "the command carries no host")
+			return cluster.Refuse(cluster.Invalid, "the command has no host ID")
 		}
 		return nil
 	case c.Host == "" || c.Request == 0:
-		return cluster.Refuse(cluster.Invalid, "the command carries no host or no request number")
+		return cluster.Refuse(cluster.Invalid, "the command has no host ID or no request number")
 	case c.AttachPool != nil:
 		return validAttach(*c.AttachPool)
 	case c.DetachPool != nil:
@@ -63,13 +63,13 @@ func Validate(c cluster.Command) *cluster.Refusal {
 	case c.AttachNetwork != nil:
 		return validNetwork(*c.AttachNetwork)
 	case c.Forget != nil && c.Forget.Host == "":
-		return cluster.Refuse(cluster.Invalid, "the request names no host to remove")
+		return cluster.Refuse(cluster.Invalid, "the request does not specify the host to remove")
 	case c.Dissolve != nil && c.Dissolve.Into == "":
-		return cluster.Refuse(cluster.Invalid, "the request names no cluster to dissolve into")
+		return cluster.Refuse(cluster.Invalid, "the request does not specify the cluster to dissolve into")
 	case c.Share != nil:
 		return validShare(*c.Share)
 	case c.Unshare != nil && c.Unshare.ID == "":
-		return cluster.Refuse(cluster.Invalid, "the request names no network that all hosts have")
+		return cluster.Refuse(cluster.Invalid, "the request does not specify a shared network")
 	}
 	return nil
 }
@@ -79,9 +79,9 @@ func validHello(id cluster.HostID, c cluster.Hello) *cluster.Refusal {
 	case len(c.PublicKey) != ed25519.PublicKeySize:
 		return cluster.Refuse(cluster.Invalid, "host %s sent a public key of %d bytes, not %d", id.Short(), len(c.PublicKey), ed25519.PublicKeySize)
 	case cluster.HostIDOf(c.PublicKey) != id:
-		return cluster.Refuse(cluster.Invalid, "host %s is not the one that its public key says (%s)", id.Short(), cluster.HostIDOf(c.PublicKey).Short())
+		return cluster.Refuse(cluster.Invalid, "host ID %s does not match the ID derived from its public key (%s)", id.Short(), cluster.HostIDOf(c.PublicKey).Short())
 	case strings.TrimSpace(c.Name) == "" || len(c.Name) > 255:
-		return cluster.Refuse(cluster.Invalid, "the host name %q is empty or longer than 255 bytes: set NODE_NAME", c.Name)
+		return cluster.Refuse(cluster.Invalid, "the host name %q is empty or longer than 255 bytes; set NODE_NAME", c.Name)
 	}
 	return nil
 }
@@ -99,7 +99,7 @@ func validAttach(c cluster.AttachPool) *cluster.Refusal {
 	}
 	for _, p := range c.From {
 		if !p.IsValid() || p.Addr().BitLen() != width || c.Bits < p.Bits() || c.Bits > width {
-			return cluster.Refuse(cluster.Invalid, "pools of length /%d cannot be cut from %s", c.Bits, p)
+			return cluster.Refuse(cluster.Invalid, "pools of length /%d cannot be allocated from %s", c.Bits, p)
 		}
 		if why := validPrefix(p); why != nil {
 			return why
@@ -114,7 +114,7 @@ func validSpace(s string) *cluster.Refusal {
 		ok = ok && c < 0x80 && (c == '.' || c == '_' || c == '-' || '0' <= c && c <= '9' || 'a' <= c && c <= 'z' || 'A' <= c && c <= 'Z')
 	}
 	if !ok {
-		return cluster.Refuse(cluster.Invalid, "the address space %q needs at most 64 of the characters a-z, A-Z, 0-9, '.', '_' and '-'", s)
+		return cluster.Refuse(cluster.Invalid, "the address space name %q must consist of at most 64 of the characters a-z, A-Z, 0-9, '.', '_' and '-'", s)
 	}
 	return nil
 }
@@ -133,7 +133,7 @@ func validPrefix(p netip.Prefix) *cluster.Refusal {
 	}
 	for _, no := range notForContainers {
 		if p.Overlaps(no) {
-			return cluster.Refuse(cluster.Invalid, "%s is not a range that containers can use, since it overlaps %s: choose another --subnet", p, no)
+			return cluster.Refuse(cluster.Invalid, "containers cannot use %s because it overlaps %s; choose another --subnet", p, no)
 		}
 	}
 	return nil
@@ -151,7 +151,7 @@ func validAddr(k cluster.PoolKey, a netip.Addr) *cluster.Refusal {
 		return why
 	}
 	if !a.IsValid() {
-		return cluster.Refuse(cluster.Invalid, "the request names no address of pool %s", k)
+		return cluster.Refuse(cluster.Invalid, "the request does not specify an address of pool %s", k)
 	}
 	return nil
 }
@@ -165,11 +165,11 @@ func validNetwork(c cluster.AttachNetwork) *cluster.Refusal {
 			return why
 		}
 		if k.Space != c.Pools[0].Space {
-			return cluster.Refuse(cluster.Invalid, "the pools %s and %s of one network are in different address spaces: give all of them the same --ipam-opt space=NAME", c.Pools[0], k)
+			return cluster.Refuse(cluster.Invalid, "the pools %s and %s of one network are in different address spaces; give all of them the same --ipam-opt space=NAME", c.Pools[0], k)
 		}
 	}
 	if c.Def.VNI > MaxVNI {
-		return cluster.Refuse(cluster.Invalid, "VNI %d is out of range: choose one from 1 to %d", c.Def.VNI, MaxVNI)
+		return cluster.Refuse(cluster.Invalid, "VNI %d is out of range; choose one from 1 to %d", c.Def.VNI, MaxVNI)
 	}
 	return nil
 }

@@ -92,7 +92,7 @@ func (st *stream) next() (u rpc.Update, err error) {
 		}
 		u.Piece = &whole.Pieces[last]
 	case rules.Size(now) > transport.MaxMessage:
-		return u, cluster.Refuse(cluster.Invalid, "the registry has more than the %d MiB that the release of this host can take: upgrade this host", transport.MaxMessage>>20)
+		return u, cluster.Refuse(cluster.Invalid, "the cluster state exceeds the %d MiB that this host's release can receive; upgrade this host", transport.MaxMessage>>20)
 	default:
 		u.Registry = now
 	}
@@ -100,7 +100,7 @@ func (st *stream) next() (u rpc.Update, err error) {
 	return u, nil
 }
 
-var errTooSlow = errors.New("the registry changes faster than the way to this host carries it")
+var errTooSlow = errors.New("the cluster state changes faster than it can be transferred to this host")
 
 // checkFollower refuses a follower that would not understand the registry, or has seen more
 // than this log has: the log was rolled back, or another one took its place.
@@ -110,7 +110,7 @@ func (s *Server) checkFollower(r *replica.Replica, from cluster.HostID, req rpc.
 	case own.Version > max(1, req.Version):
 		return laterRelease
 	case req.Gen > own.Gen:
-		err := fmt.Errorf("the registry on host %s is of generation %d, and the log here of %d: another one took its place", name, req.Gen, own.Gen)
+		err := fmt.Errorf("the cluster state on host %s has generation %d, but the leader's Raft log has generation %d, so that log was superseded", name, req.Gen, own.Gen)
 		if r.IsSoleVoter() {
 			s.Distrust(err) // it may be the only voter of that one too; see Outdated
 		} else {
@@ -118,7 +118,7 @@ func (s *Server) checkFollower(r *replica.Replica, from cluster.HostID, req rpc.
 		}
 		return err
 	case req.Gen == own.Gen && req.Index > end:
-		err := fmt.Errorf("its log ends at %d and host %s has seen %d already: the disk there was set back; bring back its newer state", end, name, req.Index)
+		err := fmt.Errorf("the leader's Raft log ends at index %d, but host %s has already seen index %d, so the leader's disk was rolled back; restore its newer state", end, name, req.Index)
 		s.Distrust(err)
 		if r.IsSoleVoter() {
 			s.rolledBack(r, rolledBackText(own, req.Gen, req.Index))

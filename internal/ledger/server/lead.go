@@ -63,7 +63,7 @@ func (s *Server) serveWhileLeader(ctx context.Context, r *replica.Replica) {
 func (s *Server) beginServing(ctx context.Context, r *replica.Replica, id cluster.ID) error {
 	if own := s.Cache.Registry(); rules.Newer(own, r.Registry()) {
 		if own.Gen > r.Gen && s.otherServers() {
-			err := fmt.Errorf("the log on this host is of generation %d, and went on in generation %d", r.Gen, own.Gen)
+			err := fmt.Errorf("the Raft log on this host has generation %d and was superseded by generation %d", r.Gen, own.Gen)
 			r.Discard(err)
 			return err
 		}
@@ -82,7 +82,7 @@ func (s *Server) beginServing(ctx context.Context, r *replica.Replica, id cluste
 		switch own := r.Registry(); {
 		case seen.Gen > own.Gen:
 			// Discovery tells the server of that generation; see Outdated.
-			return fmt.Errorf("the log on this host is of generation %d, and went on in generation %d", own.Gen, seen.Gen)
+			return fmt.Errorf("the Raft log on this host has generation %d and was superseded by generation %d", own.Gen, seen.Gen)
 		case seen.Gen == own.Gen && seen.Index > own.Index:
 			return s.behind(r, seen.Gen, seen.Index)
 		}
@@ -122,7 +122,7 @@ func (s *Server) leadershipChanged() {
 	case r.IsSoleVoter():
 		s.Self.Available.Set(rpc.Explain(r.Trouble()).Error())
 	default:
-		s.Self.Available.Set("this voter leads no more: the voters choose a leader")
+		s.Self.Available.Set("this voter is no longer the leader; the voters are electing a new one")
 	}
 }
 
@@ -226,7 +226,7 @@ func (s *Server) change(ctx context.Context, r *replica.Replica, c autopilot.Cha
 	case autopilot.Transfer:
 		return r.TransferLeadership(ctx, id)
 	}
-	return fmt.Errorf("do %q: unknown", c.Action)
+	return fmt.Errorf("unknown autopilot action %q", c.Action)
 }
 
 // createServer asks a host to make an empty log, and returns its ID.
@@ -239,12 +239,12 @@ func (s *Server) createServer(ctx context.Context, r *replica.Replica, host clus
 	for _, at := range s.Peers.AddressesOf(host) {
 		var reply rpc.CreateServerReply
 		if reply, err = rpc.CreateServer.Call(ctx, s.Peers.Client, at, req); err != nil {
-			err = fmt.Errorf("ask host %s for a log: %w", name, rpc.Explain(err))
+			err = fmt.Errorf("ask host %s to create a Raft log: %w", name, rpc.Explain(err))
 			continue
 		}
 		id := raft.ServerID(reply.Server)
 		if other := storage.HostOf(id); other != host {
-			err = fmt.Errorf("ask host %s for a log: host %s answers at %s", name, other.Short(), at)
+			err = fmt.Errorf("ask host %s to create a Raft log: host %s responds at %s instead", name, other.Short(), at)
 			continue
 		}
 		s.followers.setServer(host, reply.Server)

@@ -40,7 +40,7 @@ func (s *Server) servePropose(ctx context.Context, from cluster.HostID, req rpc.
 		return rpc.ProposeReply{}, err
 	}
 	if req.Command.Host != from || req.Command.Found != nil || req.Command.Rebuild != nil {
-		return rpc.ProposeReply{}, cluster.Refuse(cluster.Invalid, "host %s may not speak for host %s, nor found a cluster here", from.Short(), req.Command.Host.Short())
+		return rpc.ProposeReply{}, cluster.Refuse(cluster.Invalid, "host %s may not send commands on behalf of host %s, or bootstrap or rebuild a cluster remotely", from.Short(), req.Command.Host.Short())
 	}
 	if c := req.Command; (c.Grant != nil || c.GrantExact != nil) && r.Registry().Version > max(1, req.Version) {
 		return rpc.ProposeReply{}, laterRelease // its copy does not get the lease
@@ -61,7 +61,7 @@ func (s *Server) Commit(ctx context.Context, r *replica.Replica, c cluster.Comma
 	if c.Forget != nil && c.Forget.Host == s.Self.Host {
 		s.SetLeaving(s.Self.Host)
 		s.Self.Notify()
-		return cluster.Result{}, fmt.Errorf("host %s leads the log, and hands it over now: try again in a few seconds (is no other host up, run `isthmus recover` on one that is to stay)", s.Cache.Registry().HostName(s.Self.Host))
+		return cluster.Result{}, fmt.Errorf("host %s is the leader and is transferring leadership; try again in a few seconds (if no other host is up, run `isthmus recover` on a host that will remain)", s.Cache.Registry().HostName(s.Self.Host))
 	}
 	if c.Version > s.Self.Version {
 		return cluster.Result{Refused: cluster.Refuse(cluster.Invalid, rules.EarlierRelease, s.Self.Hello.Name)}, nil
@@ -108,7 +108,7 @@ func (s *Server) serveRolledBack(_ context.Context, from cluster.HostID, req rpc
 	if err != nil || !r.IsSoleVoter() || r.Gen != req.Gen {
 		return struct{}{}, err
 	}
-	s.rolledBack(r, fmt.Sprintf("host %s says of the log on this host that %s", s.Cache.Registry().HostName(from), req.Why))
+	s.rolledBack(r, fmt.Sprintf("host %s reports: %s", s.Cache.Registry().HostName(from), req.Why))
 	return struct{}{}, nil
 }
 
@@ -121,7 +121,7 @@ func (s *Server) serveCreate(ctx context.Context, from cluster.HostID, req rpc.C
 	}
 	named := slices.ContainsFunc(req.Servers, func(v rpc.Server) bool { return v.Host == from && v.Leader })
 	if h := s.Cache.Registry().Hosts[from]; !named || h.ID == "" || h.Tombstone {
-		return rpc.CreateServerReply{}, fmt.Errorf("host %s does not lead", from.Short())
+		return rpc.CreateServerReply{}, fmt.Errorf("host %s is not the leader", from.Short())
 	}
 	s.Peers.SetServers(req.Servers)
 	before := s.Self.Replica()
@@ -131,7 +131,7 @@ func (s *Server) serveCreate(ctx context.Context, from cluster.HostID, req rpc.C
 			return rpc.CreateServerReply{Server: id}, nil
 		}
 		if term := r.Committed().Term; req.Gen < r.Gen || req.Gen == r.Gen && req.Term < term {
-			return rpc.CreateServerReply{}, fmt.Errorf("the log here has seen term %d of generation %d, and host %s leads in term %d of generation %d", term, r.Gen, from.Short(), req.Term, req.Gen)
+			return rpc.CreateServerReply{}, fmt.Errorf("the Raft log on this host has seen term %d of generation %d, but host %s leads in term %d of generation %d", term, r.Gen, from.Short(), req.Term, req.Gen)
 		}
 	}
 	if err := s.ReplaceLog(ctx, func(dir string) error { return storage.CreateLog(dir, s.Self.Host, req.Gen, nil) }); err != nil {
@@ -178,13 +178,13 @@ func (s forReplica) Exchange(ctx context.Context, h rpc.Handshake) (rpc.Handshak
 			return reply, nil
 		}
 	}
-	return rpc.Handshake{}, errors.New("the server does not answer")
+	return rpc.Handshake{}, errors.New("the server does not respond")
 }
 
 func (s *Server) serveExchange(_ context.Context, from cluster.HostID, h rpc.Handshake) (rpc.Handshake, error) {
 	r := s.Self.Replica()
 	if r == nil {
-		return rpc.Handshake{}, errors.New("the log of server " + h.To + " does not exist here any more")
+		return rpc.Handshake{}, errors.New("the Raft log of server " + h.To + " no longer exists on this host")
 	}
 	return r.ServeExchange(from, h)
 }
@@ -221,10 +221,10 @@ func (s *Server) tooLarge(before, after *cluster.Registry) *cluster.Refusal {
 		return nil
 	}
 	if size > s.MaxRegistry {
-		return cluster.Refuse(cluster.Invalid, "the registry has reached its limit of %d MiB: remove networks from hosts that do not need them", s.MaxRegistry>>20)
+		return cluster.Refuse(cluster.Invalid, "the cluster state has reached its size limit of %d MiB; remove networks from hosts that do not need them", s.MaxRegistry>>20)
 	}
 	if host := s.followers.ofEarlierRelease(); host != "" && size > maxInMessage {
-		return cluster.Refuse(cluster.Invalid, "the registry has reached the limit of %d MiB that holds while %s runs an earlier release: upgrade it", maxInMessage>>20, after.HostName(host))
+		return cluster.Refuse(cluster.Invalid, "the cluster state has reached the size limit of %d MiB that applies while %s runs an earlier release; upgrade that host", maxInMessage>>20, after.HostName(host))
 	}
 	return nil
 }
@@ -255,7 +255,7 @@ func (q *requests) note(c cluster.Command, term, applied uint64, why *cluster.Re
 	case last.refused != nil && c.Request == last.number:
 		return last.refused
 	case last.refused != nil && c.Request < last.number:
-		return cluster.Refuse(cluster.StaleSession, "request %d came after request %d of the same host", c.Request, last.number)
+		return cluster.Refuse(cluster.StaleSession, "request %d arrived after request %d of the same host", c.Request, last.number)
 	}
 	if last.written > applied {
 		why = nil

@@ -130,13 +130,13 @@ func (s *Server) Serving(id cluster.ID) (*replica.Replica, error) {
 	_, reason := s.Self.Available.Get()
 	switch r := s.Self.Replica(); {
 	case own != id:
-		return nil, fmt.Errorf("this host belongs to cluster %q, not to %q: run `isthmus reset` on the one that should join the other", own, id)
+		return nil, fmt.Errorf("this host belongs to cluster %q, not to %q; run `isthmus reset` on the host that should join the other cluster", own, id)
 	case r == nil:
-		return nil, errors.New("this host is no voter")
+		return nil, errors.New("this host is not a voter")
 	case !r.Ready() && r.IsSoleVoter():
 		return nil, r.Trouble()
 	case !r.Ready():
-		return nil, errors.New("this voter does not lead")
+		return nil, errors.New("this voter is not the leader")
 	case !r.Serves.Load():
 		return nil, errors.New(reason)
 	default:
@@ -184,9 +184,9 @@ func (s *Server) Run(ctx context.Context) error {
 			continue
 		}
 		if discarded != nil {
-			s.Log.WithField("cause", discarded).Warn("this host gives up its log, and takes part as a client")
+			s.Log.WithField("cause", discarded).Warn("this host discards its Raft log and continues as a client")
 			if err := storage.DeleteLog(s.Dir); err != nil {
-				s.Log.WithError(err).Error("cannot delete the log")
+				s.Log.WithError(err).Error("cannot delete the Raft log")
 				if !notify.Wait(ctx, nil, peers.Pause()) {
 					return ctx.Err()
 				}
@@ -219,14 +219,14 @@ func (s *Server) runReplica(ctx context.Context) error {
 	s.mu.Lock()
 	s.stale = nil
 	s.mu.Unlock()
-	s.Self.SetReplica(r, "the log on this host is starting")
+	s.Self.SetReplica(r, "the Raft server on this host is starting")
 	var tasks sync.WaitGroup
 	tasks.Go(func() { r.Run(ctx) })
 	tasks.Go(func() { s.manageVoters(ctx, r) })
 	tasks.Go(func() { s.followLeader(ctx, moved) })
 	s.serveWhileLeader(ctx, r)
 	if err := r.Close(); err != nil && !errors.Is(err, os.ErrClosed) {
-		s.Log.WithError(err).Warn("cannot close the log")
+		s.Log.WithError(err).Warn("cannot close the Raft log")
 	}
 	tasks.Wait()
 	s.Self.SetReplica(nil, "")
@@ -266,7 +266,7 @@ func (s *Server) open(ctx context.Context, server forReplica) *replica.Replica {
 					return r
 				}
 				listener.Close() // Otherwise the other voters would wait for a handshake that nobody answers.
-				err = fmt.Errorf("this host cannot use its log: %w (if no voter can, `isthmus recover` on one host makes a new log from the copies)", err)
+				err = fmt.Errorf("this host cannot use its Raft log: %w (if no voter can, `isthmus recover` on one host rebuilds the log from the hosts' copies of the cluster state)", err)
 			}
 			if s.setClosed(err); s.giveUp() {
 				return nil
@@ -307,7 +307,7 @@ func (s *Server) giveUp() bool {
 		return false
 	}
 	if err := s.changeLog(func(string) error { return nil }); err != nil {
-		s.Log.WithError(err).Error("cannot put the log aside")
+		s.Log.WithError(err).Error("cannot move the unusable Raft log aside")
 		return false
 	}
 	return true
@@ -321,7 +321,7 @@ func (s *Server) changeLog(change func(dir string) error) error {
 		if err != nil {
 			return err
 		}
-		s.Log.WithField("cause", why).WithField("kept", kept).Warn("this host gives up its log, and takes part as a client")
+		s.Log.WithField("cause", why).WithField("kept", kept).Warn("this host discards its Raft log and continues as a client")
 		s.setClosed(nil)
 	}
 	return change(s.Dir)
@@ -331,18 +331,18 @@ func (s *Server) changeLog(change func(dir string) error) error {
 func (s *Server) behind(r *replica.Replica, gen, index uint64) error {
 	why := rolledBackText(r.Registry(), gen, index)
 	if !r.IsSoleVoter() {
-		return errors.New(why + "; so were those of other voters: run `isthmus recover` on one host")
+		return errors.New(why + "; the disks of other voters were also rolled back, so run `isthmus recover` on one host")
 	}
 	why += rebuilding
 	s.rolledBack(r, why)
 	return errors.New(why)
 }
 
-const rebuilding = ", and the log is rebuilt from the copies and the claims of all hosts in reach"
+const rebuilding = "; rebuilding the log from the cluster state and address blocks of all reachable hosts"
 
 // rolledBackText says that a copy is newer than the log.
 func rolledBackText(own *cluster.Registry, gen, index uint64) string {
-	return fmt.Sprintf("the log on this host ends at %d (generation %d), and a copy at %d (generation %d): its disk was set back", own.Index, own.Gen, index, gen)
+	return fmt.Sprintf("the Raft log on this host ends at index %d (generation %d), but a copy of the cluster state is at index %d (generation %d), so this host's disk was rolled back", own.Index, own.Gen, index, gen)
 }
 
 // rolledBack is called when there is a newer copy than the log of the only voter: its
@@ -369,7 +369,7 @@ func (s *Server) Distrust(why error) {
 		if r := s.Self.Replica(); r != nil {
 			r.Serves.Store(false)
 		}
-		s.Log.WithField("cause", why).Error("the log on this host was set back")
+		s.Log.WithField("cause", why).Error("the Raft log on this host was rolled back")
 		s.Self.Notify()
 	}
 }
@@ -384,15 +384,15 @@ func (s *Server) Review(registry *cluster.Registry, u rpc.Update) error {
 	end := r.End()
 	switch {
 	case registry.Gen > r.Gen:
-		r.Discard(fmt.Errorf("another log took its place: the registry is of generation %d now", registry.Gen))
+		r.Discard(fmt.Errorf("the Raft log was superseded: the cluster state now has generation %d", registry.Gen))
 	case !r.Includes(r.ID): // it is being added, or never was
 		if r.Overdue() {
-			r.Discard(errors.New("the leader did not come back to it"))
+			r.Discard(errors.New("the leader did not finish adding this server"))
 		}
 	case end.Term < u.Committed.Term || end.Term == u.Committed.Term && end.Index <= u.Committed.Index:
-		r.Discard(errors.New("this host is no voter any more"))
+		r.Discard(errors.New("this host is no longer a voter"))
 	default:
-		return errors.New("this host may be no voter any more: asking again")
+		return errors.New("this host may no longer be a voter; querying the leader again")
 	}
 	return nil
 }
@@ -412,9 +412,9 @@ func (s *Server) Outdated(ctx context.Context, gen uint64, servers []rpc.Server)
 			s.rolledBack(own, rolledBackText(own.Registry(), gen, 0)+rebuilding)
 			return
 		}
-		s.Log.WithField("generation", gen).Warn("the log was rebuilt elsewhere; the one on this host is deleted")
+		s.Log.WithField("generation", gen).Warn("the cluster state was rebuilt on another host; deleting the local Raft log")
 		if err := s.ReplaceLog(ctx, storage.DeleteLog); err != nil {
-			s.Log.WithError(err).Error("cannot delete the log on this host")
+			s.Log.WithError(err).Error("cannot delete the Raft log on this host")
 			return
 		}
 	}

@@ -164,7 +164,7 @@ func (c *Cache) setFailure(err error, log logrus.FieldLogger) {
 		return
 	}
 	if err != nil {
-		log.WithError(err).Error("cannot write the copy of the registry")
+		log.WithError(err).Error("cannot write the local copy of the cluster state")
 	}
 	c.failure = err
 	c.Notify()
@@ -177,7 +177,7 @@ func (c *Cache) Await(ctx context.Context, index uint64) error {
 	for c.Registry().Index < index {
 		select {
 		case <-ctx.Done():
-			return fmt.Errorf("follow the log up to %d, while this host's copy ends at %d: %w", index, c.Registry().Index, ctx.Err())
+			return fmt.Errorf("wait for index %d of the cluster state (the local copy is at %d): %w", index, c.Registry().Index, ctx.Err())
 		case <-changed:
 		}
 	}
@@ -230,7 +230,7 @@ func openJournal(db DB, path string) (*journal, *cluster.Registry, error) {
 	j.sum, j.size = xxhash.Sum64(whole), len(whole)
 	text, err := os.ReadFile(path)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return nil, nil, fmt.Errorf("read the journal of the registry: %w", err)
+		return nil, nil, fmt.Errorf("read the cluster state journal: %w", err)
 	}
 	for raw := range bytes.Lines(text) {
 		var l Line
@@ -289,7 +289,7 @@ func (j *journal) write(lines ...Line) error {
 	var text bytes.Buffer
 	for _, l := range lines {
 		if err := json.NewEncoder(&text).Encode(l); err != nil {
-			return fmt.Errorf("write the journal of the registry: %w", err)
+			return fmt.Errorf("write the cluster state journal: %w", err)
 		}
 	}
 	f, err := os.OpenFile(j.path, os.O_WRONLY|os.O_CREATE, 0o600)
@@ -303,7 +303,7 @@ func (j *journal) write(lines ...Line) error {
 		err = syncDir(filepath.Dir(j.path))
 	}
 	if err != nil {
-		return fmt.Errorf("write the journal of the registry: %w", err)
+		return fmt.Errorf("write the cluster state journal: %w", err)
 	}
 	j.lines, j.end = j.lines+len(lines), j.end+int64(text.Len())
 	return nil

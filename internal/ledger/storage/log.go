@@ -58,7 +58,7 @@ func OpenLog(path string) (*LogStore, error) {
 		return log.ForEach(func(k, v []byte) error { return decodeLog(binary.BigEndian.Uint64(k), v, &raft.Log{}) })
 	})
 	if err != nil {
-		return nil, fmt.Errorf("open log %s: %w", path, err)
+		return nil, fmt.Errorf("open Raft log %s: %w", path, err)
 	}
 	s := &LogStore{db: db, done: make(chan struct{})}
 	update := db.Update
@@ -82,7 +82,7 @@ func (s *LogStore) Identity() (id raft.ServerID, gen, term uint64, err error) {
 		return "", 0, 0, err
 	}
 	if len(b) == 0 {
-		return "", 0, 0, errors.New("the log has no owner: its file was made by something else")
+		return "", 0, 0, errors.New("the Raft log has no server ID, so isthmus did not create its file")
 	}
 	gen, e1 := s.GetUint64(genKey)
 	term, e2 := s.GetUint64([]byte(termKey))
@@ -227,7 +227,7 @@ func (s *LogStore) GetUint64(key []byte) (uint64, error) {
 		return 0, err
 	}
 	if len(b) != 8 {
-		return 0, fmt.Errorf("read %s from the log's file: %d bytes instead of 8", key, len(b))
+		return 0, fmt.Errorf("read %s from the Raft log file: %d bytes instead of 8", key, len(b))
 	}
 	return binary.BigEndian.Uint64(b), nil
 }
@@ -283,7 +283,7 @@ func decodeLog(index uint64, b []byte, log *raft.Log) error {
 	}
 	size := binary.BigEndian.Uint32(b[entryHead-4:])
 	if uint64(len(b)-entryHead) < uint64(size) {
-		return fmt.Errorf("read log entry %d: cut short", index)
+		return fmt.Errorf("read log entry %d: truncated", index)
 	}
 	*log = raft.Log{
 		Index: index,

@@ -38,16 +38,16 @@ const LogFile = "log.db"
 func CreateLog(dir string, host cluster.HostID, gen uint64, first *cluster.Command) error {
 	part := dir + partSuffix
 	if err := write(part, host, gen, first); err != nil {
-		return errors.Join(fmt.Errorf("write a fresh log: %w", err), os.RemoveAll(part))
+		return errors.Join(fmt.Errorf("write a new Raft log: %w", err), os.RemoveAll(part))
 	}
 	if err := os.RemoveAll(dir + nextSuffix); err != nil {
-		return fmt.Errorf("write a fresh log: %w", err)
+		return fmt.Errorf("write a new Raft log: %w", err)
 	}
 	if err := os.Rename(part, dir+nextSuffix); err != nil {
-		return fmt.Errorf("write a fresh log: %w", err)
+		return fmt.Errorf("write a new Raft log: %w", err)
 	}
 	if err := syncDir(filepath.Dir(dir)); err != nil {
-		return fmt.Errorf("write a fresh log: %w", err)
+		return fmt.Errorf("write a new Raft log: %w", err)
 	}
 	return FinishLog(dir)
 }
@@ -55,7 +55,7 @@ func CreateLog(dir string, host cluster.HostID, gen uint64, first *cluster.Comma
 // FinishLog completes a CreateLog that a crash interrupted.
 func FinishLog(dir string) error {
 	if err := errors.Join(os.RemoveAll(dir+partSuffix), os.RemoveAll(dir+goneSuffix)); err != nil {
-		return fmt.Errorf("put a fresh log in its place: %w", err)
+		return fmt.Errorf("move the new Raft log into place: %w", err)
 	}
 	if _, err := os.Stat(dir + nextSuffix); errors.Is(err, fs.ErrNotExist) {
 		return nil
@@ -64,7 +64,7 @@ func FinishLog(dir string) error {
 		return err
 	}
 	if err := os.Rename(dir+nextSuffix, dir); err != nil {
-		return fmt.Errorf("put a fresh log in its place: %w", err)
+		return fmt.Errorf("move the new Raft log into place: %w", err)
 	}
 	return syncDir(filepath.Dir(dir))
 }
@@ -94,7 +94,7 @@ func DeleteLog(dir string) error {
 		err = os.RemoveAll(gone)
 	}
 	if err != nil {
-		return fmt.Errorf("delete the log: %w", err)
+		return fmt.Errorf("delete the Raft log: %w", err)
 	}
 	return nil
 }
@@ -111,7 +111,7 @@ func SetLogAside(dir string) (string, error) {
 		err = syncDir(filepath.Dir(dir))
 	}
 	if err != nil {
-		return "", fmt.Errorf("put the log aside: %w", err)
+		return "", fmt.Errorf("move the Raft log aside: %w", err)
 	}
 	return kept, nil
 }
