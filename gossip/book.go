@@ -154,7 +154,7 @@ func swapCluster(db *bbolt.DB, id cluster.ID) (previous cluster.ID, err error) {
 		return root.Put(keyCluster, []byte(id))
 	})
 	if err != nil {
-		return "", fmt.Errorf("write cluster of address book: %w", err)
+		return "", fmt.Errorf("write cluster ID to address book: %w", err)
 	}
 	return previous, nil
 }
@@ -235,7 +235,7 @@ func (c *Cluster) storeAddressBook() {
 	changes := c.book.takeDirty()
 	c.mu.Unlock()
 	if err := storeHosts(c.cfg.DB, changes); err != nil {
-		c.log.WithError(err).Error("store address book")
+		c.log.WithError(err).Error("cannot store the address book")
 		c.mu.Lock()
 		for id := range changes {
 			c.book.dirty[id] = true

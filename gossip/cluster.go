@@ -105,7 +105,7 @@ func (c *Cluster) Run(caller context.Context) error {
 		for {
 			id, err := c.cfg.Ledger.Cluster(ctx)
 			if err != nil {
-				return fmt.Errorf("learn cluster: %w", err)
+				return fmt.Errorf("get cluster ID: %w", err)
 			}
 			if err := c.enter(id); err != nil {
 				return err
@@ -181,13 +181,13 @@ func (c *Cluster) Leave(ctx context.Context) error {
 		if err == nil {
 			// The other hosts learn it from that one.
 			if err := m.list.Leave(time.Second); err != nil {
-				c.log.WithError(err).Debug("leave membership")
+				c.log.WithError(err).Debug("cannot leave memberlist")
 			}
 			return nil
 		}
 		errs = append(errs, err)
 	}
-	return fmt.Errorf("leave cluster: tell another host: %w", errors.Join(append(errs, ctx.Err())...))
+	return fmt.Errorf("leave cluster: notify another host: %w", errors.Join(append(errs, ctx.Err())...))
 }
 
 // Version says how new the records of a host are here, this one included: a higher

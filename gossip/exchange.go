@@ -141,7 +141,7 @@ func (s *session) send(wants []summary) error {
 		}
 		b := appendUpdate(nil, u)
 		if len(b) > maxFrame {
-			s.invalid = fmt.Errorf("send stream of %s: %d bytes exceed the limit of %d: too many records on one host", w.owner.Short(), len(b), maxFrame)
+			s.invalid = fmt.Errorf("send stream of host %s: %d bytes exceed the limit of %d; the host has too many records", w.owner.Short(), len(b), maxFrame)
 			continue
 		}
 		if len(frame)+len(b) > frameBudget && len(frame) > 0 {
@@ -200,6 +200,6 @@ func (s *session) mergeUpdate(u update) {
 	case errors.Is(err, errGap), errors.Is(err, errDiverged) && !u.full:
 		s.more = true // the table changed meanwhile, or needs a snapshot: the next exchange brings it
 	case err != nil:
-		s.invalid = fmt.Errorf("take in stream of %s: %w", cluster.HostIDOf(u.key).Short(), err)
+		s.invalid = fmt.Errorf("merge stream of host %s: %w", cluster.HostIDOf(u.key).Short(), err)
 	}
 }

@@ -150,8 +150,8 @@ func (c *Cluster) joinDone(m *membership, err error, complete bool) {
 	c.joinError = nil
 	if alone && err != nil {
 		c.joinError = err
-		if c.throttle.allow("no other host answers") {
-			c.log.WithError(err).Warn("no other host answers; trying on")
+		if c.throttle.allow("no other host is responding") {
+			c.log.WithError(err).Warn("no other host is responding; retrying")
 		}
 	}
 	if alone && complete && err == nil && len(c.book.list((*contact).expected)) == 0 && !c.settled {

@@ -111,7 +111,7 @@ func (s *state) setMember(m *membership) {
 }
 
 // errMoved ends a membership.
-var errMoved = errors.New("this host belongs to another cluster now")
+var errMoved = errors.New("this host now belongs to another cluster")
 
 func (c *Cluster) watchCluster(ctx context.Context, current cluster.ID) error {
 	for sleep(ctx, c.random.jitter(5*time.Second)) {
@@ -143,7 +143,7 @@ func (c *Cluster) expireKeys(ctx context.Context, ring *memberlist.Keyring) erro
 			err = errors.Join(err, ring.AddKey(key))
 		}
 		if err != nil {
-			return fmt.Errorf("drop a former key: %w", err)
+			return fmt.Errorf("remove expired cluster key: %w", err)
 		}
 	}
 	return nil
@@ -195,7 +195,7 @@ func (d *delegate) MergeRemoteState(b []byte, _ bool) { d.NotifyMsg(b) }
 // ids. memberlist calls it for hosts that it learns of in a merge as well.
 func (d *delegate) NotifyAlive(n *memberlist.Node) error {
 	if id, err := hex.DecodeString(n.Name); err != nil || len(id) != 16 {
-		return errors.New("its name is not a host id")
+		return errors.New("node name is not a host ID")
 	}
 	return d.checkAdmission(cluster.HostID(n.Name))
 }
@@ -208,7 +208,7 @@ func (d *delegate) NotifyConflict(existing, other *memberlist.Node) {
 	}
 	d.log.WithFields(logrus.Fields{
 		"host": cluster.HostID(existing.Name).Short(), "address": nodeAddress(existing), "claims": nodeAddress(other),
-	}).Warn("two addresses claim one host identity; if this is said again and again, one machine is a copy of the other: reset isthmus there")
+	}).Warn("two addresses claim the same host identity; if this warning repeats, one machine is a clone of the other, so reset isthmus on the clone")
 }
 
 func nodeAddress(n *memberlist.Node) netip.AddrPort {
@@ -293,13 +293,13 @@ func (d *dialer) dial(ctx context.Context, to netip.AddrPort, p transport.Protoc
 
 func (d *dialer) check(to netip.AddrPort, peer, want cluster.HostID) error {
 	if peer == d.self {
-		return fmt.Errorf("dial %s: this host itself answers", to)
+		return fmt.Errorf("dial %s: the address belongs to this host", to)
 	}
 	if refused := d.admit(peer); refused != nil {
-		return fmt.Errorf("dial %s: host %s is refused: %w", to, peer.Short(), refused)
+		return fmt.Errorf("dial %s: host %s is not admitted: %w", to, peer.Short(), refused)
 	}
 	if want != "" && peer != want {
-		return fmt.Errorf("dial %s: host %s answers there, not %s", to, peer.Short(), want.Short())
+		return fmt.Errorf("dial %s: reached host %s instead of %s", to, peer.Short(), want.Short())
 	}
 	return nil
 }

@@ -87,7 +87,7 @@ func (s *state) setAlive(id cluster.HostID, addr netip.AddrPort, name string, al
 		h.alive, h.since = alive, now
 		s.log.WithFields(logrus.Fields{
 			"host": id.Short(), "name": h.Name, "address": addr, "state": h.state(),
-		}).Info("member changed")
+		}).Info("member state changed")
 	}
 	if s.updateAdmission(id) == nil && alive {
 		s.joinError = nil
@@ -156,9 +156,9 @@ func (s *state) updateAdmission(id cluster.HostID) error {
 	s.countAlive()
 	s.changed.Notify()
 	if reason != nil {
-		s.log.WithError(reason).WithField("host", s.nameOf(id)).Warn("refuse a host")
+		s.log.WithError(reason).WithField("host", s.nameOf(id)).Warn("host is excluded from gossip")
 	} else {
-		s.log.WithField("host", s.nameOf(id)).Info("let a host in again")
+		s.log.WithField("host", s.nameOf(id)).Info("host is admitted to gossip again")
 	}
 	return reason
 }

@@ -89,7 +89,7 @@ func (c *Cluster) keepSynced(m *membership, g *errgroup.Group) error {
 		g.Go(func() error {
 			defer close(done)
 			if err := c.exchange(m.ctx, peer, addr); err != nil && m.ctx.Err() == nil {
-				c.log.WithError(err).WithField("host", peer.Short()).Debug("exchange records")
+				c.log.WithError(err).WithField("host", peer.Short()).Debug("outgoing record exchange failed")
 			}
 			<-slots
 			return nil
@@ -183,7 +183,7 @@ func (c *Cluster) answerExchanges(ctx context.Context) error {
 				return nil
 			}
 			if err := c.runExchange(peer, (*session).answer); err != nil && ctx.Err() == nil {
-				c.log.WithError(err).WithField("host", peer.Peer().Short()).Debug("answer record exchange")
+				c.log.WithError(err).WithField("host", peer.Peer().Short()).Debug("incoming record exchange failed")
 			}
 			return nil
 		})
@@ -227,9 +227,9 @@ func (c *Cluster) renewEpoch() {
 	if !due {
 		return
 	}
-	c.log.WithField("epoch", epoch).Warn("others know newer records of this host: its state was rolled back, or another machine runs a copy of it")
+	c.log.WithField("epoch", epoch).Warn("other hosts have newer records of this host; either its state was rolled back or another machine runs a clone of it")
 	if err := storeEpoch(c.cfg.DB, epoch); err != nil {
-		c.log.WithError(err).Error("store epoch")
+		c.log.WithError(err).Error("cannot store the epoch")
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -333,7 +333,7 @@ func (c *Cluster) sendUpdate(m *membership, isNew bool) {
 func (c *Cluster) sendMessage(m *membership, id cluster.HostID, a netip.AddrPort, msg []byte) {
 	err := m.list.SendToAddress(memberlist.Address{Addr: a.String(), Name: string(id)}, msg)
 	if err != nil {
-		c.log.WithError(err).WithField("host", id.Short()).Debug("send hint")
+		c.log.WithError(err).WithField("host", id.Short()).Debug("cannot send gossip datagram")
 	}
 }
 

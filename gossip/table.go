@@ -14,11 +14,11 @@ import (
 
 var (
 	// errGap: the update builds on a version that is not here.
-	errGap = errors.New("update does not follow on the version held")
+	errGap = errors.New("update is based on a version that this host does not have")
 	// errDiverged: the update does not lead to the content that its owner
 	// signed. Either it was changed on its way, or the owner's disk was rolled
 	// back and the version held is another branch: a snapshot is needed.
-	errDiverged = errors.New("update leads to another content than its owner signed")
+	errDiverged = errors.New("updated content does not match the hash that its owner signed")
 	// errForged: not signed by the owner.
 	errForged = errors.New("update is not signed by its owner")
 )

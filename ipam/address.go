@@ -128,7 +128,7 @@ func (i *IPAM) takeExact(ctx context.Context, p *pool, a netip.Addr, name string
 			return err
 		}
 	}
-	return fmt.Errorf("address %s: its block is given back faster than it is leased; try again", a)
+	return fmt.Errorf("address %s: another host reclaimed the address before this host could assign it; try again", a)
 }
 
 // takeHeld hands out a certain address if an active block of this host covers
@@ -159,7 +159,7 @@ func changedHands(err error) bool {
 // this host.
 func (i *IPAM) errInUse(p *pool, a netip.Addr, name string) error {
 	if name == HostName {
-		return fmt.Errorf("address %s of subnet %s is this host's own in the network; choose another one", a, p.key)
+		return fmt.Errorf("address %s of subnet %s is this host's own address in the network; choose another address", a, p.key)
 	}
 	who := i.cfg.Driver.WhoHolds(p.key, a)
 	if who == "" {
@@ -171,7 +171,7 @@ func (i *IPAM) errInUse(p *pool, a netip.Addr, name string) error {
 }
 
 func usedBy(p *pool, a netip.Addr, who string) error {
-	return fmt.Errorf("address %s of subnet %s is in use by %s; choose another one, or free it there", a, p.key, who)
+	return fmt.Errorf("address %s of subnet %s is in use by %s; choose another address or release this one first", a, p.key, who)
 }
 
 // live reports whether an address in use has an endpoint. The driver does not
@@ -198,7 +198,7 @@ func (i *IPAM) HostAddress(ctx context.Context, key cluster.PoolKey) (netip.Addr
 	defer cancel()
 	p, ok := i.find(key)
 	if !ok || !i.Holds(key) {
-		return netip.Addr{}, fmt.Errorf("pool %s belongs to no network of this host", key)
+		return netip.Addr{}, fmt.Errorf("pool %s is not used by any network on this host", key)
 	}
 	full := (*poolFullError)(nil)
 	var answer netip.Prefix
@@ -229,7 +229,7 @@ func (i *IPAM) allocateForHost(ctx context.Context, p *pool, within netip.Prefix
 	if a, err = i.takeHighest(ctx, p, within); err == nil {
 		return netip.PrefixFrom(a, p.key.Prefix.Bits()), nil
 	}
-	i.cfg.Log.WithField("pool", p.key.String()).WithError(err).Info("the host takes an address of its blocks, and none of the highest")
+	i.cfg.Log.WithField("pool", p.key.String()).WithError(err).Info("cannot lease a host address from the top of the range; allocating from this host's blocks instead")
 	return i.allocateInAny(ctx, p, within, HostName)
 }
 
@@ -243,7 +243,7 @@ func (i *IPAM) takeHighest(ctx context.Context, p *pool, within netip.Prefix) (n
 	for among := 1; ; among = min(4*among, most) {
 		free := p.highest(within, among, lost)
 		if len(free) == 0 {
-			return netip.Addr{}, errors.New("other hosts have leased all that is free")
+			return netip.Addr{}, errors.New("all free addresses are leased to other hosts")
 		}
 		a := free[rand.IntN(len(free))]
 		_, err := p.take(a, HostName)

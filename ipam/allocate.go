@@ -84,7 +84,7 @@ func (i *IPAM) allocate(ctx context.Context, p *pool, within netip.Prefix, name 
 	if full := (*poolFullError)(nil); errors.As(err, &full) {
 		return netip.Addr{}, err
 	}
-	return netip.Addr{}, problem.Temporary(fmt.Errorf("no free address of subnet %s is left on this host, and none can be leased: %w", p.key, err))
+	return netip.Addr{}, problem.Temporary(fmt.Errorf("this host has no free address in subnet %s and cannot lease more: %w", p.key, err))
 }
 
 // allocateFromNewBlock leases blocks until one of them has a free address.
@@ -166,20 +166,20 @@ func (p *pool) fullError(within netip.Prefix, silent []cluster.HostID) error {
 		what += " in space " + p.key.Space
 	}
 	if len(hosts) == 0 {
-		return &poolFullError{what + " has no address for a container; create a larger network", true}
+		return &poolFullError{what + " has no usable address for containers; create a larger network", true}
 	}
-	text := fmt.Sprintf("%s is full: %d addresses, all in use by: %s; free one or create a larger network", what, s.Size(s.Within), strings.Join(hosts, ", "))
+	text := fmt.Sprintf("%s is full: all %d addresses are allocated (per host: %s); release an address or create a larger network", what, s.Size(s.Within), strings.Join(hosts, ", "))
 	if len(silent) > 0 {
 		var names []string
 		for _, id := range silent {
 			names = append(names, r.HostName(id))
 		}
 		slices.Sort(names)
-		does, it := "does", "it does"
+		verb, possessive := "is", "its"
 		if len(names) > 1 {
-			does, it = "do", "they do"
+			verb, possessive = "are", "their"
 		}
-		text += fmt.Sprintf(" (%s %s not answer: what %s not use cannot be given back now; `isthmus node rm` frees the addresses of a host that is gone for good)", strings.Join(names, ", "), does, it)
+		text += fmt.Sprintf(" (%s %s not responding, so %s unused addresses cannot be reclaimed now; `isthmus node rm` releases the addresses of a host that is permanently gone)", strings.Join(names, ", "), verb, possessive)
 	}
 	return &poolFullError{text, false}
 }
@@ -269,7 +269,7 @@ func (p *pool) use(a netip.Addr, s lease.Step) error {
 	b, ok := p.Covering(a)
 	p.held.mu.Unlock()
 	if !ok || b.Draining {
-		return errors.Join(fmt.Errorf("address %s: the cluster took its block from this host just now; try again", a), p.free(a))
+		return errors.Join(fmt.Errorf("address %s: this host lost the lease on the block during the allocation; try again", a), p.free(a))
 	}
 	return nil
 }
@@ -333,7 +333,7 @@ func (h *holdings) Free(_ context.Context, key cluster.PoolKey, a netip.Addr) er
 // then.
 func (h *holdings) Adopt(key cluster.PoolKey, a netip.Addr, name string) error {
 	if !key.Prefix.Contains(a) {
-		return fmt.Errorf("adopt address %s: is not part of subnet %s", a, key)
+		return fmt.Errorf("adopt address %s: not in subnet %s", a, key)
 	}
 	h.mu.Lock()
 	p := h.pool(key)
@@ -346,6 +346,6 @@ func (h *holdings) Adopt(key cluster.PoolKey, a netip.Addr, name string) error {
 	b, covered := p.Covering(a)
 	p.alarm(problem.New(problem.AddressFound, problem.Facts{Address: a.String()}), h.cfg.Now(), a)
 	h.cfg.Log.WithFields(map[string]any{"pool": key.String(), "address": a.String(), "name": name, "covered": covered && !b.Draining}).
-		Error("address found in a running container that this host does not remember")
+		Error("a running container uses an address that this host has no record of")
 	return h.storeAndUnlock(s)
 }

@@ -184,7 +184,7 @@ func (b *blocks) leaseExact(ctx context.Context, p *pool, a netip.Addr) error {
 		return fmt.Errorf("address %s: %w", a, conflict)
 	}
 	if err != nil {
-		return problem.Temporary(fmt.Errorf("address %s lies in no block of this host, and cannot be leased: %w", a, err))
+		return problem.Temporary(fmt.Errorf("address %s is outside this host's blocks and cannot be leased: %w", a, err))
 	}
 	return nil
 }
@@ -215,7 +215,7 @@ func (b *blocks) acquire(ctx context.Context, p *pool, c cluster.Command) error 
 			break // there is no other block with this address
 		}
 	}
-	return &claimConflictError{fmt.Sprintf("host %s keeps block %s of subnet %s, although the cluster granted it to this host: it is not used; see the alarm in isthmus status",
+	return &claimConflictError{fmt.Sprintf("host %s still claims block %s of subnet %s, so this host does not use the overlapping block that the cluster granted to it; see the alarm in isthmus status",
 		b.cfg.Ledger.Registry().HostName(conflict.Host), conflict.Claim.Block, p.key)}
 }
 
@@ -251,7 +251,7 @@ func (b *blocks) awaitCopy(ctx context.Context, l cluster.Lease) error {
 	ctx, cancel := context.WithTimeout(ctx, awaitCopyTime)
 	defer cancel()
 	if err := b.cfg.Ledger.Await(ctx, l.ID); err != nil {
-		return fmt.Errorf("use block %s of subnet %s, which was just leased: this host's copy of the registry lags behind; try again: %w", l.Block, l.Pool, err)
+		return fmt.Errorf("use newly leased block %s of subnet %s: the local copy of the cluster state is behind (%w); try again", l.Block, l.Pool, err)
 	}
 	return nil
 }
@@ -419,7 +419,7 @@ func (p *pool) drainAsked(a netip.Addr) error {
 	case !ok || b.Draining:
 		return nil // it may be on its way
 	case used && u.Name == HostName:
-		return refuseRecall(host, fmt.Errorf("address %s of subnet %s is that of host %s in the network; choose another one", a, p.key, r.HostName(host)))
+		return refuseRecall(host, fmt.Errorf("address %s of subnet %s is the address of host %s in the network; choose another address", a, p.key, r.HostName(host)))
 	case used:
 		who := "a container"
 		if u.Name != "" {
@@ -427,7 +427,7 @@ func (p *pool) drainAsked(a netip.Addr) error {
 		}
 		return refuseRecall(host, usedBy(p, a, who+" on "+r.HostName(host)))
 	case p.Taken(a):
-		return refuseRecall(host, fmt.Errorf("address %s of subnet %s is being given to a container or a gateway on %s just now; choose another one", a, p.key, r.HostName(host)))
+		return refuseRecall(host, fmt.Errorf("address %s of subnet %s is being assigned to a container or a gateway on %s; choose another address", a, p.key, r.HostName(host)))
 	}
 	return p.drainAddress(r, a)
 }

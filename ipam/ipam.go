@@ -130,7 +130,7 @@ func Open(cfg Config) (*IPAM, error) {
 	}
 	held, err := openHoldings(&cfg)
 	if err != nil {
-		return nil, fmt.Errorf("open addresses: %w", err)
+		return nil, fmt.Errorf("open address store: %w", err)
 	}
 	b := &blocks{cfg: &cfg, held: held}
 	return &IPAM{holdings: held, blocks: b, lan: &lan{cfg: &cfg, held: held, blocks: b, taken: map[cluster.PoolKey]map[netip.Addr]string{}}}, nil
@@ -187,7 +187,7 @@ func (i *IPAM) Run(ctx context.Context) error {
 				retry, wait = time.Time{}, retryFirst
 			} else if ctx.Err() == nil {
 				if wait == retryFirst { // once, until it is reached again
-					i.cfg.Log.WithError(err).Warn("address blocks wait for the cluster")
+					i.cfg.Log.WithError(err).Warn("cannot lease or release address blocks; retrying until the cluster responds")
 				}
 				retry = now.Add(wait)
 				wait = min(2*wait, retryLast)
@@ -215,7 +215,7 @@ func (i *IPAM) noteRebuild() {
 		return // Run reconciles with it
 	}
 	if err := i.Rebuilt(r.Cluster, r.Gen); err != nil {
-		i.cfg.Log.WithError(err).Error("that the registry was rebuilt cannot be stored")
+		i.cfg.Log.WithError(err).Error("cannot record that the cluster state was rebuilt")
 	}
 }
 
@@ -253,9 +253,9 @@ func (i *IPAM) sweep() {
 			log := i.cfg.Log.WithFields(map[string]any{"pool": p.key.String(), "address": a.String(), "name": u.Name})
 			if freed, err := p.freeIf(a, func(user lease.Use) bool { return user.Seq == u.Seq }); err != nil {
 				idle[at] = since
-				log.WithError(err).Error("forgotten address cannot be freed")
+				log.WithError(err).Error("cannot release orphaned address")
 			} else if freed {
-				log.Info("address freed that had no endpoint for a minute")
+				log.Info("released an address that had no endpoint for a minute")
 			}
 		}
 	}
@@ -318,7 +318,7 @@ func (b *blocks) awaitCluster(ctx context.Context) (cluster.ID, error) {
 		}
 		select {
 		case <-ctx.Done():
-			return "", errors.New("choose a subnet: this host does not belong to a cluster yet; see isthmus status, or name a --subnet")
+			return "", errors.New("choose a subnet: this host does not belong to a cluster yet; see isthmus status, or specify --subnet")
 		case <-news:
 		}
 	}
@@ -353,7 +353,7 @@ func (h *holdings) Rebuilt(id cluster.ID, gen uint64) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if err := h.commit(h.keeper.Rebuilt(id, gen)); err != nil {
-		return fmt.Errorf("store that the registry was rebuilt: %w", err)
+		return fmt.Errorf("record that the cluster state was rebuilt: %w", err)
 	}
 	h.notifyTrust()
 	return nil
@@ -376,9 +376,9 @@ func (h *holdings) notifyTrust() {
 	}
 	log := h.cfg.Log
 	if why != "" {
-		log.WithField("reason", why).Warn("stored address blocks wait until the cluster confirms them")
+		log.WithField("reason", why).Warn("stored address blocks are suspended until the cluster confirms them")
 	} else if h.lastSuspect != "" {
-		log.Info("stored address blocks are trusted")
+		log.Info("stored address blocks are trusted and can be used")
 	}
 	h.lastSuspect = why
 	h.changed.Notify()

@@ -54,15 +54,15 @@ func (l *lan) probed(ctx context.Context, p *pool, asked netip.Addr, take func()
 			return answer, nil
 		}
 		l.add(key, a, holder)
-		l.cfg.Log.WithFields(map[string]any{"pool": key.String(), "address": a.String(), "holder": holder}).Warn("address is not handed out: something on the LAN answers for it")
+		l.cfg.Log.WithFields(map[string]any{"pool": key.String(), "address": a.String(), "holder": holder}).Warn("skipping an address that is in use on the LAN")
 		if err := l.held.Free(ctx, key, a); err != nil {
 			return netip.Prefix{}, err
 		}
 		switch {
 		case asked.IsValid():
-			return netip.Prefix{}, fmt.Errorf("address %s of subnet %s is in use on the LAN by %s; choose another one, or free it there", a, key, holder)
+			return netip.Prefix{}, fmt.Errorf("address %s of subnet %s is in use on the LAN by %s; choose another address or remove this one from that device", a, key, holder)
 		case try == probeTries:
-			return netip.Prefix{}, fmt.Errorf("%d addresses of subnet %s in a row are in use on the LAN, the last one, %s, by %s: keep the cluster to what others leave free, with --ip-range or --aux-address; if one machine answers for all addresses, switch off its proxy ARP",
+			return netip.Prefix{}, fmt.Errorf("%d consecutive addresses of subnet %s are in use on the LAN (the last, %s, by %s); use --ip-range or --aux-address to exclude the addresses of external devices, or disable proxy ARP if one device responds for all addresses",
 				try, key, a, holder)
 		}
 	}
@@ -167,11 +167,11 @@ const dhcpTries = 3
 func (l *lan) checkDHCP(r poolRequest) error {
 	switch {
 	case l.cfg.DHCP == nil:
-		return fmt.Errorf("--ipam-opt dhcp=on: this host cannot ask DHCP servers")
+		return fmt.Errorf("--ipam-opt dhcp=on: DHCP is not available on this host")
 	case !r.prefix.IsValid():
-		return fmt.Errorf("--ipam-opt dhcp=on: needs the LAN's --subnet")
+		return fmt.Errorf("--ipam-opt dhcp=on requires --subnet; set it to the subnet of the LAN")
 	case r.within.IsValid():
-		return fmt.Errorf("--ip-range %s: with --ipam-opt dhcp=on the LAN's server chooses the addresses; set the range there", r.within)
+		return fmt.Errorf("--ip-range %s cannot be combined with --ipam-opt dhcp=on; configure the range on the DHCP server instead", r.within)
 	}
 	return nil
 }
@@ -179,7 +179,7 @@ func (l *lan) checkDHCP(r poolRequest) error {
 // obtain hands out the address that the LAN's DHCP server offers, by take. e.Want is what the user asked for.
 func (l *lan) obtain(ctx context.Context, p *pool, e Endpoint, take func(context.Context, *pool, netip.Addr, string) error) (netip.Prefix, error) {
 	if l.cfg.DHCP == nil {
-		return netip.Prefix{}, fmt.Errorf("subnet %s: this host cannot ask DHCP servers", p.key)
+		return netip.Prefix{}, fmt.Errorf("subnet %s: DHCP is not available on this host", p.key)
 	}
 	if err := l.blocks.awaitTrusted(ctx); err != nil {
 		return netip.Prefix{}, err
@@ -201,7 +201,7 @@ func (l *lan) obtain(ctx context.Context, p *pool, e Endpoint, take func(context
 			return netip.Prefix{}, fmt.Errorf("subnet %s: %w", p.key, err)
 		}
 		if !p.key.Prefix.Contains(a) {
-			err = fmt.Errorf("the DHCP server of the LAN gives %s, which is not part of --subnet %s: create the network on the LAN's own subnet", a, p.key.Prefix)
+			err = fmt.Errorf("the DHCP server assigned %s, which is outside --subnet %s; create the network with the subnet of the LAN", a, p.key.Prefix)
 		} else if err = take(ctx, p, a, e.Name); err == nil {
 			return netip.PrefixFrom(a, p.key.Prefix.Bits()), nil
 		}
@@ -215,7 +215,7 @@ func (l *lan) obtain(ctx context.Context, p *pool, e Endpoint, take func(context
 		if derr := l.cfg.DHCP.Decline(ctx, p.key, a, "not free in the cluster"); derr != nil {
 			return netip.Prefix{}, derr
 		}
-		l.cfg.Log.WithFields(map[string]any{"pool": p.key.String(), "address": a.String()}).WithError(err).Warn("address of the DHCP server declined")
+		l.cfg.Log.WithFields(map[string]any{"pool": p.key.String(), "address": a.String()}).WithError(err).Warn("declined an address from the DHCP server")
 	}
 }
 
@@ -253,7 +253,7 @@ func (l *lan) returnUnused(ctx context.Context) {
 	for key, addrs := range l.cfg.DHCP.Held() {
 		for _, a := range addrs {
 			if err := l.release(ctx, key, a); err != nil {
-				l.cfg.Log.WithFields(map[string]any{"pool": key.String(), "address": a.String()}).WithError(err).Warn("address is not given back to the DHCP server")
+				l.cfg.Log.WithFields(map[string]any{"pool": key.String(), "address": a.String()}).WithError(err).Warn("cannot release an address to the DHCP server")
 			}
 		}
 	}

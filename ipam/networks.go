@@ -89,7 +89,7 @@ func (h *holdings) poolInUse(id poolID) (p *pool, creating bool, err error) {
 	defer h.mu.Unlock()
 	p, ok := h.pools[id.key]
 	if !ok || p.errGone() != nil {
-		return nil, false, fmt.Errorf("pool %s is not known on this host: remove the Docker network and create it again", id.key)
+		return nil, false, fmt.Errorf("pool %s is not known on this host; remove the Docker network and create it again", id.key)
 	}
 	now := h.cfg.Now()
 	if creating = p.creating(now); creating {
@@ -223,7 +223,7 @@ func (i *IPAM) redefineWhole(ctx context.Context, p *pool) error {
 func (i *IPAM) redefine(ctx context.Context, p *pool) error {
 	r := i.cfg.Ledger.Registry()
 	if networked(r, p.key) {
-		return errors.New("a network of some host is on it")
+		return errors.New("a network in the cluster still uses the subnet")
 	}
 	old := locked(p, func(s *poolState) *record {
 		if s.creations == 0 {
@@ -232,7 +232,7 @@ func (i *IPAM) redefine(ctx context.Context, p *pool) error {
 		return s.rec
 	})
 	if old == nil {
-		return errors.New("a network of this host is on it")
+		return errors.New("a network on this host still uses the subnet")
 	}
 	if err := i.blocks.detach(ctx, p, 1); err != nil {
 		return err

@@ -45,7 +45,7 @@ type poolState struct {
 // errGone says that the host is not attached to the pool any more.
 func (p *poolState) errGone() error {
 	if p.rec == nil || p.detaching {
-		return fmt.Errorf("pool %s was given up meanwhile: create the network again", p.key)
+		return fmt.Errorf("pool %s was released while the request was in progress; create the network again", p.key)
 	}
 	return nil
 }
@@ -126,13 +126,13 @@ func (p *poolState) assignable(r *cluster.Registry, a netip.Addr) error {
 	def := p.definition(r)
 	switch {
 	case lease.Edge(p.key.Prefix, a):
-		return fmt.Errorf("address %s: is the network or broadcast address of subnet %s; choose another one", a, p.key)
+		return fmt.Errorf("address %s is the network or broadcast address of subnet %s; choose another address", a, p.key)
 	case a == def.Gateway:
-		return fmt.Errorf("address %s: is the gateway of subnet %s; choose another one", a, p.key)
+		return fmt.Errorf("address %s is the gateway of subnet %s; choose another address", a, p.key)
 	case slices.Contains(def.Reserved, a):
-		return fmt.Errorf("address %s: is reserved by --aux-address of subnet %s; choose another one", a, p.key)
+		return fmt.Errorf("address %s is reserved by --aux-address in subnet %s; choose another address", a, p.key)
 	case p.Pinned[a]:
-		return fmt.Errorf("address %s: is about to be reserved in subnet %s; choose another one", a, p.key)
+		return fmt.Errorf("address %s is about to be reserved in subnet %s; choose another address", a, p.key)
 	}
 	return nil
 }
@@ -142,7 +142,7 @@ func (p *poolState) userList() string {
 	s := ""
 	for n, a := range slices.SortedFunc(maps.Keys(p.Used), netip.Addr.Compare) {
 		if n == 3 {
-			return s + " and others are in use"
+			return s + " and more addresses in use"
 		}
 		if n > 0 {
 			s += ", "
@@ -232,7 +232,7 @@ func (i *IPAM) dockerGateway(ctx context.Context, p *pool, id poolID, asked neti
 		return i.gateway(ctx, p, asked)
 	}
 	if err := i.dropUnusedGateway(ctx, p); err != nil {
-		return netip.Addr{}, fmt.Errorf("subnet %s still has the gateway %s of a removed network, which would replace the router of the DHCP server: try again (%w)", p.key, p.gateway(), err)
+		return netip.Addr{}, fmt.Errorf("subnet %s still has the gateway %s of a removed network, which would override the router from the DHCP server (%w); try again", p.key, p.gateway(), err)
 	}
 	return cmp.Or(p.gateway(), p.key.Prefix.Masked().Addr()), nil
 }
@@ -275,7 +275,7 @@ func (i *IPAM) gateway(ctx context.Context, p *pool, asked netip.Addr) (netip.Ad
 			return g, nil
 		}
 		if err := i.redefine(ctx, p); err != nil {
-			return netip.Addr{}, fmt.Errorf("--gateway %s: subnet %s has the gateway %s on all hosts; use that one, or leave --gateway out (%w)", asked, p.key, g, err)
+			return netip.Addr{}, fmt.Errorf("--gateway %s: subnet %s already has the gateway %s on all hosts (%w); use that gateway or omit --gateway", asked, p.key, g, err)
 		}
 	}
 	return i.setGateway(ctx, p, asked)
@@ -339,7 +339,7 @@ func (p *pool) pinGateway(asked netip.Addr, tried []netip.Addr) (netip.Addr, err
 	defer p.held.mu.Unlock()
 	if asked.IsValid() {
 		if lease.Edge(p.key.Prefix, asked) {
-			return asked, fmt.Errorf("--gateway %s: is the network or broadcast address of subnet %s; choose another one", asked, p.key)
+			return asked, fmt.Errorf("--gateway %s is the network or broadcast address of subnet %s; choose another address", asked, p.key)
 		}
 		return asked, p.pin(asked, "--gateway")
 	}
@@ -353,7 +353,7 @@ func (p *pool) pinGateway(asked netip.Addr, tried []netip.Addr) (netip.Addr, err
 		return p.Taken(a) || slices.Contains(tried, a)
 	})
 	if !ok {
-		return addr, fmt.Errorf("subnet %s has no free address for a gateway; free one or create a larger network", p.key)
+		return addr, fmt.Errorf("subnet %s has no free address for a gateway; release an address or create a larger network", p.key)
 	}
 	return addr, p.pin(addr, "--gateway")
 }
@@ -362,11 +362,11 @@ func (p *pool) pinGateway(asked netip.Addr, tried []netip.Addr) (netip.Addr, err
 // auxiliary address.
 func (p *poolState) pin(a netip.Addr, flag string) error {
 	if u, ok := p.Used[a]; ok {
-		who := "an endpoint of this host"
+		who := "an endpoint on this host"
 		if u.Name != "" {
 			who = u.Name + " on this host"
 		}
-		return fmt.Errorf("%s %s: is in use by %s; choose another one, or free it first", flag, a, who)
+		return fmt.Errorf("%s %s is in use by %s; choose another address or release this one first", flag, a, who)
 	}
 	p.Pinned[a] = true
 	return nil
@@ -394,7 +394,7 @@ func (p *pool) reserved(a netip.Addr) (bool, error) {
 	case slices.Contains(def.Reserved, a):
 		return true, nil
 	case a == def.Gateway:
-		return false, fmt.Errorf("--aux-address %s: is the gateway of subnet %s; choose another one", a, p.key)
+		return false, fmt.Errorf("--aux-address %s is the gateway of subnet %s; choose another address", a, p.key)
 	case lease.Edge(p.key.Prefix, a):
 		return true, nil // no endpoint ever gets it
 	}

@@ -59,7 +59,7 @@ func (b *blocks) recallAll(ctx context.Context, key cluster.PoolKey, hosts []clu
 func (b *blocks) recallOne(ctx context.Context, host cluster.HostID, key cluster.PoolKey) error {
 	err := b.cfg.Others.Recall(ctx, host, key, netip.Addr{})
 	if err != nil {
-		b.cfg.Log.WithFields(map[string]any{"pool": key.String(), "peer": host.Short()}).WithError(err).Debug("another host keeps what it has of the pool")
+		b.cfg.Log.WithFields(map[string]any{"pool": key.String(), "peer": host.Short()}).WithError(err).Debug("another host did not release any addresses of the pool")
 	}
 	return err
 }
@@ -121,8 +121,8 @@ func (b *blocks) recallExact(ctx context.Context, p *pool, a netip.Addr, holder 
 		return err
 	}
 	name := b.cfg.Ledger.Registry().HostName(holder)
-	return fmt.Errorf("address %s of subnet %s lies in a block of host %s, which does not answer: choose another address, or bring %s back; `isthmus node rm %s --dead` frees its addresses if it is gone for good (%w)",
-		a, p.key, name, name, name, err)
+	return fmt.Errorf("address %s of subnet %s is in a block of host %s, which is not responding (%w); choose another address or bring %s back online; if the host is permanently gone, `isthmus node rm %s --dead` releases its addresses",
+		a, p.key, name, err, name, name)
 }
 
 // Recalled answers another host that needs addresses. If a is valid, it gives
@@ -230,7 +230,7 @@ func (p *pool) reportDoubleClaim(own cluster.Claim, c lease.ClaimConflict) {
 	what := problem.New(problem.BlockTwice, problem.Facts{Hosts: []problem.Host{{ID: c.Host, Name: name}}, Address: own.Block.String()})
 	if locked(p, func(s *poolState) bool { return s.alarm(what, p.held.cfg.Now(), netip.Addr{}) }) {
 		p.held.cfg.Log.WithFields(map[string]any{"pool": own.Pool.String(), "block": own.Block.String(), "peer": name, "lease": c.Claim.Lease}).
-			Error("block of this host is kept by another host too")
+			Error("another host claims an address block of this host")
 	}
 }
 
@@ -240,7 +240,7 @@ func (p *pool) reportClaimConflict(r *cluster.Registry, l cluster.Lease, c lease
 	what := problem.New(problem.BlockRefused, problem.Facts{Hosts: []problem.Host{{ID: c.Host, Name: r.HostName(c.Host)}}, Address: l.Block.String()})
 	if p.alarm(what, p.held.cfg.Now(), netip.Addr{}) {
 		p.held.cfg.Log.WithFields(map[string]any{"pool": l.Pool.String(), "block": l.Block.String(), "peer": r.HostName(c.Host), "lease": c.Claim.Lease}).
-			Error("block was granted that another host keeps")
+			Error("the cluster granted an address block that another host still claims")
 	}
 }
 
@@ -295,11 +295,11 @@ func (h *holdings) settle(r *cluster.Registry, conflicts map[uint64]lease.ClaimC
 	step, errs := h.keeper.Reconcile(r, conflicts)
 	for _, err := range errs {
 		if !errors.As(err, new(*lease.ClaimConflict)) {
-			h.cfg.Log.WithError(err).Error("block of this host cannot be taken up")
+			h.cfg.Log.WithError(err).Error("cannot add an address block that is leased to this host")
 		}
 	}
 	if err := h.commit(step); err != nil {
-		h.cfg.Log.WithError(err).Error("what the cluster says of this host's blocks cannot be stored")
+		h.cfg.Log.WithError(err).Error("cannot store the address blocks that the cluster state lists for this host")
 		return false
 	}
 	if !confirmed && h.keeper.Confirmed {
@@ -317,16 +317,16 @@ func (h *holdings) settle(r *cluster.Registry, conflicts map[uint64]lease.ClaimC
 func (h *holdings) report(r *cluster.Registry, s lease.Step, conflicts map[uint64]lease.ClaimConflict) {
 	for _, b := range s.Taken {
 		h.pool(b.Pool) // adoptPools looks for it
-		h.cfg.Log.WithFields(map[string]any{"pool": b.Pool.String(), "block": b.Prefix.String(), "lease": b.Lease}).Info("block of this host taken up")
+		h.cfg.Log.WithFields(map[string]any{"pool": b.Pool.String(), "block": b.Prefix.String(), "lease": b.Lease}).Info("added an address block that is leased to this host")
 	}
 	for _, b := range s.Dropped {
 		p := h.pool(b.Pool)
 		if c, ok := conflicts[b.Lease]; ok {
 			p.reportClaimConflict(r, r.Leases.Get(b.Lease), c)
 		} else if !b.Draining && p.rec != nil && !p.unused() && p.useful(r, b) {
-			p.problem = "the cluster took block " + b.Prefix.String() + " from this host"
+			p.problem = "this host lost the lease on block " + b.Prefix.String()
 			h.cfg.Log.WithFields(map[string]any{"pool": b.Pool.String(), "block": b.Prefix.String(), "lease": b.Lease}).
-				Error("block is no longer held: the cluster took it from this host")
+				Error("this host lost the lease on an address block")
 		}
 	}
 	for _, a := range s.Lost {
@@ -335,7 +335,7 @@ func (h *holdings) report(r *cluster.Registry, s lease.Step, conflicts map[uint6
 			continue // pool.use refuses it
 		}
 		p.alarm(problem.New(problem.AddressTaken, problem.Facts{Address: a.Addr.String()}), h.cfg.Now(), a.Addr)
-		h.cfg.Log.WithFields(map[string]any{"pool": a.Pool.String(), "address": a.Addr.String()}).Error("address in use belongs to this host no more")
+		h.cfg.Log.WithFields(map[string]any{"pool": a.Pool.String(), "address": a.Addr.String()}).Error("an address in use is no longer leased to this host")
 	}
 }
 
@@ -365,7 +365,7 @@ func (h *holdings) adoptPools(r *cluster.Registry, unused []cluster.PoolKey) boo
 			}
 		}
 		if err := h.pool(key).setRecord(record{Pool: def, Index: r.Index, UnusedSince: now}); err != nil {
-			h.cfg.Log.WithField("pool", key.String()).WithError(err).Error("pool of this host cannot be taken up")
+			h.cfg.Log.WithField("pool", key.String()).WithError(err).Error("cannot store a pool that the cluster state lists for this host")
 		}
 	}
 	h.orphans = orphans

@@ -49,18 +49,18 @@ func parsePoolID(s string) (poolID, error) {
 	var id poolID
 	parts := strings.Split(s, "|")
 	if len(parts) != 2 && len(parts) != 3 {
-		return id, fmt.Errorf("pool id %q is not one of isthmus", s)
+		return id, fmt.Errorf("pool ID %q was not issued by isthmus", s)
 	}
 	var err error
 	id.key.Space = parts[0]
 	if id.key.Prefix, err = netip.ParsePrefix(parts[1]); err != nil {
-		return id, fmt.Errorf("pool id %q is not one of isthmus: %w", s, err)
+		return id, fmt.Errorf("pool ID %q was not issued by isthmus: %w", s, err)
 	}
 	if len(parts) == 3 && parts[2] == "dhcp" {
 		id.dhcp = true
 	} else if len(parts) == 3 {
 		if id.within, err = netip.ParsePrefix(parts[2]); err != nil {
-			return id, fmt.Errorf("pool id %q is not one of isthmus: %w", s, err)
+			return id, fmt.Errorf("pool ID %q was not issued by isthmus: %w", s, err)
 		}
 	}
 	return id, nil
@@ -98,16 +98,16 @@ func parsePoolRequest(req *docker.RequestPoolRequest) (poolRequest, error) {
 			r.dhcp = dhcp == "on" && !r.v6
 			r.wantsDHCP = dhcp == "on" && r.v6 // Docker says it for the IPv6 subnet of the network too
 		case key == "dhcp":
-			return r, fmt.Errorf("--ipam-opt dhcp=%s: is on or off", value)
+			return r, fmt.Errorf("--ipam-opt dhcp=%s: must be on or off", value)
 		case key == "space" || key == "network":
-			return r, fmt.Errorf("--ipam-opt %s=%s: need up to 64 letters, digits, '_', '.' or '-', the first a letter or digit", key, value)
+			return r, fmt.Errorf("--ipam-opt %s=%s: must be up to 64 letters, digits, '_', '.' or '-', starting with a letter or digit", key, value)
 		case !strings.HasPrefix(key, dockerPrefix):
-			return r, fmt.Errorf("--ipam-opt %s: unknown option; isthmus knows dhcp, network, space", key)
+			return r, fmt.Errorf("--ipam-opt %s: unknown option; valid options are dhcp, network and space", key)
 		}
 	}
 	if req.Pool == "" {
 		if req.SubPool != "" {
-			return r, fmt.Errorf("--ip-range %s: needs a --subnet that it is part of", req.SubPool)
+			return r, fmt.Errorf("--ip-range %s requires a --subnet that contains it", req.SubPool)
 		}
 		return r, nil
 	}
@@ -116,15 +116,15 @@ func parsePoolRequest(req *docker.RequestPoolRequest) (poolRequest, error) {
 	case err != nil:
 		return r, err
 	case prefix.Bits() == 0:
-		return r, fmt.Errorf("--subnet %s: isthmus hands out addresses of a real subnet; name one, or leave --subnet out", prefix)
+		return r, fmt.Errorf("--subnet %s: the prefix length must not be 0; specify an actual subnet or omit --subnet", prefix)
 	case prefix.Addr().IsUnspecified(): // engine 29: any subnet of this size
 		if req.SubPool != "" {
-			return r, fmt.Errorf("--ip-range %s: needs a --subnet that it is part of, not %s", req.SubPool, prefix)
+			return r, fmt.Errorf("--ip-range %s requires an explicit --subnet that contains it, not %s", req.SubPool, prefix)
 		}
 		r.bits, r.sized = prefix.Bits(), true
 		return r, nil
 	case prefix.Addr().IsMulticast() || prefix.Addr().IsLoopback() || prefix.Addr().Is4In6():
-		return r, fmt.Errorf("--subnet %s: no addresses that containers can have", prefix)
+		return r, fmt.Errorf("--subnet %s: containers cannot use multicast, loopback or IPv4-mapped addresses", prefix)
 	}
 	r.prefix = prefix
 	if req.SubPool != "" {
@@ -132,7 +132,7 @@ func parsePoolRequest(req *docker.RequestPoolRequest) (poolRequest, error) {
 			return r, err
 		}
 		if lease.Common(prefix, r.within) != r.within {
-			return r, fmt.Errorf("--ip-range %s: is not part of --subnet %s", r.within, prefix)
+			return r, fmt.Errorf("--ip-range %s is outside --subnet %s", r.within, prefix)
 		}
 		if r.within == prefix {
 			r.within = netip.Prefix{}
@@ -145,11 +145,11 @@ func parseSubnet(flag, text string, v6 bool) (netip.Prefix, error) {
 	p, err := netip.ParsePrefix(text)
 	switch {
 	case err != nil:
-		return p, fmt.Errorf("%s %s: need an address and a prefix length, such as 10.32.0.0/16", flag, text)
+		return p, fmt.Errorf("%s %s: must be an address and a prefix length, such as 10.32.0.0/16", flag, text)
 	case p.Addr().Is4() == v6:
-		return p, fmt.Errorf("%s %s: Docker asked for the other address family", flag, text)
+		return p, fmt.Errorf("%s %s: Docker requested a pool of the other address family", flag, text)
 	case p != p.Masked():
-		return p, fmt.Errorf("%s %s: has bits set beyond its length; did you mean %s?", flag, text, p.Masked())
+		return p, fmt.Errorf("%s %s has host bits set; did you mean %s?", flag, text, p.Masked())
 	}
 	return p, nil
 }
@@ -161,7 +161,7 @@ func parseAddress(pool netip.Prefix, text string) (netip.Addr, error) {
 		return a, fmt.Errorf("address %q: not an IP address", text)
 	}
 	if a = a.Unmap().WithZone(""); !pool.Contains(a) {
-		return a, fmt.Errorf("address %s: is not part of subnet %s", a, pool)
+		return a, fmt.Errorf("address %s is outside subnet %s", a, pool)
 	}
 	return a, nil
 }
@@ -248,7 +248,7 @@ func (i *IPAM) requestAny(ctx context.Context, ask poolRequest) (poolID, error) 
 		from = default6(id)
 	}
 	if ask.bits < from.Bits() {
-		return poolID{}, fmt.Errorf("--subnet of length /%d: isthmus picks subnets out of %s; ask for /%d or a longer one, or name the subnet", ask.bits, from, from.Bits())
+		return poolID{}, fmt.Errorf("a /%d subnet is too large to allocate from %s; request /%d or a longer prefix, or specify the subnet with --subnet", ask.bits, from, from.Bits())
 	}
 	res, err := i.blocks.propose(ctx, cluster.Command{AttachPool: &cluster.AttachPool{
 		Space: ask.space, Name: ask.name, V6: ask.v6, From: []netip.Prefix{from}, Bits: ask.bits, Avoid: avoid,
@@ -271,7 +271,7 @@ func (i *IPAM) requestAny(ctx context.Context, ask poolRequest) (poolID, error) 
 func (i *IPAM) usedPrefixes(ctx context.Context, ask poolRequest) ([]netip.Prefix, error) {
 	routes, err := i.cfg.Others.Routes(ctx)
 	if err != nil {
-		return nil, fmt.Errorf("list routes of this host, which a new subnet must avoid: %w", err)
+		return nil, fmt.Errorf("list the host routes that a new subnet must not overlap: %w", err)
 	}
 	var out []netip.Prefix
 	for _, r := range routes {
@@ -297,7 +297,7 @@ func (i *IPAM) Prepare(ctx context.Context, pools []cluster.PoolKey) error {
 	for _, key := range pools {
 		p, ok := i.find(key)
 		if !ok {
-			return fmt.Errorf("prepare pool %s: Docker has not requested it from isthmus on this host: create the network with --ipam-driver", key)
+			return fmt.Errorf("prepare pool %s: Docker has not requested the pool from isthmus on this host; create the network with --ipam-driver", key)
 		}
 		if err := i.prepare(ctx, p); err != nil {
 			return err
@@ -324,7 +324,7 @@ func (i *IPAM) prepare(ctx context.Context, p *pool) error {
 		err := i.blocks.leaseOrRecall(ctx, p, within)
 		if full := (*poolFullError)(nil); errors.As(err, &full) && !full.never {
 			p.setProblem(err)
-			i.cfg.Log.WithField("pool", p.key.String()).WithError(err).Warn("network has no address for this host now")
+			i.cfg.Log.WithField("pool", p.key.String()).WithError(err).Warn("no addresses of the network are currently available to this host")
 			continue
 		}
 		if err != nil {

@@ -237,7 +237,7 @@ func splitKey(k []byte) (key cluster.PoolKey, a netip.Addr, err error) {
 	}
 	a, ok := netip.AddrFromSlice(addr)
 	if !ok {
-		return key, a, fmt.Errorf("key %q holds no address", k)
+		return key, a, fmt.Errorf("key %q does not contain an address", k)
 	}
 	return key, a, nil
 }

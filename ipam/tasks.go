@@ -101,7 +101,7 @@ func (i *IPAM) maintain(ctx context.Context) error {
 		}
 		if errors.Is(err, lease.ErrInUse) || isRefusal(err) || errors.As(err, new(*claimConflictError)) {
 			p.setProblem(err)
-			i.cfg.Log.WithField("pool", p.key.String()).WithError(err).Debug("chore refused")
+			i.cfg.Log.WithField("pool", p.key.String()).WithError(err).Debug("background task for the pool was rejected")
 			continue
 		}
 		if err != nil {
@@ -225,7 +225,7 @@ func (i *IPAM) Leave(ctx context.Context) error {
 		}
 	}
 	if len(users) > 0 {
-		return fmt.Errorf("give back the addresses of this host: %s: remove its containers and networks first: %w", strings.Join(users, "; "), lease.ErrInUse)
+		return fmt.Errorf("release the addresses of this host: %w (%s); remove its containers and networks first", lease.ErrInUse, strings.Join(users, "; "))
 	}
 	var errs []error
 	for _, p := range pools {
@@ -248,7 +248,7 @@ func (i *IPAM) Drain() error {
 func (p *poolState) neededBy() string {
 	switch {
 	case p.rec != nil && p.rec.networks() > 0:
-		return fmt.Sprintf("subnet %s belongs to a Docker network of this host", p.key)
+		return fmt.Sprintf("subnet %s is used by a Docker network on this host", p.key)
 	case len(p.Used)+len(p.Pinned) > 0:
 		return fmt.Sprintf("subnet %s has %s", p.key, p.userList())
 	}
@@ -342,7 +342,7 @@ func (b *blocks) freeIdle(p *pool) error {
 }
 
 func (p *pool) errInUse() error {
-	return fmt.Errorf("give up pool %s: a network of this host is on it: %w", p.key, lease.ErrInUse)
+	return fmt.Errorf("release pool %s: %w by a network on this host", p.key, lease.ErrInUse)
 }
 
 // beginDetach drains all blocks, and lets nobody use the pool until endDetach. It reports false
@@ -356,7 +356,7 @@ func (p *pool) beginDetach(uses int) (bool, error) {
 	case p.rec.networks() > uses:
 		return false, p.errInUse()
 	case len(p.Used) > 0 || len(p.Pinned) > 0:
-		return false, fmt.Errorf("give up pool %s: %s: %w", p.key, p.userList(), lease.ErrInUse)
+		return false, fmt.Errorf("release pool %s: %w (%s)", p.key, lease.ErrInUse, p.userList())
 	}
 	if err := p.drain(slices.Collect(maps.Keys(p.Blocks))); err != nil {
 		return false, err

@@ -71,7 +71,7 @@ func (p *Prober) Probe(ctx context.Context, ifname string, ips ...netip.Addr) (m
 func (p *Prober) Rival(ctx context.Context, ifname string, own netip.Addr) (cluster.MAC, error) {
 	held, err := p.probe(ctx, ifname, []netip.Addr{own}, false)
 	if err != nil {
-		return cluster.MAC{}, fmt.Errorf("ask on %s who else has %s: %w", ifname, own, err)
+		return cluster.MAC{}, fmt.Errorf("probe on %s for duplicates of %s: %w", ifname, own, err)
 	}
 	return held[own], nil
 }
@@ -82,7 +82,7 @@ func (p *Prober) probe(ctx context.Context, ifname string, ips []netip.Addr, our
 	for _, ip := range ips {
 		switch {
 		case !ip.IsValid() || ip.Is4In6() || ip.IsUnspecified() || ip.IsMulticast():
-			return nil, fmt.Errorf("address %s: is not one of a single machine", ip)
+			return nil, fmt.Errorf("address %s is not a valid unicast address", ip)
 		case ip.Is6():
 			groups = append(groups, frame.AllNodes(ip), frame.SolicitedNode(ip))
 		}
@@ -243,7 +243,7 @@ func (p *Prober) remember(ifname string, ips []netip.Addr, held map[netip.Addr]c
 		switch {
 		case !found && known:
 			delete(p.conflicts, at)
-			log.Info("address is answered for no more on the LAN")
+			log.Info("address is no longer in use on the LAN")
 		case found:
 			c := Conflict{Interface: ifname, Addr: ip, MAC: mac, Since: now, Seen: now}
 			if known {
@@ -251,7 +251,7 @@ func (p *Prober) remember(ifname string, ips []netip.Addr, held map[netip.Addr]c
 			}
 			p.conflicts[at] = c
 			if !known || old.MAC != mac {
-				log.WithField("mac", mac.String()).Warn("address is answered for by a stranger on the LAN")
+				log.WithField("mac", mac.String()).Warn("address is in use by an external device on the LAN")
 			}
 		}
 	}
@@ -280,7 +280,7 @@ func (p *Prober) Run(ctx context.Context) error {
 		for _, ifname := range order {
 			// An interface that cannot be asked says nothing about the addresses.
 			if _, err := p.Probe(ctx, ifname, by[ifname]...); err != nil && ctx.Err() == nil {
-				p.cfg.Log.WithField("interface", ifname).WithError(err).Debug("conflicting addresses cannot be probed")
+				p.cfg.Log.WithField("interface", ifname).WithError(err).Debug("cannot probe conflicting addresses")
 			}
 		}
 	}

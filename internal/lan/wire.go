@@ -57,7 +57,7 @@ func (s *Socket) open(filter []bpf.Instruction, also []cluster.MAC) (err error) 
 		return err
 	}
 	if len(dev.HardwareAddr) != 6 {
-		return errors.New("it is no Ethernet interface")
+		return errors.New("not an Ethernet interface")
 	}
 	s.mac = cluster.MAC(dev.HardwareAddr)
 	if s.own, err = ownAddresses(); err != nil {
@@ -85,7 +85,7 @@ func (s *Socket) open(filter []bpf.Instruction, also []cluster.MAC) (err error) 
 		program[i] = unix.SockFilter{Code: r.Op, Jt: r.Jt, Jf: r.Jf, K: r.K}
 	}
 	if err := unix.SetsockoptSockFprog(fd, unix.SOL_SOCKET, unix.SO_ATTACH_FILTER, &unix.SockFprog{Len: uint16(len(program)), Filter: &program[0]}); err != nil {
-		return fmt.Errorf("set a filter: %w", err)
+		return fmt.Errorf("attach socket filter: %w", err)
 	}
 	all := binary.BigEndian.Uint16(binary.NativeEndian.AppendUint16(nil, unix.ETH_P_ALL))
 	if err := unix.Bind(fd, &unix.SockaddrLinklayer{Protocol: all, Ifindex: dev.Index}); err != nil {
@@ -101,7 +101,7 @@ func (s *Socket) open(filter []bpf.Instruction, also []cluster.MAC) (err error) 
 			return fmt.Errorf("accept frames for %s: %w", mac, err)
 		}
 	}
-	s.file = os.NewFile(uintptr(fd), "packets of "+s.name)
+	s.file = os.NewFile(uintptr(fd), "packet socket on "+s.name)
 	return nil
 }
 

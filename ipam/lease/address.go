@@ -14,9 +14,9 @@ import (
 
 // Why an address cannot be handed out.
 var (
-	ErrNone      = errors.New("no free address in the blocks of this host")
-	ErrUncovered = errors.New("not in a block of this host")
-	ErrBusy      = errors.New("changing hands right now") // ask again after the next Done
+	ErrNone      = errors.New("no free address in this host's blocks")
+	ErrUncovered = errors.New("not in a block leased to this host")
+	ErrBusy      = errors.New("another change is in progress") // ask again after the next Done
 )
 
 // Allocate chooses an address of the active blocks for an endpoint (rule H1): the

@@ -20,19 +20,19 @@ type ClaimConflict struct {
 }
 
 func (c *ClaimConflict) Error() string {
-	return fmt.Sprintf("keep a new block: host %s claims block %s of pool %s, by lease %d", c.Host.Short(), c.Claim.Block, c.Claim.Pool, c.Claim.Lease)
+	return fmt.Sprintf("add new block: host %s claims block %s of pool %s under lease %d", c.Host.Short(), c.Claim.Block, c.Claim.Pool, c.Claim.Lease)
 }
 
 // ErrGivenBack is the error of adding a lease that this run gave back, or is just
 // giving back: the answer was made before that. Ask the cluster again.
-var ErrGivenBack = errors.New("it was given back meanwhile")
+var ErrGivenBack = errors.New("the lease has already been released")
 
 // granted adds a block that was granted (rule H2), or gives it back unused if
 // another host claims it (rule H7).
 func (m *Keeper) granted(pool cluster.PoolKey, l cluster.Lease, exact bool, conflict *ClaimConflict) (Step, error) {
 	b := Block{Lease: l.ID, Pool: l.Pool, Prefix: l.Block, Holes: slices.Clone(l.Without), Exact: exact && l.Block.IsSingleIP()}
 	if l.Pool != pool {
-		return Step{}, fmt.Errorf("keep %s: not one of pool %s", b, pool)
+		return Step{}, fmt.Errorf("add %s: not a valid block of pool %s", b, pool)
 	}
 	return m.addBlock(b, slices.Collect(maps.Values(m.Pool(b.Pool).Blocks)), conflict)
 }
@@ -42,23 +42,23 @@ func (m *Keeper) granted(pool cluster.PoolKey, l cluster.Lease, exact bool, conf
 func (m *Keeper) addBlock(b Block, others []Block, conflict *ClaimConflict) (Step, error) {
 	p := m.Pool(b.Pool)
 	if b.Lease == 0 || !inside(b.Pool.Prefix, b.Prefix) {
-		return Step{}, fmt.Errorf("keep %s: not one of pool %s", b, b.Pool)
+		return Step{}, fmt.Errorf("add %s: not a valid block of pool %s", b, b.Pool)
 	}
 	if m.Returned[b.Lease] {
-		return Step{}, fmt.Errorf("keep %s: %w", b, ErrGivenBack)
+		return Step{}, fmt.Errorf("add %s: %w", b, ErrGivenBack)
 	}
 	if p.isChanging(b.Lease) {
-		return Step{}, fmt.Errorf("keep %s: %w", b, ErrBusy)
+		return Step{}, fmt.Errorf("add %s: %w", b, ErrBusy)
 	}
 	if known, ok := p.Blocks[b.Lease]; ok {
 		if known.Draining {
-			return Step{}, fmt.Errorf("keep %s: %w", b, ErrGivenBack)
+			return Step{}, fmt.Errorf("add %s: %w", b, ErrGivenBack)
 		}
 		return Step{}, nil
 	}
 	for _, other := range others {
 		if other.Claim().Overlaps(b.Claim()) {
-			return Step{}, fmt.Errorf("keep %s: overlaps %s, which this host holds", b, other)
+			return Step{}, fmt.Errorf("add %s: overlaps %s, which this host holds", b, other)
 		}
 	}
 	if conflict != nil {
@@ -278,10 +278,10 @@ func (m *Keeper) Drain(pool cluster.PoolKey, leases ...uint64) (Step, error) {
 			continue
 		}
 		if !p.Empty(b) {
-			return Step{}, fmt.Errorf("give back %s: %w", b, ErrInUse)
+			return Step{}, fmt.Errorf("release %s: %w", b, ErrInUse)
 		}
 		if p.isChanging(id) {
-			return Step{}, fmt.Errorf("give back %s: %w", b, ErrBusy)
+			return Step{}, fmt.Errorf("release %s: %w", b, ErrBusy)
 		}
 		blocks = append(blocks, b)
 	}
@@ -306,9 +306,9 @@ func (m *Keeper) DrainAddress(pool cluster.PoolKey, scope Scope, a netip.Addr) (
 	case !ok || b.Draining:
 		return Step{}, nil // not ours, or on its way
 	case p.Taken(a):
-		return Step{}, fmt.Errorf("give back address %s: %w", a, ErrInUse)
+		return Step{}, fmt.Errorf("release address %s: %w", a, ErrInUse)
 	case p.isChanging(b.Lease):
-		return Step{}, fmt.Errorf("give back address %s: %w", a, ErrBusy)
+		return Step{}, fmt.Errorf("release address %s: %w", a, ErrBusy)
 	}
 	left := false
 	for x := range b.addrs() {

@@ -193,7 +193,7 @@ func (m *Keeper) Ask(c cluster.Command) Message {
 func (m *Keeper) Abandon(request uint64) { delete(m.Outstanding, request) }
 
 // ErrStale is the error of an answer that nobody waits for.
-var ErrStale = errors.New("take up an answer: no request waits for it")
+var ErrStale = errors.New("process response: no matching request is outstanding")
 
 // Answered processes the answer to a request: a lease that was granted, or a
 // block that the cluster took back. Other answers and refused grants change

@@ -41,13 +41,13 @@ func (m *Keeper) findRollback(w cluster.Witness) string {
 			l, ok := held[b.Lease]
 			switch {
 			case !ok && max(w.Gen, 1) > max(m.Generation.of(w.Cluster).Seen, 1):
-				return fmt.Sprintf("its disk holds block %s of subnet %s as its own, and the registry does not: the disk was set back, or the registry was rebuilt while this host was away", b.Prefix, b.Pool)
+				return fmt.Sprintf("block %s of subnet %s is stored on this host, but the cluster state has no such lease; either the disk was rolled back or the cluster state was rebuilt while this host was offline", b.Prefix, b.Pool)
 			case !ok:
-				return fmt.Sprintf("its disk holds block %s of subnet %s as its own, which it had given back according to another host: the disk was set back", b.Prefix, b.Pool)
+				return fmt.Sprintf("the disk was rolled back: block %s of subnet %s is stored on this host, but another host reports that it was released", b.Prefix, b.Pool)
 			}
 			for _, a := range l.Without {
 				if b.Covers(a) {
-					return fmt.Sprintf("its disk holds address %s of subnet %s as its own, which it had given back according to another host: the disk was set back", a, b.Pool)
+					return fmt.Sprintf("the disk was rolled back: address %s of subnet %s is stored as leased to this host, but another host reports that it was released", a, b.Pool)
 				}
 			}
 		}
@@ -63,7 +63,7 @@ func (m *Keeper) Suspect() string {
 	case m.Doubt != "":
 		return m.Doubt
 	case !m.Settled:
-		return "the other hosts have not been asked yet whether its disk is the newest"
+		return "this host has not yet checked with the other hosts whether its disk is up to date"
 	}
 	return ""
 }
@@ -79,7 +79,7 @@ func (e *Untrusted) Error() string {
 	if e.Refused {
 		return text
 	}
-	return text + "; they are used again as soon as the cluster confirms them: see isthmus status, and bring this host in reach of the others"
+	return text + "; the blocks are used again as soon as the cluster confirms them, so make sure that this host can reach the other hosts, and see isthmus status"
 }
 
 // CheckTrusted returns *Untrusted while there is doubt about the disk. Every step
@@ -154,7 +154,7 @@ func (m *Keeper) WhyCutOff() string {
 	if !m.Generation.pending() {
 		return ""
 	}
-	return fmt.Sprintf("the registry of the cluster was rebuilt (generation %d), and has not confirmed the blocks of this host yet", m.Generation.Seen)
+	return fmt.Sprintf("the cluster state was rebuilt (generation %d) and has not yet confirmed this host's address blocks", m.Generation.Seen)
 }
 
 // empty reports whether there is nothing that a registry would have to confirm.

@@ -19,8 +19,8 @@ import (
 
 // What a caller may want to tell apart, besides *NAK.
 var (
-	ErrSilent = errors.New("no DHCP server answers")
-	ErrOwn    = errors.New("the DHCP server offers the address of this host itself: it tells clients apart by MAC; let the host's own DHCP client send a client identifier")
+	ErrSilent = errors.New("no DHCP server responded")
+	ErrOwn    = errors.New("the DHCP server offered this host's own address because it identifies clients by MAC address; configure the host's DHCP client to send a client identifier")
 )
 
 // retransmissions are the waits after each copy of a message, less up to a tenth. They begin below the 4 s of RFC 2131
@@ -69,7 +69,7 @@ func (c *Client) sooner(t time.Duration) time.Duration {
 // open opens the interface of r, and completes r.
 func (c *Client) open(r *Request) (lan.Wire, error) {
 	if len(r.ClientID) < 2 || len(r.ClientID) > 255 {
-		return nil, errors.New("a client identifier of 2 to 255 bytes is needed")
+		return nil, errors.New("the client identifier must be 2 to 255 bytes long")
 	}
 	open := c.Open
 	if open == nil {
@@ -104,7 +104,7 @@ func (c *Client) Regain(ctx context.Context, l Lease) (Lease, error) {
 	r.Exact = true
 	fresh, err := c.obtain(ctx, r, false)
 	if err != nil {
-		return Lease{}, fmt.Errorf("regain address %s by DHCP on %s: %w", l.Prefix.Addr(), l.Interface, err)
+		return Lease{}, fmt.Errorf("reacquire address %s by DHCP on %s: %w", l.Prefix.Addr(), l.Interface, err)
 	}
 	fresh.Exact = l.Exact
 	return fresh, nil
@@ -145,7 +145,7 @@ func (c *Client) obtain(ctx context.Context, r Request, persist bool) (l Lease, 
 		l, err = c.grant(ctx, w, step{ask: request(r, addr, offer), persist: persist && addr == offered}, Lease{})
 		_, refused := errors.AsType[*NAK](err)
 		if addr != offered && (refused || errors.Is(err, ErrSilent) && ctx.Err() == nil) {
-			return Lease{}, &NAK{offer.server(), fmt.Sprintf("it offers %s instead", offered)}
+			return Lease{}, &NAK{offer.server(), fmt.Sprintf("it offered %s instead", offered)}
 		}
 		if !refused {
 			break
@@ -266,7 +266,7 @@ func (c *Client) grant(ctx context.Context, w lan.Wire, s step, l Lease) (Lease,
 	}
 	// In the state REQUESTING the ACK decides. An address that is in use cannot change.
 	if fresh.Addr != cmp.Or(s.ciaddr, s.Addr) && (l.Prefix.IsValid() || s.Exact) {
-		return Lease{}, &NAK{fresh.Server, fmt.Sprintf("it acknowledges %s instead", fresh.Addr)}
+		return Lease{}, &NAK{fresh.Server, fmt.Sprintf("it acknowledged %s instead", fresh.Addr)}
 	}
 	if !fresh.Expires.IsZero() { // RFC 2131 section 4.4.5
 		fresh.Rebind = fresh.Renew.Add(c.sooner(fresh.Rebind.Sub(fresh.Renew)))

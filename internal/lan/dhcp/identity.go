@@ -54,7 +54,7 @@ func (ids Identities) Request(c Container) (Request, error) {
 		if s.Key.Addr == c.Addr || !ids.InUse(s.Key.Addr) {
 			free = append(free, s)
 		} else if !s.Idle && s.Lease.hasMAC(c.MAC) {
-			return r, fmt.Errorf("MAC address %s is in use by another container of this host: choose another --mac-address", c.MAC)
+			return r, fmt.Errorf("MAC address %s is in use by another container on this host; choose another --mac-address", c.MAC)
 		}
 	}
 	for _, matches := range []func(Container, Status) bool{byAddr, byMAC, byName, ids.anonymous} {

@@ -138,7 +138,7 @@ func (k *Keeper) put(key Key, h held) error {
 // remove forgets a lease. The caller holds writing.
 func (k *Keeper) remove(key Key) error {
 	if err := k.cfg.Store.Delete(key); err != nil {
-		return fmt.Errorf("forget the DHCP lease of %s: %w", key.Addr, err)
+		return fmt.Errorf("delete the DHCP lease of %s: %w", key.Addr, err)
 	}
 	k.replace(key, nil)
 	return nil
@@ -187,7 +187,7 @@ func (k *Keeper) prune(key Key, id []byte) {
 		}
 		if bytes.Equal(s.Lease.ClientID, id) || s.Lost && remembered > maxRemembered {
 			if err := k.remove(s.Key); err != nil {
-				k.cfg.Log.WithError(err).Warn("an obsolete DHCP lease is kept")
+				k.cfg.Log.WithError(err).Warn("cannot delete an obsolete DHCP lease")
 			}
 		}
 	}
@@ -240,7 +240,7 @@ func (k *Keeper) drop(key Key, send func(Lease) error) error {
 
 func (k *Keeper) logUnsent(key Key, err error) {
 	if err != nil {
-		k.cfg.Log.WithField("address", key.Addr.String()).WithError(err).Warn("the DHCP server was not told that an address is free; the lease will expire")
+		k.cfg.Log.WithField("address", key.Addr.String()).WithError(err).Warn("cannot notify the DHCP server that an address is no longer used; the lease will expire")
 	}
 }
 

@@ -31,7 +31,7 @@ const (
 )
 
 func (a action) String() string {
-	return [...]string{"wait", "confirm", "extend", "rebind", "regain", "change MAC", "give back"}[a]
+	return [...]string{"wait", "confirm", "extend", "rebind", "regain", "change MAC", "release"}[a]
 }
 
 // condition is the state of a lease that is not stored.
@@ -147,7 +147,7 @@ func (k *Keeper) maintain(ctx context.Context, key Key, old Lease, what action) 
 		renewed.condition = condition{confirmed: true, macRefused: h.macRefused, leave: h.leave}
 		if err = k.put(key, renewed); err == nil {
 			if what == regain {
-				log.Info("the DHCP lease was regained")
+				log.Info("reacquired a DHCP lease")
 			}
 			return
 		}
@@ -156,16 +156,16 @@ func (k *Keeper) maintain(ctx context.Context, key Key, old Lease, what action) 
 	switch {
 	case what == changeMAC && lost:
 		h.macRefused = true
-		log.Warn("the DHCP server refuses an address for the MAC that its container has")
+		log.Warn("the DHCP server refused to move a lease to the MAC address of its container")
 	case what == changeMAC:
 		h.next = time.Now().Add(retryTime)
 	default:
 		h.lost = h.lost || lost
 		h.next = retry(h.Lease, h.condition, time.Now())
 		if h.problem != err.Error() && h.ended(time.Now()) {
-			log.Error("the DHCP lease of a container is lost; the server may assign its address to another machine")
+			log.Error("a container lost its DHCP lease; the server may assign the address to another device")
 		} else if h.problem != err.Error() {
-			log.Warn("a DHCP lease was not renewed")
+			log.Warn("cannot renew a DHCP lease")
 		}
 		h.problem = err.Error()
 	}
@@ -213,7 +213,7 @@ func (k *Keeper) giveBack(ctx context.Context, key Key, l Lease) {
 	released := h
 	released.Released, released.Expires = true, time.Now() // Earlier releases know only Expires.
 	if err := k.put(key, released); err != nil {
-		k.cfg.Log.WithError(err).Warn("an unused DHCP lease is kept")
+		k.cfg.Log.WithError(err).Warn("cannot release an unused DHCP lease")
 		h.leave = time.Now().Add(retryTime)
 		k.replace(key, &h)
 	} else if !moved {

@@ -144,9 +144,9 @@ type NAK struct {
 
 func (n *NAK) Error() string {
 	if n.Message != "" {
-		return fmt.Sprintf("DHCP server %s refuses the address: %s", n.Server, n.Message)
+		return fmt.Sprintf("DHCP server %s refused the address: %s", n.Server, n.Message)
 	}
-	return fmt.Sprintf("DHCP server %s refuses the address", n.Server)
+	return fmt.Sprintf("DHCP server %s refused the address", n.Server)
 }
 
 // server is who sent an answer.
@@ -163,7 +163,7 @@ func (a answer) lease(r Request, asked time.Time) (Lease, error) {
 	l := Lease{Request: r, Server: a.server(), ServerMAC: a.fromMAC, Granted: asked, Domain: a.DomainName()}
 	l.Addr = addrOf(a.YourIPAddr)
 	if !l.Addr.IsValid() {
-		return l, errors.New("the answer names no address")
+		return l, errors.New("the DHCP reply contains no address")
 	}
 	bits := 32
 	if mask := a.SubnetMask(); len(mask) == 4 {
@@ -183,7 +183,7 @@ func (a answer) lease(r Request, asked time.Time) (Lease, error) {
 	const infinite = 0xffffffff * time.Second
 	switch {
 	case whole <= 0:
-		return l, errors.New("the answer names no lease time")
+		return l, errors.New("the DHCP reply contains no lease time")
 	case whole == infinite:
 		return l, nil
 	}

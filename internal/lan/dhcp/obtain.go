@@ -56,16 +56,16 @@ func (k *Keeper) Obtain(ctx context.Context, group string, r Request) (Lease, er
 			return h.Lease, k.save(key, held{Lease: h.Lease, condition: condition{confirmed: h.confirmed}})
 		}
 		if holder == r.MAC.String() { // A DECLINE would end the lease of the other container.
-			return Lease{}, fmt.Errorf("MAC address %s is already in use on the LAN, with address %s: stop the other container or machine, or choose another --mac-address", r.MAC, key.Addr)
+			return Lease{}, fmt.Errorf("MAC address %s is already in use on the LAN, with address %s; stop the other container or device, or choose another --mac-address", r.MAC, key.Addr)
 		}
-		err = fmt.Errorf("DHCP server %s gives address %s, which %s on the LAN answers for", h.Server, key.Addr, holder)
+		err = fmt.Errorf("DHCP server %s assigned address %s, which is in use on the LAN by %s", h.Server, key.Addr, holder)
 		if derr := k.Decline(ctx, key, "in use by "+holder); derr != nil {
 			return Lease{}, fmt.Errorf("%w; %w", err, derr)
 		}
 		if try == declines {
 			return Lease{}, err
 		}
-		k.cfg.Log.WithField("interface", r.Interface).WithError(err).Warn("address of the DHCP server declined")
+		k.cfg.Log.WithField("interface", r.Interface).WithError(err).Warn("declined an address from the DHCP server")
 	}
 }
 
@@ -128,7 +128,7 @@ func (k *Keeper) negotiate(ctx context.Context, c client, r Request) (held, erro
 			h.Hostname, h.UserMAC, h.confirmed = r.Hostname, r.UserMAC, h.Hostname == r.Hostname
 			return h, nil
 		}
-		err = fmt.Errorf("the DHCP lease of %s was released before it was used: start the container again", a.key.Addr)
+		err = fmt.Errorf("the DHCP lease of %s was released before it was used; start the container again", a.key.Addr)
 	}
 	if valid && errors.Is(err, ErrSilent) {
 		a.cancel()
@@ -166,7 +166,7 @@ func (k *Keeper) markLost(key Key) {
 func (k *Keeper) resume(h held, cause error) held {
 	k.markSilent(h.Interface)
 	k.cfg.Log.WithFields(map[string]any{"address": h.Prefix.Addr().String(), "interface": h.Interface}).WithError(cause).
-		Warn("a DHCP lease that has not expired is used without confirmation")
+		Warn("using an unexpired DHCP lease without confirmation from the server")
 	return h
 }
 
@@ -240,10 +240,10 @@ func (k *Keeper) await(ctx context.Context, a *attempt, skip bool) error {
 		}
 	}
 	if k.cfg.Client.LastHeard(ifname).After(start) {
-		return fmt.Errorf("%w this client on %s, although a server answers other clients: the server is busy or has no free address; start the container again", ErrSilent, ifname)
+		return fmt.Errorf("%w to this client on %s, although a server responds to other clients, so the server is busy or has no free address; start the container again", ErrSilent, ifname)
 	}
 	k.markSilent(ifname)
-	return fmt.Errorf("%w on %s: check the server and the cable, and start the container again", ErrSilent, ifname)
+	return fmt.Errorf("%w on %s; check the server and the cable, and start the container again", ErrSilent, ifname)
 }
 
 // save stores the lease of a client that is starting. It refuses an address that another client of this host uses, which
@@ -265,5 +265,5 @@ func (k *Keeper) save(key Key, h held) error {
 type conflict struct{ Lease }
 
 func (c *conflict) Error() string {
-	return fmt.Sprintf("DHCP server %s gives address %s, which another container of this host uses", c.Server, c.Prefix.Addr())
+	return fmt.Sprintf("DHCP server %s assigned address %s, which is in use by another container on this host", c.Server, c.Prefix.Addr())
 }

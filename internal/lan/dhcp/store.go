@@ -82,7 +82,7 @@ func (s Bolt) Load() (map[Key]Lease, error) {
 			cut := bytes.LastIndexByte(name, 0)
 			addr, err := netip.ParseAddr(string(name[cut+1:]))
 			if err != nil || cut < 0 {
-				return fmt.Errorf("key %q is not one of a lease", name)
+				return fmt.Errorf("invalid lease key %q", name)
 			}
 			if err := json.Unmarshal(value, &e); err != nil {
 				return fmt.Errorf("key %q: %w", name, err)
