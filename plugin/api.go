@@ -38,7 +38,7 @@ func post[Req, Resp any](s *server, bound time.Duration, fn func(*server, contex
 			resp, err = fn(s, ctx, *req)
 		}
 		if err != nil {
-			s.log.WithField("request", r.URL.Path).WithError(err).Warn("request refused")
+			s.log.WithField("request", r.URL.Path).WithError(err).Warn("API request failed")
 			encodeError(w, err)
 			return
 		}

@@ -63,7 +63,7 @@ func openBGP(c bgp.Config, db *bbolt.DB, vtep netip.Addr, id cluster.HostID, d *
 	}
 	boot, err := bootID()
 	if err != nil {
-		return nil, fmt.Errorf("read the boot id: %w", err)
+		return nil, fmt.Errorf("read boot ID: %w", err)
 	}
 	err = db.Update(func(tx *bbolt.Tx) error {
 		bucket, err := tx.CreateBucketIfNotExists(bgpBucket)
@@ -74,7 +74,7 @@ func openBGP(c bgp.Config, db *bbolt.DB, vtep netip.Addr, id cluster.HostID, d *
 		return bucket.Put(bootKey, boot)
 	})
 	if err != nil {
-		return nil, fmt.Errorf("store the boot id: %w", err)
+		return nil, fmt.Errorf("store boot ID: %w", err)
 	}
 	c.Imported = func(imports []bgp.Import) {
 		set := map[netip.Prefix][][]netip.Addr{}
@@ -94,7 +94,7 @@ func routerID(vtep netip.Addr, id cluster.HostID) (netip.Addr, error) {
 	}
 	raw, err := hex.DecodeString(string(id))
 	if err != nil || len(raw) < 4 {
-		return netip.Addr{}, fmt.Errorf("make a BGP router id: host id %q is not a hexadecimal number", id)
+		return netip.Addr{}, fmt.Errorf("derive BGP router ID: host ID %q is not a hexadecimal number", id)
 	}
 	return netip.AddrFrom4([4]byte(raw)), nil
 }
@@ -130,7 +130,7 @@ func (b *bgpRoutes) announce() {
 		routes = append(routes, bgp.Route{Prefix: p, NextHop: via})
 	}
 	if err := b.speaker.Announce(routes); err != nil {
-		b.log.WithError(err).Error("announce this host's blocks")
+		b.log.WithError(err).Error("cannot announce the address blocks of this host")
 	}
 }
 

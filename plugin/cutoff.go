@@ -82,7 +82,7 @@ func (c *cutOff) prepare(ctx context.Context, gen uint64) error {
 	}
 	c.update()
 	if err := c.driver.Sync(ctx, 0); err != nil {
-		return fmt.Errorf("cut this host's containers off: %w", err)
+		return fmt.Errorf("fence local containers: %w", err)
 	}
 	return nil
 }
@@ -94,9 +94,9 @@ func (c *cutOff) confirm(ctx context.Context) bool {
 		_, err = c.ledger.Propose(ctx, cluster.Command{Confirm: &cluster.Confirm{}})
 	}
 	if err != nil {
-		c.log.WithError(err).Debug("cannot confirm yet that this host's containers are cut off")
+		c.log.WithError(err).Debug("cannot yet confirm to the cluster that local containers are fenced")
 		return false
 	}
-	c.log.Info("confirmed that this host's containers are cut off: what it held is free for others")
+	c.log.Info("confirmed to the cluster that local containers are fenced; other hosts can now use the addresses of this host")
 	return true
 }

@@ -113,18 +113,18 @@ func (l *dhcpLeases) parent(ctx context.Context, pool cluster.PoolKey) (driver.L
 		at, ok := l.driver.LAN(pool)
 		switch {
 		case !ok:
-			return at, errors.New("no network of isthmus on this host connects the subnet to a LAN, so no DHCP server can be asked: use mode macvlan or ipvlan")
+			return at, errors.New("cannot reach a DHCP server, because no isthmus network on this host connects the subnet to a LAN; use mode macvlan or ipvlan")
 		case !at.Missing:
 			return at, nil
 		case len(l.identities(pool).Leases) > 0 || !notify.Wait(ctx, nil, linkEvery):
-			return at, problem.Temporary(fmt.Errorf("parent %s does not exist, so no DHCP server can be asked: see isthmus status", at.Link))
+			return at, problem.Temporary(fmt.Errorf("cannot reach a DHCP server, because parent interface %s does not exist; see isthmus status", at.Link))
 		}
 	}
 }
 
 // errUnidentified postpones a start until the restarter repeats it, and thereby knows the container.
-var errUnidentified = problem.Temporary(errors.New("engines before version 29 do not tell which container is starting, and a container with --mac-address must get its previous address: " +
-	"isthmus starts the containers of this network one at a time as soon as the engine has booted; a network with --ipam-driver " + dhcpDriver + " avoids this delay"))
+var errUnidentified = problem.Temporary(errors.New("Docker before version 29 does not report which container is starting, and a container with --mac-address must get its previous address; " +
+	"isthmus will start the containers of this network one at a time as soon as Docker has finished starting; a network with --ipam-driver " + dhcpDriver + " avoids this delay"))
 
 // identify finds out as much as possible about the container for which Docker requests an address.
 func (l *dhcpLeases) identify(ctx context.Context, pool cluster.PoolKey, e ipam.Endpoint, at driver.LAN) (c dhcp.Container, err error) {
@@ -144,7 +144,7 @@ func (l *dhcpLeases) identify(ctx context.Context, pool cluster.PoolKey, e ipam.
 	case !at.Shared && l.engine.Given() && !l.engine.Booting(ctx):
 		mac, known, lookup := l.engine.FirstMAC(ctx, e.Name, func(id string) bool { return l.driver.IsOn(id, pool) })
 		if lookup != nil {
-			l.log.WithError(lookup).WithField("container", e.Name).Warn("the engine does not tell whether a container has a --mac-address")
+			l.log.WithError(lookup).WithField("container", e.Name).Warn("cannot ask Docker whether the container has a --mac-address")
 		}
 		if known {
 			c.Origin = dhcp.Chosen
@@ -222,7 +222,7 @@ func (l *dhcpLeases) obtainExact(ctx context.Context, pool cluster.PoolKey, c dh
 	}
 	_, err = l.obtain(ctx, pool, r, at)
 	if _, refused := errors.AsType[*dhcp.NAK](err); refused {
-		return fmt.Errorf("%w: give the container a --mac-address and reserve %s for that MAC at the server, or leave --ip out", err, c.Addr)
+		return fmt.Errorf("%w; give the container a --mac-address and reserve %s for that MAC address on the DHCP server, or omit --ip", err, c.Addr)
 	}
 	return err
 }
@@ -269,7 +269,7 @@ func (l *dhcpLeases) updateNames(leases []dhcp.Status, endpoints map[string]engi
 				err = errors.Join(err, l.SetMAC(s.Key, j.MAC, true))
 			}
 			if err != nil {
-				l.log.WithError(err).WithField("container", name).Warn("the DHCP lease of a container was not updated")
+				l.log.WithError(err).WithField("container", name).Warn("cannot update the DHCP lease of the container")
 			}
 		}
 	}
@@ -320,7 +320,7 @@ func (l *dhcpLeases) release(ctx context.Context, which func(dhcp.Status) bool) 
 			continue
 		}
 		if err := l.Keeper.Release(ctx, s.Key); err != nil {
-			l.log.WithField("address", s.Key.Addr.String()).WithError(err).Warn("address is not given back to the DHCP server")
+			l.log.WithField("address", s.Key.Addr.String()).WithError(err).Warn("cannot release the DHCP lease")
 		}
 	}
 }

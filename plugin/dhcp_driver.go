@@ -47,7 +47,7 @@ var dhcpRoutes = []route{
 func (s *server) serveDHCPDriver(ctx context.Context, l net.Listener) error {
 	handler := s.protocol(`{"Implements": ["IpamDriver"]}`, dhcpRoutes)
 	if err := serveUntil(ctx, &http.Server{Handler: handler, ReadHeaderTimeout: 5 * time.Second}, l); err != nil {
-		return fmt.Errorf("serve the socket of %s: %w", dhcpDriver, err)
+		return fmt.Errorf("serve %s socket: %w", dhcpDriver, err)
 	}
 	return nil
 }

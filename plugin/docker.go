@@ -96,7 +96,7 @@ func (s *server) serveCall(w http.ResponseWriter, r *http.Request, rt route) {
 	case len(body) > maxBody:
 		err = badRequest{fmt.Errorf("read request: more than %d bytes", maxBody)}
 	case len(body) == 0 && !rt.bodiless:
-		err = badRequest{errors.New("read request: empty body, as in a retry of the engine after a lost connection; do it again")}
+		err = badRequest{errors.New("read request: empty body, which Docker sends when it retries a call after losing the connection; repeat the command")}
 	}
 	var resp any
 	if err == nil {
@@ -106,11 +106,11 @@ func (s *server) serveCall(w http.ResponseWriter, r *http.Request, rt route) {
 	s.metrics.Called(rt.method, took, err)
 	log = log.WithField("took", took.Round(time.Millisecond))
 	if err != nil {
-		log.WithError(err).Warn("call refused")
+		log.WithError(err).Warn("Docker API call failed")
 		encodeError(w, s.markTemporary(rt.method, err))
 		return
 	}
-	log.Debug("call answered")
+	log.Debug("Docker API call succeeded")
 	sdk.EncodeResponse(w, resp, false)
 }
 
@@ -161,8 +161,8 @@ func (s *server) run(rt route, body []byte, log logrus.FieldLogger) (any, error)
 		defer cancel()
 		defer func() {
 			if p := recover(); p != nil {
-				log.WithField("panic", p).WithField("stack", string(debug.Stack())).Error("call panicked")
-				done <- result{err: fmt.Errorf("answer %s: internal error: %v; the plugin's log has more", rt.method, p)}
+				log.WithField("panic", p).WithField("stack", string(debug.Stack())).Error("Docker API call panicked")
+				done <- result{err: fmt.Errorf("handle %s: internal error: %v; see the plugin log for details", rt.method, p)}
 			}
 		}()
 		v, err := rt.call(ctx, s, body)
@@ -172,7 +172,7 @@ func (s *server) run(rt route, body []byte, log logrus.FieldLogger) (any, error)
 	case r := <-done:
 		return r.v, r.err
 	case <-time.After(bound):
-		return nil, problem.Temporary(fmt.Errorf("answer %s: not done within %s; see isthmus status, then try again", rt.method, bound))
+		return nil, problem.Temporary(fmt.Errorf("handle %s: timed out after %s; check isthmus status, then try again", rt.method, bound))
 	}
 }
 

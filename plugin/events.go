@@ -141,10 +141,10 @@ func began(version string, log []report.Event) report.Event {
 		return e
 	}
 	if former := startText.FindStringSubmatch(log[i].Text)[1]; former != version {
-		e.Text += "; before, it was " + former
+		e.Text += "; the previous version was " + former
 	}
 	if !slices.ContainsFunc(log[i:], func(e report.Event) bool { return e.Text == stopText }) {
-		e.Level, e.Text = "warning", e.Text+"; before, it was killed or the host went down"
+		e.Level, e.Text = "warning", e.Text+"; the previous run was killed or the host went down"
 	}
 	return e
 }
@@ -165,18 +165,18 @@ func (s *server) tellEnd(reason error) {
 	var move underlay.Move
 	switch {
 	case errors.Is(reason, errRotated):
-		text = "the cluster's key was replaced"
+		text = "the cluster key was rotated"
 	case errors.As(reason, &move):
 		tellMove(s.history, s.log, move)
 		return
 	case errors.Is(reason, errAdopted):
-		text = "this machine goes on as the host whose state it has, by isthmus adopt"
+		text = "this machine took over the identity of the host whose state it has (isthmus adopt)"
 	case errors.Is(reason, errReset):
 		s.history.Clear()
-		text = "this host was reset: it is a new one now"
+		text = "this host was reset and has a new identity"
 	case errors.Is(reason, errLeft):
 		s.history.Clear()
-		text = "this host left its cluster, by isthmus leave"
+		text = "this host left its cluster (isthmus leave)"
 	default:
 		return
 	}

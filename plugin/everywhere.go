@@ -74,7 +74,7 @@ func (e networkEngine) driverName(ctx context.Context) (string, error) {
 	}
 	name, err := e.DriverName(ctx, socket)
 	if err == nil && name == "" {
-		err = errors.New("the engine behind the socket does not know this plugin")
+		err = errors.New("the Docker Engine at the configured socket does not have this plugin installed")
 	}
 	return name, err
 }
@@ -136,7 +136,7 @@ func (e networkEngine) Create(ctx context.Context, t cluster.Template) (string, 
 	}
 	for _, n := range made {
 		if n.ID == id && !n.Template.NoIPv4 { // it has a subnet more, and would be another network
-			return "", errors.Join(errors.New("engines before 28 make no network without IPv4: upgrade this one"), e.Remove(ctx, id))
+			return "", errors.Join(errors.New("Docker before version 28 cannot create a network without IPv4; upgrade Docker on this host"), e.Remove(ctx, id))
 		}
 	}
 	return id, nil

@@ -86,7 +86,7 @@ func callHost[Req, Resp any](ctx context.Context, o otherHosts, host cluster.Hos
 		resp, err = transport.Call[Req, Resp](ctx, o.transport, at, method, req)
 	}
 	if err != nil {
-		return resp, fmt.Errorf("ask host %s: %w", o.ledger.Registry().HostName(host), err)
+		return resp, fmt.Errorf("contact host %s: %w", o.ledger.Registry().HostName(host), err)
 	}
 	return resp, nil
 }
@@ -98,7 +98,7 @@ func (o otherHosts) address(host cluster.HostID) (netip.AddrPort, error) {
 		at = o.ledger.Registry().Hosts[host].Address
 	}
 	if !at.IsValid() {
-		return at, errors.New("nobody knows its address")
+		return at, errors.New("the address of the host is unknown")
 	}
 	return at, nil
 }
@@ -166,7 +166,7 @@ func (r *memberRoutes) Routes(ctx context.Context) ([]netip.Prefix, error) {
 		wg.Go(func() {
 			routes, err := r.ask(ctx, m.Address)
 			if err != nil {
-				r.log.WithField("peer", m.Info.Name).WithError(err).Warn("a member does not say where its routes lead: a pool may overlap one of them")
+				r.log.WithField("peer", m.Info.Name).WithError(err).Warn("cannot fetch the routes of a member; a new address pool may overlap one of its routes")
 				return
 			}
 			r.mu.Lock()

@@ -36,9 +36,9 @@ import (
 
 // Reasons for which an instance ends while the plugin goes on.
 var (
-	errAdopted = errors.New("this machine goes on as another one")
+	errAdopted = errors.New("this machine took over the identity of another machine")
 	errReset   = errors.New("this host was reset")
-	errLeft    = errors.New("this host left its cluster; to join again, disable and enable the plugin, or start it again")
+	errLeft    = errors.New("this host left its cluster; to join again, disable and enable the plugin, or restart it")
 )
 
 // instance is all parts of the plugin, plugged together for one underlay address.
@@ -100,7 +100,7 @@ type instance struct {
 func (n *instance) info(ctx context.Context, u kernel.UnderlayLink) cluster.HostInfo {
 	near, far, err := n.kernel.ForwardingAddrs6(ctx, u.Name)
 	if err != nil {
-		n.log.WithError(err).Debug("cannot tell by which address IPv6 comes here without a tunnel")
+		n.log.WithError(err).Debug("cannot determine the IPv6 address at which this host receives routed traffic")
 	} else {
 		n.near6, n.far6 = near, far
 	}
@@ -126,34 +126,34 @@ func (n *instance) Run(ctx context.Context) error {
 	group, ctx := errgroup.WithContext(ctx)
 	// Users may meet these names in errors.
 	for name, run := range map[string]func(context.Context) error{
-		"ledger": func(ctx context.Context) error {
+		"cluster state": func(ctx context.Context) error {
 			n.router.AskFirst(ctx, n.ledger.ID() == "")
 			return n.ledger.Run(ctx)
 		},
-		"gossip":           n.runGossip,
-		"ipam":             n.ipam.Run,
-		"driver":           n.driver.Run,
-		"BGP":              n.bgp.Run,
-		"underlay":         n.underlay.Run,
-		"probes":           n.prober.Run,
-		"path prober":      n.paths.Run,
-		"relays":           n.relays.Run,
-		"router":           n.router.Run,
-		"detour":           n.detour().Run,
-		"address probe":    n.rival.Run,
-		"lookout":          n.runLookout,
-		"names":            n.runNames,
-		"removed networks": n.forgetRemoved,
-		"everywhere":       n.everywhere.Run,
-		"addresses":        n.hosts.shareAddresses,
-		"keys":             n.renewAndFetchKeys,
-		"cut-off":          n.cutOff.Run,
-		"LAN prober":       n.lan.prober.Run,
-		"DHCP leases":      n.dhcp.Run,
-		"DHCP names":       func(ctx context.Context) error { return n.dhcp.followNames(ctx, n.names.containers) },
-		"restarter":        n.runRestarter,
-		"events":           n.observe,
-		"end": func(ctx context.Context) error {
+		"gossip":                      n.runGossip,
+		"ipam":                        n.ipam.Run,
+		"driver":                      n.driver.Run,
+		"BGP":                         n.bgp.Run,
+		"underlay":                    n.underlay.Run,
+		"probes":                      n.prober.Run,
+		"path prober":                 n.paths.Run,
+		"relays":                      n.relays.Run,
+		"NAT detection":               n.router.Run,
+		"underlay failover":           n.detour().Run,
+		"duplicate address detection": n.rival.Run,
+		"liveness checks":             n.runLookout,
+		"service discovery":           n.runNames,
+		"network cleanup":             n.forgetRemoved,
+		"everywhere":                  n.everywhere.Run,
+		"member addresses":            n.hosts.shareAddresses,
+		"key rotation":                n.renewAndFetchKeys,
+		"fencing":                     n.cutOff.Run,
+		"LAN prober":                  n.lan.prober.Run,
+		"DHCP leases":                 n.dhcp.Run,
+		"DHCP names":                  func(ctx context.Context) error { return n.dhcp.followNames(ctx, n.names.containers) },
+		"restarter":                   n.runRestarter,
+		"events":                      n.observe,
+		"instance": func(ctx context.Context) error {
 			select {
 			case err := <-n.end:
 				return err
@@ -238,7 +238,7 @@ func (s *server) runInstances(ctx context.Context) error {
 		case errors.As(err, new(underlay.Move)), errors.Is(err, errAdopted), errors.Is(err, errRotated):
 			continue
 		case errors.Is(err, ledger.ErrDissolved):
-			s.log.Info("the cluster of this host had no networks, and is no more")
+			s.log.Info("the cluster of this host had no networks and was dissolved")
 			continue
 		case errors.Is(err, errLeft):
 			s.log.Info("this host left its cluster")
@@ -252,12 +252,12 @@ func (s *server) runInstances(ctx context.Context) error {
 			return nil
 		case errors.Is(err, errReset):
 			if err = wipe(s.cfg.State); err == nil {
-				s.log.Info("reset: this is a new host now")
+				s.log.Info("reset complete; this host has a new identity")
 				continue
 			}
 		case ctx.Err() != nil:
 			if err != nil {
-				s.log.WithError(err).Warn("stopped, but not in order")
+				s.log.WithError(err).Warn("shutdown was not clean")
 			}
 			return nil
 		}
@@ -285,7 +285,7 @@ func (s *server) runInstance(ctx context.Context) error {
 		return err
 	}
 	err = n.Run(ctx)
-	s.gate.Shut(errors.New("isthmus is starting again"))
+	s.gate.Shut(errors.New("isthmus is restarting"))
 	return errors.Join(err, n.close())
 }
 

@@ -60,7 +60,7 @@ func (p *lanProbe) ask(ctx context.Context, link string, a netip.Addr) (cluster.
 	defer cancel()
 	held, err := p.prober.Probe(ctx, link, a)
 	if err != nil {
-		p.log.WithFields(logrus.Fields{"interface": link, "address": a.String()}).WithError(err).Warn("nobody could be asked whether an address is free")
+		p.log.WithFields(logrus.Fields{"interface": link, "address": a.String()}).WithError(err).Warn("cannot probe the LAN to check whether the address is free")
 	}
 	mac, taken := held[a]
 	return mac, taken

@@ -33,7 +33,7 @@ func (n *instance) remove(ctx context.Context, req report.RemoveRequest) (report
 		return report.Removed{}, badRequest{fmt.Errorf("remove host: %w", err)}
 	}
 	if h.ID == n.id {
-		return report.Removed{}, badRequest{fmt.Errorf("remove host %s: that is this host; use `isthmus leave`", h.Name)}
+		return report.Removed{}, badRequest{fmt.Errorf("remove host %s: a host cannot remove itself; use `isthmus leave`", h.Name)}
 	}
 	if req.Dead && !req.Force {
 		if err := n.checkDead(ctx, h); err != nil {
@@ -59,14 +59,14 @@ func (n *instance) remove(ctx context.Context, req report.RemoveRequest) (report
 // removing one again changes nothing, unless it is dead: that frees what is kept for it.
 func findHost(r *cluster.Registry, members []cluster.Member, what string, dead bool) (cluster.Host, error) {
 	if what == "" {
-		return cluster.Host{}, errors.New("say which, by name or id")
+		return cluster.Host{}, errors.New("specify a host by name or ID")
 	}
 	found := r.HostsCalledNow(what, members)
 	switch {
 	case len(found) == 1, len(found) > 1 && found[0].Tombstone != found[1].Tombstone, len(found) > 1 && found[0].Tombstone && !dead:
 		return found[0], nil
 	case len(found) > 1:
-		return cluster.Host{}, fmt.Errorf("%s may be %s or %s: give the id", what, whichHost(found[0], members), whichHost(found[1], members))
+		return cluster.Host{}, fmt.Errorf("%s is ambiguous: it matches %s and %s; specify the host ID", what, whichHost(found[0], members), whichHost(found[1], members))
 	}
 	if slices.ContainsFunc(members, func(m cluster.Member) bool {
 		return m.State == cluster.Left && slices.Contains([]string{m.Info.Name, string(m.ID), m.ID.Short()}, what)
@@ -80,7 +80,7 @@ func findHost(r *cluster.Registry, members []cluster.Member, what string, dead b
 		}
 	}
 	slices.Sort(names)
-	return cluster.Host{}, fmt.Errorf("there is no host %s; there are %s", what, strings.Join(names, ", "))
+	return cluster.Host{}, fmt.Errorf("unknown host %s; the cluster has these hosts: %s", what, strings.Join(names, ", "))
 }
 
 // whichHost tells a host from another of its name.
@@ -95,7 +95,7 @@ func whichHost(h cluster.Host, members []cluster.Member) string {
 // and refuses while this one has others.
 func (n *instance) leave(ctx context.Context, _ struct{}) (_ report.Left, failed error) {
 	if c := n.driver.Attached(ctx); c > 0 {
-		return report.Left{}, fmt.Errorf("leave: %d containers of this host are attached: remove them and their networks first", c)
+		return report.Left{}, fmt.Errorf("leave: %d local containers are attached to isthmus networks; remove the containers and their networks first", c)
 	}
 	stay, err := n.everywhere.Withdraw(ctx)
 	defer func() {
@@ -112,7 +112,7 @@ func (n *instance) leave(ctx context.Context, _ struct{}) (_ report.Left, failed
 		ids = append(ids, strings.ReplaceAll(report.DockerText(net.Docker), ",", " ")) // to type, since a name may be any text
 	}
 	if len(held) > 0 {
-		return report.Left{}, fmt.Errorf("leave: this host has the networks %s: run `docker network rm %s` first, and `isthmus networks forget` for those that Docker does not have any more",
+		return report.Left{}, fmt.Errorf("leave: this host still has the networks %s; run `docker network rm %s` first, and `isthmus networks forget` for networks that no longer exist in Docker",
 			strings.Join(held, ", "), strings.Join(ids, " "))
 	}
 	n.dhcp.releaseAll(ctx)
@@ -127,7 +127,7 @@ func (n *instance) leave(ctx context.Context, _ struct{}) (_ report.Left, failed
 	bye, cancel := context.WithTimeout(ctx, goodByeBound)
 	defer cancel()
 	if err := n.gossip.Leave(bye); err != nil {
-		n.log.WithError(err).Warn("not all members heard the good-bye; they will see this host as failed")
+		n.log.WithError(err).Warn("not all members were notified that this host is leaving; the remaining members will report it as failed")
 	}
 	n.stop(errLeft)
 	return report.Left{}, nil
@@ -145,7 +145,7 @@ func (s *server) reset(ctx context.Context, req report.ResetRequest) (report.Res
 	ctx, cancel := context.WithTimeout(ctx, readyBound)
 	defer cancel()
 	if err := s.gate.Next(ctx, old); err != nil && !errors.Is(err, errLeft) {
-		return done, fmt.Errorf("this host was reset, but isthmus is not ready again: %w", err)
+		return done, fmt.Errorf("this host was reset, but isthmus is not ready yet: %w", err)
 	}
 	return done, nil
 }
@@ -169,15 +169,15 @@ func (s *server) resetNow(ctx context.Context, req report.ResetRequest) (*instan
 // resetUnready resets this host without an instance: damaged state may keep one from opening.
 func (s *server) resetUnready(ctx context.Context, req report.ResetRequest, reason error) (report.Reset, error) {
 	if !req.Force {
-		return report.Reset{}, fmt.Errorf("reset: isthmus is not ready, so nobody knows what is attached: --force if nothing is: %w", reason)
+		return report.Reset{}, fmt.Errorf("reset: cannot check for attached containers (use --force if there are none), because isthmus is not ready: %w", reason)
 	}
-	s.log.Warn("resetting this host without its state")
+	s.log.Warn("resetting this host without loading its state")
 	k, err := s.openKernel()
 	if err != nil {
 		return report.Reset{}, fmt.Errorf("reset: %w", err)
 	}
 	defer closeKernel(k)
-	return report.Reset{Left: []string{"the host was reset without its state: " + reason.Error()}}, resetWithout(ctx, k, s.cfg.State)
+	return report.Reset{Left: []string{"the host was reset without loading its state: " + reason.Error()}}, resetWithout(ctx, k, s.cfg.State)
 }
 
 // reset removes the networks of this host, gives back what it holds in the cluster as far as that can be reached, and
@@ -215,7 +215,7 @@ func (n *instance) reset(ctx context.Context, req report.ResetRequest) (report.R
 // mayReset refuses a reset while containers are attached, or if the cluster would lose its only voter.
 func (n *instance) mayReset(ctx context.Context) error {
 	if c := n.driver.Attached(ctx); c > 0 {
-		return fmt.Errorf("reset: %d containers of this host are attached: stop them, or cut them off by `isthmus reset --force`", c)
+		return fmt.Errorf("reset: %d local containers are attached to isthmus networks; stop them, or disconnect them with `isthmus reset --force`", c)
 	}
 	if st := n.ledger.Status(); st.Role == ledger.Voter && st.Quorum.Voters == 1 {
 		var others []string
@@ -226,7 +226,7 @@ func (n *instance) mayReset(ctx context.Context) error {
 		}
 		if len(others) > 0 {
 			slices.Sort(others)
-			return fmt.Errorf("reset: this host is the only voter of a cluster with %s: without it no network can be made there any more; --force if that is meant", strings.Join(others, ", "))
+			return fmt.Errorf("reset: this host is the only voter in a cluster with %s, which could no longer create networks without it; use --force to reset anyway", strings.Join(others, ", "))
 		}
 	}
 	return nil
@@ -246,7 +246,7 @@ func (n *instance) resign(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, resignBound)
 	defer cancel()
 	if err := n.ledger.Resign(ctx); err != nil {
-		n.log.WithError(err).Warn("this host keeps its vote")
+		n.log.WithError(err).Warn("cannot hand over the voter role; this host remains a voter")
 		return majorityWithout(n.id, n.ledger.Status(), n.gossip.Members())
 	}
 	return nil
@@ -281,12 +281,12 @@ func majorityWithout(host cluster.HostID, st ledger.Status, members []cluster.Me
 	if remain >= st.Quorum.Needed {
 		return nil
 	}
-	remedy := "try again when `isthmus status` has a leader"
+	remedy := "try again when `isthmus status` shows a leader"
 	if len(missing) > 0 {
 		slices.Sort(missing)
-		remedy = "try again when the votes of " + strings.Join(missing, ", ") + " are back or replaced"
+		remedy = "try again when the voters " + strings.Join(missing, ", ") + " are back online or have been replaced"
 	}
-	return fmt.Errorf("reset: this host is a voter, and without it %d of %d remain, %d needed: no network could be made in the cluster any more; %s; --force if that is meant",
+	return fmt.Errorf("reset: this host is a voter, and without it only %d of %d voters would be available (quorum is %d), so the cluster could no longer create networks; %s, or use --force to reset anyway",
 		remain, st.Quorum.Voters, st.Quorum.Needed, remedy)
 }
 
@@ -307,7 +307,7 @@ func (n *instance) giveBack(ctx context.Context, served bool) (left []string) {
 		}
 	}
 	if err := n.ipam.Drain(); err != nil { // it keeps addresses that a container is about to use
-		n.log.WithError(err).Debug("give up the blocks")
+		n.log.WithError(err).Debug("cannot release all address blocks")
 	}
 	for begun := time.Now(); ; {
 		err := n.proposeAll(ctx, departure(n.ledger.Registry(), n.id), begun.Add(giveBackBound))
@@ -366,7 +366,7 @@ func resetWithout(ctx context.Context, k kernel.Kernel, state string) error {
 // in case a removed network returns.
 func (n *instance) forget(ctx context.Context, req report.ForgetRequest) (report.Forgotten, error) {
 	if req.What == "" {
-		return report.Forgotten{}, badRequest{errors.New("forget network: say which, by Docker network id, VNI or subnet")}
+		return report.Forgotten{}, badRequest{errors.New("forget network: specify a Docker network ID, VNI or subnet")}
 	}
 	pools, err := n.driver.Forget(ctx, req.What)
 	if errors.Is(err, driver.ErrNoNetwork) {

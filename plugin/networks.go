@@ -120,7 +120,7 @@ func (s *removedNetworks) Run(ctx context.Context) error {
 		}
 		wait = listEvery
 		if err := s.compare(ctx); err != nil && !errors.Is(err, engine.ErrStopped) {
-			s.log.WithError(err).Warn("sweep did not end")
+			s.log.WithError(err).Warn("cannot clean up networks that were removed from Docker")
 		}
 	}
 }
@@ -130,7 +130,7 @@ func (s *removedNetworks) Run(ctx context.Context) error {
 func (s *removedNetworks) compare(ctx context.Context) error {
 	networks, err := s.list(ctx)
 	if err != nil {
-		return fmt.Errorf("list the engine's networks: %w", err)
+		return fmt.Errorf("list Docker networks: %w", err)
 	}
 	listed, missing := map[string]bool{}, map[string]bool{}
 	for _, n := range networks {
@@ -145,7 +145,7 @@ func (s *removedNetworks) compare(ctx context.Context) error {
 			missing[id] = true
 			continue
 		}
-		s.log.WithField("network", id).Info("Docker has this network no more: forgetting it")
+		s.log.WithField("network", id).Info("network no longer exists in Docker; removing it from isthmus")
 		if err := s.forget(ctx, id); err != nil {
 			missing[id] = true
 			errs = append(errs, err)

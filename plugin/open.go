@@ -62,10 +62,10 @@ func (s *server) open(ctx context.Context, k kernel.Kernel) (*instance, error) {
 			tellMove(s.history, s.log, underlay.Found(s.cfg.Advertise, last, u))
 		}
 		if err := underlay.Store(s.cfg.State, u); err != nil { // as on a full disk
-			s.log.WithError(err).Warn("the underlay will be looked up at the next start")
+			s.log.WithError(err).Warn("cannot store the underlay address; it will be detected again at the next start")
 		}
 	case err != nil && known: // networks and containers of this host need not wait for it
-		s.log.WithError(err).Warn("going on with the underlay that was")
+		s.log.WithError(err).Warn("cannot find the underlay interface; using the last known underlay address")
 		u, err = last, nil
 	}
 	if err != nil {
@@ -73,7 +73,7 @@ func (s *server) open(ctx context.Context, k kernel.Kernel) (*instance, error) {
 	}
 	if last, _ := os.ReadFile(filepath.Join(s.cfg.State, config.NameFile)); string(last) != s.cfg.Name {
 		if err := disk.WriteFile(filepath.Join(s.cfg.State, config.NameFile), []byte(s.cfg.Name)); err != nil {
-			s.log.WithError(err).Warn("this host needs its hostname at the next start")
+			s.log.WithError(err).Warn("cannot store the host name; the hostname must be set at the next start")
 		}
 	}
 	n, err := openInstance(cfg, k, s.sockets, u, s.log)

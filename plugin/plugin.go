@@ -40,13 +40,13 @@ func Serve(ctx context.Context, cfg config.Config, refused error) error {
 	if refused != nil && !managed() && !service() {
 		return refused
 	}
-	log.WithField("version", cfg.Version).WithField("key", cfg.Secret.String()).Info("isthmus begins")
+	log.WithField("version", cfg.Version).WithField("key", cfg.Secret.String()).Info("starting isthmus")
 	if managed() {
 		if err := protectHostMounts(); err != nil {
-			log.WithError(err).Info("mounts below the host's /etc and /proc stay writable for the plugin")
+			log.WithError(err).Info("cannot make the mounts below the host's /etc and /proc read-only for the plugin")
 		}
 		if err := linkProgram(programLink); err != nil {
-			log.WithError(err).Warnf("no link to this program in %s", programLink)
+			log.WithError(err).Warnf("cannot create the symbolic link %s to the isthmus binary", programLink)
 		}
 		cfg.KeyFile, cfg.PasswordFile = sourceOf(cfg.KeyFile), sourceOf(cfg.PasswordFile)
 	}
@@ -117,7 +117,7 @@ func linkProgram(link string) error {
 		return err
 	}
 	if was, err := os.Lstat(link); err == nil && was.Mode().Type() != fs.ModeSymlink {
-		return fmt.Errorf("%s is something else", link)
+		return fmt.Errorf("%s exists and is not a symbolic link", link)
 	}
 	program, err := os.Executable()
 	if err != nil {
@@ -145,7 +145,7 @@ func onHost(point string) (string, error) {
 	}
 	source, ok := mountOnHost(point, string(own), string(host))
 	if !ok {
-		return "", fmt.Errorf("no mount of the host has the plugin's %s", point)
+		return "", fmt.Errorf("no mount on the host contains the plugin's %s", point)
 	}
 	return source, nil
 }

@@ -62,7 +62,7 @@ func (s *server) addRescue(mux *http.ServeMux, name string, of func(n *instance,
 				done, err = fn(n, r, of(n, body))
 			}
 			if err != nil {
-				s.log.WithField("request", r.URL.Path).WithError(err).Warn("request refused")
+				s.log.WithField("request", r.URL.Path).WithError(err).Warn("API request failed")
 				encodeError(w, err)
 				return
 			}
@@ -89,7 +89,7 @@ func (n *instance) rescue(ctx context.Context, do rescue, force bool) (ledger.Re
 	return n.guarded(ctx, do, func([]ledger.Server) error { return nil })
 }
 
-var errRehearsed = errors.New("nothing was to be changed")
+var errRehearsed = errors.New("dry run")
 
 // rehearse refuses as rescue does, and else only says whom that would take for lost.
 func (n *instance) rehearse(ctx context.Context, do rescue) (report.Rehearsed, error) {
@@ -108,7 +108,7 @@ func (n *instance) rehearse(ctx context.Context, do rescue) (report.Rehearsed, e
 
 // guarded does a rescue if the voters that it does not hear seem lost, and last has nothing against it.
 func (n *instance) guarded(ctx context.Context, do rescue, last func(lost []ledger.Server) error) (done ledger.Report, err error) {
-	const harm = "a second registry would give out the same addresses"
+	const harm = "two independent copies of the cluster state would allocate the same addresses"
 	if own := n.linkProblems(); len(own) > 0 { // the registry may seem to be in reach for some seconds yet
 		return done, refusal(cutOffItself(own[0]), harm)
 	}
@@ -131,18 +131,18 @@ func (n *instance) checkDead(ctx context.Context, h cluster.Host) error {
 	}
 	return patiently(ctx, func() error {
 		if why := n.checkLost(ctx, []ledger.Server{{Host: h.ID, Name: h.Name, Address: h.Address}}); why != nil {
-			return refusal(why, "others would get the addresses of its containers")
+			return refusal(why, "other hosts would reuse the addresses of its containers")
 		}
 		return nil
 	})
 }
 
 func refusal(why error, harm string) error {
-	return fmt.Errorf("%w. Nothing was changed, since %s; --force only if they are lost for good all the same", why, harm)
+	return fmt.Errorf("%w. Nothing was changed, because %s; use --force only if you are sure that the hosts are permanently lost", why, harm)
 }
 
 func cutOffItself(p problem.Problem) error {
-	return fmt.Errorf("this host is cut off, and the others may be well: %w", p)
+	return fmt.Errorf("this host has lost connectivity, so the other hosts may still be healthy: %w", p)
 }
 
 // stillHeard is the refusal for hosts of which only gossip says that they live.
@@ -183,11 +183,11 @@ func (n *instance) checkLost(ctx context.Context, hosts []ledger.Server) error {
 }
 
 var signsOfLife = map[underlay.Life]string{
-	underlay.InLAN:   "its address answers in the LAN",
-	underlay.Pings:   "it answers ping",
-	underlay.Shut:    "its machine answers, though isthmus does not",
-	underlay.Refuses: "it answers, and turns this host away",
-	underlay.Answers: "it answers",
+	underlay.InLAN:   "its address responds on the LAN",
+	underlay.Pings:   "it responds to ping",
+	underlay.Shut:    "the machine responds, although isthmus does not",
+	underlay.Refuses: "it responds, but rejects this host",
+	underlay.Answers: "it responds",
 }
 
 // againstLost is nil if hosts are silent, though this one has a way to them.
@@ -195,14 +195,14 @@ func (s clusterFacts) againstLost(hosts []ledger.Server) error {
 	var living, heard []string
 	for _, h := range hosts {
 		if sign := signsOfLife[s.signs.Hosts[h.Host].Life]; sign != "" {
-			living = append(living, fmt.Sprintf("%s is not lost: %s", h.Name, sign))
+			living = append(living, fmt.Sprintf("%s is still running: %s", h.Name, sign))
 		}
 		if slices.ContainsFunc(s.expected, func(m cluster.Member) bool { return m.ID == h.Host && m.State == cluster.Alive }) {
 			heard = append(heard, h.Name)
 		}
 	}
 	if len(living) > 0 {
-		return fmt.Errorf("%s: type `isthmus doctor` there, or switch it off for good", strings.Join(living[:min(len(living), 5)], "; "))
+		return fmt.Errorf("%s; run `isthmus doctor` on that host, or shut it down permanently", strings.Join(living[:min(len(living), 5)], "; "))
 	}
 	if p, ok := problem.Find(s.lostOthers(), problem.LinkDown, problem.AddressLost, problem.RouterSilent); ok {
 		return cutOffItself(p)
@@ -213,7 +213,7 @@ func (s clusterFacts) againstLost(hosts []ledger.Server) error {
 		}
 	}
 	if len(heard) > 0 {
-		return stillHeard{fmt.Errorf("other hosts still hear of %s: mend the way there, or try again in a minute", cluster.Listed(heard))}
+		return stillHeard{fmt.Errorf("gossip still reports %s as alive; restore connectivity, or try again in a minute", cluster.Listed(heard))}
 	}
 	return nil
 }

@@ -36,7 +36,7 @@ import (
 //	renewAndFetchKeys  runs in each instance: it gives WireGuard a new key pair, and fetches a key that this host missed
 
 // errRotated ends an instance, so that the next one has the cluster's new key.
-var errRotated = errors.New("the cluster has a new key")
+var errRotated = errors.New("the cluster key was rotated")
 
 const (
 	rotatedFile = "rotated" // in the directory of the state
@@ -94,7 +94,7 @@ func readClusterKey(state string, given config.Secret) (r clusterKey, err error)
 		err = json.Unmarshal(b, &r)
 	}
 	if err != nil {
-		return r, fmt.Errorf("read the cluster's key: %w", err)
+		return r, fmt.Errorf("read cluster key: %w", err)
 	}
 	if string(given) != r.Key && !slices.Contains(r.Replaced, sumOf(string(given))) {
 		return clusterKey{Key: string(given)}, nil
@@ -118,7 +118,7 @@ func (v version) before(w version) bool {
 func (r clusterKey) next(keep time.Duration, now time.Time) (clusterKey, error) {
 	raw := make([]byte, 32)
 	if _, err := rand.Read(raw); err != nil {
-		return r, fmt.Errorf("make a key: %w", err)
+		return r, fmt.Errorf("generate key: %w", err)
 	}
 	former := slices.DeleteFunc(slices.Clone(r.Former), func(f formerKey) bool { return now.After(f.Until) })
 	return clusterKey{
@@ -165,7 +165,7 @@ func (r clusterKey) write(state, file string) error {
 		err = disk.WriteFile(filepath.Join(state, file), b)
 	}
 	if err != nil {
-		return fmt.Errorf("keep the cluster's new key: %w", err)
+		return fmt.Errorf("store new cluster key: %w", err)
 	}
 	return nil
 }
@@ -191,10 +191,10 @@ func (n *instance) answerKeys() {
 	})
 	transport.Handle(n.transport, takeKeyMethod, func(_ context.Context, from cluster.HostID, r clusterKey) (struct{}, error) {
 		if !n.ledger.Knows(from) {
-			return struct{}{}, errors.New("only a member may replace the cluster's key")
+			return struct{}{}, errors.New("only a member can rotate the cluster key")
 		}
 		if !n.key.version().before(r.version()) {
-			return struct{}{}, errors.New("this host has a newer key: try again in a minute")
+			return struct{}{}, errors.New("this host already has a newer key; try again in a minute")
 		}
 		return struct{}{}, n.storePendingKey(r)
 	})
@@ -223,17 +223,17 @@ func (s *server) rotate(ctx context.Context, req report.RotateRequest) (report.R
 	}
 	done, err := n.replaceKey(ctx, req.Keep)
 	if err != nil {
-		return report.Rotated{}, fmt.Errorf("replace the cluster's key: %w", err)
+		return report.Rotated{}, fmt.Errorf("rotate cluster key: %w", err)
 	}
 	return done, s.gate.Next(ctx, n)
 }
 
 func (n *instance) replaceKey(ctx context.Context, keep time.Duration) (done report.Rotated, err error) {
 	if !n.key.isSet() {
-		return done, badRequest{errors.New("it has none: give all hosts one first (KEY_FILE=/etc/isthmus.key)")}
+		return done, badRequest{errors.New("the cluster has no key; configure a key on all hosts first (KEY_FILE=/etc/isthmus.key)")}
 	}
 	if keep < leastKeep {
-		return done, badRequest{fmt.Errorf("--keep=%s is too short for hosts to change over: give %s or more", keep, leastKeep)}
+		return done, badRequest{fmt.Errorf("--keep=%s is too short for all hosts to switch to the new key; use at least %s", keep, leastKeep)}
 	}
 	next, err := n.key.next(keep, time.Now())
 	if err != nil {
@@ -274,7 +274,7 @@ func (n *instance) replaceKey(ctx context.Context, keep time.Duration) (done rep
 			_, err := callHost[version, struct{}](ctx, n.hosts, host, dropKeyMethod, next.version())
 			return err
 		})); failed != nil {
-			n.log.WithError(failed).Info("a host deletes the unused key later")
+			n.log.WithError(failed).Info("cannot delete the unused key on a host; that host will delete it later")
 		}
 		return done, fmt.Errorf("nothing was changed: %w", err)
 	}
@@ -283,10 +283,10 @@ func (n *instance) replaceKey(ctx context.Context, keep time.Duration) (done rep
 		return err
 	})
 	if late != nil { // such a host asks for it soon
-		n.log.WithError(late).Warn("a host uses the new key later")
+		n.log.WithError(late).Warn("a host did not switch to the new key; it will switch later")
 	}
 	done.Until = next.Former[0].Until
-	n.log.WithField("until", done.Until).Info("the cluster has a new key; hosts that were away may return with the one before")
+	n.log.WithField("until", done.Until).Info("rotated the cluster key; offline hosts can still rejoin with the previous key")
 	return done, n.usePendingKey(next.version())
 }
 
@@ -321,10 +321,10 @@ func (n *instance) renewAndFetchKeys(ctx context.Context) error {
 		case <-due:
 			due = notify.Tick(askKeyEvery)
 			if err := n.renewOwedKeyPair(ctx); err != nil {
-				n.log.WithError(err).Warn("encrypted networks keep their keys for now")
+				n.log.WithError(err).Warn("cannot renew the WireGuard key pair; encrypted networks keep their current keys for now")
 			}
 			if err := n.dropAbandonedKey(); err != nil {
-				n.log.WithError(err).Warn("an unused key stays in the state directory")
+				n.log.WithError(err).Warn("cannot delete an unused key from the state directory")
 			}
 			// Gossip does not hear a host that has a newer key.
 			if n.key.isSet() && (!answered || slices.ContainsFunc(n.gossip.Members(), func(m cluster.Member) bool { return m.State != cluster.Alive })) {

@@ -44,7 +44,7 @@ func (n *instance) usePendingKey(v version) error {
 			return nil
 		}
 		if err == nil {
-			err = errors.New("somebody else replaces it at the same time")
+			err = errors.New("another key rotation is in progress")
 		}
 	}
 	if err == nil {
@@ -54,7 +54,7 @@ func (n *instance) usePendingKey(v version) error {
 		err = os.Rename(filepath.Join(n.cfg.State, nextFile), filepath.Join(n.cfg.State, rotatedFile))
 	}
 	if err != nil {
-		return fmt.Errorf("use the cluster's new key: %w", err)
+		return fmt.Errorf("activate new cluster key: %w", err)
 	}
 	n.stop(errRotated)
 	return nil

@@ -78,7 +78,7 @@ func (s *server) Run(ctx context.Context, refused error) error {
 		s.gate.Shut(&refusedSettings{refused})
 	}
 	if err := tellService(refused); err != nil {
-		s.log.WithError(err).Warn("systemd does not know that the socket is open")
+		s.log.WithError(err).Warn("cannot notify systemd that the plugin socket is ready")
 	}
 	if refused != nil {
 		return group.Wait()
@@ -105,7 +105,7 @@ func (s *server) watchEngine(ctx context.Context) error {
 		}
 		left := client.Left(ctx)
 		if left && served {
-			return errors.New("the engine was started again and has another socket: starting again, too")
+			return errors.New("Docker restarted and recreated its socket; exiting so that Docker restarts the plugin with the new socket")
 		}
 		served = served || !left
 	}
@@ -138,7 +138,7 @@ func (s *server) protocol(manifest string, routes []route) *http.ServeMux {
 		mux.HandleFunc("/"+rt.method, func(w http.ResponseWriter, r *http.Request) { s.serveCall(w, r, rt) })
 	}
 	mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
-		encodeStatus(w, http.StatusNotFound, "call "+r.URL.Path+": isthmus does not have it")
+		encodeStatus(w, http.StatusNotFound, "call "+r.URL.Path+": not implemented by isthmus")
 	})
 	return mux
 }
@@ -165,7 +165,7 @@ func serveUntil(ctx context.Context, srv *http.Server, l net.Listener) error {
 		return err
 	}
 	if err := <-stopped; err != nil {
-		return fmt.Errorf("stop: %w", errors.Join(err, srv.Close()))
+		return fmt.Errorf("shut down: %w", errors.Join(err, srv.Close()))
 	}
 	return nil
 }
@@ -178,7 +178,7 @@ func listen(path string) (net.Listener, error) {
 	}
 	if c, err := net.DialTimeout("unix", path, time.Second); err == nil {
 		c.Close()
-		return nil, fmt.Errorf("open plugin socket %s: another isthmus is listening there; stop it first, or choose another --socket", path)
+		return nil, fmt.Errorf("open plugin socket %s: another isthmus process is listening on it; stop that process first, or choose another --socket", path)
 	}
 	if err := os.Remove(path); err != nil && !errors.Is(err, os.ErrNotExist) {
 		return nil, fmt.Errorf("open plugin socket: %w", err)

@@ -43,7 +43,7 @@ func identity(dir string) (ed25519.PrivateKey, error) {
 	}
 	block, _ := pem.Decode(b)
 	if block == nil || block.Type != identityType || len(block.Bytes) != ed25519.SeedSize {
-		return nil, fmt.Errorf("read identity %s: it is damaged; restore it, or make this a new host with: isthmus reset", path)
+		return nil, fmt.Errorf("read identity %s: the file is corrupt; restore it from a backup, or give this host a new identity with: isthmus reset", path)
 	}
 	return ed25519.NewKeyFromSeed(block.Bytes), nil
 }
@@ -51,11 +51,11 @@ func identity(dir string) (ed25519.PrivateKey, error) {
 func newIdentity(path string) (ed25519.PrivateKey, error) {
 	_, key, err := ed25519.GenerateKey(nil)
 	if err != nil {
-		return nil, fmt.Errorf("make identity: %w", err)
+		return nil, fmt.Errorf("create identity: %w", err)
 	}
 	text := pem.EncodeToMemory(&pem.Block{Type: identityType, Bytes: key.Seed()})
 	if err := disk.WriteFile(path, text); err != nil {
-		return nil, fmt.Errorf("make identity: %w", err)
+		return nil, fmt.Errorf("create identity: %w", err)
 	}
 	return key, nil
 }
@@ -99,7 +99,7 @@ func (n *instance) adopt(ctx context.Context, _ struct{}) (report.Adopted, error
 	if err != nil {
 		return report.Adopted{}, fmt.Errorf("adopt: %w", err)
 	}
-	n.log.Warn("this machine goes on as the host whose state it has")
+	n.log.Warn("this machine took over the identity of the host whose state it has")
 	n.stop(errAdopted)
 	return report.Adopted{Name: n.cfg.Name}, nil
 }
@@ -148,7 +148,7 @@ func (n *instance) rememberMembers() {
 		err = disk.WriteFile(filepath.Join(n.cfg.State, formerFile), b)
 	}
 	if err != nil {
-		n.log.WithError(err).Warn("this host may found a second cluster when it starts again")
+		n.log.WithError(err).Warn("cannot store the list of former members; this host may bootstrap a second cluster at its next start")
 	}
 }
 
@@ -194,7 +194,7 @@ func keepKey(cfg config.Config) (key config.Secret, kept bool, err error) {
 		err = nil
 	}
 	if err != nil {
-		return nil, false, fmt.Errorf("keep the cluster's key: %w", err)
+		return nil, false, fmt.Errorf("store a copy of the cluster key: %w", err)
 	}
 	return given, false, nil
 }
@@ -213,7 +213,7 @@ func (s *server) withSecrets() (config.Config, error) {
 		return cfg, &refusedSettings{problem.New(problem.PasswordGone, problem.Facts{Subject: cfg.PasswordFile.Name, Words: problem.Words{"then": problem.Shell("")}})}
 	}
 	if err := storePasswords(cfg); err != nil { // as on a full disk
-		s.log.WithError(err).Warn("this host needs the file with BGP's password at the next start")
+		s.log.WithError(err).Warn("cannot store a copy of the BGP passwords; the password file must exist at the next start")
 	}
 	return cfg, nil
 }

@@ -76,7 +76,7 @@ func (n *instance) detour() *underlay.Detour {
 		Instance: underlaid{n},
 		Moved: func(m underlay.Move) {
 			if err := underlay.Store(n.cfg.State, m.To); err != nil { // the next instance would have the old one again
-				n.log.WithError(err).WithField("address", m.To.Addr).Warn("this host cannot change over to the address that others answer")
+				n.log.WithError(err).WithField("address", m.To.Addr).Warn("cannot switch to the address at which other hosts can reach this host")
 				return
 			}
 			n.stop(m)
@@ -98,7 +98,7 @@ func (n *instance) joinEntries(ctx context.Context) []netip.AddrPort {
 	defer cancel()
 	out, err := transport.Resolve(ctx, n.cfg.Join, n.cfg.GossipPort)
 	if err != nil {
-		n.log.WithError(err).Debug("a name in JOIN has no address")
+		n.log.WithError(err).Debug("cannot resolve a name in JOIN")
 	}
 	return out
 }

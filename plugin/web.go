@@ -84,7 +84,7 @@ func (w *web) setFailure(err error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if err != nil && w.failure == nil {
-		w.log.WithError(err).Warn("metrics are not served; trying on")
+		w.log.WithError(err).Warn("cannot serve metrics and the status page; retrying")
 	}
 	w.failure = err
 }
@@ -109,7 +109,7 @@ func (w *web) ServeHTTP(to http.ResponseWriter, r *http.Request) {
 	to.Header().Set("X-Content-Type-Options", "nosniff") // names that users chose are text
 	if r.Method != http.MethodGet && r.Method != http.MethodHead {
 		to.Header().Set("Allow", "GET, HEAD")
-		http.Error(to, "this server only answers GET and HEAD", http.StatusMethodNotAllowed)
+		http.Error(to, "only GET and HEAD are allowed", http.StatusMethodNotAllowed)
 		return
 	}
 	if err := checkName(r, w.name); err != nil {
@@ -122,7 +122,7 @@ func (w *web) ServeHTTP(to http.ResponseWriter, r *http.Request) {
 		w.mux.ServeHTTP(to, r)
 	default:
 		to.Header().Set("Retry-After", "1")
-		http.Error(to, fmt.Sprintf("%d requests are being answered; try again", webRequests), http.StatusServiceUnavailable)
+		http.Error(to, fmt.Sprintf("too many concurrent requests (the limit is %d); try again", webRequests), http.StatusServiceUnavailable)
 	}
 }
 
@@ -190,9 +190,9 @@ func checkName(r *http.Request, host string) error {
 	case r.URL.Path == "/metrics" && !isBrowser(r) && (own || !loopback || r.Header.Get("X-Prometheus-Scrape-Timeout-Seconds") != ""):
 		return nil
 	case loopback:
-		return fmt.Errorf("this address is for localhost alone: open http://localhost:%d, or have the proxy send Host: localhost", at.Port)
+		return fmt.Errorf("this address only accepts requests for localhost; open http://localhost:%d, or configure the proxy to send Host: localhost", at.Port)
 	}
-	return fmt.Errorf("this host does not know the name %q as its own: open http://%s, or have the proxy send Host: localhost", name, at)
+	return fmt.Errorf("%q is not a known name of this host; open http://%s, or configure the proxy to send Host: localhost", name, at)
 }
 
 // isOwnName reports whether a name is that of a host, in whichever domain, or one that only its own network can give.

@@ -95,14 +95,14 @@ func (s Settings) Check() (Config, error) {
 	c.VXLANPort, err = parsePort("VXLAN_PORT", s.VXLANPort)
 	check(err)
 	if err == nil && c.GossipPort == c.VXLANPort {
-		check(fmt.Errorf("read GOSSIP_PORT and VXLAN_PORT: both are %d, and both use UDP; choose two ports", c.VXLANPort))
+		check(fmt.Errorf("read GOSSIP_PORT and VXLAN_PORT: both are set to UDP port %d; choose different ports", c.VXLANPort))
 	}
 	check(oneOf("FOUND", &s.Found, "auto", "force"))
 	c.FoundForce = s.Found == "force"
 	check(oneOf("LOG_FORMAT", &s.LogFormat, "text", "json"))
 	c.LogJSON = s.LogFormat == "json"
 	if c.LogLevel, err = logrus.ParseLevel(s.LogLevel); err != nil {
-		check(fmt.Errorf("read LOG_LEVEL: %q is none of trace, debug, info, warn, error", s.LogLevel))
+		check(fmt.Errorf("read LOG_LEVEL: %q is not one of trace, debug, info, warn, error", s.LogLevel))
 	}
 	check(oneOf("STRICT_BOOT", &s.StrictBoot, "off", "on"))
 	c.StrictBoot = s.StrictBoot == "on"
@@ -136,7 +136,7 @@ func (s Settings) key(c *Config) (err error) {
 	}
 	c.Secret, c.SecretBefore, err = readSecret(c.KeyFile, text, s.ClusterKey)
 	if c.NoSecret && (len(c.Secret) > 0 || c.KeyFile.Gone) {
-		return errors.New("read the cluster's key: CLUSTER_KEY=none, and there is a key file; give one of them")
+		return errors.New("read cluster key: CLUSTER_KEY=none conflicts with the key file; set only one of them")
 	}
 	return errors.Join(err, c.KeyFile.checkOutside(c, "key", len(c.Secret) == 0 && !disk.Exists(filepath.Join(s.State, KeyCopy))))
 }
@@ -161,7 +161,7 @@ func (s Settings) bgp(c *Config) (err error) {
 func oneOf(name string, value *string, allowed ...string) error {
 	word, ok := choice.Of(*value, allowed...)
 	if !ok {
-		return fmt.Errorf("read %s: %q is none of %s", name, *value, strings.Join(allowed, ", "))
+		return fmt.Errorf("read %s: %q is not one of %s", name, *value, strings.Join(allowed, ", "))
 	}
 	*value = word
 	return nil
@@ -170,7 +170,7 @@ func oneOf(name string, value *string, allowed ...string) error {
 func parsePort(name, s string) (uint16, error) {
 	n, err := strconv.ParseUint(s, 10, 16)
 	if err != nil || n == 0 {
-		return 0, fmt.Errorf("read %s: %q is no port; need a number from 1 to 65535", name, s)
+		return 0, fmt.Errorf("read %s: %q is not a valid port; use a number from 1 to 65535", name, s)
 	}
 	return uint16(n), nil
 }
@@ -198,12 +198,12 @@ func ParseAdvertise(s string) (Advertise, error) {
 	if a, err := netip.ParseAddr(s); err == nil {
 		a = a.Unmap()
 		if a.IsUnspecified() || a.IsMulticast() || a.Zone() != "" || a.IsLinkLocalUnicast() {
-			return Advertise{}, fmt.Errorf("read ADVERTISE: %s cannot be reached from other hosts; name an address of this host", a)
+			return Advertise{}, fmt.Errorf("read ADVERTISE: other hosts cannot reach %s; specify an address of this host", a)
 		}
 		return Advertise{Addr: a}, nil
 	}
 	if len(s) > 15 || strings.ContainsAny(s, "/: \t") {
-		return Advertise{}, fmt.Errorf("read ADVERTISE: %q is neither an address, nor an interface name, nor a prefix", s)
+		return Advertise{}, fmt.Errorf("read ADVERTISE: %q is not an IP address, an interface name or a prefix", s)
 	}
 	return Advertise{Interface: s}, nil
 }
@@ -220,7 +220,7 @@ func parseMetrics(s string, c Config) (netip.AddrPort, error) {
 	}
 	n, err := parsePort("METRICS", port)
 	if err != nil {
-		return netip.AddrPort{}, fmt.Errorf("%w, with an address of this host before it or none, as in 127.0.0.1:7951 or :7951", err)
+		return netip.AddrPort{}, fmt.Errorf("%w, optionally preceded by an address of this host, as in 127.0.0.1:7951 or :7951", err)
 	}
 	addr := netip.IPv6Unspecified() // IPv4 as well
 	switch {
@@ -232,13 +232,13 @@ func parseMetrics(s string, c Config) (netip.AddrPort, error) {
 			bare = host[1 : len(host)-1]
 		}
 		if addr, err = netip.ParseAddr(bare); err != nil || addr.IsMulticast() || addr.Is6() != (bare != host) {
-			return netip.AddrPort{}, fmt.Errorf("read METRICS: %q is no address; name one of this host, as in 127.0.0.1:%d or [::1]:%d, or none for all", host, n, n)
+			return netip.AddrPort{}, fmt.Errorf("read METRICS: %q is not a valid address; use an address of this host, as in 127.0.0.1:%d or [::1]:%d, or omit it to listen on all addresses", host, n, n)
 		}
 		addr = addr.Unmap()
 	}
 	for name, taken := range map[string]uint16{"GOSSIP_PORT": c.GossipPort, "BGP_LISTEN": c.BGP.Listen.Port()} {
 		if n == taken {
-			return netip.AddrPort{}, fmt.Errorf("read METRICS and %s: both are port %d; choose two ports", name, n)
+			return netip.AddrPort{}, fmt.Errorf("read METRICS and %s: both are set to port %d; choose different ports", name, n)
 		}
 	}
 	return netip.AddrPortFrom(addr, n), nil
@@ -252,7 +252,7 @@ var namePattern = regexp.MustCompile(`^[A-Za-z0-9]([A-Za-z0-9._-]{0,62})$`)
 func nodeName(s, state string) (string, error) {
 	if s != "" {
 		if !namePattern.MatchString(s) {
-			return "", fmt.Errorf("read NODE_NAME: %q: need up to 63 letters, digits, dots, dashes and underscores, a letter or digit first", s)
+			return "", fmt.Errorf("read NODE_NAME: %q is not a valid name; use up to 63 letters, digits, dots, dashes and underscores, starting with a letter or digit", s)
 		}
 		return s, nil
 	}
@@ -265,7 +265,7 @@ func nodeName(s, state string) (string, error) {
 		if last, _ := os.ReadFile(filepath.Join(state, NameFile)); isName(string(last)) {
 			return string(last), nil
 		}
-		return "", fmt.Errorf("read NODE_NAME: this host's name is %q, which tells it from no other; set NODE_NAME", name)
+		return "", fmt.Errorf("read NODE_NAME: the hostname %q does not identify this host; set NODE_NAME", name)
 	}
 	return name, nil
 }

@@ -64,16 +64,16 @@ func SecretText(s Secret) string {
 func readSecret(file SecretFile, b []byte, given string) (key, before Secret, err error) {
 	inFile, value := secretIn(b), secretIn([]byte(given))
 	if file.Name != "" && !file.Gone && inFile == "" {
-		return nil, nil, errors.New("read key file: it is empty; write into it what isthmus invite --key prints on another host, or make a key with: head -c 32 /dev/urandom | base64")
+		return nil, nil, errors.New("read key file: the file is empty; fill it with the output of isthmus invite --key on another host, or generate a key with: head -c 32 /dev/urandom | base64")
 	}
 	if inFile != "" && value != "" && inFile != value {
-		return nil, nil, errors.New("read the cluster's key: the key file and CLUSTER_KEY differ; give one of them")
+		return nil, nil, errors.New("read cluster key: the key file and CLUSTER_KEY differ; set only one of them")
 	}
 	if inFile == "" {
 		b = []byte(given)
 	}
 	if key = Secret(secretIn(b)); len(key) > 0 && len(key) < minSecret {
-		return nil, nil, fmt.Errorf("read the cluster's key: it has %d bytes, need at least %d; make one with: head -c 32 /dev/urandom | base64", len(key), minSecret)
+		return nil, nil, fmt.Errorf("read cluster key: the key has %d bytes, but at least %d are required; generate a key with: head -c 32 /dev/urandom | base64", len(key), minSecret)
 	}
 	if literal(b) != string(key) {
 		before = Secret(literal(b))
@@ -134,7 +134,7 @@ func readSecretFile(setting, name, mount string) (SecretFile, []byte, error) {
 	f := SecretFile{Name: name, Path: name, Mounted: managed && name == mount}
 	if managed && !f.Mounted && name != os.DevNull {
 		if !strings.HasPrefix(filepath.Clean(name), "/etc/") { // the value may be the secret itself
-			return SecretFile{}, nil, fmt.Errorf("read %s: need the name of a file in /etc, since the plugin sees no others of the host", setting)
+			return SecretFile{}, nil, fmt.Errorf("read %s: the value must be the path of a file in /etc, because the plugin cannot access other files on the host", setting)
 		}
 		f.Path = hostFiles + name // not cleaned, because ".." may follow a link
 		if target := hostfs.Resolve(hostFiles, name); !strings.HasPrefix(target, "/etc/") {
@@ -150,10 +150,10 @@ func readSecretFile(setting, name, mount string) (SecretFile, []byte, error) {
 		f.Gone = true
 		return f, nil, nil
 	case err != nil:
-		return SecretFile{}, nil, fmt.Errorf("read %s: %w; give a readable file, or none", setting, err)
+		return SecretFile{}, nil, fmt.Errorf("read %s: %w; specify a readable file, or unset the setting", setting, err)
 	}
 	if mounted, _ := os.ReadFile(mount); managed && len(mounted) > 0 && !bytes.Equal(mounted, b) {
-		return SecretFile{}, nil, fmt.Errorf("read %s: it differs from the file of %s.source; give one of them", setting, filepath.Base(mount))
+		return SecretFile{}, nil, fmt.Errorf("read %s: the file differs from the file mounted by %s.source; set only one of them", setting, filepath.Base(mount))
 	}
 	if info, err := f.Stat(); err != nil || !info.Mode().IsRegular() { // /dev/null is not
 		return SecretFile{}, b, nil

@@ -23,40 +23,40 @@ import (
 // tag. A flag is called as its variable, or as the name tag says. All are strings, so that an empty variable
 // (docker plugin set NAME=) means the default.
 type Settings struct {
-	Join       string `env:"JOIN" placeholder:"HOST[:PORT],..." help:"Members to join. Empty: found a cluster. May list this host itself."`
-	Advertise  string `env:"ADVERTISE" placeholder:"ADDRESS|INTERFACE|PREFIX" help:"The underlay: an address, an interface, or a prefix that picks an address. Empty: the address of the default route."`
-	NodeName   string `env:"NODE_NAME" placeholder:"NAME" help:"Name of this host for people. Empty: the hostname."`
-	ClusterKey string `env:"CLUSTER_KEY" placeholder:"SECRET" help:"The cluster's secret as a value, for trials: docker plugin inspect shows it, unlike KEY_FILE. none: no encryption, although this host had a key."`
-	GossipPort string `env:"GOSSIP_PORT" default:"7950" placeholder:"PORT" help:"TCP and UDP port between hosts."`
-	VXLANPort  string `env:"VXLAN_PORT" default:"8475" placeholder:"PORT" help:"UDP port of VXLAN, the same in the whole cluster."`
-	StrictBoot string `env:"STRICT_BOOT" default:"off" placeholder:"off|on" help:"After a boot, use no stored block before the cluster confirmed it."`
-	Found      string `env:"FOUND" default:"auto" placeholder:"auto|force" help:"force: found a cluster although members of JOIN do not answer."`
-	Names      string `env:"NAMES" default:"on" placeholder:"on|off" help:"Whether containers find those of other hosts by name."`
+	Join       string `env:"JOIN" placeholder:"HOST[:PORT],..." help:"Hosts to contact to join the cluster. The list may include this host. If empty, this host bootstraps a new cluster."`
+	Advertise  string `env:"ADVERTISE" placeholder:"ADDRESS|INTERFACE|PREFIX" help:"Underlay address of this host, given as an IP address, an interface name, or a prefix that contains the address. Defaults to the source address of the default route."`
+	NodeName   string `env:"NODE_NAME" placeholder:"NAME" help:"Display name of this host. Defaults to the hostname."`
+	ClusterKey string `env:"CLUSTER_KEY" placeholder:"SECRET" help:"The cluster key itself, for testing. Unlike KEY_FILE, it is visible in docker plugin inspect. Set it to none to disable encryption on a host that had a key."`
+	GossipPort string `env:"GOSSIP_PORT" default:"7950" placeholder:"PORT" help:"TCP and UDP port for control traffic between hosts."`
+	VXLANPort  string `env:"VXLAN_PORT" default:"8475" placeholder:"PORT" help:"UDP port for VXLAN. It must be the same on all hosts."`
+	StrictBoot string `env:"STRICT_BOOT" default:"off" placeholder:"off|on" help:"After a reboot, do not use stored address blocks until the cluster has confirmed them."`
+	Found      string `env:"FOUND" default:"auto" placeholder:"auto|force" help:"Set to force to bootstrap a cluster even if hosts in JOIN do not respond."`
+	Names      string `env:"NAMES" default:"on" placeholder:"on|off" help:"Let containers resolve the names of containers on other hosts through DNS."`
 	Scope      string `env:"SCOPE" default:"local" placeholder:"local|global" help:"Has no effect: Swarm services use config-only networks."`
-	Metrics    string `env:"METRICS" placeholder:"ADDRESS:PORT" help:"Where to serve metrics for Prometheus. Empty: nowhere."`
-	LogLevel   string `env:"LOG_LEVEL" default:"info" placeholder:"trace|debug|info|warn|error" help:"How much is logged."`
-	LogFormat  string `env:"LOG_FORMAT" default:"text" placeholder:"text|json" help:"How it is logged."`
+	Metrics    string `env:"METRICS" placeholder:"ADDRESS:PORT" help:"Listen address for Prometheus metrics and the status page. Disabled if empty."`
+	LogLevel   string `env:"LOG_LEVEL" default:"info" placeholder:"trace|debug|info|warn|error" help:"Log level."`
+	LogFormat  string `env:"LOG_FORMAT" default:"text" placeholder:"text|json" help:"Log format."`
 
-	Forward            string `env:"FORWARD" default:"off" placeholder:"off|on" help:"on: have the links by which the world is reached forward what they receive, where containers need it, and see to the sysctls."`
-	Fast               string `env:"FAST" default:"auto" placeholder:"auto|off" help:"off: packets of containers never leave the plain path of the kernel."`
-	Encrypt            string `env:"ENCRYPT" default:"off" placeholder:"off|on" help:"on: new networks have encrypt=wireguard where nobody says otherwise."`
-	BGPPeers           string `env:"BGP_PEERS" placeholder:"ROUTER as=N,..." help:"Routers that are told of the blocks of this host, each an address (or an interface) with as=N, and port=N, source=ADDRESS, multihop=N where needed. Empty: no BGP."`
-	BGPAS              string `env:"BGP_AS" placeholder:"NUMBER" help:"Autonomous system of this host."`
-	BGPRouterID        string `env:"BGP_ROUTER_ID" placeholder:"ADDRESS" help:"BGP identifier, an IPv4 address. Empty: the underlay address."`
-	BGPListen          string `env:"BGP_LISTEN" placeholder:"off|ADDRESS:PORT" help:"Where routers may connect. Empty: nowhere."`
-	BGPCommunities     string `env:"BGP_COMMUNITIES" placeholder:"N:N,..." help:"Communities of all that is announced."`
-	BGPHold            string `env:"BGP_HOLD" placeholder:"TIME" help:"Hold time of sessions. Empty: 90s."`
-	BGPTTLSecurity     string `env:"BGP_TTL_SECURITY" placeholder:"off|on" help:"on: take packets of direct neighbours only (RFC 5082)."`
-	BGPGracefulRestart string `env:"BGP_GRACEFUL_RESTART" placeholder:"off|TIME" help:"How long routers keep the routes while the plugin restarts. Empty: 120s."`
-	BGPBFD             string `env:"BGP_BFD" placeholder:"off|on" help:"on: notice a dead path within a second. Excludes graceful restart."`
-	BGPImport          string `env:"BGP_IMPORT" placeholder:"PREFIX[+],..." help:"Prefixes that are taken from routers; with + what lies inside, too. Empty: none."`
-	BGPImportMax       string `env:"BGP_IMPORT_MAX" placeholder:"NUMBER" help:"How many of these at most. Empty: 1000."`
+	Forward            string `env:"FORWARD" default:"off" placeholder:"off|on" help:"Enable IP forwarding on the uplink interfaces where containers need it, and set the related sysctls."`
+	Fast               string `env:"FAST" default:"auto" placeholder:"auto|off" help:"Set to off to disable the eBPF fast path, so that all container traffic takes the normal kernel path."`
+	Encrypt            string `env:"ENCRYPT" default:"off" placeholder:"off|on" help:"Make encrypt=wireguard the default for new networks."`
+	BGPPeers           string `env:"BGP_PEERS" placeholder:"ROUTER as=N,..." help:"Routers to which this host announces its address blocks. Each entry is an address or interface followed by as=N and, optionally, port=N, source=ADDRESS and multihop=N. BGP is disabled if empty."`
+	BGPAS              string `env:"BGP_AS" placeholder:"NUMBER" help:"Autonomous system number of this host."`
+	BGPRouterID        string `env:"BGP_ROUTER_ID" placeholder:"ADDRESS" help:"BGP router ID, as an IPv4 address. Defaults to the underlay address."`
+	BGPListen          string `env:"BGP_LISTEN" placeholder:"off|ADDRESS:PORT" help:"Listen address for incoming BGP connections. Disabled if empty."`
+	BGPCommunities     string `env:"BGP_COMMUNITIES" placeholder:"N:N,..." help:"BGP communities to attach to all announced routes."`
+	BGPHold            string `env:"BGP_HOLD" placeholder:"TIME" help:"Hold time of BGP sessions. Defaults to 90s."`
+	BGPTTLSecurity     string `env:"BGP_TTL_SECURITY" placeholder:"off|on" help:"Accept BGP packets only from directly connected neighbors (RFC 5082)."`
+	BGPGracefulRestart string `env:"BGP_GRACEFUL_RESTART" placeholder:"off|TIME" help:"How long routers keep the routes while the plugin restarts. Defaults to 120s."`
+	BGPBFD             string `env:"BGP_BFD" placeholder:"off|on" help:"Use BFD to detect a failed path within a second. Cannot be combined with graceful restart."`
+	BGPImport          string `env:"BGP_IMPORT" placeholder:"PREFIX[+],..." help:"Prefixes to import from routers. A trailing + also matches more specific prefixes. Nothing is imported if empty."`
+	BGPImportMax       string `env:"BGP_IMPORT_MAX" placeholder:"NUMBER" help:"Maximum number of imported prefixes. Defaults to 1000."`
 
-	BGPPasswordFile string `env:"BGP_PASSWORD_FILE" name:"bgp-passwords" mount:"bgp" default:"/run/isthmus/bgp" placeholder:"FILE" help:"File with the password of BGP sessions, one for all or lines ROUTER PASSWORD; for the managed plugin, one in /etc. None: no TCP MD5 signatures."`
-	KeyFile         string `env:"KEY_FILE" mount:"key" default:"/run/isthmus/key" placeholder:"FILE" help:"File with the secret that every member shares; for the managed plugin, one in /etc. None: no encryption."`
-	DockerSocket    string `name:"docker-socket" mount:"docker" default:"/run/isthmus/docker.sock" placeholder:"FILE" help:"The engine's socket, never used inside a driver call; a plain install uses /var/run/docker.sock. /dev/null: do without."`
-	State           string `name:"state" default:"/var/lib/isthmus" placeholder:"DIR" help:"Where state is kept."`
-	File            string `name:"settings" placeholder:"FILE" help:"File with more settings, lines NAME=value, and beside it the files key and bgp."`
+	BGPPasswordFile string `env:"BGP_PASSWORD_FILE" name:"bgp-passwords" mount:"bgp" default:"/run/isthmus/bgp" placeholder:"FILE" help:"File with one password for all BGP sessions, or with lines of the form ROUTER PASSWORD. For the managed plugin, it must be in /etc. Without it, TCP MD5 signatures are not used."`
+	KeyFile         string `env:"KEY_FILE" mount:"key" default:"/run/isthmus/key" placeholder:"FILE" help:"File with the cluster key, which all members share. For the managed plugin, it must be in /etc. Without a key, nothing is encrypted."`
+	DockerSocket    string `name:"docker-socket" mount:"docker" default:"/run/isthmus/docker.sock" placeholder:"FILE" help:"Docker API socket, which is never used inside a driver call. A standalone installation uses /var/run/docker.sock. Set it to /dev/null to run without the Docker API."`
+	State           string `name:"state" default:"/var/lib/isthmus" placeholder:"DIR" help:"State directory."`
+	File            string `name:"settings" placeholder:"FILE" help:"File with additional settings, one NAME=value per line. The files key and bgp in the same directory are also read."`
 }
 
 // The fixed paths inside a managed plugin; a plain install uses the same ones.
@@ -167,7 +167,7 @@ func (s *Settings) readFile() error {
 		if f, ok := fields[strings.ToLower(name)]; ok {
 			f.SetString(value)
 		} else { // the rest of the line may be a secret
-			errs = append(errs, fmt.Errorf("read %s, line %d: no setting is called %q", s.File, i+1, name))
+			errs = append(errs, fmt.Errorf("read %s, line %d: unknown setting %q", s.File, i+1, name))
 		}
 	}
 	for mount, f := range mounts {

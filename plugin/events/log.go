@@ -53,7 +53,7 @@ func Open(path string, log logrus.FieldLogger) *Log {
 	l := &Log{path: path, log: log, file: MaxFile}
 	b, err := os.ReadFile(path)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		log.WithError(err).Warn("events of earlier runs are lost")
+		log.WithError(err).Warn("cannot read the event log; events of earlier runs are lost")
 	}
 	for line := range bytes.Lines(b) {
 		var e report.Event
@@ -151,7 +151,7 @@ func (l *Log) store() {
 		err = disk.WriteFile(l.path, b)
 	}
 	if err != nil && !l.failed {
-		l.log.WithError(err).Warn("events are not stored: they will be lost when the plugin ends")
+		l.log.WithError(err).Warn("cannot write the event log; events will be lost when the plugin stops")
 	}
 	if l.failed, l.file = err != nil, len(b); l.failed {
 		l.file = MaxFile
@@ -199,7 +199,7 @@ func (r repeats) first(now time.Time, events []report.Event) (out []report.Event
 		}
 		r[e] = &repeat{told: now}
 		if have != nil && have.times > 0 {
-			e.Text += fmt.Sprintf(", as %d times since %s", have.times, have.told.UTC().Format("15:04 MST"))
+			e.Text += fmt.Sprintf(" (repeated %d times since %s)", have.times, have.told.UTC().Format("15:04 MST"))
 		}
 		out = append(out, e)
 	}

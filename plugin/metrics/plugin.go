@@ -21,11 +21,11 @@ func New(host func() Pulse, methods []string) *Plugin {
 	p := &Plugin{
 		registry: prometheus.NewRegistry(),
 		calls: prometheus.NewHistogramVec(prometheus.HistogramOpts{
-			Name: "isthmus_docker_call_duration_seconds", Help: "Time that Docker waited for the plugin, by method of the driver.",
+			Name: "isthmus_docker_call_duration_seconds", Help: "Time that Docker waited for the plugin, by driver method.",
 			Buckets: []float64{.001, .005, .02, .1, .5, 2, 10}, // the last is the longest that a call may take
 		}, []string{"method"}),
 		errors: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "isthmus_docker_call_errors_total", Help: "Calls of Docker that got an error.",
+			Name: "isthmus_docker_call_errors_total", Help: "Number of calls from Docker that returned an error.",
 		}, []string{"method"}),
 	}
 	for _, m := range methods {

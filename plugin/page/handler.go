@@ -48,7 +48,7 @@ type server struct {
 func (s *server) serveStatus(w http.ResponseWriter, r *http.Request) {
 	b, err := json.Marshal(search(s.recent.Get(Fresh, s.answer), r.FormValue("find"), r.FormValue("host")))
 	if err != nil {
-		http.Error(w, "write the status: "+err.Error(), http.StatusInternalServerError)
+		http.Error(w, "encode status: "+err.Error(), http.StatusInternalServerError)
 		return
 	}
 	send(w, r, "application/json", "no-store", b)

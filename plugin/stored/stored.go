@@ -51,15 +51,15 @@ func Check(dir string) error {
 const file = "state.db"
 
 // ErrInUse means that another process has the database open.
-var ErrInUse = errors.New("another isthmus uses it")
+var ErrInUse = errors.New("another isthmus process is using it")
 
 func read(dir string) (*bbolt.DB, error) {
 	db, err := storage.OpenFile(filepath.Join(dir, file), time.Second, nil)
 	switch {
 	case errors.Is(err, bbolterrors.ErrTimeout):
-		return nil, fmt.Errorf("open state in %s: %w; stop that one first", dir, ErrInUse)
+		return nil, fmt.Errorf("open state in %s: %w; stop that process first", dir, ErrInUse)
 	case errors.Is(err, storage.ErrDamaged):
-		return nil, fmt.Errorf("open state: %w (put a copy of it back, or run `isthmus reset --force`, which makes this host a new one)", err)
+		return nil, fmt.Errorf("open state: %w (restore the file from a backup, or run `isthmus reset --force`, which gives this host a new identity)", err)
 	case err != nil:
 		return nil, fmt.Errorf("open state: %w", err)
 	}
@@ -86,7 +86,7 @@ func migrate(db *bbolt.DB, path string, now mark, steps []migration) error {
 	err := db.View(func(tx *bbolt.Tx) error {
 		if b := tx.Bucket(bucket); b != nil {
 			if err := json.Unmarshal(b.Get(key), &was); err != nil {
-				return fmt.Errorf("read its format: %w", err)
+				return fmt.Errorf("read format version: %w", err)
 			}
 		}
 		first, _ := tx.Cursor().First()
@@ -100,7 +100,7 @@ func migrate(db *bbolt.DB, path string, now mark, steps []migration) error {
 	case err != nil:
 		return err
 	case was.Format > now.Format:
-		return fmt.Errorf("it is of format %d, and this release reads up to %d: run release %s, which stored it, or a later one", was.Format, now.Format, was.Release)
+		return fmt.Errorf("the database has format %d, but this release only supports formats up to %d; run release %s, which wrote it, or a later release", was.Format, now.Format, was.Release)
 	case was.Format == now.Format:
 		return nil
 	case empty:
@@ -108,13 +108,13 @@ func migrate(db *bbolt.DB, path string, now mark, steps []migration) error {
 	default:
 		steps = steps[was.Format-1:]
 		if err := disk.WriteFile(fmt.Sprintf("%s.format%d", path, was.Format), before.Bytes()); err != nil {
-			return fmt.Errorf("copy it before the upgrade: %w", err)
+			return fmt.Errorf("back up database before upgrade: %w", err)
 		}
 	}
 	return db.Update(func(tx *bbolt.Tx) error {
 		for _, step := range steps {
 			if err := step(tx); err != nil {
-				return fmt.Errorf("upgrade it from format %d: %w", was.Format, err)
+				return fmt.Errorf("upgrade database from format %d: %w", was.Format, err)
 			}
 		}
 		b, err := tx.CreateBucketIfNotExists(bucket)
