@@ -4,36 +4,37 @@ package problem
 var (
 	LinkDown = declare(Kind{
 		Code: "link-down", Level: Fault,
-		Cause:  "containers here reach no other host: link {link} {seen}",
-		Remedy: "see its cable and the switch, or run {run}",
+		Cause:  "Local containers cannot reach other hosts: interface {link} {seen}.",
+		Remedy: "Check the cable and the switch port, or bring the interface up with {run}.",
 		Run:    "ip link set {link} up", On: Here,
-		More: "A link that was set down has lost its routes: add the default route again, unless a network manager does.",
+		More: "An interface loses its routes when it is set down. Add the default route again, unless a network manager does that for you.",
 	})
 	AddressLost = declare(Kind{
 		Code: "address-lost", Level: Fault, Of: []Code{LinkDown},
-		Cause:  "containers here reach no other host: this one has lost its address {address}, or its way out",
-		Remedy: "see {run}: give link {link} that address and a default route, or set ADVERTISE to another one",
+		Cause:  "Local containers cannot reach other hosts: this host has lost its address {address} or its outbound route.",
+		Remedy: "Check {run}. Restore that address and a default route on interface {link}, or set ADVERTISE to another address.",
 		Run:    "ip -brief address; ip route", On: Here,
-		More: "See [which address a host takes](operating.md#the-underlay).",
+		More: "See [how a host chooses its address](operating.md#the-underlay).",
 	})
 	AddressTwice = declare(Kind{
 		Code: "address-twice", Level: Fault, Of: []Code{LinkDown},
-		Cause:  "packets for this host go astray: the machine {seen} has its address {address}, too",
-		Remedy: "give one of the two another address",
-		More:   "The host asks its LAN once a minute. The switch knows at which port that MAC address is.",
+		Cause:  "Packets for this host may be misdelivered: the device with MAC address {seen} also uses this host's address {address}.",
+		Remedy: "Assign a different IP address to this host or to that device.",
+		More:   "The host checks its LAN for a duplicate address once a minute. To locate the device, look up its MAC address on the switch.",
 	})
 	RouterSilent = declare(Kind{
 		Code: "router-silent", Level: Fault, Of: []Code{AddressLost, AddressTwice},
-		Cause:  "containers here reach no other host: not even router {address} answers on link {link}",
-		Remedy: "see that router, and the switch port and VLAN of this host; {run} shows who answers",
+		Cause:  "Local containers cannot reach other hosts: even router {address} does not respond on interface {link}.",
+		Remedy: "Check the router, and this host's switch port and VLAN. To see which neighbors respond, run {run}.",
 		Run:    "ip neigh show dev {link}", On: Here,
 	})
 	Alone = declare(Kind{
 		Code: "alone", Level: Fault, Of: []Code{RouterSilent, Removed, Copied, KeyDiffers},
-		Cause:  "containers here reach no other host: none answers this one",
-		Remedy: "if the others run, see {run}, and let {port} pass",
+		Cause:  "Local containers cannot reach other hosts: no other host is responding.",
+		Remedy: "If the other hosts are running, check the firewall with {run} and allow {port}.",
 		Run:    "nft list ruleset | grep -E 'table|chain|drop|reject'", On: Here,
-		More: "Open [the ports](routing.md#ports-and-protocols-between-hosts). If all others are lost for good, see [voters](operating.md#voters).",
+		More: "Open the [required ports](routing.md#ports-and-protocols-between-hosts). " +
+			"If all other hosts are permanently lost, see [voters](operating.md#voters).",
 	})
 )
 
@@ -41,45 +42,48 @@ var (
 var (
 	RouteDead = declare(Kind{
 		Code: "route-dead", Level: Fault, Event: "path", Of: []Code{RouterSilent},
-		Cause:  "containers here do not reach those on {hosts}: router {address} on the way there is silent",
-		Remedy: "see {run} here: start that router, or remove the route if it is wrong",
+		Cause:  "Local containers cannot reach containers on {hosts}: the route goes through router {address}, which is not responding.",
+		Remedy: "Check {run} on this host. Start that router, or remove the route if it is wrong.",
 		Run:    "ip route get {to}", On: Here,
 	})
 	RouteMissing = declare(Kind{
 		Code: "route-missing", Level: Fault, Event: "path", Of: []Code{RouterSilent},
-		Cause:  "containers here do not reach those on {hosts}: no route of this host leads there",
-		Remedy: "see {run} here: add a route, or remove the one that forbids the way",
+		Cause:  "Local containers cannot reach containers on {hosts}: this host has no route to that destination.",
+		Remedy: "Check {run} on this host. Add a route, or remove the route that blocks the destination.",
 		Run:    "ip route show to match {to}", On: Here,
 	})
 	HostOff = declare(Kind{
 		Code: "host-off", Level: Warning, Event: "member", Of: []Code{Alone, RouteDead, RouteMissing},
-		Cause:  "containers on {hosts} are out of reach: no answer from there since {since}",
-		Remedy: "see whether it has power and network; if it runs, type {run} there",
+		Cause:  "Containers on {hosts} are unreachable: no response since {since}.",
+		Remedy: "Check power and network connectivity on {hosts}. If the machine is running, run {run} on it.",
 		Run:    "isthmus doctor", On: There,
-		More: "Its containers keep their addresses until it returns. If it is gone for good, [remove it](operating.md#removing-hosts).",
+		More: "The containers of an offline host keep their addresses until the host returns. " +
+			"If it is permanently gone, [remove it](operating.md#removing-hosts).",
 	})
 	PluginOff = declare(Kind{
 		Code: "plugin-off", Level: Warning, Event: "member", Of: []Code{Alone},
-		Cause:  "isthmus is off on {hosts} since {since}: containers there go on, but learn of no new ones",
-		Remedy: "type {run} on {hosts}",
+		Cause:  "The isthmus plugin has been down on {hosts} since {since}. Containers there keep running, but do not learn about new containers.",
+		Remedy: "Run {run} on {hosts}.",
 		Run:    "isthmus doctor", On: There,
-		More: "The machine answers, and refuses the connection or says nothing on it. " +
-			"A firewall that rejects TCP 7950 looks the same, and so does another machine with the host's address.",
+		More: "The machine responds, but it refuses the connection or sends nothing on it. " +
+			"A firewall that rejects TCP port 7950 causes the same symptom, and so does another machine that has taken the host's address.",
 	})
 	HostFiltered = declare(Kind{
 		Code: "host-filtered", Level: Warning, Event: "member", Of: []Code{Alone, PortDropped},
-		Cause:  "containers on {hosts} are out of reach since {since}: ping is answered, port {port} is not",
-		Remedy: "see {run} on both ends, and let TCP and UDP port {port} pass",
+		Cause:  "Containers on {hosts} have been unreachable since {since}: ping works, but port {port} does not respond.",
+		Remedy: "Check the firewall on both ends with {run}, and allow TCP and UDP port {port}.",
 		Run:    "nft list ruleset | grep -E 'table|chain|drop|reject'", On: Both,
-		More: "Open [the ports](routing.md#ports-and-protocols-between-hosts). Another machine that took the host's address looks the same.",
+		More: "Open the [required ports](routing.md#ports-and-protocols-between-hosts). " +
+			"Another machine that has taken the host's address causes the same symptom.",
 	})
 	// GossipSilent is no "member" event, which would be recorded at once: every host that restarts is in this state for a moment.
 	GossipSilent = declare(Kind{
 		Code: "gossip-silent", Level: Warning, Of: []Code{Alone, PortDropped, HostSilent, Translated},
-		Cause:  "isthmus answers on {hosts}, but has not taken part in gossip since {since}",
-		Remedy: "if that lasts for a minute, run {run} there, and allow TCP and UDP port {port} both ways",
+		Cause:  "The isthmus plugin on {hosts} responds, but has not taken part in gossip since {since}.",
+		Remedy: "If this persists for a minute, run {run} on {hosts}, and allow TCP and UDP port {port} in both directions.",
 		Run:    "isthmus status", On: There,
-		More: "Containers there may be unreachable. The host may be starting or overloaded, or a firewall may let only one side connect.",
+		More: "Containers on that host may be unreachable. " +
+			"The host may be starting or overloaded, or a firewall may allow connections in only one direction.",
 	})
 )
 
@@ -87,51 +91,54 @@ var (
 var (
 	KeyDiffers = declare(Kind{
 		Code: "key-differs", Level: Warning, Of: []Code{LinkDown},
-		Cause:  "{odd} takes no part in the cluster: its key is another one than that of {others}",
-		Remedy: "write what {run} prints on {member} into {file} on {odd}, and there run `{restart}`; containers go on",
+		Cause:  "Host {odd} cannot take part in the cluster: its cluster key differs from the key on {others}.",
+		Remedy: "Run {run} on {member}, and save the output as {file} on {odd}. Then run `{restart}` on {odd}. Containers keep running.",
 		Run:    "isthmus invite --key", On: Both,
-		More: "On the host with the odd key it is a fault. Of two hosts, the key of the voter counts. Where the key was given as `CLUSTER_KEY`, " +
-			"[set that](settings.md#settings). A host also has an odd key if it was away for too long after [a new one](encryption.md#new-keys) was made, " +
-			"and hosts of an early release may [count quotes](settings.md#the-key-file).",
+		More: "On the host with the wrong key, this problem is a fault. In a cluster of two hosts, the voter's key is the valid one. " +
+			"If you supplied the key in `CLUSTER_KEY`, [change that setting](settings.md#settings) instead of the file. " +
+			"A host also has the wrong key if it was offline for too long after a [key rotation](encryption.md#new-keys). " +
+			"Hosts that run an early release may [treat quotes as part of the key](settings.md#the-key-file).",
 	})
 	KeyUnknown = declare(Kind{
 		Code: "key-unknown", Level: Warning,
-		Cause:  "{hosts} cannot join the cluster: that machine has another key, or none",
-		Remedy: "see whose it is; only if it is yours, write what {run} prints here into its key file",
-		Run:    "isthmus invite --key", On: Here, Harm: "lets a stranger into the cluster",
-		More: "Then restart isthmus there. The line goes ten minutes after the last attempt.",
+		Cause:  "A connection from {hosts} was refused: that machine has a different cluster key or none, so it cannot join the cluster.",
+		Remedy: "Find out who owns the machine. Only if it is yours, run {run} on this host and save the output in the key file of that machine.",
+		Run:    "isthmus invite --key", On: Here,
+		Harm: "An unknown machine could join the cluster.",
+		More: "Restart isthmus on that machine after changing its key. The warning clears ten minutes after the last connection attempt.",
 	})
 	TwoClusters = declare(Kind{
 		Code: "two-clusters", Level: Warning,
-		Cause:  "{hosts} and this host refuse each other: that is in cluster {subject}, this in cluster {own}",
-		Remedy: "correct JOIN; only if one cluster is to give up its networks, run {run} on its hosts",
-		Run:    "isthmus reset", On: Both, Harm: "removes the networks of the host",
-		More: "Both clusters go on meanwhile.",
+		Cause:  "This host cannot work with {hosts}: this host belongs to cluster {own}, and the other side to cluster {subject}.",
+		Remedy: "Correct the JOIN setting. Only if one of the clusters should give up its networks, run {run} on the hosts of that cluster.",
+		Run:    "isthmus reset", On: Both,
+		Harm: "The host's networks are removed.",
+		More: "Both clusters keep working in the meantime.",
 	})
 	ReleaseDiffers = declare(Kind{
 		Code: "release-differs", Level: Warning,
-		Cause:  "{hosts} and this host cannot talk: their releases are too far apart",
-		Remedy: "see {run} on both, and upgrade the earlier one",
+		Cause:  "This host cannot communicate with {hosts}: the isthmus versions are incompatible.",
+		Remedy: "Run {run} on both ends, and upgrade the older version.",
 		Run:    "isthmus version", On: Both,
-		More: "Containers keep their traffic during [an upgrade](operating.md#upgrading).",
+		More: "Container traffic continues during an [upgrade](operating.md#upgrading).",
 	})
 	NotIsthmus = declare(Kind{
 		Code: "not-isthmus", Level: Warning,
-		Cause:  "{hosts} takes no part in the cluster: what speaks from there is another program",
-		Remedy: "if that is a host of yours, compare the port in JOIN with GOSSIP_PORT on both",
-		More:   "A port scanner looks the same. The line goes ten minutes after the last attempt.",
+		Cause:  "The program at {hosts} is not isthmus, so it cannot take part in the cluster.",
+		Remedy: "If that is one of your hosts, check on both ends that the port in JOIN matches GOSSIP_PORT.",
+		More:   "A port scanner causes the same symptom. The warning clears ten minutes after the last connection attempt.",
 	})
 	JoinSilent = declare(Kind{
 		Code: "join-silent", Level: Warning, Of: []Code{RouterSilent, KeyDiffers},
-		Cause:  "this host is the only one of its cluster, though JOIN names others: {seen}",
-		Remedy: "start isthmus on those, or correct JOIN",
+		Cause:  "This host is the only member of its cluster, although JOIN lists other hosts: {seen}.",
+		Remedy: "Start isthmus on those hosts, or correct the JOIN setting.",
 	})
 	NotJoined = declare(Kind{
 		Code: "not-joined", Level: Warning, Of: []Code{RouterSilent, KeyDiffers},
-		Cause:  "networks cannot be created here before this host has joined: {seen}",
-		Remedy: "see {run} on the hosts in JOIN",
+		Cause:  "Networks cannot be created until this host has joined a cluster: {seen}.",
+		Remedy: "Run {run} on the hosts that are listed in JOIN.",
 		Run:    "isthmus status", On: There,
-		More: "Hosts need [TCP and UDP 7950](routing.md#ports-and-protocols-between-hosts), and each name in `JOIN` an address in DNS or `/etc/hosts`.",
+		More: "Hosts must reach each other on [TCP and UDP port 7950](routing.md#ports-and-protocols-between-hosts), and every name in `JOIN` must resolve through DNS or `/etc/hosts`.",
 	})
 )
 
@@ -139,42 +146,45 @@ var (
 var (
 	Removed = declare(Kind{
 		Code: "removed", Level: Fault,
-		Cause:  "containers here reach no other host: this one was removed from the cluster",
-		Remedy: "remove those containers, and run {run}: it joins as a new host",
+		Cause:  "Local containers cannot reach other hosts: this host was removed from the cluster.",
+		Remedy: "Remove those containers, then run {run} to rejoin as a new host.",
 		Run:    "isthmus reset", On: Here,
 		More: "See [removing hosts](operating.md#removing-hosts).",
 	})
 	Copied = declare(Kind{
 		Code: "copied", Level: Fault,
-		Cause:  "containers here reach no other host: the state of this one was copied from another machine",
-		Remedy: "only if this is a copy, run {run}; if it is that host on other hardware, `isthmus adopt`",
-		Run:    "isthmus reset", On: Here, Harm: "makes a new host of it, without its networks and addresses",
+		Cause:  "Local containers cannot reach other hosts: this host's isthmus state was copied from another machine.",
+		Remedy: "Only if this machine is a clone, run {run}. If it is the original host on new hardware, run `isthmus adopt`.",
+		Run:    "isthmus reset", On: Here,
+		Harm: "The machine becomes a new host and loses its networks and addresses.",
 		More: "See [restored and cloned machines](operating.md#restored-and-cloned-machines).",
 	})
 	Stranded = declare(Kind{
 		Code: "stranded", Level: Warning,
-		Cause:  "networks cannot be created here: the other hosts joined another cluster while this one was away",
-		Remedy: "only if this host is to follow them and give up its networks, run {run}",
-		Run:    "isthmus reset", On: Here, Harm: "removes the networks of the host",
+		Cause:  "Networks cannot be created on this host: the other hosts joined a different cluster while this host was offline.",
+		Remedy: "Only if this host should give up its networks and join that cluster, run {run}.",
+		Run:    "isthmus reset", On: Here,
+		Harm: "The host's networks are removed.",
 	})
 	NotAdmitted = declare(Kind{
 		Code: "not-admitted", Level: Warning, Of: []Code{Alone},
-		Cause:  "networks cannot be created here, since the cluster does not let this host in: {seen}",
-		Remedy: "if that lasts for a minute, compare {run} here and on a voter",
+		Cause:  "Networks cannot be created on this host because the cluster has not admitted it: {seen}.",
+		Remedy: "If this persists for a minute, compare the output of {run} on this host and on a voter.",
 		Run:    "isthmus status", On: Both,
 	})
 	NameTwice = declare(Kind{
 		Code: "name-twice", Level: Warning,
-		Cause:  "commands and options cannot tell hosts apart: {seen} are all called {subject}",
-		Remedy: "set another NODE_NAME on all but one of them",
-		More: "See [how](settings.md#settings). Until then the cluster does not let the later one create networks, " +
-			"and `isthmus node rm` takes their ids.",
+		Cause:  "Several hosts are named {subject}, so commands and options cannot tell them apart: {seen}.",
+		Remedy: "Give each of these hosts a unique NODE_NAME.",
+		More: "See [how to change a setting](settings.md#settings). " +
+			"Until the names differ, the host that took the name last cannot create networks, and `isthmus node rm` needs a host ID instead of the name.",
 	})
 	FormerSelf = declare(Kind{
 		Code: "former-self", Level: Warning,
-		Cause:  "this host was installed anew; its former self, {subject}, still holds {blocks} address blocks",
-		Remedy: "only if none of the containers of {subject} runs any more, run {run}",
-		Run:    "isthmus node rm {subject} --dead", On: Here, Harm: "gives the addresses of running containers to others",
+		Cause:  "This host was reinstalled, and its previous identity, {subject}, still holds address blocks ({blocks} in total).",
+		Remedy: "Only if no container of {subject} is still running, run {run}.",
+		Run:    "isthmus node rm {subject} --dead", On: Here,
+		Harm: "The addresses of running containers could be assigned to other containers.",
 		More: "See [hosts that return](operating.md#hosts-that-return).",
 	})
 )
@@ -185,30 +195,31 @@ var (
 	// It names all the voters also where it is told host by host, as in events: one that is lost is no reason to recover.
 	VotersAway = declare(Kind{
 		Code: "voters-away", Level: Warning, Of: []Code{Alone}, General: true,
-		Cause:  "networks cannot be created or changed, though containers go on: no answer from voters {voters}",
-		Remedy: "start them, or mend the way there; only if {voters} are lost for good, run {run}",
-		Run:    "isthmus recover", On: Here, Harm: "makes a second registry, which gives out the same addresses, if they still run",
+		Cause:  "Networks cannot be created or changed: the cluster has lost quorum, with no response from {voters}. Containers keep running.",
+		Remedy: "Start the missing voters, or restore connectivity to them. Only if you have permanently lost {voters}, run {run}.",
+		Run:    "isthmus recover", On: Here,
+		Harm: "If the voters are still running, the cluster splits in two, and both parts allocate the same addresses.",
 		More: "See [voters](operating.md#voters).",
 	})
 	RegistryAway = declare(Kind{
 		Code: "registry-away", Level: Warning, Of: []Code{HostSilent, HostFiltered, Translated, Unheard}, General: true,
-		Cause:  "networks cannot be created or changed, though containers go on: {seen}",
-		Remedy: "if that lasts for a minute, see {run} on the voters",
+		Cause:  "Networks cannot be created or changed, although containers keep running: {seen}.",
+		Remedy: "If this persists for a minute, run {run} on the voters.",
 		Run:    "isthmus status", On: There,
-		More: "`isthmus status` names the [voters](operating.md#voters).",
+		More: "`isthmus status` lists the [voters](operating.md#voters).",
 	})
 	RegistryBehind = declare(Kind{
 		Code: "registry-behind", Level: Warning,
-		Cause:  "this host misses new networks and removed hosts: its copy of the cluster state is behind ({seen})",
-		Remedy: "check {run} for a hung disk; otherwise check the load here and the path to the leader",
+		Cause:  "This host may not know about new networks or removed hosts: its copy of the cluster state is behind ({seen}).",
+		Remedy: "Check {run} for a hung disk. Otherwise, check the load on this host and its connection to the leader.",
 		Run:    "dmesg | tail", On: Here,
-		More: "The host catches up by itself once the cause is gone. Until then, it may accept traffic from a removed host. " +
+		More: "The host catches up automatically once the cause is resolved. Until then, it may accept traffic from a removed host. " +
 			"If you find no cause, restart the plugin; containers keep running. See [stale copies](operating.md#stale-copies).",
 	})
 	RegistryUnsaved = declare(Kind{
 		Code: "registry-unsaved", Level: Warning, Of: []Code{DiskFull},
-		Cause:  "this host would forget new networks at a restart: {seen}",
-		Remedy: "see whether its disk is full or read-only: {run} tells",
+		Cause:  "This host cannot save the cluster state, and would forget new networks after a restart: {seen}.",
+		Remedy: "Run {run} to check whether the disk is full or read-only.",
 		Run:    "isthmus doctor", On: Here,
 	})
 )

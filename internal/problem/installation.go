@@ -4,15 +4,16 @@ package problem
 var (
 	InstalledTwice = declare(Kind{
 		Code: "installed-twice", Level: Fault,
-		Cause:  "several installations of isthmus compete for the ports and interfaces of this host: {seen}",
-		Remedy: "keep {keep}; only if no network uses {subject}, run {run}",
-		Run:    "{command}", On: Here, Harm: "stops that installation, and no container can start on its networks",
-		More: "A host needs exactly [one installation](install.md).",
+		Cause:  "Several isthmus installations are competing for this host's ports and interfaces: {seen}.",
+		Remedy: "Keep {keep}. Only if no network uses {subject}, stop it with {run}.",
+		Run:    "{command}", On: Here,
+		Harm: "That installation stops, and containers can no longer start on its networks.",
+		More: "A host must have exactly [one installation](install.md).",
 	})
 	FileOutside = declare(Kind{
 		Code: "file-outside", Level: Warning,
-		Cause:  "the managed plugin cannot read {subject}: a symbolic link leads to {seen}, outside /etc",
-		Remedy: "move the file into /etc and restart the plugin, or clear the setting and use {mount}.source",
-		More:   "isthmus continues with [its copy](settings.md#files-with-secrets) of the secret. Without a copy, it refuses the setting.",
+		Cause:  "The managed plugin cannot read {subject}: a symbolic link points to {seen}, which is outside /etc.",
+		Remedy: "Move the file into /etc and restart the plugin, or clear the setting and use {mount}.source instead.",
+		More:   "isthmus continues with [its stored copy](settings.md#files-with-secrets) of the secret. If it has no copy, it rejects the setting.",
 	})
 )

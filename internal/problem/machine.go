@@ -4,77 +4,80 @@ package problem
 var (
 	ForwardOff = declare(Kind{
 		Code: "forward-off", Level: Fault,
-		Cause:  "published ports are dead, and containers get no answers from outside: {subject} is 0",
-		Remedy: "run {run}, and see what in /etc/sysctl.d switched it off",
+		Cause:  "Published ports do not work, and containers get no replies from external networks: {subject} is 0.",
+		Remedy: "Run {run}, and check whether a file in /etc/sysctl.d disables forwarding.",
 		Run:    "sysctl -w {subject}=1", On: Here,
 	})
 	ForwardDropped = declare(Kind{
 		Code: "forward-dropped", Level: Fault,
-		Cause:  "published ports are dead: Docker's own rules are gone from chain FORWARD of {subject}",
-		Remedy: "see `{subject} -S FORWARD`; only if containers may restart now, run {run}",
-		Run:    "systemctl restart docker", On: Here, Harm: "restarts all containers, unless the engine has live-restore",
-		More: "Leave the policy at DROP: it is all that keeps the LAN from ports that are not published.",
+		Cause:  "Published ports do not work: Docker's rules are missing from the FORWARD chain of {subject}.",
+		Remedy: "Check `{subject} -S FORWARD`. Only if containers can be restarted now, run {run}.",
+		Run:    "systemctl restart docker", On: Here,
+		Harm: "All containers restart, unless Docker's live-restore option is enabled.",
+		More: "Leave the chain's policy at DROP. Without Docker's rules, only that policy keeps the LAN from reaching unpublished ports.",
 	})
 	ForwardPolicy = declare(Kind{
 		Code: "forward-policy", Level: Fault,
-		Cause:  "published ports are dead: chain FORWARD of {subject}, which Docker does not use, drops everything",
-		Remedy: "see `{subject} -S FORWARD`; only if nobody meant that policy, run {run}",
-		Run:    "{subject} -P FORWARD ACCEPT", On: Here, Harm: "has the host pass packets on between its LANs, unless another chain drops them",
-		More: "Docker's own rules, in the other iptables or in nftables, go on guarding its networks.",
+		Cause:  "Published ports do not work: the FORWARD chain of {subject}, which Docker does not use, drops all packets.",
+		Remedy: "Check `{subject} -S FORWARD`. Only if the DROP policy is unintended, run {run}.",
+		Run:    "{subject} -P FORWARD ACCEPT", On: Here,
+		Harm: "The host forwards packets between its LANs, unless another chain drops them.",
+		More: "Docker's own rules, which are in the other iptables backend or in nftables, continue to protect its networks.",
 	})
 	MasqueradeMissing = declare(Kind{
 		Code: "masquerade-missing", Level: Fault, Of: []Code{ForwardDropped},
-		Cause:  "containers cannot reach external networks: Docker's masquerade rule for {link} is missing",
-		Remedy: "Docker restores its firewall rules when it starts; only if containers may restart now, run {run}",
-		Run:    "systemctl restart docker", On: Here, Harm: "restarts all containers, unless the engine has live-restore",
+		Cause:  "Containers cannot reach external networks: Docker's masquerade rule for {link} is missing.",
+		Remedy: "Docker restores its firewall rules when it starts. Only if containers can be restarted now, run {run}.",
+		Run:    "systemctl restart docker", On: Here,
+		Harm: "All containers restart, unless Docker's live-restore option is enabled.",
 		More: "The usual cause is `nft flush ruleset`, which Debian's nftables service runs when it restarts. " +
 			"See [Docker's firewall rules](troubleshooting.md#dockers-firewall-rules).",
 	})
 	NeighboursFull = declare(Kind{
 		Code: "neighbours-full", Level: Fault,
-		Cause:  "containers here reach only some others: the neighbour table is full, with {entries} of {most} entries",
-		Remedy: "run {run}, and write that into /etc/sysctl.d",
+		Cause:  "Local containers cannot reach some other containers: the kernel's neighbor table is full ({entries} of {most} entries).",
+		Remedy: "Run {run}, and add the setting to /etc/sysctl.d to make it permanent.",
 		Run:    "sysctl -w {subject}={more}", On: Here,
-		More: "Containers get `no buffer space available`, and the kernel's log has `neighbor table overflow`.",
+		More: "Programs in containers fail with `no buffer space available`, and the kernel logs `neighbor table overflow`.",
 	})
 	LinkNarrow = declare(Kind{
 		Code: "link-narrow", Level: Fault,
-		Cause:  "big packets get lost: {link} sends {sends} bytes by {lower}, which carries {carries}",
-		Remedy: "run {run}, or raise that of {lower}",
+		Cause:  "Large packets are dropped: {link} has an MTU of {sends}, but its underlying interface {lower} has an MTU of {carries}.",
+		Remedy: "Run {run}, or raise the MTU of {lower}.",
 		Run:    "ip link set {link} mtu {carries}", On: Here,
 	})
 	ClockAdrift = declare(Kind{
 		Code: "clock-adrift", Level: Warning,
-		Cause:  "hosts that are away may be refused too early: their key ends by this clock, which nothing sets",
-		Remedy: "run {run}, or another NTP client",
+		Cause:  "The clock is not synchronized, so the old cluster key may expire early and lock out offline hosts.",
+		Remedy: "Run {run}, or start another NTP client.",
 		Run:    "systemctl enable --now systemd-timesyncd", On: Here,
-		More: "Nothing else in a cluster goes by a clock, so this shows only after `isthmus key rotate`, while a host is away.",
+		More: "Nothing else in a cluster depends on the clock, so this warning appears only after `isthmus key rotate`, while a host is offline.",
 	})
 
 	DiskFull = declare(Kind{
 		Code: "disk-full", Level: Fault,
-		Cause:  "networks and containers cannot be created here: the disk with the state of isthmus is full",
-		Remedy: "free some space: {run} shows what Docker has; leave its volumes and plugins alone",
+		Cause:  "Networks and containers cannot be created on this host: the disk that holds the isthmus state is full.",
+		Remedy: "Free some disk space, but do not delete Docker's volumes or plugins. To see what Docker uses, run {run}.",
 		Run:    "docker system df", On: Here,
-		More: "The state is below `/var/lib/docker`, and that of the packages' service in `/var/lib/isthmus`.",
+		More: "The managed plugin keeps its state under `/var/lib/docker`. The packaged service keeps its state in `/var/lib/isthmus`.",
 	})
 	DiskLow = declare(Kind{
 		Code: "disk-low", Level: Warning,
-		Cause:  "containers may soon fail to start here: {left} MB are left on the disk with the state of isthmus",
-		Remedy: "free some space: {run} shows what Docker has; leave its volumes and plugins alone",
+		Cause:  "Containers may soon fail to start on this host: only {left} MB are free on the disk that holds the isthmus state.",
+		Remedy: "Free some disk space, but do not delete Docker's volumes or plugins. To see what Docker uses, run {run}.",
 		Run:    "docker system df", On: Here,
 	})
 	DiskReadOnly = declare(Kind{
 		Code: "disk-read-only", Level: Fault,
-		Cause:  "networks and containers cannot be created here: the disk with the state of isthmus is read-only",
-		Remedy: "see {run} for the cause; after a file system error, check the file system and reboot",
+		Cause:  "Networks and containers cannot be created on this host: the disk that holds the isthmus state is read-only.",
+		Remedy: "Check {run} for the cause. After a file system error, check the file system and reboot.",
 		Run:    "dmesg | tail", On: Here,
-		More: "After an error, ext4 can refuse writes although `mount` shows `rw`. Recent kernels add the option `emergency_ro`.",
+		More: "After an error, ext4 can refuse writes although `mount` shows `rw`. Recent kernels add the mount option `emergency_ro` in that case.",
 	})
 	DiskFails = declare(Kind{
 		Code: "disk-fails", Level: Fault,
-		Cause:  "networks and containers cannot be created here: the state cannot be written: {seen}",
-		Remedy: "see {run} for errors of the disk",
+		Cause:  "Networks and containers cannot be created on this host because isthmus cannot write its state: {seen}.",
+		Remedy: "Check {run} for disk errors.",
 		Run:    "dmesg | tail", On: Here,
 	})
 )
@@ -83,24 +86,24 @@ var (
 var (
 	PortDropped = declare(Kind{
 		Code: "port-dropped", Level: Fault, Event: "path",
-		Cause:  "containers here do not reach those on {hosts}: chain {subject} of THIS host drops {port}",
-		Remedy: "run {run} here, and put that rule first where you keep yours",
+		Cause:  "Local containers cannot reach containers on {hosts}: firewall chain {subject} on this host drops port {port}.",
+		Remedy: "Run {run} on this host, and add the same rule at the top of your firewall configuration.",
 		Run:    "{command}", On: Here,
-		More: "The rule opens [that port](routing.md#ports-and-protocols-between-hosts) for these hosts alone. " +
-			"Rules of iptables-legacy are not looked into.",
+		More: "The rule opens [that port](routing.md#ports-and-protocols-between-hosts) for the listed hosts only. " +
+			"isthmus does not inspect iptables-legacy rules.",
 	})
 	FirewalldDrops = declare(Kind{
 		Code: "firewalld-drops", Level: Fault,
-		Cause:  "containers here get nothing from other hosts: firewalld on this host drops {port}",
-		Remedy: "run {run}, with --zone= if {link} is not in the default one",
+		Cause:  "Local containers receive no traffic from other hosts: firewalld on this host drops port {port}.",
+		Remedy: "Run {run}. Add --zone=ZONE if {link} is not in the default zone.",
 		Run:    "firewall-cmd --permanent --add-port={port}; firewall-cmd --reload", On: Here,
 		More: "See [firewalld](routing.md#firewalld).",
 	})
 	// isthmus does not change firewalld itself. docs/routing.md has the same commands. A policy cannot have the name of a zone.
 	FirewalldForward = declare(Kind{
 		Code: "firewalld-forward", Level: Fault,
-		Cause:  "containers are cut off: firewalld on this host rejects what it forwards, as from {from} to {to}",
-		Remedy: "run {run}",
+		Cause:  "Container traffic is blocked: firewalld on this host rejects forwarded packets, for example from {from} to {to}.",
+		Remedy: "Run {run}.",
 		Run: "firewall-cmd --permanent --new-zone=isthmus; " +
 			"firewall-cmd --permanent --zone=isthmus --set-target=ACCEPT; " +
 			"firewall-cmd --permanent --zone=isthmus --add-interface=is-+; " +
@@ -113,31 +116,32 @@ var (
 	})
 	FirewalldForged = declare(Kind{
 		Code: "firewalld-forged", Level: Fault,
-		Cause:  "containers here miss packets, as from {from} to {to}: firewalld on this host takes them for forged",
-		Remedy: "set IPv6_rpfilter=no in /etc/firewalld/firewalld.conf, and run {run}",
+		Cause:  "Some packets do not reach local containers: firewalld's reverse-path filter on this host drops them as spoofed, for example from {from} to {to}.",
+		Remedy: "Set IPv6_rpfilter=no in /etc/firewalld/firewalld.conf, then run {run}.",
 		Run:    "firewall-cmd --reload", On: Here,
-		More: "The way back to their sender is by another link. See [firewalld](routing.md#firewalld).",
+		More: "The filter drops these packets because the route back to their sender uses a different interface. " +
+			"See [firewalld](routing.md#firewalld).",
 	})
 	RuleDrops = declare(Kind{
 		Code: "rule-drops", Level: Fault,
-		Cause:  "containers here get nothing from other hosts in {address}: a rule in DOCKER-USER drops it",
-		Remedy: "run {run}, and put that rule before your others",
+		Cause:  "Local containers in {address} receive no traffic from other hosts: a rule in the DOCKER-USER chain drops it.",
+		Remedy: "Run {run}, and add the same rule ahead of the others in your firewall configuration.",
 		Run:    "{program} -I DOCKER-USER -s {address} -d {address} -j RETURN", On: Here,
-		More: "[Your own rules](routing.md#firewall) must let containers of other hosts pass.",
+		More: "[Your own firewall rules](routing.md#firewall) must allow traffic from containers on other hosts.",
 	})
 	ForwardRuleDrops = declare(Kind{
 		Code: "forward-rule-drops", Level: Fault,
-		Cause:  "containers here get nothing from other hosts in {address}: a rule in FORWARD drops it",
-		Remedy: "see {run}, and have that rule spare what goes from {address} to {address}",
+		Cause:  "Local containers in {address} receive no traffic from other hosts: a rule in the FORWARD chain drops it.",
+		Remedy: "Find the rule with {run}, and exempt traffic from {address} to {address}.",
 		Run:    "{program} -L FORWARD -nv --line-numbers", On: Here,
-		More: "[Your own rules](routing.md#firewall) there come before those of isthmus.",
+		More: "[Your own rules](routing.md#firewall) in that chain are evaluated before the rules of isthmus.",
 	})
 	ChainDrops = declare(Kind{
 		Code: "chain-drops", Level: Fault,
-		Cause:  "packets of containers get lost, as from {from} to {to}: chain {subject} of this host drops them",
-		Remedy: "run {run}, and put both rules first in the file that makes the chain",
+		Cause:  "Container traffic is blocked: firewall chain {subject} on this host drops packets, for example from {from} to {to}.",
+		Remedy: "Run {run}, and add both rules at the top of the chain in the file that defines it.",
 		Run:    "nft insert rule {chain} iifname 'is-*' accept; nft insert rule {chain} oifname 'is-*' accept", On: Here,
-		More: "That file is mostly `/etc/nftables.conf`.",
+		More: "That file is usually `/etc/nftables.conf`.",
 	})
 )
 
@@ -145,53 +149,54 @@ var (
 var (
 	NotReady = declare(Kind{
 		Code: "not-ready", Level: Fault, Of: []Code{DiskFull, DiskReadOnly, DiskFails, PortTaken},
-		Cause:  "containers cannot join networks here: isthmus is not ready: {seen}",
-		Remedy: "mend that if it lasts: isthmus then starts within seconds. {run} examines the host",
+		Cause:  "Containers cannot join networks on this host because isthmus is not ready: {seen}.",
+		Remedy: "If this persists, fix the cause; isthmus then starts within seconds. To examine the host, run {run}.",
 		Run:    "isthmus doctor", On: Here,
-		More: "Containers that run keep their connections, but find no others by name.",
+		More: "Running containers keep their connections, but cannot resolve the names of other containers.",
 	})
 	LeftCluster = declare(Kind{
 		Code: "left-cluster", Level: Fault,
-		Cause:  "containers cannot join networks here: this host has left its cluster with `isthmus leave`",
-		Remedy: "nothing needs repair. Disable or uninstall isthmus; to join again instead, {restart}",
-		More:   "See [Removing hosts](operating.md#removing-hosts).",
+		Cause:  "Containers cannot join networks on this host: it has left its cluster with `isthmus leave`.",
+		Remedy: "No repair is needed. Disable or uninstall isthmus. To rejoin the cluster instead, {restart}.",
+		More:   "See [removing hosts](operating.md#removing-hosts).",
 	})
 	PortTaken = declare(Kind{
 		Code: "port-taken", Level: Fault,
-		Cause:  "containers here cannot reach other hosts: {seen} has port {port}, which isthmus needs",
-		Remedy: "find it with {run} and stop it, or give isthmus another port on all hosts",
+		Cause:  "Local containers cannot reach other hosts: port {port}, which isthmus needs, is in use by {seen}.",
+		Remedy: "Find the program with {run} and stop it, or configure a different port for isthmus on all hosts.",
 		Run:    "ss -lntup", On: Here,
-		More: "The [settings](settings.md#settings) are `GOSSIP_PORT` and `VXLAN_PORT`.",
+		More: "The relevant [settings](settings.md#settings) are `GOSSIP_PORT` and `VXLAN_PORT`.",
 	})
 	SettingsRefused = declare(Kind{
 		Code: "settings-refused", Level: Fault,
-		Cause:  "containers cannot join networks here: the settings are refused: {seen}",
-		Remedy: "correct that {where}, and run {run}",
+		Cause:  "Containers cannot join networks on this host because the isthmus settings are invalid: {seen}.",
+		Remedy: "Correct the setting {where}, then run {run}.",
 		Run:    "{start}", On: Here,
-		More: "See the [settings](settings.md#settings).",
+		More: "See [settings](settings.md#settings).",
 	})
 	KeyGone = declare(Kind{
 		Code: "key-gone", Level: Fault,
-		Cause:  "isthmus cannot start, nor containers on its networks: {subject} is gone, with the key",
-		Remedy: "run {run}; paste what `isthmus invite --key` prints on another host, then Enter and Ctrl+D",
+		Cause:  "Neither isthmus nor containers on its networks can start: the cluster key file {subject} is missing.",
+		Remedy: "Run {run}. Paste the output of `isthmus invite --key` from another host, then press Enter and Ctrl+D.",
 		Run:    "(umask 077; set -C; cat >{subject}){then}", On: Here,
-		More: "isthmus has no copy of the key, and never goes on without it. The first host of a cluster [makes one](install.md#managed-plugin). " +
-			"If Docker does not start and the key is not at hand, an empty file lets Docker start.",
+		More: "isthmus has no stored copy of the key, and never runs without it. " +
+			"On the first host of a cluster, [generate a key](install.md#managed-plugin). " +
+			"If Docker does not start and you do not have the key at hand, an empty file allows Docker to start.",
 	})
 	PasswordGone = declare(Kind{
 		Code: "bgp-password-gone", Level: Fault,
-		Cause:  "isthmus cannot start, nor containers on its networks: {subject} is gone, with BGP's password",
-		Remedy: "run {run}; type the password of the routers, then Enter and Ctrl+D",
+		Cause:  "Neither isthmus nor containers on its networks can start: the BGP password file {subject} is missing.",
+		Remedy: "Run {run}. Type the BGP password of the routers, then press Enter and Ctrl+D.",
 		Run:    "(umask 077; set -C; cat >{subject}){then}", On: Here,
-		More: "isthmus has no copy of the [password](routing.md#bgp), and never talks to routers without it.",
+		More: "isthmus has no stored copy of the [password](routing.md#bgp), and never connects to routers without it.",
 	})
 	MountGone = declare(Kind{
 		Code: "mount-gone", Level: Fault,
-		Cause:  "Docker cannot start with isthmus: {subject} is gone, which it mounts for the plugin",
-		Remedy: "run {run}",
+		Cause:  "Docker cannot start with isthmus enabled: {subject}, which Docker mounts into the plugin, is missing.",
+		Remedy: "Run {run}.",
 		Run:    "{mend}{then}", On: Here,
-		More: "The command brings back a secret from the copy that isthmus keeps, and puts something empty in the place of all else. " +
-			"[Name files by a setting](settings.md#files-with-secrets), and Docker starts without them.",
+		More: "The command restores a secret from the copy that isthmus keeps. For any other mount, it creates an empty file or directory. " +
+			"If you [specify files in a setting](settings.md#files-with-secrets) instead of a mount, Docker starts even when they are missing.",
 	})
 )
 
@@ -199,38 +204,38 @@ var (
 var (
 	MountAtRisk = declare(Kind{
 		Code: "mount-at-risk", Level: Warning,
-		Cause:  "Docker will not start the next time: {subject} is gone, which it mounts for isthmus",
-		Remedy: "run {run}",
+		Cause:  "Docker will fail at its next start: {subject}, which Docker mounts into the isthmus plugin, is missing.",
+		Remedy: "Run {run}.",
 		Run:    "{mend}", On: Here,
-		More: "[Name files by a setting](settings.md#files-with-secrets), and Docker starts without them.",
+		More: "If you [specify files in a setting](settings.md#files-with-secrets) instead of a mount, Docker starts even when they are missing.",
 	})
 	FileGone = declare(Kind{
 		Code: "file-gone", Level: Warning,
-		Cause:  "this host has a secret only in the state of isthmus, which a reset deletes: {subject} is gone",
-		Remedy: "bring it back from there: run {run}",
+		Cause:  "The secret file {subject} is missing. The only copy on this host is in the isthmus state, which a reset deletes.",
+		Remedy: "To restore the file from that copy, run {run}.",
 		Run:    "{mend}", On: Here,
-		More: "isthmus goes on with [its copy](settings.md#files-with-secrets).",
+		More: "isthmus continues with [its stored copy](settings.md#files-with-secrets).",
 	})
 	KeyKept = declare(Kind{
 		Code: "key-kept", Level: Warning,
-		Cause:  "this host goes on with the key that it had: no key was given, as after docker plugin upgrade",
-		Remedy: "name its file again: run {run}",
+		Cause:  "No cluster key is configured, which can happen after docker plugin upgrade. This host is using its stored copy of the key.",
+		Remedy: "To configure the key file again, run {run}.",
 		Run:    "docker plugin disable -f isthmus; docker plugin set isthmus KEY_FILE=/etc/isthmus.key; docker plugin enable isthmus", On: Here,
-		More: "A new key in the file would not be noticed. `KEY_FILE` outlasts [upgrades](operating.md#upgrading). " +
-			"A plugin that was made from the archive of an earlier release only knows `key.source`.",
+		More: "Until then, isthmus does not notice a new key in the file. The `KEY_FILE` setting survives [upgrades](operating.md#upgrading). " +
+			"A plugin that was created from the archive of an earlier release supports only `key.source`.",
 	})
 	KeyReadable = declare(Kind{
 		Code: "key-readable", Level: Warning,
-		Cause:  "other users of this host could join the cluster: its key in {subject} has mode {seen}",
-		Remedy: "run {run}",
+		Cause:  "Other users on this host could read the cluster key and join the cluster: {subject} has mode {seen}.",
+		Remedy: "Run {run}.",
 		Run:    "chmod 0600 {subject}", On: Here,
-		More: "If somebody may have read it, [replace the key](encryption.md#new-keys) on all hosts.",
+		More: "If someone may have read the key, [replace it](encryption.md#new-keys) on all hosts.",
 	})
 	ScopeGlobal = declare(Kind{
 		Code: "scope-global", Level: Warning,
-		Cause:  "services of Swarm get nothing from a setting: SCOPE=global has no effect",
-		Remedy: "set SCOPE=local, and for services use docker network create --config-only on each node",
-		More:   "See [Swarm services](swarm.md), and how to change [settings](settings.md#settings).",
+		Cause:  "The setting SCOPE=global has no effect, and does not make networks available to Swarm services.",
+		Remedy: "Set SCOPE=local. For Swarm services, use docker network create --config-only on each node.",
+		More:   "See [Swarm services](swarm.md) and [how to change a setting](settings.md#settings).",
 	})
 )
 
@@ -243,27 +248,27 @@ func PutBack(file, from string) Shell {
 var (
 	BGPDown = declare(Kind{
 		Code: "bgp-down", Level: Fault, Of: []Code{LinkDown},
-		Cause:  "router {subject} knows no way to containers here: {seen}",
-		Remedy: "see at the router that this host is its neighbour with AS {as}",
-		More:   "[What routers answer](troubleshooting.md#bgp).",
+		Cause:  "Router {subject} has no routes to local containers because the BGP session is down: {seen}.",
+		Remedy: "Check that the router has this host configured as a BGP neighbor with AS {as}.",
+		More:   "See [BGP error messages](troubleshooting.md#bgp).",
 	})
 	BGPNoCarrier = declare(Kind{
 		Code: "bgp-no-carrier", Level: Fault, Of: []Code{LinkDown},
-		Cause:  "the BGP session with {subject} is down: interface {link} has no carrier, is disabled or does not exist",
-		Remedy: "check the cable and the port of the router, and that interface {link} is up",
+		Cause:  "The BGP session with {subject} is down: interface {link} has no carrier, is disabled or does not exist.",
+		Remedy: "Check the cable and the router's port, and make sure that interface {link} is up.",
 		More:   "Traffic uses the [other uplinks](routing.md#two-uplinks), if there are any. The session restarts when the carrier returns.",
 	})
 	BGPStrained = declare(Kind{
 		Code: "bgp-strained", Level: Fault,
-		Cause:  "the BGP session with {subject} stands, but {seen}",
-		Remedy: "{run} has the session; change the setting, or the router",
+		Cause:  "The BGP session with {subject} is established, but {seen}.",
+		Remedy: "Check the session with {run}, then change the setting or the router's configuration.",
 		Run:    "isthmus status", On: Here,
-		More: "[What routers answer](troubleshooting.md#bgp).",
+		More: "See [BGP error messages](troubleshooting.md#bgp).",
 	})
 	BGPLeftOut = declare(Kind{
 		Code: "bgp-left-out", Level: Warning,
-		Cause:  "containers elsewhere may be reached by a detour: {count} routes of BGP routers were left out",
-		Remedy: "raise BGP_IMPORT_MAX, or narrow BGP_IMPORT",
+		Cause:  "Traffic to remote containers may take a longer path: the BGP import limit was reached, and {count} routes were not imported.",
+		Remedy: "Raise BGP_IMPORT_MAX, or restrict BGP_IMPORT to fewer prefixes.",
 	})
 )
 
@@ -271,24 +276,24 @@ var (
 var (
 	NamesWithheld = declare(Kind{
 		Code: "names-withheld", Level: Warning,
-		Cause:  "other hosts do not find {count} of the containers here by name: isthmus lacks the engine's socket",
-		Remedy: "this engine tells no names without it: {how}",
+		Cause:  "Other hosts cannot resolve the names of {count} of this host's containers: isthmus has no access to the Docker socket.",
+		Remedy: "This Docker version provides container names only through its socket. To grant access, {how}.",
 	})
 	NamesUntold = declare(Kind{
 		Code: "names-untold", Level: Warning,
-		Cause:  "other hosts do not find {count} of the containers here by name: {seen}",
-		Remedy: "see {run}; start those again that it lacks, unless they start just now",
+		Cause:  "Other hosts cannot resolve the names of {count} of this host's containers: {seen}.",
+		Remedy: "Check {run}. Start any container that is missing from the list, unless it is already starting.",
 		Run:    "docker ps", On: Here,
 	})
 	NamesCut = declare(Kind{
 		Code: "names-cut", Level: Warning,
-		Cause:  "container {container} has unpublished names: too long, over {most} KiB, or over {total} MiB per host",
-		Remedy: "give it fewer aliases, or spread them over several containers and hosts",
+		Cause:  "Some DNS names of container {container} are not published: a name is too long, or the names exceed {most} KiB per container or {total} MiB per host.",
+		Remedy: "Give the container fewer aliases, or spread the aliases over several containers and hosts.",
 	})
 	NamesUnserved = declare(Kind{
 		Code: "names-unserved", Level: Warning,
-		Cause:  "a container here does not find those of other hosts by name: {seen}",
-		Remedy: "if this lasts for a minute, run {run}",
+		Cause:  "A local container cannot resolve the names of containers on other hosts: {seen}.",
+		Remedy: "If this persists for a minute, run {run}.",
 		Run:    "isthmus doctor", On: Here,
 	})
 )
@@ -297,41 +302,43 @@ var (
 var (
 	EverywhereWithheld = declare(Kind{
 		Code: "everywhere-withheld", Level: Warning,
-		Cause:  "this host lacks what all hosts have, {seen}: isthmus may not ask its engine for its networks",
-		Remedy: "{how}",
+		Cause:  "This host is missing networks with everywhere=on ({seen}): isthmus has no access to the Docker socket.",
+		Remedy: "To grant access, {how}.",
 	})
 	NetworkRefused = declare(Kind{
 		Code: "network-refused", Level: Warning,
-		Cause:  "this host lacks network {subject}: it is behind a router, and {subject} is not encrypted",
-		Remedy: "only if this host needs it, create {subject} anew with -o encrypt=wireguard",
-		More:   "[Why](encryption.md#behind-a-router).",
+		Cause:  "Network {subject} cannot be created on this host: the host is behind NAT, and the network is not encrypted.",
+		Remedy: "Only if this host needs the network, recreate {subject} with -o encrypt=wireguard.",
+		More:   "See [hosts behind NAT](encryption.md#behind-a-router).",
 	})
 	NetworkFails = declare(Kind{
 		Code: "network-fails", Level: Warning, Of: []Code{VotersAway, RegistryAway, DiskFull, DiskReadOnly},
-		Cause:  "this host cannot {do} network {subject} {where}: {seen}",
-		Remedy: "mend that: isthmus then goes on within a minute",
+		Cause:  "This host cannot {do} network {subject} {where}: {seen}.",
+		Remedy: "Fix the cause; isthmus retries within a minute.",
 	})
 	NetworkKept = declare(Kind{
 		Code: "network-kept", Level: Warning,
-		Cause:  "network {subject} was removed here at {at}, and all hosts keep it: it is used by {seen}",
-		Remedy: "only if it is to go everywhere, remove these containers, then run {run}",
-		Run:    "docker network rm {subject}", On: Here, Harm: "removes the network from all hosts",
+		Cause:  "Network {subject} was removed on this host at {at}, but remains on all hosts because it is in use by {seen}.",
+		Remedy: "Only if you want to remove the network from all hosts, remove those containers and then run {run}.",
+		Run:    "docker network rm {subject}", On: Here,
+		Harm: "The network is removed from all hosts.",
 	})
 	NetworkTwice = declare(Kind{
 		Code: "network-twice", Level: Warning,
-		Cause:  "Docker cannot tell several networks {subject} apart by name, and containers use them: {seen}",
-		Remedy: "remove the containers of one, then run `docker network rm ID` with its id",
+		Cause:  "Several networks are named {subject} and are in use, so Docker cannot select one by name. Their IDs are {seen}.",
+		Remedy: "Remove the containers from one of the networks, then run `docker network rm ID` with the ID of that network.",
 	})
 	NetworkOther = declare(Kind{
 		Code: "network-other", Level: Warning,
-		Cause:  "this host has another network {subject} than the one on all hosts, which {by} created on {address}",
-		Remedy: "only if this one may go, remove its containers, then run {run}; the other one takes its place",
-		Run:    "docker network rm {subject}", On: Here, Harm: "removes this host's own network of that name",
+		Cause:  "The local network {subject} differs from the network of the same name that {by} created for all hosts with subnets {address}.",
+		Remedy: "Only if the local network is no longer needed, remove its containers and then run {run}. The cluster-wide network replaces it.",
+		Run:    "docker network rm {subject}", On: Here,
+		Harm: "This host's own network of that name is removed.",
 	})
 	NetworkLocal = declare(Kind{
 		Code: "network-local", Level: Warning,
-		Cause:  "network {subject} is on this host only: all hosts have its subnets {address} as network {other}",
-		Remedy: "use {other}, or create {subject} with other subnets",
+		Cause:  "Network {subject} exists only on this host: its subnets {address} already belong to network {other}, which all hosts have.",
+		Remedy: "Use network {other}, or create {subject} with different subnets.",
 	})
 )
 
@@ -339,85 +346,86 @@ var (
 var (
 	EngineOff = declare(Kind{
 		Code: "engine-off", Level: Fault,
-		Cause:  "no container can start here: the Docker engine does not run",
-		Remedy: "run {run}",
+		Cause:  "Containers cannot start on this host: Docker is not running.",
+		Remedy: "Run {run}.",
 		Run:    "systemctl start docker", On: Here,
 	})
 	EngineSilent = declare(Kind{
 		Code: "engine-silent", Level: Fault,
-		Cause:  "the Docker engine does not answer: {seen}",
-		Remedy: "if it listens elsewhere, set DOCKER_HOST=unix://FILE",
+		Cause:  "Docker is not responding: {seen}.",
+		Remedy: "If Docker listens on a different socket, set DOCKER_HOST=unix://FILE.",
 	})
 	EngineUnfit = declare(Kind{
 		Code: "engine-unfit", Level: Fault,
-		Cause:  "networks of isthmus do not work here: engine {subject} {seen}",
-		Remedy: "install {least} or newer",
+		Cause:  "Networks that use isthmus do not work on this host: Docker Engine {subject} {seen}.",
+		Remedy: "Install Docker Engine {least} or later.",
 	})
 	NotInstalled = declare(Kind{
 		Code: "not-installed", Level: Fault,
-		Cause:  "isthmus is not installed on this host, or not by Docker or a package",
-		Remedy: "install it, or name the --socket of isthmus serve",
+		Cause:  "Neither the managed plugin nor the package of isthmus is installed on this host.",
+		Remedy: "Install isthmus. If you run isthmus serve yourself, specify its socket with --socket.",
 	})
 	ServiceOff = declare(Kind{
 		Code: "service-off", Level: Fault,
-		Cause:  "containers cannot join networks here: the service isthmus is {seen}",
-		Remedy: "run {run}",
+		Cause:  "Containers cannot join networks on this host: the isthmus service is {seen}.",
+		Remedy: "Run {run}.",
 		Run:    "systemctl restart isthmus", On: Here,
 	})
 	PluginDisabled = declare(Kind{
 		Code: "plugin-disabled", Level: Fault,
-		Cause:  "containers cannot join networks here: the plugin {subject} is disabled",
-		Remedy: "run {run}",
+		Cause:  "Containers cannot join networks on this host: plugin {subject} is disabled.",
+		Remedy: "Run {run}.",
 		Run:    "docker plugin enable {subject}", On: Here,
 	})
 	PluginSilent = declare(Kind{
 		Code: "plugin-silent", Level: Fault,
-		Cause:  "containers cannot join networks here: the plugin {subject} is enabled, and {seen}",
-		Remedy: "run {run}: containers go on meanwhile",
+		Cause:  "Containers cannot join networks on this host: plugin {subject} is enabled, but {seen}.",
+		Remedy: "Run {run}. Containers keep running in the meantime.",
 		Run:    "docker plugin disable -f {subject}; docker plugin enable {subject}", On: Here,
 	})
 	NoAnswer = declare(Kind{
 		Code: "no-answer", Level: Fault,
-		Cause:  "isthmus cannot be asked here: {seen}",
-		Remedy: "see {run}, and name the --socket of the one that is meant",
+		Cause:  "The isthmus plugin on this host cannot be reached: {seen}.",
+		Remedy: "List the plugin sockets with {run}, and select one with --socket.",
 		Run:    "ls /run/docker/plugins/*/isthmus.sock /run/docker/plugins/isthmus.sock", On: Here,
 	})
 	NotGranted = declare(Kind{
 		Code: "not-granted", Level: Fault,
-		Cause:  "containers get no network here: isthmus runs without {seen}",
-		Remedy: "install it again, and grant it all that it asks for",
+		Cause:  "Containers cannot use isthmus networks on this host: the plugin is running without {seen}.",
+		Remedy: "Reinstall the plugin, and grant all the privileges that it requests.",
 	})
 	StateDamaged = declare(Kind{
 		Code: "state-damaged", Level: Fault,
-		Cause:  "isthmus cannot start here: {seen}",
-		Remedy: "keep a copy of {subject} before you change anything",
+		Cause:  "The isthmus plugin cannot start because it cannot open its state: {seen}.",
+		Remedy: "Back up {subject} before you change anything.",
 	})
 	KernelLacks = declare(Kind{
 		Code: "kernel-lacks", Level: Fault,
-		Cause:  "containers get no network here: the kernel lacks {subject}",
-		Remedy: "run {run}; some distributions have it in a package of extra modules",
+		Cause:  "Containers cannot use isthmus networks on this host: the kernel does not support {subject}.",
+		Remedy: "Run {run}. Some distributions ship this module in a separate package of extra modules.",
 		Run:    "modprobe {module}", On: Here,
 	})
 	KernelUnread = declare(Kind{
 		Code: "kernel-unread", Level: Fault,
-		Cause:  "containers get no network here: {seen}",
-		Remedy: "if the kernel lacks nftables, run {run}",
+		Cause:  "Containers cannot use isthmus networks on this host because the kernel's network state cannot be read: {seen}.",
+		Remedy: "If the kernel has no nftables support loaded, run {run}.",
 		Run:    "modprobe nf_tables", On: Here,
 	})
 	PortPublished = declare(Kind{
 		Code: "port-published", Level: Fault,
-		Cause:  "containers here get nothing from other hosts: container {container} publishes port {port} of isthmus",
-		Remedy: "publish another port, or set another {setting} on all hosts",
+		Cause:  "Local containers receive no traffic from other hosts: container {container} publishes port {port}, which isthmus needs.",
+		Remedy: "Publish a different port, or change {setting} on all hosts.",
 	})
 	SubnetOffered = declare(Kind{
 		Code: "subnet-offered", Level: Warning,
-		Cause:  "Docker may give {address} to another network, too: it takes subnets from {from}",
-		Remedy: "set default-address-pools in /etc/docker/daemon.json to others",
+		Cause:  "Docker may also assign {address} to another network, because it allocates subnets from {from}.",
+		Remedy: "Set default-address-pools in /etc/docker/daemon.json to ranges that do not overlap this subnet.",
 	})
 	ResolverSilent = declare(Kind{
 		Code: "resolver-silent", Level: Fault,
-		Cause:  "container {container} finds no names: its resolver does not answer: {seen}",
-		Remedy: "look again in a minute; only if it stays so, run {run}",
-		Run:    "docker restart {container}", On: Here, Harm: "ends the container's connections",
+		Cause:  "Container {container} cannot resolve names because its DNS resolver is not responding: {seen}.",
+		Remedy: "Check again in a minute. Only if the problem persists, run {run}.",
+		Run:    "docker restart {container}", On: Here,
+		Harm: "The container's connections are closed.",
 	})
 )

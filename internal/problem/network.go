@@ -4,79 +4,79 @@ package problem
 var (
 	HostCut = declare(Kind{
 		Code: "host-cut", Level: Fault, Of: []Code{Removed, Copied},
-		Cause:  "containers of this host are cut off from other hosts: {seen}",
-		Remedy: "if that lasts for a minute, see by {run} whether this host reaches the others",
+		Cause:  "Local containers are fenced off from other hosts: {seen}.",
+		Remedy: "If this persists for a minute, run {run} to check whether this host can reach the other hosts.",
 		Run:    "isthmus members", On: Here,
-		More: "The host was [removed](operating.md#removing-hosts), or is [a clone or restored](operating.md#restored-and-cloned-machines). " +
+		More: "The host was [removed](operating.md#removing-hosts), or it was [cloned or restored](operating.md#restored-and-cloned-machines). " +
 			"Running containers recover without a restart once the cluster confirms their addresses.",
 	})
 	HostRemoved = declare(Kind{
 		Code: "host-removed", Level: Warning,
-		Cause:  "containers on {hosts} {become}: that host was removed from the cluster",
-		Remedy: "run {run} on {hosts}, which joins anew then",
+		Cause:  "Containers on {hosts} {become}: that host was removed from the cluster.",
+		Remedy: "Run {run} on {hosts} to make it rejoin as a new host.",
 		Run:    "isthmus reset", On: There,
-		More: "No other host can keep its containers out of a LAN. See [removing hosts](operating.md#removing-hosts).",
+		More: "On a LAN network, the other hosts cannot block the containers of a removed host. See [removing hosts](operating.md#removing-hosts).",
 	})
 	HostUnconfirmed = declare(Kind{
 		Code: "host-unconfirmed", Level: Warning, Of: []Code{HostSilent},
-		Cause:  "containers on {hosts} {become}: it has not confirmed its addresses since the registry was rebuilt",
-		Remedy: "if that lasts for a minute, type {run} on {hosts}",
+		Cause:  "Containers on {hosts} {become}: that host has not confirmed its addresses since the cluster state was rebuilt.",
+		Remedy: "If this persists for a minute, run {run} on {hosts}.",
 		Run:    "isthmus status", On: There,
 	})
 	HostAddressless = declare(Kind{
 		Code: "host-addressless", Level: Fault,
-		Cause:  "containers here do not reach those on {hosts}: it does not say its address",
-		Remedy: "type {run} on {hosts}",
+		Cause:  "Local containers cannot reach containers on {hosts}: that host does not advertise an address.",
+		Remedy: "Run {run} on {hosts}.",
 		Run:    "isthmus status", On: There,
 	})
 	HostSameAddress = declare(Kind{
 		Code: "host-same-address", Level: Fault,
-		Cause:  "containers here do not reach those on {hosts}: it says that it has this host's address {address}",
-		Remedy: "set ADVERTISE on {hosts} to its own address",
+		Cause:  "Local containers cannot reach containers on {hosts}: that host advertises {address}, which is this host's address.",
+		Remedy: "On {hosts}, set ADVERTISE to that host's own address.",
 		More:   "See [how to change a setting](settings.md#settings).",
 	})
 	HostOtherFamily = declare(Kind{
 		Code: "host-other-family", Level: Fault,
-		Cause:  "containers here do not reach those on {hosts}: its address {address} is not of the family of {own}",
-		Remedy: "set ADVERTISE to addresses of one family, IPv4 or IPv6, on all hosts",
+		Cause:  "Local containers cannot reach containers on {hosts}: its address {address} and this host's address {own} are in different address families.",
+		Remedy: "Set ADVERTISE so that all hosts use the same address family, either IPv4 or IPv6.",
 		More:   "See [how to change a setting](settings.md#settings).",
 	})
 	HostKeyless = declare(Kind{
 		Code: "host-keyless", Level: Fault, Of: []Code{HostSilent},
-		Cause:  "containers here do not reach those on {hosts}: it has no keys for the encryption yet",
-		Remedy: "if that lasts for a minute, type {run} on {hosts}",
+		Cause:  "Local containers cannot reach containers on {hosts}: that host has not published its WireGuard key yet.",
+		Remedy: "If this persists for a minute, run {run} on {hosts}.",
 		Run:    "isthmus status", On: There,
 	})
 	NoRelay = declare(Kind{
 		Code: "no-relay", Level: Fault, Of: []Code{Alone},
-		Cause:  "containers here do not reach those on {hosts}: both hosts are behind routers, and no third one helps",
-		Remedy: "start a host in the cluster that both can connect to",
-		More:   "That host [passes packets on](encryption.md#behind-a-router), which it cannot read.",
+		Cause:  "Local containers cannot reach containers on {hosts}: both hosts are behind NAT, and no relay is available.",
+		Remedy: "Add a host to the cluster that both hosts can connect to.",
+		More:   "That host [relays the encrypted packets](encryption.md#behind-a-router), but cannot read them.",
 	})
 	NotEncrypted = declare(Kind{
 		Code: "not-encrypted", Level: Fault,
-		Cause:  "containers here reach no other host: this one is behind a router, and the network is not encrypted",
-		Remedy: "only if its containers may stop, create the network anew with -o encrypt=wireguard on all hosts",
-		Harm:   "stops the containers of that network",
-		More:   "Only encrypted tunnels [pass a router](encryption.md#behind-a-router).",
+		Cause:  "Local containers cannot reach other hosts: this host is behind NAT, and the network is not encrypted.",
+		Remedy: "Only if its containers can be stopped, recreate the network on all hosts with -o encrypt=wireguard.",
+		Harm:   "The containers on that network must be stopped.",
+		More:   "Only encrypted tunnels [work through NAT](encryption.md#behind-a-router).",
 	})
 	NetworkUnagreed = declare(Kind{
 		Code: "network-unagreed", Level: Warning, Of: []Code{VotersAway, RegistryAway},
-		Cause:  "it works here, but the cluster does not know that this host has it: {seen}",
-		Remedy: "if that lasts while {run} shows all voters, create it as the other hosts have it",
+		Cause:  "The network works locally, but this host could not register it with the cluster: {seen}.",
+		Remedy: "If this persists although {run} shows all voters as alive, recreate the network with the same subnets and options as on the other hosts.",
 		Run:    "isthmus members", On: Here,
-		More: "Hosts [must agree](settings.md#what-hosts-must-agree-about) about subnets and options.",
+		More: "Hosts [must agree](settings.md#what-hosts-must-agree-about) on the subnets and options of a network.",
 	})
 	ModeUnknown = declare(Kind{
 		Code: "mode-unknown", Level: Fault,
-		Cause:  "the network is left as it is: only a later release knows its mode, {subject}",
-		Remedy: "upgrade isthmus on this host",
+		Cause:  "The network is left unchanged: its mode, {subject}, requires a later release of isthmus.",
+		Remedy: "Upgrade isthmus on this host.",
 		More:   "See [upgrading](operating.md#upgrading).",
 	})
 	KernelRefuses = declare(Kind{
 		Code: "kernel-refuses", Level: Fault, Of: []Code{LinkDown},
-		Cause:  "containers here may lack links, routes or rules: the kernel refuses: {seen}",
-		Remedy: "if that lasts for a minute, run {run}, which looks for missing modules and taken ports",
+		Cause:  "Interfaces, routes or firewall rules for local containers may be missing because the kernel rejected a change: {seen}.",
+		Remedy: "If this persists for a minute, run {run} to check for missing kernel modules and port conflicts.",
 		Run:    "isthmus doctor", On: Here,
 	})
 )
@@ -85,32 +85,34 @@ var (
 var (
 	PathNarrow = declare(Kind{
 		Code: "path-narrow", Level: Warning, Of: []Code{HostSilent},
-		Cause:  "big packets to {hosts} get lost: the path there carries {subject} bytes, and links say {links}",
-		Remedy: "run {run} here, and at each boot; networks follow within seconds",
+		Cause:  "Large packets to {hosts} are dropped: the path MTU is {subject}, but the interfaces have an MTU of {links}.",
+		Remedy: "Run {run} on this host, and again at every boot. Networks adjust their MTU within seconds.",
 		Run:    "ip link set {link} mtu {subject}", On: Here,
-		More: "Overlays make do with a smaller MTU meanwhile; what the hosts themselves send does not. One end of the path is enough. " +
-			"A switch or router that carries what the links say mends it, too ([more](operating.md#the-paths-mtu)).",
+		More: "In the meantime, overlay networks use a lower MTU, but the hosts' own traffic does not. It is enough to change one end of the path. " +
+			"Alternatively, configure the switch or router to support the MTU of the interfaces. See [path MTU](operating.md#the-paths-mtu).",
 	})
 	PathSmall = declare(Kind{
 		Code: "path-small", Level: Warning, Of: []Code{HostSilent},
-		Cause:  "big packets to {hosts} get lost: the path there carries {subject} bytes, and links say {links}",
-		Remedy: "have the switches, routers and tunnels on the way carry {links} bytes",
-		More: "This stands for `path-narrow` where no link is to be lowered: one with less than 1280 bytes would lose its IPv6 addresses, " +
-			"or the host's address is not on the link that leads there ([more](operating.md#the-paths-mtu)).",
+		Cause:  "Large packets to {hosts} are dropped: the path MTU is {subject}, but the interfaces have an MTU of {links}.",
+		Remedy: "Configure the switches, routers and tunnels on the path for an MTU of {links}.",
+		More: "This problem is reported instead of `path-narrow` when lowering the MTU of an interface is not an option. " +
+			"Either the MTU would fall below 1280, which removes the interface's IPv6 addresses, or the host's address is not on the outgoing interface. " +
+			"See [path MTU](operating.md#the-paths-mtu).",
 	})
 	MTUFixed = declare(Kind{
 		Code: "mtu-fixed", Level: Fault, Of: []Code{HostSilent},
-		Cause:  "big packets get lost: -o mtu={mtu} needs {needs} bytes between hosts, and {way} carries {carries}",
-		Remedy: "have it carry {needs}; only if it cannot, create the network anew on all hosts with -o mtu={fits}",
-		Harm:   "stops the containers of that network",
-		More:   "A lower MTU of a link does not help here. A network without `-o mtu` [follows the path](operating.md#the-paths-mtu) by itself.",
+		Cause:  "Large packets are dropped: -o mtu={mtu} requires an MTU of {needs} between hosts, but {way} supports only {carries}.",
+		Remedy: "Raise that MTU to {needs}. Only if that is impossible, recreate the network on all hosts with -o mtu={fits}.",
+		Harm:   "The containers on that network must be stopped.",
+		More: "Lowering the MTU of an interface does not help in this case. " +
+			"A network without `-o mtu` [follows the path MTU](operating.md#the-paths-mtu) automatically.",
 	})
 	MTUIPv6 = declare(Kind{
 		Code: "mtu-ipv6", Level: Fault, Of: []Code{HostSilent},
-		Cause:  "big packets get lost: IPv6 needs {needs} bytes between hosts, and {way} carries {carries}",
-		Remedy: "have it carry {needs}; only if it cannot, create the network anew on all hosts without IPv6",
-		Harm:   "stops the containers of that network",
-		More:   "A lower MTU of a link does not help here: IPv6 takes [no less than 1280 bytes](operating.md#the-paths-mtu) in containers.",
+		Cause:  "Large packets are dropped: IPv6 requires an MTU of {needs} between hosts, but {way} supports only {carries}.",
+		Remedy: "Raise that MTU to {needs}. Only if that is impossible, recreate the network on all hosts without IPv6.",
+		Harm:   "The containers on that network must be stopped.",
+		More:   "Lowering the MTU of an interface does not help in this case, because IPv6 requires [an MTU of at least 1280](operating.md#the-paths-mtu) inside containers.",
 	})
 )
 
@@ -118,144 +120,144 @@ var (
 var (
 	NoAddresses = declare(Kind{
 		Code: "no-addresses", Level: Fault, Event: "address", Of: []Code{Alone, DiskFull, DiskReadOnly},
-		Cause:  "new containers here may get no address: {seen}",
-		Remedy: "see {run} for who has the addresses; it ends when this host gets some",
+		Cause:  "New containers on this host may not get an address: {seen}.",
+		Remedy: "Run {run} to see which hosts hold the addresses. The problem clears as soon as this host obtains some.",
 		Run:    "isthmus ipam", On: Here,
 	})
 	BlockTwice = declare(Kind{
 		Code: "block-twice", Level: Fault, Event: "address",
-		Cause:  "containers here and on {hosts} may have the same addresses: both hosts keep some of {address}",
-		Remedy: "see {run} on both ends, and restart the containers that have an address twice",
+		Cause:  "Containers on this host and on {hosts} may have duplicate addresses: both hosts claim addresses in block {address}.",
+		Remedy: "Run {run} on both hosts, and restart the containers whose addresses are duplicated.",
 		Run:    "isthmus endpoints", On: Both,
-		More: "It is told for an hour.",
+		More: "This problem is reported for one hour.",
 	})
 	BlockRefused = declare(Kind{
 		Code: "block-refused", Level: Fault, Event: "address",
-		Cause:  "containers here get no addresses of {address}: it was granted to this host, but {hosts} keeps some",
-		Remedy: "see {run} on {hosts}; this host gave it back, and takes others",
+		Cause:  "Local containers cannot use block {address}: it was leased to this host, but {hosts} still claims addresses in it.",
+		Remedy: "Run {run} on {hosts}. This host has released the block and uses other blocks instead.",
 		Run:    "isthmus status", On: There,
-		More: "It is told for an hour.",
+		More: "This problem is reported for one hour.",
 	})
 	AddressTaken = declare(Kind{
 		Code: "address-taken", Level: Fault, Event: "address", Of: []Code{ContainerCut},
-		Cause:  "the container with {address} is cut off: the cluster took that address from this host",
-		Remedy: "find it with {run}, and restart it: it gets another one",
+		Cause:  "The container with address {address} is fenced: the cluster revoked this host's lease for that address.",
+		Remedy: "Find the container with {run}, and restart it to give it a new address.",
 		Run:    "isthmus endpoints", On: Here,
 	})
 	AddressUnleased = declare(Kind{
 		Code: "address-unleased", Level: Fault, Event: "address", Of: []Code{ContainerCut},
-		Cause:  "the container with {address} reaches no other host: this host could not lease that address{why}",
-		Remedy: "find it with {run}, and restart it: it gets another one",
+		Cause:  "The container with address {address} cannot reach other hosts because this host could not lease that address{why}.",
+		Remedy: "Find the container with {run}, and restart it to give it a new address.",
 		Run:    "isthmus endpoints", On: Here,
 	})
 	AddressFound = declare(Kind{
 		Code: "address-found", Level: Fault, Event: "address",
-		Cause:  "a running container has {address}, which this host did not remember: its disk lost something",
-		Remedy: "see {run}; it counts as used now, and this is told for an hour",
+		Cause:  "A running container uses {address}, but this host had no record of that address: data was lost from its disk.",
+		Remedy: "Check {run}. The address is now marked as in use, and this problem clears after one hour.",
 		Run:    "isthmus endpoints", On: Here,
 	})
 	AddressOnLAN = declare(Kind{
 		Code: "address-on-lan", Level: Warning, Event: "address",
-		Cause:  "no container here gets {address}: it is in use on the LAN by {seen}",
-		Remedy: "keep the cluster off it with --ip-range or --aux-address, or free it there",
+		Cause:  "Address {address} cannot be assigned to a container: it is already in use on the LAN by {seen}.",
+		Remedy: "Exclude the address with --ip-range or --aux-address, or stop using it on the other device.",
 	})
 	DHCPLate = declare(Kind{
 		Code: "dhcp-late", Level: Warning, Event: "address", Of: []Code{LinkDown},
-		Cause:  "{who} may lose {address}, which is not renewed: {seen}",
-		Remedy: "look at DHCP server {server}; the address is good {until}",
+		Cause:  "The DHCP lease of {who} for {address} could not be renewed, so the address may be lost: {seen}.",
+		Remedy: "Check DHCP server {server}. The lease is valid {until}.",
 	})
 	DHCPLost = declare(Kind{
 		Code: "dhcp-lost", Level: Warning, Event: "address",
-		Cause:  "{who} may share {address} with another machine: it belongs to the server again: {seen}",
-		Remedy: "look at DHCP server {server}, which isthmus goes on asking; for another address, {how}",
+		Cause:  "The DHCP lease of {who} for {address} has ended, so the server may assign the address to another device: {seen}.",
+		Remedy: "Check DHCP server {server}; isthmus keeps requesting the address. To get a different address, {how}.",
 	})
 	DHCPMACRefused = declare(Kind{
 		Code: "dhcp-mac-refused", Level: Warning, Event: "address",
-		Cause:  "{who} has {address}, which DHCP server {server} refuses for its MAC {mac}",
-		Remedy: "pass its reserved address as --ip, or recreate the network with --ipam-driver isthmus-dhcp",
+		Cause:  "DHCP server {server} refuses {address}, the address of {who}, for MAC address {mac}.",
+		Remedy: "Pass the container's reserved address with --ip, or recreate the network with --ipam-driver isthmus-dhcp.",
 	})
 	ContainerWaiting = declare(Kind{
 		Code: "container-waiting", Level: Fault, Event: "container", Of: []Code{ParentMissing, ParentDown, ParentUnplugged, LinkDown},
-		Cause:  "container {container} is not running, because its start failed: {seen}",
-		Remedy: "resolve that cause; isthmus retries the start as long as the container has a restart policy",
+		Cause:  "Container {container} is not running because it failed to start: {seen}.",
+		Remedy: "Fix the cause; isthmus keeps retrying as long as the container has a restart policy.",
 	})
 )
 
 // unnamed is what the manual says wherever a remedy names a container.
-const unnamed = " Where the engine has not told the container's name, the line has an id in its place: `isthmus endpoints --json` shows whose it is."
+const unnamed = " If Docker has not reported the container's name, the message shows an ID instead. Look it up with `isthmus endpoints --json`."
 
 // What is wrong with single containers.
 var (
 	ContainerTwice = declare(Kind{
 		Code: "container-twice", Level: Fault,
-		Cause:  "others reach only one of {other} and {container} on {host}: both have the address {address}",
-		Remedy: "run {run} on {host}: it gets another one",
+		Cause:  "Containers {other} and {container} on {host} have the same address {address}, so only one of them is reachable.",
+		Remedy: "Run {run} on {host} to give that container a new address.",
 		Run:    "docker restart {container}", On: There,
-		More: "If both have it by `--ip` or `--mac-address`, create one of them with another one." + unnamed,
+		More: "If both containers got the address from `--ip` or `--mac-address`, recreate one of them with a different value." + unnamed,
 	})
 	ContainerCut = declare(Kind{
 		Code: "container-cut", Level: Fault, Of: []Code{NetworkUnknown}, // whose container would not start again
-		Cause:  "container {container} reaches nobody: its address {address} belongs to {holder} by now",
-		Remedy: "run {run}: it gets another one",
+		Cause:  "Container {container} is fenced and has no connectivity: {holder} currently holds the lease for its address {address}.",
+		Remedy: "Run {run} to give the container a new address.",
 		Run:    "docker restart {container}", On: Here,
-		More: "This host lost the address, as after it was [removed or restored](operating.md#restored-and-cloned-machines)." + unnamed,
+		More: "This host lost the lease, for example because the host was [removed or restored](operating.md#restored-and-cloned-machines)." + unnamed,
 	})
 	ContainerIgnored = declare(Kind{
 		Code: "container-ignored", Level: Warning,
-		Cause:  "containers here do not reach {container} on {hosts}: its address {address} belongs to {holder}",
-		Remedy: "run {run} on {hosts}: it gets another one",
+		Cause:  "Local containers cannot reach container {container} on {hosts}: {holder} holds the lease for its address {address}.",
+		Remedy: "Run {run} on {hosts} to give the container a new address.",
 		Run:    "docker restart {container}", On: There,
-		More: "That host uses an address which the cluster has not given to it, so nobody sends to it there." + unnamed,
+		More: "The container uses an address that the cluster has not leased to its host, so other hosts do not send traffic to it." + unnamed,
 	})
 	ContainerUncut = declare(Kind{
 		Code: "container-uncut", Level: Fault,
-		Cause:  "container {container} may have the address of another one, and cannot be cut off: {seen}",
-		Remedy: "run {run}: it gets another address",
+		Cause:  "Container {container} may have the same address as another container, and could not be fenced: {seen}.",
+		Remedy: "Run {run} to give the container a new address.",
 		Run:    "docker restart {container}", On: Here,
 	})
 	ContainerUnknown = declare(Kind{
 		Code: "container-unknown", Level: Fault,
-		Cause:  "container {container} is left alone with {link} ({address}): isthmus lost its state, or it was set back",
-		Remedy: "run {run}",
+		Cause:  "Interface {link} ({address}) of container {container} is no longer managed: the isthmus state was lost or rolled back.",
+		Remedy: "Run {run}.",
 		Run:    "docker restart {container}", On: Here,
-		More: "It keeps its connections, but does not get its interface back if that is lost." + unnamed,
+		More: "The container keeps its connections, but isthmus cannot restore the interface if it is deleted." + unnamed,
 	})
 	NetworkUnknown = declare(Kind{
 		Code: "network-unknown", Level: Fault,
-		Cause:  "container {container} is left alone with {link} ({address}): isthmus lost all it knew of that network",
-		Remedy: "it goes on as it is; only if it may stop, remove it and its network, and create both again",
-		Harm:   "removes the container",
-		More:   "The state of isthmus was lost or set back, and Docker does not tell of a network twice.",
+		Cause:  "Interface {link} ({address}) of container {container} is no longer managed: isthmus has lost all records of the network.",
+		Remedy: "The container keeps working. Only if it can be stopped, remove the container and its network, and create both again.",
+		Harm:   "The container is removed.",
+		More:   "The isthmus state was lost or rolled back, and Docker reports a network to its driver only once.",
 	})
 	InterfaceLost = declare(Kind{
 		Code: "interface-lost", Level: Fault,
-		Cause:  "container {container} lacks its interface {link}, which cannot be made again: {seen}",
-		Remedy: "run {run}",
+		Cause:  "Container {container} has lost interface {link}, and isthmus cannot recreate it: {seen}.",
+		Remedy: "Run {run}.",
 		Run:    "docker restart {container}", On: Here,
 	})
 	PortLost = declare(Kind{
 		Code: "port-lost", Level: Fault,
-		Cause:  "container {container} lost its port {port}: {seen}",
-		Remedy: "end the program that has it ({run}), or give the host its address back",
+		Cause:  "Container {container} has lost its published port {port}: {seen}.",
+		Remedy: "Find the program that uses the port with {run} and stop it, or restore the host address that the port was published on.",
 		Run:    "ss -ltunp sport = :{number}", On: Here,
-		More: "Another program took the port while isthmus was off, or the host lost the address of `-p ADDRESS:PORT:PORT`. " +
-			"The container gets the port back as soon as it is free.",
+		More: "Either another program took the port while isthmus was not running, or the host lost the address given in `-p ADDRESS:PORT:PORT`. " +
+			"The port is published again as soon as it is available.",
 	})
 	SandboxesUnshared = declare(Kind{
 		Code: "sandboxes-unshared", Level: Fault,
-		Cause:  "containers here do not find those of other hosts by name: isthmus does not see their namespaces",
-		Remedy: "remove MountFlags= from docker.service and restart it; if it has none, run {run}",
+		Cause:  "Local containers cannot resolve the names of containers on other hosts: isthmus cannot access their network namespaces.",
+		Remedy: "Remove MountFlags= from docker.service and restart Docker. If the unit has no such line, run {run}.",
 		Run:    "mount --make-rshared /; docker plugin disable -f isthmus; docker plugin enable isthmus", On: Here,
-		More: "Nor do they get an interface back that was lost. systemd shares all mounts by itself; on other hosts, " +
-			"run `mount --make-rshared /` at each boot before the engine starts.",
+		More: "isthmus also cannot restore a deleted interface in these containers. systemd makes all mounts shared by default. " +
+			"On hosts without systemd, run `mount --make-rshared /` at every boot, before Docker starts.",
 	})
 	SandboxesElsewhere = declare(Kind{
 		Code: "sandboxes-elsewhere", Level: Fault,
-		Cause:  "containers here do not find those of other hosts by name: their namespaces are in {subject}",
-		Remedy: "run {run}",
+		Cause:  "Local containers cannot resolve the names of containers on other hosts: their network namespaces are in {subject}, which isthmus cannot access.",
+		Remedy: "Run {run}.",
 		Run:    "docker plugin disable -f isthmus; docker plugin set isthmus sandboxes.source={subject}; docker plugin enable isthmus", On: Here,
-		More: "Nor do they get an interface back that was lost. The engine runs with an `--exec-root` of its own, " +
-			"and a plugin sees no other directory than its settings name.",
+		More: "isthmus also cannot restore a deleted interface in these containers. " +
+			"Docker runs with a custom `--exec-root`, and a managed plugin can access only the directories in its settings.",
 	})
 )
 
@@ -263,52 +265,54 @@ var (
 var (
 	ParentMissing = declare(Kind{
 		Code: "parent-missing", Level: Fault,
-		Cause:  "its containers here are cut off: parent {link} does not exist on this host",
-		Remedy: "see {run}, and bring that link back, or give it that name again",
+		Cause:  "Local containers on this network have no connectivity: parent interface {link} does not exist on this host.",
+		Remedy: "Check {run}. Recreate the interface, or restore its name if it was renamed.",
 		Run:    "ip -br link", On: Here,
-		More: "Containers get their interfaces back when it returns. Where hosts differ, `-o parent.HOST=` names [the parent](lan.md#parents) of each.",
+		More: "Containers get their interfaces back when the parent interface returns. " +
+			"If interface names differ between hosts, use `-o parent.HOST=` to set [the parent](lan.md#parents) for each host.",
 	})
 	ParentDown = declare(Kind{
 		Code: "parent-down", Level: Fault, Of: []Code{LinkDown},
-		Cause:  "its containers here are cut off: parent {link} is down",
-		Remedy: "run {run}",
+		Cause:  "Local containers on this network have no connectivity: parent interface {link} is down.",
+		Remedy: "Run {run}.",
 		Run:    "ip link set {link} up", On: Here,
 	})
 	ParentUnplugged = declare(Kind{
 		Code: "parent-unplugged", Level: Fault, Of: []Code{LinkDown},
-		Cause:  "its containers reach nobody outside of this host: parent {link} has no carrier",
-		Remedy: "see its cable and the switch",
+		Cause:  "Local containers on this network cannot reach anything outside this host: parent interface {link} has no carrier.",
+		Remedy: "Check the cable and the switch port.",
 	})
 	ParentNarrow = declare(Kind{
 		Code: "parent-narrow", Level: Fault,
-		Cause:  "its containers have a smaller MTU than {mtu}: parent {link} carries {carries} bytes",
-		Remedy: "if the LAN carries that much, run {run}",
+		Cause:  "Containers on this network have a lower MTU than the configured {mtu}: parent interface {link} has an MTU of {carries}.",
+		Remedy: "If the LAN supports the higher MTU, run {run}.",
 		Run:    "ip link set {base} mtu {needs}", On: Here,
-		More: "If it does not, create the network with a lower `-o mtu`, or with none.",
+		More: "Otherwise, recreate the network with a lower `-o mtu`, or without that option.",
 	})
 	ParentWithoutIPv6 = declare(Kind{
 		Code: "parent-without-ipv6", Level: Fault,
-		Cause:  "its containers have no IPv6: parent {link} carries {carries} bytes, and IPv6 needs 1280",
-		Remedy: "if the LAN carries that much, run {run}",
+		Cause:  "Containers on this network have no IPv6: parent interface {link} has an MTU of {carries}, but IPv6 requires 1280.",
+		Remedy: "If the LAN supports the higher MTU, run {run}.",
 		Run:    "ip link set {base} mtu {needs}", On: Here,
-		More: "If it does not, create the network without an IPv6 subnet.",
+		More: "Otherwise, recreate the network without an IPv6 subnet.",
 	})
 	ParentFilters = declare(Kind{
 		Code: "parent-filters", Level: Warning,
-		Cause:  "its containers may reach nobody: parent {link} is of {where}, whose switch drops frames of other MACs",
-		Remedy: "allow promiscuous mode, forged transmits and MAC changes there, or use mode ipvlan or vxlan",
-		More:   "isthmus cannot see whether that was allowed. With ipvlan, containers have the MAC of the host.",
+		Cause:  "Containers on this network may have no connectivity: parent interface {link} is a {where} NIC, and its virtual switch drops frames with other MAC addresses.",
+		Remedy: "Allow promiscuous mode, forged transmits and MAC address changes on the virtual switch, or use mode ipvlan or vxlan.",
+		More:   "isthmus cannot detect whether these options are enabled. With ipvlan, containers share the MAC address of the host.",
 	})
 	ParentUnfit = declare(Kind{
 		Code: "parent-unfit", Level: Fault,
-		Cause:  "no container can join it here, and Docker is told: {seen}",
-		Remedy: "undo what changed at {link}; only if that is to stay, create the network anew as that says",
-		Harm:   "stops the containers of that network on this host",
-		More:   "The [parent](lan.md#parents) would be refused by now: somebody made it a port of a bridge, or uses it in another way.",
+		Cause:  "Containers cannot join this network on this host: {seen}.",
+		Remedy: "Undo the change to interface {link}. Only if the change must stay, recreate the network as the error message suggests.",
+		Harm:   "The network's containers on this host must be stopped.",
+		More: "The [parent interface](lan.md#parents) has changed since the network was created, and is no longer usable. " +
+			"For example, it was added to a bridge.",
 	})
 	VTEPsUnresolved = declare(Kind{
 		Code: "vteps-unresolved", Level: Warning,
-		Cause:  "other machines in it are still sought at their last addresses: {seen}",
-		Remedy: "have DNS answer for the names of -o vteps, or add them to /etc/hosts",
+		Cause:  "The names of external VTEPs cannot be resolved, so their last known addresses are still in use: {seen}.",
+		Remedy: "Add the names in -o vteps to DNS or to /etc/hosts.",
 	})
 )

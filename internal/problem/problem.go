@@ -71,20 +71,36 @@ const (
 	Both  Place = "both"
 )
 
-// What is the cause with the network that it is about.
-func (p Problem) What() string {
-	if p.Network == "" {
-		return p.Cause
+// What returns the cause, prefixed with the affected network if there is one.
+func (p Problem) What() string { return WithNetwork(p.Network, p.Cause) }
+
+// String returns the cause and the remedy on one line.
+func (p Problem) String() string { return Join(p.What(), p.Remedy) }
+
+// WithNetwork prefixes text with the network that it concerns. It returns text unchanged if network is empty.
+func WithNetwork(network, text string) string {
+	switch {
+	case network == "":
+		return text
+	case isSentence(text):
+		return "Network " + network + ": " + text
 	}
-	return "network " + p.Network + ": " + p.Cause
+	return "network " + network + ": " + text
 }
 
-func (p Problem) String() string {
-	if p.Remedy == "" {
-		return p.What()
+// Join combines a cause and its remedy into one line. Sentences are separated by a space. Releases up to 0.4.0 send lower-case
+// fragments without a period, which are separated by a colon.
+func Join(cause, remedy string) string {
+	switch {
+	case remedy == "":
+		return cause
+	case isSentence(cause):
+		return cause + " " + remedy
 	}
-	return p.What() + ": " + p.Remedy
+	return cause + ": " + remedy
 }
+
+func isSentence(text string) bool { return strings.HasSuffix(text, ".") }
 
 // Error lets a problem be the reason why something failed: errors.AsType finds it again.
 func (p Problem) Error() string { return p.String() }
@@ -167,7 +183,7 @@ var kinds = map[Code]Kind{}
 // declare adds a kind to the registry. Codes are variables so that the compiler refuses a circle of explanations.
 func declare(k Kind) Code {
 	if _, twice := kinds[k.Code]; twice {
-		panic("two kinds of problems are called " + k.Code)
+		panic("duplicate problem code " + k.Code)
 	}
 	k.Event = cmp.Or(k.Event, "problem")
 	kinds[k.Code] = k
@@ -239,7 +255,7 @@ func (f Facts) word(name string) string {
 	case "since":
 		return f.Since.Format("Jan 2 15:04 MST")
 	case "seen":
-		return f.Seen
+		return strings.TrimSuffix(f.Seen, ".") // The template supplies the period.
 	}
 	return fmt.Sprint(f.Words[name])
 }

@@ -60,7 +60,7 @@ func TestExplain(t *testing.T) {
 func TestNamesStayText(t *testing.T) {
 	for _, name := range []string{"web", "a b", "it's", "$(false)", "`false`; exit 1", "{run} {container}", "*", ""} {
 		p := New(ResolverSilent, Facts{Container: name})
-		if !strings.Contains(p.Cause, "container "+name+" finds") {
+		if !strings.Contains(p.Cause, "Container "+name+" cannot resolve") {
 			t.Errorf("%q: %s", name, p.Cause)
 		}
 		out, err := exec.Command("sh", "-c", `docker() { printf '%s %s' $# "$2"; }; `+p.Run).Output()

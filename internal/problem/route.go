@@ -4,127 +4,129 @@ package problem
 var (
 	Unreached = declare(Kind{
 		Code: "unreached", Level: Fault, Of: []Code{HostSilent, HostFiltered},
-		Cause:  "containers here do not reach those on {hosts}: {seen}",
-		Remedy: "put the hosts into one subnet and let ICMP pass; only if not, create the network with {options}",
-		Harm:   "stops the containers of that network",
-		More: "Packets with containers' addresses must pass between the hosts; in a cloud, switch off the source/destination check. " +
-			"A host behind a router needs [BGP](routing.md#bgp) or a fallback.",
+		Cause:  "Local containers cannot reach containers on {hosts}: {seen}.",
+		Remedy: "Put the hosts in the same subnet and allow ICMP between them. Only if that is impossible, recreate the network with {options}.",
+		Harm:   "The containers on that network must be stopped.",
+		More: "The network between the hosts must deliver packets that have container addresses. In a cloud, disable the source/destination check. " +
+			"A host that is reached through a router needs [BGP](routing.md#bgp) or a fallback tunnel.",
 	})
 	FallbackFails = declare(Kind{
 		Code: "fallback-fails", Level: Fault, Of: []Code{HostSilent, HostAddressless, HostSameAddress, HostOtherFamily, MTUIPv6},
-		Cause:  "containers here do not reach those on {hosts}: {seen}",
-		Remedy: "type {run} on {hosts}",
+		Cause:  "Local containers cannot reach containers on {hosts}: {seen}.",
+		Remedy: "Run {run} on {hosts}.",
 		Run:    "isthmus status", On: There,
-		More: "There is no direct way to that host, and the tunnel of `-o fallback` cannot stand in.",
+		More: "There is no direct route to that host, and the tunnel selected with `-o fallback` cannot be used either.",
 	})
 	Unrouted = declare(Kind{
 		Code: "unrouted", Level: Warning,
-		Cause:  "this host routes nothing to the containers on {hosts}: its address {seen}",
-		Remedy: "have the router of the LAN lead the blocks there that {run} lists",
+		Cause:  "This host has no routes to containers on {hosts}: that host's address {seen}.",
+		Remedy: "List that host's address blocks with {run}, and add routes for them on the LAN's router.",
 		Run:    "isthmus ipam", On: Here,
 	})
 	GatewayOff = declare(Kind{
 		Code: "gateway-off", Level: Warning, Of: []Code{HostSilent, HostFiltered},
-		Cause:  "containers leave by {standin} now: no answer from their gateway {hosts}",
-		Remedy: "start {hosts}",
-		More:   "It takes over again when it answers ([more](routing.md#gateways-of-an-overlay)).",
+		Cause:  "Gateway host {hosts} is not responding, and {standin} has taken over the network's outbound traffic.",
+		Remedy: "Start {hosts}.",
+		More:   "The configured gateway takes over again as soon as it responds. See [overlay gateways](routing.md#gateways-of-an-overlay).",
 	})
 	GatewayAbsent = declare(Kind{
 		Code: "gateway-absent", Level: Warning, Of: []Code{HostOff, PluginOff, HostFiltered, GossipSilent, HostCut},
-		Cause:  "containers leave by {standin} now: their gateway {hosts} does not have the network",
-		Remedy: "start {hosts}, and create the network there",
-		More:   "That is the host of [`gateway=host:NAME`](routing.md#gateways-of-an-overlay).",
+		Cause:  "Gateway host {hosts} does not have this network, and {standin} has taken over the network's outbound traffic.",
+		Remedy: "Start {hosts}, and create the network on it.",
+		More:   "The gateway host is the one named in [`gateway=host:NAME`](routing.md#gateways-of-an-overlay).",
 	})
 	SubnetHidden = declare(Kind{
 		Code: "subnet-hidden", Level: Warning,
-		Cause:  "its containers do not reach {what}, since the network has the same addresses",
-		Remedy: "only if they need to, create the network anew with another --subnet",
-		Harm:   "stops the containers of that network",
-		More:   "Choose [another subnet](settings.md#subnets). A network with `-o overlap=on` is meant to hide these addresses, and has no such line.",
+		Cause:  "Containers on this network cannot reach {what}, because the network's subnet overlaps it.",
+		Remedy: "Only if the containers need to reach it, recreate the network with a different --subnet.",
+		Harm:   "The containers on that network must be stopped.",
+		More: "See [choosing a subnet](settings.md#subnets). " +
+			"This warning is not shown for networks with `-o overlap=on`, where the overlap is intended.",
 	})
 	SubnetNeeded = declare(Kind{
 		Code: "subnet-needed", Level: Fault,
-		Cause:  "it is not served here as far as it overlaps {what}, which this host needs",
-		Remedy: "take that address back; only if it must stay, create the network anew with another --subnet",
-		Harm:   "stops the containers of that network",
-		More:   "A host got an address there after the network was created.",
+		Cause:  "Part of this network does not work on this host: it overlaps {what}, which the host itself needs.",
+		Remedy: "Remove the conflicting address. Only if that address must stay, recreate the network with a different --subnet.",
+		Harm:   "The containers on that network must be stopped.",
+		More:   "A host was given an address in the network's subnet after the network was created.",
 	})
 	RouteForeign = declare(Kind{
 		Code: "route-foreign", Level: Fault,
-		Cause:  "containers in {address} are not reached: somebody else routes {subject} on this host",
-		Remedy: "see {run}, and use another subnet for the network or for what that route leads to",
+		Cause:  "Containers in {address} are unreachable: this host has a conflicting route that isthmus did not create ({subject}).",
+		Remedy: "Check {run}. Use a different subnet for either the network or the destination of that route.",
 		Run:    "ip route show {address}", On: Here,
 	})
 	RouteTwice = declare(Kind{
 		Code: "route-twice", Level: Fault,
-		Cause:  "containers in {address} are not reached: another network of this host routes them elsewhere",
-		Remedy: "see {run}, and give one of the two networks another subnet",
+		Cause:  "Containers in {address} are unreachable: another network on this host routes the same addresses elsewhere.",
+		Remedy: "Check {run}, and give one of the two networks a different subnet.",
 		Run:    "isthmus networks", On: Here,
 	})
 	OwnAddressLost = declare(Kind{
 		Code: "own-address-lost", Level: Fault,
-		Cause:  "this host and its containers do not reach each other: its address {address} is not its own any more",
-		Remedy: "only if its containers here may stop, remove the network here and create it again",
-		Harm:   "stops the containers of that network on this host",
+		Cause:  "This host and its containers cannot reach each other: the host has lost the lease for {address}, its address in this network.",
+		Remedy: "Only if the local containers can be stopped, remove the network from this host and create it again.",
+		Harm:   "The network's containers on this host must be stopped.",
 	})
 	OwnAddressMissing = declare(Kind{
 		Code: "own-address-missing", Level: Fault,
-		Cause:  "this host and its containers do not reach each other: it has no address in the network",
-		Remedy: "only if its containers here may stop, remove the network here and create it again",
-		Harm:   "stops the containers of that network on this host",
+		Cause:  "This host and its containers cannot reach each other: the host has no address in this network.",
+		Remedy: "Only if the local containers can be stopped, remove the network from this host and create it again.",
+		Harm:   "The network's containers on this host must be stopped.",
 	})
 	RouteToUnknown = declare(Kind{
 		Code: "route-to-unknown", Level: Warning,
-		Cause:  "route_to leads nowhere: {address} is no subnet of a network of the cluster",
-		Remedy: "create that network, or this one without it",
+		Cause:  "The route_to option has no effect: no network in the cluster has the subnet {address}.",
+		Remedy: "Create a network with that subnet, or recreate this network without the subnet in route_to.",
 	})
 	RouteToUnrouted = declare(Kind{
 		Code: "route-to-unrouted", Level: Warning,
-		Cause:  "route_to leads nowhere: hosts do not route for the network on {address}",
-		Remedy: "create that with -o gateway=distributed, or in mode host-gw or routed",
-		More:   "`route_to` needs [a network that hosts route](routing.md#from-one-network-to-another) on both sides.",
+		Cause:  "The route_to option has no effect: the network with subnet {address} is not routed by the hosts.",
+		Remedy: "Recreate that network with -o gateway=distributed, or in mode host-gw or routed.",
+		More:   "`route_to` requires that both networks are [routed by the hosts](routing.md#from-one-network-to-another).",
 	})
 	RouteToAbsent = declare(Kind{
 		Code: "route-to-absent", Level: Fault,
-		Cause:  "containers that leave by this host do not reach the network on {address}: this host does not hold it",
-		Remedy: "create that network here, too",
+		Cause:  "Containers that use this host as their gateway cannot reach {address}: this host does not have the network with that subnet.",
+		Remedy: "Create that network on this host.",
 	})
 	Forward6Off = declare(Kind{
 		Code: "forward6-off", Level: Fault,
-		Cause:  "containers here get no answers by IPv6: link {link} does not forward it",
-		Remedy: "run {run}, and put that into /etc/sysctl.d",
+		Cause:  "Local containers get no replies over IPv6: IPv6 forwarding is disabled on interface {link}.",
+		Remedy: "Run {run}, and add the same values to /etc/sysctl.d to make them permanent.",
 		Run:    "sysctl -w {settings}", On: Here,
-		More: "With [`FORWARD=on`](routing.md#forwarding) isthmus does it, from Linux 6.17 on. Earlier kernels forward IPv6 only for all links at once; " +
-			"the command then keeps the routes that routers advertised.",
+		More: "On Linux 6.17 and later, isthmus enables forwarding itself if you set [`FORWARD=on`](routing.md#forwarding). " +
+			"Earlier kernels can enable IPv6 forwarding only for all interfaces at once. " +
+			"On those kernels, the command also preserves the routes learned from router advertisements.",
 	})
 	SourceStrict = declare(Kind{
 		Code: "source-strict", Level: Fault,
-		Cause:  "containers here miss packets of others: {link} drops them if the way back is by another link",
-		Remedy: "run {run}, and put that into /etc/sysctl.d",
+		Cause:  "Some packets do not reach local containers: the reverse-path filter on {link} drops packets whose return route uses a different interface.",
+		Remedy: "Run {run}, and add the same values to /etc/sysctl.d to make them permanent.",
 		Run:    "sysctl -w {settings}", On: Here,
-		More: "With [`FORWARD=on`](routing.md#forwarding) isthmus sets that of the link itself.",
+		More: "If you set [`FORWARD=on`](routing.md#forwarding), isthmus configures the interface's reverse-path filter itself.",
 	})
 	BlocksWithoutIPv6 = declare(Kind{
 		Code: "blocks-without-ipv6", Level: Fault, Of: []Code{Forward6Off},
-		Cause:  "router {subject} gets no IPv6 routes: interface {link} does not forward IPv6 or lacks an address",
-		Remedy: "set FORWARD=on; for a multihop router, also give the interface a global IPv6 address",
+		Cause:  "No IPv6 routes are announced to router {subject}: the interface {link} does not forward IPv6 or has no suitable address.",
+		Remedy: "Set FORWARD=on. For a multihop router, also give the interface a global IPv6 address.",
 		More:   "You can enable forwarding with [a sysctl](routing.md#forwarding) instead of the setting.",
 	})
 	BlocksWithoutIPv4 = declare(Kind{
 		Code: "blocks-without-ipv4", Level: Fault,
-		Cause:  "router {subject} gets no IPv4 routes: it accepts no IPv6 next hop, and its link has no IPv4 subnet",
-		Remedy: "enable extended next hops (RFC 8950) on the router, or give both ends of the link IPv4 addresses",
-		More:   "In FRR the option is `neighbor … capability extended-nexthop`. In BIRD it is `extended next hop on` in the `ipv4` channel.",
+		Cause:  "No IPv4 routes are announced to router {subject}: it does not accept IPv6 next hops, and the link to it has no IPv4 subnet.",
+		Remedy: "Enable extended next hops (RFC 8950) on the router, or assign IPv4 addresses to both ends of the link.",
+		More:   "In FRR, the option is `neighbor … capability extended-nexthop`. In BIRD, it is `extended next hop on` in the `ipv4` channel.",
 	})
 	BlocksWithoutHop = declare(Kind{
 		Code: "blocks-without-hop", Level: Fault,
-		Cause:  "routers learn no way to containers here: parent {link} has no {subject} address",
-		Remedy: "give it one in a subnet of the routers: ipvlan takes only what arrives there",
+		Cause:  "Routers receive no routes to local containers: parent interface {link} has no {subject} address to use as the next hop.",
+		Remedy: "Give the interface an address in the routers' subnet. With ipvlan, containers receive only packets that arrive on the parent interface.",
 	})
 	NextHopUnfit = declare(Kind{
 		Code: "next-hop-unfit", Level: Fault, Of: []Code{LinkDown},
-		Cause:  "containers here lack routes of BGP routers: {seen}",
-		Remedy: "have the routers say a next hop in a subnet of this host",
+		Cause:  "Some routes received over BGP cannot be installed for local containers: {seen}.",
+		Remedy: "Configure the routers to announce a next hop that is in one of this host's subnets.",
 	})
 )
 
@@ -135,41 +137,42 @@ const showDrops = "nft list ruleset | grep -E 'table|chain|drop|reject'"
 var (
 	HostSilent = declare(Kind{
 		Code: "host-silent", Level: Fault, Event: "path", Of: []Code{HostOff, PluginOff, RouteDead, PortDropped},
-		Cause:  "containers here do not reach those on {hosts}: no packet of this host is answered from there",
-		Remedy: "see {run} on both ends, and let {pass} pass {between}",
+		Cause:  "Local containers cannot reach containers on {hosts}: no packet from this host gets a reply.",
+		Remedy: "Check the firewall on both ends with {run}, and allow {pass} {between}.",
 		Run:    showDrops, On: Both,
-		More: "The host lives, since a third one hears it. All [ports](routing.md#ports-and-protocols-between-hosts) have to be open.",
+		More: "The other host is running, because a third host can reach it. " +
+			"All [required ports](routing.md#ports-and-protocols-between-hosts) must be open.",
 	})
 	TunnelCut = declare(Kind{
 		Code: "tunnel-cut", Level: Fault, Event: "path", Of: []Code{HostSilent, FirewalldDrops},
-		Cause:  "containers here do not reach those on {hosts}: {seen}",
-		Remedy: "see {run} on both ends, and let {pass} pass {between}",
+		Cause:  "Local containers cannot reach containers on {hosts}: {seen}.",
+		Remedy: "Check the firewall on both ends with {run}, and allow {pass} {between}.",
 		Run:    showDrops, On: Both,
-		More: "Clouds may drop IPIP and GRE whatever you open: create the network with `-o fallback=vxlan`.",
+		More: "Cloud networks may drop IPIP and GRE regardless of your firewall rules. In that case, create the network with `-o fallback=vxlan`.",
 	})
 	Translated = declare(Kind{
 		Code: "address-translated", Level: Fault, Event: "path", Of: []Code{HostOff, PluginOff},
-		Cause:  "containers here do not reach those on {hosts}: answers come from {address}, and are dropped",
-		Remedy: "have no router and no rule of NAT translate addresses {between}",
+		Cause:  "Local containers cannot reach containers on {hosts}: replies arrive from the unexpected address {address} and are dropped.",
+		Remedy: "Make sure that no router or NAT rule translates addresses {between}.",
 	})
 	Unheard = declare(Kind{
 		Code: "records-cut", Level: Fault, Event: "path", Of: []Code{HostSilent},
-		Cause:  "new containers here get nothing from {hosts}, where nobody has heard of them",
-		Remedy: "see {run} on both ends, and let {pass} pass {between}",
+		Cause:  "New local containers receive no traffic from {hosts}: updates about new containers do not arrive there.",
+		Remedy: "Check the firewall on both ends with {run}, and allow {pass} {between}.",
 		Run:    showDrops, On: Both,
 	})
 	PacketsLost = declare(Kind{
 		Code: "packets-lost", Level: Warning, Event: "path", Of: []Code{HostSilent},
-		Cause:  "connections to containers on {hosts} are slow: some packets get lost on the way",
-		Remedy: "run {run} on both ends: errors mean a bad cable or port, drops a full link",
+		Cause:  "Connections to containers on {hosts} are slow because of packet loss.",
+		Remedy: "Run {run} on both ends. Errors indicate a bad cable or port, and drops indicate a saturated link.",
 		Run:    "ip -s link show dev {link}", On: Both,
-		More: "[How paths are measured](operating.md#paths-between-hosts).",
+		More: "See [how paths are measured](operating.md#paths-between-hosts).",
 	})
 	Offload = declare(Kind{
 		Code: "nic-offload", Level: Fault, Event: "path", Of: []Code{HostSilent},
-		Cause:  "connections to containers on {hosts} hang: the NIC damages long packets in tunnels",
-		Remedy: "run {run} here, and at each boot",
+		Cause:  "Connections to containers on {hosts} hang: the NIC's offloading corrupts large tunnel packets.",
+		Remedy: "Run {run} on this host, and again at every boot.",
 		Run:    "ethtool -K {link} tx-udp_tnl-segmentation off tx-udp_tnl-csum-segmentation off", On: Here,
-		More: "The kernel then does what the NIC does wrong. If that does not help, try `ethtool -K eth0 tx off`.",
+		More: "The command makes the kernel segment tunnel packets instead of the NIC. If that does not help, try `ethtool -K eth0 tx off`.",
 	})
 )

@@ -4,198 +4,198 @@ package problem
 var (
 	TraceApart = declare(Kind{
 		Code: "trace-apart", Level: Fault,
-		Cause:  "they share no network",
-		Remedy: "connect one of them to the network of the other, or create one of the networks with -o route_to",
+		Cause:  "The source and the destination have no network in common.",
+		Remedy: "Connect one of them to the other's network, or create one of the networks with -o route_to.",
 	})
 	TraceInternal = declare(Kind{
 		Code: "trace-internal", Level: Fault,
-		Cause:  "the network is internal, and leads nowhere else",
-		Remedy: "connect the container to another network as well",
+		Cause:  "The network is internal, so its containers cannot reach anything outside it.",
+		Remedy: "Connect the container to an additional network.",
 	})
 	TraceMissing = declare(Kind{
 		Code: "trace-missing", Level: Fault,
-		Cause:  "it is missing",
-		Remedy: "isthmus mends it by itself within 15 s; if it comes back, somebody else changes it",
+		Cause:  "The kernel object for this hop is missing.",
+		Remedy: "Wait up to 15 seconds for isthmus to repair it. If the problem returns, another program is changing the object.",
 	})
 	TraceDiffers = declare(Kind{
 		Code: "trace-differs", Level: Fault,
-		Cause:  "the kernel has {seen}",
-		Remedy: "isthmus mends it by itself within 15 s; if it comes back, somebody else changes it",
+		Cause:  "The kernel object for this hop differs from the desired state; the kernel has {seen}.",
+		Remedy: "Wait up to 15 seconds for isthmus to repair it. If the problem returns, another program is changing the object.",
 	})
 	TraceKeptDown = declare(Kind{
 		Code: "trace-kept-down", Level: Fault,
-		Cause:  "isthmus keeps it down",
-		Remedy: "see {run} there",
+		Cause:  "The interface is deliberately kept down by isthmus.",
+		Remedy: "Run {run} on that host to find out why.",
 		Run:    "isthmus status", On: Here,
 	})
 	TraceNoNetwork = declare(Kind{
 		Code: "trace-no-network", Level: Fault,
-		Cause:  "this host does not hold its network",
-		Remedy: "see {run} there",
+		Cause:  "The host does not have the container's network.",
+		Remedy: "Check {run} on that host.",
 		Run:    "isthmus networks", On: Here,
 	})
 	TraceNoContainer = declare(Kind{
 		Code: "trace-no-container", Level: Fault,
-		Cause:  "no container here has {address}",
-		Remedy: "start it again, if it does not start just now",
+		Cause:  "No container on the host has the address {address}.",
+		Remedy: "Start the container again, unless it is already starting.",
 	})
 	TraceUnseen = declare(Kind{
 		Code: "trace-unseen", Level: Fault,
-		Cause:  "the namespace of {container} cannot be seen: {seen}",
-		Remedy: "see {run} there",
+		Cause:  "The network namespace of {container} cannot be inspected: {seen}.",
+		Remedy: "Check {run} on that host.",
 		Run:    "isthmus status", On: Here,
 	})
 	TraceNoInterface = declare(Kind{
 		Code: "trace-no-interface", Level: Fault,
-		Cause:  "no interface in it has that address",
-		Remedy: "isthmus makes it again within a minute; only if not, restart the container",
-		Harm:   "restarts the container",
+		Cause:  "No interface in the container has that address.",
+		Remedy: "Wait up to a minute for isthmus to recreate the interface. Only if it stays missing, restart the container.",
+		Harm:   "The container restarts.",
 	})
 	TraceDown = declare(Kind{
 		Code: "trace-down", Level: Fault,
-		Cause:  "{link} is down",
-		Remedy: "run {run} in its namespace",
+		Cause:  "Interface {link} in the container is down.",
+		Remedy: "Run {run} in the container's network namespace.",
 		Run:    "ip link set {link} up", On: Here,
 	})
 	TraceNoRoute = declare(Kind{
 		Code: "trace-no-route", Level: Fault,
-		Cause:  "it has no route to {address}",
-		Remedy: "connect it to a network that leads there; only if somebody changed its routes, restart it",
-		Harm:   "restarts the container",
+		Cause:  "The container has no route to {address}.",
+		Remedy: "Connect the container to a network that can reach that address. Only if its routes were changed by hand, restart it.",
+		Harm:   "The container restarts.",
 	})
 	TraceOtherLink = declare(Kind{
 		Code: "trace-other-link", Level: Fault,
-		Cause:  "it sends to {address} by {link}",
-		Remedy: "see {run} in it: another network of it, or somebody's route, has that address",
+		Cause:  "The container sends packets for {address} through a different interface, {link}.",
+		Remedy: "Check {run} in the container. Another of its networks, or a manually added route, covers that address.",
 		Run:    "ip route", On: Here,
 	})
 	TraceOtherGateway = declare(Kind{
 		Code: "trace-other-gateway", Level: Fault,
-		Cause:  "somebody replaced its route: it sends to {address} {seen}, which is not the way that it was given",
-		Remedy: "see `ip route` in it; only if that route is not meant, run {run} there",
+		Cause:  "The container's route was replaced: it sends packets for {address} {seen}, which is not the route that it was assigned.",
+		Remedy: "Check `ip route` in the container. Only if that route is unintended, run {run} on its host.",
 		Run:    "docker restart {container}", On: Here,
-		Harm: "restarts the container",
+		Harm: "The container restarts.",
 	})
 	TraceUnheard = declare(Kind{
 		Code: "trace-unheard", Level: Fault,
-		Cause:  "this host has not heard of {subject}",
-		Remedy: "it hears within seconds; if not, see what {run} says of the hosts",
+		Cause:  "The host has not learned about {subject} yet.",
+		Remedy: "Wait a few seconds. If the problem persists, check the state of the hosts with {run}.",
 		Run:    "isthmus status", On: Here,
 	})
 	TraceNobody = declare(Kind{
 		Code: "trace-nobody", Level: Fault,
-		Cause:  "no container of the cluster has that address",
-		Remedy: "see {run}",
+		Cause:  "No container in the cluster has that address.",
+		Remedy: "List the addresses in use with {run}.",
 		Run:    "isthmus endpoints", On: Here,
 	})
 	TraceUngiven = declare(Kind{
 		Code: "trace-ungiven", Level: Fault,
-		Cause:  "isthmus gave that address to no container",
-		Remedy: "see {run}",
+		Cause:  "That address was not assigned to any container by isthmus.",
+		Remedy: "List the addresses in use with {run}.",
 		Run:    "isthmus endpoints", On: Here,
 	})
 	TraceUnrouted = declare(Kind{
 		Code: "trace-unrouted", Level: Fault,
-		Cause:  "this host does not know which way leads to {hosts}",
-		Remedy: "see {run} there",
+		Cause:  "The host has no route to containers on {hosts}.",
+		Remedy: "Check {run} on that host.",
 		Run:    "isthmus networks", On: Here,
 	})
 	TraceNoWay = declare(Kind{
 		Code: "trace-no-way", Level: Fault,
-		Cause:  "this host has no way there: {seen}",
-		Remedy: "see {run} there",
+		Cause:  "The host has no route to the destination: {seen}.",
+		Remedy: "Check {run} on that host.",
 		Run:    "ip route get {address}", On: Here,
 	})
 	TraceSilent = declare(Kind{
 		Code: "trace-silent", Level: Fault,
-		Cause:  "{hosts} does not answer this host",
-		Remedy: "see that it is up, and let UDP ports {vxlan} and {wireguard} pass between the hosts",
+		Cause:  "The remote host {hosts} is not responding.",
+		Remedy: "Check that it is running, and allow UDP ports {vxlan} and {wireguard} between the hosts.",
 	})
 	TraceLoss = declare(Kind{
 		Code: "trace-loss", Level: Fault,
-		Cause:  "connections are slow: {lost} of {sent} echoes to {subject} got lost",
-		Remedy: "run {run} on both ends: errors mean a bad cable or port, drops a full link",
+		Cause:  "Connections are slow because of packet loss: {lost} of {sent} pings to {subject} got no reply.",
+		Remedy: "Run {run} on both ends. Errors indicate a bad cable or port, and drops indicate a saturated link.",
 		Run:    "ip -s link show dev {link}", On: Here,
 	})
 	TraceRule = declare(Kind{
 		Code: "trace-rule", Level: Fault,
-		Cause:  "chain {subject} on this host drops what goes from {from} to {to}",
-		Remedy: "see {run} there, and have that rule spare them",
+		Cause:  "Firewall chain {subject} on the host drops packets from {from} to {to}.",
+		Remedy: "Find the rule with {run} on that host, and exempt this traffic.",
 		Run:    "{program} -L {subject} -nv --line-numbers", On: Here,
 	})
 	TracePrivate = declare(Kind{
 		Code: "trace-private", Level: Fault,
-		Cause:  "containers of one parent do not reach each other in mode private",
-		Remedy: "create the network in mode bridge",
+		Cause:  "In private mode, containers on the same parent interface cannot reach each other.",
+		Remedy: "Create the network in bridge mode.",
 	})
 	TraceHostInLAN = declare(Kind{
 		Code: "trace-host-in-lan", Level: Fault,
-		Cause:  "the kernel passes nothing between a parent and what stands on it",
-		Remedy: "create the network with -o host_access=on",
+		Cause:  "The kernel does not pass packets between a parent interface and its macvlan or ipvlan interfaces.",
+		Remedy: "Create the network with -o host_access=on.",
 	})
 	TraceHostOutside = declare(Kind{
 		Code: "trace-host-outside", Level: Fault,
-		Cause:  "this host itself is not in {address}",
-		Remedy: "publish a port of the container, or create the network with -o gateway=distributed",
+		Cause:  "The host itself is not attached to the network {address}.",
+		Remedy: "Publish a port of the container, or create the network with -o gateway=distributed.",
 	})
 	TraceUnanswered = declare(Kind{
 		Code: "trace-unanswered", Level: Fault,
-		Cause:  "it does not say its part of the way",
-		Remedy: "see that it is up, and {run} on it",
+		Cause:  "The host did not report its part of the path.",
+		Remedy: "Check that the host is running, and run {run} on it.",
 		Run:    "isthmus status", On: Here,
 	})
 	TraceEarlier = declare(Kind{
 		Code: "trace-earlier", Level: Fault,
-		Cause:  "it runs an earlier release, which cannot say its part of the way",
-		Remedy: "upgrade it",
+		Cause:  "The host runs an earlier release of isthmus, which cannot report its part of the path.",
+		Remedy: "Upgrade isthmus on that host.",
 	})
 	TraceNameUnknown = declare(Kind{
 		Code: "trace-name-unknown", Level: Fault,
-		Cause:  "{container} asks {subject} for it in vain: {seen}",
-		Remedy: "connect both to one network, or correct the name",
+		Cause:  "Container {container} could not resolve the name through {subject}: {seen}.",
+		Remedy: "Connect both containers to the same network, or correct the name.",
 	})
 	TraceNameEmpty = declare(Kind{
 		Code: "trace-name-empty", Level: Fault,
-		Cause:  "{subject} knows it, and no address of it",
-		Remedy: "correct the name",
+		Cause:  "The name exists, but {subject} returned no address for it.",
+		Remedy: "Correct the name.",
 	})
 	TraceNameWithheld = declare(Kind{
 		Code: "trace-name-withheld", Level: Fault,
-		Cause:  "{container} is not told the address of it, though it runs on {hosts}",
-		Remedy: "see whether it is healthy, and {run} on both hosts",
+		Cause:  "Container {container} gets no address for the name, although the destination container is running on {hosts}.",
+		Remedy: "Check that the destination container is healthy, and run {run} on both hosts.",
 		Run:    "isthmus status", On: Here,
 	})
 	TraceUnpublished = declare(Kind{
 		Code: "trace-unpublished", Level: Fault,
-		Cause:  "no running container has it published",
-		Remedy: "start one with -p",
+		Cause:  "No running container publishes that port.",
+		Remedy: "Start a container that publishes the port with -p.",
 	})
 	TraceUnforwarded = declare(Kind{
 		Code: "trace-unforwarded", Level: Fault,
-		Cause:  "nobody reaches it from outside: chain {subject} drops all that this host forwards there",
-		Remedy: "see {run} there, and have the rule that drops it spare published ports",
+		Cause:  "The port is unreachable from outside: firewall chain {subject} drops all packets that the host forwards to it.",
+		Remedy: "Find the rule with {run} on that host, and exempt published ports.",
 		Run:    "nft list chain {chain}", On: Here,
 	})
 	TraceNoListener = declare(Kind{
 		Code: "trace-no-listener", Level: Fault,
-		Cause:  "no program in it listens there, but perhaps at 127.0.0.1",
-		Remedy: "have it listen at 0.0.0.0 or ::, or publish the port that it has",
+		Cause:  "No program in the container listens on that port, except possibly on 127.0.0.1.",
+		Remedy: "Configure the program to listen on 0.0.0.0 or ::, or publish the port that it actually uses.",
 	})
 	TraceBigLost = declare(Kind{
 		Code: "trace-big-lost", Level: Fault,
-		Cause:  "all hops are as they should be, but some packets are lost",
-		Remedy: "see {run} in half a minute, which says if a path carries less than its links do",
+		Cause:  "All hops are configured correctly, but some packets are lost.",
+		Remedy: "Run {run} in 30 seconds. It reports whether the path MTU is lower than the MTU of the interfaces.",
 		Run:    "isthmus status", On: Here,
 	})
 	TraceNoEcho = declare(Kind{
 		Code: "trace-no-echo", Level: Fault,
-		Cause:  "all hops are as they should be, but no echo is answered",
-		Remedy: "a container may answer no ICMP; if programs fail, too, trace again in half a minute",
+		Cause:  "All hops are configured correctly, but pings get no reply.",
+		Remedy: "The container may be ignoring ICMP. If applications cannot connect either, repeat the trace in 30 seconds.",
 	})
 	TraceNoEchoOutside = declare(Kind{
 		Code: "trace-no-echo-outside", Level: Fault,
-		Cause:  "all hops here are as they should be, but no echo is answered",
-		Remedy: "ask who runs the router, or that machine, whether they let ICMP pass",
+		Cause:  "All hops inside the cluster are configured correctly, but pings get no reply.",
+		Remedy: "Ask the administrator of the router or of the destination whether ICMP is allowed.",
 	})
 )
 
@@ -203,16 +203,16 @@ var (
 var (
 	PagePort = declare(Kind{
 		Code: "page-port", Level: Warning,
-		Cause:  "Prometheus and browsers get nothing from this host: another program has port {number}",
-		Remedy: "see {run} for that program, or set METRICS to another port",
+		Cause:  "Metrics and the status page are unavailable on this host: port {number} is in use by another program.",
+		Remedy: "Find the program with {run}, or set METRICS to a different port.",
 		Run:    "ss -ltnp sport = :{number}", On: Here,
-		More: "isthmus takes the port as soon as it is free. [Settings](settings.md#settings) says how to change `METRICS`.",
+		More: "isthmus starts listening as soon as the port is free. To change `METRICS`, see [settings](settings.md#settings).",
 	})
 	PageAddress = declare(Kind{
 		Code: "page-address", Level: Warning,
-		Cause:  "Prometheus and browsers get nothing from this host: it cannot listen at {address}: {seen}",
-		Remedy: "see {run}, and set METRICS to one of these addresses, with a port",
+		Cause:  "Metrics and the status page are unavailable on this host because isthmus cannot listen on {address}: {seen}.",
+		Remedy: "List the host's addresses with {run}, and set METRICS to one of them, followed by a port.",
 		Run:    "ip -brief address", On: Here,
-		More: "isthmus listens as soon as the host has the address. [Settings](settings.md#settings) says how to change `METRICS`.",
+		More: "isthmus starts listening as soon as the host has the address. To change `METRICS`, see [settings](settings.md#settings).",
 	})
 )

@@ -13,6 +13,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/engine"
+	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/plugin/config"
 	"github.com/isthmus-net/isthmus/plugin/disk"
 	"github.com/isthmus-net/isthmus/plugin/doctor"
@@ -246,7 +247,7 @@ func renderTrace(w io.Writer, t report.Trace, probed bool) {
 		fmt.Fprintln(w, "All is well.")
 	default:
 		if columns(w) == 0 || remedy == "" { // one line, for grep
-			paragraph(w, "", "%s", strings.TrimSuffix(printable(cause)+": "+printable(remedy), ": ")+codeText(t.Code))
+			paragraph(w, "", "%s", problem.Join(printable(cause), printable(remedy))+codeText(t.Code))
 			return
 		}
 		paragraph(w, "", "%s", printable(cause))

@@ -54,12 +54,8 @@ type Finding struct {
 	Problem problem.Problem `json:"problem,omitzero"` // as isthmus status has it
 }
 
-func (f Finding) String() string {
-	if f.Remedy == "" {
-		return f.Cause
-	}
-	return f.Cause + ": " + f.Remedy
-}
+// String returns the cause and the remedy on one line.
+func (f Finding) String() string { return problem.Join(f.Cause, f.Remedy) }
 
 // Report is the answer of isthmus doctor.
 type Report struct {

@@ -182,10 +182,10 @@ const MaxBackup = 1 << 30
 
 // String is the text with the network that it is about.
 func (e Event) String() string {
-	if e.Network == "" || strings.Contains(e.Text, e.Network) {
+	if strings.Contains(e.Text, e.Network) {
 		return e.Text
 	}
-	return "network " + e.Network + ": " + e.Text
+	return problem.WithNetwork(e.Network, e.Text)
 }
 
 // TraceRequest asks for the way of packets. From and To are as the user wrote them; without To, From is a published port.
@@ -382,16 +382,16 @@ func LeaseProblems(leases []Lease) (out []problem.Problem) {
 		case "":
 			who, how = "a container", "restart the container that has "+l.Addr.String()
 		case ipam.HostName:
-			who, container, how = l.Name, "", "remove the network here and create it again"
+			who, container, how = l.Name, "", "remove the network from this host and create it again"
 		}
-		until := "for ever"
+		until := "indefinitely"
 		if !l.Expires.IsZero() {
 			until = "until " + TimeText(l.Expires)
 		}
 		switch {
 		case l.Lost:
 			out = append(out, problem.New(problem.DHCPLost, problem.Facts{
-				Container: container, Address: l.Addr.String(), Seen: cmp.Or(l.Problem, "its time is over"), Words: problem.Words{"who": who, "server": l.Server, "how": how},
+				Container: container, Address: l.Addr.String(), Seen: cmp.Or(l.Problem, "the lease expired"), Words: problem.Words{"who": who, "server": l.Server, "how": how},
 			}))
 		case l.Problem != "":
 			out = append(out, problem.New(problem.DHCPLate, problem.Facts{
