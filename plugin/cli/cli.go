@@ -77,14 +77,14 @@ func (p Program) Command() *cobra.Command {
 	c := &console{Program: p}
 	root := &cobra.Command{
 		Use: "isthmus COMMAND", Short: "One Docker network across many hosts", Version: p.Version, SilenceErrors: true, SilenceUsage: true,
-		Long: "One Docker network across many hosts. Without serve: ask the plugin on this host.",
+		Long: "One Docker network across many hosts. The serve command runs the plugin; the other commands query or control the plugin on this host.",
 	}
 	root.Flags().Bool("version", false, "Show the version of this command.")
 	flags := root.PersistentFlags()
-	flags.BoolP("help", "h", false, "Show this.")
-	toggle(flags, &c.json, "json", "Print JSON.")
+	flags.BoolP("help", "h", false, "Show this help.")
+	toggle(flags, &c.json, "json", "Print the output as JSON.")
 	flags.StringVar(&c.socket, "socket", os.Getenv("ISTHMUS_SOCKET"),
-		"Ask the plugin on `FILE`; with serve, listen there. [$ISTHMUS_SOCKET]")
+		"Connect to the plugin on socket `FILE`, or listen on it with serve. [$ISTHMUS_SOCKET]")
 	flags.Lookup("socket").DefValue = ""
 	root.AddCommand(
 		statusCommand(c), doctorCommand(c), membersCommand(c), networksCommand(c), endpointsCommand(c), ipamCommand(c), watchCommand(c), traceCommand(c),
@@ -99,7 +99,7 @@ func (p Program) Command() *cobra.Command {
 
 func serveCommand(c *console) *cobra.Command {
 	var s config.Settings
-	cmd := &cobra.Command{Use: "serve", Short: "Be the plugin", Example: "isthmus serve --join host1 --key-file /etc/isthmus.key", RunE: func(cmd *cobra.Command, _ []string) error {
+	cmd := &cobra.Command{Use: "serve", Short: "Run the plugin", Example: "isthmus serve --join host1 --key-file /etc/isthmus.key", RunE: func(cmd *cobra.Command, _ []string) error {
 		cfg, refused := s.Check()
 		cfg.Version, cfg.Again = c.Version, s.Check
 		if c.socket != "" {
@@ -151,14 +151,14 @@ func arguments(cmd *cobra.Command, args []string) error {
 	switch {
 	case len(args) > 0 && cmd.HasSubCommands():
 		if near := suggestions(cmd, args[0]); len(near) > 0 {
-			return misuse{fmt.Errorf("there is no command %q; did you mean %s?", args[0], strings.Join(near, " or "))}
+			return misuse{fmt.Errorf("unknown command %q; did you mean %s?", args[0], strings.Join(near, " or "))}
 		}
-		return misused(cmd, fmt.Errorf("there is no command %q", args[0]))
+		return misused(cmd, fmt.Errorf("unknown command %q", args[0]))
 	case len(args) < len(names) && names[len(args)] == "COMMAND":
 		cmd.Help()
-		return misuse{errors.New("name a command")}
+		return misuse{errors.New("a command is required")}
 	case len(args) < len(names) && !strings.HasPrefix(names[len(args)], "["):
-		return misused(cmd, fmt.Errorf("%s is missing", names[len(args)]))
+		return misused(cmd, fmt.Errorf("missing argument %s", names[len(args)]))
 	case len(args) > len(names) && !strings.HasSuffix(cmd.Use, "..."):
 		return misused(cmd, fmt.Errorf("unexpected argument %q", args[len(names)]))
 	}
@@ -177,7 +177,7 @@ func toggle(flags *pflag.FlagSet, to *bool, name, help string) {
 	flags.BoolFunc(name, help, func(text string) error {
 		word, ok := choice.Of(text, "off", "on")
 		if *to = word == "on"; !ok {
-			return errors.New("say on or off")
+			return errors.New("must be on or off")
 		}
 		return nil
 	})
@@ -185,7 +185,7 @@ func toggle(flags *pflag.FlagSet, to *bool, name, help string) {
 
 func helpCommand() *cobra.Command {
 	return &cobra.Command{
-		Use: "help [COMMAND]...", Short: "Show how to use a command", Hidden: true,
+		Use: "help [COMMAND]...", Short: "Show help for a command", Hidden: true,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			about, rest, err := cmd.Root().Find(args)
 			if err == nil && len(rest) > 0 {
@@ -226,7 +226,7 @@ func help(cmd *cobra.Command) {
 		fmt.Fprintf(w, "\nFlags:\n%s", cmd.LocalFlags().FlagUsagesWrapped(width(w)))
 	}
 	if cmd.HasAvailableInheritedFlags() {
-		fmt.Fprintf(w, "\nFlags of all commands:\n%s", cmd.InheritedFlags().FlagUsagesWrapped(width(w)))
+		fmt.Fprintf(w, "\nGlobal flags:\n%s", cmd.InheritedFlags().FlagUsagesWrapped(width(w)))
 	}
 }
 
@@ -288,7 +288,7 @@ func calledAs(argv []string) (string, []string) {
 // metadataCommand tells Docker's command line about this plugin of it.
 func metadataCommand(c *console) *cobra.Command {
 	return &cobra.Command{
-		Use: "docker-cli-plugin-metadata", Short: "What docker asks its plugins", Hidden: true,
+		Use: "docker-cli-plugin-metadata", Short: "Print the plugin metadata for the Docker CLI", Hidden: true,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return json.NewEncoder(cmd.OutOrStdout()).Encode(map[string]string{
 				"SchemaVersion": "0.1.0", "Vendor": "isthmus", "Version": c.Version,
@@ -315,7 +315,7 @@ func versionCommand(c *console) *cobra.Command {
 			}
 		})
 	}
-	return &cobra.Command{Use: "version", Short: "The version of this command and of the plugin", Example: "isthmus version", RunE: show}
+	return &cobra.Command{Use: "version", Short: "Show the versions of this command and the plugin", Example: "isthmus version", RunE: show}
 }
 
 // licences names each part of the program with its licence. make licenses writes it anew.
@@ -324,7 +324,7 @@ func versionCommand(c *console) *cobra.Command {
 var licences string
 
 func licensesCommand(c *console) *cobra.Command {
-	return &cobra.Command{Use: "licenses", Short: "The licences of all that this program is made of", Example: "isthmus licenses | less", RunE: func(cmd *cobra.Command, _ []string) error {
+	return &cobra.Command{Use: "licenses", Short: "Show the licenses of isthmus and its dependencies", Example: "isthmus licenses | less", RunE: func(cmd *cobra.Command, _ []string) error {
 		return c.show(cmd, licences, func(w io.Writer) { io.WriteString(w, licences) })
 	}}
 }
@@ -332,8 +332,8 @@ func licensesCommand(c *console) *cobra.Command {
 // completionCommand prints what a shell needs to complete command lines. It then asks isthmus __complete.
 func completionCommand() *cobra.Command {
 	return &cobra.Command{
-		Use: "completion SHELL", Short: "Print the completion for bash, zsh or fish", Example: "source <(isthmus completion bash)", ValidArgs: []string{"bash", "zsh", "fish"},
-		Long: "Print the completion for bash, zsh or fish.\nTo have it in this shell: source <(isthmus completion bash)",
+		Use: "completion SHELL", Short: "Print a completion script for bash, zsh or fish", Example: "source <(isthmus completion bash)", ValidArgs: []string{"bash", "zsh", "fish"},
+		Long: "Print a completion script for bash, zsh or fish.\nTo enable it in the current shell: source <(isthmus completion bash)",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			root, out := cmd.Root(), cmd.OutOrStdout()
 			switch args[0] {
@@ -344,7 +344,7 @@ func completionCommand() *cobra.Command {
 			case "fish":
 				return root.GenFishCompletion(out, true)
 			}
-			return misused(cmd, fmt.Errorf("no completion for %q: there is bash, zsh and fish", args[0]))
+			return misused(cmd, fmt.Errorf("unsupported shell %q; use bash, zsh or fish", args[0]))
 		},
 	}
 }

@@ -51,7 +51,7 @@ func get[T any](ctx context.Context, c *console, name string) (T, error) {
 const managedSockets = "/run/*/plugins/*/isthmus.sock"
 
 // ErrNoPlugin says that no plugin listens on this host.
-var ErrNoPlugin = errors.New("find the plugin: none is running on this host")
+var ErrNoPlugin = errors.New("the isthmus plugin is not running on this host")
 
 // packagedService is there if the package is installed.
 const packagedService = "/usr/lib/systemd/system/isthmus.service"
@@ -61,7 +61,7 @@ func noPlugin() error {
 	if disk.Exists(packagedService) {
 		return fmt.Errorf("%w; run `systemctl start isthmus`", ErrNoPlugin)
 	}
-	return fmt.Errorf("%w; run `docker plugin enable isthmus`, or name the --socket of isthmus serve", ErrNoPlugin)
+	return fmt.Errorf("%w; run `docker plugin enable isthmus`, or pass the socket of isthmus serve with --socket", ErrNoPlugin)
 }
 
 // Client asks the plugin on this host.
@@ -77,9 +77,9 @@ func Connect(ctx context.Context, named string) (*Client, error) {
 	case len(living) == 1:
 		return clientOf(living[0]), nil
 	case len(living) > 1:
-		return nil, fmt.Errorf("find the plugin: several are running (%s); run `isthmus doctor`, or name one by --socket", living)
+		return nil, fmt.Errorf("several isthmus plugins are running (%s); run `isthmus doctor`, or select one with --socket", living)
 	case named != "":
-		return nil, fmt.Errorf("%w: nobody listens on %s", ErrNoPlugin, named)
+		return nil, fmt.Errorf("%w: nothing is listening on %s", ErrNoPlugin, named)
 	}
 	return nil, noPlugin()
 }
@@ -136,18 +136,18 @@ func (c *Client) do(ctx context.Context, method, name string, body []byte, out a
 	}
 	resp, err := c.http.Do(req)
 	if err != nil {
-		return fmt.Errorf("ask the plugin: %w", err)
+		return fmt.Errorf("query the plugin: %w", err)
 	}
 	defer resp.Body.Close()
 	b, err := io.ReadAll(resp.Body)
 	if err != nil {
-		return fmt.Errorf("ask the plugin: %w", err)
+		return fmt.Errorf("query the plugin: %w", err)
 	}
 	if resp.StatusCode != http.StatusOK {
 		return refused(resp.Status, b)
 	}
 	if err := json.Unmarshal(b, out); err != nil {
-		return fmt.Errorf("read the plugin's answer: %w; is the command as new as the plugin?", err)
+		return fmt.Errorf("decode the plugin's response: %w; check that this command is not older than the plugin", err)
 	}
 	return nil
 }
@@ -158,5 +158,5 @@ func refused(status string, body []byte) error {
 	if json.Unmarshal(body, &said) == nil && said.Err != "" {
 		return errors.New(said.Err)
 	}
-	return fmt.Errorf("ask the plugin: it answers %s", status)
+	return fmt.Errorf("query the plugin: unexpected status %s", status)
 }

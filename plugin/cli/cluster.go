@@ -23,51 +23,51 @@ import (
 func nodeCommand(c *console) *cobra.Command {
 	node := &cobra.Command{Use: "node COMMAND", Short: "List hosts, or remove another host"}
 	list := membersCommand(c)
-	list.Use, list.Aliases, list.Short, list.Example = "ls", []string{"list"}, "The same as members", "isthmus node ls"
+	list.Use, list.Aliases, list.Short, list.Example = "ls", []string{"list"}, "List the hosts of the cluster (same as members)", "isthmus node ls"
 	var dead, force bool
 	remove := &cobra.Command{
-		Use: "rm HOST", Aliases: []string{"remove"}, Short: "Remove another host for good", Example: "isthmus node rm host3 --dead",
-		Long: "Remove another host for good, with all that it holds. It must be reset before it can join again.\n" +
-			"HOST is its name, its id, or the first eight digits of that.",
+		Use: "rm HOST", Aliases: []string{"remove"}, Short: "Permanently remove another host", Example: "isthmus node rm host3 --dead",
+		Long: "Permanently remove another host from the cluster and release its resources. The host must be reset before it can join again.\n" +
+			"HOST is the host's name, its ID, or the first eight characters of its ID.",
 		ValidArgsFunction: fromPlugin(c, "status", otherHosts),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return change(cmd, c, "node/rm", report.RemoveRequest{What: args[0], Dead: dead, Force: force}, renderRemove)
 		},
 	}
-	toggle(remove.Flags(), &dead, "dead", "It is off and will not come back: what it had may be used by others at once.")
-	toggle(remove.Flags(), &force, "force", "With --dead: although it shows a sign of life.")
+	toggle(remove.Flags(), &dead, "dead", "Confirm that the host is off and will not return, so other hosts may reuse its addresses immediately.")
+	toggle(remove.Flags(), &force, "force", "With --dead, remove the host even if it still responds.")
 	node.AddCommand(list, remove)
 	return node
 }
 
 func leaveCommand(c *console) *cobra.Command {
 	return &cobra.Command{
-		Use: "leave", Short: "Take this host out of the cluster", Example: "isthmus leave",
-		Long: "Take this host out of the cluster, and give back all that it holds.",
+		Use: "leave", Short: "Remove this host from the cluster", Example: "isthmus leave",
+		Long: "Remove this host from the cluster and release all its resources.",
 		RunE: func(cmd *cobra.Command, _ []string) error { return change(cmd, c, "leave", struct{}{}, renderLeave) },
 	}
 }
 
 func keyCommand(c *console) *cobra.Command {
-	cmd := &cobra.Command{Use: "key COMMAND", Short: "Replace the cluster's key"}
+	cmd := &cobra.Command{Use: "key COMMAND", Short: "Manage the cluster key"}
 	var req report.RotateRequest
 	rotate := &cobra.Command{
-		Use: "rotate", Short: "Replace the cluster's key, and those of encrypted networks", Example: "isthmus key rotate --keep 48h",
-		Long: "Replace the cluster's key, and those of encrypted networks, on all hosts, while containers talk.\n" +
-			"Hosts that are away get it when they return, by the key that they have, for as long as --keep says.",
+		Use: "rotate", Short: "Rotate the cluster key and the WireGuard keys", Example: "isthmus key rotate --keep 48h",
+		Long: "Replace the cluster key and the keys of encrypted networks on all hosts, without interrupting container traffic.\n" +
+			"Offline hosts use the old key to fetch the new one, provided that they return within the --keep period.",
 		RunE: func(cmd *cobra.Command, _ []string) error { return change(cmd, c, "key/rotate", req, renderRotated) },
 	}
-	rotate.Flags().DurationVar(&req.Keep, "keep", 7*24*time.Hour, "How long the present key lets hosts return: `TIME`, such as 48h.")
+	rotate.Flags().DurationVar(&req.Keep, "keep", 7*24*time.Hour, "Accept the old key from returning hosts for this `TIME`, such as 48h.")
 	cmd.AddCommand(rotate)
 	return cmd
 }
 
 func renderRotated(w io.Writer, r report.Rotated) {
-	fmt.Fprintf(w, "The cluster has a new key. Hosts that are away may return with the one before until %s", r.Until.Local().Format("2006-01-02 15:04"))
+	fmt.Fprintf(w, "The cluster key was rotated. Offline hosts can rejoin with the old key until %s", r.Until.Local().Format("2006-01-02 15:04"))
 	if len(r.Away) > 0 {
 		fmt.Fprintf(w, ": %s", strings.Join(r.Away, ", "))
 	}
-	fmt.Fprintln(w, ".\nNew hosts need the new one: `isthmus invite` has it.")
+	fmt.Fprintln(w, ".\nNew hosts need the new key, which `isthmus invite` provides.")
 }
 
 // change has the plugin do something, and prints what it did.
@@ -85,8 +85,8 @@ func change[Req, Resp any](cmd *cobra.Command, c *console, name string, req Req,
 
 func adoptCommand(c *console) *cobra.Command {
 	return &cobra.Command{
-		Use: "adopt", Short: "Keep this host on other hardware", Example: "isthmus adopt",
-		Long: "Keep this host, with its networks, on other hardware, such as another hypervisor.\nA copy must be reset instead: two machines cannot be one host.",
+		Use: "adopt", Short: "Keep this host's identity on new hardware", Example: "isthmus adopt",
+		Long: "Keep this host's identity and networks after moving it to different hardware, such as another hypervisor.\nReset a clone instead, because two machines cannot be the same host.",
 		RunE: func(cmd *cobra.Command, _ []string) error { return change(cmd, c, "adopt", struct{}{}, renderAdopted) },
 	}
 }
@@ -94,9 +94,9 @@ func adoptCommand(c *console) *cobra.Command {
 func recoverCommand(c *console) *cobra.Command {
 	var force bool
 	cmd := &cobra.Command{
-		Use: "recover", Short: "Go on from this host when most voters are lost", Example: "isthmus recover",
-		Long: "Go on from this host when the majority of the voters is lost for good.\n" +
-			"It refuses while this host is cut off or a voter shows a sign of life, and asks in a terminal.",
+		Use: "recover", Short: "Rebuild the cluster from this host after losing quorum", Example: "isthmus recover",
+		Long: "Rebuild the cluster from this host after a majority of the voters is permanently lost.\n" +
+			"The command refuses to run while this host is partitioned from the network or a missing voter still responds. In a terminal, it asks for confirmation.",
 		RunE: func(cmd *cobra.Command, _ []string) error { return rescue(cmd, c, "recover", struct{}{}, force) },
 	}
 	toggle(cmd.Flags(), &force, "force", forceRescue)
@@ -106,8 +106,8 @@ func recoverCommand(c *console) *cobra.Command {
 // backupCommand replaces an older backup only when the new one is complete.
 func backupCommand(c *console) *cobra.Command {
 	return &cobra.Command{
-		Use: "backup [FILE]", Short: "Write what the cluster agreed about to a file", Example: "isthmus backup /root/isthmus.json",
-		Long: "Write what the cluster agreed about to a file. Without one, or with -, print it.",
+		Use: "backup [FILE]", Short: "Write the cluster state to a file", Example: "isthmus backup /root/isthmus.json",
+		Long: "Write the cluster state to FILE. If FILE is omitted or is -, write to standard output.",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			copied, err := get[json.RawMessage](cmd.Context(), c, "backup")
 			if err != nil {
@@ -128,8 +128,8 @@ func backupCommand(c *console) *cobra.Command {
 func restoreCommand(c *console) *cobra.Command {
 	var force bool
 	cmd := &cobra.Command{
-		Use: "restore FILE", Short: "Go on from a backup when no host has a newer copy", Example: "isthmus restore /root/isthmus.json",
-		Long: "Go on from a backup when no host has a newer copy.\nFILE is what isthmus backup wrote; - is the standard input.",
+		Use: "restore FILE", Short: "Rebuild the cluster from a backup", Example: "isthmus restore /root/isthmus.json",
+		Long: "Rebuild the cluster from a backup when no host has a newer copy of the cluster state.\nFILE is a file written by isthmus backup, or - for standard input.",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			b, err := readBackup(args[0])
 			if err != nil {
@@ -155,19 +155,19 @@ func readBackup(file string) (json.RawMessage, error) {
 	b, err := io.ReadAll(io.LimitReader(from, report.MaxBackup))
 	b = []byte(config.Text(b)) // another shell may have saved what ssh brought
 	if err == nil && !json.Valid(b) {
-		err = fmt.Errorf("%s is not what isthmus backup writes", file)
+		err = fmt.Errorf("%s was not written by isthmus backup", file)
 	}
 	return b, err
 }
 
 func renderRemove(w io.Writer, r report.Removed) {
-	fmt.Fprintf(w, "Removed %s (%s): it is never let in again. To join, it must be reset there: isthmus reset.\n", r.Name, r.Host.Short())
+	fmt.Fprintf(w, "Removed %s (%s) permanently. To make that machine join again, run `isthmus reset` on it.\n", r.Name, r.Host.Short())
 	if len(r.Freed) > 0 {
-		fmt.Fprintf(w, "Free for others: %s.\n", leasesText(r.Freed))
+		fmt.Fprintf(w, "Released address blocks: %s.\n", leasesText(r.Freed))
 	}
 	if len(r.Quarantine) > 0 {
-		fmt.Fprintf(w, "Kept from others, since its frames cannot be kept out: %s.\n", leasesText(r.Quarantine))
-		fmt.Fprintf(w, "They are free once %s itself says that it stopped, or with --dead if it is off and will not come back.\n", r.Name)
+		fmt.Fprintf(w, "Quarantined address blocks, because the host's traffic cannot be blocked: %s.\n", leasesText(r.Quarantine))
+		fmt.Fprintf(w, "These blocks are released when %s confirms that it has stopped using them. If it is off and will not return, repeat the command with --dead.\n", r.Name)
 	}
 }
 
@@ -180,31 +180,31 @@ func leasesText(leases []cluster.Lease) string {
 }
 
 func renderLeave(w io.Writer, _ report.Left) {
-	fmt.Fprintln(w, "Left: this host holds nothing in the cluster any more.")
-	fmt.Fprintln(w, "To join again, disable and enable the plugin, or start it again.")
+	fmt.Fprintln(w, "This host has left the cluster and released all its resources.")
+	fmt.Fprintln(w, "To join again, disable and enable the plugin, or restart it.")
 }
 
 func renderAdopted(w io.Writer, a report.Adopted) {
-	fmt.Fprintf(w, "This machine goes on as %s, and connects its containers again.\n", a.Name)
+	fmt.Fprintf(w, "This machine now runs as host %s and is reconnecting its containers.\n", a.Name)
 }
 
 // renderRebuilt shows what recover and restore put together.
 func renderRebuilt(w io.Writer, r ledger.Report) {
-	fmt.Fprintf(w, "Cluster %s goes on from this host, from the copy of %s at index %d, as generation %d.\n", r.Cluster, r.Base, r.Index, r.Gen)
+	fmt.Fprintf(w, "Cluster %s was rebuilt on this host from the copy of %s at index %d. It is now at generation %d.\n", r.Cluster, r.Base, r.Index, r.Gen)
 	var rows [][]string
 	for _, h := range r.Heard {
-		rows = append(rows, []string{h.Name, h.Host.Short(), "heard", fmt.Sprint(h.Index)})
+		rows = append(rows, []string{h.Name, h.Host.Short(), "responded", fmt.Sprint(h.Index)})
 	}
 	for _, h := range r.Fenced {
-		rows = append(rows, []string{h.Name, h.Host.Short(), "kept out until it returns", ""})
+		rows = append(rows, []string{h.Name, h.Host.Short(), "fenced until it returns", ""})
 	}
-	table(w, "No host.", "HOST ID STATE INDEX", rows)
+	table(w, "No hosts.", "HOST ID STATE INDEX", rows)
 	for _, c := range r.Refused {
 		fmt.Fprintf(w, "  - %s claims %s: %s\n", c.Name, c.Claim.Block, c.Why)
 	}
 }
 
-const forceRescue = "Although this host seems cut off, or a voter shows a sign of life; and ask nothing."
+const forceRescue = "Skip the confirmation, and continue even if this host seems partitioned or a voter still responds."
 
 // rescue has the plugin make a new registry, by recover or restore. A person is asked first: only they know whether hosts that are
 // silent are lost.
@@ -247,7 +247,7 @@ func confirmLost(cmd *cobra.Command, hosts []string) error {
 	if len(hosts) == 0 {
 		return nil
 	}
-	if !confirm(cmd, fmt.Sprintf("No answer from %s.\nIf they still run, there will be two registries, and addresses are given out twice.\nAre they lost for good?",
+	if !confirm(cmd, fmt.Sprintf("No response from %s.\nIf these hosts are still running, the cluster will split in two and assign the same addresses twice.\nAre they permanently lost?",
 		printable(cluster.Listed(hosts)))) {
 		return errNotConfirmed
 	}
@@ -280,8 +280,8 @@ func resetCommand(c *console) *cobra.Command {
 	var force bool
 	var state string
 	cmd := &cobra.Command{
-		Use: "reset", Short: "Make this host a new one", Example: "isthmus reset",
-		Long: "Clear this host of all that isthmus made, and make it a new host.",
+		Use: "reset", Short: "Erase this host's state and give it a new identity", Example: "isthmus reset",
+		Long: "Remove everything that isthmus created on this host, and give the host a new identity.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			_, err := Connect(cmd.Context(), c.socket)
 			if !errors.Is(err, ErrNoPlugin) || c.socket != "" {
@@ -291,20 +291,20 @@ func resetCommand(c *console) *cobra.Command {
 				return err
 			}
 			return c.show(cmd, report.Reset{}, func(w io.Writer) {
-				fmt.Fprintf(w, "No plugin is running: cleared the kernel and %s.\n", state)
-				fmt.Fprintln(w, "The state of a managed plugin goes with docker plugin rm.")
+				fmt.Fprintf(w, "The plugin is not running. Removed its kernel objects and cleared %s.\n", state)
+				fmt.Fprintln(w, "To delete the state of a managed plugin, use docker plugin rm.")
 			})
 		},
 	}
-	toggle(cmd.Flags(), &force, "force", "Although containers are attached, or the cluster needs this host's vote.")
-	cmd.Flags().StringVar(&state, "state", "/var/lib/isthmus", "Where no plugin answers, clear `DIR`, the state of a plain install.")
+	toggle(cmd.Flags(), &force, "force", "Reset even if containers are attached or the cluster needs this host's vote.")
+	cmd.Flags().StringVar(&state, "state", "/var/lib/isthmus", "If the plugin is not running, clear `DIR`, the state directory of the package or binary.")
 	return cmd
 }
 
 func renderReset(w io.Writer, r report.Reset) {
-	fmt.Fprintln(w, "Reset: this is a new host now.")
+	fmt.Fprintln(w, "This host was reset and has a new identity.")
 	if len(r.Left) > 0 {
-		fmt.Fprintln(w, "The cluster was not told, and keeps what it held for the old one:")
+		fmt.Fprintln(w, "The cluster could not be notified, and still reserves these resources for the old identity:")
 		for _, l := range r.Left {
 			fmt.Fprintln(w, "  - "+l)
 		}

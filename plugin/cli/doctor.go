@@ -30,11 +30,11 @@ func doctorCommand(c *console) *cobra.Command {
 	var all bool
 	var bundle string
 	cmd := &cobra.Command{
-		Use: "doctor", Short: "Find what is wrong on this host, also without a plugin", Example: "isthmus doctor --bundle /root/isthmus.tar.gz",
-		Long: "Find what is wrong on this host, and say what mends it, also where the plugin does not run.",
+		Use: "doctor", Short: "Diagnose this host, even if the plugin is not running", Example: "isthmus doctor --bundle /root/isthmus.tar.gz",
+		Long: "Diagnose problems on this host and suggest remedies. This works even if the plugin is not running.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if c.Kernel == nil { // a test, say, which is not to examine the machine that it runs on
-				return errors.New("this program has no kernel to look at")
+				return errors.New("this program has no access to the kernel")
 			}
 			host := c.host(cmd)
 			facts := host.Gather(cmd.Context())
@@ -54,8 +54,8 @@ func doctorCommand(c *console) *cobra.Command {
 			return nil
 		},
 	}
-	toggle(cmd.Flags(), &all, "all", "Show what is well, too.")
-	cmd.Flags().StringVar(&bundle, "bundle", "", "Write all that a report of a bug needs to a new `FILE`, a tar.gz without secrets.")
+	toggle(cmd.Flags(), &all, "all", "Also show the checks that passed.")
+	cmd.Flags().StringVar(&bundle, "bundle", "", "Write a diagnostic bundle for bug reports to a new `FILE` (tar.gz, secrets removed).")
 	return cmd
 }
 
@@ -102,7 +102,7 @@ var marks = map[doctor.Level]struct {
 	word string
 	colour
 }{
-	doctor.Fault: {"FAULT", red}, doctor.Warning: {"WARNING", yellow}, doctor.Unasked: {"not checked", 0}, doctor.Well: {"well", green},
+	doctor.Fault: {"FAULT", red}, doctor.Warning: {"WARNING", yellow}, doctor.Unasked: {"not checked", 0}, doctor.Well: {"OK", green},
 }
 
 // renderDoctor shows faults and warnings, each with its remedy. Of all else it lists the groups, or where the user wants all,
@@ -143,10 +143,10 @@ func renderDoctor(w io.Writer, e examined, all bool, bundle string) {
 		show(doctor.Well, strings.Join(well, ", "))
 	}
 	if e.Well && !anyOf(e.Findings, func(f doctor.Finding) bool { return f.Level == doctor.Warning }) {
-		fmt.Fprintln(w, "Nothing is wrong.")
+		fmt.Fprintln(w, "No problems found.")
 	}
 	if bundle != "" {
-		fmt.Fprintf(w, "\nWrote %s, without secrets. Read it before you send it:\n", printable(bundle))
+		fmt.Fprintf(w, "\nWrote %s with secrets removed. Review its contents before you share it:\n", printable(bundle))
 		for _, p := range e.Bundle {
 			fmt.Fprintf(w, "  %-15s %s\n", p.Name, p.What)
 		}
@@ -156,10 +156,10 @@ func renderDoctor(w io.Writer, e examined, all bool, bundle string) {
 func traceCommand(c *console) *cobra.Command {
 	var req report.TraceRequest
 	cmd := &cobra.Command{
-		Use: "trace SRC [DST]", Short: "Show the way of packets, and where it ends", Example: "isthmus trace web db",
-		Long: "Show the way of packets from SRC to DST, hop by hop, and where it ends.\n" +
-			"Both are containers (name, id or address) or hosts of the cluster, and DST any name or address.\n" +
-			"SRC alone is a published port, HOST:PORT or HOST:PORT/udp: who has it, and whether anybody listens.",
+		Use: "trace SRC [DST]", Short: "Trace the path of packets and show where they stop", Example: "isthmus trace web db",
+		Long: "Trace the path of packets from SRC to DST, hop by hop, and show where they stop.\n" +
+			"SRC and DST are containers (by name, ID or address) or hosts of the cluster. DST can also be any other name or address.\n" +
+			"Without DST, SRC is a published port (HOST:PORT or HOST:PORT/udp), and the trace shows which container publishes it and whether a program is listening.",
 		ValidArgsFunction: traceable(c),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req.From = args[0]
@@ -183,8 +183,8 @@ func traceCommand(c *console) *cobra.Command {
 			return nil
 		},
 	}
-	cmd.Flags().BoolVarP(&req.IPv6, "ipv6", "6", false, "Take IPv6 where a name has both.")
-	cmd.Flags().BoolVar(&req.Probe, "probe", false, "Send echoes to DST also where it is outside of the cluster, not only to the first router.")
+	cmd.Flags().BoolVarP(&req.IPv6, "ipv6", "6", false, "Use IPv6 if a name has both IPv4 and IPv6 addresses.")
+	cmd.Flags().BoolVar(&req.Probe, "probe", false, "If DST is outside the cluster, ping DST itself instead of the first router.")
 	return cmd
 }
 
@@ -242,7 +242,7 @@ func renderTrace(w io.Writer, t report.Trace, probed bool) {
 	}
 	switch {
 	case t.Well && t.To.Addr != "" && t.To.Host == "" && !probed:
-		fmt.Fprintln(w, "All is well here. With --probe, the other end is asked, too.")
+		fmt.Fprintln(w, "All is well on this side. Use --probe to also ping the destination.")
 	case t.Well:
 		fmt.Fprintln(w, "All is well.")
 	default:
@@ -264,11 +264,11 @@ func renderEchoes(w io.Writer, echoes []report.TraceEcho) {
 			if e := echoes[n]; e.Millis > 0 {
 				parts = append(parts, fmt.Sprintf("%d bytes in %.1f ms", e.Size, e.Millis))
 			} else {
-				parts = append(parts, fmt.Sprintf("%d bytes unanswered", e.Size))
+				parts = append(parts, fmt.Sprintf("%d bytes without reply", e.Size))
 			}
 		}
 		echoes = echoes[n:]
-		paragraph(w, "  ", "echo from %s to %s: %s", printable(first.From), printable(first.To), strings.Join(parts, ", "))
+		paragraph(w, "  ", "ping from %s to %s: %s", printable(first.From), printable(first.To), strings.Join(parts, ", "))
 	}
 }
 

@@ -45,7 +45,7 @@ func survey(ctx context.Context, docker *engine.Client, socket, state string) (*
 	}
 	if docker != nil {
 		if f.daemons, err = managedDaemons(ctx, docker); err != nil {
-			return nil, fmt.Errorf("ask Docker for its plugins: %w", err)
+			return nil, fmt.Errorf("list Docker's plugins: %w", err)
 		}
 	}
 	if managed, _ := filepath.Match(managedSockets, socket); managed || socket == "" {

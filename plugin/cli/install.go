@@ -34,12 +34,12 @@ const commandDir = "/usr/local/bin"
 
 func installCommand(c *console) *cobra.Command {
 	return &cobra.Command{
-		Use: "install", Short: "Put this program on root's PATH, also as docker isthmus", Example: "/run/docker/isthmus install",
-		Long: "Put links to this program where root's shell and docker find it: isthmus and docker isthmus.\n" +
-			"The managed plugin is at /run/docker/isthmus; the links lead to it after an upgrade, too.",
+		Use: "install", Short: "Add isthmus to root's PATH and to the Docker CLI", Example: "/run/docker/isthmus install",
+		Long: "Create links to this program so that root can run it as isthmus and as docker isthmus.\n" +
+			"The managed plugin's program is at /run/docker/isthmus. The links keep working after an upgrade.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if os.Geteuid() != 0 {
-				return errors.New("install: only root can use isthmus; become root, or put sudo before the command")
+				return errors.New("install: only root can use isthmus; run the command as root or with sudo")
 			}
 			program, err := os.Executable()
 			if err != nil {
@@ -47,7 +47,7 @@ func installCommand(c *console) *cobra.Command {
 			}
 			dir, err := rootsDockerPlugins()
 			if err != nil {
-				return fmt.Errorf("find where docker looks for its plugins: %w", err)
+				return fmt.Errorf("find the Docker CLI plugin directory: %w", err)
 			}
 			i := installation{Program: program}
 			if err := i.install(commandDir, append([]string{dir}, dockerPluginDirs...)); err != nil {
@@ -101,16 +101,16 @@ func (i *installation) install(bin string, dockerDirs []string) error {
 }
 
 func (i *installation) render(w io.Writer) {
-	fmt.Fprintf(w, "Installed, for root:\n  isthmus         %s\n  docker isthmus  %s\n", i.Command, i.Docker)
+	fmt.Fprintf(w, "Installed for root:\n  isthmus         %s\n  docker isthmus  %s\n", i.Command, i.Docker)
 }
 
 // found says why a shell would not find the command.
 func (i *installation) found() error {
 	switch found, _ := exec.LookPath("isthmus"); {
 	case found == "":
-		return fmt.Errorf("%s is not on root's PATH: add it there, or type %s", filepath.Dir(i.Command), i.Command)
+		return fmt.Errorf("%s is not on root's PATH; add it to PATH, or run %s", filepath.Dir(i.Command), i.Command)
 	case !same(found, i.Program):
-		return fmt.Errorf("the PATH has another one first: remove %s", found)
+		return fmt.Errorf("a different isthmus comes first on PATH; remove %s", found)
 	}
 	return nil
 }
@@ -134,7 +134,7 @@ func link(to, path string) error {
 		err = os.Remove(path)
 	} else if err = os.MkdirAll(filepath.Dir(path), 0o755); err == nil {
 		if _, err := os.Lstat(path); err == nil {
-			return fmt.Errorf("%s is there already, and is no link to a managed plugin: move it away, and try again", path)
+			return fmt.Errorf("%s already exists and is not a link to a managed plugin; move it away and try again", path)
 		}
 	}
 	if err != nil {
@@ -157,9 +157,9 @@ type invitation struct {
 func inviteCommand(c *console) *cobra.Command {
 	var keyOnly bool
 	cmd := &cobra.Command{
-		Use: "invite", Short: "Have another host join", Example: "isthmus invite | ssh root@host2 sh",
-		Long: "Have another host join the cluster of this one:\n\n    isthmus invite | ssh root@HOST sh\n\n" +
-			"In a terminal it prints what to type there instead. What it prints elsewhere\nhas the cluster's key: do not keep it.",
+		Use: "invite", Short: "Add another host to the cluster", Example: "isthmus invite | ssh root@host2 sh",
+		Long: "Add another host to this host's cluster:\n\n    isthmus invite | ssh root@HOST sh\n\n" +
+			"In a terminal, the command prints instructions for joining by hand. Otherwise it prints a script that contains the cluster key, so do not save the output.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			plugin, err := Connect(cmd.Context(), c.socket)
 			if err != nil {
@@ -170,13 +170,13 @@ func inviteCommand(c *console) *cobra.Command {
 				return err
 			}
 			if strings.ContainsAny(secret.Key, "\x00\ufffd") { // JSON has the second one for bytes that are no text
-				return errors.New("invite a host: this cluster's key is a file in UTF-16 as earlier releases read it, which cannot be handed on; " +
-					"save the key file as plain text, give it to all hosts, and start their plugins again")
+				return errors.New("invite a host: the cluster key was read from a UTF-16 file by an earlier release and cannot be copied; " +
+					"save the key file as plain text, copy it to all hosts, and restart their plugins")
 			}
 			out := cmd.OutOrStdout()
 			if keyOnly {
 				if secret.Key == "" {
-					return errors.New("print the key: this cluster has none")
+					return errors.New("print the key: this cluster has no key")
 				}
 				_, err := fmt.Fprintln(out, secret.Key)
 				return err
@@ -192,7 +192,7 @@ func inviteCommand(c *console) *cobra.Command {
 			return err
 		},
 	}
-	toggle(cmd.Flags(), &keyOnly, "key", "Print the cluster's key, and nothing else.")
+	toggle(cmd.Flags(), &keyOnly, "key", "Print only the cluster key.")
 	return cmd
 }
 
@@ -203,7 +203,7 @@ func invite(ctx context.Context, plugin *Client, encrypted bool) (invitation, er
 		return invitation{}, err
 	}
 	if !s.Ready {
-		return invitation{}, errors.New("isthmus is not ready; isthmus status says why")
+		return invitation{}, errors.New("isthmus is not ready; run isthmus status to see why")
 	}
 	in := invitation{Settings: sharedSettings(s), Cluster: s.Cluster, Inviter: s.Address}
 	if encrypted {
@@ -214,11 +214,11 @@ func invite(ctx context.Context, plugin *Client, encrypted bool) (invitation, er
 	}
 	p, err := engine.New(engineSocket()).Plugin(ctx, filepath.Base(filepath.Dir(plugin.socket)))
 	if err != nil {
-		return in, fmt.Errorf("ask the engine where the plugin is from: %w", err)
+		return in, fmt.Errorf("look up the plugin's image reference: %w", err)
 	}
 	in.Plugin, in.Reference = strings.TrimSuffix(p.Name, ":latest"), p.Reference
 	if !p.Pulled() {
-		return in, errors.New("the plugin was made on this host, and others cannot install it; push it to a registry, and install it from there on all hosts")
+		return in, errors.New("the plugin was built on this host, so other hosts cannot install it; push it to a registry, and install it from there on all hosts")
 	}
 	if encrypted {
 		var setting string
@@ -296,13 +296,13 @@ func sharedSettings(s report.Status) []string {
 
 // explain says what to type.
 func (in invitation) explain(w io.Writer, command string) {
-	fmt.Fprintf(w, "From here, if root of the other host lets you in by ssh:\n\n    %s | ssh root@HOST sh\n\n", command)
+	fmt.Fprintf(w, "If you can log in to the other host as root with ssh, run this command here:\n\n    %s | ssh root@HOST sh\n\n", command)
 	if in.Plugin != "" {
 		fmt.Fprint(w, "The commands below install the managed plugin. Do not run them on a host that has the package or the binary.\n")
 	}
-	fmt.Fprint(w, "Or on that host, as root:\n\n")
+	fmt.Fprint(w, "Or run these commands on that host, as root:\n\n")
 	if in.KeyFile != "" {
-		fmt.Fprintf(w, "    (umask 077; cat >%s)    # paste what %s --key prints here, then press Enter and Ctrl+D\n", quote(in.KeyFile), command)
+		fmt.Fprintf(w, "    (umask 077; cat >%s)    # paste the output of %s --key from this host, then press Enter and Ctrl+D\n", quote(in.KeyFile), command)
 	}
 	var settings []string
 	for _, s := range in.Settings {

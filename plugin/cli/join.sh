@@ -1,11 +1,12 @@
-# Above are the variables and the arguments of this host's invitation. The last lines run all of it, so that half of it,
-# after a broken connection, does nothing.
+# isthmus invite prepends the variables and arguments of the invitation to this script. Only the last line runs anything, so a
+# script that is truncated by a broken connection changes nothing.
 fail() {
 	echo "isthmus: $*" >&2
 	exit 1
 }
 
-# is_member reports whether this host is in the cluster already, or waits with it for the first network.
+# is_member reports whether this host is already in the cluster. Before the first network exists, the cluster has no ID,
+# so the function checks whether the inviting host is a member instead.
 is_member() {
 	if [ -n "$cluster" ]; then
 		"$1" status --json 2>/dev/null | grep -q "^  \"cluster\": \"$cluster\","
@@ -29,7 +30,7 @@ join_settings() {
 }
 
 refuse_plugin() {
-	fail "this host has the plugin $1 already, and is not a member of this cluster. To replace the plugin," \
+	fail "this host already has the plugin $1, but is not a member of this cluster. To replace the plugin," \
 		'run isthmus uninstall on this host, and try again'
 }
 
@@ -46,8 +47,8 @@ To use another kind of installation, run isthmus uninstall, delete the binary, a
 
 join_by_plugin() {
 	command -v docker >/dev/null || fail 'install Docker on this host first'
-	[ ! -s "$file" ] || [ "$(cat "$file")" = "$key" ] || fail "$file has another key: move it away, and try again"
-	keep_key
+	[ ! -s "$file" ] || [ "$(cat "$file")" = "$key" ] || fail "$file contains a different key. Move it away, and try again"
+	save_key
 	case $(uname -m) in
 	"$machine") ;;
 	x86_64) reference=$amd64 ;;
@@ -60,13 +61,13 @@ join_by_plugin() {
 
 join_by_service() {
 	[ "$(isthmus networks --json 2>/dev/null || echo '[]')" = '[]' ] ||
-		fail 'this host has networks already: see isthmus members for its cluster'
+		fail 'this host already has isthmus networks. Run isthmus members to see which cluster it belongs to'
 	file=/etc/isthmus/key
 	[ -n "$key" ] || [ ! -e "$file" ] || fail "the cluster has no key, but this host has one. Move $file away," \
 		'add CLUSTER_KEY=none to /etc/isthmus/isthmus.conf, and try again'
-	keep_key
+	save_key
 	join_settings "$@" | while read -r setting; do
-		sed -i -e "/^[[:space:]]*${setting%%=*}[[:space:]]*=/d" -e '$a\' /etc/isthmus/isthmus.conf # the last line may lack its end
+		sed -i -e "/^[[:space:]]*${setting%%=*}[[:space:]]*=/d" -e '$a\' /etc/isthmus/isthmus.conf # also adds a missing final newline
 		echo "$setting" >>/etc/isthmus/isthmus.conf
 	done
 	systemctl enable --quiet isthmus # isthmus uninstall disables the service
@@ -74,7 +75,7 @@ join_by_service() {
 	[ -z "$plugin" ] || echo "$(uname -n) has the isthmus package, so its driver is called isthmus, without a tag"
 }
 
-keep_key() { [ -z "$key" ] || (umask 077 && mkdir -p "${file%/*}" && printf '%s\n' "$key" >"$file"); }
+save_key() { [ -z "$key" ] || (umask 077 && mkdir -p "${file%/*}" && printf '%s\n' "$key" >"$file"); }
 
 await_membership() {
 	tries=60
@@ -86,13 +87,13 @@ await_membership() {
 	done
 }
 
-# join uses the installation that this host has. Two installations would compete for the same ports and interfaces.
+# join reuses the existing installation, if any. Two installations would compete for the same ports and interfaces.
 join() {
-	[ "$(id -u)" = 0 ] || fail 'a host joins as root: isthmus invite | ssh root@HOST sh'
+	[ "$(id -u)" = 0 ] || fail 'the invitation must be run as root: isthmus invite | ssh root@HOST sh'
 	socket=/run/docker/plugins/isthmus.sock
 	for command in /run/docker/isthmus isthmus; do
 		if is_member "$command"; then
-			echo "$(uname -n) is a member already"
+			echo "$(uname -n) is already a member"
 			return
 		fi
 	done
@@ -107,7 +108,7 @@ join() {
 		command=/run/docker/isthmus
 		join_by_plugin "$@"
 	else
-		fail 'install the package isthmus on this host first'
+		fail 'install the isthmus package on this host first'
 	fi
 	await_membership
 }

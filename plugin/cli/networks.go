@@ -20,13 +20,13 @@ func networksCommand(c *console) *cobra.Command {
 			return !anyOf(ns, func(n driver.NetworkStatus) bool { return len(n.Problems) > 0 })
 		})
 	}
-	networks := &cobra.Command{Use: "networks [COMMAND]", Short: "The networks of this host", Example: "isthmus networks", RunE: list}
+	networks := &cobra.Command{Use: "networks [COMMAND]", Short: "List the networks of this host", Example: "isthmus networks", RunE: list}
 	networks.AddCommand(
-		&cobra.Command{Use: "list", Short: "The networks of this host", Hidden: true, RunE: list},
+		&cobra.Command{Use: "list", Short: "List the networks of this host", Hidden: true, RunE: list},
 		&cobra.Command{
-			Use: "forget NETWORK", Short: "Drop a network that Docker has no more", Example: "isthmus networks forget 10.32.0.0/16",
-			Long: "Drop a network that Docker has no more, with its addresses.\n" +
-				"NETWORK is its subnet, its VNI, or its id in Docker or the beginning of that.",
+			Use: "forget NETWORK", Short: "Remove a network that Docker no longer has", Example: "isthmus networks forget 10.32.0.0/16",
+			Long: "Remove a network that Docker no longer has, and release its addresses.\n" +
+				"NETWORK is the network's subnet, its VNI, or its Docker ID or a prefix of that ID.",
 			ValidArgsFunction: fromPlugin(c, "ipam", heldSubnets),
 			RunE: func(cmd *cobra.Command, args []string) error {
 				return change(cmd, c, "networks/forget", report.ForgetRequest{What: args[0]}, renderForget)
@@ -37,7 +37,7 @@ func networksCommand(c *console) *cobra.Command {
 }
 
 func endpointsCommand(c *console) *cobra.Command {
-	return &cobra.Command{Use: "endpoints", Short: "The endpoints of these networks, on all hosts", Example: "isthmus endpoints | grep web", RunE: func(cmd *cobra.Command, _ []string) error {
+	return &cobra.Command{Use: "endpoints", Short: "List the endpoints of these networks on all hosts", Example: "isthmus endpoints | grep web", RunE: func(cmd *cobra.Command, _ []string) error {
 		return ask(cmd, c, "endpoints", renderEndpoints, func([]driver.EndpointStatus) bool { return true })
 	}}
 }
@@ -47,10 +47,10 @@ func renderNetworks(w io.Writer, networks []driver.NetworkStatus) {
 	for _, n := range networks {
 		rows = append(rows, []string{
 			report.PoolsText(n.Pools), n.Mode, onText(n), n.Attach, fmt.Sprint(n.MTU), n.Gateway,
-			strings.Join(n.Hosts, ","), fmt.Sprintf("%d+%d", n.Local, n.Remote), dockerText(n),
+			strings.Join(n.Hosts, ","), fmt.Sprint(n.Local), fmt.Sprint(n.Remote), dockerText(n),
 		})
 	}
-	table(w, "No network.", "NETWORK MODE ON ATTACH MTU GATEWAY HOSTS HERE+ELSEWHERE DOCKER", rows)
+	table(w, "No networks.", "NETWORK MODE VIA ATTACH MTU GATEWAY HOSTS LOCAL REMOTE NAME", rows)
 }
 
 // dockerText lists the names of a network in Docker, or ids as docker network ls does where the engine told none.
@@ -77,11 +77,11 @@ func encryptedText(networks []driver.NetworkStatus) string {
 	}
 	switch {
 	case len(encrypted) == 0:
-		return "not encrypted in any network"
+		return "off"
 	case len(readable) == 0:
-		return "encrypted in all networks"
+		return "on"
 	}
-	return fmt.Sprintf("encrypted in %s; not in %s", cluster.Listed(encrypted), cluster.Listed(readable))
+	return fmt.Sprintf("on in %s, off in %s", cluster.Listed(encrypted), cluster.Listed(readable))
 }
 
 // onText is the VNI of a network, or its parent, with the VLAN if the parent's name does not have it.
@@ -111,9 +111,9 @@ func pathText(w driver.PathStatus) string {
 		return fmt.Sprintf("native via %s dev %s", w.Via, w.Dev)
 	}
 	if w.Why == "" {
-		return "by " + w.By
+		return "via " + w.By
 	}
-	return fmt.Sprintf("by %s, since %s", w.By, w.Why)
+	return fmt.Sprintf("via %s, because %s", w.By, w.Why)
 }
 
 // renderNetworksWith adds what is encrypted, the addresses of this host, who else may be there, networks with several names,
@@ -121,17 +121,17 @@ func pathText(w driver.PathStatus) string {
 func renderNetworksWith(w io.Writer, networks []driver.NetworkStatus) {
 	renderNetworks(w, networks)
 	if len(networks) > 0 {
-		paragraph(w, "", "Traffic of containers is %s.", encryptedText(networks))
+		paragraph(w, "", "Encryption of container traffic is %s.", encryptedText(networks))
 	}
 	for _, n := range networks {
 		if len(n.Host) > 0 {
-			paragraph(w, "", "This host has %s in %s.", addrsText(n.Host), report.PoolsText(n.Pools))
+			paragraph(w, "", "This host has the address %s in %s.", addrsText(n.Host), report.PoolsText(n.Pools))
 		}
 		if n.Others != "" {
-			paragraph(w, "", "Machines outside of the cluster may be in %s: whoever sends to its VXLAN reaches its containers.", report.PoolsText(n.Pools))
+			paragraph(w, "", "Network %s may include external VTEPs. Any device that sends to its VXLAN can reach its containers.", report.PoolsText(n.Pools))
 		}
 		if len(n.Docker) > 1 {
-			paragraph(w, "", "%s are names of one network, %s: connect a container to one of them only.", dockerText(n), report.PoolsText(n.Pools))
+			paragraph(w, "", "The Docker networks %s are the same network, %s. Connect a container to only one of them.", dockerText(n), report.PoolsText(n.Pools))
 		}
 	}
 	for _, n := range networks {
@@ -145,9 +145,9 @@ func renderNetworksWith(w io.Writer, networks []driver.NetworkStatus) {
 }
 
 func renderForget(w io.Writer, r report.Forgotten) {
-	fmt.Fprintln(w, "Forgotten.")
+	fmt.Fprintln(w, "The network was removed from isthmus.")
 	if len(r.Pools) > 0 {
-		fmt.Fprintf(w, "Addresses of %s on this host are free again.\n", report.PoolsText(r.Pools))
+		fmt.Fprintf(w, "This host's addresses in %s were released.\n", report.PoolsText(r.Pools))
 	}
 }
 
@@ -168,7 +168,7 @@ func renderEndpoints(w io.Writer, endpoints []driver.EndpointStatus) {
 			strings.Join(addrs, ","), e.MAC.String(), e.Host, e.VTEP.String(), e.State, e.Name, e.Network, e.ID[:min(12, len(e.ID))],
 		})
 	}
-	table(w, "No endpoint.", "ADDRESS MAC HOST VTEP STATE NAME NETWORK ENDPOINT", rows)
+	table(w, "No endpoints.", "ADDRESS MAC HOST VTEP STATE NAME NETWORK ENDPOINT", rows)
 	for _, e := range endpoints {
 		var ports []string
 		for _, p := range e.Ports {
@@ -186,8 +186,8 @@ func ipamCommand(c *console) *cobra.Command {
 		return p.Problem != "" || len(p.Alarms)+len(p.Conflicts) > 0 || lost
 	}
 	return &cobra.Command{
-		Use: "ipam", Short: "Who owns which addresses, and what is free", Example: "isthmus ipam",
-		Long: "Address pools: who owns which block, what is used and free.",
+		Use: "ipam", Short: "Show address pools, their blocks and free addresses", Example: "isthmus ipam",
+		Long: "Show the address pools, which host leases each block, and how many addresses are used and free.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return ask(cmd, c, "ipam", renderPools, func(ps []report.Pool) bool { return !anyOf(ps, ill) })
 		},
@@ -196,7 +196,7 @@ func ipamCommand(c *console) *cobra.Command {
 
 func renderPools(w io.Writer, pools []report.Pool) {
 	if len(pools) == 0 {
-		fmt.Fprintln(w, "No address pool.")
+		fmt.Fprintln(w, "No address pools.")
 	}
 	for i, p := range pools {
 		if i > 0 {
@@ -204,7 +204,7 @@ func renderPools(w io.Writer, pools []report.Pool) {
 		}
 		fmt.Fprint(w, report.PoolsText([]cluster.PoolKey{p.Pool}))
 		if p.Name != "" {
-			fmt.Fprintf(w, ", called %s", p.Name)
+			fmt.Fprintf(w, ", name %s", p.Name)
 		}
 		if p.Gateway.IsValid() {
 			fmt.Fprintf(w, ", gateway %s", p.Gateway)
@@ -220,20 +220,20 @@ func renderPools(w io.Writer, pools []report.Pool) {
 				used, free = fmt.Sprint(b.Used), fmt.Sprint(b.Free)
 			}
 			if b.Draining {
-				state = "returning"
+				state = "releasing"
 			}
 			rows = append(rows, []string{b.Block.String(), b.Host, used, free, state})
 		}
-		table(w, "No block is leased.", "BLOCK HOST USED FREE STATE", rows)
+		table(w, "No blocks are leased.", "BLOCK HOST USED FREE STATE", rows)
 		if shares := sharesText(p); shares != "" {
-			fmt.Fprintf(w, "shares: %s\n", shares)
+			fmt.Fprintf(w, "Addresses per host: %s\n", shares)
 		}
 		if len(p.DHCP) > 0 {
-			fmt.Fprintln(w, "from the LAN's DHCP server:")
+			fmt.Fprintln(w, "Leases from the LAN's DHCP server:")
 			renderLeases(w, p.DHCP)
 		}
 		for _, c := range p.Conflicts {
-			fmt.Fprintf(w, "  - %s is in use on the LAN by %s: nobody gets it here\n", c.Addr, c.Holder)
+			fmt.Fprintf(w, "  - %s is in use on the LAN by %s, so this host does not assign it.\n", c.Addr, c.Holder)
 		}
 		for _, bad := range append([]string{p.Problem}, p.Alarms...) {
 			if bad != "" {
@@ -249,7 +249,7 @@ func renderLeases(w io.Writer, leases []report.Lease) {
 		expires := report.TimeText(l.Expires)
 		switch {
 		case l.Lost:
-			expires = "over"
+			expires = "expired"
 		case expires == "":
 			expires = "never"
 		}
@@ -259,7 +259,7 @@ func renderLeases(w io.Writer, leases []report.Lease) {
 		}
 		rows = append(rows, []string{l.Addr.String(), l.Name, l.Server.String(), router, expires, l.Problem})
 	}
-	table(w, "No address.", "ADDRESS NAME SERVER ROUTER EXPIRES PROBLEM", rows)
+	table(w, "No leases.", "ADDRESS NAME SERVER ROUTER EXPIRES PROBLEM", rows)
 }
 
 // sharesText says how much of a pool each host has.

@@ -61,7 +61,7 @@ func leaveObstacle(s report.Status) error {
 	others := otherMembers(s)
 	switch {
 	case !s.Ready && len(s.Problems) > 0:
-		return errors.New(s.Problems[0].Cause)
+		return errors.New(strings.TrimSuffix(s.Problems[0].Cause, "."))
 	case !s.Ready:
 		return errors.New("isthmus is not ready")
 	case s.Cluster == "" || removedFromCluster(s):

@@ -24,8 +24,8 @@ const watchAgain = time.Second
 func watchCommand(c *console) *cobra.Command {
 	since := ""
 	cmd := &cobra.Command{
-		Use: "watch", Short: "What happens on this host, as it happens", Example: "isthmus watch --since 1h",
-		Long: "What happened last on this host, and then what happens, until Ctrl-C.",
+		Use: "watch", Short: "Follow the events on this host", Example: "isthmus watch --since 1h",
+		Long: "Show the most recent events on this host, then follow new events until you press Ctrl-C.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			from := url.Values{"newest": {"10"}}
 			if since != "" {
@@ -38,7 +38,7 @@ func watchCommand(c *console) *cobra.Command {
 			return c.watch(cmd.Context(), from, cmd.OutOrStdout(), cmd.ErrOrStderr())
 		},
 	}
-	cmd.Flags().StringVar(&since, "since", "", "Begin at a `TIME`: 1h ago, 15:04, or \"2006-01-02 15:04\".")
+	cmd.Flags().StringVar(&since, "since", "", "Show events since `TIME`: a duration such as 1h, 15:04, or \"2006-01-02 15:04\".")
 	return cmd
 }
 
@@ -61,7 +61,7 @@ func moment(text string, now time.Time) (time.Time, error) {
 			return at, nil
 		}
 	}
-	return now, fmt.Errorf("--since=%q is no time: say 1h, 15:04 or 2006-01-02", text)
+	return now, fmt.Errorf("invalid time --since=%q; use a value such as 1h, 15:04 or 2006-01-02", text)
 }
 
 // watch prints events until ctx ends, which is no error. Once the plugin has answered, it waits for the next one when that ends.
@@ -94,7 +94,7 @@ func (c *console) watch(ctx context.Context, from url.Values, out, notes io.Writ
 			return err
 		case err != nil && !waiting:
 			waiting = true
-			fmt.Fprintln(notes, "The plugin does not answer: waiting for it.")
+			fmt.Fprintln(notes, "The plugin is not responding. Waiting for it to return.")
 		}
 		select {
 		case <-ctx.Done():
@@ -116,7 +116,7 @@ func (c *Client) events(ctx context.Context, from url.Values, each func([]byte) 
 	defer c.http.CloseIdleConnections()
 	resp, err := c.http.Do(req)
 	if err != nil {
-		return fmt.Errorf("ask the plugin: %w", err)
+		return fmt.Errorf("query the plugin: %w", err)
 	}
 	defer resp.Body.Close()
 	if resp.StatusCode != http.StatusOK {

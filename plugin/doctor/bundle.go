@@ -38,7 +38,7 @@ type Part struct {
 func (h *Places) Bundle(ctx context.Context, file string, f Facts, r Report) ([]Part, error) {
 	to, err := os.OpenFile(file, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if errors.Is(err, fs.ErrExist) {
-		return nil, fmt.Errorf("write bundle: %s is there already: name another file", file)
+		return nil, fmt.Errorf("write bundle: %s already exists; choose another file name", file)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("write bundle: %w", err)
@@ -71,8 +71,8 @@ func (h *Places) parts(ctx context.Context, f Facts, r Report) []Part {
 	found, _ := json.MarshalIndent(r, "", "  ")
 	sysctls := ""
 	out := []Part{
-		{"doctor.json", "what the checks found", string(found)},
-		{"versions.txt", "versions of isthmus, the engine, the kernel and the system", versions(f)},
+		{"doctor.json", "results of the checks", string(found)},
+		{"versions.txt", "versions of isthmus, Docker, the kernel and the operating system", versions(f)},
 		{"settings.txt", "settings of the plugin", strings.Join(h.settings(f), "\n")},
 	}
 	for _, pattern := range []string{"ipv4/ip_forward", "ipv[46]/conf/*/forwarding", "ipv4/conf/*/rp_filter", "ipv[46]/neigh/default/gc_thresh*", "bridge/*"} {
@@ -82,7 +82,7 @@ func (h *Places) parts(ctx context.Context, f Facts, r Report) []Part {
 			sysctls += name + " = " + sysctl(name) + "\n"
 		}
 	}
-	out = append(out, Part{"sysctls.txt", "what the host forwards, filters and remembers", sysctls})
+	out = append(out, Part{"sysctls.txt", "sysctls for forwarding, reverse-path filtering, neighbor tables and bridges", sysctls})
 	for _, name := range []string{"status", "members", "networks", "endpoints", "ipam"} {
 		var answer json.RawMessage
 		if h.Socket == "" || h.Ask(ctx, name, &answer) != nil {
@@ -99,10 +99,10 @@ func (h *Places) parts(ctx context.Context, f Facts, r Report) []Part {
 			lines = append(lines, o.String())
 		}
 		slices.Sort(lines)
-		out = append(out, Part{"kernel.txt", "links, routes, neighbours and firewall rules of isthmus", strings.Join(lines, "\n")})
+		out = append(out, Part{"kernel.txt", "interfaces, routes, neighbors and firewall rules of isthmus", strings.Join(lines, "\n")})
 	}
 	if len(h.journal) > 0 {
-		out = append(out, Part{"log.txt", fmt.Sprintf("the newest %d lines that the plugin logged", len(h.journal)), strings.Join(h.journal, "\n")})
+		out = append(out, Part{"log.txt", fmt.Sprintf("the last %d lines of the plugin's log", len(h.journal)), strings.Join(h.journal, "\n")})
 	}
 	return out
 }

@@ -120,7 +120,7 @@ func unchecked(f Facts, group, what, how string) []Finding {
 	return []Finding{{Group: group, Level: Unasked, Cause: what, Remedy: how}}
 }
 
-const askRoot = "only root can see that: put sudo before the command"
+const askRoot = "Root privileges are required. Run the command with sudo."
 
 // kinds are the links that isthmus makes, with what does not work without them.
 var kinds = []struct {
@@ -130,16 +130,16 @@ var kinds = []struct {
 	{kernel.VXLAN, ""}, // nearly all
 	{kernel.Macvlan, "mode=macvlan"},
 	{kernel.IPvlan, "mode=ipvlan"},
-	{kernel.VLAN, "VLANs of a parent"},
+	{kernel.VLAN, "VLANs on a parent interface"},
 	{kernel.IPIP, "fallback=ipip"},
 	{kernel.GRE, "fallback=gre"},
-	{kernel.WireGuard, "encryption by the kernel, in whose place the plugin does it"},
+	{kernel.WireGuard, "in-kernel encryption, which falls back to user space"},
 }
 
 // kernelKinds says what the kernel can do. What it lacks beside VXLAN is no fault: who creates a network that needs it is told.
 func kernelKinds(f Facts) []Finding {
 	if f.NoKernel != nil {
-		return unchecked(f, groupKernel, "what the kernel can do", f.NoKernel.Error())
+		return unchecked(f, groupKernel, "kernel features", f.NoKernel.Error())
 	}
 	var out []Finding
 	var lacks []string
@@ -159,9 +159,9 @@ func kernelKinds(f Facts) []Finding {
 	case len(out) > 0:
 		return out
 	case len(lacks) > 0:
-		return well(groupKernel, "the kernel has what isthmus needs, but for "+strings.Join(lacks, ", "))
+		return well(groupKernel, "The kernel has the required features. It does not support "+strings.Join(lacks, ", ")+".")
 	}
-	return well(groupKernel, "the kernel has all that isthmus can use")
+	return well(groupKernel, "The kernel supports all features that isthmus can use.")
 }
 
 // fastPath says why packets go the plain way, which is no fault.
@@ -171,8 +171,8 @@ func fastPath(f Facts) (out []Finding) {
 	}
 	ways := map[string]bool{}
 	for _, n := range f.Status.Networks {
-		if text := "packets to other hosts take the plain path: " + n.Fast; n.Fast == "on" {
-			ways["packets to other hosts take the fast path"] = true
+		if text := "Packets to other hosts take the kernel path: " + n.Fast + "."; n.Fast == "on" {
+			ways["Packets to other hosts take the fast path."] = true
 		} else if n.Fast != "" {
 			ways[text] = true
 		}
@@ -204,47 +204,47 @@ func uplink(f Facts) []Finding {
 		way = append(way, fmt.Sprintf("%s %d", link.Name, link.MTU))
 	}
 	if len(way) == 0 {
-		const none = "this host has no default route"
-		return slices.Concat(unchecked(f, groupKernel, "whether the host forwards packets", none), unchecked(f, groupLinks, "the MTU of links", none))
+		const none = "This host has no default route."
+		return slices.Concat(unchecked(f, groupKernel, "IP forwarding", none), unchecked(f, groupLinks, "interface MTUs", none))
 	}
 	return slices.Concat(
-		well(groupKernel, f.Uplink+" forwards packets of containers"),
-		well(groupLinks, "packets leave by links with these MTUs: "+strings.Join(way, ", ")),
+		well(groupKernel, "Interface "+f.Uplink+" forwards container traffic."),
+		well(groupLinks, "The outgoing interfaces have these MTUs: "+strings.Join(way, ", ")+"."),
 	)
 }
 
 func firewall(f Facts) []Finding {
 	if f.NoKernel != nil {
-		return unchecked(f, groupFirewall, "what the firewall drops", f.NoKernel.Error())
+		return unchecked(f, groupFirewall, "firewall rules", f.NoKernel.Error())
 	}
-	text, between := "no chain FORWARD drops everything", ": looked at "
+	text, between := "No FORWARD chain drops all packets", " in "
 	for _, c := range f.Chains {
 		text, between = text+between+c.Program, ", "
 	}
-	return well(groupFirewall, text)
+	return well(groupFirewall, text+".")
 }
 
 func neighbours(f Facts) []Finding {
 	if len(f.Neighbours) == 0 {
 		return nil
 	}
-	return well(groupKernel, fmt.Sprintf("neighbour tables have room for %d entries", f.Neighbours[0].Most))
+	return well(groupKernel, fmt.Sprintf("The neighbor tables have room for %d entries.", f.Neighbours[0].Most))
 }
 
 func clock(f Facts) []Finding {
 	switch {
 	case f.NoKernel != nil:
-		return unchecked(f, groupClock, "the clock", f.NoKernel.Error())
+		return unchecked(f, groupClock, "clock synchronization", f.NoKernel.Error())
 	case f.ClockAdrift:
-		return well(groupClock, "the clock is not synchronised, which matters only to who compares logs")
+		return well(groupClock, "The clock is not synchronized, which matters only when you compare logs.")
 	}
-	return well(groupClock, "the clock is synchronised")
+	return well(groupClock, "The clock is synchronized.")
 }
 
 // ports finds who has those that isthmus needs.
 func ports(f Facts) []Finding {
 	if len(f.Ports) == 0 {
-		return unchecked(f, groupPorts, "who has the ports of isthmus", "ask from the host itself")
+		return unchecked(f, groupPorts, "port conflicts", "Run the command on the host itself, outside the plugin.")
 	}
 	var out []Finding
 	var others []string
@@ -265,11 +265,11 @@ func ports(f Facts) []Finding {
 	if len(out) > 0 {
 		return out
 	}
-	text := "nobody else has a port of isthmus"
+	text := "No other program uses the ports of isthmus"
 	if len(others) > 0 {
-		text += "; other overlays have " + strings.Join(others, ", ")
+		text += ". Other overlay networks use " + strings.Join(others, ", ")
 	}
-	return well(groupPorts, text)
+	return well(groupPorts, text+".")
 }
 
 // dockerPools are where Docker takes subnets from that nobody chose (moby, daemon/libnetwork/ipamutils/utils.go).
@@ -282,7 +282,7 @@ var dockerPools = []netip.Prefix{
 // routes and VPNs are among the plugin's problems.
 func subnets(f Facts) []Finding {
 	if f.Status == nil || f.NoEngine != nil {
-		return unchecked(f, groupSubnets, "subnets that Docker may use twice", "the plugin and the engine have to answer")
+		return unchecked(f, groupSubnets, "subnet conflicts with Docker", "Both the plugin and Docker must be running.")
 	}
 	var pools []netip.Prefix
 	for _, p := range f.Engine.DefaultAddressPools {
@@ -299,7 +299,7 @@ func subnets(f Facts) []Finding {
 		}
 	}
 	if len(out) == 0 {
-		return well(groupSubnets, "Docker takes no subnet of the cluster for others")
+		return well(groupSubnets, "Docker's default address pools do not conflict with the subnets of the cluster.")
 	}
 	return out
 }
@@ -310,16 +310,16 @@ func names(f Facts) []Finding {
 	case f.NoAnswer != nil:
 		return wrong(groupNames, problem.New(problem.ResolverSilent, problem.Facts{Container: f.Asked, Seen: f.NoAnswer.Error()}))
 	case f.Asked == "":
-		return unchecked(f, groupNames, "whether containers find names", "that needs one that runs in a network of isthmus")
+		return unchecked(f, groupNames, "DNS in containers", "This check needs a running container on an isthmus network.")
 	}
-	return well(groupNames, "the resolver of container "+f.Asked+" answers")
+	return well(groupNames, "The DNS resolver of container "+f.Asked+" responds.")
 }
 
 // plugin says whether it runs, and else why not.
 func plugin(f Facts) []Finding {
 	last := ""
 	if f.Last != "" {
-		last = "; it said last: " + f.Last
+		last = "; its last error was: " + f.Last
 	}
 	var p problem.Problem
 	switch {
@@ -332,19 +332,19 @@ func plugin(f Facts) []Finding {
 	case f.Status != nil && len(f.Lacks) > 0:
 		p = problem.New(problem.NotGranted, problem.Facts{Seen: strings.Join(f.Lacks, ", ")})
 	case f.Status != nil:
-		return well(groupPlugin, fmt.Sprintf("isthmus %s runs as %s", f.Status.Version, f.Status.Name))
+		return well(groupPlugin, fmt.Sprintf("Version %s of isthmus is running as host %s.", f.Status.Version, f.Status.Name))
 	case !f.Root:
-		return unchecked(f, groupPlugin, "whether the plugin runs", askRoot)
+		return unchecked(f, groupPlugin, "plugin status", askRoot)
 	case f.Service != "" && f.Service != "active":
 		p = problem.New(problem.ServiceOff, problem.Facts{Seen: f.Service + last})
 	case f.Service == "" && f.NoEngine != nil:
-		return unchecked(f, groupPlugin, "whether the plugin runs: the engine starts it", "see the engine first")
+		return unchecked(f, groupPlugin, "plugin status", "Docker starts the plugin, so fix Docker first.")
 	case f.Service == "" && len(f.Plugins) == 0:
 		p = problem.New(problem.NotInstalled, problem.Facts{})
 	case len(f.Plugins) != 1:
 		p = problem.New(problem.NoAnswer, problem.Facts{Seen: fmt.Sprint(f.NoStatus, last)})
 	case f.Plugins[0].Enabled:
-		p = problem.New(problem.PluginSilent, problem.Facts{Subject: f.Plugins[0].Name, Seen: "does not answer" + last})
+		p = problem.New(problem.PluginSilent, problem.Facts{Subject: f.Plugins[0].Name, Seen: "does not respond" + last})
 	default:
 		p = problem.New(problem.PluginDisabled, problem.Facts{Subject: f.Plugins[0].Name})
 	}
@@ -359,7 +359,7 @@ func engineHealth(f Facts) []Finding {
 	case f.NoEngine != nil && f.unmountable():
 		return nil
 	case errors.Is(f.NoEngine, fs.ErrPermission):
-		return unchecked(f, groupEngine, "the engine", askRoot)
+		return unchecked(f, groupEngine, "Docker Engine", askRoot)
 	case errors.Is(f.NoEngine, engine.ErrStopped):
 		return wrong(groupEngine, problem.New(problem.EngineOff, problem.Facts{}))
 	case f.NoEngine != nil:
@@ -380,7 +380,7 @@ func engineHealth(f Facts) []Finding {
 			return unfit("panics with any network plugin", "29.0.3")
 		}
 	}
-	return well(groupEngine, "engine "+f.Engine.ServerVersion+" answers")
+	return well(groupEngine, "Docker Engine "+f.Engine.ServerVersion+" responds.")
 }
 
 // told has the problems of isthmus status. It is the last check, so that of a problem found twice the words with more in them stay.
@@ -391,7 +391,7 @@ func told(f Facts) (out []Finding) {
 	group := groupPlugin
 	if f.Status.Ready {
 		group = groupCluster
-		out = well(group, fmt.Sprintf("the plugin has no problem; members: %d, networks: %d", len(f.Status.Members), len(f.Status.Networks)))
+		out = well(group, fmt.Sprintf("The plugin reports no problems (members: %d, networks: %d).", len(f.Status.Members), len(f.Status.Networks)))
 	}
 	for _, p := range f.Status.Problems {
 		out = append(out, wrong(cmp.Or(groups[p.Code], group), p)...)
@@ -403,9 +403,9 @@ func told(f Facts) (out []Finding) {
 func state(f Facts) []Finding {
 	switch {
 	case f.Disk.Dir == "" || errors.Is(f.Disk.Unwritable, fs.ErrPermission):
-		return unchecked(f, groupState, "the plugin's state", "it is not known where that is")
+		return unchecked(f, groupState, "state directory", "The location of the plugin's state is unknown.")
 	case f.Damage != nil:
 		return wrong(groupState, problem.New(problem.StateDamaged, problem.Facts{Subject: f.Disk.Dir, Seen: f.Damage.Error()}))
 	}
-	return well(groupState, fmt.Sprintf("the state in %s can be written, with %d MB left", f.Disk.Dir, f.Disk.Free>>20))
+	return well(groupState, fmt.Sprintf("The state directory %s is writable and has %d MB free.", f.Disk.Dir, f.Disk.Free>>20))
 }

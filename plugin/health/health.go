@@ -220,7 +220,7 @@ func (w *Watch) Problems(now time.Time, s *report.Status) []problem.Problem {
 	found, err := w.Kernel.Examine(context.Background(), s.Underlay.Link)
 	unmasqueraded, natErr := FindUnmasqueraded(context.Background(), w.Kernel, w.Networks())
 	if err := errors.Join(err, natErr); err != nil {
-		w.Log.WithError(err).Debug("the host was examined in part")
+		w.Log.WithError(err).Debug("some host checks failed")
 	}
 	w.facts, w.until = Facts{found, LookAtDisk(w.State), unmasqueraded}, now.Add(wellFor)
 	problems := w.facts.Problems(s.Underlay.Link, s)
