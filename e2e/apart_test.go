@@ -13,15 +13,15 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// The networks of the cluster of two.
+// Subnets of the second cluster.
 const (
 	apartSubnet = "10.65.0.0/24"
 	laterSubnet = "10.66.0.0/24"
 )
 
-// apart: two of the five hosts leave, and found a cluster of their own where
-// they cannot reach the others. Its only voter loses minutes of its memory; it
-// meets the other cluster; and once it has no networks it joins that by itself.
+// secondCluster makes two of the five hosts leave and bootstrap their own cluster while they are partitioned from the
+// others. It then rolls back the only voter of that cluster, heals the partition, and checks that the two hosts rejoin
+// the first cluster automatically once they have no networks.
 func apart(t *testing.T, s *site) {
 	rest, founder, client := s.Hosts()[:3], s.Host(4), s.Host(5)
 	pair := []*lab.Host{founder, client}
@@ -49,7 +49,7 @@ func apart(t *testing.T, s *site) {
 		name string
 		do   func(*testing.T)
 	}{
-		{"set-back", func(t *testing.T) { onlyVoterSetBack(t, s, founder, client) }},
+		{"rollback", func(t *testing.T) { onlyVoterSetBack(t, s, founder, client) }},
 		{"meet", func(t *testing.T) { meet(t, s, rest, pair) }},
 		{"join", func(t *testing.T) { joinWithout(t, s, rest, pair) }},
 	} {
@@ -63,7 +63,7 @@ func apart(t *testing.T, s *site) {
 	s.awaitMembers(t, len(s.Hosts()))
 }
 
-// setJoin changes the list of hosts that a host's plugin asks for a cluster.
+// setJoin changes the JOIN setting of a host's plugin.
 func setJoin(t *testing.T, h *lab.Host, join string) {
 	t.Helper()
 	err := swapState(t.Context(), h, func() error {
@@ -75,9 +75,9 @@ func setJoin(t *testing.T, h *lab.Host, join string) {
 	}
 }
 
-// onlyVoterSetBack: the disk of the only voter is set back to before its client
-// was granted blocks and made a network. The voter learns so from the client,
-// and takes up all that was agreed since; no address is given twice.
+// onlyVoterRolledBack rolls back the disk of the only voter to a time before the other host leased blocks and created a
+// network. The voter must learn of the rollback from that host and recover everything that was committed since. No
+// address may be allocated twice.
 func onlyVoterSetBack(t *testing.T, s *site, voter, client *lab.Host) {
 	if names, err := voterNames(t.Context(), client); err != nil || !slices.Equal(names, []string{voter.Name}) {
 		t.Fatalf("voters are %v, %v, want %s alone", names, err, voter.Name)
@@ -108,7 +108,7 @@ func onlyVoterSetBack(t *testing.T, s *site, voter, client *lab.Host) {
 		}
 		return nil
 	})
-	t.Logf("the registry was put together again %s after the plugin was enabled", took.Round(10*time.Millisecond))
+	t.Logf("the cluster state was rebuilt %s after the plugin was enabled", took.Round(10*time.Millisecond))
 	if log := voter.Logs()[logged:]; !strings.Contains(log, "the log on this host was set back") {
 		t.Errorf("the log of %s does not say that it was set back:\n%s", voter.Name, log)
 	}
@@ -146,7 +146,7 @@ func onlyVoterSetBack(t *testing.T, s *site, voter, client *lab.Host) {
 	each(t, pair, func(h *lab.Host) error { return removeAll(t.Context(), h, "apart") })
 }
 
-// quick starts some idle containers on a host.
+// runIdle starts n idle containers on a host.
 func quick(t *testing.T, h *lab.Host, name, network string, n int) []*box {
 	t.Helper()
 	var boxes []*box
@@ -160,7 +160,7 @@ func quick(t *testing.T, h *lab.Host, name, network string, n int) []*box {
 	return boxes
 }
 
-// distinct wants another address for each of some containers.
+// wantDistinctAddrs fails the test if two of the containers have the same IPv4 address.
 func distinct(t *testing.T, boxes []*box) {
 	t.Helper()
 	of := map[string]*box{}
@@ -172,7 +172,7 @@ func distinct(t *testing.T, boxes []*box) {
 	}
 }
 
-// clusterOf names the cluster of a host.
+// clusterOf returns the ID of a host's cluster.
 func clusterOf(ctx context.Context, h *lab.Host) (string, error) {
 	st, err := statusOf(ctx, h)
 	if err == nil && st.Cluster == "" {
@@ -181,8 +181,8 @@ func clusterOf(ctx context.Context, h *lab.Host) (string, error) {
 	return st.Cluster, err
 }
 
-// meet: two clusters with networks come into reach of each other. Both go on,
-// each by itself, and every host names both and the remedy.
+// clustersMeet connects two clusters that both have networks. The clusters must continue to work separately, and every
+// host must report both cluster IDs and the remedy.
 func meet(t *testing.T, s *site, one, other []*lab.Host) {
 	sides := [][]*lab.Host{one, other}
 	networks := []string{"soak", "apart"}
@@ -246,7 +246,7 @@ func meet(t *testing.T, s *site, one, other []*lab.Host) {
 	removeBoxes(t, boxes...)
 }
 
-// drop removes a network, and what is kept for its return.
+// purgeNetwork removes a network and the state that hosts keep in case it is created again.
 func drop(t *testing.T, name, subnet string, hosts ...*lab.Host) {
 	t.Helper()
 	each(t, hosts, func(h *lab.Host) error {
@@ -261,8 +261,8 @@ func drop(t *testing.T, name, subnet string, hosts ...*lab.Host) {
 	})
 }
 
-// joinWithout: a cluster that has no networks any more joins the one that it
-// met, without being told.
+// emptyClusterJoins checks that a cluster whose last network is removed automatically joins the other cluster that it
+// can reach.
 func joinWithout(t *testing.T, s *site, with, without []*lab.Host) {
 	id := lab.Must(t)(clusterOf(t.Context(), with[0]))
 	stays := run(t, with[0], "stays", "soak")

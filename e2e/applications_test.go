@@ -33,7 +33,8 @@ echo "host postgres all $2 trust" >/dev/shm/data/pg_hba.conf
 echo "host template1 all .other trust" >>/dev/shm/data/pg_hba.conf
 exec $1/postgres -D /dev/shm/data -h '*' -k ''`
 
-	// concurrent is far more than the burst of ICMP errors that the kernel sends to one client.
+	// concurrent is the number of parallel requests. It far exceeds the burst of ICMP errors that the kernel sends to
+	// one client.
 	concurrent = 100
 )
 
@@ -108,7 +109,8 @@ func curlCommand(urls ...string) []string {
 	return []string{"sh", "-c", "'" + strings.Join(command, "' '") + "' || true"}
 }
 
-// nginx: after two of three backends stop, the third one answers every request, with a static and with a resolved upstream.
+// nginx checks that the third backend answers every request after two backends stop, both with a static upstream and
+// with one that nginx resolves at run time.
 func (d deployment) nginx(t *testing.T) {
 	backend := func(name string) []string { // nginx does not resolve the name of a static upstream again, so there are two aliases.
 		return []string{"--hostname", name, "--network-alias", "web", "--network-alias", "replicas"}
@@ -160,8 +162,8 @@ func (d deployment) nginx(t *testing.T) {
 	}
 }
 
-// postgres: pg_hba.conf admits the containers of the network by name. A second replica, whose health check is a query,
-// becomes healthy although the first replica already is.
+// postgres checks that pg_hba.conf can admit the containers of the network by host name. A second replica, whose health
+// check is a query, must become healthy although the first replica is already healthy.
 func (d deployment) postgres(t *testing.T) {
 	installed, _ := filepath.Glob("/usr/lib/postgresql/*/bin/initdb")
 	if len(installed) == 0 {
@@ -190,7 +192,7 @@ func (d deployment) postgres(t *testing.T) {
 	}
 }
 
-// unusedAddresses: connections to unused addresses fail instead of timing out, from containers and from hosts.
+// unusedAddresses checks that connections from containers and hosts to unused addresses fail instead of timing out.
 func (d deployment) unusedAddresses(t *testing.T) {
 	client := d.run(t, d.near, "client", nil, "box", "serve")
 	var urls []string
@@ -228,7 +230,8 @@ func awaitUnreachable(t *testing.T, client *box, urls ...string) {
 	})
 }
 
-// flushNeighbours saves the minute that the container's neighbour entries need to expire, also on Docker's bridge.
+// flushNeighbors flushes the neighbor table of a container. The entries would otherwise take a minute to expire, as
+// they do on Docker's bridge.
 func flushNeighbours(t *testing.T, b *box) {
 	t.Helper()
 	pid := strings.TrimSpace(docker(t, b.host, "inspect", "-f", "{{.State.Pid}}", b.name))

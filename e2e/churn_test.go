@@ -20,12 +20,12 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// churn: many starts on each host at once, then their removal. No address twice,
-// and every endpoint is in the other hosts' FDB within 1 s of its Join.
+// churn starts many containers on all hosts concurrently and then removes them. No address may be allocated twice, and
+// every endpoint must appear in the FDB of the other hosts within 1 s of its Join.
 func churn(t *testing.T, s *site) {
 	starts := atLength(12, 50)
-	// Internal, so that Docker tells of a container as soon as Join has answered,
-	// and not when it has plugged it into a second network.
+	// The network is internal so that Docker emits the connect event as soon as Join returns. Otherwise Docker would
+	// first connect the container to a second network.
 	s.createNetwork(t, "churn", []string{"--subnet", "10.37.0.0/16", "--internal"})
 	dev := map[string]string{}
 	for _, h := range s.Hosts() {
@@ -36,7 +36,7 @@ func churn(t *testing.T, s *site) {
 	recorded := newRecord(t, s)
 	begun := time.Now()
 	each(t, s.Hosts(), func(h *lab.Host) error {
-		slots := make(chan struct{}, 2) // three engines on two shared cores start no more at once
+		slots := make(chan struct{}, 2) // the limit for three engines that share two cores
 		var wait sync.WaitGroup
 		errs := make([]error, starts)
 		for i := range starts {
@@ -69,7 +69,7 @@ func churn(t *testing.T, s *site) {
 		}
 		addresses[b.ip4] = b.name
 	}
-	// And one on each host by itself.
+	// Also start one container on each host while the hosts are otherwise idle.
 	burst := boxes
 	var alone []*box
 	for _, h := range s.Hosts() {
@@ -119,8 +119,8 @@ func churn(t *testing.T, s *site) {
 	s.removeNetwork(t, "churn")
 }
 
-// startQuick runs an idle container without the docker command, which costs
-// more than the engine's own part.
+// startQuick starts an idle container through the Engine API, because the docker command uses more CPU time than the
+// engine does for the start.
 func startQuick(ctx context.Context, h *lab.Host, name, network string) (*box, error) {
 	create := map[string]any{"Image": lab.Image, "Cmd": []string{"sleep", "10000"}, "HostConfig": map[string]any{"NetworkMode": network}}
 	var made struct{ ID string }
@@ -143,8 +143,8 @@ func startQuick(ctx context.Context, h *lab.Host, name, network string) (*box, e
 	return &box{host: h, name: name, id: made.ID, network: network, ip4: n.IPAddress, mac: n.MacAddress}, nil
 }
 
-// removeAll removes the containers of a network. An engine that got no CPU for
-// some seconds gives up killing them; it is asked again.
+// removeAll removes all containers of a network. It retries because an engine that gets no CPU time for a few seconds
+// gives up killing containers.
 func removeAll(ctx context.Context, h *lab.Host, network string) error {
 	var failed error
 	for deadline := time.Now().Add(3 * time.Minute); time.Now().Before(deadline); {
@@ -157,8 +157,8 @@ func removeAll(ctx context.Context, h *lab.Host, network string) error {
 	return failed
 }
 
-// joins adds when each container of a host was connected to its network, by the
-// engine's own record. It keeps the newest 256 events, three a start.
+// collectJoinTimes adds to joined the time at which each container of a host was connected to its network, according to
+// the engine's events. The engine keeps the last 256 events, and each start produces three.
 func joins(t *testing.T, h *lab.Host, since time.Time, joined map[string]time.Time) {
 	t.Helper()
 	out := lab.Must(t)(h.Docker(t.Context(), "events", "--since", fmt.Sprint(since.Unix()), "--until", fmt.Sprint(time.Now().Unix()+1),
@@ -177,7 +177,7 @@ func joins(t *testing.T, h *lab.Host, since time.Time, joined map[string]time.Ti
 	}
 }
 
-// engine does one request of the engine's API.
+// engineRequest sends one request to the Engine API.
 func engine(ctx context.Context, h *lab.Host, method, path string, request, response any) error {
 	var body bytes.Buffer
 	if request != nil {
@@ -208,9 +208,8 @@ func engine(ctx context.Context, h *lab.Host, method, path string, request, resp
 	return decode(string(answer), response)
 }
 
-// known: each of the containers was in the FDB of each other host within 1 s of
-// its Join, not counting the time in which either host waited for a CPU or the disk:
-// what else this machine does is none of isthmus's.
+// checkPropagation checks that each container appeared in the FDB of every other host within 1 s of its Join. Time in
+// which either host waited for a CPU or the disk is excluded, because it reflects other load on the test machine.
 func known(t *testing.T, r record, boxes []*box, joined map[string]time.Time) {
 	t.Helper()
 	limit := patient(time.Second)
@@ -229,7 +228,7 @@ func known(t *testing.T, r record, boxes []*box, joined map[string]time.Time) {
 	}
 }
 
-// said is what the plugins of both hosts logged from a Join until the entry was there.
+// logsDuring returns what the plugins of both hosts logged between a Join and the arrival of its FDB entry.
 func said(l lag, joined time.Time) string {
 	var b strings.Builder
 	for _, h := range []*lab.Host{l.box.host, l.on} {
@@ -245,8 +244,8 @@ func said(l lag, joined time.Time) string {
 	return b.String()
 }
 
-// moves: an address that moves to another host is reached there within 2 s, by
-// containers that talked to it before, on every host.
+// addressMoves moves an address from host to host. Containers on every host that used the address before must reach it
+// at the new location within 2 s.
 func moves(t *testing.T, s *site) {
 	for _, attach := range []string{"macvlan", "bridge"} {
 		t.Run(attach, func(t *testing.T) {
@@ -276,16 +275,16 @@ func moves(t *testing.T, s *site) {
 	}
 }
 
-// A record is what the kernels of all hosts change, each change with its time
-// on the one clock that they share, and when a host had to wait for a CPU or the disk.
+// A recorder logs the kernel changes of all hosts, with timestamps from their shared clock. It also logs when a host
+// had to wait for a CPU or the disk.
 type record struct{ changes, idle map[*lab.Host]*session }
 
-// newRecord begins to listen on every host.
+// newRecorder starts recording on every host.
 func newRecord(t *testing.T, s *site) record {
 	t.Helper()
 	r := record{map[*lab.Host]*session{}, map[*lab.Host]*session{}}
 	for _, h := range s.Hosts() {
-		// Others want the CPU too, and a change counts from when it was read.
+		// A change is timestamped when it is read, so the reader needs priority over other processes.
 		r.changes[h] = begin(t, h, "nice", "-n", "-20", "box", "record")
 		r.idle[h] = begin(t, h, "box", "idle")
 	}
@@ -297,15 +296,15 @@ func (r record) end() {
 		for _, s := range all {
 			s.cancel()
 			<-s.done
-			s.cmd.Wait() // ends as it was killed
+			s.cmd.Wait() // the error only says that it was killed
 		}
 	}
 }
 
-// A stall is a time in which a process of a host wanted to go on and could not.
+// A stall is an interval in which a process on a host was due to run but could not.
 type stall struct{ from, to time.Time }
 
-// stalls returns those of each two hosts, in the order of their begin.
+// stalls returns the combined stalls of each pair of hosts, sorted by start time.
 func (r record) stalls() (map[[2]*lab.Host][]stall, error) {
 	one := map[*lab.Host][]stall{}
 	for h := range r.idle {
@@ -332,8 +331,8 @@ func (r record) stalls() (map[[2]*lab.Host][]stall, error) {
 	return two, nil
 }
 
-// during returns for how long, between two times, there was any of the stalls,
-// which are in the order of their begin.
+// stalledTime returns how much of the interval between from and to is covered by at least one stall. The stalls must be
+// sorted by start time.
 func during(all []stall, from, to time.Time) (sum time.Duration) {
 	for _, s := range all {
 		if s.from.Before(from) {
@@ -344,20 +343,19 @@ func during(all []stall, from, to time.Time) (sum time.Duration) {
 		}
 		if s.to.After(s.from) {
 			sum += s.to.Sub(s.from)
-			from = s.to // what lies before is counted
+			from = s.to // do not count overlapping stalls twice
 		}
 	}
 	return sum
 }
 
-// entry is a forwarding entry: who, and behind which host.
+// An fdbEntry maps a MAC address to a remote VTEP.
 type entry struct {
 	mac string
 	dst netip.Addr
 }
 
-// first returns when each interface of ours and each forwarding entry was first
-// seen on a host.
+// firstSeen returns the time at which each isthmus interface and each FDB entry first appeared on a host.
 func (r record) first(h *lab.Host) (links map[string]time.Time, entries map[entry]time.Time, err error) {
 	lines, err := r.changes[h].lines()
 	if err != nil {
@@ -390,8 +388,8 @@ func (r record) first(h *lab.Host) (links map[string]time.Time, entries map[entr
 	return links, entries, nil
 }
 
-// A lag is how long another host had no entry for a container, and for how much
-// of that one of the two hosts waited for a CPU or the disk.
+// A lag is the time until a remote host had the FDB entry of a container, and the part of that time in which one of the
+// two hosts waited for a CPU or the disk.
 type lag struct {
 	box    *box
 	on     *lab.Host
@@ -399,10 +397,9 @@ type lag struct {
 	waited time.Duration
 }
 
-// lags returns those of every container on every other host, shortest first, or
-// says what was not seen yet: once from when its interface was made, which is
-// the first that Join does, and once from when Docker knew that Join was done,
-// which joined has by container id.
+// lags returns the lag of every container on every remote host, shortest first, or an error that names an event that is
+// still missing. The lags in made start when the interface was created, which is the first step of Join. The lags in
+// done start when Docker saw Join return; joined has those times by container ID.
 func (r record) lags(boxes []*box, joined map[string]time.Time) (made, done []lag, err error) {
 	links := map[*lab.Host]map[string]time.Time{}
 	entries := map[*lab.Host]map[entry]time.Time{}
@@ -419,7 +416,7 @@ func (r record) lags(boxes []*box, joined map[string]time.Time) (made, done []la
 		begin, seen := links[b.host][b.mac]
 		end, told := joined[b.id]
 		if !seen || !told {
-			return nil, nil, fmt.Errorf("%s never had an interface with the address %s of %s, or no word of its Join", b.host.Name, b.mac, b.name)
+			return nil, nil, fmt.Errorf("%s never had an interface with the address %s of %s, or its Join event is missing", b.host.Name, b.mac, b.name)
 		}
 		for h := range r.changes {
 			if h == b.host {
@@ -442,8 +439,7 @@ func (r record) lags(boxes []*box, joined map[string]time.Time) (made, done []la
 	return made, done, nil
 }
 
-// distribution prints the percentiles of sorted lags, each with what of it was
-// waiting for a CPU.
+// distribution formats the percentiles of sorted lags, each with the time that was spent waiting for a CPU.
 func distribution(all []lag) string {
 	var b strings.Builder
 	for _, p := range []int{0, 50, 90, 99, 100} {

@@ -18,27 +18,28 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab/tree"
 )
 
-// A project is a file in testdata/compose, and what its containers see. The services of profile one run on the first host, those
-// of two on the second, and the others on both. With Docker's bridge, one host runs them all.
+// A project is a file in testdata/compose and the checks to run in its containers. Services with the profile "one" run
+// on the first host, services with "two" on the second host, and the others on both. With Docker's bridge, one host
+// runs all services.
 type project struct {
 	name      string
-	external  bool // it needs the network shared
+	external  bool // needs the external network "shared"
 	questions []question
 }
 
-// A question is a line of the shell, with its answer.
+// A composeCheck is a shell command and its expected output.
 type question struct {
 	host          int
-	service       string // empty: on the host itself
+	service       string // empty to run the command on the host
 	command, want string
-	only          func(setup) bool // nil: wherever the project runs
-	once          bool             // the first answer counts
+	only          func(setup) bool // nil to run the check in every setup
+	once          bool             // do not retry
 }
 
-// A setup is what a project runs with.
+// A setup is the environment in which a project runs.
 type setup struct {
 	engine, mode string // mode is empty for Docker's bridge
-	order        string // of the hosts: 12, 21, or empty for both at once
+	order        string // start order of the hosts: 12, 21, or empty for concurrent
 }
 
 func onBridge(s setup) bool   { return s.mode == "" }
@@ -48,10 +49,11 @@ func hostRoutes(s setup) bool { return onIsthmus(s) && notOverlay(s) }
 func overlay(s setup) bool    { return s.mode == "vxlan" }
 func notOverlay(s setup) bool { return !overlay(s) }
 
-// namesInterfaces: earlier engines take no whole name from a plugin.
+// namesInterfaces reports whether users can choose interface names. Older engines do not accept a complete interface
+// name from a plugin.
 func namesInterfaces(s setup) bool { return onBridge(s) || s.engine == "moby" }
 
-// Parts of commands.
+// Shell functions for the checks.
 const (
 	addressesOf = `addresses() { nslookup -type=$1 $2 | awk '/^Name:/ { getline; print $2 }' | sort; }; `
 	reaches     = `reaches() { for a; do box tcp --timeout 3s $a >/dev/null 2>&1 && echo yes || echo no; done; }; `
@@ -78,7 +80,7 @@ var projects = []project{
 		{host: 2, service: "cache", command: "addresses a dns; addresses aaaa mail; reaches 10.48.0.7 fd48::7 10.48.0.15", want: "10.48.0.7 fd48::f yes yes yes"},
 		{host: 1, service: "job", command: "own eth0 | grep -v '[.][01]$' | cut -d. -f1-3; reaches cache", want: "10.49.5 yes"},
 		{host: 1, service: "job", command: "cat /sys/class/net/eth0/mtu", want: "1400", only: notOverlay},
-		{host: 1, service: "job", command: "cat /sys/class/net/eth0/mtu", want: "1350", only: overlay}, // as in Docker's own
+		{host: 1, service: "job", command: "cat /sys/class/net/eth0/mtu", want: "1350", only: overlay}, // as in Docker's overlay driver
 		{host: 2, service: "job", command: "ip route | awk '/default/ { print $3 }'", want: "10.49.5.254", only: func(s setup) bool { return onBridge(s) || s.mode == "host-gw" }},
 	}},
 	{name: "ipv6", questions: []question{
@@ -89,12 +91,12 @@ var projects = []project{
 		{host: 1, service: "app", command: "own eth1 | cut -d. -f1-3; ip route | awk '/default/ { print $5 }'; reaches gateway.shared", want: "10.47.0 eth0 yes"},
 		{host: 2, service: "gateway", command: "own eth1 | cut -d. -f1-3; reaches app.shared", want: "10.47.0 yes"},
 		{host: 2, service: "gateway", command: "ip route | awk '/default/ { print $5 }'", want: "eth1", only: notOverlay},
-		// The engine takes the networks in another order each time.
+		// The engine connects the networks in a different order at each start.
 		{host: 1, command: "for i in 1 2 3 4 5 6; do docker restart -t 0 beside-app-1; done 2>&1 | uniq", want: "beside-app-1", once: true},
 	}},
 }
 
-// composeSite is two hosts with an engine and the newest Compose.
+// composeSite starts two hosts with the given engine and the newest Compose.
 func composeSite(t *testing.T, engine string) *site {
 	s := newSite(t, lab.Config{Hosts: 2, Engine: engine})
 	(&routes{site: s}).forwardIPv6(t)
@@ -114,7 +116,7 @@ func composeSite(t *testing.T, engine string) *site {
 	if err != nil {
 		t.Fatal(err)
 	}
-	var first []string // which founds the cluster
+	var first []string // options of the network that bootstraps the cluster
 	if engine != "" {
 		first = []string{"--ipv4=false", "--ipv6"}
 	}
@@ -124,13 +126,14 @@ func composeSite(t *testing.T, engine string) *site {
 	return s
 }
 
-// runCompose types docker compose for a file, with variables.
+// runCompose runs docker compose on a file with the given environment variables.
 func runCompose(ctx context.Context, h *lab.Host, file string, variables []string, args ...string) error {
 	_, err := h.Exec(ctx, slices.Concat([]string{"env"}, variables, []string{"docker", "compose", "--progress", "quiet", "-f", "/srv/" + file + ".yml"}, args)...)
 	return err
 }
 
-// TestCompose has the projects on engine 29, with Docker's bridge and in two modes, and a few rounds of up and down.
+// TestCompose runs the projects on engine 29, with Docker's bridge and in two modes, followed by a few rounds of up and
+// down.
 func TestCompose(t *testing.T) {
 	s := composeSite(t, "moby")
 	s.runProjects(t, projects, setup{"moby", "", "1"}, setup{"moby", "vxlan", ""}, setup{"moby", "host-gw", "21"})
@@ -138,13 +141,13 @@ func TestCompose(t *testing.T) {
 	t.Run("changed", s.changedMTU)
 }
 
-// TestComposeOrders has the other orders of the hosts, the third mode, and engine 28.
+// TestComposeOrders covers the remaining start orders, the third mode, and engine 28.
 func TestComposeOrders(t *testing.T) {
 	t.Run("29", func(t *testing.T) {
 		composeSite(t, "moby").runProjects(t, projects, setup{"moby", "vxlan", "21"}, setup{"moby", "host-gw", ""}, setup{"moby", "routed", "12"})
 	})
 	t.Run("28", func(t *testing.T) {
-		// Both would be eth0, if the engine begins with that of isthmus.
+		// Engine 28 names both interfaces eth0 if it connects the isthmus network first.
 		able := slices.DeleteFunc(slices.Clone(projects), func(p project) bool { return p.name == "beside" })
 		composeSite(t, "sid").runProjects(t, able, setup{"sid", "vxlan", "12"}, setup{"sid", "host-gw", ""})
 	})
@@ -201,7 +204,7 @@ func (s *site) runProject(t *testing.T, p project, with setup) {
 	}
 }
 
-// prints waits until a command prints these words.
+// awaitOutput waits until a command prints the wanted words.
 func prints(h *lab.Host, want string, command ...string) error {
 	return retry(10*time.Second, 500*time.Millisecond, func() error { return printsNow(h, want, command...) })
 }
@@ -214,15 +217,16 @@ func printsNow(h *lab.Host, want string, command ...string) error {
 	return err
 }
 
-// TestComposeRounds has thirty rounds on engine 29, and on this machine's: engines before 25 allow two networks of one name.
-// These also list a chosen IPv6 gateway with its length, which Compose v5 cannot read, whatever the driver.
+// TestComposeRounds runs thirty rounds on engine 29 and on the installed engine, because engines before 25 allow two
+// networks with the same name. Those engines also list a configured IPv6 gateway with its prefix length, which Compose
+// v5 cannot parse with any driver.
 func TestComposeRounds(t *testing.T) {
 	for name, engine := range map[string]string{"29": "moby", "installed": ""} {
 		t.Run(name, func(t *testing.T) { composeSite(t, engine).rounds(t, 30, engine != "") })
 	}
 }
 
-// A stack is rounds.yml as a project on both hosts.
+// A stack is the project rounds.yml, deployed on both hosts.
 type stack struct {
 	*site
 	everywhere string // on or off
@@ -233,7 +237,8 @@ type stack struct {
 
 func (k *stack) name() string { return "everywhere-" + k.everywhere }
 
-// address is the last of the host's first block, or of the other one's.
+// address returns the last octet of a host's static address: the last address in the first block of either that host or
+// the other one.
 func (k *stack) address(h *lab.Host) int { return 8*h.Index - 1 }
 
 func (k *stack) compose(h *lab.Host, args ...string) error {
@@ -244,7 +249,7 @@ func (k *stack) compose(h *lab.Host, args ...string) error {
 	return runCompose(undisturbed, h, "rounds", variables, append([]string{"-p", k.name()}, args...)...)
 }
 
-// atOnce types the same on both hosts.
+// composeOnBoth runs the same Compose command on both hosts concurrently.
 func (k *stack) atOnce(args ...string) error {
 	errs := make([]error, len(k.Hosts()))
 	var all sync.WaitGroup
@@ -255,7 +260,8 @@ func (k *stack) atOnce(args ...string) error {
 	return errors.Join(errs...)
 }
 
-// running wants one network on each host, and its container to reach the other one by name, at the address that is written.
+// running checks that each host has exactly one network, and that its container resolves and reaches the other
+// container at the address from the Compose file.
 func (k *stack) running() error {
 	for _, h := range k.Hosts() {
 		other := k.Host(3 - h.Index)
@@ -273,7 +279,7 @@ func (k *stack) running() error {
 	return nil
 }
 
-// gone wants nothing of the project in the engines and the plugins.
+// gone checks that the engines and the plugins have no trace of the project.
 func (k *stack) gone() error {
 	for _, h := range k.Hosts() {
 		if err := prints(h, "", "sh", "-c", fmt.Sprintf("docker network ls -q -f name=%s_app; isthmus networks | grep -F 10.%d.0.0; true", k.name(), k.subnet)); err != nil {
@@ -283,7 +289,7 @@ func (k *stack) gone() error {
 	return nil
 }
 
-// round is all that people type, in one mode.
+// round runs the common Compose commands in one mode.
 func (k *stack) round(n int) error {
 	k.variables = []string{"MODE=" + []string{"vxlan", "host-gw"}[n/2%2]}
 	h := k.Host(1 + n%2)
@@ -308,7 +314,7 @@ func (k *stack) round(n int) error {
 	return nil
 }
 
-// rounds runs a project with everywhere=on and one without, at the same time.
+// rounds runs one project with everywhere=on and one without it concurrently.
 func (s *site) rounds(t *testing.T, count int, ipv6 bool) {
 	before := snapshots(t, s)
 	var both sync.WaitGroup
@@ -327,7 +333,8 @@ func (s *site) rounds(t *testing.T, count int, ipv6 bool) {
 	}
 }
 
-// changedMTU: a file with another MTU is refused while another host runs the one before, and works as the message says.
+// changedMTU checks that a Compose file with a different MTU is rejected while another host runs the previous version,
+// and that the remedy in the error works.
 func (s *site) changedMTU(t *testing.T) {
 	for i, everywhere := range []string{"on", "off"} {
 		k := &stack{site: s, everywhere: everywhere, subnet: 52 + i}
@@ -370,7 +377,7 @@ func (s *site) changedMTU(t *testing.T) {
 		must(has("1300"))
 
 		must(k.compose(second, "down"))
-		with("1350") // which no container of another host is in the way of
+		with("1350") // accepted, because no other host has a container
 		must(k.compose(first, "up", "-d"))
 		must(has("1350"))
 		must(k.atOnce("down"))

@@ -21,11 +21,11 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// maxRSS is what the plugin may hold in memory, in kB.
+// maxRSS is the limit for the plugin's resident memory, in kB.
 const maxRSS = 70 << 10
 
-// TestMemory drives a plugin as an engine would, to 100 networks and 1,000
-// endpoints with real links, and looks at its resident memory.
+// TestMemory calls the plugin as an engine would to create 100 networks and 1,000 endpoints with real interfaces, and
+// checks its resident memory.
 func TestMemory(t *testing.T) {
 	const networks, endpoints = 100, 10
 	l := lab.New(t, lab.Config{Hosts: 1})
@@ -83,7 +83,7 @@ func TestMemory(t *testing.T) {
 	}
 }
 
-// client speaks Docker's plugin protocol.
+// client is a client for Docker's plugin protocol.
 type client struct{ http.Client }
 
 func pluginClient(socket string) *client {
@@ -151,8 +151,8 @@ func (c *client) network(ctx context.Context, n, endpoints int) error {
 	return nil
 }
 
-// TestIdle bounds what a host sends while nothing happens, with all headers, and says what else it costs: one of three, with five
-// networks and twenty containers. With ISTHMUS_SOAK it looks after ten minutes.
+// TestIdle checks how much an idle host sends, including all headers, and logs its CPU usage. The cluster has three
+// hosts, each with five networks and twenty containers. With ISTHMUS_SOAK, the measurement starts after ten minutes.
 func TestIdle(t *testing.T) {
 	t.Parallel()
 	s := newSite(t, lab.Config{Hosts: 3})
@@ -175,18 +175,18 @@ func TestIdle(t *testing.T) {
 		}
 		return all
 	}
-	time.Sleep(atLength(time.Minute, 10*time.Minute)) // that nothing happens is the point
+	time.Sleep(atLength(time.Minute, 10*time.Minute)) // the test needs an idle period
 	seconds := atLength(60.0, 300)
 	before := read()
 	time.Sleep(time.Duration(seconds) * time.Second)
 	var rates []float64
 	for i, after := range read() {
 		name, sent := s.Hosts()[i].Name, (after[2]-before[i][2])/1e3/seconds
-		t.Logf("%s: %.2f %% of a processor, %.0f wake-ups/s, %.2f kB/s", name, (after[0]-before[i][0])/seconds, (after[1]-before[i][1])/seconds, sent)
+		t.Logf("%s: %.2f %% of a CPU, %.0f wake-ups/s, %.2f kB/s", name, (after[0]-before[i][0])/seconds, (after[1]-before[i][1])/seconds, sent)
 		rates = append(rates, sent)
 	}
 	slices.Sort(rates)
 	if most := atLength(5.0, 2); rates[1] > most || rates[2] > most+1 {
-		t.Errorf("who follows may send %g kB/s, and the leader one more", most)
+		t.Errorf("followers may send %g kB/s, and the leader 1 kB/s more", most)
 	}
 }

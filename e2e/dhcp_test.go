@@ -154,7 +154,7 @@ func (l *homeLAN) networks(t *testing.T) {
 	}
 }
 
-// runMachine starts a container that the engine is to keep running.
+// runPersistent starts a container with the restart policy "always".
 func runMachine(ctx context.Context, h *lab.Host, name, network string, args ...string) error {
 	args = append([]string{"run", "-d", "--name", name, "--network", network, "--restart", "always", "--stop-signal", "KILL"}, args...)
 	_, err := h.Docker(ctx, append(args, lab.Image, "sleep", "10000")...)
@@ -238,7 +238,8 @@ func (l *homeLAN) inspectAll(ctx context.Context) (map[string][2]string, error) 
 	return out, nil
 }
 
-// running waits until all containers run, and checks that they have their previous addresses wherever that is promised.
+// running waits until all containers are running, and checks that they kept their addresses in the cases where isthmus
+// guarantees it.
 func (l *homeLAN) running(t *testing.T, within time.Duration) map[string][2]string {
 	t.Helper()
 	var now map[string][2]string
@@ -268,7 +269,7 @@ func (l *homeLAN) running(t *testing.T, within time.Duration) map[string][2]stri
 	return now
 }
 
-// check is running, and also waits until the server has a lease with the address, MAC and name of each container.
+// check calls running, and then waits until the server has a lease with the address, MAC and name of each container.
 func (l *homeLAN) check(t *testing.T, within time.Duration) {
 	t.Helper()
 	now := l.running(t, within)
@@ -310,7 +311,8 @@ func (l *homeLAN) routesAndNames(t *testing.T) {
 	}
 }
 
-// stopAndStart stops and starts containers concurrently, as Compose does, wherever the engine identifies them.
+// stopAndStart stops and starts containers concurrently, as Compose does, on the hosts where the engine identifies a
+// starting container.
 func (l *homeLAN) stopAndStart(t *testing.T) {
 	for _, verb := range []string{"stop", "start"} {
 		var all sync.WaitGroup

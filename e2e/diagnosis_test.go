@@ -177,7 +177,8 @@ func masqueradeWithFirewalld(t *testing.T, s *site) {
 	noMasqueradeProblem(t, s, h)
 }
 
-// noMasqueradeProblem asks doctor, which examines the host at once and also reports the plugin's problems.
+// noMasqueradeProblem checks that doctor does not report a missing masquerade rule. Doctor examines the host
+// immediately and includes the plugin's problems.
 func noMasqueradeProblem(t *testing.T, s *site, h *lab.Host) {
 	t.Helper()
 	eventually(t, 10*time.Second, func() error {

@@ -16,12 +16,12 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// inTheClear is what nobody may see on the underlay of hosts that have encrypted networks alone, on subnets of 10.48.0.0/14 and
-// fd48::/16: packets of containers, and tunnels with such packets inside.
+// plaintextFilter matches traffic that must not appear on the underlay if all networks are encrypted and have subnets
+// in 10.48.0.0/14 and fd48::/16: container packets, and tunnels that carry them.
 const inTheClear = "net 10.48.0.0/14 or ip6 net fd48::/16 or ip6 net fd69:7374:686d:7573::/64 or udp port 8475 or udp port 8477 or ip proto 4 or ip proto 47"
 
-// TestEncrypted: with encrypt=wireguard, containers reach each other in every mode, and the wire shows nothing of it, whatever
-// happens to the hosts.
+// TestEncrypted checks that containers reach each other with encrypt=wireguard in every mode, and that no plaintext
+// appears on the underlay during any of the faults.
 func TestEncrypted(t *testing.T) {
 	t.Parallel()
 	s := newSite(t, lab.Config{Hosts: 3})
@@ -63,7 +63,7 @@ func TestEncrypted(t *testing.T) {
 			reach(t)
 		}},
 		{"full-size", func(t *testing.T) {
-			for name, mtu := range map[string]int{"overlay": 1370, "gw": 1440} { // 80 and 60 bytes less than in the clear
+			for name, mtu := range map[string]int{"overlay": 1370, "gw": 1440} { // 80 and 60 bytes less than without encryption
 				from, to := boxes[name][0], boxes[name][1]
 				if link := from.must(t, "cat", "/sys/class/net/eth0/mtu"); strings.TrimSpace(link) != fmt.Sprint(mtu) {
 					t.Errorf("the MTU of %s is %s, want %d", name, link, mtu)
@@ -113,7 +113,7 @@ func TestEncrypted(t *testing.T) {
 		{"device-deleted", func(t *testing.T) {
 			for _, command := range []string{"ip link del is-w", "nft delete table inet isthmus; ip link del is-w"} {
 				lab.Must(t)(s.Host(2).Exec(t.Context(), "sh", "-c", command))
-				// WireGuard greets a host again after 5 s if that did not know the new key the first time.
+				// WireGuard repeats the handshake after 5 s if the peer did not know the new key at the first attempt.
 				eventually(t, 20*time.Second, func() error {
 					for _, n := range networks {
 						for _, other := range []int{0, 2} {
@@ -139,13 +139,13 @@ func TestEncrypted(t *testing.T) {
 				}
 			}
 		}},
-		{"contradiction", func(t *testing.T) {
+		{"conflicting-option", func(t *testing.T) {
 			_, err := createNetwork(t.Context(), s.Host(1), "clear", "--subnet", "10.48.0.0/24", "-o", "encrypt=off")
 			if err == nil || !strings.Contains(err.Error(), "encrypt") {
 				t.Errorf("a network is encrypted on some hosts only: %v", err)
 			}
 		}},
-		{"well", func(t *testing.T) {
+		{"healthy", func(t *testing.T) {
 			eventually(t, time.Minute, func() error {
 				for _, h := range s.Hosts() {
 					if out, err := isthmus(t.Context(), h, "status"); err != nil || !strings.Contains(out, "All is well.") || !strings.Contains(out, "by WireGuard") {
@@ -162,21 +162,22 @@ func TestEncrypted(t *testing.T) {
 			}
 			nothingLeft(t, s, before)
 		}},
-		{"nothing-seen", func(t *testing.T) {
+		{"no-plaintext", func(t *testing.T) {
 			for i, c := range wires {
 				packets, err := c.Stop(t.Context())
 				if err != nil {
 					t.Fatal(err)
 				}
 				if len(packets) > 0 {
-					t.Errorf("%d packets in the clear at %s, the first one\n%s", len(packets), s.Host(i+1).Name, packets[0])
+					t.Errorf("%d plaintext packets at %s, the first one\n%s", len(packets), s.Host(i+1).Name, packets[0])
 				}
 			}
 		}},
 	})
 }
 
-// TestForwarded: a host behind a router that forwards its ports takes part in encrypted networks by the router's address.
+// TestPortForwarding checks that a host behind NAT with forwarded ports can join encrypted networks through the
+// router's public address.
 func TestForwarded(t *testing.T) {
 	t.Parallel()
 	const public = "203.0.113.2"
@@ -187,7 +188,7 @@ func TestForwarded(t *testing.T) {
 	}
 	s.ref = ref
 	near, far := s.Host(1), s.Host(2)
-	// The host is its own router: what is for the public address is for it, and what it sends is from there.
+	// The host acts as its own NAT router and translates between the public address and its own address.
 	if err := far.WriteFile("/etc/router.nft", fmt.Sprintf(`table ip router {
 	chain in {
 		type nat hook prerouting priority dstnat
@@ -237,7 +238,8 @@ func TestForwarded(t *testing.T) {
 	})
 }
 
-// Either of the two guards of encrypted subnets may be taken away.
+// Firewall rules and routes both guard encrypted subnets. These commands remove one guard each; the other guard must be
+// sufficient.
 const (
 	withoutRules  = "nft delete table inet isthmus"
 	withoutRoutes = "ip -4 route flush proto 105; ip -6 route flush proto 105"
@@ -247,10 +249,10 @@ const heartbeat = "heartbeat for the switch"
 
 var secretKinds = []string{"tcp", "udp", "sendto", "fragments", "icmp", "syn", "frame"}
 
-// A secretTalk is a container whose sidecar sends without end to one on the other host, which answers.
+// A secretFlow is a container whose sidecar continuously sends to a container on the other host, which replies.
 type secretTalk struct {
 	from, to *box
-	ear      *session // in to
+	ear      *session // runs in the receiving container
 }
 
 type secrets struct {
@@ -260,8 +262,8 @@ type secrets struct {
 	wire  *session
 }
 
-// TestNothingInTheClear: whatever Docker is told and whatever is deleted, the switch sees neither contents nor addresses of
-// encrypted networks. ISTHMUS_SEED plays a run again.
+// TestNoPlaintext checks that the switch never sees the payloads or addresses of encrypted networks, regardless of
+// Docker commands and deleted kernel objects. Set ISTHMUS_SEED to replay a run.
 func TestNothingInTheClear(t *testing.T) {
 	t.Parallel()
 	seed := uint64(time.Now().UnixNano())
@@ -291,7 +293,7 @@ func TestNothingInTheClear(t *testing.T) {
 				s.step(t)
 			}
 		}},
-		{"no-guard", func(t *testing.T) { // so the switch would have seen it
+		{"no-guard", func(t *testing.T) { // control: the switch can see plaintext
 			s.loseLinks(t, withoutRules+"; "+withoutRoutes)
 			eventually(t, 30*time.Second, func() error {
 				seen := s.seen(t)
@@ -313,7 +315,7 @@ func TestNothingInTheClear(t *testing.T) {
 func (s *secrets) beginTalks(t *testing.T) {
 	(&routes{site: s.site}).forwardIPv6(t)
 	s.wire = begin(t, s.Switch(), "box", "sniff", "--again=200ms", "--subnet=10.48.0.0/16,fd48::/16,fd69:7374:686d:7573::/64")
-	pause := "--pause=" + patient(60*time.Millisecond).String() // more than the hosts can encrypt would only wait in queues
+	pause := "--pause=" + patient(60*time.Millisecond).String() // faster than the hosts can encrypt would only fill queues
 	beat := writeAims(t, s.Host(1), "beat", []aim{{Label: heartbeat, To: echoAt("10.99.0.254"), Kinds: []string{"sendto"}}})
 	docker(t, s.Host(1), "run", "-d", withAims, lab.Image, "box", "spray", pause, beat)
 	for _, h := range s.Hosts() {
@@ -323,7 +325,7 @@ func (s *secrets) beginTalks(t *testing.T) {
 		name, h := fmt.Sprint("secret", i), s.Host(1+i%2)
 		s.createNetwork(t, name, strings.Fields(fmt.Sprintf("--subnet 10.48.%[1]d.0/24 --ipv6 --subnet fd48:%[1]d::/64 -o encrypt=on %s", i, args)))
 		talk := secretTalk{from: run(t, h, name, name), to: run(t, s.Host(3-h.Index), name, name)}
-		if i > 0 { // the first one has docker_gwbridge as its other way out
+		if i > 0 { // the first network uses docker_gwbridge as its second egress
 			docker(t, h, "network", "connect", "exit", name)
 		}
 		var aims []aim
@@ -343,21 +345,24 @@ func (s *secrets) sh(t *testing.T, h *lab.Host, script string) {
 	lab.Must(t)(h.Exec(t.Context(), "sh", "-ec", script))
 }
 
-// loseLinks takes guards and all links of isthmus away while no plugin mends anything.
+// deleteGuardsAndLinks disables the plugins, so that nothing is repaired, and deletes the given guards and all isthmus
+// interfaces.
 func (s *secrets) loseLinks(t *testing.T, guards string) {
 	for _, h := range s.Hosts() {
 		s.sh(t, h, "docker plugin disable -f isthmus; "+guards+"; "+deleteLinks("abgpv"))
 	}
 }
 
-// deleteLinks deletes those of isthmus by the letters of their kinds. Some go with others.
+// deleteLinks returns a script that deletes the isthmus interfaces whose kind is one of the given letters. It ignores
+// errors because deleting one interface can delete others.
 func deleteLinks(kinds string) string { return forLinks(kinds, "del $l") }
 
 func forLinks(kinds, command string) string {
 	return "for l in $(ip -br link | grep -o '^is-[" + kinds + "][^ @]*'); do ip link " + command + " || true; done"
 }
 
-// step tells Docker something, does something to the plugin, to a guard and to links, and then lets all recover.
+// step runs a random Docker command, disrupts the plugin, a guard and some interfaces at random, and then lets
+// everything recover.
 func (s *secrets) step(t *testing.T) {
 	talk := s.talks[s.r.IntN(len(s.talks))]
 	h := []*lab.Host{talk.from.host, talk.from.host, talk.to.host}[s.r.IntN(3)]
@@ -376,7 +381,7 @@ func (s *secrets) step(t *testing.T) {
 	plugin := [][2]string{
 		{"true", "true"},
 		{"kill -STOP " + pid, "kill -CONT " + pid},
-		{"kill -STOP " + pid, ""}, // and killed
+		{"kill -STOP " + pid, ""}, // killed afterwards
 		{"docker plugin disable -f isthmus", "docker plugin enable isthmus"},
 	}
 	guards := []string{"true", withoutRules, "nft flush table inet isthmus", "nft flush chain inet isthmus forward", withoutRoutes}
@@ -391,7 +396,7 @@ func (s *secrets) step(t *testing.T) {
 	} else {
 		s.sh(t, h, away[1])
 	}
-	eventually(t, time.Minute, func() error { // a plugin that has just begun may have to ask the cluster first
+	eventually(t, time.Minute, func() error { // a plugin that just started may have to query the cluster first
 		_, err := talk.from.host.Exec(t.Context(), "sh", "-ec", named.Replace(command[1]))
 		return err
 	})
@@ -399,7 +404,7 @@ func (s *secrets) step(t *testing.T) {
 	s.nothingSeen(t)
 }
 
-// awaitTalks waits until packets of every kind arrive in every network, and both guards are there.
+// awaitFlows waits until packets of every kind arrive in every network and both guards are in place.
 func (s *secrets) awaitTalks(t *testing.T) {
 	t.Helper()
 	var had []int
@@ -427,7 +432,7 @@ func (s *secrets) awaitTalks(t *testing.T) {
 	}
 }
 
-// awaitBeats lets the senders go on for some rounds. The switch has then told of all that passed it before.
+// awaitHeartbeats waits until the switch has seen several more heartbeats. By then it has reported all earlier packets.
 func (s *secrets) awaitBeats(t *testing.T) {
 	t.Helper()
 	beats := func() int { return strings.Count(strings.Join(s.wire.sniffed(t), "\n"), heartbeat) }
@@ -450,6 +455,6 @@ func (s *secrets) nothingSeen(t *testing.T) {
 	t.Helper()
 	s.awaitBeats(t)
 	if seen := s.seen(t); len(seen) > 0 {
-		t.Fatalf("in the clear:\n%s", strings.Join(seen, "\n"))
+		t.Fatalf("plaintext on the underlay:\n%s", strings.Join(seen, "\n"))
 	}
 }

@@ -14,8 +14,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// TestEngineStarts: the engine starts and runs containers whatever of isthmus is missing, and the remedy brings isthmus back. Where
-// a user had the engine mount a file that is gone, doctor names that.
+// TestEngineStarts checks that the engine starts and runs containers regardless of which isthmus files are missing, and
+// that the remedy restores isthmus. If the user configured a mount whose source is gone, doctor must report it.
 func TestEngineStarts(t *testing.T) {
 	t.Parallel()
 	l := lab.New(t, lab.Config{Hosts: 1, Systemd: true})
@@ -45,13 +45,14 @@ type starts struct {
 	state string
 }
 
-// restart does something while the engine is stopped. The engine then runs a container on its own bridge.
+// restart runs a script while the engine is stopped, and then checks that the engine can run a container on its default
+// bridge.
 func (s *starts) restart(t *testing.T, change string) {
 	t.Helper()
 	sh(t, s.h, "systemctl stop docker; "+change+"; systemctl reset-failed docker; systemctl start docker; docker run --rm "+lab.Image+" true")
 }
 
-// well waits until isthmus is ready, with the key of the cluster and without a problem.
+// awaitHealthy waits until isthmus is ready, has the cluster key and reports no problems.
 func (s *starts) well(t *testing.T) {
 	t.Helper()
 	eventually(t, 30*time.Second, func() error {
@@ -78,7 +79,7 @@ func (s *starts) key(t *testing.T) {
 	s.well(t)
 }
 
-// stateAndKey: without both, the host founds no cluster.
+// stateAndKey checks that a host that lost both its state and its key does not bootstrap a cluster.
 func (s *starts) stateAndKey(t *testing.T) {
 	s.restart(t, "rm -r /etc/isthmus.key "+s.state)
 	if _, err := createNetwork(t.Context(), s.h, "app"); err == nil || !strings.Contains(err.Error(), "/etc/isthmus.key is gone") {
@@ -98,7 +99,8 @@ func (s *starts) password(t *testing.T) {
 	s.well(t)
 }
 
-// sockets: systemd keeps that of the engine, which works by any name. isthmus finds it when it is back.
+// sockets deletes the plugin sockets and renames the engine's socket, which keeps working because systemd holds it
+// open. isthmus must find the engine's socket when it is moved back.
 func (s *starts) sockets(t *testing.T) {
 	s.restart(t, "rm -rf /run/docker/plugins /run/docker/isthmus; mv /run/docker.sock /run/moved.sock; export DOCKER_HOST=unix:///run/moved.sock")
 	s.well(t)
@@ -111,7 +113,8 @@ func (s *starts) sockets(t *testing.T) {
 	}
 }
 
-// disk: the state is on one of its own, which is full before the host has stored anything, and then read-only.
+// disk puts the state on a separate file system, which is first full before the host has stored anything, and then
+// read-only.
 func (s *starts) disk(t *testing.T) {
 	onto := "mkdir -p /mnt/small; mount -t tmpfs -o size=130m,mode=700 none /mnt/small; "
 	s.restart(t, onto+"mount --bind /mnt/small "+s.state+"; cat /dev/zero >/mnt/small/filler || true")
@@ -124,7 +127,7 @@ func (s *starts) disk(t *testing.T) {
 	s.well(t)
 }
 
-// mounts: as earlier releases were installed.
+// mounts covers the installation method of earlier releases, which mounted individual files.
 func (s *starts) mounts(t *testing.T) {
 	sh(t, s.h, "ln /run/docker.sock /run/other.sock")
 	setPlugin(t, s.h, "KEY_FILE= BGP_PASSWORD_FILE= key.source=/etc/isthmus.key bgp.source=/etc/isthmus.bgp docker.source=/run/other.sock")
@@ -152,13 +155,13 @@ func (s *starts) mounts(t *testing.T) {
 	docker(t, s.h, "run", "--rm", lab.Image, "true")
 }
 
-// wrong is a problem of status, or a finding of doctor.
+// A reportedProblem is a problem from status or a finding from doctor.
 type wrong struct {
 	Code                 problem.Code
 	Level, Cause, Remedy string
 }
 
-// wrongOn lists the faults and warnings of status or doctor.
+// problemsOn returns the faults and warnings that status or doctor reports.
 func wrongOn(ctx context.Context, h *lab.Host, report string) ([]wrong, error) {
 	out, err := isthmus(ctx, h, report, "--json")
 	var r struct{ Problems, Findings []wrong }
@@ -168,8 +171,9 @@ func wrongOn(ctx context.Context, h *lab.Host, report string) ([]wrong, error) {
 	return append(r.Problems, slices.DeleteFunc(r.Findings, func(f wrong) bool { return f.Level != "fault" && f.Level != "warning" })...), err
 }
 
-// heedCode waits until a problem is all that status or doctor reports, types the command of its remedy that begins so, with some
-// input, and waits until the problem is gone. Without a command, it is left to the caller.
+// runProblemRemedy waits until status or doctor reports only the problem with the given code. It then runs the command
+// in the remedy that starts with command, with the given input, and waits until the problem is gone. If command is
+// empty, the caller has to fix the problem.
 func heedCode(ctx context.Context, h *lab.Host, report string, code problem.Code, command, input string) error {
 	var found []wrong
 	await := func(done func() bool) error {
@@ -192,21 +196,22 @@ func heedCode(ctx context.Context, h *lab.Host, report string, code problem.Code
 	cmd := h.Command(ctx, "sh", "-c", command+rest)
 	cmd.Stdin = strings.NewReader(input)
 	if out, err := cmd.CombinedOutput(); err != nil {
-		return fmt.Errorf("%s told: %s: %w: %s", h.Name, command+rest, err, out)
+		return fmt.Errorf("run remedy on %s: %s: %w: %s", h.Name, command+rest, err, out)
 	}
 	return await(func() bool { return !has() })
 }
 
-// TestStoppedEngine: an engine that was stopped stays so until its user starts it, and isthmus finds it again.
+// TestStoppedEngine checks that a stopped engine stays stopped until the user starts it, and that isthmus then
+// reconnects to it.
 func TestStoppedEngine(t *testing.T) {
 	s := newSite(t, lab.Config{Hosts: 2, Systemd: true})
 	s.createNetwork(t, "app", []string{"--subnet", "10.32.0.0/16"})
 	h, far := s.Host(1), run(t, s.Host(2), "far", "app")
 	runParts(t, []part{
-		{"ends", func(t *testing.T) {
-			run(t, h, "near", "app", "--stop-signal", "SIGWINCH") // which it does not heed, so that the engine takes 10 s to end
+		{"stop", func(t *testing.T) {
+			run(t, h, "near", "app", "--stop-signal", "SIGWINCH") // the container ignores it, so the engine takes 10 s to stop
 			sh(t, h, "systemctl stop --no-block docker")
-			s.createNetwork(t, "late", []string{"-o", "everywhere=on", "--subnet", "10.33.0.0/16"}, s.Host(2)) // of which isthmus hears meanwhile
+			s.createNetwork(t, "late", []string{"-o", "everywhere=on", "--subnet", "10.33.0.0/16"}, s.Host(2)) // host1 learns of it while its engine stops
 			staysStopped(t, h)
 			sh(t, h, "systemctl start docker")
 			s.everywhere(t, "late")
@@ -215,7 +220,7 @@ func TestStoppedEngine(t *testing.T) {
 			sh(t, h, `sed -i 's/}$/, "live-restore": true}/' /etc/docker/daemon.json; systemctl restart docker`)
 			steady := run(t, h, "steady", "app")
 			far.finds(t, "steady", steady.ip4)
-			sh(t, h, "systemctl stop docker; systemctl reset-failed docker") // systemd allows three starts in a minute
+			sh(t, h, "systemctl stop docker; systemctl reset-failed docker") // systemd allows three starts per minute
 			if out := sh(t, h, "isthmus invite || true"); !strings.Contains(out, "the engine is stopped") {
 				t.Errorf("isthmus invite says %s", out)
 			}
@@ -229,8 +234,8 @@ func TestStoppedEngine(t *testing.T) {
 	})
 }
 
-// staysStopped waits until the engine has ended, and for some time in which nothing may start it. docker.socket would, for
-// whoever connects.
+// staysStopped waits until the engine has stopped, and checks that nothing starts it for some time. Any connection to
+// docker.socket would start it.
 func staysStopped(t *testing.T, h *lab.Host) {
 	t.Helper()
 	got := sh(t, h, `while [ "$(systemctl is-active docker)" = deactivating ]; do sleep 0.1; done; sleep 10; systemctl is-active docker.socket docker || true`)
@@ -239,7 +244,7 @@ func staysStopped(t *testing.T, h *lab.Host) {
 	}
 }
 
-// TestHostFiles: what a managed plugin has of the host's files, and when.
+// TestHostFiles checks which host files the managed plugin can see, and when it sees changes to them.
 func TestHostFiles(t *testing.T) {
 	t.Parallel()
 	s := newSite(t, lab.Config{Hosts: 2})
@@ -249,7 +254,7 @@ func TestHostFiles(t *testing.T) {
 		docker(t, h, append([]string{"plugin", "set", driverName}, settings...)...)
 		docker(t, h, "plugin", "enable", driverName)
 	}
-	// An upgrade leaves the mount at its default.
+	// An upgrade resets the mount to its default source.
 	t.Run("key", func(t *testing.T) {
 		set(t, "key.source=/dev/null")
 		s.awaitMembers(t, 2, h)
@@ -257,7 +262,7 @@ func TestHostFiles(t *testing.T) {
 			t.Fatal(err)
 		}
 	})
-	// sed -i puts a new file in the place of the old, as editors do.
+	// sed -i replaces the file instead of writing to it, as editors do.
 	t.Run("name", func(t *testing.T) {
 		set(t, "JOIN=newcomer")
 		says(t, h, true, []string{"newcomer"})
@@ -270,7 +275,8 @@ func TestHostFiles(t *testing.T) {
 	t.Run("sandboxes", func(t *testing.T) { unseenSandboxes(t, s, h) })
 }
 
-// commandOnHost: isthmus and docker isthmus are the installed plugin's program, whatever becomes of that.
+// commandOnHost checks that the commands isthmus and docker isthmus run the binary of the installed plugin, also after
+// the plugin is disabled, upgraded or reinstalled.
 func commandOnHost(t *testing.T, s *site, h *lab.Host) {
 	must := lab.Must(t)
 	works := func(when string) {
@@ -309,11 +315,12 @@ func commandOnHost(t *testing.T, s *site, h *lab.Host) {
 	if err := s.install(t.Context(), h); err != nil {
 		t.Fatal(err)
 	}
-	works("installed anew")
+	works("reinstalled")
 }
 
-// unseenSandboxes: the engine mounts sandboxes where the plugin does not see them, as on hosts where nothing shares the
-// mounts, or in a directory of its own. Containers run, status says what to do, and after that they find others by name.
+// hiddenSandboxes makes the engine mount sandboxes where the plugin cannot see them: once without shared mount
+// propagation, and once in a custom directory. Containers must still run, status must give a remedy, and service
+// discovery must work after that remedy.
 func unseenSandboxes(t *testing.T, s *site, h *lab.Host) {
 	s.createNetwork(t, "app", []string{"--subnet", "10.32.0.0/24"})
 	far := run(t, s.Host(1), "far", "app")

@@ -22,8 +22,7 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// TestEngines repeats what depends on the engine on those that are not this
-// machine's: 26.1, 28.5 and 29.
+// TestEngines repeats the engine-dependent tests on engines 26.1, 28.5 and 29.
 func TestEngines(t *testing.T) {
 	for _, engine := range []string{"trixie", "sid", "moby"} {
 		t.Run(engine, func(t *testing.T) {
@@ -52,7 +51,7 @@ func TestEngines(t *testing.T) {
 				}
 			})
 			t.Run("kill-plugin", func(t *testing.T) { killPlugin(t, s) })
-			t.Run("mend", func(t *testing.T) { mends(t, s) })
+			t.Run("repair", func(t *testing.T) { mends(t, s) })
 			t.Run("routes", r.beside)
 			t.Run("nothing-left", func(t *testing.T) { nothingLeft(t, s, before) })
 			t.Run("restart-engine", func(t *testing.T) { restartEngine(t, s) })
@@ -70,7 +69,7 @@ func TestEngines(t *testing.T) {
 // TestEnginesDHCP repeats TestDHCP on engine 29, which reveals the name of a starting container.
 func TestEnginesDHCP(t *testing.T) { testDHCP(t, "moby", 100) }
 
-// beside: the engine's own rules are in the way of nothing that hosts route.
+// withEngineRules checks that the engine's own firewall rules do not block traffic that the hosts route.
 func (r *routes) beside(t *testing.T) {
 	r.networks(t)
 	r.reach(t)
@@ -79,8 +78,7 @@ func (r *routes) beside(t *testing.T) {
 	r.remove(t)
 }
 
-// withNftables has engines that can write their rules by nftables do so, on hosts that
-// have no others.
+// withNftables flushes all rules and switches the engines to the nftables firewall backend.
 func withNftables(t *testing.T, s *site) {
 	const config = "/etc/docker/daemon.json"
 	each(t, s.Hosts(), func(h *lab.Host) error {
@@ -105,8 +103,8 @@ func withNftables(t *testing.T, s *site) {
 	})
 }
 
-// TestDockerfile builds the rootfs of the plugin as the Dockerfile says, without
-// any network, and compares it with the one that scripts/plugin made.
+// TestDockerfile builds the plugin's rootfs from the Dockerfile without network access, and compares it with the rootfs
+// from scripts/plugin.
 func TestDockerfile(t *testing.T) {
 	l := lab.New(t, lab.Config{Hosts: 1})
 	h, want := l.Host(1), filepath.Join(pluginDir(t), "rootfs")
@@ -128,7 +126,7 @@ func TestDockerfile(t *testing.T) {
 	}
 }
 
-// toolchainOf returns the image that a Dockerfile begins with.
+// toolchainOf returns the golang image that a Dockerfile builds from.
 func toolchainOf(t *testing.T, path string) string {
 	t.Helper()
 	b, err := os.ReadFile(path)
@@ -142,9 +140,8 @@ func toolchainOf(t *testing.T, path string) string {
 	return string(from[1])
 }
 
-// importGo makes an image of that name out of this machine's Go, so that none
-// is fetched. It differs from the real one in that a shell is all it has beside
-// Go, and that modules come out of a directory.
+// importGo builds an image with the given name from the local Go installation, so that nothing has to be pulled. Unlike
+// the official image, it contains only Go and a shell, and reads modules from a directory.
 func importGo(t *testing.T, h *lab.Host, name string) {
 	t.Helper()
 	ctx, must := t.Context(), lab.Must(t)
@@ -153,7 +150,7 @@ func importGo(t *testing.T, h *lab.Host, name string) {
 		t.Fatal(err)
 	}
 	root := must(output(ctx, nil, "go", "env", "GOROOT"))
-	// Debian's has symbolic links to other places.
+	// Debian's GOROOT contains symbolic links to other directories.
 	must(output(ctx, nil, "cp", "-rL", root, h.Path(dir+"/go")))
 	if err := h.CopyDir(modules(t), dir+"/modules"); err != nil {
 		t.Fatal(err)
@@ -169,12 +166,12 @@ COPY modules /modules
 	build(t, h, "--tag", name, dir)
 }
 
-// modules returns a directory with what the module needs to be built, laid out
-// as a module proxy. It comes out of the machine's module cache.
+// modules copies the dependencies from the local module cache into a directory with the layout of a module proxy, and
+// returns that directory.
 func modules(t *testing.T) string {
 	t.Helper()
 	ctx, must := t.Context(), lab.Must(t)
-	must(output(ctx, nil, "go", "mod", "download")) // what only other platforms need may be missing
+	must(output(ctx, nil, "go", "mod", "download")) // the cache may lack modules for other platforms
 	cache := must(output(ctx, nil, "go", "env", "GOMODCACHE"))
 	dir := t.TempDir()
 	proxy := "file://" + filepath.Join(cache, "cache/download")
@@ -188,8 +185,8 @@ func build(t *testing.T, h *lab.Host, args ...string) {
 	lab.Must(t)(h.Exec(t.Context(), append([]string{"env", "DOCKER_BUILDKIT=1", "docker", "build", "--progress", "plain"}, args...)...))
 }
 
-// output runs a command of this machine, in this directory, and returns what it
-// printed. env is added to the machine's.
+// output runs a command on the test machine in the current directory and returns its output. env is appended to the
+// environment.
 func output(ctx context.Context, env []string, args ...string) (string, error) {
 	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
 	cmd.Env = append(os.Environ(), env...)
@@ -202,7 +199,7 @@ func output(ctx context.Context, env []string, args ...string) (string, error) {
 	return strings.TrimSpace(string(out)), nil
 }
 
-// files describes all below a directory: mode, owner, content.
+// files returns the mode, owner and content hash of everything under a directory.
 func files(t *testing.T, dir string) map[string]string {
 	t.Helper()
 	all := map[string]string{}

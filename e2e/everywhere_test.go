@@ -16,10 +16,10 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// everywhereArgs create a network that all hosts have.
+// everywhereArgs are the options of a network that is created on all hosts.
 var everywhereArgs = []string{"-o", "everywhere=on", "--label", "team=a b", "--subnet", "10.70.0.0/16", "--ip-range", "10.70.128.0/17"}
 
-// TestEverywhere creates and removes networks on one host for all.
+// TestEverywhere checks that creating or removing a network on one host takes effect on all hosts.
 func TestEverywhere(t *testing.T) {
 	s := newSite(t, lab.Config{Hosts: 3})
 	before := snapshots(t, s)
@@ -68,7 +68,7 @@ func TestEverywhere(t *testing.T) {
 			docker(t, s.Host(2), "start", "db")
 			removeBoxes(t, b)
 		}},
-		{"away", func(t *testing.T) {
+		{"offline", func(t *testing.T) {
 			away := s.Host(3)
 			if err := away.PowerOff(t.Context()); err != nil {
 				t.Fatal(err)
@@ -83,9 +83,9 @@ func TestEverywhere(t *testing.T) {
 			s.everywhere(t, "late")
 			s.nowhere(t, "app")
 		}},
-		{"at-once", func(t *testing.T) { createTwice(t, s) }},
-		{"same-moment", func(t *testing.T) { sameMoment(t, s) }},
-		{"alone", func(t *testing.T) {
+		{"two-hosts", func(t *testing.T) { createTwice(t, s) }},
+		{"concurrent", func(t *testing.T) { sameMoment(t, s) }},
+		{"partitioned", func(t *testing.T) {
 			lone := s.Host(3)
 			if err := s.Isolate(lone.Index); err != nil {
 				t.Fatal(err)
@@ -112,7 +112,7 @@ func TestEverywhere(t *testing.T) {
 	})
 }
 
-// createTwice creates a network on two hosts at once, without a subnet.
+// createOnTwoHosts creates a network without a subnet on two hosts concurrently.
 func createTwice(t *testing.T, s *site) {
 	each(t, s.Hosts()[:2], func(h *lab.Host) error {
 		_, err := createNetwork(t.Context(), h, "twin", "-o", "everywhere=on")
@@ -128,10 +128,10 @@ func createTwice(t *testing.T, s *site) {
 	removeBoxes(t, boxes...)
 }
 
-// sameMoment: users create a network while their hosts do so, as on all hosts. The engine's own look at the name does not keep
-// the second out, if it is one before 25.
+// concurrentCreation creates a network on every host while the plugins are creating the same network. Engines before 25
+// check the name in a way that lets both creations succeed.
 func sameMoment(t *testing.T, s *site) {
-	create := map[string]any{ // by the API, since a command takes longer to start than the moment lasts
+	create := map[string]any{ // use the API, because starting a command takes longer than the race window
 		"Name": "same", "CheckDuplicate": true, "Driver": driverName, "Options": map[string]string{"everywhere": "on", "mode": "host-gw"},
 		"IPAM": map[string]any{"Driver": driverName, "Config": []any{map[string]string{"Subnet": "10.72.0.0/24"}}},
 	}
@@ -140,7 +140,7 @@ func sameMoment(t *testing.T, s *site) {
 		each(t, s.Hosts(), func(h *lab.Host) error {
 			if h.Index > 1 {
 				<-created
-				time.Sleep(time.Duration(2*round+h.Index-2) * 5 * time.Millisecond) // the moment is all that differs
+				time.Sleep(time.Duration(2*round+h.Index-2) * 5 * time.Millisecond) // vary the timing between rounds
 			}
 			err := engine(t.Context(), h, http.MethodPost, "/networks/create", create, nil)
 			if h.Index == 1 {
@@ -152,7 +152,8 @@ func sameMoment(t *testing.T, s *site) {
 			return err
 		})
 		s.everywhere(t, "same")
-		// On all hosts: one whose own creation still waits for that of its user would take the network for a new one, and share it.
+		// Remove the network on all hosts. A host whose automatic creation is still waiting behind the user's creation
+		// would otherwise treat the network as new and share it again.
 		each(t, s.Hosts(), func(h *lab.Host) error {
 			if err := removeNetwork(h, "same"); err != nil && !regexp.MustCompile("No such network|not found").MatchString(err.Error()) {
 				return err
@@ -162,11 +163,11 @@ func sameMoment(t *testing.T, s *site) {
 		s.nowhere(t, "same")
 	}
 	for _, h := range s.Hosts() {
-		t.Logf("on %s, two creations met %d times", h.Name, strings.Count(h.Logs(), "created twice at the same moment"))
+		t.Logf("on %s, two creations raced %d times", h.Name, strings.Count(h.Logs(), "created twice at the same moment"))
 	}
 }
 
-// everywhere waits until the hosts, or all, have the same network.
+// awaitEverywhere waits until the given hosts, or all hosts, have the network with the same configuration.
 func (s *site) everywhere(t *testing.T, name string, hosts ...*lab.Host) {
 	t.Helper()
 	eventually(t, time.Minute, func() error {
@@ -187,7 +188,7 @@ func (s *site) everywhere(t *testing.T, name string, hosts ...*lab.Host) {
 	})
 }
 
-// madeFrom says what a network was made from.
+// networkConfig returns the configuration with which a network was created.
 func madeFrom(ctx context.Context, h *lab.Host, name string) (string, error) {
 	out, err := h.Docker(ctx, "network", "inspect", name)
 	if err != nil {
@@ -209,7 +210,7 @@ func madeFrom(ctx context.Context, h *lab.Host, name string) (string, error) {
 	return string(text), err
 }
 
-// nowhere waits until none of the hosts, or of all, has a network.
+// awaitNowhere waits until the network is gone from the given hosts, or from all hosts.
 func (s *site) nowhere(t *testing.T, name string, hosts ...*lab.Host) {
 	t.Helper()
 	eventually(t, time.Minute, func() error {

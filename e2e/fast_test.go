@@ -13,7 +13,7 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// TestFastPath: packets of containers pass by the hosts' stack, unless somebody needs them there.
+// TestFastPath checks that container packets bypass the hosts' network stack unless a rule or setting needs them there.
 func TestFastPath(t *testing.T) {
 	t.Parallel()
 	r := &routes{site: newSite(t, lab.Config{Hosts: 2}), boxes: map[string][]*box{}}
@@ -25,13 +25,13 @@ func TestFastPath(t *testing.T) {
 	r.create(t, "br", "--subnet 10.63.0.0/24 -o attach=bridge")
 	r.create(t, "plain", "--subnet 10.64.0.0/24 -o mode=host-gw -o fast=off")
 	runParts(t, []part{
-		{"carried", func(t *testing.T) {
+		{"enabled", func(t *testing.T) {
 			for _, network := range []string{"gw", "rt", "vx", "br"} {
 				r.carried(t, network, true)
 			}
 			r.carried(t, "plain", false)
 		}},
-		{"kill-plugin", func(t *testing.T) { // the programs stay, and those of the next process take over
+		{"kill-plugin", func(t *testing.T) { // the programs stay attached until the next process replaces them
 			r.killed(t)
 			r.carried(t, "rt", true)
 		}},
@@ -66,7 +66,7 @@ func TestFastPath(t *testing.T) {
 	})
 }
 
-// fast waits until a host says whether packets of a network take the fast path.
+// awaitFastPath waits until a host reports the wanted fast path state for a network.
 func (r *routes) fast(t *testing.T, h *lab.Host, network, want string) {
 	t.Helper()
 	subnet := strings.Join(strings.Split(r.boxes[network][0].ip4, ".")[:3], ".") + ".0/24"
@@ -94,7 +94,8 @@ func (r *routes) fast(t *testing.T, h *lab.Host, network, want string) {
 	})
 }
 
-// carried: packets between the containers of a network take the fast path on both hosts, or none does.
+// checkFastPath checks whether packets between the containers of a network take the fast path. Both hosts must agree
+// with want.
 func (r *routes) carried(t *testing.T, network string, want bool) {
 	t.Helper()
 	if want {
@@ -129,7 +130,7 @@ func (r *routes) carried(t *testing.T, network string, want bool) {
 	}
 }
 
-// A vpn takes the default route of a host by a link vpn0, which leads to no other host.
+// A vpn takes over the default route of a host with an interface vpn0 that does not reach the other hosts.
 type vpn struct{ name, up, down string }
 
 const (
@@ -150,13 +151,13 @@ var vpns = []vpn{
 	{"phone", "ip link add vpn0 type veth peer name phone; ip link set phone up" + vpnAddress + lanSecond + "ip route add default via 10.8.0.1 metric 50", vpnGone + lanFirst},
 }
 
-// typeOn runs a script on a host, up to its first error.
+// runOn runs a script on a host and stops at the first error.
 func typeOn(h *lab.Host, script string) error {
 	_, err := h.Exec(undisturbed, "sh", "-ec", script)
 	return err
 }
 
-// hasUnderlay wants a host's status to name a link of the lab, and an address.
+// hasUnderlay checks that a host's status shows the given underlay interface and address.
 func hasUnderlay(ctx context.Context, h *lab.Host, link, address string) error {
 	out, err := isthmus(ctx, h, "status")
 	if want := fmt.Sprintf("%s:7950 on %s, MTU 1500", address, link); err == nil && !strings.Contains(out, want) {
@@ -165,7 +166,7 @@ func hasUnderlay(ctx context.Context, h *lab.Host, link, address string) error {
 	return err
 }
 
-// TestUnderlay: a host keeps the address that reaches the others, and no other one.
+// TestUnderlay checks that a host keeps using the underlay address that reaches the other hosts.
 func TestUnderlay(t *testing.T) {
 	t.Parallel()
 	s := newSite(t, lab.Config{Hosts: 2})
@@ -191,7 +192,7 @@ func TestUnderlay(t *testing.T) {
 			}))
 		}
 	}
-	// said waits for an event, and returns all so far.
+	// awaitEvent waits for an event and returns all events so far.
 	said := func(t *testing.T, event string) (all string) {
 		t.Helper()
 		watch := begin(t, h, "isthmus", "watch", "--json", "--since", "1h")
@@ -208,12 +209,12 @@ func TestUnderlay(t *testing.T) {
 	for i, v := range vpns {
 		parts = append(parts, part{v.name, func(t *testing.T) {
 			must(t, typeOn(h, v.up))
-			// That it follows the MTU of eth0 shows that the plugin has looked since.
+			// The MTU event proves that the plugin has examined the underlay since the VPN came up.
 			must(t, h.SetMTU(t.Context(), 1490+i))
 			said(t, fmt.Sprintf("to eth0 with MTU %d", 1490+i))
 			must(t, h.SetMTU(t.Context(), 1500))
 			worksBy(t, "eth0", own)
-			s.createNetwork(t, "new", nil, s.Host(1)) // with a subnet that no host has a route to
+			s.createNetwork(t, "new", nil, s.Host(1)) // gets a subnet to which no host has a route
 			s.createNetwork(t, "new", []string{"--subnet", "10.50.9.0/24"}, h)
 			s.removeNetwork(t, "new")
 			must(t, typeOn(h, v.down))
@@ -239,7 +240,7 @@ func TestUnderlay(t *testing.T) {
 		}},
 		part{"second-uplink", func(t *testing.T) {
 			must(t, s.AddLink(t.Context(), h.Index, "eth1"))
-			// The first one keeps address and default route, and its switch is dead.
+			// The first uplink keeps its address and default route, but its switch is dead.
 			must(t, typeOn(h, `nft add table netdev dead; nft add chain netdev dead in '{ type filter hook ingress device eth0 priority 0; policy drop; }'
 				sysctl -qw net.ipv4.conf.eth1.arp_announce=2
 				ip addr add 10.99.0.102/24 dev eth1; ip route prepend 10.99.0.0/24 dev eth1 src 10.99.0.102`))

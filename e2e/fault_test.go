@@ -12,7 +12,7 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// pluginPID is the process of the managed plugin on a host, in its pid namespace.
+// pluginPID returns the PID of the managed plugin in the host's PID namespace.
 func pluginPID(t *testing.T, h *lab.Host) string {
 	t.Helper()
 	out, err := h.Exec(t.Context(), "pidof", "isthmus")
@@ -30,7 +30,7 @@ type flow struct {
 	Broken     string `json:"broken"` // why a connection ended early
 }
 
-// kill kills the plugin of a host and waits until its successor answers.
+// kill kills the plugin of a host and waits until the restarted plugin responds.
 func kill(t *testing.T, h *lab.Host) {
 	t.Helper()
 	old := pluginPID(t, h)
@@ -47,7 +47,7 @@ func kill(t *testing.T, h *lab.Host) {
 	})
 }
 
-// lossless waits for the end of a stream, which sent so much at least, and had no loss.
+// lossless waits for a stream to end, and checks that it sent at least the given number of packets and lost none.
 func (s *session) lossless(t *testing.T, least int, within time.Duration) {
 	t.Helper()
 	out, err := s.wait(within)
@@ -64,7 +64,7 @@ func (s *session) lossless(t *testing.T, least int, within time.Duration) {
 	}
 }
 
-// killPlugin: the data path does not depend on the process.
+// killPlugin checks that the data path does not depend on the plugin process.
 func killPlugin(t *testing.T, s *site) {
 	s.createNetwork(t, "steady", []string{"--subnet", "10.40.0.0/24"})
 	boxes := s.oneOnEach(t, "steady")
@@ -77,7 +77,7 @@ func killPlugin(t *testing.T, s *site) {
 		kill(t, h)
 	}
 	stream.lossless(t, 1000, 40*time.Second)
-	// What changes while it restarts is caught up with.
+	// The plugin catches up with changes that happen while it restarts.
 	late := run(t, s.Host(1), "late", "steady")
 	defer removeBoxes(t, late)
 	eventually(t, 5*time.Second, func() error {
@@ -86,7 +86,7 @@ func killPlugin(t *testing.T, s *site) {
 	})
 }
 
-// mends: what is deleted by hand returns within 15 s, containers included.
+// repairs checks that manually deleted kernel objects, including container interfaces, are restored within 15 s.
 func mends(t *testing.T, s *site) {
 	for _, attach := range []string{"macvlan", "bridge"} {
 		t.Run(attach, func(t *testing.T) {
@@ -117,7 +117,7 @@ func mends(t *testing.T, s *site) {
 			before := lab.Must(t)(boxes[0].exec(t.Context(), "ip", "-o", "addr", "show", "eth0"))
 			faults := []struct{ name, command string }{
 				{"fdb", "bridge fdb show dev " + dev + ` | while read mac rest; do bridge fdb del $mac $(echo "$rest" | sed 's/self.*//') dev ` + dev + " self || true; done"},
-				{"neighbours", "ip neigh flush nud permanent dev " + dev + "; ip -6 neigh flush nud permanent dev " + dev},
+				{"neighbors", "ip neigh flush nud permanent dev " + dev + "; ip -6 neigh flush nud permanent dev " + dev},
 				{"link-down", "ip link set " + dev + " down"},
 				{"mac", "ip link set " + dev + " address 02:00:00:00:00:99"},
 				{"guards", "nft delete table inet isthmus; nft delete table arp isthmus"},
@@ -139,8 +139,8 @@ func mends(t *testing.T, s *site) {
 	}
 }
 
-// normal leaves out the interface's index, which is new, and whether the kernel still
-// asks if somebody else has an address.
+// normalizeAddrs removes the parts of ip address output that change when an interface is recreated: the interface index
+// and the tentative flag.
 func normal(addrs string) string {
 	addrs = strings.ReplaceAll(addrs, " tentative", "")
 	var lines []string
@@ -153,7 +153,7 @@ func normal(addrs string) string {
 	return strings.Join(lines, "\n")
 }
 
-// partition: 60 s of silence between host 3 and the others heal by themselves.
+// partition isolates host3 for 60 s and checks that the cluster recovers without intervention.
 func partition(t *testing.T, s *site) {
 	s.createNetwork(t, "split", []string{"--subnet", "10.42.0.0/24"})
 	boxes := s.oneOnEach(t, "split")
@@ -161,7 +161,7 @@ func partition(t *testing.T, s *site) {
 		t.Fatal(err)
 	}
 	cut := time.Now()
-	// Both sides go on: a container more on each.
+	// Both sides can still start a container.
 	one := run(t, s.Host(1), "split-more-1", "split")
 	three := run(t, s.Host(3), "split-more-3", "split")
 	if one.ip4 == three.ip4 {
@@ -179,7 +179,7 @@ func partition(t *testing.T, s *site) {
 		}
 		return fmt.Errorf("host3 is not seen as failed: %+v", members)
 	})
-	time.Sleep(time.Until(cut.Add(60 * time.Second))) // the length of the cut is what is tested
+	time.Sleep(time.Until(cut.Add(60 * time.Second))) // the duration of the partition is what is tested
 	if err := s.Heal(); err != nil {
 		t.Fatal(err)
 	}
@@ -202,7 +202,7 @@ func partition(t *testing.T, s *site) {
 	s.removeNetwork(t, "split")
 }
 
-// restartEngine: dockerd ends and comes back; containers marked so return with it.
+// restartEngine stops or kills dockerd and starts it again. Containers with a restart policy must come back.
 func restartEngine(t *testing.T, s *site) {
 	s.createNetwork(t, "again", []string{"--subnet", "10.43.0.0/24"})
 	boxes := s.oneOnEach(t, "again", "--restart=always")
@@ -238,8 +238,8 @@ func restartEngine(t *testing.T, s *site) {
 	s.removeNetwork(t, "again")
 }
 
-// rebootAlone: a host reboots while no other host answers. Its containers are
-// up, its engine is not delayed, and Compose goes down and up.
+// rebootAlone reboots a host while all other hosts are unreachable. Its containers must start, its engine must not be
+// delayed, and compose down and up must work.
 func rebootAlone(t *testing.T, s *site) {
 	h := s.Host(2)
 	s.createNetwork(t, "alone", []string{"--subnet", "10.44.0.0/24"})

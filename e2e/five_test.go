@@ -16,31 +16,30 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// TestFiveHosts is about agreement: what holds when hosts cannot reach one
-// another, lose their disks, or are told to go.
+// TestFiveHosts tests consensus: the guarantees that hold when hosts are partitioned, lose their disks or are removed.
 func TestFiveHosts(t *testing.T) {
 	t.Parallel()
 	s := newSite(t, lab.Config{Hosts: 5})
 	s.createNetwork(t, "soak", []string{"--subnet", soakSubnet})
 	runParts(t, []part{
 		s.part("voters", voters),
-		s.part("exact", exactAddresses),
+		s.part("static-ip", exactAddresses),
 		s.part("minority", minority),
 		s.part("power-cycle", powerCycle),
 		s.part("clone", cloned),
 		s.part("hardware", adopted),
-		s.part("set-back", setBack),
+		s.part("rollback", setBack),
 		s.part("node-rm", removedHost),
 		s.part("leave", leaves),
 		s.part("backup", backups),
 		s.part("soak", soak),
 		s.part("recover", recovers),
-		s.part("apart", apart),
+		s.part("second-cluster", apart),
 		s.part("restore", restores),
 	})
 }
 
-// ledgerStatus is the part of isthmus status that tells of the agreement.
+// ledgerStatus is the part of isthmus status that describes the cluster state.
 type ledgerStatus struct {
 	Cluster string
 	Ledger  struct {
@@ -68,7 +67,7 @@ func statusOf(ctx context.Context, h *lab.Host) (ledgerStatus, error) {
 	return st, decode(out, &st)
 }
 
-// voterNames are the voters as one host sees them; the leader comes first.
+// voterNames returns the voters that a host reports, with the leader first.
 func voterNames(ctx context.Context, h *lab.Host) ([]string, error) {
 	st, err := statusOf(ctx, h)
 	if err != nil {
@@ -85,8 +84,7 @@ func voterNames(ctx context.Context, h *lab.Host) ([]string, error) {
 	return names, nil
 }
 
-// voters: five hosts choose three of them without being told, and every host
-// knows which.
+// voters checks that five hosts automatically choose three voters, and that every host knows them.
 func voters(t *testing.T, s *site) {
 	for _, h := range s.Hosts() {
 		eventually(t, 90*time.Second, func() error {
@@ -108,8 +106,8 @@ func voters(t *testing.T, s *site) {
 	}
 }
 
-// exactAddresses: an --ip inside the block of another host is given up by it,
-// and one that is in use there is refused with the name of its holder.
+// staticAddresses checks that a host gives up a free address in its block when another host requests it with --ip. If
+// the address is in use, the error must name the host that uses it.
 func exactAddresses(t *testing.T, s *site) {
 	there := run(t, s.Host(2), "exact-there", "soak")
 	defer removeBoxes(t, there)
@@ -145,7 +143,7 @@ func exactAddresses(t *testing.T, s *site) {
 	}
 }
 
-// freeIn picks an address of a block that no container holds.
+// freeAddressIn returns an address in a block that no container uses.
 func freeIn(t *testing.T, s *site, block, not string) string {
 	t.Helper()
 	taken := map[string]bool{not: true}
@@ -157,7 +155,7 @@ func freeIn(t *testing.T, s *site, block, not string) string {
 		t.Fatal(err)
 	}
 	for a := prefix.Addr(); prefix.Contains(a); a = a.Next() {
-		// The gateway and the edges of the subnet are nobody's.
+		// Skip the network, gateway and broadcast addresses.
 		if last := a.As4()[3]; !taken[a.String()] && last > 1 && last < 255 {
 			return a.String()
 		}
@@ -166,9 +164,9 @@ func freeIn(t *testing.T, s *site, block, not string) string {
 	return ""
 }
 
-// minority: two of five are cut off. What runs goes on, containers start there
-// while local addresses last, and then are refused within 10 s with the reason.
-// The others notice nothing, and nothing has to be repaired afterwards.
+// minority partitions two of the five hosts from the others. In the minority, running containers keep working, and new
+// containers start until the local addresses run out. After that, starts fail within 10 s with the reason. The majority
+// is unaffected, and no repair is needed afterwards.
 func minority(t *testing.T, s *site) {
 	const subnet = "10.61.0.0/24"
 	s.createNetwork(t, "few", []string{"--subnet", subnet})
@@ -182,7 +180,7 @@ func minority(t *testing.T, s *site) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	// One voter at most may be among the two, or they would not be the minority.
+	// The two hosts may include at most one voter, or they would have quorum.
 	var few, many []*lab.Host
 	few = append(few, hostNamed(s, names[1]))
 	for _, h := range s.Hosts() {
@@ -272,7 +270,7 @@ func minority(t *testing.T, s *site) {
 	})
 }
 
-// clients are the hosts that are no voters.
+// nonVoters returns the hosts that are not voters.
 func clients(t *testing.T, s *site) []*lab.Host {
 	t.Helper()
 	names, err := voterNames(t.Context(), s.Host(1))
@@ -291,9 +289,8 @@ func hostNamed(s *site, name string) *lab.Host {
 	return nil
 }
 
-// powerCycle: all hosts lose power at once, and none of them reaches another
-// when they are back. Containers marked so return, those with --ip under it,
-// before any quorum exists.
+// powerCycle powers off all hosts at once and boots them while they cannot reach each other. Containers with a restart
+// policy must come back without quorum, and containers with --ip must keep their addresses.
 func powerCycle(t *testing.T, s *site) {
 	s.createNetwork(t, "power", []string{"--subnet", "10.63.0.0/24"})
 	boxes := s.oneOnEach(t, "power", "--restart=always")
@@ -333,7 +330,7 @@ func powerCycle(t *testing.T, s *site) {
 	}
 	for _, h := range s.Hosts() {
 		if st, err := statusOf(t.Context(), h); err != nil || st.Ledger.Reachable {
-			t.Errorf("%s, alone: %v, ledger %+v; want it out of reach", h.Name, err, st.Ledger)
+			t.Errorf("%s, alone: %v, ledger %+v; want it unreachable", h.Name, err, st.Ledger)
 		}
 	}
 	if err := s.Heal(); err != nil {
@@ -354,15 +351,15 @@ func powerCycle(t *testing.T, s *site) {
 	s.removeNetwork(t, "power")
 }
 
-// cloned: the state of one host on another machine is refused there, and the
-// original goes on, whichever of the two speaks first.
+// clonedHost copies the state of one host to another machine. The clone must be rejected and the original must keep
+// working, regardless of which one connects first.
 func cloned(t *testing.T, s *site) {
 	free := clients(t, s)
 	original, copied := free[0], free[1]
 	first := run(t, original, "clone-original", "soak")
 	must := lab.Must(t)
 	image := must(saveState(t.Context(), original, "image"))
-	// The clone speaks first: the original is off.
+	// The original is powered off, so the clone connects first.
 	if err := original.PowerOff(t.Context()); err != nil {
 		t.Fatal(err)
 	}
@@ -386,16 +383,16 @@ func cloned(t *testing.T, s *site) {
 		t.Fatal(err)
 	}
 	docker(t, original, "start", first.name)
-	if err := first.inspect(t.Context()); err != nil { // older engines ask for any address
+	if err := first.inspect(t.Context()); err != nil { // older engines do not request the previous address
 		t.Fatal(err)
 	}
 	second := run(t, original, "clone-second", "soak")
 	if bad := twice(t.Context(), s.Hosts(), "soak"); len(bad) > 0 {
 		t.Error(bad)
 	}
-	// What the copy is told to do takes nothing from the original.
+	// The remedy on the clone must not take anything from the original.
 	err := heed(t.Context(), copied, saysCopied, "isthmus reset", copied)
-	if err != nil && strings.Contains(err.Error(), "isthmus reset --force") { // its state has the original's containers, too
+	if err != nil && strings.Contains(err.Error(), "isthmus reset --force") { // the copied state includes the original's containers
 		err = heedText(t.Context(), err.Error(), "isthmus reset --force", copied)
 	}
 	if err != nil {
@@ -431,8 +428,8 @@ func cloned(t *testing.T, s *site) {
 	removeBoxes(t, first, second, third)
 }
 
-// adopted: a host is on other hardware, and stays what it was when somebody types what status says. Its container runs on,
-// and has its address again.
+// adoptHardware simulates moving a host to different hardware. After the remedy from status, the host keeps its
+// identity, and its running container is reachable at the same address.
 func adopted(t *testing.T, s *site) {
 	h := clients(t, s)[0]
 	moved, other := run(t, h, "hardware-moved", "soak"), run(t, s.Host(1+h.Index%len(s.Hosts())), "hardware-other", "soak")
@@ -449,9 +446,8 @@ func adopted(t *testing.T, s *site) {
 	removeBoxes(t, moved, other)
 }
 
-// removedHost: node rm, said twice and on two hosts, for a host that is off.
-// Its addresses are free for others; when it comes back it is refused, and a
-// reset makes it a new member.
+// removedHost runs node rm for a powered-off host on two hosts concurrently. The addresses of the removed host become
+// available. When it comes back, it is rejected until a reset makes it a new member.
 func removedHost(t *testing.T, s *site) {
 	gone := s.Host(5)
 	lost := run(t, gone, "gone-box", "soak", "--restart=always", "--ip", "10.60.0.250")
@@ -478,7 +474,7 @@ func removedHost(t *testing.T, s *site) {
 		}
 		return err
 	})
-	// The two holders of one address: only the one that is in the cluster is heard.
+	// Two containers now have the address. Only the one in the cluster must be reachable.
 	watcher := run(t, s.Host(2), "gone-watcher", "soak")
 	got := watcher.must(t, "box", "get", "http://"+lost.ip4+"/")
 	if !strings.Contains(got, "gone-next") {
@@ -494,8 +490,7 @@ func removedHost(t *testing.T, s *site) {
 	removeBoxes(t, taken, watcher)
 }
 
-// recreate removes a network of a host's engine, of which the plugin may know
-// nothing any more, and creates it anew.
+// recreate removes a network from a host's engine and creates it again. The plugin may no longer know the network.
 func recreate(ctx context.Context, h *lab.Host, name, subnet string) error {
 	var removed error
 	err := retry(90*time.Second, 500*time.Millisecond, func() error {
@@ -510,7 +505,7 @@ func recreate(ctx context.Context, h *lab.Host, name, subnet string) error {
 	return nil
 }
 
-// leaves: a host that leaves gives everything back, and is missed by nobody.
+// leaveCluster checks that a host that leaves releases all its blocks and is not reported as failed.
 func leaves(t *testing.T, s *site) {
 	h := s.Host(5)
 	b := run(t, h, "leave-box", "soak")
@@ -547,8 +542,8 @@ func leaves(t *testing.T, s *site) {
 	})
 }
 
-// backups: what the cluster agreed about can be written to a file that others
-// cannot read, and is not put back while there is a cluster that knows better.
+// backupState checks that the cluster state can be saved to a file that only its owner can read, and that restore
+// refuses to overwrite a working cluster.
 func backups(t *testing.T, s *site) {
 	h := s.Host(2)
 	must := lab.Must(t)
@@ -567,8 +562,8 @@ func backups(t *testing.T, s *site) {
 	}
 }
 
-// recovers: two of three voters are gone for good. One survivor is told so, and
-// the cluster goes on with all that was agreed.
+// recoverQuorum permanently loses two of the three voters and runs isthmus recover on a surviving host. The cluster
+// must continue with everything that was committed.
 func recovers(t *testing.T, s *site) {
 	names, err := voterNames(t.Context(), s.Host(1))
 	if err != nil {
@@ -592,7 +587,7 @@ func recovers(t *testing.T, s *site) {
 	if err == nil || !strings.Contains(err.Error(), "voters reachable") {
 		t.Fatalf("a network without a quorum: %v, want it refused with the reason", err)
 	}
-	eventually(t, 60*time.Second, func() error { // the advice comes once the host has asked the voters, and its router
+	eventually(t, 60*time.Second, func() error { // the remedy appears after the host has probed the voters and its router
 		if err != nil && strings.Contains(err.Error(), "isthmus recover") {
 			return nil
 		}
@@ -609,7 +604,7 @@ func recovers(t *testing.T, s *site) {
 	})
 	more = append(more, run(t, left[1], "recover-late", "late"), run(t, left[1], "recover-more", "soak"))
 	more[1].must(t, "ping", "-c", "1", "-W", "2", keep.ip4)
-	// Those that were lost come back after all: they follow, and share nothing.
+	// The lost voters come back after all. They must follow the recovered cluster without duplicate addresses.
 	each(t, lost, func(h *lab.Host) error { return h.Reboot(t.Context()) })
 	for _, h := range lost {
 		eventually(t, 60*time.Second, func() error {
@@ -630,8 +625,8 @@ func recovers(t *testing.T, s *site) {
 	s.removeNetwork(t, "late", left[1])
 }
 
-// setBack: a host's state is set back while its engine is starting containers, which it
-// then knows nothing of. Starts may fail, and no address is given out twice.
+// rollbackDuringStarts rolls back a host's state while its engine is starting containers, so that the plugin forgets
+// those containers. Starts may fail, but no address may be allocated twice.
 func setBack(t *testing.T, s *site) {
 	h := clients(t, s)[0]
 	var early, late atomic.Int32
@@ -645,11 +640,11 @@ func setBack(t *testing.T, s *site) {
 		var wait sync.WaitGroup
 		for i := range 5 {
 			wait.Go(func() {
-				time.Sleep(time.Duration(i*150) * time.Millisecond) // each is at another step when the plugin ends,
+				time.Sleep(time.Duration(i*150) * time.Millisecond) // each start is at a different step when the plugin stops
 				begin(&early, fmt.Sprintf("early-%d", i))
 			})
 		}
-		time.Sleep(time.Duration(600+200*round) * time.Millisecond) // and at another one in each round
+		time.Sleep(time.Duration(600+200*round) * time.Millisecond) // vary that step between rounds
 		if err := swapState(t.Context(), h, func() error { return putState(t.Context(), h, saved) }); err != nil {
 			t.Fatal(err)
 		}
@@ -664,8 +659,8 @@ func setBack(t *testing.T, s *site) {
 			t.Fatal(err)
 		}
 	}
-	t.Logf("%d containers started while the state was set back, %d after", early.Load(), late.Load())
+	t.Logf("%d containers started while the state was rolled back, %d after", early.Load(), late.Load())
 	if early.Load() == 0 || late.Load() == 0 {
-		t.Error("too few started for this to say anything")
+		t.Error("too few containers started for the test to be meaningful")
 	}
 }

@@ -15,8 +15,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// TestGateways runs what three hosts must do whose overlay networks have gateways of
-// their own: one on every host, and one on host1 that another one stands in for.
+// TestGateways tests overlay networks with their own gateways on three hosts: a distributed gateway, and a gateway on
+// host1 that fails over to another host.
 func TestGateways(t *testing.T) {
 	t.Parallel()
 	r := &routes{site: newSite(t, lab.Config{Hosts: 3}, "FORWARD=on"), boxes: map[string][]*box{}, joined: map[[2]string]bool{}}
@@ -37,12 +37,12 @@ func TestGateways(t *testing.T) {
 	r.led(t)
 	runParts(t, []part{
 		{"reach", r.reach},
-		{"unseen", r.unseen},
-		{"world", r.throughGateways},
-		{"in-two", r.inTwo},
+		{"asymmetric", r.unseen},
+		{"external", r.throughGateways},
+		{"dual-homed", r.inTwo},
 		{"publish", func(t *testing.T) {
 			r.publish(t, r.Host(1), "every", "one")
-			r.publish(t, r.Host(2), "one", "every") // its gateway is elsewhere
+			r.publish(t, r.Host(2), "one", "every") // the gateway is on another host
 		}},
 		{"fail-over", r.failOver},
 		{"remove", r.remove},
@@ -54,23 +54,23 @@ func TestGateways(t *testing.T) {
 			}
 			nothingLeft(t, r.site, before)
 		}},
-		// What these do to a host itself stays.
+		// The following parts make permanent changes to the hosts.
 		{"again", r.led},
-		{"mend", func(t *testing.T) { r.mend(t, "every", "hidden") }},
+		{"repair", func(t *testing.T) { r.mend(t, "every", "hidden") }},
 		{"restart-engine", func(t *testing.T) { r.engineRestarted(t, "every") }},
 	})
 }
 
-// led makes overlays that have gateways, and networks that are joined with them.
+// createGatewayNetworks creates overlays with gateways, and networks that are joined to them with route_to.
 func (r *routes) led(t *testing.T) {
 	r.create(t, "every", "--subnet 10.70.0.0/16 --ipv6 --subnet fd70::/64 -o gateway=distributed")
 	r.create(t, "one", "--subnet 10.71.0.0/16 --ipv6 --subnet fd71::/64 -o gateway=host:host1")
 	r.create(t, "gw2", "--subnet 10.72.0.0/24 --ipv6 --subnet fd72::/64 -o mode=host-gw -o route_to=fd70::/64,10.71.0.0/16,10.73.0.0/24")
-	r.create(t, "hidden", "--subnet 10.73.0.0/24 -o mode=routed --internal --ipv6 --subnet fd73::/64") // reaches that alone
+	r.create(t, "hidden", "--subnet 10.73.0.0/24 -o mode=routed --internal --ipv6 --subnet fd73::/64") // reaches only gw2
 }
 
-// unseen: no host sees both directions of a connection between an overlay and a network that
-// is joined with it, unless br_netfilter shows it frames. firewalld drops what looks invalid.
+// asymmetricRouting checks connections between an overlay and a joined network with br_netfilter off. No host then sees
+// both directions of a connection, and firewalld drops packets that conntrack considers invalid.
 func (r *routes) unseen(t *testing.T) {
 	show := func(value string) {
 		each(t, r.Hosts(), func(h *lab.Host) error {
@@ -83,8 +83,8 @@ func (r *routes) unseen(t *testing.T) {
 	show("1")
 }
 
-// throughGateways: the world sees each host's own address, or that of host1. A host that
-// is a gateway reaches the containers of all.
+// throughGateways checks that external networks see the address of the gateway host, which is the local host or host1.
+// A gateway host must reach the containers of all hosts.
 func (r *routes) throughGateways(t *testing.T) {
 	for i, h := range r.Hosts() {
 		for network, gateway := range map[string]*lab.Host{"every": h, "one": r.Host(1)} {
@@ -98,7 +98,7 @@ func (r *routes) throughGateways(t *testing.T) {
 	}
 }
 
-// inTwo: a container may be in two networks that are joined, and is reached in each.
+// dualHomed checks that a container can be in two joined networks and is reachable in both.
 func (r *routes) inTwo(t *testing.T) {
 	for i, pair := range [][2]string{{"every", "gw2"}, {"gw2", "every"}} {
 		one := run(t, r.Host(2), fmt.Sprint("two-", i), pair[0])
@@ -112,7 +112,7 @@ func (r *routes) inTwo(t *testing.T) {
 				return errors.Join(asked(far.exec).reaches(t, b.ip4, b.ip6), asked(b.exec).reaches(t, far.ip4, far.ip6))
 			})
 		}
-		lab.Must(t)(one.host.Docker(t.Context(), "restart", "-t", "0", one.name)) // into both at once
+		lab.Must(t)(one.host.Docker(t.Context(), "restart", "-t", "0", one.name)) // joins both networks at once
 		removeBoxes(t, one)
 	}
 	out, err := r.Host(2).Docker(t.Context(), "network", "connect", "gw2", r.boxes["hidden"][1].name)
@@ -121,26 +121,27 @@ func (r *routes) inTwo(t *testing.T) {
 	}
 }
 
-// leavesBy reports whether a container reaches the world by a host, by both families.
+// checkEgressHost returns an error unless a container reaches external networks through the given host, over both IPv4
+// and IPv6.
 func leavesBy(b *box, h *lab.Host) error {
 	out, err := b.exec(context.Background(), "sh", "-ec", "box get http://"+outside+"; box get http://["+outside6+"]")
 	if err == nil && !(strings.Contains(out, " "+h.IP().String()+":") && strings.Contains(out, " ["+h.IP6().String()+"]:")) {
-		err = fmt.Errorf("the world sees %q, want %s and %s", out, h.IP(), h.IP6())
+		err = fmt.Errorf("the external device sees %q, want %s and %s", out, h.IP(), h.IP6())
 	}
 	return err
 }
 
-// failOver: the host that is the gateway loses its power, and returns.
+// failOver powers off the gateway host and boots it again.
 func (r *routes) failOver(t *testing.T) {
 	first, b := r.Host(1), r.boxes["one"][2]
 	begun := time.Now()
 	if err := first.PowerOff(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	// Asked often, and anew each time: a lost SYN is repeated after seconds.
+	// Start a new ping every 200 ms for a precise measurement. TCP would take seconds to retransmit a lost SYN.
 	b.must(t, "sh", "-c", "for i in $(seq 100); do [ ! -e /up ] || exit 0; (ping -q -c 1 -W 1 "+outside+" && touch /up) >/dev/null 2>&1 & sleep 0.2; done; exit 1")
 	took := time.Since(begun)
-	var second *lab.Host // the first of the others, by an id that is drawn by lot
+	var second *lab.Host // the remaining host with the first ID; IDs are random
 	eventually(t, 20*time.Second, func() (err error) {
 		for _, second = range r.Hosts()[1:] {
 			if err = leavesBy(b, second); err == nil {
@@ -153,7 +154,7 @@ func (r *routes) failOver(t *testing.T) {
 	if took > patient(5*time.Second) {
 		t.Errorf("the gateway moved after %s, want 5 s at most", took)
 	}
-	eventually(t, 20*time.Second, func() error { // and all say the same
+	eventually(t, 20*time.Second, func() error { // all hosts must agree on the new gateway
 		for _, h := range r.Hosts()[1:] {
 			if _, err := listed(t.Context(), h, problem.GatewayOff, "leave by "+second.Name, "their gateway host1"); err != nil {
 				return err
@@ -168,7 +169,7 @@ func (r *routes) failOver(t *testing.T) {
 		t.Fatal(err)
 	}
 	eventually(t, 60*time.Second, func() error { return leavesBy(b, first) })
-	// Who forwards already when an engine starts has it drop nothing.
+	// If forwarding is already enabled when the engine starts, the engine does not set the FORWARD policy to DROP.
 	if policy := lab.Must(t)(first.Exec(t.Context(), "iptables", "-S", "FORWARD")); !strings.HasPrefix(policy, "-P FORWARD DROP") {
 		t.Errorf("isthmus let the host forward before its engine started: %s", policy)
 	}

@@ -95,7 +95,7 @@ func (l *accessLab) inEach(t *testing.T, boxes []*box, script string) error {
 	return err
 }
 
-// pingEach is a script that fails at the first address that does not answer.
+// pingEach returns a script that pings the addresses and fails at the first one that does not reply.
 func pingEach(options string, addrs ...string) string {
 	return fmt.Sprintf(`for a in %s; do ping -c 1 -W 3 %s $a >/dev/null || { echo "no reply from $a" >&2; exit 1; }; done`, strings.Join(addrs, " "), options)
 }
@@ -107,8 +107,8 @@ func (l *accessLab) containerAddrs() (four, six []string) {
 	return four, six
 }
 
-// oneMAC makes the host send ARP and neighbour discovery packets for its LAN addresses in every known way. All
-// that leave the host must have the parent's MAC.
+// oneMAC makes the host send ARP and neighbor discovery packets for its LAN addresses in every known way. All such
+// packets that leave the host must have the parent's MAC.
 func (l *accessLab) oneMAC(t *testing.T, rpFilter int) {
 	ip4, ip6 := l.host.IP().String(), l.host.IP6().String()
 	four, six := l.containerAddrs()
@@ -128,7 +128,7 @@ func (l *accessLab) oneMAC(t *testing.T, rpFilter int) {
 	l.sh(t, "ip neigh flush dev %s; %s", l.link, pingEach("", slices.Concat(four, six)...))
 	l.sh(t, "ip neigh flush dev %s; ping -c 1 -W 1 -I %s %s || true", l.link, ip6, six[0]) // the container cannot resolve this source
 
-	// A lost carrier empties the host's neighbour table, while a container still knows the host's MAC.
+	// Losing the carrier empties the host's neighbor table, while the containers still know the host's MAC.
 	if err := l.HostDown(1); err != nil {
 		t.Fatal(err)
 	}
@@ -143,7 +143,7 @@ func (l *accessLab) oneMAC(t *testing.T, rpFilter int) {
 	}
 	eventually(t, 20*time.Second, func() error { return l.inEach(t, l.containers, pingEach("", ip4)) })
 
-	// A machine checks the address for duplicates, and resolves the host.
+	// An external device probes the address for duplicates and then resolves the host.
 	probe := lanframe.Probe([6]byte{2, 0, 0, 0, 0, 0x90}, l.host.IP())
 	lab.Must(t)(l.machine.Exec(t.Context(), "box", "frame", "eth0", "--type", "0x0806", "--payload", hex.EncodeToString(probe[14:])))
 	for range 3 { // libpcap filters the first packets of a capture in user space, where "outbound" never matches.
@@ -152,7 +152,8 @@ func (l *accessLab) oneMAC(t *testing.T, rpFilter int) {
 			return err
 		})
 	}
-	// Broadcasts reach macvlan interfaces through a queue, in order: a container's reply follows those of the host.
+	// Broadcasts reach macvlan interfaces in order through a queue, so a container's reply comes after the host's
+	// replies.
 	lab.Must(t)(l.machine.Exec(t.Context(), "sh", "-ec", pingEach("", slices.Concat(four, six)...)))
 
 	packets, err := capture.Stop(t.Context())
@@ -171,7 +172,8 @@ func (l *accessLab) oneMAC(t *testing.T, rpFilter int) {
 	}
 }
 
-// viaHostLink makes the machine send its packets for some addresses to the MAC of the host_access interface.
+// viaHostLink makes the external device send its packets for the given addresses to the MAC of the host_access
+// interface.
 func (l *accessLab) viaHostLink(t *testing.T, addrs ...string) {
 	t.Helper()
 	for _, a := range addrs {
@@ -229,7 +231,7 @@ func (l *accessLab) routedContainers(t *testing.T) {
 		return l.startMany(t, name, 1)[0]
 	}
 	routed := []*box{create(1, "host-gw", "-o", "mode=host-gw"), create(2, "routed", "-o", "mode=routed"), create(3, "distributed", "-o", "gateway=distributed")}
-	overlay := create(4, "overlay") // its gateway is Docker's, which has no IPv6
+	overlay := create(4, "overlay") // uses Docker's gateway, which has no IPv6
 	noNAT := create(5, "no-nat", "-o", "mode=routed", "-o", "nat=off")
 	internal := create(6, "internal", "-o", "mode=host-gw", "--internal")
 	internalLAN := create(7, "internal-lan", "-o", "mode=macvlan", "-o", "parent=eth0", "-o", "host_access=on", "--internal")

@@ -17,11 +17,10 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// TestReadme types the commands of the README's first section, as they stand there, on machines that have nothing but
-// Docker.
+// TestReadme runs the commands in the first section of the README verbatim on hosts that have only Docker.
 func TestReadme(t *testing.T) {
 	t.Parallel()
-	ctx, cancel := context.WithTimeout(t.Context(), 4*time.Minute) // the README says so of a person
+	ctx, cancel := context.WithTimeout(t.Context(), 4*time.Minute) // the time that the README promises
 	defer cancel()
 	page, err := os.ReadFile("../README.md")
 	if err != nil {
@@ -30,7 +29,7 @@ func TestReadme(t *testing.T) {
 	_, section, _ := strings.Cut(string(page), "\n## Your first network\n")
 	section, _, _ = strings.Cut(section, "\n## ")
 	section, _, _ = strings.Cut(section, "`isthmus status`")
-	var typed [][2]string // a host's number, and what is typed there: the text before names it
+	var typed [][2]string // host number and command; the preceding text names the host
 	on := ""
 	for _, m := range regexp.MustCompile(`(?m)^    (.*)$|\b[Oo]n host([123])\b`).FindAllStringSubmatch(section, -1) {
 		if on = cmp.Or(m[2], on); m[1] != "" && on != "" {
@@ -51,14 +50,14 @@ func TestReadme(t *testing.T) {
 		h, command := l.Host(int(line[0][0]-'0')), strings.ReplaceAll(line[1], "REGISTRY/isthmus", registry)
 		out := ""
 		do := func() error {
-			cmd := h.Command(ctx, "sh", "-c", "PATH=/usr/local/bin:$PATH; "+command) // as for people
-			cmd.Stdin = strings.NewReader("y\n")                                     // docker plugin install asks
+			cmd := h.Command(ctx, "sh", "-c", "PATH=/usr/local/bin:$PATH; "+command) // as in a login shell
+			cmd.Stdin = strings.NewReader("y\n")                                     // docker plugin install asks for confirmation
 			text, err := cmd.CombinedOutput()
 			out = string(text)
 			return err
 		}
 		err := do()
-		if h != l.Host(1) && err != nil { // a network needs a moment to be on all hosts
+		if h != l.Host(1) && err != nil { // a network takes a moment to appear on all hosts
 			eventually(t, 10*time.Second, do)
 			err = nil
 		}
@@ -70,10 +69,10 @@ func TestReadme(t *testing.T) {
 			t.Error("that is not the container on the other host")
 		}
 	}
-	t.Run("by-hand", func(t *testing.T) { joinsByHand(t, l.Host(1), l.Host(4)) })
+	t.Run("manual-join", func(t *testing.T) { joinsByHand(t, l.Host(1), l.Host(4)) })
 }
 
-// joinsByHand has a host join by what isthmus invite says in a terminal.
+// joinManually adds a host with the commands that isthmus invite prints in a terminal.
 func joinsByHand(t *testing.T, member, h *lab.Host) {
 	must := lab.Must(t)
 	said := must(member.Exec(t.Context(), "script", "-qc", "isthmus invite", "/dev/null"))
@@ -94,7 +93,8 @@ func joinsByHand(t *testing.T, member, h *lab.Host) {
 	(&site{Lab: nil}).awaitMembers(t, 4, h)
 }
 
-// standIns gives a host what the README takes for granted, and a lab lacks: two images of the world's registry, and ssh.
+// installStandIns provides substitutes for what the README assumes and the lab lacks: two images from Docker Hub, and
+// ssh.
 func standIns(t *testing.T, h *lab.Host) {
 	t.Helper()
 	docker(t, h, "tag", lab.Image, "alpine")
@@ -114,8 +114,9 @@ func standIns(t *testing.T, h *lab.Host) {
 	})
 }
 
-// TestManualUpgrade types what docs/operating.md has for upgrades, in a script, on a host that has the plugin from a registry,
-// and on one that made it from the archive, as docs/install.md says. Each then runs the new program, and is the host that it was.
+// TestManualUpgrade runs the upgrade commands from docs/operating.md as a script. One host has the plugin from a
+// registry, and the other created it from the archive as described in docs/install.md. Both must then run the new
+// binary and keep their identity.
 func TestManualUpgrade(t *testing.T) {
 	t.Parallel()
 	l := lab.New(t, lab.Config{Hosts: 2})
@@ -128,7 +129,7 @@ func TestManualUpgrade(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := f.WriteString("newer"); err != nil || f.Close() != nil { // what follows an ELF file is not loaded
+	if _, err := f.WriteString("newer"); err != nil || f.Close() != nil { // data appended to an ELF file is ignored
 		t.Fatal(err)
 	}
 
@@ -179,7 +180,7 @@ func TestManualUpgrade(t *testing.T) {
 	})
 }
 
-// block returns the commands of a page that stand together with one.
+// block returns the code block of a manual page that contains the given command.
 func block(t *testing.T, page, command string) string {
 	t.Helper()
 	text, err := os.ReadFile(page)
@@ -195,8 +196,8 @@ func block(t *testing.T, page, command string) string {
 	return ""
 }
 
-// TestGoInstall: what go install makes of the repository serves an engine as the driver isthmus. git finds the present
-// commit here instead of at its address.
+// TestGoInstall checks that the binary from go install works as the driver "isthmus". git is configured to fetch the
+// current commit from the local repository.
 func TestGoInstall(t *testing.T) {
 	t.Parallel()
 	here, err := filepath.Abs("..")

@@ -16,15 +16,15 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// A dwelling is a kind of network.
+// A networkKind is one network configuration under test.
 type dwelling struct {
 	name, args string
-	port       uint16 // of its tunnel, for those at which one is aimed
+	port       uint16 // tunnel port, if the test sends packets into the tunnel
 }
 
 var dwellings = []dwelling{
-	{name: "bridge"}, // Docker's default
-	{name: "docker"}, // another bridge of Docker, with IPv6
+	{name: "bridge"}, // Docker's default bridge
+	{name: "docker"}, // a user-defined Docker bridge with IPv6
 	{"vxlan", "", 8475},
 	{"vxlan-encrypted", "-o encrypt=on", 8477},
 	{"vxlan-internal", "--internal -o attach=bridge", 8475},
@@ -38,22 +38,22 @@ var dwellings = []dwelling{
 	{name: "routed", args: "-o mode=routed -o nat=off"},
 	{name: "routed-encrypted", args: "-o mode=routed -o encrypt=on"},
 	{name: "lan", args: "-o mode=macvlan -o parent=eth0 --subnet 10.99.0.0/24 --ip-range 10.99.0.128/26 --gateway 10.99.0.254"},
-	{"open", "-o discovery=multicast -o group=239.1.2.3 -o port=4790", 4790}, // a vxlan with other machines
+	{"open", "-o discovery=multicast -o group=239.1.2.3 -o port=4790", 4790}, // a VXLAN with external VTEPs
 }
 
 func (d dwelling) dockers() bool { return d.name == "bridge" || d.name == "docker" }
 
-// A dweller is a container in one of its networks.
+// A probeBox is a container that sends and receives test packets.
 type dweller struct {
 	*box
 	dwelling dwelling
-	number   int    // of the subnets, and of the VXLAN
-	also     string // its other network
+	number   int    // index of the subnets, and the VNI
+	also     string // the container's second network, if any
 }
 
 func (d dweller) in(network string) bool { return d.network == network || d.also == network }
 
-// A fate is what has to become of a packet.
+// A verdict is the required outcome for a packet.
 type fate int
 
 const (
@@ -64,40 +64,42 @@ const (
 
 var packetKinds = []string{"tcp", "udp", "sendto", "fragments", "icmp", "syn", "ack", "rst", "syn+fin", "frame", "forged"}
 
-// toContainer is the table for packets to a container. Those that are forged bear the address of one that talks with it.
+// toContainer returns the verdict for a packet sent to a container. Forged packets have the source address of a
+// container in the destination's network.
 func toContainer(from, to dweller, six bool, kind string) fate {
 	switch {
-	case to.dwelling.dockers() && (six || from.dwelling.dockers()): // for Docker to say, which before engine 27 has no rules for IPv6
+	case to.dwelling.dockers() && (six || from.dwelling.dockers()): // Docker's responsibility; engines before 27 have no IPv6 rules
 		return unpromised
 	case from.in(to.network) && kind == "forged":
 		return unpromised
 	case from.in(to.network):
 		return delivered
-	case from.in(to.also) && kind == "frame": // a neighbour on its other link
+	case from.in(to.also) && kind == "frame": // a neighbor on the container's other network
 		return unpromised
-	case to.network == "lan" && !strings.HasSuffix(from.network, "-internal"): // as any machine of the LAN
+	case to.network == "lan" && !strings.HasSuffix(from.network, "-internal"): // reachable like any device in the LAN
 		return unpromised
 	}
 	return stopped
 }
 
-// intoTunnel is the table for frames to a container that are sent to an address of its host, with the header of its VXLAN.
-// Those that are forged bear the address of the other host.
+// intoTunnel returns the verdict for a VXLAN packet that is sent to an address of a host and contains a frame for a
+// container on that host. Forged packets have the source address of the other host.
 func intoTunnel(from, to dweller, at netip.Addr, kind string) fate {
-	unseen := from.network == "lan" || from.host.Index == 3 // no rule of isthmus sees it leave
+	unseen := from.network == "lan" || from.host.Index == 3 // the packet leaves its host without passing an isthmus rule
 	switch {
 	case unseen && kind == "forged" && to.dwelling.port == 8475 && at == to.host.IP():
 		return unpromised
-	case to.network == "open" && (unseen || at != to.host.IP()): // any machine may
+	case to.network == "open" && (unseen || at != to.host.IP()): // any external device may send into this VXLAN
 		return unpromised
 	}
 	return stopped
 }
 
-// TestIsolation: containers reach those that they have a network in common with, and no others, whatever they send.
+// TestIsolation checks that containers reach exactly the containers with which they share a network, for every kind of
+// packet.
 func TestIsolation(t *testing.T) {
 	t.Parallel()
-	s := newSite(t, lab.Config{Hosts: 3}) // the third has no network
+	s := newSite(t, lab.Config{Hosts: 3}) // the third host has no isthmus network
 	(&routes{site: s}).forwardIPv6(t)
 	all := settleDwellers(t, s)
 	runAllParts(t, []part{
@@ -107,7 +109,7 @@ func TestIsolation(t *testing.T) {
 				t.Errorf("the rules that keep networks apart count as a fault:\n%s", said)
 			}
 		}},
-		{"plain", func(t *testing.T) {
+		{"kernel-path", func(t *testing.T) {
 			each(t, s.Hosts()[:2], func(h *lab.Host) error {
 				_, err := h.Exec(t.Context(), "sh", "-ec", "docker plugin disable -f isthmus; docker plugin set isthmus FAST=off; docker plugin enable isthmus")
 				return err
@@ -115,7 +117,7 @@ func TestIsolation(t *testing.T) {
 			s.awaitMembers(t, 3)
 			whoReachesWhom(t, s, all, false)
 		}},
-		{"host-without-tunnels", func(t *testing.T) { // it is kept out of them, and still reached without a route back
+		{"host-without-tunnels", func(t *testing.T) { // blocked from the tunnels, but reachable without a return route
 			s.createNetwork(t, "bare", strings.Fields("--subnet 10.49.0.0/24 -o gateway=distributed -o nat=off"), s.Host(1))
 			b := run(t, s.Host(1), "bare", "bare")
 			eventually(t, 30*time.Second, func() error {
@@ -126,7 +128,8 @@ func TestIsolation(t *testing.T) {
 	})
 }
 
-// settleDwellers starts a container of each network on two hosts, one that is in two networks, and one on the third host.
+// startProbeBoxes starts a container in each network on two hosts, one container in two networks, and one container on
+// the third host.
 func settleDwellers(t *testing.T, s *site) (all []dweller) {
 	pair, options := s.Hosts()[:2], []string{withAims, "--sysctl=net.ipv4.ip_forward=0"}
 	for i, d := range dwellings {
@@ -165,7 +168,8 @@ func secondAddr(h *lab.Host) netip.Addr {
 	return netip.AddrFrom4([4]byte{10, 99, 0, byte(100 + h.Index)})
 }
 
-// A reachTable has the fate of each packet, by what box sniff prints of it: FROM to TO at ADDRESS KIND.
+// A reachTable holds the verdict for each packet. The keys have the format that box sniff prints: FROM to TO at ADDRESS
+// KIND.
 type reachTable struct {
 	fates map[string]fate
 	aims  map[string][]aim // by sender
@@ -179,7 +183,7 @@ func (r reachTable) add(from, to string, a aim, fateOf func(kind string) fate) {
 	}
 }
 
-// datagram adds one that has a fate whatever the table says.
+// datagram adds one UDP datagram with a fixed verdict.
 func (r reachTable) datagram(from, to, ip string, port uint16, f fate) {
 	r.add(from, to, aim{To: netip.AddrPortFrom(netip.MustParseAddr(ip), port), Kinds: []string{"sendto"}}, func(string) fate { return f })
 }
@@ -197,7 +201,7 @@ func (r reachTable) aimAtContainer(all []dweller, to dweller) {
 			}
 		}
 	}
-	// The ports of tunnels are as any others among containers, and with the world.
+	// Between containers, and toward external networks, the tunnel ports must behave like any other port.
 	for _, port := range []uint16{8475, 8476, 8477, 4790} {
 		if !to.dwelling.dockers() {
 			r.datagram(friend.name, to.name, to.ip4, port, delivered)
@@ -205,7 +209,7 @@ func (r reachTable) aimAtContainer(all []dweller, to dweller) {
 		closed := strings.HasSuffix(to.network, "-internal") || to.network == "open"
 		r.datagram(to.name, "world", "10.99.0.254", port, map[bool]fate{true: stopped, false: delivered}[closed])
 	}
-	if to.network == "distributed-internal" { // so that it knows the gateway, to send it frames
+	if to.network == "distributed-internal" { // makes the container resolve the gateway, so that it can send frames to it
 		r.datagram(to.name, "gateway", fmt.Sprintf("10.48.%d.1", to.number), 9, unpromised)
 		r.datagram(to.name, "gateway", fmt.Sprintf("fd48:%d::1", to.number), 9, unpromised)
 	}
@@ -218,7 +222,8 @@ func (r reachTable) aimAtTunnel(t *testing.T, all []dweller, to dweller, other *
 			return netip.MustParsePrefix(strings.Fields(lab.Must(t)(h.Exec(t.Context(), "ip", "-6", "-br", "addr", "show", "is-w", "scope", "global")))[2]).Addr()
 		}
 		vtep, forged, more = inside(to.host), inside(other), []netip.Addr{to.host.IP6()}
-		// The host's addresses in other networks, of which those that are encrypted are reached by WireGuard.
+		// Add the host's addresses in other networks. The addresses in encrypted networks are reached through
+		// WireGuard.
 		for _, word := range strings.Fields(lab.Must(t)(to.host.Exec(t.Context(), "ip", "-6", "-br", "addr", "show", "to", "fd48::/16"))) {
 			if p, err := netip.ParsePrefix(word); err == nil {
 				more = append(more, p.Addr())
@@ -238,11 +243,11 @@ func (r reachTable) aimAtTunnel(t *testing.T, all []dweller, to dweller, other *
 			}
 		}
 	}
-	// The same from a host shows that nothing is wrong with these packets.
+	// Control: the same packets must arrive when a host sends them.
 	r.add(other.Name, to.name, aim{To: netip.AddrPortFrom(vtep, to.dwelling.port), Kinds: []string{"sendto", "forged"}, Forged: forged, Head: head}, func(string) fate { return delivered })
 }
 
-// carriedOut counts the packets that left a host by the fast path.
+// fastPathSent returns the number of packets that a host has sent on the fast path.
 func carriedOut(t *testing.T, h *lab.Host) int {
 	t.Helper()
 	var status struct{ Fast struct{ Out int } }
@@ -298,7 +303,7 @@ func whoReachesWhom(t *testing.T, s *site, all []dweller, fast bool) {
 		t.Error(err)
 	}
 	had := carriedOut(t, s.Host(1))
-	_ = play() // all ways are ready by now
+	_ = play() // all paths are ready by now
 	if n := carriedOut(t, s.Host(1)) - had; !fast && n > 0 {
 		t.Errorf("%d packets took the fast path", n)
 	}

@@ -24,8 +24,8 @@ const (
 	mendTime    = 15 * time.Second
 )
 
-// faults: whatever happens to a parent, a plugin or a host, all works again
-// within 15 s, running containers included, and status says meanwhile what is wrong.
+// faults breaks a parent interface, a plugin and a host in various ways. Status must report each fault, and everything
+// must work again within 15 s after it ends, including running containers.
 func (l *lan) faults(t *testing.T) {
 	one, two := l.Host(1), l.Host(2)
 	if err := l.AddLink(t.Context(), 1, "lan0"); err != nil {
@@ -66,10 +66,10 @@ func (l *lan) faults(t *testing.T) {
 		}
 		rename("lan0", "lan9")
 		l.status(t, one, "parent lan0 does not exist", "ip -br link")
-		if err := works(); err != nil { // what runs goes on
+		if err := works(); err != nil { // running containers keep working
 			t.Error(err)
 		}
-		// A new container waits for the parent, which the error names.
+		// A new container cannot start without the parent, and the error names the parent.
 		if _, err := start(t.Context(), one, "fault-new", "fault"); err == nil || !strings.Contains(err.Error(), "lan0") {
 			t.Errorf("a new container without the parent: %v, want it refused with its name", err)
 		}
@@ -98,7 +98,7 @@ func (l *lan) faults(t *testing.T) {
 		l.statusWithout(t, one, "does not exist")
 	})
 	t.Run("plugin-killed", func(t *testing.T) {
-		// Containers may take more addresses from a LAN, by DHCP or router advertisements.
+		// Containers may get additional addresses from the LAN through DHCP or router advertisements.
 		const taken = "10.94.0.200"
 		pid := docker(t, one, "inspect", "-f", "{{.State.Pid}}", a.name)
 		inside := func(verb string) {
@@ -168,20 +168,19 @@ const (
 	dhcpMAC    = "02:5f:00:00:00:99"
 )
 
-// dhcpSite is a network whose addresses come from a server in the LAN, with a
-// container on each of two hosts, and one whose MAC the user chose.
+// dhcpSite is a network that gets its addresses from a DHCP server in the LAN. It has a container on each of two hosts,
+// and a third container with a user-chosen MAC.
 type dhcpSite struct {
 	*lan
 	server        *lab.Station
-	dir, leases   string // of dnsmasq, and its file in there
+	dir, leases   string // dnsmasq's directory and lease file
 	hosts         []*lab.Host
 	a, b, chosen  *box
-	expires, seen time.Time // of the lease of a, when it was looked at
+	expires, seen time.Time // expiry of a's lease, and when it was read
 }
 
-// dhcp: containers have their addresses and their router from the LAN's own
-// server, which is dnsmasq, knows them by their MACs, and keeps their leases
-// whatever becomes of the plugin.
+// dhcp checks that containers get their addresses and default route from dnsmasq, that the server knows them by their
+// MACs, and that the leases survive plugin restarts.
 func (l *lan) dhcp(t *testing.T, dir string) *dhcpSite {
 	d := &dhcpSite{lan: l, hosts: l.Hosts()[:2], dir: dir}
 	d.serve(t)
@@ -214,8 +213,8 @@ func (l *lan) dhcp(t *testing.T, dir string) *dhcpSite {
 	}
 	d.leased(t, d.chosen)
 
-	// After a power cut the server comes back last: containers go on with their leases.
-	// Engines before 29 do not tell which is whose.
+	// After a power cut, the server comes back last, and the containers continue with their leases. Engines before 29
+	// do not reveal which container is starting, so the leases may be swapped.
 	d.reach(t, "down")
 	had := []string{d.b.ip4, d.chosen.ip4}
 	if err := d.hosts[1].Reboot(t.Context()); err != nil {
@@ -236,7 +235,7 @@ func (l *lan) dhcp(t *testing.T, dir string) *dhcpSite {
 	}
 	d.reach(t, "up")
 
-	// Leases outlive the plugin's process, in both ways that it can end.
+	// Leases survive both a killed and a disabled plugin.
 	was = d.a.ip4
 	if _, err := d.hosts[0].Exec(t.Context(), "kill", "-9", pluginPID(t, d.hosts[0])); err != nil {
 		t.Fatal(err)
@@ -253,7 +252,7 @@ func (l *lan) dhcp(t *testing.T, dir string) *dhcpSite {
 	return d
 }
 
-// reach plugs the server in or out.
+// setServerLink sets the server's interface up or down.
 func (d *dhcpSite) reach(t *testing.T, state string) {
 	t.Helper()
 	if out, err := d.server.Exec(t.Context(), "ip", "link", "set", "eth0", state); err != nil {
@@ -261,8 +260,8 @@ func (d *dhcpSite) reach(t *testing.T, state string) {
 	}
 }
 
-// serve starts a DHCP server on a machine of the LAN, with leases of two
-// minutes, the shortest there are. It ends with the lab.
+// serve starts a DHCP server in the LAN with two-minute leases, the shortest that dnsmasq allows. The server stops with
+// the lab.
 func (d *dhcpSite) serve(t *testing.T) {
 	t.Helper()
 	d.server = d.station(t, "dhcp", dhcpRouter+"/24")
@@ -279,7 +278,7 @@ func (d *dhcpSite) serve(t *testing.T) {
 	if err := cmd.Start(); err != nil {
 		t.Fatalf("%v (run scripts/install e2e)", err)
 	}
-	go cmd.Wait() // nobody needs to know how it ends
+	go cmd.Wait() // the exit status does not matter
 	eventually(t, 10*time.Second, func() error {
 		b, err := os.ReadFile(log.Name())
 		if err == nil && !bytes.Contains(b, []byte("DHCP, IP range")) {
@@ -289,7 +288,7 @@ func (d *dhcpSite) serve(t *testing.T) {
 	})
 }
 
-// A lease is one line of dnsmasq's file.
+// A dhcpLease is one line of dnsmasq's lease file.
 type dhcpLease struct {
 	expires time.Time
 	mac     string
@@ -311,7 +310,7 @@ func (d *dhcpSite) find(addr string) (dhcpLease, bool, error) {
 	return dhcpLease{}, false, nil
 }
 
-// lease wants the server to have leased an address of its range.
+// lease returns the server's lease for an address, which must be in the server's range.
 func (d *dhcpSite) lease(t *testing.T, addr string) dhcpLease {
 	t.Helper()
 	if a, err := netip.ParseAddr(addr); err != nil || a.Less(netip.MustParseAddr("10.95.0.100")) || netip.MustParseAddr("10.95.0.199").Less(a) {
@@ -324,7 +323,7 @@ func (d *dhcpSite) lease(t *testing.T, addr string) dhcpLease {
 	return got
 }
 
-// leased waits until the server knows a container by its MAC.
+// awaitLease waits until the server has a lease with the container's MAC.
 func (d *dhcpSite) leased(t *testing.T, b *box) {
 	t.Helper()
 	d.lease(t, b.ip4)
@@ -337,10 +336,9 @@ func (d *dhcpSite) leased(t *testing.T, b *box) {
 	})
 }
 
-// kept: leases are renewed while containers run, and given back when they are
-// removed.
+// renewAndRelease checks that leases are renewed while containers run, and released when the containers are removed.
 func (d *dhcpSite) kept(t *testing.T) {
-	eventually(t, time.Until(d.seen.Add(90*time.Second)), func() error { // half of the lease is 60 s
+	eventually(t, time.Until(d.seen.Add(90*time.Second)), func() error { // renewal is due after 60 s
 		got, ok, err := d.find(d.a.ip4)
 		if err == nil && (!ok || !got.expires.After(d.expires)) {
 			err = fmt.Errorf("lease of %s: %t, until %s, and was until %s", d.a.ip4, ok, got.expires, d.expires)
@@ -349,7 +347,7 @@ func (d *dhcpSite) kept(t *testing.T) {
 	})
 	removeBoxes(t, d.a, d.b, d.chosen)
 	for _, b := range []*box{d.a, d.b, d.chosen} {
-		took := eventually(t, 45*time.Second, func() error { // half a minute after the container is gone
+		took := eventually(t, 45*time.Second, func() error { // the release comes 30 s after the container is removed
 			_, ok, err := d.find(b.ip4)
 			if err == nil && ok {
 				err = fmt.Errorf("the server still leases %s of %s, who is removed", b.ip4, b.name)

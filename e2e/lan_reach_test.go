@@ -18,46 +18,42 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// relations are what the tables below tell of containers A and B on one host and
-// C on another, which are in a LAN with both hosts, a machine that is no host, and
-// a router. Two meet when each gets an answer to what it asks the other; the last
-// four are about what is sent to everybody, by multicast and by broadcast.
+// relations are the columns of the reachability tables below. Containers A and B are on one host and C is on another.
+// They share a LAN with both hosts, an external device and a router. Two participants reach each other if each gets a
+// reply to its request. The last four relations cover multicast and broadcast.
 //
-//	sibling  A and B meet
+//	sibling  A and B reach each other
 //	across   A and C, and B and C
-//	lan      a container and the machine
+//	lan      a container and the external device
 //	gateway  a container and the router
 //	host     a container and its own host
-//	near     A hears what B sends to everybody, and B what A does
-//	far      the same of A and C, and of B and C
-//	out      the machine hears what containers send to everybody
-//	in       containers hear what the machine sends to everybody
+//	near     A and B receive each other's multicast and broadcast
+//	far      the same for A and C, and for B and C
+//	out      the external device receives multicast and broadcast from containers
+//	in       containers receive multicast and broadcast from the external device
 var relations = []string{"sibling", "across", "lan", "gateway", "host", "near", "far", "out", "in"}
 
-// A reach says of each relation whether it is (+) or is not (-), by what is
-// written of a mode, whatever a kernel does; ? is where nothing is written. ! is
-// where the kernels measured (6.1) do other than is written: written is no.
+// A reachSpec states for each relation whether the documentation of a mode says that it holds (+) or does not hold (-).
+// A ? means undocumented. A ! means that the documentation says no, but the relation holds on the tested kernel (6.1).
 type reach struct {
 	of       string
-	straight string // by a switch that sends no frame back to where it came from
-	hairpin  string // by one that does; empty when that is not asked
+	straight string // with a switch that never returns a frame to its ingress port
+	hairpin  string // with a hairpin switch; empty if not tested
 }
 
-// ip-link(8), and the message of commit 618e1b7482f7, "macvlan: implement bridge,
-// VEPA and private mode", of which the words below are, but where another source
-// is named. Of the link below, the host's own, the cover letter of that commit
-// says that communication with it "is still missing": what the switch does not
-// return does not arrive.
+// macvlanReach follows ip-link(8) and the message of Linux commit 618e1b7482f7, "macvlan: implement bridge, VEPA and
+// private mode". The quotations below are from that commit unless noted otherwise. Its cover letter says that
+// communication with the parent interface "is still missing", so the host receives only the frames that the switch
+// returns.
 var macvlanReach = []reach{
-	// "The behavior of a simple bridge between different macvlan interfaces on the
-	// same port." When broadcasts "come back from a reflective relay, we don't
-	// deliver them again"; the host's frames come from outside then.
+	// "The behavior of a simple bridge between different macvlan interfaces on the same port." When broadcasts "come
+	// back from a reflective relay, we don't deliver them again". With such a switch, the host's frames arrive from
+	// outside.
 	{of: "bridge",
 		straight: "+ + + + - + + + +",
 		hairpin:  "+ + + + + + + + +"},
-	// "Never communicates with any other device on the same upper_dev. This even
-	// includes frames coming back from a reflective relay." What the link below
-	// and a private one make of such frames is not written.
+	// "Never communicates with any other device on the same upper_dev. This even includes frames coming back from a
+	// reflective relay." How such frames are handled between the parent and a private interface is undocumented.
 	{of: "private",
 		straight: "- + + + - - + + +",
 		hairpin:  "- + + + ? - + + +"},
@@ -67,31 +63,29 @@ var macvlanReach = []reach{
 	{of: "vepa",
 		straight: "- + + + - - + + +",
 		hairpin:  "+ + + + + + + + +"},
-	// ip-link(8): a "list of allowed mac address, which is used to match against
-	// source mac address from received frames on underlying interface". Those are
-	// the network's own and the router's here. Siblings receive each other's only
-	// when the switch returns them, and nothing is said against sending.
+	// ip-link(8): a "list of allowed mac address, which is used to match against source mac address from received
+	// frames on underlying interface". In this test the list has the MACs of the network and of the router. Siblings
+	// receive each other's frames only if the switch returns them. Sending is not restricted.
 	{of: "source",
 		straight: "- + - + - - + + -",
 		hairpin:  "+ + - + - + + + -"},
-	// ip-link(8): "not allowed for more than one endpoint on the same physical
-	// interface. All traffic will be forwarded to this endpoint." So there is no B,
-	// and the host is one more machine of the LAN, by its other interface.
+	// ip-link(8): "not allowed for more than one endpoint on the same physical interface. All traffic will be forwarded
+	// to this endpoint." There is therefore no B, and the host uses another interface, like any other device in the
+	// LAN.
 	{of: "passthru",
 		straight: "+ + + + + + + + +",
 		hairpin:  "+ + + + + + + + +"},
 }
 
-// isolatedReach is docs/lan.md: without a parent, with --internal, "the
-// network reaches no further than its host".
+// isolatedReach follows docs/lan.md: a network with --internal and without a parent is limited to its host.
 var isolatedReach = reach{of: "isolated", straight: "+ - - - - + - - -"}
 
-// answers returns what the table says of each relation.
+// parseRow returns the entry of a table row for each relation.
 func answers(t *testing.T, row string) map[string]string {
 	t.Helper()
 	f := strings.Fields(row)
 	if len(f) != len(relations) {
-		t.Fatalf("%q speaks of %d relations, not of %d", row, len(f), len(relations))
+		t.Fatalf("%q has %d entries, want %d", row, len(f), len(relations))
 	}
 	all := map[string]string{}
 	for i, r := range relations {
@@ -100,13 +94,12 @@ func answers(t *testing.T, row string) map[string]string {
 	return all
 }
 
-// A company is who meets in a LAN. Containers are A, B and C, of which any but A
-// may be missing, and so may the hosts.
+// A lanGroup is the set of participants in a LAN test. The containers are A, B and C. B, C and the hosts are optional.
 type company struct {
 	guests []guest
-	quiet  time.Duration // how long those who do not meet are listened to
-	pace   time.Duration // between two questions
-	// baseline, if set, returns the same company without isthmus. It shows which duplicates the kernel causes.
+	quiet  time.Duration // how long to listen for packets that must not arrive
+	pace   time.Duration // interval between requests
+	// baseline, if set, returns the same group without isthmus. It shows which duplicates the kernel causes.
 	baseline func(*testing.T) company
 }
 
@@ -118,7 +111,7 @@ func (c company) guest(name string) (guest, bool) {
 	return c.guests[i], true
 }
 
-// hearings lists what is heard if a relation is.
+// receptions returns the packets that must be received if a relation holds.
 func (c company) hearings(relation string) []hearing {
 	var all []hearing
 	meet := func(a, b string) { all = append(append(all, c.answered(a, b)...), c.answered(b, a)...) }
@@ -158,7 +151,7 @@ func (c company) hearings(relation string) []hearing {
 	return all
 }
 
-// controls is what is heard in every mode, and shows that a silence is one.
+// controls returns the packets that must be received in every mode. They prove that the test can detect packets.
 func (c company) controls() []hearing {
 	var all []hearing
 	for _, p := range [][2]string{{"host1", "machine"}, {"host2", "machine"}, {"router", "machine"}, {"outsider", "mate"}} {
@@ -167,8 +160,8 @@ func (c company) controls() []hearing {
 	return all
 }
 
-// strays is what would be heard between the two in another VLAN, who have
-// addresses of the network's subnet, and the others.
+// vlanLeaks returns the packets that must not cross between the two participants in another VLAN, which use addresses
+// from the same subnet, and the other participants.
 func (c company) strays() []hearing {
 	var all []hearing
 	for _, g := range c.guests {
@@ -208,7 +201,7 @@ func (c company) cast(by, from string) []hearing {
 	return all
 }
 
-// holds lets everybody talk to everybody, and compares with a row of a table.
+// check makes every participant send to all others, and compares the result with a table row.
 func (c company) holds(t *testing.T, row string) {
 	t.Helper()
 	want := answers(t, row)
@@ -240,33 +233,32 @@ func (c company) holds(t *testing.T, row string) {
 		default:
 			measured[i] = "±"
 			if want[r] == "?" {
-				t.Logf("%s, of which nothing is written: heard %v, not heard %v", r, did, not)
+				t.Logf("%s is undocumented: received %v, not received %v", r, did, not)
 			}
 		}
 		if (want[r] == "+" || want[r] == "!") && len(not) > 0 {
-			t.Errorf("%s: not heard: %v", r, not)
+			t.Errorf("%s: not received: %v", r, not)
 		}
 		if want[r] == "-" && len(did) > 0 {
-			t.Errorf("%s: heard: %v", r, did)
+			t.Errorf("%s: unexpectedly received: %v", r, did)
 		}
 	}
 	t.Logf("%s", strings.Join(relations, " "))
-	t.Logf("written  %s", row)
+	t.Logf("expected %s", row)
 	t.Logf("measured %s", strings.Join(measured, " "))
 	for _, h := range c.controls() {
 		if !heard[h] {
-			t.Errorf("this run proves nothing, as not heard: %v", h)
+			t.Errorf("a control packet was not received: %v", h)
 		}
 	}
 	for _, h := range c.strays() {
 		if heard[h] {
-			t.Errorf("another VLAN is heard: %v", h)
+			t.Errorf("a packet crossed VLANs: %v", h)
 		}
 	}
 }
 
-// The LAN of all hosts, the part of it that is the cluster's, and who else is
-// there. Containers that are routed have a subnet of their own.
+// Subnets and addresses of the LAN that all hosts share. Routed containers have a separate subnet.
 const (
 	lanSubnet4, lanSubnet6 = "10.99.0.0/24", "fd99::/64"
 	routedSubnet           = "10.96.0.0/24"
@@ -283,11 +275,11 @@ var lanArgs = []string{
 	"--ipv6", "--subnet", lanSubnet6, "--gateway", router6, "--ip-range", "fd99::1:0/112",
 }
 
-// A lan is a site of two hosts with a machine and a router.
+// A lan is a site with two hosts, an external device and a router.
 type lan struct {
 	*site
 	machine, router *lab.Station
-	isolated        map[string]*box // see stays
+	isolated        map[string]*box // see startShared
 	before          map[string][]string
 	quiet, pace     time.Duration
 }
@@ -300,9 +292,9 @@ func newLAN(t *testing.T, quiet, pace time.Duration) *lan {
 	return l
 }
 
-// stays starts A and B on the first host and C on the second, which join the
-// networks of the tests: a start costs more than all else, where processors are
-// emulated. They are in a network without a parent meanwhile.
+// startShared starts A and B on the first host and C on the second. All subtests reuse these containers, because
+// starting a container is the slowest step under emulation. Between subtests, the containers are only in a network
+// without a parent.
 func (l *lan) stays(t *testing.T) {
 	t.Helper()
 	l.before = snapshots(t, l.site)
@@ -330,7 +322,7 @@ func (l *lan) station(t *testing.T, name string, addrs ...string) *lab.Station {
 	return s
 }
 
-// company is everybody in the LAN, with containers.
+// group returns all participants in the LAN, including the given containers.
 func (l *lan) company(boxes map[string]*box) company {
 	c := l.containers(boxes)
 	for _, h := range l.Hosts() {
@@ -350,7 +342,7 @@ func (l *lan) containers(boxes map[string]*box) company {
 	return c
 }
 
-// boxes starts containers of a network on their hosts.
+// boxes starts the named containers in a network, each on its host.
 func (l *lan) boxes(t *testing.T, network string, names ...string) map[string]*box {
 	t.Helper()
 	boxes := map[string]*box{}
@@ -360,9 +352,8 @@ func (l *lan) boxes(t *testing.T, network string, names ...string) map[string]*b
 	return boxes
 }
 
-// visit makes a network, which the containers that stay join by a second interface,
-// for as long as test takes. All of it is undone even if it was made by half, so that
-// it is not in the way of what comes after.
+// withNetwork creates a network, connects the shared containers to it with a second interface, and runs test. It cleans
+// up even after a partial setup, so that later subtests are unaffected.
 func (l *lan) visit(t *testing.T, network string, args, names, subnets []string, test func(boxes map[string]*box)) {
 	t.Helper()
 	boxes := map[string]*box{}
@@ -377,8 +368,8 @@ func (l *lan) visit(t *testing.T, network string, args, names, subnets []string,
 	test(boxes)
 }
 
-// enter makes containers members of a network, one by one on each host, and
-// learns their addresses there. Those that are in it are in boxes, also when another fails.
+// connect adds containers to a network, sequentially on each host, and reads their addresses. Every connected container
+// is added to boxes, even if another one fails.
 func (l *lan) enter(t *testing.T, network string, boxes map[string]*box, names []string, do func(*lab.Host, string) (*box, error)) {
 	t.Helper()
 	var mu sync.Mutex // guards boxes
@@ -409,7 +400,7 @@ func (l *lan) enter(t *testing.T, network string, boxes map[string]*box, names [
 	})
 }
 
-// parts takes containers that stay out of a network.
+// disconnect removes the shared containers from a network.
 func (l *lan) parts(t *testing.T, network string, boxes map[string]*box) {
 	t.Helper()
 	each(t, l.Hosts(), func(h *lab.Host) error {
@@ -425,8 +416,8 @@ func (l *lan) parts(t *testing.T, network string, boxes map[string]*box) {
 	})
 }
 
-// drop removes a network with containers, and what is kept of it for its return:
-// one of its subnets stands for all.
+// drop removes a network, its containers, and the state that hosts keep in case it is created again. Forgetting one
+// subnet forgets all subnets of the network.
 func (l *lan) drop(t *testing.T, network string, boxes map[string]*box, subnets ...string) {
 	t.Helper()
 	removeBoxes(t, slices.Collect(maps.Values(boxes))...)
@@ -450,14 +441,13 @@ func (l *lan) drop(t *testing.T, network string, boxes map[string]*box, subnets 
 	}
 }
 
-// noSuchNetwork is what engines say of a network that they have not, in words that
-// differ by release.
+// noSuchNetwork reports whether err means that a network does not exist. The wording depends on the engine version.
 func noSuchNetwork(err error) bool {
 	return strings.Contains(err.Error(), "No such network") || strings.Contains(err.Error(), "not found")
 }
 
-// holds makes a network with containers, and compares who reaches whom with what
-// is written, by each kind of switch.
+// checkReach creates a network with containers, and compares reachability with the documented behavior for each kind of
+// switch.
 func (l *lan) holds(t *testing.T, r reach, args []string, names ...string) {
 	network := "reach-" + strings.ReplaceAll(r.of, " ", "-")
 	l.visit(t, network, slices.Concat(lanArgs, args), names, []string{lanSubnet4, lanSubnet6}, func(boxes map[string]*box) {
@@ -465,8 +455,8 @@ func (l *lan) holds(t *testing.T, r reach, args []string, names ...string) {
 	})
 }
 
-// plainMacvlan returns a company in which A, B and C are network namespaces with macvlan interfaces in bridge
-// mode that ip(8) created.
+// plainMacvlan returns a group in which A, B and C are network namespaces with bridge-mode macvlan interfaces created
+// by ip(8).
 func (l *lan) plainMacvlan(t *testing.T) company {
 	t.Helper()
 	c := l.company(nil)
@@ -478,7 +468,7 @@ func (l *lan) plainMacvlan(t *testing.T) company {
 		}
 		lab.Must(t)(h.Exec(t.Context(), "sh", "-ec", fmt.Sprintf(`ip netns add %[1]s; ip link add plain0 link eth0 netns %[1]s type macvlan mode bridge
 			nsenter --net=/run/netns/%[1]s sh -ec 'ip link set plain0 up; ip address add %[2]s/24 dev plain0; ip address add %[3]s/64 dev plain0 nodad'`, ns, g.ip4, g.ip6)))
-		t.Cleanup(func() { // the kernel deletes a namespace and its interfaces only later
+		t.Cleanup(func() { // the kernel deletes a namespace and its interfaces asynchronously
 			lab.Must(t)(h.Exec(context.Background(), "sh", "-ec", fmt.Sprintf("nsenter --net=/run/netns/%[1]s ip link del plain0; ip netns del %[1]s", ns)))
 		})
 		c.guests = append(c.guests, g)
@@ -508,14 +498,14 @@ func (l *lan) hairpin(t *testing.T, on bool) {
 	}
 }
 
-// leaves removes the containers that stay, with which all is gone.
+// cleanUp removes the shared containers and checks that nothing is left on the hosts.
 func (l *lan) leaves(t *testing.T) {
 	l.drop(t, isolatedNetwork, l.isolated, isolatedSubnet4, isolatedSubnet6)
 	nothingLeft(t, l.site, l.before)
 }
 
-// TestLANReach: who reaches whom in every mode of macvlan, by every kind of
-// packet, is what is written of the mode.
+// TestLANReachability checks that reachability in every macvlan mode matches the documentation for every kind of
+// packet.
 func TestLANReach(t *testing.T) {
 	t.Parallel()
 	l := newLAN(t, 1500*time.Millisecond, 100*time.Millisecond)

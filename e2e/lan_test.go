@@ -16,30 +16,30 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// TestLAN runs what three hosts in a LAN must do with macvlan, on one lab. What
-// takes a minute by itself begins early and is looked at in the end.
+// TestLAN tests macvlan networks on three hosts in one lab. Checks that need a minute of waiting start early and are
+// verified at the end.
 func TestLAN(t *testing.T) {
 	t.Parallel()
 	l := &lan{site: newSite(t, lab.Config{Hosts: 3})}
 	l.machine = l.station(t, "machine", machine4+"/24", machine6+"/64")
 	before := snapshots(t, l.site)
-	dir := t.TempDir() // which the parts leave to each other
+	dir := t.TempDir() // shared between the parts
 	var dhcp *dhcpSite
 	var strangers func(*testing.T)
 	runParts(t, []part{
 		{"host-access", l.hostAccess},
 		{"dhcp", func(t *testing.T) { dhcp = l.dhcp(t, dir) }},
-		{"sixty", func(t *testing.T) { strangers = l.sixty(t) }},
+		{"many-containers", func(t *testing.T) { strangers = l.sixty(t) }},
 		{"migrate", l.migrate},
 		{"refusals", l.refusals},
 		{"faults", l.faults},
-		{"dhcp-kept", func(t *testing.T) { dhcp.kept(t) }},
-		{"strangers-gone", func(t *testing.T) { strangers(t) }},
+		{"dhcp-renewal", func(t *testing.T) { dhcp.kept(t) }},
+		{"external-devices-gone", func(t *testing.T) { strangers(t) }},
 		{"nothing-left", func(t *testing.T) { nothingLeft(t, l.site, before) }},
 	})
 }
 
-// asked is anything that runs commands: a host, a station, a container.
+// An execFunc runs a command on a host, on a station or in a container.
 type asked func(ctx context.Context, args ...string) (string, error)
 
 // reaches pings each address once.
@@ -52,10 +52,10 @@ func (from asked) reaches(t *testing.T, addrs ...string) error {
 	return nil
 }
 
-// status waits until isthmus status of a host has all words.
+// status waits until the output of isthmus status on a host contains all the words.
 func (l *lan) status(t *testing.T, h *lab.Host, words ...string) { says(t, h, true, words) }
 
-// statusWithout waits until it has none of them.
+// statusWithout waits until the output of isthmus status contains none of the words.
 func (l *lan) statusWithout(t *testing.T, h *lab.Host, words ...string) { says(t, h, false, words) }
 
 func says(t *testing.T, h *lab.Host, want bool, words []string) {
@@ -71,8 +71,8 @@ func says(t *testing.T, h *lab.Host, want bool, words []string) {
 	})
 }
 
-// hostAccess: host and containers reach each other by host_access, by both
-// families, as everybody else does, and nothing changes in the host's own address.
+// hostAccess checks that with host_access the host and its containers reach each other over IPv4 and IPv6, that all
+// other traffic still works, and that the host's own addresses do not change.
 func (l *lan) hostAccess(t *testing.T) {
 	before := snapshots(t, l.site)
 	own := func(h *lab.Host) string {
@@ -107,7 +107,7 @@ func (l *lan) hostAccess(t *testing.T) {
 	if now := own(h); now != was {
 		t.Errorf("addresses of eth0 were\n%s\nand are\n%s", was, now)
 	}
-	// A stranger's IPv6 address is not handed out either.
+	// The IPv6 address of an external device is not assigned to a container either.
 	if _, err := start(t.Context(), h, "stranger6", "near", "--ip6", machine6); err == nil || !strings.Contains(err.Error(), machine6) {
 		t.Errorf("--ip6 of the machine: %v, want it refused", err)
 	}
@@ -119,8 +119,7 @@ func (l *lan) hostAccess(t *testing.T) {
 	forget(t, lanSubnet4, l.Hosts()...)
 }
 
-// hostAddrs are those that a host has from the cluster itself, by host_access: one
-// of each family.
+// hostAddrs returns the IPv4 and IPv6 address that the cluster allocated to a host for host_access.
 func (l *lan) hostAddrs(t *testing.T, h *lab.Host) []string {
 	t.Helper()
 	out, err := isthmus(t.Context(), h, "networks", "--json")
@@ -137,8 +136,7 @@ func (l *lan) hostAddrs(t *testing.T, h *lab.Host) []string {
 	return networks[0].Host
 }
 
-// forget drops what hosts keep for a network's return, and waits until the
-// cluster has given its subnet up.
+// forget deletes the state that hosts keep for a removed network, and waits until the cluster has released the subnet.
 func forget(t *testing.T, subnet string, hosts ...*lab.Host) {
 	t.Helper()
 	each(t, hosts, func(h *lab.Host) error {
@@ -159,13 +157,12 @@ func forget(t *testing.T, subnet string, hosts ...*lab.Host) {
 	}
 }
 
-// sixty: containers of three hosts on one network have distinct addresses, and
-// none that a stranger has, as long as that is there. It returns what is to be
-// looked at a minute later.
+// manyContainers starts sixty containers on three hosts. They must get distinct addresses, and no address that an
+// external device is using. It returns a check to run a minute later.
 func (l *lan) sixty(t *testing.T) func(t *testing.T) {
 	const on = 20
 	var taken []netip.Prefix
-	for i := range 15 { // whatever blocks the hosts lease, each has some in them
+	for i := range 15 { // spread out so that every block contains some
 		taken = append(taken, netip.PrefixFrom(netip.AddrFrom4([4]byte{10, 99, 0, byte(131 + 8*i)}), 24))
 	}
 	strangers, err := l.Station(t.Context(), "strangers", taken...)
@@ -189,7 +186,7 @@ func (l *lan) sixty(t *testing.T) func(t *testing.T) {
 		}()
 		var failed error
 		var wait sync.WaitGroup
-		for range 2 { // at once; more would starve the cluster of CPU on a small machine
+		for range 2 { // more parallel starts would starve the cluster of CPU on a small machine
 			wait.Go(func() {
 				for i := range work {
 					b, err := startQuick(t.Context(), h, fmt.Sprintf("sixty-%s-%d", h.Name, i), "sixty")
@@ -213,10 +210,10 @@ func (l *lan) sixty(t *testing.T) func(t *testing.T) {
 	distinct(t, boxes)
 	for _, b := range boxes {
 		if a, err := netip.ParseAddr(b.ip4); err != nil || !netip.MustParsePrefix("10.99.0.128/25").Contains(a) || isTaken(b.ip4) {
-			t.Errorf("%s on %s has %q, which is a stranger's or outside of the range", b.name, b.host.Name, b.ip4)
+			t.Errorf("%s on %s has %q, which an external device uses or which is outside the range", b.name, b.host.Name, b.ip4)
 		}
 	}
-	// Each host met some, and says so.
+	// Each host has run into some of the addresses and reports them.
 	var known string
 	for _, h := range l.Hosts() {
 		eventually(t, 15*time.Second, func() error {
@@ -230,13 +227,13 @@ func (l *lan) sixty(t *testing.T) func(t *testing.T) {
 					return nil
 				}
 			}
-			return fmt.Errorf("status of %s names no stranger:\n%s", h.Name, out)
+			return fmt.Errorf("status of %s names no address of an external device:\n%s", h.Name, out)
 		})
 	}
 	h := l.Host(3)
 	_, err = start(t.Context(), h, "instead", "sixty", "--ip", known)
 	if err == nil || !strings.Contains(err.Error(), known) || !strings.Contains(err.Error(), "in use on the LAN") {
-		t.Errorf("--ip of a stranger: %v, want it refused with the reason", err)
+		t.Errorf("--ip of an external device: %v, want it refused with the reason", err)
 	}
 	h.Docker(t.Context(), "rm", "-f", "instead")
 	each(t, l.Hosts(), func(h *lab.Host) error { return removeAll(t.Context(), h, "sixty") })
@@ -265,13 +262,13 @@ func (l *lan) sixty(t *testing.T) func(t *testing.T) {
 				return err
 			})
 		}
-		t.Logf("no stranger is named %s after they are gone, or earlier", time.Since(gone).Round(time.Second))
+		t.Logf("status stopped naming the external devices within %s of their removal", time.Since(gone).Round(time.Second))
 		l.drop(t, "sixty", nil, lanSubnet4)
 	}
 }
 
-// refusals: what cannot work in this LAN, on this host or with this kernel is
-// said at once, with the cause and the remedy.
+// refusals checks that a configuration that cannot work in this LAN, on this host or with this kernel is rejected
+// immediately, with the cause and the remedy.
 func (l *lan) refusals(t *testing.T) {
 	h := l.Host(1)
 	before := snapshot(t, h)
@@ -333,7 +330,7 @@ func (l *lan) refusals(t *testing.T) {
 		if out, err := l.Host(2).Exec(t.Context(), "box", "get", fmt.Sprintf("http://%s:8082/", h.IP())); err == nil {
 			t.Errorf("the host answers on a published port: %s", out)
 		}
-		// By its own address, though, it is reached.
+		// The container is still reachable at its own address.
 		lab.Must(t)(l.machine.Exec(t.Context(), "ip", "address", "replace", "10.92.1.200/24", "dev", "eth0"))
 		defer l.machine.Exec(t.Context(), "ip", "address", "del", "10.92.1.200/24", "dev", "eth0")
 		eventually(t, 10*time.Second, func() error {
@@ -351,7 +348,7 @@ func (l *lan) refusals(t *testing.T) {
 	eventually(t, 15*time.Second, func() error { return unchanged(t.Context(), h, before) })
 }
 
-// commandsIn returns the commands of a page that stand below a text which ends so.
+// commandsIn returns the code blocks of a manual page that follow a paragraph ending in lead.
 func commandsIn(t *testing.T, page, lead string) []string {
 	t.Helper()
 	text, err := os.ReadFile(page)
@@ -366,8 +363,7 @@ func commandsIn(t *testing.T, page, lead string) []string {
 	return all
 }
 
-// migrate: the lines of docs/migrate.md work as they are written there, and
-// containers reach each other at every step.
+// migrate runs the commands from docs/migrate.md verbatim, and checks that containers reach each other at every step.
 func (l *lan) migrate(t *testing.T) {
 	const subnet = "192.168.7.0/24"
 	lines := [][]string{commandsIn(t, "../docs/migrate.md", "on host1:"), commandsIn(t, "../docs/migrate.md", "on host2:")}

@@ -18,8 +18,8 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// TestMachineVXLAN is what two hosts with a stock kernel must do: it loads what
-// it lacks by itself, and leaves nothing behind.
+// TestMachineVXLAN tests VXLAN on two hosts with a stock kernel. Missing modules must load automatically, and nothing
+// may be left behind.
 func TestMachineVXLAN(t *testing.T) {
 	s := newSite(t, lab.Config{Hosts: 2})
 	before := snapshots(t, s)
@@ -29,21 +29,20 @@ func TestMachineVXLAN(t *testing.T) {
 	t.Run("nothing-left", func(t *testing.T) { nothingLeft(t, s, before) })
 }
 
-// TestMachineFallback: a host moves behind a router, and its containers are reached
-// by the tunnels that only other kernels have: by nothing but these, as large as they
-// may be, untracked, and by both families where they carry both. A firewall that drops
-// them is named.
+// TestMachineFallback moves a host behind a router and tests the IPIP and GRE fallbacks, which need a stock kernel.
+// Containers must be reached only through the tunnel, at the full MTU, without connection tracking of the tunnel, and
+// over IPv6 if the tunnel supports it. A firewall that drops the tunnel packets must be reported.
 func TestMachineFallback(t *testing.T) {
 	r := &routes{site: newSite(t, lab.Config{Hosts: 2}), boxes: map[string][]*box{}}
 	r.forwardIPv6(t)
-	// What the kernel makes by itself once it has these kinds, in every namespace, stays: tunl0, gre0.
+	// Loading these modules permanently creates tunl0 and gre0 in every namespace, so load them before the snapshot.
 	lab.Must(t)(r.Host(1).Exec(t.Context(), "modprobe", "-a", "ipip", "ip_gre"))
 	before := snapshots(t, r.site)
 	var err error
 	if r.machine, err = r.Station(t.Context(), "machine", netip.MustParsePrefix(outside+"/24")); err != nil {
 		t.Fatal(err)
 	}
-	// What is inside: its first byte, protocol, and next header of IPv6.
+	// The filters match the inner packet by its first byte and its protocol or IPv6 next header.
 	for _, f := range []struct {
 		kind, subnet, number, echo, echo6 string
 		mtu                               int
@@ -62,7 +61,8 @@ func TestMachineFallback(t *testing.T) {
 			if err := native(t, a, b, ip4); err != nil {
 				t.Error(err)
 			}
-			// only: three echoes and their answers are in the tunnel, and nothing else shows their addresses.
+			// only checks that three pings and their replies use the tunnel, and that their addresses appear nowhere
+			// else.
 			only := func(echo, to string, header int) {
 				t.Helper()
 				seen := recorded(t, a.host, func() {
@@ -84,7 +84,7 @@ func TestMachineFallback(t *testing.T) {
 					}
 				}
 			})
-			// Without answers to ICMP the tunnel is needed, and does not get through either.
+			// Dropping ICMP forces the fallback to the tunnel, whose packets are also dropped.
 			lab.Must(t)(r.Host(1).Exec(t.Context(), "nft", "add table ip closed; add chain ip closed input { type filter hook input priority 0; }; "+
 				"add rule ip closed input ip protocol { 1, "+f.number+" } drop"))
 			says := []string{strings.ToUpper(f.kind) + " packets of", "let IP protocol " + f.number + " "}
@@ -102,9 +102,8 @@ func TestMachineFallback(t *testing.T) {
 	})
 }
 
-// Documentation/networking/ipvlan.rst of the kernel. That a host and what stands
-// on its own link do not meet is written in docs/lan.md; ipvlan.rst is silent
-// of the host, and of a switch that returns its frames.
+// ipvlanReach follows the kernel's Documentation/networking/ipvlan.rst, which does not cover the host or hairpin
+// switches. docs/lan.md states that a host does not reach the containers on its own interface.
 var ipvlanReach = []reach{
 	// 4.1: "packets are switched and queued to the master device to send out. In
 	// this mode the slaves will RX/TX multicast and broadcast." 5.1: "slaves can
@@ -112,28 +111,25 @@ var ipvlanReach = []reach{
 	{of: "l2 bridge",
 		straight: "+ + + + - + + + +",
 		hairpin:  "+ + + + ? + + + +"},
-	// 5.2: "port won't allow cross communication between slaves". Kernels hold only
-	// packets to one receiver to that.
+	// 5.2: "port won't allow cross communication between slaves". The kernel enforces this only for unicast.
 	{of: "l2 private",
 		straight: "- + + + - ! + + +",
 		hairpin:  "- + + + ? ! + + +"},
-	// 5.3: "port will offload switching functionality to the external entity as
-	// described in 802.1Qbg". Kernels do so for packets to one receiver only.
+	// 5.3: "port will offload switching functionality to the external entity as described in 802.1Qbg". The kernel does
+	// this only for unicast.
 	{of: "l2 vepa",
 		straight: "- + + + - ! + + +",
 		hairpin:  "+ + + + ? + + + +"},
-	// 4.2: "routing from that instance [of the master] will be used before packets
-	// are queued on the outbound device. In this mode the slaves will not receive
-	// nor can send multicast / broadcast traffic." Machines of the LAN have routes
-	// to the containers here, as docs/lan.md asks for.
+	// 4.2: "routing from that instance [of the master] will be used before packets are queued on the outbound device.
+	// In this mode the slaves will not receive nor can send multicast / broadcast traffic." In this test, external
+	// devices have routes to the containers, as docs/lan.md requires.
 	{of: "l3 bridge", straight: "+ + + + - - - - -"},
 	// 4.3: "very similar to the L3 mode except that iptables (conn-tracking) works".
 	{of: "l3s bridge", straight: "+ + + + - - - - -"},
 }
 
-// TestMachineLAN is what a kernel must have for the modes of a LAN: ipvlan in all
-// its modes and flags, VLANs, and networks without a parent. Who reaches whom is
-// what is written of the mode.
+// TestMachineLAN tests the LAN features that need a stock kernel: all ipvlan modes and flags, VLANs, and networks
+// without a parent. Reachability must match the documentation of each mode.
 func TestMachineLAN(t *testing.T) {
 	l := newLAN(t, 4*time.Second, 250*time.Millisecond)
 	l.stays(t)
@@ -153,8 +149,8 @@ func TestMachineLAN(t *testing.T) {
 	t.Run("nothing-left", func(t *testing.T) { l.leaves(t) })
 }
 
-// routed is holds of a network whose containers are routed by their hosts. The
-// hosts of the cluster know the way to all, the machine and the router are told.
+// routed is like checkReach for a network whose containers are routed by their hosts. Cluster hosts learn the routes
+// automatically; the external device and the router get static routes.
 func (l *lan) routed(t *testing.T, r reach, args []string) {
 	network := "reach-" + strings.ReplaceAll(r.of, " ", "-")
 	l.visit(t, network, append(args, "--subnet", routedSubnet), []string{"A", "B", "C"}, []string{routedSubnet}, func(boxes map[string]*box) {
@@ -167,8 +163,7 @@ func (l *lan) routed(t *testing.T, r reach, args []string) {
 	})
 }
 
-// vlans: a network with a VLAN as its parent reaches machines in that VLAN, by
-// one tag and by two, and no other.
+// vlans checks that a network with a VLAN parent, with one or two tags, reaches the devices in that VLAN and no others.
 func (l *lan) vlans(t *testing.T) {
 	mate := l.station(t, "mate")
 	stations := map[string]*lab.Station{"machine": l.machine, "outsider": l.router, "mate": mate}
@@ -208,8 +203,8 @@ func (l *lan) vlans(t *testing.T) {
 	}
 }
 
-// tag makes the guest's interface, of which each number is a VLAN, where it is
-// missing, with the guest's addresses.
+// tag creates the participant's VLAN interface if it is missing, with one tag for each number in its name, and adds the
+// participant's addresses.
 func (g guest) tag(t *testing.T, s *lab.Station) {
 	t.Helper()
 	script := []string{"ip link set eth0 up"}
@@ -222,8 +217,8 @@ func (g guest) tag(t *testing.T, s *lab.Station) {
 	lab.Must(t)(s.Exec(t.Context(), "sh", "-ec", strings.Join(script, "\n")))
 }
 
-// TestMachineBGP: routers are told of the blocks of ipvlan's routed modes, too, so that
-// containers are reached natively from both sides of one, and from other subnets.
+// TestMachineBGP checks that the blocks of routed ipvlan modes are announced over BGP, so that containers are reached
+// natively across a router and from other subnets.
 func TestMachineBGP(t *testing.T) {
 	for name, f := range fabrics {
 		t.Run(name, func(t *testing.T) {
@@ -254,7 +249,7 @@ func (f fabric) ipvlan(t *testing.T) {
 		r.learnt(t, 2)
 		return r.boxes[mode][0], r.boxes[mode][1]
 	}
-	// meet: the containers and the machine reach each other, and nobody says otherwise.
+	// meet checks that the containers and the external device reach each other, and that status agrees.
 	meet := func(a, b *box) {
 		t.Helper()
 		for _, way := range []struct {
@@ -287,7 +282,7 @@ func (f fabric) ipvlan(t *testing.T) {
 		t.Errorf("host2 is not reached by way of the router: %s", out)
 	}
 
-	// What a host holds no more is led there no more.
+	// The route to a released block is withdrawn.
 	removeBoxes(t, b)
 	r.removeNetwork(t, "l3", b.host)
 	r.learnt(t, 1)
@@ -296,8 +291,8 @@ func (f fabric) ipvlan(t *testing.T) {
 	}
 }
 
-// TestMachineClock: all goes on while the clock jumps, and nobody says that anything is wrong. Only an emulated machine has a clock
-// to play with.
+// TestMachineClock checks that clock jumps neither disturb traffic nor cause problem reports. It needs an emulated
+// machine, whose clock it can set.
 func TestMachineClock(t *testing.T) {
 	if vendor, _ := os.ReadFile("/sys/class/dmi/id/sys_vendor"); !strings.HasPrefix(string(vendor), "QEMU") {
 		t.Fatalf("this sets the machine's clock, and the machine is by %q: run it by lab machine", vendor)
@@ -314,7 +309,7 @@ func TestMachineClock(t *testing.T) {
 				}
 			}
 			set(begun.Add(jump))
-			defer func() { set(begun.Round(0).Add(time.Since(begun))) }() // time.Since goes by the clock that never jumps
+			defer func() { set(begun.Round(0).Add(time.Since(begun))) }() // time.Since uses the monotonic clock
 			late := run(t, s.Host(2), "late", "app")
 			for _, to := range []*box{boxes[1], late} {
 				eventually(t, 30*time.Second, func() error { return asked(boxes[0].exec).reaches(t, to.ip4) })
@@ -332,8 +327,8 @@ func TestMachineClock(t *testing.T) {
 	}
 }
 
-// TestMachineLANFaults is what needs VLANs and ipvlan of the kernel: devices that
-// isthmus makes, and their ends, and what a parent cannot be twice.
+// TestMachineLANFaults tests the faults that need kernel support for VLANs and ipvlan: the life cycle of VLAN
+// interfaces that isthmus creates, and conflicting uses of one parent.
 func TestMachineLANFaults(t *testing.T) {
 	l := newLAN(t, 0, 0)
 	before := snapshots(t, l.site)
@@ -342,15 +337,15 @@ func TestMachineLANFaults(t *testing.T) {
 	t.Run("nothing-left", func(t *testing.T) { nothingLeft(t, l.site, before) })
 }
 
-// devices lists the links of a host that are called so.
+// devices returns the interfaces of a host that have the given name.
 func devices(t *testing.T, h *lab.Host, name string) string {
 	t.Helper()
 	return lab.Must(t)(h.Exec(t.Context(), "sh", "-c", "ip -br link | awk '{print $1}' | grep '^"+name+"@' || true"))
 }
 
-// vlanDevice: what isthmus made comes back when it is deleted, and after a boot,
-// with the running containers, and goes with its last network. What the user made
-// stays.
+// vlanDevice checks that a VLAN interface created by isthmus is restored, together with the running containers, after
+// deletion and after a reboot, and that it is removed with its last network. An interface that the user created must
+// stay.
 func (l *lan) vlanDevice(t *testing.T) {
 	const subnet, users = "10.98.50.0/24", "10.98.60.0/24"
 	one := l.Host(1)
@@ -395,7 +390,7 @@ func (l *lan) vlanDevice(t *testing.T) {
 	lab.Must(t)(one.Exec(t.Context(), "ip", "link", "del", "eth0.60"))
 }
 
-// ipvlanParent: a parent has one mode of ipvlan, and host_access works in it.
+// ipvlanParent checks that a parent supports only one ipvlan mode at a time, and that host_access works with ipvlan.
 func (l *lan) ipvlanParent(t *testing.T) {
 	const subnet = "10.98.70.0/24"
 	one := l.Host(1)
@@ -437,7 +432,7 @@ func (l *lan) ipvlanParent(t *testing.T) {
 	}
 }
 
-// TestMachineMTU is TestMTU for what only other kernels have: their own WireGuard, and ipvlan.
+// TestMachineMTU repeats TestMTU for features that need a stock kernel: kernel WireGuard and ipvlan.
 func TestMachineMTU(t *testing.T) {
 	ipvlan := []sortOfNetwork{{name: "ipvlan", options: "-o mode=ipvlan -o parent=eth0", six: 1280, lan: true}}
 	transfer(t, lab.Config{Hosts: 2}, slices.Concat(sortsEncrypted, ipvlan), usualWidths)

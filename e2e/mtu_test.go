@@ -14,11 +14,11 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// A sortOfNetwork is a kind of network that big transfers are tried in.
+// An mtuNetwork is a network configuration in which large transfers are tested.
 type sortOfNetwork struct {
 	name, options string
-	six           int  // what links and paths over IPv4 must carry for IPv6 in it
-	tunnel, lan   bool // six is 20 more over IPv6; nobody measures its paths
+	six           int  // smallest MTU of an IPv4 underlay that allows IPv6 in the network
+	tunnel, lan   bool // tunnel: an IPv6 underlay needs 20 bytes more; lan: paths are not probed
 }
 
 func (n sortOfNetwork) overlay() bool { return !strings.Contains(n.options, "mode=") }
@@ -39,12 +39,12 @@ var (
 	}
 )
 
-// A width is what lies between two hosts, in bytes.
+// An mtuSetup describes the MTUs between two hosts, in bytes.
 type width struct {
 	link   int
-	other  int // the link of the second host, if that has less
-	route  int // the mtu of their routes to each other
-	silent int // the switch drops what is larger
+	other  int // interface MTU of the second host, if it is lower
+	route  int // MTU of the routes between the hosts
+	silent int // the switch silently drops larger packets
 }
 
 func (w width) String() string {
@@ -56,22 +56,22 @@ func (w width) least() int {
 	return slices.Min(slices.DeleteFunc([]int{w.link, w.other, w.route, w.silent}, func(n int) bool { return n == 0 }))
 }
 
-// usualWidths are two rounds: of networks without room for IPv6, and of those with it.
+// usualMTUSetups has two rounds: MTUs that are too low for IPv6 in the networks, and MTUs that allow it.
 var usualWidths = [][]width{
 	{{link: 1280}, {link: 1340}, {link: 1500, silent: 1280}},
 	{{link: 1500, silent: 1430}, {link: 1450}, {link: 1460}, {link: 1492}, {link: 9001}, {link: 1500, other: 1450}, {link: 1500, route: 1400}},
 }
 
-// transfers are two hosts with a container of each sort of network.
+// transfers is a site with two hosts, each with a container in every mtuNetwork.
 type transfers struct {
 	*site
 	sorts []sortOfNetwork
 	boxes map[string][]*box
-	made  int // networks so far
+	made  int // number of networks created so far
 }
 
-// TestMTU: 3 MB arrive both ways in each sort of network, whatever links and paths carry, and whether they did so before the
-// network was made or only later.
+// TestMTU checks that 3 MB transfers succeed in both directions in every kind of network, for various interface and
+// path MTUs that are set before or after the network is created.
 func TestMTU(t *testing.T) {
 	t.Parallel()
 	all := slices.Concat(usualWidths[0], usualWidths[1], []width{{link: 1500}, {link: 1500, silent: 1400}, {link: 9001, silent: 1500}, {link: 1500, route: 1400, silent: 1400}})
@@ -82,21 +82,22 @@ func TestMTU(t *testing.T) {
 	transfer(t, lab.Config{Hosts: 2}, slices.Concat(sortsInTheClear, sortsEncrypted), atLength(usualWidths, long))
 }
 
-// TestMTUOverIPv6 is the same between hosts that have no IPv4.
+// TestMTUOverIPv6 repeats TestMTU on an IPv6-only underlay.
 func TestMTUOverIPv6(t *testing.T) {
 	t.Parallel()
 	transfer(t, lab.Config{Hosts: 2, IPv6Underlay: true}, slices.Concat(sortsInTheClear[:1], sortsEncrypted[:2]),
 		[][]width{{{link: 1280}, {link: 1492}, {link: 1500, route: 1400}, {link: 1500, silent: 1380}}})
 }
 
-// transfer makes networks at the first width of each round, and keeps them for the others.
+// transfer creates the networks with the first setup of each round, and keeps them for the remaining setups of that
+// round.
 func transfer(t *testing.T, c lab.Config, sorts []sortOfNetwork, rounds [][]width) {
 	x := &transfers{site: newSite(t, c), sorts: sorts, boxes: map[string][]*box{}}
 	(&routes{site: x.site}).forwardIPv6(t)
 	var parts []part
 	for _, round := range rounds {
 		for i, w := range round {
-			parts = append(parts, part{map[bool]string{true: "made-at-", false: "then-"}[i == 0] + w.String(), func(t *testing.T) {
+			parts = append(parts, part{map[bool]string{true: "created-at-", false: "then-"}[i == 0] + w.String(), func(t *testing.T) {
 				x.become(t, w)
 				if i == 0 {
 					x.renew(t, w)
@@ -108,7 +109,7 @@ func transfer(t *testing.T, c lab.Config, sorts []sortOfNetwork, rounds [][]widt
 	runParts(t, parts)
 }
 
-// become gives links and path a width, and waits until the hosts have seen their links.
+// apply sets the interface and path MTUs, and waits until the hosts have noticed the new interface MTU.
 func (x *transfers) become(t *testing.T, w width) {
 	t.Helper()
 	if err := x.Heal(); err != nil {
@@ -119,7 +120,7 @@ func (x *transfers) become(t *testing.T, w width) {
 		if h.Index == 2 && w.other > 0 {
 			link = w.other
 		}
-		// Links cut long packets into segments, as real ones do, so that each is seen at its size.
+		// Make the interfaces segment GSO packets as a real NIC does, so that every packet has its wire size.
 		_, err := h.Exec(t.Context(), "sh", "-ec", fmt.Sprintf("ip link set eth0 gso_max_segs 1; ip route replace %s dev eth0 mtu %d", x.Host(3-h.Index).IP(), w.route))
 		if err != nil {
 			return err
@@ -135,7 +136,7 @@ func (x *transfers) become(t *testing.T, w width) {
 			return err
 		})
 	})
-	if drops := max(w.silent, w.other); drops > 0 { // a veth takes four bytes more than its MTU
+	if drops := max(w.silent, w.other); drops > 0 { // a veth accepts four bytes more than its MTU
 		if err := x.PathMTU(1, 2, drops); err != nil {
 			t.Fatal(err)
 		}
@@ -149,7 +150,8 @@ func (x *transfers) forIPv6(n sortOfNetwork) int {
 	return n.six
 }
 
-// renew makes the networks anew: with IPv6, too, unless that is refused for a good reason.
+// recreateNetworks recreates the networks. They include IPv6 unless the MTU is too low, in which case it checks the
+// error.
 func (x *transfers) renew(t *testing.T, w width) {
 	t.Helper()
 	for _, n := range x.sorts {
@@ -176,7 +178,7 @@ func (x *transfers) renew(t *testing.T, w width) {
 			args = strings.Fields(four)
 		}
 		for _, h := range x.Hosts() {
-			eventually(t, 2*time.Minute, func() error { // an emulated machine may take longer than a call may last
+			eventually(t, 2*time.Minute, func() error { // an emulated machine may exceed the timeout of a call
 				_, err := createNetwork(t.Context(), h, n.name, args...)
 				return err
 			})
@@ -193,12 +195,13 @@ func (x *transfers) renew(t *testing.T, w width) {
 	}
 }
 
-// refusedForPath: the first host gets a network, and the second is told why it does not.
+// refusedForPath creates a network on the first host, and checks that the second host rejects it because of the path
+// MTU.
 func (s *site) refusedForPath(t *testing.T, options, why string) {
 	t.Helper()
 	s.createNetwork(t, "wide", strings.Fields(options), s.Host(1))
 	defer s.removeNetwork(t, "wide", s.Host(1))
-	eventually(t, 30*time.Second, func() error { // it may not have heard of the first one yet
+	eventually(t, 30*time.Second, func() error { // the second host may not know of the first host's network yet
 		_, err := createNetwork(t.Context(), s.Host(2), "wide", strings.Fields(options)...)
 		if err == nil {
 			s.removeNetwork(t, "wide", s.Host(2))
@@ -209,17 +212,18 @@ func (s *site) refusedForPath(t *testing.T, options, why string) {
 	})
 }
 
-// arrive has 3 MB go there and back in each network. Where the width is too little for its IPv6, status has to say so.
+// checkTransfers sends 3 MB in both directions in each network. If the MTU is too low for IPv6 in a network, status
+// must report it.
 func (x *transfers) arrive(t *testing.T, w width) {
 	t.Helper()
 	if x.Host(1).IP().Is4() {
-		w.route = 0 // the wire carries more, in fragments
+		w.route = 0 // IPv4 fragments larger packets
 	}
 	x.measured(t, w.least())
 	for _, n := range x.sorts {
 		from, to := x.boxes[n.name][0], x.boxes[n.name][1]
 		if n.lan && w.silent > 0 {
-			continue // the LAN itself is broken, for all machines that have the MTU of their link
+			continue // the LAN itself is broken for every device that uses the interface MTU
 		}
 		addrs := strings.Fields(to.ip4 + " " + to.ip6)
 		if to.ip6 != "" && w.least() < x.forIPv6(n) && (n.overlay() || strings.Contains(n.options, "encrypt")) {
@@ -231,7 +235,7 @@ func (x *transfers) arrive(t *testing.T, w width) {
 				return err
 			})
 			if addrs = addrs[:1]; n.overlay() {
-				continue // it has one MTU for both families
+				continue // an overlay has one MTU for both families
 			}
 		}
 		for _, a := range addrs {
@@ -243,7 +247,8 @@ func (x *transfers) arrive(t *testing.T, w width) {
 	}
 }
 
-// measured waits until both hosts know what the path carries: neither goes on with less, from before.
+// awaitMeasuredMTU waits until both hosts have measured the path MTU, so that neither uses a lower value from the
+// previous setup.
 func (x *transfers) measured(t *testing.T, carries int) {
 	t.Helper()
 	for _, h := range x.Hosts() {
@@ -257,8 +262,9 @@ func (x *transfers) measured(t *testing.T, carries int) {
 	}
 }
 
-// TestMTUOfThirdHost: all hosts of an overlay follow a narrow path between two of them, whose bridges would else drop the
-// frames of the others. They do so for new containers, too, and until the path is wide again. A network that cannot follow is refused.
+// TestMTUOfThirdHost checks that all hosts of an overlay adopt a low path MTU between two of them, whose bridges would
+// otherwise drop frames from the other hosts. The lower MTU also applies to new containers, and lasts until the path
+// recovers. A network that cannot use the lower MTU is rejected.
 func TestMTUOfThirdHost(t *testing.T) {
 	t.Parallel()
 	s := newSite(t, lab.Config{Hosts: 3})
@@ -297,13 +303,14 @@ func TestMTUOfThirdHost(t *testing.T) {
 	have("1450")
 }
 
-// TestMTURemedy: what status advises for a narrow path ends the problem on both ends, and touches no container.
+// TestMTURemedy checks that the remedy for a low path MTU clears the problem on both hosts without changes to any
+// container.
 func TestMTURemedy(t *testing.T) {
 	t.Parallel()
 	s := newSite(t, lab.Config{Hosts: 2})
 	s.createNetwork(t, "app", []string{"--subnet", "10.48.0.0/24"})
 	boxes := s.oneOnEach(t, "app")
-	each(t, s.Hosts(), func(h *lab.Host) error { // see become
+	each(t, s.Hosts(), func(h *lab.Host) error { // see transfers.apply
 		_, err := h.Exec(t.Context(), "ip", "link", "set", "eth0", "gso_max_segs", "1")
 		return err
 	})

@@ -16,13 +16,13 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// A situation is a script for a host. It is run with networks of Docker's own on one host, and with those of isthmus on
-// another one, and containers see the same. Each line is a command of a shell.
+// A dnsScenario is a shell script with one command per line. It runs with Docker's own networks on one host and with
+// isthmus networks on another. Containers must get the same results on both.
 type situation struct{ name, script string }
 
-// The commands of the scripts, beside those of the host. What ask and see print is compared.
+// scenarioCommands defines the shell functions that scenarios use. The output of ask and see is compared.
 const situationCommands = `
-network() { docker network create $network "$@"; } # Docker's own, or of isthmus
+network() { docker network create $network "$@"; } # a Docker bridge or an isthmus network
 run() { name=$1; shift; docker run -d --name $name --hostname $name -v /opt/clients:/clients:ro "$@" lab/box box serve; }
 ask() { docker exec "$@"; } # in a container, until the answer is right
 see() { "$@"; }             # once
@@ -40,13 +40,13 @@ run proxy --network app --network-alias $(long) $(for n in $(seq 200); do echo -
 run asker --network app --dns $outside
 ask asker box query web WEB web.app web.APP nobody.app asker $(id web) $(id web).app
 ask asker box query www Www.app shop.example.com shop.example.com.app shop-1.example.com shop-200.example.com
-# Names and types of records that others have.
+# External names and other record types.
 ask asker box query nobody example.com www.example.com
 ask asker box query --type PTR,MX,SOA,NS,TXT,CAA,SRV,HTTPS,ANY shop.example.com example.com
-# Ways to ask.
+# TCP and EDNS.
 ask asker box query --tcp --type A,AAAA,PTR,MX,TXT web www nobody example.com
 ask asker box query --size 4096 --type A,AAAA,PTR,MX,TXT web www nobody example.com
-# Too much for a small packet.
+# Answers that exceed a small packet.
 ask asker box query $(long)
 ask asker box query --size 1232 $(long)
 ask asker /clients/glibc web web.app shop.example.com nobody example.com asker localhost
@@ -54,7 +54,7 @@ ask asker /clients/musl web web.app shop.example.com nobody example.com asker lo
 see docker run --rm --network app lab/box box query web
 see docker run --rm --network container:asker lab/box box query web example.com`},
 
-	{"what changes", `
+	{"container changes", `
 network app
 run web --network app --network-alias www
 run asker --network app
@@ -217,7 +217,7 @@ ask asker /clients/musl web example.com
 kill $(cat /tmp/dnsmasq)`},
 }
 
-// TestNamesCompare: containers see what they would see with Docker alone.
+// TestNamesCompare checks that name resolution in containers gives the same results as with Docker alone.
 func TestNamesCompare(t *testing.T) {
 	s := newSite(t, lab.Config{Hosts: 2})
 	clients := map[string][]byte{"glibc": compileClient(t, "gcc"), "musl": compileClient(t, "musl-gcc")}
@@ -237,7 +237,7 @@ func TestNamesCompare(t *testing.T) {
 	runAllParts(t, parts)
 }
 
-// compileClient makes a program that looks up names by getaddrinfo of a C library.
+// compileClient builds a program that resolves names with the getaddrinfo function of a C library.
 func compileClient(t *testing.T, compiler string) []byte {
 	t.Helper()
 	file := filepath.Join(t.TempDir(), "client")
@@ -290,7 +290,7 @@ func (c situation) compare(t *testing.T, alone, isthmus *lab.Host) {
 	}
 }
 
-// run does something with each line of the script.
+// run calls do for each line of the script.
 func (c situation) run(do func(line string, compared bool) error) error {
 	for line := range strings.Lines(strings.TrimSpace(c.script)) {
 		if line = strings.TrimSpace(line); strings.HasPrefix(line, "#") {
@@ -303,8 +303,8 @@ func (c situation) run(do func(line string, compared bool) error) error {
 	return nil
 }
 
-// runLine runs a line on a host, and returns what it printed, with names instead of addresses and ids. What fails in a
-// container is an answer, too.
+// runLine runs a line on a host and returns its output, with addresses and IDs replaced by names. A failure inside a
+// container counts as output.
 func runLine(t *testing.T, h *lab.Host, network, line string) (string, error) {
 	const known = `docker inspect -f '{{$c := .}}{{slice .Id 0 12}} {{.Name}} {{range $n, $e := .NetworkSettings.Networks}}
 		{{with $e.IPAddress}}{{.}} {{$c.Name}}@{{$n}} {{end}}{{with $e.GlobalIPv6Address}}{{.}} {{$c.Name}}@{{$n}} {{end}}{{end}}' $(docker ps -aq)`
@@ -337,7 +337,7 @@ func runLine(t *testing.T, h *lab.Host, network, line string) (string, error) {
 	return strings.Join(lines, "\n"), nil
 }
 
-// clearHost removes what a situation made.
+// clearHost removes the containers and networks that a scenario created.
 func clearHost(h *lab.Host) error {
 	const containers = `docker ps -a --format '{{.Names}}' | grep -vx outside | xargs -r docker rm -f`
 	if _, err := h.Exec(context.Background(), "sh", "-c", containers); err != nil {

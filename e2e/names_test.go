@@ -14,22 +14,22 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// nameTime is within which a change is known on all hosts.
+// nameTime is the time within which a change must be visible on all hosts.
 const nameTime = 2 * time.Second
 
-// TestNames: containers find each other by name on all hosts, and everything else as without isthmus.
-// The engine of one host remaps users, whose sandboxes refuse some rules.
+// TestNames checks that containers resolve each other by name across hosts, and that all other names resolve as they do
+// without isthmus. One engine uses user namespace remapping, whose sandboxes reject some rules.
 func TestNames(t *testing.T) { names(t, newSite(t, lab.Config{Hosts: 3, Remapped: 3})) }
 
 func names(t *testing.T, s *site) {
 	s.createNetwork(t, "app", []string{"--subnet", "10.90.0.0/24", "--ipv6", "--subnet", "fd90::/64"})
 	defer s.removeNetwork(t, "app")
 	runParts(t, []part{
-		{"find", func(t *testing.T) { find(t, s) }},
+		{"lookup", func(t *testing.T) { find(t, s) }},
 		{"order", func(t *testing.T) { nameOrder(t, s) }},
 		{"internal", func(t *testing.T) { internal(t, s) }},
 		{"healthy", func(t *testing.T) { healthy(t, s) }},
-		{"plugin-ends", func(t *testing.T) { pluginEnds(t, s) }},
+		{"plugin-killed", func(t *testing.T) { pluginEnds(t, s) }},
 		{"plugin-stopped", func(t *testing.T) { pluginStopped(t, s) }},
 		{"changes", func(t *testing.T) { nameChanges(t, s) }},
 		{"live-restore", func(t *testing.T) { liveRestore(t, s) }},
@@ -38,7 +38,7 @@ func names(t *testing.T, s *site) {
 	})
 }
 
-// found is what the resolver in a container says of a name.
+// A lookupResult is the answer of the resolver in a container for one name.
 type found struct {
 	Name  string
 	Time  time.Time
@@ -46,7 +46,7 @@ type found struct {
 	Found []string
 }
 
-// is compares it with what is wanted: these addresses, sorted, or that there is no such name.
+// is returns an error unless the result has exactly these sorted addresses. Without addresses, the name must not exist.
 func (f found) is(addrs []string) error {
 	if !slices.Equal(f.Found, addrs) || (f.Code == "NOERROR") != (len(addrs) > 0) {
 		return fmt.Errorf("%s is %s %v, want %v", f.Name, f.Code, f.Found, addrs)
@@ -54,7 +54,8 @@ func (f found) is(addrs []string) error {
 	return nil
 }
 
-// finds waits until a container gets these answers for a name; without any, until there is no such name.
+// awaitLookup waits until a container gets these answers for a name. Without answers, it waits until the name does not
+// exist.
 func (b *box) finds(t *testing.T, name string, answers ...string) {
 	t.Helper()
 	slices.Sort(answers)
@@ -71,7 +72,7 @@ func (b *box) finds(t *testing.T, name string, answers ...string) {
 	})
 }
 
-// A watcher asks for names in a container all the time.
+// A watcher continuously resolves names in a container.
 type watcher struct {
 	box *box
 	*session
@@ -82,7 +83,7 @@ func (b *box) watch(t *testing.T, names ...string) watcher {
 	return watcher{b, b.begin(t, append([]string{"box", "lookup", "--watch", "20ms"}, names...)...)}
 }
 
-// history returns all answers for a name that differed from the one before.
+// history returns each answer for a name that differed from the previous answer.
 func (w watcher) history(name string) ([]found, error) {
 	lines, err := w.lines()
 	var out []found
@@ -101,7 +102,7 @@ func (w watcher) history(name string) ([]found, error) {
 	return out, err
 }
 
-// now compares the newest answer.
+// now compares the latest answer for a name with the given answers.
 func (w watcher) now(name string, answers ...string) error {
 	all, err := w.history(name)
 	if err != nil {
@@ -147,17 +148,17 @@ func find(t *testing.T, s *site) {
 		t.Errorf("--add-host: %s", out)
 	}
 
-	// A name that the container gave to another one itself is Docker's affair, whoever else bears it.
+	// Docker resolves a --link alias, even if other containers have the same name.
 	linked := run(t, host3, "linked", "app", "--link", "asker:web")
 	linked.finds(t, "web", asker.ip4, asker.ip6)
 	linked.finds(t, "web2", two.ip4, two.ip6)
 	removeBoxes(t, linked)
 
-	// Another network, of Docker's own: its names come from Docker's resolver.
+	// Names in a Docker bridge network come from Docker's resolver.
 	lab.Must(t)(host3.Docker(t.Context(), "network", "connect", "local", "asker"))
 	asker.finds(t, "near", near.ip4)
 	asker.finds(t, "web1", one.ip4, one.ip6)
-	// Off the network of isthmus, nothing of it is left in the container.
+	// After the container leaves the isthmus network, nothing of isthmus remains in its sandbox.
 	lab.Must(t)(host3.Docker(t.Context(), "network", "disconnect", "app", "asker"))
 	asker.finds(t, "web1")
 	asker.finds(t, "near", near.ip4)
@@ -169,7 +170,8 @@ func find(t *testing.T, s *site) {
 	})
 }
 
-// nameOrder: of two projects that meet in a shared network, each finds its own db, also with the first thing that it does.
+// nameOrder checks that two projects that share a network each resolve their own db, even in the first query of a new
+// container.
 func nameOrder(t *testing.T, s *site) {
 	host := s.Host(3)
 	s.createNetwork(t, "own", []string{"--subnet", "10.93.0.0/24"})
@@ -208,7 +210,7 @@ func nameOrder(t *testing.T, s *site) {
 	}
 }
 
-// internal: a network without a way out has names, too.
+// internalNames checks that service discovery works in an internal network.
 func internal(t *testing.T, s *site) {
 	s.createNetwork(t, "inner", []string{"--subnet", "10.92.0.0/24", "--internal"})
 	boxes := s.oneOnEach(t, "inner")
@@ -218,7 +220,8 @@ func internal(t *testing.T, s *site) {
 	s.removeNetwork(t, "inner")
 }
 
-// healthy: who is not, is left out while others are.
+// healthFiltering checks that unhealthy containers are omitted from answers as long as a healthy container has the
+// name.
 func healthy(t *testing.T, s *site) {
 	check := []string{"--network-alias", "web", "--health-cmd", "test -e /well", "--health-interval", "500ms", "--health-retries", "1"}
 	one, two := run(t, s.Host(1), "one", "app", check...), run(t, s.Host(2), "two", "app", check...)
@@ -242,8 +245,8 @@ func isHealthy(t *testing.T, b *box) error {
 	return err
 }
 
-// pluginStopped: the containers of a host whose plugin was stopped are found although it has long been missed, but after
-// others that have the same name.
+// pluginStopped checks that the containers of a host whose plugin is stopped still resolve after the host is marked as
+// failed, unless a container on a live host has the same name.
 func pluginStopped(t *testing.T, s *site) {
 	h := s.Host(1)
 	far := run(t, h, "far", "app", "--network-alias", "web")
@@ -261,8 +264,8 @@ func pluginStopped(t *testing.T, s *site) {
 	asker.finds(t, "web", far.ip4, far.ip6, other.ip4, other.ip6)
 }
 
-// pluginEnds: names of the own host are answered all the time, at the latest when a client asks again; those of others when
-// the plugin is back.
+// pluginKilled kills the plugin. Local names must keep resolving, with at most one retry by the client. Remote names
+// must resolve again when the plugin is back.
 func pluginEnds(t *testing.T, s *site) {
 	far := run(t, s.Host(1), "far", "app")
 	near := run(t, s.Host(3), "near", "app")
@@ -270,7 +273,7 @@ func pluginEnds(t *testing.T, s *site) {
 	defer removeBoxes(t, far, near, asker)
 	asker.finds(t, "far", far.ip4, far.ip6)
 	w := asker.watch(t, "far", "near")
-	kill(t, s.Host(3)) // until the next one answers
+	kill(t, s.Host(3)) // returns when the new process responds
 	back := time.Now()
 	eventually(t, 2*nameTime, func() error { return w.now("far", far.ip4, far.ip6) })
 	all, err := w.history("far")
@@ -285,7 +288,7 @@ func pluginEnds(t *testing.T, s *site) {
 	if all, err = w.history("near"); err != nil {
 		t.Fatal(err)
 	}
-	// A query that the plugin had in hand is lost with it, and clients ask again.
+	// A query that the plugin was handling is lost, and the client retries.
 	lost := 0
 	for _, f := range all {
 		if strings.Contains(f.Code, "i/o timeout") {
@@ -299,7 +302,8 @@ func pluginEnds(t *testing.T, s *site) {
 	}
 }
 
-// liveRestore: an engine that is started again below running containers has a new socket.
+// liveRestore checks that isthmus reconnects to the new socket of an engine that restarts while containers keep
+// running.
 func liveRestore(t *testing.T, s *site) {
 	h := s.Host(2)
 	const config = "/etc/docker/daemon.json"
@@ -310,7 +314,7 @@ func liveRestore(t *testing.T, s *site) {
 			t.Fatal(err)
 		}
 	}
-	restart() // to begin with it
+	restart() // activates live-restore
 	steady := run(t, h, "steady", "app")
 	asker := run(t, s.Host(1), "asker", "app")
 	restart()
@@ -328,19 +332,19 @@ func liveRestore(t *testing.T, s *site) {
 	steady.finds(t, "late", late.ip4, late.ip6)
 }
 
-// withoutSocket: others are still found there. Engines from 29 on tell the container's name without the socket; of older
-// ones, the host tells what it cannot do.
+// withoutSocket checks that a host without access to the engine's socket still resolves remote names. Engine 29 and
+// later pass container names to the driver without the socket. With older engines, status must report the limitation.
 func withoutSocket(t *testing.T, s *site) {
 	h := s.Host(3)
 	setPlugin(t, h, "docker.source=/dev/null")
 	silent, far := run(t, h, "silent", "app"), run(t, s.Host(1), "far", "app")
 	defer removeBoxes(t, silent, far)
 	silent.finds(t, "far", far.ip4, far.ip6)
-	var api int // which a build of one's own says as well
+	var api int // custom builds also report the API version
 	if _, err := fmt.Sscanf(docker(t, h, "version", "-f", "{{.Server.APIVersion}}"), "1.%d", &api); err != nil {
 		t.Fatal(err)
 	}
-	telling := api >= 52 // that of engine 29
+	telling := api >= 52 // the API version of engine 29
 	if telling {
 		far.finds(t, "silent", silent.ip4, silent.ip6)
 	}
@@ -356,13 +360,13 @@ func withoutSocket(t *testing.T, s *site) {
 	far.finds(t, "silent", silent.ip4, silent.ip6)
 }
 
-// setPlugin changes a setting as the manual says.
+// setPlugin changes a plugin setting in the way that the manual describes.
 func setPlugin(t *testing.T, h *lab.Host, setting string) {
 	t.Helper()
 	lab.Must(t)(h.Exec(t.Context(), "sh", "-ec", "docker plugin disable -f isthmus; docker plugin set isthmus "+setting+"; docker plugin enable isthmus"))
 }
 
-// namesOff: with NAMES=off, a host neither tells names nor has anything in its containers.
+// namesOff checks that a host with NAMES=off neither publishes names nor puts a resolver in its containers.
 func namesOff(t *testing.T, s *site) {
 	h := s.Host(3)
 	setPlugin(t, h, "NAMES=off")
@@ -378,7 +382,8 @@ func namesOff(t *testing.T, s *site) {
 	quiet.finds(t, "far", far.ip4, far.ip6)
 }
 
-// ofNames lists what the plugin has in the namespace of a container to be asked for names: sockets, and on older kernels rules.
+// resolverObjects lists what the plugin has created for DNS in the sandbox of a container: sockets and, on older
+// kernels, rules.
 func ofNames(t *testing.T, b *box) string {
 	t.Helper()
 	return strings.TrimSpace(lab.Must(t)(b.host.Exec(t.Context(), "sh", "-ec", `pid=$(docker inspect -f '{{.State.Pid}}' `+b.name+`)
@@ -386,14 +391,14 @@ func ofNames(t *testing.T, b *box) string {
 		nsenter -t "$pid" -n nft list tables | grep isthmus || true`)))
 }
 
-// nameChanges starts, removes, renames and reconnects containers at random, and cuts hosts off. After each change, every
-// host has exactly the right answer for all names.
+// nameChanges randomly starts, removes, renames and reconnects containers, and partitions hosts. After each change,
+// every host must have exactly the right answer for all names.
 func nameChanges(t *testing.T, s *site) {
 	seed := uint64(time.Now().UnixNano())
 	t.Logf("seed %d", seed)
 	c := &changer{t: t, site: s, r: rand.New(rand.NewPCG(seed, 0)), longest: map[string]time.Duration{}}
 	asked := slices.Concat(containerNames, aliases)
-	// Docker's resolver asks outside for what it does not know, and says nothing if nobody answers there.
+	// Docker's resolver forwards unknown names upstream, and does not reply if the upstream server is unreachable.
 	for _, b := range s.oneOnEach(t, "app", "--dns", "127.0.0.1") {
 		b.begin(t, "box", "dns", "--deny")
 		c.watchers = append(c.watchers, b.watch(t, asked...))
@@ -433,11 +438,11 @@ type changer struct {
 	r        *rand.Rand
 	watchers []watcher
 	boxes    []*named
-	apart    *lab.Host // is cut off from the others
+	apart    *lab.Host // the partitioned host, if any
 	longest  map[string]time.Duration
 }
 
-// change does one thing, and says what.
+// change makes one random change and returns its description.
 func (c *changer) change() string {
 	t, s := c.t, c.site
 	t.Helper()
@@ -454,7 +459,7 @@ func (c *changer) change() string {
 		if err := s.Isolate(c.apart.Index); err != nil {
 			t.Fatal(err)
 		}
-		return "cut off " + c.apart.Name
+		return "partition " + c.apart.Name
 	case c.apart != nil && n < 8:
 		was := c.apart
 		c.apart = nil
@@ -464,7 +469,7 @@ func (c *changer) change() string {
 		return "connect " + was.Name
 	case len(c.boxes) == 0 || len(free) > 0 && n < 10:
 		b := &named{aliases: some()}
-		args := []string{"--hostname", "steady"} // else it bears its first name for ever
+		args := []string{"--hostname", "steady"} // otherwise the first name would remain as the host name
 		for _, a := range b.aliases {
 			args = append(args, "--network-alias", a)
 		}
@@ -497,7 +502,8 @@ func (c *changer) change() string {
 	}
 }
 
-// settle waits until every host answers as it should. A host that is cut off is seen as failed only after some time.
+// settle waits until every host gives the expected answers. Detecting a partitioned host as failed takes longer than
+// other changes.
 func (c *changer) settle(what string) {
 	t := c.t
 	t.Helper()
@@ -519,7 +525,7 @@ func (c *changer) settle(what string) {
 	c.longest[what] = max(c.longest[what], took.Round(10*time.Millisecond))
 }
 
-// want lists the addresses that a host should find for a name.
+// want returns the addresses to which a name must resolve on a host.
 func (c *changer) want(on *lab.Host, name string) (addrs []string) {
 	for _, b := range c.boxes {
 		if (b.host == c.apart) != (on == c.apart) {

@@ -17,32 +17,33 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// A nightFault is what goes wrong, what each of three hosts says of it, and how it ends.
+// A diagnosedFault describes how to inject a fault, what each of three hosts must report, and how the fault ends.
 type nightFault struct {
 	name string
 	do   []func() error
-	says [3]string // for each host, a pattern of the codes of its causes in their order; off: it has no plugin to ask
-	// typed is the host whose first remedy is typed as it is printed, and has to heal. byHand is what a person has to do in its
-	// place, or, with typed, what is left then.
+	says [3]string // per host, a pattern for the codes of its root causes in order, or off if its plugin is down
+	// remedyOn is the host whose first remedy is run as printed and must fix the fault. manual lists the steps that an
+	// operator has to take instead of that remedy or in addition to it.
 	typed  int
 	byHand []func() error
-	undo   []func() error // what made the fault, where the remedy heals without that
+	undo   []func() error // removes the injected fault if the remedy only works around it
 }
 
 const off = "(off)"
 
-// night is three hosts with an overlay, and a published port.
+// diagnosisLab is a site with three hosts, an overlay network and a published port.
 type night struct {
 	*site
 	boxes []*box
-	ill   bool // since a fault that did not end
+	ill   bool // an earlier fault has not been cleared
 }
 
-// TestNight: status, doctor, the page and the metrics agree about each fault, name its cause and nothing else, and the remedy heals
-// it or says what is left to a person. The table has two halves, since most of its time is waiting.
+// TestFaultDiagnosis checks that status, doctor, the status page and the metrics agree on each fault and report only
+// its cause. The remedy must fix the fault or say what the operator has to do. The faults are split into two parallel
+// halves because most of the time is spent waiting.
 func TestNight(t *testing.T) {
 	t.Parallel()
-	for name, faults := range map[string]func(*night, *testing.T) []nightFault{"hosts": (*night).ofHosts, "ways": (*night).ofWays} {
+	for name, faults := range map[string]func(*night, *testing.T) []nightFault{"hosts": (*night).ofHosts, "paths": (*night).ofWays} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			n := &night{site: newSite(t, lab.Config{Hosts: 3}, "METRICS=127.0.0.1:7951")}
@@ -55,24 +56,24 @@ func TestNight(t *testing.T) {
 				}
 				return err
 			})
-			parts := []part{{"silent", n.silent}}
+			parts := []part{{"no-fault", n.silent}}
 			for _, f := range faults(n, t) {
 				parts = append(parts, part{f.name, func(t *testing.T) { n.suffer(t, f) }})
 			}
-			if name == "hosts" { // which is the shorter half
-				parts = append(parts, part{"mistaken", n.mistaken})
+			if name == "hosts" { // the shorter half
+				parts = append(parts, part{"misapplied-remedies", n.mistaken})
 			}
 			runAllParts(t, parts)
 		})
 	}
 }
 
-// silent: without a fault nobody says anything, however often they are asked.
+// noFault checks that healthy hosts report no problems in repeated queries.
 func (n *night) silent(t *testing.T) {
 	n.well(t)
 	for i := range atLength(5, 100) {
 		if err := n.agree(t, [3]string{}); err != nil {
-			t.Fatalf("look %d: %v", i+1, err)
+			t.Fatalf("query %d: %v", i+1, err)
 		}
 	}
 }
@@ -87,13 +88,13 @@ func (n *night) suffer(t *testing.T, f nightFault) {
 		}
 	}
 	if n.ill {
-		t.Fatal("the fault before has not ended")
+		t.Fatal("the previous fault has not been cleared")
 	}
 	n.ill = true
 	all(f.do)
 	begun := time.Now()
 	if err := retry(75*time.Second, time.Second, func() error { return n.agree(t, f.says) }); err != nil {
-		t.Error(err) // and go on: the next fault needs hosts that are well
+		t.Error(err) // continue, because the next fault needs healthy hosts
 	}
 	t.Logf("all agree after %.0f s", time.Since(begun).Seconds())
 	for i, h := range n.Hosts() {
@@ -111,7 +112,8 @@ func (n *night) suffer(t *testing.T, f nightFault) {
 	}
 }
 
-// heedFirst types the command of the first problem of a host, where that says. One that asks another host is followed there.
+// runFirstRemedy runs the remedy command of a host's first problem on the host that the remedy names. If the remedy is
+// to run doctor on another host, it follows that host's first remedy.
 func (n *night) heedFirst(t *testing.T, h *lab.Host) {
 	t.Helper()
 	found, err := (&doctored{n.site, h}).finds(t.Context())
@@ -136,7 +138,7 @@ func (n *night) heedFirst(t *testing.T, h *lab.Host) {
 	}
 }
 
-// well waits until nobody has a problem, containers reach each other, and their ports are reached.
+// awaitHealthy waits until no host reports a problem, containers reach each other, and published ports are reachable.
 func (n *night) well(t *testing.T) {
 	t.Helper()
 	eventually(t, 75*time.Second, func() error {
@@ -157,7 +159,7 @@ func (n *night) well(t *testing.T) {
 	n.ill = false
 }
 
-// diagnosis is a part of problem.Problem.
+// diagnosis is a subset of problem.Problem.
 type diagnosis struct {
 	Remedy, Run, On string
 	Hosts           []struct{ Name string }
@@ -168,7 +170,7 @@ var (
 	codeInMetrics = regexp.MustCompile(`(?m)^isthmus_problems_by_code\{code="([^"]*)"`)
 )
 
-// agree compares all that the hosts say with what they should.
+// checkReports compares status, doctor, the status page and the metrics of each host with the expected problem codes.
 func (n *night) agree(t *testing.T, says [3]string) error {
 	captured := func(pattern *regexp.Regexp, text string) (out []string) {
 		for _, m := range pattern.FindAllStringSubmatch(text, -1) {
@@ -210,7 +212,7 @@ func (n *night) agree(t *testing.T, says [3]string) error {
 		if err = errors.Join(err, decode(answer, &page)); err != nil {
 			return err
 		}
-		var onPage []string // also as the consequence of what another host says
+		var onPage []string // includes consequences of another host's problem
 		for _, p := range page.Problems {
 			if p.Because == "" {
 				pages[h.Name] = append(pages[h.Name], p.Code)
@@ -234,7 +236,7 @@ func (n *night) agree(t *testing.T, says [3]string) error {
 
 func steps(s ...func() error) []func() error { return s }
 
-// on is a script for a host.
+// on returns a step that runs a script on a host.
 func (n *night) on(host int, format string, args ...any) func() error {
 	return func() error {
 		_, err := n.Host(host).Exec(context.Background(), "sh", "-ec", fmt.Sprintf(format, args...))
@@ -242,7 +244,8 @@ func (n *night) on(host int, format string, args ...any) func() error {
 	}
 }
 
-// mangle has a rule in a host's link, below its firewall, as a fault of the wire or of the NIC would be.
+// mangle returns a step that adds an ingress rule to a host's interface. The rule runs before the firewall, and so
+// simulates a fault in the network or the NIC.
 func (n *night) mangle(host int, rule string, args ...any) func() error {
 	return n.on(host, "nft 'add table netdev faulty; add chain netdev faulty in { type filter hook ingress device eth0 priority -500; }; add rule netdev faulty in "+rule+"'", args...)
 }
@@ -264,15 +267,16 @@ const (
 	pluginOn   = "docker plugin enable isthmus"
 )
 
-// ofHosts are faults of a host itself.
+// hostFaults returns the faults that affect a single host.
 func (n *night) ofHosts(t *testing.T) []nightFault {
 	state := lab.Must(t)(stateDir(t.Context(), n.Host(1)))
 	smallDisk := n.on(1, pluginOff+"; cp -a %[1]s /root/state; mount -t tmpfs -o size=130m,mode=700 none %[1]s; cp -a /root/state/. %[1]s; "+pluginOn, state)
-	// The engine unmounts that when the plugin stops (moby, plugin/manager.go), which would set its state back.
+	// The engine unmounts the small disk when the plugin stops (moby, plugin/manager.go), which would roll back the
+	// state.
 	largeDisk := n.on(1, "mkdir /root/small; mount --bind %[1]s /root/small; "+pluginOff+"; cp -a /root/small /root/newest; umount /root/small; umount %[1]s || true; "+
 		"find %[1]s -mindepth 1 -delete; cp -a /root/newest/. %[1]s; "+pluginOn, state)
 	fill, empty := n.on(1, "! cat /dev/zero >%s/filler", state), n.on(1, "rm %s/filler", state)
-	// closed: what ends a fault of the firewall leaves it as tight as it was.
+	// closed checks that the remedy for a firewall fault has not weakened the firewall.
 	closed := func() error {
 		out, err := n.Host(1).Exec(context.Background(), "iptables", "-S", "FORWARD")
 		if err == nil && !strings.Contains(out, "-P FORWARD DROP") {
@@ -309,7 +313,7 @@ func (n *night) ofHosts(t *testing.T) []nightFault {
 	}
 }
 
-// ofWays are faults between hosts.
+// pathFaults returns the faults that affect the paths between hosts.
 func (n *night) ofWays(*testing.T) []nightFault {
 	one, two := n.Host(1).IP(), n.Host(2).IP()
 	nobody := two.As4()
@@ -327,7 +331,7 @@ func (n *night) ofWays(*testing.T) []nightFault {
 		{name: "cut", do: steps(cut), says: [3]string{"host-silent", "host-silent"}, byHand: heal},
 		{name: "cut-one-way", do: steps(func() error { return n.CutOneWay(1, 2) }), says: [3]string{"host-silent", "host-silent"}, byHand: heal},
 		{name: "loss", do: steps(func() error { return n.Loss(1, 2, 10) }), says: [3]string{"packets-lost", "packets-lost"}, byHand: heal},
-		{name: "route-to-nobody", do: steps(n.on(1, "ip route add %s via %s", two, elsewhere)), says: [3]string{"route-dead", "host-silent"}, byHand: steps(n.on(1, "ip route del %s", two))},
+		{name: "dead-next-hop", do: steps(n.on(1, "ip route add %s via %s", two, elsewhere)), says: [3]string{"route-dead", "host-silent"}, byHand: steps(n.on(1, "ip route del %s", two))},
 		{name: "translated", do: steps(n.mangle(1, "ip saddr %s ip saddr set %s", two, elsewhere)), says: [3]string{"address-translated", "host-silent"}, byHand: steps(n.unmangle(1))},
 		{name: "nic-damages", do: steps(n.mangle(2, "ip saddr %s udp dport 8475 meta length > 1600 drop", one)), says: [3]string{"nic-offload"}, typed: 1, undo: steps(n.unmangle(2))},
 		{name: "address-twice", do: steps(func() (err error) {
@@ -337,12 +341,12 @@ func (n *night) ofWays(*testing.T) []nightFault {
 		{name: "cable-out-and-forwarding-off", do: steps(cableOut, n.on(3, forwardOff)), says: [3]string{"host-off", "host-off", "link-down forward-off"}, byHand: steps(cableIn, n.on(3, forwardOn))},
 		{name: "cable-out-and-tunnel-dropped", do: steps(cableOut, n.mangle(1, "ip saddr %s udp dport 8475 drop", two)),
 			says: [3]string{"tunnel-cut host-off", "tunnel-cut host-off", "link-down"}, byHand: steps(cableIn, n.unmangle(1))},
-		{name: "narrow", do: steps(func() error { return n.PathMTU(1, 2, 1400) }), says: [3]string{"path-narrow", "path-narrow", "|path-narrow"}, typed: 1},
+		{name: "low-path-mtu", do: steps(func() error { return n.PathMTU(1, 2, 1400) }), says: [3]string{"path-narrow", "path-narrow", "|path-narrow"}, typed: 1},
 	}
 }
 
-// mistaken types each remedy on a host that is well, as if its diagnosis were wrong. What names no harm does none, and the commands
-// of isthmus that would do some refuse.
+// misappliedRemedies runs each remedy on a healthy host, as if the diagnosis were wrong. Remedies without a declared
+// risk must be harmless, and destructive isthmus commands must refuse to run.
 func (n *night) mistaken(t *testing.T) {
 	h := n.Host(1)
 	n.well(t)
@@ -385,17 +389,18 @@ func (n *night) mistaken(t *testing.T) {
 	}
 }
 
-// beyondLab are programs that hosts of a lab lack, or that would reach the machine below them: the shell only reads these commands.
-// ":" stands for one that the caller makes, and TestEngineStarts or the night's table types.
+// unavailablePrograms are programs that lab hosts lack or that would affect the test machine. Their commands only get a
+// syntax check. ":" stands for a command that the code reporting the problem supplies; TestEngineStarts or the fault
+// tables above run those commands.
 var beyondLab = map[string]bool{"systemctl": true, "firewall-cmd": true, "modprobe": true, "dmesg": true, ":": true}
 
 var failsIfWell = map[problem.Code]bool{
-	problem.KeyGone: true, problem.PasswordGone: true, // the file is there, and stays
-	problem.PluginDisabled: true, // it is enabled
-	problem.NoAnswer:       true, // ls finds one of its two places
+	problem.KeyGone: true, problem.PasswordGone: true, // the file exists and is not overwritten
+	problem.PluginDisabled: true, // the plugin is already enabled
+	problem.NoAnswer:       true, // ls finds only one of the two paths
 }
 
-// wrongFacts are what a problem of host1 would name.
+// sampleFacts returns plausible facts for a problem on host1.
 func (n *night) wrongFacts(code problem.Code) problem.Facts {
 	f := problem.Facts{Container: n.boxes[0].name, Link: "eth0", Address: "10.64.0.0/24", Port: "7950/tcp", Words: problem.Words{
 		"base": "eth0", "needs": 1500, "carries": 1500, "number": 7951, "to": n.Host(2).IP(), "module": "vxlan", "program": "iptables", "more": 1,
@@ -405,7 +410,7 @@ func (n *night) wrongFacts(code problem.Code) problem.Facts {
 	switch code {
 	case problem.KeyGone, problem.PasswordGone, problem.KeyReadable:
 		f.Subject = "/etc/isthmus.key"
-	case problem.ForwardOff, problem.NeighboursFull: // the sysctls of the second are the machine's
+	case problem.ForwardOff, problem.NeighboursFull: // the real sysctls of the second problem would affect the test machine
 		f.Subject = "net.ipv4.ip_forward"
 	case problem.PluginDisabled, problem.PluginSilent:
 		f.Subject = driverName

@@ -22,13 +22,14 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// othersArgs make the network of docs/lan.md, with IPv6.
+// externalArgs are the options of the example network in docs/lan.md, plus IPv6.
 var othersArgs = []string{
 	"--subnet", "10.77.0.0/24", "--gateway", "10.77.0.9", "--ip-range", "10.77.0.128/25", "--ipv6", "--subnet", "fd77::/64",
 	"-o", "discovery=multicast", "-o", "group=239.1.2.3", "-o", "vni=100",
 }
 
-// TestOthers: containers are in one VXLAN with machines that run no isthmus, and that type what docs/lan.md has.
+// TestExternalVTEPs checks that containers share a VXLAN with external VTEPs that are configured with the commands from
+// docs/lan.md.
 func TestOthers(t *testing.T) {
 	t.Parallel()
 	l := &lan{site: newSite(t, lab.Config{Hosts: 3})}
@@ -36,8 +37,8 @@ func TestOthers(t *testing.T) {
 	before, groups := snapshots(t, l.site), l.groups(t)
 	runParts(t, []part{
 		{"group", l.othersGroup},
-		{"told", l.othersTold},
-		{"crowd", l.othersCrowd},
+		{"mismatch", l.othersTold},
+		{"conflicts", l.othersCrowd},
 		{"vteps", l.othersVTEPs},
 		{"ipv6", l.othersIPv6},
 		{"dhcp", l.othersDHCP},
@@ -50,7 +51,7 @@ func TestOthers(t *testing.T) {
 	})
 }
 
-// groups are those that the hosts are in on the underlay.
+// groups returns the multicast groups that the hosts have joined on the underlay.
 func (l *lan) groups(t *testing.T) (out string) {
 	for _, h := range l.Hosts() {
 		out += sh(t, h, "ip maddr show dev eth0")
@@ -58,7 +59,7 @@ func (l *lan) groups(t *testing.T) (out string) {
 	return out
 }
 
-// types runs commands on a machine that is no host.
+// runOnStation runs commands on an external device.
 func types(t *testing.T, m *lab.Station, commands string) {
 	t.Helper()
 	if out, err := m.Exec(t.Context(), "sh", "-ec", commands); err != nil {
@@ -66,11 +67,12 @@ func types(t *testing.T, m *lab.Station, commands string) {
 	}
 }
 
-// meets waits until a machine and each of some containers reach each other, by the families of its addresses.
+// awaitMutualReach waits until an external device and each container reach each other, in the address families that the
+// device has.
 func meets(t *testing.T, m *lab.Station, its []string, boxes ...*box) {
 	t.Helper()
 	for _, b := range boxes {
-		eventually(t, time.Minute, func() error { // a neighbour that was reached lately is not asked for again for up to 45 s
+		eventually(t, time.Minute, func() error { // a recently confirmed neighbor is not resolved again for up to 45 s
 			own := []string{b.ip4}
 			if slices.ContainsFunc(its, func(a string) bool { return strings.Contains(a, ":") }) {
 				own = append(own, b.ip6)
@@ -92,7 +94,7 @@ func (l *lan) othersGroup(t *testing.T) {
 	types(t, l.machine, "ip address add fd77::9/64 dev vx100 nodad")
 	meets(t, l.machine, []string{machine, "fd77::9"}, boxes...)
 	for _, b := range boxes {
-		types(t, l.machine, fmt.Sprintf("ping -c 1 -W 3 -M do -s %d %s", 1450-28, b.ip4)) // and so is the answer
+		types(t, l.machine, fmt.Sprintf("ping -c 1 -W 3 -M do -s %d %s", 1450-28, b.ip4)) // the reply has the same size
 		for _, other := range boxes {
 			if err := asked(b.exec).reaches(t, other.ip4, other.ip6); err != nil {
 				t.Errorf("%s: %v", b.name, err)
@@ -109,10 +111,10 @@ func (l *lan) othersGroup(t *testing.T) {
 		l.Host(2).Docker(t.Context(), "rm", "-f", "taken")
 	}
 
-	// A virtual machine that moves: its bridge is in the VXLAN, here and there.
+	// Simulate a virtual machine that migrates between two external devices whose bridges are in the VXLAN.
 	there := l.station(t, "there", "10.99.0.91/24")
 	for _, m := range []*lab.Station{l.machine, there} {
-		types(t, m, "sysctl -qw net.ipv4.conf.all.arp_ignore=1") // else the bridge, too, answers for the virtual machine, with a MAC that does not move
+		types(t, m, "sysctl -qw net.ipv4.conf.all.arp_ignore=1") // otherwise the bridge also answers for the virtual machine, with a MAC that does not move
 		types(t, m, "ip link del vx100 2>/dev/null || true; ip link add br0 type bridge; ip link set br0 up; "+block(t, page, "master br0"))
 	}
 	for _, m := range []*lab.Station{l.machine, there, l.machine} {
@@ -124,7 +126,7 @@ func (l *lan) othersGroup(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	// What goes wrong on a host.
+	// Recover from a deleted interface and from a reboot.
 	types(t, l.machine, "ip address add 10.77.0.9/24 dev br0")
 	sh(t, l.Host(1), "ip link del is-m100")
 	meets(t, l.machine, []string{machine}, boxes...)
@@ -140,7 +142,8 @@ func (l *lan) othersGroup(t *testing.T) {
 	l.removeNetwork(t, "shared", l.Host(1))
 }
 
-// othersTold: a host that leaves out an option, or says another group, hears what the network has.
+// externalMismatch checks that a host that omits an option or uses another group gets an error with the options of the
+// existing network.
 func (l *lan) othersTold(t *testing.T) {
 	const told = "use -o discovery=multicast -o vni=100 -o group=239.1.2.3"
 	h := l.Host(1)
@@ -158,7 +161,7 @@ func (l *lan) othersTold(t *testing.T) {
 	forget(t, "10.77.0.0/24", l.Hosts()...)
 }
 
-// othersCrowd: among 50 containers and 50 addresses of others, none is given twice.
+// externalConflicts checks that no address is used twice among 50 containers and 50 addresses of external devices.
 func (l *lan) othersCrowd(t *testing.T) {
 	const on, rounds = 17, 4 // more than 200 starts
 	l.createNetwork(t, "crowd", othersArgs)
@@ -197,7 +200,7 @@ func (l *lan) othersCrowd(t *testing.T) {
 	l.drop(t, "crowd", nil, "10.77.0.0/24")
 }
 
-// othersVTEPs: without multicast, the others are named.
+// externalUnicast uses a list of external VTEPs instead of multicast.
 func (l *lan) othersVTEPs(t *testing.T) {
 	for _, h := range l.Hosts() {
 		sh(t, h, "echo "+machine4+" switch1.example >>/etc/hosts")
@@ -223,7 +226,7 @@ func (l *lan) othersVTEPs(t *testing.T) {
 	l.drop(t, "fixed", nil, "10.78.0.0/24")
 }
 
-// othersIPv6: a group of the other family, by the interface that the user names.
+// externalIPv6Group uses an IPv6 multicast group on an IPv4 underlay, with a user-chosen parent interface.
 func (l *lan) othersIPv6(t *testing.T) {
 	l.createNetwork(t, "six", []string{"--subnet", "10.79.0.0/24", "-o", "group=ff05::1:2:3", "-o", "vni=102", "-o", "parent=eth0", "-o", "port=8472", "-o", "host_access=on"})
 	boxes := l.oneOnEach(t, "six")
@@ -235,7 +238,7 @@ func (l *lan) othersIPv6(t *testing.T) {
 	l.drop(t, "six", nil, "10.79.0.0/24")
 }
 
-// othersDHCP: a DHCP server among the other machines gives containers their addresses.
+// externalDHCP checks that containers get their addresses from a DHCP server behind an external VTEP.
 func (l *lan) othersDHCP(t *testing.T) {
 	types(t, l.machine, "ip link add vx103 type vxlan id 103 group 239.1.2.3 dev eth0 dstport 4789; ip address add 10.80.0.1/24 dev vx103; ip link set vx103 up")
 	server := l.machine.Command(t.Context(), "dnsmasq", "--keep-in-foreground", "--conf-file=/dev/null", "--port=0", "--user=root", "--pid-file", "--interface=vx103",
@@ -245,7 +248,7 @@ func (l *lan) othersDHCP(t *testing.T) {
 	}
 	l.createNetwork(t, "leased", []string{"--subnet", "10.80.0.0/24", "--ipam-opt", "dhcp=on", "-o", "group=239.1.2.3", "-o", "vni=103"})
 	var boxes []*box
-	for _, h := range l.Hosts() { // one after the other: this server looks for three seconds whether an address is free
+	for _, h := range l.Hosts() { // sequentially, because this server probes each address for three seconds
 		boxes = append(boxes, run(t, h, "leased-"+h.Name, "leased"))
 	}
 	distinct(t, boxes)
@@ -260,11 +263,12 @@ func (l *lan) othersDHCP(t *testing.T) {
 	if err := server.Process.Kill(); err != nil {
 		t.Error(err)
 	}
-	_ = server.Wait() // which says that it was killed
+	_ = server.Wait() // the error only says that it was killed
 	types(t, l.machine, "ip link del vx103")
 }
 
-// othersOverIPv6: hosts without IPv4 are in a VXLAN with another machine by a group, and by addresses. A broadcast reaches all.
+// externalOverIPv6 connects IPv6-only hosts to an external VTEP, once with a multicast group and once with a VTEP list.
+// A broadcast must reach all containers.
 func othersOverIPv6(t *testing.T, s *site) {
 	l := &lan{site: s}
 	l.machine = l.station(t, "machine", machine6+"/64")
@@ -300,40 +304,39 @@ func othersOverIPv6(t *testing.T, s *site) {
 	}
 }
 
-// A guest is a container, a host or another machine that meets others.
+// A participant is a container, a host or an external device in a reachability test.
 type guest struct {
 	name     string
-	dev      string // its interface, or an address of that
+	dev      string // the name or an address of its interface
 	ip4, ip6 string
 	command  func(ctx context.Context, args ...string) *exec.Cmd
 }
 
-// guest makes one of a container.
+// participant returns the container as a participant with the given name.
 func (b *box) guest(name string) guest {
 	return guest{name: name, dev: b.ip4, ip4: b.ip4, ip6: b.ip6, command: func(ctx context.Context, args ...string) *exec.Cmd {
 		return b.host.Command(ctx, append([]string{"docker", "exec", "-i", b.name}, args...)...)
 	}}
 }
 
-// A hearing is one kind of word of one guest that another heard: broadcast,
-// multicast4, multicast6, question4, question6, or answer4 and answer6, which are
-// to questions of the one that heard it.
+// A reception records that one participant received a kind of packet from another. The kinds are broadcast, multicast4,
+// multicast6, question4, question6, answer4 and answer6. An answer is the reply to a question from the receiver.
 type hearing struct{ by, from, kind string }
 
-func (h hearing) String() string { return h.by + " hears " + h.kind + " of " + h.from }
+func (h hearing) String() string { return h.by + " receives " + h.kind + " from " + h.from }
 
-// talk is what one guest says and hears.
+// An exchangeProcess is the box meet process of one participant.
 type talk struct {
 	cmd    *exec.Cmd
 	in     io.Closer
 	stderr bytes.Buffer
-	ready  chan struct{} // closed when it talks
-	ended  chan struct{} // closed when it says no more
+	ready  chan struct{} // closed when the process starts sending
+	ended  chan struct{} // closed when its output ends
 }
 
-// meet lets all guests ask all others, and say something to everybody, at once.
-// It waits until all that must be was heard, and then a while for what need not.
-// Nobody may hear a word twice, unless the company has a baseline with as many copies.
+// exchange makes all participants send unicast requests to each other and send multicast and broadcast packets. It
+// waits until all packets in must have been received, and then listens a little longer for unexpected packets. A packet
+// must not arrive twice, unless the group's baseline has as many copies.
 func (c company) meet(t *testing.T, must []hearing) map[hearing]bool {
 	t.Helper()
 	heard, baseline := map[hearing]bool{}, map[hearing]int{}
@@ -351,7 +354,7 @@ func (c company) meet(t *testing.T, must []hearing) map[hearing]bool {
 	return heard
 }
 
-// countCopies runs a meeting, and returns the largest number of copies in which one datagram of each kind arrived.
+// countCopies runs one exchange, and returns the largest number of copies in which one datagram of each kind arrived.
 func (c company) countCopies(t *testing.T, must []hearing) map[hearing]int {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
@@ -374,10 +377,10 @@ func (c company) countCopies(t *testing.T, must []hearing) map[hearing]int {
 		select {
 		case <-k.ready:
 		case <-k.ended:
-			t.Fatalf("%s does not talk: %v: %s", c.guests[i].name, k.cmd.Wait(), k.stderr.String())
+			t.Fatalf("%s does not start sending: %v: %s", c.guests[i].name, k.cmd.Wait(), k.stderr.String())
 		}
 	}
-	// What is missing then is said by those who compare.
+	// The callers report the packets that are still missing.
 	_ = retry(15*time.Second+4*c.quiet, 50*time.Millisecond, func() error {
 		mu.Lock()
 		defer mu.Unlock()
@@ -388,7 +391,7 @@ func (c company) countCopies(t *testing.T, must []hearing) map[hearing]int {
 		}
 		return nil
 	})
-	time.Sleep(c.quiet) // a silence cannot be awaited
+	time.Sleep(c.quiet) // there is no event for the absence of packets
 	for i, k := range talks {
 		k.in.Close()
 		<-k.ended
@@ -399,7 +402,7 @@ func (c company) countCopies(t *testing.T, must []hearing) map[hearing]int {
 	return heard
 }
 
-// begin lets a guest talk, until its input is closed.
+// begin starts the process of a participant, which runs until its input is closed.
 func (c company) begin(ctx context.Context, g guest, meeting string, tell func(h hearing, copies int)) (*talk, error) {
 	args := []string{"box", "meet", g.name, "--meeting", meeting, "--iface", g.dev, "--interval", c.pace.String()}
 	for _, other := range c.guests {
@@ -434,7 +437,7 @@ func (c company) begin(ctx context.Context, g guest, meeting string, tell func(h
 				Copies     int
 			}
 			if err := json.Unmarshal(scan.Bytes(), &said); err != nil {
-				continue // its exit status tells
+				continue // the exit status reports the failure
 			}
 			if said.Ready {
 				close(k.ready)

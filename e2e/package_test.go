@@ -32,10 +32,10 @@ func makePackages(t *testing.T, version, arch, binary string) (deb, rpm string) 
 	return files[1], files[0]
 }
 
-// program is what scripts/plugin has built.
+// program returns the path of the binary that scripts/plugin built.
 func program(t *testing.T) string { return filepath.Join(pluginDir(t), "rootfs", "isthmus") }
 
-// on runs a command of this machine, and returns all that it says.
+// runLocal runs a command on the test machine and returns its combined output.
 func on(t *testing.T, args ...string) (string, error) {
 	t.Helper()
 	out, err := exec.CommandContext(t.Context(), args[0], args[1:]...).CombinedOutput()
@@ -45,7 +45,7 @@ func on(t *testing.T, args ...string) (string, error) {
 	return strings.TrimSpace(string(out)), err
 }
 
-// TestPackageFiles: the packages are as Debian and rpm want them, and the same each time.
+// TestPackageFiles checks that the packages pass the checks of lintian and rpm, and that they are reproducible.
 func TestPackageFiles(t *testing.T) {
 	deb, rpm := makePackages(t, "v1.2.0", "amd64", program(t))
 	t.Run("debian", func(t *testing.T) {
@@ -93,15 +93,14 @@ func TestPackageFiles(t *testing.T) {
 	})
 }
 
-// packaged are hosts with systemd that install the Debian package.
+// packaged is a site whose hosts run systemd and install the Debian package.
 type packaged struct {
 	*site
-	old, present string // files on the hosts
+	old, present string // paths of the packages on the hosts
 	boxes        []*box
 }
 
-// TestPackageHosts: hosts that have isthmus from the Debian package are one network, from the first installation until
-// nothing is left.
+// TestPackageHosts follows two hosts through the life cycle of the Debian package, from installation to purge.
 func TestPackageHosts(t *testing.T) {
 	p := &packaged{site: &site{Lab: lab.New(t, lab.Config{Hosts: 2, Systemd: true})}, old: "/root/old.deb", present: "/root/present.deb"}
 	for version, file := range map[string]string{"v1.2.0-rc.1": p.old, "v1.2.0": p.present} {
@@ -127,7 +126,7 @@ func TestPackageHosts(t *testing.T) {
 	})
 }
 
-// sh runs a script on a host, without a terminal, and returns all that it says.
+// sh runs a script on a host without a terminal and returns its combined output.
 func sh(t *testing.T, h *lab.Host, script string) string {
 	t.Helper()
 	return lab.Must(t)(h.Exec(t.Context(), "sh", "-ec", "exec 2>&1 </dev/null; "+script))
@@ -138,7 +137,7 @@ func (p *packaged) apt(t *testing.T, h *lab.Host, args string) string {
 	return sh(t, h, "apt-get -qy "+args)
 }
 
-// install: a host that had nothing gets a key, and one on which isthmus ran before goes on as the same member.
+// install checks that a fresh host gets a key, and that a host that already ran isthmus remains the same member.
 func (p *packaged) install(t *testing.T) {
 	first, second := p.Host(1), p.Host(2)
 	p.apt(t, first, "install "+p.old)
@@ -169,11 +168,12 @@ func (p *packaged) install(t *testing.T) {
 	p.awaitMembers(t, 2)
 }
 
-// reach: containers of both hosts reach each other, through a tunnel and by routes, under all that the unit forbids.
+// reach checks that the containers of both hosts reach each other over VXLAN and host-gw despite the restrictions of
+// the systemd unit.
 func (p *packaged) reach(t *testing.T) {
 	for _, args := range []string{"--subnet 10.60.0.0/24 -o mode=host-gw gw", "--subnet 10.32.0.0/16 app"} {
 		for _, h := range p.Hosts() {
-			eventually(t, time.Minute, func() error { // the first one founds the cluster
+			eventually(t, time.Minute, func() error { // the first network bootstraps the cluster
 				_, err := h.Docker(t.Context(), strings.Fields("network create -d isthmus --ipam-driver isthmus "+args)...)
 				return err
 			})
@@ -190,7 +190,7 @@ func (p *packaged) reach(t *testing.T) {
 	p.byName(t)
 }
 
-// byName: each container reaches the other one by its name.
+// byName checks that each container reaches the other by name.
 func (p *packaged) byName(t *testing.T) {
 	t.Helper()
 	for i, b := range p.boxes {
@@ -201,7 +201,7 @@ func (p *packaged) byName(t *testing.T) {
 	}
 }
 
-// lossless: nothing is lost between the containers while something is done.
+// lossless checks that no packet between the containers is lost while do runs.
 func (p *packaged) lossless(t *testing.T, do func()) {
 	t.Helper()
 	stream := p.boxes[0].begin(t, "box", "stream", "--over", "udp", "--for", "12s", "--interval", "5ms", p.boxes[1].ip4)
@@ -209,7 +209,7 @@ func (p *packaged) lossless(t *testing.T, do func()) {
 	stream.lossless(t, 1000, 60*time.Second)
 }
 
-// upgrade: the plugin is killed, and replaced by a later version, and neither containers nor the engine notice.
+// upgrade kills the plugin and upgrades the package. Neither the containers nor the engine may be affected.
 func (p *packaged) upgrade(t *testing.T) {
 	const engine = "systemctl show -P MainPID docker"
 	before := sh(t, p.Host(1), engine)
@@ -230,7 +230,7 @@ func (p *packaged) upgrade(t *testing.T) {
 	p.byName(t)
 }
 
-// reboot: the plugin is there before the engine, which starts the containers again.
+// reboot checks that the plugin is ready before the engine starts, and that the containers restart.
 func (p *packaged) reboot(t *testing.T) {
 	h := p.Host(2)
 	if err := h.Reboot(t.Context()); err != nil {
@@ -247,7 +247,7 @@ func (p *packaged) reboot(t *testing.T) {
 	}
 }
 
-// stopEngine: the service goes on without an engine, and starts none.
+// stopEngine checks that the service keeps running without the engine and does not start it.
 func (p *packaged) stopEngine(t *testing.T) {
 	h := p.Host(2)
 	sh(t, h, "systemctl stop docker")
@@ -259,7 +259,7 @@ func (p *packaged) stopEngine(t *testing.T) {
 	}
 }
 
-// refusesSettings: one that does not exist, and says so.
+// refusesSettings checks that the service rejects an unknown setting and reports it.
 func (p *packaged) refusesSettings(t *testing.T) {
 	h := p.Host(2)
 	sh(t, h, "cp /etc/isthmus/isthmus.conf /root/; echo export JION=host1 >>/etc/isthmus/isthmus.conf; systemctl restart isthmus")
@@ -278,7 +278,8 @@ func (p *packaged) refusesSettings(t *testing.T) {
 	p.awaitMembers(t, 2)
 }
 
-// remove: containers go on, and so does the host when it is back.
+// remove checks that containers keep running when the package is removed, and that the host keeps its identity after
+// reinstallation.
 func (p *packaged) remove(t *testing.T) {
 	h := p.Host(2)
 	identity := sh(t, h, "cat /var/lib/isthmus/identity")
@@ -298,7 +299,7 @@ func (p *packaged) remove(t *testing.T) {
 	p.byName(t)
 }
 
-// purge: the state stays, unless debconf was told otherwise.
+// purge checks that purging the package keeps the state unless debconf is set to remove it.
 func (p *packaged) purge(t *testing.T) {
 	h := p.Host(2)
 	was := sh(t, h, "cat /etc/isthmus/key /var/lib/isthmus/identity")
@@ -324,7 +325,7 @@ func gone(t *testing.T, h *lab.Host, files ...string) {
 	}
 }
 
-// invite: one command on a member brings a new host in.
+// invite checks that the script from isthmus invite adds a new host to the cluster.
 func (p *packaged) invite(t *testing.T) {
 	h := p.Host(2)
 	p.apt(t, h, "install "+p.present)
@@ -340,7 +341,8 @@ func (p *packaged) invite(t *testing.T) {
 	p.apt(t, h, "purge isthmus")
 }
 
-// managed: the service keeps off a host that has the managed plugin, also when it is upgraded.
+// managed checks that the service stays disabled on a host that has the managed plugin, including after a package
+// upgrade.
 func (p *packaged) managed(t *testing.T) {
 	h := p.Host(2)
 	ref, err := p.PushPlugin(t.Context(), pluginDir(t))

@@ -14,8 +14,8 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// reachability is the promise of the vxlan mode: every container reaches every
-// other by address, by every kind of traffic, each packet once.
+// reachability checks the guarantee of the vxlan mode: every container reaches every other container with every kind of
+// traffic, and each packet arrives once.
 func reachability(t *testing.T, s *site, attach string, subnet4, subnet6 string) {
 	network := "reach-" + attach
 	s.createNetwork(t, network, []string{"--subnet", subnet4, "--ipv6", "--subnet", subnet6, "-o", "attach=" + attach})
@@ -40,7 +40,7 @@ func reachability(t *testing.T, s *site, attach string, subnet4, subnet6 string)
 				continue
 			}
 			t.Run(from.host.Name+"-to-"+to.host.Name, func(t *testing.T) {
-				var script []string // in one exec, as each costs the engine half a second
+				var script []string // a single exec, because each one takes the engine half a second
 				for _, addr := range []string{to.ip4, to.ip6} {
 					script = append(script,
 						"ping -c 2 -i 0.1 -W 3 "+addr,
@@ -63,7 +63,7 @@ func reachability(t *testing.T, s *site, attach string, subnet4, subnet6 string)
 	})
 	t.Run("resolution-stays-on-the-host", func(t *testing.T) {
 		from, to := boxes[0], boxes[1]
-		fresh := run(t, from.host, network+"-fresh", network) // has resolved nobody yet
+		fresh := run(t, from.host, network+"-fresh", network) // its neighbor table is empty
 		defer removeBoxes(t, fresh)
 		tunnel, resolution := captures(t, from.host, func() {
 			fresh.must(t, "ping", "-c", "2", "-i", "0.1", "-W", "3", to.ip4)
@@ -78,9 +78,9 @@ func reachability(t *testing.T, s *site, attach string, subnet4, subnet6 string)
 	})
 }
 
-// captures returns the tunnel's packets on the underlay while do ran, and those
-// of them that are ARP or neighbour solicitations inside. Offsets are from the
-// UDP header, of which the VXLAN header and the inner frame follow after 8 bytes.
+// captures returns the VXLAN packets on the underlay while do runs, and the subset that contains ARP or neighbor
+// solicitations. The filter offsets are relative to the 8-byte UDP header, which is followed by the VXLAN header and
+// the inner frame.
 func captures(t *testing.T, h *lab.Host, do func()) (tunnel, resolution []string) {
 	t.Helper()
 	at := func(offset int) string { return fmt.Sprintf("udp[%d", offset) }
@@ -93,12 +93,12 @@ func captures(t *testing.T, h *lab.Host, do func()) (tunnel, resolution []string
 	return out[0], out[1]
 }
 
-// byProbers are the packets by which hosts find out whether tunnels get through, see transport/series.go. Each part looks
-// only into packets that are long enough, since the kernel takes none that is too short for a filter.
+// probeFilter matches the probes with which hosts test their tunnels; see transport/series.go. Each alternative reads
+// only packets that are long enough, because the kernel rejects a packet if the filter reads beyond its end.
 const byProbers = "(udp port 8475 and udp[28:2] = 0x88b5) or (ip6 and udp port 8475 and ip6[68:2] = 0x88b5) or " +
 	"(ip proto 4 and ip[36:4] = 0xe00000fe) or (ip proto 47 and ip[40:4] = 0xe00000fe)"
 
-// recorded returns, for each filter, what was on the underlay while do ran, without the packets of probers.
+// capturePackets returns, for each filter, the matching packets on the underlay while do runs, excluding probes.
 func recorded(t *testing.T, h *lab.Host, do func(), filters ...string) [][]string {
 	t.Helper()
 	var all []*lab.Capture
@@ -121,8 +121,8 @@ func recorded(t *testing.T, h *lab.Host, do func(), filters ...string) [][]strin
 	return out
 }
 
-// floods: arp=flood sends resolution to the others, so that addresses that only
-// a container knows of are found; bum=none sends no broadcast.
+// floods checks that arp=flood sends address resolution to other hosts, so that addresses unknown to isthmus can be
+// resolved, and that bum=none suppresses broadcasts.
 func floods(t *testing.T, s *site) {
 	s.createNetwork(t, "flood", []string{"--subnet", "10.53.0.0/24", "--ipv6", "--subnet", "fd53::/64", "-o", "arp=flood"})
 	s.createNetwork(t, "quiet", []string{"--subnet", "10.54.0.0/24", "-o", "bum=none"})
@@ -151,9 +151,8 @@ func floods(t *testing.T, s *site) {
 	s.removeNetwork(t, "quiet")
 }
 
-// deliveredOnce sends datagrams from the first box and demands that all others
-// get each of them once. A last datagram to each receiver alone comes after
-// all else on the path, so that a late duplicate is not missed.
+// deliveredOnce sends datagrams from the first container and checks that every other container receives each datagram
+// exactly once. A final unicast datagram to each receiver marks the end, so that late duplicates are detected.
 func deliveredOnce(t *testing.T, boxes []*box, group, to string) {
 	t.Helper()
 	const packets = 5
@@ -200,8 +199,7 @@ func broadcastOf(t *testing.T, subnet string) string {
 	return netip.AddrFrom4(b).String()
 }
 
-// bridgeFilter: Docker's FORWARD policy DROP does not stop bridge attach,
-// whether bridged frames are shown to it or not.
+// bridgeFilter checks that Docker's FORWARD policy of DROP does not block attach=bridge, with br_netfilter on or off.
 func bridgeFilter(t *testing.T, s *site) {
 	s.createNetwork(t, "filter", []string{"--subnet", "10.55.0.0/24", "--ipv6", "--subnet", "fd55::/64", "-o", "attach=bridge"})
 	boxes := append(s.oneOnEach(t, "filter"), run(t, s.Host(1), "filter-neighbour", "filter"))
@@ -228,7 +226,7 @@ func bridgeFilter(t *testing.T, s *site) {
 	}
 }
 
-// hostStack: what arrives on a VXLAN device never enters the host's own stack.
+// hostStack checks that frames that arrive on a VXLAN interface never enter the host's own network stack.
 func hostStack(t *testing.T, s *site) {
 	for _, attach := range []string{"macvlan", "bridge"} {
 		t.Run(attach, func(t *testing.T) {
@@ -242,15 +240,15 @@ func hostStack(t *testing.T, s *site) {
 			before := withoutGateway(snapshot(t, victim))
 			vxlan := vxlanOf(t, victim, "10.36.0.0/24")
 
-			// A router advertisement that every host of a network would believe.
+			// Send a router advertisement that any host on the segment would normally accept.
 			evil.must(t, "box", "ra", "eth0", "2001:db8:bad::/64")
-			evil.must(t, "ping", "-c", "1", "-W", "3", good.ip6) // comes after it
+			evil.must(t, "ping", "-c", "1", "-W", "3", good.ip6) // arrives after the advertisement
 			if d := lab.Difference(before, withoutGateway(snapshot(t, victim))); d != "" {
 				t.Errorf("a container's router advertisement changed the host:\n%s", d)
 			}
 
-			// Frames to the MAC of the host's own link, with an address of the
-			// host inside. They arrive, as the guard's counter shows, and end there.
+			// Send frames to the MAC of the host's own interface, with the host's IP address as the destination. The
+			// counter of the guard rule shows that they arrive and are dropped.
 			link := vxlan
 			if attach == "bridge" {
 				link = "is-b" + strings.TrimPrefix(vxlan, "is-v")
@@ -275,7 +273,7 @@ func hostStack(t *testing.T, s *site) {
 	}
 }
 
-// datagram is an IPv4 UDP packet of a few bytes.
+// datagram returns a small IPv4 UDP packet.
 func datagram(from, to netip.Addr, port uint16) []byte {
 	b := []byte{0x45, 0, 0, 36, 0, 0, 0, 0, 64, 17, 0, 0}
 	b = append(append(b, from.AsSlice()...), to.AsSlice()...)
@@ -292,7 +290,7 @@ func datagram(from, to netip.Addr, port uint16) []byte {
 	return append(b, 0, 16, 0, 0, 'i', 'n', 't', 'r', 'u', 'd', 'e', 'r') // no checksum
 }
 
-// guardDrops sums the counters of the guards' rules.
+// guardDrops returns the sum of the packet counters of the isthmus drop rules.
 func guardDrops(t *testing.T, h *lab.Host) int {
 	t.Helper()
 	sum := 0
@@ -306,7 +304,7 @@ func guardDrops(t *testing.T, h *lab.Host) int {
 	return sum
 }
 
-// datagramsWithoutPort counts what reached the host's UDP, for nobody.
+// datagramsWithoutPort returns the number of UDP datagrams that the host received for closed ports.
 func datagramsWithoutPort(t *testing.T, h *lab.Host) int {
 	t.Helper()
 	out := lab.Must(t)(h.Exec(t.Context(), "sh", "-c", `awk '/^Udp: [0-9]/ {print $3}' /proc/net/snmp`))
@@ -317,7 +315,7 @@ func datagramsWithoutPort(t *testing.T, h *lab.Host) int {
 	return n
 }
 
-// vxlanOf finds the network's device by what the command line says.
+// vxlanOf returns the name of a network's VXLAN interface according to isthmus networks.
 func vxlanOf(t *testing.T, h *lab.Host, subnet string) string {
 	t.Helper()
 	for _, n := range networksOf(t, h) {

@@ -13,8 +13,8 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// TestRecover: isthmus recover is typed where status advises it, and in the situations that look like that. Only voters that are
-// off give way to a new registry.
+// TestRecover runs isthmus recover where status recommends it, and in similar situations where it must refuse. It may
+// rebuild the cluster state only if the voters are powered off.
 func TestRecover(t *testing.T) {
 	t.Parallel()
 	s := newSite(t, lab.Config{Hosts: 3})
@@ -44,7 +44,7 @@ func TestRecover(t *testing.T) {
 		_, err := createNetwork(t.Context(), h, "late", "--subnet", "10.65.0.0/24")
 		status := lab.Must(t)(isthmus(t.Context(), h, "status", "--json"))
 		if err == nil || strings.Contains(err.Error()+status, "isthmus recover") {
-			t.Errorf("a host that is cut off makes a network, or advises to recover: %v\n%s", err, status)
+			t.Errorf("a partitioned host creates a network or recommends recovery: %v\n%s", err, status)
 		}
 		refused(t, "this host is cut off")
 	}
@@ -73,7 +73,7 @@ func TestRecover(t *testing.T) {
 		each(t, voters, func(v *lab.Host) error { return v.PowerOff(t.Context()) })
 		advice := awaitCauses(t, h, "host-off", "voters-away")[1]
 
-		// script gives it a terminal.
+		// script provides a terminal.
 		asked, err := h.Exec(t.Context(), "sh", "-c", "echo n | script -qec 'isthmus recover' /dev/null; echo status $?")
 		if err != nil || !strings.Contains(asked, "No answer from host2, host3.") || !strings.Contains(asked, "status 1") {
 			t.Errorf("in a terminal: %v: %s", err, asked)
@@ -88,7 +88,7 @@ func TestRecover(t *testing.T) {
 	})
 }
 
-// awaitCauses waits until status has problems of these codes that come of no other one, and no more. It returns their remedies.
+// awaitCauses waits until the root causes in a host's status have exactly the given codes, and returns their remedies.
 func awaitCauses(t *testing.T, h *lab.Host, want ...string) (remedies []string) {
 	t.Helper()
 	var said []string
@@ -116,7 +116,7 @@ func awaitCauses(t *testing.T, h *lab.Host, want ...string) (remedies []string) 
 	return remedies
 }
 
-// oneRegistry waits until all hosts have three healthy voters, and a registry of that generation.
+// awaitGeneration waits until all hosts see three healthy voters and the given generation of the cluster state.
 func oneRegistry(t *testing.T, s *site, gen uint64) {
 	t.Helper()
 	for _, h := range s.Hosts() {
@@ -138,7 +138,7 @@ func ofGeneration(ctx context.Context, h *lab.Host, gen uint64) error {
 
 const keptSubnet = "10.68.0.0/24"
 
-// restored is what isthmus restore --json says.
+// restored is the output of isthmus restore --json.
 type restored struct {
 	Cluster       string
 	Gen           uint64
@@ -146,10 +146,8 @@ type restored struct {
 	Refused       []struct{ Name, Why string }
 }
 
-// restores: all hosts but one lose their state, all voters among them. On one
-// that is empty the registry is put together again, from a backup and from what
-// the last host knows, which could not reach the others when the backup was
-// taken.
+// restoreBackup makes all hosts but one lose their state, including all voters. An empty host then rebuilds the cluster
+// state from a backup and from the local copy of the remaining host, which was partitioned when the backup was taken.
 func restores(t *testing.T, s *site) {
 	knows := clients(t, s)[0]
 	lost := slices.DeleteFunc(s.Hosts(), func(h *lab.Host) bool { return h == knows })
@@ -161,8 +159,8 @@ func restores(t *testing.T, s *site) {
 	if err := s.Isolate(knows.Index); err != nil {
 		t.Fatal(err)
 	}
-	// The backup is newer than the copy of the host that is cut off, and does not
-	// know what that does from its own block.
+	// The backup is newer than the partitioned host's copy, but lacks the addresses that this host allocates from its
+	// own block.
 	before = append(before, quick(t, ghosts, "more", "kept", 14)...)
 	boxes = append(boxes, quick(t, knows, "alone", "kept", 2)...)
 	backup := lab.Must(t)(lost[1].Exec(t.Context(), "isthmus", "backup"))
@@ -171,8 +169,8 @@ func restores(t *testing.T, s *site) {
 		t.Fatal(err)
 	}
 
-	// One host keeps its containers, whose addresses only the backup knows. All
-	// are down before the first is back: it would join those that are left.
+	// One host keeps its containers, whose addresses are recorded only in the backup. Stop all plugins before
+	// restarting any, or the first one would rejoin the remaining hosts.
 	each(t, lost, func(h *lab.Host) error {
 		if h != ghosts {
 			if err := removeAll(t.Context(), h, "kept"); err != nil {
@@ -195,8 +193,8 @@ func restores(t *testing.T, s *site) {
 	if err := empty.WriteFile("/var/tmp/registry.json", backup, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	// The host that was cut off names its leader for some seconds more, and that cannot say that it leads no more while it starts.
-	// Until then restore rightly refuses.
+	// The formerly partitioned host reports its old leader for a few more seconds, and that host cannot deny being the
+	// leader while it is starting. Until then, restore correctly refuses.
 	var out string
 	eventually(t, 20*time.Second, func() error {
 		if out, err = isthmus(t.Context(), empty, "restore", "/var/tmp/registry.json", "--json"); err != nil && strings.Contains(err.Error(), "the log is in reach") {
@@ -227,7 +225,7 @@ func restores(t *testing.T, s *site) {
 		})
 	}
 
-	// The networks are back as they were, and the host that was heard holds what it held.
+	// The networks are restored unchanged, and the host that kept its state keeps its blocks.
 	anew := slices.DeleteFunc(slices.Clone(lost), func(h *lab.Host) bool { return h == ghosts })
 	for _, h := range anew {
 		for name, subnet := range map[string]string{"kept": keptSubnet, "soak": soakSubnet} {
@@ -263,7 +261,7 @@ func restores(t *testing.T, s *site) {
 		return nil
 	})
 
-	// What the others had is kept for them, until somebody says that they are gone.
+	// The addresses of the other hosts stay reserved until an operator removes their previous identities.
 	first := before[lost[1].Index-1]
 	_, err = start(t.Context(), empty, "instead", "kept", "--ip", first.ip4)
 	empty.Docker(t.Context(), "rm", "-f", "instead")
@@ -287,8 +285,7 @@ func restores(t *testing.T, s *site) {
 	s.awaitMembers(t, len(s.Hosts()))
 }
 
-// formerSelf is the name that a host which lost its state gives the holder of
-// its former blocks.
+// previousIdentity returns the member name under which a host that lost its state still holds its old blocks.
 func formerSelf(t *testing.T, h *lab.Host) string {
 	t.Helper()
 	var name string
@@ -303,7 +300,7 @@ func formerSelf(t *testing.T, h *lab.Host) string {
 				return nil
 			}
 		}
-		return fmt.Errorf("%s does not name its former self: %+v", h.Name, st.Problems)
+		return fmt.Errorf("%s does not name its previous identity: %+v", h.Name, st.Problems)
 	})
 	return name
 }

@@ -27,9 +27,10 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-const released = "../build/release" // by scripts/release
+const released = "../build/release" // written by scripts/release
 
-// architectures of a release. This machine is the first; qemu runs the program of the others.
+// architectures lists the architectures of a release. The test machine has the first one; the other binaries run under
+// qemu.
 var architectures = []struct {
 	name    string
 	machine elf.Machine
@@ -40,7 +41,8 @@ var architectures = []struct {
 	{"armv7", elf.EM_ARM, "qemu-arm-static"},
 }
 
-// TestReleaseFiles: the plugins are what an engine takes, with a program for their machine that needs no library.
+// TestReleaseFiles checks that each plugin archive has the layout that Docker expects and contains a static binary for
+// its architecture.
 func TestReleaseFiles(t *testing.T) {
 	listed := sbom(t)
 	here, err := filepath.Abs("..")
@@ -90,7 +92,7 @@ func TestReleaseFiles(t *testing.T) {
 	}
 }
 
-// TestReleaseAgain: the same source makes the same bytes in another directory.
+// TestReleaseReproducible checks that building the same source in another directory produces identical files.
 func TestReleaseAgain(t *testing.T) {
 	dir := t.TempDir()
 	shell(t, `tar -C .. --exclude ./build -cf - . | tar -C "$1" -xf -`, dir)
@@ -107,13 +109,13 @@ func TestReleaseAgain(t *testing.T) {
 		t.Errorf("other bytes, if scripts/release ran on this source:\n%s\nand then\n%s", first, again)
 	}
 	shell(t, `cd "$1" && sha256sum --check --strict --quiet SHA256SUMS`, released)
-	// make push builds the plugin alone.
+	// make push builds only the plugin, which must be identical as well.
 	plugin := artefact(t, "isthmus-plugin_*_linux_amd64.tar.gz")
 	shell(t, `cd "$1"; umask 077; GOARCH=amd64 scripts/build "$2/isthmus"; scripts/pluginarchive "$2/isthmus" "$2/plugin.tar.gz"`, "..", dir)
 	shell(t, `cmp "$1" "$2/plugin.tar.gz"`, plugin, dir)
 }
 
-// TestReleaseInstalls has the programs of other machines run, and installs the plugin of this one as users do.
+// TestReleaseInstalls runs the binaries of the other architectures, and installs the native plugin as a user would.
 func TestReleaseInstalls(t *testing.T) {
 	l := lab.New(t, lab.Config{Hosts: 1})
 	h := l.Host(1)
@@ -147,8 +149,9 @@ func TestReleaseInstalls(t *testing.T) {
 	})
 }
 
-// emulated runs the program of another machine in user mode. There is no more to see than that it answers Docker: qemu knows
-// the netlink protocol of links and routes, but not those of nftables and conntrack, so the plugin says that it is not ready.
+// emulated runs the binary of another architecture under qemu user mode. It can only check that the plugin responds to
+// Docker. qemu supports netlink for links and routes but not for nftables and conntrack, so the plugin reports that it
+// is not ready.
 func emulated(t *testing.T, h *lab.Host, dir, qemu, archived string) {
 	must := lab.Must(t)
 	isthmus := func(args ...string) []string {
@@ -192,7 +195,7 @@ func emulated(t *testing.T, h *lab.Host, dir, qemu, archived string) {
 		}
 		return err
 	})
-	eventually(t, 30*time.Second, func() error { // with a newer qemu, this test may look at more
+	eventually(t, 30*time.Second, func() error { // a newer qemu may allow more checks
 		said, _ := h.Exec(t.Context(), isthmus("status")...)
 		if !strings.Contains(said, "open netlink: protocol not supported") {
 			return fmt.Errorf("isthmus status says:\n%s", said)
@@ -201,7 +204,7 @@ func emulated(t *testing.T, h *lab.Host, dir, qemu, archived string) {
 	})
 }
 
-// shell runs a script on this machine, in this directory.
+// shell runs a script on the test machine in the current directory.
 func shell(t *testing.T, script string, args ...string) {
 	t.Helper()
 	if out, err := exec.CommandContext(t.Context(), "sh", append([]string{"-euc", script, "sh"}, args...)...).CombinedOutput(); err != nil {
@@ -209,7 +212,7 @@ func shell(t *testing.T, script string, args ...string) {
 	}
 }
 
-// artefact finds the one file of the release with such a name.
+// artifact returns the only release file that matches a pattern.
 func artefact(t *testing.T, pattern string) string {
 	t.Helper()
 	found, err := filepath.Glob(filepath.Join(released, pattern))
@@ -219,7 +222,7 @@ func artefact(t *testing.T, pattern string) string {
 	return found[0]
 }
 
-// archive returns the files of a tar.gz, all of which root owns.
+// archive returns the files in a tar.gz archive and checks that root owns all of them.
 func archive(t *testing.T, file string) map[string][]byte {
 	t.Helper()
 	f, err := os.Open(file)
@@ -250,7 +253,7 @@ func archive(t *testing.T, file string) map[string][]byte {
 	}
 }
 
-// sbom returns the modules that it lists, each as PATH@VERSION.
+// sbom returns the modules in the SBOM of the release, each as PATH@VERSION.
 func sbom(t *testing.T) map[string]bool {
 	t.Helper()
 	file := artefact(t, "isthmus_*_sbom.cdx.json")

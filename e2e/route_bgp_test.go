@@ -15,32 +15,32 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// fabric is a router between hosts, and what differs with it.
+// A fabric describes one BGP router implementation and the lab setup for it.
 type fabric struct {
 	lab      lab.Config
-	at       netip.Prefix // the router
-	family   string       // of its routes, as ip has it
-	also     netip.Prefix // its other address, if sessions carry both families
-	protocol string       // of those that it learnt
-	block    string       // begins one that is announced
-	behind   netip.Prefix // what it leads to, and hosts import
+	at       netip.Prefix // the router's address
+	family   string       // address family flag for ip(8)
+	also     netip.Prefix // the router's second address, if sessions carry both families
+	protocol string       // kernel protocol of the routes that the router learns
+	block    string       // text prefix of an announced block
+	behind   netip.Prefix // prefix behind the router, which the hosts import
 	address  func(*box) string
 	start    func(f fabric, hosts []*lab.Host) (script, config string)
-	daemon   string // speaks BGP; its process id is in the file pid
+	daemon   string // command that starts the BGP daemon and writes the file "pid"
 }
 
-// The router takes the blocks of all networks but of this one.
+// The router accepts the blocks of all networks except these subnets.
 const refused4, refused6 = "10.61.0.0/16", "fd61::/64"
 
 const bgpPassword = "correct-horse"
 
-// noRedirects has a station forward, and keeps it from telling hosts of a way that is cut:
-// in IPv6 nothing but a rule does.
+// noRedirects enables forwarding on a station and suppresses ICMP redirects, which would point hosts to a blocked
+// direct path. IPv6 has no sysctl for this, so a rule drops the redirects.
 const noRedirects = `
 		sysctl -qw net.ipv4.ip_forward=1 net.ipv4.conf.all.send_redirects=0 net.ipv4.conf.eth0.send_redirects=0 net.ipv6.conf.all.forwarding=1
 		nft 'add table ip6 quiet; add chain ip6 quiet out { type filter hook output priority 0; }; add rule ip6 quiet out icmpv6 type nd-redirect drop'`
 
-// aside has a daemon write elsewhere than to who started it, which would wait for its end.
+// logToFile redirects a daemon's output to a file. Otherwise the caller would wait for the daemon to close its output.
 const aside = ` >"$2/said" 2>&1 || { cat "$2/said"; exit 1; }`
 
 var fabrics = map[string]fabric{
@@ -87,8 +87,8 @@ var fabrics = map[string]fabric{
 	},
 }
 
-// TestRouteBGP: routers are told of the blocks, so that hosts on two sides of one
-// reach each other's containers natively.
+// TestRouteBGP checks that blocks are announced to a router, so that containers on both sides of the router reach each
+// other without a tunnel.
 func TestRouteBGP(t *testing.T) {
 	t.Parallel()
 	for name, f := range fabrics {
@@ -99,17 +99,17 @@ func TestRouteBGP(t *testing.T) {
 	}
 }
 
-// routed is a lab with a router that speaks BGP with each host.
+// routed is a lab with a router that has a BGP session with each host.
 type routed struct {
 	*routes
 	fabric
 	router *lab.Station
-	dir    string // of its files
+	dir    string // directory of the router's files
 }
 
-// raise starts the router and the hosts.
+// setUp starts the router and the hosts.
 func (f fabric) raise(t *testing.T) *routed {
-	r := &routed{routes: &routes{site: &site{Lab: lab.New(t, f.lab)}, boxes: map[string][]*box{}}, fabric: f, dir: t.TempDir()} // stations share the machine's files
+	r := &routed{routes: &routes{site: &site{Lab: lab.New(t, f.lab)}, boxes: map[string][]*box{}}, fabric: f, dir: t.TempDir()} // stations share the test machine's file system
 	r.forwardIPv6(t)
 	var err error
 	if r.router, err = r.Station(t.Context(), "router", f.at); err != nil {
@@ -132,7 +132,8 @@ func (f fabric) raise(t *testing.T) *routed {
 	return r
 }
 
-// learnt waits until the router was told of so many blocks. Where hosts route, the address of each is one, too.
+// awaitRoutes waits until the router has learned the given number of routes. In networks that the hosts route, each
+// host's own address counts as a block.
 func (r *routed) learnt(t *testing.T, want int) {
 	t.Helper()
 	r.learntOf(t, r.family, want)
@@ -149,7 +150,7 @@ func (r *routed) learntOf(t *testing.T, family string, want int) {
 	})
 }
 
-// part puts the last host on the other side of the router.
+// moveBehindRouter puts the last host on the other side of the router.
 func (r *routed) part(t *testing.T) {
 	t.Helper()
 	hosts := r.Hosts()
@@ -167,8 +168,8 @@ func (r *routed) part(t *testing.T) {
 	}
 }
 
-// leads reports whether isthmus networks says that the block of an address is reached by
-// a way: natively, which is by the router, or by a tunnel.
+// routedVia reports whether the output of isthmus networks shows the wanted path for the block that contains an
+// address: native, which means through the router, or a tunnel.
 func (f fabric) leads(networks, host, address, by string) bool {
 	for line := range strings.Lines(networks) {
 		block, way, _ := strings.Cut(line, " on "+host+": ")
@@ -195,13 +196,12 @@ func (f fabric) test(t *testing.T) {
 		t.Errorf("status: %v\n%s", err, out)
 	}
 
-	// meet: containers on two sides of the router reach each other, those of each network by
-	// its way.
+	// meet checks that containers on both sides of the router reach each other over the given path of each network.
 	meet := func(ways map[string]string) {
 		t.Helper()
 		for name, by := range ways {
 			list := r.boxes[name]
-			for _, way := range [][2]*box{{list[0], list[2]}, {list[2], list[0]}} { // each host finds its own
+			for _, way := range [][2]*box{{list[0], list[2]}, {list[2], list[0]}} { // each host chooses its path independently
 				eventually(t, 15*time.Second, func() error {
 					from, to := way[0], way[1]
 					out, err := isthmus(t.Context(), from.host, "networks")
@@ -225,20 +225,19 @@ func (f fabric) test(t *testing.T) {
 		list := r.boxes[name]
 		for _, address := range addresses {
 			seen := recorded(t, r.Host(1), func() { list[0].must(t, "box", "tcp", address(list[2]), "--size", "1000000") }, "udp port 8475 and greater 400")
-			if tunnelled := len(seen[0]) > 8; tunnelled == (by == "native") { // hosts probe their tunnels meanwhile
+			if tunnelled := len(seen[0]) > 8; tunnelled == (by == "native") { // allow for tunnel probes
 				t.Errorf("%s to %s, which is reached %s: %d packets in a tunnel", name, address(list[2]), by, len(seen[0]))
 			}
 		}
 	}
 
-	// What the router alone leads to is reached, and the route to it never goes meanwhile.
-	// The other one shows that the monitor listens.
+	// The prefix behind the router is reachable, and its route must never be deleted during the following steps. The
+	// blackhole route shows that the monitor is running.
 	eventually(t, 15*time.Second, func() error { return asked(r.boxes["gw"][0].exec).reaches(t, f.behind.Addr().Next().String()) })
 	monitor := begin(t, r.Host(1), "sh", "-c", "ip monitor route & while ip route add blackhole 192.0.2.1; do ip route del blackhole 192.0.2.1; sleep 1; done")
 
-	// A plugin that is killed, or replaced by its next version, is no loss of routes:
-	// the router keeps them for the next, and goes on when it was told anew, which takes
-	// it some seconds from the session's beginning.
+	// Killing or upgrading the plugin must not lose routes. The router keeps them until the next process has announced
+	// them again, which takes a few seconds after the session starts.
 	for what, do := range map[string]func(){"kill": func() { kill(t, r.Host(1)) }, "upgrade": func() { r.upgrade(t, r.Host(1), "bgp.source=/etc/isthmus.bgp") }} {
 		enough := filepath.Join(t.TempDir(), "enough")
 		watch := r.router.Command(t.Context(), "sh", "-c", `i=0; while [ $i -lt 100 ] || [ ! -e `+enough+` ]; do i=$((i+1)); ip `+f.family+` route show proto `+f.protocol+` | grep -c "via `+r.Host(1).IP().String()+` "; sleep 0.1; done | sort | uniq -c`)
@@ -266,14 +265,14 @@ func (f fabric) test(t *testing.T) {
 		t.Errorf("over that, this host had no route to %s for a while: %v", f.behind, err)
 	}
 
-	// Without the router's daemon there is the fallback, for those who have one.
+	// When the router's daemon stops, networks that have a fallback use it.
 	lab.Must(t)(r.router.Exec(t.Context(), "sh", "-ec", `p=$(cat "$1/pid"); kill $p; while kill -0 $p 2>&-; do sleep 0.1; done`, "sh", r.dir))
 	meet(map[string]string{"gw": "by vxlan", "refused": "by vxlan"})
 	lab.Must(t)(r.router.Exec(t.Context(), "sh", "-ec", f.daemon, "sh", "", r.dir))
 	r.learnt(t, 12)
 	meet(usual)
 
-	// What a host holds no more is led there no more.
+	// The route to a released block is withdrawn.
 	removeBoxes(t, r.boxes["rt"][1])
 	r.removeNetwork(t, "rt", r.Host(2))
 	r.learnt(t, 10)

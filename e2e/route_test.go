@@ -21,27 +21,27 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// routes is a lab whose hosts route their containers: two networks of each mode, with
-// a container on every host, and a machine of the LAN that is in no cluster.
+// routes is a lab whose hosts route container traffic. It has two networks of each mode with a container on every host,
+// and an external device in the LAN.
 type routes struct {
 	*site
 	machine *lab.Station
 	boxes   map[string][]*box  // by network
-	joined  map[[2]string]bool // networks that reach each other, in both orders
+	joined  map[[2]string]bool // pairs of networks that reach each other, in both orders
 }
 
 const outside, outside6 = "10.99.0.200", "fd99::c8"
 
-// silent ends a script that names addresses: none of them answers.
+// noReplies is the start of a script that fails if any of the appended addresses replies to a ping.
 const silent = `silent() { for a; do ! ping -c 1 -W 1 "$a" | grep "bytes from" & p="$p $!"; done; for i in $p; do wait $i; done; }; silent `
 
-// TestRoutes runs what hosts must do without tunnels, on one lab.
+// TestRoutes tests the modes without tunnels in one lab.
 func TestRoutes(t *testing.T) {
 	t.Parallel()
 	r := &routes{site: newSite(t, lab.Config{Hosts: atLength(3, 5), Legacy: 2}), boxes: map[string][]*box{}}
 	r.forwardIPv6(t)
 	r.startFirewalld(t, r.Host(3))
-	// What others made stays, in the way of a network as well.
+	// Third-party routes and rules must be preserved, even if they overlap a network.
 	const foreign, foreign6 = "10.60.255.0/24", "fd60::ff00/120"
 	lab.Must(t)(r.Host(1).Exec(t.Context(), "sh", "-ec", "ip route add "+foreign+" via "+outside+"; ip rule add to "+foreign+" lookup main; "+
 		"ip -6 route add "+foreign6+" via "+outside6+"; ip -6 rule add to "+foreign6+" lookup main; ip route add 10.62.0.0/17 via "+outside+" table 4711; nft 'add table inet others; add chain inet others idle; add rule inet others idle accept'"))
@@ -50,7 +50,7 @@ func TestRoutes(t *testing.T) {
 	if r.machine, err = r.Station(t.Context(), "machine", netip.MustParsePrefix(outside+"/24"), netip.MustParsePrefix(outside6+"/64")); err != nil {
 		t.Fatal(err)
 	}
-	// The hosts' own LAN is the world even where containers are in it.
+	// The hosts' LAN counts as an external network even if it also has containers.
 	r.createNetwork(t, "lan", slices.Concat(lanArgs, []string{"-o", "mode=macvlan", "-o", "parent=eth0"}))
 	r.networks(t)
 	says(t, r.Host(1), true, []string{"somebody else routes " + foreign, "somebody else routes " + foreign6})
@@ -58,7 +58,7 @@ func TestRoutes(t *testing.T) {
 		{"legacy", r.legacy},
 		{"reach", r.reach},
 		{"wire", r.wire},
-		{"world", r.world},
+		{"external", r.world},
 		{"publish", func(t *testing.T) {
 			for _, network := range []string{"gw", "rt"} {
 				r.publish(t, r.Host(1), network, "gw2")
@@ -77,19 +77,19 @@ func TestRoutes(t *testing.T) {
 			}
 			nothingLeft(t, r.site, before)
 		}},
-		// What these do to a host itself stays.
+		// The following parts make permanent changes to the hosts.
 		{"again", r.networks},
-		{"docker-user", r.dockerUser}, // before the rules of Docker are gone
-		{"mend", func(t *testing.T) { r.mend(t, "gw", "rt") }},
+		{"docker-user", r.dockerUser}, // must run before Docker's rules are flushed
+		{"repair", func(t *testing.T) { r.mend(t, "gw", "rt") }},
 		{"firewalld", r.firewalld},
-		{"closed", r.closed},
+		{"default-drop", r.closed},
 		{"restart-engine", func(t *testing.T) { r.engineRestarted(t, "gw") }},
 	}
 	parts = append(parts, atLength(nil, []part{{"readdress", r.readdressed}, {"upgrade", r.upgraded}})...)
 	runParts(t, append(parts, part{"lost-state", r.stateLost}, part{"remove-again", r.remove}))
 }
 
-// forwardIPv6 does what status asks the operator for: the kernel does not by itself.
+// forwardIPv6 enables IPv6 forwarding, which is off by default, as status would ask the operator to do.
 func (r *routes) forwardIPv6(t *testing.T) {
 	each(t, r.Hosts(), func(h *lab.Host) error {
 		_, err := h.Exec(t.Context(), "sh", "-c", "f=/proc/sys/net/ipv6/conf; echo 1 >$f/eth0/force_forwarding || echo 1 >$f/all/forwarding")
@@ -97,8 +97,7 @@ func (r *routes) forwardIPv6(t *testing.T) {
 	})
 }
 
-// routesOverIPv6: between hosts that have nothing but IPv6, containers' packets of both
-// families are what is on the wire.
+// routesOverIPv6 checks that IPv4 and IPv6 container packets cross an IPv6-only underlay without encapsulation.
 func routesOverIPv6(t *testing.T, s *site) {
 	r := &routes{site: s, boxes: map[string][]*box{}}
 	r.forwardIPv6(t)
@@ -109,7 +108,7 @@ func routesOverIPv6(t *testing.T, s *site) {
 	r.remove(t)
 }
 
-// networks makes two of each mode.
+// networks creates two networks of each mode.
 func (r *routes) networks(t *testing.T) {
 	r.create(t, "gw", "--subnet 10.60.0.0/16 -o mode=host-gw -o overlap=on --ipv6 --subnet fd60::/64")
 	r.create(t, "gw2", "--subnet 10.61.0.0/24 -o mode=host-gw -o nat=off --ipv6 --subnet fd61::/64")
@@ -122,7 +121,7 @@ func (r *routes) create(t *testing.T, name, args string) {
 	r.boxes[name] = r.oneOnEach(t, name)
 }
 
-// legacy: the second host drops what no rule accepts, and its rules are not in nftables.
+// legacy checks the rules on the second host, which uses iptables-legacy and has a FORWARD policy of DROP.
 func (r *routes) legacy(t *testing.T) {
 	out, err := r.Host(2).Exec(t.Context(), "sh", "-ec", "iptables-legacy -S FORWARD; nft list tables")
 	if err != nil {
@@ -138,13 +137,13 @@ func (r *routes) legacy(t *testing.T) {
 	}
 }
 
-// reach: all reach all inside a network by TCP, UDP and ICMP, and none across, but
-// where two are joined; by both families.
+// reach checks that all containers of a network reach each other with TCP, UDP and ICMP over both IPv4 and IPv6, and
+// that networks are isolated from each other unless they are joined.
 func (r *routes) reach(t *testing.T) {
 	each(t, r.Hosts(), func(h *lab.Host) error {
 		for name, boxes := range r.boxes {
 			from := boxes[slices.Index(r.Hosts(), h)]
-			script := []string{"true"} // in one exec, as each costs the engine half a second
+			script := []string{"true"} // a single exec, because each one takes the engine half a second
 			for _, to := range boxes {
 				for _, a := range []string{to.ip4, to.ip6} {
 					if a != "" && to != from {
@@ -186,8 +185,8 @@ func (r *routes) reach(t *testing.T) {
 func ip4(b *box) string { return b.ip4 }
 func ip6(b *box) string { return b.ip6 }
 
-// wire: between hosts that share a subnet, packets of containers are the packets on
-// the wire, whatever family the hosts' own addresses are of.
+// wire checks that container packets are not encapsulated between hosts in the same subnet, regardless of the
+// underlay's address family.
 func (r *routes) wire(t *testing.T) {
 	for _, name := range []string{"gw", "rt"} {
 		for _, address := range []func(*box) string{ip4, ip6} {
@@ -200,8 +199,8 @@ func (r *routes) wire(t *testing.T) {
 	}
 }
 
-// native: three echoes between two containers, and their answers, are the only packets of
-// the two on the wire, and nothing is in a tunnel.
+// native sends three pings between two containers. It returns an error unless exactly those requests and replies appear
+// on the underlay, without encapsulation.
 func native(t *testing.T, from, to *box, address func(*box) string) error {
 	t.Helper()
 	kind := "icmp"
@@ -217,8 +216,8 @@ func native(t *testing.T, from, to *box, address func(*box) string) error {
 	return nil
 }
 
-// world: what leaves the cluster has the host's address, but with nat=off, and not
-// at all from an internal network. The host reaches its containers and others'.
+// externalTraffic checks that traffic to external networks is masqueraded unless the network has nat=off, and is
+// blocked for internal networks. A host must reach both local and remote containers.
 func (r *routes) world(t *testing.T) {
 	for name, reaches := range map[string]bool{"gw": true, "rt": true, "gw2": false, "rt2": false} {
 		for _, a := range []string{outside, outside6} {
@@ -238,11 +237,11 @@ func (r *routes) world(t *testing.T) {
 	}
 }
 
-// publish: ports of a container are ports of its host, for everybody, as long as
-// it runs; apart names another network. h is not the last host.
+// publish checks that a published port is reachable on the host from every kind of client while the container runs.
+// apart is the name of a second network. h must not be the last host.
 func (r *routes) publish(t *testing.T, h *lab.Host, network, apart string) {
 	web := run(t, h, "web", network, "-p", "8081:80", "-p", "7070:7000/udp", "-p", "127.0.0.1:8082:80", "-p", "9000-9001:7000-7001", "-p", "5060:5060/sctp")
-	// Not all kernels have SCTP to ask by; those that forward it need none.
+	// Check only the rule, because not every kernel has SCTP sockets. Forwarding does not need them.
 	if out, err := h.Exec(t.Context(), "nft", "list", "map", "inet", "isthmus", "every4"); err != nil || !strings.Contains(out, "sctp . 5060 : "+web.ip4+" . 5060") {
 		t.Errorf("SCTP is not published: %v %s", err, out)
 	}
@@ -308,8 +307,8 @@ func (r *routes) publish(t *testing.T, h *lab.Host, network, apart string) {
 	}
 }
 
-// dockerBridges: containers whose way out is a bridge of Docker's, those of other overlays
-// among them, reach what is published, and no container that hosts route for.
+// dockerBridges checks that containers whose egress is a Docker bridge, including containers of overlays, reach
+// published ports but not routed containers.
 func (r *routes) dockerBridges(t *testing.T) {
 	h := r.Host(1)
 	r.createNetwork(t, "overlay", []string{"--subnet", "10.64.0.0/24"}, h)
@@ -317,7 +316,7 @@ func (r *routes) dockerBridges(t *testing.T) {
 	boxes := []*box{run(t, h, "web", "rt", "-p", "8081:80")}
 	script := "box get http://" + h.IP().String() + ":8081; " + silent
 	for _, those := range r.boxes {
-		for _, to := range those[:2] { // on this host, and on another one
+		for _, to := range those[:2] { // one local and one remote container
 			script += to.ip4 + " " + to.ip6 + " "
 		}
 	}
@@ -331,14 +330,14 @@ func (r *routes) dockerBridges(t *testing.T) {
 	removeBoxes(t, boxes...)
 	r.removeNetwork(t, "overlay", h)
 	r.removeNetwork(t, "docker", h)
-	// What the engine switched on for IPv6 it leaves so, for all links.
+	// The engine enabled IPv6 forwarding on all interfaces and does not disable it again.
 	lab.Must(t)(h.Exec(t.Context(), "sysctl", "-qw", "net.ipv6.conf.all.forwarding=0"))
 	r.forwardIPv6(t)
 }
 
-// spoof: a container that sends from an address that is not its own is not heard, be it
-// nobody's or its neighbour's. In mode routed no other one hears what it sends to all, and
-// in none does its host take it for a router.
+// spoof checks that packets with a spoofed source address are dropped, whether the address is unused or belongs to a
+// neighbor. In routed mode, broadcasts must not reach other containers. In no mode may the host accept router
+// advertisements from a container.
 func (r *routes) spoof(t *testing.T) {
 	liar := run(t, r.Host(1), "liar", "rt", "--cap-add", "NET_ADMIN")
 	defer removeBoxes(t, liar)
@@ -366,15 +365,15 @@ func (r *routes) spoof(t *testing.T) {
 	}
 
 	for _, b := range []*box{r.boxes["gw"][0], neighbour} {
-		b.must(t, "sh", "-ec", "box ra eth0 2001:db8:bad::/64; ping -c 1 -W 3 "+to.host.IP6().String()) // which comes after it
+		b.must(t, "sh", "-ec", "box ra eth0 2001:db8:bad::/64; ping -c 1 -W 3 "+to.host.IP6().String()) // the ping arrives after the advertisement
 	}
 	if out, err := r.Host(1).Exec(t.Context(), "sh", "-ec", "ip -6 route show table all; ip -6 address"); err != nil || strings.Contains(out, "2001:db8:bad:") || strings.Contains(out, "proto ra") {
 		t.Errorf("a container's router advertisement changed its host: %v\n%s", err, out)
 	}
 }
 
-// behindRouter: a host is moved behind a router and back, under a TCP connection, by
-// way of VXLAN.
+// behindRouter moves a host behind a router and back while a TCP connection is open. The traffic must fall back to
+// VXLAN.
 func (r *routes) behindRouter(t *testing.T) {
 	r.moved(t, "gw", "vxlan", func() {
 		if out, err := isthmus(t.Context(), r.Host(1), "status"); !strings.Contains(out, "behind router") {
@@ -383,12 +382,12 @@ func (r *routes) behindRouter(t *testing.T) {
 	})
 }
 
-// flowing finds, in the kernel's list, connections of the echo server's port in which nothing
-// had to be sent again since the other end last acknowledged something.
+// activeConnection matches the echo server's connections in /proc/net/tcp that have had no retransmission since the
+// last acknowledgment.
 var flowing = regexp.MustCompile(`:1B58 (\S+ )?01 \S+ \S+ 00000000 `)
 
-// strict has hosts check by which way packets come, as some distributions do. uplink is the
-// rp_filter of eth0: status asks for 2. What it returns takes that back.
+// strictRPFilter enables the strict reverse-path filter on all hosts, as some distributions do. uplink is the rp_filter
+// value for eth0; status recommends 2. The returned function restores the previous values.
 func (r *routes) strict(t *testing.T, uplink string) (restore func()) {
 	t.Helper()
 	before := map[*lab.Host]string{}
@@ -406,9 +405,9 @@ func (r *routes) strict(t *testing.T, uplink string) (restore func()) {
 	}
 }
 
-// moved: the third host, or the second of two, is moved behind a router and back, under
-// TCP connections with small packets and with the largest: by the network's fallback within
-// 10 s, and natively again.
+// moveAndReturn moves the third host, or the second of two, behind a router and back while TCP connections with small
+// and full-size packets are open. The traffic must switch to the network's fallback within 10 s, and then back to
+// native routing.
 func (r *routes) moved(t *testing.T, network, fallback string, meanwhile func()) {
 	third := r.Hosts()[min(3, len(r.Hosts()))-1]
 	near := r.Hosts()[:third.Index-1]
@@ -457,7 +456,7 @@ func (r *routes) moved(t *testing.T, network, fallback string, meanwhile func())
 	t.Logf("by the fallback after %s", took)
 	a.must(t, "box", "tcp", b.ip4, "--size", "1000000")
 	for _, end := range []*box{a, b} { // in both directions
-		eventually(t, 10*time.Second+took, func() error { // TCP waits for as long again as it waited in vain
+		eventually(t, 10*time.Second+took, func() error { // TCP's backoff can double the outage
 			out, err := end.exec(t.Context(), "cat", "/proc/net/tcp", "/proc/net/tcp6")
 			if n := len(flowing.FindAllString(out, -1)); err == nil && n != len(streams) {
 				err = fmt.Errorf("%d of %d connections go on by the fallback:\n%s", n, len(streams), out)
@@ -465,7 +464,7 @@ func (r *routes) moved(t *testing.T, network, fallback string, meanwhile func())
 			return err
 		})
 	}
-	if b.ip6 != "" { // probes that find the tunnel would take it for the direct way
+	if b.ip6 != "" { // probes that leak into the tunnel would make the direct path look healthy
 		if out := a.must(t, "ping", "-q", "-c", "60", "-i", "0.2", "-W", "1", b.ip6); !strings.Contains(out, " 0% packet loss") {
 			t.Errorf("IPv6 does not stay with the fallback:\n%s", out)
 		}
@@ -477,14 +476,14 @@ func (r *routes) moved(t *testing.T, network, fallback string, meanwhile func())
 	}
 	t.Logf("natively again after %s", by("native"))
 	eventually(t, 10*time.Second, func() error { return native(t, a, b, ip4) })
-	a.must(t, "sh", "-c", `for p in $(pidof box); do [ "$p" = 1 ] || kill "$p"; done`) // however long it took
+	a.must(t, "sh", "-c", `for p in $(pidof box); do [ "$p" = 1 ] || kill "$p"; done`) // stop the streams
 	for _, stream := range streams {
 		stream.lossless(t, 50, 20*time.Second)
 	}
 }
 
-// sourceCheck: the wire takes only packets of the hosts' own addresses, as in a cloud. All
-// go by the fallback, those of the hosts themselves, too.
+// sourceCheck makes the network drop packets that lack a host's source address, as cloud networks do. All traffic to
+// remote containers must then use the fallback, including traffic from the hosts themselves.
 func (r *routes) sourceCheck(t *testing.T) {
 	check := func(command string) {
 		each(t, r.Hosts(), func(h *lab.Host) error {
@@ -507,8 +506,8 @@ func (r *routes) sourceCheck(t *testing.T) {
 		t.Logf("and by the host itself %s later", took)
 	}
 
-	// Each host finds out by itself that all is well again. The first does not hear what others
-	// ask it for a while: it sends directly, and is sent to by the tunnel.
+	// Each host detects the recovery independently. The first host drops incoming probes for a while, so it sends
+	// directly while it still receives through the tunnel.
 	defer r.strict(t, "2")()
 	streams := make([]*session, 2)
 	for i, ends := range [][2]*box{{from, to}, {to, from}} {
@@ -539,8 +538,8 @@ func (r *routes) sourceCheck(t *testing.T) {
 	}
 }
 
-// mend: what others delete returns, within 15 s, and routes at once. The two networks are
-// apart all the while.
+// repair checks that deleted kernel objects are restored within 15 s, and routes immediately. The two networks must
+// stay isolated.
 func (r *routes) mend(t *testing.T, network, apart string) {
 	web := run(t, r.Host(1), "web", network, "-p", "8081:80")
 	defer removeBoxes(t, web)
@@ -557,10 +556,10 @@ func (r *routes) mend(t *testing.T, network, apart string) {
 	})
 	t.Logf("routes: %s", took)
 	for _, f := range []struct {
-		hosts int // the first so many
+		hosts int // number of hosts to break, starting with the first
 		fault string
 	}{
-		{2, "iptables -F FORWARD; iptables -F DOCKER-USER"}, // in nftables, and in iptables-legacy
+		{2, "iptables -F FORWARD; iptables -F DOCKER-USER"}, // covers both nftables and iptables-legacy
 		{1, "nft flush ruleset"},
 		{1, "ip address flush dev $(ip -o link | sed -n 's/.*: \\(is-g[0-9a-f]*\\):.*/\\1/p' | head -1)"},
 		{1, "ip link set eth0 down; ip link set eth0 up; ip route replace default via 10.99.0.254"},
@@ -590,7 +589,7 @@ func (r *routes) mend(t *testing.T, network, apart string) {
 	r.reach(t)
 }
 
-// readdressed: a host gets another address from its DHCP server, and its old one back.
+// readdressed changes a host's address, as a DHCP server might, and then changes it back.
 func (r *routes) readdressed(t *testing.T) {
 	h := r.Host(2)
 	web := run(t, h, "web", "gw", "-p", "8081:80")
@@ -620,7 +619,7 @@ func (r *routes) readdressed(t *testing.T) {
 	}
 }
 
-// upgraded: the kernel forwards on while another plugin takes over.
+// upgraded checks that the kernel keeps forwarding during a plugin upgrade.
 func (r *routes) upgraded(t *testing.T) {
 	from, to := r.boxes["rt"][0], r.boxes["rt"][1]
 	stream := from.begin(t, "box", "stream", "--over", "udp", "--for", "20s", "--interval", "5ms", to.ip4)
@@ -629,8 +628,8 @@ func (r *routes) upgraded(t *testing.T) {
 	r.reach(t)
 }
 
-// upgrade gives a host the plugin's next version; settings are those that engines
-// forget with it, beside the key.
+// upgrade installs the next version of the plugin on a host. settings lists the settings other than the key that the
+// engine resets during an upgrade.
 func (s *site) upgrade(t *testing.T, h *lab.Host, settings ...string) {
 	t.Helper()
 	if err := replacePlugin(t.Context(), h, s.next(t), settings...); err != nil {
@@ -638,8 +637,8 @@ func (s *site) upgrade(t *testing.T, h *lab.Host, settings ...string) {
 	}
 }
 
-// next puts the plugin into the registry once more, the same but for a name, or engines say
-// that they have it.
+// next pushes a trivially modified copy of the plugin to the registry, because the engine refuses to upgrade to an
+// identical plugin.
 func (s *site) next(t *testing.T) (ref string) {
 	t.Helper()
 	dir := t.TempDir()
@@ -659,7 +658,7 @@ func (s *site) next(t *testing.T) (ref string) {
 	return ref
 }
 
-// replacePlugin gives a host another plugin in place of its own, as docs/operating.md says.
+// replacePlugin replaces the plugin of a host as described in docs/operating.md.
 func replacePlugin(ctx context.Context, h *lab.Host, ref string, settings ...string) error {
 	for _, args := range [][]string{
 		{"disable", "-f", driverName},
@@ -674,7 +673,7 @@ func replacePlugin(ctx context.Context, h *lab.Host, ref string, settings ...str
 	return nil
 }
 
-// killed: the kernel forwards on without the plugin, and the next one changes nothing.
+// killed checks that the kernel keeps forwarding while the plugin is dead, and that the restart causes no disruption.
 func (r *routes) killed(t *testing.T) {
 	from, to := r.boxes["gw"][0], r.boxes["gw"][1]
 	stream := from.begin(t, "box", "stream", "--over", "udp", "--for", "8s", "--interval", "5ms", to.ip4)
@@ -683,7 +682,7 @@ func (r *routes) killed(t *testing.T) {
 	r.reach(t)
 }
 
-// engineRestarted: the engine writes its rules anew, and everything goes on.
+// engineRestarted checks that everything works after the engine restarts and rewrites its rules.
 func (r *routes) engineRestarted(t *testing.T, network string) {
 	h := r.Host(1)
 	web := run(t, h, "web", network, "--restart", "always", "-p", "8081:80")
@@ -706,8 +705,8 @@ func (r *routes) engineRestarted(t *testing.T, network string) {
 	removeBoxes(t, web)
 }
 
-// stateLost: a host loses what isthmus stored, below running containers. Their addresses
-// stay theirs, though nobody reaches them, and status says how that ends.
+// stateLost deletes the isthmus state of a host that has running containers. The containers become unreachable but
+// their addresses stay reserved, and status explains how to recover.
 func (r *routes) stateLost(t *testing.T) {
 	h, near := r.Host(3), r.Host(1)
 	if err := swapState(t.Context(), h, func() error { return loseState(t.Context(), h) }); err != nil {
@@ -744,7 +743,8 @@ func (r *routes) stateLost(t *testing.T) {
 		}
 		return b
 	}
-	// Beside the former self the new one has other addresses, after it the same.
+	// While the previous identity exists, the host gets different addresses. After its removal, the old addresses are
+	// available again.
 	old := r.boxes["gw"][h.Index-1]
 	removeBoxes(t, old)
 	if b := again("gw", "--subnet 10.60.0.0/16 -o mode=host-gw --ipv6 --subnet fd60::/64"); b.ip4 == old.ip4 {
@@ -761,7 +761,7 @@ func (r *routes) stateLost(t *testing.T) {
 	says(t, h, false, []string{former})
 }
 
-// remove: and nothing of them stays.
+// remove removes all networks and checks that none of their routes remain.
 func (r *routes) remove(t *testing.T) {
 	for name, boxes := range r.boxes {
 		removeBoxes(t, boxes...)

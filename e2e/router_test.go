@@ -13,8 +13,9 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// routerScript puts a router before a host, as at home: it has the host's address, translates what leaves, and lets nobody in.
-// The host has the same address as all others behind such routers.
+// routerScript puts a host behind a NAT router like a home router. The router takes over the host's address,
+// masquerades outbound traffic and drops inbound connections. All hosts behind such routers get the same private
+// address.
 const routerScript = `set -e
 ip netns add router
 ip link add home mtu 1500 type veth peer name lan mtu 1500 netns router
@@ -45,7 +46,7 @@ RULES
 ip route add default via 192.168.1.1
 `
 
-// withoutPlugin starts hosts whose network a test changes before they get the plugin.
+// withoutPlugin starts hosts without the plugin, so that a test can change their network first.
 func withoutPlugin(t *testing.T, hosts int) *site {
 	t.Helper()
 	s := &site{Lab: lab.New(t, lab.Config{Hosts: hosts})}
@@ -56,7 +57,8 @@ func withoutPlugin(t *testing.T, hosts int) *site {
 	return s
 }
 
-// joinPublic installs the plugin on all hosts, of which the first one is reached by all others, and gives them an encrypted network.
+// joinPublic installs the plugin on all hosts and creates an encrypted network. The first host must be reachable from
+// all others.
 func (s *site) joinPublic(t *testing.T) {
 	t.Helper()
 	for i, h := range s.Hosts() {
@@ -81,8 +83,8 @@ func (s *site) joinPublic(t *testing.T) {
 	s.createNetwork(t, "app", []string{"--subnet", "10.48.0.0/24", "-o", "encrypt=wireguard"}, s.Hosts()[1:]...)
 }
 
-// TestBehindRouters: hosts that can only connect to others take part in encrypted networks, and two of them reach each other by
-// way of a third one, which sees nothing of it.
+// TestNAT checks that hosts that can only make outbound connections join encrypted networks. Two such hosts reach each
+// other through a relay, which sees no plaintext.
 func TestBehindRouters(t *testing.T) {
 	t.Parallel()
 	s := withoutPlugin(t, 3)
@@ -117,7 +119,7 @@ func TestBehindRouters(t *testing.T) {
 	}
 	runParts(t, []part{
 		{"reach", func(t *testing.T) {
-			reach(t, 20*time.Second) // WireGuard greets again after 5 s where the relay did not know the other host yet
+			reach(t, 20*time.Second) // WireGuard repeats the handshake after 5 s if the relay did not know the other host yet
 			for _, from := range boxes {
 				for _, to := range boxes {
 					if from != to {
@@ -145,7 +147,7 @@ func TestBehindRouters(t *testing.T) {
 				return nil
 			})
 		}},
-		{"refused-in-the-clear", func(t *testing.T) {
+		{"unencrypted-rejected", func(t *testing.T) {
 			if _, err := createNetwork(t.Context(), homes[0], "clear", "--subnet", "10.52.0.0/24"); err == nil || !strings.Contains(err.Error(), "encrypt=wireguard") {
 				t.Errorf("a network that cannot work: %v", err)
 			}
@@ -166,7 +168,7 @@ func TestBehindRouters(t *testing.T) {
 			reach(t, 20*time.Second)
 		}},
 		{"another-address", func(t *testing.T) {
-			// As after a night at a provider: the router has another address and no memory.
+			// Simulate a nightly reconnect by the ISP: the router gets a new address and loses its NAT state.
 			const script = `ip netns exec router sh -ec 'ip addr flush dev eth0; ip addr add %s dev eth0; ip route replace default via %s; nft list ruleset > /tmp/rules; nft flush ruleset; nft -f /tmp/rules'; conntrack -F || true`
 			was := lab.Must(t)(homes[0].Exec(t.Context(), "ip", "netns", "exec", "router", "ip", "-4", "-o", "addr", "show", "dev", "eth0"))
 			address := strings.Fields(was)[3]
@@ -176,24 +178,25 @@ func TestBehindRouters(t *testing.T) {
 			reach(t, 45*time.Second)
 			s.awaitMembers(t, 3)
 		}},
-		{"nothing-seen", func(t *testing.T) {
+		{"no-plaintext", func(t *testing.T) {
 			packets, err := wire.Stop(t.Context())
 			if err != nil {
 				t.Fatal(err)
 			}
 			if len(packets) > 0 {
-				t.Errorf("%d packets in the clear, the first one\n%s", len(packets), packets[0])
+				t.Errorf("%d plaintext packets, the first one\n%s", len(packets), packets[0])
 			}
 		}},
 	})
 }
 
-// TestBehindOneRouter: two hosts of one home reach each other there, also while no host outside is left.
+// TestSharedNAT checks that two hosts behind the same NAT router reach each other directly, even if no public host is
+// left.
 func TestBehindOneRouter(t *testing.T) {
 	t.Parallel()
 	s := withoutPlugin(t, 3)
 	public, homes := s.Host(1), s.Hosts()[1:]
-	// Its home and the world are one wire: it tells hosts of no shorter way.
+	// The private and the public network share one segment, so the router must not send redirects.
 	address := public.IP().AsSlice()
 	address[3] = 200
 	at, _ := netip.AddrFromSlice(address)

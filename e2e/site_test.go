@@ -21,7 +21,7 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// driverName is what users write behind -d and --ipam-driver.
+// driverName is the value that users pass to -d and --ipam-driver.
 const driverName = "isthmus:latest"
 
 // A site is a lab with the managed plugin installed on every host.
@@ -30,7 +30,7 @@ type site struct {
 	ref string
 }
 
-// pluginDir returns build/plugin, which scripts/test has made.
+// pluginDir returns the path of build/plugin, which scripts/test builds.
 func pluginDir(t *testing.T) string {
 	t.Helper()
 	dir, err := filepath.Abs("../build/plugin")
@@ -43,8 +43,8 @@ func pluginDir(t *testing.T) string {
 	return dir
 }
 
-// newSite brings up a lab and installs the plugin from its registry on each
-// host, all with one JOIN list and one key, as the README says.
+// newSite starts a lab and installs the plugin from the lab's registry on each host. All hosts get the same JOIN list
+// and key, as in the README.
 func newSite(t *testing.T, c lab.Config, settings ...string) *site {
 	t.Helper()
 	s := &site{Lab: lab.New(t, c)}
@@ -60,7 +60,7 @@ func newSite(t *testing.T, c lab.Config, settings ...string) *site {
 
 const clusterKey = "correct horse battery staple"
 
-// install puts the plugin on a host with a key and all hosts in JOIN.
+// install installs the plugin on a host, with the cluster key and all hosts in JOIN.
 func (s *site) install(ctx context.Context, h *lab.Host, settings ...string) error {
 	if err := h.WriteFile("/etc/isthmus.key", clusterKey+"\n", 0o600); err != nil {
 		return err
@@ -72,7 +72,7 @@ func (s *site) install(ctx context.Context, h *lab.Host, settings ...string) err
 	return linkBinary(ctx, h)
 }
 
-// join is the setting that names all hosts.
+// join returns a JOIN setting that lists all hosts.
 func (s *site) join() string {
 	var names []string
 	for _, h := range s.Hosts() {
@@ -81,7 +81,8 @@ func (s *site) join() string {
 	return "JOIN=" + strings.Join(names, ",")
 }
 
-// linkBinary does what the README says to have the command on the PATH, or what that of release 9081024 said.
+// linkBinary puts the isthmus command on the PATH as the README describes, or with the method of release 0.1.0 if the
+// plugin is that old.
 func linkBinary(ctx context.Context, h *lab.Host) error {
 	_, err := h.Exec(ctx, "sh", "-c",
 		`[ ! -e /run/docker/isthmus ] || exec /run/docker/isthmus install
@@ -89,8 +90,8 @@ func linkBinary(ctx context.Context, h *lab.Host) error {
 	return err
 }
 
-// awaitMembers waits until each of the hosts, or all, counts n members that are
-// alive, or that wait with it for the first network.
+// awaitMembers waits until each of the given hosts, or every host, counts n members that are alive or waiting for the
+// first network.
 func (s *site) awaitMembers(t *testing.T, n int, hosts ...*lab.Host) {
 	t.Helper()
 	for _, h := range s.orAll(hosts) {
@@ -128,8 +129,8 @@ func membersOf(ctx context.Context, h *lab.Host) ([]member, error) {
 	return members, decode(out, &members)
 }
 
-// isthmus runs the command line on a host. What it printed counts although it
-// found that not all is well.
+// isthmus runs the CLI on a host. A nonzero exit status is not an error if the command printed something, because
+// reports exit that way when they contain problems.
 func isthmus(ctx context.Context, h *lab.Host, args ...string) (string, error) {
 	ctx, cancel := context.WithTimeout(ctx, patient(20*time.Second))
 	defer cancel()
@@ -163,7 +164,7 @@ func (s *site) createNetwork(t *testing.T, name string, args []string, hosts ...
 	})
 }
 
-// mayRetry reports whether the first network has only outlasted the time limit of a call. That network bootstraps
+// mayRetry reports whether creating the first network merely exceeded the timeout of a call. That network bootstraps
 // the cluster. In an emulated machine, where tests run with -short, it also waits for kernel modules to load.
 func mayRetry(err error) bool {
 	return strings.Contains(err.Error(), "networks and blocks wait until") ||
@@ -180,12 +181,11 @@ func (s *site) removeNetwork(t *testing.T, name string, hosts ...*lab.Host) {
 	each(t, s.orAll(hosts), func(h *lab.Host) error { return removeNetwork(h, name) })
 }
 
-// removeNetwork removes a network whose containers are removed. Engines up to
-// 20.10 say that a container is gone before they remove its endpoints
-// (daemon/monitor.go: SetStopped comes before Cleanup), so it asks again. They
-// also count a network's endpoints wrongly when several come or go at once
-// (libnetwork/endpoint_cnt.go reads and writes without one lock; moby issue
-// 42119): a count that no container explains is set right by a restart.
+// removeNetwork removes a network whose containers have been removed, and works around two engine bugs. Engines up to
+// 20.10 report a container as gone before they remove its endpoints (daemon/monitor.go: SetStopped comes before
+// Cleanup), so removeNetwork retries. They also miscount a network's endpoints under concurrent changes
+// (libnetwork/endpoint_cnt.go reads and writes without a common lock; moby issue 42119). If no container explains the
+// count, removeNetwork restarts the engine.
 func removeNetwork(h *lab.Host, name string) error {
 	ctx, restarted := context.Background(), false
 	for begun := time.Now(); ; time.Sleep(200 * time.Millisecond) {
@@ -221,7 +221,7 @@ func (s *site) orAll(hosts []*lab.Host) []*lab.Host {
 type box struct {
 	host     *lab.Host
 	name     string
-	id       string // where the test needs it
+	id       string // set only if the test needs it
 	network  string
 	ip4, ip6 string
 	mac      string
@@ -246,7 +246,7 @@ func start(ctx context.Context, h *lab.Host, name, network string, args ...strin
 	return b, b.inspect(ctx)
 }
 
-// inspect learns the addresses that the container has now.
+// inspect reads the current addresses of the container.
 func (b *box) inspect(ctx context.Context) error {
 	out, err := b.host.Docker(ctx, "inspect", "-f", "{{json .NetworkSettings.Networks}}", b.name)
 	if err != nil {
@@ -269,7 +269,7 @@ func (b *box) exec(ctx context.Context, args ...string) (string, error) {
 		if strings.Contains(err.Error(), "is not running") {
 			state, _ := b.host.Docker(ctx, "inspect", "-f", "{{json .State}}", b.name)
 			last, _ := b.host.Exec(ctx, "sh", "-c", "docker logs --tail 3 "+b.name+" 2>&1")
-			err = fmt.Errorf("%w; its state: %s; its last words: %s", err, strings.TrimSpace(state), last)
+			err = fmt.Errorf("%w; its state: %s; its last output: %s", err, strings.TrimSpace(state), last)
 		}
 		return out, err
 	}
@@ -285,8 +285,7 @@ func (b *box) must(t *testing.T, args ...string) string {
 	return out
 }
 
-// A session is a command that runs on a host or in a container while the test
-// does something else.
+// A session is a command that runs in the background on a host or in a container.
 type session struct {
 	cmd    *exec.Cmd
 	cancel context.CancelFunc
@@ -307,8 +306,7 @@ type commander interface {
 	Command(ctx context.Context, args ...string) *exec.Cmd
 }
 
-// begin starts a command on a host and waits for the first line that it prints,
-// by which it says that it is ready.
+// begin starts a command on a host and waits for its first line of output, which signals that it is ready.
 func begin(t *testing.T, h commander, args ...string) *session {
 	t.Helper()
 	ctx, cancel := context.WithCancel(t.Context())
@@ -339,12 +337,12 @@ func begin(t *testing.T, h commander, args ...string) *session {
 	select {
 	case <-first:
 	case <-time.After(patient(20 * time.Second)):
-		t.Fatalf("%v says nothing: %s", s.cmd.Args, s.stderr.String())
+		t.Fatalf("%v printed nothing: %s", s.cmd.Args, s.stderr.String())
 	}
 	return s
 }
 
-// lines returns what the command printed so far; it must not have ended.
+// lines returns the output so far. It returns an error if the command has exited.
 func (s *session) lines() ([]string, error) {
 	select {
 	case <-s.done:
@@ -356,7 +354,7 @@ func (s *session) lines() ([]string, error) {
 	return slices.Clone(s.out), nil
 }
 
-// wait waits for the end of the command and returns the last line it printed.
+// wait waits for the command to exit and returns its last line of output.
 func (s *session) wait(within time.Duration) (string, error) {
 	select {
 	case <-s.done:
@@ -401,7 +399,7 @@ func removeBoxes(t *testing.T, boxes ...*box) {
 	wait.Wait()
 }
 
-// each does something on hosts at once and fails the test when any fails.
+// each runs do on all hosts concurrently, and stops the test if any call fails.
 func each(t *testing.T, hosts []*lab.Host, do func(*lab.Host) error) {
 	t.Helper()
 	errs := make([]error, len(hosts))
@@ -422,7 +420,7 @@ func each(t *testing.T, hosts []*lab.Host, do func(*lab.Host) error) {
 	}
 }
 
-// eventually waits for a condition, and fails with its last reason.
+// eventually waits until check succeeds. On timeout, it stops the test with the last error.
 func eventually(t *testing.T, within time.Duration, check func() error) time.Duration {
 	t.Helper()
 	begun := time.Now()
@@ -432,8 +430,7 @@ func eventually(t *testing.T, within time.Duration, check func() error) time.Dur
 	return time.Since(begun)
 }
 
-// retry asks another process until it has what is wanted, and returns its last
-// reason when that does not come in time.
+// retry calls check until it succeeds. On timeout, it returns the last error.
 func retry(within, every time.Duration, check func() error) error {
 	for begun := time.Now(); ; time.Sleep(every) {
 		if err := check(); err == nil || time.Since(begun) > patient(within) {
@@ -442,10 +439,10 @@ func retry(within, every time.Duration, check func() error) error {
 	}
 }
 
-// patient is how long something may take now that may take limit on a machine with free
-// processors: with three tasks for each of them all takes three times as long.
+// scaled extends a time limit for the current load of the test machine. With three runnable tasks per CPU, the limit is
+// tripled.
 func patient(limit time.Duration) time.Duration {
-	var tasks float64 // of the last minute
+	var tasks float64 // one-minute load average
 	if load, err := os.ReadFile("/proc/loadavg"); err == nil {
 		fmt.Sscan(string(load), &tasks)
 	}

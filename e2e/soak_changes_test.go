@@ -17,9 +17,9 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// What people do on purpose, while others go on.
+// The following faults are deliberate changes that operators make while the cluster is in use.
 
-// engineOff stops an engine, and with it the plugin, until the others miss the host.
+// engineOff stops an engine, and with it the plugin, until the other hosts report the host as offline.
 func (k *soaker) engineOff(ctx context.Context, h *lab.Host) error {
 	if err := h.StopEngine(undisturbed); err != nil {
 		return err
@@ -27,12 +27,13 @@ func (k *soaker) engineOff(ctx context.Context, h *lab.Host) error {
 	says := everywhere(k.site.Hosts(), absent(h))
 	delete(says, h)
 	if _, err := h.Exec(undisturbed, "pidof", "isthmus"); err == nil {
-		clear(says) // a busy engine ends after 15 s without having stopped its plugins
+		clear(says) // a busy engine exits after 15 s without stopping its plugins
 	}
 	return k.shown(ctx, says, func() error { return h.StartEngine(undisturbed) })
 }
 
-// move has a host found a cluster of its own, on the same subnet, and another one join that. Then both come back.
+// move makes one host bootstrap a new cluster with the same subnet, and makes a second host join it. Both then return
+// to the original cluster.
 func (k *soaker) move(r *rand.Rand) error {
 	drawn := r.Perm(len(k.site.Hosts()))
 	founder, follower := k.site.Host(1+drawn[0]), k.site.Host(1+drawn[1])
@@ -44,7 +45,7 @@ func (k *soaker) move(r *rand.Rand) error {
 			return err
 		}
 	}
-	// It would ask its former cluster, which is in reach.
+	// Isolate the host after the reset, or it would rejoin its previous cluster.
 	if _, err := founder.Exec(undisturbed, "isthmus", "reset"); err != nil {
 		return err
 	}
@@ -86,7 +87,7 @@ func (k *soaker) move(r *rand.Rand) error {
 			former = append(former, h.Name)
 		}
 	}
-	for _, h := range []*lab.Host{follower, founder} { // the only voter goes last
+	for _, h := range []*lab.Host{follower, founder} { // the only voter leaves last
 		if err := k.clear(h); err != nil {
 			return err
 		}
@@ -105,7 +106,7 @@ func (k *soaker) move(r *rand.Rand) error {
 	return nil
 }
 
-// change has a host without containers join another cluster, and waits until it counts the members as alive.
+// change moves a host without containers to another cluster, and waits until it reports the given members as alive.
 func (k *soaker) change(h *lab.Host, join string, members ...*lab.Host) error {
 	if err := swapState(undisturbed, h, func() error {
 		_, err := h.Docker(undisturbed, "plugin", "set", driverName, join)
@@ -132,12 +133,12 @@ func (k *soaker) change(h *lab.Host, join string, members ...*lab.Host) error {
 	})
 }
 
-// clear removes the containers of a host, and waits until the plugin has none.
+// clear removes the containers of a host and waits until the plugin has no endpoints.
 func (k *soaker) clear(h *lab.Host) error {
 	if err := removeAll(undisturbed, h, "soak"); err != nil {
 		return err
 	}
-	// A state that was set back has endpoints of containers that are gone, for as long as settleTime says.
+	// A rolled-back state can contain endpoints of removed containers for up to settleTime.
 	return retry(settleTime, time.Second, func() error {
 		out, err := isthmus(undisturbed, h, "status")
 		if err == nil && !strings.Contains(out, "endpoints  0 on this host") {
@@ -147,8 +148,8 @@ func (k *soaker) clear(h *lab.Host) error {
 	})
 }
 
-// sameNames has containers of one name in two networks. Who is in both gets that of the network whose name comes first, as
-// Docker's resolver would say, and the other one once that is gone.
+// sameNames starts containers with the same name in two networks. As with Docker's resolver, a client in both networks
+// must get the container in the network whose name sorts first, and the other container once the first is removed.
 func (k *soaker) sameNames(hosts []*lab.Host) error {
 	networks := []string{"names-a", "names-b"}
 	for i, name := range networks {
@@ -175,7 +176,7 @@ func (k *soaker) sameNames(hosts []*lab.Host) error {
 	}
 	for _, b := range named {
 		if err := retry(30*time.Second, 500*time.Millisecond, func() error {
-			for range 10 { // one answer may be right by chance
+			for range 10 { // a single answer may be right by chance
 				out, err := asker.exec(undisturbed, "box", "lookup", "db")
 				var f found
 				if err == nil {
@@ -209,9 +210,9 @@ func (k *soaker) sameNames(hosts []*lab.Host) error {
 	return nil
 }
 
-// prune prunes the networks of one host, while another one has a stopped container in a network of all hosts.
+// prune prunes the networks of one host while another host has a stopped container in a network with everywhere=on.
 func (k *soaker) prune(hosts []*lab.Host) error {
-	idOn := func(h *lab.Host) string { // "" for none
+	idOn := func(h *lab.Host) string { // empty if the network does not exist
 		id, _ := h.Docker(undisturbed, "network", "inspect", "-f", "{{.Id}}", "pruned")
 		return strings.TrimSpace(id)
 	}
@@ -262,28 +263,29 @@ func (k *soaker) prune(hosts []*lab.Host) error {
 	})
 }
 
-// What other tools do to a host, while its containers talk to those of another one.
+// The following faults are changes that other tools make to a host while its containers exchange traffic with another
+// host.
 
-// talkNetworks are the options of the networks in which they do.
+// trafficNetworks are the options of the networks that carry this traffic.
 var talkNetworks = []string{"-o mode=host-gw", "-o mode=vxlan", "-o mode=host-gw -o encrypt=wireguard"}
 
 const (
-	talkBytes       = 500_000 // of one connection, each way
-	talkConnections = 6       // in turn, from four ports
+	talkBytes       = 500_000 // per connection and direction
+	talkConnections = 6       // sequential, from four source ports
 	talkTime        = time.Minute
 )
 
-// talkers are a client on one host and a server on another, in each of talkNetworks.
+// trafficPairs has a client on one host and a server on another host in each of trafficNetworks.
 type talkers struct {
-	hosts []*lab.Host // the clients' first
+	hosts []*lab.Host // the client host comes first
 	pairs [][2]*box
 }
 
-// talking does a fault to two hosts whose containers talk before and after it.
+// withTraffic applies a fault to two hosts, and checks the traffic between their containers before and after it.
 func (k *soaker) talking(hosts []*lab.Host, fault func(talkers) error) error {
 	c := talkers{hosts: hosts, pairs: make([][2]*box, len(talkNetworks))}
 	if err := k.eachTalker(c, func(n, i int) error {
-		return retry(wholeTime, time.Second, func() (err error) { // the host may not be over the last fault
+		return retry(wholeTime, time.Second, func() (err error) { // the host may still be recovering from the previous fault
 			if c.pairs[n][i], err = startTalker(hosts[i], n); err != nil {
 				k.t.Log(err)
 			}
@@ -308,8 +310,8 @@ func (k *soaker) talking(hosts []*lab.Host, fault func(talkers) error) error {
 	})
 }
 
-// eachTalker does something for each network on both hosts. No other container comes or goes meanwhile: beside them it takes
-// minutes.
+// eachPair calls do for each network on both hosts. It blocks all other container starts and stops, which would slow it
+// down to minutes.
 func (k *soaker) eachTalker(c talkers, do func(network, host int) error) error {
 	var idle sync.WaitGroup
 	for i := range k.busy {
@@ -345,7 +347,7 @@ func startTalker(h *lab.Host, n int) (*box, error) {
 	return b, err
 }
 
-// works waits until no connection of a series fails, in each network.
+// works waits until a whole series of connections succeeds in each network.
 func (c talkers) works() error {
 	for _, pair := range c.pairs {
 		if err := retry(talkTime, time.Second, func() error { return talkOnce(pair) }); err != nil {
@@ -361,7 +363,7 @@ func talkOnce(pair [2]*box) error {
 	return err
 }
 
-// links are those that the clients' packets pass on their host: one below each client, and then the uplink.
+// links returns the host interfaces that the clients' packets cross: one for each client, followed by the uplink.
 func (c talkers) links() (names []string, err error) {
 	for _, pair := range c.pairs {
 		index, err := pair[0].exec(undisturbed, "sh", "-ec", "set -- $(ip -o -4 addr | grep -F ' "+pair[0].ip4+"/'); cat /sys/class/net/$2/iflink")
@@ -369,7 +371,7 @@ func (c talkers) links() (names []string, err error) {
 			return nil, err
 		}
 		var name string
-		err = retry(talkTime, time.Second, func() (err error) { // a list may lack some while others come and go
+		err = retry(talkTime, time.Second, func() (err error) { // a dump can miss interfaces while others are added or removed
 			name, err = c.hosts[0].Exec(undisturbed, "sh", "-ec", "ip -o link 2>&1 | grep -oP '^"+strings.TrimSpace(index)+`: \K[^:@]+'`)
 			return err
 		})
@@ -381,12 +383,12 @@ func (c talkers) links() (names []string, err error) {
 	return append(names, "eth0"), nil
 }
 
-// atLinks runs a script for each of some links of the clients' host, which is $l.
+// atLinks runs a script on the client host for each of the given interfaces, whose name is in $l.
 func (c talkers) atLinks(links []string, script string) error {
 	return typeOn(c.hosts[0], "for l in "+strings.Join(links, " ")+"; do "+script+"; done")
 }
 
-// vpn has two kinds of VPN come and go. Under the second one, the plugin starts again.
+// vpn brings two kinds of VPN up and down. The plugin restarts while the second VPN is up.
 func (k *soaker) vpn(c talkers, r *rand.Rand, rest resting) error {
 	h := c.hosts[0]
 	for n, i := range r.Perm(len(vpns))[:2] {
@@ -408,7 +410,7 @@ func (k *soaker) vpn(c talkers, r *rand.Rand, rest resting) error {
 	return nil
 }
 
-// strict has the firewalls of both hosts drop what connection tracking does not expect.
+// strict makes the firewalls of both hosts drop packets that conntrack considers invalid or unexpected.
 func (c talkers) strict() error {
 	rules := func(verb string) error {
 		script := fmt.Sprintf(`for chain in DOCKER-USER INPUT; do
@@ -420,7 +422,8 @@ func (c talkers) strict() error {
 	return errors.Join(rules("-I"), c.works(), rules("-D"))
 }
 
-// programs puts those of another tool at the links, by tcx and then as filters of tc, too. isthmus leaves them there.
+// programs attaches third-party programs to the interfaces, first with tcx and then also as tc filters. isthmus must
+// leave them in place.
 func (c talkers) programs() error {
 	links, err := c.links()
 	if err != nil {
@@ -453,7 +456,8 @@ func (c talkers) programs() error {
 	)
 }
 
-// limits limits the bandwidth of the links both ways, first below the clients and then at the uplink. No byte passes these by.
+// limits limits the bandwidth in both directions, first on the clients' interfaces and then on the uplink. No traffic
+// may bypass the limits.
 func (c talkers) limits() error {
 	const tbf = " root tbf rate 200mbit burst 256k latency 200ms"
 	links, err := c.links()
@@ -478,7 +482,7 @@ func (c talkers) limits() error {
 	return nil
 }
 
-// limitedAt wants the qdiscs of some links to count all that a pair says.
+// limitedAt checks that the qdiscs of the given interfaces count all traffic of a pair.
 func limitedAt(pair [2]*box, links ...string) error {
 	counted := map[string]int{}
 	count := func(sign int) error {

@@ -15,20 +15,20 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// A fault is done and undone by do, which waits until status told of it.
+// A fault is one kind of soak test fault. do injects it, waits until status reports it, and undoes it.
 type fault struct {
 	name    string
-	lasting bool // costs what does not return by itself
+	lasting bool // destroys state, so the voters must be healthy first
 	do      func() error
 }
 
-// harm does one fault after the other, each kind once in every round, and
-// undoes it. ISTHMUS_FAULTS names the kinds, as move,prune; all without it.
+// injectFaults injects and undoes faults sequentially, each kind once per round. ISTHMUS_FAULTS selects the kinds, for
+// example move,prune. The default is all kinds.
 func (k *soaker) harm(ctx context.Context, r *rand.Rand) {
 	faults := k.faultsOf(ctx, r)
 	if only := os.Getenv("ISTHMUS_FAULTS"); only != "" {
 		faults = slices.DeleteFunc(faults, func(f fault) bool { return !slices.Contains(strings.Split(only, ","), f.name) })
-	} else if atLength(true, false) { // each of them takes longer than a short soak
+	} else if atLength(true, false) { // each of these takes longer than a short soak test
 		faults = slices.DeleteFunc(faults, func(f fault) bool {
 			return slices.Contains([]string{"engine-off", "same-names", "prune", "move", "vpn", "strict", "programs", "limits"}, f.name)
 		})
@@ -68,7 +68,7 @@ func (k *soaker) harm(ctx context.Context, r *rand.Rand) {
 	}
 }
 
-// rest waits, for a time between two limits, or until the soak ends.
+// pause waits for a random time between two limits, or until the soak test ends.
 func (k *soaker) rest(ctx context.Context, r *rand.Rand, least, most time.Duration) {
 	select {
 	case <-ctx.Done():
@@ -79,7 +79,7 @@ func (k *soaker) rest(ctx context.Context, r *rand.Rand, least, most time.Durati
 func (k *soaker) faultsOf(ctx context.Context, r *rand.Rand) []fault {
 	s := k.site
 	rest := func(least, most time.Duration) { k.rest(ctx, r, least, most) }
-	// draw picks some hosts.
+	// draw returns n random hosts.
 	draw := func(n int) (hosts []*lab.Host) {
 		for _, i := range r.Perm(len(s.Hosts()))[:n] {
 			hosts = append(hosts, s.Host(1+i))
@@ -110,7 +110,7 @@ func (k *soaker) faultsOf(ctx context.Context, r *rand.Rand) []fault {
 			rest(5*time.Second, 10*time.Second)
 			return err
 		}},
-		{"narrow", false, func() error {
+		{"low-mtu", false, func() error {
 			h := draw(1)[0]
 			err := h.SetMTU(undisturbed, 1400)
 			err = errors.Join(err, k.shown(ctx, everywhere(s.Hosts(), hasMTU(h, 1400)), func() error { return h.SetMTU(undisturbed, 1500) }))
@@ -144,26 +144,24 @@ func (k *soaker) faultsOf(ctx context.Context, r *rand.Rand) []fault {
 		{"programs", true, func() error { return k.talking(draw(2), talkers.programs) }},
 		{"limits", true, func() error { return k.talking(draw(2), talkers.limits) }},
 		{"full", true, func() error { return k.fill(draw(3)) }},
-		{"set-back", true, func() error { return k.setBack(draw(1)[0], rest) }},
+		{"rollback", true, func() error { return k.setBack(draw(1)[0], rest) }},
 		{"old-disk", true, func() error { return k.oldDisk(ctx, r) }},
 		{"clone", true, func() error { return k.clone(ctx, r) }},
 		{"node-rm", true, func() error { return k.remove(ctx, r) }},
 	}
 }
 
-// resting waits, for a time between two limits, or until the soak ends.
+// A pauseFunc waits for a random time between two limits, or until the soak test ends.
 type resting func(least, most time.Duration)
 
-// What is begun is undone also when the soak ends meanwhile.
+// uncanceled is the context for faults, which must be undone even if the soak test ends in the meantime.
 var undisturbed = context.Background()
 
-// wholeTime is within which the voters are three again, and well, after a fault
-// is over.
+// voterRecoveryTime is the time after a fault within which the cluster must have three healthy voters again.
 const wholeTime = 2 * time.Minute
 
-// whole waits for that before a lasting fault: a state that was set back costs a
-// voter its log for good, and two at a time are more than three voters can bear.
-// That it comes by itself is part of what is tested.
+// awaitVoters waits for three healthy voters before a destructive fault. A rollback permanently destroys a voter's log,
+// and three voters cannot tolerate two such losses at once. The automatic recovery is itself under test.
 func (k *soaker) whole(ctx context.Context) error {
 	return retry(wholeTime, 500*time.Millisecond, func() error {
 		err := confirmed(ctx, k.site.Host(1))
@@ -174,8 +172,7 @@ func (k *soaker) whole(ctx context.Context) error {
 	})
 }
 
-// setBack gives a host the plugin's state of some seconds ago, below its
-// running containers.
+// rollBack restores the plugin state from a few seconds ago on a host whose containers keep running.
 func (k *soaker) setBack(h *lab.Host, rest resting) error {
 	copied, err := saveState(undisturbed, h, "soak")
 	if err != nil {
@@ -185,8 +182,8 @@ func (k *soaker) setBack(h *lab.Host, rest resting) error {
 	return swapState(undisturbed, h, func() error { return putState(undisturbed, h, copied) })
 }
 
-// oldDisk gives a host the state from before the last start of its plugin, while it reaches one other host alone. That
-// knows better, but the two cannot agree on anything.
+// oldDisk restores a host's state from before the last start of its plugin, while the host can reach only one other
+// host. That host knows of the later start, but the two have no quorum.
 func (k *soaker) oldDisk(ctx context.Context, r *rand.Rand) error {
 	voters, err := voterNames(undisturbed, k.site.Host(1))
 	if err != nil {
@@ -208,7 +205,7 @@ func (k *soaker) oldDisk(ctx context.Context, r *rand.Rand) error {
 	if err := swapState(undisturbed, h, func() error { return nil }); err != nil {
 		return err
 	}
-	k.rest(ctx, r, 3*time.Second, 6*time.Second) // the others learn of that start
+	k.rest(ctx, r, 3*time.Second, 6*time.Second) // let the other hosts learn of that start
 	if _, err := k.cutOff([]*lab.Host{h, witness}); err != nil {
 		return err
 	}
@@ -218,9 +215,8 @@ func (k *soaker) oldDisk(ctx context.Context, r *rand.Rand) error {
 	return k.shown(ctx, told{h: {saysOldDisk}}, k.site.Heal)
 }
 
-// clone lets a host come up with the state of another for a while, below its
-// own running containers. The other is off half of the time, so that its copy
-// speaks first.
+// clone temporarily starts a host with the state of another host, while its own containers keep running. In half of the
+// cases the original is powered off, so that the clone connects first.
 func (k *soaker) clone(ctx context.Context, r *rand.Rand) error {
 	drawn := r.Perm(len(k.site.Hosts()))
 	original, copy, off := k.site.Host(1+drawn[0]), k.site.Host(1+drawn[1]), r.IntN(2) == 0
@@ -260,8 +256,8 @@ func (k *soaker) clone(ctx context.Context, r *rand.Rand) error {
 	})
 }
 
-// remove has two hosts say node rm of a third, which is off half of the time and comes back. Nobody misses it any more, and
-// it says itself what to do to be a new member.
+// remove runs node rm on two hosts for a third host, which in half of the cases is powered off and boots later. The
+// other hosts must stop reporting it as offline, and its own status must explain how to rejoin.
 func (k *soaker) remove(ctx context.Context, r *rand.Rand) error {
 	drawn := r.Perm(len(k.site.Hosts()))
 	h, off := k.site.Host(1+drawn[0]), r.IntN(2) == 0
@@ -309,7 +305,8 @@ func (k *soaker) remove(ctx context.Context, r *rand.Rand) error {
 	return errors.Join(k.tells(ctx, everywhere(k.site.Hosts(), alive(h)), true), k.tells(ctx, missed, false))
 }
 
-// join changes the hosts that a member asks for its cluster. It knows the others, so that it is back in any case.
+// join changes the JOIN setting of a member. The member must reconnect with any value, because it remembers the other
+// hosts.
 func (k *soaker) join(h *lab.Host, setting string) error {
 	err := swapState(undisturbed, h, func() error {
 		_, err := h.Docker(undisturbed, "plugin", "set", driverName, setting)
@@ -327,10 +324,10 @@ func (k *soaker) join(h *lab.Host, setting string) error {
 	})
 }
 
-const fullSubnet = "10.68.0.0/29" // of 5 containers
+const fullSubnet = "10.68.0.0/29" // room for 5 containers
 
-// fill starts containers on some hosts until their subnet has no address left. The next start says
-// so, and gets the address that another host gives up.
+// fill starts containers on several hosts until their subnet is full. The next start must fail with that reason, and
+// then succeed with an address that another host releases.
 func (k *soaker) fill(hosts []*lab.Host) error {
 	for _, h := range hosts {
 		if _, err := createNetwork(undisturbed, h, "full", "--subnet", fullSubnet); err != nil {
@@ -348,7 +345,7 @@ func (k *soaker) fill(hosts []*lab.Host) error {
 		boxes = append(boxes, b)
 		return nil
 	}
-	// A start may be refused for another reason first: what a host gives up is on its way then.
+	// A start may first fail for another reason while a released block is being transferred.
 	err := retry(30*time.Second, 500*time.Millisecond, func() error {
 		for {
 			err := begin()
@@ -386,8 +383,7 @@ func (k *soaker) setRemoved(h *lab.Host, removed bool) {
 	k.removed[h] = removed
 }
 
-// removeNode says node rm on a host until the cluster, which may just have lost
-// its leader, agreed.
+// removeNode retries node rm on a host until it succeeds, because the cluster may have just lost its leader.
 func removeNode(ctx context.Context, on *lab.Host, name string) error {
 	return retry(45*time.Second, 500*time.Millisecond, func() error {
 		_, err := on.Exec(ctx, "isthmus", "node", "rm", name)

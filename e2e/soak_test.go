@@ -20,7 +20,7 @@ import (
 
 const soakSubnet = "10.60.0.0/24"
 
-// atLength is the larger of two sizes where there is time (make soak).
+// shortOrLong returns long if ISTHMUS_SOAK is set (make soak), and usual otherwise.
 func atLength[T any](usual, long T) T {
 	if os.Getenv("ISTHMUS_SOAK") != "" {
 		return long
@@ -28,8 +28,7 @@ func atLength[T any](usual, long T) T {
 	return usual
 }
 
-// soakTime is how long the soak goes on: ISTHMUS_SOAK, as 10m, or three
-// quarters of a minute.
+// soakTime returns the duration of the soak test: the value of ISTHMUS_SOAK, for example 10m, or 45 s by default.
 func soakTime(t *testing.T) time.Duration {
 	t.Helper()
 	v := os.Getenv("ISTHMUS_SOAK")
@@ -43,11 +42,9 @@ func soakTime(t *testing.T) time.Duration {
 	return d
 }
 
-// soak starts and stops containers at random on five hosts, while hosts lose
-// each other, their plugin, their power, and their last minutes of memory, are
-// copied, and are removed, and small subnets are full. At no moment may two
-// containers hold one address, every start that fails says why, status tells of
-// faults within 30 s, and in the end nothing is held for nobody.
+// soak randomly starts and stops containers on five hosts while it injects faults: partitions, killed plugins, power
+// cuts, rollbacks, clones, removed hosts and full subnets. Two containers must never have the same address, every
+// failed start must give a reason, status must report faults within 30 s, and no address may be leaked at the end.
 func soak(t *testing.T, s *site) {
 	d := soakTime(t)
 	seed := uint64(time.Now().UnixNano())
@@ -63,7 +60,7 @@ func soak(t *testing.T, s *site) {
 	wait.Go(func() { k.harm(ctx, rand.New(rand.NewPCG(seed, 0))) })
 	wait.Go(func() { k.watch(ctx) })
 	begun := time.Now()
-	err := retry(d+5*time.Minute, time.Second, func() error { // a busy machine needs longer for as much
+	err := retry(d+5*time.Minute, time.Second, func() error { // a busy machine needs longer for the same amount of work
 		switch {
 		case t.Failed():
 			return nil
@@ -77,7 +74,7 @@ func soak(t *testing.T, s *site) {
 	if t.Failed() {
 		return
 	}
-	t.Logf("%d starts, %d stops, %d faults (%s), %d looks at all addresses; starts refused: %v", k.starts, k.stops, len(k.faults), strings.Join(k.faults, " "), k.looks, k.why)
+	t.Logf("%d starts, %d stops, %d faults (%s), %d checks for duplicates; starts refused: %v", k.starts, k.stops, len(k.faults), strings.Join(k.faults, " "), k.looks, k.why)
 	if err != nil {
 		t.Error(err)
 	}
@@ -88,7 +85,7 @@ func soak(t *testing.T, s *site) {
 	k.settle()
 }
 
-// soaker counts what was done.
+// soaker holds the state and the counters of a soak test.
 type soaker struct {
 	t    *testing.T
 	site *site
@@ -97,20 +94,20 @@ type soaker struct {
 	starts, stops int
 	looks         int
 	faults        []string
-	why           map[string]int // reasons of refused starts
+	why           map[string]int // failed starts by reason
 
-	looking sync.RWMutex // held for a whole look at all addresses
-	// removed are the hosts that the cluster has removed. Their containers are
-	// cut off, and what they had is others' at once.
+	looking sync.RWMutex // held during a whole check for duplicate addresses
+	// removed contains the hosts that were removed from the cluster. Their containers are fenced, and their addresses
+	// are immediately available to other hosts.
 	removed map[*lab.Host]bool
-	busy    []sync.Mutex // of each host: held while its containers are changed
+	busy    []sync.Mutex // per host, held while its containers are changed
 
-	plugins  [2]string // two releases
+	plugins  [2]string // two versions of the plugin
 	upgraded map[*lab.Host]int
 
-	first map[*lab.Host]footprint // after the first round of faults
+	first map[*lab.Host]footprint // measured after the first round of faults
 
-	told []time.Duration // how long it took until status was right, each time
+	told []time.Duration // time until status was correct, for each change
 }
 
 func (k *soaker) count(n *int) {
@@ -119,20 +116,20 @@ func (k *soaker) count(n *int) {
 	*n++
 }
 
-// enough reports whether so little happened that nothing is proven.
+// enough returns an error if too little has happened for the test to be meaningful.
 func (k *soaker) enough() error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if k.starts < 20 || len(k.faults) < atLength(2, 3) || k.looks < 10 {
-		return errors.New("too little happened for this to say anything")
+		return errors.New("too little happened for the test to be meaningful")
 	}
 	return nil
 }
 
-// live starts and stops containers on one host until ctx ends.
+// churn starts and stops containers on one host until ctx is canceled.
 func (k *soaker) live(ctx context.Context, h *lab.Host, r *rand.Rand) {
 	const most = 6
-	pause := func() { // the reason of a failure does not go away at once
+	pause := func() { // the cause of a failure does not clear immediately
 		select {
 		case <-ctx.Done():
 		case <-time.After(500 * time.Millisecond):
@@ -188,22 +185,22 @@ func (k *soaker) end(ctx context.Context, h *lab.Host, name string) bool {
 	return err == nil || strings.Contains(err.Error(), "No such container")
 }
 
-// reasons are what isthmus may refuse a start for.
+// reasons lists the acceptable reasons for which isthmus may reject a start.
 var reasons = []string{
 	"is used by", "in use", "may be using it", "is held by", "belongs to", "is full", "no free address", "voters reachable", "not trusted", "set back",
 	"was removed from the cluster", "was copied from there", "cut off", "does not answer", "did not answer in time", "not ready", "is starting",
 	"given back", "connection refused", "EOF", "connection reset", "no such file", "not done within",
-	"is not known to this plugin", // whose state was set back, or reset, in the midst of a start
-	"keeps block",                 // that was set back, and whose block was granted to another host after node rm
-	"empty body",                  // the engine asked again after the plugin was killed in the midst of a call
+	"is not known to this plugin", // the state was rolled back or reset during a start
+	"keeps block",                 // a rolled-back host whose block went to another host after node rm
+	"empty body",                  // the engine retried a call during which the plugin was killed
 }
 
-// explain wants each refusal of isthmus to say why. What the engine and the lab
-// say of an engine or a host that is down is their own.
+// explain checks that an error from isthmus gives a known reason. It accepts any error from the engine or the lab about
+// a stopped engine or host.
 func (k *soaker) explain(h *lab.Host, err error) {
 	text, why := err.Error(), ""
 	if !strings.Contains(text, "IpamDriver.") && !strings.Contains(text, "NetworkDriver.") {
-		why = "engine or host away"
+		why = "engine or host down"
 	}
 	for _, reason := range reasons {
 		if why == "" && strings.Contains(text, reason) {
@@ -217,18 +214,18 @@ func (k *soaker) explain(h *lab.Host, err error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	k.why[why]++
-	if why == "engine or host away" {
+	if why == "engine or host down" {
 		k.t.Logf("%s: %v", h.Name, err)
 	}
 }
 
-// watch looks at all addresses, again and again.
+// watch repeatedly checks for duplicate addresses.
 func (k *soaker) watch(ctx context.Context) {
 	for ctx.Err() == nil {
 		k.look(ctx)
 		select {
 		case <-ctx.Done():
-		case <-time.After(500 * time.Millisecond): // the engines have other work
+		case <-time.After(500 * time.Millisecond): // limits the load on the engines
 		}
 	}
 }
@@ -243,16 +240,13 @@ func (k *soaker) look(ctx context.Context) {
 	k.count(&k.looks)
 }
 
-// settleTime is within which everything that Docker gave up is free again, also
-// what it released while the plugin's state was an older one: a look into all
-// sandboxes finds within a minute that one is gone. Its endpoint is dropped after
-// another; one whose interface was never seen in a sandbox, only after five.
-// Without an endpoint for a minute, the address is freed. Each step begins up to
-// ten seconds after the one before, and the clocks start with the plugin.
+// settleTime is the time within which every address that Docker released must be free again, including addresses whose
+// release was lost in a rollback. The sandbox scan notices a missing sandbox within one minute. The endpoint is dropped
+// one minute later, or after five minutes if its interface was never seen in a sandbox. The address is freed after one
+// more minute without an endpoint. Each step can start up to ten seconds late, and the timers restart with the plugin.
 const settleTime = 8 * time.Minute
 
-// settle waits until all hosts are whole again, removes every container, and
-// wants every address back.
+// settle waits until all hosts have recovered, removes every container, and checks that all addresses are released.
 func (k *soaker) settle() {
 	t, s := k.t, k.site
 	if err := s.Heal(); err != nil {
@@ -265,7 +259,7 @@ func (k *soaker) settle() {
 	each(t, s.Hosts(), func(h *lab.Host) error { return removeAll(t.Context(), h, "soak") })
 	begun := time.Now()
 	for _, h := range s.Hosts() {
-		// Rarely: these minutes the plugins have other work than to answer.
+		// Poll slowly, because the plugins are busy during this time.
 		if err := retry(settleTime-time.Since(begun), time.Second, func() error { return settled(t.Context(), s, h) }); err != nil {
 			t.Fatalf("not within %s: %v", settleTime, err)
 		}
@@ -276,23 +270,22 @@ func (k *soaker) settle() {
 	}
 }
 
-// confirmed wants the voters whole, as a host sees them, and the host itself
-// trusted: the last fault may have set it back.
+// confirmed checks that a host sees three healthy voters and that its own state is confirmed. The last fault may have
+// rolled it back.
 func confirmed(ctx context.Context, h *lab.Host) error {
 	st, err := statusOf(ctx, h)
 	switch {
 	case err != nil:
 		return err
 	case !st.Ledger.Reachable || len(st.Ledger.Voters) != 3 || slices.ContainsFunc(st.Ledger.Voters, func(v voter) bool { return !v.Healthy }):
-		return fmt.Errorf("%s: the voters are not whole again: %+v", h.Name, st.Ledger)
+		return fmt.Errorf("%s: the voters have not recovered: %+v", h.Name, st.Ledger)
 	case strings.Contains(fmt.Sprint(st.Problems), "containers of this host are cut off"):
 		return fmt.Errorf("%s is not confirmed: %+v", h.Name, st.Problems)
 	}
 	return nil
 }
 
-// settled wants nothing used on a host, and no block held for a host that is
-// gone.
+// settled checks that a host has no addresses in use, and that no block is leased to a host that is gone.
 func settled(ctx context.Context, s *site, h *lab.Host) error {
 	pool, err := poolOf(ctx, h, soakSubnet)
 	if err != nil {
@@ -310,7 +303,7 @@ func settled(ctx context.Context, s *site, h *lab.Host) error {
 		if !slices.ContainsFunc(members, func(m member) bool { return m.ID == b.Holder && m.State == "alive" }) {
 			return fmt.Errorf("%s sees block %s held by %s, which is no member", h.Name, b.Block, b.Host)
 		}
-		free += b.Free // of this host's blocks
+		free += b.Free // nonzero only for local blocks
 	}
 	for _, share := range pool.Shares {
 		if share.Name == h.Name && share.Addresses != free {
@@ -320,14 +313,14 @@ func settled(ctx context.Context, s *site, h *lab.Host) error {
 	return nil
 }
 
-// A footprint is what the plugin of a host takes.
+// A footprint is the resource usage of a host's plugin.
 type footprint struct {
-	log     int // bytes of the replicated log
-	state   int // bytes of all files of the plugin, the log among them
+	log     int // size of the Raft log in bytes
+	state   int // size of all state files in bytes, including the log
 	memory  int // resident, in KiB
 	threads int
-	files   int // open ones
-	lines   int // that it logged since the host was made
+	files   int // open files
+	lines   int // log lines since the host was created
 }
 
 func (f footprint) String() string {
@@ -335,15 +328,16 @@ func (f footprint) String() string {
 		f.log/1000, f.state/1000, f.memory/1000, f.threads, f.files, f.lines)
 }
 
-// growth is what a footprint may have more than the first one, however long the soak goes on: the log is compacted every
-// 1024 entries, memory depends on when the collector ran, and connections on the last fault.
+// growth is how much a footprint may exceed the first one, regardless of the test's duration. The log is compacted
+// every 1024 entries, memory depends on when the garbage collector ran, and the number of connections depends on the
+// last fault.
 var growth = footprint{log: 8 << 20, state: 32 << 20, memory: 64 << 10, threads: 32, files: 64}
 
-// measure compares the footprints with the first ones.
+// measure compares the current footprints with the first ones.
 func (k *soaker) measure() {
 	for _, h := range k.site.Hosts() {
 		var now footprint
-		err := retry(30*time.Second, time.Second, func() (err error) { // the last fault may have ended the plugin
+		err := retry(30*time.Second, time.Second, func() (err error) { // the last fault may have stopped the plugin
 			now, err = footprintOf(h)
 			return err
 		})
@@ -380,7 +374,7 @@ func footprintOf(h *lab.Host) (f footprint, err error) {
 	return f, err
 }
 
-// told has what isthmus status says on some hosts: something for each of the expressions.
+// statusPatterns maps hosts to regular expressions that must all match their output of isthmus status.
 type told map[*lab.Host][]string
 
 func everywhere(hosts []*lab.Host, says ...string) told {
@@ -391,17 +385,18 @@ func everywhere(hosts []*lab.Host, says ...string) told {
 	return out
 }
 
-// What status says of another host. Gossip may believe in one that is gone for longer than it takes to miss its answers.
+// The following functions return patterns for what status reports about another host. Probes may detect an offline host
+// before gossip does.
 func outOfReach(h *lab.Host) string { return `those on [^:]*` + h.Name + `.*\[host-silent\]` }
 func absent(h *lab.Host) string {
 	return `containers on .*` + h.Name + `.* are out of reach|isthmus is off on .*` + h.Name + `|` + outOfReach(h) + "|" + saysAlone
 }
 func hasMTU(h *lab.Host, mtu int) string {
-	return fmt.Sprintf(`(?m)^ *%s .* %d `, h.Name, mtu) // in the table of members
+	return fmt.Sprintf(`(?m)^ *%s .* %d `, h.Name, mtu) // in the member table
 }
 func alive(h *lab.Host) string { return fmt.Sprintf(`(?m)^ *%s +\S+ +alive `, h.Name) }
 
-// What status says of the host itself, and of networks.
+// Patterns for what status reports about the local host and about networks.
 const (
 	saysAlone   = "containers here reach no other host"
 	saysRemoved = "was removed from the cluster"
@@ -410,13 +405,12 @@ const (
 	saysNarrow  = "big packets .*get lost"
 )
 
-// shown waits until status tells of a fault, ends that, and waits until status does not tell of it
-// any more.
+// expectFault waits until status reports a fault, calls end, and waits until status no longer reports the fault.
 func (k *soaker) shown(ctx context.Context, says told, end func() error) error {
 	return errors.Join(k.tells(ctx, says, true), end(), k.tells(ctx, says, false))
 }
 
-// tells waits until status says all of it, or nothing, which may take 30 s.
+// awaitStatus waits up to 30 s until status matches all patterns, or none of them if want is false.
 func (k *soaker) tells(ctx context.Context, says told, want bool) error {
 	begun, missed := time.Now(), ""
 	err := retry(30*time.Second, time.Second, func() error {
@@ -437,7 +431,7 @@ func (k *soaker) tells(ctx context.Context, says told, want bool) error {
 	return err
 }
 
-// wrong is the first of all that status does not say, or says where it should not.
+// check returns an error for the first pattern whose match result differs from want.
 func (says told) wrong(want bool) error {
 	for h, all := range says {
 		out, err := isthmus(undisturbed, h, "status")
@@ -453,7 +447,7 @@ func (says told) wrong(want bool) error {
 	return nil
 }
 
-// split cuts some hosts off from the others, and waits until each side misses the other one.
+// split partitions some hosts from the others, and waits until each side reports the other side as unreachable.
 func (k *soaker) split(ctx context.Context, few []*lab.Host) error {
 	says, err := k.cutOff(few)
 	if err != nil {
@@ -462,7 +456,7 @@ func (k *soaker) split(ctx context.Context, few []*lab.Host) error {
 	return k.shown(ctx, says, k.site.Heal)
 }
 
-// cutOff returns what each side says then.
+// partition separates some hosts from the others and returns what each side must report.
 func (k *soaker) cutOff(few []*lab.Host) (told, error) {
 	says := told{}
 	for _, a := range few {

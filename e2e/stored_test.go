@@ -25,14 +25,15 @@ import (
 // Opening both archives together is therefore a real rollback of host1.
 var voterArchivedEarly = []string{"9081024", "4f32766", "ab21344"}
 
-// TestStoredState opens what two hosts had stored at each release, and compares the answers of
-// the plugin with the answers of that release.
+// TestStoredState opens the state that two hosts stored with each release, and compares the plugin's output with the
+// output of that release.
 //
-// testdata/COMMIT has the propagated mount of host N after docker plugin disable -f, and the answers of isthmus just
-// before that. The hosts had all modes, spaces, named pools and published ports; a third host was removed with node rm.
-// 4f32766 adds everywhere=on. 8a99f6a adds encryption, external VTEPs and a rotated key. ab21344 adds KEY_FILE, an IPv6
-// subnet that the cluster chose, and a cluster state that is large enough for a journal. A host's state belongs to its
-// machine: host N has the machine ID N, the MAC address 02:da:00:00:00:0N, the address 10.213.13.N and the name dahN.
+// testdata/COMMIT contains the propagated mount of host N after docker plugin disable -f, and the output of isthmus
+// just before that. The hosts had all modes, address spaces, named pools and published ports, and a third host was
+// removed with node rm. 0.2.0 (4f32766) adds everywhere=on. 0.3.0 (8a99f6a) adds encryption, external VTEPs and a
+// rotated key. 0.4.0 (ab21344) adds KEY_FILE, an IPv6 subnet that the cluster chose, and a cluster state that is large
+// enough for a journal. A host's state is bound to its machine: host N has the machine ID N, the MAC address
+// 02:da:00:00:00:0N, the address 10.213.13.N and the name dahN.
 func TestStoredState(t *testing.T) {
 	t.Parallel()
 	for _, commit := range releases {
@@ -185,7 +186,7 @@ func (s *storedSite) restore(t *testing.T, h *lab.Host, archive string) error {
 	return h.CopyDir(unpacked, dir)
 }
 
-// flat lists all values of what JSON holds, each with its path: ipam[0].size = 253.
+// flat returns one line for each value in decoded JSON, with its path, for example "ipam[0].size = 253".
 func flat(path string, v any) []string {
 	var lines []string
 	switch v := v.(type) {
@@ -204,11 +205,12 @@ func flat(path string, v any) []string {
 	return lines
 }
 
-// ofEngine is what the engine tells, which has none of the stored containers and networks.
+// fromEngine matches the fields that come from the engine, which has none of the archived containers and networks.
 var ofEngine = regexp.MustCompile(`^(endpoints|networks)\[\d+\]\.name`)
 
-// lasting has the pools of isthmus ipam by name, without what is kept for a day after its use: the stored states are older. That
-// is pools without a network, and single addresses that nobody here uses, which count in the shares.
+// permanentPools returns the pools from isthmus ipam by name. It omits what expires a day after its last use, because
+// the archives are older than that: pools without a network, single addresses that are unused on this host, and the
+// shares that count them.
 func lasting(pools any, networks string) map[string]any {
 	out := map[string]any{}
 	for _, p := range pools.([]any) {
@@ -228,5 +230,5 @@ func lasting(pools any, networks string) map[string]any {
 	return out
 }
 
-// storedKey is the secret of the clusters in testdata, and protects nothing.
+// storedKey is the cluster key of the archives in testdata. It is not a real secret.
 const storedKey = "a key for the archive of states"

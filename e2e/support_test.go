@@ -19,19 +19,18 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// A part is one of the things that a test does on its lab, one after the other.
+// A part is a subtest. The parts of a test run sequentially in the same lab.
 type part struct {
 	name string
 	do   func(*testing.T)
 }
 
-// part is one that needs nothing but the lab.
+// part returns a part for a function that needs only the site.
 func (s *site) part(name string, do func(*testing.T, *site)) part {
 	return part{name, func(t *testing.T) { do(t, s) }}
 }
 
-// runParts runs parts in their order. Each begins where the one before ended, so
-// the first that fails is the last.
+// runParts runs parts in order. It stops at the first failure, because each part depends on the previous one.
 func runParts(t *testing.T, parts []part) {
 	t.Helper()
 	for _, p := range parts {
@@ -41,8 +40,7 @@ func runParts(t *testing.T, parts []part) {
 	}
 }
 
-// runAllParts is runParts for parts that leave the lab as they found it: the others run
-// although one failed.
+// runAllParts runs parts in order and continues after failures. Each part must leave the lab unchanged.
 func runAllParts(t *testing.T, parts []part) {
 	t.Helper()
 	for _, p := range parts {
@@ -50,7 +48,8 @@ func runAllParts(t *testing.T, parts []part) {
 	}
 }
 
-// listed returns the problem of a host that has a code and all of some words, be it a cause or what comes of one.
+// findProblem returns the problem on a host that has the given code and contains all the words. It may be a root cause
+// or a consequence.
 func listed(ctx context.Context, h *lab.Host, code problem.Code, words ...string) (problem.Problem, error) {
 	var st struct{ Problems []problem.Problem }
 	out, err := isthmus(ctx, h, "status", "--json")
@@ -68,7 +67,7 @@ func listed(ctx context.Context, h *lab.Host, code problem.Code, words ...string
 	return problem.Problem{}, fmt.Errorf("%s has no %s with %q: %v", h.Name, code, words, st.Problems)
 }
 
-// lists waits for such a problem.
+// awaitProblem waits until findProblem succeeds.
 func lists(t *testing.T, h *lab.Host, code problem.Code, words ...string) (p problem.Problem) {
 	t.Helper()
 	eventually(t, time.Minute, func() (err error) {
@@ -78,8 +77,9 @@ func lists(t *testing.T, h *lab.Host, code problem.Code, words ...string) (p pro
 	return p
 }
 
-// heed waits until status of a host says something, does on a host what that line tells people to type, which begins with
-// command, and waits until status does not say so any more. remedies_test.go lists who calls it with what.
+// runStatusRemedy waits until the status of h contains a text. It then takes the remedy that starts with command from
+// that line, runs it on the host on, and waits until the text is gone. remedies_test.go lists the callers and their
+// commands.
 func heed(ctx context.Context, h *lab.Host, says, command string, on *lab.Host) error {
 	line := ""
 	look := func(want bool) error {
@@ -107,7 +107,8 @@ func heed(ctx context.Context, h *lab.Host, says, command string, on *lab.Host) 
 	return look(false)
 }
 
-// heedText types what a message tells people to, as it stands there: in quotes, or up to its end.
+// runRemedy runs a command verbatim from a message. The command starts with the given text and ends at the closing
+// backquote, or at the end of the line if it is not quoted.
 func heedText(ctx context.Context, message, command string, on *lab.Host) error {
 	i := strings.Index(message, command)
 	if i < 0 {
@@ -119,12 +120,12 @@ func heedText(ctx context.Context, message, command string, on *lab.Host) error 
 	}
 	typed, _, _ := strings.Cut(message[i:], end)
 	if out, err := on.Exec(ctx, "sh", "-c", typed); err != nil {
-		return fmt.Errorf("%s told: %s: %w: %s", on.Name, typed, err, out)
+		return fmt.Errorf("run remedy on %s: %s: %w: %s", on.Name, typed, err, out)
 	}
 	return nil
 }
 
-// An aim is where box spray sends to. box sniff prints the label and the kind of what arrives.
+// A target is a destination for box spray. box sniff prints the label and the kind of each packet that arrives.
 type aim struct {
 	Label  string
 	To     netip.AddrPort
@@ -133,10 +134,10 @@ type aim struct {
 	Head   []byte
 }
 
-// withAims shows a container the files of writeAims.
+// withTargets is the docker run option that mounts the files of writeTargets.
 const withAims = "--volume=/var/aims:/var/aims"
 
-// writeAims returns the file that it wrote on a host.
+// writeTargets writes targets to a file on a host and returns its path.
 func writeAims(t *testing.T, h *lab.Host, name string, aims []aim) string {
 	t.Helper()
 	file := "/var/aims/" + name
@@ -150,10 +151,10 @@ func writeAims(t *testing.T, h *lab.Host, name string, aims []aim) string {
 	return file
 }
 
-// echoAt is where box serve answers.
+// echoAt returns the address of the echo service of box serve.
 func echoAt(ip string) netip.AddrPort { return netip.AddrPortFrom(netip.MustParseAddr(ip), 7000) }
 
-// sniff listens in a container.
+// sniff starts box sniff in the sandbox of the container.
 func (b *box) sniff(t *testing.T, args ...string) *session {
 	t.Helper()
 	return begin(t, b.host, append([]string{"sh", "-c", `exec nsenter -n -t "$(docker inspect -f '{{.State.Pid}}' "$0")" box sniff "$@"`, b.name}, args...)...)
@@ -169,14 +170,13 @@ func (s *session) sniffed(t *testing.T) []string {
 	return lines[1:]
 }
 
-// stateDir is where the managed plugin's state lies on a host.
+// stateDir returns the state directory of the managed plugin on a host.
 func stateDir(ctx context.Context, h *lab.Host) (string, error) {
 	dir, err := h.Docker(ctx, "plugin", "inspect", "-f", "/var/lib/docker/plugins/{{.Id}}/propagated-mount", driverName)
 	return strings.TrimSpace(dir), err
 }
 
-// saveState copies a host's state as it is at one moment, as a snapshot of the
-// machine would, and returns where it is.
+// saveState takes a consistent copy of a host's state, like a virtual machine snapshot, and returns its path.
 func saveState(ctx context.Context, h *lab.Host, name string) (string, error) {
 	dir, err := stateDir(ctx, h)
 	if err != nil {
@@ -188,7 +188,7 @@ func saveState(ctx context.Context, h *lab.Host, name string) (string, error) {
 	return to, err
 }
 
-// putState replaces a host's state by a copy. The plugin must not run.
+// putState replaces a host's state with a copy. The plugin must be stopped.
 func putState(ctx context.Context, h *lab.Host, from string) error {
 	dir, err := stateDir(ctx, h)
 	if err != nil {
@@ -198,7 +198,7 @@ func putState(ctx context.Context, h *lab.Host, from string) error {
 	return err
 }
 
-// loseState empties a host's state. The plugin must not run.
+// loseState deletes a host's state. The plugin must be stopped.
 func loseState(ctx context.Context, h *lab.Host) error {
 	dir, err := stateDir(ctx, h)
 	if err != nil {
@@ -208,7 +208,7 @@ func loseState(ctx context.Context, h *lab.Host) error {
 	return err
 }
 
-// copyState puts the saved state of one host, which may be off, on another.
+// copyState installs the saved state of one host, which may be powered off, on another host.
 func copyState(ctx context.Context, from *lab.Host, saved string, to *lab.Host) error {
 	const landed = "/var/tmp/state-landed"
 	if _, err := to.Exec(ctx, "rm", "-rf", landed); err != nil {
@@ -220,8 +220,7 @@ func copyState(ctx context.Context, from *lab.Host, saved string, to *lab.Host) 
 	return putState(ctx, to, landed)
 }
 
-// swapState stops a host's plugin for as long as its state, or its settings,
-// are changed.
+// swapState disables a host's plugin, calls change to modify its state or settings, and enables the plugin again.
 func swapState(ctx context.Context, h *lab.Host, change func() error) error {
 	if _, err := h.Docker(ctx, "plugin", "disable", "-f", driverName); err != nil {
 		return err
@@ -233,10 +232,10 @@ func swapState(ctx context.Context, h *lab.Host, change func() error) error {
 	return err
 }
 
-// held is an address that a running container has, as its engine says.
+// An addrUse is an address of a running container, as reported by its engine.
 type held struct {
 	host      *lab.Host
-	container string // id
+	container string // container ID
 	name      string
 	network   string
 	ip        string
@@ -244,8 +243,8 @@ type held struct {
 
 func (h held) String() string { return fmt.Sprintf("%s on %s", h.name, h.host.Name) }
 
-// holdings asks all engines of the hosts at once which addresses their running
-// containers have. A host whose engine does not answer has none to show.
+// addrsInUse queries the engines of all hosts concurrently for the addresses of their running containers. It skips
+// engines that do not respond.
 func holdings(ctx context.Context, hosts []*lab.Host) []held {
 	all := make([][]held, len(hosts))
 	var wait sync.WaitGroup
@@ -289,10 +288,9 @@ func holdingsOf(ctx context.Context, h *lab.Host) ([]held, error) {
 	return out, nil
 }
 
-// twice finds addresses of a network that two containers hold at one moment.
-// The engines are asked one after the other, so an address that moved between
-// two answers shows up twice: it counts when the one that was seen first still
-// has it after the other was seen.
+// duplicateAddrs returns the addresses of a network that two containers use at the same time. The engines respond at
+// different times, so an address that moved in between can appear twice. A duplicate therefore counts only if a second
+// query confirms both containers.
 func twice(ctx context.Context, hosts []*lab.Host, network string) []string {
 	first := holdings(ctx, hosts)
 	byIP := map[string][]held{}
@@ -317,12 +315,12 @@ func twice(ctx context.Context, hosts []*lab.Host, network string) []string {
 	return found
 }
 
-// pools is what isthmus ipam says of one pool.
+// poolReport is the output of isthmus ipam for one pool.
 type poolReport struct {
 	Pool   string
 	Blocks []struct {
 		Block      string
-		Holder     string // its id
+		Holder     string // host ID
 		Host       string
 		Here       bool
 		Used, Free int
@@ -351,8 +349,8 @@ func poolOf(ctx context.Context, h *lab.Host, subnet string) (poolReport, error)
 	return poolReport{}, fmt.Errorf("%s has no pool %s: %s", h.Name, subnet, out)
 }
 
-// nothingLeft: after the last network is removed the kernel holds what it held
-// before the first one was made.
+// nothingLeft checks that the kernel state after removing the last network equals the state before creating the first
+// one.
 func nothingLeft(t *testing.T, s *site, before map[string][]string) {
 	for _, h := range s.Hosts() {
 		eventually(t, 20*time.Second, func() error { return unchanged(t.Context(), h, before[h.Name]) })
@@ -372,10 +370,12 @@ func unchanged(ctx context.Context, h *lab.Host, before []string) error {
 
 var drawn = regexp.MustCompile(`\b[0-9a-f][26ae](:[0-9a-f]{2}){5}\b`)
 
-// withoutGateway leaves out what Docker itself makes for containers that need
-// docker_gwbridge: the bridge, which it keeps, veth pairs, whose link-local
-// addresses come late, the raw table of engines from 28 on, which stays, and the
-// hardware address of docker0, which engines draw anew at each boot.
+// withoutGateway removes the lines that Docker itself causes, mostly for containers that need docker_gwbridge:
+//
+//   - the bridge, which Docker keeps
+//   - veth pairs, whose link-local addresses appear late
+//   - the raw table, which engine 28 and later leave behind
+//   - the MAC of docker0, which is random at each boot
 func withoutGateway(lines []string) []string {
 	var kept []string
 	for _, line := range lines {
@@ -390,8 +390,8 @@ func withoutGateway(lines []string) []string {
 	return kept
 }
 
-// removedWhileDisabled: Docker cannot tell a disabled plugin of a removal. The
-// network is gone for good once both run again.
+// removedWhileDisabled removes a network while the plugin is disabled, so that Docker cannot notify it. The network
+// must be completely gone once both are running again.
 func removedWhileDisabled(t *testing.T, s *site) {
 	h := s.Host(3)
 	before := snapshot(t, h)
@@ -401,7 +401,7 @@ func removedWhileDisabled(t *testing.T, s *site) {
 	b := run(t, h, "orphan-box", "orphan")
 	removeBoxes(t, b)
 	docker(t, h, "plugin", "disable", "-f", driverName)
-	removeNetwork(h, "orphan") // hides the network, whether the engine calls that a failure or not
+	removeNetwork(h, "orphan") // hides the network even if the engine returns an error
 	docker(t, h, "plugin", "enable", driverName)
 	if err := h.StopEngine(t.Context()); err != nil {
 		t.Fatal(err)
@@ -415,7 +415,7 @@ func removedWhileDisabled(t *testing.T, s *site) {
 			return err
 		}
 		if strings.Contains(out, "10.46.0.0/24") {
-			// What Docker did not say is said by hand.
+			// Remove the network manually, since Docker did not report the removal.
 			if _, err := isthmus(t.Context(), h, "networks", "forget", "10.46.0.0/24"); err != nil {
 				return err
 			}
@@ -423,14 +423,14 @@ func removedWhileDisabled(t *testing.T, s *site) {
 		}
 		return unchanged(t.Context(), h, before)
 	})
-	// The space is free again for another network.
+	// The subnet is available for another network again.
 	if _, err := createNetwork(t.Context(), h, "next", "--subnet", "10.46.0.0/25"); err != nil {
 		t.Fatal(err)
 	}
 	s.removeNetwork(t, "next", h)
 }
 
-// reset clears a host that has networks, in good order and with a dead plugin.
+// reset checks that isthmus reset refuses while a container is running, and otherwise removes the networks of a host.
 func reset(t *testing.T, s *site) {
 	h := s.Host(3)
 	before := snapshot(t, h)
@@ -446,7 +446,7 @@ func reset(t *testing.T, s *site) {
 		t.Fatalf("reset: %v: %s", err, out)
 	}
 	eventually(t, 20*time.Second, func() error { return unchanged(t.Context(), h, before) })
-	// It comes back as a new host that joins the same cluster.
+	// The host rejoins the same cluster as a new member.
 	s.awaitMembers(t, len(s.Hosts()), h)
 	s.removeNetwork(t, "doomed", h)
 }

@@ -13,17 +13,17 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// A service is one of a Swarm, on a network of its own.
+// A service is a Swarm service with its own network.
 type service struct {
 	*site
 	image, name, network string
-	config               []string // of the network, the same on each node
+	config               []string // network options, the same on each node
 }
 
-// replicas fill both nodes, so that a node that comes back gets its tasks back.
+// The replicas fill both nodes, so that a rebooted node gets its tasks back.
 const replicas, perNode = 4, 2
 
-// TestSwarm does what docs/swarm.md says, with a tunnel and in the LAN at once.
+// TestSwarm follows docs/swarm.md with a VXLAN network and a macvlan network at the same time.
 func TestSwarm(t *testing.T) {
 	t.Parallel()
 	s := newSite(t, lab.Config{Hosts: 2}, "SCOPE=global")
@@ -61,7 +61,7 @@ func TestSwarm(t *testing.T) {
 	})
 }
 
-// create makes the network and starts the service, as a user would.
+// create creates the network and starts the service, as a user would.
 func (v *service) create(t *testing.T) {
 	for _, h := range v.Hosts() {
 		docker(t, h, slices.Concat([]string{"network", "create", "--config-only", "--ipam-driver", driverName}, v.config, []string{v.network + "-config"})...)
@@ -73,7 +73,7 @@ func (v *service) create(t *testing.T) {
 		"--hostname", "{{.Service.Name}}-{{.Task.Slot}}", v.image, "box", "serve")
 }
 
-// tasks waits until the service has n containers that run, and returns them.
+// tasks waits until the service has n running containers, and returns them.
 func (v *service) tasks(t *testing.T, n int) []*box {
 	t.Helper()
 	var boxes []*box
@@ -101,13 +101,13 @@ func (v *service) tasks(t *testing.T, n int) []*box {
 	return boxes
 }
 
-// reach: the tasks are on both nodes, have distinct addresses, reach each other, and know
-// all of them by the service's names.
+// reach checks that the tasks run on both nodes, have distinct addresses and reach each other, and that the service
+// names resolve to all tasks.
 func (v *service) reach(t *testing.T) {
 	boxes := v.tasks(t, replicas)
 	distinct(t, boxes)
 	v.known(t, boxes[0], boxes)
-	for _, b := range boxes { // named web.1.ID, a task is web-1 to others
+	for _, b := range boxes { // the task web.1.ID has the host name web-1
 		slot := strings.Split(b.name, ".")[1]
 		resolves(t, boxes[0], v.name+"-"+slot, b)
 	}
@@ -127,12 +127,12 @@ func (v *service) reach(t *testing.T) {
 	}
 }
 
-// known: a container gets the addresses of these tasks for the names of the service.
+// checkNames checks that the service names resolve to the given tasks in a container.
 func (v *service) known(t *testing.T, by *box, tasks []*box) {
 	t.Helper()
 	resolves(t, by, v.name, tasks...)
 	resolves(t, by, "tasks."+v.name, tasks...)
-	// Docker's resolver gives these answers, and its own TTL is ten minutes.
+	// These answers come from Docker's resolver, whose TTL of ten minutes isthmus must shorten.
 	want := "A NOERROR" + strings.Repeat(" 2", len(tasks))
 	for _, transport := range []string{"--tcp=false", "--tcp"} {
 		eventually(t, 10*time.Second, func() error {
@@ -146,8 +146,8 @@ func (v *service) known(t *testing.T, by *box, tasks []*box) {
 
 var answered = regexp.MustCompile(`(?m)^Address: ([0-9.]+)$`)
 
-// resolves: the engine's DNS has these containers behind a name. Engines tell each other
-// after a container has started.
+// resolves waits until a name resolves to exactly the given containers. Engines exchange names only after a container
+// has started.
 func resolves(t *testing.T, by *box, name string, as ...*box) {
 	t.Helper()
 	var want []string
@@ -171,17 +171,17 @@ func resolves(t *testing.T, by *box, name string, as ...*box) {
 	})
 }
 
-// attach: a container that is no task knows the service, and others know the container.
+// attach checks that a standalone container resolves the service, and that tasks resolve the container.
 func (v *service) attach(t *testing.T) {
 	guest := run(t, v.Host(2), "guest", v.network)
 	defer removeBoxes(t, guest)
 	tasks := v.tasks(t, replicas)
 	v.known(t, guest, tasks)
-	resolves(t, tasks[0], guest.name, guest) // which is on the other node
+	resolves(t, tasks[0], guest.name, guest) // the task is on the other node
 	eventually(t, 10*time.Second, func() error { return asked(tasks[0].exec).reaches(t, guest.ip4) })
 }
 
-// scale: the names stand for the tasks that there are.
+// scale checks that the names follow the tasks when the service is scaled.
 func (v *service) scale(t *testing.T) {
 	for _, n := range []int{1, replicas} {
 		docker(t, v.Host(1), "service", "scale", "--detach", fmt.Sprintf("%s=%d", v.name, n))
@@ -190,16 +190,16 @@ func (v *service) scale(t *testing.T) {
 	}
 }
 
-// remove removes the service and its network. What the network was made from stays: engines
-// before 28.1 take it for used once a node with tasks was rebooted. It is not in the kernel.
+// remove removes the service and its network. It leaves the config-only network, which engines before 28.1 consider in
+// use after a node with tasks was rebooted. That network has no kernel state.
 func (v *service) remove(t *testing.T) {
 	docker(t, v.Host(1), "service", "rm", v.name)
 	v.tasks(t, 0)
 	docker(t, v.Host(1), "network", "rm", v.network)
 }
 
-// virtualAddress: a service on an overlay of Swarm's own has one, which is what a container on
-// both networks gets for its name.
+// virtualAddress checks that a container in both an isthmus network and a Swarm overlay resolves a service on the
+// overlay to its virtual IP.
 func virtualAddress(t *testing.T, beside *service) {
 	manager := beside.Host(1)
 	docker(t, manager, "network", "create", "-d", "overlay", "--attachable", "overlay")

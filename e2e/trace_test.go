@@ -15,7 +15,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// TestTrace: whichever host is asked, it names the hop where packets end.
+// TestTrace checks that isthmus trace identifies the hop at which packets are lost, regardless of the host on which it
+// runs.
 func TestTrace(t *testing.T) {
 	t.Parallel()
 	s := newSite(t, lab.Config{Hosts: 3})
@@ -24,9 +25,9 @@ func TestTrace(t *testing.T) {
 	web, db := run(t, s.Host(1), "web", "app", "-p", "8081:80"), run(t, s.Host(2), "db", "app")
 	shop, till := run(t, s.Host(1), "shop", "gw", "-p", "8080:80"), run(t, s.Host(2), "till", "gw")
 	runParts(t, []part{
-		{"well", func(t *testing.T) {
+		{"healthy", func(t *testing.T) {
 			for _, ends := range [][]string{{"web", "db"}, {"db", web.ip6}, {"shop", "till"}, {"host1", "till"}, {"shop", "198.51.100.1"}, {"host1:8080"}, {"host1:8081"}} {
-				eventually(t, 20*time.Second, func() error { // names are heard, and the hosts have asked each other
+				eventually(t, 20*time.Second, func() error { // wait for names to propagate and for the first probes
 					w, err := trace(t, s.Host(3), ends...)
 					if err == nil && !w.Well {
 						err = fmt.Errorf("trace %v: %+v", ends, w)
@@ -35,7 +36,7 @@ func TestTrace(t *testing.T) {
 				})
 			}
 		}},
-		{"one-line-a-hop", func(t *testing.T) {
+		{"one-line-per-hop", func(t *testing.T) {
 			out, err := isthmus(t.Context(), s.Host(1), "trace", "web", "db")
 			if err != nil || !strings.Contains(out, "All is well.") || !strings.Contains(out, "db is "+db.ip4+", says isthmus") {
 				t.Errorf("%v: %s", err, out)
@@ -75,7 +76,7 @@ func TestTrace(t *testing.T) {
 		{"rerouted", func(t *testing.T) { tracesRerouted(t, s) }},
 		{"unforwarded", func(t *testing.T) { tracesUnforwarded(t, s) }},
 		{"port-dropped", func(t *testing.T) { tracesPortDropped(t, s) }},
-		{"nobody", func(t *testing.T) { tracesNobody(t, s, db) }},
+		{"unknown-ends", func(t *testing.T) { tracesNobody(t, s, db) }},
 		{"dead-host", func(t *testing.T) {
 			if err := s.Host(2).PowerOff(t.Context()); err != nil {
 				t.Fatal(err)
@@ -89,10 +90,10 @@ func TestTrace(t *testing.T) {
 	})
 }
 
-// way is what the tests look at in the answer of isthmus trace.
+// traceResult is the subset of the output of isthmus trace that the tests check.
 type way struct {
 	Hops []struct{ Host, Kind, Text, Fault, Remedy string }
-	// First is the hop where packets end; -1: none.
+	// First is the index of the hop at which packets are lost, or -1.
 	First int
 	Well  bool
 	Code  problem.Code
@@ -108,7 +109,7 @@ func trace(t *testing.T, h *lab.Host, ends ...string) (w way, err error) {
 	return w, err
 }
 
-// endsAt waits until a trace names a hop.
+// endsAt waits until a trace ends at the given hop.
 func endsAt(t *testing.T, asked *lab.Host, host, kind string, ends ...string) {
 	t.Helper()
 	eventually(t, 30*time.Second, func() error {
@@ -123,7 +124,7 @@ func endsAt(t *testing.T, asked *lab.Host, host, kind string, ends ...string) {
 	})
 }
 
-// concludes waits until a trace ends with one of some codes, or is well where there is none.
+// awaitConclusion waits until a trace ends with one of the given codes, or succeeds if no code is given.
 func concludes(t *testing.T, asked *lab.Host, ends []string, codes ...problem.Code) (w way) {
 	t.Helper()
 	eventually(t, time.Minute, func() (err error) {
@@ -135,7 +136,7 @@ func concludes(t *testing.T, asked *lab.Host, ends []string, codes ...problem.Co
 	return w
 }
 
-// tracesRerouted: somebody replaced the default route of a container, and a restart gives it back.
+// traceRerouted replaces the default route of a container, and checks that the remedy, a restart, restores it.
 func tracesRerouted(t *testing.T, s *site) {
 	h := s.Host(1)
 	for network, nobody := range map[string]string{"app": "10.60.0.99", "gw": "10.61.0.99"} {
@@ -151,7 +152,7 @@ func tracesRerouted(t *testing.T, s *site) {
 	}
 }
 
-// tracesUnforwarded: published ports that nobody reaches, those of isthmus and those of Docker.
+// traceUnforwarded traces ports published by isthmus and by Docker while the host does not forward packets.
 func tracesUnforwarded(t *testing.T, s *site) {
 	for _, c := range []struct {
 		do, undo string
@@ -172,7 +173,8 @@ func tracesUnforwarded(t *testing.T, s *site) {
 	}
 }
 
-// tracesPortDropped: the host whose own rule drops the tunnels' port says so, and what it advises lets them pass.
+// tracePortDropped checks that a host whose firewall drops the tunnel port reports it, and that the remedy opens the
+// port.
 func tracesPortDropped(t *testing.T, s *site) {
 	h, ends := s.Host(1), []string{"web", "db"}
 	lab.Must(t)(h.Exec(t.Context(), "iptables", "-A", "INPUT", "-s", s.Host(2).IP().String(), "-p", "udp", "--dport", "8475", "-j", "DROP"))
@@ -185,8 +187,8 @@ func tracesPortDropped(t *testing.T, s *site) {
 	concludes(t, h, ends)
 }
 
-// tracesDeleted deletes things on host 1 as fast as isthmus makes them again, within milliseconds, so that a trace meets them missing
-// sooner or later.
+// traceDeleted deletes kernel objects on host1 in a loop. isthmus restores them within milliseconds, but a trace
+// eventually finds them missing.
 func tracesDeleted(t *testing.T, s *site, db, till *box) {
 	h, dev := s.Host(1), vxlanOf(t, s.Host(1), "10.60.0.0/24")
 	block := strings.Fields(lab.Must(t)(h.Exec(t.Context(), "ip", "route", "show", "match", till.ip4, "proto", "105", "type", "unicast")))
@@ -208,14 +210,14 @@ func tracesDeleted(t *testing.T, s *site, db, till *box) {
 		eventually(t, 20*time.Second, func() error {
 			w, err := trace(t, s.Host(3), c.ends...)
 			if err == nil && !w.Well {
-				err = fmt.Errorf("%s is not mended: %+v", c.kind, w)
+				err = fmt.Errorf("%s is not repaired: %+v", c.kind, w)
 			}
 			return err
 		})
 	}
 }
 
-// tracesNobody: who cannot be traced, and what helps.
+// traceUnknownEnds checks the errors and remedies for unknown, ambiguous and stopped containers.
 func tracesNobody(t *testing.T, s *site, db *box) {
 	try := func(ends ...string) (string, error) {
 		out, err := s.Host(3).Command(t.Context(), append([]string{"isthmus", "trace"}, ends...)...).CombinedOutput()
@@ -238,7 +240,7 @@ func tracesNobody(t *testing.T, s *site, db *box) {
 	twin := run(t, s.Host(1), "db", "app")
 	eventually(t, 20*time.Second, func() error {
 		if out, err := try("db", "web"); err == nil || !strings.Contains(out, `several containers are called "db"`) || !strings.Contains(out, twin.ip4) {
-			return fmt.Errorf("%s", out) // it succeeds until this host has heard the name
+			return fmt.Errorf("%s", out) // the trace succeeds until this host has learned the second name
 		}
 		return nil
 	})

@@ -20,9 +20,11 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/twin"
 )
 
-// TestTwins: whatever is sent, and whatever people do to the hosts, the same arrives in a network as in its twin with fast=off.
-// It plays each change once. With ISTHMUS_SOAK it goes on for so long, with several at once. ISTHMUS_SEED plays a run again, and
-// -run TestTwins/length only what has that name.
+// TestTwins is a differential test of the fast path. For any traffic and any change to the hosts, a network must
+// deliver the same packets as its twin, an identical network with fast=off.
+//
+// By default, each change is applied once. With ISTHMUS_SOAK, the test continues for that duration and combines
+// changes. ISTHMUS_SEED replays a run, and -run TestTwins/length selects the subtests with that name.
 func TestTwins(t *testing.T) {
 	t.Parallel()
 	seed, err := strconv.ParseUint(cmp.Or(os.Getenv("ISTHMUS_SEED"), atLength("1", fmt.Sprint(time.Now().Unix()))), 10, 64)
@@ -48,7 +50,7 @@ var twinModes = [][2]string{
 
 type twins struct {
 	*routes
-	networks  []string // each is followed by its twin
+	networks  []string // each network is followed by its twin
 	sandboxes map[*box]string
 }
 
@@ -80,7 +82,7 @@ func (w *twins) pair(network string, six bool) twin.Pair {
 	return twin.Pair{A: end(w.boxes[network][0]), B: end(w.boxes[network][1]), Patience: patient(15 * time.Second)}
 }
 
-// typed runs commands on a host, or with 0 on both.
+// runOn runs commands on a host, or on both hosts if host is 0.
 func (w *twins) typed(t *testing.T, host int, commands string) {
 	t.Helper()
 	each(t, w.Hosts(), func(h *lab.Host) error {
@@ -97,9 +99,10 @@ func (w *twins) typed(t *testing.T, host int, commands string) {
 	})
 }
 
-// deck has each play and each change once, in any order; a change with up to so many others.
+// shuffledParts returns each traffic scenario and each change once, in random order. Each change is combined with up to
+// the given number of other changes.
 func (w *twins) deck(r *rand.Rand, others int) (parts []part) {
-	own := func() *rand.Rand { return rand.New(rand.NewPCG(r.Uint64(), 0)) } // whichever parts are left out
+	own := func() *rand.Rand { return rand.New(rand.NewPCG(r.Uint64(), 0)) } // a generator per part, so that skipping parts does not affect the others
 	for _, play := range twin.Plays {
 		r := own()
 		parts = append(parts, part{play.Name, func(t *testing.T) { w.play(t, play, r) }})
@@ -115,10 +118,10 @@ func (w *twins) deck(r *rand.Rand, others int) (parts []part) {
 		parts = append(parts, part{name, func(t *testing.T) { w.round(t, changes, r) }})
 	}
 	r.Shuffle(len(parts), func(i, j int) { parts[i], parts[j] = parts[j], parts[i] })
-	return append([]part{{"carried", w.areTwins}}, parts...)
+	return append([]part{{"fast-path-used", w.areTwins}}, parts...)
 }
 
-// areTwins: of each pair, one takes the fast path and the other does not, behind the firewall, too.
+// areTwins checks that exactly one network of each pair takes the fast path, even with the strict firewall.
 func (w *twins) areTwins(t *testing.T) {
 	w.typed(t, 0, twinFirewall.do)
 	defer w.typed(t, 0, twinFirewall.undo)
@@ -143,7 +146,7 @@ func (w *twins) areTwins(t *testing.T) {
 	}
 }
 
-// awaitFast waits until nothing of an earlier round keeps a network on the plain path.
+// awaitFast waits until no leftover from an earlier round keeps a network on the kernel path.
 func (w *twins) awaitFast(t *testing.T) {
 	each(t, w.Hosts(), func(h *lab.Host) error {
 		return retry(30*time.Second, 200*time.Millisecond, func() error {
@@ -169,7 +172,8 @@ func (w *twins) stream(t *testing.T, network string, six bool) *twin.Stream {
 	return s
 }
 
-// play has to work in both twins, behind the firewall: of a network whose connections hosts track, and of one more.
+// play runs a traffic scenario with the strict firewall in two pairs of twins: a pair whose connections the hosts
+// track, and one other pair.
 func (w *twins) play(t *testing.T, play twin.Play, r *rand.Rand) {
 	w.typed(t, 0, twinFirewall.do)
 	defer w.typed(t, 0, twinFirewall.undo)
@@ -188,18 +192,18 @@ func (w *twins) play(t *testing.T, play twin.Play, r *rand.Rand) {
 	all.Wait()
 }
 
-// twinRound has a stream in each network.
+// A twinRound has one running stream in each network.
 type twinRound struct {
 	*twins
 	streams []*twin.Stream
 	six     []bool // by mode
-	mode    int    // whose containers change
+	mode    int    // index of the mode whose containers are changed
 }
 
-// round compares the twins before some changes, while they hold, and after them.
+// round compares the twins before, during and after a set of changes.
 func (w *twins) round(t *testing.T, changes []twinChange, r *rand.Rand) {
 	round := twinRound{twins: w, mode: r.IntN(len(twinModes))}
-	w.typed(t, 0, "inside 'ip route flush cache; ip -6 route flush cache'") // what an earlier round taught of the path
+	w.typed(t, 0, "inside 'ip route flush cache; ip -6 route flush cache'") // forget path MTUs from earlier rounds
 	if r.IntN(3) > 0 {
 		t.Log("behind the firewall")
 		w.typed(t, 0, twinFirewall.do)
@@ -237,13 +241,13 @@ func (w *twins) round(t *testing.T, changes []twinChange, r *rand.Rand) {
 	for _, c := range slices.Backward(changes) {
 		round.change(t, c, c.undo)
 	}
-	round.agree(t, "afterwards", 1, within+2*time.Since(begun), twin.Seen.Differences) // TCP waits as long as it was cut off
+	round.agree(t, "afterwards", 1, within+2*time.Since(begun), twin.Seen.Differences) // TCP's backoff lasts as long as the outage
 }
 
-// twinsFlow also asks that all arrives which has hops enough.
+// twinsFlow compares the twins and also requires that all packets with a sufficient TTL arrive.
 func twinsFlow(fast, plain twin.Seen) []string {
 	if !plain.TCP || plain.Share() < 88 {
-		return []string{fmt.Sprintf("by the plain path: %v", plain)}
+		return []string{fmt.Sprintf("on the kernel path: %v", plain)}
 	}
 	return fast.Differences(plain)
 }
@@ -265,7 +269,7 @@ func (r twinRound) change(t *testing.T, c twinChange, commands string) {
 		addresses, sandbox := "--ip "+b.ip4+" --ip6 "+b.ip6, r.sandboxes[b]
 		if commands != "" {
 			r.typed(t, c.host, fmt.Sprintf("name=%s net=%s addresses='%s'; %s", b.name, b.network, addresses, commands))
-		} else { // to the other host
+		} else { // move the container to the other host
 			removeBoxes(t, b)
 			*b = *run(t, r.Host(3-b.host.Index), b.name, b.network, strings.Fields(addresses)...)
 		}
@@ -275,12 +279,12 @@ func (r twinRound) change(t *testing.T, c twinChange, commands string) {
 	}
 }
 
-// agree waits until each network was the same as its twin so many times in a row, and returns what arrived last.
+// agree waits until each network has matched its twin the given number of times in a row, and returns the last samples.
 func (r twinRound) agree(t *testing.T, when string, times int, within time.Duration, differences func(fast, plain twin.Seen) []string) []twin.Seen {
 	t.Helper()
 	seen, agreed := make([]twin.Seen, len(r.streams)), make([]int, len(twinModes))
 	for begun, looks := time.Now(), 0; slices.Min(agreed) < times; looks++ {
-		// A busy machine gets more looks, but not so many that twins agree by luck.
+		// Allow more samples on a busy machine, but not so many that twins match by chance.
 		late := time.Since(begun) > within && looks >= int(min(patient(within), 4*within)/time.Second)
 		var all sync.WaitGroup
 		for i, s := range r.streams {
@@ -304,25 +308,26 @@ func (r twinRound) agree(t *testing.T, when string, times int, within time.Durat
 	return seen
 }
 
-// A twinChange is what somebody does to hosts, for both twins alike.
+// A twinChange is a change to the hosts that affects both twins equally.
 type twinChange struct {
 	name     string
-	host     int    // 0: both
-	do, undo string // for the shell, after twinShell
+	host     int    // 0 for both hosts
+	do, undo string // shell commands, which can use twinShell
 	traits   twinTraits
 }
 
 type twinTraits int
 
 const (
-	harmless    twinTraits = 1 << iota // the same may arrive as before
-	byChance                           // which packets arrive is up to chance, and only their share is compared
-	unannounced                        // the kernel tells nobody, or hosts have to find each other again
-	alone                              // no other change comes with it
-	ofContainer                        // it is typed for the second container of one pair of twins: $name, $net, $addresses
+	harmless    twinTraits = 1 << iota // may have no effect on the traffic
+	byChance                           // drops random packets, so only the delivery rate is compared
+	unannounced                        // causes no kernel notification, or the hosts have to reconnect
+	alone                              // is never combined with another change
+	ofContainer                        // runs for the second container of one pair of twins, with $name, $net and $addresses
 )
 
-// twinShell has $peer, the other host; $b, the addresses of the second containers; and $sandboxes, those of the containers here.
+// twinShell defines helpers for the changes. Scripts can also use $peer (the other host), $b (the addresses of the
+// second containers) and $sandboxes (the sandboxes of the local containers).
 const twinShell = `
 both() {
 	xt=iptables ip=ip route=ip chain=DOCKER-USER nets=10.66.0.0/16; eval "$1"
@@ -335,7 +340,8 @@ restart() { docker plugin disable -f isthmus; docker plugin set isthmus $1; dock
 tbf='root tbf rate 200kbit burst 16k limit 4k'
 `
 
-// twinFirewall lets nothing pass that is invalid, and no connection begin but with SYN, or at a port of FTP that no helper saw.
+// twinFirewall is a strict firewall. It drops invalid packets, TCP connections that do not start with a SYN, and FTP
+// data connections that the conntrack helper did not expect.
 var twinFirewall = twinChange{name: "firewall", undo: "nft delete table inet strict", do: fmt.Sprintf(`
 	cd /proc/sys/net/netfilter; echo %.0f >nf_conntrack_tcp_timeout_unacknowledged; echo 2 >nf_conntrack_tcp_timeout_close
 	nft 'table inet strict {
@@ -349,12 +355,12 @@ var twinFirewall = twinChange{name: "firewall", undo: "nft delete table inet str
 		}
 	}'`, twin.Forgotten.Seconds())}
 
-// byIptables is a rule in both families.
+// iptablesChange returns a change that inserts a rule for both IPv4 and IPv6.
 func byIptables(name, rule string, traits twinTraits) twinChange {
 	return twinChange{name, 0, "both '" + rule + "'", "both '" + strings.ReplaceAll(rule, " -I ", " -D ") + "'", traits}
 }
 
-// byNft is a rule for what the first containers send.
+// nftChange returns a change that adds an nftables rule for the traffic of the first containers.
 func byNft(name, hook, rule string, traits twinTraits) twinChange {
 	return inTable("inet", name, hook, "meta l4proto { tcp, udp } th dport 6000-6001 "+rule, traits)
 }
@@ -369,7 +375,8 @@ func (c twinChange) on(host int) twinChange {
 	return c
 }
 
-// anew has the connections of some protocols forgotten after a change, and after its end.
+// flushConntrack makes a change delete the conntrack entries of the given protocols when it is applied and when it is
+// undone.
 func (c twinChange) anew(protocols ...string) twinChange {
 	for _, p := range protocols {
 		c.do, c.undo = c.do+"; forget "+p, c.undo+"; forget "+p
@@ -386,11 +393,11 @@ func twinChanges() []twinChange {
 		byIptables("drop-answers", udp+"--sport 6000 -j DROP", 0).on(2),
 		byIptables("drop-tunnels", "$xt -I INPUT -p udp -m multiport --dports 8475,8477 -j DROP", 0).on(2),
 		byNft("reject", forward, "reject", 0),
-		byNft("reset", forward, "meta l4proto tcp reject with tcp reset", alone).on(2), // another rule may hide it before it counts for both
+		byNft("reset", forward, "meta l4proto tcp reject with tcp reset", alone).on(2), // another rule could hide it before it affects both twins
 		byNft("mark", forward, "meta mark set 7", harmless),
 		byIptables("dscp", "$xt -t mangle -I FORWARD -s $nets -j DSCP --set-dscp 8", 0),
 
-		// Rules that tell its packets apart.
+		// Rules that distinguish between the packets of a flow.
 		byIptables("length", udp+"-m length --length 300:700 -j DROP", 0).on(1),
 		byIptables("string", udp+"-m string --algo bm --string AAAA -j DROP", 0).on(2),
 		byIptables("u32", udp+"-m u32 --u32 56=0x41414141 -j DROP", 0),
@@ -414,7 +421,7 @@ func twinChanges() []twinChange {
 		byIptables("dnat", nat+"PREROUTING -p udp --dport 6000 -j DNAT --to-destination :9", alone).on(1).anew("udp"),
 		byIptables("snat", nat+"POSTROUTING -p udp --dport 6000 -j MASQUERADE", alone).on(2).anew("udp"),
 
-		// Routes and links.
+		// Routes and interfaces.
 		{"blackhole", 1, "both '$route rule add from $nets ipproto udp prio 98 blackhole'", "both '$route rule del prio 98'", 0},
 		{"unreachable", 1, "for to in $b; do ip route add unreachable $to metric 1; done", "for to in $b; do ip route del unreachable $to metric 1; done", 0},
 		{"uplink-down", 2, "ip route save default >/tmp/default; ip link set eth0 down", "ip link set eth0 up; ip route restore </tmp/default", unannounced | alone},

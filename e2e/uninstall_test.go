@@ -113,7 +113,7 @@ func wantTraffic(t *testing.T, from, to *lab.Host) {
 	removeBoxes(t, client, server)
 }
 
-// wantFailedMembers waits until a host counts n members as failed. A host that left in good order is not among them.
+// wantFailedMembers waits until a host counts n members as failed. A host that left gracefully does not count.
 func wantFailedMembers(t *testing.T, h *lab.Host, n int) {
 	t.Helper()
 	eventually(t, time.Minute, func() error {

@@ -20,11 +20,11 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/release"
 )
 
-// releases are the commits that people run.
+// releases are the commits of the published releases, 0.1.0 to 0.4.0.
 var releases = []string{"9081024", "4f32766", "8a99f6a", "ab21344"}
 
-// TestUpgrade brings a cluster from each release to the present commit and back, host by host,
-// while its containers talk and its users go on working. What works with a release goes on working.
+// TestUpgrade upgrades a cluster from each release to the current commit and back, one host at a time, while containers
+// exchange traffic and users make changes. Everything that worked with the release must keep working.
 func TestUpgrade(t *testing.T) {
 	t.Parallel()
 	for _, commit := range releases {
@@ -46,13 +46,13 @@ func TestUpgrade(t *testing.T) {
 	}
 }
 
-// A mixed cluster has hosts of a release and of the present commit.
+// mixed is a cluster with hosts of an earlier release and of the current commit.
 type mixed struct {
-	*routes          // all networks but the one in the LAN
+	*routes          // all networks except the macvlan network
 	lan              []*box
-	release, present string            // references of the plugins
-	ports            map[string]string // that the containers of a network publish, each on its host
-	made             int               // networks so far
+	release, present string            // plugin references
+	ports            map[string]string // published port of each network's containers
+	made             int               // number of networks created so far
 }
 
 func newMixed(t *testing.T, old string) *mixed {
@@ -67,7 +67,7 @@ func newMixed(t *testing.T, old string) *mixed {
 	return m
 }
 
-// run takes one host forth and back, or all where there is time.
+// run upgrades and downgrades one host, or all hosts if ISTHMUS_SOAK is set.
 func (m *mixed) run(t *testing.T) {
 	parts := []part{{"networks", func(t *testing.T) {
 		for _, options := range modes {
@@ -93,10 +93,10 @@ func (m *mixed) run(t *testing.T) {
 	runParts(t, parts)
 }
 
-// modes are the options of one network of each mode that routes by itself.
+// modes has the options of one network for each mode that does not use the LAN.
 var modes = []string{"attach=macvlan", "attach=bridge", "gateway=distributed", "mode=host-gw", "mode=routed"}
 
-// create makes a network, on the given host first, with a container on each host, and returns its name.
+// create creates a network, starting on the given host, runs a container on each host, and returns the network's name.
 func (m *mixed) create(t *testing.T, first *lab.Host, options string) string {
 	t.Helper()
 	m.made++
@@ -109,8 +109,8 @@ func (m *mixed) create(t *testing.T, first *lab.Host, options string) string {
 	return name
 }
 
-// change gives a host another plugin, while another host's containers send to its own. No packet
-// is lost, and the host keeps its addresses.
+// change replaces a host's plugin while containers on another host send to its containers. No packet may be lost, and
+// the host must keep its addresses.
 func (m *mixed) change(t *testing.T, h *lab.Host, ref string) {
 	t.Helper()
 	var streams []*session
@@ -135,7 +135,7 @@ func (m *mixed) change(t *testing.T, h *lab.Host, ref string) {
 	}
 }
 
-// work is what users do meanwhile: a network more, a container restarted, and a network removed.
+// work simulates user activity: it creates a network, restarts containers, and removes the network.
 func (m *mixed) work(t *testing.T, h *lab.Host) {
 	name := m.create(t, h, modes[m.made%len(modes)])
 	for _, boxes := range m.boxes {
@@ -163,7 +163,7 @@ func (m *mixed) work(t *testing.T, h *lab.Host) {
 	})
 }
 
-// reach: containers of a network reach each other, and all hosts reach the published ports.
+// reach checks that the containers of each network reach each other, and that all hosts reach the published ports.
 func (m *mixed) reach(t *testing.T) {
 	t.Helper()
 	m.routes.reach(t)
@@ -188,8 +188,8 @@ func (m *mixed) reach(t *testing.T) {
 	})
 }
 
-// keepsSettings: the plugin asks the engine for the same mounts and rights, and has all settings of
-// the release with their defaults.
+// keepsSettings checks that the plugin requests the same mounts and privileges as the release, and has all of its
+// settings with the same defaults.
 func keepsSettings(t *testing.T, old, present string) {
 	var lines [2][]string
 	for i, dir := range []string{old, present} {
@@ -200,7 +200,7 @@ func keepsSettings(t *testing.T, old, present string) {
 		var config struct {
 			Interface, Linux, Network   any
 			Entrypoint, PropagatedMount any
-			Mounts                      []struct { // whose sources users are asked to consent to
+			Mounts                      []struct { // users have to approve the sources of these
 				Name, Type, Destination string
 				Options, Settable       []string
 			}
@@ -219,7 +219,7 @@ func keepsSettings(t *testing.T, old, present string) {
 			if mount.Name == "modules" { // No release reads this mount, so only its name has to stay.
 				mount.Destination = ""
 			}
-			for _, option := range mount.Options { // more of them may narrow it
+			for _, option := range mount.Options { // additional options may restrict the mount
 				lines[i] = append(lines[i], fmt.Sprintln(mount.Name, mount.Type, mount.Destination, mount.Settable, option))
 			}
 		}
@@ -231,7 +231,7 @@ func keepsSettings(t *testing.T, old, present string) {
 	}
 }
 
-// keepsCommands: the command line takes all commands and flags of the release.
+// keepsCommands checks that the CLI accepts all commands and flags of the release.
 func keepsCommands(t *testing.T, old, present string) {
 	flag := regexp.MustCompile(`--[a-z][a-z0-9-]*`)
 	values := map[string]string{"--keep": "48h"}
@@ -243,7 +243,7 @@ func keepsCommands(t *testing.T, old, present string) {
 		}
 		return string(out)
 	}
-	commands := []string{"", "networks", "node", "doctor", "trace", "watch", "key"} // those that the first page does not list
+	commands := []string{"", "networks", "node", "doctor", "trace", "watch", "key"} // commands that the top-level help does not list
 	for _, found := range regexp.MustCompile(`(?m)^  ([a-z]+(?: [a-z]+)?)  `).FindAllStringSubmatch(help(old, ""), -1) {
 		commands = append(commands, found[1])
 	}
@@ -259,7 +259,7 @@ func keepsCommands(t *testing.T, old, present string) {
 	}
 }
 
-// lacks names what the release had and the present commit has not, which may have more.
+// checkSuperset returns an error that lists the lines of want that are missing from have.
 func lacks(want, have []string) error {
 	missing := slices.DeleteFunc(slices.Clone(want), func(line string) bool { return slices.Contains(have, line) })
 	if len(missing) == 0 {

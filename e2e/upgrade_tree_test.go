@@ -144,7 +144,7 @@ func upgradesRelayTree(t *testing.T, source string) {
 	allReceive := func(stage string) {
 		t.Helper()
 		index, began := change(), time.Now()
-		for _, h := range hosts { // The limit is below the 10 s after which a silent stream is given up.
+		for _, h := range hosts { // The limit is below the 10 s timeout of an idle stream.
 			h.await("status", "it has the change", 5*time.Second, func(r ledgerReply) bool { return r.Status.Index >= index })
 		}
 		t.Logf("%s: %d hosts had the change after %v", stage, len(hosts), time.Since(began).Round(time.Millisecond))

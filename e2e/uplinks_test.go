@@ -20,7 +20,7 @@ import (
 
 const (
 	uplinkHold     = 9 * time.Second
-	uplinkPrefixes = 300 // that each router offers per family
+	uplinkPrefixes = 300 // offered by each router per family
 	uplinkNetworks = 50  // on host1, each with two blocks per family
 )
 

@@ -17,8 +17,8 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// TestVXLAN runs everything that three hosts with an IPv4 underlay must do, on
-// one lab, in an order in which each part leaves the lab as it found it.
+// TestVXLAN tests the vxlan mode on three hosts with an IPv4 underlay. All parts share one lab, and each part leaves it
+// unchanged.
 func TestVXLAN(t *testing.T) {
 	t.Parallel()
 	s := newSite(t, lab.Config{Hosts: 3})
@@ -40,11 +40,11 @@ func TestVXLAN(t *testing.T) {
 		s.part("pools", poolChoices),
 		s.part("refusals", refusals),
 		s.part("broken-paths", brokenPaths),
-		s.part("quiet", quiet),
+		s.part("no-false-problems", quiet),
 		s.part("churn", churn),
 		s.part("move", moves),
 		s.part("kill-plugin", killPlugin),
-		s.part("mend", mends),
+		s.part("repair", mends),
 		{"nothing-left", func(t *testing.T) { nothingLeft(t, s, before) }},
 		s.part("partition", partition),
 		s.part("restart-engine", restartEngine),
@@ -54,7 +54,7 @@ func TestVXLAN(t *testing.T) {
 	})
 }
 
-// TestIPv6Underlay repeats what depends on the family of the underlay.
+// TestIPv6Underlay repeats the tests that depend on the address family of the underlay.
 func TestIPv6Underlay(t *testing.T) {
 	t.Parallel()
 	s := newSite(t, lab.Config{Hosts: 3, IPv6Underlay: true})
@@ -65,7 +65,7 @@ func TestIPv6Underlay(t *testing.T) {
 		t.Run("reach-"+attach, func(t *testing.T) { reachability(t, s, attach, "10.32.0.0/16", "fd32::/64") })
 	}
 	t.Run("routes", func(t *testing.T) { routesOverIPv6(t, s) })
-	t.Run("others", func(t *testing.T) { othersOverIPv6(t, s) })
+	t.Run("external-vteps", func(t *testing.T) { othersOverIPv6(t, s) })
 }
 
 func snapshots(t *testing.T, s *site) map[string][]string {
@@ -86,7 +86,7 @@ func snapshot(t *testing.T, h *lab.Host) []string {
 	return lines
 }
 
-// mixedAttach: hosts of one network may differ in how containers meet it.
+// mixedAttach checks that the hosts of one network can use different attach options.
 func mixedAttach(t *testing.T, s *site) {
 	for i, attach := range []string{"macvlan", "bridge", "auto"} {
 		s.createNetwork(t, "mixed", []string{"--subnet", "10.33.0.0/24", "-o", "attach=" + attach}, s.Host(i+1))
@@ -103,15 +103,15 @@ func mixedAttach(t *testing.T, s *site) {
 	s.removeNetwork(t, "mixed")
 }
 
-// isolation: no frame of one network reaches another, not by address, not by
-// broadcast, not when a container is told the other's route.
+// isolation checks that no frame crosses between two networks, whether by unicast or broadcast, even if a container has
+// a route to the other subnet.
 func isolation(t *testing.T, s *site) {
 	s.createNetwork(t, "red", []string{"--subnet", "10.34.0.0/24", "--internal"})
 	s.createNetwork(t, "blue", []string{"--subnet", "10.35.0.0/24", "--internal"})
 	red, blue := s.oneOnEach(t, "red", "--cap-add", "NET_ADMIN"), s.oneOnEach(t, "blue")
 	each(t, s.Hosts(), func(h *lab.Host) error {
 		from := red[h.Index-1]
-		reached := "" // the echo makes the exec succeed for what was reached
+		reached := "" // script that prints each container that it reaches
 		for _, to := range blue {
 			reached += "ping -c 1 -W 1 " + to.ip4 + " >/dev/null && echo " + to.name + "; "
 		}
@@ -123,7 +123,7 @@ func isolation(t *testing.T, s *site) {
 		}
 		return err
 	})
-	// --internal: no second interface, no way out.
+	// An internal network adds no second interface for external traffic.
 	if links := red[0].must(t, "ip", "-o", "link"); strings.Count(links, ": eth") != 1 {
 		t.Errorf("container of an internal network has more than one interface:\n%s", links)
 	}
@@ -132,13 +132,13 @@ func isolation(t *testing.T, s *site) {
 	s.removeNetwork(t, "blue")
 }
 
-// TestModes is one pass over all that a network can be, on two hosts: what make test asks
-// of real engines. The other tests of this package look at each of it closely.
+// TestModes is the smoke test that make test runs with real engines. It tests each kind of network once on two hosts.
+// The other tests in this package cover the details.
 func TestModes(t *testing.T) {
 	r := &routes{site: newSite(t, lab.Config{Hosts: 2}), boxes: map[string][]*box{}}
 	r.forwardIPv6(t)
 	before := snapshots(t, r.site)
-	var near []*box // in the LAN of the hosts, which others reach by NAT
+	var near []*box // in the hosts' LAN, which the other networks reach through NAT
 	runParts(t, []part{
 		{"create", func(t *testing.T) {
 			r.create(t, "by-macvlan", "--subnet 10.50.0.0/24 --ipv6 --subnet fd50::/64 -o attach=macvlan")
@@ -168,7 +168,7 @@ func TestModes(t *testing.T) {
 	})
 }
 
-// published: a port of a container is one of its host, for another host.
+// published checks that another host reaches a published port.
 func (r *routes) published(t *testing.T, network string) {
 	t.Helper()
 	web := run(t, r.Host(1), "web", network, "-p", "8081:80")
@@ -182,7 +182,7 @@ func (r *routes) published(t *testing.T, network string) {
 	})
 }
 
-// publishedPorts: -p works as on Docker's own overlay, through docker_gwbridge.
+// publishedPorts checks that -p works through docker_gwbridge, as on Docker's own overlay.
 func publishedPorts(t *testing.T, s *site) {
 	s.createNetwork(t, "ports", []string{"--subnet", "10.39.0.0/24"})
 	b := run(t, s.Host(1), "web", "ports", "-p", "8081:80", "-p", "7070:7000/udp")
@@ -208,13 +208,13 @@ func publishedPorts(t *testing.T, s *site) {
 	published()
 	docker(t, s.Host(1), "restart", "-t", "1", "web")
 	published()
-	// And the way out.
+	// Outbound traffic works as well.
 	if _, err := b.exec(t.Context(), "ping", "-c", "1", "-W", "3", s.Host(2).IP().String()); err != nil {
 		t.Errorf("egress: %v", err)
 	}
 }
 
-// compose: one project of two files, one per host, on one shared network.
+// compose runs one project with a different file on each of two hosts and a shared network.
 func compose(t *testing.T, s *site) {
 	web, client := s.Host(1), s.Host(2)
 	for range 2 { // up, down, and up again
@@ -241,7 +241,7 @@ func compose(t *testing.T, s *site) {
 	}
 }
 
-// poolChoices: the ways to say, or not to say, which addresses a network has.
+// poolChoices tests the ways to specify or omit the addresses of a network.
 func poolChoices(t *testing.T, s *site) {
 	subnets := func(h *lab.Host, name string) []netip.Prefix {
 		var all []netip.Prefix
@@ -309,8 +309,7 @@ func poolChoices(t *testing.T, s *site) {
 	})
 }
 
-// startFirewalld makes a host one of those that have firewalld, which was told what
-// docs/routing.md says.
+// startFirewalld starts firewalld on a host and configures it with the commands from docs/routing.md.
 func (s *site) startFirewalld(t *testing.T, h *lab.Host) {
 	t.Helper()
 	begun := time.Now()
@@ -319,7 +318,7 @@ func (s *site) startFirewalld(t *testing.T, h *lab.Host) {
 		t.Fatal(err)
 	}
 	commands := regexp.MustCompile(`(?m)^    firewall-cmd .*`).FindAllString(string(docs), -1)
-	if err := h.StopEngine(t.Context()); err != nil { // which looks for firewalld when it starts
+	if err := h.StopEngine(t.Context()); err != nil { // the engine detects firewalld only at startup
 		t.Fatal(err)
 	}
 	for _, script := range []string{"mkdir /run/dbus; dbus-daemon --system --fork", firewalldStarts, strings.Join(commands, "\n")} {
@@ -334,14 +333,14 @@ func (s *site) startFirewalld(t *testing.T, h *lab.Host) {
 	t.Logf("%s has firewalld after %s", h.Name, time.Since(begun))
 }
 
-// firewalldStarts returns when it answers.
+// firewalldStarts starts firewalld and waits until it responds.
 const firewalldStarts = "firewalld; timeout 20 sh -c 'until firewall-cmd -q --state; do sleep 0.05; done'"
 
-// noIPv6SourceCheck is what status says to do where the way back is by another link.
+// noIPv6RPFilter applies the remedy that status gives if the return path uses another interface.
 const noIPv6SourceCheck = "sed -i s/^IPv6_rpfilter=yes$/IPv6_rpfilter=no/ /etc/firewalld/firewalld.conf"
 
-// firewalld: what it rejects is in the status, and what it does to the host's rules
-// when it is told anew or restarted is over within 15 s.
+// firewalld checks that status reports traffic that firewalld rejects, and that isthmus recovers within 15 s after
+// firewalld is reloaded or restarted.
 func (r *routes) firewalld(t *testing.T) {
 	h := r.Host(3)
 	reached := func() error {
@@ -362,8 +361,8 @@ func (r *routes) firewalld(t *testing.T) {
 	r.createNetwork(t, "joined", strings.Fields("--subnet 10.66.0.0/24 --ipv6 --subnet fd66::/64 -o gateway=distributed -o route_to=fd60::/64"), h)
 	defer r.removeNetwork(t, "joined", h)
 	says(t, h, true, []string{"firewalld on this host takes them for forged", "set IPv6_rpfilter=no in /etc/firewalld/firewalld.conf"})
-	lab.Must(t)(h.Exec(t.Context(), "sh", "-ec", noIPv6SourceCheck)) // it is reloaded below
-	// The second command has the plugin look at once.
+	lab.Must(t)(h.Exec(t.Context(), "sh", "-ec", noIPv6SourceCheck)) // takes effect with the reload below
+	// The second command triggers an immediate reconcile.
 	if out, err := h.Exec(t.Context(), "sh", "-ec", "firewall-cmd -q --zone=isthmus --remove-interface=is-+; iptables -D FORWARD -i is-+ -o eth0 -m comment --comment 'isthmus is-+ eth0' -j ACCEPT"); err != nil {
 		t.Fatal(err, out)
 	}
@@ -389,8 +388,8 @@ func (r *routes) firewalld(t *testing.T) {
 	says(t, h, false, []string{"firewalld on this host"})
 }
 
-// closed: a firewall of the host's own, as routers have it, drops what it does not know, until somebody types what status
-// says.
+// defaultDrop adds a forward chain with a policy of drop, as is common on routers, and checks that the remedy from
+// status lets container traffic pass.
 func (r *routes) closed(t *testing.T) {
 	h := r.Host(1)
 	lab.Must(t)(h.Exec(t.Context(), "nft", `table inet own {
@@ -412,7 +411,8 @@ func (r *routes) closed(t *testing.T) {
 	}
 }
 
-// dockerUser: the operator keeps others out of a network, and forgets that containers of other hosts come by the same link.
+// dockerUser adds a DOCKER-USER rule that blocks external access to a network, and that unintentionally also blocks
+// remote containers because they use the same interface.
 func (r *routes) dockerUser(t *testing.T) {
 	h, here, there := r.Host(1), r.boxes["rt"][0], r.boxes["rt"][1]
 	lab.Must(t)(h.Exec(t.Context(), "sh", "-ec", "iptables -I DOCKER-USER -i eth0 -d 10.62.0.0/16 -m conntrack --ctstate NEW,UNTRACKED -j DROP"))
