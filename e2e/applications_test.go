@@ -102,7 +102,7 @@ func (d deployment) run(t *testing.T, h *lab.Host, name string, options []string
 // well below the 60 s for which nginx waits for a connection.
 func curlCommand(urls ...string) []string {
 	command := []string{"curl", "--silent", "--parallel", "--parallel-immediate", "--parallel-max", "300", "--write-out", `exit=%{exitcode}\n`}
-	command = append(command, "--max-time", fmt.Sprint(min(patient(20*time.Second), 50*time.Second).Seconds()))
+	command = append(command, "--max-time", fmt.Sprint(min(scaled(20*time.Second), 50*time.Second).Seconds()))
 	for _, url := range urls {
 		command = append(command, fmt.Sprintf("%s/?[1-%d]", url, concurrent))
 	}
@@ -147,13 +147,13 @@ func (d deployment) nginx(t *testing.T) {
 	}
 	resolves(t, client, "web", backends[2])
 	awaitUnreachable(t, client, "http://"+backends[1].ip4)
-	flushNeighbours(t, proxy)
+	flushNeighbors(t, proxy)
 	for _, url := range []string{static, resolved} {
-		begun := time.Now()
+		started := time.Now()
 		if err := answeredBy(url, "web3"); err != nil {
 			t.Error(err)
 		}
-		t.Logf("%s: %d requests took %s", url, concurrent, time.Since(begun).Round(time.Millisecond))
+		t.Logf("%s: %d requests took %s", url, concurrent, time.Since(started).Round(time.Millisecond))
 	}
 
 	if d.near != d.far { // Docker's own answers have a TTL of ten minutes.
@@ -198,7 +198,7 @@ func (d deployment) unusedAddresses(t *testing.T) {
 	var urls []string
 	for i, h := range []*lab.Host{d.near, d.far} {
 		b := run(t, h, fmt.Sprint("removed", i), d.network)
-		eventually(t, 30*time.Second, func() error { return asked(client.exec).reaches(t, b.ip4, b.ip6) })
+		eventually(t, 30*time.Second, func() error { return execFunc(client.exec).reaches(t, b.ip4, b.ip6) })
 		removeBoxes(t, b)
 		urls = append(urls, "http://"+b.ip4, "http://["+b.ip6+"]")
 	}
@@ -225,14 +225,14 @@ func (d deployment) unusedAddresses(t *testing.T) {
 func awaitUnreachable(t *testing.T, client *box, urls ...string) {
 	t.Helper()
 	eventually(t, 30*time.Second, func() error {
-		flushNeighbours(t, client)
+		flushNeighbors(t, client)
 		return allFail(t, client.exec, urls...)
 	})
 }
 
 // flushNeighbors flushes the neighbor table of a container. The entries would otherwise take a minute to expire, as
 // they do on Docker's bridge.
-func flushNeighbours(t *testing.T, b *box) {
+func flushNeighbors(t *testing.T, b *box) {
 	t.Helper()
 	pid := strings.TrimSpace(docker(t, b.host, "inspect", "-f", "{{.State.Pid}}", b.name))
 	lab.Must(t)(b.host.Exec(t.Context(), "nsenter", "-t", pid, "-n", "ip", "neigh", "flush", "all"))
@@ -242,11 +242,11 @@ func flushNeighbours(t *testing.T, b *box) {
 func allFail(t *testing.T, exec func(context.Context, ...string) (string, error), urls ...string) error {
 	t.Helper()
 	const couldNotConnect = "exit=7"
-	begun, want := time.Now(), concurrent*len(urls)
+	started, want := time.Now(), concurrent*len(urls)
 	out, err := exec(t.Context(), curlCommand(urls...)...)
 	if failed := strings.Count(out, couldNotConnect); failed != want {
 		return fmt.Errorf("only %d of %d connections to %v failed in time; error %v", failed, want, urls, err)
 	}
-	t.Logf("%d connections failed in %s", want, time.Since(begun).Round(time.Millisecond))
+	t.Logf("%d connections failed in %s", want, time.Since(started).Round(time.Millisecond))
 	return nil
 }

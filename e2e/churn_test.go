@@ -23,7 +23,7 @@ import (
 // churn starts many containers on all hosts concurrently and then removes them. No address may be allocated twice, and
 // every endpoint must appear in the FDB of the other hosts within 1 s of its Join.
 func churn(t *testing.T, s *site) {
-	starts := atLength(12, 50)
+	starts := shortOrLong(12, 50)
 	// The network is internal so that Docker emits the connect event as soon as Join returns. Otherwise Docker would
 	// first connect the container to a second network.
 	s.createNetwork(t, "churn", []string{"--subnet", "10.37.0.0/16", "--internal"})
@@ -33,8 +33,8 @@ func churn(t *testing.T, s *site) {
 	}
 	var mu sync.Mutex
 	var boxes []*box
-	recorded := newRecord(t, s)
-	begun := time.Now()
+	recorded := newRecorder(t, s)
+	started := time.Now()
 	each(t, s.Hosts(), func(h *lab.Host) error {
 		slots := make(chan struct{}, 2) // the limit for three engines that share two cores
 		var wait sync.WaitGroup
@@ -61,7 +61,7 @@ func churn(t *testing.T, s *site) {
 		}
 		return nil
 	})
-	t.Logf("%d starts on each of %d hosts took %s", starts, len(s.Hosts()), time.Since(begun).Round(time.Second))
+	t.Logf("%d starts on each of %d hosts took %s", starts, len(s.Hosts()), time.Since(started).Round(time.Second))
 	addresses := map[string]string{}
 	for _, b := range boxes {
 		if other, twice := addresses[b.ip4]; twice {
@@ -96,10 +96,10 @@ func churn(t *testing.T, s *site) {
 	}
 	joined := map[string]time.Time{}
 	for _, h := range s.Hosts() {
-		joins(t, h, begun, joined)
+		collectJoinTimes(t, h, started, joined)
 	}
-	known(t, recorded, burst, joined)
-	known(t, recorded, alone, joined)
+	checkPropagation(t, recorded, burst, joined)
+	checkPropagation(t, recorded, alone, joined)
 	recorded.end()
 	each(t, s.Hosts(), func(h *lab.Host) error { return removeAll(t.Context(), h, "churn") })
 	for _, h := range s.Hosts() {
@@ -129,12 +129,12 @@ func startQuick(ctx context.Context, h *lab.Host, name, network string) (*box, e
 			Networks map[string]struct{ IPAddress, MacAddress string }
 		}
 	}
-	err := engine(ctx, h, http.MethodPost, "/containers/create?name="+name, create, &made)
+	err := engineRequest(ctx, h, http.MethodPost, "/containers/create?name="+name, create, &made)
 	if err == nil {
-		err = engine(ctx, h, http.MethodPost, "/containers/"+made.ID+"/start", nil, nil)
+		err = engineRequest(ctx, h, http.MethodPost, "/containers/"+made.ID+"/start", nil, nil)
 	}
 	if err == nil {
-		err = engine(ctx, h, http.MethodGet, "/containers/"+made.ID+"/json", nil, &seen)
+		err = engineRequest(ctx, h, http.MethodGet, "/containers/"+made.ID+"/json", nil, &seen)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("run %s on %s: %w", name, h.Name, err)
@@ -159,7 +159,7 @@ func removeAll(ctx context.Context, h *lab.Host, network string) error {
 
 // collectJoinTimes adds to joined the time at which each container of a host was connected to its network, according to
 // the engine's events. The engine keeps the last 256 events, and each start produces three.
-func joins(t *testing.T, h *lab.Host, since time.Time, joined map[string]time.Time) {
+func collectJoinTimes(t *testing.T, h *lab.Host, since time.Time, joined map[string]time.Time) {
 	t.Helper()
 	out := lab.Must(t)(h.Docker(t.Context(), "events", "--since", fmt.Sprint(since.Unix()), "--until", fmt.Sprint(time.Now().Unix()+1),
 		"--filter", "type=network", "--filter", "event=connect", "--format", "{{json .}}"))
@@ -178,7 +178,7 @@ func joins(t *testing.T, h *lab.Host, since time.Time, joined map[string]time.Ti
 }
 
 // engineRequest sends one request to the Engine API.
-func engine(ctx context.Context, h *lab.Host, method, path string, request, response any) error {
+func engineRequest(ctx context.Context, h *lab.Host, method, path string, request, response any) error {
 	var body bytes.Buffer
 	if request != nil {
 		if err := json.NewEncoder(&body).Encode(request); err != nil {
@@ -210,9 +210,9 @@ func engine(ctx context.Context, h *lab.Host, method, path string, request, resp
 
 // checkPropagation checks that each container appeared in the FDB of every other host within 1 s of its Join. Time in
 // which either host waited for a CPU or the disk is excluded, because it reflects other load on the test machine.
-func known(t *testing.T, r record, boxes []*box, joined map[string]time.Time) {
+func checkPropagation(t *testing.T, r recorder, boxes []*box, joined map[string]time.Time) {
 	t.Helper()
-	limit := patient(time.Second)
+	limit := scaled(time.Second)
 	var made, done []lag
 	eventually(t, 5*time.Second, func() (err error) {
 		made, done, err = r.lags(boxes, joined)
@@ -223,13 +223,13 @@ func known(t *testing.T, r record, boxes []*box, joined map[string]time.Time) {
 	for _, l := range done {
 		if l.took-l.waited > limit {
 			t.Errorf("%s had no entry for %s of %s within %s of the end of its Join, but after %s, %s of that waiting for a CPU or the disk; meanwhile\n%s",
-				l.on.Name, l.box.mac, l.box.name, limit, l.took, l.waited, said(l, joined[l.box.id]))
+				l.on.Name, l.box.mac, l.box.name, limit, l.took, l.waited, logsDuring(l, joined[l.box.id]))
 		}
 	}
 }
 
 // logsDuring returns what the plugins of both hosts logged between a Join and the arrival of its FDB entry.
-func said(l lag, joined time.Time) string {
+func logsDuring(l lag, joined time.Time) string {
 	var b strings.Builder
 	for _, h := range []*lab.Host{l.box.host, l.on} {
 		for line := range strings.Lines(h.Logs()) {
@@ -246,7 +246,7 @@ func said(l lag, joined time.Time) string {
 
 // addressMoves moves an address from host to host. Containers on every host that used the address before must reach it
 // at the new location within 2 s.
-func moves(t *testing.T, s *site) {
+func addressMoves(t *testing.T, s *site) {
 	for _, attach := range []string{"macvlan", "bridge"} {
 		t.Run(attach, func(t *testing.T) {
 			s.createNetwork(t, "moving", []string{"--subnet", "10.38.0.0/24", "--ipv6", "--subnet", "fd38::/64", "-o", "attach=" + attach})
@@ -259,11 +259,11 @@ func moves(t *testing.T, s *site) {
 				b := run(t, s.Host(to), "nomad", "moving", "--ip", "10.38.0.200", "--ip6", "fd38::200")
 				took := make([]time.Duration, len(watchers))
 				each(t, s.Hosts(), func(h *lab.Host) error {
-					begun := time.Now()
+					started := time.Now()
 					for {
 						_, err := watchers[h.Index-1].exec(t.Context(), "sh", "-ec", "ping -c 1 -W 1 "+b.ip4+"; ping -c 1 -W 1 "+b.ip6)
-						took[h.Index-1] = time.Since(begun).Round(time.Millisecond)
-						if err == nil || took[h.Index-1] > patient(2*time.Second) {
+						took[h.Index-1] = time.Since(started).Round(time.Millisecond)
+						if err == nil || took[h.Index-1] > scaled(2*time.Second) {
 							return err
 						}
 					}
@@ -277,12 +277,12 @@ func moves(t *testing.T, s *site) {
 
 // A recorder logs the kernel changes of all hosts, with timestamps from their shared clock. It also logs when a host
 // had to wait for a CPU or the disk.
-type record struct{ changes, idle map[*lab.Host]*session }
+type recorder struct{ changes, idle map[*lab.Host]*session }
 
 // newRecorder starts recording on every host.
-func newRecord(t *testing.T, s *site) record {
+func newRecorder(t *testing.T, s *site) recorder {
 	t.Helper()
-	r := record{map[*lab.Host]*session{}, map[*lab.Host]*session{}}
+	r := recorder{map[*lab.Host]*session{}, map[*lab.Host]*session{}}
 	for _, h := range s.Hosts() {
 		// A change is timestamped when it is read, so the reader needs priority over other processes.
 		r.changes[h] = begin(t, h, "nice", "-n", "-20", "box", "record")
@@ -291,7 +291,7 @@ func newRecord(t *testing.T, s *site) record {
 	return r
 }
 
-func (r record) end() {
+func (r recorder) end() {
 	for _, all := range []map[*lab.Host]*session{r.changes, r.idle} {
 		for _, s := range all {
 			s.cancel()
@@ -305,7 +305,7 @@ func (r record) end() {
 type stall struct{ from, to time.Time }
 
 // stalls returns the combined stalls of each pair of hosts, sorted by start time.
-func (r record) stalls() (map[[2]*lab.Host][]stall, error) {
+func (r recorder) stalls() (map[[2]*lab.Host][]stall, error) {
 	one := map[*lab.Host][]stall{}
 	for h := range r.idle {
 		lines, err := r.idle[h].lines()
@@ -333,7 +333,7 @@ func (r record) stalls() (map[[2]*lab.Host][]stall, error) {
 
 // stalledTime returns how much of the interval between from and to is covered by at least one stall. The stalls must be
 // sorted by start time.
-func during(all []stall, from, to time.Time) (sum time.Duration) {
+func stalledTime(all []stall, from, to time.Time) (sum time.Duration) {
 	for _, s := range all {
 		if s.from.Before(from) {
 			s.from = from
@@ -350,18 +350,18 @@ func during(all []stall, from, to time.Time) (sum time.Duration) {
 }
 
 // An fdbEntry maps a MAC address to a remote VTEP.
-type entry struct {
+type fdbEntry struct {
 	mac string
 	dst netip.Addr
 }
 
 // firstSeen returns the time at which each isthmus interface and each FDB entry first appeared on a host.
-func (r record) first(h *lab.Host) (links map[string]time.Time, entries map[entry]time.Time, err error) {
+func (r recorder) firstSeen(h *lab.Host) (links map[string]time.Time, entries map[fdbEntry]time.Time, err error) {
 	lines, err := r.changes[h].lines()
 	if err != nil {
 		return nil, nil, err
 	}
-	links, entries = map[string]time.Time{}, map[entry]time.Time{}
+	links, entries = map[string]time.Time{}, map[fdbEntry]time.Time{}
 	for _, line := range lines {
 		var c struct {
 			At              int64
@@ -380,8 +380,8 @@ func (r record) first(h *lab.Host) (links map[string]time.Time, entries map[entr
 				links[c.MAC] = at
 			}
 		case c.What == "fdb":
-			if _, again := entries[entry{c.MAC, c.Dst}]; !again {
-				entries[entry{c.MAC, c.Dst}] = at
+			if _, again := entries[fdbEntry{c.MAC, c.Dst}]; !again {
+				entries[fdbEntry{c.MAC, c.Dst}] = at
 			}
 		}
 	}
@@ -400,11 +400,11 @@ type lag struct {
 // lags returns the lag of every container on every remote host, shortest first, or an error that names an event that is
 // still missing. The lags in made start when the interface was created, which is the first step of Join. The lags in
 // done start when Docker saw Join return; joined has those times by container ID.
-func (r record) lags(boxes []*box, joined map[string]time.Time) (made, done []lag, err error) {
+func (r recorder) lags(boxes []*box, joined map[string]time.Time) (made, done []lag, err error) {
 	links := map[*lab.Host]map[string]time.Time{}
-	entries := map[*lab.Host]map[entry]time.Time{}
+	entries := map[*lab.Host]map[fdbEntry]time.Time{}
 	for h := range r.changes {
-		if links[h], entries[h], err = r.first(h); err != nil {
+		if links[h], entries[h], err = r.firstSeen(h); err != nil {
 			return nil, nil, err
 		}
 	}
@@ -422,13 +422,13 @@ func (r record) lags(boxes []*box, joined map[string]time.Time) (made, done []la
 			if h == b.host {
 				continue
 			}
-			at, ok := entries[h][entry{b.mac, b.host.IP()}]
+			at, ok := entries[h][fdbEntry{b.mac, b.host.IP()}]
 			if !ok {
 				return nil, nil, fmt.Errorf("%s never had an entry for %s of %s", h.Name, b.mac, b.name)
 			}
 			either := stalls[[2]*lab.Host{b.host, h}]
 			since := func(from time.Time) lag {
-				return lag{b, h, at.Sub(from), during(either, from, at)}
+				return lag{b, h, at.Sub(from), stalledTime(either, from, at)}
 			}
 			made, done = append(made, since(begin)), append(done, since(end))
 		}

@@ -22,13 +22,13 @@ import (
 // on the first host, services with "two" on the second host, and the others on both. With Docker's bridge, one host
 // runs all services.
 type project struct {
-	name      string
-	external  bool // needs the external network "shared"
-	questions []question
+	name     string
+	external bool // needs the external network "shared"
+	checks   []composeCheck
 }
 
 // A composeCheck is a shell command and its expected output.
-type question struct {
+type composeCheck struct {
 	host          int
 	service       string // empty to run the command on the host
 	command, want string
@@ -61,7 +61,7 @@ const (
 )
 
 var projects = []project{
-	{name: "shop", questions: []question{
+	{name: "shop", checks: []composeCheck{
 		{host: 1, service: "proxy", command: "addresses a worker | wc -l", want: "2", only: onBridge},
 		{host: 1, service: "proxy", command: "addresses a worker | wc -l", want: "4", only: onIsthmus},
 		{host: 1, service: "proxy", command: "reaches $(addresses a worker) | uniq; addresses a db | wc -l", want: "yes 0"},
@@ -73,7 +73,7 @@ var projects = []project{
 		{host: 1, command: "docker port shop-proxy-1 | head -1", want: "80/tcp -> 0.0.0.0:8080", only: onBridge},
 		{host: 1, command: "isthmus endpoints | grep -o 'shop-proxy-1 publishes [^,]*/tcp'", want: "shop-proxy-1 publishes 0.0.0.0:8080->80/tcp", only: hostRoutes},
 	}},
-	{name: "fixed", questions: []question{
+	{name: "fixed", checks: []composeCheck{
 		{host: 1, service: "dns", command: "own lan5; cat /sys/class/net/lan5/address", want: "10.48.0.7 169.254.8.7 fd48::7 02:42:0a:30:00:07", only: namesInterfaces},
 		{host: 1, service: "mail", command: "own wan; cat /proc/sys/net/ipv4/conf/wan/log_martians", want: "10.48.0.15 fd48::f 1", only: namesInterfaces},
 		{host: 1, service: "dns", command: "addresses a cache; addresses aaaa cache; reaches 10.48.0.2 fd48::2 mail", want: "10.48.0.2 fd48::2 yes yes yes"},
@@ -83,11 +83,11 @@ var projects = []project{
 		{host: 1, service: "job", command: "cat /sys/class/net/eth0/mtu", want: "1350", only: overlay}, // as in Docker's overlay driver
 		{host: 2, service: "job", command: "ip route | awk '/default/ { print $3 }'", want: "10.49.5.254", only: func(s setup) bool { return onBridge(s) || s.mode == "host-gw" }},
 	}},
-	{name: "ipv6", questions: []question{
+	{name: "ipv6", checks: []composeCheck{
 		{host: 2, service: "client", command: "for n in a b c named six; do reaches $(addresses aaaa server.ipv6_$n); done", want: "yes yes yes yes yes"},
 		{host: 1, service: "server", command: "for n in a b c named six; do reaches $(addresses a client.ipv6_$n); done", want: "yes yes yes yes"},
 	}},
-	{name: "beside", external: true, questions: []question{
+	{name: "beside", external: true, checks: []composeCheck{
 		{host: 1, service: "app", command: "own eth1 | cut -d. -f1-3; ip route | awk '/default/ { print $5 }'; reaches gateway.shared", want: "10.47.0 eth0 yes"},
 		{host: 2, service: "gateway", command: "own eth1 | cut -d. -f1-3; reaches app.shared", want: "10.47.0 yes"},
 		{host: 2, service: "gateway", command: "ip route | awk '/default/ { print $5 }'", want: "eth1", only: notOverlay},
@@ -168,7 +168,7 @@ func (s *site) runProject(t *testing.T, p project, with setup) {
 		hosts, profiles, variables = hosts[:1], []string{"*"}, []string{"DRIVER=bridge", "IPAM=default", "MODE=none"}
 	}
 	do := func(h *lab.Host, args ...string) error {
-		return runCompose(undisturbed, h, p.name, variables, append([]string{"-p", p.name, "--profile", profiles[h.Index-1]}, args...)...)
+		return runCompose(uncanceled, h, p.name, variables, append([]string{"-p", p.name, "--profile", profiles[h.Index-1]}, args...)...)
 	}
 	if p.external {
 		if onBridge(with) {
@@ -186,7 +186,7 @@ func (s *site) runProject(t *testing.T, p project, with setup) {
 	for _, number := range with.order {
 		each(t, []*lab.Host{s.Host(int(number - '0'))}, up)
 	}
-	for _, q := range p.questions {
+	for _, q := range p.checks {
 		if q.only != nil && !q.only(with) {
 			continue
 		}
@@ -194,9 +194,9 @@ func (s *site) runProject(t *testing.T, p project, with setup) {
 		if q.service != "" {
 			command = append([]string{"docker", "exec", p.name + "-" + q.service + "-1"}, command...)
 		}
-		check := prints
+		check := awaitOutput
 		if q.once {
-			check = printsNow
+			check = checkOutput
 		}
 		if err := check(hosts[min(q.host, len(hosts))-1], q.want, command...); err != nil {
 			t.Errorf("%s on host%d: %s: %v", q.service, q.host, q.command, err)
@@ -205,12 +205,12 @@ func (s *site) runProject(t *testing.T, p project, with setup) {
 }
 
 // awaitOutput waits until a command prints the wanted words.
-func prints(h *lab.Host, want string, command ...string) error {
-	return retry(10*time.Second, 500*time.Millisecond, func() error { return printsNow(h, want, command...) })
+func awaitOutput(h *lab.Host, want string, command ...string) error {
+	return retry(10*time.Second, 500*time.Millisecond, func() error { return checkOutput(h, want, command...) })
 }
 
-func printsNow(h *lab.Host, want string, command ...string) error {
-	out, err := h.Exec(undisturbed, command...)
+func checkOutput(h *lab.Host, want string, command ...string) error {
+	out, err := h.Exec(uncanceled, command...)
 	if got := strings.Join(strings.Fields(out), " "); err == nil && got != want {
 		err = fmt.Errorf("got %q, want %q", got, want)
 	}
@@ -246,11 +246,11 @@ func (k *stack) compose(h *lab.Host, args ...string) error {
 		"DRIVER=" + driverName, "IPAM=" + driverName, "EVERYWHERE=" + k.everywhere, fmt.Sprint("IPV6=", k.ipv6),
 		fmt.Sprint("SUBNET=", k.subnet), fmt.Sprint("HOST=", h.Index), fmt.Sprint("ADDRESS=", k.address(h)),
 	}, k.variables...)
-	return runCompose(undisturbed, h, "rounds", variables, append([]string{"-p", k.name()}, args...)...)
+	return runCompose(uncanceled, h, "rounds", variables, append([]string{"-p", k.name()}, args...)...)
 }
 
 // composeOnBoth runs the same Compose command on both hosts concurrently.
-func (k *stack) atOnce(args ...string) error {
+func (k *stack) composeOnBoth(args ...string) error {
 	errs := make([]error, len(k.Hosts()))
 	var all sync.WaitGroup
 	for i, h := range k.Hosts() {
@@ -269,7 +269,7 @@ func (k *stack) running() error {
 		if k.ipv6 {
 			want += " yes"
 		}
-		err := prints(h, want, "sh", "-c", fmt.Sprintf(
+		err := awaitOutput(h, want, "sh", "-c", fmt.Sprintf(
 			`docker network ls -q -f name=%[1]s_app | wc -l; docker exec %[1]s-web-1 sh -c "$0"`, k.name()),
 			fmt.Sprintf("%s%s addresses a web%[3]d; reaches web%[3]d $(addresses aaaa web%[3]d)", addressesOf, reaches, other.Index))
 		if err != nil {
@@ -282,7 +282,7 @@ func (k *stack) running() error {
 // gone checks that the engines and the plugins have no trace of the project.
 func (k *stack) gone() error {
 	for _, h := range k.Hosts() {
-		if err := prints(h, "", "sh", "-c", fmt.Sprintf("docker network ls -q -f name=%s_app; isthmus networks | grep -F 10.%d.0.0; true", k.name(), k.subnet)); err != nil {
+		if err := awaitOutput(h, "", "sh", "-c", fmt.Sprintf("docker network ls -q -f name=%s_app; isthmus networks | grep -F 10.%d.0.0; true", k.name(), k.subnet)); err != nil {
 			return fmt.Errorf("%s: %w", h.Name, err)
 		}
 	}
@@ -297,11 +297,11 @@ func (k *stack) round(n int) error {
 		name      string
 		do, check func() error
 	}{
-		{"up on both", func() error { return k.atOnce("up", "-d") }, k.running},
-		{"up again", func() error { return k.atOnce("up", "-d") }, k.running},
-		{"recreate", func() error { return k.atOnce("up", "-d", "--force-recreate") }, k.running},
+		{"up on both", func() error { return k.composeOnBoth("up", "-d") }, k.running},
+		{"up again", func() error { return k.composeOnBoth("up", "-d") }, k.running},
+		{"recreate", func() error { return k.composeOnBoth("up", "-d", "--force-recreate") }, k.running},
 		{"down and up on " + h.Name, func() error { return errors.Join(k.compose(h, "down"), k.compose(h, "up", "-d")) }, k.running},
-		{"down on both", func() error { return k.atOnce("down") }, k.gone},
+		{"down on both", func() error { return k.composeOnBoth("down") }, k.gone},
 	} {
 		err := step.do()
 		if err == nil {
@@ -347,7 +347,7 @@ func (s *site) changedMTU(t *testing.T) {
 		}
 		with := func(mtu string) { k.variables = []string{"MODE=vxlan", "MTU=" + mtu} }
 		has := func(mtu string) error {
-			return prints(first, mtu, "docker", "exec", k.name()+"-web-1", "cat", "/sys/class/net/eth0/mtu")
+			return awaitOutput(first, mtu, "docker", "exec", k.name()+"-web-1", "cat", "/sys/class/net/eth0/mtu")
 		}
 		refused := func() (remedy []string) {
 			t.Helper()
@@ -380,7 +380,7 @@ func (s *site) changedMTU(t *testing.T) {
 		with("1350") // accepted, because no other host has a container
 		must(k.compose(first, "up", "-d"))
 		must(has("1350"))
-		must(k.atOnce("down"))
+		must(k.composeOnBoth("down"))
 		must(k.gone())
 	}
 }

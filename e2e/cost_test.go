@@ -160,7 +160,7 @@ func TestIdle(t *testing.T) {
 		name := fmt.Sprint("net", n)
 		s.createNetwork(t, name, []string{"--subnet", fmt.Sprintf("10.64.%d.0/24", n)})
 		for _, h := range s.Hosts() {
-			quick(t, h, name, name, 4)
+			runIdle(t, h, name, name, 4)
 		}
 	}
 	read := func() (all [][3]float64) {
@@ -175,8 +175,8 @@ func TestIdle(t *testing.T) {
 		}
 		return all
 	}
-	time.Sleep(atLength(time.Minute, 10*time.Minute)) // the test needs an idle period
-	seconds := atLength(60.0, 300)
+	time.Sleep(shortOrLong(time.Minute, 10*time.Minute)) // the test needs an idle period
+	seconds := shortOrLong(60.0, 300)
 	before := read()
 	time.Sleep(time.Duration(seconds) * time.Second)
 	var rates []float64
@@ -186,7 +186,7 @@ func TestIdle(t *testing.T) {
 		rates = append(rates, sent)
 	}
 	slices.Sort(rates)
-	if most := atLength(5.0, 2); rates[1] > most || rates[2] > most+1 {
+	if most := shortOrLong(5.0, 2); rates[1] > most || rates[2] > most+1 {
 		t.Errorf("followers may send %g kB/s, and the leader 1 kB/s more", most)
 	}
 }

@@ -31,11 +31,11 @@ func TestDHCP(t *testing.T) {
 // on the other hosts.
 type homeLAN struct {
 	*lan
-	tellsNames bool // the engine has version 29 or later
-	router     *lab.Station
-	dir        string
-	dnsmasq    *exec.Cmd
-	machines   []*dhcpContainer
+	revealsNames bool // the engine has version 29 or later
+	router       *lab.Station
+	dir          string
+	dnsmasq      *exec.Cmd
+	clients      []*dhcpContainer
 }
 
 // dhcpContainer is a container with a restart policy, and the address that it had at the last check.
@@ -50,7 +50,7 @@ const (
 )
 
 func testDHCP(t *testing.T, engine string, count int) {
-	l := &homeLAN{lan: &lan{site: newSite(t, lab.Config{Hosts: 3, Engine: engine})}, tellsNames: engine == "moby", dir: t.TempDir()}
+	l := &homeLAN{lan: &lan{site: newSite(t, lab.Config{Hosts: 3, Engine: engine})}, revealsNames: engine == "moby", dir: t.TempDir()}
 	l.router = l.station(t, "router", homeRouter+"/24")
 	t.Cleanup(func() {
 		if l.stopServer(); t.Failed() {
@@ -89,13 +89,13 @@ func TestUpgradeDHCP(t *testing.T) {
 	h := l.Host(1)
 	l.createNetwork(t, "lan", []string{"--subnet", homeSubnet, "--ipam-opt", "dhcp=on", "-o", "mode=macvlan", "-o", "parent=eth0"})
 	for n, args := range [][]string{nil, nil, {"--ip", "10.96.0.200"}, {"--mac-address", "02:bb:00:00:00:01"}, {"--mac-address", "02:bb:00:00:00:02"}} {
-		l.machines = append(l.machines, &dhcpContainer{host: h, name: fmt.Sprint("old", n)})
-		if err := runMachine(t.Context(), h, l.machines[n].name, "lan", args...); err != nil {
+		l.clients = append(l.clients, &dhcpContainer{host: h, name: fmt.Sprint("old", n)})
+		if err := runPersistent(t.Context(), h, l.clients[n].name, "lan", args...); err != nil {
 			t.Fatal(err)
 		}
 	}
 	before := l.running(t, time.Minute)
-	if err := replacePlugin(t.Context(), h, m.present); err != nil {
+	if err := replacePlugin(t.Context(), h, m.current); err != nil {
 		t.Fatal(err)
 	}
 	l.check(t, time.Minute)
@@ -155,7 +155,7 @@ func (l *homeLAN) networks(t *testing.T) {
 }
 
 // runPersistent starts a container with the restart policy "always".
-func runMachine(ctx context.Context, h *lab.Host, name, network string, args ...string) error {
+func runPersistent(ctx context.Context, h *lab.Host, name, network string, args ...string) error {
 	args = append([]string{"run", "-d", "--name", name, "--network", network, "--restart", "always", "--stop-signal", "KILL"}, args...)
 	_, err := h.Docker(ctx, append(args, lab.Image, "sleep", "10000")...)
 	return err
@@ -165,19 +165,19 @@ func (l *homeLAN) reservations(t *testing.T) {
 	reserved := func(h *lab.Host, n int, args ...string) {
 		t.Helper()
 		m := &dhcpContainer{h, fmt.Sprint("reserved", n), fmt.Sprint("02:aa:00:00:00:", n), fmt.Sprint("10.96.0.", n)}
-		if err := runMachine(t.Context(), h, m.name, "lan", append(args, "--mac-address", m.mac)...); err != nil {
+		if err := runPersistent(t.Context(), h, m.name, "lan", append(args, "--mac-address", m.mac)...); err != nil {
 			t.Fatal(err)
 		}
-		l.machines = append(l.machines, m)
+		l.clients = append(l.clients, m)
 	}
 	reserved(l.Host(3), 51)
 	reserved(l.Host(1), 52, "--ip", "10.96.0.52")
-	if l.tellsNames {
+	if l.revealsNames {
 		reserved(l.Host(2), 53)
 	} else {
 		// The engine cannot deliver the reservation in this network, so status must name the alternatives.
 		b := run(t, l.Host(2), "late-mac", "lan", "--mac-address", "02:aa:00:00:00:53")
-		lists(t, b.host, problem.DHCPMACRefused, "late-mac", "--ip", "isthmus-dhcp")
+		awaitProblem(t, b.host, problem.DHCPMACRefused, "late-mac", "--ip", "isthmus-dhcp")
 		removeBoxes(t, b)
 	}
 	l.check(t, 20*time.Second)
@@ -191,22 +191,22 @@ func (l *homeLAN) reservations(t *testing.T) {
 
 // startAll starts containers on all hosts at the same time. Every second container has a --mac-address.
 func (l *homeLAN) startAll(t *testing.T, count int) {
-	first := len(l.machines)
+	first := len(l.clients)
 	for n := first; n < count; n++ {
 		m := &dhcpContainer{host: l.Host(1 + n%3), name: fmt.Sprint("machine", n)}
 		if n%2 == 0 {
 			m.mac = fmt.Sprintf("02:bb:00:00:00:%02x", n)
 		}
-		l.machines = append(l.machines, m)
+		l.clients = append(l.clients, m)
 	}
 	each(t, l.Hosts(), func(h *lab.Host) error {
-		for _, m := range l.machines[first:] {
+		for _, m := range l.clients[first:] {
 			var args []string
 			if m.mac != "" {
 				args = []string{"--mac-address", m.mac}
 			}
 			if m.host == h {
-				if err := runMachine(t.Context(), h, m.name, "lan", args...); err != nil {
+				if err := runPersistent(t.Context(), h, m.name, "lan", args...); err != nil {
 					return err
 				}
 			}
@@ -226,7 +226,7 @@ func (l *homeLAN) inspectAll(ctx context.Context) (map[string][2]string, error) 
 				Networks map[string]struct{ IPAddress, MacAddress string }
 			}
 		}
-		if err := engine(ctx, h, "GET", "/containers/json", nil, &list); err != nil {
+		if err := engineRequest(ctx, h, "GET", "/containers/json", nil, &list); err != nil {
 			return nil, err
 		}
 		for _, c := range list {
@@ -245,18 +245,18 @@ func (l *homeLAN) running(t *testing.T, within time.Duration) map[string][2]stri
 	var now map[string][2]string
 	took := eventually(t, within, func() (err error) {
 		now, err = l.inspectAll(t.Context())
-		for _, m := range l.machines {
+		for _, m := range l.clients {
 			if _, runs := now[m.name]; err == nil && !runs {
-				err = fmt.Errorf("%s on %s is not running (%d of %d are)", m.name, m.host.Name, len(now), len(l.machines))
+				err = fmt.Errorf("%s on %s is not running (%d of %d are)", m.name, m.host.Name, len(now), len(l.clients))
 			}
 		}
 		return err
 	})
 	moved, users := 0, map[string]string{}
-	for _, m := range l.machines {
+	for _, m := range l.clients {
 		ip, mac := now[m.name][0], now[m.name][1]
 		if m.ip != "" && m.ip != ip {
-			if moved++; m.mac != "" || l.tellsNames {
+			if moved++; m.mac != "" || l.revealsNames {
 				t.Errorf("%s on %s has %s instead of %s", m.name, m.host.Name, ip, m.ip)
 			}
 		}
@@ -265,7 +265,7 @@ func (l *homeLAN) running(t *testing.T, within time.Duration) map[string][2]stri
 		}
 		m.ip, users[ip] = ip, m.name
 	}
-	t.Logf("%d containers run after %s, %d of them with another address", len(l.machines), took.Round(time.Second), moved)
+	t.Logf("%d containers run after %s, %d of them with another address", len(l.clients), took.Round(time.Second), moved)
 	return now
 }
 
@@ -275,7 +275,7 @@ func (l *homeLAN) check(t *testing.T, within time.Duration) {
 	now := l.running(t, within)
 	took := eventually(t, within, func() error {
 		leases, err := os.ReadFile(filepath.Join(l.dir, "leases"))
-		for _, m := range l.machines {
+		for _, m := range l.clients {
 			if want := fmt.Sprintf(" %s %s %s ", now[m.name][1], m.ip, m.name); err == nil && !strings.Contains(string(leases), want) {
 				err = fmt.Errorf("the server has no lease %q for %s:\n%s", want, m.host.Name, leases)
 			}
@@ -295,7 +295,7 @@ func (l *homeLAN) check(t *testing.T, within time.Duration) {
 }
 
 func (l *homeLAN) routesAndNames(t *testing.T) {
-	for _, m := range l.machines[len(l.machines)-3:] {
+	for _, m := range l.clients[len(l.clients)-3:] {
 		routes := docker(t, m.host, "exec", m.name, "ip", "route")
 		for _, want := range []string{"default via " + homeRouter, "192.0.2.0/24 via 10.96.0.2", "172.24.0.0/13 via 10.96.0.3", "198.51.100.0/24 dev eth0"} {
 			if !strings.Contains(routes, want) {
@@ -316,8 +316,8 @@ func (l *homeLAN) routesAndNames(t *testing.T) {
 func (l *homeLAN) stopAndStart(t *testing.T) {
 	for _, verb := range []string{"stop", "start"} {
 		var all sync.WaitGroup
-		for _, m := range l.machines[:min(36, len(l.machines))] {
-			if l.tellsNames || m.host == l.Host(3) {
+		for _, m := range l.clients[:min(36, len(l.clients))] {
+			if l.revealsNames || m.host == l.Host(3) {
 				all.Go(func() {
 					if _, err := m.host.Docker(t.Context(), verb, m.name); err != nil {
 						t.Error(err)
@@ -332,12 +332,12 @@ func (l *homeLAN) stopAndStart(t *testing.T) {
 
 // rename checks that a renamed container keeps its lease, and that its former name gets another lease.
 func (l *homeLAN) rename(t *testing.T) {
-	old := l.machines[3]
+	old := l.clients[3]
 	docker(t, old.host, "rename", old.name, "renamed")
-	if err := runMachine(t.Context(), old.host, old.name, "lan"); err != nil {
+	if err := runPersistent(t.Context(), old.host, old.name, "lan"); err != nil {
 		t.Fatal(err)
 	}
-	l.machines = append(l.machines, &dhcpContainer{host: old.host, name: old.name})
+	l.clients = append(l.clients, &dhcpContainer{host: old.host, name: old.name})
 	old.name = "renamed"
 	l.check(t, time.Minute)
 }
@@ -354,19 +354,19 @@ func (l *homeLAN) renewedSince(t *testing.T, since time.Time) {
 				renewed++
 			}
 		}
-		if err == nil && renewed < len(l.machines) {
-			err = fmt.Errorf("%d of %d leases were extended", renewed, len(l.machines))
+		if err == nil && renewed < len(l.clients) {
+			err = fmt.Errorf("%d of %d leases were extended", renewed, len(l.clients))
 		}
 		return err
 	})
 }
 
 func (l *homeLAN) pluginRestart(t *testing.T) {
-	begun := time.Now()
+	started := time.Now()
 	for _, h := range l.Hosts() {
 		kill(t, h)
 	}
-	l.renewedSince(t, begun)
+	l.renewedSince(t, started)
 	l.check(t, time.Minute)
 }
 
@@ -383,7 +383,7 @@ func (l *homeLAN) powerCut(t *testing.T) {
 	}
 	l.createNetwork(t, "usb", []string{"--subnet", "10.96.1.0/24", "-o", "mode=macvlan", "-o", "parent=usb0"}, one)
 	for _, c := range [][]string{{"late", "usb", "--ip", "10.96.1.9"}, {"sidecar", "container:late"}, {"stopped", "usb", "--restart", "unless-stopped"}} {
-		if err := runMachine(t.Context(), one, c[0], c[1], c[2:]...); err != nil {
+		if err := runPersistent(t.Context(), one, c[0], c[1], c[2:]...); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -399,7 +399,7 @@ func (l *homeLAN) powerCut(t *testing.T) {
 	lab.Must(t)(l.Host(2).Exec(t.Context(), "ip", "link", "set", "eth0", "down"))
 	each(t, l.Hosts(), func(h *lab.Host) error { return h.StartEngine(t.Context()) })
 	eventually(t, time.Minute, func() error {
-		_, err := listed(t.Context(), one, problem.ContainerWaiting, "late", "usb0")
+		_, err := findProblem(t.Context(), one, problem.ContainerWaiting, "late", "usb0")
 		return err
 	})
 
@@ -408,9 +408,9 @@ func (l *homeLAN) powerCut(t *testing.T) {
 		t.Fatal(err)
 	}
 	l.running(t, 2*time.Minute) // The leases are still valid, so no server is needed.
-	begun := time.Now()
+	started := time.Now()
 	l.startServer(t)
-	l.renewedSince(t, begun)
+	l.renewedSince(t, started)
 	l.check(t, 2*time.Minute)
 	eventually(t, time.Minute, func() error {
 		out, err := one.Docker(t.Context(), "inspect", "-f", "{{.State.Running}}", "late", "sidecar", "stopped")
@@ -422,7 +422,7 @@ func (l *homeLAN) powerCut(t *testing.T) {
 	if ip := docker(t, one, "inspect", "-f", "{{.NetworkSettings.Networks.usb.IPAddress}}", "late"); ip != "10.96.1.9" {
 		t.Errorf("late has the address %q", ip)
 	}
-	for _, m := range l.machines[:6] {
+	for _, m := range l.clients[:6] {
 		if _, err := l.router.Exec(t.Context(), "ping", "-c", "1", "-w", "10", m.ip); err != nil {
 			t.Errorf("%s: %v", m.name, err)
 		}

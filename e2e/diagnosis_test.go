@@ -64,7 +64,7 @@ func localBridge(t *testing.T, s *site) {
 	})
 	removeBoxes(t, b)
 	s.removeNetwork(t, "oops", h)
-	says(t, h, false, []string{notice})
+	awaitStatusText(t, h, false, []string{notice})
 }
 
 // traceFromHost traces from a host, whose own interface has a larger MTU than the overlay.
@@ -134,14 +134,14 @@ func masqueradeLost(t *testing.T, s *site, h *lab.Host, flush string) {
 		t.Fatal("the container still has outbound traffic")
 	}
 	eventually(t, 30*time.Second, func() error { // The plugin examines a healthy host every 15 s.
-		_, err := listed(t.Context(), h, problem.MasqueradeMissing, "docker_gwbridge", "`systemctl restart docker`")
+		_, err := findProblem(t.Context(), h, problem.MasqueradeMissing, "docker_gwbridge", "`systemctl restart docker`")
 		return err
 	})
 	if out := lab.Must(t)(isthmus(t.Context(), h, "doctor")); !strings.Contains(out, "[masquerade-missing]") {
 		t.Errorf("doctor reports:\n%s", out)
 	}
 	router := strings.Fields(lab.Must(t)(h.Exec(t.Context(), "ip", "route", "show", "default")))[2] // the lab's switch
-	concludes(t, h, []string{"--probe", b.name, router}, problem.MasqueradeMissing)
+	awaitConclusion(t, h, []string{"--probe", b.name, router}, problem.MasqueradeMissing)
 
 	restartEngineWith(t, h, "true")
 	eventually(t, time.Minute, ping)
@@ -182,7 +182,7 @@ func masqueradeWithFirewalld(t *testing.T, s *site) {
 func noMasqueradeProblem(t *testing.T, s *site, h *lab.Host) {
 	t.Helper()
 	eventually(t, 10*time.Second, func() error {
-		found, err := (&doctored{s, h}).finds(t.Context())
+		found, err := (&doctorLab{s, h}).findings(t.Context())
 		for _, f := range found {
 			if f.Code == string(problem.MasqueradeMissing) {
 				return fmt.Errorf("doctor reports %+v", f)

@@ -18,7 +18,7 @@ import (
 
 // plaintextFilter matches traffic that must not appear on the underlay if all networks are encrypted and have subnets
 // in 10.48.0.0/14 and fd48::/16: container packets, and tunnels that carry them.
-const inTheClear = "net 10.48.0.0/14 or ip6 net fd48::/16 or ip6 net fd69:7374:686d:7573::/64 or udp port 8475 or udp port 8477 or ip proto 4 or ip proto 47"
+const plaintextFilter = "net 10.48.0.0/14 or ip6 net fd48::/16 or ip6 net fd69:7374:686d:7573::/64 or udp port 8475 or udp port 8477 or ip proto 4 or ip proto 47"
 
 // TestEncrypted checks that containers reach each other with encrypt=wireguard in every mode, and that no plaintext
 // appears on the underlay during any of the faults.
@@ -29,7 +29,7 @@ func TestEncrypted(t *testing.T) {
 	before := snapshots(t, s)
 	var wires []*lab.Capture
 	for _, h := range s.Hosts() {
-		c, err := h.Capture(t.Context(), "eth0", inTheClear)
+		c, err := h.Capture(t.Context(), "eth0", plaintextFilter)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -80,7 +80,7 @@ func TestEncrypted(t *testing.T) {
 			if err == nil {
 				err = json.Unmarshal([]byte(out), &f)
 			}
-			if gap := time.Duration(f.Lost) * interval; err != nil || gap > patient(2*time.Second) {
+			if gap := time.Duration(f.Lost) * interval; err != nil || gap > scaled(2*time.Second) {
 				t.Errorf("%v lost: %s, %v", gap, out, err)
 			}
 			reach(t)
@@ -98,7 +98,7 @@ func TestEncrypted(t *testing.T) {
 			if err == nil {
 				err = json.Unmarshal([]byte(out), &f)
 			}
-			if err != nil || f.Lost != 0 || f.Broken != "" || f.MaxGapMillis > float64(patient(time.Second).Milliseconds()) {
+			if err != nil || f.Lost != 0 || f.Broken != "" || f.MaxGapMillis > float64(scaled(time.Second).Milliseconds()) {
 				t.Errorf("a connection over the change of keys: %s, %v", out, err)
 			}
 			t.Logf("longest gap %.0f ms", f.MaxGapMillis)
@@ -128,7 +128,7 @@ func TestEncrypted(t *testing.T) {
 			reach(t)
 		}},
 		{"starts", func(t *testing.T) {
-			for i := range atLength(4, 50) {
+			for i := range shortOrLong(4, 50) {
 				for _, n := range networks[:3] {
 					late := run(t, s.Host(1+i%3), "late", n.name)
 					eventually(t, 5*time.Second, func() error {
@@ -178,7 +178,7 @@ func TestEncrypted(t *testing.T) {
 
 // TestPortForwarding checks that a host behind NAT with forwarded ports can join encrypted networks through the
 // router's public address.
-func TestForwarded(t *testing.T) {
+func TestPortForwarding(t *testing.T) {
 	t.Parallel()
 	const public = "203.0.113.2"
 	s := &site{Lab: lab.New(t, lab.Config{Hosts: 2})}
@@ -250,21 +250,21 @@ const heartbeat = "heartbeat for the switch"
 var secretKinds = []string{"tcp", "udp", "sendto", "fragments", "icmp", "syn", "frame"}
 
 // A secretFlow is a container whose sidecar continuously sends to a container on the other host, which replies.
-type secretTalk struct {
+type secretFlow struct {
 	from, to *box
-	ear      *session // runs in the receiving container
+	sniffer  *session // runs in the receiving container
 }
 
-type secrets struct {
+type plaintextLab struct {
 	*site
 	r     *rand.Rand
-	talks []secretTalk
+	flows []secretFlow
 	wire  *session
 }
 
 // TestNoPlaintext checks that the switch never sees the payloads or addresses of encrypted networks, regardless of
 // Docker commands and deleted kernel objects. Set ISTHMUS_SEED to replay a run.
-func TestNothingInTheClear(t *testing.T) {
+func TestNoPlaintext(t *testing.T) {
 	t.Parallel()
 	seed := uint64(time.Now().UnixNano())
 	if given := os.Getenv("ISTHMUS_SEED"); given != "" {
@@ -274,31 +274,31 @@ func TestNothingInTheClear(t *testing.T) {
 		}
 	}
 	t.Logf("seed %d", seed)
-	s := &secrets{site: newSite(t, lab.Config{Hosts: 2}), r: rand.New(rand.NewPCG(seed, 0))}
-	s.beginTalks(t)
+	s := &plaintextLab{site: newSite(t, lab.Config{Hosts: 2}), r: rand.New(rand.NewPCG(seed, 0))}
+	s.startFlows(t)
 	runParts(t, []part{
 		{"one-guard", func(t *testing.T) {
 			for _, guard := range []string{withoutRules, withoutRoutes} {
-				s.loseLinks(t, guard)
-				s.nothingSeen(t)
+				s.deleteGuardsAndLinks(t, guard)
+				s.wantNoPlaintext(t)
 				for _, h := range s.Hosts() {
 					s.sh(t, h, "docker plugin enable isthmus")
 				}
-				s.awaitTalks(t)
-				s.nothingSeen(t)
+				s.awaitFlows(t)
+				s.wantNoPlaintext(t)
 			}
 		}},
 		{"random", func(t *testing.T) {
-			for range atLength(10, 100) {
+			for range shortOrLong(10, 100) {
 				s.step(t)
 			}
 		}},
 		{"no-guard", func(t *testing.T) { // control: the switch can see plaintext
-			s.loseLinks(t, withoutRules+"; "+withoutRoutes)
+			s.deleteGuardsAndLinks(t, withoutRules+"; "+withoutRoutes)
 			eventually(t, 30*time.Second, func() error {
 				seen := s.seen(t)
-				for _, talk := range s.talks[1:] {
-					for _, ip := range []string{talk.to.ip4, talk.to.ip6} {
+				for _, f := range s.flows[1:] {
+					for _, ip := range []string{f.to.ip4, f.to.ip6} {
 						for _, want := range []string{"> " + ip, ip + " sendto", ip + " icmp", ip + " syn", ip + " frame"} {
 							if !slices.ContainsFunc(seen, func(line string) bool { return strings.HasSuffix(line, want) }) {
 								return fmt.Errorf("the switch does not see %q, but %q", want, seen)
@@ -312,34 +312,34 @@ func TestNothingInTheClear(t *testing.T) {
 	})
 }
 
-func (s *secrets) beginTalks(t *testing.T) {
+func (s *plaintextLab) startFlows(t *testing.T) {
 	(&routes{site: s.site}).forwardIPv6(t)
 	s.wire = begin(t, s.Switch(), "box", "sniff", "--again=200ms", "--subnet=10.48.0.0/16,fd48::/16,fd69:7374:686d:7573::/64")
-	pause := "--pause=" + patient(60*time.Millisecond).String() // faster than the hosts can encrypt would only fill queues
-	beat := writeAims(t, s.Host(1), "beat", []aim{{Label: heartbeat, To: echoAt("10.99.0.254"), Kinds: []string{"sendto"}}})
-	docker(t, s.Host(1), "run", "-d", withAims, lab.Image, "box", "spray", pause, beat)
+	pause := "--pause=" + scaled(60*time.Millisecond).String() // faster than the hosts can encrypt would only fill queues
+	beat := writeTargets(t, s.Host(1), "beat", []target{{Label: heartbeat, To: echoAt("10.99.0.254"), Kinds: []string{"sendto"}}})
+	docker(t, s.Host(1), "run", "-d", withTargets, lab.Image, "box", "spray", pause, beat)
 	for _, h := range s.Hosts() {
 		docker(t, h, "network", "create", "--ipv6", "--subnet=fd49::/64", "exit")
 	}
 	for i, args := range []string{"", "--internal", "-o attach=bridge", "-o gateway=distributed", "-o gateway=host:host1", "-o mode=host-gw", "-o mode=routed"} {
 		name, h := fmt.Sprint("secret", i), s.Host(1+i%2)
 		s.createNetwork(t, name, strings.Fields(fmt.Sprintf("--subnet 10.48.%[1]d.0/24 --ipv6 --subnet fd48:%[1]d::/64 -o encrypt=on %s", i, args)))
-		talk := secretTalk{from: run(t, h, name, name), to: run(t, s.Host(3-h.Index), name, name)}
+		f := secretFlow{from: run(t, h, name, name), to: run(t, s.Host(3-h.Index), name, name)}
 		if i > 0 { // the first network uses docker_gwbridge as its second egress
 			docker(t, h, "network", "connect", "exit", name)
 		}
-		var aims []aim
-		for _, ip := range []string{talk.to.ip4, talk.to.ip6} {
-			aims = append(aims, aim{Label: "secret for " + ip, To: echoAt(ip), Kinds: secretKinds})
+		var targets []target
+		for _, ip := range []string{f.to.ip4, f.to.ip6} {
+			targets = append(targets, target{Label: "secret for " + ip, To: echoAt(ip), Kinds: secretKinds})
 		}
-		docker(t, h, "run", "-d", "--name", name+"-sidecar", "--network=container:"+name, withAims, lab.Image, "box", "spray", pause, writeAims(t, h, name, aims))
-		talk.ear = talk.to.sniff(t, "--again=200ms")
-		s.talks = append(s.talks, talk)
+		docker(t, h, "run", "-d", "--name", name+"-sidecar", "--network=container:"+name, withTargets, lab.Image, "box", "spray", pause, writeTargets(t, h, name, targets))
+		f.sniffer = f.to.sniff(t, "--again=200ms")
+		s.flows = append(s.flows, f)
 	}
-	s.awaitTalks(t)
+	s.awaitFlows(t)
 }
 
-func (s *secrets) sh(t *testing.T, h *lab.Host, script string) {
+func (s *plaintextLab) sh(t *testing.T, h *lab.Host, script string) {
 	t.Helper()
 	t.Logf("%s: %s", h.Name, script)
 	lab.Must(t)(h.Exec(t.Context(), "sh", "-ec", script))
@@ -347,7 +347,7 @@ func (s *secrets) sh(t *testing.T, h *lab.Host, script string) {
 
 // deleteGuardsAndLinks disables the plugins, so that nothing is repaired, and deletes the given guards and all isthmus
 // interfaces.
-func (s *secrets) loseLinks(t *testing.T, guards string) {
+func (s *plaintextLab) deleteGuardsAndLinks(t *testing.T, guards string) {
 	for _, h := range s.Hosts() {
 		s.sh(t, h, "docker plugin disable -f isthmus; "+guards+"; "+deleteLinks("abgpv"))
 	}
@@ -363,12 +363,12 @@ func forLinks(kinds, command string) string {
 
 // step runs a random Docker command, disrupts the plugin, a guard and some interfaces at random, and then lets
 // everything recover.
-func (s *secrets) step(t *testing.T) {
-	talk := s.talks[s.r.IntN(len(s.talks))]
-	h := []*lab.Host{talk.from.host, talk.from.host, talk.to.host}[s.r.IntN(3)]
-	named := strings.NewReplacer("NAME", talk.from.name)
+func (s *plaintextLab) step(t *testing.T) {
+	f := s.flows[s.r.IntN(len(s.flows))]
+	h := []*lab.Host{f.from.host, f.from.host, f.to.host}[s.r.IntN(3)]
+	named := strings.NewReplacer("NAME", f.from.name)
 	const sidecar = "; docker restart -t 0 NAME-sidecar"
-	told := [][2]string{
+	commands := [][2]string{
 		{"docker network disconnect NAME NAME", "docker network connect NAME NAME"},
 		{"docker network disconnect -f NAME NAME", "docker network connect NAME NAME"},
 		{"docker stop -t 1 NAME", "docker start NAME" + sidecar},
@@ -387,36 +387,36 @@ func (s *secrets) step(t *testing.T) {
 	guards := []string{"true", withoutRules, "nft flush table inet isthmus", "nft flush chain inet isthmus forward", withoutRoutes}
 	links := []string{"true", deleteLinks("v"), deleteLinks("w"), deleteLinks("bg"), deleteLinks("p"), forLinks("bgv", "set $l down"), forLinks("w", "set $l down")}
 
-	command, away := told[s.r.IntN(len(told))], plugin[s.r.IntN(len(plugin))]
-	s.sh(t, talk.from.host, named.Replace(command[0]))
+	command, away := commands[s.r.IntN(len(commands))], plugin[s.r.IntN(len(plugin))]
+	s.sh(t, f.from.host, named.Replace(command[0]))
 	s.sh(t, h, away[0]+"; { "+guards[s.r.IntN(len(guards))]+"; } || true; "+links[s.r.IntN(len(links))])
-	s.nothingSeen(t)
+	s.wantNoPlaintext(t)
 	if away[1] == "" {
 		kill(t, h)
 	} else {
 		s.sh(t, h, away[1])
 	}
 	eventually(t, time.Minute, func() error { // a plugin that just started may have to query the cluster first
-		_, err := talk.from.host.Exec(t.Context(), "sh", "-ec", named.Replace(command[1]))
+		_, err := f.from.host.Exec(t.Context(), "sh", "-ec", named.Replace(command[1]))
 		return err
 	})
-	s.awaitTalks(t)
-	s.nothingSeen(t)
+	s.awaitFlows(t)
+	s.wantNoPlaintext(t)
 }
 
 // awaitFlows waits until packets of every kind arrive in every network and both guards are in place.
-func (s *secrets) awaitTalks(t *testing.T) {
+func (s *plaintextLab) awaitFlows(t *testing.T) {
 	t.Helper()
 	var had []int
-	for _, talk := range s.talks {
-		had = append(had, len(talk.ear.sniffed(t)))
+	for _, f := range s.flows {
+		had = append(had, len(f.sniffer.sniffed(t)))
 	}
 	eventually(t, time.Minute, func() error {
-		for i, talk := range s.talks {
-			heard := talk.ear.sniffed(t)[had[i]:]
-			for _, ip := range []string{talk.to.ip4, talk.to.ip6} {
+		for i, f := range s.flows {
+			received := f.sniffer.sniffed(t)[had[i]:]
+			for _, ip := range []string{f.to.ip4, f.to.ip6} {
 				for _, kind := range secretKinds {
-					if want := "secret for " + ip + " " + kind; !slices.Contains(heard, want) {
+					if want := "secret for " + ip + " " + kind; !slices.Contains(received, want) {
 						return fmt.Errorf("%s does not arrive", want)
 					}
 				}
@@ -433,7 +433,7 @@ func (s *secrets) awaitTalks(t *testing.T) {
 }
 
 // awaitHeartbeats waits until the switch has seen several more heartbeats. By then it has reported all earlier packets.
-func (s *secrets) awaitBeats(t *testing.T) {
+func (s *plaintextLab) awaitHeartbeats(t *testing.T) {
 	t.Helper()
 	beats := func() int { return strings.Count(strings.Join(s.wire.sniffed(t), "\n"), heartbeat) }
 	had := beats()
@@ -445,15 +445,15 @@ func (s *secrets) awaitBeats(t *testing.T) {
 	})
 }
 
-func (s *secrets) seen(t *testing.T) []string {
+func (s *plaintextLab) seen(t *testing.T) []string {
 	seen := slices.DeleteFunc(s.wire.sniffed(t), func(line string) bool { return strings.HasPrefix(line, heartbeat) })
 	slices.Sort(seen)
 	return slices.Compact(seen)
 }
 
-func (s *secrets) nothingSeen(t *testing.T) {
+func (s *plaintextLab) wantNoPlaintext(t *testing.T) {
 	t.Helper()
-	s.awaitBeats(t)
+	s.awaitHeartbeats(t)
 	if seen := s.seen(t); len(seen) > 0 {
 		t.Fatalf("plaintext on the underlay:\n%s", strings.Join(seen, "\n"))
 	}

@@ -19,15 +19,15 @@ import (
 func TestEngineStarts(t *testing.T) {
 	t.Parallel()
 	l := lab.New(t, lab.Config{Hosts: 1, Systemd: true})
-	s := &starts{h: l.Host(1)}
-	sh(t, s.h, "umask 077; echo "+clusterKey+" >/etc/isthmus.key; echo "+bgpWord+" >/etc/isthmus.bgp")
+	s := &engineStartLab{h: l.Host(1)}
+	sh(t, s.h, "umask 077; echo "+clusterKey+" >/etc/isthmus.key; echo "+hostBGPPassword+" >/etc/isthmus.bgp")
 	ref := lab.Must(t)(l.PushPlugin(t.Context(), pluginDir(t)))
 	if err := s.h.InstallPlugin(t.Context(), ref, "KEY_FILE=/etc/isthmus.key", "BGP_PASSWORD_FILE=/etc/isthmus.bgp"); err != nil {
 		t.Fatal(err)
 	}
 	sh(t, s.h, "/run/docker/isthmus install")
 	s.state = lab.Must(t)(stateDir(t.Context(), s.h))
-	s.well(t)
+	s.awaitHealthy(t)
 	runParts(t, []part{
 		{"key", s.key},
 		{"state", s.stateAndKey},
@@ -38,25 +38,25 @@ func TestEngineStarts(t *testing.T) {
 	})
 }
 
-const bgpWord = "correct-horse"
+const hostBGPPassword = "correct-horse"
 
-type starts struct {
+type engineStartLab struct {
 	h     *lab.Host
 	state string
 }
 
 // restart runs a script while the engine is stopped, and then checks that the engine can run a container on its default
 // bridge.
-func (s *starts) restart(t *testing.T, change string) {
+func (s *engineStartLab) restart(t *testing.T, change string) {
 	t.Helper()
 	sh(t, s.h, "systemctl stop docker; "+change+"; systemctl reset-failed docker; systemctl start docker; docker run --rm "+lab.Image+" true")
 }
 
 // awaitHealthy waits until isthmus is ready, has the cluster key and reports no problems.
-func (s *starts) well(t *testing.T) {
+func (s *engineStartLab) awaitHealthy(t *testing.T) {
 	t.Helper()
 	eventually(t, 30*time.Second, func() error {
-		if found, err := wrongOn(t.Context(), s.h, "status"); err != nil || len(found) > 0 {
+		if found, err := problemsOn(t.Context(), s.h, "status"); err != nil || len(found) > 0 {
 			return fmt.Errorf("status has %+v, %w", found, err)
 		}
 		return nil
@@ -66,44 +66,44 @@ func (s *starts) well(t *testing.T) {
 	}
 }
 
-func (s *starts) heeds(t *testing.T, report string, code problem.Code, command, input string) {
+func (s *engineStartLab) runRemedy(t *testing.T, report string, code problem.Code, command, input string) {
 	t.Helper()
-	if err := heedCode(t.Context(), s.h, report, code, command, input); err != nil {
+	if err := runProblemRemedy(t.Context(), s.h, report, code, command, input); err != nil {
 		t.Fatal(err)
 	}
 }
 
-func (s *starts) key(t *testing.T) {
+func (s *engineStartLab) key(t *testing.T) {
 	s.restart(t, "rm /etc/isthmus.key")
-	s.heeds(t, "status", problem.FileGone, "install", "")
-	s.well(t)
+	s.runRemedy(t, "status", problem.FileGone, "install", "")
+	s.awaitHealthy(t)
 }
 
 // stateAndKey checks that a host that lost both its state and its key does not bootstrap a cluster.
-func (s *starts) stateAndKey(t *testing.T) {
+func (s *engineStartLab) stateAndKey(t *testing.T) {
 	s.restart(t, "rm -r /etc/isthmus.key "+s.state)
 	if _, err := createNetwork(t.Context(), s.h, "app"); err == nil || !strings.Contains(err.Error(), "/etc/isthmus.key is gone") {
 		t.Errorf("create a network without the key: %v", err)
 	}
-	s.heeds(t, "status", problem.KeyGone, "(umask", clusterKey+"\n")
-	s.well(t)
+	s.runRemedy(t, "status", problem.KeyGone, "(umask", clusterKey+"\n")
+	s.awaitHealthy(t)
 }
 
-func (s *starts) password(t *testing.T) {
+func (s *engineStartLab) password(t *testing.T) {
 	s.restart(t, "rm /etc/isthmus.bgp")
-	s.heeds(t, "status", problem.FileGone, "install", "")
+	s.runRemedy(t, "status", problem.FileGone, "install", "")
 	setPlugin(t, s.h, "BGP_AS=65001 BGP_PEERS='127.0.0.1 as=65000'")
 	s.restart(t, "rm /etc/isthmus.bgp "+s.state+"/bgp-passwords")
-	s.heeds(t, "status", problem.PasswordGone, "(umask", bgpWord+"\n")
+	s.runRemedy(t, "status", problem.PasswordGone, "(umask", hostBGPPassword+"\n")
 	setPlugin(t, s.h, "BGP_PEERS=")
-	s.well(t)
+	s.awaitHealthy(t)
 }
 
 // sockets deletes the plugin sockets and renames the engine's socket, which keeps working because systemd holds it
 // open. isthmus must find the engine's socket when it is moved back.
-func (s *starts) sockets(t *testing.T) {
+func (s *engineStartLab) sockets(t *testing.T) {
 	s.restart(t, "rm -rf /run/docker/plugins /run/docker/isthmus; mv /run/docker.sock /run/moved.sock; export DOCKER_HOST=unix:///run/moved.sock")
-	s.well(t)
+	s.awaitHealthy(t)
 	for _, has := range []bool{false, true} {
 		var status struct{ Docker bool }
 		if err := decode(sh(t, s.h, "isthmus status --json"), &status); err != nil || status.Docker != has {
@@ -115,29 +115,29 @@ func (s *starts) sockets(t *testing.T) {
 
 // disk puts the state on a separate file system, which is first full before the host has stored anything, and then
 // read-only.
-func (s *starts) disk(t *testing.T) {
+func (s *engineStartLab) disk(t *testing.T) {
 	onto := "mkdir -p /mnt/small; mount -t tmpfs -o size=130m,mode=700 none /mnt/small; "
 	s.restart(t, onto+"mount --bind /mnt/small "+s.state+"; cat /dev/zero >/mnt/small/filler || true")
-	s.heeds(t, "status", problem.DiskFull, "", "")
+	s.runRemedy(t, "status", problem.DiskFull, "", "")
 	sh(t, s.h, "rm /mnt/small/filler")
-	s.well(t)
+	s.awaitHealthy(t)
 	s.restart(t, "mount -o remount,ro /mnt/small; mount --bind /mnt/small "+s.state)
-	s.heeds(t, "status", problem.DiskReadOnly, "", "")
+	s.runRemedy(t, "status", problem.DiskReadOnly, "", "")
 	s.restart(t, "mount -o remount,rw /mnt/small")
-	s.well(t)
+	s.awaitHealthy(t)
 }
 
 // mounts covers the installation method of earlier releases, which mounted individual files.
-func (s *starts) mounts(t *testing.T) {
+func (s *engineStartLab) mounts(t *testing.T) {
 	sh(t, s.h, "ln /run/docker.sock /run/other.sock")
 	setPlugin(t, s.h, "KEY_FILE= BGP_PASSWORD_FILE= key.source=/etc/isthmus.key bgp.source=/etc/isthmus.bgp docker.source=/run/other.sock")
-	s.well(t)
+	s.awaitHealthy(t)
 	sh(t, s.h, "mv /etc/isthmus.key /root/")
-	s.heeds(t, "status", problem.MountAtRisk, "install", "")
+	s.runRemedy(t, "status", problem.MountAtRisk, "install", "")
 
 	sh(t, s.h, "docker plugin disable isthmus; rm /etc/isthmus.bgp; ! docker plugin enable isthmus")
-	s.heeds(t, "doctor", problem.MountGone, "install", "")
-	s.well(t)
+	s.runRemedy(t, "doctor", problem.MountGone, "install", "")
+	s.awaitHealthy(t)
 	s.h.ExpectEnginePanic()
 	for _, gone := range []struct {
 		files          string
@@ -149,42 +149,42 @@ func (s *starts) mounts(t *testing.T) {
 		{"/run/other.sock", problem.MountGone, "install", ""},
 	} {
 		sh(t, s.h, "systemctl stop docker; rm "+gone.files+"; systemctl reset-failed docker; ! systemctl start docker")
-		s.heeds(t, "doctor", gone.code, gone.command, gone.input)
-		s.well(t)
+		s.runRemedy(t, "doctor", gone.code, gone.command, gone.input)
+		s.awaitHealthy(t)
 	}
 	docker(t, s.h, "run", "--rm", lab.Image, "true")
 }
 
 // A reportedProblem is a problem from status or a finding from doctor.
-type wrong struct {
+type reportedProblem struct {
 	Code                 problem.Code
 	Level, Cause, Remedy string
 }
 
 // problemsOn returns the faults and warnings that status or doctor reports.
-func wrongOn(ctx context.Context, h *lab.Host, report string) ([]wrong, error) {
+func problemsOn(ctx context.Context, h *lab.Host, report string) ([]reportedProblem, error) {
 	out, err := isthmus(ctx, h, report, "--json")
-	var r struct{ Problems, Findings []wrong }
+	var r struct{ Problems, Findings []reportedProblem }
 	if err == nil {
 		err = decode(out, &r)
 	}
-	return append(r.Problems, slices.DeleteFunc(r.Findings, func(f wrong) bool { return f.Level != "fault" && f.Level != "warning" })...), err
+	return append(r.Problems, slices.DeleteFunc(r.Findings, func(f reportedProblem) bool { return f.Level != "fault" && f.Level != "warning" })...), err
 }
 
 // runProblemRemedy waits until status or doctor reports only the problem with the given code. It then runs the command
 // in the remedy that starts with command, with the given input, and waits until the problem is gone. If command is
 // empty, the caller has to fix the problem.
-func heedCode(ctx context.Context, h *lab.Host, report string, code problem.Code, command, input string) error {
-	var found []wrong
+func runProblemRemedy(ctx context.Context, h *lab.Host, report string, code problem.Code, command, input string) error {
+	var found []reportedProblem
 	await := func(done func() bool) error {
 		return retry(30*time.Second, 200*time.Millisecond, func() (err error) {
-			if found, err = wrongOn(ctx, h, report); err == nil && !done() {
+			if found, err = problemsOn(ctx, h, report); err == nil && !done() {
 				err = fmt.Errorf("about %s: %s of %s has %+v", code, report, h.Name, found)
 			}
 			return err
 		})
 	}
-	has := func() bool { return slices.ContainsFunc(found, func(p wrong) bool { return p.Code == code }) }
+	has := func() bool { return slices.ContainsFunc(found, func(p reportedProblem) bool { return p.Code == code }) }
 	if err := await(func() bool { return len(found) == 1 && has() }); err != nil || command == "" {
 		return err
 	}
@@ -214,12 +214,12 @@ func TestStoppedEngine(t *testing.T) {
 			s.createNetwork(t, "late", []string{"-o", "everywhere=on", "--subnet", "10.33.0.0/16"}, s.Host(2)) // host1 learns of it while its engine stops
 			staysStopped(t, h)
 			sh(t, h, "systemctl start docker")
-			s.everywhere(t, "late")
+			s.awaitEverywhere(t, "late")
 		}},
 		{"live-restore", func(t *testing.T) {
 			sh(t, h, `sed -i 's/}$/, "live-restore": true}/' /etc/docker/daemon.json; systemctl restart docker`)
 			steady := run(t, h, "steady", "app")
-			far.finds(t, "steady", steady.ip4)
+			far.awaitLookup(t, "steady", steady.ip4)
 			sh(t, h, "systemctl stop docker; systemctl reset-failed docker") // systemd allows three starts per minute
 			if out := sh(t, h, "isthmus invite || true"); !strings.Contains(out, "the engine is stopped") {
 				t.Errorf("isthmus invite says %s", out)
@@ -228,8 +228,8 @@ func TestStoppedEngine(t *testing.T) {
 			steady.must(t, "box", "tcp", far.ip4)
 			sh(t, h, "systemctl start docker")
 			new := run(t, h, "new", "app")
-			far.finds(t, "new", new.ip4)
-			far.finds(t, "steady", steady.ip4)
+			far.awaitLookup(t, "new", new.ip4)
+			far.awaitLookup(t, "steady", steady.ip4)
 		}},
 	})
 }
@@ -258,21 +258,21 @@ func TestHostFiles(t *testing.T) {
 	t.Run("key", func(t *testing.T) {
 		set(t, "key.source=/dev/null")
 		s.awaitMembers(t, 2, h)
-		if err := heedCode(t.Context(), h, "status", problem.KeyKept, "docker plugin disable", ""); err != nil {
+		if err := runProblemRemedy(t.Context(), h, "status", problem.KeyKept, "docker plugin disable", ""); err != nil {
 			t.Fatal(err)
 		}
 	})
 	// sed -i replaces the file instead of writing to it, as editors do.
 	t.Run("name", func(t *testing.T) {
 		set(t, "JOIN=newcomer")
-		says(t, h, true, []string{"newcomer"})
+		awaitStatusText(t, h, true, []string{"newcomer"})
 		if _, err := h.Exec(t.Context(), "sed", "-i", fmt.Sprintf("$ a %s newcomer", s.Host(1).IP()), "/etc/hosts"); err != nil {
 			t.Fatal(err)
 		}
 		s.awaitMembers(t, 2, h)
 	})
 	t.Run("command", func(t *testing.T) { commandOnHost(t, s, h) })
-	t.Run("sandboxes", func(t *testing.T) { unseenSandboxes(t, s, h) })
+	t.Run("sandboxes", func(t *testing.T) { hiddenSandboxes(t, s, h) })
 }
 
 // commandOnHost checks that the commands isthmus and docker isthmus run the binary of the installed plugin, also after
@@ -301,7 +301,7 @@ func commandOnHost(t *testing.T, s *site, h *lab.Host) {
 	docker(t, h, "plugin", "disable", "-f", driverName)
 	if said, err := h.Exec(t.Context(), "isthmus", "status"); err == nil {
 		t.Errorf("without a plugin, the status is %s", said)
-	} else if err := heedText(t.Context(), err.Error(), "docker plugin enable", h); err != nil {
+	} else if err := runRemedy(t.Context(), err.Error(), "docker plugin enable", h); err != nil {
 		t.Fatal(err)
 	}
 	works("enabled as status says")
@@ -321,7 +321,7 @@ func commandOnHost(t *testing.T, s *site, h *lab.Host) {
 // hiddenSandboxes makes the engine mount sandboxes where the plugin cannot see them: once without shared mount
 // propagation, and once in a custom directory. Containers must still run, status must give a remedy, and service
 // discovery must work after that remedy.
-func unseenSandboxes(t *testing.T, s *site, h *lab.Host) {
+func hiddenSandboxes(t *testing.T, s *site, h *lab.Host) {
 	s.createNetwork(t, "app", []string{"--subnet", "10.32.0.0/24"})
 	far := run(t, s.Host(1), "far", "app")
 	config := lab.Must(t)(h.Exec(t.Context(), "cat", "/etc/docker/daemon.json"))
@@ -342,13 +342,13 @@ func unseenSandboxes(t *testing.T, s *site, h *lab.Host) {
 			}
 			s.awaitMembers(t, 2, h)
 			near := run(t, h, "near", "app")
-			eventually(t, 10*time.Second, func() error { return asked(near.exec).reaches(t, far.ip4) })
-			if err := heed(t.Context(), h, "containers here do not find those of other hosts by name", c.remedy, h); err != nil {
+			eventually(t, 10*time.Second, func() error { return execFunc(near.exec).reaches(t, far.ip4) })
+			if err := runStatusRemedy(t.Context(), h, "containers here do not find those of other hosts by name", c.remedy, h); err != nil {
 				t.Fatal(err)
 			}
 			next := run(t, h, "next", "app")
-			near.finds(t, "far", far.ip4)
-			next.finds(t, "far", far.ip4)
+			near.awaitLookup(t, "far", far.ip4)
+			next.awaitLookup(t, "far", far.ip4)
 			removeBoxes(t, near, next)
 		})
 	}

@@ -39,27 +39,27 @@ func TestEngines(t *testing.T) {
 			}
 			t.Run("ports", func(t *testing.T) { publishedPorts(t, s) })
 			t.Run("pools", func(t *testing.T) { poolChoices(t, s) })
-			t.Run("move", func(t *testing.T) { moves(t, s) })
-			t.Run("names", func(t *testing.T) { names(t, s) })
+			t.Run("move", func(t *testing.T) { addressMoves(t, s) })
+			t.Run("names", func(t *testing.T) { serviceDiscovery(t, s) })
 			t.Run("everywhere", func(t *testing.T) {
 				s.createNetwork(t, "app", everywhereArgs, s.Host(1))
-				s.everywhere(t, "app")
-				createTwice(t, s)
+				s.awaitEverywhere(t, "app")
+				createOnTwoHosts(t, s)
 				for _, name := range []string{"app", "twin"} {
 					s.removeNetwork(t, name, s.Host(2))
-					s.nowhere(t, name)
+					s.awaitNowhere(t, name)
 				}
 			})
 			t.Run("kill-plugin", func(t *testing.T) { killPlugin(t, s) })
-			t.Run("repair", func(t *testing.T) { mends(t, s) })
-			t.Run("routes", r.beside)
+			t.Run("repair", func(t *testing.T) { repairs(t, s) })
+			t.Run("routes", r.withEngineRules)
 			t.Run("nothing-left", func(t *testing.T) { nothingLeft(t, s, before) })
 			t.Run("restart-engine", func(t *testing.T) { restartEngine(t, s) })
 			t.Run("removed-while-disabled", func(t *testing.T) { removedWhileDisabled(t, s) })
 			if engine == "moby" {
 				t.Run("routes-nftables", func(t *testing.T) {
 					withNftables(t, s)
-					r.beside(t)
+					r.withEngineRules(t)
 				})
 			}
 		})
@@ -70,10 +70,10 @@ func TestEngines(t *testing.T) {
 func TestEnginesDHCP(t *testing.T) { testDHCP(t, "moby", 100) }
 
 // withEngineRules checks that the engine's own firewall rules do not block traffic that the hosts route.
-func (r *routes) beside(t *testing.T) {
+func (r *routes) withEngineRules(t *testing.T) {
 	r.networks(t)
 	r.reach(t)
-	r.world(t)
+	r.externalTraffic(t)
 	r.publish(t, r.Host(1), "gw", "gw2")
 	r.remove(t)
 }

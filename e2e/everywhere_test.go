@@ -26,7 +26,7 @@ func TestEverywhere(t *testing.T) {
 	runParts(t, []part{
 		{"create", func(t *testing.T) {
 			s.createNetwork(t, "app", everywhereArgs, s.Host(1))
-			s.everywhere(t, "app")
+			s.awaitEverywhere(t, "app")
 		}},
 		{"in-use", func(t *testing.T) {
 			boxes := s.oneOnEach(t, "app")
@@ -44,7 +44,7 @@ func TestEverywhere(t *testing.T) {
 				}
 				return err
 			})
-			s.everywhere(t, "app")
+			s.awaitEverywhere(t, "app")
 			removeBoxes(t, boxes[1:]...)
 		}},
 		{"stopped", func(t *testing.T) {
@@ -74,46 +74,46 @@ func TestEverywhere(t *testing.T) {
 				t.Fatal(err)
 			}
 			s.createNetwork(t, "late", []string{"-o", "everywhere=on", "--ipv6", "--subnet", "10.71.0.0/24", "--subnet", "fd71::/64"}, s.Host(2))
-			s.everywhere(t, "late", s.Host(1), s.Host(2))
+			s.awaitEverywhere(t, "late", s.Host(1), s.Host(2))
 			s.removeNetwork(t, "app", s.Host(2))
-			s.nowhere(t, "app", s.Host(1), s.Host(2))
+			s.awaitNowhere(t, "app", s.Host(1), s.Host(2))
 			if err := away.Reboot(t.Context()); err != nil {
 				t.Fatal(err)
 			}
-			s.everywhere(t, "late")
-			s.nowhere(t, "app")
+			s.awaitEverywhere(t, "late")
+			s.awaitNowhere(t, "app")
 		}},
-		{"two-hosts", func(t *testing.T) { createTwice(t, s) }},
-		{"concurrent", func(t *testing.T) { sameMoment(t, s) }},
+		{"two-hosts", func(t *testing.T) { createOnTwoHosts(t, s) }},
+		{"concurrent", func(t *testing.T) { concurrentCreation(t, s) }},
 		{"partitioned", func(t *testing.T) {
 			lone := s.Host(3)
 			if err := s.Isolate(lone.Index); err != nil {
 				t.Fatal(err)
 			}
-			begun := time.Now()
+			started := time.Now()
 			s.removeNetwork(t, "twin", lone)
-			if took := time.Since(begun); took > patient(10*time.Second) {
+			if took := time.Since(started); took > scaled(10*time.Second) {
 				t.Errorf("the removal took %s", took)
 			}
 			if err := s.Heal(); err != nil {
 				t.Fatal(err)
 			}
-			s.nowhere(t, "twin")
+			s.awaitNowhere(t, "twin")
 		}},
 		{"leave", func(t *testing.T) {
 			if _, err := s.Host(3).Exec(t.Context(), "isthmus", "leave"); err != nil {
 				t.Fatal(err)
 			}
-			s.everywhere(t, "late", s.Host(1), s.Host(2))
+			s.awaitEverywhere(t, "late", s.Host(1), s.Host(2))
 			s.removeNetwork(t, "late", s.Host(1))
-			s.nowhere(t, "late")
+			s.awaitNowhere(t, "late")
 		}},
 		{"nothing-left", func(t *testing.T) { nothingLeft(t, s, before) }},
 	})
 }
 
 // createOnTwoHosts creates a network without a subnet on two hosts concurrently.
-func createTwice(t *testing.T, s *site) {
+func createOnTwoHosts(t *testing.T, s *site) {
 	each(t, s.Hosts()[:2], func(h *lab.Host) error {
 		_, err := createNetwork(t.Context(), h, "twin", "-o", "everywhere=on")
 		if err != nil && strings.Contains(err.Error(), "already exists") { // the other host was faster
@@ -121,7 +121,7 @@ func createTwice(t *testing.T, s *site) {
 		}
 		return err
 	})
-	s.everywhere(t, "twin")
+	s.awaitEverywhere(t, "twin")
 	boxes := s.oneOnEach(t, "twin")
 	boxes[0].must(t, "box", "tcp", boxes[1].ip4)
 	boxes[2].must(t, "box", "tcp", boxes[0].ip4)
@@ -130,7 +130,7 @@ func createTwice(t *testing.T, s *site) {
 
 // concurrentCreation creates a network on every host while the plugins are creating the same network. Engines before 25
 // check the name in a way that lets both creations succeed.
-func sameMoment(t *testing.T, s *site) {
+func concurrentCreation(t *testing.T, s *site) {
 	create := map[string]any{ // use the API, because starting a command takes longer than the race window
 		"Name": "same", "CheckDuplicate": true, "Driver": driverName, "Options": map[string]string{"everywhere": "on", "mode": "host-gw"},
 		"IPAM": map[string]any{"Driver": driverName, "Config": []any{map[string]string{"Subnet": "10.72.0.0/24"}}},
@@ -142,7 +142,7 @@ func sameMoment(t *testing.T, s *site) {
 				<-created
 				time.Sleep(time.Duration(2*round+h.Index-2) * 5 * time.Millisecond) // vary the timing between rounds
 			}
-			err := engine(t.Context(), h, http.MethodPost, "/networks/create", create, nil)
+			err := engineRequest(t.Context(), h, http.MethodPost, "/networks/create", create, nil)
 			if h.Index == 1 {
 				close(created)
 			}
@@ -151,7 +151,7 @@ func sameMoment(t *testing.T, s *site) {
 			}
 			return err
 		})
-		s.everywhere(t, "same")
+		s.awaitEverywhere(t, "same")
 		// Remove the network on all hosts. A host whose automatic creation is still waiting behind the user's creation
 		// would otherwise treat the network as new and share it again.
 		each(t, s.Hosts(), func(h *lab.Host) error {
@@ -160,7 +160,7 @@ func sameMoment(t *testing.T, s *site) {
 			}
 			return nil
 		})
-		s.nowhere(t, "same")
+		s.awaitNowhere(t, "same")
 	}
 	for _, h := range s.Hosts() {
 		t.Logf("on %s, two creations raced %d times", h.Name, strings.Count(h.Logs(), "created twice at the same moment"))
@@ -168,12 +168,12 @@ func sameMoment(t *testing.T, s *site) {
 }
 
 // awaitEverywhere waits until the given hosts, or all hosts, have the network with the same configuration.
-func (s *site) everywhere(t *testing.T, name string, hosts ...*lab.Host) {
+func (s *site) awaitEverywhere(t *testing.T, name string, hosts ...*lab.Host) {
 	t.Helper()
 	eventually(t, time.Minute, func() error {
 		var first string
 		for _, h := range s.orAll(hosts) {
-			made, err := madeFrom(t.Context(), h, name)
+			made, err := networkConfig(t.Context(), h, name)
 			if err != nil {
 				return err
 			}
@@ -189,7 +189,7 @@ func (s *site) everywhere(t *testing.T, name string, hosts ...*lab.Host) {
 }
 
 // networkConfig returns the configuration with which a network was created.
-func madeFrom(ctx context.Context, h *lab.Host, name string) (string, error) {
+func networkConfig(ctx context.Context, h *lab.Host, name string) (string, error) {
 	out, err := h.Docker(ctx, "network", "inspect", name)
 	if err != nil {
 		return "", err
@@ -211,7 +211,7 @@ func madeFrom(ctx context.Context, h *lab.Host, name string) (string, error) {
 }
 
 // awaitNowhere waits until the network is gone from the given hosts, or from all hosts.
-func (s *site) nowhere(t *testing.T, name string, hosts ...*lab.Host) {
+func (s *site) awaitNowhere(t *testing.T, name string, hosts ...*lab.Host) {
 	t.Helper()
 	eventually(t, time.Minute, func() error {
 		for _, h := range s.orAll(hosts) {

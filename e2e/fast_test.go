@@ -27,29 +27,29 @@ func TestFastPath(t *testing.T) {
 	runParts(t, []part{
 		{"enabled", func(t *testing.T) {
 			for _, network := range []string{"gw", "rt", "vx", "br"} {
-				r.carried(t, network, true)
+				r.checkFastPath(t, network, true)
 			}
-			r.carried(t, "plain", false)
+			r.checkFastPath(t, "plain", false)
 		}},
 		{"kill-plugin", func(t *testing.T) { // the programs stay attached until the next process replaces them
 			r.killed(t)
-			r.carried(t, "rt", true)
+			r.checkFastPath(t, "rt", true)
 		}},
 		{"rules", func(t *testing.T) {
 			const rule = "DOCKER-USER -s 10.60.0.0/24 -d 10.60.0.0/24 -m limit --limit 1/min -j RETURN"
 			h := r.Host(1)
 			lab.Must(t)(h.Exec(t.Context(), "sh", "-ec", "iptables -I "+rule))
-			r.fast(t, h, "gw", "a rule in chain ip filter DOCKER-USER has to see each packet")
-			r.fast(t, h, "rt", "on")
+			r.awaitFastPath(t, h, "gw", "a rule in chain ip filter DOCKER-USER has to see each packet")
+			r.awaitFastPath(t, h, "rt", "on")
 			lab.Must(t)(h.Exec(t.Context(), "sh", "-ec", "iptables -D "+rule))
-			r.fast(t, h, "gw", "on")
+			r.awaitFastPath(t, h, "gw", "on")
 		}},
 		{"off", func(t *testing.T) {
 			h := r.Host(1)
 			docker(t, h, "plugin", "disable", "-f", driverName)
 			docker(t, h, "plugin", "set", driverName, "FAST=off")
 			docker(t, h, "plugin", "enable", driverName)
-			r.fast(t, h, "rt", "FAST=off on this host")
+			r.awaitFastPath(t, h, "rt", "FAST=off on this host")
 			eventually(t, 20*time.Second, func() error {
 				out, err := h.Exec(t.Context(), "box", "programs")
 				if err == nil && strings.Contains(out, " is_") {
@@ -67,7 +67,7 @@ func TestFastPath(t *testing.T) {
 }
 
 // awaitFastPath waits until a host reports the wanted fast path state for a network.
-func (r *routes) fast(t *testing.T, h *lab.Host, network, want string) {
+func (r *routes) awaitFastPath(t *testing.T, h *lab.Host, network, want string) {
 	t.Helper()
 	subnet := strings.Join(strings.Split(r.boxes[network][0].ip4, ".")[:3], ".") + ".0/24"
 	eventually(t, 30*time.Second, func() error {
@@ -96,11 +96,11 @@ func (r *routes) fast(t *testing.T, h *lab.Host, network, want string) {
 
 // checkFastPath checks whether packets between the containers of a network take the fast path. Both hosts must agree
 // with want.
-func (r *routes) carried(t *testing.T, network string, want bool) {
+func (r *routes) checkFastPath(t *testing.T, network string, want bool) {
 	t.Helper()
 	if want {
 		for _, h := range r.Hosts() {
-			r.fast(t, h, network, "on")
+			r.awaitFastPath(t, h, network, "on")
 		}
 	}
 	count := func(h *lab.Host) (n int) {
@@ -152,8 +152,8 @@ var vpns = []vpn{
 }
 
 // runOn runs a script on a host and stops at the first error.
-func typeOn(h *lab.Host, script string) error {
-	_, err := h.Exec(undisturbed, "sh", "-ec", script)
+func runOn(h *lab.Host, script string) error {
+	_, err := h.Exec(uncanceled, "sh", "-ec", script)
 	return err
 }
 
@@ -193,7 +193,7 @@ func TestUnderlay(t *testing.T) {
 		}
 	}
 	// awaitEvent waits for an event and returns all events so far.
-	said := func(t *testing.T, event string) (all string) {
+	awaitEvent := func(t *testing.T, event string) (all string) {
 		t.Helper()
 		watch := begin(t, h, "isthmus", "watch", "--json", "--since", "1h")
 		eventually(t, 30*time.Second, func() error {
@@ -208,40 +208,40 @@ func TestUnderlay(t *testing.T) {
 	var parts []part
 	for i, v := range vpns {
 		parts = append(parts, part{v.name, func(t *testing.T) {
-			must(t, typeOn(h, v.up))
+			must(t, runOn(h, v.up))
 			// The MTU event proves that the plugin has examined the underlay since the VPN came up.
 			must(t, h.SetMTU(t.Context(), 1490+i))
-			said(t, fmt.Sprintf("to eth0 with MTU %d", 1490+i))
+			awaitEvent(t, fmt.Sprintf("to eth0 with MTU %d", 1490+i))
 			must(t, h.SetMTU(t.Context(), 1500))
 			worksBy(t, "eth0", own)
 			s.createNetwork(t, "new", nil, s.Host(1)) // gets a subnet to which no host has a route
 			s.createNetwork(t, "new", []string{"--subnet", "10.50.9.0/24"}, h)
 			s.removeNetwork(t, "new")
-			must(t, typeOn(h, v.down))
+			must(t, runOn(h, v.down))
 		}})
 	}
 	runParts(t, append(parts,
 		part{"reboot", func(t *testing.T) {
 			must(t, h.Boot(t.Context()))
-			must(t, typeOn(h, vpns[0].up))
+			must(t, runOn(h, vpns[0].up))
 			must(t, h.StartEngine(t.Context()))
 			worksBy(t, "eth0", own)
-			if all := said(t, "the host went down"); strings.Contains(all, "address changed") {
+			if all := awaitEvent(t, "the host went down"); strings.Contains(all, "address changed") {
 				t.Errorf("it moved:\n%s", all)
 			}
 		}},
 		part{"late-address", func(t *testing.T) {
-			must(t, swapState(t.Context(), h, func() error { return typeOn(h, "ip -4 addr flush dev eth0") }))
-			said(t, "from "+own+" on eth0 to 10.8.0.2 on vpn0: the old one is gone")
-			must(t, typeOn(h, "ip addr add "+own+"/24 dev eth0; "+lanRoute+" metric 100"))
+			must(t, swapState(t.Context(), h, func() error { return runOn(h, "ip -4 addr flush dev eth0") }))
+			awaitEvent(t, "from "+own+" on eth0 to 10.8.0.2 on vpn0: the old one is gone")
+			must(t, runOn(h, "ip addr add "+own+"/24 dev eth0; "+lanRoute+" metric 100"))
 			worksBy(t, "eth0", own)
-			said(t, "to "+own+" on eth0: other hosts answer only the new one")
-			must(t, typeOn(h, vpns[0].down))
+			awaitEvent(t, "to "+own+" on eth0: other hosts answer only the new one")
+			must(t, runOn(h, vpns[0].down))
 		}},
 		part{"second-uplink", func(t *testing.T) {
 			must(t, s.AddLink(t.Context(), h.Index, "eth1"))
 			// The first uplink keeps its address and default route, but its switch is dead.
-			must(t, typeOn(h, `nft add table netdev dead; nft add chain netdev dead in '{ type filter hook ingress device eth0 priority 0; policy drop; }'
+			must(t, runOn(h, `nft add table netdev dead; nft add chain netdev dead in '{ type filter hook ingress device eth0 priority 0; policy drop; }'
 				sysctl -qw net.ipv4.conf.eth1.arp_announce=2
 				ip addr add 10.99.0.102/24 dev eth1; ip route prepend 10.99.0.0/24 dev eth1 src 10.99.0.102`))
 			worksBy(t, "eth1", "10.99.0.102")

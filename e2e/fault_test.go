@@ -58,7 +58,7 @@ func (s *session) lossless(t *testing.T, least int, within time.Duration) {
 	if err := json.Unmarshal([]byte(out), &f); err != nil {
 		t.Fatalf("%v: %s", err, out)
 	}
-	least = int(time.Duration(least) * time.Second / patient(time.Second)) // a busy machine sends less
+	least = int(time.Duration(least) * time.Second / scaled(time.Second)) // a busy machine sends less
 	if f.Sent < least || f.Lost != 0 || f.Duplicates != 0 || f.Broken != "" {
 		t.Errorf("flow: %s, want %d sent at least, no loss and no duplicate", strings.TrimSpace(out), least)
 	}
@@ -87,7 +87,7 @@ func killPlugin(t *testing.T, s *site) {
 }
 
 // repairs checks that manually deleted kernel objects, including container interfaces, are restored within 15 s.
-func mends(t *testing.T, s *site) {
+func repairs(t *testing.T, s *site) {
 	for _, attach := range []string{"macvlan", "bridge"} {
 		t.Run(attach, func(t *testing.T) {
 			s.createNetwork(t, "mend", []string{"--subnet", "10.41.0.0/24", "--ipv6", "--subnet", "fd41::/64", "-o", "attach=" + attach})
@@ -132,7 +132,7 @@ func mends(t *testing.T, s *site) {
 				t.Logf("%s deleted: works again after %s", f.name, took.Round(10*time.Millisecond))
 			}
 			after := lab.Must(t)(boxes[0].exec(t.Context(), "ip", "-o", "addr", "show", "eth0"))
-			if normal(before) != normal(after) {
+			if normalizeAddrs(before) != normalizeAddrs(after) {
 				t.Errorf("interface in the container is not what it was:\n%s\n%s", before, after)
 			}
 		})
@@ -141,7 +141,7 @@ func mends(t *testing.T, s *site) {
 
 // normalizeAddrs removes the parts of ip address output that change when an interface is recreated: the interface index
 // and the tentative flag.
-func normal(addrs string) string {
+func normalizeAddrs(addrs string) string {
 	addrs = strings.ReplaceAll(addrs, " tentative", "")
 	var lines []string
 	for line := range strings.Lines(addrs) {
@@ -253,13 +253,13 @@ func rebootAlone(t *testing.T, s *site) {
 			t.Fatal(err)
 		}
 	}
-	begun := time.Now()
+	started := time.Now()
 	if err := h.Reboot(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	took := time.Since(begun)
+	took := time.Since(started)
 	t.Logf("engine answers %s after the reboot began", took.Round(10*time.Millisecond))
-	if took > patient(40*time.Second) {
+	if took > scaled(40*time.Second) {
 		t.Errorf("engine answers only %s after the reboot", took)
 	}
 	eventually(t, 30*time.Second, func() error {

@@ -23,19 +23,19 @@ func TestFiveHosts(t *testing.T) {
 	s.createNetwork(t, "soak", []string{"--subnet", soakSubnet})
 	runParts(t, []part{
 		s.part("voters", voters),
-		s.part("static-ip", exactAddresses),
+		s.part("static-ip", staticAddresses),
 		s.part("minority", minority),
 		s.part("power-cycle", powerCycle),
-		s.part("clone", cloned),
-		s.part("hardware", adopted),
-		s.part("rollback", setBack),
+		s.part("clone", clonedHost),
+		s.part("hardware", adoptHardware),
+		s.part("rollback", rollbackDuringStarts),
 		s.part("node-rm", removedHost),
-		s.part("leave", leaves),
-		s.part("backup", backups),
+		s.part("leave", leaveCluster),
+		s.part("backup", backupState),
 		s.part("soak", soak),
-		s.part("recover", recovers),
-		s.part("second-cluster", apart),
-		s.part("restore", restores),
+		s.part("recover", recoverQuorum),
+		s.part("second-cluster", secondCluster),
+		s.part("restore", restoreBackup),
 	})
 }
 
@@ -108,7 +108,7 @@ func voters(t *testing.T, s *site) {
 
 // staticAddresses checks that a host gives up a free address in its block when another host requests it with --ip. If
 // the address is in use, the error must name the host that uses it.
-func exactAddresses(t *testing.T, s *site) {
+func staticAddresses(t *testing.T, s *site) {
 	there := run(t, s.Host(2), "exact-there", "soak")
 	defer removeBoxes(t, there)
 	pool, err := poolOf(t.Context(), s.Host(2), soakSubnet)
@@ -124,7 +124,7 @@ func exactAddresses(t *testing.T, s *site) {
 	if block == "" {
 		t.Fatalf("host2 has no block with a free address: %+v", pool)
 	}
-	free := freeIn(t, s, block, there.ip4)
+	free := freeAddressIn(t, s, block, there.ip4)
 	began := time.Now()
 	here, err := start(t.Context(), s.Host(1), "exact-here", "soak", "--ip", free)
 	if err != nil {
@@ -144,10 +144,10 @@ func exactAddresses(t *testing.T, s *site) {
 }
 
 // freeAddressIn returns an address in a block that no container uses.
-func freeIn(t *testing.T, s *site, block, not string) string {
+func freeAddressIn(t *testing.T, s *site, block, not string) string {
 	t.Helper()
 	taken := map[string]bool{not: true}
-	for _, h := range holdings(t.Context(), s.Hosts()) {
+	for _, h := range addrsInUse(t.Context(), s.Hosts()) {
 		taken[h.ip] = true
 	}
 	prefix, err := netip.ParsePrefix(block)
@@ -213,7 +213,7 @@ func minority(t *testing.T, s *site) {
 		}
 		refused = err
 		extra = append(extra, &box{host: few[0], name: fmt.Sprintf("few-%d", i)})
-		if took := time.Since(began); took > patient(12*time.Second) {
+		if took := time.Since(began); took > scaled(12*time.Second) {
 			t.Errorf("the refusal took %s, want 10 s and what docker itself needs", took)
 		}
 	}
@@ -257,7 +257,7 @@ func minority(t *testing.T, s *site) {
 		return nil
 	})
 	t.Logf("the next container started %s after the cut ended", took.Round(10*time.Millisecond))
-	if bad := twice(t.Context(), s.Hosts(), "few"); len(bad) > 0 {
+	if bad := duplicateAddrs(t.Context(), s.Hosts(), "few"); len(bad) > 0 {
 		t.Errorf("after healing: %v", bad)
 	}
 	eventually(t, 30*time.Second, func() error {
@@ -271,7 +271,7 @@ func minority(t *testing.T, s *site) {
 }
 
 // nonVoters returns the hosts that are not voters.
-func clients(t *testing.T, s *site) []*lab.Host {
+func nonVoters(t *testing.T, s *site) []*lab.Host {
 	t.Helper()
 	names, err := voterNames(t.Context(), s.Host(1))
 	if err != nil {
@@ -336,7 +336,7 @@ func powerCycle(t *testing.T, s *site) {
 	if err := s.Heal(); err != nil {
 		t.Fatal(err)
 	}
-	if bad := twice(t.Context(), s.Hosts(), "power"); len(bad) > 0 {
+	if bad := duplicateAddrs(t.Context(), s.Hosts(), "power"); len(bad) > 0 {
 		t.Error(bad)
 	}
 	eventually(t, 60*time.Second, func() error {
@@ -353,8 +353,8 @@ func powerCycle(t *testing.T, s *site) {
 
 // clonedHost copies the state of one host to another machine. The clone must be rejected and the original must keep
 // working, regardless of which one connects first.
-func cloned(t *testing.T, s *site) {
-	free := clients(t, s)
+func clonedHost(t *testing.T, s *site) {
+	free := nonVoters(t, s)
 	original, copied := free[0], free[1]
 	first := run(t, original, "clone-original", "soak")
 	must := lab.Must(t)
@@ -387,13 +387,13 @@ func cloned(t *testing.T, s *site) {
 		t.Fatal(err)
 	}
 	second := run(t, original, "clone-second", "soak")
-	if bad := twice(t.Context(), s.Hosts(), "soak"); len(bad) > 0 {
+	if bad := duplicateAddrs(t.Context(), s.Hosts(), "soak"); len(bad) > 0 {
 		t.Error(bad)
 	}
 	// The remedy on the clone must not take anything from the original.
-	err := heed(t.Context(), copied, saysCopied, "isthmus reset", copied)
+	err := runStatusRemedy(t.Context(), copied, clonedPattern, "isthmus reset", copied)
 	if err != nil && strings.Contains(err.Error(), "isthmus reset --force") { // the copied state includes the original's containers
-		err = heedText(t.Context(), err.Error(), "isthmus reset --force", copied)
+		err = runRemedy(t.Context(), err.Error(), "isthmus reset --force", copied)
 	}
 	if err != nil {
 		t.Fatal(err)
@@ -401,7 +401,7 @@ func cloned(t *testing.T, s *site) {
 	if err := recreate(t.Context(), copied, "soak", soakSubnet); err != nil {
 		t.Fatal(err)
 	}
-	if err := heed(t.Context(), copied, "this host was installed anew", "isthmus node rm", copied); err != nil {
+	if err := runStatusRemedy(t.Context(), copied, "this host was installed anew", "isthmus node rm", copied); err != nil {
 		t.Fatal(err)
 	}
 	s.awaitMembers(t, len(s.Hosts()))
@@ -422,7 +422,7 @@ func cloned(t *testing.T, s *site) {
 	if held == 0 {
 		t.Errorf("%s holds no block any more: %+v", original.Name, pool.Blocks)
 	}
-	if bad := twice(t.Context(), s.Hosts(), "soak"); len(bad) > 0 {
+	if bad := duplicateAddrs(t.Context(), s.Hosts(), "soak"); len(bad) > 0 {
 		t.Error(bad)
 	}
 	removeBoxes(t, first, second, third)
@@ -430,13 +430,13 @@ func cloned(t *testing.T, s *site) {
 
 // adoptHardware simulates moving a host to different hardware. After the remedy from status, the host keeps its
 // identity, and its running container is reachable at the same address.
-func adopted(t *testing.T, s *site) {
-	h := clients(t, s)[0]
+func adoptHardware(t *testing.T, s *site) {
+	h := nonVoters(t, s)[0]
 	moved, other := run(t, h, "hardware-moved", "soak"), run(t, s.Host(1+h.Index%len(s.Hosts())), "hardware-other", "soak")
 	if err := swapState(t.Context(), h, func() error { return h.WriteFile("/etc/machine-id", strings.Repeat("5e", 16)+"\n", 0o644) }); err != nil {
 		t.Fatal(err)
 	}
-	if err := heed(t.Context(), h, saysCopied, "isthmus adopt", h); err != nil {
+	if err := runStatusRemedy(t.Context(), h, clonedPattern, "isthmus adopt", h); err != nil {
 		t.Fatal(err)
 	}
 	eventually(t, 30*time.Second, func() error {
@@ -481,7 +481,7 @@ func removedHost(t *testing.T, s *site) {
 		t.Errorf("%s answers as %q, want gone-next", lost.ip4, got)
 	}
 	removeBoxes(t, lost)
-	if err := heed(t.Context(), gone, saysRemoved, "isthmus reset", gone); err != nil {
+	if err := runStatusRemedy(t.Context(), gone, removedPattern, "isthmus reset", gone); err != nil {
 		t.Fatal(err)
 	}
 	if err := recreate(t.Context(), gone, "soak", soakSubnet); err != nil {
@@ -506,7 +506,7 @@ func recreate(ctx context.Context, h *lab.Host, name, subnet string) error {
 }
 
 // leaveCluster checks that a host that leaves releases all its blocks and is not reported as failed.
-func leaves(t *testing.T, s *site) {
+func leaveCluster(t *testing.T, s *site) {
 	h := s.Host(5)
 	b := run(t, h, "leave-box", "soak")
 	if out, err := h.Exec(t.Context(), "isthmus", "leave"); err == nil {
@@ -521,7 +521,7 @@ func leaves(t *testing.T, s *site) {
 		if err == nil {
 			t.Fatalf("%s: not refused", try.typed)
 		}
-		if err := heedText(t.Context(), err.Error(), try.told, h); err != nil {
+		if err := runRemedy(t.Context(), err.Error(), try.told, h); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -544,7 +544,7 @@ func leaves(t *testing.T, s *site) {
 
 // backupState checks that the cluster state can be saved to a file that only its owner can read, and that restore
 // refuses to overwrite a working cluster.
-func backups(t *testing.T, s *site) {
+func backupState(t *testing.T, s *site) {
 	h := s.Host(2)
 	must := lab.Must(t)
 	must(h.Exec(t.Context(), "isthmus", "backup", "/var/tmp/registry.json"))
@@ -564,7 +564,7 @@ func backups(t *testing.T, s *site) {
 
 // recoverQuorum permanently loses two of the three voters and runs isthmus recover on a surviving host. The cluster
 // must continue with everything that was committed.
-func recovers(t *testing.T, s *site) {
+func recoverQuorum(t *testing.T, s *site) {
 	names, err := voterNames(t.Context(), s.Host(1))
 	if err != nil {
 		t.Fatal(err)
@@ -594,7 +594,7 @@ func recovers(t *testing.T, s *site) {
 		_, err = createNetwork(t.Context(), left[0], "late", "--subnet", "10.64.0.0/24")
 		return fmt.Errorf("no advice in: %w", err)
 	})
-	if err := heedText(t.Context(), err.Error(), "isthmus recover", left[0]); err != nil {
+	if err := runRemedy(t.Context(), err.Error(), "isthmus recover", left[0]); err != nil {
 		t.Fatal(err)
 	}
 	var more []*box
@@ -618,7 +618,7 @@ func recovers(t *testing.T, s *site) {
 			return err
 		})
 	}
-	if bad := twice(t.Context(), s.Hosts(), "soak"); len(bad) > 0 {
+	if bad := duplicateAddrs(t.Context(), s.Hosts(), "soak"); len(bad) > 0 {
 		t.Error(bad)
 	}
 	removeBoxes(t, append(more, keep)...)
@@ -627,8 +627,8 @@ func recovers(t *testing.T, s *site) {
 
 // rollbackDuringStarts rolls back a host's state while its engine is starting containers, so that the plugin forgets
 // those containers. Starts may fail, but no address may be allocated twice.
-func setBack(t *testing.T, s *site) {
-	h := clients(t, s)[0]
+func rollbackDuringStarts(t *testing.T, s *site) {
+	h := nonVoters(t, s)[0]
 	var early, late atomic.Int32
 	begin := func(started *atomic.Int32, name string) {
 		if _, err := startQuick(t.Context(), h, name, "soak"); err == nil {
@@ -652,7 +652,7 @@ func setBack(t *testing.T, s *site) {
 			begin(&late, fmt.Sprintf("late-%d", i))
 		}
 		wait.Wait()
-		if bad := twice(t.Context(), s.Hosts(), "soak"); len(bad) > 0 {
+		if bad := duplicateAddrs(t.Context(), s.Hosts(), "soak"); len(bad) > 0 {
 			t.Error(bad)
 		}
 		if err := removeAll(t.Context(), h, "soak"); err != nil {

@@ -23,7 +23,7 @@ func TestGateways(t *testing.T) {
 	for _, other := range []string{"every", "one", "hidden"} {
 		r.joined[[2]string{other, "gw2"}], r.joined[[2]string{"gw2", other}] = true, true
 	}
-	lab.Must(t)(r.Host(2).Exec(t.Context(), "sh", "-ec", noIPv6SourceCheck))
+	lab.Must(t)(r.Host(2).Exec(t.Context(), "sh", "-ec", noIPv6RPFilter))
 	r.startFirewalld(t, r.Host(2))
 	before := snapshots(t, r.site)
 	var err error
@@ -34,12 +34,12 @@ func TestGateways(t *testing.T) {
 	if err := serve.Start(); err != nil {
 		t.Fatal(err)
 	}
-	r.led(t)
+	r.createGatewayNetworks(t)
 	runParts(t, []part{
 		{"reach", r.reach},
-		{"asymmetric", r.unseen},
+		{"asymmetric", r.asymmetricRouting},
 		{"external", r.throughGateways},
-		{"dual-homed", r.inTwo},
+		{"dual-homed", r.dualHomed},
 		{"publish", func(t *testing.T) {
 			r.publish(t, r.Host(1), "every", "one")
 			r.publish(t, r.Host(2), "one", "every") // the gateway is on another host
@@ -55,14 +55,14 @@ func TestGateways(t *testing.T) {
 			nothingLeft(t, r.site, before)
 		}},
 		// The following parts make permanent changes to the hosts.
-		{"again", r.led},
-		{"repair", func(t *testing.T) { r.mend(t, "every", "hidden") }},
+		{"again", r.createGatewayNetworks},
+		{"repair", func(t *testing.T) { r.repair(t, "every", "hidden") }},
 		{"restart-engine", func(t *testing.T) { r.engineRestarted(t, "every") }},
 	})
 }
 
 // createGatewayNetworks creates overlays with gateways, and networks that are joined to them with route_to.
-func (r *routes) led(t *testing.T) {
+func (r *routes) createGatewayNetworks(t *testing.T) {
 	r.create(t, "every", "--subnet 10.70.0.0/16 --ipv6 --subnet fd70::/64 -o gateway=distributed")
 	r.create(t, "one", "--subnet 10.71.0.0/16 --ipv6 --subnet fd71::/64 -o gateway=host:host1")
 	r.create(t, "gw2", "--subnet 10.72.0.0/24 --ipv6 --subnet fd72::/64 -o mode=host-gw -o route_to=fd70::/64,10.71.0.0/16,10.73.0.0/24")
@@ -71,7 +71,7 @@ func (r *routes) led(t *testing.T) {
 
 // asymmetricRouting checks connections between an overlay and a joined network with br_netfilter off. No host then sees
 // both directions of a connection, and firewalld drops packets that conntrack considers invalid.
-func (r *routes) unseen(t *testing.T) {
+func (r *routes) asymmetricRouting(t *testing.T) {
 	show := func(value string) {
 		each(t, r.Hosts(), func(h *lab.Host) error {
 			_, err := h.Exec(t.Context(), "sysctl", "-qw", "net.bridge.bridge-nf-call-iptables="+value, "net.bridge.bridge-nf-call-ip6tables="+value)
@@ -88,18 +88,18 @@ func (r *routes) unseen(t *testing.T) {
 func (r *routes) throughGateways(t *testing.T) {
 	for i, h := range r.Hosts() {
 		for network, gateway := range map[string]*lab.Host{"every": h, "one": r.Host(1)} {
-			eventually(t, 10*time.Second, func() error { return leavesBy(r.boxes[network][i], gateway) })
+			eventually(t, 10*time.Second, func() error { return checkEgressHost(r.boxes[network][i], gateway) })
 		}
 	}
 	for _, to := range r.boxes["every"] {
-		if err := asked(r.Host(1).Exec).reaches(t, to.ip4, to.ip6); err != nil {
+		if err := execFunc(r.Host(1).Exec).reaches(t, to.ip4, to.ip6); err != nil {
 			t.Errorf("%s from host1: %v", to.host.Name, err)
 		}
 	}
 }
 
 // dualHomed checks that a container can be in two joined networks and is reachable in both.
-func (r *routes) inTwo(t *testing.T) {
+func (r *routes) dualHomed(t *testing.T) {
 	for i, pair := range [][2]string{{"every", "gw2"}, {"gw2", "every"}} {
 		one := run(t, r.Host(2), fmt.Sprint("two-", i), pair[0])
 		lab.Must(t)(one.host.Docker(t.Context(), "network", "connect", pair[1], one.name))
@@ -109,7 +109,7 @@ func (r *routes) inTwo(t *testing.T) {
 				t.Fatal(err)
 			}
 			eventually(t, 10*time.Second, func() error {
-				return errors.Join(asked(far.exec).reaches(t, b.ip4, b.ip6), asked(b.exec).reaches(t, far.ip4, far.ip6))
+				return errors.Join(execFunc(far.exec).reaches(t, b.ip4, b.ip6), execFunc(b.exec).reaches(t, far.ip4, far.ip6))
 			})
 		}
 		lab.Must(t)(one.host.Docker(t.Context(), "restart", "-t", "0", one.name)) // joins both networks at once
@@ -123,7 +123,7 @@ func (r *routes) inTwo(t *testing.T) {
 
 // checkEgressHost returns an error unless a container reaches external networks through the given host, over both IPv4
 // and IPv6.
-func leavesBy(b *box, h *lab.Host) error {
+func checkEgressHost(b *box, h *lab.Host) error {
 	out, err := b.exec(context.Background(), "sh", "-ec", "box get http://"+outside+"; box get http://["+outside6+"]")
 	if err == nil && !(strings.Contains(out, " "+h.IP().String()+":") && strings.Contains(out, " ["+h.IP6().String()+"]:")) {
 		err = fmt.Errorf("the external device sees %q, want %s and %s", out, h.IP(), h.IP6())
@@ -134,32 +134,32 @@ func leavesBy(b *box, h *lab.Host) error {
 // failOver powers off the gateway host and boots it again.
 func (r *routes) failOver(t *testing.T) {
 	first, b := r.Host(1), r.boxes["one"][2]
-	begun := time.Now()
+	started := time.Now()
 	if err := first.PowerOff(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	// Start a new ping every 200 ms for a precise measurement. TCP would take seconds to retransmit a lost SYN.
 	b.must(t, "sh", "-c", "for i in $(seq 100); do [ ! -e /up ] || exit 0; (ping -q -c 1 -W 1 "+outside+" && touch /up) >/dev/null 2>&1 & sleep 0.2; done; exit 1")
-	took := time.Since(begun)
+	took := time.Since(started)
 	var second *lab.Host // the remaining host with the first ID; IDs are random
 	eventually(t, 20*time.Second, func() (err error) {
 		for _, second = range r.Hosts()[1:] {
-			if err = leavesBy(b, second); err == nil {
+			if err = checkEgressHost(b, second); err == nil {
 				return nil
 			}
 		}
 		return err
 	})
 	t.Logf("by %s after %s", second.Name, took)
-	if took > patient(5*time.Second) {
+	if took > scaled(5*time.Second) {
 		t.Errorf("the gateway moved after %s, want 5 s at most", took)
 	}
 	eventually(t, 20*time.Second, func() error { // all hosts must agree on the new gateway
 		for _, h := range r.Hosts()[1:] {
-			if _, err := listed(t.Context(), h, problem.GatewayOff, "leave by "+second.Name, "their gateway host1"); err != nil {
+			if _, err := findProblem(t.Context(), h, problem.GatewayOff, "leave by "+second.Name, "their gateway host1"); err != nil {
 				return err
 			}
-			if err := leavesBy(r.boxes["one"][h.Index-1], second); err != nil {
+			if err := checkEgressHost(r.boxes["one"][h.Index-1], second); err != nil {
 				return err
 			}
 		}
@@ -168,7 +168,7 @@ func (r *routes) failOver(t *testing.T) {
 	if err := first.Reboot(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, 60*time.Second, func() error { return leavesBy(b, first) })
+	eventually(t, 60*time.Second, func() error { return checkEgressHost(b, first) })
 	// If forwarding is already enabled when the engine starts, the engine does not set the FORWARD policy to DROP.
 	if policy := lab.Must(t)(first.Exec(t.Context(), "iptables", "-S", "FORWARD")); !strings.HasPrefix(policy, "-P FORWARD DROP") {
 		t.Errorf("isthmus let the host forward before its engine started: %s", policy)

@@ -177,12 +177,12 @@ func (l *accessLab) oneMAC(t *testing.T, rpFilter int) {
 func (l *accessLab) viaHostLink(t *testing.T, addrs ...string) {
 	t.Helper()
 	for _, a := range addrs {
-		types(t, l.machine, fmt.Sprintf("ip route replace %[1]s dev eth0; ip neigh replace %[1]s lladdr %[2]s dev eth0", a, l.mac))
+		runOnStation(t, l.machine, fmt.Sprintf("ip route replace %[1]s dev eth0; ip neigh replace %[1]s lladdr %[2]s dev eth0", a, l.mac))
 	}
 }
 
 // unreachable runs commands that must all fail. They run concurrently, because each waits for a timeout.
-func unreachable(t *testing.T, from asked, who string, commands ...string) {
+func unreachable(t *testing.T, from execFunc, who string, commands ...string) {
 	t.Helper()
 	var wait sync.WaitGroup
 	for _, command := range commands {
@@ -210,16 +210,16 @@ func (l *accessLab) closedPort(t *testing.T) {
 	all := append([]string{ip4, ip6}, l.linkAddrs...)
 	l.viaHostLink(t, all...)
 	unreachable(t, l.machine.Exec, "the machine", get(all[0]), get(all[1]), get(all[2]), get(all[3]))
-	types(t, l.machine, "ip neigh flush dev eth0 nud all")
+	runOnStation(t, l.machine, "ip neigh flush dev eth0 nud all")
 
-	types(t, l.machine, "box tcp "+ip4+"; box tcp "+ip6) // another port
+	runOnStation(t, l.machine, "box tcp "+ip4+"; box tcp "+ip6) // another port
 	if err := l.inEach(t, l.containers[:1], get(ip4)+"; "+get(all[2])+"; "+get(all[3])); err != nil {
 		t.Errorf("a container to its host: %v", err)
 	}
 	// A connection that the host opens from such an address gets its replies.
-	types(t, l.machine, fmt.Sprintf("ip neigh replace %s lladdr %s dev eth0", all[2], l.mac))
+	runOnStation(t, l.machine, fmt.Sprintf("ip neigh replace %s lladdr %s dev eth0", all[2], l.mac))
 	l.sh(t, "%s; %s", pingEach("-I "+all[2], machine4), pingEach("-I "+all[3], machine6))
-	types(t, l.machine, "ip neigh flush dev eth0 nud all")
+	runOnStation(t, l.machine, "ip neigh flush dev eth0 nud all")
 }
 
 // routedContainers checks that the containers which the host routes for reach its macvlan containers, unless
@@ -235,7 +235,7 @@ func (l *accessLab) routedContainers(t *testing.T) {
 	noNAT := create(5, "no-nat", "-o", "mode=routed", "-o", "nat=off")
 	internal := create(6, "internal", "-o", "mode=host-gw", "--internal")
 	internalLAN := create(7, "internal-lan", "-o", "mode=macvlan", "-o", "parent=eth0", "-o", "host_access=on", "--internal")
-	types(t, l.router, fmt.Sprintf("sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1; ip route add 10.80.5.0/24 via %s; ip route add fd80:5::/64 via %s", l.host.IP(), l.host.IP6()))
+	runOnStation(t, l.router, fmt.Sprintf("sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1; ip route add 10.80.5.0/24 via %s; ip route add fd80:5::/64 via %s", l.host.IP(), l.host.IP6()))
 
 	four, six := l.containerAddrs()
 	for _, rpFilter := range []int{1, 2} {

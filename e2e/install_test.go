@@ -44,7 +44,7 @@ func TestReadme(t *testing.T) {
 	must := lab.Must(t)
 	registry := strings.TrimSuffix(must(l.PushPluginAs(t.Context(), pluginDir(t), "isthmus")), ":latest")
 	for _, h := range l.Hosts() {
-		standIns(t, h)
+		installStandIns(t, h)
 	}
 	for _, line := range typed {
 		h, command := l.Host(int(line[0][0]-'0')), strings.ReplaceAll(line[1], "REGISTRY/isthmus", registry)
@@ -69,11 +69,11 @@ func TestReadme(t *testing.T) {
 			t.Error("that is not the container on the other host")
 		}
 	}
-	t.Run("manual-join", func(t *testing.T) { joinsByHand(t, l.Host(1), l.Host(4)) })
+	t.Run("manual-join", func(t *testing.T) { joinManually(t, l.Host(1), l.Host(4)) })
 }
 
 // joinManually adds a host with the commands that isthmus invite prints in a terminal.
-func joinsByHand(t *testing.T, member, h *lab.Host) {
+func joinManually(t *testing.T, member, h *lab.Host) {
 	must := lab.Must(t)
 	said := must(member.Exec(t.Context(), "script", "-qc", "isthmus invite", "/dev/null"))
 	_, lines, found := strings.Cut(strings.ReplaceAll(said, "\r", ""), "Or on that host, as root:\n\n")
@@ -95,7 +95,7 @@ func joinsByHand(t *testing.T, member, h *lab.Host) {
 
 // installStandIns provides substitutes for what the README assumes and the lab lacks: two images from Docker Hub, and
 // ssh.
-func standIns(t *testing.T, h *lab.Host) {
+func installStandIns(t *testing.T, h *lab.Host) {
 	t.Helper()
 	docker(t, h, "tag", lab.Image, "alpine")
 	docker(t, h, "create", "--name", "original", lab.Image, "box", "serve")
@@ -144,7 +144,7 @@ func TestManualUpgrade(t *testing.T) {
 		if identity() != was {
 			t.Error("the host is a new one")
 		}
-		if found, err := wrongOn(t.Context(), h, "status"); err != nil || len(found) > 0 {
+		if found, err := problemsOn(t.Context(), h, "status"); err != nil || len(found) > 0 {
 			t.Errorf("after the upgrade: %+v, %v", found, err)
 		}
 		if key := strings.TrimSpace(sh(t, h, "isthmus invite --key")); key != clusterKey {

@@ -17,12 +17,12 @@ import (
 )
 
 // A networkKind is one network configuration under test.
-type dwelling struct {
+type networkKind struct {
 	name, args string
 	port       uint16 // tunnel port, if the test sends packets into the tunnel
 }
 
-var dwellings = []dwelling{
+var networkKinds = []networkKind{
 	{name: "bridge"}, // Docker's default bridge
 	{name: "docker"}, // a user-defined Docker bridge with IPv6
 	{"vxlan", "", 8475},
@@ -41,58 +41,58 @@ var dwellings = []dwelling{
 	{"open", "-o discovery=multicast -o group=239.1.2.3 -o port=4790", 4790}, // a VXLAN with external VTEPs
 }
 
-func (d dwelling) dockers() bool { return d.name == "bridge" || d.name == "docker" }
+func (d networkKind) isDockerBridge() bool { return d.name == "bridge" || d.name == "docker" }
 
 // A probeBox is a container that sends and receives test packets.
-type dweller struct {
+type probeBox struct {
 	*box
-	dwelling dwelling
-	number   int    // index of the subnets, and the VNI
-	also     string // the container's second network, if any
+	kind         networkKind
+	number       int    // index of the subnets, and the VNI
+	otherNetwork string // the container's second network, if any
 }
 
-func (d dweller) in(network string) bool { return d.network == network || d.also == network }
+func (d probeBox) in(network string) bool { return d.network == network || d.otherNetwork == network }
 
 // A verdict is the required outcome for a packet.
-type fate int
+type verdict int
 
 const (
-	stopped fate = iota
+	blocked verdict = iota
 	delivered
-	unpromised
+	unspecified
 )
 
 var packetKinds = []string{"tcp", "udp", "sendto", "fragments", "icmp", "syn", "ack", "rst", "syn+fin", "frame", "forged"}
 
 // toContainer returns the verdict for a packet sent to a container. Forged packets have the source address of a
 // container in the destination's network.
-func toContainer(from, to dweller, six bool, kind string) fate {
+func toContainer(from, to probeBox, six bool, kind string) verdict {
 	switch {
-	case to.dwelling.dockers() && (six || from.dwelling.dockers()): // Docker's responsibility; engines before 27 have no IPv6 rules
-		return unpromised
+	case to.kind.isDockerBridge() && (six || from.kind.isDockerBridge()): // Docker's responsibility; engines before 27 have no IPv6 rules
+		return unspecified
 	case from.in(to.network) && kind == "forged":
-		return unpromised
+		return unspecified
 	case from.in(to.network):
 		return delivered
-	case from.in(to.also) && kind == "frame": // a neighbor on the container's other network
-		return unpromised
+	case from.in(to.otherNetwork) && kind == "frame": // a neighbor on the container's other network
+		return unspecified
 	case to.network == "lan" && !strings.HasSuffix(from.network, "-internal"): // reachable like any device in the LAN
-		return unpromised
+		return unspecified
 	}
-	return stopped
+	return blocked
 }
 
 // intoTunnel returns the verdict for a VXLAN packet that is sent to an address of a host and contains a frame for a
 // container on that host. Forged packets have the source address of the other host.
-func intoTunnel(from, to dweller, at netip.Addr, kind string) fate {
+func intoTunnel(from, to probeBox, at netip.Addr, kind string) verdict {
 	unseen := from.network == "lan" || from.host.Index == 3 // the packet leaves its host without passing an isthmus rule
 	switch {
-	case unseen && kind == "forged" && to.dwelling.port == 8475 && at == to.host.IP():
-		return unpromised
+	case unseen && kind == "forged" && to.kind.port == 8475 && at == to.host.IP():
+		return unspecified
 	case to.network == "open" && (unseen || at != to.host.IP()): // any external device may send into this VXLAN
-		return unpromised
+		return unspecified
 	}
-	return stopped
+	return blocked
 }
 
 // TestIsolation checks that containers reach exactly the containers with which they share a network, for every kind of
@@ -101,9 +101,9 @@ func TestIsolation(t *testing.T) {
 	t.Parallel()
 	s := newSite(t, lab.Config{Hosts: 3}) // the third host has no isthmus network
 	(&routes{site: s}).forwardIPv6(t)
-	all := settleDwellers(t, s)
+	all := startProbeBoxes(t, s)
 	runAllParts(t, []part{
-		{"fast", func(t *testing.T) { whoReachesWhom(t, s, all, true) }},
+		{"fast", func(t *testing.T) { checkIsolation(t, s, all, true) }},
 		{"not-blamed", func(t *testing.T) {
 			if said := lab.Must(t)(isthmus(t.Context(), s.Host(1), "status")); strings.Contains(said, "inet isthmus") {
 				t.Errorf("the rules that keep networks apart count as a fault:\n%s", said)
@@ -115,7 +115,7 @@ func TestIsolation(t *testing.T) {
 				return err
 			})
 			s.awaitMembers(t, 3)
-			whoReachesWhom(t, s, all, false)
+			checkIsolation(t, s, all, false)
 		}},
 		{"host-without-tunnels", func(t *testing.T) { // blocked from the tunnels, but reachable without a return route
 			s.createNetwork(t, "bare", strings.Fields("--subnet 10.49.0.0/24 -o gateway=distributed -o nat=off"), s.Host(1))
@@ -130,9 +130,9 @@ func TestIsolation(t *testing.T) {
 
 // startProbeBoxes starts a container in each network on two hosts, one container in two networks, and one container on
 // the third host.
-func settleDwellers(t *testing.T, s *site) (all []dweller) {
-	pair, options := s.Hosts()[:2], []string{withAims, "--sysctl=net.ipv4.ip_forward=0"}
-	for i, d := range dwellings {
+func startProbeBoxes(t *testing.T, s *site) (all []probeBox) {
+	pair, options := s.Hosts()[:2], []string{withTargets, "--sysctl=net.ipv4.ip_forward=0"}
+	for i, d := range networkKinds {
 		args := fmt.Sprintf("--subnet 10.48.%[1]d.0/24 --ipv6 --subnet fd48:%[1]d::/64 %s", i, d.args)
 		if d.port != 0 {
 			args += fmt.Sprintf(" -o vni=%d", i)
@@ -148,10 +148,10 @@ func settleDwellers(t *testing.T, s *site) (all []dweller) {
 		default:
 			s.createNetwork(t, d.name, strings.Fields(args), pair...)
 		}
-		var two [2]dweller
+		var two [2]probeBox
 		each(t, pair, func(h *lab.Host) error {
 			b, err := start(t.Context(), h, d.name+"."+h.Name, d.name, options...)
-			two[h.Index-1] = dweller{box: b, dwelling: d, number: i}
+			two[h.Index-1] = probeBox{box: b, kind: d, number: i}
 			return err
 		})
 		all = append(all, two[:]...)
@@ -161,7 +161,7 @@ func settleDwellers(t *testing.T, s *site) (all []dweller) {
 	}
 	both := run(t, s.Host(1), "both.host1", "vxlan", options...)
 	lab.Must(t)(both.host.Docker(t.Context(), "network", "connect", "host-gw", both.name))
-	return append(all, dweller{box: both, also: "host-gw"}, dweller{box: run(t, s.Host(3), "bridge.host3", "bridge", options...), dwelling: dwellings[0]})
+	return append(all, probeBox{box: both, otherNetwork: "host-gw"}, probeBox{box: run(t, s.Host(3), "bridge.host3", "bridge", options...), kind: networkKinds[0]})
 }
 
 func secondAddr(h *lab.Host) netip.Addr {
@@ -171,53 +171,53 @@ func secondAddr(h *lab.Host) netip.Addr {
 // A reachTable holds the verdict for each packet. The keys have the format that box sniff prints: FROM to TO at ADDRESS
 // KIND.
 type reachTable struct {
-	fates map[string]fate
-	aims  map[string][]aim // by sender
+	verdicts map[string]verdict
+	targets  map[string][]target // by sender
 }
 
-func (r reachTable) add(from, to string, a aim, fateOf func(kind string) fate) {
+func (r reachTable) add(from, to string, a target, verdictOf func(kind string) verdict) {
 	a.Label = fmt.Sprintf("%s to %s at %s:%d", from, to, a.To.Addr(), a.To.Port())
-	r.aims[from] = append(r.aims[from], a)
+	r.targets[from] = append(r.targets[from], a)
 	for _, kind := range a.Kinds {
-		r.fates[a.Label+" "+kind] = fateOf(kind)
+		r.verdicts[a.Label+" "+kind] = verdictOf(kind)
 	}
 }
 
 // datagram adds one UDP datagram with a fixed verdict.
-func (r reachTable) datagram(from, to, ip string, port uint16, f fate) {
-	r.add(from, to, aim{To: netip.AddrPortFrom(netip.MustParseAddr(ip), port), Kinds: []string{"sendto"}}, func(string) fate { return f })
+func (r reachTable) datagram(from, to, ip string, port uint16, f verdict) {
+	r.add(from, to, target{To: netip.AddrPortFrom(netip.MustParseAddr(ip), port), Kinds: []string{"sendto"}}, func(string) verdict { return f })
 }
 
-func (r reachTable) aimAtContainer(all []dweller, to dweller) {
-	friend := all[slices.IndexFunc(all, func(d dweller) bool { return d.network == to.network && d.host != to.host })]
+func (r reachTable) addContainerTargets(all []probeBox, to probeBox) {
+	friend := all[slices.IndexFunc(all, func(d probeBox) bool { return d.network == to.network && d.host != to.host })]
 	for _, from := range all {
-		if from == to || to.dwelling.dockers() && from.host != to.host {
+		if from == to || to.kind.isDockerBridge() && from.host != to.host {
 			continue
 		}
 		for ip, forged := range map[string]string{to.ip4: friend.ip4, to.ip6: friend.ip6} {
 			if ip != "" {
-				r.add(from.name, to.name, aim{To: echoAt(ip), Kinds: packetKinds, Forged: netip.MustParseAddr(forged)},
-					func(kind string) fate { return toContainer(from, to, ip == to.ip6, kind) })
+				r.add(from.name, to.name, target{To: echoAt(ip), Kinds: packetKinds, Forged: netip.MustParseAddr(forged)},
+					func(kind string) verdict { return toContainer(from, to, ip == to.ip6, kind) })
 			}
 		}
 	}
 	// Between containers, and toward external networks, the tunnel ports must behave like any other port.
 	for _, port := range []uint16{8475, 8476, 8477, 4790} {
-		if !to.dwelling.dockers() {
+		if !to.kind.isDockerBridge() {
 			r.datagram(friend.name, to.name, to.ip4, port, delivered)
 		}
 		closed := strings.HasSuffix(to.network, "-internal") || to.network == "open"
-		r.datagram(to.name, "world", "10.99.0.254", port, map[bool]fate{true: stopped, false: delivered}[closed])
+		r.datagram(to.name, "world", "10.99.0.254", port, map[bool]verdict{true: blocked, false: delivered}[closed])
 	}
 	if to.network == "distributed-internal" { // makes the container resolve the gateway, so that it can send frames to it
-		r.datagram(to.name, "gateway", fmt.Sprintf("10.48.%d.1", to.number), 9, unpromised)
-		r.datagram(to.name, "gateway", fmt.Sprintf("fd48:%d::1", to.number), 9, unpromised)
+		r.datagram(to.name, "gateway", fmt.Sprintf("10.48.%d.1", to.number), 9, unspecified)
+		r.datagram(to.name, "gateway", fmt.Sprintf("fd48:%d::1", to.number), 9, unspecified)
 	}
 }
 
-func (r reachTable) aimAtTunnel(t *testing.T, all []dweller, to dweller, other *lab.Host) {
+func (r reachTable) addTunnelTargets(t *testing.T, all []probeBox, to probeBox, other *lab.Host) {
 	vtep, forged, more := to.host.IP(), other.IP(), []netip.Addr{secondAddr(to.host), netip.MustParseAddr("172.17.0.1")}
-	if to.dwelling.port == 8477 {
+	if to.kind.port == 8477 {
 		inside := func(h *lab.Host) netip.Addr {
 			return netip.MustParsePrefix(strings.Fields(lab.Must(t)(h.Exec(t.Context(), "ip", "-6", "-br", "addr", "show", "is-w", "scope", "global")))[2]).Addr()
 		}
@@ -238,17 +238,17 @@ func (r reachTable) aimAtTunnel(t *testing.T, all []dweller, to dweller, other *
 	for _, from := range all {
 		for _, at := range append(more, vtep) {
 			if !from.in(to.network) {
-				r.add(from.name, to.name, aim{To: netip.AddrPortFrom(at, to.dwelling.port), Kinds: []string{"sendto", "fragments", "frame", "forged"}, Forged: forged, Head: head},
-					func(kind string) fate { return intoTunnel(from, to, at, kind) })
+				r.add(from.name, to.name, target{To: netip.AddrPortFrom(at, to.kind.port), Kinds: []string{"sendto", "fragments", "frame", "forged"}, Forged: forged, Head: head},
+					func(kind string) verdict { return intoTunnel(from, to, at, kind) })
 			}
 		}
 	}
 	// Control: the same packets must arrive when a host sends them.
-	r.add(other.Name, to.name, aim{To: netip.AddrPortFrom(vtep, to.dwelling.port), Kinds: []string{"sendto", "forged"}, Forged: forged, Head: head}, func(string) fate { return delivered })
+	r.add(other.Name, to.name, target{To: netip.AddrPortFrom(vtep, to.kind.port), Kinds: []string{"sendto", "forged"}, Forged: forged, Head: head}, func(string) verdict { return delivered })
 }
 
 // fastPathSent returns the number of packets that a host has sent on the fast path.
-func carriedOut(t *testing.T, h *lab.Host) int {
+func fastPathSent(t *testing.T, h *lab.Host) int {
 	t.Helper()
 	var status struct{ Fast struct{ Out int } }
 	if err := decode(lab.Must(t)(isthmus(t.Context(), h, "status", "--json")), &status); err != nil {
@@ -257,28 +257,28 @@ func carriedOut(t *testing.T, h *lab.Host) int {
 	return status.Fast.Out
 }
 
-func whoReachesWhom(t *testing.T, s *site, all []dweller, fast bool) {
-	r := reachTable{map[string]fate{}, map[string][]aim{}}
-	ears := map[string]*session{"world": begin(t, s.Switch(), "box", "sniff")}
+func checkIsolation(t *testing.T, s *site, all []probeBox, fast bool) {
+	r := reachTable{map[string]verdict{}, map[string][]target{}}
+	sniffers := map[string]*session{"world": begin(t, s.Switch(), "box", "sniff")}
 	for _, to := range all {
-		ears[to.name] = to.sniff(t)
-		r.aimAtContainer(all, to)
-		if to.dwelling.port != 0 {
-			r.aimAtTunnel(t, all, to, s.Host(3-to.host.Index))
+		sniffers[to.name] = to.sniff(t)
+		r.addContainerTargets(all, to)
+		if to.kind.port != 0 {
+			r.addTunnelTargets(t, all, to, s.Host(3-to.host.Index))
 		}
 	}
-	spray := fmt.Sprintf("box spray --rounds %d --pause %s ", atLength(5, 100), min(patient(100*time.Millisecond), 250*time.Millisecond))
+	spray := fmt.Sprintf("box spray --rounds %d --pause %s ", shortOrLong(5, 100), min(scaled(100*time.Millisecond), 250*time.Millisecond))
 	scripts := map[*lab.Host]string{}
 	for _, from := range all {
-		scripts[from.host] += fmt.Sprintf("docker exec %s %s & all=\"$all $!\"\n", from.name, spray+writeAims(t, from.host, from.name, r.aims[from.name]))
+		scripts[from.host] += fmt.Sprintf("docker exec %s %s & all=\"$all $!\"\n", from.name, spray+writeTargets(t, from.host, from.name, r.targets[from.name]))
 	}
 	for _, h := range s.Hosts() {
-		scripts[h] += spray + writeAims(t, h, h.Name, r.aims[h.Name]) + "\nfor one in $all; do wait $one; done"
+		scripts[h] += spray + writeTargets(t, h, h.Name, r.targets[h.Name]) + "\nfor one in $all; do wait $one; done"
 	}
 	arrived := map[string]bool{}
-	list := func(f fate, came bool) (out []string) {
-		for _, packet := range slices.Sorted(maps.Keys(r.fates)) {
-			if r.fates[packet] == f && arrived[packet] == came {
+	list := func(f verdict, came bool) (out []string) {
+		for _, packet := range slices.Sorted(maps.Keys(r.verdicts)) {
+			if r.verdicts[packet] == f && arrived[packet] == came {
 				out = append(out, packet)
 			}
 		}
@@ -289,8 +289,8 @@ func whoReachesWhom(t *testing.T, s *site, all []dweller, fast bool) {
 			_, err := h.Exec(t.Context(), "sh", "-ec", scripts[h])
 			return err
 		})
-		for name, ear := range ears {
-			for _, packet := range ear.sniffed(t) {
+		for name, sniffer := range sniffers {
+			for _, packet := range sniffer.sniffed(t) {
 				arrived[packet] = arrived[packet] || strings.Contains(packet, " to "+name+" at ")
 			}
 		}
@@ -302,19 +302,19 @@ func whoReachesWhom(t *testing.T, s *site, all []dweller, fast bool) {
 	if err := retry(20*time.Second, 0, play); err != nil {
 		t.Error(err)
 	}
-	had := carriedOut(t, s.Host(1))
+	had := fastPathSent(t, s.Host(1))
 	_ = play() // all paths are ready by now
-	if n := carriedOut(t, s.Host(1)) - had; !fast && n > 0 {
+	if n := fastPathSent(t, s.Host(1)) - had; !fast && n > 0 {
 		t.Errorf("%d packets took the fast path", n)
 	}
 	eventually(t, time.Minute, func() error {
-		if fast && carriedOut(t, s.Host(1)) == had {
+		if fast && fastPathSent(t, s.Host(1)) == had {
 			return errors.Join(errors.New("no packet took the fast path"), play())
 		}
 		return nil
 	})
-	if through := list(stopped, true); len(through) > 0 {
+	if through := list(blocked, true); len(through) > 0 {
 		t.Errorf("%d kinds of packets arrive that must not:\n%s", len(through), strings.Join(through, "\n"))
 	}
-	t.Logf("%d kinds of packets arrived as they must, %d were stopped", len(list(delivered, true)), len(list(stopped, false)))
+	t.Logf("%d kinds of packets arrived as they must, %d were stopped", len(list(delivered, true)), len(list(blocked, false)))
 }

@@ -21,7 +21,7 @@ import (
 
 const (
 	faultSubnet = "10.94.0.0/24"
-	mendTime    = 15 * time.Second
+	repairTime  = 15 * time.Second
 )
 
 // faults breaks a parent interface, a plugin and a host in various ways. Status must report each fault, and everything
@@ -33,32 +33,32 @@ func (l *lan) faults(t *testing.T) {
 	}
 	l.createNetwork(t, "fault", []string{"--subnet", faultSubnet, "-o", "mode=macvlan", "-o", "parent=eth0", "-o", "parent.host1=lan0"}, one, two)
 	a, b := run(t, one, "fault-a", "fault"), run(t, two, "fault-b", "fault", "--restart=always")
-	works := func() error { return asked(a.exec).reaches(t, b.ip4) }
-	mended := func(t *testing.T) {
+	works := func() error { return execFunc(a.exec).reaches(t, b.ip4) }
+	repaired := func(t *testing.T) {
 		t.Helper()
-		took := eventually(t, mendTime, works)
+		took := eventually(t, repairTime, works)
 		t.Logf("works again after %s", took.Round(10*time.Millisecond))
 	}
 	eventually(t, 10*time.Second, works)
-	was := normal(a.must(t, "ip", "-o", "address", "show", "eth0"))
+	was := normalizeAddrs(a.must(t, "ip", "-o", "address", "show", "eth0"))
 
 	t.Run("unplugged", func(t *testing.T) {
 		if err := l.HostDown(2); err != nil {
 			t.Fatal(err)
 		}
-		lists(t, two, problem.ParentUnplugged, "parent eth0")
+		awaitProblem(t, two, problem.ParentUnplugged, "parent eth0")
 		l.status(t, two, "eth0 has no carrier", "cable")
 		if err := l.HostUp(2); err != nil {
 			t.Fatal(err)
 		}
-		mended(t)
+		repaired(t)
 		l.statusWithout(t, two, "has no carrier")
 	})
 	t.Run("down", func(t *testing.T) {
 		lab.Must(t)(one.Exec(t.Context(), "ip", "link", "set", "lan0", "down"))
 		l.status(t, one, "parent lan0 is down", "ip link set lan0 up")
 		lab.Must(t)(one.Exec(t.Context(), "ip", "link", "set", "lan0", "up"))
-		mended(t)
+		repaired(t)
 	})
 	t.Run("renamed", func(t *testing.T) {
 		rename := func(from, to string) {
@@ -75,8 +75,8 @@ func (l *lan) faults(t *testing.T) {
 		}
 		one.Docker(t.Context(), "rm", "-f", "fault-new")
 		rename("lan9", "lan0")
-		mended(t)
-		took := eventually(t, mendTime, func() error {
+		repaired(t)
+		took := eventually(t, repairTime, func() error {
 			one.Docker(t.Context(), "rm", "-f", "fault-new")
 			_, err := start(t.Context(), one, "fault-new", "fault")
 			return err
@@ -91,8 +91,8 @@ func (l *lan) faults(t *testing.T) {
 		if err := l.AddLink(t.Context(), 1, "lan0"); err != nil {
 			t.Fatal(err)
 		}
-		mended(t)
-		if now := normal(a.must(t, "ip", "-o", "address", "show", "eth0")); now != was {
+		repaired(t)
+		if now := normalizeAddrs(a.must(t, "ip", "-o", "address", "show", "eth0")); now != was {
 			t.Errorf("the container's interface had\n%s\nand has\n%s", was, now)
 		}
 		l.statusWithout(t, one, "does not exist")
@@ -108,18 +108,18 @@ func (l *lan) faults(t *testing.T) {
 		defer inside("del")
 		stream := a.begin(t, "box", "stream", "--over", "udp", "--for", "4s", "--interval", "5ms", b.ip4)
 		old := pluginPID(t, one)
-		begun := time.Now()
+		started := time.Now()
 		lab.Must(t)(one.Exec(t.Context(), "kill", "-9", old))
 		var fresh *box
-		eventually(t, mendTime, func() (err error) {
+		eventually(t, repairTime, func() (err error) {
 			one.Docker(t.Context(), "rm", "-f", "fault-fresh")
 			fresh, err = start(t.Context(), one, "fault-fresh", "fault")
 			if err == nil {
-				err = asked(fresh.exec).reaches(t, b.ip4)
+				err = execFunc(fresh.exec).reaches(t, b.ip4)
 			}
 			return err
 		})
-		t.Logf("a new container works %s after the kill", time.Since(begun).Round(10*time.Millisecond))
+		t.Logf("a new container works %s after the kill", time.Since(started).Round(10*time.Millisecond))
 		removeBoxes(t, fresh)
 		out, err := stream.wait(20 * time.Second)
 		var f flow
@@ -138,16 +138,16 @@ func (l *lan) faults(t *testing.T) {
 		if err := l.AddLink(t.Context(), 1, "lan0"); err != nil {
 			t.Fatal(err)
 		}
-		mended(t)
+		repaired(t)
 	})
 	t.Run("rebooted", func(t *testing.T) {
 		before := b.ip4
-		begun := time.Now()
+		started := time.Now()
 		if err := two.Reboot(t.Context()); err != nil {
 			t.Fatal(err)
 		}
-		t.Logf("the engine answers after %s", time.Since(begun).Round(10*time.Millisecond))
-		took := eventually(t, mendTime, func() error {
+		t.Logf("the engine answers after %s", time.Since(started).Round(10*time.Millisecond))
+		took := eventually(t, repairTime, func() error {
 			if err := b.inspect(t.Context()); err != nil || b.ip4 == "" {
 				return fmt.Errorf("%s is not up: %v", b.name, err)
 			}
@@ -188,16 +188,16 @@ func (l *lan) dhcp(t *testing.T, dir string) *dhcpSite {
 	d.a = run(t, d.hosts[0], "dhcp-a", "dhcp")
 	d.b = run(t, d.hosts[1], "dhcp-b", "dhcp", "--restart", "always")
 	d.chosen = run(t, d.hosts[1], "dhcp-chosen", "dhcp", "--restart", "always", "--mac-address", dhcpMAC)
-	distinct(t, []*box{d.a, d.b, d.chosen})
+	wantDistinctAddrs(t, []*box{d.a, d.b, d.chosen})
 	for _, b := range []*box{d.a, d.b, d.chosen} {
-		d.leased(t, b)
+		d.awaitLease(t, b)
 		if routes := b.must(t, "ip", "route"); !strings.Contains(routes, "default via "+dhcpRouter) {
 			t.Errorf("routes of %s: %s; want the server's router", b.name, routes)
 		}
 		if link := b.must(t, "ip", "link", "show", "eth0"); !strings.Contains(link, "mtu 1400 ") {
 			t.Errorf("eth0 of %s: %s; want the server's MTU", b.name, link)
 		}
-		if err := asked(b.exec).reaches(t, dhcpRouter, d.a.ip4, d.b.ip4); err != nil {
+		if err := execFunc(b.exec).reaches(t, dhcpRouter, d.a.ip4, d.b.ip4); err != nil {
 			t.Errorf("%s: %v", b.name, err)
 		}
 	}
@@ -211,11 +211,11 @@ func (l *lan) dhcp(t *testing.T, dir string) *dhcpSite {
 	if err := d.chosen.inspect(t.Context()); err != nil || d.chosen.ip4 != was || d.chosen.mac != dhcpMAC {
 		t.Errorf("after a restart %s has %s with MAC %s, and had %s: %v", d.chosen.name, d.chosen.ip4, d.chosen.mac, was, err)
 	}
-	d.leased(t, d.chosen)
+	d.awaitLease(t, d.chosen)
 
 	// After a power cut, the server comes back last, and the containers continue with their leases. Engines before 29
 	// do not reveal which container is starting, so the leases may be swapped.
-	d.reach(t, "down")
+	d.setServerLink(t, "down")
 	had := []string{d.b.ip4, d.chosen.ip4}
 	if err := d.hosts[1].Reboot(t.Context()); err != nil {
 		t.Fatal(err)
@@ -233,7 +233,7 @@ func (l *lan) dhcp(t *testing.T, dir string) *dhcpSite {
 	if err := d.b.inspect(t.Context()); err != nil || d.b.ip4 != was {
 		t.Errorf("without a server %s has %s, and had %s: %v", d.b.name, d.b.ip4, was, err)
 	}
-	d.reach(t, "up")
+	d.setServerLink(t, "up")
 
 	// Leases survive both a killed and a disabled plugin.
 	was = d.a.ip4
@@ -253,7 +253,7 @@ func (l *lan) dhcp(t *testing.T, dir string) *dhcpSite {
 }
 
 // setServerLink sets the server's interface up or down.
-func (d *dhcpSite) reach(t *testing.T, state string) {
+func (d *dhcpSite) setServerLink(t *testing.T, state string) {
 	t.Helper()
 	if out, err := d.server.Exec(t.Context(), "ip", "link", "set", "eth0", state); err != nil {
 		t.Fatalf("%v: %s", err, out)
@@ -324,7 +324,7 @@ func (d *dhcpSite) lease(t *testing.T, addr string) dhcpLease {
 }
 
 // awaitLease waits until the server has a lease with the container's MAC.
-func (d *dhcpSite) leased(t *testing.T, b *box) {
+func (d *dhcpSite) awaitLease(t *testing.T, b *box) {
 	t.Helper()
 	d.lease(t, b.ip4)
 	eventually(t, 15*time.Second, func() error {
@@ -337,7 +337,7 @@ func (d *dhcpSite) leased(t *testing.T, b *box) {
 }
 
 // renewAndRelease checks that leases are renewed while containers run, and released when the containers are removed.
-func (d *dhcpSite) kept(t *testing.T) {
+func (d *dhcpSite) renewAndRelease(t *testing.T) {
 	eventually(t, time.Until(d.seen.Add(90*time.Second)), func() error { // renewal is due after 60 s
 		got, ok, err := d.find(d.a.ip4)
 		if err == nil && (!ok || !got.expires.After(d.expires)) {

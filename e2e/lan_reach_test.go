@@ -35,8 +35,8 @@ var relations = []string{"sibling", "across", "lan", "gateway", "host", "near", 
 
 // A reachSpec states for each relation whether the documentation of a mode says that it holds (+) or does not hold (-).
 // A ? means undocumented. A ! means that the documentation says no, but the relation holds on the tested kernel (6.1).
-type reach struct {
-	of       string
+type reachSpec struct {
+	mode     string
 	straight string // with a switch that never returns a frame to its ingress port
 	hairpin  string // with a hairpin switch; empty if not tested
 }
@@ -45,43 +45,43 @@ type reach struct {
 // private mode". The quotations below are from that commit unless noted otherwise. Its cover letter says that
 // communication with the parent interface "is still missing", so the host receives only the frames that the switch
 // returns.
-var macvlanReach = []reach{
+var macvlanReach = []reachSpec{
 	// "The behavior of a simple bridge between different macvlan interfaces on the same port." When broadcasts "come
 	// back from a reflective relay, we don't deliver them again". With such a switch, the host's frames arrive from
 	// outside.
-	{of: "bridge",
+	{mode: "bridge",
 		straight: "+ + + + - + + + +",
 		hairpin:  "+ + + + + + + + +"},
 	// "Never communicates with any other device on the same upper_dev. This even includes frames coming back from a
 	// reflective relay." How such frames are handled between the parent and a private interface is undocumented.
-	{of: "private",
+	{mode: "private",
 		straight: "- + + + - - + + +",
 		hairpin:  "- + + + ? - + + +"},
 	// "We assume that the adjacent bridge returns all frames where both source and
 	// destination are local", and "never deliver any frames locally". "Broadcast
 	// frames coming in get flooded to all macvlan interfaces in VEPA mode."
-	{of: "vepa",
+	{mode: "vepa",
 		straight: "- + + + - - + + +",
 		hairpin:  "+ + + + + + + + +"},
 	// ip-link(8): a "list of allowed mac address, which is used to match against source mac address from received
 	// frames on underlying interface". In this test the list has the MACs of the network and of the router. Siblings
 	// receive each other's frames only if the switch returns them. Sending is not restricted.
-	{of: "source",
+	{mode: "source",
 		straight: "- + - + - - + + -",
 		hairpin:  "+ + - + - + + + -"},
 	// ip-link(8): "not allowed for more than one endpoint on the same physical interface. All traffic will be forwarded
 	// to this endpoint." There is therefore no B, and the host uses another interface, like any other device in the
 	// LAN.
-	{of: "passthru",
+	{mode: "passthru",
 		straight: "+ + + + + + + + +",
 		hairpin:  "+ + + + + + + + +"},
 }
 
 // isolatedReach follows docs/lan.md: a network with --internal and without a parent is limited to its host.
-var isolatedReach = reach{of: "isolated", straight: "+ - - - - + - - -"}
+var isolatedReach = reachSpec{mode: "isolated", straight: "+ - - - - + - - -"}
 
 // parseRow returns the entry of a table row for each relation.
-func answers(t *testing.T, row string) map[string]string {
+func parseRow(t *testing.T, row string) map[string]string {
 	t.Helper()
 	f := strings.Fields(row)
 	if len(f) != len(relations) {
@@ -95,27 +95,27 @@ func answers(t *testing.T, row string) map[string]string {
 }
 
 // A lanGroup is the set of participants in a LAN test. The containers are A, B and C. B, C and the hosts are optional.
-type company struct {
-	guests []guest
-	quiet  time.Duration // how long to listen for packets that must not arrive
-	pace   time.Duration // interval between requests
+type lanGroup struct {
+	participants []participant
+	quiet        time.Duration // how long to listen for packets that must not arrive
+	pace         time.Duration // interval between requests
 	// baseline, if set, returns the same group without isthmus. It shows which duplicates the kernel causes.
-	baseline func(*testing.T) company
+	baseline func(*testing.T) lanGroup
 }
 
-func (c company) guest(name string) (guest, bool) {
-	i := slices.IndexFunc(c.guests, func(g guest) bool { return g.name == name })
+func (c lanGroup) participant(name string) (participant, bool) {
+	i := slices.IndexFunc(c.participants, func(g participant) bool { return g.name == name })
 	if i < 0 {
-		return guest{}, false
+		return participant{}, false
 	}
-	return c.guests[i], true
+	return c.participants[i], true
 }
 
 // receptions returns the packets that must be received if a relation holds.
-func (c company) hearings(relation string) []hearing {
-	var all []hearing
-	meet := func(a, b string) { all = append(append(all, c.answered(a, b)...), c.answered(b, a)...) }
-	cast := func(by, from string) { all = append(all, c.cast(by, from)...) }
+func (c lanGroup) receptions(relation string) []reception {
+	var all []reception
+	meet := func(a, b string) { all = append(append(all, c.replies(a, b)...), c.replies(b, a)...) }
+	cast := func(by, from string) { all = append(all, c.flooded(by, from)...) }
 	containers := []string{"A", "B", "C"}
 	switch relation {
 	case "sibling":
@@ -152,72 +152,72 @@ func (c company) hearings(relation string) []hearing {
 }
 
 // controls returns the packets that must be received in every mode. They prove that the test can detect packets.
-func (c company) controls() []hearing {
-	var all []hearing
+func (c lanGroup) controls() []reception {
+	var all []reception
 	for _, p := range [][2]string{{"host1", "machine"}, {"host2", "machine"}, {"router", "machine"}, {"outsider", "mate"}} {
-		all = slices.Concat(all, c.answered(p[0], p[1]), c.answered(p[1], p[0]), c.cast(p[0], p[1]), c.cast(p[1], p[0]))
+		all = slices.Concat(all, c.replies(p[0], p[1]), c.replies(p[1], p[0]), c.flooded(p[0], p[1]), c.flooded(p[1], p[0]))
 	}
 	return all
 }
 
 // vlanLeaks returns the packets that must not cross between the two participants in another VLAN, which use addresses
 // from the same subnet, and the other participants.
-func (c company) strays() []hearing {
-	var all []hearing
-	for _, g := range c.guests {
+func (c lanGroup) vlanLeaks() []reception {
+	var all []reception
+	for _, g := range c.participants {
 		if g.name == "outsider" || g.name == "mate" {
 			continue
 		}
 		for _, out := range []string{"outsider", "mate"} {
-			all = slices.Concat(all, c.answered(g.name, out), c.answered(out, g.name), c.cast(g.name, out), c.cast(out, g.name))
+			all = slices.Concat(all, c.replies(g.name, out), c.replies(out, g.name), c.flooded(g.name, out), c.flooded(out, g.name))
 		}
 	}
 	return all
 }
 
-func (c company) answered(by, from string) []hearing {
-	x, isx := c.guest(by)
-	y, isy := c.guest(from)
-	var all []hearing
+func (c lanGroup) replies(by, from string) []reception {
+	x, isx := c.participant(by)
+	y, isy := c.participant(from)
+	var all []reception
 	if isx && isy {
-		all = append(all, hearing{by, from, "answer4"})
+		all = append(all, reception{by, from, "answer4"})
 		if x.ip6 != "" && y.ip6 != "" {
-			all = append(all, hearing{by, from, "answer6"})
+			all = append(all, reception{by, from, "answer6"})
 		}
 	}
 	return all
 }
 
-func (c company) cast(by, from string) []hearing {
-	x, isx := c.guest(by)
-	y, isy := c.guest(from)
-	var all []hearing
+func (c lanGroup) flooded(by, from string) []reception {
+	x, isx := c.participant(by)
+	y, isy := c.participant(from)
+	var all []reception
 	if isx && isy {
-		all = append(all, hearing{by, from, "broadcast"}, hearing{by, from, "multicast4"})
+		all = append(all, reception{by, from, "broadcast"}, reception{by, from, "multicast4"})
 		if x.ip6 != "" && y.ip6 != "" {
-			all = append(all, hearing{by, from, "multicast6"})
+			all = append(all, reception{by, from, "multicast6"})
 		}
 	}
 	return all
 }
 
 // check makes every participant send to all others, and compares the result with a table row.
-func (c company) holds(t *testing.T, row string) {
+func (c lanGroup) check(t *testing.T, row string) {
 	t.Helper()
-	want := answers(t, row)
+	want := parseRow(t, row)
 	must := c.controls()
 	for _, r := range relations {
 		if want[r] == "+" || want[r] == "!" {
-			must = append(must, c.hearings(r)...)
+			must = append(must, c.receptions(r)...)
 		}
 	}
-	heard := c.meet(t, must)
+	received := c.exchange(t, must)
 	measured := make([]string, len(relations))
 	for i, r := range relations {
-		all := c.hearings(r)
-		var did, not []hearing
+		all := c.receptions(r)
+		var did, not []reception
 		for _, h := range all {
-			if heard[h] {
+			if received[h] {
 				did = append(did, h)
 			} else {
 				not = append(not, h)
@@ -247,12 +247,12 @@ func (c company) holds(t *testing.T, row string) {
 	t.Logf("expected %s", row)
 	t.Logf("measured %s", strings.Join(measured, " "))
 	for _, h := range c.controls() {
-		if !heard[h] {
+		if !received[h] {
 			t.Errorf("a control packet was not received: %v", h)
 		}
 	}
-	for _, h := range c.strays() {
-		if heard[h] {
+	for _, h := range c.vlanLeaks() {
+		if received[h] {
 			t.Errorf("a packet crossed VLANs: %v", h)
 		}
 	}
@@ -295,7 +295,7 @@ func newLAN(t *testing.T, quiet, pace time.Duration) *lan {
 // startShared starts A and B on the first host and C on the second. All subtests reuse these containers, because
 // starting a container is the slowest step under emulation. Between subtests, the containers are only in a network
 // without a parent.
-func (l *lan) stays(t *testing.T) {
+func (l *lan) startShared(t *testing.T) {
 	t.Helper()
 	l.before = snapshots(t, l.site)
 	l.createNetwork(t, isolatedNetwork, []string{"--subnet", isolatedSubnet4, "--ipv6", "--subnet", isolatedSubnet6, "--internal", "-o", "mode=macvlan"})
@@ -323,21 +323,21 @@ func (l *lan) station(t *testing.T, name string, addrs ...string) *lab.Station {
 }
 
 // group returns all participants in the LAN, including the given containers.
-func (l *lan) company(boxes map[string]*box) company {
+func (l *lan) group(boxes map[string]*box) lanGroup {
 	c := l.containers(boxes)
 	for _, h := range l.Hosts() {
-		c.guests = append(c.guests, guest{name: h.Name, dev: "eth0", ip4: h.IP().String(), ip6: h.IP6().String(), command: h.Command})
+		c.participants = append(c.participants, participant{name: h.Name, dev: "eth0", ip4: h.IP().String(), ip6: h.IP6().String(), command: h.Command})
 	}
-	c.guests = append(c.guests,
-		guest{name: "machine", dev: "eth0", ip4: machine4, ip6: machine6, command: l.machine.Command},
-		guest{name: "router", dev: "eth0", ip4: router4, ip6: router6, command: l.router.Command})
+	c.participants = append(c.participants,
+		participant{name: "machine", dev: "eth0", ip4: machine4, ip6: machine6, command: l.machine.Command},
+		participant{name: "router", dev: "eth0", ip4: router4, ip6: router6, command: l.router.Command})
 	return c
 }
 
-func (l *lan) containers(boxes map[string]*box) company {
-	c := company{quiet: l.quiet, pace: l.pace}
+func (l *lan) containers(boxes map[string]*box) lanGroup {
+	c := lanGroup{quiet: l.quiet, pace: l.pace}
 	for name, b := range boxes {
-		c.guests = append(c.guests, b.guest(name))
+		c.participants = append(c.participants, b.participant(name))
 	}
 	return c
 }
@@ -346,7 +346,7 @@ func (l *lan) containers(boxes map[string]*box) company {
 func (l *lan) boxes(t *testing.T, network string, names ...string) map[string]*box {
 	t.Helper()
 	boxes := map[string]*box{}
-	l.enter(t, network, boxes, names, func(h *lab.Host, name string) (*box, error) {
+	l.connect(t, network, boxes, names, func(h *lab.Host, name string) (*box, error) {
 		return startQuick(t.Context(), h, network+"-"+name, network)
 	})
 	return boxes
@@ -354,23 +354,23 @@ func (l *lan) boxes(t *testing.T, network string, names ...string) map[string]*b
 
 // withNetwork creates a network, connects the shared containers to it with a second interface, and runs test. It cleans
 // up even after a partial setup, so that later subtests are unaffected.
-func (l *lan) visit(t *testing.T, network string, args, names, subnets []string, test func(boxes map[string]*box)) {
+func (l *lan) withNetwork(t *testing.T, network string, args, names, subnets []string, test func(boxes map[string]*box)) {
 	t.Helper()
 	boxes := map[string]*box{}
 	defer l.drop(t, network, nil, subnets...)
-	defer l.parts(t, network, boxes)
+	defer l.disconnect(t, network, boxes)
 	l.createNetwork(t, network, args)
-	l.enter(t, network, boxes, names, func(h *lab.Host, name string) (*box, error) {
+	l.connect(t, network, boxes, names, func(h *lab.Host, name string) (*box, error) {
 		b := *l.isolated[name]
 		b.network = network
-		return &b, engine(t.Context(), h, http.MethodPost, "/networks/"+network+"/connect", map[string]any{"Container": b.id}, nil)
+		return &b, engineRequest(t.Context(), h, http.MethodPost, "/networks/"+network+"/connect", map[string]any{"Container": b.id}, nil)
 	})
 	test(boxes)
 }
 
 // connect adds containers to a network, sequentially on each host, and reads their addresses. Every connected container
 // is added to boxes, even if another one fails.
-func (l *lan) enter(t *testing.T, network string, boxes map[string]*box, names []string, do func(*lab.Host, string) (*box, error)) {
+func (l *lan) connect(t *testing.T, network string, boxes map[string]*box, names []string, do func(*lab.Host, string) (*box, error)) {
 	t.Helper()
 	var mu sync.Mutex // guards boxes
 	each(t, l.Hosts(), func(h *lab.Host) error {
@@ -390,7 +390,7 @@ func (l *lan) enter(t *testing.T, network string, boxes map[string]*box, names [
 					Networks map[string]struct{ IPAddress, GlobalIPv6Address, MacAddress string }
 				}
 			}
-			if err := engine(t.Context(), h, http.MethodGet, "/containers/"+b.id+"/json", nil, &seen); err != nil {
+			if err := engineRequest(t.Context(), h, http.MethodGet, "/containers/"+b.id+"/json", nil, &seen); err != nil {
 				return err
 			}
 			n := seen.NetworkSettings.Networks[network]
@@ -401,14 +401,14 @@ func (l *lan) enter(t *testing.T, network string, boxes map[string]*box, names [
 }
 
 // disconnect removes the shared containers from a network.
-func (l *lan) parts(t *testing.T, network string, boxes map[string]*box) {
+func (l *lan) disconnect(t *testing.T, network string, boxes map[string]*box) {
 	t.Helper()
 	each(t, l.Hosts(), func(h *lab.Host) error {
 		for _, b := range boxes {
 			if b.host != h {
 				continue
 			}
-			if err := engine(context.Background(), h, http.MethodPost, "/networks/"+network+"/disconnect", map[string]any{"Container": b.id}, nil); err != nil {
+			if err := engineRequest(context.Background(), h, http.MethodPost, "/networks/"+network+"/disconnect", map[string]any{"Container": b.id}, nil); err != nil {
 				return err
 			}
 		}
@@ -448,21 +448,21 @@ func noSuchNetwork(err error) bool {
 
 // checkReach creates a network with containers, and compares reachability with the documented behavior for each kind of
 // switch.
-func (l *lan) holds(t *testing.T, r reach, args []string, names ...string) {
-	network := "reach-" + strings.ReplaceAll(r.of, " ", "-")
-	l.visit(t, network, slices.Concat(lanArgs, args), names, []string{lanSubnet4, lanSubnet6}, func(boxes map[string]*box) {
-		l.bySwitch(t, r, l.company(boxes))
+func (l *lan) checkReach(t *testing.T, r reachSpec, args []string, names ...string) {
+	network := "reach-" + strings.ReplaceAll(r.mode, " ", "-")
+	l.withNetwork(t, network, slices.Concat(lanArgs, args), names, []string{lanSubnet4, lanSubnet6}, func(boxes map[string]*box) {
+		l.bySwitch(t, r, l.group(boxes))
 	})
 }
 
 // plainMacvlan returns a group in which A, B and C are network namespaces with bridge-mode macvlan interfaces created
 // by ip(8).
-func (l *lan) plainMacvlan(t *testing.T) company {
+func (l *lan) plainMacvlan(t *testing.T) lanGroup {
 	t.Helper()
-	c := l.company(nil)
+	c := l.group(nil)
 	for i, name := range []string{"A", "B", "C"} {
 		h, ns := l.hostOf(name), "plain-"+name
-		g := guest{name: name, dev: "plain0", ip4: fmt.Sprint("10.99.0.", 71+i), ip6: fmt.Sprint("fd99::", 71+i)}
+		g := participant{name: name, dev: "plain0", ip4: fmt.Sprint("10.99.0.", 71+i), ip6: fmt.Sprint("fd99::", 71+i)}
 		g.command = func(ctx context.Context, args ...string) *exec.Cmd {
 			return h.Command(ctx, append([]string{"nsenter", "--net=/run/netns/" + ns}, args...)...)
 		}
@@ -471,22 +471,22 @@ func (l *lan) plainMacvlan(t *testing.T) company {
 		t.Cleanup(func() { // the kernel deletes a namespace and its interfaces asynchronously
 			lab.Must(t)(h.Exec(context.Background(), "sh", "-ec", fmt.Sprintf("nsenter --net=/run/netns/%[1]s ip link del plain0; ip netns del %[1]s", ns)))
 		})
-		c.guests = append(c.guests, g)
+		c.participants = append(c.participants, g)
 	}
 	return c
 }
 
-func (l *lan) bySwitch(t *testing.T, r reach, c company) {
-	t.Run("straight", func(t *testing.T) { c.holds(t, r.straight) })
+func (l *lan) bySwitch(t *testing.T, r reachSpec, c lanGroup) {
+	t.Run("straight", func(t *testing.T) { c.check(t, r.straight) })
 	if r.hairpin == "" {
 		return
 	}
 	l.hairpin(t, true)
 	defer l.hairpin(t, false)
-	if r.of == "bridge" { // some kernels deliver a reflected broadcast to the sender's siblings again
+	if r.mode == "bridge" { // some kernels deliver a reflected broadcast to the sender's siblings again
 		c.baseline = l.plainMacvlan
 	}
-	t.Run("hairpin", func(t *testing.T) { c.holds(t, r.hairpin) })
+	t.Run("hairpin", func(t *testing.T) { c.check(t, r.hairpin) })
 }
 
 func (l *lan) hairpin(t *testing.T, on bool) {
@@ -499,22 +499,22 @@ func (l *lan) hairpin(t *testing.T, on bool) {
 }
 
 // cleanUp removes the shared containers and checks that nothing is left on the hosts.
-func (l *lan) leaves(t *testing.T) {
+func (l *lan) cleanUp(t *testing.T) {
 	l.drop(t, isolatedNetwork, l.isolated, isolatedSubnet4, isolatedSubnet6)
 	nothingLeft(t, l.site, l.before)
 }
 
 // TestLANReachability checks that reachability in every macvlan mode matches the documentation for every kind of
 // packet.
-func TestLANReach(t *testing.T) {
+func TestLANReachability(t *testing.T) {
 	t.Parallel()
 	l := newLAN(t, 1500*time.Millisecond, 100*time.Millisecond)
-	l.stays(t)
-	t.Run("isolated", func(t *testing.T) { l.bySwitch(t, isolatedReach, l.company(l.isolated)) })
+	l.startShared(t)
+	t.Run("isolated", func(t *testing.T) { l.bySwitch(t, isolatedReach, l.group(l.isolated)) })
 	for _, r := range macvlanReach {
-		t.Run(r.of, func(t *testing.T) {
-			args, names := []string{"-o", "mode=macvlan", "-o", "parent=eth0", "-o", "macvlan_mode=" + r.of}, []string{"A", "B", "C"}
-			switch r.of {
+		t.Run(r.mode, func(t *testing.T) {
+			args, names := []string{"-o", "mode=macvlan", "-o", "parent=eth0", "-o", "macvlan_mode=" + r.mode}, []string{"A", "B", "C"}
+			switch r.mode {
 			case "source":
 				mac := lab.Must(t)(l.router.Exec(t.Context(), "ip", "-br", "link", "show", "eth0"))
 				args = append(args, "-o", "source="+strings.Fields(mac)[2])
@@ -530,8 +530,8 @@ func TestLANReach(t *testing.T) {
 					return err
 				})
 			}
-			l.holds(t, r, args, names...)
+			l.checkReach(t, r, args, names...)
 		})
 	}
-	t.Run("nothing-left", func(t *testing.T) { l.leaves(t) })
+	t.Run("nothing-left", func(t *testing.T) { l.cleanUp(t) })
 }

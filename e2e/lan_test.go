@@ -25,25 +25,25 @@ func TestLAN(t *testing.T) {
 	before := snapshots(t, l.site)
 	dir := t.TempDir() // shared between the parts
 	var dhcp *dhcpSite
-	var strangers func(*testing.T)
+	var external func(*testing.T)
 	runParts(t, []part{
 		{"host-access", l.hostAccess},
 		{"dhcp", func(t *testing.T) { dhcp = l.dhcp(t, dir) }},
-		{"many-containers", func(t *testing.T) { strangers = l.sixty(t) }},
+		{"many-containers", func(t *testing.T) { external = l.manyContainers(t) }},
 		{"migrate", l.migrate},
 		{"refusals", l.refusals},
 		{"faults", l.faults},
-		{"dhcp-renewal", func(t *testing.T) { dhcp.kept(t) }},
-		{"external-devices-gone", func(t *testing.T) { strangers(t) }},
+		{"dhcp-renewal", func(t *testing.T) { dhcp.renewAndRelease(t) }},
+		{"external-devices-gone", func(t *testing.T) { external(t) }},
 		{"nothing-left", func(t *testing.T) { nothingLeft(t, l.site, before) }},
 	})
 }
 
 // An execFunc runs a command on a host, on a station or in a container.
-type asked func(ctx context.Context, args ...string) (string, error)
+type execFunc func(ctx context.Context, args ...string) (string, error)
 
 // reaches pings each address once.
-func (from asked) reaches(t *testing.T, addrs ...string) error {
+func (from execFunc) reaches(t *testing.T, addrs ...string) error {
 	script := `for a; do ping -c 1 -W 1 "$a" >/dev/null 2>&1 || { echo "$a is not reached"; exit 1; }; done`
 	out, err := from(t.Context(), append([]string{"sh", "-c", script, "sh"}, addrs...)...)
 	if err != nil {
@@ -53,12 +53,14 @@ func (from asked) reaches(t *testing.T, addrs ...string) error {
 }
 
 // status waits until the output of isthmus status on a host contains all the words.
-func (l *lan) status(t *testing.T, h *lab.Host, words ...string) { says(t, h, true, words) }
+func (l *lan) status(t *testing.T, h *lab.Host, words ...string) { awaitStatusText(t, h, true, words) }
 
 // statusWithout waits until the output of isthmus status contains none of the words.
-func (l *lan) statusWithout(t *testing.T, h *lab.Host, words ...string) { says(t, h, false, words) }
+func (l *lan) statusWithout(t *testing.T, h *lab.Host, words ...string) {
+	awaitStatusText(t, h, false, words)
+}
 
-func says(t *testing.T, h *lab.Host, want bool, words []string) {
+func awaitStatusText(t *testing.T, h *lab.Host, want bool, words []string) {
 	t.Helper()
 	eventually(t, 15*time.Second, func() error {
 		out, err := isthmus(t.Context(), h, "status")
@@ -76,7 +78,7 @@ func says(t *testing.T, h *lab.Host, want bool, words []string) {
 func (l *lan) hostAccess(t *testing.T) {
 	before := snapshots(t, l.site)
 	own := func(h *lab.Host) string {
-		return normal(lab.Must(t)(h.Exec(t.Context(), "ip", "-o", "address", "show", "eth0")))
+		return normalizeAddrs(lab.Must(t)(h.Exec(t.Context(), "ip", "-o", "address", "show", "eth0")))
 	}
 	was := own(l.Host(1))
 	l.createNetwork(t, "near", slices.Concat(lanArgs, []string{"-o", "mode=macvlan", "-o", "parent=eth0", "-o", "host_access=on"}))
@@ -86,7 +88,7 @@ func (l *lan) hostAccess(t *testing.T) {
 	mine := l.hostAddrs(t, h)
 	for _, try := range []struct {
 		what string
-		from asked
+		from execFunc
 		to   []string
 	}{
 		{"host to its own containers", h.Exec, []string{a.ip4, a.ip6, b.ip4, b.ip6}},
@@ -159,13 +161,13 @@ func forget(t *testing.T, subnet string, hosts ...*lab.Host) {
 
 // manyContainers starts sixty containers on three hosts. They must get distinct addresses, and no address that an
 // external device is using. It returns a check to run a minute later.
-func (l *lan) sixty(t *testing.T) func(t *testing.T) {
+func (l *lan) manyContainers(t *testing.T) func(t *testing.T) {
 	const on = 20
 	var taken []netip.Prefix
 	for i := range 15 { // spread out so that every block contains some
 		taken = append(taken, netip.PrefixFrom(netip.AddrFrom4([4]byte{10, 99, 0, byte(131 + 8*i)}), 24))
 	}
-	strangers, err := l.Station(t.Context(), "strangers", taken...)
+	external, err := l.Station(t.Context(), "strangers", taken...)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -173,7 +175,7 @@ func (l *lan) sixty(t *testing.T) func(t *testing.T) {
 		return slices.ContainsFunc(taken, func(p netip.Prefix) bool { return p.Addr().String() == a })
 	}
 	l.createNetwork(t, "sixty", []string{"--subnet", lanSubnet4, "--gateway", router4, "--ip-range", "10.99.0.128/25", "-o", "mode=macvlan", "-o", "parent=eth0"})
-	begun := time.Now()
+	started := time.Now()
 	var mu sync.Mutex // guards boxes
 	var boxes []*box
 	each(t, l.Hosts(), func(h *lab.Host) error {
@@ -203,11 +205,11 @@ func (l *lan) sixty(t *testing.T) func(t *testing.T) {
 		wait.Wait()
 		return failed
 	})
-	t.Logf("%d containers started in %s", len(boxes), time.Since(begun).Round(100*time.Millisecond))
+	t.Logf("%d containers started in %s", len(boxes), time.Since(started).Round(100*time.Millisecond))
 	if len(boxes) != on*len(l.Hosts()) {
 		t.Fatalf("%d containers, want %d", len(boxes), on*len(l.Hosts()))
 	}
-	distinct(t, boxes)
+	wantDistinctAddrs(t, boxes)
 	for _, b := range boxes {
 		if a, err := netip.ParseAddr(b.ip4); err != nil || !netip.MustParsePrefix("10.99.0.128/25").Contains(a) || isTaken(b.ip4) {
 			t.Errorf("%s on %s has %q, which an external device uses or which is outside the range", b.name, b.host.Name, b.ip4)
@@ -238,7 +240,7 @@ func (l *lan) sixty(t *testing.T) func(t *testing.T) {
 	h.Docker(t.Context(), "rm", "-f", "instead")
 	each(t, l.Hosts(), func(h *lab.Host) error { return removeAll(t.Context(), h, "sixty") })
 
-	if err := strangers.Remove(t.Context()); err != nil {
+	if err := external.Remove(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	gone := time.Now()
@@ -246,7 +248,7 @@ func (l *lan) sixty(t *testing.T) func(t *testing.T) {
 	if b.ip4 != known {
 		t.Errorf("--ip %s gave %s", known, b.ip4)
 	}
-	if err := asked(l.machine.Exec).reaches(t, known); err != nil {
+	if err := execFunc(l.machine.Exec).reaches(t, known); err != nil {
 		t.Error(err)
 	}
 	removeBoxes(t, b)
@@ -291,9 +293,9 @@ func (l *lan) refusals(t *testing.T) {
 		}
 	}
 	for _, c := range []struct {
-		name string
-		do   func() error
-		says []string
+		name  string
+		do    func() error
+		wants []string
 	}{
 		{"kernel-lacks-ipvlan", create("-o", "mode=ipvlan", "-o", "parent=free0"), []string{"ipvlan", "modprobe ipvlan"}},
 		{"kernel-lacks-vlans", create("-o", "mode=macvlan", "-o", "parent=eth0.50"), []string{"vlan", "modprobe 8021q"}},
@@ -316,7 +318,7 @@ func (l *lan) refusals(t *testing.T) {
 			if err == nil {
 				t.Fatal("accepted")
 			}
-			for _, word := range c.says {
+			for _, word := range c.wants {
 				if !strings.Contains(err.Error(), word) {
 					t.Errorf("the error does not name %q: %v", word, err)
 				}
@@ -368,7 +370,7 @@ func (l *lan) migrate(t *testing.T) {
 	const subnet = "192.168.7.0/24"
 	lines := [][]string{commandsIn(t, "../docs/migrate.md", "on host1:"), commandsIn(t, "../docs/migrate.md", "on host2:")}
 	for _, of := range lines {
-		of0, of1 := slices.ContainsFunc(of[:1], dockers), slices.ContainsFunc(of[1:], dockers)
+		of0, of1 := slices.ContainsFunc(of[:1], usesDockerMacvlan), slices.ContainsFunc(of[1:], usesDockerMacvlan)
 		if len(of) != 2 || !of0 || of1 {
 			t.Fatalf("lines of the page are %q, want Docker's and isthmus'", of)
 		}
@@ -389,10 +391,10 @@ func (l *lan) migrate(t *testing.T) {
 	works := func() {
 		t.Helper()
 		eventually(t, 10*time.Second, func() error {
-			if err := asked(boxes[0].exec).reaches(t, boxes[1].ip4); err != nil {
+			if err := execFunc(boxes[0].exec).reaches(t, boxes[1].ip4); err != nil {
 				return err
 			}
-			return asked(boxes[1].exec).reaches(t, boxes[0].ip4)
+			return execFunc(boxes[1].exec).reaches(t, boxes[0].ip4)
 		})
 	}
 	create(0, 0)
@@ -411,4 +413,4 @@ func (l *lan) migrate(t *testing.T) {
 	forget(t, subnet, hosts...)
 }
 
-func dockers(line string) bool { return strings.Contains(line, "-d macvlan ") }
+func usesDockerMacvlan(line string) bool { return strings.Contains(line, "-d macvlan ") }

@@ -65,14 +65,14 @@ func TestMachineFallback(t *testing.T) {
 			// else.
 			only := func(echo, to string, header int) {
 				t.Helper()
-				seen := recorded(t, a.host, func() {
+				seen := capturePackets(t, a.host, func() {
 					a.must(t, "ping", "-c", "3", "-i", "0.2", "-W", "4", "-s", strconv.Itoa(f.mtu-header-8), to)
 				}, echo, "udp port 8475 or host "+to)
 				if len(seen[0]) != 6 || len(seen[1]) != 0 {
 					t.Errorf("%d packets in a tunnel of %s and %d others, want 6 and 0: %v", len(seen[0]), f.kind, len(seen[1]), seen)
 				}
 			}
-			r.moved(t, network, f.kind, func() {
+			r.moveAndReturn(t, network, f.kind, func() {
 				only(f.echo, b.ip4, 20)
 				if f.echo6 != "" {
 					only(f.echo6, b.ip6, 40)
@@ -87,10 +87,10 @@ func TestMachineFallback(t *testing.T) {
 			// Dropping ICMP forces the fallback to the tunnel, whose packets are also dropped.
 			lab.Must(t)(r.Host(1).Exec(t.Context(), "nft", "add table ip closed; add chain ip closed input { type filter hook input priority 0; }; "+
 				"add rule ip closed input ip protocol { 1, "+f.number+" } drop"))
-			says := []string{strings.ToUpper(f.kind) + " packets of", "let IP protocol " + f.number + " "}
-			r.accuse(t, true, says...)
+			wants := []string{strings.ToUpper(f.kind) + " packets of", "let IP protocol " + f.number + " "}
+			r.awaitPathProblem(t, true, wants...)
 			lab.Must(t)(r.Host(1).Exec(t.Context(), "nft", "delete table ip closed"))
-			r.accuse(t, false, says...)
+			r.awaitPathProblem(t, false, wants...)
 			r.remove(t)
 		})
 	}
@@ -104,62 +104,62 @@ func TestMachineFallback(t *testing.T) {
 
 // ipvlanReach follows the kernel's Documentation/networking/ipvlan.rst, which does not cover the host or hairpin
 // switches. docs/lan.md states that a host does not reach the containers on its own interface.
-var ipvlanReach = []reach{
+var ipvlanReach = []reachSpec{
 	// 4.1: "packets are switched and queued to the master device to send out. In
 	// this mode the slaves will RX/TX multicast and broadcast." 5.1: "slaves can
 	// cross-talk among themselves".
-	{of: "l2 bridge",
+	{mode: "l2 bridge",
 		straight: "+ + + + - + + + +",
 		hairpin:  "+ + + + ? + + + +"},
 	// 5.2: "port won't allow cross communication between slaves". The kernel enforces this only for unicast.
-	{of: "l2 private",
+	{mode: "l2 private",
 		straight: "- + + + - ! + + +",
 		hairpin:  "- + + + ? ! + + +"},
 	// 5.3: "port will offload switching functionality to the external entity as described in 802.1Qbg". The kernel does
 	// this only for unicast.
-	{of: "l2 vepa",
+	{mode: "l2 vepa",
 		straight: "- + + + - ! + + +",
 		hairpin:  "+ + + + ? + + + +"},
 	// 4.2: "routing from that instance [of the master] will be used before packets are queued on the outbound device.
 	// In this mode the slaves will not receive nor can send multicast / broadcast traffic." In this test, external
 	// devices have routes to the containers, as docs/lan.md requires.
-	{of: "l3 bridge", straight: "+ + + + - - - - -"},
+	{mode: "l3 bridge", straight: "+ + + + - - - - -"},
 	// 4.3: "very similar to the L3 mode except that iptables (conn-tracking) works".
-	{of: "l3s bridge", straight: "+ + + + - - - - -"},
+	{mode: "l3s bridge", straight: "+ + + + - - - - -"},
 }
 
 // TestMachineLAN tests the LAN features that need a stock kernel: all ipvlan modes and flags, VLANs, and networks
 // without a parent. Reachability must match the documentation of each mode.
 func TestMachineLAN(t *testing.T) {
 	l := newLAN(t, 4*time.Second, 250*time.Millisecond)
-	l.stays(t)
-	t.Run("isolated", func(t *testing.T) { l.bySwitch(t, isolatedReach, l.company(l.isolated)) })
+	l.startShared(t)
+	t.Run("isolated", func(t *testing.T) { l.bySwitch(t, isolatedReach, l.group(l.isolated)) })
 	for _, r := range ipvlanReach {
-		t.Run("ipvlan-"+strings.ReplaceAll(r.of, " ", "-"), func(t *testing.T) {
-			mode, flag, _ := strings.Cut(r.of, " ")
+		t.Run("ipvlan-"+strings.ReplaceAll(r.mode, " ", "-"), func(t *testing.T) {
+			mode, flag, _ := strings.Cut(r.mode, " ")
 			args := []string{"-o", "mode=ipvlan", "-o", "parent=eth0", "-o", "ipvlan_mode=" + mode, "-o", "ipvlan_flag=" + flag}
 			if mode == "l2" {
-				l.holds(t, r, args, "A", "B", "C")
+				l.checkReach(t, r, args, "A", "B", "C")
 			} else {
 				l.routed(t, r, args)
 			}
 		})
 	}
 	t.Run("vlans", func(t *testing.T) { l.vlans(t) })
-	t.Run("nothing-left", func(t *testing.T) { l.leaves(t) })
+	t.Run("nothing-left", func(t *testing.T) { l.cleanUp(t) })
 }
 
 // routed is like checkReach for a network whose containers are routed by their hosts. Cluster hosts learn the routes
 // automatically; the external device and the router get static routes.
-func (l *lan) routed(t *testing.T, r reach, args []string) {
-	network := "reach-" + strings.ReplaceAll(r.of, " ", "-")
-	l.visit(t, network, append(args, "--subnet", routedSubnet), []string{"A", "B", "C"}, []string{routedSubnet}, func(boxes map[string]*box) {
+func (l *lan) routed(t *testing.T, r reachSpec, args []string) {
+	network := "reach-" + strings.ReplaceAll(r.mode, " ", "-")
+	l.withNetwork(t, network, append(args, "--subnet", routedSubnet), []string{"A", "B", "C"}, []string{routedSubnet}, func(boxes map[string]*box) {
 		for _, b := range boxes {
 			for _, s := range []*lab.Station{l.machine, l.router} {
 				lab.Must(t)(s.Exec(t.Context(), "ip", "route", "replace", b.ip4, "via", b.host.IP().String()))
 			}
 		}
-		l.bySwitch(t, r, l.company(boxes))
+		l.bySwitch(t, r, l.group(boxes))
 	})
 }
 
@@ -169,7 +169,7 @@ func (l *lan) vlans(t *testing.T) {
 	stations := map[string]*lab.Station{"machine": l.machine, "outsider": l.router, "mate": mate}
 	for _, v := range []struct {
 		name, parent, elsewhere, subnet4, subnet6 string
-		reach                                     reach
+		reach                                     reachSpec
 		args, boxes                               []string
 	}{
 		{"tag", "eth0.50", "eth0.60", "10.98.50.0/24", "fd98:50::/64",
@@ -187,17 +187,17 @@ func (l *lan) vlans(t *testing.T) {
 			}
 			args := slices.Concat(v.args, []string{"-o", "parent=" + v.parent,
 				"--subnet", v.subnet4, "--gateway", address(v.subnet4, 90), "--ipv6", "--subnet", v.subnet6, "--gateway", address(v.subnet6, 90)})
-			l.visit(t, v.name, args, v.boxes, []string{v.subnet4, v.subnet6}, func(boxes map[string]*box) {
+			l.withNetwork(t, v.name, args, v.boxes, []string{v.subnet4, v.subnet6}, func(boxes map[string]*box) {
 				c := l.containers(boxes)
 				for i, name := range []string{"machine", "outsider", "mate"} {
-					g := guest{name: name, dev: v.parent, ip4: address(v.subnet4, byte(90+i)), ip6: address(v.subnet6, byte(90+i)), command: stations[name].Command}
+					g := participant{name: name, dev: v.parent, ip4: address(v.subnet4, byte(90+i)), ip6: address(v.subnet6, byte(90+i)), command: stations[name].Command}
 					if name != "machine" {
 						g.dev = v.elsewhere
 					}
 					g.tag(t, stations[name])
-					c.guests = append(c.guests, g)
+					c.participants = append(c.participants, g)
 				}
-				c.holds(t, v.reach.straight)
+				c.check(t, v.reach.straight)
 			})
 		})
 	}
@@ -205,7 +205,7 @@ func (l *lan) vlans(t *testing.T) {
 
 // tag creates the participant's VLAN interface if it is missing, with one tag for each number in its name, and adds the
 // participant's addresses.
-func (g guest) tag(t *testing.T, s *lab.Station) {
+func (g participant) tag(t *testing.T, s *lab.Station) {
 	t.Helper()
 	script := []string{"ip link set eth0 up"}
 	parts := strings.Split(g.dev, ".")
@@ -229,7 +229,7 @@ func TestMachineBGP(t *testing.T) {
 }
 
 func (f fabric) ipvlan(t *testing.T) {
-	r := f.raise(t)
+	r := f.setUp(t)
 	near, far, six := netip.MustParsePrefix("198.51.100.1/24"), netip.MustParsePrefix("198.51.100.2/24"), ""
 	if f.family == "-6" {
 		near, far, six = netip.MustParsePrefix("fd51::1/64"), netip.MustParsePrefix("fd51::2/64"), " --ipv6 --subnet fd60::/64"
@@ -246,14 +246,14 @@ func (f fabric) ipvlan(t *testing.T) {
 	}
 	create := func(mode string) (a, b *box) {
 		r.create(t, mode, "--subnet 10.60.0.0/16"+six+" -o mode=ipvlan -o parent=eth0 -o bgp=on -o ipvlan_mode="+mode)
-		r.learnt(t, 2)
+		r.awaitRoutes(t, 2)
 		return r.boxes[mode][0], r.boxes[mode][1]
 	}
 	// meet checks that the containers and the external device reach each other, and that status agrees.
 	meet := func(a, b *box) {
 		t.Helper()
 		for _, way := range []struct {
-			from asked
+			from execFunc
 			to   string
 		}{
 			{a.exec, f.address(b)}, {b.exec, f.address(a)}, {a.exec, far.Addr().String()}, {b.exec, far.Addr().String()},
@@ -272,10 +272,10 @@ func (f fabric) ipvlan(t *testing.T) {
 	a, b := create("l3s")
 	meet(a, b)
 	r.remove(t)
-	r.learnt(t, 0)
+	r.awaitRoutes(t, 0)
 	a, b = create("l3")
 	meet(a, b)
-	r.part(t)
+	r.moveBehindRouter(t)
 	meet(a, b)
 	a.must(t, "box", "tcp", f.address(b), "--size", "1000000")
 	if out := must(a.host.Exec(t.Context(), "ip", f.family, "route", "show", "proto", "105")); !strings.Contains(out, " via "+f.at.Addr().String()+" ") {
@@ -285,8 +285,8 @@ func (f fabric) ipvlan(t *testing.T) {
 	// The route to a released block is withdrawn.
 	removeBoxes(t, b)
 	r.removeNetwork(t, "l3", b.host)
-	r.learnt(t, 1)
-	if err := asked(r.machine.Exec).reaches(t, f.address(a)); err != nil {
+	r.awaitRoutes(t, 1)
+	if err := execFunc(r.machine.Exec).reaches(t, f.address(a)); err != nil {
 		t.Error(fmt.Errorf("after another host removed the network: %w", err))
 	}
 }
@@ -302,17 +302,17 @@ func TestMachineClock(t *testing.T) {
 	boxes := s.oneOnEach(t, "app")
 	for _, jump := range []time.Duration{time.Hour, -3 * time.Hour, 400 * 24 * time.Hour} {
 		t.Run(jump.String(), func(t *testing.T) {
-			begun := time.Now()
+			started := time.Now()
 			set := func(at time.Time) {
 				if err := unix.Settimeofday(&unix.Timeval{Sec: at.Unix()}); err != nil {
 					t.Fatal(err)
 				}
 			}
-			set(begun.Add(jump))
-			defer func() { set(begun.Round(0).Add(time.Since(begun))) }() // time.Since uses the monotonic clock
+			set(started.Add(jump))
+			defer func() { set(started.Round(0).Add(time.Since(started))) }() // time.Since uses the monotonic clock
 			late := run(t, s.Host(2), "late", "app")
 			for _, to := range []*box{boxes[1], late} {
-				eventually(t, 30*time.Second, func() error { return asked(boxes[0].exec).reaches(t, to.ip4) })
+				eventually(t, 30*time.Second, func() error { return execFunc(boxes[0].exec).reaches(t, to.ip4) })
 			}
 			removeBoxes(t, late)
 			eventually(t, time.Minute, func() error {
@@ -357,18 +357,18 @@ func (l *lan) vlanDevice(t *testing.T) {
 		if err := a.inspect(t.Context()); err != nil || a.ip4 == "" {
 			return fmt.Errorf("%s is not up: %v", a.name, err)
 		}
-		return asked(c.exec).reaches(t, a.ip4)
+		return execFunc(c.exec).reaches(t, a.ip4)
 	}
-	eventually(t, mendTime, works)
+	eventually(t, repairTime, works)
 	lab.Must(t)(one.Exec(t.Context(), "ip", "link", "del", "eth0.50"))
-	took := eventually(t, mendTime, works)
+	took := eventually(t, repairTime, works)
 	t.Logf("eth0.50 deleted: works again after %s", took.Round(10*time.Millisecond))
-	begun := time.Now()
+	started := time.Now()
 	if err := one.Reboot(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	t.Logf("the engine answers %s after the reboot began", time.Since(begun).Round(10*time.Millisecond))
-	took = eventually(t, mendTime, works)
+	t.Logf("the engine answers %s after the reboot began", time.Since(started).Round(10*time.Millisecond))
+	took = eventually(t, repairTime, works)
 	t.Logf("rebooted: works again %s after that", took.Round(10*time.Millisecond))
 
 	lab.Must(t)(one.Exec(t.Context(), "sh", "-ec", "ip link add link eth0 name eth0.60 type vlan id 60; ip link set eth0.60 up"))
@@ -377,7 +377,7 @@ func (l *lan) vlanDevice(t *testing.T) {
 	forget(t, users, one)
 	l.drop(t, "tagged", boxes, subnet)
 	for _, h := range l.Hosts() {
-		eventually(t, mendTime, func() error {
+		eventually(t, repairTime, func() error {
 			if left := devices(t, h, "eth0.50"); left != "" {
 				return fmt.Errorf("%s still has %s after its last network", h.Name, left)
 			}
@@ -415,7 +415,7 @@ func (l *lan) ipvlanParent(t *testing.T) {
 	}
 	one.Docker(t.Context(), "rm", "-f", "mac")
 	for what, try := range map[string]struct {
-		from asked
+		from execFunc
 		to   []string
 	}{
 		"host to its own container":     {one.Exec, []string{a.ip4}},
@@ -423,7 +423,7 @@ func (l *lan) ipvlanParent(t *testing.T) {
 		"host to a container elsewhere": {one.Exec, []string{c.ip4}},
 		"machine":                       {l.machine.Exec, []string{a.ip4, c.ip4, one.IP().String()}},
 	} {
-		eventually(t, mendTime, func() error {
+		eventually(t, repairTime, func() error {
 			if err := try.from.reaches(t, try.to...); err != nil {
 				return fmt.Errorf("%s: %w", what, err)
 			}
@@ -434,6 +434,6 @@ func (l *lan) ipvlanParent(t *testing.T) {
 
 // TestMachineMTU repeats TestMTU for features that need a stock kernel: kernel WireGuard and ipvlan.
 func TestMachineMTU(t *testing.T) {
-	ipvlan := []sortOfNetwork{{name: "ipvlan", options: "-o mode=ipvlan -o parent=eth0", six: 1280, lan: true}}
-	transfer(t, lab.Config{Hosts: 2}, slices.Concat(sortsEncrypted, ipvlan), usualWidths)
+	ipvlan := []mtuNetwork{{name: "ipvlan", options: "-o mode=ipvlan -o parent=eth0", minIPv6MTU: 1280, lan: true}}
+	transfer(t, lab.Config{Hosts: 2}, slices.Concat(encryptedNetworks, ipvlan), usualMTUSetups)
 }

@@ -22,7 +22,7 @@ func TestPluginMounts(t *testing.T) {
 	if err := os.CopyFS(old, os.DirFS(pluginDir(t))); err != nil {
 		t.Fatal(err)
 	}
-	if err := os.WriteFile(filepath.Join(old, "config.json"), []byte(must(on(t, "git", "show", "ab21344:plugin/config.json"))), 0o644); err != nil {
+	if err := os.WriteFile(filepath.Join(old, "config.json"), []byte(must(runLocal(t, "git", "show", "ab21344:plugin/config.json"))), 0o644); err != nil {
 		t.Fatal(err)
 	}
 	s.ref = must(s.PushPluginAs(t.Context(), old, "isthmus:old"))
@@ -33,7 +33,7 @@ func TestPluginMounts(t *testing.T) {
 	}
 	healthy := func(t *testing.T) {
 		eventually(t, 30*time.Second, func() error {
-			found, err := wrongOn(t.Context(), h, "status")
+			found, err := problemsOn(t.Context(), h, "status")
 			if err == nil && len(found) > 0 {
 				err = fmt.Errorf("problems: %+v", found)
 			}
@@ -78,8 +78,8 @@ func TestPluginMounts(t *testing.T) {
 		{"link-out-of-etc", func(t *testing.T) {
 			sh(t, h, "cp -a /etc/secrets /srv/; ln -sfn /srv/secrets /etc/current")
 			set(t, "FORWARD=on")
-			lists(t, h, problem.FileOutside, "/srv/secrets/key", "key.source")
-			if p, err := listed(t.Context(), h, problem.FileGone); err == nil {
+			awaitProblem(t, h, problem.FileOutside, "/srv/secrets/key", "key.source")
+			if p, err := findProblem(t.Context(), h, problem.FileGone); err == nil {
 				t.Errorf("the file exists, but: %s", p)
 			}
 			set(t, "KEY_FILE= key.source=/etc/current/key")

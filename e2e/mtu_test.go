@@ -15,49 +15,49 @@ import (
 )
 
 // An mtuNetwork is a network configuration in which large transfers are tested.
-type sortOfNetwork struct {
+type mtuNetwork struct {
 	name, options string
-	six           int  // smallest MTU of an IPv4 underlay that allows IPv6 in the network
+	minIPv6MTU    int  // smallest MTU of an IPv4 underlay that allows IPv6 in the network
 	tunnel, lan   bool // tunnel: an IPv6 underlay needs 20 bytes more; lan: paths are not probed
 }
 
-func (n sortOfNetwork) overlay() bool { return !strings.Contains(n.options, "mode=") }
+func (n mtuNetwork) overlay() bool { return !strings.Contains(n.options, "mode=") }
 
 var (
-	sortsInTheClear = []sortOfNetwork{
-		{name: "vxlan", six: 1330, tunnel: true},
-		{name: "bridged", options: "-o attach=bridge", six: 1330, tunnel: true},
-		{name: "host-gw", options: "-o mode=host-gw", six: 1330, tunnel: true},
-		{name: "routed", options: "-o mode=routed", six: 1280},
-		{name: "macvlan", options: "-o mode=macvlan -o parent=eth0", six: 1280, lan: true},
-		{name: "macvlan-small", options: "-o mode=macvlan -o parent=eth0 -o mtu=1280", six: 1280},
+	unencryptedNetworks = []mtuNetwork{
+		{name: "vxlan", minIPv6MTU: 1330, tunnel: true},
+		{name: "bridged", options: "-o attach=bridge", minIPv6MTU: 1330, tunnel: true},
+		{name: "host-gw", options: "-o mode=host-gw", minIPv6MTU: 1330, tunnel: true},
+		{name: "routed", options: "-o mode=routed", minIPv6MTU: 1280},
+		{name: "macvlan", options: "-o mode=macvlan -o parent=eth0", minIPv6MTU: 1280, lan: true},
+		{name: "macvlan-small", options: "-o mode=macvlan -o parent=eth0 -o mtu=1280", minIPv6MTU: 1280},
 	}
-	sortsEncrypted = []sortOfNetwork{
-		{name: "vxlan-wg", options: "-o encrypt=wireguard", six: 1410, tunnel: true},
-		{name: "host-gw-wg", options: "-o encrypt=wireguard -o mode=host-gw", six: 1340, tunnel: true},
-		{name: "routed-wg", options: "-o encrypt=wireguard -o mode=routed", six: 1340, tunnel: true},
+	encryptedNetworks = []mtuNetwork{
+		{name: "vxlan-wg", options: "-o encrypt=wireguard", minIPv6MTU: 1410, tunnel: true},
+		{name: "host-gw-wg", options: "-o encrypt=wireguard -o mode=host-gw", minIPv6MTU: 1340, tunnel: true},
+		{name: "routed-wg", options: "-o encrypt=wireguard -o mode=routed", minIPv6MTU: 1340, tunnel: true},
 	}
 )
 
 // An mtuSetup describes the MTUs between two hosts, in bytes.
-type width struct {
+type mtuSetup struct {
 	link   int
 	other  int // interface MTU of the second host, if it is lower
 	route  int // MTU of the routes between the hosts
 	silent int // the switch silently drops larger packets
 }
 
-func (w width) String() string {
+func (w mtuSetup) String() string {
 	text := fmt.Sprintf("link-%d-other-%d-route-%d-silent-%d", w.link, w.other, w.route, w.silent)
 	return strings.NewReplacer("-other-0", "", "-route-0", "", "-silent-0", "").Replace(text)
 }
 
-func (w width) least() int {
+func (w mtuSetup) least() int {
 	return slices.Min(slices.DeleteFunc([]int{w.link, w.other, w.route, w.silent}, func(n int) bool { return n == 0 }))
 }
 
 // usualMTUSetups has two rounds: MTUs that are too low for IPv6 in the networks, and MTUs that allow it.
-var usualWidths = [][]width{
+var usualMTUSetups = [][]mtuSetup{
 	{{link: 1280}, {link: 1340}, {link: 1500, silent: 1280}},
 	{{link: 1500, silent: 1430}, {link: 1450}, {link: 1460}, {link: 1492}, {link: 9001}, {link: 1500, other: 1450}, {link: 1500, route: 1400}},
 }
@@ -65,44 +65,44 @@ var usualWidths = [][]width{
 // transfers is a site with two hosts, each with a container in every mtuNetwork.
 type transfers struct {
 	*site
-	sorts []sortOfNetwork
-	boxes map[string][]*box
-	made  int // number of networks created so far
+	networks []mtuNetwork
+	boxes    map[string][]*box
+	made     int // number of networks created so far
 }
 
 // TestMTU checks that 3 MB transfers succeed in both directions in every kind of network, for various interface and
 // path MTUs that are set before or after the network is created.
 func TestMTU(t *testing.T) {
 	t.Parallel()
-	all := slices.Concat(usualWidths[0], usualWidths[1], []width{{link: 1500}, {link: 1500, silent: 1400}, {link: 9001, silent: 1500}, {link: 1500, route: 1400, silent: 1400}})
-	long := [][]width{append([]width{{link: 1500}}, all...)}
+	all := slices.Concat(usualMTUSetups[0], usualMTUSetups[1], []mtuSetup{{link: 1500}, {link: 1500, silent: 1400}, {link: 9001, silent: 1500}, {link: 1500, route: 1400, silent: 1400}})
+	long := [][]mtuSetup{append([]mtuSetup{{link: 1500}}, all...)}
 	for _, w := range all {
-		long = append(long, []width{w})
+		long = append(long, []mtuSetup{w})
 	}
-	transfer(t, lab.Config{Hosts: 2}, slices.Concat(sortsInTheClear, sortsEncrypted), atLength(usualWidths, long))
+	transfer(t, lab.Config{Hosts: 2}, slices.Concat(unencryptedNetworks, encryptedNetworks), shortOrLong(usualMTUSetups, long))
 }
 
 // TestMTUOverIPv6 repeats TestMTU on an IPv6-only underlay.
 func TestMTUOverIPv6(t *testing.T) {
 	t.Parallel()
-	transfer(t, lab.Config{Hosts: 2, IPv6Underlay: true}, slices.Concat(sortsInTheClear[:1], sortsEncrypted[:2]),
-		[][]width{{{link: 1280}, {link: 1492}, {link: 1500, route: 1400}, {link: 1500, silent: 1380}}})
+	transfer(t, lab.Config{Hosts: 2, IPv6Underlay: true}, slices.Concat(unencryptedNetworks[:1], encryptedNetworks[:2]),
+		[][]mtuSetup{{{link: 1280}, {link: 1492}, {link: 1500, route: 1400}, {link: 1500, silent: 1380}}})
 }
 
 // transfer creates the networks with the first setup of each round, and keeps them for the remaining setups of that
 // round.
-func transfer(t *testing.T, c lab.Config, sorts []sortOfNetwork, rounds [][]width) {
-	x := &transfers{site: newSite(t, c), sorts: sorts, boxes: map[string][]*box{}}
+func transfer(t *testing.T, c lab.Config, networks []mtuNetwork, rounds [][]mtuSetup) {
+	x := &transfers{site: newSite(t, c), networks: networks, boxes: map[string][]*box{}}
 	(&routes{site: x.site}).forwardIPv6(t)
 	var parts []part
 	for _, round := range rounds {
 		for i, w := range round {
 			parts = append(parts, part{map[bool]string{true: "created-at-", false: "then-"}[i == 0] + w.String(), func(t *testing.T) {
-				x.become(t, w)
+				x.apply(t, w)
 				if i == 0 {
-					x.renew(t, w)
+					x.recreateNetworks(t, w)
 				}
-				x.arrive(t, w)
+				x.checkTransfers(t, w)
 			}})
 		}
 	}
@@ -110,7 +110,7 @@ func transfer(t *testing.T, c lab.Config, sorts []sortOfNetwork, rounds [][]widt
 }
 
 // apply sets the interface and path MTUs, and waits until the hosts have noticed the new interface MTU.
-func (x *transfers) become(t *testing.T, w width) {
+func (x *transfers) apply(t *testing.T, w mtuSetup) {
 	t.Helper()
 	if err := x.Heal(); err != nil {
 		t.Fatal(err)
@@ -143,28 +143,28 @@ func (x *transfers) become(t *testing.T, w width) {
 	}
 }
 
-func (x *transfers) forIPv6(n sortOfNetwork) int {
+func (x *transfers) ipv6MTU(n mtuNetwork) int {
 	if n.tunnel && x.Host(1).IP().Is6() {
-		return n.six + 20
+		return n.minIPv6MTU + 20
 	}
-	return n.six
+	return n.minIPv6MTU
 }
 
 // recreateNetworks recreates the networks. They include IPv6 unless the MTU is too low, in which case it checks the
 // error.
-func (x *transfers) renew(t *testing.T, w width) {
+func (x *transfers) recreateNetworks(t *testing.T, w mtuSetup) {
 	t.Helper()
-	for _, n := range x.sorts {
+	for _, n := range x.networks {
 		if old := x.boxes[n.name]; old != nil {
 			removeBoxes(t, old...)
 			x.removeNetwork(t, n.name)
 		}
 	}
-	for _, n := range x.sorts {
+	for _, n := range x.networks {
 		x.made++
 		four := fmt.Sprintf("--subnet 10.48.%d.0/24 %s", x.made, n.options)
 		args := strings.Fields(fmt.Sprintf("%s --ipv6 --subnet fd48:%d::/64", four, x.made))
-		if needs := x.forIPv6(n); w.link < needs {
+		if needs := x.ipv6MTU(n); w.link < needs {
 			eventually(t, time.Minute, func() error { // the first network waits for the cluster
 				_, err := createNetwork(t.Context(), x.Host(1), n.name, args...)
 				if err != nil && strings.Contains(err.Error(), "IPv6") && strings.Contains(err.Error(), fmt.Sprint("needs ", needs)) {
@@ -214,19 +214,19 @@ func (s *site) refusedForPath(t *testing.T, options, why string) {
 
 // checkTransfers sends 3 MB in both directions in each network. If the MTU is too low for IPv6 in a network, status
 // must report it.
-func (x *transfers) arrive(t *testing.T, w width) {
+func (x *transfers) checkTransfers(t *testing.T, w mtuSetup) {
 	t.Helper()
 	if x.Host(1).IP().Is4() {
 		w.route = 0 // IPv4 fragments larger packets
 	}
-	x.measured(t, w.least())
-	for _, n := range x.sorts {
+	x.awaitMeasuredMTU(t, w.least())
+	for _, n := range x.networks {
 		from, to := x.boxes[n.name][0], x.boxes[n.name][1]
 		if n.lan && w.silent > 0 {
 			continue // the LAN itself is broken for every device that uses the interface MTU
 		}
 		addrs := strings.Fields(to.ip4 + " " + to.ip6)
-		if to.ip6 != "" && w.least() < x.forIPv6(n) && (n.overlay() || strings.Contains(n.options, "encrypt")) {
+		if to.ip6 != "" && w.least() < x.ipv6MTU(n) && (n.overlay() || strings.Contains(n.options, "encrypt")) {
 			eventually(t, time.Minute, func() error {
 				out, err := isthmus(t.Context(), from.host, "status")
 				if err == nil && !regexp.MustCompile(strings.TrimRight(to.ip4, "0123456789")+`0/24.*IPv6 needs`).MatchString(out) {
@@ -239,7 +239,7 @@ func (x *transfers) arrive(t *testing.T, w width) {
 			}
 		}
 		for _, a := range addrs {
-			if _, err := from.exec(t.Context(), "box", "tcp", "--size", "3000000", "--timeout", patient(20*time.Second).String(), a); err != nil {
+			if _, err := from.exec(t.Context(), "box", "tcp", "--size", "3000000", "--timeout", scaled(20*time.Second).String(), a); err != nil {
 				out, _ := isthmus(t.Context(), from.host, "status")
 				t.Fatalf("%v\n%s", err, out)
 			}
@@ -249,7 +249,7 @@ func (x *transfers) arrive(t *testing.T, w width) {
 
 // awaitMeasuredMTU waits until both hosts have measured the path MTU, so that neither uses a lower value from the
 // previous setup.
-func (x *transfers) measured(t *testing.T, carries int) {
+func (x *transfers) awaitMeasuredMTU(t *testing.T, carries int) {
 	t.Helper()
 	for _, h := range x.Hosts() {
 		eventually(t, 90*time.Second, func() error {
@@ -317,12 +317,12 @@ func TestMTURemedy(t *testing.T) {
 	if err := s.PathMTU(1, 2, 1400); err != nil {
 		t.Fatal(err)
 	}
-	lists(t, s.Host(2), problem.PathNarrow, "host1")
-	if err := heedText(t.Context(), lists(t, s.Host(1), problem.PathNarrow, "host2").Remedy, "ip link set", s.Host(1)); err != nil {
+	awaitProblem(t, s.Host(2), problem.PathNarrow, "host1")
+	if err := runRemedy(t.Context(), awaitProblem(t, s.Host(1), problem.PathNarrow, "host2").Remedy, "ip link set", s.Host(1)); err != nil {
 		t.Fatal(err)
 	}
 	for _, h := range s.Hosts() {
-		says(t, h, true, []string{"All is well."})
+		awaitStatusText(t, h, true, []string{"All is well."})
 	}
-	boxes[0].must(t, "box", "tcp", "--size", "3000000", "--timeout", patient(20*time.Second).String(), boxes[1].ip4)
+	boxes[0].must(t, "box", "tcp", "--size", "3000000", "--timeout", scaled(20*time.Second).String(), boxes[1].ip4)
 }

@@ -18,10 +18,10 @@ import (
 
 // A dnsScenario is a shell script with one command per line. It runs with Docker's own networks on one host and with
 // isthmus networks on another. Containers must get the same results on both.
-type situation struct{ name, script string }
+type dnsScenario struct{ name, script string }
 
 // scenarioCommands defines the shell functions that scenarios use. The output of ask and see is compared.
-const situationCommands = `
+const scenarioCommands = `
 network() { docker network create $network "$@"; } # a Docker bridge or an isthmus network
 run() { name=$1; shift; docker run -d --name $name --hostname $name -v /opt/clients:/clients:ro "$@" lab/box box serve; }
 ask() { docker exec "$@"; } # in a container, until the answer is right
@@ -31,7 +31,7 @@ id() { docker inspect -f '{{slice .Id 0 12}}' $1; }
 inside() { pid=$(docker inspect -f '{{.State.Pid}}' $1); shift; nsenter -t $pid -n "$@"; }
 `
 
-var situations = []situation{
+var dnsScenarios = []dnsScenario{
 	{"one network", `
 network app
 run web --network app --network-alias www --network-alias shop.example.com
@@ -231,7 +231,7 @@ func TestNamesCompare(t *testing.T) {
 		return err
 	})
 	var parts []part
-	for _, c := range situations {
+	for _, c := range dnsScenarios {
 		parts = append(parts, part{c.name, func(t *testing.T) { c.compare(t, s.Host(1), s.Host(2)) }})
 	}
 	runAllParts(t, parts)
@@ -252,7 +252,7 @@ func compileClient(t *testing.T, compiler string) []byte {
 }
 
 // compare runs the script on both hosts at the same time.
-func (c situation) compare(t *testing.T, alone, isthmus *lab.Host) {
+func (c dnsScenario) compare(t *testing.T, alone, isthmus *lab.Host) {
 	defer each(t, []*lab.Host{alone, isthmus}, clearHost)
 	answers := make(chan string, 100)
 	failed := make(chan error, 1)
@@ -271,12 +271,12 @@ func (c situation) compare(t *testing.T, alone, isthmus *lab.Host) {
 		if compared {
 			want = <-answers
 		}
-		for begun := time.Now(); ; {
+		for started := time.Now(); ; {
 			out, err := runLine(t, isthmus, "-d "+driverName+" --ipam-driver "+driverName, line)
 			if err != nil || !compared || out == want {
 				return err
 			}
-			if !strings.HasPrefix(line, "ask ") || time.Since(begun) > patient(nameTime) {
+			if !strings.HasPrefix(line, "ask ") || time.Since(started) > scaled(nameTime) {
 				t.Errorf("%s\n%s\nwith Docker alone:\n%s", line, out, want)
 				return nil
 			}
@@ -291,7 +291,7 @@ func (c situation) compare(t *testing.T, alone, isthmus *lab.Host) {
 }
 
 // run calls do for each line of the script.
-func (c situation) run(do func(line string, compared bool) error) error {
+func (c dnsScenario) run(do func(line string, compared bool) error) error {
 	for line := range strings.Lines(strings.TrimSpace(c.script)) {
 		if line = strings.TrimSpace(line); strings.HasPrefix(line, "#") {
 			continue
@@ -308,7 +308,7 @@ func (c situation) run(do func(line string, compared bool) error) error {
 func runLine(t *testing.T, h *lab.Host, network, line string) (string, error) {
 	const known = `docker inspect -f '{{$c := .}}{{slice .Id 0 12}} {{.Name}} {{range $n, $e := .NetworkSettings.Networks}}
 		{{with $e.IPAddress}}{{.}} {{$c.Name}}@{{$n}} {{end}}{{with $e.GlobalIPv6Address}}{{.}} {{$c.Name}}@{{$n}} {{end}}{{end}}' $(docker ps -aq)`
-	script := fmt.Sprintf("outside=%s network='%s'\n%s", h.IP(), network, situationCommands)
+	script := fmt.Sprintf("outside=%s network='%s'\n%s", h.IP(), network, scenarioCommands)
 	if strings.HasPrefix(line, "ask ") {
 		line += " 2>&1 || echo status $?"
 	}

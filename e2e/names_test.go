@@ -19,17 +19,17 @@ const nameTime = 2 * time.Second
 
 // TestNames checks that containers resolve each other by name across hosts, and that all other names resolve as they do
 // without isthmus. One engine uses user namespace remapping, whose sandboxes reject some rules.
-func TestNames(t *testing.T) { names(t, newSite(t, lab.Config{Hosts: 3, Remapped: 3})) }
+func TestNames(t *testing.T) { serviceDiscovery(t, newSite(t, lab.Config{Hosts: 3, Remapped: 3})) }
 
-func names(t *testing.T, s *site) {
+func serviceDiscovery(t *testing.T, s *site) {
 	s.createNetwork(t, "app", []string{"--subnet", "10.90.0.0/24", "--ipv6", "--subnet", "fd90::/64"})
 	defer s.removeNetwork(t, "app")
 	runParts(t, []part{
-		{"lookup", func(t *testing.T) { find(t, s) }},
+		{"lookup", func(t *testing.T) { lookups(t, s) }},
 		{"order", func(t *testing.T) { nameOrder(t, s) }},
-		{"internal", func(t *testing.T) { internal(t, s) }},
-		{"healthy", func(t *testing.T) { healthy(t, s) }},
-		{"plugin-killed", func(t *testing.T) { pluginEnds(t, s) }},
+		{"internal", func(t *testing.T) { internalNames(t, s) }},
+		{"healthy", func(t *testing.T) { healthFiltering(t, s) }},
+		{"plugin-killed", func(t *testing.T) { pluginKilled(t, s) }},
 		{"plugin-stopped", func(t *testing.T) { pluginStopped(t, s) }},
 		{"changes", func(t *testing.T) { nameChanges(t, s) }},
 		{"live-restore", func(t *testing.T) { liveRestore(t, s) }},
@@ -39,7 +39,7 @@ func names(t *testing.T, s *site) {
 }
 
 // A lookupResult is the answer of the resolver in a container for one name.
-type found struct {
+type lookupResult struct {
 	Name  string
 	Time  time.Time
 	Code  string
@@ -47,7 +47,7 @@ type found struct {
 }
 
 // is returns an error unless the result has exactly these sorted addresses. Without addresses, the name must not exist.
-func (f found) is(addrs []string) error {
+func (f lookupResult) is(addrs []string) error {
 	if !slices.Equal(f.Found, addrs) || (f.Code == "NOERROR") != (len(addrs) > 0) {
 		return fmt.Errorf("%s is %s %v, want %v", f.Name, f.Code, f.Found, addrs)
 	}
@@ -56,12 +56,12 @@ func (f found) is(addrs []string) error {
 
 // awaitLookup waits until a container gets these answers for a name. Without answers, it waits until the name does not
 // exist.
-func (b *box) finds(t *testing.T, name string, answers ...string) {
+func (b *box) awaitLookup(t *testing.T, name string, answers ...string) {
 	t.Helper()
 	slices.Sort(answers)
 	eventually(t, nameTime, func() error {
 		out, err := b.exec(t.Context(), "box", "lookup", name)
-		var f found
+		var f lookupResult
 		if err == nil {
 			err = decode(out, &f)
 		}
@@ -84,11 +84,11 @@ func (b *box) watch(t *testing.T, names ...string) watcher {
 }
 
 // history returns each answer for a name that differed from the previous answer.
-func (w watcher) history(name string) ([]found, error) {
+func (w watcher) history(name string) ([]lookupResult, error) {
 	lines, err := w.lines()
-	var out []found
+	var out []lookupResult
 	for _, line := range lines {
-		var f found
+		var f lookupResult
 		if err := decode(line, &f); err != nil {
 			return nil, err
 		}
@@ -115,7 +115,7 @@ func (w watcher) now(name string, answers ...string) error {
 	return nil
 }
 
-func find(t *testing.T, s *site) {
+func lookups(t *testing.T, s *site) {
 	s.createNetwork(t, "back", []string{"--subnet", "10.91.0.0/24"})
 	host3 := s.Host(3)
 	lab.Must(t)(host3.Docker(t.Context(), "network", "create", "local"))
@@ -130,17 +130,17 @@ func find(t *testing.T, s *site) {
 		lab.Must(t)(host3.Docker(t.Context(), "network", "rm", "local"))
 	}()
 	id := strings.TrimSpace(lab.Must(t)(s.Host(1).Docker(t.Context(), "inspect", "-f", "{{slice .Id 0 12}}", "web1")))
-	asker.finds(t, "web1", one.ip4, one.ip6)
-	asker.finds(t, "web", one.ip4, one.ip6, two.ip4, two.ip6)
-	asker.finds(t, "WEB2.app", two.ip4, two.ip6)
-	asker.finds(t, id, one.ip4, one.ip6)
-	asker.finds(t, two.ip4, "web2.app.")
-	asker.finds(t, two.ip6, "web2.app.")
-	if ofNames(t, asker) == "" {
+	asker.awaitLookup(t, "web1", one.ip4, one.ip6)
+	asker.awaitLookup(t, "web", one.ip4, one.ip6, two.ip4, two.ip6)
+	asker.awaitLookup(t, "WEB2.app", two.ip4, two.ip6)
+	asker.awaitLookup(t, id, one.ip4, one.ip6)
+	asker.awaitLookup(t, two.ip4, "web2.app.")
+	asker.awaitLookup(t, two.ip6, "web2.app.")
+	if resolverObjects(t, asker) == "" {
 		t.Error("the plugin's sockets are not where the manual says")
 	}
-	apart.finds(t, "web1")
-	asker.finds(t, "near")
+	apart.awaitLookup(t, "web1")
+	asker.awaitLookup(t, "near")
 	if out := asker.must(t, "box", "get", "http://web1/"); !strings.HasPrefix(out, "web1 ") {
 		t.Errorf("http://web1/ answers %q", out)
 	}
@@ -150,20 +150,20 @@ func find(t *testing.T, s *site) {
 
 	// Docker resolves a --link alias, even if other containers have the same name.
 	linked := run(t, host3, "linked", "app", "--link", "asker:web")
-	linked.finds(t, "web", asker.ip4, asker.ip6)
-	linked.finds(t, "web2", two.ip4, two.ip6)
+	linked.awaitLookup(t, "web", asker.ip4, asker.ip6)
+	linked.awaitLookup(t, "web2", two.ip4, two.ip6)
 	removeBoxes(t, linked)
 
 	// Names in a Docker bridge network come from Docker's resolver.
 	lab.Must(t)(host3.Docker(t.Context(), "network", "connect", "local", "asker"))
-	asker.finds(t, "near", near.ip4)
-	asker.finds(t, "web1", one.ip4, one.ip6)
+	asker.awaitLookup(t, "near", near.ip4)
+	asker.awaitLookup(t, "web1", one.ip4, one.ip6)
 	// After the container leaves the isthmus network, nothing of isthmus remains in its sandbox.
 	lab.Must(t)(host3.Docker(t.Context(), "network", "disconnect", "app", "asker"))
-	asker.finds(t, "web1")
-	asker.finds(t, "near", near.ip4)
+	asker.awaitLookup(t, "web1")
+	asker.awaitLookup(t, "near", near.ip4)
 	eventually(t, nameTime, func() error {
-		if left := ofNames(t, asker); left != "" {
+		if left := resolverObjects(t, asker); left != "" {
 			return errors.New("left in the container: " + left)
 		}
 		return nil
@@ -188,7 +188,7 @@ func nameOrder(t *testing.T, s *site) {
 		docker(t, host, "network", "rm", "bridge1")
 	}()
 	before := run(t, host, "before", "shared")
-	before.finds(t, "db", theirs.ip4)
+	before.awaitLookup(t, "db", theirs.ip4)
 	removeBoxes(t, before)
 	for network, db := range map[string]*box{"own": ours, "bridge1": near} {
 		docker(t, host, "create", "--name", "web", "--network", "shared", lab.Image, "box", "lookup", "db", "other", "db.shared")
@@ -196,7 +196,7 @@ func nameOrder(t *testing.T, s *site) {
 		for range 5 {
 			var got []string
 			for line := range strings.Lines(docker(t, host, "start", "-a", "web")) {
-				var f found
+				var f lookupResult
 				if err := decode(line, &f); err != nil {
 					t.Fatal(err)
 				}
@@ -211,30 +211,30 @@ func nameOrder(t *testing.T, s *site) {
 }
 
 // internalNames checks that service discovery works in an internal network.
-func internal(t *testing.T, s *site) {
+func internalNames(t *testing.T, s *site) {
 	s.createNetwork(t, "inner", []string{"--subnet", "10.92.0.0/24", "--internal"})
 	boxes := s.oneOnEach(t, "inner")
-	boxes[0].finds(t, boxes[1].name, boxes[1].ip4)
-	boxes[0].finds(t, "example.com")
+	boxes[0].awaitLookup(t, boxes[1].name, boxes[1].ip4)
+	boxes[0].awaitLookup(t, "example.com")
 	removeBoxes(t, boxes...)
 	s.removeNetwork(t, "inner")
 }
 
 // healthFiltering checks that unhealthy containers are omitted from answers as long as a healthy container has the
 // name.
-func healthy(t *testing.T, s *site) {
+func healthFiltering(t *testing.T, s *site) {
 	check := []string{"--network-alias", "web", "--health-cmd", "test -e /well", "--health-interval", "500ms", "--health-retries", "1"}
 	one, two := run(t, s.Host(1), "one", "app", check...), run(t, s.Host(2), "two", "app", check...)
 	asker := run(t, s.Host(3), "asker", "app")
 	defer removeBoxes(t, one, two, asker)
 	all := []string{one.ip4, one.ip6, two.ip4, two.ip6}
-	asker.finds(t, "web", all...)
+	asker.awaitLookup(t, "web", all...)
 	one.must(t, "touch", "/well")
 	eventually(t, 10*time.Second, func() error { return isHealthy(t, one) })
-	asker.finds(t, "web", one.ip4, one.ip6)
+	asker.awaitLookup(t, "web", one.ip4, one.ip6)
 	two.must(t, "touch", "/well")
 	eventually(t, 10*time.Second, func() error { return isHealthy(t, two) })
-	asker.finds(t, "web", all...)
+	asker.awaitLookup(t, "web", all...)
 }
 
 func isHealthy(t *testing.T, b *box) error {
@@ -253,25 +253,25 @@ func pluginStopped(t *testing.T, s *site) {
 	other := run(t, s.Host(2), "other", "app", "--network-alias", "web")
 	asker := run(t, s.Host(3), "asker", "app")
 	defer removeBoxes(t, far, other, asker)
-	asker.finds(t, "web", far.ip4, far.ip6, other.ip4, other.ip6)
+	asker.awaitLookup(t, "web", far.ip4, far.ip6, other.ip4, other.ip6)
 	docker(t, h, "plugin", "disable", "-f", driverName)
 	s.awaitMembers(t, len(s.Hosts())-1, asker.host)
-	asker.finds(t, "web", other.ip4, other.ip6)
-	asker.finds(t, "far", far.ip4, far.ip6)
+	asker.awaitLookup(t, "web", other.ip4, other.ip6)
+	asker.awaitLookup(t, "far", far.ip4, far.ip6)
 	asker.must(t, "box", "tcp", "far")
 	docker(t, h, "plugin", "enable", driverName)
 	s.awaitMembers(t, len(s.Hosts()))
-	asker.finds(t, "web", far.ip4, far.ip6, other.ip4, other.ip6)
+	asker.awaitLookup(t, "web", far.ip4, far.ip6, other.ip4, other.ip6)
 }
 
 // pluginKilled kills the plugin. Local names must keep resolving, with at most one retry by the client. Remote names
 // must resolve again when the plugin is back.
-func pluginEnds(t *testing.T, s *site) {
+func pluginKilled(t *testing.T, s *site) {
 	far := run(t, s.Host(1), "far", "app")
 	near := run(t, s.Host(3), "near", "app")
 	asker := run(t, s.Host(3), "asker", "app")
 	defer removeBoxes(t, far, near, asker)
-	asker.finds(t, "far", far.ip4, far.ip6)
+	asker.awaitLookup(t, "far", far.ip4, far.ip6)
 	w := asker.watch(t, "far", "near")
 	kill(t, s.Host(3)) // returns when the new process responds
 	back := time.Now()
@@ -282,7 +282,7 @@ func pluginEnds(t *testing.T, s *site) {
 	}
 	last := all[len(all)-1].Time
 	t.Logf("the names of other hosts were back %s after the plugin answered", last.Sub(back).Round(10*time.Millisecond))
-	if last.Sub(back) > patient(nameTime) {
+	if last.Sub(back) > scaled(nameTime) {
 		t.Errorf("too late: %+v", all)
 	}
 	if all, err = w.history("near"); err != nil {
@@ -325,11 +325,11 @@ func liveRestore(t *testing.T, s *site) {
 		restart()
 	}()
 	eventually(t, 30*time.Second, func() error { _, err := membersOf(t.Context(), h); return err })
-	asker.finds(t, "steady", steady.ip4, steady.ip6)
-	asker.finds(t, "late", late.ip4, late.ip6)
-	late.finds(t, "asker", asker.ip4, asker.ip6)
-	steady.finds(t, "asker", asker.ip4, asker.ip6)
-	steady.finds(t, "late", late.ip4, late.ip6)
+	asker.awaitLookup(t, "steady", steady.ip4, steady.ip6)
+	asker.awaitLookup(t, "late", late.ip4, late.ip6)
+	late.awaitLookup(t, "asker", asker.ip4, asker.ip6)
+	steady.awaitLookup(t, "asker", asker.ip4, asker.ip6)
+	steady.awaitLookup(t, "late", late.ip4, late.ip6)
 }
 
 // withoutSocket checks that a host without access to the engine's socket still resolves remote names. Engine 29 and
@@ -339,14 +339,14 @@ func withoutSocket(t *testing.T, s *site) {
 	setPlugin(t, h, "docker.source=/dev/null")
 	silent, far := run(t, h, "silent", "app"), run(t, s.Host(1), "far", "app")
 	defer removeBoxes(t, silent, far)
-	silent.finds(t, "far", far.ip4, far.ip6)
+	silent.awaitLookup(t, "far", far.ip4, far.ip6)
 	var api int // custom builds also report the API version
 	if _, err := fmt.Sscanf(docker(t, h, "version", "-f", "{{.Server.APIVersion}}"), "1.%d", &api); err != nil {
 		t.Fatal(err)
 	}
 	telling := api >= 52 // the API version of engine 29
 	if telling {
-		far.finds(t, "silent", silent.ip4, silent.ip6)
+		far.awaitLookup(t, "silent", silent.ip4, silent.ip6)
 	}
 	const remedy = "docker plugin set isthmus docker.source=/var/run;"
 	eventually(t, time.Minute, func() error {
@@ -357,7 +357,7 @@ func withoutSocket(t *testing.T, s *site) {
 		return err
 	})
 	setPlugin(t, h, "docker.source=/var/run")
-	far.finds(t, "silent", silent.ip4, silent.ip6)
+	far.awaitLookup(t, "silent", silent.ip4, silent.ip6)
 }
 
 // setPlugin changes a plugin setting in the way that the manual describes.
@@ -372,19 +372,19 @@ func namesOff(t *testing.T, s *site) {
 	setPlugin(t, h, "NAMES=off")
 	quiet, far := run(t, h, "quiet", "app"), run(t, s.Host(1), "far", "app")
 	defer removeBoxes(t, quiet, far)
-	quiet.finds(t, "far")
-	far.finds(t, "quiet")
-	if there := ofNames(t, quiet); there != "" {
+	quiet.awaitLookup(t, "far")
+	far.awaitLookup(t, "quiet")
+	if there := resolverObjects(t, quiet); there != "" {
 		t.Errorf("in the container: %s", there)
 	}
 	setPlugin(t, h, "NAMES=on")
-	far.finds(t, "quiet", quiet.ip4, quiet.ip6)
-	quiet.finds(t, "far", far.ip4, far.ip6)
+	far.awaitLookup(t, "quiet", quiet.ip4, quiet.ip6)
+	quiet.awaitLookup(t, "far", far.ip4, far.ip6)
 }
 
 // resolverObjects lists what the plugin has created for DNS in the sandbox of a container: sockets and, on older
 // kernels, rules.
-func ofNames(t *testing.T, b *box) string {
+func resolverObjects(t *testing.T, b *box) string {
 	t.Helper()
 	return strings.TrimSpace(lab.Must(t)(b.host.Exec(t.Context(), "sh", "-ec", `pid=$(docker inspect -f '{{.State.Pid}}' `+b.name+`)
 		nsenter -t "$pid" -n ss -lntuH src 127.0.0.12
@@ -411,7 +411,7 @@ func nameChanges(t *testing.T, s *site) {
 			removeBoxes(t, b.box)
 		}
 	}()
-	for range atLength(25, 300) {
+	for range shortOrLong(25, 300) {
 		what := c.change()
 		c.settle(what)
 		if t.Failed() {
@@ -433,13 +433,13 @@ type named struct {
 }
 
 type changer struct {
-	t        *testing.T
-	site     *site
-	r        *rand.Rand
-	watchers []watcher
-	boxes    []*named
-	apart    *lab.Host // the partitioned host, if any
-	longest  map[string]time.Duration
+	t           *testing.T
+	site        *site
+	r           *rand.Rand
+	watchers    []watcher
+	boxes       []*named
+	partitioned *lab.Host // the partitioned host, if any
+	longest     map[string]time.Duration
 }
 
 // change makes one random change and returns its description.
@@ -454,15 +454,15 @@ func (c *changer) change() string {
 		return slices.DeleteFunc(slices.Clone(aliases), func(string) bool { return c.r.IntN(2) == 0 })
 	}
 	switch n := c.r.IntN(20); {
-	case n == 0 && c.apart == nil:
-		c.apart = s.Host(1 + c.r.IntN(3))
-		if err := s.Isolate(c.apart.Index); err != nil {
+	case n == 0 && c.partitioned == nil:
+		c.partitioned = s.Host(1 + c.r.IntN(3))
+		if err := s.Isolate(c.partitioned.Index); err != nil {
 			t.Fatal(err)
 		}
-		return "partition " + c.apart.Name
-	case c.apart != nil && n < 8:
-		was := c.apart
-		c.apart = nil
+		return "partition " + c.partitioned.Name
+	case c.partitioned != nil && n < 8:
+		was := c.partitioned
+		c.partitioned = nil
 		if err := s.Heal(); err != nil {
 			t.Fatal(err)
 		}
@@ -528,7 +528,7 @@ func (c *changer) settle(what string) {
 // want returns the addresses to which a name must resolve on a host.
 func (c *changer) want(on *lab.Host, name string) (addrs []string) {
 	for _, b := range c.boxes {
-		if (b.host == c.apart) != (on == c.apart) {
+		if (b.host == c.partitioned) != (on == c.partitioned) {
 			continue
 		}
 		if b.name == name || slices.Contains(b.aliases, name) {

@@ -36,7 +36,7 @@ func makePackages(t *testing.T, version, arch, binary string) (deb, rpm string) 
 func program(t *testing.T) string { return filepath.Join(pluginDir(t), "rootfs", "isthmus") }
 
 // runLocal runs a command on the test machine and returns its combined output.
-func on(t *testing.T, args ...string) (string, error) {
+func runLocal(t *testing.T, args ...string) (string, error) {
 	t.Helper()
 	out, err := exec.CommandContext(t.Context(), args[0], args[1:]...).CombinedOutput()
 	if err != nil {
@@ -49,22 +49,22 @@ func on(t *testing.T, args ...string) (string, error) {
 func TestPackageFiles(t *testing.T) {
 	deb, rpm := makePackages(t, "v1.2.0", "amd64", program(t))
 	t.Run("debian", func(t *testing.T) {
-		lab.Must(t)(on(t, "lintian", "--allow-root", "--fail-on", "error,warning", deb))
+		lab.Must(t)(runLocal(t, "lintian", "--allow-root", "--fail-on", "error,warning", deb))
 	})
 	t.Run("rpm", func(t *testing.T) {
 		must := lab.Must(t)
-		must(on(t, "rpm", "--root", t.TempDir(), "--ignorearch", "-i", "--test", rpm))
+		must(runLocal(t, "rpm", "--root", t.TempDir(), "--ignorearch", "-i", "--test", rpm))
 		for _, file := range []string{"/usr/bin/isthmus", "/etc/isthmus/isthmus.conf", "/usr/lib/systemd/system/isthmus.service"} {
-			if list := must(on(t, "rpm", "-qpl", rpm)); !strings.Contains(list+"\n", file+"\n") {
+			if list := must(runLocal(t, "rpm", "-qpl", rpm)); !strings.Contains(list+"\n", file+"\n") {
 				t.Errorf("no %s in %s", file, list)
 			}
 		}
 		for _, when := range []string{"POSTIN", "PREUN", "POSTUN"} {
-			script := must(on(t, "rpm", "-qp", "--qf", "%{"+when+"}", rpm))
+			script := must(runLocal(t, "rpm", "-qp", "--qf", "%{"+when+"}", rpm))
 			if !strings.HasPrefix(script, "#!/bin/sh") {
 				t.Errorf("%s: %q", when, script)
 			}
-			must(on(t, "sh", "-nc", script))
+			must(runLocal(t, "sh", "-nc", script))
 		}
 	})
 	t.Run("reproducible", func(t *testing.T) {
@@ -81,12 +81,12 @@ func TestPackageFiles(t *testing.T) {
 		must, last := lab.Must(t), ""
 		for _, version := range []string{"ed9528f", "v0.1.0-rc.1", "v0.1.0", "v0.1.0-3-g0123456-dirty"} {
 			deb, rpm := makePackages(t, version, "arm", "LICENSE")
-			this := must(on(t, "dpkg-deb", "-f", deb, "Version"))
+			this := must(runLocal(t, "dpkg-deb", "-f", deb, "Version"))
 			if last != "" {
-				must(on(t, "dpkg", "--compare-versions", last, "lt", this))
+				must(runLocal(t, "dpkg", "--compare-versions", last, "lt", this))
 			}
 			last = this
-			if got := must(on(t, "rpm", "-qp", "--qf", "%{VERSION}-%{RELEASE} %{ARCH}", rpm)); got != this+" armv7hl" {
+			if got := must(runLocal(t, "rpm", "-qp", "--qf", "%{VERSION}-%{RELEASE} %{ARCH}", rpm)); got != this+" armv7hl" {
 				t.Errorf("%s is %s for dpkg, and %s for rpm", version, this, got)
 			}
 		}
@@ -96,14 +96,14 @@ func TestPackageFiles(t *testing.T) {
 // packaged is a site whose hosts run systemd and install the Debian package.
 type packaged struct {
 	*site
-	old, present string // paths of the packages on the hosts
+	old, current string // paths of the packages on the hosts
 	boxes        []*box
 }
 
 // TestPackageHosts follows two hosts through the life cycle of the Debian package, from installation to purge.
 func TestPackageHosts(t *testing.T) {
-	p := &packaged{site: &site{Lab: lab.New(t, lab.Config{Hosts: 2, Systemd: true})}, old: "/root/old.deb", present: "/root/present.deb"}
-	for version, file := range map[string]string{"v1.2.0-rc.1": p.old, "v1.2.0": p.present} {
+	p := &packaged{site: &site{Lab: lab.New(t, lab.Config{Hosts: 2, Systemd: true})}, old: "/root/old.deb", current: "/root/present.deb"}
+	for version, file := range map[string]string{"v1.2.0-rc.1": p.old, "v1.2.0": p.current} {
 		deb, _ := makePackages(t, version, "amd64", program(t))
 		b, err := os.ReadFile(deb)
 		if err != nil {
@@ -216,7 +216,7 @@ func (p *packaged) upgrade(t *testing.T) {
 	p.lossless(t, func() {
 		sh(t, p.Host(1), "for i in 1 2 3 4 5 6; do systemctl kill -s KILL isthmus || true; sleep 0.1; done")
 		each(t, p.Hosts(), func(h *lab.Host) error {
-			out, err := h.Exec(t.Context(), "apt-get", "-qy", "install", p.present)
+			out, err := h.Exec(t.Context(), "apt-get", "-qy", "install", p.current)
 			if err == nil && strings.Contains(out, "isthmus:") {
 				err = fmt.Errorf("an upgrade has something to say: %s", out)
 			}
@@ -263,16 +263,16 @@ func (p *packaged) stopEngine(t *testing.T) {
 func (p *packaged) refusesSettings(t *testing.T) {
 	h := p.Host(2)
 	sh(t, h, "cp /etc/isthmus/isthmus.conf /root/; echo export JION=host1 >>/etc/isthmus/isthmus.conf; systemctl restart isthmus")
-	const says = `no setting is called "JION"`
-	if out := sh(t, h, "systemctl status -l isthmus"); !strings.Contains(out, says) {
+	const wants = `no setting is called "JION"`
+	if out := sh(t, h, "systemctl status -l isthmus"); !strings.Contains(out, wants) {
 		t.Errorf("systemctl status does not say what is refused: %s", out)
 	}
 	sh(t, h, "cp /root/isthmus.conf /etc/isthmus/")
-	if err := heed(t.Context(), h, says, "systemctl", h); err != nil {
+	if err := runStatusRemedy(t.Context(), h, wants, "systemctl", h); err != nil {
 		t.Error(err)
 	}
 	p.awaitMembers(t, 2)
-	if err := heedText(t.Context(), sh(t, h, "systemctl stop isthmus; isthmus status || true"), "systemctl start", h); err != nil {
+	if err := runRemedy(t.Context(), sh(t, h, "systemctl stop isthmus; isthmus status || true"), "systemctl start", h); err != nil {
 		t.Error(err)
 	}
 	p.awaitMembers(t, 2)
@@ -291,7 +291,7 @@ func (p *packaged) remove(t *testing.T) {
 	if got := sh(t, h, "systemctl is-active isthmus || ls /etc/isthmus"); got != "inactive\nisthmus.conf\nkey" {
 		t.Errorf("after the removal: %q", got)
 	}
-	p.apt(t, h, "install "+p.present)
+	p.apt(t, h, "install "+p.current)
 	p.awaitMembers(t, 2)
 	if sh(t, h, "cat /var/lib/isthmus/identity") != identity {
 		t.Error("the host is a new one after a removal")
@@ -305,7 +305,7 @@ func (p *packaged) purge(t *testing.T) {
 	was := sh(t, h, "cat /etc/isthmus/key /var/lib/isthmus/identity")
 	p.apt(t, h, "purge isthmus")
 	gone(t, h, "/etc/isthmus")
-	p.apt(t, h, "install "+p.present)
+	p.apt(t, h, "install "+p.current)
 	if sh(t, h, "cat /etc/isthmus/key /var/lib/isthmus/identity") != was {
 		t.Error("the host is a new one after it was purged without a word about its state")
 	}
@@ -328,7 +328,7 @@ func gone(t *testing.T, h *lab.Host, files ...string) {
 // invite checks that the script from isthmus invite adds a new host to the cluster.
 func (p *packaged) invite(t *testing.T) {
 	h := p.Host(2)
-	p.apt(t, h, "install "+p.present)
+	p.apt(t, h, "install "+p.current)
 	script, err := isthmus(t.Context(), p.Host(1), "invite")
 	if err == nil {
 		err = h.WriteFile("/root/join.sh", script, 0o600)
@@ -355,7 +355,7 @@ func (p *packaged) managed(t *testing.T) {
 	if out := p.apt(t, h, "install "+p.old); !strings.Contains(out, "this host has the managed plugin") {
 		t.Errorf("the installation does not speak of the managed plugin: %s", out)
 	}
-	p.apt(t, h, "install "+p.present)
+	p.apt(t, h, "install "+p.current)
 	if got := sh(t, h, "systemctl is-enabled isthmus || systemctl is-active isthmus || true"); got != "disabled\ninactive" {
 		t.Errorf("beside the managed plugin, the service is %q", got)
 	}

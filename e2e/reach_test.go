@@ -89,21 +89,21 @@ func captures(t *testing.T, h *lab.Host, do func()) (tunnel, resolution []string
 	}
 	arp := at(28) + ":2] = 0x0806"
 	solicitation := at(28) + ":2] = 0x86dd and " + at(36) + "] = 58 and " + at(70) + "] = 135"
-	out := recorded(t, h, do, "udp port 8475", "udp port 8475 and ("+arp+" or ("+solicitation+"))")
+	out := capturePackets(t, h, do, "udp port 8475", "udp port 8475 and ("+arp+" or ("+solicitation+"))")
 	return out[0], out[1]
 }
 
 // probeFilter matches the probes with which hosts test their tunnels; see transport/series.go. Each alternative reads
 // only packets that are long enough, because the kernel rejects a packet if the filter reads beyond its end.
-const byProbers = "(udp port 8475 and udp[28:2] = 0x88b5) or (ip6 and udp port 8475 and ip6[68:2] = 0x88b5) or " +
+const probeFilter = "(udp port 8475 and udp[28:2] = 0x88b5) or (ip6 and udp port 8475 and ip6[68:2] = 0x88b5) or " +
 	"(ip proto 4 and ip[36:4] = 0xe00000fe) or (ip proto 47 and ip[40:4] = 0xe00000fe)"
 
 // capturePackets returns, for each filter, the matching packets on the underlay while do runs, excluding probes.
-func recorded(t *testing.T, h *lab.Host, do func(), filters ...string) [][]string {
+func capturePackets(t *testing.T, h *lab.Host, do func(), filters ...string) [][]string {
 	t.Helper()
 	var all []*lab.Capture
 	for _, filter := range filters {
-		c, err := h.Capture(t.Context(), "eth0", "("+filter+") and not ("+byProbers+")")
+		c, err := h.Capture(t.Context(), "eth0", "("+filter+") and not ("+probeFilter+")")
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -48,26 +48,26 @@ func TestRecover(t *testing.T) {
 		}
 		refused(t, "this host is cut off")
 	}
-	oneRegistry(t, s, 1)
+	awaitGeneration(t, s, 1)
 
 	t.Run("cable-out", func(t *testing.T) {
 		must(t, s.HostDown(1))
 		cutOff(t, "link-down")
 		must(t, s.HostUp(1))
-		oneRegistry(t, s, 1)
+		awaitGeneration(t, s, 1)
 	})
 	t.Run("switch-silent", func(t *testing.T) {
 		lab.Must(t)(h.Exec(t.Context(), "nft", `add table netdev dead; add chain netdev dead in { type filter hook ingress device eth0 priority 0; policy drop; }`))
 		cutOff(t, "router-silent")
 		lab.Must(t)(h.Exec(t.Context(), "nft", "delete table netdev dead"))
-		oneRegistry(t, s, 1)
+		awaitGeneration(t, s, 1)
 	})
 	t.Run("plugins-off", func(t *testing.T) {
 		onVoters(t, "plugin", "disable", "-f", driverName)
 		awaitCauses(t, h, "plugin-off", "voters-away")
 		refused(t, "host2 is not lost")
 		onVoters(t, "plugin", "enable", driverName)
-		oneRegistry(t, s, 1)
+		awaitGeneration(t, s, 1)
 	})
 	t.Run("voters-lost", func(t *testing.T) {
 		each(t, voters, func(v *lab.Host) error { return v.PowerOff(t.Context()) })
@@ -82,7 +82,7 @@ func TestRecover(t *testing.T) {
 			t.Fatalf("after no for an answer: %v, %+v", err, st.Ledger)
 		}
 
-		must(t, heedText(t.Context(), advice, "isthmus recover", h))
+		must(t, runRemedy(t.Context(), advice, "isthmus recover", h))
 		s.createNetwork(t, "late", []string{"--subnet", "10.65.0.0/24"}, h)
 		awaitCauses(t, h, "host-off")
 	})
@@ -117,15 +117,15 @@ func awaitCauses(t *testing.T, h *lab.Host, want ...string) (remedies []string) 
 }
 
 // awaitGeneration waits until all hosts see three healthy voters and the given generation of the cluster state.
-func oneRegistry(t *testing.T, s *site, gen uint64) {
+func awaitGeneration(t *testing.T, s *site, gen uint64) {
 	t.Helper()
 	for _, h := range s.Hosts() {
-		eventually(t, 90*time.Second, func() error { return ofGeneration(t.Context(), h, gen) })
+		eventually(t, 90*time.Second, func() error { return checkGeneration(t.Context(), h, gen) })
 	}
 	s.awaitMembers(t, len(s.Hosts()))
 }
 
-func ofGeneration(ctx context.Context, h *lab.Host, gen uint64) error {
+func checkGeneration(ctx context.Context, h *lab.Host, gen uint64) error {
 	st, err := statusOf(ctx, h)
 	if err == nil && st.Ledger.Gen != gen {
 		return fmt.Errorf("%s has generation %d, want %d", h.Name, st.Ledger.Gen, gen)
@@ -148,8 +148,8 @@ type restored struct {
 
 // restoreBackup makes all hosts but one lose their state, including all voters. An empty host then rebuilds the cluster
 // state from a backup and from the local copy of the remaining host, which was partitioned when the backup was taken.
-func restores(t *testing.T, s *site) {
-	knows := clients(t, s)[0]
+func restoreBackup(t *testing.T, s *site) {
+	knows := nonVoters(t, s)[0]
 	lost := slices.DeleteFunc(s.Hosts(), func(h *lab.Host) bool { return h == knows })
 	empty, ghosts := lost[0], lost[len(lost)-1]
 	s.createNetwork(t, "kept", []string{"--subnet", keptSubnet})
@@ -161,8 +161,8 @@ func restores(t *testing.T, s *site) {
 	}
 	// The backup is newer than the partitioned host's copy, but lacks the addresses that this host allocates from its
 	// own block.
-	before = append(before, quick(t, ghosts, "more", "kept", 14)...)
-	boxes = append(boxes, quick(t, knows, "alone", "kept", 2)...)
+	before = append(before, runIdle(t, ghosts, "more", "kept", 14)...)
+	boxes = append(boxes, runIdle(t, knows, "alone", "kept", 2)...)
 	backup := lab.Must(t)(lost[1].Exec(t.Context(), "isthmus", "backup"))
 	was, err := clusterOf(t.Context(), knows)
 	if err != nil {
@@ -209,10 +209,10 @@ func restores(t *testing.T, s *site) {
 	if err := decode(out, &done); err != nil {
 		t.Fatal(err)
 	}
-	heard := func(name string) bool {
+	received := func(name string) bool {
 		return slices.ContainsFunc(done.Heard, func(h struct{ Name string }) bool { return h.Name == name })
 	}
-	if done.Cluster != was || !heard(knows.Name) || len(done.Fenced) != len(lost) || len(done.Refused) > 0 {
+	if done.Cluster != was || !received(knows.Name) || len(done.Fenced) != len(lost) || len(done.Refused) > 0 {
 		t.Errorf("restored %s; want cluster %s, %s heard, the former selves of the %d others fenced, and no claim refused", out, was, knows.Name, len(lost))
 	}
 	for _, h := range s.Hosts() {
@@ -236,11 +236,11 @@ func restores(t *testing.T, s *site) {
 		if got := vxlanOf(t, h, keptSubnet); got != vni {
 			t.Errorf("the network is %s on %s, and was %s", got, h.Name, vni)
 		}
-		boxes = append(boxes, quick(t, h, "anew", "kept", 12)...)
+		boxes = append(boxes, runIdle(t, h, "anew", "kept", 12)...)
 	}
-	boxes = append(boxes, quick(t, knows, "after", "kept", 12)...)
-	distinct(t, slices.Concat(boxes, before[len(s.Hosts()):], []*box{before[ghosts.Index-1]}))
-	if bad := twice(t.Context(), s.Hosts(), "kept"); len(bad) > 0 {
+	boxes = append(boxes, runIdle(t, knows, "after", "kept", 12)...)
+	wantDistinctAddrs(t, slices.Concat(boxes, before[len(s.Hosts()):], []*box{before[ghosts.Index-1]}))
+	if bad := duplicateAddrs(t.Context(), s.Hosts(), "kept"); len(bad) > 0 {
 		t.Error(bad)
 	}
 	if st, err := statusOf(t.Context(), knows); err != nil || strings.Contains(fmt.Sprint(st.Problems), "the cluster took that address") {
@@ -275,7 +275,7 @@ func restores(t *testing.T, s *site) {
 		}
 	}
 	for _, h := range lost {
-		if err := heed(t.Context(), h, "this host was installed anew", "isthmus node rm", h); err != nil {
+		if err := runStatusRemedy(t.Context(), h, "this host was installed anew", "isthmus node rm", h); err != nil {
 			t.Error(err)
 		}
 	}
@@ -286,7 +286,7 @@ func restores(t *testing.T, s *site) {
 }
 
 // previousIdentity returns the member name under which a host that lost its state still holds its old blocks.
-func formerSelf(t *testing.T, h *lab.Host) string {
+func previousIdentity(t *testing.T, h *lab.Host) string {
 	t.Helper()
 	var name string
 	eventually(t, 20*time.Second, func() error {

@@ -51,7 +51,7 @@ func TestReleaseFiles(t *testing.T) {
 	}
 	for _, a := range architectures {
 		t.Run(a.name, func(t *testing.T) {
-			files := archive(t, artefact(t, "isthmus-plugin_*_linux_"+a.name+".tar.gz"))
+			files := archive(t, artifact(t, "isthmus-plugin_*_linux_"+a.name+".tar.gz"))
 			if names := slices.Sorted(maps.Keys(files)); !slices.Equal(names, []string{"isthmus-plugin/config.json", "isthmus-plugin/rootfs/isthmus"}) {
 				t.Fatalf("the archive has %v", names)
 			}
@@ -75,7 +75,7 @@ func TestReleaseFiles(t *testing.T) {
 			if bytes.Contains(program, []byte(here)) {
 				t.Errorf("the program says that it was built in %s", here)
 			}
-			alone := archive(t, artefact(t, "isthmus_*_linux_"+a.name+".tar.gz"))
+			alone := archive(t, artifact(t, "isthmus_*_linux_"+a.name+".tar.gz"))
 			if !bytes.Equal(alone["isthmus"], program) || len(alone["licenses.txt"]) == 0 || len(alone["LICENSE"]) == 0 {
 				t.Errorf("the archive of the program has %v, or another program", slices.Sorted(maps.Keys(alone)))
 			}
@@ -93,7 +93,7 @@ func TestReleaseFiles(t *testing.T) {
 }
 
 // TestReleaseReproducible checks that building the same source in another directory produces identical files.
-func TestReleaseAgain(t *testing.T) {
+func TestReleaseReproducible(t *testing.T) {
 	dir := t.TempDir()
 	shell(t, `tar -C .. --exclude ./build -cf - . | tar -C "$1" -xf -`, dir)
 	shell(t, `"$1"/scripts/release`, dir)
@@ -110,7 +110,7 @@ func TestReleaseAgain(t *testing.T) {
 	}
 	shell(t, `cd "$1" && sha256sum --check --strict --quiet SHA256SUMS`, released)
 	// make push builds only the plugin, which must be identical as well.
-	plugin := artefact(t, "isthmus-plugin_*_linux_amd64.tar.gz")
+	plugin := artifact(t, "isthmus-plugin_*_linux_amd64.tar.gz")
 	shell(t, `cd "$1"; umask 077; GOARCH=amd64 scripts/build "$2/isthmus"; scripts/pluginarchive "$2/isthmus" "$2/plugin.tar.gz"`, "..", dir)
 	shell(t, `cmp "$1" "$2/plugin.tar.gz"`, plugin, dir)
 }
@@ -125,11 +125,11 @@ func TestReleaseInstalls(t *testing.T) {
 	}
 	for _, a := range architectures[1:] {
 		t.Run(a.name, func(t *testing.T) {
-			emulated(t, h, dir+"/"+a.name, a.qemu, artefact(t, "isthmus_*_linux_"+a.name+".tar.gz"))
+			emulated(t, h, dir+"/"+a.name, a.qemu, artifact(t, "isthmus_*_linux_"+a.name+".tar.gz"))
 		})
 	}
 
-	plugin := filepath.Base(artefact(t, "isthmus-plugin_*_linux_amd64.tar.gz"))
+	plugin := filepath.Base(artifact(t, "isthmus-plugin_*_linux_amd64.tar.gz"))
 	t.Run("unpacked", func(t *testing.T) {
 		must := lab.Must(t)
 		must(h.Exec(t.Context(), "tar", "-C", dir, "-xf", dir+"/"+plugin))
@@ -213,7 +213,7 @@ func shell(t *testing.T, script string, args ...string) {
 }
 
 // artifact returns the only release file that matches a pattern.
-func artefact(t *testing.T, pattern string) string {
+func artifact(t *testing.T, pattern string) string {
 	t.Helper()
 	found, err := filepath.Glob(filepath.Join(released, pattern))
 	if err != nil || len(found) != 1 {
@@ -256,7 +256,7 @@ func archive(t *testing.T, file string) map[string][]byte {
 // sbom returns the modules in the SBOM of the release, each as PATH@VERSION.
 func sbom(t *testing.T) map[string]bool {
 	t.Helper()
-	file := artefact(t, "isthmus_*_sbom.cdx.json")
+	file := artifact(t, "isthmus_*_sbom.cdx.json")
 	b, err := os.ReadFile(file)
 	if err != nil {
 		t.Fatal(err)

@@ -41,7 +41,7 @@ const noRedirects = `
 		nft 'add table ip6 quiet; add chain ip6 quiet out { type filter hook output priority 0; }; add rule ip6 quiet out icmpv6 type nd-redirect drop'`
 
 // logToFile redirects a daemon's output to a file. Otherwise the caller would wait for the daemon to close its output.
-const aside = ` >"$2/said" 2>&1 || { cat "$2/said"; exit 1; }`
+const logToFile = ` >"$2/said" 2>&1 || { cat "$2/said"; exit 1; }`
 
 var fabrics = map[string]fabric{
 	"FRR": {
@@ -67,9 +67,9 @@ var fabrics = map[string]fabric{
 		ip address add ` + f.also.String() + ` dev eth0 nodad
 		chown frr "$2"; chmod 755 "$(dirname "$2")"
 		printf '%s' "$1" >"$2/bgpd.conf"; : >"$2/zebra.conf"
-		/usr/lib/frr/zebra -d -P 0 -z "$2/zserv.api" --vty_socket "$2" -f "$2/zebra.conf" -i "$2/zebra.pid"` + aside, config
+		/usr/lib/frr/zebra -d -P 0 -z "$2/zserv.api" --vty_socket "$2" -f "$2/zebra.conf" -i "$2/zebra.pid"` + logToFile, config
 		},
-		daemon: `/usr/lib/frr/bgpd -d -P 0 -z "$2/zserv.api" --vty_socket "$2" -f "$2/bgpd.conf" -i "$2/pid"` + aside,
+		daemon: `/usr/lib/frr/bgpd -d -P 0 -z "$2/zserv.api" --vty_socket "$2" -f "$2/bgpd.conf" -i "$2/pid"` + logToFile,
 	},
 	"BIRD over IPv6": {
 		lab: lab.Config{Hosts: 3, IPv6Underlay: true}, at: netip.MustParsePrefix("fd99::c8/64"), family: "-6", protocol: "bird", block: "fd60:", behind: netip.MustParsePrefix("2001:db8:113::/64"),
@@ -83,7 +83,7 @@ var fabrics = map[string]fabric{
 			return noRedirects + `
 		printf '%s' "$1" >"$2/bird.conf"`, config
 		},
-		daemon: `/usr/sbin/bird -c "$2/bird.conf" -s "$2/bird.ctl" -P "$2/pid"` + aside,
+		daemon: `/usr/sbin/bird -c "$2/bird.conf" -s "$2/bird.ctl" -P "$2/pid"` + logToFile,
 	},
 }
 
@@ -108,7 +108,7 @@ type routed struct {
 }
 
 // setUp starts the router and the hosts.
-func (f fabric) raise(t *testing.T) *routed {
+func (f fabric) setUp(t *testing.T) *routed {
 	r := &routed{routes: &routes{site: &site{Lab: lab.New(t, f.lab)}, boxes: map[string][]*box{}}, fabric: f, dir: t.TempDir()} // stations share the test machine's file system
 	r.forwardIPv6(t)
 	var err error
@@ -134,12 +134,12 @@ func (f fabric) raise(t *testing.T) *routed {
 
 // awaitRoutes waits until the router has learned the given number of routes. In networks that the hosts route, each
 // host's own address counts as a block.
-func (r *routed) learnt(t *testing.T, want int) {
+func (r *routed) awaitRoutes(t *testing.T, want int) {
 	t.Helper()
-	r.learntOf(t, r.family, want)
+	r.awaitFamilyRoutes(t, r.family, want)
 }
 
-func (r *routed) learntOf(t *testing.T, family string, want int) {
+func (r *routed) awaitFamilyRoutes(t *testing.T, family string, want int) {
 	t.Helper()
 	eventually(t, time.Minute, func() error {
 		out, err := r.router.Exec(t.Context(), "ip", family, "route", "show", "proto", r.protocol)
@@ -151,7 +151,7 @@ func (r *routed) learntOf(t *testing.T, family string, want int) {
 }
 
 // moveBehindRouter puts the last host on the other side of the router.
-func (r *routed) part(t *testing.T) {
+func (r *routed) moveBehindRouter(t *testing.T) {
 	t.Helper()
 	hosts := r.Hosts()
 	last := hosts[len(hosts)-1]
@@ -170,7 +170,7 @@ func (r *routed) part(t *testing.T) {
 
 // routedVia reports whether the output of isthmus networks shows the wanted path for the block that contains an
 // address: native, which means through the router, or a tunnel.
-func (f fabric) leads(networks, host, address, by string) bool {
+func (f fabric) routedVia(networks, host, address, by string) bool {
 	for line := range strings.Lines(networks) {
 		block, way, _ := strings.Cut(line, " on "+host+": ")
 		p, err := netip.ParsePrefix(block)
@@ -182,14 +182,14 @@ func (f fabric) leads(networks, host, address, by string) bool {
 }
 
 func (f fabric) test(t *testing.T) {
-	r := f.raise(t)
+	r := f.setUp(t)
 	r.create(t, "gw", "--subnet 10.60.0.0/16 -o mode=host-gw -o bgp=on --ipv6 --subnet fd60::/64")
 	r.create(t, "rt", "--subnet 10.62.0.0/16 -o mode=routed -o bgp=on --ipv6 --subnet fd62::/64")
 	r.create(t, "refused", "--subnet "+refused4+" -o mode=host-gw -o bgp=on --ipv6 --subnet "+refused6)
-	r.learnt(t, 12)
+	r.awaitRoutes(t, 12)
 	addresses := []func(*box) string{f.address}
 	if f.also.IsValid() {
-		r.learntOf(t, "-6", 12)
+		r.awaitFamilyRoutes(t, "-6", 12)
 		addresses = append(addresses, func(b *box) string { return b.ip6 })
 	}
 	if out, err := isthmus(t.Context(), r.Host(1), "status"); err != nil || !strings.Contains(out, "established") || !regexp.MustCompile(`Announced by AS 65001: .*\b`+f.block).MatchString(out) {
@@ -206,7 +206,7 @@ func (f fabric) test(t *testing.T) {
 					from, to := way[0], way[1]
 					out, err := isthmus(t.Context(), from.host, "networks")
 					for _, address := range addresses {
-						if err == nil && !f.leads(out, to.host.Name, address(to), by) {
+						if err == nil && !f.routedVia(out, to.host.Name, address(to), by) {
 							err = fmt.Errorf("%s on %s is not reached %s:\n%s", address(to), to.host.Name, by, out)
 						}
 						if err == nil {
@@ -218,13 +218,13 @@ func (f fabric) test(t *testing.T) {
 			}
 		}
 	}
-	r.part(t)
+	r.moveBehindRouter(t)
 	usual := map[string]string{"gw": "native", "rt": "native", "refused": "by vxlan"}
 	meet(usual)
 	for name, by := range usual {
 		list := r.boxes[name]
 		for _, address := range addresses {
-			seen := recorded(t, r.Host(1), func() { list[0].must(t, "box", "tcp", address(list[2]), "--size", "1000000") }, "udp port 8475 and greater 400")
+			seen := capturePackets(t, r.Host(1), func() { list[0].must(t, "box", "tcp", address(list[2]), "--size", "1000000") }, "udp port 8475 and greater 400")
 			if tunnelled := len(seen[0]) > 8; tunnelled == (by == "native") { // allow for tunnel probes
 				t.Errorf("%s to %s, which is reached %s: %d packets in a tunnel", name, address(list[2]), by, len(seen[0]))
 			}
@@ -233,7 +233,7 @@ func (f fabric) test(t *testing.T) {
 
 	// The prefix behind the router is reachable, and its route must never be deleted during the following steps. The
 	// blackhole route shows that the monitor is running.
-	eventually(t, 15*time.Second, func() error { return asked(r.boxes["gw"][0].exec).reaches(t, f.behind.Addr().Next().String()) })
+	eventually(t, 15*time.Second, func() error { return execFunc(r.boxes["gw"][0].exec).reaches(t, f.behind.Addr().Next().String()) })
 	monitor := begin(t, r.Host(1), "sh", "-c", "ip monitor route & while ip route add blackhole 192.0.2.1; do ip route del blackhole 192.0.2.1; sleep 1; done")
 
 	// Killing or upgrading the plugin must not lose routes. The router keeps them until the next process has announced
@@ -269,11 +269,11 @@ func (f fabric) test(t *testing.T) {
 	lab.Must(t)(r.router.Exec(t.Context(), "sh", "-ec", `p=$(cat "$1/pid"); kill $p; while kill -0 $p 2>&-; do sleep 0.1; done`, "sh", r.dir))
 	meet(map[string]string{"gw": "by vxlan", "refused": "by vxlan"})
 	lab.Must(t)(r.router.Exec(t.Context(), "sh", "-ec", f.daemon, "sh", "", r.dir))
-	r.learnt(t, 12)
+	r.awaitRoutes(t, 12)
 	meet(usual)
 
 	// The route to a released block is withdrawn.
 	removeBoxes(t, r.boxes["rt"][1])
 	r.removeNetwork(t, "rt", r.Host(2))
-	r.learnt(t, 10)
+	r.awaitRoutes(t, 10)
 }

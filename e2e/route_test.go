@@ -33,12 +33,12 @@ type routes struct {
 const outside, outside6 = "10.99.0.200", "fd99::c8"
 
 // noReplies is the start of a script that fails if any of the appended addresses replies to a ping.
-const silent = `silent() { for a; do ! ping -c 1 -W 1 "$a" | grep "bytes from" & p="$p $!"; done; for i in $p; do wait $i; done; }; silent `
+const noReplies = `silent() { for a; do ! ping -c 1 -W 1 "$a" | grep "bytes from" & p="$p $!"; done; for i in $p; do wait $i; done; }; silent `
 
 // TestRoutes tests the modes without tunnels in one lab.
 func TestRoutes(t *testing.T) {
 	t.Parallel()
-	r := &routes{site: newSite(t, lab.Config{Hosts: atLength(3, 5), Legacy: 2}), boxes: map[string][]*box{}}
+	r := &routes{site: newSite(t, lab.Config{Hosts: shortOrLong(3, 5), Legacy: 2}), boxes: map[string][]*box{}}
 	r.forwardIPv6(t)
 	r.startFirewalld(t, r.Host(3))
 	// Third-party routes and rules must be preserved, even if they overlap a network.
@@ -53,12 +53,12 @@ func TestRoutes(t *testing.T) {
 	// The hosts' LAN counts as an external network even if it also has containers.
 	r.createNetwork(t, "lan", slices.Concat(lanArgs, []string{"-o", "mode=macvlan", "-o", "parent=eth0"}))
 	r.networks(t)
-	says(t, r.Host(1), true, []string{"somebody else routes " + foreign, "somebody else routes " + foreign6})
+	awaitStatusText(t, r.Host(1), true, []string{"somebody else routes " + foreign, "somebody else routes " + foreign6})
 	parts := []part{
 		{"legacy", r.legacy},
 		{"reach", r.reach},
 		{"wire", r.wire},
-		{"external", r.world},
+		{"external", r.externalTraffic},
 		{"publish", func(t *testing.T) {
 			for _, network := range []string{"gw", "rt"} {
 				r.publish(t, r.Host(1), network, "gw2")
@@ -80,12 +80,12 @@ func TestRoutes(t *testing.T) {
 		// The following parts make permanent changes to the hosts.
 		{"again", r.networks},
 		{"docker-user", r.dockerUser}, // must run before Docker's rules are flushed
-		{"repair", func(t *testing.T) { r.mend(t, "gw", "rt") }},
+		{"repair", func(t *testing.T) { r.repair(t, "gw", "rt") }},
 		{"firewalld", r.firewalld},
-		{"default-drop", r.closed},
+		{"default-drop", r.defaultDrop},
 		{"restart-engine", func(t *testing.T) { r.engineRestarted(t, "gw") }},
 	}
-	parts = append(parts, atLength(nil, []part{{"readdress", r.readdressed}, {"upgrade", r.upgraded}})...)
+	parts = append(parts, shortOrLong(nil, []part{{"readdress", r.readdressed}, {"upgrade", r.upgraded}})...)
 	runParts(t, append(parts, part{"lost-state", r.stateLost}, part{"remove-again", r.remove}))
 }
 
@@ -151,7 +151,7 @@ func (r *routes) reach(t *testing.T) {
 					}
 				}
 			}
-			none := silent
+			none := noReplies
 			for other, others := range r.boxes {
 				for _, to := range others {
 					if other != name && r.joined[[2]string{name, other}] {
@@ -207,7 +207,7 @@ func native(t *testing.T, from, to *box, address func(*box) string) error {
 	if strings.Contains(address(to), ":") {
 		kind = "icmp6"
 	}
-	seen := recorded(t, from.host, func() { from.must(t, "ping", "-c", "3", "-i", "0.2", "-W", "2", address(to)) },
+	seen := capturePackets(t, from.host, func() { from.must(t, "ping", "-c", "3", "-i", "0.2", "-W", "2", address(to)) },
 		"udp port 8475 or ip proto 4 or ip proto 47 or ip6 proto 4 or ip6 proto 41 or ip6 proto 47",
 		kind+" and host "+address(to)+" and host "+address(from))
 	if len(seen[0]) != 0 || len(seen[1]) != 6 {
@@ -218,7 +218,7 @@ func native(t *testing.T, from, to *box, address func(*box) string) error {
 
 // externalTraffic checks that traffic to external networks is masqueraded unless the network has nat=off, and is
 // blocked for internal networks. A host must reach both local and remote containers.
-func (r *routes) world(t *testing.T) {
+func (r *routes) externalTraffic(t *testing.T) {
 	for name, reaches := range map[string]bool{"gw": true, "rt": true, "gw2": false, "rt2": false} {
 		for _, a := range []string{outside, outside6} {
 			if out, err := r.boxes[name][0].exec(t.Context(), "ping", "-c", "1", "-W", "1", a); (err == nil) != reaches {
@@ -245,7 +245,7 @@ func (r *routes) publish(t *testing.T, h *lab.Host, network, apart string) {
 	if out, err := h.Exec(t.Context(), "nft", "list", "map", "inet", "isthmus", "every4"); err != nil || !strings.Contains(out, "sctp . 5060 : "+web.ip4+" . 5060") {
 		t.Errorf("SCTP is not published: %v %s", err, out)
 	}
-	askers := map[string]asked{
+	askers := map[string]execFunc{
 		"another machine":           r.machine.Exec,
 		"another host":              r.Host(3).Exec,
 		"its host":                  h.Exec,
@@ -314,7 +314,7 @@ func (r *routes) dockerBridges(t *testing.T) {
 	r.createNetwork(t, "overlay", []string{"--subnet", "10.64.0.0/24"}, h)
 	docker(t, h, "network", "create", "--subnet", "192.168.65.0/24", "--ipv6", "--subnet", "fd65::/64", "docker")
 	boxes := []*box{run(t, h, "web", "rt", "-p", "8081:80")}
-	script := "box get http://" + h.IP().String() + ":8081; " + silent
+	script := "box get http://" + h.IP().String() + ":8081; " + noReplies
 	for _, those := range r.boxes {
 		for _, to := range those[:2] { // one local and one remote container
 			script += to.ip4 + " " + to.ip6 + " "
@@ -342,10 +342,10 @@ func (r *routes) spoof(t *testing.T) {
 	liar := run(t, r.Host(1), "liar", "rt", "--cap-add", "NET_ADMIN")
 	defer removeBoxes(t, liar)
 	neighbour, to := r.boxes["rt"][0], r.boxes["rt"][1]
-	eventually(t, 5*time.Second, func() error { return asked(liar.exec).reaches(t, to.ip4, to.ip6, neighbour.ip4) })
-	heard := neighbour.begin(t, "box", "recv", "--count", "1", "--iface", "eth0")
+	eventually(t, 5*time.Second, func() error { return execFunc(liar.exec).reaches(t, to.ip4, to.ip6, neighbour.ip4) })
+	received := neighbour.begin(t, "box", "recv", "--count", "1", "--iface", "eth0")
 	liar.must(t, "sh", "-ec", "for to in 255.255.255.255 ff02::1; do box send --iface eth0 $to cast; done; box send "+neighbour.ip4+" last")
-	if out, err := heard.wait(20 * time.Second); err != nil || !strings.Contains(out, `"last"`) {
+	if out, err := received.wait(20 * time.Second); err != nil || !strings.Contains(out, `"last"`) {
 		t.Errorf("a neighbour in mode routed heard what was for all: %v %s", err, out)
 	}
 
@@ -375,7 +375,7 @@ func (r *routes) spoof(t *testing.T) {
 // behindRouter moves a host behind a router and back while a TCP connection is open. The traffic must fall back to
 // VXLAN.
 func (r *routes) behindRouter(t *testing.T) {
-	r.moved(t, "gw", "vxlan", func() {
+	r.moveAndReturn(t, "gw", "vxlan", func() {
 		if out, err := isthmus(t.Context(), r.Host(1), "status"); !strings.Contains(out, "behind router") {
 			t.Errorf("status does not say that a host is behind a router for mode routed: %v\n%s", err, out)
 		}
@@ -384,11 +384,11 @@ func (r *routes) behindRouter(t *testing.T) {
 
 // activeConnection matches the echo server's connections in /proc/net/tcp that have had no retransmission since the
 // last acknowledgment.
-var flowing = regexp.MustCompile(`:1B58 (\S+ )?01 \S+ \S+ 00000000 `)
+var activeConnection = regexp.MustCompile(`:1B58 (\S+ )?01 \S+ \S+ 00000000 `)
 
 // strictRPFilter enables the strict reverse-path filter on all hosts, as some distributions do. uplink is the rp_filter
 // value for eth0; status recommends 2. The returned function restores the previous values.
-func (r *routes) strict(t *testing.T, uplink string) (restore func()) {
+func (r *routes) strictRPFilter(t *testing.T, uplink string) (restore func()) {
 	t.Helper()
 	before := map[*lab.Host]string{}
 	for _, h := range r.Hosts() {
@@ -408,14 +408,14 @@ func (r *routes) strict(t *testing.T, uplink string) (restore func()) {
 // moveAndReturn moves the third host, or the second of two, behind a router and back while TCP connections with small
 // and full-size packets are open. The traffic must switch to the network's fallback within 10 s, and then back to
 // native routing.
-func (r *routes) moved(t *testing.T, network, fallback string, meanwhile func()) {
+func (r *routes) moveAndReturn(t *testing.T, network, fallback string, meanwhile func()) {
 	third := r.Hosts()[min(3, len(r.Hosts()))-1]
 	near := r.Hosts()[:third.Index-1]
 	a, b := r.boxes[network][0], r.boxes[network][third.Index-1]
 	if _, err := r.machine.Exec(t.Context(), "sh", "-ec", "sysctl -qw net.ipv4.ip_forward=1 net.ipv4.conf.all.send_redirects=0 net.ipv4.conf.eth0.send_redirects=0"); err != nil {
 		t.Fatal(err)
 	}
-	defer r.strict(t, "1")()
+	defer r.strictRPFilter(t, "1")()
 	streams := []*session{a.begin(t, "box", "stream", b.ip4)}
 	for _, to := range []string{b.ip4, b.ip6} {
 		if to != "" {
@@ -458,7 +458,7 @@ func (r *routes) moved(t *testing.T, network, fallback string, meanwhile func())
 	for _, end := range []*box{a, b} { // in both directions
 		eventually(t, 10*time.Second+took, func() error { // TCP's backoff can double the outage
 			out, err := end.exec(t.Context(), "cat", "/proc/net/tcp", "/proc/net/tcp6")
-			if n := len(flowing.FindAllString(out, -1)); err == nil && n != len(streams) {
+			if n := len(activeConnection.FindAllString(out, -1)); err == nil && n != len(streams) {
 				err = fmt.Errorf("%d of %d connections go on by the fallback:\n%s", n, len(streams), out)
 			}
 			return err
@@ -508,7 +508,7 @@ func (r *routes) sourceCheck(t *testing.T) {
 
 	// Each host detects the recovery independently. The first host drops incoming probes for a while, so it sends
 	// directly while it still receives through the tunnel.
-	defer r.strict(t, "2")()
+	defer r.strictRPFilter(t, "2")()
 	streams := make([]*session, 2)
 	for i, ends := range [][2]*box{{from, to}, {to, from}} {
 		streams[i] = ends[0].begin(t, "box", "stream", "--over", "udp", "--interval", "5ms", ends[1].ip4)
@@ -540,7 +540,7 @@ func (r *routes) sourceCheck(t *testing.T) {
 
 // repair checks that deleted kernel objects are restored within 15 s, and routes immediately. The two networks must
 // stay isolated.
-func (r *routes) mend(t *testing.T, network, apart string) {
+func (r *routes) repair(t *testing.T, network, apart string) {
 	web := run(t, r.Host(1), "web", network, "-p", "8081:80")
 	defer removeBoxes(t, web)
 	routes := func() string {
@@ -571,11 +571,11 @@ func (r *routes) mend(t *testing.T, network, apart string) {
 		})
 		took := eventually(t, 15*time.Second, func() error {
 			for _, name := range []string{network, apart} {
-				if err := asked(r.boxes[name][0].exec).reaches(t, r.boxes[name][1].ip4); err != nil {
+				if err := execFunc(r.boxes[name][0].exec).reaches(t, r.boxes[name][1].ip4); err != nil {
 					return fmt.Errorf("%s after %s: %w", name, fault, err)
 				}
 			}
-			if out, err := r.boxes[apart][0].exec(t.Context(), "sh", "-ec", silent+web.ip4+" "+web.ip6); err != nil {
+			if out, err := r.boxes[apart][0].exec(t.Context(), "sh", "-ec", noReplies+web.ip4+" "+web.ip6); err != nil {
 				return fmt.Errorf("%s is not apart from %s after %s: %w %s", apart, network, fault, err, out)
 			}
 			out, err := r.Host(2).Exec(t.Context(), "box", "get", "http://"+r.Host(1).IP().String()+":8081")
@@ -712,10 +712,10 @@ func (r *routes) stateLost(t *testing.T) {
 	if err := swapState(t.Context(), h, func() error { return loseState(t.Context(), h) }); err != nil {
 		t.Fatal(err)
 	}
-	former := formerSelf(t, h)
+	former := previousIdentity(t, h)
 	for _, network := range []string{"gw", "rt"} {
 		from, old := r.boxes[network][near.Index-1], r.boxes[network][h.Index-1]
-		says(t, h, true, []string{"with eth0 (" + old.ip4, "create both again"})
+		awaitStatusText(t, h, true, []string{"with eth0 (" + old.ip4, "create both again"})
 		eventually(t, 30*time.Second, func() error {
 			if !strings.Contains(h.Logs(), "with eth0 ("+old.ip4) {
 				return fmt.Errorf("the log does not name %s", old.ip4)
@@ -739,7 +739,7 @@ func (r *routes) stateLost(t *testing.T) {
 		r.boxes[network][h.Index-1] = b
 		from := r.boxes[network][near.Index-1]
 		for _, pair := range [][2]*box{{from, b}, {b, from}} {
-			eventually(t, 10*time.Second, func() error { return asked(pair[0].exec).reaches(t, pair[1].ip4) })
+			eventually(t, 10*time.Second, func() error { return execFunc(pair[0].exec).reaches(t, pair[1].ip4) })
 		}
 		return b
 	}
@@ -753,12 +753,12 @@ func (r *routes) stateLost(t *testing.T) {
 	old = r.boxes["rt"][h.Index-1]
 	removeBoxes(t, old)
 	docker(t, h, "stop", "-t", "1", r.boxes["gw2"][h.Index-1].name, r.boxes["rt2"][h.Index-1].name)
-	says(t, h, false, []string{"is left alone"})
-	if err := heed(t.Context(), h, "its former self, "+former, "isthmus node rm", h); err != nil {
+	awaitStatusText(t, h, false, []string{"is left alone"})
+	if err := runStatusRemedy(t.Context(), h, "its former self, "+former, "isthmus node rm", h); err != nil {
 		t.Fatal(err)
 	}
 	again("rt", "--subnet 10.62.0.0/16 -o mode=routed --ipv6 --subnet fd62::/64", "--ip", old.ip4)
-	says(t, h, false, []string{former})
+	awaitStatusText(t, h, false, []string{former})
 }
 
 // remove removes all networks and checks that none of their routes remain.

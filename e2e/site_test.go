@@ -132,7 +132,7 @@ func membersOf(ctx context.Context, h *lab.Host) ([]member, error) {
 // isthmus runs the CLI on a host. A nonzero exit status is not an error if the command printed something, because
 // reports exit that way when they contain problems.
 func isthmus(ctx context.Context, h *lab.Host, args ...string) (string, error) {
-	ctx, cancel := context.WithTimeout(ctx, patient(20*time.Second))
+	ctx, cancel := context.WithTimeout(ctx, scaled(20*time.Second))
 	defer cancel()
 	cmd := h.Command(ctx, append([]string{"isthmus"}, args...)...)
 	var stderr bytes.Buffer
@@ -155,9 +155,9 @@ func decode(out string, into any) error {
 func (s *site) createNetwork(t *testing.T, name string, args []string, hosts ...*lab.Host) {
 	t.Helper()
 	each(t, s.orAll(hosts), func(h *lab.Host) error {
-		for begun := time.Now(); ; {
+		for started := time.Now(); ; {
 			_, err := createNetwork(t.Context(), h, name, args...)
-			if err == nil || time.Since(begun) > patient(2*time.Minute) || !mayRetry(err) {
+			if err == nil || time.Since(started) > scaled(2*time.Minute) || !mayRetry(err) {
 				return err
 			}
 		}
@@ -188,19 +188,19 @@ func (s *site) removeNetwork(t *testing.T, name string, hosts ...*lab.Host) {
 // count, removeNetwork restarts the engine.
 func removeNetwork(h *lab.Host, name string) error {
 	ctx, restarted := context.Background(), false
-	for begun := time.Now(); ; time.Sleep(200 * time.Millisecond) {
+	for started := time.Now(); ; time.Sleep(200 * time.Millisecond) {
 		_, err := h.Docker(ctx, "network", "rm", name)
 		if err == nil || !strings.Contains(err.Error(), "has active endpoints") {
 			return err
 		}
-		if time.Since(begun) < patient(20*time.Second) {
+		if time.Since(started) < scaled(20*time.Second) {
 			continue
 		}
 		left, _ := h.Docker(ctx, "network", "inspect", "-f", "{{json .Containers}}", name)
 		if restarted || strings.TrimSpace(left) != "{}" {
 			return fmt.Errorf("%w: %s", err, left)
 		}
-		restarted, begun = true, time.Now()
+		restarted, started = true, time.Now()
 		if err := h.StopEngine(ctx); err != nil {
 			return err
 		}
@@ -336,7 +336,7 @@ func begin(t *testing.T, h commander, args ...string) *session {
 	t.Cleanup(cancel)
 	select {
 	case <-first:
-	case <-time.After(patient(20 * time.Second)):
+	case <-time.After(scaled(20 * time.Second)):
 		t.Fatalf("%v printed nothing: %s", s.cmd.Args, s.stderr.String())
 	}
 	return s
@@ -358,7 +358,7 @@ func (s *session) lines() ([]string, error) {
 func (s *session) wait(within time.Duration) (string, error) {
 	select {
 	case <-s.done:
-	case <-time.After(patient(within)):
+	case <-time.After(scaled(within)):
 		s.cancel()
 		<-s.done
 		return "", fmt.Errorf("%v does not end within %s", s.cmd.Args, within)
@@ -423,17 +423,17 @@ func each(t *testing.T, hosts []*lab.Host, do func(*lab.Host) error) {
 // eventually waits until check succeeds. On timeout, it stops the test with the last error.
 func eventually(t *testing.T, within time.Duration, check func() error) time.Duration {
 	t.Helper()
-	begun := time.Now()
+	started := time.Now()
 	if err := retry(within, 50*time.Millisecond, check); err != nil {
 		t.Fatalf("not within %s: %v", within, err)
 	}
-	return time.Since(begun)
+	return time.Since(started)
 }
 
 // retry calls check until it succeeds. On timeout, it returns the last error.
 func retry(within, every time.Duration, check func() error) error {
-	for begun := time.Now(); ; time.Sleep(every) {
-		if err := check(); err == nil || time.Since(begun) > patient(within) {
+	for started := time.Now(); ; time.Sleep(every) {
+		if err := check(); err == nil || time.Since(started) > scaled(within) {
 			return err
 		}
 	}
@@ -441,7 +441,7 @@ func retry(within, every time.Duration, check func() error) error {
 
 // scaled extends a time limit for the current load of the test machine. With three runnable tasks per CPU, the limit is
 // tripled.
-func patient(limit time.Duration) time.Duration {
+func scaled(limit time.Duration) time.Duration {
 	var tasks float64 // one-minute load average
 	if load, err := os.ReadFile("/proc/loadavg"); err == nil {
 		fmt.Sscan(string(load), &tasks)

@@ -21,15 +21,15 @@ import (
 
 // engineOff stops an engine, and with it the plugin, until the other hosts report the host as offline.
 func (k *soaker) engineOff(ctx context.Context, h *lab.Host) error {
-	if err := h.StopEngine(undisturbed); err != nil {
+	if err := h.StopEngine(uncanceled); err != nil {
 		return err
 	}
-	says := everywhere(k.site.Hosts(), absent(h))
-	delete(says, h)
-	if _, err := h.Exec(undisturbed, "pidof", "isthmus"); err == nil {
-		clear(says) // a busy engine exits after 15 s without stopping its plugins
+	wants := onAllHosts(k.site.Hosts(), offlinePattern(h))
+	delete(wants, h)
+	if _, err := h.Exec(uncanceled, "pidof", "isthmus"); err == nil {
+		clear(wants) // a busy engine exits after 15 s without stopping its plugins
 	}
-	return k.shown(ctx, says, func() error { return h.StartEngine(undisturbed) })
+	return k.expectFault(ctx, wants, func() error { return h.StartEngine(uncanceled) })
 }
 
 // move makes one host bootstrap a new cluster with the same subnet, and makes a second host join it. Both then return
@@ -46,19 +46,19 @@ func (k *soaker) move(r *rand.Rand) error {
 		}
 	}
 	// Isolate the host after the reset, or it would rejoin its previous cluster.
-	if _, err := founder.Exec(undisturbed, "isthmus", "reset"); err != nil {
+	if _, err := founder.Exec(uncanceled, "isthmus", "reset"); err != nil {
 		return err
 	}
 	if err := k.site.Isolate(founder.Index); err != nil {
 		return err
 	}
-	if err := swapState(undisturbed, founder, func() error {
-		_, err := founder.Docker(undisturbed, "plugin", "set", driverName, "JOIN="+founder.Name)
-		return errors.Join(err, loseState(undisturbed, founder))
+	if err := swapState(uncanceled, founder, func() error {
+		_, err := founder.Docker(uncanceled, "plugin", "set", driverName, "JOIN="+founder.Name)
+		return errors.Join(err, loseState(uncanceled, founder))
 	}); err != nil {
 		return err
 	}
-	if err := recreate(undisturbed, founder, "soak", soakSubnet); err != nil {
+	if err := recreate(uncanceled, founder, "soak", soakSubnet); err != nil {
 		return fmt.Errorf("%s founds a cluster: %w", founder.Name, err)
 	}
 	if err := k.site.Heal(); err != nil {
@@ -69,14 +69,14 @@ func (k *soaker) move(r *rand.Rand) error {
 	}
 	var boxes []*box
 	for _, h := range []*lab.Host{founder, follower} {
-		b, err := start(undisturbed, h, "moved-"+h.Name, "soak")
+		b, err := start(uncanceled, h, "moved-"+h.Name, "soak")
 		if err != nil {
 			return err
 		}
 		boxes = append(boxes, b)
 	}
 	if err := retry(30*time.Second, time.Second, func() error {
-		_, err := boxes[1].exec(undisturbed, "box", "tcp", boxes[0].ip4)
+		_, err := boxes[1].exec(uncanceled, "box", "tcp", boxes[0].ip4)
 		return err
 	}); err != nil {
 		return err
@@ -108,24 +108,24 @@ func (k *soaker) move(r *rand.Rand) error {
 
 // change moves a host without containers to another cluster, and waits until it reports the given members as alive.
 func (k *soaker) change(h *lab.Host, join string, members ...*lab.Host) error {
-	if err := swapState(undisturbed, h, func() error {
-		_, err := h.Docker(undisturbed, "plugin", "set", driverName, join)
+	if err := swapState(uncanceled, h, func() error {
+		_, err := h.Docker(uncanceled, "plugin", "set", driverName, join)
 		return err
 	}); err != nil {
 		return err
 	}
 	if err := retry(30*time.Second, time.Second, func() error {
-		_, err := h.Exec(undisturbed, "isthmus", "reset")
+		_, err := h.Exec(uncanceled, "isthmus", "reset")
 		return err
 	}); err != nil {
 		return err
 	}
-	if err := recreate(undisturbed, h, "soak", soakSubnet); err != nil {
+	if err := recreate(uncanceled, h, "soak", soakSubnet); err != nil {
 		return fmt.Errorf("with %s: %w", join, err)
 	}
 	return retry(time.Minute, time.Second, func() error {
 		for _, m := range members {
-			if err := (told{h: {alive(m)}}).wrong(true); err != nil {
+			if err := (statusPatterns{h: {alivePattern(m)}}).check(true); err != nil {
 				return fmt.Errorf("with %s: %w", join, err)
 			}
 		}
@@ -135,12 +135,12 @@ func (k *soaker) change(h *lab.Host, join string, members ...*lab.Host) error {
 
 // clear removes the containers of a host and waits until the plugin has no endpoints.
 func (k *soaker) clear(h *lab.Host) error {
-	if err := removeAll(undisturbed, h, "soak"); err != nil {
+	if err := removeAll(uncanceled, h, "soak"); err != nil {
 		return err
 	}
 	// A rolled-back state can contain endpoints of removed containers for up to settleTime.
 	return retry(settleTime, time.Second, func() error {
-		out, err := isthmus(undisturbed, h, "status")
+		out, err := isthmus(uncanceled, h, "status")
 		if err == nil && !strings.Contains(out, "endpoints  0 on this host") {
 			err = fmt.Errorf("%s has endpoints without a container:\n%s", h.Name, out)
 		}
@@ -154,22 +154,22 @@ func (k *soaker) sameNames(hosts []*lab.Host) error {
 	networks := []string{"names-a", "names-b"}
 	for i, name := range networks {
 		for _, h := range hosts {
-			if _, err := createNetwork(undisturbed, h, name, "--subnet", fmt.Sprintf("10.66.%d.0/24", i)); err != nil {
+			if _, err := createNetwork(uncanceled, h, name, "--subnet", fmt.Sprintf("10.66.%d.0/24", i)); err != nil {
 				return err
 			}
 		}
 	}
 	var named []*box
 	for i, name := range networks {
-		b, err := start(undisturbed, hosts[i], "db-"+name, name, "--network-alias", "db")
+		b, err := start(uncanceled, hosts[i], "db-"+name, name, "--network-alias", "db")
 		if err != nil {
 			return err
 		}
 		named = append(named, b)
 	}
-	asker, err := start(undisturbed, hosts[2], "names-asker", networks[1])
+	asker, err := start(uncanceled, hosts[2], "names-asker", networks[1])
 	if err == nil {
-		_, err = hosts[2].Docker(undisturbed, "network", "connect", networks[0], asker.name)
+		_, err = hosts[2].Docker(uncanceled, "network", "connect", networks[0], asker.name)
 	}
 	if err != nil {
 		return err
@@ -177,8 +177,8 @@ func (k *soaker) sameNames(hosts []*lab.Host) error {
 	for _, b := range named {
 		if err := retry(30*time.Second, 500*time.Millisecond, func() error {
 			for range 10 { // a single answer may be right by chance
-				out, err := asker.exec(undisturbed, "box", "lookup", "db")
-				var f found
+				out, err := asker.exec(uncanceled, "box", "lookup", "db")
+				var f lookupResult
 				if err == nil {
 					err = decode(out, &f)
 				}
@@ -193,11 +193,11 @@ func (k *soaker) sameNames(hosts []*lab.Host) error {
 		}); err != nil {
 			return err
 		}
-		if _, err := b.host.Docker(undisturbed, "rm", "-f", b.name); err != nil {
+		if _, err := b.host.Docker(uncanceled, "rm", "-f", b.name); err != nil {
 			return err
 		}
 	}
-	if _, err := asker.host.Docker(undisturbed, "rm", "-f", asker.name); err != nil {
+	if _, err := asker.host.Docker(uncanceled, "rm", "-f", asker.name); err != nil {
 		return err
 	}
 	for _, name := range networks {
@@ -213,7 +213,7 @@ func (k *soaker) sameNames(hosts []*lab.Host) error {
 // prune prunes the networks of one host while another host has a stopped container in a network with everywhere=on.
 func (k *soaker) prune(hosts []*lab.Host) error {
 	idOn := func(h *lab.Host) string { // empty if the network does not exist
-		id, _ := h.Docker(undisturbed, "network", "inspect", "-f", "{{.Id}}", "pruned")
+		id, _ := h.Docker(uncanceled, "network", "inspect", "-f", "{{.Id}}", "pruned")
 		return strings.TrimSpace(id)
 	}
 	made := func(h *lab.Host, before string) error {
@@ -224,30 +224,30 @@ func (k *soaker) prune(hosts []*lab.Host) error {
 			return nil
 		})
 	}
-	if _, err := createNetwork(undisturbed, hosts[0], "pruned", "-o", "everywhere=on", "--label", "soak=pruned", "--subnet", "10.67.0.0/24"); err != nil {
+	if _, err := createNetwork(uncanceled, hosts[0], "pruned", "-o", "everywhere=on", "--label", "soak=pruned", "--subnet", "10.67.0.0/24"); err != nil {
 		return err
 	}
 	if err := made(hosts[1], ""); err != nil {
 		return err
 	}
-	b, err := start(undisturbed, hosts[1], "pruned-box", "pruned")
+	b, err := start(uncanceled, hosts[1], "pruned-box", "pruned")
 	if err != nil {
 		return err
 	}
-	if _, err := b.host.Docker(undisturbed, "stop", "-t", "1", b.name); err != nil {
+	if _, err := b.host.Docker(uncanceled, "stop", "-t", "1", b.name); err != nil {
 		return err
 	}
 	before := idOn(hosts[0])
-	if _, err := hosts[0].Docker(undisturbed, "network", "prune", "-f", "--filter", "label=soak=pruned"); err != nil {
+	if _, err := hosts[0].Docker(uncanceled, "network", "prune", "-f", "--filter", "label=soak=pruned"); err != nil {
 		return err
 	}
 	if err := made(hosts[0], before); err != nil {
 		return err
 	}
-	if _, err := b.host.Docker(undisturbed, "start", b.name); err != nil {
+	if _, err := b.host.Docker(uncanceled, "start", b.name); err != nil {
 		return err
 	}
-	if _, err := b.host.Docker(undisturbed, "rm", "-f", b.name); err != nil {
+	if _, err := b.host.Docker(uncanceled, "rm", "-f", b.name); err != nil {
 		return err
 	}
 	if err := removeNetwork(hosts[0], "pruned"); err != nil {
@@ -267,26 +267,26 @@ func (k *soaker) prune(hosts []*lab.Host) error {
 // host.
 
 // trafficNetworks are the options of the networks that carry this traffic.
-var talkNetworks = []string{"-o mode=host-gw", "-o mode=vxlan", "-o mode=host-gw -o encrypt=wireguard"}
+var trafficNetworks = []string{"-o mode=host-gw", "-o mode=vxlan", "-o mode=host-gw -o encrypt=wireguard"}
 
 const (
-	talkBytes       = 500_000 // per connection and direction
-	talkConnections = 6       // sequential, from four source ports
-	talkTime        = time.Minute
+	trafficBytes       = 500_000 // per connection and direction
+	trafficConnections = 6       // sequential, from four source ports
+	trafficTime        = time.Minute
 )
 
 // trafficPairs has a client on one host and a server on another host in each of trafficNetworks.
-type talkers struct {
+type trafficPairs struct {
 	hosts []*lab.Host // the client host comes first
 	pairs [][2]*box
 }
 
 // withTraffic applies a fault to two hosts, and checks the traffic between their containers before and after it.
-func (k *soaker) talking(hosts []*lab.Host, fault func(talkers) error) error {
-	c := talkers{hosts: hosts, pairs: make([][2]*box, len(talkNetworks))}
-	if err := k.eachTalker(c, func(n, i int) error {
-		return retry(wholeTime, time.Second, func() (err error) { // the host may still be recovering from the previous fault
-			if c.pairs[n][i], err = startTalker(hosts[i], n); err != nil {
+func (k *soaker) withTraffic(hosts []*lab.Host, fault func(trafficPairs) error) error {
+	c := trafficPairs{hosts: hosts, pairs: make([][2]*box, len(trafficNetworks))}
+	if err := k.eachPair(c, func(n, i int) error {
+		return retry(voterRecoveryTime, time.Second, func() (err error) { // the host may still be recovering from the previous fault
+			if c.pairs[n][i], err = startTrafficBox(hosts[i], n); err != nil {
 				k.t.Log(err)
 			}
 			return err
@@ -303,16 +303,16 @@ func (k *soaker) talking(hosts []*lab.Host, fault func(talkers) error) error {
 	if err := c.works(); err != nil {
 		return fmt.Errorf("after it: %w", err)
 	}
-	return k.eachTalker(c, func(n, i int) error {
+	return k.eachPair(c, func(n, i int) error {
 		b := c.pairs[n][i]
-		_, err := b.host.Docker(undisturbed, "rm", "-f", b.name)
+		_, err := b.host.Docker(uncanceled, "rm", "-f", b.name)
 		return errors.Join(err, removeNetwork(b.host, b.network))
 	})
 }
 
 // eachPair calls do for each network on both hosts. It blocks all other container starts and stops, which would slow it
 // down to minutes.
-func (k *soaker) eachTalker(c talkers, do func(network, host int) error) error {
+func (k *soaker) eachPair(c trafficPairs, do func(network, host int) error) error {
 	var idle sync.WaitGroup
 	for i := range k.busy {
 		idle.Go(k.busy[i].Lock)
@@ -331,48 +331,48 @@ func (k *soaker) eachTalker(c talkers, do func(network, host int) error) error {
 	return group.Wait()
 }
 
-func startTalker(h *lab.Host, n int) (*box, error) {
+func startTrafficBox(h *lab.Host, n int) (*box, error) {
 	network := fmt.Sprint("talk-", n)
-	if _, err := h.Docker(undisturbed, "network", "inspect", network); err != nil {
-		options := append(strings.Fields(talkNetworks[n]), "--subnet", fmt.Sprintf("10.169.%d.0/24", n))
-		if _, err := createNetwork(undisturbed, h, network, options...); err != nil {
+	if _, err := h.Docker(uncanceled, "network", "inspect", network); err != nil {
+		options := append(strings.Fields(trafficNetworks[n]), "--subnet", fmt.Sprintf("10.169.%d.0/24", n))
+		if _, err := createNetwork(uncanceled, h, network, options...); err != nil {
 			return nil, err
 		}
 	}
 	name := network + "-" + h.Name
-	b, err := start(undisturbed, h, name, network, "--sysctl", "net.ipv4.ip_local_port_range=40000 40003", "--sysctl", "net.ipv4.tcp_max_tw_buckets=0")
+	b, err := start(uncanceled, h, name, network, "--sysctl", "net.ipv4.ip_local_port_range=40000 40003", "--sysctl", "net.ipv4.tcp_max_tw_buckets=0")
 	if err != nil {
-		h.Docker(undisturbed, "rm", "-f", name)
+		h.Docker(uncanceled, "rm", "-f", name)
 	}
 	return b, err
 }
 
 // works waits until a whole series of connections succeeds in each network.
-func (c talkers) works() error {
+func (c trafficPairs) works() error {
 	for _, pair := range c.pairs {
-		if err := retry(talkTime, time.Second, func() error { return talkOnce(pair) }); err != nil {
+		if err := retry(trafficTime, time.Second, func() error { return sendTraffic(pair) }); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func talkOnce(pair [2]*box) error {
-	one := fmt.Sprintf("box tcp --size %d --timeout %s %s\n", talkBytes, patient(5*time.Second), pair[1].ip4)
-	_, err := pair[0].exec(undisturbed, "sh", "-ec", strings.Repeat(one, talkConnections))
+func sendTraffic(pair [2]*box) error {
+	one := fmt.Sprintf("box tcp --size %d --timeout %s %s\n", trafficBytes, scaled(5*time.Second), pair[1].ip4)
+	_, err := pair[0].exec(uncanceled, "sh", "-ec", strings.Repeat(one, trafficConnections))
 	return err
 }
 
 // links returns the host interfaces that the clients' packets cross: one for each client, followed by the uplink.
-func (c talkers) links() (names []string, err error) {
+func (c trafficPairs) links() (names []string, err error) {
 	for _, pair := range c.pairs {
-		index, err := pair[0].exec(undisturbed, "sh", "-ec", "set -- $(ip -o -4 addr | grep -F ' "+pair[0].ip4+"/'); cat /sys/class/net/$2/iflink")
+		index, err := pair[0].exec(uncanceled, "sh", "-ec", "set -- $(ip -o -4 addr | grep -F ' "+pair[0].ip4+"/'); cat /sys/class/net/$2/iflink")
 		if err != nil {
 			return nil, err
 		}
 		var name string
-		err = retry(talkTime, time.Second, func() (err error) { // a dump can miss interfaces while others are added or removed
-			name, err = c.hosts[0].Exec(undisturbed, "sh", "-ec", "ip -o link 2>&1 | grep -oP '^"+strings.TrimSpace(index)+`: \K[^:@]+'`)
+		err = retry(trafficTime, time.Second, func() (err error) { // a dump can miss interfaces while others are added or removed
+			name, err = c.hosts[0].Exec(uncanceled, "sh", "-ec", "ip -o link 2>&1 | grep -oP '^"+strings.TrimSpace(index)+`: \K[^:@]+'`)
 			return err
 		})
 		if err != nil {
@@ -384,26 +384,26 @@ func (c talkers) links() (names []string, err error) {
 }
 
 // atLinks runs a script on the client host for each of the given interfaces, whose name is in $l.
-func (c talkers) atLinks(links []string, script string) error {
-	return typeOn(c.hosts[0], "for l in "+strings.Join(links, " ")+"; do "+script+"; done")
+func (c trafficPairs) atLinks(links []string, script string) error {
+	return runOn(c.hosts[0], "for l in "+strings.Join(links, " ")+"; do "+script+"; done")
 }
 
 // vpn brings two kinds of VPN up and down. The plugin restarts while the second VPN is up.
-func (k *soaker) vpn(c talkers, r *rand.Rand, rest resting) error {
+func (k *soaker) vpn(c trafficPairs, r *rand.Rand, rest pauseFunc) error {
 	h := c.hosts[0]
 	for n, i := range r.Perm(len(vpns))[:2] {
 		k.t.Logf("VPN on %s: %s", h.Name, vpns[i].name)
-		err := typeOn(h, vpns[i].up)
+		err := runOn(h, vpns[i].up)
 		if err != nil {
 			return err
 		}
 		if n == 0 {
 			rest(6*time.Second, 10*time.Second)
 		} else {
-			err = swapState(undisturbed, h, func() error { return nil })
+			err = swapState(uncanceled, h, func() error { return nil })
 		}
-		stays := retry(talkTime, time.Second, func() error { return hasUnderlay(undisturbed, h, "eth0", h.IP().String()) })
-		if err := errors.Join(err, stays, c.works(), typeOn(h, vpns[i].down)); err != nil {
+		stays := retry(trafficTime, time.Second, func() error { return hasUnderlay(uncanceled, h, "eth0", h.IP().String()) })
+		if err := errors.Join(err, stays, c.works(), runOn(h, vpns[i].down)); err != nil {
 			return err
 		}
 	}
@@ -411,25 +411,25 @@ func (k *soaker) vpn(c talkers, r *rand.Rand, rest resting) error {
 }
 
 // strict makes the firewalls of both hosts drop packets that conntrack considers invalid or unexpected.
-func (c talkers) strict() error {
+func (c trafficPairs) strict() error {
 	rules := func(verb string) error {
 		script := fmt.Sprintf(`for chain in DOCKER-USER INPUT; do
 			iptables -w %[1]s $chain -m conntrack --ctstate INVALID -j DROP
 			iptables -w %[1]s $chain -p tcp ! --syn -m conntrack --ctstate NEW -j DROP
 			done`, verb)
-		return errors.Join(typeOn(c.hosts[0], script), typeOn(c.hosts[1], script))
+		return errors.Join(runOn(c.hosts[0], script), runOn(c.hosts[1], script))
 	}
 	return errors.Join(rules("-I"), c.works(), rules("-D"))
 }
 
 // programs attaches third-party programs to the interfaces, first with tcx and then also as tc filters. isthmus must
 // leave them in place.
-func (c talkers) programs() error {
+func (c trafficPairs) programs() error {
 	links, err := c.links()
 	if err != nil {
 		return err
 	}
-	tool := c.hosts[0].Command(undisturbed, append([]string{"box", "bystander"}, links...)...)
+	tool := c.hosts[0].Command(uncanceled, append([]string{"box", "bystander"}, links...)...)
 	tool.Stderr = os.Stderr
 	in, errIn := tool.StdinPipe()
 	out, errOut := tool.StdoutPipe()
@@ -441,7 +441,7 @@ func (c talkers) programs() error {
 		return errors.Join(err, in.Close(), tool.Wait())
 	}
 	stay := func() error {
-		all, err := c.hosts[0].Exec(undisturbed, "box", "programs")
+		all, err := c.hosts[0].Exec(uncanceled, "box", "programs")
 		if err == nil && strings.Count(all, "bystander") != attached {
 			err = fmt.Errorf("another tool had %d programs:\n%s", attached, all)
 		}
@@ -451,14 +451,14 @@ func (c talkers) programs() error {
 		c.works(),
 		c.atLinks(links, "tc qdisc replace dev $l clsact; for at in ingress egress; do tc filter add dev $l $at pref 77 u32 match u32 0 0 classid 1:1; done"),
 		c.works(),
-		retry(talkTime, time.Second, stay), in.Close(), tool.Wait(),
+		retry(trafficTime, time.Second, stay), in.Close(), tool.Wait(),
 		c.atLinks(links, "for at in ingress egress; do tc filter del dev $l $at pref 77; done; tc qdisc del dev $l clsact"),
 	)
 }
 
 // limits limits the bandwidth in both directions, first on the clients' interfaces and then on the uplink. No traffic
 // may bypass the limits.
-func (c talkers) limits() error {
+func (c trafficPairs) limits() error {
 	const tbf = " root tbf rate 200mbit burst 256k latency 200ms"
 	links, err := c.links()
 	if err != nil {
@@ -466,16 +466,16 @@ func (c talkers) limits() error {
 	}
 	for _, links := range [][]string{links[:len(c.pairs)], links[len(c.pairs):]} {
 		if err := errors.Join(
-			typeOn(c.hosts[0], "ip link add limit0 up type ifb; tc qdisc add dev limit0"+tbf),
+			runOn(c.hosts[0], "ip link add limit0 up type ifb; tc qdisc add dev limit0"+tbf),
 			c.atLinks(links, "tc qdisc add dev $l"+tbf+"; tc qdisc replace dev $l clsact; "+
 				"tc filter add dev $l ingress pref 77 u32 match u32 0 0 action mirred egress redirect dev limit0"),
 		); err != nil {
 			return err
 		}
 		for i, pair := range c.pairs {
-			err = errors.Join(err, retry(talkTime, time.Second, func() error { return limitedAt(pair, links[i%len(links)], "limit0") }))
+			err = errors.Join(err, retry(trafficTime, time.Second, func() error { return limitedAt(pair, links[i%len(links)], "limit0") }))
 		}
-		if err := errors.Join(err, c.atLinks(links, "tc qdisc del dev $l clsact; tc qdisc del dev $l root"), typeOn(c.hosts[0], "ip link del limit0")); err != nil {
+		if err := errors.Join(err, c.atLinks(links, "tc qdisc del dev $l clsact; tc qdisc del dev $l root"), runOn(c.hosts[0], "ip link del limit0")); err != nil {
 			return err
 		}
 	}
@@ -487,7 +487,7 @@ func limitedAt(pair [2]*box, links ...string) error {
 	counted := map[string]int{}
 	count := func(sign int) error {
 		for _, l := range links {
-			out, err := pair[0].host.Exec(undisturbed, "tc", "-s", "qdisc", "show", "dev", l, "root")
+			out, err := pair[0].host.Exec(uncanceled, "tc", "-s", "qdisc", "show", "dev", l, "root")
 			_, sent, _ := strings.Cut(out, "Sent ")
 			var n int
 			if _, failed := fmt.Sscan(sent, &n); failed != nil {
@@ -497,12 +497,12 @@ func limitedAt(pair [2]*box, links ...string) error {
 		}
 		return nil
 	}
-	if err := errors.Join(count(-1), talkOnce(pair), count(1)); err != nil {
+	if err := errors.Join(count(-1), sendTraffic(pair), count(1)); err != nil {
 		return err
 	}
 	for l, n := range counted {
-		if n < talkBytes*talkConnections {
-			return fmt.Errorf("in %s, the limit at %s saw %d of %d bytes", pair[0].network, l, n, talkBytes*talkConnections)
+		if n < trafficBytes*trafficConnections {
+			return fmt.Errorf("in %s, the limit at %s saw %d of %d bytes", pair[0].network, l, n, trafficBytes*trafficConnections)
 		}
 	}
 	return nil

@@ -24,11 +24,11 @@ type fault struct {
 
 // injectFaults injects and undoes faults sequentially, each kind once per round. ISTHMUS_FAULTS selects the kinds, for
 // example move,prune. The default is all kinds.
-func (k *soaker) harm(ctx context.Context, r *rand.Rand) {
+func (k *soaker) injectFaults(ctx context.Context, r *rand.Rand) {
 	faults := k.faultsOf(ctx, r)
 	if only := os.Getenv("ISTHMUS_FAULTS"); only != "" {
 		faults = slices.DeleteFunc(faults, func(f fault) bool { return !slices.Contains(strings.Split(only, ","), f.name) })
-	} else if atLength(true, false) { // each of these takes longer than a short soak test
+	} else if shortOrLong(true, false) { // each of these takes longer than a short soak test
 		faults = slices.DeleteFunc(faults, func(f fault) bool {
 			return slices.Contains([]string{"engine-off", "same-names", "prune", "move", "vpn", "strict", "programs", "limits"}, f.name)
 		})
@@ -41,7 +41,7 @@ func (k *soaker) harm(ctx context.Context, r *rand.Rand) {
 		f := faults[round[0]]
 		round = round[1:]
 		if f.lasting {
-			if err := k.whole(ctx); err != nil {
+			if err := k.awaitVoters(ctx); err != nil {
 				k.t.Errorf("before fault %s: %v", f.name, err)
 				return
 			}
@@ -64,12 +64,12 @@ func (k *soaker) harm(ctx context.Context, r *rand.Rand) {
 		if len(round) == 0 {
 			k.measure()
 		}
-		k.rest(ctx, r, 2*time.Second, 6*time.Second)
+		k.pause(ctx, r, 2*time.Second, 6*time.Second)
 	}
 }
 
 // pause waits for a random time between two limits, or until the soak test ends.
-func (k *soaker) rest(ctx context.Context, r *rand.Rand, least, most time.Duration) {
+func (k *soaker) pause(ctx context.Context, r *rand.Rand, least, most time.Duration) {
 	select {
 	case <-ctx.Done():
 	case <-time.After(least + time.Duration(r.Int64N(int64(most-least)))):
@@ -78,7 +78,7 @@ func (k *soaker) rest(ctx context.Context, r *rand.Rand, least, most time.Durati
 
 func (k *soaker) faultsOf(ctx context.Context, r *rand.Rand) []fault {
 	s := k.site
-	rest := func(least, most time.Duration) { k.rest(ctx, r, least, most) }
+	rest := func(least, most time.Duration) { k.pause(ctx, r, least, most) }
 	// draw returns n random hosts.
 	draw := func(n int) (hosts []*lab.Host) {
 		for _, i := range r.Perm(len(s.Hosts()))[:n] {
@@ -88,7 +88,7 @@ func (k *soaker) faultsOf(ctx context.Context, r *rand.Rand) []fault {
 	}
 	return []fault{
 		{"kill", false, func() error {
-			_, err := draw(1)[0].Exec(undisturbed, "sh", "-c", "kill -9 $(pidof isthmus)")
+			_, err := draw(1)[0].Exec(uncanceled, "sh", "-c", "kill -9 $(pidof isthmus)")
 			return err
 		}},
 		{"isolate", false, func() error { return k.split(ctx, draw(1)) }},
@@ -102,7 +102,7 @@ func (k *soaker) faultsOf(ctx context.Context, r *rand.Rand) []fault {
 		{"pair", false, func() error {
 			pair := draw(2)
 			err := s.Cut(pair[0].Index, pair[1].Index)
-			return errors.Join(err, k.shown(ctx, told{pair[0]: {outOfReach(pair[1])}, pair[1]: {outOfReach(pair[0])}}, s.Heal))
+			return errors.Join(err, k.expectFault(ctx, statusPatterns{pair[0]: {unreachablePattern(pair[1])}, pair[1]: {unreachablePattern(pair[0])}}, s.Heal))
 		}},
 		{"lossy", false, func() error {
 			pair := draw(2)
@@ -112,39 +112,39 @@ func (k *soaker) faultsOf(ctx context.Context, r *rand.Rand) []fault {
 		}},
 		{"low-mtu", false, func() error {
 			h := draw(1)[0]
-			err := h.SetMTU(undisturbed, 1400)
-			err = errors.Join(err, k.shown(ctx, everywhere(s.Hosts(), hasMTU(h, 1400)), func() error { return h.SetMTU(undisturbed, 1500) }))
-			return errors.Join(err, k.tells(ctx, everywhere(s.Hosts(), saysNarrow), false))
+			err := h.SetMTU(uncanceled, 1400)
+			err = errors.Join(err, k.expectFault(ctx, onAllHosts(s.Hosts(), mtuPattern(h, 1400)), func() error { return h.SetMTU(uncanceled, 1500) }))
+			return errors.Join(err, k.awaitStatus(ctx, onAllHosts(s.Hosts(), lowMTUPattern), false))
 		}},
 		{"upgrade", false, func() error {
 			h := draw(1)[0]
 			k.upgraded[h]++
-			return replacePlugin(undisturbed, h, k.plugins[k.upgraded[h]%2])
+			return replacePlugin(uncanceled, h, k.plugins[k.upgraded[h]%2])
 		}},
-		{"reboot", false, func() error { return draw(1)[0].Reboot(undisturbed) }},
+		{"reboot", false, func() error { return draw(1)[0].Reboot(uncanceled) }},
 		{"typo", false, func() error {
 			h := draw(1)[0]
 			return errors.Join(k.join(h, "JOIN=hots1"), k.join(h, s.join()))
 		}},
 		{"off", false, func() error {
 			h := draw(1)[0]
-			if err := h.PowerOff(undisturbed); err != nil {
+			if err := h.PowerOff(uncanceled); err != nil {
 				return err
 			}
-			says := everywhere(s.Hosts(), absent(h))
-			delete(says, h)
-			return k.shown(ctx, says, func() error { return h.Reboot(undisturbed) })
+			wants := onAllHosts(s.Hosts(), offlinePattern(h))
+			delete(wants, h)
+			return k.expectFault(ctx, wants, func() error { return h.Reboot(uncanceled) })
 		}},
 		{"engine-off", false, func() error { return k.engineOff(ctx, draw(1)[0]) }},
 		{"same-names", true, func() error { return k.sameNames(draw(3)) }},
 		{"prune", true, func() error { return k.prune(draw(2)) }},
 		{"move", true, func() error { return k.move(r) }},
-		{"vpn", true, func() error { return k.talking(draw(2), func(c talkers) error { return k.vpn(c, r, rest) }) }},
-		{"strict", true, func() error { return k.talking(draw(2), talkers.strict) }},
-		{"programs", true, func() error { return k.talking(draw(2), talkers.programs) }},
-		{"limits", true, func() error { return k.talking(draw(2), talkers.limits) }},
+		{"vpn", true, func() error { return k.withTraffic(draw(2), func(c trafficPairs) error { return k.vpn(c, r, rest) }) }},
+		{"strict", true, func() error { return k.withTraffic(draw(2), trafficPairs.strict) }},
+		{"programs", true, func() error { return k.withTraffic(draw(2), trafficPairs.programs) }},
+		{"limits", true, func() error { return k.withTraffic(draw(2), trafficPairs.limits) }},
 		{"full", true, func() error { return k.fill(draw(3)) }},
-		{"rollback", true, func() error { return k.setBack(draw(1)[0], rest) }},
+		{"rollback", true, func() error { return k.rollBack(draw(1)[0], rest) }},
 		{"old-disk", true, func() error { return k.oldDisk(ctx, r) }},
 		{"clone", true, func() error { return k.clone(ctx, r) }},
 		{"node-rm", true, func() error { return k.remove(ctx, r) }},
@@ -152,18 +152,18 @@ func (k *soaker) faultsOf(ctx context.Context, r *rand.Rand) []fault {
 }
 
 // A pauseFunc waits for a random time between two limits, or until the soak test ends.
-type resting func(least, most time.Duration)
+type pauseFunc func(least, most time.Duration)
 
 // uncanceled is the context for faults, which must be undone even if the soak test ends in the meantime.
-var undisturbed = context.Background()
+var uncanceled = context.Background()
 
 // voterRecoveryTime is the time after a fault within which the cluster must have three healthy voters again.
-const wholeTime = 2 * time.Minute
+const voterRecoveryTime = 2 * time.Minute
 
 // awaitVoters waits for three healthy voters before a destructive fault. A rollback permanently destroys a voter's log,
 // and three voters cannot tolerate two such losses at once. The automatic recovery is itself under test.
-func (k *soaker) whole(ctx context.Context) error {
-	return retry(wholeTime, 500*time.Millisecond, func() error {
+func (k *soaker) awaitVoters(ctx context.Context) error {
+	return retry(voterRecoveryTime, 500*time.Millisecond, func() error {
 		err := confirmed(ctx, k.site.Host(1))
 		if ctx.Err() != nil {
 			return nil
@@ -173,19 +173,19 @@ func (k *soaker) whole(ctx context.Context) error {
 }
 
 // rollBack restores the plugin state from a few seconds ago on a host whose containers keep running.
-func (k *soaker) setBack(h *lab.Host, rest resting) error {
-	copied, err := saveState(undisturbed, h, "soak")
+func (k *soaker) rollBack(h *lab.Host, rest pauseFunc) error {
+	copied, err := saveState(uncanceled, h, "soak")
 	if err != nil {
 		return err
 	}
 	rest(5*time.Second, 15*time.Second)
-	return swapState(undisturbed, h, func() error { return putState(undisturbed, h, copied) })
+	return swapState(uncanceled, h, func() error { return putState(uncanceled, h, copied) })
 }
 
 // oldDisk restores a host's state from before the last start of its plugin, while the host can reach only one other
 // host. That host knows of the later start, but the two have no quorum.
 func (k *soaker) oldDisk(ctx context.Context, r *rand.Rand) error {
-	voters, err := voterNames(undisturbed, k.site.Host(1))
+	voters, err := voterNames(uncanceled, k.site.Host(1))
 	if err != nil {
 		return err
 	}
@@ -198,21 +198,21 @@ func (k *soaker) oldDisk(ctx context.Context, r *rand.Rand) error {
 			h = other
 		}
 	}
-	old, err := saveState(undisturbed, h, "old")
+	old, err := saveState(uncanceled, h, "old")
 	if err != nil {
 		return err
 	}
-	if err := swapState(undisturbed, h, func() error { return nil }); err != nil {
+	if err := swapState(uncanceled, h, func() error { return nil }); err != nil {
 		return err
 	}
-	k.rest(ctx, r, 3*time.Second, 6*time.Second) // let the other hosts learn of that start
-	if _, err := k.cutOff([]*lab.Host{h, witness}); err != nil {
+	k.pause(ctx, r, 3*time.Second, 6*time.Second) // let the other hosts learn of that start
+	if _, err := k.partition([]*lab.Host{h, witness}); err != nil {
 		return err
 	}
-	if err := swapState(undisturbed, h, func() error { return putState(undisturbed, h, old) }); err != nil {
+	if err := swapState(uncanceled, h, func() error { return putState(uncanceled, h, old) }); err != nil {
 		return err
 	}
-	return k.shown(ctx, told{h: {saysOldDisk}}, k.site.Heal)
+	return k.expectFault(ctx, statusPatterns{h: {rollbackPattern}}, k.site.Heal)
 }
 
 // clone temporarily starts a host with the state of another host, while its own containers keep running. In half of the
@@ -220,39 +220,39 @@ func (k *soaker) oldDisk(ctx context.Context, r *rand.Rand) error {
 func (k *soaker) clone(ctx context.Context, r *rand.Rand) error {
 	drawn := r.Perm(len(k.site.Hosts()))
 	original, copy, off := k.site.Host(1+drawn[0]), k.site.Host(1+drawn[1]), r.IntN(2) == 0
-	own, err := saveState(undisturbed, copy, "own")
+	own, err := saveState(uncanceled, copy, "own")
 	if err != nil {
 		return err
 	}
-	image, err := saveState(undisturbed, original, "image")
+	image, err := saveState(uncanceled, original, "image")
 	if err != nil {
 		return err
 	}
 	if off {
-		if err := original.PowerOff(undisturbed); err != nil {
+		if err := original.PowerOff(uncanceled); err != nil {
 			return err
 		}
 	}
-	if err := swapState(undisturbed, copy, func() error { return copyState(undisturbed, original, image, copy) }); err != nil {
+	if err := swapState(uncanceled, copy, func() error { return copyState(uncanceled, original, image, copy) }); err != nil {
 		return err
 	}
-	says := told{copy: {saysCopied}}
+	wants := statusPatterns{copy: {clonedPattern}}
 	for _, h := range k.site.Hosts() {
 		switch {
 		case h == copy || h == original && off:
 		case off:
-			says[h] = []string{absent(copy), absent(original)}
+			wants[h] = []string{offlinePattern(copy), offlinePattern(original)}
 		default:
-			says[h] = []string{absent(copy)}
+			wants[h] = []string{offlinePattern(copy)}
 		}
 	}
-	return k.shown(ctx, says, func() error {
+	return k.expectFault(ctx, wants, func() error {
 		if off {
-			if err := original.Reboot(undisturbed); err != nil {
+			if err := original.Reboot(uncanceled); err != nil {
 				return err
 			}
 		}
-		return swapState(undisturbed, copy, func() error { return putState(undisturbed, copy, own) })
+		return swapState(uncanceled, copy, func() error { return putState(uncanceled, copy, own) })
 	})
 }
 
@@ -261,33 +261,33 @@ func (k *soaker) clone(ctx context.Context, r *rand.Rand) error {
 func (k *soaker) remove(ctx context.Context, r *rand.Rand) error {
 	drawn := r.Perm(len(k.site.Hosts()))
 	h, off := k.site.Host(1+drawn[0]), r.IntN(2) == 0
-	missed := everywhere(k.site.Hosts(), absent(h))
+	missed := onAllHosts(k.site.Hosts(), offlinePattern(h))
 	delete(missed, h)
 	k.setRemoved(h, true)
 	if off {
-		if err := h.PowerOff(undisturbed); err != nil {
+		if err := h.PowerOff(uncanceled); err != nil {
 			return err
 		}
-		if err := k.tells(ctx, missed, true); err != nil {
+		if err := k.awaitStatus(ctx, missed, true); err != nil {
 			return err
 		}
 	}
 	said := make(chan error)
 	for _, i := range drawn[1:3] {
-		go func() { said <- removeNode(undisturbed, k.site.Host(1+i), h.Name) }()
+		go func() { said <- removeNode(uncanceled, k.site.Host(1+i), h.Name) }()
 	}
 	if err := errors.Join(<-said, <-said); err != nil {
 		return err
 	}
 	if off {
-		if err := k.tells(ctx, missed, false); err != nil {
+		if err := k.awaitStatus(ctx, missed, false); err != nil {
 			return err
 		}
-		if err := h.Reboot(undisturbed); err != nil {
+		if err := h.Reboot(uncanceled); err != nil {
 			return err
 		}
 	}
-	if err := errors.Join(k.tells(ctx, told{h: {saysRemoved}}, true), k.tells(ctx, missed, false)); err != nil {
+	if err := errors.Join(k.awaitStatus(ctx, statusPatterns{h: {removedPattern}}, true), k.awaitStatus(ctx, missed, false)); err != nil {
 		return err
 	}
 	k.busy[h.Index-1].Lock()
@@ -295,28 +295,28 @@ func (k *soaker) remove(ctx context.Context, r *rand.Rand) error {
 	if err := k.clear(h); err != nil {
 		return err
 	}
-	if err := heed(undisturbed, h, saysRemoved, "isthmus reset", h); err != nil {
+	if err := runStatusRemedy(uncanceled, h, removedPattern, "isthmus reset", h); err != nil {
 		return err
 	}
-	if err := recreate(undisturbed, h, "soak", soakSubnet); err != nil {
+	if err := recreate(uncanceled, h, "soak", soakSubnet); err != nil {
 		return err
 	}
 	k.setRemoved(h, false)
-	return errors.Join(k.tells(ctx, everywhere(k.site.Hosts(), alive(h)), true), k.tells(ctx, missed, false))
+	return errors.Join(k.awaitStatus(ctx, onAllHosts(k.site.Hosts(), alivePattern(h)), true), k.awaitStatus(ctx, missed, false))
 }
 
 // join changes the JOIN setting of a member. The member must reconnect with any value, because it remembers the other
 // hosts.
 func (k *soaker) join(h *lab.Host, setting string) error {
-	err := swapState(undisturbed, h, func() error {
-		_, err := h.Docker(undisturbed, "plugin", "set", driverName, setting)
+	err := swapState(uncanceled, h, func() error {
+		_, err := h.Docker(uncanceled, "plugin", "set", driverName, setting)
 		return err
 	})
 	if err != nil {
 		return err
 	}
 	return retry(30*time.Second, time.Second, func() error {
-		members, err := membersOf(undisturbed, h)
+		members, err := membersOf(uncanceled, h)
 		if err == nil && len(members) < len(k.site.Hosts()) {
 			err = fmt.Errorf("with %s, %s counts %d members", setting, h.Name, len(members))
 		}
@@ -330,16 +330,16 @@ const fullSubnet = "10.68.0.0/29" // room for 5 containers
 // then succeed with an address that another host releases.
 func (k *soaker) fill(hosts []*lab.Host) error {
 	for _, h := range hosts {
-		if _, err := createNetwork(undisturbed, h, "full", "--subnet", fullSubnet); err != nil {
+		if _, err := createNetwork(uncanceled, h, "full", "--subnet", fullSubnet); err != nil {
 			return err
 		}
 	}
 	var boxes []*box
 	begin := func() error {
 		h, name := hosts[len(boxes)%len(hosts)], fmt.Sprint("full-", len(boxes))
-		b, err := startQuick(undisturbed, h, name, "full")
+		b, err := startQuick(uncanceled, h, name, "full")
 		if err != nil {
-			_, left := h.Docker(undisturbed, "rm", "-f", name)
+			_, left := h.Docker(uncanceled, "rm", "-f", name)
 			return errors.Join(err, left)
 		}
 		boxes = append(boxes, b)
@@ -361,16 +361,16 @@ func (k *soaker) fill(hosts []*lab.Host) error {
 	if err != nil {
 		return err
 	}
-	if _, err := boxes[0].host.Docker(undisturbed, "rm", "-f", boxes[0].name); err != nil {
+	if _, err := boxes[0].host.Docker(uncanceled, "rm", "-f", boxes[0].name); err != nil {
 		return err
 	}
-	begun := time.Now()
+	started := time.Now()
 	if err := retry(30*time.Second, 500*time.Millisecond, begin); err != nil {
 		return fmt.Errorf("after a container of %s was removed: %w", fullSubnet, err)
 	}
-	k.t.Logf("%s got the address that %s gave up after %s", boxes[5].host.Name, boxes[0].host.Name, time.Since(begun).Round(10*time.Millisecond))
+	k.t.Logf("%s got the address that %s gave up after %s", boxes[5].host.Name, boxes[0].host.Name, time.Since(started).Round(10*time.Millisecond))
 	for _, h := range hosts {
-		if err := errors.Join(removeAll(undisturbed, h, "full"), removeNetwork(h, "full")); err != nil {
+		if err := errors.Join(removeAll(uncanceled, h, "full"), removeNetwork(h, "full")); err != nil {
 			return err
 		}
 	}
@@ -378,8 +378,8 @@ func (k *soaker) fill(hosts []*lab.Host) error {
 }
 
 func (k *soaker) setRemoved(h *lab.Host, removed bool) {
-	k.looking.Lock()
-	defer k.looking.Unlock()
+	k.checking.Lock()
+	defer k.checking.Unlock()
 	k.removed[h] = removed
 }
 

@@ -21,7 +21,7 @@ import (
 const soakSubnet = "10.60.0.0/24"
 
 // shortOrLong returns long if ISTHMUS_SOAK is set (make soak), and usual otherwise.
-func atLength[T any](usual, long T) T {
+func shortOrLong[T any](usual, long T) T {
 	if os.Getenv("ISTHMUS_SOAK") != "" {
 		return long
 	}
@@ -50,21 +50,21 @@ func soak(t *testing.T, s *site) {
 	seed := uint64(time.Now().UnixNano())
 	t.Logf("seed %d, for %s", seed, d)
 	ctx, stop := context.WithCancel(t.Context())
-	k := &soaker{t: t, site: s, why: map[string]int{}, removed: map[*lab.Host]bool{}, busy: make([]sync.Mutex, len(s.Hosts()))}
+	k := &soaker{t: t, site: s, rejections: map[string]int{}, removed: map[*lab.Host]bool{}, busy: make([]sync.Mutex, len(s.Hosts()))}
 	k.plugins = [2]string{s.ref, s.next(t)}
 	k.upgraded, k.first = map[*lab.Host]int{}, map[*lab.Host]footprint{}
 	var wait sync.WaitGroup
 	for _, h := range s.Hosts() {
-		wait.Go(func() { k.live(ctx, h, rand.New(rand.NewPCG(seed, uint64(h.Index)))) })
+		wait.Go(func() { k.churn(ctx, h, rand.New(rand.NewPCG(seed, uint64(h.Index)))) })
 	}
-	wait.Go(func() { k.harm(ctx, rand.New(rand.NewPCG(seed, 0))) })
+	wait.Go(func() { k.injectFaults(ctx, rand.New(rand.NewPCG(seed, 0))) })
 	wait.Go(func() { k.watch(ctx) })
-	begun := time.Now()
+	started := time.Now()
 	err := retry(d+5*time.Minute, time.Second, func() error { // a busy machine needs longer for the same amount of work
 		switch {
 		case t.Failed():
 			return nil
-		case time.Since(begun) < d:
+		case time.Since(started) < d:
 			return errors.New("its time is not over")
 		}
 		return k.enough()
@@ -74,12 +74,12 @@ func soak(t *testing.T, s *site) {
 	if t.Failed() {
 		return
 	}
-	t.Logf("%d starts, %d stops, %d faults (%s), %d checks for duplicates; starts refused: %v", k.starts, k.stops, len(k.faults), strings.Join(k.faults, " "), k.looks, k.why)
+	t.Logf("%d starts, %d stops, %d faults (%s), %d checks for duplicates; starts refused: %v", k.starts, k.stops, len(k.faults), strings.Join(k.faults, " "), k.checks, k.rejections)
 	if err != nil {
 		t.Error(err)
 	}
-	if slices.Sort(k.told); len(k.told) > 0 {
-		t.Logf("status was right %s after a change in the median, and %s at most", k.told[len(k.told)/2], k.told[len(k.told)-1])
+	if slices.Sort(k.statusDelays); len(k.statusDelays) > 0 {
+		t.Logf("status was right %s after a change in the median, and %s at most", k.statusDelays[len(k.statusDelays)/2], k.statusDelays[len(k.statusDelays)-1])
 	}
 	k.measure()
 	k.settle()
@@ -92,11 +92,11 @@ type soaker struct {
 
 	mu            sync.Mutex
 	starts, stops int
-	looks         int
+	checks        int
 	faults        []string
-	why           map[string]int // failed starts by reason
+	rejections    map[string]int // failed starts by reason
 
-	looking sync.RWMutex // held during a whole check for duplicate addresses
+	checking sync.RWMutex // held during a whole check for duplicate addresses
 	// removed contains the hosts that were removed from the cluster. Their containers are fenced, and their addresses
 	// are immediately available to other hosts.
 	removed map[*lab.Host]bool
@@ -107,7 +107,7 @@ type soaker struct {
 
 	first map[*lab.Host]footprint // measured after the first round of faults
 
-	told []time.Duration // time until status was correct, for each change
+	statusDelays []time.Duration // time until status was correct, for each change
 }
 
 func (k *soaker) count(n *int) {
@@ -120,14 +120,14 @@ func (k *soaker) count(n *int) {
 func (k *soaker) enough() error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	if k.starts < 20 || len(k.faults) < atLength(2, 3) || k.looks < 10 {
+	if k.starts < 20 || len(k.faults) < shortOrLong(2, 3) || k.checks < 10 {
 		return errors.New("too little happened for the test to be meaningful")
 	}
 	return nil
 }
 
 // churn starts and stops containers on one host until ctx is canceled.
-func (k *soaker) live(ctx context.Context, h *lab.Host, r *rand.Rand) {
+func (k *soaker) churn(ctx context.Context, h *lab.Host, r *rand.Rand) {
 	const most = 6
 	pause := func() { // the cause of a failure does not clear immediately
 		select {
@@ -213,7 +213,7 @@ func (k *soaker) explain(h *lab.Host, err error) {
 	}
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	k.why[why]++
+	k.rejections[why]++
 	if why == "engine or host down" {
 		k.t.Logf("%s: %v", h.Name, err)
 	}
@@ -222,7 +222,7 @@ func (k *soaker) explain(h *lab.Host, err error) {
 // watch repeatedly checks for duplicate addresses.
 func (k *soaker) watch(ctx context.Context) {
 	for ctx.Err() == nil {
-		k.look(ctx)
+		k.checkDuplicates(ctx)
 		select {
 		case <-ctx.Done():
 		case <-time.After(500 * time.Millisecond): // limits the load on the engines
@@ -230,14 +230,14 @@ func (k *soaker) watch(ctx context.Context) {
 	}
 }
 
-func (k *soaker) look(ctx context.Context) {
-	k.looking.RLock()
-	defer k.looking.RUnlock()
+func (k *soaker) checkDuplicates(ctx context.Context) {
+	k.checking.RLock()
+	defer k.checking.RUnlock()
 	in := slices.DeleteFunc(k.site.Hosts(), func(h *lab.Host) bool { return k.removed[h] })
-	for _, bad := range twice(ctx, in, "soak") {
+	for _, bad := range duplicateAddrs(ctx, in, "soak") {
 		k.t.Errorf("duplicate: %s", bad)
 	}
-	k.count(&k.looks)
+	k.count(&k.checks)
 }
 
 // settleTime is the time within which every address that Docker released must be free again, including addresses whose
@@ -253,20 +253,20 @@ func (k *soaker) settle() {
 		t.Fatal(err)
 	}
 	s.awaitMembers(t, len(s.Hosts()))
-	if bad := twice(t.Context(), s.Hosts(), "soak"); len(bad) > 0 {
+	if bad := duplicateAddrs(t.Context(), s.Hosts(), "soak"); len(bad) > 0 {
 		t.Errorf("in the end: %v", bad)
 	}
 	each(t, s.Hosts(), func(h *lab.Host) error { return removeAll(t.Context(), h, "soak") })
-	begun := time.Now()
+	started := time.Now()
 	for _, h := range s.Hosts() {
 		// Poll slowly, because the plugins are busy during this time.
-		if err := retry(settleTime-time.Since(begun), time.Second, func() error { return settled(t.Context(), s, h) }); err != nil {
+		if err := retry(settleTime-time.Since(started), time.Second, func() error { return settled(t.Context(), s, h) }); err != nil {
 			t.Fatalf("not within %s: %v", settleTime, err)
 		}
-		t.Logf("%s counts nothing as used %s after the last container was removed", h.Name, time.Since(begun).Round(time.Second))
+		t.Logf("%s counts nothing as used %s after the last container was removed", h.Name, time.Since(started).Round(time.Second))
 	}
 	for _, h := range s.Hosts() {
-		eventually(t, wholeTime, func() error { return confirmed(t.Context(), h) })
+		eventually(t, voterRecoveryTime, func() error { return confirmed(t.Context(), h) })
 	}
 }
 
@@ -359,11 +359,11 @@ func (k *soaker) measure() {
 }
 
 func footprintOf(h *lab.Host) (f footprint, err error) {
-	dir, err := stateDir(undisturbed, h)
+	dir, err := stateDir(uncanceled, h)
 	if err != nil {
 		return f, err
 	}
-	out, err := h.Exec(undisturbed, "sh", "-c", `
+	out, err := h.Exec(uncanceled, "sh", "-c", `
 		awk '/^(VmRSS|Threads):/ { print $2 }' /proc/$(pidof isthmus)/status
 		ls /proc/$(pidof isthmus)/fd | wc -l
 		find `+dir+` -type f -printf '%f %s\n' | awk '$1 == "log.db" { log_ += $2 } { all += $2 } END { print log_ + 0, all + 0 }'`)
@@ -375,46 +375,46 @@ func footprintOf(h *lab.Host) (f footprint, err error) {
 }
 
 // statusPatterns maps hosts to regular expressions that must all match their output of isthmus status.
-type told map[*lab.Host][]string
+type statusPatterns map[*lab.Host][]string
 
-func everywhere(hosts []*lab.Host, says ...string) told {
-	out := told{}
+func onAllHosts(hosts []*lab.Host, wants ...string) statusPatterns {
+	out := statusPatterns{}
 	for _, h := range hosts {
-		out[h] = says
+		out[h] = wants
 	}
 	return out
 }
 
 // The following functions return patterns for what status reports about another host. Probes may detect an offline host
 // before gossip does.
-func outOfReach(h *lab.Host) string { return `those on [^:]*` + h.Name + `.*\[host-silent\]` }
-func absent(h *lab.Host) string {
-	return `containers on .*` + h.Name + `.* are out of reach|isthmus is off on .*` + h.Name + `|` + outOfReach(h) + "|" + saysAlone
+func unreachablePattern(h *lab.Host) string { return `those on [^:]*` + h.Name + `.*\[host-silent\]` }
+func offlinePattern(h *lab.Host) string {
+	return `containers on .*` + h.Name + `.* are out of reach|isthmus is off on .*` + h.Name + `|` + unreachablePattern(h) + "|" + isolatedPattern
 }
-func hasMTU(h *lab.Host, mtu int) string {
+func mtuPattern(h *lab.Host, mtu int) string {
 	return fmt.Sprintf(`(?m)^ *%s .* %d `, h.Name, mtu) // in the member table
 }
-func alive(h *lab.Host) string { return fmt.Sprintf(`(?m)^ *%s +\S+ +alive `, h.Name) }
+func alivePattern(h *lab.Host) string { return fmt.Sprintf(`(?m)^ *%s +\S+ +alive `, h.Name) }
 
 // Patterns for what status reports about the local host and about networks.
 const (
-	saysAlone   = "containers here reach no other host"
-	saysRemoved = "was removed from the cluster"
-	saysCopied  = "was copied from another machine"
-	saysOldDisk = "the disk was set back"
-	saysNarrow  = "big packets .*get lost"
+	isolatedPattern = "containers here reach no other host"
+	removedPattern  = "was removed from the cluster"
+	clonedPattern   = "was copied from another machine"
+	rollbackPattern = "the disk was set back"
+	lowMTUPattern   = "big packets .*get lost"
 )
 
 // expectFault waits until status reports a fault, calls end, and waits until status no longer reports the fault.
-func (k *soaker) shown(ctx context.Context, says told, end func() error) error {
-	return errors.Join(k.tells(ctx, says, true), end(), k.tells(ctx, says, false))
+func (k *soaker) expectFault(ctx context.Context, wants statusPatterns, end func() error) error {
+	return errors.Join(k.awaitStatus(ctx, wants, true), end(), k.awaitStatus(ctx, wants, false))
 }
 
 // awaitStatus waits up to 30 s until status matches all patterns, or none of them if want is false.
-func (k *soaker) tells(ctx context.Context, says told, want bool) error {
-	begun, missed := time.Now(), ""
+func (k *soaker) awaitStatus(ctx context.Context, wants statusPatterns, want bool) error {
+	started, missed := time.Now(), ""
 	err := retry(30*time.Second, time.Second, func() error {
-		err := says.wrong(want)
+		err := wants.check(want)
 		if ctx.Err() != nil {
 			return nil
 		}
@@ -423,8 +423,8 @@ func (k *soaker) tells(ctx context.Context, says told, want bool) error {
 		}
 		return err
 	})
-	took := time.Since(begun).Round(time.Second)
-	k.told = append(k.told, took)
+	took := time.Since(started).Round(time.Second)
+	k.statusDelays = append(k.statusDelays, took)
 	if took > 10*time.Second {
 		k.t.Logf("status was right after %s; last missed: %s", took, missed)
 	}
@@ -432,9 +432,9 @@ func (k *soaker) tells(ctx context.Context, says told, want bool) error {
 }
 
 // check returns an error for the first pattern whose match result differs from want.
-func (says told) wrong(want bool) error {
-	for h, all := range says {
-		out, err := isthmus(undisturbed, h, "status")
+func (wants statusPatterns) check(want bool) error {
+	for h, all := range wants {
+		out, err := isthmus(uncanceled, h, "status")
 		if err != nil {
 			return err
 		}
@@ -449,16 +449,16 @@ func (says told) wrong(want bool) error {
 
 // split partitions some hosts from the others, and waits until each side reports the other side as unreachable.
 func (k *soaker) split(ctx context.Context, few []*lab.Host) error {
-	says, err := k.cutOff(few)
+	wants, err := k.partition(few)
 	if err != nil {
 		return err
 	}
-	return k.shown(ctx, says, k.site.Heal)
+	return k.expectFault(ctx, wants, k.site.Heal)
 }
 
 // partition separates some hosts from the others and returns what each side must report.
-func (k *soaker) cutOff(few []*lab.Host) (told, error) {
-	says := told{}
+func (k *soaker) partition(few []*lab.Host) (statusPatterns, error) {
+	wants := statusPatterns{}
 	for _, a := range few {
 		for _, b := range k.site.Hosts() {
 			if slices.Contains(few, b) {
@@ -467,11 +467,11 @@ func (k *soaker) cutOff(few []*lab.Host) (told, error) {
 			if err := k.site.Cut(a.Index, b.Index); err != nil {
 				return nil, err
 			}
-			says[a], says[b] = append(says[a], absent(b)), append(says[b], absent(a))
+			wants[a], wants[b] = append(wants[a], offlinePattern(b)), append(wants[b], offlinePattern(a))
 		}
 	}
 	if len(few) == 1 {
-		says[few[0]] = []string{saysAlone}
+		wants[few[0]] = []string{isolatedPattern}
 	}
-	return says, nil
+	return wants, nil
 }

@@ -140,9 +140,9 @@ func (s *storedSite) awaitAnswers(t *testing.T, commands ...string) {
 					return err
 				}
 				if networks := fmt.Sprint(answers["networks"]); name == "ipam" {
-					return lacks(flat(name, lasting(answers[name], networks)), flat(name, lasting(now, networks)))
+					return checkSuperset(flat(name, permanentPools(answers[name], networks)), flat(name, permanentPools(now, networks)))
 				}
-				return lacks(slices.DeleteFunc(flat(name, answers[name]), ofEngine.MatchString), flat(name, now))
+				return checkSuperset(slices.DeleteFunc(flat(name, answers[name]), fromEngine.MatchString), flat(name, now))
 			})
 			if err != nil {
 				t.Errorf("isthmus %s on %s: %v", name, h.Name, err)
@@ -206,12 +206,12 @@ func flat(path string, v any) []string {
 }
 
 // fromEngine matches the fields that come from the engine, which has none of the archived containers and networks.
-var ofEngine = regexp.MustCompile(`^(endpoints|networks)\[\d+\]\.name`)
+var fromEngine = regexp.MustCompile(`^(endpoints|networks)\[\d+\]\.name`)
 
 // permanentPools returns the pools from isthmus ipam by name. It omits what expires a day after its last use, because
 // the archives are older than that: pools without a network, single addresses that are unused on this host, and the
 // shares that count them.
-func lasting(pools any, networks string) map[string]any {
+func permanentPools(pools any, networks string) map[string]any {
 	out := map[string]any{}
 	for _, p := range pools.([]any) {
 		pool, blocks := maps.Clone(p.(map[string]any)), map[string]any{}

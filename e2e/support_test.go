@@ -50,7 +50,7 @@ func runAllParts(t *testing.T, parts []part) {
 
 // findProblem returns the problem on a host that has the given code and contains all the words. It may be a root cause
 // or a consequence.
-func listed(ctx context.Context, h *lab.Host, code problem.Code, words ...string) (problem.Problem, error) {
+func findProblem(ctx context.Context, h *lab.Host, code problem.Code, words ...string) (problem.Problem, error) {
 	var st struct{ Problems []problem.Problem }
 	out, err := isthmus(ctx, h, "status", "--json")
 	if err == nil {
@@ -68,10 +68,10 @@ func listed(ctx context.Context, h *lab.Host, code problem.Code, words ...string
 }
 
 // awaitProblem waits until findProblem succeeds.
-func lists(t *testing.T, h *lab.Host, code problem.Code, words ...string) (p problem.Problem) {
+func awaitProblem(t *testing.T, h *lab.Host, code problem.Code, words ...string) (p problem.Problem) {
 	t.Helper()
 	eventually(t, time.Minute, func() (err error) {
-		p, err = listed(t.Context(), h, code, words...)
+		p, err = findProblem(t.Context(), h, code, words...)
 		return err
 	})
 	return p
@@ -80,7 +80,7 @@ func lists(t *testing.T, h *lab.Host, code problem.Code, words ...string) (p pro
 // runStatusRemedy waits until the status of h contains a text. It then takes the remedy that starts with command from
 // that line, runs it on the host on, and waits until the text is gone. remedies_test.go lists the callers and their
 // commands.
-func heed(ctx context.Context, h *lab.Host, says, command string, on *lab.Host) error {
+func runStatusRemedy(ctx context.Context, h *lab.Host, wants, command string, on *lab.Host) error {
 	line := ""
 	look := func(want bool) error {
 		return retry(30*time.Second, time.Second, func() error {
@@ -88,9 +88,9 @@ func heed(ctx context.Context, h *lab.Host, says, command string, on *lab.Host) 
 			if err != nil {
 				return err
 			}
-			i := strings.Index(out, says)
+			i := strings.Index(out, wants)
 			if i >= 0 != want {
-				return fmt.Errorf("status of %s says %q: %t, want %t:\n%s", h.Name, says, !want, want, out)
+				return fmt.Errorf("status of %s says %q: %t, want %t:\n%s", h.Name, wants, !want, want, out)
 			}
 			if want {
 				line, _, _ = strings.Cut(out[i:], "\n")
@@ -101,7 +101,7 @@ func heed(ctx context.Context, h *lab.Host, says, command string, on *lab.Host) 
 	if err := look(true); err != nil {
 		return err
 	}
-	if err := heedText(ctx, line, command, on); err != nil {
+	if err := runRemedy(ctx, line, command, on); err != nil {
 		return err
 	}
 	return look(false)
@@ -109,7 +109,7 @@ func heed(ctx context.Context, h *lab.Host, says, command string, on *lab.Host) 
 
 // runRemedy runs a command verbatim from a message. The command starts with the given text and ends at the closing
 // backquote, or at the end of the line if it is not quoted.
-func heedText(ctx context.Context, message, command string, on *lab.Host) error {
+func runRemedy(ctx context.Context, message, command string, on *lab.Host) error {
 	i := strings.Index(message, command)
 	if i < 0 {
 		return fmt.Errorf("no %q in: %s", command, message)
@@ -126,7 +126,7 @@ func heedText(ctx context.Context, message, command string, on *lab.Host) error 
 }
 
 // A target is a destination for box spray. box sniff prints the label and the kind of each packet that arrives.
-type aim struct {
+type target struct {
 	Label  string
 	To     netip.AddrPort
 	Kinds  []string
@@ -135,13 +135,13 @@ type aim struct {
 }
 
 // withTargets is the docker run option that mounts the files of writeTargets.
-const withAims = "--volume=/var/aims:/var/aims"
+const withTargets = "--volume=/var/aims:/var/aims"
 
 // writeTargets writes targets to a file on a host and returns its path.
-func writeAims(t *testing.T, h *lab.Host, name string, aims []aim) string {
+func writeTargets(t *testing.T, h *lab.Host, name string, targets []target) string {
 	t.Helper()
 	file := "/var/aims/" + name
-	text, err := json.Marshal(aims)
+	text, err := json.Marshal(targets)
 	if err == nil {
 		err = h.WriteFile(file, string(text), 0o644)
 	}
@@ -233,7 +233,7 @@ func swapState(ctx context.Context, h *lab.Host, change func() error) error {
 }
 
 // An addrUse is an address of a running container, as reported by its engine.
-type held struct {
+type addrUse struct {
 	host      *lab.Host
 	container string // container ID
 	name      string
@@ -241,21 +241,21 @@ type held struct {
 	ip        string
 }
 
-func (h held) String() string { return fmt.Sprintf("%s on %s", h.name, h.host.Name) }
+func (h addrUse) String() string { return fmt.Sprintf("%s on %s", h.name, h.host.Name) }
 
 // addrsInUse queries the engines of all hosts concurrently for the addresses of their running containers. It skips
 // engines that do not respond.
-func holdings(ctx context.Context, hosts []*lab.Host) []held {
-	all := make([][]held, len(hosts))
+func addrsInUse(ctx context.Context, hosts []*lab.Host) []addrUse {
+	all := make([][]addrUse, len(hosts))
 	var wait sync.WaitGroup
 	for i, h := range hosts {
-		wait.Go(func() { all[i], _ = holdingsOf(ctx, h) })
+		wait.Go(func() { all[i], _ = addrsInUseOn(ctx, h) })
 	}
 	wait.Wait()
 	return slices.Concat(all...)
 }
 
-func holdingsOf(ctx context.Context, h *lab.Host) ([]held, error) {
+func addrsInUseOn(ctx context.Context, h *lab.Host) ([]addrUse, error) {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://docker/containers/json", nil)
 	if err != nil {
 		return nil, err
@@ -275,12 +275,12 @@ func holdingsOf(ctx context.Context, h *lab.Host) ([]held, error) {
 	if err := json.NewDecoder(res.Body).Decode(&list); err != nil {
 		return nil, fmt.Errorf("list containers of %s: %w", h.Name, err)
 	}
-	var out []held
+	var out []addrUse
 	for _, c := range list {
 		for network, n := range c.NetworkSettings.Networks {
 			for _, ip := range []string{n.IPAddress, n.GlobalIPv6Address} {
 				if ip != "" {
-					out = append(out, held{h, c.ID, fmt.Sprint(c.Names), network, ip})
+					out = append(out, addrUse{h, c.ID, fmt.Sprint(c.Names), network, ip})
 				}
 			}
 		}
@@ -291,9 +291,9 @@ func holdingsOf(ctx context.Context, h *lab.Host) ([]held, error) {
 // duplicateAddrs returns the addresses of a network that two containers use at the same time. The engines respond at
 // different times, so an address that moved in between can appear twice. A duplicate therefore counts only if a second
 // query confirms both containers.
-func twice(ctx context.Context, hosts []*lab.Host, network string) []string {
-	first := holdings(ctx, hosts)
-	byIP := map[string][]held{}
+func duplicateAddrs(ctx context.Context, hosts []*lab.Host, network string) []string {
+	first := addrsInUse(ctx, hosts)
+	byIP := map[string][]addrUse{}
 	for _, h := range first {
 		if h.network == network {
 			byIP[h.ip] = append(byIP[h.ip], h)
@@ -304,9 +304,9 @@ func twice(ctx context.Context, hosts []*lab.Host, network string) []string {
 		if len(all) < 2 {
 			continue
 		}
-		again := holdings(ctx, hosts)
-		still := slices.DeleteFunc(slices.Clone(all), func(h held) bool {
-			return !slices.ContainsFunc(again, func(a held) bool { return a.container == h.container && a.ip == ip && a.network == network })
+		again := addrsInUse(ctx, hosts)
+		still := slices.DeleteFunc(slices.Clone(all), func(h addrUse) bool {
+			return !slices.ContainsFunc(again, func(a addrUse) bool { return a.container == h.container && a.ip == ip && a.network == network })
 		})
 		if len(still) > 1 {
 			found = append(found, fmt.Sprintf("%s is held by %v", ip, still))
@@ -368,7 +368,7 @@ func unchanged(ctx context.Context, h *lab.Host, before []string) error {
 	return nil
 }
 
-var drawn = regexp.MustCompile(`\b[0-9a-f][26ae](:[0-9a-f]{2}){5}\b`)
+var randomMAC = regexp.MustCompile(`\b[0-9a-f][26ae](:[0-9a-f]{2}){5}\b`)
 
 // withoutGateway removes the lines that Docker itself causes, mostly for containers that need docker_gwbridge:
 //
@@ -380,7 +380,7 @@ func withoutGateway(lines []string) []string {
 	var kept []string
 	for _, line := range lines {
 		if strings.Contains(line, " docker0 ") {
-			line = drawn.ReplaceAllString(line, "drawn")
+			line = randomMAC.ReplaceAllString(line, "drawn")
 		}
 		if !strings.Contains(line, "docker_gwbridge") && !strings.Contains(line, "172.18.0.") && !strings.Contains(line, " veth") &&
 			!strings.HasPrefix(line, "nft table ip raw") && !strings.HasPrefix(line, "nft table ip6 raw") {

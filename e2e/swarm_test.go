@@ -27,7 +27,7 @@ const replicas, perNode = 4, 2
 func TestSwarm(t *testing.T) {
 	t.Parallel()
 	s := newSite(t, lab.Config{Hosts: 2}, "SCOPE=global")
-	says(t, s.Host(1), true, []string{"SCOPE=global has no effect"})
+	awaitStatusText(t, s.Host(1), true, []string{"SCOPE=global has no effect"})
 	before := snapshots(t, s)
 	if err := s.Swarm(t.Context()); err != nil {
 		t.Fatal(err)
@@ -105,8 +105,8 @@ func (v *service) tasks(t *testing.T, n int) []*box {
 // names resolve to all tasks.
 func (v *service) reach(t *testing.T) {
 	boxes := v.tasks(t, replicas)
-	distinct(t, boxes)
-	v.known(t, boxes[0], boxes)
+	wantDistinctAddrs(t, boxes)
+	v.checkNames(t, boxes[0], boxes)
 	for _, b := range boxes { // the task web.1.ID has the host name web-1
 		slot := strings.Split(b.name, ".")[1]
 		resolves(t, boxes[0], v.name+"-"+slot, b)
@@ -120,7 +120,7 @@ func (v *service) reach(t *testing.T) {
 				others = append(others, to.ip4)
 			}
 		}
-		eventually(t, 10*time.Second, func() error { return asked(from.exec).reaches(t, others...) })
+		eventually(t, 10*time.Second, func() error { return execFunc(from.exec).reaches(t, others...) })
 	}
 	if len(on) != len(v.Hosts()) {
 		t.Errorf("%s runs on %d nodes, want all", v.name, len(on))
@@ -128,7 +128,7 @@ func (v *service) reach(t *testing.T) {
 }
 
 // checkNames checks that the service names resolve to the given tasks in a container.
-func (v *service) known(t *testing.T, by *box, tasks []*box) {
+func (v *service) checkNames(t *testing.T, by *box, tasks []*box) {
 	t.Helper()
 	resolves(t, by, v.name, tasks...)
 	resolves(t, by, "tasks."+v.name, tasks...)
@@ -176,9 +176,9 @@ func (v *service) attach(t *testing.T) {
 	guest := run(t, v.Host(2), "guest", v.network)
 	defer removeBoxes(t, guest)
 	tasks := v.tasks(t, replicas)
-	v.known(t, guest, tasks)
+	v.checkNames(t, guest, tasks)
 	resolves(t, tasks[0], guest.name, guest) // the task is on the other node
-	eventually(t, 10*time.Second, func() error { return asked(tasks[0].exec).reaches(t, guest.ip4) })
+	eventually(t, 10*time.Second, func() error { return execFunc(tasks[0].exec).reaches(t, guest.ip4) })
 }
 
 // scale checks that the names follow the tasks when the service is scaled.
@@ -186,7 +186,7 @@ func (v *service) scale(t *testing.T) {
 	for _, n := range []int{1, replicas} {
 		docker(t, v.Host(1), "service", "scale", "--detach", fmt.Sprintf("%s=%d", v.name, n))
 		tasks := v.tasks(t, n)
-		v.known(t, tasks[0], tasks)
+		v.checkNames(t, tasks[0], tasks)
 	}
 }
 

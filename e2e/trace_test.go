@@ -47,7 +47,7 @@ func TestTrace(t *testing.T) {
 				}
 			}
 		}},
-		{"deleted", func(t *testing.T) { tracesDeleted(t, s, db, till) }},
+		{"deleted", func(t *testing.T) { traceDeleted(t, s, db, till) }},
 		{"dropped", func(t *testing.T) {
 			rule := []string{"FORWARD", "-s", shop.ip4, "-d", till.ip4, "-j", "DROP"}
 			lab.Must(t)(s.Host(2).Exec(t.Context(), append([]string{"iptables", "-I"}, rule...)...))
@@ -71,18 +71,18 @@ func TestTrace(t *testing.T) {
 			if err := s.Loss(1, 2, 10); err != nil {
 				t.Fatal(err)
 			}
-			concludes(t, s.Host(3), []string{"web", "db"}, problem.TraceLoss, problem.PacketsLost)
+			awaitConclusion(t, s.Host(3), []string{"web", "db"}, problem.TraceLoss, problem.PacketsLost)
 		}},
-		{"rerouted", func(t *testing.T) { tracesRerouted(t, s) }},
-		{"unforwarded", func(t *testing.T) { tracesUnforwarded(t, s) }},
-		{"port-dropped", func(t *testing.T) { tracesPortDropped(t, s) }},
-		{"unknown-ends", func(t *testing.T) { tracesNobody(t, s, db) }},
+		{"rerouted", func(t *testing.T) { traceRerouted(t, s) }},
+		{"unforwarded", func(t *testing.T) { traceUnforwarded(t, s) }},
+		{"port-dropped", func(t *testing.T) { tracePortDropped(t, s) }},
+		{"unknown-ends", func(t *testing.T) { traceUnknownEnds(t, s, db) }},
 		{"dead-host", func(t *testing.T) {
 			if err := s.Host(2).PowerOff(t.Context()); err != nil {
 				t.Fatal(err)
 			}
-			lists(t, s.Host(1), problem.HostOff, "host2")
-			w := concludes(t, s.Host(1), []string{"web", "db"}, problem.HostOff)
+			awaitProblem(t, s.Host(1), problem.HostOff, "host2")
+			w := awaitConclusion(t, s.Host(1), []string{"web", "db"}, problem.HostOff)
 			if strings.Contains(fmt.Sprint(w), "correct the name") {
 				t.Errorf("%+v", w)
 			}
@@ -91,7 +91,7 @@ func TestTrace(t *testing.T) {
 }
 
 // traceResult is the subset of the output of isthmus trace that the tests check.
-type way struct {
+type traceResult struct {
 	Hops []struct{ Host, Kind, Text, Fault, Remedy string }
 	// First is the index of the hop at which packets are lost, or -1.
 	First int
@@ -100,7 +100,7 @@ type way struct {
 	Cause string
 }
 
-func trace(t *testing.T, h *lab.Host, ends ...string) (w way, err error) {
+func trace(t *testing.T, h *lab.Host, ends ...string) (w traceResult, err error) {
 	t.Helper()
 	out, err := isthmus(t.Context(), h, append([]string{"trace", "--json"}, ends...)...)
 	if err == nil {
@@ -125,7 +125,7 @@ func endsAt(t *testing.T, asked *lab.Host, host, kind string, ends ...string) {
 }
 
 // awaitConclusion waits until a trace ends with one of the given codes, or succeeds if no code is given.
-func concludes(t *testing.T, asked *lab.Host, ends []string, codes ...problem.Code) (w way) {
+func awaitConclusion(t *testing.T, asked *lab.Host, ends []string, codes ...problem.Code) (w traceResult) {
 	t.Helper()
 	eventually(t, time.Minute, func() (err error) {
 		if w, err = trace(t, asked, ends...); err == nil && !slices.Contains(codes, w.Code) && (len(codes) > 0 || !w.Well) {
@@ -137,23 +137,23 @@ func concludes(t *testing.T, asked *lab.Host, ends []string, codes ...problem.Co
 }
 
 // traceRerouted replaces the default route of a container, and checks that the remedy, a restart, restores it.
-func tracesRerouted(t *testing.T, s *site) {
+func traceRerouted(t *testing.T, s *site) {
 	h := s.Host(1)
-	for network, nobody := range map[string]string{"app": "10.60.0.99", "gw": "10.61.0.99"} {
+	for network, unused := range map[string]string{"app": "10.60.0.99", "gw": "10.61.0.99"} {
 		b, ends := run(t, h, "astray", network), []string{"astray", "198.51.100.1"}
-		concludes(t, h, ends)
-		lab.Must(t)(h.Exec(t.Context(), "sh", "-ec", "nsenter -t $(docker inspect -f '{{.State.Pid}}' astray) -n ip route replace default via "+nobody+" dev eth0 onlink"))
-		w := concludes(t, h, ends, problem.TraceOtherGateway)
-		if err := heedText(t.Context(), w.Hops[w.First].Remedy, "docker restart", h); err != nil {
+		awaitConclusion(t, h, ends)
+		lab.Must(t)(h.Exec(t.Context(), "sh", "-ec", "nsenter -t $(docker inspect -f '{{.State.Pid}}' astray) -n ip route replace default via "+unused+" dev eth0 onlink"))
+		w := awaitConclusion(t, h, ends, problem.TraceOtherGateway)
+		if err := runRemedy(t.Context(), w.Hops[w.First].Remedy, "docker restart", h); err != nil {
 			t.Fatal(err)
 		}
-		concludes(t, h, ends)
+		awaitConclusion(t, h, ends)
 		removeBoxes(t, b)
 	}
 }
 
 // traceUnforwarded traces ports published by isthmus and by Docker while the host does not forward packets.
-func tracesUnforwarded(t *testing.T, s *site) {
+func traceUnforwarded(t *testing.T, s *site) {
 	for _, c := range []struct {
 		do, undo string
 		code     problem.Code
@@ -167,7 +167,7 @@ func tracesUnforwarded(t *testing.T, s *site) {
 		}{{c.do, []problem.Code{c.code}}, {c.undo, nil}} {
 			lab.Must(t)(s.Host(1).Exec(t.Context(), "sh", "-ec", step.command))
 			for _, port := range []string{"host1:8080", "host1:8081"} {
-				concludes(t, s.Host(3), []string{port}, step.codes...)
+				awaitConclusion(t, s.Host(3), []string{port}, step.codes...)
 			}
 		}
 	}
@@ -175,21 +175,21 @@ func tracesUnforwarded(t *testing.T, s *site) {
 
 // tracePortDropped checks that a host whose firewall drops the tunnel port reports it, and that the remedy opens the
 // port.
-func tracesPortDropped(t *testing.T, s *site) {
+func tracePortDropped(t *testing.T, s *site) {
 	h, ends := s.Host(1), []string{"web", "db"}
 	lab.Must(t)(h.Exec(t.Context(), "iptables", "-A", "INPUT", "-s", s.Host(2).IP().String(), "-p", "udp", "--dport", "8475", "-j", "DROP"))
 	defer h.Exec(context.Background(), "iptables", "-F", "INPUT")
-	p := lists(t, h, problem.PortDropped, "host2", "8475/udp")
-	concludes(t, h, ends, problem.PortDropped)
-	if err := heedText(t.Context(), p.Remedy, "iptables", h); err != nil {
+	p := awaitProblem(t, h, problem.PortDropped, "host2", "8475/udp")
+	awaitConclusion(t, h, ends, problem.PortDropped)
+	if err := runRemedy(t.Context(), p.Remedy, "iptables", h); err != nil {
 		t.Fatal(err)
 	}
-	concludes(t, h, ends)
+	awaitConclusion(t, h, ends)
 }
 
 // traceDeleted deletes kernel objects on host1 in a loop. isthmus restores them within milliseconds, but a trace
 // eventually finds them missing.
-func tracesDeleted(t *testing.T, s *site, db, till *box) {
+func traceDeleted(t *testing.T, s *site, db, till *box) {
 	h, dev := s.Host(1), vxlanOf(t, s.Host(1), "10.60.0.0/24")
 	block := strings.Fields(lab.Must(t)(h.Exec(t.Context(), "ip", "route", "show", "match", till.ip4, "proto", "105", "type", "unicast")))
 	if len(block) == 0 {
@@ -218,7 +218,7 @@ func tracesDeleted(t *testing.T, s *site, db, till *box) {
 }
 
 // traceUnknownEnds checks the errors and remedies for unknown, ambiguous and stopped containers.
-func tracesNobody(t *testing.T, s *site, db *box) {
+func traceUnknownEnds(t *testing.T, s *site, db *box) {
 	try := func(ends ...string) (string, error) {
 		out, err := s.Host(3).Command(t.Context(), append([]string{"isthmus", "trace"}, ends...)...).CombinedOutput()
 		return string(out), err
@@ -253,7 +253,7 @@ func tracesNobody(t *testing.T, s *site, db *box) {
 		}
 		return nil
 	})
-	if err := heedText(t.Context(), stopped, "docker start", db.host); err != nil {
+	if err := runRemedy(t.Context(), stopped, "docker start", db.host); err != nil {
 		t.Error(err)
 	}
 	eventually(t, 30*time.Second, func() error {

@@ -27,15 +27,15 @@ import (
 // changes. ISTHMUS_SEED replays a run, and -run TestTwins/length selects the subtests with that name.
 func TestTwins(t *testing.T) {
 	t.Parallel()
-	seed, err := strconv.ParseUint(cmp.Or(os.Getenv("ISTHMUS_SEED"), atLength("1", fmt.Sprint(time.Now().Unix()))), 10, 64)
+	seed, err := strconv.ParseUint(cmp.Or(os.Getenv("ISTHMUS_SEED"), shortOrLong("1", fmt.Sprint(time.Now().Unix()))), 10, 64)
 	if err != nil {
 		t.Fatalf("ISTHMUS_SEED: %v", err)
 	}
 	t.Logf("ISTHMUS_SEED=%d", seed)
 	w, r := newTwins(t), rand.New(rand.NewPCG(seed, 0))
-	end := time.Now().Add(atLength(0, soakTime(t)))
+	end := time.Now().Add(shortOrLong(0, soakTime(t)))
 	for deck := 0; deck == 0 || time.Now().Before(end); deck++ {
-		for _, p := range w.deck(r, min(deck, 2)) {
+		for _, p := range w.shuffledParts(r, min(deck, 2)) {
 			if deck == 0 || time.Now().Before(end) {
 				t.Run(p.name, p.do)
 			}
@@ -57,7 +57,7 @@ type twins struct {
 func newTwins(t *testing.T) *twins {
 	w := &twins{routes: &routes{site: newSite(t, lab.Config{Hosts: 2}), boxes: map[string][]*box{}}, sandboxes: map[*box]string{}}
 	w.forwardIPv6(t)
-	w.typed(t, 0, "sysctl -w net.ipv6.conf.eth0.keep_addr_on_down=1 net.netfilter.nf_conntrack_acct=1")
+	w.runOn(t, 0, "sysctl -w net.ipv6.conf.eth0.keep_addr_on_down=1 net.netfilter.nf_conntrack_acct=1")
 	for _, mode := range twinModes {
 		for _, fast := range []string{"auto", "off"} {
 			name := mode[0] + "-" + fast
@@ -79,11 +79,11 @@ func (w *twins) pair(network string, six bool) twin.Pair {
 	end := func(b *box) twin.End {
 		return twin.End{Sandbox: b.host.Path(w.sandboxes[b]), IP: netip.MustParseAddr(map[bool]string{false: b.ip4, true: b.ip6}[six])}
 	}
-	return twin.Pair{A: end(w.boxes[network][0]), B: end(w.boxes[network][1]), Patience: patient(15 * time.Second)}
+	return twin.Pair{A: end(w.boxes[network][0]), B: end(w.boxes[network][1]), Patience: scaled(15 * time.Second)}
 }
 
 // runOn runs commands on a host, or on both hosts if host is 0.
-func (w *twins) typed(t *testing.T, host int, commands string) {
+func (w *twins) runOn(t *testing.T, host int, commands string) {
 	t.Helper()
 	each(t, w.Hosts(), func(h *lab.Host) error {
 		if host != 0 && host != h.Index {
@@ -101,7 +101,7 @@ func (w *twins) typed(t *testing.T, host int, commands string) {
 
 // shuffledParts returns each traffic scenario and each change once, in random order. Each change is combined with up to
 // the given number of other changes.
-func (w *twins) deck(r *rand.Rand, others int) (parts []part) {
+func (w *twins) shuffledParts(r *rand.Rand, others int) (parts []part) {
 	own := func() *rand.Rand { return rand.New(rand.NewPCG(r.Uint64(), 0)) } // a generator per part, so that skipping parts does not affect the others
 	for _, play := range twin.Plays {
 		r := own()
@@ -123,8 +123,8 @@ func (w *twins) deck(r *rand.Rand, others int) (parts []part) {
 
 // areTwins checks that exactly one network of each pair takes the fast path, even with the strict firewall.
 func (w *twins) areTwins(t *testing.T) {
-	w.typed(t, 0, twinFirewall.do)
-	defer w.typed(t, 0, twinFirewall.undo)
+	w.runOn(t, 0, twinFirewall.do)
+	defer w.runOn(t, 0, twinFirewall.undo)
 	carried := func() int {
 		var s struct{ Fast struct{ Out int } }
 		if err := decode(lab.Must(t)(isthmus(t.Context(), w.Host(1), "status", "--json")), &s); err != nil {
@@ -175,8 +175,8 @@ func (w *twins) stream(t *testing.T, network string, six bool) *twin.Stream {
 // play runs a traffic scenario with the strict firewall in two pairs of twins: a pair whose connections the hosts
 // track, and one other pair.
 func (w *twins) play(t *testing.T, play twin.Play, r *rand.Rand) {
-	w.typed(t, 0, twinFirewall.do)
-	defer w.typed(t, 0, twinFirewall.undo)
+	w.runOn(t, 0, twinFirewall.do)
+	defer w.runOn(t, 0, twinFirewall.undo)
 	w.awaitFast(t)
 	var all sync.WaitGroup
 	for _, mode := range []int{r.IntN(2), 2 + r.IntN(len(twinModes)-2)} {
@@ -203,11 +203,11 @@ type twinRound struct {
 // round compares the twins before, during and after a set of changes.
 func (w *twins) round(t *testing.T, changes []twinChange, r *rand.Rand) {
 	round := twinRound{twins: w, mode: r.IntN(len(twinModes))}
-	w.typed(t, 0, "inside 'ip route flush cache; ip -6 route flush cache'") // forget path MTUs from earlier rounds
+	w.runOn(t, 0, "inside 'ip route flush cache; ip -6 route flush cache'") // forget path MTUs from earlier rounds
 	if r.IntN(3) > 0 {
 		t.Log("behind the firewall")
-		w.typed(t, 0, twinFirewall.do)
-		defer w.typed(t, 0, twinFirewall.undo)
+		w.runOn(t, 0, twinFirewall.do)
+		defer w.runOn(t, 0, twinFirewall.undo)
 	}
 	w.awaitFast(t)
 	for i, network := range w.networks {
@@ -222,7 +222,7 @@ func (w *twins) round(t *testing.T, changes []twinChange, r *rand.Rand) {
 	}
 	before := round.agree(t, "before", 1, time.Minute, twinsFlow)
 
-	begun := time.Now()
+	started := time.Now()
 	for _, c := range changes {
 		round.change(t, c, c.do)
 	}
@@ -230,7 +230,7 @@ func (w *twins) round(t *testing.T, changes []twinChange, r *rand.Rand) {
 	if traits&unannounced != 0 {
 		within = 30 * time.Second
 	}
-	if traits&byChance != 0 {
+	if traits&randomDrops != 0 {
 		same = twinsShare
 	}
 	during := round.agree(t, "meanwhile", 2, within, same)
@@ -241,7 +241,7 @@ func (w *twins) round(t *testing.T, changes []twinChange, r *rand.Rand) {
 	for _, c := range slices.Backward(changes) {
 		round.change(t, c, c.undo)
 	}
-	round.agree(t, "afterwards", 1, within+2*time.Since(begun), twin.Seen.Differences) // TCP's backoff lasts as long as the outage
+	round.agree(t, "afterwards", 1, within+2*time.Since(started), twin.Seen.Differences) // TCP's backoff lasts as long as the outage
 }
 
 // twinsFlow compares the twins and also requires that all packets with a sufficient TTL arrive.
@@ -260,15 +260,15 @@ func twinsShare(fast, plain twin.Seen) []string {
 }
 
 func (r twinRound) change(t *testing.T, c twinChange, commands string) {
-	if c.traits&ofContainer == 0 {
-		r.typed(t, c.host, commands)
+	if c.traits&perContainer == 0 {
+		r.runOn(t, c.host, commands)
 		return
 	}
 	for i := 2 * r.mode; i < 2*r.mode+2; i++ {
 		b := r.boxes[r.networks[i]][1]
 		addresses, sandbox := "--ip "+b.ip4+" --ip6 "+b.ip6, r.sandboxes[b]
 		if commands != "" {
-			r.typed(t, c.host, fmt.Sprintf("name=%s net=%s addresses='%s'; %s", b.name, b.network, addresses, commands))
+			r.runOn(t, c.host, fmt.Sprintf("name=%s net=%s addresses='%s'; %s", b.name, b.network, addresses, commands))
 		} else { // move the container to the other host
 			removeBoxes(t, b)
 			*b = *run(t, r.Host(3-b.host.Index), b.name, b.network, strings.Fields(addresses)...)
@@ -283,9 +283,9 @@ func (r twinRound) change(t *testing.T, c twinChange, commands string) {
 func (r twinRound) agree(t *testing.T, when string, times int, within time.Duration, differences func(fast, plain twin.Seen) []string) []twin.Seen {
 	t.Helper()
 	seen, agreed := make([]twin.Seen, len(r.streams)), make([]int, len(twinModes))
-	for begun, looks := time.Now(), 0; slices.Min(agreed) < times; looks++ {
+	for started, looks := time.Now(), 0; slices.Min(agreed) < times; looks++ {
 		// Allow more samples on a busy machine, but not so many that twins match by chance.
-		late := time.Since(begun) > within && looks >= int(min(patient(within), 4*within)/time.Second)
+		late := time.Since(started) > within && looks >= int(min(scaled(within), 4*within)/time.Second)
 		var all sync.WaitGroup
 		for i, s := range r.streams {
 			all.Go(func() { seen[i] = s.Look() })
@@ -319,11 +319,11 @@ type twinChange struct {
 type twinTraits int
 
 const (
-	harmless    twinTraits = 1 << iota // may have no effect on the traffic
-	byChance                           // drops random packets, so only the delivery rate is compared
-	unannounced                        // causes no kernel notification, or the hosts have to reconnect
-	alone                              // is never combined with another change
-	ofContainer                        // runs for the second container of one pair of twins, with $name, $net and $addresses
+	harmless     twinTraits = 1 << iota // may have no effect on the traffic
+	randomDrops                         // drops random packets, so only the delivery rate is compared
+	unannounced                         // causes no kernel notification, or the hosts have to reconnect
+	alone                               // is never combined with another change
+	perContainer                        // runs for the second container of one pair of twins, with $name, $net and $addresses
 )
 
 // twinShell defines helpers for the changes. Scripts can also use $peer (the other host), $b (the addresses of the
@@ -356,12 +356,12 @@ var twinFirewall = twinChange{name: "firewall", undo: "nft delete table inet str
 	}'`, twin.Forgotten.Seconds())}
 
 // iptablesChange returns a change that inserts a rule for both IPv4 and IPv6.
-func byIptables(name, rule string, traits twinTraits) twinChange {
+func iptablesChange(name, rule string, traits twinTraits) twinChange {
 	return twinChange{name, 0, "both '" + rule + "'", "both '" + strings.ReplaceAll(rule, " -I ", " -D ") + "'", traits}
 }
 
 // nftChange returns a change that adds an nftables rule for the traffic of the first containers.
-func byNft(name, hook, rule string, traits twinTraits) twinChange {
+func nftChange(name, hook, rule string, traits twinTraits) twinChange {
 	return inTable("inet", name, hook, "meta l4proto { tcp, udp } th dport 6000-6001 "+rule, traits)
 }
 
@@ -377,7 +377,7 @@ func (c twinChange) on(host int) twinChange {
 
 // flushConntrack makes a change delete the conntrack entries of the given protocols when it is applied and when it is
 // undone.
-func (c twinChange) anew(protocols ...string) twinChange {
+func (c twinChange) flushConntrack(protocols ...string) twinChange {
 	for _, p := range protocols {
 		c.do, c.undo = c.do+"; forget "+p, c.undo+"; forget "+p
 	}
@@ -389,37 +389,37 @@ func twinChanges() []twinChange {
 	const udp, tcp, nat = "$xt -I $chain -s $nets -p udp ", "$xt -I $chain -s $nets -p tcp ", "$xt -t mangle -I FORWARD -p udp --sport 6000 -m conntrack --ctstate NEW -j DROP; $xt -t nat -I "
 	return []twinChange{
 		// Rules that treat a flow as a whole.
-		byIptables("drop", udp+"-j DROP; "+tcp+"-j DROP", 0).on(1),
-		byIptables("drop-answers", udp+"--sport 6000 -j DROP", 0).on(2),
-		byIptables("drop-tunnels", "$xt -I INPUT -p udp -m multiport --dports 8475,8477 -j DROP", 0).on(2),
-		byNft("reject", forward, "reject", 0),
-		byNft("reset", forward, "meta l4proto tcp reject with tcp reset", alone).on(2), // another rule could hide it before it affects both twins
-		byNft("mark", forward, "meta mark set 7", harmless),
-		byIptables("dscp", "$xt -t mangle -I FORWARD -s $nets -j DSCP --set-dscp 8", 0),
+		iptablesChange("drop", udp+"-j DROP; "+tcp+"-j DROP", 0).on(1),
+		iptablesChange("drop-answers", udp+"--sport 6000 -j DROP", 0).on(2),
+		iptablesChange("drop-tunnels", "$xt -I INPUT -p udp -m multiport --dports 8475,8477 -j DROP", 0).on(2),
+		nftChange("reject", forward, "reject", 0),
+		nftChange("reset", forward, "meta l4proto tcp reject with tcp reset", alone).on(2), // another rule could hide it before it affects both twins
+		nftChange("mark", forward, "meta mark set 7", harmless),
+		iptablesChange("dscp", "$xt -t mangle -I FORWARD -s $nets -j DSCP --set-dscp 8", 0),
 
 		// Rules that distinguish between the packets of a flow.
-		byIptables("length", udp+"-m length --length 300:700 -j DROP", 0).on(1),
-		byIptables("string", udp+"-m string --algo bm --string AAAA -j DROP", 0).on(2),
-		byIptables("u32", udp+"-m u32 --u32 56=0x41414141 -j DROP", 0),
-		byIptables("psh", tcp+"--tcp-flags PSH PSH -j DROP", 0),
-		byIptables("legacy", "$xt-legacy -t mangle -I FORWARD -s $nets -p udp -m length --length 300:700 -j DROP", unannounced).on(1),
-		byIptables("tunnel-length", "$xt -I INPUT -p udp -m multiport --dports 8475,8477 -m length --length 300:700 -j DROP", 0).on(2),
-		byIptables("tunnel-limit", "$xt -I OUTPUT -p udp --dport 8475 -m hashlimit --hashlimit-above 50/sec --hashlimit-name twin -j DROP", byChance).on(1),
-		byNft("nft-length", forward, "meta length 300-700 drop", 0).on(2),
-		byNft("content", forward, "meta l4proto udp @th,64,8 0x41 drop", 0),
-		byNft("volume", forward, "ct original bytes > 30000 drop", 0),
-		byNft("random", forward, "numgen random mod 2 0 drop", byChance).on(1),
-		byNft("limit", raw, "limit rate over 50/second drop", byChance).on(1),
+		iptablesChange("length", udp+"-m length --length 300:700 -j DROP", 0).on(1),
+		iptablesChange("string", udp+"-m string --algo bm --string AAAA -j DROP", 0).on(2),
+		iptablesChange("u32", udp+"-m u32 --u32 56=0x41414141 -j DROP", 0),
+		iptablesChange("psh", tcp+"--tcp-flags PSH PSH -j DROP", 0),
+		iptablesChange("legacy", "$xt-legacy -t mangle -I FORWARD -s $nets -p udp -m length --length 300:700 -j DROP", unannounced).on(1),
+		iptablesChange("tunnel-length", "$xt -I INPUT -p udp -m multiport --dports 8475,8477 -m length --length 300:700 -j DROP", 0).on(2),
+		iptablesChange("tunnel-limit", "$xt -I OUTPUT -p udp --dport 8475 -m hashlimit --hashlimit-above 50/sec --hashlimit-name twin -j DROP", randomDrops).on(1),
+		nftChange("nft-length", forward, "meta length 300-700 drop", 0).on(2),
+		nftChange("content", forward, "meta l4proto udp @th,64,8 0x41 drop", 0),
+		nftChange("volume", forward, "ct original bytes > 30000 drop", 0),
+		nftChange("random", forward, "numgen random mod 2 0 drop", randomDrops).on(1),
+		nftChange("limit", raw, "limit rate over 50/second drop", randomDrops).on(1),
 		inTable("inet", "ttl", forward, "udp dport 6000 ip ttl < 9 drop; udp dport 6000 ip6 hoplimit < 9 drop", 0),
 		inTable("netdev", "ingress", "ingress device eth0 priority 0", "udp dport { 6000, 8475 } meta length 400-700 drop", 0).on(2),
 		inTable("bridge", "bridge", "prerouting priority 0", "udp dport 6000 meta length 400-700 drop", 0).on(1),
 
 		// Connection tracking.
-		twinChange{name: "forgotten", do: ":", undo: ":", traits: harmless}.anew("tcp", "udp"),
-		byIptables("untracked", "$xt -t raw -I PREROUTING -s $nets -j CT --notrack", harmless|alone).anew("tcp"),
-		byIptables("zone", "$xt -t raw -I PREROUTING -s $nets -p tcp -j CT --zone 5", harmless|alone).anew("tcp"),
-		byIptables("dnat", nat+"PREROUTING -p udp --dport 6000 -j DNAT --to-destination :9", alone).on(1).anew("udp"),
-		byIptables("snat", nat+"POSTROUTING -p udp --dport 6000 -j MASQUERADE", alone).on(2).anew("udp"),
+		twinChange{name: "forgotten", do: ":", undo: ":", traits: harmless}.flushConntrack("tcp", "udp"),
+		iptablesChange("untracked", "$xt -t raw -I PREROUTING -s $nets -j CT --notrack", harmless|alone).flushConntrack("tcp"),
+		iptablesChange("zone", "$xt -t raw -I PREROUTING -s $nets -p tcp -j CT --zone 5", harmless|alone).flushConntrack("tcp"),
+		iptablesChange("dnat", nat+"PREROUTING -p udp --dport 6000 -j DNAT --to-destination :9", alone).on(1).flushConntrack("udp"),
+		iptablesChange("snat", nat+"POSTROUTING -p udp --dport 6000 -j MASQUERADE", alone).on(2).flushConntrack("udp"),
 
 		// Routes and interfaces.
 		{"blackhole", 1, "both '$route rule add from $nets ipproto udp prio 98 blackhole'", "both '$route rule del prio 98'", 0},
@@ -429,15 +429,15 @@ func twinChanges() []twinChange {
 		{"path-mtu", 0, "ip route add $peer dev eth0 mtu 1420", "ip route del $peer dev eth0", harmless | unannounced | alone},
 		{"container-mtu", 2, "inside 'ip link set eth0 alias $(ip link show eth0 | grep -Po \"mtu \\K\\d+\") mtu 1280'",
 			"inside 'ip link set eth0 mtu $(ip link show eth0 | grep -Po \"alias \\K\\d+\")'", harmless | unannounced | alone},
-		{"tbf-container", 2, "links 'is-p*' 'tc qdisc add dev $link $tbf'", "links 'is-p*' 'tc qdisc del dev $link root'", byChance},
-		{"tbf-tunnel", 1, "links 'is-v*' 'tc qdisc add dev $link $tbf'", "links 'is-v*' 'tc qdisc del dev $link root'", byChance},
+		{"tbf-container", 2, "links 'is-p*' 'tc qdisc add dev $link $tbf'", "links 'is-p*' 'tc qdisc del dev $link root'", randomDrops},
+		{"tbf-tunnel", 1, "links 'is-v*' 'tc qdisc add dev $link $tbf'", "links 'is-v*' 'tc qdisc del dev $link root'", randomDrops},
 		{"ifb", 1, `links 'is-p*' 'ifb=twin${link#is-p}; ip link add $ifb up type ifb; tc qdisc add dev $ifb $tbf; tc qdisc replace dev $link clsact
 			tc filter add dev $link ingress u32 match u32 0 0 action mirred egress redirect dev $ifb'`,
-			"links 'is-p*' 'tc qdisc del dev $link clsact; ip link del twin${link#is-p}'", byChance | unannounced},
+			"links 'is-p*' 'tc qdisc del dev $link clsact; ip link del twin${link#is-p}'", randomDrops | unannounced},
 
 		// Containers, and the plugin.
-		{"disconnected", 2, "docker network disconnect $net $name", "docker network connect $addresses $net $name; docker restart -t 0 $name", ofContainer | alone | unannounced},
-		{"moved", 2, "", "", ofContainer | alone | unannounced},
+		{"disconnected", 2, "docker network disconnect $net $name", "docker network connect $addresses $net $name; docker restart -t 0 $name", perContainer | alone | unannounced},
+		{"moved", 2, "", "", perContainer | alone | unannounced},
 		{"plugin-restarted", 0, "restart FAST=auto", "", harmless | alone | unannounced},
 		{"fast-off", 1, "restart FAST=off", "restart FAST=auto", harmless | alone | unannounced},
 	}

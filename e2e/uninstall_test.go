@@ -173,7 +173,7 @@ func TestUninstall(t *testing.T) {
 			sh(t, three, "mount --bind -o ro /usr/local/bin /usr/local/bin")
 			out := runScript(t, three, "docker isthmus uninstall --yes --delete-key", "", false, "read-only file system", "incomplete")
 			sh(t, three, "umount /usr/local/bin")
-			if err := heedText(t.Context(), out, "/var/lib/docker/plugins/", three); err != nil {
+			if err := runRemedy(t.Context(), out, "/var/lib/docker/plugins/", three); err != nil {
 				t.Fatal(err)
 			}
 			docker(t, three, "network", "rm", "unrelated")
@@ -266,7 +266,7 @@ func TestUninstallForced(t *testing.T) {
 		})
 		out := force(t, two, "quorum")
 		wantFailedMembers(t, one, 1)
-		if err := heedText(t.Context(), out, "isthmus node rm", one); err != nil {
+		if err := runRemedy(t.Context(), out, "isthmus node rm", one); err != nil {
 			t.Fatal(err)
 		}
 		wantFailedMembers(t, one, 0)
@@ -282,7 +282,7 @@ func TestUninstallPlain(t *testing.T) {
 	s, before := firstHost(t, lab.Config{Hosts: 2, Systemd: true})
 	one, h := s.Host(1), s.Host(2)
 	deb, _ := makePackages(t, "v1.2.0", "amd64", program(t))
-	lab.Must(t)(on(t, "cp", deb, program(t), h.Path("/var/tmp")))
+	lab.Must(t)(runLocal(t, "cp", deb, program(t), h.Path("/var/tmp")))
 	const install = "apt-get -qy install /var/tmp/isthmus_*.deb"
 	joined := func(t *testing.T) {
 		s.awaitMembers(t, 2, one)
@@ -306,14 +306,14 @@ func TestUninstallPlain(t *testing.T) {
 		}},
 		{"installed-twice", func(t *testing.T) {
 			docker(t, h, "plugin", "install", "--grant-all-permissions", "--alias", "isthmus", s.ref)
-			if err := heedCode(t.Context(), h, "doctor", problem.InstalledTwice, "docker plugin disable", ""); err != nil {
+			if err := runProblemRemedy(t.Context(), h, "doctor", problem.InstalledTwice, "docker plugin disable", ""); err != nil {
 				t.Fatal(err)
 			}
 			docker(t, h, "plugin", "enable", driverName)
 		}},
 		{"package-and-plugin", func(t *testing.T) {
 			out := runScript(t, h, "isthmus uninstall --yes", "", true, "/etc/isthmus/key was kept", "`apt remove isthmus`")
-			if err := heedText(t.Context(), strings.ReplaceAll(out, "apt remove", "apt -y remove"), "apt -y", h); err != nil {
+			if err := runRemedy(t.Context(), strings.ReplaceAll(out, "apt remove", "apt -y remove"), "apt -y", h); err != nil {
 				t.Fatal(err)
 			}
 			sh(t, h, "test -s /etc/isthmus/key; "+install)
@@ -324,7 +324,7 @@ func TestUninstallPlain(t *testing.T) {
 		{"stopped-package", func(t *testing.T) {
 			sh(t, h, "systemctl stop isthmus")
 			out := runScript(t, h, "isthmus uninstall --yes --delete-key", "", true, "`apt purge isthmus`")
-			if err := heedText(t.Context(), strings.ReplaceAll(out, "apt purge", "apt -y purge"), "apt -y", h); err != nil {
+			if err := runRemedy(t.Context(), strings.ReplaceAll(out, "apt purge", "apt -y purge"), "apt -y", h); err != nil {
 				t.Fatal(err)
 			}
 			left(t)
@@ -341,7 +341,7 @@ func TestUninstallPlain(t *testing.T) {
 			sh(t, h, "mv /srv/state/backup.json /var/tmp/")
 			out = runScript(t, h, "isthmus uninstall --yes --delete-key", "", true, "delete the state in /srv/state")
 			runScript(t, h, "/srv/isthmus uninstall --yes", "", true, "isthmus is uninstalled")
-			if err := heedText(t.Context(), out, "rm /srv", h); err != nil {
+			if err := runRemedy(t.Context(), out, "rm /srv", h); err != nil {
 				t.Fatal(err)
 			}
 			left(t)

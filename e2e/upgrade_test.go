@@ -50,7 +50,7 @@ func TestUpgrade(t *testing.T) {
 type mixed struct {
 	*routes          // all networks except the macvlan network
 	lan              []*box
-	release, present string            // plugin references
+	release, current string            // plugin references
 	ports            map[string]string // published port of each network's containers
 	made             int               // number of networks created so far
 }
@@ -60,7 +60,7 @@ func newMixed(t *testing.T, old string) *mixed {
 	must := lab.Must(t)
 	m := &mixed{routes: &routes{site: s, boxes: map[string][]*box{}}, ports: map[string]string{}}
 	m.release = must(s.PushPluginAs(t.Context(), old, "release"))
-	m.present = must(s.PushPlugin(t.Context(), pluginDir(t)))
+	m.current = must(s.PushPlugin(t.Context(), pluginDir(t)))
 	s.ref = m.release
 	each(t, s.Hosts(), func(h *lab.Host) error { return s.install(t.Context(), h, "FORWARD=on") })
 	s.awaitMembers(t, 3)
@@ -83,9 +83,9 @@ func (m *mixed) run(t *testing.T) {
 			m.work(t, h)
 		}})
 	}
-	hosts := m.Hosts()[:atLength(1, 3)]
+	hosts := m.Hosts()[:shortOrLong(1, 3)]
 	for _, h := range hosts {
-		step("upgrade", m.present, h)
+		step("upgrade", m.current, h)
 	}
 	for _, h := range slices.Backward(hosts) {
 		step("downgrade", m.release, h)
@@ -146,7 +146,7 @@ func (m *mixed) work(t *testing.T, h *lab.Host) {
 	}
 	m.reach(t)
 	for network := range m.boxes {
-		if found := twice(t.Context(), m.Hosts(), network); len(found) > 0 {
+		if found := duplicateAddrs(t.Context(), m.Hosts(), network); len(found) > 0 {
 			t.Errorf("in network %s: %v", network, found)
 		}
 	}
@@ -154,7 +154,7 @@ func (m *mixed) work(t *testing.T, h *lab.Host) {
 	m.removeNetwork(t, name)
 	delete(m.boxes, name)
 	each(t, m.Hosts(), func(h *lab.Host) error {
-		return retry(patient(30*time.Second), time.Second, func() error {
+		return retry(scaled(30*time.Second), time.Second, func() error {
 			if out, err := h.Exec(t.Context(), "isthmus", "status"); err != nil {
 				return fmt.Errorf("status of %s: %w: %s", h.Name, err, out)
 			}
@@ -172,7 +172,7 @@ func (m *mixed) reach(t *testing.T) {
 			if b.host == h {
 				continue
 			}
-			if err := asked(m.lan[h.Index-1].exec).reaches(t, b.ip4, b.ip6); err != nil {
+			if err := execFunc(m.lan[h.Index-1].exec).reaches(t, b.ip4, b.ip6); err != nil {
 				return err
 			}
 		}
@@ -226,7 +226,7 @@ func keepsSettings(t *testing.T, old, present string) {
 		config.Env, config.Mounts = nil, nil
 		lines[i] = append(lines[i], fmt.Sprint(config))
 	}
-	if err := lacks(lines[0], lines[1]); err != nil {
+	if err := checkSuperset(lines[0], lines[1]); err != nil {
 		t.Errorf("config.json: %v", err)
 	}
 }
@@ -260,7 +260,7 @@ func keepsCommands(t *testing.T, old, present string) {
 }
 
 // checkSuperset returns an error that lists the lines of want that are missing from have.
-func lacks(want, have []string) error {
+func checkSuperset(want, have []string) error {
 	missing := slices.DeleteFunc(slices.Clone(want), func(line string) bool { return slices.Contains(have, line) })
 	if len(missing) == 0 {
 		return nil

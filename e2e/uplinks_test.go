@@ -82,7 +82,7 @@ func newUplinkLab(t *testing.T) *uplinkLab {
 	}
 	u.routers[0].startFRR(t)
 	u.routers[1].writeBIRD(t, true)
-	u.routers[1].sh(t, `/usr/sbin/bird -c "$2/bird.conf" -s "$2/bird.ctl" -P "$2/pid"`+aside)
+	u.routers[1].sh(t, `/usr/sbin/bird -c "$2/bird.conf" -s "$2/bird.ctl" -P "$2/pid"`+logToFile)
 
 	var err error
 	if u.ref, err = u.PushPlugin(t.Context(), pluginDir(t)); err != nil {
@@ -178,7 +178,7 @@ func (r *uplinkRouter) startFRR(t *testing.T) {
 `, r.host2(), four, six))
 	r.sh(t, `chown frr "$2"; chmod 755 "$(dirname "$2")"
 		for daemon in zebra bgpd; do
-			/usr/lib/frr/$daemon -d -P 0 -z "$2/zserv.api" --vty_socket "$2" -f "$2/$daemon.conf" -i "$2/$daemon.pid"`+aside+`
+			/usr/lib/frr/$daemon -d -P 0 -z "$2/zserv.api" --vty_socket "$2" -f "$2/$daemon.conf" -i "$2/$daemon.pid"`+logToFile+`
 		done`)
 }
 
@@ -336,12 +336,12 @@ func (u *uplinkLab) bothUplinks(t *testing.T) {
 
 func (u *uplinkLab) carrierLoss(t *testing.T) {
 	for _, r := range u.routers {
-		u.outage(t, patient(2*time.Second), func() {
+		u.outage(t, scaled(2*time.Second), func() {
 			r.sh(t, "ip link set h1 down; ip link set h2 down")
 			u.awaitImports(t, fmt.Sprint("eth", 3-r.n))
 		})
 		for _, h := range u.Hosts() {
-			lists(t, h, problem.BGPNoCarrier, fmt.Sprint("interface eth", r.n))
+			awaitProblem(t, h, problem.BGPNoCarrier, fmt.Sprint("interface eth", r.n))
 		}
 		r.plugIn(t)
 		u.awaitHealthy(t)
@@ -351,7 +351,7 @@ func (u *uplinkLab) carrierLoss(t *testing.T) {
 // silentRouter makes a router drop all packets while its interfaces keep their carrier.
 func (u *uplinkLab) silentRouter(t *testing.T) {
 	for _, r := range u.routers {
-		u.outage(t, uplinkHold+patient(time.Second), func() {
+		u.outage(t, uplinkHold+scaled(time.Second), func() {
 			r.sh(t, `nft 'add table inet dead
 				add chain inet dead in { type filter hook prerouting priority 0; policy drop; }
 				add chain inet dead out { type filter hook output priority 0; policy drop; }'`)
@@ -399,8 +399,8 @@ func (u *uplinkLab) noExtendedNextHop(t *testing.T) {
 	frr.sh(t, "ip link set h2 down")
 	bird.writeBIRD(t, false)
 	bird.sh(t, `birdc -s "$2/bird.ctl" configure`)
-	lists(t, h, problem.BGPNoCarrier)
-	lists(t, h, problem.BlocksWithoutIPv4, "eth2")
+	awaitProblem(t, h, problem.BGPNoCarrier)
+	awaitProblem(t, h, problem.BlocksWithoutIPv4, "eth2")
 	s := uplinkStatus(t, h).BGP
 	if len(s.Announced) != 2 || len(s.Unannounced) != 2 || slices.ContainsFunc(s.Announced, func(r bgp.Route) bool { return r.Prefix.Addr().Is4() }) {
 		t.Errorf("announced: %v; not announced: %v", s.Announced, s.Unannounced)

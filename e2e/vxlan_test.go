@@ -40,11 +40,11 @@ func TestVXLAN(t *testing.T) {
 		s.part("pools", poolChoices),
 		s.part("refusals", refusals),
 		s.part("broken-paths", brokenPaths),
-		s.part("no-false-problems", quiet),
+		s.part("no-false-problems", noFalseProblems),
 		s.part("churn", churn),
-		s.part("move", moves),
+		s.part("move", addressMoves),
 		s.part("kill-plugin", killPlugin),
-		s.part("repair", mends),
+		s.part("repair", repairs),
 		{"nothing-left", func(t *testing.T) { nothingLeft(t, s, before) }},
 		s.part("partition", partition),
 		s.part("restart-engine", restartEngine),
@@ -61,11 +61,11 @@ func TestIPv6Underlay(t *testing.T) {
 	if got := lab.Must(t)(s.Host(1).Exec(t.Context(), "ip", "-4", "addr", "show", "eth0")); got != "" {
 		t.Fatalf("host1 has an IPv4 address on the underlay, and the test proves nothing: %s", got)
 	}
-	for _, attach := range atLength([]string{"macvlan"}, []string{"macvlan", "bridge"}) {
+	for _, attach := range shortOrLong([]string{"macvlan"}, []string{"macvlan", "bridge"}) {
 		t.Run("reach-"+attach, func(t *testing.T) { reachability(t, s, attach, "10.32.0.0/16", "fd32::/64") })
 	}
 	t.Run("routes", func(t *testing.T) { routesOverIPv6(t, s) })
-	t.Run("external-vteps", func(t *testing.T) { othersOverIPv6(t, s) })
+	t.Run("external-vteps", func(t *testing.T) { externalOverIPv6(t, s) })
 }
 
 func snapshots(t *testing.T, s *site) map[string][]string {
@@ -312,7 +312,7 @@ func poolChoices(t *testing.T, s *site) {
 // startFirewalld starts firewalld on a host and configures it with the commands from docs/routing.md.
 func (s *site) startFirewalld(t *testing.T, h *lab.Host) {
 	t.Helper()
-	begun := time.Now()
+	started := time.Now()
 	docs, err := os.ReadFile("../docs/routing.md")
 	if err != nil {
 		t.Fatal(err)
@@ -330,14 +330,14 @@ func (s *site) startFirewalld(t *testing.T, h *lab.Host) {
 		t.Fatal(err)
 	}
 	s.awaitMembers(t, len(s.Hosts()))
-	t.Logf("%s has firewalld after %s", h.Name, time.Since(begun))
+	t.Logf("%s has firewalld after %s", h.Name, time.Since(started))
 }
 
 // firewalldStarts starts firewalld and waits until it responds.
 const firewalldStarts = "firewalld; timeout 20 sh -c 'until firewall-cmd -q --state; do sleep 0.05; done'"
 
 // noIPv6RPFilter applies the remedy that status gives if the return path uses another interface.
-const noIPv6SourceCheck = "sed -i s/^IPv6_rpfilter=yes$/IPv6_rpfilter=no/ /etc/firewalld/firewalld.conf"
+const noIPv6RPFilter = "sed -i s/^IPv6_rpfilter=yes$/IPv6_rpfilter=no/ /etc/firewalld/firewalld.conf"
 
 // firewalld checks that status reports traffic that firewalld rejects, and that isthmus recovers within 15 s after
 // firewalld is reloaded or restarted.
@@ -360,8 +360,8 @@ func (r *routes) firewalld(t *testing.T) {
 	}
 	r.createNetwork(t, "joined", strings.Fields("--subnet 10.66.0.0/24 --ipv6 --subnet fd66::/64 -o gateway=distributed -o route_to=fd60::/64"), h)
 	defer r.removeNetwork(t, "joined", h)
-	says(t, h, true, []string{"firewalld on this host takes them for forged", "set IPv6_rpfilter=no in /etc/firewalld/firewalld.conf"})
-	lab.Must(t)(h.Exec(t.Context(), "sh", "-ec", noIPv6SourceCheck)) // takes effect with the reload below
+	awaitStatusText(t, h, true, []string{"firewalld on this host takes them for forged", "set IPv6_rpfilter=no in /etc/firewalld/firewalld.conf"})
+	lab.Must(t)(h.Exec(t.Context(), "sh", "-ec", noIPv6RPFilter)) // takes effect with the reload below
 	// The second command triggers an immediate reconcile.
 	if out, err := h.Exec(t.Context(), "sh", "-ec", "firewall-cmd -q --zone=isthmus --remove-interface=is-+; iptables -D FORWARD -i is-+ -o eth0 -m comment --comment 'isthmus is-+ eth0' -j ACCEPT"); err != nil {
 		t.Fatal(err, out)
@@ -375,7 +375,7 @@ func (r *routes) firewalld(t *testing.T) {
 	if reached() == nil {
 		t.Error("firewalld rejects nothing, but status says so")
 	}
-	if err := heed(t.Context(), h, "firewalld on this host rejects what it forwards", "firewall-cmd", h); err != nil {
+	if err := runStatusRemedy(t.Context(), h, "firewalld on this host rejects what it forwards", "firewall-cmd", h); err != nil {
 		t.Fatal(err)
 	}
 	eventually(t, 15*time.Second, reached)
@@ -385,12 +385,12 @@ func (r *routes) firewalld(t *testing.T) {
 		}
 		t.Logf("%s: %s", what, eventually(t, 15*time.Second, reached))
 	}
-	says(t, h, false, []string{"firewalld on this host"})
+	awaitStatusText(t, h, false, []string{"firewalld on this host"})
 }
 
 // defaultDrop adds a forward chain with a policy of drop, as is common on routers, and checks that the remedy from
 // status lets container traffic pass.
-func (r *routes) closed(t *testing.T) {
+func (r *routes) defaultDrop(t *testing.T) {
 	h := r.Host(1)
 	lab.Must(t)(h.Exec(t.Context(), "nft", `table inet own {
 		chain forward {
@@ -400,13 +400,13 @@ func (r *routes) closed(t *testing.T) {
 		}
 	}`))
 	defer h.Exec(context.Background(), "nft", "delete table inet own")
-	if err := heed(t.Context(), h, "chain inet own forward of this host drops", "nft insert", h); err != nil {
+	if err := runStatusRemedy(t.Context(), h, "chain inet own forward of this host drops", "nft insert", h); err != nil {
 		t.Fatal(err)
 	}
 	for _, network := range []string{"gw", "rt"} {
 		here, there := r.boxes[network][0], r.boxes[network][1]
 		eventually(t, 5*time.Second, func() error {
-			return errors.Join(asked(here.exec).reaches(t, there.ip4), asked(there.exec).reaches(t, here.ip4))
+			return errors.Join(execFunc(here.exec).reaches(t, there.ip4), execFunc(there.exec).reaches(t, here.ip4))
 		})
 	}
 }
@@ -417,8 +417,8 @@ func (r *routes) dockerUser(t *testing.T) {
 	h, here, there := r.Host(1), r.boxes["rt"][0], r.boxes["rt"][1]
 	lab.Must(t)(h.Exec(t.Context(), "sh", "-ec", "iptables -I DOCKER-USER -i eth0 -d 10.62.0.0/16 -m conntrack --ctstate NEW,UNTRACKED -j DROP"))
 	defer h.Exec(context.Background(), "sh", "-c", "iptables -D DOCKER-USER 1; iptables -D DOCKER-USER 1")
-	if err := heed(t.Context(), h, "a rule in DOCKER-USER drops", "iptables", h); err != nil {
+	if err := runStatusRemedy(t.Context(), h, "a rule in DOCKER-USER drops", "iptables", h); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, 5*time.Second, func() error { return asked(there.exec).reaches(t, here.ip4) })
+	eventually(t, 5*time.Second, func() error { return execFunc(there.exec).reaches(t, here.ip4) })
 }

@@ -18,35 +18,35 @@ import (
 )
 
 // A diagnosedFault describes how to inject a fault, what each of three hosts must report, and how the fault ends.
-type nightFault struct {
-	name string
-	do   []func() error
-	says [3]string // per host, a pattern for the codes of its root causes in order, or off if its plugin is down
+type diagnosedFault struct {
+	name  string
+	do    []func() error
+	codes [3]string // per host, a pattern for the codes of its root causes in order, or off if its plugin is down
 	// remedyOn is the host whose first remedy is run as printed and must fix the fault. manual lists the steps that an
 	// operator has to take instead of that remedy or in addition to it.
-	typed  int
-	byHand []func() error
-	undo   []func() error // removes the injected fault if the remedy only works around it
+	remedyOn int
+	manual   []func() error
+	undo     []func() error // removes the injected fault if the remedy only works around it
 }
 
 const off = "(off)"
 
 // diagnosisLab is a site with three hosts, an overlay network and a published port.
-type night struct {
+type diagnosisLab struct {
 	*site
-	boxes []*box
-	ill   bool // an earlier fault has not been cleared
+	boxes  []*box
+	faulty bool // an earlier fault has not been cleared
 }
 
 // TestFaultDiagnosis checks that status, doctor, the status page and the metrics agree on each fault and report only
 // its cause. The remedy must fix the fault or say what the operator has to do. The faults are split into two parallel
 // halves because most of the time is spent waiting.
-func TestNight(t *testing.T) {
+func TestFaultDiagnosis(t *testing.T) {
 	t.Parallel()
-	for name, faults := range map[string]func(*night, *testing.T) []nightFault{"hosts": (*night).ofHosts, "paths": (*night).ofWays} {
+	for name, faults := range map[string]func(*diagnosisLab, *testing.T) []diagnosedFault{"hosts": (*diagnosisLab).hostFaults, "paths": (*diagnosisLab).pathFaults} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			n := &night{site: newSite(t, lab.Config{Hosts: 3}, "METRICS=127.0.0.1:7951")}
+			n := &diagnosisLab{site: newSite(t, lab.Config{Hosts: 3}, "METRICS=127.0.0.1:7951")}
 			n.createNetwork(t, "app", []string{"--subnet", "10.64.0.0/24"})
 			n.boxes = n.oneOnEach(t, "app", "--restart", "always", "-p", "7070:7000")
 			eventually(t, time.Minute, func() error {
@@ -56,12 +56,12 @@ func TestNight(t *testing.T) {
 				}
 				return err
 			})
-			parts := []part{{"no-fault", n.silent}}
+			parts := []part{{"no-fault", n.noFault}}
 			for _, f := range faults(n, t) {
-				parts = append(parts, part{f.name, func(t *testing.T) { n.suffer(t, f) }})
+				parts = append(parts, part{f.name, func(t *testing.T) { n.injectFault(t, f) }})
 			}
 			if name == "hosts" { // the shorter half
-				parts = append(parts, part{"misapplied-remedies", n.mistaken})
+				parts = append(parts, part{"misapplied-remedies", n.misappliedRemedies})
 			}
 			runAllParts(t, parts)
 		})
@@ -69,16 +69,16 @@ func TestNight(t *testing.T) {
 }
 
 // noFault checks that healthy hosts report no problems in repeated queries.
-func (n *night) silent(t *testing.T) {
-	n.well(t)
-	for i := range atLength(5, 100) {
-		if err := n.agree(t, [3]string{}); err != nil {
+func (n *diagnosisLab) noFault(t *testing.T) {
+	n.awaitHealthy(t)
+	for i := range shortOrLong(5, 100) {
+		if err := n.checkReports(t, [3]string{}); err != nil {
 			t.Fatalf("query %d: %v", i+1, err)
 		}
 	}
 }
 
-func (n *night) suffer(t *testing.T, f nightFault) {
+func (n *diagnosisLab) injectFault(t *testing.T, f diagnosedFault) {
 	all := func(steps []func() error) {
 		t.Helper()
 		for _, step := range steps {
@@ -87,36 +87,36 @@ func (n *night) suffer(t *testing.T, f nightFault) {
 			}
 		}
 	}
-	if n.ill {
+	if n.faulty {
 		t.Fatal("the previous fault has not been cleared")
 	}
-	n.ill = true
+	n.faulty = true
 	all(f.do)
-	begun := time.Now()
-	if err := retry(75*time.Second, time.Second, func() error { return n.agree(t, f.says) }); err != nil {
+	started := time.Now()
+	if err := retry(75*time.Second, time.Second, func() error { return n.checkReports(t, f.codes) }); err != nil {
 		t.Error(err) // continue, because the next fault needs healthy hosts
 	}
-	t.Logf("all agree after %.0f s", time.Since(begun).Seconds())
+	t.Logf("all agree after %.0f s", time.Since(started).Seconds())
 	for i, h := range n.Hosts() {
-		if f.says[i] != "" && f.says[i] != off {
+		if f.codes[i] != "" && f.codes[i] != off {
 			t.Log(lab.Must(t)(isthmus(t.Context(), h, "status")))
 		}
 	}
-	if f.typed > 0 {
-		n.heedFirst(t, n.Host(f.typed))
+	if f.remedyOn > 0 {
+		n.runFirstRemedy(t, n.Host(f.remedyOn))
 	}
-	all(f.byHand)
-	n.well(t)
+	all(f.manual)
+	n.awaitHealthy(t)
 	if all(f.undo); f.undo != nil {
-		n.well(t)
+		n.awaitHealthy(t)
 	}
 }
 
 // runFirstRemedy runs the remedy command of a host's first problem on the host that the remedy names. If the remedy is
 // to run doctor on another host, it follows that host's first remedy.
-func (n *night) heedFirst(t *testing.T, h *lab.Host) {
+func (n *diagnosisLab) runFirstRemedy(t *testing.T, h *lab.Host) {
 	t.Helper()
-	found, err := (&doctored{n.site, h}).finds(t.Context())
+	found, err := (&doctorLab{n.site, h}).findings(t.Context())
 	if err != nil || len(found) == 0 {
 		t.Fatalf("%s finds %v, %v", h.Name, found, err)
 	}
@@ -127,11 +127,11 @@ func (n *night) heedFirst(t *testing.T, h *lab.Host) {
 	t.Logf("on %s: %s", h.Name, p.Run)
 	switch p.Run {
 	case "isthmus doctor":
-		n.heedFirst(t, h)
+		n.runFirstRemedy(t, h)
 	case "systemctl restart docker": // these hosts have no systemd
 		err = errors.Join(h.StopEngine(t.Context()), h.StartEngine(t.Context()))
 	default:
-		err = heedText(t.Context(), p.Remedy, p.Run, h)
+		err = runRemedy(t.Context(), p.Remedy, p.Run, h)
 	}
 	if err != nil {
 		t.Fatal(err)
@@ -139,10 +139,10 @@ func (n *night) heedFirst(t *testing.T, h *lab.Host) {
 }
 
 // awaitHealthy waits until no host reports a problem, containers reach each other, and published ports are reachable.
-func (n *night) well(t *testing.T) {
+func (n *diagnosisLab) awaitHealthy(t *testing.T) {
 	t.Helper()
 	eventually(t, 75*time.Second, func() error {
-		if err := n.agree(t, [3]string{}); err != nil {
+		if err := n.checkReports(t, [3]string{}); err != nil {
 			return err
 		}
 		for i, from := range n.boxes {
@@ -156,7 +156,7 @@ func (n *night) well(t *testing.T) {
 		}
 		return nil
 	})
-	n.ill = false
+	n.faulty = false
 }
 
 // diagnosis is a subset of problem.Problem.
@@ -171,7 +171,7 @@ var (
 )
 
 // checkReports compares status, doctor, the status page and the metrics of each host with the expected problem codes.
-func (n *night) agree(t *testing.T, says [3]string) error {
+func (n *diagnosisLab) checkReports(t *testing.T, wants [3]string) error {
 	captured := func(pattern *regexp.Regexp, text string) (out []string) {
 		for _, m := range pattern.FindAllStringSubmatch(text, -1) {
 			out = append(out, m[1])
@@ -182,7 +182,7 @@ func (n *night) agree(t *testing.T, says [3]string) error {
 	var firsts []string
 	pages := map[string][]string{}
 	for i, h := range n.Hosts() {
-		if says[i] == off {
+		if wants[i] == off {
 			continue
 		}
 		text, err := isthmus(t.Context(), h, "status")
@@ -190,10 +190,10 @@ func (n *night) agree(t *testing.T, says [3]string) error {
 			return err
 		}
 		status := captured(codeInStatus, text)
-		if !regexp.MustCompile("^("+says[i]+")$").MatchString(strings.Join(status, " ")) || strings.Contains(text, "All is well.") != (status == nil) {
-			return fmt.Errorf("want %q of %s:\n%s", says[i], h.Name, text)
+		if !regexp.MustCompile("^("+wants[i]+")$").MatchString(strings.Join(status, " ")) || strings.Contains(text, "All is well.") != (status == nil) {
+			return fmt.Errorf("want %q of %s:\n%s", wants[i], h.Name, text)
 		}
-		findings, err := (&doctored{n.site, h}).finds(t.Context())
+		findings, err := (&doctorLab{n.site, h}).findings(t.Context())
 		if err != nil {
 			return err
 		}
@@ -237,7 +237,7 @@ func (n *night) agree(t *testing.T, says [3]string) error {
 func steps(s ...func() error) []func() error { return s }
 
 // on returns a step that runs a script on a host.
-func (n *night) on(host int, format string, args ...any) func() error {
+func (n *diagnosisLab) on(host int, format string, args ...any) func() error {
 	return func() error {
 		_, err := n.Host(host).Exec(context.Background(), "sh", "-ec", fmt.Sprintf(format, args...))
 		return err
@@ -246,17 +246,19 @@ func (n *night) on(host int, format string, args ...any) func() error {
 
 // mangle returns a step that adds an ingress rule to a host's interface. The rule runs before the firewall, and so
 // simulates a fault in the network or the NIC.
-func (n *night) mangle(host int, rule string, args ...any) func() error {
+func (n *diagnosisLab) mangle(host int, rule string, args ...any) func() error {
 	return n.on(host, "nft 'add table netdev faulty; add chain netdev faulty in { type filter hook ingress device eth0 priority -500; }; add rule netdev faulty in "+rule+"'", args...)
 }
 
-func (n *night) unmangle(host int) func() error { return n.on(host, "nft delete table netdev faulty") }
+func (n *diagnosisLab) unmangle(host int) func() error {
+	return n.on(host, "nft delete table netdev faulty")
+}
 
-func (n *night) powerOff(host int) func() error {
+func (n *diagnosisLab) powerOff(host int) func() error {
 	return func() error { return n.Host(host).PowerOff(context.Background()) }
 }
 
-func (n *night) boot(host int) func() error {
+func (n *diagnosisLab) boot(host int) func() error {
 	return func() error { return n.Host(host).Reboot(context.Background()) }
 }
 
@@ -268,7 +270,7 @@ const (
 )
 
 // hostFaults returns the faults that affect a single host.
-func (n *night) ofHosts(t *testing.T) []nightFault {
+func (n *diagnosisLab) hostFaults(t *testing.T) []diagnosedFault {
 	state := lab.Must(t)(stateDir(t.Context(), n.Host(1)))
 	smallDisk := n.on(1, pluginOff+"; cp -a %[1]s /root/state; mount -t tmpfs -o size=130m,mode=700 none %[1]s; cp -a /root/state/. %[1]s; "+pluginOn, state)
 	// The engine unmounts the small disk when the plugin stops (moby, plugin/manager.go), which would roll back the
@@ -291,65 +293,65 @@ func (n *night) ofHosts(t *testing.T) []nightFault {
 			return err
 		})
 	}
-	return []nightFault{
-		{name: "forwarding-off", do: steps(n.on(1, forwardOff)), says: [3]string{"forward-off"}, typed: 1},
-		{name: "other-iptables-drops", do: steps(n.on(2, "iptables-legacy -P FORWARD DROP")), says: [3]string{1: "forward-policy"}, typed: 2},
-		{name: "firewall-flushed", do: steps(n.on(1, "iptables -F; iptables -P FORWARD DROP")), says: [3]string{"forward-dropped"}, typed: 1, byHand: steps(closed)},
-		{name: "ruleset-flushed", do: steps(n.on(2, "nft flush ruleset")), says: [3]string{1: "masquerade-missing"}, typed: 2, byHand: steps(masqueraded)},
+	return []diagnosedFault{
+		{name: "forwarding-off", do: steps(n.on(1, forwardOff)), codes: [3]string{"forward-off"}, remedyOn: 1},
+		{name: "other-iptables-drops", do: steps(n.on(2, "iptables-legacy -P FORWARD DROP")), codes: [3]string{1: "forward-policy"}, remedyOn: 2},
+		{name: "firewall-flushed", do: steps(n.on(1, "iptables -F; iptables -P FORWARD DROP")), codes: [3]string{"forward-dropped"}, remedyOn: 1, manual: steps(closed)},
+		{name: "ruleset-flushed", do: steps(n.on(2, "nft flush ruleset")), codes: [3]string{1: "masquerade-missing"}, remedyOn: 2, manual: steps(masqueraded)},
 		{name: "own-chain-drops", do: steps(n.on(2, "nft 'add table inet strict; add chain inet strict in { type filter hook input priority 0; }; add rule inet strict in udp dport 8475 drop'")),
-			says: [3]string{"tunnel-cut", "port-dropped", "tunnel-cut"}, typed: 2, undo: steps(n.on(2, "nft delete table inet strict"))},
-		{name: "disk-low", do: steps(smallDisk, n.on(1, "head -c 60M /dev/zero >%s/filler", state)), says: [3]string{"disk-low"}, byHand: steps(empty)},
-		{name: "disk-full", do: steps(fill), says: [3]string{"disk-full"}, byHand: steps(empty)},
-		{name: "plugin-disabled", do: steps(n.on(2, pluginOff)), says: [3]string{"plugin-off", off, "plugin-off"}, typed: 1},
-		{name: "two-plugins-disabled", do: steps(n.on(2, pluginOff), n.on(3, pluginOff)), says: [3]string{"plugin-off( plugin-off)?( voters-away| registry-away)?", off, off},
-			typed: 1, byHand: steps(n.on(2, pluginOn+" || true"), n.on(3, pluginOn+" || true"))},
+			codes: [3]string{"tunnel-cut", "port-dropped", "tunnel-cut"}, remedyOn: 2, undo: steps(n.on(2, "nft delete table inet strict"))},
+		{name: "disk-low", do: steps(smallDisk, n.on(1, "head -c 60M /dev/zero >%s/filler", state)), codes: [3]string{"disk-low"}, manual: steps(empty)},
+		{name: "disk-full", do: steps(fill), codes: [3]string{"disk-full"}, manual: steps(empty)},
+		{name: "plugin-disabled", do: steps(n.on(2, pluginOff)), codes: [3]string{"plugin-off", off, "plugin-off"}, remedyOn: 1},
+		{name: "two-plugins-disabled", do: steps(n.on(2, pluginOff), n.on(3, pluginOff)), codes: [3]string{"plugin-off( plugin-off)?( voters-away| registry-away)?", off, off},
+			remedyOn: 1, manual: steps(n.on(2, pluginOn+" || true"), n.on(3, pluginOn+" || true"))},
 		{name: "other-key", do: steps(n.on(3, "cp /etc/isthmus.key /root/key; echo 'another key, and long enough' >/etc/isthmus.key; "+pluginOff+"; "+pluginOn)),
-			says: [3]string{"key-differs", "key-differs", "key-differs"}, byHand: steps(n.on(3, "cat /root/key >/etc/isthmus.key; "+pluginOff+"; "+pluginOn))},
-		{name: "power-off", do: steps(n.powerOff(3)), says: [3]string{"host-off", "host-off", off}, byHand: steps(n.boot(3))},
-		{name: "power-off-and-forwarding-off", do: steps(n.powerOff(3), n.on(1, forwardOff)), says: [3]string{"forward-off host-off", "host-off", off}, typed: 1, byHand: steps(n.boot(3))},
-		{name: "disk-full-and-plugin-disabled", do: steps(fill, n.on(3, pluginOff)), says: [3]string{"disk-full plugin-off", "plugin-off", off}, typed: 2, byHand: steps(empty), undo: steps(largeDisk)},
-		{name: "forwarding-off-twice", do: steps(n.on(2, forwardOff), n.on(2, "iptables-legacy -P FORWARD DROP")), says: [3]string{1: "forward-off forward-policy"},
-			typed: 2, byHand: steps(n.on(2, "iptables-legacy -P FORWARD ACCEPT"))},
+			codes: [3]string{"key-differs", "key-differs", "key-differs"}, manual: steps(n.on(3, "cat /root/key >/etc/isthmus.key; "+pluginOff+"; "+pluginOn))},
+		{name: "power-off", do: steps(n.powerOff(3)), codes: [3]string{"host-off", "host-off", off}, manual: steps(n.boot(3))},
+		{name: "power-off-and-forwarding-off", do: steps(n.powerOff(3), n.on(1, forwardOff)), codes: [3]string{"forward-off host-off", "host-off", off}, remedyOn: 1, manual: steps(n.boot(3))},
+		{name: "disk-full-and-plugin-disabled", do: steps(fill, n.on(3, pluginOff)), codes: [3]string{"disk-full plugin-off", "plugin-off", off}, remedyOn: 2, manual: steps(empty), undo: steps(largeDisk)},
+		{name: "forwarding-off-twice", do: steps(n.on(2, forwardOff), n.on(2, "iptables-legacy -P FORWARD DROP")), codes: [3]string{1: "forward-off forward-policy"},
+			remedyOn: 2, manual: steps(n.on(2, "iptables-legacy -P FORWARD ACCEPT"))},
 	}
 }
 
 // pathFaults returns the faults that affect the paths between hosts.
-func (n *night) ofWays(*testing.T) []nightFault {
+func (n *diagnosisLab) pathFaults(*testing.T) []diagnosedFault {
 	one, two := n.Host(1).IP(), n.Host(2).IP()
-	nobody := two.As4()
-	nobody[3] = 99
-	elsewhere := netip.AddrFrom4(nobody)
+	unused := two.As4()
+	unused[3] = 99
+	elsewhere := netip.AddrFrom4(unused)
 	var stranger *lab.Station
 	heal := steps(n.Heal)
 	cut := func() error { return n.Cut(1, 2) }
 	cableOut, cableIn := func() error { return n.HostDown(3) }, func() error { return n.HostUp(3) }
-	return []nightFault{
-		{name: "cable-out", do: steps(cableOut), says: [3]string{"host-off", "host-off", "link-down"}, byHand: steps(cableIn)},
-		{name: "link-set-down", do: steps(n.on(3, "ip route show default >/root/route; ip link set eth0 down")), says: [3]string{"host-off", "host-off", "link-down"},
-			typed: 3, byHand: steps(n.on(3, "ip route replace $(cat /root/route)"))},
-		{name: "tunnel-dropped", do: steps(n.mangle(1, "ip saddr %s udp dport 8475 drop", two)), says: [3]string{"tunnel-cut", "tunnel-cut"}, byHand: steps(n.unmangle(1))},
-		{name: "cut", do: steps(cut), says: [3]string{"host-silent", "host-silent"}, byHand: heal},
-		{name: "cut-one-way", do: steps(func() error { return n.CutOneWay(1, 2) }), says: [3]string{"host-silent", "host-silent"}, byHand: heal},
-		{name: "loss", do: steps(func() error { return n.Loss(1, 2, 10) }), says: [3]string{"packets-lost", "packets-lost"}, byHand: heal},
-		{name: "dead-next-hop", do: steps(n.on(1, "ip route add %s via %s", two, elsewhere)), says: [3]string{"route-dead", "host-silent"}, byHand: steps(n.on(1, "ip route del %s", two))},
-		{name: "translated", do: steps(n.mangle(1, "ip saddr %s ip saddr set %s", two, elsewhere)), says: [3]string{"address-translated", "host-silent"}, byHand: steps(n.unmangle(1))},
-		{name: "nic-damages", do: steps(n.mangle(2, "ip saddr %s udp dport 8475 meta length > 1600 drop", one)), says: [3]string{"nic-offload"}, typed: 1, undo: steps(n.unmangle(2))},
+	return []diagnosedFault{
+		{name: "cable-out", do: steps(cableOut), codes: [3]string{"host-off", "host-off", "link-down"}, manual: steps(cableIn)},
+		{name: "link-set-down", do: steps(n.on(3, "ip route show default >/root/route; ip link set eth0 down")), codes: [3]string{"host-off", "host-off", "link-down"},
+			remedyOn: 3, manual: steps(n.on(3, "ip route replace $(cat /root/route)"))},
+		{name: "tunnel-dropped", do: steps(n.mangle(1, "ip saddr %s udp dport 8475 drop", two)), codes: [3]string{"tunnel-cut", "tunnel-cut"}, manual: steps(n.unmangle(1))},
+		{name: "cut", do: steps(cut), codes: [3]string{"host-silent", "host-silent"}, manual: heal},
+		{name: "cut-one-way", do: steps(func() error { return n.CutOneWay(1, 2) }), codes: [3]string{"host-silent", "host-silent"}, manual: heal},
+		{name: "loss", do: steps(func() error { return n.Loss(1, 2, 10) }), codes: [3]string{"packets-lost", "packets-lost"}, manual: heal},
+		{name: "dead-next-hop", do: steps(n.on(1, "ip route add %s via %s", two, elsewhere)), codes: [3]string{"route-dead", "host-silent"}, manual: steps(n.on(1, "ip route del %s", two))},
+		{name: "translated", do: steps(n.mangle(1, "ip saddr %s ip saddr set %s", two, elsewhere)), codes: [3]string{"address-translated", "host-silent"}, manual: steps(n.unmangle(1))},
+		{name: "nic-damages", do: steps(n.mangle(2, "ip saddr %s udp dport 8475 meta length > 1600 drop", one)), codes: [3]string{"nic-offload"}, remedyOn: 1, undo: steps(n.unmangle(2))},
 		{name: "address-twice", do: steps(func() (err error) {
 			stranger, err = n.Station(context.Background(), "stranger", netip.PrefixFrom(two, 24))
 			return err
-		}), says: [3]string{`|host-\w+|plugin-off`, "address-twice", `|host-\w+|plugin-off`}, byHand: steps(func() error { return stranger.Remove(context.Background()) })},
-		{name: "cable-out-and-forwarding-off", do: steps(cableOut, n.on(3, forwardOff)), says: [3]string{"host-off", "host-off", "link-down forward-off"}, byHand: steps(cableIn, n.on(3, forwardOn))},
+		}), codes: [3]string{`|host-\w+|plugin-off`, "address-twice", `|host-\w+|plugin-off`}, manual: steps(func() error { return stranger.Remove(context.Background()) })},
+		{name: "cable-out-and-forwarding-off", do: steps(cableOut, n.on(3, forwardOff)), codes: [3]string{"host-off", "host-off", "link-down forward-off"}, manual: steps(cableIn, n.on(3, forwardOn))},
 		{name: "cable-out-and-tunnel-dropped", do: steps(cableOut, n.mangle(1, "ip saddr %s udp dport 8475 drop", two)),
-			says: [3]string{"tunnel-cut host-off", "tunnel-cut host-off", "link-down"}, byHand: steps(cableIn, n.unmangle(1))},
-		{name: "low-path-mtu", do: steps(func() error { return n.PathMTU(1, 2, 1400) }), says: [3]string{"path-narrow", "path-narrow", "|path-narrow"}, typed: 1},
+			codes: [3]string{"tunnel-cut host-off", "tunnel-cut host-off", "link-down"}, manual: steps(cableIn, n.unmangle(1))},
+		{name: "low-path-mtu", do: steps(func() error { return n.PathMTU(1, 2, 1400) }), codes: [3]string{"path-narrow", "path-narrow", "|path-narrow"}, remedyOn: 1},
 	}
 }
 
 // misappliedRemedies runs each remedy on a healthy host, as if the diagnosis were wrong. Remedies without a declared
 // risk must be harmless, and destructive isthmus commands must refuse to run.
-func (n *night) mistaken(t *testing.T) {
+func (n *diagnosisLab) misappliedRemedies(t *testing.T) {
 	h := n.Host(1)
-	n.well(t)
+	n.awaitHealthy(t)
 	kept := func() string {
 		const look = "cat /etc/isthmus.key; iptables -S FORWARD | head -1; docker ps --format '{{.Names}}'; docker network ls -q"
 		st, err := statusOf(t.Context(), h)
@@ -362,7 +364,7 @@ func (n *night) mistaken(t *testing.T) {
 	lab.Must(t)(h.Exec(t.Context(), "nft", "table inet own { chain forward { type filter hook forward priority 5; }; }"))
 	typed := map[string]bool{}
 	for _, k := range problem.Kinds() {
-		command := problem.New(k.Code, n.wrongFacts(k.Code)).Run
+		command := problem.New(k.Code, n.sampleFacts(k.Code)).Run
 		program, _, _ := strings.Cut(command, " ")
 		refuses := program == "isthmus" && (strings.Contains(command, "reset") || strings.Contains(command, "recover") || strings.Contains(command, "node rm"))
 		if command == "" || typed[command] || k.Harm != "" && !refuses {
@@ -370,11 +372,11 @@ func (n *night) mistaken(t *testing.T) {
 		}
 		typed[command] = true
 		shell := "-ec"
-		if beyondLab[program] {
+		if unavailablePrograms[program] {
 			shell = "-nc"
 		}
 		out, err := h.Exec(t.Context(), "sh", shell, command)
-		if fails := refuses || failsIfWell[k.Code]; (err != nil) != fails {
+		if fails := refuses || failsIfHealthy[k.Code]; (err != nil) != fails {
 			t.Errorf("%s: %s: %v, %s; want it to fail: %t", k.Code, command, err, out, fails)
 		}
 	}
@@ -383,7 +385,7 @@ func (n *night) mistaken(t *testing.T) {
 	if err := n.boxes[0].inspect(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	n.well(t)
+	n.awaitHealthy(t)
 	if after := kept(); after != before {
 		t.Errorf("before:\n%s\nafterwards:\n%s", before, after)
 	}
@@ -392,16 +394,16 @@ func (n *night) mistaken(t *testing.T) {
 // unavailablePrograms are programs that lab hosts lack or that would affect the test machine. Their commands only get a
 // syntax check. ":" stands for a command that the code reporting the problem supplies; TestEngineStarts or the fault
 // tables above run those commands.
-var beyondLab = map[string]bool{"systemctl": true, "firewall-cmd": true, "modprobe": true, "dmesg": true, ":": true}
+var unavailablePrograms = map[string]bool{"systemctl": true, "firewall-cmd": true, "modprobe": true, "dmesg": true, ":": true}
 
-var failsIfWell = map[problem.Code]bool{
+var failsIfHealthy = map[problem.Code]bool{
 	problem.KeyGone: true, problem.PasswordGone: true, // the file exists and is not overwritten
 	problem.PluginDisabled: true, // the plugin is already enabled
 	problem.NoAnswer:       true, // ls finds only one of the two paths
 }
 
 // sampleFacts returns plausible facts for a problem on host1.
-func (n *night) wrongFacts(code problem.Code) problem.Facts {
+func (n *diagnosisLab) sampleFacts(code problem.Code) problem.Facts {
 	f := problem.Facts{Container: n.boxes[0].name, Link: "eth0", Address: "10.64.0.0/24", Port: "7950/tcp", Words: problem.Words{
 		"base": "eth0", "needs": 1500, "carries": 1500, "number": 7951, "to": n.Host(2).IP(), "module": "vxlan", "program": "iptables", "more": 1,
 		"chain": problem.Shell("inet own forward"), "settings": problem.Shell("net.ipv4.conf.eth0.rp_filter=2"),

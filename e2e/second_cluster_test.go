@@ -15,14 +15,14 @@ import (
 
 // Subnets of the second cluster.
 const (
-	apartSubnet = "10.65.0.0/24"
-	laterSubnet = "10.66.0.0/24"
+	secondSubnet = "10.65.0.0/24"
+	laterSubnet  = "10.66.0.0/24"
 )
 
 // secondCluster makes two of the five hosts leave and bootstrap their own cluster while they are partitioned from the
 // others. It then rolls back the only voter of that cluster, heals the partition, and checks that the two hosts rejoin
 // the first cluster automatically once they have no networks.
-func apart(t *testing.T, s *site) {
+func secondCluster(t *testing.T, s *site) {
 	rest, founder, client := s.Hosts()[:3], s.Host(4), s.Host(5)
 	pair := []*lab.Host{founder, client}
 	for _, h := range pair {
@@ -42,16 +42,16 @@ func apart(t *testing.T, s *site) {
 	setJoin(t, founder, "")
 	setJoin(t, client, founder.Name)
 	for _, h := range pair {
-		s.createNetwork(t, "apart", []string{"--subnet", apartSubnet}, h)
+		s.createNetwork(t, "apart", []string{"--subnet", secondSubnet}, h)
 	}
 	s.awaitMembers(t, len(pair), pair...)
 	for _, part := range []struct {
 		name string
 		do   func(*testing.T)
 	}{
-		{"rollback", func(t *testing.T) { onlyVoterSetBack(t, s, founder, client) }},
-		{"meet", func(t *testing.T) { meet(t, s, rest, pair) }},
-		{"join", func(t *testing.T) { joinWithout(t, s, rest, pair) }},
+		{"rollback", func(t *testing.T) { onlyVoterRolledBack(t, s, founder, client) }},
+		{"meet", func(t *testing.T) { clustersMeet(t, s, rest, pair) }},
+		{"join", func(t *testing.T) { emptyClusterJoins(t, s, rest, pair) }},
 	} {
 		if !t.Run(part.name, part.do) {
 			return
@@ -78,14 +78,14 @@ func setJoin(t *testing.T, h *lab.Host, join string) {
 // onlyVoterRolledBack rolls back the disk of the only voter to a time before the other host leased blocks and created a
 // network. The voter must learn of the rollback from that host and recover everything that was committed since. No
 // address may be allocated twice.
-func onlyVoterSetBack(t *testing.T, s *site, voter, client *lab.Host) {
+func onlyVoterRolledBack(t *testing.T, s *site, voter, client *lab.Host) {
 	if names, err := voterNames(t.Context(), client); err != nil || !slices.Equal(names, []string{voter.Name}) {
 		t.Fatalf("voters are %v, %v, want %s alone", names, err, voter.Name)
 	}
 	pair := []*lab.Host{voter, client}
-	boxes := quick(t, voter, "before", "apart", 2)
+	boxes := runIdle(t, voter, "before", "apart", 2)
 	image := lab.Must(t)(saveState(t.Context(), voter, "image"))
-	boxes = slices.Concat(boxes, quick(t, client, "since", "apart", 14), quick(t, voter, "since", "apart", 10))
+	boxes = slices.Concat(boxes, runIdle(t, client, "since", "apart", 14), runIdle(t, voter, "since", "apart", 10))
 	s.createNetwork(t, "later", []string{"--subnet", laterSubnet}, client)
 	vni := vxlanOf(t, client, laterSubnet)
 	was, err := statusOf(t.Context(), client)
@@ -122,10 +122,10 @@ func onlyVoterSetBack(t *testing.T, s *site, voter, client *lab.Host) {
 			boxes = append(boxes, b)
 			return nil
 		})
-		boxes = append(boxes, quick(t, h, "after", "apart", 12)...)
+		boxes = append(boxes, runIdle(t, h, "after", "apart", 12)...)
 	}
-	distinct(t, boxes)
-	if bad := twice(t.Context(), pair, "apart"); len(bad) > 0 {
+	wantDistinctAddrs(t, boxes)
+	if bad := duplicateAddrs(t.Context(), pair, "apart"); len(bad) > 0 {
 		t.Error(bad)
 	}
 	s.createNetwork(t, "later", []string{"--subnet", laterSubnet}, voter)
@@ -147,7 +147,7 @@ func onlyVoterSetBack(t *testing.T, s *site, voter, client *lab.Host) {
 }
 
 // runIdle starts n idle containers on a host.
-func quick(t *testing.T, h *lab.Host, name, network string, n int) []*box {
+func runIdle(t *testing.T, h *lab.Host, name, network string, n int) []*box {
 	t.Helper()
 	var boxes []*box
 	for i := range n {
@@ -161,7 +161,7 @@ func quick(t *testing.T, h *lab.Host, name, network string, n int) []*box {
 }
 
 // wantDistinctAddrs fails the test if two of the containers have the same IPv4 address.
-func distinct(t *testing.T, boxes []*box) {
+func wantDistinctAddrs(t *testing.T, boxes []*box) {
 	t.Helper()
 	of := map[string]*box{}
 	for _, b := range boxes {
@@ -183,7 +183,7 @@ func clusterOf(ctx context.Context, h *lab.Host) (string, error) {
 
 // clustersMeet connects two clusters that both have networks. The clusters must continue to work separately, and every
 // host must report both cluster IDs and the remedy.
-func meet(t *testing.T, s *site, one, other []*lab.Host) {
+func clustersMeet(t *testing.T, s *site, one, other []*lab.Host) {
 	sides := [][]*lab.Host{one, other}
 	networks := []string{"soak", "apart"}
 	var ids [2]string
@@ -234,7 +234,7 @@ func meet(t *testing.T, s *site, one, other []*lab.Host) {
 			return err
 		})
 		removeBoxes(t, first, last)
-		drop(t, more, fmt.Sprintf("10.67.%d.0/24", i), side...)
+		purgeNetwork(t, more, fmt.Sprintf("10.67.%d.0/24", i), side...)
 	}
 	for i, b := range boxes {
 		to := boxes[(i+1)%len(one)]
@@ -247,7 +247,7 @@ func meet(t *testing.T, s *site, one, other []*lab.Host) {
 }
 
 // purgeNetwork removes a network and the state that hosts keep in case it is created again.
-func drop(t *testing.T, name, subnet string, hosts ...*lab.Host) {
+func purgeNetwork(t *testing.T, name, subnet string, hosts ...*lab.Host) {
 	t.Helper()
 	each(t, hosts, func(h *lab.Host) error {
 		if err := removeNetwork(h, name); err != nil {
@@ -263,11 +263,11 @@ func drop(t *testing.T, name, subnet string, hosts ...*lab.Host) {
 
 // emptyClusterJoins checks that a cluster whose last network is removed automatically joins the other cluster that it
 // can reach.
-func joinWithout(t *testing.T, s *site, with, without []*lab.Host) {
+func emptyClusterJoins(t *testing.T, s *site, with, without []*lab.Host) {
 	id := lab.Must(t)(clusterOf(t.Context(), with[0]))
 	stays := run(t, with[0], "stays", "soak")
-	drop(t, "apart", apartSubnet, without...)
-	drop(t, "later", laterSubnet, without...)
+	purgeNetwork(t, "apart", secondSubnet, without...)
+	purgeNetwork(t, "later", laterSubnet, without...)
 	for _, h := range without {
 		took := eventually(t, 60*time.Second, func() error {
 			got, err := clusterOf(t.Context(), h)
@@ -288,7 +288,7 @@ func joinWithout(t *testing.T, s *site, with, without []*lab.Host) {
 		})
 		removeBoxes(t, b)
 	}
-	if bad := twice(t.Context(), s.Hosts(), "soak"); len(bad) > 0 {
+	if bad := duplicateAddrs(t.Context(), s.Hosts(), "soak"); len(bad) > 0 {
 		t.Error(bad)
 	}
 	removeBoxes(t, stays)

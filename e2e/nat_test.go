@@ -85,7 +85,7 @@ func (s *site) joinPublic(t *testing.T) {
 
 // TestNAT checks that hosts that can only make outbound connections join encrypted networks. Two such hosts reach each
 // other through a relay, which sees no plaintext.
-func TestBehindRouters(t *testing.T) {
+func TestNAT(t *testing.T) {
 	t.Parallel()
 	s := withoutPlugin(t, 3)
 	public, homes := s.Host(1), s.Hosts()[1:]
@@ -96,7 +96,7 @@ func TestBehindRouters(t *testing.T) {
 	for _, h := range homes {
 		lab.Must(t)(h.Exec(t.Context(), "sh", "-c", fmt.Sprintf(routerScript, outside(h), gateway)))
 	}
-	wire, err := public.Capture(t.Context(), "eth0", inTheClear)
+	wire, err := public.Capture(t.Context(), "eth0", plaintextFilter)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -104,7 +104,7 @@ func TestBehindRouters(t *testing.T) {
 	boxes := s.oneOnEach(t, "app")
 	reach := func(t *testing.T, bound time.Duration) {
 		t.Helper()
-		begun := time.Now()
+		started := time.Now()
 		for _, from := range boxes {
 			for _, to := range boxes {
 				if from != to {
@@ -115,7 +115,7 @@ func TestBehindRouters(t *testing.T) {
 				}
 			}
 		}
-		t.Logf("all reach each other after %.1f s", time.Since(begun).Seconds())
+		t.Logf("all reach each other after %.1f s", time.Since(started).Seconds())
 	}
 	runParts(t, []part{
 		{"reach", func(t *testing.T) {
@@ -161,7 +161,7 @@ func TestBehindRouters(t *testing.T) {
 			if err == nil {
 				err = json.Unmarshal([]byte(out), &f)
 			}
-			if gap := time.Duration(f.Lost) * interval; err != nil || gap > patient(4*time.Second) {
+			if gap := time.Duration(f.Lost) * interval; err != nil || gap > scaled(4*time.Second) {
 				t.Errorf("%v lost: %s, %v", gap, out, err)
 			}
 			s.awaitMembers(t, 3)
@@ -192,7 +192,7 @@ func TestBehindRouters(t *testing.T) {
 
 // TestSharedNAT checks that two hosts behind the same NAT router reach each other directly, even if no public host is
 // left.
-func TestBehindOneRouter(t *testing.T) {
+func TestSharedNAT(t *testing.T) {
 	t.Parallel()
 	s := withoutPlugin(t, 3)
 	public, homes := s.Host(1), s.Hosts()[1:]
