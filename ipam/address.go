@@ -14,9 +14,8 @@ import (
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
-// RequestAddress hands out an address: a gateway, an auxiliary address of a
-// network that Docker is creating, or an endpoint's. The address is on disk
-// before this returns.
+// RequestAddress allocates a gateway, an auxiliary address of a network that Docker is creating, or an endpoint
+// address. The address is stored on disk before RequestAddress returns.
 func (i *IPAM) RequestAddress(ctx context.Context, req *docker.RequestAddressRequest) (*docker.RequestAddressResponse, error) {
 	id, err := parsePoolID(req.PoolID)
 	if err != nil {
@@ -35,7 +34,7 @@ func (i *IPAM) RequestAddress(ctx context.Context, req *docker.RequestAddressReq
 	var asked netip.Addr
 	if req.Address != "" {
 		if asked, err = parseAddress(p.key.Prefix, req.Address); asked.IsValid() && err != nil {
-			for _, q := range i.otherSubnets(p) { // p was full when it was handed out
+			for _, q := range i.otherSubnets(p) { // The address may be from another subnet if p was full.
 				if q.key.Prefix.Contains(asked) {
 					p, err = q, nil
 				}
@@ -75,14 +74,14 @@ func (i *IPAM) RequestAddress(ctx context.Context, req *docker.RequestAddressReq
 	return &docker.RequestAddressResponse{Address: answer.String(), Data: map[string]string{}}, nil
 }
 
-// WaitsForDHCP reports whether the answer to a request may have to wait for a DHCP server.
+// WaitsForDHCP reports whether handling req may involve waiting for a DHCP server.
 func WaitsForDHCP(req *docker.RequestAddressRequest) bool {
 	id, err := parsePoolID(req.PoolID)
 	return err == nil && id.dhcp && req.Address == "" && req.Options[requestType] != gatewayType
 }
 
-// ReleaseAddress frees an address; an unknown one is no error. Gateway and
-// auxiliary addresses belong to the pool on all hosts, and stay.
+// ReleaseAddress releases an endpoint address. Releasing an unknown address is not an error. Gateway and auxiliary
+// addresses are not released, because they belong to the pool on all hosts.
 func (i *IPAM) ReleaseAddress(ctx context.Context, req *docker.ReleaseAddressRequest) error {
 	id, err := parsePoolID(req.PoolID)
 	if err != nil {
@@ -95,18 +94,20 @@ func (i *IPAM) ReleaseAddress(ctx context.Context, req *docker.ReleaseAddressReq
 	a = a.Unmap().WithZone("")
 	key := i.poolOf(id.key, a)
 	if a.Is6() && i.cfg.Driver.HasEndpoint(key, a) {
-		// Engine 29 gives back the IPv6 address of a container that has IPv6 switched off by a
-		// sysctl, while it runs, and does not tell the network driver. sweep frees it afterwards.
+		// If a sysctl disables IPv6 in a container, Docker Engine 29 releases the IPv6 address while the container is
+		// running, and does not notify the network driver. Keep the address for now; sweep releases it once the
+		// endpoint is gone.
 		return nil
 	}
 	err = i.Free(ctx, key, a)
 	if err == nil && id.dhcp {
-		err = i.lan.release(ctx, key, a) // At once: a container that restarts requests it next.
+		err = i.lan.release(ctx, key, a) // Do not defer this: a restarting container requests the address next.
 	}
 	return err
 }
 
-// takeExact hands out the address that the user asked for with --ip.
+// allocateExact allocates the address that the user requested with --ip. It leases the address from the cluster if no
+// local block covers it.
 func (i *IPAM) takeExact(ctx context.Context, p *pool, a netip.Addr, name string) error {
 	if err := i.blocks.awaitTrusted(ctx); err != nil {
 		return err
@@ -120,7 +121,7 @@ func (i *IPAM) takeExact(ctx context.Context, p *pool, a netip.Addr, name string
 	}
 	defer done()
 	for range 3 {
-		// Another host may ask for the same address, and recall it from here.
+		// Another host may request the same address and recall it before it is allocated here, so retry.
 		if err := i.blocks.leaseExact(ctx, p, a); err != nil && !errors.Is(err, lease.ErrGivenBack) {
 			return err
 		}
@@ -131,8 +132,8 @@ func (i *IPAM) takeExact(ctx context.Context, p *pool, a netip.Addr, name string
 	return fmt.Errorf("address %s: another host reclaimed the address before this host could assign it; try again", a)
 }
 
-// takeHeld hands out a certain address if an active block of this host covers
-// it; otherwise the error is lease.ErrUncovered.
+// allocateExactLocal allocates a specific address from this host's active blocks. It returns lease.ErrUncovered if no
+// active block covers the address.
 func (i *IPAM) takeHeld(p *pool, a netip.Addr, name string) error {
 	for {
 		user, err := p.take(a, name)
@@ -142,21 +143,20 @@ func (i *IPAM) takeHeld(p *pool, a netip.Addr, name string) error {
 		if i.live(p, a) || !i.started(user) && name != "" && user.Name != "" && name != user.Name {
 			return i.errInUse(p, a, user.Name)
 		}
-		// Asked again, or left over by an unclean shutdown.
+		// Either Docker repeated the request, or the allocation is left over from an unclean shutdown.
 		if err := p.renew(a, user.Seq, name); !changedHands(err) {
 			return err
 		}
 	}
 }
 
-// changedHands reports whether an address has a new user, or is about to have
-// one.
+// isContended reports whether err means that an address has been, or is about to be, assigned to another user.
 func changedHands(err error) bool {
 	return errors.Is(err, lease.ErrInUse) || errors.Is(err, lease.ErrUncovered) || errors.Is(err, lease.ErrBusy)
 }
 
-// errInUse is the error for an address that somebody uses, as gossip says or else
-// this host.
+// errInUse returns the error for an address that is already in use. The error names the user that gossip reports, or
+// else the user that this host has recorded.
 func (i *IPAM) errInUse(p *pool, a netip.Addr, name string) error {
 	if name == HostName {
 		return fmt.Errorf("address %s of subnet %s is this host's own address in the network; choose another address", a, p.key)
@@ -174,25 +174,26 @@ func usedBy(p *pool, a netip.Addr, who string) error {
 	return fmt.Errorf("address %s of subnet %s is in use by %s; choose another address or release this one first", a, p.key, who)
 }
 
-// live reports whether an address in use has an endpoint. The driver does not
-// know those in networks of other drivers, so they count as live.
+// isLive reports whether an allocated address has an endpoint. The network driver cannot see endpoints in the networks
+// of other drivers, so their addresses always count as live.
 func (i *IPAM) live(p *pool, a netip.Addr) bool {
 	return i.cfg.Driver.Live(p.key, a) || !i.knowsEndpoints(p)
 }
 
-// knowsEndpoints reports whether the driver knows all endpoints on a pool: it has
-// a network there, or Docker has none.
+// knowsEndpoints reports whether the network driver knows all endpoints in a pool. This is the case if the driver has a
+// network on the pool, or if no Docker network uses the pool.
 func (i *IPAM) knowsEndpoints(p *pool) bool { return i.cfg.Driver.Networked(p.key) || !i.Holds(p.key) }
 
-// HostName stands for the host itself where an address has the name of a
-// container. No container can have this name.
+// HostEndpointName is recorded in place of a container name for addresses that belong to the host itself. It is not a
+// valid container name.
 const HostName = "this host"
 
-// HostAddress hands out an address of a pool to the host itself. It is the
-// highest one that is free, since people give low ones to containers. It stays the host's
-// until ReleaseHostAddress, or until Driver.Live has denied it for a minute. One
-// that was handed out before and is not live is handed out again. If the pool is
-// full, the address may be one of another subnet of the same network.
+// HostAddress allocates an address of a pool for the host itself. It chooses the highest free address, because users
+// tend to assign low addresses to containers.
+//
+// The address stays allocated until ReleaseHostAddress is called, or until Driver.Live has reported it as unused for a
+// minute. If the host already has an address that is not live, HostAddress returns that address again. If the pool is
+// full, the address may come from another subnet of the same network.
 func (i *IPAM) HostAddress(ctx context.Context, key cluster.PoolKey) (netip.Addr, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTime)
 	defer cancel()
@@ -216,8 +217,8 @@ func (i *IPAM) HostAddress(ctx context.Context, key cluster.PoolKey) (netip.Addr
 	return answer.Addr(), err
 }
 
-// allocateForHost hands out an address from the end of a range. Where that cannot be leased, one of this host's blocks
-// has to do: a network can be created again without any other host.
+// allocateForHost allocates a host address from the top of a range. If no such address can be leased, it falls back to
+// this host's blocks, so that a network can be re-created while no other host is reachable.
 func (i *IPAM) allocateForHost(ctx context.Context, p *pool, within netip.Prefix) (netip.Prefix, error) {
 	if err := i.blocks.awaitTrusted(ctx); err != nil {
 		return netip.Prefix{}, err
@@ -233,8 +234,8 @@ func (i *IPAM) allocateForHost(ctx context.Context, p *pool, within netip.Prefix
 	return i.allocateInAny(ctx, p, within, HostName)
 }
 
-// takeHighest takes the highest address that no other host has leased. All hosts may want that at once, so those that lose
-// draw among ever more.
+// allocateHighest allocates the highest address that is not leased to another host. All hosts may compete for that
+// address at the same time, so after each lost attempt a host picks at random from a larger set of candidates.
 func (i *IPAM) takeHighest(ctx context.Context, p *pool, within netip.Prefix) (netip.Addr, error) {
 	ctx, cancel := context.WithTimeout(ctx, taskTime)
 	defer cancel()
@@ -259,8 +260,8 @@ func (i *IPAM) takeHighest(ctx context.Context, p *pool, within netip.Prefix) (n
 	}
 }
 
-// highest lists up to n addresses for the host itself, from the end of a range. If it still leases one that it had, that is
-// the only one.
+// hostCandidates returns up to n candidate host addresses from the top of a range. If the host still holds the lease on
+// its previous address, that address is the only candidate.
 func (p *pool) highest(within netip.Prefix, n int, lost map[netip.Addr]bool) []netip.Addr {
 	r := p.held.cfg.Ledger.Registry()
 	foreign := slices.DeleteFunc(r.LeasesOf(p.key, ""), func(l cluster.Lease) bool { return l.Holder == p.held.cfg.Host })
@@ -276,8 +277,7 @@ func (p *pool) highest(within netip.Prefix, n int, lost map[netip.Addr]bool) []n
 	return s.HighestOutside(foreign, n, taken)
 }
 
-// ReleaseHostAddress frees an address of the host itself; another one is no
-// error.
+// ReleaseHostAddress releases an address that HostAddress returned. It ignores any other address.
 func (i *IPAM) ReleaseHostAddress(ctx context.Context, key cluster.PoolKey, a netip.Addr) error {
 	if i.NameOf(key, a) != HostName {
 		return nil
@@ -285,9 +285,8 @@ func (i *IPAM) ReleaseHostAddress(ctx context.Context, key cluster.PoolKey, a ne
 	return i.Free(ctx, key, a)
 }
 
-// ByDHCP reports whether a Docker network here was created on the pool with
-// --ipam-opt dhcp=on. DHCP serves no IPv6 pool; for those it reports what the
-// newest request said.
+// UsesDHCP reports whether a local Docker network was created on the pool with --ipam-opt dhcp=on. IPv6 pools never use
+// DHCP; for them, it reports whether the most recent request for the pool had the option.
 func (h *holdings) ByDHCP(key cluster.PoolKey) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()

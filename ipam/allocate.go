@@ -14,13 +14,11 @@ import (
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
-// Docker tries the next subnet of a network only after an error value that a
-// plugin cannot return (moby, endpoint.assignAddressVersion). So this package tries
-// the other subnets itself. Docker stores such an address under the PoolID of the
-// first one.
+// Docker tries the next subnet of a network only if it receives a sentinel error that a plugin cannot return (moby,
+// endpoint.assignAddressVersion). This package therefore tries the other subnets itself. Docker records such an address
+// under the PoolID of the first subnet.
 
-// allocateInAny hands out an address of a pool or, if that is full, of another
-// subnet of the network.
+// allocateInAny allocates an address from p or, if p is full, from another subnet of the same network.
 func (i *IPAM) allocateInAny(ctx context.Context, p *pool, within netip.Prefix, name string) (netip.Prefix, error) {
 	a, err := i.allocate(ctx, p, within, name)
 	full := (*poolFullError)(nil)
@@ -43,8 +41,7 @@ func (i *IPAM) allocateInAny(ctx context.Context, p *pool, within netip.Prefix, 
 	return netip.Prefix{}, &poolFullError{text, false}
 }
 
-// otherSubnets lists the other pools of the networks on a pool that have the same
-// address family and are in use here.
+// otherSubnets returns the locally attached pools that share a network with p and have the same address family.
 func (i *IPAM) otherSubnets(p *pool) []*pool {
 	var keys []cluster.PoolKey
 	for _, n := range i.cfg.Ledger.Registry().Networks {
@@ -61,7 +58,7 @@ func (i *IPAM) otherSubnets(p *pool) []*pool {
 	return out
 }
 
-// allocate hands out any address of a range to an endpoint.
+// allocate allocates any free address in a range to an endpoint.
 func (i *IPAM) allocate(ctx context.Context, p *pool, within netip.Prefix, name string) (netip.Addr, error) {
 	if err := i.blocks.awaitTrusted(ctx); err != nil {
 		return netip.Addr{}, err
@@ -77,7 +74,7 @@ func (i *IPAM) allocate(ctx context.Context, p *pool, within netip.Prefix, name 
 	if err == nil {
 		return a, nil
 	}
-	// Rather than fail, use what is kept for the return of some --ip.
+	// As a last resort, use an address that is retained for an earlier --ip.
 	if a, err := p.allocate(within, name, true); err == nil {
 		return a, nil
 	}
@@ -87,7 +84,7 @@ func (i *IPAM) allocate(ctx context.Context, p *pool, within netip.Prefix, name 
 	return netip.Addr{}, problem.Temporary(fmt.Errorf("this host has no free address in subnet %s and cannot lease more: %w", p.key, err))
 }
 
-// allocateFromNewBlock leases blocks until one of them has a free address.
+// allocateFromNewBlock leases blocks until it can allocate an address.
 func (i *IPAM) allocateFromNewBlock(ctx context.Context, p *pool, within netip.Prefix, name string) (netip.Addr, error) {
 	done, err := i.blocks.takeTurn(ctx, p)
 	if err != nil {
@@ -104,8 +101,8 @@ func (i *IPAM) allocateFromNewBlock(ctx context.Context, p *pool, within netip.P
 	}
 }
 
-// reuseByName hands out the address that an endpoint of this name had, if no live
-// endpoint has it: Docker forgot it in an unclean shutdown.
+// reuseByName reassigns the address that is still allocated to an endpoint of this name, provided that no live endpoint
+// uses it. Such allocations remain when Docker does not release them because of an unclean shutdown.
 func (i *IPAM) reuseByName(p *pool, name string) (netip.Addr, bool, error) {
 	if name == "" {
 		return netip.Addr{}, false, nil
@@ -125,16 +122,16 @@ func (i *IPAM) reuseByName(p *pool, name string) (netip.Addr, bool, error) {
 	return netip.Addr{}, false, nil
 }
 
-// poolFullError is the error of a pool without a free address.
+// poolFullError reports that a pool has no free address.
 type poolFullError struct {
 	text  string
-	never bool // it has no address for containers at all
+	never bool // the pool has no usable address for containers at all
 }
 
 func (e *poolFullError) Error() string { return e.text }
 
-// fullError says which hosts have the addresses of a full pool, and which did not
-// answer.
+// fullError returns the error for a full pool. The error lists how many addresses each host holds, and which hosts did
+// not respond to the recall.
 func (p *pool) fullError(within netip.Prefix, silent []cluster.HostID) error {
 	r, own := p.held.cfg.Ledger.Registry(), p.held.cfg.Host
 	p.held.mu.Lock()
@@ -184,13 +181,13 @@ func (p *pool) fullError(within netip.Prefix, silent []cluster.HostID) error {
 	return &poolFullError{text, false}
 }
 
-// useful reports whether a block has any address for an endpoint. A lease without
-// one ends by itself.
+// hasUsableAddress reports whether a block contains any address that an endpoint can use. The cluster automatically
+// ends a lease that has none.
 func (p *poolState) useful(r *cluster.Registry, b lease.Block) bool {
 	return leased(p.scope(r, netip.Prefix{}), cluster.Lease{Block: b.Prefix, Without: b.Holes}) > 0
 }
 
-// leased counts the addresses of a scope that a lease covers.
+// countLeased returns the number of usable addresses in s that l covers.
 func leased(s lease.Scope, l cluster.Lease) int {
 	n := s.Size(lease.Common(l.Block, s.Within))
 	for _, a := range l.Without {
@@ -201,8 +198,8 @@ func leased(s lease.Scope, l cluster.Lease) int {
 	return n
 }
 
-// allocate hands out a free address of the active blocks. With exact it may use blocks
-// that are kept for the return of some --ip.
+// allocate allocates a free address from the active blocks. If exact is set, it may also use blocks that are retained
+// for an earlier --ip.
 func (p *pool) allocate(within netip.Prefix, name string, exact bool) (netip.Addr, error) {
 	h := p.held
 	h.mu.Lock()
@@ -220,8 +217,8 @@ func (p *pool) allocate(within netip.Prefix, name string, exact bool) (netip.Add
 	return a, p.use(a, s)
 }
 
-// take hands out a certain address if an active block of this host covers it; otherwise the
-// error is lease.ErrUncovered. With lease.ErrInUse comes the present use.
+// allocateExact allocates a specific address from this host's active blocks. It returns lease.ErrUncovered if no active
+// block covers the address. If the error is lease.ErrInUse, it also returns the current allocation.
 func (p *pool) take(a netip.Addr, name string) (lease.Use, error) {
 	h := p.held
 	h.mu.Lock()
@@ -246,8 +243,8 @@ func (p *pool) take(a netip.Addr, name string) (lease.Use, error) {
 	}
 }
 
-// renew hands an address that is in use to its next user, unless the use that the
-// caller saw (seq) has ended.
+// reassign transfers an allocated address to a new user. It fails if the allocation that the caller observed,
+// identified by seq, has ended in the meantime.
 func (p *pool) renew(a netip.Addr, seq uint64, name string) error {
 	h := p.held
 	h.mu.Lock()
@@ -259,8 +256,8 @@ func (p *pool) renew(a netip.Addr, seq uint64, name string) error {
 	return p.use(a, s)
 }
 
-// use stores a step that hands out an address, and checks that the cluster did not take
-// the block meanwhile. The caller holds holdings.mu, which this releases.
+// commitAllocation stores a step that allocates an address, and then checks that this host did not lose the block
+// during the write. The caller must hold inventory.mu, which commitAllocation releases.
 func (p *pool) use(a netip.Addr, s lease.Step) error {
 	if err := p.held.storeAndUnlock(s); err != nil {
 		return err
@@ -274,14 +271,15 @@ func (p *pool) use(a netip.Addr, s lease.Step) error {
 	return nil
 }
 
-// free ends the use of an address; one that is not in use is no error. It is off
-// the disk before this returns, and before anybody else can get it.
+// free releases an address. It does nothing if the address is not allocated. The release is stored on disk before free
+// returns and before the address can be allocated again.
 func (p *pool) free(a netip.Addr) error {
 	_, err := p.freeIf(a, func(lease.Use) bool { return true })
 	return err
 }
 
-// freeIf is free for a certain use. It reports whether there was one.
+// freeIf is like free, but releases the address only if its allocation satisfies match. It reports whether the
+// allocation matched.
 func (p *pool) freeIf(a netip.Addr, is func(lease.Use) bool) (bool, error) {
 	h := p.held
 	h.mu.Lock()
@@ -296,7 +294,7 @@ func (p *pool) freeIf(a netip.Addr, is func(lease.Use) bool) (bool, error) {
 	return true, h.storeAndUnlock(s)
 }
 
-// usesThat copies the uses that match.
+// filterUses returns a copy of the allocations that satisfy match.
 func (p *pool) usesThat(match func(lease.Use) bool) map[netip.Addr]lease.Use {
 	p.held.mu.Lock()
 	defer p.held.mu.Unlock()
@@ -309,14 +307,13 @@ func (p *pool) usesThat(match func(lease.Use) bool) map[netip.Addr]lease.Use {
 	return out
 }
 
-// started reports whether an address was handed out so long ago that the driver must know
-// its endpoint by now.
+// pastGracePeriod reports whether an allocation is old enough that the network driver must know its endpoint by now.
 func (h *holdings) started(u lease.Use) bool {
 	return u.Seq == 0 || h.cfg.Now().Sub(u.Since) >= startTime
 }
 
-// Free ends the use of an address; one that is not in use is no error. It is off
-// the disk before this returns, and before anybody else can get it.
+// Free releases an address. It does nothing if the address is not allocated. The release is stored on disk before Free
+// returns and before the address can be allocated again.
 func (h *holdings) Free(_ context.Context, key cluster.PoolKey, a netip.Addr) error {
 	h.mu.Lock()
 	p, ok := h.pools[key]
@@ -327,10 +324,9 @@ func (h *holdings) Free(_ context.Context, key cluster.PoolKey, a netip.Addr) er
 	return p.free(a)
 }
 
-// Adopt marks an address as used that was found in a running container but not on
-// disk, because the disk was set back. name is for people. If no block of this
-// host covers the address, it is leased as soon as possible, with an alarm until
-// then.
+// Adopt records an address that a running container uses but that is missing from the database, which happens after a
+// disk rollback. The name is used only for display. If no local block covers the address, the address is leased as soon
+// as possible, and an alarm is raised until then.
 func (h *holdings) Adopt(key cluster.PoolKey, a netip.Addr, name string) error {
 	if !key.Prefix.Contains(a) {
 		return fmt.Errorf("adopt address %s: not in subnet %s", a, key)
@@ -340,7 +336,7 @@ func (h *holdings) Adopt(key cluster.PoolKey, a netip.Addr, name string) error {
 	s, ok := h.keeper.Adopt(key, a, name, h.cfg.Now())
 	if !ok {
 		h.mu.Unlock()
-		return nil // it is known
+		return nil // already recorded
 	}
 	p.unconfirmed[a] = !h.keeper.Confirmed
 	b, covered := p.Covering(a)

@@ -15,22 +15,22 @@ import (
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
-// blocks has the cluster lease blocks to this host, and gives them back. It proposes to the
-// log, and asks other hosts.
+// blockManager leases blocks from the cluster and releases them. It makes all Raft proposals and all requests to other
+// hosts.
 type blocks struct {
 	cfg  *Config
 	held *holdings
-	news notify.Broadcast // of the registry
+	news notify.Broadcast // notified when the cluster state may have changed
 }
 
 const (
-	awaitCopyTime      = 2 * time.Second // that a granted block waits for the copy to include it
-	recallRounds       = 3               // of asking others: a third host may lease what one gave back
-	claimConflictTries = 3               // of asking for another block if a host claims the one granted
+	awaitCopyTime      = 2 * time.Second // wait for a new lease to appear in the local copy
+	recallRounds       = 3               // recalls are repeated because a third host may lease the released addresses
+	claimConflictTries = 3               // blocks to request if other hosts claim the granted ones
 )
 
-// takeTurn waits until nobody else proposes for a pool, so that one request for a block is
-// outstanding at a time.
+// lockProposals acquires the proposal lock of a pool and returns the function that releases it. The lock ensures that
+// only one block request per pool is outstanding at a time.
 func (b *blocks) takeTurn(ctx context.Context, p *pool) (done func(), err error) {
 	select {
 	case p.turn <- struct{}{}:
@@ -50,15 +50,13 @@ func (b *blocks) propose(ctx context.Context, c cluster.Command) (cluster.Result
 	return b.cfg.Ledger.Propose(ctx, c)
 }
 
-// proposeIn proposes a command on a pool that this host is attached to. The caller has
-// the turn of the pool.
+// proposeIn proposes a command on a pool that this host is attached to. The caller must hold the pool's proposal lock.
 func (b *blocks) proposeIn(ctx context.Context, p *pool, c cluster.Command) (cluster.Result, error) {
 	return b.inAttachedPool(ctx, p, func() (cluster.Result, error) { return b.propose(ctx, c) })
 }
 
-// inAttachedPool proposes something on a pool that this host is attached to. If
-// the cluster lost the pool, it attaches the host again first. The caller has the
-// turn of the pool.
+// inAttachedPool calls propose for a pool that this host is attached to. If the cluster no longer knows the pool, it
+// reattaches the host and calls propose again. The caller must hold the pool's proposal lock.
 func (b *blocks) inAttachedPool(ctx context.Context, p *pool, propose func() (cluster.Result, error)) (cluster.Result, error) {
 	res, err := propose()
 	if _, ok := refused(err, cluster.UnknownPool); ok {
@@ -70,8 +68,8 @@ func (b *blocks) inAttachedPool(ctx context.Context, p *pool, propose func() (cl
 	return res, err
 }
 
-// reattach attaches this host again to a pool that the cluster does not list it
-// for. The caller has the turn of the pool.
+// reattach attaches this host to a pool again after the cluster has lost the attachment. The caller must hold the
+// pool's proposal lock.
 func (b *blocks) reattach(ctx context.Context, p *pool) error {
 	rec := locked(p, func(s *poolState) *record { return s.rec })
 	if rec == nil {
@@ -84,8 +82,8 @@ func (b *blocks) reattach(ctx context.Context, p *pool) error {
 	return p.setResult(res)
 }
 
-// attach proposes to attach the host to a pool. If unused pools overlap it, their
-// hosts are asked to give them up.
+// attach proposes to attach this host to a pool. If unused pools overlap the pool, it asks their hosts to release them
+// and tries again.
 func (b *blocks) attach(ctx context.Context, key cluster.PoolKey, name string) (cluster.Result, error) {
 	c := cluster.Command{AttachPool: &cluster.AttachPool{Space: key.Space, Prefix: key.Prefix, Name: name, V6: key.Prefix.Addr().Is6()}}
 	res, err := b.propose(ctx, c)
@@ -95,8 +93,8 @@ func (b *blocks) attach(ctx context.Context, key cluster.PoolKey, name string) (
 	return b.propose(ctx, c)
 }
 
-// makeRoom tries to free the pools that overlap a wanted one, and reports whether
-// any may be free now.
+// releaseOverlapping tries to release the unused pools that overlap wanted, on this host and on other hosts. It reports
+// whether any of them may have been released.
 func (b *blocks) makeRoom(ctx context.Context, wanted cluster.PoolKey) bool {
 	r := b.cfg.Ledger.Registry()
 	moved := false
@@ -114,7 +112,7 @@ func (b *blocks) makeRoom(ctx context.Context, wanted cluster.PoolKey) bool {
 	return moved
 }
 
-// networked reports whether some host has a network on the pool.
+// hasNetwork reports whether any host has a network on the pool.
 func networked(r *cluster.Registry, key cluster.PoolKey) bool {
 	for _, n := range r.Networks {
 		if len(n.Holders) > 0 && slices.Contains(n.Pools, key) {
@@ -124,7 +122,7 @@ func networked(r *cluster.Registry, key cluster.PoolKey) bool {
 	return false
 }
 
-// holders lists the hosts that are attached to a pool or have a lease of it.
+// holders returns the hosts that are attached to a pool or hold a lease in it.
 func holders(r *cluster.Registry, key cluster.PoolKey) []cluster.HostID {
 	out := slices.Clone(r.Pools[key].Holders)
 	for _, l := range r.LeasesOf(key, "") {
@@ -134,8 +132,8 @@ func holders(r *cluster.Registry, key cluster.PoolKey) []cluster.HostID {
 	return slices.Compact(out)
 }
 
-// leaseOrRecall leases a block for a caller that waits: if the pool is full, it
-// asks the other hosts for what they do not use. The caller has the turn of the pool.
+// leaseOrRecall leases a block for a caller that is waiting for an address. If the pool is full, it recalls unused
+// addresses from other hosts. The caller must hold the pool's proposal lock.
 func (b *blocks) leaseOrRecall(ctx context.Context, p *pool, within netip.Prefix) error {
 	err := b.lease(ctx, p, within, locked(p, func(s *poolState) int { return s.Want() }))
 	var silent []cluster.HostID
@@ -147,7 +145,7 @@ func (b *blocks) leaseOrRecall(ctx context.Context, p *pool, within netip.Prefix
 		if moved, silent = b.recallUntilOne(ctx, p.key, p.otherHolders(within)); !moved {
 			break
 		}
-		err = b.lease(ctx, p, within, 1) // no more than needed: others need addresses too
+		err = b.lease(ctx, p, within, 1) // only one, because other hosts are short of addresses as well
 	}
 	if _, ok := refused(err, cluster.Full); ok {
 		return p.fullError(within, silent)
@@ -155,16 +153,15 @@ func (b *blocks) leaseOrRecall(ctx context.Context, p *pool, within netip.Prefix
 	return err
 }
 
-// lease leases a block of at most want addresses inside a range. The caller has
-// the turn of the pool.
+// lease leases a block of at most want addresses within a range. The caller must hold the pool's proposal lock.
 func (b *blocks) lease(ctx context.Context, p *pool, within netip.Prefix, want int) error {
 	err := b.acquire(ctx, p, cluster.Command{Grant: &cluster.Grant{Pool: p.key, Range: within, Want: want}})
 	p.setProblem(err)
 	return err
 }
 
-// leaseExact leases one address. If it lies in the block of another host, that
-// one is asked to give it back. The caller has the turn of the pool.
+// leaseExact leases a single address. If the address is in another host's block, it recalls the address from that host.
+// The caller must hold the pool's proposal lock.
 func (b *blocks) leaseExact(ctx context.Context, p *pool, a netip.Addr) error {
 	if err := b.releaseDrained(ctx, p); err != nil {
 		return problem.Temporary(fmt.Errorf("address %s: %w", a, err))
@@ -189,7 +186,7 @@ func (b *blocks) leaseExact(ctx context.Context, p *pool, a netip.Addr) error {
 	return nil
 }
 
-// leaseFree leases one address, unless another host has it.
+// leaseFree leases a single address. Unlike leaseExact, it fails if another host holds the address.
 func (b *blocks) leaseFree(ctx context.Context, p *pool, a netip.Addr) error {
 	done, err := b.takeTurn(ctx, p)
 	if err != nil {
@@ -202,9 +199,8 @@ func (b *blocks) leaseFree(ctx context.Context, p *pool, a netip.Addr) error {
 	return b.acquire(ctx, p, cluster.Command{GrantExact: &cluster.GrantExact{Pool: p.key, Addr: a}})
 }
 
-// acquire asks for a lease and adds the block (rule H2). If another host claims
-// the block (rule H7), it is given back, and another one is asked for. The caller has
-// the turn of the pool.
+// acquire requests a lease and adds its block (rule H2). If another host claims the block (rule H7), acquire releases
+// the block and requests a different one. The caller must hold the pool's proposal lock.
 func (b *blocks) acquire(ctx context.Context, p *pool, c cluster.Command) error {
 	var conflict *lease.ClaimConflict
 	for range claimConflictTries {
@@ -212,7 +208,7 @@ func (b *blocks) acquire(ctx context.Context, p *pool, c cluster.Command) error 
 			return err
 		}
 		if c.GrantExact != nil {
-			break // there is no other block with this address
+			break // no other block contains this address
 		}
 	}
 	return &claimConflictError{fmt.Sprintf("host %s still claims block %s of subnet %s, so this host does not use the overlapping block that the cluster granted to it; see the alarm in isthmus status",
@@ -228,14 +224,14 @@ func (b *blocks) acquireOnce(ctx context.Context, p *pool, c cluster.Command) er
 	if err != nil {
 		return err
 	}
-	// After a crash, other hosts ask this one what it knows: its copy must include
-	// the lease of every block that it uses.
+	// After a crash, other hosts rely on what this host's copy of the cluster state reports. The copy must therefore
+	// contain the lease of every block that this host uses.
 	if err := b.awaitCopy(ctx, res.Lease); err != nil {
 		b.held.abandon(request)
 		return err
 	}
 	var conflict *lease.ClaimConflict
-	if c, ok := b.findClaimConflicts(ctx, res.Lease.Claim())[res.Lease.ID]; ok { // asks other hosts
+	if c, ok := b.findClaimConflicts(ctx, res.Lease.Claim())[res.Lease.ID]; ok { // may query other hosts
 		conflict = &c
 	}
 	send, err := p.granted(request, res, conflict)
@@ -245,8 +241,8 @@ func (b *blocks) acquireOnce(ctx context.Context, p *pool, c cluster.Command) er
 	return err
 }
 
-// awaitCopy waits until the copy of the registry includes a lease. If that takes
-// too long, Run adds the block later.
+// awaitLocalCopy waits until the local copy of the cluster state contains a lease. If the wait times out, Run adds the
+// block later.
 func (b *blocks) awaitCopy(ctx context.Context, l cluster.Lease) error {
 	ctx, cancel := context.WithTimeout(ctx, awaitCopyTime)
 	defer cancel()
@@ -256,8 +252,8 @@ func (b *blocks) awaitCopy(ctx context.Context, l cluster.Lease) error {
 	return nil
 }
 
-// ask proposes a numbered command. Without an answer the request is abandoned:
-// the registry will show what the command did.
+// proposeTracked proposes a command and returns its request number. If the proposal fails, the request is abandoned; a
+// later cluster state shows whether the command was applied.
 func (b *blocks) ask(ctx context.Context, c cluster.Command) (uint64, cluster.Result, error) {
 	msg := b.held.ask(c)
 	res, err := b.propose(ctx, msg.Command)
@@ -267,7 +263,7 @@ func (b *blocks) ask(ctx context.Context, c cluster.Command) (uint64, cluster.Re
 	return msg.Request, res, err
 }
 
-// send proposes releases one after the other, and applies the answers.
+// send proposes releases one at a time and applies the responses.
 func (b *blocks) send(ctx context.Context, releases []cluster.Command) error {
 	var errs []error
 	for _, c := range releases {
@@ -285,35 +281,35 @@ func (b *blocks) send(ctx context.Context, releases []cluster.Command) error {
 		if err != nil {
 			errs = append(errs, err)
 			if !isRefusal(err) {
-				break // the cluster is out of reach: the next would wait as long
+				break // the cluster is unreachable, so the next proposal would time out as well
 			}
 		}
 	}
 	return errors.Join(errs...)
 }
 
-// releaseDrained sends all releases of a pool that the cluster may not know yet.
+// releaseDrained sends all releases of a pool that may not have reached the cluster yet.
 func (b *blocks) releaseDrained(ctx context.Context, p *pool) error {
 	return b.send(ctx, p.releases())
 }
 
-// What follows is what holdings does with blocks; type blocks asks the cluster.
+// The methods below update the local block state. The blockManager methods above communicate with the cluster.
 
-// ask gives a number to a command that is sent now.
+// beginRequest assigns a request number to a command that is about to be sent.
 func (h *holdings) ask(c cluster.Command) lease.Message {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.keeper.Ask(c)
 }
 
-// abandon gives up a command that got no answer.
+// abandonRequest abandons a request that received no response.
 func (h *holdings) abandon(request uint64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.keeper.Abandon(request)
 }
 
-// released takes in the answer to a release.
+// handleRelease applies the response to a release.
 func (h *holdings) released(request uint64, res cluster.Result) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -324,8 +320,8 @@ func (h *holdings) released(request uint64, res cluster.Result) error {
 	return h.commit(step)
 }
 
-// granted adds a block that was granted. If another host claims it, the block is not used,
-// and the result is to be sent.
+// handleGrant adds a granted block. If another host claims the block, it stays unused, and the caller must send the
+// returned commands to release it.
 func (p *pool) granted(request uint64, res cluster.Result, conflict *lease.ClaimConflict) ([]cluster.Command, error) {
 	h := p.held
 	r := h.cfg.Ledger.Registry()
@@ -335,8 +331,8 @@ func (p *pool) granted(request uint64, res cluster.Result, conflict *lease.Claim
 		h.keeper.Abandon(request)
 		return nil, p.errGone()
 	}
-	// The pool is stored together with the block: the block may contain a gateway
-	// or a reserved address that is newer than the stored pool.
+	// Store the pool together with the block, because the block may contain a gateway or a reserved address that the
+	// stored pool does not list yet.
 	rec := p.recordAfter(res)
 	step, err := h.keeper.Answered(request, res, conflict)
 	if stored := h.commit(step, put(poolBucket, poolKey(p.key), rec)); stored != nil {
@@ -350,15 +346,15 @@ func (p *pool) granted(request uint64, res cluster.Result, conflict *lease.Claim
 	return step.Send, err
 }
 
-// releases lists all releases that the cluster may not know yet.
+// releases returns all releases that may not have reached the cluster yet.
 func (p *pool) releases() []cluster.Command {
 	p.held.mu.Lock()
 	defer p.held.mu.Unlock()
 	return p.held.keeper.Releases(p.key)
 }
 
-// drain begins to give back blocks, which must be empty: none of their addresses
-// is handed out any more. The caller holds holdings.mu.
+// drain starts releasing blocks, which must be empty. No address is allocated from them afterward. The caller must hold
+// inventory.mu.
 func (p *pool) drain(leases []uint64) error {
 	if len(leases) == 0 {
 		return nil
@@ -370,7 +366,7 @@ func (p *pool) drain(leases []uint64) error {
 	return p.held.commit(s)
 }
 
-// drainAddress begins to give back one address of a block. The caller holds holdings.mu.
+// drainAddress starts releasing one address of a block. The caller must hold inventory.mu.
 func (p *pool) drainAddress(r *cluster.Registry, a netip.Addr) error {
 	s, err := p.held.keeper.DrainAddress(p.key, p.scope(r, netip.Prefix{}), a)
 	if err != nil {
@@ -379,15 +375,15 @@ func (p *pool) drainAddress(r *cluster.Registry, a netip.Addr) error {
 	return p.held.commit(s)
 }
 
-// drainAll begins to give back all blocks.
+// drainAll starts releasing all blocks.
 func (p *pool) drainAll() error {
 	p.held.mu.Lock()
 	defer p.held.mu.Unlock()
 	return p.drain(slices.Collect(maps.Keys(p.Blocks)))
 }
 
-// drainSpare begins to give back the empty blocks, else one free address, for another host. It
-// reports false if all is needed here.
+// drainSpare starts releasing addresses that another host needs: all empty blocks or, if there are none, one free
+// address. It returns false if this host has nothing to spare.
 func (p *pool) drainSpare() (bool, error) {
 	r := p.held.cfg.Ledger.Registry()
 	p.held.mu.Lock()
@@ -409,7 +405,8 @@ func (p *pool) drainSpare() (bool, error) {
 	return true, p.drainAddress(r, spare)
 }
 
-// drainAsked begins to give back an address that another host asks for, unless it is in use.
+// drainRecalled starts releasing an address that another host has recalled. It returns a refusal if the address is in
+// use.
 func (p *pool) drainAsked(a netip.Addr) error {
 	r, host := p.held.cfg.Ledger.Registry(), p.held.cfg.Host
 	p.held.mu.Lock()
@@ -417,7 +414,7 @@ func (p *pool) drainAsked(a netip.Addr) error {
 	u, used := p.Used[a]
 	switch b, ok := p.Covering(a); {
 	case !ok || b.Draining:
-		return nil // it may be on its way
+		return nil // the release may already be in progress
 	case used && u.Name == HostName:
 		return refuseRecall(host, fmt.Errorf("address %s of subnet %s is the address of host %s in the network; choose another address", a, p.key, r.HostName(host)))
 	case used:

@@ -18,78 +18,74 @@ import (
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
-// AddressSpace is what GetDefaultAddressSpaces answers, for local and global
-// networks alike: with one name for both, dockerd does not hold and re-request
-// automatic pools (moby, ipams/remote RequestPool). The network driver
-// recognises pools of this package by it.
+// AddressSpace is the name that GetDefaultAddressSpaces returns for both local and global networks. If the two names
+// are equal, dockerd does not hold automatic pools and request them again (moby, ipams/remote RequestPool). The network
+// driver uses the name to recognize pools of this package.
 const AddressSpace = "isthmus"
 
-// Ledger is what the cluster agreed, as this package needs it.
+// Ledger provides access to the replicated cluster state.
 type Ledger interface {
-	// Propose blocks until the command is applied or refused, bounded by ctx
-	// and 5 s. A refusal comes back as *cluster.Refusal; after any other error
-	// the command may still be applied later.
+	// Propose blocks until the command is applied or rejected, for at most 5 s or until ctx is done. A rejection is
+	// returned as a *cluster.Refusal. After any other error, the command may still be applied later.
 	Propose(ctx context.Context, c cluster.Command) (cluster.Result, error)
-	// Registry returns the newest local copy, never nil, never changed.
+	// Registry returns the latest local copy of the cluster state. The result is never nil and is never modified.
 	Registry() *cluster.Registry
-	// Fresh reports whether the copy includes this run's own Hello. Later copies
-	// then do so as well.
+	// Fresh reports whether the local copy includes the Hello command that this host proposed in the current run. If it
+	// does, so do all later copies.
 	Fresh() bool
-	// Boot says what this host may believe of its own disk since the start.
+	// Boot returns the result of the startup check, which determines whether this host can trust its disk.
 	Boot() cluster.Boot
-	// Await blocks until the copy includes an index of the log, and fails when
-	// ctx ends before.
+	// Await blocks until the local copy includes the given Raft log index. It returns an error if ctx is done first.
 	Await(ctx context.Context, index uint64) error
-	// Subscribe returns a one-slot channel that is signalled on any change of
-	// the above.
+	// Subscribe returns a channel with a buffer of one that is signaled whenever the result of Registry, Fresh or Boot
+	// changes.
 	Subscribe() <-chan struct{}
 }
 
-// Others are the other hosts of the cluster.
+// Peers provides access to the other hosts of the cluster.
 type Others interface {
-	// Routes lists the destinations in use on the hosts of the cluster, without
-	// default routes: pools that the cluster picks avoid them.
+	// Routes returns the route destinations that are in use on the hosts of the cluster, except default routes.
+	// Automatically chosen pools avoid these prefixes.
 	Routes(ctx context.Context) ([]netip.Prefix, error)
-	// Recall asks another host to give back one address of a pool, or, with the
-	// zero address, what it does not use (its IPAM.Recalled). The error is a
-	// *cluster.Refusal if it refuses, and another one if it does not answer.
+	// Recall asks another host to release one address of a pool or, if addr is zero, the addresses that it does not
+	// use. The remote host handles the request in IPAM.HandleRecall. The error is a *cluster.Refusal if the host
+	// rejects the request; any other error means that the host did not respond.
 	Recall(ctx context.Context, host cluster.HostID, pool cluster.PoolKey, addr netip.Addr) error
-	// Claims yields the claims of all other admitted hosts, as gossip knows them.
+	// Claims yields the block claims of all other admitted hosts, as received through gossip.
 	Claims() iter.Seq2[cluster.HostID, cluster.Claim]
-	// StillClaims asks a host whether it claims an address of a block that this
-	// host was granted (its IPAM.Keeps).
+	// StillClaims asks a host whether it still claims any address of a block that was granted to this host. The remote
+	// host replies with the result of IPAM.OverlapsClaim.
 	StillClaims(ctx context.Context, host cluster.HostID, claim cluster.Claim) (bool, error)
 }
 
 // Driver is the network driver of this host.
 type Driver interface {
-	// Networked reports whether it has a network on the pool. Only addresses of such pools are swept.
+	// Networked reports whether the driver has a network on the pool. Orphaned addresses are swept only in such pools.
 	Networked(cluster.PoolKey) bool
-	// Routed reports whether this host is the router of the pool's containers, which
-	// have no neighbours: they get their addresses as /32 or /128.
+	// Routed reports whether this host acts as the router for the pool's containers. Such containers have no on-link
+	// neighbors, so their addresses are returned as /32 or /128.
 	Routed(cluster.PoolKey) bool
-	// Live reports whether an endpoint of this host holds the address, also one in a container
-	// that only a look into its sandbox found.
+	// Live reports whether a local endpoint uses the address. This includes endpoints that the driver found only by
+	// scanning sandboxes.
 	Live(cluster.PoolKey, netip.Addr) bool
-	// HasEndpoint is Live for the endpoints that Docker made.
+	// HasEndpoint is like Live, but considers only endpoints that Docker created.
 	HasEndpoint(cluster.PoolKey, netip.Addr) bool
-	// WhoHolds names who uses an address anywhere in the cluster ("web on
-	// host2"), or returns "".
+	// WhoHolds describes the user of an address anywhere in the cluster, such as "web on host2". It returns "" if no
+	// user is known.
 	WhoHolds(cluster.PoolKey, netip.Addr) string
 }
 
-// LAN knows of the machines that share a subnet with containers.
+// LAN detects external devices that share a subnet with containers.
 type LAN interface {
-	// Probe reports who on the LAN has an address, before an endpoint gets it. It
-	// takes a second or so. A pool without a LAN has no such holders.
+	// Probe reports whether a device on the LAN uses an address, and which device. It is called before the address is
+	// assigned to an endpoint, and takes about a second. It always reports false for a pool that is not on a LAN.
 	Probe(ctx context.Context, pool cluster.PoolKey, addr netip.Addr) (holder string, taken bool)
-	// Conflicts lists the addresses that Probe found taken and that are not free
-	// again.
+	// Conflicts returns the addresses that Probe found in use and that have not become free since.
 	Conflicts(pool cluster.PoolKey) []netip.Addr
 }
 
-// Config is what an IPAM needs: all but DHCP and Now. The parts are called
-// without a lock held that another call may wait for, and must not call the Docker API.
+// Config contains the dependencies of an IPAM. All fields except DHCP and Now are required. The IPAM calls the
+// dependencies without holding any lock that another call may wait for. They must not call the Docker API.
 type Config struct {
 	DB     *bbolt.DB
 	Host   cluster.HostID
@@ -97,33 +93,33 @@ type Config struct {
 	Others Others
 	Driver Driver
 	LAN    LAN
-	DHCP   DHCP             // serves pools made with --ipam-opt dhcp=on; nil: that is refused
-	Now    func() time.Time // time.Now when nil
+	DHCP   DHCP             // for pools with --ipam-opt dhcp=on; if nil, the option is rejected
+	Now    func() time.Time // defaults to time.Now
 	Log    logrus.FieldLogger
 }
 
 const (
-	callTime     = 9 * time.Second  // of a whole call; dockerd is answered within 10 s
-	dhcpCallTime = 24 * time.Second // of a call that may wait for a busy DHCP server
+	callTime     = 9 * time.Second  // for a whole call, so that dockerd gets a reply within 10 s
+	dhcpCallTime = 24 * time.Second // for a call that may wait for a busy DHCP server
 	proposeTime  = 5 * time.Second
-	taskTime     = 3 * time.Second  // of a proposal that nobody waits for
-	unusedTime   = lease.KeepTime   // that an unused pool is kept for the return of its network
-	creationTime = 30 * time.Second // within which Docker asks for the auxiliary addresses of a new network
-	startTime    = 10 * time.Second // from RequestAddress until the driver knows the endpoint
-	alarmTime    = time.Hour        // that an alarm is shown
+	taskTime     = 3 * time.Second  // for a background proposal
+	unusedTime   = lease.KeepTime   // how long an unused pool is kept in case its network is re-created
+	creationTime = 30 * time.Second // time in which Docker requests the auxiliary addresses of a new network
+	startTime    = 10 * time.Second // time from RequestAddress until the driver knows the endpoint
+	alarmTime    = time.Hour        // how long an alarm is shown
 )
 
-// IPAM answers the IpamDriver calls. Its methods are safe for concurrent use.
+// IPAM handles Docker's IpamDriver calls. Its methods are safe for concurrent use.
 type IPAM struct {
-	*holdings // Adopt, ByDHCP, Claims, Free, Holds, Keeps, LeaseOf, NameOf, Rebuilt, Subscribe, Suspect, Unleased, Used, WhyCutOff
+	*holdings // provides Adopt, Claims, Free, Holds and the other methods on local state
 	blocks    *blocks
 	lan       *lan
 	creation  creation
-	idle      map[lease.Address]idleUse // by sweep, which Run calls
+	idle      map[lease.Address]idleUse // used only by sweep, on the goroutine of Run
 }
 
-// Open reads the stored state. Addresses are handed out as soon as the ledger's
-// Boot has settled.
+// Open loads the stored state and returns an IPAM. Addresses can be allocated once the startup check (Ledger.Boot) has
+// completed.
 func Open(cfg Config) (*IPAM, error) {
 	if cfg.Now == nil {
 		cfg.Now = time.Now
@@ -136,7 +132,7 @@ func Open(cfg Config) (*IPAM, error) {
 	return &IPAM{holdings: held, blocks: b, lan: &lan{cfg: &cfg, held: held, blocks: b, taken: map[cluster.PoolKey]map[netip.Addr]string{}}}, nil
 }
 
-// refused returns the refusal that err carries, if it has one of the codes.
+// asRefusal returns the *cluster.Refusal in err's chain if it has one of the given codes.
 func refused(err error, codes ...cluster.Code) (*cluster.Refusal, bool) {
 	var r *cluster.Refusal
 	if errors.As(err, &r) && slices.Contains(codes, r.Code) {
@@ -151,15 +147,13 @@ func isRefusal(err error) bool {
 }
 
 const (
-	period     = 5 * time.Second // of checks that no signal triggers
-	retryFirst = 2 * time.Second // after the cluster was out of reach
+	period     = 5 * time.Second // for checks that no notification triggers
+	retryFirst = 2 * time.Second // initial backoff while the cluster is unreachable
 	retryLast  = 30 * time.Second
 )
 
-// Run does in the background what no caller waits for: it applies what the
-// cluster says about the blocks of this host, leases ahead of need, gives back
-// what is not needed, and frees addresses that Docker forgot. It returns when ctx
-// ends.
+// Run performs background work until ctx is done. It reconciles this host's blocks with the cluster state, leases
+// blocks ahead of demand, releases surplus blocks, and releases addresses that Docker failed to release.
 func (i *IPAM) Run(ctx context.Context) error {
 	changed := i.cfg.Ledger.Subscribe()
 	tick := time.NewTicker(period)
@@ -186,7 +180,7 @@ func (i *IPAM) Run(ctx context.Context) error {
 			if err := i.maintain(ctx); err == nil {
 				retry, wait = time.Time{}, retryFirst
 			} else if ctx.Err() == nil {
-				if wait == retryFirst { // once, until it is reached again
+				if wait == retryFirst { // Log only once per outage.
 					i.cfg.Log.WithError(err).Warn("cannot lease or release address blocks; retrying until the cluster responds")
 				}
 				retry = now.Add(wait)
@@ -207,29 +201,29 @@ func (i *IPAM) Run(ctx context.Context) error {
 	}
 }
 
-// noteRebuild stores that the registry was rebuilt, before it has admitted this
-// host.
+// recordRebuild records on disk that the cluster state was rebuilt, if the rebuilt cluster has not admitted this host
+// yet.
 func (i *IPAM) noteRebuild() {
 	r, fresh := i.blocks.registry()
 	if fresh {
-		return // Run reconciles with it
+		return // Run reconciles with a fresh state instead.
 	}
 	if err := i.Rebuilt(r.Cluster, r.Gen); err != nil {
 		i.cfg.Log.WithError(err).Error("cannot record that the cluster state was rebuilt")
 	}
 }
 
-// idleTime is how long an address must be without an endpoint before it is freed.
+// idleTimeout is how long an allocated address must be without an endpoint before sweep releases it.
 const idleTime = 60 * time.Second
 
-// idleUse is a use of an address that has no endpoint.
+// idleUse records since when an allocation has had no endpoint.
 type idleUse struct {
 	seq   uint64
 	since time.Time
 }
 
-// sweep frees addresses that had no endpoint for idleTime, in pools whose
-// endpoints the driver knows. It does not touch gateway and auxiliary addresses.
+// sweep releases addresses that have had no endpoint for idleTimeout. It considers only pools whose endpoints the
+// network driver knows, and never releases gateway or auxiliary addresses.
 func (i *IPAM) sweep() {
 	now, idle := i.cfg.Now(), map[lease.Address]idleUse{}
 	for _, p := range i.all() {
@@ -262,11 +256,11 @@ func (i *IPAM) sweep() {
 	i.idle = idle
 }
 
-const trustTime = 1500 * time.Millisecond // that a call waits until the stored blocks are trusted
+const trustTime = 1500 * time.Millisecond // how long a call waits for the stored blocks to become trusted
 
-// awaitTrusted waits until the stored blocks may be used (rule H5): the others in
-// reach were asked about this host's disk, or the cluster has confirmed this run.
-// It waits for trustTime at most; the error says why they are not trusted.
+// awaitTrusted waits until the stored blocks may be used (rule H5). This is the case once the reachable hosts have
+// raised no doubt about this host's disk, or once the cluster has confirmed the blocks in this run. After trustTimeout,
+// it returns an error that explains why the blocks are not trusted.
 func (b *blocks) awaitTrusted(ctx context.Context) error {
 	if b.held.checkTrusted() == nil {
 		return nil
@@ -280,14 +274,14 @@ func (b *blocks) awaitTrusted(ctx context.Context) error {
 		if err == nil {
 			return nil
 		}
-		if !notify.Wait(ctx, news, trustTime/15) { // Run may wait for this call, and cannot signal then
+		if !notify.Wait(ctx, news, trustTime/15) { // Poll, because Run cannot notify while it waits for this call.
 			return problem.Temporary(err)
 		}
 	}
 }
 
-// updateTrust takes in what the ledger knows about the disk by now. While that is in doubt, it also reconciles: only that
-// ends the doubt, and Run may be waiting for the caller.
+// updateTrust applies the latest result of the startup check. While the disk is not trusted, it also reconciles,
+// because only a reconcile restores trust and Run may be blocked waiting for the caller.
 func (b *blocks) updateTrust(ctx context.Context) {
 	if !b.held.updateBoot() {
 		return
@@ -297,18 +291,19 @@ func (b *blocks) updateTrust(ctx context.Context) {
 	}
 }
 
-// registry returns the copy of the registry, and whether it includes this run's
-// Hello. Fresh is asked first, since the copy may become fresh in between.
+// clusterState returns the local copy of the cluster state and reports whether the copy includes this run's Hello. It
+// calls Fresh first, because the copy may become fresh between the two calls.
 func (b *blocks) registry() (*cluster.Registry, bool) {
 	fresh := b.cfg.Ledger.Fresh()
 	return b.cfg.Ledger.Registry(), fresh
 }
 
-// awaitCluster waits until this host belongs to a cluster, and returns its id.
+// awaitCluster waits until this host belongs to a cluster and returns the cluster ID.
 func (b *blocks) awaitCluster(ctx context.Context) (cluster.ID, error) {
 	ctx, cancel := context.WithTimeout(ctx, proposeTime)
 	defer cancel()
-	if b.cfg.Ledger.Registry().Cluster == "" { // any proposal founds one; detaching the discard prefix (RFC 6666) changes nothing else
+	if b.cfg.Ledger.Registry().Cluster == "" {
+		// Any proposal bootstraps a cluster. Detaching the discard prefix (RFC 6666) has no other effect.
 		_, _ = b.propose(ctx, cluster.Command{DetachPool: &cluster.DetachPool{Pool: cluster.PoolKey{Prefix: netip.MustParsePrefix("100::/64")}}})
 	}
 	for {
@@ -330,8 +325,8 @@ func (h *holdings) checkTrusted() error {
 	return h.keeper.CheckTrusted()
 }
 
-// updateBoot takes in what the ledger knows about the disk, until the cluster has confirmed this
-// run. It reports whether the disk is in doubt.
+// updateBoot applies the latest result of the startup check, unless the cluster has already confirmed the blocks in
+// this run. It reports whether there is a reason to distrust the disk.
 func (h *holdings) updateBoot() bool {
 	boot := h.cfg.Ledger.Boot()
 	h.mu.Lock()
@@ -344,11 +339,9 @@ func (h *holdings) updateBoot() bool {
 	return h.keeper.Doubt != ""
 }
 
-// Rebuilt stores that the registry of this host's cluster was rebuilt, with its
-// new generation. From then on, over restarts, no block is trusted until Run has
-// reconciled with that registry. It must return nil before this host says Hello
-// to the new registry. A generation that has confirmed the blocks before changes
-// nothing.
+// MarkRebuilt records on disk that the cluster state was rebuilt and now has generation gen. From then on, even across
+// restarts, no block is trusted until Run has reconciled with the rebuilt state. The call must succeed before this host
+// sends its Hello to the rebuilt cluster. It has no effect if that generation has already confirmed the blocks.
 func (h *holdings) Rebuilt(id cluster.ID, gen uint64) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -359,16 +352,17 @@ func (h *holdings) Rebuilt(id cluster.ID, gen uint64) error {
 	return nil
 }
 
-// WhyCutOff says why a rebuilt registry must confirm the blocks of this host first,
-// "" if none must. It needs only this host's disk, so it is known from the start.
+// FenceReason returns the reason why this host must stay fenced until a rebuilt cluster state has confirmed its blocks,
+// or "" if no confirmation is pending. The result depends only on the local disk, so it is available immediately after
+// startup.
 func (h *holdings) WhyCutOff() string {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.keeper.WhyCutOff()
 }
 
-// notifyTrust logs a change of the keeper's Suspect, and tells the subscribers.
-// The caller holds h.mu.
+// notifyTrust logs any change of the keeper's UntrustedReason and notifies the subscribers. The caller must hold
+// inv.mu.
 func (h *holdings) notifyTrust() {
 	why := h.keeper.Suspect()
 	if why == h.lastSuspect {
@@ -384,9 +378,9 @@ func (h *holdings) notifyTrust() {
 	h.changed.Notify()
 }
 
-// Suspect says why the stored blocks are not used before the cluster confirms
-// them, "" when they are trusted. It first takes in what the ledger knows by now; subscribers
-// hear of a change.
+// UntrustedReason returns the reason why the stored blocks cannot be used until the cluster confirms them, or "" if
+// they are trusted. It first applies the latest result of the startup check, and notifies subscribers if the reason has
+// changed.
 func (h *holdings) Suspect() string {
 	h.updateBoot()
 	h.mu.Lock()

@@ -13,34 +13,35 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// lan gets addresses in networks that are shared with machines that know nothing of the
-// cluster. It asks them before an endpoint gets an address. One that is in use there is
-// pinned, so that no endpoint gets it, until LAN.Conflicts does not list it any more.
+// lan allocates addresses in subnets that are shared with external devices. It probes the LAN before an address is
+// assigned to an endpoint. An address that is in use on the LAN is pinned, which excludes it from allocation, until
+// LAN.Conflicts no longer lists it.
 type lan struct {
 	cfg    *Config
 	held   *holdings
 	blocks *blocks
 
-	leasing sync.RWMutex // for reading while an address is requested from the LAN's DHCP server
+	leasing sync.RWMutex // read-locked while an address is being requested by DHCP
 
 	mu    sync.Mutex
-	taken map[cluster.PoolKey]map[netip.Addr]string // by whom, as LAN.Probe names them
+	taken map[cluster.PoolKey]map[netip.Addr]string // conflicting addresses and their users, from LAN.Probe
 }
 
-// Conflict is an address of a pool that a machine outside of the cluster uses.
+// Conflict is an address of a pool that an external device uses.
 type Conflict struct {
 	Addr   netip.Addr `json:"addr"`
-	Holder string     `json:"holder"` // as LAN.Probe names it
+	Holder string     `json:"holder"` // the device, as reported by LAN.Probe
 }
 
-// probeTries is how many addresses in a row may be in use on the LAN.
+// probeTries is the number of consecutive LAN conflicts after which an allocation fails.
 const probeTries = 8
 
-// probed hands out an address by take, and asks the LAN for it. If it is in
-// use there, it calls take again, unless the user asked for that address. Without a LAN, it only calls take.
+// allocateProbed calls take to allocate an address and probes the LAN for that address. If the address is in use, it
+// calls take again, unless the user requested that specific address. For a pool that is not on a LAN, it is equivalent
+// to calling take.
 func (l *lan) probed(ctx context.Context, p *pool, asked netip.Addr, take func() (netip.Prefix, error)) (netip.Prefix, error) {
 	if asked.IsValid() {
-		l.clear(p.key, asked) // it may be free now, and is probed again below
+		l.clear(p.key, asked) // The address may be free by now; it is probed again below.
 	}
 	for try := 1; ; try++ {
 		answer, err := take()
@@ -68,7 +69,7 @@ func (l *lan) probed(ctx context.Context, p *pool, asked netip.Addr, take func()
 	}
 }
 
-// add pins an address that is in use on the LAN.
+// addConflict pins an address that is in use on the LAN.
 func (l *lan) add(key cluster.PoolKey, a netip.Addr, holder string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -79,7 +80,7 @@ func (l *lan) add(key cluster.PoolKey, a netip.Addr, holder string) {
 	l.held.get(key).setPinned(a, true)
 }
 
-// clear unpins an address that was in use on the LAN.
+// clearConflict unpins an address that addConflict pinned.
 func (l *lan) clear(key cluster.PoolKey, a netip.Addr) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -89,7 +90,7 @@ func (l *lan) clear(key cluster.PoolKey, a netip.Addr) {
 	}
 }
 
-// clearOldConflicts unpins what is not in use on the LAN any more.
+// clearOldConflicts unpins the addresses that are no longer in use on the LAN.
 func (l *lan) clearOldConflicts() {
 	l.mu.Lock()
 	pools := slices.Collect(maps.Keys(l.taken))
@@ -106,7 +107,7 @@ func (l *lan) clearOldConflicts() {
 	}
 }
 
-// conflictsIn lists the conflicts in a pool, sorted.
+// conflictsIn returns the conflicts in a pool, sorted by address.
 func (l *lan) conflictsIn(key cluster.PoolKey) []Conflict {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -127,43 +128,43 @@ func (p *pool) setPinned(a netip.Addr, pinned bool) {
 	}
 }
 
-// With --ipam-opt dhcp=on the DHCP server of the LAN chooses the addresses. Each
-// is then leased from the cluster as well, as if the user had asked for it with
-// --ip. So no two hosts use one address even if the server forgets its leases.
+// With --ipam-opt dhcp=on, the DHCP server on the LAN chooses the addresses. Each address is then also leased from the
+// cluster, as if the user had requested it with --ip. Two hosts therefore never use the same address, even if the
+// server loses its leases.
 
-// Endpoint says for whom an address is requested from the LAN's DHCP server.
+// Endpoint identifies the endpoint for which an address is requested by DHCP.
 type Endpoint struct {
-	Name string     // of the container, if known: the same name gets the same address again
-	MAC  string     // if known
-	Want netip.Addr // the address that the container had last, or that of --ip; zero: none
+	Name string     // container name, if known; the same name gets the same address again
+	MAC  string     // empty if unknown
+	Want netip.Addr // the container's previous address or its --ip; zero for no preference
 }
 
-// DHCP gets addresses from the DHCP server of the LAN.
+// DHCP obtains addresses from the DHCP server on the LAN.
 type DHCP interface {
-	// Obtain gets an address for an endpoint of a network on the pool, and keeps
-	// it over restarts, until Release or Decline.
+	// Obtain gets an address for an endpoint in the pool. The DHCP lease is maintained, even across restarts, until
+	// Release or Decline is called.
 	Obtain(ctx context.Context, pool cluster.PoolKey, e Endpoint) (netip.Addr, error)
-	// Expect announces an endpoint with --ip. Its lease is requested when Docker creates the endpoint, because Docker
-	// reveals the MAC only then.
+	// Expect announces an endpoint with --ip. Its DHCP lease is requested when Docker creates the endpoint, because
+	// Docker does not reveal the MAC address earlier.
 	Expect(pool cluster.PoolKey, e Endpoint)
-	// Held lists the addresses that are kept.
+	// Held returns the addresses whose DHCP leases are being maintained.
 	Held() map[cluster.PoolKey][]netip.Addr
-	// Release says that nobody uses an address. It goes back to the server soon, unless
-	// Obtain asks for the same endpoint first. One that is not kept is no error.
+	// Release marks an address as unused. The address is returned to the server after a short delay, unless Obtain is
+	// called for the same endpoint first. Releasing an unknown address is not an error.
 	Release(ctx context.Context, pool cluster.PoolKey, a netip.Addr) error
-	// ReleaseIdle gives back at once what nobody uses in a pool.
+	// ReleaseIdle immediately returns all unused addresses of a pool to the server.
 	ReleaseIdle(ctx context.Context, pool cluster.PoolKey)
-	// Decline gives an address back so that the server chooses another one.
+	// Decline rejects an address so that the server chooses a different one.
 	Decline(ctx context.Context, pool cluster.PoolKey, a netip.Addr, why string) error
 }
 
-// endpointMAC is the key of the options that names an endpoint's MAC.
+// endpointMAC is the request option that contains the MAC address of an endpoint.
 const endpointMAC = "com.docker.network.endpoint.macaddress"
 
-// dhcpTries is how many addresses the server may offer that the cluster refuses.
+// dhcpTries is the number of addresses to request from the server if the cluster rejects them.
 const dhcpTries = 3
 
-// checkDHCP refuses a request for a pool with dhcp=on that cannot work.
+// checkDHCP validates a request for a pool with dhcp=on.
 func (l *lan) checkDHCP(r poolRequest) error {
 	switch {
 	case l.cfg.DHCP == nil:
@@ -176,7 +177,8 @@ func (l *lan) checkDHCP(r poolRequest) error {
 	return nil
 }
 
-// obtain hands out the address that the LAN's DHCP server offers, by take. e.Want is what the user asked for.
+// obtain gets an address from the DHCP server and allocates it by calling take. If e.Want is set, it is the address
+// that the user requested, and the server is contacted later.
 func (l *lan) obtain(ctx context.Context, p *pool, e Endpoint, take func(context.Context, *pool, netip.Addr, string) error) (netip.Prefix, error) {
 	if l.cfg.DHCP == nil {
 		return netip.Prefix{}, fmt.Errorf("subnet %s: DHCP is not available on this host", p.key)
@@ -191,7 +193,7 @@ func (l *lan) obtain(ctx context.Context, p *pool, e Endpoint, take func(context
 		l.cfg.DHCP.Expect(p.key, e)
 		return netip.PrefixFrom(e.Want, p.key.Prefix.Bits()), nil
 	}
-	// For a moment the new address has no user: returnUnused must wait.
+	// The new address is briefly not allocated to any endpoint, so releaseUnused must not run.
 	l.leasing.RLock()
 	defer l.leasing.RUnlock()
 	e.Want = locked(p, func(s *poolState) netip.Addr { return s.lastAddressOf(e.Name) })
@@ -205,10 +207,11 @@ func (l *lan) obtain(ctx context.Context, p *pool, e Endpoint, take func(context
 		} else if err = take(ctx, p, a, e.Name); err == nil {
 			return netip.PrefixFrom(a, p.key.Prefix.Bits()), nil
 		}
-		if locked(p, func(s *poolState) bool { _, used := s.Used[a]; return used }) { // by the endpoint that had it before
+		if locked(p, func(s *poolState) bool { _, used := s.Used[a]; return used }) { // still allocated to its previous endpoint
 			return netip.Prefix{}, err
 		}
-		// Without a quorum nothing is known against the address, and the next attempt needs the lease.
+		// A temporary error, such as a lost quorum, does not mean that the address is unusable. Do not decline the
+		// address, because the next attempt needs the DHCP lease.
 		if problem.IsTemporary(err) || try == dhcpTries || !p.key.Prefix.Contains(a) {
 			return netip.Prefix{}, errors.Join(err, l.release(ctx, p.key, a))
 		}
@@ -219,7 +222,7 @@ func (l *lan) obtain(ctx context.Context, p *pool, e Endpoint, take func(context
 	}
 }
 
-// release reports that no endpoint uses an address of the DHCP server.
+// release tells the DHCP client that an address is unused, unless the address is still allocated.
 func (l *lan) release(ctx context.Context, key cluster.PoolKey, a netip.Addr) error {
 	if l.cfg.DHCP == nil || l.held.isUsed(key, a) {
 		return nil
@@ -227,7 +230,7 @@ func (l *lan) release(ctx context.Context, key cluster.PoolKey, a netip.Addr) er
 	return l.cfg.DHCP.Release(ctx, key, a)
 }
 
-// lastAddressOf returns the address that a container of that name had last, or none.
+// lastAddressOf returns the most recent address of the container with the given name, or the zero address.
 func (p *poolState) lastAddressOf(name string) (last netip.Addr) {
 	if name == "" {
 		return last
@@ -240,9 +243,8 @@ func (p *poolState) lastAddressOf(name string) (last netip.Addr) {
 	return last
 }
 
-// returnUnused releases addresses of the DHCP server that no endpoint uses:
-// after an address was freed, or after a crash between its lease and its use.
-// After an error it tries again next time.
+// releaseUnused releases the DHCP addresses that no endpoint uses. They remain after an address is freed, or after a
+// crash between obtaining and allocating an address. Failures are retried on the next call.
 func (l *lan) returnUnused(ctx context.Context) {
 	if l.cfg.DHCP == nil || !l.leasing.TryLock() {
 		return
@@ -259,7 +261,7 @@ func (l *lan) returnUnused(ctx context.Context) {
 	}
 }
 
-// isUsed reports whether an address of this host is in use, or about to be.
+// isUsed reports whether an address is allocated on this host, or is about to be.
 func (h *holdings) isUsed(key cluster.PoolKey, a netip.Addr) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()

@@ -14,17 +14,17 @@ import (
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
-// Docker's networks on a pool are counted, by PoolID: it requests a pool for each
-// of them, and releases it once for each.
+// Pools are reference counted by PoolID. Docker requests a pool once for each network that uses it, and releases it
+// once for each network.
 
-// reuse counts one more Docker network on the pool, if the host is attached to it.
+// addNetwork counts one more Docker network on the pool. It returns false if the host is not attached to the pool.
 func (p *pool) reuse(id poolID) (bool, error) {
 	p.held.mu.Lock()
 	defer p.held.mu.Unlock()
 	return p.count(id)
 }
 
-// count is reuse for a caller that holds holdings.mu.
+// addNetworkLocked is like addNetwork, but the caller must hold inventory.mu.
 func (p *pool) count(id poolID) (bool, error) {
 	if p.errGone() != nil {
 		return false, nil
@@ -37,8 +37,8 @@ func (p *pool) count(id poolID) (bool, error) {
 	return true, nil
 }
 
-// attached stores that the cluster attached this host to the pool. Call with the
-// pool locked.
+// recordAttach records that the cluster has attached this host to the pool, and counts the new network. The caller must
+// hold the pool's proposal lock.
 func (p *pool) attached(id poolID, res cluster.Result, auto bool) error {
 	p.held.mu.Lock()
 	defer p.held.mu.Unlock()
@@ -53,9 +53,9 @@ func (p *pool) attached(id poolID, res cluster.Result, auto bool) error {
 	return err
 }
 
-// reuseAny finds a suitable pool in the local copy: the one with the asked name,
-// or an unused one that the cluster once picked for this host alone. So `compose
-// down` and `up` need no other host.
+// reuseAny looks for a locally attached pool that satisfies the request. This is either the pool with the requested
+// name, or an unused pool that the cluster chose automatically and that only this host holds. As a result, `compose
+// down` followed by `compose up` does not depend on other hosts.
 func (h *holdings) reuseAny(ask poolRequest, avoid []netip.Prefix) (poolID, bool, error) {
 	r := h.cfg.Ledger.Registry()
 	h.mu.Lock()
@@ -81,9 +81,9 @@ func (h *holdings) reuseAny(ask poolRequest, avoid []netip.Prefix) (poolID, bool
 	return poolID{}, false, nil
 }
 
-// poolInUse returns the pool of a network that Docker has, and counts it as in
-// use again if it was released by mistake. creating says whether Docker is creating a
-// network on it: then it goes on with that.
+// poolInUse returns the pool of an existing Docker network. If the pool was released by mistake, it counts the network
+// again. The creating result reports whether Docker is still creating a network on the pool; if so, the call extends
+// the creation window.
 func (h *holdings) poolInUse(id poolID) (p *pool, creating bool, err error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -101,14 +101,14 @@ func (h *holdings) poolInUse(id poolID) (p *pool, creating bool, err error) {
 	return p, creating, err
 }
 
-// created says that the network driver has the networks on the pool.
+// finishCreation records that the network driver has created the pending networks on the pool.
 func (p *pool) created() {
 	p.held.mu.Lock()
 	defer p.held.mu.Unlock()
 	p.creations = 0
 }
 
-// release ends one Docker network's use of the pool.
+// release counts one Docker network less on the pool.
 func (p *pool) release(id poolID) error {
 	p.held.mu.Lock()
 	defer p.held.mu.Unlock()
@@ -129,7 +129,7 @@ func (p *pool) release(id poolID) error {
 	return nil
 }
 
-// forgetUses ends all uses of the pool, long ago.
+// forgetUses removes all networks from the pool and marks its retention period as expired.
 func (p *pool) forgetUses() error {
 	p.held.mu.Lock()
 	defer p.held.mu.Unlock()
@@ -145,16 +145,15 @@ func (p *pool) forgetUses() error {
 	return nil
 }
 
-// spare reports whether no Docker network uses the pool, or one was requested that may never
-// have been created.
+// idleState reports whether no Docker network uses the pool (unused), and whether the pool may have been requested for
+// a network that was never created (orphan).
 func (p *pool) spare() (unused, orphan bool) {
 	p.held.mu.Lock()
 	defer p.held.mu.Unlock()
 	return p.unused(), p.rec != nil && len(p.Used) == 0 && !p.creating(p.held.cfg.Now())
 }
 
-// rangesWithoutBlock lists the ranges in use here that overlap no block of this
-// host.
+// rangesWithoutBlock returns the ranges of the local networks in which this host has no block.
 func (p *pool) rangesWithoutBlock() []netip.Prefix {
 	r := p.held.cfg.Ledger.Registry()
 	p.held.mu.Lock()
@@ -166,16 +165,17 @@ func (p *pool) rangesWithoutBlock() []netip.Prefix {
 	})
 }
 
-// setWantsDHCP notes what a request for the pool said of DHCP, for ByDHCP.
+// setWantsDHCP records the dhcp option of the latest request for the pool, for UsesDHCP.
 func (h *holdings) setWantsDHCP(key cluster.PoolKey, wants bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.pool(key).wantsDHCP = wants
 }
 
-// Redefine has the cluster drop the networks on these pools that no host has any more, and that are kept in case they return:
-// a new network, for which Docker just requested the pools, has other subnets beside them. The pools keep their gateways and
-// reserved addresses. It fails while another host does not answer, or has a network on a pool.
+// Redefine makes the cluster drop the networks on these pools that no host uses any longer, but that are retained in
+// case they are re-created. This is necessary when Docker has just requested the pools for a new network that combines
+// them with different subnets. The pools keep their gateways and reserved addresses. Redefine fails if another host has
+// a network on one of the pools or does not respond.
 func (i *IPAM) Redefine(ctx context.Context, pools []cluster.PoolKey) error {
 	for _, key := range pools {
 		if p, ok := i.find(key); ok {
@@ -217,9 +217,9 @@ func (i *IPAM) redefineWhole(ctx context.Context, p *pool) error {
 	return nil
 }
 
-// redefine drops what the cluster knows of a pool that was unused here, so that a
-// new network can define it anew, with another gateway. It fails while any other
-// host has a network on the pool. The caller has the turn of the pool.
+// redefine removes the cluster's definition of a pool that was unused on this host, so that a new network can define
+// the pool again, for example with a different gateway. It fails if any other host has a network on the pool. The
+// caller must hold the pool's proposal lock.
 func (i *IPAM) redefine(ctx context.Context, p *pool) error {
 	r := i.cfg.Ledger.Registry()
 	if networked(r, p.key) {
@@ -241,7 +241,7 @@ func (i *IPAM) redefine(ctx context.Context, p *pool) error {
 		if slices.Contains(n.Pools, p.key) {
 			for _, key := range n.Pools {
 				if q, ok := i.find(key); ok && q != p {
-					_ = i.blocks.releaseOnePool(ctx, q) // if it is in use, the proposal below fails
+					_ = i.blocks.releaseOnePool(ctx, q) // If the pool is in use, the proposal below fails.
 				}
 			}
 		}
@@ -254,25 +254,29 @@ func (i *IPAM) redefine(ctx context.Context, p *pool) error {
 	return p.replaceRecord(record{Pool: res.Pool, Index: res.Index, Auto: old.Auto, Uses: old.Uses})
 }
 
-// A network with --ipv6 and no IPv6 subnet gets the same one on all hosts: that of its IPv4 subnet. Docker does not say for
-// which network it requests a pool. But it asks for the IPv6 pool right after the gateway and the auxiliary addresses of the
-// IPv4 one (moby, daemon/libnetwork/network.go, ipamAllocate). Compose creates several networks at once, so only one of them
-// at a time gets such an answer, and the next request for any IPv6 pool is its own. A network without IPv4 waits like the
-// others, at the call before.
+// A network that has --ipv6 but no explicit IPv6 subnet must get the same IPv6 subnet on all hosts, so that subnet is
+// determined by the IPv4 subnet. Docker does not say which network a pool request is for. However, it requests the IPv6
+// pool immediately after the gateway and the auxiliary addresses of the IPv4 pool (moby, daemon/libnetwork/network.go,
+// ipamAllocate).
+//
+// Compose creates several networks concurrently. The IPAM therefore replies to the gateway and auxiliary address
+// requests of only one network at a time, and attributes the next request for an automatic IPv6 pool to that network. A
+// network without IPv4 waits in the same way, in the call that precedes its pool request (see AwaitIPv6Only).
 
-// followTime is how long others wait for Docker to go on with a network. It passes in full before each further IPv4 subnet
-// of the same network, which looks like another one.
+// creationTurnTimeout is how long other networks wait for Docker to continue creating the current network. Each
+// additional IPv4 subnet of the same network looks like a different network, and so waits for the full timeout.
 const followTime = 2 * time.Second
 
-// creation is the IPv4 pool of the network that Docker goes on with.
+// creation tracks the IPv4 pool of the network that Docker is currently creating.
 type creation struct {
 	mu    sync.Mutex
-	pool  cluster.PoolKey // zero: it has no IPv4
-	since time.Time       // zero: there is none
+	pool  cluster.PoolKey // zero if the network has no IPv4 subnet
+	since time.Time       // zero if no network is being created
 	ended notify.Broadcast
 }
 
-// begin waits until Docker has gone on with the network before, or ctx ends.
+// begin makes pool the current creation. It first waits until the previous creation has ended or timed out, or until
+// ctx is done.
 func (c *creation) begin(ctx context.Context, pool cluster.PoolKey) {
 	for {
 		c.mu.Lock()
@@ -287,7 +291,7 @@ func (c *creation) begin(ctx context.Context, pool cluster.PoolKey) {
 	}
 }
 
-// end ends the creation, if its pool is one that is meant, and returns the pool.
+// end ends the current creation if its pool satisfies match, and returns that pool.
 func (c *creation) end(meant func(cluster.PoolKey) bool) (cluster.PoolKey, bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -299,18 +303,21 @@ func (c *creation) end(meant func(cluster.PoolKey) bool) (cluster.PoolKey, bool)
 	return c.pool, true
 }
 
-// AwaitIPv6Only returns when Docker may request the pools of a network without IPv4.
+// AwaitIPv6Only blocks until Docker may request the pools of a network that has no IPv4 subnet.
 func (i *IPAM) AwaitIPv6Only(ctx context.Context) { i.creation.begin(ctx, cluster.PoolKey{}) }
 
-// Requested says that Docker has all that it needs of these pools for a new network.
+// FinishRequests records that Docker has made all its requests on these pools for a new network, so that the next
+// network can proceed.
 func (i *IPAM) Requested(pools []cluster.PoolKey) {
 	i.creation.end(func(key cluster.PoolKey) bool { return slices.Contains(pools, key) })
 }
 
-// besideIPv4 completes a request for any IPv6 pool: by the one that the network on the IPv4 pool has, or by a name under which
-// hosts that create it at once get the same.
+// pairWithIPv4 completes a request for an automatic IPv6 pool. If the network on the current IPv4 pool already has an
+// IPv6 pool, it selects that pool. Otherwise it derives a pool name from the IPv4 subnet, so that hosts that create the
+// network concurrently get the same pool.
 func (i *IPAM) besideIPv4(ask poolRequest) poolRequest {
-	// One that names its pool may be the second of some network, and says nothing about whose turn it is.
+	// A request for a specific pool may be for the second IPv6 subnet of any network, so it does not identify the
+	// current network.
 	open := !ask.prefix.IsValid() && ask.name == ""
 	four, ok := i.creation.end(func(key cluster.PoolKey) bool { return !key.Prefix.IsValid() || open && key.Space == ask.space })
 	if !ok || !four.Prefix.IsValid() {
@@ -321,7 +328,7 @@ func (i *IPAM) besideIPv4(ask poolRequest) poolRequest {
 		if six < 0 || !slices.Contains(n.Pools, four) {
 			continue
 		}
-		// If the network is only kept for its return, another one may be about to take its pool.
+		// If no host has the network and it is merely retained, another network may be about to take its pool.
 		held, fits := len(n.Holders) > 0, n.Pools[six].Prefix.Bits() == ask.bits
 		if held && (fits || !ask.sized) || !held && fits && !i.Holds(n.Pools[six]) {
 			ask.prefix = n.Pools[six].Prefix
@@ -329,7 +336,7 @@ func (i *IPAM) besideIPv4(ask poolRequest) poolRequest {
 		}
 	}
 	if p, ok := i.find(four); ok && locked(p, func(s *poolState) bool { return s.rec != nil && !s.rec.Auto }) {
-		ask.name = fmt.Sprintf("%s+ipv6/%d", four.Prefix, ask.bits) // none that users can give
+		ask.name = fmt.Sprintf("%s+ipv6/%d", four.Prefix, ask.bits) // users cannot specify a name of this form
 	}
 	return ask
 }

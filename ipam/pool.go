@@ -15,34 +15,34 @@ import (
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
-// pool is one pool on this host. Its own methods lock the holdings.
+// pool is the local state of one address pool. Unless documented otherwise, its methods acquire inventory.mu.
 type pool struct {
 	poolState
 	held *holdings
-	turn chan struct{} // one slot, see blocks.takeTurn
+	turn chan struct{} // semaphore of size one; see blockManager.lockProposals
 }
 
-// poolState is guarded by holdings.mu, which the callers of its methods hold. They pass
-// the copy of the registry where that matters.
+// poolState is the part of a pool that inventory.mu guards. Callers of its methods must hold that lock, and pass in the
+// local copy of the cluster state where it is needed.
 type poolState struct {
-	key cluster.PoolKey // never changes
+	key cluster.PoolKey // immutable
 
 	*lease.Pool                     // blocks and addresses
-	rec         *record             // nil: this host is not attached
-	unconfirmed map[netip.Addr]bool // found in a container before the cluster confirmed this run
-	wantsDHCP   bool                // for IPv6, see ByDHCP
+	rec         *record             // nil if this host is not attached
+	unconfirmed map[netip.Addr]bool // addresses adopted before the cluster confirmed the blocks in this run
+	wantsDHCP   bool                // only for IPv6 pools; see UsesDHCP
 
-	detaching       bool             // must not be used any more
-	detachedAt      uint64           // index of the log; older copies of the registry do not count
-	creations       int              // networks that Docker is creating
-	lastCreation    time.Time        // newest request for one of those
-	leaseAheadAfter time.Time        // do not lease ahead before
-	coverAfter      time.Time        // do not try coverUsed before
-	problem         string           // for status
-	alarms          map[string]alarm // for status
+	detaching       bool             // the pool is being released and must not be used
+	detachedAt      uint64           // Raft index of the last detach; older cluster states are ignored
+	creations       int              // number of networks that Docker is creating on the pool
+	lastCreation    time.Time        // time of the latest request for one of those networks
+	leaseAheadAfter time.Time        // earliest time to lease ahead again
+	coverAfter      time.Time        // earliest time to retry leaseUncovered
+	problem         string           // shown in the status
+	alarms          map[string]alarm // shown in the status
 }
 
-// errGone says that the host is not attached to the pool any more.
+// checkAttached returns an error if the host is no longer attached to the pool.
 func (p *poolState) errGone() error {
 	if p.rec == nil || p.detaching {
 		return fmt.Errorf("pool %s was released while the request was in progress; create the network again", p.key)
@@ -50,8 +50,8 @@ func (p *poolState) errGone() error {
 	return nil
 }
 
-// definition returns the newest definition of an attached pool: from the copy of
-// the registry, or from the answer to a newer command of this host.
+// definition returns the latest known definition of an attached pool. It comes from the local copy of the cluster
+// state, or from the response to this host's last command if that is newer.
 func (p *poolState) definition(r *cluster.Registry) cluster.Pool {
 	if p.rec == nil {
 		return cluster.Pool{Key: p.key}
@@ -62,7 +62,7 @@ func (p *poolState) definition(r *cluster.Registry) cluster.Pool {
 	return p.rec.Pool
 }
 
-// recordAfter returns the pool's record with the answer to a command.
+// recordAfter returns the pool's record, updated with the result of a command.
 func (p *poolState) recordAfter(res cluster.Result) record {
 	rec := *p.rec
 	if res.Index > rec.Index {
@@ -71,8 +71,7 @@ func (p *poolState) recordAfter(res cluster.Result) record {
 	return rec
 }
 
-// scope says which addresses of a range endpoints may get. An invalid range
-// stands for the whole pool.
+// scope returns the addresses of a range that may be assigned to endpoints. An invalid range means the whole pool.
 func (p *poolState) scope(r *cluster.Registry, within netip.Prefix) lease.Scope {
 	def := p.definition(r)
 	if !within.IsValid() {
@@ -81,9 +80,8 @@ func (p *poolState) scope(r *cluster.Registry, within netip.Prefix) lease.Scope 
 	return lease.Scope{Pool: p.key.Prefix, Within: within, Gateway: def.Gateway, Reserved: def.Reserved}
 }
 
-// ranges lists from where the Docker networks here take addresses: their
-// --ip-range, or the whole pool as an invalid prefix. Those with dhcp=on are left
-// out.
+// ranges returns the ranges from which the local Docker networks allocate addresses. Each is an --ip-range, or an
+// invalid prefix for the whole pool. Networks with dhcp=on are omitted.
 func (p *poolState) ranges() []netip.Prefix {
 	var out []netip.Prefix
 	for _, id := range p.networks() {
@@ -97,7 +95,7 @@ func (p *poolState) ranges() []netip.Prefix {
 	return out
 }
 
-// networks lists the pool ids that Docker networks here use on the pool, sorted.
+// networks returns the sorted pool IDs under which local Docker networks use the pool.
 func (p *poolState) networks() []poolID {
 	if p.rec == nil {
 		return nil
@@ -111,17 +109,17 @@ func (p *poolState) networks() []poolID {
 	return out
 }
 
-// unused reports whether no Docker network here uses the pool. The host then
-// keeps its definition and its blocks for a day.
+// unused reports whether no local Docker network uses the pool. The host retains the definition and the blocks of an
+// unused pool for a day.
 func (p *poolState) unused() bool { return p.rec != nil && p.rec.networks() == 0 }
 
-// creating reports whether Docker is creating a network on the pool. Then it asks
-// for gateway and auxiliary addresses.
+// creating reports whether Docker is creating a network on the pool, which is when it requests gateway and auxiliary
+// addresses.
 func (p *poolState) creating(now time.Time) bool {
 	return p.creations > 0 && now.Sub(p.lastCreation) < creationTime
 }
 
-// assignable refuses addresses that no endpoint can have.
+// checkAssignable returns an error if the address cannot be assigned to an endpoint.
 func (p *poolState) assignable(r *cluster.Registry, a netip.Addr) error {
 	def := p.definition(r)
 	switch {
@@ -137,7 +135,7 @@ func (p *poolState) assignable(r *cluster.Registry, a netip.Addr) error {
 	return nil
 }
 
-// userList names up to three users of the pool's addresses.
+// userList describes up to three allocated addresses and their users, for error messages.
 func (p *poolState) userList() string {
 	s := ""
 	for n, a := range slices.SortedFunc(maps.Keys(p.Used), netip.Addr.Compare) {
@@ -155,21 +153,22 @@ func (p *poolState) userList() string {
 	return s + " in use"
 }
 
-// alarm is what status says for an hour, or for as long as it is about an address in use.
+// alarm is a problem that the status shows for an hour. An alarm about a specific address ends earlier if that address
+// is released.
 type alarm struct {
 	problem.Problem
 	seen time.Time
-	of   netip.Addr // invalid: of none
+	of   netip.Addr // invalid if the alarm is not about a specific address
 }
 
-// alarm adds an alarm for status, and reports whether it is new.
+// alarm raises or refreshes an alarm and reports whether the alarm is new.
 func (p *poolState) alarm(what problem.Problem, now time.Time, of netip.Addr) bool {
 	_, known := p.alarms[what.Key()]
 	p.alarms[what.Key()] = alarm{what, now, of}
 	return !known
 }
 
-// currentAlarms drops what is over, and lists the others.
+// currentAlarms removes the expired alarms and returns the remaining ones.
 func (p *poolState) currentAlarms(now time.Time) (out []problem.Problem) {
 	maps.DeleteFunc(p.alarms, func(_ string, a alarm) bool {
 		_, used := p.Used[a.of]
@@ -181,14 +180,14 @@ func (p *poolState) currentAlarms(now time.Time) (out []problem.Problem) {
 	return out
 }
 
-// locked calls a function of a pool that needs the lock of the holdings.
+// locked calls fn with the pool's state while holding inventory.mu.
 func locked[V any](p *pool, what func(*poolState) V) V {
 	p.held.mu.Lock()
 	defer p.held.mu.Unlock()
 	return what(&p.poolState)
 }
 
-// setRecord stores the pool's record. The caller holds holdings.mu.
+// setRecord stores the pool's record. The caller must hold inventory.mu.
 func (p *pool) setRecord(rec record) error {
 	if err := p.held.store.commit(put(poolBucket, poolKey(p.key), rec)); err != nil {
 		return err
@@ -197,14 +196,14 @@ func (p *pool) setRecord(rec record) error {
 	return nil
 }
 
-// replaceRecord is setRecord for a caller that does not hold holdings.mu.
+// replaceRecord is like setRecord, but acquires inventory.mu itself.
 func (p *pool) replaceRecord(rec record) error {
 	p.held.mu.Lock()
 	defer p.held.mu.Unlock()
 	return p.setRecord(rec)
 }
 
-// setResult stores the answer to a command on the pool.
+// setResult updates the pool's record with the result of a command and stores it.
 func (p *pool) setResult(res cluster.Result) error {
 	p.held.mu.Lock()
 	defer p.held.mu.Unlock()
@@ -214,7 +213,7 @@ func (p *pool) setResult(res cluster.Result) error {
 	return p.setRecord(p.recordAfter(res))
 }
 
-// setProblem sets the problem of the pool that status shows; nil clears it.
+// setProblem sets the error that the status shows for the pool. A nil error clears it.
 func (p *pool) setProblem(err error) {
 	p.held.mu.Lock()
 	defer p.held.mu.Unlock()
@@ -223,10 +222,9 @@ func (p *pool) setProblem(err error) {
 	}
 }
 
-// dockerGateway returns the gateway that Docker stores for a network. With
-// dhcp=on the LAN's server names the gateway only with each address. But Docker
-// needs one, so it gets the subnet's own address, which no host can have. The
-// network driver treats that as none.
+// dockerGateway returns the gateway that Docker stores for a network. With dhcp=on, the gateway is not known yet,
+// because the DHCP server sends it with each address. Docker requires a gateway, so it gets the network address of the
+// subnet, which no device can use. The network driver treats that address as no gateway.
 func (i *IPAM) dockerGateway(ctx context.Context, p *pool, id poolID, asked netip.Addr) (netip.Addr, error) {
 	if !id.dhcp || asked.IsValid() {
 		return i.gateway(ctx, p, asked)
@@ -237,7 +235,7 @@ func (i *IPAM) dockerGateway(ctx context.Context, p *pool, id poolID, asked neti
 	return cmp.Or(p.gateway(), p.key.Prefix.Masked().Addr()), nil
 }
 
-// dropUnusedGateway removes the gateway of a pool, unless a network of any host is still on the pool.
+// dropUnusedGateway removes the gateway of a pool, unless a network on any host still uses the pool.
 func (i *IPAM) dropUnusedGateway(ctx context.Context, p *pool) error {
 	elsewhere := func(n cluster.Network) bool {
 		return slices.Contains(n.Pools, p.key) && slices.ContainsFunc(n.Holders, func(h cluster.HostID) bool { return h != i.cfg.Host })
@@ -245,7 +243,7 @@ func (i *IPAM) dropUnusedGateway(ctx context.Context, p *pool) error {
 	if !p.gateway().IsValid() || i.cfg.Driver.Networked(p.key) || slices.ContainsFunc(slices.Collect(maps.Values(i.cfg.Ledger.Registry().Networks)), elsewhere) {
 		return nil
 	}
-	// The driver reports the removal of this host's network to the cluster in the background.
+	// The driver reports the removal of this host's network to the cluster asynchronously, so wait for it.
 	for networked(i.cfg.Ledger.Registry(), p.key) {
 		if !notify.Wait(ctx, nil, 50*time.Millisecond) {
 			return ctx.Err()
@@ -259,8 +257,8 @@ func (i *IPAM) dropUnusedGateway(ctx context.Context, p *pool) error {
 	return i.redefine(ctx, p)
 }
 
-// gateway returns the gateway of a pool. It is the same on all hosts: the first
-// one that was set. A known one comes from the local copy.
+// gateway returns the gateway of a pool, and sets one if necessary. The first gateway that is set applies to all hosts.
+// An existing gateway is read from the local copy of the cluster state.
 func (i *IPAM) gateway(ctx context.Context, p *pool, asked netip.Addr) (netip.Addr, error) {
 	if g := p.gateway(); g.IsValid() && (!asked.IsValid() || asked == g) {
 		return g, nil
@@ -281,8 +279,8 @@ func (i *IPAM) gateway(ctx context.Context, p *pool, asked netip.Addr) (netip.Ad
 	return i.setGateway(ctx, p, asked)
 }
 
-// setGateway proposes a gateway for a pool that has none, as far as this host
-// knows: the asked one, or the lowest free address. The caller has the turn of the pool.
+// setGateway proposes a gateway for a pool that has none according to the local state. It proposes the requested
+// address, or else the lowest free address. The caller must hold the pool's proposal lock.
 func (i *IPAM) setGateway(ctx context.Context, p *pool, asked netip.Addr) (netip.Addr, error) {
 	var tried []netip.Addr
 	for {
@@ -292,7 +290,7 @@ func (i *IPAM) setGateway(ctx context.Context, p *pool, asked netip.Addr) (netip
 		}
 		res, err := i.blocks.proposeIn(ctx, p, cluster.Command{SetGateway: &cluster.SetGateway{Pool: p.key, Addr: addr}})
 		if !asked.IsValid() {
-			if _, ok := refused(err, cluster.Contradiction); ok { // another host was first: ask for its gateway
+			if _, ok := refused(err, cluster.Contradiction); ok { // Another host set the gateway first; fetch it.
 				res, err = i.blocks.proposeIn(ctx, p, cluster.Command{SetGateway: &cluster.SetGateway{Pool: p.key}})
 			}
 		}
@@ -302,11 +300,11 @@ func (i *IPAM) setGateway(ctx context.Context, p *pool, asked netip.Addr) (netip
 		if _, ok := refused(err, cluster.Held); !ok || asked.IsValid() || len(tried) == 3 {
 			return netip.Addr{}, err
 		}
-		tried = append(tried, addr) // leased to another host since the copy was made
+		tried = append(tried, addr) // leased to another host, but not yet in the local copy
 	}
 }
 
-// reserve keeps an auxiliary address from the endpoints of all hosts.
+// reserve excludes an auxiliary address from allocation on all hosts.
 func (i *IPAM) reserve(ctx context.Context, p *pool, a netip.Addr) error {
 	if done, err := p.reserved(a); done || err != nil {
 		return err
@@ -326,13 +324,13 @@ func (i *IPAM) reserve(ctx context.Context, p *pool, a netip.Addr) error {
 	return p.unpin(a, res, err)
 }
 
-// gateway is the pool's gateway as this host knows it, or none.
+// gateway returns the pool's gateway according to the local state, or the zero address.
 func (p *pool) gateway() netip.Addr {
 	r := p.held.cfg.Ledger.Registry()
 	return locked(p, func(s *poolState) netip.Addr { return s.definition(r).Gateway })
 }
 
-// pinGateway chooses the gateway to propose, and pins it until unpin.
+// pinGateway chooses the gateway to propose and pins it. The caller must call unpin.
 func (p *pool) pinGateway(asked netip.Addr, tried []netip.Addr) (netip.Addr, error) {
 	r := p.held.cfg.Ledger.Registry()
 	p.held.mu.Lock()
@@ -358,8 +356,7 @@ func (p *pool) pinGateway(asked netip.Addr, tried []netip.Addr) (netip.Addr, err
 	return addr, p.pin(addr, "--gateway")
 }
 
-// pin keeps an address from endpoints while it is proposed as gateway or
-// auxiliary address.
+// pin excludes an address from allocation while it is being proposed as a gateway or an auxiliary address.
 func (p *poolState) pin(a netip.Addr, flag string) error {
 	if u, ok := p.Used[a]; ok {
 		who := "an endpoint on this host"
@@ -372,7 +369,7 @@ func (p *poolState) pin(a netip.Addr, flag string) error {
 	return nil
 }
 
-// unpin ends pin, and stores the answer to the proposal.
+// unpin reverses pin. If err is nil, it first stores the result of the proposal.
 func (p *pool) unpin(a netip.Addr, res cluster.Result, err error) error {
 	if err == nil {
 		err = p.setResult(res)
@@ -383,7 +380,7 @@ func (p *pool) unpin(a netip.Addr, res cluster.Result, err error) error {
 	return err
 }
 
-// reserved reports whether an address is reserved already.
+// isReserved reports whether an address is already excluded from allocation.
 func (p *pool) reserved(a netip.Addr) (bool, error) {
 	r := p.held.cfg.Ledger.Registry()
 	p.held.mu.Lock()
@@ -396,7 +393,7 @@ func (p *pool) reserved(a netip.Addr) (bool, error) {
 	case a == def.Gateway:
 		return false, fmt.Errorf("--aux-address %s is the gateway of subnet %s; choose another address", a, p.key)
 	case lease.Edge(p.key.Prefix, a):
-		return true, nil // no endpoint ever gets it
+		return true, nil // never assigned to an endpoint anyway
 	}
 	return false, nil
 }

@@ -20,8 +20,8 @@ import (
 
 const recallTime = 2 * time.Second
 
-// otherHolders lists the other hosts with a lease in a range, the one with the
-// most addresses first. Forgotten hosts are left out: they cannot be asked.
+// otherHolders returns the other hosts that hold a lease in a range, in descending order of their number of addresses.
+// Removed hosts are omitted because they cannot be contacted.
 func (p *pool) otherHolders(within netip.Prefix) []cluster.HostID {
 	r := p.held.cfg.Ledger.Registry()
 	s := locked(p, func(s *poolState) lease.Scope { return s.scope(r, within) })
@@ -36,8 +36,8 @@ func (p *pool) otherHolders(within netip.Prefix) []cluster.HostID {
 	})
 }
 
-// recallAll asks other hosts, all at once, to give back what they do not use of a
-// pool, and reports whether any did.
+// recallAll asks all the given hosts concurrently to release their unused addresses in a pool. It reports whether any
+// host did.
 func (b *blocks) recallAll(ctx context.Context, key cluster.PoolKey, hosts []cluster.HostID) bool {
 	ctx, cancel := context.WithTimeout(ctx, recallTime)
 	defer cancel()
@@ -64,10 +64,10 @@ func (b *blocks) recallOne(ctx context.Context, host cluster.HostID, key cluster
 	return err
 }
 
-// recallUntilOne asks other hosts to give back something of a full pool, until
-// one does. It asks the next one when one refuses, or when its share of the time
-// is over, of the first half of recallTime. So hosts that are down cost little time, and few blocks are split.
-// silent lists the hosts that did not answer.
+// recallUntilOne asks the given hosts, in order, to release addresses of a full pool, and stops when one host does. It
+// moves on to the next host when a host refuses, or after an equal share of the first half of recallTimeout. Hosts that
+// are down therefore cause little delay, and few blocks are fragmented. The unresponsive result lists the hosts that
+// did not respond.
 func (b *blocks) recallUntilOne(ctx context.Context, key cluster.PoolKey, hosts []cluster.HostID) (moved bool, silent []cluster.HostID) {
 	if len(hosts) == 0 {
 		return false, nil
@@ -108,8 +108,8 @@ func (b *blocks) recallUntilOne(ctx context.Context, key cluster.PoolKey, hosts 
 	return false, silent
 }
 
-// recallExact asks the host whose block contains an address to give it back. The
-// error names who uses the address, or the host that does not answer.
+// recallExact asks the host whose block contains an address to release that address. An error names the user of the
+// address, or the host that did not respond.
 func (b *blocks) recallExact(ctx context.Context, p *pool, a netip.Addr, holder cluster.HostID) error {
 	if who := b.cfg.Driver.WhoHolds(p.key, a); who != "" {
 		return usedBy(p, a, who)
@@ -125,10 +125,10 @@ func (b *blocks) recallExact(ctx context.Context, p *pool, a netip.Addr, holder 
 		a, p.key, name, err, name, name)
 }
 
-// Recalled answers another host that needs addresses. If a is valid, it gives
-// back that address. Otherwise it gives back the whole pool if it is unused here,
-// else the empty blocks, else one free address. What is in use stays: the error
-// is a *cluster.Refusal that names the user.
+// HandleRecall handles a request from another host that needs addresses. If a is valid, it releases that address.
+// Otherwise it releases the first of the following that is available: the whole pool if no local network uses it, the
+// empty blocks, or one free address. Addresses in use are never released; in that case the error is a *cluster.Refusal
+// that names the user.
 func (i *IPAM) Recalled(ctx context.Context, key cluster.PoolKey, a netip.Addr) error {
 	ctx, cancel := context.WithTimeout(ctx, callTime)
 	defer cancel()
@@ -136,7 +136,7 @@ func (i *IPAM) Recalled(ctx context.Context, key cluster.PoolKey, a netip.Addr) 
 	if err == nil || isRefusal(err) {
 		return err
 	}
-	return refuseRecall(i.cfg.Host, err) // else it would count as no answer
+	return refuseRecall(i.cfg.Host, err) // The caller would treat any other error as no response.
 }
 
 func (i *IPAM) giveBack(ctx context.Context, key cluster.PoolKey, a netip.Addr) error {
@@ -166,18 +166,18 @@ func (i *IPAM) giveBack(ctx context.Context, key cluster.PoolKey, a netip.Addr) 
 	return i.blocks.releaseDrained(ctx, p)
 }
 
-// refuseRecall is the answer to a recall that this host refuses.
+// refuseRecall returns the error with which this host rejects a recall.
 func refuseRecall(host cluster.HostID, err error) *cluster.Refusal {
 	why := cluster.Refuse(cluster.Held, "%v", err)
 	why.Holders = []cluster.HostID{host}
 	return why
 }
 
-const claimTime = time.Second // in which a host must answer whether it keeps a block
+const claimTime = time.Second // how long to wait for a host to confirm its claim
 
-// findClaimConflicts looks for other hosts that claim blocks which the cluster
-// granted to this one (rule H7), and returns them by lease. It takes the claims that gossip
-// knows, and asks their hosts. One that does not answer counts as claiming the block.
+// findClaimConflicts finds other hosts that claim blocks that the cluster granted to this host (rule H7). It returns
+// the conflicts by lease ID. Each overlapping claim from gossip is verified with the host that published it. A host
+// that does not respond is assumed to still claim the block.
 func (b *blocks) findClaimConflicts(ctx context.Context, own ...cluster.Claim) map[uint64]lease.ClaimConflict {
 	if len(own) == 0 {
 		return nil
@@ -211,9 +211,8 @@ func (b *blocks) findClaimConflicts(ctx context.Context, own ...cluster.Claim) m
 	return conflicts
 }
 
-// checkClaims raises an alarm for each block of this host that another one claims
-// as well. That happens when the log lost its end, and one of the two leases with
-// it.
+// checkClaims raises an alarm for each local block that another host also claims. This happens when the last entries of
+// the Raft log were lost, and one of the two leases was among them.
 func (b *blocks) checkClaims(ctx context.Context) {
 	claims := b.held.Claims()
 	conflicts := b.findClaimConflicts(ctx, claims...)
@@ -224,7 +223,7 @@ func (b *blocks) checkClaims(ctx context.Context) {
 	}
 }
 
-// reportDoubleClaim raises an alarm for a block of this host that another one keeps as well.
+// reportDoubleClaim raises an alarm for a local block that another host also claims.
 func (p *pool) reportDoubleClaim(own cluster.Claim, c lease.ClaimConflict) {
 	name := p.held.cfg.Ledger.Registry().HostName(c.Host)
 	what := problem.New(problem.BlockTwice, problem.Facts{Hosts: []problem.Host{{ID: c.Host, Name: name}}, Address: own.Block.String()})
@@ -234,8 +233,8 @@ func (p *pool) reportDoubleClaim(own cluster.Claim, c lease.ClaimConflict) {
 	}
 }
 
-// reportClaimConflict raises an alarm for a granted block that another host keeps. The caller
-// holds holdings.mu.
+// reportClaimConflict raises an alarm for a newly granted block that another host claims. The caller must hold
+// inventory.mu.
 func (p *pool) reportClaimConflict(r *cluster.Registry, l cluster.Lease, c lease.ClaimConflict) {
 	what := problem.New(problem.BlockRefused, problem.Facts{Hosts: []problem.Host{{ID: c.Host, Name: r.HostName(c.Host)}}, Address: l.Block.String()})
 	if p.alarm(what, p.held.cfg.Now(), netip.Addr{}) {
@@ -244,16 +243,15 @@ func (p *pool) reportClaimConflict(r *cluster.Registry, l cluster.Lease, c lease
 	}
 }
 
-// claimConflictError says that another host claims a block that was granted.
+// claimConflictError reports that another host claims a newly granted block.
 type claimConflictError struct{ text string }
 
 func (e *claimConflictError) Error() string { return e.text }
 
-const orphanTime = time.Minute // until a pool that is unknown here counts as the result of a lost answer
+const orphanTime = time.Minute // time after which an unknown pool is attributed to a lost response
 
-// reconcile applies what a fresh registry says about this host's blocks (rule
-// H4): new ones are added unless another host claims them, and missing ones are
-// dropped. It returns false if it must run again later.
+// reconcile updates this host's blocks from a fresh cluster state (rule H4). It adds new blocks unless another host
+// claims them, and drops blocks whose leases no longer exist. It returns false if it needs to run again later.
 func (b *blocks) reconcile(ctx context.Context, r *cluster.Registry) bool {
 	unused := slices.DeleteFunc(b.held.unknownPools(r), b.cfg.Driver.Networked)
 	unknown, outdated := b.held.unknown(r)
@@ -267,7 +265,7 @@ func (b *blocks) reconcile(ctx context.Context, r *cluster.Registry) bool {
 	return b.held.settle(r, b.findClaimConflicts(ctx, claims...), unused)
 }
 
-// unknownPools lists the pools that this host holds according to the cluster, and of which it has no record.
+// unknownPools returns the pools that this host is attached to according to the cluster state, but has no record of.
 func (h *holdings) unknownPools(r *cluster.Registry) (keys []cluster.PoolKey) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -279,15 +277,16 @@ func (h *holdings) unknownPools(r *cluster.Registry) (keys []cluster.PoolKey) {
 	return keys
 }
 
-// unknown lists the leases of this host that it does not have, unless the registry is older
-// than what the host knows.
+// unknownLeases returns the leases of this host in r that are missing locally. It also reports whether r belongs to an
+// older generation than this host has seen.
 func (h *holdings) unknown(r *cluster.Registry) (_ []cluster.Lease, outdated bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.keeper.Unknown(r), h.keeper.Outdated(r)
 }
 
-// settle stores what the registry says, given who else claims blocks. unused are the unknownPools on which the network driver has no network.
+// applyReconcile reconciles the local blocks with r and stores the result. The conflicts are the claims of other hosts
+// on new blocks, and unused contains the unknownPools on which the network driver has no network.
 func (h *holdings) settle(r *cluster.Registry, conflicts map[uint64]lease.ClaimConflict, unused []cluster.PoolKey) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -313,10 +312,10 @@ func (h *holdings) settle(r *cluster.Registry, conflicts map[uint64]lease.ClaimC
 	return h.adoptPools(r, unused)
 }
 
-// report logs and shows what a reconciliation changed. The caller holds h.mu.
+// reportReconcile logs the changes of a reconcile and raises the corresponding alarms. The caller must hold inv.mu.
 func (h *holdings) report(r *cluster.Registry, s lease.Step, conflicts map[uint64]lease.ClaimConflict) {
 	for _, b := range s.Taken {
-		h.pool(b.Pool) // adoptPools looks for it
+		h.pool(b.Pool) // creates the entry that adoptPools looks for
 		h.cfg.Log.WithFields(map[string]any{"pool": b.Pool.String(), "block": b.Prefix.String(), "lease": b.Lease}).Info("added an address block that is leased to this host")
 	}
 	for _, b := range s.Dropped {
@@ -332,17 +331,17 @@ func (h *holdings) report(r *cluster.Registry, s lease.Step, conflicts map[uint6
 	for _, a := range s.Lost {
 		p := h.pool(a.Pool)
 		if _, used := p.Used[a.Addr]; !used {
-			continue // pool.use refuses it
+			continue // commitAllocation rejects the pending allocation
 		}
 		p.alarm(problem.New(problem.AddressTaken, problem.Facts{Address: a.Addr.String()}), h.cfg.Now(), a.Addr)
 		h.cfg.Log.WithFields(map[string]any{"pool": a.Pool.String(), "address": a.Addr.String()}).Error("an address in use is no longer leased to this host")
 	}
 }
 
-// adoptPools stores the pools of this host that it does not know, because an
-// answer was lost, as unused ones. A pool without blocks may just be in creation,
-// or belong to a network with another IPAM, so it must be unknown for orphanTime.
-// It returns false while there are such. The caller holds h.mu.
+// adoptPools stores, as unused pools, the pools that this host holds but has no record of because a response was lost.
+// A pool without blocks may still be in the process of creation, or may belong to a network with another IPAM driver,
+// so it is adopted only after orphanPoolDelay. The result is false while any pool is waiting for that delay. The caller
+// must hold inv.mu.
 func (h *holdings) adoptPools(r *cluster.Registry, unused []cluster.PoolKey) bool {
 	now := h.cfg.Now()
 	orphans := map[cluster.PoolKey]time.Time{}

@@ -18,20 +18,20 @@ import (
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
-// Keys of Docker's own in the options of the calls.
+// Keys and values that Docker sets in the options of a request.
 const (
 	requestType  = "RequestAddressType"
 	gatewayType  = "com.docker.network.gateway"
-	endpointName = "com.docker.network.endpoint.name" // engine 29 and newer
+	endpointName = "com.docker.network.endpoint.name" // Docker Engine 29 and later
 	dockerPrefix = "com.docker."
 )
 
-// poolID is what Docker stores of a pool. As text it needs no state of this
-// plugin to be understood.
+// poolID is the identifier that Docker stores for a pool. Its text form is self-contained and can be parsed without any
+// plugin state.
 type poolID struct {
 	key    cluster.PoolKey
-	within netip.Prefix // --ip-range; invalid: the whole pool
-	dhcp   bool         // the LAN's server chooses; within is invalid
+	within netip.Prefix // --ip-range; invalid for the whole pool
+	dhcp   bool         // addresses come from DHCP; within is invalid
 }
 
 func (id poolID) String() string {
@@ -66,21 +66,21 @@ func parsePoolID(s string) (poolID, error) {
 	return id, nil
 }
 
-// poolRequest is a RequestPool whose options were checked.
+// poolRequest is a validated RequestPool call.
 type poolRequest struct {
 	space, name string
-	prefix      netip.Prefix // invalid: the cluster picks one of bits
-	within      netip.Prefix // invalid: the whole pool
+	prefix      netip.Prefix // if invalid, the cluster chooses a subnet with prefix length bits
+	within      netip.Prefix // --ip-range; invalid for the whole pool
 	v6          bool
 	bits        int
-	sized       bool // the user said bits
-	dhcp        bool // addresses come from the LAN's server
-	wantsDHCP   bool // dhcp=on was said of an IPv6 pool, where it does nothing
+	sized       bool // the user specified the prefix length
+	dhcp        bool // addresses come from the DHCP server on the LAN
+	wantsDHCP   bool // dhcp=on was set on an IPv6 pool, where it has no effect
 }
 
 var nameSyntax = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9_.-]{0,63}$`)
 
-// parsePoolRequest checks what the user wrote, before the cluster is asked.
+// parsePoolRequest validates the user's options before anything is proposed to the cluster.
 func parsePoolRequest(req *docker.RequestPoolRequest) (poolRequest, error) {
 	r := poolRequest{v6: req.V6, bits: 24}
 	if r.v6 {
@@ -96,7 +96,7 @@ func parsePoolRequest(req *docker.RequestPoolRequest) (poolRequest, error) {
 			r.name = value
 		case key == "dhcp" && isSwitch:
 			r.dhcp = dhcp == "on" && !r.v6
-			r.wantsDHCP = dhcp == "on" && r.v6 // Docker says it for the IPv6 subnet of the network too
+			r.wantsDHCP = dhcp == "on" && r.v6 // Docker also passes the option for the network's IPv6 subnet.
 		case key == "dhcp":
 			return r, fmt.Errorf("--ipam-opt dhcp=%s: must be on or off", value)
 		case key == "space" || key == "network":
@@ -117,7 +117,7 @@ func parsePoolRequest(req *docker.RequestPoolRequest) (poolRequest, error) {
 		return r, err
 	case prefix.Bits() == 0:
 		return r, fmt.Errorf("--subnet %s: the prefix length must not be 0; specify an actual subnet or omit --subnet", prefix)
-	case prefix.Addr().IsUnspecified(): // engine 29: any subnet of this size
+	case prefix.Addr().IsUnspecified(): // Docker Engine 29 uses this form to request any subnet of this size.
 		if req.SubPool != "" {
 			return r, fmt.Errorf("--ip-range %s requires an explicit --subnet that contains it, not %s", req.SubPool, prefix)
 		}
@@ -154,7 +154,8 @@ func parseSubnet(flag, text string, v6 bool) (netip.Prefix, error) {
 	return p, nil
 }
 
-// parseAddress reads an address that Docker sent for a pool. One that is not part of the pool is returned with the error.
+// parseAddress parses an address that Docker sent for a pool. If the address is outside the pool, it returns both the
+// address and an error.
 func parseAddress(pool netip.Prefix, text string) (netip.Addr, error) {
 	a, err := netip.ParseAddr(text)
 	if err != nil {
@@ -166,12 +167,12 @@ func parseAddress(pool netip.Prefix, text string) (netip.Addr, error) {
 	return a, nil
 }
 
-// default4 is where the cluster takes IPv4 pools from if the user names none: a
-// part of 10/8 that is in the default pools of neither Docker nor Swarm.
+// default4 is the range from which the cluster allocates IPv4 pools if the user specifies no subnet. It is a part of
+// 10.0.0.0/8 that overlaps the default pools of neither Docker nor Swarm.
 var default4 = netip.MustParsePrefix("10.64.0.0/10")
 
-// default6 is the same for IPv6: the cluster's own unique local prefix (RFC
-// 4193), which follows from its id.
+// default6 returns the IPv6 equivalent of default4, a unique local prefix (RFC 4193) that is derived from the cluster
+// ID.
 func default6(id cluster.ID) netip.Prefix {
 	sum := sha256.Sum256([]byte("isthmus pool " + id))
 	b := [16]byte{0xfd}
@@ -179,8 +180,8 @@ func default6(id cluster.ID) netip.Prefix {
 	return netip.PrefixFrom(netip.AddrFrom16(b), 48)
 }
 
-// RequestPool attaches this host to a pool for one Docker network. A pool that
-// the host has already needs no other host.
+// RequestPool attaches this host to a pool on behalf of one Docker network. If the host is already attached, no other
+// host is contacted.
 func (i *IPAM) RequestPool(ctx context.Context, req *docker.RequestPoolRequest) (*docker.RequestPoolResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTime)
 	defer cancel()
@@ -230,7 +231,7 @@ func (i *IPAM) requestNamed(ctx context.Context, id poolID, name string) error {
 	return p.attached(id, res, false)
 }
 
-// requestAny attaches to the pool that has the asked name, or to any free one.
+// requestAny attaches this host to the pool with the requested name, or to any free pool.
 func (i *IPAM) requestAny(ctx context.Context, ask poolRequest) (poolID, error) {
 	avoid, err := i.usedPrefixes(ctx, ask)
 	if err != nil {
@@ -266,8 +267,8 @@ func (i *IPAM) requestAny(ctx context.Context, ask poolRequest) (poolID, error) 
 	return id, p.attached(id, res, ask.name == "")
 }
 
-// usedPrefixes lists what a new pool must not overlap: routes of the hosts, and
-// this host's pools in other address spaces.
+// usedPrefixes returns the prefixes that a new pool must not overlap, which are the routes of all hosts and this host's
+// pools in other address spaces.
 func (i *IPAM) usedPrefixes(ctx context.Context, ask poolRequest) ([]netip.Prefix, error) {
 	routes, err := i.cfg.Others.Routes(ctx)
 	if err != nil {
@@ -288,9 +289,8 @@ func (i *IPAM) usedPrefixes(ctx context.Context, ask poolRequest) ([]netip.Prefi
 	return slices.Compact(out), nil
 }
 
-// Prepare leases this host's first block of each pool, if it has none, so that
-// the first containers of a new network start without asking anyone. A full pool
-// is no error.
+// Prepare leases a first block in each pool in which this host has none, so that the first containers of a new network
+// can start without contacting other hosts. A full pool is not an error.
 func (i *IPAM) Prepare(ctx context.Context, pools []cluster.PoolKey) error {
 	ctx, cancel := context.WithTimeout(ctx, callTime)
 	defer cancel()
@@ -334,10 +334,9 @@ func (i *IPAM) prepare(ctx context.Context, p *pool) error {
 	return nil
 }
 
-// ReleasePool ends one Docker network's use of a pool; an unknown pool is no
-// error. After the last one, the host keeps the pool's definition and blocks for
-// a day, so that the network can return while no other host answers. Other hosts
-// that need the space can recall it earlier.
+// ReleasePool ends one Docker network's use of a pool. Releasing an unknown pool is not an error. After the last
+// network is gone, the host retains the pool's definition and blocks for a day, so that the network can be re-created
+// while no other host is reachable. Other hosts that need the addresses can recall them earlier.
 func (i *IPAM) ReleasePool(ctx context.Context, req *docker.ReleasePoolRequest) error {
 	id, err := parsePoolID(req.PoolID)
 	if err != nil {
@@ -351,19 +350,19 @@ func (i *IPAM) ReleasePool(ctx context.Context, req *docker.ReleasePoolRequest) 
 	}
 	i.creation.end(func(key cluster.PoolKey) bool { return key == id.key && !i.Holds(key) })
 	if id.dhcp && i.cfg.DHCP != nil && !i.Holds(id.key) {
-		i.cfg.DHCP.ReleaseIdle(ctx, id.key) // the driver may remove the link to the LAN next
+		i.cfg.DHCP.ReleaseIdle(ctx, id.key) // The driver may remove the LAN interface next.
 	}
 	return nil
 }
 
-// PoolOf returns the pool in an answer of RequestPool.
+// PoolOf returns the key of the pool in a RequestPool response.
 func PoolOf(resp *docker.RequestPoolResponse) cluster.PoolKey {
 	id, _ := parsePoolID(resp.PoolID)
 	return id.key
 }
 
-// Spare lists the pools that nothing on this host needs: unused ones, and those
-// that Docker requested for a network that it never created, because it crashed.
+// UnneededPools returns the pools that nothing on this host needs. These are the unused pools, and the pools that
+// Docker requested for a network that it never created because it crashed.
 func (i *IPAM) Spare() []cluster.PoolKey {
 	var out []cluster.PoolKey
 	for _, p := range i.all() {
@@ -375,9 +374,8 @@ func (i *IPAM) Spare() []cluster.PoolKey {
 	return out
 }
 
-// Forget drops all uses of a pool on this host, as if Docker had released them,
-// and gives the pool back as soon as the cluster answers. Addresses of live
-// endpoints stay.
+// Forget drops all local uses of a pool as if Docker had released them. The pool is released to the cluster as soon as
+// the cluster is reachable. Addresses of live endpoints stay allocated.
 func (i *IPAM) Forget(_ context.Context, key cluster.PoolKey) error {
 	p, ok := i.find(key)
 	if !ok {

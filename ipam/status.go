@@ -14,56 +14,55 @@ import (
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
-// Use is an address that this host handed out.
+// Use is an address that this host has allocated.
 type Use struct {
 	Addr  netip.Addr `json:"addr"`
-	Name  string     `json:"name,omitempty"` // of the container, if known
+	Name  string     `json:"name,omitempty"` // container name, if known
 	Since time.Time  `json:"since"`
-	Lease uint64     `json:"lease"` // that covers Addr; 0: none any more
+	Lease uint64     `json:"lease"` // ID of the lease that covers Addr, or 0 if the lease was lost
 }
 
-// BlockStatus is one leased block of a pool, with counts of its addresses.
+// BlockStatus describes one leased block and counts its used and free addresses.
 type BlockStatus struct {
 	Lease    uint64       `json:"lease"`
 	Block    netip.Prefix `json:"block"`
-	Draining bool         `json:"draining,omitempty"` // being given back
-	Exact    bool         `json:"exact,omitempty"`    // leased for one --ip
-	Holes    []netip.Addr `json:"holes,omitempty"`    // given back one by one
+	Draining bool         `json:"draining,omitempty"` // being released
+	Exact    bool         `json:"exact,omitempty"`    // leased for a single --ip
+	Holes    []netip.Addr `json:"holes,omitempty"`    // addresses that were released individually
 	Used     int          `json:"used"`
 	Free     int          `json:"free"`
 }
 
-// Share is what one host has of a pool, by the local copy of the registry.
+// Share is the part of a pool that one host holds, according to the local copy of the cluster state.
 type Share struct {
 	Host      cluster.HostID `json:"host"`
 	Name      string         `json:"name"`
 	Blocks    int            `json:"blocks"`
-	Addresses int            `json:"addresses"`           // that endpoints can have
-	Forgotten bool           `json:"forgotten,omitempty"` // kept in quarantine for a host that was removed
+	Addresses int            `json:"addresses"`           // counts only addresses that endpoints can use
+	Forgotten bool           `json:"forgotten,omitempty"` // the host was removed, and its blocks are quarantined
 }
 
-// PoolStatus is what this host holds of one pool.
+// PoolStatus describes one pool as seen from this host.
 type PoolStatus struct {
 	Pool      cluster.PoolKey `json:"pool"`
-	Name      string          `json:"name,omitempty"` // of --ipam-opt network=NAME
+	Name      string          `json:"name,omitempty"` // from --ipam-opt network=NAME
 	Gateway   netip.Addr      `json:"gateway"`
 	Reserved  []netip.Addr    `json:"reserved"`
-	Uses      int             `json:"uses"` // Docker networks on it here; 0: kept for a day
-	Size      int             `json:"size"` // addresses that endpoints can have
+	Uses      int             `json:"uses"` // number of local Docker networks; if 0, the pool is retained for a day
+	Size      int             `json:"size"` // number of addresses that endpoints can use
 	Used      []Use           `json:"used"`
-	Free      int             `json:"free"`     // addresses in the blocks of this host
-	Unleased  int             `json:"unleased"` // in no host's block, and in the --ip-range of a network here
+	Free      int             `json:"free"`     // free addresses in this host's blocks
+	Unleased  int             `json:"unleased"` // addresses in the ranges of local networks that no host has leased
 	Blocks    []BlockStatus   `json:"blocks"`
-	Shares    []Share         `json:"shares"`              // of all hosts, by name
-	Problem   string          `json:"problem,omitempty"`   // why no block could be leased, or what was lost
+	Shares    []Share         `json:"shares"`              // one per host, sorted by name
+	Problem   string          `json:"problem,omitempty"`   // why no block could be leased, or which block was lost
 	Conflicts []Conflict      `json:"conflicts,omitempty"` // addresses that are in use on the LAN
-	Alarms    []string        `json:"alarms,omitempty"`    // of the last hour, such as conflicting blocks and addresses without a lease
+	Alarms    []string        `json:"alarms,omitempty"`    // raised in the last hour, such as block conflicts and unleased addresses
 
-	Problems []problem.Problem `json:"-"` // Problem and Alarms, as values
+	Problems []problem.Problem `json:"-"` // Problem and Alarms in structured form
 }
 
-// Holds reports whether a Docker network of this host has requested the pool
-// and not released it.
+// Holds reports whether a local Docker network has requested the pool and has not released it.
 func (h *holdings) Holds(key cluster.PoolKey) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -71,7 +70,7 @@ func (h *holdings) Holds(key cluster.PoolKey) bool {
 	return ok && p.rec != nil && p.rec.networks() > 0
 }
 
-// LeaseOf returns the lease of this host that covers an address, or 0.
+// LeaseOf returns the ID of this host's lease that covers an address, or 0 if there is none.
 func (h *holdings) LeaseOf(key cluster.PoolKey, a netip.Addr) uint64 {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -82,7 +81,7 @@ func (h *holdings) LeaseOf(key cluster.PoolKey, a netip.Addr) uint64 {
 	return 0
 }
 
-// Used lists the addresses of a pool that this host has handed out, sorted.
+// Used returns the addresses that this host has allocated in a pool, sorted by address.
 func (h *holdings) Used(key cluster.PoolKey) []Use {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -92,7 +91,7 @@ func (h *holdings) Used(key cluster.PoolKey) []Use {
 	return nil
 }
 
-// NameOf returns the name of the container that has an address of this host, if the engine told it.
+// NameOf returns the name of the container that uses a local address, or "" if Docker did not provide a name.
 func (h *holdings) NameOf(key cluster.PoolKey, addr netip.Addr) string {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -112,7 +111,7 @@ func (p *poolState) users() []Use {
 	return out
 }
 
-// Status describes all pools of this host, sorted.
+// Status returns the status of all pools on this host, sorted by key.
 func (i *IPAM) Status() []PoolStatus {
 	out := i.status()
 	for n := range out {
@@ -161,7 +160,7 @@ func (h *holdings) status() []PoolStatus {
 	return out
 }
 
-// unleased counts the addresses that this host may lease yet.
+// unleased returns the number of addresses that this host could still lease.
 func (p *poolState) unleased(r *cluster.Registry) (sum int) {
 	ranges := p.ranges()
 	if len(ranges) == 0 {
@@ -174,7 +173,7 @@ func (p *poolState) unleased(r *cluster.Registry) (sum int) {
 			larger := p.scope(r, other).Within
 			return larger.Bits() < s.Within.Bits() && larger.Contains(s.Within.Addr())
 		}) {
-			continue // it counts there
+			continue // counted as part of the larger range
 		}
 		left := s.Size(s.Within)
 		for _, l := range leases {
@@ -185,7 +184,7 @@ func (p *poolState) unleased(r *cluster.Registry) (sum int) {
 	return sum
 }
 
-// shares counts what each host has of a pool.
+// shares returns each host's share of a pool.
 func shares(r *cluster.Registry, key cluster.PoolKey, s lease.Scope) []Share {
 	by := map[cluster.HostID]Share{}
 	for _, l := range r.LeasesOf(key, "") {
@@ -200,12 +199,12 @@ func shares(r *cluster.Registry, key cluster.PoolKey, s lease.Scope) []Share {
 	})
 }
 
-// Unleased lists the addresses in use here that no active lease of this host
-// covers (rule H4), with the names of their containers, if known. Their endpoints
-// must be cut off until the address is leased again, or freed.
+// Unleased returns the locally allocated addresses that no active lease of this host covers (rule H4), with the
+// container names if they are known. The endpoints of these addresses must be fenced until the address is leased again
+// or released.
 //
-// An address that was found in a container but not on disk is listed only after
-// the cluster has said what this host has: the disk may be older than the lease.
+// An adopted address (one that was found in a container but not on disk) is included only after the cluster has
+// confirmed this host's blocks, because the disk may simply be older than the lease.
 func (h *holdings) Unleased() map[cluster.PoolKey]map[netip.Addr]string {
 	h.mu.Lock()
 	defer h.mu.Unlock()

@@ -19,25 +19,25 @@ import (
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
-// The buckets, all below "ipam".
+// Bucket names. All other buckets are nested in the root bucket.
 const (
 	root        = "ipam"
 	poolBucket  = "pools"  // PoolKey text → record
 	blockBucket = "blocks" // lease, 8 bytes big endian → lease.Block
 	usedBucket  = "used"   // PoolKey text, NUL, address bytes → lease.Use
-	freedBucket = "freed"  // the same → lease.Freed
+	freedBucket = "freed"  // same key as usedBucket → lease.Freed
 	hostBucket  = "host"   // generationKey → lease.Generation
 )
 
 var generationKey = []byte("standing")
 
-// record is what is stored of a pool that this host is attached to.
+// record is the stored state of a pool that this host is attached to.
 type record struct {
-	Pool        cluster.Pool   `json:"pool"`  // as of Index; the registry may be newer
-	Index       uint64         `json:"index"` // of the newest own command on it
+	Pool        cluster.Pool   `json:"pool"`  // definition as of Index; the cluster state may be newer
+	Index       uint64         `json:"index"` // Raft index of this host's latest command on the pool
 	Auto        bool           `json:"auto,omitempty"`
-	Uses        map[string]int `json:"uses,omitempty"`  // PoolID → Docker networks that requested it
-	UnusedSince time.Time      `json:"parked,omitzero"` // when Uses became empty; zero: long ago
+	Uses        map[string]int `json:"uses,omitempty"`  // number of Docker networks by PoolID
+	UnusedSince time.Time      `json:"parked,omitzero"` // when Uses became empty; zero means long ago
 }
 
 func (r record) networks() int {
@@ -48,7 +48,7 @@ func (r record) networks() int {
 	return n
 }
 
-// withUses returns the record with more or fewer Docker networks under a PoolID.
+// withUses returns a copy of the record with n added to the network count of a PoolID.
 func (r record) withUses(id poolID, n int) record {
 	uses := map[string]int{}
 	maps.Copy(uses, r.Uses)
@@ -59,7 +59,7 @@ func (r record) withUses(id poolID, n int) record {
 	return r
 }
 
-// op is one change of the store: a value put, or with a nil value deleted.
+// op is one change to the store. It puts a value, or deletes the key if value is nil.
 type op struct {
 	bucket string
 	key    []byte
@@ -84,13 +84,13 @@ func addrKey(k cluster.PoolKey, a netip.Addr) []byte {
 
 func blockKey(lease uint64) []byte { return binary.BigEndian.AppendUint64(nil, lease) }
 
-// store writes changes to disk in the order in which they were queued. Changes
-// that queue up during one fsync share the next one.
+// store writes changes to disk in the order in which they were queued. Changes that are queued during one fsync are
+// committed together in the next transaction.
 type store struct {
 	db     *bbolt.DB
 	mu     sync.Mutex
 	queue  []*write
-	leader sync.Mutex // held by the writer that commits for all
+	leader sync.Mutex // held by the goroutine that commits the current batch
 }
 
 type write struct {
@@ -99,7 +99,7 @@ type write struct {
 	err  error
 }
 
-// enqueue adds a write at the end of the queue.
+// enqueue appends a write to the queue.
 func (s *store) enqueue(ops ...op) *write {
 	w := &write{ops: ops}
 	s.mu.Lock()
@@ -108,7 +108,7 @@ func (s *store) enqueue(ops ...op) *write {
 	return w
 }
 
-// wait returns when w is on disk, or failed.
+// wait blocks until w has been committed or has failed.
 func (s *store) wait(w *write) error {
 	s.leader.Lock()
 	defer s.leader.Unlock()
@@ -171,7 +171,7 @@ func putOrDelete[V any](bucket string, key []byte, v *V) op {
 	return put(bucket, key, *v)
 }
 
-// load creates the buckets and reads what is stored.
+// load creates any missing buckets and reads the stored state.
 func (s *store) load() (records map[cluster.PoolKey]record, disk lease.Disk, err error) {
 	records = map[cluster.PoolKey]record{}
 	err = s.db.Update(func(tx *bbolt.Tx) error {
@@ -210,7 +210,7 @@ func (s *store) load() (records map[cluster.PoolKey]record, disk lease.Disk, err
 	return records, disk, err
 }
 
-// read decodes all values of a bucket.
+// read decodes every value in a bucket and passes it to each.
 func read[V any](top *bbolt.Bucket, bucket string, each func(k []byte, v V) error) error {
 	b, err := top.CreateBucketIfNotExists([]byte(bucket))
 	if err != nil {
@@ -230,7 +230,7 @@ func read[V any](top *bbolt.Bucket, bucket string, each func(k []byte, v V) erro
 }
 
 func splitKey(k []byte) (key cluster.PoolKey, a netip.Addr, err error) {
-	// Neither a space nor a prefix in text holds a NUL; an address may.
+	// The text form of a pool key never contains a NUL byte, but the address bytes may.
 	text, addr, _ := bytes.Cut(k, []byte{0})
 	if err := key.UnmarshalText(text); err != nil {
 		return key, a, err
@@ -242,20 +242,22 @@ func splitKey(k []byte) (key cluster.PoolKey, a netip.Addr, err error) {
 	return key, a, nil
 }
 
-// holdings is what this host has of the cluster's pools, in memory as on disk. It waits
-// for the disk, and never for another host.
+// inventory holds this host's pools, blocks and addresses, and keeps the state in memory consistent with the state on
+// disk. Its methods may wait for the disk, but never for another host.
 type holdings struct {
 	cfg     *Config
 	store   *store
 	changed notify.List
-	wakeRun chan struct{} // one slot: wakes IPAM.Run
+	wakeRun chan struct{} // wakes IPAM.Run; has a buffer of one
 
-	mu          sync.Mutex    // never held while a part in Config is called, but Now, or the ledger is asked for more than its copy
-	keeper      *lease.Keeper // blocks and addresses; changed by its steps only
-	stepDone    *sync.Cond    // of mu: a step is done
+	// mu guards the fields below. While it is held, the only calls to the dependencies in Config are
+	// Config.Now and reading the local copy of the cluster state.
+	mu          sync.Mutex
+	keeper      *lease.Keeper // blocks and addresses; modified only through its steps
+	stepDone    *sync.Cond    // signaled when a step completes; uses mu
 	pools       map[cluster.PoolKey]*pool
-	orphans     map[cluster.PoolKey]time.Time // since when the cluster lists this host for a pool that is unknown here
-	lastSuspect string                        // as told to the subscribers
+	orphans     map[cluster.PoolKey]time.Time // when each locally unknown pool of this host was first seen in the cluster state
+	lastSuspect string                        // the UntrustedReason that subscribers were last notified of
 }
 
 func openHoldings(cfg *Config) (*holdings, error) {
@@ -272,8 +274,7 @@ func openHoldings(cfg *Config) (*holdings, error) {
 	for key, rec := range records {
 		h.pool(key).rec = &rec
 	}
-	// That a copy of the registry is stored does not mean that it confirmed the
-	// blocks.
+	// A stored copy of the cluster state does not prove that its generation has confirmed the blocks.
 	r := cfg.Ledger.Registry()
 	if err := h.Rebuilt(r.Cluster, r.Gen); err != nil {
 		return nil, err
@@ -283,7 +284,7 @@ func openHoldings(cfg *Config) (*holdings, error) {
 	return h, nil
 }
 
-// pool returns a pool, a new one if need be. The caller holds h.mu.
+// pool returns the pool with the given key, creating it if necessary. The caller must hold inv.mu.
 func (h *holdings) pool(key cluster.PoolKey) *pool {
 	p, ok := h.pools[key]
 	if !ok {
@@ -295,14 +296,14 @@ func (h *holdings) pool(key cluster.PoolKey) *pool {
 	return p
 }
 
-// get returns a pool, a new one if need be.
+// get is like pool, but acquires inv.mu itself.
 func (h *holdings) get(key cluster.PoolKey) *pool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.pool(key)
 }
 
-// find returns a pool if the host is attached to it.
+// find returns the pool with the given key and reports whether the host is attached to it.
 func (h *holdings) find(key cluster.PoolKey) (*pool, bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -310,26 +311,26 @@ func (h *holdings) find(key cluster.PoolKey) (*pool, bool) {
 	return p, ok && p.rec != nil
 }
 
-// all lists the pools by key.
+// all returns all pools, sorted by key.
 func (h *holdings) all() []*pool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.sorted()
 }
 
-// has reports whether this host knows a pool.
+// has reports whether the inventory contains a pool.
 func (h *holdings) has(key cluster.PoolKey) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.pools[key] != nil
 }
 
-// sorted lists the pools by key. The caller holds h.mu.
+// sorted returns all pools, sorted by key. The caller must hold inv.mu.
 func (h *holdings) sorted() []*pool {
 	return slices.SortedFunc(maps.Values(h.pools), func(a, b *pool) int { return cluster.ComparePools(a.key, b.key) })
 }
 
-// poolOf returns the pool that contains an address. Docker may name it by another
+// poolOf returns the key of the pool that contains an address. Docker may refer to the address by the key of another
 // pool of the same network.
 func (h *holdings) poolOf(key cluster.PoolKey, a netip.Addr) cluster.PoolKey {
 	if key.Prefix.Contains(a) {
@@ -347,8 +348,8 @@ func (h *holdings) poolOf(key cluster.PoolKey, a netip.Addr) cluster.PoolKey {
 
 func (h *holdings) wake() { notify.Send(h.wakeRun) }
 
-// commit stores the writes of a step, and more, and applies the step. The caller
-// holds h.mu.
+// commit stores the writes of a step together with any additional operations, and then applies the step. The caller
+// must hold inv.mu.
 func (h *holdings) commit(s lease.Step, more ...op) error {
 	ops := append(opsOf(s.Writes), more...)
 	if len(ops) == 0 {
@@ -360,8 +361,8 @@ func (h *holdings) commit(s lease.Step, more ...op) error {
 	return err
 }
 
-// storeAndUnlock stores the writes of a step, and applies the step. The caller holds h.mu, which this
-// releases, so that several steps share an fsync.
+// storeAndUnlock stores the writes of a step and then applies the step. The caller must hold inv.mu. The lock is
+// released before the write, so that concurrent steps can share an fsync.
 func (h *holdings) storeAndUnlock(s lease.Step) error {
 	w := h.store.enqueue(opsOf(s.Writes)...)
 	h.mu.Unlock()
@@ -373,7 +374,7 @@ func (h *holdings) storeAndUnlock(s lease.Step) error {
 	return err
 }
 
-// done applies a step. The caller holds h.mu.
+// done applies a step, or discards it if err is not nil. The caller must hold inv.mu.
 func (h *holdings) done(s lease.Step, err error) {
 	h.keeper.Done(s, err)
 	h.stepDone.Broadcast()
@@ -382,8 +383,7 @@ func (h *holdings) done(s lease.Step, err error) {
 	}
 }
 
-// isVisible reports whether a write may change Claims, LeaseOf or Unleased. The
-// caller holds h.mu.
+// isVisible reports whether a write may change the result of Claims, LeaseOf or Unleased. The caller must hold inv.mu.
 func (h *holdings) isVisible(w lease.Write) bool {
 	switch {
 	case w.Lease != 0:
@@ -395,19 +395,19 @@ func (h *holdings) isVisible(w lease.Write) bool {
 	return !ok || b.Draining
 }
 
-// Subscribe returns a one-slot channel that is signalled when Claims, Unleased or
-// Suspect have changed.
+// Subscribe returns a channel with a buffer of one that is signaled when the result of Claims, Unleased or
+// UntrustedReason changes.
 func (h *holdings) Subscribe() <-chan struct{} { return h.changed.Subscribe() }
 
-// Claims lists the blocks that this host publishes as its own, by lease.
+// Claims returns the blocks that this host publishes as its own, sorted by lease ID.
 func (h *holdings) Claims() []cluster.Claim {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.keeper.Claims()
 }
 
-// Keeps reports whether this host claims an address that a claim of another host
-// covers. It answers a host that was granted the block.
+// OverlapsClaim reports whether this host claims any address that another host's claim covers. It provides the reply to
+// a host that was just granted that block.
 func (h *holdings) Keeps(claim cluster.Claim) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()

@@ -15,20 +15,20 @@ import (
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
-const leaseAheadPause = time.Minute // after the pool was full, or others recalled addresses
+const leaseAheadPause = time.Minute // after the pool was found full or another host recalled addresses
 
-// tasks says what to do for a pool in the background.
+// tasks describes the background work that a pool needs.
 type tasks struct {
-	attach       bool           // the cluster does not list this host
-	sendReleases bool           // drained blocks or addresses wait
-	release      bool           // unused for too long
-	forget       bool           // unused, and gone from the cluster
-	cover        []netip.Addr   // in use without a lease
-	lease        []netip.Prefix // ranges that run low
-	want         int            // addresses to lease for each
+	attach       bool           // the cluster state does not list this host as attached
+	sendReleases bool           // drained blocks or addresses have not been released yet
+	release      bool           // the pool's retention period has expired
+	forget       bool           // the pool is unused, and the cluster state no longer lists it for this host
+	cover        []netip.Addr   // addresses that are in use without a lease
+	lease        []netip.Prefix // ranges that are low on free addresses
+	want         int            // number of addresses to lease in each of those ranges
 }
 
-// findTasks decides what the pool needs, and drains surplus blocks.
+// findTasks determines the background work that the pool needs. It also drains surplus blocks.
 func (p *pool) findTasks(r *cluster.Registry, fresh bool) (tasks, error) {
 	h, now := p.held, p.held.cfg.Now()
 	h.mu.Lock()
@@ -52,12 +52,12 @@ func (p *pool) findTasks(r *cluster.Registry, fresh bool) (tasks, error) {
 		ranges := p.ranges()
 		low, free := p.lowRanges(r, ranges, now)
 		if len(low) == 0 || free {
-			p.problem = "" // what could not be leased is not needed any more
+			p.problem = "" // The addresses that could not be leased are no longer needed.
 		}
 		if len(low) > 0 && !p.creating(now) && !now.Before(p.leaseAheadAfter) {
 			c.lease, c.want = low, p.Want()
 		}
-		// While the pool is locked, somebody may be about to use a new block.
+		// While the proposal lock is held, its holder may be about to use a new block.
 		if len(c.lease) == 0 && len(p.turn) == 0 {
 			var scopes []lease.Scope
 			for _, within := range ranges {
@@ -75,8 +75,8 @@ func (p *pool) findTasks(r *cluster.Registry, fresh bool) (tasks, error) {
 	return c, nil
 }
 
-// lowRanges lists the ranges in which too few cool addresses are free, and reports whether an
-// endpoint would get an address of each range at once, cool or not.
+// lowRanges returns the ranges that have too few free addresses past their cooldown. It also reports whether every
+// range has at least one free address, including addresses that are still cooling down.
 func (p *poolState) lowRanges(r *cluster.Registry, ranges []netip.Prefix, now time.Time) (low []netip.Prefix, free bool) {
 	free = true
 	for _, within := range ranges {
@@ -90,8 +90,8 @@ func (p *poolState) lowRanges(r *cluster.Registry, ranges []netip.Prefix, now ti
 	return low, free
 }
 
-// maintain runs the tasks of all pools. It stops at the first error that says
-// that the cluster is out of reach, and returns it.
+// maintain runs the background tasks of all pools. It stops at the first error that indicates that the cluster is
+// unreachable, and returns that error.
 func (i *IPAM) maintain(ctx context.Context) error {
 	r, fresh := i.blocks.registry()
 	for _, p := range i.all() {
@@ -133,7 +133,7 @@ func (i *IPAM) runTasks(ctx context.Context, p *pool, c tasks) error {
 	case p.turn <- struct{}{}:
 		defer func() { <-p.turn }()
 	default:
-		return nil // somebody proposes for it now, and wakes Run then
+		return nil // Another goroutine is proposing for this pool and wakes Run afterward.
 	}
 	if c.forget {
 		return p.forget()
@@ -149,8 +149,8 @@ func (i *IPAM) runTasks(ctx context.Context, p *pool, c tasks) error {
 	return i.leaseAhead(ctx, p, c.lease, c.want)
 }
 
-// leaseAhead leases the next blocks before anybody waits for them (rule H6). The caller
-// has the turn of the pool.
+// leaseAhead leases the next blocks before any caller needs them (rule H6). The caller must hold the pool's proposal
+// lock.
 func (i *IPAM) leaseAhead(ctx context.Context, p *pool, ranges []netip.Prefix, want int) error {
 	for _, within := range ranges {
 		err := i.blocks.lease(ctx, p, within, want)
@@ -165,12 +165,13 @@ func (i *IPAM) leaseAhead(ctx context.Context, p *pool, ranges []netip.Prefix, w
 		}
 	}
 	if len(ranges) > 0 {
-		i.wake() // one block may not be enough
+		i.wake() // One block may not be enough.
 	}
 	return nil
 }
 
-// pauseLeasing ends leasing ahead for a moment. That a pool is full is no problem: nobody waits for it.
+// pauseLeasing suspends leasing ahead for leaseAheadPause. A full pool is not reported as a problem, because no caller
+// is waiting for an address.
 func (p *pool) pauseLeasing(full bool) {
 	p.held.mu.Lock()
 	defer p.held.mu.Unlock()
@@ -180,9 +181,9 @@ func (p *pool) pauseLeasing(full bool) {
 	}
 }
 
-// coverUsed leases addresses that are in use here without a lease: after the disk
-// was set back, or after the cluster took a block. If another host has one, it
-// raises an alarm. The caller has the turn of the pool.
+// leaseUncovered leases addresses that are in use on this host without a lease, which happens after a disk rollback or
+// after the host has lost a block. It raises an alarm for each address that another host holds. The caller must hold
+// the pool's proposal lock.
 func (i *IPAM) coverUsed(ctx context.Context, p *pool, addrs []netip.Addr) error {
 	for _, a := range addrs {
 		err := i.blocks.acquire(ctx, p, cluster.Command{GrantExact: &cluster.GrantExact{Pool: p.key, Addr: a}})
@@ -194,7 +195,7 @@ func (i *IPAM) coverUsed(ctx context.Context, p *pool, addrs []netip.Addr) error
 	return nil
 }
 
-// reportUncovered raises an alarm if no block of this host covers an address in use.
+// reportUncovered raises an alarm if no local block covers an allocated address.
 func (p *pool) reportUncovered(a netip.Addr, err error) {
 	now := p.held.cfg.Now()
 	p.held.mu.Lock()
@@ -210,9 +211,9 @@ func (p *pool) reportUncovered(a netip.Addr, err error) {
 	p.alarm(problem.New(problem.AddressUnleased, problem.Facts{Address: a.String(), Words: problem.Words{"why": why}}), now, a)
 }
 
-// Leave gives back all leases and pools of this host. While a Docker network or
-// an endpoint needs one, it changes nothing, and the error names them. After any
-// other error, Run or another Leave goes on with the rest.
+// Leave releases all leases and pools of this host. If a Docker network or an endpoint still needs one of them, Leave
+// changes nothing and returns an error that lists the users. After any other error, Run or another call of Leave
+// continues with the remaining pools.
 func (i *IPAM) Leave(ctx context.Context) error {
 	pools := i.all()
 	var users []string
@@ -234,8 +235,8 @@ func (i *IPAM) Leave(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-// Drain ends the use of all blocks, and asks nobody: for a host that is about to leave the cluster with all its leases. Pools
-// with an address in use stay as they are.
+// Drain stops using all blocks without contacting the cluster. It is intended for a host that is about to leave the
+// cluster together with all its leases. Pools that have an address in use are left unchanged.
 func (i *IPAM) Drain() error {
 	var errs []error
 	for _, p := range i.all() {
@@ -244,7 +245,7 @@ func (i *IPAM) Drain() error {
 	return errors.Join(errs...)
 }
 
-// neededBy says who needs the pool, or "".
+// neededBy describes what still uses the pool, or returns "" if nothing does.
 func (p *poolState) neededBy() string {
 	switch {
 	case p.rec != nil && p.rec.networks() > 0:
@@ -264,16 +265,15 @@ func (b *blocks) leavePool(ctx context.Context, p *pool) error {
 	if err := b.detach(ctx, p, 0); err != nil {
 		return err
 	}
-	// After a lost answer there may be blocks although the host is not attached.
+	// After a lost response, the host may have blocks even though it is not attached.
 	if err := p.drainAll(); err != nil {
 		return err
 	}
 	return b.releaseDrained(ctx, p)
 }
 
-// releasePool gives an unused pool back to the cluster. Other pools of the same
-// network go with it if no host has that network any more, since the cluster
-// drops the pools of a network only together.
+// releasePool releases an unused pool to the cluster. If no host has the pool's network any longer, it also releases
+// the other pools of that network, because the cluster drops the pools of a network only together.
 func (b *blocks) releasePool(ctx context.Context, p *pool) error {
 	errs := []error{b.releaseOnePool(ctx, p)}
 	for _, n := range b.cfg.Ledger.Registry().Networks {
@@ -292,9 +292,8 @@ func (b *blocks) releasePool(ctx context.Context, p *pool) error {
 }
 
 func (b *blocks) releaseOnePool(ctx context.Context, p *pool) error {
-	// Checked before the pool is locked: a request on a pool in use may hold that
-	// lock, and wait for the very host that recalls. An unused pool that has a
-	// network but no blocks belongs to another IPAM.
+	// Check this before taking the proposal lock. A request on a pool in use may hold that lock while it waits for the
+	// same host that sent this recall. An unused pool that has a network but no blocks belongs to another IPAM driver.
 	networked := b.cfg.Driver.Networked(p.key)
 	if locked(p, func(s *poolState) bool { return s.rec != nil && (!s.unused() || networked && len(s.Blocks) == 0) }) {
 		return p.errInUse()
@@ -307,8 +306,8 @@ func (b *blocks) releaseOnePool(ctx context.Context, p *pool) error {
 	return b.detach(ctx, p, 0)
 }
 
-// detach releases all blocks of a pool that has at most that many uses and no
-// address in use, and detaches the host from it. The caller has the turn of the pool.
+// detach releases all blocks of a pool and detaches the host from the pool. It fails if the pool has more networks than
+// uses, or if any address is in use. The caller must hold the pool's proposal lock.
 func (b *blocks) detach(ctx context.Context, p *pool, uses int) error {
 	if locked(p, func(s *poolState) bool { return s.rec != nil && s.rec.networks() > uses }) {
 		return p.errInUse()
@@ -330,11 +329,11 @@ func (b *blocks) detach(ctx context.Context, p *pool, uses int) error {
 	return p.detached(res.Index, uses)
 }
 
-// freeIdle frees the addresses that are stored as used but have no endpoint.
+// freeIdle releases the addresses that are recorded as allocated but have no endpoint.
 func (b *blocks) freeIdle(p *pool) error {
 	var errs []error
 	for a := range p.usesThat(b.held.started) {
-		if !b.cfg.Driver.Live(p.key, a) { // no network of another driver is on it
+		if !b.cfg.Driver.Live(p.key, a) { // no network of another driver uses the pool
 			errs = append(errs, p.free(a))
 		}
 	}
@@ -345,8 +344,8 @@ func (p *pool) errInUse() error {
 	return fmt.Errorf("release pool %s: %w by a network on this host", p.key, lease.ErrInUse)
 }
 
-// beginDetach drains all blocks, and lets nobody use the pool until endDetach. It reports false
-// if the host is not attached, or with an error if it needs the pool.
+// beginDetach drains all blocks and prevents any use of the pool until endDetach is called. It returns false if the
+// host is not attached, and false with an error if the host still needs the pool.
 func (p *pool) beginDetach(uses int) (bool, error) {
 	p.held.mu.Lock()
 	defer p.held.mu.Unlock()
@@ -371,18 +370,18 @@ func (p *pool) endDetach() {
 	p.detaching = false
 }
 
-// detached takes in that the cluster does not list this host for the pool since an index of the log.
+// recordDetach records that the cluster detached this host from the pool at the given Raft index.
 func (p *pool) detached(index uint64, uses int) error {
 	p.held.mu.Lock()
 	defer p.held.mu.Unlock()
 	p.detachedAt = index
 	if p.rec == nil || p.rec.networks() > uses {
-		return nil // requested again meanwhile: Run attaches it anew
+		return nil // The pool was requested again in the meantime, so Run reattaches it.
 	}
 	return p.deleteRecord()
 }
 
-// forget deletes the record of a pool that is unused, and gone from the cluster.
+// forget deletes the record of an unused pool that the cluster no longer lists for this host.
 func (p *pool) forget() error {
 	p.held.mu.Lock()
 	defer p.held.mu.Unlock()
@@ -392,8 +391,7 @@ func (p *pool) forget() error {
 	return p.deleteRecord()
 }
 
-// deleteRecord deletes the record of a pool that this host was detached from. The
-// caller holds holdings.mu.
+// deleteRecord deletes the record of a pool that this host was detached from. The caller must hold inventory.mu.
 func (p *pool) deleteRecord() error {
 	if err := p.held.commit(p.held.keeper.ForgetFreed(p.key), del(poolBucket, poolKey(p.key))); err != nil {
 		return err
