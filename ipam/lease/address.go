@@ -12,17 +12,17 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// Why an address cannot be handed out.
+// Errors that are returned when an address cannot be allocated.
 var (
 	ErrNone      = errors.New("no free address in this host's blocks")
 	ErrUncovered = errors.New("not in a block leased to this host")
-	ErrBusy      = errors.New("another change is in progress") // ask again after the next Done
+	ErrBusy      = errors.New("another change is in progress") // retry after the next call of Done
 )
 
-// Allocate chooses an address of the active blocks for an endpoint (rule H1): the
-// one that the name had last, else the lowest that nobody had, else the one that
-// was freed first. With exact it may use blocks that are kept for the return of
-// some --ip. The error is *Untrusted or ErrNone.
+// Allocate chooses an address for an endpoint from the active blocks (rule H1). It prefers the address that the same
+// name had last, then the lowest address that was never used, and then the address that was freed longest ago. If exact
+// is set, it may also use blocks that are retained for an earlier --ip. The error is an *UntrustedError or
+// ErrNoFreeAddress.
 func (m *Keeper) Allocate(pool cluster.PoolKey, s Scope, name string, exact bool, now time.Time) (Step, netip.Addr, error) {
 	if err := m.CheckTrusted(); err != nil {
 		return Step{}, netip.Addr{}, err
@@ -35,8 +35,8 @@ func (m *Keeper) Allocate(pool cluster.PoolKey, s Scope, name string, exact bool
 	return m.markUsed(pool, a, name, now), a, nil
 }
 
-// Take hands out a certain address (rule H1). The error is *Untrusted,
-// ErrUncovered, ErrBusy, or ErrInUse.
+// AllocateExact allocates a specific address (rule H1). The error is an *UntrustedError, ErrUncovered, ErrBusy or
+// ErrInUse.
 func (m *Keeper) Take(pool cluster.PoolKey, a netip.Addr, name string, now time.Time) (Step, error) {
 	if err := m.CheckTrusted(); err != nil {
 		return Step{}, err
@@ -54,9 +54,9 @@ func (m *Keeper) Take(pool cluster.PoolKey, a netip.Addr, name string, now time.
 	return m.markUsed(pool, a, name, now), nil
 }
 
-// Renew hands an address that is in use to its next user: Docker asked for it
-// again, or an unclean shutdown left it in use. seq says which use the caller
-// saw. The error is *Untrusted, ErrBusy, or ErrInUse if that use has ended.
+// Reassign transfers an allocated address to a new user. This is needed when Docker requests the address again, or when
+// an unclean shutdown left it allocated. The seq argument identifies the allocation that the caller observed. The error
+// is an *UntrustedError, ErrUncovered, ErrBusy, or ErrInUse if that allocation has ended.
 func (m *Keeper) Renew(pool cluster.PoolKey, a netip.Addr, seq uint64, name string, now time.Time) (Step, error) {
 	if err := m.CheckTrusted(); err != nil {
 		return Step{}, err
@@ -78,8 +78,8 @@ func (m *Keeper) Renew(pool cluster.PoolKey, a netip.Addr, seq uint64, name stri
 	return m.markUsed(pool, a, name, now), nil
 }
 
-// Free ends the use of an address. From Done on it can be handed out again. It
-// returns false if the address is not in use, or another step changes it.
+// Free releases an address, which can be allocated again once the step is done. It returns false if the address is not
+// allocated or if another step is changing it.
 func (m *Keeper) Free(pool cluster.PoolKey, a netip.Addr, now time.Time) (Step, bool) {
 	p := m.Pool(pool)
 	u, ok := p.Used[a]
@@ -94,9 +94,8 @@ func (m *Keeper) Free(pool cluster.PoolKey, a netip.Addr, now time.Time) (Step, 
 	return Step{Writes: []Write{w}}, true
 }
 
-// Adopt marks an address as used that was found in a running container, whether a
-// block covers it or not, and whether the blocks are trusted or not. It returns
-// false if the address is known already.
+// Adopt records an address that was found in a running container as allocated. It does so even if no block covers the
+// address or the blocks are not trusted. It returns false if the address is already recorded.
 func (m *Keeper) Adopt(pool cluster.PoolKey, a netip.Addr, name string, now time.Time) (Step, bool) {
 	p := m.Pool(pool)
 	if _, used := p.Used[a]; used || p.busy[a] {
@@ -105,7 +104,7 @@ func (m *Keeper) Adopt(pool cluster.PoolKey, a netip.Addr, name string, now time
 	return m.markUsed(pool, a, name, now), true
 }
 
-// ForgetFreed forgets who had the free addresses of a pool.
+// ForgetFreed returns a step that deletes the records of who last used the free addresses of a pool.
 func (m *Keeper) ForgetFreed(pool cluster.PoolKey) Step {
 	var s Step
 	p := m.Pool(pool)
@@ -123,8 +122,8 @@ func (m *Keeper) markUsed(pool cluster.PoolKey, a netip.Addr, name string, now t
 	return Step{Writes: []Write{{Pool: pool, Addr: a, Used: &Use{Name: name, Since: now, Seq: m.lastSeq}}}}
 }
 
-// Uncovered lists the addresses in use that no active block covers, sorted: this
-// host has no right to them.
+// Uncovered returns the allocated addresses that no active block covers, in ascending order. This host is not entitled
+// to use them.
 func (p *Pool) Uncovered() []netip.Addr {
 	var out []netip.Addr
 	for _, a := range slices.SortedFunc(maps.Keys(p.Used), netip.Addr.Compare) {
@@ -135,30 +134,30 @@ func (p *Pool) Uncovered() []netip.Addr {
 	return out
 }
 
-// CoolDown is how long a freed address rests, so that no host still forwards it
-// to its old place. When no other address is free, it is handed out earlier.
+// CoolDown is how long a freed address is held back, so that no host still forwards its traffic to the previous
+// location. The address is reused earlier if no other address is free.
 const CoolDown = 60 * time.Second
 
-// Scope says which addresses of a pool an endpoint may get.
+// Scope describes the addresses of a pool that may be assigned to an endpoint.
 type Scope struct {
 	Pool     netip.Prefix
-	Within   netip.Prefix // the --ip-range, or the pool itself
-	Gateway  netip.Addr   // zero: none
+	Within   netip.Prefix // the --ip-range, or the whole pool
+	Gateway  netip.Addr   // zero if there is no gateway
 	Reserved []netip.Addr
-	// Highest chooses from the other end: for hosts themselves, since the addresses that
-	// people give to containers are low.
+	// Highest allocates from the top of the range instead of the bottom. It is used for host addresses, because users
+	// tend to assign low addresses to containers.
 	Highest bool
 }
 
-// Usable reports whether an endpoint may have the address at all. It ignores
-// Within, since --ip may lie outside the --ip-range.
+// Usable reports whether the address may be assigned to an endpoint. It ignores Within, because an --ip may be outside
+// the --ip-range.
 func (s Scope) Usable(a netip.Addr) bool {
 	return s.Pool.Contains(a) && !Edge(s.Pool, a) && a != s.Gateway && !slices.Contains(s.Reserved, a)
 }
 
-// Edge reports whether the address stands for the subnet instead of a host:
-// network and broadcast address of IPv4 (except /31 and /32, RFC 3021), and the
-// subnet-router anycast address of IPv6 (RFC 4291 2.6.1; except /127, RFC 6164).
+// IsSubnetAddress reports whether the address identifies the subnet rather than a host. This applies to the IPv4
+// network and broadcast addresses (except in a /31 or /32, RFC 3021), and to the IPv6 subnet-router anycast address
+// (RFC 4291 section 2.6.1; except in a /127, RFC 6164).
 func Edge(pool netip.Prefix, a netip.Addr) bool {
 	if pool.Addr().BitLen()-pool.Bits() <= 1 {
 		return false
@@ -176,8 +175,8 @@ func Last(p netip.Prefix) netip.Addr {
 	return a
 }
 
-// Common returns the intersection of two prefixes: the longer one, or an invalid
-// prefix when they do not overlap.
+// Intersect returns the intersection of two prefixes. This is the longer prefix if they overlap, and an invalid prefix
+// otherwise.
 func Common(a, b netip.Prefix) netip.Prefix {
 	switch {
 	case !a.Overlaps(b):
@@ -188,8 +187,7 @@ func Common(a, b netip.Prefix) netip.Prefix {
 	return b
 }
 
-// each calls yield for every address that both prefixes contain, upwards, until
-// yield returns false.
+// eachAddr calls yield for every address that is in both prefixes, in ascending order, until yield returns false.
 func each(a, b netip.Prefix, yield func(netip.Addr) bool) {
 	p := Common(a, b)
 	if !p.IsValid() {
@@ -202,7 +200,8 @@ func each(a, b netip.Prefix, yield func(netip.Addr) bool) {
 	}
 }
 
-// choose picks an address for an endpoint of that name, see Keeper.Allocate.
+// choose picks an address for the endpoint with the given name, in the order of preference that Keeper.Allocate
+// describes.
 func choose(s Scope, blocks []Block, taken func(netip.Addr) bool, before map[netip.Addr]Freed, name string) (netip.Addr, bool) {
 	var named, fresh, oldest netip.Addr
 	for _, b := range blocks {
@@ -234,8 +233,7 @@ func choose(s Scope, blocks []Block, taken func(netip.Addr) bool, before map[net
 	return netip.Addr{}, false
 }
 
-// count returns how many addresses of blocks are free, and how many of those
-// have cooled.
+// count returns the number of free addresses in blocks, and how many of them are past their cooldown.
 func count(s Scope, blocks []Block, taken func(netip.Addr) bool, before map[netip.Addr]Freed, now time.Time) (free, cool int) {
 	for _, b := range blocks {
 		each(b.Prefix, s.Within, func(a netip.Addr) bool {
@@ -251,8 +249,7 @@ func count(s Scope, blocks []Block, taken func(netip.Addr) bool, before map[neti
 	return free, cool
 }
 
-// Size returns how many addresses of a prefix endpoints can have, at most the
-// largest int.
+// Size returns the number of addresses in p that endpoints can use, capped at the maximum int.
 func (s Scope) Size(p netip.Prefix) int {
 	p = Common(p, s.Pool)
 	if !p.IsValid() {
@@ -275,8 +272,8 @@ func (s Scope) Size(p netip.Prefix) int {
 	return n
 }
 
-// LowestOutside returns the lowest usable address that lies in none of the
-// foreign blocks and is not taken: the gateway if the user names none.
+// LowestOutside returns the lowest usable address that is not taken and is outside the blocks of other hosts. It is the
+// default gateway of a pool.
 func (s Scope) LowestOutside(foreign []netip.Prefix, taken func(netip.Addr) bool) (netip.Addr, bool) {
 	for a := s.Pool.Masked().Addr(); s.Pool.Contains(a); a = a.Next() {
 		if k := slices.IndexFunc(foreign, func(b netip.Prefix) bool { return b.Contains(a) }); k >= 0 {
@@ -290,10 +287,11 @@ func (s Scope) LowestOutside(foreign []netip.Prefix, taken func(netip.Addr) bool
 	return netip.Addr{}, false
 }
 
-// anycast is how many addresses at the end of an IPv6 subnet are reserved (RFC 2526).
+// reservedAnycast is the number of reserved anycast addresses at the top of an IPv6 subnet (RFC 2526).
 const anycast = 128
 
-// HighestOutside lists up to n usable addresses that no foreign lease covers and that are not taken, from the end of Within.
+// HighestOutside returns up to n usable addresses from the top of Within that are neither taken nor covered by the
+// leases of other hosts.
 func (s Scope) HighestOutside(foreign []cluster.Lease, n int, taken func(netip.Addr) bool) (out []netip.Addr) {
 	covered := map[netip.Addr]bool{}
 	for _, l := range foreign {

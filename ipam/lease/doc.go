@@ -1,15 +1,14 @@
-// Package lease decides what one host does with its address blocks. It is a pure
-// state machine: no I/O, no clock, no locks. Package ipam drives it, and package
-// sim does so over a hostile network and disk.
+// Package lease decides how one host uses its address blocks. It is a pure state machine without I/O, clocks or locks.
+// Package ipam drives it in production, and package sim drives it with an unreliable simulated network and disk.
 //
-// A method that decides something returns a [Step], in this order:
+// A method of [Keeper] that makes a decision returns a [Step]. The caller executes the step in this order:
 //
-//  1. s := m.Drain(...), or any other step;
-//  2. the caller writes s.Writes to disk, all or none, in the order of the steps;
-//  3. m.Done(s, err) applies them to the state, or drops them. Until then other
-//     steps leave alone what this one changes;
-//  4. only then the caller sends s.Send, and answers whoever asked.
+//  1. Obtain the step, for example with s, err := k.Drain(...).
+//  2. Write s.Writes to disk atomically, in the order in which the steps were obtained.
+//  3. Call k.Done(s, err), which applies the writes to the state or discards them.
+//     Until then, other steps do not touch the blocks and addresses that s changes.
+//  4. Only then send s.Send and reply to the original request.
 //
-// A crash may come between any two of these. [Load] then starts from what is on
-// the [Disk]. The rules that the steps keep are in ipam/DESIGN.md.
+// The host may crash between any two of these stages. [Load] then restores the state from the [Disk]. The rules that
+// the steps enforce (H1 to H7) are described in ipam/DESIGN.md.
 package lease

@@ -12,8 +12,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// ClaimConflict says that another host claims a block that the cluster granted to
-// this one.
+// ClaimConflict reports that another host claims a block that the cluster granted to this host.
 type ClaimConflict struct {
 	Host  cluster.HostID
 	Claim cluster.Claim
@@ -23,12 +22,12 @@ func (c *ClaimConflict) Error() string {
 	return fmt.Sprintf("add new block: host %s claims block %s of pool %s under lease %d", c.Host.Short(), c.Claim.Block, c.Claim.Pool, c.Claim.Lease)
 }
 
-// ErrGivenBack is the error of adding a lease that this run gave back, or is just
-// giving back: the answer was made before that. Ask the cluster again.
+// ErrReleased is returned for an attempt to add a lease that this host has released, or is releasing, in the current
+// run. It means that the grant predates the release, so the caller should request a new lease.
 var ErrGivenBack = errors.New("the lease has already been released")
 
-// granted adds a block that was granted (rule H2), or gives it back unused if
-// another host claims it (rule H7).
+// handleGrant adds a granted block (rule H2). If another host claims the block, it releases the block without using it
+// (rule H7).
 func (m *Keeper) granted(pool cluster.PoolKey, l cluster.Lease, exact bool, conflict *ClaimConflict) (Step, error) {
 	b := Block{Lease: l.ID, Pool: l.Pool, Prefix: l.Block, Holes: slices.Clone(l.Without), Exact: exact && l.Block.IsSingleIP()}
 	if l.Pool != pool {
@@ -37,8 +36,8 @@ func (m *Keeper) granted(pool cluster.PoolKey, l cluster.Lease, exact bool, conf
 	return m.addBlock(b, slices.Collect(maps.Values(m.Pool(b.Pool).Blocks)), conflict)
 }
 
-// addBlock is the only way by which a block becomes active. others are the blocks
-// of the pool that this host has.
+// addBlock is the only function that activates a block. The others argument contains the blocks that this host already
+// has in the pool.
 func (m *Keeper) addBlock(b Block, others []Block, conflict *ClaimConflict) (Step, error) {
 	p := m.Pool(b.Pool)
 	if b.Lease == 0 || !inside(b.Pool.Prefix, b.Prefix) {
@@ -68,8 +67,8 @@ func (m *Keeper) addBlock(b Block, others []Block, conflict *ClaimConflict) (Ste
 	return Step{Writes: []Write{m.changeBlock(b)}, Taken: []Block{b}}, nil
 }
 
-// Claims lists the blocks that this host claims against others (rule H7), by
-// number: the active ones, and those that a step is just adding.
+// Claims returns the blocks that this host claims as its own (rule H7), sorted by lease ID. These are the active blocks
+// and the blocks that a pending step is adding.
 func (m *Keeper) Claims() []cluster.Claim {
 	var out []cluster.Claim
 	for _, p := range m.Pools {
@@ -81,9 +80,9 @@ func (m *Keeper) Claims() []cluster.Claim {
 	return out
 }
 
-// claimedBlocks yields the active blocks, and those that a step is just adding:
-// if two hosts add overlapping blocks and ask each other, at least one must
-// object. A block that a step drains counts until that is done.
+// claimedBlocks yields the active blocks and the blocks that a pending step is adding. The latter are included so that,
+// if two hosts add overlapping blocks and query each other, at least one of them objects. A block that a pending step
+// is draining is included until that step is done.
 func (p *Pool) claimedBlocks() func(func(Block) bool) {
 	return func(yield func(Block) bool) {
 		for _, b := range p.Blocks {
@@ -99,8 +98,8 @@ func (p *Pool) claimedBlocks() func(func(Block) bool) {
 	}
 }
 
-// Keeps reports whether this host claims an address that another host's claim
-// covers: the answer to a host that was granted it.
+// OverlapsClaim reports whether this host claims any address that another host's claim covers. It provides the reply to
+// a host that was just granted that block.
 func (m *Keeper) Keeps(claim cluster.Claim) bool {
 	p, ok := m.Pools[claim.Pool]
 	if !ok {
@@ -115,30 +114,30 @@ func (m *Keeper) Keeps(claim cluster.Claim) bool {
 }
 
 const (
-	firstBlock = 8  // addresses in the first block of a pool on a host
-	largeBlock = 64 // the size that doubling ends with
-	minFree    = 4  // free addresses that a host keeps at hand at least
+	firstBlock = 8  // size of a host's first block in a pool
+	largeBlock = 64 // block sizes double up to this limit
+	minFree    = 4  // minimum number of free addresses that a host keeps in reserve
 )
 
-// KeepTime is how long a block that was leased for one --ip is kept for its
-// return.
+// ExactRetention is how long an unused block that was leased for a single --ip is retained, in case the address is
+// requested again.
 const KeepTime = 24 * time.Hour
 
-// BlockSize is how many addresses to ask for next, by the number of blocks that
-// this host has: few at first, since most networks stay small.
+// BlockSize returns the number of addresses to request next, given the number of blocks that the host already holds.
+// The first blocks are small because most networks stay small.
 func BlockSize(held int) int { return min(firstBlock<<min(held, 8), largeBlock) }
 
-// LowWater is the number of free and cool addresses below which a host leases the
-// next block before it needs one (rule H6): a quarter of the recent peak, at
-// least minFree, but at most half its fair share of a small pool.
+// LowWater returns the threshold for leasing ahead (rule H6). A host leases the next block when it has fewer free
+// addresses past their cooldown than this. The threshold is a quarter of the recent peak usage and at least minFree. In
+// a small pool it is capped at share, which is half of the host's fair share.
 func LowWater(peak, share int) int {
 	return max(1, min(max(minFree, (peak+3)/4), share))
 }
 
-// HalfShare is half of what each host could have if all had the same.
+// HalfShare returns half of the addresses that each host would get if the pool were divided evenly.
 func HalfShare(size, holders int) int { return size / (2 * max(1, holders)) }
 
-// Peak is the highest number of used addresses in the last half to one hour.
+// Peak tracks the highest number of allocated addresses in the last 30 to 60 minutes.
 type Peak struct {
 	since     time.Time
 	now, last int
@@ -146,7 +145,7 @@ type Peak struct {
 
 const peakPeriod = 30 * time.Minute
 
-// Step adds the number of used addresses at one time.
+// Observe returns the peak, updated with the number of allocated addresses at the given time.
 func (p Peak) Step(at time.Time, used int) Peak {
 	switch age := at.Sub(p.since); {
 	case age >= 2*peakPeriod || age < 0:
@@ -158,36 +157,36 @@ func (p Peak) Step(at time.Time, used int) Peak {
 	return p
 }
 
-// Value returns the peak.
+// Value returns the highest recent number of allocated addresses.
 func (p Peak) Value() int { return max(p.now, p.last) }
 
-// Active lists the blocks that addresses may be chosen from, by address. Blocks
-// that were leased for one --ip are among them only if exact is set.
+// Active returns the blocks from which addresses may be allocated, sorted by address. Blocks that were leased for a
+// single --ip are included only if exact is set.
 func (p *Pool) Active(exact bool) []Block {
 	return slices.DeleteFunc(p.Sorted(), func(b Block) bool { return !p.Usable(b) || b.Exact && !exact })
 }
 
-// Want is how many addresses to lease next.
+// NextBlockSize returns the number of addresses to lease next.
 func (p *Pool) Want() int { return BlockSize(len(p.Active(false))) }
 
 func (p *Pool) lowWater(s Scope, holders int) int {
 	return LowWater(p.Peak.Value(), HalfShare(s.Size(s.Within), holders))
 }
 
-// Low reports whether too few cool addresses are free in a scope, so that it is
-// time to lease the next block. holders is the number of hosts in the pool.
+// Low reports whether a scope has so few free addresses past their cooldown that the next block should be leased. The
+// holders argument is the number of hosts attached to the pool.
 func (p *Pool) Low(s Scope, holders int, now time.Time) bool {
 	_, cool := p.Count(s, now)
 	return cool < p.lowWater(s, holders)
 }
 
-// Count returns how many addresses of a scope are free, and how many of those
-// have cooled. Blocks that are kept for some --ip do not count.
+// Count returns the number of free addresses in a scope, and how many of them are past their cooldown. Blocks that are
+// retained for an --ip are not counted.
 func (p *Pool) Count(s Scope, now time.Time) (free, cool int) {
 	return count(s, p.Active(false), p.Taken, p.Freed, now)
 }
 
-// CountIn is Count for a single block of any kind.
+// CountIn is like Count, but for a single block of any kind.
 func (p *Pool) CountIn(b Block, s Scope, now time.Time) (free, cool int) {
 	if b.Draining {
 		return 0, 0
@@ -195,9 +194,9 @@ func (p *Pool) CountIn(b Block, s Scope, now time.Time) (free, cool int) {
 	return count(s, []Block{b}, p.Taken, p.Freed, now)
 }
 
-// Surplus lists blocks to give back (rule H3), by number: they are empty and
-// cool, and without them every scope still has twice the free addresses that it
-// needs. Blocks that were leased for one --ip are kept for KeepTime.
+// Surplus returns the lease IDs of the blocks that should be released (rule H3). A block is surplus if it is empty and
+// past its cooldown, and if every scope still has twice the required number of free addresses without it. A block that
+// was leased for a single --ip is surplus after ExactRetention.
 func (p *Pool) Surplus(scopes []Scope, holders int, now time.Time) []uint64 {
 	var out []uint64
 	keep := p.Active(false)
@@ -230,7 +229,7 @@ func (p *Pool) Surplus(scopes []Scope, holders int, now time.Time) []uint64 {
 	return out
 }
 
-// cooled reports whether no address of a block was freed within a time.
+// cooled reports whether no address of a block was freed within the given duration.
 func (p *Pool) cooled(b Block, patience time.Duration, now time.Time) bool {
 	for a := range b.addrs() {
 		if f, had := p.Freed[a]; had && now.Sub(f.At) < patience {
@@ -240,9 +239,9 @@ func (p *Pool) cooled(b Block, patience time.Duration, now time.Time) bool {
 	return true
 }
 
-// LeastNeeded finds the address to give to another host that has none: a free one
-// that nobody had, else the one that was freed first; from blocks that are kept
-// for some --ip only if there is no other.
+// LeastNeeded chooses the address to release for another host that has run out. It prefers a free address that was
+// never used, and then the address that was freed longest ago. It uses blocks that are retained for an --ip only as a
+// last resort.
 func (p *Pool) LeastNeeded(s Scope) (netip.Addr, bool) {
 	for _, exact := range []bool{false, true} {
 		if a, ok := choose(s, p.Active(exact), p.Taken, p.Freed, ""); ok {
@@ -252,19 +251,18 @@ func (p *Pool) LeastNeeded(s Scope) (netip.Addr, bool) {
 	return netip.Addr{}, false
 }
 
-// ErrInUse is the error of giving back what is in use.
+// ErrInUse is returned for an attempt to release or allocate something that is in use.
 var ErrInUse = errors.New("in use")
 
-// releaseOf is the command that gives back a block, or one address of it if that
-// is valid. It names the lease, so that a late copy of it cannot end a newer
-// lease of the same block.
+// releaseOf returns the command that releases a block or, if a is valid, one address of the block. The command contains
+// the lease ID, so that a delayed duplicate cannot end a newer lease on the same block.
 func releaseOf(b Block, a netip.Addr) cluster.Command {
 	return cluster.Command{Release: &cluster.Release{Lease: b.Lease, Addr: a}}
 }
 
-// Drain begins to give blocks back (rule H3): from Done on none of their
-// addresses is handed out. If an address is taken, the error is ErrInUse and no
-// block drains. Unknown and draining blocks are skipped.
+// Drain starts releasing blocks (rule H3). Once the step is done, no address is allocated from them. If any of their
+// addresses is taken, Drain returns ErrInUse and drains none of the blocks. Blocks that are unknown or already draining
+// are skipped.
 func (m *Keeper) Drain(pool cluster.PoolKey, leases ...uint64) (Step, error) {
 	var s Step
 	if err := m.CheckTrusted(); err != nil {
@@ -293,9 +291,9 @@ func (m *Keeper) Drain(pool cluster.PoolKey, leases ...uint64) (Step, error) {
 	return s, nil
 }
 
-// DrainAddress begins to give back one address: from Done on it is a hole of its
-// block, and never handed out from it again. If no address for endpoints would be
-// left, the whole block drains. scope says which addresses are for endpoints.
+// DrainAddress starts releasing one address. Once the step is done, the address is a hole in its block and is never
+// allocated from that block again. If no usable address would remain, the whole block is drained instead. The scope
+// determines which addresses are usable.
 func (m *Keeper) DrainAddress(pool cluster.PoolKey, scope Scope, a netip.Addr) (Step, error) {
 	if err := m.CheckTrusted(); err != nil {
 		return Step{}, err
@@ -304,7 +302,7 @@ func (m *Keeper) DrainAddress(pool cluster.PoolKey, scope Scope, a netip.Addr) (
 	b, ok := p.Covering(a)
 	switch {
 	case !ok || b.Draining:
-		return Step{}, nil // not ours, or on its way
+		return Step{}, nil // not held, or already being released
 	case p.Taken(a):
 		return Step{}, fmt.Errorf("release address %s: %w", a, ErrInUse)
 	case p.isChanging(b.Lease):
@@ -320,9 +318,9 @@ func (m *Keeper) DrainAddress(pool cluster.PoolKey, scope Scope, a netip.Addr) (
 	return Step{Writes: []Write{m.changeBlock(b.with(a)), {Pool: pool, Addr: a}}, Send: []cluster.Command{releaseOf(b, a)}}, nil
 }
 
-// Releases lists what is stored as given back but may not have reached the
-// cluster, to be sent again. What turned out to be in use is left out: it is
-// neither handed out here nor given to others.
+// Releases returns the commands for all stored releases that may not have reached the cluster, so that they can be sent
+// again. Blocks and addresses that turned out to be in use are omitted; they are neither allocated on this host nor
+// released to other hosts.
 func (m *Keeper) Releases(pool cluster.PoolKey) []cluster.Command {
 	p, ok := m.Pools[pool]
 	if !ok {
@@ -345,7 +343,7 @@ func (m *Keeper) Releases(pool cluster.PoolKey) []cluster.Command {
 	return out
 }
 
-// released processes that the cluster took back a block, or one address of it.
+// handleRelease processes the cluster's confirmation that a block, or one address of it, was released.
 func (m *Keeper) released(r cluster.Release, index uint64) Step {
 	b, ok := m.find(r.Lease)
 	switch {
@@ -355,12 +353,12 @@ func (m *Keeper) released(r cluster.Release, index uint64) Step {
 		m.ReleasedHoles[Hole{r.Lease, r.Addr}] = max(1, index)
 		return Step{}
 	case !b.Draining || m.Pool(b.Pool).isChanging(b.Lease):
-		return Step{} // not what this run asked for, or done already
+		return Step{} // not requested in this run, or already handled
 	}
 	return m.forget(b)
 }
 
-// forget drops a block, and who had its free addresses.
+// forget returns a step that deletes a block and the records of who last used its free addresses.
 func (m *Keeper) forget(b Block) Step {
 	p := m.Pool(b.Pool)
 	p.changing[b.Lease] = nil
@@ -376,7 +374,7 @@ func (m *Keeper) forget(b Block) Step {
 	return s
 }
 
-// usedOrBusy reports whether an address is in use, or a step may put it in use.
+// usedOrBusy reports whether an address is allocated, or may become allocated by a pending step.
 func (p *Pool) usedOrBusy(a netip.Addr) bool {
 	_, used := p.Used[a]
 	return used || p.busy[a]

@@ -12,88 +12,85 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// Keeper is the state of one host's address blocks. It is not safe for
-// concurrent use: the caller holds a lock during each call, but need not hold it
-// from a step to its Done. Callers may read the exported fields, and change them
-// only by steps.
+// Keeper is the state machine for one host's address blocks. It is not safe for concurrent use. The caller must hold a
+// lock during each call, but may release the lock between obtaining a step and calling Done. Callers may read the
+// exported fields, but must change them only through steps.
 type Keeper struct {
 	Host cluster.HostID
 
-	// What is on disk, and the volatile state of each pool.
+	// Pools contains the stored and the in-memory state of each pool.
 	Pools      map[cluster.PoolKey]*Pool
 	Generation Generation
 
-	// Whether the disk is trusted in this run, see Boot.
-	Settled   bool   // the others in reach have been asked
-	Doubt     string // why stored blocks must not be used; stays until a registry confirms
-	Refused   bool   // the cluster will not confirm them: Doubt says what to do
-	Confirmed bool   // a fresh registry was reconciled in this run
+	// These fields determine whether the disk is trusted in this run. See ApplyBoot.
+	Settled   bool   // the reachable hosts have been queried about this host's disk
+	Doubt     string // why the stored blocks must not be used; cleared when the cluster confirms them
+	Refused   bool   // the cluster will not confirm the blocks; DistrustReason contains the remedy
+	Confirmed bool   // the blocks were reconciled with a fresh cluster state in this run
 
-	// Outstanding requests by number; Request is the newest number. If an answer
-	// can reach a later run, as in a simulation, set Request after Load, so that
-	// numbers do not repeat.
+	// Outstanding contains the requests that await a response, by request number, and Request is the last number that
+	// was assigned. If a response can reach a later run, as it can in a simulation, set Request after Load so that
+	// numbers are not reused.
 	Outstanding map[uint64]cluster.Command
 	Request     uint64
 
-	// Returned are the leases that were given back or lost in this run. A late
-	// answer or an old copy of the registry does not bring them back.
+	// Released contains the leases that were released or lost in this run. It prevents a late response or an old
+	// cluster state from restoring them.
 	Returned map[uint64]bool
-	// Unconfirmed are the leases from an earlier run that no registry has
-	// confirmed since.
+	// Unconfirmed contains the leases from an earlier run that the cluster has not confirmed since.
 	Unconfirmed map[uint64]bool
-	// ReleasedHoles are the holes that the cluster has taken back, with the index
-	// of that.
+	// ReleasedHoles contains the holes whose release the cluster has applied, with the Raft index at which it was seen.
 	ReleasedHoles map[Hole]uint64
 
-	lastSeq uint64 // of the newest use
+	lastSeq uint64 // Seq of the latest allocation
 }
 
-// Hole is an address of a lease that the host gave back alone.
+// Hole is a single address that the host has released from a block while keeping the rest of the lease.
 type Hole struct {
 	Lease uint64
 	Addr  netip.Addr
 }
 
-// Pool is the state of one pool.
+// Pool is the stored and the in-memory state of one pool.
 type Pool struct {
 	*StoredPool
-	Pinned   map[netip.Addr]bool // not for endpoints: proposed as gateway or reserved address, or in use on the LAN
+	Pinned   map[netip.Addr]bool // not allocatable: proposed as a gateway or reserved address, or in use on the LAN
 	Peak     Peak
-	busy     map[netip.Addr]bool // in a step that is not done
-	changing map[uint64]*Block   // blocks in such a step, as they will be; nil: forgotten
+	busy     map[netip.Addr]bool // addresses that a pending step changes
+	changing map[uint64]*Block   // new values of the blocks that a pending step changes; nil means deleted
 }
 
-// Step is a decision: what to write and to send.
+// Step is a decision of the Keeper. It lists the writes and the commands that the caller must execute.
 type Step struct {
-	Writes []Write           // to disk, before Done
-	Send   []cluster.Command // after Done, each by Ask
-	// Lost are addresses in use, or just being handed out, that this host does not
-	// own any more. Their endpoints are to be cut off.
+	Writes []Write           // to be stored on disk before Done is called
+	Send   []cluster.Command // to be sent after Done, each with a number from BeginRequest
+	// Lost contains the addresses that are allocated, or being allocated, but that this host no longer owns. Their
+	// endpoints must be fenced.
 	Lost []Address
-	// Taken and Dropped are the blocks that are used from now on, and that are not any more.
+	// Added contains the blocks that the step activates, and Dropped the blocks that it takes out of use.
 	Taken   []Block
 	Dropped []Block
 
-	confirms bool // Done makes the disk trusted
+	confirms bool // the disk is trusted once the step is done
 }
 
-// Address is an address of a pool.
+// Address identifies an address within a pool.
 type Address struct {
 	Pool cluster.PoolKey
 	Addr netip.Addr
 }
 
-// Message is a numbered command.
+// Message is a command with its request number.
 type Message struct {
 	Request uint64
 	Command cluster.Command
 }
 
-// New returns the keeper of a host without stored state.
+// New returns the Keeper for a host that has no stored state.
 func New(host cluster.HostID) *Keeper { return Load(host, Disk{}) }
 
-// Load returns the keeper of a host that starts with what is on disk. The
-// keeper owns d from then on. It hands out nothing before Boot has settled.
+// Load returns the Keeper for a host that starts with the stored state d, and takes ownership of d. The Keeper
+// allocates no address until the startup check has completed; see ApplyBoot.
 func Load(host cluster.HostID, d Disk) *Keeper {
 	m := &Keeper{
 		Host:          host,
@@ -120,7 +117,7 @@ func newPool(s *StoredPool) *Pool {
 	return &Pool{StoredPool: s, Pinned: map[netip.Addr]bool{}, busy: map[netip.Addr]bool{}, changing: map[uint64]*Block{}}
 }
 
-// Disk returns a copy of what is on disk, after all steps that are Done.
+// Disk returns a copy of the stored state. It includes all completed steps.
 func (m *Keeper) Disk() Disk {
 	d := m.disk()
 	return d.Clone()
@@ -134,7 +131,7 @@ func (m *Keeper) disk() *Disk {
 	return d
 }
 
-// Pool returns the state of a pool, a new one if need be.
+// Pool returns the state of a pool, creating it if necessary.
 func (m *Keeper) Pool(key cluster.PoolKey) *Pool {
 	p, ok := m.Pools[key]
 	if !ok {
@@ -144,8 +141,8 @@ func (m *Keeper) Pool(key cluster.PoolKey) *Pool {
 	return p
 }
 
-// Done ends a step. If err is nil, its writes are on disk and count now;
-// otherwise they never happened.
+// Done completes a step. If err is nil, the step's writes are on disk, and Done applies them to the state. Otherwise
+// the writes are discarded.
 func (m *Keeper) Done(s Step, err error) {
 	for _, w := range s.Writes {
 		if w.Generation != nil {
@@ -180,25 +177,24 @@ func (m *Keeper) Done(s Step, err error) {
 	}
 }
 
-// Ask gives a number to a command that is sent now. Pass its answer to Answered,
-// or call Abandon if there is none.
+// BeginRequest assigns a request number to a command that is about to be sent. The caller must pass the response to
+// HandleResponse, or call Abandon if there is no response.
 func (m *Keeper) Ask(c cluster.Command) Message {
 	m.Request++
 	m.Outstanding[m.Request] = c
 	return Message{m.Request, c}
 }
 
-// Abandon gives up a request: a late answer does not count. The next registry
-// shows what the command did.
+// Abandon cancels a request, so that a late response is ignored. A later cluster state shows whether the command was
+// applied.
 func (m *Keeper) Abandon(request uint64) { delete(m.Outstanding, request) }
 
-// ErrStale is the error of an answer that nobody waits for.
+// ErrStale is returned for a response that matches no outstanding request.
 var ErrStale = errors.New("process response: no matching request is outstanding")
 
-// Answered processes the answer to a request: a lease that was granted, or a
-// block that the cluster took back. Other answers and refused grants change
-// nothing. If another host claims the granted block (conflict), the block is
-// given back unused, and the error is that conflict.
+// HandleResponse processes the response to a grant or release request. Rejected grants and the responses to other
+// commands change nothing. If conflict is not nil, another host claims the granted block. The block is then released
+// without being used, and conflict is returned as the error.
 func (m *Keeper) Answered(request uint64, res cluster.Result, conflict *ClaimConflict) (Step, error) {
 	c, ok := m.Outstanding[request]
 	if !ok {
@@ -230,14 +226,13 @@ func (m *Keeper) find(lease uint64) (Block, bool) {
 	return Block{}, false
 }
 
-// changeBlock returns the write of a block's new value, and marks the block as
-// changing.
+// changeBlock marks a block as changing and returns the write that stores its new value.
 func (m *Keeper) changeBlock(b Block) Write {
 	m.Pool(b.Pool).changing[b.Lease] = &b
 	return Write{Lease: b.Lease, Block: &b, Pool: b.Pool}
 }
 
-// Sorted lists the blocks of a pool by address, then by number.
+// Sorted returns the blocks of the pool, sorted by address and then by lease ID.
 func (p *Pool) Sorted() []Block {
 	var out []Block
 	for _, b := range p.Blocks {
@@ -249,8 +244,8 @@ func (p *Pool) Sorted() []Block {
 	return out
 }
 
-// Covering returns the block that contains an address. It may be draining: then
-// this host still owns the address, but does not hand it out.
+// Covering returns the block that contains an address. The block may be draining, in which case this host still owns
+// the address but does not allocate it.
 func (p *Pool) Covering(a netip.Addr) (Block, bool) {
 	for _, b := range p.Blocks {
 		if b.Covers(a) {
@@ -260,13 +255,13 @@ func (p *Pool) Covering(a netip.Addr) (Block, bool) {
 	return Block{}, false
 }
 
-// Taken reports whether an address is in use, pinned, or changed by a step.
+// Taken reports whether an address is allocated, pinned, or being changed by a pending step.
 func (p *Pool) Taken(a netip.Addr) bool {
 	_, used := p.Used[a]
 	return used || p.busy[a] || p.Pinned[a]
 }
 
-// Empty reports whether no address of a block is taken.
+// Empty reports whether none of a block's addresses is taken.
 func (p *Pool) Empty(b Block) bool {
 	for a := range b.addrs() {
 		if p.Taken(a) {
@@ -276,17 +271,17 @@ func (p *Pool) Empty(b Block) bool {
 	return true
 }
 
-// Usable reports whether addresses of a block may be handed out: it is active,
-// and no step changes it.
+// Usable reports whether addresses may be allocated from a block. The block must be active, and no pending step may be
+// changing it.
 func (p *Pool) Usable(b Block) bool { return !b.Draining && !p.isChanging(b.Lease) }
 
-// isChanging reports whether a step that is not done changes a block.
+// isChanging reports whether a pending step changes the block of a lease.
 func (p *Pool) isChanging(lease uint64) bool {
 	_, ok := p.changing[lease]
 	return ok
 }
 
-// addrs yields the addresses of a block, upwards, without its holes.
+// addrs yields the addresses of a block in ascending order, skipping its holes.
 func (b Block) addrs() func(func(netip.Addr) bool) {
 	return func(yield func(netip.Addr) bool) {
 		for a := b.Prefix.Masked().Addr(); b.Prefix.Contains(a); a = a.Next() {
@@ -303,31 +298,31 @@ func inside(pool, block netip.Prefix) bool {
 
 func (b Block) String() string { return fmt.Sprintf("block %s of lease %d", b.Prefix, b.Lease) }
 
-// Busy reports whether a step that is not done changes an address.
+// Busy reports whether a pending step changes an address.
 func (p *Pool) Busy(a netip.Addr) bool { return p.busy[a] }
 
-// Block is a lease as this host stores it. It is a value: a change makes a new
-// one, which is stored before it counts. Holes is never changed in place.
+// Block is a lease as this host stores it. Blocks are immutable values. A change creates a new Block, which is stored
+// before it takes effect, and Holes is never modified in place.
 type Block struct {
-	Lease    uint64          `json:"-"` // the key it is stored under
+	Lease    uint64          `json:"-"` // lease ID; stored as the database key
 	Pool     cluster.PoolKey `json:"pool"`
 	Prefix   netip.Prefix    `json:"block"`
-	Draining bool            `json:"draining,omitempty"` // being given back, never used again
-	Exact    bool            `json:"exact,omitempty"`    // leased for one --ip, and kept for its return
-	Holes    []netip.Addr    `json:"holes,omitempty"`    // given back one by one, sorted; never used again
+	Draining bool            `json:"draining,omitempty"` // being released; never used again
+	Exact    bool            `json:"exact,omitempty"`    // leased for a single --ip, and retained in case it is requested again
+	Holes    []netip.Addr    `json:"holes,omitempty"`    // individually released addresses, sorted; never used again
 }
 
-// Covers reports whether an address lies in the block and is no hole.
+// Covers reports whether an address is in the block and is not a hole.
 func (b Block) Covers(a netip.Addr) bool {
 	return b.Prefix.Contains(a) && !slices.Contains(b.Holes, a)
 }
 
-// Claim returns the block as this host publishes it.
+// Claim returns the claim that this host publishes for the block.
 func (b Block) Claim() cluster.Claim {
 	return cluster.Lease{ID: b.Lease, Pool: b.Pool, Block: b.Prefix, Without: b.Holes}.Claim()
 }
 
-// with returns the block with more holes.
+// withHoles returns a copy of the block with additional holes.
 func (b Block) with(holes ...netip.Addr) Block {
 	all := append(slices.Clone(b.Holes), holes...)
 	slices.SortFunc(all, netip.Addr.Compare)
@@ -335,36 +330,36 @@ func (b Block) with(holes ...netip.Addr) Block {
 	return b
 }
 
-// Use is an address in use.
+// Use describes the allocation of an address.
 type Use struct {
-	Name  string    `json:"name,omitempty"` // container, where the engine tells it
+	Name  string    `json:"name,omitempty"` // container name, if Docker provides it
 	Since time.Time `json:"since"`
-	// Seq tells one use of an address from the next. It is not stored: 0 is a use
-	// of an earlier run.
+	// Seq distinguishes successive allocations of the same address. It is not stored, so it is 0 for allocations from
+	// an earlier run.
 	Seq uint64 `json:"-"`
 }
 
-// Freed says when an address was freed, and who had it.
+// Freed records when an address was freed and which container used it.
 type Freed struct {
 	At   time.Time `json:"at"`
-	Name string    `json:"name,omitempty"` // container that had it
+	Name string    `json:"name,omitempty"` // name of the container that used the address
 }
 
-// Write is one change of the disk: of Generation, or of the block with the number
-// Lease, or, when that is 0, of the address Addr of Pool.
+// Write is one change to the stored state. It changes the generation if Generation is set, or else the block with ID
+// Lease if Lease is not 0, or else the address Addr in Pool.
 type Write struct {
-	Generation *Generation // else nil
+	Generation *Generation // nil unless the write changes the generation
 
 	Lease uint64
-	Block *Block // nil: forgotten
+	Block *Block // nil deletes the entry
 
 	Pool  cluster.PoolKey
 	Addr  netip.Addr
-	Used  *Use   // nil: not in use
-	Freed *Freed // nil: forgotten
+	Used  *Use   // nil if the address is not allocated
+	Freed *Freed // nil deletes the entry
 }
 
-// StoredPool is what is on disk of one pool.
+// StoredPool is the stored state of one pool.
 type StoredPool struct {
 	Blocks map[uint64]Block
 	Used   map[netip.Addr]Use
@@ -375,13 +370,13 @@ func newStoredPool() *StoredPool {
 	return &StoredPool{Blocks: map[uint64]Block{}, Used: map[netip.Addr]Use{}, Freed: map[netip.Addr]Freed{}}
 }
 
-// Disk is all that survives a crash. The zero value is an empty disk.
+// Disk is the state that survives a crash. The zero value is an empty disk.
 type Disk struct {
 	Generation Generation
 	Pools      map[cluster.PoolKey]*StoredPool
 }
 
-// Pool returns what is stored of a pool, a new one if need be.
+// Pool returns the stored state of a pool, creating it if necessary.
 func (d *Disk) Pool(key cluster.PoolKey) *StoredPool {
 	s, ok := d.Pools[key]
 	if !ok {
@@ -394,7 +389,7 @@ func (d *Disk) Pool(key cluster.PoolKey) *StoredPool {
 	return s
 }
 
-// Apply executes all writes of a step.
+// Apply applies the writes of a step to the disk.
 func (d *Disk) Apply(writes []Write) {
 	for _, w := range writes {
 		switch {
@@ -420,7 +415,7 @@ func set[V any](m map[netip.Addr]V, a netip.Addr, v *V) {
 	}
 }
 
-// Clone copies the disk.
+// Clone returns an independent copy of the disk.
 func (d *Disk) Clone() Disk {
 	out := Disk{Generation: d.Generation, Pools: make(map[cluster.PoolKey]*StoredPool, len(d.Pools))}
 	for key, s := range d.Pools {

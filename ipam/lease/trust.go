@@ -8,26 +8,26 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// Boot takes over what the ledger says about this host's disk (rule H5). Call it
-// at the start, and again when the ledger knows more, until a registry confirms
-// this run. Doubt stays until then.
+// ApplyBoot applies the result of the startup check of this host's disk (rule H5). Call it at startup and whenever the
+// result changes, until the cluster has confirmed the blocks in this run. Once set, DistrustReason is cleared only by
+// that confirmation.
 func (m *Keeper) Boot(b cluster.Boot) {
 	if m.Confirmed {
 		return
 	}
 	m.Settled = m.Settled || b.Settled
 	if b.Suspect != "" {
-		m.Doubt, m.Refused = b.Suspect, b.Refused // the newest reason is the one that can be acted on
+		m.Doubt, m.Refused = b.Suspect, b.Refused // The latest reason is the actionable one.
 	}
 	if m.Doubt == "" {
 		m.Doubt = m.findRollback(b.Witness)
 	}
 }
 
-// findRollback looks for signs that the disk is older than what another host
-// knows: an active block whose lease is over, or a block that still contains an
-// address that was given back. A lease that is unknown here proves nothing: its
-// answer may have been lost.
+// findRollback looks for evidence that the disk is older than another host's copy of the cluster state, and returns a
+// description of the evidence or "". Evidence is an active block whose lease has ended, or a block that still contains
+// a released address. A lease that is missing locally proves nothing, because the response to its request may have been
+// lost.
 func (m *Keeper) findRollback(w cluster.Witness) string {
 	held := map[uint64]cluster.Lease{}
 	for _, l := range w.Leases {
@@ -55,7 +55,7 @@ func (m *Keeper) findRollback(w cluster.Witness) string {
 	return ""
 }
 
-// Suspect says why the stored blocks are not used, "" when they are trusted.
+// UntrustedReason returns the reason why the stored blocks cannot be used, or "" if they are trusted.
 func (m *Keeper) Suspect() string {
 	switch {
 	case m.Confirmed:
@@ -68,10 +68,10 @@ func (m *Keeper) Suspect() string {
 	return ""
 }
 
-// Untrusted is the error of a step while the stored blocks are not trusted.
+// UntrustedError is returned by steps while the stored blocks are not trusted.
 type Untrusted struct {
 	Reason  string
-	Refused bool // by the cluster; the reason says what to do
+	Refused bool // the cluster rejects this host; Reason contains the remedy
 }
 
 func (e *Untrusted) Error() string {
@@ -82,8 +82,8 @@ func (e *Untrusted) Error() string {
 	return text + "; the blocks are used again as soon as the cluster confirms them, so make sure that this host can reach the other hosts, and see isthmus status"
 }
 
-// CheckTrusted returns *Untrusted while there is doubt about the disk. Every step
-// that hands out or gives back addresses calls it.
+// CheckTrusted returns an *UntrustedError while the disk is not trusted. Every step that allocates addresses or
+// releases them to the cluster calls it.
 func (m *Keeper) CheckTrusted() error {
 	if why := m.Suspect(); why != "" {
 		return &Untrusted{why, m.Refused}
@@ -100,17 +100,16 @@ func (m *Keeper) sortedKeys() []cluster.PoolKey {
 	return keys
 }
 
-// Generation says which registry this host follows. When a registry was lost and
-// rebuilt, its generation rises, and it must confirm the blocks of each host. 0
-// counts as 1: the registry was never rebuilt.
+// Generation records which generation of the cluster state this host follows. The generation increases when the cluster
+// state is lost and rebuilt, and the new generation must then confirm the blocks of every host. Generation 0 is treated
+// as 1, which means that the state was never rebuilt.
 type Generation struct {
 	Cluster   cluster.ID `json:"cluster"`
-	Seen      uint64     `json:"known"` // the newest generation that this host heard of
-	Confirmed uint64     `json:"held"`  // the newest that confirmed the blocks of this host
+	Seen      uint64     `json:"known"` // latest generation that this host has seen
+	Confirmed uint64     `json:"held"`  // latest generation that has confirmed this host's blocks
 }
 
-// of returns the generation in a cluster, a zero one if g belongs to another
-// cluster.
+// forCluster returns g if it belongs to the given cluster, and a zero generation of that cluster otherwise.
 func (g Generation) of(id cluster.ID) Generation {
 	if g.Cluster != id {
 		return Generation{Cluster: id}
@@ -118,11 +117,11 @@ func (g Generation) of(id cluster.ID) Generation {
 	return g
 }
 
-// pending reports whether the newest registry has not confirmed the blocks yet.
+// pending reports whether the latest generation has not yet confirmed the blocks.
 func (g Generation) pending() bool { return max(g.Seen, 1) > max(g.Confirmed, 1) }
 
-// merge combines two generations that were decided at different times. If the
-// clusters differ, the other one counts.
+// merge combines two values that were computed at different times by taking the maximum of each field. If they belong
+// to different clusters, it returns other.
 func (g Generation) merge(other Generation) Generation {
 	if g.Cluster != other.Cluster {
 		return other
@@ -130,12 +129,12 @@ func (g Generation) merge(other Generation) Generation {
 	return Generation{g.Cluster, max(g.Seen, other.Seen), max(g.Confirmed, other.Confirmed)}
 }
 
-// Rebuilt stores that the registry was rebuilt: it may have leased the blocks of
-// this host to others. From Done on the blocks are not trusted, over restarts,
-// until a Reconcile with a registry of that generation. Answers to older requests
-// do not count any more. A host without blocks has nothing to confirm.
+// MarkRebuilt records that the cluster state was rebuilt, which means that this host's blocks may have been leased to
+// other hosts. Once the step is done, the blocks are not trusted, even across restarts, until Reconcile is called with
+// a cluster state of that generation. Responses to earlier requests are ignored. A host without blocks needs no
+// confirmation.
 //
-// This host must not say Hello to the new registry before Done.
+// The host must not send its Hello to the rebuilt cluster until the step is done.
 func (m *Keeper) Rebuilt(id cluster.ID, gen uint64) Step {
 	before := m.Generation.of(id)
 	next := before.merge(Generation{Cluster: id, Seen: gen})
@@ -148,8 +147,8 @@ func (m *Keeper) Rebuilt(id cluster.ID, gen uint64) Step {
 	return Step{Writes: []Write{{Generation: &next}}}
 }
 
-// WhyCutOff says why this host must not use any block until the rebuilt registry has
-// confirmed them; "" if it may. It needs only this host's disk.
+// FenceReason returns the reason why this host must not use any block until the rebuilt cluster state has confirmed it,
+// or "" if no confirmation is pending. The result depends only on the local disk.
 func (m *Keeper) WhyCutOff() string {
 	if !m.Generation.pending() {
 		return ""
@@ -157,7 +156,7 @@ func (m *Keeper) WhyCutOff() string {
 	return fmt.Sprintf("the cluster state was rebuilt (generation %d) and has not yet confirmed this host's address blocks", m.Generation.Seen)
 }
 
-// empty reports whether there is nothing that a registry would have to confirm.
+// empty reports whether the host has nothing that the cluster would need to confirm.
 func (m *Keeper) empty() bool {
 	for _, p := range m.Pools {
 		if len(p.Blocks)+len(p.Used)+len(p.busy)+len(p.changing) > 0 {
@@ -186,15 +185,13 @@ func (m *Keeper) distrustBlocks() {
 	}
 }
 
-// Outdated reports whether a registry is older than the newest generation that
-// this host heard of.
+// Outdated reports whether r belongs to an older generation than the latest one that this host has seen.
 func (m *Keeper) Outdated(r *cluster.Registry) bool {
 	return max(r.Gen, 1) < max(m.Generation.of(r.Cluster).Seen, 1)
 }
 
-// Unknown lists the leases of this host in a registry that it does not know, by
-// number. Reconcile would add them; check them against the claims of other hosts
-// first.
+// UnknownLeases returns this host's leases in r that are missing locally, sorted by lease ID. Reconcile would add them,
+// so the caller should first check them against the claims of other hosts.
 func (m *Keeper) Unknown(r *cluster.Registry) []cluster.Lease {
 	var out []cluster.Lease
 	for l := range r.Leases.OfHost(m.Host) {
@@ -211,17 +208,18 @@ func (m *Keeper) Unknown(r *cluster.Registry) []cluster.Lease {
 	return out
 }
 
-// Reconcile compares the blocks with a fresh registry, one that includes the
-// Hello of this run (rule H4). This settles what a crash, a lost answer or a
-// restored disk left open: unknown leases are added, except those in conflicts,
-// which are given back unused; blocks that the host no longer has are dropped,
-// and their addresses in use are listed in Step.Lost; missing holes are made
-// again. Draining blocks stay so. The registry may be older than what this run
-// knows: a lease that was granted later is not dropped, and one that was given
-// back since is not added again.
+// Reconcile compares the local blocks with a fresh cluster state, meaning one that includes this run's Hello (rule H4).
+// It repairs the differences that a crash, a lost response or a restored disk has caused:
 //
-// From its Done on the disk is trusted. The errors are of leases that cannot be
-// added. A registry of an older generation changes nothing.
+//   - Unknown leases are added. Leases listed in conflicts are instead released without being used.
+//   - Blocks that the host no longer holds are dropped, and their allocated addresses are listed in Step.Lost.
+//   - Missing holes are restored.
+//
+// Draining blocks keep draining. Because r may be older than the local state, a lease that was granted after r is not
+// dropped, and a lease that was released after r is not added again.
+//
+// Once the step is done, the disk is trusted. The returned errors describe the leases that could not be added. A
+// cluster state from an older generation changes nothing.
 func (m *Keeper) Reconcile(r *cluster.Registry, conflicts map[uint64]ClaimConflict) (Step, []error) {
 	var s Step
 	if m.Outdated(r) {
@@ -231,7 +229,7 @@ func (m *Keeper) Reconcile(r *cluster.Registry, conflicts map[uint64]ClaimConfli
 	for _, key := range m.sortedKeys() {
 		for _, b := range m.Pools[key].Sorted() {
 			switch l, held := r.Leases.Held(m.Host, b.Lease); {
-			case m.Pools[key].isChanging(b.Lease): // settled by the next one
+			case m.Pools[key].isChanging(b.Lease): // left to the next reconcile
 			case held:
 				delete(m.Unconfirmed, b.Lease)
 				s.add(m.updateHoles(b, l, r.Index))
@@ -265,7 +263,7 @@ func (m *Keeper) Reconcile(r *cluster.Registry, conflicts map[uint64]ClaimConfli
 	return s, errs
 }
 
-// updateHoles compares the holes of a block with the registry.
+// updateHoles reconciles the holes of a block with its lease in the cluster state.
 func (m *Keeper) updateHoles(b Block, l cluster.Lease, index uint64) Step {
 	var s Step
 	var more []netip.Addr
@@ -285,7 +283,7 @@ func (m *Keeper) updateHoles(b Block, l cluster.Lease, index uint64) Step {
 		case taken:
 			m.ReleasedHoles[h] = max(m.ReleasedHoles[h], index, 1)
 		case m.ReleasedHoles[h] <= index:
-			delete(m.ReleasedHoles, h) // lost again, or not yet said in this run: to be sent
+			delete(m.ReleasedHoles, h) // The release was lost or not yet sent in this run, so send it.
 		}
 	}
 	if len(more) > 0 {
