@@ -16,28 +16,28 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// addressesKept is how many addresses of a host are stored: a host whose address
-// changed may change back.
+// addressesKept is the number of addresses that are stored per host, because a host may return to a previous address.
 const addressesKept = 4
 
-// contact is an entry of the address book.
+// contact is an entry in the address book.
 type contact struct {
 	Name      string           `json:"name,omitempty"`
 	Addresses []netip.AddrPort `json:"addresses,omitempty"` // newest first
-	Seen      time.Time        `json:"seen"`                // when it was last known to be alive
-	// Ongoing is set while the host is alive, when Seen is only the time of its last change. It remains on disk only after a crash.
+	Seen      time.Time        `json:"seen"`                // when the host was last known to be alive
+	// Ongoing is set while the host is alive. In that case, Seen is only the time of its last change. A clean shutdown
+	// clears the flag, so it is found on disk only after a crash.
 	Ongoing bool `json:"ongoing,omitempty"`
-	Left    bool `json:"left,omitempty"` // said good-bye: not dialed
-	MTU     int  `json:"mtu,omitempty"`  // of its underlay link: a network keeps its MTU over a restart
+	Left    bool `json:"left,omitempty"` // the host left the cluster and is not dialed
+	MTU     int  `json:"mtu,omitempty"`  // underlay MTU, stored so that networks keep their MTU across a restart
 
-	alive   bool      // as membership believes
-	since   time.Time // of the present state
-	refused error     // why it may not take part, see state.updateAdmission
+	alive   bool      // according to memberlist
+	since   time.Time // when the host entered its current state
+	refused error     // why the host is not admitted; see state.updateAdmission
 }
 
 func (h *contact) isAt(a netip.AddrPort) bool { return len(h.Addresses) > 0 && h.Addresses[0] == a }
 
-// setAddress makes an address the newest one.
+// setAddress makes a the host's current address.
 func (h *contact) setAddress(a netip.AddrPort) {
 	if h.isAt(a) {
 		return
@@ -46,14 +46,13 @@ func (h *contact) setAddress(a netip.AddrPort) {
 	h.Addresses = list[:min(len(list), addressesKept)]
 }
 
-// addressBook is all hosts ever met, except this one.
+// addressBook contains all other hosts that this host has ever learned of.
 type addressBook struct {
 	hosts map[cluster.HostID]*contact
-	dirty map[cluster.HostID]bool // not yet on disk
+	dirty map[cluster.HostID]bool // entries that have not been written to disk
 }
 
-// edit returns the entry of a host for the caller to change, a new one if need
-// be.
+// edit returns the entry of a host, creating it if necessary, and marks the entry as dirty.
 func (b *addressBook) edit(id cluster.HostID) *contact {
 	h := b.hosts[id]
 	if h == nil {
@@ -64,7 +63,7 @@ func (b *addressBook) edit(id cluster.HostID) *contact {
 	return h
 }
 
-// list returns the hosts for which keep holds, by id.
+// list returns the sorted IDs of the hosts that satisfy keep.
 func (b *addressBook) list(keep func(*contact) bool) []cluster.HostID {
 	var ids []cluster.HostID
 	for _, id := range slices.Sorted(maps.Keys(b.hosts)) {
@@ -75,8 +74,8 @@ func (b *addressBook) list(keep func(*contact) bool) []cluster.HostID {
 	return ids
 }
 
-// targets lists the addresses of a host as memberlist wants them: with the id of
-// the host that must answer there.
+// targets returns the addresses of a host in memberlist's id/address format, where id is the host that is expected at
+// the address.
 func (b *addressBook) targets(id cluster.HostID) (targets []string) {
 	if h := b.hosts[id]; h != nil {
 		for _, a := range h.Addresses {
@@ -88,12 +87,12 @@ func (b *addressBook) targets(id cluster.HostID) (targets []string) {
 
 var (
 	bucketGossip = []byte("gossip")
-	bucketHosts  = []byte("hosts") // within bucketGossip: host id, host as JSON
+	bucketHosts  = []byte("hosts") // nested in bucketGossip: host ID → contact as JSON
 	keyEpoch     = []byte("epoch")
-	keyCluster   = []byte("cluster") // that the hosts belong to
+	keyCluster   = []byte("cluster") // ID of the cluster that the hosts belong to
 )
 
-// loadAddressBook reads what earlier runs stored, and begins the next epoch.
+// loadAddressBook reads the stored address book, and increments and returns the stored epoch.
 func loadAddressBook(db *bbolt.DB) (b *addressBook, epoch uint32, err error) {
 	b = &addressBook{hosts: map[cluster.HostID]*contact{}, dirty: map[cluster.HostID]bool{}}
 	err = db.Update(func(tx *bbolt.Tx) error {
@@ -120,7 +119,7 @@ func loadAddressBook(db *bbolt.DB) (b *addressBook, epoch uint32, err error) {
 			if h.Ongoing { // The time of the crash is unknown, and the host may have run until now.
 				h.Seen, h.Ongoing, b.dirty[cluster.HostID(k)] = time.Now(), false, true
 			}
-			if h.since = h.Seen; h.since.IsZero() { // others told of it
+			if h.since = h.Seen; h.since.IsZero() { // only learned of through other hosts
 				h.since = time.Now()
 			}
 			b.hosts[cluster.HostID(k)] = h
@@ -145,8 +144,7 @@ func storeEpoch(db *bbolt.DB, epoch uint32) error {
 	return nil
 }
 
-// swapCluster stores which cluster the address book belongs to, and returns the
-// previous one.
+// swapCluster stores the ID of the cluster that the address book belongs to, and returns the previous ID.
 func swapCluster(db *bbolt.DB, id cluster.ID) (previous cluster.ID, err error) {
 	err = db.Update(func(tx *bbolt.Tx) error {
 		root := tx.Bucket(bucketGossip)
@@ -164,19 +162,19 @@ func (b *addressBook) remove(id cluster.HostID) {
 	b.dirty[id] = true
 }
 
-// clear drops all hosts.
+// clear removes all hosts.
 func (b *addressBook) clear() {
 	for id := range b.hosts {
 		b.remove(id)
 	}
 }
 
-// takeDirty returns the entries that are not on disk yet, encoded; nil for those
-// that are gone. They count as stored then.
+// takeDirty returns the encoded entries that have not been written to disk, with nil for removed entries, and marks
+// them as clean.
 func (b *addressBook) takeDirty() map[cluster.HostID][]byte {
 	out := make(map[cluster.HostID][]byte, len(b.dirty))
 	for id := range b.dirty {
-		// A struct of strings, times and addresses always marshals.
+		// Marshaling a struct of strings, times and addresses cannot fail.
 		out[id] = nil
 		if h := b.hosts[id]; h != nil {
 			out[id], _ = json.Marshal(h)
@@ -208,10 +206,10 @@ func storeHosts(db *bbolt.DB, hosts map[cluster.HostID][]byte) error {
 	return nil
 }
 
-// runAddressBook stores the address book when it changes. After a failed write
-// the entries stay dirty, so the next write includes them.
+// runAddressBook writes the address book to disk whenever it changes. After a failed write the entries stay dirty, so
+// the next write includes them.
 func (c *Cluster) runAddressBook(ctx context.Context) error {
-	c.storeAddressBook() // what loadAddressBook changed
+	c.storeAddressBook() // Store the changes made by loadAddressBook.
 	for {
 		select {
 		case <-ctx.Done():
@@ -226,7 +224,7 @@ func (c *Cluster) runAddressBook(ctx context.Context) error {
 		case <-c.saveBook:
 		}
 		c.storeAddressBook()
-		sleep(ctx, time.Second) // collects changes for one write
+		sleep(ctx, time.Second) // Batch further changes into one write.
 	}
 }
 

@@ -22,33 +22,34 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
-// Config is what a Cluster needs.
+// Config contains the settings and dependencies of a Cluster.
 type Config struct {
-	ID        cluster.HostID       // the hash of Identity
-	Transport *transport.Transport // its Gossip and Sync streams and its packets belong to this package
+	ID        cluster.HostID       // hash of the public key of Identity
+	Transport *transport.Transport // this package consumes its datagrams and its Gossip and Sync connections
 	Ledger    Ledger
 	Info      cluster.HostInfo
-	Join      []string // host[:port] of members; may name this host as well
-	Port      uint16   // for entries of Join without one
+	Join      []string // host[:port] of members to join; may include this host
+	Port      uint16   // default port for the entries of Join
 	DB        *bbolt.DB
 	Identity  ed25519.PrivateKey
 	Log       logrus.FieldLogger
 }
 
-// Ledger is what the hosts agreed about.
+// Ledger provides access to the replicated cluster state.
 type Ledger interface {
-	// Cluster returns the cluster that this host belongs to, and blocks while there is none. It is called again every few
-	// seconds.
+	// Cluster returns the ID of the cluster that this host belongs to. It blocks while the host has no cluster. It is
+	// polled every few seconds.
 	Cluster(ctx context.Context) (cluster.ID, error)
-	// Registry lists the hosts. This one dials those that it never met.
+	// Registry returns the local copy of the cluster state. Hosts that it lists are dialed even if this host has never
+	// contacted them.
 	Registry() *cluster.Registry
-	// Admit says why a host may not take part, such as that the cluster forgot it. It is called often, with locks held: it must
-	// not block, nor call this package.
+	// Admit returns an error if a host may not participate, for example because it was removed from the cluster. It is
+	// called frequently and with locks held, so it must not block or call into this package.
 	Admit(cluster.HostID) error
 }
 
-// Cluster finds the other hosts, and exchanges records with them. Its methods
-// are safe for concurrent use, and only Run and Leave block.
+// Cluster discovers the other hosts and exchanges records with them. Its methods are safe for concurrent use, and only
+// Run and Leave block.
 type Cluster struct {
 	*state
 	cfg      Config
@@ -57,15 +58,14 @@ type Cluster struct {
 	random   *random
 	throttle *logThrottle
 
-	// Packets and streams outlive one membership, see enter.
+	// These channels outlive a single membership; see enterCluster.
 	packets  chan *memberlist.Packet // to memberlist
 	streams  chan net.Conn           // to memberlist
 	messages chan []byte             // from memberlist
 	queue    memberlist.TransmitLimitedQueue
 }
 
-// Open reads the address book and begins a new epoch of this host's stream.
-// Nothing is sent before Run.
+// Open loads the address book and starts a new epoch of this host's stream. Nothing is sent until Run is called.
 func Open(cfg Config) (*Cluster, error) {
 	return open(cfg, hostNetwork{cfg.Transport}, rand.Uint64())
 }
@@ -93,8 +93,8 @@ func open(cfg Config, n carrier, seed uint64) (*Cluster, error) {
 	return c, nil
 }
 
-// Run takes part in the cluster until ctx ends. The others then take this host
-// for failed after a while and keep its records, unless it called Leave.
+// Run participates in the cluster until the context is done. Unless Leave was called, the other hosts then mark this
+// host as failed after a while and keep its records.
 func (c *Cluster) Run(caller context.Context) error {
 	g, ctx := errgroup.WithContext(caller)
 	g.Go(func() error { return c.acceptPackets(ctx) })
@@ -116,15 +116,15 @@ func (c *Cluster) Run(caller context.Context) error {
 		}
 	})
 	err := g.Wait()
-	// The transport may end with the same context, and a moment earlier.
+	// The transport may use the same context and stop slightly earlier, which is not an error.
 	if caller.Err() != nil {
 		return nil
 	}
 	return fmt.Errorf("run gossip: %w", err)
 }
 
-// enter prepares for a cluster. It drops what this host heard in another one,
-// in this run or an earlier one.
+// enterCluster prepares to participate in a cluster. If this host previously belonged to a different cluster, in this
+// run or an earlier one, it discards everything learned there.
 func (c *Cluster) enter(id cluster.ID) error {
 	previous, err := swapCluster(c.cfg.DB, id)
 	if err != nil || previous == id || previous == "" {
@@ -140,8 +140,9 @@ func (c *Cluster) enter(id cluster.ID) error {
 	return nil
 }
 
-// Stop tells the others that this host is about to end Run, and that its records stay true. It waits for no answer: a host
-// that does not hear of it, directly or from another one, takes the end for a failure.
+// Stop notifies the other hosts that this host is about to stop and that its records remain valid. It does not wait for
+// an acknowledgment. A host that misses the notification, both directly and through gossip, treats the stop as a
+// failure.
 func (c *Cluster) Stop() {
 	c.mu.Lock()
 	m := c.member
@@ -154,9 +155,9 @@ func (c *Cluster) Stop() {
 	}
 }
 
-// Leave tells the others that this host leaves: they drop its records and do
-// not dial it any more. It returns when one of them knows. To take part again,
-// the program must start anew.
+// Leave notifies the other hosts that this host is leaving the cluster. They then drop its records and stop dialing it.
+// Leave returns once one other host has received the notification. The program must restart before it can participate
+// again.
 func (c *Cluster) Leave(ctx context.Context) error {
 	c.mu.Lock()
 	c.leaving = true
@@ -170,7 +171,7 @@ func (c *Cluster) Leave(ctx context.Context) error {
 	}
 	c.mu.Unlock()
 	if m == nil || len(peers) == 0 {
-		return nil // nobody to tell
+		return nil // no host to notify
 	}
 	var errs []error
 	for _, id := range peers {
@@ -179,7 +180,7 @@ func (c *Cluster) Leave(ctx context.Context) error {
 		}
 		err := c.exchange(m.ctx, id, addrs[id])
 		if err == nil {
-			// The other hosts learn it from that one.
+			// That peer relays the update to the remaining hosts.
 			if err := m.list.Leave(time.Second); err != nil {
 				c.log.WithError(err).Debug("cannot leave memberlist")
 			}
@@ -190,19 +191,18 @@ func (c *Cluster) Leave(ctx context.Context) error {
 	return fmt.Errorf("leave cluster: notify another host: %w", errors.Join(append(errs, ctx.Err())...))
 }
 
-// Version says how new the records of a host are here, this one included: a higher
-// number is newer, and 0 means none.
+// Version returns the version of the local copy of a host's records. The host may be this host. A higher number is
+// newer, and 0 means that there are no records.
 func (s *state) Version(host cluster.HostID) uint64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if stream := s.table.streams[host]; stream != nil {
-		return uint64(stream.epoch)<<40 | stream.seq // neither a million restarts nor a change each microsecond for a week
+		return uint64(stream.epoch)<<40 | stream.seq // fits a million restarts, and a change every microsecond for a week
 	}
 	return 0
 }
 
-// random is a source of random numbers that tests can seed, safe for concurrent
-// use.
+// random is a source of random numbers that tests can seed. It is safe for concurrent use.
 type random struct {
 	mu   sync.Mutex
 	rand *rand.Rand
@@ -216,7 +216,7 @@ func (r *random) shuffle(n int, swap func(i, j int)) {
 	r.rand.Shuffle(n, swap)
 }
 
-// pick returns one element of a list; false when it is empty.
+// pick returns a random element of list, or false if the list is empty.
 func pick[T any](r *random, list []T) (T, bool) {
 	if len(list) == 0 {
 		var none T
@@ -227,15 +227,14 @@ func pick[T any](r *random, list []T) (T, bool) {
 	return list[r.rand.IntN(len(list))], true
 }
 
-// jitter returns a duration within a quarter of t, so that hosts that started
-// together do not act together.
+// jitter returns a random duration within 25% of t, so that hosts that started together do not act in lockstep.
 func (r *random) jitter(t time.Duration) time.Duration {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return t*3/4 + time.Duration(r.rand.Int64N(int64(t)/2))
 }
 
-// sleep waits; false when ctx ended first.
+// sleep waits for t. It returns false if ctx is done first.
 func sleep(ctx context.Context, t time.Duration) bool {
 	timer := time.NewTimer(t)
 	defer timer.Stop()
@@ -248,18 +247,18 @@ func sleep(ctx context.Context, t time.Duration) bool {
 }
 
 const (
-	logEvery   = time.Minute // between two messages of a class
+	logEvery   = time.Minute // minimum time between two messages of the same class
 	logClasses = 256
 )
 
-// logThrottle writes memberlist's log to ours. memberlist repeats itself while a
-// peer does not answer. So messages that differ only in words with digits, such
-// as addresses, count as one class and are logged once a minute.
+// logThrottle forwards memberlist's log output to the plugin's logger. memberlist repeats its messages while a peer is
+// not responding. Messages that differ only in words that contain digits, such as addresses, therefore form one class,
+// and each class is logged at most once a minute.
 type logThrottle struct {
 	log logrus.FieldLogger
 
 	mu   sync.Mutex
-	last map[string]time.Time // by class
+	last map[string]time.Time // when each class was last logged
 }
 
 var _ io.Writer = (*logThrottle)(nil)
@@ -275,8 +274,7 @@ func (t *logThrottle) Write(p []byte) (int, error) {
 		level, text, _ = strings.Cut(rest, "]")
 	}
 	text = strings.TrimPrefix(strings.TrimSpace(text), "memberlist: ")
-	// memberlist has prefixes instead of levels, and calls a peer that does not
-	// answer an error.
+	// memberlist encodes the log level as a prefix, and logs an unresponsive peer as an error.
 	switch level {
 	case "WARN", "ERR", "ERROR":
 		if t.allow(text) {
@@ -288,7 +286,7 @@ func (t *logThrottle) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// allow reports whether a message of this class may be logged now.
+// allow reports whether a message of the same class as text may be logged now.
 func (t *logThrottle) allow(text string) bool {
 	class := classOf(text)
 	now := time.Now()
@@ -304,7 +302,7 @@ func (t *logThrottle) allow(text string) bool {
 	return true
 }
 
-// classOf keeps the words of a message that have no digit in them.
+// classOf returns the class of a message, which consists of its words that contain no digits.
 func classOf(text string) string {
 	var words []string
 	for w := range strings.FieldsSeq(text) {

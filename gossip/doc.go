@@ -1,31 +1,30 @@
-// Package gossip says which hosts are in the cluster, where they are, and what
-// each of them publishes about itself: its [cluster.HostInfo] and its records.
+// Package gossip tracks which hosts are in the cluster, at which addresses they can be reached, and what each host
+// publishes about itself: its [cluster.HostInfo] and its records.
 //
-// Membership is memberlist's. Records are replicated beside it: each host owns
-// one stream of entries that only it writes, with a version (epoch, seq) and a
-// signature over the whole content. A newer version replaces an older one, so
-// there are no conflicts and no tombstones, and any host may pass any stream on.
-// Hosts compare digests of their streams every second, more rarely without news, and fetch what they
-// lack (anti-entropy). Broadcasts only make that faster.
+// Membership and failure detection are provided by hashicorp/memberlist. Records are replicated by a separate protocol.
+// Each host owns one stream, which is a set of key-value entries that only that host writes. A stream has a version
+// (epoch, seq) and a signature over its entire content. A newer version replaces an older one, so there are no
+// conflicts and no tombstones, and any host can relay any stream. Hosts compare digests of their streams every second
+// (less often when nothing changes) and fetch what they are missing. This anti-entropy mechanism is sufficient for
+// convergence; broadcasts only speed it up.
 //
-// memberlist does not heal a partition by itself. So this package keeps an
-// address book on disk and dials hosts that do not answer, for ever. The records
-// of a host that failed stay, since its containers may well run.
+// memberlist does not recover from a partition on its own. This package therefore keeps an address book on disk and
+// redials unresponsive hosts indefinitely. The records of a failed host are retained, because its containers may still
+// be running.
 //
-// Cluster (cluster.go) runs the loops: join.go and sync.go. They share
-// the state in state.go, which builds on the pure table.go. members.go decides who is alive,
-// failed, gone or refused; memberlist.go fits the library to the transport.
+// Cluster (cluster.go) runs the loops in join.go and sync.go. The loops share the state in state.go, which is built on
+// the pure data structure in table.go. The file members.go determines whether a host is alive, has failed, has left or
+// is not admitted, and memberlist.go adapts memberlist to the transport.
 //
 // # Traps
 //
-//   - memberlist calls its delegates with its own lock held. Call no method of
-//     memberlist while state.mu is held.
-//   - memberlist never sends a broadcast that is larger than its packet, and
-//     never drops it from its queue either: see membership.maxUpdate.
-//   - memberlist loses and reorders messages. Merging must not depend on either.
-//   - A host that was declared dead is alive here only after it has refuted that
-//     with a higher incarnation, at the latest with the next join.
-//   - A stream is at most 4 MiB on the wire, about 50,000 records.
-//   - Hosts of all releases refuse a message with an entry of more than 4 KiB. What is
-//     longer needs several, such as the names of a proxy (wire.go).
+//   - memberlist calls its delegates while holding its own lock. Never call a memberlist method while holding state.mu.
+//   - memberlist never sends a broadcast that is larger than its packet size, but also never removes such a broadcast
+//     from its queue. See membership.maxUpdate.
+//   - memberlist can lose and reorder messages. Merging must tolerate both.
+//   - A host that was declared dead counts as alive again only after it has refuted the declaration with a higher
+//     incarnation number. This happens at the next join at the latest.
+//   - An encoded stream is limited to 4 MiB, which is about 50,000 records.
+//   - All releases reject a message that contains an entry larger than 4 KiB. Longer values, such as the DNS names of a
+//     proxy, must be split across several entries (wire.go).
 package gossip

@@ -8,10 +8,9 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// Messages of an exchange, in order. The caller sends syn; the other end
-// answers same, or its digest. Then the caller sends wants, updates and done,
-// and the other end sends updates and done. One end writes only while the other
-// one reads, so a full buffer cannot block both.
+// The messages of an exchange, in protocol order. The initiator sends msgSyn, and the responder replies with msgSame or
+// msgDigest. After a digest, the initiator sends msgWants, msgUpdates and msgDone, and then the responder sends
+// msgUpdates and msgDone. Each side writes only while the other side reads, so full buffers cannot cause a deadlock.
 const (
 	msgSyn     byte = 1 + iota // flags, root
 	msgSame                    // flags
@@ -22,20 +21,20 @@ const (
 )
 
 const (
-	flagComplete = 1 << iota // the sender has settled and published
+	flagComplete = 1 << iota // the sender has converged and has published its records
 	flagMore                 // the sender has more to send than the budget allows
 )
 
 const (
-	// exchangeBudget bounds what each end sends in one exchange, except for the
-	// last update. The next exchange goes on from there.
+	// exchangeBudget limits the bytes that each side sends in one exchange. The last update may exceed it. The next
+	// exchange sends the remainder.
 	exchangeBudget = 2 << 20
-	// frameBudget is where one message of updates ends and the next begins.
+	// frameBudget is the size at which updates are split into a new message.
 	frameBudget = 64 << 10
 )
 
-// replica is a table as an exchange uses it: each call is atomic. Tests run
-// exchanges between bare tables.
+// replica is the view of a table that an exchange uses. Each call is atomic. The interface lets tests run exchanges
+// between plain tables.
 type replica interface {
 	root() [32]byte
 	digest() []summary
@@ -44,19 +43,19 @@ type replica interface {
 	merge(u update) (bool, error)
 }
 
-// outcome is what one end knows after an exchange.
+// outcome is the result of an exchange for one side.
 type outcome struct {
 	peerComplete bool
-	more         bool  // either end has more to send
-	changed      int   // streams that changed here
-	invalid      error // an update that could not be sent or merged
+	more         bool  // either side has more to send
+	changed      int   // number of local streams that changed
+	invalid      error // error for an update that could not be sent or merged
 }
 
-// session is one end of an exchange.
+// session is one side of an exchange.
 type session struct {
 	io.ReadWriter
 	replica
-	complete bool // this end has settled and published
+	complete bool // this side has converged and has published its records
 	budget   int
 	random   *random
 	outcome
@@ -69,7 +68,7 @@ func (s *session) flags() byte {
 	return 0
 }
 
-// call runs the caller's end.
+// initiate runs the initiator's side of an exchange.
 func (s *session) call() error {
 	root := s.root()
 	if err := writeFrame(s, msgSyn, append([]byte{s.flags()}, root[:]...)); err != nil {
@@ -99,7 +98,7 @@ func (s *session) call() error {
 	return err
 }
 
-// answer runs the other end.
+// respond runs the responder's side of an exchange.
 func (s *session) answer() error {
 	kind, body, err := readFrame(s)
 	if err != nil {
@@ -124,8 +123,8 @@ func (s *session) answer() error {
 	return s.send(wants)
 }
 
-// send sends the streams that the peer wants, in random order, so that many
-// peers of one host get different streams first and can pass them on.
+// send sends the streams that the peer needs. The order is random, so that the peers of one host receive different
+// streams first and can relay them to each other.
 func (s *session) send(wants []summary) error {
 	s.random.shuffle(len(wants), func(i, j int) { wants[i], wants[j] = wants[j], wants[i] })
 	var frame []byte
@@ -161,7 +160,7 @@ func (s *session) send(wants []summary) error {
 	return writeFrame(s, msgDone, []byte{flags})
 }
 
-// receive merges updates until the sender is done, and returns what it wants.
+// receive merges updates until the peer sends msgDone, and returns the streams that the peer requested.
 func (s *session) receive() (wants []summary, err error) {
 	for {
 		kind, body, err := readFrame(s)
@@ -198,7 +197,7 @@ func (s *session) mergeUpdate(u update) {
 	case changed:
 		s.changed++
 	case errors.Is(err, errGap), errors.Is(err, errDiverged) && !u.full:
-		s.more = true // the table changed meanwhile, or needs a snapshot: the next exchange brings it
+		s.more = true // The table changed concurrently or needs a snapshot, so another exchange is needed.
 	case err != nil:
 		s.invalid = fmt.Errorf("merge stream of host %s: %w", cluster.HostIDOf(u.key).Short(), err)
 	}

@@ -16,20 +16,19 @@ import (
 )
 
 const (
-	// A host dials one host that does not answer, and one entry of JOIN that is
-	// no member, first after firstRedial, then every redialEvery.
+	// Each redial tries one unresponsive host and one JOIN entry that is not a member. The delay starts at firstRedial
+	// and doubles up to redialInterval.
 	redialEvery = 5 * time.Second
 	firstRedial = 500 * time.Millisecond
-	// The first round dials parallelDials hosts at a time, and ends when
-	// enoughAnswers of them answered.
+	// The initial join dials parallelDials hosts at a time, and stops when enoughJoins of them have responded.
 	parallelDials = 3
 	enoughAnswers = 3
-	// resolveTimeout bounds a look-up of the names in JOIN.
+	// resolveTimeout limits the DNS lookup of the names in JOIN.
 	resolveTimeout = 3 * time.Second
 )
 
-// keepJoined joins the other hosts, and dials for ever those that do not answer.
-// At first it tries again soon: hosts that start together are not ready together.
+// joinLoop joins the other hosts and redials unresponsive hosts indefinitely. The first retries come quickly, because
+// hosts that start together do not become ready at the same moment.
 func (c *Cluster) keepJoined(m *membership) error {
 	c.joinAll(m)
 	wait := firstRedial
@@ -45,7 +44,7 @@ func (c *Cluster) keepJoined(m *membership) error {
 	return m.ctx.Err()
 }
 
-// joinAll dials the entries of JOIN and of the address book.
+// joinAll dials the entries of JOIN and the hosts in the address book.
 func (c *Cluster) joinAll(m *membership) {
 	c.noteRegistered()
 	targets, err := c.joinTargets(m.ctx)
@@ -80,9 +79,8 @@ func (c *Cluster) joinAll(m *membership) {
 	c.joinDone(m, errors.Join(err, cmp.Or(errs...)), true)
 }
 
-// redial tries one absent host and one entry of JOIN. It dials all addresses at
-// once: any of them may be the right one by now, and both a dial that nobody
-// answers and the look-up of a name take long.
+// redial tries one offline host and one JOIN entry. It dials all addresses concurrently, because any of them may be the
+// current one, and because both unanswered dials and DNS lookups are slow.
 func (c *Cluster) redial(m *membership) {
 	c.noteRegistered()
 	c.mu.Lock()
@@ -107,9 +105,9 @@ func (c *Cluster) redial(m *membership) {
 	c.joinDone(m, errors.Join(unresolved, cmp.Or(errs...)), len(entries) == 0)
 }
 
-// noteRegistered puts hosts of the registry into the address book. A host may be
-// in the cluster although JOIN leads it to nobody: one that was installed anew is
-// found by its old address, and only the registry tells it of the others then.
+// addRegisteredHosts adds the hosts in the cluster state to the address book. A host can be a member even though its
+// JOIN setting leads to no other host. For example, the cluster finds a reinstalled host at its old address, and that
+// host then learns of the other hosts only from the cluster state.
 func (c *Cluster) noteRegistered() {
 	registered := c.cfg.Ledger.Registry().Hosts
 	c.mu.Lock()
@@ -127,7 +125,7 @@ func (c *Cluster) noteRegistered() {
 	}
 	for id, h := range c.book.hosts {
 		if _, ok := registered[id]; !ok && h.Seen.IsZero() && c.table.streams[id] == nil {
-			c.book.remove(id) // it left, and nobody ever heard of it but by the registry
+			c.book.remove(id) // The host left and was known only from the cluster state.
 			changed = true
 		}
 	}
@@ -137,9 +135,9 @@ func (c *Cluster) noteRegistered() {
 	}
 }
 
-// joinDone stores the result of a round of dials: the names that were not found,
-// and why one of the hosts could not be joined, which says enough. complete says
-// that there was nothing else to dial: if this host is alone then, it has settled.
+// joinDone records the result of a round of dials. The error covers the names that could not be resolved and the
+// failure of one host, which is enough for diagnosis. If complete is set, there was nothing else to dial; a host that
+// knows no other hosts has then converged.
 func (c *Cluster) joinDone(m *membership, err error, complete bool) {
 	if m.ctx.Err() != nil {
 		return
@@ -160,8 +158,8 @@ func (c *Cluster) joinDone(m *membership, err error, complete bool) {
 	}
 }
 
-// joinTargets are the addresses in JOIN that belong neither to this host nor to
-// a member that is alive. The error lists names that cannot be looked up.
+// joinTargets returns the addresses in JOIN that belong neither to this host nor to a live member. The error lists the
+// names that could not be resolved.
 func (c *Cluster) joinTargets(ctx context.Context) ([]string, error) {
 	ctx, cancel := context.WithTimeout(ctx, resolveTimeout)
 	defer cancel()
@@ -176,7 +174,7 @@ func (c *Cluster) joinTargets(ctx context.Context) ([]string, error) {
 	}
 	var out []string
 	for _, a := range all {
-		// A member may answer at more addresses than the one that it advertises.
+		// A member may be reachable at addresses other than the one that it advertises.
 		id := c.dialer.lastResult(a).peer
 		h := c.book.hosts[id]
 		if !present[a] && id != c.self && (h == nil || !h.alive && h.refused == nil) {
@@ -186,9 +184,9 @@ func (c *Cluster) joinTargets(ctx context.Context) ([]string, error) {
 	return out, err
 }
 
-// join exchanges membership with the host at [id/]address; this host itself is no
-// error. After that the other one need not be alive here yet: if it was declared
-// dead, it must learn that first, and refute it.
+// join exchanges membership state with the host at target, which has the form [id/]address. Reaching this host itself
+// is not an error. The peer does not necessarily count as alive afterward; if it was declared dead, it must first learn
+// of the declaration and refute it.
 func (c *Cluster) join(m *membership, target string) error {
 	_, s, named := strings.Cut(target, "/")
 	if !named {
@@ -204,7 +202,7 @@ func (c *Cluster) join(m *membership, target string) error {
 		return nil
 	}
 	if last.err != nil {
-		return last.err // memberlist's error is longer and says less
+		return last.err // memberlist's error is longer and less informative
 	}
 	return err
 }

@@ -21,38 +21,38 @@ import (
 )
 
 const (
-	// streamTimeout bounds memberlist's dials and each of its reads. It is short,
-	// so that a dial that began in a partition does not delay the next one.
+	// streamTimeout limits each dial and read of memberlist. It is short so that a dial that started during a partition
+	// does not delay the next one.
 	streamTimeout = 4 * time.Second
-	// Memberlist looks that often for something to pass on, also while there is nothing. More hosts at a time than by default (3)
-	// make up for longer pauses (200 ms).
+	// memberlist wakes up every gossipInterval to send broadcasts, even if there are none. The interval is longer than
+	// the default (200 ms), which is offset by a larger fanout than the default (3).
 	gossipEvery = 500 * time.Millisecond
 	gossipNodes = 8
-	// reclaimTime is how long a failed host's name stays bound to its old
-	// address, against flapping between two hosts with one identity.
+	// reclaimTime is how long the name of a failed host stays bound to its old address. It prevents flapping between
+	// two hosts that have the same identity.
 	reclaimTime = 5 * time.Second
-	// expireEvery is how long a former key of the cluster may be heard beyond its time.
+	// keyExpiryInterval is how often expired cluster keys are removed, and therefore how long such a key may still be
+	// accepted.
 	expireEvery = 5 * time.Second
-	// datagramSize is memberlist's packet size where the underlay's MTU allows it.
+	// datagramSize is memberlist's packet size if the underlay MTU allows it.
 	datagramSize = 1400
-	// headerSize leaves room for IPv6, UDP, and a tunnel on the path.
+	// headerSize is the space reserved for the IPv6 and UDP headers and for a tunnel on the path.
 	headerSize = 60
-	// packetOverhead is what memberlist adds to a message but for the label:
-	// compound headers, checksum, version, nonce and tag.
+	// packetOverhead is the number of bytes that memberlist adds to a message, excluding the label: compound headers,
+	// checksum, version, nonce and tag.
 	packetOverhead = 2 + 2 + 2 + 1 + 5 + 1 + 12 + 16
-	// maxUpdateSize bounds a broadcast update where the datagram does not.
+	// maxUpdateSize limits the size of a broadcast update. A small datagram size lowers the limit further.
 	maxUpdateSize = 1000
 )
 
-// membership is a memberlist that runs in one cluster.
+// membership is a memberlist instance that runs in one cluster.
 type membership struct {
-	ctx       context.Context // ends with it; memberlist has no contexts
+	ctx       context.Context // canceled when the membership ends; memberlist does not take contexts
 	list      *memberlist.Memberlist
-	maxUpdate int // largest update in a broadcast, in bytes
+	maxUpdate int // size limit of a broadcast update, in bytes
 }
 
-// runMembership runs memberlist in a cluster until ctx ends, or until this host
-// belongs to another cluster (nil).
+// runMembership runs memberlist in a cluster until ctx is done. It returns nil if this host moves to another cluster.
 func (c *Cluster) runMembership(ctx context.Context, id cluster.ID) error {
 	g, ctx := errgroup.WithContext(ctx)
 	conf := memberlist.DefaultLANConfig()
@@ -65,7 +65,7 @@ func (c *Cluster) runMembership(ctx context.Context, id cluster.ID) error {
 		}
 		conf.Keyring = ring
 	}
-	conf.EnableCompression = false // saves bytes, no packets, at two to three times the CPU
+	conf.EnableCompression = false // Compression saves bytes but not packets, and uses two to three times the CPU.
 	conf.Transport = memberTransport{ctx, c.net, c.dialer, c.packets, c.streams}
 	conf.BindPort = int(c.addr.Port())
 	conf.AdvertisePort = conf.BindPort
@@ -110,7 +110,7 @@ func (s *state) setMember(m *membership) {
 	s.member = m
 }
 
-// errMoved ends a membership.
+// errMoved ends a membership when this host has moved to another cluster.
 var errMoved = errors.New("this host now belongs to another cluster")
 
 func (c *Cluster) watchCluster(ctx context.Context, current cluster.ID) error {
@@ -127,14 +127,16 @@ func (c *Cluster) watchCluster(ctx context.Context, current cluster.ID) error {
 	return ctx.Err()
 }
 
-// expireKeys takes the cluster's former keys from memberlist when they count no more. New keys come with a new Cluster.
+// expireKeys removes previous cluster keys from memberlist when they expire. It never adds new keys, because a key
+// rotation creates a new Cluster.
 func (c *Cluster) expireKeys(ctx context.Context, ring *memberlist.Keyring) error {
 	for ring != nil && len(ring.GetKeys()) > 1 && sleep(ctx, expireEvery) {
 		held, valid := ring.GetKeys(), c.net.GossipKeys()
 		if len(valid) >= len(held) {
 			continue
 		}
-		// From the end: for any other key, Keyring.RemoveKey shifts the list under those who decrypt with it.
+		// Remove keys from the end. For any other position, Keyring.RemoveKey shifts the slice while other goroutines
+		// use it to decrypt.
 		var err error
 		for _, key := range slices.Backward(held[1:]) {
 			err = errors.Join(err, ring.RemoveKey(key))
@@ -149,13 +151,13 @@ func (c *Cluster) expireKeys(ctx context.Context, ring *memberlist.Keyring) erro
 	return nil
 }
 
-// delegate is what memberlist calls, mostly with its own lock held and from its
-// packet loop. So its methods do not block, and do not call memberlist.
+// delegate implements memberlist's callbacks. memberlist calls most of them from its packet loop and with its own lock
+// held, so they must not block or call back into memberlist.
 type delegate struct {
 	*state
-	*memberlist.TransmitLimitedQueue // has what to broadcast
+	*memberlist.TransmitLimitedQueue // provides the pending broadcasts
 
-	ctx      context.Context // of the membership
+	ctx      context.Context // context of the membership
 	messages chan<- []byte
 	throttle *logThrottle
 }
@@ -167,8 +169,8 @@ var (
 	_ memberlist.ConflictDelegate = (*delegate)(nil)
 )
 
-// The metadata of a node is metaVersion and the host's name. It is kept short,
-// since every message that says that a host is alive contains it.
+// The metadata of a memberlist node consists of metaVersion and the host name. It is kept short because every alive
+// message contains it.
 const (
 	metaVersion = 1
 	metaName    = 64
@@ -186,13 +188,13 @@ func nameIn(meta []byte) string {
 	return string(meta[1:])
 }
 
-// LocalState goes with memberlist's own state exchange.
+// LocalState returns the root message, which memberlist includes in its own state exchange.
 func (d *delegate) LocalState(bool) []byte { return d.rootMessage() }
 
 func (d *delegate) MergeRemoteState(b []byte, _ bool) { d.NotifyMsg(b) }
 
-// NotifyAlive refuses hosts that may not take part, and names that are no host
-// ids. memberlist calls it for hosts that it learns of in a merge as well.
+// NotifyAlive rejects hosts that are not admitted and node names that are not host IDs. memberlist also calls it for
+// hosts that it learns of in a state merge.
 func (d *delegate) NotifyAlive(n *memberlist.Node) error {
 	if id, err := hex.DecodeString(n.Name); err != nil || len(id) != 16 {
 		return errors.New("node name is not a host ID")
@@ -200,8 +202,8 @@ func (d *delegate) NotifyAlive(n *memberlist.Node) error {
 	return d.checkAdmission(cluster.HostID(n.Name))
 }
 
-// NotifyConflict is called when a second address claims to be a host that is
-// alive. Either the host just moved, which passes, or its state was copied.
+// NotifyConflict is called when a second address claims the identity of a live host. Either the host has just changed
+// its address, and the conflict is transient, or its state was cloned.
 func (d *delegate) NotifyConflict(existing, other *memberlist.Node) {
 	if !d.throttle.allow("conflict " + existing.Name) {
 		return
@@ -216,31 +218,31 @@ func nodeAddress(n *memberlist.Node) netip.AddrPort {
 	return netip.AddrPortFrom(a.Unmap(), n.Port)
 }
 
-// carrier is what gossip needs of the transport. Tests replace it by one with
-// partitions, loss and delay.
+// network is the part of the transport that gossip uses. Tests substitute an implementation with partitions, packet
+// loss and delay.
 type carrier interface {
-	// Addr is where peers reach this host.
+	// Addr returns the address at which peers reach this host.
 	Addr() netip.AddrPort
-	// Dial opens a stream; it gives up when ctx ends.
+	// Dial opens a connection. It fails when ctx is done.
 	Dial(ctx context.Context, to netip.AddrPort, p transport.Protocol) (peerConn, error)
-	// Listener accepts streams of one protocol, each of them a peerConn.
+	// Listener returns the listener for one protocol. Every accepted connection is a peerConn.
 	Listener(p transport.Protocol) net.Listener
-	// Packets are what others sent; the receiver owns the bytes.
+	// Packets returns the channel of incoming datagrams. The receiver owns their bytes.
 	Packets() <-chan transport.Packet
-	// WritePacket sends a datagram, which may be lost. It does not block and does
-	// not keep b.
+	// WritePacket sends a datagram, which may be lost. It does not block and does not retain b.
 	WritePacket(b []byte, to netip.AddrPort) (time.Time, error)
-	// GossipKeys encrypt datagrams: the first one what is sent, each of them what arrives. Without one nothing is encrypted.
+	// GossipKeys returns the keys that encrypt datagrams. The first key is used for sending, and all keys are accepted
+	// for receiving. If there are no keys, datagrams are not encrypted.
 	GossipKeys() [][]byte
 }
 
-// peerConn is a stream whose other end is authenticated.
+// peerConn is a connection to an authenticated peer.
 type peerConn interface {
 	net.Conn
 	Peer() cluster.HostID
 }
 
-// hostNetwork makes a transport.Transport a network.
+// hostNetwork adapts a transport.Transport to the network interface.
 type hostNetwork struct{ *transport.Transport }
 
 func (n hostNetwork) Dial(ctx context.Context, to netip.AddrPort, p transport.Protocol) (peerConn, error) {
@@ -251,7 +253,7 @@ func (n hostNetwork) Dial(ctx context.Context, to netip.AddrPort, p transport.Pr
 	return conn, nil
 }
 
-// dialer opens streams, and remembers who answers at which address.
+// dialer opens connections and records which host responded at each address.
 type dialer struct {
 	self  cluster.HostID
 	net   carrier
@@ -263,7 +265,7 @@ type dialer struct {
 
 // dialResult is the outcome of the last dial of an address.
 type dialResult struct {
-	peer cluster.HostID // who answered, also if another host was expected
+	peer cluster.HostID // the host that responded, even if another host was expected
 	err  error
 }
 
@@ -271,7 +273,7 @@ func newDialer(self cluster.HostID, n carrier, admit func(cluster.HostID) error)
 	return &dialer{self: self, net: n, admit: admit, results: map[netip.AddrPort]dialResult{}}
 }
 
-// dial opens a stream to the host want, or to any other host if that is empty.
+// dial connects to the host want or, if want is empty, to any host other than this one.
 func (d *dialer) dial(ctx context.Context, to netip.AddrPort, p transport.Protocol, want cluster.HostID) (peerConn, error) {
 	conn, err := d.net.Dial(ctx, to, p)
 	r := dialResult{err: err}
@@ -310,7 +312,7 @@ func (d *dialer) lastResult(a netip.AddrPort) dialResult {
 	return d.results[a]
 }
 
-// memberTransport connects memberlist with the network, during one membership.
+// memberTransport adapts the network to memberlist for the duration of one membership.
 type memberTransport struct {
 	ctx     context.Context
 	net     carrier
@@ -332,8 +334,8 @@ func (t memberTransport) WriteToAddress(p []byte, to memberlist.Address) (time.T
 		return time.Time{}, fmt.Errorf("send datagram: %w", err)
 	}
 	at, err := t.net.WritePacket(p, a)
-	// memberlist (failedRemote) doubts a host that it cannot send to only if it gets
-	// this type itself. With any other error the host stays alive for ever.
+	// memberlist (failedRemote) suspects a host that it cannot send to only if the error is an unwrapped *net.OpError.
+	// With any other error, the host stays alive forever.
 	if op := (*net.OpError)(nil); errors.As(err, &op) {
 		return at, op
 	}
@@ -344,7 +346,7 @@ func (t memberTransport) WriteTo(p []byte, to string) (time.Time, error) {
 	return t.WriteToAddress(p, memberlist.Address{Addr: to})
 }
 
-// DialAddressTimeout fails if another host than the expected one answers.
+// DialAddressTimeout connects to a host. It fails if a different host responds at the address.
 func (t memberTransport) DialAddressTimeout(to memberlist.Address, timeout time.Duration) (net.Conn, error) {
 	a, err := parseAddress(to.Addr)
 	if err != nil {
@@ -363,13 +365,13 @@ func (t memberTransport) PacketCh() <-chan *memberlist.Packet { return t.packets
 func (t memberTransport) StreamCh() <-chan net.Conn           { return t.streams }
 func (t memberTransport) Shutdown() error                     { return nil }
 
-// parseAddress reads what memberlist calls an address.
+// parseAddress parses an address in memberlist's ip:port format.
 func parseAddress(s string) (netip.AddrPort, error) {
 	a, err := netip.ParseAddrPort(s)
 	return netip.AddrPortFrom(a.Addr().Unmap(), a.Port()), err
 }
 
-// acceptPackets passes datagrams to memberlist.
+// acceptPackets forwards incoming datagrams to memberlist.
 func (c *Cluster) acceptPackets(ctx context.Context) error {
 	for {
 		var p transport.Packet
@@ -386,7 +388,7 @@ func (c *Cluster) acceptPackets(ctx context.Context) error {
 	}
 }
 
-// acceptStreams passes streams to memberlist.
+// acceptStreams forwards incoming connections to memberlist.
 func (c *Cluster) acceptStreams(ctx context.Context) error {
 	l := c.net.Listener(transport.Gossip)
 	defer context.AfterFunc(ctx, func() { _ = l.Close() })()

@@ -14,7 +14,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
-// state is what others are told of a member. It has failed if memberlist gets no answer, and it did not leave the cluster.
+// state returns the member state that is reported to other packages. A host has failed if it does not respond to
+// memberlist and has not left the cluster.
 func (h *contact) state() cluster.MemberState {
 	switch {
 	case h.alive:
@@ -26,13 +27,13 @@ func (h *contact) state() cluster.MemberState {
 	}
 }
 
-// expected reports whether the host should be there.
+// expected reports whether the host should be online, meaning that it is admitted and has not left.
 func (h *contact) expected() bool { return !h.Left && h.refused == nil }
 
-// active reports whether the host is alive and may take part.
+// active reports whether the host is alive and admitted.
 func (h *contact) active() bool { return h.alive && h.refused == nil }
 
-// Members returns all known hosts, this one included, by name and id.
+// Members returns all known hosts, including this host, sorted by name and then by ID.
 func (s *state) Members() []cluster.Member {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -56,20 +57,21 @@ func (s *state) Members() []cluster.Member {
 	return out
 }
 
-// NotifyJoin, NotifyUpdate and NotifyLeave are memberlist's verdicts. It says "leave" also of a host that does not answer.
-// It probes with the defaults for a LAN: one host a second, and who misses a probe has 4 s to object, more in a large cluster.
+// NotifyJoin, NotifyUpdate and NotifyLeave receive the results of memberlist's failure detection. NotifyLeave is also
+// called for a host that stops responding. memberlist uses its LAN defaults: it probes one host per second, and a host
+// that misses a probe has 4 s (longer in a large cluster) to refute the suspicion.
 func (d *delegate) NotifyJoin(n *memberlist.Node)   { d.updateMember(n, true) }
 func (d *delegate) NotifyUpdate(n *memberlist.Node) { d.updateMember(n, true) }
 func (d *delegate) NotifyLeave(n *memberlist.Node)  { d.updateMember(n, false) }
 
 func (d *delegate) updateMember(n *memberlist.Node, alive bool) {
 	if n.Name == string(d.self) || d.ctx.Err() != nil {
-		return // memberlist's timers outlive the membership
+		return // memberlist's timers can fire after the membership has ended
 	}
 	d.setAlive(cluster.HostID(n.Name), nodeAddress(n), nameIn(n.Meta), alive)
 }
 
-// setAlive stores whether memberlist believes a host to be alive.
+// setAlive records whether memberlist considers a host alive.
 func (s *state) setAlive(id cluster.HostID, addr netip.AddrPort, name string, alive bool) {
 	now := time.Now()
 	s.mu.Lock()
@@ -78,7 +80,7 @@ func (s *state) setAlive(id cluster.HostID, addr netip.AddrPort, name string, al
 	h.Seen, h.Ongoing = now, alive
 	if alive {
 		h.setAddress(addr)
-		h.Left = h.Left && h.alive // a host that comes back has not left
+		h.Left = h.Left && h.alive // A host that comes back online has rejoined.
 		if name != "" {
 			h.Name = name
 		}
@@ -100,18 +102,18 @@ func (s *state) setAlive(id cluster.HostID, addr netip.AddrPort, name string, al
 	s.changed.Notify()
 }
 
-// alivePeers are the other hosts that are alive; call with mu held.
+// alivePeers returns the other hosts that are alive. The caller must hold s.mu.
 func (s *state) alivePeers() []cluster.HostID { return s.book.list((*contact).active) }
 
-// countAlive updates the number of hosts, by which memberlist decides how often
-// it repeats a broadcast; call with mu held.
+// countAlive updates the number of live hosts, from which memberlist derives how often to retransmit a broadcast. The
+// caller must hold s.mu.
 func (s *state) countAlive() { s.alive.Store(int32(1 + len(s.alivePeers()))) }
 
-// rejectionAge is how long Trouble tells of a refused host's last attempt.
+// rejectionAge is how long Diagnostics reports an excluded host after its last connection attempt.
 const rejectionAge = time.Minute
 
-// Review asks Ledger.Admit about all hosts again, and drops the streams of those
-// that it refuses now. It runs every second; call it to have that at once.
+// RecheckAdmission calls Ledger.Admit for all hosts and drops the streams of the hosts that are no longer admitted. It
+// runs every second; call it directly to apply a change immediately.
 func (s *state) Review() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -123,16 +125,16 @@ func (s *state) Review() {
 	}
 }
 
-// checkAdmission is updateAdmission for callers that do not hold mu.
+// checkAdmission is like updateAdmission, but acquires s.mu itself.
 func (s *state) checkAdmission(id cluster.HostID) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.updateAdmission(id)
 }
 
-// updateAdmission says why a host may not take part; call with mu held. It drops
-// the stream of a refused host. memberlist still counts it as a member, so that a
-// host that is admitted again is there at once.
+// updateAdmission returns the reason why a host is not admitted, or nil, and drops the stream of such a host.
+// memberlist still treats the host as a member, so the host is available immediately if it is admitted again. The
+// caller must hold s.mu.
 func (s *state) updateAdmission(id cluster.HostID) error {
 	var reason error
 	if id != s.self {
@@ -163,7 +165,7 @@ func (s *state) updateAdmission(id cluster.HostID) error {
 	return reason
 }
 
-// reject reports whether a host that opened a stream is refused.
+// reject reports whether a connection from a host must be rejected, and records the attempt if so.
 func (s *state) reject(id cluster.HostID) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -174,21 +176,21 @@ func (s *state) reject(id cluster.HostID) bool {
 	return reason != nil
 }
 
-// rejections lists the refused hosts that lately opened a stream; call with mu held.
+// rejections returns the excluded hosts that recently opened a connection. The caller must hold s.mu.
 func (s *state) rejections() []cluster.HostID {
 	maps.DeleteFunc(s.rejected, func(id cluster.HostID, at time.Time) bool { return time.Since(at) > rejectionAge || s.replaced(id) })
 	return slices.Sorted(maps.Keys(s.rejected))
 }
 
-// replaced reports whether another host is alive at the address of this one, as
-// after a reset; call with mu held.
+// replaced reports whether a different host is alive at the address of the given host, as is the case after a reset.
+// The caller must hold s.mu.
 func (s *state) replaced(id cluster.HostID) bool {
 	h := s.book.hosts[id]
 	return h != nil && len(h.Addresses) > 0 &&
 		len(s.book.list(func(other *contact) bool { return other != h && other.active() && other.isAt(h.Addresses[0]) })) > 0
 }
 
-// nameOf names a host for people; call with mu held.
+// nameOf returns the display name of a host. The caller must hold s.mu.
 func (s *state) nameOf(id cluster.HostID) string {
 	if h := s.book.hosts[id]; h != nil && h.Name != "" {
 		return h.Name + " (" + id.Short() + ")"

@@ -15,28 +15,28 @@ import (
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
-// state is what this host knows of the cluster and publishes there. It sends
-// nothing: it signals the loops of Cluster.
+// state holds what this host knows about the cluster and what it publishes. It does not use the network itself; it
+// signals the loops of Cluster to do so.
 type state struct {
 	self    cluster.HostID
-	addr    netip.AddrPort // where others reach this host
+	addr    netip.AddrPort // address at which other hosts reach this host
 	ledger  Ledger
 	log     logrus.FieldLogger
 	started time.Time
-	alive   atomic.Int32 // hosts, with this one
+	alive   atomic.Int32 // number of live hosts, including this host
 
-	// One-slot signals.
-	published chan struct{} // the own stream changed: for sendUpdates
+	// Notification channels, each with a buffer of one.
+	published chan struct{} // the local stream changed; read by sendUpdates
 	syncSoon  chan struct{} // an exchange is due
 	saveBook  chan struct{} // the address book changed
 
-	changed notify.List // Members, Streams or Settled changed
+	changed notify.List // notified when Members, Streams or Converged changes
 
-	mu    sync.Mutex // no method of memberlist is called with it held
+	mu    sync.Mutex // must not be held while calling memberlist
 	table *table
 	book  *addressBook
 
-	// The own stream.
+	// The inputs of this host's own stream.
 	info         cluster.HostInfo
 	records      []cluster.Record
 	hasPublished bool // Publish was called
@@ -45,25 +45,25 @@ type state struct {
 	lastRenewal  time.Time
 
 	settling
-	outdated  map[cluster.HostID]sighting  // streams of which a newer version exists
-	syncWith  map[cluster.HostID]bool      // partners of the next exchanges
-	rejected  map[cluster.HostID]time.Time // when a refused host last opened a stream
-	joinError error                        // of the last round of dials, while this host is alone
-	member    *membership                  // the present one; nil while there is none
+	outdated  map[cluster.HostID]sighting  // streams that are known to have a newer version
+	syncWith  map[cluster.HostID]bool      // preferred peers for the next exchange
+	rejected  map[cluster.HostID]time.Time // when each excluded host last opened a connection
+	joinError error                        // error of the last round of dials, while no other host is alive
+	member    *membership                  // the running memberlist, or nil
 }
 
-// settleAfter is when a host counts as settled although no other host has (all
-// restarted at once) and some do not answer.
+// convergeTimeout is how long after its first exchange a host assumes that gossip has converged. It applies when no
+// peer has converged, because all hosts restarted at once, and some hosts are not responding.
 const settleAfter = 30 * time.Second
 
-// settling is how far this host came in learning what the others know.
+// convergence tracks this host's progress in catching up with the other hosts.
 type settling struct {
 	settled       bool
-	firstExchange time.Time // that was not cut short
-	peerSettled   bool      // one exchange was with a host that had settled
+	firstExchange time.Time // time of the first exchange that ran to completion
+	peerSettled   bool      // an exchange was with a host that had converged
 }
 
-// sighting is a version of a stream that exists, but is not here yet.
+// missingVersion is a version of a stream that is known to exist but has not been received yet.
 type sighting struct {
 	version
 	at time.Time
@@ -86,10 +86,9 @@ func newState(cfg Config, addr netip.AddrPort, t *table, book *addressBook) *sta
 	return s
 }
 
-// Publish replaces the records that this host publishes beside its HostInfo.
-// Other hosts learn the difference at once. Before the first call they keep what
-// this host published before it restarted. So call it as soon as the records are
-// known, with nil if there are none.
+// Publish replaces the records that this host publishes in addition to its HostInfo. The changes are sent to the other
+// hosts immediately. Until the first call, they keep the records that this host published before it restarted. Call
+// Publish as soon as the records are known, with nil if there are none.
 func (s *state) Publish(records []cluster.Record) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -118,7 +117,7 @@ func (s *state) currentInfo() cluster.HostInfo {
 	return s.info
 }
 
-// updateOwnStream makes a new version of the own stream; call with mu held.
+// updateOwnStream publishes a new version of this host's stream. The caller must hold s.mu.
 func (s *state) updateOwnStream() {
 	info := s.info
 	info.Stopped = s.stopping
@@ -132,8 +131,8 @@ func (s *state) updateOwnStream() {
 	}
 }
 
-// Streams returns what the other hosts publish, by owner, also that of hosts
-// that failed. The streams are never changed again.
+// Streams returns the streams of all other hosts, including failed hosts, sorted by owner. The returned streams are
+// immutable.
 func (s *state) Streams() []cluster.Stream {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -147,7 +146,7 @@ func (s *state) Streams() []cluster.Stream {
 	return out
 }
 
-// Own returns what this host publishes.
+// LocalStream returns the stream that this host publishes.
 func (s *state) Own() cluster.Stream {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -158,33 +157,33 @@ func (s *state) Own() cluster.Stream {
 	return out
 }
 
-// Settled reports whether Streams is complete, so that what it lacks is gone:
-// this host has compared its streams with the others', or there are no others.
-// While hosts are known and none answers, it is false.
+// Converged reports whether the result of Streams is complete, so that a missing record can be assumed not to exist.
+// This is the case once this host has synchronized with the other hosts, or if there are no other hosts. It is false
+// while other hosts are known but none of them responds.
 func (s *state) Settled() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.settled
 }
 
-// Trouble is what keeps hosts out of gossip.
+// Diagnostics describes what prevents hosts from participating in gossip.
 type Trouble struct {
-	Alone   error            // why no dial succeeds, while this host is alone although others are known or named in Join
-	Refused []cluster.HostID // by Ledger.Admit, and they lately tried to take part
+	Alone   error            // why dialing fails, while other hosts are known or listed in Join but none is alive
+	Refused []cluster.HostID // hosts that Ledger.Admit rejects and that recently tried to connect
 }
 
-// Trouble is zero while all is well.
+// Diagnostics returns the current problems, or the zero value if there are none.
 func (s *state) Trouble() Trouble {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return Trouble{Alone: s.joinError, Refused: s.rejections()}
 }
 
-// Subscribe returns a channel that receives a value after Members, Streams or
-// Settled changed. Changes that are not received yet count as one.
+// Subscribe returns a channel that receives a value when the result of Members, Streams or Converged changes.
+// Notifications that have not been received yet are coalesced.
 func (s *state) Subscribe() <-chan struct{} { return s.changed.Subscribe() }
 
-// forgetOthers drops all other hosts and their streams; call with mu held.
+// forgetOthers removes all other hosts and their streams. The caller must hold s.mu.
 func (s *state) forgetOthers() {
 	s.book.clear()
 	for owner := range s.table.streams {
@@ -199,16 +198,16 @@ func (s *state) forgetOthers() {
 	s.changed.Notify()
 }
 
-// requestSync asks for an exchange with a host soon; call with mu held.
+// requestSync schedules an exchange with a host. The caller must hold s.mu.
 func (s *state) requestSync(peer cluster.HostID) {
 	s.syncWith[peer] = true
 	notify.Send(s.syncSoon)
 }
 
-// settle decides whether this host knows enough to believe that what it does not
-// know does not exist; call with mu held. It does after an exchange with a host
-// that had settled, or when it has a stream of every known host. When the whole
-// cluster restarts at once neither may ever be true, so then time decides.
+// checkConverged marks gossip as converged once this host can assume that any record it lacks does not exist. This is
+// the case after an exchange with a host that had converged, or when this host has a stream from every known host.
+// Neither may ever happen if the whole cluster restarts at once, so convergeTimeout is the fallback. The caller must
+// hold s.mu.
 func (s *state) settle() {
 	if s.settled || s.firstExchange.IsZero() {
 		return
@@ -220,7 +219,7 @@ func (s *state) settle() {
 	}
 }
 
-// The state is the replica of an exchange: its table, behind the lock.
+// state implements replica by wrapping its table with the lock.
 var _ replica = (*state)(nil)
 
 func (s *state) root() [32]byte {
@@ -265,14 +264,14 @@ func (s *state) merge(u update) (bool, error) {
 	return changed, err
 }
 
-// mergeBroadcast merges an update that came as a broadcast, and reports whether
-// it was new. If it builds on a version that is not here, an exchange follows.
+// mergeBroadcast merges an update that arrived as a broadcast and reports whether the update was new. If the update is
+// based on a version that this host does not have, it schedules an exchange.
 func (s *state) mergeBroadcast(u update) bool {
 	changed, err := s.merge(u)
 	if !errors.Is(err, errGap) && !errors.Is(err, errDiverged) {
 		return changed
 	}
-	// The signature was checked, and the version is newer than the one here.
+	// The signature is valid, and the version is newer than the local one.
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	owner := u.owner()
@@ -285,8 +284,7 @@ func (s *state) mergeBroadcast(u update) bool {
 	return true
 }
 
-// streamChanged follows up a new version of another host's stream; call with mu
-// held.
+// streamChanged handles a new version of another host's stream. The caller must hold s.mu.
 func (s *state) streamChanged(owner cluster.HostID) {
 	stream := s.table.streams[owner]
 	if o, ok := s.outdated[owner]; ok && stream.compare(o.version) >= 0 {
@@ -296,9 +294,8 @@ func (s *state) streamChanged(owner cluster.HostID) {
 	s.changed.Notify()
 }
 
-// noteAddress puts the address that a stream contains into the address book:
-// memberlist may never have met its owner, or have forgotten it. Call with mu
-// held.
+// recordAddress copies the address in a stream to the address book, because memberlist may never have seen the owner or
+// may have forgotten it. The caller must hold s.mu.
 func (s *state) noteAddress(owner cluster.HostID, stream *stream) {
 	left, info := stream.get(leftKey) != "", stream.view.Info
 	addr, err := netip.ParseAddrPort(stream.get(addressKey))
@@ -315,7 +312,7 @@ func (s *state) noteAddress(owner cluster.HostID, stream *stream) {
 	notify.Send(s.saveBook)
 }
 
-// rootMessage is a datagram that says who this host is and which state it has.
+// rootMessage returns a datagram that contains this host's ID and root hash.
 func (s *state) rootMessage() []byte {
 	root := s.root()
 	return append(appendHost([]byte{msgRoot}, s.self), root[:]...)

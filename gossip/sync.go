@@ -15,20 +15,19 @@ import (
 )
 
 const (
-	// rootEvery is how often an idle host sends its root hash to another one.
+	// rootInterval is how often an idle host sends its root hash to a random peer.
 	rootEvery = time.Second
-	// Every exchangeEvery-th time there is an exchange instead: datagrams may be
-	// blocked where streams are not.
+	// One in exchangeEvery rounds runs a full exchange instead, because a firewall may block datagrams but allow
+	// connections.
 	exchangeEvery = 10
-	// A host that has had no news for quietAfter does both quietFactor times more rarely. One that has some does not, and whoever
-	// gets its root fetches them.
+	// After quietAfter without any change, a host sends its root hash and runs exchanges quietFactor times less often.
+	// A host that has changes keeps the normal rate, and the peers that receive its root hash fetch the changes.
 	quietAfter  = time.Minute
 	quietFactor = 6
-	// minInterval is the least time between two exchanges while there is something
-	// to fetch or to pass on.
+	// minInterval is the minimum time between two exchanges while there are updates to fetch or to relay.
 	minInterval = 200 * time.Millisecond
-	// maxWait is how long an exchange may last before the next one begins beside
-	// it, so that a peer that just died does not delay the others.
+	// maxWait is how long to wait for an exchange before starting the next one in parallel, so that a peer that has
+	// just failed does not delay exchanges with other peers.
 	maxWait         = 500 * time.Millisecond
 	parallelCalls   = 4
 	parallelAnswers = 16
@@ -37,7 +36,7 @@ const (
 	exchangeTimeout = 20 * time.Second
 )
 
-// keepSynced decides when to exchange streams with whom.
+// syncLoop schedules exchanges and chooses their peers.
 func (c *Cluster) keepSynced(m *membership, g *errgroup.Group) error {
 	slots := make(chan struct{}, parallelCalls)
 	var last time.Time
@@ -103,8 +102,7 @@ func (c *Cluster) keepSynced(m *membership, g *errgroup.Group) error {
 	}
 }
 
-// sendRoot sends the root hash to one host, which starts an exchange if its own
-// differs.
+// sendRoot sends the root hash to a random peer, which starts an exchange if its own root hash differs.
 func (c *Cluster) sendRoot(m *membership) {
 	c.mu.Lock()
 	peer, ok := pick(c.random, c.alivePeers())
@@ -118,8 +116,8 @@ func (c *Cluster) sendRoot(m *membership) {
 	}
 }
 
-// syncPartner picks the peer of an exchange: one that has something this host
-// lacks, else any that is alive.
+// syncPartner chooses the peer for an exchange. It prefers a host that has updates that this host lacks, and otherwise
+// picks any live host.
 func (c *Cluster) syncPartner() (cluster.HostID, netip.AddrPort, bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -150,7 +148,7 @@ func (c *Cluster) syncPartner() (cluster.HostID, netip.AddrPort, bool) {
 	return peer, c.book.hosts[peer].Addresses[0], true
 }
 
-// exchange calls a peer and exchanges streams with it.
+// exchange connects to a peer and exchanges streams with it.
 func (c *Cluster) exchange(ctx context.Context, peer cluster.HostID, addr netip.AddrPort) error {
 	dialing, cancel := context.WithTimeout(ctx, dialTimeout)
 	defer cancel()
@@ -163,7 +161,7 @@ func (c *Cluster) exchange(ctx context.Context, peer cluster.HostID, addr netip.
 	return c.runExchange(conn, (*session).call)
 }
 
-// answerExchanges serves the exchanges that others begin, until ctx ends.
+// serveExchanges serves the exchanges that other hosts initiate, until ctx is done.
 func (c *Cluster) answerExchanges(ctx context.Context) error {
 	l := c.net.Listener(transport.Sync)
 	defer context.AfterFunc(ctx, func() { _ = l.Close() })()
@@ -172,7 +170,7 @@ func (c *Cluster) answerExchanges(ctx context.Context) error {
 	for {
 		conn, err := l.Accept()
 		if err != nil {
-			_ = g.Wait() // the goroutines return nil
+			_ = g.Wait() // the goroutines always return nil
 			return fmt.Errorf("accept record exchange: %w", err)
 		}
 		g.Go(func() error {
@@ -190,9 +188,9 @@ func (c *Cluster) answerExchanges(ctx context.Context) error {
 	}
 }
 
-// runExchange runs one end of an exchange, and follows up its outcome.
+// runExchange runs one side of an exchange and processes its outcome.
 func (c *Cluster) runExchange(conn peerConn, end func(*session) error) error {
-	_ = conn.SetDeadline(time.Now().Add(exchangeTimeout)) // only a closed conn fails, and then so does the exchange
+	_ = conn.SetDeadline(time.Now().Add(exchangeTimeout)) // This fails only if conn is closed, and then the exchange fails as well.
 	c.mu.Lock()
 	s := &session{ReadWriter: conn, replica: c.state, random: c.random, budget: exchangeBudget, complete: c.settled && c.hasPublished}
 	c.mu.Unlock()
@@ -202,8 +200,8 @@ func (c *Cluster) runExchange(conn peerConn, end func(*session) error) error {
 	if s.invalid != nil && err == nil {
 		err = s.invalid
 	}
-	// What is new here is new for others as well, and what this peer could not
-	// give another one can.
+	// Schedule another exchange. Other hosts probably lack the updates that were just received, and another peer may
+	// have the updates that this peer could not provide.
 	if s.changed > 0 || s.more || len(c.outdated) > 0 {
 		notify.Send(c.syncSoon)
 	}
@@ -217,8 +215,8 @@ func (c *Cluster) runExchange(conn peerConn, end func(*session) error) error {
 	return err
 }
 
-// renewEpoch begins a new epoch of the own stream when others have a version of
-// it that this run did not make.
+// renewEpoch starts a new epoch of this host's stream if other hosts have a version of it that the current run did not
+// create.
 func (c *Cluster) renewEpoch() {
 	c.mu.Lock()
 	due := c.table.needsNewEpoch() && time.Since(c.lastRenewal) > time.Second
@@ -238,35 +236,33 @@ func (c *Cluster) renewEpoch() {
 	notify.Send(c.published)
 }
 
-// Datagrams between the hosts, beside memberlist's own. An update contains the
-// newest version of a stream, signed, and as many of its newest changes as fit.
+// The types of the datagrams that hosts send in addition to memberlist's own. An update contains the latest signed
+// version of a stream and as many of its latest changes as fit.
 const (
-	// msgGossip is an update that memberlist spreads: a host that learned
-	// something from it broadcasts it again.
+	// msgGossip is an update that memberlist broadcasts. A host for which the update is new rebroadcasts it.
 	msgGossip byte = 1 + iota
-	// msgDirect is an update that its owner sends to each host itself. It is not
-	// broadcast again: the owner's gossip reaches the hosts that missed it.
+	// msgDirect is an update that the owner sends directly to each host. It is not rebroadcast, because the owner's own
+	// broadcast reaches the hosts that missed it.
 	msgDirect
-	// msgRoot is a host's id and root hash. If the receiver's root differs, it
-	// starts an exchange.
+	// msgRoot contains a host's ID and root hash. The receiver starts an exchange if its own root hash differs.
 	msgRoot
 )
 
 const (
-	// maxDirect is to how many hosts an owner sends a change itself. The usual
-	// change is then known everywhere after one network delay, instead of two to
-	// four rounds of gossip (gossipEvery). In a larger cluster gossip does the rest.
+	// maxDirect is the maximum number of hosts to which an owner sends a change directly. A typical change then reaches
+	// all hosts after one network delay instead of two to four gossip rounds (gossipInterval). In a larger cluster,
+	// gossip reaches the remaining hosts.
 	maxDirect = 64
-	// batchTime collects the changes of a burst. After repeatTime the last one is
-	// sent again, so that one lost datagram does not cost a second.
+	// Changes within batchTime are sent together. The last update is sent again after repeatTime, so that a single lost
+	// datagram does not delay it by a second.
 	batchTime  = 20 * time.Millisecond
 	repeatTime = 150 * time.Millisecond
-	// sightingAge is how long this host looks for a version that it heard of.
+	// missingVersionTTL is how long this host keeps trying to fetch a version that it knows to exist.
 	sightingAge = 10 * time.Second
 )
 
-// broadcast is an update in memberlist's queue. A newer one of the same owner
-// replaces it, so the queue is never longer than the list of hosts.
+// broadcast is an update in memberlist's queue. A newer update from the same owner replaces it, so the queue never has
+// more entries than there are hosts.
 type broadcast struct {
 	owner cluster.HostID
 	msg   []byte
@@ -282,10 +278,10 @@ func (b broadcast) Invalidates(other memberlist.Broadcast) bool {
 	return ok && o.owner == b.owner
 }
 
-// sendUpdates sends changes of the own stream to the others.
+// sendUpdates sends the changes of this host's stream to the other hosts.
 func (c *Cluster) sendUpdates(m *membership) error {
 	repeat := time.NewTimer(0)
-	<-repeat.C // stopped and empty: nothing to repeat yet
+	<-repeat.C // Drain the timer, because there is nothing to repeat yet.
 	for {
 		select {
 		case <-m.ctx.Done():
@@ -301,13 +297,13 @@ func (c *Cluster) sendUpdates(m *membership) error {
 	}
 }
 
-// sendUpdate sends the newest version of the own stream, and broadcasts it if it
-// is new.
+// sendUpdate sends the latest version of this host's stream directly to its peers. If isNew is set, it also queues a
+// broadcast.
 func (c *Cluster) sendUpdate(m *membership, isNew bool) {
 	c.mu.Lock()
 	u, ok := c.table.newest(c.self, m.maxUpdate-1)
 	kind := msgDirect
-	if c.stopping { // there will be no gossip of the owner's
+	if c.stopping { // This host will not broadcast again, so the receivers must.
 		kind = msgGossip
 	}
 	peers := c.alivePeers()
@@ -337,8 +333,8 @@ func (c *Cluster) sendMessage(m *membership, id cluster.HostID, a netip.AddrPort
 	}
 }
 
-// NotifyMsg passes a copy to receiveMessages. When that is busy the message is
-// lost, as any datagram may be.
+// NotifyMsg passes a copy of a message to receiveMessages. If the queue is full, the message is dropped, like any other
+// lost datagram.
 func (d *delegate) NotifyMsg(b []byte) {
 	select {
 	case d.messages <- append([]byte(nil), b...):

@@ -13,22 +13,21 @@ import (
 )
 
 var (
-	// errGap: the update builds on a version that is not here.
+	// errGap means that an update is based on a version that this host does not have.
 	errGap = errors.New("update is based on a version that this host does not have")
-	// errDiverged: the update does not lead to the content that its owner
-	// signed. Either it was changed on its way, or the owner's disk was rolled
-	// back and the version held is another branch: a snapshot is needed.
+	// errDiverged means that applying an update does not produce the content that its owner signed. Either the update
+	// was modified in transit, or the owner's disk was rolled back and the local version belongs to a different fork. A
+	// full snapshot is needed.
 	errDiverged = errors.New("updated content does not match the hash that its owner signed")
-	// errForged: not signed by the owner.
+	// errForged means that an update does not carry a valid signature of its owner.
 	errForged = errors.New("update is not signed by its owner")
 )
 
-// logSize is how many changes of a stream are kept to make deltas of.
+// logSize is the maximum number of changes that are kept per stream for building deltas.
 const logSize = 1024
 
-// version orders the states of one stream. The hash of the content decides
-// between two forks that have the same epoch and seq, so that all hosts choose
-// the same one.
+// version orders the states of one stream. The content hash breaks the tie between two forks with the same epoch and
+// seq, so that all hosts choose the same fork.
 type version struct {
 	epoch uint32
 	seq   uint64
@@ -39,7 +38,7 @@ func (v version) compare(w version) int {
 	return cmp.Or(cmp.Compare(v.epoch, w.epoch), cmp.Compare(v.seq, w.seq), bytes.Compare(v.hash[:], w.hash[:]))
 }
 
-// head is a version as its owner signed it. The key hashes to the owner's id.
+// head is a version together with its owner's signature. The hash of the public key is the owner's host ID.
 type head struct {
 	version
 	key ed25519.PublicKey
@@ -48,7 +47,7 @@ type head struct {
 
 func (h head) owner() cluster.HostID { return cluster.HostIDOf(h.key) }
 
-// signedBytes is what the owner signs.
+// signedBytes returns the bytes that the owner signs.
 func (v version) signedBytes() []byte {
 	b := []byte("isthmus/1 stream")
 	b = binary.BigEndian.AppendUint32(b, v.epoch)
@@ -60,14 +59,14 @@ func (h head) verify() bool {
 	return len(h.key) == ed25519.PublicKeySize && ed25519.Verify(h.key, h.signedBytes(), h.sig)
 }
 
-// entry is one fact of a stream. As a change, an empty value deletes.
+// entry is one key-value pair of a stream. In a list of changes, an empty value deletes the key.
 type entry struct{ key, value string }
 
 func byKey(a, b entry) int { return cmp.Compare(a.key, b.key) }
 
-// update leads to the version of its head: a full one from any version, another
-// one from any version of the same epoch with a seq of at least from. Each change
-// raises seq by one.
+// update brings a stream to the version in its head. A full update is a snapshot and applies to any version. Otherwise
+// the update is a delta, which applies to any version of the same epoch whose seq is at least from. Each change
+// increments seq by one.
 type update struct {
 	head
 	full bool
@@ -75,29 +74,28 @@ type update struct {
 	ops  []entry
 }
 
-// summary is what a digest says of a stream.
+// summary identifies the version of one stream in a digest.
 type summary struct {
 	owner cluster.HostID
 	epoch uint32
 	seq   uint64
-	hash  [8]byte // the first bytes of it
+	hash  [8]byte // prefix of the content hash
 }
 
 func (s summary) compare(t summary) int {
 	return cmp.Or(cmp.Compare(s.epoch, t.epoch), cmp.Compare(s.seq, t.seq), bytes.Compare(s.hash[:], t.hash[:]))
 }
 
-// stream is one owner's entries at one version. It is never changed, only
-// replaced.
+// stream contains one owner's entries at one version. It is immutable; a new version replaces the whole value.
 type stream struct {
 	head
-	entries []entry // by key
-	log     []entry // the newest changes; log[i] led to seq floor+1+i
+	entries []entry // sorted by key
+	log     []entry // most recent changes; log[i] produced seq floor+1+i
 	floor   uint64
-	view    cluster.Stream // entries, decoded; not of the own stream
+	view    cluster.Stream // decoded entries; not set for this host's own stream
 }
 
-// get returns the value of an entry, empty if there is none.
+// get returns the value of an entry, or "" if the key does not exist.
 func (s *stream) get(key string) string {
 	if i, ok := slices.BinarySearchFunc(s.entries, entry{key: key}, byKey); ok {
 		return s.entries[i].value
@@ -109,16 +107,15 @@ func (s *stream) summary(owner cluster.HostID) summary {
 	return summary{owner, s.epoch, s.seq, [8]byte(s.hash[:])}
 }
 
-// table holds the streams of all hosts, as far as they are known. It is pure: no
-// clock, no network, no lock.
+// table holds the known streams of all hosts. It is a pure data structure that uses no clock, network or lock.
 type table struct {
 	self      cluster.HostID
 	identity  ed25519.PrivateKey
-	epoch     uint32 // of the own stream, which begins with the first publish
-	seenEpoch uint32 // highest epoch of the own stream that others have
+	epoch     uint32 // epoch of this host's stream, which the first publish creates
+	seenEpoch uint32 // highest epoch of this host's stream that other hosts have
 	streams   map[cluster.HostID]*stream
-	forked    map[cluster.HostID]bool // streams of which a snapshot is needed
-	hash      [32]byte                // root, valid unless stale
+	forked    map[cluster.HostID]bool // streams that need a full snapshot
+	hash      [32]byte                // cached root hash; valid unless stale is set
 	stale     bool
 }
 
@@ -139,7 +136,7 @@ func (t *table) put(owner cluster.HostID, s *stream) {
 	t.stale = true
 }
 
-// drop forgets a stream.
+// drop removes a stream and reports whether it existed.
 func (t *table) drop(owner cluster.HostID) bool {
 	_, ok := t.streams[owner]
 	delete(t.streams, owner)
@@ -148,9 +145,8 @@ func (t *table) drop(owner cluster.HostID) bool {
 	return ok
 }
 
-// publish makes the own stream hold exactly these entries, given by key, and
-// reports whether that changed it. The first version of an epoch has no
-// history.
+// publish replaces the content of this host's stream with entries, which must be sorted by key. It reports whether the
+// stream changed. The first version of an epoch has an empty change log.
 func (t *table) publish(entries []entry) bool {
 	own := t.streams[t.self]
 	next := &stream{entries: entries, floor: 1}
@@ -170,8 +166,7 @@ func (t *table) publish(entries []entry) bool {
 	return true
 }
 
-// difference lists the changes that lead from one set of entries to another,
-// both by key.
+// difference returns the changes that transform one set of entries into another. Both sets must be sorted by key.
 func difference(from, to []entry) (ops []entry) {
 	for len(from) > 0 || len(to) > 0 {
 		switch {
@@ -191,12 +186,12 @@ func difference(from, to []entry) (ops []entry) {
 	return ops
 }
 
-// with applies changes; the caller fills in the head.
+// withChanges returns a new stream with ops applied. The caller must fill in the head.
 func (s *stream) with(ops []entry) *stream {
 	next := &stream{floor: s.floor, log: append(slices.Clip(s.log), ops...)}
 	next.seq = s.seq + uint64(len(ops))
 	next.entries = patch(s.entries, ops)
-	// A delta that is longer than the snapshot has no use.
+	// Trim the log, because a delta that is longer than a snapshot is useless.
 	if extra := len(next.log) - min(logSize, max(64, len(next.entries))); extra > 0 {
 		next.log = slices.Clone(next.log[extra:])
 		next.floor += uint64(extra)
@@ -204,8 +199,7 @@ func (s *stream) with(ops []entry) *stream {
 	return next
 }
 
-// patch merges changes into entries by key. Of several changes of one key the
-// last one counts.
+// patch applies changes to entries that are sorted by key. If a key is changed several times, the last change wins.
 func patch(entries, ops []entry) []entry {
 	out := make([]entry, 0, len(entries)+len(ops))
 	for _, o := range sorted(slices.Clone(ops)) {
@@ -236,9 +230,8 @@ func hashOf(entries []entry) [32]byte {
 	return [32]byte(h.Sum(nil))
 }
 
-// merge applies an update, and reports whether it changed the table. One that is
-// not newer than the version held changes nothing and is no error. Of an update of
-// the own stream only the epoch is used.
+// merge applies an update and reports whether the table changed. An update that is not newer than the local version is
+// ignored without an error. For an update of this host's own stream, only the epoch is recorded.
 func (t *table) merge(u update) (bool, error) {
 	owner := u.owner()
 	have := t.streams[owner]
@@ -276,11 +269,10 @@ func (t *table) merge(u update) (bool, error) {
 	return true, nil
 }
 
-// needsNewEpoch reports whether others have a version of the own stream that this
-// run did not make.
+// needsNewEpoch reports whether other hosts have a version of this host's stream that the current run did not create.
 func (t *table) needsNewEpoch() bool { return t.seenEpoch >= t.epoch }
 
-// beginEpoch publishes the same content in a higher epoch.
+// beginEpoch republishes the current content in a higher epoch.
 func (t *table) beginEpoch(epoch uint32) {
 	own := t.streams[t.self]
 	t.epoch = epoch
@@ -290,7 +282,7 @@ func (t *table) beginEpoch(epoch uint32) {
 	t.publish(own.entries)
 }
 
-// root is one hash over all streams.
+// root returns a single hash over the versions of all streams.
 func (t *table) root() [32]byte {
 	if t.stale {
 		t.hash = sha256.Sum256(appendSummaries(nil, t.summaries()))
@@ -299,8 +291,8 @@ func (t *table) root() [32]byte {
 	return t.hash
 }
 
-// digest lists all streams, by owner, for a peer to compare with. Where a snapshot
-// is needed it claims to have nothing.
+// digest returns the summaries of all streams, sorted by owner, for a peer to compare. A stream that needs a snapshot
+// is listed with a zero version.
 func (t *table) digest() []summary {
 	list := t.summaries()
 	for i, s := range list {
@@ -320,9 +312,8 @@ func (t *table) summaries() []summary {
 	return list
 }
 
-// compare compares the table with another one's digest. Both lists contain the
-// version of the side that is behind: wants are the streams to ask for, gives
-// those that the other one lacks.
+// compare compares the table with a peer's digest. It returns the streams to request from the peer (wants) and the
+// streams to send to the peer (offers). In both lists, each summary contains the version of the side that is behind.
 func (t *table) compare(theirs []summary) (wants, gives []summary) {
 	known := make(map[cluster.HostID]bool, len(theirs))
 	for _, their := range theirs {
@@ -351,7 +342,8 @@ func (t *table) compare(theirs []summary) (wants, gives []summary) {
 	return wants, gives
 }
 
-// since makes the update that leads from the version have to the one held.
+// updateSince returns the update from version have to the local version. It returns false if the local version is not
+// newer.
 func (t *table) since(have summary) (update, bool) {
 	s := t.streams[have.owner]
 	if s == nil || s.summary(have.owner).compare(have) <= 0 {
@@ -363,8 +355,8 @@ func (t *table) since(have summary) (update, bool) {
 	return update{head: s.head, full: true, ops: s.entries}, true
 }
 
-// newest makes an update of a stream that is at most limit bytes long: all
-// entries if they fit, else as many of the newest changes as do.
+// latestUpdate returns an update for a stream that is at most limit bytes long. The update is a snapshot if all entries
+// fit, and otherwise contains as many of the latest changes as fit.
 func (t *table) newest(owner cluster.HostID, limit int) (update, bool) {
 	s := t.streams[owner]
 	if s == nil {

@@ -14,11 +14,10 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// errMalformed is the error of a message that cannot be decoded.
+// errMalformed is returned for a message that cannot be decoded.
 var errMalformed = errors.New("malformed message")
 
-// decoder reads fields from the front of b; after the first failure it returns
-// zero values.
+// decoder reads fields from the front of b. After the first failure, all its methods return zero values.
 type decoder struct {
 	b      []byte
 	failed bool
@@ -51,7 +50,7 @@ func (d *decoder) uvarint() uint64 {
 	return v
 }
 
-// text reads a length and that many bytes, at most limit.
+// text reads a length-prefixed string of at most limit bytes.
 func (d *decoder) text(limit int) string {
 	n := d.uvarint()
 	if n > uint64(limit) {
@@ -73,7 +72,7 @@ func (d *decoder) addr() netip.Addr {
 	return a
 }
 
-// prefix reads one in canonical form.
+// prefix reads an IP prefix, which must be in canonical form.
 func (d *decoder) prefix() netip.Prefix {
 	p := netip.PrefixFrom(d.addr(), int(d.byte()))
 	if !p.IsValid() || p != p.Masked() {
@@ -95,7 +94,7 @@ func (d *decoder) host() cluster.HostID { return cluster.HostID(hex.EncodeToStri
 func appendHost(b []byte, id cluster.HostID) []byte {
 	raw, err := hex.DecodeString(string(id))
 	if err != nil || len(raw) != 16 {
-		raw = make([]byte, 16) // no host has this id
+		raw = make([]byte, 16) // no host has the zero ID
 	}
 	return append(b, raw...)
 }
@@ -133,7 +132,7 @@ func (d *decoder) update() update {
 	u.full = d.byte() == 1
 	u.from = d.uvarint()
 	n := d.uvarint()
-	if n > uint64(len(d.b))/2 { // an entry takes two bytes at least
+	if n > uint64(len(d.b))/2 { // each entry takes at least two bytes
 		d.failed = true
 	}
 	if d.failed {
@@ -146,7 +145,8 @@ func (d *decoder) update() update {
 	return u
 }
 
-// appendSummaries writes no count: nothing follows the summaries in a message.
+// appendSummaries encodes a list of summaries. It omits the count, because the summaries always extend to the end of
+// the message.
 func appendSummaries(b []byte, list []summary) []byte {
 	for _, s := range list {
 		b = appendHost(b, s.owner)
@@ -170,10 +170,10 @@ func (d *decoder) summaries() []summary {
 	return list
 }
 
-// maxFrame bounds one message of an exchange.
+// maxFrame is the size limit of one message in an exchange.
 const maxFrame = 4 << 20
 
-// writeFrame sends one message: length (4 bytes), kind, body.
+// writeFrame sends one message, which consists of the body length (4 bytes), the kind and the body.
 func writeFrame(w io.Writer, kind byte, body []byte) error {
 	if len(body) > maxFrame {
 		return fmt.Errorf("send message: %d bytes exceed the limit of %d", len(body), maxFrame)
@@ -185,8 +185,7 @@ func writeFrame(w io.Writer, kind byte, body []byte) error {
 	return err
 }
 
-// readFrame receives one message. Memory grows with what arrives, not with
-// what the length promises.
+// readFrame receives one message. It allocates memory as data arrives instead of trusting the length field.
 func readFrame(r io.Reader) (kind byte, body []byte, err error) {
 	var h [5]byte
 	if _, err := io.ReadFull(r, h[:]); err != nil {
@@ -203,28 +202,27 @@ func readFrame(r io.Reader) (kind byte, body []byte, err error) {
 	return h[4], body, err
 }
 
-// The key of an entry begins with its kind. Hosts pass on kinds, and trailing
-// bytes of values, that only a newer version knows.
+// The first byte of an entry's key is its kind. For forward compatibility, hosts relay unknown kinds and unknown
+// trailing bytes of values unchanged.
 const (
-	addressKey = "a" // of the host, for hosts that memberlist never met
+	addressKey = "a" // the host's address, for peers whose memberlist has never seen the host
 	infoKey    = "i"
 	leftKey    = "l" // the host left the cluster
 	recordKind = 'r'
-	namesKind  = 'n' // names of an endpoint that its record has no place for
+	namesKind  = 'n' // DNS names of an endpoint that do not fit into its record
 	claimKind  = 'c'
-	tunnelKey  = "w" // of the host's WireGuard device
+	tunnelKey  = "w" // public key and port of the host's WireGuard interface
 )
 
 const (
 	maxKey   = 64
 	maxValue = 4096
 	maxName  = 255
-	// maxNames is how many bytes of names a record has, as the first releases take them.
+	// maxNames is the maximum number of bytes of DNS names in one entry. Older releases do not accept more.
 	maxNames = 3000
 )
 
-// entriesOf makes the sorted entries of a stream. Of two records with one key the
-// later one counts.
+// entriesOf returns the sorted entries of a stream. If two records have the same key, the later one wins.
 func entriesOf(info cluster.HostInfo, records []cluster.Record) []entry {
 	entries := make([]entry, 0, len(records)+3)
 	for _, r := range records {
@@ -236,12 +234,12 @@ func entriesOf(info cluster.HostInfo, records []cluster.Record) []entry {
 			entries = append(entries, entry{namesKey(r.Key(), part), string(names)})
 		}
 	}
-	// A struct of strings, numbers and an address always marshals.
+	// Marshaling a struct of strings, numbers and an address cannot fail.
 	b, _ := json.Marshal(info)
 	return sorted(append(entries, entry{infoKey, string(b)}))
 }
 
-// sorted sorts entries by key and keeps the last one of each key.
+// sorted sorts entries by key and keeps only the last entry for each key.
 func sorted(entries []entry) []entry {
 	slices.Reverse(entries)
 	slices.SortStableFunc(entries, byKey)
@@ -261,7 +259,8 @@ func keyOf(k cluster.RecordKey) string {
 	return string(append(b, k.Endpoint[:]...))
 }
 
-// namesKey is that of a record with another kind, and the number of the part.
+// namesKey returns the key of an overflow entry for DNS names. It is the record's key with the kind replaced by
+// namesKind, followed by the part number.
 func namesKey(k cluster.RecordKey, part byte) string {
 	return string(append([]byte{namesKind}, keyOf(k)[1:]...)) + string([]byte{part})
 }
@@ -295,10 +294,10 @@ func encodeRecord(r cluster.Record) string {
 	return string(b)
 }
 
-// The flags of a record.
+// Flag bits of an encoded record.
 const (
 	waiting = 1 << iota
-	narrow  // PathMTU follows
+	narrow  // the flags are followed by PathMTU
 )
 
 func flags(r cluster.Record) (set byte) {
@@ -320,7 +319,7 @@ func appendPrefix(b []byte, p netip.Prefix) []byte {
 	return append(appendAddr(b, p.Addr()), byte(p.Bits()))
 }
 
-// recordKeyOf returns the key of the record that an entry belongs to, and false if there is none.
+// recordKeyOf returns the key of the record that an entry belongs to, or false if the entry is not part of a record.
 func recordKeyOf(key string) (k cluster.RecordKey, ok bool) {
 	if key == tunnelKey {
 		return k, true
@@ -337,7 +336,7 @@ func recordKeyOf(key string) (k cluster.RecordKey, ok bool) {
 	return k, true
 }
 
-// decodeRecord reports false for a value that is none.
+// decodeRecord decodes the value of a record entry. It returns false if the value is malformed.
 func decodeRecord(k cluster.RecordKey, value string) (cluster.Record, bool) {
 	r := cluster.Record{Network: k.Network, Endpoint: k.Endpoint}
 	d := decoder{b: []byte(value)}
@@ -357,7 +356,8 @@ func decodeRecord(k cluster.RecordKey, value string) (cluster.Record, bool) {
 	r.Lease4 = d.uvarint()
 	r.Lease6 = d.uvarint()
 	r.Name = d.text(maxName)
-	// Hosts of the first release do not tell names. A record whose names cannot be read still says where the endpoint is.
+	// Releases before 0.3.0 do not send names. A record whose names cannot be decoded is still valid and provides the
+	// location of the endpoint.
 	more := d
 	if names, flags := more.text(maxNames), more.byte(); !more.failed {
 		r.Names, r.Waiting = cluster.Names(names), flags&waiting != 0
@@ -368,8 +368,8 @@ func decodeRecord(k cluster.RecordKey, value string) (cluster.Record, bool) {
 	return r, !d.failed
 }
 
-// viewOf decodes what changed of a stream since the previous view. It leaves out records
-// that cannot be decoded: only their owner, who signed them, could repair them.
+// viewOf returns the decoded form of a stream, decoding only the entries that changed since the previous view. It omits
+// records that cannot be decoded, because they are signed and only their owner can correct them.
 func viewOf(owner cluster.HostID, now *stream, previous cluster.Stream, changes []entry) cluster.Stream {
 	s := cluster.Stream{Owner: owner, Epoch: now.epoch, Seq: now.seq, Info: previous.Info, Records: maps.Clone(previous.Records)}
 	if s.Records == nil {
@@ -377,7 +377,7 @@ func viewOf(owner cluster.HostID, now *stream, previous cluster.Stream, changes 
 	}
 	for _, e := range changes {
 		if e.key == infoKey {
-			// What does not parse leaves the zero value.
+			// If parsing fails, Info keeps its zero value.
 			s.Info = cluster.HostInfo{}
 			_ = json.Unmarshal([]byte(now.get(infoKey)), &s.Info)
 		} else if k, ok := recordKeyOf(e.key); ok {
@@ -391,7 +391,7 @@ func viewOf(owner cluster.HostID, now *stream, previous cluster.Stream, changes 
 	return s
 }
 
-// moreNames returns those that a record has no place for.
+// overflowNames returns the DNS names that did not fit into a record.
 func (s *stream) moreNames(k cluster.RecordKey) (names cluster.Names) {
 	for part := range 256 {
 		rest := s.get(namesKey(k, byte(part)))
