@@ -1,15 +1,16 @@
-// Package choice reads words that users choose among, in settings and options.
+// Package choice parses enumerated values in settings and options.
 package choice
 
 import "strings"
 
-// switches are other ways to say off and on, as Docker and Compose do.
+// boolAliases maps the boolean spellings that Docker and Compose accept to "off" and "on".
 var switches = map[string]string{
 	"false": "off", "no": "off", "0": "off",
 	"true": "on", "yes": "on", "1": "on",
 }
 
-// Of finds the word that a user means. Case and surrounding spaces do not matter.
+// Of returns the element of words that text matches, ignoring case and surrounding whitespace. Boolean spellings such
+// as "true" and "no" match "on" and "off".
 func Of(text string, words ...string) (string, bool) {
 	text = strings.ToLower(strings.TrimSpace(text))
 	for _, word := range words {

@@ -1,13 +1,17 @@
-// Package lan finds out who on the LAN of an interface has an address. Containers with macvlan and ipvlan share their
-// subnet with machines that the cluster does not know.
+// Package lan detects whether an IP address is already in use on the LAN of an interface. This matters for macvlan and
+// ipvlan containers, which share their subnet with devices that the cluster does not know about.
 //
-// A Prober sends the probes of RFC 5227 (ARP) and RFC 4862 (duplicate address detection) before an address is used. An
-// address that is answered for is a Conflict until a later probe gets no answer.
+// Before an address is assigned, a Prober sends ARP probes (RFC 5227) or performs IPv6 duplicate address detection (RFC
+// 4862). An address for which a device responds is recorded as a Conflict until a later probe gets no response.
 //
-// Traps:
-//   - A machine may sleep, so no answer proves little. Since a container waits, probes take 350 ms, not seconds.
-//   - The host does not receive its own answers, nor those of macvlan and ipvlan interfaces with the same parent.
-//   - Sockets listen to all protocols (ETH_P_ALL), since a macvlan parent passes frames on before sockets of one protocol
-//     see them. Frames of VLANs above the interface arrive there too; the filter drops them.
-//   - Some routers answer for every address (proxy ARP), but Linux does not if the sender is 0.0.0.0.
+// # Traps
+//
+//   - A device may be asleep, so the absence of a response proves little. Probing takes 350 ms instead of several
+//     seconds, because a container is waiting to start.
+//   - The host does not receive its own responses, or the responses of macvlan and ipvlan interfaces on the same
+//     parent.
+//   - Sockets listen for all protocols (ETH_P_ALL), because a macvlan parent diverts frames before protocol-specific
+//     sockets see them. Such sockets also receive the frames of VLANs on top of the interface, which the socket filter
+//     drops.
+//   - Some routers respond for every address (proxy ARP). Linux does not do so if the sender address is 0.0.0.0.
 package lan

@@ -20,23 +20,22 @@ import (
 )
 
 const (
-	rounds    = 3                      // of probes for one address
-	roundTime = 100 * time.Millisecond // between them
-	lastTime  = 150 * time.Millisecond // that is waited after the last one
-	rate      = 200                    // probes in a second at most, over all interfaces
-	burst     = 60                     // of them at once
+	rounds    = 3                      // probes sent per address
+	roundTime = 100 * time.Millisecond // time between two probes
+	lastTime  = 150 * time.Millisecond // time to wait for a response after the last probe
+	rate      = 200                    // maximum probes per second, across all interfaces
+	burst     = 60                     // maximum probes sent without delay
 )
 
-// Config is what a Prober needs. Log is required.
+// Config contains the dependencies of a Prober. Log is required.
 type Config struct {
 	Log logrus.FieldLogger
-	// Open opens an interface for probing; nil: a Socket in the network
-	// namespace of whoever calls Probe, or Run. groups are multicast
-	// addresses to receive as well.
+	// Open opens an interface for probing and subscribes to the multicast addresses in groups. The default opens a
+	// Socket in the network namespace of the thread that calls Probe or Run.
 	Open func(ifname string, groups ...cluster.MAC) (Wire, error)
 }
 
-// Prober asks LANs who has an address. Its methods are safe for concurrent use.
+// Prober detects addresses that are in use on a LAN. Its methods are safe for concurrent use.
 type Prober struct {
 	cfg  Config
 	pace pace
@@ -45,7 +44,7 @@ type Prober struct {
 	conflicts map[place]Conflict
 }
 
-// New returns a Prober. It keeps nothing open between probes.
+// New returns a Prober. It keeps no sockets open between probes.
 func New(cfg Config) *Prober {
 	if cfg.Open == nil {
 		cfg.Open = func(ifname string, groups ...cluster.MAC) (Wire, error) { return Open(ifname, probes, groups...) }
@@ -53,11 +52,12 @@ func New(cfg Config) *Prober {
 	return &Prober{cfg: cfg, conflicts: map[place]Conflict{}}
 }
 
-// Probe asks on an interface of the host who has the addresses, all at once,
-// and returns those that somebody answered for, with the MAC that did: the
-// interface's own for an address of this host. It takes 350 ms, less when all
-// are answered for, and longer when many probes are under way; the limit is
-// that of ctx. What it finds is remembered, see Conflicts.
+// Probe probes for all the given addresses concurrently on a host interface. It returns the addresses that are in use,
+// each with the MAC address that responded. An address of this host is returned with the MAC address of the interface.
+// The results are also recorded; see Conflicts.
+//
+// Probe normally takes 350 ms. It returns earlier if all addresses are in use, and takes longer if many probes are
+// being rate limited. The only deadline is that of ctx.
 func (p *Prober) Probe(ctx context.Context, ifname string, ips ...netip.Addr) (map[netip.Addr]cluster.MAC, error) {
 	held, err := p.probe(ctx, ifname, ips, true)
 	if err != nil {
@@ -67,7 +67,8 @@ func (p *Prober) Probe(ctx context.Context, ifname string, ips ...netip.Addr) (m
 	return held, nil
 }
 
-// Rival asks whether another machine has an address of this host, too, and returns its MAC, or zero.
+// FindDuplicate checks whether another device uses one of this host's addresses. It returns the MAC address of that
+// device, or zero if there is none.
 func (p *Prober) Rival(ctx context.Context, ifname string, own netip.Addr) (cluster.MAC, error) {
 	held, err := p.probe(ctx, ifname, []netip.Addr{own}, false)
 	if err != nil {
@@ -76,7 +77,8 @@ func (p *Prober) Rival(ctx context.Context, ifname string, own netip.Addr) (clus
 	return held[own], nil
 }
 
-// probe takes an address of this host for its own, or asks for others that have it.
+// probe implements Probe and FindDuplicate. If includeLocal is set, an address of this host is reported as in use
+// without being probed. Otherwise it is probed like any other address.
 func (p *Prober) probe(ctx context.Context, ifname string, ips []netip.Addr, ours bool) (map[netip.Addr]cluster.MAC, error) {
 	var groups []cluster.MAC
 	for _, ip := range ips {
@@ -125,8 +127,8 @@ func (p *Prober) probe(ctx context.Context, ifname string, ips []netip.Addr, our
 	return held, nil
 }
 
-// listen moves addresses from open to held as they are claimed, for a while or
-// until none is open.
+// listen receives frames and moves each address that a device claims from open to held. It returns after wait, or as
+// soon as open is empty.
 func listen(ctx context.Context, w Wire, wait time.Duration, open map[netip.Addr]bool, held map[netip.Addr]cluster.MAC) error {
 	within, cancel := context.WithTimeout(ctx, wait)
 	defer cancel()
@@ -146,13 +148,13 @@ func listen(ctx context.Context, w Wire, wait time.Duration, open map[netip.Addr
 	return nil
 }
 
-// pace spaces what is sent: rate per second in the long run, burst at once.
+// rateLimiter limits probes to an average of rate per second, with bursts of up to burst.
 type pace struct {
 	mu   sync.Mutex
-	next time.Time // at which the burst would be unused
+	next time.Time // when the full burst is available again
 }
 
-// wait waits for the turn to send one.
+// wait blocks until the next probe may be sent.
 func (p *pace) wait(ctx context.Context) error {
 	const each = time.Second / rate
 	p.mu.Lock()
@@ -176,9 +178,9 @@ func (p *pace) wait(ctx context.Context) error {
 	}
 }
 
-// recheck is how often conflicting addresses are looked for again, give or take
-// a part of it: two hosts that ask for one address at the same time take each
-// other for its holder, and must not do so for ever.
+// Conflicting addresses are probed again every recheckInterval, plus or minus recheckJitter. The jitter is needed
+// because two hosts that probe for the same address at the same time each conclude that the other host uses it, and
+// they must not stay in lockstep.
 const (
 	recheck = time.Minute
 	stagger = 10 * time.Second
@@ -186,14 +188,14 @@ const (
 
 func untilRecheck() time.Duration { return recheck - stagger + rand.N(2*stagger) }
 
-// Conflict is an address that something on the LAN of an interface answered
-// for, and that no later probe found gone.
+// Conflict is an address that a device on the LAN of an interface responded for, and that no later probe has found to
+// be free.
 type Conflict struct {
 	Interface string      `json:"interface"`
 	Addr      netip.Addr  `json:"addr"`
-	MAC       cluster.MAC `json:"mac"`   // that answered last
-	Since     time.Time   `json:"since"` // of the first answer
-	Seen      time.Time   `json:"seen"`  // of the last one
+	MAC       cluster.MAC `json:"mac"`   // of the device that responded most recently
+	Since     time.Time   `json:"since"` // time of the first response
+	Seen      time.Time   `json:"seen"`  // time of the latest response
 }
 
 type place struct {
@@ -201,7 +203,7 @@ type place struct {
 	addr   netip.Addr
 }
 
-// Conflicts lists what is conflicting on an interface, or with "" on all, by
+// Conflicts returns the conflicts on an interface, or on all interfaces if ifname is empty. They are sorted by
 // interface and address.
 func (p *Prober) Conflicts(ifname string) []Conflict {
 	p.mu.Lock()
@@ -218,8 +220,7 @@ func (p *Prober) Conflicts(ifname string) []Conflict {
 	return out
 }
 
-// Forget drops what is remembered of an interface: no network stands on it any
-// more.
+// Forget removes the recorded conflicts of an interface. Call it when no network uses the interface any longer.
 func (p *Prober) Forget(ifname string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -230,7 +231,7 @@ func (p *Prober) Forget(ifname string) {
 	}
 }
 
-// remember takes note of the outcome of a probe.
+// recordResults updates the recorded conflicts with the results of a probe.
 func (p *Prober) remember(ifname string, ips []netip.Addr, held map[netip.Addr]cluster.MAC) {
 	now := time.Now()
 	p.mu.Lock()
@@ -257,8 +258,8 @@ func (p *Prober) remember(ifname string, ips []netip.Addr, held map[netip.Addr]c
 	}
 }
 
-// Run probes the conflicting addresses again about every minute, and forgets those
-// that nobody answers for. It returns when ctx ends.
+// Run probes the conflicting addresses again about once a minute, and removes the conflicts that get no response. It
+// returns when ctx is done.
 func (p *Prober) Run(ctx context.Context) error {
 	timer := time.NewTimer(untilRecheck())
 	defer timer.Stop()
@@ -278,7 +279,7 @@ func (p *Prober) Run(ctx context.Context) error {
 			by[c.Interface] = append(by[c.Interface], c.Addr)
 		}
 		for _, ifname := range order {
-			// An interface that cannot be asked says nothing about the addresses.
+			// If probing fails, the state of the addresses is unknown, so the conflicts are kept.
 			if _, err := p.Probe(ctx, ifname, by[ifname]...); err != nil && ctx.Err() == nil {
 				p.cfg.Log.WithField("interface", ifname).WithError(err).Debug("cannot probe conflicting addresses")
 			}
@@ -286,8 +287,8 @@ func (p *Prober) Run(ctx context.Context) error {
 	}
 }
 
-// probes is the filter of a prober: ARP, and neighbour discovery without
-// extension headers (RFC 6980 forbids fragments; nobody sends others).
+// probeFilter is the socket filter of a Prober. It accepts ARP, and neighbor discovery without extension headers. RFC
+// 6980 forbids fragment headers, and other extension headers are not used in practice.
 var probes = []bpf.Instruction{
 	bpf.LoadAbsolute{Off: 12, Size: 2},
 	bpf.JumpIf{Cond: bpf.JumpEqual, Val: frame.ARP, SkipTrue: 6},
@@ -301,11 +302,14 @@ var probes = []bpf.Instruction{
 	bpf.RetConstant{Val: 0},
 }
 
-// claim reads a frame of somebody else that says that its sender has an
-// address, or is about to take it: any ARP of it (RFC 5227 section 2.1.1: sender,
-// or target of another's probe), an advertisement, or another's solicitation
-// from :: (RFC 4862 section 5.4.3, 5.4.4). own is the prober's address, whose frames may
-// come back from a switch.
+// parseClaim reports whether a frame shows that another device uses an address or is about to use it, and returns that
+// address and the device's MAC address. The following frames count as claims:
+//
+//   - An ARP packet with the address as its sender, or another device's ARP probe with the address as its target (RFC
+//     5227 section 2.1.1).
+//   - A neighbor advertisement, or another device's neighbor solicitation from :: (RFC 4862 sections 5.4.3 and 5.4.4).
+//
+// Frames from own, the prober's MAC address, are ignored because a switch may reflect them.
 func claim(b []byte, own cluster.MAC) (ip netip.Addr, mac cluster.MAC, ok bool) {
 	if len(b) < 14 || cluster.MAC(b[6:12]) == own {
 		return ip, mac, false
@@ -331,7 +335,7 @@ func claim(b []byte, own cluster.MAC) (ip netip.Addr, mac cluster.MAC, ok bool) 
 		case icmp[0] == frame.Solicit:
 			return ip, mac, src.IsUnspecified()
 		case icmp[0] == frame.Advertise:
-			// The option names the holder where another one answers for it.
+			// If a proxy responds, the target link-layer address option identifies the actual device.
 			if o := icmp[24:]; len(o) >= 8 && o[0] == 2 && o[1] == 1 {
 				mac = cluster.MAC(o[2:8])
 			}

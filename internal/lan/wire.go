@@ -17,21 +17,20 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// Wire sends and receives whole Ethernet frames on one interface, without
-// VLAN tag and checksum. It is used by one goroutine at a time.
+// Wire sends and receives complete Ethernet frames, without VLAN tag or frame check sequence, on one interface. It is
+// not safe for concurrent use.
 type Wire interface {
-	// MAC is the interface's own address.
+	// MAC returns the MAC address of the interface.
 	MAC() cluster.MAC
-	// Has reports whether this host itself has the address, on any interface.
+	// Has reports whether the address is assigned to any interface of this host.
 	Has(netip.Addr) bool
 	Send(frame []byte) error
-	// Receive waits for the next frame, which is valid until the next call.
-	// The error is that of ctx when it ends first.
+	// Receive waits for the next frame, which is valid until the next call. It returns ctx.Err() if ctx is done first.
 	Receive(ctx context.Context) ([]byte, error)
 	Close() error
 }
 
-// Socket is a Wire: a packet socket, packet(7). It needs CAP_NET_RAW.
+// Socket implements Wire with a packet socket; see packet(7). It requires CAP_NET_RAW.
 type Socket struct {
 	name   string
 	mac    cluster.MAC
@@ -40,9 +39,9 @@ type Socket struct {
 	buffer []byte
 }
 
-// Open listens on an interface of the calling thread's network namespace, for
-// frames from others that filter lets pass; nil: all. also are group or unicast
-// addresses whose frames the interface is to accept besides its own.
+// Open opens a packet socket on an interface in the network namespace of the calling thread. The socket receives the
+// incoming frames that filter accepts, or all incoming frames if filter is nil. The interface is also configured to
+// accept frames for the multicast or unicast addresses in extraMACs.
 func Open(ifname string, filter []bpf.Instruction, also ...cluster.MAC) (*Socket, error) {
 	s := &Socket{name: ifname, buffer: make([]byte, 65536)}
 	if err := s.open(filter, also); err != nil {
@@ -70,7 +69,7 @@ func (s *Socket) open(filter []bpf.Instruction, also []cluster.MAC) (err error) 
 	if err != nil {
 		return err
 	}
-	// Protocol 0 receives nothing until the filter is in place and Bind names one.
+	// With protocol 0, the socket receives nothing until the filter is attached and Bind sets a protocol.
 	fd, err := unix.Socket(unix.AF_PACKET, unix.SOCK_RAW|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, 0)
 	if err != nil {
 		return err
@@ -105,9 +104,9 @@ func (s *Socket) open(filter []bpf.Instruction, also []cluster.MAC) (err error) 
 	return nil
 }
 
-// foreignOnly drops frames of VLANs above the interface, and those that leave
-// this host; the others go on to the filter. VLAN 0 is none: such a tag has a
-// priority only (IEEE 802.1Q), and the kernel takes the frame for the interface too.
+// inboundFilter drops outgoing frames and the frames of VLANs on top of the interface, and passes all other frames to
+// the caller's filter. VLAN 0 is not dropped, because such a tag carries only a priority (IEEE 802.1Q) and the kernel
+// also treats the frame as untagged.
 var foreignOnly = []bpf.Instruction{
 	bpf.LoadExtension{Num: bpf.ExtVLANTagPresent},
 	bpf.JumpIf{Cond: bpf.JumpEqual, Val: 0, SkipTrue: 3},
@@ -136,7 +135,7 @@ func ownAddresses() ([]netip.Addr, error) {
 // MAC implements Wire.
 func (s *Socket) MAC() cluster.MAC { return s.mac }
 
-// Has implements Wire, as of Open.
+// Has implements Wire. It uses the addresses that the host had when the socket was opened.
 func (s *Socket) Has(a netip.Addr) bool { return slices.Contains(s.own, a) }
 
 // Send implements Wire.
@@ -174,7 +173,8 @@ func (s *Socket) Receive(ctx context.Context) ([]byte, error) {
 // Close implements Wire.
 func (s *Socket) Close() error { return s.file.Close() }
 
-// cause drops what package os says of the call: the caller says it better.
+// unwrapPathError strips the operation and file name that package os adds to an error, because the caller provides
+// better context.
 func cause(err error) error {
 	if path := (*os.PathError)(nil); errors.As(err, &path) {
 		return path.Err

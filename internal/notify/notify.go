@@ -1,4 +1,5 @@
-// Package notify tells goroutines that something changed. Changes that are not received yet count as one.
+// Package notify signals changes between goroutines. Notifications that have not been received yet are coalesced into
+// one.
 package notify
 
 import (
@@ -8,7 +9,7 @@ import (
 	"time"
 )
 
-// Send puts a value into a channel with room for one, if it is empty. It never blocks.
+// Send signals c, a channel with a buffer of one, unless a signal is already pending. It never blocks.
 func Send(c chan<- struct{}) {
 	select {
 	case c <- struct{}{}:
@@ -16,7 +17,8 @@ func Send(c chan<- struct{}) {
 	}
 }
 
-// List has those who want to know of changes. The zero List is ready for use, by several goroutines.
+// List is a set of subscribers to change notifications. The zero value is ready to use, and its methods are safe for
+// concurrent use.
 type List struct {
 	mu       sync.Mutex
 	channels []chan struct{}
@@ -31,14 +33,15 @@ func (l *List) Subscribe() <-chan struct{} {
 	return c
 }
 
-// Unsubscribe ends what Subscribe began. A channel that is never unsubscribed lives as long as the List.
+// Unsubscribe removes a channel that Subscribe returned. A channel that is never unsubscribed is retained for the
+// lifetime of the List.
 func (l *List) Unsubscribe(c <-chan struct{}) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.channels = slices.DeleteFunc(l.channels, func(own chan struct{}) bool { return own == c })
 }
 
-// Notify tells all subscribers. It never blocks.
+// Notify signals all subscribers. It never blocks.
 func (l *List) Notify() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -47,15 +50,15 @@ func (l *List) Notify() {
 	}
 }
 
-// Broadcast wakes all who wait for a change. To miss nothing, take Changed before looking at what may change. The
-// zero Broadcast is ready for use, by several goroutines.
+// Broadcast wakes all goroutines that are waiting for a change. To avoid missing a change, call Changed before reading
+// the state that may change. The zero value is ready to use, and its methods are safe for concurrent use.
 type Broadcast struct {
 	mu      sync.Mutex
 	changed chan struct{}
 	also    []func()
 }
 
-// Changed returns a channel that is closed at the next Notify.
+// Changed returns a channel that the next call of Notify closes.
 func (b *Broadcast) Changed() <-chan struct{} {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -65,10 +68,10 @@ func (b *Broadcast) Changed() <-chan struct{} {
 	return b.changed
 }
 
-// Also has f called at each Notify. It comes before the first use.
+// OnNotify registers f to run on every Notify. Call it before using the Broadcast.
 func (b *Broadcast) Also(f func()) { b.also = append(b.also, f) }
 
-// Notify wakes all who wait.
+// Notify wakes all waiting goroutines.
 func (b *Broadcast) Notify() {
 	for _, f := range b.also {
 		defer f()
@@ -81,7 +84,7 @@ func (b *Broadcast) Notify() {
 	}
 }
 
-// Wait returns after d, or when something changed; false when ctx ended.
+// Wait blocks until d has elapsed, changed is signaled, or ctx is done. It returns false only in the last case.
 func Wait(ctx context.Context, changed <-chan struct{}, d time.Duration) bool {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
@@ -96,11 +99,12 @@ func Wait(ctx context.Context, changed <-chan struct{}, d time.Duration) bool {
 
 var began = time.Now()
 
-// Tick is time.After for what is done again and again: its moments are the same for all who wait as long, and those of an
-// hour are among those of a minute. So an idle host wakes up once for all that it does every second.
+// Tick is like time.After for periodic work, but fires at the next multiple of the interval since the process started.
+// All callers with the same interval therefore wake at the same moment, and hourly ticks coincide with ticks of a
+// minute. An idle host wakes only once per second for all its once-per-second tasks.
 func Tick(every time.Duration) <-chan time.Time {
 	past := time.Since(began) % every
-	if past < 0 { // the clock of a test begins earlier
+	if past < 0 { // A test's fake clock can be earlier than startTime.
 		past += every
 	}
 	return time.After(every - past)

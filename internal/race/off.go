@@ -1,11 +1,12 @@
 //go:build !race
 
-// Package race tells tests whether the race detector runs. Some cannot run under it, and run only in the unit tier of scripts/test:
+// Package race reports whether the race detector is enabled. Some tests cannot run under the race detector and run only
+// in the unit tier of scripts/test, for these reasons:
 //
-//   - It crashes on synctest bubbles with many timers, before Go 1.27.
-//   - Speakers of BGP in one process share variables of the library, which it reports.
-//   - It makes a long computation ten times longer, and finds nothing in one goroutine.
+//   - Before Go 1.27, the detector crashes on synctest bubbles that have many timers.
+//   - BGP speakers in the same process share variables of the BGP library, which the detector reports as races.
+//   - The detector makes long computations ten times slower, and cannot find anything in single-goroutine code.
 package race
 
-// Enabled is true under the race detector.
+// Enabled reports whether the race detector is enabled.
 const Enabled = false

@@ -2,5 +2,5 @@
 
 package race
 
-// Enabled is true under the race detector.
+// Enabled reports whether the race detector is enabled.
 const Enabled = true

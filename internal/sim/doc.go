@@ -1,41 +1,39 @@
-// Package sim drives the rules by which addresses never collide through
-// everything that can go wrong, and looks after every step whether they did.
+// Package sim is a deterministic fault-injection simulation of the rules that prevent duplicate addresses. It checks
+// for duplicates after every step. The package contains only tests.
 //
-// What it drives is the code that runs in the product: the registry's rules
-// (ledger/rules), the keeper of the leases of a host (ipam/lease) and the rules of
-// founding (ledger/bootstrap). What it makes up is the world around them: hosts
-// that crash, disks that are set back or copied, a network that delays, orders
-// anew, repeats and loses, copies of the registry and claims that lag,
-// operators who forget hosts that are alive. The replicated log is one registry
-// that messages reach, since raft makes it look like one.
+// The simulation runs production code: the rules of the cluster state (ledger/rules), the lease state machine of each
+// host (ipam/lease) and the bootstrap rules (ledger/bootstrap). It simulates their environment, including these faults:
 //
-// # Choices and traces
+//   - Hosts crash.
+//   - Disks are rolled back or cloned.
+//   - The network delays, reorders, duplicates and loses messages.
+//   - Local copies of the cluster state and gossiped claims lag behind.
+//   - Operators remove hosts that are still alive.
 //
-// One step is one event, drawn by a seed. A seed and the same code give the
-// same events, the same registry and the same disks. A run is kept as the list
-// of its events, in words: that list can be done again, and shortened, since
-// an event that is not possible any more is passed over. What fails is
-// printed with its seed, the shortest list that fails as well, and the state.
+// The Raft log is modeled as a single cluster state that receives messages, because Raft makes it behave like one.
 //
-// # What is taken for granted
+// # Seeds and traces
 //
-// Three things no rule can mend, so the world here does not do them:
+// Each step executes one event, which is chosen by a seeded random number generator. The same seed and the same code
+// produce the same events, cluster state and disks. A run is recorded as a trace, a textual list of its events. A trace
+// can be replayed, and it can be shrunk because replay skips events that are no longer possible. A failure is reported
+// with its seed, the shortest trace found that still fails, and the final state.
 //
-//   - A disk that was set back behind the end of a lease does not start where
-//     no host can be asked that saw that end, nor while the message that ends it
-//     is still on its way, unless STRICT_BOOT is on.
-//   - A registry that lost its end is rebuilt under networks that fence by the
-//     VTEP only: elsewhere a holder that was not heard cannot be kept apart.
-//   - A log that forgets what it committed forgets no host and no Forget, and
-//     claims have been heard everywhere.
+// # Assumptions
+//
+// No rule can protect against the following three situations, so the simulation excludes them:
+//
+//   - Unless STRICT_BOOT is on, a host whose disk was rolled back to before the end of a lease does not start while no
+//     host that saw the lease end is reachable, or while the message that ends the lease is still in flight.
+//   - A cluster state that lost its latest entries is rebuilt only with networks that fence hosts by VTEP. In other
+//     networks, a lease holder that has not responded since the rebuild cannot be isolated.
+//   - A log that loses committed entries never loses the registration or removal (Forget) of a host, and loses them
+//     only after all claims have reached every host.
 //
 // # Mutations
 //
-// A rule that is never missed is not needed. So each protective rule, or pair
-// of rules that back each other up, can be defeated from outside, by altering
-// a message, an order, a disk or the registry between two steps; with it
-// defeated, a trace in testdata must end in a duplicate, and a random search
-// must find another.
-//
-// There is nothing here but tests.
+// A safety rule is necessary only if something fails without it. Each rule, or each pair of rules that back each other
+// up, can therefore be disabled from outside the production code by modifying a message, the order of operations, a
+// disk or the cluster state between two steps. With the rule disabled, a trace in testdata must end in a duplicate
+// address, and a random search must find another such trace.
 package sim

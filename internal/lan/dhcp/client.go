@@ -17,47 +17,50 @@ import (
 	"github.com/isthmus-net/isthmus/internal/lan"
 )
 
-// What a caller may want to tell apart, besides *NAK.
+// Errors that callers may need to distinguish, in addition to *NAK.
 var (
 	ErrSilent = errors.New("no DHCP server responded")
 	ErrOwn    = errors.New("the DHCP server offered this host's own address because it identifies clients by MAC address; configure the host's DHCP client to send a client identifier")
 )
 
-// retransmissions are the waits after each copy of a message, less up to a tenth. They begin below the 4 s of RFC 2131
-// section 4.1, because a container is waiting.
+// retransmissions lists how long to wait after each transmission of a message, before up to 10% of jitter is
+// subtracted. The first delays are shorter than the 4 s of RFC 2131 section 4.1, because a container is waiting to
+// start.
 var retransmissions = []time.Duration{time.Second, 2 * time.Second, 3 * time.Second, 4 * time.Second, 4 * time.Second, 8 * time.Second, 8 * time.Second}
 
 const (
-	// minCopies is how many copies are sent although no server shows any activity.
+	// minTransmissions is the number of times that a message is sent even if no server shows any activity.
 	minCopies = 3
-	// busyGap is the longest pause of a server that is working through a queue. dnsmasq pings each new address for 3 s,
-	// and serves no other client meanwhile.
+	// busyGap is the longest pause between the replies of a server that is working through a queue. dnsmasq pings each
+	// new address for 3 s and serves no other client in the meantime.
 	busyGap = 5 * time.Second
-	// offerTries is how many offers may be followed by a NAK, as when two clients were offered one address.
+	// offerTries is the number of offers to try if requests are answered with a NAK, which happens when two clients
+	// were offered the same address.
 	offerTries = 3
 )
 
-// Client exchanges messages with DHCP servers. The zero
-// value is ready for use in the namespace of the calling thread. Its methods
-// are safe for concurrent use, and bounded by their ctx and by the retransmissions.
+// Client exchanges messages with DHCP servers. The zero value is ready to use and operates in the network namespace of
+// the calling thread. Its methods are safe for concurrent use, and return when their context is done or the
+// retransmissions are exhausted.
 type Client struct {
-	// Open opens the interface for one exchange; nil: the package's Open.
+	// Open opens the interface for one exchange. The default is the Open function of this package.
 	Open func(ifname string, mac cluster.MAC) (lan.Wire, error)
-	// Random draws from [0, 1), so that the clients of hosts that booted together
-	// do not speak at the same time for ever; nil: rand.Float64.
+	// Random returns a number in [0, 1) for jitter, so that the clients on hosts that booted together do not stay in
+	// lockstep. The default is rand.Float64.
 	Random func() float64
 
-	heard sync.Map // interface name → time.Time, see LastHeard
+	heard sync.Map // interface name → time.Time; see LastResponse
 }
 
-// LastHeard returns when an exchange on an interface last saw a server answer any client, including those of other hosts.
+// LastResponse returns when an exchange on an interface last saw a server reply to any client, including clients on
+// other hosts.
 func (c *Client) LastHeard(ifname string) time.Time {
 	value, _ := c.heard.Load(ifname)
 	at, _ := value.(time.Time)
 	return at
 }
 
-// sooner takes up to a tenth off a time.
+// jitter shortens a duration by a random amount of up to 10%.
 func (c *Client) sooner(t time.Duration) time.Duration {
 	random := c.Random
 	if random == nil {
@@ -66,7 +69,7 @@ func (c *Client) sooner(t time.Duration) time.Duration {
 	return t - time.Duration(random()*float64(t)/10)
 }
 
-// open opens the interface of r, and completes r.
+// open opens the interface of r. If r has no MAC address, it fills in that of the interface.
 func (c *Client) open(r *Request) (lan.Wire, error) {
 	if len(r.ClientID) < 2 || len(r.ClientID) > 255 {
 		return nil, errors.New("the client identifier must be 2 to 255 bytes long")
@@ -85,11 +88,11 @@ func (c *Client) open(r *Request) (lan.Wire, error) {
 	return w, nil
 }
 
-// unreachable marks an error of the interface as silence: a lease stays valid while its interface is down.
+// unreachable wraps an interface error in ErrNoResponse, because a lease stays valid while its interface is down.
 func unreachable(err error) error { return fmt.Errorf("%w: %w", ErrSilent, err) }
 
-// Obtain gets an address for a client that has none: DISCOVER, OFFER, REQUEST, ACK. It takes the first offer, unless the
-// request is Exact. It keeps retransmitting for half a minute, also on a silent LAN.
+// Obtain gets a new lease with a DISCOVER, OFFER, REQUEST, ACK exchange. It accepts the first offer unless the request
+// is Exact. It retransmits for half a minute, even if no server shows any activity.
 func (c *Client) Obtain(ctx context.Context, r Request) (Lease, error) {
 	l, err := c.obtain(ctx, r, true)
 	if err != nil {
@@ -98,7 +101,7 @@ func (c *Client) Obtain(ctx context.Context, r Request) (Lease, error) {
 	return l, nil
 }
 
-// Regain gets a new lease of the same address, after the lease has expired or the server has forgotten it.
+// Reacquire gets a new lease for the same address after the lease has expired or the server has lost it.
 func (c *Client) Regain(ctx context.Context, l Lease) (Lease, error) {
 	r := l.again()
 	r.Exact = true
@@ -110,7 +113,7 @@ func (c *Client) Regain(ctx context.Context, l Lease) (Lease, error) {
 	return fresh, nil
 }
 
-// obtain runs the states SELECTING and REQUESTING.
+// obtain implements the SELECTING and REQUESTING states.
 func (c *Client) obtain(ctx context.Context, r Request, persist bool) (l Lease, err error) {
 	var only netip.Addr
 	if r.Exact {
@@ -136,8 +139,8 @@ func (c *Client) obtain(ctx context.Context, r Request, persist bool) (l Lease, 
 			return Lease{}, err
 		}
 		offered := addrOf(offer.YourIPAddr)
-		// A server that pings before it offers never offers the address of a running container. It does grant that
-		// address on request if it has no other lease for it, so the REQUEST may differ from the offer.
+		// A server that pings an address before offering it never offers the address of a running container. It still
+		// grants that address on request if it has no other lease for it, so the REQUEST may differ from the offer.
 		addr := cmp.Or(only, offered)
 		if w.Has(addr) {
 			return Lease{}, fmt.Errorf("address %s: %w", addr, ErrOwn)
@@ -154,32 +157,31 @@ func (c *Client) obtain(ctx context.Context, r Request, persist bool) (l Lease, 
 	return l, err
 }
 
-// Reboot asks whether a lease from an earlier run still holds, and extends it:
-// INIT-REBOOT. The question and its answer are broadcast, so that it matters
-// neither whether the container is up nor which server answers. *NAK: it does
-// not hold; ErrSilent: no server knows it.
+// Reboot verifies and extends a lease from an earlier run (INIT-REBOOT). Both the request and the reply are broadcast,
+// so it does not matter whether the container is running or which server replies. A *NAK error means that the lease is
+// no longer valid, and ErrNoResponse means that no server knows the lease.
 func (c *Client) Reboot(ctx context.Context, l Lease) (Lease, error) {
 	return c.extend(ctx, l, "confirm", step{ask: reboot(l)})
 }
 
-// Renew extends a lease at the server that gave it: RENEWING.
+// Renew extends a lease with the server that granted it (RENEWING).
 func (c *Client) Renew(ctx context.Context, l Lease) (Lease, error) {
 	return c.extend(ctx, l, "renew", step{ask: renew(l), toServer: true}, step{ask: reboot(l)})
 }
 
-// Rebind extends a lease at any server: REBINDING.
+// Rebind extends a lease with any server (REBINDING).
 func (c *Client) Rebind(ctx context.Context, l Lease) (Lease, error) {
 	return c.extend(ctx, l, "rebind", step{ask: renew(l)}, step{ask: reboot(l)})
 }
 
-// step is a message and how it is sent.
+// step is a message together with the options for sending it.
 type step struct {
 	ask
-	toServer bool // unicast to the server of the lease
-	persist  bool // all retransmissions are sent, even if no server shows activity
+	toServer bool // unicast to the server that granted the lease
+	persist  bool // send all retransmissions, even if no server shows any activity
 }
 
-// extend tries one question after the other until one is answered.
+// extend tries each step in turn until a server replies.
 func (c *Client) extend(ctx context.Context, l Lease, verb string, steps ...step) (Lease, error) {
 	fail := func(err error) (Lease, error) {
 		return Lease{}, fmt.Errorf("%s address %s by DHCP on %s: %w", verb, l.Prefix.Addr(), l.Interface, err)
@@ -202,7 +204,7 @@ func (c *Client) extend(ctx context.Context, l Lease, verb string, steps ...step
 	return fail(err)
 }
 
-// Release gives a lease back: RELEASE, which nobody answers.
+// Release returns a lease to the server with a RELEASE message, which is not acknowledged.
 func (c *Client) Release(ctx context.Context, l Lease) error {
 	if err := c.tell(ctx, l, release(l), true); err != nil {
 		return fmt.Errorf("release address %s by DHCP on %s: %w", l.Prefix.Addr(), l.Interface, err)
@@ -210,9 +212,8 @@ func (c *Client) Release(ctx context.Context, l Lease) error {
 	return nil
 }
 
-// Decline gives a lease back that cannot be used, so that the server does not
-// offer the address for a while: DECLINE, which nobody answers. why is for its
-// log.
+// Decline rejects an unusable lease with a DECLINE message, which is not acknowledged. The server then does not offer
+// the address for a while. The why argument is sent for the server's log.
 func (c *Client) Decline(ctx context.Context, l Lease, why string) error {
 	if err := c.tell(ctx, l, decline(l, why), false); err != nil {
 		return fmt.Errorf("decline address %s by DHCP on %s: %w", l.Prefix.Addr(), l.Interface, err)
@@ -236,8 +237,9 @@ func (c *Client) tell(ctx context.Context, l Lease, a ask, toServer bool) error 
 	return w.Send(wrap(a.path(l, toServer), b))
 }
 
-// grant sends a REQUEST and returns the lease in the ACK. A NAK is returned as *NAK: at once if it comes from the selected
-// server or from the server of l, and from any other server only if no ACK arrives.
+// requestLease sends a REQUEST and returns the lease from the ACK. A NAK is returned as a *NAK error. A NAK from the
+// selected server or from the server of l is returned immediately; a NAK from any other server is returned only if no
+// ACK arrives.
 func (c *Client) grant(ctx context.Context, w lan.Wire, s step, l Lease) (Lease, error) {
 	asked := time.Now()
 	var foreign *NAK
@@ -264,7 +266,8 @@ func (c *Client) grant(ctx context.Context, w lan.Wire, s step, l Lease) (Lease,
 	if err != nil {
 		return Lease{}, err
 	}
-	// In the state REQUESTING the ACK decides. An address that is in use cannot change.
+	// In the REQUESTING state, the address in the ACK is authoritative. However, an address that is already in use must
+	// not change.
 	if fresh.Addr != cmp.Or(s.ciaddr, s.Addr) && (l.Prefix.IsValid() || s.Exact) {
 		return Lease{}, &NAK{fresh.Server, fmt.Sprintf("it acknowledged %s instead", fresh.Addr)}
 	}
@@ -275,18 +278,18 @@ func (c *Client) grant(ctx context.Context, w lan.Wire, s step, l Lease) (Lease,
 	return fresh, nil
 }
 
-// verdict says what an exchange does with a reply.
+// verdict determines how an exchange treats a reply.
 type verdict int
 
 const (
 	ignore     verdict = iota
-	secondBest         // returned if nothing is accepted before the next retransmission is due
+	secondBest         // returned if no reply is accepted before the next retransmission is due
 	accept
 )
 
-// exchange retransmits a message until it gets a usable reply. A request for a new lease continues beyond minCopies while
-// a server is answering other clients, because it is then probably waiting in the server's queue. A request for an existing
-// lease does not, because a server that has forgotten the lease stays silent.
+// exchange retransmits a message until it gets a usable reply. A request for a new lease continues beyond
+// minTransmissions while a server is replying to other clients, because the request is then probably waiting in the
+// server's queue. A request for an existing lease does not, because a server that has lost the lease never replies.
 func (c *Client) exchange(ctx context.Context, w lan.Wire, s step, l Lease, judge func(answer) verdict) (answer, error) {
 	t, start := s.goesOn, time.Now()
 	follows := t != transaction{}
@@ -316,7 +319,7 @@ func (c *Client) exchange(ctx context.Context, w lan.Wire, s step, l Lease, judg
 	return answer{}, ErrSilent
 }
 
-// await returns the best reply that arrives within wait, or the zero answer.
+// await returns the best reply that arrives within wait, or the zero value if there is none.
 func (c *Client) await(ctx context.Context, w lan.Wire, q ask, t transaction, wait time.Duration, judge func(answer) verdict) (best answer, err error) {
 	within, cancel := context.WithTimeout(ctx, wait)
 	defer cancel()

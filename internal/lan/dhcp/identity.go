@@ -17,11 +17,11 @@ import (
 type Container struct {
 	Name   string
 	MAC    cluster.MAC
-	Origin Origin     // of MAC
+	Origin Origin     // origin of MAC
 	Addr   netip.Addr // from --ip
 }
 
-// Origin says where the MAC of a container comes from.
+// Origin describes where the MAC address of a container comes from.
 type Origin int
 
 const (
@@ -33,16 +33,16 @@ const (
 	ChosenOrRandom
 )
 
-// Identities decides which DHCP client a container is. Docker gives a container a new endpoint at each start, so the
-// container has to be recognized by its address, MAC or name.
+// Identities determines which DHCP client identity a container uses. Docker gives a container a new endpoint at each
+// start, so the container has to be recognized by its IP address, MAC address or name.
 type Identities struct {
 	Host, Group string
-	Leases      []Status // of the group, without the lease of the host itself
-	// InUse reports whether a running container has an address.
+	Leases      []Status // the leases of Group, except the host's own lease
+	// InUse reports whether a running container uses an address.
 	InUse func(netip.Addr) bool
 }
 
-// Request returns the request for a container, without the interface.
+// Request returns the DHCP request for a container. The caller must fill in the interface.
 func (ids Identities) Request(c Container) (Request, error) {
 	r := Request{MAC: c.MAC, Hostname: c.Name, Addr: c.Addr, Exact: c.Addr.IsValid()}
 	if c.Origin == Chosen {
@@ -80,8 +80,9 @@ func (l Lease) hasMAC(mac cluster.MAC) bool {
 	return !mac.IsZero() && (l.MAC == mac || l.UserMAC == mac)
 }
 
-// HidesUserMAC reports whether the MAC of a running container is a --mac-address that its lease does not record. Releases up
-// to 0.4.0 did not store UserMAC. They used no identifiers of type 1, and derived all other MACs from the identifier.
+// HidesUserMAC reports whether mac, the MAC address of a running container, is a --mac-address that the lease does not
+// record. Releases up to 0.4.0 did not store UserMAC. They never used client identifiers of type 1, and they derived
+// all other MAC addresses from the client identifier.
 func (l Lease) HidesUserMAC(mac cluster.MAC) bool {
 	return l.UserMAC.IsZero() && !mac.IsZero() && bytes.HasPrefix(l.ClientID, []byte{0}) && mac != MACOf(l.ClientID)
 }
@@ -98,24 +99,26 @@ func byName(c Container, s Status) bool {
 	return c.Origin == Unknown || s.Lease.UserMAC.IsZero() && (c.MAC.IsZero() || c.Origin == ChosenOrRandom)
 }
 
-// anonymous matches the lease of a stopped container that may be this one. A container that restarts alone then keeps
-// its address, and containers that start together at boot have leases while the server is down.
+// anonymous matches the lease of a stopped container that could be the same container as c. As a result, a container
+// that restarts on its own keeps its address, and containers that start together at boot get leases even while the
+// server is down.
 func (ids Identities) anonymous(c Container, s Status) bool {
 	l := s.Lease
 	switch {
 	case !s.Idle || c.Addr.IsValid() || c.Origin == Chosen && !c.MAC.IsZero():
 		return false
-	case l.Exact || bytes.Equal(l.ClientID, Identity(ids.Host, ids.Group, nameAt(s.Key.Addr))): // Earlier releases did not store Exact.
+	case l.Exact || bytes.Equal(l.ClientID, Identity(ids.Host, ids.Group, nameAt(s.Key.Addr))): // Releases up to 0.4.0 did not store Exact.
 		return false
 	case c.Name != "":
 		return l.Hostname == "" && l.UserMAC.IsZero() && !s.Lost
-	case c.Origin == ChosenOrRandom: // A new MAC keeps its own identifier where it can, since some servers reserve by identifier.
+	case c.Origin == ChosenOrRandom: // Prefer the new MAC's own identifier, because some servers reserve addresses by identifier.
 		return l.UserMAC.IsZero() && !s.Lost
 	}
-	return !bytes.Equal(l.ClientID, MACIdentity(l.UserMAC)) // That identifier follows its MAC to other hosts.
+	return !bytes.Equal(l.ClientID, MACIdentity(l.UserMAC)) // Such an identifier moves with its MAC address to other hosts.
 }
 
-// unusedID returns a client identifier that no lease has. It is the same for each attempt to start the container.
+// unusedID returns a client identifier that no existing lease uses. The result is the same for every attempt to start
+// the container.
 func (ids Identities) unusedID(c Container) []byte {
 	who := cmp.Or(c.Name, "no name")
 	if c.Name == "" && c.Addr.IsValid() {
@@ -125,29 +128,30 @@ func (ids Identities) unusedID(c Container) []byte {
 	if !c.MAC.IsZero() {
 		id = MACIdentity(c.MAC)
 	}
-	// After docker rename, the renamed container still has the identifier of its former name.
+	// After docker rename, the renamed container still uses the identifier of its previous name.
 	for n := 2; slices.ContainsFunc(ids.Leases, func(s Status) bool { return bytes.Equal(s.Lease.ClientID, id) }); n++ {
 		id = Identity(ids.Host, ids.Group, who, strconv.Itoa(n))
 	}
 	return id
 }
 
-// nameAt replaces the name of a container with --ip. Real names contain no space.
+// nameForAddr returns a substitute name for an unnamed container with --ip. It cannot collide with a real name, because
+// real names contain no spaces.
 func nameAt(a netip.Addr) string { return "at " + a.String() }
 
-// Identity makes a client identifier out of words that name a container: the
-// same for the same words, different for all others.
+// Identity derives a client identifier from strings that identify a container. Equal inputs produce the same
+// identifier, and different inputs produce different identifiers.
 func Identity(words ...string) []byte {
 	sum := sha256.Sum256([]byte(strings.Join(words, "\x00")))
-	return append([]byte{0}, sum[:16]...) // type 0: no hardware address (RFC 2132 section 9.14)
+	return append([]byte{0}, sum[:16]...) // type 0: not a hardware address (RFC 2132 section 9.14)
 }
 
-// MACIdentity is the client identifier that a machine with this MAC has by
-// default, so that reservations by MAC apply to a container that was given one.
+// MACIdentity returns the default client identifier of a device with the given MAC address. Using it makes the server's
+// reservations by MAC address apply to a container with that address.
 func MACIdentity(mac cluster.MAC) []byte { return append([]byte{1}, mac[:]...) }
 
-// MACOf makes a locally administered MAC out of a client identifier, for
-// containers that get the MAC of their lease.
+// MACOf derives a locally administered MAC address from a client identifier. It is used for containers that take their
+// MAC address from their lease.
 func MACOf(clientID []byte) cluster.MAC {
 	sum := sha256.Sum256(slices.Concat([]byte("mac"), clientID))
 	mac := cluster.MAC(sum[:6])

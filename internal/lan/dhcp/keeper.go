@@ -16,13 +16,13 @@ import (
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
-// Key names a lease: what it is for (a pool, as text), and its address.
+// Key identifies a lease by its group, which is the text form of a pool key, and its address.
 type Key struct {
 	Group string     `json:"group"`
 	Addr  netip.Addr `json:"addr"`
 }
 
-// Exchanger exchanges messages with servers. Client implements it.
+// Exchanger exchanges messages with DHCP servers. Client implements it.
 type Exchanger interface {
 	Obtain(context.Context, Request) (Lease, error)
 	Regain(context.Context, Lease) (Lease, error)
@@ -34,55 +34,59 @@ type Exchanger interface {
 	LastHeard(ifname string) time.Time
 }
 
-// Config is what a Keeper needs. Store and Log are required.
+// Config contains the settings and dependencies of a Keeper. Store and Log are required.
 type Config struct {
 	Store Store
 	Log   logrus.FieldLogger
 	// Client exchanges messages with the servers. The default is a zero Client.
 	Client Exchanger
-	// Probe returns the MAC of the machine that answers ARP for an address, or "". The default finds no machine.
+	// Probe returns the MAC address of the device that responds to ARP for an address, or "" if none does. The default
+	// always returns "".
 	Probe func(ctx context.Context, ifname string, addr netip.Addr) (holder string)
-	// Linger is how long an unused lease is kept for the return of its container. The default is 30 s.
+	// Linger is how long an unused lease is kept in case its container restarts. The default is 30 s.
 	Linger time.Duration
 }
 
-// maxRemembered is how many ended leases are kept for a group, so that their containers can request the same addresses.
+// maxRemembered is the number of ended leases that are kept per group, so that their containers can request the same
+// addresses again.
 const maxRemembered = 1000
 
-// Keeper holds leases and renews them. Its methods are safe for concurrent use.
+// Keeper stores DHCP leases and renews them. Its methods are safe for concurrent use.
 type Keeper struct {
 	cfg     Config
 	started time.Time
 	kick    chan struct{} // wakes Run
 	changed notify.List
 
-	// Exchanges run in goroutines that end with Run.
+	// Exchanges run in goroutines that are stopped when Run returns.
 	ctx       context.Context
 	cancel    context.CancelFunc
 	exchanges sync.WaitGroup
 
-	// writing keeps the store and leases in the same order. It is taken before mu, and held across a disk write.
+	// writing ensures that changes reach the store and the leases map in the same order. It is acquired before mu and
+	// is held across disk writes.
 	writing sync.Mutex
 
 	mu       sync.Mutex // never held across a call that can block
 	leases   map[Key]*held
 	attempts map[client]*attempt
-	waiting  map[client]int       // calls of Obtain in progress
-	silentAt map[string]time.Time // by interface: when Obtain last waited in vain
+	waiting  map[client]int       // number of Obtain calls in progress
+	silentAt map[string]time.Time // when Obtain last got no response, by interface
 }
 
 // client identifies a DHCP client.
 type client struct{ group, id string }
 
-// held is one lease. Lease never changes: a new value replaces the whole held. The other fields are guarded by Keeper.mu.
+// trackedLease is a lease together with its in-memory state. Lease is immutable; a change replaces the whole
+// trackedLease. The other fields are guarded by Keeper.mu.
 type held struct {
 	Lease
 	condition
 	problem   string
 	left      time.Time          // when its container stopped
-	loaded    bool               // it comes from the store, and no container has started with it since
-	unclaimed bool               // it was granted, and no call of Obtain has returned it yet
-	cancel    context.CancelFunc // of the running maintenance, or nil
+	loaded    bool               // loaded from the store and not yet used by a starting container
+	unclaimed bool               // granted, but not yet returned by any call of Obtain
+	cancel    context.CancelFunc // cancels the running maintenance; nil if there is none
 }
 
 func (h *held) idle() bool               { return !h.leave.IsZero() }
@@ -92,14 +96,14 @@ func (h *held) ended(now time.Time) bool { return h.lost || h.Expired(now) }
 type Status struct {
 	Key        Key       `json:"key"`
 	Lease      Lease     `json:"lease"`
-	Idle       bool      `json:"idle,omitempty"`       // no container uses it, see Leave
-	Left       time.Time `json:"left,omitzero"`        // when it became idle
-	Lost       bool      `json:"lost,omitempty"`       // it has expired, or was refused or released
+	Idle       bool      `json:"idle,omitempty"`       // no container uses the lease; see MarkIdle
+	Left       time.Time `json:"left,omitzero"`        // when the lease became idle
+	Lost       bool      `json:"lost,omitempty"`       // the lease has expired, or was refused or released
 	MACRefused bool      `json:"macRefused,omitempty"` // the server refuses the address for Lease.UserMAC
-	Problem    string    `json:"problem,omitempty"`    // why it was not renewed
+	Problem    string    `json:"problem,omitempty"`    // why the lease could not be renewed
 }
 
-// NewKeeper loads the stored leases. Run asks the servers to confirm them.
+// NewKeeper returns a Keeper with the stored leases loaded. Run then confirms them with the servers.
 func NewKeeper(cfg Config) (*Keeper, error) {
 	if cfg.Client == nil {
 		cfg.Client = &Client{}
@@ -126,7 +130,7 @@ func NewKeeper(cfg Config) (*Keeper, error) {
 	return k, nil
 }
 
-// put stores a lease in place of the one with its key. The caller holds writing.
+// put stores a lease, replacing any lease with the same key. The caller must hold k.writing.
 func (k *Keeper) put(key Key, h held) error {
 	if err := k.cfg.Store.Put(key, h.Lease); err != nil {
 		return fmt.Errorf("store the DHCP lease of %s: %w", key.Addr, err)
@@ -135,7 +139,7 @@ func (k *Keeper) put(key Key, h held) error {
 	return nil
 }
 
-// remove forgets a lease. The caller holds writing.
+// remove deletes a lease. The caller must hold k.writing.
 func (k *Keeper) remove(key Key) error {
 	if err := k.cfg.Store.Delete(key); err != nil {
 		return fmt.Errorf("delete the DHCP lease of %s: %w", key.Addr, err)
@@ -144,8 +148,8 @@ func (k *Keeper) remove(key Key) error {
 	return nil
 }
 
-// replace changes a lease in memory, or removes it if h is nil. It cancels the maintenance of the former lease, whose
-// result is then discarded. The caller holds writing.
+// replace updates a lease in memory, or removes it if h is nil. It cancels any running maintenance of the previous
+// lease, whose result is then discarded. The caller must hold k.writing.
 func (k *Keeper) replace(key Key, h *held) {
 	k.mu.Lock()
 	old := k.leases[key]
@@ -174,8 +178,8 @@ func (k *Keeper) get(key Key) (held, bool) {
 	return held{}, false
 }
 
-// prune forgets the unused leases that the lease at key supersedes, and the oldest ended leases above maxRemembered. The
-// caller holds writing.
+// prune deletes the unused leases that the lease at key supersedes, and the oldest ended leases in excess of
+// maxRemembered. The caller must hold k.writing.
 func (k *Keeper) prune(key Key, id []byte) {
 	remembered := 0
 	for _, s := range newestFirst(k.Status()) {
@@ -193,8 +197,8 @@ func (k *Keeper) prune(key Key, id []byte) {
 	}
 }
 
-// Leave reports that no container uses an address any more. Run releases the lease after Config.Linger, so that a
-// container can restart while no server answers.
+// MarkIdle records that no container uses an address any longer. Run releases the lease only after Config.Linger, so
+// that the container can restart even while no server responds.
 func (k *Keeper) Leave(key Key) {
 	k.writing.Lock()
 	defer k.writing.Unlock()
@@ -205,23 +209,25 @@ func (k *Keeper) Leave(key Key) {
 	h.left = time.Now()
 	h.leave = h.left.Add(k.cfg.Linger)
 	if h.loaded && time.Since(k.started) < 2*k.cfg.Linger {
-		// The engine frees all addresses when it starts, and may need minutes to start all containers again.
+		// Docker releases all addresses when it starts, and may take minutes to restart all containers.
 		h.leave = h.left.Add(20 * k.cfg.Linger)
 	}
 	k.replace(key, &h)
 }
 
-// Release returns a lease to its server, and forgets it. It succeeds if there is no such lease.
+// Release returns a lease to its server and deletes it. Releasing an unknown lease is not an error.
 func (k *Keeper) Release(ctx context.Context, key Key) error {
 	return k.drop(key, func(l Lease) error { return k.cfg.Client.Release(ctx, l) })
 }
 
-// Decline returns a lease whose address cannot be used, so that the server offers another address next time.
+// Decline rejects and deletes a lease whose address cannot be used, so that the server offers a different address next
+// time.
 func (k *Keeper) Decline(ctx context.Context, key Key, why string) error {
 	return k.drop(key, func(l Lease) error { return k.cfg.Client.Decline(ctx, l, why) })
 }
 
-// drop forgets a lease before it sends the message, because the server may reassign the address from then on.
+// drop deletes a lease and then calls send. The order matters because the server may reassign the address as soon as it
+// receives the message.
 func (k *Keeper) drop(key Key, send func(Lease) error) error {
 	k.writing.Lock()
 	defer k.writing.Unlock()
@@ -255,8 +261,9 @@ func (k *Keeper) SetName(key Key, name string) error {
 	})
 }
 
-// SetMAC records the MAC of the container that uses a lease, and whether the user chose it. Run sends a MAC that is new
-// to the server. If the server refuses a chosen MAC, the lease continues with the former one.
+// SetMAC records the MAC address of the container that uses a lease, and whether the user chose it. Run sends a changed
+// MAC address to the server. If the server refuses a MAC address that the user chose, the lease continues with the
+// previous one.
 func (k *Keeper) SetMAC(key Key, mac cluster.MAC, chosen bool) error {
 	return k.update(key, func(l *Lease, own bool) {
 		switch {
@@ -270,8 +277,8 @@ func (k *Keeper) SetMAC(key Key, mac cluster.MAC, chosen bool) error {
 	})
 }
 
-// update applies change to the lease at key, with own set, and to the unused leases of its group, which must not keep
-// describing the same container.
+// update calls change for the lease at key, with own set to true. It also calls change for the unused leases of the
+// same group, so that they stop identifying the same container.
 func (k *Keeper) update(key Key, change func(l *Lease, own bool)) error {
 	k.writing.Lock()
 	defer k.writing.Unlock()
@@ -300,7 +307,7 @@ func (k *Keeper) Lease(key Key) (Lease, bool) {
 	return h.Lease, ok && !h.idle()
 }
 
-// Status lists all leases by group and address, including the ended leases that are remembered.
+// Status returns all leases, including the ended leases that are still remembered, sorted by group and address.
 func (k *Keeper) Status() []Status {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -319,7 +326,8 @@ func (k *Keeper) Status() []Status {
 	return out
 }
 
-// newestFirst sorts leases: valid before ended, then by when their containers stopped, then by when they were granted.
+// newestFirst sorts valid leases before ended leases, and then by the time when their containers stopped and by the
+// time when they were granted, most recent first.
 func newestFirst(leases []Status) []Status {
 	ended := func(s Status) int {
 		if s.Lost {
@@ -332,5 +340,6 @@ func newestFirst(leases []Status) []Status {
 	})
 }
 
-// Subscribe returns a channel that receives a value after leases have changed in more than their times.
+// Subscribe returns a channel that receives a value when leases change. Changes that affect only their timestamps are
+// not signaled.
 func (k *Keeper) Subscribe() <-chan struct{} { return k.changed.Subscribe() }

@@ -9,23 +9,24 @@ import (
 )
 
 const (
-	// checkTime is the longest sleep of Run. A timer does not count the time during which a machine is suspended.
+	// maxSleep is the longest time that Run sleeps. The limit is needed because timers do not advance while the machine
+	// is suspended.
 	checkTime = time.Minute
-	// retryTime is the shortest time between two tries (RFC 2131 section 4.4.5).
+	// retryInterval is the minimum time between two attempts (RFC 2131 section 4.4.5).
 	retryTime = time.Minute
-	// maxRenewals limits the leases that are maintained at the same time. Each needs a packet socket.
+	// maxRenewals limits the number of leases that are maintained concurrently, because each needs a packet socket.
 	maxRenewals = 32
 )
 
-// action is what a lease needs.
+// action is the maintenance that a lease needs.
 type action int
 
 const (
-	wait      action = iota // nothing, until a time
+	wait      action = iota // nothing to do yet
 	confirm                 // INIT-REBOOT
 	extend                  // RENEWING
 	rebind                  // REBINDING
-	regain                  // INIT, for the same address: the lease has ended
+	regain                  // INIT for the same address, after the lease has ended
 	changeMAC               // INIT-REBOOT with the MAC that the user chose
 	giveBack                // RELEASE
 )
@@ -34,23 +35,24 @@ func (a action) String() string {
 	return [...]string{"wait", "confirm", "extend", "rebind", "regain", "change MAC", "release"}[a]
 }
 
-// condition is the state of a lease that is not stored.
+// leaseState is the in-memory state of a lease, which is not stored.
 type condition struct {
 	confirmed  bool      // a server has confirmed the lease, with its current name and MAC, in this run
-	lost       bool      // a server refused it
+	lost       bool      // a server refused the lease
 	macRefused bool      // a server refused the address for UserMAC
-	next       time.Time // of the next try after a failure; zero: at once
-	leave      time.Time // when to release the unused lease; zero: it is in use
+	next       time.Time // time of the next attempt after a failure; zero means immediately
+	leave      time.Time // when to release the unused lease; zero while it is in use
 }
 
-// due says what a lease needs now. With wait it also says when to check again; the zero time means never.
+// nextAction returns the action that a lease needs now. For wait, it also returns when to check again, where the zero
+// time means never.
 func due(l Lease, c condition, now time.Time) (action, time.Time) {
 	ended := c.lost || l.Expired(now)
 	switch {
 	case c.leave.IsZero():
 	case ended:
 		return wait, time.Time{}
-	case !c.confirmed: // The server may be down, and the container may need the lease to start.
+	case !c.confirmed: // Do not release it: the server may be down, and the container may need the lease to start.
 	case reached(now, c.leave):
 		return giveBack, now
 	default:
@@ -73,8 +75,9 @@ func due(l Lease, c condition, now time.Time) (action, time.Time) {
 	return wait, l.Renew
 }
 
-// retry says when to repeat an exchange that failed at now: after half of the time until the lease's next phase, but no
-// sooner than retryTime, unless that phase comes first. A lease that is lost or unconfirmed is retried every retryTime.
+// nextRetry returns when to repeat an exchange that failed at now. The delay is half of the time until the lease's next
+// phase and at least retryInterval, but does not extend past the start of that phase. A lease that is lost or
+// unconfirmed is retried every retryInterval.
 func retry(l Lease, c condition, now time.Time) time.Time {
 	if c.lost || !c.confirmed || l.Expires.IsZero() {
 		return now.Add(retryTime)
@@ -87,7 +90,7 @@ func retry(l Lease, c condition, now time.Time) time.Time {
 	return now.Add(retryTime)
 }
 
-// Run maintains the leases until ctx ends. The leases stay in the store for the next run.
+// Run maintains the leases until ctx is done. The leases remain in the store for the next run.
 func (k *Keeper) Run(ctx context.Context) error {
 	slots := make(chan struct{}, maxRenewals)
 	for ctx.Err() == nil {
@@ -100,7 +103,8 @@ func (k *Keeper) Run(ctx context.Context) error {
 	return nil
 }
 
-// startDue starts the maintenance that is due, as far as slots are free, and returns how long Run may sleep. It never blocks.
+// startDue starts the maintenance that is due, as long as slots are available, and returns how long Run may sleep. It
+// never blocks.
 func (k *Keeper) startDue(slots chan struct{}) time.Duration {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -109,7 +113,7 @@ func (k *Keeper) startDue(slots chan struct{}) time.Duration {
 		c := client{key.Group, string(h.ClientID)}
 		what, at := due(h.Lease, h.condition, now)
 		switch {
-		case h.cancel != nil || k.waiting[c] > 0 || k.attempts[c] != nil: // Run is woken when these end.
+		case h.cancel != nil || k.waiting[c] > 0 || k.attempts[c] != nil: // Run is woken when these operations finish.
 		case what == wait && !at.IsZero():
 			sleep = min(sleep, at.Sub(now))
 		case what != wait && len(slots) < cap(slots): // Only this goroutine fills slots.
@@ -131,7 +135,8 @@ func (k *Keeper) startDue(slots chan struct{}) time.Duration {
 	return max(sleep, 0)
 }
 
-// maintain runs the exchange that a lease needs, and records the result. ctx ends when the lease is replaced.
+// maintain runs the exchange that a lease needs and records the result. The context is canceled if the lease is
+// replaced.
 func (k *Keeper) maintain(ctx context.Context, key Key, old Lease, what action) {
 	fresh, lost, err := k.exchange(ctx, old, what)
 	k.writing.Lock()
@@ -172,7 +177,7 @@ func (k *Keeper) maintain(ctx context.Context, key Key, old Lease, what action) 
 	k.replace(key, &h)
 }
 
-// exchange asks the server for what a lease needs, and reports whether the server refused it.
+// exchange runs the DHCP exchange for an action and reports whether the server refused the lease.
 func (k *Keeper) exchange(ctx context.Context, l Lease, what action) (fresh Lease, refused bool, err error) {
 	switch what {
 	case confirm:
@@ -191,7 +196,8 @@ func (k *Keeper) exchange(ctx context.Context, l Lease, what action) (fresh Leas
 	if err == nil || what == regain || what == changeMAC || ctx.Err() != nil {
 		return fresh, refused, err
 	}
-	// A server that has forgotten the lease sends a NAK or stays silent (RFC 2131 section 4.3.2), but answers a DISCOVER.
+	// A server that has lost the lease sends a NAK or does not reply (RFC 2131 section 4.3.2), but it does reply to a
+	// DISCOVER.
 	fresh, again := k.cfg.Client.Regain(ctx, l)
 	if nak, ok := errors.AsType[*NAK](again); again == nil || refused || ok && nak.Server == l.Server {
 		return fresh, again != nil, again
@@ -199,10 +205,10 @@ func (k *Keeper) exchange(ctx context.Context, l Lease, what action) (fresh Leas
 	return Lease{}, false, err
 }
 
-// giveBack releases a lease whose container has not returned. The record stays, so that the container can request the
-// same address later.
+// releaseUnused releases a lease whose container has not restarted. The record is kept so that the container can
+// request the same address later.
 func (k *Keeper) giveBack(ctx context.Context, key Key, l Lease) {
-	// If the address answers, a container with the same --mac-address has taken over the lease on another host.
+	// If the address responds to ARP, a container with the same --mac-address has taken over the lease on another host.
 	moved := k.cfg.Probe(ctx, l.Interface, key.Addr) != ""
 	k.writing.Lock()
 	defer k.writing.Unlock()
@@ -211,7 +217,7 @@ func (k *Keeper) giveBack(ctx context.Context, key Key, l Lease) {
 	}
 	h, _ := k.get(key)
 	released := h
-	released.Released, released.Expires = true, time.Now() // Earlier releases know only Expires.
+	released.Released, released.Expires = true, time.Now() // Releases up to 0.4.0 read only Expires.
 	if err := k.put(key, released); err != nil {
 		k.cfg.Log.WithError(err).Warn("cannot release an unused DHCP lease")
 		h.leave = time.Now().Add(retryTime)

@@ -17,27 +17,27 @@ import (
 	"github.com/isthmus-net/isthmus/internal/lan/frame"
 )
 
-// transaction is what the messages from a DISCOVER to the last REQUEST have in
-// common.
+// transaction holds the fields that all messages share from the DISCOVER to the last REQUEST.
 type transaction struct {
 	id    dhcpv4.TransactionID
-	since time.Duration // its first message was sent
+	since time.Duration // time elapsed since the first message was sent
 }
 
-// ask is a message of a client, less its transaction.
+// clientMessage is a message from a client, without the transaction fields.
 type ask struct {
 	Request
 	kind   dhcpv4.MessageType
-	ciaddr netip.Addr  // set when the address is in use: renewing, rebinding, release
-	server netip.Addr  // named when one is chosen
-	text   string      // why, for people
-	goesOn transaction // that an OFFER was part of; zero: this begins one
+	ciaddr netip.Addr  // set when the address is in use (renewing, rebinding or releasing)
+	server netip.Addr  // server identifier; set once a server is selected
+	text   string      // human-readable reason
+	goesOn transaction // transaction of the OFFER; zero starts a new transaction
 }
 
-// The messages of RFC 2131, table 4 and 5.
+// discover and the following functions build the client messages of RFC 2131, tables 4 and 5.
 func discover(r Request) ask { return ask{Request: r, kind: dhcpv4.MessageTypeDiscover} }
 
-// request keeps the offer's transaction: relays and switches follow it (section 3.1, step 3).
+// request builds the REQUEST for an offer. It reuses the offer's transaction, because relay agents and switches track
+// it (RFC 2131 section 3.1, step 3).
 func request(r Request, addr netip.Addr, offer answer) ask {
 	r.Addr = addr
 	return ask{Request: r, kind: dhcpv4.MessageTypeRequest, server: offer.server(), goesOn: offer.of}
@@ -45,7 +45,7 @@ func request(r Request, addr netip.Addr, offer answer) ask {
 
 func reboot(l Lease) ask { return ask{Request: l.again(), kind: dhcpv4.MessageTypeRequest} }
 
-// renew is also what a client says that rebinds: it differs only in to whom.
+// renew builds the REQUEST for renewing or rebinding. The two differ only in their destination.
 func renew(l Lease) ask {
 	r := l.Request
 	r.Addr = netip.Addr{}
@@ -62,7 +62,7 @@ func decline(l Lease, why string) ask {
 	return ask{Request: l.again(), kind: dhcpv4.MessageTypeDecline, server: l.Server, text: why}
 }
 
-// encode writes a message.
+// encode serializes the message.
 func (a ask) encode(t transaction) ([]byte, error) {
 	m, err := dhcpv4.New(
 		dhcpv4.WithTransactionID(t.id),
@@ -93,23 +93,23 @@ func (a ask) encode(t transaction) ([]byte, error) {
 		}
 		m.UpdateOption(dhcpv4.OptMaxMessageSize(1500))
 		m.UpdateOption(dhcpv4.OptParameterRequestList(
-			dhcpv4.OptionSubnetMask, dhcpv4.OptionClasslessStaticRoute, dhcpv4.OptionRouter, // in this order: RFC 3442
+			dhcpv4.OptionSubnetMask, dhcpv4.OptionClasslessStaticRoute, dhcpv4.OptionRouter, // RFC 3442 requires this order.
 			dhcpv4.OptionDomainNameServer, dhcpv4.OptionDomainName,
 			dhcpv4.OptionInterfaceMTU, dhcpv4.OptionIPAddressLeaseTime, dhcpv4.OptionRenewTimeValue, dhcpv4.OptionRebindingTimeValue))
 	} else {
-		m.SetUnicast() // it has no answer
+		m.SetUnicast() // The message gets no reply.
 	}
 	return m.ToBytes(), nil
 }
 
-// answer is a message of a server.
+// reply is a message from a server.
 type answer struct {
 	*dhcpv4.DHCPv4
 	ends
 	of transaction
 }
 
-// parseAnswer reads a frame, and reports whether it is a server's message to any client.
+// parseReply parses a frame and reports whether it is a message from a server to any client.
 func parseAnswer(frame []byte) (answer, bool) {
 	payload, ends, ok := unwrap(frame)
 	if !ok {
@@ -119,7 +119,8 @@ func parseAnswer(frame []byte) (answer, bool) {
 	if err != nil || m.OpCode != dhcpv4.OpcodeBootReply {
 		return answer{}, false
 	}
-	// With option 52, more options follow in the fields "file" and "sname", in that order (RFC 2131 section 4.1).
+	// Option 52 indicates that more options follow in the "file" and "sname" fields, in that order (RFC 2131 section
+	// 4.1).
 	if overload := m.GetOneOption(dhcpv4.OptionOptionOverload); len(overload) == 1 {
 		for bit, field := range [][]byte{payload[108:236], payload[44:108]} {
 			if overload[0]&(1<<bit) != 0 && m.Options.FromBytes(field) != nil {
@@ -130,16 +131,16 @@ func parseAnswer(frame []byte) (answer, bool) {
 	return answer{DHCPv4: m, ends: ends}, true
 }
 
-// answers reports whether the message is the reply to q in transaction t.
+// isReplyTo reports whether the message is the reply to q in transaction t.
 func (a answer) answers(q ask, t transaction) bool {
 	id := a.GetOneOption(dhcpv4.OptionClientIdentifier) // RFC 6842
 	return a.TransactionID == t.id && bytes.Equal(a.ClientHWAddr, q.MAC[:]) && (id == nil || bytes.Equal(id, q.ClientID))
 }
 
-// NAK is a server's refusal: the address cannot be had, or not here.
+// NAK is the error for a server's refusal. The address is unavailable or not valid on this network.
 type NAK struct {
 	Server  netip.Addr
-	Message string // of the server; often empty
+	Message string // explanation from the server; often empty
 }
 
 func (n *NAK) Error() string {
@@ -149,7 +150,7 @@ func (n *NAK) Error() string {
 	return fmt.Sprintf("DHCP server %s refused the address", n.Server)
 }
 
-// server is who sent an answer.
+// server returns the server identifier of a reply, or its source address if it has none.
 func (a answer) server() netip.Addr {
 	if s := addrOf(a.ServerIdentifier()); s.IsValid() {
 		return s
@@ -157,8 +158,8 @@ func (a answer) server() netip.Addr {
 	return a.from
 }
 
-// lease reads what an ACK grants. asked is when the answered message was first
-// sent, from which all times count (RFC 2131 section 4.4.1).
+// lease returns the lease that an ACK grants. All lease times are relative to asked, the time when the request was
+// first sent (RFC 2131 section 4.4.1).
 func (a answer) lease(r Request, asked time.Time) (Lease, error) {
 	l := Lease{Request: r, Server: a.server(), ServerMAC: a.fromMAC, Granted: asked, Domain: a.DomainName()}
 	l.Addr = addrOf(a.YourIPAddr)
@@ -234,8 +235,8 @@ func addrsOf(ips []net.IP) []netip.Addr {
 	return out
 }
 
-// path says between whom a message goes, which the address in use and the
-// state decide. toServer: to the server of the lease alone.
+// path returns the source and destination addresses of a message, which depend on the client's state and on whether it
+// has an address. If toServer is set, the message is unicast to the server of the lease.
 func (a ask) path(l Lease, toServer bool) ends {
 	e := ends{fromMAC: a.MAC, toMAC: broadcastMAC, from: anyIP, to: broadcastIP}
 	if a.ciaddr.IsValid() {
@@ -262,7 +263,7 @@ var (
 	anyIP        = netip.AddrFrom4([4]byte{})
 )
 
-// answerFilter is the filter of a client: UDP over IPv4 to port 68, no fragments.
+// replyFilter is the socket filter of a client. It accepts unfragmented UDP over IPv4 to port 68.
 var answerFilter = []bpf.Instruction{
 	bpf.LoadAbsolute{Off: 12, Size: 2},
 	bpf.JumpIf{Cond: bpf.JumpNotEqual, Val: 0x0800, SkipTrue: 8},
@@ -277,8 +278,8 @@ var answerFilter = []bpf.Instruction{
 	bpf.RetConstant{Val: 0},
 }
 
-// Open is a Wire on which a client hears answers for its own MAC and for
-// everybody, in the network namespace of the calling thread.
+// Open returns a Wire that receives the DHCP replies that are sent to mac or broadcast. It operates in the network
+// namespace of the calling thread.
 func Open(ifname string, mac cluster.MAC) (lan.Wire, error) {
 	if mac.IsZero() {
 		return lan.Open(ifname, answerFilter)
@@ -286,20 +287,20 @@ func Open(ifname string, mac cluster.MAC) (lan.Wire, error) {
 	return lan.Open(ifname, answerFilter, mac)
 }
 
-// ends says between whom a packet goes.
+// addressing holds the source and destination addresses of a packet.
 type ends struct {
 	fromMAC, toMAC cluster.MAC
 	from, to       netip.Addr
 }
 
-// wrap makes a frame of a message of a client to a server.
+// encodeFrame wraps a client message in UDP, IPv4 and Ethernet headers.
 func wrap(e ends, payload []byte) []byte {
 	src, dst := e.from.As4(), e.to.As4()
 	b := make([]byte, 0, headers+len(payload))
 	b = append(append(b, e.toMAC[:]...), e.fromMAC[:]...)
 	b = append(b, 0x08, 0x00)
 
-	b = append(b, 0x45, 0x10) // low delay, as all DHCP clients say
+	b = append(b, 0x45, 0x10) // low-delay TOS, like other DHCP clients
 	b = binary.BigEndian.AppendUint16(b, uint16(20+8+len(payload)))
 	b = append(b, 0, 0, 0x40, 0, 64, 17, 0, 0)
 	b = append(append(b, src[:]...), dst[:]...)
@@ -313,14 +314,14 @@ func wrap(e ends, payload []byte) []byte {
 	pseudo = binary.BigEndian.AppendUint16(pseudo, uint16(len(udp)))
 	sum := frame.Checksum(append(pseudo, udp...))
 	if sum == 0 {
-		sum = 0xffff // RFC 768: zero says that there is none
+		sum = 0xffff // Zero would mean no checksum (RFC 768).
 	}
 	binary.BigEndian.PutUint16(udp[6:], sum)
 	return append(b, udp...)
 }
 
-// unwrap reads the payload out of a frame from a server to a client, and who
-// sent it. It reports false for anything else.
+// decodeFrame returns the payload and the addresses of a frame from a server to a client. It returns false for any
+// other frame.
 func unwrap(frame []byte) (payload []byte, from ends, ok bool) {
 	if len(frame) < headers || binary.BigEndian.Uint16(frame[12:]) != 0x0800 {
 		return nil, from, false

@@ -11,30 +11,32 @@ import (
 )
 
 const (
-	// confirmTime is how long a container with a valid lease waits for the server to confirm it.
+	// confirmTimeout is how long a container with a valid lease waits for the server to confirm the lease.
 	confirmTime = 4 * time.Second
-	// silenceTime is how long a container without a valid lease waits while no server answers any client.
+	// responseTimeout is how long a container without a valid lease waits while no server replies to any client.
 	silenceTime = 7 * time.Second
-	// skipTime is how long returning containers do not wait after one has waited in vain. Docker starts the containers of
-	// a network one at a time, and does not serve its API at boot until all have started.
+	// skipWaitPeriod is how long restarting containers skip waiting for the server after one container has timed out.
+	// Docker starts the containers of a network one at a time, and at boot it does not serve its API until all of them
+	// have started.
 	skipTime = 15 * time.Second
-	// declines is how many addresses are declined before Obtain fails. RFC 2131 section 3.1 recommends a pause of 10 s
-	// after each, which is longer than a starting container can wait.
+	// maxDeclines is the number of addresses that are declined before Obtain fails. RFC 2131 section 3.1 recommends a
+	// pause of 10 s after each, which is longer than a starting container can wait.
 	declines = 3
 )
 
-// attempt is an exchange for a new lease. It continues when Obtain has given up, so that the answer of a slow server serves
-// the next call.
+// attempt is a running exchange for a new lease. It continues after Obtain has timed out, so that the next call can use
+// the reply of a slow server.
 type attempt struct {
 	request Request
 	cancel  context.CancelFunc
 	done    chan struct{}
-	key     Key // of the lease that was stored, when done
+	key     Key // key of the stored lease; valid once done is closed
 	err     error
 }
 
-// Obtain gets a lease, stores it and renews it from then on. A client that has had a lease requests the same address.
-// If no server answers, the client continues with a lease that has not ended (RFC 2131 section 3.2).
+// Obtain gets a lease, stores it, and keeps renewing it. A client that had a lease before requests the same address. If
+// no server responds, the client keeps using its previous lease as long as that lease has not ended (RFC 2131 section
+// 3.2).
 func (k *Keeper) Obtain(ctx context.Context, group string, r Request) (Lease, error) {
 	c := client{group, string(r.ClientID)}
 	k.addWaiting(c, 1)
@@ -69,7 +71,8 @@ func (k *Keeper) Obtain(ctx context.Context, group string, r Request) (Lease, er
 	}
 }
 
-// addWaiting counts the calls of Obtain for a client. Run leaves the leases of such a client alone.
+// addWaiting adds n to the number of Obtain calls in progress for a client. Run does not maintain the leases of a
+// client while a call is in progress.
 func (k *Keeper) addWaiting(c client, n int) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -79,10 +82,11 @@ func (k *Keeper) addWaiting(c client, n int) {
 	}
 }
 
-// negotiate returns the lease that a client is to use: its former lease (INIT-REBOOT) or a new one (INIT).
+// negotiate returns the lease that a client should use, which is either its previous lease (INIT-REBOOT) or a new lease
+// (INIT).
 func (k *Keeper) negotiate(ctx context.Context, c client, r Request) (held, error) {
 	key, old, known := k.suspend(c)
-	if known && r.Exact && r.Addr != key.Addr { // A server has one address for each client.
+	if known && r.Exact && r.Addr != key.Addr { // A server keeps only one address per client.
 		if err := k.Release(ctx, key); err != nil {
 			return held{}, err
 		}
@@ -120,7 +124,8 @@ func (k *Keeper) negotiate(ctx context.Context, c client, r Request) (held, erro
 		k.markLost(key)
 	}
 
-	// A different MAC may have a reservation, so it begins with a DISCOVER.
+	// Start with a DISCOVER. This includes a client whose MAC address has changed, because the new MAC address may have
+	// a reservation.
 	a := k.begin(c, r)
 	err := k.await(ctx, a, skip)
 	if err == nil {
@@ -138,7 +143,7 @@ func (k *Keeper) negotiate(ctx context.Context, c client, r Request) (held, erro
 	return held{}, err
 }
 
-// suspend returns the newest lease of a client, and ends its maintenance.
+// suspend returns the most recent lease of a client and cancels its running maintenance.
 func (k *Keeper) suspend(c client) (Key, held, bool) {
 	k.writing.Lock()
 	defer k.writing.Unlock()
@@ -152,7 +157,7 @@ func (k *Keeper) suspend(c client) (Key, held, bool) {
 	return Key{}, held{}, false
 }
 
-// markLost records that a server refused a lease, so that no later call continues with it.
+// markLost records that a server refused a lease, so that later calls do not resume it.
 func (k *Keeper) markLost(key Key) {
 	k.writing.Lock()
 	defer k.writing.Unlock()
@@ -162,7 +167,7 @@ func (k *Keeper) markLost(key Key) {
 	}
 }
 
-// resume logs that a lease is used without confirmation.
+// resume marks the interface as unresponsive and logs that a lease is being used without confirmation.
 func (k *Keeper) resume(h held, cause error) held {
 	k.markSilent(h.Interface)
 	k.cfg.Log.WithFields(map[string]any{"address": h.Prefix.Addr().String(), "interface": h.Interface}).WithError(cause).
@@ -170,7 +175,7 @@ func (k *Keeper) resume(h held, cause error) held {
 	return h
 }
 
-// markSilent starts the skipTime of an interface, unless it is running.
+// markUnresponsive starts the skipWaitPeriod of an interface, unless the period is already running.
 func (k *Keeper) markSilent(ifname string) {
 	if !k.recentlySilent(ifname) {
 		k.mu.Lock()
@@ -179,7 +184,7 @@ func (k *Keeper) markSilent(ifname string) {
 	}
 }
 
-// recentlySilent reports whether Obtain has just waited in vain on an interface, and no server has been heard since.
+// recentlyUnresponsive reports whether Obtain recently timed out on an interface and no server has replied since.
 func (k *Keeper) recentlySilent(ifname string) bool {
 	heard := k.cfg.Client.LastHeard(ifname)
 	k.mu.Lock()
@@ -223,7 +228,8 @@ func (k *Keeper) begin(c client, r Request) *attempt {
 	return a
 }
 
-// await waits for an attempt until no server has answered any client for silenceTime. With skip it hardly waits.
+// await waits for an attempt to finish. It gives up once no server has replied to any client for responseTimeout. If
+// skip is set, the initial wait is only 100 ms.
 func (k *Keeper) await(ctx context.Context, a *attempt, skip bool) error {
 	ifname, start := a.request.Interface, time.Now()
 	wait := silenceTime
@@ -246,8 +252,8 @@ func (k *Keeper) await(ctx context.Context, a *attempt, skip bool) error {
 	return fmt.Errorf("%w on %s; check the server and the cable, and start the container again", ErrSilent, ifname)
 }
 
-// save stores the lease of a client that is starting. It refuses an address that another client of this host uses, which
-// a server offers after it has forgotten its leases.
+// save stores the lease of a starting container. It rejects an address that another client on this host uses; a server
+// can offer such an address after it has lost its leases.
 func (k *Keeper) save(key Key, h held) error {
 	k.writing.Lock()
 	defer k.writing.Unlock()
@@ -261,7 +267,7 @@ func (k *Keeper) save(key Key, h held) error {
 	return nil
 }
 
-// conflict is the error for a new lease whose address another container of this host uses.
+// conflictError reports that another container on this host uses the address of a new lease.
 type conflict struct{ Lease }
 
 func (c *conflict) Error() string {

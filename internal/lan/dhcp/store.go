@@ -12,22 +12,22 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Store keeps leases across restarts. Put and Delete return when the change is on disk.
+// Store persists leases across restarts. Put and Delete return once the change is on disk.
 type Store interface {
 	Load() (map[Key]Lease, error)
 	Put(Key, Lease) error
 	Delete(Key) error
 }
 
-// clock says how the wall clock stood when a lease was stored. It may have been
-// set since.
+// clock records the setting of the wall clock when a lease was stored, so that a later adjustment of the clock can be
+// detected.
 type clock struct {
-	Boot    string    `json:"boot,omitempty"`   // names the run of the machine
-	Started time.Time `json:"started,omitzero"` // when that began, by the wall clock
+	Boot    string    `json:"boot,omitempty"`   // kernel boot ID
+	Started time.Time `json:"started,omitzero"` // boot time according to the wall clock
 }
 
 func readClock() clock {
-	id, _ := os.ReadFile("/proc/sys/kernel/random/boot_id") // without one, the wall clock is taken as it is
+	id, _ := os.ReadFile("/proc/sys/kernel/random/boot_id") // Without a boot ID, the wall clock is trusted.
 	var up unix.Timespec
 	if err := unix.ClockGettime(unix.CLOCK_BOOTTIME, &up); err != nil {
 		return clock{}
@@ -35,9 +35,9 @@ func readClock() clock {
 	return clock{string(bytes.TrimSpace(id)), time.Now().Add(-time.Duration(up.Nano()))}
 }
 
-// readAgain returns a stored lease with its times by the clocks of now. After a
-// boot only the wall clock tells how long the machine was off. If it is behind the
-// time of the grant it is wrong, so that the lease counts as ended.
+// adjustToClock returns a stored lease with its times converted to the current clocks. After a reboot, only the wall
+// clock shows how long the machine was off. If the wall clock is earlier than the time of the grant, it must be wrong,
+// so the lease is treated as expired.
 func (l Lease) readAgain(then, today clock, now time.Time) Lease {
 	if l.Expires.IsZero() {
 		return l
@@ -50,12 +50,12 @@ func (l Lease) readAgain(then, today clock, now time.Time) Lease {
 		l.Expires = now
 	}
 	for _, t := range []*time.Time{&l.Granted, &l.Renew, &l.Rebind, &l.Expires} {
-		*t = now.Add(t.Sub(now) + set) // with a monotonic reading
+		*t = now.Add(t.Sub(now) + set) // adds a monotonic clock reading
 	}
 	return l
 }
 
-// bucket holds group, NUL, address in text → entry as JSON.
+// bucket maps keys of the form group, NUL, textual address to an entry encoded as JSON.
 var bucket = []byte("dhcp")
 
 type entry struct {
@@ -63,7 +63,7 @@ type entry struct {
 	clock
 }
 
-// Bolt keeps leases in a bucket "dhcp" of a database.
+// Bolt is a Store that keeps leases in the "dhcp" bucket of a bbolt database.
 type Bolt struct{ DB *bbolt.DB }
 
 func (k Key) bytes() []byte { return append(append([]byte(k.Group), 0), k.Addr.String()...) }

@@ -1,4 +1,4 @@
-// Package frame builds the frames of ARP and of IPv6 neighbour discovery.
+// Package frame builds Ethernet frames for ARP and IPv6 neighbor discovery.
 package frame
 
 import (
@@ -9,23 +9,23 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// EtherTypes, and the types of ICMPv6 messages.
+// EtherTypes, the IP protocol number of ICMPv6, and ICMPv6 message types.
 const (
 	ARP  = 0x0806
 	IPv6 = 0x86dd
 
 	ICMPv6    = 58
-	Solicit   = 135 // neighbour solicitation, RFC 4861 section 4.3
-	Advertise = 136 // neighbour advertisement, section 4.4
+	Solicit   = 135 // neighbor solicitation, RFC 4861 section 4.3
+	Advertise = 136 // neighbor advertisement, RFC 4861 section 4.4
 )
 
-// Probe asks who has an address, so that nobody learns anything from it: an ARP
-// probe (RFC 5227 section 2.1.1), or the solicitation of duplicate address
-// detection (RFC 4862 section 5.4.2). from is the link that sends it.
+// Probe returns a frame that asks whether an address is in use, without updating the neighbor cache of any receiver.
+// For IPv4 this is an ARP probe (RFC 5227 section 2.1.1), and for IPv6 it is a neighbor solicitation for duplicate
+// address detection (RFC 4862 section 5.4.2). The from argument is the MAC address of the sending interface.
 func Probe(from cluster.MAC, ip netip.Addr) []byte {
 	if ip.Is4() {
 		b := arp(AllNodes(ip), from, 1, from, netip.IPv4Unspecified(), cluster.MAC{}, ip)
-		return append(b, make([]byte, 60-len(b))...) // the shortest frame
+		return append(b, make([]byte, 60-len(b))...) // Pad to the minimum frame size.
 	}
 	target := ip.As16()
 	group := netip.MustParseAddr("ff02::1:ff00:0").As16()
@@ -33,11 +33,14 @@ func Probe(from cluster.MAC, ip netip.Addr) []byte {
 	return discovery(SolicitedNode(ip), from, netip.IPv6Unspecified(), netip.AddrFrom16(group), Solicit, 0, target[:])
 }
 
-// Announce says that ip is at mac, without being asked (RFC 5227 section 3: a
-// gratuitous reply; Linux asks that the target's hardware address be the
-// sender's; RFC 4861 section 4.4: unsolicited, override, to all nodes, even if the
-// frame is for one, RFC 6085). to may be AllNodes; from is the link that sends it,
-// of which bridges learn where it is.
+// Announce returns an unsolicited frame that announces that ip is at mac.
+//
+// For IPv4 this is a gratuitous ARP reply (RFC 5227 section 3), in which the target hardware address equals the
+// sender's, as Linux requires. For IPv6 it is an unsolicited neighbor advertisement with the override flag (RFC 4861
+// section 4.4). The IPv6 destination is the all-nodes address even if the frame is sent to a single device (RFC 6085).
+//
+// The destination to may be AllNodes. The source from is the MAC address of the sending interface, whose location
+// bridges learn from the frame.
 func Announce(to, from cluster.MAC, ip netip.Addr, mac cluster.MAC) []byte {
 	if ip.Is4() {
 		return arp(to, from, 2, mac, ip, mac, ip)
@@ -47,8 +50,8 @@ func Announce(to, from cluster.MAC, ip netip.Addr, mac cluster.MAC) []byte {
 	return discovery(to, from, ip, netip.IPv6LinkLocalAllNodes(), Advertise, override, slices.Concat(target[:], []byte{2, 1}, mac[:]))
 }
 
-// AllNodes is the address that all machines of a link receive: broadcast for IPv4 (RFC 826), ff02::1 for IPv6 (RFC 2464
-// section 7).
+// AllNodes returns the MAC address that reaches all devices on a link. It is the broadcast address for IPv4 (RFC 826),
+// and the multicast address of ff02::1 for IPv6 (RFC 2464 section 7).
 func AllNodes(ip netip.Addr) cluster.MAC {
 	if ip.Is4() {
 		return cluster.MAC{0xff, 0xff, 0xff, 0xff, 0xff, 0xff}
@@ -56,19 +59,19 @@ func AllNodes(ip netip.Addr) cluster.MAC {
 	return cluster.MAC{0x33, 0x33, 0, 0, 0, 1}
 }
 
-// SolicitedNode is the multicast group of an IPv6 address in neighbour solicitations.
+// SolicitedNode returns the multicast MAC address to which neighbor solicitations for an IPv6 address are sent.
 func SolicitedNode(ip netip.Addr) cluster.MAC {
 	b := ip.As16()
 	return cluster.MAC{0x33, 0x33, 0xff, b[13], b[14], b[15]}
 }
 
-// arp is a whole frame of RFC 826, with the sender and the target that it says.
+// arp builds a complete ARP frame (RFC 826) with the given sender and target fields.
 func arp(to, from cluster.MAC, op byte, sender cluster.MAC, senderIP netip.Addr, target cluster.MAC, targetIP netip.Addr) []byte {
 	return slices.Concat(to[:], from[:], []byte{ARP >> 8, ARP & 0xff, 0, 1, 0x08, 0, 6, 4, 0, op},
 		sender[:], senderIP.AsSlice(), target[:], targetIP.AsSlice())
 }
 
-// discovery is a whole frame of neighbour discovery.
+// ndp builds a complete neighbor discovery frame.
 func discovery(to, from cluster.MAC, src, dst netip.Addr, kind, flags byte, body []byte) []byte {
 	icmp := slices.Concat([]byte{kind, 0, 0, 0, flags, 0, 0, 0}, body)
 	ends := slices.Concat(src.AsSlice(), dst.AsSlice())
@@ -76,7 +79,7 @@ func discovery(to, from cluster.MAC, src, dst netip.Addr, kind, flags byte, body
 	return slices.Concat(to[:], from[:], []byte{IPv6 >> 8, IPv6 & 0xff, 0x60, 0, 0, 0, 0, byte(len(icmp)), ICMPv6, 255}, ends, icmp)
 }
 
-// Checksum is the one of RFC 1071, of IPv4, UDP and ICMPv6 alike.
+// Checksum returns the Internet checksum (RFC 1071), which IPv4, UDP and ICMPv6 use.
 func Checksum(b []byte) uint16 {
 	var sum uint32
 	for i := 0; i+1 < len(b); i += 2 {

@@ -1,4 +1,5 @@
-// Package lantest is a LAN in memory, for tests.
+// Package lantest provides LANs for tests. Net is simulated in memory. With the kernel build tag, the package also
+// builds LANs from network namespaces.
 package lantest
 
 import (
@@ -12,15 +13,15 @@ import (
 	"github.com/isthmus-net/isthmus/internal/lan"
 )
 
-// Machine hears a frame and returns what it answers.
+// Device simulates a device on the LAN. It receives a frame and returns its replies.
 type Machine func(frame []byte) [][]byte
 
-// Net is a LAN. Fields are set before its use.
+// Net is an in-memory LAN. Set its fields before using it.
 type Net struct {
-	MAC   cluster.MAC   // of the host's interface
-	Own   []netip.Addr  // of the host
-	Delay time.Duration // of each answer
-	Down  error         // that sending fails with
+	MAC   cluster.MAC   // MAC address of the host's interface
+	Own   []netip.Addr  // IP addresses of the host
+	Delay time.Duration // delay of each reply
+	Down  error         // if not nil, Send fails with this error
 
 	mu       sync.Mutex
 	machines []Machine
@@ -35,14 +36,14 @@ type Sent struct {
 	Frame []byte
 }
 
-// Join adds a machine.
+// Join adds a device to the LAN.
 func (n *Net) Join(m Machine) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.machines = append(n.machines, m)
 }
 
-// Sent returns what the host sent since the last call.
+// Sent returns the frames that the host has sent since the previous call.
 func (n *Net) Sent() []Sent {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -51,7 +52,7 @@ func (n *Net) Sent() []Sent {
 	return out
 }
 
-// Open returns a Wire of the host. All wires hear all answers.
+// Open returns a new Wire for the host. Every open wire receives all replies.
 func (n *Net) Open() lan.Wire {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -61,14 +62,14 @@ func (n *Net) Open() lan.Wire {
 	return w
 }
 
-// Wires returns how many wires were opened, and how many are not closed.
+// Wires returns the number of wires that were opened and the number that are still open.
 func (n *Net) Wires() (opened, open int) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.opened, len(n.wires)
 }
 
-// Say delivers a frame of a machine to all wires.
+// Deliver delivers a frame from a device to all open wires.
 func (n *Net) Say(frame []byte) {
 	n.mu.Lock()
 	defer n.mu.Unlock()

@@ -13,19 +13,19 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Space is a network namespace that ends with the test.
+// Namespace is a network namespace that is removed when the test ends.
 type Space struct {
 	t    testing.TB
 	file *os.File
 }
 
-// NewSpace makes one, with its loopback up. It needs root.
+// NewNamespace creates a network namespace and brings up its loopback interface. It requires root.
 func NewSpace(t testing.TB) *Space {
 	t.Helper()
 	s := &Space{t: t}
 	done := make(chan error)
 	go func() {
-		runtime.LockOSThread() // never unlocked: the thread ends with the goroutine
+		runtime.LockOSThread() // Never unlocked, so the thread exits with the goroutine.
 		done <- func() (err error) {
 			if err := unix.Unshare(unix.CLONE_NEWNET); err != nil {
 				return fmt.Errorf("unshare (these tests need root): %w", err)
@@ -42,7 +42,7 @@ func NewSpace(t testing.TB) *Space {
 	return s
 }
 
-// Path names the namespace for ip.
+// Path returns a path that identifies the namespace in ip commands.
 func (s *Space) Path() string { return fmt.Sprintf("/proc/%d/fd/%d", os.Getpid(), s.file.Fd()) }
 
 // In runs fn on a thread inside the namespace.
@@ -59,7 +59,7 @@ func (s *Space) In(fn func() error) error {
 	return <-done
 }
 
-// Try runs a shell command inside; Sh fails the test if it fails.
+// Try runs a shell command in the namespace and returns its combined output.
 func (s *Space) Try(command string) (string, error) {
 	var out []byte
 	err := s.In(func() (err error) {
@@ -69,7 +69,7 @@ func (s *Space) Try(command string) (string, error) {
 	return string(out), err
 }
 
-// Sh is Try with a format.
+// Sh formats a shell command and runs it in the namespace. It fails the test if the command fails.
 func (s *Space) Sh(format string, args ...any) string {
 	s.t.Helper()
 	command := fmt.Sprintf(format, args...)
@@ -80,7 +80,8 @@ func (s *Space) Sh(format string, args ...any) string {
 	return out
 }
 
-// Switch makes a bridge br0 inside, and plugs each space into it as eth0.
+// Switch creates the bridge br0 in the namespace and connects each of the given namespaces to it through an interface
+// named eth0.
 func (s *Space) Switch(plugged ...*Space) {
 	s.t.Helper()
 	s.Sh("ip link add br0 type bridge mcast_snooping 0; ip link set br0 up")
@@ -91,7 +92,7 @@ func (s *Space) Switch(plugged ...*Space) {
 	}
 }
 
-// Await polls until check passes.
+// Await polls check until it returns nil, and fails the test after 15 s.
 func Await(t testing.TB, what string, check func() error) {
 	t.Helper()
 	deadline := time.Now().Add(15 * time.Second)
@@ -107,17 +108,16 @@ func Await(t testing.TB, what string, check func() error) {
 	}
 }
 
-// Site is two hosts with a router between them; the link to the far host is
-// the narrow one.
+// Site consists of two hosts with a router between them. The link to the far host has a reduced MTU.
 type Site struct{ Near, Router, Far *Space }
 
-// The MTUs of its links.
+// The MTUs of the links of a Site.
 const (
 	WideMTU   = 1500
 	NarrowMTU = 1350
 )
 
-// NewSite needs root.
+// NewSite creates a Site. It requires root.
 func NewSite(t testing.TB) Site {
 	t.Helper()
 	s := Site{NewSpace(t), NewSpace(t), NewSpace(t)}
@@ -127,8 +127,8 @@ func NewSite(t testing.TB) Site {
 	return s
 }
 
-// link joins a host to the router as 10.0.n.2 and fd00:n::2. Only the router's
-// end has the given MTU: the host believes its link to be wide.
+// link connects a host to the router with the addresses 10.0.n.2 and fd00:n::2. Only the router's end has the given
+// MTU; the host's end always has DefaultMTU.
 func (s Site) link(host *Space, n, mtu int) {
 	s.Router.Sh(`ip link add r%[1]d type veth peer name eth0 netns %[3]s; ip link set r%[1]d mtu %[2]d up
 		ip addr add 10.0.%[1]d.1/24 dev r%[1]d; ip addr add fd00:%[1]d::1/64 dev r%[1]d nodad`, n, mtu, host.Path())
