@@ -12,12 +12,12 @@ import (
 // msgDigest. After a digest, the initiator sends msgWants, msgUpdates and msgDone, and then the responder sends
 // msgUpdates and msgDone. Each side writes only while the other side reads, so full buffers cannot cause a deadlock.
 const (
-	msgSyn     byte = 1 + iota // flags, root
-	msgSame                    // flags
-	msgDigest                  // flags, summaries
-	msgWants                   // summaries
-	msgUpdates                 // updates
-	msgDone                    // flags
+	msgSyn     byte = 1 + iota // body: flags, root hash
+	msgSame                    // body: flags
+	msgDigest                  // body: flags, summaries
+	msgWants                   // body: summaries
+	msgUpdates                 // body: updates
+	msgDone                    // body: flags
 )
 
 const (
