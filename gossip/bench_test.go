@@ -25,7 +25,7 @@ func BenchmarkMergeDelta(b *testing.B) {
 	have := summary{owner: hostID(1)}
 	for n := range 512 {
 		owner.publish(entriesOf(cluster.HostInfo{}, records[:1000+n%2]))
-		u, _ := owner.since(have)
+		u, _ := owner.updateSince(have)
 		have = owner.streams[hostID(1)].summary(hostID(1))
 		wire = append(wire, appendUpdate(nil, u))
 	}
@@ -48,7 +48,7 @@ func BenchmarkMergeSnapshots(b *testing.B) {
 	for n := range 100 {
 		owner := newTable(identity(n), 1)
 		owner.publish(entriesOf(cluster.HostInfo{}, recordsOf(1, n*100, n*100+100)))
-		u, _ := owner.since(summary{owner: hostID(n)})
+		u, _ := owner.updateSince(summary{owner: hostID(n)})
 		wire = append(wire, appendUpdate(nil, u))
 		size += len(wire[n])
 	}

@@ -53,7 +53,7 @@ type Ledger interface {
 type Cluster struct {
 	*state
 	cfg      Config
-	net      carrier
+	net      network
 	dialer   *dialer
 	random   *random
 	throttle *logThrottle
@@ -70,7 +70,7 @@ func Open(cfg Config) (*Cluster, error) {
 	return open(cfg, hostNetwork{cfg.Transport}, rand.Uint64())
 }
 
-func open(cfg Config, n carrier, seed uint64) (*Cluster, error) {
+func open(cfg Config, n network, seed uint64) (*Cluster, error) {
 	if id := cluster.HostIDOf(cfg.Identity.Public().(ed25519.PublicKey)); id != cfg.ID {
 		return nil, fmt.Errorf("open gossip: identity key belongs to host %s, not %s", id.Short(), cfg.ID.Short())
 	}
@@ -99,7 +99,7 @@ func (c *Cluster) Run(caller context.Context) error {
 	g, ctx := errgroup.WithContext(caller)
 	g.Go(func() error { return c.acceptPackets(ctx) })
 	g.Go(func() error { return c.acceptStreams(ctx) })
-	g.Go(func() error { return c.answerExchanges(ctx) })
+	g.Go(func() error { return c.serveExchanges(ctx) })
 	g.Go(func() error { return c.runAddressBook(ctx) })
 	g.Go(func() error {
 		for {
@@ -107,7 +107,7 @@ func (c *Cluster) Run(caller context.Context) error {
 			if err != nil {
 				return fmt.Errorf("get cluster ID: %w", err)
 			}
-			if err := c.enter(id); err != nil {
+			if err := c.enterCluster(id); err != nil {
 				return err
 			}
 			if err := c.runMembership(ctx, id); err != nil {
@@ -125,7 +125,7 @@ func (c *Cluster) Run(caller context.Context) error {
 
 // enterCluster prepares to participate in a cluster. If this host previously belonged to a different cluster, in this
 // run or an earlier one, it discards everything learned there.
-func (c *Cluster) enter(id cluster.ID) error {
+func (c *Cluster) enterCluster(id cluster.ID) error {
 	previous, err := swapCluster(c.cfg.DB, id)
 	if err != nil || previous == id || previous == "" {
 		return err
@@ -247,8 +247,8 @@ func sleep(ctx context.Context, t time.Duration) bool {
 }
 
 const (
-	logEvery   = time.Minute // minimum time between two messages of the same class
-	logClasses = 256
+	logInterval = time.Minute // minimum time between two messages of the same class
+	logClasses  = 256
 )
 
 // logThrottle forwards memberlist's log output to the plugin's logger. memberlist repeats its messages while a peer is
@@ -292,7 +292,7 @@ func (t *logThrottle) allow(text string) bool {
 	now := time.Now()
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if at, ok := t.last[class]; ok && now.Sub(at) < logEvery {
+	if at, ok := t.last[class]; ok && now.Sub(at) < logInterval {
 		return false
 	}
 	if len(t.last) >= logClasses {

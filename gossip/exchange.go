@@ -39,7 +39,7 @@ type replica interface {
 	root() [32]byte
 	digest() []summary
 	compare(theirs []summary) (wants, gives []summary)
-	since(have summary) (update, bool)
+	updateSince(have summary) (update, bool)
 	merge(u update) (bool, error)
 }
 
@@ -69,7 +69,7 @@ func (s *session) flags() byte {
 }
 
 // initiate runs the initiator's side of an exchange.
-func (s *session) call() error {
+func (s *session) initiate() error {
 	root := s.root()
 	if err := writeFrame(s, msgSyn, append([]byte{s.flags()}, root[:]...)); err != nil {
 		return err
@@ -83,15 +83,15 @@ func (s *session) call() error {
 	if kind == msgSame && !d.failed {
 		return nil
 	}
-	theirs := d.summaries()
+	remote := d.summaries()
 	if kind != msgDigest || d.failed {
 		return errMalformed
 	}
-	wants, gives := s.compare(theirs)
+	wants, offers := s.compare(remote)
 	if err := writeFrame(s, msgWants, appendSummaries(nil, wants)); err != nil {
 		return err
 	}
-	if err := s.send(gives); err != nil {
+	if err := s.send(offers); err != nil {
 		return err
 	}
 	_, err = s.receive()
@@ -99,7 +99,7 @@ func (s *session) call() error {
 }
 
 // respond runs the responder's side of an exchange.
-func (s *session) answer() error {
+func (s *session) respond() error {
 	kind, body, err := readFrame(s)
 	if err != nil {
 		return err
@@ -134,7 +134,7 @@ func (s *session) send(wants []summary) error {
 			flags, s.more = flagMore, true
 			break
 		}
-		u, ok := s.since(w)
+		u, ok := s.updateSince(w)
 		if !ok {
 			continue
 		}

@@ -18,22 +18,22 @@ import (
 const (
 	// Each redial tries one unresponsive host and one JOIN entry that is not a member. The delay starts at firstRedial
 	// and doubles up to redialInterval.
-	redialEvery = 5 * time.Second
-	firstRedial = 500 * time.Millisecond
+	redialInterval = 5 * time.Second
+	firstRedial    = 500 * time.Millisecond
 	// The initial join dials parallelDials hosts at a time, and stops when enoughJoins of them have responded.
 	parallelDials = 3
-	enoughAnswers = 3
+	enoughJoins   = 3
 	// resolveTimeout limits the DNS lookup of the names in JOIN.
 	resolveTimeout = 3 * time.Second
 )
 
 // joinLoop joins the other hosts and redials unresponsive hosts indefinitely. The first retries come quickly, because
 // hosts that start together do not become ready at the same moment.
-func (c *Cluster) keepJoined(m *membership) error {
+func (c *Cluster) joinLoop(m *membership) error {
 	c.joinAll(m)
 	wait := firstRedial
 	for sleep(m.ctx, c.random.jitter(wait)) {
-		wait = min(2*wait, redialEvery)
+		wait = min(2*wait, redialInterval)
 		c.mu.Lock()
 		leaving := c.leaving
 		c.mu.Unlock()
@@ -46,7 +46,7 @@ func (c *Cluster) keepJoined(m *membership) error {
 
 // joinAll dials the entries of JOIN and the hosts in the address book.
 func (c *Cluster) joinAll(m *membership) {
-	c.noteRegistered()
+	c.addRegisteredHosts()
 	targets, err := c.joinTargets(m.ctx)
 	c.mu.Lock()
 	for _, id := range c.book.list((*contact).expected) {
@@ -62,7 +62,7 @@ func (c *Cluster) joinAll(m *membership) {
 	for range parallelDials {
 		wg.Go(func() {
 			for i := range next {
-				if joined.Load() >= enoughAnswers {
+				if joined.Load() >= enoughJoins {
 					continue
 				}
 				if errs[i] = c.join(m, targets[i]); errs[i] == nil {
@@ -82,7 +82,7 @@ func (c *Cluster) joinAll(m *membership) {
 // redial tries one offline host and one JOIN entry. It dials all addresses concurrently, because any of them may be the
 // current one, and because both unanswered dials and DNS lookups are slow.
 func (c *Cluster) redial(m *membership) {
-	c.noteRegistered()
+	c.addRegisteredHosts()
 	c.mu.Lock()
 	absent, _ := pick(c.random, c.book.list(func(h *contact) bool { return h.expected() && !h.alive && len(h.Addresses) > 0 }))
 	targets := c.book.targets(absent)
@@ -108,7 +108,7 @@ func (c *Cluster) redial(m *membership) {
 // addRegisteredHosts adds the hosts in the cluster state to the address book. A host can be a member even though its
 // JOIN setting leads to no other host. For example, the cluster finds a reinstalled host at its old address, and that
 // host then learns of the other hosts only from the cluster state.
-func (c *Cluster) noteRegistered() {
+func (c *Cluster) addRegisteredHosts() {
 	registered := c.cfg.Ledger.Registry().Hosts
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -152,8 +152,8 @@ func (c *Cluster) joinDone(m *membership, err error, complete bool) {
 			c.log.WithError(err).Warn("no other host is responding; retrying")
 		}
 	}
-	if alone && complete && err == nil && len(c.book.list((*contact).expected)) == 0 && !c.settled {
-		c.settled = true
+	if alone && complete && err == nil && len(c.book.list((*contact).expected)) == 0 && !c.converged {
+		c.converged = true
 		c.changed.Notify()
 	}
 }

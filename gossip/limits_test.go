@@ -23,7 +23,7 @@ func TestManyExchangesAtOnce(t *testing.T) {
 	simulate(t, func(s *sim) {
 		s.startAll(2)
 		var calls sync.WaitGroup
-		for range 10 * parallelAnswers {
+		for range 10 * maxIncomingExchanges {
 			calls.Go(func() {
 				if err := s.hosts[1].exchange(context.Background(), hostID(0), addrOf(0)); err != nil {
 					s.Error(err)
@@ -39,7 +39,7 @@ func TestManyExchangesAtOnce(t *testing.T) {
 func TestStalledExchanges(t *testing.T) {
 	simulate(t, func(s *sim) {
 		s.startAll(2)
-		for range parallelAnswers {
+		for range maxIncomingExchanges {
 			for from, h := range []*simHost{s.hosts[0], s.hosts[1]} {
 				conn, err := h.node.Dial(context.Background(), addrOf(1-from), transport.Sync)
 				if err != nil {
@@ -108,7 +108,7 @@ func TestLargestStreams(t *testing.T) {
 	for n := 1; n <= 10; n++ {
 		owner := newTable(identity(n), 1)
 		owner.publish(entries)
-		u, _ := owner.since(summary{owner: hostID(n)})
+		u, _ := owner.updateSince(summary{owner: hostID(n)})
 		if size := len(appendUpdate(nil, u)); size < exchangeBudget || size > maxFrame {
 			t.Fatalf("the stream has %d bytes, want %d to %d", size, exchangeBudget, maxFrame)
 		}

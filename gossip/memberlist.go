@@ -26,14 +26,14 @@ const (
 	streamTimeout = 4 * time.Second
 	// memberlist wakes up every gossipInterval to send broadcasts, even if there are none. The interval is longer than
 	// the default (200 ms), which is offset by a larger fanout than the default (3).
-	gossipEvery = 500 * time.Millisecond
-	gossipNodes = 8
+	gossipInterval = 500 * time.Millisecond
+	gossipNodes    = 8
 	// reclaimTime is how long the name of a failed host stays bound to its old address. It prevents flapping between
 	// two hosts that have the same identity.
 	reclaimTime = 5 * time.Second
 	// keyExpiryInterval is how often expired cluster keys are removed, and therefore how long such a key may still be
 	// accepted.
-	expireEvery = 5 * time.Second
+	keyExpiryInterval = 5 * time.Second
 	// datagramSize is memberlist's packet size if the underlay MTU allows it.
 	datagramSize = 1400
 	// headerSize is the space reserved for the IPv6 and UDP headers and for a tunnel on the path.
@@ -69,7 +69,7 @@ func (c *Cluster) runMembership(ctx context.Context, id cluster.ID) error {
 	conf.Transport = memberTransport{ctx, c.net, c.dialer, c.packets, c.streams}
 	conf.BindPort = int(c.addr.Port())
 	conf.AdvertisePort = conf.BindPort
-	conf.GossipInterval, conf.GossipNodes = gossipEvery, gossipNodes
+	conf.GossipInterval, conf.GossipNodes = gossipInterval, gossipNodes
 	conf.TCPTimeout = streamTimeout
 	conf.DeadNodeReclaimTime = reclaimTime
 	conf.UDPBufferSize = datagramSize
@@ -88,8 +88,8 @@ func (c *Cluster) runMembership(ctx context.Context, id cluster.ID) error {
 	c.setMember(m)
 	g.Go(func() error { return c.watchCluster(ctx, id) })
 	g.Go(func() error { return c.expireKeys(ctx, conf.Keyring) })
-	g.Go(func() error { return c.keepJoined(m) })
-	g.Go(func() error { return c.keepSynced(m, g) })
+	g.Go(func() error { return c.joinLoop(m) })
+	g.Go(func() error { return c.syncLoop(m, g) })
 	g.Go(func() error { return c.sendUpdates(m) })
 	g.Go(func() error { return c.receiveMessages(ctx) })
 
@@ -130,7 +130,7 @@ func (c *Cluster) watchCluster(ctx context.Context, current cluster.ID) error {
 // expireKeys removes previous cluster keys from memberlist when they expire. It never adds new keys, because a key
 // rotation creates a new Cluster.
 func (c *Cluster) expireKeys(ctx context.Context, ring *memberlist.Keyring) error {
-	for ring != nil && len(ring.GetKeys()) > 1 && sleep(ctx, expireEvery) {
+	for ring != nil && len(ring.GetKeys()) > 1 && sleep(ctx, keyExpiryInterval) {
 		held, valid := ring.GetKeys(), c.net.GossipKeys()
 		if len(valid) >= len(held) {
 			continue
@@ -181,7 +181,7 @@ func (d *delegate) NodeMeta(limit int) []byte {
 	return append([]byte{metaVersion}, name[:min(len(name), metaName, limit-1)]...)
 }
 
-func nameIn(meta []byte) string {
+func nameFromMeta(meta []byte) string {
 	if len(meta) < 1 || meta[0] != metaVersion {
 		return ""
 	}
@@ -220,7 +220,7 @@ func nodeAddress(n *memberlist.Node) netip.AddrPort {
 
 // network is the part of the transport that gossip uses. Tests substitute an implementation with partitions, packet
 // loss and delay.
-type carrier interface {
+type network interface {
 	// Addr returns the address at which peers reach this host.
 	Addr() netip.AddrPort
 	// Dial opens a connection. It fails when ctx is done.
@@ -256,7 +256,7 @@ func (n hostNetwork) Dial(ctx context.Context, to netip.AddrPort, p transport.Pr
 // dialer opens connections and records which host responded at each address.
 type dialer struct {
 	self  cluster.HostID
-	net   carrier
+	net   network
 	admit func(cluster.HostID) error
 
 	mu      sync.Mutex
@@ -269,7 +269,7 @@ type dialResult struct {
 	err  error
 }
 
-func newDialer(self cluster.HostID, n carrier, admit func(cluster.HostID) error) *dialer {
+func newDialer(self cluster.HostID, n network, admit func(cluster.HostID) error) *dialer {
 	return &dialer{self: self, net: n, admit: admit, results: map[netip.AddrPort]dialResult{}}
 }
 
@@ -315,7 +315,7 @@ func (d *dialer) lastResult(a netip.AddrPort) dialResult {
 // memberTransport adapts the network to memberlist for the duration of one membership.
 type memberTransport struct {
 	ctx     context.Context
-	net     carrier
+	net     network
 	dialer  *dialer
 	packets <-chan *memberlist.Packet
 	streams <-chan net.Conn

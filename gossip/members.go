@@ -68,7 +68,7 @@ func (d *delegate) updateMember(n *memberlist.Node, alive bool) {
 	if n.Name == string(d.self) || d.ctx.Err() != nil {
 		return // memberlist's timers can fire after the membership has ended
 	}
-	d.setAlive(cluster.HostID(n.Name), nodeAddress(n), nameIn(n.Meta), alive)
+	d.setAlive(cluster.HostID(n.Name), nodeAddress(n), nameFromMeta(n.Meta), alive)
 }
 
 // setAlive records whether memberlist considers a host alive.
@@ -93,7 +93,7 @@ func (s *state) setAlive(id cluster.HostID, addr netip.AddrPort, name string, al
 	}
 	if s.updateAdmission(id) == nil && alive {
 		s.joinError = nil
-		if !s.settled {
+		if !s.converged {
 			s.requestSync(id)
 		}
 	}
@@ -114,7 +114,7 @@ const rejectionAge = time.Minute
 
 // RecheckAdmission calls Ledger.Admit for all hosts and drops the streams of the hosts that are no longer admitted. It
 // runs every second; call it directly to apply a change immediately.
-func (s *state) Review() {
+func (s *state) RecheckAdmission() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for id := range s.book.hosts {

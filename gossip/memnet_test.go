@@ -86,7 +86,7 @@ type memNode struct {
 	listeners map[transport.Protocol]*memListener
 }
 
-var _ carrier = (*memNode)(nil)
+var _ network = (*memNode)(nil)
 
 // node puts a host on the network, in the place of one that was there.
 func (n *memNet) node(id cluster.HostID, addr netip.AddrPort, keys func() [][]byte) *memNode {
@@ -167,9 +167,9 @@ func (n *memNode) Dial(ctx context.Context, to netip.AddrPort, p transport.Proto
 	}
 	here, there := net.Pipe()
 	mine := &memConn{Conn: here, peer: peer.id, net: n.net, from: n.addr, to: to}
-	theirs := &memConn{Conn: there, peer: n.id, net: n.net, from: to, to: n.addr}
+	remote := &memConn{Conn: there, peer: n.id, net: n.net, from: to, to: n.addr}
 	select {
-	case peer.listeners[p].conns <- theirs:
+	case peer.listeners[p].conns <- remote:
 		return mine, nil
 	case <-peer.listeners[p].closed:
 		return nil, errors.New("connection reset")

@@ -675,7 +675,7 @@ func TestWholeClusterRestarts(t *testing.T) {
 		for i := range n - 1 {
 			s.start(i, []int{0}).Publish(recordsOf(1, i, i+1))
 		}
-		s.await(settleAfter+15*time.Second, "settled without the lost host", func() bool {
+		s.await(convergeTimeout+15*time.Second, "settled without the lost host", func() bool {
 			return !slices.ContainsFunc(all(n-1), func(i int) bool { return !s.hosts[i].Settled() })
 		})
 	})

@@ -44,27 +44,27 @@ type state struct {
 	stopping     bool // Stop was called
 	lastRenewal  time.Time
 
-	settling
-	outdated  map[cluster.HostID]sighting  // streams that are known to have a newer version
-	syncWith  map[cluster.HostID]bool      // preferred peers for the next exchange
-	rejected  map[cluster.HostID]time.Time // when each excluded host last opened a connection
-	joinError error                        // error of the last round of dials, while no other host is alive
-	member    *membership                  // the running memberlist, or nil
+	convergence
+	outdated  map[cluster.HostID]missingVersion // streams that are known to have a newer version
+	syncWith  map[cluster.HostID]bool           // preferred peers for the next exchange
+	rejected  map[cluster.HostID]time.Time      // when each excluded host last opened a connection
+	joinError error                             // error of the last round of dials, while no other host is alive
+	member    *membership                       // the running memberlist, or nil
 }
 
 // convergeTimeout is how long after its first exchange a host assumes that gossip has converged. It applies when no
 // peer has converged, because all hosts restarted at once, and some hosts are not responding.
-const settleAfter = 30 * time.Second
+const convergeTimeout = 30 * time.Second
 
 // convergence tracks this host's progress in catching up with the other hosts.
-type settling struct {
-	settled       bool
+type convergence struct {
+	converged     bool
 	firstExchange time.Time // time of the first exchange that ran to completion
-	peerSettled   bool      // an exchange was with a host that had converged
+	peerConverged bool      // an exchange was with a host that had converged
 }
 
 // missingVersion is a version of a stream that is known to exist but has not been received yet.
-type sighting struct {
+type missingVersion struct {
 	version
 	at time.Time
 }
@@ -78,7 +78,7 @@ func newState(cfg Config, addr netip.AddrPort, t *table, book *addressBook) *sta
 		table:     t,
 		book:      book,
 		info:      cfg.Info,
-		outdated:  map[cluster.HostID]sighting{},
+		outdated:  map[cluster.HostID]missingVersion{},
 		syncWith:  map[cluster.HostID]bool{},
 		rejected:  map[cluster.HostID]time.Time{},
 	}
@@ -163,7 +163,7 @@ func (s *state) Own() cluster.Stream {
 func (s *state) Settled() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.settled
+	return s.converged
 }
 
 // Diagnostics describes what prevents hosts from participating in gossip.
@@ -192,7 +192,7 @@ func (s *state) forgetOthers() {
 		}
 	}
 	clear(s.outdated)
-	s.settling = settling{}
+	s.convergence = convergence{}
 	s.countAlive()
 	notify.Send(s.saveBook)
 	s.changed.Notify()
@@ -208,13 +208,13 @@ func (s *state) requestSync(peer cluster.HostID) {
 // the case after an exchange with a host that had converged, or when this host has a stream from every known host.
 // Neither may ever happen if the whole cluster restarts at once, so convergeTimeout is the fallback. The caller must
 // hold s.mu.
-func (s *state) settle() {
-	if s.settled || s.firstExchange.IsZero() {
+func (s *state) checkConverged() {
+	if s.converged || s.firstExchange.IsZero() {
 		return
 	}
 	incomplete := slices.ContainsFunc(s.book.list((*contact).expected), func(id cluster.HostID) bool { return s.table.streams[id] == nil })
-	if s.peerSettled || !incomplete || time.Since(s.firstExchange) > settleAfter {
-		s.settled = true
+	if s.peerConverged || !incomplete || time.Since(s.firstExchange) > convergeTimeout {
+		s.converged = true
 		s.changed.Notify()
 	}
 }
@@ -234,17 +234,17 @@ func (s *state) digest() []summary {
 	return s.table.digest()
 }
 
-func (s *state) compare(theirs []summary) (wants, gives []summary) {
+func (s *state) compare(remote []summary) (wants, offers []summary) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	wants, gives = s.table.compare(theirs)
-	return slices.DeleteFunc(wants, func(w summary) bool { return s.updateAdmission(w.owner) != nil }), gives
+	wants, offers = s.table.compare(remote)
+	return slices.DeleteFunc(wants, func(w summary) bool { return s.updateAdmission(w.owner) != nil }), offers
 }
 
-func (s *state) since(have summary) (update, bool) {
+func (s *state) updateSince(have summary) (update, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.table.since(have)
+	return s.table.updateSince(have)
 }
 
 func (s *state) merge(u update) (bool, error) {
@@ -279,7 +279,7 @@ func (s *state) mergeBroadcast(u update) bool {
 	if ok && u.version.compare(last.version) <= 0 {
 		return false
 	}
-	s.outdated[owner] = sighting{u.version, time.Now()}
+	s.outdated[owner] = missingVersion{u.version, time.Now()}
 	s.requestSync(owner)
 	return true
 }
@@ -290,13 +290,13 @@ func (s *state) streamChanged(owner cluster.HostID) {
 	if o, ok := s.outdated[owner]; ok && stream.compare(o.version) >= 0 {
 		delete(s.outdated, owner)
 	}
-	s.noteAddress(owner, stream)
+	s.recordAddress(owner, stream)
 	s.changed.Notify()
 }
 
 // recordAddress copies the address in a stream to the address book, because memberlist may never have seen the owner or
 // may have forgotten it. The caller must hold s.mu.
-func (s *state) noteAddress(owner cluster.HostID, stream *stream) {
+func (s *state) recordAddress(owner cluster.HostID, stream *stream) {
 	left, info := stream.get(leftKey) != "", stream.view.Info
 	addr, err := netip.ParseAddrPort(stream.get(addressKey))
 	h := s.book.hosts[owner]

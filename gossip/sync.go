@@ -16,7 +16,7 @@ import (
 
 const (
 	// rootInterval is how often an idle host sends its root hash to a random peer.
-	rootEvery = time.Second
+	rootInterval = time.Second
 	// One in exchangeEvery rounds runs a full exchange instead, because a firewall may block datagrams but allow
 	// connections.
 	exchangeEvery = 10
@@ -28,22 +28,22 @@ const (
 	minInterval = 200 * time.Millisecond
 	// maxWait is how long to wait for an exchange before starting the next one in parallel, so that a peer that has
 	// just failed does not delay exchanges with other peers.
-	maxWait         = 500 * time.Millisecond
-	parallelCalls   = 4
-	parallelAnswers = 16
+	maxWait              = 500 * time.Millisecond
+	maxOutgoingExchanges = 4
+	maxIncomingExchanges = 16
 
 	dialTimeout     = 3 * time.Second
 	exchangeTimeout = 20 * time.Second
 )
 
 // syncLoop schedules exchanges and chooses their peers.
-func (c *Cluster) keepSynced(m *membership, g *errgroup.Group) error {
-	slots := make(chan struct{}, parallelCalls)
+func (c *Cluster) syncLoop(m *membership, g *errgroup.Group) error {
+	slots := make(chan struct{}, maxOutgoingExchanges)
 	var last time.Time
-	root, news, skipped := c.root(), time.Now(), 0
+	root, lastChange, skipped := c.root(), time.Now(), 0
 	for rounds := 1; ; {
 		requested := false
-		timer := time.NewTimer(c.random.jitter(rootEvery))
+		timer := time.NewTimer(c.random.jitter(rootInterval))
 		select {
 		case <-m.ctx.Done():
 		case <-c.syncSoon:
@@ -56,20 +56,20 @@ func (c *Cluster) keepSynced(m *membership, g *errgroup.Group) error {
 			return m.ctx.Err()
 		}
 		c.renewEpoch()
-		c.Review()
+		c.RecheckAdmission()
 		c.mu.Lock()
-		c.settle()
-		settled := c.settled
+		c.checkConverged()
+		converged := c.converged
 		c.mu.Unlock()
-		if now := c.root(); now != root || requested || !settled {
-			root, news = now, time.Now()
+		if now := c.root(); now != root || requested || !converged {
+			root, lastChange = now, time.Now()
 		}
-		if skipped = (skipped + 1) % quietFactor; skipped > 0 && time.Since(news) > quietAfter {
+		if skipped = (skipped + 1) % quietFactor; skipped > 0 && time.Since(lastChange) > quietAfter {
 			continue
 		}
 		if !requested {
 			rounds++
-			if settled && rounds%exchangeEvery != 0 {
+			if converged && rounds%exchangeEvery != 0 {
 				c.sendRoot(m)
 				continue
 			}
@@ -122,7 +122,7 @@ func (c *Cluster) syncPartner() (cluster.HostID, netip.AddrPort, bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for owner, s := range c.outdated {
-		if time.Since(s.at) > sightingAge {
+		if time.Since(s.at) > missingVersionTTL {
 			delete(c.outdated, owner)
 		}
 	}
@@ -158,15 +158,15 @@ func (c *Cluster) exchange(ctx context.Context, peer cluster.HostID, addr netip.
 	}
 	defer conn.Close()
 	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
-	return c.runExchange(conn, (*session).call)
+	return c.runExchange(conn, (*session).initiate)
 }
 
 // serveExchanges serves the exchanges that other hosts initiate, until ctx is done.
-func (c *Cluster) answerExchanges(ctx context.Context) error {
+func (c *Cluster) serveExchanges(ctx context.Context) error {
 	l := c.net.Listener(transport.Sync)
 	defer context.AfterFunc(ctx, func() { _ = l.Close() })()
 	var g errgroup.Group
-	g.SetLimit(parallelAnswers)
+	g.SetLimit(maxIncomingExchanges)
 	for {
 		conn, err := l.Accept()
 		if err != nil {
@@ -180,7 +180,7 @@ func (c *Cluster) answerExchanges(ctx context.Context) error {
 			if c.reject(peer.Peer()) {
 				return nil
 			}
-			if err := c.runExchange(peer, (*session).answer); err != nil && ctx.Err() == nil {
+			if err := c.runExchange(peer, (*session).respond); err != nil && ctx.Err() == nil {
 				c.log.WithError(err).WithField("host", peer.Peer().Short()).Debug("incoming record exchange failed")
 			}
 			return nil
@@ -192,7 +192,7 @@ func (c *Cluster) answerExchanges(ctx context.Context) error {
 func (c *Cluster) runExchange(conn peerConn, end func(*session) error) error {
 	_ = conn.SetDeadline(time.Now().Add(exchangeTimeout)) // This fails only if conn is closed, and then the exchange fails as well.
 	c.mu.Lock()
-	s := &session{ReadWriter: conn, replica: c.state, random: c.random, budget: exchangeBudget, complete: c.settled && c.hasPublished}
+	s := &session{ReadWriter: conn, replica: c.state, random: c.random, budget: exchangeBudget, complete: c.converged && c.hasPublished}
 	c.mu.Unlock()
 	err := end(s)
 	c.mu.Lock()
@@ -209,8 +209,8 @@ func (c *Cluster) runExchange(conn peerConn, end func(*session) error) error {
 		if c.firstExchange.IsZero() {
 			c.firstExchange = time.Now()
 		}
-		c.peerSettled = c.peerSettled || s.peerComplete
-		c.settle()
+		c.peerConverged = c.peerConverged || s.peerComplete
+		c.checkConverged()
 	}
 	return err
 }
@@ -258,7 +258,7 @@ const (
 	batchTime  = 20 * time.Millisecond
 	repeatTime = 150 * time.Millisecond
 	// missingVersionTTL is how long this host keeps trying to fetch a version that it knows to exist.
-	sightingAge = 10 * time.Second
+	missingVersionTTL = 10 * time.Second
 )
 
 // broadcast is an update in memberlist's queue. A newer update from the same owner replaces it, so the queue never has
@@ -301,7 +301,7 @@ func (c *Cluster) sendUpdates(m *membership) error {
 // broadcast.
 func (c *Cluster) sendUpdate(m *membership, isNew bool) {
 	c.mu.Lock()
-	u, ok := c.table.newest(c.self, m.maxUpdate-1)
+	u, ok := c.table.latestUpdate(c.self, m.maxUpdate-1)
 	kind := msgDirect
 	if c.stopping { // This host will not broadcast again, so the receivers must.
 		kind = msgGossip

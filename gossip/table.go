@@ -156,7 +156,7 @@ func (t *table) publish(entries []entry) bool {
 		if len(ops) == 0 {
 			return false
 		}
-		next = own.with(ops)
+		next = own.withChanges(ops)
 	}
 	next.epoch = t.epoch
 	next.hash = hashOf(next.entries)
@@ -187,7 +187,7 @@ func difference(from, to []entry) (ops []entry) {
 }
 
 // withChanges returns a new stream with ops applied. The caller must fill in the head.
-func (s *stream) with(ops []entry) *stream {
+func (s *stream) withChanges(ops []entry) *stream {
 	next := &stream{floor: s.floor, log: append(slices.Clip(s.log), ops...)}
 	next.seq = s.seq + uint64(len(ops))
 	next.entries = patch(s.entries, ops)
@@ -255,7 +255,7 @@ func (t *table) merge(u update) (bool, error) {
 			return false, errGap
 		}
 		previous, changes = have.view, u.ops[have.seq-u.from:]
-		next = have.with(changes)
+		next = have.withChanges(changes)
 	} else if !slices.IsSortedFunc(u.ops, byKey) {
 		return false, errDiverged
 	}
@@ -314,37 +314,37 @@ func (t *table) summaries() []summary {
 
 // compare compares the table with a peer's digest. It returns the streams to request from the peer (wants) and the
 // streams to send to the peer (offers). In both lists, each summary contains the version of the side that is behind.
-func (t *table) compare(theirs []summary) (wants, gives []summary) {
-	known := make(map[cluster.HostID]bool, len(theirs))
-	for _, their := range theirs {
-		known[their.owner] = true
-		mine := summary{owner: their.owner}
-		if s := t.streams[their.owner]; s != nil {
-			mine = s.summary(their.owner)
-		} else if their.owner == t.self && their.epoch < t.epoch {
+func (t *table) compare(remote []summary) (wants, offers []summary) {
+	known := make(map[cluster.HostID]bool, len(remote))
+	for _, peer := range remote {
+		known[peer.owner] = true
+		local := summary{owner: peer.owner}
+		if s := t.streams[peer.owner]; s != nil {
+			local = s.summary(peer.owner)
+		} else if peer.owner == t.self && peer.epoch < t.epoch {
 			continue // published by this host before it restarted
 		}
-		switch mine.compare(their) {
+		switch local.compare(peer) {
 		case -1:
-			if t.forked[their.owner] {
-				mine = summary{owner: their.owner}
+			if t.forked[peer.owner] {
+				local = summary{owner: peer.owner}
 			}
-			wants = append(wants, mine)
+			wants = append(wants, local)
 		case 1:
-			gives = append(gives, their)
+			offers = append(offers, peer)
 		}
 	}
 	for owner := range t.streams {
 		if !known[owner] {
-			gives = append(gives, summary{owner: owner})
+			offers = append(offers, summary{owner: owner})
 		}
 	}
-	return wants, gives
+	return wants, offers
 }
 
 // updateSince returns the update from version have to the local version. It returns false if the local version is not
 // newer.
-func (t *table) since(have summary) (update, bool) {
+func (t *table) updateSince(have summary) (update, bool) {
 	s := t.streams[have.owner]
 	if s == nil || s.summary(have.owner).compare(have) <= 0 {
 		return update{}, false
@@ -357,7 +357,7 @@ func (t *table) since(have summary) (update, bool) {
 
 // latestUpdate returns an update for a stream that is at most limit bytes long. The update is a snapshot if all entries
 // fit, and otherwise contains as many of the latest changes as fit.
-func (t *table) newest(owner cluster.HostID, limit int) (update, bool) {
+func (t *table) latestUpdate(owner cluster.HostID, limit int) (update, bool) {
 	s := t.streams[owner]
 	if s == nil {
 		return update{}, false

@@ -80,7 +80,7 @@ func copyOf(tb fataler, self int, t *table) *table {
 	tb.Helper()
 	c := newTable(identity(self), 1)
 	for owner := range t.streams {
-		u, _ := t.since(summary{owner: owner})
+		u, _ := t.updateSince(summary{owner: owner})
 		if _, err := c.merge(u); err != nil {
 			tb.Fatal(err)
 		}
@@ -96,10 +96,10 @@ func exchangeOnce(tb fataler, a, b *table, budget int) (outcome, outcome) {
 	sb := &session{ReadWriter: cb, replica: b, random: newRandom(2), budget: budget}
 	done := make(chan error)
 	go func() {
-		done <- sb.answer()
+		done <- sb.respond()
 		cb.Close()
 	}()
-	err := sa.call()
+	err := sa.initiate()
 	ca.Close()
 	if err := errors.Join(err, <-done); err != nil {
 		tb.Fatal(err)
@@ -147,7 +147,7 @@ func TestRecordsSurviveEncoding(t *testing.T) {
 		records := rapid.SliceOfNDistinct(drawRecord, 0, 8, cluster.Record.Key).Draw(t, "records")
 		tab := newTable(identity(1), 7)
 		tab.publish(entriesOf(info, records))
-		u, _ := tab.since(summary{owner: hostID(1)})
+		u, _ := tab.updateSince(summary{owner: hostID(1)})
 
 		d := decoder{b: appendUpdate(nil, u)}
 		got := newTable(identity(2), 1)
@@ -195,7 +195,7 @@ func drawHistory(t *rapid.T) (updates []update, owner *table) {
 		owner.publish(say(rapid.SliceOfN(rapid.SampledFrom([]string{"a", "b", "c", "d"}), 0, 4).Draw(t, "set")...))
 		versions = append(versions, owner.streams[id].summary(id))
 		for _, have := range append(versions, summary{owner: id}) {
-			if u, ok := owner.since(have); ok {
+			if u, ok := owner.updateSince(have); ok {
 				updates = append(updates, u)
 			}
 		}
@@ -285,7 +285,7 @@ func TestForgeryIsRefused(t *testing.T) {
 		if rapid.Bool().Draw(t, "full") {
 			have = summary{owner: hostID(1)}
 		}
-		u, _ := owner.since(have)
+		u, _ := owner.updateSince(have)
 		wire := appendUpdate(nil, u)
 		wire[rapid.IntRange(0, len(wire)-1).Draw(t, "at")] ^= 1 << rapid.IntRange(0, 7).Draw(t, "bit")
 		d := decoder{b: wire}
@@ -313,7 +313,7 @@ func TestForgeryIsRefused(t *testing.T) {
 func TestMemberCannotSpeakForAnother(t *testing.T) {
 	victim := newTable(identity(1), 1)
 	victim.publish(say("true"))
-	u, _ := victim.since(summary{owner: hostID(1)})
+	u, _ := victim.updateSince(summary{owner: hostID(1)})
 
 	liar := newTable(identity(2), 1)
 	liar.publish(say("false"))
@@ -448,11 +448,11 @@ func TestDeltasUntilTheLogEnds(t *testing.T) {
 	for n := range logSize {
 		grow(n)
 	}
-	if u, _ := tab.since(start); u.full || len(u.ops) != logSize {
+	if u, _ := tab.updateSince(start); u.full || len(u.ops) != logSize {
 		t.Fatalf("with the log full: full %v, %d changes", u.full, len(u.ops))
 	}
 	grow(logSize)
-	if u, _ := tab.since(start); !u.full {
+	if u, _ := tab.updateSince(start); !u.full {
 		t.Fatal("the log reaches back further than it is long")
 	}
 	if s := tab.streams[id]; len(s.log) != logSize || s.floor+logSize != s.seq {
@@ -476,7 +476,7 @@ func TestHintsFit(t *testing.T) {
 		m := rapid.IntRange(0, 60).Draw(t, "then")
 		tab.publish(entriesOf(cluster.HostInfo{Name: "host"}, recordsOf(1, 0, m)))
 		limit := rapid.IntRange(200, 1200).Draw(t, "limit")
-		u, _ := tab.newest(hostID(1), limit)
+		u, _ := tab.latestUpdate(hostID(1), limit)
 		if size := len(appendUpdate(nil, u)); size > limit {
 			t.Fatalf("%d bytes, limit %d", size, limit)
 		}
@@ -487,7 +487,7 @@ func TestHintsFit(t *testing.T) {
 		}
 		// The usual change, one more endpoint, always fits.
 		tab.publish(entriesOf(cluster.HostInfo{Name: "host"}, recordsOf(1, 0, m+1)))
-		if u, _ := tab.newest(hostID(1), 400); len(u.ops) == 0 {
+		if u, _ := tab.latestUpdate(hostID(1), 400); len(u.ops) == 0 {
 			t.Fatal("one change does not fit 400 bytes")
 		}
 	})
@@ -509,7 +509,7 @@ func TestRecordsOfTheFirstRelease(t *testing.T) {
 func FuzzMessages(f *testing.F) {
 	tab := newTable(identity(1), 1)
 	tab.publish(entriesOf(cluster.HostInfo{Name: "a"}, recordsOf(1, 0, 3)))
-	u, _ := tab.since(summary{owner: hostID(1)})
+	u, _ := tab.updateSince(summary{owner: hostID(1)})
 	f.Add(appendUpdate(nil, u))
 	f.Add(appendSummaries(nil, tab.digest()))
 	f.Fuzz(func(t *testing.T, b []byte) {

@@ -296,16 +296,16 @@ func encodeRecord(r cluster.Record) string {
 
 // Flag bits of an encoded record.
 const (
-	waiting = 1 << iota
-	narrow  // the flags are followed by PathMTU
+	flagWaiting = 1 << iota
+	flagPathMTU // the flags are followed by PathMTU
 )
 
 func flags(r cluster.Record) (set byte) {
 	if r.Waiting {
-		set |= waiting
+		set |= flagWaiting
 	}
 	if r.PathMTU > 0 {
-		set |= narrow
+		set |= flagPathMTU
 	}
 	return set
 }
@@ -360,8 +360,8 @@ func decodeRecord(k cluster.RecordKey, value string) (cluster.Record, bool) {
 	// location of the endpoint.
 	more := d
 	if names, flags := more.text(maxNames), more.byte(); !more.failed {
-		r.Names, r.Waiting = cluster.Names(names), flags&waiting != 0
-		if mtu := more.uvarint(); flags&narrow != 0 && !more.failed && mtu <= 65535 {
+		r.Names, r.Waiting = cluster.Names(names), flags&flagWaiting != 0
+		if mtu := more.uvarint(); flags&flagPathMTU != 0 && !more.failed && mtu <= 65535 {
 			r.PathMTU = uint16(mtu)
 		}
 	}
@@ -383,7 +383,7 @@ func viewOf(owner cluster.HostID, now *stream, previous cluster.Stream, changes 
 		} else if k, ok := recordKeyOf(e.key); ok {
 			delete(s.Records, k)
 			if r, ok := decodeRecord(k, now.get(keyOf(k))); ok {
-				r.Names += now.moreNames(k)
+				r.Names += now.overflowNames(k)
 				s.Records[k] = r
 			}
 		}
@@ -392,7 +392,7 @@ func viewOf(owner cluster.HostID, now *stream, previous cluster.Stream, changes 
 }
 
 // overflowNames returns the DNS names that did not fit into a record.
-func (s *stream) moreNames(k cluster.RecordKey) (names cluster.Names) {
+func (s *stream) overflowNames(k cluster.RecordKey) (names cluster.Names) {
 	for part := range 256 {
 		rest := s.get(namesKey(k, byte(part)))
 		if rest == "" {

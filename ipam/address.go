@@ -21,9 +21,9 @@ func (i *IPAM) RequestAddress(ctx context.Context, req *docker.RequestAddressReq
 	if err != nil {
 		return nil, err
 	}
-	limit := callTime
+	limit := callTimeout
 	if WaitsForDHCP(req) {
-		limit = dhcpCallTime
+		limit = dhcpCallTimeout
 	}
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
@@ -31,11 +31,11 @@ func (i *IPAM) RequestAddress(ctx context.Context, req *docker.RequestAddressReq
 	if err != nil {
 		return nil, err
 	}
-	var asked netip.Addr
+	var requested netip.Addr
 	if req.Address != "" {
-		if asked, err = parseAddress(p.key.Prefix, req.Address); asked.IsValid() && err != nil {
+		if requested, err = parseAddress(p.key.Prefix, req.Address); requested.IsValid() && err != nil {
 			for _, q := range i.otherSubnets(p) { // The address may be from another subnet if p was full.
-				if q.key.Prefix.Contains(asked) {
+				if q.key.Prefix.Contains(requested) {
 					p, err = q, nil
 				}
 			}
@@ -45,22 +45,22 @@ func (i *IPAM) RequestAddress(ctx context.Context, req *docker.RequestAddressReq
 		}
 	}
 	name := req.Options[endpointName]
-	answer := netip.PrefixFrom(asked, p.key.Prefix.Bits())
+	result := netip.PrefixFrom(requested, p.key.Prefix.Bits())
 	isGateway := req.Options[requestType] == gatewayType
-	isAuxiliary := asked.IsValid() && creating && name == ""
+	isAuxiliary := requested.IsValid() && creating && name == ""
 	switch {
 	case isGateway:
 		var gateway netip.Addr
-		gateway, err = i.dockerGateway(ctx, p, id, asked)
-		answer = netip.PrefixFrom(gateway, p.key.Prefix.Bits())
+		gateway, err = i.dockerGateway(ctx, p, id, requested)
+		result = netip.PrefixFrom(gateway, p.key.Prefix.Bits())
 	case isAuxiliary:
-		err = i.reserve(ctx, p, asked)
+		err = i.reserve(ctx, p, requested)
 	case id.dhcp:
-		answer, err = i.lan.obtain(ctx, p, Endpoint{Name: name, MAC: req.Options[endpointMAC], Want: asked}, i.takeExact)
-	case asked.IsValid():
-		_, err = i.lan.probed(ctx, p, asked, func() (netip.Prefix, error) { return answer, i.takeExact(ctx, p, asked, name) })
+		result, err = i.lan.obtain(ctx, p, Endpoint{Name: name, MAC: req.Options[endpointMAC], Want: requested}, i.allocateExact)
+	case requested.IsValid():
+		_, err = i.lan.allocateProbed(ctx, p, requested, func() (netip.Prefix, error) { return result, i.allocateExact(ctx, p, requested, name) })
 	default:
-		answer, err = i.lan.probed(ctx, p, asked, func() (netip.Prefix, error) { return i.allocateInAny(ctx, p, id.within, name) })
+		result, err = i.lan.allocateProbed(ctx, p, requested, func() (netip.Prefix, error) { return i.allocateInAny(ctx, p, id.within, name) })
 	}
 	if err != nil {
 		return nil, err
@@ -69,9 +69,9 @@ func (i *IPAM) RequestAddress(ctx context.Context, req *docker.RequestAddressReq
 		i.creation.begin(ctx, p.key)
 	}
 	if !isGateway && i.cfg.Driver.Routed(p.key) {
-		answer = netip.PrefixFrom(answer.Addr(), answer.Addr().BitLen())
+		result = netip.PrefixFrom(result.Addr(), result.Addr().BitLen())
 	}
-	return &docker.RequestAddressResponse{Address: answer.String(), Data: map[string]string{}}, nil
+	return &docker.RequestAddressResponse{Address: result.String(), Data: map[string]string{}}, nil
 }
 
 // WaitsForDHCP reports whether handling req may involve waiting for a DHCP server.
@@ -108,24 +108,24 @@ func (i *IPAM) ReleaseAddress(ctx context.Context, req *docker.ReleaseAddressReq
 
 // allocateExact allocates the address that the user requested with --ip. It leases the address from the cluster if no
 // local block covers it.
-func (i *IPAM) takeExact(ctx context.Context, p *pool, a netip.Addr, name string) error {
+func (i *IPAM) allocateExact(ctx context.Context, p *pool, a netip.Addr, name string) error {
 	if err := i.blocks.awaitTrusted(ctx); err != nil {
 		return err
 	}
-	if err := i.takeHeld(p, a, name); !errors.Is(err, lease.ErrUncovered) {
+	if err := i.allocateExactLocal(p, a, name); !errors.Is(err, lease.ErrUncovered) {
 		return err
 	}
-	done, err := i.blocks.takeTurn(ctx, p)
+	done, err := i.blocks.lockProposals(ctx, p)
 	if err != nil {
 		return err
 	}
 	defer done()
 	for range 3 {
 		// Another host may request the same address and recall it before it is allocated here, so retry.
-		if err := i.blocks.leaseExact(ctx, p, a); err != nil && !errors.Is(err, lease.ErrGivenBack) {
+		if err := i.blocks.leaseExact(ctx, p, a); err != nil && !errors.Is(err, lease.ErrReleased) {
 			return err
 		}
-		if err := i.takeHeld(p, a, name); !errors.Is(err, lease.ErrUncovered) {
+		if err := i.allocateExactLocal(p, a, name); !errors.Is(err, lease.ErrUncovered) {
 			return err
 		}
 	}
@@ -134,24 +134,24 @@ func (i *IPAM) takeExact(ctx context.Context, p *pool, a netip.Addr, name string
 
 // allocateExactLocal allocates a specific address from this host's active blocks. It returns lease.ErrUncovered if no
 // active block covers the address.
-func (i *IPAM) takeHeld(p *pool, a netip.Addr, name string) error {
+func (i *IPAM) allocateExactLocal(p *pool, a netip.Addr, name string) error {
 	for {
-		user, err := p.take(a, name)
+		user, err := p.allocateExact(a, name)
 		if !errors.Is(err, lease.ErrInUse) {
 			return err
 		}
-		if i.live(p, a) || !i.started(user) && name != "" && user.Name != "" && name != user.Name {
+		if i.isLive(p, a) || !i.pastGracePeriod(user) && name != "" && user.Name != "" && name != user.Name {
 			return i.errInUse(p, a, user.Name)
 		}
 		// Either Docker repeated the request, or the allocation is left over from an unclean shutdown.
-		if err := p.renew(a, user.Seq, name); !changedHands(err) {
+		if err := p.reassign(a, user.Seq, name); !isContended(err) {
 			return err
 		}
 	}
 }
 
 // isContended reports whether err means that an address has been, or is about to be, assigned to another user.
-func changedHands(err error) bool {
+func isContended(err error) bool {
 	return errors.Is(err, lease.ErrInUse) || errors.Is(err, lease.ErrUncovered) || errors.Is(err, lease.ErrBusy)
 }
 
@@ -167,16 +167,16 @@ func (i *IPAM) errInUse(p *pool, a netip.Addr, name string) error {
 			who = name + " on this host"
 		}
 	}
-	return usedBy(p, a, who)
+	return errUsedBy(p, a, who)
 }
 
-func usedBy(p *pool, a netip.Addr, who string) error {
+func errUsedBy(p *pool, a netip.Addr, who string) error {
 	return fmt.Errorf("address %s of subnet %s is in use by %s; choose another address or release this one first", a, p.key, who)
 }
 
 // isLive reports whether an allocated address has an endpoint. The network driver cannot see endpoints in the networks
 // of other drivers, so their addresses always count as live.
-func (i *IPAM) live(p *pool, a netip.Addr) bool {
+func (i *IPAM) isLive(p *pool, a netip.Addr) bool {
 	return i.cfg.Driver.Live(p.key, a) || !i.knowsEndpoints(p)
 }
 
@@ -195,26 +195,26 @@ const HostName = "this host"
 // minute. If the host already has an address that is not live, HostAddress returns that address again. If the pool is
 // full, the address may come from another subnet of the same network.
 func (i *IPAM) HostAddress(ctx context.Context, key cluster.PoolKey) (netip.Addr, error) {
-	ctx, cancel := context.WithTimeout(ctx, callTime)
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	p, ok := i.find(key)
 	if !ok || !i.Holds(key) {
 		return netip.Addr{}, fmt.Errorf("pool %s is not used by any network on this host", key)
 	}
 	full := (*poolFullError)(nil)
-	var answer netip.Prefix
+	var result netip.Prefix
 	var err error
 	for _, id := range locked(p, (*poolState).networks) {
 		if id.dhcp {
-			answer, err = i.lan.obtain(ctx, p, Endpoint{Name: HostName}, i.takeExact)
+			result, err = i.lan.obtain(ctx, p, Endpoint{Name: HostName}, i.allocateExact)
 		} else {
-			answer, err = i.lan.probed(ctx, p, netip.Addr{}, func() (netip.Prefix, error) { return i.allocateForHost(ctx, p, id.within) })
+			result, err = i.lan.allocateProbed(ctx, p, netip.Addr{}, func() (netip.Prefix, error) { return i.allocateForHost(ctx, p, id.within) })
 		}
 		if err == nil || !errors.As(err, &full) {
 			break
 		}
 	}
-	return answer.Addr(), err
+	return result.Addr(), err
 }
 
 // allocateForHost allocates a host address from the top of a range. If no such address can be leased, it falls back to
@@ -227,7 +227,7 @@ func (i *IPAM) allocateForHost(ctx context.Context, p *pool, within netip.Prefix
 	if ok || err != nil {
 		return netip.PrefixFrom(a, p.key.Prefix.Bits()), err
 	}
-	if a, err = i.takeHighest(ctx, p, within); err == nil {
+	if a, err = i.allocateHighest(ctx, p, within); err == nil {
 		return netip.PrefixFrom(a, p.key.Prefix.Bits()), nil
 	}
 	i.cfg.Log.WithField("pool", p.key.String()).WithError(err).Info("cannot lease a host address from the top of the range; allocating from this host's blocks instead")
@@ -236,24 +236,24 @@ func (i *IPAM) allocateForHost(ctx context.Context, p *pool, within netip.Prefix
 
 // allocateHighest allocates the highest address that is not leased to another host. All hosts may compete for that
 // address at the same time, so after each lost attempt a host picks at random from a larger set of candidates.
-func (i *IPAM) takeHighest(ctx context.Context, p *pool, within netip.Prefix) (netip.Addr, error) {
-	ctx, cancel := context.WithTimeout(ctx, taskTime)
+func (i *IPAM) allocateHighest(ctx context.Context, p *pool, within netip.Prefix) (netip.Addr, error) {
+	ctx, cancel := context.WithTimeout(ctx, taskTimeout)
 	defer cancel()
-	const most = 4096
+	const maxCandidates = 4096
 	lost := map[netip.Addr]bool{}
-	for among := 1; ; among = min(4*among, most) {
-		free := p.highest(within, among, lost)
+	for candidates := 1; ; candidates = min(4*candidates, maxCandidates) {
+		free := p.hostCandidates(within, candidates, lost)
 		if len(free) == 0 {
 			return netip.Addr{}, errors.New("all free addresses are leased to other hosts")
 		}
 		a := free[rand.IntN(len(free))]
-		_, err := p.take(a, HostName)
+		_, err := p.allocateExact(a, HostName)
 		if errors.Is(err, lease.ErrUncovered) {
 			if err = i.blocks.leaseFree(ctx, p, a); err == nil {
-				_, err = p.take(a, HostName)
+				_, err = p.allocateExact(a, HostName)
 			}
 		}
-		if _, held := refused(err, cluster.Held); !held && !changedHands(err) {
+		if _, held := asRefusal(err, cluster.Held); !held && !isContended(err) {
 			return a, err
 		}
 		lost[a] = true
@@ -262,11 +262,11 @@ func (i *IPAM) takeHighest(ctx context.Context, p *pool, within netip.Prefix) (n
 
 // hostCandidates returns up to n candidate host addresses from the top of a range. If the host still holds the lease on
 // its previous address, that address is the only candidate.
-func (p *pool) highest(within netip.Prefix, n int, lost map[netip.Addr]bool) []netip.Addr {
-	r := p.held.cfg.Ledger.Registry()
-	foreign := slices.DeleteFunc(r.LeasesOf(p.key, ""), func(l cluster.Lease) bool { return l.Holder == p.held.cfg.Host })
-	p.held.mu.Lock()
-	defer p.held.mu.Unlock()
+func (p *pool) hostCandidates(within netip.Prefix, n int, lost map[netip.Addr]bool) []netip.Addr {
+	r := p.holdings.cfg.Ledger.Registry()
+	foreign := slices.DeleteFunc(r.LeasesOf(p.key, ""), func(l cluster.Lease) bool { return l.Holder == p.holdings.cfg.Host })
+	p.holdings.mu.Lock()
+	defer p.holdings.mu.Unlock()
 	s := p.scope(r, within)
 	taken := func(a netip.Addr) bool { return lost[a] || p.Taken(a) }
 	for _, b := range p.Active(true) {

@@ -169,7 +169,7 @@ func TestAskedAgain(t *testing.T) {
 	}
 	_, err := h.requestAddress(id, "10.0.0.99", options{endpointName: "db"})
 	wantErr(t, err, "address 10.0.0.99 of subnet 10.0.0.0/24 is in use by web on this host; choose another one, or free it there")
-	l.pass(startTime)
+	l.pass(endpointGracePeriod)
 	must[netip.Addr](t)(h.requestAddress(id, "10.0.0.99", options{endpointName: "db"}))
 	if used := h.Used(keyOf(id)); len(used) != 2 || used[1].Name != "db" {
 		t.Errorf("used %+v", used)
@@ -245,8 +245,8 @@ func TestWaitIsBounded(t *testing.T) {
 		t.Fatal(err)
 	}
 	p, _ := h.find(keyOf(id))
-	p.turn <- struct{}{} // an earlier request that is never answered
-	defer func() { <-p.turn }()
+	p.proposalLock <- struct{}{} // an earlier request that is never answered
+	defer func() { <-p.proposalLock }()
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
 	defer cancel()
 	_, err = h.RequestAddress(ctx, &docker.RequestAddressRequest{PoolID: id})
@@ -273,7 +273,7 @@ func TestReleasedWhileLive(t *testing.T) {
 	h.setLive(id, web, false) // the container ended
 	for range 2 {
 		h.sweep()
-		l.pass(idleTime)
+		l.pass(idleTimeout)
 	}
 	if used := h.Used(keyOf(id)); len(used) > 0 {
 		t.Errorf("still used: %v", used)
@@ -395,13 +395,13 @@ func TestSilentHoldersCostLittle(t *testing.T) {
 		begin := time.Now()
 		_, err := h0.start(id, "", "")
 		wantErr(t, err, "subnet 10.0.0.0/28 is full: 13 addresses, all in use by: h0 10, h1 1, h2 1, h3 1; free one or create a larger network (h2, h3 do not answer: what they do not use cannot be given back now; `isthmus node rm` frees the addresses of a host that is gone for good)")
-		if took := time.Since(begin); took > recallTime {
+		if took := time.Since(begin); took > recallTimeout {
 			t.Errorf("refused after %s", took)
 		}
 		h1.stop(id, h1.Used(keyOf(id))[0].Addr)
 		begin = time.Now()
 		must[netip.Addr](t)(h0.start(id, "", ""))
-		if took := time.Since(begin); took > recallTime {
+		if took := time.Since(begin); took > recallTimeout {
 			t.Errorf("started after %s", took)
 		}
 		begin = time.Now()
@@ -409,7 +409,7 @@ func TestSilentHoldersCostLittle(t *testing.T) {
 		if err == nil || !strings.Contains(err.Error(), "lies in a block of host h2, which does not answer") {
 			t.Errorf("--ip of a silent host: %v", err)
 		}
-		if took := time.Since(begin); took > recallTime {
+		if took := time.Since(begin); took > recallTimeout {
 			t.Errorf("refused after %s", took)
 		}
 	})

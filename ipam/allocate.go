@@ -67,7 +67,7 @@ func (i *IPAM) allocate(ctx context.Context, p *pool, within netip.Prefix, name 
 		return a, err
 	}
 	a, err := p.allocate(within, name, false)
-	if !errors.Is(err, lease.ErrNone) {
+	if !errors.Is(err, lease.ErrNoFreeAddress) {
 		return a, err
 	}
 	a, err = i.allocateFromNewBlock(ctx, p, within, name)
@@ -86,13 +86,13 @@ func (i *IPAM) allocate(ctx context.Context, p *pool, within netip.Prefix, name 
 
 // allocateFromNewBlock leases blocks until it can allocate an address.
 func (i *IPAM) allocateFromNewBlock(ctx context.Context, p *pool, within netip.Prefix, name string) (netip.Addr, error) {
-	done, err := i.blocks.takeTurn(ctx, p)
+	done, err := i.blocks.lockProposals(ctx, p)
 	if err != nil {
 		return netip.Addr{}, err
 	}
 	defer done()
 	for {
-		if a, err := p.allocate(within, name, false); !errors.Is(err, lease.ErrNone) {
+		if a, err := p.allocate(within, name, false); !errors.Is(err, lease.ErrNoFreeAddress) {
 			return a, err
 		}
 		if err := i.blocks.leaseOrRecall(ctx, p, within); err != nil {
@@ -107,15 +107,15 @@ func (i *IPAM) reuseByName(p *pool, name string) (netip.Addr, bool, error) {
 	if name == "" {
 		return netip.Addr{}, false, nil
 	}
-	old := p.usesThat(func(u lease.Use) bool { return u.Name == name && i.started(u) })
+	old := p.filterUses(func(u lease.Use) bool { return u.Name == name && i.pastGracePeriod(u) })
 	for _, a := range slices.SortedFunc(maps.Keys(old), netip.Addr.Compare) {
-		if i.live(p, a) {
+		if i.isLive(p, a) {
 			continue
 		}
-		switch err := p.renew(a, old[a].Seq, name); {
+		switch err := p.reassign(a, old[a].Seq, name); {
 		case err == nil:
 			return a, true, nil
-		case !changedHands(err):
+		case !isContended(err):
 			return a, false, err
 		}
 	}
@@ -124,23 +124,23 @@ func (i *IPAM) reuseByName(p *pool, name string) (netip.Addr, bool, error) {
 
 // poolFullError reports that a pool has no free address.
 type poolFullError struct {
-	text  string
-	never bool // the pool has no usable address for containers at all
+	text            string
+	noUsableAddress bool // the pool has no usable address for containers at all
 }
 
 func (e *poolFullError) Error() string { return e.text }
 
 // fullError returns the error for a full pool. The error lists how many addresses each host holds, and which hosts did
 // not respond to the recall.
-func (p *pool) fullError(within netip.Prefix, silent []cluster.HostID) error {
-	r, own := p.held.cfg.Ledger.Registry(), p.held.cfg.Host
-	p.held.mu.Lock()
-	defer p.held.mu.Unlock()
+func (p *pool) fullError(within netip.Prefix, unresponsive []cluster.HostID) error {
+	r, own := p.holdings.cfg.Ledger.Registry(), p.holdings.cfg.Host
+	p.holdings.mu.Lock()
+	defer p.holdings.mu.Unlock()
 	s := p.scope(r, within)
 	held := map[string]int{}
 	for _, l := range r.LeasesOf(p.key, "") {
 		if l.Holder != own {
-			held[r.HostName(l.Holder)] += leased(s, l)
+			held[r.HostName(l.Holder)] += countLeased(s, l)
 		}
 	}
 	for a := range p.Used {
@@ -166,9 +166,9 @@ func (p *pool) fullError(within netip.Prefix, silent []cluster.HostID) error {
 		return &poolFullError{what + " has no usable address for containers; create a larger network", true}
 	}
 	text := fmt.Sprintf("%s is full: all %d addresses are allocated (per host: %s); release an address or create a larger network", what, s.Size(s.Within), strings.Join(hosts, ", "))
-	if len(silent) > 0 {
+	if len(unresponsive) > 0 {
 		var names []string
-		for _, id := range silent {
+		for _, id := range unresponsive {
 			names = append(names, r.HostName(id))
 		}
 		slices.Sort(names)
@@ -183,13 +183,13 @@ func (p *pool) fullError(within netip.Prefix, silent []cluster.HostID) error {
 
 // hasUsableAddress reports whether a block contains any address that an endpoint can use. The cluster automatically
 // ends a lease that has none.
-func (p *poolState) useful(r *cluster.Registry, b lease.Block) bool {
-	return leased(p.scope(r, netip.Prefix{}), cluster.Lease{Block: b.Prefix, Without: b.Holes}) > 0
+func (p *poolState) hasUsableAddress(r *cluster.Registry, b lease.Block) bool {
+	return countLeased(p.scope(r, netip.Prefix{}), cluster.Lease{Block: b.Prefix, Without: b.Holes}) > 0
 }
 
 // countLeased returns the number of usable addresses in s that l covers.
-func leased(s lease.Scope, l cluster.Lease) int {
-	n := s.Size(lease.Common(l.Block, s.Within))
+func countLeased(s lease.Scope, l cluster.Lease) int {
+	n := s.Size(lease.Intersect(l.Block, s.Within))
 	for _, a := range l.Without {
 		if s.Within.Contains(a) && s.Usable(a) {
 			n--
@@ -201,9 +201,9 @@ func leased(s lease.Scope, l cluster.Lease) int {
 // allocate allocates a free address from the active blocks. If exact is set, it may also use blocks that are retained
 // for an earlier --ip.
 func (p *pool) allocate(within netip.Prefix, name string, exact bool) (netip.Addr, error) {
-	h := p.held
+	h := p.holdings
 	h.mu.Lock()
-	if err := p.errGone(); err != nil {
+	if err := p.checkAttached(); err != nil {
 		h.mu.Unlock()
 		return netip.Addr{}, err
 	}
@@ -214,26 +214,26 @@ func (p *pool) allocate(within netip.Prefix, name string, exact bool) (netip.Add
 		h.mu.Unlock()
 		return a, err
 	}
-	return a, p.use(a, s)
+	return a, p.commitAllocation(a, s)
 }
 
 // allocateExact allocates a specific address from this host's active blocks. It returns lease.ErrUncovered if no active
 // block covers the address. If the error is lease.ErrInUse, it also returns the current allocation.
-func (p *pool) take(a netip.Addr, name string) (lease.Use, error) {
-	h := p.held
+func (p *pool) allocateExact(a netip.Addr, name string) (lease.Use, error) {
+	h := p.holdings
 	h.mu.Lock()
 	for {
-		err := p.errGone()
+		err := p.checkAttached()
 		if err == nil {
-			err = p.assignable(h.cfg.Ledger.Registry(), a)
+			err = p.checkAssignable(h.cfg.Ledger.Registry(), a)
 		}
 		var s lease.Step
 		if err == nil {
-			s, err = h.keeper.Take(p.key, a, name, h.cfg.Now())
+			s, err = h.keeper.AllocateExact(p.key, a, name, h.cfg.Now())
 		}
 		switch {
 		case err == nil:
-			return lease.Use{}, p.use(a, s)
+			return lease.Use{}, p.commitAllocation(a, s)
 		case errors.Is(err, lease.ErrBusy):
 			h.stepDone.Wait()
 		default:
@@ -245,26 +245,26 @@ func (p *pool) take(a netip.Addr, name string) (lease.Use, error) {
 
 // reassign transfers an allocated address to a new user. It fails if the allocation that the caller observed,
 // identified by seq, has ended in the meantime.
-func (p *pool) renew(a netip.Addr, seq uint64, name string) error {
-	h := p.held
+func (p *pool) reassign(a netip.Addr, seq uint64, name string) error {
+	h := p.holdings
 	h.mu.Lock()
-	s, err := h.keeper.Renew(p.key, a, seq, name, h.cfg.Now())
+	s, err := h.keeper.Reassign(p.key, a, seq, name, h.cfg.Now())
 	if err != nil {
 		h.mu.Unlock()
 		return err
 	}
-	return p.use(a, s)
+	return p.commitAllocation(a, s)
 }
 
 // commitAllocation stores a step that allocates an address, and then checks that this host did not lose the block
-// during the write. The caller must hold inventory.mu, which commitAllocation releases.
-func (p *pool) use(a netip.Addr, s lease.Step) error {
-	if err := p.held.storeAndUnlock(s); err != nil {
+// during the write. The caller must hold holdings.mu, which commitAllocation releases.
+func (p *pool) commitAllocation(a netip.Addr, s lease.Step) error {
+	if err := p.holdings.storeAndUnlock(s); err != nil {
 		return err
 	}
-	p.held.mu.Lock()
+	p.holdings.mu.Lock()
 	b, ok := p.Covering(a)
-	p.held.mu.Unlock()
+	p.holdings.mu.Unlock()
 	if !ok || b.Draining {
 		return errors.Join(fmt.Errorf("address %s: this host lost the lease on the block during the allocation; try again", a), p.free(a))
 	}
@@ -280,13 +280,13 @@ func (p *pool) free(a netip.Addr) error {
 
 // freeIf is like free, but releases the address only if its allocation satisfies match. It reports whether the
 // allocation matched.
-func (p *pool) freeIf(a netip.Addr, is func(lease.Use) bool) (bool, error) {
-	h := p.held
+func (p *pool) freeIf(a netip.Addr, match func(lease.Use) bool) (bool, error) {
+	h := p.holdings
 	h.mu.Lock()
 	for p.Busy(a) {
 		h.stepDone.Wait()
 	}
-	if u, ok := p.Used[a]; !ok || !is(u) {
+	if u, ok := p.Used[a]; !ok || !match(u) {
 		h.mu.Unlock()
 		return false, nil
 	}
@@ -295,9 +295,9 @@ func (p *pool) freeIf(a netip.Addr, is func(lease.Use) bool) (bool, error) {
 }
 
 // filterUses returns a copy of the allocations that satisfy match.
-func (p *pool) usesThat(match func(lease.Use) bool) map[netip.Addr]lease.Use {
-	p.held.mu.Lock()
-	defer p.held.mu.Unlock()
+func (p *pool) filterUses(match func(lease.Use) bool) map[netip.Addr]lease.Use {
+	p.holdings.mu.Lock()
+	defer p.holdings.mu.Unlock()
 	out := map[netip.Addr]lease.Use{}
 	for a, u := range p.Used {
 		if match(u) {
@@ -308,8 +308,8 @@ func (p *pool) usesThat(match func(lease.Use) bool) map[netip.Addr]lease.Use {
 }
 
 // pastGracePeriod reports whether an allocation is old enough that the network driver must know its endpoint by now.
-func (h *holdings) started(u lease.Use) bool {
-	return u.Seq == 0 || h.cfg.Now().Sub(u.Since) >= startTime
+func (h *holdings) pastGracePeriod(u lease.Use) bool {
+	return u.Seq == 0 || h.cfg.Now().Sub(u.Since) >= endpointGracePeriod
 }
 
 // Free releases an address. It does nothing if the address is not allocated. The release is stored on disk before Free

@@ -17,24 +17,24 @@ import (
 
 // blockManager leases blocks from the cluster and releases them. It makes all Raft proposals and all requests to other
 // hosts.
-type blocks struct {
-	cfg  *Config
-	held *holdings
-	news notify.Broadcast // notified when the cluster state may have changed
+type blockManager struct {
+	cfg          *Config
+	holdings     *holdings
+	stateChanged notify.Broadcast // notified when the cluster state may have changed
 }
 
 const (
-	awaitCopyTime      = 2 * time.Second // wait for a new lease to appear in the local copy
+	localCopyTimeout   = 2 * time.Second // wait for a new lease to appear in the local copy
 	recallRounds       = 3               // recalls are repeated because a third host may lease the released addresses
 	claimConflictTries = 3               // blocks to request if other hosts claim the granted ones
 )
 
 // lockProposals acquires the proposal lock of a pool and returns the function that releases it. The lock ensures that
 // only one block request per pool is outstanding at a time.
-func (b *blocks) takeTurn(ctx context.Context, p *pool) (done func(), err error) {
+func (b *blockManager) lockProposals(ctx context.Context, p *pool) (done func(), err error) {
 	select {
-	case p.turn <- struct{}{}:
-		return func() { <-p.turn }, nil
+	case p.proposalLock <- struct{}{}:
+		return func() { <-p.proposalLock }, nil
 	case <-ctx.Done():
 		err := ctx.Err()
 		if why := locked(p, func(s *poolState) string { return s.problem }); why != "" {
@@ -44,22 +44,22 @@ func (b *blocks) takeTurn(ctx context.Context, p *pool) (done func(), err error)
 	}
 }
 
-func (b *blocks) propose(ctx context.Context, c cluster.Command) (cluster.Result, error) {
-	ctx, cancel := context.WithTimeout(ctx, proposeTime)
+func (b *blockManager) propose(ctx context.Context, c cluster.Command) (cluster.Result, error) {
+	ctx, cancel := context.WithTimeout(ctx, proposeTimeout)
 	defer cancel()
 	return b.cfg.Ledger.Propose(ctx, c)
 }
 
 // proposeIn proposes a command on a pool that this host is attached to. The caller must hold the pool's proposal lock.
-func (b *blocks) proposeIn(ctx context.Context, p *pool, c cluster.Command) (cluster.Result, error) {
+func (b *blockManager) proposeIn(ctx context.Context, p *pool, c cluster.Command) (cluster.Result, error) {
 	return b.inAttachedPool(ctx, p, func() (cluster.Result, error) { return b.propose(ctx, c) })
 }
 
 // inAttachedPool calls propose for a pool that this host is attached to. If the cluster no longer knows the pool, it
 // reattaches the host and calls propose again. The caller must hold the pool's proposal lock.
-func (b *blocks) inAttachedPool(ctx context.Context, p *pool, propose func() (cluster.Result, error)) (cluster.Result, error) {
+func (b *blockManager) inAttachedPool(ctx context.Context, p *pool, propose func() (cluster.Result, error)) (cluster.Result, error) {
 	res, err := propose()
-	if _, ok := refused(err, cluster.UnknownPool); ok {
+	if _, ok := asRefusal(err, cluster.UnknownPool); ok {
 		if err := b.reattach(ctx, p); err != nil {
 			return res, err
 		}
@@ -70,7 +70,7 @@ func (b *blocks) inAttachedPool(ctx context.Context, p *pool, propose func() (cl
 
 // reattach attaches this host to a pool again after the cluster has lost the attachment. The caller must hold the
 // pool's proposal lock.
-func (b *blocks) reattach(ctx context.Context, p *pool) error {
+func (b *blockManager) reattach(ctx context.Context, p *pool) error {
 	rec := locked(p, func(s *poolState) *record { return s.rec })
 	if rec == nil {
 		return nil
@@ -84,10 +84,10 @@ func (b *blocks) reattach(ctx context.Context, p *pool) error {
 
 // attach proposes to attach this host to a pool. If unused pools overlap the pool, it asks their hosts to release them
 // and tries again.
-func (b *blocks) attach(ctx context.Context, key cluster.PoolKey, name string) (cluster.Result, error) {
+func (b *blockManager) attach(ctx context.Context, key cluster.PoolKey, name string) (cluster.Result, error) {
 	c := cluster.Command{AttachPool: &cluster.AttachPool{Space: key.Space, Prefix: key.Prefix, Name: name, V6: key.Prefix.Addr().Is6()}}
 	res, err := b.propose(ctx, c)
-	if _, ok := refused(err, cluster.Overlap); !ok || !b.makeRoom(ctx, key) {
+	if _, ok := asRefusal(err, cluster.Overlap); !ok || !b.releaseOverlapping(ctx, key) {
 		return res, err
 	}
 	return b.propose(ctx, c)
@@ -95,25 +95,25 @@ func (b *blocks) attach(ctx context.Context, key cluster.PoolKey, name string) (
 
 // releaseOverlapping tries to release the unused pools that overlap wanted, on this host and on other hosts. It reports
 // whether any of them may have been released.
-func (b *blocks) makeRoom(ctx context.Context, wanted cluster.PoolKey) bool {
+func (b *blockManager) releaseOverlapping(ctx context.Context, wanted cluster.PoolKey) bool {
 	r := b.cfg.Ledger.Registry()
-	moved := false
+	released := false
 	for key := range r.Pools {
-		if key.Space != wanted.Space || key == wanted || !key.Prefix.Overlaps(wanted.Prefix) || networked(r, key) {
+		if key.Space != wanted.Space || key == wanted || !key.Prefix.Overlaps(wanted.Prefix) || hasNetwork(r, key) {
 			continue
 		}
-		if p, ok := b.held.find(key); ok && b.releasePool(ctx, p) == nil {
-			moved = true
+		if p, ok := b.holdings.find(key); ok && b.releasePool(ctx, p) == nil {
+			released = true
 		}
 		if b.recallAll(ctx, key, holders(r, key)) {
-			moved = true
+			released = true
 		}
 	}
-	return moved
+	return released
 }
 
 // hasNetwork reports whether any host has a network on the pool.
-func networked(r *cluster.Registry, key cluster.PoolKey) bool {
+func hasNetwork(r *cluster.Registry, key cluster.PoolKey) bool {
 	for _, n := range r.Networks {
 		if len(n.Holders) > 0 && slices.Contains(n.Pools, key) {
 			return true
@@ -134,27 +134,27 @@ func holders(r *cluster.Registry, key cluster.PoolKey) []cluster.HostID {
 
 // leaseOrRecall leases a block for a caller that is waiting for an address. If the pool is full, it recalls unused
 // addresses from other hosts. The caller must hold the pool's proposal lock.
-func (b *blocks) leaseOrRecall(ctx context.Context, p *pool, within netip.Prefix) error {
-	err := b.lease(ctx, p, within, locked(p, func(s *poolState) int { return s.Want() }))
-	var silent []cluster.HostID
+func (b *blockManager) leaseOrRecall(ctx context.Context, p *pool, within netip.Prefix) error {
+	err := b.lease(ctx, p, within, locked(p, func(s *poolState) int { return s.NextBlockSize() }))
+	var unresponsive []cluster.HostID
 	for range recallRounds {
-		if _, ok := refused(err, cluster.Full); !ok {
+		if _, ok := asRefusal(err, cluster.Full); !ok {
 			return err
 		}
-		var moved bool
-		if moved, silent = b.recallUntilOne(ctx, p.key, p.otherHolders(within)); !moved {
+		var released bool
+		if released, unresponsive = b.recallUntilOne(ctx, p.key, p.otherHolders(within)); !released {
 			break
 		}
 		err = b.lease(ctx, p, within, 1) // only one, because other hosts are short of addresses as well
 	}
-	if _, ok := refused(err, cluster.Full); ok {
-		return p.fullError(within, silent)
+	if _, ok := asRefusal(err, cluster.Full); ok {
+		return p.fullError(within, unresponsive)
 	}
 	return err
 }
 
 // lease leases a block of at most want addresses within a range. The caller must hold the pool's proposal lock.
-func (b *blocks) lease(ctx context.Context, p *pool, within netip.Prefix, want int) error {
+func (b *blockManager) lease(ctx context.Context, p *pool, within netip.Prefix, want int) error {
 	err := b.acquire(ctx, p, cluster.Command{Grant: &cluster.Grant{Pool: p.key, Range: within, Want: want}})
 	p.setProblem(err)
 	return err
@@ -162,13 +162,13 @@ func (b *blocks) lease(ctx context.Context, p *pool, within netip.Prefix, want i
 
 // leaseExact leases a single address. If the address is in another host's block, it recalls the address from that host.
 // The caller must hold the pool's proposal lock.
-func (b *blocks) leaseExact(ctx context.Context, p *pool, a netip.Addr) error {
+func (b *blockManager) leaseExact(ctx context.Context, p *pool, a netip.Addr) error {
 	if err := b.releaseDrained(ctx, p); err != nil {
 		return problem.Temporary(fmt.Errorf("address %s: %w", a, err))
 	}
 	c := cluster.Command{GrantExact: &cluster.GrantExact{Pool: p.key, Addr: a}}
 	err := b.acquire(ctx, p, c)
-	if held, ok := refused(err, cluster.Held); ok && len(held.Holders) > 0 {
+	if held, ok := asRefusal(err, cluster.Held); ok && len(held.Holders) > 0 {
 		if err := b.recallExact(ctx, p, a, held.Holders[0]); err != nil {
 			return err
 		}
@@ -187,8 +187,8 @@ func (b *blocks) leaseExact(ctx context.Context, p *pool, a netip.Addr) error {
 }
 
 // leaseFree leases a single address. Unlike leaseExact, it fails if another host holds the address.
-func (b *blocks) leaseFree(ctx context.Context, p *pool, a netip.Addr) error {
-	done, err := b.takeTurn(ctx, p)
+func (b *blockManager) leaseFree(ctx context.Context, p *pool, a netip.Addr) error {
+	done, err := b.lockProposals(ctx, p)
 	if err != nil {
 		return err
 	}
@@ -201,7 +201,7 @@ func (b *blocks) leaseFree(ctx context.Context, p *pool, a netip.Addr) error {
 
 // acquire requests a lease and adds its block (rule H2). If another host claims the block (rule H7), acquire releases
 // the block and requests a different one. The caller must hold the pool's proposal lock.
-func (b *blocks) acquire(ctx context.Context, p *pool, c cluster.Command) error {
+func (b *blockManager) acquire(ctx context.Context, p *pool, c cluster.Command) error {
 	var conflict *lease.ClaimConflict
 	for range claimConflictTries {
 		if err := b.acquireOnce(ctx, p, c); !errors.As(err, &conflict) {
@@ -215,10 +215,10 @@ func (b *blocks) acquire(ctx context.Context, p *pool, c cluster.Command) error 
 		b.cfg.Ledger.Registry().HostName(conflict.Host), conflict.Claim.Block, p.key)}
 }
 
-func (b *blocks) acquireOnce(ctx context.Context, p *pool, c cluster.Command) error {
+func (b *blockManager) acquireOnce(ctx context.Context, p *pool, c cluster.Command) error {
 	var request uint64
 	res, err := b.inAttachedPool(ctx, p, func() (res cluster.Result, err error) {
-		request, res, err = b.ask(ctx, c)
+		request, res, err = b.proposeTracked(ctx, c)
 		return res, err
 	})
 	if err != nil {
@@ -226,15 +226,15 @@ func (b *blocks) acquireOnce(ctx context.Context, p *pool, c cluster.Command) er
 	}
 	// After a crash, other hosts rely on what this host's copy of the cluster state reports. The copy must therefore
 	// contain the lease of every block that this host uses.
-	if err := b.awaitCopy(ctx, res.Lease); err != nil {
-		b.held.abandon(request)
+	if err := b.awaitLocalCopy(ctx, res.Lease); err != nil {
+		b.holdings.abandonRequest(request)
 		return err
 	}
 	var conflict *lease.ClaimConflict
 	if c, ok := b.findClaimConflicts(ctx, res.Lease.Claim())[res.Lease.ID]; ok { // may query other hosts
 		conflict = &c
 	}
-	send, err := p.granted(request, res, conflict)
+	send, err := p.handleGrant(request, res, conflict)
 	if len(send) > 0 {
 		err = errors.Join(err, b.send(ctx, send))
 	}
@@ -243,8 +243,8 @@ func (b *blocks) acquireOnce(ctx context.Context, p *pool, c cluster.Command) er
 
 // awaitLocalCopy waits until the local copy of the cluster state contains a lease. If the wait times out, Run adds the
 // block later.
-func (b *blocks) awaitCopy(ctx context.Context, l cluster.Lease) error {
-	ctx, cancel := context.WithTimeout(ctx, awaitCopyTime)
+func (b *blockManager) awaitLocalCopy(ctx context.Context, l cluster.Lease) error {
+	ctx, cancel := context.WithTimeout(ctx, localCopyTimeout)
 	defer cancel()
 	if err := b.cfg.Ledger.Await(ctx, l.ID); err != nil {
 		return fmt.Errorf("use newly leased block %s of subnet %s: the local copy of the cluster state is behind (%w); try again", l.Block, l.Pool, err)
@@ -254,29 +254,29 @@ func (b *blocks) awaitCopy(ctx context.Context, l cluster.Lease) error {
 
 // proposeTracked proposes a command and returns its request number. If the proposal fails, the request is abandoned; a
 // later cluster state shows whether the command was applied.
-func (b *blocks) ask(ctx context.Context, c cluster.Command) (uint64, cluster.Result, error) {
-	msg := b.held.ask(c)
+func (b *blockManager) proposeTracked(ctx context.Context, c cluster.Command) (uint64, cluster.Result, error) {
+	msg := b.holdings.beginRequest(c)
 	res, err := b.propose(ctx, msg.Command)
 	if err != nil {
-		b.held.abandon(msg.Request)
+		b.holdings.abandonRequest(msg.Request)
 	}
 	return msg.Request, res, err
 }
 
 // send proposes releases one at a time and applies the responses.
-func (b *blocks) send(ctx context.Context, releases []cluster.Command) error {
+func (b *blockManager) send(ctx context.Context, releases []cluster.Command) error {
 	var errs []error
 	for _, c := range releases {
-		msg := b.held.ask(c)
+		msg := b.holdings.beginRequest(c)
 		res, err := b.propose(ctx, msg.Command)
-		refusal, isRefused := refused(err, cluster.NotHeld)
+		refusal, isRefused := asRefusal(err, cluster.NotHeld)
 		if isRefused {
 			res.Refused, err = refusal, nil
 		}
 		if err != nil {
-			b.held.abandon(msg.Request)
+			b.holdings.abandonRequest(msg.Request)
 		} else {
-			err = b.held.released(msg.Request, res)
+			err = b.holdings.handleRelease(msg.Request, res)
 		}
 		if err != nil {
 			errs = append(errs, err)
@@ -289,31 +289,31 @@ func (b *blocks) send(ctx context.Context, releases []cluster.Command) error {
 }
 
 // releaseDrained sends all releases of a pool that may not have reached the cluster yet.
-func (b *blocks) releaseDrained(ctx context.Context, p *pool) error {
+func (b *blockManager) releaseDrained(ctx context.Context, p *pool) error {
 	return b.send(ctx, p.releases())
 }
 
 // The methods below update the local block state. The blockManager methods above communicate with the cluster.
 
 // beginRequest assigns a request number to a command that is about to be sent.
-func (h *holdings) ask(c cluster.Command) lease.Message {
+func (h *holdings) beginRequest(c cluster.Command) lease.Message {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return h.keeper.Ask(c)
+	return h.keeper.BeginRequest(c)
 }
 
 // abandonRequest abandons a request that received no response.
-func (h *holdings) abandon(request uint64) {
+func (h *holdings) abandonRequest(request uint64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.keeper.Abandon(request)
 }
 
 // handleRelease applies the response to a release.
-func (h *holdings) released(request uint64, res cluster.Result) error {
+func (h *holdings) handleRelease(request uint64, res cluster.Result) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	step, err := h.keeper.Answered(request, res, nil)
+	step, err := h.keeper.HandleResponse(request, res, nil)
 	if err != nil {
 		return err
 	}
@@ -322,19 +322,19 @@ func (h *holdings) released(request uint64, res cluster.Result) error {
 
 // handleGrant adds a granted block. If another host claims the block, it stays unused, and the caller must send the
 // returned commands to release it.
-func (p *pool) granted(request uint64, res cluster.Result, conflict *lease.ClaimConflict) ([]cluster.Command, error) {
-	h := p.held
+func (p *pool) handleGrant(request uint64, res cluster.Result, conflict *lease.ClaimConflict) ([]cluster.Command, error) {
+	h := p.holdings
 	r := h.cfg.Ledger.Registry()
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if p.rec == nil {
 		h.keeper.Abandon(request)
-		return nil, p.errGone()
+		return nil, p.checkAttached()
 	}
 	// Store the pool together with the block, because the block may contain a gateway or a reserved address that the
 	// stored pool does not list yet.
 	rec := p.recordAfter(res)
-	step, err := h.keeper.Answered(request, res, conflict)
+	step, err := h.keeper.HandleResponse(request, res, conflict)
 	if stored := h.commit(step, put(poolBucket, poolKey(p.key), rec)); stored != nil {
 		err = errors.Join(err, stored)
 	} else {
@@ -348,46 +348,46 @@ func (p *pool) granted(request uint64, res cluster.Result, conflict *lease.Claim
 
 // releases returns all releases that may not have reached the cluster yet.
 func (p *pool) releases() []cluster.Command {
-	p.held.mu.Lock()
-	defer p.held.mu.Unlock()
-	return p.held.keeper.Releases(p.key)
+	p.holdings.mu.Lock()
+	defer p.holdings.mu.Unlock()
+	return p.holdings.keeper.Releases(p.key)
 }
 
 // drain starts releasing blocks, which must be empty. No address is allocated from them afterward. The caller must hold
-// inventory.mu.
+// holdings.mu.
 func (p *pool) drain(leases []uint64) error {
 	if len(leases) == 0 {
 		return nil
 	}
-	s, err := p.held.keeper.Drain(p.key, leases...)
+	s, err := p.holdings.keeper.Drain(p.key, leases...)
 	if err != nil {
 		return err
 	}
-	return p.held.commit(s)
+	return p.holdings.commit(s)
 }
 
-// drainAddress starts releasing one address of a block. The caller must hold inventory.mu.
+// drainAddress starts releasing one address of a block. The caller must hold holdings.mu.
 func (p *pool) drainAddress(r *cluster.Registry, a netip.Addr) error {
-	s, err := p.held.keeper.DrainAddress(p.key, p.scope(r, netip.Prefix{}), a)
+	s, err := p.holdings.keeper.DrainAddress(p.key, p.scope(r, netip.Prefix{}), a)
 	if err != nil {
 		return err
 	}
-	return p.held.commit(s)
+	return p.holdings.commit(s)
 }
 
 // drainAll starts releasing all blocks.
 func (p *pool) drainAll() error {
-	p.held.mu.Lock()
-	defer p.held.mu.Unlock()
+	p.holdings.mu.Lock()
+	defer p.holdings.mu.Unlock()
 	return p.drain(slices.Collect(maps.Keys(p.Blocks)))
 }
 
 // drainSpare starts releasing addresses that another host needs: all empty blocks or, if there are none, one free
 // address. It returns false if this host has nothing to spare.
 func (p *pool) drainSpare() (bool, error) {
-	r := p.held.cfg.Ledger.Registry()
-	p.held.mu.Lock()
-	defer p.held.mu.Unlock()
+	r := p.holdings.cfg.Ledger.Registry()
+	p.holdings.mu.Lock()
+	defer p.holdings.mu.Unlock()
 	var empty []uint64
 	for _, b := range p.Sorted() {
 		if p.Empty(b) {
@@ -398,7 +398,7 @@ func (p *pool) drainSpare() (bool, error) {
 	if len(empty) == 0 && !some {
 		return false, nil
 	}
-	p.leaseAheadAfter = p.held.cfg.Now().Add(leaseAheadPause)
+	p.leaseAheadAfter = p.holdings.cfg.Now().Add(leaseAheadPause)
 	if len(empty) > 0 {
 		return true, p.drain(empty)
 	}
@@ -407,10 +407,10 @@ func (p *pool) drainSpare() (bool, error) {
 
 // drainRecalled starts releasing an address that another host has recalled. It returns a refusal if the address is in
 // use.
-func (p *pool) drainAsked(a netip.Addr) error {
-	r, host := p.held.cfg.Ledger.Registry(), p.held.cfg.Host
-	p.held.mu.Lock()
-	defer p.held.mu.Unlock()
+func (p *pool) drainRecalled(a netip.Addr) error {
+	r, host := p.holdings.cfg.Ledger.Registry(), p.holdings.cfg.Host
+	p.holdings.mu.Lock()
+	defer p.holdings.mu.Unlock()
 	u, used := p.Used[a]
 	switch b, ok := p.Covering(a); {
 	case !ok || b.Draining:
@@ -422,7 +422,7 @@ func (p *pool) drainAsked(a netip.Addr) error {
 		if u.Name != "" {
 			who = u.Name
 		}
-		return refuseRecall(host, usedBy(p, a, who+" on "+r.HostName(host)))
+		return refuseRecall(host, errUsedBy(p, a, who+" on "+r.HostName(host)))
 	case p.Taken(a):
 		return refuseRecall(host, fmt.Errorf("address %s of subnet %s is being assigned to a container or a gateway on %s; choose another address", a, p.key, r.HostName(host)))
 	}

@@ -113,7 +113,7 @@ func TestEveryLastAddressIsServed(t *testing.T) {
 					h.remove(ids[h])
 				}
 				for range 2 {
-					l.pass(unusedTime)
+					l.pass(unusedPoolRetention)
 					for _, h := range l.hosts {
 						h.work()
 					}

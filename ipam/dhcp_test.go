@@ -235,7 +235,7 @@ func TestDHCPAddresses(t *testing.T) {
 		a netip.Addr
 	}{{h, web}, {other, db}} {
 		x.h.work()
-		x.h.lan.returnUnused(t.Context())
+		x.h.lan.releaseUnused(t.Context())
 		if x.h.LeaseOf(key, x.a) == 0 || len(x.h.Status()[0].Blocks) != 1 {
 			t.Errorf("%s: %+v", x.h.name, x.h.Status()[0].Blocks)
 		}
@@ -244,7 +244,7 @@ func TestDHCPAddresses(t *testing.T) {
 		t.Errorf("gave back what is in use: %s", got)
 	}
 	h.stop(id, web)
-	h.lan.returnUnused(t.Context())
+	h.lan.releaseUnused(t.Context())
 	if got := o.said(); got != "h1 releases 10.0.0.70" {
 		t.Errorf("after the stop: %s", got)
 	}
@@ -300,7 +300,7 @@ func TestDHCPAddressMoves(t *testing.T) {
 		for _, h := range hosts {
 			a := must[netip.Addr](t)(h.start(id, "", "web"))
 			h.stop(id, a)
-			h.lan.returnUnused(t.Context())
+			h.lan.releaseUnused(t.Context())
 		}
 	}
 }
@@ -326,7 +326,7 @@ func TestDHCPAddressHeldElsewhere(t *testing.T) {
 	if _, err := h.start(id, "", "web"); err == nil || !strings.Contains(err.Error(), "10.0.0.72 of subnet 10.0.0.0/24 is in use by web on this host") {
 		t.Errorf("a second web: %v", err)
 	}
-	h.lan.returnUnused(t.Context())
+	h.lan.releaseUnused(t.Context())
 	if got := o.said(); got != "" {
 		t.Errorf("said %s", got)
 	}
@@ -337,7 +337,7 @@ func TestDHCPRefusals(t *testing.T) {
 	h := hosts[0]
 	_, err := h.start(id, "", "web")
 	wantErr(t, err, "the DHCP server of the LAN gives 192.168.7.9, which is not part of --subnet 10.0.0.0/24: create the network on the LAN's own subnet")
-	h.lan.returnUnused(t.Context())
+	h.lan.releaseUnused(t.Context())
 	if got := o.said(); got != "h1 releases 192.168.7.9" {
 		t.Errorf("said %s", got)
 	}
@@ -366,7 +366,7 @@ func TestDHCPSurrenderWaits(t *testing.T) {
 	}()
 	d := h.cfg.DHCP.(*desk)
 	o.await(t, "obtained 10.0.0.70")
-	h.lan.returnUnused(t.Context())
+	h.lan.releaseUnused(t.Context())
 	if got := o.said(); got != "" {
 		t.Errorf("gave back what is being handed out: %s", got)
 	}
@@ -379,14 +379,14 @@ func TestDHCPSurrenderWaits(t *testing.T) {
 	}
 	h.reboot()
 	h.cfg.DHCP = d
-	h.lan.returnUnused(t.Context())
+	h.lan.releaseUnused(t.Context())
 	if got := o.said(); got != "h1 releases 10.0.0.71" {
 		t.Errorf("after a crash: %s", got)
 	}
 	// A pool that is known no more.
 	h.cfg.DHCP = d
 	d.held[cluster.PoolKey{Prefix: prefix("10.9.0.0/24")}] = []netip.Addr{addr("10.9.0.9")}
-	h.lan.returnUnused(t.Context())
+	h.lan.releaseUnused(t.Context())
 	if got := o.said(); got != "h1 releases 10.9.0.9" {
 		t.Errorf("of an unknown pool: %s", got)
 	}

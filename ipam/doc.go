@@ -13,7 +13,7 @@
 //	IPAM          handles Docker's calls and runs the background tasks
 //	lan           probes the LAN for address conflicts and uses its DHCP server
 //	blockManager  leases blocks from the cluster and recalls addresses from other hosts
-//	inventory     holds this host's pools, blocks and addresses, in memory and on disk
+//	holdings      contains this host's pools, blocks and addresses, in memory and on disk
 //
 // Each component uses the components listed below it. The files are organized by topic, not by component.
 //

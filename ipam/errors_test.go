@@ -109,7 +109,7 @@ func TestNoCallHangs(t *testing.T) {
 				wg.Go(func() {
 					begin := time.Now()
 					err := call()
-					if took := time.Since(begin); took > callTime {
+					if took := time.Since(begin); took > callTimeout {
 						t.Errorf("%s answered after %s", name, took)
 					}
 					if err == nil || name != "gateway" && !strings.Contains(err.Error(), "reach the voter host2") && !strings.Contains(err.Error(), "wait for an earlier request on pool") {
@@ -198,7 +198,7 @@ func TestStrangersAreSkipped(t *testing.T) {
 	if got := conflicts(h); got != "10.0.0.4 02:00:00:00:00:63" {
 		t.Errorf("status: %s", got)
 	}
-	h.lab.pass(unusedTime)
+	h.lab.pass(unusedPoolRetention)
 	seen := map[netip.Addr]bool{}
 	for range 10 {
 		seen[must[netip.Addr](t)(h.start(id, "", ""))] = true
@@ -261,7 +261,7 @@ func TestProxyARP(t *testing.T) {
 	h.remove(id)
 	s.found = nil
 	h.lan.clearOldConflicts()
-	h.lab.pass(unusedTime)
+	h.lab.pass(unusedPoolRetention)
 	h.work()
 	if st := h.Status(); len(st) > 0 {
 		t.Errorf("status %+v", st)

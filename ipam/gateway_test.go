@@ -223,10 +223,10 @@ func TestHostAddressAgain(t *testing.T) {
 	if again := must[netip.Addr](t)(h.HostAddress(t.Context(), keyOf(id))); again != first {
 		t.Errorf("got %s after a crash, had %s", again, first)
 	}
-	l.pass(startTime)
+	l.pass(endpointGracePeriod)
 	for range 2 {
 		h.sweep()
-		l.pass(idleTime)
+		l.pass(idleTimeout)
 	}
 	if used := h.Used(keyOf(id)); len(used) > 0 {
 		t.Errorf("used by nobody, and kept: %v", used)

@@ -43,7 +43,7 @@ type Ledger interface {
 }
 
 // Peers provides access to the other hosts of the cluster.
-type Others interface {
+type Peers interface {
 	// Routes returns the route destinations that are in use on the hosts of the cluster, except default routes.
 	// Automatically chosen pools avoid these prefixes.
 	Routes(ctx context.Context) ([]netip.Prefix, error)
@@ -90,7 +90,7 @@ type Config struct {
 	DB     *bbolt.DB
 	Host   cluster.HostID
 	Ledger Ledger
-	Others Others
+	Others Peers
 	Driver Driver
 	LAN    LAN
 	DHCP   DHCP             // for pools with --ipam-opt dhcp=on; if nil, the option is rejected
@@ -99,20 +99,20 @@ type Config struct {
 }
 
 const (
-	callTime     = 9 * time.Second  // for a whole call, so that dockerd gets a reply within 10 s
-	dhcpCallTime = 24 * time.Second // for a call that may wait for a busy DHCP server
-	proposeTime  = 5 * time.Second
-	taskTime     = 3 * time.Second  // for a background proposal
-	unusedTime   = lease.KeepTime   // how long an unused pool is kept in case its network is re-created
-	creationTime = 30 * time.Second // time in which Docker requests the auxiliary addresses of a new network
-	startTime    = 10 * time.Second // time from RequestAddress until the driver knows the endpoint
-	alarmTime    = time.Hour        // how long an alarm is shown
+	callTimeout         = 9 * time.Second  // for a whole call, so that dockerd gets a reply within 10 s
+	dhcpCallTimeout     = 24 * time.Second // for a call that may wait for a busy DHCP server
+	proposeTimeout      = 5 * time.Second
+	taskTimeout         = 3 * time.Second      // for a background proposal
+	unusedPoolRetention = lease.ExactRetention // how long an unused pool is kept in case its network is re-created
+	creationWindow      = 30 * time.Second     // time in which Docker requests the auxiliary addresses of a new network
+	endpointGracePeriod = 10 * time.Second     // time from RequestAddress until the driver knows the endpoint
+	alarmRetention      = time.Hour            // how long an alarm is shown
 )
 
 // IPAM handles Docker's IpamDriver calls. Its methods are safe for concurrent use.
 type IPAM struct {
 	*holdings // provides Adopt, Claims, Free, Holds and the other methods on local state
-	blocks    *blocks
+	blocks    *blockManager
 	lan       *lan
 	creation  creation
 	idle      map[lease.Address]idleUse // used only by sweep, on the goroutine of Run
@@ -124,16 +124,16 @@ func Open(cfg Config) (*IPAM, error) {
 	if cfg.Now == nil {
 		cfg.Now = time.Now
 	}
-	held, err := openHoldings(&cfg)
+	h, err := openHoldings(&cfg)
 	if err != nil {
 		return nil, fmt.Errorf("open address store: %w", err)
 	}
-	b := &blocks{cfg: &cfg, held: held}
-	return &IPAM{holdings: held, blocks: b, lan: &lan{cfg: &cfg, held: held, blocks: b, taken: map[cluster.PoolKey]map[netip.Addr]string{}}}, nil
+	b := &blockManager{cfg: &cfg, holdings: h}
+	return &IPAM{holdings: h, blocks: b, lan: &lan{cfg: &cfg, holdings: h, blocks: b, taken: map[cluster.PoolKey]map[netip.Addr]string{}}}, nil
 }
 
 // asRefusal returns the *cluster.Refusal in err's chain if it has one of the given codes.
-func refused(err error, codes ...cluster.Code) (*cluster.Refusal, bool) {
+func asRefusal(err error, codes ...cluster.Code) (*cluster.Refusal, bool) {
 	var r *cluster.Refusal
 	if errors.As(err, &r) && slices.Contains(codes, r.Code) {
 		return r, true
@@ -147,44 +147,44 @@ func isRefusal(err error) bool {
 }
 
 const (
-	period     = 5 * time.Second // for checks that no notification triggers
-	retryFirst = 2 * time.Second // initial backoff while the cluster is unreachable
-	retryLast  = 30 * time.Second
+	checkInterval = 5 * time.Second // for checks that no notification triggers
+	minRetryDelay = 2 * time.Second // initial backoff while the cluster is unreachable
+	maxRetryDelay = 30 * time.Second
 )
 
 // Run performs background work until ctx is done. It reconciles this host's blocks with the cluster state, leases
 // blocks ahead of demand, releases surplus blocks, and releases addresses that Docker failed to release.
 func (i *IPAM) Run(ctx context.Context) error {
 	changed := i.cfg.Ledger.Subscribe()
-	tick := time.NewTicker(period)
+	tick := time.NewTicker(checkInterval)
 	defer tick.Stop()
 	var seen *cluster.Registry
-	var settled, wasFresh, byLedger bool
+	var reconciled, wasFresh, wokenByLedger bool
 	var retry time.Time
-	wait := retryFirst
+	wait := minRetryDelay
 	for {
-		i.noteRebuild()
+		i.recordRebuild()
 		i.blocks.updateTrust(ctx)
-		r, fresh := i.blocks.registry()
-		unaffected := byLedger && fresh && wasFresh && settled && retry.IsZero() && r.OnlyOtherPoolsChanged(seen, i.cfg.Host, i.has)
-		wasFresh, byLedger = fresh, false
-		if (r != seen || !settled) && fresh && !unaffected {
+		r, fresh := i.blocks.clusterState()
+		unaffected := wokenByLedger && fresh && wasFresh && reconciled && retry.IsZero() && r.OnlyOtherPoolsChanged(seen, i.cfg.Host, i.has)
+		wasFresh, wokenByLedger = fresh, false
+		if (r != seen || !reconciled) && fresh && !unaffected {
 			if r != seen {
 				seen, retry = r, time.Time{}
 			}
-			settled = i.blocks.reconcile(ctx, r)
+			reconciled = i.blocks.reconcile(ctx, r)
 		}
-		i.blocks.news.Notify()
-		i.lan.returnUnused(ctx)
+		i.blocks.stateChanged.Notify()
+		i.lan.releaseUnused(ctx)
 		if now := i.cfg.Now(); !now.Before(retry) && !unaffected {
 			if err := i.maintain(ctx); err == nil {
-				retry, wait = time.Time{}, retryFirst
+				retry, wait = time.Time{}, minRetryDelay
 			} else if ctx.Err() == nil {
-				if wait == retryFirst { // Log only once per outage.
+				if wait == minRetryDelay { // Log only once per outage.
 					i.cfg.Log.WithError(err).Warn("cannot lease or release address blocks; retrying until the cluster responds")
 				}
 				retry = now.Add(wait)
-				wait = min(2*wait, retryLast)
+				wait = min(2*wait, maxRetryDelay)
 			}
 		}
 		select {
@@ -192,7 +192,7 @@ func (i *IPAM) Run(ctx context.Context) error {
 			return nil
 		case <-i.wakeRun:
 		case <-changed:
-			byLedger = true
+			wokenByLedger = true
 		case <-tick.C:
 			i.sweep()
 			i.lan.clearOldConflicts()
@@ -203,8 +203,8 @@ func (i *IPAM) Run(ctx context.Context) error {
 
 // recordRebuild records on disk that the cluster state was rebuilt, if the rebuilt cluster has not admitted this host
 // yet.
-func (i *IPAM) noteRebuild() {
-	r, fresh := i.blocks.registry()
+func (i *IPAM) recordRebuild() {
+	r, fresh := i.blocks.clusterState()
 	if fresh {
 		return // Run reconciles with a fresh state instead.
 	}
@@ -214,7 +214,7 @@ func (i *IPAM) noteRebuild() {
 }
 
 // idleTimeout is how long an allocated address must be without an endpoint before sweep releases it.
-const idleTime = 60 * time.Second
+const idleTimeout = 60 * time.Second
 
 // idleUse records since when an allocation has had no endpoint.
 type idleUse struct {
@@ -227,7 +227,7 @@ type idleUse struct {
 func (i *IPAM) sweep() {
 	now, idle := i.cfg.Now(), map[lease.Address]idleUse{}
 	for _, p := range i.all() {
-		uses := p.usesThat(func(lease.Use) bool { return true })
+		uses := p.filterUses(func(lease.Use) bool { return true })
 		if len(uses) == 0 || !i.knowsEndpoints(p) {
 			continue
 		}
@@ -240,7 +240,7 @@ func (i *IPAM) sweep() {
 			if !ok || since.seq != u.Seq {
 				since = idleUse{u.Seq, now}
 			}
-			if now.Sub(since.since) < idleTime {
+			if now.Sub(since.since) < idleTimeout {
 				idle[at] = since
 				continue
 			}
@@ -256,25 +256,25 @@ func (i *IPAM) sweep() {
 	i.idle = idle
 }
 
-const trustTime = 1500 * time.Millisecond // how long a call waits for the stored blocks to become trusted
+const trustTimeout = 1500 * time.Millisecond // how long a call waits for the stored blocks to become trusted
 
 // awaitTrusted waits until the stored blocks may be used (rule H5). This is the case once the reachable hosts have
 // raised no doubt about this host's disk, or once the cluster has confirmed the blocks in this run. After trustTimeout,
 // it returns an error that explains why the blocks are not trusted.
-func (b *blocks) awaitTrusted(ctx context.Context) error {
-	if b.held.checkTrusted() == nil {
+func (b *blockManager) awaitTrusted(ctx context.Context) error {
+	if b.holdings.checkTrusted() == nil {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, trustTime)
+	ctx, cancel := context.WithTimeout(ctx, trustTimeout)
 	defer cancel()
 	for {
-		news := b.news.Changed()
+		changed := b.stateChanged.Changed()
 		b.updateTrust(ctx)
-		err := b.held.checkTrusted()
+		err := b.holdings.checkTrusted()
 		if err == nil {
 			return nil
 		}
-		if !notify.Wait(ctx, news, trustTime/15) { // Poll, because Run cannot notify while it waits for this call.
+		if !notify.Wait(ctx, changed, trustTimeout/15) { // Poll, because Run cannot notify while it waits for this call.
 			return problem.Temporary(err)
 		}
 	}
@@ -282,39 +282,39 @@ func (b *blocks) awaitTrusted(ctx context.Context) error {
 
 // updateTrust applies the latest result of the startup check. While the disk is not trusted, it also reconciles,
 // because only a reconcile restores trust and Run may be blocked waiting for the caller.
-func (b *blocks) updateTrust(ctx context.Context) {
-	if !b.held.updateBoot() {
+func (b *blockManager) updateTrust(ctx context.Context) {
+	if !b.holdings.updateBoot() {
 		return
 	}
-	if r, fresh := b.registry(); fresh {
+	if r, fresh := b.clusterState(); fresh {
 		b.reconcile(ctx, r)
 	}
 }
 
 // clusterState returns the local copy of the cluster state and reports whether the copy includes this run's Hello. It
 // calls Fresh first, because the copy may become fresh between the two calls.
-func (b *blocks) registry() (*cluster.Registry, bool) {
+func (b *blockManager) clusterState() (*cluster.Registry, bool) {
 	fresh := b.cfg.Ledger.Fresh()
 	return b.cfg.Ledger.Registry(), fresh
 }
 
 // awaitCluster waits until this host belongs to a cluster and returns the cluster ID.
-func (b *blocks) awaitCluster(ctx context.Context) (cluster.ID, error) {
-	ctx, cancel := context.WithTimeout(ctx, proposeTime)
+func (b *blockManager) awaitCluster(ctx context.Context) (cluster.ID, error) {
+	ctx, cancel := context.WithTimeout(ctx, proposeTimeout)
 	defer cancel()
 	if b.cfg.Ledger.Registry().Cluster == "" {
 		// Any proposal bootstraps a cluster. Detaching the discard prefix (RFC 6666) has no other effect.
 		_, _ = b.propose(ctx, cluster.Command{DetachPool: &cluster.DetachPool{Pool: cluster.PoolKey{Prefix: netip.MustParsePrefix("100::/64")}}})
 	}
 	for {
-		news := b.news.Changed()
+		changed := b.stateChanged.Changed()
 		if id := b.cfg.Ledger.Registry().Cluster; id != "" {
 			return id, nil
 		}
 		select {
 		case <-ctx.Done():
 			return "", errors.New("choose a subnet: this host does not belong to a cluster yet; see isthmus status, or specify --subnet")
-		case <-news:
+		case <-changed:
 		}
 	}
 }
@@ -334,9 +334,9 @@ func (h *holdings) updateBoot() bool {
 	if h.keeper.Confirmed {
 		return false
 	}
-	h.keeper.Boot(boot)
+	h.keeper.ApplyBoot(boot)
 	h.notifyTrust()
-	return h.keeper.Doubt != ""
+	return h.keeper.DistrustReason != ""
 }
 
 // MarkRebuilt records on disk that the cluster state was rebuilt and now has generation gen. From then on, even across
@@ -345,7 +345,7 @@ func (h *holdings) updateBoot() bool {
 func (h *holdings) Rebuilt(id cluster.ID, gen uint64) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if err := h.commit(h.keeper.Rebuilt(id, gen)); err != nil {
+	if err := h.commit(h.keeper.MarkRebuilt(id, gen)); err != nil {
 		return fmt.Errorf("record that the cluster state was rebuilt: %w", err)
 	}
 	h.notifyTrust()
@@ -358,23 +358,23 @@ func (h *holdings) Rebuilt(id cluster.ID, gen uint64) error {
 func (h *holdings) WhyCutOff() string {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return h.keeper.WhyCutOff()
+	return h.keeper.FenceReason()
 }
 
 // notifyTrust logs any change of the keeper's UntrustedReason and notifies the subscribers. The caller must hold
-// inv.mu.
+// h.mu.
 func (h *holdings) notifyTrust() {
-	why := h.keeper.Suspect()
-	if why == h.lastSuspect {
+	why := h.keeper.UntrustedReason()
+	if why == h.lastUntrustedReason {
 		return
 	}
 	log := h.cfg.Log
 	if why != "" {
 		log.WithField("reason", why).Warn("stored address blocks are suspended until the cluster confirms them")
-	} else if h.lastSuspect != "" {
+	} else if h.lastUntrustedReason != "" {
 		log.Info("stored address blocks are trusted and can be used")
 	}
-	h.lastSuspect = why
+	h.lastUntrustedReason = why
 	h.changed.Notify()
 }
 
@@ -385,5 +385,5 @@ func (h *holdings) Suspect() string {
 	h.updateBoot()
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return h.keeper.Suspect()
+	return h.keeper.UntrustedReason()
 }

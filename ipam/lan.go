@@ -17,9 +17,9 @@ import (
 // assigned to an endpoint. An address that is in use on the LAN is pinned, which excludes it from allocation, until
 // LAN.Conflicts no longer lists it.
 type lan struct {
-	cfg    *Config
-	held   *holdings
-	blocks *blocks
+	cfg      *Config
+	holdings *holdings
+	blocks   *blockManager
 
 	leasing sync.RWMutex // read-locked while an address is being requested by DHCP
 
@@ -39,28 +39,28 @@ const probeTries = 8
 // allocateProbed calls take to allocate an address and probes the LAN for that address. If the address is in use, it
 // calls take again, unless the user requested that specific address. For a pool that is not on a LAN, it is equivalent
 // to calling take.
-func (l *lan) probed(ctx context.Context, p *pool, asked netip.Addr, take func() (netip.Prefix, error)) (netip.Prefix, error) {
-	if asked.IsValid() {
-		l.clear(p.key, asked) // The address may be free by now; it is probed again below.
+func (l *lan) allocateProbed(ctx context.Context, p *pool, requested netip.Addr, take func() (netip.Prefix, error)) (netip.Prefix, error) {
+	if requested.IsValid() {
+		l.clearConflict(p.key, requested) // The address may be free by now; it is probed again below.
 	}
 	for try := 1; ; try++ {
-		answer, err := take()
+		result, err := take()
 		if err != nil {
-			return answer, err
+			return result, err
 		}
-		a := answer.Addr()
-		key := l.held.poolOf(p.key, a)
+		a := result.Addr()
+		key := l.holdings.poolOf(p.key, a)
 		holder, taken := l.cfg.LAN.Probe(ctx, key, a)
 		if !taken {
-			return answer, nil
+			return result, nil
 		}
-		l.add(key, a, holder)
+		l.addConflict(key, a, holder)
 		l.cfg.Log.WithFields(map[string]any{"pool": key.String(), "address": a.String(), "holder": holder}).Warn("skipping an address that is in use on the LAN")
-		if err := l.held.Free(ctx, key, a); err != nil {
+		if err := l.holdings.Free(ctx, key, a); err != nil {
 			return netip.Prefix{}, err
 		}
 		switch {
-		case asked.IsValid():
+		case requested.IsValid():
 			return netip.Prefix{}, fmt.Errorf("address %s of subnet %s is in use on the LAN by %s; choose another address or remove this one from that device", a, key, holder)
 		case try == probeTries:
 			return netip.Prefix{}, fmt.Errorf("%d consecutive addresses of subnet %s are in use on the LAN (the last, %s, by %s); use --ip-range or --aux-address to exclude the addresses of external devices, or disable proxy ARP if one device responds for all addresses",
@@ -70,23 +70,23 @@ func (l *lan) probed(ctx context.Context, p *pool, asked netip.Addr, take func()
 }
 
 // addConflict pins an address that is in use on the LAN.
-func (l *lan) add(key cluster.PoolKey, a netip.Addr, holder string) {
+func (l *lan) addConflict(key cluster.PoolKey, a netip.Addr, holder string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.taken[key] == nil {
 		l.taken[key] = map[netip.Addr]string{}
 	}
 	l.taken[key][a] = holder
-	l.held.get(key).setPinned(a, true)
+	l.holdings.get(key).setPinned(a, true)
 }
 
 // clearConflict unpins an address that addConflict pinned.
-func (l *lan) clear(key cluster.PoolKey, a netip.Addr) {
+func (l *lan) clearConflict(key cluster.PoolKey, a netip.Addr) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if _, ok := l.taken[key][a]; ok {
 		delete(l.taken[key], a)
-		l.held.get(key).setPinned(a, false)
+		l.holdings.get(key).setPinned(a, false)
 	}
 }
 
@@ -100,7 +100,7 @@ func (l *lan) clearOldConflicts() {
 			still := l.cfg.LAN.Conflicts(key)
 			for _, c := range known {
 				if !slices.Contains(still, c.Addr) {
-					l.clear(key, c.Addr)
+					l.clearConflict(key, c.Addr)
 				}
 			}
 		}
@@ -119,8 +119,8 @@ func (l *lan) conflictsIn(key cluster.PoolKey) []Conflict {
 }
 
 func (p *pool) setPinned(a netip.Addr, pinned bool) {
-	p.held.mu.Lock()
-	defer p.held.mu.Unlock()
+	p.holdings.mu.Lock()
+	defer p.holdings.mu.Unlock()
 	if pinned {
 		p.Pinned[a] = true
 	} else {
@@ -224,7 +224,7 @@ func (l *lan) obtain(ctx context.Context, p *pool, e Endpoint, take func(context
 
 // release tells the DHCP client that an address is unused, unless the address is still allocated.
 func (l *lan) release(ctx context.Context, key cluster.PoolKey, a netip.Addr) error {
-	if l.cfg.DHCP == nil || l.held.isUsed(key, a) {
+	if l.cfg.DHCP == nil || l.holdings.isUsed(key, a) {
 		return nil
 	}
 	return l.cfg.DHCP.Release(ctx, key, a)
@@ -245,12 +245,12 @@ func (p *poolState) lastAddressOf(name string) (last netip.Addr) {
 
 // releaseUnused releases the DHCP addresses that no endpoint uses. They remain after an address is freed, or after a
 // crash between obtaining and allocating an address. Failures are retried on the next call.
-func (l *lan) returnUnused(ctx context.Context) {
+func (l *lan) releaseUnused(ctx context.Context) {
 	if l.cfg.DHCP == nil || !l.leasing.TryLock() {
 		return
 	}
 	defer l.leasing.Unlock()
-	ctx, cancel := context.WithTimeout(ctx, taskTime)
+	ctx, cancel := context.WithTimeout(ctx, taskTimeout)
 	defer cancel()
 	for key, addrs := range l.cfg.DHCP.Held() {
 		for _, a := range addrs {

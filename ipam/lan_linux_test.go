@@ -131,19 +131,19 @@ func TestLinuxLAN(t *testing.T) {
 	have(2)
 	h := l.hosts[0]
 	h.stop(id, first[0])
-	h.lan.returnUnused(t.Context())
+	h.lan.releaseUnused(t.Context())
 	have(1)
 	if a := must[netip.Addr](t)(h.start(id, "", "web")); a != first[0] {
 		t.Errorf("web had %s, and got %s", first[0], a)
 	}
 	h.reboot() // the plugin, not the container
 	open(0)
-	h.lan.returnUnused(t.Context())
+	h.lan.releaseUnused(t.Context())
 	if n := given(); n != 2 {
 		t.Errorf("%d leases after a restart", n)
 	}
 	h.stop(id, first[0])
-	h.lan.returnUnused(t.Context())
+	h.lan.releaseUnused(t.Context())
 	have(1)
 
 	if a := must[netip.Addr](t)(h.start(plain, "", "")); a != addr("10.1.0.3") {

@@ -18,30 +18,30 @@ import (
 // once for each network.
 
 // addNetwork counts one more Docker network on the pool. It returns false if the host is not attached to the pool.
-func (p *pool) reuse(id poolID) (bool, error) {
-	p.held.mu.Lock()
-	defer p.held.mu.Unlock()
-	return p.count(id)
+func (p *pool) addNetwork(id poolID) (bool, error) {
+	p.holdings.mu.Lock()
+	defer p.holdings.mu.Unlock()
+	return p.addNetworkLocked(id)
 }
 
-// addNetworkLocked is like addNetwork, but the caller must hold inventory.mu.
-func (p *pool) count(id poolID) (bool, error) {
-	if p.errGone() != nil {
+// addNetworkLocked is like addNetwork, but the caller must hold holdings.mu.
+func (p *pool) addNetworkLocked(id poolID) (bool, error) {
+	if p.checkAttached() != nil {
 		return false, nil
 	}
 	if err := p.setRecord(p.rec.withUses(id, +1)); err != nil {
 		return false, err
 	}
 	p.creations++
-	p.lastCreation = p.held.cfg.Now()
+	p.lastCreation = p.holdings.cfg.Now()
 	return true, nil
 }
 
 // recordAttach records that the cluster has attached this host to the pool, and counts the new network. The caller must
 // hold the pool's proposal lock.
-func (p *pool) attached(id poolID, res cluster.Result, auto bool) error {
-	p.held.mu.Lock()
-	defer p.held.mu.Unlock()
+func (p *pool) recordAttach(id poolID, res cluster.Result, auto bool) error {
+	p.holdings.mu.Lock()
+	defer p.holdings.mu.Unlock()
 	rec := record{Pool: res.Pool, Index: res.Index, Auto: auto}
 	if p.rec != nil {
 		rec = p.recordAfter(res)
@@ -49,32 +49,32 @@ func (p *pool) attached(id poolID, res cluster.Result, auto bool) error {
 	if err := p.setRecord(rec); err != nil {
 		return err
 	}
-	_, err := p.count(id)
+	_, err := p.addNetworkLocked(id)
 	return err
 }
 
 // reuseAny looks for a locally attached pool that satisfies the request. This is either the pool with the requested
 // name, or an unused pool that the cluster chose automatically and that only this host holds. As a result, `compose
 // down` followed by `compose up` does not depend on other hosts.
-func (h *holdings) reuseAny(ask poolRequest, avoid []netip.Prefix) (poolID, bool, error) {
+func (h *holdings) reuseAny(want poolRequest, avoid []netip.Prefix) (poolID, bool, error) {
 	r := h.cfg.Ledger.Registry()
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for _, p := range h.sorted() {
-		if p.rec == nil || p.key.Space != ask.space || p.key.Prefix.Addr().Is6() != ask.v6 {
+		if p.rec == nil || p.key.Space != want.space || p.key.Prefix.Addr().Is6() != want.v6 {
 			continue
 		}
 		def := p.definition(r)
-		suits := ask.name != "" && def.Name == ask.name
-		if ask.name == "" {
-			suits = p.rec.Auto && p.unused() && p.key.Prefix.Bits() == ask.bits && slices.Equal(def.Holders, []cluster.HostID{h.cfg.Host}) &&
+		matches := want.name != "" && def.Name == want.name
+		if want.name == "" {
+			matches = p.rec.Auto && p.unused() && p.key.Prefix.Bits() == want.bits && slices.Equal(def.Holders, []cluster.HostID{h.cfg.Host}) &&
 				!slices.ContainsFunc(avoid, p.key.Prefix.Overlaps)
 		}
-		if !suits {
+		if !matches {
 			continue
 		}
 		id := poolID{key: p.key}
-		if ok, err := p.count(id); ok || err != nil {
+		if ok, err := p.addNetworkLocked(id); ok || err != nil {
 			return id, ok, err
 		}
 	}
@@ -88,7 +88,7 @@ func (h *holdings) poolInUse(id poolID) (p *pool, creating bool, err error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	p, ok := h.pools[id.key]
-	if !ok || p.errGone() != nil {
+	if !ok || p.checkAttached() != nil {
 		return nil, false, fmt.Errorf("pool %s is not known on this host; remove the Docker network and create it again", id.key)
 	}
 	now := h.cfg.Now()
@@ -102,22 +102,22 @@ func (h *holdings) poolInUse(id poolID) (p *pool, creating bool, err error) {
 }
 
 // finishCreation records that the network driver has created the pending networks on the pool.
-func (p *pool) created() {
-	p.held.mu.Lock()
-	defer p.held.mu.Unlock()
+func (p *pool) finishCreation() {
+	p.holdings.mu.Lock()
+	defer p.holdings.mu.Unlock()
 	p.creations = 0
 }
 
 // release counts one Docker network less on the pool.
 func (p *pool) release(id poolID) error {
-	p.held.mu.Lock()
-	defer p.held.mu.Unlock()
+	p.holdings.mu.Lock()
+	defer p.holdings.mu.Unlock()
 	if p.rec == nil || p.rec.Uses[id.String()] == 0 {
 		return nil
 	}
 	rec := p.rec.withUses(id, -1)
 	if rec.networks() == 0 {
-		rec.UnusedSince = p.held.cfg.Now()
+		rec.UnusedSince = p.holdings.cfg.Now()
 	}
 	if err := p.setRecord(rec); err != nil {
 		return err
@@ -131,13 +131,13 @@ func (p *pool) release(id poolID) error {
 
 // forgetUses removes all networks from the pool and marks its retention period as expired.
 func (p *pool) forgetUses() error {
-	p.held.mu.Lock()
-	defer p.held.mu.Unlock()
+	p.holdings.mu.Lock()
+	defer p.holdings.mu.Unlock()
 	if p.rec == nil {
 		return nil
 	}
 	rec := *p.rec
-	rec.Uses, rec.UnusedSince = nil, p.held.cfg.Now().Add(-unusedTime)
+	rec.Uses, rec.UnusedSince = nil, p.holdings.cfg.Now().Add(-unusedPoolRetention)
 	if err := p.setRecord(rec); err != nil {
 		return err
 	}
@@ -147,17 +147,17 @@ func (p *pool) forgetUses() error {
 
 // idleState reports whether no Docker network uses the pool (unused), and whether the pool may have been requested for
 // a network that was never created (orphan).
-func (p *pool) spare() (unused, orphan bool) {
-	p.held.mu.Lock()
-	defer p.held.mu.Unlock()
-	return p.unused(), p.rec != nil && len(p.Used) == 0 && !p.creating(p.held.cfg.Now())
+func (p *pool) idleState() (unused, orphan bool) {
+	p.holdings.mu.Lock()
+	defer p.holdings.mu.Unlock()
+	return p.unused(), p.rec != nil && len(p.Used) == 0 && !p.creating(p.holdings.cfg.Now())
 }
 
 // rangesWithoutBlock returns the ranges of the local networks in which this host has no block.
 func (p *pool) rangesWithoutBlock() []netip.Prefix {
-	r := p.held.cfg.Ledger.Registry()
-	p.held.mu.Lock()
-	defer p.held.mu.Unlock()
+	r := p.holdings.cfg.Ledger.Registry()
+	p.holdings.mu.Lock()
+	defer p.holdings.mu.Unlock()
 	blocks := p.Active(false)
 	return slices.DeleteFunc(p.ranges(), func(within netip.Prefix) bool {
 		s := p.scope(r, within)
@@ -179,7 +179,7 @@ func (h *holdings) setWantsDHCP(key cluster.PoolKey, wants bool) {
 func (i *IPAM) Redefine(ctx context.Context, pools []cluster.PoolKey) error {
 	for _, key := range pools {
 		if p, ok := i.find(key); ok {
-			if err := i.redefineWhole(ctx, p); err != nil {
+			if err := i.redefineKeepingAddresses(ctx, p); err != nil {
 				return err
 			}
 		}
@@ -187,25 +187,25 @@ func (i *IPAM) Redefine(ctx context.Context, pools []cluster.PoolKey) error {
 	return nil
 }
 
-func (i *IPAM) redefineWhole(ctx context.Context, p *pool) error {
-	done, err := i.blocks.takeTurn(ctx, p)
+func (i *IPAM) redefineKeepingAddresses(ctx context.Context, p *pool) error {
+	done, err := i.blocks.lockProposals(ctx, p)
 	if err != nil {
 		return err
 	}
 	defer done()
 	r := i.cfg.Ledger.Registry()
-	was := locked(p, func(s *poolState) cluster.Pool { return s.definition(r) })
+	previous := locked(p, func(s *poolState) cluster.Pool { return s.definition(r) })
 	if err := i.redefine(ctx, p); err != nil {
 		return err
 	}
-	var again []cluster.Command
-	if was.Gateway.IsValid() {
-		again = append(again, cluster.Command{SetGateway: &cluster.SetGateway{Pool: p.key, Addr: was.Gateway}})
+	var restore []cluster.Command
+	if previous.Gateway.IsValid() {
+		restore = append(restore, cluster.Command{SetGateway: &cluster.SetGateway{Pool: p.key, Addr: previous.Gateway}})
 	}
-	for _, a := range was.Reserved {
-		again = append(again, cluster.Command{Reserve: &cluster.Reserve{Pool: p.key, Addr: a}})
+	for _, a := range previous.Reserved {
+		restore = append(restore, cluster.Command{Reserve: &cluster.Reserve{Pool: p.key, Addr: a}})
 	}
-	for _, c := range again {
+	for _, c := range restore {
 		res, err := i.blocks.proposeIn(ctx, p, c)
 		if err == nil {
 			err = p.setResult(res)
@@ -222,7 +222,7 @@ func (i *IPAM) redefineWhole(ctx context.Context, p *pool) error {
 // caller must hold the pool's proposal lock.
 func (i *IPAM) redefine(ctx context.Context, p *pool) error {
 	r := i.cfg.Ledger.Registry()
-	if networked(r, p.key) {
+	if hasNetwork(r, p.key) {
 		return errors.New("a network in the cluster still uses the subnet")
 	}
 	old := locked(p, func(s *poolState) *record {
@@ -265,7 +265,7 @@ func (i *IPAM) redefine(ctx context.Context, p *pool) error {
 
 // creationTurnTimeout is how long other networks wait for Docker to continue creating the current network. Each
 // additional IPv4 subnet of the same network looks like a different network, and so waits for the full timeout.
-const followTime = 2 * time.Second
+const creationTurnTimeout = 2 * time.Second
 
 // creation tracks the IPv4 pool of the network that Docker is currently creating.
 type creation struct {
@@ -280,7 +280,7 @@ type creation struct {
 func (c *creation) begin(ctx context.Context, pool cluster.PoolKey) {
 	for {
 		c.mu.Lock()
-		ended, left := c.ended.Changed(), followTime-time.Since(c.since)
+		ended, left := c.ended.Changed(), creationTurnTimeout-time.Since(c.since)
 		if c.pool == pool && pool.Prefix.IsValid() || left <= 0 || ctx.Err() != nil {
 			c.pool, c.since = pool, time.Now()
 			c.mu.Unlock()
@@ -292,10 +292,10 @@ func (c *creation) begin(ctx context.Context, pool cluster.PoolKey) {
 }
 
 // end ends the current creation if its pool satisfies match, and returns that pool.
-func (c *creation) end(meant func(cluster.PoolKey) bool) (cluster.PoolKey, bool) {
+func (c *creation) end(match func(cluster.PoolKey) bool) (cluster.PoolKey, bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if time.Since(c.since) > startTime || !meant(c.pool) {
+	if time.Since(c.since) > endpointGracePeriod || !match(c.pool) {
 		return cluster.PoolKey{}, false
 	}
 	c.since = time.Time{}
@@ -315,28 +315,28 @@ func (i *IPAM) Requested(pools []cluster.PoolKey) {
 // pairWithIPv4 completes a request for an automatic IPv6 pool. If the network on the current IPv4 pool already has an
 // IPv6 pool, it selects that pool. Otherwise it derives a pool name from the IPv4 subnet, so that hosts that create the
 // network concurrently get the same pool.
-func (i *IPAM) besideIPv4(ask poolRequest) poolRequest {
+func (i *IPAM) pairWithIPv4(want poolRequest) poolRequest {
 	// A request for a specific pool may be for the second IPv6 subnet of any network, so it does not identify the
 	// current network.
-	open := !ask.prefix.IsValid() && ask.name == ""
-	four, ok := i.creation.end(func(key cluster.PoolKey) bool { return !key.Prefix.IsValid() || open && key.Space == ask.space })
-	if !ok || !four.Prefix.IsValid() {
-		return ask
+	automatic := !want.prefix.IsValid() && want.name == ""
+	v4Pool, ok := i.creation.end(func(key cluster.PoolKey) bool { return !key.Prefix.IsValid() || automatic && key.Space == want.space })
+	if !ok || !v4Pool.Prefix.IsValid() {
+		return want
 	}
 	for _, n := range i.cfg.Ledger.Registry().Networks {
-		six := slices.IndexFunc(n.Pools, func(key cluster.PoolKey) bool { return key.Prefix.Addr().Is6() })
-		if six < 0 || !slices.Contains(n.Pools, four) {
+		v6Index := slices.IndexFunc(n.Pools, func(key cluster.PoolKey) bool { return key.Prefix.Addr().Is6() })
+		if v6Index < 0 || !slices.Contains(n.Pools, v4Pool) {
 			continue
 		}
 		// If no host has the network and it is merely retained, another network may be about to take its pool.
-		held, fits := len(n.Holders) > 0, n.Pools[six].Prefix.Bits() == ask.bits
-		if held && (fits || !ask.sized) || !held && fits && !i.Holds(n.Pools[six]) {
-			ask.prefix = n.Pools[six].Prefix
-			return ask
+		held, fits := len(n.Holders) > 0, n.Pools[v6Index].Prefix.Bits() == want.bits
+		if held && (fits || !want.explicitBits) || !held && fits && !i.Holds(n.Pools[v6Index]) {
+			want.prefix = n.Pools[v6Index].Prefix
+			return want
 		}
 	}
-	if p, ok := i.find(four); ok && locked(p, func(s *poolState) bool { return s.rec != nil && !s.rec.Auto }) {
-		ask.name = fmt.Sprintf("%s+ipv6/%d", four.Prefix, ask.bits) // users cannot specify a name of this form
+	if p, ok := i.find(v4Pool); ok && locked(p, func(s *poolState) bool { return s.rec != nil && !s.rec.Auto }) {
+		want.name = fmt.Sprintf("%s+ipv6/%d", v4Pool.Prefix, want.bits) // users cannot specify a name of this form
 	}
-	return ask
+	return want
 }

@@ -15,14 +15,14 @@ import (
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
-// pool is the local state of one address pool. Unless documented otherwise, its methods acquire inventory.mu.
+// pool is the local state of one address pool. Unless documented otherwise, its methods acquire holdings.mu.
 type pool struct {
 	poolState
-	held *holdings
-	turn chan struct{} // semaphore of size one; see blockManager.lockProposals
+	holdings     *holdings
+	proposalLock chan struct{} // semaphore of size one; see blockManager.lockProposals
 }
 
-// poolState is the part of a pool that inventory.mu guards. Callers of its methods must hold that lock, and pass in the
+// poolState is the part of a pool that holdings.mu guards. Callers of its methods must hold that lock, and pass in the
 // local copy of the cluster state where it is needed.
 type poolState struct {
 	key cluster.PoolKey // immutable
@@ -43,7 +43,7 @@ type poolState struct {
 }
 
 // checkAttached returns an error if the host is no longer attached to the pool.
-func (p *poolState) errGone() error {
+func (p *poolState) checkAttached() error {
 	if p.rec == nil || p.detaching {
 		return fmt.Errorf("pool %s was released while the request was in progress; create the network again", p.key)
 	}
@@ -116,14 +116,14 @@ func (p *poolState) unused() bool { return p.rec != nil && p.rec.networks() == 0
 // creating reports whether Docker is creating a network on the pool, which is when it requests gateway and auxiliary
 // addresses.
 func (p *poolState) creating(now time.Time) bool {
-	return p.creations > 0 && now.Sub(p.lastCreation) < creationTime
+	return p.creations > 0 && now.Sub(p.lastCreation) < creationWindow
 }
 
 // checkAssignable returns an error if the address cannot be assigned to an endpoint.
-func (p *poolState) assignable(r *cluster.Registry, a netip.Addr) error {
+func (p *poolState) checkAssignable(r *cluster.Registry, a netip.Addr) error {
 	def := p.definition(r)
 	switch {
-	case lease.Edge(p.key.Prefix, a):
+	case lease.IsSubnetAddress(p.key.Prefix, a):
 		return fmt.Errorf("address %s is the network or broadcast address of subnet %s; choose another address", a, p.key)
 	case a == def.Gateway:
 		return fmt.Errorf("address %s is the gateway of subnet %s; choose another address", a, p.key)
@@ -157,22 +157,22 @@ func (p *poolState) userList() string {
 // is released.
 type alarm struct {
 	problem.Problem
-	seen time.Time
-	of   netip.Addr // invalid if the alarm is not about a specific address
+	raised time.Time
+	addr   netip.Addr // invalid if the alarm is not about a specific address
 }
 
 // alarm raises or refreshes an alarm and reports whether the alarm is new.
-func (p *poolState) alarm(what problem.Problem, now time.Time, of netip.Addr) bool {
+func (p *poolState) alarm(what problem.Problem, now time.Time, addr netip.Addr) bool {
 	_, known := p.alarms[what.Key()]
-	p.alarms[what.Key()] = alarm{what, now, of}
+	p.alarms[what.Key()] = alarm{what, now, addr}
 	return !known
 }
 
 // currentAlarms removes the expired alarms and returns the remaining ones.
 func (p *poolState) currentAlarms(now time.Time) (out []problem.Problem) {
 	maps.DeleteFunc(p.alarms, func(_ string, a alarm) bool {
-		_, used := p.Used[a.of]
-		return now.Sub(a.seen) >= alarmTime || a.of.IsValid() && !used
+		_, used := p.Used[a.addr]
+		return now.Sub(a.raised) >= alarmRetention || a.addr.IsValid() && !used
 	})
 	for _, key := range slices.Sorted(maps.Keys(p.alarms)) {
 		out = append(out, p.alarms[key].Problem)
@@ -180,43 +180,43 @@ func (p *poolState) currentAlarms(now time.Time) (out []problem.Problem) {
 	return out
 }
 
-// locked calls fn with the pool's state while holding inventory.mu.
-func locked[V any](p *pool, what func(*poolState) V) V {
-	p.held.mu.Lock()
-	defer p.held.mu.Unlock()
-	return what(&p.poolState)
+// locked calls fn with the pool's state while holding holdings.mu.
+func locked[V any](p *pool, fn func(*poolState) V) V {
+	p.holdings.mu.Lock()
+	defer p.holdings.mu.Unlock()
+	return fn(&p.poolState)
 }
 
-// setRecord stores the pool's record. The caller must hold inventory.mu.
+// setRecord stores the pool's record. The caller must hold holdings.mu.
 func (p *pool) setRecord(rec record) error {
-	if err := p.held.store.commit(put(poolBucket, poolKey(p.key), rec)); err != nil {
+	if err := p.holdings.store.commit(put(poolBucket, poolKey(p.key), rec)); err != nil {
 		return err
 	}
 	p.rec = &rec
 	return nil
 }
 
-// replaceRecord is like setRecord, but acquires inventory.mu itself.
+// replaceRecord is like setRecord, but acquires holdings.mu itself.
 func (p *pool) replaceRecord(rec record) error {
-	p.held.mu.Lock()
-	defer p.held.mu.Unlock()
+	p.holdings.mu.Lock()
+	defer p.holdings.mu.Unlock()
 	return p.setRecord(rec)
 }
 
 // setResult updates the pool's record with the result of a command and stores it.
 func (p *pool) setResult(res cluster.Result) error {
-	p.held.mu.Lock()
-	defer p.held.mu.Unlock()
+	p.holdings.mu.Lock()
+	defer p.holdings.mu.Unlock()
 	if p.rec == nil {
-		return p.errGone()
+		return p.checkAttached()
 	}
 	return p.setRecord(p.recordAfter(res))
 }
 
 // setProblem sets the error that the status shows for the pool. A nil error clears it.
 func (p *pool) setProblem(err error) {
-	p.held.mu.Lock()
-	defer p.held.mu.Unlock()
+	p.holdings.mu.Lock()
+	defer p.holdings.mu.Unlock()
 	if p.problem = ""; err != nil {
 		p.problem = err.Error()
 	}
@@ -225,9 +225,9 @@ func (p *pool) setProblem(err error) {
 // dockerGateway returns the gateway that Docker stores for a network. With dhcp=on, the gateway is not known yet,
 // because the DHCP server sends it with each address. Docker requires a gateway, so it gets the network address of the
 // subnet, which no device can use. The network driver treats that address as no gateway.
-func (i *IPAM) dockerGateway(ctx context.Context, p *pool, id poolID, asked netip.Addr) (netip.Addr, error) {
-	if !id.dhcp || asked.IsValid() {
-		return i.gateway(ctx, p, asked)
+func (i *IPAM) dockerGateway(ctx context.Context, p *pool, id poolID, requested netip.Addr) (netip.Addr, error) {
+	if !id.dhcp || requested.IsValid() {
+		return i.gateway(ctx, p, requested)
 	}
 	if err := i.dropUnusedGateway(ctx, p); err != nil {
 		return netip.Addr{}, fmt.Errorf("subnet %s still has the gateway %s of a removed network, which would override the router from the DHCP server (%w); try again", p.key, p.gateway(), err)
@@ -244,12 +244,12 @@ func (i *IPAM) dropUnusedGateway(ctx context.Context, p *pool) error {
 		return nil
 	}
 	// The driver reports the removal of this host's network to the cluster asynchronously, so wait for it.
-	for networked(i.cfg.Ledger.Registry(), p.key) {
+	for hasNetwork(i.cfg.Ledger.Registry(), p.key) {
 		if !notify.Wait(ctx, nil, 50*time.Millisecond) {
 			return ctx.Err()
 		}
 	}
-	done, err := i.blocks.takeTurn(ctx, p)
+	done, err := i.blocks.lockProposals(ctx, p)
 	if err != nil {
 		return err
 	}
@@ -259,45 +259,45 @@ func (i *IPAM) dropUnusedGateway(ctx context.Context, p *pool) error {
 
 // gateway returns the gateway of a pool, and sets one if necessary. The first gateway that is set applies to all hosts.
 // An existing gateway is read from the local copy of the cluster state.
-func (i *IPAM) gateway(ctx context.Context, p *pool, asked netip.Addr) (netip.Addr, error) {
-	if g := p.gateway(); g.IsValid() && (!asked.IsValid() || asked == g) {
+func (i *IPAM) gateway(ctx context.Context, p *pool, requested netip.Addr) (netip.Addr, error) {
+	if g := p.gateway(); g.IsValid() && (!requested.IsValid() || requested == g) {
 		return g, nil
 	}
-	done, err := i.blocks.takeTurn(ctx, p)
+	done, err := i.blocks.lockProposals(ctx, p)
 	if err != nil {
 		return netip.Addr{}, err
 	}
 	defer done()
 	if g := p.gateway(); g.IsValid() {
-		if !asked.IsValid() || asked == g {
+		if !requested.IsValid() || requested == g {
 			return g, nil
 		}
 		if err := i.redefine(ctx, p); err != nil {
-			return netip.Addr{}, fmt.Errorf("--gateway %s: subnet %s already has the gateway %s on all hosts (%w); use that gateway or omit --gateway", asked, p.key, g, err)
+			return netip.Addr{}, fmt.Errorf("--gateway %s: subnet %s already has the gateway %s on all hosts (%w); use that gateway or omit --gateway", requested, p.key, g, err)
 		}
 	}
-	return i.setGateway(ctx, p, asked)
+	return i.setGateway(ctx, p, requested)
 }
 
 // setGateway proposes a gateway for a pool that has none according to the local state. It proposes the requested
 // address, or else the lowest free address. The caller must hold the pool's proposal lock.
-func (i *IPAM) setGateway(ctx context.Context, p *pool, asked netip.Addr) (netip.Addr, error) {
+func (i *IPAM) setGateway(ctx context.Context, p *pool, requested netip.Addr) (netip.Addr, error) {
 	var tried []netip.Addr
 	for {
-		addr, err := p.pinGateway(asked, tried)
+		addr, err := p.pinGateway(requested, tried)
 		if err != nil {
 			return addr, err
 		}
 		res, err := i.blocks.proposeIn(ctx, p, cluster.Command{SetGateway: &cluster.SetGateway{Pool: p.key, Addr: addr}})
-		if !asked.IsValid() {
-			if _, ok := refused(err, cluster.Contradiction); ok { // Another host set the gateway first; fetch it.
+		if !requested.IsValid() {
+			if _, ok := asRefusal(err, cluster.Contradiction); ok { // Another host set the gateway first; fetch it.
 				res, err = i.blocks.proposeIn(ctx, p, cluster.Command{SetGateway: &cluster.SetGateway{Pool: p.key}})
 			}
 		}
 		if err = p.unpin(addr, res, err); err == nil {
 			return res.Pool.Gateway, nil
 		}
-		if _, ok := refused(err, cluster.Held); !ok || asked.IsValid() || len(tried) == 3 {
+		if _, ok := asRefusal(err, cluster.Held); !ok || requested.IsValid() || len(tried) == 3 {
 			return netip.Addr{}, err
 		}
 		tried = append(tried, addr) // leased to another host, but not yet in the local copy
@@ -306,15 +306,15 @@ func (i *IPAM) setGateway(ctx context.Context, p *pool, asked netip.Addr) (netip
 
 // reserve excludes an auxiliary address from allocation on all hosts.
 func (i *IPAM) reserve(ctx context.Context, p *pool, a netip.Addr) error {
-	if done, err := p.reserved(a); done || err != nil {
+	if done, err := p.isReserved(a); done || err != nil {
 		return err
 	}
-	done, err := i.blocks.takeTurn(ctx, p)
+	done, err := i.blocks.lockProposals(ctx, p)
 	if err != nil {
 		return err
 	}
 	defer done()
-	if done, err := p.reserved(a); done || err != nil {
+	if done, err := p.isReserved(a); done || err != nil {
 		return err
 	}
 	if err := locked(p, func(s *poolState) error { return s.pin(a, "--aux-address") }); err != nil {
@@ -326,24 +326,24 @@ func (i *IPAM) reserve(ctx context.Context, p *pool, a netip.Addr) error {
 
 // gateway returns the pool's gateway according to the local state, or the zero address.
 func (p *pool) gateway() netip.Addr {
-	r := p.held.cfg.Ledger.Registry()
+	r := p.holdings.cfg.Ledger.Registry()
 	return locked(p, func(s *poolState) netip.Addr { return s.definition(r).Gateway })
 }
 
 // pinGateway chooses the gateway to propose and pins it. The caller must call unpin.
-func (p *pool) pinGateway(asked netip.Addr, tried []netip.Addr) (netip.Addr, error) {
-	r := p.held.cfg.Ledger.Registry()
-	p.held.mu.Lock()
-	defer p.held.mu.Unlock()
-	if asked.IsValid() {
-		if lease.Edge(p.key.Prefix, asked) {
-			return asked, fmt.Errorf("--gateway %s is the network or broadcast address of subnet %s; choose another address", asked, p.key)
+func (p *pool) pinGateway(requested netip.Addr, tried []netip.Addr) (netip.Addr, error) {
+	r := p.holdings.cfg.Ledger.Registry()
+	p.holdings.mu.Lock()
+	defer p.holdings.mu.Unlock()
+	if requested.IsValid() {
+		if lease.IsSubnetAddress(p.key.Prefix, requested) {
+			return requested, fmt.Errorf("--gateway %s is the network or broadcast address of subnet %s; choose another address", requested, p.key)
 		}
-		return asked, p.pin(asked, "--gateway")
+		return requested, p.pin(requested, "--gateway")
 	}
 	var foreign []netip.Prefix
 	for _, l := range r.LeasesOf(p.key, "") {
-		if l.Holder != p.held.cfg.Host {
+		if l.Holder != p.holdings.cfg.Host {
 			foreign = append(foreign, l.Block)
 		}
 	}
@@ -374,25 +374,25 @@ func (p *pool) unpin(a netip.Addr, res cluster.Result, err error) error {
 	if err == nil {
 		err = p.setResult(res)
 	}
-	p.held.mu.Lock()
-	defer p.held.mu.Unlock()
+	p.holdings.mu.Lock()
+	defer p.holdings.mu.Unlock()
 	delete(p.Pinned, a)
 	return err
 }
 
 // isReserved reports whether an address is already excluded from allocation.
-func (p *pool) reserved(a netip.Addr) (bool, error) {
-	r := p.held.cfg.Ledger.Registry()
-	p.held.mu.Lock()
-	defer p.held.mu.Unlock()
+func (p *pool) isReserved(a netip.Addr) (bool, error) {
+	r := p.holdings.cfg.Ledger.Registry()
+	p.holdings.mu.Lock()
+	defer p.holdings.mu.Unlock()
 	switch def := p.definition(r); {
 	case p.rec == nil:
-		return false, p.errGone()
+		return false, p.checkAttached()
 	case slices.Contains(def.Reserved, a):
 		return true, nil
 	case a == def.Gateway:
 		return false, fmt.Errorf("--aux-address %s is the gateway of subnet %s; choose another address", a, p.key)
-	case lease.Edge(p.key.Prefix, a):
+	case lease.IsSubnetAddress(p.key.Prefix, a):
 		return true, nil // never assigned to an endpoint anyway
 	}
 	return false, nil

@@ -271,7 +271,7 @@ func TestParkedPoolsMakeRoom(t *testing.T) {
 		l := newLab(t, "h1")
 		h := l.hosts[0]
 		h.remove(must[string](t)(h.network("10.0.0.0/16", "", "")))
-		l.pass(unusedTime - time.Minute)
+		l.pass(unusedPoolRetention - time.Minute)
 		h.work()
 		if n := len(l.log.Registry().Pools); n != 1 {
 			t.Fatalf("%d pools before its time", n)
@@ -298,7 +298,7 @@ func TestSpare(t *testing.T) {
 	if got, want := h.Spare(), []cluster.PoolKey{keyOf(removed)}; !slices.Equal(got, want) {
 		t.Errorf("while a network is made: %v, want %v", got, want)
 	}
-	l.pass(creationTime)
+	l.pass(creationWindow)
 	if got, want := h.Spare(), []cluster.PoolKey{keyOf(removed), keyOf(crashed)}; !slices.Equal(got, want) {
 		t.Errorf("later: %v, want %v", got, want)
 	}
@@ -310,7 +310,7 @@ func TestForget(t *testing.T) {
 	id := must[string](t)(h.network("10.0.0.0/24", "", ""))
 	a := must[netip.Addr](t)(h.start(id, "", ""))
 	h.setLive(id, a, false)
-	l.pass(startTime)
+	l.pass(endpointGracePeriod)
 	if err := h.Forget(t.Context(), keyOf(id)); err != nil {
 		t.Fatal(err)
 	}
@@ -383,7 +383,7 @@ func TestSameIPv6Subnet(t *testing.T) {
 		if got[0] != got[1] || got[0] != got[2] || len(distinct) != len(got[0]) {
 			t.Errorf("the hosts have\n%v\n%v\n%v", got[0], got[1], got[2])
 		}
-		if waited := time.Since(begun); waited >= followTime {
+		if waited := time.Since(begun); waited >= creationTurnTimeout {
 			t.Errorf("they waited for %s", waited)
 		}
 	})
@@ -408,7 +408,7 @@ func TestIPv6SubnetOfTheNetwork(t *testing.T) {
 func TestCreationGivenUp(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := newLab(t, "h1").hosts[0]
-		for released, want := range map[bool]time.Duration{true: 0, false: followTime} {
+		for released, want := range map[bool]time.Duration{true: 0, false: creationTurnTimeout} {
 			id, _, _ := h.requestPool("10.47.0.0/24", "", nil)
 			must[netip.Addr](t)(h.requestAddress(id, "", forGateway))
 			begun := time.Now()

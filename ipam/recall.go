@@ -18,17 +18,17 @@ import (
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
-const recallTime = 2 * time.Second
+const recallTimeout = 2 * time.Second
 
 // otherHolders returns the other hosts that hold a lease in a range, in descending order of their number of addresses.
 // Removed hosts are omitted because they cannot be contacted.
 func (p *pool) otherHolders(within netip.Prefix) []cluster.HostID {
-	r := p.held.cfg.Ledger.Registry()
+	r := p.holdings.cfg.Ledger.Registry()
 	s := locked(p, func(s *poolState) lease.Scope { return s.scope(r, within) })
 	held := map[cluster.HostID]int{}
 	for _, l := range r.LeasesOf(p.key, "") {
-		if l.Block.Overlaps(s.Within) && l.Holder != p.held.cfg.Host && !r.Hosts[l.Holder].Tombstone {
-			held[l.Holder] += leased(s, l)
+		if l.Block.Overlaps(s.Within) && l.Holder != p.holdings.cfg.Host && !r.Hosts[l.Holder].Tombstone {
+			held[l.Holder] += countLeased(s, l)
 		}
 	}
 	return slices.SortedFunc(maps.Keys(held), func(a, b cluster.HostID) int {
@@ -38,25 +38,25 @@ func (p *pool) otherHolders(within netip.Prefix) []cluster.HostID {
 
 // recallAll asks all the given hosts concurrently to release their unused addresses in a pool. It reports whether any
 // host did.
-func (b *blocks) recallAll(ctx context.Context, key cluster.PoolKey, hosts []cluster.HostID) bool {
-	ctx, cancel := context.WithTimeout(ctx, recallTime)
+func (b *blockManager) recallAll(ctx context.Context, key cluster.PoolKey, hosts []cluster.HostID) bool {
+	ctx, cancel := context.WithTimeout(ctx, recallTimeout)
 	defer cancel()
 	var wg sync.WaitGroup
-	var moved atomic.Bool
+	var released atomic.Bool
 	for _, host := range hosts {
 		if host != b.cfg.Host {
 			wg.Go(func() {
 				if b.recallOne(ctx, host, key) == nil {
-					moved.Store(true)
+					released.Store(true)
 				}
 			})
 		}
 	}
 	wg.Wait()
-	return moved.Load()
+	return released.Load()
 }
 
-func (b *blocks) recallOne(ctx context.Context, host cluster.HostID, key cluster.PoolKey) error {
+func (b *blockManager) recallOne(ctx context.Context, host cluster.HostID, key cluster.PoolKey) error {
 	err := b.cfg.Others.Recall(ctx, host, key, netip.Addr{})
 	if err != nil {
 		b.cfg.Log.WithFields(map[string]any{"pool": key.String(), "peer": host.Short()}).WithError(err).Debug("another host did not release any addresses of the pool")
@@ -68,21 +68,21 @@ func (b *blocks) recallOne(ctx context.Context, host cluster.HostID, key cluster
 // moves on to the next host when a host refuses, or after an equal share of the first half of recallTimeout. Hosts that
 // are down therefore cause little delay, and few blocks are fragmented. The unresponsive result lists the hosts that
 // did not respond.
-func (b *blocks) recallUntilOne(ctx context.Context, key cluster.PoolKey, hosts []cluster.HostID) (moved bool, silent []cluster.HostID) {
+func (b *blockManager) recallUntilOne(ctx context.Context, key cluster.PoolKey, hosts []cluster.HostID) (released bool, unresponsive []cluster.HostID) {
 	if len(hosts) == 0 {
 		return false, nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, recallTime)
+	ctx, cancel := context.WithTimeout(ctx, recallTimeout)
 	defer cancel()
 	type answer struct {
 		host cluster.HostID
 		err  error
 	}
 	answers := make(chan answer, len(hosts))
-	next := time.NewTicker(recallTime / time.Duration(2*len(hosts)))
+	next := time.NewTicker(recallTimeout / time.Duration(2*len(hosts)))
 	defer next.Stop()
 	asked, waiting := 0, map[cluster.HostID]bool{}
-	ask := func() {
+	askNext := func() {
 		if asked < len(hosts) {
 			host := hosts[asked]
 			asked++
@@ -90,7 +90,7 @@ func (b *blocks) recallUntilOne(ctx context.Context, key cluster.PoolKey, hosts 
 			go func() { answers <- answer{host, b.recallOne(ctx, host, key)} }()
 		}
 	}
-	for ask(); len(waiting) > 0; {
+	for askNext(); len(waiting) > 0; {
 		select {
 		case a := <-answers:
 			delete(waiting, a.host)
@@ -98,23 +98,23 @@ func (b *blocks) recallUntilOne(ctx context.Context, key cluster.PoolKey, hosts 
 				return true, nil
 			}
 			if !isRefusal(a.err) {
-				silent = append(silent, a.host)
+				unresponsive = append(unresponsive, a.host)
 			}
-			ask()
+			askNext()
 		case <-next.C:
-			ask()
+			askNext()
 		}
 	}
-	return false, silent
+	return false, unresponsive
 }
 
 // recallExact asks the host whose block contains an address to release that address. An error names the user of the
 // address, or the host that did not respond.
-func (b *blocks) recallExact(ctx context.Context, p *pool, a netip.Addr, holder cluster.HostID) error {
+func (b *blockManager) recallExact(ctx context.Context, p *pool, a netip.Addr, holder cluster.HostID) error {
 	if who := b.cfg.Driver.WhoHolds(p.key, a); who != "" {
-		return usedBy(p, a, who)
+		return errUsedBy(p, a, who)
 	}
-	ctx, cancel := context.WithTimeout(ctx, recallTime)
+	ctx, cancel := context.WithTimeout(ctx, recallTimeout)
 	defer cancel()
 	err := b.cfg.Others.Recall(ctx, holder, p.key, a)
 	if err == nil || isRefusal(err) {
@@ -130,16 +130,16 @@ func (b *blocks) recallExact(ctx context.Context, p *pool, a netip.Addr, holder 
 // empty blocks, or one free address. Addresses in use are never released; in that case the error is a *cluster.Refusal
 // that names the user.
 func (i *IPAM) Recalled(ctx context.Context, key cluster.PoolKey, a netip.Addr) error {
-	ctx, cancel := context.WithTimeout(ctx, callTime)
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	err := i.giveBack(ctx, key, a)
+	err := i.releaseForRecall(ctx, key, a)
 	if err == nil || isRefusal(err) {
 		return err
 	}
 	return refuseRecall(i.cfg.Host, err) // The caller would treat any other error as no response.
 }
 
-func (i *IPAM) giveBack(ctx context.Context, key cluster.PoolKey, a netip.Addr) error {
+func (i *IPAM) releaseForRecall(ctx context.Context, key cluster.PoolKey, a netip.Addr) error {
 	if err := i.blocks.awaitTrusted(ctx); err != nil {
 		return err
 	}
@@ -148,7 +148,7 @@ func (i *IPAM) giveBack(ctx context.Context, key cluster.PoolKey, a netip.Addr) 
 		return nil
 	}
 	if a.IsValid() {
-		if err := p.drainAsked(a); err != nil {
+		if err := p.drainRecalled(a); err != nil {
 			return err
 		}
 		return i.blocks.releaseDrained(ctx, p)
@@ -173,12 +173,12 @@ func refuseRecall(host cluster.HostID, err error) *cluster.Refusal {
 	return why
 }
 
-const claimTime = time.Second // how long to wait for a host to confirm its claim
+const claimTimeout = time.Second // how long to wait for a host to confirm its claim
 
 // findClaimConflicts finds other hosts that claim blocks that the cluster granted to this host (rule H7). It returns
 // the conflicts by lease ID. Each overlapping claim from gossip is verified with the host that published it. A host
 // that does not respond is assumed to still claim the block.
-func (b *blocks) findClaimConflicts(ctx context.Context, own ...cluster.Claim) map[uint64]lease.ClaimConflict {
+func (b *blockManager) findClaimConflicts(ctx context.Context, own ...cluster.Claim) map[uint64]lease.ClaimConflict {
 	if len(own) == 0 {
 		return nil
 	}
@@ -186,21 +186,21 @@ func (b *blocks) findClaimConflicts(ctx context.Context, own ...cluster.Claim) m
 	for _, c := range own {
 		byPool[c.Pool] = append(byPool[c.Pool], c)
 	}
-	heard := map[cluster.Claim][]lease.ClaimConflict{}
-	for host, theirs := range b.cfg.Others.Claims() {
-		for _, c := range byPool[theirs.Pool] {
-			if host != b.cfg.Host && theirs.Overlaps(c) {
-				heard[c] = append(heard[c], lease.ClaimConflict{Host: host, Claim: theirs})
+	overlapping := map[cluster.Claim][]lease.ClaimConflict{}
+	for host, remote := range b.cfg.Others.Claims() {
+		for _, c := range byPool[remote.Pool] {
+			if host != b.cfg.Host && remote.Overlaps(c) {
+				overlapping[c] = append(overlapping[c], lease.ClaimConflict{Host: host, Claim: remote})
 			}
 		}
 	}
 	conflicts := map[uint64]lease.ClaimConflict{}
 	for _, c := range own {
-		if len(heard[c]) == 0 {
+		if len(overlapping[c]) == 0 {
 			continue
 		}
-		ctx, cancel := context.WithTimeout(ctx, claimTime)
-		for _, conflict := range heard[c] {
+		ctx, cancel := context.WithTimeout(ctx, claimTimeout)
+		for _, conflict := range overlapping[c] {
 			if still, err := b.cfg.Others.StillClaims(ctx, conflict.Host, c); err != nil || still {
 				conflicts[c.Lease] = conflict
 				break
@@ -213,32 +213,32 @@ func (b *blocks) findClaimConflicts(ctx context.Context, own ...cluster.Claim) m
 
 // checkClaims raises an alarm for each local block that another host also claims. This happens when the last entries of
 // the Raft log were lost, and one of the two leases was among them.
-func (b *blocks) checkClaims(ctx context.Context) {
-	claims := b.held.Claims()
+func (b *blockManager) checkClaims(ctx context.Context) {
+	claims := b.holdings.Claims()
 	conflicts := b.findClaimConflicts(ctx, claims...)
 	for _, own := range claims {
 		if c, ok := conflicts[own.Lease]; ok {
-			b.held.get(own.Pool).reportDoubleClaim(own, c)
+			b.holdings.get(own.Pool).reportDoubleClaim(own, c)
 		}
 	}
 }
 
 // reportDoubleClaim raises an alarm for a local block that another host also claims.
 func (p *pool) reportDoubleClaim(own cluster.Claim, c lease.ClaimConflict) {
-	name := p.held.cfg.Ledger.Registry().HostName(c.Host)
+	name := p.holdings.cfg.Ledger.Registry().HostName(c.Host)
 	what := problem.New(problem.BlockTwice, problem.Facts{Hosts: []problem.Host{{ID: c.Host, Name: name}}, Address: own.Block.String()})
-	if locked(p, func(s *poolState) bool { return s.alarm(what, p.held.cfg.Now(), netip.Addr{}) }) {
-		p.held.cfg.Log.WithFields(map[string]any{"pool": own.Pool.String(), "block": own.Block.String(), "peer": name, "lease": c.Claim.Lease}).
+	if locked(p, func(s *poolState) bool { return s.alarm(what, p.holdings.cfg.Now(), netip.Addr{}) }) {
+		p.holdings.cfg.Log.WithFields(map[string]any{"pool": own.Pool.String(), "block": own.Block.String(), "peer": name, "lease": c.Claim.Lease}).
 			Error("another host claims an address block of this host")
 	}
 }
 
 // reportClaimConflict raises an alarm for a newly granted block that another host claims. The caller must hold
-// inventory.mu.
+// holdings.mu.
 func (p *pool) reportClaimConflict(r *cluster.Registry, l cluster.Lease, c lease.ClaimConflict) {
 	what := problem.New(problem.BlockRefused, problem.Facts{Hosts: []problem.Host{{ID: c.Host, Name: r.HostName(c.Host)}}, Address: l.Block.String()})
-	if p.alarm(what, p.held.cfg.Now(), netip.Addr{}) {
-		p.held.cfg.Log.WithFields(map[string]any{"pool": l.Pool.String(), "block": l.Block.String(), "peer": r.HostName(c.Host), "lease": c.Claim.Lease}).
+	if p.alarm(what, p.holdings.cfg.Now(), netip.Addr{}) {
+		p.holdings.cfg.Log.WithFields(map[string]any{"pool": l.Pool.String(), "block": l.Block.String(), "peer": r.HostName(c.Host), "lease": c.Claim.Lease}).
 			Error("the cluster granted an address block that another host still claims")
 	}
 }
@@ -248,13 +248,13 @@ type claimConflictError struct{ text string }
 
 func (e *claimConflictError) Error() string { return e.text }
 
-const orphanTime = time.Minute // time after which an unknown pool is attributed to a lost response
+const orphanPoolDelay = time.Minute // time after which an unknown pool is attributed to a lost response
 
 // reconcile updates this host's blocks from a fresh cluster state (rule H4). It adds new blocks unless another host
 // claims them, and drops blocks whose leases no longer exist. It returns false if it needs to run again later.
-func (b *blocks) reconcile(ctx context.Context, r *cluster.Registry) bool {
-	unused := slices.DeleteFunc(b.held.unknownPools(r), b.cfg.Driver.Networked)
-	unknown, outdated := b.held.unknown(r)
+func (b *blockManager) reconcile(ctx context.Context, r *cluster.Registry) bool {
+	unused := slices.DeleteFunc(b.holdings.unknownPools(r), b.cfg.Driver.Networked)
+	unknown, outdated := b.holdings.unknownLeases(r)
 	if outdated {
 		return false
 	}
@@ -262,7 +262,7 @@ func (b *blocks) reconcile(ctx context.Context, r *cluster.Registry) bool {
 	for _, l := range unknown {
 		claims = append(claims, l.Claim())
 	}
-	return b.held.settle(r, b.findClaimConflicts(ctx, claims...), unused)
+	return b.holdings.applyReconcile(r, b.findClaimConflicts(ctx, claims...), unused)
 }
 
 // unknownPools returns the pools that this host is attached to according to the cluster state, but has no record of.
@@ -279,15 +279,15 @@ func (h *holdings) unknownPools(r *cluster.Registry) (keys []cluster.PoolKey) {
 
 // unknownLeases returns the leases of this host in r that are missing locally. It also reports whether r belongs to an
 // older generation than this host has seen.
-func (h *holdings) unknown(r *cluster.Registry) (_ []cluster.Lease, outdated bool) {
+func (h *holdings) unknownLeases(r *cluster.Registry) (_ []cluster.Lease, outdated bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return h.keeper.Unknown(r), h.keeper.Outdated(r)
+	return h.keeper.UnknownLeases(r), h.keeper.Outdated(r)
 }
 
 // applyReconcile reconciles the local blocks with r and stores the result. The conflicts are the claims of other hosts
 // on new blocks, and unused contains the unknownPools on which the network driver has no network.
-func (h *holdings) settle(r *cluster.Registry, conflicts map[uint64]lease.ClaimConflict, unused []cluster.PoolKey) bool {
+func (h *holdings) applyReconcile(r *cluster.Registry, conflicts map[uint64]lease.ClaimConflict, unused []cluster.PoolKey) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	confirmed := h.keeper.Confirmed
@@ -308,13 +308,13 @@ func (h *holdings) settle(r *cluster.Registry, conflicts map[uint64]lease.ClaimC
 		h.changed.Notify()
 	}
 	h.notifyTrust()
-	h.report(r, step, conflicts)
+	h.reportReconcile(r, step, conflicts)
 	return h.adoptPools(r, unused)
 }
 
-// reportReconcile logs the changes of a reconcile and raises the corresponding alarms. The caller must hold inv.mu.
-func (h *holdings) report(r *cluster.Registry, s lease.Step, conflicts map[uint64]lease.ClaimConflict) {
-	for _, b := range s.Taken {
+// reportReconcile logs the changes of a reconcile and raises the corresponding alarms. The caller must hold h.mu.
+func (h *holdings) reportReconcile(r *cluster.Registry, s lease.Step, conflicts map[uint64]lease.ClaimConflict) {
+	for _, b := range s.Added {
 		h.pool(b.Pool) // creates the entry that adoptPools looks for
 		h.cfg.Log.WithFields(map[string]any{"pool": b.Pool.String(), "block": b.Prefix.String(), "lease": b.Lease}).Info("added an address block that is leased to this host")
 	}
@@ -322,7 +322,7 @@ func (h *holdings) report(r *cluster.Registry, s lease.Step, conflicts map[uint6
 		p := h.pool(b.Pool)
 		if c, ok := conflicts[b.Lease]; ok {
 			p.reportClaimConflict(r, r.Leases.Get(b.Lease), c)
-		} else if !b.Draining && p.rec != nil && !p.unused() && p.useful(r, b) {
+		} else if !b.Draining && p.rec != nil && !p.unused() && p.hasUsableAddress(r, b) {
 			p.problem = "this host lost the lease on block " + b.Prefix.String()
 			h.cfg.Log.WithFields(map[string]any{"pool": b.Pool.String(), "block": b.Prefix.String(), "lease": b.Lease}).
 				Error("this host lost the lease on an address block")
@@ -341,7 +341,7 @@ func (h *holdings) report(r *cluster.Registry, s lease.Step, conflicts map[uint6
 // adoptPools stores, as unused pools, the pools that this host holds but has no record of because a response was lost.
 // A pool without blocks may still be in the process of creation, or may belong to a network with another IPAM driver,
 // so it is adopted only after orphanPoolDelay. The result is false while any pool is waiting for that delay. The caller
-// must hold inv.mu.
+// must hold h.mu.
 func (h *holdings) adoptPools(r *cluster.Registry, unused []cluster.PoolKey) bool {
 	now := h.cfg.Now()
 	orphans := map[cluster.PoolKey]time.Time{}
@@ -358,7 +358,7 @@ func (h *holdings) adoptPools(r *cluster.Registry, unused []cluster.PoolKey) boo
 			if !seen {
 				since = now
 			}
-			if now.Sub(since) < orphanTime {
+			if now.Sub(since) < orphanPoolDelay {
 				orphans[key] = since
 				continue
 			}

@@ -68,14 +68,14 @@ func parsePoolID(s string) (poolID, error) {
 
 // poolRequest is a validated RequestPool call.
 type poolRequest struct {
-	space, name string
-	prefix      netip.Prefix // if invalid, the cluster chooses a subnet with prefix length bits
-	within      netip.Prefix // --ip-range; invalid for the whole pool
-	v6          bool
-	bits        int
-	sized       bool // the user specified the prefix length
-	dhcp        bool // addresses come from the DHCP server on the LAN
-	wantsDHCP   bool // dhcp=on was set on an IPv6 pool, where it has no effect
+	space, name  string
+	prefix       netip.Prefix // if invalid, the cluster chooses a subnet with prefix length bits
+	within       netip.Prefix // --ip-range; invalid for the whole pool
+	v6           bool
+	bits         int
+	explicitBits bool // the user specified the prefix length
+	dhcp         bool // addresses come from the DHCP server on the LAN
+	wantsDHCP    bool // dhcp=on was set on an IPv6 pool, where it has no effect
 }
 
 var nameSyntax = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9_.-]{0,63}$`)
@@ -121,7 +121,7 @@ func parsePoolRequest(req *docker.RequestPoolRequest) (poolRequest, error) {
 		if req.SubPool != "" {
 			return r, fmt.Errorf("--ip-range %s requires an explicit --subnet that contains it, not %s", req.SubPool, prefix)
 		}
-		r.bits, r.sized = prefix.Bits(), true
+		r.bits, r.explicitBits = prefix.Bits(), true
 		return r, nil
 	case prefix.Addr().IsMulticast() || prefix.Addr().IsLoopback() || prefix.Addr().Is4In6():
 		return r, fmt.Errorf("--subnet %s: containers cannot use multicast, loopback or IPv4-mapped addresses", prefix)
@@ -131,7 +131,7 @@ func parsePoolRequest(req *docker.RequestPoolRequest) (poolRequest, error) {
 		if r.within, err = parseSubnet("--ip-range", req.SubPool, req.V6); err != nil {
 			return r, err
 		}
-		if lease.Common(prefix, r.within) != r.within {
+		if lease.Intersect(prefix, r.within) != r.within {
 			return r, fmt.Errorf("--ip-range %s is outside --subnet %s", r.within, prefix)
 		}
 		if r.within == prefix {
@@ -183,105 +183,105 @@ func default6(id cluster.ID) netip.Prefix {
 // RequestPool attaches this host to a pool on behalf of one Docker network. If the host is already attached, no other
 // host is contacted.
 func (i *IPAM) RequestPool(ctx context.Context, req *docker.RequestPoolRequest) (*docker.RequestPoolResponse, error) {
-	ctx, cancel := context.WithTimeout(ctx, callTime)
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	ask, err := parsePoolRequest(req)
+	want, err := parsePoolRequest(req)
 	if err != nil {
 		return nil, err
 	}
-	if ask.dhcp {
-		if err := i.lan.checkDHCP(ask); err != nil {
+	if want.dhcp {
+		if err := i.lan.checkDHCP(want); err != nil {
 			return nil, err
 		}
 	}
-	if ask.v6 {
-		ask = i.besideIPv4(ask)
+	if want.v6 {
+		want = i.pairWithIPv4(want)
 	}
 	var id poolID
-	if ask.prefix.IsValid() {
-		id = poolID{key: cluster.PoolKey{Space: ask.space, Prefix: ask.prefix}, within: ask.within, dhcp: ask.dhcp}
-		err = i.requestNamed(ctx, id, ask.name)
+	if want.prefix.IsValid() {
+		id = poolID{key: cluster.PoolKey{Space: want.space, Prefix: want.prefix}, within: want.within, dhcp: want.dhcp}
+		err = i.requestNamed(ctx, id, want.name)
 	} else {
-		id, err = i.requestAny(ctx, ask)
+		id, err = i.requestAny(ctx, want)
 	}
 	if err != nil {
 		return nil, err
 	}
-	i.setWantsDHCP(id.key, ask.wantsDHCP)
+	i.setWantsDHCP(id.key, want.wantsDHCP)
 	return &docker.RequestPoolResponse{PoolID: id.String(), Pool: id.key.Prefix.String(), Data: map[string]string{}}, nil
 }
 
 func (i *IPAM) requestNamed(ctx context.Context, id poolID, name string) error {
 	p := i.get(id.key)
-	if ok, err := p.reuse(id); ok || err != nil {
+	if ok, err := p.addNetwork(id); ok || err != nil {
 		return err
 	}
-	done, err := i.blocks.takeTurn(ctx, p)
+	done, err := i.blocks.lockProposals(ctx, p)
 	if err != nil {
 		return err
 	}
 	defer done()
-	if ok, err := p.reuse(id); ok || err != nil {
+	if ok, err := p.addNetwork(id); ok || err != nil {
 		return err
 	}
 	res, err := i.blocks.attach(ctx, id.key, name)
 	if err != nil {
 		return err
 	}
-	return p.attached(id, res, false)
+	return p.recordAttach(id, res, false)
 }
 
 // requestAny attaches this host to the pool with the requested name, or to any free pool.
-func (i *IPAM) requestAny(ctx context.Context, ask poolRequest) (poolID, error) {
-	avoid, err := i.usedPrefixes(ctx, ask)
+func (i *IPAM) requestAny(ctx context.Context, want poolRequest) (poolID, error) {
+	avoid, err := i.usedPrefixes(ctx, want)
 	if err != nil {
 		return poolID{}, err
 	}
-	if id, ok, err := i.reuseAny(ask, avoid); ok || err != nil {
+	if id, ok, err := i.reuseAny(want, avoid); ok || err != nil {
 		return id, err
 	}
 	from := default4
-	if ask.v6 {
+	if want.v6 {
 		id, err := i.blocks.awaitCluster(ctx)
 		if err != nil {
 			return poolID{}, err
 		}
 		from = default6(id)
 	}
-	if ask.bits < from.Bits() {
-		return poolID{}, fmt.Errorf("a /%d subnet is too large to allocate from %s; request /%d or a longer prefix, or specify the subnet with --subnet", ask.bits, from, from.Bits())
+	if want.bits < from.Bits() {
+		return poolID{}, fmt.Errorf("a /%d subnet is too large to allocate from %s; request /%d or a longer prefix, or specify the subnet with --subnet", want.bits, from, from.Bits())
 	}
 	res, err := i.blocks.propose(ctx, cluster.Command{AttachPool: &cluster.AttachPool{
-		Space: ask.space, Name: ask.name, V6: ask.v6, From: []netip.Prefix{from}, Bits: ask.bits, Avoid: avoid,
+		Space: want.space, Name: want.name, V6: want.v6, From: []netip.Prefix{from}, Bits: want.bits, Avoid: avoid,
 	}})
 	if err != nil {
 		return poolID{}, err
 	}
 	id := poolID{key: res.Pool.Key}
 	p := i.get(id.key)
-	done, err := i.blocks.takeTurn(ctx, p)
+	done, err := i.blocks.lockProposals(ctx, p)
 	if err != nil {
 		return poolID{}, err
 	}
 	defer done()
-	return id, p.attached(id, res, ask.name == "")
+	return id, p.recordAttach(id, res, want.name == "")
 }
 
 // usedPrefixes returns the prefixes that a new pool must not overlap, which are the routes of all hosts and this host's
 // pools in other address spaces.
-func (i *IPAM) usedPrefixes(ctx context.Context, ask poolRequest) ([]netip.Prefix, error) {
+func (i *IPAM) usedPrefixes(ctx context.Context, want poolRequest) ([]netip.Prefix, error) {
 	routes, err := i.cfg.Others.Routes(ctx)
 	if err != nil {
 		return nil, fmt.Errorf("list the host routes that a new subnet must not overlap: %w", err)
 	}
 	var out []netip.Prefix
 	for _, r := range routes {
-		if r.IsValid() && r.Addr().Is6() == ask.v6 {
+		if r.IsValid() && r.Addr().Is6() == want.v6 {
 			out = append(out, r.Masked())
 		}
 	}
 	for _, p := range i.all() {
-		if _, ok := i.find(p.key); ok && p.key.Space != ask.space && p.key.Prefix.Addr().Is6() == ask.v6 {
+		if _, ok := i.find(p.key); ok && p.key.Space != want.space && p.key.Prefix.Addr().Is6() == want.v6 {
 			out = append(out, p.key.Prefix)
 		}
 	}
@@ -292,7 +292,7 @@ func (i *IPAM) usedPrefixes(ctx context.Context, ask poolRequest) ([]netip.Prefi
 // Prepare leases a first block in each pool in which this host has none, so that the first containers of a new network
 // can start without contacting other hosts. A full pool is not an error.
 func (i *IPAM) Prepare(ctx context.Context, pools []cluster.PoolKey) error {
-	ctx, cancel := context.WithTimeout(ctx, callTime)
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	for _, key := range pools {
 		p, ok := i.find(key)
@@ -308,21 +308,21 @@ func (i *IPAM) Prepare(ctx context.Context, pools []cluster.PoolKey) error {
 
 func (i *IPAM) prepare(ctx context.Context, p *pool) error {
 	defer i.wake()
-	p.created()
+	p.finishCreation()
 	if len(p.rangesWithoutBlock()) == 0 {
 		return nil
 	}
 	if err := i.blocks.awaitTrusted(ctx); err != nil {
 		return err
 	}
-	done, err := i.blocks.takeTurn(ctx, p)
+	done, err := i.blocks.lockProposals(ctx, p)
 	if err != nil {
 		return err
 	}
 	defer done()
 	for _, within := range p.rangesWithoutBlock() {
 		err := i.blocks.leaseOrRecall(ctx, p, within)
-		if full := (*poolFullError)(nil); errors.As(err, &full) && !full.never {
+		if full := (*poolFullError)(nil); errors.As(err, &full) && !full.noUsableAddress {
 			p.setProblem(err)
 			i.cfg.Log.WithField("pool", p.key.String()).WithError(err).Warn("no addresses of the network are currently available to this host")
 			continue
@@ -366,7 +366,7 @@ func PoolOf(resp *docker.RequestPoolResponse) cluster.PoolKey {
 func (i *IPAM) Spare() []cluster.PoolKey {
 	var out []cluster.PoolKey
 	for _, p := range i.all() {
-		unused, orphan := p.spare()
+		unused, orphan := p.idleState()
 		if unused || orphan && !i.cfg.Driver.Networked(p.key) {
 			out = append(out, p.key)
 		}

@@ -68,7 +68,7 @@ func TestStaticBlockIsKeptForADay(t *testing.T) {
 	id := must[string](t)(h.network("10.0.0.0/16", "", ""))
 	a := must[netip.Addr](t)(h.start(id, "10.0.9.9", ""))
 	h.stop(id, a)
-	l.pass(unusedTime - time.Minute)
+	l.pass(unusedPoolRetention - time.Minute)
 	h.work()
 	if h.LeaseOf(keyOf(id), a) == 0 {
 		t.Error("given back too early")
@@ -103,12 +103,12 @@ func TestLostAnswersLeakNothing(t *testing.T) {
 	if st := h.Status(); len(st) != 1 {
 		t.Errorf("taken up at once, while it may be in the making: %+v", st)
 	}
-	l.pass(orphanTime)
+	l.pass(orphanPoolDelay)
 	h.work()
 	if st := h.Status(); len(st) != 2 || st[1].Uses != 0 {
 		t.Errorf("status %+v", st)
 	}
-	l.pass(unusedTime)
+	l.pass(unusedPoolRetention)
 	h.work()
 	if n := len(l.log.Registry().Pools); n != 1 {
 		t.Errorf("%d pools after a day", n)
@@ -123,7 +123,7 @@ func TestPoolOfAnotherIPAMIsLeftAlone(t *testing.T) {
 	h.work()
 	h.setNetworked(key, true) // the network driver attached it
 	for range 3 {
-		l.pass(unusedTime)
+		l.pass(unusedPoolRetention)
 		h.work()
 	}
 	if err := h.Recalled(t.Context(), key, netip.Addr{}); err != nil {
@@ -268,7 +268,7 @@ func TestBlockWaitsForTheCopy(t *testing.T) {
 		begin := time.Now()
 		err = h1.Prepare(t.Context(), []cluster.PoolKey{keyOf(other)})
 		wantErr(t, err, "use block 10.1.0.0/29 of subnet 10.1.0.0/24, which was just leased: this host's copy of the registry lags behind; try again: context deadline exceeded")
-		if took := time.Since(begin); !race.Enabled && took != awaitCopyTime {
+		if took := time.Since(begin); !race.Enabled && took != localCopyTimeout {
 			t.Errorf("refused after %s", took)
 		}
 		if got := h1.Claims(); len(got) != 1 {

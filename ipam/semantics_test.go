@@ -196,7 +196,7 @@ func TestUncleanShutdown(t *testing.T) {
 		t.Errorf("%s given away at once", a)
 	}
 	h.sweep()
-	l.pass(idleTime)
+	l.pass(idleTimeout)
 	h.sweep()
 	if used := h.Used(keyOf(id)); len(used) != 3 {
 		t.Errorf("used %v", used)
@@ -264,7 +264,7 @@ func TestSeveralSubnets(t *testing.T) {
 	// Docker knows it under the first pool, over a restart too.
 	h.setLive(second, last.Addr(), false)
 	h.reboot()
-	l.pass(startTime)
+	l.pass(endpointGracePeriod)
 	res, err := h.RequestAddress(t.Context(), &docker.RequestAddressRequest{PoolID: first, Address: last.Addr().String()})
 	if err != nil || res.Address != last.String() {
 		t.Errorf("again: %v, %v", res, err)

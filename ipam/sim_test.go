@@ -123,7 +123,7 @@ func (s *sim) step() {
 	case n < 94:
 		s.pass(time.Duration(s.rng.IntN(100)) * time.Second)
 	case n < 95:
-		s.pass(unusedTime)
+		s.pass(unusedPoolRetention)
 	default:
 		if h.cfg.Ledger.Fresh() {
 			h.blocks.reconcile(s.t.Context(), h.cfg.Ledger.Registry())
@@ -194,7 +194,7 @@ func (s *sim) run(h *host, e *engine, n *simNetwork) {
 		s.t.Fatalf("%s given to %s, while %s has it", key, who, other)
 	}
 	r := s.log.Registry()
-	if p := r.Pools[keyOf(n.id)]; a == p.Gateway || slices.Contains(p.Reserved, a) || lease.Edge(p.Key.Prefix, a) && p.Key.Prefix.IsValid() {
+	if p := r.Pools[keyOf(n.id)]; a == p.Gateway || slices.Contains(p.Reserved, a) || lease.IsSubnetAddress(p.Key.Prefix, a) && p.Key.Prefix.IsValid() {
 		s.t.Fatalf("%s given to %s is not for endpoints: %+v", a, who, p)
 	}
 	s.owner[key] = who
@@ -309,7 +309,7 @@ func (s *sim) settle() {
 			h.sweep()
 			h.work()
 		}
-		s.pass(unusedTime)
+		s.pass(unusedPoolRetention)
 	}
 	s.check()
 	if r := s.log.Registry(); r.Leases.Len()+len(r.Pools) != 0 {

@@ -177,7 +177,7 @@ func (p *poolState) unleased(r *cluster.Registry) (sum int) {
 		}
 		left := s.Size(s.Within)
 		for _, l := range leases {
-			left -= leased(s, l)
+			left -= countLeased(s, l)
 		}
 		sum += min(max(left, 0), math.MaxInt-sum)
 	}
@@ -191,7 +191,7 @@ func shares(r *cluster.Registry, key cluster.PoolKey, s lease.Scope) []Share {
 		sh := by[l.Holder]
 		sh.Host, sh.Name, sh.Forgotten = l.Holder, r.HostName(l.Holder), r.Hosts[l.Holder].Tombstone
 		sh.Blocks++
-		sh.Addresses += leased(s, l)
+		sh.Addresses += countLeased(s, l)
 		by[l.Holder] = sh
 	}
 	return slices.SortedFunc(maps.Values(by), func(a, b Share) int {

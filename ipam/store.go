@@ -242,7 +242,7 @@ func splitKey(k []byte) (key cluster.PoolKey, a netip.Addr, err error) {
 	return key, a, nil
 }
 
-// inventory holds this host's pools, blocks and addresses, and keeps the state in memory consistent with the state on
+// holdings contains this host's pools, blocks and addresses, and keeps the state in memory consistent with the state on
 // disk. Its methods may wait for the disk, but never for another host.
 type holdings struct {
 	cfg     *Config
@@ -252,12 +252,12 @@ type holdings struct {
 
 	// mu guards the fields below. While it is held, the only calls to the dependencies in Config are
 	// Config.Now and reading the local copy of the cluster state.
-	mu          sync.Mutex
-	keeper      *lease.Keeper // blocks and addresses; modified only through its steps
-	stepDone    *sync.Cond    // signaled when a step completes; uses mu
-	pools       map[cluster.PoolKey]*pool
-	orphans     map[cluster.PoolKey]time.Time // when each locally unknown pool of this host was first seen in the cluster state
-	lastSuspect string                        // the UntrustedReason that subscribers were last notified of
+	mu                  sync.Mutex
+	keeper              *lease.Keeper // blocks and addresses; modified only through its steps
+	stepDone            *sync.Cond    // signaled when a step completes; uses mu
+	pools               map[cluster.PoolKey]*pool
+	orphans             map[cluster.PoolKey]time.Time // when each locally unknown pool of this host was first seen in the cluster state
+	lastUntrustedReason string                        // the UntrustedReason that subscribers were last notified of
 }
 
 func openHoldings(cfg *Config) (*holdings, error) {
@@ -279,16 +279,16 @@ func openHoldings(cfg *Config) (*holdings, error) {
 	if err := h.Rebuilt(r.Cluster, r.Gen); err != nil {
 		return nil, err
 	}
-	h.keeper.Boot(cfg.Ledger.Boot())
-	h.lastSuspect = h.keeper.Suspect()
+	h.keeper.ApplyBoot(cfg.Ledger.Boot())
+	h.lastUntrustedReason = h.keeper.UntrustedReason()
 	return h, nil
 }
 
-// pool returns the pool with the given key, creating it if necessary. The caller must hold inv.mu.
+// pool returns the pool with the given key, creating it if necessary. The caller must hold h.mu.
 func (h *holdings) pool(key cluster.PoolKey) *pool {
 	p, ok := h.pools[key]
 	if !ok {
-		p = &pool{held: h, turn: make(chan struct{}, 1), poolState: poolState{
+		p = &pool{holdings: h, proposalLock: make(chan struct{}, 1), poolState: poolState{
 			key: key, Pool: h.keeper.Pool(key), unconfirmed: map[netip.Addr]bool{}, alarms: map[string]alarm{},
 		}}
 		h.pools[key] = p
@@ -296,7 +296,7 @@ func (h *holdings) pool(key cluster.PoolKey) *pool {
 	return p
 }
 
-// get is like pool, but acquires inv.mu itself.
+// get is like pool, but acquires h.mu itself.
 func (h *holdings) get(key cluster.PoolKey) *pool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -318,14 +318,14 @@ func (h *holdings) all() []*pool {
 	return h.sorted()
 }
 
-// has reports whether the inventory contains a pool.
+// has reports whether this host has any state for a pool.
 func (h *holdings) has(key cluster.PoolKey) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.pools[key] != nil
 }
 
-// sorted returns all pools, sorted by key. The caller must hold inv.mu.
+// sorted returns all pools, sorted by key. The caller must hold h.mu.
 func (h *holdings) sorted() []*pool {
 	return slices.SortedFunc(maps.Values(h.pools), func(a, b *pool) int { return cluster.ComparePools(a.key, b.key) })
 }
@@ -349,7 +349,7 @@ func (h *holdings) poolOf(key cluster.PoolKey, a netip.Addr) cluster.PoolKey {
 func (h *holdings) wake() { notify.Send(h.wakeRun) }
 
 // commit stores the writes of a step together with any additional operations, and then applies the step. The caller
-// must hold inv.mu.
+// must hold h.mu.
 func (h *holdings) commit(s lease.Step, more ...op) error {
 	ops := append(opsOf(s.Writes), more...)
 	if len(ops) == 0 {
@@ -361,7 +361,7 @@ func (h *holdings) commit(s lease.Step, more ...op) error {
 	return err
 }
 
-// storeAndUnlock stores the writes of a step and then applies the step. The caller must hold inv.mu. The lock is
+// storeAndUnlock stores the writes of a step and then applies the step. The caller must hold h.mu. The lock is
 // released before the write, so that concurrent steps can share an fsync.
 func (h *holdings) storeAndUnlock(s lease.Step) error {
 	w := h.store.enqueue(opsOf(s.Writes)...)
@@ -374,7 +374,7 @@ func (h *holdings) storeAndUnlock(s lease.Step) error {
 	return err
 }
 
-// done applies a step, or discards it if err is not nil. The caller must hold inv.mu.
+// done applies a step, or discards it if err is not nil. The caller must hold h.mu.
 func (h *holdings) done(s lease.Step, err error) {
 	h.keeper.Done(s, err)
 	h.stepDone.Broadcast()
@@ -383,7 +383,7 @@ func (h *holdings) done(s lease.Step, err error) {
 	}
 }
 
-// isVisible reports whether a write may change the result of Claims, LeaseOf or Unleased. The caller must hold inv.mu.
+// isVisible reports whether a write may change the result of Claims, LeaseOf or Unleased. The caller must hold h.mu.
 func (h *holdings) isVisible(w lease.Write) bool {
 	switch {
 	case w.Lease != 0:
@@ -411,5 +411,5 @@ func (h *holdings) Claims() []cluster.Claim {
 func (h *holdings) Keeps(claim cluster.Claim) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return h.keeper.Keeps(claim)
+	return h.keeper.OverlapsClaim(claim)
 }

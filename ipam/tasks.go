@@ -30,7 +30,7 @@ type tasks struct {
 
 // findTasks determines the background work that the pool needs. It also drains surplus blocks.
 func (p *pool) findTasks(r *cluster.Registry, fresh bool) (tasks, error) {
-	h, now := p.held, p.held.cfg.Now()
+	h, now := p.holdings, p.holdings.cfg.Now()
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	var c tasks
@@ -43,11 +43,11 @@ func (p *pool) findTasks(r *cluster.Registry, fresh bool) (tasks, error) {
 	}
 	gone := fresh && r.Index >= p.rec.Index && !r.Pools[p.key].HeldBy(h.cfg.Host)
 	if p.unused() {
-		c.release = now.Sub(p.rec.UnusedSince) >= unusedTime
+		c.release = now.Sub(p.rec.UnusedSince) >= unusedPoolRetention
 		c.forget = gone && len(p.Blocks) == 0
 		p.problem = ""
 	} else {
-		p.Peak = p.Peak.Step(now, len(p.Used))
+		p.Peak = p.Peak.Observe(now, len(p.Used))
 		c.attach = gone
 		ranges := p.ranges()
 		low, free := p.lowRanges(r, ranges, now)
@@ -55,10 +55,10 @@ func (p *pool) findTasks(r *cluster.Registry, fresh bool) (tasks, error) {
 			p.problem = "" // The addresses that could not be leased are no longer needed.
 		}
 		if len(low) > 0 && !p.creating(now) && !now.Before(p.leaseAheadAfter) {
-			c.lease, c.want = low, p.Want()
+			c.lease, c.want = low, p.NextBlockSize()
 		}
 		// While the proposal lock is held, its holder may be about to use a new block.
-		if len(c.lease) == 0 && len(p.turn) == 0 {
+		if len(c.lease) == 0 && len(p.proposalLock) == 0 {
 			var scopes []lease.Scope
 			for _, within := range ranges {
 				scopes = append(scopes, p.scope(r, within))
@@ -93,7 +93,7 @@ func (p *poolState) lowRanges(r *cluster.Registry, ranges []netip.Prefix, now ti
 // maintain runs the background tasks of all pools. It stops at the first error that indicates that the cluster is
 // unreachable, and returns that error.
 func (i *IPAM) maintain(ctx context.Context) error {
-	r, fresh := i.blocks.registry()
+	r, fresh := i.blocks.clusterState()
 	for _, p := range i.all() {
 		c, err := p.findTasks(r, fresh)
 		if err == nil {
@@ -116,7 +116,7 @@ func (i *IPAM) runTasks(ctx context.Context, p *pool, c tasks) error {
 	if !proposes && !c.release && !c.sendReleases {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, taskTime)
+	ctx, cancel := context.WithTimeout(ctx, taskTimeout)
 	defer cancel()
 	if c.release {
 		return i.blocks.releasePool(ctx, p)
@@ -130,8 +130,8 @@ func (i *IPAM) runTasks(ctx context.Context, p *pool, c tasks) error {
 		return nil
 	}
 	select {
-	case p.turn <- struct{}{}:
-		defer func() { <-p.turn }()
+	case p.proposalLock <- struct{}{}:
+		defer func() { <-p.proposalLock }()
 	default:
 		return nil // Another goroutine is proposing for this pool and wakes Run afterward.
 	}
@@ -143,7 +143,7 @@ func (i *IPAM) runTasks(ctx context.Context, p *pool, c tasks) error {
 			return err
 		}
 	}
-	if err := i.coverUsed(ctx, p, c.cover); err != nil {
+	if err := i.leaseUncovered(ctx, p, c.cover); err != nil {
 		return err
 	}
 	return i.leaseAhead(ctx, p, c.lease, c.want)
@@ -154,8 +154,8 @@ func (i *IPAM) runTasks(ctx context.Context, p *pool, c tasks) error {
 func (i *IPAM) leaseAhead(ctx context.Context, p *pool, ranges []netip.Prefix, want int) error {
 	for _, within := range ranges {
 		err := i.blocks.lease(ctx, p, within, want)
-		_, full := refused(err, cluster.Full)
-		_, unheard := refused(err, cluster.Unheard)
+		_, full := asRefusal(err, cluster.Full)
+		_, unheard := asRefusal(err, cluster.Unheard)
 		if full || unheard {
 			p.pauseLeasing(full)
 			return nil
@@ -173,9 +173,9 @@ func (i *IPAM) leaseAhead(ctx context.Context, p *pool, ranges []netip.Prefix, w
 // pauseLeasing suspends leasing ahead for leaseAheadPause. A full pool is not reported as a problem, because no caller
 // is waiting for an address.
 func (p *pool) pauseLeasing(full bool) {
-	p.held.mu.Lock()
-	defer p.held.mu.Unlock()
-	p.leaseAheadAfter = p.held.cfg.Now().Add(leaseAheadPause)
+	p.holdings.mu.Lock()
+	defer p.holdings.mu.Unlock()
+	p.leaseAheadAfter = p.holdings.cfg.Now().Add(leaseAheadPause)
 	if full {
 		p.problem = ""
 	}
@@ -184,7 +184,7 @@ func (p *pool) pauseLeasing(full bool) {
 // leaseUncovered leases addresses that are in use on this host without a lease, which happens after a disk rollback or
 // after the host has lost a block. It raises an alarm for each address that another host holds. The caller must hold
 // the pool's proposal lock.
-func (i *IPAM) coverUsed(ctx context.Context, p *pool, addrs []netip.Addr) error {
+func (i *IPAM) leaseUncovered(ctx context.Context, p *pool, addrs []netip.Addr) error {
 	for _, a := range addrs {
 		err := i.blocks.acquire(ctx, p, cluster.Command{GrantExact: &cluster.GrantExact{Pool: p.key, Addr: a}})
 		if err != nil && !isRefusal(err) && !errors.As(err, new(*claimConflictError)) {
@@ -197,9 +197,9 @@ func (i *IPAM) coverUsed(ctx context.Context, p *pool, addrs []netip.Addr) error
 
 // reportUncovered raises an alarm if no local block covers an allocated address.
 func (p *pool) reportUncovered(a netip.Addr, err error) {
-	now := p.held.cfg.Now()
-	p.held.mu.Lock()
-	defer p.held.mu.Unlock()
+	now := p.holdings.cfg.Now()
+	p.holdings.mu.Lock()
+	defer p.holdings.mu.Unlock()
 	if b, ok := p.Covering(a); ok && !b.Draining {
 		return
 	}
@@ -256,8 +256,8 @@ func (p *poolState) neededBy() string {
 	return ""
 }
 
-func (b *blocks) leavePool(ctx context.Context, p *pool) error {
-	done, err := b.takeTurn(ctx, p)
+func (b *blockManager) leavePool(ctx context.Context, p *pool) error {
+	done, err := b.lockProposals(ctx, p)
 	if err != nil {
 		return err
 	}
@@ -274,14 +274,14 @@ func (b *blocks) leavePool(ctx context.Context, p *pool) error {
 
 // releasePool releases an unused pool to the cluster. If no host has the pool's network any longer, it also releases
 // the other pools of that network, because the cluster drops the pools of a network only together.
-func (b *blocks) releasePool(ctx context.Context, p *pool) error {
+func (b *blockManager) releasePool(ctx context.Context, p *pool) error {
 	errs := []error{b.releaseOnePool(ctx, p)}
 	for _, n := range b.cfg.Ledger.Registry().Networks {
 		if len(n.Holders) > 0 || !slices.Contains(n.Pools, p.key) {
 			continue
 		}
 		for _, key := range n.Pools {
-			if q, ok := b.held.find(key); ok && q != p {
+			if q, ok := b.holdings.find(key); ok && q != p {
 				if err := b.releaseOnePool(ctx, q); !errors.Is(err, lease.ErrInUse) {
 					errs = append(errs, err)
 				}
@@ -291,14 +291,14 @@ func (b *blocks) releasePool(ctx context.Context, p *pool) error {
 	return errors.Join(errs...)
 }
 
-func (b *blocks) releaseOnePool(ctx context.Context, p *pool) error {
+func (b *blockManager) releaseOnePool(ctx context.Context, p *pool) error {
 	// Check this before taking the proposal lock. A request on a pool in use may hold that lock while it waits for the
 	// same host that sent this recall. An unused pool that has a network but no blocks belongs to another IPAM driver.
 	networked := b.cfg.Driver.Networked(p.key)
 	if locked(p, func(s *poolState) bool { return s.rec != nil && (!s.unused() || networked && len(s.Blocks) == 0) }) {
 		return p.errInUse()
 	}
-	done, err := b.takeTurn(ctx, p)
+	done, err := b.lockProposals(ctx, p)
 	if err != nil {
 		return err
 	}
@@ -308,7 +308,7 @@ func (b *blocks) releaseOnePool(ctx context.Context, p *pool) error {
 
 // detach releases all blocks of a pool and detaches the host from the pool. It fails if the pool has more networks than
 // uses, or if any address is in use. The caller must hold the pool's proposal lock.
-func (b *blocks) detach(ctx context.Context, p *pool, uses int) error {
+func (b *blockManager) detach(ctx context.Context, p *pool, uses int) error {
 	if locked(p, func(s *poolState) bool { return s.rec != nil && s.rec.networks() > uses }) {
 		return p.errInUse()
 	}
@@ -326,13 +326,13 @@ func (b *blocks) detach(ctx context.Context, p *pool, uses int) error {
 	if err != nil {
 		return err
 	}
-	return p.detached(res.Index, uses)
+	return p.recordDetach(res.Index, uses)
 }
 
 // freeIdle releases the addresses that are recorded as allocated but have no endpoint.
-func (b *blocks) freeIdle(p *pool) error {
+func (b *blockManager) freeIdle(p *pool) error {
 	var errs []error
-	for a := range p.usesThat(b.held.started) {
+	for a := range p.filterUses(b.holdings.pastGracePeriod) {
 		if !b.cfg.Driver.Live(p.key, a) { // no network of another driver uses the pool
 			errs = append(errs, p.free(a))
 		}
@@ -347,8 +347,8 @@ func (p *pool) errInUse() error {
 // beginDetach drains all blocks and prevents any use of the pool until endDetach is called. It returns false if the
 // host is not attached, and false with an error if the host still needs the pool.
 func (p *pool) beginDetach(uses int) (bool, error) {
-	p.held.mu.Lock()
-	defer p.held.mu.Unlock()
+	p.holdings.mu.Lock()
+	defer p.holdings.mu.Unlock()
 	switch {
 	case p.rec == nil:
 		return false, nil
@@ -365,15 +365,15 @@ func (p *pool) beginDetach(uses int) (bool, error) {
 }
 
 func (p *pool) endDetach() {
-	p.held.mu.Lock()
-	defer p.held.mu.Unlock()
+	p.holdings.mu.Lock()
+	defer p.holdings.mu.Unlock()
 	p.detaching = false
 }
 
 // recordDetach records that the cluster detached this host from the pool at the given Raft index.
-func (p *pool) detached(index uint64, uses int) error {
-	p.held.mu.Lock()
-	defer p.held.mu.Unlock()
+func (p *pool) recordDetach(index uint64, uses int) error {
+	p.holdings.mu.Lock()
+	defer p.holdings.mu.Unlock()
 	p.detachedAt = index
 	if p.rec == nil || p.rec.networks() > uses {
 		return nil // The pool was requested again in the meantime, so Run reattaches it.
@@ -383,17 +383,17 @@ func (p *pool) detached(index uint64, uses int) error {
 
 // forget deletes the record of an unused pool that the cluster no longer lists for this host.
 func (p *pool) forget() error {
-	p.held.mu.Lock()
-	defer p.held.mu.Unlock()
+	p.holdings.mu.Lock()
+	defer p.holdings.mu.Unlock()
 	if !p.unused() || len(p.Blocks) > 0 {
 		return nil
 	}
 	return p.deleteRecord()
 }
 
-// deleteRecord deletes the record of a pool that this host was detached from. The caller must hold inventory.mu.
+// deleteRecord deletes the record of a pool that this host was detached from. The caller must hold holdings.mu.
 func (p *pool) deleteRecord() error {
-	if err := p.held.commit(p.held.keeper.ForgetFreed(p.key), del(poolBucket, poolKey(p.key))); err != nil {
+	if err := p.holdings.commit(p.holdings.keeper.ForgetFreed(p.key), del(poolBucket, poolKey(p.key))); err != nil {
 		return err
 	}
 	p.rec, p.problem = nil, ""

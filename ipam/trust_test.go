@@ -45,13 +45,13 @@ func TestSuspectHandsOutNothing(t *testing.T) {
 			begin := time.Now()
 			_, err := h.start(id, asked, "db")
 			wantErr(t, err, want)
-			if took := time.Since(begin); !race.Enabled && took != trustTime {
+			if took := time.Since(begin); !race.Enabled && took != trustTimeout {
 				t.Errorf("refused after %s", took)
 			}
 		}
 		err := h.Recalled(t.Context(), keyOf(id), netip.Addr{})
 		wantErr(t, err, want)
-		if _, ok := refused(err, cluster.Held); !ok {
+		if _, ok := asRefusal(err, cluster.Held); !ok {
 			t.Errorf("not a refusal: %v", err)
 		}
 		h.work()
@@ -88,7 +88,7 @@ func TestCallsWaitForTheOthersToBeAsked(t *testing.T) {
 		h.boot = func() cluster.Boot { return cluster.Boot{} }
 		h.reboot()
 		_, err := h.start(id, "", "")
-		if !errors.As(err, new(*lease.Untrusted)) || !strings.Contains(err.Error(), "have not been asked yet") {
+		if !errors.As(err, new(*lease.UntrustedError)) || !strings.Contains(err.Error(), "have not been asked yet") {
 			t.Errorf("before anybody was asked: %v", err)
 		}
 	})
@@ -202,7 +202,7 @@ func TestGrantAgainstAClaim(t *testing.T) {
 			if got := strings.Join(h1.Status()[0].Alarms, "\n"); !strings.Contains(got, "here and on h2 may have the same addresses: both hosts keep some of 10.0.0.0/29") {
 				t.Errorf("alarms of h1: %q", got)
 			}
-			l.pass(alarmTime)
+			l.pass(alarmRetention)
 			if got := h1.Status()[0].Alarms; len(got) > 0 {
 				t.Errorf("alarms after an hour: %q", got)
 			}
@@ -437,8 +437,8 @@ func TestLostWhileHandedOut(t *testing.T) {
 	if err := errors.Join(append(errs, h.commit(taken))...); err != nil {
 		t.Fatal(err)
 	}
-	h.report(&gone, taken, nil)
-	err = p.use(a, s) // releases the lock
+	h.reportReconcile(&gone, taken, nil)
+	err = p.commitAllocation(a, s) // releases the lock
 	wantErr(t, err, "address 10.0.0.2: the cluster took its block from this host just now; try again")
 	if used, lost := h.Used(p.key), h.Unleased(); len(used)+len(lost) > 0 {
 		t.Errorf("used %v, lost %v", used, lost)
@@ -462,7 +462,7 @@ func TestRebuilt(t *testing.T) {
 		if why := h.Suspect(); !strings.Contains(why, "rebuilt (generation 2)") {
 			t.Errorf("%s: suspect %q", when, why)
 		}
-		if _, err := h.pools[keyOf(id)].allocate(netip.Prefix{}, "", false); !errors.As(err, new(*lease.Untrusted)) {
+		if _, err := h.pools[keyOf(id)].allocate(netip.Prefix{}, "", false); !errors.As(err, new(*lease.UntrustedError)) {
 			t.Errorf("%s: handed out: %v", when, err)
 		}
 	}
@@ -500,7 +500,7 @@ func TestRebuilt(t *testing.T) {
 	}
 	l.hosts[1].id = must[string](t)(l.hosts[1].network("10.0.0.0/24", "", ""))
 	l.log.Rebuild(l.log.Registry(), l.hosts[1].HostClaims())
-	l.hosts[1].noteRebuild()
+	l.hosts[1].recordRebuild()
 	if why := l.hosts[1].Suspect(); !strings.Contains(why, "generation 3") {
 		t.Errorf("by its copy: suspect %q", why)
 	}

@@ -4,7 +4,7 @@ package choice
 import "strings"
 
 // boolAliases maps the boolean spellings that Docker and Compose accept to "off" and "on".
-var switches = map[string]string{
+var boolAliases = map[string]string{
 	"false": "off", "no": "off", "0": "off",
 	"true": "on", "yes": "on", "1": "on",
 }
@@ -14,7 +14,7 @@ var switches = map[string]string{
 func Of(text string, words ...string) (string, bool) {
 	text = strings.ToLower(strings.TrimSpace(text))
 	for _, word := range words {
-		if text == word || switches[text] == word {
+		if text == word || boolAliases[text] == word {
 			return word, true
 		}
 	}

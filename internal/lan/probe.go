@@ -20,11 +20,11 @@ import (
 )
 
 const (
-	rounds    = 3                      // probes sent per address
-	roundTime = 100 * time.Millisecond // time between two probes
-	lastTime  = 150 * time.Millisecond // time to wait for a response after the last probe
-	rate      = 200                    // maximum probes per second, across all interfaces
-	burst     = 60                     // maximum probes sent without delay
+	probeRounds   = 3                      // probes sent per address
+	probeInterval = 100 * time.Millisecond // time between two probes
+	finalWait     = 150 * time.Millisecond // time to wait for a response after the last probe
+	rate          = 200                    // maximum probes per second, across all interfaces
+	burst         = 60                     // maximum probes sent without delay
 )
 
 // Config contains the dependencies of a Prober. Log is required.
@@ -37,19 +37,19 @@ type Config struct {
 
 // Prober detects addresses that are in use on a LAN. Its methods are safe for concurrent use.
 type Prober struct {
-	cfg  Config
-	pace pace
+	cfg     Config
+	limiter rateLimiter
 
 	mu        sync.Mutex
-	conflicts map[place]Conflict
+	conflicts map[conflictKey]Conflict
 }
 
 // New returns a Prober. It keeps no sockets open between probes.
 func New(cfg Config) *Prober {
 	if cfg.Open == nil {
-		cfg.Open = func(ifname string, groups ...cluster.MAC) (Wire, error) { return Open(ifname, probes, groups...) }
+		cfg.Open = func(ifname string, groups ...cluster.MAC) (Wire, error) { return Open(ifname, probeFilter, groups...) }
 	}
-	return &Prober{cfg: cfg, conflicts: map[place]Conflict{}}
+	return &Prober{cfg: cfg, conflicts: map[conflictKey]Conflict{}}
 }
 
 // Probe probes for all the given addresses concurrently on a host interface. It returns the addresses that are in use,
@@ -63,7 +63,7 @@ func (p *Prober) Probe(ctx context.Context, ifname string, ips ...netip.Addr) (m
 	if err != nil {
 		return nil, fmt.Errorf("probe addresses on %s: %w", ifname, err)
 	}
-	p.remember(ifname, ips, held)
+	p.recordResults(ifname, ips, held)
 	return held, nil
 }
 
@@ -79,7 +79,7 @@ func (p *Prober) Rival(ctx context.Context, ifname string, own netip.Addr) (clus
 
 // probe implements Probe and FindDuplicate. If includeLocal is set, an address of this host is reported as in use
 // without being probed. Otherwise it is probed like any other address.
-func (p *Prober) probe(ctx context.Context, ifname string, ips []netip.Addr, ours bool) (map[netip.Addr]cluster.MAC, error) {
+func (p *Prober) probe(ctx context.Context, ifname string, ips []netip.Addr, includeLocal bool) (map[netip.Addr]cluster.MAC, error) {
 	var groups []cluster.MAC
 	for _, ip := range ips {
 		switch {
@@ -98,27 +98,27 @@ func (p *Prober) probe(ctx context.Context, ifname string, ips []netip.Addr, our
 	held := map[netip.Addr]cluster.MAC{}
 	open := map[netip.Addr]bool{}
 	for _, ip := range ips {
-		if ours && w.Has(ip) {
+		if includeLocal && w.Has(ip) {
 			held[ip] = w.MAC()
 		} else {
 			open[ip] = true
 		}
 	}
-	for round := range rounds {
+	for round := range probeRounds {
 		for _, ip := range ips {
 			if !open[ip] {
 				continue
 			}
-			if err := p.pace.wait(ctx); err != nil {
+			if err := p.limiter.wait(ctx); err != nil {
 				return nil, err
 			}
 			if err := w.Send(frame.Probe(w.MAC(), ip)); err != nil {
 				return nil, err
 			}
 		}
-		wait := roundTime
-		if round == rounds-1 {
-			wait = lastTime
+		wait := probeInterval
+		if round == probeRounds-1 {
+			wait = finalWait
 		}
 		if err := listen(ctx, w, wait, open, held); err != nil {
 			return nil, err
@@ -140,7 +140,7 @@ func listen(ctx context.Context, w Wire, wait time.Duration, open map[netip.Addr
 			}
 			return err
 		}
-		if ip, mac, ok := claim(frame, w.MAC()); ok && open[ip] {
+		if ip, mac, ok := parseClaim(frame, w.MAC()); ok && open[ip] {
 			held[ip] = mac
 			delete(open, ip)
 		}
@@ -149,13 +149,13 @@ func listen(ctx context.Context, w Wire, wait time.Duration, open map[netip.Addr
 }
 
 // rateLimiter limits probes to an average of rate per second, with bursts of up to burst.
-type pace struct {
+type rateLimiter struct {
 	mu   sync.Mutex
 	next time.Time // when the full burst is available again
 }
 
 // wait blocks until the next probe may be sent.
-func (p *pace) wait(ctx context.Context) error {
+func (p *rateLimiter) wait(ctx context.Context) error {
 	const each = time.Second / rate
 	p.mu.Lock()
 	now := time.Now()
@@ -182,11 +182,11 @@ func (p *pace) wait(ctx context.Context) error {
 // because two hosts that probe for the same address at the same time each conclude that the other host uses it, and
 // they must not stay in lockstep.
 const (
-	recheck = time.Minute
-	stagger = 10 * time.Second
+	recheckInterval = time.Minute
+	recheckJitter   = 10 * time.Second
 )
 
-func untilRecheck() time.Duration { return recheck - stagger + rand.N(2*stagger) }
+func untilRecheck() time.Duration { return recheckInterval - recheckJitter + rand.N(2*recheckJitter) }
 
 // Conflict is an address that a device on the LAN of an interface responded for, and that no later probe has found to
 // be free.
@@ -198,7 +198,7 @@ type Conflict struct {
 	Seen      time.Time   `json:"seen"`  // time of the latest response
 }
 
-type place struct {
+type conflictKey struct {
 	ifname string
 	addr   netip.Addr
 }
@@ -232,12 +232,12 @@ func (p *Prober) Forget(ifname string) {
 }
 
 // recordResults updates the recorded conflicts with the results of a probe.
-func (p *Prober) remember(ifname string, ips []netip.Addr, held map[netip.Addr]cluster.MAC) {
+func (p *Prober) recordResults(ifname string, ips []netip.Addr, held map[netip.Addr]cluster.MAC) {
 	now := time.Now()
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, ip := range ips {
-		at := place{ifname, ip}
+		at := conflictKey{ifname, ip}
 		old, known := p.conflicts[at]
 		mac, found := held[ip]
 		log := p.cfg.Log.WithFields(map[string]any{"interface": ifname, "address": ip.String()})
@@ -289,7 +289,7 @@ func (p *Prober) Run(ctx context.Context) error {
 
 // probeFilter is the socket filter of a Prober. It accepts ARP, and neighbor discovery without extension headers. RFC
 // 6980 forbids fragment headers, and other extension headers are not used in practice.
-var probes = []bpf.Instruction{
+var probeFilter = []bpf.Instruction{
 	bpf.LoadAbsolute{Off: 12, Size: 2},
 	bpf.JumpIf{Cond: bpf.JumpEqual, Val: frame.ARP, SkipTrue: 6},
 	bpf.JumpIf{Cond: bpf.JumpNotEqual, Val: frame.IPv6, SkipTrue: 6},
@@ -310,7 +310,7 @@ var probes = []bpf.Instruction{
 //   - A neighbor advertisement, or another device's neighbor solicitation from :: (RFC 4862 sections 5.4.3 and 5.4.4).
 //
 // Frames from own, the prober's MAC address, are ignored because a switch may reflect them.
-func claim(b []byte, own cluster.MAC) (ip netip.Addr, mac cluster.MAC, ok bool) {
+func parseClaim(b []byte, own cluster.MAC) (ip netip.Addr, mac cluster.MAC, ok bool) {
 	if len(b) < 14 || cluster.MAC(b[6:12]) == own {
 		return ip, mac, false
 	}

@@ -42,15 +42,15 @@ type Socket struct {
 // Open opens a packet socket on an interface in the network namespace of the calling thread. The socket receives the
 // incoming frames that filter accepts, or all incoming frames if filter is nil. The interface is also configured to
 // accept frames for the multicast or unicast addresses in extraMACs.
-func Open(ifname string, filter []bpf.Instruction, also ...cluster.MAC) (*Socket, error) {
+func Open(ifname string, filter []bpf.Instruction, extraMACs ...cluster.MAC) (*Socket, error) {
 	s := &Socket{name: ifname, buffer: make([]byte, 65536)}
-	if err := s.open(filter, also); err != nil {
+	if err := s.open(filter, extraMACs); err != nil {
 		return nil, fmt.Errorf("listen on %s: %w", ifname, err)
 	}
 	return s, nil
 }
 
-func (s *Socket) open(filter []bpf.Instruction, also []cluster.MAC) (err error) {
+func (s *Socket) open(filter []bpf.Instruction, extraMACs []cluster.MAC) (err error) {
 	dev, err := net.InterfaceByName(s.name)
 	if err != nil {
 		return err
@@ -65,7 +65,7 @@ func (s *Socket) open(filter []bpf.Instruction, also []cluster.MAC) (err error) 
 	if filter == nil {
 		filter = []bpf.Instruction{bpf.RetConstant{Val: 1 << 16}}
 	}
-	raw, err := bpf.Assemble(slices.Concat(foreignOnly, filter))
+	raw, err := bpf.Assemble(slices.Concat(inboundFilter, filter))
 	if err != nil {
 		return err
 	}
@@ -90,7 +90,7 @@ func (s *Socket) open(filter []bpf.Instruction, also []cluster.MAC) (err error) 
 	if err := unix.Bind(fd, &unix.SockaddrLinklayer{Protocol: all, Ifindex: dev.Index}); err != nil {
 		return err
 	}
-	for _, mac := range also {
+	for _, mac := range extraMACs {
 		m := unix.PacketMreq{Ifindex: int32(dev.Index), Type: unix.PACKET_MR_UNICAST, Alen: 6}
 		if mac[0]&1 != 0 {
 			m.Type = unix.PACKET_MR_MULTICAST
@@ -107,7 +107,7 @@ func (s *Socket) open(filter []bpf.Instruction, also []cluster.MAC) (err error) 
 // inboundFilter drops outgoing frames and the frames of VLANs on top of the interface, and passes all other frames to
 // the caller's filter. VLAN 0 is not dropped, because such a tag carries only a priority (IEEE 802.1Q) and the kernel
 // also treats the frame as untagged.
-var foreignOnly = []bpf.Instruction{
+var inboundFilter = []bpf.Instruction{
 	bpf.LoadExtension{Num: bpf.ExtVLANTagPresent},
 	bpf.JumpIf{Cond: bpf.JumpEqual, Val: 0, SkipTrue: 3},
 	bpf.LoadExtension{Num: bpf.ExtVLANTag},
@@ -141,7 +141,7 @@ func (s *Socket) Has(a netip.Addr) bool { return slices.Contains(s.own, a) }
 // Send implements Wire.
 func (s *Socket) Send(frame []byte) error {
 	if _, err := s.file.Write(frame); err != nil {
-		return fmt.Errorf("send on %s: %w", s.name, cause(err))
+		return fmt.Errorf("send on %s: %w", s.name, unwrapPathError(err))
 	}
 	return nil
 }
@@ -167,7 +167,7 @@ func (s *Socket) Receive(ctx context.Context) ([]byte, error) {
 	case ctx.Err() != nil:
 		return nil, ctx.Err()
 	}
-	return nil, fmt.Errorf("receive on %s: %w", s.name, cause(err))
+	return nil, fmt.Errorf("receive on %s: %w", s.name, unwrapPathError(err))
 }
 
 // Close implements Wire.
@@ -175,7 +175,7 @@ func (s *Socket) Close() error { return s.file.Close() }
 
 // unwrapPathError strips the operation and file name that package os adds to an error, because the caller provides
 // better context.
-func cause(err error) error {
+func unwrapPathError(err error) error {
 	if path := (*os.PathError)(nil); errors.As(err, &path) {
 		return path.Err
 	}

@@ -53,9 +53,9 @@ func (l *List) Notify() {
 // Broadcast wakes all goroutines that are waiting for a change. To avoid missing a change, call Changed before reading
 // the state that may change. The zero value is ready to use, and its methods are safe for concurrent use.
 type Broadcast struct {
-	mu      sync.Mutex
-	changed chan struct{}
-	also    []func()
+	mu        sync.Mutex
+	changed   chan struct{}
+	callbacks []func()
 }
 
 // Changed returns a channel that the next call of Notify closes.
@@ -69,11 +69,11 @@ func (b *Broadcast) Changed() <-chan struct{} {
 }
 
 // OnNotify registers f to run on every Notify. Call it before using the Broadcast.
-func (b *Broadcast) Also(f func()) { b.also = append(b.also, f) }
+func (b *Broadcast) Also(f func()) { b.callbacks = append(b.callbacks, f) }
 
 // Notify wakes all waiting goroutines.
 func (b *Broadcast) Notify() {
-	for _, f := range b.also {
+	for _, f := range b.callbacks {
 		defer f()
 	}
 	b.mu.Lock()
@@ -97,13 +97,13 @@ func Wait(ctx context.Context, changed <-chan struct{}, d time.Duration) bool {
 	return true
 }
 
-var began = time.Now()
+var startTime = time.Now()
 
 // Tick is like time.After for periodic work, but fires at the next multiple of the interval since the process started.
 // All callers with the same interval therefore wake at the same moment, and hourly ticks coincide with ticks of a
 // minute. An idle host wakes only once per second for all its once-per-second tasks.
 func Tick(every time.Duration) <-chan time.Time {
-	past := time.Since(began) % every
+	past := time.Since(startTime) % every
 	if past < 0 { // A test's fake clock can be earlier than startTime.
 		past += every
 	}

@@ -154,7 +154,7 @@ func (b *box) flush() bool {
 	}
 	if st.start != nil {
 		c := *st.start
-		c.attached = r.m.Suspect() == ""
+		c.attached = r.m.UntrustedReason() == ""
 		b.containers = append(slices.Clone(b.containers), c)
 		b.site.tally["container"]++
 	}
@@ -248,7 +248,7 @@ func (b *box) testify(from *box) bool {
 // settle ends the wait for testimony: those in reach have answered.
 func (b *box) settle() bool {
 	r := b.run
-	if r == nil || r.m.Settled {
+	if r == nil || r.m.BootChecked {
 		return false
 	}
 	for _, o := range b.site.boxes {
@@ -259,7 +259,7 @@ func (b *box) settle() bool {
 	if b.older && b.site.mutation != "witness" && !b.evident() {
 		return false
 	}
-	r.m.Boot(cluster.Boot{Settled: true, Suspect: r.suspect, Witness: r.witness})
+	r.m.ApplyBoot(cluster.Boot{Settled: true, Suspect: r.suspect, Witness: r.witness})
 	b.believe()
 	return true
 }
@@ -315,19 +315,19 @@ func (b *box) believe() {
 	if h, ok := r.copy.Hosts[b.id]; ok && h.Tombstone || r.refused == cluster.Forgotten {
 		b.disk.forgotten = true
 	}
-	r.m.Boot(cluster.Boot{Settled: r.m.Settled, Suspect: r.suspect, Witness: r.witness})
-	if r.m.Doubt != "" && !r.doubted {
+	r.m.ApplyBoot(cluster.Boot{Settled: r.m.BootChecked, Suspect: r.suspect, Witness: r.witness})
+	if r.m.DistrustReason != "" && !r.doubted {
 		r.doubted = true
 		b.site.tally["doubt"]++
 	}
-	apart := r.suspect != "" && !r.m.Confirmed || r.m.Doubt != "" || r.refused == cluster.Clone ||
+	apart := r.suspect != "" && !r.m.Confirmed || r.m.DistrustReason != "" || r.refused == cluster.Clone ||
 		b.disk.leaving || b.disk.forgotten && b.site.mutation != "confirm"
 	for i := range b.containers {
 		c := &b.containers[i]
 		switch {
 		case apart:
 			c.attached = false
-		case r.m.Suspect() == "" && !c.attached:
+		case r.m.UntrustedReason() == "" && !c.attached:
 			_, used := r.m.Pool(c.key).Used[c.addr]
 			block, ok := r.m.Pool(c.key).Covering(c.addr)
 			c.attached = used && ok && !block.Draining || b.site.mutation == "lost"
@@ -339,6 +339,6 @@ func (b *box) believe() {
 // by it.
 func (b *box) told(gen uint64) {
 	if b.site.mutation != "generation" {
-		b.write(b.run.m.Rebuilt(b.site.log.Cluster, gen))
+		b.write(b.run.m.MarkRebuilt(b.site.log.Cluster, gen))
 	}
 }

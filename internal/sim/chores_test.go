@@ -101,7 +101,7 @@ func (b *box) startAt(pool, n int) bool {
 	if !b.scope(key).Usable(a) {
 		return false
 	}
-	st, err := b.run.m.Take(key, a, "", noon)
+	st, err := b.run.m.AllocateExact(key, a, "", noon)
 	if err != nil {
 		return false
 	}
@@ -280,7 +280,7 @@ func (b *box) leave() bool {
 		return false
 	}
 	if !b.disk.leaving {
-		if len(b.containers) > 0 || !b.fresh() || len(r.m.Unknown(r.copy)) > 0 || len(r.m.Outstanding) > 0 {
+		if len(b.containers) > 0 || !b.fresh() || len(r.m.UnknownLeases(r.copy)) > 0 || len(r.m.Outstanding) > 0 {
 			return false
 		}
 		for _, p := range r.m.Pools {

@@ -17,7 +17,7 @@ type attempt struct {
 
 // ask queues a command. The queue is short: what does not fit is given up.
 func (b *box) ask(c cluster.Command) {
-	m := b.run.m.Ask(c)
+	m := b.run.m.BeginRequest(c)
 	if len(b.run.queue) >= 3 {
 		b.run.m.Abandon(m.Request)
 		return
@@ -130,9 +130,9 @@ func (b *box) answered(m message) {
 			}
 		}
 		if b.site.mutation == "stale answer" {
-			clear(r.m.Returned)
+			clear(r.m.Released)
 		}
-		st, _ := r.m.Answered(request, m.res, nil)
+		st, _ := r.m.HandleResponse(request, m.res, nil)
 		b.pend(st, nil)
 		return
 	}
@@ -158,7 +158,7 @@ func (b *box) answered(m message) {
 		r.m.Abandon(request)
 		return
 	}
-	st, err := r.m.Answered(request, m.res, b.contest(m.res.Lease))
+	st, err := r.m.HandleResponse(request, m.res, b.contest(m.res.Lease))
 	if err == nil || len(st.Writes) > 0 {
 		b.pend(st, nil)
 	}
@@ -223,7 +223,7 @@ func (b *box) contest(l cluster.Lease) *lease.ClaimConflict {
 				continue
 			}
 			o := b.site.boxes[i]
-			if o.run != nil && b.site.reaches(b.at, i) && !o.run.m.Keeps(granted) {
+			if o.run != nil && b.site.reaches(b.at, i) && !o.run.m.OverlapsClaim(granted) {
 				continue
 			}
 			b.site.tally["contest"]++
@@ -245,7 +245,7 @@ func (b *box) reconcile() bool {
 	}
 	r := b.run
 	contests := map[uint64]lease.ClaimConflict{}
-	for _, l := range r.m.Unknown(r.copy) {
+	for _, l := range r.m.UnknownLeases(r.copy) {
 		if c := b.contest(l); c != nil {
 			contests[l.ID] = *c
 		}

@@ -41,7 +41,7 @@ func newTown(tb testing.TB, hosts int, pool string) *town {
 			PublicKey: h.key, Nonce: 1, Name: fmt.Sprint("house-", i), VTEP: vtep, Address: netip.AddrPortFrom(vtep, 7950), Machine: cluster.Machine{ID: fmt.Sprint(i)},
 		}}).Index
 		h.m = lease.New(h.id)
-		h.m.Boot(cluster.Boot{Settled: true})
+		h.m.ApplyBoot(cluster.Boot{Settled: true})
 		w.hosts = append(w.hosts, h)
 		h.ask(cluster.Command{AttachPool: &cluster.AttachPool{Prefix: w.pool.Prefix}})
 	}
@@ -59,9 +59,9 @@ func (w *town) apply(c cluster.Command) cluster.Result {
 
 // ask does a command and takes up the answer, as if both took no time.
 func (h *house) ask(c cluster.Command) {
-	m := h.m.Ask(c)
+	m := h.m.BeginRequest(c)
 	c.Host, c.Session, c.Request = h.id, h.session, m.Request
-	s, err := h.m.Answered(m.Request, h.apply(c), nil)
+	s, err := h.m.HandleResponse(m.Request, h.apply(c), nil)
 	if err != nil {
 		h.tb.Fatal(err)
 	}
@@ -85,10 +85,10 @@ func (h *house) scope() lease.Scope {
 func (h *house) upkeep() {
 	key := h.pool
 	p, holders := h.m.Pool(key), len(h.log.Pools[key].Holders)
-	p.Peak = p.Peak.Step(h.now, len(p.Used))
+	p.Peak = p.Peak.Observe(h.now, len(p.Used))
 	for p.Low(h.scope(), holders, h.now) {
 		h.grants++
-		h.ask(cluster.Command{Grant: &cluster.Grant{Pool: key, Want: p.Want()}})
+		h.ask(cluster.Command{Grant: &cluster.Grant{Pool: key, Want: p.NextBlockSize()}})
 	}
 	s, err := h.m.Drain(key, p.Surplus([]lease.Scope{h.scope()}, holders, h.now)...)
 	if err != nil {

@@ -435,7 +435,7 @@ func (s *site) String() string {
 		}
 		if r := b.run; r != nil {
 			fmt.Fprintf(&w, "  run %d: session %d, copy gen %d index %d, suspect %q, refused %q, steps %d, queue %d\n",
-				r.number, r.session, r.copy.Gen, r.copy.Index, cmp.Or(r.m.Suspect(), r.suspect), r.refused, len(r.steps), len(r.queue))
+				r.number, r.session, r.copy.Gen, r.copy.Index, cmp.Or(r.m.UntrustedReason(), r.suspect), r.refused, len(r.steps), len(r.queue))
 			for _, id := range sortedKeys(r.m.Outstanding) {
 				fmt.Fprintf(&w, "  waits for %s %d\n", kindOfCommand(r.m.Outstanding[id]), id)
 			}

@@ -14,9 +14,9 @@ import (
 
 // Errors that are returned when an address cannot be allocated.
 var (
-	ErrNone      = errors.New("no free address in this host's blocks")
-	ErrUncovered = errors.New("not in a block leased to this host")
-	ErrBusy      = errors.New("another change is in progress") // retry after the next call of Done
+	ErrNoFreeAddress = errors.New("no free address in this host's blocks")
+	ErrUncovered     = errors.New("not in a block leased to this host")
+	ErrBusy          = errors.New("another change is in progress") // retry after the next call of Done
 )
 
 // Allocate chooses an address for an endpoint from the active blocks (rule H1). It prefers the address that the same
@@ -30,14 +30,14 @@ func (m *Keeper) Allocate(pool cluster.PoolKey, s Scope, name string, exact bool
 	p := m.Pool(pool)
 	a, ok := choose(s, p.Active(exact), p.Taken, p.Freed, name)
 	if !ok {
-		return Step{}, a, ErrNone
+		return Step{}, a, ErrNoFreeAddress
 	}
 	return m.markUsed(pool, a, name, now), a, nil
 }
 
 // AllocateExact allocates a specific address (rule H1). The error is an *UntrustedError, ErrUncovered, ErrBusy or
 // ErrInUse.
-func (m *Keeper) Take(pool cluster.PoolKey, a netip.Addr, name string, now time.Time) (Step, error) {
+func (m *Keeper) AllocateExact(pool cluster.PoolKey, a netip.Addr, name string, now time.Time) (Step, error) {
 	if err := m.CheckTrusted(); err != nil {
 		return Step{}, err
 	}
@@ -57,7 +57,7 @@ func (m *Keeper) Take(pool cluster.PoolKey, a netip.Addr, name string, now time.
 // Reassign transfers an allocated address to a new user. This is needed when Docker requests the address again, or when
 // an unclean shutdown left it allocated. The seq argument identifies the allocation that the caller observed. The error
 // is an *UntrustedError, ErrUncovered, ErrBusy, or ErrInUse if that allocation has ended.
-func (m *Keeper) Renew(pool cluster.PoolKey, a netip.Addr, seq uint64, name string, now time.Time) (Step, error) {
+func (m *Keeper) Reassign(pool cluster.PoolKey, a netip.Addr, seq uint64, name string, now time.Time) (Step, error) {
 	if err := m.CheckTrusted(); err != nil {
 		return Step{}, err
 	}
@@ -152,13 +152,13 @@ type Scope struct {
 // Usable reports whether the address may be assigned to an endpoint. It ignores Within, because an --ip may be outside
 // the --ip-range.
 func (s Scope) Usable(a netip.Addr) bool {
-	return s.Pool.Contains(a) && !Edge(s.Pool, a) && a != s.Gateway && !slices.Contains(s.Reserved, a)
+	return s.Pool.Contains(a) && !IsSubnetAddress(s.Pool, a) && a != s.Gateway && !slices.Contains(s.Reserved, a)
 }
 
 // IsSubnetAddress reports whether the address identifies the subnet rather than a host. This applies to the IPv4
 // network and broadcast addresses (except in a /31 or /32, RFC 3021), and to the IPv6 subnet-router anycast address
 // (RFC 4291 section 2.6.1; except in a /127, RFC 6164).
-func Edge(pool netip.Prefix, a netip.Addr) bool {
+func IsSubnetAddress(pool netip.Prefix, a netip.Addr) bool {
 	if pool.Addr().BitLen()-pool.Bits() <= 1 {
 		return false
 	}
@@ -177,7 +177,7 @@ func Last(p netip.Prefix) netip.Addr {
 
 // Intersect returns the intersection of two prefixes. This is the longer prefix if they overlap, and an invalid prefix
 // otherwise.
-func Common(a, b netip.Prefix) netip.Prefix {
+func Intersect(a, b netip.Prefix) netip.Prefix {
 	switch {
 	case !a.Overlaps(b):
 		return netip.Prefix{}
@@ -188,8 +188,8 @@ func Common(a, b netip.Prefix) netip.Prefix {
 }
 
 // eachAddr calls yield for every address that is in both prefixes, in ascending order, until yield returns false.
-func each(a, b netip.Prefix, yield func(netip.Addr) bool) {
-	p := Common(a, b)
+func eachAddr(a, b netip.Prefix, yield func(netip.Addr) bool) {
+	p := Intersect(a, b)
 	if !p.IsValid() {
 		return
 	}
@@ -202,24 +202,24 @@ func each(a, b netip.Prefix, yield func(netip.Addr) bool) {
 
 // choose picks an address for the endpoint with the given name, in the order of preference that Keeper.Allocate
 // describes.
-func choose(s Scope, blocks []Block, taken func(netip.Addr) bool, before map[netip.Addr]Freed, name string) (netip.Addr, bool) {
+func choose(s Scope, blocks []Block, taken func(netip.Addr) bool, freed map[netip.Addr]Freed, name string) (netip.Addr, bool) {
 	var named, fresh, oldest netip.Addr
 	for _, b := range blocks {
-		each(b.Prefix, s.Within, func(a netip.Addr) bool {
+		eachAddr(b.Prefix, s.Within, func(a netip.Addr) bool {
 			if taken(a) || !s.Usable(a) || !b.Covers(a) {
 				return true
 			}
-			f, had := before[a]
+			f, had := freed[a]
 			switch {
 			case !had:
 				if !fresh.IsValid() || a.Less(fresh) != s.Highest {
 					fresh = a
 				}
-			case !oldest.IsValid() || f.At.Before(before[oldest].At) || f.At.Equal(before[oldest].At) && a.Less(oldest):
+			case !oldest.IsValid() || f.At.Before(freed[oldest].At) || f.At.Equal(freed[oldest].At) && a.Less(oldest):
 				oldest = a
 			}
 			if had && name != "" && f.Name == name &&
-				(!named.IsValid() || f.At.After(before[named].At) || f.At.Equal(before[named].At) && a.Less(named)) {
+				(!named.IsValid() || f.At.After(freed[named].At) || f.At.Equal(freed[named].At) && a.Less(named)) {
 				named = a
 			}
 			return true
@@ -234,12 +234,12 @@ func choose(s Scope, blocks []Block, taken func(netip.Addr) bool, before map[net
 }
 
 // count returns the number of free addresses in blocks, and how many of them are past their cooldown.
-func count(s Scope, blocks []Block, taken func(netip.Addr) bool, before map[netip.Addr]Freed, now time.Time) (free, cool int) {
+func count(s Scope, blocks []Block, taken func(netip.Addr) bool, freed map[netip.Addr]Freed, now time.Time) (free, cool int) {
 	for _, b := range blocks {
-		each(b.Prefix, s.Within, func(a netip.Addr) bool {
+		eachAddr(b.Prefix, s.Within, func(a netip.Addr) bool {
 			if !taken(a) && s.Usable(a) && b.Covers(a) {
 				free++
-				if f, had := before[a]; !had || now.Sub(f.At) >= CoolDown {
+				if f, had := freed[a]; !had || now.Sub(f.At) >= CoolDown {
 					cool++
 				}
 			}
@@ -251,7 +251,7 @@ func count(s Scope, blocks []Block, taken func(netip.Addr) bool, before map[neti
 
 // Size returns the number of addresses in p that endpoints can use, capped at the maximum int.
 func (s Scope) Size(p netip.Prefix) int {
-	p = Common(p, s.Pool)
+	p = Intersect(p, s.Pool)
 	if !p.IsValid() {
 		return 0
 	}
@@ -288,21 +288,21 @@ func (s Scope) LowestOutside(foreign []netip.Prefix, taken func(netip.Addr) bool
 }
 
 // reservedAnycast is the number of reserved anycast addresses at the top of an IPv6 subnet (RFC 2526).
-const anycast = 128
+const reservedAnycast = 128
 
 // HighestOutside returns up to n usable addresses from the top of Within that are neither taken nor covered by the
 // leases of other hosts.
 func (s Scope) HighestOutside(foreign []cluster.Lease, n int, taken func(netip.Addr) bool) (out []netip.Addr) {
 	covered := map[netip.Addr]bool{}
 	for _, l := range foreign {
-		each(l.Block, s.Within, func(a netip.Addr) bool {
+		eachAddr(l.Block, s.Within, func(a netip.Addr) bool {
 			covered[a] = covered[a] || l.Covers(a)
 			return true
 		})
 	}
 	a := Last(s.Within)
-	if a.Is6() && a == Last(s.Pool) && s.Size(s.Within) > 2*anycast {
-		for range anycast {
+	if a.Is6() && a == Last(s.Pool) && s.Size(s.Within) > 2*reservedAnycast {
+		for range reservedAnycast {
 			a = a.Prev()
 		}
 	}

@@ -49,7 +49,7 @@ func drawScope(t *rapid.T) (Scope, []Block) {
 		if rapid.Bool().Draw(t, "leased") {
 			b := Block{Lease: uint64(at + 1), Prefix: netip.PrefixFrom(offset(pool, at), pool.Addr().BitLen()-blockBits)}
 			if rapid.Bool().Draw(t, "carved") {
-				b = b.with(offset(b.Prefix, rapid.IntRange(0, 1<<blockBits-1).Draw(t, "hole")))
+				b = b.withHoles(offset(b.Prefix, rapid.IntRange(0, 1<<blockBits-1).Draw(t, "hole")))
 			}
 			blocks = append(blocks, b)
 		}
@@ -123,7 +123,7 @@ func TestSizeCountsWhatEndpointsCanHave(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		s, _ := drawScope(t)
 		want := 0
-		each(s.Pool, s.Within, func(a netip.Addr) bool {
+		eachAddr(s.Pool, s.Within, func(a netip.Addr) bool {
 			if s.Usable(a) {
 				want++
 			}
@@ -180,7 +180,7 @@ func TestEdge(t *testing.T) {
 		{"fd00::/64", "fd00::ffff:ffff:ffff:ffff", false},
 		{"fd00::/127", "fd00::", false},
 	} {
-		if got := Edge(prefix(c.pool), addr(c.addr)); got != c.want {
+		if got := IsSubnetAddress(prefix(c.pool), addr(c.addr)); got != c.want {
 			t.Errorf("Edge(%s, %s) = %v", c.pool, c.addr, got)
 		}
 	}
@@ -221,7 +221,7 @@ func TestLowWater(t *testing.T) {
 
 func TestPeakFades(t *testing.T) {
 	at := time.Unix(1e9, 0)
-	p := Peak{}.Step(at, 40)
+	p := Peak{}.Observe(at, 40)
 	for _, c := range []struct {
 		after time.Duration
 		used  int
@@ -233,7 +233,7 @@ func TestPeakFades(t *testing.T) {
 		{62 * time.Minute, 10, 10},
 		{10 * time.Hour, 3, 3},
 	} {
-		if p = p.Step(at.Add(c.after), c.used); p.Value() != c.want {
+		if p = p.Observe(at.Add(c.after), c.used); p.Value() != c.want {
 			t.Errorf("after %s with %d used: peak %d, want %d", c.after, c.used, p.Value(), c.want)
 		}
 	}
@@ -244,11 +244,11 @@ func TestPeakFades(t *testing.T) {
 func TestGivenBack(t *testing.T) {
 	pool := cluster.PoolKey{Prefix: netip.MustParsePrefix("10.0.0.0/24")}
 	m := New("a")
-	m.Boot(cluster.Boot{Settled: true})
+	m.ApplyBoot(cluster.Boot{Settled: true})
 	l := cluster.Lease{ID: 7, Pool: pool, Block: netip.MustParsePrefix("10.0.0.9/32"), Holder: "a"}
 	ask := func() error {
-		msg := m.Ask(cluster.Command{GrantExact: &cluster.GrantExact{Pool: pool, Addr: l.Block.Addr()}})
-		s, err := m.Answered(msg.Request, cluster.Result{Index: l.ID, Lease: l}, nil)
+		msg := m.BeginRequest(cluster.Command{GrantExact: &cluster.GrantExact{Pool: pool, Addr: l.Block.Addr()}})
+		s, err := m.HandleResponse(msg.Request, cluster.Result{Index: l.ID, Lease: l}, nil)
 		m.Done(s, nil)
 		return err
 	}
@@ -260,15 +260,15 @@ func TestGivenBack(t *testing.T) {
 		t.Fatal(err)
 	}
 	m.Done(s, nil)
-	if err := ask(); !errors.Is(err, ErrGivenBack) {
+	if err := ask(); !errors.Is(err, ErrReleased) {
 		t.Errorf("taking up what is being given back: %v", err)
 	}
-	msg := m.Ask(s.Send[0])
-	if s, err = m.Answered(msg.Request, cluster.Result{Index: 8, Lease: l}, nil); err != nil {
+	msg := m.BeginRequest(s.Send[0])
+	if s, err = m.HandleResponse(msg.Request, cluster.Result{Index: 8, Lease: l}, nil); err != nil {
 		t.Fatal(err)
 	}
 	m.Done(s, nil)
-	if err := ask(); !errors.Is(err, ErrGivenBack) {
+	if err := ask(); !errors.Is(err, ErrReleased) {
 		t.Errorf("taking up what was given back: %v", err)
 	}
 }

@@ -17,28 +17,28 @@ func ofGeneration(gen uint64, r *cluster.Registry) *cluster.Registry {
 func TestARebuiltRegistryIsTrustedAfterItConfirmed(t *testing.T) {
 	m := trusted(t, leaseOf(7, "10.0.0.0/29", me), leaseOf(30, "10.0.0.8/29", me))
 	done(t, m)(first(m.Reconcile(ofGeneration(1, registry(20, leaseOf(7, "10.0.0.0/29", me))), nil)))
-	late := m.Ask(cluster.Command{Grant: &cluster.Grant{Pool: pool}})
+	late := m.BeginRequest(cluster.Command{Grant: &cluster.Grant{Pool: pool}})
 	doubted := func(when string) {
 		t.Helper()
-		if _, _, err := m.Allocate(pool, all, "", false, noon); !errors.As(err, new(*Untrusted)) || !strings.Contains(err.Error(), "rebuilt (generation 2)") {
+		if _, _, err := m.Allocate(pool, all, "", false, noon); !errors.As(err, new(*UntrustedError)) || !strings.Contains(err.Error(), "rebuilt (generation 2)") {
 			t.Errorf("%s: %v", when, err)
 		}
 	}
-	s := m.Rebuilt("", 2)
+	s := m.MarkRebuilt("", 2)
 	m.Done(s, errors.New("no space left on device"))
 	if err := m.CheckTrusted(); err != nil {
 		t.Errorf("after a failed write: %v", err)
 	}
-	done(t, m)(m.Rebuilt("", 2), nil)
+	done(t, m)(m.MarkRebuilt("", 2), nil)
 	doubted("told of it")
-	if s := m.Rebuilt("", 2); len(s.Writes) > 0 {
+	if s := m.MarkRebuilt("", 2); len(s.Writes) > 0 {
 		t.Errorf("told again: %+v", s)
 	}
-	if _, err := m.Answered(late.Request, cluster.Result{Lease: leaseOf(31, "10.0.0.16/29", me)}, nil); !errors.Is(err, ErrStale) {
+	if _, err := m.HandleResponse(late.Request, cluster.Result{Lease: leaseOf(31, "10.0.0.16/29", me)}, nil); !errors.Is(err, ErrStale) {
 		t.Errorf("the lost log's answer: %v", err)
 	}
 	m = Load(me, m.Disk())
-	m.Boot(cluster.Boot{Settled: true})
+	m.ApplyBoot(cluster.Boot{Settled: true})
 	doubted("after a crash")
 	done(t, m)(first(m.Reconcile(ofGeneration(1, registry(40, leaseOf(7, "10.0.0.0/29", me), leaseOf(30, "10.0.0.8/29", me))), nil)))
 	doubted("held against the lost registry")
@@ -58,10 +58,10 @@ func TestARebuiltRegistryIsTrustedAfterItConfirmed(t *testing.T) {
 	done(t, m)(first(m.Reconcile(ofGeneration(2, registry(25, leaseOf(7, "10.0.0.0/29", me))), nil)))
 	allocate(t, m)
 	m = Load(me, m.Disk())
-	m.Boot(cluster.Boot{Settled: true})
+	m.ApplyBoot(cluster.Boot{Settled: true})
 	allocate(t, m)
 	for _, old := range []uint64{0, 1, 2} {
-		if s := m.Rebuilt("", old); len(s.Writes) > 0 {
+		if s := m.MarkRebuilt("", old); len(s.Writes) > 0 {
 			t.Errorf("generation %d is no news: %+v", old, s)
 		}
 	}
@@ -72,7 +72,7 @@ func TestARebuiltRegistryIsTrustedAfterItConfirmed(t *testing.T) {
 func TestRebuiltWhileReconciling(t *testing.T) {
 	m := trusted(t, leaseOf(7, "10.0.0.0/29", me))
 	s, _ := m.Reconcile(ofGeneration(2, registry(20, leaseOf(7, "10.0.0.0/29", me))), nil)
-	done(t, m)(m.Rebuilt("", 3), nil)
+	done(t, m)(m.MarkRebuilt("", 3), nil)
 	m.Done(s, nil)
 	if m.CheckTrusted() == nil || m.Confirmed {
 		t.Error("confirmed by a registry that was rebuilt since")
@@ -86,27 +86,27 @@ func TestRebuiltWhileReconciling(t *testing.T) {
 func TestKeepsWhatIsBeingTakenUp(t *testing.T) {
 	m := trusted(t)
 	claim := leaseOf(9, "10.0.0.0/30", other).Claim()
-	s, err := m.Answered(m.Ask(cluster.Command{Grant: &cluster.Grant{Pool: pool}}).Request, cluster.Result{Lease: leaseOf(7, "10.0.0.0/29", me)}, nil)
-	if err != nil || !m.Keeps(claim) || len(m.Claims()) != 1 {
-		t.Errorf("decided: keeps %v, claims %v, %v", m.Keeps(claim), m.Claims(), err)
+	s, err := m.HandleResponse(m.BeginRequest(cluster.Command{Grant: &cluster.Grant{Pool: pool}}).Request, cluster.Result{Lease: leaseOf(7, "10.0.0.0/29", me)}, nil)
+	if err != nil || !m.OverlapsClaim(claim) || len(m.Claims()) != 1 {
+		t.Errorf("decided: keeps %v, claims %v, %v", m.OverlapsClaim(claim), m.Claims(), err)
 	}
 	m.Done(s, nil)
-	if !m.Keeps(claim) || len(m.Claims()) != 1 {
+	if !m.OverlapsClaim(claim) || len(m.Claims()) != 1 {
 		t.Error("stored")
 	}
 	s, err = m.Drain(pool, 7)
-	if err != nil || !m.Keeps(claim) {
-		t.Errorf("decided to drain: keeps %v, %v", m.Keeps(claim), err)
+	if err != nil || !m.OverlapsClaim(claim) {
+		t.Errorf("decided to drain: keeps %v, %v", m.OverlapsClaim(claim), err)
 	}
 	m.Done(s, nil)
-	if m.Keeps(claim) || len(m.Claims()) > 0 {
+	if m.OverlapsClaim(claim) || len(m.Claims()) > 0 {
 		t.Error("drained")
 	}
 	conflict := &ClaimConflict{Host: other, Claim: claim}
-	if _, err = m.Answered(m.Ask(cluster.Command{Grant: &cluster.Grant{Pool: pool}}).Request, cluster.Result{Lease: leaseOf(8, "10.0.0.8/29", me)}, conflict); !errors.Is(err, conflict) {
+	if _, err = m.HandleResponse(m.BeginRequest(cluster.Command{Grant: &cluster.Grant{Pool: pool}}).Request, cluster.Result{Lease: leaseOf(8, "10.0.0.8/29", me)}, conflict); !errors.Is(err, conflict) {
 		t.Error(err)
 	}
-	if m.Keeps(leaseOf(9, "10.0.0.8/29", other).Claim()) {
+	if m.OverlapsClaim(leaseOf(9, "10.0.0.8/29", other).Claim()) {
 		t.Error("keeps what it gives back unused")
 	}
 }
@@ -120,7 +120,7 @@ func TestLostWhileHandedOut(t *testing.T) {
 		"hole":  registry(20, leaseOf(7, "10.0.0.0/29", me, "10.0.0.4")),
 	} {
 		m := trusted(t, leaseOf(7, "10.0.0.0/29", me))
-		handed, err := m.Take(pool, addr("10.0.0.4"), "web", noon)
+		handed, err := m.AllocateExact(pool, addr("10.0.0.4"), "web", noon)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -139,7 +139,7 @@ func TestLostWhileHandedOut(t *testing.T) {
 // registry was never rebuilt, the generations of the first one say nothing.
 func TestAnotherClusterBeginsAnew(t *testing.T) {
 	m := New(me)
-	done(t, m)(m.Rebuilt("a", 3), nil)
+	done(t, m)(m.MarkRebuilt("a", 3), nil)
 	r := registry(20, leaseOf(7, "10.0.0.0/29", me))
 	r.Cluster = "a"
 	if !m.Outdated(r) {
@@ -151,8 +151,8 @@ func TestAnotherClusterBeginsAnew(t *testing.T) {
 	}
 	done(t, m)(first(m.Reconcile(r, nil)))
 	allocate(t, m)
-	done(t, m)(m.Rebuilt("b", 2), nil)
-	if m = Load(me, m.Disk()); m.WhyCutOff() == "" {
+	done(t, m)(m.MarkRebuilt("b", 2), nil)
+	if m = Load(me, m.Disk()); m.FenceReason() == "" {
 		t.Error("the registry of the other cluster was rebuilt, and all is trusted")
 	}
 }

@@ -24,11 +24,11 @@ func (c *ClaimConflict) Error() string {
 
 // ErrReleased is returned for an attempt to add a lease that this host has released, or is releasing, in the current
 // run. It means that the grant predates the release, so the caller should request a new lease.
-var ErrGivenBack = errors.New("the lease has already been released")
+var ErrReleased = errors.New("the lease has already been released")
 
 // handleGrant adds a granted block (rule H2). If another host claims the block, it releases the block without using it
 // (rule H7).
-func (m *Keeper) granted(pool cluster.PoolKey, l cluster.Lease, exact bool, conflict *ClaimConflict) (Step, error) {
+func (m *Keeper) handleGrant(pool cluster.PoolKey, l cluster.Lease, exact bool, conflict *ClaimConflict) (Step, error) {
 	b := Block{Lease: l.ID, Pool: l.Pool, Prefix: l.Block, Holes: slices.Clone(l.Without), Exact: exact && l.Block.IsSingleIP()}
 	if l.Pool != pool {
 		return Step{}, fmt.Errorf("add %s: not a valid block of pool %s", b, pool)
@@ -40,18 +40,18 @@ func (m *Keeper) granted(pool cluster.PoolKey, l cluster.Lease, exact bool, conf
 // has in the pool.
 func (m *Keeper) addBlock(b Block, others []Block, conflict *ClaimConflict) (Step, error) {
 	p := m.Pool(b.Pool)
-	if b.Lease == 0 || !inside(b.Pool.Prefix, b.Prefix) {
+	if b.Lease == 0 || !isBlockOf(b.Pool.Prefix, b.Prefix) {
 		return Step{}, fmt.Errorf("add %s: not a valid block of pool %s", b, b.Pool)
 	}
-	if m.Returned[b.Lease] {
-		return Step{}, fmt.Errorf("add %s: %w", b, ErrGivenBack)
+	if m.Released[b.Lease] {
+		return Step{}, fmt.Errorf("add %s: %w", b, ErrReleased)
 	}
 	if p.isChanging(b.Lease) {
 		return Step{}, fmt.Errorf("add %s: %w", b, ErrBusy)
 	}
 	if known, ok := p.Blocks[b.Lease]; ok {
 		if known.Draining {
-			return Step{}, fmt.Errorf("add %s: %w", b, ErrGivenBack)
+			return Step{}, fmt.Errorf("add %s: %w", b, ErrReleased)
 		}
 		return Step{}, nil
 	}
@@ -64,7 +64,7 @@ func (m *Keeper) addBlock(b Block, others []Block, conflict *ClaimConflict) (Ste
 		b.Draining = true
 		return Step{Writes: []Write{m.changeBlock(b)}, Send: []cluster.Command{releaseOf(b, netip.Addr{})}, Dropped: []Block{b}}, conflict
 	}
-	return Step{Writes: []Write{m.changeBlock(b)}, Taken: []Block{b}}, nil
+	return Step{Writes: []Write{m.changeBlock(b)}, Added: []Block{b}}, nil
 }
 
 // Claims returns the blocks that this host claims as its own (rule H7), sorted by lease ID. These are the active blocks
@@ -100,7 +100,7 @@ func (p *Pool) claimedBlocks() func(func(Block) bool) {
 
 // OverlapsClaim reports whether this host claims any address that another host's claim covers. It provides the reply to
 // a host that was just granted that block.
-func (m *Keeper) Keeps(claim cluster.Claim) bool {
+func (m *Keeper) OverlapsClaim(claim cluster.Claim) bool {
 	p, ok := m.Pools[claim.Pool]
 	if !ok {
 		return false
@@ -121,7 +121,7 @@ const (
 
 // ExactRetention is how long an unused block that was leased for a single --ip is retained, in case the address is
 // requested again.
-const KeepTime = 24 * time.Hour
+const ExactRetention = 24 * time.Hour
 
 // BlockSize returns the number of addresses to request next, given the number of blocks that the host already holds.
 // The first blocks are small because most networks stay small.
@@ -146,7 +146,7 @@ type Peak struct {
 const peakPeriod = 30 * time.Minute
 
 // Observe returns the peak, updated with the number of allocated addresses at the given time.
-func (p Peak) Step(at time.Time, used int) Peak {
+func (p Peak) Observe(at time.Time, used int) Peak {
 	switch age := at.Sub(p.since); {
 	case age >= 2*peakPeriod || age < 0:
 		return Peak{since: at, now: used}
@@ -167,7 +167,7 @@ func (p *Pool) Active(exact bool) []Block {
 }
 
 // NextBlockSize returns the number of addresses to lease next.
-func (p *Pool) Want() int { return BlockSize(len(p.Active(false))) }
+func (p *Pool) NextBlockSize() int { return BlockSize(len(p.Active(false))) }
 
 func (p *Pool) lowWater(s Scope, holders int) int {
 	return LowWater(p.Peak.Value(), HalfShare(s.Size(s.Within), holders))
@@ -204,11 +204,11 @@ func (p *Pool) Surplus(scopes []Scope, holders int, now time.Time) []uint64 {
 		if !p.Usable(b) || !p.Empty(b) {
 			continue
 		}
-		patience := CoolDown
+		retention := CoolDown
 		if b.Exact {
-			patience = KeepTime
+			retention = ExactRetention
 		}
-		if !p.cooled(b, patience, now) {
+		if !p.cooled(b, retention, now) {
 			continue
 		}
 		if b.Exact {
@@ -230,9 +230,9 @@ func (p *Pool) Surplus(scopes []Scope, holders int, now time.Time) []uint64 {
 }
 
 // cooled reports whether no address of a block was freed within the given duration.
-func (p *Pool) cooled(b Block, patience time.Duration, now time.Time) bool {
+func (p *Pool) cooled(b Block, retention time.Duration, now time.Time) bool {
 	for a := range b.addrs() {
-		if f, had := p.Freed[a]; had && now.Sub(f.At) < patience {
+		if f, had := p.Freed[a]; had && now.Sub(f.At) < retention {
 			return false
 		}
 	}
@@ -315,7 +315,7 @@ func (m *Keeper) DrainAddress(pool cluster.PoolKey, scope Scope, a netip.Addr) (
 	if !left {
 		return m.Drain(pool, b.Lease)
 	}
-	return Step{Writes: []Write{m.changeBlock(b.with(a)), {Pool: pool, Addr: a}}, Send: []cluster.Command{releaseOf(b, a)}}, nil
+	return Step{Writes: []Write{m.changeBlock(b.withHoles(a)), {Pool: pool, Addr: a}}, Send: []cluster.Command{releaseOf(b, a)}}, nil
 }
 
 // Releases returns the commands for all stored releases that may not have reached the cluster, so that they can be sent
@@ -344,7 +344,7 @@ func (m *Keeper) Releases(pool cluster.PoolKey) []cluster.Command {
 }
 
 // handleRelease processes the cluster's confirmation that a block, or one address of it, was released.
-func (m *Keeper) released(r cluster.Release, index uint64) Step {
+func (m *Keeper) handleRelease(r cluster.Release, index uint64) Step {
 	b, ok := m.find(r.Lease)
 	switch {
 	case !ok:

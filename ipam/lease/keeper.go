@@ -23,10 +23,10 @@ type Keeper struct {
 	Generation Generation
 
 	// These fields determine whether the disk is trusted in this run. See ApplyBoot.
-	Settled   bool   // the reachable hosts have been queried about this host's disk
-	Doubt     string // why the stored blocks must not be used; cleared when the cluster confirms them
-	Refused   bool   // the cluster will not confirm the blocks; DistrustReason contains the remedy
-	Confirmed bool   // the blocks were reconciled with a fresh cluster state in this run
+	BootChecked    bool   // the reachable hosts have been queried about this host's disk
+	DistrustReason string // why the stored blocks must not be used; cleared when the cluster confirms them
+	Refused        bool   // the cluster will not confirm the blocks; DistrustReason contains the remedy
+	Confirmed      bool   // the blocks were reconciled with a fresh cluster state in this run
 
 	// Outstanding contains the requests that await a response, by request number, and Request is the last number that
 	// was assigned. If a response can reach a later run, as it can in a simulation, set Request after Load so that
@@ -36,7 +36,7 @@ type Keeper struct {
 
 	// Released contains the leases that were released or lost in this run. It prevents a late response or an old
 	// cluster state from restoring them.
-	Returned map[uint64]bool
+	Released map[uint64]bool
 	// Unconfirmed contains the leases from an earlier run that the cluster has not confirmed since.
 	Unconfirmed map[uint64]bool
 	// ReleasedHoles contains the holes whose release the cluster has applied, with the Raft index at which it was seen.
@@ -68,7 +68,7 @@ type Step struct {
 	// endpoints must be fenced.
 	Lost []Address
 	// Added contains the blocks that the step activates, and Dropped the blocks that it takes out of use.
-	Taken   []Block
+	Added   []Block
 	Dropped []Block
 
 	confirms bool // the disk is trusted once the step is done
@@ -97,7 +97,7 @@ func Load(host cluster.HostID, d Disk) *Keeper {
 		Generation:    d.Generation,
 		Pools:         map[cluster.PoolKey]*Pool{},
 		Outstanding:   map[uint64]cluster.Command{},
-		Returned:      map[uint64]bool{},
+		Released:      map[uint64]bool{},
 		Unconfirmed:   map[uint64]bool{},
 		ReleasedHoles: map[Hole]uint64{},
 	}
@@ -166,20 +166,20 @@ func (m *Keeper) Done(s Step, err error) {
 		case w.Lease != 0:
 			delete(p.Blocks, w.Lease)
 			delete(m.Unconfirmed, w.Lease)
-			m.Returned[w.Lease] = true
+			m.Released[w.Lease] = true
 		default:
 			set(p.Used, w.Addr, w.Used)
 			set(p.Freed, w.Addr, w.Freed)
 		}
 	}
 	if s.confirms && err == nil && !m.Generation.pending() {
-		m.Confirmed, m.Settled, m.Doubt, m.Refused = true, true, "", false
+		m.Confirmed, m.BootChecked, m.DistrustReason, m.Refused = true, true, "", false
 	}
 }
 
 // BeginRequest assigns a request number to a command that is about to be sent. The caller must pass the response to
 // HandleResponse, or call Abandon if there is no response.
-func (m *Keeper) Ask(c cluster.Command) Message {
+func (m *Keeper) BeginRequest(c cluster.Command) Message {
 	m.Request++
 	m.Outstanding[m.Request] = c
 	return Message{m.Request, c}
@@ -195,7 +195,7 @@ var ErrStale = errors.New("process response: no matching request is outstanding"
 // HandleResponse processes the response to a grant or release request. Rejected grants and the responses to other
 // commands change nothing. If conflict is not nil, another host claims the granted block. The block is then released
 // without being used, and conflict is returned as the error.
-func (m *Keeper) Answered(request uint64, res cluster.Result, conflict *ClaimConflict) (Step, error) {
+func (m *Keeper) HandleResponse(request uint64, res cluster.Result, conflict *ClaimConflict) (Step, error) {
 	c, ok := m.Outstanding[request]
 	if !ok {
 		return Step{}, ErrStale
@@ -206,13 +206,13 @@ func (m *Keeper) Answered(request uint64, res cluster.Result, conflict *ClaimCon
 		if res.Refused != nil && res.Refused.Code != cluster.NotHeld {
 			return Step{}, res.Refused
 		}
-		return m.released(*c.Release, res.Index), nil
+		return m.handleRelease(*c.Release, res.Index), nil
 	case res.Refused != nil:
 		return Step{}, res.Refused
 	case c.Grant != nil:
-		return m.granted(c.Grant.Pool, res.Lease, false, conflict)
+		return m.handleGrant(c.Grant.Pool, res.Lease, false, conflict)
 	case c.GrantExact != nil:
-		return m.granted(c.GrantExact.Pool, res.Lease, true, conflict)
+		return m.handleGrant(c.GrantExact.Pool, res.Lease, true, conflict)
 	}
 	return Step{}, nil
 }
@@ -292,7 +292,7 @@ func (b Block) addrs() func(func(netip.Addr) bool) {
 	}
 }
 
-func inside(pool, block netip.Prefix) bool {
+func isBlockOf(pool, block netip.Prefix) bool {
 	return block.IsValid() && block == block.Masked() && pool.Bits() <= block.Bits() && pool.Contains(block.Addr())
 }
 
@@ -323,7 +323,7 @@ func (b Block) Claim() cluster.Claim {
 }
 
 // withHoles returns a copy of the block with additional holes.
-func (b Block) with(holes ...netip.Addr) Block {
+func (b Block) withHoles(holes ...netip.Addr) Block {
 	all := append(slices.Clone(b.Holes), holes...)
 	slices.SortFunc(all, netip.Addr.Compare)
 	b.Holes = slices.Compact(all)

@@ -42,9 +42,9 @@ func registry(index uint64, leases ...cluster.Lease) *cluster.Registry {
 func trusted(t testing.TB, leases ...cluster.Lease) *Keeper {
 	t.Helper()
 	m := New(me)
-	m.Boot(cluster.Boot{Settled: true})
+	m.ApplyBoot(cluster.Boot{Settled: true})
 	for _, l := range leases {
-		done(t, m)(m.Answered(m.Ask(cluster.Command{Grant: &cluster.Grant{Pool: pool}}).Request, cluster.Result{Lease: l}, nil))
+		done(t, m)(m.HandleResponse(m.BeginRequest(cluster.Command{Grant: &cluster.Grant{Pool: pool}}).Request, cluster.Result{Lease: l}, nil))
 	}
 	return m
 }
@@ -71,16 +71,16 @@ func allocate(t testing.TB, m *Keeper) netip.Addr {
 func TestOnlyTheOutstandingAnswerCounts(t *testing.T) {
 	m := trusted(t)
 	grant := cluster.Command{Grant: &cluster.Grant{Pool: pool}}
-	late := m.Ask(grant)
+	late := m.BeginRequest(grant)
 	m.Abandon(late.Request)
-	asked := m.Ask(grant)
+	asked := m.BeginRequest(grant)
 	for _, request := range []uint64{late.Request, asked.Request + 1, 0} {
-		if _, err := m.Answered(request, cluster.Result{Lease: leaseOf(7, "10.0.0.0/29", me)}, nil); !errors.Is(err, ErrStale) {
+		if _, err := m.HandleResponse(request, cluster.Result{Lease: leaseOf(7, "10.0.0.0/29", me)}, nil); !errors.Is(err, ErrStale) {
 			t.Errorf("answer to request %d: %v", request, err)
 		}
 	}
-	done(t, m)(m.Answered(asked.Request, cluster.Result{Lease: leaseOf(7, "10.0.0.0/29", me)}, nil))
-	if _, err := m.Answered(asked.Request, cluster.Result{Lease: leaseOf(8, "10.0.0.8/29", me)}, nil); !errors.Is(err, ErrStale) {
+	done(t, m)(m.HandleResponse(asked.Request, cluster.Result{Lease: leaseOf(7, "10.0.0.0/29", me)}, nil))
+	if _, err := m.HandleResponse(asked.Request, cluster.Result{Lease: leaseOf(8, "10.0.0.8/29", me)}, nil); !errors.Is(err, ErrStale) {
 		t.Errorf("second answer: %v", err)
 	}
 	if len(m.Claims()) != 1 {
@@ -91,13 +91,13 @@ func TestOnlyTheOutstandingAnswerCounts(t *testing.T) {
 func TestALeaseThatWasGivenBackIsNotRevived(t *testing.T) {
 	l := leaseOf(7, "10.0.0.0/29", me)
 	m := trusted(t, l)
-	open := m.Ask(cluster.Command{Grant: &cluster.Grant{Pool: pool}}) // its answer, lease 7, is on its way
+	open := m.BeginRequest(cluster.Command{Grant: &cluster.Grant{Pool: pool}}) // its answer, lease 7, is on its way
 	s := done(t, m)(m.Drain(pool, 7))
 	if !reflect.DeepEqual(s.Send, []cluster.Command{{Release: &cluster.Release{Lease: 7}}}) {
 		t.Errorf("sends %+v", s.Send)
 	}
-	done(t, m)(m.Answered(m.Ask(s.Send[0]).Request, cluster.Result{Index: 9}, nil))
-	if _, err := m.Answered(open.Request, cluster.Result{Lease: l}, nil); err == nil {
+	done(t, m)(m.HandleResponse(m.BeginRequest(s.Send[0]).Request, cluster.Result{Index: 9}, nil))
+	if _, err := m.HandleResponse(open.Request, cluster.Result{Lease: l}, nil); err == nil {
 		t.Error("a late answer revived it")
 	}
 	s, errs := m.Reconcile(registry(8, l), nil)
@@ -136,7 +136,7 @@ func TestDrainingIsNeverUsed(t *testing.T) {
 				break
 			}
 		}
-		if _, err := m.Take(pool, addr("10.0.0.3"), "", noon); !errors.Is(err, want) {
+		if _, err := m.AllocateExact(pool, addr("10.0.0.3"), "", noon); !errors.Is(err, want) {
 			t.Fatalf("%s: take: %v", when, err)
 		}
 		for a := range m.Pool(pool).Used {
@@ -151,7 +151,7 @@ func TestDrainingIsNeverUsed(t *testing.T) {
 	m.Done(s, nil)
 	used("stored", ErrUncovered)
 	m = Load(me, m.Disk())
-	m.Boot(cluster.Boot{Settled: true})
+	m.ApplyBoot(cluster.Boot{Settled: true})
 	used("after a crash", ErrUncovered)
 	done(t, m)(first(m.Reconcile(registry(20, leaseOf(7, "10.0.0.0/29", me), leaseOf(8, "10.0.0.8/29", me)), nil)))
 	used("after a registry that lists it", ErrUncovered)
@@ -179,8 +179,8 @@ func TestAFullDiskChangesNothing(t *testing.T) {
 	}
 	s, _, err := m.Allocate(pool, all, "web", false, noon)
 	fail(s, err)
-	fail(m.Take(pool, addr("10.0.0.5"), "", noon))
-	fail(m.Renew(pool, a, m.Pool(pool).Used[a].Seq, "web", noon))
+	fail(m.AllocateExact(pool, addr("10.0.0.5"), "", noon))
+	fail(m.Reassign(pool, a, m.Pool(pool).Used[a].Seq, "web", noon))
 	s, _ = m.Free(pool, a, noon)
 	fail(s, nil)
 	fail(m.Drain(pool, 8))
@@ -208,7 +208,7 @@ func TestHoles(t *testing.T) {
 		t.Errorf("carved again: %+v %v", s, err)
 	}
 	m = Load(me, m.Disk())
-	m.Boot(cluster.Boot{Settled: true})
+	m.ApplyBoot(cluster.Boot{Settled: true})
 	if due := m.Releases(pool); !reflect.DeepEqual(due, s.Send) {
 		t.Errorf("after a crash %+v is sent, want %+v", due, s.Send)
 	}
@@ -216,13 +216,13 @@ func TestHoles(t *testing.T) {
 	if due := m.Releases(pool); len(due) > 0 {
 		t.Errorf("sent again although the cluster has it: %+v", due)
 	}
-	if _, err := m.Take(pool, addr("10.0.0.5"), "", noon); !errors.Is(err, ErrUncovered) {
+	if _, err := m.AllocateExact(pool, addr("10.0.0.5"), "", noon); !errors.Is(err, ErrUncovered) {
 		t.Errorf("take a hole: %v", err)
 	}
 	// The very address comes back as a lease of its own.
-	done(t, m)(m.Answered(m.Ask(cluster.Command{GrantExact: &cluster.GrantExact{Pool: pool, Addr: addr("10.0.0.5")}}).Request,
+	done(t, m)(m.HandleResponse(m.BeginRequest(cluster.Command{GrantExact: &cluster.GrantExact{Pool: pool, Addr: addr("10.0.0.5")}}).Request,
 		cluster.Result{Lease: leaseOf(21, "10.0.0.5/32", me)}, nil))
-	done(t, m)(m.Take(pool, addr("10.0.0.5"), "", noon))
+	done(t, m)(m.AllocateExact(pool, addr("10.0.0.5"), "", noon))
 	// The last usable address goes with the block.
 	s, ok := m.Free(pool, a, noon)
 	if !ok {
@@ -239,7 +239,7 @@ func TestHoles(t *testing.T) {
 
 func TestHolesThatTheDiskForgot(t *testing.T) {
 	m := trusted(t, leaseOf(7, "10.0.0.0/29", me))
-	done(t, m)(m.Take(pool, addr("10.0.0.5"), "web", noon))
+	done(t, m)(m.AllocateExact(pool, addr("10.0.0.5"), "web", noon))
 	s := done(t, m)(first(m.Reconcile(registry(20, leaseOf(7, "10.0.0.0/29", me, "10.0.0.5", "10.0.0.6")), nil)))
 	if !slices.Equal(s.Lost, []Address{{pool, addr("10.0.0.5")}}) {
 		t.Errorf("lost %v", s.Lost)
@@ -257,7 +257,7 @@ func TestAClaimedBlockIsNotUsed(t *testing.T) {
 	l := leaseOf(7, "10.0.0.0/29", me)
 	t.Run("granted", func(t *testing.T) {
 		m := trusted(t)
-		s, err := m.Answered(m.Ask(cluster.Command{Grant: &cluster.Grant{Pool: pool}}).Request, cluster.Result{Lease: l}, &conflict)
+		s, err := m.HandleResponse(m.BeginRequest(cluster.Command{Grant: &cluster.Grant{Pool: pool}}).Request, cluster.Result{Lease: l}, &conflict)
 		if got := (*ClaimConflict)(nil); !errors.As(err, &got) || *got != conflict {
 			t.Errorf("error %v", err)
 		}
@@ -265,7 +265,7 @@ func TestAClaimedBlockIsNotUsed(t *testing.T) {
 		if len(m.Claims()) > 0 || len(s.Send) != 1 || s.Send[0].Release.Lease != 7 {
 			t.Errorf("claims %v, sends %+v", m.Claims(), s.Send)
 		}
-		if _, _, err := m.Allocate(pool, all, "", true, noon); !errors.Is(err, ErrNone) {
+		if _, _, err := m.Allocate(pool, all, "", true, noon); !errors.Is(err, ErrNoFreeAddress) {
 			t.Errorf("allocate: %v", err)
 		}
 	})
@@ -280,12 +280,12 @@ func TestAClaimedBlockIsNotUsed(t *testing.T) {
 	t.Run("the other side", func(t *testing.T) {
 		m := trusted(t, leaseOf(5, "10.0.0.0/28", me, "10.0.0.5"))
 		for block, want := range map[string]bool{"10.0.0.0/29": true, "10.0.0.16/29": false, "10.0.0.5/32": false, "10.0.0.4/31": true} {
-			if got := m.Keeps(leaseOf(9, block, other).Claim()); got != want {
+			if got := m.OverlapsClaim(leaseOf(9, block, other).Claim()); got != want {
 				t.Errorf("keeps %s: %v", block, got)
 			}
 		}
 		done(t, m)(m.Drain(pool, 5))
-		if m.Keeps(leaseOf(9, "10.0.0.0/29", other).Claim()) {
+		if m.OverlapsClaim(leaseOf(9, "10.0.0.0/29", other).Claim()) {
 			t.Error("keeps what it gives back")
 		}
 	})
@@ -323,31 +323,31 @@ func TestTrust(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			m := Load(me, disk())
-			m.Boot(c.boot)
-			if got := m.Suspect(); got != c.want {
+			m.ApplyBoot(c.boot)
+			if got := m.UntrustedReason(); got != c.want {
 				t.Fatalf("suspect: %q, want %q", got, c.want)
 			}
 			_, _, alloc := m.Allocate(pool, all, "", false, noon)
-			_, take := m.Take(pool, addr("10.0.0.3"), "", noon)
+			_, take := m.AllocateExact(pool, addr("10.0.0.3"), "", noon)
 			_, drain := m.Drain(pool, 7)
 			_, carve := m.DrainAddress(pool, all, addr("10.0.0.6"))
 			for _, err := range []error{alloc, take, drain, carve} {
-				if got := errors.As(err, new(*Untrusted)); got != (c.want != "") {
+				if got := errors.As(err, new(*UntrustedError)); got != (c.want != "") {
 					t.Errorf("error %v", err)
 				}
-				if got := errors.As(err, new(*Untrusted)); got && strings.Contains(err.Error(), "in reach") == c.boot.Refused {
+				if got := errors.As(err, new(*UntrustedError)); got && strings.Contains(err.Error(), "in reach") == c.boot.Refused {
 					t.Errorf("the last remedy does not help: %v", err)
 				}
 			}
 			m = Load(me, disk())
-			m.Boot(c.boot)
-			m.Boot(cluster.Boot{Settled: true}) // the ledger has less to say: doubt stays
-			if got := m.Suspect(); got != c.want && c.boot.Settled {
+			m.ApplyBoot(c.boot)
+			m.ApplyBoot(cluster.Boot{Settled: true}) // the ledger has less to say: doubt stays
+			if got := m.UntrustedReason(); got != c.want && c.boot.Settled {
 				t.Errorf("doubt is gone: %q", got)
 			}
 			done(t, m)(first(m.Reconcile(registry(30, held), nil)))
-			m.Boot(cluster.Boot{Settled: true, Suspect: "late"})
-			if got := m.Suspect(); got != "" {
+			m.ApplyBoot(cluster.Boot{Settled: true, Suspect: "late"})
+			if got := m.UntrustedReason(); got != "" {
 				t.Errorf("after the cluster confirmed: %q", got)
 			}
 			allocate(t, m)
@@ -357,7 +357,7 @@ func TestTrust(t *testing.T) {
 
 func TestWhatAnEarlierRunLeftMustBeInAnyFreshRegistry(t *testing.T) {
 	m := trusted(t, leaseOf(700, "10.0.0.0/29", me))
-	done(t, m)(m.Take(pool, addr("10.0.0.3"), "", noon))
+	done(t, m)(m.AllocateExact(pool, addr("10.0.0.3"), "", noon))
 	if s, _ := m.Reconcile(registry(5), nil); len(s.Dropped) > 0 {
 		t.Errorf("a copy of before the grant drops it: %+v", s)
 	}
@@ -371,7 +371,7 @@ func TestWhatAnEarlierRunLeftMustBeInAnyFreshRegistry(t *testing.T) {
 func TestReconcileTakesWhatReplacesADroppedBlock(t *testing.T) {
 	m := trusted(t, leaseOf(7, "10.0.0.0/29", me))
 	s := done(t, m)(first(m.Reconcile(registry(20, leaseOf(12, "10.0.0.0/28", me)), nil)))
-	if len(s.Dropped) != 1 || len(s.Taken) != 1 || len(m.Claims()) != 1 {
+	if len(s.Dropped) != 1 || len(s.Added) != 1 || len(m.Claims()) != 1 {
 		t.Errorf("step %+v, claims %v", s, m.Claims())
 	}
 }
@@ -381,7 +381,7 @@ func TestReconcileTakesWhatReplacesADroppedBlock(t *testing.T) {
 func TestReconcileNeedsNoOrder(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m := New(me)
-		m.Boot(cluster.Boot{Settled: true})
+		m.ApplyBoot(cluster.Boot{Settled: true})
 		now := registry(0)
 		copies := []*cluster.Registry{now}
 		for index := range uint64(rapid.IntRange(0, 30).Draw(t, "steps")) {
@@ -393,8 +393,8 @@ func TestReconcileNeedsNoOrder(t *testing.T) {
 			switch l.Holder = rapid.SampledFrom([]cluster.HostID{me, other}).Draw(t, "holder"); rapid.IntRange(0, 2).Draw(t, "step") {
 			case 0:
 				next.Leases = next.Leases.With(l)
-				if msg := m.Ask(cluster.Command{Grant: &cluster.Grant{Pool: pool}}); l.Holder == me && rapid.Bool().Draw(t, "answered") {
-					s, err := m.Answered(msg.Request, cluster.Result{Lease: l}, nil)
+				if msg := m.BeginRequest(cluster.Command{Grant: &cluster.Grant{Pool: pool}}); l.Holder == me && rapid.Bool().Draw(t, "answered") {
+					s, err := m.HandleResponse(msg.Request, cluster.Result{Lease: l}, nil)
 					if err != nil {
 						t.Fatal(err)
 					}
@@ -408,7 +408,7 @@ func TestReconcileNeedsNoOrder(t *testing.T) {
 					}
 					m.Done(s, nil)
 					next.Leases = next.Leases.Without(b.Lease)
-					if s, err = m.Answered(m.Ask(s.Send[0]).Request, cluster.Result{Index: next.Index}, nil); err != nil {
+					if s, err = m.HandleResponse(m.BeginRequest(s.Send[0]).Request, cluster.Result{Index: next.Index}, nil); err != nil {
 						t.Fatal(err)
 					}
 					m.Done(s, nil)
@@ -458,7 +458,7 @@ func TestReconcileNeedsNoOrder(t *testing.T) {
 func TestDiskIsTheFoldOfWrites(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m := New(me)
-		m.Boot(cluster.Boot{Settled: true})
+		m.ApplyBoot(cluster.Boot{Settled: true})
 		var disk Disk
 		do := func(s Step, err error) {
 			if err == nil {
@@ -471,12 +471,12 @@ func TestDiskIsTheFoldOfWrites(t *testing.T) {
 			switch rapid.IntRange(0, 6).Draw(t, "step") {
 			case 0:
 				l := cluster.Lease{ID: n + 1, Pool: pool, Block: netip.PrefixFrom(a, 29).Masked(), Holder: me}
-				do(m.Answered(m.Ask(cluster.Command{Grant: &cluster.Grant{Pool: pool}}).Request, cluster.Result{Lease: l}, nil))
+				do(m.HandleResponse(m.BeginRequest(cluster.Command{Grant: &cluster.Grant{Pool: pool}}).Request, cluster.Result{Lease: l}, nil))
 			case 1:
 				s, _, err := m.Allocate(pool, all, "", true, noon)
 				do(s, err)
 			case 2:
-				do(m.Take(pool, a, "web", noon))
+				do(m.AllocateExact(pool, a, "web", noon))
 			case 3:
 				if s, ok := m.Free(pool, a, noon); ok {
 					do(s, nil)
@@ -489,7 +489,7 @@ func TestDiskIsTheFoldOfWrites(t *testing.T) {
 				}
 			case 6:
 				for _, c := range m.Releases(pool) {
-					do(m.Answered(m.Ask(c).Request, cluster.Result{Index: n + 1}, nil))
+					do(m.HandleResponse(m.BeginRequest(c).Request, cluster.Result{Index: n + 1}, nil))
 				}
 			}
 		}

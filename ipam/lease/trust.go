@@ -11,16 +11,16 @@ import (
 // ApplyBoot applies the result of the startup check of this host's disk (rule H5). Call it at startup and whenever the
 // result changes, until the cluster has confirmed the blocks in this run. Once set, DistrustReason is cleared only by
 // that confirmation.
-func (m *Keeper) Boot(b cluster.Boot) {
+func (m *Keeper) ApplyBoot(b cluster.Boot) {
 	if m.Confirmed {
 		return
 	}
-	m.Settled = m.Settled || b.Settled
+	m.BootChecked = m.BootChecked || b.Settled
 	if b.Suspect != "" {
-		m.Doubt, m.Refused = b.Suspect, b.Refused // The latest reason is the actionable one.
+		m.DistrustReason, m.Refused = b.Suspect, b.Refused // The latest reason is the actionable one.
 	}
-	if m.Doubt == "" {
-		m.Doubt = m.findRollback(b.Witness)
+	if m.DistrustReason == "" {
+		m.DistrustReason = m.findRollback(b.Witness)
 	}
 }
 
@@ -40,7 +40,7 @@ func (m *Keeper) findRollback(w cluster.Witness) string {
 			}
 			l, ok := held[b.Lease]
 			switch {
-			case !ok && max(w.Gen, 1) > max(m.Generation.of(w.Cluster).Seen, 1):
+			case !ok && max(w.Gen, 1) > max(m.Generation.forCluster(w.Cluster).Seen, 1):
 				return fmt.Sprintf("block %s of subnet %s is stored on this host, but the cluster state has no such lease; either the disk was rolled back or the cluster state was rebuilt while this host was offline", b.Prefix, b.Pool)
 			case !ok:
 				return fmt.Sprintf("the disk was rolled back: block %s of subnet %s is stored on this host, but another host reports that it was released", b.Prefix, b.Pool)
@@ -56,25 +56,25 @@ func (m *Keeper) findRollback(w cluster.Witness) string {
 }
 
 // UntrustedReason returns the reason why the stored blocks cannot be used, or "" if they are trusted.
-func (m *Keeper) Suspect() string {
+func (m *Keeper) UntrustedReason() string {
 	switch {
 	case m.Confirmed:
 		return ""
-	case m.Doubt != "":
-		return m.Doubt
-	case !m.Settled:
+	case m.DistrustReason != "":
+		return m.DistrustReason
+	case !m.BootChecked:
 		return "this host has not yet checked with the other hosts whether its disk is up to date"
 	}
 	return ""
 }
 
 // UntrustedError is returned by steps while the stored blocks are not trusted.
-type Untrusted struct {
+type UntrustedError struct {
 	Reason  string
 	Refused bool // the cluster rejects this host; Reason contains the remedy
 }
 
-func (e *Untrusted) Error() string {
+func (e *UntrustedError) Error() string {
 	text := "the address blocks stored on this host are not trusted: " + e.Reason
 	if e.Refused {
 		return text
@@ -85,8 +85,8 @@ func (e *Untrusted) Error() string {
 // CheckTrusted returns an *UntrustedError while the disk is not trusted. Every step that allocates addresses or
 // releases them to the cluster calls it.
 func (m *Keeper) CheckTrusted() error {
-	if why := m.Suspect(); why != "" {
-		return &Untrusted{why, m.Refused}
+	if why := m.UntrustedReason(); why != "" {
+		return &UntrustedError{why, m.Refused}
 	}
 	return nil
 }
@@ -110,7 +110,7 @@ type Generation struct {
 }
 
 // forCluster returns g if it belongs to the given cluster, and a zero generation of that cluster otherwise.
-func (g Generation) of(id cluster.ID) Generation {
+func (g Generation) forCluster(id cluster.ID) Generation {
 	if g.Cluster != id {
 		return Generation{Cluster: id}
 	}
@@ -135,8 +135,8 @@ func (g Generation) merge(other Generation) Generation {
 // confirmation.
 //
 // The host must not send its Hello to the rebuilt cluster until the step is done.
-func (m *Keeper) Rebuilt(id cluster.ID, gen uint64) Step {
-	before := m.Generation.of(id)
+func (m *Keeper) MarkRebuilt(id cluster.ID, gen uint64) Step {
+	before := m.Generation.forCluster(id)
 	next := before.merge(Generation{Cluster: id, Seen: gen})
 	if m.empty() {
 		next.Confirmed = next.Seen
@@ -149,7 +149,7 @@ func (m *Keeper) Rebuilt(id cluster.ID, gen uint64) Step {
 
 // FenceReason returns the reason why this host must not use any block until the rebuilt cluster state has confirmed it,
 // or "" if no confirmation is pending. The result depends only on the local disk.
-func (m *Keeper) WhyCutOff() string {
+func (m *Keeper) FenceReason() string {
 	if !m.Generation.pending() {
 		return ""
 	}
@@ -167,7 +167,7 @@ func (m *Keeper) empty() bool {
 }
 
 func (m *Keeper) setGeneration(next Generation) {
-	before := m.Generation.of(next.Cluster)
+	before := m.Generation.forCluster(next.Cluster)
 	m.Generation = before.merge(next)
 	if m.Generation.Seen > before.Seen && m.Generation.pending() {
 		m.distrustBlocks()
@@ -176,7 +176,7 @@ func (m *Keeper) setGeneration(next Generation) {
 
 func (m *Keeper) distrustBlocks() {
 	m.Confirmed = false
-	m.Doubt = m.WhyCutOff()
+	m.DistrustReason = m.FenceReason()
 	clear(m.Outstanding)
 	for _, p := range m.Pools {
 		for id := range p.Blocks {
@@ -187,15 +187,15 @@ func (m *Keeper) distrustBlocks() {
 
 // Outdated reports whether r belongs to an older generation than the latest one that this host has seen.
 func (m *Keeper) Outdated(r *cluster.Registry) bool {
-	return max(r.Gen, 1) < max(m.Generation.of(r.Cluster).Seen, 1)
+	return max(r.Gen, 1) < max(m.Generation.forCluster(r.Cluster).Seen, 1)
 }
 
 // UnknownLeases returns this host's leases in r that are missing locally, sorted by lease ID. Reconcile would add them,
 // so the caller should first check them against the claims of other hosts.
-func (m *Keeper) Unknown(r *cluster.Registry) []cluster.Lease {
+func (m *Keeper) UnknownLeases(r *cluster.Registry) []cluster.Lease {
 	var out []cluster.Lease
 	for l := range r.Leases.OfHost(m.Host) {
-		if m.Returned[l.ID] {
+		if m.Released[l.ID] {
 			continue
 		}
 		if p, ok := m.Pools[l.Pool]; ok {
@@ -225,7 +225,7 @@ func (m *Keeper) Reconcile(r *cluster.Registry, conflicts map[uint64]ClaimConfli
 	if m.Outdated(r) {
 		return s, nil
 	}
-	var stay []Block
+	var kept []Block
 	for _, key := range m.sortedKeys() {
 		for _, b := range m.Pools[key].Sorted() {
 			switch l, held := r.Leases.Held(m.Host, b.Lease); {
@@ -238,25 +238,25 @@ func (m *Keeper) Reconcile(r *cluster.Registry, conflicts map[uint64]ClaimConfli
 				s.Dropped = append(s.Dropped, b)
 				continue
 			}
-			stay = append(stay, b)
+			kept = append(kept, b)
 		}
 	}
 	var errs []error
-	for _, l := range m.Unknown(r) {
+	for _, l := range m.UnknownLeases(r) {
 		var conflict *ClaimConflict
 		if c, ok := conflicts[l.ID]; ok {
 			conflict = &c
 		}
 		b := Block{Lease: l.ID, Pool: l.Pool, Prefix: l.Block, Holes: slices.Clone(l.Without)}
-		step, err := m.addBlock(b, stay, conflict)
+		step, err := m.addBlock(b, kept, conflict)
 		s.add(step)
-		stay = append(stay, step.Taken...)
+		kept = append(kept, step.Added...)
 		if err != nil {
 			errs = append(errs, err)
 		}
 	}
 	s.confirms = true
-	before := m.Generation.of(r.Cluster)
+	before := m.Generation.forCluster(r.Cluster)
 	if held := before.merge(Generation{r.Cluster, r.Gen, r.Gen}); max(held.Confirmed, 1) > max(before.Confirmed, 1) {
 		s.Writes = append(s.Writes, Write{Generation: &held})
 	}
@@ -287,7 +287,7 @@ func (m *Keeper) updateHoles(b Block, l cluster.Lease, index uint64) Step {
 		}
 	}
 	if len(more) > 0 {
-		s.Writes = append(s.Writes, m.changeBlock(b.with(more...)))
+		s.Writes = append(s.Writes, m.changeBlock(b.withHoles(more...)))
 		for _, a := range more {
 			m.ReleasedHoles[Hole{b.Lease, a}] = max(index, 1)
 		}
@@ -299,6 +299,6 @@ func (s *Step) add(t Step) {
 	s.Writes = append(s.Writes, t.Writes...)
 	s.Send = append(s.Send, t.Send...)
 	s.Lost = append(s.Lost, t.Lost...)
-	s.Taken = append(s.Taken, t.Taken...)
+	s.Added = append(s.Added, t.Added...)
 	s.Dropped = append(s.Dropped, t.Dropped...)
 }

@@ -19,8 +19,8 @@ import (
 
 // Errors that callers may need to distinguish, in addition to *NAK.
 var (
-	ErrSilent = errors.New("no DHCP server responded")
-	ErrOwn    = errors.New("the DHCP server offered this host's own address because it identifies clients by MAC address; configure the host's DHCP client to send a client identifier")
+	ErrSilent      = errors.New("no DHCP server responded")
+	ErrHostAddress = errors.New("the DHCP server offered this host's own address because it identifies clients by MAC address; configure the host's DHCP client to send a client identifier")
 )
 
 // retransmissions lists how long to wait after each transmission of a message, before up to 10% of jitter is
@@ -30,7 +30,7 @@ var retransmissions = []time.Duration{time.Second, 2 * time.Second, 3 * time.Sec
 
 const (
 	// minTransmissions is the number of times that a message is sent even if no server shows any activity.
-	minCopies = 3
+	minTransmissions = 3
 	// busyGap is the longest pause between the replies of a server that is working through a queue. dnsmasq pings each
 	// new address for 3 s and serves no other client in the meantime.
 	busyGap = 5 * time.Second
@@ -49,19 +49,19 @@ type Client struct {
 	// lockstep. The default is rand.Float64.
 	Random func() float64
 
-	heard sync.Map // interface name → time.Time; see LastResponse
+	lastResponse sync.Map // interface name → time.Time; see LastResponse
 }
 
 // LastResponse returns when an exchange on an interface last saw a server reply to any client, including clients on
 // other hosts.
 func (c *Client) LastHeard(ifname string) time.Time {
-	value, _ := c.heard.Load(ifname)
+	value, _ := c.lastResponse.Load(ifname)
 	at, _ := value.(time.Time)
 	return at
 }
 
 // jitter shortens a duration by a random amount of up to 10%.
-func (c *Client) sooner(t time.Duration) time.Duration {
+func (c *Client) jitter(t time.Duration) time.Duration {
 	random := c.Random
 	if random == nil {
 		random = rand.Float64
@@ -103,7 +103,7 @@ func (c *Client) Obtain(ctx context.Context, r Request) (Lease, error) {
 
 // Reacquire gets a new lease for the same address after the lease has expired or the server has lost it.
 func (c *Client) Regain(ctx context.Context, l Lease) (Lease, error) {
-	r := l.again()
+	r := l.repeatRequest()
 	r.Exact = true
 	fresh, err := c.obtain(ctx, r, false)
 	if err != nil {
@@ -125,13 +125,13 @@ func (c *Client) obtain(ctx context.Context, r Request, persist bool) (l Lease, 
 	}
 	defer w.Close()
 	for range offerTries {
-		var offer answer
-		offer, err = c.exchange(ctx, w, step{ask: discover(r), persist: persist}, Lease{}, func(a answer) verdict {
+		var offer reply
+		offer, err = c.exchange(ctx, w, step{clientMessage: discover(r), persist: persist}, Lease{}, func(a reply) verdict {
 			switch addr := addrOf(a.YourIPAddr); {
 			case a.MessageType() != dhcpv4.MessageTypeOffer || !addr.IsValid() || !a.server().IsValid():
 				return ignore
 			case only.IsValid() && addr != only:
-				return secondBest // Another server may still offer the right address.
+				return fallback // Another server may still offer the right address.
 			}
 			return accept
 		})
@@ -143,9 +143,9 @@ func (c *Client) obtain(ctx context.Context, r Request, persist bool) (l Lease, 
 		// grants that address on request if it has no other lease for it, so the REQUEST may differ from the offer.
 		addr := cmp.Or(only, offered)
 		if w.Has(addr) {
-			return Lease{}, fmt.Errorf("address %s: %w", addr, ErrOwn)
+			return Lease{}, fmt.Errorf("address %s: %w", addr, ErrHostAddress)
 		}
-		l, err = c.grant(ctx, w, step{ask: request(r, addr, offer), persist: persist && addr == offered}, Lease{})
+		l, err = c.requestLease(ctx, w, step{clientMessage: request(r, addr, offer), persist: persist && addr == offered}, Lease{})
 		_, refused := errors.AsType[*NAK](err)
 		if addr != offered && (refused || errors.Is(err, ErrSilent) && ctx.Err() == nil) {
 			return Lease{}, &NAK{offer.server(), fmt.Sprintf("it offered %s instead", offered)}
@@ -161,22 +161,22 @@ func (c *Client) obtain(ctx context.Context, r Request, persist bool) (l Lease, 
 // so it does not matter whether the container is running or which server replies. A *NAK error means that the lease is
 // no longer valid, and ErrNoResponse means that no server knows the lease.
 func (c *Client) Reboot(ctx context.Context, l Lease) (Lease, error) {
-	return c.extend(ctx, l, "confirm", step{ask: reboot(l)})
+	return c.extend(ctx, l, "confirm", step{clientMessage: reboot(l)})
 }
 
 // Renew extends a lease with the server that granted it (RENEWING).
 func (c *Client) Renew(ctx context.Context, l Lease) (Lease, error) {
-	return c.extend(ctx, l, "renew", step{ask: renew(l), toServer: true}, step{ask: reboot(l)})
+	return c.extend(ctx, l, "renew", step{clientMessage: renew(l), toServer: true}, step{clientMessage: reboot(l)})
 }
 
 // Rebind extends a lease with any server (REBINDING).
 func (c *Client) Rebind(ctx context.Context, l Lease) (Lease, error) {
-	return c.extend(ctx, l, "rebind", step{ask: renew(l)}, step{ask: reboot(l)})
+	return c.extend(ctx, l, "rebind", step{clientMessage: renew(l)}, step{clientMessage: reboot(l)})
 }
 
 // step is a message together with the options for sending it.
 type step struct {
-	ask
+	clientMessage
 	toServer bool // unicast to the server that granted the lease
 	persist  bool // send all retransmissions, even if no server shows any activity
 }
@@ -194,7 +194,7 @@ func (c *Client) extend(ctx context.Context, l Lease, verb string, steps ...step
 	for _, s := range steps {
 		s.MAC = l.MAC
 		var fresh Lease
-		if fresh, err = c.grant(ctx, w, s, l); err == nil {
+		if fresh, err = c.requestLease(ctx, w, s, l); err == nil {
 			return fresh, nil
 		}
 		if !errors.Is(err, ErrSilent) || ctx.Err() != nil {
@@ -206,7 +206,7 @@ func (c *Client) extend(ctx context.Context, l Lease, verb string, steps ...step
 
 // Release returns a lease to the server with a RELEASE message, which is not acknowledged.
 func (c *Client) Release(ctx context.Context, l Lease) error {
-	if err := c.tell(ctx, l, release(l), true); err != nil {
+	if err := c.sendOneWay(ctx, l, release(l), true); err != nil {
 		return fmt.Errorf("release address %s by DHCP on %s: %w", l.Prefix.Addr(), l.Interface, err)
 	}
 	return nil
@@ -215,13 +215,13 @@ func (c *Client) Release(ctx context.Context, l Lease) error {
 // Decline rejects an unusable lease with a DECLINE message, which is not acknowledged. The server then does not offer
 // the address for a while. The why argument is sent for the server's log.
 func (c *Client) Decline(ctx context.Context, l Lease, why string) error {
-	if err := c.tell(ctx, l, decline(l, why), false); err != nil {
+	if err := c.sendOneWay(ctx, l, decline(l, why), false); err != nil {
 		return fmt.Errorf("decline address %s by DHCP on %s: %w", l.Prefix.Addr(), l.Interface, err)
 	}
 	return nil
 }
 
-func (c *Client) tell(ctx context.Context, l Lease, a ask, toServer bool) error {
+func (c *Client) sendOneWay(ctx context.Context, l Lease, a clientMessage, toServer bool) error {
 	if err := ctx.Err(); err != nil {
 		return err
 	}
@@ -234,16 +234,16 @@ func (c *Client) tell(ctx context.Context, l Lease, a ask, toServer bool) error 
 	if err != nil {
 		return err
 	}
-	return w.Send(wrap(a.path(l, toServer), b))
+	return w.Send(encodeFrame(a.path(l, toServer), b))
 }
 
 // requestLease sends a REQUEST and returns the lease from the ACK. A NAK is returned as a *NAK error. A NAK from the
 // selected server or from the server of l is returned immediately; a NAK from any other server is returned only if no
 // ACK arrives.
-func (c *Client) grant(ctx context.Context, w lan.Wire, s step, l Lease) (Lease, error) {
+func (c *Client) requestLease(ctx context.Context, w lan.Wire, s step, l Lease) (Lease, error) {
 	asked := time.Now()
 	var foreign *NAK
-	got, err := c.exchange(ctx, w, s, l, func(got answer) verdict {
+	got, err := c.exchange(ctx, w, s, l, func(got reply) verdict {
 		from, kind := got.server(), got.MessageType()
 		switch {
 		case s.server.IsValid() && from != s.server:
@@ -272,8 +272,8 @@ func (c *Client) grant(ctx context.Context, w lan.Wire, s step, l Lease) (Lease,
 		return Lease{}, &NAK{fresh.Server, fmt.Sprintf("it acknowledged %s instead", fresh.Addr)}
 	}
 	if !fresh.Expires.IsZero() { // RFC 2131 section 4.4.5
-		fresh.Rebind = fresh.Renew.Add(c.sooner(fresh.Rebind.Sub(fresh.Renew)))
-		fresh.Renew = asked.Add(c.sooner(fresh.Renew.Sub(asked)))
+		fresh.Rebind = fresh.Renew.Add(c.jitter(fresh.Rebind.Sub(fresh.Renew)))
+		fresh.Renew = asked.Add(c.jitter(fresh.Renew.Sub(asked)))
 	}
 	return fresh, nil
 }
@@ -282,23 +282,23 @@ func (c *Client) grant(ctx context.Context, w lan.Wire, s step, l Lease) (Lease,
 type verdict int
 
 const (
-	ignore     verdict = iota
-	secondBest         // returned if no reply is accepted before the next retransmission is due
+	ignore   verdict = iota
+	fallback         // returned if no reply is accepted before the next retransmission is due
 	accept
 )
 
 // exchange retransmits a message until it gets a usable reply. A request for a new lease continues beyond
 // minTransmissions while a server is replying to other clients, because the request is then probably waiting in the
 // server's queue. A request for an existing lease does not, because a server that has lost the lease never replies.
-func (c *Client) exchange(ctx context.Context, w lan.Wire, s step, l Lease, judge func(answer) verdict) (answer, error) {
-	t, start := s.goesOn, time.Now()
+func (c *Client) exchange(ctx context.Context, w lan.Wire, s step, l Lease, judge func(reply) verdict) (reply, error) {
+	t, start := s.offerTxn, time.Now()
 	follows := t != transaction{}
 	if !follows {
 		t.id = newXID()
 	}
-	for copies, wait := range retransmissions {
+	for sent, wait := range retransmissions {
 		queued := !l.Prefix.IsValid() && time.Since(c.LastHeard(s.Interface)) <= busyGap
-		if copies >= minCopies && !s.persist && !queued {
+		if sent >= minTransmissions && !s.persist && !queued {
 			break
 		}
 		if !follows {
@@ -306,47 +306,47 @@ func (c *Client) exchange(ctx context.Context, w lan.Wire, s step, l Lease, judg
 		}
 		b, err := s.encode(t)
 		if err != nil {
-			return answer{}, err
+			return reply{}, err
 		}
-		if err := w.Send(wrap(s.path(l, s.toServer), b)); err != nil {
-			return answer{}, unreachable(err)
+		if err := w.Send(encodeFrame(s.path(l, s.toServer), b)); err != nil {
+			return reply{}, unreachable(err)
 		}
-		got, err := c.await(ctx, w, s.ask, t, c.sooner(wait), judge)
+		got, err := c.await(ctx, w, s.clientMessage, t, c.jitter(wait), judge)
 		if err != nil || got.DHCPv4 != nil {
 			return got, err
 		}
 	}
-	return answer{}, ErrSilent
+	return reply{}, ErrSilent
 }
 
 // await returns the best reply that arrives within wait, or the zero value if there is none.
-func (c *Client) await(ctx context.Context, w lan.Wire, q ask, t transaction, wait time.Duration, judge func(answer) verdict) (best answer, err error) {
+func (c *Client) await(ctx context.Context, w lan.Wire, q clientMessage, t transaction, wait time.Duration, judge func(reply) verdict) (best reply, err error) {
 	within, cancel := context.WithTimeout(ctx, wait)
 	defer cancel()
 	for {
 		frame, err := w.Receive(within)
 		switch {
 		case errors.Is(ctx.Err(), context.DeadlineExceeded):
-			return answer{}, fmt.Errorf("%w (%w)", ErrSilent, ctx.Err())
+			return reply{}, fmt.Errorf("%w (%w)", ErrSilent, ctx.Err())
 		case ctx.Err() != nil:
-			return answer{}, ctx.Err()
+			return reply{}, ctx.Err()
 		case errors.Is(err, context.DeadlineExceeded):
 			return best, nil
 		case err != nil:
-			return answer{}, unreachable(err)
+			return reply{}, unreachable(err)
 		}
-		got, ok := parseAnswer(frame)
+		got, ok := parseReply(frame)
 		if !ok {
 			continue
 		}
-		c.heard.Store(q.Interface, time.Now())
-		if got.of = t; !got.answers(q, t) {
+		c.lastResponse.Store(q.Interface, time.Now())
+		if got.txn = t; !got.isReplyTo(q, t) {
 			continue
 		}
 		switch judge(got) {
 		case accept:
 			return got, nil
-		case secondBest:
+		case fallback:
 			if best.DHCPv4 == nil {
 				best = got
 			}

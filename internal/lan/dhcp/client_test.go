@@ -222,7 +222,7 @@ func TestObtainFails(t *testing.T) {
 			b.Errorf("without a free address: %v", err)
 		}
 		b.free = []netip.Addr{addr("192.0.2.100")}
-		if _, err := try(time.Minute, of("web")); !errors.Is(err, dhcp.ErrOwn) || !strings.Contains(err.Error(), "192.0.2.100") {
+		if _, err := try(time.Minute, of("web")); !errors.Is(err, dhcp.ErrHostAddress) || !strings.Contains(err.Error(), "192.0.2.100") {
 			b.Errorf("the host's own address: %v", err)
 		}
 		b.free, b.refuse = []netip.Addr{addr("192.0.2.10")}, "go away"
@@ -328,7 +328,7 @@ func TestExtendBesideAnother(t *testing.T) {
 		other.refuse = "wrong network"
 		b.Join(func(f []byte) [][]byte {
 			for _, a := range other.hear(f) {
-				b.Say(a)
+				b.Deliver(a)
 			}
 			return nil
 		})

@@ -234,7 +234,7 @@ func TestDnsmasqHost(t *testing.T) {
 	own := s.host.Sh("ip -4 -o addr show dev eth0")
 	r := of("web")
 	r.MAC = cluster.MAC{}
-	if _, err := s.Obtain(t.Context(), r); !errors.Is(err, dhcp.ErrOwn) {
+	if _, err := s.Obtain(t.Context(), r); !errors.Is(err, dhcp.ErrHostAddress) {
 		t.Errorf("with the host's MAC: %v", err)
 	}
 	r.MAC = dhcp.MACOf(r.ClientID)

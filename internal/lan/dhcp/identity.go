@@ -107,7 +107,7 @@ func (ids Identities) anonymous(c Container, s Status) bool {
 	switch {
 	case !s.Idle || c.Addr.IsValid() || c.Origin == Chosen && !c.MAC.IsZero():
 		return false
-	case l.Exact || bytes.Equal(l.ClientID, Identity(ids.Host, ids.Group, nameAt(s.Key.Addr))): // Releases up to 0.4.0 did not store Exact.
+	case l.Exact || bytes.Equal(l.ClientID, Identity(ids.Host, ids.Group, nameForAddr(s.Key.Addr))): // Releases up to 0.4.0 did not store Exact.
 		return false
 	case c.Name != "":
 		return l.Hostname == "" && l.UserMAC.IsZero() && !s.Lost
@@ -122,7 +122,7 @@ func (ids Identities) anonymous(c Container, s Status) bool {
 func (ids Identities) unusedID(c Container) []byte {
 	who := cmp.Or(c.Name, "no name")
 	if c.Name == "" && c.Addr.IsValid() {
-		who = nameAt(c.Addr)
+		who = nameForAddr(c.Addr)
 	}
 	id := Identity(ids.Host, ids.Group, who)
 	if !c.MAC.IsZero() {
@@ -137,7 +137,7 @@ func (ids Identities) unusedID(c Container) []byte {
 
 // nameForAddr returns a substitute name for an unnamed container with --ip. It cannot collide with a real name, because
 // real names contain no spaces.
-func nameAt(a netip.Addr) string { return "at " + a.String() }
+func nameForAddr(a netip.Addr) string { return "at " + a.String() }
 
 // Identity derives a client identifier from strings that identify a container. Equal inputs produce the same
 // identifier, and different inputs produce different identifiers.

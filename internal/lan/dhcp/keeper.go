@@ -55,7 +55,7 @@ const maxRemembered = 1000
 type Keeper struct {
 	cfg     Config
 	started time.Time
-	kick    chan struct{} // wakes Run
+	wake    chan struct{} // wakes Run
 	changed notify.List
 
 	// Exchanges run in goroutines that are stopped when Run returns.
@@ -67,11 +67,11 @@ type Keeper struct {
 	// is held across disk writes.
 	writing sync.Mutex
 
-	mu       sync.Mutex // never held across a call that can block
-	leases   map[Key]*held
-	attempts map[client]*attempt
-	waiting  map[client]int       // number of Obtain calls in progress
-	silentAt map[string]time.Time // when Obtain last got no response, by interface
+	mu         sync.Mutex // never held across a call that can block
+	leases     map[Key]*trackedLease
+	attempts   map[client]*attempt
+	waiting    map[client]int       // number of Obtain calls in progress
+	timedOutAt map[string]time.Time // when Obtain last got no response, by interface
 }
 
 // client identifies a DHCP client.
@@ -79,18 +79,18 @@ type client struct{ group, id string }
 
 // trackedLease is a lease together with its in-memory state. Lease is immutable; a change replaces the whole
 // trackedLease. The other fields are guarded by Keeper.mu.
-type held struct {
+type trackedLease struct {
 	Lease
-	condition
+	leaseState
 	problem   string
-	left      time.Time          // when its container stopped
+	idleSince time.Time          // when its container stopped
 	loaded    bool               // loaded from the store and not yet used by a starting container
 	unclaimed bool               // granted, but not yet returned by any call of Obtain
 	cancel    context.CancelFunc // cancels the running maintenance; nil if there is none
 }
 
-func (h *held) idle() bool               { return !h.leave.IsZero() }
-func (h *held) ended(now time.Time) bool { return h.lost || h.Expired(now) }
+func (h *trackedLease) idle() bool               { return !h.releaseAt.IsZero() }
+func (h *trackedLease) ended(now time.Time) bool { return h.lost || h.Expired(now) }
 
 // Status describes a lease.
 type Status struct {
@@ -117,21 +117,21 @@ func NewKeeper(cfg Config) (*Keeper, error) {
 		return nil, fmt.Errorf("open DHCP leases: %w", err)
 	}
 	k := &Keeper{
-		cfg: cfg, started: time.Now(), kick: make(chan struct{}, 1),
-		leases: map[Key]*held{}, attempts: map[client]*attempt{}, waiting: map[client]int{}, silentAt: map[string]time.Time{},
+		cfg: cfg, started: time.Now(), wake: make(chan struct{}, 1),
+		leases: map[Key]*trackedLease{}, attempts: map[client]*attempt{}, waiting: map[client]int{}, timedOutAt: map[string]time.Time{},
 	}
 	k.ctx, k.cancel = context.WithCancel(context.Background())
 	for key, l := range stored {
-		k.leases[key] = &held{Lease: l, loaded: true}
+		k.leases[key] = &trackedLease{Lease: l, loaded: true}
 		if l.Released {
-			k.leases[key].leave = k.started
+			k.leases[key].releaseAt = k.started
 		}
 	}
 	return k, nil
 }
 
 // put stores a lease, replacing any lease with the same key. The caller must hold k.writing.
-func (k *Keeper) put(key Key, h held) error {
+func (k *Keeper) put(key Key, h trackedLease) error {
 	if err := k.cfg.Store.Put(key, h.Lease); err != nil {
 		return fmt.Errorf("store the DHCP lease of %s: %w", key.Addr, err)
 	}
@@ -150,7 +150,7 @@ func (k *Keeper) remove(key Key) error {
 
 // replace updates a lease in memory, or removes it if h is nil. It cancels any running maintenance of the previous
 // lease, whose result is then discarded. The caller must hold k.writing.
-func (k *Keeper) replace(key Key, h *held) {
+func (k *Keeper) replace(key Key, h *trackedLease) {
 	k.mu.Lock()
 	old := k.leases[key]
 	if old != nil && old.cancel != nil {
@@ -162,20 +162,20 @@ func (k *Keeper) replace(key Key, h *held) {
 		h.cancel, k.leases[key] = nil, h
 	}
 	k.mu.Unlock()
-	notify.Send(k.kick)
+	notify.Send(k.wake)
 	if old == nil || h == nil || !sameTerms(old.Lease, h.Lease) || old.problem != h.problem {
 		k.changed.Notify()
 	}
 }
 
 // get returns a copy of a lease.
-func (k *Keeper) get(key Key) (held, bool) {
+func (k *Keeper) get(key Key) (trackedLease, bool) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if h, ok := k.leases[key]; ok {
 		return *h, true
 	}
-	return held{}, false
+	return trackedLease{}, false
 }
 
 // prune deletes the unused leases that the lease at key supersedes, and the oldest ended leases in excess of
@@ -206,11 +206,11 @@ func (k *Keeper) Leave(key Key) {
 	if !ok || h.idle() {
 		return
 	}
-	h.left = time.Now()
-	h.leave = h.left.Add(k.cfg.Linger)
+	h.idleSince = time.Now()
+	h.releaseAt = h.idleSince.Add(k.cfg.Linger)
 	if h.loaded && time.Since(k.started) < 2*k.cfg.Linger {
 		// Docker releases all addresses when it starts, and may take minutes to restart all containers.
-		h.leave = h.left.Add(20 * k.cfg.Linger)
+		h.releaseAt = h.idleSince.Add(20 * k.cfg.Linger)
 	}
 	k.replace(key, &h)
 }
@@ -314,7 +314,7 @@ func (k *Keeper) Status() []Status {
 	var out []Status
 	now := time.Now()
 	for key, h := range k.leases {
-		s := Status{Key: key, Lease: h.Lease, Idle: h.idle(), Left: h.left, Lost: h.ended(now)}
+		s := Status{Key: key, Lease: h.Lease, Idle: h.idle(), Left: h.idleSince, Lost: h.ended(now)}
 		if !s.Idle {
 			s.Problem, s.MACRefused = h.problem, h.macRefused
 		}

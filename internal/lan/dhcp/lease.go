@@ -50,7 +50,7 @@ func (l Lease) Expired(now time.Time) bool {
 }
 
 // repeatRequest returns the request that asks for the same lease again.
-func (l Lease) again() Request {
+func (l Lease) repeatRequest() Request {
 	r := l.Request
 	r.Addr = l.Prefix.Addr()
 	return r

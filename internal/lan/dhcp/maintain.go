@@ -11,9 +11,9 @@ import (
 const (
 	// maxSleep is the longest time that Run sleeps. The limit is needed because timers do not advance while the machine
 	// is suspended.
-	checkTime = time.Minute
+	maxSleep = time.Minute
 	// retryInterval is the minimum time between two attempts (RFC 2131 section 4.4.5).
-	retryTime = time.Minute
+	retryInterval = time.Minute
 	// maxRenewals limits the number of leases that are maintained concurrently, because each needs a packet socket.
 	maxRenewals = 32
 )
@@ -22,13 +22,13 @@ const (
 type action int
 
 const (
-	wait      action = iota // nothing to do yet
-	confirm                 // INIT-REBOOT
-	extend                  // RENEWING
-	rebind                  // REBINDING
-	regain                  // INIT for the same address, after the lease has ended
-	changeMAC               // INIT-REBOOT with the MAC that the user chose
-	giveBack                // RELEASE
+	wait        action = iota // nothing to do yet
+	confirm                   // INIT-REBOOT
+	extend                    // RENEWING
+	rebind                    // REBINDING
+	reacquire                 // INIT for the same address, after the lease has ended
+	changeMAC                 // INIT-REBOOT with the MAC that the user chose
+	releaseIdle               // RELEASE
 )
 
 func (a action) String() string {
@@ -36,33 +36,33 @@ func (a action) String() string {
 }
 
 // leaseState is the in-memory state of a lease, which is not stored.
-type condition struct {
+type leaseState struct {
 	confirmed  bool      // a server has confirmed the lease, with its current name and MAC, in this run
 	lost       bool      // a server refused the lease
 	macRefused bool      // a server refused the address for UserMAC
 	next       time.Time // time of the next attempt after a failure; zero means immediately
-	leave      time.Time // when to release the unused lease; zero while it is in use
+	releaseAt  time.Time // when to release the unused lease; zero while it is in use
 }
 
 // nextAction returns the action that a lease needs now. For wait, it also returns when to check again, where the zero
 // time means never.
-func due(l Lease, c condition, now time.Time) (action, time.Time) {
+func nextAction(l Lease, c leaseState, now time.Time) (action, time.Time) {
 	ended := c.lost || l.Expired(now)
 	switch {
-	case c.leave.IsZero():
+	case c.releaseAt.IsZero():
 	case ended:
 		return wait, time.Time{}
 	case !c.confirmed: // Do not release it: the server may be down, and the container may need the lease to start.
-	case reached(now, c.leave):
-		return giveBack, now
+	case reached(now, c.releaseAt):
+		return releaseIdle, now
 	default:
-		return wait, c.leave
+		return wait, c.releaseAt
 	}
 	switch {
 	case !c.next.IsZero() && !reached(now, c.next):
 		return wait, c.next
 	case ended:
-		return regain, now
+		return reacquire, now
 	case !c.confirmed:
 		return confirm, now
 	case !l.Expires.IsZero() && reached(now, l.Rebind):
@@ -78,23 +78,23 @@ func due(l Lease, c condition, now time.Time) (action, time.Time) {
 // nextRetry returns when to repeat an exchange that failed at now. The delay is half of the time until the lease's next
 // phase and at least retryInterval, but does not extend past the start of that phase. A lease that is lost or
 // unconfirmed is retried every retryInterval.
-func retry(l Lease, c condition, now time.Time) time.Time {
+func nextRetry(l Lease, c leaseState, now time.Time) time.Time {
 	if c.lost || !c.confirmed || l.Expires.IsZero() {
-		return now.Add(retryTime)
+		return now.Add(retryInterval)
 	}
 	for _, phase := range []time.Time{l.Renew, l.Rebind, l.Expires} {
 		if rest := phase.Sub(now); rest > 0 {
-			return now.Add(min(max(rest/2, retryTime), rest))
+			return now.Add(min(max(rest/2, retryInterval), rest))
 		}
 	}
-	return now.Add(retryTime)
+	return now.Add(retryInterval)
 }
 
 // Run maintains the leases until ctx is done. The leases remain in the store for the next run.
 func (k *Keeper) Run(ctx context.Context) error {
 	slots := make(chan struct{}, maxRenewals)
 	for ctx.Err() == nil {
-		notify.Wait(ctx, k.kick, k.startDue(slots))
+		notify.Wait(ctx, k.wake, k.startDue(slots))
 	}
 	k.mu.Lock()
 	k.cancel()
@@ -108,10 +108,10 @@ func (k *Keeper) Run(ctx context.Context) error {
 func (k *Keeper) startDue(slots chan struct{}) time.Duration {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	now, sleep := time.Now(), checkTime
+	now, sleep := time.Now(), maxSleep
 	for key, h := range k.leases {
 		c := client{key.Group, string(h.ClientID)}
-		what, at := due(h.Lease, h.condition, now)
+		what, at := nextAction(h.Lease, h.leaseState, now)
 		switch {
 		case h.cancel != nil || k.waiting[c] > 0 || k.attempts[c] != nil: // Run is woken when these operations finish.
 		case what == wait && !at.IsZero():
@@ -121,11 +121,11 @@ func (k *Keeper) startDue(slots chan struct{}) time.Duration {
 			ctx, cancel := context.WithCancel(k.ctx)
 			h.cancel = cancel
 			k.exchanges.Go(func() {
-				defer notify.Send(k.kick)
+				defer notify.Send(k.wake)
 				defer func() { <-slots }()
 				defer cancel()
-				if what == giveBack {
-					k.giveBack(ctx, key, h.Lease)
+				if what == releaseIdle {
+					k.releaseUnused(ctx, key, h.Lease)
 				} else {
 					k.maintain(ctx, key, h.Lease, what)
 				}
@@ -149,9 +149,9 @@ func (k *Keeper) maintain(ctx context.Context, key Key, old Lease, what action) 
 	if err == nil {
 		renewed := h
 		renewed.Lease, renewed.problem = fresh, ""
-		renewed.condition = condition{confirmed: true, macRefused: h.macRefused, leave: h.leave}
+		renewed.leaseState = leaseState{confirmed: true, macRefused: h.macRefused, releaseAt: h.releaseAt}
 		if err = k.put(key, renewed); err == nil {
-			if what == regain {
+			if what == reacquire {
 				log.Info("reacquired a DHCP lease")
 			}
 			return
@@ -163,10 +163,10 @@ func (k *Keeper) maintain(ctx context.Context, key Key, old Lease, what action) 
 		h.macRefused = true
 		log.Warn("the DHCP server refused to move a lease to the MAC address of its container")
 	case what == changeMAC:
-		h.next = time.Now().Add(retryTime)
+		h.next = time.Now().Add(retryInterval)
 	default:
 		h.lost = h.lost || lost
-		h.next = retry(h.Lease, h.condition, time.Now())
+		h.next = nextRetry(h.Lease, h.leaseState, time.Now())
 		if h.problem != err.Error() && h.ended(time.Now()) {
 			log.Error("a container lost its DHCP lease; the server may assign the address to another device")
 		} else if h.problem != err.Error() {
@@ -186,14 +186,14 @@ func (k *Keeper) exchange(ctx context.Context, l Lease, what action) (fresh Leas
 		fresh, err = k.cfg.Client.Renew(ctx, l)
 	case rebind:
 		fresh, err = k.cfg.Client.Rebind(ctx, l)
-	case regain:
+	case reacquire:
 		fresh, err = k.cfg.Client.Regain(ctx, l)
 	case changeMAC:
 		l.MAC = l.UserMAC
 		fresh, err = k.cfg.Client.Reboot(ctx, l)
 	}
 	_, refused = errors.AsType[*NAK](err)
-	if err == nil || what == regain || what == changeMAC || ctx.Err() != nil {
+	if err == nil || what == reacquire || what == changeMAC || ctx.Err() != nil {
 		return fresh, refused, err
 	}
 	// A server that has lost the lease sends a NAK or does not reply (RFC 2131 section 4.3.2), but it does reply to a
@@ -207,7 +207,7 @@ func (k *Keeper) exchange(ctx context.Context, l Lease, what action) (fresh Leas
 
 // releaseUnused releases a lease whose container has not restarted. The record is kept so that the container can
 // request the same address later.
-func (k *Keeper) giveBack(ctx context.Context, key Key, l Lease) {
+func (k *Keeper) releaseUnused(ctx context.Context, key Key, l Lease) {
 	// If the address responds to ARP, a container with the same --mac-address has taken over the lease on another host.
 	moved := k.cfg.Probe(ctx, l.Interface, key.Addr) != ""
 	k.writing.Lock()
@@ -220,7 +220,7 @@ func (k *Keeper) giveBack(ctx context.Context, key Key, l Lease) {
 	released.Released, released.Expires = true, time.Now() // Releases up to 0.4.0 read only Expires.
 	if err := k.put(key, released); err != nil {
 		k.cfg.Log.WithError(err).Warn("cannot release an unused DHCP lease")
-		h.leave = time.Now().Add(retryTime)
+		h.releaseAt = time.Now().Add(retryInterval)
 		k.replace(key, &h)
 	} else if !moved {
 		k.logUnsent(key, k.cfg.Client.Release(k.ctx, l))

@@ -24,46 +24,50 @@ type transaction struct {
 }
 
 // clientMessage is a message from a client, without the transaction fields.
-type ask struct {
+type clientMessage struct {
 	Request
-	kind   dhcpv4.MessageType
-	ciaddr netip.Addr  // set when the address is in use (renewing, rebinding or releasing)
-	server netip.Addr  // server identifier; set once a server is selected
-	text   string      // human-readable reason
-	goesOn transaction // transaction of the OFFER; zero starts a new transaction
+	kind     dhcpv4.MessageType
+	ciaddr   netip.Addr  // set when the address is in use (renewing, rebinding or releasing)
+	server   netip.Addr  // server identifier; set once a server is selected
+	text     string      // human-readable reason
+	offerTxn transaction // transaction of the OFFER; zero starts a new transaction
 }
 
 // discover and the following functions build the client messages of RFC 2131, tables 4 and 5.
-func discover(r Request) ask { return ask{Request: r, kind: dhcpv4.MessageTypeDiscover} }
+func discover(r Request) clientMessage {
+	return clientMessage{Request: r, kind: dhcpv4.MessageTypeDiscover}
+}
 
 // request builds the REQUEST for an offer. It reuses the offer's transaction, because relay agents and switches track
 // it (RFC 2131 section 3.1, step 3).
-func request(r Request, addr netip.Addr, offer answer) ask {
+func request(r Request, addr netip.Addr, offer reply) clientMessage {
 	r.Addr = addr
-	return ask{Request: r, kind: dhcpv4.MessageTypeRequest, server: offer.server(), goesOn: offer.of}
+	return clientMessage{Request: r, kind: dhcpv4.MessageTypeRequest, server: offer.server(), offerTxn: offer.txn}
 }
 
-func reboot(l Lease) ask { return ask{Request: l.again(), kind: dhcpv4.MessageTypeRequest} }
+func reboot(l Lease) clientMessage {
+	return clientMessage{Request: l.repeatRequest(), kind: dhcpv4.MessageTypeRequest}
+}
 
 // renew builds the REQUEST for renewing or rebinding. The two differ only in their destination.
-func renew(l Lease) ask {
+func renew(l Lease) clientMessage {
 	r := l.Request
 	r.Addr = netip.Addr{}
-	return ask{Request: r, kind: dhcpv4.MessageTypeRequest, ciaddr: l.Prefix.Addr()}
+	return clientMessage{Request: r, kind: dhcpv4.MessageTypeRequest, ciaddr: l.Prefix.Addr()}
 }
 
-func release(l Lease) ask {
+func release(l Lease) clientMessage {
 	a := renew(l)
 	a.kind, a.server, a.Hostname = dhcpv4.MessageTypeRelease, l.Server, ""
 	return a
 }
 
-func decline(l Lease, why string) ask {
-	return ask{Request: l.again(), kind: dhcpv4.MessageTypeDecline, server: l.Server, text: why}
+func decline(l Lease, why string) clientMessage {
+	return clientMessage{Request: l.repeatRequest(), kind: dhcpv4.MessageTypeDecline, server: l.Server, text: why}
 }
 
 // encode serializes the message.
-func (a ask) encode(t transaction) ([]byte, error) {
+func (a clientMessage) encode(t transaction) ([]byte, error) {
 	m, err := dhcpv4.New(
 		dhcpv4.WithTransactionID(t.id),
 		dhcpv4.WithHwAddr(a.MAC[:]),
@@ -103,36 +107,36 @@ func (a ask) encode(t transaction) ([]byte, error) {
 }
 
 // reply is a message from a server.
-type answer struct {
+type reply struct {
 	*dhcpv4.DHCPv4
-	ends
-	of transaction
+	addressing
+	txn transaction
 }
 
 // parseReply parses a frame and reports whether it is a message from a server to any client.
-func parseAnswer(frame []byte) (answer, bool) {
-	payload, ends, ok := unwrap(frame)
+func parseReply(frame []byte) (reply, bool) {
+	payload, ends, ok := decodeFrame(frame)
 	if !ok {
-		return answer{}, false
+		return reply{}, false
 	}
 	m, err := dhcpv4.FromBytes(payload)
 	if err != nil || m.OpCode != dhcpv4.OpcodeBootReply {
-		return answer{}, false
+		return reply{}, false
 	}
 	// Option 52 indicates that more options follow in the "file" and "sname" fields, in that order (RFC 2131 section
 	// 4.1).
 	if overload := m.GetOneOption(dhcpv4.OptionOptionOverload); len(overload) == 1 {
 		for bit, field := range [][]byte{payload[108:236], payload[44:108]} {
 			if overload[0]&(1<<bit) != 0 && m.Options.FromBytes(field) != nil {
-				return answer{}, false
+				return reply{}, false
 			}
 		}
 	}
-	return answer{DHCPv4: m, ends: ends}, true
+	return reply{DHCPv4: m, addressing: ends}, true
 }
 
 // isReplyTo reports whether the message is the reply to q in transaction t.
-func (a answer) answers(q ask, t transaction) bool {
+func (a reply) isReplyTo(q clientMessage, t transaction) bool {
 	id := a.GetOneOption(dhcpv4.OptionClientIdentifier) // RFC 6842
 	return a.TransactionID == t.id && bytes.Equal(a.ClientHWAddr, q.MAC[:]) && (id == nil || bytes.Equal(id, q.ClientID))
 }
@@ -151,7 +155,7 @@ func (n *NAK) Error() string {
 }
 
 // server returns the server identifier of a reply, or its source address if it has none.
-func (a answer) server() netip.Addr {
+func (a reply) server() netip.Addr {
 	if s := addrOf(a.ServerIdentifier()); s.IsValid() {
 		return s
 	}
@@ -160,7 +164,7 @@ func (a answer) server() netip.Addr {
 
 // lease returns the lease that an ACK grants. All lease times are relative to asked, the time when the request was
 // first sent (RFC 2131 section 4.4.1).
-func (a answer) lease(r Request, asked time.Time) (Lease, error) {
+func (a reply) lease(r Request, asked time.Time) (Lease, error) {
 	l := Lease{Request: r, Server: a.server(), ServerMAC: a.fromMAC, Granted: asked, Domain: a.DomainName()}
 	l.Addr = addrOf(a.YourIPAddr)
 	if !l.Addr.IsValid() {
@@ -180,27 +184,27 @@ func (a answer) lease(r Request, asked time.Time) (Lease, error) {
 			l.MTU = mtu
 		}
 	}
-	whole := a.IPAddressLeaseTime(0)
+	leaseTime := a.IPAddressLeaseTime(0)
 	const infinite = 0xffffffff * time.Second
 	switch {
-	case whole <= 0:
+	case leaseTime <= 0:
 		return l, errors.New("the DHCP reply contains no lease time")
-	case whole == infinite:
+	case leaseTime == infinite:
 		return l, nil
 	}
 	t1, t2 := a.IPAddressRenewalTime(0), a.IPAddressRebindingTime(0)
-	if t2 <= 0 || t2 >= whole {
-		t2 = whole / 8 * 7
+	if t2 <= 0 || t2 >= leaseTime {
+		t2 = leaseTime / 8 * 7
 	}
 	if t1 <= 0 || t1 >= t2 {
-		t1 = min(whole/2, t2)
+		t1 = min(leaseTime/2, t2)
 	}
-	l.Renew, l.Rebind, l.Expires = asked.Add(t1), asked.Add(t2), asked.Add(whole)
+	l.Renew, l.Rebind, l.Expires = asked.Add(t1), asked.Add(t2), asked.Add(leaseTime)
 	return l, nil
 }
 
 // routes returns the default gateway and the other routes. A valid option 121 replaces the router option (RFC 3442).
-func (a answer) routes() (router netip.Addr, routes []Route) {
+func (a reply) routes() (router netip.Addr, routes []Route) {
 	classless := a.ClasslessStaticRoute()
 	if routers := addrsOf(a.DHCPv4.Router()); len(classless) == 0 && len(routers) > 0 {
 		return routers[0], nil
@@ -237,8 +241,8 @@ func addrsOf(ips []net.IP) []netip.Addr {
 
 // path returns the source and destination addresses of a message, which depend on the client's state and on whether it
 // has an address. If toServer is set, the message is unicast to the server of the lease.
-func (a ask) path(l Lease, toServer bool) ends {
-	e := ends{fromMAC: a.MAC, toMAC: broadcastMAC, from: anyIP, to: broadcastIP}
+func (a clientMessage) path(l Lease, toServer bool) addressing {
+	e := addressing{fromMAC: a.MAC, toMAC: broadcastMAC, from: anyIP, to: broadcastIP}
 	if a.ciaddr.IsValid() {
 		e.from = a.ciaddr
 	}
@@ -264,7 +268,7 @@ var (
 )
 
 // replyFilter is the socket filter of a client. It accepts unfragmented UDP over IPv4 to port 68.
-var answerFilter = []bpf.Instruction{
+var replyFilter = []bpf.Instruction{
 	bpf.LoadAbsolute{Off: 12, Size: 2},
 	bpf.JumpIf{Cond: bpf.JumpNotEqual, Val: 0x0800, SkipTrue: 8},
 	bpf.LoadAbsolute{Off: 14 + 9, Size: 1},
@@ -282,19 +286,19 @@ var answerFilter = []bpf.Instruction{
 // namespace of the calling thread.
 func Open(ifname string, mac cluster.MAC) (lan.Wire, error) {
 	if mac.IsZero() {
-		return lan.Open(ifname, answerFilter)
+		return lan.Open(ifname, replyFilter)
 	}
-	return lan.Open(ifname, answerFilter, mac)
+	return lan.Open(ifname, replyFilter, mac)
 }
 
 // addressing holds the source and destination addresses of a packet.
-type ends struct {
+type addressing struct {
 	fromMAC, toMAC cluster.MAC
 	from, to       netip.Addr
 }
 
 // encodeFrame wraps a client message in UDP, IPv4 and Ethernet headers.
-func wrap(e ends, payload []byte) []byte {
+func encodeFrame(e addressing, payload []byte) []byte {
 	src, dst := e.from.As4(), e.to.As4()
 	b := make([]byte, 0, headers+len(payload))
 	b = append(append(b, e.toMAC[:]...), e.fromMAC[:]...)
@@ -322,7 +326,7 @@ func wrap(e ends, payload []byte) []byte {
 
 // decodeFrame returns the payload and the addresses of a frame from a server to a client. It returns false for any
 // other frame.
-func unwrap(frame []byte) (payload []byte, from ends, ok bool) {
+func decodeFrame(frame []byte) (payload []byte, from addressing, ok bool) {
 	if len(frame) < headers || binary.BigEndian.Uint16(frame[12:]) != 0x0800 {
 		return nil, from, false
 	}
@@ -336,7 +340,7 @@ func unwrap(frame []byte) (payload []byte, from ends, ok bool) {
 	if binary.BigEndian.Uint16(udp[2:]) != clientPort || length < 8 || length > len(udp) {
 		return nil, from, false
 	}
-	from = ends{
+	from = addressing{
 		fromMAC: cluster.MAC(frame[6:12]), toMAC: cluster.MAC(frame[0:6]),
 		from: netip.AddrFrom4([4]byte(ip[12:16])), to: netip.AddrFrom4([4]byte(ip[16:20])),
 	}

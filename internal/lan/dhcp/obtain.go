@@ -12,16 +12,16 @@ import (
 
 const (
 	// confirmTimeout is how long a container with a valid lease waits for the server to confirm the lease.
-	confirmTime = 4 * time.Second
+	confirmTimeout = 4 * time.Second
 	// responseTimeout is how long a container without a valid lease waits while no server replies to any client.
-	silenceTime = 7 * time.Second
+	responseTimeout = 7 * time.Second
 	// skipWaitPeriod is how long restarting containers skip waiting for the server after one container has timed out.
 	// Docker starts the containers of a network one at a time, and at boot it does not serve its API until all of them
 	// have started.
-	skipTime = 15 * time.Second
+	skipWaitPeriod = 15 * time.Second
 	// maxDeclines is the number of addresses that are declined before Obtain fails. RFC 2131 section 3.1 recommends a
 	// pause of 10 s after each, which is longer than a starting container can wait.
-	declines = 3
+	maxDeclines = 3
 )
 
 // attempt is a running exchange for a new lease. It continues after Obtain has timed out, so that the next call can use
@@ -43,9 +43,9 @@ func (k *Keeper) Obtain(ctx context.Context, group string, r Request) (Lease, er
 	defer k.addWaiting(c, -1)
 	for try := 1; ; try++ {
 		h, err := k.negotiate(ctx, c, r)
-		if taken, ok := errors.AsType[*conflict](err); ok {
+		if taken, ok := errors.AsType[*conflictError](err); ok {
 			k.logUnsent(Key{group, taken.Prefix.Addr()}, k.cfg.Client.Decline(ctx, taken.Lease, "in use on this host"))
-			if try < declines {
+			if try < maxDeclines {
 				continue
 			}
 		}
@@ -55,7 +55,7 @@ func (k *Keeper) Obtain(ctx context.Context, group string, r Request) (Lease, er
 		key := Key{group, h.Prefix.Addr()}
 		holder := k.cfg.Probe(ctx, r.Interface, key.Addr)
 		if holder == "" {
-			return h.Lease, k.save(key, held{Lease: h.Lease, condition: condition{confirmed: h.confirmed}})
+			return h.Lease, k.save(key, trackedLease{Lease: h.Lease, leaseState: leaseState{confirmed: h.confirmed}})
 		}
 		if holder == r.MAC.String() { // A DECLINE would end the lease of the other container.
 			return Lease{}, fmt.Errorf("MAC address %s is already in use on the LAN, with address %s; stop the other container or device, or choose another --mac-address", r.MAC, key.Addr)
@@ -64,7 +64,7 @@ func (k *Keeper) Obtain(ctx context.Context, group string, r Request) (Lease, er
 		if derr := k.Decline(ctx, key, "in use by "+holder); derr != nil {
 			return Lease{}, fmt.Errorf("%w; %w", err, derr)
 		}
-		if try == declines {
+		if try == maxDeclines {
 			return Lease{}, err
 		}
 		k.cfg.Log.WithField("interface", r.Interface).WithError(err).Warn("declined an address from the DHCP server")
@@ -78,17 +78,17 @@ func (k *Keeper) addWaiting(c client, n int) {
 	defer k.mu.Unlock()
 	if k.waiting[c] += n; k.waiting[c] == 0 {
 		delete(k.waiting, c)
-		notify.Send(k.kick)
+		notify.Send(k.wake)
 	}
 }
 
 // negotiate returns the lease that a client should use, which is either its previous lease (INIT-REBOOT) or a new lease
 // (INIT).
-func (k *Keeper) negotiate(ctx context.Context, c client, r Request) (held, error) {
+func (k *Keeper) negotiate(ctx context.Context, c client, r Request) (trackedLease, error) {
 	key, old, known := k.suspend(c)
 	if known && r.Exact && r.Addr != key.Addr { // A server keeps only one address per client.
 		if err := k.Release(ctx, key); err != nil {
-			return held{}, err
+			return trackedLease{}, err
 		}
 		known = false
 	}
@@ -97,28 +97,28 @@ func (k *Keeper) negotiate(ctx context.Context, c client, r Request) (held, erro
 	}
 	valid := known && !old.ended(time.Now())
 	sameMAC := r.MAC.IsZero() || r.MAC == old.MAC
-	resumed := held{Lease: old.Lease}
+	resumed := trackedLease{Lease: old.Lease}
 	if resumed.Request = r; r.MAC.IsZero() {
 		resumed.MAC = old.MAC
 	}
-	skip := known && k.recentlySilent(r.Interface)
+	skip := known && k.recentlyUnresponsive(r.Interface)
 
 	if valid && sameMAC {
 		if skip || old.unclaimed {
 			resumed.confirmed = old.unclaimed && old.Hostname == r.Hostname
 			return resumed, nil
 		}
-		within, cancel := context.WithTimeout(ctx, confirmTime)
+		within, cancel := context.WithTimeout(ctx, confirmTimeout)
 		defer cancel()
 		l, err := k.cfg.Client.Reboot(within, resumed.Lease)
 		if err == nil {
-			return held{Lease: l, condition: condition{confirmed: true}}, nil
+			return trackedLease{Lease: l, leaseState: leaseState{confirmed: true}}, nil
 		}
 		if errors.Is(err, ErrSilent) {
 			return k.resume(resumed, err), nil
 		}
 		if _, refused := errors.AsType[*NAK](err); !refused {
-			return held{}, err
+			return trackedLease{}, err
 		}
 		valid = false
 		k.markLost(key)
@@ -140,11 +140,11 @@ func (k *Keeper) negotiate(ctx context.Context, c client, r Request) (held, erro
 		<-a.done
 		return k.resume(resumed, err), nil
 	}
-	return held{}, err
+	return trackedLease{}, err
 }
 
 // suspend returns the most recent lease of a client and cancels its running maintenance.
-func (k *Keeper) suspend(c client) (Key, held, bool) {
+func (k *Keeper) suspend(c client) (Key, trackedLease, bool) {
 	k.writing.Lock()
 	defer k.writing.Unlock()
 	for _, s := range newestFirst(k.Status()) {
@@ -154,7 +154,7 @@ func (k *Keeper) suspend(c client) (Key, held, bool) {
 			return s.Key, h, true
 		}
 	}
-	return Key{}, held{}, false
+	return Key{}, trackedLease{}, false
 }
 
 // markLost records that a server refused a lease, so that later calls do not resume it.
@@ -168,28 +168,28 @@ func (k *Keeper) markLost(key Key) {
 }
 
 // resume marks the interface as unresponsive and logs that a lease is being used without confirmation.
-func (k *Keeper) resume(h held, cause error) held {
-	k.markSilent(h.Interface)
+func (k *Keeper) resume(h trackedLease, cause error) trackedLease {
+	k.markUnresponsive(h.Interface)
 	k.cfg.Log.WithFields(map[string]any{"address": h.Prefix.Addr().String(), "interface": h.Interface}).WithError(cause).
 		Warn("using an unexpired DHCP lease without confirmation from the server")
 	return h
 }
 
 // markUnresponsive starts the skipWaitPeriod of an interface, unless the period is already running.
-func (k *Keeper) markSilent(ifname string) {
-	if !k.recentlySilent(ifname) {
+func (k *Keeper) markUnresponsive(ifname string) {
+	if !k.recentlyUnresponsive(ifname) {
 		k.mu.Lock()
 		defer k.mu.Unlock()
-		k.silentAt[ifname] = time.Now()
+		k.timedOutAt[ifname] = time.Now()
 	}
 }
 
 // recentlyUnresponsive reports whether Obtain recently timed out on an interface and no server has replied since.
-func (k *Keeper) recentlySilent(ifname string) bool {
-	heard := k.cfg.Client.LastHeard(ifname)
+func (k *Keeper) recentlyUnresponsive(ifname string) bool {
+	lastResponse := k.cfg.Client.LastHeard(ifname)
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	return time.Since(k.silentAt[ifname]) < skipTime && heard.Before(k.silentAt[ifname])
+	return time.Since(k.timedOutAt[ifname]) < skipWaitPeriod && lastResponse.Before(k.timedOutAt[ifname])
 }
 
 // begin starts an attempt, or returns the running attempt for the same request.
@@ -214,7 +214,7 @@ func (k *Keeper) begin(c client, r Request) *attempt {
 		l, err := k.cfg.Client.Obtain(ctx, r)
 		if a.key = (Key{c.group, l.Prefix.Addr()}); err == nil {
 			now := time.Now()
-			err = k.save(a.key, held{Lease: l, condition: condition{confirmed: true, leave: now.Add(10 * k.cfg.Linger)}, left: now, unclaimed: true})
+			err = k.save(a.key, trackedLease{Lease: l, leaseState: leaseState{confirmed: true, releaseAt: now.Add(10 * k.cfg.Linger)}, idleSince: now, unclaimed: true})
 		}
 		k.mu.Lock()
 		if k.attempts[c] == a {
@@ -223,7 +223,7 @@ func (k *Keeper) begin(c client, r Request) *attempt {
 		k.mu.Unlock()
 		a.err = err
 		close(a.done)
-		notify.Send(k.kick)
+		notify.Send(k.wake)
 	})
 	return a
 }
@@ -232,7 +232,7 @@ func (k *Keeper) begin(c client, r Request) *attempt {
 // skip is set, the initial wait is only 100 ms.
 func (k *Keeper) await(ctx context.Context, a *attempt, skip bool) error {
 	ifname, start := a.request.Interface, time.Now()
-	wait := silenceTime
+	wait := responseTimeout
 	if skip {
 		wait = 100 * time.Millisecond
 	}
@@ -242,23 +242,23 @@ func (k *Keeper) await(ctx context.Context, a *attempt, skip bool) error {
 			return a.err
 		case <-ctx.Done():
 		case <-time.After(wait):
-			wait = silenceTime - time.Since(k.cfg.Client.LastHeard(ifname))
+			wait = responseTimeout - time.Since(k.cfg.Client.LastHeard(ifname))
 		}
 	}
 	if k.cfg.Client.LastHeard(ifname).After(start) {
 		return fmt.Errorf("%w to this client on %s, although a server responds to other clients, so the server is busy or has no free address; start the container again", ErrSilent, ifname)
 	}
-	k.markSilent(ifname)
+	k.markUnresponsive(ifname)
 	return fmt.Errorf("%w on %s; check the server and the cable, and start the container again", ErrSilent, ifname)
 }
 
 // save stores the lease of a starting container. It rejects an address that another client on this host uses; a server
 // can offer such an address after it has lost its leases.
-func (k *Keeper) save(key Key, h held) error {
+func (k *Keeper) save(key Key, h trackedLease) error {
 	k.writing.Lock()
 	defer k.writing.Unlock()
 	if other, ok := k.get(key); ok && !other.idle() && !bytes.Equal(other.ClientID, h.ClientID) {
-		return &conflict{h.Lease}
+		return &conflictError{h.Lease}
 	}
 	if err := k.put(key, h); err != nil {
 		return err
@@ -268,8 +268,8 @@ func (k *Keeper) save(key Key, h held) error {
 }
 
 // conflictError reports that another container on this host uses the address of a new lease.
-type conflict struct{ Lease }
+type conflictError struct{ Lease }
 
-func (c *conflict) Error() string {
+func (c *conflictError) Error() string {
 	return fmt.Sprintf("DHCP server %s assigned address %s, which is in use by another container on this host", c.Server, c.Prefix.Addr())
 }

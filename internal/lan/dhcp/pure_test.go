@@ -35,30 +35,30 @@ func TestDue(t *testing.T) {
 	for _, c := range []struct {
 		name  string
 		l     Lease
-		c     condition
+		c     leaseState
 		now   int // minutes
 		want  action
 		until time.Time
 	}{
-		{"fresh", some, condition{confirmed: true}, 1, wait, some.Renew},
-		{"T1", some, condition{confirmed: true}, 30, extend, at(30)},
-		{"T2", some, condition{confirmed: true}, 52, rebind, at(52)},
-		{"expired", some, condition{confirmed: true}, 60, regain, at(60)},
-		{"refused", some, condition{confirmed: true, lost: true}, 1, regain, at(1)},
-		{"of an earlier run", some, condition{}, 1, confirm, at(1)},
-		{"of an earlier run, in T2", some, condition{}, 55, confirm, at(55)},
-		{"of an earlier run, expired", some, condition{}, 90, regain, at(90)},
-		{"to be tried later", some, condition{next: at(40)}, 35, wait, at(40)},
-		{"to be tried now", some, condition{confirmed: true, next: at(40)}, 40, extend, at(40)},
-		{"idle", some, condition{confirmed: true, leave: at(2)}, 1, wait, at(2)},
-		{"idle for long enough", some, condition{confirmed: true, leave: at(2)}, 2, giveBack, at(2)},
-		{"idle, of an earlier run", some, condition{leave: at(2)}, 3, confirm, at(3)},
-		{"idle while the server is away", some, condition{leave: at(2), next: at(4)}, 3, wait, at(4)},
-		{"idle, expired", some, condition{leave: at(70)}, 61, wait, time.Time{}},
-		{"for ever", forever, condition{confirmed: true}, 1e6, wait, time.Time{}},
-		{"for ever, of an earlier run", forever, condition{}, 1, confirm, at(1)},
+		{"fresh", some, leaseState{confirmed: true}, 1, wait, some.Renew},
+		{"T1", some, leaseState{confirmed: true}, 30, extend, at(30)},
+		{"T2", some, leaseState{confirmed: true}, 52, rebind, at(52)},
+		{"expired", some, leaseState{confirmed: true}, 60, reacquire, at(60)},
+		{"refused", some, leaseState{confirmed: true, lost: true}, 1, reacquire, at(1)},
+		{"of an earlier run", some, leaseState{}, 1, confirm, at(1)},
+		{"of an earlier run, in T2", some, leaseState{}, 55, confirm, at(55)},
+		{"of an earlier run, expired", some, leaseState{}, 90, reacquire, at(90)},
+		{"to be tried later", some, leaseState{next: at(40)}, 35, wait, at(40)},
+		{"to be tried now", some, leaseState{confirmed: true, next: at(40)}, 40, extend, at(40)},
+		{"idle", some, leaseState{confirmed: true, releaseAt: at(2)}, 1, wait, at(2)},
+		{"idle for long enough", some, leaseState{confirmed: true, releaseAt: at(2)}, 2, releaseIdle, at(2)},
+		{"idle, of an earlier run", some, leaseState{releaseAt: at(2)}, 3, confirm, at(3)},
+		{"idle while the server is away", some, leaseState{releaseAt: at(2), next: at(4)}, 3, wait, at(4)},
+		{"idle, expired", some, leaseState{releaseAt: at(70)}, 61, wait, time.Time{}},
+		{"for ever", forever, leaseState{confirmed: true}, 1e6, wait, time.Time{}},
+		{"for ever, of an earlier run", forever, leaseState{}, 1, confirm, at(1)},
 	} {
-		if got, until := due(c.l, c.c, at(c.now)); got != c.want || !until.Equal(c.until) {
+		if got, until := nextAction(c.l, c.c, at(c.now)); got != c.want || !until.Equal(c.until) {
 			t.Errorf("%s: %s until %s, want %s until %s", c.name, got, until, c.want, c.until)
 		}
 	}
@@ -78,7 +78,7 @@ func TestRetry(t *testing.T) {
 		{"expired", false, 70 * time.Minute, 71 * time.Minute},
 		{"refused", true, 2 * time.Minute, 3 * time.Minute},
 	} {
-		if got := retry(some, condition{confirmed: true, lost: c.lost}, zero.Add(c.now)).Sub(zero); got != c.want {
+		if got := nextRetry(some, leaseState{confirmed: true, lost: c.lost}, zero.Add(c.now)).Sub(zero); got != c.want {
 			t.Errorf("%s: again at %s, want %s", c.name, got, c.want)
 		}
 	}
@@ -143,14 +143,14 @@ func TestReadAgain(t *testing.T) {
 		{"of a former release", clock{}, boot("b", 0), 20 * time.Minute, 40 * time.Minute},
 	} {
 		now := zero.Add(c.now)
-		l := some.readAgain(c.then, c.today, now)
+		l := some.adjustToClock(c.then, c.today, now)
 		if left := l.Expires.Sub(now); left != c.left || l.Expired(now) != (c.left <= 0) || c.left != 0 && l.Expires.Sub(l.Granted) != time.Hour {
 			t.Errorf("%s: %s are left of %+v", c.name, left, l)
 		}
 	}
 	forever := some
 	forever.Expires = time.Time{}
-	if l := forever.readAgain(clock{}, boot("b", 0), zero.Add(-time.Hour)); l.Expired(zero) {
+	if l := forever.adjustToClock(clock{}, boot("b", 0), zero.Add(-time.Hour)); l.Expired(zero) {
 		t.Errorf("for ever: %+v", l)
 	}
 }
@@ -224,8 +224,8 @@ func TestBolt(t *testing.T) {
 
 // What the filter and unwrap let pass: only whole UDP datagrams to port 68.
 func TestUnwrap(t *testing.T) {
-	e := ends{fromMAC: cluster.MAC{2, 0, 0, 0, 0, 9}, toMAC: broadcastMAC, from: anyIP, to: broadcastIP}
-	good := wrap(e, []byte("hello"))
+	e := addressing{fromMAC: cluster.MAC{2, 0, 0, 0, 0, 9}, toMAC: broadcastMAC, from: anyIP, to: broadcastIP}
+	good := encodeFrame(e, []byte("hello"))
 	good[34], good[35], good[36], good[37] = 0, serverPort, 0, clientPort
 	longer := append(append(append([]byte{}, good[:34]...), 1, 1, 1, 0), good[34:]...) // an IP option
 	longer[14], longer[17] = 0x46, longer[17]+4
@@ -234,7 +234,7 @@ func TestUnwrap(t *testing.T) {
 		b[at] = to
 		return b
 	}
-	vm, err := bpf.NewVM(answerFilter)
+	vm, err := bpf.NewVM(replyFilter)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -259,7 +259,7 @@ func TestUnwrap(t *testing.T) {
 		{"IP header too short", change(14, 0x44), false, false},
 		{"cut short", good[:30], false, true},
 	} {
-		payload, from, ok := unwrap(c.frame)
+		payload, from, ok := decodeFrame(c.frame)
 		if ok != c.passes || ok && (string(payload) != "hello" || from != e) {
 			t.Errorf("%s: %q from %v, %v", c.name, payload, from, ok)
 		}
@@ -283,12 +283,12 @@ func FuzzAnswer(f *testing.F) {
 		f.Fatal(err)
 	}
 	reply.OpCode, reply.TransactionID = dhcpv4.OpcodeBootReply, dhcpv4.TransactionID{1}
-	seed := wrap(ends{to: broadcastIP, from: anyIP}, reply.ToBytes())
+	seed := encodeFrame(addressing{to: broadcastIP, from: anyIP}, reply.ToBytes())
 	seed[36], seed[37] = 0, clientPort
 	f.Add(seed)
 	f.Fuzz(func(t *testing.T, b []byte) {
-		got, ok := parseAnswer(b)
-		ok = ok && got.answers(a, transaction{id: dhcpv4.TransactionID{1}})
+		got, ok := parseReply(b)
+		ok = ok && got.isReplyTo(a, transaction{id: dhcpv4.TransactionID{1}})
 		if !ok {
 			return
 		}
@@ -327,7 +327,7 @@ func TestLeaseTimes(t *testing.T) {
 		if c.t2 > 0 {
 			m.UpdateOption(dhcpv4.OptRebindingTimeValue(c.t2))
 		}
-		l, err := answer{DHCPv4: m, ends: ends{from: addr("192.0.2.1")}}.lease(some.Request, zero)
+		l, err := reply{DHCPv4: m, addressing: addressing{from: addr("192.0.2.1")}}.lease(some.Request, zero)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -336,15 +336,15 @@ func TestLeaseTimes(t *testing.T) {
 		}
 	}
 	m, _ := dhcpv4.New(dhcpv4.WithYourIP(net.IP{192, 0, 2, 9}), dhcpv4.WithLeaseTime(0xffffffff))
-	if l, err := (answer{DHCPv4: m, ends: ends{from: addr("192.0.2.1")}}).lease(some.Request, zero); err != nil || !l.Expires.IsZero() || l.Prefix.Bits() != 32 || l.Server != addr("192.0.2.1") {
+	if l, err := (reply{DHCPv4: m, addressing: addressing{from: addr("192.0.2.1")}}).lease(some.Request, zero); err != nil || !l.Expires.IsZero() || l.Prefix.Bits() != 32 || l.Server != addr("192.0.2.1") {
 		t.Errorf("for ever: %+v, %v", l, err)
 	}
 	m, _ = dhcpv4.New(dhcpv4.WithYourIP(net.IP{192, 0, 2, 9}))
-	if _, err := (answer{DHCPv4: m}).lease(some.Request, zero); err == nil {
+	if _, err := (reply{DHCPv4: m}).lease(some.Request, zero); err == nil {
 		t.Error("an answer without a lease time is taken")
 	}
 	m, _ = dhcpv4.New(dhcpv4.WithLeaseTime(60))
-	if _, err := (answer{DHCPv4: m}).lease(some.Request, zero); err == nil {
+	if _, err := (reply{DHCPv4: m}).lease(some.Request, zero); err == nil {
 		t.Error("an answer without an address is taken")
 	}
 }

@@ -38,19 +38,19 @@ func readClock() clock {
 // adjustToClock returns a stored lease with its times converted to the current clocks. After a reboot, only the wall
 // clock shows how long the machine was off. If the wall clock is earlier than the time of the grant, it must be wrong,
 // so the lease is treated as expired.
-func (l Lease) readAgain(then, today clock, now time.Time) Lease {
+func (l Lease) adjustToClock(stored, current clock, now time.Time) Lease {
 	if l.Expires.IsZero() {
 		return l
 	}
-	var set time.Duration
+	var offset time.Duration
 	switch {
-	case then.Boot != "" && then.Boot == today.Boot:
-		set = today.Started.Sub(then.Started)
+	case stored.Boot != "" && stored.Boot == current.Boot:
+		offset = current.Started.Sub(stored.Started)
 	case now.Before(l.Granted):
 		l.Expires = now
 	}
 	for _, t := range []*time.Time{&l.Granted, &l.Renew, &l.Rebind, &l.Expires} {
-		*t = now.Add(t.Sub(now) + set) // adds a monotonic clock reading
+		*t = now.Add(t.Sub(now) + offset) // adds a monotonic clock reading
 	}
 	return l
 }
@@ -71,7 +71,7 @@ func (k Key) bytes() []byte { return append(append([]byte(k.Group), 0), k.Addr.S
 // Load implements Store.
 func (s Bolt) Load() (map[Key]Lease, error) {
 	out := map[Key]Lease{}
-	today, now := readClock(), time.Now()
+	current, now := readClock(), time.Now()
 	err := s.DB.View(func(tx *bbolt.Tx) error {
 		b := tx.Bucket(bucket)
 		if b == nil {
@@ -87,7 +87,7 @@ func (s Bolt) Load() (map[Key]Lease, error) {
 			if err := json.Unmarshal(value, &e); err != nil {
 				return fmt.Errorf("key %q: %w", name, err)
 			}
-			out[Key{string(name[:cut]), addr}] = e.readAgain(e.clock, today, now)
+			out[Key{string(name[:cut]), addr}] = e.adjustToClock(e.clock, current, now)
 			return nil
 		})
 	})

@@ -30,7 +30,7 @@ func Probe(from cluster.MAC, ip netip.Addr) []byte {
 	target := ip.As16()
 	group := netip.MustParseAddr("ff02::1:ff00:0").As16()
 	copy(group[13:], target[13:])
-	return discovery(SolicitedNode(ip), from, netip.IPv6Unspecified(), netip.AddrFrom16(group), Solicit, 0, target[:])
+	return ndp(SolicitedNode(ip), from, netip.IPv6Unspecified(), netip.AddrFrom16(group), Solicit, 0, target[:])
 }
 
 // Announce returns an unsolicited frame that announces that ip is at mac.
@@ -47,7 +47,7 @@ func Announce(to, from cluster.MAC, ip netip.Addr, mac cluster.MAC) []byte {
 	}
 	const override = 0x20
 	target := ip.As16()
-	return discovery(to, from, ip, netip.IPv6LinkLocalAllNodes(), Advertise, override, slices.Concat(target[:], []byte{2, 1}, mac[:]))
+	return ndp(to, from, ip, netip.IPv6LinkLocalAllNodes(), Advertise, override, slices.Concat(target[:], []byte{2, 1}, mac[:]))
 }
 
 // AllNodes returns the MAC address that reaches all devices on a link. It is the broadcast address for IPv4 (RFC 826),
@@ -72,11 +72,11 @@ func arp(to, from cluster.MAC, op byte, sender cluster.MAC, senderIP netip.Addr,
 }
 
 // ndp builds a complete neighbor discovery frame.
-func discovery(to, from cluster.MAC, src, dst netip.Addr, kind, flags byte, body []byte) []byte {
+func ndp(to, from cluster.MAC, src, dst netip.Addr, kind, flags byte, body []byte) []byte {
 	icmp := slices.Concat([]byte{kind, 0, 0, 0, flags, 0, 0, 0}, body)
-	ends := slices.Concat(src.AsSlice(), dst.AsSlice())
-	binary.BigEndian.PutUint16(icmp[2:], Checksum(slices.Concat(ends, []byte{0, 0, 0, byte(len(icmp)), 0, 0, 0, ICMPv6}, icmp)))
-	return slices.Concat(to[:], from[:], []byte{IPv6 >> 8, IPv6 & 0xff, 0x60, 0, 0, 0, 0, byte(len(icmp)), ICMPv6, 255}, ends, icmp)
+	addrs := slices.Concat(src.AsSlice(), dst.AsSlice())
+	binary.BigEndian.PutUint16(icmp[2:], Checksum(slices.Concat(addrs, []byte{0, 0, 0, byte(len(icmp)), 0, 0, 0, ICMPv6}, icmp)))
+	return slices.Concat(to[:], from[:], []byte{IPv6 >> 8, IPv6 & 0xff, 0x60, 0, 0, 0, 0, byte(len(icmp)), ICMPv6, 255}, addrs, icmp)
 }
 
 // Checksum returns the Internet checksum (RFC 1071), which IPv4, UDP and ICMPv6 use.

@@ -23,11 +23,11 @@ type Net struct {
 	Delay time.Duration // delay of each reply
 	Down  error         // if not nil, Send fails with this error
 
-	mu       sync.Mutex
-	machines []Machine
-	wires    []*wire
-	sent     []Sent
-	opened   int
+	mu      sync.Mutex
+	devices []Machine
+	wires   []*wire
+	sent    []Sent
+	opened  int
 }
 
 // Sent is a frame that the host sent.
@@ -40,7 +40,7 @@ type Sent struct {
 func (n *Net) Join(m Machine) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.machines = append(n.machines, m)
+	n.devices = append(n.devices, m)
 }
 
 // Sent returns the frames that the host has sent since the previous call.
@@ -70,7 +70,7 @@ func (n *Net) Wires() (opened, open int) {
 }
 
 // Deliver delivers a frame from a device to all open wires.
-func (n *Net) Say(frame []byte) {
+func (n *Net) Deliver(frame []byte) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for _, w := range n.wires {
@@ -95,14 +95,14 @@ func (w *wire) Send(frame []byte) error {
 		return n.Down
 	}
 	n.sent = append(n.sent, Sent{time.Now(), slices.Clone(frame)})
-	machines := slices.Clone(n.machines)
+	machines := slices.Clone(n.devices)
 	n.mu.Unlock()
 	for _, m := range machines {
 		for _, answer := range m(slices.Clone(frame)) {
 			if n.Delay == 0 {
-				n.Say(answer)
+				n.Deliver(answer)
 			} else {
-				time.AfterFunc(n.Delay, func() { n.Say(answer) })
+				time.AfterFunc(n.Delay, func() { n.Deliver(answer) })
 			}
 		}
 	}
