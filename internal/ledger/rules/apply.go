@@ -105,7 +105,7 @@ func (d *draft) run(c cluster.Command) (cluster.Result, bool) {
 	case c.Found != nil:
 		return d.found(*c.Found), false
 	case d.Cluster == "":
-		return refused(cluster.Invalid, "this log has no cluster yet: it must be founded first"), false
+		return refused(cluster.Invalid, "this Raft log has no cluster yet; the cluster must be bootstrapped first"), false
 	case c.Hello != nil:
 		return d.hello(c.Host, *c.Hello), false
 	case c.Confirm != nil:
