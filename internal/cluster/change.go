@@ -2,9 +2,12 @@ package cluster
 
 import "reflect"
 
-// OnlyOtherPoolsChanged reports whether r is a later version of before, and differs from it only in pools that do not concern a
-// host: the host neither holds these pools nor uses them locally, and has sent none of the commands. Most commands in a large
-// cluster are of that kind, and reviewing all networks of each host for them would be wasted work.
+// OnlyOtherPoolsChanged reports whether r is a later version of before that differs only in pools that are irrelevant
+// to host. A pool is irrelevant if the host is not attached to it and does not use it locally. The result is false if
+// the host sent any of the intervening commands.
+//
+// In a large cluster most commands are irrelevant to a given host, so this check saves each host from reviewing all its
+// networks after every command.
 func (r *Registry) OnlyOtherPoolsChanged(before *Registry, host HostID, uses func(PoolKey) bool) bool {
 	if before == nil || r.Index <= before.Index || r.Answered(host).Request != before.Answered(host).Request {
 		return false

@@ -6,16 +6,17 @@ import (
 	"net/netip"
 )
 
-// Command is one request to change the Registry. Exactly one of the pointers is
-// set. The ledger sets Host, Session and Request. A session that is not the
-// host's newest is refused (but for Hello), and a repeated Request gets the same
-// Result again.
+// Command is a request to change the cluster state. Exactly one of the pointer fields is set, and package ledger fills
+// in Host, Session and Request.
+//
+// Except for Hello, a command is rejected unless it belongs to the host's latest session. A command that repeats a
+// Request number returns the same Result again.
 type Command struct {
 	Host    HostID `json:"host"`
 	Session uint64 `json:"session,omitempty"`
-	Request uint64 `json:"request,omitempty"` // increases per host and session
-	// Version is the first version of the log that has this command; 0 is 1. Hosts
-	// that understand only earlier ones stop at it.
+	Request uint64 `json:"request,omitempty"` // increases within each session of a host
+	// Version is the log version that introduced this command. 0 means 1. A host that supports only earlier versions
+	// stops applying the log at this command.
 	Version uint64 `json:"version,omitempty"`
 
 	Found         *Found         `json:"found,omitempty"`
@@ -38,35 +39,37 @@ type Command struct {
 	Unshare       *Unshare       `json:"unshare,omitempty"`
 }
 
-// Found is the first command of a log: it names the cluster.
+// Bootstrap is the first command in the Raft log of a new cluster. It sets the cluster ID.
 type Found struct {
 	Cluster ID `json:"cluster"`
 }
 
-// Hello registers a host, or a new run of it, and opens a new session: the index
-// at which it is applied. It is refused with NameTaken if another live host has
-// the name, with Clone if the identity belongs to another machine, and with
-// OtherGen if Gen is not the registry's: before a rebuilt registry admits a host,
-// the host must stop trusting what the lost log had leased to it.
+// Hello registers a host, or a new run of a known host, and opens a new session. The session number is the index at
+// which the command is applied.
+//
+// Hello is rejected with NameTaken if another active host has the same name, with Clone if the identity belongs to
+// another machine, and with OtherGen if Gen differs from the generation of the cluster state. The last check ensures
+// that a host stops trusting the leases of a lost Raft log before a rebuilt state admits the host.
 type Hello struct {
 	PublicKey ed25519.PublicKey `json:"publicKey"`
-	Nonce     uint64            `json:"nonce"` // drawn at start; tells a repeated Hello from a new one
+	Nonce     uint64            `json:"nonce"` // random per run; distinguishes a retried Hello from a new one
 	Name      string            `json:"name"`
 	VTEP      netip.Addr        `json:"vtep"`
 	Address   netip.AddrPort    `json:"address"`
 	Machine   Machine           `json:"machine"`
-	Gen       uint64            `json:"gen,omitempty"` // of the Registry that the host is prepared for; 0 is 1: it was never rebuilt
-	// Claims are the blocks that the host keeps as active. They count after a
-	// Rebuild only, in the first Hello of the host to the new registry: those
-	// that overlap no other lease are leased to it again, under their number.
+	Gen       uint64            `json:"gen,omitempty"` // generation that the host is prepared for; 0 means 1 (never rebuilt)
+	// Claims lists the address blocks that the host has in active use. They matter only in the host's first Hello after
+	// a Rebuild. Each claim that overlaps no other lease is then leased to the host again under its original lease ID.
 	Claims []Claim `json:"claims,omitempty"`
 }
 
-// AttachPool creates a pool, or joins the host to it. A valid Prefix names the
-// pool; otherwise the cluster picks: the pool already called Name for this
-// family, else the first prefix of From, cut to Bits, that overlaps neither a
-// pool of the space nor a prefix of Avoid. Overlap with an unequal pool of the
-// space is refused (Overlap).
+// AttachPool attaches the host to a pool, and creates the pool if necessary.
+//
+// If Prefix is valid, it selects the pool. Otherwise the cluster selects the existing pool of this IP family that is
+// called Name. If there is none, it allocates the first prefix of length Bits within From that overlaps neither a pool
+// of the address space nor a prefix in Avoid.
+//
+// A prefix that overlaps a different pool of the address space is rejected with Overlap.
 type AttachPool struct {
 	Space  string         `json:"space,omitempty"`
 	Prefix netip.Prefix   `json:"prefix"`
@@ -77,137 +80,132 @@ type AttachPool struct {
 	Avoid  []netip.Prefix `json:"avoid,omitempty"`
 }
 
-// DetachPool takes the host off a pool. The pool itself is dropped when it has
-// no holder, no lease and no network.
+// DetachPool detaches the host from a pool. The pool is deleted once it has no holders, leases or networks.
 type DetachPool struct {
 	Pool PoolKey `json:"pool"`
 }
 
-// SetGateway fixes the gateway of a pool: Addr, or the first usable address
-// when Addr is zero. The first one wins; another is refused (Contradiction).
-// An address inside a lease of another host is refused (Held).
+// SetGateway sets the gateway of a pool to Addr, or to the first usable address if Addr is zero. The first request
+// wins, and a request for a different gateway is rejected with Contradiction. An address that another host has leased
+// is rejected with Held.
 type SetGateway struct {
 	Pool PoolKey    `json:"pool"`
 	Addr netip.Addr `json:"addr"`
 }
 
-// Reserve keeps an auxiliary address from all endpoints.
+// Reserve reserves an auxiliary address, so that it is never assigned to an endpoint.
 type Reserve struct {
 	Pool PoolKey    `json:"pool"`
 	Addr netip.Addr `json:"addr"`
 }
 
-// Grant leases a free block of a pool to the host: the next free aligned block
-// of at most Want addresses (rounded up to a power of two), inside Range when
-// that is valid, never more than the pool's size / (2 * holders), at least one
-// address. A pool without a free address is refused (Full).
+// Grant leases the next free aligned block of a pool to the host. If Range is valid, the block lies within Range. The
+// block has at least one address, at most Want addresses (rounded up to a power of two), and never more than the pool
+// size / (2 * holders). If the pool has no free address, the command is rejected with Full.
 //
-// After a Rebuild nothing is leased of the pools of a network that does not fence
-// by the VTEP while a host has not said Hello (Unheard): it may still use what the
-// lost log leased to it.
+// After a Rebuild, a host that has not sent Hello yet may still use leases from the lost Raft log. Until all hosts have
+// sent Hello, grants are therefore rejected with AwaitingHello in networks that cannot fence a host by its VTEP
+// address.
 type Grant struct {
 	Pool  PoolKey      `json:"pool"`
 	Range netip.Prefix `json:"range"`
 	Want  int          `json:"want"`
 }
 
-// GrantExact leases the one address Addr. An address inside a lease of another
-// host is refused (Held), naming the holder. Unheard is as with Grant.
+// GrantExact leases the single address Addr to the host. If another host has leased the address, the command is
+// rejected with Held, and the refusal identifies that host. AwaitingHello applies as for Grant.
 type GrantExact struct {
 	Pool PoolKey    `json:"pool"`
 	Addr netip.Addr `json:"addr"`
 }
 
-// Release gives a lease back, or, with a valid Addr, that one address of it
-// (Lease.Without). A lease that is not the host's is refused (NotHeld); one
-// that does not exist is answered with success. A lease that covers no usable
-// address any more ends.
+// Release ends a lease or, if Addr is valid, releases only that address from it (see Lease.Without). A lease that is
+// left without a usable address ends. Releasing another host's lease is rejected with NotHeld. Releasing a lease that
+// does not exist succeeds.
 type Release struct {
 	Lease uint64     `json:"lease"`
 	Addr  netip.Addr `json:"addr,omitzero"`
 }
 
-// AttachNetwork creates the network of these pools, or joins the host to it.
-// The first definition wins; one that contradicts it is refused
-// (Contradiction), naming both. A VNI in use by another network is refused.
+// AttachNetwork attaches the host to the network that has these pools, and creates the network if necessary. The first
+// definition wins. A conflicting definition is rejected with Contradiction, and the refusal shows both. A VNI that
+// another network uses is also rejected.
 type AttachNetwork struct {
 	Pools []PoolKey  `json:"pools"`
 	Def   Definition `json:"definition"`
 }
 
-// DetachNetwork takes the host off a network. The network itself is dropped
-// when no host holds it and no lease of its pools is left.
+// DetachNetwork detaches the host from a network. The network is deleted once no host is attached to it and its pools
+// have no leases.
 type DetachNetwork struct {
 	Network uint32 `json:"network"`
 }
 
-// Forget removes a host for good. Its identity is never admitted again
-// (Forgotten), and its pools, networks and leases are free. Exception: leases in
-// networks where its frames cannot be dropped by VTEP stay in quarantine, until
-// the host itself says Confirm, or an operator says Dead: that it is off and will
-// not come back. Any host may say it, repeatedly, but not about itself (Invalid):
-// that is Leave.
+// Forget permanently removes a host from the cluster. Its identity is rejected with Forgotten from then on, and its
+// pools, networks and leases are released.
+//
+// Leases in networks that cannot drop the host's frames by VTEP address are an exception. They stay in quarantine until
+// the removed host sends Confirm, or until an operator sets Dead to declare that the host is off and will not return.
+//
+// Any host may send Forget, and may repeat it. A host cannot forget itself (Invalid); it uses Leave instead.
 type Forget struct {
 	Host HostID `json:"host"`
 	Dead bool   `json:"dead,omitempty"`
 }
 
-// Confirm is the last command of a forgotten host: none of its containers uses an
-// address of the cluster any more. It needs no session. A clone is refused
-// (Clone), since it cannot know whether the original still runs.
+// Confirm is the last command of a removed host. It confirms that none of the host's containers still uses an address
+// of the cluster. Confirm needs no session. It is rejected with Clone if it comes from a clone, because a clone cannot
+// know whether the original is still running.
 type Confirm struct {
 	Machine Machine `json:"machine"`
 }
 
-// Leave removes the sender with all that it has. Its identity is not remembered. A host
-// that still has a network is refused (InUse); an unknown one has left already.
+// Leave removes the sending host and everything that it holds. Unlike Forget, it leaves no tombstone. Leave is rejected
+// with InUse while the host still has a network. It succeeds for an unknown host, which has already left.
 type Leave struct{}
 
-// Dissolve ends a cluster without pools, whose hosts then join the cluster
-// Into, members of which are at At. It is the last command of its log: any
-// later one is refused (Dissolved). A cluster with pools is refused (InUse).
+// Dissolve ends a cluster that has no pools, so that its hosts can join the cluster Into. At lists the addresses of
+// members of that cluster. All later commands are rejected with Dissolved. If the cluster has pools, Dissolve is
+// rejected with InUse.
 type Dissolve struct {
 	Into ID               `json:"into"`
 	At   []netip.AddrPort `json:"at"`
 }
 
-// Rebuild is the first command of a log that replaces a lost one: the registry as
-// it could be restored, with a higher Gen and Offset and without sessions. Only
-// Index changes when it is applied, following Offset. The others drop the frames
-// of hosts that have not said Hello to it.
+// Rebuild is the first command of a Raft log that replaces a lost log. It carries the recovered cluster state, which
+// has a higher Gen and Offset and no sessions. Applying the command changes only Index, according to Offset. Until a
+// host has sent Hello to the rebuilt state, the other hosts drop its frames.
 type Rebuild struct {
 	Registry *Registry `json:"registry"`
 }
 
-// ShareVersion is the first version of the log that has Share and Unshare.
+// ShareVersion is the log version that introduced Share and Unshare.
 const ShareVersion = 2
 
-// Share has all hosts make a network that the host holds. One that is shared already
-// stays as it is, and is the answer. The name is refused (NameTaken) while another
-// shared network has it.
+// Share makes all hosts create a network that the sending host is attached to. If the network is already shared, it is
+// returned unchanged. The command is rejected with NameTaken if another shared network has the same name.
 type Share struct {
 	Network  uint32   `json:"network"`
-	ID       string   `json:"id"` // see Shared
+	ID       string   `json:"id"` // see Shared.ID
 	Template Template `json:"template"`
 }
 
-// Unshare has all hosts remove a shared network. One that is not shared any more is
-// answered with success.
+// Unshare makes all hosts remove a shared network. It succeeds if the network is no longer shared.
 type Unshare struct {
 	ID string `json:"id"`
 }
 
-// Result is the answer to a Command: what it made, or why not.
+// Result is the outcome of a Command: the objects that it created or changed, or the reason why it was rejected.
 type Result struct {
 	Index   uint64   `json:"index"`
 	Pool    Pool     `json:"pool,omitzero"`
 	Lease   Lease    `json:"lease,omitzero"`
 	Network Network  `json:"network,omitzero"`
-	Leases  []Lease  `json:"leases,omitempty"` // of Hello: all leases of the host; of Forget: those in quarantine
+	Leases  []Lease  `json:"leases,omitempty"` // after Hello, all leases of the host; after Forget, the quarantined leases
 	Refused *Refusal `json:"refused,omitempty"`
 }
 
-// Code says why a command was refused, for callers that branch on it.
+// Code identifies the reason why a command was rejected, for callers that handle specific reasons.
 type Code string
 
 const (
@@ -225,24 +223,24 @@ const (
 	OutOfRange    Code = "out-of-range"
 	Invalid       Code = "invalid"
 	Clone         Code = "clone"            // the identity belongs to another machine
-	InUse         Code = "in-use"           // what is to go is still held
-	Dissolved     Code = "dissolved"        // the cluster ended
-	OtherGen      Code = "other-generation" // the registry was rebuilt since, see Refusal.Gen
-	Unheard       Code = "unheard"          // of a host that must say Hello to the rebuilt registry first
+	InUse         Code = "in-use"           // the host or cluster still holds networks or pools
+	Dissolved     Code = "dissolved"        // the cluster was dissolved
+	OtherGen      Code = "other-generation" // the cluster state was rebuilt; see Refusal.Gen
+	Unheard       Code = "unheard"          // a host has not sent Hello since the state was rebuilt
 )
 
-// Refusal is the error of a command, the same on every host. Text names cause and
-// remedy; Holders lists the hosts that are in the way.
+// Refusal is the error for a rejected command. Every host computes the same Refusal for a command. Text states the
+// cause and the remedy, and Holders lists the hosts that block the request.
 type Refusal struct {
 	Code    Code     `json:"code"`
 	Text    string   `json:"text"`
 	Holders []HostID `json:"holders,omitempty"`
-	Gen     uint64   `json:"gen,omitempty"` // of the registry, with OtherGen
+	Gen     uint64   `json:"gen,omitempty"` // generation of the cluster state; set with OtherGen
 }
 
 func (r *Refusal) Error() string { return r.Text }
 
-// Refuse makes a Refusal.
+// Refuse returns a Refusal with the given code and formatted text.
 func Refuse(code Code, format string, args ...any) *Refusal {
 	return &Refusal{Code: code, Text: fmt.Sprintf(format, args...)}
 }

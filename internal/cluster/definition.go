@@ -9,9 +9,9 @@ import (
 	"strings"
 )
 
-// Definition is what all hosts of a network must agree on. An empty field of a
-// request accepts what the cluster has. In the registry all fields are set,
-// except that an MTU of 0 means computed.
+// Definition holds the network options on which all hosts must agree. In a request, an empty field accepts the
+// cluster's current value. In the cluster state all fields are set, except that an MTU of 0 means that the MTU is
+// computed.
 type Definition struct {
 	Mode     string `json:"mode"`
 	VNI      uint32 `json:"vni,omitempty"`
@@ -20,25 +20,27 @@ type Definition struct {
 	BUM      string `json:"bum,omitempty"`
 	Encrypt  string `json:"encrypt,omitempty"`
 	Underlay string `json:"underlay,omitempty"` // "ipv4" or "ipv6"
-	// Of networks in a LAN: what kind of macvlan or ipvlan, and the VLAN that they
-	// are ("50", or "50.7", outer before inner). Without a VLAN tag of the host, a
-	// switch may still say which VLAN that is, so an empty one contradicts none.
-	// A VXLAN that others are in, too, is "vxlan vni=100 group=239.1.2.3".
+	// Submode, Flag and VLAN apply to networks that are attached to a LAN. Submode and Flag select the kind of macvlan
+	// or ipvlan.
+	//
+	// VLAN is the VLAN ID, such as "50", or "50.7" with the outer tag first. An empty VLAN conflicts with no other
+	// value, because a switch can assign the VLAN of a host that sends untagged frames. For a VXLAN that includes
+	// external VTEPs, VLAN has the form "vxlan vni=100 group=239.1.2.3".
 	Submode string `json:"submode,omitempty"`
-	Flag    string `json:"flag,omitempty"` // of ipvlan
+	Flag    string `json:"flag,omitempty"` // ipvlan only
 	VLAN    string `json:"vlan,omitempty"`
-	// Fallback of host-gw is how hosts that are in no common subnet reach each other:
-	// vxlan (with a VNI), ipip, gre or none.
+	// Fallback is the tunnel type that a host-gw network uses between hosts that share no subnet: vxlan (with a VNI),
+	// ipip, gre or none.
 	Fallback string `json:"fallback,omitempty"`
-	// Gateway of vxlan is who routes for its containers: docker (or nobody),
-	// distributed (each host for its own) or host:NAME.
+	// Gateway selects what routes traffic for the containers of a vxlan network: docker (Docker's gateway, or none),
+	// distributed (each host routes for its own containers) or host:NAME.
 	Gateway string `json:"gateway,omitempty"`
-	// RouteTo lists subnets of other networks that this one and they are routed
-	// between, sorted, joined by commas.
+	// RouteTo is the sorted, comma-separated list of subnets of other networks that are routed to and from this
+	// network.
 	RouteTo string `json:"routeTo,omitempty"`
 }
 
-// WithDefaults fills in what a network of the mode has where nothing else was asked for.
+// WithDefaults returns d with its unset options set to the defaults of its mode.
 func (d Definition) WithDefaults() Definition {
 	switch d.Mode {
 	case "vxlan":
@@ -53,19 +55,20 @@ func (d Definition) WithDefaults() Definition {
 	return d
 }
 
-// Difference is an option by which a host asks for something else than a network has.
+// Difference is an option for which a host requests a value that differs from the network's value.
 type Difference struct{ Option, Asks, Has string }
 
-// Remedy says how to ask for what the network has.
+// Remedy tells the user how to change the request to match the network. The text is part of a stored refusal and must
+// not change; see package rules.
 func (d Difference) Remedy() string {
-	if d.Option == "mode" || d.Option == "gateway" { // without a word they are vxlan and docker
+	if d.Option == "mode" || d.Option == "gateway" { // omitting them selects vxlan and docker
 		return "use -o " + d.Option + "=" + d.Has
 	}
 	return "leave -o " + d.Option + " out"
 }
 
-// Differences lists the options in which a request contradicts a definition. What the request leaves out contradicts nothing.
-// VLAN and underlay are no options, and left to the caller.
+// Differences returns the options in which the request asked conflicts with d. Options that the request omits never
+// conflict. VLAN and Underlay are not user options, so the caller must compare them.
 func (d Definition) Differences(asked Definition) (out []Difference) {
 	check := func(option, asks, has string) {
 		if asks != "" && asks != has {
@@ -87,15 +90,15 @@ func (d Definition) Differences(asked Definition) (out []Difference) {
 	check("fallback", asked.Fallback, d.Fallback)
 	check("gateway", asked.Gateway, cmp.Or(d.Gateway, "docker"))
 	check("route_to", asked.RouteTo, cmp.Or(d.RouteTo, "nothing"))
-	if asked.Mode == d.Mode { // else they mean nothing
+	if asked.Mode == d.Mode { // submodes of different modes are not comparable
 		check(asked.Mode+"_mode", asked.Submode, d.Submode)
 		check("ipvlan_flag", asked.Flag, d.Flag)
 	}
 	return out
 }
 
-// Template is what a Docker network is made from: all that `docker network create` was told, so that every host can be
-// told the same. Empty maps are nil.
+// Template holds all arguments of a `docker network create` command, so that every host can create the same Docker
+// network. Empty maps are nil.
 type Template struct {
 	Name        string            `json:"name"`
 	Internal    bool              `json:"internal,omitempty"`
@@ -104,12 +107,12 @@ type Template struct {
 	IPv6        bool              `json:"ipv6,omitempty"`
 	Labels      map[string]string `json:"labels,omitempty"`
 	Options     map[string]string `json:"options,omitempty"`
-	IPAM        string            `json:"ipam,omitempty"` // the IPAM driver, where that is not isthmus
+	IPAM        string            `json:"ipam,omitempty"` // IPAM driver, if it is not isthmus
 	IPAMOptions map[string]string `json:"ipamOptions,omitempty"`
 	Subnets     []Subnet          `json:"subnets"`
 }
 
-// Subnet is one subnet of a Template. What the user left out is zero.
+// Subnet is one subnet of a Template. Fields that the user omitted are zero.
 type Subnet struct {
 	Prefix   netip.Prefix          `json:"prefix"`
 	Range    netip.Prefix          `json:"range,omitzero"`
@@ -117,7 +120,7 @@ type Subnet struct {
 	Reserved map[string]netip.Addr `json:"reserved,omitempty"` // auxiliary addresses
 }
 
-// Pools are the pools of the network, in canonical order.
+// Pools returns the pools of the network in canonical order.
 func (t Template) Pools() []PoolKey {
 	var pools []PoolKey
 	for _, s := range t.Subnets {
@@ -126,16 +129,16 @@ func (t Template) Pools() []PoolKey {
 	return PoolSet(pools)
 }
 
-// Equal reports whether both make the same network.
+// Equal reports whether t and u describe the same network.
 func (t Template) Equal(u Template) bool {
 	a, err := json.Marshal(t)
 	b, failed := json.Marshal(u)
 	return err == nil && failed == nil && bytes.Equal(a, b)
 }
 
-// Shared is a network that all hosts have, as long as it stands in the registry.
+// Shared describes a network that every host creates, and keeps for as long as this entry is in the cluster state.
 type Shared struct {
-	ID   string `json:"id"`   // drawn by the host that shared it, and never used again
-	Host HostID `json:"host"` // that shared it
+	ID   string `json:"id"`   // generated by the sharing host; never reused
+	Host HostID `json:"host"` // host that shared the network
 	Template
 }

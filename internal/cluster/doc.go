@@ -1,8 +1,7 @@
-// Package cluster holds the plain values that the parts of isthmus exchange:
-// who the hosts are, what the cluster agreed (Registry, Command, Result) and
-// what hosts publish (Member, Stream, Record).
+// Package cluster defines the plain data types that the components of isthmus exchange: host identities, the replicated
+// cluster state and its commands ([State], [Command], [Result]), and the data that hosts publish by gossip ([Member],
+// [Stream], [Record]).
 //
-// The package has no behaviour beyond comparing, sorting and naming its values.
-// driver, ipam, gossip and ledger all import it and never one another; plugin
-// plugs them together.
+// The package contains no logic beyond comparing, sorting and formatting these values. The packages driver, ipam,
+// gossip and ledger all import it, but never import one another. Package plugin connects them.
 package cluster

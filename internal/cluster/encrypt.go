@@ -9,16 +9,16 @@ import (
 	"slices"
 )
 
-// WireGuardKey is 32 bytes for WireGuard: a public key, or the secret from which preshared keys derive.
+// WireGuardKey is a 32-byte WireGuard key: either a public key or the secret from which preshared keys are derived.
 type WireGuardKey [32]byte
 
-// String is how WireGuard's own tools write a public key. No other one is ever written.
+// String returns the key in base64, as the WireGuard tools print it. Only public keys are ever printed.
 func (k WireGuardKey) String() string { return base64.StdEncoding.EncodeToString(k[:]) }
 
-// IsZero reports whether there is none.
+// IsZero reports whether k is the zero value, which means no key.
 func (k WireGuardKey) IsZero() bool { return k == WireGuardKey{} }
 
-// MarshalText and UnmarshalText make JSON carry the same.
+// MarshalText encodes the key in the same form as String.
 func (k WireGuardKey) MarshalText() ([]byte, error) { return []byte(k.String()), nil }
 
 func (k *WireGuardKey) UnmarshalText(b []byte) error {
@@ -30,43 +30,46 @@ func (k *WireGuardKey) UnmarshalText(b []byte) error {
 	return nil
 }
 
-// TunnelEnd is what others need to know of a host's WireGuard device.
+// TunnelEnd holds the parameters that peers need to reach a host's WireGuard device.
 type TunnelEnd struct {
-	Key  WireGuardKey `json:"key"` // public
+	Key  WireGuardKey `json:"key"` // public key
 	Port uint16       `json:"port"`
 }
 
-// WireGuardNet has the address of each host inside of WireGuard. These addresses are never seen outside of it.
+// WireGuardNet is the prefix of the hosts' addresses inside the WireGuard tunnels. These addresses never appear outside
+// the tunnels.
 var WireGuardNet = netip.MustParsePrefix("fd69:7374:686d:7573::/64")
 
-// WireGuardAddr is the address of a host inside of WireGuard.
+// WireGuardAddr returns the address of host inside the WireGuard tunnels.
 func WireGuardAddr(host HostID) netip.Addr {
 	sum, a := sha256.Sum256([]byte(host)), WireGuardNet.Addr().As16()
 	copy(a[8:], sum[:8])
 	return netip.AddrFrom16(a)
 }
 
-// A host behind a router that forwards nothing to it is reached by way of other hosts of the cluster, its relays, to which it
-// keeps connections. Its own address means nothing elsewhere, and another host may have the same one behind another router.
-// So others know it by an address that no machine has.
+// A host behind NAT without port forwarding is reached through relays, which are other hosts of the cluster to which it
+// keeps connections open. Its private address is meaningless elsewhere, and a host behind a different NAT may have the
+// same one. The cluster therefore identifies such a host by a placeholder address that no machine uses.
 
-// relayedNet is reserved, and no router leads there (RFC 1112, section 4).
+// relayedNet is the range of placeholder addresses. It is reserved and not routed (RFC 1112, section 4).
 var relayedNet = netip.MustParsePrefix("240.0.0.0/4")
 
-// RelayedAddr is the address by which a host is known that is reached by relays alone.
+// RelayedAddr returns the placeholder address of a host that is reachable only through relays.
 func RelayedAddr(host HostID) netip.Addr {
 	sum := sha256.Sum256([]byte("relayed " + host))
 	return netip.AddrFrom4([4]byte{relayedNet.Addr().As4()[0] | sum[0]&0x0f, sum[1], sum[2], sum[3] & 0xfe}) // never 255.255.255.255
 }
 
-// Relayed reports whether an address is one of these.
+// Relayed reports whether a is the placeholder address of a relayed host.
 func Relayed(a netip.Addr) bool { return relayedNet.Contains(a.Unmap()) }
 
-// relaysOfHost is how many relays a host has: one may fail, and another be out of its reach.
+// relaysPerHost is the number of relays of a relayed host. With three, one relay can fail while another is unreachable
+// from the host.
 const relaysOfHost = 3
 
-// Relays are the hosts that pass on what is for a relayed one, the first one first. All hosts come to the same, so that
-// nobody has to tell: the load spreads, and changes little when a host comes or goes.
+// Relays returns the members that relay traffic for host, in order of preference. It uses rendezvous hashing, so all
+// hosts compute the same list without coordination, the load is spread, and few assignments change when a host joins or
+// leaves.
 func Relays(host HostID, members []Member) []Member {
 	var able []Member
 	for _, m := range members {
@@ -82,7 +85,7 @@ func Relays(host HostID, members []Member) []Member {
 	return able[:min(len(able), relaysOfHost)]
 }
 
-// RelayBetween is the host by which two relayed ones send each other packets of containers.
+// RelayBetween returns the member that relays container traffic between two relayed hosts.
 func RelayBetween(a, b HostID, members []Member) (Member, bool) {
 	relays := Relays(min(a, b), members)
 	if len(relays) == 0 {

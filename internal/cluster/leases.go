@@ -13,20 +13,21 @@ import (
 	"github.com/cespare/xxhash/v2"
 )
 
-// Leases are those of a registry, which may be a million. A value is never changed: With and Without return another one, which
-// shares all but the lists of one pool and one host. The zero value has none. In JSON it is an object by id.
+// Leases is the immutable set of leases in a cluster state, designed for up to a million entries. With and Without
+// return a new set that shares all data with the old one except the lists of one pool and one host. The zero value is
+// an empty set. The JSON form is an object keyed by lease ID.
 type Leases struct {
 	byPool   map[PoolKey]poolLeases
-	byHolder map[HostID][]*Lease // by id
+	byHolder map[HostID][]*Lease // sorted by ID
 	count    int
 }
 
 type poolLeases struct {
-	list []*Lease // by block
-	sum  uint64   // of their hashes
+	list []*Lease // sorted by block
+	sum  uint64   // sum of the leases' hashes
 }
 
-// NewLeases takes leases with different ids.
+// NewLeases returns a set of the given leases, which must have distinct IDs.
 func NewLeases(list ...Lease) Leases {
 	if len(list) == 0 {
 		return Leases{}
@@ -34,7 +35,7 @@ func NewLeases(list ...Lease) Leases {
 	s := Leases{byPool: map[PoolKey]poolLeases{}, byHolder: map[HostID][]*Lease{}, count: len(list)}
 	for _, l := range list {
 		if same := s.byHolder[l.Holder]; len(same) > 0 {
-			l.Holder = same[0].Holder // one text in memory, not one for each lease
+			l.Holder = same[0].Holder // share one string among the host's leases
 		}
 		p := s.byPool[l.Pool]
 		s.byPool[l.Pool], s.byHolder[l.Holder] = poolLeases{append(p.list, &l), p.sum + l.hash()}, append(s.byHolder[l.Holder], &l)
@@ -64,10 +65,10 @@ func (l Lease) hash() uint64 {
 	return xxhash.Sum64(b)
 }
 
-// Len counts them.
+// Len returns the number of leases.
 func (s Leases) Len() int { return s.count }
 
-// All yields them with their ids, in no order.
+// All yields every lease with its ID, in unspecified order.
 func (s Leases) All() iter.Seq2[uint64, Lease] {
 	return func(yield func(uint64, Lease) bool) {
 		for _, own := range s.byHolder {
@@ -80,10 +81,10 @@ func (s Leases) All() iter.Seq2[uint64, Lease] {
 	}
 }
 
-// InPool yields those of a pool, by block.
+// InPool yields the leases of a pool, sorted by block.
 func (s Leases) InPool(pool PoolKey) iter.Seq[Lease] { return each(s.byPool[pool].list) }
 
-// OfHost yields those that a host holds, by id.
+// OfHost yields the leases of a host, sorted by ID.
 func (s Leases) OfHost(host HostID) iter.Seq[Lease] { return each(s.byHolder[host]) }
 
 func each(list []*Lease) iter.Seq[Lease] {
@@ -96,13 +97,13 @@ func each(list []*Lease) iter.Seq[Lease] {
 	}
 }
 
-// Count is the number of leases of a pool.
+// Count returns the number of leases in a pool.
 func (s Leases) Count(pool PoolKey) int { return len(s.byPool[pool].list) }
 
-// Sum stands for the leases of a pool: others have another one.
+// Sum returns a checksum of the leases in a pool.
 func (s Leases) Sum(pool PoolKey) uint64 { return s.byPool[pool].sum }
 
-// Held finds a lease of a host.
+// Held returns the lease with the given ID if host holds it.
 func (s Leases) Held(host HostID, id uint64) (Lease, bool) {
 	if l := find(s.byHolder[host], id); l != nil {
 		return *l, true
@@ -110,7 +111,7 @@ func (s Leases) Held(host HostID, id uint64) (Lease, bool) {
 	return Lease{}, false
 }
 
-// Get finds a lease of whichever host; it is zero if there is none.
+// Get returns the lease with the given ID regardless of its holder, or the zero value if there is none.
 func (s Leases) Get(id uint64) Lease {
 	for _, own := range s.byHolder {
 		if l := find(own, id); l != nil {
@@ -120,11 +121,11 @@ func (s Leases) Get(id uint64) Lease {
 	return Lease{}
 }
 
-// Has reports whether Get finds one.
+// Has reports whether a lease with the given ID exists.
 func (s Leases) Has(id uint64) bool { return s.Get(id).ID != 0 }
 
 func find(list []*Lease, id uint64) *Lease {
-	if len(list) == 0 || id > list[len(list)-1].ID { // as each new one is
+	if len(list) == 0 || id > list[len(list)-1].ID { // fast path for the ID of a new lease
 		return nil
 	}
 	if i, ok := slices.BinarySearchFunc(list, id, func(l *Lease, id uint64) int { return cmp.Compare(l.ID, id) }); ok {
@@ -133,7 +134,7 @@ func find(list []*Lease, id uint64) *Lease {
 	return nil
 }
 
-// Covering finds the lease that covers an address.
+// Covering returns the lease that covers address a.
 func (s Leases) Covering(pool PoolKey, a netip.Addr) (Lease, bool) {
 	list := s.byPool[pool].list
 	end, _ := slices.BinarySearchFunc(list, a, func(l *Lease, a netip.Addr) int { return cmp.Or(l.Block.Addr().Compare(a), -1) })
@@ -142,13 +143,13 @@ func (s Leases) Covering(pool PoolKey, a netip.Addr) (Lease, bool) {
 			return *l, true
 		}
 		if largest, _ := l.Block.Addr().Prefix(a.BitLen() - blockBits); !largest.Contains(a) {
-			break // no block is larger, and all are aligned
+			break // blocks are aligned and limited in size, so no earlier block contains a
 		}
 	}
 	return Lease{}, false
 }
 
-// With adds a lease, or replaces the one with its id.
+// With returns a set that contains l, replacing any lease with the same ID.
 func (s Leases) With(l Lease) Leases {
 	s = s.edit(l.ID)
 	p := s.byPool[l.Pool]
@@ -157,7 +158,7 @@ func (s Leases) With(l Lease) Leases {
 	return s
 }
 
-// Without takes a lease out.
+// Without returns a set without the lease that has the given ID.
 func (s Leases) Without(id uint64) Leases {
 	if s = s.edit(id); s.count == 0 {
 		return Leases{}
@@ -165,7 +166,7 @@ func (s Leases) Without(id uint64) Leases {
 	return s
 }
 
-// edit returns a value with maps of its own, and without a lease.
+// edit returns a copy of s that has its own maps and lacks the lease with the given ID.
 func (s Leases) edit(id uint64) Leases {
 	if s.count == 0 {
 		return Leases{byPool: map[PoolKey]poolLeases{}, byHolder: map[HostID][]*Lease{}}
@@ -199,17 +200,17 @@ func remove(list []*Lease, l *Lease, order func(a, b *Lease) int) []*Lease {
 	return slices.Concat(list[:i], list[i+1:])
 }
 
-// Equal reports whether both have the same leases.
+// Equal reports whether s and t contain the same leases.
 func (s Leases) Equal(t Leases) bool {
 	return maps.EqualFunc(s.byHolder, t.byHolder, func(a, b []*Lease) bool {
 		return slices.EqualFunc(a, b, func(l, m *Lease) bool { return l.Equal(*m) })
 	})
 }
 
-// String lists them, for tests that fail.
+// String formats the leases for test failure messages.
 func (s Leases) String() string { return fmt.Sprint(maps.Collect(s.All())) }
 
-// MarshalJSON writes an object by id.
+// MarshalJSON encodes the set as an object keyed by lease ID.
 func (s Leases) MarshalJSON() ([]byte, error) {
 	all := make(map[uint64]*Lease, s.count)
 	for _, own := range s.byHolder {
@@ -220,7 +221,7 @@ func (s Leases) MarshalJSON() ([]byte, error) {
 	return json.Marshal(all)
 }
 
-// UnmarshalJSON reads what MarshalJSON writes.
+// UnmarshalJSON decodes the output of MarshalJSON.
 func (s *Leases) UnmarshalJSON(b []byte) error {
 	var all map[uint64]*Lease
 	if err := json.Unmarshal(b, &all); err != nil {

@@ -10,10 +10,10 @@ import (
 	"strings"
 )
 
-// MAC is a hardware address as a comparable value. The zero value means none.
+// MAC is a hardware address that is comparable with ==. The zero value means no address.
 type MAC [6]byte
 
-// ParseMAC reads the usual colon notation of a 48-bit address.
+// ParseMAC parses a 48-bit hardware address in the usual colon notation.
 func ParseMAC(s string) (MAC, error) {
 	hw, err := net.ParseMAC(s)
 	if err != nil || len(hw) != 6 {
@@ -27,7 +27,7 @@ func (m MAC) String() string { return net.HardwareAddr(m[:]).String() }
 // IsZero reports whether m is the zero value.
 func (m MAC) IsZero() bool { return m == MAC{} }
 
-// MarshalText and UnmarshalText make JSON carry the colon notation.
+// MarshalText encodes m in colon notation, and the zero value as empty text.
 func (m MAC) MarshalText() ([]byte, error) {
 	if m.IsZero() {
 		return nil, nil
@@ -45,13 +45,12 @@ func (m *MAC) UnmarshalText(b []byte) error {
 	return err
 }
 
-// EndpointID is the first half of Docker's endpoint id. Docker makes a new one at
-// every start of a container. The zero value marks a Record that only says that
-// the host has the network.
+// EndpointID is the first half of a Docker endpoint ID. Docker generates a new endpoint ID every time a container
+// starts. A Record with the zero EndpointID only announces that the host has the network.
 type EndpointID [16]byte
 
-// EndpointIDOf takes the first half of Docker's 64 hex digits. Other strings
-// (tests, other engines) are padded or cut.
+// EndpointIDOf returns the first half of a Docker endpoint ID of 64 hex digits. IDs in any other format (from tests or
+// other engines) are padded or truncated.
 func EndpointIDOf(s string) EndpointID {
 	var id EndpointID
 	if len(s) >= 32 {
@@ -73,54 +72,60 @@ func (e *EndpointID) UnmarshalText(b []byte) error {
 	return err
 }
 
-// Record is one fact that a host publishes about itself: an endpoint, a block
-// that it has (Claim), its end of encrypted tunnels (Tunnel), or, with a zero Endpoint, that it has the network at all,
-// so that others send it broadcasts. Records are comparable values.
+// Record is one fact that a host publishes about itself by gossip. It describes one of the following:
+//
+//   - an endpoint;
+//   - an address block that the host uses (Claim);
+//   - the host's WireGuard device (Tunnel);
+//   - the host's participation in a network (Endpoint is zero), so that other hosts send it the network's broadcasts.
+//
+// Records are comparable with ==.
 type Record struct {
-	Network  uint32     `json:"network"` // Network.ID in the Registry
+	Network  uint32     `json:"network"` // Network.ID in the cluster state
 	Endpoint EndpointID `json:"endpoint"`
 	MAC      MAC        `json:"mac"`
-	IPv4     netip.Addr `json:"ipv4"` // zero when the endpoint has none
+	IPv4     netip.Addr `json:"ipv4"` // zero if the endpoint has no IPv4 address
 	IPv6     netip.Addr `json:"ipv6"`
-	Lease4   uint64     `json:"lease4"` // lease that covers IPv4; the higher one wins a conflict
+	Lease4   uint64     `json:"lease4"` // ID of the lease that covers IPv4; the higher ID wins a conflict
 	Lease6   uint64     `json:"lease6"`
-	Name     string     `json:"name,omitempty"`    // container name, where the engine tells it
-	Names    Names      `json:"names,omitempty"`   // by which containers of the network find it; the first is that of its address
-	Waiting  bool       `json:"waiting,omitempty"` // its health check has not passed
-	// PathMTU, in the record of the host itself, is what its narrowest path to another host of an overlay carries, in bytes;
-	// 0: as much as the links.
+	Name     string     `json:"name,omitempty"`    // container name, if the engine reports it
+	Names    Names      `json:"names,omitempty"`   // DNS names within the network; the first is used for reverse lookups
+	Waiting  bool       `json:"waiting,omitempty"` // the container's health check has not passed
+	// PathMTU is the lowest path MTU, in bytes, from this host to any other host of an overlay network. It is set only
+	// in the host's own record for the network. 0 means that the paths support the interface MTU.
 	PathMTU uint16 `json:"pathMTU,omitempty"`
-	// Tunnel makes the record one about the host's WireGuard device; all other fields are zero then.
+	// Tunnel is set in the record that describes the host's WireGuard device. All other fields of that record are zero.
 	Tunnel TunnelEnd `json:"tunnel,omitzero"`
-	// Claim makes the record one about a block that the host keeps; all other
-	// fields are zero then. Others hold new grants against it.
+	// Claim is set in a record that describes an address block of the host. All other fields of that record are zero.
+	// Other hosts check newly granted leases against these claims.
 	Claim Claim `json:"claim,omitzero"`
 }
 
-// RecordKey identifies a record within its owner's stream. That of the WireGuard device is zero.
+// RecordKey identifies a record within its owner's stream. The record of the WireGuard device has the zero key.
 type RecordKey struct {
 	Network  uint32
 	Endpoint EndpointID
-	Claim    uint64 // lease number of a claim
+	Claim    uint64 // lease ID, if the record is a claim
 }
 
-// Key returns the identity of r within its owner's stream.
+// Key returns the key that identifies r within its owner's stream.
 func (r Record) Key() RecordKey { return RecordKey{r.Network, r.Endpoint, r.Claim.Lease} }
 
-// Stream is all that one host publishes about itself, at one version. Of two
-// versions the one with the higher (Epoch, Seq) replaces the other.
+// Stream is one version of everything that a host publishes about itself. A version with a higher (Epoch, Seq) replaces
+// a lower one.
 type Stream struct {
 	Owner   HostID
 	Epoch   uint32
 	Seq     uint64
 	Info    HostInfo
-	Records map[RecordKey]Record // not to be changed by receivers
+	Records map[RecordKey]Record // read-only for receivers
 }
 
-// Tunnel is the WireGuard device of the owner; zero if it has none. Its record is the one without a key.
+// Tunnel returns the owner's WireGuard device, or the zero value if the owner has none.
 func (s Stream) Tunnel() TunnelEnd { return s.Records[RecordKey{}].Tunnel }
 
-// ClaimsOfOthers yields the blocks that other hosts publish, except for hosts that were removed from the cluster.
+// ClaimsOfOthers yields the address blocks that hosts other than self publish. It skips hosts that were removed from
+// the cluster.
 func ClaimsOfOthers(streams []Stream, r *Registry, self HostID) iter.Seq2[HostID, Claim] {
 	return func(yield func(HostID, Claim) bool) {
 		for _, s := range streams {
@@ -136,20 +141,21 @@ func ClaimsOfOthers(streams []Stream, r *Registry, self HostID) iter.Seq2[HostID
 	}
 }
 
-// Names are the DNS names of an endpoint as one comparable value.
+// Names holds the DNS names of an endpoint in a single comparable value.
 type Names string
 
-// NamesMax is how many bytes hosts take of the names of one endpoint. A proxy may have those of a thousand domains.
+// NamesMax is the maximum total size, in bytes, of the names of one endpoint. It is large because a proxy may have
+// names for a thousand domains.
 const NamesMax = 64 << 10
 
-// HostNamesMax is how many bytes of names one host publishes for all its endpoints. Gossip sends the records of a host in one
-// message of at most 4 MiB, and the other half is for addresses and blocks.
+// HostNamesMax is the maximum total size, in bytes, of the names that a host publishes for all its endpoints. Gossip
+// sends a host's records in one message of at most 4 MiB, and the other half of that is left for addresses and blocks.
 const HostNamesMax = 2 << 20
 
-// nameMax is how long a name can be in DNS.
+// nameMax is the maximum length of a DNS name.
 const nameMax = 255
 
-// NamesOf joins names. It leaves out what cannot be a name, and what is more than NamesMax.
+// NamesOf packs a list of names into a Names value. It drops invalid names and names that would exceed NamesMax.
 func NamesOf(list []string) Names {
 	var joined strings.Builder
 	for _, name := range list {
@@ -164,7 +170,8 @@ func NamesOf(list []string) Names {
 	return Names(joined.String())
 }
 
-// Cut splits off as many names as go into a number of bytes, which is enough for one.
+// Cut splits n into the leading names that fit in size bytes and the remaining names. size must be large enough for one
+// name.
 func (n Names) Cut(size int) (first, rest Names) {
 	if len(n) <= size {
 		return n, ""
@@ -173,7 +180,7 @@ func (n Names) Cut(size int) (first, rest Names) {
 	return n[:end], n[end+1:]
 }
 
-// List returns the names, in their order.
+// List returns the names in their original order.
 func (n Names) List() []string {
 	if n == "" {
 		return nil
@@ -181,10 +188,10 @@ func (n Names) List() []string {
 	return strings.Split(string(n), "\x00")
 }
 
-// MarshalJSON writes the list.
+// MarshalJSON encodes the names as a JSON array.
 func (n Names) MarshalJSON() ([]byte, error) { return json.Marshal(n.List()) }
 
-// UnmarshalJSON reads what MarshalJSON writes.
+// UnmarshalJSON decodes the output of MarshalJSON.
 func (n *Names) UnmarshalJSON(b []byte) error {
 	var list []string
 	err := json.Unmarshal(b, &list)
@@ -192,7 +199,7 @@ func (n *Names) UnmarshalJSON(b []byte) error {
 	return err
 }
 
-// Listed names things for people: five of them, and how many more there are.
+// FormatList joins names for display. A long list is shortened to five names and a count of the rest.
 func Listed(names []string) string {
 	const most = 5
 	if more := len(names) - most; more > 1 {

@@ -7,8 +7,8 @@ import (
 	"strings"
 )
 
-// PoolKey identifies an address pool: one prefix in one address space. The
-// same prefix in another space is another pool.
+// PoolKey identifies an address pool by its prefix and address space. The same prefix in a different address space is a
+// different pool.
 type PoolKey struct {
 	Space  string       `json:"space"` // "" is the default space
 	Prefix netip.Prefix `json:"prefix"`
@@ -21,8 +21,8 @@ func (k PoolKey) String() string {
 	return k.Prefix.String() + " in space " + k.Space
 }
 
-// MarshalText writes the prefix, behind "space|" when the space is not the
-// default one: a value for programs, and a JSON map key.
+// MarshalText encodes the key as "prefix", or as "space|prefix" outside the default address space. This form is meant
+// for programs and is used as a JSON map key.
 func (k PoolKey) MarshalText() ([]byte, error) {
 	if k.Space == "" {
 		return []byte(k.Prefix.String()), nil
@@ -30,7 +30,7 @@ func (k PoolKey) MarshalText() ([]byte, error) {
 	return []byte(k.Space + "|" + k.Prefix.String()), nil
 }
 
-// UnmarshalText reads what MarshalText writes.
+// UnmarshalText decodes the output of MarshalText.
 func (k *PoolKey) UnmarshalText(b []byte) error {
 	space, prefix, named := strings.Cut(string(b), "|")
 	if !named {
@@ -41,7 +41,7 @@ func (k *PoolKey) UnmarshalText(b []byte) error {
 	return err
 }
 
-// ComparePools orders pools by space, family, address and length.
+// ComparePools orders pools by address space, IP family, address and prefix length.
 func ComparePools(a, b PoolKey) int {
 	return cmp.Or(
 		strings.Compare(a.Space, b.Space),
@@ -50,53 +50,54 @@ func ComparePools(a, b PoolKey) int {
 	)
 }
 
-// PoolSet sorts pools and removes duplicates. The result identifies a network.
+// PoolSet returns a sorted copy of pools without duplicates. This canonical set identifies a network.
 func PoolSet(pools []PoolKey) []PoolKey {
 	set := slices.Clone(pools)
 	slices.SortFunc(set, ComparePools)
 	return slices.Compact(set)
 }
 
-// Pool is an address pool that the cluster has.
+// Pool is an address pool (one subnet) that is registered in the cluster.
 type Pool struct {
 	Key      PoolKey      `json:"key"`
-	Name     string       `json:"name,omitempty"` // of --ipam-opt network=NAME
-	Gateway  netip.Addr   `json:"gateway"`        // zero until the first host asked for one
-	Reserved []netip.Addr `json:"reserved"`       // auxiliary addresses, sorted; never handed to an endpoint
-	Holders  []HostID     `json:"holders"`        // hosts that attached the pool, sorted
-	Cursor   netip.Addr   `json:"cursor"`         // where the next block is looked for (next fit)
+	Name     string       `json:"name,omitempty"` // set by --ipam-opt network=NAME
+	Gateway  netip.Addr   `json:"gateway"`        // zero until a host requests a gateway
+	Reserved []netip.Addr `json:"reserved"`       // auxiliary addresses, sorted; never assigned to endpoints
+	Holders  []HostID     `json:"holders"`        // hosts that are attached to the pool, sorted
+	Cursor   netip.Addr   `json:"cursor"`         // where the search for the next free block starts (next fit)
 }
 
-// HeldBy reports whether a host has attached the pool.
+// HeldBy reports whether host is attached to the pool.
 func (p Pool) HeldBy(host HostID) bool {
 	_, found := slices.BinarySearch(p.Holders, host)
 	return found
 }
 
-// Lease is a block of a pool that one host alone hands out, without a time limit.
-// Blocks are aligned powers of two. No two leases cover one address, but a block
-// may lie inside another one that gave back these addresses.
+// Lease gives one host the exclusive right to assign the addresses of a block. Leases do not expire.
+//
+// A block is an aligned range whose size is a power of two. No two leases cover the same address, but one block can lie
+// inside another if the outer lease has released those addresses.
 type Lease struct {
-	ID     uint64       `json:"id"` // log index of the grant
+	ID     uint64       `json:"id"` // log index of the command that granted the lease
 	Pool   PoolKey      `json:"pool"`
 	Block  netip.Prefix `json:"block"`
 	Holder HostID       `json:"holder"`
-	// Without lists addresses of the block, sorted, that the holder gave back
-	// for others to lease one by one. They stay out until the lease ends.
+	// Without is the sorted list of addresses in the block that the holder has released individually, so that other
+	// hosts can lease them. They remain excluded until the lease ends.
 	Without []netip.Addr `json:"without,omitempty"`
 }
 
-// Covers reports whether the holder may hand out an address.
+// Covers reports whether the lease allows its holder to assign address a.
 func (l Lease) Covers(a netip.Addr) bool {
 	return l.Block.Contains(a) && !slices.Contains(l.Without, a)
 }
 
-// Equal reports whether two leases are the same in every field.
+// Equal reports whether all fields of l and m are equal.
 func (l Lease) Equal(m Lease) bool {
 	return l.ID == m.ID && l.Pool == m.Pool && l.Block == m.Block && l.Holder == m.Holder && slices.Equal(l.Without, m.Without)
 }
 
-// Claim returns the lease as its holder publishes it.
+// Claim returns the lease in the form that its holder publishes.
 func (l Lease) Claim() Claim {
 	c := Claim{Lease: l.ID, Pool: l.Pool, Block: l.Block}
 	for i, a := 0, l.Block.Addr(); i < BlockMax && l.Block.Contains(a); i, a = i+1, a.Next() {
@@ -107,22 +108,22 @@ func (l Lease) Claim() Claim {
 	return c
 }
 
-// BlockMax is the size of the largest block, in addresses.
+// BlockMax is the maximum number of addresses in a block.
 const BlockMax = 1 << blockBits
 
 const blockBits = 6
 
-// Claim is a block that a host publishes as its own. It is a comparable value.
+// Claim is a host's statement that it uses an address block. Claims are comparable with ==.
 type Claim struct {
-	Lease uint64       `json:"lease"` // zero value: no claim
+	Lease uint64       `json:"lease"` // lease ID; 0 means no claim
 	Pool  PoolKey      `json:"pool"`
 	Block netip.Prefix `json:"block"`
-	// Without has bit i set when the host gave back the i-th address of the
-	// block, counted from 0: see Lease.Without.
+	// Without is a bitmap of released addresses. Bit i is set if the host released the address at offset i of the
+	// block. See Lease.Without.
 	Without uint64 `json:"without,omitempty"`
 }
 
-// Given lists the addresses of the block that the host gave back, in order.
+// ReleasedAddrs returns the addresses of the block that the host has released, in ascending order.
 func (c Claim) Given() []netip.Addr {
 	var out []netip.Addr
 	for i, a := 0, c.Block.Addr(); i < BlockMax && c.Block.Contains(a); i, a = i+1, a.Next() {
@@ -133,12 +134,12 @@ func (c Claim) Given() []netip.Addr {
 	return out
 }
 
-// Covers reports whether the host claims an address.
+// Covers reports whether the claim includes address a.
 func (c Claim) Covers(a netip.Addr) bool {
 	return c.Block.Contains(a) && !slices.Contains(c.Given(), a)
 }
 
-// Overlaps reports whether two claims cover a common address of one pool.
+// Overlaps reports whether two claims are in the same pool and have an address in common.
 func (c Claim) Overlaps(o Claim) bool {
 	if c.Pool != o.Pool || !c.Block.Overlaps(o.Block) {
 		return false
@@ -158,54 +159,54 @@ func (c Claim) Overlaps(o Claim) bool {
 	return false
 }
 
-// Network is a network that the cluster has. Its set of pools identifies it.
+// Network is a network that is registered in the cluster. Two hosts refer to the same network if they use the same set
+// of pools.
 type Network struct {
 	ID      uint32     `json:"id"`
-	Pools   []PoolKey  `json:"pools"` // canonical order, see PoolSet
+	Pools   []PoolKey  `json:"pools"` // in canonical order; see PoolSet
 	Def     Definition `json:"definition"`
-	Holders []HostID   `json:"holders"`          // hosts that created it, sorted
-	Creator HostID     `json:"creator"`          // whose definition won
-	Shared  *Shared    `json:"shared,omitempty"` // what every host makes; nil: users make it, host by host
+	Holders []HostID   `json:"holders"`          // hosts that have created the network, sorted
+	Creator HostID     `json:"creator"`          // host that supplied Def
+	Shared  *Shared    `json:"shared,omitempty"` // template for all hosts; nil if users create the network on each host
 }
 
-// HeldBy reports whether a host has created the network.
+// HeldBy reports whether host has created the network.
 func (n Network) HeldBy(host HostID) bool {
 	_, found := slices.BinarySearch(n.Holders, host)
 	return found
 }
 
-// Registry is the replicated state at one index of the log. It is never changed
-// after it was handed out, so readers need no lock.
+// State is the replicated cluster state at one index of the Raft log. A State is immutable once it has been published,
+// so readers need no lock.
 type Registry struct {
 	Cluster ID     `json:"cluster"`
-	Gen     uint64 `json:"gen"` // raised when the registry is rebuilt
-	// Version is the highest one of all commands that made the registry; 0 is 1.
+	Gen     uint64 `json:"gen"` // generation; increases when the state is rebuilt
+	// Version is the highest Command.Version applied so far. 0 means 1.
 	Version uint64 `json:"version,omitempty"`
 	Index   uint64 `json:"index"`
-	// Offset is added to the indexes of the log that goes on from a rebuilt
-	// registry, so that the numbers of leases and sessions, and Index itself,
-	// only rise: the log's own position is Index - Offset.
+	// Offset is added to Raft log indexes. A rebuilt state starts a new Raft log, and the offset ensures that Index,
+	// lease IDs and session numbers still only increase. The position in the current Raft log is Index - Offset.
 	Offset    uint64             `json:"offset,omitempty"`
-	Dissolved ID                 `json:"dissolved,omitempty"` // cluster that took this one's place
-	Members   []netip.AddrPort   `json:"members,omitempty"`   // of that cluster, to join it at
+	Dissolved ID                 `json:"dissolved,omitempty"` // cluster that replaced this one, if any
+	Members   []netip.AddrPort   `json:"members,omitempty"`   // addresses at which to join that cluster
 	Hosts     map[HostID]Host    `json:"hosts"`
 	Pools     map[PoolKey]Pool   `json:"pools"`
 	Networks  map[uint32]Network `json:"networks"`
 	Leases    Leases             `json:"leases"`
 	NextVNI   uint32             `json:"nextVNI"`
 	NextNet   uint32             `json:"nextNet"`
-	// Requests remembers the newest answer per host, so that a repeated
-	// command is answered, not done again.
-	Requests map[HostID]*Answered `json:"requests"` // pointers, since each command copies the map
+	// Requests holds the latest request of each host, so that a retried command returns its earlier result instead of
+	// being applied twice.
+	Requests map[HostID]*Answered `json:"requests"` // pointers, because every command copies the map
 }
 
-// Answered is the newest request of a host, with its result.
+// LastRequest is the number and result of a host's latest request.
 type Answered struct {
 	Request uint64 `json:"request"`
 	Result  Result `json:"result"`
 }
 
-// Answered returns that of a host; zero if it has none.
+// LastRequest returns the latest request of host, or the zero value if there is none.
 func (r *Registry) Answered(host HostID) Answered {
 	if a := r.Requests[host]; a != nil {
 		return *a
@@ -213,13 +214,13 @@ func (r *Registry) Answered(host HostID) Answered {
 	return Answered{}
 }
 
-// Empty reports whether the cluster has no pools, and hence no networks and
-// leases that another cluster would have to take over.
+// Empty reports whether the cluster has no pools, networks or leases. An empty cluster can be dissolved into another
+// cluster without losing anything.
 func (r *Registry) Empty() bool {
 	return len(r.Pools) == 0 && r.Leases.Len() == 0 && len(r.Networks) == 0
 }
 
-// NetworkOf finds the network with exactly these pools, in any order.
+// NetworkOf returns the network that has exactly the given pools, in any order.
 func (r *Registry) NetworkOf(pools []PoolKey) (Network, bool) {
 	set := PoolSet(pools)
 	for _, n := range r.Networks {
@@ -230,7 +231,7 @@ func (r *Registry) NetworkOf(pools []PoolKey) (Network, bool) {
 	return Network{}, false
 }
 
-// Shared lists the networks that all hosts have, by name.
+// Shared returns the networks that exist on all hosts, sorted by name.
 func (r *Registry) Shared() []Network {
 	var out []Network
 	for _, n := range r.Networks {
@@ -242,8 +243,8 @@ func (r *Registry) Shared() []Network {
 	return out
 }
 
-// LeasesOf lists the leases of a pool that a host holds, by block. An empty
-// host means all hosts.
+// LeasesOf returns the leases that host holds in pool, sorted by block. If host is empty, it returns the leases of all
+// hosts.
 func (r *Registry) LeasesOf(pool PoolKey, host HostID) []Lease {
 	var out []Lease
 	for l := range r.Leases.InPool(pool) {
@@ -254,7 +255,7 @@ func (r *Registry) LeasesOf(pool PoolKey, host HostID) []Lease {
 	return out
 }
 
-// HostName returns the name of a host for people: its name, else its short id.
+// HostName returns the display name of a host: its name if known, and otherwise its short ID.
 func (r *Registry) HostName(id HostID) string {
 	if h, ok := r.Hosts[id]; ok && h.Name != "" {
 		return h.Name
@@ -262,13 +263,13 @@ func (r *Registry) HostName(id HostID) string {
 	return id.Short()
 }
 
-// HostsCalled finds hosts by name, id or short id: members first, then forgotten
-// ones, each by id. If there are several, the operator must choose.
+// HostsByName returns the hosts with the given name, ID or short ID. Members come before removed hosts, and each group
+// is sorted by ID. If several hosts match, the operator must choose one.
 func (r *Registry) HostsCalled(name string) []Host { return r.HostsCalledNow(name, nil) }
 
-// HostsCalledNow also finds them by the names that they have in gossip now. No two hosts have
-// one name in the registry: the cluster refuses the second one, which keeps its former name
-// there, and runs on under the new one.
+// HostsByCurrentName is like HostsByName, but also matches the names that hosts currently publish by gossip. The two
+// names can differ because names in the cluster state are unique. If a host changes to a name that is taken, the
+// cluster rejects the change and keeps the old name, while the host keeps running under the new one.
 func (r *Registry) HostsCalledNow(name string, members []Member) []Host {
 	now := map[HostID]string{}
 	for _, m := range members {
