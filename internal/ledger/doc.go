@@ -1,64 +1,65 @@
-// Package ledger is the cluster's registry of hosts, pools, address blocks and networks:
-// a log of commands that hashicorp/raft replicates. One, three or five hosts are voters;
-// all others follow the leader with a copy.
+// Package ledger replicates the cluster state, which consists of hosts, pools, address blocks and networks. The state
+// is the result of a log of commands that hashicorp/raft replicates. One, three or five hosts are Raft voters. All
+// other hosts keep a local copy by following the leader.
 //
 // # Packages
 //
-// Imports run down this list, and Ledger makes the parts from the bottom up. What several of them
-// must know of this host is in one value, [peers.Self]. So calls run down as well, but for the
-// functions that replica, recovery and [client.Client.Follow] are given.
+// Each package imports only packages below it in this list, and Ledger constructs the components from the bottom up.
+// Information about the local host that several components need is kept in [peers.Self]. Calls therefore also go only
+// downward, except for the callbacks passed to replica, recovery and [client.Client.Follow].
 //
-//	discovery   finds or founds a cluster for a host that has none, and meets others
-//	recovery    rebuilds a lost log from the copies and claims of all hosts
-//	client      what a host does without a vote: it follows the leader, and proposes to it
-//	server      the raft server of this host, and what a leader does for the others
-//	identity    whether the disk is current, and no copy of another host's
-//	peers       this host among the others: where they are, and who leads
-//	replica     raft itself, its connections and its state machine
-//	storage     what is on disk: the copy of the registry and its journal, small values, raft's log
-//	rpc         what hosts ask each other
-//	rules       pure: what each command does
-//	bootstrap   pure: who founds a cluster
-//	autopilot   pure: who votes
+//	discovery   finds or bootstraps a cluster, and detects other clusters
+//	recovery    rebuilds a lost Raft log from the copies and claims of all hosts
+//	client      follows the leader and proposes commands; runs on every host
+//	server      runs the local Raft server and the leader's services
+//	identity    detects a disk that was rolled back or cloned
+//	peers       tracks the local host, the addresses of other hosts, and the leader
+//	replica     wraps hashicorp/raft, its connections and the FSM
+//	storage     stores the local copy and its journal, small values, and the Raft log
+//	rpc         defines the messages between hosts
+//	rules       applies commands to the cluster state (pure)
+//	bootstrap   decides which host bootstraps a cluster (pure)
+//	autopilot   decides which hosts are voters (pure)
 //
-// # Paths
+// # Main code paths
 //
-// A host joins: discovery/discovery.go asks the others until bootstrap knows a cluster, and enters it with a Hello, which
-// client/session.go proposes. It follows the leader then. After ten seconds package autopilot may want it to vote, if the cluster has
-// three hosts.
+// Joining: discovery/discovery.go queries other hosts until package bootstrap selects a cluster. The host joins that
+// cluster with a Hello command (client/session.go) and starts following the leader. After ten seconds, package
+// autopilot may make the host a voter if the cluster has at least three hosts.
 //
-// A command is proposed: client/client.go numbers it, and sends it to the leader (peers/leader.go) until it is answered.
-// server/serve.go commits it there, and replica/fsm.go applies the rules on each voter. The leader streams it to all hosts
-// (server/follow.go), where client/follow.go brings the copy up to date, and storage/cache.go writes it down.
+// Proposing a command: client/client.go numbers the command and sends it to the leader (peers/leader.go) until it gets
+// a result. On the leader, server/serve.go commits the command, and replica/fsm.go applies it on each voter. The leader
+// streams it to all hosts (server/follow.go), where client/follow.go updates the local copy and storage/cache.go writes
+// the copy to disk.
 //
-// The log of a voter is not what it was. Whoever finds out, server/lead.go has the leader add the
-// host again, with an empty log:
+// Replacing a voter's log: three kinds of failure are detected in different places. In each case, the leader then adds
+// the host again with an empty log (server/lead.go).
 //
-//	set back    replica/positions.go finds out when servers meet, and server/server.go deletes the log
-//	damaged     server/server.go keeps it aside once the others go on without it
-//	gone        server/follow.go sees that the host has another server, or none
+//	rolled back   replica/positions.go detects it in the handshake, and server/server.go deletes the log
+//	damaged       server/server.go moves the log aside once the other voters continue without it
+//	missing       server/follow.go sees that the host runs a different server, or none
 //
-// Where nobody else votes, server/lead.go finds that others have seen more, and recovery/recovery.go
-// makes a new log from that.
+// If the host is the only voter, server/lead.go detects that other hosts have a newer state, and recovery/recovery.go
+// builds a new log from their copies.
 //
-// # Use
+// # Usage
 //
-// Read the copy by [Ledger.Registry]; bring it up to date by [Ledger.Sync] first where a
-// decision is final. Change the registry by [Ledger.Propose]. After an error the command
-// may still be applied later, but never after a later one of this host.
+// [Ledger.State] returns the local copy. Call [Ledger.Sync] first if a final decision depends on it. [Ledger.Propose]
+// changes the cluster state. If Propose returns an error, the command may still be applied later, but never after a
+// subsequent command of the same host.
 //
-// A host stays in its cluster until its state is deleted or the cluster dissolves. Then Run
-// returns [ErrDissolved], and a new Ledger over the same state joins the other cluster.
+// A host stays in its cluster until its stored state is deleted or the cluster is dissolved. After a dissolution, Run
+// returns [ErrDissolved], and a new Ledger opened on the same stored state joins the other cluster.
 //
 // # Traps
 //
-//   - The copy lags. After a successful Propose it normally includes the change, but
-//     take the outcome from the Result.
-//   - The registry's Index is not raft's last index: raft has entries of its own.
-//   - A raft.ServerID is new with each log directory, and never an address: a voter that
-//     lost its log must not vote as its old self.
-//   - A leader hands over when Run's context ends, and needs the transport for that. End
-//     the ledger first.
+//   - The local copy can lag. It normally includes the change when Propose succeeds, but take the outcome from the
+//     Result.
+//   - State.Index is not Raft's last index, because Raft adds entries of its own.
+//   - Each log directory gets a new raft.ServerID, which is never a network address. A voter that lost its log must not
+//     vote under its old ID.
+//   - When the context of Run is canceled, a leader transfers leadership, which requires the transport. Stop the Ledger
+//     before the transport.
 //
-// DESIGN.md says why.
+// DESIGN.md explains the reasons for this design.
 package ledger

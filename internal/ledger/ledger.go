@@ -33,8 +33,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
-// Ledger is one host's part of the replicated log. All methods may be called
-// at the same time, and before Run.
+// Ledger is one host's access to the replicated cluster state. Its methods are safe for concurrent use and may be
+// called before Run.
 type Ledger struct {
 	cfg       Config
 	cache     *storage.Cache
@@ -47,13 +47,12 @@ type Ledger struct {
 	discovery *discovery.Discovery
 }
 
-// ErrDissolved is what Run returns after the cluster of this host, which had no
-// pools, dissolved into another: this host has forgotten its cluster, and a new
-// Ledger over the same state joins the other one.
+// ErrDissolved is returned by Run after this host's cluster, which had no pools, was dissolved into another cluster.
+// The host has then deleted its state of the old cluster, and a new Ledger opened on the same stored state joins the
+// other cluster.
 var ErrDissolved = discovery.ErrDissolved
 
-// Open reads what is on disk and registers the ledger's RPC methods with the
-// transport. It starts nothing.
+// Open loads the stored state and registers the RPC methods with the transport. It starts no background work.
 func Open(cfg Config) (*Ledger, error) {
 	l := &Ledger{cfg: cfg.withDefaults()}
 	if err := l.open(); err != nil {
@@ -66,7 +65,7 @@ func Open(cfg Config) (*Ledger, error) {
 	return l, nil
 }
 
-// open makes the parts, each from those above it.
+// open constructs the components in dependency order.
 func (l *Ledger) open() (err error) {
 	cfg, log := l.cfg, l.cfg.Log
 	db := storage.DB{DB: cfg.DB}
@@ -112,8 +111,8 @@ func (l *Ledger) open() (err error) {
 	return err
 }
 
-// Run takes part in the cluster until ctx ends. A log or a disk that cannot be
-// used does not end it: the copy serves on, and Status says what is wrong.
+// Run participates in the cluster until ctx is done. An unusable Raft log or disk does not stop it. The local copy
+// remains readable in that case, and Status reports the problem.
 func (l *Ledger) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { l.cache.Run(ctx, l.cfg.Log); return nil })
@@ -133,7 +132,7 @@ func (l *Ledger) Run(ctx context.Context) error {
 	err := g.Wait()
 	switch {
 	case errors.Is(err, ErrDissolved):
-		if failed := l.discovery.Forget(); failed != nil { // the next run tries again
+		if failed := l.discovery.Forget(); failed != nil { // the next run retries
 			err = failed
 		}
 	case errors.Is(err, context.Canceled):
@@ -145,11 +144,12 @@ func (l *Ledger) Run(ctx context.Context) error {
 	return nil
 }
 
-// ID is the cluster of this host, "" while it has none.
+// ID returns the ID of this host's cluster, or "" if it has none.
 func (l *Ledger) ID() cluster.ID { return l.self.Cluster() }
 
-// Cluster waits until this host belongs to a cluster. One that has the state of another machine never does: others would
-// take it for that host, if that is off.
+// Cluster waits until this host belongs to a cluster, and returns the cluster ID. If the stored state was copied from
+// another machine, Cluster blocks until ctx is done, because other hosts would mistake this host for the original while
+// the original is off.
 func (l *Ledger) Cluster(ctx context.Context) (cluster.ID, error) {
 	id, err := l.self.AwaitCluster(ctx)
 	if err != nil {
@@ -162,14 +162,14 @@ func (l *Ledger) Cluster(ctx context.Context) (cluster.ID, error) {
 	return id, nil
 }
 
-// Adopt returns the machine that the cluster knows as this host, for another one that goes on as that. Two cannot: it refuses
-// while the other one answers.
+// Adopt returns the machine that the cluster has registered for this host, so that a replacement machine can continue
+// under the same identity. Two machines cannot share an identity, so Adopt fails while the original still responds.
 func (l *Ledger) Adopt(ctx context.Context) (cluster.Machine, error) {
 	h := l.Registry().Hosts[l.cfg.Host]
 	if rules.OtherMachine(h, l.cfg.Self.Machine) == "" {
 		return cluster.Machine{}, errors.New("the cluster does not consider this host a clone on another machine, so there is nothing to adopt")
 	}
-	for range 5 { // a busy one may miss a question
+	for range 5 { // a busy host may miss a query
 		if why := l.identity.Elsewhere(ctx, h, l.peers.Addresses()[l.cfg.Host]); why != nil {
 			return cluster.Machine{}, why
 		}
@@ -177,57 +177,56 @@ func (l *Ledger) Adopt(ctx context.Context) (cluster.Machine, error) {
 	return h.Machine, nil
 }
 
-// Registry is the newest copy on this host: never nil, never changed, and what
-// was known last when no voter is in reach.
+// State returns the latest local copy of the cluster state. The result is never nil and is immutable. If no voter is
+// reachable, it is the last known state.
 func (l *Ledger) Registry() *cluster.Registry { return l.cache.Registry() }
 
-// Fresh reports whether the copy includes the Hello of this run: it is then
-// newer than everything that an earlier run was told.
+// Fresh reports whether the local copy includes the Hello of this run. If so, the copy is newer than any result that an
+// earlier run received.
 func (l *Ledger) Fresh() bool { return l.identity.Confirmed() }
 
-// Boot says what this host may believe of its own disk in this run. It changes
-// with time, which Subscribe tells. A start is Settled within 1.2 s after Run
-// began; at once when nothing is stored, or there is nobody to ask (JOIN is empty,
-// and neither the registry nor UpdateAddresses knows another host). A Suspect may
-// come later, and ends when the cluster has confirmed the run ([Ledger.Fresh]).
+// Boot reports whether this host can trust its stored state in this run. The result changes over time, and Subscribe
+// signals the changes.
+//
+// Settled is set within 1.2 s after Run starts. It is set immediately if nothing is stored or if there is no host to
+// query, which means that JOIN is empty and neither the cluster state nor UpdateAddresses lists another host. Suspect
+// can be set later, and is cleared when the cluster has confirmed the run ([Ledger.Fresh]).
 func (l *Ledger) Boot() cluster.Boot { return l.identity.Boot() }
 
-// Subscribe returns a one-slot channel that is signalled on any change of
-// Registry, Fresh or Status. It lives as long as the Ledger.
+// Subscribe returns a channel with a buffer of one that is signaled whenever State, Fresh or Status changes. The
+// subscription lasts as long as the Ledger.
 func (l *Ledger) Subscribe() <-chan struct{} { return l.cache.Subscribe() }
 
-// UpdateAddresses says where hosts are heard of now; a server that moved is
-// found there.
+// UpdateAddresses sets the current addresses of hosts, as reported by gossip. They are used to find Raft servers whose
+// address has changed.
 func (l *Ledger) UpdateAddresses(addresses map[cluster.HostID]netip.AddrPort) {
 	l.peers.SetAddresses(addresses)
 }
 
-// Members is where the other hosts of the cluster may be.
+// Members returns the known addresses of the other hosts of the cluster.
 func (l *Ledger) Members() []netip.AddrPort {
 	return slices.Concat(slices.Collect(maps.Values(l.peers.Members(l.Registry())))...)
 }
 
-// Propose asks the cluster for one change and returns its result. It stamps
-// the command with host, session and request, and takes at most five seconds.
-// A refusal is returned as a *cluster.Refusal. An *Unreachable says that no
-// leader answered, through one change of leader at least. The command may be
-// applied later all the same, but never after a later one of this host.
+// Propose submits one command to the cluster and returns its result. It sets the command's Host, Session and Request
+// fields, and takes at most five seconds. When Propose succeeds, the local copy normally includes the change.
 //
-// Normally the copy includes the change when Propose returns.
+// If the command is rejected, the error is a *cluster.Refusal. If no leader responded within the timeout, which allows
+// for at least one change of leader, the error is an *Unreachable. In that case the command may still be applied later,
+// but never after a subsequent command of this host.
 func (l *Ledger) Propose(ctx context.Context, c cluster.Command) (cluster.Result, error) {
 	return l.client.Propose(ctx, c)
 }
 
-// Understood refuses, as Propose does, what only hosts of a later release know, while
-// there are others in the cluster.
+// CheckVersion returns an error if any member may not support commands of the given log version. Propose performs the
+// same check.
 func (l *Ledger) Understood(ctx context.Context, version uint64) error {
 	return l.client.CheckMembers(ctx, version)
 }
 
-// Sync waits until the copy includes everything that the cluster agreed before
-// the call: Registry is then as new as if it had been read from the leader. It
-// takes at most five seconds, and returns an *Unreachable when no leader
-// answers.
+// Sync waits until the local copy includes everything that the cluster committed before the call. State is then as
+// current as a read from the leader. Sync takes at most five seconds, and returns an *Unreachable if no leader
+// responds.
 func (l *Ledger) Sync(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, client.Timeout)
 	defer cancel()
@@ -238,23 +237,22 @@ func (l *Ledger) Sync(ctx context.Context) error {
 	return l.client.Sync(ctx, id)
 }
 
-// Await blocks until the copy includes an index of the log, as Result.Index and
-// Lease.ID give it, or ctx ends. A copy of a registry that was rebuilt since
-// counts: its index is higher, and it says what became of what was there.
+// Await blocks until the local copy includes the given index, such as a Result.Index or Lease.ID, or until ctx is done.
+// A state that was rebuilt in the meantime also satisfies Await, because its index is higher and it shows whether the
+// change survived.
 func (l *Ledger) Await(ctx context.Context, index uint64) error { return l.cache.Await(ctx, index) }
 
-// Backup writes this host's copy of the registry as JSON: hosts, pools,
-// networks and leases, with their public keys and addresses, but no secret. A
-// host without a cluster has none.
+// Backup writes the local copy of the cluster state as JSON. The backup contains hosts, pools, networks and leases,
+// including public keys and addresses, but no secrets. Backup fails on a host without a cluster.
 func (l *Ledger) Backup(_ context.Context, to io.Writer) error {
 	return recovery.WriteBackup(to, *l.Registry())
 }
 
-// Recover rebuilds the log with this host as its only voter, from what all
-// hosts in reach know, when the majority of the voters is lost for good. It
-// refuses while a leader is in reach. Of two groups of hosts that cannot reach
-// each other it must be said in one alone: when they meet, the voters of the
-// lower generation drop their log.
+// Recover rebuilds the Raft log after quorum has been lost permanently. It combines the state of all reachable hosts
+// and makes this host the only voter. It fails while a leader is reachable.
+//
+// If the cluster is partitioned, call Recover in only one partition. When the partitions reconnect, the voters of the
+// lower generation discard their log.
 //
 // Run must be running. guard may be nil.
 func (l *Ledger) Recover(ctx context.Context, guard Guard) (Report, error) {
@@ -264,49 +262,48 @@ func (l *Ledger) Recover(ctx context.Context, guard Guard) (Report, error) {
 	return l.recovery.Recover(ctx, guard)
 }
 
-// Restore rebuilds the log with this host as its only voter, from a Backup and
-// what all hosts in reach know. It refuses where that would take something
-// back: while a leader is in reach, whose registry is newer than any backup,
-// and while any host in reach has a newer copy, from which Recover goes on.
-// This host may belong to no cluster yet.
+// Restore rebuilds the Raft log from a backup and the state of all reachable hosts, and makes this host the only voter.
+// This host does not need to belong to a cluster yet.
+//
+// Restore fails if it would undo changes. That is the case while a leader is reachable, because its state is newer than
+// any backup, and while a reachable host has a newer copy, from which Recover can rebuild the log instead.
 func (l *Ledger) Restore(ctx context.Context, from io.Reader, guard Guard) (Report, error) {
 	defer l.discovery.Pause()()
 	return l.recovery.Restore(ctx, from, guard)
 }
 
-// Config is what a Ledger is made from.
+// Config configures a Ledger.
 type Config struct {
-	// Transport must be run by the caller. The ID of its Cluster should be the
-	// Ledger's.
+	// Transport must be run by the caller. The ID of its Cluster should be the Ledger's cluster ID.
 	Transport     *transport.Transport
-	DB            *bolt.DB         // holds the copy, the cluster and the last known servers
-	Dir           string           // holds a server's log; made when needed
-	Host          cluster.HostID   // this host
-	Self          cluster.Hello    // what it says of itself; the nonce is set here
-	Join          []string         // host[:port] entries, resolved anew at each try
-	Port          uint16           // of entries of Join that have none
-	Force         bool             // found a cluster although members of Join do not answer
-	FormerMembers []netip.AddrPort // members of the cluster that this host left; asked before it founds one
-	// Strict makes Boot suspect until the cluster has confirmed this run.
+	DB            *bolt.DB         // stores the local copy, the cluster ID and the last known servers
+	Dir           string           // directory of the Raft log; created when needed
+	Host          cluster.HostID   // ID of this host
+	Self          cluster.Hello    // this host's Hello; Open sets the nonce
+	Join          []string         // host[:port] entries, resolved again on each attempt
+	Port          uint16           // default port for entries of Join
+	Force         bool             // bootstrap a cluster even if hosts in Join do not respond
+	FormerMembers []netip.AddrPort // members of the cluster that this host left; queried before bootstrapping
+	// Strict makes Boot report the stored state as suspect until the cluster has confirmed this run.
 	Strict      bool
-	Local       Local  // nil: this host has nothing but a ledger
-	Timing      Timing // zero fields have their defaults
-	Version     uint64 // of the log that this host understands, for tests; 0: rules.Version
-	MaxRegistry int    // in bytes, for tests; 0: server.MaxRegistry
+	Local       Local  // nil if the host runs no other components
+	Timing      Timing // zero fields select the defaults
+	Version     uint64 // highest supported log version, for tests; 0 means rules.Version
+	MaxRegistry int    // in bytes, for tests; 0 means server.MaxStateSize
 	Log         logrus.FieldLogger
 }
 
-// Local is the rest of this host.
+// Local is the interface to the other components of this host.
 type Local = peers.Local
 
-// ledgerOnly is a host that uses no blocks.
+// ledgerOnly is the Local of a host that uses no address blocks.
 type ledgerOnly struct{}
 
 func (ledgerOnly) Claims() []cluster.Claim               { return nil }
 func (ledgerOnly) Prepare(context.Context, uint64) error { return nil }
 func (ledgerOnly) MayBeLost([]cluster.HostID) bool       { return true }
 
-// Timing is how patient the voters are.
+// Timing holds the timeouts and intervals of the Raft servers.
 type Timing = server.Timing
 
 func (c Config) withDefaults() Config {
@@ -326,11 +323,11 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// Leave takes this host out of the cluster: first its server, if it has one,
-// then the host. The caller has given all networks back, and deletes the state
-// afterwards; until then this host does not come back by itself. It takes until
-// another host has the log in its place, or ctx ends. A host that belongs to
-// no cluster has nothing to leave.
+// Leave removes this host from the cluster. If the host is a Raft server, Leave first waits until another host has
+// taken over that role, or until ctx is done. It does nothing on a host without a cluster.
+//
+// The caller must have detached all networks, and must delete the stored state afterwards. Until then, this host does
+// not rejoin automatically.
 func (l *Ledger) Leave(ctx context.Context) error {
 	id := l.ID()
 	if id == "" {
@@ -343,7 +340,7 @@ func (l *Ledger) Leave(ctx context.Context) error {
 	}
 	err := l.handOver(ctx, id)
 	if err == nil {
-		err = l.client.OpenSession(ctx, id) // to leave needs one, and there will be no other
+		err = l.client.OpenSession(ctx, id) // Leave needs a session, which will be the last one
 	}
 	if err != nil {
 		return fmt.Errorf("leave the cluster: %w", err)
@@ -354,8 +351,9 @@ func (l *Ledger) Leave(ctx context.Context) error {
 	return nil
 }
 
-// Resign returns when other hosts keep the log without this one, which stays a member. The leader lets one voter go at a
-// time, and none without which the rest would be no majority. Unless the host leaves, it may get a vote again later.
+// Resign removes this host's Raft server from the configuration and waits until that is done. The host remains a
+// cluster member, and may become a voter again later unless it leaves. The leader removes one voter at a time, and
+// never a voter that is needed for quorum.
 func (l *Ledger) Resign(ctx context.Context) error {
 	id := l.ID()
 	if id == "" {
@@ -364,8 +362,8 @@ func (l *Ledger) Resign(ctx context.Context) error {
 	return l.handOver(ctx, id)
 }
 
-// handOver returns when this host has no log any more. The last host of a cluster
-// takes the log with it.
+// handOver waits until this host no longer has a Raft log. The last host of a cluster returns immediately, and the log
+// ends with it.
 func (l *Ledger) handOver(ctx context.Context, id cluster.ID) error {
 	for {
 		changed := l.self.Changed()
@@ -378,7 +376,7 @@ func (l *Ledger) handOver(ctx context.Context, id cluster.ID) error {
 		if last || !needed && l.self.Replica() == nil {
 			return nil
 		}
-		if !needed { // the leader has taken this server out
+		if !needed { // the leader has removed this server
 			if err := l.server.ReplaceLog(ctx, storage.DeleteLog); err != nil {
 				return err
 			}

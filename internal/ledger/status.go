@@ -13,7 +13,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/rpc"
 )
 
-// What other packages need of the parts.
+// Aliases for the types of subpackages that callers need.
 type (
 	Server       = rpc.Server
 	Unreachable  = client.Unreachable
@@ -30,71 +30,71 @@ const (
 	Nonvoting = rpc.Nonvoting
 )
 
-// Role is what a host is to the log.
+// Role is a host's role in replicating the cluster state.
 type Role string
 
 const (
-	Joining Role = "joining" // belongs to no cluster yet
+	Joining Role = "joining" // has not joined a cluster yet
 	Client  Role = "client"
 	Voter   Role = "voter"
 )
 
-// Quorum counts voters.
+// Quorum holds the voter counts that determine whether the cluster has a quorum.
 type Quorum struct {
 	Voters    int `json:"voters"`
 	Needed    int `json:"needed"`
-	Reachable int `json:"reachable"` // healthy, says the leader; without one, those that answer this host
+	Reachable int `json:"reachable"` // healthy according to the leader; without a leader, responding to this host
 }
 
-// Status describes a ledger for people.
+// Status describes the state of a Ledger for status output.
 type Status struct {
 	Role      Role           `json:"role"`
 	Cluster   cluster.ID     `json:"cluster,omitempty"`
 	Voters    []Server       `json:"voters"`
-	Leader    cluster.HostID `json:"leader,omitempty"` // "" when this host knows none
+	Leader    cluster.HostID `json:"leader,omitempty"` // "" if this host knows no leader
 	Quorum    Quorum         `json:"quorum"`
-	Reachable bool           `json:"reachable"`     // the leader serves this host now
-	Away      time.Time      `json:"away,omitzero"` // since when none does: this host's copy of the registry may be as old
+	Reachable bool           `json:"reachable"`     // a leader currently serves this host
+	Away      time.Time      `json:"away,omitzero"` // when the leader became unavailable; the local copy may be that old
 	Fresh     bool           `json:"fresh"`
 	Gen       uint64         `json:"gen"`
 	Index     uint64         `json:"index"`
-	// Behind is the time since which this host's copy is known to lack entries, and LeaderIndex the newest index that was seen at
-	// the leader. Both are zero during short lags.
+	// BehindSince is the time since which the local copy is known to lack entries, and LeaderIndex is the highest index
+	// seen at the leader. Both are zero during short lags.
 	Behind      time.Time `json:"behind,omitzero"`
 	LeaderIndex uint64    `json:"leaderIndex,omitempty"`
-	// Founding says how a cluster comes to be, while this host has none, and
-	// Waiting whom it asks.
+	// Bootstrap describes the progress of joining or bootstrapping while this host has no cluster. Waiting lists the
+	// hosts that it queries.
 	Founding string      `json:"founding,omitempty"`
 	Waiting  []JoinState `json:"waiting,omitempty"`
-	// Refused is why the cluster gives this host no session.
+	// Refused is the reason why the cluster denies this host a session.
 	Refused cluster.Code `json:"refused,omitempty"`
-	// Error says what the host waits for, or what is wrong: empty when all is
-	// well. While joining it begins with "joining: ".
+	// Error describes what the host is waiting for or what is wrong, and is empty if the host is healthy. It starts
+	// with "joining: " while the host has no cluster.
 	Error string `json:"error,omitempty"`
 
-	// What Error says, for programs on this host.
+	// Condition classifies Error for other components of this host.
 	Trouble Trouble `json:"-"`
-	Seen    string  `json:"-"` // what shows it
+	Seen    string  `json:"-"` // the evidence for Condition
 	Rivals  []Rival `json:"-"`
 }
 
-// Trouble is the kind of what is wrong.
+// Condition is the kind of problem that a Status reports.
 type Trouble int
 
-// The kinds.
+// The possible conditions.
 const (
 	Well       Trouble = iota
-	Unsaved            // the copy of the registry cannot be written
-	Unadmitted         // this host has no session: see Status.Refused
-	Stranded           // its cluster dissolved into another one while it was away with networks
-	Rivalled           // see Status.Rivals
-	NoQuorum           // too few voters answer: see Status.Missing
-	Unserved           // no leader serves it, for another reason
-	Unjoined           // it finds no cluster
-	Lagging            // its copy is behind the leader's, and nothing else is wrong: see Status.Behind
+	Unsaved            // the local copy cannot be written to disk
+	Unadmitted         // this host has no session; see Status.Refused
+	Stranded           // the cluster was dissolved while this host was offline and had networks
+	Rivalled           // see Status.Conflicts
+	NoQuorum           // too few voters respond; see Status.Missing
+	Unserved           // no leader serves this host, for another reason
+	Unjoined           // this host cannot join a cluster
+	Lagging            // the only problem is that the local copy lags; see Status.BehindSince
 )
 
-// Age returns for how long this host's copy may have been out of date, and 0 if the copy is current.
+// Age returns how long the local copy may have been out of date, or 0 if it is current.
 func (s Status) Age(now time.Time) (age time.Duration) {
 	for _, since := range []time.Time{s.Away, s.Behind} {
 		if !since.IsZero() {
@@ -104,14 +104,14 @@ func (s Status) Age(now time.Time) (age time.Duration) {
 	return age
 }
 
-// Missing lists the voters that do not count as reachable.
+// Missing returns the voters that are not considered reachable.
 func (s Status) Missing() []Server {
 	return slices.DeleteFunc(slices.Clone(s.Voters), func(v Server) bool { return v.Healthy || v.Suffrage == Nonvoting })
 }
 
-// Status describes the ledger for people.
+// Status returns the current status.
 func (l *Ledger) Status() Status {
-	available, reason := l.self.Available.Get() // first: the cluster and its servers are known before
+	available, reason := l.self.Available.Get() // read first; the cluster ID and servers are set before availability
 	own := l.Registry()
 	s := Status{
 		Cluster: l.ID(), Gen: own.Gen, Index: own.Index, Fresh: l.Fresh(),
@@ -162,7 +162,7 @@ func (l *Ledger) Status() Status {
 	search := l.discovery.Status()
 	s.Founding, s.Waiting = search.Text, search.Members
 	switch closed := l.server.Closed(); {
-	case closed != nil: // it founds a cluster, and its log cannot be opened
+	case closed != nil: // this host is bootstrapping a cluster but cannot open its log
 		s.Trouble, s.Seen, s.Error = Unjoined, closed.Error(), "joining: "+closed.Error()
 	case search.Running && !search.Stuck:
 		s.Trouble, s.Seen, s.Error = Well, "", ""
@@ -174,8 +174,8 @@ func (l *Ledger) Status() Status {
 	return s
 }
 
-// count fills in who leads, and the quorum. Without a leader nobody knows who is
-// healthy; then those count that answered when one was searched for.
+// count sets Leader and Quorum. Without a leader there is no health information, so the voters that responded in the
+// last leader search count as healthy.
 func (s *Status) count(answered map[cluster.HostID]bool) {
 	for i := range s.Voters {
 		v := &s.Voters[i]
@@ -195,7 +195,7 @@ func (s *Status) count(answered map[cluster.HostID]bool) {
 	s.Quorum.Needed = s.Quorum.Voters/2 + 1
 }
 
-// Admit refuses a host that was taken out of the cluster.
+// Admit returns an error if the host was removed from the cluster.
 func (l *Ledger) Admit(id cluster.HostID) error {
 	if h := l.Registry().Hosts[id]; h.Tombstone {
 		return fmt.Errorf("host %s (%s) was removed from the cluster; run `isthmus reset` on it, so that it joins as a new host", h.Name, id.Short())
@@ -203,7 +203,7 @@ func (l *Ledger) Admit(id cluster.HostID) error {
 	return nil
 }
 
-// Knows reports whether the cluster has a host, and did not remove it.
+// Knows reports whether the host is registered in the cluster and has not been removed.
 func (l *Ledger) Knows(id cluster.HostID) bool {
 	h, known := l.Registry().Hosts[id]
 	return known && !h.Tombstone
