@@ -8,50 +8,49 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// State is what the leader knows.
+// State is the leader's view of the cluster, and the input of Next.
 type State struct {
-	Leader  string // ID of its own server
+	Leader  string // ID of the leader's own server
 	Servers []Server
-	Hosts   []Candidate // that are members of the cluster
-	// Stable is how long a host must have been healthy before it becomes a
-	// voter, and Replace how long a voter must have been out before another
-	// takes its place.
+	Hosts   []Candidate // hosts in the cluster state
+	// Stable is how long a host must be healthy before it can become a voter. Replace is how long a voter must be
+	// unhealthy before it is replaced.
 	Stable, Replace time.Duration
 }
 
-// Server is one server of the present configuration.
+// Server is a server in the current Raft configuration.
 type Server struct {
-	ID      string // new with each log, so that a host may have two for a moment
+	ID      string // unique per Raft log, so a host may briefly have two
 	Host    cluster.HostID
 	Voter   bool
-	Healthy bool          // answers the leader, and keeps up
-	For     time.Duration // since Healthy is as it is
-	Silent  bool          // has not answered just now, or not yet: no majority may depend on it
-	Current bool          // its log reaches the end of the leader's
-	Lost    bool          // its log does not exist any more
+	Healthy bool          // responds to the leader and keeps up with the log
+	For     time.Duration // time since Healthy last changed
+	Silent  bool          // has not responded recently; a quorum must not depend on it
+	Current bool          // its log has caught up with the leader's
+	Lost    bool          // its log no longer exists
 }
 
-// Candidate is a member that is, or could become, a voter.
+// Candidate is a cluster member that is or could become a voter.
 type Candidate struct {
 	ID      cluster.HostID
-	Healthy bool // follows the leader
+	Healthy bool // is following the leader
 	For     time.Duration
-	Gone    bool // forgotten, or about to leave
-	Relayed bool // reached by way of others, without which it could not vote
+	Gone    bool // removed, or about to leave
+	Relayed bool // reachable only through relays, so its vote would depend on other hosts
 }
 
-// Action says what a Change does.
+// Action is the kind of a Change.
 type Action string
 
 const (
 	None     Action = ""
-	Add      Action = "enlist"  // let Host make an empty log, and add it without a vote
-	Promote  Action = "promote" // give Server a vote
-	Remove   Action = "remove"  // take Server out
-	Transfer Action = "yield"   // let Server lead
+	Add      Action = "enlist"  // have Host create an empty log, and add it as a non-voter
+	Promote  Action = "promote" // make Server a voter
+	Remove   Action = "remove"  // remove Server from the configuration
+	Transfer Action = "yield"   // transfer leadership to Server
 )
 
-// Change is one step. Why is for the log.
+// Change is a single change to the Raft configuration or leadership. Reason is used only for logging.
 type Change struct {
 	Action Action
 	Host   cluster.HostID
@@ -59,7 +58,7 @@ type Change struct {
 	Why    string
 }
 
-// VoterCount is how many voters a cluster of so many hosts has.
+// VoterCount returns the target number of voters for a cluster with the given number of hosts.
 func VoterCount(hosts int) int {
 	switch {
 	case hosts <= 2:
@@ -71,7 +70,8 @@ func VoterCount(hosts int) int {
 	}
 }
 
-// Next names the next change, or None. The leader counts as healthy.
+// Next returns the next change to make. Its Action is None if no change is needed. The leader is always considered
+// healthy.
 func Next(s State) Change {
 	v := newView(s)
 	for _, step := range []func() (Change, bool){v.removeUnwanted, v.promote, v.add, v.removeExtra, v.removeNonvoter} {
@@ -82,14 +82,14 @@ func Next(s State) Change {
 	return Change{}
 }
 
-// view is a State, sorted and classified.
+// view is a State whose servers are sorted and classified.
 type view struct {
 	State
-	target  int                     // number of voters
-	gone    map[cluster.HostID]bool // false for a member
-	voters  []Server                // all
-	active  []Server                // voters that count: neither unwanted nor down
-	pending []Server                // without a vote, and wanted
+	target  int                     // target number of voters
+	gone    map[cluster.HostID]bool // by host; false for current members
+	voters  []Server                // all voters
+	active  []Server                // voters that are neither unwanted nor down
+	pending []Server                // non-voters that are neither unwanted nor down
 }
 
 func newView(s State) *view {
@@ -102,7 +102,7 @@ func newView(s State) *view {
 	}
 	v.target = VoterCount(members)
 	v.Servers = slices.Clone(s.Servers)
-	// Longest healthy first; the order of the input does not matter.
+	// Put the servers that have been healthy longest first. The result is independent of the input order.
 	slices.SortFunc(v.Servers, func(a, b Server) int {
 		return cmp.Or(cmp.Compare(rank(a), rank(b)), cmp.Compare(b.For, a.For), cmp.Compare(a.ID, b.ID))
 	})
@@ -135,18 +135,17 @@ func rank(s Server) int {
 	return 0
 }
 
-// unwanted reports whether a server is to go, whatever the number of voters.
+// unwanted reports whether a server must be removed regardless of the number of voters.
 func (v *view) unwanted(s Server) bool {
 	gone, member := v.gone[s.Host]
 	return s.Lost || gone || !member
 }
 
-// isDown reports whether a server has been away for so long that another one takes
-// its place.
+// isDown reports whether a server has been unhealthy long enough to be replaced.
 func (v *view) isDown(s Server) bool { return !s.Healthy && s.For >= v.Replace }
 
-// safe reports whether a majority of the voters is healthy and answers after one voter
-// left, and one joined; "" is none.
+// safe reports whether a quorum of healthy, responsive voters remains after the voter leaves is removed and the server
+// joins is promoted. Either ID may be "".
 func (v *view) safe(leaves, joins string) bool {
 	voters, healthy := 0, 0
 	for _, s := range v.Servers {
@@ -160,10 +159,9 @@ func (v *view) safe(leaves, joins string) bool {
 	return voters > 0 && healthy > voters/2
 }
 
-// removeUnwanted removes the servers of hosts that are gone, and those whose log is
-// lost, at once.
+// removeUnwanted removes, without any delay, a server whose host is gone or whose log is lost.
 func (v *view) removeUnwanted() (Change, bool) {
-	for _, s := range slices.Backward(v.Servers) { // the unhealthy ones first
+	for _, s := range slices.Backward(v.Servers) { // unhealthy servers first
 		if !v.unwanted(s) {
 			continue
 		}
@@ -183,8 +181,8 @@ func (v *view) removeUnwanted() (Change, bool) {
 	return Change{}, false
 }
 
-// wantedVoters is how many voters there should be, given who could be one. It is odd,
-// unless that would remove a healthy one.
+// wantedVoters returns the number of voters to aim for with the available candidates. The number is odd, unless that
+// would require removing a healthy voter.
 func (v *view) wantedVoters() int {
 	have := len(v.active)
 	n := min(v.target, have+len(v.pending)+len(v.candidates()))
@@ -194,8 +192,8 @@ func (v *view) wantedVoters() int {
 	return max(n, min(have, v.target))
 }
 
-// promote gives votes once all servers that are needed are ready, so that the
-// cluster spends only a moment with an even number of voters.
+// promote promotes a non-voter, but only once all needed non-voters are ready. This minimizes the time for which the
+// cluster has an even number of voters.
 func (v *view) promote() (Change, bool) {
 	var ready []Server
 	for _, s := range v.pending {
@@ -210,7 +208,7 @@ func (v *view) promote() (Change, bool) {
 	return Change{Action: Promote, Host: ready[0].Host, Server: ready[0].ID, Why: "the cluster needs another voter"}, true
 }
 
-// add adds hosts without a vote, as many as voters are missing.
+// add adds a host as a non-voter while voters are missing.
 func (v *view) add() (Change, bool) {
 	candidates := v.candidates()
 	if len(candidates) == 0 || v.wantedVoters() <= len(v.active)+len(v.pending) {
@@ -219,7 +217,8 @@ func (v *view) add() (Change, bool) {
 	return Change{Action: Add, Host: candidates[0].ID, Why: "the cluster needs another voter"}, true
 }
 
-// candidates are the hosts that may be added, the longest healthy one first, and relayed ones last.
+// candidates returns the hosts that may be added. Relayed hosts come last; otherwise, the host that has been healthy
+// longest comes first.
 func (v *view) candidates() []Candidate {
 	var out []Candidate
 	for _, h := range v.Hosts {
@@ -239,9 +238,9 @@ func (v *view) candidates() []Candidate {
 	return out
 }
 
-// removeExtra removes a voter that was replaced, and one too many.
+// removeExtra removes a voter that has been replaced or that exceeds the target number.
 func (v *view) removeExtra() (Change, bool) {
-	for _, s := range slices.Backward(v.voters) { // the unhealthy ones first
+	for _, s := range slices.Backward(v.voters) { // unhealthy servers first
 		if s.ID == v.Leader || !v.safe(s.ID, "") {
 			continue
 		}
@@ -252,7 +251,7 @@ func (v *view) removeExtra() (Change, bool) {
 	return Change{}, false
 }
 
-// removeNonvoter removes servers that will not get a vote.
+// removeNonvoter removes a non-voter that will not be promoted.
 func (v *view) removeNonvoter() (Change, bool) {
 	for _, s := range slices.Backward(v.Servers) {
 		if !s.Voter && (v.isDown(s) || len(v.active) >= v.target) {

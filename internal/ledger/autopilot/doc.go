@@ -1,12 +1,12 @@
-// Package autopilot decides which hosts are voters: one of up to two hosts, three of
-// up to six, five of seven and more.
+// Package autopilot decides which hosts are Raft voters. Clusters of 1–2 hosts have one voter, clusters of 3–6 have
+// three, and larger clusters have five.
 //
-// [Next] is pure. The leader tells it who is a server, who could be one and who is
-// healthy, does the one change that it names, and asks again. It names none that would
-// leave less than a majority of healthy voters, adds before it removes, and stops at
-// no even number, which survives no more failures than the odd one below.
+// [Next] is a pure function. The leader passes it the current servers, the candidates and their health, makes the
+// single change that it returns, and calls it again. Next never returns a change that would leave fewer healthy voters
+// than a quorum. It adds a server before it removes one. It does not settle on an even number of voters, which
+// tolerates no more failures than the next lower odd number.
 //
-// hashicorp/raft-autopilot is not used: it promotes every server, knows only servers
-// while the question here is mostly which host should become one, and can be tested
-// only as a whole, with raft and a clock.
+// hashicorp/raft-autopilot is not used for three reasons. It promotes every server. It knows only existing servers,
+// while the main question here is which host should become a server. And it can be tested only as a whole, with Raft
+// and a clock.
 package autopilot
