@@ -2,28 +2,32 @@ package bootstrap
 
 import "slices"
 
-// Pauses between two questions to one peer, in ticks. A tick lasts 0.25 to 0.5 s. Each answer doubles the pause up to a limit.
+// Limits for the pause between two queries to one peer, in ticks. A tick lasts 0.25 to 0.5 s. Each completed query
+// doubles the pause, up to the limit.
 const (
-	// idlePause is the limit for a peer that accepts connections, since each question costs both hosts a TLS handshake. Such a peer
-	// notifies its callers when it gets a cluster.
+	// idlePause is the limit for a peer that accepts connections. It is long because each query costs both hosts a TLS
+	// handshake, and because such a peer notifies its callers when it joins a cluster.
 	idlePause = 32
-	// shortPause is the limit for a peer that a command waits for, and for a peer that is down. That peer may not call this host when it
-	// starts, and a failed connection costs almost nothing. It is also the interval between questions to extra entries.
+	// shortPause is the limit for a peer that a command is waiting for, and for a peer that is down. A peer that is
+	// down may not contact this host when it starts, and a failed connection costs almost nothing. shortPause is also
+	// the interval between queries to extra entries.
 	shortPause = 4
-	// retryPause is the limit between two attempts to join or to found a cluster while no command waits.
+	// retryPause is the limit for the pause between two attempts to join or bootstrap a cluster while no command is
+	// waiting.
 	retryPause = 16
 )
 
-// extra reports whether a peer is an entry of JOIN without a vote. These entries are asked rarely and one at a time. Otherwise, hosts
-// that all list each other would open a number of connections that grows with the square of the list.
+// isExtra reports whether peer i is an extra entry, which is an entry of JOIN beyond VoterLimit. Extra entries are
+// queried rarely and one at a time. Otherwise, if all hosts list each other, the number of connections would grow
+// quadratically with the list.
 func (m *Seeker) extra(i int) bool { return m.peers[i].join && i >= VoterLimit }
 
-// votersDown reports whether only the extra entries of JOIN can lead to a cluster.
+// votersDown reports whether all voting entries of JOIN are down, so that only the extra entries can lead to a cluster.
 func (m *Seeker) votersDown() bool {
 	return !slices.ContainsFunc(m.peers[:min(VoterLimit, len(m.cfg.Join))], func(p contact) bool { return !p.down && !p.self })
 }
 
-// pause is the number of ticks from the end of one question to a peer until the next one.
+// pause returns the number of ticks between the end of one query to peer i and the next query.
 func (m *Seeker) pause(i int, votersDown bool) int {
 	p := &m.peers[i]
 	pause := p.pause
@@ -36,7 +40,8 @@ func (m *Seeker) pause(i int, votersDown bool) int {
 	return pause - int(p.jitter*float64(pause)/2)
 }
 
-// askDue asks the peers whose pause has ended, and the peers that a founder must hear first.
+// askDue queries the peers whose pause has elapsed, and the peers whose response is needed before this host can
+// bootstrap a cluster.
 func (m *Seeker) askDue() (out []Effect) {
 	founder, votersDown, extraTurn := m.wanted && m.mayFound(), m.votersDown(), m.ticks%shortPause == 0
 	for i := range m.peers {
@@ -54,7 +59,8 @@ func (m *Seeker) askDue() (out []Effect) {
 	return out
 }
 
-// askNow asks the peers regardless of their pause. Only a founder needs the extra entries.
+// askNow queries the peers regardless of their pause. It includes the extra entries only if this host is about to
+// bootstrap a cluster.
 func (m *Seeker) askNow() (out []Effect) {
 	for i := range m.peers {
 		if !m.extra(i) || m.wanted && m.mayFound() {
@@ -64,7 +70,7 @@ func (m *Seeker) askNow() (out []Effect) {
 	return out
 }
 
-// ask asks one peer, unless a question is under way.
+// ask queries one peer, unless a query is already in flight.
 func (m *Seeker) ask(p *contact) []Effect {
 	if p.asking || p.name == "" {
 		return nil
@@ -73,5 +79,5 @@ func (m *Seeker) ask(p *contact) []Effect {
 	return []Effect{Ask{p.name}}
 }
 
-// doubled returns the next pause.
+// doubled returns twice the pause, but at least 1 and at most limit.
 func doubled(pause, limit int) int { return min(max(1, 2*pause), limit) }

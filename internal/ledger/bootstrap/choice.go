@@ -8,11 +8,11 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// awaitOthers reports whether this host must wait before it joins a cluster, because another entry of JOIN may belong to a different
-// one. It also returns the questions to ask. The wait is bounded: a dead entry delays the join by two timeouts, or by one timeout
-// while a command waits.
+// awaitOthers reports whether this host must wait before it joins cluster id, because another entry of JOIN may belong
+// to a different cluster. It also returns the queries to send. The wait is bounded: a dead entry delays the join by two
+// timeouts, or by one timeout while a command is waiting.
 func (m *Seeker) awaitOthers(id cluster.ID) (out []Effect, wait bool) {
-	if id == m.promise.Cluster { // Its founder has just asked everyone.
+	if id == m.promise.Cluster { // The host that bootstrapped it has just queried all entries.
 		return nil, false
 	}
 	for i := range m.peers[:len(m.cfg.Join)] {
@@ -20,7 +20,7 @@ func (m *Seeker) awaitOthers(id cluster.ID) (out []Effect, wait bool) {
 		switch {
 		case m.awaited == id, p.self, p.answered && !p.asking:
 		case p.asking && !m.wanted:
-			p.tries = 2 // The question under way may have been sent before the network was up.
+			p.tries = 2 // The query in flight may have been sent before the network was up.
 		default:
 			p.tries = 1
 		}
@@ -32,7 +32,8 @@ func (m *Seeker) awaitOthers(id cluster.ID) (out []Effect, wait bool) {
 	return out, wait
 }
 
-// noteConflict remembers the clusters between which the user must choose. Otherwise, one missed answer would make the choice.
+// noteConflict records the conflicting clusters between which the user must choose. Without this record, a single
+// missed response would make this host join the other cluster.
 func (m *Seeker) noteConflict(ids []cluster.ID) {
 	for i := range m.peers {
 		if p := &m.peers[i]; p.answered && !p.hint && slices.Contains(ids, p.answer.Cluster) {
@@ -44,7 +45,7 @@ func (m *Seeker) noteConflict(ids []cluster.ID) {
 	}
 }
 
-// conflictText names the entries of JOIN that belong to each cluster.
+// conflictText describes the conflict and lists the entries of JOIN that belong to each cluster.
 func (m *Seeker) conflictText(ids []cluster.ID) string {
 	var parts []string
 	for _, id := range ids {

@@ -1,32 +1,30 @@
-// Package bootstrap decides how a host without a cluster gets one: whether it founds
-// one, asks another host to, or joins one. It is a pure state machine: events in,
-// effects out, no clock, no network.
+// Package bootstrap decides whether a host without a cluster bootstraps a new cluster, asks another host to bootstrap
+// one, or joins an existing one. It is a pure state machine ([Machine]) that consumes events and returns effects. It
+// uses neither a clock nor the network.
 //
 // # Rules
 //
-//   - Nothing is founded before a command needs a cluster ([Wanted]).
-//   - A host with an empty JOIN founds its own. With a JOIN list the first entry
-//     founds, and the others ask it to. FOUND=force lets any host.
-//   - A founder needs the promise of a majority of the list (of its first five
-//     entries) that it founds this cluster ([Promise]). All in reach are asked. One that
-//     has a cluster, or promised another founder, prevents it.
-//   - A host that learns of a cluster first waits for the entries of JOIN that have not
-//     answered, until their questions time out. If it then knows of several clusters, it joins
-//     the only one that has networks, or the one with the lowest id if all are empty. If
-//     several have networks, it joins none.
-//   - A host that would found a cluster joins that of a member that asked for its own, and
-//     that which it left. One that knows nobody to ask waits a moment for such a call. Both
-//     mean nothing to a host that others found for, or once its JOIN names a cluster: users
-//     move hosts to another cluster so.
+//   - No cluster is bootstrapped until a command needs one ([Wanted]).
+//   - A host with an empty JOIN setting bootstraps its own cluster. Otherwise the first host in JOIN bootstraps the
+//     cluster, and the other hosts ask it to do so. FOUND=force allows any host to bootstrap.
+//   - The bootstrapping host needs a [Promise] from a majority of the first five entries of JOIN. It asks all reachable
+//     entries. Any entry that already has a cluster, or has made a promise to another host, blocks the attempt.
+//   - A host that learns of a cluster first waits until the remaining entries of JOIN respond or time out. If it then
+//     knows several clusters, it joins the only one that has networks, or the one with the lowest ID if all are empty.
+//     If several clusters have networks, it joins none.
+//   - Instead of bootstrapping a new cluster, a host joins the cluster of a member that has queried it, or the cluster
+//     that it left earlier. A host that has no peers to query waits briefly for such an incoming query. Both hints are
+//     ignored if another host is responsible for bootstrapping or if JOIN leads to a cluster, so that users can move a
+//     host to another cluster.
 //
 // # Promises
 //
-// A host stores its promise. A newer one of the same founder replaces it, and it ends
-// when the founder, asked later, says that it founds no such cluster. A founder stores
-// none of its own, and never resumes an attempt after a crash. Of two founders at once
-// the one with the higher id gives up.
+// A host stores its promise on disk. A newer promise to the same host replaces it. The promise ends when a later query
+// shows that the other host is no longer bootstrapping that cluster. The bootstrapping host stores no promise of its
+// own and never resumes an attempt after a crash. If two hosts try to bootstrap at the same time, the attempt with the
+// higher cluster ID is abandoned.
 //
-// So a founder that lost its disk finds the promises, or the cluster. It founds a second
-// one only if it reaches a majority of the list without any host that knows the first,
-// or if the lists differ. The two clusters then refuse each other.
+// A first host that has lost its disk therefore finds either the promises or the existing cluster. It bootstraps a
+// second cluster only if it reaches a majority of JOIN in which no host knows the first cluster, or if the hosts have
+// different JOIN lists. The two clusters then reject each other.
 package bootstrap

@@ -9,49 +9,49 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// Promise says that a host agreed that another one founds a cluster.
+// Promise records a host's agreement that another host may bootstrap a specific cluster.
 type Promise struct {
 	Cluster cluster.ID     `json:"cluster"`
 	Founder cluster.HostID `json:"founder"`
-	Name    string         `json:"name"` // of the founder
+	Name    string         `json:"name"` // name of the bootstrapping host
 	At      netip.AddrPort `json:"at"`
 }
 
-// Answer is what a host says of itself.
+// Answer is a host's description of itself, in response to a query.
 type Answer struct {
 	Host    cluster.HostID `json:"host"`
 	Name    string         `json:"name"`
-	Cluster cluster.ID     `json:"cluster,omitempty"` // "": none
-	Empty   bool           `json:"empty,omitempty"`   // that cluster has no pools
-	Founds  cluster.ID     `json:"founds,omitempty"`  // what it is about to found
+	Cluster cluster.ID     `json:"cluster,omitempty"` // "" if the host has no cluster
+	Empty   bool           `json:"empty,omitempty"`   // the cluster has no pools
+	Founds  cluster.ID     `json:"founds,omitempty"`  // cluster that the host is about to bootstrap
 	Promise Promise        `json:"promise,omitzero"`
 }
 
-// Event is something that happened to the host.
+// Event is an input of the Machine.
 type Event interface{ event() }
 
 type (
-	// Wanted says that a command waits for a cluster.
+	// Wanted reports that a command is waiting for a cluster.
 	Wanted struct{}
-	// NotWanted says that none does any more.
+	// NotWanted reports that no command is waiting any longer.
 	NotWanted struct{}
-	// Tick advances the clock by which peers are asked again.
+	// Tick advances the clock that schedules repeated queries.
 	Tick struct {
-		Fresh  cluster.ID // an id that nobody has
-		Jitter float64    // random, from 0 to 1
+		Fresh  cluster.ID // an unused cluster ID
+		Jitter float64    // random number from 0 to 1
 	}
-	// Answered is the end of an Ask: what the peer said, or why it said nothing.
+	// Answered completes an Ask with the peer's response or an error.
 	Answered struct {
 		Peer   string
-		At     netip.AddrPort // that was asked, where it is known
+		At     netip.AddrPort // address that was queried, if known
 		Self   bool           // the peer is this host
 		Answer Answer
-		Other  cluster.ID // a second cluster with networks, at another address of the same entry
+		Other  cluster.ID // a second cluster with networks, found at another address of the same entry
 		Err    string
 		Down   bool // no connection could be opened
 	}
-	// PromiseAnswered is the end of an AskPromise. Not OK without Err is an
-	// objection, which Answer explains.
+	// PromiseAnswered completes an AskPromise. If OK is false and Err is empty, the peer objected, and Answer shows
+	// why.
 	PromiseAnswered struct {
 		Peer    string
 		Cluster cluster.ID
@@ -59,24 +59,23 @@ type (
 		Answer  Answer
 		Err     string
 	}
-	// FoundAnswered is the end of an AskToFound.
+	// BootstrapAnswered completes an AskToBootstrap.
 	FoundAnswered struct {
 		Peer   string
 		Answer Answer
 		Err    string
 	}
-	// Founded is the end of a Found, which failed for Err; "" for success.
+	// ClusterCreated completes a CreateCluster. Err is empty on success.
 	Founded struct{ Err string }
-	// Joined is the end of a JoinCluster, in the same way.
+	// Joined completes a JoinCluster. Err is empty on success.
 	Joined struct{ Err string }
-	// PromiseAsked is the AskPromise of another host. Token returns in the
-	// AnswerPromise.
+	// PromiseAsked reports that another host has requested a promise. Token is returned in the AnswerPromise effect.
 	PromiseAsked struct {
 		Promise Promise
 		Force   bool
 		Token   any
 	}
-	// MemberSeen says that a member of a cluster asked this host something.
+	// MemberSeen reports that a member of a cluster has queried this host.
 	MemberSeen struct{ At netip.AddrPort }
 )
 
@@ -91,32 +90,32 @@ func (Joined) event()          {}
 func (PromiseAsked) event()    {}
 func (MemberSeen) event()      {}
 
-// Effect is something that the host is to do. Each Ask, AskPromise, AskToFound,
-// Found and JoinCluster ends with its event, in any order; the others are done
-// before anything that follows them.
+// Effect is an action that the caller of Machine.Step must perform. Ask, AskPromise, AskToBootstrap, CreateCluster and
+// JoinCluster are asynchronous. Each completes with its event, and these events may arrive in any order. The other
+// effects must complete before any later effect starts.
 type Effect interface{ effect() }
 
 type (
-	// Ask a peer who it is.
+	// Ask queries a peer for its identity and cluster.
 	Ask struct{ Peer string }
-	// AskToFound asks a peer to found a cluster.
+	// AskToBootstrap asks a peer to bootstrap a cluster.
 	AskToFound struct{ Peer string }
-	// AskPromise asks a peer to agree that this host founds a cluster.
+	// AskPromise asks a peer to agree that this host may bootstrap a cluster.
 	AskPromise struct {
 		Peer    string
 		Cluster cluster.ID
 		Force   bool
 	}
-	// SavePromise writes a promise to disk; the zero value deletes it.
+	// SavePromise writes a promise to disk. The zero value deletes the stored promise.
 	SavePromise struct{ Promise Promise }
-	// AnswerPromise answers PromiseAsked, after SavePromise.
+	// AnswerPromise responds to PromiseAsked. If the promise is granted, it follows a SavePromise.
 	AnswerPromise struct {
 		Token any
 		OK    bool
 	}
-	// Found a cluster, with this host as its only voter.
+	// CreateCluster creates a cluster with this host as its only voter.
 	Found struct{ Cluster cluster.ID }
-	// JoinCluster joins a cluster, which these peers belong to.
+	// JoinCluster joins the cluster to which the given peers belong.
 	JoinCluster struct {
 		Cluster cluster.ID
 		Peers   []string
@@ -131,17 +130,17 @@ func (AnswerPromise) effect() {}
 func (Found) effect()         {}
 func (JoinCluster) effect()   {}
 
-// Verdict is what a cluster does about another one. They never merge.
+// Verdict is the action that a cluster takes when it discovers another cluster. Clusters never merge their state.
 type Verdict string
 
 const (
-	Remain   Verdict = "stay"     // the other dissolves into this one
-	Dissolve Verdict = "dissolve" // this one dissolves into the other
-	Conflict Verdict = "apart"    // both go on, and refuse each other
+	Remain   Verdict = "stay"     // the other cluster dissolves into this one
+	Dissolve Verdict = "dissolve" // this cluster dissolves into the other one
+	Conflict Verdict = "apart"    // both clusters continue and reject each other
 )
 
-// Compare compares two clusters. A cluster without pools is empty. The verdicts of
-// both sides fit each other.
+// Compare returns the verdict for the cluster own after it has discovered the cluster other. A cluster is empty if it
+// has no pools. The verdicts that the two sides compute are always consistent.
 func Compare(own cluster.ID, empty bool, other cluster.ID, otherEmpty bool) Verdict {
 	switch {
 	case !empty && !otherEmpty:
@@ -152,17 +151,17 @@ func Compare(own cluster.ID, empty bool, other cluster.ID, otherEmpty bool) Verd
 	return Remain
 }
 
-// Contact is an entry of JOIN, or another host that is known.
+// Contact describes an entry of JOIN or another known host.
 type Contact struct {
 	Entry   string         `json:"entry"`
-	Name    string         `json:"name,omitempty"` // once it answered
+	Name    string         `json:"name,omitempty"` // set once the host has responded
 	Address netip.AddrPort `json:"address"`        // zero while the entry cannot be resolved
 	Self    bool           `json:"self,omitempty"`
 	Cluster cluster.ID     `json:"cluster,omitempty"`
-	Error   string         `json:"error,omitempty"` // why it does not answer; empty while it does
+	Error   string         `json:"error,omitempty"` // why the host does not respond; empty if it does
 }
 
-// Members lists JOIN in its order, and then the others.
+// Members returns the entries of JOIN in their configured order, followed by the other known hosts.
 func (m *Seeker) Members() []Contact {
 	var out []Contact
 	for _, p := range m.peers {
@@ -180,8 +179,7 @@ func (m *Seeker) Members() []Contact {
 	return out
 }
 
-// Text says what the host waits for. It is stuck when nothing happens unless a
-// user acts.
+// Text describes what the host is waiting for. stuck is true if it cannot make progress without user action.
 func (m *Seeker) Text() (text string, stuck bool) {
 	ids, _ := m.clusters()
 	switch {
@@ -212,7 +210,8 @@ func (m *Seeker) Text() (text string, stuck bool) {
 	return text, false
 }
 
-// awaitsFirstAnswer reports whether the first question to a peer is still open. The extra entries of JOIN do not count.
+// awaitsFirstAnswer reports whether the first query to any peer is still in flight. It ignores the extra entries of
+// JOIN.
 func (m *Seeker) awaitsFirstAnswer() bool {
 	for i, p := range m.peers {
 		if !m.extra(i) && !p.answered && p.err == "" {
@@ -222,7 +221,8 @@ func (m *Seeker) awaitsFirstAnswer() bool {
 	return false
 }
 
-// firstMissing says why the first entry of JOIN, which is to found, does not.
+// firstHostError returns the reason why the first host in JOIN has not bootstrapped the cluster, or "" if no reason is
+// known.
 func (m *Seeker) firstMissing() string {
 	first := m.peers[0]
 	switch {
@@ -234,7 +234,7 @@ func (m *Seeker) firstMissing() string {
 	return ""
 }
 
-// obstacle says why this host may not found the cluster now.
+// blocker returns the reason why this host may not bootstrap a cluster now, or "" if it may.
 func (m *Seeker) obstacle() string {
 	if m.cfg.Force {
 		return ""
@@ -273,7 +273,7 @@ func (p *contact) host(own cluster.HostID) cluster.HostID {
 	return p.answer.Host
 }
 
-// whoAnswers says who of JOIN answers.
+// describeResponses describes which entries of JOIN respond and which do not.
 func (m *Seeker) whoAnswers() string {
 	var here, away []string
 	for _, p := range m.peers {
@@ -304,8 +304,7 @@ func (m *Seeker) whoAnswers() string {
 	return text
 }
 
-// label names a peer for users: by its name while it answers, and else so
-// that it can be found.
+// label returns the display name of a peer: its host name if it responds, and otherwise its JOIN entry and address.
 func (p *contact) label() string {
 	switch {
 	case p.answered && p.answer.Name != "":

@@ -7,82 +7,82 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// Config is what a Seeker is made from.
+// Config configures a Machine.
 type Config struct {
 	Host    cluster.HostID
 	Join    []string         // entries of JOIN
-	Known   []netip.AddrPort // members of the cluster to join
-	Former  []netip.AddrPort // members of the cluster that this host left, to join rather than found another one
+	Known   []netip.AddrPort // addresses of members of the cluster to join
+	Former  []netip.AddrPort // members of the cluster that this host left; rejoining is preferred to bootstrapping
 	Force   bool             // FOUND=force
-	Promise Promise          // on disk
+	Promise Promise          // promise stored on disk
 }
 
-// VoterLimit is how many entries of JOIN have a vote on founding a cluster.
+// VoterLimit is the number of leading JOIN entries that vote on bootstrapping a cluster.
 const VoterLimit = 5
 
-// callTicks is how many ticks a host that knows nobody else waits for calls before it
-// founds. If it was a member and was installed anew, the others call it all the time.
+// startupWaitTicks is how long a host that knows no other hosts waits for incoming queries before it bootstraps a
+// cluster. If the host is a reinstalled member, the other members contact it continuously.
 const callTicks = 5
 
-// Seeker is a host without a cluster. Not for concurrent use.
+// Machine is the state machine of a host that has no cluster. It is not safe for concurrent use.
 type Seeker struct {
 	cfg     Config
-	peers   []contact // JOIN in its order, then others
+	peers   []contact // entries of JOIN in order, then other hosts
 	wanted  bool
 	ticks   int
-	jitter  float64    // of the last tick
-	nextID  cluster.ID // for the next attempt
+	jitter  float64    // from the last Tick
+	nextID  cluster.ID // cluster ID for the next attempt
 	promise Promise
 
 	attempt    *attempt
-	founds     cluster.ID // Found is under way
-	joins      cluster.ID // JoinCluster is under way
-	awaited    cluster.ID // for which awaitOthers has begun to wait
-	mayRetry   bool       // the pause after the last failed attempt or JoinCluster has ended
-	failedAt   int        // tick of the last failed Found or JoinCluster
-	retryIn    int        // ticks from then until the next try
+	founds     cluster.ID // set while CreateCluster is in progress
+	joins      cluster.ID // set while JoinCluster is in progress
+	awaited    cluster.ID // cluster for which awaitOthers has started waiting
+	mayRetry   bool       // the backoff after the last failed attempt or JoinCluster has elapsed
+	failedAt   int        // tick of the last failed CreateCluster or JoinCluster
+	retryIn    int        // ticks from failedAt until the next retry
 	joinError  string     // why the last JoinCluster failed
-	foundError string     // why the last Found failed
+	foundError string     // why the last CreateCluster failed
 	done       bool       // this host has a cluster
 }
 
-// attempt is a cluster that others are asked to agree to.
+// attempt is a bootstrap attempt for which this host is collecting promises.
 type attempt struct {
 	id      cluster.ID
-	waiting []string // peers that were asked and did not answer yet
+	waiting []string // peers that have not responded to AskPromise yet
 	agreed  []cluster.HostID
 	refused bool
 }
 
-// contact is somebody who may know of a cluster.
+// contact is a peer that may know of a cluster.
 type contact struct {
-	name          string // as in JOIN, or its address
+	name          string // JOIN entry or address
 	join          bool
 	at            netip.AddrPort
 	self          bool
 	asking        bool
-	stale         bool // it is to be asked again before this host founds
-	beforePromise bool // the question was sent before the present promise
+	stale         bool // must be queried again before this host bootstraps
+	beforePromise bool // the query in flight was sent before the current promise
 	answered      bool
 	answer        Answer
 	err           string
-	member        bool // it said that it belongs to a cluster
-	hint          bool // only what this host was before, or somebody else's JOIN, leads to it
+	member        bool // the peer has reported that it belongs to a cluster
+	hint          bool // known only from a former membership or because the peer contacted this host
 	askedToFound  bool
-	justAsked     bool   // no tick passed since it was asked to found
-	refusal       string // why it did not found
+	justAsked     bool   // an AskToBootstrap completed during this tick
+	refusal       string // why the peer did not bootstrap a cluster
 
-	endedAt int     // tick at which the last question ended
-	pause   int     // ticks between two questions, before limits and jitter
+	endedAt int     // tick at which the last query ended
+	pause   int     // ticks between two queries, before limits and jitter
 	jitter  float64 // shortens the current pause
-	down    bool    // the last question got no connection
+	down    bool    // the last query could not connect
 
-	tries    int          // questions that must fail before this host joins a cluster without its answer
+	tries    int          // queries that must fail before this host joins a cluster without the peer's response
 	other    cluster.ID   // see Answered.Other
-	conflict []cluster.ID // its clusters when JOIN was found to name several; kept while it does not answer
+	conflict []cluster.ID // the peer's clusters when a conflict was detected; kept while it does not respond
 }
 
-// New makes the seeker of a host.
+// New returns a Machine in its initial state.
 func New(c Config) *Seeker {
 	m := &Seeker{cfg: c, promise: c.Promise, mayRetry: true}
 	for _, name := range c.Join {
@@ -100,14 +100,14 @@ func New(c Config) *Seeker {
 	return m
 }
 
-// meet adds a peer whose cluster this host shall enter.
+// addPeer adds a peer whose cluster this host should join.
 func (m *Seeker) meet(at netip.AddrPort) *contact {
 	p := m.hint(at)
 	p.hint = false
 	return p
 }
 
-// hint adds a peer whose cluster this host shall enter rather than found another one.
+// addHint adds a peer whose cluster this host should join only if it would otherwise bootstrap a new one.
 func (m *Seeker) hint(at netip.AddrPort) *contact {
 	if !at.IsValid() {
 		return &contact{}
@@ -129,7 +129,7 @@ func (m *Seeker) peer(name string) *contact {
 	return &contact{}
 }
 
-// Founds is the cluster that this host is about to found, "" for none.
+// Bootstrapping returns the cluster that this host is about to bootstrap, or "" if there is none.
 func (m *Seeker) Founds() cluster.ID {
 	if m.attempt != nil {
 		return m.attempt.id
@@ -137,8 +137,8 @@ func (m *Seeker) Founds() cluster.ID {
 	return m.founds
 }
 
-// First is the host whose entry is the first of JOIN, when that one is to
-// found and not this one; "" while it is not known.
+// First returns the ID of the first host in JOIN. It returns "" if the ID is not known yet, or if this host may
+// bootstrap the cluster itself.
 func (m *Seeker) First() cluster.HostID {
 	if m.mayFound() || !m.peers[0].answered {
 		return ""
@@ -146,13 +146,13 @@ func (m *Seeker) First() cluster.HostID {
 	return m.peers[0].answer.Host
 }
 
-// Promise is what this host promised another.
+// Promise returns the promise that this host has made to another host.
 func (m *Seeker) Promise() Promise { return m.promise }
 
-// Wanted reports whether somebody waits for a cluster.
+// Wanted reports whether a command is waiting for a cluster.
 func (m *Seeker) Wanted() bool { return m.wanted }
 
-// Step takes one event.
+// Step processes one event and returns the effects to perform.
 func (m *Seeker) Step(e Event) []Effect {
 	if m.done {
 		if e, ok := e.(PromiseAsked); ok {
@@ -199,7 +199,7 @@ func (m *Seeker) Step(e Event) []Effect {
 	case MemberSeen:
 		p := m.hint(e.At)
 		if p.member = true; p.answer.Cluster == "" && m.joins == "" {
-			if out = m.ask(p); !p.join { // JOIN may name the caller by another address.
+			if out = m.ask(p); !p.join { // JOIN may list the caller under another address.
 				out = append(out, m.askNow()...)
 			}
 		}
@@ -216,7 +216,7 @@ func (m *Seeker) failed(err string) {
 	m.markStale()
 }
 
-// markStale has all peers asked again before this host founds.
+// markStale requires all peers to be queried again before this host bootstraps a cluster.
 func (m *Seeker) markStale() {
 	for i := range m.peers {
 		m.peers[i].stale = !m.peers[i].self
@@ -239,7 +239,7 @@ func (m *Seeker) answered(e Answered) []Effect {
 	if e.At.IsValid() {
 		p.at = e.At
 	}
-	// The founder says itself that it founds no such cluster.
+	// Drop the promise if its recipient reports that it is no longer bootstrapping that cluster.
 	if a := e.Answer; !p.self && !p.beforePromise && e.Err == "" && a.Host == m.promise.Founder && a.Cluster == "" && a.Founds != m.promise.Cluster {
 		m.promise = Promise{}
 		return []Effect{SavePromise{}}
@@ -247,7 +247,7 @@ func (m *Seeker) answered(e Answered) []Effect {
 	return nil
 }
 
-// asked decides whether to give a founder the promise.
+// handlePromiseRequest decides whether to grant a promise to a host that wants to bootstrap a cluster.
 func (m *Seeker) asked(e PromiseAsked) []Effect {
 	switch is := m.promise; {
 	case m.founds != "", m.joins != "":
@@ -293,7 +293,7 @@ func (m *Seeker) recorded(e PromiseAnswered) {
 	}
 }
 
-// decide does what is due now.
+// decide returns the effects that are due in the current state.
 func (m *Seeker) decide() []Effect {
 	ids, peers := m.clusters()
 	if len(ids) > 1 {
@@ -338,7 +338,7 @@ func (m *Seeker) decide() []Effect {
 	return m.begin()
 }
 
-// begin starts an attempt, if nothing prevents it.
+// beginAttempt starts a bootstrap attempt, unless something blocks it.
 func (m *Seeker) begin() []Effect {
 	asking := slices.ContainsFunc(m.peers, func(p contact) bool { return p.stale })
 	alone := !slices.ContainsFunc(m.peers, func(p contact) bool { return p.answered && !p.self })
@@ -360,14 +360,14 @@ func (m *Seeker) begin() []Effect {
 	return out
 }
 
-// mayFound reports whether this host may found at all.
+// mayBootstrap reports whether the configuration allows this host to bootstrap a cluster.
 func (m *Seeker) mayFound() bool {
 	return m.cfg.Force || len(m.cfg.Join) == 0 || m.peers[0].self
 }
 
-// clusters lists the clusters that this host may join: none, one, or several
-// between which a user must choose; and who belongs to the first. Those that hints lead to
-// only count where this host would found another one, and JOIN names none.
+// clusters returns the clusters that this host may join. If there is exactly one, it also returns the peers that belong
+// to it. If there are several, the user must choose. Clusters known only from hints are included only if JOIN leads to
+// no cluster and this host would otherwise bootstrap one.
 func (m *Seeker) clusters() (ids []cluster.ID, peers []string) {
 	ids, peers = m.clustersOf(func(p contact) bool { return !p.hint })
 	asking := slices.ContainsFunc(m.peers, func(p contact) bool { return p.join && !p.answered && p.err == "" })
@@ -416,20 +416,20 @@ func (m *Seeker) clustersOf(counts func(contact) bool) (ids []cluster.ID, peers 
 	return ids, peers
 }
 
-// hasVote reports whether a peer has a vote on founding.
+// hasVote reports whether a peer votes on bootstrapping.
 func (m *Seeker) hasVote(p *contact) bool {
 	i := slices.IndexFunc(m.peers, func(q contact) bool { return q.name == p.name })
 	return p.join && i < VoterLimit
 }
 
-// majority reports whether so many hosts of JOIN, this one among them, are
-// enough. A host that is in the list twice counts once.
+// majority reports whether n hosts, including this one, are a majority of the voting entries of JOIN. A host that is
+// listed twice counts once.
 func (m *Seeker) majority(n int) bool {
 	all := m.voterCount()
 	return all == 0 || 2*n > all
 }
 
-// voterCount is how many hosts have a vote.
+// voterCount returns the number of distinct hosts that vote on bootstrapping.
 func (m *Seeker) voterCount() int {
 	n, self := 0, false
 	var seen []cluster.HostID
