@@ -27,16 +27,16 @@ import (
 )
 
 const (
-	// Timeout bounds a proposal, so that a driver call that makes one still answers
-	// Docker in time.
+	// Timeout limits the duration of a proposal, so that a driver call that makes a proposal still responds to Docker
+	// in time.
 	Timeout = 5 * time.Second
-	// tryTimeout bounds one try, so that an answer that got lost is asked for again.
+	// tryTimeout limits a single attempt, so that a request whose response was lost is retried.
 	tryTimeout = 1500 * time.Millisecond
-	// followTime bounds how long a proposal waits for the copy to include what was done.
+	// followTime limits how long a proposal waits for the local copy to include its change.
 	followTime = time.Second
 )
 
-// Config is what a Client is made from.
+// Config configures a Client.
 type Config struct {
 	Self     *peers.Self
 	Cache    *storage.Cache
@@ -47,29 +47,28 @@ type Config struct {
 	Log      logrus.FieldLogger
 }
 
-// Client is this host in its session.
+// Client maintains this host's session with the cluster and sends its commands to the leader.
 type Client struct {
 	Config
 
-	// turn is held by whoever has a request under way. Its holder alone uses the
-	// fields below it.
+	// requestLock is held while a request is in flight. It guards the following fields.
 	turn     chan struct{}
 	request  uint64
-	prepared uint64 // the generation that this run is prepared for
-	newest   uint64 // the newest generation that a refusal named
-	left     bool   // this host left, and must not come back by itself
+	prepared uint64 // generation that this run is prepared for
+	newest   uint64 // highest generation reported in a refusal
+	left     bool   // this host left and must not rejoin automatically
 
-	differs bool // the copy is not what the leader's log made; only Follow uses it
+	differs bool // the local copy differs from the leader's state; used only by Follow
 
 	applying atomic.Bool // Follow is processing an update
 	samples  samples
 
 	mu         sync.Mutex
-	session    uint64 // 0: none
-	unprepared error  // why it sends no Hello to a registry that was rebuilt
+	session    uint64 // 0 if there is no session
+	unprepared error  // why no Hello can be sent to a rebuilt cluster state
 }
 
-// New makes a Client without a session.
+// New returns a Client that has no session yet.
 func New(c Config) *Client { return &Client{Config: c, turn: make(chan struct{}, 1)} }
 
 func (c *Client) take(ctx context.Context) error {
@@ -83,8 +82,8 @@ func (c *Client) take(ctx context.Context) error {
 
 func (c *Client) release() { <-c.turn }
 
-// Propose asks the cluster for one change, once there is a cluster, and waits for a moment until the
-// copy includes it. A refusal is an error.
+// Propose submits a command to the cluster. It first waits until this host belongs to a cluster, and afterwards waits
+// briefly for the local copy to include the change. A rejected command returns its *cluster.Refusal as the error.
 func (c *Client) Propose(ctx context.Context, cmd cluster.Command) (cluster.Result, error) {
 	ctx, cancel := context.WithTimeout(ctx, Timeout)
 	defer cancel()
@@ -109,7 +108,7 @@ func (c *Client) Propose(ctx context.Context, cmd cluster.Command) (cluster.Resu
 	return res, nil
 }
 
-// propose sends a command in the session of this host, and returns its result.
+// propose sends a command in this host's session and returns its result.
 func (c *Client) propose(ctx context.Context, id cluster.ID, cmd cluster.Command) (cluster.Result, error) {
 	if err := c.take(ctx); err != nil {
 		return cluster.Result{}, err
@@ -119,15 +118,15 @@ func (c *Client) propose(ctx context.Context, id cluster.ID, cmd cluster.Command
 		return cluster.Result{}, err
 	}
 	if cmd.Grant != nil || cmd.GrantExact != nil {
-		// A block is used once the copy here has its lease. While the copy stands still, each
-		// try would lease another one.
+		// A block can be used only once its lease is in the local copy. If the copy is not being updated, each retry
+		// would lease yet another block.
 		if err := c.Self.Available.Await(ctx); err != nil {
 			return cluster.Result{}, c.Unreachable(err)
 		}
 	}
 	c.request++
 	cmd.Request = c.request
-	if cmd.Confirm != nil { // by a host that gets no session any more
+	if cmd.Confirm != nil { // sent by a removed host, which cannot open a session
 		if err := c.Identity.SaveRemoved(); err != nil {
 			return cluster.Result{}, err
 		}
@@ -137,7 +136,7 @@ func (c *Client) propose(ctx context.Context, id cluster.ID, cmd cluster.Command
 	for {
 		if cmd.Session = c.Session(); cmd.Session == 0 {
 			if why := c.Self.Refused(); why != nil {
-				return cluster.Result{}, why // Run asks again, now and then
+				return cluster.Result{}, why // Run retries the Hello periodically
 			}
 			if err := c.hello(ctx, id); err != nil {
 				return cluster.Result{}, err
@@ -145,8 +144,7 @@ func (c *Client) propose(ctx context.Context, id cluster.ID, cmd cluster.Command
 			continue
 		}
 		res, err := c.submit(ctx, id, cmd)
-		// The session is over, so the command was not done in it. In the next one it is a
-		// new command.
+		// The session has ended, so the command was not applied. Resend it as a new command in the next session.
 		if err == nil && res.Refused != nil && ctx.Err() == nil &&
 			(res.Refused.Code == cluster.StaleSession || res.Refused.Code == cluster.UnknownHost) {
 			c.endSession(cmd.Session)
@@ -157,7 +155,7 @@ func (c *Client) propose(ctx context.Context, id cluster.ID, cmd cluster.Command
 	}
 }
 
-// Sync waits until the copy includes everything that was committed before the call.
+// Sync waits until the local copy includes everything that was committed before the call.
 func (c *Client) Sync(ctx context.Context, id cluster.ID) error {
 	var index uint64
 	err := c.retry(ctx, func() error {
@@ -176,7 +174,7 @@ func (c *Client) Sync(ctx context.Context, id cluster.ID) error {
 	return c.Cache.Await(ctx, index)
 }
 
-// submit sends a command until it is answered, always as the same request.
+// submit sends a command until it gets a result. All retries use the same request number.
 func (c *Client) submit(ctx context.Context, id cluster.ID, cmd cluster.Command) (res cluster.Result, err error) {
 	err = c.retry(ctx, func() error {
 		return c.AtLeader(ctx, id, func(r *replica.Replica) (err error) {
@@ -196,7 +194,7 @@ func (c *Client) submit(ctx context.Context, id cluster.ID, cmd cluster.Command)
 	return res, err
 }
 
-// retry calls try until it succeeds, is refused, or ctx ends.
+// retry calls try until it succeeds, returns a refusal, or ctx is done.
 func (c *Client) retry(ctx context.Context, try func() error) error {
 	var last error
 	for pause := 50 * time.Millisecond; ; pause = min(2*pause, 500*time.Millisecond) {
@@ -209,7 +207,7 @@ func (c *Client) retry(ctx context.Context, try func() error) error {
 		if errors.As(err, &refusal) {
 			return refusal
 		}
-		// A try that was cut short by the end of ctx says less than the one before.
+		// If ctx interrupted this attempt, keep the previous error, which is more informative.
 		if last == nil || ctx.Err() == nil && !cutShort(ctx, err) {
 			last = err
 		}
@@ -219,8 +217,8 @@ func (c *Client) retry(ctx context.Context, try func() error) error {
 	}
 }
 
-// cutShort reports an error that comes of ctx's deadline, which a connection may notice
-// a moment before ctx does.
+// hitDeadline reports whether err was caused by the deadline of ctx. A connection can time out slightly before ctx is
+// done.
 func cutShort(ctx context.Context, err error) bool {
 	end, ok := ctx.Deadline()
 	return ok && errors.Is(err, context.DeadlineExceeded) && time.Until(end) < 100*time.Millisecond
@@ -228,8 +226,8 @@ func cutShort(ctx context.Context, err error) bool {
 
 var errElsewhere = errors.New("the leader is changing")
 
-// AtLeader does something once: by local when this host leads, else by remote at the
-// leader. remote may return where the leader is instead.
+// AtLeader makes one attempt to run an operation on the leader. It calls local if this host is the leader, and
+// otherwise calls remote with the leader's address. remote can return a different address to redirect the next attempt.
 func (c *Client) AtLeader(ctx context.Context, id cluster.ID, local func(*replica.Replica) error, remote func(context.Context, netip.AddrPort) (netip.AddrPort, error)) error {
 	r, err := c.Server.Serving(id)
 	if err == nil {
@@ -258,16 +256,16 @@ func (c *Client) AtLeader(ctx context.Context, id cluster.ID, local func(*replic
 	return nil
 }
 
-// Unreachable is the error of a proposal that no leader answered.
+// Unreachable is the error for a proposal to which no leader responded.
 type Unreachable struct {
-	Voters  []rpc.Server // none while the host belongs to no cluster
-	Missing []rpc.Server // those that did not answer this host
+	Voters  []rpc.Server // empty while this host has no cluster
+	Missing []rpc.Server // voters that did not respond to this host
 	Cause   error
 	remedy  string
-	last    error // of the last try; Cause may tell what else is waited for
+	last    error // error of the last attempt; Cause may instead describe what the host is waiting for
 }
 
-// Unreachable names the voters that gave no answer.
+// Unreachable returns an *Unreachable error that lists the voters that did not respond.
 func (c *Client) Unreachable(cause error) error {
 	u := &Unreachable{Cause: rpc.Explain(cause), last: rpc.Explain(cause)}
 	if c.Self.Cluster() != "" {
@@ -289,14 +287,15 @@ func (c *Client) Unreachable(cause error) error {
 	return u
 }
 
-// LastTry returns the error as it is for an attempt to join by these servers: what this
-// host waits for is that very attempt.
+// LastTry returns the error to report for a failed attempt to join through the given servers. It uses the error of the
+// last attempt, because Cause would only say that the host is waiting for this join.
 func (u *Unreachable) LastTry(servers []rpc.Server) error {
 	return &Unreachable{Voters: servers, Cause: u.last}
 }
 
-// LostRemedy is what helps when too few voters are left. It is empty while a host answers that turns this one away, and while
-// this one is cut off: that has another remedy, and a new log would be a second one.
+// RecoveryAdvice returns the remedy to append to an error when quorum is lost. It returns "" if a host responded but
+// rejected this host, or if this host is itself partitioned. Those cases need a different remedy, and recovering would
+// create a second Raft log.
 func (c *Client) LostRemedy(missing []rpc.Server) string {
 	var hosts []cluster.HostID
 	for _, v := range missing {
@@ -340,9 +339,9 @@ func (u *Unreachable) Error() string {
 
 func (u *Unreachable) Unwrap() error { return u.Cause }
 
-// CheckMembers refuses a command that a member does not understand. Only the first command of
-// a version needs to ask: after it, no leader serves a host of an earlier one. The proposer
-// asks, and not the leader, which may be of an earlier release itself.
+// CheckMembers rejects a command of the given version if any member does not support it. Only the first command of a
+// version needs this check, because afterwards no leader serves hosts of an earlier version. The proposer performs the
+// check, because the leader may itself run an earlier release.
 func (c *Client) CheckMembers(ctx context.Context, version uint64) error {
 	registry := c.Cache.Registry()
 	if version <= max(1, registry.Version) {

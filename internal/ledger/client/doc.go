@@ -1,7 +1,6 @@
-// Package client does what every host does as a member of the cluster, with a vote or without: it keeps its copy of the registry up to
-// date from the leader, wherever that is, and proposes commands to it.
+// Package client implements the part of the protocol that every cluster member runs, whether or not it is a voter. It
+// finds the leader, keeps the local copy of the cluster state up to date, and proposes commands.
 //
-// Each run of a host opens a session by a Hello. Within a session requests are
-// numbered and sent one after the other, so that one whose answer was lost can be sent
-// again without being done twice.
+// Each run of a host opens a session by sending a Hello command. Within a session, requests are numbered and sent one
+// at a time, so that a request whose response was lost can be retried without being applied twice.
 package client

@@ -19,17 +19,18 @@ import (
 )
 
 const (
-	// findEvery is the longest pause between two questions where the servers are: usually the leader is just down.
+	// maxFindInterval is the maximum interval between two searches for the servers' addresses. It is long because
+	// usually the leader is simply down.
 	findEvery = 18 * time.Second
-	// refusedEvery is the longest one between two tries of a leader that does not serve this host.
+	// maxRefusedBackoff is the maximum interval between two attempts to follow a leader that rejects this host.
 	refusedEvery = 10 * time.Second
 )
 
-// Follow keeps the copy of the registry up to date from whoever leads, until ctx ends.
-// findServers asks other hosts where the servers are.
+// Follow keeps the local copy of the cluster state up to date from the current leader until ctx is done. While no
+// leader is available, it calls findServers to query other hosts for the addresses of the Raft servers.
 func (c *Client) Follow(ctx context.Context, findServers func(context.Context)) {
-	lost := time.Now() // since when no leader serves this host
-	var next time.Time // to ask where the servers are
+	lost := time.Now() // when a leader last served this host
+	var next time.Time // when to call findServers next
 	fail := func(err error) {
 		if now := time.Now(); now.After(next) {
 			findServers(ctx)
@@ -53,11 +54,11 @@ func (c *Client) Follow(ctx context.Context, findServers func(context.Context)) 
 		began := time.Now()
 		err := c.follow(ctx, at)
 		if time.Since(began) > rpc.Timeout {
-			lost, next = time.Now(), time.Now().Add(2*peers.MaxPause) // nobody need be asked yet
+			lost, next = time.Now(), time.Now().Add(2*peers.MaxPause) // the stream was working, so there is no need to search yet
 		}
 		c.Peers.ForgetLeader(at)
 		if err == nil || ctx.Err() != nil {
-			continue // the leader has changed, or this host's server
+			continue // the leader or the local Raft server has changed
 		}
 		fail(fmt.Errorf("follow the leader at %s: %w", at, rpc.Explain(err)))
 		pause := peers.Pause()
@@ -70,7 +71,8 @@ func (c *Client) Follow(ctx context.Context, findServers func(context.Context)) 
 
 func (c *Client) servesItself() bool { return c.Self.Leads() || c.Server.IsSoleVoter() }
 
-// awaitLeader looks for one until it is found, or this host needs none. It tells of each try that failed.
+// awaitLeader searches until it finds the leader or this host no longer needs one. It calls fail after each failed
+// attempt.
 func (c *Client) awaitLeader(ctx context.Context, fail func(error)) (netip.AddrPort, bool) {
 	vigil := c.Peers.Vigil(ctx)
 	defer vigil.End()
@@ -86,10 +88,11 @@ func (c *Client) awaitLeader(ctx context.Context, fail func(error)) (netip.AddrP
 	return netip.AddrPort{}, false
 }
 
-// errAnew ends a stream that did not fail.
+// errRestartStream cancels a healthy stream that must be reopened.
 var errAnew = errors.New("the leader or the local Raft server changed")
 
-// follow keeps the copy up to date until the stream breaks. It returns nil when another one may begin at once.
+// follow applies updates from the leader at the given address until the stream ends. It returns nil if a new stream can
+// be opened immediately.
 func (c *Client) follow(ctx context.Context, at netip.AddrPort) error {
 	ctx, end := context.WithCancelCause(ctx)
 	server, own := c.Server.ID(), c.Cache.Registry()
@@ -118,12 +121,12 @@ func (c *Client) follow(ctx context.Context, at netip.AddrPort) error {
 	return err
 }
 
-// stream applies the updates that one leader sends.
+// stream applies the updates from one leader.
 type stream struct {
 	*Client
 	at     netip.AddrPort
-	own    *cluster.Registry // the copy that this host named, until now is known
-	now    *cluster.Registry // what the leader has; nil before it said so
+	own    *cluster.Registry // the copy reported in the request; nil once current is set
+	now    *cluster.Registry // the leader's state; nil until the leader has sent or confirmed it
 	feed   *storage.Feed
 	pieces rpc.Pieces
 }
@@ -160,7 +163,7 @@ func (s *stream) take(ctx context.Context, u rpc.Update) error {
 	return s.Server.Review(s.now, u)
 }
 
-// advance applies the entries of an update, and has the copy go on if nothing is wrong with what they make.
+// advance applies the entries of an update to from, verifies the result and updates the local copy.
 func (s *stream) advance(ctx context.Context, from *cluster.Registry, u rpc.Update) (err error) {
 	to := from
 	for _, e := range u.Entries {
@@ -186,8 +189,7 @@ func (s *stream) advance(ctx context.Context, from *cluster.Registry, u rpc.Upda
 	return nil
 }
 
-// check refuses a registry that this host does not understand, and that of a leader whose log
-// was rolled back.
+// check rejects a state that requires a later release, and a state from a leader whose log was rolled back.
 func (c *Client) check(ctx context.Context, at netip.AddrPort, r *cluster.Registry, u rpc.Update) error {
 	if r.Version > c.Self.Version {
 		return rules.ErrLaterRelease
@@ -199,8 +201,8 @@ func (c *Client) check(ctx context.Context, at netip.AddrPort, r *cluster.Regist
 	if servers == nil {
 		servers = c.Peers.Servers()
 	}
-	// Of several voters none is rolled back without the others noticing. Then it was
-	// this host, which claims again what it had given back.
+	// With several voters, the other voters would have detected a rollback of the leader. A missing lease then means
+	// that this host was rolled back and claims a block that it had already released.
 	why := c.missingLease(r)
 	if why == "" || len(servers) != 1 {
 		return nil
@@ -211,9 +213,9 @@ func (c *Client) check(ctx context.Context, at netip.AddrPort, r *cluster.Regist
 	return errors.Join(errors.New(why), err)
 }
 
-// missingLease says which block of this host a registry does not know although it
-// includes the index of its lease; "" when there is none. A host stops claiming a block
-// before it gives it back, so that log was rolled back and went on differently.
+// missingLease describes a block that this host claims but that r lacks, although r includes the index at which the
+// block was granted. It returns "" if there is none. A host stops claiming a block before it releases it, so a missing
+// lease shows that the leader's log was rolled back and then diverged.
 func (c *Client) missingLease(r *cluster.Registry) string {
 	if r.Hosts[c.Self.Host].Tombstone {
 		return ""

@@ -13,14 +13,14 @@ import (
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
-// Lag describes a copy of the cluster state that has been behind the leader's for longer than Config.MaxLag. The zero value means
-// that the copy is not known to be behind.
+// Lag describes a local copy of the cluster state that has been behind the leader's state for longer than
+// Config.MaxLag. The zero value means that the copy is not known to be behind.
 type Lag struct {
 	Since time.Time // when the leader was first seen with an entry that the copy still lacks
-	Index uint64    // the newest index that was seen at the leader
+	Index uint64    // highest index seen at the leader
 }
 
-// sample is the position that the cluster state had reached at a time.
+// sample is the position of the leader's state at one point in time.
 type sample struct {
 	at         time.Time
 	gen, index uint64
@@ -30,7 +30,7 @@ func (s sample) reachedBy(r *cluster.Registry) bool {
 	return !rules.Newer(&cluster.Registry{Gen: s.gen, Index: s.index}, r)
 }
 
-// maxSamples limits the memory of a host that stays behind.
+// maxSamples limits the memory used on a host that stays behind.
 const maxSamples = 64
 
 // samples holds the positions that the local copy has not reached yet, oldest first. Keeping several distinguishes a copy that is
@@ -47,7 +47,7 @@ func (s *samples) add(next sample, own *cluster.Registry) {
 	s.pending = slices.DeleteFunc(s.pending, func(p sample) bool { return p.reachedBy(own) })
 }
 
-// lag considers only samples that were taken before the deadline.
+// lag returns the lag of own. It ignores samples that were taken after the deadline.
 func (s *samples) lag(own *cluster.Registry, deadline time.Time) Lag {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -58,24 +58,25 @@ func (s *samples) lag(own *cluster.Registry, deadline time.Time) Lag {
 	return Lag{Since: s.pending[i].at, Index: s.pending[len(s.pending)-1].index}
 }
 
-// Lag reports whether a copy of this host is behind the leader's.
+// Lag reports how far own, a local copy of the cluster state, is behind the leader.
 func (c *Client) Lag(own *cluster.Registry) Lag {
 	return c.samples.lag(own, time.Now().Add(-c.MaxLag))
 }
 
-// hostsPerInterval is the number of hosts that lengthen the interval between two samples by its base value. This limits the
-// handshakes on the leader to 17 per second.
+// hostsPerInterval scales the sampling interval with the cluster size. Each group of this many hosts adds the base
+// interval once more, which limits the leader to 17 handshakes per second.
 const hostsPerInterval = 500
 
-// MonitorLag samples the leader's position until ctx ends. It uses its own connections and never touches the disk, so it continues
-// whatever blocks Follow.
+// MonitorLag samples the leader's position until ctx is done. It uses its own connections and never accesses the disk,
+// so it keeps running when Follow is blocked.
 func (c *Client) MonitorLag(ctx context.Context) {
 	for {
 		interval := 3 * c.MaxLag * time.Duration(1+len(c.Cache.Registry().Hosts)/hostsPerInterval)
 		if !notify.Wait(ctx, nil, interval*3/4+rand.N(interval/2)) {
 			return
 		}
-		// A host without a leader reports that already. An update that blocks may be the first one of a stream.
+		// A host without a leader already reports that problem. Keep sampling while an update is being applied, because
+		// the first update of a stream can block before the host counts as available.
 		if available, _ := c.Self.Available.Get(); c.Self.Leads() || !available && !c.applying.Load() {
 			continue
 		}
@@ -87,8 +88,8 @@ func (c *Client) MonitorLag(ctx context.Context) {
 	}
 }
 
-// sampleLeader asks the leader for its position. A blocked stream does not notice a new leader, so the voters are asked if the
-// last known leader does not lead any more. The result is zero if no host answers.
+// sampleLeader queries the leader for its position. A blocked stream does not detect a change of leader, so
+// sampleLeader queries the voters if the last known leader has stepped down. The position is zero if no host responds.
 func (c *Client) sampleLeader(ctx context.Context) sample {
 	var newest cluster.Registry
 	ask := func(addresses ...netip.AddrPort) (leads bool) {

@@ -11,15 +11,15 @@ import (
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
-// The pause between two Hellos, which are entries in the log: two clones of a host that
-// send them in turn must not fill it. It doubles while they are refused, which usually lasts
-// until a user acts.
+// The minimum and maximum pause between two Hellos. Each Hello is a log entry, so the pause prevents two clones of a
+// host from filling the log by alternately opening sessions. The pause doubles while Hellos are rejected, which usually
+// continues until a user intervenes.
 const (
 	helloPause   = time.Second
 	longestPause = 16 * time.Second
 )
 
-// Session is the session of this run, 0 when there is none.
+// Session returns the session number of this run, or 0 if there is no session.
 func (c *Client) Session() uint64 {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -35,7 +35,8 @@ func (c *Client) endSession(session uint64) {
 	}
 }
 
-// Unprepared is why this host asks for no session.
+// PrepareError returns the error that prevents this host from preparing for a rebuilt cluster state, or nil. The host
+// requests no session while it is set.
 func (c *Client) Unprepared() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -54,8 +55,8 @@ func (c *Client) setUnprepared(err error) {
 	c.Self.Notify()
 }
 
-// Run opens a session when there is none, and when the copy shows that another run of
-// this host took over, or that the registry was rebuilt.
+// Run keeps a session open until ctx is done. It opens a new session if there is none, or if the local copy shows that
+// another run of this host took over or that the state was rebuilt.
 func (c *Client) Run(ctx context.Context) {
 	changed := c.Cache.Subscribe()
 	defer c.Cache.Unsubscribe(changed)
@@ -85,8 +86,8 @@ func (c *Client) Run(ctx context.Context) {
 	}
 }
 
-// leaderReturns waits a while for Follow to find a leader, which costs less than a Hello that looks for one. It reports false at
-// once if there is one.
+// awaitAvailable waits a limited time for Follow to find a leader, which is cheaper than a Hello that searches for one.
+// It reports whether a leader became available, and returns false immediately if one already is.
 func (c *Client) leaderReturns(ctx context.Context) bool {
 	away := c.Self.Available.Away()
 	if away.IsZero() {
@@ -97,7 +98,7 @@ func (c *Client) leaderReturns(ctx context.Context) bool {
 	return c.Self.Available.Await(ctx) == nil
 }
 
-// OpenSession opens a session with a cluster, unless there is one.
+// OpenSession opens a session with cluster id, unless this host already has a session.
 func (c *Client) OpenSession(ctx context.Context, id cluster.ID) error {
 	ctx, cancel := context.WithTimeout(ctx, Timeout)
 	defer cancel()
@@ -111,8 +112,8 @@ func (c *Client) OpenSession(ctx context.Context, id cluster.ID) error {
 	return c.hello(ctx, id)
 }
 
-// hello opens a session. All Hellos of a run have one nonce, so that one whose answer
-// was lost opens only one session. The caller holds the turn.
+// hello opens a session. All Hellos of a run use the same nonce, so retrying after a lost response does not open a
+// second session. The caller must hold requestLock.
 func (c *Client) hello(ctx context.Context, id cluster.ID) error {
 	if c.left {
 		return errors.New("this host left the cluster; it joins again when isthmus is restarted")
@@ -152,8 +153,8 @@ func (c *Client) hello(ctx context.Context, id cluster.ID) error {
 	}
 }
 
-// prepare makes this host ready for the newest registry that it knows of, if that was
-// rebuilt. The caller holds the turn.
+// prepare prepares this host for the newest known generation if the cluster state was rebuilt. The caller must hold
+// requestLock.
 func (c *Client) prepare(ctx context.Context) error {
 	gen := max(1, c.prepared, c.newest, c.Cache.Registry().Gen)
 	if gen == max(1, c.prepared) {
