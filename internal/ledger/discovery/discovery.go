@@ -28,9 +28,9 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
-// Config is what a Discovery is made from.
+// Config configures a Discovery.
 type Config struct {
-	Force    bool             // found a cluster although members of JOIN do not answer
+	Force    bool             // bootstrap a cluster even if hosts in JOIN do not respond
 	Former   []netip.AddrPort // members of the cluster that this host left
 	Self     *peers.Self
 	Cache    *storage.Cache
@@ -41,38 +41,38 @@ type Config struct {
 	Log      logrus.FieldLogger
 }
 
-// Discovery looks for a cluster while this host has none, and for others while it has one.
+// Discovery searches for a cluster while this host has none. Afterwards, it watches for other clusters.
 type Discovery struct {
 	Config
-	events    chan bootstrap.Event      // to the search
-	met       chan struct{}             // signalled when there is another cluster to compare with
-	dissolved map[cluster.ID]cluster.ID // earlier clusters of this host, and which took their place
+	events    chan bootstrap.Event      // input of the running search
+	met       chan struct{}             // signaled when there is another cluster to compare with
+	dissolved map[cluster.ID]cluster.ID // maps this host's dissolved clusters to their successors
 	rotation  rotation
 
 	mu       sync.Mutex
-	paused   int // above 0: no cluster is searched for
+	paused   int // the search is paused while this is above 0
 	status   Status
 	callers  callers
 	others   map[cluster.ID]other
-	conflict string  // what users should know of other clusters
-	rivals   []Rival // those among them that have networks
-	stuck    string  // why this host does not leave a cluster that is no more
+	conflict string  // message for users about other clusters
+	rivals   []Rival // the other clusters that have networks
+	stuck    string  // why this host cannot leave its dissolved cluster
 	next     successor
-	lost     bool // the cluster of this host ended without a successor
+	lost     bool // this host's cluster ended without a successor
 }
 
-// Status is how the search stands.
+// Status describes the progress of the search for a cluster.
 type Status struct {
 	Running bool
-	Founds  cluster.ID // that this host is about to found
+	Founds  cluster.ID // cluster that this host is about to bootstrap
 	Promise bootstrap.Promise
-	First   cluster.HostID // who is to found, when it is not this host
+	First   cluster.HostID // host that must bootstrap the cluster, unless it is this host
 	Text    string
-	Stuck   bool // nothing happens unless a user acts
+	Stuck   bool // no progress is possible without user action
 	Members []bootstrap.Contact
 }
 
-// New reads which clusters this host was in. It does not search yet.
+// New loads the list of this host's dissolved clusters and returns a Discovery. Run starts the search.
 func New(c Config) (*Discovery, error) {
 	d := &Discovery{
 		Config: c, events: make(chan bootstrap.Event), met: make(chan struct{}, 1),
@@ -81,10 +81,10 @@ func New(c Config) (*Discovery, error) {
 	return d, c.Self.DB.Load(storage.Dissolved, &d.dissolved)
 }
 
-// Run finds a cluster for this host, if it has none, and looks for others from then on. It
-// returns ErrDissolved when that of this host is no more.
+// Run finds a cluster for this host if it has none, and then watches for other clusters. It returns ErrDissolved when
+// this host's cluster no longer exists.
 func (d *Discovery) Run(ctx context.Context) (err error) {
-	if d.Self.Cluster() == "" && !d.Server.HasLog() { // a log tells of its own
+	if d.Self.Cluster() == "" && !d.Server.HasLog() { // an existing Raft log determines the cluster
 		err = d.find(ctx)
 	} else {
 		_, err = d.Self.AwaitCluster(ctx)
@@ -98,8 +98,8 @@ func (d *Discovery) Run(ctx context.Context) (err error) {
 	return d.watch(ctx)
 }
 
-// notifyCallers informs the hosts that asked this host while it had no cluster. They have backed off, and a question from a member
-// of a cluster makes them ask again at once.
+// notifyCallers contacts the hosts that queried this host while it had no cluster. They have backed off, and a query
+// from a cluster member makes them retry immediately.
 func (d *Discovery) notifyCallers(ctx context.Context) {
 	d.mu.Lock()
 	addresses := slices.Collect(maps.Keys(d.callers))
@@ -109,8 +109,8 @@ func (d *Discovery) notifyCallers(ctx context.Context) {
 	d.Peers.Ask(ctx, addresses)
 }
 
-// Status is how the search stands. Its members include hosts that named this one in
-// their JOIN.
+// Status returns the progress of the search. Status.Members includes the hosts that list this host in their JOIN
+// setting.
 func (d *Discovery) Status() Status {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -119,7 +119,7 @@ func (d *Discovery) Status() Status {
 	return s
 }
 
-// Pause ends the search until the function that it returns is called.
+// Pause suspends the search until resume is called.
 func (d *Discovery) Pause() (resume func()) {
 	d.pause(1)
 	return func() { d.pause(-1) }
@@ -132,13 +132,13 @@ func (d *Discovery) pause(more int) {
 	d.Self.Notify()
 }
 
-// search is one search for a cluster. The seeker of package bootstrap decides what it does.
+// search is one search for a cluster. It performs the effects that its bootstrap.Machine returns.
 type search struct {
 	*Discovery
 	seeker  *bootstrap.Seeker
 	tasks   errgroup.Group
-	replies map[string]rpc.HostInfo // the newest of each peer
-	failed  bool                    // the last promise could not be written
+	replies map[string]rpc.HostInfo // latest response of each peer
+	failed  bool                    // the last promise could not be stored
 }
 
 // find searches until this host belongs to a cluster.
@@ -196,7 +196,7 @@ func (d *Discovery) find(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// post gives an event to the search; false when it is over.
+// post sends an event to the search. It returns false if the search has ended.
 func (d *Discovery) post(ctx context.Context, e bootstrap.Event) bool {
 	for {
 		changed := d.Self.Changed()
@@ -219,7 +219,7 @@ func newID() cluster.ID {
 	return cluster.ID(hex.EncodeToString(b))
 }
 
-// publish shows the other hosts, and users, how the search stands.
+// publish makes the progress of the search visible to other hosts and to users.
 func (s *search) publish() {
 	now := Status{Running: true, Founds: s.seeker.Founds(), Promise: s.seeker.Promise(), First: s.seeker.First(), Members: s.seeker.Members()}
 	now.Text, now.Stuck = s.seeker.Text()
@@ -239,21 +239,21 @@ func (s *search) publish() {
 }
 
 const (
-	// foundTimeout bounds how long another host is asked to found a cluster. It is
-	// shorter than a proposal may take.
+	// bootstrapTimeout limits a request to another host to bootstrap a cluster. It is shorter than the timeout of a
+	// proposal.
 	foundTimeout = 4500 * time.Millisecond
-	// refusedPause is kept after a cluster refused this host.
+	// refusedPause is the delay before a retry after a cluster has rejected this host.
 	refusedPause = 2 * time.Second
 )
 
-// replied is an event with all that the peer said.
+// replyEvent is an event together with the peer's full response.
 type replied struct {
 	bootstrap.Event
 	peer string
 	info rpc.HostInfo
 }
 
-// do does what the seeker decided.
+// do performs one effect of the state machine.
 func (s *search) do(ctx context.Context, e bootstrap.Effect) {
 	task := func(timeout time.Duration, do func(context.Context) bootstrap.Event) {
 		s.tasks.Go(func() error {
@@ -295,7 +295,7 @@ func (s *search) do(ctx context.Context, e bootstrap.Effect) {
 			if err := s.Server.CreateLog(ctx, cluster.Command{Host: s.Self.Host, Found: &cluster.Found{Cluster: e.Cluster}}); err != nil {
 				s.post(ctx, bootstrap.Founded{Err: text(err)})
 			}
-			return nil // the log itself tells of its cluster
+			return nil // on success, the Raft server sets the cluster ID
 		})
 	case bootstrap.JoinCluster:
 		servers := s.serversOf(e.Peers)
@@ -313,7 +313,7 @@ func (s *search) do(ctx context.Context, e bootstrap.Effect) {
 	}
 }
 
-// addressOf is where a peer was reached.
+// addressOf returns the address at which a peer was reached.
 func (s *search) addressOf(peer string) netip.AddrPort {
 	for _, m := range s.seeker.Members() {
 		if m.Entry == peer {
@@ -330,7 +330,7 @@ func text(err error) string {
 	return rpc.Explain(err).Error()
 }
 
-// Join says Hello to a cluster with these servers, and enters it.
+// Join opens a session with cluster id through the given servers, and records this host's membership.
 func (d *Discovery) Join(ctx context.Context, id cluster.ID, servers []rpc.Server) error {
 	var hints []netip.AddrPort
 	for _, s := range servers {
@@ -350,7 +350,7 @@ func (d *Discovery) Join(ctx context.Context, id cluster.ID, servers []rpc.Serve
 	return d.Self.SetCluster(id)
 }
 
-// serversOf lists the servers of a cluster, as some of its members named them.
+// serversOf returns the Raft servers that the given members reported for their cluster.
 func (s *search) serversOf(members []string) []rpc.Server {
 	var servers []rpc.Server
 	for _, p := range members {

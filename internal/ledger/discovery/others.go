@@ -21,45 +21,49 @@ import (
 )
 
 const (
-	// askEvery is how often the members of JOIN are asked for their cluster.
+	// pollInterval is the interval at which the hosts in JOIN are queried for their cluster.
 	askEvery = 10 * time.Second
-	// askAgreed is how often while all of them are in the cluster of this host. That grows to askCalm while the registry does not
-	// change either: a host that begins elsewhere asks this one itself.
+	// pollIntervalStable is the interval while all hosts in JOIN belong to this host's cluster. It grows to
+	// pollIntervalMax while the cluster state does not change. Slow polling is sufficient because a host that starts in
+	// another cluster queries this host itself.
 	askAgreed = 30 * time.Second
 	askCalm   = 5 * time.Minute
-	// lastTime is how long a server of a dissolved cluster still tells the others.
+	// dissolveGrace is how long a server of a dissolved cluster keeps running, so that the other hosts learn of the
+	// dissolution.
 	lastTime = time.Second
 )
 
-// other is another cluster, by what one member of it said.
+// otherCluster describes another cluster, as reported by one of its members.
 type other struct {
 	member    string
 	addresses []netip.AddrPort
-	empty     bool // it has no pools
+	empty     bool // the cluster has no pools
 	seen      time.Time
 }
 
-// Rival is another cluster that has networks, as that of this host has.
+// ConflictingCluster is another cluster that cannot be joined or dissolved, because both it and this host's cluster
+// have networks.
 type Rival struct {
 	Cluster cluster.ID
-	Member  string // that was met, for people
+	Member  string // display name of the member that was discovered
 }
 
-// Conflict is what users should know of other clusters, and those of them that neither can join; "" when all is well.
+// Conflict returns a message for users about other clusters, or "" if there is no problem. It also returns the
+// conflicting clusters.
 func (d *Discovery) Conflict() (string, []Rival) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.conflict, d.rivals
 }
 
-// Stuck is why this host does not leave a cluster that is no more; "" when it has none such.
+// Stuck returns the reason why this host cannot leave its dissolved cluster, or "" if there is none.
 func (d *Discovery) Stuck() string {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.stuck
 }
 
-// answered takes in what a host said of its cluster.
+// handleAnswer processes another host's report about its cluster.
 func (d *Discovery) answered(ctx context.Context, a peers.Answer) {
 	if a.Err != nil {
 		return
@@ -93,7 +97,7 @@ func (d *Discovery) add(id cluster.ID, now other) {
 	defer d.mu.Unlock()
 	was, known := d.others[id]
 	if len(now.addresses) < len(was.addresses) && time.Since(was.seen) < 2*askEvery {
-		now.addresses = was.addresses // who asks tells less than who answers
+		now.addresses = was.addresses // an incoming query carries fewer addresses than a response
 	}
 	d.others[id] = now
 	if !known || was.empty != now.empty || time.Since(was.seen) > 2*askEvery {
@@ -101,14 +105,13 @@ func (d *Discovery) add(id cluster.ID, now other) {
 	}
 }
 
-// watch looks for other clusters, until ctx ends. It returns ErrDissolved when that of
-// this host is no more.
+// watch polls for other clusters until ctx is done. It returns ErrDissolved when this host's cluster no longer exists.
 func (d *Discovery) watch(ctx context.Context) error {
 	copied := d.Cache.Subscribe()
 	defer d.Cache.Unsubscribe(copied)
 	tick := time.NewTimer(0)
 	defer tick.Stop()
-	var agreed time.Time // when all were last asked, if none was elsewhere
+	var agreed time.Time // time of the last poll, if it found all hosts in this cluster
 	news := time.Now()
 	for {
 		select {
@@ -122,7 +125,8 @@ func (d *Discovery) watch(ctx context.Context) error {
 		case <-tick.C:
 			next := askEvery - peers.MaxPause + peers.Pause()
 			available, _ := d.Self.Available.Get()
-			// The cluster may have gone on without this log, or ended. Other hosts ask as they look for a leader, by FindServers.
+			// The cluster may have been rebuilt without this host's log, or may have ended. Hosts in other situations
+			// poll through FindServers while they search for a leader.
 			doubts := !available && (d.Server.HasLog() || d.Cache.Registry().Empty())
 			if doubts {
 				next = peers.MaxPause + peers.Backoff(time.Since(d.Self.Available.Away()), askEvery-peers.MaxPause)
@@ -151,10 +155,11 @@ func (d *Discovery) watch(ctx context.Context) error {
 	}
 }
 
-// ask reports whether all answered, and are in the cluster of this host.
+// poll queries the other hosts and reports whether all of them responded and belong to this host's cluster.
 func (d *Discovery) ask(ctx context.Context) bool {
 	agreed := true
-	// The log may go on without this voter, in a later generation. Then the members of JOIN need not know.
+	// A voter also queries hosts outside JOIN. The log may have been rebuilt in a later generation without this voter,
+	// and the hosts in JOIN may not know that.
 	for _, a := range d.askOthers(ctx, d.Self.Replica() != nil) {
 		d.answered(ctx, a)
 		agreed = agreed && a.Err == nil && a.Info.Cluster == d.Self.Cluster()
@@ -162,7 +167,8 @@ func (d *Discovery) ask(ctx context.Context) bool {
 	return agreed && d.rotation.coveredAll()
 }
 
-// askOthers asks the members of JOIN and, with more, a few others: all at once, since a silent one takes all the time.
+// askOthers queries the hosts in JOIN and, if more is set, a sample of other hosts. The queries run concurrently,
+// because one unresponsive host uses up the whole timeout.
 func (d *Discovery) askOthers(ctx context.Context, more bool) []peers.Answer {
 	ctx, cancel := context.WithTimeout(ctx, rpc.Timeout)
 	defer cancel()
@@ -185,7 +191,8 @@ func (d *Discovery) askOthers(ctx context.Context, more bool) []peers.Answer {
 	return answers
 }
 
-// FindServers asks other hosts where the servers of this cluster are, and takes in what else they say.
+// FindServers queries other hosts for the addresses of this cluster's Raft servers. It also processes their reports
+// about other clusters and generations.
 func (d *Discovery) FindServers(ctx context.Context) {
 	answers := d.askOthers(ctx, true)
 	id := d.Self.Cluster()
@@ -201,7 +208,7 @@ func (d *Discovery) FindServers(ctx context.Context) {
 	d.Peers.SetHints(hints)
 }
 
-// compare compares this cluster with those that were met, and does what follows.
+// compare compares this cluster with each discovered cluster and acts on the verdict.
 func (d *Discovery) compare(ctx context.Context) {
 	registry, fresh, own := d.Cache.Registry(), d.Identity.Confirmed(), d.Self.Cluster()
 	d.mu.Lock()
@@ -240,17 +247,17 @@ func (d *Discovery) compare(ctx context.Context) {
 	}
 }
 
-// ErrDissolved says that the cluster of this host dissolved into another one, or was lost before it had networks.
+// ErrDissolved indicates that this host's cluster was dissolved into another cluster, or was lost before it had any
+// networks.
 var ErrDissolved = errors.New("this host's cluster was dissolved into another cluster")
 
-// successor is the cluster that took the place of this host's; zero while that exists.
+// successor is the cluster that replaced this host's cluster. It is zero until then.
 type successor struct {
 	id        cluster.ID
 	addresses []netip.AddrPort
 }
 
-// dissolve ends the cluster of this host on the word of an earlier member: it dissolved
-// while this host was away.
+// dissolve handles a former member's report that this host's cluster was dissolved while this host was offline.
 func (d *Discovery) dissolve(a peers.Answer) {
 	own, empty := d.Self.Cluster(), d.Cache.Registry().Empty()
 	d.mu.Lock()
@@ -265,8 +272,9 @@ func (d *Discovery) dissolve(a peers.Answer) {
 	}
 }
 
-// askVoters ends the cluster of this host if its log is gone for good, since new hosts answer in place of all voters, and it
-// has no pools that could be rescued: all were reset at once, and this one had joined the last of them.
+// checkVotersReset abandons this host's cluster if its Raft log is permanently lost and it has no pools to recover. The
+// log is lost if new hosts respond at the addresses of all voters. This happens when all hosts are reset at about the
+// same time, and this host rejoined the last voter before that voter was reset.
 func (d *Discovery) askVoters(ctx context.Context) {
 	voters := d.Peers.Servers()
 	if available, _ := d.Self.Available.Get(); available || len(voters) == 0 || d.Server.HasLog() || !d.Cache.Registry().Empty() {
@@ -295,17 +303,17 @@ func (d *Discovery) isDissolved() bool {
 	return d.next.id != "" || d.lost
 }
 
-// Forget deletes all that is stored of a cluster that dissolved, except which one took
-// its place. Everything else must have ended.
+// Forget deletes all stored state of a dissolved cluster and records only its successor. All other components must have
+// stopped.
 func (d *Discovery) Forget() error {
-	own, dissolved := d.Self.Cluster(), maps.Clone(d.dissolved) // other hosts may still ask
+	own, dissolved := d.Self.Cluster(), maps.Clone(d.dissolved) // cloned, because RPC handlers may still read the map
 	dissolved[own] = d.next.id
-	for id, next := range dissolved { // members of the one before are told of the last
+	for id, next := range dissolved { // point earlier clusters at the newest successor
 		if next == own {
 			dissolved[id] = d.next.id
 		}
 	}
-	maps.DeleteFunc(dissolved, func(_, next cluster.ID) bool { return next == "" }) // of one that was lost
+	maps.DeleteFunc(dissolved, func(_, next cluster.ID) bool { return next == "" }) // a lost cluster has no successor
 	err := d.Server.DeleteLog()
 	if err == nil {
 		err = d.Self.ForgetCluster(map[string]any{storage.Known: d.next.addresses, storage.Dissolved: dissolved})
@@ -316,8 +324,8 @@ func (d *Discovery) Forget() error {
 	return nil
 }
 
-// callers are hosts without a cluster that asked this one for its cluster: their JOIN
-// names it. Users see them; founding does not count them.
+// callers holds the hosts without a cluster that have queried this host because their JOIN setting lists it. They
+// appear in the status, but do not vote on bootstrapping.
 type callers map[netip.AddrPort]caller
 
 type caller struct {
@@ -325,10 +333,10 @@ type caller struct {
 	seen time.Time
 }
 
-// callerTime is how long a caller is listed. It asks again within 16 s.
+// callerTTL is how long a caller stays listed. A live caller queries again within 16 s.
 const callerTime = 20 * time.Second
 
-// add notes a caller, and reports whether it is new or has another name.
+// add records a caller and reports whether it is new or has changed its name.
 func (c callers) add(name string, at netip.AddrPort, now time.Time) bool {
 	was, known := c[at]
 	c[at] = caller{name, now}
@@ -336,7 +344,7 @@ func (c callers) add(name string, at netip.AddrPort, now time.Time) bool {
 	return !known || was.name != name
 }
 
-// list adds the callers to members that are listed already.
+// list returns members, followed by the callers that members does not contain.
 func (c callers) list(members []bootstrap.Contact, now time.Time) []bootstrap.Contact {
 	out := slices.Clone(members)
 	for at, who := range c {

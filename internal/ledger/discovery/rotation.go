@@ -6,19 +6,19 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/bootstrap"
 )
 
-// extrasPerRound is how many of the entries of JOIN without a vote a member asks in one round.
+// extrasPerRound is the number of non-voting JOIN entries that a member queries in one round.
 const extrasPerRound = 3
 
-// rotation selects the entries of JOIN that a member asks in one round. If all hosts list each other, complete rounds would overload
-// a cluster just when it has no leader.
+// rotation selects the entries of JOIN that a member queries in one round. If all hosts list each other, querying every
+// entry would overload the cluster at the moment when it has no leader.
 type rotation struct {
 	mu      sync.Mutex
-	offset  int // of the next extra entry
+	offset  int // position of the next non-voting entry
 	covered bool
 	pinned  map[string]bool
 }
 
-// next returns the entries with a vote, the pinned entries, and the next few of the others.
+// next returns the voting entries, the pinned entries and the next few of the remaining entries.
 func (r *rotation) next(join []string) (entries []string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -34,7 +34,8 @@ func (r *rotation) next(join []string) (entries []string) {
 	return entries
 }
 
-// pin sets whether an entry is part of every round. A host of another cluster must be, or the report about it would expire.
+// pin sets whether an entry is included in every round. A host of another cluster must be pinned, or the report about
+// that cluster would expire.
 func (r *rotation) pin(entry string, pinned bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -15,7 +15,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
-// Handle answers other hosts that look for a cluster, or for the leader of theirs.
+// Handle registers the RPC handlers for hosts that are searching for a cluster or for its leader.
 func (d *Discovery) Handle(t *transport.Transport) {
 	rpc.Info.Handle(t, d.serveInfo)
 	rpc.AwaitLeader.Handle(t, d.serveAwait)
@@ -31,7 +31,7 @@ func (d *Discovery) serveInfo(ctx context.Context, _ cluster.HostID, req rpc.Inf
 	return info, err
 }
 
-// serveAwait says what serveInfo does, and again whenever that changes.
+// serveAwait sends the same information as serveInfo, and sends it again whenever it changes.
 func (d *Discovery) serveAwait(ctx context.Context, _ cluster.HostID, req rpc.InfoRequest, send func(any) error) error {
 	var told rpc.HostInfo
 	for {
@@ -46,7 +46,7 @@ func (d *Discovery) serveAwait(ctx context.Context, _ cluster.HostID, req rpc.In
 	}
 }
 
-// info is what this host says of itself to a member of a cluster.
+// info returns this host's description of itself for a member of the cluster asking.
 func (d *Discovery) info(asking cluster.ID) (rpc.HostInfo, error) {
 	registry, id, search := d.Cache.Registry(), d.Self.Cluster(), d.Status()
 	info := rpc.HostInfo{
@@ -76,7 +76,7 @@ func (d *Discovery) info(asking cluster.ID) (rpc.HostInfo, error) {
 	return info, nil
 }
 
-// askedBy takes in who asked this host for its cluster.
+// noteCaller records the sender of an Info request.
 func (d *Discovery) askedBy(ctx context.Context, req rpc.InfoRequest) {
 	switch joined := d.Self.Cluster() != ""; {
 	case joined && req.Cluster != "":
