@@ -23,9 +23,9 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
-// Config is what a Checker is made from.
+// Config configures a Checker.
 type Config struct {
-	// Strict makes this host suspect until the cluster has confirmed the run.
+	// Strict marks the stored state as suspect until the cluster has confirmed this run.
 	Strict bool
 	Self   *peers.Self
 	Cache  *storage.Cache
@@ -33,21 +33,22 @@ type Config struct {
 	Log    logrus.FieldLogger
 }
 
-// Checker knows what this host may believe of its disk.
+// Checker determines whether this host can trust its stored state.
 type Checker struct {
 	Config
-	stored   Session // on disk now
-	started  Session // on disk at the start, or in the copy if that is newer
-	newDisk  bool    // nothing was stored that could be old
-	newPlace string  // why this may be a copy on another machine
+	stored   Session // session currently on disk
+	started  Session // session at startup, from disk or from the local copy, whichever is newer
+	newDisk  bool    // nothing was stored, so nothing can be stale
+	newPlace string  // why this may be a clone on another machine
 
 	mu       sync.Mutex
-	settled  bool            // all hosts were asked once
-	evidence string          // why the disk may be old, or a copy
-	witness  cluster.Witness // the newest answer
+	settled  bool            // all hosts have been queried once
+	evidence string          // why the disk may be stale or cloned
+	witness  cluster.Witness // newest report from another host
 }
 
-// New reads what is on disk, also that the cluster removed this host, if it did.
+// New loads the stored session and returns a Checker. If the stored state shows that this host was removed from the
+// cluster, New restores that refusal.
 func New(cfg Config) (*Checker, error) {
 	c := &Checker{Config: cfg}
 	if err := c.Self.DB.Load(storage.Session, &c.stored); err != nil {
@@ -58,7 +59,7 @@ func New(cfg Config) (*Checker, error) {
 	h, registered := c.Cache.Registry().Hosts[c.Self.Host]
 	was := c.stored.Machine
 	if h.Address.Addr() == c.Self.Hello.Address.Addr() {
-		was.MAC = "" // a new network card: the original would be met at this address
+		was.MAC = "" // assume a new network card; the original of a clone would conflict at this address
 	}
 	c.newPlace = differs(was, c.Self.Hello.Machine)
 	if registered {
@@ -76,9 +77,9 @@ func New(cfg Config) (*Checker, error) {
 	return c, nil
 }
 
-// differs says by what a machine is another one than before, as far as both are
-// known. It is stricter than the rule by which the cluster refuses a clone: this
-// only makes a host suspect until its Hello.
+// machineDifference describes the first field that is known for both machines and differs, or returns "". It is
+// stricter than the cluster's rule for rejecting a clone, because it only makes the host suspect until its Hello is
+// accepted.
 func differs(was, is cluster.Machine) string {
 	for _, f := range []struct{ what, was, is string }{
 		{"machine ID", was.ID, is.ID}, {"product UUID", was.UUID, is.UUID}, {"MAC address", was.MAC, is.MAC},
@@ -90,14 +91,13 @@ func differs(was, is cluster.Machine) string {
 	return ""
 }
 
-// Confirmed reports whether the copy of the registry includes the Hello of this
-// run.
+// Confirmed reports whether the local copy of the cluster state includes the Hello of this run.
 func (c *Checker) Confirmed() bool {
 	h := c.Cache.Registry().Hosts[c.Self.Host]
 	return h.Session != 0 && h.Nonce == c.Self.Hello.Nonce
 }
 
-// Boot says what this host may believe of its disk now.
+// Boot returns the current assessment of this host's stored state.
 func (c *Checker) Boot() cluster.Boot {
 	confirmed := c.Confirmed()
 	settled := confirmed || len(c.sources()) == 0
@@ -108,7 +108,7 @@ func (c *Checker) Boot() cluster.Boot {
 	if confirmed {
 		return out
 	}
-	// The refusal says more than what raised the suspicion, and what to do.
+	// The refusal is more informative than the local evidence, and includes the remedy.
 	if refused != nil && (refused.Code == cluster.Clone || refused.Code == cluster.Forgotten) {
 		out.Suspect, out.Refused = refused.Text, true
 		return out
@@ -127,7 +127,7 @@ func (c *Checker) Boot() cluster.Boot {
 	return out
 }
 
-// AwaitSettled waits until all hosts were asked once; false when ctx ended.
+// AwaitSettled waits until all hosts have been queried once. It returns false if ctx is done first.
 func (c *Checker) AwaitSettled(ctx context.Context) bool {
 	for {
 		changed := c.Self.Changed()
@@ -140,24 +140,24 @@ func (c *Checker) AwaitSettled(ctx context.Context) bool {
 	}
 }
 
-// AskTime is how long a start waits for the answers of others.
+// QueryTimeout is how long a starting host waits for other hosts to respond.
 const AskTime = 1200 * time.Millisecond
 
 const (
-	// Hosts that did not answer are asked again, some at a time.
+	// Hosts that did not respond are queried again at this interval, in batches of retryCount.
 	retryEvery = 5 * time.Second
 	retryCount = 16
 )
 
-// source is who may know more than this disk: a host, or an entry of JOIN.
+// source is a host or JOIN entry that may have newer information than the local disk.
 type source struct {
 	host  cluster.HostID
 	entry string
 }
 
-// sources lists whom to ask, and where: the hosts of the registry, those that
-// gossip knows, and the entries of JOIN, since the copy may be from before they were
-// met. It is empty when nothing is stored that could be old.
+// sources returns the sources to query and their addresses. The local copy may predate some hosts, so the sources
+// include the hosts known to gossip and the entries of JOIN, in addition to the hosts in the copy. The result is empty
+// if nothing is stored that could be stale.
 func (c *Checker) sources() map[source][]netip.AddrPort {
 	out := map[source][]netip.AddrPort{}
 	registry := c.Cache.Registry()
@@ -178,8 +178,8 @@ func (c *Checker) sources() map[source][]netip.AddrPort {
 	return out
 }
 
-// Run asks the others what they know of this host, until all have answered or the
-// cluster has confirmed this run.
+// Run queries other hosts for their records of this host, until all have responded or the cluster has confirmed this
+// run.
 func (c *Checker) Run(ctx context.Context) {
 	done := map[source]bool{}
 	for round := 0; ctx.Err() == nil && !c.Confirmed(); round++ {
@@ -203,8 +203,8 @@ func (c *Checker) Run(ctx context.Context) {
 	}
 }
 
-// ask asks all at the same time, for at most AskTime, and returns the sources that
-// need not be asked again.
+// ask queries all sources concurrently for at most QueryTimeout. It returns the sources that do not need to be queried
+// again.
 func (c *Checker) ask(ctx context.Context, from map[source][]netip.AddrPort) map[source]bool {
 	ctx, cancel := context.WithTimeout(ctx, AskTime)
 	defer cancel()
@@ -245,11 +245,11 @@ func (c *Checker) ask(ctx context.Context, from map[source][]netip.AddrPort) map
 	return done
 }
 
-// take compares what a host said of this one with the disk.
+// handleRecord compares another host's record of this host with the stored state.
 func (c *Checker) take(at netip.AddrPort, record rpc.HostRecord) {
 	registry, own := c.Cache.Registry(), c.Self.Cluster()
 	if record.Nonce == c.Self.Hello.Nonce || record.Cluster != "" && own != "" && record.Cluster != own {
-		return // this very run, or a host of another cluster
+		return // the response is from this run itself, or from another cluster
 	}
 	who := at.String()
 	if h, known := registry.Hosts[record.From]; known {
@@ -280,8 +280,8 @@ func (c *Checker) take(at netip.AddrPort, record rpc.HostRecord) {
 	c.Self.Notify()
 }
 
-// leasedLater finds a block of this host of which another one uses addresses under
-// a later lease: this host gave the block back. The copies need not know yet.
+// leasedLater returns a block in own that overlaps a claim with a later lease ID in others, or "". Such an overlap
+// proves that this host released the block, even if no copy of the cluster state shows that yet.
 func leasedLater(own, others []cluster.Claim) string {
 	for _, c := range own {
 		if slices.ContainsFunc(others, func(o cluster.Claim) bool { return o.Lease > c.Lease && o.Overlaps(c) }) {
@@ -291,23 +291,23 @@ func leasedLater(own, others []cluster.Claim) string {
 	return ""
 }
 
-// Handle answers other hosts that started.
+// Handle registers the RPC handler that responds to the startup queries of other hosts.
 func (c *Checker) Handle(t *transport.Transport) { rpc.LookupHost.Handle(t, c.serveLookup) }
 
 func (c *Checker) serveLookup(_ context.Context, _ cluster.HostID, req rpc.LookupHostRequest) (rpc.HostRecord, error) {
-	claims := c.Self.Claims() // first: a lease that is given back in between is missing in neither
+	claims := c.Self.Claims() // read first, so that a lease released between the two reads is not missed
 	r := c.Cache.Registry()
 	w := cluster.Witness{Cluster: r.Cluster, Gen: r.Gen, Index: r.Index, Host: r.Hosts[req.Host], Claims: claims}
 	w.Leases = slices.Collect(r.Leases.OfHost(req.Host))
 	return rpc.HostRecord{Witness: w, From: c.Self.Host, Nonce: c.Self.Hello.Nonce}, nil
 }
 
-// cloneTime bounds how long the run that may be the original is asked for.
+// cloneCheckTimeout limits the query for another run of a host.
 const cloneTime = time.Second
 
-// Hello is what this host says of itself. Its MAC address would make it a clone of itself
-// when it has a new network card and no product UUID, so the machine id speaks for it. A copy
-// that has the same one is found by CheckHello.
+// Hello returns the Hello command of this host. It omits the MAC address if a machine ID is available. Otherwise, a
+// host with a new network card and no product UUID would be rejected as its own clone. CheckHello detects clones that
+// have the same machine ID.
 func (c *Checker) Hello() cluster.Hello {
 	hello := c.Self.Hello
 	if hello.Machine.ID != "" {
@@ -316,9 +316,8 @@ func (c *Checker) Hello() cluster.Hello {
 	return hello
 }
 
-// CheckHello refuses a Hello that would end another run of its host which still
-// answers: the host's state was copied. The leader asks before it commits the Hello,
-// which would end the session of the original.
+// CheckHello rejects a Hello if an earlier run of the same host still responds, which means that the host's state was
+// cloned. The leader calls it before committing the Hello, because the Hello would end the session of the original.
 func (c *Checker) CheckHello(ctx context.Context, cmd cluster.Command) *cluster.Refusal {
 	h := c.Cache.Registry().Hosts[cmd.Host]
 	if cmd.Hello == nil || h.Nonce == 0 || h.Tombstone || h.Nonce == cmd.Hello.Nonce {
@@ -327,9 +326,9 @@ func (c *Checker) CheckHello(ctx context.Context, cmd cluster.Command) *cluster.
 	return c.running(ctx, h, []netip.AddrPort{h.Address, c.Peers.Addresses()[cmd.Host]}, func(nonce uint64) bool { return nonce == h.Nonce })
 }
 
-// CheckSelf refuses that this host votes, or leads as the only voter, when it is a
-// clone: by its machine, or since its identity answers at one of the addresses where
-// the registry, or the caller, knows it.
+// CheckSelf returns a refusal if this host is a clone and therefore must not vote or lead as the sole voter. The host
+// is a clone if it runs on a different machine than r records, or if another run with its identity responds at its
+// registered address or at one of the given addresses.
 func (c *Checker) CheckSelf(ctx context.Context, r *cluster.Registry, at ...netip.AddrPort) *cluster.Refusal {
 	h, ok := r.Hosts[c.Self.Host]
 	if !ok {
@@ -343,14 +342,15 @@ func (c *Checker) CheckSelf(ctx context.Context, r *cluster.Registry, at ...neti
 	return c.Elsewhere(ctx, h, at...)
 }
 
-// Elsewhere refuses when another run of this host, which a registry has as h, answers there or at one of these addresses.
+// CheckDuplicate returns a refusal if another run of this host responds at h.Address or at one of the given addresses.
+// h is this host's entry in the cluster state.
 func (c *Checker) Elsewhere(ctx context.Context, h cluster.Host, at ...netip.AddrPort) *cluster.Refusal {
 	at = slices.DeleteFunc(append(at, h.Address), func(a netip.AddrPort) bool { return a == c.Self.Hello.Address })
 	return c.running(ctx, h, at, func(nonce uint64) bool { return nonce != c.Self.Hello.Nonce })
 }
 
-// running refuses when a run of a host, other than the one in question, answers at
-// one of these addresses.
+// findOtherRun queries the given addresses, and returns a refusal if host h responds with a nonce for which other
+// returns true.
 func (c *Checker) running(ctx context.Context, h cluster.Host, at []netip.AddrPort, other func(nonce uint64) bool) *cluster.Refusal {
 	slices.SortFunc(at, netip.AddrPort.Compare)
 	at = slices.DeleteFunc(slices.Compact(at), func(a netip.AddrPort) bool { return !a.IsValid() })
@@ -368,15 +368,15 @@ func (c *Checker) running(ctx context.Context, h cluster.Host, at []netip.AddrPo
 	return nil
 }
 
-// Session is what this host stores of its newest session. The nonce is stored
-// before the Hello is sent, and the session before it is used. So whoever knows a
-// newer session under another nonce knows more than this disk.
+// Session is the stored record of this host's latest session. The nonce is stored before the Hello is sent, and the
+// session number is stored before it is used. If another host knows a newer session with a different nonce, the local
+// disk is therefore out of date.
 type Session struct {
 	Session uint64          `json:"session"`
-	Nonce   uint64          `json:"nonce"` // of the run
+	Nonce   uint64          `json:"nonce"` // nonce of the run
 	Machine cluster.Machine `json:"machine"`
-	// Removed is what the cluster said when it had removed this host; "" while it
-	// has not. It is stored before Confirm is sent.
+	// Removed is the text of the refusal with which the cluster reported this host's removal, or "" if the host was not
+	// removed. It is stored before Confirm is sent.
 	Removed string `json:"forgotten,omitempty"`
 }
 
@@ -385,22 +385,22 @@ func (c *Checker) BeforeHello() {
 	c.saveSession(func(s *Session) { s.Nonce = c.Self.Hello.Nonce })
 }
 
-// AfterHello stores a session that the cluster opened.
+// AfterHello stores the session that the cluster has opened.
 func (c *Checker) AfterHello(session uint64) {
 	c.saveSession(func(s *Session) {
 		*s = Session{Session: session, Nonce: c.Self.Hello.Nonce, Machine: c.Self.Hello.Machine}
 	})
 }
 
-// saveSession only warns: what cannot be written makes the next start suspect.
+// saveSession is like save, but only logs errors. A failed write merely makes the next start suspect.
 func (c *Checker) saveSession(change func(*Session)) {
 	if err := c.save(change); err != nil {
 		c.Log.WithError(err).Warn("cannot store the session; the next start will wait for the cluster")
 	}
 }
 
-// SaveRemoved stores that the cluster removed this host, so that no later start
-// trusts the disk, whose copy may not tell.
+// SaveRemoved records on disk that this host was removed from the cluster. The stored copy of the cluster state may not
+// show the removal, and no later start must trust it.
 func (c *Checker) SaveRemoved() error {
 	why := c.Self.Refused()
 	if why == nil || why.Code != cluster.Forgotten {
@@ -412,7 +412,7 @@ func (c *Checker) SaveRemoved() error {
 	return nil
 }
 
-// save is called by one goroutine at a time.
+// save applies change to the stored session. It must not be called concurrently.
 func (c *Checker) save(change func(*Session)) error {
 	next := c.stored
 	if change(&next); next == c.stored {

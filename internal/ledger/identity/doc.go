@@ -1,4 +1,4 @@
-// Package identity decides after a start whether this run may act as its host. The
-// disk may be older than what the host did last (it was restored from a backup or a
-// snapshot), or a copy from another machine. Other hosts know better, and are asked.
+// Package identity checks at startup whether this run may act under its stored host identity. The disk may be stale
+// because it was restored from a backup or a VM snapshot, or it may be a clone of another machine's disk. The package
+// detects both cases by comparing the stored state with the records of other hosts.
 package identity
