@@ -1,15 +1,15 @@
-// Package ledgertest is a replicated log without a network: several hosts in
-// one process share one registry, which the real rules (package rules) change.
+// Package ledgertest provides an in-memory fake of package ledger. Several hosts in one process share one cluster
+// state, which is changed by the real state machine (package rules).
 //
 //	c := ledgertest.New(t)
 //	a, b := c.Host("host1"), c.Host("host2")
 //	a.Propose(ctx, cluster.Command{AttachPool: ...})
 //
-// A Host has the methods that ipam and driver ask of a ledger: Propose,
-// Registry, Fresh, Boot and Subscribe. Every command crosses JSON, as on the
-// wire, and after each the registry is checked for all that must hold in it.
+// A Host has the methods that ipam and driver require from a ledger: Propose, State, Fresh, Boot and Subscribe. Every
+// command is encoded to JSON and decoded again, as on the wire, and all invariants of the state are checked after each
+// command.
 //
-// Faults are methods: a host is cut off (Reach), answers get lost (LoseAnswers), a host
-// restarts (Restart, Hello) or is cloned (Clone), its disk is suspect (SetBoot), and the
-// registry is lost and rebuilt (Cluster.Rebuild).
+// Tests inject faults by calling methods. They can partition a host (SetReachable), drop responses (LoseAnswers),
+// restart a host (Restart, Hello), clone it (Clone), mark its disk as suspect (SetBoot), and lose and rebuild the
+// cluster state (Cluster.Rebuild).
 package ledgertest

@@ -11,18 +11,19 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/rules"
 )
 
-// KeyOf is the identity of a host of Large.
+// KeyOf returns the private key of a host in the state that Large returns.
 func KeyOf(host int) ed25519.PrivateKey {
 	seed := sha256.Sum256(fmt.Append(nil, host))
 	return ed25519.NewKeyFromSeed(seed[:])
 }
 
-// PoolOf is the pool of a network of Large.
+// PoolOf returns the pool of a network in the state that Large returns.
 func PoolOf(network int) cluster.PoolKey {
 	return cluster.PoolKey{Prefix: netip.PrefixFrom(netip.AddrFrom4([4]byte{byte(11 + network>>8), byte(network), 0, 0}), 16)}
 }
 
-// Large is a registry in which each host has each network, and a block of it. Its hosts have no addresses, so nobody calls them.
+// Large returns a cluster state in which every host is attached to every network and leases one block of it. The hosts
+// have no addresses, so they are never contacted.
 func Large(hosts, networks int) *cluster.Registry {
 	r := rules.New()
 	r.Cluster, r.Gen, r.NextVNI, r.NextNet = "large", 1, rules.FirstVNI+uint32(networks), uint32(networks)+1

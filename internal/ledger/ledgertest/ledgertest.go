@@ -15,29 +15,28 @@ import (
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
-// ErrUnreachable is what Propose returns while a host is cut off.
+// ErrUnreachable is returned by Propose while the host is partitioned.
 var ErrUnreachable = errors.New("reach the voter: partitioned; new networks and address blocks must wait until it returns")
 
-// ErrLost is what Propose returns when the answer to a command that was done
-// got lost.
+// ErrLost is returned by Propose if the command was applied but its response was dropped.
 var ErrLost = errors.New("reach the voter: the response was lost; new networks and address blocks must wait until it returns")
 
-// TB is the part of testing.TB, and of rapid.T, that is used.
+// TB is the subset of testing.TB and rapid.T that this package uses.
 type TB interface {
 	Helper()
 	Fatalf(format string, args ...any)
 }
 
-// Cluster is the log that the hosts share. Safe for concurrent use.
+// Cluster is the log that the fake hosts share. It is safe for concurrent use.
 type Cluster struct {
 	t     TB
 	mu    sync.Mutex
 	r     *cluster.Registry
-	index uint64 // of the newest entry of the log; a rebuilt registry begins a new one
+	index uint64 // index of the last log entry; Rebuild starts a new log
 	hosts []*Host
 }
 
-// New founds a cluster without hosts.
+// New bootstraps a cluster without hosts.
 func New(t TB) *Cluster {
 	c := &Cluster{t: t, r: rules.New()}
 	c.mu.Lock()
@@ -46,15 +45,15 @@ func New(t TB) *Cluster {
 	return c
 }
 
-// Registry is the newest state.
+// State returns the latest cluster state.
 func (c *Cluster) Registry() *cluster.Registry {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.r
 }
 
-// Host adds a host, with an identity that follows from its name, and says
-// hello for it. The first one has VTEP 192.0.2.1, the next 192.0.2.2.
+// Host adds a host and sends its Hello. The host's identity is derived from its name. The first host has the VTEP
+// address 192.0.2.1, the second 192.0.2.2, and so on.
 func (c *Cluster) Host(name string) *Host {
 	c.t.Helper()
 	h := c.NewHost(name)
@@ -64,8 +63,8 @@ func (c *Cluster) Host(name string) *Host {
 	return h
 }
 
-// NewHost adds a host that has not said hello: it proposes nothing and is not
-// Fresh until Hello.
+// NewHost adds a host without sending its Hello. Until Hello is called, the host cannot propose commands and is not
+// Fresh.
 func (c *Cluster) NewHost(name string) *Host {
 	seed := sha256.Sum256([]byte(name))
 	key := ed25519.NewKeyFromSeed(seed[:])
@@ -74,7 +73,7 @@ func (c *Cluster) NewHost(name string) *Host {
 	return c.add(key, name, cluster.Machine{ID: name})
 }
 
-// add enters a host, with an address of its own. The lock is held.
+// add registers a host with a unique address. The caller must hold c.mu.
 func (c *Cluster) add(key ed25519.PrivateKey, name string, m cluster.Machine) *Host {
 	vtep := netip.AddrFrom4([4]byte{192, 0, 2, byte(len(c.hosts) + 1)})
 	h := &Host{
@@ -89,9 +88,8 @@ func (c *Cluster) add(key ed25519.PrivateKey, name string, m cluster.Machine) *H
 	return h
 }
 
-// Rebuild rebuilds the registry from a copy and the claims of hosts, as Recover does,
-// and returns the claims that it refused. All sessions end: each host must say Hello
-// again.
+// Rebuild rebuilds the cluster state from a copy and the hosts' claims, as Recover does, and returns the rejected
+// claims. All sessions end, so each host must call Hello again.
 func (c *Cluster) Rebuild(base *cluster.Registry, heard ...rules.HostClaims) []rules.RejectedClaim {
 	c.t.Helper()
 	c.mu.Lock()
@@ -104,7 +102,7 @@ func (c *Cluster) Rebuild(base *cluster.Registry, heard ...rules.HostClaims) []r
 	return rejected
 }
 
-// apply commits a command and tells all hosts in reach. The lock is held.
+// apply commits a command and updates all reachable hosts. The caller must hold c.mu.
 func (c *Cluster) apply(cmd cluster.Command) cluster.Result {
 	c.t.Helper()
 	b, err := json.Marshal(cmd)
@@ -127,14 +125,14 @@ func (c *Cluster) apply(cmd cluster.Command) cluster.Result {
 	return res
 }
 
-// Host is one host's ledger. Safe for concurrent use.
+// Host is the fake ledger of one host. It is safe for concurrent use.
 type Host struct {
 	c    *Cluster
 	id   cluster.HostID
 	key  ed25519.PrivateKey
 	self cluster.Hello
 
-	// All below is guarded by c.mu.
+	// The following fields are guarded by c.mu.
 	copy      *cluster.Registry
 	session   uint64
 	request   uint64
@@ -148,14 +146,14 @@ type Host struct {
 	changes   *notify.List
 }
 
-// ID is the identity of the host.
+// ID returns the host's ID.
 func (h *Host) ID() cluster.HostID { return h.id }
 
-// Key is the private half of its identity.
+// Key returns the host's private key.
 func (h *Host) Key() ed25519.PrivateKey { return h.key }
 
-// Propose stamps and does a command. A refusal is returned as a
-// *cluster.Refusal, like the real ledger does.
+// Propose sets the command's Host, Session and Request fields and applies it. Like the real ledger, it returns a
+// *cluster.Refusal if the command is rejected.
 func (h *Host) Propose(ctx context.Context, cmd cluster.Command) (cluster.Result, error) {
 	if err := ctx.Err(); err != nil {
 		return cluster.Result{}, fmt.Errorf("reach the voter: %w", err)
@@ -182,31 +180,30 @@ func (h *Host) Propose(ctx context.Context, cmd cluster.Command) (cluster.Result
 	return res, nil
 }
 
-// Registry is the host's copy: the newest state, or the one it had when it was
-// cut off.
+// State returns the host's copy of the cluster state. While the host is partitioned, this is the last state that it
+// received.
 func (h *Host) Registry() *cluster.Registry {
 	h.c.mu.Lock()
 	defer h.c.mu.Unlock()
 	return h.copy
 }
 
-// Fresh reports whether the copy includes the host's own Hello of this run. It
-// ends when the registry is rebuilt, or the host forgotten.
+// Fresh reports whether the host's copy includes the Hello of this run. It becomes false when the state is rebuilt or
+// the host is removed.
 func (h *Host) Fresh() bool {
 	h.c.mu.Lock()
 	defer h.c.mu.Unlock()
 	return h.session != 0 && h.copy.Hosts[h.id].Session == h.session
 }
 
-// Boot is what the host may believe of its disk: all, unless SetBoot said
-// otherwise.
+// Boot returns the value set by SetBoot. By default, it reports that the stored state can be trusted.
 func (h *Host) Boot() cluster.Boot {
 	h.c.mu.Lock()
 	defer h.c.mu.Unlock()
 	return h.boot
 }
 
-// SetBoot makes the host settle, or doubt its disk, and tells its subscribers.
+// SetBoot sets the result of Boot and notifies the subscribers.
 func (h *Host) SetBoot(b cluster.Boot) {
 	h.c.mu.Lock()
 	defer h.c.mu.Unlock()
@@ -214,23 +211,22 @@ func (h *Host) SetBoot(b cluster.Boot) {
 	h.changes.Notify()
 }
 
-// SetClaims names the blocks that the host claims in each Hello.
+// SetClaims sets the function that supplies the claims for each Hello.
 func (h *Host) SetClaims(claims func() []cluster.Claim) {
 	h.c.mu.Lock()
 	defer h.c.mu.Unlock()
 	h.claims = claims
 }
 
-// SetPrepare says what makes the host ready for a registry that was rebuilt,
-// before a Hello to it.
+// SetPrepare sets the function that prepares the host for a rebuilt cluster state before a Hello.
 func (h *Host) SetPrepare(prepare func(gen uint64) error) {
 	h.c.mu.Lock()
 	defer h.c.mu.Unlock()
 	h.prepare = prepare
 }
 
-// ready prepares the host for the registry as it is, once in each run. The lock
-// is not held, as with claimed.
+// prepareIfNeeded prepares the host for the current generation, once per run. Like currentClaims, it must be called
+// without c.mu held.
 func (h *Host) ready() error {
 	h.c.mu.Lock()
 	gen, prepare := h.c.r.Gen, h.prepare
@@ -247,7 +243,7 @@ func (h *Host) ready() error {
 	return nil
 }
 
-// Await waits until the copy includes an index, like the real ledger does.
+// Await waits until the host's copy includes the given index, like the real ledger.
 func (h *Host) Await(ctx context.Context, index uint64) error {
 	changed := h.Subscribe()
 	for h.Registry().Index < index {
@@ -260,15 +256,14 @@ func (h *Host) Await(ctx context.Context, index uint64) error {
 	return nil
 }
 
-// Clone adds a host with the same identity on another machine. It has not said
-// hello.
+// Clone adds a host with the same identity on a different machine. The clone has not sent Hello.
 func (h *Host) Clone() *Host {
 	h.c.mu.Lock()
 	defer h.c.mu.Unlock()
 	return h.c.add(h.key, h.self.Name, cluster.Machine{ID: "clone of " + h.self.Machine.ID})
 }
 
-// HostClaims is what the host says when the registry is rebuilt.
+// HostClaims returns the host's input to a rebuild of the cluster state.
 func (h *Host) HostClaims() rules.HostClaims {
 	claims := h.claimed()
 	h.c.mu.Lock()
@@ -276,8 +271,8 @@ func (h *Host) HostClaims() rules.HostClaims {
 	return rules.HostClaims{Host: h.copy.Hosts[h.id], Claims: claims}
 }
 
-// claimed asks for the claims. The lock is not held: whoever knows them asks
-// for the registry.
+// currentClaims calls the function set by SetClaims. It must be called without c.mu held, because that function may
+// call State.
 func (h *Host) claimed() []cluster.Claim {
 	h.c.mu.Lock()
 	claims := h.claims
@@ -288,14 +283,14 @@ func (h *Host) claimed() []cluster.Claim {
 	return claims()
 }
 
-// Subscribe returns a channel that is signalled on every change of the copy.
+// Subscribe returns a channel that is signaled whenever the host's copy changes.
 func (h *Host) Subscribe() <-chan struct{} {
 	h.c.mu.Lock()
 	defer h.c.mu.Unlock()
 	return h.changes.Subscribe()
 }
 
-// Hello opens a new session, as the ledger does at each start.
+// Hello opens a new session, as the real ledger does at each start.
 func (h *Host) Hello() error {
 	h.c.mu.Lock()
 	reachable := h.reachable
@@ -324,8 +319,8 @@ func (h *Host) Hello() error {
 	return nil
 }
 
-// Restart ends the session as the end of the process does: until Hello, the
-// host is not Fresh, and its copy is the one it had.
+// Restart simulates a restart of the process by ending the session. The host keeps its copy, and is not Fresh until
+// Hello is called.
 func (h *Host) Restart() {
 	h.c.mu.Lock()
 	defer h.c.mu.Unlock()
@@ -333,8 +328,7 @@ func (h *Host) Restart() {
 	h.changes = &notify.List{}
 }
 
-// Reach cuts the host off from the log, or joins it again. While cut off its
-// copy does not change.
+// SetReachable partitions the host from the cluster or reconnects it. The copy of a partitioned host does not change.
 func (h *Host) Reach(ok bool) {
 	h.c.mu.Lock()
 	defer h.c.mu.Unlock()
@@ -342,14 +336,14 @@ func (h *Host) Reach(ok bool) {
 	h.catchUp()
 }
 
-// LoseAnswers lets the next n commands be done, but their answers be lost.
+// LoseAnswers drops the responses to the next n commands. The commands are still applied.
 func (h *Host) LoseAnswers(n int) {
 	h.c.mu.Lock()
 	defer h.c.mu.Unlock()
 	h.lose = n
 }
 
-// catchUp is called with the lock held.
+// catchUp updates the copy of a reachable host. The caller must hold c.mu.
 func (h *Host) catchUp() {
 	if h.reachable && h.copy != h.c.r {
 		h.copy = h.c.r
