@@ -13,22 +13,22 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
-// Answer is what one address said of itself, or why it said nothing.
+// Answer is the response from one address, or the error of the query.
 type Answer struct {
 	Address netip.AddrPort
 	Info    rpc.HostInfo
 	Err     error
 }
 
-// JoinAnswer is what an entry of JOIN said: the first of its addresses that
-// answered, unless a later one belongs to a cluster with networks.
+// JoinAnswer is the response from one entry of JOIN, which may resolve to several addresses. It comes from the first
+// address whose cluster has networks, or else from the first address that responded.
 type JoinAnswer struct {
 	Answer
 	Self  bool       // the entry is this host
-	Other cluster.ID // a second cluster with networks at another address of the entry
+	Other cluster.ID // a second cluster with networks, found at another address of the entry
 }
 
-// AskEntries asks entries of JOIN at the same time.
+// AskEntries queries the given entries of JOIN concurrently.
 func (d *Directory) AskEntries(ctx context.Context, entries []string) []JoinAnswer {
 	out := make([]JoinAnswer, len(entries))
 	var asking sync.WaitGroup
@@ -39,7 +39,7 @@ func (d *Directory) AskEntries(ctx context.Context, entries []string) []JoinAnsw
 	return out
 }
 
-// AskEntry asks one entry of JOIN.
+// AskEntry resolves one entry of JOIN and queries its addresses.
 func (d *Directory) AskEntry(ctx context.Context, entry string) JoinAnswer {
 	addresses, err := transport.Resolve(ctx, []string{entry}, d.Port)
 	d.mu.Lock()
@@ -68,14 +68,14 @@ func summarize(all []Answer) JoinAnswer {
 	return out
 }
 
-// Down reports whether the question failed before a connection was open.
+// Down reports whether the query failed before a connection was established.
 func (a Answer) Down() bool {
 	dial, ok := errors.AsType[*transport.DialError](a.Err)
 	return !a.Address.IsValid() || ok && dial.NoConnection()
 }
 
-// Ask asks all addresses at the same time, whatever cluster they are in. Those that
-// answered come first.
+// Ask queries all addresses concurrently, regardless of the cluster to which they belong. Successful answers come first
+// in the result.
 func (d *Directory) Ask(ctx context.Context, addresses []netip.AddrPort) []Answer {
 	ctx = transport.Anonymous(ctx)
 	req := d.request()
@@ -99,13 +99,14 @@ func (d *Directory) Ask(ctx context.Context, addresses []netip.AddrPort) []Answe
 	return append(good, bad...)
 }
 
-// request tells who asks: a host that was installed anew learns of its former cluster so.
+// request returns an Info request that identifies this host. This is how a reinstalled host learns of its former
+// cluster.
 func (d *Directory) request() rpc.InfoRequest {
 	return rpc.InfoRequest{Cluster: d.Self.Cluster(), Empty: d.Cache.Registry().Empty(), Name: d.Self.Hello.Name, Address: d.Self.Hello.Address}
 }
 
-// IsSelf reports whether one of the addresses of an entry is this host's own. Hosts
-// often find their own name at a loopback address.
+// IsSelf reports whether any of the addresses belongs to this host. Loopback addresses count, because a host's own name
+// often resolves to one.
 func (d *Directory) IsSelf(addresses []netip.AddrPort) bool {
 	own := map[netip.Addr]bool{d.Self.Hello.Address.Addr().Unmap(): true}
 	if local, err := net.InterfaceAddrs(); err == nil {

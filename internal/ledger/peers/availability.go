@@ -12,35 +12,36 @@ import (
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
-// Availability says whether a leader serves this host, and why not.
+// Availability tracks whether a leader serves this host, and the reason if none does.
 type Availability struct {
-	leads   func() bool // this host leads, and serves itself
+	leads   func() bool // reports whether this host is the serving leader
 	changes *notify.Broadcast
 	log     logrus.FieldLogger
 
 	mu        sync.Mutex
 	available bool
-	reason    string    // "" when nothing is wrong
-	since     time.Time // available changed
-	warned    time.Time // last
+	reason    string    // "" if there is no problem
+	since     time.Time // when available last changed
+	warned    time.Time // when the last warning was logged
 }
 
-// warnEvery is the pause between two warnings while no leader serves this host: each try to find one may fail in another way.
+// warnEvery is the minimum interval between warnings while no leader is available. It is needed because each attempt to
+// find a leader can fail with a different error.
 const warnEvery = 10 * time.Minute
 
-// NewAvailability begins without a leader, for a reason.
+// NewAvailability returns an Availability that is initially unavailable for the given reason.
 func NewAvailability(reason string, leads func() bool, changes *notify.Broadcast, log logrus.FieldLogger) *Availability {
 	return &Availability{leads: leads, changes: changes, log: log, reason: reason, since: time.Now()}
 }
 
-// Get returns what was set last.
+// Get reports whether a leader serves this host, and the reason if none does.
 func (a *Availability) Get() (available bool, reason string) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return a.available, a.reason
 }
 
-// Away returns since when no leader serves this host; zero while one does.
+// UnavailableSince returns the time since which no leader has served this host, or zero if a leader is available.
 func (a *Availability) Away() time.Time {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -50,7 +51,7 @@ func (a *Availability) Away() time.Time {
 	return a.since
 }
 
-// Await waits until a leader serves this host. It fails with the reason why none did.
+// Await waits until a leader serves this host. If ctx is done first, it returns the current reason as an error.
 func (a *Availability) Await(ctx context.Context) error {
 	for {
 		changed := a.changes.Changed()
@@ -64,7 +65,7 @@ func (a *Availability) Await(ctx context.Context) error {
 	}
 }
 
-// Set notes why no leader serves this host; "" when one does.
+// Set records the reason why no leader serves this host. An empty reason marks a leader as available.
 func (a *Availability) Set(reason string) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -72,8 +73,8 @@ func (a *Availability) Set(reason string) {
 	if a.reason == reason && a.available == available {
 		return
 	}
-	// This host may have become the leader while it was still searching for one. The
-	// lock is held, so that this cannot happen after the question.
+	// This host may have become the leader while it was still searching for one. Checking under the lock ensures that
+	// this stale reason cannot overwrite the update that follows the election.
 	if !available && a.leads() {
 		return
 	}
@@ -92,8 +93,8 @@ func (a *Availability) Set(reason string) {
 	a.changes.Notify()
 }
 
-// Restart notes that the log of this host opened or closed, which is no fault. An
-// empty reason keeps the one that there was.
+// Reset marks the leader as unavailable because the local Raft log was opened or closed. This is not a fault, so
+// nothing is logged. An empty reason keeps the previous reason.
 func (a *Availability) Restart(reason string) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -107,7 +108,7 @@ func (a *Availability) become(available bool) {
 	}
 }
 
-// Explain replaces the reason, unless a leader serves this host by now.
+// SetReason replaces the reason, unless a leader has become available in the meantime.
 func (a *Availability) Explain(reason string) {
 	a.mu.Lock()
 	defer a.mu.Unlock()

@@ -22,40 +22,40 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
-// Config is what a Directory is made from.
+// Config configures a Directory.
 type Config struct {
 	Self   *Self
 	Cache  *storage.Cache
-	Join   []string // host[:port] entries, resolved anew at each try
-	Port   uint16   // of entries of Join that have none
+	Join   []string // host[:port] entries, resolved again on each attempt
+	Port   uint16   // default port for entries of Join
 	Client *rpc.Client
 	Log    logrus.FieldLogger
 }
 
-// Directory is what this host knows of the others.
+// Directory tracks the addresses of the other hosts, the Raft servers and the leader.
 type Directory struct {
 	Config
 
-	saving sync.Mutex // held by SetServers while it writes
+	saving sync.Mutex // held by SetServers while it writes to disk
 
 	mu        sync.Mutex
 	addresses map[cluster.HostID]netip.AddrPort // from gossip
-	servers   []rpc.Server                      // the raft configuration as the leader last said
-	hints     []netip.AddrPort                  // where else a server may be
-	joined    map[string][]netip.AddrPort       // what the entries of Join resolved to last
-	leader    netip.AddrPort                    // where the leader was last met; zero when unknown
-	doubtful  bool                              // the leader may be elsewhere now
-	answered  map[cluster.HostID]bool           // when the leader was last looked for
-	refused   bool                              // by a host that answered then: with another key, or another release
+	servers   []rpc.Server                      // Raft configuration last reported by the leader
+	hints     []netip.AddrPort                  // additional addresses at which servers may be found
+	joined    map[string][]netip.AddrPort       // last resolved addresses of each entry of Join
+	leader    netip.AddrPort                    // last known address of the leader; zero if unknown
+	doubtful  bool                              // the leader may have changed
+	answered  map[cluster.HostID]bool           // hosts that responded in the last leader search
+	refused   bool                              // in that search, a host responded with a different key or release
 }
 
-// Open reads which servers were known last.
+// Open loads the last known Raft servers and returns a Directory.
 func Open(c Config) (*Directory, error) {
 	d := &Directory{Config: c, joined: map[string][]netip.AddrPort{}}
 	return d, c.Cache.Load(storage.Servers, &d.servers)
 }
 
-// SetAddresses says where gossip hears hosts now.
+// SetAddresses sets the current addresses of hosts, as reported by gossip.
 func (d *Directory) SetAddresses(addresses map[cluster.HostID]netip.AddrPort) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -65,23 +65,23 @@ func (d *Directory) SetAddresses(addresses map[cluster.HostID]netip.AddrPort) {
 	}
 }
 
-// Addresses is what SetAddresses said last.
+// Addresses returns the addresses last passed to SetAddresses.
 func (d *Directory) Addresses() map[cluster.HostID]netip.AddrPort {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.addresses
 }
 
-// Servers is the raft configuration as the leader last said. It is never changed.
+// Servers returns the Raft configuration last reported by the leader. The slice is immutable.
 func (d *Directory) Servers() []rpc.Server {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.servers
 }
 
-// SetServers takes in the raft configuration, and stores it.
+// SetServers updates the Raft configuration and stores it on disk.
 func (d *Directory) SetServers(servers []rpc.Server) {
-	d.saving.Lock() // readers need not wait for the disk
+	d.saving.Lock() // a separate lock, so that readers do not wait for the disk
 	defer d.saving.Unlock()
 	if slices.Equal(d.Servers(), servers) {
 		return
@@ -95,7 +95,7 @@ func (d *Directory) SetServers(servers []rpc.Server) {
 	d.Self.Notify()
 }
 
-// SetHints says where else servers may be.
+// SetHints sets additional addresses at which servers may be found.
 func (d *Directory) SetHints(hints []netip.AddrPort) {
 	slices.SortFunc(hints, netip.AddrPort.Compare)
 	hints = slices.Compact(hints)
@@ -108,8 +108,8 @@ func (d *Directory) SetHints(hints []netip.AddrPort) {
 	}
 }
 
-// AddressesOf lists where a host may be, likeliest first: where gossip hears it,
-// where the leader knows it, and where it registered.
+// AddressesOf returns the possible addresses of a host, most likely first: the address from gossip, the address
+// reported by the leader, and the registered address.
 func (d *Directory) AddressesOf(host cluster.HostID) []netip.AddrPort {
 	registered := d.Cache.Registry().Hosts[host].Address
 	d.mu.Lock()
@@ -132,8 +132,8 @@ func distinct(all []netip.AddrPort) (out []netip.AddrPort) {
 	return out
 }
 
-// Members is where the other hosts of a registry may be. A host that was installed anew is
-// there under its new identity alone, though gossip may still tell where the former one was.
+// Members returns the possible addresses of the other hosts in r. A reinstalled host appears only under its new
+// identity, even if gossip still has an address for the old one.
 func (d *Directory) Members(r *cluster.Registry) map[cluster.HostID][]netip.AddrPort {
 	heard := d.Addresses()
 	out := map[cluster.HostID][]netip.AddrPort{}
@@ -148,11 +148,10 @@ func (d *Directory) Members(r *cluster.Registry) map[cluster.HostID][]netip.Addr
 	return out
 }
 
-// sampleSize is how many hosts, besides those of JOIN, are asked at a time where
-// the servers are.
+// sampleSize is the number of hosts outside JOIN that are queried in one search for the servers.
 const sampleSize = 3
 
-// Sample picks a few other hosts to ask, besides those of Join.
+// Sample returns the addresses of a few random hosts that are not in Join.
 func (d *Directory) Sample() []netip.AddrPort {
 	known := map[netip.AddrPort]bool{}
 	r := d.Cache.Registry()
@@ -162,7 +161,7 @@ func (d *Directory) Sample() []netip.AddrPort {
 		}
 	}
 	for id, at := range d.Addresses() {
-		if id != d.Self.Host && at.IsValid() && !r.Hosts[id].Tombstone { // it may be in another cluster by now
+		if id != d.Self.Host && at.IsValid() && !r.Hosts[id].Tombstone { // a removed host may have joined another cluster
 			known[at] = true
 		}
 	}
@@ -178,14 +177,14 @@ func (d *Directory) Sample() []netip.AddrPort {
 	return all[:min(sampleSize, len(all))]
 }
 
-// DialRaft opens a connection for raft to a host, wherever it is now.
+// DialRaft opens a Raft connection to a host, trying each of its possible addresses.
 func (d *Directory) DialRaft(ctx context.Context, host cluster.HostID) (net.Conn, error) {
 	err := errors.New("its address is not known")
 	for _, at := range d.AddressesOf(host) {
 		conn, failed := d.Client.DialRaft(ctx, at)
 		if err = failed; err != nil {
 			if dial := (*transport.DialError)(nil); errors.As(err, &dial) && dial.Cause == transport.NoCluster {
-				d.Ask(ctx, []netip.AddrPort{at}) // it was installed anew, and must not found a second cluster
+				d.Ask(ctx, []netip.AddrPort{at}) // tell the reinstalled host about this cluster, so that it does not bootstrap another
 			}
 			continue
 		}
@@ -198,29 +197,31 @@ func (d *Directory) DialRaft(ctx context.Context, host cluster.HostID) (net.Conn
 	return nil, err
 }
 
-// Local is what the ledger asks the rest of this host.
+// Local is the interface through which the ledger calls the other components of this host.
 type Local interface {
-	// Claims lists the blocks that this host uses, for its Hello and for a rebuild. It must not block.
+	// Claims returns the address blocks that this host uses, for its Hello and for a rebuild. It must not block.
 	Claims() []cluster.Claim
-	// Prepare makes this host ready for a registry that was rebuilt, by its generation (2 or more): a log was lost, and what it
-	// had leased to this host may be another's now. After Prepare returned nil, this host must use nothing until it has compared
-	// its blocks with a registry of that generation, over restarts too.
+	// Prepare prepares this host for a rebuilt cluster state of generation gen (2 or higher). A Raft log was lost, and
+	// the blocks that it leased to this host may now belong to other hosts. After Prepare returns nil, this host must
+	// not use any block until it has verified its blocks against a state of that generation, even across restarts.
 	//
-	// It is called before the first Hello to a generation in each run, again after an error, and never twice at a time. ctx
-	// bounds it.
+	// In each run, Prepare is called before the first Hello to a generation, and again after an error. Calls are never
+	// concurrent. Prepare must return when ctx is done.
 	Prepare(ctx context.Context, gen uint64) error
-	// MayBeLost reports whether voters that do not answer may be gone, as far as this host can tell: not while it is cut off
-	// itself. Only then do errors advise to recover. It must not block.
+	// MayBeLost reports whether the given unresponsive voters may be permanently lost. It returns false while this host
+	// is itself partitioned. Errors suggest `isthmus recover` only if it returns true. It must not block.
 	MayBeLost(voters []cluster.HostID) bool
 }
 
-// Self is what the parts of the ledger know of this host. Whoever learns more says so here, and
-// the others wait for it: it signals a change of any part. Subscribers of the copy hear of those changes, too, but not the
-// other way round.
+// Self holds the state of this host that the ledger's components share. A component that learns something new records
+// it here, and the embedded Broadcast wakes the other components.
+//
+// These notifications are also forwarded to the subscribers of the local copy. Changes of the local copy are not
+// forwarded to Self.
 type Self struct {
 	Host    cluster.HostID
-	Hello   cluster.Hello // what it says of itself, with the nonce of this run
-	Version uint64        // of the log that it understands
+	Hello   cluster.Hello // this host's Hello, with the nonce of this run
+	Version uint64        // highest supported log version
 	Local
 	DB  storage.DB
 	Log logrus.FieldLogger
@@ -231,11 +232,11 @@ type Self struct {
 
 	mu      sync.Mutex
 	cluster cluster.ID
-	wanted  int // commands that wait for a cluster
+	wanted  int // number of commands that are waiting for a cluster
 	refused *cluster.Refusal
 }
 
-// Open reads which cluster this host belongs to.
+// Open initializes s and loads the ID of this host's cluster.
 func (s *Self) Open() error {
 	s.Available = NewAvailability("starting", s.Leads, &s.Broadcast, s.Log)
 	id, err := s.DB.Get(storage.Cluster)
@@ -243,14 +244,14 @@ func (s *Self) Open() error {
 	return err
 }
 
-// Cluster is the cluster of this host, "" while it has none.
+// Cluster returns the ID of this host's cluster, or "" if it has none.
 func (s *Self) Cluster() cluster.ID {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.cluster
 }
 
-// SetCluster enters this host in a cluster, for good.
+// SetCluster permanently records this host as a member of cluster id.
 func (s *Self) SetCluster(id cluster.ID) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -270,7 +271,7 @@ func (s *Self) SetCluster(id cluster.ID) error {
 	return nil
 }
 
-// ForgetCluster deletes all that is stored of the cluster, and stores these values instead.
+// ForgetCluster deletes all stored values of the cluster and stores vals instead.
 func (s *Self) ForgetCluster(vals map[string]any) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -296,7 +297,8 @@ func (s *Self) AwaitCluster(ctx context.Context) (cluster.ID, error) {
 	}
 }
 
-// WantCluster does the same for a command. Nothing is founded while none waits.
+// WantCluster is like AwaitCluster, but also signals that a command needs a cluster. A cluster is bootstrapped only
+// while such a call is waiting.
 func (s *Self) WantCluster(ctx context.Context) (cluster.ID, error) {
 	if id := s.Cluster(); id != "" {
 		return id, nil
@@ -313,21 +315,22 @@ func (s *Self) want(more int) {
 	s.Notify()
 }
 
-// Wanted reports whether a command waits for a cluster.
+// Wanted reports whether a command is waiting for a cluster.
 func (s *Self) Wanted() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.wanted > 0
 }
 
-// Refused is why the cluster gives this host no session, as far as it is known.
+// Refusal returns the last known reason why the cluster denies this host a session, or nil.
 func (s *Self) Refused() *cluster.Refusal {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.refused
 }
 
-// Refuse notes why this host gets no session, or may not act as itself; nil when it has a session.
+// SetRefusal records why this host is denied a session or must not use its identity. Pass nil once the host has a
+// session.
 func (s *Self) Refuse(why *cluster.Refusal) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -340,24 +343,25 @@ func (s *Self) Refuse(why *cluster.Refusal) {
 	s.Notify()
 }
 
-// StayRefused notes what an earlier run was told, and logged.
+// RestoreRefusal records a refusal that an earlier run received and has already logged.
 func (s *Self) StayRefused(why *cluster.Refusal) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.refused = why
 }
 
-// Replica is the raft server that runs on this host, nil while there is none.
+// Replica returns the local Raft server, or nil if there is none.
 func (s *Self) Replica() *replica.Replica { return s.replica.Load() }
 
-// SetReplica notes that the log of this host opened, or closed: nil. An empty reason keeps the one that there was.
+// SetReplica records that the local Raft server has started or, if r is nil, stopped. An empty reason keeps the
+// previous reason for unavailability.
 func (s *Self) SetReplica(r *replica.Replica, reason string) {
-	s.Available.Restart(reason) // first: who follows the leader begins anew when it sees the other replica
+	s.Available.Restart(reason) // must come first, because Follow restarts when it sees the new replica
 	s.replica.Store(r)
 	s.Notify()
 }
 
-// Leads reports whether this host leads, and serves others.
+// IsLeader reports whether this host is the leader and is serving other hosts.
 func (s *Self) Leads() bool {
 	r := s.Replica()
 	return r != nil && r.Serves.Load() && r.Ready()

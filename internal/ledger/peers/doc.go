@@ -1,4 +1,4 @@
-// Package peers knows the hosts of a cluster: what this one is in it ([Self]), whether a leader
-// serves it ([Availability]), where the others are, which of them are servers of the raft group,
-// and which server leads ([Directory]).
+// Package peers tracks the hosts of a cluster. [Self] holds the state of the local host, and [Availability] records
+// whether a leader serves it. [Directory] knows the addresses of the other hosts, which of them are Raft servers, and
+// which server is the leader.
 package peers

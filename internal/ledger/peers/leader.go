@@ -19,27 +19,25 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
-// graceTime is how long a search for the leader goes on after one host said that it
-// leads, while less than a majority of the voters have answered (a leader that was
-// cut off may not know yet that it lost its office), or after a majority answered
-// and nobody leads (an election may be under way).
+// graceTime is how long a leader search continues after an inconclusive result. One case is a host that claims to be
+// the leader before a quorum has responded, because a partitioned leader may not know yet that it was replaced. The
+// other case is a quorum without a leader, because an election may be in progress.
 const graceTime = 200 * time.Millisecond
 
-// MaxPause is the longest pause before a question is asked again. With rpc.Timeout it
-// stays below 2 s.
+// MaxPause is the longest pause before a query is retried. MaxPause plus rpc.Timeout is below 2 s.
 const MaxPause = 500 * time.Millisecond
 
-// Pause is how long to wait before the next try. It spreads the tries of many hosts.
+// Pause returns a random delay for the next retry. The jitter spreads out the retries of many hosts.
 func Pause() time.Duration { return MaxPause/2 + rand.N(MaxPause/2) }
 
-// LeaderAddress is where the leader was last met; zero when that is not known.
+// LeaderAddress returns the last known address of the leader, or zero if it is unknown.
 func (d *Directory) LeaderAddress() netip.AddrPort {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.leader
 }
 
-// SetLeader notes where the leader is.
+// SetLeader records the address of the leader.
 func (d *Directory) SetLeader(at netip.AddrPort) {
 	d.mu.Lock()
 	d.doubtful = false
@@ -51,7 +49,7 @@ func (d *Directory) SetLeader(at netip.AddrPort) {
 	}
 }
 
-// ForgetLeader notes that the leader is not at an address.
+// ForgetLeader clears the leader's address if it equals at.
 func (d *Directory) ForgetLeader(at netip.AddrPort) {
 	d.mu.Lock()
 	was := d.leader == at && at.IsValid()
@@ -64,7 +62,8 @@ func (d *Directory) ForgetLeader(at netip.AddrPort) {
 	}
 }
 
-// DoubtLeader has the next FindLeader search. The leader may only be slow.
+// MarkLeaderStale makes the next FindLeader search again. It keeps the current address, because the leader may only be
+// slow.
 func (d *Directory) DoubtLeader() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -77,36 +76,36 @@ func (d *Directory) doubts() bool {
 	return d.doubtful
 }
 
-// LeadsItself notes that this host leads.
+// SetLocalLeader records that this host is the leader.
 func (d *Directory) LeadsItself() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.leader, d.answered, d.refused = netip.AddrPort{}, nil, false
 }
 
-// Answered are the hosts with a log that answered when the leader was last searched for;
-// nil when it was not.
+// LastResponders returns the result of the last leader search. The value for a host is true if it responded and has a
+// Raft log. The map is nil if there was no search.
 func (d *Directory) Answered() map[cluster.HostID]bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return maps.Clone(d.answered)
 }
 
-// Refused reports whether a host answered, if only to turn this one away, when the leader was last searched for. The log
-// may be well then.
+// Refused reports whether a host responded but rejected this host during the last leader search. If so, the Raft log
+// may be intact.
 func (d *Directory) Refused() bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.refused
 }
 
-// FindLeader returns where the leader of a cluster is. It searches only when that
-// is in doubt, and for at most rpc.Timeout.
+// FindLeader returns the address of the leader of cluster id. It searches only if the address is unknown or stale, and
+// for at most rpc.Timeout.
 func (d *Directory) FindLeader(ctx context.Context, id cluster.ID) (netip.AddrPort, error) {
 	return d.findLeader(ctx, id, d.askInfo)
 }
 
-// asker asks the host at an address who leads.
+// infoFunc queries the host at an address for its view of the leader.
 type asker func(context.Context, netip.AddrPort) (rpc.HostInfo, error)
 
 func (d *Directory) askInfo(ctx context.Context, at netip.AddrPort) (rpc.HostInfo, error) {
@@ -127,7 +126,7 @@ func (d *Directory) findLeader(ctx context.Context, id cluster.ID, ask asker) (n
 	return at, err
 }
 
-// search asks all servers of a cluster, wherever they may be, which of them leads.
+// search queries all possible addresses of the cluster's servers to find the leader.
 func (d *Directory) search(ctx context.Context, id cluster.ID, ask asker) (netip.AddrPort, error) {
 	addresses := d.Candidates()
 	if len(addresses) == 0 {
@@ -169,13 +168,13 @@ func (d *Directory) search(ctx context.Context, id cluster.ID, ask asker) (netip
 	return d.choose(all)
 }
 
-// isRefusal reports whether a host answered with another key, or another release.
+// isRefusal reports whether a host responded but has a different cluster key or an incompatible release.
 func isRefusal(a Answer) bool {
 	dial, ok := errors.AsType[*transport.DialError](a.Err)
 	return ok && (dial.Cause == transport.OtherKey || dial.Cause == transport.OtherVersion)
 }
 
-// responders returns whether each host that answered has a log. It includes this host.
+// responders returns, for each host that responded, whether it has a Raft log. It includes this host if it has a log.
 func (d *Directory) responders(all []Answer) map[cluster.HostID]bool {
 	out := map[cluster.HostID]bool{}
 	if d.Self.Replica() != nil {
@@ -183,14 +182,14 @@ func (d *Directory) responders(all []Answer) map[cluster.HostID]bool {
 	}
 	for _, a := range all {
 		if a.Err == nil {
-			out[a.Info.Host] = a.Info.Term > 0 // else it has lost its log
+			out[a.Info.Host] = a.Info.Term > 0 // term 0 means that the host has lost its log
 		}
 	}
 	return out
 }
 
-// record stores the result of a search. A search that its caller cut short only adds to the previous result, since the other hosts
-// had no time to answer.
+// record stores the result of a search. If the caller interrupted the search, the responses are only merged into the
+// previous result, because the remaining hosts had no time to respond.
 func (d *Directory) record(all []Answer, complete bool) {
 	responders := d.responders(all)
 	d.mu.Lock()
@@ -203,7 +202,7 @@ func (d *Directory) record(all []Answer, complete bool) {
 	d.refused = d.refused || slices.ContainsFunc(all, isRefusal)
 }
 
-// count returns how many voters are among the responders, and how many voters there are.
+// count returns the number of voters among the responders, and the total number of voters.
 func (d *Directory) count(responders map[cluster.HostID]bool) (answered, voters int) {
 	for _, s := range d.Servers() {
 		if s.Suffrage == rpc.Voting {
@@ -215,8 +214,9 @@ func (d *Directory) count(responders map[cluster.HostID]bool) (answered, voters 
 	return answered, voters
 }
 
-// choose takes the newest of those who say that they lead, else whom the newest
-// server follows. That one may have been asked, and have said nothing yet: it may only be slow, or far away.
+// choose selects the leader from the answers. It prefers the host with the highest generation and term that claims to
+// be the leader. Otherwise it returns the leader that the most current server reports. That leader may have been
+// queried without having responded yet, because it is slow or far away.
 func (d *Directory) choose(all []Answer) (netip.AddrPort, error) {
 	answered, voters := d.count(d.responders(all))
 	slices.SortStableFunc(all, func(a, b Answer) int {
@@ -256,7 +256,7 @@ func (d *Directory) choose(all []Answer) (netip.AddrPort, error) {
 	return netip.AddrPort{}, first
 }
 
-// Candidates lists where to look for a server.
+// Candidates returns the addresses at which Raft servers may be found.
 func (d *Directory) Candidates() []netip.AddrPort {
 	var all []netip.AddrPort
 	var hosts []cluster.HostID
@@ -279,9 +279,9 @@ func (d *Directory) Candidates() []netip.AddrPort {
 	return slices.DeleteFunc(distinct(all), func(a netip.AddrPort) bool { return a == d.Self.Hello.Address })
 }
 
-// HasResigned reports whether a leader, as another host names it, says that it leads no
-// more: a host that was cut off takes ten seconds to notice that. A leader that does not
-// answer may still lead those who reach it.
+// HasSteppedDown reports whether a leader that another host reported confirms that it is no longer the leader. The
+// other host's report can be stale, because a partitioned host takes ten seconds to detect the loss of its leader.
+// HasSteppedDown returns false if the leader does not respond, because it may still serve the hosts that can reach it.
 func (d *Directory) HasResigned(ctx context.Context, leader rpc.Server) bool {
 	if !leader.Address.IsValid() {
 		return false
@@ -293,21 +293,24 @@ func (d *Directory) HasResigned(ctx context.Context, leader rpc.Server) bool {
 }
 
 const (
-	// electionTime is how long a host asks for a leader as if one were about to be elected.
+	// electionTime is how long a host polls for a leader on the assumption that an election is about to finish.
 	electionTime = 2 * time.Second
-	// MaxKnock is the longest time between two tries of a voter that does not answer, which cost no handshake. One that comes back
-	// without its state must hear of its cluster within two seconds, or it may found another (see package bootstrap).
+	// MaxRetryInterval is the longest interval between attempts to reach an unresponsive voter. These attempts cost no
+	// handshake. A voter that returns without its state must be contacted within two seconds, or it may bootstrap a
+	// second cluster (see package bootstrap).
 	MaxKnock = 1500 * time.Millisecond
 )
 
-// Backoff is the pause before a question is asked again that has had no good answer for so long. It grows from Pause to most.
+// Backoff returns the delay before retrying a query that has been failing for the duration lasts. The delay grows from
+// Pause up to most.
 func Backoff(lasts, most time.Duration) time.Duration {
 	grown := min(lasts/4, most)
 	return max(Pause(), grown-rand.N(grown/8+1))
 }
 
-// Vigil waits for a leader. It keeps a connection to each voter that answers, by which that says what changes: asking again and
-// again, a thousand hosts would keep the voters busy with handshakes. One goroutine may use it.
+// LeaderWatcher waits for a leader. It keeps a connection open to each responding voter, over which the voter pushes
+// changes. Polling by a thousand hosts would overload the voters with handshakes. A LeaderWatcher must be used by only
+// one goroutine.
 type Vigil struct {
 	d     *Directory
 	ctx   context.Context
@@ -316,24 +319,24 @@ type Vigil struct {
 	tasks sync.WaitGroup
 
 	mu        sync.Mutex
-	kept      map[netip.AddrPort]*rpc.HostInfo // the newest word of each; nil: its release cannot tell, and is asked
-	interrupt context.CancelFunc               // ends the search that is under way
+	kept      map[netip.AddrPort]*rpc.HostInfo // latest report by address; nil if that release cannot push and must be polled
+	interrupt context.CancelFunc               // cancels the running search
 }
 
-// Vigil begins one.
+// WatchLeader returns a new LeaderWatcher.
 func (d *Directory) Vigil(ctx context.Context) *Vigil {
 	v := &Vigil{d: d, began: time.Now(), kept: map[netip.AddrPort]*rpc.HostInfo{}, interrupt: func() {}}
 	v.ctx, v.end = context.WithCancel(ctx)
 	return v
 }
 
-// End closes the connections.
+// Close closes the watcher's connections.
 func (v *Vigil) End() {
 	v.end()
 	v.tasks.Wait()
 }
 
-// FindLeader is that of the Directory, but asks only those of which it has no word.
+// FindLeader is like Directory.FindLeader, but queries only the voters that do not push their reports.
 func (v *Vigil) FindLeader(id cluster.ID) (netip.AddrPort, error) {
 	ctx, cancel := context.WithCancel(v.ctx)
 	defer cancel()
@@ -347,7 +350,7 @@ func (v *Vigil) FindLeader(id cluster.ID) (netip.AddrPort, error) {
 	return at, err
 }
 
-// Rest waits until it is time for the next try, after one that began at some time, or until something changes.
+// Wait blocks until the next attempt is due or something changes. tried is the start time of the previous attempt.
 func (v *Vigil) Rest(tried time.Time) {
 	changed := v.d.Self.Changed()
 	if !v.d.LeaderAddress().IsValid() || v.d.doubts() {
@@ -370,7 +373,7 @@ func (v *Vigil) ask(ctx context.Context, at netip.AddrPort) (rpc.HostInfo, error
 	return info, err
 }
 
-// listen takes in what a voter says of its leader, until the connection ends.
+// listen receives a voter's reports about the leader until the connection closes.
 func (v *Vigil) listen(at netip.AddrPort) {
 	err := rpc.AwaitLeader.Call(v.ctx, v.d.Client, at, v.d.request(), func(info rpc.HostInfo) error {
 		v.note(at, info)
@@ -378,7 +381,7 @@ func (v *Vigil) listen(at netip.AddrPort) {
 			v.d.SetLeader(at)
 			v.mu.Lock()
 			defer v.mu.Unlock()
-			v.interrupt() // it may wait for a silent one
+			v.interrupt() // the search may be waiting for an unresponsive voter
 		}
 		return nil
 	})
