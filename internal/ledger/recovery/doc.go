@@ -1,6 +1,6 @@
-// Package recovery rebuilds the log after its loss, from what all hosts in reach know:
-// their copies of the registry, the ends of voters' logs, and the blocks that hosts use.
+// Package recovery rebuilds a lost Raft log from the data of all reachable hosts: their copies of the cluster state,
+// the tails of the voters' logs, and the address blocks that the hosts use.
 //
-// The new registry is one generation later. It wins over logs and copies of an earlier
-// generation, and lets in only hosts that have prepared for it.
+// The rebuilt state has the next generation number. It supersedes all logs and copies of earlier generations, and
+// admits only hosts that have prepared for the new generation.
 package recovery

@@ -17,10 +17,10 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/rules"
 )
 
-// inventoryTimeout bounds how long hosts are asked for all that they know.
+// inventoryTimeout limits the collection of inventories from other hosts.
 const inventoryTimeout = 3 * time.Second
 
-// inventory is what this host knows.
+// inventory returns this host's input to a rebuild.
 func (r *Recovery) inventory() (rpc.Inventory, error) {
 	out := rpc.Inventory{Registry: r.Cache.Registry()}
 	if own := r.Self.Replica(); own != nil {
@@ -41,7 +41,8 @@ func (r *Recovery) inventory() (rpc.Inventory, error) {
 	return out, nil
 }
 
-// briefFrom is the size of a registry, in bytes, that a thousand hosts cannot all send within inventoryTimeout.
+// briefThreshold is the state size, in bytes, above which hosts send a brief inventory. A thousand hosts could not all
+// send a larger state within inventoryTimeout.
 const briefFrom = 64 << 10
 
 func (r *Recovery) serveInventory(_ context.Context, from cluster.HostID, req rpc.InventoryRequest) (rpc.Inventory, error) {
@@ -67,7 +68,7 @@ func (r *Recovery) serveWhole(ctx context.Context, from cluster.HostID, req rpc.
 	return err
 }
 
-// leader is the leader that serves this host now, zero when none does.
+// leader returns the leader that currently serves this host, or the zero value if there is none.
 func (r *Recovery) leader() rpc.Server {
 	if available, _ := r.Self.Available.Get(); !available {
 		return rpc.Server{}
@@ -80,8 +81,8 @@ func (r *Recovery) leader() rpc.Server {
 	return rpc.Server{Name: "a leader", Host: "unknown"}
 }
 
-// askAll asks every host that this one can think of, also by another registry. Its own
-// inventory comes first. It also returns where each was met.
+// askAll collects the inventories of all known hosts, including the hosts listed in more. It returns the inventories,
+// starting with this host's, and the address at which each host responded.
 func (r *Recovery) askAll(ctx context.Context, id cluster.ID, more *cluster.Registry) ([]rpc.Inventory, []netip.AddrPort, error) {
 	own, err := r.inventory()
 	if err != nil {
@@ -131,7 +132,8 @@ type answer struct {
 	at netip.AddrPort
 }
 
-// complete fetches what a rebuild needs of brief inventories: the newest copy, and those that the end of a log follows.
+// fetchFull replaces brief inventories with full ones where the rebuild needs them: for the host with the newest copy,
+// and for hosts that have a log tail.
 func (r *Recovery) complete(ctx context.Context, id cluster.ID, all []rpc.Inventory, places []netip.AddrPort, have *cluster.Registry) error {
 	best := newestCopy(all)
 	for n, i := range all {
@@ -158,8 +160,8 @@ func (r *Recovery) complete(ctx context.Context, id cluster.ID, all []rpc.Invent
 	return nil
 }
 
-// newest finds the newest copy, and applies the end of a voter's log that continues it.
-// It says whose they were.
+// newest finds the newest copy and applies the tail of a voter's log that continues it. It also returns a description
+// of the hosts that supplied the copy and the tail.
 func newest(all []rpc.Inventory) (*cluster.Registry, string) {
 	best := all[newestCopy(all)]
 	var tail []rules.Entry
@@ -187,7 +189,7 @@ func newest(all []rpc.Inventory) (*cluster.Registry, string) {
 	return base, whose
 }
 
-// newestCopy is the first of those that have the newest copy.
+// newestCopy returns the index of the first inventory that has the newest copy.
 func newestCopy(all []rpc.Inventory) (best int) {
 	for n, i := range all {
 		if rules.Newer(i.Registry, all[best].Registry) {
@@ -197,8 +199,8 @@ func newestCopy(all []rpc.Inventory) (best int) {
 	return best
 }
 
-// continues returns what a voter's log has after a committed registry; false when the
-// log has something else at its place.
+// tailAfter returns the entries of a voter's log that follow the committed state base. It returns false if the log does
+// not lead to base.
 func continues(base *cluster.Registry, i rpc.Inventory) ([]rules.Entry, bool) {
 	if len(i.Tail) == 0 || i.Registry.Gen != base.Gen {
 		return nil, false
@@ -217,29 +219,29 @@ func continues(base *cluster.Registry, i rpc.Inventory) ([]rules.Entry, bool) {
 	return rest, rules.Sum(r) == rules.Sum(base)
 }
 
-// Report says how the registry was rebuilt.
+// Report describes how the cluster state was rebuilt.
 type Report struct {
 	Cluster cluster.ID `json:"cluster"`
-	Gen     uint64     `json:"gen"`   // of the new registry
-	Index   uint64     `json:"index"` // of the copy that it goes on from
-	Base    string     `json:"base"`  // whose copy that was
-	Heard   []Heard    `json:"heard"` // every host that answered, this one too
-	// Fenced are the hosts that did not. They keep their leases; the others
-	// admit none of their frames until they say Hello.
+	Gen     uint64     `json:"gen"`   // generation of the new state
+	Index   uint64     `json:"index"` // index of the copy that the new state is based on
+	Base    string     `json:"base"`  // source of that copy
+	Heard   []Heard    `json:"heard"` // hosts that responded, including this one
+	// Fenced lists the hosts that did not respond. They keep their leases, but the other hosts drop their frames until
+	// they send Hello.
 	Fenced  []Heard        `json:"fenced,omitempty"`
 	Refused []RefusedClaim `json:"refused,omitempty"`
 }
 
-// Heard is a host in a Report.
+// ReportHost identifies a host in a Report.
 type Heard struct {
 	Host  cluster.HostID `json:"host"`
 	Name  string         `json:"name"`
-	Gen   uint64         `json:"gen,omitempty"` // of its copy
+	Gen   uint64         `json:"gen,omitempty"` // generation of the host's copy
 	Index uint64         `json:"index,omitempty"`
 }
 
-// RefusedClaim is a block that a host uses, and that the new registry gives to
-// nobody or to another host.
+// RefusedClaim is an address block that a host uses, but that the new state leaves unassigned or assigns to another
+// host.
 type RefusedClaim struct {
 	Host  cluster.HostID `json:"host"`
 	Name  string         `json:"name"`
@@ -247,7 +249,7 @@ type RefusedClaim struct {
 	Why   string         `json:"why"`
 }
 
-// renew makes the registry that follows a lost one, and says how.
+// renew builds the state that replaces a lost one, and the Report that describes it.
 func renew(base *cluster.Registry, all []rpc.Inventory) (*cluster.Registry, Report) {
 	gen := base.Gen
 	heard := map[cluster.HostID]bool{}
@@ -261,7 +263,7 @@ func renew(base *cluster.Registry, all []rpc.Inventory) (*cluster.Registry, Repo
 		heard[i.Host.ID] = true
 		report.Heard = append(report.Heard, Heard{i.Host.ID, i.Host.Name, i.Registry.Gen, i.Registry.Index})
 		if i.Registry.Cluster == "" {
-			continue // a new host, which restores a backup
+			continue // a new host that is restoring a backup
 		}
 		claims = append(claims, rules.HostClaims{Host: i.Host, Claims: i.Claims})
 	}

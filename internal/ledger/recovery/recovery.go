@@ -29,27 +29,27 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
-// Config is what a Recovery is made from.
+// Config configures a Recovery.
 type Config struct {
 	Self     *peers.Self
 	Cache    *storage.Cache
 	Peers    *peers.Directory
 	Identity *identity.Checker
 	Server   *server.Server
-	Problem  func() string // what keeps this host from being served, as its status says it: any part may know that
+	Problem  func() string // returns the status error of this host, which can come from any component
 	Log      logrus.FieldLogger
 }
 
-// Recovery rebuilds the log, one time after the other.
+// Recovery rebuilds the Raft log. Only one rebuild runs at a time.
 type Recovery struct {
 	Config
-	turn chan struct{} // held by whoever rebuilds the log
+	turn chan struct{} // held during a rebuild
 }
 
-// New makes a Recovery.
+// New returns a Recovery.
 func New(c Config) *Recovery { return &Recovery{Config: c, turn: make(chan struct{}, 1)} }
 
-// Handle answers what other hosts ask about a lost log.
+// Handle registers the RPC handlers that other hosts call during a rebuild.
 func (r *Recovery) Handle(t *transport.Transport) {
 	rpc.TakeInventory.Handle(t, r.serveInventory)
 	rpc.TakeWhole.Handle(t, r.serveWhole)
@@ -63,7 +63,8 @@ func (r *Recovery) serveRebuilt(ctx context.Context, from cluster.HostID, req rp
 	return struct{}{}, nil
 }
 
-// Run rebuilds the log of an only voter that was rolled back, until ctx ends.
+// Run automatically rebuilds the log whenever this host is the sole voter and its log was rolled back. It returns when
+// ctx is done.
 func (r *Recovery) Run(ctx context.Context) {
 	for {
 		var own *replica.Replica
@@ -86,18 +87,19 @@ func (r *Recovery) Run(ctx context.Context) {
 }
 
 const (
-	// timeout bounds what a rebuild waits for, so that one that hangs does not keep the next one from its turn.
+	// timeout limits each wait in a rebuild, so that a stuck rebuild does not block the next one.
 	timeout = 30 * time.Second
-	// startFactor is how many times as long as it took to check and write a log it may take to start it, beyond timeout. Both grow with the
-	// registry, and with how slow the machine is.
+	// startFactor scales the time allowed for starting the new log. In addition to timeout, the start may take this
+	// multiple of the time that it took to check and write the log. Both durations grow with the size of the state and
+	// on slower machines.
 	startFactor = 20
 )
 
-// Guard has the last word before a log is rebuilt. It gets the voters that did not answer; all such hosts where this one does not
-// know who votes.
+// Guard is called just before the log is rebuilt, and can veto the rebuild by returning an error. It receives the
+// voters that did not respond. If this host does not know the voters, it receives all hosts that did not respond.
 type Guard func(ctx context.Context, unheard []rpc.Server) error
 
-// Recover rebuilds the log from what the hosts in reach know.
+// Recover rebuilds the log from the data of the reachable hosts.
 func (r *Recovery) Recover(ctx context.Context, guard Guard) (Report, error) {
 	report, err := r.rebuild(ctx, nil, false, guard)
 	if err != nil {
@@ -106,7 +108,7 @@ func (r *Recovery) Recover(ctx context.Context, guard Guard) (Report, error) {
 	return report, nil
 }
 
-// Restore does the same from a backup as well.
+// Restore is like Recover, but also uses a backup.
 func (r *Recovery) Restore(ctx context.Context, from io.Reader, guard Guard) (Report, error) {
 	backup, err := readBackup(from)
 	var report Report
@@ -122,8 +124,8 @@ func (r *Recovery) Restore(ctx context.Context, from io.Reader, guard Guard) (Re
 	return report, nil
 }
 
-// checkCluster refuses a backup of another cluster than that of this host, or, while it
-// has none, than that of the members of JOIN.
+// checkCluster rejects a backup that belongs to a different cluster than this host. If this host has no cluster, it
+// compares the backup with the clusters of the hosts in JOIN.
 func (r *Recovery) checkCluster(ctx context.Context, backup *cluster.Registry) error {
 	const other = "the backup is from cluster %s, but %s belongs to cluster %s; run `isthmus reset` first on all members of the cluster that you want to replace"
 	switch id := r.Self.Cluster(); id {
@@ -143,8 +145,8 @@ func (r *Recovery) checkCluster(ctx context.Context, backup *cluster.Registry) e
 	return nil
 }
 
-// rebuild makes this host the only voter of a new log. backup may be nil. With alone,
-// this host is the only voter there is, and its log was rolled back.
+// rebuild creates a new log with this host as its only voter. backup may be nil. alone indicates that this host is
+// already the sole voter and that its log was rolled back.
 func (r *Recovery) rebuild(ctx context.Context, backup *cluster.Registry, alone bool, guard Guard) (Report, error) {
 	select {
 	case r.turn <- struct{}{}:
@@ -160,12 +162,12 @@ func (r *Recovery) rebuild(ctx context.Context, backup *cluster.Registry, alone 
 	}
 	all, places, err := r.askAll(ctx, id, more)
 	if err == nil {
-		err = ctx.Err() // else hosts that would object were not heard
+		err = ctx.Err() // hosts that would block the rebuild may not have been queried
 	}
 	if err != nil {
 		return Report{}, err
 	}
-	var known []netip.AddrPort // addresses of this host
+	var known []netip.AddrPort // addresses of this host, as known to other hosts
 	for _, i := range all {
 		if i.Leader.Host != "" && !(alone && i.Leader.Host == r.Self.Host) && !r.Peers.HasResigned(ctx, i.Leader) {
 			return Report{}, fmt.Errorf("the cluster still has a leader: %s serves %s, so there is nothing to recover", i.Leader, i.Host.Name)
@@ -200,7 +202,7 @@ func (r *Recovery) rebuild(ctx context.Context, backup *cluster.Registry, alone 
 	began := time.Now()
 	next, report := renew(base, all)
 	report.Base = whose
-	if err := rules.Check(next); err != nil { // as the new log will, when the old one is gone
+	if err := rules.Check(next); err != nil { // the new log repeats this check, but only after the old log is deleted
 		return Report{}, err
 	}
 	if err := r.Server.CreateLog(ctx, cluster.Command{Host: r.Self.Host, Rebuild: &cluster.Rebuild{Registry: next}}); err != nil {
@@ -214,7 +216,7 @@ func (r *Recovery) rebuild(ctx context.Context, backup *cluster.Registry, alone 
 	return report, nil
 }
 
-// unheard lists what a Guard gets.
+// unresponsiveVoters returns the servers to pass to a Guard.
 func (r *Recovery) unheard(base *cluster.Registry, all []rpc.Inventory) (out []rpc.Server) {
 	heard := map[cluster.HostID]bool{r.Self.Host: true}
 	for _, i := range all {
@@ -235,7 +237,8 @@ func (r *Recovery) unheard(base *cluster.Registry, all []rpc.Inventory) (out []r
 	return out
 }
 
-// await waits until this host serves a registry of that generation. The log is written by then, and starts whoever waits.
+// await waits until this host serves a state of generation gen. The log has already been written, so it starts even if
+// await times out.
 func (r *Recovery) await(ctx context.Context, gen uint64, patience time.Duration) error {
 	ctx, cancel := context.WithTimeout(ctx, patience)
 	defer cancel()
@@ -250,8 +253,8 @@ func (r *Recovery) await(ctx context.Context, gen uint64, patience time.Duration
 	}
 }
 
-// announce tells all hosts that the log was rebuilt. Those that do not hear it now find
-// out when they ask where the servers are.
+// announce notifies all hosts that the log was rebuilt. Hosts that miss the notification learn of the rebuild when they
+// next search for the servers.
 func (r *Recovery) announce(ctx context.Context, registry *cluster.Registry) {
 	ctx, cancel := context.WithTimeout(ctx, rpc.Timeout)
 	defer cancel()
@@ -270,17 +273,17 @@ const (
 	backupLimit  = rpc.MaxPacked
 )
 
-// Backup is the registry as a file, without the results of requests.
+// Backup is the file format of a backup. It contains the cluster state without the stored request results.
 type Backup struct {
 	Format   int             `json:"format"`
 	Cluster  cluster.ID      `json:"cluster"`
 	Gen      uint64          `json:"gen"`
 	Index    uint64          `json:"index"`
-	Checksum string          `json:"checksum"` // SHA-256 of the registry, without white space
+	Checksum string          `json:"checksum"` // SHA-256 of the state as compact JSON
 	Registry json.RawMessage `json:"registry"`
 }
 
-// WriteBackup writes a registry as JSON.
+// WriteBackup writes r in the Backup format.
 func WriteBackup(to io.Writer, r cluster.Registry) error {
 	if r.Cluster == "" {
 		return errors.New("back up the cluster state: this host has no copy of it yet")
@@ -301,7 +304,7 @@ func WriteBackup(to io.Writer, r cluster.Registry) error {
 	return nil
 }
 
-// readBackup checks a backup, and returns its registry.
+// readBackup validates a backup and returns its cluster state.
 func readBackup(from io.Reader) (*cluster.Registry, error) {
 	b, err := io.ReadAll(io.LimitReader(from, backupLimit+1))
 	if err != nil {
