@@ -1,9 +1,8 @@
-// Package replica runs one server of the raft group that agrees on the registry.
+// Package replica runs one server of the Raft group that replicates the cluster state.
 //
-// Raft believes whoever connects to it, and whatever its disk says. So each
-// connection begins with a handshake (transport.go): both ends prove who they are,
-// and say how far they know both logs to be. A log that was rolled back (its disk
-// was restored from an older state) takes part in nothing: it might vote twice, or
-// lack what it acknowledged. Servers exchange the same while their logs grow, and
-// keep it on disk ([Positions]).
+// Raft trusts every peer that connects, and trusts its own disk. Each connection therefore starts with a handshake
+// (transport.go) in which both ends prove their identity and report the positions that they know for both logs. A log
+// that was rolled back, because its disk was restored from an older state, is excluded from the group. Such a server
+// could vote twice in one term or lack entries that it acknowledged. The servers also exchange their positions as their
+// logs grow, and store them on disk ([Positions]).
 package replica

@@ -16,17 +16,17 @@ import (
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
-// fsm is raft's state machine: the rules, run on what was committed.
+// fsm is the Raft state machine. It applies committed commands with package rules.
 type fsm struct {
-	version uint64        // of the log that this host understands
-	feed    *storage.Feed // gets each new registry
-	stopped func(error)   // called once the log goes on with what this host does not understand
+	version uint64        // highest supported log version
+	feed    *storage.Feed // receives each new state
+	stopped func(error)   // called once if the log requires a later release
 	changes notify.Broadcast
 
 	mu       sync.Mutex
-	stop     error // why nothing is applied any more
+	stop     error // why the FSM has stopped applying entries
 	registry *cluster.Registry
-	servers  []raft.Server // the newest configuration that is known to be committed
+	servers  []raft.Server // latest configuration known to be committed
 	recent   rules.Recent
 }
 
@@ -42,7 +42,7 @@ func (f *fsm) Registry() *cluster.Registry {
 	return f.registry
 }
 
-// Apply returns a cluster.Result.
+// Apply implements raft.FSM. It returns a cluster.Result.
 func (f *fsm) Apply(log *raft.Log) any {
 	e := rules.Entry{Index: log.Index, Command: log.Data}
 	f.mu.Lock()
@@ -58,7 +58,7 @@ func (f *fsm) Apply(log *raft.Log) any {
 	return res
 }
 
-// halt reports whether nothing is applied any more. The lock is held.
+// halt stops the FSM if err is not nil, and reports whether the FSM is stopped. The caller must hold f.mu.
 func (f *fsm) halt(err error) bool {
 	if f.stop == nil && err != nil {
 		f.stop = err
@@ -67,7 +67,7 @@ func (f *fsm) halt(err error) bool {
 	return f.stop != nil
 }
 
-// StoreConfiguration is called for each configuration that is committed.
+// StoreConfiguration implements raft.ConfigurationStore. Raft calls it for each committed configuration.
 func (f *fsm) StoreConfiguration(_ uint64, c raft.Configuration) { f.setCommitted(c.Servers) }
 
 func (f *fsm) setCommitted(servers []raft.Server) {
@@ -82,15 +82,16 @@ func (f *fsm) committed() []raft.Server {
 	return f.servers
 }
 
-// Snapshot fails after a stop: raft would delete the entries that were not applied.
+// Snapshot implements raft.FSM. It fails once the FSM has stopped, because Raft would otherwise delete entries that
+// were never applied.
 func (f *fsm) Snapshot() (raft.FSMSnapshot, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return snapshot{f.registry}, f.stop
 }
 
-// Restore takes a snapshot of a later release without applying it. If it failed, raft would
-// go on from an older one, and panic since the entries after that are gone.
+// Restore implements raft.FSM. It accepts a snapshot of a later release without applying it. If it returned an error,
+// Raft would fall back to an older snapshot and then panic, because the entries after that snapshot are gone.
 func (f *fsm) Restore(from io.ReadCloser) error {
 	defer from.Close()
 	b, err := io.ReadAll(from)
@@ -112,10 +113,11 @@ func (f *fsm) Restore(from io.ReadCloser) error {
 	return nil
 }
 
-// snapshotEvery is after how many entries a snapshot is written: so that each pays as much for it in a registry of any size.
+// snapshotEvery returns the number of entries between snapshots. The number grows with the state, so that the snapshot
+// cost per entry stays constant.
 func snapshotEvery(r *cluster.Registry) uint64 { return 1024 * uint64(1+r.Leases.Len()>>16) }
 
-// snapshot needs no copy, since registries are never changed.
+// snapshot implements raft.FSMSnapshot. States are immutable, so it needs no copy.
 type snapshot struct{ *cluster.Registry }
 
 func (s snapshot) Persist(sink raft.SnapshotSink) error {
@@ -128,12 +130,14 @@ func (s snapshot) Persist(sink raft.SnapshotSink) error {
 
 func (s snapshot) Release() {}
 
-// What follows is what a leader has for hosts that follow it: the entries that their copies lack, or a whole copy.
+// The rest of this file provides the data that a leader sends to followers: either the entries that their copies lack,
+// or a full copy of the state.
 
-// Applied returns a channel that is closed when the registry changes next.
+// Applied returns a channel that is closed at the next change of the state.
 func (r *Replica) Applied() <-chan struct{} { return r.fsm.changes.Changed() }
 
-// Behind returns the registry, and the entries by which a copy comes to it; false if they are not here.
+// EntriesSince returns the current state and the entries that lead to it from (gen, index). It returns false if those
+// entries are not retained.
 func (r *Replica) Behind(gen, index uint64) (*cluster.Registry, []rules.Entry, bool) {
 	return r.fsm.behind(gen, index)
 }
@@ -145,26 +149,26 @@ func (f *fsm) behind(gen, index uint64) (*cluster.Registry, []rules.Entry, bool)
 	return f.registry, entries, ok
 }
 
-// Packed is a whole copy in pieces.
+// Packed is a full copy of the state, compressed and split into pieces.
 type Packed struct {
 	Gen, Index uint64
 	Pieces     []rpc.Piece
 }
 
-// packedTime is how long a whole copy is kept for the next host.
+// packedTime is how long a Packed is cached for other followers.
 const packedTime = time.Minute
 
-// shared is what is computed once for all hosts that come at a time.
+// followerCache holds results that are computed once and shared by followers that connect at about the same time.
 type shared struct {
 	packing sync.Mutex
 	packed  *Packed
 
 	summing sync.Mutex
 	sum     uint64
-	summed  uint64 // the index of that registry
+	summed  uint64 // index of the state that sum belongs to
 }
 
-// Packed returns a whole copy behind which the entries are still here.
+// Packed returns a full copy of the state that is recent enough for all subsequent entries to be retained.
 func (r *Replica) Packed() (*Packed, error) {
 	s := &r.shared
 	s.packing.Lock()
@@ -190,7 +194,7 @@ func (r *Replica) Packed() (*Packed, error) {
 	return s.packed, nil
 }
 
-// Sum is rules.Sum of a registry of this log.
+// Sum returns rules.Sum for a state of this log, and caches the result.
 func (r *Replica) Sum(of *cluster.Registry) uint64 {
 	s := &r.shared
 	s.summing.Lock()

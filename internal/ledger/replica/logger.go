@@ -11,9 +11,9 @@ import (
 	"github.com/sirupsen/logrus"
 )
 
-// logger passes the messages of raft on, one level lower than raft means them:
-// users learn what matters from the status. A voter that is cut off repeats itself with each
-// election, several times a second: that is for debugging.
+// logger forwards Raft's log messages with their severity lowered by one level, because the status already shows users
+// the important problems. Repeated messages are logged at debug level, because a partitioned voter repeats them in
+// every election, several times per second.
 type logger struct {
 	log  logrus.FieldLogger
 	name string
@@ -21,10 +21,10 @@ type logger struct {
 	said *said
 }
 
-// repeatEvery is the pause between two messages of one text.
+// repeatEvery is the minimum interval between two identical messages above debug level.
 const repeatEvery = 10 * time.Minute
 
-// said is when messages were logged last, by their text.
+// recentMessages records when each message text was last logged.
 type said struct {
 	mu   sync.Mutex
 	last map[string]time.Time

@@ -16,16 +16,16 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/storage"
 )
 
-// Positions remembers, over restarts, how far the logs of other servers were.
+// Positions stores the last known log positions of the other servers across restarts.
 type Positions struct {
 	disk  *storage.Cache
-	saved map[string]rpc.LogState // used by Save alone
+	saved map[string]rpc.LogState // used only by Save
 
 	mu   sync.Mutex
-	seen map[string]rpc.LogState // by server
+	seen map[string]rpc.LogState // by server ID
 }
 
-// OpenPositions reads what is on disk.
+// OpenPositions loads the stored positions.
 func OpenPositions(disk *storage.Cache) (*Positions, error) {
 	p := &Positions{disk: disk, seen: map[string]rpc.LogState{}}
 	if err := disk.Load(storage.Positions, &p.seen); err != nil {
@@ -35,8 +35,8 @@ func OpenPositions(disk *storage.Cache) (*Positions, error) {
 	return p, nil
 }
 
-// Note takes in what a server says of its log. It reports false when the log was
-// rolled back, and keeps the earlier state then.
+// Record records the log state that a server reported. If the report shows that the log was rolled back, Record keeps
+// the earlier state and returns false.
 func (p *Positions) Note(now rpc.LogState) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -49,7 +49,7 @@ func (p *Positions) Note(now rpc.LogState) bool {
 	return true
 }
 
-// Of is what was last heard of a server.
+// Get returns the last recorded log state of a server.
 func (p *Positions) Of(server string) (rpc.LogState, bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -57,8 +57,8 @@ func (p *Positions) Of(server string) (rpc.LogState, bool) {
 	return s, ok
 }
 
-// Save writes what changed, and forgets all servers but these. There must be one
-// call at a time. Note does not wait for the disk.
+// Save drops all servers except the given ones and writes any changes to disk. It must not be called concurrently. It
+// does not block Record while it writes.
 func (p *Positions) Save(servers []string) error {
 	p.mu.Lock()
 	maps.DeleteFunc(p.seen, func(id string, _ rpc.LogState) bool { return !slices.Contains(servers, id) })
@@ -74,14 +74,14 @@ func (p *Positions) Save(servers []string) error {
 	return err
 }
 
-// state is how far this log is.
+// state returns the position of the local log.
 func (r *Replica) state() rpc.LogState {
 	now := r.Committed()
 	now.Term = max(now.Term, r.start.Term)
 	return rpc.LogState{Server: string(r.ID), Run: r.run, Start: r.start, Now: now}
 }
 
-// handshake is what this server says to another one.
+// handshake returns the handshake that this server sends to server to.
 func (r *Replica) handshake(to string) rpc.Handshake {
 	h := rpc.Handshake{To: to, Own: r.state(), Version: r.cfg.Version}
 	if seen, ok := r.cfg.Positions.Of(to); ok {
@@ -90,23 +90,22 @@ func (r *Replica) handshake(to string) rpc.Handshake {
 	return h
 }
 
-// sent notes that a handshake reached the other server.
+// sent records that a handshake reached the other server.
 func (r *Replica) sent(h rpc.Handshake) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.told[h.To] = h.Own.Now
 }
 
-// knows reports whether a server was told of a position.
+// hasSent reports whether the given position is the last one that was sent to a server.
 func (r *Replica) knows(server string, at rpc.Position) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.told[server] == at
 }
 
-// check refuses a server of an earlier release that would skip what is in this log. It also
-// fails when one of the two logs was rolled back. This one is discarded then; the other one
-// is refused.
+// check validates the handshake of another server. It rejects a server of an earlier release that would skip entries of
+// this log. It also fails if either log was rolled back. If the local log was rolled back, check discards it.
 func (r *Replica) check(h rpc.Handshake) error {
 	if r.Registry().Version > max(1, h.Version) {
 		return fmt.Errorf("host %s runs an earlier release than the cluster; upgrade it", storage.HostOf(raft.ServerID(h.Own.Server)).Short())
@@ -127,7 +126,7 @@ const (
 	handshakeTimeout = 2 * time.Second
 )
 
-// A handshake is JSON behind its length.
+// writeHandshake writes h as length-prefixed JSON.
 func writeHandshake(w io.Writer, h rpc.Handshake) error {
 	b, err := json.Marshal(h)
 	if err != nil {

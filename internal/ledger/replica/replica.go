@@ -21,46 +21,45 @@ import (
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
-// Server is who runs a replica: it finds the other servers, and is told what happens.
+// Server is the owner of a Replica. It connects the replica to other servers and receives its notifications.
 type Server interface {
 	Dial(context.Context, cluster.HostID) (net.Conn, error)
-	// Knows reports whether a server that is not in the configuration of this log
-	// may connect all the same.
+	// Knows reports whether a server may connect even though it is not in the configuration of the local log.
 	Knows(raft.ServerID) bool
-	// Exchange sends a handshake to another server, and returns its answer.
+	// Exchange sends a handshake to another server and returns that server's handshake.
 	Exchange(context.Context, rpc.Handshake) (rpc.Handshake, error)
-	// LeaderChanged is called when there is another leader.
+	// LeaderChanged is called when the leader changes.
 	LeaderChanged()
-	// ReadyChanged is called when this server became the leader, or ceased to be.
+	// ReadyChanged is called when this server gains or loses leadership.
 	ReadyChanged()
-	// Discard is called when the log must not be used any more, with ErrLaterRelease when
-	// this host must not. It must not block.
+	// Discard is called when the log must no longer be used. If why is rules.ErrLaterRelease, the log is intact but
+	// this release cannot use it. Discard must not block.
 	Discard(why error)
 }
 
-// Config is what a Replica is made from.
+// Config configures a Replica.
 type Config struct {
-	Dir       string // of the log, which must exist
-	Version   uint64 // of the log that this host understands
+	Dir       string // directory of the log, which must exist
+	Version   uint64 // highest supported log version
 	Listener  net.Listener
 	Server    Server
 	Positions *Positions
-	Election  time.Duration // without a leader, before the server stands for election
-	Interval  time.Duration // between two exchanges of positions
-	Await     time.Duration // for which a new server waits to be added to the configuration
-	Feed      *storage.Feed // of the copy
+	Election  time.Duration // time without a leader before the server starts an election
+	Interval  time.Duration // interval between position exchanges
+	Await     time.Duration // how long a new server waits to be added to the configuration
+	Feed      *storage.Feed // updates the local copy
 	Log       logrus.FieldLogger
 }
 
-// Replica is a running server.
+// Replica is a running Raft server.
 type Replica struct {
 	ID     raft.ServerID
-	Gen    uint64 // generation of the registry in the log
+	Gen    uint64 // generation of the cluster state in the log
 	Opened time.Time
 	Store  *storage.LogStore
 	Health Health
-	// Serves is set while this server serves other hosts whenever it leads: none of them knows
-	// more than its log.
+	// Serving is set while this server serves other hosts as their leader. It is set only after a check that no host
+	// has a newer state than the log.
 	Serves atomic.Bool
 
 	cfg       Config
@@ -69,35 +68,34 @@ type Replica struct {
 	transport requests
 	conns     *conns
 	run       uint64
-	start     rpc.Position  // where the log ended when it was opened
-	ready     atomic.Bool   // leader, and everything committed before is applied
-	recheck   chan struct{} // the disk writes again: this server may lead
+	start     rpc.Position  // end of the log when it was opened
+	ready     atomic.Bool   // this server is the leader and has applied all earlier commits
+	recheck   chan struct{} // signaled when a stalled disk recovers, so that this server may lead again
 	shared    shared
 	reloading sync.Mutex
 
 	mu   sync.Mutex
-	told map[string]rpc.Position // how far the other servers know this log to be
+	told map[string]rpc.Position // position of this log last sent to each server
 }
 
-// ErrRolledBack says that a log was replaced by an older state of itself.
+// ErrRolledBack indicates that the local log was replaced by an older version of itself.
 var ErrRolledBack = errors.New("the Raft log on this host was rolled back to an older disk state")
 
-// Discard says that the log must not be used any more.
+// Discard reports to the Server that the log must no longer be used.
 func (r *Replica) Discard(why error) { r.cfg.Server.Discard(why) }
 
-// Registry is what the committed log says.
+// State returns the cluster state that results from the applied entries.
 func (r *Replica) Registry() *cluster.Registry { return r.fsm.Registry() }
 
-// Overdue reports whether a new server should be in the configuration by now.
+// Overdue reports whether a new server should have been added to the configuration by now.
 func (r *Replica) Overdue() bool { return time.Since(r.Opened) > r.cfg.Await }
 
-// Ready reports whether this server leads and has applied all that was committed
-// before.
+// Ready reports whether this server is the leader and has applied all entries that were committed before its election.
 func (r *Replica) Ready() bool { return r.ready.Load() }
 
 var errStarting = errors.New("the voter is starting")
 
-// Trouble says why the only voter is not ready.
+// NotReadyError returns the reason why a sole voter is not ready.
 func (r *Replica) Trouble() error {
 	if err := r.Store.Failure(); err != nil {
 		return fmt.Errorf("the voter cannot write its Raft log: %w (is its disk full?)", err)
@@ -108,8 +106,8 @@ func (r *Replica) Trouble() error {
 	return errStarting
 }
 
-// Propose commits a command and returns the answer of the rules. After an error
-// the command may still be committed.
+// Propose commits a command and returns the result from the FSM. If it returns an error, the command may still be
+// committed.
 func (r *Replica) Propose(ctx context.Context, c cluster.Command) (cluster.Result, error) {
 	if !r.ready.Load() {
 		return cluster.Result{}, r.Trouble()
@@ -125,8 +123,8 @@ func (r *Replica) Propose(ctx context.Context, c cluster.Command) (cluster.Resul
 	return future.Response().(cluster.Result), nil
 }
 
-// ReadIndex waits until all that was committed before is applied, and returns the
-// registry's index. The server must be ready.
+// ReadIndex waits until all previously committed entries are applied, and returns the index of the state. The server
+// must be ready.
 func (r *Replica) ReadIndex(ctx context.Context) (uint64, error) {
 	if err := wait(ctx, r.raft.Barrier(time.Second)); err != nil {
 		return 0, fmt.Errorf("read the Raft log: %w", err)
@@ -134,7 +132,7 @@ func (r *Replica) ReadIndex(ctx context.Context) (uint64, error) {
 	return r.Registry().Index, nil
 }
 
-// Verify fails when this server leads no more.
+// Verify returns an error if this server is no longer the leader.
 func (r *Replica) Verify(ctx context.Context) error {
 	if err := wait(ctx, r.raft.VerifyLeader()); err != nil {
 		return fmt.Errorf("read the Raft log: %w", err)
@@ -142,11 +140,11 @@ func (r *Replica) Verify(ctx context.Context) error {
 	return nil
 }
 
-// Snapshot writes a snapshot now.
+// Snapshot takes a Raft snapshot immediately.
 func (r *Replica) Snapshot(ctx context.Context) error { return wait(ctx, r.raft.Snapshot()) }
 
-// wait waits for raft, but no longer than ctx: a disk may hang, and a raft that is shut down never answers for what was
-// committed and not yet applied (raft/fsm.go).
+// wait waits until future completes or ctx is done. A future can block forever if the disk hangs, or if Raft shuts down
+// after an entry was committed but before it was applied (raft/fsm.go).
 func wait(ctx context.Context, future raft.Future) error {
 	done := make(chan error, 1)
 	go func() { done <- future.Error() }()
@@ -158,7 +156,7 @@ func wait(ctx context.Context, future raft.Future) error {
 	}
 }
 
-// Open starts raft on a log.
+// Open starts a Raft server on an existing log.
 func Open(c Config) (*Replica, error) {
 	store, err := storage.OpenLog(filepath.Join(c.Dir, storage.LogFile))
 	if err != nil {
@@ -176,7 +174,7 @@ func Open(c Config) (*Replica, error) {
 }
 
 func (r *Replica) open() (err error) {
-	// Raft panics where entries are missing after the snapshot that it can read.
+	// Raft panics if entries are missing after the newest readable snapshot.
 	defer func() {
 		if damage := recover(); damage != nil {
 			err = fmt.Errorf("%v", damage)
@@ -210,9 +208,9 @@ func (r *Replica) open() (err error) {
 	config.ShutdownOnRemove = false
 	config.SnapshotThreshold = snapshotEvery(r.Registry())
 	config.TrailingLogs = 256
-	// Each message to another voter says how far the log is committed. This is how long raft waits before it sends one for that
-	// alone, again and again while there is nothing new (raft/replication.go). Hosts need not wait for it: the leader streams
-	// them what was committed at once.
+	// Every message to another voter carries the commit index. CommitTimeout is the interval at which Raft sends a
+	// message only for that purpose, even when the cluster is idle (raft/replication.go). A long interval does not
+	// delay the hosts, because the leader streams committed entries to them immediately.
 	config.CommitTimeout = r.cfg.Election
 	config.HeartbeatTimeout, config.ElectionTimeout, config.LeaderLeaseTimeout = r.cfg.Election, r.cfg.Election, r.cfg.Election*49/50
 	if r.raft, err = raft.NewRaft(config, r.fsm, r.Store, r.Store, snapshots, r.transport); err != nil {
@@ -225,18 +223,17 @@ func (r *Replica) open() (err error) {
 	if !r.IsSoleVoter() {
 		return nil
 	}
-	// A sole voter need not wait for others. A shorter timeout makes it stand for
-	// election at once.
+	// A sole voter does not need to wait for other voters. Shortening the timeout makes Raft start an election
+	// immediately.
 	hurry := r.raft.ReloadableConfig()
 	hurry.HeartbeatTimeout, hurry.ElectionTimeout = config.LeaderLeaseTimeout, config.LeaderLeaseTimeout
 	return r.raft.ReloadConfig(hurry)
 }
 
-// SkipTransfer makes Close end without handing over, as a crash does. It is for
-// tests.
+// SkipTransfer makes Close skip the leadership transfer, to simulate a crash in tests.
 func (r *Replica) SkipTransfer() { r.ready.Store(false) }
 
-// Close ends the server. A leader first hands over to another voter.
+// Close stops the server. A leader first transfers leadership to another voter.
 func (r *Replica) Close() error {
 	if r.ready.Load() && !r.IsSoleVoter() {
 		ctx, cancel := context.WithTimeout(context.Background(), r.cfg.Election)
@@ -248,7 +245,7 @@ func (r *Replica) Close() error {
 	var errs []error
 	r.Store.Stop()
 	if r.conns != nil {
-		errs = append(errs, r.conns.Close()) // raft may be waiting for one
+		errs = append(errs, r.conns.Close()) // Raft may be blocked on a connection
 	}
 	if r.raft != nil {
 		errs = append(errs, r.raft.Shutdown().Error())
@@ -260,11 +257,10 @@ func (r *Replica) Close() error {
 	return errors.Join(append(errs, r.Store.Close())...)
 }
 
-// diskTimeout is how long a leader may take to write before the others choose another one.
+// diskTimeout is how long a leader's write may stall before the leader lets the other voters elect a new one.
 const diskTimeout = 5 * time.Second
 
-// Run watches the leadership, the disk and the other servers. It returns some time
-// after ctx ended, and only once the server is closed.
+// Run monitors leadership, the disk and the other servers. It returns after ctx is done and the server has been closed.
 func (r *Replica) Run(ctx context.Context) {
 	var tasks sync.WaitGroup
 	tasks.Go(func() { r.watchLeadership(ctx) })
@@ -294,19 +290,20 @@ func (r *Replica) watchLeadership(ctx context.Context) {
 	}
 }
 
-// pace sets how often a leader sends heartbeats: raft does it five to ten times within the timeout. Two to four are enough,
-// and bear half a second in which a busy machine does nothing. Who follows waits no longer than before.
+// setHeartbeatRate lowers the heartbeat rate while this server is the leader. By default, Raft sends five to ten
+// heartbeats per timeout. Two to four are enough, and still tolerate a pause of half a second on a busy machine.
+// Followers keep the normal timeout.
 func (r *Replica) pace(leader bool) {
 	r.reload(func(c *raft.ReloadableConfig) {
 		c.HeartbeatTimeout = r.cfg.Election
 		if leader {
 			c.HeartbeatTimeout = r.cfg.Election * 12 / 5
 		}
-		c.ElectionTimeout = c.HeartbeatTimeout // may not be less
+		c.ElectionTimeout = c.HeartbeatTimeout // Raft requires at least HeartbeatTimeout
 	})
 }
 
-// reload changes settings of raft.
+// reload applies change to Raft's reloadable settings.
 func (r *Replica) reload(change func(*raft.ReloadableConfig)) {
 	r.reloading.Lock()
 	defer r.reloading.Unlock()
@@ -319,8 +316,8 @@ func (r *Replica) reload(change func(*raft.ReloadableConfig)) {
 	}
 }
 
-// watchDisk cuts a leader whose disk hangs off from the others until it writes
-// again. Raft goes on with its heartbeats meanwhile, so nobody else would lead.
+// watchDisk disconnects a leader from the other servers while its disk is stalled. Otherwise Raft would keep sending
+// heartbeats, and no other voter would take over.
 func (r *Replica) watchDisk(ctx context.Context) {
 	for paused := false; ; {
 		select {
@@ -343,8 +340,8 @@ func (r *Replica) watchDisk(ctx context.Context) {
 	}
 }
 
-// exchangePositions tells the other servers how far this log is, whenever that
-// changed, and learns the same of theirs.
+// exchangePositions sends the position of the local log to the other servers whenever it has changed, and records their
+// positions.
 func (r *Replica) exchangePositions(ctx context.Context) {
 	for {
 		select {
@@ -378,11 +375,11 @@ func (r *Replica) exchange(ctx context.Context, server string) {
 	own := r.handshake(server)
 	if reply, err := r.cfg.Server.Exchange(ctx, own); err == nil {
 		r.sent(own)
-		_ = r.check(reply) // the connections of raft act on what it says
+		_ = r.check(reply) // the handshake of the Raft connections enforces the result
 	}
 }
 
-// ServeExchange answers the Exchange of another server.
+// ServeExchange responds to a position exchange from another server.
 func (r *Replica) ServeExchange(from cluster.HostID, h rpc.Handshake) (rpc.Handshake, error) {
 	if h.To != string(r.ID) {
 		return rpc.Handshake{}, fmt.Errorf("the Raft log of server %s no longer exists on this host", h.To)
@@ -391,7 +388,7 @@ func (r *Replica) ServeExchange(from cluster.HostID, h rpc.Handshake) (rpc.Hands
 		return rpc.Handshake{}, fmt.Errorf("server %s runs on another host", h.Own.Server)
 	}
 	own := r.handshake(h.Own.Server)
-	r.sent(own) // else this server asks in turn
+	r.sent(own) // avoids a redundant exchange in the other direction
 	_ = r.check(h)
 	return own, nil
 }

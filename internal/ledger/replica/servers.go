@@ -14,13 +14,13 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/storage"
 )
 
-// Servers is the newest configuration in the log, committed or not.
+// Servers returns the latest configuration in the log, whether or not it is committed.
 func (r *Replica) Servers() []raft.Server {
 	return r.raft.GetConfiguration().Configuration().Servers
 }
 
-// CommittedServers is the newest configuration that is known to be committed. A
-// leader that is ready knows it.
+// CommittedServers returns the latest configuration that is known to be committed. It is always current on a leader
+// that is ready.
 func (r *Replica) CommittedServers() []raft.Server { return r.fsm.committed() }
 
 // Includes reports whether a server is in the configuration.
@@ -28,10 +28,10 @@ func (r *Replica) Includes(id raft.ServerID) bool {
 	return slices.ContainsFunc(r.Servers(), func(s raft.Server) bool { return s.ID == id })
 }
 
-// IsNew reports whether no leader has sent this server anything yet.
+// IsNew reports whether this server has not yet received anything from a leader.
 func (r *Replica) IsNew() bool { return len(r.Servers()) == 0 }
 
-// Voters lists the servers with a vote.
+// Voters returns the IDs of the voters.
 func (r *Replica) Voters() []raft.ServerID {
 	var out []raft.ServerID
 	for _, s := range r.Servers() {
@@ -42,28 +42,27 @@ func (r *Replica) Voters() []raft.ServerID {
 	return out
 }
 
-// IsSoleVoter reports whether this is the only server with a vote.
+// IsSoleVoter reports whether this server is the only voter.
 func (r *Replica) IsSoleVoter() bool {
 	voters := r.Voters()
 	return len(voters) == 1 && voters[0] == r.ID
 }
 
-// Leader is the host that leads, as far as this server knows.
+// Leader returns the host that this server considers the leader.
 func (r *Replica) Leader() cluster.HostID {
 	_, id := r.raft.LeaderWithID()
 	return storage.HostOf(id)
 }
 
-// Committed is the newest term that the server has seen, and the last index that
-// it knows to be committed.
+// Committed returns the server's current term and commit index.
 func (r *Replica) Committed() rpc.Position {
 	return rpc.Position{Term: r.raft.CurrentTerm(), Index: r.raft.CommitIndex()}
 }
 
-// LastIndex is where the log ends, as the registry counts.
+// LastIndex returns the index of the last log entry, including the offset of the cluster state.
 func (r *Replica) LastIndex() uint64 { return r.Registry().Offset + r.raft.LastIndex() }
 
-// End is the last entry of the log, committed or not.
+// End returns the position of the last log entry, whether or not it is committed.
 func (r *Replica) End() rpc.Position {
 	stats := r.raft.Stats()
 	number := func(key string) uint64 {
@@ -77,52 +76,52 @@ func (r *Replica) End() rpc.Position {
 	return log
 }
 
-// changeTimeout bounds how long a change of the configuration waits to be begun.
+// changeTimeout limits how long a configuration change waits to be started.
 const changeTimeout = 2 * time.Second
 
-// AddNonvoter adds a server, which the leader then sends the log.
+// AddNonvoter adds a server as a non-voter. The leader then replicates the log to it.
 func (r *Replica) AddNonvoter(ctx context.Context, id raft.ServerID) error {
 	return wait(ctx, r.raft.AddNonvoter(id, storage.RaftAddress(id), 0, changeTimeout))
 }
 
-// AddVoter gives a server a vote.
+// AddVoter promotes a server to voter.
 func (r *Replica) AddVoter(ctx context.Context, id raft.ServerID) error {
 	return wait(ctx, r.raft.AddVoter(id, storage.RaftAddress(id), 0, changeTimeout))
 }
 
-// Remove takes a server out of the configuration.
+// Remove removes a server from the configuration.
 func (r *Replica) Remove(ctx context.Context, id raft.ServerID) error {
 	return wait(ctx, r.raft.RemoveServer(id, 0, changeTimeout))
 }
 
-// TransferLeadership lets another server lead.
+// TransferLeadership transfers leadership to the given server.
 func (r *Replica) TransferLeadership(ctx context.Context, id raft.ServerID) error {
 	return wait(ctx, r.raft.LeadershipTransferToServer(id, storage.RaftAddress(id)))
 }
 
-// Health is what a leader's heartbeats tell of the other servers. A server that
-// nothing is known of counts as healthy.
+// Health tracks the health of the other servers, based on the leader's heartbeats. A server without any observations is
+// considered healthy.
 type Health struct {
 	mu      sync.Mutex
 	servers map[raft.ServerID]*serverHealth
 }
 
 type serverHealth struct {
-	unreachable bool      // heartbeats fail
-	answered    time.Time // when it last answered one
-	behind      time.Time // since when its log lags; zero when it does not
+	unreachable bool      // heartbeats are failing
+	answered    time.Time // time of its last response
+	behind      time.Time // when its log started to lag; zero if it does not lag
 	healthy     bool
-	since       time.Time // of the last change of healthy
+	since       time.Time // when healthy last changed
 }
 
-// reset forgets all: a new leader begins to count.
+// reset clears all observations when this server becomes the leader.
 func (h *Health) reset() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.servers = nil
 }
 
-// of returns the health of a server. The caller holds h.mu.
+// of returns the health record of a server. The caller must hold h.mu.
 func (h *Health) of(id raft.ServerID) *serverHealth {
 	if h.servers == nil {
 		h.servers = map[raft.ServerID]*serverHealth{}
@@ -133,8 +132,8 @@ func (h *Health) of(id raft.ServerID) *serverHealth {
 	return h.servers[id]
 }
 
-// observe returns a filter for raft's observations. A filter sees all of them at
-// once, while an observer's channel may lose some.
+// observe returns a filter function that records Raft's observations. A filter is called synchronously for every
+// observation, whereas an observer's channel can drop some.
 func (h *Health) observe(leaderChanged func()) raft.FilterFn {
 	set := func(id raft.ServerID, unreachable bool) {
 		h.mu.Lock()
@@ -154,8 +153,8 @@ func (h *Health) observe(leaderChanged func()) raft.FilterFn {
 	}
 }
 
-// Update returns whether a server is healthy, and since when: heartbeats succeed,
-// and its log did not lag for longer than grace.
+// Update returns whether a server is healthy, and when that last changed. A server is healthy if its heartbeats succeed
+// and its log has not lagged for longer than grace.
 func (h *Health) Update(id raft.ServerID, current bool, grace time.Duration) (healthy bool, since time.Time) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -174,29 +173,29 @@ func (h *Health) Update(id raft.ServerID, current bool, grace time.Duration) (he
 	return s.healthy, s.since
 }
 
-// Unreachable reports whether heartbeats to a server fail.
+// Unreachable reports whether heartbeats to a server are failing.
 func (h *Health) Unreachable(id raft.ServerID) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.of(id).unreachable
 }
 
-// Healthy is what Update returned last.
+// Healthy returns the last result of Update.
 func (h *Health) Healthy(id raft.ServerID) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.of(id).healthy
 }
 
-// Silent reports whether another server has not answered this leader within the last few heartbeats. It may count as healthy
-// nevertheless: a heartbeat takes seconds to fail.
+// Unresponsive reports whether another server has not responded to this leader's last few heartbeats. Such a server may
+// still be considered healthy, because a heartbeat takes seconds to fail.
 func (r *Replica) Silent(id raft.ServerID) bool {
 	r.Health.mu.Lock()
 	defer r.Health.mu.Unlock()
 	return id != r.ID && time.Since(r.Health.of(id).answered) > r.cfg.Election
 }
 
-// requests stands between raft and its transport.
+// transportProxy wraps Raft's transport to intercept requests in both directions.
 type requests struct {
 	*raft.NetworkTransport
 	passed chan raft.RPC
@@ -205,7 +204,8 @@ type requests struct {
 
 func (r requests) Consumer() <-chan raft.RPC { return r.passed }
 
-// AppendEntries notes who answers. Raft tells observers only of heartbeats that fail (heartbeat in raft/replication.go).
+// AppendEntries records the time of each response. Raft notifies observers only of failed heartbeats (heartbeat in
+// raft/replication.go).
 func (r requests) AppendEntries(id raft.ServerID, at raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
 	if err := r.NetworkTransport.AppendEntries(id, at, req, resp); err != nil {
 		return err
@@ -216,10 +216,12 @@ func (r requests) AppendEntries(id raft.ServerID, at raft.ServerAddress, req *ra
 	return nil
 }
 
-// pass lets this server vote for one that it does not know to be a voter yet. When a leader
-// gives a server a vote and dies before it told the others, only that server may be able to
-// lead. Raft refuses it (requestVote in raft/raft.go), though such a vote is safe and must be
-// given (thesis on raft, section 4.1).
+// forwardRPCs passes incoming requests to Raft, and lets this server vote for a candidate that it still considers a
+// non-voter.
+//
+// If a leader promotes a server and dies before the other servers learn of it, the promoted server may be the only one
+// that can win an election. hashicorp/raft denies it the vote (requestVote in raft/raft.go), although the vote is safe
+// and must be granted (Raft dissertation, section 4.1).
 func (r *Replica) pass() {
 	for {
 		select {
@@ -241,8 +243,8 @@ func (r *Replica) pass() {
 	}
 }
 
-// asVoter is a name for a candidate that raft takes for that of a voter, if it is in the
-// configuration at all. Raft looks at it for nothing else.
+// asVoter returns the ID of an existing voter if the candidate is a non-voter in the configuration, and otherwise
+// returns candidate unchanged. Raft uses this ID only to check the candidate's suffrage.
 func (r *Replica) asVoter(candidate []byte) []byte {
 	id, voters := raft.ServerID(candidate), r.Voters()
 	if len(voters) == 0 || slices.Contains(voters, id) || !r.Includes(id) {

@@ -19,14 +19,14 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/storage"
 )
 
-// addressProvider gives raft the address of a server, whatever is in the log.
+// addressProvider supplies the Raft address of a server, and overrides any address stored in the log.
 type addressProvider struct{}
 
 func (addressProvider) ServerAddr(id raft.ServerID) (raft.ServerAddress, error) {
 	return storage.RaftAddress(id), nil
 }
 
-// serverAddr is the address of a server as a net.Addr.
+// serverAddr presents a server ID as a net.Addr.
 type serverAddr raft.ServerID
 
 func (a serverAddr) Network() string { return "raft" }
@@ -36,14 +36,14 @@ type connConfig struct {
 	server    raft.ServerID
 	listener  net.Listener
 	dial      func(context.Context, cluster.HostID) (net.Conn, error)
-	handshake func(to string) rpc.Handshake // what to say first
-	sent      func(rpc.Handshake)           // is called with it once the other end has it
-	check     func(rpc.Handshake) error     // refuses what the other end said
-	admit     func(raft.ServerID) bool      // who may connect
+	handshake func(to string) rpc.Handshake // returns the handshake to send
+	sent      func(rpc.Handshake)           // called after the handshake was delivered
+	check     func(rpc.Handshake) error     // validates the peer's handshake
+	admit     func(raft.ServerID) bool      // reports whether a server may connect
 }
 
-// conns are raft's connections over the cluster's transport: a raft.StreamLayer
-// with a handshake before raft uses a connection.
+// conns implements raft.StreamLayer on top of the cluster transport. It performs a handshake on each connection before
+// Raft uses it.
 type conns struct {
 	connConfig
 	ctx      context.Context
@@ -61,7 +61,7 @@ func newConns(c connConfig) *conns {
 	return &conns{connConfig: c, ctx: ctx, cancel: cancel, accepted: make(chan net.Conn), tracked: map[net.Conn]struct{}{}}
 }
 
-// peerOf is the host at the other end, as the transport proved it.
+// peerOf returns the remote host of a connection, as authenticated by the transport.
 func peerOf(c net.Conn) cluster.HostID {
 	if c, ok := c.(interface{ Peer() cluster.HostID }); ok {
 		return c.Peer()
@@ -69,7 +69,7 @@ func peerOf(c net.Conn) cluster.HostID {
 	return ""
 }
 
-// open begins to accept connections.
+// open starts accepting connections.
 func (s *conns) open() {
 	s.tasks.Go(func() {
 		for {
@@ -78,14 +78,14 @@ func (s *conns) open() {
 				return
 			}
 			if !s.track(conn) {
-				continue // after Close, Accept fails next
+				continue // after Close, the next Accept fails
 			}
 			s.tasks.Go(func() { s.accept(conn) })
 		}
 	})
 }
 
-// accept does the handshake of a connection that another server opened.
+// accept performs the handshake on an incoming connection.
 func (s *conns) accept(conn net.Conn) {
 	c := &trackedConn{Conn: conn, s: s}
 	conn.SetDeadline(time.Now().Add(handshakeTimeout))
@@ -123,9 +123,10 @@ func (s *conns) accept(conn net.Conn) {
 	}
 }
 
-// Dial connects to another server, and does the handshake.
+// Dial connects to another server and performs the handshake.
 func (s *conns) Dial(address raft.ServerAddress, _ time.Duration) (net.Conn, error) {
-	// Raft's timeout follows the election timeout. If a TLS handshake took longer, no election would ever succeed.
+	// Ignore Raft's timeout, which is derived from the election timeout. If a TLS handshake took longer than that, no
+	// election could ever succeed.
 	ctx, cancel := context.WithTimeout(s.ctx, handshakeTimeout)
 	defer cancel()
 	to := raft.ServerID(address)
@@ -145,7 +146,7 @@ func (s *conns) Dial(address raft.ServerAddress, _ time.Duration) (net.Conn, err
 	return agreed(c, theirs), nil
 }
 
-// agreed is the connection as raft uses it after a handshake.
+// wrapConn enables deduplication on c if the peer's handshake offers it.
 func agreed(c net.Conn, theirs rpc.Handshake) net.Conn {
 	if theirs.Terse {
 		return &terse{Conn: c}
@@ -163,7 +164,7 @@ func (s *conns) introduce(conn net.Conn, to string) (theirs rpc.Handshake, err e
 	if theirs, err = readHandshake(conn); err != nil {
 		return theirs, err
 	}
-	// What it says of this host's log counts even if it refuses.
+	// Check the peer's report about the local log even if the peer rejected the connection.
 	if theirs.Own.Server == to {
 		if err := s.check(theirs); err != nil {
 			return theirs, err
@@ -179,7 +180,7 @@ func (s *conns) introduce(conn net.Conn, to string) (theirs rpc.Handshake, err e
 	return theirs, conn.SetDeadline(time.Time{})
 }
 
-// Accept returns the next connection of another server, after its handshake.
+// Accept returns the next incoming connection that has completed the handshake.
 func (s *conns) Accept() (net.Conn, error) {
 	select {
 	case c := <-s.accepted:
@@ -191,7 +192,7 @@ func (s *conns) Accept() (net.Conn, error) {
 
 func (s *conns) Addr() net.Addr { return serverAddr(s.server) }
 
-// Close ends all connections at once.
+// Close closes all connections immediately.
 func (s *conns) Close() error {
 	s.cancel()
 	s.listener.Close()
@@ -203,8 +204,7 @@ func (s *conns) Close() error {
 	return nil
 }
 
-// pause closes all connections and opens no new ones, until it is called with
-// false.
+// pause closes all connections and blocks new ones until it is called with false.
 func (s *conns) pause(paused bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -213,16 +213,15 @@ func (s *conns) pause(paused bool) {
 	}
 }
 
-// closeAll is called with s.mu held.
+// closeAll closes all tracked connections. The caller must hold s.mu.
 func (s *conns) closeAll() {
 	for c := range s.tracked {
-		c.SetDeadline(time.Unix(1, 0)) // else closing waits for the peer
+		c.SetDeadline(time.Unix(1, 0)) // otherwise Close would wait for the peer
 		c.Close()
 	}
 }
 
-// track notes a connection. While paused, and after Close, it closes it instead
-// and reports false.
+// track registers a connection. If s is paused or closed, it closes the connection and returns false.
 func (s *conns) track(c net.Conn) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -246,21 +245,21 @@ func (c *trackedConn) Close() error {
 	return c.Conn.Close()
 }
 
-// shortWrite is the length up to which both ends remember a write.
+// shortWrite is the maximum length of a write that can be deduplicated.
 const shortWrite = 1024
 
-// terse is a connection on which a write that repeats the one before costs a byte. An idle log consists of such: raft's heartbeats and
-// their answers spell out the same names and numbers each time, in some hundred bytes.
+// dedupConn is a connection that sends a single byte for a write that repeats the previous write. This removes most
+// traffic of an idle cluster, in which Raft's heartbeats and their responses repeat the same few hundred bytes.
 //
-// On the wire each write follows its length, as a uvarint. Length 0 stands for the last short write. After an error the
-// connection is of no use, and raft closes it.
+// On the wire, each write is prefixed with its length as a uvarint. A length of 0 repeats the last short write. The
+// connection is unusable after an error, and Raft closes it.
 type terse struct {
 	net.Conn
-	written []byte // the last short write
+	written []byte // last short write sent
 
-	read   []byte // the last short one of the other end
-	unread []byte // of that
-	long   int    // bytes of a long one that are still to come
+	read   []byte // last short write received
+	unread []byte // unread part of read
+	long   int    // remaining bytes of a long write
 }
 
 func (c *terse) Write(b []byte) (int, error) {
@@ -301,7 +300,7 @@ func (c *terse) Read(b []byte) (int, error) {
 	return n, nil
 }
 
-// next begins to read a write of the other end.
+// next starts reading the peer's next write.
 func (c *terse) next() error {
 	length, err := binary.ReadUvarint(byteReader{c.Conn})
 	switch {
@@ -322,7 +321,7 @@ func (c *terse) next() error {
 	return nil
 }
 
-// byteReader needs no buffer of its own above TLS.
+// byteReader implements io.ByteReader without buffering, because TLS already buffers.
 type byteReader struct{ io.Reader }
 
 func (r byteReader) ReadByte() (byte, error) {
