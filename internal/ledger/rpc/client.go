@@ -17,25 +17,24 @@ import (
 )
 
 const (
-	// Timeout is how long one host may take to answer a small question.
+	// Timeout is the time limit for one host to respond to a small request.
 	Timeout = 1400 * time.Millisecond
-	// dialTime is how long a dial to a silent address takes at most; see transport.
+	// dialTime is the maximum duration of a dial to an unresponsive address; see package transport.
 	dialTime = 5 * time.Second
 )
 
-// Client calls other hosts.
+// Client sends RPCs to other hosts.
 type Client struct {
 	Transport *transport.Transport
-	// Path is how long the path to an address works; nil: for ever. Only tests
-	// set it. What is sent on a path that has ended is lost in silence.
+	// Path lets tests simulate partitions. It returns a context that is canceled when the network path to an address
+	// fails. Data sent over a failed path is dropped silently. If Path is nil, paths never fail.
 	Path func(to netip.AddrPort) context.Context
 }
 
-// Method is something that hosts ask each other. Its value is the name on the
-// wire.
+// Method is an RPC method with one response. Its value is the method name on the wire.
 type Method[Req, Resp any] string
 
-// Call asks one host.
+// Call calls the method on the host at address to.
 func (m Method[Req, Resp]) Call(ctx context.Context, c *Client, to netip.AddrPort, req Req) (Resp, error) {
 	ctx, done, err := c.bound(ctx, to)
 	if err != nil {
@@ -46,15 +45,15 @@ func (m Method[Req, Resp]) Call(ctx context.Context, c *Client, to netip.AddrPor
 	return transport.Call[Req, Resp](ctx, c.Transport, to, string(m), req)
 }
 
-// Handle answers the calls of other hosts.
+// Handle registers serve as the handler of the method.
 func (m Method[Req, Resp]) Handle(t *transport.Transport, serve func(ctx context.Context, from cluster.HostID, req Req) (Resp, error)) {
 	transport.Handle(t, string(m), serve)
 }
 
-// StreamMethod is a method with many messages for an answer.
+// StreamMethod is an RPC method that responds with a stream of messages.
 type StreamMethod[Req, Msg any] string
 
-// Call calls each with every message until the stream breaks or each fails.
+// Call calls the method and passes every message to each, until the stream ends or each returns an error.
 func (m StreamMethod[Req, Msg]) Call(ctx context.Context, c *Client, to netip.AddrPort, req Req, each func(Msg) error) error {
 	ctx, done, err := c.bound(ctx, to)
 	if err != nil {
@@ -64,12 +63,12 @@ func (m StreamMethod[Req, Msg]) Call(ctx context.Context, c *Client, to netip.Ad
 	return transport.CallStream(ctx, c.Transport, to, string(m), req, each)
 }
 
-// Handle answers the calls of other hosts.
+// Handle registers serve as the handler of the method.
 func (m StreamMethod[Req, Msg]) Handle(t *transport.Transport, serve func(ctx context.Context, from cluster.HostID, req Req, send func(any) error) error) {
 	transport.HandleStream(t, string(m), serve)
 }
 
-// DialRaft opens a connection for raft.
+// DialRaft opens a Raft connection to an address.
 func (c *Client) DialRaft(ctx context.Context, to netip.AddrPort) (*transport.Conn, error) {
 	ctx, done, err := c.bound(ctx, to)
 	if err != nil {
@@ -83,7 +82,7 @@ func (c *Client) DialRaft(ctx context.Context, to netip.AddrPort) (*transport.Co
 	return conn, err
 }
 
-// bound ends ctx when the path to an address ends.
+// bindToPath returns a context that is canceled when the simulated path to an address fails.
 func (c *Client) bound(ctx context.Context, to netip.AddrPort) (context.Context, context.CancelFunc, error) {
 	if c.Path == nil {
 		return ctx, func() {}, nil
@@ -103,7 +102,7 @@ func (c *Client) bound(ctx context.Context, to netip.AddrPort) (context.Context,
 	return ctx, func() { stop(); cancel() }, nil
 }
 
-// Explain cuts the error of a call down to what users need.
+// Explain simplifies the error of an RPC for display to users.
 func Explain(err error) error {
 	var dial *transport.DialError
 	if errors.As(err, &dial) {
@@ -120,20 +119,20 @@ func Explain(err error) error {
 
 const (
 	pieceSize = 256 << 10
-	// MaxPacked bounds the JSON of what comes in pieces, and a backup.
+	// MaxPacked is the maximum JSON size of a value that is sent in pieces, and of a backup.
 	MaxPacked = 1 << 30
 )
 
-// Piece is a part of what may be too large for one message: JSON, compressed by gzip.
+// Piece is one chunk of a gzip-compressed JSON value that may be too large for one message.
 type Piece struct {
 	Data []byte `json:"data"`
 	Last bool   `json:"last,omitempty"`
 }
 
-// Pack makes one piece at least.
+// Pack encodes v as compressed JSON and splits it into one or more pieces.
 func Pack(v any) ([]Piece, error) {
 	var packed bytes.Buffer
-	z, _ := gzip.NewWriterLevel(&packed, gzip.BestSpeed) // which is a level
+	z, _ := gzip.NewWriterLevel(&packed, gzip.BestSpeed) // fails only for an invalid level
 	err := json.NewEncoder(z).Encode(v)
 	if err == nil {
 		err = z.Close()
@@ -149,10 +148,10 @@ func Pack(v any) ([]Piece, error) {
 	return out, nil
 }
 
-// Pieces puts together what Pack made. The zero value is ready for use.
+// Pieces reassembles the output of Pack. The zero value is ready to use.
 type Pieces struct{ packed []byte }
 
-// Add takes the next piece. For the last one it returns the JSON, and is ready for others.
+// Add appends the next piece. After the last piece, it returns the decompressed JSON and resets p.
 func (p *Pieces) Add(piece Piece) ([]byte, error) {
 	if p.packed = append(p.packed, piece.Data...); len(p.packed) > MaxPacked {
 		return nil, errTooLarge

@@ -1,4 +1,4 @@
-// Package rpc holds what hosts ask each other about the log: each [Method] with
-// its request and its reply. Names of methods and JSON fields are fixed, since
-// hosts of different versions share a cluster.
+// Package rpc defines the RPCs that hosts use to replicate the cluster state. Each [Method] has a request type and a
+// reply type. Method names and JSON field names must never change, because hosts of different releases run in one
+// cluster.
 package rpc

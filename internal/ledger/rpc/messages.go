@@ -12,52 +12,56 @@ import (
 const (
 	// Propose asks the leader to commit a command.
 	Propose Method[ProposeRequest, ProposeReply] = "ledger.propose"
-	// Follow asks the leader for the registry, and for each command after it.
+	// Follow requests the cluster state from the leader, followed by a stream of all later commands.
 	Follow StreamMethod[FollowRequest, Update] = "ledger.follow"
-	// ReadIndex asks the leader for the index of the newest registry.
+	// ReadIndex requests the index of the latest cluster state from the leader.
 	ReadIndex Method[ReadIndexRequest, ReadIndexReply] = "ledger.latest"
-	// CreateServer comes from the leader: the host makes an empty log, to become a
-	// server.
+	// CreateServer is sent by the leader. It asks a host to create an empty log in order to become a Raft server.
 	CreateServer Method[CreateServerRequest, CreateServerReply] = "ledger.enlist"
-	// Leaving tells the leader that a host leaves, so that another one becomes a
-	// voter in its place.
+	// Leaving notifies the leader that a host is about to leave, so that another host replaces it as a voter.
 	Leaving Method[LeavingRequest, LeavingReply] = "ledger.leaving"
 )
 
 type ProposeRequest struct {
 	Cluster cluster.ID      `json:"cluster"`
 	Command cluster.Command `json:"command"`
-	Version uint64          `json:"log,omitempty"` // of the log that the host understands; 0 is 1
+	Version uint64          `json:"log,omitempty"` // highest log version that the host supports; 0 means 1
 }
 
 type ProposeReply struct {
 	Result *cluster.Result `json:"result,omitempty"`
-	Leader netip.AddrPort  `json:"other,omitzero"` // set when another host leads
+	Leader netip.AddrPort  `json:"other,omitzero"` // set if another host is the leader
 }
 
-// FollowRequest says how far the follower's copy is, and which server it runs.
+// FollowRequest contains the position of the follower's copy and the ID of its Raft server, if it has one.
 type FollowRequest struct {
 	Cluster cluster.ID `json:"cluster"`
 	Gen     uint64     `json:"gen"`
 	Index   uint64     `json:"index"`
 	Server  string     `json:"server,omitempty"`
-	Version uint64     `json:"log,omitempty"` // of the log that the follower understands; 0 is 1
-	// Releases up to commit 8a99f6a know none of these, and begin with a whole copy in one message.
-	Pieces bool `json:"pieces,omitempty"` // a whole copy may come in pieces
-	GoesOn bool `json:"goesOn,omitempty"` // the entries behind the follower's copy will do
-	// Do not use the key "tree": it makes a leader of release ab21344 stop sending entries and name another host to fetch them from.
+	Version uint64     `json:"log,omitempty"` // highest log version that the follower supports; 0 means 1
+	// Releases up to 0.3.0 do not know the following fields, and always start with a full copy in one message.
+	Pieces bool `json:"pieces,omitempty"` // the follower accepts a full copy in pieces
+	GoesOn bool `json:"goesOn,omitempty"` // the follower needs only the entries after its copy
+	// Do not use the JSON key "tree". It makes a leader of release 0.4.0 stop sending entries and redirect the follower
+	// to another host.
 }
 
-// Update is one message to a follower. Entries come after a whole copy, which is Registry or ends with Piece; else after
-// those sent before; or, with Sum, after the follower's own copy. Servers is the configuration when the leader had committed Committed.
+// Update is one message from the leader to a follower. Entries must be applied to one of three states:
+//
+//   - the full copy that is in State or is completed by Piece;
+//   - otherwise, the state after the previous update;
+//   - in a first update with Sum, the follower's own copy.
+//
+// Servers is the Raft configuration as of the commit position Committed.
 type Update struct {
 	Servers   []Server          `json:"voters,omitempty"`
 	Committed Position          `json:"committed"`
-	End       uint64            `json:"end"` // of the leader's log, as the registry counts
+	End       uint64            `json:"end"` // last index of the leader's log, including the offset
 	Registry  *cluster.Registry `json:"registry,omitempty"`
 	Entries   []rules.Entry     `json:"entries,omitempty"`
 	Piece     *Piece            `json:"piece,omitempty"`
-	Sum       *uint64           `json:"sum,omitempty"` // rules.Sum of the leader's registry after Entries
+	Sum       *uint64           `json:"sum,omitempty"` // rules.Sum of the leader's state after Entries
 }
 
 type ReadIndexRequest struct {
@@ -72,7 +76,7 @@ type CreateServerRequest struct {
 	Cluster cluster.ID `json:"cluster"`
 	Gen     uint64     `json:"gen"`
 	Term    uint64     `json:"term"`
-	Servers []Server   `json:"servers"` // the configuration
+	Servers []Server   `json:"servers"` // current Raft configuration
 }
 
 type CreateServerReply struct {
@@ -84,40 +88,40 @@ type LeavingRequest struct {
 }
 
 type LeavingReply struct {
-	Leader netip.AddrPort `json:"other,omitzero"` // set when another host leads
+	Leader netip.AddrPort `json:"other,omitzero"` // set if another host is the leader
 }
 
 const (
-	// Info asks any host for its cluster, and who leads it.
+	// Info queries any host for its cluster and that cluster's leader.
 	Info Method[InfoRequest, HostInfo] = "ledger.where"
-	// AwaitLeader asks a server the same, and to answer again whenever that changes.
+	// AwaitLeader is like Info, but the server sends a new response whenever the information changes.
 	AwaitLeader StreamMethod[InfoRequest, HostInfo] = "ledger.await"
-	// Bootstrap asks a host without a cluster to found one.
+	// Bootstrap asks a host without a cluster to bootstrap one.
 	Bootstrap Method[BootstrapRequest, HostInfo] = "ledger.found"
-	// RecordPromise asks a host without a cluster to agree that another founds one.
+	// RecordPromise asks a host without a cluster to agree that the caller may bootstrap one.
 	RecordPromise Method[RecordPromiseRequest, RecordPromiseReply] = "ledger.record"
 )
 
-// InfoRequest says who asks, so that both sides learn of each other's cluster.
+// InfoRequest identifies the caller, so that each side learns the other's cluster.
 type InfoRequest struct {
 	Cluster cluster.ID     `json:"cluster,omitempty"`
-	Empty   bool           `json:"empty,omitempty"` // that cluster has no pools
+	Empty   bool           `json:"empty,omitempty"` // the caller's cluster has no pools
 	Name    string         `json:"name"`
 	Address netip.AddrPort `json:"at"`
 }
 
 type HostInfo struct {
 	bootstrap.Answer
-	Nonce    uint64         `json:"run"`             // of this run of the host
-	Gen      uint64         `json:"gen,omitempty"`   // of the host's copy
-	Index    uint64         `json:"index,omitempty"` // of the host's copy
+	Nonce    uint64         `json:"run"`             // nonce of the host's current run
+	Gen      uint64         `json:"gen,omitempty"`   // position of the host's copy
+	Index    uint64         `json:"index,omitempty"` // position of the host's copy
 	Servers  []Server       `json:"voters,omitempty"`
-	IsLeader bool           `json:"leads,omitempty"`   // and serves others
-	Leader   cluster.HostID `json:"leader,omitempty"`  // as the host's own server knows
-	Term     uint64         `json:"term,omitempty"`    // of the host's own server
-	Error    string         `json:"trouble,omitempty"` // why the only voter does not lead
-	Version  uint64         `json:"log,omitempty"`     // of the log that the host understands; 0 is 1
-	// Dissolved is the cluster that took the place of the one that asks.
+	IsLeader bool           `json:"leads,omitempty"`   // the host is the leader and is serving
+	Leader   cluster.HostID `json:"leader,omitempty"`  // leader according to the host's Raft server
+	Term     uint64         `json:"term,omitempty"`    // current term of the host's Raft server
+	Error    string         `json:"trouble,omitempty"` // why a sole voter is not serving as the leader
+	Version  uint64         `json:"log,omitempty"`     // highest log version that the host supports; 0 means 1
+	// Dissolved is the cluster that replaced the caller's cluster, if that was dissolved.
 	Dissolved cluster.ID `json:"dissolved,omitempty"`
 }
 
@@ -133,52 +137,50 @@ type RecordPromiseReply struct {
 	Host HostInfo `json:"host"`
 }
 
-// ExchangePosition tells another server how far a log is, and asks for the same.
+// ExchangePosition sends the position of the local log to another server, and returns that server's position.
 const ExchangePosition Method[Handshake, Handshake] = "ledger.position"
 
-// Position is a place in a raft log.
+// Position is a position in a Raft log.
 type Position struct {
 	Term  uint64 `json:"term"`
 	Index uint64 `json:"index"`
 }
 
-// LogState is what a server says of its own log. Now holds the newest term that
-// the server has seen and the last index that it knows to be committed. Both only
-// rise, so a log that was opened below its own Now was rolled back.
+// LogState is a server's report about its own log. Now holds the server's current term and commit index. Neither ever
+// decreases, so a log that is opened at a position below an earlier Now was rolled back.
 type LogState struct {
 	Server string   `json:"server"`
-	Run    uint64   `json:"boot"`  // drawn when the log was opened
+	Run    uint64   `json:"boot"`  // random number, generated when the log was opened
 	Start  Position `json:"start"` // term and last index when the log was opened
 	Now    Position `json:"now"`
 }
 
-// RolledBack reports whether the log has been rolled back since it was seen in
-// this state. A log that grows again afterwards stays rolled back.
+// RolledBack reports whether the report now shows that the log was rolled back after the report seen. The result stays
+// true even if the log has grown again since it was opened.
 func (seen LogState) RolledBack(now LogState) bool {
 	return seen.Server == now.Server && seen.Run != now.Run && (now.Start.Term < seen.Now.Term || now.Start.Index < seen.Now.Index)
 }
 
-// Handshake is what both ends of a raft connection say first, and what servers
-// tell each other while their logs grow.
+// Handshake is the first message in each direction of a Raft connection. Servers also exchange it as their logs grow.
 type Handshake struct {
-	To      string    `json:"to"`             // the server that is meant
-	Own     LogState  `json:"here"`           // of the server that speaks
-	Seen    *LogState `json:"seen,omitempty"` // what it last heard of the other log
+	To      string    `json:"to"`             // ID of the intended recipient
+	Own     LogState  `json:"here"`           // the sender's log
+	Seen    *LogState `json:"seen,omitempty"` // the sender's last record of the recipient's log
 	Refused string    `json:"refused,omitempty"`
-	Version uint64    `json:"log,omitempty"`   // of the log that the host understands; 0 is 1
-	Terse   bool      `json:"terse,omitempty"` // it leaves out repetitions on this connection, if the other end says so too
+	Version uint64    `json:"log,omitempty"`   // highest log version that the host supports; 0 means 1
+	Terse   bool      `json:"terse,omitempty"` // deduplicate repeated writes on this connection if both ends set this
 }
 
 const (
-	// LookupHost asks any host what its copy says of another one.
+	// LookupHost queries any host for its record of another host.
 	LookupHost Method[LookupHostRequest, HostRecord] = "ledger.witness"
-	// TakeInventory asks a member for all that it knows of the log.
+	// TakeInventory requests a member's Inventory for a rebuild.
 	TakeInventory Method[InventoryRequest, Inventory] = "ledger.census"
-	// TakeWhole asks for the Inventory in pieces, where the first answer was brief.
+	// TakeFullInventory requests the full Inventory in pieces, after TakeInventory returned a brief one.
 	TakeWhole StreamMethod[InventoryRequest, Piece] = "ledger.census.whole"
-	// LogRebuilt tells a member that the log was rebuilt.
+	// LogRebuilt notifies a member that the log was rebuilt.
 	LogRebuilt Method[LogRebuiltRequest, struct{}] = "ledger.rebuilt"
-	// LogRolledBack tells the leader that its log was rolled back.
+	// LogRolledBack notifies the leader that its log was rolled back.
 	LogRolledBack Method[LogRolledBackRequest, struct{}] = "ledger.disowned"
 )
 
@@ -186,37 +188,38 @@ type LookupHostRequest struct {
 	Host cluster.HostID `json:"host"`
 }
 
-// HostRecord is what a host knows of another, and who it is itself.
+// HostRecord is one host's record of another host, together with the identity of the responding host.
 type HostRecord struct {
 	cluster.Witness
 	From  cluster.HostID `json:"by"`
-	Nonce uint64         `json:"run"` // of this run of From
+	Nonce uint64         `json:"run"` // nonce of the current run of From
 }
 
 type InventoryRequest struct {
 	Cluster cluster.ID `json:"cluster"`
-	Brief   bool       `json:"brief,omitempty"` // the answer may be
+	Brief   bool       `json:"brief,omitempty"` // the caller accepts a brief inventory
 }
 
-// Inventory is all that one host knows of the log.
+// Inventory contains all data of one host that is relevant to rebuilding the log.
 type Inventory struct {
 	Host cluster.Host `json:"host"`
-	// Registry is the newest copy: all in it was committed.
+	// State is the host's newest copy. It contains only committed changes.
 	Registry *cluster.Registry `json:"registry"`
-	// Tail is what follows in the log of a voter. It may have been committed
-	// without this voter knowing. Term is that of its last entry.
+	// Tail holds the entries of a voter's log that follow State. They may have been committed without this voter's
+	// knowledge. Term is the term of the last log entry.
 	Tail   []rules.Entry   `json:"tail,omitempty"`
 	Term   uint64          `json:"term,omitempty"`
 	Claims []cluster.Claim `json:"claims,omitempty"`
-	Leader Server          `json:"leader,omitzero"` // that the host follows now
-	// Brief says that the registry is large, and that Registry has only its numbers and the host that asks.
+	Leader Server          `json:"leader,omitzero"` // leader that the host currently follows
+	// Brief indicates that the state is too large to send. State then contains only the cluster ID, generation, index
+	// and the caller's host entry.
 	Brief bool `json:"brief,omitempty"`
 }
 
 type LogRebuiltRequest struct {
 	Cluster cluster.ID `json:"cluster"`
 	Gen     uint64     `json:"gen"`
-	Servers []Server   `json:"voters"` // the host that tells it
+	Servers []Server   `json:"voters"` // contains only the sender
 }
 
 type LogRolledBackRequest struct {
@@ -225,22 +228,22 @@ type LogRolledBackRequest struct {
 	Why     string     `json:"why"`
 }
 
-// Suffrage says whether a server has a vote.
+// Suffrage indicates whether a server is a voter.
 type Suffrage string
 
 const (
 	Voting    Suffrage = "voter"
-	Nonvoting Suffrage = "nonvoter" // its log is being filled
+	Nonvoting Suffrage = "nonvoter" // still catching up with the log
 )
 
 // Server is a member of the raft configuration.
 type Server struct {
-	ID       string         `json:"id"` // new with each log
+	ID       string         `json:"id"` // unique per Raft log
 	Host     cluster.HostID `json:"host"`
 	Name     string         `json:"name"`
 	Address  netip.AddrPort `json:"address"`
 	Leader   bool           `json:"leader"`
-	Healthy  bool           `json:"healthy"` // as the leader last said
+	Healthy  bool           `json:"healthy"` // as last reported by the leader
 	Suffrage Suffrage       `json:"suffrage"`
 }
 
