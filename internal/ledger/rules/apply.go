@@ -15,14 +15,13 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// First values of a founded cluster. The numbers below FirstVNI are left to
-// users who choose their own.
+// The range of automatically assigned VNIs. VNIs below FirstVNI are left for users who choose their own.
 const (
 	FirstVNI = 4096
 	MaxVNI   = 1<<24 - 1
 )
 
-// New returns the registry before the first command.
+// New returns the empty cluster state that precedes the first command.
 func New() *cluster.Registry {
 	return &cluster.Registry{
 		Hosts:    map[cluster.HostID]cluster.Host{},
@@ -32,7 +31,7 @@ func New() *cluster.Registry {
 	}
 }
 
-// Decode reads a registry that was written as JSON.
+// Decode parses a cluster state from JSON.
 func Decode(b []byte) (*cluster.Registry, error) {
 	r := New()
 	if err := json.Unmarshal(b, r); err != nil {
@@ -41,7 +40,7 @@ func Decode(b []byte) (*cluster.Registry, error) {
 	return whole(r), nil
 }
 
-// whole returns a registry that has all its maps.
+// withMaps returns a shallow copy of r in which no map is nil.
 func whole(r *cluster.Registry) *cluster.Registry {
 	next, empty := *r, New()
 	if next.Hosts == nil {
@@ -59,13 +58,12 @@ func whole(r *cluster.Registry) *cluster.Registry {
 	return &next
 }
 
-// Apply does the command that stands at index in the log, and returns the next
-// registry and the answer. The registry that was passed in is not changed; the
-// two share what did not change. A nil registry is New().
+// Apply applies command c, which is at the given index of the Raft log, to the cluster state r. It returns the new
+// state and the command's result. Apply does not modify r, and the two states share all unchanged data. A nil r is
+// equivalent to New().
 //
-// The index is the log's own. All numbers that come of it, in the registry and
-// in the answer, are index + Registry.Offset: edit adds it, and nothing else
-// does.
+// index is the raw Raft index. All numbers derived from it, in the state and in the result, are index + State.Offset.
+// The offset is added only in edit.
 func Apply(r *cluster.Registry, c cluster.Command, index uint64) (*cluster.Registry, cluster.Result) {
 	if r == nil {
 		r = New()
@@ -73,7 +71,7 @@ func Apply(r *cluster.Registry, c cluster.Command, index uint64) (*cluster.Regis
 	d := edit(r, index)
 	res, remember := d.run(c)
 	if res.Refused != nil {
-		d = edit(r, index) // nothing of a refused command stays
+		d = edit(r, index) // discard any changes of a rejected command
 		res = cluster.Result{Index: res.Index, Refused: res.Refused}
 	}
 	d.Version = max(d.Version, c.Version)
@@ -81,14 +79,14 @@ func Apply(r *cluster.Registry, c cluster.Command, index uint64) (*cluster.Regis
 		res.Index = d.Index
 	}
 	if _, stays := d.Hosts[c.Host]; remember && stays {
-		kept := res // without what each host would remember of all others
+		kept := res // omit the holder lists, which would otherwise be stored once per host
 		kept.Pool.Holders, kept.Network.Holders, kept.Network.Shared = nil, nil, nil
 		d.requests()[c.Host] = &cluster.Answered{Request: c.Request, Result: kept}
 	}
 	return d.Registry, res
 }
 
-// run does a command, and says whether its answer is to be remembered.
+// run executes a command and reports whether its result must be stored in State.Requests.
 func (d *draft) run(c cluster.Command) (cluster.Result, bool) {
 	if why := Validate(c); why != nil {
 		return cluster.Result{Refused: why}, false
@@ -120,20 +118,20 @@ func (d *draft) run(c cluster.Command) (cluster.Result, bool) {
 	return d.do(c), true
 }
 
-// again is an answer that was remembered, with what its pool and its network are now in the registry's own words.
+// replay completes a stored result for a retried command. It fills in the fields that Apply omitted from the current
+// state.
 func (d *draft) again(res cluster.Result) cluster.Result {
 	res.Pool.Holders = d.Pools[res.Pool.Key].Holders
 	res.Network.Holders, res.Network.Shared = d.Networks[res.Network.ID].Holders, d.Networks[res.Network.ID].Shared
 	return res
 }
 
-// sessionless reports a command that is not part of a session.
+// sessionless reports whether c is a command that needs no session.
 func sessionless(c cluster.Command) bool {
 	return c.Found != nil || c.Hello != nil || c.Confirm != nil || c.Rebuild != nil
 }
 
-// admit checks that the command comes from the newest session of a host that
-// is in the cluster.
+// admit checks that c comes from the latest session of a current member.
 func (d *draft) admit(c cluster.Command) *cluster.Refusal {
 	h, ok := d.Hosts[c.Host]
 	switch {
@@ -185,16 +183,15 @@ func refused(code cluster.Code, format string, args ...any) cluster.Result {
 	return cluster.Result{Refused: cluster.Refuse(code, format, args...)}
 }
 
-// draft is a registry under change. Its maps are shared with the registry that
-// it came from until one of the methods below is asked for a map to write to.
+// draft is a cluster state that is being modified. It is copy-on-write: each map is shared with the original state
+// until the corresponding method (hosts, pools, networks or requests) returns a writable copy.
 type draft struct {
 	*cluster.Registry
-	at  uint64 // the command's index in the log; Index is its number
+	at  uint64 // raw Raft index of the command; Index includes the offset
 	own struct{ hosts, pools, networks, requests bool }
 }
 
-// edit begins the registry that follows r with the command at an index of the
-// log.
+// edit returns a draft of the state that follows r, for the command at the given Raft index.
 func edit(r *cluster.Registry, index uint64) *draft {
 	next := *r
 	next.Index = index + next.Offset
@@ -219,15 +216,15 @@ func (d *draft) requests() map[cluster.HostID]*cluster.Answered {
 	return writable(&d.Requests, &d.own.requests)
 }
 
-// Entry is one committed command as it stands in the log.
+// Entry is a committed command in the form in which the Raft log stores it.
 type Entry struct {
 	Index   uint64          `json:"index"`
 	Command json.RawMessage `json:"command"`
 }
 
-// Apply runs the entry on a registry, on a host that understands the log up to a version.
-// It fails with ErrLaterRelease. A command that cannot be read is refused as an empty one
-// is, so that the result is the same on all hosts.
+// Apply applies the entry to r on a host that supports log versions up to version. It returns ErrLaterRelease if the
+// entry requires a later version. An entry that cannot be decoded is rejected like an empty command, so that all hosts
+// get the same result.
 func (e Entry) Apply(r *cluster.Registry, version uint64) (*cluster.Registry, cluster.Result, error) {
 	var c cluster.Command
 	if err := json.Unmarshal(e.Command, &c); err != nil {
@@ -240,8 +237,7 @@ func (e Entry) Apply(r *cluster.Registry, version uint64) (*cluster.Registry, cl
 	return next, res, nil
 }
 
-// isLater reports whether an entry, in which this release finds no command, has one of a
-// later release.
+// isLater reports whether an entry in which this release finds no operation contains an operation of a later release.
 func (e Entry) isLater(version uint64) bool {
 	var fields map[string]json.RawMessage
 	if json.Unmarshal(e.Command, &fields) != nil {
@@ -256,7 +252,7 @@ func (e Entry) isLater(version uint64) bool {
 	return json.Unmarshal(fields["version"], &of) == nil && of > version
 }
 
-// commandFields are the fields of a command that this release knows.
+// commandFields is the set of JSON fields of a command that this release knows.
 var commandFields = func() map[string]bool {
 	known := map[string]bool{}
 	for _, f := range reflect.VisibleFields(reflect.TypeFor[cluster.Command]()) {
@@ -266,29 +262,33 @@ var commandFields = func() map[string]bool {
 	return known
 }()
 
-// Newer reports whether registry a includes more than b.
+// Newer reports whether state a is more recent than state b, by generation and then by index.
 func Newer(a, b *cluster.Registry) bool {
 	return a.Gen > b.Gen || a.Gen == b.Gen && a.Index > b.Index
 }
 
-// Version is the version of the log that this release understands. A release that adds a
-// command, or a field that changes what a command does, raises it, and sets it in
-// these commands (cluster.Command.Version).
+// Version is the highest log version that this release supports. A release that adds a command, or a field that changes
+// the effect of a command, must increase Version and set cluster.Command.Version in the affected commands.
 const Version = cluster.ShareVersion
 
-// ErrLaterRelease is met in a log, or a registry, that has commands of a later version. A
-// host that went on without them would have another registry than the others.
+// ErrLaterRelease indicates that a Raft log or cluster state contains commands of a later version. The host must stop
+// applying the log, because skipping those commands would make its state diverge from that of the other hosts.
+//
+// The text must not change. client.Client.Follow compares it with the error from a leader, which may run a different
+// release.
 var ErrLaterRelease = errors.New("the cluster runs a later release than this host: upgrade this host")
 
-// EarlierRelease refuses a command that a host, which it names, does not understand.
+// EarlierRelease is the message format for a command that is rejected because a host does not support it. Its argument
+// is the host name.
 const EarlierRelease = "%s runs an earlier release; upgrade it first"
 
-// Sum tells registries apart: hosts compare it before one goes on from its own copy. It does not look at each lease.
+// Sum returns a checksum of the cluster state. A follower compares it with the leader's checksum before it continues
+// from its local copy. Sum uses the per-pool lease checksums, so it does not iterate over the leases.
 func Sum(r *cluster.Registry) uint64 {
 	h := xxhash.New()
 	write := func(v any, holders []cluster.HostID) {
-		_ = json.NewEncoder(h).Encode(v) // a registry can always be written
-		for _, id := range holders {     // of which there are as many as leases
+		_ = json.NewEncoder(h).Encode(v) // encoding a state cannot fail
+		for _, id := range holders {     // hashed directly, because holders are as numerous as leases
 			_, _ = h.WriteString(string(id))
 		}
 	}
@@ -308,7 +308,7 @@ func Sum(r *cluster.Registry) uint64 {
 	return h.Sum64()
 }
 
-// Size is how many bytes of JSON a registry has at least. It does not look at each lease.
+// Size returns a lower bound for the size of the state in bytes of JSON. It does not iterate over the leases.
 func Size(r *cluster.Registry) int {
 	const lease, holder, host = 100, 35, 200
 	size := lease*r.Leases.Len() + host*len(r.Hosts)
@@ -321,19 +321,20 @@ func Size(r *cluster.Registry) int {
 	return size
 }
 
-// Recent has the newest entries by which a registry came to be, for hosts whose copies lack them.
+// Recent holds the most recently applied entries, so that the leader can send them to followers that are behind.
 type Recent struct {
-	begin   uint64 // index of the registry before the first one
+	begin   uint64 // index of the state before the first entry
 	entries []Entry
 }
 
-// RecentAfter begins behind a whole copy.
+// RecentAfter returns an empty Recent that starts after state r.
 func RecentAfter(r *cluster.Registry) Recent { return Recent{begin: r.Index} }
 
-// Kept is how many entries a Recent has at least. A larger registry takes longer to send, and the log goes on meanwhile.
+// RetainedEntries returns the minimum number of entries that a Recent retains. The number grows with the state, because
+// a larger state takes longer to transfer and the log advances in the meantime.
 func Kept(r *cluster.Registry) int { return max(1024, r.Leases.Len()/16) }
 
-// Add takes an entry that made one registry of another.
+// Add appends entry e, which changed the state from before to after.
 func (l *Recent) Add(e Entry, before, after *cluster.Registry) {
 	if before.Gen != after.Gen {
 		*l = RecentAfter(after)
@@ -345,7 +346,8 @@ func (l *Recent) Add(e Entry, before, after *cluster.Registry) {
 	l.entries = append(l.entries, e)
 }
 
-// Behind returns the entries by which a copy comes to now, the registry that the last one made; false if they are not here.
+// Since returns the entries that bring a copy at (gen, index) up to now, which must be the state after the last added
+// entry. It returns false if those entries are not retained.
 func (l *Recent) Behind(now *cluster.Registry, gen, index uint64) ([]Entry, bool) {
 	if gen != now.Gen || index < l.begin || index > now.Index {
 		return nil, false

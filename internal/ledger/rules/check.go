@@ -11,13 +11,13 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// Check tests what must hold in every registry that Apply can produce, and
-// returns all that does not, in the same words on every host. The invariants
-// that the protocol of block leases stands on are among it: no address is
-// leased twice, and every lease lies in its pool (I1); a VNI, a host's name and
-// a pool's name mean one thing (I2); leases and answers belong to known hosts
-// and were numbered by this registry (I4); a forgotten host has no session, no
-// answers, no pool and no network (I5), though leases in quarantine.
+// Check verifies the invariants of every state that Apply can produce. It returns all violations, with the same text on
+// every host. The block lease protocol relies on the following invariants:
+//
+//   - I1: No address is leased twice, and every lease lies within its pool.
+//   - I2: VNIs, host names and pool names are unique.
+//   - I4: Leases and stored results belong to known hosts and have numbers that this state issued.
+//   - I5: A removed host has no session, stored result, pool or network, although it may have leases in quarantine.
 func Check(r *cluster.Registry) error {
 	var errs []error
 	bad := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }

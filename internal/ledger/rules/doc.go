@@ -1,53 +1,54 @@
-// Package rules is the state machine of the replicated log, as one pure function:
+// Package rules implements the Raft state machine (FSM) as one pure function:
 //
-//	registry, result = Apply(registry, command, index)
+//	state, result = Apply(state, command, index)
 //
-// A server runs it for each committed command. All other hosts run it again on their
-// copies, and must get the same bytes. So Apply
+// Each Raft server applies every committed command. All other hosts apply the same commands to their local copies and
+// must get byte-identical results. Therefore Apply
 //
-//   - uses no clock, no randomness, no I/O, and no map order in any result or text;
-//   - refuses invalid commands, and never panics;
-//   - copies what it changes, since readers share a registry without locks;
-//   - answers a repeated command (by host, session and request) as before, and does
-//     it once.
+//   - uses no clock, randomness or I/O, and no result or message depends on map order;
+//   - rejects invalid commands and never panics;
+//   - copies the data that it modifies, because readers share a state without locks;
+//   - applies a retried command (same host, session and request number) only once, and returns the earlier result.
 //
-// Changing a rule changes what old log entries mean, and hosts of two releases replay
-// the same log. Add fields and commands, and raise [Version] with them; do not change what
-// the present ones do.
+// Changing a rule changes the meaning of existing log entries, and hosts of two releases replay the same log. Add
+// fields and commands, and increase [Version] when you do. Never change the effect of existing commands.
+//
+// This also applies to the text of refusals that draft.dispatch returns. They are stored in State.Requests, so their
+// text is part of the checksum ([Sum]) that hosts of different releases compare. Refusals from [Validate], from the
+// session checks and from commands that need no session are not stored, and may be reworded.
 //
 // # Leases
 //
-// A lease has no end in time. It ends when its holder gives it back (Release, Leave,
-// Confirm), or when others remove the holder (Forget). Package ipam decides what a host
-// does with a block.
+// A lease does not expire. It ends when its holder releases it (Release, Leave, Confirm), or when another host removes
+// the holder (Forget). Package ipam decides how a host uses its blocks.
 //
-// A lease covers its block except the addresses that its holder gave back one by one
-// (Lease.Without). These can be leased again, alone or in a larger free block, so a block
-// may lie inside another. A lease without a usable address ends by itself.
+// A lease covers its block, except for addresses that the holder has released individually (Lease.Without). Those
+// addresses can be leased again, alone or as part of a larger free block, so one block may lie inside another. A lease
+// ends automatically when it has no usable address left.
 //
-// A block is at most the host's share of the pool, so hosts get single addresses of a
-// small pool. When nothing is free, the refusal names the holders, each of which can give
-// back addresses that it does not use.
+// A block is never larger than the host's share of the pool, so in a small pool hosts get single addresses. When a pool
+// is exhausted, the refusal lists the lease holders, each of which can release its unused addresses.
 //
 // # Removed hosts
 //
-// A removed host stays in the registry as a tombstone without session, pools and networks,
-// and is never let in again. Its name is free at once, and so are its leases where the
-// other hosts can drop frames from its VTEP. Elsewhere the leases stay until the host says
-// Confirm or an operator says Dead. A host that was installed anew is recognised by its
-// address: it gets the name, and the former identity keeps the leases under another name
-// (Host.Replaced).
+// A removed host remains in the state as a tombstone without a session, pools or networks, and is never admitted again.
+// Its name is released immediately. So are its leases in networks where the other hosts can drop frames from its VTEP.
+// In other networks, its leases remain until the host sends Confirm or an operator declares it dead (Forget.Dead).
 //
-// # A lost log
+// A reinstalled host is recognized by its address. It takes over the name, and the old identity keeps its leases under
+// a different name (Host.Replaced).
 //
-// Renew makes a registry from the newest copy and the claims of the hosts, and Rebuild, the
-// first command of a new log, makes it the state. No host has a session in it. A host that
-// says Hello gets the leases that it claims, unless another host has them, once per
-// generation; the Hello must say that it has prepared (Hello.Gen). In pools whose network
-// cannot drop frames by VTEP nothing is leased until all hosts said Hello. Hosts that were
-// removed in the lost end of the log must be removed again.
+// # Recovery from a lost Raft log
 //
-// All numbers (Registry.Index, sessions, leases, Result.Index) are the log's index plus
-// Registry.Offset, so that they rise over all generations. Callers of Apply pass the log's
-// own index; the position in the log is Index - Offset.
+// [Renew] builds a state from the newest surviving copy and the hosts' claims. Rebuild, the first command of the new
+// log, installs that state, in which no host has a session. A host's Hello must declare that the host is prepared for
+// the new generation (Hello.Gen). The first such Hello in each generation restores the leases that the host claims,
+// unless another host holds them.
+//
+// In networks that cannot drop frames by VTEP, no new leases are granted until all hosts have sent Hello. Hosts whose
+// removal was in the lost tail of the log must be removed again.
+//
+// All numbers (State.Index, sessions, lease IDs and Result.Index) are the Raft index plus State.Offset, so they keep
+// increasing across generations. Callers of Apply pass the raw Raft index. The position in the current log is Index -
+// Offset.
 package rules

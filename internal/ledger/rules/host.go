@@ -22,7 +22,7 @@ func (d *draft) found(c cluster.Found) cluster.Result {
 	return cluster.Result{}
 }
 
-// hello opens a session. The Index of its result is the session.
+// hello opens a session. The Index of the result is the session number.
 func (d *draft) hello(id cluster.HostID, c cluster.Hello) cluster.Result {
 	old, known := d.Hosts[id]
 	if known && old.Tombstone {
@@ -45,9 +45,9 @@ func (d *draft) hello(id cluster.HostID, c cluster.Hello) cluster.Result {
 		if other.ID == id || other.Tombstone || other.Name != c.Name {
 			continue
 		}
-		// Two hosts cannot serve one address: the other one was installed
-		// anew there, with a new identity. The name passes on; the old
-		// identity keeps its leases, because its containers may still run.
+		// Two hosts cannot listen on the same address, so an equal address means that the host was reinstalled with a
+		// new identity. The new identity takes over the name. The old identity keeps its leases, because its containers
+		// may still be running.
 		if !c.Address.IsValid() || other.Address != c.Address {
 			return cluster.Result{Refused: taken(other)}
 		}
@@ -64,9 +64,9 @@ func (d *draft) hello(id cluster.HostID, c cluster.Hello) cluster.Result {
 	return cluster.Result{Leases: leasesOfHost(d.Registry, id)}
 }
 
-// OtherMachine says by what a machine differs from the one that a host was registered on; ""
-// if it may be the same. The MAC address changes with a network card, and counts only
-// where there is no UUID to compare.
+// OtherMachine describes how m differs from the machine on which host old was registered. It returns "" if they may be
+// the same machine. The MAC address changes when a network card is replaced, so it is compared only if a UUID is
+// missing.
 func OtherMachine(old cluster.Host, m cluster.Machine) string {
 	differ := func(a, b string) bool { return a != "" && b != "" && a != b }
 	was := old.Machine
@@ -81,15 +81,13 @@ func OtherMachine(old cluster.Host, m cluster.Machine) string {
 	return ""
 }
 
-// mergeMachine keeps what was known of a machine where it cannot be read any more, so
-// that a clone is still recognised.
+// mergeMachine keeps the previous value of each field that can no longer be read, so that clones are still detected.
 func mergeMachine(was, is cluster.Machine) cluster.Machine {
 	return cluster.Machine{ID: cmp.Or(is.ID, was.ID), UUID: cmp.Or(is.UUID, was.UUID), MAC: cmp.Or(is.MAC, was.MAC)}
 }
 
-// retire takes the name, the address and the session from an identity that another one on
-// its machine replaced. Without a session its VTEP is not admitted. Its leases stay until
-// it is removed under its new name.
+// retire clears the address and session of a host identity that was replaced by a reinstallation, and renames it.
+// Without a session, its VTEP is no longer admitted. Its leases remain until it is removed under its new name.
 func (d *draft) retire(h cluster.Host, by cluster.HostID) {
 	name := h.Name + "-" + h.ID.Short()
 	for len(d.HostsCalled(name)) > 0 {
@@ -105,8 +103,8 @@ func (d *draft) known(id cluster.HostID) bool {
 	return ok
 }
 
-// nameOf names a host for users: by its name, or by its short ID when a removed host had
-// the same name.
+// nameOf returns the display name of a host. It returns the short ID if the name is ambiguous because a removed host
+// had the same name.
 func (d *draft) nameOf(id cluster.HostID) string {
 	name := d.HostName(id)
 	if len(d.HostsCalled(name)) > 1 {
@@ -115,8 +113,8 @@ func (d *draft) nameOf(id cluster.HostID) string {
 	return name
 }
 
-// remedies says what an operator can do about those of the hosts that cannot give back
-// their leases. It begins with "; " if there is anything.
+// remedies returns advice for the operator about each host in ids that cannot release its own leases. A non-empty
+// result starts with "; ".
 func (d *draft) remedies(ids []cluster.HostID) string {
 	var out strings.Builder
 	for _, id := range ids {
@@ -140,8 +138,8 @@ func taken(h cluster.Host) *cluster.Refusal {
 	return why
 }
 
-// otherGen refuses a host that is not prepared for this registry. One that is
-// prepared for a later one has seen it rebuilt, and this log has not.
+// otherGen returns the refusal for a host that is not prepared for generation gen. If the host is prepared for a later
+// generation, it has seen a rebuild that this log missed.
 func otherGen(gen, prepared uint64, name string) *cluster.Refusal {
 	var why *cluster.Refusal
 	if prepared < gen {
@@ -155,7 +153,7 @@ func otherGen(gen, prepared uint64, name string) *cluster.Refusal {
 	return why
 }
 
-// Forgotten refuses a host that was removed.
+// Forgotten returns the refusal for a host that was removed from the cluster.
 func Forgotten(h cluster.Host) *cluster.Refusal {
 	return cluster.Refuse(cluster.Forgotten,
 		"host %s (%s) was removed from the cluster; run `isthmus reset` on it, so that it joins as a new host", h.Name, h.ID.Short())
@@ -165,13 +163,13 @@ func hostsByID(r *cluster.Registry) []cluster.Host {
 	return slices.SortedFunc(maps.Values(r.Hosts), func(a, b cluster.Host) int { return cmp.Compare(a.ID, b.ID) })
 }
 
-// leasesOfHost lists what a host holds, by lease id.
+// leasesOfHost returns the leases of a host, sorted by ID.
 func leasesOfHost(r *cluster.Registry, id cluster.HostID) []cluster.Lease {
 	return slices.Collect(r.Leases.OfHost(id))
 }
 
-// with and less keep a sorted set of hosts. The set passed in is not
-// changed; the empty set is nil.
+// withHost and withoutHost add a host to a sorted set and remove it. They do not modify their argument. The empty set
+// is nil.
 func with(set []cluster.HostID, id cluster.HostID) []cluster.HostID {
 	at, found := slices.BinarySearch(set, id)
 	if found {
@@ -191,7 +189,7 @@ func less(set []cluster.HostID, id cluster.HostID) []cluster.HostID {
 	return slices.Delete(slices.Clone(set), at, at+1)
 }
 
-// names lists hosts for people.
+// formatHosts returns the sorted display names of the hosts as an English list.
 func (d *draft) names(ids []cluster.HostID) string {
 	var out []string
 	for _, id := range ids {
@@ -212,8 +210,8 @@ func list(out []string) string {
 	}
 }
 
-// fenced lists the modes in which the other hosts can drop frames of a removed host,
-// by the address of its VTEP.
+// fencedModes lists the network modes in which the other hosts can drop the frames of a removed host by its VTEP
+// address.
 var fenced = []string{"vxlan"}
 
 func (d *draft) forget(by cluster.HostID, c cluster.Forget) cluster.Result {
@@ -224,8 +222,7 @@ func (d *draft) forget(by cluster.HostID, c cluster.Forget) cluster.Result {
 	case c.Host == by:
 		return refused(cluster.Invalid, "host %s cannot remove itself: run `isthmus leave` on it, or `isthmus node rm %s` on another host", d.nameOf(by), d.nameOf(by))
 	}
-	// What is kept is decided when the host is forgotten. Later the network may
-	// be another one under the same subnets.
+	// Decide now which leases stay in quarantine. Later, the same subnets may belong to a different network.
 	if !h.Tombstone || c.Dead {
 		d.removeHost(c.Host, func(l cluster.Lease) bool { return !c.Dead && d.unfenced(l.Pool) })
 	}
@@ -236,7 +233,7 @@ func (d *draft) forget(by cluster.HostID, c cluster.Forget) cluster.Result {
 	return cluster.Result{Leases: leasesOfHost(d.Registry, h.ID)}
 }
 
-// unfenced reports whether frames of a removed host arrive on the network of a pool.
+// unfenced reports whether the network of a pool would still receive the frames of a removed host.
 func (d *draft) unfenced(key cluster.PoolKey) bool {
 	for _, n := range d.Networks {
 		if slices.Contains(n.Pools, key) {
@@ -246,9 +243,8 @@ func (d *draft) unfenced(key cluster.PoolKey) bool {
 	return false
 }
 
-// unheard refuses to lease from an unfenced pool while a host has not said Hello since the
-// registry was rebuilt: nobody knows what the lost log leased to it, and its containers
-// may still send.
+// checkAwaitingHello rejects a lease from an unfenced pool while any host has not sent Hello since the state was
+// rebuilt. The leases that the lost log granted to that host are unknown, and its containers may still be using them.
 func (d *draft) unheard(key cluster.PoolKey) *cluster.Refusal {
 	if d.Gen <= 1 || !d.unfenced(key) {
 		return nil
@@ -310,8 +306,8 @@ func (d *draft) leave(id cluster.HostID) cluster.Result {
 	return cluster.Result{}
 }
 
-// removeHost removes a host from all pools and networks, and frees its leases except
-// those to keep. A nil keep keeps none.
+// removeHost detaches a host from all pools and networks. It releases the host's leases, except those for which keep
+// returns true. If keep is nil, all leases are released.
 func (d *draft) removeHost(id cluster.HostID, keep func(cluster.Lease) bool) {
 	var touched []cluster.PoolKey
 	for _, l := range leasesOfHost(d.Registry, id) {

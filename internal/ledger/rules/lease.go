@@ -13,13 +13,13 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// Sizes of a block, in addresses, as powers of two.
+// Block sizes, as the base-2 logarithm of the number of addresses.
 const (
 	defaultBlock = 3 // 8 addresses
 	maxBlock     = 6 // cluster.BlockMax addresses
 )
 
-var _ = [1]int{}[cluster.BlockMax-1<<maxBlock] // they are the same
+var _ = [1]int{}[cluster.BlockMax-1<<maxBlock] // compile-time check that the two constants agree
 
 func (d *draft) grant(host cluster.HostID, c cluster.Grant) cluster.Result {
 	p, ok := d.Pools[masked(c.Pool)]
@@ -57,8 +57,8 @@ func (d *draft) grant(host cluster.HostID, c cluster.Grant) cluster.Result {
 	return d.full(p, whole, in)
 }
 
-// blockSize turns a wish into a power of two that leaves the other holders of
-// the pool their share.
+// blockSize returns the base-2 logarithm of the block size to grant for a request of want addresses. It limits the size
+// so that the other holders of the pool can get their share.
 func blockSize(p cluster.Pool, want int) int {
 	k := defaultBlock
 	if want > 0 {
@@ -69,7 +69,8 @@ func blockSize(p cluster.Pool, want int) int {
 	return max(0, min(k, share))
 }
 
-// full refuses a grant, counting who holds what in the range asked for.
+// poolFull returns the refusal for a range that has no free address. The refusal lists how many addresses of the range
+// each host holds.
 func (d *draft) full(p cluster.Pool, in span, asked netip.Prefix) cluster.Result {
 	useless := unusable(p)
 	held := map[cluster.HostID]int{}
@@ -136,8 +137,7 @@ func (d *draft) release(host cluster.HostID, c cluster.Release) cluster.Result {
 	return cluster.Result{Lease: l}
 }
 
-// carve takes one address out of a lease. A lease that is good for nothing any
-// more ends.
+// releaseAddress releases a single address from a lease. The lease ends if it has no usable address left.
 func (d *draft) carve(l cluster.Lease, a netip.Addr) cluster.Result {
 	if !l.Block.Contains(a) {
 		return refused(cluster.OutOfRange, "address %s is not in the block %s of pool %s: only an address of the block can be given back", a, l.Block, l.Pool)
@@ -151,7 +151,7 @@ func (d *draft) carve(l cluster.Lease, a netip.Addr) cluster.Result {
 	return cluster.Result{Lease: l}
 }
 
-// without is a lease without some of its addresses.
+// without returns a copy of l that excludes the given addresses.
 func without(l cluster.Lease, gone ...netip.Addr) cluster.Lease {
 	l.Without = slices.Clone(l.Without)
 	for _, a := range gone {
@@ -162,7 +162,7 @@ func without(l cluster.Lease, gone ...netip.Addr) cluster.Lease {
 	return l
 }
 
-// putShrunk enters a lease that got smaller, if it is still good for anything.
+// storeShrunk stores a lease that has lost addresses, or deletes it if no usable address is left.
 func (d *draft) putShrunk(l cluster.Lease) {
 	if countUsable(coveredSpans(l), spanOf(l.Block), unusable(d.Pools[l.Pool])) == 0 {
 		d.Leases = d.Leases.Without(l.ID)
@@ -171,10 +171,10 @@ func (d *draft) putShrunk(l cluster.Lease) {
 	}
 }
 
-// The free space of a pool is what no lease covers: the pool without the
-// blocks, but with the addresses that were carved out of them.
+// The free space of a pool consists of the addresses that no lease covers. These are the addresses outside all blocks,
+// and those that were released individually from a block.
 
-// coveredSpans lists, in order, the spans of its block that a lease covers.
+// coveredSpans returns the address ranges that l covers, in ascending order.
 func coveredSpans(l cluster.Lease) []span {
 	block := spanOf(l.Block)
 	var out []span
@@ -194,14 +194,14 @@ func coveredSpans(l cluster.Lease) []span {
 	return out
 }
 
-// covered lists the spans of a pool that leases cover, sorted and disjoint:
-// all leases, or those that which picks.
+// covered returns the address ranges of a pool that are covered by leases, sorted and disjoint. If which is not nil,
+// only the leases for which it returns true are included.
 func (d *draft) covered(key cluster.PoolKey, which func(cluster.Lease) bool) []span {
 	out := make([]span, 0, d.Leases.Count(key))
 	for l := range d.Leases.InPool(key) {
 		switch {
 		case which != nil && !which(l):
-		case len(l.Without) == 0: // as nearly all are, of a thousand
+		case len(l.Without) == 0: // fast path for the common case; a pool can have a thousand leases
 			out = append(out, spanOf(l.Block))
 		default:
 			out = append(out, coveredSpans(l)...)
@@ -210,8 +210,8 @@ func (d *draft) covered(key cluster.PoolKey, which func(cluster.Lease) bool) []s
 	return disjoint(out)
 }
 
-// countUsable counts the addresses of spans, within one, that endpoints can have.
-// Spans are those of a block, so the count is small.
+// countUsable returns the number of addresses that are in both spans and within, and that can be assigned to endpoints.
+// The spans belong to one block, so the count is small.
 func countUsable(spans []span, within span, useless []number) int {
 	n := 0
 	for _, s := range spans {
@@ -228,8 +228,7 @@ func countUsable(spans []span, within span, useless []number) int {
 	return n
 }
 
-// intersect reports whether two sorted lists of disjoint spans have an address in
-// common.
+// intersect reports whether two sorted lists of disjoint spans have an address in common.
 func intersect(a, b []span) bool {
 	for i, j := 0, 0; i < len(a) && j < len(b); {
 		switch {
@@ -244,8 +243,8 @@ func intersect(a, b []span) bool {
 	return false
 }
 
-// nextFit finds a free aligned block from the cursor on, and else from the
-// start: a block that was given back is the last to be leased again.
+// nextFit finds a free aligned block of 2^k addresses. It searches from the cursor and then wraps around, so that a
+// released block is the last to be leased again.
 func nextFit(in span, cursor netip.Addr, k int, taken []span, useless []number) (span, bool) {
 	starts := []number{in.first}
 	if cursor.IsValid() && in.contains(numberOf(cursor)) {
@@ -268,7 +267,7 @@ func nextFit(in span, cursor netip.Addr, k int, taken []span, useless []number) 
 	return span{}, false
 }
 
-// usable reports whether a block of 2^k addresses has one for an endpoint.
+// usable reports whether a block of 2^k addresses contains an address that can be assigned to an endpoint.
 func usable(block span, k int, useless []number) bool {
 	n := 0
 	for _, a := range useless {
@@ -279,8 +278,7 @@ func usable(block span, k int, useless []number) bool {
 	return k >= 16 || n < 1<<k
 }
 
-// number is an address as a 128-bit integer. IPv4 addresses occupy the low 32
-// bits.
+// uint128 is an IP address as a 128-bit integer. IPv4 addresses occupy the low 32 bits.
 type number struct{ hi, lo uint64 }
 
 func numberOf(a netip.Addr) number {
@@ -304,15 +302,14 @@ func (n number) compare(m number) int {
 	return cmp.Or(cmp.Compare(n.hi, m.hi), cmp.Compare(n.lo, m.lo))
 }
 
-// plus reports false when the sum needs more than 128 bits.
+// plus returns n + m, and false if the sum overflows 128 bits.
 func (n number) plus(m number) (number, bool) {
 	lo, carry := bits.Add64(n.lo, m.lo, 0)
 	hi, carry := bits.Add64(n.hi, m.hi, carry)
 	return number{hi, lo}, carry == 0
 }
 
-// after and before are the neighbours of n. There is none after the last number;
-// before the first one is the last.
+// after returns n + 1, and false on overflow. before returns n - 1, and wraps around at zero.
 func (n number) after() (number, bool) { return n.plus(number{0, 1}) }
 func (n number) before() number        { m, _ := n.plus(mask(128)); return m }
 
@@ -328,7 +325,7 @@ func mask(k int) number {
 	}
 }
 
-// alignUp returns the first multiple of 2^k that is not below n.
+// alignUp rounds n up to a multiple of 2^k. It returns false on overflow.
 func (n number) alignUp(k int) (number, bool) {
 	m := mask(k)
 	sum, ok := n.plus(m)
@@ -347,8 +344,7 @@ func (s span) contains(n number) bool {
 	return s.first.compare(n) <= 0 && n.compare(s.last) <= 0
 }
 
-// within is the part of s inside o; its first address is behind its last when
-// there is none.
+// within returns the intersection of s and o. If the intersection is empty, first is greater than last in the result.
 func (s span) within(o span) span {
 	if o.first.compare(s.first) > 0 {
 		s.first = o.first
@@ -359,7 +355,7 @@ func (s span) within(o span) span {
 	return s
 }
 
-// disjoint sorts spans and joins those that overlap, in place.
+// disjoint sorts spans and merges overlapping spans in place.
 func disjoint(spans []span) []span {
 	slices.SortFunc(spans, func(a, b span) int { return a.first.compare(b.first) })
 	out := spans[:0]
@@ -375,9 +371,9 @@ func disjoint(spans []span) []span {
 	return out
 }
 
-// firstFree finds the first aligned block of 2^k addresses that begins at or
-// after from, lies inside the span and touches none of taken, which is sorted
-// and disjoint. It takes one step for each of taken, whatever the sizes are.
+// firstFree returns the first aligned block of 2^k addresses that starts at or after from, lies within s and overlaps
+// no span in taken. taken must be sorted and disjoint. The running time is linear in len(taken) and independent of the
+// span sizes.
 func (s span) firstFree(from number, k int, taken []span) (span, bool) {
 	if from.compare(s.first) < 0 {
 		from = s.first
@@ -402,7 +398,7 @@ func (s span) firstFree(from number, k int, taken []span) (span, bool) {
 	return span{}, false
 }
 
-// prefix names an aligned block of 2^k addresses.
+// prefix returns s, which must be an aligned block of 2^k addresses, as a prefix.
 func (s span) prefix(width, k int) netip.Prefix {
 	return netip.PrefixFrom(s.first.addr(width), width-k)
 }

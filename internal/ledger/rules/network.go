@@ -27,8 +27,8 @@ func (d *draft) attachNetwork(host cluster.HostID, c cluster.AttachNetwork) clus
 		n = cluster.Network{ID: d.nextNetwork(), Pools: set}
 		fallthrough
 	case len(n.Holders) == 0:
-		// A network that nobody holds lives on only for the sake of its
-		// leases: it keeps its identity, but defines nothing for anybody.
+		// A network without holders exists only because it still has leases. It keeps its ID, but its old definition no
+		// longer applies.
 		def, why := d.define(host, n, c.Def)
 		if why != nil {
 			return cluster.Result{Refused: why}
@@ -44,7 +44,7 @@ func (d *draft) attachNetwork(host cluster.HostID, c cluster.AttachNetwork) clus
 	return cluster.Result{Network: n}
 }
 
-// shared refuses pools of which some belong to another network.
+// checkPoolsAvailable returns a refusal if any pool in set belongs to an existing network.
 func (d *draft) shared(set []cluster.PoolKey) *cluster.Refusal {
 	for _, n := range networksByID(d.Registry) {
 		for _, k := range set {
@@ -66,7 +66,7 @@ func (d *draft) shared(set []cluster.PoolKey) *cluster.Refusal {
 	return nil
 }
 
-// define fills a definition for a network that has none.
+// define completes the definition of a new network with default values, and assigns a VNI if the network needs one.
 func (d *draft) define(host cluster.HostID, n cluster.Network, def cluster.Definition) (cluster.Definition, *cluster.Refusal) {
 	fill := func(s *string, v string) {
 		if *s == "" {
@@ -79,7 +79,7 @@ func (d *draft) define(host cluster.HostID, n cluster.Network, def cluster.Defin
 	if def.Mode == "vxlan" {
 		fill(&def.Underlay, "ipv4")
 	} else {
-		def.Underlay = "" // no family is its own
+		def.Underlay = "" // only vxlan is bound to an underlay IP family
 	}
 	if def.Mode != "vxlan" && def.Fallback != "vxlan" {
 		return def, nil
@@ -114,7 +114,7 @@ func (d *draft) define(host cluster.HostID, n cluster.Network, def cluster.Defin
 	return def, cluster.Refuse(cluster.Full, "no free VNI is left among %d networks: remove some", len(used))
 }
 
-// contradicts compares what a host asks for with what the network is.
+// checkCompatible returns a refusal if the definition that a host requests conflicts with the existing network.
 func (d *draft) contradicts(host cluster.HostID, n cluster.Network, ask cluster.Definition) *cluster.Refusal {
 	var wants, has, remedies []string
 	for _, c := range n.Def.Differences(ask) {
@@ -189,7 +189,7 @@ func family(s string) string {
 	return strings.Replace(s, "ipv", "IPv", 1)
 }
 
-// templateMax bounds what every host keeps of a shared network, in bytes of JSON.
+// templateMax is the maximum size of a shared network's template in bytes of JSON. Every host stores the template.
 const templateMax = 64 << 10
 
 func (d *draft) share(host cluster.HostID, c cluster.Share) cluster.Result {

@@ -40,14 +40,14 @@ func (d *draft) attachPool(host cluster.HostID, c cluster.AttachPool) cluster.Re
 
 func (d *draft) attachExplicit(host cluster.HostID, key cluster.PoolKey, name string) cluster.Result {
 	if p, ok := d.Pools[key]; ok {
-		// One that nobody holds lives on for its leases; it may have lost its
-		// name with a registry.
+		// A pool without holders exists only because it still has leases. It may have lost its name when the state was
+		// rebuilt.
 		if _, used := named(d.Registry, key.Space, name, key.Prefix.Addr().Is6()); p.Name == "" && len(p.Holders) == 0 && !used {
 			p.Name = name
 		}
 		return d.hold(p, host)
 	}
-	// A network of several subnets names only the first of them.
+	// If a network has several subnets, only the first pool gets the name.
 	if p, ok := named(d.Registry, key.Space, name, key.Prefix.Addr().Is6()); ok {
 		if !slices.Contains(p.Holders, host) {
 			res := refused(cluster.Contradiction, "the network name %s stands for the pool %s, created on %s, not for %s: leave --subnet out, or use that subnet",
@@ -85,7 +85,7 @@ func (d *draft) attachExplicit(host cluster.HostID, key cluster.PoolKey, name st
 	return d.hold(cluster.Pool{Key: key, Name: name}, host)
 }
 
-// named finds the pool of this family that hosts share by a name.
+// poolByName returns the pool with the given name in an address space and IP family.
 func named(r *cluster.Registry, space, name string, v6 bool) (cluster.Pool, bool) {
 	if name == "" {
 		return cluster.Pool{}, false
@@ -98,7 +98,7 @@ func named(r *cluster.Registry, space, name string, v6 bool) (cluster.Pool, bool
 	return cluster.Pool{}, false
 }
 
-// hold enters the host as a holder of the pool.
+// addHolder attaches host to the pool.
 func (d *draft) hold(p cluster.Pool, host cluster.HostID) cluster.Result {
 	p.Holders = with(p.Holders, host)
 	d.pools()[p.Key] = p
@@ -116,8 +116,7 @@ func (d *draft) detachPool(host cluster.HostID, c cluster.DetachPool) cluster.Re
 	return cluster.Result{Pool: p}
 }
 
-// dropUnused deletes the networks of these pools, and then the pools, if nobody needs them
-// any more.
+// dropUnused deletes the networks of the given pools, and then the pools, if they are no longer in use.
 func (d *draft) dropUnused(keys ...cluster.PoolKey) {
 	for id, n := range d.Networks {
 		if len(n.Holders) == 0 && slices.ContainsFunc(n.Pools, func(k cluster.PoolKey) bool { return slices.Contains(keys, k) }) &&
@@ -133,7 +132,7 @@ func (d *draft) dropUnused(keys ...cluster.PoolKey) {
 	}
 }
 
-// isUnused reports whether a pool has no holder, no lease and no network.
+// isUnused reports whether a pool has no holders, leases or networks.
 func (d *draft) isUnused(key cluster.PoolKey) bool {
 	return len(d.Pools[key].Holders) == 0 && !d.leased(key) && !d.networked(key)
 }
@@ -149,8 +148,8 @@ func (d *draft) networked(key cluster.PoolKey) bool {
 	return false
 }
 
-// holdersOf lists the hosts that need a pool: those that hold it, have leases in it or hold
-// a network on it.
+// holdersOf returns the hosts that depend on a pool because they are attached to it, have leases in it or are attached
+// to its network.
 func (d *draft) holdersOf(key cluster.PoolKey) []cluster.HostID {
 	set := d.Pools[key].Holders
 	for l := range d.Leases.InPool(key) {
@@ -190,8 +189,7 @@ func (d *draft) setGateway(host cluster.HostID, c cluster.SetGateway) cluster.Re
 	return cluster.Result{Pool: p}
 }
 
-// firstUsable is the first address of a pool that its shape, its reservations
-// and the leases of other hosts leave free.
+// firstUsable returns the first address of a pool that is usable, not reserved and not leased to another host.
 func (d *draft) firstUsable(p cluster.Pool, host cluster.HostID) (netip.Addr, bool) {
 	taken := d.covered(p.Key, func(l cluster.Lease) bool { return l.Holder != host })
 	for _, a := range unusable(p) {
@@ -219,8 +217,8 @@ func (d *draft) reserve(host cluster.HostID, c cluster.Reserve) cluster.Result {
 	return cluster.Result{Pool: p}
 }
 
-// assignable tells why an address of a pool cannot be given a purpose by this
-// host: it is outside, has no use, has one already, or belongs to another.
+// checkAssignable returns a refusal if host cannot use address a as a gateway, reservation or exact lease. The address
+// must be in the pool, usable, not the gateway, not reserved and not leased to another host.
 func (d *draft) assignable(p cluster.Pool, a netip.Addr, host cluster.HostID) *cluster.Refusal {
 	prefix := p.Key.Prefix
 	if !prefix.Contains(a) {
@@ -248,9 +246,8 @@ func (d *draft) assignable(p cluster.Pool, a netip.Addr, host cluster.HostID) *c
 	return nil
 }
 
-// unusable lists, in order, the addresses of a pool that no endpoint gets: the
-// ends of an IPv4 subnet, the subnet-router anycast address of an IPv6 one
-// (RFC 4291 2.6.1, RFC 6164), the gateway and the reserved ones.
+// unusable returns the sorted addresses of a pool that are never assigned to endpoints: the IPv4 network and broadcast
+// addresses, the IPv6 subnet-router anycast address (RFC 4291 2.6.1, RFC 6164), the gateway and the reserved addresses.
 func unusable(p cluster.Pool) []number {
 	s, bits := spanOf(p.Key.Prefix), p.Key.Prefix.Bits()
 	var out []number

@@ -9,7 +9,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// rebuild makes a registry the state of an empty log.
+// rebuild installs r as the state of an empty log.
 func (d *draft) rebuild(r *cluster.Registry) cluster.Result {
 	if d.Cluster != "" {
 		return refused(cluster.Contradiction, "this Raft log already belongs to cluster %s (generation %d); the cluster state can only be rebuilt into an empty log", d.Cluster, d.Gen)
@@ -22,7 +22,7 @@ func (d *draft) rebuild(r *cluster.Registry) cluster.Result {
 	return cluster.Result{}
 }
 
-// checkRebuilt refuses a registry that cannot begin a log with this first index.
+// checkRebuilt returns a refusal if r is not a valid initial state for a log that starts at index first.
 func checkRebuilt(r *cluster.Registry, first uint64) *cluster.Refusal {
 	no := func(format string, args ...any) *cluster.Refusal {
 		return cluster.Refuse(cluster.Invalid, "the state of cluster %s cannot be rebuilt: "+format, append([]any{r.Cluster}, args...)...)
@@ -54,9 +54,8 @@ func checkRebuilt(r *cluster.Registry, first uint64) *cluster.Refusal {
 	return nil
 }
 
-// leaseClaims leases the blocks again that a host had before the registry was rebuilt,
-// unless another host has them now. It adds a pool that is not known any more; its
-// holders attach it again.
+// leaseClaims restores the leases that a host had before the state was rebuilt, unless another host now holds their
+// addresses. If a claim's pool is unknown, leaseClaims creates it, and its holders attach to it again later.
 func (d *draft) leaseClaims(host cluster.HostID, claims []cluster.Claim) {
 	for _, c := range claims {
 		l := cluster.Lease{ID: c.Lease, Pool: c.Pool, Block: c.Block, Holder: host, Without: c.Given()}
@@ -66,7 +65,7 @@ func (d *draft) leaseClaims(host cluster.HostID, claims []cluster.Claim) {
 	}
 }
 
-// lease adds a claimed lease, and its pool if that is not known.
+// lease adds a claimed lease, and creates its pool if necessary.
 func (d *draft) lease(l cluster.Lease) {
 	d.Leases = d.Leases.With(l)
 	if _, ok := d.Pools[l.Pool]; !ok {
@@ -74,7 +73,8 @@ func (d *draft) lease(l cluster.Lease) {
 	}
 }
 
-// invalidClaim says why a claimed lease is not possible, whoever has the others.
+// invalidClaim returns the reason why a claimed lease is invalid, or "" if it is valid. It does not check for overlap
+// with other leases.
 func (d *draft) invalidClaim(l cluster.Lease) string {
 	if l.ID == 0 || validKey(l.Pool) != nil || masked(l.Pool) != l.Pool || !fits(l.Pool.Prefix, l.Block) || len(coveredSpans(l)) == 0 {
 		return fmt.Sprintf("%s is not a valid block of pool %s", l.Block, l.Pool)
@@ -93,48 +93,48 @@ func (d *draft) invalidClaim(l cluster.Lease) string {
 	return ""
 }
 
-// fits reports a block that can be leased of a pool.
+// fits reports whether block is a valid block of pool.
 func fits(pool, block netip.Prefix) bool {
 	return block.IsValid() && block == block.Masked() && block.Addr().BitLen()-block.Bits() <= maxBlock &&
 		block.Bits() >= pool.Bits() && pool.Contains(block.Addr())
 }
 
 const (
-	// indexGap is how many numbers a rebuilt registry skips: more than the lost end
-	// of a log can have given to leases and sessions.
+	// indexGap is the number of indexes that a rebuilt state skips. It exceeds the number of lease IDs and sessions
+	// that the lost tail of a log can have issued.
 	indexGap = 1 << 20
-	// cursorGap is how far the cursor of a pool moves on, as a power of two, so that
-	// blocks granted in that end are granted again last.
+	// cursorGap is the base-2 logarithm of the distance by which a rebuild advances each pool's cursor, so that blocks
+	// granted in the lost tail are the last to be granted again.
 	cursorGap = 12
-	// maxIndex is the highest number that a claim may have.
+	// maxIndex is the highest lease ID that is accepted in a claim.
 	maxIndex = 1 << 53
 )
 
-// HostClaims are the blocks that one host uses, when a registry is rebuilt.
+// HostClaims lists the address blocks that one host uses when the state is rebuilt.
 type HostClaims struct {
-	Host   cluster.Host // as registered in its own copy, or as it describes itself
+	Host   cluster.Host // the host's entry in its own copy of the state, or its self-description
 	Claims []cluster.Claim
 }
 
-// RejectedClaim is a claim without a lease: its host must give the block up.
+// RejectedClaim is a claim for which no lease was granted. Its host must release the block.
 type RejectedClaim struct {
 	Host  cluster.HostID
 	Claim cluster.Claim
 	Why   string
 }
 
-// Renew makes the registry for a Rebuild, of generation gen, from base, the newest
-// copy, and the claims of the hosts in reach. No host has a session in it, and numbers
-// continue above all that were seen. Like Apply, it is pure, and does not change base.
+// Renew builds the state of generation gen for a Rebuild command. Its inputs are base, the newest surviving copy, and
+// the claims of the reachable hosts. The new state has no sessions, and its numbers continue above all numbers seen so
+// far. Like Apply, Renew is pure and does not modify base.
 //
-// A claim whose number is above base.Index was granted in the lost end of the log. It
-// wins over leases with lower numbers, which must have ended, or lost those addresses,
-// before. Other claims that base does not know had ended; they are leased again if they
-// overlap nothing. A lease in base that its holder does not claim stays.
+// A claim whose lease ID is above base.Index was granted in the lost tail of the log. It overrides overlapping leases
+// with lower IDs, because those must have ended or released the addresses before that grant. Any other claim that base
+// lacks refers to a lease that had ended, and is granted again only if it overlaps no lease. Leases in base are kept
+// even if their holder does not claim them.
 func Renew(base *cluster.Registry, gen uint64, heard []HostClaims) (*cluster.Registry, []RejectedClaim) {
 	d := edit(whole(base), 0)
 	d.Gen, d.Index, d.Requests = gen, base.Index, New().Requests
-	d.Version = min(base.Version, Version) // nothing is left in it that this release does not know
+	d.Version = min(base.Version, Version) // the new state contains nothing that this release does not know
 	for _, h := range hostsByID(base) {
 		h.Session = 0
 		d.hosts()[h.ID] = h
@@ -163,8 +163,7 @@ func Renew(base *cluster.Registry, gen uint64, heard []HostClaims) (*cluster.Reg
 	return d.Registry, out
 }
 
-// listClaims adds the hosts that base does not know, and lists the claims, the newest
-// first.
+// listClaims registers the hosts that the base state lacks, and returns all claims, newest first.
 func (d *draft) listClaims(heard []HostClaims) []RejectedClaim {
 	var out []RejectedClaim
 	for _, t := range slices.SortedFunc(slices.Values(heard), func(a, b HostClaims) int { return cmp.Compare(a.Host.ID, b.Host.ID) }) {
@@ -184,7 +183,7 @@ func (d *draft) listClaims(heard []HostClaims) []RejectedClaim {
 	return out
 }
 
-// leaseClaim leases to a host what it claims, or says why not.
+// leaseClaim grants a claim to host. It returns the reason for rejecting the claim, or "" on success.
 func (d *draft) leaseClaim(host cluster.HostID, c cluster.Claim, known uint64) string {
 	h, ok := d.Hosts[host]
 	switch {
@@ -197,7 +196,7 @@ func (d *draft) leaseClaim(host cluster.HostID, c cluster.Claim, known uint64) s
 	}
 	l := cluster.Lease{ID: c.Lease, Pool: c.Pool, Block: c.Block, Holder: host, Without: c.Given()}
 	if same, ok := d.Leases.Held(host, l.ID); ok && same.Pool == l.Pool && same.Block == l.Block {
-		// Addresses that either side knows to be given back are free.
+		// An address is free if either the lease or the claim lists it as released.
 		if less := without(same, l.Without...); !less.Equal(same) {
 			d.putShrunk(less)
 		}
@@ -230,7 +229,7 @@ func (d *draft) leaseClaim(host cluster.HostID, c cluster.Claim, known uint64) s
 	return ""
 }
 
-// nextCursor moves the cursor of a pool.
+// nextCursor returns the cursor of a pool, advanced as described at cursorGap.
 func nextCursor(p cluster.Pool) netip.Addr {
 	whole, width := spanOf(p.Key.Prefix), p.Key.Prefix.Addr().BitLen()
 	at := whole.first
@@ -245,8 +244,7 @@ func nextCursor(p cluster.Pool) netip.Addr {
 	if ok && whole.contains(to) {
 		return to.addr(width)
 	}
-	// Wrap around. The cursor moves by at most half of the pool, so the low bits of the
-	// sum are the new place.
+	// Wrap around. The cursor advances by at most half the pool, so the low bits of the sum are the new position.
 	m := mask(size)
 	return number{whole.first.hi | to.hi&m.hi, whole.first.lo | to.lo&m.lo}.addr(width)
 }

@@ -8,7 +8,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// orders counts what a command asks for.
+// countOperations returns the number of operation fields that are set in c.
 func orders(c cluster.Command) (set int) {
 	for _, present := range []bool{
 		c.Found != nil, c.Hello != nil, c.AttachPool != nil, c.DetachPool != nil, c.SetGateway != nil, c.Reserve != nil,
@@ -22,8 +22,8 @@ func orders(c cluster.Command) (set int) {
 	return set
 }
 
-// Validate checks all that can be said of a command without a registry. Apply
-// does it too; a proposer that calls it first spares the way to the voter.
+// Validate performs all checks on a command that do not depend on the cluster state. Apply also calls it, but a
+// proposer that calls it first saves a round trip to the leader.
 func Validate(c cluster.Command) *cluster.Refusal {
 	if set := orders(c); set != 1 {
 		return cluster.Refuse(cluster.Invalid, "the command contains %d operations that this version knows, instead of one; run the same version of isthmus on all hosts", set)
@@ -119,9 +119,8 @@ func validSpace(s string) *cluster.Refusal {
 	return nil
 }
 
-// notForContainers lists what no container can have an address of: this network, the
-// host itself, multicast, and IPv6 addresses of one link or with an IPv4
-// address inside.
+// notForContainers lists the ranges that containers cannot use: "this network", loopback, multicast, IPv6 link-local
+// addresses and IPv6 addresses with an embedded IPv4 address.
 var notForContainers = []netip.Prefix{
 	netip.MustParsePrefix("0.0.0.0/8"), netip.MustParsePrefix("127.0.0.0/8"), netip.MustParsePrefix("224.0.0.0/4"),
 	netip.MustParsePrefix("::/8"), netip.MustParsePrefix("fe80::/10"), netip.MustParsePrefix("ff00::/8"),
