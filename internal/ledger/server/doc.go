@@ -1,7 +1,7 @@
-// Package server runs the raft server of this host while it has a log, and does what
-// a leader does for the others: it commits their commands, streams the registry to
-// them, and chooses who votes (package autopilot).
+// Package server runs the local Raft server while this host has a Raft log. It also implements the leader's services:
+// committing the commands of other hosts, streaming the cluster state to them, and managing the voters (with package
+// autopilot).
 //
-// A host becomes a server, and ceases to be one, while it runs. A leader serves others
-// only once no host in reach knows more than its log: see [Server.Distrust].
+// A host can become a server and stop being one without a restart. A leader serves other hosts only as long as no
+// reachable host is known to have a newer state than its log; see [Server.StopServing].
 package server

@@ -16,8 +16,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
-// serveFollow keeps the copy of another host up to date, for as long as this one leads. Each follower has its own
-// goroutine and no queue, so a stalled follower delays no other follower and uses no additional memory.
+// serveFollow streams updates to a follower for as long as this host is the leader. Each follower has its own goroutine
+// and no queue, so a stalled follower delays no other follower and uses no additional memory.
 func (s *Server) serveFollow(ctx context.Context, from cluster.HostID, req rpc.FollowRequest, send func(any) error) error {
 	r, err := s.Serving(req.Cluster)
 	if err != nil {
@@ -38,7 +38,7 @@ func (s *Server) serveFollow(ctx context.Context, from cluster.HostID, req rpc.F
 		if err != nil {
 			return err
 		}
-		u.Committed = r.Committed() // before the servers: they are as new as that
+		u.Committed = r.Committed() // read first, so that the servers are at least this recent
 		if servers := s.Peers.Servers(); !slices.Equal(told, servers) {
 			u.Servers, told = servers, servers
 		}
@@ -60,16 +60,17 @@ func (s *Server) serveFollow(ctx context.Context, from cluster.HostID, req rpc.F
 	}
 }
 
-// stream knows how far the copy of one follower is.
+// stream tracks the position of one follower's copy.
 type stream struct {
 	log        *replica.Replica
 	send       func(any) error
-	pieces     bool   // the follower takes a whole copy in pieces
-	gen, index uint64 // of its copy; 0: it gets a whole one
-	begun      bool   // the copy is known to be one of this log
+	pieces     bool   // the follower accepts a full copy in pieces
+	gen, index uint64 // position of the follower's copy; 0 requests a full copy
+	begun      bool   // the follower's copy is known to derive from this log
 }
 
-// next returns what the copy lacks. Of a whole one, it sends all pieces but the last itself.
+// next returns the next update for the follower. For a full copy in pieces, it sends all pieces except the last one
+// itself.
 func (st *stream) next() (u rpc.Update, err error) {
 	now, entries, ok := st.log.Behind(st.gen, st.index)
 	switch {
@@ -102,8 +103,8 @@ func (st *stream) next() (u rpc.Update, err error) {
 
 var errTooSlow = errors.New("the cluster state changes faster than it can be transferred to this host")
 
-// checkFollower refuses a follower that would not understand the registry, or has seen more
-// than this log has: the log was rolled back, or another one took its place.
+// checkFollower rejects a follower that does not support the version of the state, or whose copy is newer than this
+// log. A newer copy means that this log was rolled back or superseded.
 func (s *Server) checkFollower(r *replica.Replica, from cluster.HostID, req rpc.FollowRequest) error {
 	own, name := r.Registry(), s.Cache.Registry().HostName(from)
 	switch end := r.LastIndex(); {
@@ -112,7 +113,7 @@ func (s *Server) checkFollower(r *replica.Replica, from cluster.HostID, req rpc.
 	case req.Gen > own.Gen:
 		err := fmt.Errorf("the cluster state on host %s has generation %d, but the leader's Raft log has generation %d, so that log was superseded", name, req.Gen, own.Gen)
 		if r.IsSoleVoter() {
-			s.Distrust(err) // it may be the only voter of that one too; see Outdated
+			s.Distrust(err) // this host may also be the sole voter of the newer log; see HandleNewGeneration
 		} else {
 			r.Discard(err)
 		}
@@ -128,32 +129,32 @@ func (s *Server) checkFollower(r *replica.Replica, from cluster.HostID, req rpc.
 	return nil
 }
 
-// leaveTime is how long the wish of a host to leave counts.
+// leaveTTL is how long a host's announcement that it is leaving remains in effect.
 const leaveTime = 30 * time.Second
 
-// followers are the hosts that follow this leader.
+// followers tracks the hosts that follow this leader.
 type followers struct {
-	grace time.Duration // a shorter break does not count
+	grace time.Duration // shorter disconnections are ignored
 
 	mu      sync.Mutex
 	hosts   map[cluster.HostID]*follower
-	leaving map[cluster.HostID]time.Time // since when hosts want to leave
+	leaving map[cluster.HostID]time.Time // when each host last announced that it is leaving
 }
 
 type follower struct {
-	server   string    // that it runs, "" for none
-	earlier  bool      // its release takes a whole copy in one message only
-	streams  int       // that are open
-	since    time.Time // when it began to follow
-	ended    time.Time // when its last stream did
-	failedAt time.Time // the last attempt to make it a server failed; zero if none did
+	server   string    // ID of the host's Raft server; "" if it has none
+	earlier  bool      // its release accepts a full copy only as a single message
+	streams  int       // number of open streams
+	since    time.Time // when the host started following
+	ended    time.Time // when its last stream ended
+	failedAt time.Time // when adding it as a server last failed; zero if never
 }
 
 func newFollowers(grace time.Duration) followers {
 	return followers{grace: grace, hosts: map[cluster.HostID]*follower{}, leaving: map[cluster.HostID]time.Time{}}
 }
 
-// add notes that a host follows; what it returns notes the end.
+// add records that a host has opened a stream. The returned function records the end of the stream.
 func (f *followers) add(host cluster.HostID, server string, earlier bool) (remove func()) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -175,7 +176,7 @@ func (f *followers) add(host cluster.HostID, server string, earlier bool) (remov
 	}
 }
 
-// setServer notes the server that a host made, "" when it could not.
+// setServer records the ID of the server that a host created. An empty ID records a failure.
 func (f *followers) setServer(host cluster.HostID, server string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -186,21 +187,21 @@ func (f *followers) setServer(host cluster.HostID, server string) {
 	}
 }
 
-// setLeaving notes that a host wants to leave.
+// setLeaving records that a host is about to leave.
 func (f *followers) setLeaving(host cluster.HostID) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.leaving[host] = time.Now()
 }
 
-// host describes a member as the choice of voters needs it. A host whose server could
-// not be made counts as unhealthy for a while.
+// host returns a member as a candidate for package autopilot. A host that could not be added as a server is considered
+// unhealthy for the duration pause.
 func (f *followers) host(h cluster.Host, leader bool, leads, pause time.Duration) autopilot.Candidate {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	out := autopilot.Candidate{
 		ID: h.ID, Healthy: leader, For: leads, Relayed: cluster.Relayed(h.Address.Addr()),
-		// One without an address was replaced by another on its machine.
+		// A host without an address was replaced by a reinstallation.
 		Gone: h.Tombstone || !h.Address.IsValid() || time.Since(f.leaving[h.ID]) < leaveTime,
 	}
 	if of := f.hosts[h.ID]; of != nil {
@@ -212,8 +213,7 @@ func (f *followers) host(h cluster.Host, leader bool, leads, pause time.Duration
 	return out
 }
 
-// replaced reports whether a host has followed for some time, and runs another server
-// than this one.
+// replaced reports whether a host has been following for longer than after, and no longer runs the given server.
 func (f *followers) replaced(host cluster.HostID, server string, after time.Duration) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -221,7 +221,7 @@ func (f *followers) replaced(host cluster.HostID, server string, after time.Dura
 	return h != nil && h.streams > 0 && h.server != server && time.Since(h.since) > after
 }
 
-// ofEarlierRelease finds a host that takes a whole copy in one message only; "" if none that follows does.
+// legacyHost returns a connected follower that accepts a full copy only as a single message, or "" if there is none.
 func (f *followers) ofEarlierRelease() cluster.HostID {
 	f.mu.Lock()
 	defer f.mu.Unlock()

@@ -19,10 +19,10 @@ import (
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
-// refusedPause is the pause after a failed attempt to serve.
+// refusedPause is the delay before beginServing is retried.
 const refusedPause = 2 * time.Second
 
-// followLeader lets this host follow whom its replica follows.
+// followLeader passes each change of leader that the replica observes to the peer directory.
 func (s *Server) followLeader(ctx context.Context, moved <-chan struct{}) {
 	for {
 		select {
@@ -36,7 +36,7 @@ func (s *Server) followLeader(ctx context.Context, moved <-chan struct{}) {
 	}
 }
 
-// serveWhileLeader lets the replica serve others whenever it leads, until ctx ends.
+// serveWhileLeader starts and stops serving other hosts as the replica gains and loses leadership, until ctx is done.
 func (s *Server) serveWhileLeader(ctx context.Context, r *replica.Replica) {
 	for ctx.Err() == nil {
 		changed := s.Self.Changed()
@@ -47,7 +47,7 @@ func (s *Server) serveWhileLeader(ctx context.Context, r *replica.Replica) {
 			r.Serves.Store(false)
 			s.Self.Notify()
 		case r.Ready() && !serving && id == "":
-			pause = peers.Pause() // its first command is being applied
+			pause = peers.Pause() // the first command is still being applied
 		case r.Ready() && !serving:
 			if err := s.beginServing(ctx, r, id); err != nil {
 				s.Self.Available.Set(err.Error())
@@ -58,8 +58,8 @@ func (s *Server) serveWhileLeader(ctx context.Context, r *replica.Replica) {
 	}
 }
 
-// beginServing checks that nobody knows more than the log of this host, and lets the
-// other hosts know that it leads.
+// beginServing checks that no known copy of the state is newer than the local log, and then starts serving as the
+// leader.
 func (s *Server) beginServing(ctx context.Context, r *replica.Replica, id cluster.ID) error {
 	if own := s.Cache.Registry(); rules.Newer(own, r.Registry()) {
 		if own.Gen > r.Gen && s.otherServers() {
@@ -70,7 +70,7 @@ func (s *Server) beginServing(ctx context.Context, r *replica.Replica, id cluste
 		return s.behind(r, own.Gen, own.Index)
 	}
 	if r.IsSoleVoter() {
-		// There is no other log to compare with, but others may have seen more of it.
+		// A sole voter has no other log to compare with, but other hosts may have newer copies.
 		if !s.Identity.AwaitSettled(ctx) {
 			return ctx.Err()
 		}
@@ -81,7 +81,7 @@ func (s *Server) beginServing(ctx context.Context, r *replica.Replica, id cluste
 		}
 		switch own := r.Registry(); {
 		case seen.Gen > own.Gen:
-			// Discovery tells the server of that generation; see Outdated.
+			// Discovery reports the servers of that generation; see HandleNewGeneration.
 			return fmt.Errorf("the Raft log on this host has generation %d and was superseded by generation %d", own.Gen, seen.Gen)
 		case seen.Gen == own.Gen && seen.Index > own.Index:
 			return s.behind(r, seen.Gen, seen.Index)
@@ -93,7 +93,7 @@ func (s *Server) beginServing(ctx context.Context, r *replica.Replica, id cluste
 	if stale != nil {
 		return stale
 	}
-	// Whoever hears of the cluster must hear of its servers, too.
+	// Publish the servers first, so that any host that learns the cluster ID also learns its servers.
 	s.Peers.SetServers(s.servers(r))
 	if err := s.Self.SetCluster(id); err != nil {
 		return err
@@ -105,12 +105,12 @@ func (s *Server) beginServing(ctx context.Context, r *replica.Replica, id cluste
 	return nil
 }
 
-// otherServers reports whether another host is known to have the log.
+// otherServers reports whether any other host is known to be a Raft server.
 func (s *Server) otherServers() bool {
 	return slices.ContainsFunc(s.Peers.Servers(), func(v rpc.Server) bool { return v.Host != s.Self.Host })
 }
 
-// leadershipChanged is called when the replica became the leader, or ceased to be.
+// leadershipChanged is called when the replica gains or loses leadership.
 func (s *Server) leadershipChanged() {
 	r := s.Self.Replica()
 	serving := r != nil && r.Serves.Load()
@@ -126,11 +126,11 @@ func (s *Server) leadershipChanged() {
 	}
 }
 
-// createTimeout is how long a host may take to make a log.
+// createTimeout limits how long a host may take to create a log.
 const createTimeout = 5 * time.Second
 
-// manageVoters changes the raft configuration as package autopilot wants, while this
-// host leads, until ctx ends.
+// manageVoters applies the configuration changes of package autopilot while this host is the leader. It returns when
+// ctx is done.
 func (s *Server) manageVoters(ctx context.Context, r *replica.Replica) {
 	var history commits
 	for {
@@ -165,7 +165,7 @@ func (s *Server) manageVoters(ctx context.Context, r *replica.Replica) {
 	}
 }
 
-// commits is how far the log was committed when.
+// commits is a history of the commit index.
 type commits []commit
 
 type commit struct {
@@ -175,8 +175,8 @@ type commit struct {
 
 func (c *commits) add(at time.Time, index uint64) { *c = append(*c, commit{at, index}) }
 
-// before is how far the log was committed then, or at the earliest known time. It
-// forgets what was before.
+// before returns the commit index at time t, or the oldest recorded index if the history starts later. It discards
+// older samples.
 func (c *commits) before(t time.Time) uint64 {
 	for len(*c) > 1 && !(*c)[1].at.After(t) {
 		*c = (*c)[1:]
@@ -184,8 +184,8 @@ func (c *commits) before(t time.Time) uint64 {
 	return (*c)[0].index
 }
 
-// voting is what the choice of voters depends on. A server is current when its
-// log reaches what was committed a moment ago.
+// autopilotState collects the input of autopilot.Next. A server is caught up if it has reached committed, a recent
+// commit index.
 func (s *Server) voting(r *replica.Replica, committed uint64) autopilot.State {
 	now := time.Now()
 	state := autopilot.State{Leader: string(r.ID), Stable: s.Stable, Replace: s.Replace}
@@ -206,7 +206,7 @@ func (s *Server) voting(r *replica.Replica, committed uint64) autopilot.State {
 	return state
 }
 
-// change does what autopilot decided, and returns when that is committed.
+// change carries out a decision of autopilot and waits until it is committed.
 func (s *Server) change(ctx context.Context, r *replica.Replica, c autopilot.Change) error {
 	id := raft.ServerID(c.Server)
 	switch c.Action {
@@ -229,7 +229,7 @@ func (s *Server) change(ctx context.Context, r *replica.Replica, c autopilot.Cha
 	return fmt.Errorf("unknown autopilot action %q", c.Action)
 }
 
-// createServer asks a host to make an empty log, and returns its ID.
+// createServer asks a host to create an empty log, and returns the ID of the new server.
 func (s *Server) createServer(ctx context.Context, r *replica.Replica, host cluster.HostID) (raft.ServerID, error) {
 	ctx, cancel := context.WithTimeout(ctx, createTimeout)
 	defer cancel()
@@ -253,7 +253,7 @@ func (s *Server) createServer(ctx context.Context, r *replica.Replica, host clus
 	return "", err
 }
 
-// servers describes the committed configuration, as its leader sees it.
+// servers returns the committed configuration, with names, addresses and health as the leader sees them.
 func (s *Server) servers(r *replica.Replica) []rpc.Server {
 	registry, addresses := s.Cache.Registry(), s.Peers.Addresses()
 	leads := r.Ready()

@@ -20,7 +20,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
-// Handle answers what other hosts ask a server.
+// Handle registers the server's RPC handlers.
 func (s *Server) Handle(t *transport.Transport) {
 	rpc.Propose.Handle(t, s.servePropose)
 	rpc.Follow.Handle(t, s.serveFollow)
@@ -43,7 +43,7 @@ func (s *Server) servePropose(ctx context.Context, from cluster.HostID, req rpc.
 		return rpc.ProposeReply{}, cluster.Refuse(cluster.Invalid, "host %s may not send commands on behalf of host %s, or bootstrap or rebuild a cluster remotely", from.Short(), req.Command.Host.Short())
 	}
 	if c := req.Command; (c.Grant != nil || c.GrantExact != nil) && r.Registry().Version > max(1, req.Version) {
-		return rpc.ProposeReply{}, laterRelease // its copy does not get the lease
+		return rpc.ProposeReply{}, laterRelease // the host could not receive the lease in its copy
 	}
 	res, err := s.Commit(ctx, r, req.Command)
 	if err != nil {
@@ -52,11 +52,11 @@ func (s *Server) servePropose(ctx context.Context, from cluster.HostID, req rpc.
 	return rpc.ProposeReply{Result: &res}, nil
 }
 
-// laterRelease tells a host that it is too old.
+// laterRelease is the refusal for a host whose release is too old for the cluster state.
 var laterRelease = cluster.Refuse(cluster.Invalid, "%v", rules.ErrLaterRelease)
 
-// Commit commits a command to the replica of this host, which leads. A leader that is
-// to be removed hands over first: nobody would be left to take its server out.
+// Commit commits a command through r, which must be the leader. If the command removes this host, Commit starts a
+// leadership transfer and returns an error instead, because a new leader is needed to remove this host's server.
 func (s *Server) Commit(ctx context.Context, r *replica.Replica, c cluster.Command) (cluster.Result, error) {
 	if c.Forget != nil && c.Forget.Host == s.Self.Host {
 		s.SetLeaving(s.Self.Host)
@@ -75,7 +75,7 @@ func (s *Server) Commit(ctx context.Context, r *replica.Replica, c cluster.Comma
 	return r.Propose(ctx, c)
 }
 
-// SetLeaving has this host, which leads, take the server of another out.
+// SetLeaving makes this leader remove the Raft server of the given host.
 func (s *Server) SetLeaving(host cluster.HostID) { s.followers.setLeaving(host) }
 
 func (s *Server) serveLeaving(_ context.Context, from cluster.HostID, req rpc.LeavingRequest) (rpc.LeavingReply, error) {
@@ -89,7 +89,7 @@ func (s *Server) serveLeaving(_ context.Context, from cluster.HostID, req rpc.Le
 	return rpc.LeavingReply{}, nil
 }
 
-// ReadIndex returns the index of the newest registry, once it is in the copy here.
+// ReadIndex returns the index of the latest cluster state, once the local copy includes it.
 func (s *Server) ReadIndex(ctx context.Context, id cluster.ID) (uint64, error) {
 	r, err := s.Serving(id)
 	if err != nil {
@@ -112,9 +112,9 @@ func (s *Server) serveRolledBack(_ context.Context, from cluster.HostID, req rpc
 	return struct{}{}, nil
 }
 
-// serveCreate makes an empty log on this host, and answers with its ID. A log that is
-// here already stays when it is in the configuration, or still empty. It is replaced
-// when the leader is newer than all that it knows.
+// serveCreate creates an empty log on this host and returns its server ID. An existing log is kept if it is in the
+// leader's configuration or still empty. Otherwise it is replaced, provided that the leader's generation and term are
+// not older than the log's.
 func (s *Server) serveCreate(ctx context.Context, from cluster.HostID, req rpc.CreateServerRequest) (rpc.CreateServerReply, error) {
 	if own := s.Self.Cluster(); own != req.Cluster {
 		return rpc.CreateServerReply{}, fmt.Errorf("this host belongs to cluster %q, not to %q", own, req.Cluster)
@@ -148,11 +148,11 @@ func (s *Server) serveCreate(ctx context.Context, from cluster.HostID, req rpc.C
 	}
 }
 
-// forReplica is the server as one replica sees it.
+// replicaHooks implements replica.Server for one replica.
 type forReplica struct {
 	*Server
 	end   context.CancelCauseFunc
-	moved chan struct{} // there is another leader
+	moved chan struct{} // signaled when the leader changes
 }
 
 func (s forReplica) LeaderChanged()    { notify.Send(s.moved) }
@@ -163,12 +163,12 @@ func (s forReplica) Dial(ctx context.Context, host cluster.HostID) (net.Conn, er
 	return s.Peers.DialRaft(ctx, host)
 }
 
-// Knows reports whether the leader named a server.
+// Knows reports whether the leader has listed a server in its configuration.
 func (s forReplica) Knows(id raft.ServerID) bool {
 	return slices.ContainsFunc(s.Peers.Servers(), func(v rpc.Server) bool { return v.ID == string(id) })
 }
 
-// Exchange sends a handshake to another server, wherever its host is now.
+// Exchange sends a handshake to another server, trying each address of its host.
 func (s forReplica) Exchange(ctx context.Context, h rpc.Handshake) (rpc.Handshake, error) {
 	ctx, cancel := context.WithTimeout(ctx, rpc.Timeout)
 	defer cancel()
@@ -189,9 +189,9 @@ func (s *Server) serveExchange(_ context.Context, from cluster.HostID, h rpc.Han
 	return r.ServeExchange(from, h)
 }
 
-// refuse answers a command that the rules refuse as things are, and returns nil for all
-// others. It writes nothing: who repeats what is refused would fill the log, and wake all
-// hosts each time.
+// precheck applies a command to the current state as a dry run. It returns the result if the command is rejected, and
+// nil otherwise. Such refusals are not written to the log, because a host that keeps retrying a rejected command would
+// fill the log and wake all hosts each time.
 func (s *Server) refuse(ctx context.Context, r *replica.Replica, c cluster.Command) (*cluster.Result, error) {
 	term, own := r.Committed().Term, r.Registry()
 	next, res := rules.Apply(own, c, own.Index-own.Offset+1)
@@ -204,17 +204,17 @@ func (s *Server) refuse(ctx context.Context, r *replica.Replica, c cluster.Comma
 	if res.Refused == nil {
 		return nil, nil
 	}
-	return &cluster.Result{Index: own.Index, Refused: res.Refused}, r.Verify(ctx) // another leader may know better
+	return &cluster.Result{Index: own.Index, Refused: res.Refused}, r.Verify(ctx) // a newer leader may have a newer state
 }
 
-// What a registry may grow to by new networks, in bytes by rules.Size. The second holds beside hosts of releases that take a whole
-// copy in one message. Both leave room for the leases of the networks that are there.
+// Limits, in bytes as computed by rules.Size, beyond which new networks are rejected. maxLegacyStateSize applies while
+// a follower accepts a full copy only as a single message. Both leave room for further leases in existing networks.
 const (
 	MaxRegistry  = 256 << 20
 	maxInMessage = transport.MaxMessage * 3 / 4
 )
 
-// tooLarge refuses a subnet by which the registry would outgrow its limit.
+// checkSize rejects a change that grows the cluster state beyond its size limit.
 func (s *Server) tooLarge(before, after *cluster.Registry) *cluster.Refusal {
 	size := rules.Size(after)
 	if size <= rules.Size(before) {
@@ -229,9 +229,9 @@ func (s *Server) tooLarge(before, after *cluster.Registry) *cluster.Refusal {
 	return nil
 }
 
-// requests is what this leader knows of the newest request of each host. The log keeps the
-// requests of a session in order, and the answer to the last. For those that are refused
-// without the log, the leader does.
+// requests tracks the latest request of each host on this leader. For logged commands, the FSM enforces the order of
+// requests in a session and stores the last result. requests does the same for commands that precheck rejects without
+// logging them.
 type requests struct {
 	mu     sync.Mutex
 	newest map[cluster.HostID]request
@@ -239,12 +239,13 @@ type requests struct {
 
 type request struct {
 	term, session, number uint64
-	written               uint64           // the last one that went into the log
-	refused               *cluster.Refusal // the answer, where that did not
+	written               uint64           // number of the last request that was written to the log
+	refused               *cluster.Refusal // result of request number, if it was rejected without being logged
 }
 
-// note takes in a request, and what the rules say of it now. It returns why the request is
-// refused; nil if the log must decide. That is so while an earlier one may still be applied.
+// record records a request and the outcome why of its dry run. It returns the refusal to send, or nil if the command
+// must go through the log. A command always goes through the log while an earlier request of the host may still be
+// applied.
 func (q *requests) note(c cluster.Command, term, applied uint64, why *cluster.Refusal) *cluster.Refusal {
 	q.mu.Lock()
 	defer q.mu.Unlock()

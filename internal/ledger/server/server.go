@@ -23,20 +23,20 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
-// Timing is how patient the voters are.
+// Timing holds the timeouts and intervals of the Raft servers.
 type Timing struct {
-	Election time.Duration // without a leader, before a voter stands for election; 1 s
-	Position time.Duration // between two exchanges of how far the voters' logs are; 1 s
-	Stable   time.Duration // a host follows the leader, before it becomes a voter; 10 s
-	Replace  time.Duration // a voter is out, before another takes its place; 60 s
-	MaxLag   time.Duration // a copy lacks an entry of the leader, before the host reports that; 10 s
+	Election time.Duration // time without a leader before a voter starts an election; default 1 s
+	Position time.Duration // interval between exchanges of log positions; default 1 s
+	Stable   time.Duration // time a host must follow the leader before it can become a voter; default 10 s
+	Replace  time.Duration // time a voter must be unhealthy before it is replaced; default 60 s
+	MaxLag   time.Duration // time the local copy must lag before the host reports it; default 10 s
 }
 
-// Config is what a Server is made from.
+// Config configures a Server.
 type Config struct {
 	Timing
-	Dir         string // of the log
-	MaxRegistry int    // see the constant
+	Dir         string // directory of the Raft log
+	MaxRegistry int    // see the constant MaxStateSize
 	Self        *peers.Self
 	Cache       *storage.Cache
 	Positions   *replica.Positions
@@ -45,26 +45,27 @@ type Config struct {
 	Log         logrus.FieldLogger
 }
 
-// Server is this host's part in the raft group.
+// Server manages this host's participation in the Raft group.
 type Server struct {
 	Config
 	followers followers
 	requests  requests
-	orders    chan order // to Run
-	// Rebuild has the only voter whose log was set back. Package recovery takes it, and rebuilds the log.
+	orders    chan order // received by Run
+	// Rebuild delivers the replica of a sole voter whose log was rolled back. Package recovery receives it and rebuilds
+	// the log.
 	Rebuild chan *replica.Replica
 
 	mu     sync.Mutex
-	stale  error // why this host must not serve others: they have seen more than its log
-	closed error // why the log on this host cannot be used, if it cannot
+	stale  error // set if this host must not serve, because other hosts have a newer state
+	closed error // set if the local log cannot be used
 }
 
-// New makes a Server that does not run yet.
+// New returns a Server. Run starts it.
 func New(c Config) *Server {
 	return &Server{Config: c, orders: make(chan order), Rebuild: make(chan *replica.Replica, 1), followers: newFollowers(2 * c.Position)}
 }
 
-// ID names the server on this host, "" when it has none.
+// ID returns the ID of the local Raft server, or "" if there is none.
 func (s *Server) ID() string {
 	if r := s.Self.Replica(); r != nil {
 		return string(r.ID)
@@ -72,8 +73,8 @@ func (s *Server) ID() string {
 	return ""
 }
 
-// IsSoleVoter reports whether this host is the only voter, or may be: its log is not
-// open yet.
+// IsSoleVoter reports whether this host is the only voter. While the log is not open yet, it reports whether the host
+// may be the only voter.
 func (s *Server) IsSoleVoter() bool {
 	if r := s.Self.Replica(); r != nil {
 		return r.IsSoleVoter()
@@ -81,21 +82,20 @@ func (s *Server) IsSoleVoter() bool {
 	return storage.LogExists(s.Dir) && (s.Closed() == nil || !s.otherServers())
 }
 
-// HasLog reports whether there is a log on this host.
+// HasLog reports whether this host has a Raft log on disk.
 func (s *Server) HasLog() bool { return storage.LogExists(s.Dir) }
 
-// DeleteLog deletes the log after Run has ended.
+// DeleteLog deletes the Raft log. Run must have returned.
 func (s *Server) DeleteLog() error { return storage.DeleteLogs(s.Dir) }
 
-// order asks Run to change the directory of the log while no replica runs.
+// logChange is a request to Run to modify the log directory while the replica is stopped.
 type order struct {
 	change func(dir string) error
 	done   chan error
 }
 
-// ReplaceLog stops the replica, if there is one, lets change replace or delete the
-// log, and starts a replica on the log that is there then, if any. It returns when
-// change did. Run must be running.
+// ReplaceLog stops the replica, if any, and calls change to replace or delete the log. If a log exists afterwards, a
+// new replica is started on it. ReplaceLog returns as soon as change has returned. Run must be running.
 func (s *Server) ReplaceLog(ctx context.Context, change func(dir string) error) error {
 	o := order{change, make(chan error, 1)}
 	if ctx.Err() != nil {
@@ -114,7 +114,7 @@ func (s *Server) ReplaceLog(ctx context.Context, change func(dir string) error) 
 	}
 }
 
-// CreateLog makes this host the only voter of a new log that begins with first.
+// CreateLog creates a new log that starts with the command first and has this host as its only voter.
 func (s *Server) CreateLog(ctx context.Context, first cluster.Command) error {
 	gen := uint64(1)
 	if first.Rebuild != nil {
@@ -123,8 +123,7 @@ func (s *Server) CreateLog(ctx context.Context, first cluster.Command) error {
 	return s.ReplaceLog(ctx, func(dir string) error { return storage.CreateLog(dir, s.Self.Host, gen, &first) })
 }
 
-// Serving returns the replica if this host leads the log of that cluster, and serves
-// it.
+// Serving returns the replica if this host is the serving leader of cluster id, and an error otherwise.
 func (s *Server) Serving(id cluster.ID) (*replica.Replica, error) {
 	own := s.Self.Cluster()
 	_, reason := s.Self.Available.Get()
@@ -144,8 +143,8 @@ func (s *Server) Serving(id cluster.ID) (*replica.Replica, error) {
 	}
 }
 
-// otherLeader is where the leader is, when it is not this host and the replica knows
-// it.
+// otherLeader returns the address of the leader if the replica knows that another host is the leader, and zero
+// otherwise.
 func (s *Server) otherLeader() netip.AddrPort {
 	if r := s.Self.Replica(); r != nil {
 		if host := r.Leader(); host != "" && host != s.Self.Host {
@@ -157,8 +156,8 @@ func (s *Server) otherLeader() netip.AddrPort {
 	return netip.AddrPort{}
 }
 
-// Run runs a replica while there is a log, until ctx ends. A log that must not be used
-// any more is deleted. The host is a client then, until the leader adds it again.
+// Run runs a replica whenever this host has a log, until ctx is done. It deletes a log that must no longer be used. The
+// host then continues as a client until the leader adds it again.
 func (s *Server) Run(ctx context.Context) error {
 	for {
 		running, stop := context.WithCancel(ctx)
@@ -180,7 +179,7 @@ func (s *Server) Run(ctx context.Context) error {
 			stop()
 		}
 		if errors.Is(discarded, rules.ErrLaterRelease) {
-			s.setClosed(discarded) // the log is good once this host is upgraded
+			s.setClosed(discarded) // keep the log, which is usable after an upgrade
 			continue
 		}
 		if discarded != nil {
@@ -194,7 +193,7 @@ func (s *Server) Run(ctx context.Context) error {
 			s.Self.Notify()
 			continue
 		}
-		select { // there is no log
+		select { // there is no log; wait for one
 		case <-ctx.Done():
 			return ctx.Err()
 		case o := <-s.orders:
@@ -203,11 +202,11 @@ func (s *Server) Run(ctx context.Context) error {
 	}
 }
 
-// discard is the cause that ends a replica whose log must not be used any more.
+// discard is the cancellation cause of a replica whose log must no longer be used.
 type discard struct{ error }
 
-// runReplica runs the log on this host, if there is one, until ctx ends. It returns
-// why the log must not be used any more, or nil.
+// runReplica runs a replica on the local log, if there is one, until ctx is done. If the log must no longer be used, it
+// returns the reason.
 func (s *Server) runReplica(ctx context.Context) error {
 	ctx, end := context.WithCancelCause(ctx)
 	defer end(nil)
@@ -236,13 +235,14 @@ func (s *Server) runReplica(ctx context.Context) error {
 	return nil
 }
 
-// addTime is how long a new server waits for the leader, which first sends it all of a registry.
+// addTimeout returns how long a new server waits to be added. It grows with the state, which the leader must transfer
+// first.
 func addTime(r *cluster.Registry) time.Duration {
 	return 30*time.Second + time.Duration(rules.Size(r)>>20)*time.Second
 }
 
-// open opens the log on this host until that succeeds; nil when there is none any more, or
-// ctx ended. The log of a clone stays closed: the original would lack what it took in.
+// open opens the local log, and retries until it succeeds. It returns nil if there is no log or ctx is done. A clone
+// never opens its log, because the original would lack the entries that the clone acknowledged.
 func (s *Server) open(ctx context.Context, server forReplica) *replica.Replica {
 	for storage.LogExists(s.Dir) {
 		err := storage.FinishLog(s.Dir)
@@ -253,7 +253,7 @@ func (s *Server) open(ctx context.Context, server forReplica) *replica.Replica {
 			}
 		}
 		if err == nil {
-			if err = s.Closed(); !errors.Is(err, rules.ErrLaterRelease) { // only another run can change that
+			if err = s.Closed(); !errors.Is(err, rules.ErrLaterRelease) { // only a restart with a newer release clears this error
 				var r *replica.Replica
 				listener := s.Peers.Client.Transport.Listener(transport.Raft)
 				r, err = replica.Open(replica.Config{
@@ -265,14 +265,14 @@ func (s *Server) open(ctx context.Context, server forReplica) *replica.Replica {
 					s.setClosed(nil)
 					return r
 				}
-				listener.Close() // Otherwise the other voters would wait for a handshake that nobody answers.
+				listener.Close() // Otherwise the other voters would wait for a handshake response that never comes.
 				err = fmt.Errorf("this host cannot use its Raft log: %w (if no voter can, `isthmus recover` on one host rebuilds the log from the hosts' copies of the cluster state)", err)
 			}
 			if s.setClosed(err); s.giveUp() {
 				return nil
 			}
 		}
-		if s.IsSoleVoter() { // else the follower says what is wrong
+		if s.IsSoleVoter() { // otherwise Client.Follow reports the problem
 			s.Self.Available.Set(err.Error())
 		}
 		if !notify.Wait(ctx, nil, peers.Pause()) {
@@ -282,8 +282,8 @@ func (s *Server) open(ctx context.Context, server forReplica) *replica.Replica {
 	return nil
 }
 
-// Closed is why the log on this host cannot be used: it cannot be read, or a later release
-// went on with it. The host follows other voters then, if there are any.
+// LogError returns the reason why the local log cannot be used, or nil. The log is either unreadable or contains
+// entries of a later release. In the meantime, the host follows the other voters, if there are any.
 func (s *Server) Closed() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -300,8 +300,8 @@ func (s *Server) setClosed(why error) {
 	}
 }
 
-// giveUp puts the log that cannot be used aside once a leader serves this host, since others
-// have it then. It reports whether it did.
+// discardUnusableLog moves an unusable log aside once a leader serves this host, which proves that other voters have
+// the log. It reports whether it moved the log.
 func (s *Server) giveUp() bool {
 	if served, _ := s.Self.Available.Get(); !served {
 		return false
@@ -313,8 +313,8 @@ func (s *Server) giveUp() bool {
 	return true
 }
 
-// changeLog replaces or deletes the log while no replica runs. One that cannot be used is
-// kept aside: another release may read it.
+// changeLog replaces or deletes the log while the replica is stopped. An unusable log is first moved aside, because
+// another release may be able to read it.
 func (s *Server) changeLog(change func(dir string) error) error {
 	if why := s.Closed(); why != nil {
 		kept, err := storage.SetLogAside(s.Dir)
@@ -327,7 +327,8 @@ func (s *Server) changeLog(change func(dir string) error) error {
 	return change(s.Dir)
 }
 
-// behind has the log rebuilt, since a copy is newer, if no other voter can fill it again.
+// handleNewerCopy handles a copy of the state that is newer than the leader's log, and returns the error to report. A
+// sole voter also requests a rebuild, because no other voter can restore its log.
 func (s *Server) behind(r *replica.Replica, gen, index uint64) error {
 	why := rolledBackText(r.Registry(), gen, index)
 	if !r.IsSoleVoter() {
@@ -340,24 +341,24 @@ func (s *Server) behind(r *replica.Replica, gen, index uint64) error {
 
 const rebuilding = "; rebuilding the log from the cluster state and address blocks of all reachable hosts"
 
-// rolledBackText says that a copy is newer than the log.
+// rolledBackText returns the message for a log that is older than a copy of the state.
 func rolledBackText(own *cluster.Registry, gen, index uint64) string {
 	return fmt.Sprintf("the Raft log on this host ends at index %d (generation %d), but a copy of the cluster state is at index %d (generation %d), so this host's disk was rolled back", own.Index, own.Gen, index, gen)
 }
 
-// rolledBack is called when there is a newer copy than the log of the only voter: its
-// disk was rolled back. The log is rebuilt.
+// requestRebuild stops serving and requests a rebuild of the log. It is called when a newer copy shows that the disk of
+// a sole voter was rolled back.
 func (s *Server) rolledBack(r *replica.Replica, why string) {
 	s.Distrust(errors.New(why))
 	s.Self.Available.Set(why)
 	select {
 	case s.Rebuild <- r:
-	default: // it waits for that already
+	default: // a request is already pending
 	}
 }
 
-// Distrust ends the service of this host: others have seen more than its log has. Only
-// another log changes that.
+// StopServing stops this host from serving as the leader, because other hosts have a newer state than its log. It stays
+// in effect until the log is replaced.
 func (s *Server) Distrust(why error) {
 	s.mu.Lock()
 	first := s.stale == nil
@@ -374,8 +375,8 @@ func (s *Server) Distrust(why error) {
 	}
 }
 
-// Review discards the log of this host when the leader's configuration is newer than
-// all that this log knows, and does not include it.
+// CheckMembership discards the local log if the leader's configuration does not include this server and is newer than
+// every entry of the log.
 func (s *Server) Review(registry *cluster.Registry, u rpc.Update) error {
 	r := s.Self.Replica()
 	if r == nil || registry == nil || slices.ContainsFunc(s.Peers.Servers(), func(v rpc.Server) bool { return v.ID == string(r.ID) }) {
@@ -385,7 +386,7 @@ func (s *Server) Review(registry *cluster.Registry, u rpc.Update) error {
 	switch {
 	case registry.Gen > r.Gen:
 		r.Discard(fmt.Errorf("the Raft log was superseded: the cluster state now has generation %d", registry.Gen))
-	case !r.Includes(r.ID): // it is being added, or never was
+	case !r.Includes(r.ID): // the server is being added, or was never added
 		if r.Overdue() {
 			r.Discard(errors.New("the leader did not finish adding this server"))
 		}
@@ -397,9 +398,9 @@ func (s *Server) Review(registry *cluster.Registry, u rpc.Update) error {
 	return nil
 }
 
-// Outdated takes in that the log goes on in a later generation, with these servers. The
-// log of an earlier one is deleted, since it may have entries that were never committed.
-// When this host is the only server of the later one, its own disk was rolled back.
+// HandleNewGeneration handles the report that the cluster continues in generation gen with the given servers. A local
+// log of an earlier generation is deleted, because it may contain entries that were never committed. If this host is
+// the only server of the newer generation, its own disk was rolled back, and the log is rebuilt.
 func (s *Server) Outdated(ctx context.Context, gen uint64, servers []rpc.Server) {
 	if len(servers) == 0 {
 		return
