@@ -21,26 +21,26 @@ import (
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
-// Cache is the newest copy of the registry that this host knows. It only moves
-// forward.
+// Cache holds the local copy of the cluster state. The copy is only ever replaced by a newer state.
 type Cache struct {
 	journal *journal
 	dirty   chan struct{}
 
-	notify.List // of changes of the registry, and what else Notify is called for
+	notify.List // notified when the state changes, and by other callers of Notify
 
 	mu       sync.Mutex
 	registry *cluster.Registry
-	unsaved  []rules.Entry // by which the copy on disk comes to it
-	replaced bool          // no entries do: all is to be written
-	lineage  uint64        // rises when that happens
-	failure  error         // of the last write
+	unsaved  []rules.Entry // entries that lead from the copy on disk to the current state
+	replaced bool          // no such entries exist, so the full state must be written
+	lineage  uint64        // increases each time the state is replaced in that way
+	failure  error         // error of the last write
 }
 
-// saveEvery bounds how often the copy is written: after a crash the host is sent again what was not saved.
+// saveEvery is the minimum interval between writes of the local copy. After a crash, the leader resends any changes
+// that were not saved.
 const saveEvery = 250 * time.Millisecond
 
-// OpenCache reads the copy on disk and its journal; without one it begins with an empty registry.
+// OpenCache loads the local copy and its journal from disk. If there is no copy, it starts with an empty state.
 func OpenCache(db DB, journal string) (*Cache, error) {
 	j, r, err := openJournal(db, journal)
 	if err != nil {
@@ -49,29 +49,31 @@ func OpenCache(db DB, journal string) (*Cache, error) {
 	return &Cache{journal: j, dirty: make(chan struct{}, 1), registry: r, lineage: 1}, nil
 }
 
-// Save is that of the DB for values that change often, which must not cost as much as the copy beside them.
+// Save is like DB.Save, but for values that change often. It writes to the journal, so that its cost does not depend on
+// the size of the cluster state in the same database.
 func (c *Cache) Save(key string, val any) error {
-	defer notify.Send(c.dirty) // the journal may be full
+	defer notify.Send(c.dirty) // the journal may need compaction
 	return c.journal.save(key, val)
 }
 
-// Load reads what Save wrote.
+// Load reads a value that Save wrote.
 func (c *Cache) Load(key string, into any) error { return c.journal.load(key, into) }
 
-// Registry is never nil, and never changed.
+// State returns the local copy, which is never nil and is immutable.
 func (c *Cache) Registry() *cluster.Registry {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.registry
 }
 
-// Feed brings a copy up to date. A voter has two: its own log, and the leader. Whichever is first counts.
+// Feed is a source of updates for a Cache. A voter has two feeds, its own log and the leader's stream, and the first to
+// deliver a state wins.
 type Feed struct {
 	c       *Cache
-	lineage uint64 // of the copy, if this feed is known to agree with that
+	lineage uint64 // equals Cache.lineage if this feed is known to agree with the cache
 }
 
-// Feed begins one at a registry, which may be nil.
+// Feed returns a new feed that starts at the given state, which may be nil.
 func (c *Cache) Feed(at *cluster.Registry) *Feed {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -81,10 +83,10 @@ func (c *Cache) Feed(at *cluster.Registry) *Feed {
 	return &Feed{c: c}
 }
 
-// Replace takes a whole registry, if it is newer than the copy.
+// Replace installs a full state if it is newer than the local copy.
 func (f *Feed) Replace(r *cluster.Registry) { f.Advance(nil, nil, r) }
 
-// Advance takes a registry that entries made of an earlier one, if it is newer than the copy.
+// Advance installs the state to, which results from applying entries to from, if it is newer than the local copy.
 func (f *Feed) Advance(from *cluster.Registry, entries []rules.Entry, to *cluster.Registry) {
 	c := f.c
 	c.mu.Lock()
@@ -112,7 +114,8 @@ func (f *Feed) Advance(from *cluster.Registry, entries []rules.Entry, to *cluste
 	c.Notify()
 }
 
-// Run writes the copy to disk as it changes. When ctx ends it leaves no journal, which earlier releases do not read.
+// Run writes changes of the local copy to disk until ctx is done. It then compacts the journal into the database,
+// because earlier releases do not read the journal.
 func (c *Cache) Run(ctx context.Context, log logrus.FieldLogger) {
 	for {
 		select {
@@ -150,7 +153,7 @@ func (c *Cache) save(last bool) (err error) {
 	return err
 }
 
-// Failure is why the copy cannot be written; nil when it can.
+// Failure returns the error that prevents the local copy from being written, or nil.
 func (c *Cache) Failure() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -170,7 +173,7 @@ func (c *Cache) setFailure(err error, log logrus.FieldLogger) {
 	c.Notify()
 }
 
-// Await blocks until the copy includes an index of the log, or ctx ends.
+// Await blocks until the local copy includes the given index or ctx is done.
 func (c *Cache) Await(ctx context.Context, index uint64) error {
 	changed := c.Subscribe()
 	defer c.Unsubscribe(changed)
@@ -184,31 +187,34 @@ func (c *Cache) Await(ctx context.Context, index uint64) error {
 	return nil
 }
 
-// JournalFile is the name of the journal, beside the directory of the log.
+// JournalFile is the file name of the journal, which is stored next to the Raft log directory.
 const JournalFile = "registry.journal"
 
-// lineCost is how many bytes of a whole copy a line of the journal is worth. With as many lines as make up for it, the copy is
-// written again: so a change costs as much in a registry of any size, and a small one has no journal.
+// lineCost is the assumed cost of one journal line, in bytes of a full copy. The journal is compacted once its lines
+// have cost as much as writing the full copy. The amortized cost of a change is therefore independent of the size of
+// the state, and a small state uses no journal.
 const lineCost = 16 << 10
 
-// journal has what came after the whole copy in the database, as lines of JSON.
+// journal stores, as JSON lines, the changes since the full copy in the database was written.
 //
-// It is no bucket there, and has the values that change often, too: bbolt writes a value again whenever another one on its page
-// changes (node.spill), and with each transaction a list of all free pages, of which a large copy leaves many.
+// It is a separate file rather than a bucket, and also holds frequently changed values, because bbolt writes are
+// expensive next to a large value. bbolt rewrites a value whenever another value on its page changes (node.spill). Each
+// transaction also writes the list of free pages, which is long after a large copy has been replaced.
 type journal struct {
 	db   DB
 	path string
 
 	mu     sync.Mutex
-	sum    uint64 // of the whole copy
-	size   int    // its bytes
+	sum    uint64 // checksum of the full copy
+	size   int    // size of the full copy in bytes
 	lines  int
-	end    int64                      // of the last line that is complete
-	values map[string]json.RawMessage // newer than those of the database
-	closed bool                       // values go into the database again
+	end    int64                      // file offset after the last complete line
+	values map[string]json.RawMessage // values that are newer than those in the database
+	closed bool                       // values are written directly to the database
 }
 
-// Line is one of the journal. The first one says which copy it follows: a release without a journal may have written another.
+// Line is one line of the journal. The first line holds the checksum of the full copy that the journal extends, because
+// a release without a journal may have replaced that copy.
 type Line struct {
 	Follows uint64          `json:"follows,omitempty"`
 	Entry   *rules.Entry    `json:"entry,omitempty"`
@@ -216,7 +222,8 @@ type Line struct {
 	Value   json.RawMessage `json:"value,omitempty"`
 }
 
-// openJournal returns the copy with what came after it. Where a line cannot be used, the journal ends: the leader sends the rest.
+// openJournal loads the full copy and replays the journal on top of it. Replay stops at the first unusable line, and
+// the leader later sends the remaining entries.
 func openJournal(db DB, path string) (*journal, *cluster.Registry, error) {
 	j := &journal{db: db, path: path, values: map[string]json.RawMessage{}}
 	whole, err := db.Get(Registry)
@@ -250,7 +257,7 @@ func openJournal(db DB, path string) (*journal, *cluster.Registry, error) {
 	return j, r, nil
 }
 
-// fits reports whether more lines are cheaper than a whole copy.
+// fits reports whether appending more lines is still cheaper than writing a full copy.
 func (j *journal) fits(more int) bool {
 	j.mu.Lock()
 	defer j.mu.Unlock()
@@ -263,7 +270,8 @@ func (j *journal) empty() bool {
 	return j.lines == 0
 }
 
-// close is for a host that stops. A leader still hands over then, and notes who leads.
+// close makes later calls of save write directly to the database. It is called at shutdown, when a leader still
+// transfers leadership and then stores the new list of servers.
 func (j *journal) close() {
 	j.mu.Lock()
 	defer j.mu.Unlock()
@@ -280,7 +288,7 @@ func (j *journal) add(entries []rules.Entry) error {
 	return j.write(lines...)
 }
 
-// write returns once the lines are on disk. The lock is held.
+// write appends lines to the journal and syncs them to disk. The caller must hold j.mu.
 func (j *journal) write(lines ...Line) error {
 	first := j.lines == 0
 	if first {
@@ -294,7 +302,7 @@ func (j *journal) write(lines ...Line) error {
 	}
 	f, err := os.OpenFile(j.path, os.O_WRONLY|os.O_CREATE, 0o600)
 	if err == nil {
-		if err = f.Truncate(j.end); err == nil { // what a crash or a full disk left of a line
+		if err = f.Truncate(j.end); err == nil { // drop a partial line left by a crash or a full disk
 			_, err = f.WriteAt(text.Bytes(), j.end)
 		}
 		err = errors.Join(err, f.Sync(), f.Close())
@@ -309,7 +317,8 @@ func (j *journal) write(lines ...Line) error {
 	return nil
 }
 
-// fold writes a whole copy and the values into the database, where all releases look for them, and ends the journal.
+// compact writes the full state and the journaled values to the database, where all releases can read them, and deletes
+// the journal.
 func (j *journal) fold(r *cluster.Registry) error {
 	whole, err := json.Marshal(r)
 	if err != nil {
@@ -331,7 +340,7 @@ func (j *journal) fold(r *cluster.Registry) error {
 	}
 	j.sum, j.size, j.lines, j.end = xxhash.Sum64(whole), len(whole), 0, 0
 	clear(j.values)
-	_ = os.Remove(j.path) // if it stays, it follows another copy, or has nothing new
+	_ = os.Remove(j.path) // a leftover journal either extends a different copy or contains nothing new
 	return nil
 }
 

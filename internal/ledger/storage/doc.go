@@ -1,4 +1,4 @@
-// Package storage keeps on disk what a host must still know when it starts with no other host
-// in reach: its copy of the registry ([Cache]), small values ([DB]), and raft's log while it has
-// one ([LogStore]), in a directory that is created, replaced and deleted as a whole.
+// Package storage persists the data that a host needs in order to start while no other host is reachable: the local
+// copy of the cluster state ([Cache]), small values ([DB]) and, on a Raft server, the Raft log ([LogStore]). The log
+// directory is created, replaced and deleted atomically.
 package storage

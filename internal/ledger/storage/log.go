@@ -18,36 +18,35 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/rules"
 )
 
-// LogStore keeps raft's log and its stable values in one bbolt file. Every write is
-// synced before it returns, as raft requires.
+// LogStore stores the Raft log and Raft's stable values in one bbolt file. Every write is synced before it returns, as
+// Raft requires.
 //
-// Raft panics when it cannot save its term. A full disk must not end the plugin, so
-// the term is written again and again until that succeeds or the store is stopped.
-// After any other failed write raft steps down, and recovers.
+// Raft panics if it cannot save its term. A full disk must not crash the plugin, so a write of the term is retried
+// until it succeeds or the store is stopped. After any other failed write, Raft steps down and recovers by itself.
 type LogStore struct {
 	db *bolt.DB
 	// Update is db.Update. Tests replace it to simulate a full or slow disk.
 	Update atomic.Pointer[func(func(*bolt.Tx) error) error]
-	failed atomic.Pointer[error] // of the last write
+	failed atomic.Pointer[error] // error of the last write
 	writes writeTimer
 	done   chan struct{}
 	once   sync.Once
 }
 
 const (
-	termKey    = "CurrentTerm" // raft's name for it
+	termKey    = "CurrentTerm" // key under which Raft stores its term
 	retryEvery = 250 * time.Millisecond
 )
 
 var (
 	logBucket    = []byte("log")
 	stableBucket = []byte("stable")
-	serverKey    = []byte("server") // our own: the raft.ServerID of this directory
-	genKey       = []byte("gen")    // our own: the generation of the registry
+	serverKey    = []byte("server") // added by isthmus: raft.ServerID of this log
+	genKey       = []byte("gen")    // added by isthmus: generation of the cluster state
 )
 
-// OpenLog opens the log in a file, and makes the file when there is none. It reads all entries,
-// since raft panics at one that it cannot read.
+// OpenLog opens the log file at path, and creates it if necessary. It validates all entries, because Raft panics on an
+// entry that it cannot read.
 func OpenLog(path string) (*LogStore, error) {
 	db, err := OpenFile(path, 2*time.Second, func(tx *bolt.Tx) error {
 		log, e1 := tx.CreateBucketIfNotExists(logBucket)
@@ -66,7 +65,7 @@ func OpenLog(path string) (*LogStore, error) {
 	return s, nil
 }
 
-// Stop ends all waiting for a disk that cannot be written.
+// Stop aborts the retries of failed writes.
 func (s *LogStore) Stop() { s.once.Do(func() { close(s.done) }) }
 
 func (s *LogStore) Close() error {
@@ -74,8 +73,8 @@ func (s *LogStore) Close() error {
 	return s.db.Close()
 }
 
-// Identity returns the server that the log belongs to, the generation of its
-// registry, and raft's term.
+// Identity returns the ID of the server that owns the log, the generation of its cluster state, and the current Raft
+// term.
 func (s *LogStore) Identity() (id raft.ServerID, gen, term uint64, err error) {
 	b, err := s.Get(serverKey)
 	if err != nil {
@@ -86,7 +85,7 @@ func (s *LogStore) Identity() (id raft.ServerID, gen, term uint64, err error) {
 	}
 	gen, e1 := s.GetUint64(genKey)
 	term, e2 := s.GetUint64([]byte(termKey))
-	return raft.ServerID(b), max(gen, 1), term, errors.Join(e1, e2) // the first generation was not always written
+	return raft.ServerID(b), max(gen, 1), term, errors.Join(e1, e2) // older logs do not store generation 1
 }
 
 func (s *LogStore) write(fn func(*bolt.Tx) error) error {
@@ -101,7 +100,7 @@ func (s *LogStore) write(fn func(*bolt.Tx) error) error {
 	return err
 }
 
-// Failure is why the last write failed; nil when it did not.
+// Failure returns the error of the last write, or nil if it succeeded.
 func (s *LogStore) Failure() error {
 	if err := s.failed.Load(); err != nil {
 		return *err
@@ -109,14 +108,13 @@ func (s *LogStore) Failure() error {
 	return nil
 }
 
-// Stalled is for how long writes have been waiting for the disk without any of
-// them ending.
+// Stalled returns how long writes have been pending without any of them completing.
 func (s *LogStore) Stalled() time.Duration { return s.writes.stalled() }
 
 type writeTimer struct {
 	mu      sync.Mutex
 	pending int
-	since   time.Time // the first began, or the last ended
+	since   time.Time // when the first pending write started or the last write completed
 }
 
 func (w *writeTimer) begin() {
@@ -179,11 +177,11 @@ func (s *LogStore) StoreLogs(logs []*raft.Log) error {
 	})
 }
 
-// DeleteRange deletes from min to max, both included.
+// DeleteRange deletes the entries from min to max, inclusive.
 func (s *LogStore) DeleteRange(min, max uint64) error {
 	return s.write(func(tx *bolt.Tx) error {
 		c := tx.Bucket(logBucket).Cursor()
-		// Next after Delete may skip an entry, so each one is sought.
+		// Calling Next after Delete may skip an entry, so seek again each time.
 		for k, _ := c.Seek(number(min)); k != nil && binary.BigEndian.Uint64(k) <= max; k, _ = c.Seek(number(min)) {
 			if err := c.Delete(); err != nil {
 				return err
@@ -193,9 +191,9 @@ func (s *LogStore) DeleteRange(min, max uint64) error {
 	})
 }
 
-// Set waits for the disk when raft would panic otherwise. Once the store is
-// stopped it claims success for that one key: raft is going down then, and its
-// next step, a vote or an entry, fails.
+// Set implements raft.StableStore. It retries a failed write of the term, because Raft would panic on the error. Once
+// the store is stopped, it reports success for the term without writing it. This is safe because Raft is shutting down,
+// and its next write of a vote or an entry fails.
 func (s *LogStore) Set(key, val []byte) error {
 	for {
 		err := s.write(func(tx *bolt.Tx) error { return tx.Bucket(stableBucket).Put(key, val) })
@@ -232,8 +230,7 @@ func (s *LogStore) GetUint64(key []byte) (uint64, error) {
 	return binary.BigEndian.Uint64(b), nil
 }
 
-// Tail lists the commands of the log that are not in a registry, and the term of
-// the last entry.
+// Tail returns the commands in the log that r does not include yet, and the term of the last log entry.
 func (s *LogStore) Tail(r *cluster.Registry) ([]rules.Entry, uint64, error) {
 	last, err := s.LastIndex()
 	if err != nil || last == 0 {
@@ -261,7 +258,7 @@ func (s *LogStore) Tail(r *cluster.Registry) ([]rules.Entry, uint64, error) {
 
 func number(n uint64) []byte { return binary.BigEndian.AppendUint64(nil, n) }
 
-// An entry is: format, type, term, time, length of the data, data, extensions.
+// An encoded entry consists of the format, type, term, time, data length, data and extensions, in that order.
 const (
 	entryFormat = 1
 	entryHead   = 1 + 1 + 8 + 8 + 4
@@ -293,7 +290,7 @@ func decodeLog(index uint64, b []byte, log *raft.Log) error {
 	if at := int64(binary.BigEndian.Uint64(b[10:])); at != (time.Time{}).UnixNano() {
 		log.AppendedAt = time.Unix(0, at)
 	}
-	body := append([]byte(nil), b[entryHead:]...) // b belongs to the transaction
+	body := append([]byte(nil), b[entryHead:]...) // copy, because b is valid only during the transaction
 	if size > 0 {
 		log.Data = body[:size:size]
 	}
@@ -303,20 +300,20 @@ func decodeLog(index uint64, b []byte, log *raft.Log) error {
 	return nil
 }
 
-// newID draws the ID of a server. It is new with each log, so that a host that
-// lost its log cannot vote as the server that it was.
+// newID generates a server ID. Each log gets a new ID, so that a host that lost its log cannot vote under its previous
+// ID.
 func newID(host cluster.HostID) raft.ServerID {
 	b := make([]byte, 8)
 	rand.Read(b)
 	return raft.ServerID(string(host) + "." + hex.EncodeToString(b))
 }
 
-// HostOf is the host that a server runs on.
+// HostOf returns the host on which a server runs.
 func HostOf(id raft.ServerID) cluster.HostID {
 	host, _, _ := strings.Cut(string(id), ".")
 	return cluster.HostID(host)
 }
 
-// RaftAddress is what raft takes for the address of a server: its ID. The host's
-// real address is looked up at each dial, since it may change.
+// RaftAddress returns the address that Raft uses for a server, which is the server's ID. The host's network address can
+// change, so it is looked up on each dial.
 func RaftAddress(id raft.ServerID) raft.ServerAddress { return raft.ServerAddress(id) }

@@ -15,13 +15,13 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/rules"
 )
 
-// A log is written aside and put in its place by renaming, so that a crash
-// leaves the old log or the new one:
+// A new log is written to a temporary directory and renamed into place, so that a crash leaves either the old log or
+// the new one. The directory names are:
 //
-//	dir.part  being written
-//	dir.next  complete; replaces dir, at the next start if not now
-//	dir.gone  being deleted
-//	dir.kept  the last one that could not be used
+//	dir.part  is being written
+//	dir.next  is complete and replaces dir, at the latest on the next start
+//	dir.gone  is being deleted
+//	dir.kept  is the most recent log that could not be used
 const (
 	partSuffix = ".part"
 	nextSuffix = ".next"
@@ -29,12 +29,11 @@ const (
 	keptSuffix = ".kept"
 )
 
-// LogFile is the name of the log's file in its directory.
+// LogFile is the name of the log file within the log directory.
 const LogFile = "log.db"
 
-// CreateLog replaces the log in dir by a new one. With a first command this host is
-// its only voter; without, it is empty, and waits for the leader of another log to
-// fill it. gen is the generation of the registry in the log.
+// CreateLog replaces the log in dir with a new log for generation gen. If first is not nil, the log starts with that
+// command and this host is its only voter. Otherwise the log is empty, and a leader fills it later.
 func CreateLog(dir string, host cluster.HostID, gen uint64, first *cluster.Command) error {
 	part := dir + partSuffix
 	if err := write(part, host, gen, first); err != nil {
@@ -69,15 +68,14 @@ func FinishLog(dir string) error {
 	return syncDir(filepath.Dir(dir))
 }
 
-// LogExists reports whether dir has a log, or FinishLog will put one there.
+// LogExists reports whether dir contains a log, or will contain one after FinishLog.
 func LogExists(dir string) bool {
 	_, next := os.Stat(dir + nextSuffix)
 	_, here := os.Stat(filepath.Join(dir, LogFile))
 	return next == nil || here == nil
 }
 
-// DeleteLog deletes the log in dir. A crash leaves all of it or nothing, since half
-// a log would be read as a whole one.
+// DeleteLog deletes the log in dir atomically, because a partially deleted log would be mistaken for a complete one.
 func DeleteLog(dir string) error {
 	gone := dir + goneSuffix
 	err := os.RemoveAll(gone)
@@ -99,8 +97,7 @@ func DeleteLog(dir string) error {
 	return nil
 }
 
-// SetLogAside takes the log out of dir, and returns where it is kept. A log that was kept
-// earlier is deleted.
+// SetLogAside moves the log out of dir and returns its new path. It deletes any log that was moved aside earlier.
 func SetLogAside(dir string) (string, error) {
 	kept := dir + keptSuffix
 	err := os.RemoveAll(kept)
@@ -116,7 +113,7 @@ func SetLogAside(dir string) (string, error) {
 	return kept, nil
 }
 
-// DeleteLogs also deletes a log that FinishLog would put in its place, and one that was kept.
+// DeleteLogs deletes the log in dir, any pending replacement, and any log that was moved aside.
 func DeleteLogs(dir string) error {
 	return errors.Join(os.RemoveAll(dir), os.RemoveAll(dir+nextSuffix), os.RemoveAll(dir+keptSuffix))
 }
@@ -144,7 +141,7 @@ func write(dir string, host cluster.HostID, gen uint64, first *cluster.Command) 
 	return errors.Join(err, s.Close(), syncDir(dir))
 }
 
-// init writes what a new log begins with.
+// init writes the initial contents of a new log.
 func (s *LogStore) init(dir string, id raft.ServerID, gen uint64, first *cluster.Command) error {
 	if err := errors.Join(s.SetUint64(genKey, gen), s.Set(serverKey, []byte(id))); err != nil || first == nil {
 		return err
@@ -160,17 +157,17 @@ func (s *LogStore) init(dir string, id raft.ServerID, gen uint64, first *cluster
 	if err != nil {
 		return err
 	}
-	return s.StoreLogs([]*raft.Log{ // a sole voter commits what is in its log when it starts
+	return s.StoreLogs([]*raft.Log{ // a sole voter commits these entries when it starts
 		{Index: 1, Term: 1, Type: raft.LogConfiguration, Data: raft.EncodeConfiguration(alone)},
 		{Index: 2, Term: 1, Type: raft.LogCommand, Data: body},
 	})
 }
 
-// maxEntry is the size of a registry that raft is trusted to send within its timeout for entries. That for snapshots grows with
-// their size (NetworkTransport.TimeoutScale).
+// maxEntry is the size of the largest state that is written as a log entry. Raft may not be able to send a larger entry
+// within its timeout, whereas the timeout for snapshots grows with their size (NetworkTransport.TimeoutScale).
 const maxEntry = 512 << 10
 
-// writeSnapshot writes what the first two entries would make, in their place.
+// writeSnapshot writes a snapshot that is equivalent to the first two log entries.
 func writeSnapshot(dir string, c raft.Configuration, first cluster.Command) error {
 	r, res := rules.Apply(nil, first, 2)
 	if res.Refused != nil {
@@ -180,7 +177,7 @@ func writeSnapshot(dir string, c raft.Configuration, first cluster.Command) erro
 	if err != nil {
 		return err
 	}
-	_, names := raft.NewInmemTransport("") // only writes the addresses of servers
+	_, names := raft.NewInmemTransport("") // used only to encode server addresses
 	sink, err := store.Create(raft.SnapshotVersionMax, 2, 1, c, 1, names)
 	if err != nil {
 		return err

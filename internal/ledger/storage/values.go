@@ -12,25 +12,25 @@ import (
 	bolt "go.etcd.io/bbolt"
 )
 
-// The keys, with the types of their values. All but Cluster are JSON.
+// The database keys and the types of their values. All values except Cluster are JSON.
 const (
-	Registry  = "registry"  // cluster.Registry: the newest copy
-	Cluster   = "cluster"   // cluster.ID of this host, as it is
-	Servers   = "voters"    // []rpc.Server: the raft configuration
-	Session   = "session"   // identity.Session: the newest session of this host
-	Promise   = "promise"   // bootstrap.Promise that this host gave
+	Registry  = "registry"  // cluster.State: the local copy
+	Cluster   = "cluster"   // cluster.ID: this host's cluster, as a raw string
+	Servers   = "voters"    // []rpc.Server: the Raft configuration
+	Session   = "session"   // identity.Session: this host's latest session
+	Promise   = "promise"   // bootstrap.Promise: the promise that this host made
 	Known     = "known"     // []netip.AddrPort: members of the cluster to join
-	Dissolved = "former"    // map[cluster.ID]cluster.ID: earlier clusters, and which took their place
-	Positions = "positions" // map[string]rpc.LogState: how far the logs of other servers are
+	Dissolved = "former"    // map[cluster.ID]cluster.ID: dissolved clusters and their successors
+	Positions = "positions" // map[string]rpc.LogState: log positions of the other servers
 )
 
 var bucket = []byte("ledger")
 
-// DB is the part of the host's database that is the ledger's: small values that a host must still
-// know when it starts with no other host in reach.
+// DB accesses the ledger's bucket in the host's database. It holds small values that a host needs in order to start
+// while no other host is reachable.
 type DB struct{ *bolt.DB }
 
-// Get returns nil for a key that has no value.
+// Get returns the value of key, or nil if there is none.
 func (db DB) Get(key string) (val []byte, err error) {
 	err = db.View(func(tx *bolt.Tx) error {
 		if b := tx.Bucket(bucket); b != nil {
@@ -44,7 +44,7 @@ func (db DB) Get(key string) (val []byte, err error) {
 	return val, nil
 }
 
-// Put returns once the value is on disk.
+// Put stores a value and returns once it is on disk.
 func (db DB) Put(key string, val []byte) error {
 	err := db.Update(func(tx *bolt.Tx) error {
 		b, err := tx.CreateBucketIfNotExists(bucket)
@@ -59,7 +59,7 @@ func (db DB) Put(key string, val []byte) error {
 	return nil
 }
 
-// Load reads JSON; without a value it leaves into as it is.
+// Load decodes the JSON value of key into into. If there is no value, into is left unchanged.
 func (db DB) Load(key string, into any) error {
 	b, err := db.Get(key)
 	if err == nil && b != nil {
@@ -68,7 +68,7 @@ func (db DB) Load(key string, into any) error {
 	return err
 }
 
-// Save writes JSON.
+// Save stores val as JSON.
 func (db DB) Save(key string, val any) error {
 	b, err := json.Marshal(val)
 	if err == nil {
@@ -77,7 +77,7 @@ func (db DB) Save(key string, val any) error {
 	return err
 }
 
-// Replace deletes all values and saves these, in one transaction.
+// Replace deletes all values and stores vals, in one transaction.
 func (db DB) Replace(vals map[string]any) error {
 	return db.Update(func(tx *bolt.Tx) error {
 		if err := tx.DeleteBucket(bucket); err != nil {
@@ -102,18 +102,19 @@ func (db DB) Delete(key string) error {
 	return db.Update(func(tx *bolt.Tx) error { return tx.Bucket(bucket).Delete([]byte(key)) })
 }
 
-// ErrDamaged says that a file cannot be read any more.
+// ErrDamaged indicates that a database file is corrupt.
 var ErrDamaged = errors.New("is damaged")
 
-// OpenFile opens a database of bbolt, which panics where a file is damaged, and makes it when there is none. prepare may be nil. All that is stored is
-// read once, so that damage is an error here, and no panic later.
+// OpenFile opens a bbolt database, and creates it if necessary. If prepare is not nil, it runs in a write transaction.
+// bbolt panics on a corrupt file, so OpenFile reads all data once and reports corruption as an error, to avoid a panic
+// later.
 func OpenFile(path string, timeout time.Duration, prepare func(*bolt.Tx) error) (db *bolt.DB, err error) {
 	var file *os.File
-	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true)) // of a file that was cut short
+	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true)) // reading a truncated file causes a memory fault
 	defer func() {
 		if damage := recover(); damage != nil {
 			db, err = nil, fmt.Errorf("%s %w: %v", path, ErrDamaged, damage)
-			_ = syscall.Flock(int(file.Fd()), syscall.LOCK_UN) // else the mapping keeps it locked
+			_ = syscall.Flock(int(file.Fd()), syscall.LOCK_UN) // otherwise the memory mapping would keep the file locked
 			file.Close()
 		}
 	}()
