@@ -31,14 +31,14 @@ func TestOnlyOtherPoolsChanged(t *testing.T) {
 		{"a lease in a pool that is only used locally", grant(used), false},
 		{"the loss of a held pool", func(r *Registry) { r.Pools[held] = Pool{Holders: []HostID{"peer"}} }, false},
 		{"the removal of a used pool", func(r *Registry) { delete(r.Pools, used) }, false},
-		{"a command of this host", func(r *Registry) { r.Requests = map[HostID]*Answered{"self": {Request: 1}} }, false},
+		{"a command of this host", func(r *Registry) { r.Requests = map[HostID]*LastRequest{"self": {Request: 1}} }, false},
 		{"a network", func(r *Registry) { r.Networks = map[uint32]Network{1: {Pools: []PoolKey{other}}} }, false},
 		{"a host", func(r *Registry) { r.Hosts = map[HostID]Host{"self": {}} }, false},
 		{"a rebuild", func(r *Registry) { r.Gen++ }, false},
 		{"a notification without a new version", func(r *Registry) { r.Index = before.Index }, false},
 	} {
 		after := before
-		after.Index, after.Pools, after.Requests = 11, maps.Clone(before.Pools), map[HostID]*Answered{"peer": {Request: 1}}
+		after.Index, after.Pools, after.Requests = 11, maps.Clone(before.Pools), map[HostID]*LastRequest{"peer": {Request: 1}}
 		c.change(&after)
 		if got := after.OnlyOtherPoolsChanged(&before, "self", func(key PoolKey) bool { return key == used }); got != c.want {
 			t.Errorf("%s: got %t, want %t", c.name, got, c.want)

@@ -26,8 +26,8 @@ func TestAClaimSaysWhatItsLeaseCovers(t *testing.T) {
 	if c.Without != 1|1<<6|1<<63 || c.Lease != 7 || c.Pool != pool || c.Block != l.Block {
 		t.Errorf("claim %+v", c)
 	}
-	if !slices.Equal(c.Given(), l.Without) {
-		t.Errorf("given %v", c.Given())
+	if !slices.Equal(c.ReleasedAddrs(), l.Without) {
+		t.Errorf("given %v", c.ReleasedAddrs())
 	}
 	for a := netip.MustParseAddr("10.1.0.60"); a != netip.MustParseAddr("10.1.0.140"); a = a.Next() {
 		if c.Covers(a) != l.Covers(a) {

@@ -65,24 +65,24 @@ func Relayed(a netip.Addr) bool { return relayedNet.Contains(a.Unmap()) }
 
 // relaysPerHost is the number of relays of a relayed host. With three, one relay can fail while another is unreachable
 // from the host.
-const relaysOfHost = 3
+const relaysPerHost = 3
 
 // Relays returns the members that relay traffic for host, in order of preference. It uses rendezvous hashing, so all
 // hosts compute the same list without coordination, the load is spread, and few assignments change when a host joins or
 // leaves.
 func Relays(host HostID, members []Member) []Member {
-	var able []Member
+	var eligible []Member
 	for _, m := range members {
 		if m.ID != host && m.State == Alive && m.Info.Relays {
-			able = append(able, m)
+			eligible = append(eligible, m)
 		}
 	}
 	weight := func(m Member) string {
 		sum := sha256.Sum256([]byte(host + m.ID))
 		return string(sum[:])
 	}
-	slices.SortFunc(able, func(a, b Member) int { return cmp.Compare(weight(a), weight(b)) })
-	return able[:min(len(able), relaysOfHost)]
+	slices.SortFunc(eligible, func(a, b Member) int { return cmp.Compare(weight(a), weight(b)) })
+	return eligible[:min(len(eligible), relaysPerHost)]
 }
 
 // RelayBetween returns the member that relays container traffic between two relayed hosts.

@@ -52,7 +52,7 @@ type Host struct {
 	Tombstone bool              `json:"tombstone,omitempty"`
 	// MissedRebuild marks a removed host that has not sent Hello since the cluster state was rebuilt and has not been
 	// declared dead. Its containers may still use leases from the lost Raft log.
-	Unheard bool `json:"unheard,omitempty"`
+	MissedRebuild bool `json:"unheard,omitempty"`
 	// Replaced is set if the host was reinstalled without its stored state. It is the ID of the new identity, which
 	// took over the name and address. The old identity has no session, is renamed to NAME-SHORTID, and keeps its leases
 	// until it is removed with Forget.

@@ -37,7 +37,7 @@ func (n *node) loseCopy() {
 	if err != nil {
 		n.t.Fatal(err)
 	}
-	err = storage.DB{DB: db}.Delete(storage.Registry)
+	err = storage.DB{DB: db}.Delete(storage.State)
 	if err := errors.Join(err, db.Close()); err != nil {
 		n.t.Fatal(err)
 	}
@@ -85,7 +85,7 @@ func TestBootIsSettledThoughNobodyAnswers(t *testing.T) {
 		t.Error("settled before anybody was asked")
 	}
 	n.await("it is settled", func() bool { return n.Boot().Settled })
-	if d := time.Since(began); d < identity.AskTime || d > 3*identity.AskTime {
+	if d := time.Since(began); d < identity.QueryTimeout || d > 3*identity.QueryTimeout {
 		t.Errorf("settled after %v", d)
 	}
 	if b := n.Boot(); b.Suspect != "" || b.Witness.Gen != 0 {

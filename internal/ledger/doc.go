@@ -33,13 +33,13 @@
 // the copy to disk.
 //
 // Replacing a voter's log: three kinds of failure are detected in different places. In each case, the leader then adds
-// the host again with an empty log (server/lead.go).
+// the host again with an empty log (server/leader.go).
 //
 //	rolled back   replica/positions.go detects it in the handshake, and server/server.go deletes the log
 //	damaged       server/server.go moves the log aside once the other voters continue without it
 //	missing       server/follow.go sees that the host runs a different server, or none
 //
-// If the host is the only voter, server/lead.go detects that other hosts have a newer state, and recovery/recovery.go
+// If the host is the only voter, server/leader.go detects that other hosts have a newer state, and recovery/recovery.go
 // builds a new log from their copies.
 //
 // # Usage

@@ -398,7 +398,7 @@ func TestOnlyLeaderIsUnreachable(t *testing.T) {
 	w.cut(n, lead)
 	n.await("it counts two voters", func() bool { s := n.Status(); return !s.Reachable && s.Quorum.Reachable == 2 })
 	for _, limit := range []time.Duration{time.Microsecond, time.Millisecond, 2 * time.Millisecond, 100 * time.Millisecond} {
-		n.peers.DoubtLeader()
+		n.peers.MarkLeaderStale()
 		ctx, cancel := context.WithTimeout(t.Context(), limit)
 		err := n.Sync(ctx)
 		cancel()

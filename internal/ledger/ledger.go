@@ -94,7 +94,7 @@ func (l *Ledger) open() (err error) {
 		return err
 	}
 	l.server = server.New(server.Config{
-		Timing: cfg.Timing, Dir: cfg.Dir, MaxRegistry: cfg.MaxRegistry,
+		Timing: cfg.Timing, Dir: cfg.Dir, MaxStateSize: cfg.MaxStateSize,
 		Self: l.self, Cache: l.cache, Positions: positions, Peers: l.peers, Identity: l.identity, Log: log,
 	})
 	l.client = client.New(client.Config{
@@ -170,7 +170,7 @@ func (l *Ledger) Adopt(ctx context.Context) (cluster.Machine, error) {
 		return cluster.Machine{}, errors.New("the cluster does not consider this host a clone on another machine, so there is nothing to adopt")
 	}
 	for range 5 { // a busy host may miss a query
-		if why := l.identity.Elsewhere(ctx, h, l.peers.Addresses()[l.cfg.Host]); why != nil {
+		if why := l.identity.CheckDuplicate(ctx, h, l.peers.Addresses()[l.cfg.Host]); why != nil {
 			return cluster.Machine{}, why
 		}
 	}
@@ -179,7 +179,7 @@ func (l *Ledger) Adopt(ctx context.Context) (cluster.Machine, error) {
 
 // State returns the latest local copy of the cluster state. The result is never nil and is immutable. If no voter is
 // reachable, it is the last known state.
-func (l *Ledger) Registry() *cluster.Registry { return l.cache.Registry() }
+func (l *Ledger) Registry() *cluster.Registry { return l.cache.State() }
 
 // Fresh reports whether the local copy includes the Hello of this run. If so, the copy is newer than any result that an
 // earlier run received.
@@ -285,12 +285,12 @@ type Config struct {
 	Force         bool             // bootstrap a cluster even if hosts in Join do not respond
 	FormerMembers []netip.AddrPort // members of the cluster that this host left; queried before bootstrapping
 	// Strict makes Boot report the stored state as suspect until the cluster has confirmed this run.
-	Strict      bool
-	Local       Local  // nil if the host runs no other components
-	Timing      Timing // zero fields select the defaults
-	Version     uint64 // highest supported log version, for tests; 0 means rules.Version
-	MaxRegistry int    // in bytes, for tests; 0 means server.MaxStateSize
-	Log         logrus.FieldLogger
+	Strict       bool
+	Local        Local  // nil if the host runs no other components
+	Timing       Timing // zero fields select the defaults
+	Version      uint64 // highest supported log version, for tests; 0 means rules.Version
+	MaxStateSize int    // in bytes, for tests; 0 means server.MaxStateSize
+	Log          logrus.FieldLogger
 }
 
 // Local is the interface to the other components of this host.
@@ -311,7 +311,7 @@ func (c Config) withDefaults() Config {
 	if c.Local == nil {
 		c.Local = ledgerOnly{}
 	}
-	c.Version, c.MaxRegistry = cmp.Or(c.Version, rules.Version), cmp.Or(c.MaxRegistry, server.MaxRegistry)
+	c.Version, c.MaxStateSize = cmp.Or(c.Version, rules.Version), cmp.Or(c.MaxStateSize, server.MaxStateSize)
 	c.Self.Nonce = rand.Uint64() | 1
 	c.Timing = Timing{
 		Election: cmp.Or(c.Timing.Election, time.Second),

@@ -219,7 +219,7 @@ func (s *seat) restart(ctx context.Context, meanwhile func()) {
 func (s *seat) leads() bool {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	return s.node.self.Leads()
+	return s.node.self.IsLeader()
 }
 
 func (s *seat) propose(ctx context.Context, c cluster.Command) (cluster.Result, error) {

@@ -324,16 +324,16 @@ func TestResigned(t *testing.T) {
 	nodes, join := hosts(t, 2)
 	lead, other := nodes[0].start().fresh(), nodes[1].start(join[0]).fresh()
 	leader := Server{Host: lead.id(), Name: lead.name, Address: lead.addr}
-	if other.peers.HasResigned(t.Context(), leader) {
+	if other.peers.HasSteppedDown(t.Context(), leader) {
 		t.Error("a leader has resigned")
 	}
 	lead.kill()
-	if other.peers.HasResigned(t.Context(), leader) {
+	if other.peers.HasSteppedDown(t.Context(), leader) {
 		t.Error("a leader that does not answer has resigned")
 	}
 	lead.dir = t.TempDir()
 	lead.start("127.0.0.1:1")
-	lead.await("it says that it lost its state", func() bool { return other.peers.HasResigned(t.Context(), leader) })
+	lead.await("it says that it lost its state", func() bool { return other.peers.HasSteppedDown(t.Context(), leader) })
 }
 
 func TestRestoreRefuses(t *testing.T) {

@@ -243,7 +243,7 @@ func TestEncodings(t *testing.T) {
 		{string(rpc.LogRolledBack), [2]any{&rpc.LogRolledBackRequest{}, nil}},
 		{string(rpc.Bootstrap), [2]any{&rpc.BootstrapRequest{}, &rpc.HostInfo{}}},
 		{string(rpc.RecordPromise), [2]any{&rpc.RecordPromiseRequest{}, &rpc.RecordPromiseReply{}}},
-		{"ledger/" + storage.Registry, &cluster.Registry{}},
+		{"ledger/" + storage.State, &cluster.Registry{}},
 		{"ledger/" + storage.Servers, &[]rpc.Server{}},
 		{"ledger/" + storage.Session, &identity.Session{}},
 		{"ledger/" + storage.Promise, &bootstrap.Promise{}},
@@ -252,7 +252,7 @@ func TestEncodings(t *testing.T) {
 		{"ledger/" + storage.Positions, &map[string]rpc.LogState{}},
 		{"ledger/" + storage.Cluster, nil},
 		{string(rpc.AwaitLeader), [2]any{&rpc.InfoRequest{}, &rpc.HostInfo{}}},
-		{string(rpc.TakeWhole), [2]any{&rpc.InventoryRequest{}, &rpc.Piece{}}},
+		{string(rpc.TakeFullInventory), [2]any{&rpc.InventoryRequest{}, &rpc.Piece{}}},
 		{storage.JournalFile, &storage.Line{}},
 		{"backup", &recovery.Backup{}},
 		{"status", &Status{}},
@@ -318,7 +318,7 @@ func fill(v reflect.Value, depth int) {
 		fill(reflect.ValueOf(&l).Elem(), depth+2)
 		v.Set(reflect.ValueOf(cluster.NewLeases(l)))
 		return
-	case **cluster.Answered: // as deep as when it was no pointer
+	case **cluster.LastRequest: // as deep as when it was no pointer
 		depth--
 	case *json.RawMessage:
 		v.Set(reflect.ValueOf(json.RawMessage(`{"a":1}`)))

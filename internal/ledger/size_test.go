@@ -76,7 +76,7 @@ func TestLargeRegistry(t *testing.T) {
 	old.block(pool)
 	rest := others(nodes, old)
 	old.crash()
-	rest[0].await("another one leads", func() bool { return rest[0].self.Leads() || rest[1].self.Leads() })
+	rest[0].await("another one leads", func() bool { return rest[0].self.IsLeader() || rest[1].self.IsLeader() })
 	lead := leaderOf(t, rest)
 	req := rpc.FollowRequest{Gen: before.Gen, Index: before.Index, Pieces: true, GoesOn: true}
 	if u, bytes := lead.firstUpdates(lead, req); u[0].Sum == nil || len(u[0].Entries) == 0 || bytes > 10_000 {
@@ -90,7 +90,7 @@ func TestLargeRegistry(t *testing.T) {
 		t.Error("a whole copy is not packed once for all")
 	}
 	req.Pieces = false
-	if u, _ := lead.firstUpdates(lead, req); u[0].Registry == nil || !u[0].Registry.Leases.Has(lease.ID) || u[0].Sum != nil {
+	if u, _ := lead.firstUpdates(lead, req); u[0].State == nil || !u[0].State.Leases.Has(lease.ID) || u[0].Sum != nil {
 		t.Error("a host of an earlier release gets no whole registry")
 	}
 
@@ -124,7 +124,7 @@ func TestCopyThatDiffers(t *testing.T) {
 	wrong.Leases = wrong.Leases.Without(lease.ID)
 	other.kill()
 	other.startWith(func(c *Config) {
-		if err := (storage.DB{DB: c.DB}).Save(storage.Registry, &wrong); err != nil {
+		if err := (storage.DB{DB: c.DB}).Save(storage.State, &wrong); err != nil {
 			t.Fatal(err)
 		}
 	})
@@ -136,7 +136,7 @@ func TestCopyThatDiffers(t *testing.T) {
 // At its limit, a registry takes no more networks, and all else goes on.
 func TestRegistryAtItsLimit(t *testing.T) {
 	t.Parallel()
-	n := newNode(t, "host1").startWith(func(c *Config) { c.MaxRegistry = 1000 }).fresh()
+	n := newNode(t, "host1").startWith(func(c *Config) { c.MaxStateSize = 1000 }).fresh()
 	n.must(attach(pool))
 	for range 10 {
 		n.block(pool)

@@ -19,10 +19,10 @@ type (
 	Unreachable  = client.Unreachable
 	JoinState    = bootstrap.Contact
 	Report       = recovery.Report
-	Heard        = recovery.Heard
+	ReportHost   = recovery.ReportHost
 	RefusedClaim = recovery.RefusedClaim
 	Guard        = recovery.Guard
-	Rival        = discovery.Rival
+	Rival        = discovery.ConflictingCluster
 )
 
 const (
@@ -73,25 +73,25 @@ type Status struct {
 	Error string `json:"error,omitempty"`
 
 	// Condition classifies Error for other components of this host.
-	Trouble Trouble `json:"-"`
-	Seen    string  `json:"-"` // the evidence for Condition
-	Rivals  []Rival `json:"-"`
+	Trouble Condition `json:"-"`
+	Seen    string    `json:"-"` // the evidence for Condition
+	Rivals  []Rival   `json:"-"`
 }
 
 // Condition is the kind of problem that a Status reports.
-type Trouble int
+type Condition int
 
 // The possible conditions.
 const (
-	Well       Trouble = iota
-	Unsaved            // the local copy cannot be written to disk
-	Unadmitted         // this host has no session; see Status.Refused
-	Stranded           // the cluster was dissolved while this host was offline and had networks
-	Rivalled           // see Status.Conflicts
-	NoQuorum           // too few voters respond; see Status.Missing
-	Unserved           // no leader serves this host, for another reason
-	Unjoined           // this host cannot join a cluster
-	Lagging            // the only problem is that the local copy lags; see Status.BehindSince
+	Well       Condition = iota
+	Unsaved              // the local copy cannot be written to disk
+	Unadmitted           // this host has no session; see Status.Refused
+	Stranded             // the cluster was dissolved while this host was offline and had networks
+	Rivalled             // see Status.Conflicts
+	NoQuorum             // too few voters respond; see Status.Missing
+	Unserved             // no leader serves this host, for another reason
+	Unjoined             // this host cannot join a cluster
+	Lagging              // the only problem is that the local copy lags; see Status.BehindSince
 )
 
 // Age returns how long the local copy may have been out of date, or 0 if it is current.
@@ -115,11 +115,11 @@ func (l *Ledger) Status() Status {
 	own := l.Registry()
 	s := Status{
 		Cluster: l.ID(), Gen: own.Gen, Index: own.Index, Fresh: l.Fresh(),
-		Voters: slices.Clone(l.peers.Servers()), Reachable: available, Away: l.self.Available.Away(),
+		Voters: slices.Clone(l.peers.Servers()), Reachable: available, Away: l.self.Available.UnavailableSince(),
 	}
 	lag := l.client.Lag(own)
 	s.Behind, s.LeaderIndex = lag.Since, lag.Index
-	answered := l.peers.Answered()
+	answered := l.peers.LastResponders()
 	s.count(answered)
 	switch r := l.self.Replica(); {
 	case r != nil && slices.Contains(r.Voters(), r.ID):
@@ -129,9 +129,9 @@ func (l *Ledger) Status() Status {
 	default:
 		s.Role = Client
 	}
-	saveError, refused, unprepared, stuck := l.cache.Failure(), l.self.Refused(), l.client.Unprepared(), l.discovery.Stuck()
-	conflict, rivals := l.discovery.Conflict()
-	s.Rivals = rivals
+	saveError, refused, prepareErr, stuck := l.cache.Failure(), l.self.Refusal(), l.client.PrepareError(), l.discovery.Stuck()
+	conflict, conflicting := l.discovery.Conflict()
+	s.Rivals = conflicting
 	switch {
 	case saveError != nil:
 		s.Trouble, s.Seen = Unsaved, saveError.Error()
@@ -139,9 +139,9 @@ func (l *Ledger) Status() Status {
 		s.Trouble, s.Seen, s.Refused = Unadmitted, refused.Text, refused.Code
 	case stuck != "":
 		s.Trouble, s.Seen = Stranded, stuck
-	case unprepared != nil:
-		s.Trouble, s.Seen = Unadmitted, unprepared.Error()
-	case reason == "" && len(rivals) > 0:
+	case prepareErr != nil:
+		s.Trouble, s.Seen = Unadmitted, prepareErr.Error()
+	case reason == "" && len(conflicting) > 0:
 		s.Trouble, s.Seen = Rivalled, conflict
 	case reason == "" && conflict != "":
 		s.Trouble, s.Seen = Unjoined, conflict
@@ -154,14 +154,14 @@ func (l *Ledger) Status() Status {
 		s.Trouble, s.Seen = Unserved, reason
 	}
 	if s.Error = s.Seen; s.Trouble == NoQuorum {
-		s.Error += l.client.LostRemedy(s.Missing())
+		s.Error += l.client.RecoveryAdvice(s.Missing())
 	}
 	if s.Role != Joining {
 		return s
 	}
 	search := l.discovery.Status()
 	s.Founding, s.Waiting = search.Text, search.Members
-	switch closed := l.server.Closed(); {
+	switch closed := l.server.LogError(); {
 	case closed != nil: // this host is bootstrapping a cluster but cannot open its log
 		s.Trouble, s.Seen, s.Error = Unjoined, closed.Error(), "joining: "+closed.Error()
 	case search.Running && !search.Stuck:

@@ -63,7 +63,7 @@ func leaderOf(t *testing.T, nodes []*node) (lead *node) {
 	t.Helper()
 	nodes[0].await("it knows who leads", func() bool {
 		for _, n := range nodes {
-			if n.id() == nodes[0].Status().Leader && n.self.Leads() {
+			if n.id() == nodes[0].Status().Leader && n.self.IsLeader() {
 				lead = n
 			}
 		}
@@ -324,7 +324,7 @@ func TestVoterIsSetBack(t *testing.T) {
 	}
 	for _, n := range nodes { // they have heard where its log is
 		n.await("it has heard the victim", func() bool {
-			p, _ := n.server.Positions.Of(was)
+			p, _ := n.server.Positions.Get(was)
 			return n == victim || p.Now.Index >= leases[4].ID
 		})
 	}

@@ -20,14 +20,14 @@ type State struct {
 
 // Server is a server in the current Raft configuration.
 type Server struct {
-	ID      string // unique per Raft log, so a host may briefly have two
-	Host    cluster.HostID
-	Voter   bool
-	Healthy bool          // responds to the leader and keeps up with the log
-	For     time.Duration // time since Healthy last changed
-	Silent  bool          // has not responded recently; a quorum must not depend on it
-	Current bool          // its log has caught up with the leader's
-	Lost    bool          // its log no longer exists
+	ID           string // unique per Raft log, so a host may briefly have two
+	Host         cluster.HostID
+	Voter        bool
+	Healthy      bool          // responds to the leader and keeps up with the log
+	For          time.Duration // time since Healthy last changed
+	Unresponsive bool          // has not responded recently; a quorum must not depend on it
+	CaughtUp     bool          // its log has caught up with the leader's
+	Lost         bool          // its log no longer exists
 }
 
 // Candidate is a cluster member that is or could become a voter.
@@ -55,7 +55,7 @@ type Change struct {
 	Action Action
 	Host   cluster.HostID
 	Server string
-	Why    string
+	Reason string
 }
 
 // VoterCount returns the target number of voters for a cluster with the given number of hosts.
@@ -109,7 +109,7 @@ func newView(s State) *view {
 	for i := range v.Servers {
 		srv := &v.Servers[i]
 		if srv.ID == s.Leader {
-			srv.Healthy, srv.Silent, srv.Lost = true, false, false
+			srv.Healthy, srv.Unresponsive, srv.Lost = true, false, false
 		}
 		if srv.Voter {
 			v.voters = append(v.voters, *srv)
@@ -129,7 +129,7 @@ func rank(s Server) int {
 	switch {
 	case !s.Healthy:
 		return 2
-	case s.Silent:
+	case s.Unresponsive:
 		return 1
 	}
 	return 0
@@ -152,7 +152,7 @@ func (v *view) safe(leaves, joins string) bool {
 		if s.ID != joins && (!s.Voter || s.ID == leaves) {
 			continue
 		}
-		if voters++; s.Healthy && !s.Silent {
+		if voters++; s.Healthy && !s.Unresponsive {
 			healthy++
 		}
 	}
@@ -171,11 +171,11 @@ func (v *view) removeUnwanted() (Change, bool) {
 		}
 		switch {
 		case s.ID == v.Leader:
-			if i := slices.IndexFunc(v.active, func(s Server) bool { return s.Healthy && !s.Silent && s.Current }); i >= 0 {
-				return Change{Action: Transfer, Host: v.active[i].Host, Server: v.active[i].ID, Why: "the leader's host is leaving"}, true
+			if i := slices.IndexFunc(v.active, func(s Server) bool { return s.Healthy && !s.Unresponsive && s.CaughtUp }); i >= 0 {
+				return Change{Action: Transfer, Host: v.active[i].Host, Server: v.active[i].ID, Reason: "the leader's host is leaving"}, true
 			}
 		case !s.Voter || v.safe(s.ID, ""):
-			return Change{Action: Remove, Host: s.Host, Server: s.ID, Why: why}, true
+			return Change{Action: Remove, Host: s.Host, Server: s.ID, Reason: why}, true
 		}
 	}
 	return Change{}, false
@@ -197,7 +197,7 @@ func (v *view) wantedVoters() int {
 func (v *view) promote() (Change, bool) {
 	var ready []Server
 	for _, s := range v.pending {
-		if s.Healthy && s.Current {
+		if s.Healthy && s.CaughtUp {
 			ready = append(ready, s)
 		}
 	}
@@ -205,7 +205,7 @@ func (v *view) promote() (Change, bool) {
 	if need <= 0 || len(ready) < need || !v.safe("", ready[0].ID) {
 		return Change{}, false
 	}
-	return Change{Action: Promote, Host: ready[0].Host, Server: ready[0].ID, Why: "the cluster needs another voter"}, true
+	return Change{Action: Promote, Host: ready[0].Host, Server: ready[0].ID, Reason: "the cluster needs another voter"}, true
 }
 
 // add adds a host as a non-voter while voters are missing.
@@ -214,7 +214,7 @@ func (v *view) add() (Change, bool) {
 	if len(candidates) == 0 || v.wantedVoters() <= len(v.active)+len(v.pending) {
 		return Change{}, false
 	}
-	return Change{Action: Add, Host: candidates[0].ID, Why: "the cluster needs another voter"}, true
+	return Change{Action: Add, Host: candidates[0].ID, Reason: "the cluster needs another voter"}, true
 }
 
 // candidates returns the hosts that may be added. Relayed hosts come last; otherwise, the host that has been healthy
@@ -245,7 +245,7 @@ func (v *view) removeExtra() (Change, bool) {
 			continue
 		}
 		if len(v.active) > v.target || len(v.active) == v.target && v.isDown(s) {
-			return Change{Action: Remove, Host: s.Host, Server: s.ID, Why: "the cluster has more voters than it needs"}, true
+			return Change{Action: Remove, Host: s.Host, Server: s.ID, Reason: "the cluster has more voters than it needs"}, true
 		}
 	}
 	return Change{}, false
@@ -255,7 +255,7 @@ func (v *view) removeExtra() (Change, bool) {
 func (v *view) removeNonvoter() (Change, bool) {
 	for _, s := range slices.Backward(v.Servers) {
 		if !s.Voter && (v.isDown(s) || len(v.active) >= v.target) {
-			return Change{Action: Remove, Host: s.Host, Server: s.ID, Why: "this non-voter will not be promoted"}, true
+			return Change{Action: Remove, Host: s.Host, Server: s.ID, Reason: "this non-voter will not be promoted"}, true
 		}
 	}
 	return Change{}, false

@@ -23,7 +23,7 @@ func parse(t *testing.T, servers, hosts string) State {
 	for _, word := range strings.Fields(servers) {
 		host, flags := cluster.HostID(word[:1]), word[1:]
 		srv := Server{ID: string(host) + "1", Host: host, Voter: !strings.Contains(flags, "-"), Healthy: !strings.Contains(flags, "!"),
-			Current: !strings.Contains(flags, "~"), Silent: strings.Contains(flags, "_"), Lost: strings.Contains(flags, "?"), For: 30 * time.Second}
+			CaughtUp: !strings.Contains(flags, "~"), Unresponsive: strings.Contains(flags, "_"), Lost: strings.Contains(flags, "?"), For: 30 * time.Second}
 		if strings.Contains(flags, "!!") {
 			srv.For = time.Hour
 		}
@@ -119,7 +119,7 @@ func TestNext(t *testing.T) {
 	} {
 		c := Next(parse(t, test.servers, test.hosts))
 		if got := strings.TrimSpace(fmt.Sprintf("%s %s", c.Action, c.Host)); got != test.want {
-			t.Errorf("%s: got %q, want %q (%s)", test.name, got, test.want, c.Why)
+			t.Errorf("%s: got %q, want %q (%s)", test.name, got, test.want, c.Reason)
 		}
 	}
 }
@@ -148,7 +148,7 @@ func (w *world) pass(d time.Duration) {
 	}
 	for i := range w.state.Servers {
 		w.state.Servers[i].For += d
-		w.state.Servers[i].Current = w.state.Servers[i].Healthy
+		w.state.Servers[i].CaughtUp = w.state.Servers[i].Healthy
 	}
 }
 
@@ -185,7 +185,7 @@ func (w *world) do(c Change) {
 		w.state.Servers = append(w.state.Servers, Server{ID: fmt.Sprintf("%s%d", c.Host, w.serial), Host: c.Host, Healthy: true})
 		return
 	case Promote:
-		if w.state.Servers[at].Voter || !w.state.Servers[at].Current {
+		if w.state.Servers[at].Voter || !w.state.Servers[at].CaughtUp {
 			w.t.Fatalf("promoted %+v", w.state.Servers[at])
 		}
 		w.state.Servers[at].Voter = true
@@ -223,7 +223,7 @@ func (w *world) settle() (changes int) {
 func TestProperties(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		w := &world{t: t, hosts: map[cluster.HostID]*Candidate{}, state: State{
-			Leader: "a0", Servers: []Server{{ID: "a0", Host: "a", Voter: true, Healthy: true, Current: true}}, Stable: 10 * time.Second, Replace: time.Minute,
+			Leader: "a0", Servers: []Server{{ID: "a0", Host: "a", Voter: true, Healthy: true, CaughtUp: true}}, Stable: 10 * time.Second, Replace: time.Minute,
 		}}
 		letters := "abcdefghij"[:rapid.IntRange(1, 10).Draw(t, "hosts")]
 		for _, l := range letters {
@@ -353,7 +353,7 @@ func TestOrderDoesNotMatter(t *testing.T) {
 			s.Hosts = append(s.Hosts, Candidate{ID: id, Healthy: rapid.Bool().Draw(t, "healthy"), For: time.Hour, Gone: rapid.IntRange(0, 5).Draw(t, "gone") == 0})
 			if l == 'a' || rapid.Bool().Draw(t, "server") {
 				s.Servers = append(s.Servers, Server{ID: string(id) + "1", Host: id, Voter: l == 'a' || rapid.Bool().Draw(t, "voter"),
-					Healthy: rapid.Bool().Draw(t, "well"), For: time.Hour, Current: true})
+					Healthy: rapid.Bool().Draw(t, "well"), For: time.Hour, CaughtUp: true})
 			}
 		}
 		want := Next(s)

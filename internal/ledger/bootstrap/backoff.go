@@ -20,7 +20,7 @@ const (
 // isExtra reports whether peer i is an extra entry, which is an entry of JOIN beyond VoterLimit. Extra entries are
 // queried rarely and one at a time. Otherwise, if all hosts list each other, the number of connections would grow
 // quadratically with the list.
-func (m *Seeker) extra(i int) bool { return m.peers[i].join && i >= VoterLimit }
+func (m *Seeker) isExtra(i int) bool { return m.peers[i].join && i >= VoterLimit }
 
 // votersDown reports whether all voting entries of JOIN are down, so that only the extra entries can lead to a cluster.
 func (m *Seeker) votersDown() bool {
@@ -32,9 +32,9 @@ func (m *Seeker) pause(i int, votersDown bool) int {
 	p := &m.peers[i]
 	pause := p.pause
 	switch {
-	case m.extra(i) && pause > 0 && !(p.down && votersDown):
+	case m.isExtra(i) && pause > 0 && !(p.down && votersDown):
 		pause = idlePause * len(m.cfg.Join) / VoterLimit
-	case p.down || m.wanted && (i == 0 || m.mayFound()):
+	case p.down || m.wanted && (i == 0 || m.mayBootstrap()):
 		pause = min(pause, shortPause)
 	}
 	return pause - int(p.jitter*float64(pause)/2)
@@ -43,16 +43,16 @@ func (m *Seeker) pause(i int, votersDown bool) int {
 // askDue queries the peers whose pause has elapsed, and the peers whose response is needed before this host can
 // bootstrap a cluster.
 func (m *Seeker) askDue() (out []Effect) {
-	founder, votersDown, extraTurn := m.wanted && m.mayFound(), m.votersDown(), m.ticks%shortPause == 0
+	bootstrapping, votersDown, extraTurn := m.wanted && m.mayBootstrap(), m.votersDown(), m.ticks%shortPause == 0
 	for i := range m.peers {
 		p := &m.peers[i]
 		switch {
 		case p.asking:
-		case p.stale && founder:
+		case p.stale && bootstrapping:
 			out = append(out, m.ask(p)...)
 		case m.ticks-p.endedAt < m.pause(i, votersDown):
-		case !m.extra(i) || votersDown || extraTurn:
-			extraTurn = extraTurn && !m.extra(i)
+		case !m.isExtra(i) || votersDown || extraTurn:
+			extraTurn = extraTurn && !m.isExtra(i)
 			out = append(out, m.ask(p)...)
 		}
 	}
@@ -63,7 +63,7 @@ func (m *Seeker) askDue() (out []Effect) {
 // bootstrap a cluster.
 func (m *Seeker) askNow() (out []Effect) {
 	for i := range m.peers {
-		if !m.extra(i) || m.wanted && m.mayFound() {
+		if !m.isExtra(i) || m.wanted && m.mayBootstrap() {
 			out = append(out, m.ask(&m.peers[i])...)
 		}
 	}

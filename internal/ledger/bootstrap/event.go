@@ -187,24 +187,24 @@ func (m *Seeker) Text() (text string, stuck bool) {
 		return m.conflictText(ids), true
 	case m.joinError != "":
 		return m.joinError, true
-	case m.foundError != "":
-		return m.foundError, true
+	case m.createError != "":
+		return m.createError, true
 	case len(ids) == 1:
 		return fmt.Sprintf("joining cluster %s", ids[0]), false
-	case m.founds != "":
-		return fmt.Sprintf("bootstrapping cluster %s", m.founds), false
+	case m.creating != "":
+		return fmt.Sprintf("bootstrapping cluster %s", m.creating), false
 	}
 	why := ""
-	if m.mayFound() {
-		why = m.obstacle()
+	if m.mayBootstrap() {
+		why = m.blocker()
 	} else {
-		why = m.firstMissing()
+		why = m.firstHostError()
 	}
 	if why != "" {
 		return why, !m.awaitsFirstAnswer()
 	}
 	text = "no cluster yet; creating the first network bootstraps one"
-	if who := m.whoAnswers(); who != "" {
+	if who := m.describeResponses(); who != "" {
 		text += "; hosts in JOIN: " + who
 	}
 	return text, false
@@ -214,7 +214,7 @@ func (m *Seeker) Text() (text string, stuck bool) {
 // JOIN.
 func (m *Seeker) awaitsFirstAnswer() bool {
 	for i, p := range m.peers {
-		if !m.extra(i) && !p.answered && p.err == "" {
+		if !m.isExtra(i) && !p.answered && p.err == "" {
 			return true
 		}
 	}
@@ -223,7 +223,7 @@ func (m *Seeker) awaitsFirstAnswer() bool {
 
 // firstHostError returns the reason why the first host in JOIN has not bootstrapped the cluster, or "" if no reason is
 // known.
-func (m *Seeker) firstMissing() string {
+func (m *Seeker) firstHostError() string {
 	first := m.peers[0]
 	switch {
 	case first.err != "" && !first.answered:
@@ -235,7 +235,7 @@ func (m *Seeker) firstMissing() string {
 }
 
 // blocker returns the reason why this host may not bootstrap a cluster now, or "" if it may.
-func (m *Seeker) obstacle() string {
+func (m *Seeker) blocker() string {
 	if m.cfg.Force {
 		return ""
 	}
@@ -274,22 +274,22 @@ func (p *contact) host(own cluster.HostID) cluster.HostID {
 }
 
 // describeResponses describes which entries of JOIN respond and which do not.
-func (m *Seeker) whoAnswers() string {
-	var here, away []string
+func (m *Seeker) describeResponses() string {
+	var responding, unresponsive []string
 	for _, p := range m.peers {
 		switch {
 		case !p.join, p.self, !p.answered && p.err == "":
 		case p.answered:
-			here = append(here, p.label())
+			responding = append(responding, p.label())
 		default:
-			away = append(away, p.label())
+			unresponsive = append(unresponsive, p.label())
 		}
 	}
 	var parts []string
 	for _, g := range []struct {
 		who       []string
 		one, many string
-	}{{here, "responds", "respond"}, {away, "does not", "do not"}} {
+	}{{responding, "responds", "respond"}, {unresponsive, "does not", "do not"}} {
 		switch n := len(g.who); {
 		case n == 1:
 			parts = append(parts, g.who[0]+" "+g.one)
@@ -298,7 +298,7 @@ func (m *Seeker) whoAnswers() string {
 		}
 	}
 	text := strings.Join(parts, ", ")
-	if len(here) == 0 && text != "" {
+	if len(responding) == 0 && text != "" {
 		text += " respond"
 	}
 	return text

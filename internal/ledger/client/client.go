@@ -52,35 +52,35 @@ type Client struct {
 	Config
 
 	// requestLock is held while a request is in flight. It guards the following fields.
-	turn     chan struct{}
-	request  uint64
-	prepared uint64 // generation that this run is prepared for
-	newest   uint64 // highest generation reported in a refusal
-	left     bool   // this host left and must not rejoin automatically
+	requestLock chan struct{}
+	request     uint64
+	prepared    uint64 // generation that this run is prepared for
+	newest      uint64 // highest generation reported in a refusal
+	left        bool   // this host left and must not rejoin automatically
 
-	differs bool // the local copy differs from the leader's state; used only by Follow
+	diverged bool // the local copy differs from the leader's state; used only by Follow
 
 	applying atomic.Bool // Follow is processing an update
 	samples  samples
 
 	mu         sync.Mutex
 	session    uint64 // 0 if there is no session
-	unprepared error  // why no Hello can be sent to a rebuilt cluster state
+	prepareErr error  // why no Hello can be sent to a rebuilt cluster state
 }
 
 // New returns a Client that has no session yet.
-func New(c Config) *Client { return &Client{Config: c, turn: make(chan struct{}, 1)} }
+func New(c Config) *Client { return &Client{Config: c, requestLock: make(chan struct{}, 1)} }
 
-func (c *Client) take(ctx context.Context) error {
+func (c *Client) lockRequests(ctx context.Context) error {
 	select {
-	case c.turn <- struct{}{}:
+	case c.requestLock <- struct{}{}:
 		return nil
 	case <-ctx.Done():
 		return c.Unreachable(ctx.Err())
 	}
 }
 
-func (c *Client) release() { <-c.turn }
+func (c *Client) unlockRequests() { <-c.requestLock }
 
 // Propose submits a command to the cluster. It first waits until this host belongs to a cluster, and afterwards waits
 // briefly for the local copy to include the change. A rejected command returns its *cluster.Refusal as the error.
@@ -110,10 +110,10 @@ func (c *Client) Propose(ctx context.Context, cmd cluster.Command) (cluster.Resu
 
 // propose sends a command in this host's session and returns its result.
 func (c *Client) propose(ctx context.Context, id cluster.ID, cmd cluster.Command) (cluster.Result, error) {
-	if err := c.take(ctx); err != nil {
+	if err := c.lockRequests(ctx); err != nil {
 		return cluster.Result{}, err
 	}
-	defer c.release()
+	defer c.unlockRequests()
 	if err := c.CheckMembers(ctx, cmd.Version); err != nil {
 		return cluster.Result{}, err
 	}
@@ -135,7 +135,7 @@ func (c *Client) propose(ctx context.Context, id cluster.ID, cmd cluster.Command
 	}
 	for {
 		if cmd.Session = c.Session(); cmd.Session == 0 {
-			if why := c.Self.Refused(); why != nil {
+			if why := c.Self.Refusal(); why != nil {
 				return cluster.Result{}, why // Run retries the Hello periodically
 			}
 			if err := c.hello(ctx, id); err != nil {
@@ -208,7 +208,7 @@ func (c *Client) retry(ctx context.Context, try func() error) error {
 			return refusal
 		}
 		// If ctx interrupted this attempt, keep the previous error, which is more informative.
-		if last == nil || ctx.Err() == nil && !cutShort(ctx, err) {
+		if last == nil || ctx.Err() == nil && !hitDeadline(ctx, err) {
 			last = err
 		}
 		if !notify.Wait(ctx, changed, pause) {
@@ -219,12 +219,12 @@ func (c *Client) retry(ctx context.Context, try func() error) error {
 
 // hitDeadline reports whether err was caused by the deadline of ctx. A connection can time out slightly before ctx is
 // done.
-func cutShort(ctx context.Context, err error) bool {
+func hitDeadline(ctx context.Context, err error) bool {
 	end, ok := ctx.Deadline()
 	return ok && errors.Is(err, context.DeadlineExceeded) && time.Until(end) < 100*time.Millisecond
 }
 
-var errElsewhere = errors.New("the leader is changing")
+var errLeaderMoved = errors.New("the leader is changing")
 
 // AtLeader makes one attempt to run an operation on the leader. It calls local if this host is the leader, and
 // otherwise calls remote with the leader's address. remote can return a different address to redirect the next attempt.
@@ -246,12 +246,12 @@ func (c *Client) AtLeader(ctx context.Context, id cluster.ID, local func(*replic
 	switch {
 	case err != nil:
 		if !errors.As(err, new(*cluster.Refusal)) {
-			c.Peers.DoubtLeader()
+			c.Peers.MarkLeaderStale()
 		}
 		return err
 	case leader.IsValid():
 		c.Peers.SetLeader(leader)
-		return errElsewhere
+		return errLeaderMoved
 	}
 	return nil
 }
@@ -269,7 +269,7 @@ type Unreachable struct {
 func (c *Client) Unreachable(cause error) error {
 	u := &Unreachable{Cause: rpc.Explain(cause), last: rpc.Explain(cause)}
 	if c.Self.Cluster() != "" {
-		answered := c.Peers.Answered()
+		answered := c.Peers.LastResponders()
 		for _, s := range c.Peers.Servers() {
 			if s.Suffrage == rpc.Nonvoting {
 				continue
@@ -280,7 +280,7 @@ func (c *Client) Unreachable(cause error) error {
 			}
 		}
 	}
-	u.remedy = c.LostRemedy(u.Missing)
+	u.remedy = c.RecoveryAdvice(u.Missing)
 	if _, reason := c.Self.Available.Get(); reason != "" && (len(u.Voters) == 0 || errors.Is(cause, context.DeadlineExceeded)) {
 		u.Cause = errors.New(reason)
 	}
@@ -296,7 +296,7 @@ func (u *Unreachable) LastTry(servers []rpc.Server) error {
 // RecoveryAdvice returns the remedy to append to an error when quorum is lost. It returns "" if a host responded but
 // rejected this host, or if this host is itself partitioned. Those cases need a different remedy, and recovering would
 // create a second Raft log.
-func (c *Client) LostRemedy(missing []rpc.Server) string {
+func (c *Client) RecoveryAdvice(missing []rpc.Server) string {
 	var hosts []cluster.HostID
 	for _, v := range missing {
 		if v.Host != c.Self.Host {
@@ -315,7 +315,7 @@ func (u *Unreachable) Error() string {
 		missing = append(missing, fmt.Sprintf("%s %s", v.Name, v.Address))
 	}
 	needed := len(u.Voters)/2 + 1
-	there := len(u.Voters) - len(u.Missing)
+	reachable := len(u.Voters) - len(u.Missing)
 	switch {
 	case len(u.Voters) == 0:
 		return fmt.Sprintf("join a cluster: %v; networks and address blocks must wait until this host has joined", u.Cause)
@@ -323,17 +323,17 @@ func (u *Unreachable) Error() string {
 		return fmt.Sprintf("reach the voter %s: %v; new networks and address blocks must wait until it returns%s", u.Voters[0], u.Cause, u.remedy)
 	case len(u.Voters) == 1:
 		return fmt.Sprintf("reach the voter %s: %v; new networks and address blocks must wait until it returns", u.Voters[0], u.Cause)
-	case there < needed:
+	case reachable < needed:
 		back := "one of them returns"
-		if n := needed - there; n > 1 {
+		if n := needed - reachable; n > 1 {
 			back = fmt.Sprintf("%d of them return", n)
 		}
 		return fmt.Sprintf("control quorum unavailable: %d/%d voters reachable (%s missing); new networks and address blocks must wait until %s%s",
-			there, len(u.Voters), strings.Join(missing, ", "), back, u.remedy)
+			reachable, len(u.Voters), strings.Join(missing, ", "), back, u.remedy)
 	case len(missing) > 0:
-		return fmt.Sprintf("control quorum unavailable: %d/%d voters reachable (%s missing), but %v; new networks and address blocks must wait", there, len(u.Voters), strings.Join(missing, ", "), u.Cause)
+		return fmt.Sprintf("control quorum unavailable: %d/%d voters reachable (%s missing), but %v; new networks and address blocks must wait", reachable, len(u.Voters), strings.Join(missing, ", "), u.Cause)
 	default:
-		return fmt.Sprintf("control quorum unavailable: %d/%d voters reachable, but %v; new networks and address blocks must wait", there, len(u.Voters), u.Cause)
+		return fmt.Sprintf("control quorum unavailable: %d/%d voters reachable, but %v; new networks and address blocks must wait", reachable, len(u.Voters), u.Cause)
 	}
 }
 
@@ -343,21 +343,21 @@ func (u *Unreachable) Unwrap() error { return u.Cause }
 // version needs this check, because afterwards no leader serves hosts of an earlier version. The proposer performs the
 // check, because the leader may itself run an earlier release.
 func (c *Client) CheckMembers(ctx context.Context, version uint64) error {
-	registry := c.Cache.Registry()
-	if version <= max(1, registry.Version) {
+	state := c.Cache.State()
+	if version <= max(1, state.Version) {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, rpc.Timeout)
 	defer cancel()
-	members := c.Peers.Members(registry)
+	members := c.Peers.Members(state)
 	names := slices.SortedFunc(maps.Keys(members), func(a, b cluster.HostID) int {
-		return cmp.Compare(registry.HostName(a), registry.HostName(b))
+		return cmp.Compare(state.HostName(a), state.HostName(b))
 	})
 	why := make([]*cluster.Refusal, len(names))
 	var asking sync.WaitGroup
 	for i, host := range names {
 		asking.Go(func() {
-			name := registry.HostName(host)
+			name := state.HostName(host)
 			why[i] = cluster.Refuse(cluster.Invalid, "%s does not respond and may run an earlier release; start it, or remove it with `isthmus node rm %s`", name, name)
 			for _, at := range members[host] {
 				switch info, err := rpc.Info.Call(ctx, c.Peers.Client, at, rpc.InfoRequest{}); {

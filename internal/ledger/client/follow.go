@@ -21,9 +21,9 @@ import (
 const (
 	// maxFindInterval is the maximum interval between two searches for the servers' addresses. It is long because
 	// usually the leader is simply down.
-	findEvery = 18 * time.Second
+	maxFindInterval = 18 * time.Second
 	// maxRefusedBackoff is the maximum interval between two attempts to follow a leader that rejects this host.
-	refusedEvery = 10 * time.Second
+	maxRefusedBackoff = 10 * time.Second
 )
 
 // Follow keeps the local copy of the cluster state up to date from the current leader until ctx is done. While no
@@ -34,9 +34,9 @@ func (c *Client) Follow(ctx context.Context, findServers func(context.Context)) 
 	fail := func(err error) {
 		if now := time.Now(); now.After(next) {
 			findServers(ctx)
-			next = time.Now().Add(max(3*peers.MaxPause, min(3*now.Sub(lost), findEvery)))
+			next = time.Now().Add(max(3*peers.MaxPause, min(3*now.Sub(lost), maxFindInterval)))
 		}
-		if why := c.Server.Closed(); why != nil && !strings.Contains(err.Error(), why.Error()) {
+		if why := c.Server.LogError(); why != nil && !strings.Contains(err.Error(), why.Error()) {
 			err = fmt.Errorf("%w; %w", why, err)
 		}
 		c.Self.Available.Set(err.Error())
@@ -63,59 +63,59 @@ func (c *Client) Follow(ctx context.Context, findServers func(context.Context)) 
 		fail(fmt.Errorf("follow the leader at %s: %w", at, rpc.Explain(err)))
 		pause := peers.Pause()
 		if errors.As(err, new(*cluster.Refusal)) {
-			pause = peers.Backoff(time.Since(lost), refusedEvery)
+			pause = peers.Backoff(time.Since(lost), maxRefusedBackoff)
 		}
 		notify.Wait(ctx, c.Self.Changed(), pause)
 	}
 }
 
-func (c *Client) servesItself() bool { return c.Self.Leads() || c.Server.IsSoleVoter() }
+func (c *Client) servesItself() bool { return c.Self.IsLeader() || c.Server.IsSoleVoter() }
 
 // awaitLeader searches until it finds the leader or this host no longer needs one. It calls fail after each failed
 // attempt.
 func (c *Client) awaitLeader(ctx context.Context, fail func(error)) (netip.AddrPort, bool) {
-	vigil := c.Peers.Vigil(ctx)
-	defer vigil.End()
+	watcher := c.Peers.WatchLeader(ctx)
+	defer watcher.Close()
 	for ctx.Err() == nil && !c.servesItself() {
 		tried := time.Now()
-		at, err := vigil.FindLeader(c.Self.Cluster())
+		at, err := watcher.FindLeader(c.Self.Cluster())
 		if err == nil || ctx.Err() != nil {
 			return at, err == nil
 		}
 		fail(err)
-		vigil.Rest(tried)
+		watcher.Wait(tried)
 	}
 	return netip.AddrPort{}, false
 }
 
 // errRestartStream cancels a healthy stream that must be reopened.
-var errAnew = errors.New("the leader or the local Raft server changed")
+var errRestartStream = errors.New("the leader or the local Raft server changed")
 
 // follow applies updates from the leader at the given address until the stream ends. It returns nil if a new stream can
 // be opened immediately.
 func (c *Client) follow(ctx context.Context, at netip.AddrPort) error {
 	ctx, end := context.WithCancelCause(ctx)
-	server, own := c.Server.ID(), c.Cache.Registry()
+	server, own := c.Server.ID(), c.Cache.State()
 	var watching sync.WaitGroup
 	watching.Go(func() {
 		for {
 			changed := c.Self.Changed()
-			if c.Peers.LeaderAddress() != at || c.Server.ID() != server || c.Self.Leads() {
-				end(errAnew)
+			if c.Peers.LeaderAddress() != at || c.Server.ID() != server || c.Self.IsLeader() {
+				end(errRestartStream)
 			}
 			if !notify.Wait(ctx, changed, time.Minute) {
 				return
 			}
 		}
 	})
-	s := &stream{Client: c, at: at, own: own, feed: c.Cache.Feed(own)}
+	s := &stream{Client: c, at: at, base: own, feed: c.Cache.Feed(own)}
 	req := rpc.FollowRequest{
-		Cluster: c.Self.Cluster(), Gen: own.Gen, Index: own.Index, Server: server, Version: c.Self.Version, Pieces: true, GoesOn: !c.differs,
+		Cluster: c.Self.Cluster(), Gen: own.Gen, Index: own.Index, Server: server, Version: c.Self.Version, Pieces: true, GoesOn: !c.diverged,
 	}
-	err := rpc.Follow.Call(ctx, c.Peers.Client, at, req, func(u rpc.Update) error { return s.take(ctx, u) })
+	err := rpc.Follow.Call(ctx, c.Peers.Client, at, req, func(u rpc.Update) error { return s.handleUpdate(ctx, u) })
 	end(nil)
 	watching.Wait()
-	if context.Cause(ctx) == errAnew || errors.Is(err, errDiffers) {
+	if context.Cause(ctx) == errRestartStream || errors.Is(err, errDiverged) {
 		return nil
 	}
 	return err
@@ -124,16 +124,16 @@ func (c *Client) follow(ctx context.Context, at netip.AddrPort) error {
 // stream applies the updates from one leader.
 type stream struct {
 	*Client
-	at     netip.AddrPort
-	own    *cluster.Registry // the copy reported in the request; nil once current is set
-	now    *cluster.Registry // the leader's state; nil until the leader has sent or confirmed it
-	feed   *storage.Feed
-	pieces rpc.Pieces
+	at      netip.AddrPort
+	base    *cluster.Registry // the copy reported in the request; nil once current is set
+	current *cluster.Registry // the leader's state; nil until the leader has sent or confirmed it
+	feed    *storage.Feed
+	pieces  rpc.Pieces
 }
 
-var errDiffers = errors.New("the local copy of the cluster state differs from the leader's")
+var errDiverged = errors.New("the local copy of the cluster state differs from the leader's")
 
-func (s *stream) take(ctx context.Context, u rpc.Update) error {
+func (s *stream) handleUpdate(ctx context.Context, u rpc.Update) error {
 	s.applying.Store(true)
 	defer s.applying.Store(false)
 	if u.Piece != nil {
@@ -141,13 +141,13 @@ func (s *stream) take(ctx context.Context, u rpc.Update) error {
 		if text == nil {
 			return err
 		}
-		if u.Registry, err = rules.Decode(text); err != nil {
+		if u.State, err = rules.Decode(text); err != nil {
 			return err
 		}
 	}
-	from := cmp.Or(u.Registry, s.now)
+	from := cmp.Or(u.State, s.current)
 	if from == nil && u.Sum != nil {
-		from = s.own
+		from = s.base
 	}
 	if from != nil {
 		if err := s.advance(ctx, from, u); err != nil {
@@ -157,10 +157,10 @@ func (s *stream) take(ctx context.Context, u rpc.Update) error {
 	if u.Servers != nil {
 		s.Peers.SetServers(u.Servers)
 	}
-	if s.now != nil {
+	if s.current != nil {
 		s.Self.Available.Set("")
 	}
-	return s.Server.Review(s.now, u)
+	return s.Server.CheckMembership(s.current, u)
 }
 
 // advance applies the entries of an update to from, verifies the result and updates the local copy.
@@ -173,15 +173,15 @@ func (s *stream) advance(ctx context.Context, from *cluster.Registry, u rpc.Upda
 	}
 	if u.Sum != nil && *u.Sum != rules.Sum(to) {
 		s.Log.WithField("index", to.Index).Warn("the local copy of the cluster state differs from the leader's; fetching a full copy")
-		s.differs = true
-		return errDiffers
+		s.diverged = true
+		return errDiverged
 	}
-	if from != s.now {
+	if from != s.current {
 		if err := s.check(ctx, s.at, to, u); err != nil {
 			return err
 		}
 	}
-	if s.own, s.now, s.differs = nil, to, false; u.Registry != nil {
+	if s.base, s.current, s.diverged = nil, to, false; u.State != nil {
 		s.feed.Replace(to)
 	} else {
 		s.feed.Advance(from, u.Entries, to)
@@ -194,7 +194,7 @@ func (c *Client) check(ctx context.Context, at netip.AddrPort, r *cluster.Regist
 	if r.Version > c.Self.Version {
 		return rules.ErrLaterRelease
 	}
-	if own := c.Cache.Registry(); own.Gen > r.Gen || own.Gen == r.Gen && own.Index > max(u.End, r.Index) {
+	if own := c.Cache.State(); own.Gen > r.Gen || own.Gen == r.Gen && own.Index > max(u.End, r.Index) {
 		return fmt.Errorf("the leader's Raft log ends at index %d, but this host has already seen index %d, so the leader's disk was rolled back; restore its newer state", u.End, own.Index)
 	}
 	servers := u.Servers

@@ -71,17 +71,17 @@ const hostsPerInterval = 500
 // so it keeps running when Follow is blocked.
 func (c *Client) MonitorLag(ctx context.Context) {
 	for {
-		interval := 3 * c.MaxLag * time.Duration(1+len(c.Cache.Registry().Hosts)/hostsPerInterval)
+		interval := 3 * c.MaxLag * time.Duration(1+len(c.Cache.State().Hosts)/hostsPerInterval)
 		if !notify.Wait(ctx, nil, interval*3/4+rand.N(interval/2)) {
 			return
 		}
 		// A host without a leader already reports that problem. Keep sampling while an update is being applied, because
 		// the first update of a stream can block before the host counts as available.
-		if available, _ := c.Self.Available.Get(); c.Self.Leads() || !available && !c.applying.Load() {
+		if available, _ := c.Self.Available.Get(); c.Self.IsLeader() || !available && !c.applying.Load() {
 			continue
 		}
 		newest := c.sampleLeader(ctx)
-		own := c.Cache.Registry()
+		own := c.Cache.State()
 		if c.samples.add(newest, own); !newest.reachedBy(own) && notify.Wait(ctx, nil, c.MaxLag) {
 			c.Self.Notify() // Lag may have changed
 		}
@@ -99,8 +99,8 @@ func (c *Client) sampleLeader(ctx context.Context) sample {
 			if a.Err != nil || a.Info.Cluster != c.Self.Cluster() {
 				continue
 			}
-			if theirs := (cluster.Registry{Gen: a.Info.Gen, Index: a.Info.Index}); rules.Newer(&theirs, &newest) {
-				newest = theirs
+			if remote := (cluster.Registry{Gen: a.Info.Gen, Index: a.Info.Index}); rules.Newer(&remote, &newest) {
+				newest = remote
 			}
 			leads = leads || a.Info.IsLeader
 		}

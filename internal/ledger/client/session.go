@@ -15,8 +15,8 @@ import (
 // host from filling the log by alternately opening sessions. The pause doubles while Hellos are rejected, which usually
 // continues until a user intervenes.
 const (
-	helloPause   = time.Second
-	longestPause = 16 * time.Second
+	helloPause    = time.Second
+	maxHelloPause = 16 * time.Second
 )
 
 // Session returns the session number of this run, or 0 if there is no session.
@@ -37,19 +37,19 @@ func (c *Client) endSession(session uint64) {
 
 // PrepareError returns the error that prevents this host from preparing for a rebuilt cluster state, or nil. The host
 // requests no session while it is set.
-func (c *Client) Unprepared() error {
+func (c *Client) PrepareError() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.unprepared
+	return c.prepareErr
 }
 
-func (c *Client) setUnprepared(err error) {
+func (c *Client) setPrepareError(err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if err == c.unprepared || err != nil && c.unprepared != nil && err.Error() == c.unprepared.Error() {
+	if err == c.prepareErr || err != nil && c.prepareErr != nil && err.Error() == c.prepareErr.Error() {
 		return
 	}
-	if c.unprepared = err; err != nil {
+	if c.prepareErr = err; err != nil {
 		c.Log.WithError(err).Error("this host cannot rejoin the cluster after the cluster state was rebuilt")
 	}
 	c.Self.Notify()
@@ -62,8 +62,8 @@ func (c *Client) Run(ctx context.Context) {
 	defer c.Cache.Unsubscribe(changed)
 	pause := helloPause
 	for ctx.Err() == nil {
-		registry, session := c.Cache.Registry(), c.Session()
-		if session != 0 && registry.Hosts[c.Self.Host].Session != session && registry.Index >= session {
+		state, session := c.Cache.State(), c.Session()
+		if session != 0 && state.Hosts[c.Self.Host].Session != session && state.Index >= session {
 			c.endSession(session)
 			session = 0
 		}
@@ -75,11 +75,11 @@ func (c *Client) Run(ctx context.Context) {
 		}
 		err := c.OpenSession(ctx, c.Self.Cluster())
 		if errors.As(err, new(*cluster.Refusal)) {
-			pause = min(2*pause, longestPause)
+			pause = min(2*pause, maxHelloPause)
 		} else {
 			pause = helloPause
 		}
-		if errors.As(err, new(*Unreachable)) && c.leaderReturns(ctx) {
+		if errors.As(err, new(*Unreachable)) && c.awaitAvailable(ctx) {
 			continue
 		}
 		notify.Wait(ctx, nil, pause)
@@ -88,12 +88,12 @@ func (c *Client) Run(ctx context.Context) {
 
 // awaitAvailable waits a limited time for Follow to find a leader, which is cheaper than a Hello that searches for one.
 // It reports whether a leader became available, and returns false immediately if one already is.
-func (c *Client) leaderReturns(ctx context.Context) bool {
-	away := c.Self.Available.Away()
-	if away.IsZero() {
+func (c *Client) awaitAvailable(ctx context.Context) bool {
+	since := c.Self.Available.UnavailableSince()
+	if since.IsZero() {
 		return false
 	}
-	ctx, cancel := context.WithTimeout(ctx, peers.Backoff(time.Since(away), time.Minute))
+	ctx, cancel := context.WithTimeout(ctx, peers.Backoff(time.Since(since), time.Minute))
 	defer cancel()
 	return c.Self.Available.Await(ctx) == nil
 }
@@ -102,10 +102,10 @@ func (c *Client) leaderReturns(ctx context.Context) bool {
 func (c *Client) OpenSession(ctx context.Context, id cluster.ID) error {
 	ctx, cancel := context.WithTimeout(ctx, Timeout)
 	defer cancel()
-	if err := c.take(ctx); err != nil {
+	if err := c.lockRequests(ctx); err != nil {
 		return err
 	}
-	defer c.release()
+	defer c.unlockRequests()
 	if c.Session() != 0 {
 		return nil
 	}
@@ -136,7 +136,7 @@ func (c *Client) hello(ctx context.Context, id cluster.ID) error {
 			c.newest = max(c.newest, why.Gen)
 			continue
 		}
-		c.Self.Refuse(why)
+		c.Self.SetRefusal(why)
 		if why == nil {
 			c.mu.Lock()
 			c.session = res.Index
@@ -156,7 +156,7 @@ func (c *Client) hello(ctx context.Context, id cluster.ID) error {
 // prepare prepares this host for the newest known generation if the cluster state was rebuilt. The caller must hold
 // requestLock.
 func (c *Client) prepare(ctx context.Context) error {
-	gen := max(1, c.prepared, c.newest, c.Cache.Registry().Gen)
+	gen := max(1, c.prepared, c.newest, c.Cache.State().Gen)
 	if gen == max(1, c.prepared) {
 		c.prepared = gen
 		return nil
@@ -167,6 +167,6 @@ func (c *Client) prepare(ctx context.Context) error {
 	} else {
 		c.prepared = gen
 	}
-	c.setUnprepared(err)
+	c.setPrepareError(err)
 	return err
 }

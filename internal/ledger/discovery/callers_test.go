@@ -26,10 +26,10 @@ func TestCallers(t *testing.T) {
 	if got := listed(now); !slices.Equal(got, []string{"one", "two"}) {
 		t.Errorf("lists %v", got)
 	}
-	if got := listed(now.Add(callerTime + 1)); !slices.Equal(got, []string{"one"}) {
+	if got := listed(now.Add(callerTTL + 1)); !slices.Equal(got, []string{"one"}) {
 		t.Errorf("lists %v long after", got)
 	}
-	c.add("one", one, now.Add(2*callerTime))
+	c.add("one", one, now.Add(2*callerTTL))
 	if len(c) != 1 {
 		t.Errorf("remembers %v", c)
 	}

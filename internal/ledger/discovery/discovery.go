@@ -44,39 +44,39 @@ type Config struct {
 // Discovery searches for a cluster while this host has none. Afterwards, it watches for other clusters.
 type Discovery struct {
 	Config
-	events    chan bootstrap.Event      // input of the running search
-	met       chan struct{}             // signaled when there is another cluster to compare with
-	dissolved map[cluster.ID]cluster.ID // maps this host's dissolved clusters to their successors
-	rotation  rotation
+	events     chan bootstrap.Event      // input of the running search
+	discovered chan struct{}             // signaled when there is another cluster to compare with
+	dissolved  map[cluster.ID]cluster.ID // maps this host's dissolved clusters to their successors
+	rotation   rotation
 
-	mu       sync.Mutex
-	paused   int // the search is paused while this is above 0
-	status   Status
-	callers  callers
-	others   map[cluster.ID]other
-	conflict string  // message for users about other clusters
-	rivals   []Rival // the other clusters that have networks
-	stuck    string  // why this host cannot leave its dissolved cluster
-	next     successor
-	lost     bool // this host's cluster ended without a successor
+	mu          sync.Mutex
+	paused      int // the search is paused while this is above 0
+	status      Status
+	callers     callers
+	others      map[cluster.ID]otherCluster
+	conflict    string               // message for users about other clusters
+	conflicting []ConflictingCluster // the other clusters that have networks
+	stuck       string               // why this host cannot leave its dissolved cluster
+	next        successor
+	lost        bool // this host's cluster ended without a successor
 }
 
 // Status describes the progress of the search for a cluster.
 type Status struct {
-	Running bool
-	Founds  cluster.ID // cluster that this host is about to bootstrap
-	Promise bootstrap.Promise
-	First   cluster.HostID // host that must bootstrap the cluster, unless it is this host
-	Text    string
-	Stuck   bool // no progress is possible without user action
-	Members []bootstrap.Contact
+	Running       bool
+	Bootstrapping cluster.ID // cluster that this host is about to bootstrap
+	Promise       bootstrap.Promise
+	First         cluster.HostID // host that must bootstrap the cluster, unless it is this host
+	Text          string
+	Stuck         bool // no progress is possible without user action
+	Members       []bootstrap.Contact
 }
 
 // New loads the list of this host's dissolved clusters and returns a Discovery. Run starts the search.
 func New(c Config) (*Discovery, error) {
 	d := &Discovery{
-		Config: c, events: make(chan bootstrap.Event), met: make(chan struct{}, 1),
-		dissolved: map[cluster.ID]cluster.ID{}, callers: callers{}, others: map[cluster.ID]other{},
+		Config: c, events: make(chan bootstrap.Event), discovered: make(chan struct{}, 1),
+		dissolved: map[cluster.ID]cluster.ID{}, callers: callers{}, others: map[cluster.ID]otherCluster{},
 	}
 	return d, c.Self.DB.Load(storage.Dissolved, &d.dissolved)
 }
@@ -135,7 +135,7 @@ func (d *Discovery) pause(more int) {
 // search is one search for a cluster. It performs the effects that its bootstrap.Machine returns.
 type search struct {
 	*Discovery
-	seeker  *bootstrap.Seeker
+	machine *bootstrap.Seeker
 	tasks   errgroup.Group
 	replies map[string]rpc.HostInfo // latest response of each peer
 	failed  bool                    // the last promise could not be stored
@@ -149,7 +149,7 @@ func (d *Discovery) find(ctx context.Context) error {
 		cancel()
 		return err
 	}
-	s := &search{Discovery: d, seeker: bootstrap.New(config), replies: map[string]rpc.HostInfo{}}
+	s := &search{Discovery: d, machine: bootstrap.New(config), replies: map[string]rpc.HostInfo{}}
 	defer func() {
 		cancel()
 		s.tasks.Wait()
@@ -169,9 +169,9 @@ func (d *Discovery) find(ctx context.Context) error {
 		case paused:
 			notify.Wait(ctx, changed, time.Minute)
 			continue
-		case wanted && !s.seeker.Wanted():
+		case wanted && !s.machine.Wanted():
 			e = bootstrap.Wanted{}
-		case !wanted && s.seeker.Wanted():
+		case !wanted && s.machine.Wanted():
 			e = bootstrap.NotWanted{}
 		default:
 			select {
@@ -185,10 +185,10 @@ func (d *Discovery) find(ctx context.Context) error {
 				e = bootstrap.Tick{Fresh: newID(), Jitter: mathrand.Float64()}
 			}
 		}
-		if r, ok := e.(replied); ok {
+		if r, ok := e.(replyEvent); ok {
 			s.replies[r.peer], e = r.info, r.Event
 		}
-		for _, effect := range s.seeker.Step(e) {
+		for _, effect := range s.machine.Step(e) {
 			s.do(ctx, effect)
 		}
 		s.publish()
@@ -221,16 +221,16 @@ func newID() cluster.ID {
 
 // publish makes the progress of the search visible to other hosts and to users.
 func (s *search) publish() {
-	now := Status{Running: true, Founds: s.seeker.Founds(), Promise: s.seeker.Promise(), First: s.seeker.First(), Members: s.seeker.Members()}
-	now.Text, now.Stuck = s.seeker.Text()
+	now := Status{Running: true, Bootstrapping: s.machine.Founds(), Promise: s.machine.Promise(), First: s.machine.First(), Members: s.machine.Members()}
+	now.Text, now.Stuck = s.machine.Text()
 	s.mu.Lock()
 	was := s.status
 	s.status = now
 	s.mu.Unlock()
 	if s.Self.Cluster() == "" {
-		s.Self.Available.Explain(now.Text)
+		s.Self.Available.SetReason(now.Text)
 	}
-	if was.Text != now.Text || was.Founds != now.Founds || !slices.Equal(was.Members, now.Members) {
+	if was.Text != now.Text || was.Bootstrapping != now.Bootstrapping || !slices.Equal(was.Members, now.Members) {
 		if was.Text != now.Text && now.Stuck {
 			s.Log.WithField("cause", now.Text).Warn("this host has not joined a cluster yet")
 		}
@@ -241,13 +241,13 @@ func (s *search) publish() {
 const (
 	// bootstrapTimeout limits a request to another host to bootstrap a cluster. It is shorter than the timeout of a
 	// proposal.
-	foundTimeout = 4500 * time.Millisecond
+	bootstrapTimeout = 4500 * time.Millisecond
 	// refusedPause is the delay before a retry after a cluster has rejected this host.
 	refusedPause = 2 * time.Second
 )
 
 // replyEvent is an event together with the peer's full response.
-type replied struct {
+type replyEvent struct {
 	bootstrap.Event
 	peer string
 	info rpc.HostInfo
@@ -267,21 +267,21 @@ func (s *search) do(ctx context.Context, e bootstrap.Effect) {
 	case bootstrap.Ask:
 		task(rpc.Timeout, func(ctx context.Context) bootstrap.Event {
 			a := s.Peers.AskEntry(ctx, e.Peer)
-			answered := bootstrap.Answered{Peer: e.Peer, At: a.Address, Self: a.Self, Answer: a.Info.Answer, Other: a.Other, Err: text(a.Err), Down: a.Down()}
-			return replied{answered, e.Peer, a.Info}
+			answered := bootstrap.Answered{Peer: e.Peer, At: a.Address, Self: a.Self, Answer: a.Info.Answer, Other: a.Other, Err: errorText(a.Err), Down: a.Down()}
+			return replyEvent{answered, e.Peer, a.Info}
 		})
 	case bootstrap.AskToFound:
 		to := s.addressOf(e.Peer)
-		task(foundTimeout, func(ctx context.Context) bootstrap.Event {
+		task(bootstrapTimeout, func(ctx context.Context) bootstrap.Event {
 			info, err := rpc.Bootstrap.Call(transport.Anonymous(ctx), s.Peers.Client, to, rpc.BootstrapRequest{})
-			return replied{bootstrap.FoundAnswered{Peer: e.Peer, Answer: info.Answer, Err: text(err)}, e.Peer, info}
+			return replyEvent{bootstrap.FoundAnswered{Peer: e.Peer, Answer: info.Answer, Err: errorText(err)}, e.Peer, info}
 		})
 	case bootstrap.AskPromise:
 		to := s.addressOf(e.Peer)
 		promise := bootstrap.Promise{Cluster: e.Cluster, Founder: s.Self.Host, Name: s.Self.Hello.Name, At: s.Self.Hello.Address}
 		task(rpc.Timeout, func(ctx context.Context) bootstrap.Event {
 			reply, err := rpc.RecordPromise.Call(transport.Anonymous(ctx), s.Peers.Client, to, rpc.RecordPromiseRequest{Promise: promise, Force: e.Force})
-			return replied{bootstrap.PromiseAnswered{Peer: e.Peer, Cluster: e.Cluster, OK: reply.OK, Answer: reply.Host.Answer, Err: text(err)}, e.Peer, reply.Host}
+			return replyEvent{bootstrap.PromiseAnswered{Peer: e.Peer, Cluster: e.Cluster, OK: reply.OK, Answer: reply.Host.Answer, Err: errorText(err)}, e.Peer, reply.Host}
 		})
 	case bootstrap.SavePromise:
 		err := s.Self.DB.Save(storage.Promise, e.Promise)
@@ -293,7 +293,7 @@ func (s *search) do(ctx context.Context, e bootstrap.Effect) {
 	case bootstrap.Found:
 		s.tasks.Go(func() error {
 			if err := s.Server.CreateLog(ctx, cluster.Command{Host: s.Self.Host, Found: &cluster.Found{Cluster: e.Cluster}}); err != nil {
-				s.post(ctx, bootstrap.Founded{Err: text(err)})
+				s.post(ctx, bootstrap.Founded{Err: errorText(err)})
 			}
 			return nil // on success, the Raft server sets the cluster ID
 		})
@@ -307,7 +307,7 @@ func (s *search) do(ctx context.Context, e bootstrap.Effect) {
 			if errors.As(err, new(*cluster.Refusal)) {
 				notify.Wait(ctx, nil, refusedPause)
 			}
-			s.post(ctx, bootstrap.Joined{Err: text(err)})
+			s.post(ctx, bootstrap.Joined{Err: errorText(err)})
 			return nil
 		})
 	}
@@ -315,7 +315,7 @@ func (s *search) do(ctx context.Context, e bootstrap.Effect) {
 
 // addressOf returns the address at which a peer was reached.
 func (s *search) addressOf(peer string) netip.AddrPort {
-	for _, m := range s.seeker.Members() {
+	for _, m := range s.machine.Members() {
 		if m.Entry == peer {
 			return m.Address
 		}
@@ -323,7 +323,7 @@ func (s *search) addressOf(peer string) netip.AddrPort {
 	return netip.AddrPort{}
 }
 
-func text(err error) string {
+func errorText(err error) string {
 	if err == nil {
 		return ""
 	}

@@ -26,19 +26,19 @@ func (d *Discovery) Handle(t *transport.Transport) {
 func (d *Discovery) serveInfo(ctx context.Context, _ cluster.HostID, req rpc.InfoRequest) (rpc.HostInfo, error) {
 	info, err := d.info(req.Cluster)
 	if err == nil {
-		d.askedBy(ctx, req)
+		d.noteCaller(ctx, req)
 	}
 	return info, err
 }
 
 // serveAwait sends the same information as serveInfo, and sends it again whenever it changes.
 func (d *Discovery) serveAwait(ctx context.Context, _ cluster.HostID, req rpc.InfoRequest, send func(any) error) error {
-	var told rpc.HostInfo
+	var sent rpc.HostInfo
 	for {
 		changed := d.Self.Changed()
 		info, err := d.info(req.Cluster)
-		if err == nil && !reflect.DeepEqual(info, told) {
-			err, told = send(info), info
+		if err == nil && !reflect.DeepEqual(info, sent) {
+			err, sent = send(info), info
 		}
 		if err != nil || !notify.Wait(ctx, changed, time.Minute) {
 			return err
@@ -48,16 +48,16 @@ func (d *Discovery) serveAwait(ctx context.Context, _ cluster.HostID, req rpc.In
 
 // info returns this host's description of itself for a member of the cluster asking.
 func (d *Discovery) info(asking cluster.ID) (rpc.HostInfo, error) {
-	registry, id, search := d.Cache.Registry(), d.Self.Cluster(), d.Status()
+	state, id, search := d.Cache.State(), d.Self.Cluster(), d.Status()
 	info := rpc.HostInfo{
 		Answer: bootstrap.Answer{Host: d.Self.Host, Name: d.Self.Hello.Name, Cluster: id},
-		Nonce:  d.Self.Hello.Nonce, Gen: registry.Gen, Index: registry.Index, Dissolved: d.dissolved[asking], Version: d.Self.Version,
+		Nonce:  d.Self.Hello.Nonce, Gen: state.Gen, Index: state.Index, Dissolved: d.dissolved[asking], Version: d.Self.Version,
 	}
 	switch {
 	case id != "":
-		info.Empty, info.Servers = registry.Empty(), slices.Clone(d.Peers.Servers())
+		info.Empty, info.Servers = state.Empty(), slices.Clone(d.Peers.Servers())
 	case search.Running:
-		info.Founds, info.Promise = search.Founds, search.Promise
+		info.Founds, info.Promise = search.Bootstrapping, search.Promise
 	default:
 		return rpc.HostInfo{}, errors.New("the host is starting")
 	}
@@ -68,7 +68,7 @@ func (d *Discovery) info(asking cluster.ID) (rpc.HostInfo, error) {
 		}
 	}
 	if r := d.Self.Replica(); r != nil {
-		info.IsLeader, info.Leader, info.Term = d.Self.Leads(), r.Leader(), r.Committed().Term
+		info.IsLeader, info.Leader, info.Term = d.Self.IsLeader(), r.Leader(), r.Committed().Term
 		if !info.IsLeader && r.IsSoleVoter() {
 			_, info.Error = d.Self.Available.Get()
 		}
@@ -77,10 +77,10 @@ func (d *Discovery) info(asking cluster.ID) (rpc.HostInfo, error) {
 }
 
 // noteCaller records the sender of an Info request.
-func (d *Discovery) askedBy(ctx context.Context, req rpc.InfoRequest) {
+func (d *Discovery) noteCaller(ctx context.Context, req rpc.InfoRequest) {
 	switch joined := d.Self.Cluster() != ""; {
 	case joined && req.Cluster != "":
-		d.add(req.Cluster, other{rpc.Server{Name: req.Name, Address: req.Address}.String(), []netip.AddrPort{req.Address}, req.Empty, time.Now()})
+		d.add(req.Cluster, otherCluster{rpc.Server{Name: req.Name, Address: req.Address}.String(), []netip.AddrPort{req.Address}, req.Empty, time.Now()})
 	case joined:
 	case req.Cluster != "":
 		d.post(ctx, bootstrap.MemberSeen{At: req.Address})
@@ -95,7 +95,7 @@ func (d *Discovery) askedBy(ctx context.Context, req rpc.InfoRequest) {
 }
 
 func (d *Discovery) serveBootstrap(ctx context.Context, from cluster.HostID, _ rpc.BootstrapRequest) (rpc.HostInfo, error) {
-	ctx, cancel := context.WithTimeout(ctx, foundTimeout-250*time.Millisecond)
+	ctx, cancel := context.WithTimeout(ctx, bootstrapTimeout-250*time.Millisecond)
 	defer cancel()
 	if d.Status().First == from {
 		return rpc.HostInfo{}, errors.New("its own JOIN setting makes it wait for the requesting host; set the same JOIN on all hosts, or leave JOIN empty on the host that should bootstrap the cluster")

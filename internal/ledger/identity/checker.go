@@ -36,10 +36,10 @@ type Config struct {
 // Checker determines whether this host can trust its stored state.
 type Checker struct {
 	Config
-	stored   Session // session currently on disk
-	started  Session // session at startup, from disk or from the local copy, whichever is newer
-	newDisk  bool    // nothing was stored, so nothing can be stale
-	newPlace string  // why this may be a clone on another machine
+	stored        Session // session currently on disk
+	initial       Session // session at startup, from disk or from the local copy, whichever is newer
+	newDisk       bool    // nothing was stored, so nothing can be stale
+	machineChange string  // why this may be a clone on another machine
 
 	mu       sync.Mutex
 	settled  bool            // all hosts have been queried once
@@ -54,25 +54,25 @@ func New(cfg Config) (*Checker, error) {
 	if err := c.Self.DB.Load(storage.Session, &c.stored); err != nil {
 		return nil, err
 	}
-	c.started = c.stored
+	c.initial = c.stored
 	c.newDisk = c.Self.Cluster() == "" && c.stored == Session{}
-	h, registered := c.Cache.Registry().Hosts[c.Self.Host]
+	h, registered := c.Cache.State().Hosts[c.Self.Host]
 	was := c.stored.Machine
 	if h.Address.Addr() == c.Self.Hello.Address.Addr() {
 		was.MAC = "" // assume a new network card; the original of a clone would conflict at this address
 	}
-	c.newPlace = differs(was, c.Self.Hello.Machine)
+	c.machineChange = machineDifference(was, c.Self.Hello.Machine)
 	if registered {
-		c.newPlace = cmp.Or(c.newPlace, differs(cluster.Machine{ID: h.Machine.ID, UUID: h.Machine.UUID}, c.Self.Hello.Machine))
-		if h.Session > c.started.Session {
-			c.started.Session, c.started.Nonce = h.Session, h.Nonce
+		c.machineChange = cmp.Or(c.machineChange, machineDifference(cluster.Machine{ID: h.Machine.ID, UUID: h.Machine.UUID}, c.Self.Hello.Machine))
+		if h.Session > c.initial.Session {
+			c.initial.Session, c.initial.Nonce = h.Session, h.Nonce
 		}
 	}
 	switch {
 	case c.stored.Removed != "":
-		c.Self.StayRefused(cluster.Refuse(cluster.Forgotten, "%s", c.stored.Removed))
+		c.Self.RestoreRefusal(cluster.Refuse(cluster.Forgotten, "%s", c.stored.Removed))
 	case h.Tombstone:
-		c.Self.StayRefused(rules.Forgotten(h))
+		c.Self.RestoreRefusal(rules.Forgotten(h))
 	}
 	return c, nil
 }
@@ -80,7 +80,7 @@ func New(cfg Config) (*Checker, error) {
 // machineDifference describes the first field that is known for both machines and differs, or returns "". It is
 // stricter than the cluster's rule for rejecting a clone, because it only makes the host suspect until its Hello is
 // accepted.
-func differs(was, is cluster.Machine) string {
+func machineDifference(was, is cluster.Machine) string {
 	for _, f := range []struct{ what, was, is string }{
 		{"machine ID", was.ID, is.ID}, {"product UUID", was.UUID, is.UUID}, {"MAC address", was.MAC, is.MAC},
 	} {
@@ -93,7 +93,7 @@ func differs(was, is cluster.Machine) string {
 
 // Confirmed reports whether the local copy of the cluster state includes the Hello of this run.
 func (c *Checker) Confirmed() bool {
-	h := c.Cache.Registry().Hosts[c.Self.Host]
+	h := c.Cache.State().Hosts[c.Self.Host]
 	return h.Session != 0 && h.Nonce == c.Self.Hello.Nonce
 }
 
@@ -101,7 +101,7 @@ func (c *Checker) Confirmed() bool {
 func (c *Checker) Boot() cluster.Boot {
 	confirmed := c.Confirmed()
 	settled := confirmed || len(c.sources()) == 0
-	refused := c.Self.Refused()
+	refused := c.Self.Refusal()
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	out := cluster.Boot{Settled: settled || c.settled, Witness: c.witness}
@@ -114,8 +114,8 @@ func (c *Checker) Boot() cluster.Boot {
 		return out
 	}
 	var why []string
-	if c.newPlace != "" {
-		why = append(why, "this host may be a clone on another machine: "+c.newPlace)
+	if c.machineChange != "" {
+		why = append(why, "this host may be a clone on another machine: "+c.machineChange)
 	}
 	if c.evidence != "" {
 		why = append(why, c.evidence)
@@ -134,14 +134,14 @@ func (c *Checker) AwaitSettled(ctx context.Context) bool {
 		if c.Boot().Settled {
 			return true
 		}
-		if !notify.Wait(ctx, changed, AskTime) {
+		if !notify.Wait(ctx, changed, QueryTimeout) {
 			return false
 		}
 	}
 }
 
 // QueryTimeout is how long a starting host waits for other hosts to respond.
-const AskTime = 1200 * time.Millisecond
+const QueryTimeout = 1200 * time.Millisecond
 
 const (
 	// Hosts that did not respond are queried again at this interval, in batches of retryCount.
@@ -160,15 +160,15 @@ type source struct {
 // if nothing is stored that could be stale.
 func (c *Checker) sources() map[source][]netip.AddrPort {
 	out := map[source][]netip.AddrPort{}
-	registry := c.Cache.Registry()
-	if c.newDisk && registry.Cluster == "" {
+	state := c.Cache.State()
+	if c.newDisk && state.Cluster == "" {
 		return out
 	}
-	for id, addresses := range c.Peers.Members(registry) {
+	for id, addresses := range c.Peers.Members(state) {
 		out[source{host: id}] = addresses
 	}
 	for id, at := range c.Peers.Addresses() {
-		if _, known := registry.Hosts[id]; !known && id != c.Self.Host && at.IsValid() {
+		if _, known := state.Hosts[id]; !known && id != c.Self.Host && at.IsValid() {
 			out[source{host: id}] = []netip.AddrPort{at}
 		}
 	}
@@ -206,7 +206,7 @@ func (c *Checker) Run(ctx context.Context) {
 // ask queries all sources concurrently for at most QueryTimeout. It returns the sources that do not need to be queried
 // again.
 func (c *Checker) ask(ctx context.Context, from map[source][]netip.AddrPort) map[source]bool {
-	ctx, cancel := context.WithTimeout(ctx, AskTime)
+	ctx, cancel := context.WithTimeout(ctx, QueryTimeout)
 	defer cancel()
 	var mu sync.Mutex
 	done := map[source]bool{}
@@ -223,7 +223,7 @@ func (c *Checker) ask(ctx context.Context, from map[source][]netip.AddrPort) map
 				if err == nil {
 					note(s)
 					note(source{host: record.From})
-					c.take(at, record)
+					c.handleRecord(at, record)
 				}
 			})
 		}
@@ -246,13 +246,13 @@ func (c *Checker) ask(ctx context.Context, from map[source][]netip.AddrPort) map
 }
 
 // handleRecord compares another host's record of this host with the stored state.
-func (c *Checker) take(at netip.AddrPort, record rpc.HostRecord) {
-	registry, own := c.Cache.Registry(), c.Self.Cluster()
+func (c *Checker) handleRecord(at netip.AddrPort, record rpc.HostRecord) {
+	state, own := c.Cache.State(), c.Self.Cluster()
 	if record.Nonce == c.Self.Hello.Nonce || record.Cluster != "" && own != "" && record.Cluster != own {
 		return // the response is from this run itself, or from another cluster
 	}
 	who := at.String()
-	if h, known := registry.Hosts[record.From]; known {
+	if h, known := state.Hosts[record.From]; known {
 		who = h.Name
 	}
 	later := ""
@@ -260,7 +260,7 @@ func (c *Checker) take(at netip.AddrPort, record rpc.HostRecord) {
 		later = leasedLater(c.Self.Claims(), record.Claims)
 	}
 	c.mu.Lock()
-	w, was := record.Witness, c.started
+	w, was := record.Witness, c.initial
 	if w.Gen > c.witness.Gen || w.Gen == c.witness.Gen && w.Index > c.witness.Index {
 		c.witness = w
 	}
@@ -269,7 +269,7 @@ func (c *Checker) take(at netip.AddrPort, record rpc.HostRecord) {
 		c.evidence = fmt.Sprintf("this host is already running at %s, so the local state is a copy; run `isthmus reset` on the copy", at)
 	case w.Host.Tombstone:
 		c.evidence = fmt.Sprintf("%s reports that this host was removed from the cluster", who)
-	case w.Host.ID == "" && was.Session != 0 && (w.Gen > registry.Gen || w.Gen == registry.Gen && w.Index > registry.Index):
+	case w.Host.ID == "" && was.Session != 0 && (w.Gen > state.Gen || w.Gen == state.Gen && w.Index > state.Index):
 		c.evidence = fmt.Sprintf("%s reports that this host is no longer registered in the cluster", who)
 	case w.Host.Session > was.Session && w.Host.Nonce != was.Nonce && w.Host.Nonce != c.Self.Hello.Nonce:
 		c.evidence = fmt.Sprintf("%s has seen session %d of this host, but the latest session on the local disk is %d, so the disk was rolled back or a copy of it ran elsewhere", who, w.Host.Session, was.Session)
@@ -296,14 +296,14 @@ func (c *Checker) Handle(t *transport.Transport) { rpc.LookupHost.Handle(t, c.se
 
 func (c *Checker) serveLookup(_ context.Context, _ cluster.HostID, req rpc.LookupHostRequest) (rpc.HostRecord, error) {
 	claims := c.Self.Claims() // read first, so that a lease released between the two reads is not missed
-	r := c.Cache.Registry()
+	r := c.Cache.State()
 	w := cluster.Witness{Cluster: r.Cluster, Gen: r.Gen, Index: r.Index, Host: r.Hosts[req.Host], Claims: claims}
 	w.Leases = slices.Collect(r.Leases.OfHost(req.Host))
 	return rpc.HostRecord{Witness: w, From: c.Self.Host, Nonce: c.Self.Hello.Nonce}, nil
 }
 
 // cloneCheckTimeout limits the query for another run of a host.
-const cloneTime = time.Second
+const cloneCheckTimeout = time.Second
 
 // Hello returns the Hello command of this host. It omits the MAC address if a machine ID is available. Otherwise, a
 // host with a new network card and no product UUID would be rejected as its own clone. CheckHello detects clones that
@@ -319,11 +319,11 @@ func (c *Checker) Hello() cluster.Hello {
 // CheckHello rejects a Hello if an earlier run of the same host still responds, which means that the host's state was
 // cloned. The leader calls it before committing the Hello, because the Hello would end the session of the original.
 func (c *Checker) CheckHello(ctx context.Context, cmd cluster.Command) *cluster.Refusal {
-	h := c.Cache.Registry().Hosts[cmd.Host]
+	h := c.Cache.State().Hosts[cmd.Host]
 	if cmd.Hello == nil || h.Nonce == 0 || h.Tombstone || h.Nonce == cmd.Hello.Nonce {
 		return nil
 	}
-	return c.running(ctx, h, []netip.AddrPort{h.Address, c.Peers.Addresses()[cmd.Host]}, func(nonce uint64) bool { return nonce == h.Nonce })
+	return c.findOtherRun(ctx, h, []netip.AddrPort{h.Address, c.Peers.Addresses()[cmd.Host]}, func(nonce uint64) bool { return nonce == h.Nonce })
 }
 
 // CheckSelf returns a refusal if this host is a clone and therefore must not vote or lead as the sole voter. The host
@@ -339,22 +339,22 @@ func (c *Checker) CheckSelf(ctx context.Context, r *cluster.Registry, at ...neti
 	if res.Refused != nil && res.Refused.Code == cluster.Clone {
 		return res.Refused
 	}
-	return c.Elsewhere(ctx, h, at...)
+	return c.CheckDuplicate(ctx, h, at...)
 }
 
 // CheckDuplicate returns a refusal if another run of this host responds at h.Address or at one of the given addresses.
 // h is this host's entry in the cluster state.
-func (c *Checker) Elsewhere(ctx context.Context, h cluster.Host, at ...netip.AddrPort) *cluster.Refusal {
+func (c *Checker) CheckDuplicate(ctx context.Context, h cluster.Host, at ...netip.AddrPort) *cluster.Refusal {
 	at = slices.DeleteFunc(append(at, h.Address), func(a netip.AddrPort) bool { return a == c.Self.Hello.Address })
-	return c.running(ctx, h, at, func(nonce uint64) bool { return nonce != c.Self.Hello.Nonce })
+	return c.findOtherRun(ctx, h, at, func(nonce uint64) bool { return nonce != c.Self.Hello.Nonce })
 }
 
 // findOtherRun queries the given addresses, and returns a refusal if host h responds with a nonce for which other
 // returns true.
-func (c *Checker) running(ctx context.Context, h cluster.Host, at []netip.AddrPort, other func(nonce uint64) bool) *cluster.Refusal {
+func (c *Checker) findOtherRun(ctx context.Context, h cluster.Host, at []netip.AddrPort, other func(nonce uint64) bool) *cluster.Refusal {
 	slices.SortFunc(at, netip.AddrPort.Compare)
 	at = slices.DeleteFunc(slices.Compact(at), func(a netip.AddrPort) bool { return !a.IsValid() })
-	ctx, cancel := context.WithTimeout(ctx, cloneTime)
+	ctx, cancel := context.WithTimeout(ctx, cloneCheckTimeout)
 	defer cancel()
 	for _, a := range c.Peers.Ask(ctx, at) {
 		if a.Err == nil && a.Info.Host == h.ID && other(a.Info.Nonce) {
@@ -402,7 +402,7 @@ func (c *Checker) saveSession(change func(*Session)) {
 // SaveRemoved records on disk that this host was removed from the cluster. The stored copy of the cluster state may not
 // show the removal, and no later start must trust it.
 func (c *Checker) SaveRemoved() error {
-	why := c.Self.Refused()
+	why := c.Self.Refusal()
 	if why == nil || why.Code != cluster.Forgotten {
 		return cluster.Refuse(cluster.Invalid, "this host has not been notified of its removal from the cluster, so there is nothing to confirm; to remove it, run `isthmus leave` here")
 	}

@@ -19,7 +19,7 @@ func TestDiffers(t *testing.T) {
 		{cluster.Machine{ID: "m1", UUID: "u2"}, "product UUID is u2"},
 		{cluster.Machine{ID: "m1", UUID: "u1", MAC: "02:00:00:00:00:02"}, "MAC address is 02:00:00:00:00:02"},
 	} {
-		if got := differs(was, tt.is); !strings.Contains(got, tt.says) || (got == "") != (tt.says == "") {
+		if got := machineDifference(was, tt.is); !strings.Contains(got, tt.says) || (got == "") != (tt.says == "") {
 			t.Errorf("%+v: %q", tt.is, got)
 		}
 	}

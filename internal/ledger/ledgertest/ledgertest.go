@@ -90,11 +90,11 @@ func (c *Cluster) add(key ed25519.PrivateKey, name string, m cluster.Machine) *H
 
 // Rebuild rebuilds the cluster state from a copy and the hosts' claims, as Recover does, and returns the rejected
 // claims. All sessions end, so each host must call Hello again.
-func (c *Cluster) Rebuild(base *cluster.Registry, heard ...rules.HostClaims) []rules.RejectedClaim {
+func (c *Cluster) Rebuild(base *cluster.Registry, claims ...rules.HostClaims) []rules.RejectedClaim {
 	c.t.Helper()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	next, rejected := rules.Renew(base, c.r.Gen+1, heard)
+	next, rejected := rules.Renew(base, c.r.Gen+1, claims)
 	c.r, c.index = rules.New(), 0
 	if res := c.apply(cluster.Command{Rebuild: &cluster.Rebuild{Registry: next}}); res.Refused != nil {
 		c.t.Fatalf("rebuild the cluster state: %v", res.Refused)
@@ -227,7 +227,7 @@ func (h *Host) SetPrepare(prepare func(gen uint64) error) {
 
 // prepareIfNeeded prepares the host for the current generation, once per run. Like currentClaims, it must be called
 // without c.mu held.
-func (h *Host) ready() error {
+func (h *Host) prepareIfNeeded() error {
 	h.c.mu.Lock()
 	gen, prepare := h.c.r.Gen, h.prepare
 	need := gen > max(1, h.prepared)
@@ -265,7 +265,7 @@ func (h *Host) Clone() *Host {
 
 // HostClaims returns the host's input to a rebuild of the cluster state.
 func (h *Host) HostClaims() rules.HostClaims {
-	claims := h.claimed()
+	claims := h.currentClaims()
 	h.c.mu.Lock()
 	defer h.c.mu.Unlock()
 	return rules.HostClaims{Host: h.copy.Hosts[h.id], Claims: claims}
@@ -273,7 +273,7 @@ func (h *Host) HostClaims() rules.HostClaims {
 
 // currentClaims calls the function set by SetClaims. It must be called without c.mu held, because that function may
 // call State.
-func (h *Host) claimed() []cluster.Claim {
+func (h *Host) currentClaims() []cluster.Claim {
 	h.c.mu.Lock()
 	claims := h.claims
 	h.c.mu.Unlock()
@@ -298,10 +298,10 @@ func (h *Host) Hello() error {
 	if !reachable {
 		return ErrUnreachable
 	}
-	if err := h.ready(); err != nil {
+	if err := h.prepareIfNeeded(); err != nil {
 		return err
 	}
-	claims := h.claimed()
+	claims := h.currentClaims()
 	h.c.mu.Lock()
 	defer h.c.mu.Unlock()
 	if !h.reachable {

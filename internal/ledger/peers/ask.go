@@ -102,7 +102,7 @@ func (d *Directory) Ask(ctx context.Context, addresses []netip.AddrPort) []Answe
 // request returns an Info request that identifies this host. This is how a reinstalled host learns of its former
 // cluster.
 func (d *Directory) request() rpc.InfoRequest {
-	return rpc.InfoRequest{Cluster: d.Self.Cluster(), Empty: d.Cache.Registry().Empty(), Name: d.Self.Hello.Name, Address: d.Self.Hello.Address}
+	return rpc.InfoRequest{Cluster: d.Self.Cluster(), Empty: d.Cache.State().Empty(), Name: d.Self.Hello.Name, Address: d.Self.Hello.Address}
 }
 
 // IsSelf reports whether any of the addresses belongs to this host. Loopback addresses count, because a host's own name

@@ -42,7 +42,7 @@ func (a *Availability) Get() (available bool, reason string) {
 }
 
 // UnavailableSince returns the time since which no leader has served this host, or zero if a leader is available.
-func (a *Availability) Away() time.Time {
+func (a *Availability) UnavailableSince() time.Time {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.available {
@@ -89,27 +89,27 @@ func (a *Availability) Set(reason string) {
 		log.Debug("the cluster leader is still unavailable")
 	}
 	a.reason = reason
-	a.become(available)
+	a.setAvailable(available)
 	a.changes.Notify()
 }
 
 // Reset marks the leader as unavailable because the local Raft log was opened or closed. This is not a fault, so
 // nothing is logged. An empty reason keeps the previous reason.
-func (a *Availability) Restart(reason string) {
+func (a *Availability) Reset(reason string) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.reason = cmp.Or(reason, a.reason)
-	a.become(false)
+	a.setAvailable(false)
 }
 
-func (a *Availability) become(available bool) {
+func (a *Availability) setAvailable(available bool) {
 	if a.available != available {
 		a.available, a.since = available, time.Now()
 	}
 }
 
 // SetReason replaces the reason, unless a leader has become available in the meantime.
-func (a *Availability) Explain(reason string) {
+func (a *Availability) SetReason(reason string) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if !a.available {

@@ -16,9 +16,9 @@ func TestExplainTooLate(t *testing.T) {
 	log := logrus.New()
 	log.SetOutput(t.Output())
 	a := NewAvailability("starting", func() bool { return false }, &notify.Broadcast{}, log)
-	a.Explain("searching")
+	a.SetReason("searching")
 	a.Set("")
-	a.Explain("founding")
+	a.SetReason("founding")
 	if available, reason := a.Get(); !available || reason != "" {
 		t.Errorf("available %v, reason %q", available, reason)
 	}

@@ -38,15 +38,15 @@ type Directory struct {
 
 	saving sync.Mutex // held by SetServers while it writes to disk
 
-	mu        sync.Mutex
-	addresses map[cluster.HostID]netip.AddrPort // from gossip
-	servers   []rpc.Server                      // Raft configuration last reported by the leader
-	hints     []netip.AddrPort                  // additional addresses at which servers may be found
-	joined    map[string][]netip.AddrPort       // last resolved addresses of each entry of Join
-	leader    netip.AddrPort                    // last known address of the leader; zero if unknown
-	doubtful  bool                              // the leader may have changed
-	answered  map[cluster.HostID]bool           // hosts that responded in the last leader search
-	refused   bool                              // in that search, a host responded with a different key or release
+	mu          sync.Mutex
+	addresses   map[cluster.HostID]netip.AddrPort // from gossip
+	servers     []rpc.Server                      // Raft configuration last reported by the leader
+	hints       []netip.AddrPort                  // additional addresses at which servers may be found
+	joined      map[string][]netip.AddrPort       // last resolved addresses of each entry of Join
+	leader      netip.AddrPort                    // last known address of the leader; zero if unknown
+	leaderStale bool                              // the leader may have changed
+	answered    map[cluster.HostID]bool           // hosts that responded in the last leader search
+	refused     bool                              // in that search, a host responded with a different key or release
 }
 
 // Open loads the last known Raft servers and returns a Directory.
@@ -111,7 +111,7 @@ func (d *Directory) SetHints(hints []netip.AddrPort) {
 // AddressesOf returns the possible addresses of a host, most likely first: the address from gossip, the address
 // reported by the leader, and the registered address.
 func (d *Directory) AddressesOf(host cluster.HostID) []netip.AddrPort {
-	registered := d.Cache.Registry().Hosts[host].Address
+	registered := d.Cache.State().Hosts[host].Address
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	all := []netip.AddrPort{d.addresses[host]}
@@ -135,13 +135,13 @@ func distinct(all []netip.AddrPort) (out []netip.AddrPort) {
 // Members returns the possible addresses of the other hosts in r. A reinstalled host appears only under its new
 // identity, even if gossip still has an address for the old one.
 func (d *Directory) Members(r *cluster.Registry) map[cluster.HostID][]netip.AddrPort {
-	heard := d.Addresses()
+	gossiped := d.Addresses()
 	out := map[cluster.HostID][]netip.AddrPort{}
 	for id, h := range r.Hosts {
 		if id == d.Self.Host || h.Tombstone || h.Replaced != "" {
 			continue
 		}
-		if at := distinct([]netip.AddrPort{h.Address, heard[id]}); len(at) > 0 {
+		if at := distinct([]netip.AddrPort{h.Address, gossiped[id]}); len(at) > 0 {
 			out[id] = at
 		}
 	}
@@ -154,7 +154,7 @@ const sampleSize = 3
 // Sample returns the addresses of a few random hosts that are not in Join.
 func (d *Directory) Sample() []netip.AddrPort {
 	known := map[netip.AddrPort]bool{}
-	r := d.Cache.Registry()
+	r := d.Cache.State()
 	for _, addresses := range d.Members(r) {
 		for _, at := range addresses {
 			known[at] = true
@@ -238,7 +238,7 @@ type Self struct {
 
 // Open initializes s and loads the ID of this host's cluster.
 func (s *Self) Open() error {
-	s.Available = NewAvailability("starting", s.Leads, &s.Broadcast, s.Log)
+	s.Available = NewAvailability("starting", s.IsLeader, &s.Broadcast, s.Log)
 	id, err := s.DB.Get(storage.Cluster)
 	s.cluster = cluster.ID(id)
 	return err
@@ -323,7 +323,7 @@ func (s *Self) Wanted() bool {
 }
 
 // Refusal returns the last known reason why the cluster denies this host a session, or nil.
-func (s *Self) Refused() *cluster.Refusal {
+func (s *Self) Refusal() *cluster.Refusal {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.refused
@@ -331,7 +331,7 @@ func (s *Self) Refused() *cluster.Refusal {
 
 // SetRefusal records why this host is denied a session or must not use its identity. Pass nil once the host has a
 // session.
-func (s *Self) Refuse(why *cluster.Refusal) {
+func (s *Self) SetRefusal(why *cluster.Refusal) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if why == s.refused || why != nil && s.refused != nil && why.Text == s.refused.Text {
@@ -344,7 +344,7 @@ func (s *Self) Refuse(why *cluster.Refusal) {
 }
 
 // RestoreRefusal records a refusal that an earlier run received and has already logged.
-func (s *Self) StayRefused(why *cluster.Refusal) {
+func (s *Self) RestoreRefusal(why *cluster.Refusal) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.refused = why
@@ -356,13 +356,13 @@ func (s *Self) Replica() *replica.Replica { return s.replica.Load() }
 // SetReplica records that the local Raft server has started or, if r is nil, stopped. An empty reason keeps the
 // previous reason for unavailability.
 func (s *Self) SetReplica(r *replica.Replica, reason string) {
-	s.Available.Restart(reason) // must come first, because Follow restarts when it sees the new replica
+	s.Available.Reset(reason) // must come first, because Follow restarts when it sees the new replica
 	s.replica.Store(r)
 	s.Notify()
 }
 
 // IsLeader reports whether this host is the leader and is serving other hosts.
-func (s *Self) Leads() bool {
+func (s *Self) IsLeader() bool {
 	r := s.Replica()
-	return r != nil && r.Serves.Load() && r.Ready()
+	return r != nil && r.Serving.Load() && r.Ready()
 }

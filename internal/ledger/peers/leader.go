@@ -40,7 +40,7 @@ func (d *Directory) LeaderAddress() netip.AddrPort {
 // SetLeader records the address of the leader.
 func (d *Directory) SetLeader(at netip.AddrPort) {
 	d.mu.Lock()
-	d.doubtful = false
+	d.leaderStale = false
 	changed := d.leader != at
 	d.leader = at
 	d.mu.Unlock()
@@ -64,20 +64,20 @@ func (d *Directory) ForgetLeader(at netip.AddrPort) {
 
 // MarkLeaderStale makes the next FindLeader search again. It keeps the current address, because the leader may only be
 // slow.
-func (d *Directory) DoubtLeader() {
+func (d *Directory) MarkLeaderStale() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.doubtful = true
+	d.leaderStale = true
 }
 
-func (d *Directory) doubts() bool {
+func (d *Directory) isLeaderStale() bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return d.doubtful
+	return d.leaderStale
 }
 
 // SetLocalLeader records that this host is the leader.
-func (d *Directory) LeadsItself() {
+func (d *Directory) SetLocalLeader() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.leader, d.answered, d.refused = netip.AddrPort{}, nil, false
@@ -85,7 +85,7 @@ func (d *Directory) LeadsItself() {
 
 // LastResponders returns the result of the last leader search. The value for a host is true if it responded and has a
 // Raft log. The map is nil if there was no search.
-func (d *Directory) Answered() map[cluster.HostID]bool {
+func (d *Directory) LastResponders() map[cluster.HostID]bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return maps.Clone(d.answered)
@@ -106,15 +106,15 @@ func (d *Directory) FindLeader(ctx context.Context, id cluster.ID) (netip.AddrPo
 }
 
 // infoFunc queries the host at an address for its view of the leader.
-type asker func(context.Context, netip.AddrPort) (rpc.HostInfo, error)
+type infoFunc func(context.Context, netip.AddrPort) (rpc.HostInfo, error)
 
 func (d *Directory) askInfo(ctx context.Context, at netip.AddrPort) (rpc.HostInfo, error) {
 	return rpc.Info.Call(ctx, d.Client, at, d.request())
 }
 
-func (d *Directory) findLeader(ctx context.Context, id cluster.ID, ask asker) (netip.AddrPort, error) {
+func (d *Directory) findLeader(ctx context.Context, id cluster.ID, ask infoFunc) (netip.AddrPort, error) {
 	d.mu.Lock()
-	at, sure := d.leader, !d.doubtful
+	at, sure := d.leader, !d.leaderStale
 	d.mu.Unlock()
 	if at.IsValid() && sure {
 		return at, nil
@@ -127,7 +127,7 @@ func (d *Directory) findLeader(ctx context.Context, id cluster.ID, ask asker) (n
 }
 
 // search queries all possible addresses of the cluster's servers to find the leader.
-func (d *Directory) search(ctx context.Context, id cluster.ID, ask asker) (netip.AddrPort, error) {
+func (d *Directory) search(ctx context.Context, id cluster.ID, ask infoFunc) (netip.AddrPort, error) {
 	addresses := d.Candidates()
 	if len(addresses) == 0 {
 		return netip.AddrPort{}, errors.New("no reachable host knows the addresses of the voters")
@@ -282,7 +282,7 @@ func (d *Directory) Candidates() []netip.AddrPort {
 // HasSteppedDown reports whether a leader that another host reported confirms that it is no longer the leader. The
 // other host's report can be stale, because a partitioned host takes ten seconds to detect the loss of its leader.
 // HasSteppedDown returns false if the leader does not respond, because it may still serve the hosts that can reach it.
-func (d *Directory) HasResigned(ctx context.Context, leader rpc.Server) bool {
+func (d *Directory) HasSteppedDown(ctx context.Context, leader rpc.Server) bool {
 	if !leader.Address.IsValid() {
 		return false
 	}
@@ -298,7 +298,7 @@ const (
 	// MaxRetryInterval is the longest interval between attempts to reach an unresponsive voter. These attempts cost no
 	// handshake. A voter that returns without its state must be contacted within two seconds, or it may bootstrap a
 	// second cluster (see package bootstrap).
-	MaxKnock = 1500 * time.Millisecond
+	MaxRetryInterval = 1500 * time.Millisecond
 )
 
 // Backoff returns the delay before retrying a query that has been failing for the duration lasts. The delay grows from
@@ -311,7 +311,7 @@ func Backoff(lasts, most time.Duration) time.Duration {
 // LeaderWatcher waits for a leader. It keeps a connection open to each responding voter, over which the voter pushes
 // changes. Polling by a thousand hosts would overload the voters with handshakes. A LeaderWatcher must be used by only
 // one goroutine.
-type Vigil struct {
+type LeaderWatcher struct {
 	d     *Directory
 	ctx   context.Context
 	end   context.CancelFunc
@@ -319,51 +319,51 @@ type Vigil struct {
 	tasks sync.WaitGroup
 
 	mu        sync.Mutex
-	kept      map[netip.AddrPort]*rpc.HostInfo // latest report by address; nil if that release cannot push and must be polled
+	latest    map[netip.AddrPort]*rpc.HostInfo // latest report by address; nil if that release cannot push and must be polled
 	interrupt context.CancelFunc               // cancels the running search
 }
 
 // WatchLeader returns a new LeaderWatcher.
-func (d *Directory) Vigil(ctx context.Context) *Vigil {
-	v := &Vigil{d: d, began: time.Now(), kept: map[netip.AddrPort]*rpc.HostInfo{}, interrupt: func() {}}
+func (d *Directory) WatchLeader(ctx context.Context) *LeaderWatcher {
+	v := &LeaderWatcher{d: d, began: time.Now(), latest: map[netip.AddrPort]*rpc.HostInfo{}, interrupt: func() {}}
 	v.ctx, v.end = context.WithCancel(ctx)
 	return v
 }
 
 // Close closes the watcher's connections.
-func (v *Vigil) End() {
+func (v *LeaderWatcher) Close() {
 	v.end()
 	v.tasks.Wait()
 }
 
 // FindLeader is like Directory.FindLeader, but queries only the voters that do not push their reports.
-func (v *Vigil) FindLeader(id cluster.ID) (netip.AddrPort, error) {
+func (v *LeaderWatcher) FindLeader(id cluster.ID) (netip.AddrPort, error) {
 	ctx, cancel := context.WithCancel(v.ctx)
 	defer cancel()
 	v.mu.Lock()
 	v.interrupt = cancel
 	v.mu.Unlock()
 	at, err := v.d.findLeader(ctx, id, v.ask)
-	if told := v.d.LeaderAddress(); err != nil && ctx.Err() != nil && told.IsValid() {
-		return told, nil
+	if reported := v.d.LeaderAddress(); err != nil && ctx.Err() != nil && reported.IsValid() {
+		return reported, nil
 	}
 	return at, err
 }
 
 // Wait blocks until the next attempt is due or something changes. tried is the start time of the previous attempt.
-func (v *Vigil) Rest(tried time.Time) {
+func (v *LeaderWatcher) Wait(tried time.Time) {
 	changed := v.d.Self.Changed()
-	if !v.d.LeaderAddress().IsValid() || v.d.doubts() {
-		notify.Wait(v.ctx, changed, max(MaxPause/8, Backoff(time.Since(v.began), MaxKnock)-time.Since(tried)))
+	if !v.d.LeaderAddress().IsValid() || v.d.isLeaderStale() {
+		notify.Wait(v.ctx, changed, max(MaxPause/8, Backoff(time.Since(v.began), MaxRetryInterval)-time.Since(tried)))
 	}
 }
 
-func (v *Vigil) ask(ctx context.Context, at netip.AddrPort) (rpc.HostInfo, error) {
+func (v *LeaderWatcher) ask(ctx context.Context, at netip.AddrPort) (rpc.HostInfo, error) {
 	v.mu.Lock()
-	word, known := v.kept[at]
+	report, known := v.latest[at]
 	v.mu.Unlock()
-	if word != nil {
-		return *word, nil
+	if report != nil {
+		return *report, nil
 	}
 	info, err := v.d.askInfo(ctx, at)
 	if err == nil && !known && info.Cluster == v.d.Self.Cluster() && time.Since(v.began) > electionTime {
@@ -374,7 +374,7 @@ func (v *Vigil) ask(ctx context.Context, at netip.AddrPort) (rpc.HostInfo, error
 }
 
 // listen receives a voter's reports about the leader until the connection closes.
-func (v *Vigil) listen(at netip.AddrPort) {
+func (v *LeaderWatcher) listen(at netip.AddrPort) {
 	err := rpc.AwaitLeader.Call(v.ctx, v.d.Client, at, v.d.request(), func(info rpc.HostInfo) error {
 		v.note(at, info)
 		if info.IsLeader && info.Cluster == v.d.Self.Cluster() {
@@ -387,13 +387,13 @@ func (v *Vigil) listen(at netip.AddrPort) {
 	})
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if v.kept[at] = nil; !errors.Is(err, transport.ErrNoMethod) {
-		delete(v.kept, at)
+	if v.latest[at] = nil; !errors.Is(err, transport.ErrNoMethod) {
+		delete(v.latest, at)
 	}
 }
 
-func (v *Vigil) note(at netip.AddrPort, info rpc.HostInfo) {
+func (v *LeaderWatcher) note(at netip.AddrPort, info rpc.HostInfo) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	v.kept[at] = &info
+	v.latest[at] = &info
 }

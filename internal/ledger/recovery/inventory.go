@@ -22,19 +22,19 @@ const inventoryTimeout = 3 * time.Second
 
 // inventory returns this host's input to a rebuild.
 func (r *Recovery) inventory() (rpc.Inventory, error) {
-	out := rpc.Inventory{Registry: r.Cache.Registry()}
+	out := rpc.Inventory{State: r.Cache.State()}
 	if own := r.Self.Replica(); own != nil {
-		if log := own.Registry(); rules.Newer(log, out.Registry) {
-			out.Registry = log
+		if log := own.State(); rules.Newer(log, out.State) {
+			out.State = log
 		}
 		var err error
-		if out.Tail, out.Term, err = own.Store.Tail(out.Registry); err != nil {
+		if out.Tail, out.Term, err = own.Store.Tail(out.State); err != nil {
 			return rpc.Inventory{}, fmt.Errorf("read the tail of the Raft log: %w", err)
 		}
 	}
 	out.Claims = r.Self.Claims()
 	out.Host = cluster.Host{ID: r.Self.Host, Name: r.Self.Hello.Name, PublicKey: r.Self.Hello.PublicKey, VTEP: r.Self.Hello.VTEP, Address: r.Self.Hello.Address, Machine: r.Self.Hello.Machine}
-	if h, ok := out.Registry.Hosts[r.Self.Host]; ok {
+	if h, ok := out.State.Hosts[r.Self.Host]; ok {
 		out.Host = h
 	}
 	out.Leader = r.leader()
@@ -43,20 +43,20 @@ func (r *Recovery) inventory() (rpc.Inventory, error) {
 
 // briefThreshold is the state size, in bytes, above which hosts send a brief inventory. A thousand hosts could not all
 // send a larger state within inventoryTimeout.
-const briefFrom = 64 << 10
+const briefThreshold = 64 << 10
 
 func (r *Recovery) serveInventory(_ context.Context, from cluster.HostID, req rpc.InventoryRequest) (rpc.Inventory, error) {
 	if id := r.Self.Cluster(); id != req.Cluster || id == "" {
 		return rpc.Inventory{}, fmt.Errorf("this host belongs to cluster %q, not to %q", id, req.Cluster)
 	}
 	i, err := r.inventory()
-	if all := i.Registry; err == nil && req.Brief && rules.Size(all) > briefFrom {
-		i.Brief, i.Registry = true, &cluster.Registry{Cluster: all.Cluster, Gen: all.Gen, Index: all.Index, Hosts: map[cluster.HostID]cluster.Host{from: all.Hosts[from]}}
+	if all := i.State; err == nil && req.Brief && rules.Size(all) > briefThreshold {
+		i.Brief, i.State = true, &cluster.Registry{Cluster: all.Cluster, Gen: all.Gen, Index: all.Index, Hosts: map[cluster.HostID]cluster.Host{from: all.Hosts[from]}}
 	}
 	return i, err
 }
 
-func (r *Recovery) serveWhole(ctx context.Context, from cluster.HostID, req rpc.InventoryRequest, send func(any) error) error {
+func (r *Recovery) serveFullInventory(ctx context.Context, from cluster.HostID, req rpc.InventoryRequest, send func(any) error) error {
 	i, err := r.serveInventory(ctx, from, rpc.InventoryRequest{Cluster: req.Cluster})
 	if err != nil {
 		return err
@@ -91,8 +91,8 @@ func (r *Recovery) askAll(ctx context.Context, id cluster.ID, more *cluster.Regi
 	ctx, cancel := context.WithTimeout(ctx, inventoryTimeout)
 	defer cancel()
 	addresses := map[netip.AddrPort]bool{}
-	for _, registry := range []*cluster.Registry{own.Registry, more} {
-		for _, places := range r.Peers.Members(registry) {
+	for _, state := range []*cluster.Registry{own.State, more} {
+		for _, places := range r.Peers.Members(state) {
 			for _, at := range places {
 				addresses[at] = true
 			}
@@ -111,7 +111,7 @@ func (r *Recovery) askAll(ctx context.Context, id cluster.ID, more *cluster.Regi
 	for at := range addresses {
 		asking.Go(func() {
 			i, err := rpc.TakeInventory.Call(ctx, r.Peers.Client, at, rpc.InventoryRequest{Cluster: id, Brief: true})
-			if err != nil || i.Registry == nil || i.Host.ID == r.Self.Host {
+			if err != nil || i.State == nil || i.Host.ID == r.Self.Host {
 				return
 			}
 			mu.Lock()
@@ -134,22 +134,22 @@ type answer struct {
 
 // fetchFull replaces brief inventories with full ones where the rebuild needs them: for the host with the newest copy,
 // and for hosts that have a log tail.
-func (r *Recovery) complete(ctx context.Context, id cluster.ID, all []rpc.Inventory, places []netip.AddrPort, have *cluster.Registry) error {
+func (r *Recovery) fetchFull(ctx context.Context, id cluster.ID, all []rpc.Inventory, places []netip.AddrPort, have *cluster.Registry) error {
 	best := newestCopy(all)
 	for n, i := range all {
-		if !i.Brief || len(i.Tail) == 0 && (n != best || !rules.Newer(i.Registry, have)) {
+		if !i.Brief || len(i.Tail) == 0 && (n != best || !rules.Newer(i.State, have)) {
 			continue
 		}
 		var pieces rpc.Pieces
 		var whole rpc.Inventory
-		err := rpc.TakeWhole.Call(ctx, r.Peers.Client, places[n], rpc.InventoryRequest{Cluster: id}, func(p rpc.Piece) error {
+		err := rpc.TakeFullInventory.Call(ctx, r.Peers.Client, places[n], rpc.InventoryRequest{Cluster: id}, func(p rpc.Piece) error {
 			text, err := pieces.Add(p)
 			if text == nil {
 				return err
 			}
 			return json.Unmarshal(text, &whole)
 		})
-		if err == nil && (whole.Registry == nil || whole.Host.ID != i.Host.ID) {
+		if err == nil && (whole.State == nil || whole.Host.ID != i.Host.ID) {
 			err = errors.New("a different host responds at its address")
 		}
 		if err != nil {
@@ -167,7 +167,7 @@ func newest(all []rpc.Inventory) (*cluster.Registry, string) {
 	var tail []rules.Entry
 	var from rpc.Inventory
 	for _, i := range all {
-		rest, ok := continues(best.Registry, i)
+		rest, ok := tailAfter(best.State, i)
 		if !ok || len(rest) == 0 {
 			continue
 		}
@@ -175,7 +175,7 @@ func newest(all []rpc.Inventory) (*cluster.Registry, string) {
 			tail, from = rest, i
 		}
 	}
-	base, whose := best.Registry, best.Host.Name
+	base, source := best.State, best.Host.Name
 	for _, e := range tail {
 		next, _, err := e.Apply(base, rules.Version)
 		if err != nil {
@@ -184,15 +184,15 @@ func newest(all []rpc.Inventory) (*cluster.Registry, string) {
 		base = next
 	}
 	if len(tail) > 0 && from.Host.ID != best.Host.ID {
-		whose += " and the Raft log of " + from.Host.Name
+		source += " and the Raft log of " + from.Host.Name
 	}
-	return base, whose
+	return base, source
 }
 
 // newestCopy returns the index of the first inventory that has the newest copy.
 func newestCopy(all []rpc.Inventory) (best int) {
 	for n, i := range all {
-		if rules.Newer(i.Registry, all[best].Registry) {
+		if rules.Newer(i.State, all[best].State) {
 			best = n
 		}
 	}
@@ -201,11 +201,11 @@ func newestCopy(all []rpc.Inventory) (best int) {
 
 // tailAfter returns the entries of a voter's log that follow the committed state base. It returns false if the log does
 // not lead to base.
-func continues(base *cluster.Registry, i rpc.Inventory) ([]rules.Entry, bool) {
-	if len(i.Tail) == 0 || i.Registry.Gen != base.Gen {
+func tailAfter(base *cluster.Registry, i rpc.Inventory) ([]rules.Entry, bool) {
+	if len(i.Tail) == 0 || i.State.Gen != base.Gen {
 		return nil, false
 	}
-	r, rest := i.Registry, i.Tail
+	r, rest := i.State, i.Tail
 	for r.Index < base.Index && len(rest) > 0 {
 		var err error
 		if r, _, err = rest[0].Apply(r, rules.Version); err != nil {
@@ -221,19 +221,19 @@ func continues(base *cluster.Registry, i rpc.Inventory) ([]rules.Entry, bool) {
 
 // Report describes how the cluster state was rebuilt.
 type Report struct {
-	Cluster cluster.ID `json:"cluster"`
-	Gen     uint64     `json:"gen"`   // generation of the new state
-	Index   uint64     `json:"index"` // index of the copy that the new state is based on
-	Base    string     `json:"base"`  // source of that copy
-	Heard   []Heard    `json:"heard"` // hosts that responded, including this one
+	Cluster cluster.ID   `json:"cluster"`
+	Gen     uint64       `json:"gen"`   // generation of the new state
+	Index   uint64       `json:"index"` // index of the copy that the new state is based on
+	Base    string       `json:"base"`  // source of that copy
+	Heard   []ReportHost `json:"heard"` // hosts that responded, including this one
 	// Fenced lists the hosts that did not respond. They keep their leases, but the other hosts drop their frames until
 	// they send Hello.
-	Fenced  []Heard        `json:"fenced,omitempty"`
+	Fenced  []ReportHost   `json:"fenced,omitempty"`
 	Refused []RefusedClaim `json:"refused,omitempty"`
 }
 
 // ReportHost identifies a host in a Report.
-type Heard struct {
+type ReportHost struct {
 	Host  cluster.HostID `json:"host"`
 	Name  string         `json:"name"`
 	Gen   uint64         `json:"gen,omitempty"` // generation of the host's copy
@@ -252,17 +252,17 @@ type RefusedClaim struct {
 // renew builds the state that replaces a lost one, and the Report that describes it.
 func renew(base *cluster.Registry, all []rpc.Inventory) (*cluster.Registry, Report) {
 	gen := base.Gen
-	heard := map[cluster.HostID]bool{}
+	responded := map[cluster.HostID]bool{}
 	var claims []rules.HostClaims
 	report := Report{Cluster: base.Cluster, Index: base.Index}
 	for _, i := range all {
-		gen = max(gen, i.Registry.Gen)
+		gen = max(gen, i.State.Gen)
 		if i.Host.ID == "" {
 			continue
 		}
-		heard[i.Host.ID] = true
-		report.Heard = append(report.Heard, Heard{i.Host.ID, i.Host.Name, i.Registry.Gen, i.Registry.Index})
-		if i.Registry.Cluster == "" {
+		responded[i.Host.ID] = true
+		report.Heard = append(report.Heard, ReportHost{i.Host.ID, i.Host.Name, i.State.Gen, i.State.Index})
+		if i.State.Cluster == "" {
 			continue // a new host that is restoring a backup
 		}
 		claims = append(claims, rules.HostClaims{Host: i.Host, Claims: i.Claims})
@@ -270,11 +270,11 @@ func renew(base *cluster.Registry, all []rpc.Inventory) (*cluster.Registry, Repo
 	report.Gen = gen + 1
 	next, unproven := rules.Renew(base, gen+1, claims)
 	for _, h := range next.Hosts {
-		if !heard[h.ID] && !h.Tombstone {
-			report.Fenced = append(report.Fenced, Heard{Host: h.ID, Name: h.Name})
+		if !responded[h.ID] && !h.Tombstone {
+			report.Fenced = append(report.Fenced, ReportHost{Host: h.ID, Name: h.Name})
 		}
 	}
-	slices.SortFunc(report.Fenced, func(a, b Heard) int { return strings.Compare(a.Name, b.Name) })
+	slices.SortFunc(report.Fenced, func(a, b ReportHost) int { return strings.Compare(a.Name, b.Name) })
 	for _, u := range unproven {
 		report.Refused = append(report.Refused, RefusedClaim{u.Host, next.HostName(u.Host), u.Claim, u.Why})
 	}

@@ -35,19 +35,19 @@ func TestNewest(t *testing.T) {
 	found := cluster.Command{Host: id, Found: &cluster.Found{Cluster: "c1"}}
 	at := func(name string, commands ...cluster.Command) rpc.Inventory {
 		r, _ := log(commands...)
-		return rpc.Inventory{Host: cluster.Host{ID: cluster.HostID(name), Name: name}, Registry: r}
+		return rpc.Inventory{Host: cluster.Host{ID: cluster.HostID(name), Name: name}, State: r}
 	}
 	tail := func(c rpc.Inventory, term uint64, commands ...cluster.Command) rpc.Inventory {
 		_, all := log(commands...)
-		i := slices.IndexFunc(all, func(e rules.Entry) bool { return e.Index > c.Registry.Index })
+		i := slices.IndexFunc(all, func(e rules.Entry) bool { return e.Index > c.State.Index })
 		c.Tail, c.Term = all[max(i, 0):], term
 		return c
 	}
 	for _, tt := range []struct {
-		name  string
-		all   []rpc.Inventory
-		index uint64
-		whose string
+		name   string
+		all    []rpc.Inventory
+		index  uint64
+		source string
 	}{
 		{"the newest copy", []rpc.Inventory{at("a", found), at("b", found, hello("x")), at("c", found)}, 3, "b"},
 		{"its own end", []rpc.Inventory{tail(at("a", found), 1, found, hello("x"), hello("xx")), at("b", found)}, 4, "a"},
@@ -58,9 +58,9 @@ func TestNewest(t *testing.T) {
 			tail(at("a", found), 1, found, hello("x"), hello("xx"), hello("xxx")), tail(at("b", found), 2, found, hello("x")),
 		}, 3, "a and the log of b"},
 	} {
-		got, whose := newest(tt.all)
-		if got.Index != tt.index || whose != tt.whose {
-			t.Errorf("%s: index %d of %s, want %d of %s", tt.name, got.Index, whose, tt.index, tt.whose)
+		got, source := newest(tt.all)
+		if got.Index != tt.index || source != tt.source {
+			t.Errorf("%s: index %d of %s, want %d of %s", tt.name, got.Index, source, tt.index, tt.source)
 		}
 	}
 }

@@ -43,22 +43,22 @@ type Config struct {
 // Recovery rebuilds the Raft log. Only one rebuild runs at a time.
 type Recovery struct {
 	Config
-	turn chan struct{} // held during a rebuild
+	rebuildLock chan struct{} // held during a rebuild
 }
 
 // New returns a Recovery.
-func New(c Config) *Recovery { return &Recovery{Config: c, turn: make(chan struct{}, 1)} }
+func New(c Config) *Recovery { return &Recovery{Config: c, rebuildLock: make(chan struct{}, 1)} }
 
 // Handle registers the RPC handlers that other hosts call during a rebuild.
 func (r *Recovery) Handle(t *transport.Transport) {
 	rpc.TakeInventory.Handle(t, r.serveInventory)
-	rpc.TakeWhole.Handle(t, r.serveWhole)
+	rpc.TakeFullInventory.Handle(t, r.serveFullInventory)
 	rpc.LogRebuilt.Handle(t, r.serveRebuilt)
 }
 
 func (r *Recovery) serveRebuilt(ctx context.Context, from cluster.HostID, req rpc.LogRebuiltRequest) (struct{}, error) {
 	if req.Cluster != "" && req.Cluster == r.Self.Cluster() && len(req.Servers) == 1 && req.Servers[0].Host == from {
-		r.Server.Outdated(ctx, req.Gen, req.Servers)
+		r.Server.HandleNewGeneration(ctx, req.Gen, req.Servers)
 	}
 	return struct{}{}, nil
 }
@@ -149,8 +149,8 @@ func (r *Recovery) checkCluster(ctx context.Context, backup *cluster.Registry) e
 // already the sole voter and that its log was rolled back.
 func (r *Recovery) rebuild(ctx context.Context, backup *cluster.Registry, alone bool, guard Guard) (Report, error) {
 	select {
-	case r.turn <- struct{}{}:
-		defer func() { <-r.turn }()
+	case r.rebuildLock <- struct{}{}:
+		defer func() { <-r.rebuildLock }()
 	case <-time.After(timeout):
 		return Report{}, errors.New("another rebuild is in progress")
 	case <-ctx.Done():
@@ -169,39 +169,39 @@ func (r *Recovery) rebuild(ctx context.Context, backup *cluster.Registry, alone 
 	}
 	var known []netip.AddrPort // addresses of this host, as known to other hosts
 	for _, i := range all {
-		if i.Leader.Host != "" && !(alone && i.Leader.Host == r.Self.Host) && !r.Peers.HasResigned(ctx, i.Leader) {
+		if i.Leader.Host != "" && !(alone && i.Leader.Host == r.Self.Host) && !r.Peers.HasSteppedDown(ctx, i.Leader) {
 			return Report{}, fmt.Errorf("the cluster still has a leader: %s serves %s, so there is nothing to recover", i.Leader, i.Host.Name)
 		}
-		if backup != nil && rules.Newer(i.Registry, backup) {
-			return Report{}, fmt.Errorf("the cluster state on %s (generation %d, index %d) is newer than the backup (generation %d, index %d), so restoring would undo later changes; run `isthmus recover` on a member to rebuild the cluster from the newer state", i.Host.Name, i.Registry.Gen, i.Registry.Index, backup.Gen, backup.Index)
+		if backup != nil && rules.Newer(i.State, backup) {
+			return Report{}, fmt.Errorf("the cluster state on %s (generation %d, index %d) is newer than the backup (generation %d, index %d), so restoring would undo later changes; run `isthmus recover` on a member to rebuild the cluster from the newer state", i.Host.Name, i.State.Gen, i.State.Index, backup.Gen, backup.Index)
 		}
-		known = append(known, i.Registry.Hosts[r.Self.Host].Address)
+		known = append(known, i.State.Hosts[r.Self.Host].Address)
 		if i.Leader.Host == r.Self.Host {
 			known = append(known, i.Leader.Address)
 		}
 	}
-	if err := r.complete(ctx, id, all, places, more); err != nil {
+	if err := r.fetchFull(ctx, id, all, places, more); err != nil {
 		return Report{}, err
 	}
 	if backup != nil {
-		all = append([]rpc.Inventory{{Host: cluster.Host{Name: "the backup"}, Registry: backup}}, all...)
+		all = append([]rpc.Inventory{{Host: cluster.Host{Name: "the backup"}, State: backup}}, all...)
 	}
-	base, whose := newest(all)
+	base, source := newest(all)
 	if base.Hosts[r.Self.Host].Tombstone {
 		return Report{}, errors.New("this host was removed from the cluster; run this command on another member, and `isthmus reset` here")
 	}
 	if why := r.Identity.CheckSelf(ctx, base, known...); why != nil {
-		r.Self.Refuse(why)
+		r.Self.SetRefusal(why)
 		return Report{}, why
 	}
 	if guard != nil {
-		if err := guard(ctx, r.unheard(base, all)); err != nil {
+		if err := guard(ctx, r.unresponsiveVoters(base, all)); err != nil {
 			return Report{}, err
 		}
 	}
 	began := time.Now()
 	next, report := renew(base, all)
-	report.Base = whose
+	report.Base = source
 	if err := rules.Check(next); err != nil { // the new log repeats this check, but only after the old log is deleted
 		return Report{}, err
 	}
@@ -211,16 +211,16 @@ func (r *Recovery) rebuild(ctx context.Context, backup *cluster.Registry, alone 
 	if err := r.await(ctx, next.Gen, timeout+startFactor*time.Since(began)); err != nil {
 		return Report{}, err
 	}
-	r.Log.WithField("generation", next.Gen).WithField("base", whose).WithField("fenced", len(report.Fenced)).Warn("rebuilt the cluster state")
+	r.Log.WithField("generation", next.Gen).WithField("base", source).WithField("fenced", len(report.Fenced)).Warn("rebuilt the cluster state")
 	r.announce(ctx, next)
 	return report, nil
 }
 
 // unresponsiveVoters returns the servers to pass to a Guard.
-func (r *Recovery) unheard(base *cluster.Registry, all []rpc.Inventory) (out []rpc.Server) {
-	heard := map[cluster.HostID]bool{r.Self.Host: true}
+func (r *Recovery) unresponsiveVoters(base *cluster.Registry, all []rpc.Inventory) (out []rpc.Server) {
+	responded := map[cluster.HostID]bool{r.Self.Host: true}
 	for _, i := range all {
-		heard[i.Host.ID] = true
+		responded[i.Host.ID] = true
 	}
 	voters := slices.Clone(r.Peers.Servers())
 	if len(voters) == 0 {
@@ -229,7 +229,7 @@ func (r *Recovery) unheard(base *cluster.Registry, all []rpc.Inventory) (out []r
 		}
 	}
 	for _, v := range voters {
-		if v.Suffrage == rpc.Voting && !heard[v.Host] && !base.Hosts[v.Host].Tombstone {
+		if v.Suffrage == rpc.Voting && !responded[v.Host] && !base.Hosts[v.Host].Tombstone {
 			out = append(out, v)
 		}
 	}
@@ -239,12 +239,12 @@ func (r *Recovery) unheard(base *cluster.Registry, all []rpc.Inventory) (out []r
 
 // await waits until this host serves a state of generation gen. The log has already been written, so it starts even if
 // await times out.
-func (r *Recovery) await(ctx context.Context, gen uint64, patience time.Duration) error {
-	ctx, cancel := context.WithTimeout(ctx, patience)
+func (r *Recovery) await(ctx context.Context, gen uint64, limit time.Duration) error {
+	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	for {
 		changed := r.Self.Changed()
-		if available, _ := r.Self.Available.Get(); available && r.Self.Leads() && r.Cache.Registry().Gen >= gen {
+		if available, _ := r.Self.Available.Get(); available && r.Self.IsLeader() && r.Cache.State().Gen >= gen {
 			return nil
 		}
 		if !notify.Wait(ctx, changed, time.Second) {
@@ -255,17 +255,17 @@ func (r *Recovery) await(ctx context.Context, gen uint64, patience time.Duration
 
 // announce notifies all hosts that the log was rebuilt. Hosts that miss the notification learn of the rebuild when they
 // next search for the servers.
-func (r *Recovery) announce(ctx context.Context, registry *cluster.Registry) {
+func (r *Recovery) announce(ctx context.Context, state *cluster.Registry) {
 	ctx, cancel := context.WithTimeout(ctx, rpc.Timeout)
 	defer cancel()
-	req := rpc.LogRebuiltRequest{Cluster: registry.Cluster, Gen: registry.Gen, Servers: r.Peers.Servers()}
-	var telling sync.WaitGroup
-	for _, addresses := range r.Peers.Members(registry) {
+	req := rpc.LogRebuiltRequest{Cluster: state.Cluster, Gen: state.Gen, Servers: r.Peers.Servers()}
+	var notifying sync.WaitGroup
+	for _, addresses := range r.Peers.Members(state) {
 		for _, at := range addresses {
-			telling.Go(func() { _, _ = rpc.LogRebuilt.Call(ctx, r.Peers.Client, at, req) })
+			notifying.Go(func() { _, _ = rpc.LogRebuilt.Call(ctx, r.Peers.Client, at, req) })
 		}
 	}
-	telling.Wait()
+	notifying.Wait()
 }
 
 const (
@@ -280,7 +280,7 @@ type Backup struct {
 	Gen      uint64          `json:"gen"`
 	Index    uint64          `json:"index"`
 	Checksum string          `json:"checksum"` // SHA-256 of the state as compact JSON
-	Registry json.RawMessage `json:"registry"`
+	State    json.RawMessage `json:"registry"`
 }
 
 // WriteBackup writes r in the Backup format.
@@ -321,7 +321,7 @@ func readBackup(from io.Reader) (*cluster.Registry, error) {
 		return nil, fmt.Errorf("read the backup: the file has format %d, but this version supports format %d; use the version of isthmus that wrote it, or a later one", file.Format, backupFormat)
 	}
 	var body bytes.Buffer
-	if err := json.Compact(&body, file.Registry); err != nil {
+	if err := json.Compact(&body, file.State); err != nil {
 		return nil, fmt.Errorf("read the backup: %w", err)
 	}
 	if sum := sha256.Sum256(body.Bytes()); hex.EncodeToString(sum[:]) != file.Checksum {

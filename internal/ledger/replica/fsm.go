@@ -23,23 +23,23 @@ type fsm struct {
 	stopped func(error)   // called once if the log requires a later release
 	changes notify.Broadcast
 
-	mu       sync.Mutex
-	stop     error // why the FSM has stopped applying entries
-	registry *cluster.Registry
-	servers  []raft.Server // latest configuration known to be committed
-	recent   rules.Recent
+	mu      sync.Mutex
+	stop    error // why the FSM has stopped applying entries
+	state   *cluster.Registry
+	servers []raft.Server // latest configuration known to be committed
+	recent  rules.Recent
 }
 
 var _ raft.ConfigurationStore = (*fsm)(nil)
 
 func newFSM(version uint64, feed *storage.Feed, stopped func(error)) *fsm {
-	return &fsm{version: version, feed: feed, stopped: stopped, registry: rules.New()}
+	return &fsm{version: version, feed: feed, stopped: stopped, state: rules.New()}
 }
 
-func (f *fsm) Registry() *cluster.Registry {
+func (f *fsm) State() *cluster.Registry {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return f.registry
+	return f.state
 }
 
 // Apply implements raft.FSM. It returns a cluster.Result.
@@ -47,13 +47,13 @@ func (f *fsm) Apply(log *raft.Log) any {
 	e := rules.Entry{Index: log.Index, Command: log.Data}
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	next, res, err := e.Apply(f.registry, f.version)
+	next, res, err := e.Apply(f.state, f.version)
 	if f.halt(err) {
 		return cluster.Result{Refused: cluster.Refuse(cluster.Invalid, "%v", f.stop)}
 	}
-	f.recent.Add(e, f.registry, next)
-	f.feed.Advance(f.registry, []rules.Entry{e}, next)
-	f.registry = next
+	f.recent.Add(e, f.state, next)
+	f.feed.Advance(f.state, []rules.Entry{e}, next)
+	f.state = next
 	f.changes.Notify()
 	return res
 }
@@ -87,7 +87,7 @@ func (f *fsm) committed() []raft.Server {
 func (f *fsm) Snapshot() (raft.FSMSnapshot, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return snapshot{f.registry}, f.stop
+	return snapshot{f.state}, f.stop
 }
 
 // Restore implements raft.FSM. It accepts a snapshot of a later release without applying it. If it returned an error,
@@ -107,7 +107,7 @@ func (f *fsm) Restore(from io.ReadCloser) error {
 	if r.Version > f.version && f.halt(rules.ErrLaterRelease) {
 		return nil
 	}
-	f.registry, f.recent = r, rules.RecentAfter(r)
+	f.state, f.recent = r, rules.RecentAfter(r)
 	f.feed.Replace(r)
 	f.changes.Notify()
 	return nil
@@ -138,15 +138,15 @@ func (r *Replica) Applied() <-chan struct{} { return r.fsm.changes.Changed() }
 
 // EntriesSince returns the current state and the entries that lead to it from (gen, index). It returns false if those
 // entries are not retained.
-func (r *Replica) Behind(gen, index uint64) (*cluster.Registry, []rules.Entry, bool) {
-	return r.fsm.behind(gen, index)
+func (r *Replica) EntriesSince(gen, index uint64) (*cluster.Registry, []rules.Entry, bool) {
+	return r.fsm.entriesSince(gen, index)
 }
 
-func (f *fsm) behind(gen, index uint64) (*cluster.Registry, []rules.Entry, bool) {
+func (f *fsm) entriesSince(gen, index uint64) (*cluster.Registry, []rules.Entry, bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	entries, ok := f.recent.Behind(f.registry, gen, index)
-	return f.registry, entries, ok
+	entries, ok := f.recent.Since(f.state, gen, index)
+	return f.state, entries, ok
 }
 
 // Packed is a full copy of the state, compressed and split into pieces.
@@ -159,7 +159,7 @@ type Packed struct {
 const packedTime = time.Minute
 
 // followerCache holds results that are computed once and shared by followers that connect at about the same time.
-type shared struct {
+type followerCache struct {
 	packing sync.Mutex
 	packed  *Packed
 
@@ -174,11 +174,11 @@ func (r *Replica) Packed() (*Packed, error) {
 	s.packing.Lock()
 	defer s.packing.Unlock()
 	if p := s.packed; p != nil {
-		if now, entries, ok := r.Behind(p.Gen, p.Index); ok && len(entries) < rules.Kept(now)/4 {
+		if now, entries, ok := r.EntriesSince(p.Gen, p.Index); ok && len(entries) < rules.RetainedEntries(now)/4 {
 			return p, nil
 		}
 	}
-	now := r.Registry()
+	now := r.State()
 	pieces, err := rpc.Pack(now)
 	if err != nil {
 		return nil, err

@@ -15,22 +15,22 @@ import (
 // the important problems. Repeated messages are logged at debug level, because a partitioned voter repeats them in
 // every election, several times per second.
 type logger struct {
-	log  logrus.FieldLogger
-	name string
-	args []any
-	said *said
+	log    logrus.FieldLogger
+	name   string
+	args   []any
+	recent *recentMessages
 }
 
 // repeatEvery is the minimum interval between two identical messages above debug level.
 const repeatEvery = 10 * time.Minute
 
 // recentMessages records when each message text was last logged.
-type said struct {
+type recentMessages struct {
 	mu   sync.Mutex
 	last map[string]time.Time
 }
 
-func (s *said) lately(msg string) bool {
+func (s *recentMessages) seenRecently(msg string) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	at, known := s.last[msg]
@@ -42,7 +42,7 @@ func (s *said) lately(msg string) bool {
 }
 
 func newLogger(log logrus.FieldLogger) *logger {
-	return &logger{log: log, name: "raft", said: &said{last: map[string]time.Time{}}}
+	return &logger{log: log, name: "raft", recent: &recentMessages{last: map[string]time.Time{}}}
 }
 
 var _ hclog.Logger = (*logger)(nil)
@@ -54,7 +54,7 @@ func (l *logger) Log(level hclog.Level, msg string, args ...any) {
 		entry = entry.WithField(fmt.Sprint(args[i]), fmt.Sprint(args[i+1]))
 	}
 	switch {
-	case level < hclog.Warn, l.said.lately(msg):
+	case level < hclog.Warn, l.recent.seenRecently(msg):
 		entry.Debug(msg)
 	case level >= hclog.Error:
 		entry.Warn(msg)
@@ -77,13 +77,13 @@ func (l *logger) IsError() bool { return true }
 
 func (l *logger) ImpliedArgs() []any { return l.args }
 func (l *logger) With(args ...any) hclog.Logger {
-	return &logger{l.log, l.name, append(l.args[:len(l.args):len(l.args)], args...), l.said}
+	return &logger{l.log, l.name, append(l.args[:len(l.args):len(l.args)], args...), l.recent}
 }
 func (l *logger) Name() string { return l.name }
 func (l *logger) Named(name string) hclog.Logger {
-	return &logger{l.log, l.name + "." + name, l.args, l.said}
+	return &logger{l.log, l.name + "." + name, l.args, l.recent}
 }
-func (l *logger) ResetNamed(name string) hclog.Logger { return &logger{l.log, name, l.args, l.said} }
+func (l *logger) ResetNamed(name string) hclog.Logger { return &logger{l.log, name, l.args, l.recent} }
 func (l *logger) SetLevel(hclog.Level)                {}
 func (l *logger) GetLevel() hclog.Level               { return hclog.Debug }
 

@@ -37,7 +37,7 @@ func OpenPositions(disk *storage.Cache) (*Positions, error) {
 
 // Record records the log state that a server reported. If the report shows that the log was rolled back, Record keeps
 // the earlier state and returns false.
-func (p *Positions) Note(now rpc.LogState) bool {
+func (p *Positions) Record(now rpc.LogState) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	seen, known := p.seen[now.Server]
@@ -50,7 +50,7 @@ func (p *Positions) Note(now rpc.LogState) bool {
 }
 
 // Get returns the last recorded log state of a server.
-func (p *Positions) Of(server string) (rpc.LogState, bool) {
+func (p *Positions) Get(server string) (rpc.LogState, bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	s, ok := p.seen[server]
@@ -84,7 +84,7 @@ func (r *Replica) state() rpc.LogState {
 // handshake returns the handshake that this server sends to server to.
 func (r *Replica) handshake(to string) rpc.Handshake {
 	h := rpc.Handshake{To: to, Own: r.state(), Version: r.cfg.Version}
-	if seen, ok := r.cfg.Positions.Of(to); ok {
+	if seen, ok := r.cfg.Positions.Get(to); ok {
 		h.Seen = &seen
 	}
 	return h
@@ -94,20 +94,20 @@ func (r *Replica) handshake(to string) rpc.Handshake {
 func (r *Replica) sent(h rpc.Handshake) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.told[h.To] = h.Own.Now
+	r.sentPositions[h.To] = h.Own.Now
 }
 
 // hasSent reports whether the given position is the last one that was sent to a server.
-func (r *Replica) knows(server string, at rpc.Position) bool {
+func (r *Replica) hasSent(server string, at rpc.Position) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return r.told[server] == at
+	return r.sentPositions[server] == at
 }
 
 // check validates the handshake of another server. It rejects a server of an earlier release that would skip entries of
 // this log. It also fails if either log was rolled back. If the local log was rolled back, check discards it.
 func (r *Replica) check(h rpc.Handshake) error {
-	if r.Registry().Version > max(1, h.Version) {
+	if r.State().Version > max(1, h.Version) {
 		return fmt.Errorf("host %s runs an earlier release than the cluster; upgrade it", storage.HostOf(raft.ServerID(h.Own.Server)).Short())
 	}
 	if h.Seen != nil && h.Seen.RolledBack(r.state()) {
@@ -115,7 +115,7 @@ func (r *Replica) check(h rpc.Handshake) error {
 			ErrRolledBack, storage.HostOf(raft.ServerID(h.Own.Server)).Short(), h.Seen.Now.Index, h.Seen.Now.Term, r.start.Index, r.start.Term))
 		return ErrRolledBack
 	}
-	if !r.cfg.Positions.Note(h.Own) {
+	if !r.cfg.Positions.Record(h.Own) {
 		return fmt.Errorf("the Raft log of server %s was rolled back to an older disk state", h.Own.Server)
 	}
 	return nil

@@ -39,16 +39,16 @@ type Server interface {
 
 // Config configures a Replica.
 type Config struct {
-	Dir       string // directory of the log, which must exist
-	Version   uint64 // highest supported log version
-	Listener  net.Listener
-	Server    Server
-	Positions *Positions
-	Election  time.Duration // time without a leader before the server starts an election
-	Interval  time.Duration // interval between position exchanges
-	Await     time.Duration // how long a new server waits to be added to the configuration
-	Feed      *storage.Feed // updates the local copy
-	Log       logrus.FieldLogger
+	Dir        string // directory of the log, which must exist
+	Version    uint64 // highest supported log version
+	Listener   net.Listener
+	Server     Server
+	Positions  *Positions
+	Election   time.Duration // time without a leader before the server starts an election
+	Interval   time.Duration // interval between position exchanges
+	AddTimeout time.Duration // how long a new server waits to be added to the configuration
+	Feed       *storage.Feed // updates the local copy
+	Log        logrus.FieldLogger
 }
 
 // Replica is a running Raft server.
@@ -60,22 +60,22 @@ type Replica struct {
 	Health Health
 	// Serving is set while this server serves other hosts as their leader. It is set only after a check that no host
 	// has a newer state than the log.
-	Serves atomic.Bool
+	Serving atomic.Bool
 
 	cfg       Config
 	fsm       *fsm
 	raft      *raft.Raft
-	transport requests
+	transport transportProxy
 	conns     *conns
 	run       uint64
 	start     rpc.Position  // end of the log when it was opened
 	ready     atomic.Bool   // this server is the leader and has applied all earlier commits
 	recheck   chan struct{} // signaled when a stalled disk recovers, so that this server may lead again
-	shared    shared
+	shared    followerCache
 	reloading sync.Mutex
 
-	mu   sync.Mutex
-	told map[string]rpc.Position // position of this log last sent to each server
+	mu            sync.Mutex
+	sentPositions map[string]rpc.Position // position of this log last sent to each server
 }
 
 // ErrRolledBack indicates that the local log was replaced by an older version of itself.
@@ -85,10 +85,10 @@ var ErrRolledBack = errors.New("the Raft log on this host was rolled back to an 
 func (r *Replica) Discard(why error) { r.cfg.Server.Discard(why) }
 
 // State returns the cluster state that results from the applied entries.
-func (r *Replica) Registry() *cluster.Registry { return r.fsm.Registry() }
+func (r *Replica) State() *cluster.Registry { return r.fsm.State() }
 
 // Overdue reports whether a new server should have been added to the configuration by now.
-func (r *Replica) Overdue() bool { return time.Since(r.Opened) > r.cfg.Await }
+func (r *Replica) Overdue() bool { return time.Since(r.Opened) > r.cfg.AddTimeout }
 
 // Ready reports whether this server is the leader and has applied all entries that were committed before its election.
 func (r *Replica) Ready() bool { return r.ready.Load() }
@@ -96,7 +96,7 @@ func (r *Replica) Ready() bool { return r.ready.Load() }
 var errStarting = errors.New("the voter is starting")
 
 // NotReadyError returns the reason why a sole voter is not ready.
-func (r *Replica) Trouble() error {
+func (r *Replica) NotReadyError() error {
 	if err := r.Store.Failure(); err != nil {
 		return fmt.Errorf("the voter cannot write its Raft log: %w (is its disk full?)", err)
 	}
@@ -110,7 +110,7 @@ func (r *Replica) Trouble() error {
 // committed.
 func (r *Replica) Propose(ctx context.Context, c cluster.Command) (cluster.Result, error) {
 	if !r.ready.Load() {
-		return cluster.Result{}, r.Trouble()
+		return cluster.Result{}, r.NotReadyError()
 	}
 	b, err := json.Marshal(c)
 	if err != nil {
@@ -129,7 +129,7 @@ func (r *Replica) ReadIndex(ctx context.Context) (uint64, error) {
 	if err := wait(ctx, r.raft.Barrier(time.Second)); err != nil {
 		return 0, fmt.Errorf("read the Raft log: %w", err)
 	}
-	return r.Registry().Index, nil
+	return r.State().Index, nil
 }
 
 // Verify returns an error if this server is no longer the leader.
@@ -164,7 +164,7 @@ func Open(c Config) (*Replica, error) {
 	}
 	r := &Replica{
 		Opened: time.Now(), Store: store,
-		cfg: c, fsm: newFSM(c.Version, c.Feed, c.Server.Discard), run: rand.Uint64(), recheck: make(chan struct{}, 1), told: map[string]rpc.Position{},
+		cfg: c, fsm: newFSM(c.Version, c.Feed, c.Server.Discard), run: rand.Uint64(), recheck: make(chan struct{}, 1), sentPositions: map[string]rpc.Position{},
 	}
 	if err := r.open(); err != nil {
 		r.Close()
@@ -193,7 +193,7 @@ func (r *Replica) open() (err error) {
 		handshake: r.handshake, sent: r.sent, check: r.check,
 		admit: func(id raft.ServerID) bool { return r.Includes(id) || r.cfg.Server.Knows(id) },
 	})
-	r.transport = requests{raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
+	r.transport = transportProxy{raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
 		ServerAddressProvider:   addressProvider{},
 		Stream:                  r.conns,
 		MaxPool:                 2,
@@ -206,7 +206,7 @@ func (r *Replica) open() (err error) {
 	config.Logger = logger
 	config.NoLegacyTelemetry = true
 	config.ShutdownOnRemove = false
-	config.SnapshotThreshold = snapshotEvery(r.Registry())
+	config.SnapshotThreshold = snapshotEvery(r.State())
 	config.TrailingLogs = 256
 	// Every message to another voter carries the commit index. CommitTimeout is the interval at which Raft sends a
 	// message only for that purpose, even when the cluster is idle (raft/replication.go). A long interval does not
@@ -218,16 +218,16 @@ func (r *Replica) open() (err error) {
 	}
 	r.start.Index = r.raft.LastIndex()
 	r.raft.RegisterObserver(raft.NewObserver(nil, false, r.Health.observe(r.cfg.Server.LeaderChanged)))
-	r.conns.tasks.Go(r.pass)
+	r.conns.tasks.Go(r.forwardRPCs)
 	r.conns.open()
 	if !r.IsSoleVoter() {
 		return nil
 	}
 	// A sole voter does not need to wait for other voters. Shortening the timeout makes Raft start an election
 	// immediately.
-	hurry := r.raft.ReloadableConfig()
-	hurry.HeartbeatTimeout, hurry.ElectionTimeout = config.LeaderLeaseTimeout, config.LeaderLeaseTimeout
-	return r.raft.ReloadConfig(hurry)
+	fast := r.raft.ReloadableConfig()
+	fast.HeartbeatTimeout, fast.ElectionTimeout = config.LeaderLeaseTimeout, config.LeaderLeaseTimeout
+	return r.raft.ReloadConfig(fast)
 }
 
 // SkipTransfer makes Close skip the leadership transfer, to simulate a crash in tests.
@@ -279,7 +279,7 @@ func (r *Replica) watchLeadership(ctx context.Context) {
 		case <-r.recheck:
 			leader = r.raft.State() == raft.Leader
 		}
-		r.pace(leader)
+		r.setHeartbeatRate(leader)
 		ready := leader && wait(ctx, r.raft.Barrier(0)) == nil
 		if ready {
 			r.Health.reset()
@@ -293,7 +293,7 @@ func (r *Replica) watchLeadership(ctx context.Context) {
 // setHeartbeatRate lowers the heartbeat rate while this server is the leader. By default, Raft sends five to ten
 // heartbeats per timeout. Two to four are enough, and still tolerate a pause of half a second on a busy machine.
 // Followers keep the normal timeout.
-func (r *Replica) pace(leader bool) {
+func (r *Replica) setHeartbeatRate(leader bool) {
 	r.reload(func(c *raft.ReloadableConfig) {
 		c.HeartbeatTimeout = r.cfg.Election
 		if leader {
@@ -355,12 +355,12 @@ func (r *Replica) exchangePositions(ctx context.Context) {
 		for _, s := range r.Servers() {
 			id := string(s.ID)
 			servers = append(servers, id)
-			if s.ID != r.ID && !r.knows(id, now) {
+			if s.ID != r.ID && !r.hasSent(id, now) {
 				asking.Go(func() { r.exchange(ctx, id) })
 			}
 		}
 		asking.Wait()
-		r.reload(func(c *raft.ReloadableConfig) { c.SnapshotThreshold = snapshotEvery(r.Registry()) })
+		r.reload(func(c *raft.ReloadableConfig) { c.SnapshotThreshold = snapshotEvery(r.State()) })
 		if !r.Includes(r.ID) && r.Overdue() {
 			r.cfg.Server.Discard(errors.New("no leader added this server to the Raft configuration in time"))
 		}

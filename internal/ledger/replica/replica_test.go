@@ -79,7 +79,7 @@ func (s *switchboard) start(t *testing.T, host cluster.HostID, first *cluster.Co
 	s.mu.Unlock()
 	r, err := Open(Config{
 		Dir: dir, Version: 1, Listener: ear, Positions: positions, Election: 300 * time.Millisecond, Interval: time.Hour,
-		Server: server{dial: func(to cluster.HostID) (net.Conn, error) { return s.dial(host, to) }}, Await: time.Minute, Feed: cache.Feed(nil),
+		Server: server{dial: func(to cluster.HostID) (net.Conn, error) { return s.dial(host, to) }}, AddTimeout: time.Minute, Feed: cache.Feed(nil),
 		Log: log.WithField("host", host),
 	})
 	if err != nil {
@@ -190,11 +190,11 @@ func TestPositions(t *testing.T) {
 		{"it grew, and is still another log", rpc.LogState{Server: "a", Run: 5, Start: rpc.Position{Term: 6, Index: 12}, Now: rpc.Position{Term: 9, Index: 90}}, false},
 		{"another server", rpc.LogState{Server: "b", Run: 5, Start: rpc.Position{Term: 1, Index: 1}, Now: rpc.Position{Term: 1, Index: 1}}, true},
 	} {
-		if got := w.Note(test.p); got != test.ok {
+		if got := w.Record(test.p); got != test.ok {
 			t.Errorf("%s: %v", test.what, got)
 		}
 	}
-	if p, ok := w.Of("a"); !ok || p.Run != 4 || p.Now != (rpc.Position{Term: 6, Index: 13}) {
+	if p, ok := w.Get("a"); !ok || p.Run != 4 || p.Now != (rpc.Position{Term: 6, Index: 13}) {
 		t.Errorf("a is remembered at %+v", p)
 	}
 	if err := w.Save([]string{"a"}); err != nil {
@@ -203,10 +203,10 @@ func TestPositions(t *testing.T) {
 	end()
 	w, end = open()
 	defer end()
-	if w.Note(rpc.LogState{Server: "a", Run: 6, Start: rpc.Position{Term: 6, Index: 1}}) {
+	if w.Record(rpc.LogState{Server: "a", Run: 6, Start: rpc.Position{Term: 6, Index: 1}}) {
 		t.Error("forgotten over a restart")
 	}
-	if _, ok := w.Of("b"); ok {
+	if _, ok := w.Get("b"); ok {
 		t.Error("a server that is in no configuration is remembered")
 	}
 }

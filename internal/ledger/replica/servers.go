@@ -60,7 +60,7 @@ func (r *Replica) Committed() rpc.Position {
 }
 
 // LastIndex returns the index of the last log entry, including the offset of the cluster state.
-func (r *Replica) LastIndex() uint64 { return r.Registry().Offset + r.raft.LastIndex() }
+func (r *Replica) LastIndex() uint64 { return r.State().Offset + r.raft.LastIndex() }
 
 // End returns the position of the last log entry, whether or not it is committed.
 func (r *Replica) End() rpc.Position {
@@ -189,24 +189,24 @@ func (h *Health) Healthy(id raft.ServerID) bool {
 
 // Unresponsive reports whether another server has not responded to this leader's last few heartbeats. Such a server may
 // still be considered healthy, because a heartbeat takes seconds to fail.
-func (r *Replica) Silent(id raft.ServerID) bool {
+func (r *Replica) Unresponsive(id raft.ServerID) bool {
 	r.Health.mu.Lock()
 	defer r.Health.mu.Unlock()
 	return id != r.ID && time.Since(r.Health.of(id).answered) > r.cfg.Election
 }
 
 // transportProxy wraps Raft's transport to intercept requests in both directions.
-type requests struct {
+type transportProxy struct {
 	*raft.NetworkTransport
-	passed chan raft.RPC
+	rpcs   chan raft.RPC
 	health *Health
 }
 
-func (r requests) Consumer() <-chan raft.RPC { return r.passed }
+func (r transportProxy) Consumer() <-chan raft.RPC { return r.rpcs }
 
 // AppendEntries records the time of each response. Raft notifies observers only of failed heartbeats (heartbeat in
 // raft/replication.go).
-func (r requests) AppendEntries(id raft.ServerID, at raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
+func (r transportProxy) AppendEntries(id raft.ServerID, at raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
 	if err := r.NetworkTransport.AppendEntries(id, at, req, resp); err != nil {
 		return err
 	}
@@ -222,7 +222,7 @@ func (r requests) AppendEntries(id raft.ServerID, at raft.ServerAddress, req *ra
 // If a leader promotes a server and dies before the other servers learn of it, the promoted server may be the only one
 // that can win an election. hashicorp/raft denies it the vote (requestVote in raft/raft.go), although the vote is safe
 // and must be granted (Raft dissertation, section 4.1).
-func (r *Replica) pass() {
+func (r *Replica) forwardRPCs() {
 	for {
 		select {
 		case <-r.conns.ctx.Done():
@@ -237,7 +237,7 @@ func (r *Replica) pass() {
 			select {
 			case <-r.conns.ctx.Done():
 				return
-			case r.transport.passed <- rpc:
+			case r.transport.rpcs <- rpc:
 			}
 		}
 	}

@@ -89,24 +89,24 @@ func (s *conns) open() {
 func (s *conns) accept(conn net.Conn) {
 	c := &trackedConn{Conn: conn, s: s}
 	conn.SetDeadline(time.Now().Add(handshakeTimeout))
-	theirs, err := readHandshake(conn)
+	remote, err := readHandshake(conn)
 	if err != nil {
 		c.Close()
 		return
 	}
-	from := raft.ServerID(theirs.Own.Server)
+	from := raft.ServerID(remote.Own.Server)
 	switch {
-	case theirs.To != string(s.server):
-		err = errors.New("the Raft log of server " + theirs.To + " no longer exists on this host")
+	case remote.To != string(s.server):
+		err = errors.New("the Raft log of server " + remote.To + " no longer exists on this host")
 	case storage.HostOf(from) != peerOf(conn):
-		err = errors.New("server " + theirs.Own.Server + " runs on another host")
+		err = errors.New("server " + remote.Own.Server + " runs on another host")
 	default:
-		if err = s.check(theirs); err == nil && !s.admit(from) {
-			err = errors.New("server " + theirs.Own.Server + " is not in any Raft configuration known to this host")
+		if err = s.check(remote); err == nil && !s.admit(from) {
+			err = errors.New("server " + remote.Own.Server + " is not in any Raft configuration known to this host")
 		}
 	}
-	own := s.handshake(theirs.Own.Server)
-	own.Terse = true
+	own := s.handshake(remote.Own.Server)
+	own.Dedup = true
 	if err != nil {
 		own.Refused = err.Error()
 	}
@@ -117,7 +117,7 @@ func (s *conns) accept(conn net.Conn) {
 	s.sent(own)
 	conn.SetDeadline(time.Time{})
 	select {
-	case s.accepted <- agreed(c, theirs):
+	case s.accepted <- wrapConn(c, remote):
 	case <-s.ctx.Done():
 		c.Close()
 	}
@@ -138,46 +138,46 @@ func (s *conns) Dial(address raft.ServerAddress, _ time.Duration) (net.Conn, err
 		return nil, net.ErrClosed
 	}
 	c := &trackedConn{Conn: conn, s: s}
-	theirs, err := s.introduce(c, string(to))
+	remote, err := s.clientHandshake(c, string(to))
 	if err != nil {
 		c.Close()
 		return nil, fmt.Errorf("handshake with voter %s: %w", storage.HostOf(to).Short(), err)
 	}
-	return agreed(c, theirs), nil
+	return wrapConn(c, remote), nil
 }
 
 // wrapConn enables deduplication on c if the peer's handshake offers it.
-func agreed(c net.Conn, theirs rpc.Handshake) net.Conn {
-	if theirs.Terse {
-		return &terse{Conn: c}
+func wrapConn(c net.Conn, remote rpc.Handshake) net.Conn {
+	if remote.Dedup {
+		return &dedupConn{Conn: c}
 	}
 	return c
 }
 
-func (s *conns) introduce(conn net.Conn, to string) (theirs rpc.Handshake, err error) {
+func (s *conns) clientHandshake(conn net.Conn, to string) (remote rpc.Handshake, err error) {
 	conn.SetDeadline(time.Now().Add(handshakeTimeout))
 	own := s.handshake(to)
-	own.Terse = true
+	own.Dedup = true
 	if err := writeHandshake(conn, own); err != nil {
-		return theirs, err
+		return remote, err
 	}
-	if theirs, err = readHandshake(conn); err != nil {
-		return theirs, err
+	if remote, err = readHandshake(conn); err != nil {
+		return remote, err
 	}
 	// Check the peer's report about the local log even if the peer rejected the connection.
-	if theirs.Own.Server == to {
-		if err := s.check(theirs); err != nil {
-			return theirs, err
+	if remote.Own.Server == to {
+		if err := s.check(remote); err != nil {
+			return remote, err
 		}
 	}
-	if theirs.Refused != "" {
-		return theirs, errors.New(theirs.Refused)
+	if remote.Refused != "" {
+		return remote, errors.New(remote.Refused)
 	}
-	if theirs.Own.Server != to {
-		return theirs, fmt.Errorf("a different server responded: %s", theirs.Own.Server)
+	if remote.Own.Server != to {
+		return remote, fmt.Errorf("a different server responded: %s", remote.Own.Server)
 	}
 	s.sent(own)
-	return theirs, conn.SetDeadline(time.Time{})
+	return remote, conn.SetDeadline(time.Time{})
 }
 
 // Accept returns the next incoming connection that has completed the handshake.
@@ -253,7 +253,7 @@ const shortWrite = 1024
 //
 // On the wire, each write is prefixed with its length as a uvarint. A length of 0 repeats the last short write. The
 // connection is unusable after an error, and Raft closes it.
-type terse struct {
+type dedupConn struct {
 	net.Conn
 	written []byte // last short write sent
 
@@ -262,7 +262,7 @@ type terse struct {
 	long   int    // remaining bytes of a long write
 }
 
-func (c *terse) Write(b []byte) (int, error) {
+func (c *dedupConn) Write(b []byte) (int, error) {
 	if len(b) == 0 {
 		return 0, nil
 	}
@@ -284,7 +284,7 @@ func (c *terse) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
-func (c *terse) Read(b []byte) (int, error) {
+func (c *dedupConn) Read(b []byte) (int, error) {
 	if len(c.unread) == 0 && c.long == 0 {
 		if err := c.next(); err != nil {
 			return 0, err
@@ -301,7 +301,7 @@ func (c *terse) Read(b []byte) (int, error) {
 }
 
 // next starts reading the peer's next write.
-func (c *terse) next() error {
+func (c *dedupConn) next() error {
 	length, err := binary.ReadUvarint(byteReader{c.Conn})
 	switch {
 	case err != nil:

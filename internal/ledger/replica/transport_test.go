@@ -145,7 +145,7 @@ func TestTerse(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		var wire tape
 		var all, last []byte
-		out := &terse{Conn: &wire}
+		out := &dedupConn{Conn: &wire}
 		for range 20 {
 			length := rapid.SampledFrom([]int{0, 1, 300, shortWrite, shortWrite + 1, 5000}).Draw(t, "length")
 			b, before := bytes.Repeat([]byte{rapid.ByteMax(1).Draw(t, "byte")}, length), wire.Len()
@@ -160,7 +160,7 @@ func TestTerse(t *testing.T) {
 			}
 			clear(b) // raft uses its buffer again
 		}
-		if err := iotest.TestReader(&terse{Conn: &wire}, all); err != nil {
+		if err := iotest.TestReader(&dedupConn{Conn: &wire}, all); err != nil {
 			t.Fatal(err)
 		}
 	})
@@ -172,7 +172,7 @@ func FuzzTerse(f *testing.F) {
 		f.Add([]byte(seed))
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if n, _ := io.Copy(io.Discard, &terse{Conn: &tape{Buffer: *bytes.NewBuffer(b)}}); n > int64(len(b))*shortWrite {
+		if n, _ := io.Copy(io.Discard, &dedupConn{Conn: &tape{Buffer: *bytes.NewBuffer(b)}}); n > int64(len(b))*shortWrite {
 			t.Errorf("%d bytes became %d", len(b), n)
 		}
 	})

@@ -36,7 +36,7 @@ type Method[Req, Resp any] string
 
 // Call calls the method on the host at address to.
 func (m Method[Req, Resp]) Call(ctx context.Context, c *Client, to netip.AddrPort, req Req) (Resp, error) {
-	ctx, done, err := c.bound(ctx, to)
+	ctx, done, err := c.bindToPath(ctx, to)
 	if err != nil {
 		var none Resp
 		return none, err
@@ -55,7 +55,7 @@ type StreamMethod[Req, Msg any] string
 
 // Call calls the method and passes every message to each, until the stream ends or each returns an error.
 func (m StreamMethod[Req, Msg]) Call(ctx context.Context, c *Client, to netip.AddrPort, req Req, each func(Msg) error) error {
-	ctx, done, err := c.bound(ctx, to)
+	ctx, done, err := c.bindToPath(ctx, to)
 	if err != nil {
 		return err
 	}
@@ -70,7 +70,7 @@ func (m StreamMethod[Req, Msg]) Handle(t *transport.Transport, serve func(ctx co
 
 // DialRaft opens a Raft connection to an address.
 func (c *Client) DialRaft(ctx context.Context, to netip.AddrPort) (*transport.Conn, error) {
-	ctx, done, err := c.bound(ctx, to)
+	ctx, done, err := c.bindToPath(ctx, to)
 	if err != nil {
 		return nil, err
 	}
@@ -83,7 +83,7 @@ func (c *Client) DialRaft(ctx context.Context, to netip.AddrPort) (*transport.Co
 }
 
 // bindToPath returns a context that is canceled when the simulated path to an address fails.
-func (c *Client) bound(ctx context.Context, to netip.AddrPort) (context.Context, context.CancelFunc, error) {
+func (c *Client) bindToPath(ctx context.Context, to netip.AddrPort) (context.Context, context.CancelFunc, error) {
 	if c.Path == nil {
 		return ctx, func() {}, nil
 	}

@@ -58,7 +58,7 @@ type Update struct {
 	Servers   []Server          `json:"voters,omitempty"`
 	Committed Position          `json:"committed"`
 	End       uint64            `json:"end"` // last index of the leader's log, including the offset
-	Registry  *cluster.Registry `json:"registry,omitempty"`
+	State     *cluster.Registry `json:"registry,omitempty"`
 	Entries   []rules.Entry     `json:"entries,omitempty"`
 	Piece     *Piece            `json:"piece,omitempty"`
 	Sum       *uint64           `json:"sum,omitempty"` // rules.Sum of the leader's state after Entries
@@ -168,7 +168,7 @@ type Handshake struct {
 	Seen    *LogState `json:"seen,omitempty"` // the sender's last record of the recipient's log
 	Refused string    `json:"refused,omitempty"`
 	Version uint64    `json:"log,omitempty"`   // highest log version that the host supports; 0 means 1
-	Terse   bool      `json:"terse,omitempty"` // deduplicate repeated writes on this connection if both ends set this
+	Dedup   bool      `json:"terse,omitempty"` // deduplicate repeated writes on this connection if both ends set this
 }
 
 const (
@@ -177,7 +177,7 @@ const (
 	// TakeInventory requests a member's Inventory for a rebuild.
 	TakeInventory Method[InventoryRequest, Inventory] = "ledger.census"
 	// TakeFullInventory requests the full Inventory in pieces, after TakeInventory returned a brief one.
-	TakeWhole StreamMethod[InventoryRequest, Piece] = "ledger.census.whole"
+	TakeFullInventory StreamMethod[InventoryRequest, Piece] = "ledger.census.whole"
 	// LogRebuilt notifies a member that the log was rebuilt.
 	LogRebuilt Method[LogRebuiltRequest, struct{}] = "ledger.rebuilt"
 	// LogRolledBack notifies the leader that its log was rolled back.
@@ -204,7 +204,7 @@ type InventoryRequest struct {
 type Inventory struct {
 	Host cluster.Host `json:"host"`
 	// State is the host's newest copy. It contains only committed changes.
-	Registry *cluster.Registry `json:"registry"`
+	State *cluster.Registry `json:"registry"`
 	// Tail holds the entries of a voter's log that follow State. They may have been committed without this voter's
 	// knowledge. Term is the term of the last log entry.
 	Tail   []rules.Entry   `json:"tail,omitempty"`

@@ -27,7 +27,7 @@ func New() *cluster.Registry {
 		Hosts:    map[cluster.HostID]cluster.Host{},
 		Pools:    map[cluster.PoolKey]cluster.Pool{},
 		Networks: map[uint32]cluster.Network{},
-		Requests: map[cluster.HostID]*cluster.Answered{},
+		Requests: map[cluster.HostID]*cluster.LastRequest{},
 	}
 }
 
@@ -37,11 +37,11 @@ func Decode(b []byte) (*cluster.Registry, error) {
 	if err := json.Unmarshal(b, r); err != nil {
 		return nil, fmt.Errorf("decode cluster state: %w", err)
 	}
-	return whole(r), nil
+	return withMaps(r), nil
 }
 
 // withMaps returns a shallow copy of r in which no map is nil.
-func whole(r *cluster.Registry) *cluster.Registry {
+func withMaps(r *cluster.Registry) *cluster.Registry {
 	next, empty := *r, New()
 	if next.Hosts == nil {
 		next.Hosts = empty.Hosts
@@ -81,7 +81,7 @@ func Apply(r *cluster.Registry, c cluster.Command, index uint64) (*cluster.Regis
 	if _, stays := d.Hosts[c.Host]; remember && stays {
 		kept := res // omit the holder lists, which would otherwise be stored once per host
 		kept.Pool.Holders, kept.Network.Holders, kept.Network.Shared = nil, nil, nil
-		d.requests()[c.Host] = &cluster.Answered{Request: c.Request, Result: kept}
+		d.requests()[c.Host] = &cluster.LastRequest{Request: c.Request, Result: kept}
 	}
 	return d.Registry, res
 }
@@ -97,11 +97,11 @@ func (d *draft) run(c cluster.Command) (cluster.Result, bool) {
 	case c.Rebuild != nil:
 		return d.rebuild(c.Rebuild.Registry), false
 	case !sessionless(c) && why == nil && c.Request == last.Request:
-		return d.again(last.Result), false
+		return d.replay(last.Result), false
 	case d.Dissolved != "":
-		return refused(cluster.Dissolved, "cluster %s was dissolved into cluster %s%s; its hosts join that cluster", d.Cluster, d.Dissolved, places(d.Members)), false
+		return refused(cluster.Dissolved, "cluster %s was dissolved into cluster %s%s; its hosts join that cluster", d.Cluster, d.Dissolved, formatAddresses(d.Members)), false
 	case c.Found != nil:
-		return d.found(*c.Found), false
+		return d.bootstrap(*c.Found), false
 	case d.Cluster == "":
 		return refused(cluster.Invalid, "this Raft log has no cluster yet; the cluster must be bootstrapped first"), false
 	case c.Hello != nil:
@@ -115,12 +115,12 @@ func (d *draft) run(c cluster.Command) (cluster.Result, bool) {
 	case c.Request < last.Request:
 		return refused(cluster.StaleSession, "request %d of host %s arrived late: request %d was already answered", c.Request, d.nameOf(c.Host), last.Request), false
 	}
-	return d.do(c), true
+	return d.dispatch(c), true
 }
 
 // replay completes a stored result for a retried command. It fills in the fields that Apply omitted from the current
 // state.
-func (d *draft) again(res cluster.Result) cluster.Result {
+func (d *draft) replay(res cluster.Result) cluster.Result {
 	res.Pool.Holders = d.Pools[res.Pool.Key].Holders
 	res.Network.Holders, res.Network.Shared = d.Networks[res.Network.ID].Holders, d.Networks[res.Network.ID].Shared
 	return res
@@ -145,7 +145,7 @@ func (d *draft) admit(c cluster.Command) *cluster.Refusal {
 	return nil
 }
 
-func (d *draft) do(c cluster.Command) cluster.Result {
+func (d *draft) dispatch(c cluster.Command) cluster.Result {
 	switch {
 	case c.AttachPool != nil:
 		return d.attachPool(c.Host, *c.AttachPool)
@@ -212,7 +212,7 @@ func (d *draft) pools() map[cluster.PoolKey]cluster.Pool {
 func (d *draft) networks() map[uint32]cluster.Network {
 	return writable(&d.Networks, &d.own.networks)
 }
-func (d *draft) requests() map[cluster.HostID]*cluster.Answered {
+func (d *draft) requests() map[cluster.HostID]*cluster.LastRequest {
 	return writable(&d.Requests, &d.own.requests)
 }
 
@@ -230,7 +230,7 @@ func (e Entry) Apply(r *cluster.Registry, version uint64) (*cluster.Registry, cl
 	if err := json.Unmarshal(e.Command, &c); err != nil {
 		c = cluster.Command{}
 	}
-	if c.Version > version || orders(c) == 0 && e.isLater(version) {
+	if c.Version > version || countOperations(c) == 0 && e.isLater(version) {
 		return r, cluster.Result{}, ErrLaterRelease
 	}
 	next, res := Apply(r, c, e.Index)
@@ -292,7 +292,7 @@ func Sum(r *cluster.Registry) uint64 {
 			_, _ = h.WriteString(string(id))
 		}
 	}
-	head := *whole(r)
+	head := *withMaps(r)
 	head.Pools, head.Networks, head.Leases = nil, nil, cluster.Leases{}
 	write(&head, nil)
 	for _, key := range poolsByKey(r) {
@@ -332,7 +332,7 @@ func RecentAfter(r *cluster.Registry) Recent { return Recent{begin: r.Index} }
 
 // RetainedEntries returns the minimum number of entries that a Recent retains. The number grows with the state, because
 // a larger state takes longer to transfer and the log advances in the meantime.
-func Kept(r *cluster.Registry) int { return max(1024, r.Leases.Len()/16) }
+func RetainedEntries(r *cluster.Registry) int { return max(1024, r.Leases.Len()/16) }
 
 // Add appends entry e, which changed the state from before to after.
 func (l *Recent) Add(e Entry, before, after *cluster.Registry) {
@@ -340,7 +340,7 @@ func (l *Recent) Add(e Entry, before, after *cluster.Registry) {
 		*l = RecentAfter(after)
 		return
 	}
-	if old := len(l.entries) - Kept(after); old >= Kept(after) {
+	if old := len(l.entries) - RetainedEntries(after); old >= RetainedEntries(after) {
 		*l = Recent{l.entries[old-1].Index + after.Offset, slices.Clone(l.entries[old:])}
 	}
 	l.entries = append(l.entries, e)
@@ -348,7 +348,7 @@ func (l *Recent) Add(e Entry, before, after *cluster.Registry) {
 
 // Since returns the entries that bring a copy at (gen, index) up to now, which must be the state after the last added
 // entry. It returns false if those entries are not retained.
-func (l *Recent) Behind(now *cluster.Registry, gen, index uint64) ([]Entry, bool) {
+func (l *Recent) Since(now *cluster.Registry, gen, index uint64) ([]Entry, bool) {
 	if gen != now.Gen || index < l.begin || index > now.Index {
 		return nil, false
 	}

@@ -58,7 +58,7 @@ func checkHosts(r *cluster.Registry, bad func(string, ...any)) {
 		if h.Gen > r.Gen {
 			bad("host %s registered in generation %d, which is later than the current generation %d", id, h.Gen, r.Gen)
 		}
-		if h.Unheard && (!h.Tombstone || h.Gen >= r.Gen) {
+		if h.MissedRebuild && (!h.Tombstone || h.Gen >= r.Gen) {
 			bad("host %s is marked as unheard, but is a member or registered in generation %d", id, h.Gen)
 		}
 		if h.Session != 0 {
@@ -107,7 +107,7 @@ func checkPools(r *cluster.Registry, bad func(string, ...any)) {
 		if why := validKey(key); why != nil {
 			bad("pool %s is invalid: %w", key, why)
 		}
-		if other, ok := named(r, key.Space, p.Name, key.Prefix.Addr().Is6()); ok && other.Key != key {
+		if other, ok := poolByName(r, key.Space, p.Name, key.Prefix.Addr().Is6()); ok && other.Key != key {
 			bad("pools %s and %s share the name %s", other.Key, key, p.Name)
 		}
 		for _, other := range keys[:i] {
@@ -151,7 +151,7 @@ func checkLeases(r *cluster.Registry, bad func(string, ...any)) {
 		}
 		if h, ok := r.Hosts[l.Holder]; !ok {
 			bad("lease %d is held by the unknown host %s", id, l.Holder)
-		} else if h.Tombstone && !d.networked(l.Pool) {
+		} else if h.Tombstone && !d.hasNetwork(l.Pool) {
 			bad("lease %d of the removed host %s is in quarantine, but its pool has no network", id, l.Holder)
 		}
 		if _, ok := r.Pools[l.Pool]; !ok {
@@ -218,7 +218,7 @@ func checkNetworks(r *cluster.Registry, bad func(string, ...any)) {
 		}
 		vnis[n.Def.VNI] = id
 		checkSet(r, fmt.Sprintf("network %d", id), n.Holders, bad)
-		if len(n.Holders) == 0 && !slices.ContainsFunc(n.Pools, d.leased) {
+		if len(n.Holders) == 0 && !slices.ContainsFunc(n.Pools, d.hasLeases) {
 			bad("network %d is unused but was not deleted", id)
 		}
 		if n.Shared == nil {

@@ -58,9 +58,9 @@ func TestCheckSees(t *testing.T) {
 		{"was replaced by", host("b", func(h *cluster.Host) { h.Replaced = id("c") })},
 		{"is forgotten and has session", host("a", func(h *cluster.Host) { h.Session, h.Gen = 2, 1 })},
 		{"share the name c", host("b", func(h *cluster.Host) { h.Name = "c" })},
-		{"has answers, but no session", func(r *cluster.Registry) { r.Requests[id("a")] = &cluster.Answered{} }},
-		{"has answers, but no session", func(r *cluster.Registry) { r.Requests["x"] = &cluster.Answered{} }},
-		{"outside of its session", func(r *cluster.Registry) { r.Requests[id("b")] = &cluster.Answered{Request: 1} }},
+		{"has answers, but no session", func(r *cluster.Registry) { r.Requests[id("a")] = &cluster.LastRequest{} }},
+		{"has answers, but no session", func(r *cluster.Registry) { r.Requests["x"] = &cluster.LastRequest{} }},
+		{"outside of its session", func(r *cluster.Registry) { r.Requests[id("b")] = &cluster.LastRequest{Request: 1} }},
 
 		{"is filed as 10.1.0.0/24", pools(vxlan, func(p *cluster.Pool) { p.Key.Space = "x" })},
 		{"cannot be", func(r *cluster.Registry) {
@@ -426,7 +426,7 @@ func BenchmarkLeaseBySize(b *testing.B) {
 			var c cluster.Command
 			for id, h := range r.Hosts {
 				r.Index++
-				h.Session, r.Requests[id] = r.Index, &cluster.Answered{Request: 1}
+				h.Session, r.Requests[id] = r.Index, &cluster.LastRequest{Request: 1}
 				r.Hosts[id], c = h, cluster.Command{Host: id, Session: h.Session, Request: 2, Grant: &cluster.Grant{Pool: ledgertest.PoolOf(7)}}
 			}
 			b.ReportAllocs()

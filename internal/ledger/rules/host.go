@@ -11,7 +11,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-func (d *draft) found(c cluster.Found) cluster.Result {
+func (d *draft) bootstrap(c cluster.Found) cluster.Result {
 	switch d.Cluster {
 	case "":
 		d.Cluster, d.Gen, d.NextVNI, d.NextNet = c.Cluster, 1, FirstVNI, 1
@@ -49,7 +49,7 @@ func (d *draft) hello(id cluster.HostID, c cluster.Hello) cluster.Result {
 		// new identity. The new identity takes over the name. The old identity keeps its leases, because its containers
 		// may still be running.
 		if !c.Address.IsValid() || other.Address != c.Address {
-			return cluster.Result{Refused: taken(other)}
+			return cluster.Result{Refused: nameTaken(other)}
 		}
 		d.retire(other, id)
 	}
@@ -131,7 +131,7 @@ func (d *draft) remedies(ids []cluster.HostID) string {
 	return out.String()
 }
 
-func taken(h cluster.Host) *cluster.Refusal {
+func nameTaken(h cluster.Host) *cluster.Refusal {
 	why := cluster.Refuse(cluster.NameTaken,
 		"the name %s is already used by host %s at %s; set a different NODE_NAME on one of the two hosts", h.Name, h.ID.Short(), h.Address)
 	why.Holders = []cluster.HostID{h.ID}
@@ -170,7 +170,7 @@ func leasesOfHost(r *cluster.Registry, id cluster.HostID) []cluster.Lease {
 
 // withHost and withoutHost add a host to a sorted set and remove it. They do not modify their argument. The empty set
 // is nil.
-func with(set []cluster.HostID, id cluster.HostID) []cluster.HostID {
+func withHost(set []cluster.HostID, id cluster.HostID) []cluster.HostID {
 	at, found := slices.BinarySearch(set, id)
 	if found {
 		return set
@@ -178,7 +178,7 @@ func with(set []cluster.HostID, id cluster.HostID) []cluster.HostID {
 	return slices.Insert(slices.Clone(set), at, id)
 }
 
-func less(set []cluster.HostID, id cluster.HostID) []cluster.HostID {
+func withoutHost(set []cluster.HostID, id cluster.HostID) []cluster.HostID {
 	at, found := slices.BinarySearch(set, id)
 	if !found {
 		return set
@@ -190,16 +190,16 @@ func less(set []cluster.HostID, id cluster.HostID) []cluster.HostID {
 }
 
 // formatHosts returns the sorted display names of the hosts as an English list.
-func (d *draft) names(ids []cluster.HostID) string {
+func (d *draft) formatHosts(ids []cluster.HostID) string {
 	var out []string
 	for _, id := range ids {
 		out = append(out, d.nameOf(id))
 	}
 	slices.Sort(out)
-	return list(out)
+	return formatList(out)
 }
 
-func list(out []string) string {
+func formatList(out []string) string {
 	switch n := len(out); n {
 	case 0:
 		return "no host"
@@ -212,7 +212,7 @@ func list(out []string) string {
 
 // fencedModes lists the network modes in which the other hosts can drop the frames of a removed host by its VTEP
 // address.
-var fenced = []string{"vxlan"}
+var fencedModes = []string{"vxlan"}
 
 func (d *draft) forget(by cluster.HostID, c cluster.Forget) cluster.Result {
 	h, ok := d.Hosts[c.Host]
@@ -226,7 +226,7 @@ func (d *draft) forget(by cluster.HostID, c cluster.Forget) cluster.Result {
 	if !h.Tombstone || c.Dead {
 		d.removeHost(c.Host, func(l cluster.Lease) bool { return !c.Dead && d.unfenced(l.Pool) })
 	}
-	h.Unheard = !c.Dead && (h.Unheard || !h.Tombstone && h.Gen < d.Gen)
+	h.MissedRebuild = !c.Dead && (h.MissedRebuild || !h.Tombstone && h.Gen < d.Gen)
 	h.Tombstone, h.Session = true, 0
 	d.hosts()[h.ID] = h
 	delete(d.requests(), h.ID)
@@ -237,7 +237,7 @@ func (d *draft) forget(by cluster.HostID, c cluster.Forget) cluster.Result {
 func (d *draft) unfenced(key cluster.PoolKey) bool {
 	for _, n := range d.Networks {
 		if slices.Contains(n.Pools, key) {
-			return !slices.Contains(fenced, n.Def.Mode)
+			return !slices.Contains(fencedModes, n.Def.Mode)
 		}
 	}
 	return false
@@ -245,13 +245,13 @@ func (d *draft) unfenced(key cluster.PoolKey) bool {
 
 // checkAwaitingHello rejects a lease from an unfenced pool while any host has not sent Hello since the state was
 // rebuilt. The leases that the lost log granted to that host are unknown, and its containers may still be using them.
-func (d *draft) unheard(key cluster.PoolKey) *cluster.Refusal {
+func (d *draft) checkAwaitingHello(key cluster.PoolKey) *cluster.Refusal {
 	if d.Gen <= 1 || !d.unfenced(key) {
 		return nil
 	}
 	var ids []cluster.HostID
 	for id, h := range d.Hosts {
-		if h.Gen < d.Gen && (!h.Tombstone || h.Unheard) {
+		if h.Gen < d.Gen && (!h.Tombstone || h.MissedRebuild) {
 			ids = append(ids, id)
 		}
 	}
@@ -265,7 +265,7 @@ func (d *draft) unheard(key cluster.PoolKey) *cluster.Refusal {
 	}
 	why := cluster.Refuse(cluster.Unheard,
 		"nothing new is leased of pool %s: %s %s not heard since the registry was rebuilt, and may use addresses of it that the lost log leased. Start %s, or say that %s off for good: %s",
-		key, d.names(ids), verb(ids, "was", "were"), verb(ids, "that host", "those hosts"), verb(ids, "it is", "they are"), list(remedies))
+		key, d.formatHosts(ids), plural(ids, "was", "were"), plural(ids, "that host", "those hosts"), plural(ids, "it is", "they are"), formatList(remedies))
 	why.Holders = ids
 	return why
 }
@@ -281,8 +281,8 @@ func (d *draft) confirm(id cluster.HostID, c cluster.Confirm) cluster.Result {
 		return refused(cluster.Clone, "host %s was removed, but the confirmation comes from a different machine; the host belongs to a machine with %s, which may still be running", d.nameOf(id), why)
 	}
 	d.removeHost(id, nil)
-	if h := d.Hosts[id]; h.Unheard {
-		h.Unheard = false
+	if h := d.Hosts[id]; h.MissedRebuild {
+		h.MissedRebuild = false
 		d.hosts()[id] = h
 	}
 	return cluster.Result{}
@@ -318,14 +318,14 @@ func (d *draft) removeHost(id cluster.HostID, keep func(cluster.Lease) bool) {
 	}
 	for _, key := range poolsByKey(d.Registry) {
 		if p := d.Pools[key]; slices.Contains(p.Holders, id) {
-			p.Holders = less(p.Holders, id)
+			p.Holders = withoutHost(p.Holders, id)
 			d.pools()[key] = p
 			touched = append(touched, key)
 		}
 	}
 	for _, n := range networksByID(d.Registry) {
 		if slices.Contains(n.Holders, id) {
-			n.Holders = less(n.Holders, id)
+			n.Holders = withoutHost(n.Holders, id)
 			d.networks()[n.ID] = n
 			touched = append(touched, n.Pools...)
 		}
@@ -343,11 +343,11 @@ func (d *draft) dissolve(c cluster.Dissolve) cluster.Result {
 		keys := poolsByKey(d.Registry)
 		for _, key := range keys {
 			for _, id := range d.holdersOf(key) {
-				holders = with(holders, id)
+				holders = withHost(holders, id)
 			}
 		}
 		res := refused(cluster.InUse, "cluster %s cannot be dissolved into cluster %s: %s still %s the networks on %s: remove them there, or run `isthmus reset` on the hosts that are to change sides",
-			d.Cluster, c.Into, d.names(holders), verb(holders, "holds", "hold"), prefixes(keys))
+			d.Cluster, c.Into, d.formatHosts(holders), plural(holders, "holds", "hold"), prefixes(keys))
 		res.Refused.Holders = holders
 		return res
 	}
@@ -355,7 +355,7 @@ func (d *draft) dissolve(c cluster.Dissolve) cluster.Result {
 	return cluster.Result{}
 }
 
-func places(at []netip.AddrPort) string {
+func formatAddresses(at []netip.AddrPort) string {
 	if len(at) == 0 {
 		return ""
 	}
@@ -363,5 +363,5 @@ func places(at []netip.AddrPort) string {
 	for _, a := range at {
 		out = append(out, a.String())
 	}
-	return ", which is at " + list(out)
+	return ", which is at " + formatList(out)
 }

@@ -423,7 +423,7 @@ func TestNothingIsLeasedBesideAnUnheardHost(t *testing.T) {
 	silent := l.r
 	l.must("a", forget("b", true))
 	l.must("a", grant(bare, 8))
-	if l.r.Hosts[id("b")].Unheard {
+	if l.r.Hosts[id("b")].MissedRebuild {
 		t.Error("it is off, and waited for")
 	}
 
@@ -442,7 +442,7 @@ func TestNothingIsLeasedBesideAnUnheardHost(t *testing.T) {
 func TestNobodyIsUnheardInAnUnbrokenLog(t *testing.T) {
 	l, _ := two(t)
 	l.must("b", forget("a", false))
-	if l.r.Hosts[id("a")].Unheard {
+	if l.r.Hosts[id("a")].MissedRebuild {
 		t.Error("a host of the same generation is marked")
 	}
 	l.must("b", grant("10.2.0.0/24", 8))

@@ -33,14 +33,14 @@ func (d *draft) grant(host cluster.HostID, c cluster.Grant) cluster.Result {
 			return refused(cluster.OutOfRange, "the range %s is not inside pool %s: choose an --ip-range inside of the --subnet", c.Range, p.Key)
 		}
 	}
-	if why := d.unheard(p.Key); why != nil {
+	if why := d.checkAwaitingHello(p.Key); why != nil {
 		return cluster.Result{Refused: why}
 	}
 	width := in.Addr().BitLen()
 	whole := spanOf(in)
-	taken, useless := d.covered(p.Key, nil), unusable(p)
+	taken, excluded := d.covered(p.Key, nil), unusable(p)
 	for k := min(blockSize(p, c.Want), width-in.Bits()); k >= 0; k-- {
-		at, ok := nextFit(whole, p.Cursor, k, taken, useless)
+		at, ok := nextFit(whole, p.Cursor, k, taken, excluded)
 		if !ok {
 			continue
 		}
@@ -54,7 +54,7 @@ func (d *draft) grant(host cluster.HostID, c cluster.Grant) cluster.Result {
 		d.pools()[p.Key] = p
 		return cluster.Result{Pool: p, Lease: l}
 	}
-	return d.full(p, whole, in)
+	return d.poolFull(p, whole, in)
 }
 
 // blockSize returns the base-2 logarithm of the block size to grant for a request of want addresses. It limits the size
@@ -71,12 +71,12 @@ func blockSize(p cluster.Pool, want int) int {
 
 // poolFull returns the refusal for a range that has no free address. The refusal lists how many addresses of the range
 // each host holds.
-func (d *draft) full(p cluster.Pool, in span, asked netip.Prefix) cluster.Result {
-	useless := unusable(p)
+func (d *draft) poolFull(p cluster.Pool, in span, asked netip.Prefix) cluster.Result {
+	excluded := unusable(p)
 	held := map[cluster.HostID]int{}
 	total := 0
 	for l := range d.Leases.InPool(p.Key) {
-		if n := countUsable(coveredSpans(l), in, useless); n > 0 {
+		if n := countUsable(coveredSpans(l), in, excluded); n > 0 {
 			held[l.Holder] += n
 			total += n
 		}
@@ -105,12 +105,12 @@ func (d *draft) grantExact(host cluster.HostID, c cluster.GrantExact) cluster.Re
 	if !ok {
 		return unknownPool(c.Pool)
 	}
-	if why := d.assignable(p, c.Addr, host); why != nil {
+	if why := d.checkAssignable(p, c.Addr, host); why != nil {
 		return cluster.Result{Refused: why}
 	}
 	l, ok := d.Leases.Covering(p.Key, c.Addr)
 	if !ok {
-		if why := d.unheard(p.Key); why != nil {
+		if why := d.checkAwaitingHello(p.Key); why != nil {
 			return cluster.Result{Refused: why}
 		}
 		l = cluster.Lease{ID: d.Index, Pool: p.Key, Block: netip.PrefixFrom(c.Addr, c.Addr.BitLen()), Holder: host}
@@ -130,7 +130,7 @@ func (d *draft) release(host cluster.HostID, c cluster.Release) cluster.Result {
 		return res
 	}
 	if c.Addr.IsValid() {
-		return d.carve(l, c.Addr)
+		return d.releaseAddress(l, c.Addr)
 	}
 	d.Leases = d.Leases.Without(l.ID)
 	d.dropUnused(l.Pool)
@@ -138,7 +138,7 @@ func (d *draft) release(host cluster.HostID, c cluster.Release) cluster.Result {
 }
 
 // releaseAddress releases a single address from a lease. The lease ends if it has no usable address left.
-func (d *draft) carve(l cluster.Lease, a netip.Addr) cluster.Result {
+func (d *draft) releaseAddress(l cluster.Lease, a netip.Addr) cluster.Result {
 	if !l.Block.Contains(a) {
 		return refused(cluster.OutOfRange, "address %s is not in the block %s of pool %s: only an address of the block can be given back", a, l.Block, l.Pool)
 	}
@@ -146,7 +146,7 @@ func (d *draft) carve(l cluster.Lease, a netip.Addr) cluster.Result {
 		return cluster.Result{Lease: l}
 	}
 	l = without(l, a)
-	d.putShrunk(l)
+	d.storeShrunk(l)
 	d.dropUnused(l.Pool)
 	return cluster.Result{Lease: l}
 }
@@ -163,7 +163,7 @@ func without(l cluster.Lease, gone ...netip.Addr) cluster.Lease {
 }
 
 // storeShrunk stores a lease that has lost addresses, or deletes it if no usable address is left.
-func (d *draft) putShrunk(l cluster.Lease) {
+func (d *draft) storeShrunk(l cluster.Lease) {
 	if countUsable(coveredSpans(l), spanOf(l.Block), unusable(d.Pools[l.Pool])) == 0 {
 		d.Leases = d.Leases.Without(l.ID)
 	} else {
@@ -180,7 +180,7 @@ func coveredSpans(l cluster.Lease) []span {
 	var out []span
 	from, ok := block.first, true
 	for _, a := range l.Without {
-		n := numberOf(a)
+		n := toUint128(a)
 		if from.compare(n) < 0 {
 			out = append(out, span{from, n.before()})
 		}
@@ -212,14 +212,14 @@ func (d *draft) covered(key cluster.PoolKey, which func(cluster.Lease) bool) []s
 
 // countUsable returns the number of addresses that are in both spans and within, and that can be assigned to endpoints.
 // The spans belong to one block, so the count is small.
-func countUsable(spans []span, within span, useless []number) int {
+func countUsable(spans []span, within span, excluded []uint128) int {
 	n := 0
 	for _, s := range spans {
 		if s = s.within(within); s.first.compare(s.last) > 0 {
 			continue
 		}
 		n += int(s.last.lo-s.first.lo) + 1
-		for _, a := range useless {
+		for _, a := range excluded {
 			if s.contains(a) {
 				n--
 			}
@@ -245,10 +245,10 @@ func intersect(a, b []span) bool {
 
 // nextFit finds a free aligned block of 2^k addresses. It searches from the cursor and then wraps around, so that a
 // released block is the last to be leased again.
-func nextFit(in span, cursor netip.Addr, k int, taken []span, useless []number) (span, bool) {
-	starts := []number{in.first}
-	if cursor.IsValid() && in.contains(numberOf(cursor)) {
-		starts = []number{numberOf(cursor), in.first}
+func nextFit(in span, cursor netip.Addr, k int, taken []span, excluded []uint128) (span, bool) {
+	starts := []uint128{in.first}
+	if cursor.IsValid() && in.contains(toUint128(cursor)) {
+		starts = []uint128{toUint128(cursor), in.first}
 	}
 	for _, from := range starts {
 		for {
@@ -256,7 +256,7 @@ func nextFit(in span, cursor netip.Addr, k int, taken []span, useless []number) 
 			if !ok {
 				break
 			}
-			if usable(at, k, useless) {
+			if usable(at, k, excluded) {
 				return at, true
 			}
 			if from, ok = at.last.after(); !ok {
@@ -268,9 +268,9 @@ func nextFit(in span, cursor netip.Addr, k int, taken []span, useless []number) 
 }
 
 // usable reports whether a block of 2^k addresses contains an address that can be assigned to an endpoint.
-func usable(block span, k int, useless []number) bool {
+func usable(block span, k int, excluded []uint128) bool {
 	n := 0
-	for _, a := range useless {
+	for _, a := range excluded {
 		if block.contains(a) {
 			n++
 		}
@@ -279,18 +279,18 @@ func usable(block span, k int, useless []number) bool {
 }
 
 // uint128 is an IP address as a 128-bit integer. IPv4 addresses occupy the low 32 bits.
-type number struct{ hi, lo uint64 }
+type uint128 struct{ hi, lo uint64 }
 
-func numberOf(a netip.Addr) number {
+func toUint128(a netip.Addr) uint128 {
 	if a.Is4() {
 		b := a.As4()
-		return number{0, uint64(binary.BigEndian.Uint32(b[:]))}
+		return uint128{0, uint64(binary.BigEndian.Uint32(b[:]))}
 	}
 	b := a.As16()
-	return number{binary.BigEndian.Uint64(b[:8]), binary.BigEndian.Uint64(b[8:])}
+	return uint128{binary.BigEndian.Uint64(b[:8]), binary.BigEndian.Uint64(b[8:])}
 }
 
-func (n number) addr(width int) netip.Addr {
+func (n uint128) addr(width int) netip.Addr {
 	if width == 32 {
 		return netip.AddrFrom4([4]byte(binary.BigEndian.AppendUint32(nil, uint32(n.lo))))
 	}
@@ -298,49 +298,49 @@ func (n number) addr(width int) netip.Addr {
 	return netip.AddrFrom16([16]byte(binary.BigEndian.AppendUint64(b, n.lo)))
 }
 
-func (n number) compare(m number) int {
+func (n uint128) compare(m uint128) int {
 	return cmp.Or(cmp.Compare(n.hi, m.hi), cmp.Compare(n.lo, m.lo))
 }
 
 // plus returns n + m, and false if the sum overflows 128 bits.
-func (n number) plus(m number) (number, bool) {
+func (n uint128) plus(m uint128) (uint128, bool) {
 	lo, carry := bits.Add64(n.lo, m.lo, 0)
 	hi, carry := bits.Add64(n.hi, m.hi, carry)
-	return number{hi, lo}, carry == 0
+	return uint128{hi, lo}, carry == 0
 }
 
 // after returns n + 1, and false on overflow. before returns n - 1, and wraps around at zero.
-func (n number) after() (number, bool) { return n.plus(number{0, 1}) }
-func (n number) before() number        { m, _ := n.plus(mask(128)); return m }
+func (n uint128) after() (uint128, bool) { return n.plus(uint128{0, 1}) }
+func (n uint128) before() uint128        { m, _ := n.plus(mask(128)); return m }
 
 // mask returns 2^k - 1, for k from 0 to 128.
-func mask(k int) number {
+func mask(k int) uint128 {
 	switch {
 	case k >= 128:
-		return number{^uint64(0), ^uint64(0)}
+		return uint128{^uint64(0), ^uint64(0)}
 	case k >= 64:
-		return number{1<<(k-64) - 1, ^uint64(0)}
+		return uint128{1<<(k-64) - 1, ^uint64(0)}
 	default:
-		return number{0, 1<<k - 1}
+		return uint128{0, 1<<k - 1}
 	}
 }
 
 // alignUp rounds n up to a multiple of 2^k. It returns false on overflow.
-func (n number) alignUp(k int) (number, bool) {
+func (n uint128) alignUp(k int) (uint128, bool) {
 	m := mask(k)
 	sum, ok := n.plus(m)
-	return number{sum.hi &^ m.hi, sum.lo &^ m.lo}, ok
+	return uint128{sum.hi &^ m.hi, sum.lo &^ m.lo}, ok
 }
 
 // span is a closed interval of addresses.
-type span struct{ first, last number }
+type span struct{ first, last uint128 }
 
 func spanOf(p netip.Prefix) span {
-	first, m := numberOf(p.Masked().Addr()), mask(p.Addr().BitLen()-p.Bits())
-	return span{first, number{first.hi | m.hi, first.lo | m.lo}}
+	first, m := toUint128(p.Masked().Addr()), mask(p.Addr().BitLen()-p.Bits())
+	return span{first, uint128{first.hi | m.hi, first.lo | m.lo}}
 }
 
-func (s span) contains(n number) bool {
+func (s span) contains(n uint128) bool {
 	return s.first.compare(n) <= 0 && n.compare(s.last) <= 0
 }
 
@@ -374,14 +374,14 @@ func disjoint(spans []span) []span {
 // firstFree returns the first aligned block of 2^k addresses that starts at or after from, lies within s and overlaps
 // no span in taken. taken must be sorted and disjoint. The running time is linear in len(taken) and independent of the
 // span sizes.
-func (s span) firstFree(from number, k int, taken []span) (span, bool) {
+func (s span) firstFree(from uint128, k int, taken []span) (span, bool) {
 	if from.compare(s.first) < 0 {
 		from = s.first
 	}
 	at, ok := from.alignUp(k)
 	for i := 0; ok; i++ {
 		m := mask(k)
-		block := span{at, number{at.hi | m.hi, at.lo | m.lo}}
+		block := span{at, uint128{at.hi | m.hi, at.lo | m.lo}}
 		if block.last.compare(s.last) > 0 {
 			return span{}, false
 		}

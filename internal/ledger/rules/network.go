@@ -21,7 +21,7 @@ func (d *draft) attachNetwork(host cluster.HostID, c cluster.AttachNetwork) clus
 	n, ok := d.NetworkOf(set)
 	switch {
 	case !ok:
-		if why := d.shared(set); why != nil {
+		if why := d.checkPoolsAvailable(set); why != nil {
 			return cluster.Result{Refused: why}
 		}
 		n = cluster.Network{ID: d.nextNetwork(), Pools: set}
@@ -35,17 +35,17 @@ func (d *draft) attachNetwork(host cluster.HostID, c cluster.AttachNetwork) clus
 		}
 		n.Def, n.Creator = def, host
 	default:
-		if why := d.contradicts(host, n, c.Def); why != nil {
+		if why := d.checkCompatible(host, n, c.Def); why != nil {
 			return cluster.Result{Refused: why}
 		}
 	}
-	n.Holders = with(n.Holders, host)
+	n.Holders = withHost(n.Holders, host)
 	d.networks()[n.ID] = n
 	return cluster.Result{Network: n}
 }
 
 // checkPoolsAvailable returns a refusal if any pool in set belongs to an existing network.
-func (d *draft) shared(set []cluster.PoolKey) *cluster.Refusal {
+func (d *draft) checkPoolsAvailable(set []cluster.PoolKey) *cluster.Refusal {
 	for _, n := range networksByID(d.Registry) {
 		for _, k := range set {
 			if !slices.Contains(n.Pools, k) {
@@ -54,7 +54,7 @@ func (d *draft) shared(set []cluster.PoolKey) *cluster.Refusal {
 			held := n.Holders
 			for _, other := range n.Pools {
 				for _, id := range d.holdersOf(other) {
-					held = with(held, id)
+					held = withHost(held, id)
 				}
 			}
 			why := cluster.Refuse(cluster.Overlap, "the subnets %s share %s with the network on %s, created on %s: use exactly its subnets to join it, or others",
@@ -115,7 +115,7 @@ func (d *draft) define(host cluster.HostID, n cluster.Network, def cluster.Defin
 }
 
 // checkCompatible returns a refusal if the definition that a host requests conflicts with the existing network.
-func (d *draft) contradicts(host cluster.HostID, n cluster.Network, ask cluster.Definition) *cluster.Refusal {
+func (d *draft) checkCompatible(host cluster.HostID, n cluster.Network, ask cluster.Definition) *cluster.Refusal {
 	var wants, has, remedies []string
 	for _, c := range n.Def.Differences(ask) {
 		wants, has, remedies = append(wants, c.Option+"="+c.Asks), append(has, c.Option+"="+c.Has), append(remedies, c.Remedy())
@@ -146,7 +146,7 @@ func (d *draft) detachNetwork(host cluster.HostID, c cluster.DetachNetwork) clus
 	if !ok {
 		return cluster.Result{}
 	}
-	n.Holders = less(n.Holders, host)
+	n.Holders = withoutHost(n.Holders, host)
 	d.networks()[n.ID] = n
 	d.dropUnused(n.Pools...)
 	return cluster.Result{Network: n}

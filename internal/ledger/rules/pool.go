@@ -12,8 +12,8 @@ func (d *draft) attachPool(host cluster.HostID, c cluster.AttachPool) cluster.Re
 	if c.Prefix.IsValid() {
 		return d.attachExplicit(host, cluster.PoolKey{Space: c.Space, Prefix: c.Prefix.Masked()}, c.Name)
 	}
-	if p, ok := named(d.Registry, c.Space, c.Name, c.V6); ok {
-		return d.hold(p, host)
+	if p, ok := poolByName(d.Registry, c.Space, c.Name, c.V6); ok {
+		return d.addHolder(p, host)
 	}
 	var taken []span
 	for key := range d.Pools {
@@ -32,7 +32,7 @@ func (d *draft) attachPool(host cluster.HostID, c cluster.AttachPool) cluster.Re
 		in := spanOf(from)
 		if at, ok := in.firstFree(in.first, width-c.Bits, taken); ok {
 			key := cluster.PoolKey{Space: c.Space, Prefix: at.prefix(width, width-c.Bits)}
-			return d.hold(cluster.Pool{Key: key, Name: c.Name}, host)
+			return d.addHolder(cluster.Pool{Key: key, Name: c.Name}, host)
 		}
 	}
 	return refused(cluster.Full, "no free subnet of length /%d is left to choose from (%d pools exist): name one with --subnet, or remove a network", c.Bits, len(d.Pools))
@@ -42,16 +42,16 @@ func (d *draft) attachExplicit(host cluster.HostID, key cluster.PoolKey, name st
 	if p, ok := d.Pools[key]; ok {
 		// A pool without holders exists only because it still has leases. It may have lost its name when the state was
 		// rebuilt.
-		if _, used := named(d.Registry, key.Space, name, key.Prefix.Addr().Is6()); p.Name == "" && len(p.Holders) == 0 && !used {
+		if _, used := poolByName(d.Registry, key.Space, name, key.Prefix.Addr().Is6()); p.Name == "" && len(p.Holders) == 0 && !used {
 			p.Name = name
 		}
-		return d.hold(p, host)
+		return d.addHolder(p, host)
 	}
 	// If a network has several subnets, only the first pool gets the name.
-	if p, ok := named(d.Registry, key.Space, name, key.Prefix.Addr().Is6()); ok {
+	if p, ok := poolByName(d.Registry, key.Space, name, key.Prefix.Addr().Is6()); ok {
 		if !slices.Contains(p.Holders, host) {
 			res := refused(cluster.Contradiction, "the network name %s stands for the pool %s, created on %s, not for %s: leave --subnet out, or use that subnet",
-				name, p.Key, d.names(p.Holders), key.Prefix)
+				name, p.Key, d.formatHosts(p.Holders), key.Prefix)
 			res.Refused.Holders = p.Holders
 			return res
 		}
@@ -70,10 +70,10 @@ func (d *draft) attachExplicit(host cluster.HostID, key cluster.PoolKey, name st
 		held := d.holdersOf(other)
 		if why == nil {
 			why = cluster.Refuse(cluster.Overlap, "%s overlaps the pool %s, which %s %s: use exactly %s to share its network, choose another --subnet, or remove the network there%s",
-				key, other, d.names(held), verb(held, "holds", "hold"), other.Prefix, d.remedies(held))
+				key, other, d.formatHosts(held), plural(held, "holds", "hold"), other.Prefix, d.remedies(held))
 		}
 		for _, id := range held {
-			why.Holders = with(why.Holders, id)
+			why.Holders = withHost(why.Holders, id)
 		}
 	}
 	if why != nil {
@@ -82,11 +82,11 @@ func (d *draft) attachExplicit(host cluster.HostID, key cluster.PoolKey, name st
 	for _, other := range isUnused {
 		delete(d.pools(), other)
 	}
-	return d.hold(cluster.Pool{Key: key, Name: name}, host)
+	return d.addHolder(cluster.Pool{Key: key, Name: name}, host)
 }
 
 // poolByName returns the pool with the given name in an address space and IP family.
-func named(r *cluster.Registry, space, name string, v6 bool) (cluster.Pool, bool) {
+func poolByName(r *cluster.Registry, space, name string, v6 bool) (cluster.Pool, bool) {
 	if name == "" {
 		return cluster.Pool{}, false
 	}
@@ -99,8 +99,8 @@ func named(r *cluster.Registry, space, name string, v6 bool) (cluster.Pool, bool
 }
 
 // addHolder attaches host to the pool.
-func (d *draft) hold(p cluster.Pool, host cluster.HostID) cluster.Result {
-	p.Holders = with(p.Holders, host)
+func (d *draft) addHolder(p cluster.Pool, host cluster.HostID) cluster.Result {
+	p.Holders = withHost(p.Holders, host)
 	d.pools()[p.Key] = p
 	return cluster.Result{Pool: p}
 }
@@ -110,7 +110,7 @@ func (d *draft) detachPool(host cluster.HostID, c cluster.DetachPool) cluster.Re
 	if !ok {
 		return cluster.Result{}
 	}
-	p.Holders = less(p.Holders, host)
+	p.Holders = withoutHost(p.Holders, host)
 	d.pools()[p.Key] = p
 	d.dropUnused(p.Key)
 	return cluster.Result{Pool: p}
@@ -120,7 +120,7 @@ func (d *draft) detachPool(host cluster.HostID, c cluster.DetachPool) cluster.Re
 func (d *draft) dropUnused(keys ...cluster.PoolKey) {
 	for id, n := range d.Networks {
 		if len(n.Holders) == 0 && slices.ContainsFunc(n.Pools, func(k cluster.PoolKey) bool { return slices.Contains(keys, k) }) &&
-			!slices.ContainsFunc(n.Pools, d.leased) {
+			!slices.ContainsFunc(n.Pools, d.hasLeases) {
 			delete(d.networks(), id)
 			keys = append(keys, n.Pools...)
 		}
@@ -134,12 +134,12 @@ func (d *draft) dropUnused(keys ...cluster.PoolKey) {
 
 // isUnused reports whether a pool has no holders, leases or networks.
 func (d *draft) isUnused(key cluster.PoolKey) bool {
-	return len(d.Pools[key].Holders) == 0 && !d.leased(key) && !d.networked(key)
+	return len(d.Pools[key].Holders) == 0 && !d.hasLeases(key) && !d.hasNetwork(key)
 }
 
-func (d *draft) leased(key cluster.PoolKey) bool { return d.Leases.Count(key) > 0 }
+func (d *draft) hasLeases(key cluster.PoolKey) bool { return d.Leases.Count(key) > 0 }
 
-func (d *draft) networked(key cluster.PoolKey) bool {
+func (d *draft) hasNetwork(key cluster.PoolKey) bool {
 	for _, n := range d.Networks {
 		if slices.Contains(n.Pools, key) {
 			return true
@@ -153,12 +153,12 @@ func (d *draft) networked(key cluster.PoolKey) bool {
 func (d *draft) holdersOf(key cluster.PoolKey) []cluster.HostID {
 	set := d.Pools[key].Holders
 	for l := range d.Leases.InPool(key) {
-		set = with(set, l.Holder)
+		set = withHost(set, l.Holder)
 	}
 	for _, n := range d.Networks {
 		if slices.Contains(n.Pools, key) {
 			for _, id := range n.Holders {
-				set = with(set, id)
+				set = withHost(set, id)
 			}
 		}
 	}
@@ -179,9 +179,9 @@ func (d *draft) setGateway(host cluster.HostID, c cluster.SetGateway) cluster.Re
 	addr := c.Addr
 	if !addr.IsValid() {
 		if addr, ok = d.firstUsable(p, host); !ok {
-			return d.full(p, spanOf(p.Key.Prefix), p.Key.Prefix)
+			return d.poolFull(p, spanOf(p.Key.Prefix), p.Key.Prefix)
 		}
-	} else if why := d.assignable(p, addr, host); why != nil {
+	} else if why := d.checkAssignable(p, addr, host); why != nil {
 		return cluster.Result{Refused: why}
 	}
 	p.Gateway = addr
@@ -209,7 +209,7 @@ func (d *draft) reserve(host cluster.HostID, c cluster.Reserve) cluster.Result {
 	if found {
 		return cluster.Result{Pool: p}
 	}
-	if why := d.assignable(p, c.Addr, host); why != nil {
+	if why := d.checkAssignable(p, c.Addr, host); why != nil {
 		return cluster.Result{Refused: why}
 	}
 	p.Reserved = slices.Insert(slices.Clone(p.Reserved), at, c.Addr)
@@ -219,16 +219,16 @@ func (d *draft) reserve(host cluster.HostID, c cluster.Reserve) cluster.Result {
 
 // checkAssignable returns a refusal if host cannot use address a as a gateway, reservation or exact lease. The address
 // must be in the pool, usable, not the gateway, not reserved and not leased to another host.
-func (d *draft) assignable(p cluster.Pool, a netip.Addr, host cluster.HostID) *cluster.Refusal {
+func (d *draft) checkAssignable(p cluster.Pool, a netip.Addr, host cluster.HostID) *cluster.Refusal {
 	prefix := p.Key.Prefix
 	if !prefix.Contains(a) {
 		return cluster.Refuse(cluster.OutOfRange, "address %s is not in pool %s: choose one inside of it", a, p.Key)
 	}
 	s := spanOf(prefix)
-	if a.Is4() && prefix.Bits() < 31 && (numberOf(a) == s.first || numberOf(a) == s.last) {
+	if a.Is4() && prefix.Bits() < 31 && (toUint128(a) == s.first || toUint128(a) == s.last) {
 		return cluster.Refuse(cluster.OutOfRange, "address %s is the network or broadcast address of pool %s: choose another one", a, p.Key)
 	}
-	if a.Is6() && prefix.Bits() < 127 && numberOf(a) == s.first {
+	if a.Is6() && prefix.Bits() < 127 && toUint128(a) == s.first {
 		return cluster.Refuse(cluster.OutOfRange, "address %s stands for any router of pool %s (RFC 4291): choose another one", a, p.Key)
 	}
 	if a == p.Gateway {
@@ -248,9 +248,9 @@ func (d *draft) assignable(p cluster.Pool, a netip.Addr, host cluster.HostID) *c
 
 // unusable returns the sorted addresses of a pool that are never assigned to endpoints: the IPv4 network and broadcast
 // addresses, the IPv6 subnet-router anycast address (RFC 4291 2.6.1, RFC 6164), the gateway and the reserved addresses.
-func unusable(p cluster.Pool) []number {
+func unusable(p cluster.Pool) []uint128 {
 	s, bits := spanOf(p.Key.Prefix), p.Key.Prefix.Bits()
-	var out []number
+	var out []uint128
 	if p.Key.Prefix.Addr().Is4() && bits < 31 {
 		out = append(out, s.first, s.last)
 	}
@@ -258,12 +258,12 @@ func unusable(p cluster.Pool) []number {
 		out = append(out, s.first)
 	}
 	if p.Gateway.IsValid() {
-		out = append(out, numberOf(p.Gateway))
+		out = append(out, toUint128(p.Gateway))
 	}
 	for _, a := range p.Reserved {
-		out = append(out, numberOf(a))
+		out = append(out, toUint128(a))
 	}
-	slices.SortFunc(out, number.compare)
+	slices.SortFunc(out, uint128.compare)
 	return slices.Compact(out)
 }
 
@@ -280,7 +280,7 @@ func poolsByKey(r *cluster.Registry) []cluster.PoolKey {
 	return slices.SortedFunc(maps.Keys(r.Pools), cluster.ComparePools)
 }
 
-func verb(hosts []cluster.HostID, one, many string) string {
+func plural(hosts []cluster.HostID, one, many string) string {
 	if len(hosts) == 1 {
 		return one
 	}

@@ -242,16 +242,16 @@ func (h *history) lose() {
 	if base.Cluster == "" || base.Dissolved != "" {
 		return
 	}
-	var heard []rules.HostClaims
+	var hosts []rules.HostClaims
 	for _, id := range slices.Sorted(maps.Keys(now.Hosts)) {
 		if rapid.Bool().Draw(h.t, "heard") {
-			heard = append(heard, rules.HostClaims{Host: now.Hosts[id], Claims: append(claimsOf(now, id), someClaims(h.t, now)...)})
+			hosts = append(hosts, rules.HostClaims{Host: now.Hosts[id], Claims: append(claimsOf(now, id), someClaims(h.t, now)...)})
 		}
 	}
 	was := encode(h.t, base)
-	next, _ := rules.Renew(base, now.Gen+1, heard)
-	slices.Reverse(heard)
-	if again, _ := rules.Renew(base, now.Gen+1, heard); !bytes.Equal(encode(h.t, again), encode(h.t, next)) {
+	next, _ := rules.Renew(base, now.Gen+1, hosts)
+	slices.Reverse(hosts)
+	if again, _ := rules.Renew(base, now.Gen+1, hosts); !bytes.Equal(encode(h.t, again), encode(h.t, next)) {
 		h.t.Fatal("the same testimony gave another registry")
 	}
 	if !bytes.Equal(encode(h.t, base), was) {
@@ -327,13 +327,13 @@ func TestTruthfulClaimsSurvive(t *testing.T) {
 			h.apply(anyCommand(t, h.last()), 1)
 		}
 		base, now := rapid.SampledFrom(h.steps).Draw(t, "base").state, h.last()
-		var heard []rules.HostClaims
+		var hosts []rules.HostClaims
 		for _, id := range slices.Sorted(maps.Keys(now.Hosts)) {
 			if !now.Hosts[id].Tombstone {
-				heard = append(heard, rules.HostClaims{Host: now.Hosts[id], Claims: claimsOf(now, id)})
+				hosts = append(hosts, rules.HostClaims{Host: now.Hosts[id], Claims: claimsOf(now, id)})
 			}
 		}
-		next, no := rules.Renew(base, 2, heard)
+		next, no := rules.Renew(base, 2, hosts)
 		lost := map[uint64]bool{}
 		for _, u := range no {
 			if lost[u.Claim.Lease] = true; !strings.Contains(u.Why, "is not known, and overlaps") {

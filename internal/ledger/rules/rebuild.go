@@ -14,7 +14,7 @@ func (d *draft) rebuild(r *cluster.Registry) cluster.Result {
 	if d.Cluster != "" {
 		return refused(cluster.Contradiction, "this Raft log already belongs to cluster %s (generation %d); the cluster state can only be rebuilt into an empty log", d.Cluster, d.Gen)
 	}
-	next := edit(whole(r), d.at)
+	next := edit(withMaps(r), d.at)
 	if why := checkRebuilt(r, next.Index); why != nil {
 		return cluster.Result{Refused: why}
 	}
@@ -58,7 +58,7 @@ func checkRebuilt(r *cluster.Registry, first uint64) *cluster.Refusal {
 // addresses. If a claim's pool is unknown, leaseClaims creates it, and its holders attach to it again later.
 func (d *draft) leaseClaims(host cluster.HostID, claims []cluster.Claim) {
 	for _, c := range claims {
-		l := cluster.Lease{ID: c.Lease, Pool: c.Pool, Block: c.Block, Holder: host, Without: c.Given()}
+		l := cluster.Lease{ID: c.Lease, Pool: c.Pool, Block: c.Block, Holder: host, Without: c.ReleasedAddrs()}
 		if l.ID < d.Index && d.invalidClaim(l) == "" && !intersect(coveredSpans(l), d.covered(l.Pool, nil)) {
 			d.lease(l)
 		}
@@ -131,8 +131,8 @@ type RejectedClaim struct {
 // with lower IDs, because those must have ended or released the addresses before that grant. Any other claim that base
 // lacks refers to a lease that had ended, and is granted again only if it overlaps no lease. Leases in base are kept
 // even if their holder does not claim them.
-func Renew(base *cluster.Registry, gen uint64, heard []HostClaims) (*cluster.Registry, []RejectedClaim) {
-	d := edit(whole(base), 0)
+func Renew(base *cluster.Registry, gen uint64, hosts []HostClaims) (*cluster.Registry, []RejectedClaim) {
+	d := edit(withMaps(base), 0)
 	d.Gen, d.Index, d.Requests = gen, base.Index, New().Requests
 	d.Version = min(base.Version, Version) // the new state contains nothing that this release does not know
 	for _, h := range hostsByID(base) {
@@ -144,7 +144,7 @@ func Renew(base *cluster.Registry, gen uint64, heard []HostClaims) (*cluster.Reg
 		p.Cursor = nextCursor(p)
 		d.pools()[key] = p
 	}
-	claims := d.listClaims(heard)
+	claims := d.listClaims(hosts)
 	for _, c := range claims {
 		if c.Claim.Lease <= maxIndex {
 			d.Index = max(d.Index, c.Claim.Lease)
@@ -164,9 +164,9 @@ func Renew(base *cluster.Registry, gen uint64, heard []HostClaims) (*cluster.Reg
 }
 
 // listClaims registers the hosts that the base state lacks, and returns all claims, newest first.
-func (d *draft) listClaims(heard []HostClaims) []RejectedClaim {
+func (d *draft) listClaims(hosts []HostClaims) []RejectedClaim {
 	var out []RejectedClaim
-	for _, t := range slices.SortedFunc(slices.Values(heard), func(a, b HostClaims) int { return cmp.Compare(a.Host.ID, b.Host.ID) }) {
+	for _, t := range slices.SortedFunc(slices.Values(hosts), func(a, b HostClaims) int { return cmp.Compare(a.Host.ID, b.Host.ID) }) {
 		h := t.Host
 		if !d.known(h.ID) && cluster.HostIDOf(h.PublicKey) == h.ID {
 			h.Session, h.Gen = 0, 0
@@ -194,11 +194,11 @@ func (d *draft) leaseClaim(host cluster.HostID, c cluster.Claim, known uint64) s
 	case c.Lease > maxIndex:
 		return fmt.Sprintf("lease ID %d is out of range", c.Lease)
 	}
-	l := cluster.Lease{ID: c.Lease, Pool: c.Pool, Block: c.Block, Holder: host, Without: c.Given()}
+	l := cluster.Lease{ID: c.Lease, Pool: c.Pool, Block: c.Block, Holder: host, Without: c.ReleasedAddrs()}
 	if same, ok := d.Leases.Held(host, l.ID); ok && same.Pool == l.Pool && same.Block == l.Block {
 		// An address is free if either the lease or the claim lists it as released.
 		if less := without(same, l.Without...); !less.Equal(same) {
-			d.putShrunk(less)
+			d.storeShrunk(less)
 		}
 		return ""
 	}
@@ -223,7 +223,7 @@ func (d *draft) leaseClaim(host cluster.HostID, c cluster.Claim, known uint64) s
 				out = append(out, a)
 			}
 		}
-		d.putShrunk(without(o, out...))
+		d.storeShrunk(without(o, out...))
 	}
 	d.lease(l)
 	return ""
@@ -234,17 +234,17 @@ func nextCursor(p cluster.Pool) netip.Addr {
 	whole, width := spanOf(p.Key.Prefix), p.Key.Prefix.Addr().BitLen()
 	at := whole.first
 	if p.Cursor.IsValid() {
-		at = numberOf(p.Cursor)
+		at = toUint128(p.Cursor)
 	}
 	size := width - p.Key.Prefix.Bits()
 	if size == 0 {
 		return p.Cursor
 	}
-	to, ok := at.plus(number{0, 1 << min(size-1, cursorGap)})
+	to, ok := at.plus(uint128{0, 1 << min(size-1, cursorGap)})
 	if ok && whole.contains(to) {
 		return to.addr(width)
 	}
 	// Wrap around. The cursor advances by at most half the pool, so the low bits of the sum are the new position.
 	m := mask(size)
-	return number{whole.first.hi | to.hi&m.hi, whole.first.lo | to.lo&m.lo}.addr(width)
+	return uint128{whole.first.hi | to.hi&m.hi, whole.first.lo | to.lo&m.lo}.addr(width)
 }

@@ -13,10 +13,10 @@ import (
 )
 
 // lose replaces the registry of a log by one that was put together again.
-func (l *log) lose(base *cluster.Registry, heard ...rules.HostClaims) []rules.RejectedClaim {
+func (l *log) lose(base *cluster.Registry, hosts ...rules.HostClaims) []rules.RejectedClaim {
 	l.t.Helper()
 	was, _ := json.Marshal(base)
-	next, no := rules.Renew(base, l.r.Gen+1, heard)
+	next, no := rules.Renew(base, l.r.Gen+1, hosts)
 	if now, _ := json.Marshal(base); string(now) != string(was) {
 		l.t.Fatal("the copy was changed")
 	}
@@ -85,7 +85,7 @@ func TestRebuildBeginsALog(t *testing.T) {
 		"dissolved":        edit(func(r *cluster.Registry) { r.Dissolved = "c0" }),
 		"a has a session":  l.r2(t),
 		"generation 2":     edit(func(r *cluster.Registry) { h := r.Hosts[id("b")]; h.Gen = 2; r.Hosts[id("b")] = h }),
-		"answers":          edit(func(r *cluster.Registry) { r.Requests[id("a")] = &cluster.Answered{Request: 1} }),
+		"answers":          edit(func(r *cluster.Registry) { r.Requests[id("a")] = &cluster.LastRequest{Request: 1} }),
 		"unknown or":       edit(func(r *cluster.Registry) { delete(r.Hosts, id("a")) }),
 		"out of order":     edit(func(r *cluster.Registry) { r.Networks[1] = cluster.Network{ID: 1} }),
 	} {
@@ -278,9 +278,9 @@ func TestHostsThatBaseDoesNotKnow(t *testing.T) {
 
 func TestTheForgottenStayForgotten(t *testing.T) {
 	l, leases := two(t)
-	heard := l.heard("a", leases["a vxlan"], leases["a macvlan"])
+	hosts := l.heard("a", leases["a vxlan"], leases["a macvlan"])
 	l.must("b", forget("a", false))
-	no := l.lose(l.r, heard)
+	no := l.lose(l.r, hosts)
 	if len(no) != 2 || !strings.Contains(no[0].Why, "removed") {
 		t.Errorf("refused: %v", no)
 	}

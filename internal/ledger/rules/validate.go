@@ -9,7 +9,7 @@ import (
 )
 
 // countOperations returns the number of operation fields that are set in c.
-func orders(c cluster.Command) (set int) {
+func countOperations(c cluster.Command) (set int) {
 	for _, present := range []bool{
 		c.Found != nil, c.Hello != nil, c.AttachPool != nil, c.DetachPool != nil, c.SetGateway != nil, c.Reserve != nil,
 		c.Grant != nil, c.GrantExact != nil, c.Release != nil, c.AttachNetwork != nil, c.DetachNetwork != nil,
@@ -25,7 +25,7 @@ func orders(c cluster.Command) (set int) {
 // Validate performs all checks on a command that do not depend on the cluster state. Apply also calls it, but a
 // proposer that calls it first saves a round trip to the leader.
 func Validate(c cluster.Command) *cluster.Refusal {
-	if set := orders(c); set != 1 {
+	if set := countOperations(c); set != 1 {
 		return cluster.Refuse(cluster.Invalid, "the command contains %d operations that this version knows, instead of one; run the same version of isthmus on all hosts", set)
 	}
 	switch {

@@ -31,7 +31,7 @@ func (s *Server) serveFollow(ctx context.Context, from cluster.HostID, req rpc.F
 	if req.GoesOn {
 		st.gen, st.index = req.Gen, req.Index
 	}
-	var told []rpc.Server
+	var sent []rpc.Server
 	for {
 		changed, applied := s.Self.Changed(), r.Applied()
 		u, err := st.next()
@@ -39,10 +39,10 @@ func (s *Server) serveFollow(ctx context.Context, from cluster.HostID, req rpc.F
 			return err
 		}
 		u.Committed = r.Committed() // read first, so that the servers are at least this recent
-		if servers := s.Peers.Servers(); !slices.Equal(told, servers) {
-			u.Servers, told = servers, servers
+		if servers := s.Peers.Servers(); !slices.Equal(sent, servers) {
+			u.Servers, sent = servers, servers
 		}
-		if u.Servers != nil || u.Registry != nil || u.Piece != nil || u.Sum != nil || len(u.Entries) > 0 {
+		if u.Servers != nil || u.State != nil || u.Piece != nil || u.Sum != nil || len(u.Entries) > 0 {
 			u.End = r.LastIndex()
 			if err := send(u); err != nil {
 				return err
@@ -72,7 +72,7 @@ type stream struct {
 // next returns the next update for the follower. For a full copy in pieces, it sends all pieces except the last one
 // itself.
 func (st *stream) next() (u rpc.Update, err error) {
-	now, entries, ok := st.log.Behind(st.gen, st.index)
+	now, entries, ok := st.log.EntriesSince(st.gen, st.index)
 	switch {
 	case ok && !st.begun:
 		u.Sum = new(st.log.Sum(now))
@@ -88,14 +88,14 @@ func (st *stream) next() (u rpc.Update, err error) {
 				return u, err
 			}
 		}
-		if now, entries, ok = st.log.Behind(whole.Gen, whole.Index); !ok {
+		if now, entries, ok = st.log.EntriesSince(whole.Gen, whole.Index); !ok {
 			return u, errTooSlow
 		}
 		u.Piece = &whole.Pieces[last]
 	case rules.Size(now) > transport.MaxMessage:
 		return u, cluster.Refuse(cluster.Invalid, "the cluster state exceeds the %d MiB that this host's release can receive; upgrade this host", transport.MaxMessage>>20)
 	default:
-		u.Registry = now
+		u.State = now
 	}
 	u.Entries, st.gen, st.index, st.begun = entries, now.Gen, now.Index, true
 	return u, nil
@@ -106,23 +106,23 @@ var errTooSlow = errors.New("the cluster state changes faster than it can be tra
 // checkFollower rejects a follower that does not support the version of the state, or whose copy is newer than this
 // log. A newer copy means that this log was rolled back or superseded.
 func (s *Server) checkFollower(r *replica.Replica, from cluster.HostID, req rpc.FollowRequest) error {
-	own, name := r.Registry(), s.Cache.Registry().HostName(from)
+	own, name := r.State(), s.Cache.State().HostName(from)
 	switch end := r.LastIndex(); {
 	case own.Version > max(1, req.Version):
 		return laterRelease
 	case req.Gen > own.Gen:
 		err := fmt.Errorf("the cluster state on host %s has generation %d, but the leader's Raft log has generation %d, so that log was superseded", name, req.Gen, own.Gen)
 		if r.IsSoleVoter() {
-			s.Distrust(err) // this host may also be the sole voter of the newer log; see HandleNewGeneration
+			s.StopServing(err) // this host may also be the sole voter of the newer log; see HandleNewGeneration
 		} else {
 			r.Discard(err)
 		}
 		return err
 	case req.Gen == own.Gen && req.Index > end:
 		err := fmt.Errorf("the leader's Raft log ends at index %d, but host %s has already seen index %d, so the leader's disk was rolled back; restore its newer state", end, name, req.Index)
-		s.Distrust(err)
+		s.StopServing(err)
 		if r.IsSoleVoter() {
-			s.rolledBack(r, rolledBackText(own, req.Gen, req.Index))
+			s.requestRebuild(r, rolledBackText(own, req.Gen, req.Index))
 		}
 		return err
 	}
@@ -130,7 +130,7 @@ func (s *Server) checkFollower(r *replica.Replica, from cluster.HostID, req rpc.
 }
 
 // leaveTTL is how long a host's announcement that it is leaving remains in effect.
-const leaveTime = 30 * time.Second
+const leaveTTL = 30 * time.Second
 
 // followers tracks the hosts that follow this leader.
 type followers struct {
@@ -143,7 +143,7 @@ type followers struct {
 
 type follower struct {
 	server   string    // ID of the host's Raft server; "" if it has none
-	earlier  bool      // its release accepts a full copy only as a single message
+	legacy   bool      // its release accepts a full copy only as a single message
 	streams  int       // number of open streams
 	since    time.Time // when the host started following
 	ended    time.Time // when its last stream ended
@@ -155,7 +155,7 @@ func newFollowers(grace time.Duration) followers {
 }
 
 // add records that a host has opened a stream. The returned function records the end of the stream.
-func (f *followers) add(host cluster.HostID, server string, earlier bool) (remove func()) {
+func (f *followers) add(host cluster.HostID, server string, legacy bool) (remove func()) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	h := f.hosts[host]
@@ -163,7 +163,7 @@ func (f *followers) add(host cluster.HostID, server string, earlier bool) (remov
 		h = &follower{}
 		f.hosts[host] = h
 	}
-	if h.server, h.earlier = server, earlier; h.streams == 0 && time.Since(h.ended) > f.grace {
+	if h.server, h.legacy = server, legacy; h.streams == 0 && time.Since(h.ended) > f.grace {
 		h.since = time.Now()
 	}
 	h.streams++
@@ -202,7 +202,7 @@ func (f *followers) host(h cluster.Host, leader bool, leads, pause time.Duration
 	out := autopilot.Candidate{
 		ID: h.ID, Healthy: leader, For: leads, Relayed: cluster.Relayed(h.Address.Addr()),
 		// A host without an address was replaced by a reinstallation.
-		Gone: h.Tombstone || !h.Address.IsValid() || time.Since(f.leaving[h.ID]) < leaveTime,
+		Gone: h.Tombstone || !h.Address.IsValid() || time.Since(f.leaving[h.ID]) < leaveTTL,
 	}
 	if of := f.hosts[h.ID]; of != nil {
 		out.Healthy, out.For = of.streams > 0 && time.Since(of.failedAt) > pause, time.Since(of.since)
@@ -222,11 +222,11 @@ func (f *followers) replaced(host cluster.HostID, server string, after time.Dura
 }
 
 // legacyHost returns a connected follower that accepts a full copy only as a single message, or "" if there is none.
-func (f *followers) ofEarlierRelease() cluster.HostID {
+func (f *followers) legacyHost() cluster.HostID {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for id, h := range f.hosts {
-		if h.earlier && h.streams > 0 {
+		if h.legacy && h.streams > 0 {
 			return id
 		}
 	}

@@ -29,7 +29,7 @@ func TestOrderOfRefusedRequests(t *testing.T) {
 			if why = nil; s.refused {
 				why = cluster.Refuse(cluster.Full, "full")
 			}
-			why = q.note(cluster.Command{Host: "host1", Session: 7, Request: s.request}, 3, s.applied, why)
+			why = q.record(cluster.Command{Host: "host1", Session: 7, Request: s.request}, 3, s.applied, why)
 		}
 		if why == nil {
 			why = &cluster.Refusal{}

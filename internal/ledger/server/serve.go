@@ -42,7 +42,7 @@ func (s *Server) servePropose(ctx context.Context, from cluster.HostID, req rpc.
 	if req.Command.Host != from || req.Command.Found != nil || req.Command.Rebuild != nil {
 		return rpc.ProposeReply{}, cluster.Refuse(cluster.Invalid, "host %s may not send commands on behalf of host %s, or bootstrap or rebuild a cluster remotely", from.Short(), req.Command.Host.Short())
 	}
-	if c := req.Command; (c.Grant != nil || c.GrantExact != nil) && r.Registry().Version > max(1, req.Version) {
+	if c := req.Command; (c.Grant != nil || c.GrantExact != nil) && r.State().Version > max(1, req.Version) {
 		return rpc.ProposeReply{}, laterRelease // the host could not receive the lease in its copy
 	}
 	res, err := s.Commit(ctx, r, req.Command)
@@ -61,7 +61,7 @@ func (s *Server) Commit(ctx context.Context, r *replica.Replica, c cluster.Comma
 	if c.Forget != nil && c.Forget.Host == s.Self.Host {
 		s.SetLeaving(s.Self.Host)
 		s.Self.Notify()
-		return cluster.Result{}, fmt.Errorf("host %s is the leader and is transferring leadership; try again in a few seconds (if no other host is up, run `isthmus recover` on a host that will remain)", s.Cache.Registry().HostName(s.Self.Host))
+		return cluster.Result{}, fmt.Errorf("host %s is the leader and is transferring leadership; try again in a few seconds (if no other host is up, run `isthmus recover` on a host that will remain)", s.Cache.State().HostName(s.Self.Host))
 	}
 	if c.Version > s.Self.Version {
 		return cluster.Result{Refused: cluster.Refuse(cluster.Invalid, rules.EarlierRelease, s.Self.Hello.Name)}, nil
@@ -69,7 +69,7 @@ func (s *Server) Commit(ctx context.Context, r *replica.Replica, c cluster.Comma
 	if why := s.Identity.CheckHello(ctx, c); why != nil {
 		return cluster.Result{Refused: why}, nil
 	}
-	if res, err := s.refuse(ctx, r, c); res != nil {
+	if res, err := s.precheck(ctx, r, c); res != nil {
 		return *res, err
 	}
 	return r.Propose(ctx, c)
@@ -108,7 +108,7 @@ func (s *Server) serveRolledBack(_ context.Context, from cluster.HostID, req rpc
 	if err != nil || !r.IsSoleVoter() || r.Gen != req.Gen {
 		return struct{}{}, err
 	}
-	s.rolledBack(r, fmt.Sprintf("host %s reports: %s", s.Cache.Registry().HostName(from), req.Why))
+	s.requestRebuild(r, fmt.Sprintf("host %s reports: %s", s.Cache.State().HostName(from), req.Why))
 	return struct{}{}, nil
 }
 
@@ -120,7 +120,7 @@ func (s *Server) serveCreate(ctx context.Context, from cluster.HostID, req rpc.C
 		return rpc.CreateServerReply{}, fmt.Errorf("this host belongs to cluster %q, not to %q", own, req.Cluster)
 	}
 	named := slices.ContainsFunc(req.Servers, func(v rpc.Server) bool { return v.Host == from && v.Leader })
-	if h := s.Cache.Registry().Hosts[from]; !named || h.ID == "" || h.Tombstone {
+	if h := s.Cache.State().Hosts[from]; !named || h.ID == "" || h.Tombstone {
 		return rpc.CreateServerReply{}, fmt.Errorf("host %s is not the leader", from.Short())
 	}
 	s.Peers.SetServers(req.Servers)
@@ -149,27 +149,27 @@ func (s *Server) serveCreate(ctx context.Context, from cluster.HostID, req rpc.C
 }
 
 // replicaHooks implements replica.Server for one replica.
-type forReplica struct {
+type replicaHooks struct {
 	*Server
 	end   context.CancelCauseFunc
 	moved chan struct{} // signaled when the leader changes
 }
 
-func (s forReplica) LeaderChanged()    { notify.Send(s.moved) }
-func (s forReplica) ReadyChanged()     { s.leadershipChanged() }
-func (s forReplica) Discard(why error) { s.end(discard{why}) }
+func (s replicaHooks) LeaderChanged()    { notify.Send(s.moved) }
+func (s replicaHooks) ReadyChanged()     { s.leadershipChanged() }
+func (s replicaHooks) Discard(why error) { s.end(discard{why}) }
 
-func (s forReplica) Dial(ctx context.Context, host cluster.HostID) (net.Conn, error) {
+func (s replicaHooks) Dial(ctx context.Context, host cluster.HostID) (net.Conn, error) {
 	return s.Peers.DialRaft(ctx, host)
 }
 
 // Knows reports whether the leader has listed a server in its configuration.
-func (s forReplica) Knows(id raft.ServerID) bool {
+func (s replicaHooks) Knows(id raft.ServerID) bool {
 	return slices.ContainsFunc(s.Peers.Servers(), func(v rpc.Server) bool { return v.ID == string(id) })
 }
 
 // Exchange sends a handshake to another server, trying each address of its host.
-func (s forReplica) Exchange(ctx context.Context, h rpc.Handshake) (rpc.Handshake, error) {
+func (s replicaHooks) Exchange(ctx context.Context, h rpc.Handshake) (rpc.Handshake, error) {
 	ctx, cancel := context.WithTimeout(ctx, rpc.Timeout)
 	defer cancel()
 	for _, at := range s.Peers.AddressesOf(storage.HostOf(raft.ServerID(h.To))) {
@@ -192,14 +192,14 @@ func (s *Server) serveExchange(_ context.Context, from cluster.HostID, h rpc.Han
 // precheck applies a command to the current state as a dry run. It returns the result if the command is rejected, and
 // nil otherwise. Such refusals are not written to the log, because a host that keeps retrying a rejected command would
 // fill the log and wake all hosts each time.
-func (s *Server) refuse(ctx context.Context, r *replica.Replica, c cluster.Command) (*cluster.Result, error) {
-	term, own := r.Committed().Term, r.Registry()
+func (s *Server) precheck(ctx context.Context, r *replica.Replica, c cluster.Command) (*cluster.Result, error) {
+	term, own := r.Committed().Term, r.State()
 	next, res := rules.Apply(own, c, own.Index-own.Offset+1)
 	if res.Refused == nil && c.AttachPool != nil {
-		res.Refused = s.tooLarge(own, next)
+		res.Refused = s.checkSize(own, next)
 	}
 	if c.Session != 0 && c.Session == own.Hosts[c.Host].Session {
-		res.Refused = s.requests.note(c, term, own.Answered(c.Host).Request, res.Refused)
+		res.Refused = s.requests.record(c, term, own.Answered(c.Host).Request, res.Refused)
 	}
 	if res.Refused == nil {
 		return nil, nil
@@ -210,21 +210,21 @@ func (s *Server) refuse(ctx context.Context, r *replica.Replica, c cluster.Comma
 // Limits, in bytes as computed by rules.Size, beyond which new networks are rejected. maxLegacyStateSize applies while
 // a follower accepts a full copy only as a single message. Both leave room for further leases in existing networks.
 const (
-	MaxRegistry  = 256 << 20
-	maxInMessage = transport.MaxMessage * 3 / 4
+	MaxStateSize       = 256 << 20
+	maxLegacyStateSize = transport.MaxMessage * 3 / 4
 )
 
 // checkSize rejects a change that grows the cluster state beyond its size limit.
-func (s *Server) tooLarge(before, after *cluster.Registry) *cluster.Refusal {
+func (s *Server) checkSize(before, after *cluster.Registry) *cluster.Refusal {
 	size := rules.Size(after)
 	if size <= rules.Size(before) {
 		return nil
 	}
-	if size > s.MaxRegistry {
-		return cluster.Refuse(cluster.Invalid, "the cluster state has reached its size limit of %d MiB; remove networks from hosts that do not need them", s.MaxRegistry>>20)
+	if size > s.MaxStateSize {
+		return cluster.Refuse(cluster.Invalid, "the cluster state has reached its size limit of %d MiB; remove networks from hosts that do not need them", s.MaxStateSize>>20)
 	}
-	if host := s.followers.ofEarlierRelease(); host != "" && size > maxInMessage {
-		return cluster.Refuse(cluster.Invalid, "the cluster state has reached the size limit of %d MiB that applies while %s runs an earlier release; upgrade that host", maxInMessage>>20, after.HostName(host))
+	if host := s.followers.legacyHost(); host != "" && size > maxLegacyStateSize {
+		return cluster.Refuse(cluster.Invalid, "the cluster state has reached the size limit of %d MiB that applies while %s runs an earlier release; upgrade that host", maxLegacyStateSize>>20, after.HostName(host))
 	}
 	return nil
 }
@@ -246,7 +246,7 @@ type request struct {
 // record records a request and the outcome why of its dry run. It returns the refusal to send, or nil if the command
 // must go through the log. A command always goes through the log while an earlier request of the host may still be
 // applied.
-func (q *requests) note(c cluster.Command, term, applied uint64, why *cluster.Refusal) *cluster.Refusal {
+func (q *requests) record(c cluster.Command, term, applied uint64, why *cluster.Refusal) *cluster.Refusal {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	last := q.newest[c.Host]

@@ -35,34 +35,34 @@ type Timing struct {
 // Config configures a Server.
 type Config struct {
 	Timing
-	Dir         string // directory of the Raft log
-	MaxRegistry int    // see the constant MaxStateSize
-	Self        *peers.Self
-	Cache       *storage.Cache
-	Positions   *replica.Positions
-	Peers       *peers.Directory
-	Identity    *identity.Checker
-	Log         logrus.FieldLogger
+	Dir          string // directory of the Raft log
+	MaxStateSize int    // see the constant MaxStateSize
+	Self         *peers.Self
+	Cache        *storage.Cache
+	Positions    *replica.Positions
+	Peers        *peers.Directory
+	Identity     *identity.Checker
+	Log          logrus.FieldLogger
 }
 
 // Server manages this host's participation in the Raft group.
 type Server struct {
 	Config
-	followers followers
-	requests  requests
-	orders    chan order // received by Run
+	followers  followers
+	requests   requests
+	logChanges chan logChange // received by Run
 	// Rebuild delivers the replica of a sole voter whose log was rolled back. Package recovery receives it and rebuilds
 	// the log.
 	Rebuild chan *replica.Replica
 
 	mu     sync.Mutex
 	stale  error // set if this host must not serve, because other hosts have a newer state
-	closed error // set if the local log cannot be used
+	logErr error // set if the local log cannot be used
 }
 
 // New returns a Server. Run starts it.
 func New(c Config) *Server {
-	return &Server{Config: c, orders: make(chan order), Rebuild: make(chan *replica.Replica, 1), followers: newFollowers(2 * c.Position)}
+	return &Server{Config: c, logChanges: make(chan logChange), Rebuild: make(chan *replica.Replica, 1), followers: newFollowers(2 * c.Position)}
 }
 
 // ID returns the ID of the local Raft server, or "" if there is none.
@@ -79,7 +79,7 @@ func (s *Server) IsSoleVoter() bool {
 	if r := s.Self.Replica(); r != nil {
 		return r.IsSoleVoter()
 	}
-	return storage.LogExists(s.Dir) && (s.Closed() == nil || !s.otherServers())
+	return storage.LogExists(s.Dir) && (s.LogError() == nil || !s.otherServers())
 }
 
 // HasLog reports whether this host has a Raft log on disk.
@@ -89,7 +89,7 @@ func (s *Server) HasLog() bool { return storage.LogExists(s.Dir) }
 func (s *Server) DeleteLog() error { return storage.DeleteLogs(s.Dir) }
 
 // logChange is a request to Run to modify the log directory while the replica is stopped.
-type order struct {
+type logChange struct {
 	change func(dir string) error
 	done   chan error
 }
@@ -97,12 +97,12 @@ type order struct {
 // ReplaceLog stops the replica, if any, and calls change to replace or delete the log. If a log exists afterwards, a
 // new replica is started on it. ReplaceLog returns as soon as change has returned. Run must be running.
 func (s *Server) ReplaceLog(ctx context.Context, change func(dir string) error) error {
-	o := order{change, make(chan error, 1)}
+	o := logChange{change, make(chan error, 1)}
 	if ctx.Err() != nil {
 		return ctx.Err()
 	}
 	select {
-	case s.orders <- o:
+	case s.logChanges <- o:
 	case <-ctx.Done():
 		return ctx.Err()
 	}
@@ -133,10 +133,10 @@ func (s *Server) Serving(id cluster.ID) (*replica.Replica, error) {
 	case r == nil:
 		return nil, errors.New("this host is not a voter")
 	case !r.Ready() && r.IsSoleVoter():
-		return nil, r.Trouble()
+		return nil, r.NotReadyError()
 	case !r.Ready():
 		return nil, errors.New("this voter is not the leader")
-	case !r.Serves.Load():
+	case !r.Serving.Load():
 		return nil, errors.New(reason)
 	default:
 		return r, nil
@@ -169,7 +169,7 @@ func (s *Server) Run(ctx context.Context) error {
 			stop()
 			<-ended
 			return ctx.Err()
-		case o := <-s.orders:
+		case o := <-s.logChanges:
 			stop()
 			<-ended
 			o.done <- s.changeLog(o.change)
@@ -179,7 +179,7 @@ func (s *Server) Run(ctx context.Context) error {
 			stop()
 		}
 		if errors.Is(discarded, rules.ErrLaterRelease) {
-			s.setClosed(discarded) // keep the log, which is usable after an upgrade
+			s.setLogError(discarded) // keep the log, which is usable after an upgrade
 			continue
 		}
 		if discarded != nil {
@@ -196,7 +196,7 @@ func (s *Server) Run(ctx context.Context) error {
 		select { // there is no log; wait for one
 		case <-ctx.Done():
 			return ctx.Err()
-		case o := <-s.orders:
+		case o := <-s.logChanges:
 			o.done <- o.change(s.Dir)
 		}
 	}
@@ -211,7 +211,7 @@ func (s *Server) runReplica(ctx context.Context) error {
 	ctx, end := context.WithCancelCause(ctx)
 	defer end(nil)
 	moved := make(chan struct{}, 1)
-	r := s.open(ctx, forReplica{s, end, moved})
+	r := s.open(ctx, replicaHooks{s, end, moved})
 	if r == nil {
 		return nil
 	}
@@ -237,38 +237,38 @@ func (s *Server) runReplica(ctx context.Context) error {
 
 // addTimeout returns how long a new server waits to be added. It grows with the state, which the leader must transfer
 // first.
-func addTime(r *cluster.Registry) time.Duration {
+func addTimeout(r *cluster.Registry) time.Duration {
 	return 30*time.Second + time.Duration(rules.Size(r)>>20)*time.Second
 }
 
 // open opens the local log, and retries until it succeeds. It returns nil if there is no log or ctx is done. A clone
 // never opens its log, because the original would lack the entries that the clone acknowledged.
-func (s *Server) open(ctx context.Context, server forReplica) *replica.Replica {
+func (s *Server) open(ctx context.Context, server replicaHooks) *replica.Replica {
 	for storage.LogExists(s.Dir) {
 		err := storage.FinishLog(s.Dir)
 		if err == nil {
-			if why := s.Identity.CheckSelf(ctx, s.Cache.Registry()); why != nil {
-				s.Self.Refuse(why)
+			if why := s.Identity.CheckSelf(ctx, s.Cache.State()); why != nil {
+				s.Self.SetRefusal(why)
 				err = why
 			}
 		}
 		if err == nil {
-			if err = s.Closed(); !errors.Is(err, rules.ErrLaterRelease) { // only a restart with a newer release clears this error
+			if err = s.LogError(); !errors.Is(err, rules.ErrLaterRelease) { // only a restart with a newer release clears this error
 				var r *replica.Replica
 				listener := s.Peers.Client.Transport.Listener(transport.Raft)
 				r, err = replica.Open(replica.Config{
 					Dir: s.Dir, Version: s.Self.Version, Listener: listener, Server: server,
 					Positions: s.Positions, Election: s.Election, Interval: s.Position,
-					Await: addTime(s.Cache.Registry()), Feed: s.Cache.Feed(nil), Log: s.Log,
+					AddTimeout: addTimeout(s.Cache.State()), Feed: s.Cache.Feed(nil), Log: s.Log,
 				})
 				if err == nil {
-					s.setClosed(nil)
+					s.setLogError(nil)
 					return r
 				}
 				listener.Close() // Otherwise the other voters would wait for a handshake response that never comes.
 				err = fmt.Errorf("this host cannot use its Raft log: %w (if no voter can, `isthmus recover` on one host rebuilds the log from the hosts' copies of the cluster state)", err)
 			}
-			if s.setClosed(err); s.giveUp() {
+			if s.setLogError(err); s.discardUnusableLog() {
 				return nil
 			}
 		}
@@ -284,16 +284,16 @@ func (s *Server) open(ctx context.Context, server forReplica) *replica.Replica {
 
 // LogError returns the reason why the local log cannot be used, or nil. The log is either unreadable or contains
 // entries of a later release. In the meantime, the host follows the other voters, if there are any.
-func (s *Server) Closed() error {
+func (s *Server) LogError() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.closed
+	return s.logErr
 }
 
-func (s *Server) setClosed(why error) {
+func (s *Server) setLogError(why error) {
 	s.mu.Lock()
-	changed := (why == nil) != (s.closed == nil)
-	s.closed = why
+	changed := (why == nil) != (s.logErr == nil)
+	s.logErr = why
 	s.mu.Unlock()
 	if changed {
 		s.Self.Notify()
@@ -302,7 +302,7 @@ func (s *Server) setClosed(why error) {
 
 // discardUnusableLog moves an unusable log aside once a leader serves this host, which proves that other voters have
 // the log. It reports whether it moved the log.
-func (s *Server) giveUp() bool {
+func (s *Server) discardUnusableLog() bool {
 	if served, _ := s.Self.Available.Get(); !served {
 		return false
 	}
@@ -316,26 +316,26 @@ func (s *Server) giveUp() bool {
 // changeLog replaces or deletes the log while the replica is stopped. An unusable log is first moved aside, because
 // another release may be able to read it.
 func (s *Server) changeLog(change func(dir string) error) error {
-	if why := s.Closed(); why != nil {
+	if why := s.LogError(); why != nil {
 		kept, err := storage.SetLogAside(s.Dir)
 		if err != nil {
 			return err
 		}
 		s.Log.WithField("cause", why).WithField("kept", kept).Warn("this host discards its Raft log and continues as a client")
-		s.setClosed(nil)
+		s.setLogError(nil)
 	}
 	return change(s.Dir)
 }
 
 // handleNewerCopy handles a copy of the state that is newer than the leader's log, and returns the error to report. A
 // sole voter also requests a rebuild, because no other voter can restore its log.
-func (s *Server) behind(r *replica.Replica, gen, index uint64) error {
-	why := rolledBackText(r.Registry(), gen, index)
+func (s *Server) handleNewerCopy(r *replica.Replica, gen, index uint64) error {
+	why := rolledBackText(r.State(), gen, index)
 	if !r.IsSoleVoter() {
 		return errors.New(why + "; the disks of other voters were also rolled back, so run `isthmus recover` on one host")
 	}
 	why += rebuilding
-	s.rolledBack(r, why)
+	s.requestRebuild(r, why)
 	return errors.New(why)
 }
 
@@ -348,8 +348,8 @@ func rolledBackText(own *cluster.Registry, gen, index uint64) string {
 
 // requestRebuild stops serving and requests a rebuild of the log. It is called when a newer copy shows that the disk of
 // a sole voter was rolled back.
-func (s *Server) rolledBack(r *replica.Replica, why string) {
-	s.Distrust(errors.New(why))
+func (s *Server) requestRebuild(r *replica.Replica, why string) {
+	s.StopServing(errors.New(why))
 	s.Self.Available.Set(why)
 	select {
 	case s.Rebuild <- r:
@@ -359,7 +359,7 @@ func (s *Server) rolledBack(r *replica.Replica, why string) {
 
 // StopServing stops this host from serving as the leader, because other hosts have a newer state than its log. It stays
 // in effect until the log is replaced.
-func (s *Server) Distrust(why error) {
+func (s *Server) StopServing(why error) {
 	s.mu.Lock()
 	first := s.stale == nil
 	if first {
@@ -368,7 +368,7 @@ func (s *Server) Distrust(why error) {
 	s.mu.Unlock()
 	if first {
 		if r := s.Self.Replica(); r != nil {
-			r.Serves.Store(false)
+			r.Serving.Store(false)
 		}
 		s.Log.WithField("cause", why).Error("the Raft log on this host was rolled back")
 		s.Self.Notify()
@@ -377,15 +377,15 @@ func (s *Server) Distrust(why error) {
 
 // CheckMembership discards the local log if the leader's configuration does not include this server and is newer than
 // every entry of the log.
-func (s *Server) Review(registry *cluster.Registry, u rpc.Update) error {
+func (s *Server) CheckMembership(state *cluster.Registry, u rpc.Update) error {
 	r := s.Self.Replica()
-	if r == nil || registry == nil || slices.ContainsFunc(s.Peers.Servers(), func(v rpc.Server) bool { return v.ID == string(r.ID) }) {
+	if r == nil || state == nil || slices.ContainsFunc(s.Peers.Servers(), func(v rpc.Server) bool { return v.ID == string(r.ID) }) {
 		return nil
 	}
 	end := r.End()
 	switch {
-	case registry.Gen > r.Gen:
-		r.Discard(fmt.Errorf("the Raft log was superseded: the cluster state now has generation %d", registry.Gen))
+	case state.Gen > r.Gen:
+		r.Discard(fmt.Errorf("the Raft log was superseded: the cluster state now has generation %d", state.Gen))
 	case !r.Includes(r.ID): // the server is being added, or was never added
 		if r.Overdue() {
 			r.Discard(errors.New("the leader did not finish adding this server"))
@@ -401,7 +401,7 @@ func (s *Server) Review(registry *cluster.Registry, u rpc.Update) error {
 // HandleNewGeneration handles the report that the cluster continues in generation gen with the given servers. A local
 // log of an earlier generation is deleted, because it may contain entries that were never committed. If this host is
 // the only server of the newer generation, its own disk was rolled back, and the log is rebuilt.
-func (s *Server) Outdated(ctx context.Context, gen uint64, servers []rpc.Server) {
+func (s *Server) HandleNewGeneration(ctx context.Context, gen uint64, servers []rpc.Server) {
 	if len(servers) == 0 {
 		return
 	}
@@ -410,7 +410,7 @@ func (s *Server) Outdated(ctx context.Context, gen uint64, servers []rpc.Server)
 		case own.Gen >= gen:
 			return
 		case len(servers) == 1 && servers[0].Host == s.Self.Host:
-			s.rolledBack(own, rolledBackText(own.Registry(), gen, 0)+rebuilding)
+			s.requestRebuild(own, rolledBackText(own.State(), gen, 0)+rebuilding)
 			return
 		}
 		s.Log.WithField("generation", gen).Warn("the cluster state was rebuilt on another host; deleting the local Raft log")
@@ -419,8 +419,8 @@ func (s *Server) Outdated(ctx context.Context, gen uint64, servers []rpc.Server)
 			return
 		}
 	}
-	if s.Cache.Registry().Gen < gen {
+	if s.Cache.State().Gen < gen {
 		s.Peers.SetServers(servers)
-		s.Peers.DoubtLeader()
+		s.Peers.MarkLeaderStale()
 	}
 }

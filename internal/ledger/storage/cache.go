@@ -29,7 +29,7 @@ type Cache struct {
 	notify.List // notified when the state changes, and by other callers of Notify
 
 	mu       sync.Mutex
-	registry *cluster.Registry
+	state    *cluster.Registry
 	unsaved  []rules.Entry // entries that lead from the copy on disk to the current state
 	replaced bool          // no such entries exist, so the full state must be written
 	lineage  uint64        // increases each time the state is replaced in that way
@@ -46,7 +46,7 @@ func OpenCache(db DB, journal string) (*Cache, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Cache{journal: j, dirty: make(chan struct{}, 1), registry: r, lineage: 1}, nil
+	return &Cache{journal: j, dirty: make(chan struct{}, 1), state: r, lineage: 1}, nil
 }
 
 // Save is like DB.Save, but for values that change often. It writes to the journal, so that its cost does not depend on
@@ -60,10 +60,10 @@ func (c *Cache) Save(key string, val any) error {
 func (c *Cache) Load(key string, into any) error { return c.journal.load(key, into) }
 
 // State returns the local copy, which is never nil and is immutable.
-func (c *Cache) Registry() *cluster.Registry {
+func (c *Cache) State() *cluster.Registry {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.registry
+	return c.state
 }
 
 // Feed is a source of updates for a Cache. A voter has two feeds, its own log and the leader's stream, and the first to
@@ -77,7 +77,7 @@ type Feed struct {
 func (c *Cache) Feed(at *cluster.Registry) *Feed {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if at == c.registry {
+	if at == c.state {
 		return &Feed{c, c.lineage}
 	}
 	return &Feed{c: c}
@@ -91,7 +91,7 @@ func (f *Feed) Advance(from *cluster.Registry, entries []rules.Entry, to *cluste
 	c := f.c
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	own := c.registry
+	own := c.state
 	if from == nil || from.Gen != to.Gen {
 		f.lineage, from = 0, nil
 	}
@@ -109,7 +109,7 @@ func (f *Feed) Advance(from *cluster.Registry, entries []rules.Entry, to *cluste
 			c.unsaved = append(c.unsaved, e)
 		}
 	}
-	c.registry, f.lineage = to, c.lineage
+	c.state, f.lineage = to, c.lineage
 	notify.Send(c.dirty)
 	c.Notify()
 }
@@ -134,13 +134,13 @@ func (c *Cache) save(last bool) (err error) {
 		c.journal.close()
 	}
 	c.mu.Lock()
-	r, entries, replaced := c.registry, c.unsaved, c.replaced
+	r, entries, replaced := c.state, c.unsaved, c.replaced
 	c.unsaved, c.replaced = nil, false
 	c.mu.Unlock()
 	switch {
 	case !replaced && len(entries) == 0 && c.journal.empty():
 	case replaced || last || !c.journal.fits(len(entries)):
-		err = c.journal.fold(r)
+		err = c.journal.compact(r)
 	case len(entries) > 0:
 		err = c.journal.add(entries)
 	}
@@ -177,10 +177,10 @@ func (c *Cache) setFailure(err error, log logrus.FieldLogger) {
 func (c *Cache) Await(ctx context.Context, index uint64) error {
 	changed := c.Subscribe()
 	defer c.Unsubscribe(changed)
-	for c.Registry().Index < index {
+	for c.State().Index < index {
 		select {
 		case <-ctx.Done():
-			return fmt.Errorf("wait for index %d of the cluster state (the local copy is at %d): %w", index, c.Registry().Index, ctx.Err())
+			return fmt.Errorf("wait for index %d of the cluster state (the local copy is at %d): %w", index, c.State().Index, ctx.Err())
 		case <-changed:
 		}
 	}
@@ -216,7 +216,7 @@ type journal struct {
 // Line is one line of the journal. The first line holds the checksum of the full copy that the journal extends, because
 // a release without a journal may have replaced that copy.
 type Line struct {
-	Follows uint64          `json:"follows,omitempty"`
+	BaseSum uint64          `json:"follows,omitempty"`
 	Entry   *rules.Entry    `json:"entry,omitempty"`
 	Key     string          `json:"key,omitempty"`
 	Value   json.RawMessage `json:"value,omitempty"`
@@ -226,7 +226,7 @@ type Line struct {
 // the leader later sends the remaining entries.
 func openJournal(db DB, path string) (*journal, *cluster.Registry, error) {
 	j := &journal{db: db, path: path, values: map[string]json.RawMessage{}}
-	whole, err := db.Get(Registry)
+	whole, err := db.Get(State)
 	if err != nil || whole == nil {
 		return j, rules.New(), err
 	}
@@ -241,7 +241,7 @@ func openJournal(db DB, path string) (*journal, *cluster.Registry, error) {
 	}
 	for raw := range bytes.Lines(text) {
 		var l Line
-		if !bytes.HasSuffix(raw, []byte("\n")) || json.Unmarshal(raw, &l) != nil || j.lines == 0 && l.Follows != j.sum {
+		if !bytes.HasSuffix(raw, []byte("\n")) || json.Unmarshal(raw, &l) != nil || j.lines == 0 && l.BaseSum != j.sum {
 			break
 		}
 		if l.Entry != nil {
@@ -292,7 +292,7 @@ func (j *journal) add(entries []rules.Entry) error {
 func (j *journal) write(lines ...Line) error {
 	first := j.lines == 0
 	if first {
-		lines = append([]Line{{Follows: j.sum}}, lines...)
+		lines = append([]Line{{BaseSum: j.sum}}, lines...)
 	}
 	var text bytes.Buffer
 	for _, l := range lines {
@@ -319,10 +319,10 @@ func (j *journal) write(lines ...Line) error {
 
 // compact writes the full state and the journaled values to the database, where all releases can read them, and deletes
 // the journal.
-func (j *journal) fold(r *cluster.Registry) error {
+func (j *journal) compact(r *cluster.Registry) error {
 	whole, err := json.Marshal(r)
 	if err != nil {
-		return fmt.Errorf("save %s: %w", Registry, err)
+		return fmt.Errorf("save %s: %w", State, err)
 	}
 	j.mu.Lock()
 	defer j.mu.Unlock()
@@ -334,9 +334,9 @@ func (j *journal) fold(r *cluster.Registry) error {
 		for key, val := range j.values {
 			err = errors.Join(err, b.Put([]byte(key), val))
 		}
-		return errors.Join(err, b.Put([]byte(Registry), whole))
+		return errors.Join(err, b.Put([]byte(State), whole))
 	}); err != nil {
-		return fmt.Errorf("save %s: %w", Registry, err)
+		return fmt.Errorf("save %s: %w", State, err)
 	}
 	j.sum, j.size, j.lines, j.end = xxhash.Sum64(whole), len(whole), 0, 0
 	clear(j.values)

@@ -33,7 +33,7 @@ func newDisk(t rapid.TB, dir string) *disk {
 		t.Fatal(err)
 	}
 	d := &disk{t: t, db: DB{db}, path: filepath.Join(dir, JournalFile), log: []*cluster.Registry{ledgertest.Large(30, 25)}}
-	d.must(d.db.Save(Registry, d.log[0]))
+	d.must(d.db.Save(State, d.log[0]))
 	d.start()
 	return d
 }
@@ -74,15 +74,15 @@ func (d *disk) feed(f *Feed, from, to int) {
 // position checks that the copy is one of the log, and says which.
 func (d *disk) position() int {
 	d.t.Helper()
-	n := int(d.Registry().Index-d.log[0].Index) / 2
-	if rules.Sum(d.Registry()) != rules.Sum(d.at(n)) {
-		d.t.Fatalf("the copy at %d is not what the log makes", d.Registry().Index)
+	n := int(d.State().Index-d.log[0].Index) / 2
+	if rules.Sum(d.State()) != rules.Sum(d.at(n)) {
+		d.t.Fatalf("the copy at %d is not what the log makes", d.State().Index)
 	}
 	return n
 }
 
 func (d *disk) whole() *cluster.Registry {
-	b, err := d.db.Get(Registry)
+	b, err := d.db.Get(State)
 	d.must(err)
 	r, err := rules.Decode(b)
 	d.must(err)
@@ -102,7 +102,7 @@ func TestJournal(t *testing.T) {
 		saved, value := 0, 0
 		start := func() {
 			d.start()
-			feeds, at = [2]*Feed{d.Feed(d.Registry()), d.Feed(nil)}, [2]int{d.position(), 0}
+			feeds, at = [2]*Feed{d.Feed(d.State()), d.Feed(nil)}, [2]int{d.position(), 0}
 		}
 		start()
 		for range 25 {
@@ -137,8 +137,8 @@ func TestJournal(t *testing.T) {
 			d.must(d.Save(Servers, value))
 		}
 		got := 0
-		if d.must(d.db.Load(Servers, &got)); rules.Sum(d.whole()) != rules.Sum(d.Registry()) || got != value {
-			rt.Fatalf("after a planned stop an earlier release finds the copy at %d of %d, and value %d of %d", d.whole().Index, d.Registry().Index, got, value)
+		if d.must(d.db.Load(Servers, &got)); rules.Sum(d.whole()) != rules.Sum(d.State()) || got != value {
+			rt.Fatalf("after a planned stop an earlier release finds the copy at %d of %d, and value %d of %d", d.whole().Index, d.State().Index, got, value)
 		}
 	})
 }
@@ -147,7 +147,7 @@ func TestJournal(t *testing.T) {
 func TestChangesAreNoCopies(t *testing.T) {
 	d := newDisk(t, t.TempDir())
 	defer d.db.Close()
-	feeds, writes := []*Feed{d.Feed(d.Registry()), d.Feed(nil)}, func() int64 { s := d.db.Stats(); return s.TxStats.GetWrite() }
+	feeds, writes := []*Feed{d.Feed(d.State()), d.Feed(nil)}, func() int64 { s := d.db.Stats(); return s.TxStats.GetWrite() }
 	before, lines := writes(), d.journal.size/lineCost
 	d.must(d.Save(Servers, 1))
 	n := 0
@@ -164,9 +164,9 @@ func TestChangesAreNoCopies(t *testing.T) {
 func TestJournalOfAnotherCopy(t *testing.T) {
 	d := newDisk(t, t.TempDir())
 	defer d.db.Close()
-	d.feed(d.Feed(d.Registry()), 0, 1)
+	d.feed(d.Feed(d.State()), 0, 1)
 	d.must(d.save(false))
-	d.must(d.db.Save(Registry, d.at(3))) // as an earlier release does
+	d.must(d.db.Save(State, d.at(3))) // as an earlier release does
 	if d.start(); d.position() != 3 {
 		t.Errorf("the copy is at entry %d, want 3", d.position())
 	}
@@ -178,7 +178,7 @@ func TestJournalOfAnotherCopy(t *testing.T) {
 	next, _, _ := d.entries[3].Apply(&other, rules.Version)
 	d.Feed(nil).Advance(&other, d.entries[3:4], next)
 	d.must(d.save(false))
-	if d.start(); rules.Sum(d.Registry()) != rules.Sum(next) {
+	if d.start(); rules.Sum(d.State()) != rules.Sum(next) {
 		t.Error("an entry of another log was written behind the copy")
 	}
 }
@@ -187,7 +187,7 @@ func TestJournalCannotBeWritten(t *testing.T) {
 	d := newDisk(t, t.TempDir())
 	defer d.db.Close()
 	d.must(os.Symlink("/dev/full", d.path))
-	d.feed(d.Feed(d.Registry()), 0, 2)
+	d.feed(d.Feed(d.State()), 0, 2)
 	if d.save(false) == nil {
 		t.Error("no error")
 	}
@@ -219,7 +219,7 @@ func TestCacheMovesForward(t *testing.T) {
 	}{{1, 5, true}, {1, 4, false}, {1, 5, false}, {1, 6, true}, {2, 3, true}, {1, 7, false}} {
 		r := at(step.gen, step.index)
 		c.Feed(nil).Replace(r)
-		if got := c.Registry() == r; got != step.want {
+		if got := c.State() == r; got != step.want {
 			t.Errorf("generation %d, index %d: taken %v", step.gen, step.index, got)
 		}
 		select {
@@ -242,7 +242,7 @@ func TestCacheMovesForward(t *testing.T) {
 		t.Error("woken after unsubscribing")
 	}
 	again, err := OpenCache(DB{DB: db}, db.Path()+".journal")
-	if err != nil || again.Registry().Gen != 2 || again.Registry().Index != 3 {
-		t.Errorf("after a restart: %+v %v", again.Registry(), err)
+	if err != nil || again.State().Gen != 2 || again.State().Index != 3 {
+		t.Errorf("after a restart: %+v %v", again.State(), err)
 	}
 }

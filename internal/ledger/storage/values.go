@@ -14,7 +14,7 @@ import (
 
 // The database keys and the types of their values. All values except Cluster are JSON.
 const (
-	Registry  = "registry"  // cluster.State: the local copy
+	State     = "registry"  // cluster.State: the local copy
 	Cluster   = "cluster"   // cluster.ID: this host's cluster, as a raw string
 	Servers   = "voters"    // []rpc.Server: the Raft configuration
 	Session   = "session"   // identity.Session: this host's latest session

@@ -124,7 +124,7 @@ type Claim struct {
 }
 
 // ReleasedAddrs returns the addresses of the block that the host has released, in ascending order.
-func (c Claim) Given() []netip.Addr {
+func (c Claim) ReleasedAddrs() []netip.Addr {
 	var out []netip.Addr
 	for i, a := 0, c.Block.Addr(); i < BlockMax && c.Block.Contains(a); i, a = i+1, a.Next() {
 		if c.Without>>i&1 != 0 {
@@ -136,7 +136,7 @@ func (c Claim) Given() []netip.Addr {
 
 // Covers reports whether the claim includes address a.
 func (c Claim) Covers(a netip.Addr) bool {
-	return c.Block.Contains(a) && !slices.Contains(c.Given(), a)
+	return c.Block.Contains(a) && !slices.Contains(c.ReleasedAddrs(), a)
 }
 
 // Overlaps reports whether two claims are in the same pool and have an address in common.
@@ -197,21 +197,21 @@ type Registry struct {
 	NextNet   uint32             `json:"nextNet"`
 	// Requests holds the latest request of each host, so that a retried command returns its earlier result instead of
 	// being applied twice.
-	Requests map[HostID]*Answered `json:"requests"` // pointers, because every command copies the map
+	Requests map[HostID]*LastRequest `json:"requests"` // pointers, because every command copies the map
 }
 
 // LastRequest is the number and result of a host's latest request.
-type Answered struct {
+type LastRequest struct {
 	Request uint64 `json:"request"`
 	Result  Result `json:"result"`
 }
 
 // LastRequest returns the latest request of host, or the zero value if there is none.
-func (r *Registry) Answered(host HostID) Answered {
+func (r *Registry) Answered(host HostID) LastRequest {
 	if a := r.Requests[host]; a != nil {
 		return *a
 	}
-	return Answered{}
+	return LastRequest{}
 }
 
 // Empty reports whether the cluster has no pools, networks or leases. An empty cluster can be dissolved into another

@@ -22,7 +22,7 @@ const VoterLimit = 5
 
 // startupWaitTicks is how long a host that knows no other hosts waits for incoming queries before it bootstraps a
 // cluster. If the host is a reinstalled member, the other members contact it continuously.
-const callTicks = 5
+const startupWaitTicks = 5
 
 // Machine is the state machine of a host that has no cluster. It is not safe for concurrent use.
 type Seeker struct {
@@ -34,16 +34,16 @@ type Seeker struct {
 	nextID  cluster.ID // cluster ID for the next attempt
 	promise Promise
 
-	attempt    *attempt
-	founds     cluster.ID // set while CreateCluster is in progress
-	joins      cluster.ID // set while JoinCluster is in progress
-	awaited    cluster.ID // cluster for which awaitOthers has started waiting
-	mayRetry   bool       // the backoff after the last failed attempt or JoinCluster has elapsed
-	failedAt   int        // tick of the last failed CreateCluster or JoinCluster
-	retryIn    int        // ticks from failedAt until the next retry
-	joinError  string     // why the last JoinCluster failed
-	foundError string     // why the last CreateCluster failed
-	done       bool       // this host has a cluster
+	attempt     *attempt
+	creating    cluster.ID // set while CreateCluster is in progress
+	joining     cluster.ID // set while JoinCluster is in progress
+	awaited     cluster.ID // cluster for which awaitOthers has started waiting
+	mayRetry    bool       // the backoff after the last failed attempt or JoinCluster has elapsed
+	failedAt    int        // tick of the last failed CreateCluster or JoinCluster
+	retryIn     int        // ticks from failedAt until the next retry
+	joinError   string     // why the last JoinCluster failed
+	createError string     // why the last CreateCluster failed
+	done        bool       // this host has a cluster
 }
 
 // attempt is a bootstrap attempt for which this host is collecting promises.
@@ -56,21 +56,21 @@ type attempt struct {
 
 // contact is a peer that may know of a cluster.
 type contact struct {
-	name          string // JOIN entry or address
-	join          bool
-	at            netip.AddrPort
-	self          bool
-	asking        bool
-	stale         bool // must be queried again before this host bootstraps
-	beforePromise bool // the query in flight was sent before the current promise
-	answered      bool
-	answer        Answer
-	err           string
-	member        bool // the peer has reported that it belongs to a cluster
-	hint          bool // known only from a former membership or because the peer contacted this host
-	askedToFound  bool
-	justAsked     bool   // an AskToBootstrap completed during this tick
-	refusal       string // why the peer did not bootstrap a cluster
+	name             string // JOIN entry or address
+	join             bool
+	at               netip.AddrPort
+	self             bool
+	asking           bool
+	stale            bool // must be queried again before this host bootstraps
+	beforePromise    bool // the query in flight was sent before the current promise
+	answered         bool
+	answer           Answer
+	err              string
+	member           bool // the peer has reported that it belongs to a cluster
+	hint             bool // known only from a former membership or because the peer contacted this host
+	askedToBootstrap bool
+	justAsked        bool   // an AskToBootstrap completed during this tick
+	refusal          string // why the peer did not bootstrap a cluster
 
 	endedAt int     // tick at which the last query ended
 	pause   int     // ticks between two queries, before limits and jitter
@@ -89,26 +89,26 @@ func New(c Config) *Seeker {
 		m.peers = append(m.peers, contact{name: name, join: true, stale: true})
 	}
 	for _, at := range c.Known {
-		m.meet(at).member = true
+		m.addPeer(at).member = true
 	}
 	for _, at := range c.Former {
-		m.hint(at)
+		m.addHint(at)
 	}
 	if c.Promise.Founder != "" {
-		m.meet(c.Promise.At)
+		m.addPeer(c.Promise.At)
 	}
 	return m
 }
 
 // addPeer adds a peer whose cluster this host should join.
-func (m *Seeker) meet(at netip.AddrPort) *contact {
-	p := m.hint(at)
+func (m *Seeker) addPeer(at netip.AddrPort) *contact {
+	p := m.addHint(at)
 	p.hint = false
 	return p
 }
 
 // addHint adds a peer whose cluster this host should join only if it would otherwise bootstrap a new one.
-func (m *Seeker) hint(at netip.AddrPort) *contact {
+func (m *Seeker) addHint(at netip.AddrPort) *contact {
 	if !at.IsValid() {
 		return &contact{}
 	}
@@ -134,13 +134,13 @@ func (m *Seeker) Founds() cluster.ID {
 	if m.attempt != nil {
 		return m.attempt.id
 	}
-	return m.founds
+	return m.creating
 }
 
 // First returns the ID of the first host in JOIN. It returns "" if the ID is not known yet, or if this host may
 // bootstrap the cluster itself.
 func (m *Seeker) First() cluster.HostID {
-	if m.mayFound() || !m.peers[0].answered {
+	if m.mayBootstrap() || !m.peers[0].answered {
 		return ""
 	}
 	return m.peers[0].answer.Host
@@ -179,26 +179,26 @@ func (m *Seeker) Step(e Event) []Effect {
 		}
 		out = m.askDue()
 	case Answered:
-		out = m.answered(e)
+		out = m.handleAnswer(e)
 	case PromiseAnswered:
-		m.recorded(e)
+		m.handlePromiseAnswer(e)
 	case FoundAnswered:
 		p := m.peer(e.Peer)
-		p.askedToFound, p.justAsked, p.refusal = false, true, e.Err
+		p.askedToBootstrap, p.justAsked, p.refusal = false, true, e.Err
 		if e.Err == "" {
 			p.answered, p.answer, p.err = true, e.Answer, ""
 		}
 	case Founded:
-		m.founds, m.foundError = "", e.Err
-		m.failed(e.Err)
+		m.creating, m.createError = "", e.Err
+		m.finish(e.Err)
 	case Joined:
-		m.joins, m.joinError = "", e.Err
-		m.failed(e.Err)
+		m.joining, m.joinError = "", e.Err
+		m.finish(e.Err)
 	case PromiseAsked:
-		out = m.asked(e)
+		out = m.handlePromiseRequest(e)
 	case MemberSeen:
-		p := m.hint(e.At)
-		if p.member = true; p.answer.Cluster == "" && m.joins == "" {
+		p := m.addHint(e.At)
+		if p.member = true; p.answer.Cluster == "" && m.joining == "" {
 			if out = m.ask(p); !p.join { // JOIN may list the caller under another address.
 				out = append(out, m.askNow()...)
 			}
@@ -207,7 +207,7 @@ func (m *Seeker) Step(e Event) []Effect {
 	return append(out, m.decide()...)
 }
 
-func (m *Seeker) failed(err string) {
+func (m *Seeker) finish(err string) {
 	if err == "" {
 		m.done = true
 		return
@@ -223,7 +223,7 @@ func (m *Seeker) markStale() {
 	}
 }
 
-func (m *Seeker) answered(e Answered) []Effect {
+func (m *Seeker) handleAnswer(e Answered) []Effect {
 	p := m.peer(e.Peer)
 	p.asking, p.stale = false, false
 	p.self = e.Self || e.Err == "" && e.Answer.Host == m.cfg.Host
@@ -248,13 +248,13 @@ func (m *Seeker) answered(e Answered) []Effect {
 }
 
 // handlePromiseRequest decides whether to grant a promise to a host that wants to bootstrap a cluster.
-func (m *Seeker) asked(e PromiseAsked) []Effect {
-	switch is := m.promise; {
-	case m.founds != "", m.joins != "":
+func (m *Seeker) handlePromiseRequest(e PromiseAsked) []Effect {
+	switch current := m.promise; {
+	case m.creating != "", m.joining != "":
 		return []Effect{AnswerPromise{e.Token, false}}
 	case m.attempt != nil && m.attempt.id < e.Promise.Cluster:
 		return []Effect{AnswerPromise{e.Token, false}}
-	case is.Founder != "" && is.Founder != e.Promise.Founder && !e.Force:
+	case current.Founder != "" && current.Founder != e.Promise.Founder && !e.Force:
 		return []Effect{AnswerPromise{e.Token, false}}
 	}
 	if ids, _ := m.clusters(); len(ids) > 0 {
@@ -265,14 +265,14 @@ func (m *Seeker) asked(e PromiseAsked) []Effect {
 		m.markStale()
 	}
 	m.promise = e.Promise
-	m.meet(e.Promise.At).pause = 0
+	m.addPeer(e.Promise.At).pause = 0
 	for i := range m.peers {
 		m.peers[i].beforePromise = m.peers[i].asking
 	}
 	return []Effect{SavePromise{e.Promise}, AnswerPromise{e.Token, true}}
 }
 
-func (m *Seeker) recorded(e PromiseAnswered) {
+func (m *Seeker) handlePromiseAnswer(e PromiseAnswered) {
 	p, a := m.peer(e.Peer), m.attempt
 	if e.Err == "" {
 		p.answered, p.answer, p.err = true, e.Answer, ""
@@ -299,7 +299,7 @@ func (m *Seeker) decide() []Effect {
 	if len(ids) > 1 {
 		m.noteConflict(ids)
 	}
-	if m.done || m.founds != "" || m.joins != "" || !m.mayRetry {
+	if m.done || m.creating != "" || m.joining != "" || !m.mayRetry {
 		return nil
 	}
 	if len(ids) > 0 {
@@ -309,7 +309,7 @@ func (m *Seeker) decide() []Effect {
 		if questions, wait := m.awaitOthers(ids[0]); wait || len(peers) == 0 {
 			return questions
 		}
-		m.joins = ids[0]
+		m.joining = ids[0]
 		return []Effect{JoinCluster{ids[0], peers}}
 	}
 	m.joinError = ""
@@ -322,27 +322,27 @@ func (m *Seeker) decide() []Effect {
 			m.markStale()
 			return nil
 		}
-		m.founds = a.id
+		m.creating = a.id
 		return []Effect{Found{a.id}}
 	}
 	if !m.wanted {
 		return nil
 	}
-	if !m.mayFound() {
-		if p := &m.peers[0]; p.answered && !p.askedToFound && !p.justAsked {
-			p.askedToFound = true
+	if !m.mayBootstrap() {
+		if p := &m.peers[0]; p.answered && !p.askedToBootstrap && !p.justAsked {
+			p.askedToBootstrap = true
 			return []Effect{AskToFound{p.name}}
 		}
 		return nil
 	}
-	return m.begin()
+	return m.beginAttempt()
 }
 
 // beginAttempt starts a bootstrap attempt, unless something blocks it.
-func (m *Seeker) begin() []Effect {
+func (m *Seeker) beginAttempt() []Effect {
 	asking := slices.ContainsFunc(m.peers, func(p contact) bool { return p.stale })
 	alone := !slices.ContainsFunc(m.peers, func(p contact) bool { return p.answered && !p.self })
-	if asking || alone && !m.cfg.Force && m.ticks < callTicks || m.nextID == "" || m.obstacle() != "" {
+	if asking || alone && !m.cfg.Force && m.ticks < startupWaitTicks || m.nextID == "" || m.blocker() != "" {
 		return nil
 	}
 	a := &attempt{id: m.nextID, agreed: []cluster.HostID{m.cfg.Host}}
@@ -361,7 +361,7 @@ func (m *Seeker) begin() []Effect {
 }
 
 // mayBootstrap reports whether the configuration allows this host to bootstrap a cluster.
-func (m *Seeker) mayFound() bool {
+func (m *Seeker) mayBootstrap() bool {
 	return m.cfg.Force || len(m.cfg.Join) == 0 || m.peers[0].self
 }
 
@@ -371,19 +371,19 @@ func (m *Seeker) mayFound() bool {
 func (m *Seeker) clusters() (ids []cluster.ID, peers []string) {
 	ids, peers = m.clustersOf(func(p contact) bool { return !p.hint })
 	asking := slices.ContainsFunc(m.peers, func(p contact) bool { return p.join && !p.answered && p.err == "" })
-	if len(ids) == 0 && m.mayFound() && !asking {
+	if len(ids) == 0 && m.mayBootstrap() && !asking {
 		return m.clustersOf(func(contact) bool { return true })
 	}
 	return ids, peers
 }
 
 func (m *Seeker) clustersOf(counts func(contact) bool) (ids []cluster.ID, peers []string) {
-	full := map[cluster.ID]bool{}
+	nonEmpty := map[cluster.ID]bool{}
 	add := func(id cluster.ID, hasNetworks bool) {
-		if _, known := full[id]; !known {
+		if _, known := nonEmpty[id]; !known {
 			ids = append(ids, id)
 		}
-		full[id] = full[id] || hasNetworks
+		nonEmpty[id] = nonEmpty[id] || hasNetworks
 	}
 	for _, p := range m.peers {
 		if p.answered && p.answer.Cluster != "" && counts(p) {
@@ -399,8 +399,8 @@ func (m *Seeker) clustersOf(counts func(contact) bool) (ids []cluster.ID, peers 
 			}
 		}
 	}
-	if len(full) > 1 {
-		with := slices.DeleteFunc(slices.Clone(ids), func(id cluster.ID) bool { return !full[id] })
+	if len(nonEmpty) > 1 {
+		with := slices.DeleteFunc(slices.Clone(ids), func(id cluster.ID) bool { return !nonEmpty[id] })
 		if len(with) == 0 {
 			with = []cluster.ID{slices.Min(ids)}
 		}

@@ -22,19 +22,19 @@ import (
 
 const (
 	// pollInterval is the interval at which the hosts in JOIN are queried for their cluster.
-	askEvery = 10 * time.Second
+	pollInterval = 10 * time.Second
 	// pollIntervalStable is the interval while all hosts in JOIN belong to this host's cluster. It grows to
 	// pollIntervalMax while the cluster state does not change. Slow polling is sufficient because a host that starts in
 	// another cluster queries this host itself.
-	askAgreed = 30 * time.Second
-	askCalm   = 5 * time.Minute
+	pollIntervalStable = 30 * time.Second
+	pollIntervalMax    = 5 * time.Minute
 	// dissolveGrace is how long a server of a dissolved cluster keeps running, so that the other hosts learn of the
 	// dissolution.
-	lastTime = time.Second
+	dissolveGrace = time.Second
 )
 
 // otherCluster describes another cluster, as reported by one of its members.
-type other struct {
+type otherCluster struct {
 	member    string
 	addresses []netip.AddrPort
 	empty     bool // the cluster has no pools
@@ -43,17 +43,17 @@ type other struct {
 
 // ConflictingCluster is another cluster that cannot be joined or dissolved, because both it and this host's cluster
 // have networks.
-type Rival struct {
+type ConflictingCluster struct {
 	Cluster cluster.ID
 	Member  string // display name of the member that was discovered
 }
 
 // Conflict returns a message for users about other clusters, or "" if there is no problem. It also returns the
 // conflicting clusters.
-func (d *Discovery) Conflict() (string, []Rival) {
+func (d *Discovery) Conflict() (string, []ConflictingCluster) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return d.conflict, d.rivals
+	return d.conflict, d.conflicting
 }
 
 // Stuck returns the reason why this host cannot leave its dissolved cluster, or "" if there is none.
@@ -64,7 +64,7 @@ func (d *Discovery) Stuck() string {
 }
 
 // handleAnswer processes another host's report about its cluster.
-func (d *Discovery) answered(ctx context.Context, a peers.Answer) {
+func (d *Discovery) handleAnswer(ctx context.Context, a peers.Answer) {
 	if a.Err != nil {
 		return
 	}
@@ -75,8 +75,8 @@ func (d *Discovery) answered(ctx context.Context, a peers.Answer) {
 	switch {
 	case a.Info.Cluster == "":
 	case a.Info.Cluster == own:
-		if r := d.Self.Replica(); a.Info.Gen > d.Cache.Registry().Gen || r != nil && a.Info.Gen > r.Gen {
-			d.Server.Outdated(ctx, a.Info.Gen, a.Info.Servers)
+		if r := d.Self.Replica(); a.Info.Gen > d.Cache.State().Gen || r != nil && a.Info.Gen > r.Gen {
+			d.Server.HandleNewGeneration(ctx, a.Info.Gen, a.Info.Servers)
 		}
 	default:
 		addresses := []netip.AddrPort{a.Address}
@@ -85,23 +85,23 @@ func (d *Discovery) answered(ctx context.Context, a peers.Answer) {
 				addresses = append(addresses, s.Address)
 			}
 		}
-		d.add(a.Info.Cluster, other{rpc.Server{Name: a.Info.Name, Address: a.Address}.String(), addresses, a.Info.Empty, time.Now()})
+		d.add(a.Info.Cluster, otherCluster{rpc.Server{Name: a.Info.Name, Address: a.Address}.String(), addresses, a.Info.Empty, time.Now()})
 	}
 }
 
-func (d *Discovery) add(id cluster.ID, now other) {
+func (d *Discovery) add(id cluster.ID, now otherCluster) {
 	if own := d.Self.Cluster(); id == own || own == "" {
 		return
 	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	was, known := d.others[id]
-	if len(now.addresses) < len(was.addresses) && time.Since(was.seen) < 2*askEvery {
+	if len(now.addresses) < len(was.addresses) && time.Since(was.seen) < 2*pollInterval {
 		now.addresses = was.addresses // an incoming query carries fewer addresses than a response
 	}
 	d.others[id] = now
-	if !known || was.empty != now.empty || time.Since(was.seen) > 2*askEvery {
-		notify.Send(d.met)
+	if !known || was.empty != now.empty || time.Since(was.seen) > 2*pollInterval {
+		notify.Send(d.discovered)
 	}
 }
 
@@ -112,43 +112,43 @@ func (d *Discovery) watch(ctx context.Context) error {
 	tick := time.NewTimer(0)
 	defer tick.Stop()
 	var agreed time.Time // time of the last poll, if it found all hosts in this cluster
-	news := time.Now()
+	lastChange := time.Now()
 	for {
 		select {
 		case <-ctx.Done():
 			return ctx.Err()
 		case <-copied:
-			news = time.Now()
-		case <-d.met:
-			news = time.Now()
+			lastChange = time.Now()
+		case <-d.discovered:
+			lastChange = time.Now()
 			d.compare(ctx)
 		case <-tick.C:
-			next := askEvery - peers.MaxPause + peers.Pause()
+			next := pollInterval - peers.MaxPause + peers.Pause()
 			available, _ := d.Self.Available.Get()
 			// The cluster may have been rebuilt without this host's log, or may have ended. Hosts in other situations
 			// poll through FindServers while they search for a leader.
-			doubts := !available && (d.Server.HasLog() || d.Cache.Registry().Empty())
-			if doubts {
-				next = peers.MaxPause + peers.Backoff(time.Since(d.Self.Available.Away()), askEvery-peers.MaxPause)
+			mayBeStale := !available && (d.Server.HasLog() || d.Cache.State().Empty())
+			if mayBeStale {
+				next = peers.MaxPause + peers.Backoff(time.Since(d.Self.Available.UnavailableSince()), pollInterval-peers.MaxPause)
 			}
 			tick.Reset(next)
 			if !available {
-				news = time.Now()
+				lastChange = time.Now()
 			}
-			if doubts || available && time.Since(agreed) > min(max(time.Since(news)/2, askAgreed), askCalm)-askEvery/2 {
+			if mayBeStale || available && time.Since(agreed) > min(max(time.Since(lastChange)/2, pollIntervalStable), pollIntervalMax)-pollInterval/2 {
 				asked := time.Now()
-				if agreed = (time.Time{}); d.ask(ctx) {
+				if agreed = (time.Time{}); d.poll(ctx) {
 					agreed = asked
 				} else {
-					news = asked
+					lastChange = asked
 				}
 			}
-			d.askVoters(ctx)
+			d.checkVotersReset(ctx)
 			d.compare(ctx)
 		}
 		if d.isDissolved() {
 			if d.Self.Replica() != nil {
-				notify.Wait(ctx, nil, lastTime)
+				notify.Wait(ctx, nil, dissolveGrace)
 			}
 			return ErrDissolved
 		}
@@ -156,12 +156,12 @@ func (d *Discovery) watch(ctx context.Context) error {
 }
 
 // poll queries the other hosts and reports whether all of them responded and belong to this host's cluster.
-func (d *Discovery) ask(ctx context.Context) bool {
+func (d *Discovery) poll(ctx context.Context) bool {
 	agreed := true
 	// A voter also queries hosts outside JOIN. The log may have been rebuilt in a later generation without this voter,
 	// and the hosts in JOIN may not know that.
 	for _, a := range d.askOthers(ctx, d.Self.Replica() != nil) {
-		d.answered(ctx, a)
+		d.handleAnswer(ctx, a)
 		agreed = agreed && a.Err == nil && a.Info.Cluster == d.Self.Cluster()
 	}
 	return agreed && d.rotation.coveredAll()
@@ -198,7 +198,7 @@ func (d *Discovery) FindServers(ctx context.Context) {
 	id := d.Self.Cluster()
 	var hints []netip.AddrPort
 	for _, a := range answers {
-		d.answered(ctx, a)
+		d.handleAnswer(ctx, a)
 		if a.Err == nil && a.Info.Cluster == id {
 			for _, s := range a.Info.Servers {
 				hints = append(hints, s.Address)
@@ -210,19 +210,19 @@ func (d *Discovery) FindServers(ctx context.Context) {
 
 // compare compares this cluster with each discovered cluster and acts on the verdict.
 func (d *Discovery) compare(ctx context.Context) {
-	registry, fresh, own := d.Cache.Registry(), d.Identity.Confirmed(), d.Self.Cluster()
+	state, fresh, own := d.Cache.State(), d.Identity.Confirmed(), d.Self.Cluster()
 	d.mu.Lock()
-	maps.DeleteFunc(d.others, func(_ cluster.ID, o other) bool { return time.Since(o.seen) > 2*askEvery+rpc.Timeout })
+	maps.DeleteFunc(d.others, func(_ cluster.ID, o otherCluster) bool { return time.Since(o.seen) > 2*pollInterval+rpc.Timeout })
 	others := maps.Clone(d.others)
 	d.mu.Unlock()
 	var conflicts []string
-	var rivals []Rival
+	var conflicting []ConflictingCluster
 	for _, id := range slices.Sorted(maps.Keys(others)) {
 		o := others[id]
-		verdict := bootstrap.Compare(own, registry.Empty(), id, o.empty)
+		verdict := bootstrap.Compare(own, state.Empty(), id, o.empty)
 		switch {
 		case verdict == bootstrap.Conflict:
-			rivals = append(rivals, Rival{id, o.member})
+			conflicting = append(conflicting, ConflictingCluster{id, o.member})
 			conflicts = append(conflicts, fmt.Sprintf("%s belongs to cluster %s and this host to cluster %s; both clusters have networks, so they stay separate and reject each other; run `isthmus reset` on the hosts that should join the other cluster", o.member, id, own))
 		case verdict == bootstrap.Dissolve && fresh:
 			d.Log.WithField("into", id).Warn("this cluster has no networks; dissolving it to join another cluster that was discovered")
@@ -236,7 +236,7 @@ func (d *Discovery) compare(ctx context.Context) {
 	d.mu.Lock()
 	changed := d.conflict != text && ctx.Err() == nil && d.next.id == ""
 	if changed {
-		d.conflict, d.rivals = text, rivals
+		d.conflict, d.conflicting = text, conflicting
 	}
 	d.mu.Unlock()
 	if changed && text != "" {
@@ -259,7 +259,7 @@ type successor struct {
 
 // dissolve handles a former member's report that this host's cluster was dissolved while this host was offline.
 func (d *Discovery) dissolve(a peers.Answer) {
-	own, empty := d.Self.Cluster(), d.Cache.Registry().Empty()
+	own, empty := d.Self.Cluster(), d.Cache.State().Empty()
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	switch {
@@ -268,16 +268,16 @@ func (d *Discovery) dissolve(a peers.Answer) {
 		d.stuck = fmt.Sprintf("this host's cluster %s was dissolved into cluster %s while this host was offline, but this host still has networks of the old cluster; run `isthmus reset`", own, a.Info.Dissolved)
 	default:
 		d.next = successor{a.Info.Dissolved, []netip.AddrPort{a.Address}}
-		notify.Send(d.met)
+		notify.Send(d.discovered)
 	}
 }
 
 // checkVotersReset abandons this host's cluster if its Raft log is permanently lost and it has no pools to recover. The
 // log is lost if new hosts respond at the addresses of all voters. This happens when all hosts are reset at about the
 // same time, and this host rejoined the last voter before that voter was reset.
-func (d *Discovery) askVoters(ctx context.Context) {
+func (d *Discovery) checkVotersReset(ctx context.Context) {
 	voters := d.Peers.Servers()
-	if available, _ := d.Self.Available.Get(); available || len(voters) == 0 || d.Server.HasLog() || !d.Cache.Registry().Empty() {
+	if available, _ := d.Self.Available.Get(); available || len(voters) == 0 || d.Server.HasLog() || !d.Cache.State().Empty() {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, rpc.Timeout)
@@ -294,7 +294,7 @@ func (d *Discovery) askVoters(ctx context.Context) {
 }
 
 func (d *Discovery) isDissolved() bool {
-	r := d.Cache.Registry()
+	r := d.Cache.State()
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if r.Dissolved != "" {
@@ -334,13 +334,13 @@ type caller struct {
 }
 
 // callerTTL is how long a caller stays listed. A live caller queries again within 16 s.
-const callerTime = 20 * time.Second
+const callerTTL = 20 * time.Second
 
 // add records a caller and reports whether it is new or has changed its name.
 func (c callers) add(name string, at netip.AddrPort, now time.Time) bool {
 	was, known := c[at]
 	c[at] = caller{name, now}
-	maps.DeleteFunc(c, func(_ netip.AddrPort, old caller) bool { return now.Sub(old.seen) > callerTime })
+	maps.DeleteFunc(c, func(_ netip.AddrPort, old caller) bool { return now.Sub(old.seen) > callerTTL })
 	return !known || was.name != name
 }
 
@@ -348,7 +348,7 @@ func (c callers) add(name string, at netip.AddrPort, now time.Time) bool {
 func (c callers) list(members []bootstrap.Contact, now time.Time) []bootstrap.Contact {
 	out := slices.Clone(members)
 	for at, who := range c {
-		if now.Sub(who.seen) > callerTime || slices.ContainsFunc(members, func(m bootstrap.Contact) bool { return m.Address == at }) {
+		if now.Sub(who.seen) > callerTTL || slices.ContainsFunc(members, func(m bootstrap.Contact) bool { return m.Address == at }) {
 			continue
 		}
 		out = append(out, bootstrap.Contact{Entry: cmp.Or(who.name, at.String()), Name: who.name, Address: at})

@@ -41,10 +41,10 @@ func (s *Server) serveWhileLeader(ctx context.Context, r *replica.Replica) {
 	for ctx.Err() == nil {
 		changed := s.Self.Changed()
 		pause := time.Minute
-		serving := r.Serves.Load()
-		switch id := r.Registry().Cluster; {
+		serving := r.Serving.Load()
+		switch id := r.State().Cluster; {
 		case !r.Ready() && serving:
-			r.Serves.Store(false)
+			r.Serving.Store(false)
 			s.Self.Notify()
 		case r.Ready() && !serving && id == "":
 			pause = peers.Pause() // the first command is still being applied
@@ -61,13 +61,13 @@ func (s *Server) serveWhileLeader(ctx context.Context, r *replica.Replica) {
 // beginServing checks that no known copy of the state is newer than the local log, and then starts serving as the
 // leader.
 func (s *Server) beginServing(ctx context.Context, r *replica.Replica, id cluster.ID) error {
-	if own := s.Cache.Registry(); rules.Newer(own, r.Registry()) {
+	if own := s.Cache.State(); rules.Newer(own, r.State()) {
 		if own.Gen > r.Gen && s.otherServers() {
 			err := fmt.Errorf("the Raft log on this host has generation %d and was superseded by generation %d", r.Gen, own.Gen)
 			r.Discard(err)
 			return err
 		}
-		return s.behind(r, own.Gen, own.Index)
+		return s.handleNewerCopy(r, own.Gen, own.Index)
 	}
 	if r.IsSoleVoter() {
 		// A sole voter has no other log to compare with, but other hosts may have newer copies.
@@ -75,16 +75,16 @@ func (s *Server) beginServing(ctx context.Context, r *replica.Replica, id cluste
 			return ctx.Err()
 		}
 		seen := s.Identity.Boot().Witness
-		if why := s.Identity.CheckSelf(ctx, r.Registry(), seen.Host.Address); why != nil {
-			s.Self.Refuse(why)
+		if why := s.Identity.CheckSelf(ctx, r.State(), seen.Host.Address); why != nil {
+			s.Self.SetRefusal(why)
 			return why
 		}
-		switch own := r.Registry(); {
+		switch own := r.State(); {
 		case seen.Gen > own.Gen:
 			// Discovery reports the servers of that generation; see HandleNewGeneration.
 			return fmt.Errorf("the Raft log on this host has generation %d and was superseded by generation %d", own.Gen, seen.Gen)
 		case seen.Gen == own.Gen && seen.Index > own.Index:
-			return s.behind(r, seen.Gen, seen.Index)
+			return s.handleNewerCopy(r, seen.Gen, seen.Index)
 		}
 	}
 	s.mu.Lock()
@@ -98,8 +98,8 @@ func (s *Server) beginServing(ctx context.Context, r *replica.Replica, id cluste
 	if err := s.Self.SetCluster(id); err != nil {
 		return err
 	}
-	r.Serves.Store(true)
-	s.Peers.LeadsItself()
+	r.Serving.Store(true)
+	s.Peers.SetLocalLeader()
 	s.Self.Notify()
 	s.Self.Available.Set("")
 	return nil
@@ -113,14 +113,14 @@ func (s *Server) otherServers() bool {
 // leadershipChanged is called when the replica gains or loses leadership.
 func (s *Server) leadershipChanged() {
 	r := s.Self.Replica()
-	serving := r != nil && r.Serves.Load()
+	serving := r != nil && r.Serving.Load()
 	s.Self.Notify()
 	switch {
 	case !serving:
 	case r.Ready():
 		s.Self.Available.Set("")
 	case r.IsSoleVoter():
-		s.Self.Available.Set(rpc.Explain(r.Trouble()).Error())
+		s.Self.Available.Set(rpc.Explain(r.NotReadyError()).Error())
 	default:
 		s.Self.Available.Set("this voter is no longer the leader; the voters are electing a new one")
 	}
@@ -135,7 +135,7 @@ func (s *Server) manageVoters(ctx context.Context, r *replica.Replica) {
 	var history commits
 	for {
 		changed := s.Self.Changed()
-		if !s.Self.Leads() {
+		if !s.Self.IsLeader() {
 			history = nil
 			if !notify.Wait(ctx, changed, time.Minute) {
 				return
@@ -143,11 +143,11 @@ func (s *Server) manageVoters(ctx context.Context, r *replica.Replica) {
 			continue
 		}
 		history.add(time.Now(), r.Committed().Index)
-		state := s.voting(r, history.before(time.Now().Add(-5*s.Position/2)))
+		state := s.autopilotState(r, history.before(time.Now().Add(-5*s.Position/2)))
 		s.Peers.SetServers(s.servers(r))
 		if change := autopilot.Next(state); change.Action != autopilot.None {
-			log := s.Log.WithFields(map[string]any{"change": string(change.Action), "host": s.Cache.Registry().HostName(change.Host)})
-			log.WithField("cause", change.Why).Info("changing the voters")
+			log := s.Log.WithFields(map[string]any{"change": string(change.Action), "host": s.Cache.State().HostName(change.Host)})
+			log.WithField("cause", change.Reason).Info("changing the voters")
 			err := s.change(ctx, r, change)
 			if err == nil {
 				s.Peers.SetServers(s.servers(r))
@@ -186,20 +186,20 @@ func (c *commits) before(t time.Time) uint64 {
 
 // autopilotState collects the input of autopilot.Next. A server is caught up if it has reached committed, a recent
 // commit index.
-func (s *Server) voting(r *replica.Replica, committed uint64) autopilot.State {
+func (s *Server) autopilotState(r *replica.Replica, committed uint64) autopilot.State {
 	now := time.Now()
 	state := autopilot.State{Leader: string(r.ID), Stable: s.Stable, Replace: s.Replace}
-	for _, h := range r.Registry().Hosts {
+	for _, h := range r.State().Hosts {
 		state.Hosts = append(state.Hosts, s.followers.host(h, h.ID == s.Self.Host, now.Sub(r.Opened), s.Stable))
 	}
 	for _, srv := range r.CommittedServers() {
 		id, host := string(srv.ID), storage.HostOf(srv.ID)
-		seen, known := s.Positions.Of(id)
+		seen, known := s.Positions.Get(id)
 		current := srv.ID == r.ID || known && seen.Now.Index >= committed
 		healthy, since := r.Health.Update(srv.ID, current, s.Stable)
 		state.Servers = append(state.Servers, autopilot.Server{
 			ID: id, Host: host, Voter: srv.Suffrage == raft.Voter,
-			Healthy: healthy, For: now.Sub(since), Silent: r.Silent(srv.ID), Current: current,
+			Healthy: healthy, For: now.Sub(since), Unresponsive: r.Unresponsive(srv.ID), CaughtUp: current,
 			Lost: srv.ID != r.ID && r.Health.Unreachable(srv.ID) && s.followers.replaced(host, id, s.Position),
 		})
 	}
@@ -233,8 +233,8 @@ func (s *Server) change(ctx context.Context, r *replica.Replica, c autopilot.Cha
 func (s *Server) createServer(ctx context.Context, r *replica.Replica, host cluster.HostID) (raft.ServerID, error) {
 	ctx, cancel := context.WithTimeout(ctx, createTimeout)
 	defer cancel()
-	req := rpc.CreateServerRequest{Cluster: r.Registry().Cluster, Gen: r.Gen, Term: r.Committed().Term, Servers: s.servers(r)}
-	name := s.Cache.Registry().HostName(host)
+	req := rpc.CreateServerRequest{Cluster: r.State().Cluster, Gen: r.Gen, Term: r.Committed().Term, Servers: s.servers(r)}
+	name := s.Cache.State().HostName(host)
 	err := errors.New("its address is not known")
 	for _, at := range s.Peers.AddressesOf(host) {
 		var reply rpc.CreateServerReply
@@ -255,11 +255,11 @@ func (s *Server) createServer(ctx context.Context, r *replica.Replica, host clus
 
 // servers returns the committed configuration, with names, addresses and health as the leader sees them.
 func (s *Server) servers(r *replica.Replica) []rpc.Server {
-	registry, addresses := s.Cache.Registry(), s.Peers.Addresses()
+	state, addresses := s.Cache.State(), s.Peers.Addresses()
 	leads := r.Ready()
 	var out []rpc.Server
 	for _, srv := range r.CommittedServers() {
-		host := registry.Hosts[storage.HostOf(srv.ID)]
+		host := state.Hosts[storage.HostOf(srv.ID)]
 		of := rpc.Server{
 			ID: string(srv.ID), Host: storage.HostOf(srv.ID), Name: host.Name, Address: host.Address,
 			Leader: leads && srv.ID == r.ID, Healthy: srv.ID == r.ID || r.Health.Healthy(srv.ID), Suffrage: rpc.Voting,
