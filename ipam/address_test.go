@@ -77,13 +77,13 @@ func TestAddressSurvivesRestartByName(t *testing.T) {
 	if b := must[netip.Addr](t)(h.start(id, "", "web")); b != a {
 		t.Errorf("web had %s, and got %s", a, b)
 	}
-	// Unclean shutdown: Docker never released it, and no endpoint is left.
+	// After an unclean shutdown, Docker has not released the address, and its endpoint is gone.
 	h.reboot()
 	h.setLive(id, a, false)
 	if b := must[netip.Addr](t)(h.start(id, "", "web")); b != a {
 		t.Errorf("web had %s, and got %s after an unclean shutdown", a, b)
 	}
-	// A second endpoint of one name, on another Docker network of the pool.
+	// A second endpoint with the same name, in another Docker network on the pool, gets a different address.
 	if b := must[netip.Addr](t)(h.start(id, "", "web")); b == a {
 		t.Errorf("%s given twice", a)
 	}
@@ -118,7 +118,7 @@ func TestStaticAddresses(t *testing.T) {
 	must[string](t)(h2.network("10.0.0.0/24", "", ""))
 
 	own := must[netip.Addr](t)(h1.start(id, "10.0.0.2", "own"))
-	must[netip.Addr](t)(h1.start(id, "10.0.0.200", "far")) // outside of the --ip-range
+	must[netip.Addr](t)(h1.start(id, "10.0.0.200", "far")) // outside the --ip-range
 	for _, c := range []struct {
 		name, address, want string
 		h                   *host
@@ -141,14 +141,14 @@ func TestStaticAddresses(t *testing.T) {
 	wantErr(t, err, "address 10.0.0.200 of subnet 10.0.0.0/24 is in use by far on h1; choose another one, or free it there")
 	delete(h2.holders, addr("10.0.0.200"))
 
-	// It moves once it is free, and returns.
+	// Once the address is free, it can move to the other host and back.
 	for range 2 {
 		h1.stop(id, addr("10.0.0.200"))
 		must[netip.Addr](t)(h2.start(id, "10.0.0.200", "far"))
 		h2.stop(id, addr("10.0.0.200"))
 		must[netip.Addr](t)(h1.start(id, "10.0.0.200", "far"))
 	}
-	// It is not given to others while there is any choice.
+	// The address is not allocated to other containers while other addresses are free.
 	h1.stop(id, addr("10.0.0.200"))
 	for range 20 {
 		if a := must[netip.Addr](t)(h1.start(id, "", "")); a == addr("10.0.0.200") {
@@ -163,7 +163,7 @@ func TestAskedAgain(t *testing.T) {
 	l := newLab(t, "h1")
 	h := l.hosts[0]
 	id := must[string](t)(h.network("10.0.0.0/24", "", ""))
-	for range 2 { // the answer may have been lost
+	for range 2 { // Docker repeats a request if the response is lost.
 		must[netip.Addr](t)(h.requestAddress(id, "10.0.0.5", nil))
 		must[netip.Addr](t)(h.requestAddress(id, "10.0.0.99", options{endpointName: "web"}))
 	}
@@ -193,8 +193,8 @@ func TestUnknownPoolOfAddress(t *testing.T) {
 	}
 }
 
-// TestFullPool runs on virtual time: on a machine that stalls for two seconds a
-// recall is over before it was answered, and that is no failure of the code.
+// TestFullPool runs on virtual time. In real time, a machine that stalls for two seconds would make a recall time out
+// and fail the test spuriously.
 func TestFullPool(t *testing.T) { bubble(t, testFullPool) }
 
 func testFullPool(t *testing.T) {
@@ -203,7 +203,7 @@ func testFullPool(t *testing.T) {
 	id := must[string](t)(h1.network("10.0.0.0/29", "", ""))
 	must[string](t)(h2.network("10.0.0.0/29", "", ""))
 	for range 4 {
-		must[netip.Addr](t)(h1.start(id, "", "")) // taken back from host2 where that holds more than it uses
+		must[netip.Addr](t)(h1.start(id, "", "")) // recalled from host2 if it holds unused addresses
 	}
 	must[netip.Addr](t)(h2.start(id, "", ""))
 	for _, h := range l.hosts {
@@ -245,7 +245,7 @@ func TestWaitIsBounded(t *testing.T) {
 		t.Fatal(err)
 	}
 	p, _ := h.find(keyOf(id))
-	p.proposalLock <- struct{}{} // an earlier request that is never answered
+	p.proposalLock <- struct{}{} // simulates an earlier request that never completes
 	defer func() { <-p.proposalLock }()
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
 	defer cancel()
@@ -255,8 +255,8 @@ func TestWaitIsBounded(t *testing.T) {
 	}
 }
 
-// TestReleasedWhileLive: an address that an endpoint has is not handed out again, even
-// though Docker gave it back.
+// TestReleasedWhileLive checks that an address is not allocated again while an endpoint uses it, even if Docker has
+// released it.
 func TestReleasedWhileLive(t *testing.T) {
 	l := newLab(t, "h1")
 	h := l.hosts[0]
@@ -270,7 +270,7 @@ func TestReleasedWhileLive(t *testing.T) {
 		}
 		h.stop(id, other)
 	}
-	h.setLive(id, web, false) // the container ended
+	h.setLive(id, web, false) // the container has exited
 	for range 2 {
 		h.sweep()
 		l.pass(idleTimeout)
@@ -278,15 +278,15 @@ func TestReleasedWhileLive(t *testing.T) {
 	if used := h.Used(keyOf(id)); len(used) > 0 {
 		t.Errorf("still used: %v", used)
 	}
-	h.orphans = true // Docker removes a container whose endpoint was forgotten here
+	h.orphans = true // Docker removes a container whose endpoint the driver has no record of.
 	h.free(id, must[netip.Addr](t)(h.start(id, "", "")))
 	if used := h.Used(keyOf(id)); len(used) > 0 {
 		t.Errorf("used by a removed container: %v", used)
 	}
 }
 
-// TestAddressOfAnothersBlock: --ip may name what lies in the block of another
-// host; that one gives the address back, and nothing else.
+// TestExactAddressInRemoteBlock checks that an --ip may be in the block of another host, which then releases only that
+// address.
 func TestAddressOfAnothersBlock(t *testing.T) {
 	l := newLab(t, "h1", "h2", "h3")
 	h1, h2, h3 := l.hosts[0], l.hosts[1], l.hosts[2]
@@ -304,7 +304,7 @@ func TestAddressOfAnothersBlock(t *testing.T) {
 	if h1.LeaseOf(keyOf(id), db) != 0 || h2.LeaseOf(keyOf(id), db) == 0 {
 		t.Error("the lease did not move")
 	}
-	// h1 never hands it out again, not even when it asked for it back.
+	// h1 never allocates the address from its block again, not even after it has recalled the address.
 	for range 8 {
 		if a := must[netip.Addr](t)(h1.start(id, "", "")); a == db {
 			t.Fatalf("%s given to h1", a)
@@ -324,8 +324,8 @@ func TestAddressOfAnothersBlock(t *testing.T) {
 
 func last(p netip.Prefix) netip.Addr { return offset(p, 1<<(p.Addr().BitLen()-p.Bits())-1) }
 
-// TestHoleIsStoredBeforeItIsGiven: the holder crashes around the Release; in no
-// case do both hosts hand the address out.
+// TestHoleIsStoredBeforeRelease crashes the holder before and after it proposes the Release, and checks that the two
+// hosts never both allocate the address.
 func TestHoleIsStoredBeforeItIsGiven(t *testing.T) {
 	for _, at := range []string{"before", "after"} {
 		t.Run(at, func(t *testing.T) {
@@ -347,7 +347,7 @@ func TestHoleIsStoredBeforeItIsGiven(t *testing.T) {
 				t.Fatal(err)
 			}
 			if _, err := h1.requestAddress(id, "10.0.0.5", options{endpointName: "other"}); err != nil {
-				t.Fatal(err) // a new lease, of the very address
+				t.Fatal(err) // h1 should get a new lease on that single address
 			}
 			for _, b := range h1.Status()[0].Blocks {
 				if b.Block.Bits() < 32 && !slices.Contains(b.Holes, addr("10.0.0.5")) {
@@ -374,8 +374,8 @@ func TestHolderThatIsDown(t *testing.T) {
 	wantErr(t, err, "address 10.0.0.5 of subnet 10.0.0.0/24 lies in a block of host h1, which does not answer: choose another address, or bring h1 back; `isthmus node rm h1 --dead` frees its addresses if it is gone for good (connection refused)")
 }
 
-// TestSilentHoldersCostLittle: hosts that never answer do not keep a start from
-// the one that does, nor longer than the bound of a call.
+// TestUnresponsiveHoldersCauseLittleDelay checks that unresponsive hosts neither prevent a recall from a responsive
+// host nor delay a container start beyond the timeout.
 func TestSilentHoldersCostLittle(t *testing.T) {
 	if race.Enabled {
 		t.Skip("measures virtual time, which crashes under the race detector before Go 1.27; the others cover the code")

@@ -18,8 +18,8 @@ import (
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
-// bubble runs a test on virtual time, so that no bound of ours depends on the
-// load of the machine; not under the race detector, which cannot.
+// bubble runs a test on virtual time, so that timeouts do not depend on the load of the machine. Under the race
+// detector, which does not support synctest, it uses real time.
 func bubble(t *testing.T, test func(*testing.T)) {
 	t.Helper()
 	if race.Enabled {
@@ -29,7 +29,7 @@ func bubble(t *testing.T, test func(*testing.T)) {
 	synctest.Test(t, test)
 }
 
-// crowd is a small subnet on many hosts.
+// smallSubnet is a test case with a small subnet that many hosts share.
 type crowd struct {
 	subnet string
 	hosts  int
@@ -39,8 +39,7 @@ var crowds = []crowd{{"10.0.0.0/26", 20}, {"10.0.0.0/29", 5}, {"10.0.0.0/28", 7}
 
 func (c crowd) String() string { return fmt.Sprintf("%s on %d hosts", c.subnet, c.hosts) }
 
-// open makes the network on all hosts, and returns how many addresses
-// containers can have.
+// open creates the network on all hosts. The size result is the number of addresses that containers can use.
 func (c crowd) open(t testing.TB) (l *lab, ids map[*host]string, size int) {
 	var names []string
 	for n := range c.hosts {
@@ -49,7 +48,7 @@ func (c crowd) open(t testing.TB) (l *lab, ids map[*host]string, size int) {
 	l = newLab(t, names...)
 	ids = map[*host]string{}
 	for _, h := range l.hosts {
-		ids[h] = must[string](t)(h.network(c.subnet, "", "")) // also where there are more hosts than addresses
+		ids[h] = must[string](t)(h.network(c.subnet, "", "")) // succeeds even with more hosts than addresses
 	}
 	s := lease.Scope{Pool: prefix(c.subnet), Within: prefix(c.subnet), Gateway: l.log.Registry().Pools[keyOf(ids[l.hosts[0]])].Gateway}
 	return l, ids, s.Size(s.Pool)
@@ -77,7 +76,7 @@ func TestEveryLastAddressIsServed(t *testing.T) {
 				}
 				for len(owner) < size {
 					start(any())
-					any().work() // leases ahead, where it can
+					any().work() // leases ahead where possible
 				}
 				for range 3 {
 					h := any()
@@ -86,7 +85,7 @@ func TestEveryLastAddressIsServed(t *testing.T) {
 						t.Errorf("one more than there are: %v", err)
 					}
 				}
-				// The one that is freed anywhere is served anywhere.
+				// An address that is freed on any host can be allocated on any other host.
 				for range 2 * size {
 					n := rng.IntN(len(order))
 					a := order[n]
@@ -96,7 +95,7 @@ func TestEveryLastAddressIsServed(t *testing.T) {
 					any().work()
 					start(any())
 				}
-				// A container moves with its address.
+				// A container moves to another host and keeps its address.
 				for range 2 * size {
 					a := order[rng.IntN(len(order))]
 					from, to := owner[a], any()
@@ -126,9 +125,8 @@ func TestEveryLastAddressIsServed(t *testing.T) {
 	}
 }
 
-// TestCrowdsStartAtOnce: all hosts of a full pool recall one another at the same
-// time; none gets an address twice, none waits for ever, and the last address is
-// served after it.
+// TestConcurrentRecalls makes all hosts of a full pool recall from each other at the same time. No address may be
+// allocated twice, no call may hang, and afterward every address must still be allocatable.
 func TestCrowdsStartAtOnce(t *testing.T) {
 	c := crowd{"10.0.0.0/27", 6}
 	bubble(t, func(t *testing.T) {
@@ -171,7 +169,7 @@ func TestCrowdsStartAtOnce(t *testing.T) {
 				}
 			}
 		}
-		// What a call gave up waiting for shows in the registry, and Run takes it up.
+		// Grants whose callers timed out are in the cluster state, and the background work adds them.
 		for _, h := range l.hosts {
 			h.work()
 		}
@@ -184,7 +182,7 @@ func TestCrowdsStartAtOnce(t *testing.T) {
 	})
 }
 
-// onDisk reopens a host on a database that syncs each commit.
+// onDisk reopens a host with a database that calls fsync on each commit.
 func (h *host) onDisk(b *testing.B) {
 	b.Helper()
 	h.db.Close()
@@ -201,7 +199,7 @@ func (h *host) onDisk(b *testing.B) {
 	b.Cleanup(func() { db.Close() })
 }
 
-// latencies collects how long each of many calls took.
+// latencies collects the durations of calls.
 type latencies struct {
 	mu  sync.Mutex
 	all []time.Duration
@@ -222,9 +220,8 @@ func (l *latencies) report(b *testing.B) {
 	b.ReportMetric(at(0.99), "p99-ms")
 }
 
-// BenchmarkStart hands out one address, on disk before it is answered, and
-// frees it; p50 and p99 are of the request alone. In parallel, callers share
-// the fsyncs.
+// BenchmarkStart allocates one address, including the disk write, and frees it again. The p50 and p99 metrics cover
+// only the allocation. Parallel callers share fsyncs.
 func BenchmarkStart(b *testing.B) {
 	run := func(b *testing.B, starts func(b *testing.B, one func())) {
 		h := newLab(b, "h1").hosts[0]
@@ -266,7 +263,7 @@ func BenchmarkStart(b *testing.B) {
 	})
 }
 
-// BenchmarkCommit is what the disk itself takes: one key in one transaction.
+// BenchmarkCommit measures the baseline cost of the disk by writing one key per transaction.
 func BenchmarkCommit(b *testing.B) {
 	h := newLab(b, "h1").hosts[0]
 	h.onDisk(b)
@@ -281,9 +278,9 @@ func BenchmarkCommit(b *testing.B) {
 	took.report(b)
 }
 
-// BenchmarkRefill leases one block of 64 addresses, with the pool's record and
-// the block on disk before it counts, and gives it back. The log is in memory:
-// what raft and the network add is the ledger's to measure.
+// BenchmarkRefill leases a block of 64 addresses, including the disk write of the block and the pool's record, and
+// releases it again. The log is in memory; the cost of Raft and the network is left to the benchmarks of package
+// ledger.
 func BenchmarkRefill(b *testing.B) {
 	h := newLab(b, "h1", "h2", "h3").hosts[0]
 	h.onDisk(b)
@@ -306,8 +303,8 @@ func BenchmarkRefill(b *testing.B) {
 	took.report(b)
 }
 
-// BenchmarkRecall starts a container in a full subnet of 20 hosts, where another
-// host has to give an address back first.
+// BenchmarkRecall starts a container in a full subnet that 20 hosts share, so that another host must release an address
+// first.
 func BenchmarkRecall(b *testing.B) {
 	c := crowd{"10.0.0.0/26", 20}
 	l, ids, size := c.open(b)

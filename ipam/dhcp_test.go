@@ -14,18 +14,18 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// office is a LAN with a DHCP server, and the client of each host.
+// fakeDHCPServer is a DHCP server that is shared by the fakeDHCPClient of each host.
 type office struct {
 	mu    sync.Mutex
 	free  []netip.Addr
-	given map[string]netip.Addr // by who has it
+	given map[string]netip.Addr // assigned addresses by client
 	log   []string
 	err   error
-	turn  chan struct{} // when set, Obtain waits for it after it is done
-	steps chan string   // what was done
+	turn  chan struct{} // if set, Obtain waits for this channel before it returns
+	steps chan string   // receives a description of each operation
 }
 
-// await waits until the server has done something.
+// await waits until the server has performed the operation want.
 func (o *office) await(t *testing.T, want string) {
 	t.Helper()
 	late := time.After(time.Minute)
@@ -41,7 +41,7 @@ func (o *office) await(t *testing.T, want string) {
 	}
 }
 
-// step takes note of what was done. The caller holds o.mu.
+// step records an operation. The caller must hold o.mu.
 func (o *office) step(what string) {
 	select {
 	case o.steps <- what:
@@ -49,7 +49,7 @@ func (o *office) step(what string) {
 	}
 }
 
-// desk is the DHCP client of one host.
+// fakeDHCPClient implements DHCP for one host.
 type desk struct {
 	*office
 	host string
@@ -158,7 +158,7 @@ func (o *office) desk(h *host) *desk {
 	return d
 }
 
-// newOffice is a LAN on which two hosts have a network on 10.0.0.0/24.
+// newDHCPLab returns a DHCP server and two hosts that have a DHCP network on 10.0.0.0/24.
 func newOffice(t *testing.T, free ...string) (*office, []*host, string) {
 	t.Helper()
 	o := &office{given: map[string]netip.Addr{}, steps: make(chan string, 100)}
@@ -174,7 +174,7 @@ func newOffice(t *testing.T, free ...string) (*office, []*host, string) {
 	return o, l.hosts, id
 }
 
-// officeNetwork is network for a pool with dhcp=on.
+// dhcpNetwork is like network, but creates the pool with dhcp=on.
 func (h *host) officeNetwork(gateway string) (string, error) {
 	id, _, err := h.requestPool("10.0.0.0/24", "", options{"dhcp": "on"})
 	if err != nil {
@@ -215,8 +215,8 @@ func TestDHCPRequests(t *testing.T) {
 	}
 }
 
-// The server chooses; the cluster knows; nothing is leased ahead, and what is
-// not used goes back.
+// The server chooses the addresses, and each is leased from the cluster. No block is leased ahead, and unused addresses
+// are returned to the server.
 func TestDHCPAddresses(t *testing.T) {
 	o, hosts, id := newOffice(t, "10.0.0.70", "10.0.0.71", "10.0.0.72")
 	h, other := hosts[0], hosts[1]
@@ -248,7 +248,7 @@ func TestDHCPAddresses(t *testing.T) {
 	if got := o.said(); got != "h1 releases 10.0.0.70" {
 		t.Errorf("after the stop: %s", got)
 	}
-	// The same name wishes for what it had. With --ip the server is asked later.
+	// A container with the same name requests its previous address. With --ip, the server is contacted later.
 	o.free = []netip.Addr{addr("10.0.0.80"), addr("10.0.0.70"), addr("10.0.0.81")}
 	if a := must[netip.Addr](t)(h.start(id, "", "web")); a != web {
 		t.Errorf("web had %s, and got %s", web, a)
@@ -280,7 +280,7 @@ func TestDHCPAfterWrongGateway(t *testing.T) {
 	}
 }
 
-// What lingers goes back while the network's link to the LAN is still there.
+// Idle DHCP leases are released while the network's LAN interface still exists.
 func TestDHCPNetworkRemoved(t *testing.T) {
 	o, hosts, id := newOffice(t, "10.0.0.70")
 	h := hosts[0]
@@ -293,7 +293,7 @@ func TestDHCPNetworkRemoved(t *testing.T) {
 	}
 }
 
-// A lease may move between hosts: the server knows nothing of the cluster's.
+// A DHCP address can move between hosts, because the server knows nothing about the cluster's leases.
 func TestDHCPAddressMoves(t *testing.T) {
 	_, hosts, id := newOffice(t, "10.0.0.70")
 	for range 3 {
@@ -305,14 +305,14 @@ func TestDHCPAddressMoves(t *testing.T) {
 	}
 }
 
-// What another host holds and does not give is declined, for another one.
+// An address that another host holds and does not release is declined, so that the server offers a different one.
 func TestDHCPAddressHeldElsewhere(t *testing.T) {
 	o, hosts, id := newOffice(t, "10.0.0.70", "10.0.0.71", "10.0.0.72", "10.0.0.73")
 	h, other := hosts[0], hosts[1]
 	for range 2 {
 		must[netip.Addr](t)(other.start(id, "", ""))
 	}
-	o.mu.Lock() // the server forgot
+	o.mu.Lock() // The server has lost its leases.
 	o.given = map[string]netip.Addr{}
 	o.free = []netip.Addr{addr("10.0.0.70"), addr("10.0.0.71"), addr("10.0.0.72")}
 	o.mu.Unlock()
@@ -322,7 +322,7 @@ func TestDHCPAddressHeldElsewhere(t *testing.T) {
 	if got := o.said(); got != "h1 declines 10.0.0.70, h1 declines 10.0.0.71" {
 		t.Errorf("said %s", got)
 	}
-	// Asked for by name while it runs: it stays with whom it is.
+	// A second request under the name of a running container fails, and the container keeps its address.
 	if _, err := h.start(id, "", "web"); err == nil || !strings.Contains(err.Error(), "10.0.0.72 of subnet 10.0.0.0/24 is in use by web on this host") {
 		t.Errorf("a second web: %v", err)
 	}
@@ -353,8 +353,8 @@ func TestDHCPRefusals(t *testing.T) {
 	}
 }
 
-// Between the server's answer and its use nothing is given back; after a crash
-// there it is.
+// An address is not released between the server's reply and its allocation, but it is released after a crash in that
+// window.
 func TestDHCPSurrenderWaits(t *testing.T) {
 	o, hosts, id := newOffice(t, "10.0.0.70", "10.0.0.71")
 	h := hosts[0]
@@ -374,7 +374,7 @@ func TestDHCPSurrenderWaits(t *testing.T) {
 	if err := <-done; err != nil {
 		t.Fatal(err)
 	}
-	if _, err := d.Obtain(t.Context(), keyOf(id), Endpoint{Name: "db"}); err != nil { // and crash
+	if _, err := d.Obtain(t.Context(), keyOf(id), Endpoint{Name: "db"}); err != nil { // The host crashes before it allocates the address.
 		t.Fatal(err)
 	}
 	h.reboot()
@@ -383,7 +383,7 @@ func TestDHCPSurrenderWaits(t *testing.T) {
 	if got := o.said(); got != "h1 releases 10.0.0.71" {
 		t.Errorf("after a crash: %s", got)
 	}
-	// A pool that is known no more.
+	// Addresses of a pool that the host no longer knows are released as well.
 	h.cfg.DHCP = d
 	d.held[cluster.PoolKey{Prefix: prefix("10.9.0.0/24")}] = []netip.Addr{addr("10.9.0.9")}
 	h.lan.releaseUnused(t.Context())
@@ -392,7 +392,7 @@ func TestDHCPSurrenderWaits(t *testing.T) {
 	}
 }
 
-// Run does it by itself.
+// Run releases unused DHCP addresses in the background.
 func TestDHCPRun(t *testing.T) {
 	o, hosts, id := newOffice(t, "10.0.0.70")
 	h := hosts[0]

@@ -18,9 +18,8 @@ import (
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
-// TestErrorsSayWhichItIs: what a user reads when a container does not start or a
-// network is not made, by what is wrong. The ledger's part of the text is
-// passed on as it is.
+// TestErrorsNameTheCause checks the error that a user sees when a container or a network cannot be created, for each
+// kind of cluster failure. The ledger's part of the message is passed through unchanged.
 func TestErrorsSayWhichItIs(t *testing.T) {
 	const (
 		noQuorum  = "reach the voters host2 (10.0.0.2:7950), host3 (10.0.0.3:7950): connection refused; new networks and blocks wait until one of them returns"
@@ -31,9 +30,9 @@ func TestErrorsSayWhichItIs(t *testing.T) {
 	for _, c := range []struct {
 		name    string
 		err     error
-		network string // refusal of a new network
-		address string // of a container, with no local address left
-		exact   string // of --ip in no block of this host
+		network string // error for a new network
+		address string // error for a container when no local address is left
+		exact   string // error for an --ip outside this host's blocks
 	}{
 		{
 			"no quorum", errors.New(noQuorum), noQuorum,
@@ -63,7 +62,7 @@ func TestErrorsSayWhichItIs(t *testing.T) {
 			_, err := h.network("10.1.0.0/24", "", "")
 			wantErr(t, err, c.network)
 			for range 2 {
-				must[netip.Addr](t)(h.start(id, "", "")) // local ones are still served
+				must[netip.Addr](t)(h.start(id, "", "")) // Local addresses can still be allocated.
 			}
 			_, err = h.start(id, "", "")
 			wantErr(t, err, c.address)
@@ -77,12 +76,12 @@ func TestErrorsSayWhichItIs(t *testing.T) {
 	}
 }
 
-// TestNoCallHangs: a cluster that never answers keeps no call longer than its
-// bound, not even when many wait for one another.
+// TestNoCallHangs checks that every call returns within its timeout when the cluster never responds, even if many calls
+// wait for each other.
 func TestNoCallHangs(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		if race.Enabled {
-			return // takes its bounds in real time
+			return // the timeouts would elapse in real time
 		}
 		l := newLab(t, "h1", "h2")
 		h := l.hosts[0]
@@ -122,13 +121,13 @@ func TestNoCallHangs(t *testing.T) {
 	})
 }
 
-// street is a LAN with strangers on it, as Probe and Conflicts show it.
+// fakeLAN implements LAN with a configurable set of external devices.
 type street struct {
 	mu     sync.Mutex
-	alien  map[netip.Addr]string // who answers for an address
-	found  map[netip.Addr]bool   // and was found to
+	alien  map[netip.Addr]string // MAC address of the device that uses each address
+	found  map[netip.Addr]bool   // addresses that Probe found in use
 	probed []netip.Addr
-	all    string // answers for every address
+	all    string // if set, this device responds for every address
 }
 
 func (s *street) watch(h *host) { h.cfg.LAN = s }
@@ -174,7 +173,7 @@ func conflicts(h *host) string {
 	return strings.Join(out, ", ")
 }
 
-// What a stranger has is skipped, shown, and handed out once it is gone.
+// An address that an external device uses is skipped and shown in the status. It is allocated once the device is gone.
 func TestStrangersAreSkipped(t *testing.T) {
 	s, h := newStreet(t, "10.0.0.2", "10.0.0.4")
 	id := must[string](t)(h.network("10.0.0.0/24", "", ""))
@@ -192,7 +191,7 @@ func TestStrangersAreSkipped(t *testing.T) {
 	if used := h.Used(keyOf(id)); len(used) != 3 {
 		t.Errorf("used %v", used)
 	}
-	s.found = map[netip.Addr]bool{addr("10.0.0.4"): true} // 10.0.0.2 is gone
+	s.found = map[netip.Addr]bool{addr("10.0.0.4"): true} // The device at 10.0.0.2 is gone.
 	delete(s.alien, addr("10.0.0.2"))
 	h.lan.clearOldConflicts()
 	if got := conflicts(h); got != "10.0.0.4 02:00:00:00:00:63" {
@@ -208,11 +207,11 @@ func TestStrangersAreSkipped(t *testing.T) {
 	}
 }
 
-// Another host that asks for addresses gets none that a stranger has.
+// A recall does not release addresses that external devices use.
 func TestStrangersAreNotPassedOn(t *testing.T) {
 	_, h := newStreet(t, "10.0.0.2", "10.0.0.3")
 	other := h.lab.hosts[1]
-	id := must[string](t)(h.network("10.0.0.0/29", "", "")) // 2 to 6 for containers
+	id := must[string](t)(h.network("10.0.0.0/29", "", "")) // .2 to .6 are available for containers
 	h.stop(id, must[netip.Addr](t)(h.start(id, "", "")))
 	far := must[string](t)(other.network("10.0.0.0/29", "", ""))
 	for range 3 {
@@ -232,13 +231,13 @@ func TestExactAddressOfStranger(t *testing.T) {
 	if used := h.Used(keyOf(id)); len(used) > 0 {
 		t.Errorf("used %v", used)
 	}
-	delete(s.alien, addr("10.0.0.2")) // asked again, it is looked for again
+	delete(s.alien, addr("10.0.0.2")) // A repeated request probes the address again.
 	if a := must[netip.Addr](t)(h.start(id, "10.0.0.2", "web")); a != addr("10.0.0.2") || conflicts(h) != "" {
 		t.Errorf("got %s, conflicts %s", a, conflicts(h))
 	}
 }
 
-// The gateway and auxiliary addresses are others' by their nature.
+// Gateway and auxiliary addresses are expected to belong to other devices, so they are not probed.
 func TestGatewayIsNotProbed(t *testing.T) {
 	s, h := newStreet(t, "10.0.0.1", "10.0.0.9")
 	must[string](t)(h.network("10.0.0.0/24", "", "10.0.0.1", "10.0.0.9"))
@@ -257,7 +256,7 @@ func TestProxyARP(t *testing.T) {
 	if used := h.Used(keyOf(id)); len(used) > 0 {
 		t.Errorf("used %v", used)
 	}
-	// The network can be removed, and its addresses go back after a day.
+	// The network can be removed, and its addresses are released after a day.
 	h.remove(id)
 	s.found = nil
 	h.lan.clearOldConflicts()
@@ -268,12 +267,13 @@ func TestProxyARP(t *testing.T) {
 	}
 }
 
-// TestUnleased: what is left for a host is what no host has leased in the ranges of its networks, each counted once.
+// TestUnleased checks that PoolStatus.Unleased counts each address once if it is in the range of a local network and no
+// host has leased it.
 func TestUnleased(t *testing.T) {
 	for _, c := range []struct {
 		subnet string
-		ranges []string // of networks of one host
-		size   int      // of these ranges
+		ranges []string // one --ip-range per network on the host
+		size   int      // usable addresses in the union of the ranges
 	}{
 		{"10.0.0.0/24", []string{""}, 253},
 		{"10.0.0.0/24", []string{"10.0.0.128/25"}, 127},
@@ -297,8 +297,7 @@ func TestUnleased(t *testing.T) {
 	}
 }
 
-// TestStoredEncoding holds the names on disk: a newer release must read what an
-// older one stored, and the other way round.
+// TestStoredEncoding pins the on-disk format, because newer and older releases must be able to read each other's state.
 func TestStoredEncoding(t *testing.T) {
 	key := cluster.PoolKey{Space: "lab", Prefix: netip.MustParsePrefix("10.1.0.0/24")}
 	addr := netip.MustParseAddr("10.1.0.9")

@@ -78,7 +78,7 @@ func TestGatewayRefusals(t *testing.T) {
 		_, err := h.requestAddress(id, asked, forGateway)
 		wantErr(t, err, want)
 	}
-	// The cluster's first address is in use here: the next one it is.
+	// The first address of the pool is in use on this host, so the gateway is the next address.
 	if g := must[netip.Addr](t)(h.requestAddress(id, "", forGateway)); g != a.Next() {
 		t.Errorf("gateway %s, endpoint %s", g, a)
 	}
@@ -128,10 +128,10 @@ func TestParkedPoolTakesANewGateway(t *testing.T) {
 func TestAuxiliaryAddresses(t *testing.T) {
 	l := newLab(t, "h1", "h2")
 	h1, h2 := l.hosts[0], l.hosts[1]
-	// Inside and outside of the --ip-range, and one that no endpoint can have.
+	// Reserve addresses inside and outside the --ip-range, and the broadcast address.
 	id := must[string](t)(h1.network("10.0.0.0/27", "10.0.0.0/28", "", "10.0.0.5", "10.0.0.20", "10.0.0.31"))
 	got := map[netip.Addr]bool{}
-	for range 12 { // 16 in the range, less network, gateway, and one reserved
+	for range 12 { // 16 addresses in the range, minus network, gateway and reserved addresses
 		got[must[netip.Addr](t)(h1.start(id, "", ""))] = true
 	}
 	if got[addr("10.0.0.5")] || got[addr("10.0.0.20")] {
@@ -153,8 +153,8 @@ func TestAuxiliaryAddresses(t *testing.T) {
 	wantErr(t, err, "--aux-address "+a.String()+": is in use by db on this host; choose another one, or free it first")
 }
 
-// TestHostAddress: hosts have addresses of their own, distinct from all others
-// and inside --ip-range, as long as the driver says so; a restart asks nobody.
+// TestHostAddress checks that each host gets a unique address inside the --ip-range, and keeps it as long as the driver
+// reports it as live. A restart does not need other hosts.
 func TestHostAddress(t *testing.T) {
 	l := newLab(t, "h1", "h2")
 	seen := map[netip.Addr]bool{}
@@ -195,8 +195,8 @@ func TestHostAddress(t *testing.T) {
 	wantErr(t, err, "pool 10.9.0.0/24 belongs to no network of this host")
 }
 
-// TestHostAddressOfALAN: what something else answers for is the host's no more
-// than a container's; where the LAN's server chooses, it chooses this one too.
+// TestHostAddressOnLAN checks that a host address, like a container address, avoids external devices and comes from the
+// DHCP server if the network uses DHCP.
 func TestHostAddressOfALAN(t *testing.T) {
 	_, h := newStreet(t, "10.0.0.2")
 	id := must[string](t)(h.network("10.0.0.0/24", "", "10.0.0.1"))
@@ -212,8 +212,7 @@ func TestHostAddressOfALAN(t *testing.T) {
 	}
 }
 
-// A crash between the answer and its use costs no address, and neither does a
-// network that came to nothing.
+// No host address is leaked by a crash between its allocation and its use, or by a network whose creation failed.
 func TestHostAddressAgain(t *testing.T) {
 	l := newLab(t, "h1")
 	h := l.hosts[0]
@@ -231,7 +230,7 @@ func TestHostAddressAgain(t *testing.T) {
 	if used := h.Used(keyOf(id)); len(used) > 0 {
 		t.Errorf("used by nobody, and kept: %v", used)
 	}
-	// What a container has is not the host's to give back.
+	// ReleaseHostAddress does not release the address of a container.
 	web := must[netip.Addr](t)(h.start(id, "", "web"))
 	if err := h.ReleaseHostAddress(t.Context(), keyOf(id), web); err != nil || len(h.Used(keyOf(id))) != 1 {
 		t.Errorf("%v, %v", err, h.Used(keyOf(id)))
@@ -242,8 +241,8 @@ func TestHostAddressAgain(t *testing.T) {
 	}
 }
 
-// Where the LAN's server names the router, Docker is told of no address that
-// anybody could have; --gateway goes before.
+// If the DHCP server provides the router, Docker gets a gateway address that no device can use. An explicit --gateway
+// takes precedence.
 func TestGatewayByDHCP(t *testing.T) {
 	l := newLab(t, "h1", "h2")
 	o := &office{given: map[string]netip.Addr{}, steps: make(chan string, 100), free: []netip.Addr{addr("10.0.0.1")}}
@@ -282,7 +281,8 @@ func TestByDHCP(t *testing.T) {
 	}
 }
 
-// TestHostAddressIsHighest: the addresses that people write into Compose files are free, whichever host came first.
+// TestHostAddressIsHighest checks that the low addresses that users put into Compose files stay free, regardless of
+// which host creates the network first.
 func TestHostAddressIsHighest(t *testing.T) {
 	for _, c := range []struct {
 		subnet, within, gateway string
@@ -313,7 +313,8 @@ func TestHostAddressIsHighest(t *testing.T) {
 	}
 }
 
-// TestHostAddressesAtOnce: hosts whose copies know nothing of each other's addresses all get one of the highest.
+// TestConcurrentHostAddresses checks that hosts all get distinct addresses near the top of the range, even if their
+// local copies of the cluster state do not show each other's leases.
 func TestHostAddressesAtOnce(t *testing.T) {
 	var names []string
 	for i := range 20 {
@@ -336,7 +337,8 @@ func TestHostAddressesAtOnce(t *testing.T) {
 	}
 }
 
-// TestHostAddressAlone: without the cluster, a host gets the address that it had, or one of its blocks.
+// TestHostAddressWithoutCluster checks that a host that cannot reach the cluster gets its previous address, or else an
+// address from its own blocks.
 func TestHostAddressAlone(t *testing.T) {
 	l := newLab(t, "h1", "h2")
 	had, never := l.hosts[0], l.hosts[1]

@@ -21,7 +21,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/ledgertest"
 )
 
-// lab is a cluster in memory: one log, and hosts that can recall each other.
+// lab is an in-memory cluster with one shared log. Its hosts can recall addresses from each other.
 type lab struct {
 	t     testing.TB
 	log   *ledgertest.Cluster
@@ -31,8 +31,8 @@ type lab struct {
 	now time.Time
 }
 
-// host is one host of a lab, with the part of Docker and of the network
-// driver that IPAM sees.
+// host is one host of a lab. It also simulates the parts of Docker and of the network driver that the IPAM interacts
+// with.
 type host struct {
 	*IPAM
 	*ledgertest.Host
@@ -40,25 +40,25 @@ type host struct {
 	name string
 	path string
 	db   *bbolt.DB
-	down bool // crashed
+	down bool // the host has crashed
 
-	silent bool   // does not answer other hosts
-	deaf   bool   // cannot ask them what they claim
-	id     string // of its network, for tests with one
+	silent bool   // the host does not respond to other hosts
+	deaf   bool   // the host's StillClaims calls fail
+	id     string // pool ID, for tests that use a single network
 
 	mu        sync.Mutex
 	live      map[string]bool
-	orphans   bool // those live were found in sandboxes only
+	orphans   bool // the live addresses were found only by scanning sandboxes
 	networked map[cluster.PoolKey]bool
 	routes    []netip.Prefix
 	holders   map[netip.Addr]string
-	cut       func(cluster.Command) (before, after bool) // crash at a proposal
-	refuse    func(context.Context) error                // what every proposal is answered
-	lag       func() bool                                // the copy stays as it was
-	seen      *cluster.Registry                          // by a copy that lags
-	boot      func() cluster.Boot                        // nil: nothing speaks against the disk
-	claims    map[netip.Prefix]foreign                   // heard of others
-	foreign   iter.Seq2[cluster.HostID, cluster.Claim]   // in their place
+	cut       func(cluster.Command) (before, after bool) // decides whether to crash before or after a proposal
+	refuse    func(context.Context) error                // if set, returns the error of every proposal
+	lag       func() bool                                // while it returns true, the local copy is not updated
+	seen      *cluster.Registry                          // the lagging local copy
+	boot      func() cluster.Boot                        // result of the startup check; if nil, the disk is trusted
+	claims    map[netip.Prefix]foreign                   // claims of other hosts, as if received through gossip
+	foreign   iter.Seq2[cluster.HostID, cluster.Claim]   // if set, replaces claims
 }
 
 func newLab(t testing.TB, names ...string) *lab {
@@ -99,7 +99,7 @@ type noLAN struct{}
 func (noLAN) Probe(context.Context, cluster.PoolKey, netip.Addr) (string, bool) { return "", false }
 func (noLAN) Conflicts(cluster.PoolKey) []netip.Addr                            { return nil }
 
-// around is the other hosts and the driver, as the IPAM of a host sees them.
+// fakeEnv implements Peers and Driver for the IPAM of one host.
 type around struct{ h *host }
 
 func (a around) Routes(context.Context) ([]netip.Prefix, error) { return a.h.routes, nil }
@@ -158,8 +158,7 @@ func (h *host) open() {
 	h.down = false
 }
 
-// snapshot copies the disk, and setBack ends the process and puts the copy in
-// its place.
+// snapshot copies the host's database. A later call of rollBack crashes the host and restores the copy.
 func (h *host) snapshot() {
 	h.lab.t.Helper()
 	if err := h.db.View(func(tx *bbolt.Tx) error { return tx.CopyFile(h.path+".old", 0o600) }); err != nil {
@@ -175,7 +174,7 @@ func (h *host) setBack() {
 	}
 }
 
-// witness is what all others could say of a host.
+// witness returns what an up-to-date peer would report about a host.
 func (l *lab) witness(h *host) cluster.Witness {
 	r := l.log.Registry()
 	w := cluster.Witness{Cluster: r.Cluster, Gen: r.Gen, Index: r.Index, Host: r.Hosts[h.ID()]}
@@ -187,23 +186,22 @@ func (l *lab) witness(h *host) cluster.Witness {
 	return w
 }
 
-// crash ends the host's process; what was committed stays.
+// crash simulates a crash of the host's process. Committed data survives.
 func (h *host) crash() {
 	h.db.Close()
 	h.Restart()
 	h.down = true
 }
 
-// reboot crashes, and opens what is on disk. Without the log in reach it does
-// not say hello.
+// reboot crashes the host and reopens its database. The host proposes its Hello only if the log is reachable.
 func (h *host) reboot() {
 	h.lab.t.Helper()
 	h.crash()
 	h.open()
-	_ = h.Hello() // out of reach: not fresh
+	_ = h.Hello() // If the log is unreachable, the local copy does not become fresh.
 }
 
-// foreign is a claim as gossip heard it.
+// remoteClaim is another host's claim, as received through gossip.
 type foreign struct {
 	host  cluster.HostID
 	claim cluster.Claim
@@ -236,7 +234,7 @@ func (l *lab) stillClaims(_ context.Context, id cluster.HostID, claim cluster.Cl
 
 var errCrash = errors.New("crashed")
 
-// cutLedger crashes its host before or after a proposal is done.
+// faultyLedger injects faults into a host's ledger, such as a crash before or after a proposal.
 type cutLedger struct {
 	*ledgertest.Host
 	h *host
@@ -275,7 +273,7 @@ func (c cutLedger) Registry() *cluster.Registry {
 	return c.h.seen
 }
 
-// Await waits for the copy that Registry shows, which may lag.
+// Await waits for the local copy that Registry returns, which may lag.
 func (c cutLedger) Await(ctx context.Context, index uint64) error {
 	for c.Registry().Index < index {
 		select {
@@ -299,7 +297,7 @@ func (c cutLedger) Fresh() bool {
 	return c.Host.Fresh() && c.Registry().Hosts[id].Session == c.Host.Registry().Hosts[id].Session
 }
 
-// work does what Run does in one turn.
+// runBackground synchronously performs the background work of Run.
 func (h *host) work() {
 	for range 3 {
 		if h.cfg.Ledger.Fresh() {
@@ -339,8 +337,8 @@ func (h *host) requestAddress(id, address string, o options) (netip.Addr, error)
 
 var forGateway = options{requestType: gatewayType}
 
-// network makes a network as Docker does: the pool, its gateway, auxiliary
-// addresses, and the network driver's Prepare.
+// network creates a network in the same sequence as Docker. It requests the pool, the gateway and the auxiliary
+// addresses, and then calls Prepare like the network driver.
 func (h *host) network(subnet, ipRange, gateway string, aux ...string) (string, error) {
 	id, _, err := h.requestPool(subnet, ipRange, nil)
 	if err != nil {
@@ -381,7 +379,7 @@ func (h *host) release(id string) error {
 	return h.ReleasePool(h.lab.t.Context(), &docker.ReleasePoolRequest{PoolID: id})
 }
 
-// remove takes a network down as Docker does.
+// remove removes a network in the same sequence as Docker.
 func (h *host) remove(id string) {
 	h.lab.t.Helper()
 	for _, s := range h.Status() {
@@ -395,7 +393,7 @@ func (h *host) remove(id string) {
 	h.setNetworked(keyOf(id), false)
 }
 
-// start hands out an address and brings its endpoint to life.
+// start allocates an address and marks its endpoint as live.
 func (h *host) start(id, address, name string) (netip.Addr, error) {
 	var o options
 	if name != "" {
@@ -443,7 +441,7 @@ func (h *host) free(id string, a netip.Addr) {
 	}
 }
 
-// must is for calls that have to succeed.
+// must returns a function that fails the test if its error argument is not nil, and otherwise returns the value.
 func must[V any](t testing.TB) func(V, error) V {
 	return func(v V, err error) V {
 		t.Helper()

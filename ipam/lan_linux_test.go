@@ -22,7 +22,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/lan/lantest"
 )
 
-// keeperDHCP is a DHCP over a Keeper.
+// keeperDHCP implements DHCP with a dhcp.Keeper.
 type keeperDHCP struct {
 	*dhcp.Keeper
 	host string
@@ -57,14 +57,14 @@ func (k keeperDHCP) Release(ctx context.Context, pool cluster.PoolKey, a netip.A
 
 func (k keeperDHCP) Expect(cluster.PoolKey, Endpoint) {}
 
-func (k keeperDHCP) ReleaseIdle(context.Context, cluster.PoolKey) {} // Release leaves nothing
+func (k keeperDHCP) ReleaseIdle(context.Context, cluster.PoolKey) {} // Release leaves no idle leases.
 
 func (k keeperDHCP) Decline(ctx context.Context, pool cluster.PoolKey, a netip.Addr, why string) error {
 	return k.Keeper.Decline(ctx, dhcp.Key{Group: group(pool), Addr: a}, why)
 }
 
-// Two hosts of a cluster on one real LAN, with a dnsmasq and a stranger on it:
-// by DHCP and out of blocks.
+// TestLinuxLAN connects two hosts of a cluster to a real LAN that has a dnsmasq server and an external device. It
+// allocates addresses both by DHCP and from blocks.
 func TestLinuxLAN(t *testing.T) {
 	wire, far := lantest.NewSpace(t), lantest.NewSpace(t)
 	spaces := []*lantest.Space{lantest.NewSpace(t), lantest.NewSpace(t)}
@@ -136,7 +136,7 @@ func TestLinuxLAN(t *testing.T) {
 	if a := must[netip.Addr](t)(h.start(id, "", "web")); a != first[0] {
 		t.Errorf("web had %s, and got %s", first[0], a)
 	}
-	h.reboot() // the plugin, not the container
+	h.reboot() // restarts the plugin, but not the container
 	open(0)
 	h.lan.releaseUnused(t.Context())
 	if n := given(); n != 2 {
@@ -154,7 +154,7 @@ func TestLinuxLAN(t *testing.T) {
 	}
 }
 
-// realLAN asks by the link of a namespace.
+// realLAN probes through the interface of a network namespace.
 type realLAN struct {
 	noLAN
 	space  *lantest.Space

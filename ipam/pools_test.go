@@ -93,8 +93,8 @@ func TestAutomaticPools(t *testing.T) {
 		{"engine 29 size", h2, "0.0.0.0/20", nil, "10.64.16.0/20"},
 		{"named", h1, "", options{"network": "app"}, "10.64.5.0/24"},
 		{"named elsewhere", h2, "", options{"network": "app"}, "10.64.5.0/24"},
-		{"other space", h2, "", options{"space": "blue"}, "10.64.1.0/24"},                                   // not what the host has in the default space
-		{"Docker's own options", h2, "", options{"com.docker.network.ipam.serial": "true"}, "10.64.3.0/24"}, // nor what it has in another
+		{"other space", h2, "", options{"space": "blue"}, "10.64.1.0/24"},                                   // avoids the host's pools in the default space
+		{"Docker's own options", h2, "", options{"com.docker.network.ipam.serial": "true"}, "10.64.3.0/24"}, // and its pools in other spaces
 	} {
 		_, got, err := c.h.requestPool(c.subnet, "", c.o)
 		if err != nil || got != prefix(c.want) {
@@ -122,7 +122,7 @@ func TestAutomaticIPv6NeedsACluster(t *testing.T) {
 	wantErr(t, err, "choose a subnet: this host does not belong to a cluster yet; see isthmus status, or name a --subnet")
 }
 
-// alone is the ledger of a host without a cluster.
+// noClusterLedger is the ledger of a host that does not belong to a cluster.
 type alone struct{ cutLedger }
 
 func (alone) Registry() *cluster.Registry { return &cluster.Registry{} }
@@ -198,7 +198,7 @@ func TestUnreachableLedger(t *testing.T) {
 	const why = "reach the voter: cut off; new networks and blocks wait until it returns"
 	_, err := h.network("10.1.0.0/24", "", "")
 	wantErr(t, err, why)
-	for range 6 { // of the first block: 8 less network and gateway
+	for range 6 { // the first block has 8 addresses, minus the network address and the gateway
 		must[netip.Addr](t)(h.start(id, "", ""))
 	}
 	_, err = h.start(id, "", "")
@@ -284,7 +284,7 @@ func TestParkedPoolsMakeRoom(t *testing.T) {
 	})
 }
 
-// TestSpare: what can be forgotten is what Docker removed, or requested and then crashed.
+// TestUnneededPools checks that a pool is unneeded if Docker has released it, or has requested it and then crashed.
 func TestSpare(t *testing.T) {
 	l := newLab(t, "h1")
 	h := l.hosts[0]
@@ -326,7 +326,8 @@ func TestForget(t *testing.T) {
 	}
 }
 
-// dualStack asks for the pools of a network with --ipv6 as Docker does, and returns them. six is the IPv6 subnet, if any.
+// dualStack requests the pools of a network with --ipv6 in the same sequence as Docker, and returns them. The six
+// argument is the IPv6 subnet, or empty.
 func (h *host) dualStack(four, six string) (pools []cluster.PoolKey, err error) {
 	for _, ask := range []struct{ subnet, v6 string }{{four, ""}, {six, "yes"}} {
 		id, _, err := h.requestPool(ask.subnet, "", options{"v6": ask.v6})
@@ -337,14 +338,14 @@ func (h *host) dualStack(four, six string) (pools []cluster.PoolKey, err error) 
 			return nil, err
 		}
 		pools = append(pools, keyOf(id))
-		time.Sleep(time.Millisecond) // the engine takes its time
+		time.Sleep(time.Millisecond) // simulates Docker's delay between calls
 	}
 	h.Requested(pools)
 	return pools, nil
 }
 
-// TestSameIPv6Subnet: hosts that create several networks at once, none of which the cluster has yet, agree about the IPv6
-// subnet of each. Networks that name theirs, or have no IPv4, are not in the way.
+// TestSameIPv6Subnet checks that hosts that concurrently create several new networks agree on the IPv6 subnet of each.
+// Networks with an explicit IPv6 subnet or without IPv4 must not interfere.
 func TestSameIPv6Subnet(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := newLab(t, "h1", "h2", "h3")
@@ -389,7 +390,8 @@ func TestSameIPv6Subnet(t *testing.T) {
 	})
 }
 
-// TestIPv6SubnetOfTheNetwork: who names none gets the one that the network has, however it came by it.
+// TestIPv6SubnetOfExistingNetwork checks that a host that specifies no IPv6 subnet gets the subnet of the existing
+// network, regardless of how that subnet was chosen.
 func TestIPv6SubnetOfTheNetwork(t *testing.T) {
 	l := newLab(t, "h1", "h2")
 	first := must[[]cluster.PoolKey](t)(l.hosts[0].dualStack("10.48.0.0/24", "fd48::/80"))
@@ -404,7 +406,7 @@ func TestIPv6SubnetOfTheNetwork(t *testing.T) {
 	}
 }
 
-// TestCreationGivenUp: a network that Docker does not go on with delays the next one, and no more.
+// TestAbandonedCreation checks that a network whose creation Docker abandons only delays the next network.
 func TestCreationGivenUp(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := newLab(t, "h1").hosts[0]

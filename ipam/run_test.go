@@ -11,7 +11,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/race"
 )
 
-// blocks lists the prefixes of the blocks that a host holds.
+// blocksOf returns the prefixes of the blocks that a host holds in a pool.
 func blocksOf(h *host, id string) (out []netip.Prefix) {
 	for _, s := range h.Status() {
 		if s.Pool == keyOf(id) {
@@ -31,7 +31,7 @@ func TestLeasesAheadOfNeedAndGivesBack(t *testing.T) {
 	for n := range 200 {
 		h.work()
 		l.log.Registry()
-		h.Reach(false) // no start needs the cluster when Run keeps up
+		h.Reach(false) // No start needs the cluster as long as the background work keeps up.
 		a, err := h.start(id, "", "")
 		if err != nil {
 			t.Fatalf("start %d: %v", n, err)
@@ -121,7 +121,7 @@ func TestPoolOfAnotherIPAMIsLeftAlone(t *testing.T) {
 	key := cluster.PoolKey{Prefix: prefix("10.5.0.0/24")}
 	must[cluster.Result](t)(h.Host.Propose(t.Context(), cluster.Command{AttachPool: &cluster.AttachPool{Prefix: key.Prefix}}))
 	h.work()
-	h.setNetworked(key, true) // the network driver attached it
+	h.setNetworked(key, true) // The network driver attached the pool.
 	for range 3 {
 		l.pass(unusedPoolRetention)
 		h.work()
@@ -142,7 +142,7 @@ func TestDrainingBlocksAreNeverUsedAgain(t *testing.T) {
 	h := l.hosts[0]
 	id := must[string](t)(h.network("10.0.0.0/24", "", ""))
 	h.LoseAnswers(1)
-	if err := h.Recalled(t.Context(), keyOf(id), netip.Addr{}); !isRefusal(err) { // it answers, after all
+	if err := h.Recalled(t.Context(), keyOf(id), netip.Addr{}); !isRefusal(err) { // A refusal shows the recalling host that this host responded.
 		t.Fatal("the answer was not lost")
 	}
 	h.Reach(false)
@@ -184,7 +184,7 @@ func TestRecalledKeepsWhatIsInUse(t *testing.T) {
 	if got := blocksOf(h, id); len(got) != 1 || !got[0].Contains(a) {
 		t.Errorf("blocks left: %v", got)
 	}
-	for range 5 { // of its 6 addresses all but one
+	for range 5 { // all but one of the block's 6 addresses
 		if err := h.Recalled(t.Context(), keyOf(id), netip.Addr{}); err != nil {
 			t.Fatal(err)
 		}
@@ -204,7 +204,7 @@ func TestClusterTookABlock(t *testing.T) {
 	h := l.hosts[0]
 	id := must[string](t)(h.network("10.0.0.0/24", "", ""))
 	a := must[netip.Addr](t)(h.start(id, "", ""))
-	// A registry that was rebuilt without this host's leases.
+	// Simulate a cluster state that was rebuilt without this host's leases.
 	if _, err := h.Host.Propose(t.Context(), cluster.Command{Release: &cluster.Release{Lease: h.LeaseOf(keyOf(id), a)}}); err != nil {
 		t.Fatal(err)
 	}
@@ -247,8 +247,8 @@ func TestOldCopyDoesNotReviveAPool(t *testing.T) {
 	}
 }
 
-// TestBlockWaitsForTheCopy: what this host uses is in the copy from which it
-// testifies; what it has already waits for nothing.
+// TestNewBlockWaitsForLocalCopy checks that a new block is not used until it is in the local copy of the cluster state,
+// on which other hosts rely. Allocations from existing blocks do not wait.
 func TestBlockWaitsForTheCopy(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		l := newLab(t, "h1", "h2")
@@ -259,7 +259,7 @@ func TestBlockWaitsForTheCopy(t *testing.T) {
 			t.Fatal(err)
 		}
 		h1.lag = func() bool { return true }
-		h1.cfg.Ledger.Registry() // from here on the copy stays
+		h1.cfg.Ledger.Registry() // The local copy is frozen from here on.
 		if _, _, err := h2.requestPool("10.1.0.0/24", "", nil); err != nil {
 			t.Fatal(err)
 		}
@@ -298,7 +298,7 @@ func TestSweep(t *testing.T) {
 	id := must[string](t)(h.network("10.0.0.0/24", "", "", "10.0.0.9"))
 	live := must[netip.Addr](t)(h.start(id, "", "live"))
 	lost := must[netip.Addr](t)(h.requestAddress(id, "", nil))
-	foreign, _, err := h.requestPool("10.1.0.0/24", "", nil) // of another network driver
+	foreign, _, err := h.requestPool("10.1.0.0/24", "", nil) // used by another network driver
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -317,7 +317,7 @@ func TestSweep(t *testing.T) {
 	if used := h.Used(keyOf(foreign)); len(used) != 1 || used[0].Addr != kept {
 		t.Errorf("of another driver: %+v", used)
 	}
-	// An endpoint that appears in time counts anew.
+	// If the endpoint appears in time, the idle timer restarts.
 	a := must[netip.Addr](t)(h.requestAddress(id, "", nil))
 	h.sweep()
 	l.pass(50 * time.Second)
@@ -359,7 +359,7 @@ func TestRun(t *testing.T) {
 		}
 		synctest.Wait()
 		h.Reach(true)
-		time.Sleep(time.Minute) // virtual: the back-off ends
+		time.Sleep(time.Minute) // virtual time, until the backoff has elapsed
 		synctest.Wait()
 		if n := len(blocksOf(h, id)); n != 3 {
 			t.Errorf("%d blocks after the cluster came back", n)
@@ -387,7 +387,7 @@ func TestRunConcurrently(t *testing.T) {
 	}
 }
 
-// A full network is a problem only for as long as somebody lacks an address.
+// A full pool is reported as a problem only as long as an address is needed.
 func TestFullIsOver(t *testing.T) {
 	for _, removed := range []bool{false, true} {
 		l := newLab(t, "h1", "h2")

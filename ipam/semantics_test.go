@@ -11,16 +11,15 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// TestShapesOfSubnets makes networks of all sizes as Docker does, and starts
-// containers until the subnet, or the host's patience, ends.
+// TestSubnetSizes creates networks of all sizes and starts containers until the subnet is full or a limit is reached.
 func TestShapesOfSubnets(t *testing.T) {
-	const some = 20 // containers that large subnets are tried with
+	const some = 20 // number of containers to start in a large subnet
 	for _, c := range []struct {
 		subnet, ipRange, gateway string
 		aux                      []string
-		want                     string // gateway, or the refusal
+		want                     string // expected gateway, or the expected error
 		first                    string // address of the first container
-		starts                   int    // how many containers find an address
+		starts                   int    // number of containers that get an address
 	}{
 		{subnet: "10.0.0.0/8", want: "10.0.0.1", first: "10.0.0.2", starts: some},
 		{subnet: "10.0.0.0/16", gateway: "10.0.255.254", want: "10.0.255.254", first: "10.0.0.1", starts: some},
@@ -99,8 +98,8 @@ func TestShapesOfSubnets(t *testing.T) {
 	}
 }
 
-// TestRepeatedCalls: each call may come again, because its answer was lost, the
-// plugin was restarted in between, or the engine replays what it stored.
+// TestRepeatedCalls checks that every call can be repeated. This happens when a response is lost, when the plugin
+// restarts between calls, and when Docker replays its stored state.
 func TestRepeatedCalls(t *testing.T) {
 	for _, restart := range []bool{false, true} {
 		l := newLab(t, "h1")
@@ -128,7 +127,7 @@ func TestRepeatedCalls(t *testing.T) {
 		h.setNetworked(keyOf(id), true)
 		a := must[netip.Addr](t)(h.requestAddress(id, "", options{endpointName: "web"}))
 		again()
-		// The engine's replay: pool, gateway, auxiliary and endpoint addresses.
+		// Docker replays the requests for the pool, the gateway, and the auxiliary and endpoint addresses.
 		id2, _, err := h.requestPool("10.0.0.0/24", "10.0.0.0/25", nil)
 		if err != nil || id2 != id {
 			t.Fatalf("pool again: %s, %v", id2, err)
@@ -158,7 +157,7 @@ func TestRepeatedCalls(t *testing.T) {
 			h.free(id, addr("10.0.0.9"))
 		}
 		again()
-		for range 4 { // once more than it was requested
+		for range 4 { // more often than the pool was requested
 			if err := h.release(id); err != nil {
 				t.Fatal(err)
 			}
@@ -172,8 +171,8 @@ func TestRepeatedCalls(t *testing.T) {
 	}
 }
 
-// TestUncleanShutdown: Docker and the plugin died together; Docker asks for what
-// its containers had, and the addresses of those that are gone come back.
+// TestUncleanShutdown simulates a simultaneous crash of Docker and the plugin. Restarted containers get their previous
+// addresses, and the addresses of containers that are gone are released.
 func TestUncleanShutdown(t *testing.T) {
 	l := newLab(t, "h1", "h2")
 	h := l.hosts[0]
@@ -184,7 +183,7 @@ func TestUncleanShutdown(t *testing.T) {
 	for _, a := range []netip.Addr{static, named, lost} {
 		h.setLive(id, a, false)
 	}
-	h.Reach(false) // and no quorum yet
+	h.Reach(false) // There is no quorum yet either.
 	h.reboot()
 	if a := must[netip.Addr](t)(h.start(id, "10.0.0.77", "")); a != static {
 		t.Errorf("static address %s", a)
@@ -232,8 +231,8 @@ func TestSpacesAreApart(t *testing.T) {
 	}
 }
 
-// TestSeveralSubnets: a network with two subnets of one family serves both,
-// although Docker asks only the first one.
+// TestSeveralSubnets checks that a network with two subnets of one address family allocates from both, even though
+// Docker requests addresses only from the first.
 func TestSeveralSubnets(t *testing.T) {
 	l := newLab(t, "h1", "h2")
 	first, second, six := "", "", ""
@@ -261,7 +260,7 @@ func TestSeveralSubnets(t *testing.T) {
 	}
 	_, err := h.requestAddress(first, "", nil)
 	wantErr(t, err, "subnet 10.0.0.0/29 is full: 5 addresses, all in use by: h1 5; free one or create a larger network; range 10.9.0.0/30 of subnet 10.9.0.0/29 is full: 2 addresses, all in use by: h1 2; free one or create a larger network")
-	// Docker knows it under the first pool, over a restart too.
+	// Docker refers to the address by the first pool, even after a restart.
 	h.setLive(second, last.Addr(), false)
 	h.reboot()
 	l.pass(endpointGracePeriod)
@@ -280,7 +279,7 @@ func TestSeveralSubnets(t *testing.T) {
 	}
 }
 
-// TestPickedSubnets: without --subnet, and with the engine's "any of this size".
+// TestAutomaticSubnets checks the subnets that the cluster chooses if --subnet is omitted or specifies only a size.
 func TestPickedSubnets(t *testing.T) {
 	h := newLab(t, "h1").hosts[0]
 	h.routes = []netip.Prefix{prefix("10.64.0.0/16"), prefix("192.168.0.0/24")}

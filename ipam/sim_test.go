@@ -15,25 +15,24 @@ import (
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
-// sim is a cluster whose hosts start and stop containers, crash between any
-// two commits, lose answers and lose touch with the log, and find their disk
-// set back. What Docker on each host believes, and the containers, outlive the
+// sim simulates a cluster whose hosts start and stop containers. Hosts crash between any two commits, lose responses,
+// lose their connection to the log, and have their disks rolled back. The containers and Docker's own state survive the
 // crashes.
 type sim struct {
 	*lab
 	t      *testing.T
 	dice   sync.Mutex
 	rng    *rand.Rand
-	owner  map[string]string // "pool address" in use → host and container
+	owner  map[string]string // maps "pool address" to the host and container that use it
 	docker map[*host]*engine
 	starts int
-	backs  int // disks set back
+	backs  int // number of disk rollbacks
 }
 
 type engine struct {
 	networks []*simNetwork
 	serial   int
-	saved    bool // there is a snapshot of the disk
+	saved    bool // a snapshot of the disk exists
 }
 
 type simNetwork struct {
@@ -42,12 +41,12 @@ type simNetwork struct {
 }
 
 func (s *sim) chance(percent int) bool {
-	s.dice.Lock() // hosts are recalled at the same time
+	s.dice.Lock() // Several hosts may be handling recalls concurrently.
 	defer s.dice.Unlock()
 	return s.rng.IntN(100) < percent
 }
 
-// revive starts the processes again that crashed, their own or by a recall.
+// revive restarts all crashed hosts, including those that crashed while handling a recall.
 func (s *sim) revive() {
 	for _, h := range s.hosts {
 		if h.down {
@@ -56,8 +55,8 @@ func (s *sim) revive() {
 	}
 }
 
-// boot starts the process of a host on what its disk holds by now. As the
-// plugin does, it looks into the containers that run.
+// boot starts a host from the current contents of its disk. Like the plugin, it adopts the addresses of running
+// containers.
 func (s *sim) boot(h *host) {
 	h.open()
 	for _, n := range s.docker[h].networks {
@@ -67,10 +66,10 @@ func (s *sim) boot(h *host) {
 			}
 		}
 	}
-	_ = h.Hello() // may be out of reach
+	_ = h.Hello() // The log may be unreachable.
 }
 
-// claimed is what gossip would say of a block at its best.
+// claimed returns the claims of the other hosts, as gossip would deliver them without any delay.
 func (s *sim) claimed(me *host) iter.Seq2[cluster.HostID, cluster.Claim] {
 	return func(yield func(cluster.HostID, cluster.Claim) bool) {
 		for _, h := range s.hosts {
@@ -127,7 +126,7 @@ func (s *sim) step() {
 	default:
 		if h.cfg.Ledger.Fresh() {
 			h.blocks.reconcile(s.t.Context(), h.cfg.Ledger.Registry())
-			_ = h.maintain(s.t.Context()) // refused, out of reach or crashed: it tries again
+			_ = h.maintain(s.t.Context()) // Refusals, an unreachable log and crashes are retried later.
 		}
 		if !h.down {
 			h.sweep()
@@ -183,7 +182,7 @@ func (s *sim) run(h *host, e *engine, n *simNetwork) {
 		return
 	}
 	if s.chance(5) {
-		h.crash() // and the answer does not reach Docker
+		h.crash() // The response does not reach Docker.
 		s.boot(h)
 		return
 	}
@@ -219,17 +218,17 @@ func (s *sim) stopOne(h *host, n *simNetwork, a netip.Addr) {
 	delete(s.owner, keyOf(n.id).String()+" "+a.String())
 	delete(n.containers, a)
 	h.setLive(n.id, a, false)
-	if s.chance(90) { // Docker forgets some, in unclean shutdowns
+	if s.chance(90) { // In an unclean shutdown, Docker fails to release some addresses.
 		h.free(n.id, a)
 	}
 }
 
-// check holds what every host believes against the log.
+// check verifies the blocks that each host claims against the log.
 func (s *sim) check() {
 	r := s.log.Registry()
 	for _, h := range s.hosts {
 		if h.Suspect() != "" {
-			continue // uses nothing of what it remembers
+			continue // the host uses none of its stored blocks
 		}
 		for _, c := range h.Claims() {
 			l, ok := r.Leases.Get(c.Lease), r.Leases.Has(c.Lease)
@@ -281,7 +280,7 @@ func TestSimulation(t *testing.T) {
 	}
 }
 
-// settle ends all faults and all containers; nothing may be left then.
+// settle stops all faults and containers, and checks that no pool or lease remains.
 func (s *sim) settle() {
 	for _, h := range s.hosts {
 		h.cut, h.lag = nil, nil
@@ -296,7 +295,7 @@ func (s *sim) settle() {
 			s.destroy(h, s.docker[h], 0)
 		}
 		for _, p := range h.Status() {
-			if p.Uses > 0 { // Docker's answer was lost with a crash: `networks forget`
+			if p.Uses > 0 { // The response to Docker was lost in a crash, so simulate `networks forget`.
 				h.setNetworked(p.Pool, false)
 				if err := h.Forget(s.t.Context(), p.Pool); err != nil {
 					s.t.Fatal(err)

@@ -25,8 +25,8 @@ func signalled(ch <-chan struct{}) bool {
 	}
 }
 
-// TestSuspectHandsOutNothing: while there is doubt about the disk, calls wait a
-// moment for the cluster, and then say why; once it confirms, all works again.
+// TestUntrustedDiskAllocatesNothing checks that, while the disk is not trusted, calls wait briefly for the cluster and
+// then fail with the reason. Once the cluster confirms the blocks, allocation works again.
 func TestSuspectHandsOutNothing(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		l := newLab(t, "h1", "h2")
@@ -58,20 +58,20 @@ func TestSuspectHandsOutNothing(t *testing.T) {
 		if signalled(changed) {
 			t.Error("signalled, and nothing changed")
 		}
-		h.free(id, a) // what is free is free
+		h.free(id, a) // Freeing an address is always allowed.
 		h.Reach(true)
 		if err := h.Hello(); err != nil {
 			t.Fatal(err)
 		}
-		must[netip.Addr](t)(h.start(id, "", "web")) // Run may not have come to it yet
+		must[netip.Addr](t)(h.start(id, "", "web")) // must work even if Run has not reconciled yet
 		if why := h.Suspect(); why != "" || !signalled(changed) {
 			t.Errorf("after Hello: %q", why)
 		}
 	})
 }
 
-// TestCallsWaitForTheOthersToBeAsked: a start right after the boot waits, but
-// not once the others have answered, and not for a cluster that is away.
+// TestCallsWaitForStartupCheck checks that a container start immediately after boot waits for the startup check, but
+// not any longer, even if the cluster is unreachable.
 func TestCallsWaitForTheOthersToBeAsked(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		l := newLab(t, "h1")
@@ -94,8 +94,7 @@ func TestCallsWaitForTheOthersToBeAsked(t *testing.T) {
 	})
 }
 
-// TestDiskSetBack: a host comes up with a disk from before it gave a block back,
-// which another host has now.
+// TestDiskRollback starts a host with a disk from before it released an address that another host now holds.
 func TestDiskSetBack(t *testing.T) {
 	l := newLab(t, "h1", "h2")
 	h1, h2 := l.hosts[0], l.hosts[1]
@@ -125,13 +124,13 @@ func TestDiskSetBack(t *testing.T) {
 	}
 }
 
-// TestGrantAgainstAClaim: the log forgot what it had granted to h1, and grants
-// it to h2, which holds that against what h1 claims.
+// TestGrantConflictsWithClaim makes the log lose a lease of h1 and grant the same block to h2, which must check the
+// grant against h1's claim.
 func TestGrantAgainstAClaim(t *testing.T) {
 	for _, c := range []struct {
 		name   string
 		mutate func(l *lab, h1, h2 *host)
-		used   bool // h2 may use the block
+		used   bool // whether h2 may use the block
 	}{
 		{"the holder still claims it", func(*lab, *host, *host) {}, false},
 		{"the holder does not answer", func(_ *lab, h1, _ *host) { h1.silent = true }, false},
@@ -193,7 +192,7 @@ func TestGrantAgainstAClaim(t *testing.T) {
 				t.Errorf("%d alarms, before %s", n, alarms)
 			}
 			h1.claims = map[netip.Prefix]foreign{kept[0].Block: {h2.ID(), cluster.Claim{Lease: 999, Pool: keyOf(h1.id), Block: kept[0].Block}}}
-			h1.blocks.checkClaims(t.Context()) // h2 says that it keeps nothing of it
+			h1.blocks.checkClaims(t.Context()) // h2 replies that it claims none of the block.
 			h2.silent = true
 			for range 2 {
 				h1.blocks.checkClaims(t.Context())
@@ -206,7 +205,7 @@ func TestGrantAgainstAClaim(t *testing.T) {
 			if got := h1.Status()[0].Alarms; len(got) > 0 {
 				t.Errorf("alarms after an hour: %q", got)
 			}
-			// The holder comes back, and gets its block again.
+			// The original holder returns and gets its block back.
 			if err := h1.Hello(); err != nil {
 				t.Fatal(err)
 			}
@@ -220,7 +219,7 @@ func TestGrantAgainstAClaim(t *testing.T) {
 	}
 }
 
-// TestAdopt: what runs counts, whatever the disk remembers.
+// TestAdopt checks that the addresses of running containers count as allocated, regardless of what is stored on disk.
 func TestAdopt(t *testing.T) {
 	l := newLab(t, "h1", "h2")
 	h1, h2 := l.hosts[0], l.hosts[1]
@@ -333,7 +332,7 @@ func TestShares(t *testing.T) {
 	}
 }
 
-// TestDrain: a host that crashes on its way out of the cluster uses none of its blocks again.
+// TestDrain checks that a host that crashes while leaving the cluster does not use any of its blocks again.
 func TestDrain(t *testing.T) {
 	h := newLab(t, "h1").hosts[0]
 	id := must[string](t)(h.network("10.0.0.0/24", "", ""))
@@ -347,7 +346,8 @@ func TestDrain(t *testing.T) {
 	}
 }
 
-// TestLost: what a host turns out to have no right to is named until that ends.
+// TestUnleasedAddresses checks that Unleased lists an address for exactly as long as the host is known to have no lease
+// on it.
 func TestLost(t *testing.T) {
 	l := newLab(t, "h1", "h2")
 	h1, h2 := l.hosts[0], l.hosts[1]
@@ -362,8 +362,8 @@ func TestLost(t *testing.T) {
 	web := must[netip.Addr](t)(h1.start(id, "", "web"))
 	lost("all is well", "map[]")
 
-	// Its disk is set back to before a block was given back, which h2 has now;
-	// the container of that time is there again with it.
+	// Roll the disk back to before h1 released a block that h2 now uses. The container that existed at that time is
+	// restored as well.
 	h1.snapshot()
 	h1.stop(id, web)
 	h1.remove(id)
@@ -418,8 +418,7 @@ func TestLost(t *testing.T) {
 	lost("leased again", "map[]")
 }
 
-// TestLostWhileHandedOut: an address whose block goes before it is stored is
-// not handed out.
+// TestBlockLostDuringAllocation checks that an allocation fails if its block is lost before the allocation is stored.
 func TestLostWhileHandedOut(t *testing.T) {
 	l := newLab(t, "h1")
 	h := l.hosts[0]
@@ -448,8 +447,8 @@ func TestLostWhileHandedOut(t *testing.T) {
 	}
 }
 
-// TestRebuilt: after the registry was rebuilt nothing is trusted, whatever
-// crashes, until all blocks were held against it.
+// TestMarkRebuilt checks that, after the cluster state was rebuilt, no block is trusted until it has been reconciled
+// with the new state, even across crashes.
 func TestRebuilt(t *testing.T) {
 	l := newLab(t, "h1", "h2")
 	h := l.hosts[0]
@@ -473,7 +472,7 @@ func TestRebuilt(t *testing.T) {
 	if !signalled(changed) {
 		t.Error("nobody is told")
 	}
-	h.blocks.reconcile(t.Context(), h.Registry()) // a copy of the lost registry, taken before
+	h.blocks.reconcile(t.Context(), h.Registry()) // a copy from before the rebuild
 	doubted("reconciled with the lost registry")
 	base := l.log.Registry()
 	l.log.Rebuild(base, h.HostClaims())
@@ -494,7 +493,7 @@ func TestRebuilt(t *testing.T) {
 		t.Errorf("started again: suspect %q", why)
 	}
 
-	// One whose copy of the rebuilt registry comes before its Hello.
+	// A host may also receive the rebuilt cluster state before it has sent its Hello.
 	if err := l.hosts[1].Hello(); err != nil {
 		t.Fatal(err)
 	}

@@ -25,8 +25,7 @@ func offset(p netip.Prefix, n int) netip.Addr {
 	return a
 }
 
-// drawScope draws a small pool of either family, with blocks that partition
-// a part of it.
+// drawScope generates a small pool of either address family, and non-overlapping blocks that cover a part of it.
 func drawScope(t *rapid.T) (Scope, []Block) {
 	base := rapid.SampledFrom([]string{"10.9.8.0", "fd00:1::"}).Draw(t, "base")
 	host := rapid.IntRange(0, 6).Draw(t, "host bits")
@@ -136,7 +135,7 @@ func TestSizeCountsWhatEndpointsCanHave(t *testing.T) {
 	if n := (Scope{Pool: prefix("fd00::/64")}).Size(prefix("fd00::/64")); n != math.MaxInt {
 		t.Errorf("size of a /64 = %d", n)
 	}
-	for _, p := range []string{"fd00::/95", "fd00::/96", "fd00::/97", "fd00::/98"} { // about as many as a 32-bit machine counts
+	for _, p := range []string{"fd00::/95", "fd00::/96", "fd00::/97", "fd00::/98"} { // sizes near the limit of a 32-bit int
 		if n := (Scope{Pool: prefix(p)}).Size(prefix(p)); n < 1<<30-3 {
 			t.Errorf("size of %s = %d", p, n)
 		}
@@ -211,7 +210,7 @@ func TestBlocksDoubleUpTo64(t *testing.T) {
 func TestLowWater(t *testing.T) {
 	for _, c := range []struct{ peak, share, want int }{
 		{0, 100, 4}, {16, 100, 4}, {17, 100, 5}, {100, 1000, 25}, // a quarter of the peak, at least 4
-		{0, 2, 2}, {100, 3, 3}, {0, 0, 1}, // in a small pool the fair share
+		{0, 2, 2}, {100, 3, 3}, {0, 0, 1}, // in a small pool, capped by the share
 	} {
 		if got := LowWater(c.peak, c.share); got != c.want {
 			t.Errorf("LowWater(%d, %d) = %d, want %d", c.peak, c.share, got, c.want)
@@ -229,7 +228,7 @@ func TestPeakFades(t *testing.T) {
 	}{
 		{time.Minute, 10, 40},
 		{29 * time.Minute, 10, 40},
-		{31 * time.Minute, 10, 40}, // last period
+		{31 * time.Minute, 10, 40}, // the peak is from the previous period
 		{62 * time.Minute, 10, 10},
 		{10 * time.Hour, 3, 3},
 	} {
@@ -239,8 +238,8 @@ func TestPeakFades(t *testing.T) {
 	}
 }
 
-// TestGivenBack: the answer to a GrantExact that finds the lease this host is
-// just giving back does not revive it, and says so, for the caller to ask again.
+// TestGrantOfReleasedLease checks that a GrantExact response does not restore a lease that this host is releasing, and
+// that it returns ErrReleased so that the caller retries.
 func TestGivenBack(t *testing.T) {
 	pool := cluster.PoolKey{Prefix: netip.MustParsePrefix("10.0.0.0/24")}
 	m := New("a")

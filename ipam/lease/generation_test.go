@@ -43,7 +43,7 @@ func TestARebuiltRegistryIsTrustedAfterItConfirmed(t *testing.T) {
 	done(t, m)(first(m.Reconcile(ofGeneration(1, registry(40, leaseOf(7, "10.0.0.0/29", me), leaseOf(30, "10.0.0.8/29", me))), nil)))
 	doubted("held against the lost registry")
 
-	// Its numbers go on before what the lost log had granted last.
+	// The index of the rebuilt state is lower than the last lease that the lost log granted.
 	s, errs := m.Reconcile(ofGeneration(2, registry(25, leaseOf(7, "10.0.0.0/29", me))), nil)
 	if len(errs) > 0 || len(s.Dropped) != 1 || s.Dropped[0].Lease != 30 {
 		t.Fatalf("reconciled: %+v %v", s, errs)
@@ -67,8 +67,7 @@ func TestARebuiltRegistryIsTrustedAfterItConfirmed(t *testing.T) {
 	}
 }
 
-// TestRebuiltWhileReconciling: what an older registry confirmed meanwhile
-// confirms nothing.
+// TestRebuiltWhileReconciling checks that a pending reconcile with an older generation does not confirm the blocks.
 func TestRebuiltWhileReconciling(t *testing.T) {
 	m := trusted(t, leaseOf(7, "10.0.0.0/29", me))
 	s, _ := m.Reconcile(ofGeneration(2, registry(20, leaseOf(7, "10.0.0.0/29", me))), nil)
@@ -81,8 +80,8 @@ func TestRebuiltWhileReconciling(t *testing.T) {
 	allocate(t, m)
 }
 
-// TestKeepsWhatIsBeingTakenUp: two hosts that are granted one address by a log
-// that lost its end must not both hear that the other does not keep it.
+// TestClaimsIncludePendingBlocks checks that a block is claimed while it is still being added. Otherwise, two hosts
+// that were granted the same address by a truncated log could each be told that the other does not claim it.
 func TestKeepsWhatIsBeingTakenUp(t *testing.T) {
 	m := trusted(t)
 	claim := leaseOf(9, "10.0.0.0/30", other).Claim()
@@ -111,8 +110,8 @@ func TestKeepsWhatIsBeingTakenUp(t *testing.T) {
 	}
 }
 
-// TestLostWhileHandedOut: a block that goes while one of its addresses is being
-// handed out takes that address along.
+// TestBlockLostDuringAllocation checks that an address is reported as lost if its block is dropped while the address is
+// being allocated.
 func TestLostWhileHandedOut(t *testing.T) {
 	want := []Address{{pool, addr("10.0.0.4")}}
 	for name, r := range map[string]*cluster.Registry{
@@ -135,8 +134,8 @@ func TestLostWhileHandedOut(t *testing.T) {
 	}
 }
 
-// TestAnotherClusterBeginsAnew: after a cluster dissolved into another, whose
-// registry was never rebuilt, the generations of the first one say nothing.
+// TestGenerationsArePerCluster checks that the generations of a previous cluster are ignored after that cluster has
+// merged into another one whose state was never rebuilt.
 func TestAnotherClusterBeginsAnew(t *testing.T) {
 	m := New(me)
 	done(t, m)(m.MarkRebuilt("a", 3), nil)

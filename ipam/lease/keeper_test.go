@@ -38,7 +38,7 @@ func registry(index uint64, leases ...cluster.Lease) *cluster.Registry {
 	return r
 }
 
-// trusted returns a machine that holds these leases, and its disk.
+// trusted returns a Keeper that holds the given leases and trusts its disk.
 func trusted(t testing.TB, leases ...cluster.Lease) *Keeper {
 	t.Helper()
 	m := New(me)
@@ -49,7 +49,7 @@ func trusted(t testing.TB, leases ...cluster.Lease) *Keeper {
 	return m
 }
 
-// done is for steps that have to succeed.
+// done returns a function that completes a step, or fails the test if the step returned an error.
 func done(t testing.TB, m *Keeper) func(Step, error) Step {
 	return func(s Step, err error) Step {
 		t.Helper()
@@ -91,7 +91,7 @@ func TestOnlyTheOutstandingAnswerCounts(t *testing.T) {
 func TestALeaseThatWasGivenBackIsNotRevived(t *testing.T) {
 	l := leaseOf(7, "10.0.0.0/29", me)
 	m := trusted(t, l)
-	open := m.BeginRequest(cluster.Command{Grant: &cluster.Grant{Pool: pool}}) // its answer, lease 7, is on its way
+	open := m.BeginRequest(cluster.Command{Grant: &cluster.Grant{Pool: pool}}) // The response, lease 7, is still in flight.
 	s := done(t, m)(m.Drain(pool, 7))
 	if !reflect.DeepEqual(s.Send, []cluster.Command{{Release: &cluster.Release{Lease: 7}}}) {
 		t.Errorf("sends %+v", s.Send)
@@ -219,11 +219,11 @@ func TestHoles(t *testing.T) {
 	if _, err := m.AllocateExact(pool, addr("10.0.0.5"), "", noon); !errors.Is(err, ErrUncovered) {
 		t.Errorf("take a hole: %v", err)
 	}
-	// The very address comes back as a lease of its own.
+	// The same address can come back as a separate lease.
 	done(t, m)(m.HandleResponse(m.BeginRequest(cluster.Command{GrantExact: &cluster.GrantExact{Pool: pool, Addr: addr("10.0.0.5")}}).Request,
 		cluster.Result{Lease: leaseOf(21, "10.0.0.5/32", me)}, nil))
 	done(t, m)(m.AllocateExact(pool, addr("10.0.0.5"), "", noon))
-	// The last usable address goes with the block.
+	// Releasing the last usable address releases the whole block.
 	s, ok := m.Free(pool, a, noon)
 	if !ok {
 		t.Fatal("not in use")
@@ -341,7 +341,7 @@ func TestTrust(t *testing.T) {
 			}
 			m = Load(me, disk())
 			m.ApplyBoot(c.boot)
-			m.ApplyBoot(cluster.Boot{Settled: true}) // the ledger has less to say: doubt stays
+			m.ApplyBoot(cluster.Boot{Settled: true}) // A later result without a reason does not restore trust.
 			if got := m.UntrustedReason(); got != c.want && c.boot.Settled {
 				t.Errorf("doubt is gone: %q", got)
 			}
@@ -362,7 +362,7 @@ func TestWhatAnEarlierRunLeftMustBeInAnyFreshRegistry(t *testing.T) {
 		t.Errorf("a copy of before the grant drops it: %+v", s)
 	}
 	m = Load(me, m.Disk())
-	s := done(t, m)(first(m.Reconcile(registry(5), nil))) // of another cluster
+	s := done(t, m)(first(m.Reconcile(registry(5), nil))) // state of another cluster
 	if len(s.Dropped) != 1 || !slices.Equal(s.Lost, []Address{{pool, addr("10.0.0.3")}}) || len(m.Claims()) > 0 {
 		t.Errorf("step %+v, claims %v", s, m.Claims())
 	}
@@ -376,8 +376,8 @@ func TestReconcileTakesWhatReplacesADroppedBlock(t *testing.T) {
 	}
 }
 
-// TestReconcileNeedsNoOrder plays a history of grants and releases of one host,
-// and reconciles at any time with a copy of any age.
+// TestReconcileWithStaleCopy generates a history of grants and releases for one host, and then reconciles with a copy
+// of the cluster state from any point in that history.
 func TestReconcileNeedsNoOrder(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m := New(me)
@@ -454,7 +454,8 @@ func TestReconcileNeedsNoOrder(t *testing.T) {
 	})
 }
 
-// TestDiskIsTheFoldOfWrites: what a crash leaves is what Disk says.
+// TestDiskIsTheFoldOfWrites checks that applying the writes of all steps to an empty disk produces the state that
+// Keeper.Disk returns.
 func TestDiskIsTheFoldOfWrites(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m := New(me)
