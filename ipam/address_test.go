@@ -18,7 +18,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/race"
 )
 
-func TestStartsAskNobodyAfterPrepare(t *testing.T) {
+func TestStartsNeedNoClusterAfterPrepare(t *testing.T) {
 	for _, subnet := range []string{"10.0.0.0/24", "fd00:1::/64"} {
 		h := newLab(t, "h1").hosts[0]
 		id := must[string](t)(h.network(subnet, "", ""))
@@ -92,7 +92,7 @@ func TestAddressSurvivesRestartByName(t *testing.T) {
 	}
 }
 
-func TestFreedAddressesCool(t *testing.T) {
+func TestFreedAddressesAreReusedLast(t *testing.T) {
 	l := newLab(t, "h1")
 	h := l.hosts[0]
 	id := must[string](t)(h.network("10.0.0.0/24", "", ""))
@@ -100,7 +100,7 @@ func TestFreedAddressesCool(t *testing.T) {
 	a := must[netip.Addr](t)(h.start(id, "", ""))
 	b := must[netip.Addr](t)(h.start(id, "", ""))
 	h.stop(id, b)
-	l.pass(time.Second)
+	l.advance(time.Second)
 	h.stop(id, a)
 	var order []netip.Addr
 	for range 6 {
@@ -159,7 +159,7 @@ func TestStaticAddresses(t *testing.T) {
 	must[netip.Addr](t)(h1.start(id, "10.0.0.200", "far"))
 }
 
-func TestAskedAgain(t *testing.T) {
+func TestRepeatedAddressRequest(t *testing.T) {
 	l := newLab(t, "h1")
 	h := l.hosts[0]
 	id := must[string](t)(h.network("10.0.0.0/24", "", ""))
@@ -169,7 +169,7 @@ func TestAskedAgain(t *testing.T) {
 	}
 	_, err := h.requestAddress(id, "10.0.0.99", options{endpointName: "db"})
 	wantErr(t, err, "address 10.0.0.99 of subnet 10.0.0.0/24 is in use by web on this host; choose another one, or free it there")
-	l.pass(endpointGracePeriod)
+	l.advance(endpointGracePeriod)
 	must[netip.Addr](t)(h.requestAddress(id, "10.0.0.99", options{endpointName: "db"}))
 	if used := h.Used(keyOf(id)); len(used) != 2 || used[1].Name != "db" {
 		t.Errorf("used %+v", used)
@@ -273,7 +273,7 @@ func TestReleasedWhileLive(t *testing.T) {
 	h.setLive(id, web, false) // the container has exited
 	for range 2 {
 		h.sweep()
-		l.pass(idleTimeout)
+		l.advance(idleTimeout)
 	}
 	if used := h.Used(keyOf(id)); len(used) > 0 {
 		t.Errorf("still used: %v", used)
@@ -287,7 +287,7 @@ func TestReleasedWhileLive(t *testing.T) {
 
 // TestExactAddressInRemoteBlock checks that an --ip may be in the block of another host, which then releases only that
 // address.
-func TestAddressOfAnothersBlock(t *testing.T) {
+func TestExactAddressInRemoteBlock(t *testing.T) {
 	l := newLab(t, "h1", "h2", "h3")
 	h1, h2, h3 := l.hosts[0], l.hosts[1], l.hosts[2]
 	var id string
@@ -326,7 +326,7 @@ func last(p netip.Prefix) netip.Addr { return offset(p, 1<<(p.Addr().BitLen()-p.
 
 // TestHoleIsStoredBeforeRelease crashes the holder before and after it proposes the Release, and checks that the two
 // hosts never both allocate the address.
-func TestHoleIsStoredBeforeItIsGiven(t *testing.T) {
+func TestHoleIsStoredBeforeRelease(t *testing.T) {
 	for _, at := range []string{"before", "after"} {
 		t.Run(at, func(t *testing.T) {
 			l := newLab(t, "h1", "h2")
@@ -334,14 +334,14 @@ func TestHoleIsStoredBeforeItIsGiven(t *testing.T) {
 			id := must[string](t)(h1.network("10.0.0.0/24", "", ""))
 			must[string](t)(h2.network("10.0.0.0/24", "", ""))
 			must[netip.Addr](t)(h1.start(id, "", "web"))
-			h1.cut = func(c cluster.Command) (bool, bool) {
+			h1.crashAt = func(c cluster.Command) (bool, bool) {
 				mine := c.Release != nil
 				return mine && at == "before", mine && at == "after"
 			}
 			if _, err := h2.start(id, "10.0.0.5", "db"); err == nil {
 				t.Fatal("the holder crashed, and the address was handed out")
 			}
-			h1.cut = nil
+			h1.crashAt = nil
 			h1.open()
 			if err := h1.Hello(); err != nil {
 				t.Fatal(err)
@@ -356,7 +356,7 @@ func TestHoleIsStoredBeforeItIsGiven(t *testing.T) {
 			}
 			h1.free(id, addr("10.0.0.5"))
 			must[netip.Addr](t)(h2.start(id, "10.0.0.5", "db"))
-			h1.work()
+			h1.runBackground()
 			if due := h1.keeper.Releases(keyOf(id)); len(due) > 0 {
 				t.Errorf("still to be told: %+v", due)
 			}
@@ -376,7 +376,7 @@ func TestHolderThatIsDown(t *testing.T) {
 
 // TestUnresponsiveHoldersCauseLittleDelay checks that unresponsive hosts neither prevent a recall from a responsive
 // host nor delay a container start beyond the timeout.
-func TestSilentHoldersCostLittle(t *testing.T) {
+func TestUnresponsiveHoldersCauseLittleDelay(t *testing.T) {
 	if race.Enabled {
 		t.Skip("measures virtual time, which crashes under the race detector before Go 1.27; the others cover the code")
 	}
@@ -391,7 +391,7 @@ func TestSilentHoldersCostLittle(t *testing.T) {
 		for range 9 {
 			must[netip.Addr](t)(h0.start(id, "", ""))
 		}
-		l.hosts[2].silent, l.hosts[3].silent = true, true
+		l.hosts[2].unresponsive, l.hosts[3].unresponsive = true, true
 		begin := time.Now()
 		_, err := h0.start(id, "", "")
 		wantErr(t, err, "subnet 10.0.0.0/28 is full: 13 addresses, all in use by: h0 10, h1 1, h2 1, h3 1; free one or create a larger network (h2, h3 do not answer: what they do not use cannot be given back now; `isthmus node rm` frees the addresses of a host that is gone for good)")

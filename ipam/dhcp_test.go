@@ -15,18 +15,18 @@ import (
 )
 
 // fakeDHCPServer is a DHCP server that is shared by the fakeDHCPClient of each host.
-type office struct {
+type fakeDHCPServer struct {
 	mu    sync.Mutex
 	free  []netip.Addr
 	given map[string]netip.Addr // assigned addresses by client
 	log   []string
 	err   error
-	turn  chan struct{} // if set, Obtain waits for this channel before it returns
+	gate  chan struct{} // if set, Obtain waits for this channel before it returns
 	steps chan string   // receives a description of each operation
 }
 
 // await waits until the server has performed the operation want.
-func (o *office) await(t *testing.T, want string) {
+func (o *fakeDHCPServer) await(t *testing.T, want string) {
 	t.Helper()
 	late := time.After(time.Minute)
 	for {
@@ -42,7 +42,7 @@ func (o *office) await(t *testing.T, want string) {
 }
 
 // step records an operation. The caller must hold o.mu.
-func (o *office) step(what string) {
+func (o *fakeDHCPServer) step(what string) {
 	select {
 	case o.steps <- what:
 	default:
@@ -50,14 +50,14 @@ func (o *office) step(what string) {
 }
 
 // fakeDHCPClient implements DHCP for one host.
-type desk struct {
-	*office
+type fakeDHCPClient struct {
+	*fakeDHCPServer
 	host string
 	held map[cluster.PoolKey][]netip.Addr
 	n    int
 }
 
-func (d *desk) Obtain(_ context.Context, pool cluster.PoolKey, e Endpoint) (netip.Addr, error) {
+func (d *fakeDHCPClient) Obtain(_ context.Context, pool cluster.PoolKey, e Endpoint) (netip.Addr, error) {
 	d.mu.Lock()
 	if d.err != nil {
 		defer d.mu.Unlock()
@@ -84,7 +84,7 @@ func (d *desk) Obtain(_ context.Context, pool cluster.PoolKey, e Endpoint) (neti
 	if !slices.Contains(d.held[pool], a) {
 		d.held[pool] = append(d.held[pool], a)
 	}
-	turn := d.turn
+	turn := d.gate
 	d.step("obtained " + a.String())
 	d.mu.Unlock()
 	if turn != nil {
@@ -93,13 +93,13 @@ func (d *desk) Obtain(_ context.Context, pool cluster.PoolKey, e Endpoint) (neti
 	return a, nil
 }
 
-func (d *desk) Expect(_ cluster.PoolKey, e Endpoint) {
+func (d *fakeDHCPClient) Expect(_ cluster.PoolKey, e Endpoint) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.log = append(d.log, d.host+" expects "+e.Name+" at "+e.Want.String())
 }
 
-func (d *desk) Held() map[cluster.PoolKey][]netip.Addr {
+func (d *fakeDHCPClient) Held() map[cluster.PoolKey][]netip.Addr {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	out := map[cluster.PoolKey][]netip.Addr{}
@@ -109,7 +109,7 @@ func (d *desk) Held() map[cluster.PoolKey][]netip.Addr {
 	return out
 }
 
-func (d *desk) drop(verb string, pool cluster.PoolKey, a netip.Addr, free bool) error {
+func (d *fakeDHCPClient) drop(verb string, pool cluster.PoolKey, a netip.Addr, free bool) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	at := slices.Index(d.held[pool], a)
@@ -130,21 +130,21 @@ func (d *desk) drop(verb string, pool cluster.PoolKey, a netip.Addr, free bool) 
 	return nil
 }
 
-func (d *desk) Release(_ context.Context, pool cluster.PoolKey, a netip.Addr) error {
+func (d *fakeDHCPClient) Release(_ context.Context, pool cluster.PoolKey, a netip.Addr) error {
 	return d.drop("releases", pool, a, true)
 }
 
-func (d *desk) ReleaseIdle(_ context.Context, pool cluster.PoolKey) {
+func (d *fakeDHCPClient) ReleaseIdle(_ context.Context, pool cluster.PoolKey) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.log = append(d.log, d.host+" leaves "+pool.String())
 }
 
-func (d *desk) Decline(_ context.Context, pool cluster.PoolKey, a netip.Addr, _ string) error {
+func (d *fakeDHCPClient) Decline(_ context.Context, pool cluster.PoolKey, a netip.Addr, _ string) error {
 	return d.drop("declines", pool, a, false)
 }
 
-func (o *office) said() string {
+func (o *fakeDHCPServer) takeLog() string {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	out := strings.Join(o.log, ", ")
@@ -152,30 +152,30 @@ func (o *office) said() string {
 	return out
 }
 
-func (o *office) desk(h *host) *desk {
-	d := &desk{office: o, host: h.name, held: map[cluster.PoolKey][]netip.Addr{}}
+func (o *fakeDHCPServer) newClient(h *host) *fakeDHCPClient {
+	d := &fakeDHCPClient{fakeDHCPServer: o, host: h.name, held: map[cluster.PoolKey][]netip.Addr{}}
 	h.cfg.DHCP = d
 	return d
 }
 
 // newDHCPLab returns a DHCP server and two hosts that have a DHCP network on 10.0.0.0/24.
-func newOffice(t *testing.T, free ...string) (*office, []*host, string) {
+func newDHCPLab(t *testing.T, free ...string) (*fakeDHCPServer, []*host, string) {
 	t.Helper()
-	o := &office{given: map[string]netip.Addr{}, steps: make(chan string, 100)}
+	o := &fakeDHCPServer{given: map[string]netip.Addr{}, steps: make(chan string, 100)}
 	for _, a := range free {
 		o.free = append(o.free, addr(a))
 	}
 	l := newLab(t, "h1", "h2")
 	var id string
 	for _, h := range l.hosts {
-		o.desk(h)
-		id = must[string](t)(h.officeNetwork("10.0.0.1"))
+		o.newClient(h)
+		id = must[string](t)(h.dhcpNetwork("10.0.0.1"))
 	}
 	return o, l.hosts, id
 }
 
 // dhcpNetwork is like network, but creates the pool with dhcp=on.
-func (h *host) officeNetwork(gateway string) (string, error) {
+func (h *host) dhcpNetwork(gateway string) (string, error) {
 	id, _, err := h.requestPool("10.0.0.0/24", "", options{"dhcp": "on"})
 	if err != nil {
 		return "", err
@@ -194,7 +194,7 @@ func TestDHCPRequests(t *testing.T) {
 	h := newLab(t, "h1").hosts[0]
 	_, _, err := h.requestPool("10.0.0.0/24", "", options{"dhcp": "on"})
 	wantErr(t, err, "--ipam-opt dhcp=on: this host cannot ask DHCP servers")
-	(&office{given: map[string]netip.Addr{}}).desk(h)
+	(&fakeDHCPServer{given: map[string]netip.Addr{}}).newClient(h)
 	for _, c := range []struct{ subnet, within, value, want string }{
 		{"", "", "on", "--ipam-opt dhcp=on: needs the LAN's --subnet"},
 		{"0.0.0.0/24", "", "on", "--ipam-opt dhcp=on: needs the LAN's --subnet"},
@@ -218,10 +218,10 @@ func TestDHCPRequests(t *testing.T) {
 // The server chooses the addresses, and each is leased from the cluster. No block is leased ahead, and unused addresses
 // are returned to the server.
 func TestDHCPAddresses(t *testing.T) {
-	o, hosts, id := newOffice(t, "10.0.0.70", "10.0.0.71", "10.0.0.72")
+	o, hosts, id := newDHCPLab(t, "10.0.0.70", "10.0.0.71", "10.0.0.72")
 	h, other := hosts[0], hosts[1]
 	key := keyOf(id)
-	h.work()
+	h.runBackground()
 	if st := h.Status()[0]; len(st.Blocks) > 0 {
 		t.Errorf("leased before anybody asked: %+v", st.Blocks)
 	}
@@ -234,18 +234,18 @@ func TestDHCPAddresses(t *testing.T) {
 		h *host
 		a netip.Addr
 	}{{h, web}, {other, db}} {
-		x.h.work()
+		x.h.runBackground()
 		x.h.lan.releaseUnused(t.Context())
 		if x.h.LeaseOf(key, x.a) == 0 || len(x.h.Status()[0].Blocks) != 1 {
 			t.Errorf("%s: %+v", x.h.name, x.h.Status()[0].Blocks)
 		}
 	}
-	if got := o.said(); got != "" {
+	if got := o.takeLog(); got != "" {
 		t.Errorf("gave back what is in use: %s", got)
 	}
 	h.stop(id, web)
 	h.lan.releaseUnused(t.Context())
-	if got := o.said(); got != "h1 releases 10.0.0.70" {
+	if got := o.takeLog(); got != "h1 releases 10.0.0.70" {
 		t.Errorf("after the stop: %s", got)
 	}
 	// A container with the same name requests its previous address. With --ip, the server is contacted later.
@@ -256,7 +256,7 @@ func TestDHCPAddresses(t *testing.T) {
 	if a := must[netip.Addr](t)(h.start(id, "10.0.0.81", "mail")); a != addr("10.0.0.81") {
 		t.Errorf("--ip got %s", a)
 	}
-	if got := o.said(); got != "h1 expects mail at 10.0.0.81" {
+	if got := o.takeLog(); got != "h1 expects mail at 10.0.0.81" {
 		t.Errorf("with --ip: %s", got)
 	}
 }
@@ -264,9 +264,9 @@ func TestDHCPAddresses(t *testing.T) {
 // The gateway of a removed network does not replace the router of the DHCP server.
 func TestDHCPAfterWrongGateway(t *testing.T) {
 	l := newLab(t, "h1", "h2")
-	o := &office{given: map[string]netip.Addr{}}
+	o := &fakeDHCPServer{given: map[string]netip.Addr{}}
 	for _, h := range l.hosts {
-		o.desk(h)
+		o.newClient(h)
 		h.remove(must[string](t)(h.network("10.0.0.0/24", "", "10.0.0.99")))
 	}
 	for _, h := range l.hosts {
@@ -282,20 +282,20 @@ func TestDHCPAfterWrongGateway(t *testing.T) {
 
 // Idle DHCP leases are released while the network's LAN interface still exists.
 func TestDHCPNetworkRemoved(t *testing.T) {
-	o, hosts, id := newOffice(t, "10.0.0.70")
+	o, hosts, id := newDHCPLab(t, "10.0.0.70")
 	h := hosts[0]
 	h.stop(id, must[netip.Addr](t)(h.start(id, "", "web")))
 	if err := h.release(id); err != nil {
 		t.Fatal(err)
 	}
-	if got := o.said(); got != "h1 releases 10.0.0.70, h1 leaves 10.0.0.0/24" {
+	if got := o.takeLog(); got != "h1 releases 10.0.0.70, h1 leaves 10.0.0.0/24" {
 		t.Errorf("said %s", got)
 	}
 }
 
 // A DHCP address can move between hosts, because the server knows nothing about the cluster's leases.
 func TestDHCPAddressMoves(t *testing.T) {
-	_, hosts, id := newOffice(t, "10.0.0.70")
+	_, hosts, id := newDHCPLab(t, "10.0.0.70")
 	for range 3 {
 		for _, h := range hosts {
 			a := must[netip.Addr](t)(h.start(id, "", "web"))
@@ -307,7 +307,7 @@ func TestDHCPAddressMoves(t *testing.T) {
 
 // An address that another host holds and does not release is declined, so that the server offers a different one.
 func TestDHCPAddressHeldElsewhere(t *testing.T) {
-	o, hosts, id := newOffice(t, "10.0.0.70", "10.0.0.71", "10.0.0.72", "10.0.0.73")
+	o, hosts, id := newDHCPLab(t, "10.0.0.70", "10.0.0.71", "10.0.0.72", "10.0.0.73")
 	h, other := hosts[0], hosts[1]
 	for range 2 {
 		must[netip.Addr](t)(other.start(id, "", ""))
@@ -319,7 +319,7 @@ func TestDHCPAddressHeldElsewhere(t *testing.T) {
 	if a := must[netip.Addr](t)(h.start(id, "", "web")); a != addr("10.0.0.72") {
 		t.Errorf("got %s", a)
 	}
-	if got := o.said(); got != "h1 declines 10.0.0.70, h1 declines 10.0.0.71" {
+	if got := o.takeLog(); got != "h1 declines 10.0.0.70, h1 declines 10.0.0.71" {
 		t.Errorf("said %s", got)
 	}
 	// A second request under the name of a running container fails, and the container keeps its address.
@@ -327,18 +327,18 @@ func TestDHCPAddressHeldElsewhere(t *testing.T) {
 		t.Errorf("a second web: %v", err)
 	}
 	h.lan.releaseUnused(t.Context())
-	if got := o.said(); got != "" {
+	if got := o.takeLog(); got != "" {
 		t.Errorf("said %s", got)
 	}
 }
 
 func TestDHCPRefusals(t *testing.T) {
-	o, hosts, id := newOffice(t, "192.168.7.9", "10.0.0.1")
+	o, hosts, id := newDHCPLab(t, "192.168.7.9", "10.0.0.1")
 	h := hosts[0]
 	_, err := h.start(id, "", "web")
 	wantErr(t, err, "the DHCP server of the LAN gives 192.168.7.9, which is not part of --subnet 10.0.0.0/24: create the network on the LAN's own subnet")
 	h.lan.releaseUnused(t.Context())
-	if got := o.said(); got != "h1 releases 192.168.7.9" {
+	if got := o.takeLog(); got != "h1 releases 192.168.7.9" {
 		t.Errorf("said %s", got)
 	}
 	o.free = []netip.Addr{addr("10.0.0.1")}
@@ -355,22 +355,22 @@ func TestDHCPRefusals(t *testing.T) {
 
 // An address is not released between the server's reply and its allocation, but it is released after a crash in that
 // window.
-func TestDHCPSurrenderWaits(t *testing.T) {
-	o, hosts, id := newOffice(t, "10.0.0.70", "10.0.0.71")
+func TestDHCPReleaseWaitsForAllocation(t *testing.T) {
+	o, hosts, id := newDHCPLab(t, "10.0.0.70", "10.0.0.71")
 	h := hosts[0]
-	o.turn = make(chan struct{})
+	o.gate = make(chan struct{})
 	done := make(chan error)
 	go func() {
 		_, err := h.start(id, "", "web")
 		done <- err
 	}()
-	d := h.cfg.DHCP.(*desk)
+	d := h.cfg.DHCP.(*fakeDHCPClient)
 	o.await(t, "obtained 10.0.0.70")
 	h.lan.releaseUnused(t.Context())
-	if got := o.said(); got != "" {
+	if got := o.takeLog(); got != "" {
 		t.Errorf("gave back what is being handed out: %s", got)
 	}
-	close(o.turn)
+	close(o.gate)
 	if err := <-done; err != nil {
 		t.Fatal(err)
 	}
@@ -380,28 +380,28 @@ func TestDHCPSurrenderWaits(t *testing.T) {
 	h.reboot()
 	h.cfg.DHCP = d
 	h.lan.releaseUnused(t.Context())
-	if got := o.said(); got != "h1 releases 10.0.0.71" {
+	if got := o.takeLog(); got != "h1 releases 10.0.0.71" {
 		t.Errorf("after a crash: %s", got)
 	}
 	// Addresses of a pool that the host no longer knows are released as well.
 	h.cfg.DHCP = d
 	d.held[cluster.PoolKey{Prefix: prefix("10.9.0.0/24")}] = []netip.Addr{addr("10.9.0.9")}
 	h.lan.releaseUnused(t.Context())
-	if got := o.said(); got != "h1 releases 10.9.0.9" {
+	if got := o.takeLog(); got != "h1 releases 10.9.0.9" {
 		t.Errorf("of an unknown pool: %s", got)
 	}
 }
 
 // Run releases unused DHCP addresses in the background.
 func TestDHCPRun(t *testing.T) {
-	o, hosts, id := newOffice(t, "10.0.0.70")
+	o, hosts, id := newDHCPLab(t, "10.0.0.70")
 	h := hosts[0]
 	ctx, cancel := context.WithCancel(t.Context())
 	ended := make(chan error)
 	go func() { ended <- h.Run(ctx) }()
 	h.stop(id, must[netip.Addr](t)(h.start(id, "", "web")))
 	o.await(t, "releases 10.0.0.70")
-	if got := o.said(); got != "h1 releases 10.0.0.70" {
+	if got := o.takeLog(); got != "h1 releases 10.0.0.70" {
 		t.Errorf("said %q", got)
 	}
 	cancel()

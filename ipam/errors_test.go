@@ -20,7 +20,7 @@ import (
 
 // TestErrorsNameTheCause checks the error that a user sees when a container or a network cannot be created, for each
 // kind of cluster failure. The ledger's part of the message is passed through unchanged.
-func TestErrorsSayWhichItIs(t *testing.T) {
+func TestErrorsNameTheCause(t *testing.T) {
 	const (
 		noQuorum  = "reach the voters host2 (10.0.0.2:7950), host3 (10.0.0.3:7950): connection refused; new networks and blocks wait until one of them returns"
 		notJoined = "join a cluster: host1 (10.0.0.1:7950) does not answer; networks and blocks wait until then"
@@ -94,7 +94,7 @@ func TestNoCallHangs(t *testing.T) {
 			<-ctx.Done()
 			return errors.New("reach the voter host2 (10.0.0.2:7950): no answer; new networks and blocks wait until it returns")
 		}
-		l.hosts[1].silent = true
+		l.hosts[1].unresponsive = true
 		calls := map[string]func() error{
 			"address": func() error { _, err := h.start(id, "", ""); return err },
 			"--ip":    func() error { _, err := h.start(id, "10.0.0.9", ""); return err },
@@ -122,23 +122,23 @@ func TestNoCallHangs(t *testing.T) {
 }
 
 // fakeLAN implements LAN with a configurable set of external devices.
-type street struct {
-	mu     sync.Mutex
-	alien  map[netip.Addr]string // MAC address of the device that uses each address
-	found  map[netip.Addr]bool   // addresses that Probe found in use
-	probed []netip.Addr
-	all    string // if set, this device responds for every address
+type fakeLAN struct {
+	mu       sync.Mutex
+	devices  map[netip.Addr]string // MAC address of the device that uses each address
+	found    map[netip.Addr]bool   // addresses that Probe found in use
+	probed   []netip.Addr
+	proxyMAC string // if set, this device responds for every address
 }
 
-func (s *street) watch(h *host) { h.cfg.LAN = s }
+func (s *fakeLAN) install(h *host) { h.cfg.LAN = s }
 
-func (s *street) Probe(_ context.Context, _ cluster.PoolKey, a netip.Addr) (string, bool) {
+func (s *fakeLAN) Probe(_ context.Context, _ cluster.PoolKey, a netip.Addr) (string, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.probed = append(s.probed, a)
-	who, taken := s.alien[a]
-	if s.all != "" {
-		who, taken = s.all, true
+	who, taken := s.devices[a]
+	if s.proxyMAC != "" {
+		who, taken = s.proxyMAC, true
 	}
 	if delete(s.found, a); taken {
 		s.found[a] = true
@@ -146,20 +146,20 @@ func (s *street) Probe(_ context.Context, _ cluster.PoolKey, a netip.Addr) (stri
 	return who, taken
 }
 
-func (s *street) Conflicts(key cluster.PoolKey) []netip.Addr {
+func (s *fakeLAN) Conflicts(key cluster.PoolKey) []netip.Addr {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return slices.DeleteFunc(slices.Collect(maps.Keys(s.found)), func(a netip.Addr) bool { return !key.Prefix.Contains(a) })
 }
 
-func newStreet(t *testing.T, alien ...string) (*street, *host) {
+func newFakeLAN(t *testing.T, used ...string) (*fakeLAN, *host) {
 	t.Helper()
-	s := &street{alien: map[netip.Addr]string{}, found: map[netip.Addr]bool{}}
-	for _, a := range alien {
-		s.alien[addr(a)] = "02:00:00:00:00:63"
+	s := &fakeLAN{devices: map[netip.Addr]string{}, found: map[netip.Addr]bool{}}
+	for _, a := range used {
+		s.devices[addr(a)] = "02:00:00:00:00:63"
 	}
 	h := newLab(t, "h1", "h2").hosts[0]
-	s.watch(h)
+	s.install(h)
 	return s, h
 }
 
@@ -174,8 +174,8 @@ func conflicts(h *host) string {
 }
 
 // An address that an external device uses is skipped and shown in the status. It is allocated once the device is gone.
-func TestStrangersAreSkipped(t *testing.T) {
-	s, h := newStreet(t, "10.0.0.2", "10.0.0.4")
+func TestLANConflictsAreSkipped(t *testing.T) {
+	s, h := newFakeLAN(t, "10.0.0.2", "10.0.0.4")
 	id := must[string](t)(h.network("10.0.0.0/24", "", ""))
 	for _, want := range []string{"10.0.0.3", "10.0.0.5", "10.0.0.6"} {
 		if a := must[netip.Addr](t)(h.start(id, "", "")); a != addr(want) {
@@ -192,12 +192,12 @@ func TestStrangersAreSkipped(t *testing.T) {
 		t.Errorf("used %v", used)
 	}
 	s.found = map[netip.Addr]bool{addr("10.0.0.4"): true} // The device at 10.0.0.2 is gone.
-	delete(s.alien, addr("10.0.0.2"))
+	delete(s.devices, addr("10.0.0.2"))
 	h.lan.clearOldConflicts()
 	if got := conflicts(h); got != "10.0.0.4 02:00:00:00:00:63" {
 		t.Errorf("status: %s", got)
 	}
-	h.lab.pass(unusedPoolRetention)
+	h.lab.advance(unusedPoolRetention)
 	seen := map[netip.Addr]bool{}
 	for range 10 {
 		seen[must[netip.Addr](t)(h.start(id, "", ""))] = true
@@ -208,8 +208,8 @@ func TestStrangersAreSkipped(t *testing.T) {
 }
 
 // A recall does not release addresses that external devices use.
-func TestStrangersAreNotPassedOn(t *testing.T) {
-	_, h := newStreet(t, "10.0.0.2", "10.0.0.3")
+func TestLANConflictsAreNotRecalled(t *testing.T) {
+	_, h := newFakeLAN(t, "10.0.0.2", "10.0.0.3")
 	other := h.lab.hosts[1]
 	id := must[string](t)(h.network("10.0.0.0/29", "", "")) // .2 to .6 are available for containers
 	h.stop(id, must[netip.Addr](t)(h.start(id, "", "")))
@@ -221,8 +221,8 @@ func TestStrangersAreNotPassedOn(t *testing.T) {
 	}
 }
 
-func TestExactAddressOfStranger(t *testing.T) {
-	s, h := newStreet(t, "10.0.0.2")
+func TestExactAddressInUseOnLAN(t *testing.T) {
+	s, h := newFakeLAN(t, "10.0.0.2")
 	id := must[string](t)(h.network("10.0.0.0/24", "", ""))
 	for range 2 {
 		_, err := h.start(id, "10.0.0.2", "web")
@@ -231,7 +231,7 @@ func TestExactAddressOfStranger(t *testing.T) {
 	if used := h.Used(keyOf(id)); len(used) > 0 {
 		t.Errorf("used %v", used)
 	}
-	delete(s.alien, addr("10.0.0.2")) // A repeated request probes the address again.
+	delete(s.devices, addr("10.0.0.2")) // A repeated request probes the address again.
 	if a := must[netip.Addr](t)(h.start(id, "10.0.0.2", "web")); a != addr("10.0.0.2") || conflicts(h) != "" {
 		t.Errorf("got %s, conflicts %s", a, conflicts(h))
 	}
@@ -239,7 +239,7 @@ func TestExactAddressOfStranger(t *testing.T) {
 
 // Gateway and auxiliary addresses are expected to belong to other devices, so they are not probed.
 func TestGatewayIsNotProbed(t *testing.T) {
-	s, h := newStreet(t, "10.0.0.1", "10.0.0.9")
+	s, h := newFakeLAN(t, "10.0.0.1", "10.0.0.9")
 	must[string](t)(h.network("10.0.0.0/24", "", "10.0.0.1", "10.0.0.9"))
 	if len(s.probed) > 0 {
 		t.Errorf("probed %v", s.probed)
@@ -247,8 +247,8 @@ func TestGatewayIsNotProbed(t *testing.T) {
 }
 
 func TestProxyARP(t *testing.T) {
-	s, h := newStreet(t)
-	s.all = "02:00:00:00:00:01"
+	s, h := newFakeLAN(t)
+	s.proxyMAC = "02:00:00:00:00:01"
 	id := must[string](t)(h.network("10.0.0.0/24", "", ""))
 	_, err := h.start(id, "", "")
 	wantErr(t, err, "8 addresses of subnet 10.0.0.0/24 in a row are in use on the LAN, the last one, 10.0.0.17, by 02:00:00:00:00:01: "+
@@ -260,8 +260,8 @@ func TestProxyARP(t *testing.T) {
 	h.remove(id)
 	s.found = nil
 	h.lan.clearOldConflicts()
-	h.lab.pass(unusedPoolRetention)
-	h.work()
+	h.lab.advance(unusedPoolRetention)
+	h.runBackground()
 	if st := h.Status(); len(st) > 0 {
 		t.Errorf("status %+v", st)
 	}

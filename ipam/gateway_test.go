@@ -25,7 +25,7 @@ func TestGatewayIsTheSameOnAllHosts(t *testing.T) {
 	}
 }
 
-func TestGatewayAnswersLocally(t *testing.T) {
+func TestKnownGatewayNeedsNoCluster(t *testing.T) {
 	h := newLab(t, "h1").hosts[0]
 	id := must[string](t)(h.network("10.0.0.0/24", "", "10.0.0.254"))
 	h.Reach(false)
@@ -37,7 +37,7 @@ func TestGatewayAnswersLocally(t *testing.T) {
 	}
 }
 
-func TestGatewayStaysWhenANetworkGoes(t *testing.T) {
+func TestGatewayStaysReservedAfterRelease(t *testing.T) {
 	l := newLab(t, "h1", "h2")
 	for _, h := range l.hosts {
 		must[string](t)(h.network("10.0.0.0/29", "", ""))
@@ -105,7 +105,7 @@ func TestGatewayOfAPoolLeasedByOthers(t *testing.T) {
 	}
 }
 
-func TestParkedPoolTakesANewGateway(t *testing.T) {
+func TestUnusedPoolAcceptsNewGateway(t *testing.T) {
 	l := newLab(t, "h1", "h2")
 	h1, h2 := l.hosts[0], l.hosts[1]
 	for _, h := range l.hosts {
@@ -175,8 +175,8 @@ func TestHostAddress(t *testing.T) {
 		}
 		h.reboot()
 		h.setLive(id, a, true)
-		l.pass(2 * time.Hour)
-		h.work()
+		l.advance(2 * time.Hour)
+		h.runBackground()
 		if _, err := h.start(id, a.String(), "web"); err == nil {
 			t.Errorf("a container on %s got %s, which is the host's", h.name, a)
 		}
@@ -197,14 +197,14 @@ func TestHostAddress(t *testing.T) {
 
 // TestHostAddressOnLAN checks that a host address, like a container address, avoids external devices and comes from the
 // DHCP server if the network uses DHCP.
-func TestHostAddressOfALAN(t *testing.T) {
-	_, h := newStreet(t, "10.0.0.2")
+func TestHostAddressOnLAN(t *testing.T) {
+	_, h := newFakeLAN(t, "10.0.0.2")
 	id := must[string](t)(h.network("10.0.0.0/24", "", "10.0.0.1"))
 	if a := must[netip.Addr](t)(h.HostAddress(t.Context(), keyOf(id))); a == addr("10.0.0.2") {
 		t.Errorf("got %s, which something else has", a)
 	}
 
-	_, hosts, id := newOffice(t, "10.0.0.70", "10.0.0.71")
+	_, hosts, id := newDHCPLab(t, "10.0.0.70", "10.0.0.71")
 	first := must[netip.Addr](t)(hosts[0].HostAddress(t.Context(), keyOf(id)))
 	other := must[netip.Addr](t)(hosts[0].start(id, "", "web"))
 	if first == other || !first.IsValid() {
@@ -213,7 +213,7 @@ func TestHostAddressOfALAN(t *testing.T) {
 }
 
 // No host address is leaked by a crash between its allocation and its use, or by a network whose creation failed.
-func TestHostAddressAgain(t *testing.T) {
+func TestHostAddressIsNotLeaked(t *testing.T) {
 	l := newLab(t, "h1")
 	h := l.hosts[0]
 	id := must[string](t)(h.network("10.0.0.0/29", "", "10.0.0.1"))
@@ -222,10 +222,10 @@ func TestHostAddressAgain(t *testing.T) {
 	if again := must[netip.Addr](t)(h.HostAddress(t.Context(), keyOf(id))); again != first {
 		t.Errorf("got %s after a crash, had %s", again, first)
 	}
-	l.pass(endpointGracePeriod)
+	l.advance(endpointGracePeriod)
 	for range 2 {
 		h.sweep()
-		l.pass(idleTimeout)
+		l.advance(idleTimeout)
 	}
 	if used := h.Used(keyOf(id)); len(used) > 0 {
 		t.Errorf("used by nobody, and kept: %v", used)
@@ -245,11 +245,11 @@ func TestHostAddressAgain(t *testing.T) {
 // takes precedence.
 func TestGatewayByDHCP(t *testing.T) {
 	l := newLab(t, "h1", "h2")
-	o := &office{given: map[string]netip.Addr{}, steps: make(chan string, 100), free: []netip.Addr{addr("10.0.0.1")}}
+	o := &fakeDHCPServer{given: map[string]netip.Addr{}, steps: make(chan string, 100), free: []netip.Addr{addr("10.0.0.1")}}
 	for _, h := range l.hosts {
-		o.desk(h)
+		o.newClient(h)
 	}
-	id := must[string](t)(l.hosts[0].officeNetwork(""))
+	id := must[string](t)(l.hosts[0].dhcpNetwork(""))
 	if g := l.hosts[0].Status()[0].Gateway; g.IsValid() {
 		t.Errorf("the gateway is %s for all hosts", g)
 	}
@@ -260,16 +260,16 @@ func TestGatewayByDHCP(t *testing.T) {
 		t.Errorf("web got %s", a)
 	}
 	l.hosts[0].free(id, addr("10.0.0.0"))
-	must[string](t)(l.hosts[1].officeNetwork("10.0.0.9"))
+	must[string](t)(l.hosts[1].dhcpNetwork("10.0.0.9"))
 	if g := must[netip.Addr](t)(l.hosts[0].requestAddress(id, "", forGateway)); g != addr("10.0.0.9") {
 		t.Errorf("the gateway is %s, and was said to be 10.0.0.9", g)
 	}
 }
 
-func TestByDHCP(t *testing.T) {
+func TestUsesDHCP(t *testing.T) {
 	l := newLab(t, "h1")
 	h := l.hosts[0]
-	(&office{given: map[string]netip.Addr{}}).desk(h)
+	(&fakeDHCPServer{given: map[string]netip.Addr{}}).newClient(h)
 	for _, c := range []struct {
 		subnet, value string
 		want          bool
@@ -315,7 +315,7 @@ func TestHostAddressIsHighest(t *testing.T) {
 
 // TestConcurrentHostAddresses checks that hosts all get distinct addresses near the top of the range, even if their
 // local copies of the cluster state do not show each other's leases.
-func TestHostAddressesAtOnce(t *testing.T) {
+func TestConcurrentHostAddresses(t *testing.T) {
 	var names []string
 	for i := range 20 {
 		names = append(names, fmt.Sprint("h", i))
@@ -339,7 +339,7 @@ func TestHostAddressesAtOnce(t *testing.T) {
 
 // TestHostAddressWithoutCluster checks that a host that cannot reach the cluster gets its previous address, or else an
 // address from its own blocks.
-func TestHostAddressAlone(t *testing.T) {
+func TestHostAddressWithoutCluster(t *testing.T) {
 	l := newLab(t, "h1", "h2")
 	had, never := l.hosts[0], l.hosts[1]
 	id := must[string](t)(had.network("10.48.0.0/24", "", ""))

@@ -42,23 +42,23 @@ type host struct {
 	db   *bbolt.DB
 	down bool // the host has crashed
 
-	silent bool   // the host does not respond to other hosts
-	deaf   bool   // the host's StillClaims calls fail
-	id     string // pool ID, for tests that use a single network
+	unresponsive    bool   // the host does not respond to other hosts
+	claimCheckFails bool   // the host's StillClaims calls fail
+	id              string // pool ID, for tests that use a single network
 
-	mu        sync.Mutex
-	live      map[string]bool
-	orphans   bool // the live addresses were found only by scanning sandboxes
-	networked map[cluster.PoolKey]bool
-	routes    []netip.Prefix
-	holders   map[netip.Addr]string
-	cut       func(cluster.Command) (before, after bool) // decides whether to crash before or after a proposal
-	refuse    func(context.Context) error                // if set, returns the error of every proposal
-	lag       func() bool                                // while it returns true, the local copy is not updated
-	seen      *cluster.Registry                          // the lagging local copy
-	boot      func() cluster.Boot                        // result of the startup check; if nil, the disk is trusted
-	claims    map[netip.Prefix]foreign                   // claims of other hosts, as if received through gossip
-	foreign   iter.Seq2[cluster.HostID, cluster.Claim]   // if set, replaces claims
+	mu          sync.Mutex
+	live        map[string]bool
+	orphans     bool // the live addresses were found only by scanning sandboxes
+	networked   map[cluster.PoolKey]bool
+	routes      []netip.Prefix
+	holders     map[netip.Addr]string
+	crashAt     func(cluster.Command) (before, after bool) // decides whether to crash before or after a proposal
+	refuse      func(context.Context) error                // if set, returns the error of every proposal
+	lag         func() bool                                // while it returns true, the local copy is not updated
+	seen        *cluster.Registry                          // the lagging local copy
+	boot        func() cluster.Boot                        // result of the startup check; if nil, the disk is trusted
+	claims      map[netip.Prefix]remoteClaim               // claims of other hosts, as if received through gossip
+	claimSource iter.Seq2[cluster.HostID, cluster.Claim]   // if set, replaces claims
 }
 
 func newLab(t testing.TB, names ...string) *lab {
@@ -82,7 +82,7 @@ func (l *lab) clock() time.Time {
 	return l.now
 }
 
-func (l *lab) pass(d time.Duration) {
+func (l *lab) advance(d time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.now = l.now.Add(d)
@@ -100,17 +100,17 @@ func (noLAN) Probe(context.Context, cluster.PoolKey, netip.Addr) (string, bool) 
 func (noLAN) Conflicts(cluster.PoolKey) []netip.Addr                            { return nil }
 
 // fakeEnv implements Peers and Driver for the IPAM of one host.
-type around struct{ h *host }
+type fakeEnv struct{ h *host }
 
-func (a around) Routes(context.Context) ([]netip.Prefix, error) { return a.h.routes, nil }
+func (a fakeEnv) Routes(context.Context) ([]netip.Prefix, error) { return a.h.routes, nil }
 
-func (a around) Recall(ctx context.Context, host cluster.HostID, key cluster.PoolKey, at netip.Addr) error {
+func (a fakeEnv) Recall(ctx context.Context, host cluster.HostID, key cluster.PoolKey, at netip.Addr) error {
 	return a.h.lab.recall(ctx, host, key, at)
 }
 
-func (a around) Claims() iter.Seq2[cluster.HostID, cluster.Claim] {
-	if a.h.foreign != nil {
-		return a.h.foreign
+func (a fakeEnv) Claims() iter.Seq2[cluster.HostID, cluster.Claim] {
+	if a.h.claimSource != nil {
+		return a.h.claimSource
 	}
 	return func(yield func(cluster.HostID, cluster.Claim) bool) {
 		for _, f := range a.h.claims {
@@ -121,25 +121,25 @@ func (a around) Claims() iter.Seq2[cluster.HostID, cluster.Claim] {
 	}
 }
 
-func (a around) StillClaims(ctx context.Context, host cluster.HostID, c cluster.Claim) (bool, error) {
-	if a.h.deaf {
+func (a fakeEnv) StillClaims(ctx context.Context, host cluster.HostID, c cluster.Claim) (bool, error) {
+	if a.h.claimCheckFails {
 		return false, errDown
 	}
 	return a.h.lab.stillClaims(ctx, host, c)
 }
 
-func (a around) Networked(k cluster.PoolKey) bool {
+func (a fakeEnv) Networked(k cluster.PoolKey) bool {
 	a.h.mu.Lock()
 	defer a.h.mu.Unlock()
 	return a.h.networked[k]
 }
 
-func (a around) Routed(cluster.PoolKey) bool                { return false }
-func (a around) Live(k cluster.PoolKey, at netip.Addr) bool { return a.h.isLive(k, at) }
-func (a around) HasEndpoint(k cluster.PoolKey, at netip.Addr) bool {
+func (a fakeEnv) Routed(cluster.PoolKey) bool                { return false }
+func (a fakeEnv) Live(k cluster.PoolKey, at netip.Addr) bool { return a.h.isLive(k, at) }
+func (a fakeEnv) HasEndpoint(k cluster.PoolKey, at netip.Addr) bool {
 	return !a.h.orphans && a.h.isLive(k, at)
 }
-func (a around) WhoHolds(_ cluster.PoolKey, at netip.Addr) string { return a.h.holders[at] }
+func (a fakeEnv) WhoHolds(_ cluster.PoolKey, at netip.Addr) string { return a.h.holders[at] }
 
 func (h *host) open() {
 	h.lab.t.Helper()
@@ -149,7 +149,7 @@ func (h *host) open() {
 	}
 	h.db = db
 	h.IPAM, err = Open(Config{
-		DB: db, Host: h.ID(), Ledger: cutLedger{h.Host, h}, Log: quiet, Now: h.lab.clock, Others: around{h}, Driver: around{h}, LAN: noLAN{},
+		DB: db, Host: h.ID(), Ledger: faultyLedger{h.Host, h}, Log: quiet, Now: h.lab.clock, Others: fakeEnv{h}, Driver: fakeEnv{h}, LAN: noLAN{},
 	})
 	if err != nil {
 		h.lab.t.Fatal(err)
@@ -166,7 +166,7 @@ func (h *host) snapshot() {
 	}
 }
 
-func (h *host) setBack() {
+func (h *host) rollBack() {
 	h.lab.t.Helper()
 	h.crash()
 	if err := os.Rename(h.path+".old", h.path); err != nil {
@@ -202,7 +202,7 @@ func (h *host) reboot() {
 }
 
 // remoteClaim is another host's claim, as received through gossip.
-type foreign struct {
+type remoteClaim struct {
 	host  cluster.HostID
 	claim cluster.Claim
 }
@@ -213,7 +213,7 @@ func (l *lab) recall(ctx context.Context, id cluster.HostID, key cluster.PoolKey
 	for _, h := range l.hosts {
 		switch {
 		case h.ID() != id || h.down || !h.Host.Fresh():
-		case h.silent:
+		case h.unresponsive:
 			<-ctx.Done()
 			return ctx.Err()
 		default:
@@ -225,7 +225,7 @@ func (l *lab) recall(ctx context.Context, id cluster.HostID, key cluster.PoolKey
 
 func (l *lab) stillClaims(_ context.Context, id cluster.HostID, claim cluster.Claim) (bool, error) {
 	for _, h := range l.hosts {
-		if h.ID() == id && !h.down && !h.silent {
+		if h.ID() == id && !h.down && !h.unresponsive {
 			return h.Keeps(claim), nil
 		}
 	}
@@ -235,19 +235,19 @@ func (l *lab) stillClaims(_ context.Context, id cluster.HostID, claim cluster.Cl
 var errCrash = errors.New("crashed")
 
 // faultyLedger injects faults into a host's ledger, such as a crash before or after a proposal.
-type cutLedger struct {
+type faultyLedger struct {
 	*ledgertest.Host
 	h *host
 }
 
-func (c cutLedger) Propose(ctx context.Context, cmd cluster.Command) (cluster.Result, error) {
+func (c faultyLedger) Propose(ctx context.Context, cmd cluster.Command) (cluster.Result, error) {
 	if c.h.refuse != nil {
 		return cluster.Result{}, c.h.refuse(ctx)
 	}
-	if c.h.cut == nil {
+	if c.h.crashAt == nil {
 		return c.Host.Propose(ctx, cmd)
 	}
-	before, after := c.h.cut(cmd)
+	before, after := c.h.crashAt(cmd)
 	if before {
 		c.h.crash()
 		return cluster.Result{}, errCrash
@@ -260,7 +260,7 @@ func (c cutLedger) Propose(ctx context.Context, cmd cluster.Command) (cluster.Re
 	return res, err
 }
 
-func (c cutLedger) Registry() *cluster.Registry {
+func (c faultyLedger) Registry() *cluster.Registry {
 	newest := c.Host.Registry()
 	if c.h.lag == nil {
 		return newest
@@ -274,7 +274,7 @@ func (c cutLedger) Registry() *cluster.Registry {
 }
 
 // Await waits for the local copy that Registry returns, which may lag.
-func (c cutLedger) Await(ctx context.Context, index uint64) error {
+func (c faultyLedger) Await(ctx context.Context, index uint64) error {
 	for c.Registry().Index < index {
 		select {
 		case <-ctx.Done():
@@ -285,20 +285,20 @@ func (c cutLedger) Await(ctx context.Context, index uint64) error {
 	return nil
 }
 
-func (c cutLedger) Boot() cluster.Boot {
+func (c faultyLedger) Boot() cluster.Boot {
 	if c.h.boot == nil {
 		return cluster.Boot{Settled: true}
 	}
 	return c.h.boot()
 }
 
-func (c cutLedger) Fresh() bool {
+func (c faultyLedger) Fresh() bool {
 	id := c.h.ID()
 	return c.Host.Fresh() && c.Registry().Hosts[id].Session == c.Host.Registry().Hosts[id].Session
 }
 
 // runBackground synchronously performs the background work of Run.
-func (h *host) work() {
+func (h *host) runBackground() {
 	for range 3 {
 		if h.cfg.Ledger.Fresh() {
 			h.blocks.reconcile(h.lab.t.Context(), h.cfg.Ledger.Registry())

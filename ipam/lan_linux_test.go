@@ -100,7 +100,7 @@ func TestLinuxLAN(t *testing.T) {
 	var id, plain string
 	for n, h := range l.hosts {
 		open(n)
-		id = must[string](t)(h.officeNetwork("10.0.0.1"))
+		id = must[string](t)(h.dhcpNetwork("10.0.0.1"))
 		plain = must[string](t)(h.network("10.1.0.0/24", "", "10.1.0.1"))
 	}
 	given := func() (n int) {

@@ -16,7 +16,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-func TestRequestPoolRefusesWhatIsWrong(t *testing.T) {
+func TestRequestPoolRejectsInvalidInput(t *testing.T) {
 	for _, c := range []struct {
 		name string
 		req  docker.RequestPoolRequest
@@ -115,7 +115,7 @@ func TestAutomaticPools(t *testing.T) {
 
 func TestAutomaticIPv6NeedsACluster(t *testing.T) {
 	h := newLab(t, "h1").hosts[0]
-	h.cfg.Ledger = alone{cutLedger{h.Host, h}}
+	h.cfg.Ledger = noClusterLedger{faultyLedger{h.Host, h}}
 	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 	defer cancel()
 	_, err := h.RequestPool(ctx, &docker.RequestPoolRequest{V6: true})
@@ -123,9 +123,9 @@ func TestAutomaticIPv6NeedsACluster(t *testing.T) {
 }
 
 // noClusterLedger is the ledger of a host that does not belong to a cluster.
-type alone struct{ cutLedger }
+type noClusterLedger struct{ faultyLedger }
 
-func (alone) Registry() *cluster.Registry { return &cluster.Registry{} }
+func (noClusterLedger) Registry() *cluster.Registry { return &cluster.Registry{} }
 
 func TestPoolsAreCountedPerNetwork(t *testing.T) {
 	h := newLab(t, "h1").hosts[0]
@@ -227,7 +227,7 @@ func TestOverlap(t *testing.T) {
 	}
 }
 
-func TestParkedPoolsMakeRoom(t *testing.T) {
+func TestUnusedOverlappingPoolsAreReleased(t *testing.T) {
 	t.Run("own", func(t *testing.T) {
 		h := newLab(t, "h1").hosts[0]
 		h.remove(must[string](t)(h.network("10.0.0.0/16", "", "")))
@@ -271,13 +271,13 @@ func TestParkedPoolsMakeRoom(t *testing.T) {
 		l := newLab(t, "h1")
 		h := l.hosts[0]
 		h.remove(must[string](t)(h.network("10.0.0.0/16", "", "")))
-		l.pass(unusedPoolRetention - time.Minute)
-		h.work()
+		l.advance(unusedPoolRetention - time.Minute)
+		h.runBackground()
 		if n := len(l.log.Registry().Pools); n != 1 {
 			t.Fatalf("%d pools before its time", n)
 		}
-		l.pass(time.Minute)
-		h.work()
+		l.advance(time.Minute)
+		h.runBackground()
 		if r := l.log.Registry(); len(r.Pools)+r.Leases.Len() != 0 {
 			t.Errorf("left %v %v", r.Pools, r.Leases)
 		}
@@ -285,7 +285,7 @@ func TestParkedPoolsMakeRoom(t *testing.T) {
 }
 
 // TestUnneededPools checks that a pool is unneeded if Docker has released it, or has requested it and then crashed.
-func TestSpare(t *testing.T) {
+func TestUnneededPools(t *testing.T) {
 	l := newLab(t, "h1")
 	h := l.hosts[0]
 	must[string](t)(h.network("10.0.0.0/24", "", ""))
@@ -298,7 +298,7 @@ func TestSpare(t *testing.T) {
 	if got, want := h.Spare(), []cluster.PoolKey{keyOf(removed)}; !slices.Equal(got, want) {
 		t.Errorf("while a network is made: %v, want %v", got, want)
 	}
-	l.pass(creationWindow)
+	l.advance(creationWindow)
 	if got, want := h.Spare(), []cluster.PoolKey{keyOf(removed), keyOf(crashed)}; !slices.Equal(got, want) {
 		t.Errorf("later: %v, want %v", got, want)
 	}
@@ -310,14 +310,14 @@ func TestForget(t *testing.T) {
 	id := must[string](t)(h.network("10.0.0.0/24", "", ""))
 	a := must[netip.Addr](t)(h.start(id, "", ""))
 	h.setLive(id, a, false)
-	l.pass(endpointGracePeriod)
+	l.advance(endpointGracePeriod)
 	if err := h.Forget(t.Context(), keyOf(id)); err != nil {
 		t.Fatal(err)
 	}
 	if h.Holds(keyOf(id)) {
 		t.Error("held after forget")
 	}
-	h.work()
+	h.runBackground()
 	if r := l.log.Registry(); len(r.Pools)+r.Leases.Len() != 0 {
 		t.Errorf("left %v %v", r.Pools, r.Leases)
 	}
@@ -392,7 +392,7 @@ func TestSameIPv6Subnet(t *testing.T) {
 
 // TestIPv6SubnetOfExistingNetwork checks that a host that specifies no IPv6 subnet gets the subnet of the existing
 // network, regardless of how that subnet was chosen.
-func TestIPv6SubnetOfTheNetwork(t *testing.T) {
+func TestIPv6SubnetOfExistingNetwork(t *testing.T) {
 	l := newLab(t, "h1", "h2")
 	first := must[[]cluster.PoolKey](t)(l.hosts[0].dualStack("10.48.0.0/24", "fd48::/80"))
 	must[cluster.Result](t)(l.hosts[0].Host.Propose(t.Context(), cluster.Command{AttachNetwork: &cluster.AttachNetwork{Pools: first}}))
@@ -407,7 +407,7 @@ func TestIPv6SubnetOfTheNetwork(t *testing.T) {
 }
 
 // TestAbandonedCreation checks that a network whose creation Docker abandons only delays the next network.
-func TestCreationGivenUp(t *testing.T) {
+func TestAbandonedCreation(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := newLab(t, "h1").hosts[0]
 		for released, want := range map[bool]time.Duration{true: 0, false: creationTurnTimeout} {

@@ -23,13 +23,13 @@ func blocksOf(h *host, id string) (out []netip.Prefix) {
 	return out
 }
 
-func TestLeasesAheadOfNeedAndGivesBack(t *testing.T) {
+func TestLeasesAheadAndReleasesSurplus(t *testing.T) {
 	l := newLab(t, "h1")
 	h := l.hosts[0]
 	id := must[string](t)(h.network("10.0.0.0/16", "", ""))
 	var got []netip.Addr
 	for n := range 200 {
-		h.work()
+		h.runBackground()
 		l.log.Registry()
 		h.Reach(false) // No start needs the cluster as long as the background work keeps up.
 		a, err := h.start(id, "", "")
@@ -45,13 +45,13 @@ func TestLeasesAheadOfNeedAndGivesBack(t *testing.T) {
 	for _, a := range got {
 		h.stop(id, a)
 	}
-	h.work()
+	h.runBackground()
 	if n := len(blocksOf(h, id)); n < 4 {
 		t.Errorf("%d blocks left before the addresses cooled", n)
 	}
 	for range 3 {
-		l.pass(30 * time.Minute)
-		h.work()
+		l.advance(30 * time.Minute)
+		h.runBackground()
 	}
 	if n := len(blocksOf(h, id)); n != 1 {
 		t.Errorf("%d blocks left without any use", n)
@@ -68,19 +68,19 @@ func TestStaticBlockIsKeptForADay(t *testing.T) {
 	id := must[string](t)(h.network("10.0.0.0/16", "", ""))
 	a := must[netip.Addr](t)(h.start(id, "10.0.9.9", ""))
 	h.stop(id, a)
-	l.pass(unusedPoolRetention - time.Minute)
-	h.work()
+	l.advance(unusedPoolRetention - time.Minute)
+	h.runBackground()
 	if h.LeaseOf(keyOf(id), a) == 0 {
 		t.Error("given back too early")
 	}
-	l.pass(time.Minute)
-	h.work()
+	l.advance(time.Minute)
+	h.runBackground()
 	if h.LeaseOf(keyOf(id), a) != 0 {
 		t.Error("not given back")
 	}
 }
 
-func TestLostAnswersLeakNothing(t *testing.T) {
+func TestLostResponsesLeakNothing(t *testing.T) {
 	l := newLab(t, "h1")
 	h := l.hosts[0]
 	id, _, err := h.requestPool("10.0.0.0/24", "", nil)
@@ -91,7 +91,7 @@ func TestLostAnswersLeakNothing(t *testing.T) {
 	if err := h.Prepare(t.Context(), []cluster.PoolKey{keyOf(id)}); err == nil {
 		t.Fatal("the answer was not lost")
 	}
-	h.work()
+	h.runBackground()
 	if n := len(blocksOf(h, id)); n != 1 {
 		t.Errorf("%d blocks after a lost answer", n)
 	}
@@ -99,17 +99,17 @@ func TestLostAnswersLeakNothing(t *testing.T) {
 	if _, _, err := h.requestPool("10.1.0.0/24", "", nil); err == nil {
 		t.Fatal("the answer was not lost")
 	}
-	h.work()
+	h.runBackground()
 	if st := h.Status(); len(st) != 1 {
 		t.Errorf("taken up at once, while it may be in the making: %+v", st)
 	}
-	l.pass(orphanPoolDelay)
-	h.work()
+	l.advance(orphanPoolDelay)
+	h.runBackground()
 	if st := h.Status(); len(st) != 2 || st[1].Uses != 0 {
 		t.Errorf("status %+v", st)
 	}
-	l.pass(unusedPoolRetention)
-	h.work()
+	l.advance(unusedPoolRetention)
+	h.runBackground()
 	if n := len(l.log.Registry().Pools); n != 1 {
 		t.Errorf("%d pools after a day", n)
 	}
@@ -120,11 +120,11 @@ func TestPoolOfAnotherIPAMIsLeftAlone(t *testing.T) {
 	h := l.hosts[0]
 	key := cluster.PoolKey{Prefix: prefix("10.5.0.0/24")}
 	must[cluster.Result](t)(h.Host.Propose(t.Context(), cluster.Command{AttachPool: &cluster.AttachPool{Prefix: key.Prefix}}))
-	h.work()
+	h.runBackground()
 	h.setNetworked(key, true) // The network driver attached the pool.
 	for range 3 {
-		l.pass(unusedPoolRetention)
-		h.work()
+		l.advance(unusedPoolRetention)
+		h.runBackground()
 	}
 	if err := h.Recalled(t.Context(), key, netip.Addr{}); err != nil {
 		t.Error(err)
@@ -161,7 +161,7 @@ func TestDrainingBlocksAreNeverUsedAgain(t *testing.T) {
 		t.Fatal(err)
 	}
 	must[netip.Addr](t)(h.start(id, "10.0.0.3", ""))
-	h.work()
+	h.runBackground()
 	for _, s := range h.Status() {
 		for _, b := range s.Blocks {
 			if b.Draining {
@@ -171,7 +171,7 @@ func TestDrainingBlocksAreNeverUsedAgain(t *testing.T) {
 	}
 }
 
-func TestRecalledKeepsWhatIsInUse(t *testing.T) {
+func TestRecallKeepsAddressesInUse(t *testing.T) {
 	l := newLab(t, "h1")
 	h := l.hosts[0]
 	id := must[string](t)(h.network("10.0.0.0/24", "", ""))
@@ -199,7 +199,7 @@ func TestRecalledKeepsWhatIsInUse(t *testing.T) {
 	wantErr(t, h.Recalled(t.Context(), keyOf(id), netip.Addr{}), "give up pool 10.0.0.0/24: 10.0.0.2 (web) in use: in use")
 }
 
-func TestClusterTookABlock(t *testing.T) {
+func TestLostBlockIsReported(t *testing.T) {
 	l := newLab(t, "h1")
 	h := l.hosts[0]
 	id := must[string](t)(h.network("10.0.0.0/24", "", ""))
@@ -214,7 +214,7 @@ func TestClusterTookABlock(t *testing.T) {
 		t.Errorf("status %+v", st)
 	}
 	h.stop(id, a)
-	h.work()
+	h.runBackground()
 	must[netip.Addr](t)(h.start(id, "", ""))
 }
 
@@ -226,7 +226,7 @@ func TestClusterLostThePool(t *testing.T) {
 		must[cluster.Result](t)(h.Host.Propose(t.Context(), cluster.Command{Release: &cluster.Release{Lease: b.Lease}}))
 	}
 	must[cluster.Result](t)(h.Host.Propose(t.Context(), cluster.Command{DetachPool: &cluster.DetachPool{Pool: keyOf(id)}}))
-	h.work()
+	h.runBackground()
 	if p, ok := l.log.Registry().Pools[keyOf(id)]; !ok || len(p.Holders) != 1 {
 		t.Errorf("pool %+v, %v", p, ok)
 	}
@@ -249,7 +249,7 @@ func TestOldCopyDoesNotReviveAPool(t *testing.T) {
 
 // TestNewBlockWaitsForLocalCopy checks that a new block is not used until it is in the local copy of the cluster state,
 // on which other hosts rely. Allocations from existing blocks do not wait.
-func TestBlockWaitsForTheCopy(t *testing.T) {
+func TestNewBlockWaitsForLocalCopy(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		l := newLab(t, "h1", "h2")
 		h1, h2 := l.hosts[0], l.hosts[1]
@@ -280,7 +280,7 @@ func TestBlockWaitsForTheCopy(t *testing.T) {
 			t.Errorf("an address at hand took %s", took)
 		}
 		h1.lag = nil
-		h1.work()
+		h1.runBackground()
 		if got := h1.Claims(); len(got) != 2 {
 			t.Errorf("claims %v after the copy came", got)
 		}
@@ -304,12 +304,12 @@ func TestSweep(t *testing.T) {
 	}
 	kept := must[netip.Addr](t)(h.requestAddress(foreign, "", nil))
 	h.sweep()
-	l.pass(59 * time.Second)
+	l.advance(59 * time.Second)
 	h.sweep()
 	if n := len(h.Used(keyOf(id))); n != 2 {
 		t.Fatalf("%d used after 59 s", n)
 	}
-	l.pass(time.Second)
+	l.advance(time.Second)
 	h.sweep()
 	if used := h.Used(keyOf(id)); len(used) != 1 || used[0].Addr != live {
 		t.Errorf("used %+v, lost %s", used, lost)
@@ -320,11 +320,11 @@ func TestSweep(t *testing.T) {
 	// If the endpoint appears in time, the idle timer restarts.
 	a := must[netip.Addr](t)(h.requestAddress(id, "", nil))
 	h.sweep()
-	l.pass(50 * time.Second)
+	l.advance(50 * time.Second)
 	h.setLive(id, a, true)
 	h.sweep()
 	h.setLive(id, a, false)
-	l.pass(50 * time.Second)
+	l.advance(50 * time.Second)
 	h.sweep()
 	if n := len(h.Used(keyOf(id))); n != 2 {
 		t.Errorf("%d used; the minute must be without a break", n)
@@ -388,7 +388,7 @@ func TestRunConcurrently(t *testing.T) {
 }
 
 // A full pool is reported as a problem only as long as an address is needed.
-func TestFullIsOver(t *testing.T) {
+func TestFullPoolProblemClears(t *testing.T) {
 	for _, removed := range []bool{false, true} {
 		l := newLab(t, "h1", "h2")
 		h := l.hosts[0]
@@ -402,7 +402,7 @@ func TestFullIsOver(t *testing.T) {
 			}
 			used = append(used, a)
 		}
-		h.work()
+		h.runBackground()
 		if _, err := h.start(id, "", ""); err == nil || h.Status()[0].Problem == "" {
 			t.Errorf("a full network is no problem: %v", err)
 		}
@@ -412,7 +412,7 @@ func TestFullIsOver(t *testing.T) {
 		if removed {
 			h.remove(id)
 		}
-		h.work()
+		h.runBackground()
 		if got := h.Status()[0].Problem; got != "" {
 			t.Errorf("removed %t: still says %s", removed, got)
 		}

@@ -12,7 +12,7 @@ import (
 )
 
 // TestSubnetSizes creates networks of all sizes and starts containers until the subnet is full or a limit is reached.
-func TestShapesOfSubnets(t *testing.T) {
+func TestSubnetSizes(t *testing.T) {
 	const some = 20 // number of containers to start in a large subnet
 	for _, c := range []struct {
 		subnet, ipRange, gateway string
@@ -67,7 +67,7 @@ func TestShapesOfSubnets(t *testing.T) {
 			pool := h.Registry().Pools[keyOf(id)]
 			seen := map[netip.Addr]bool{}
 			for n := range some {
-				h.work()
+				h.runBackground()
 				a, err := h.start(id, "", "")
 				if err != nil {
 					if n != c.starts {
@@ -90,7 +90,7 @@ func TestShapesOfSubnets(t *testing.T) {
 			if err := h.Forget(t.Context(), keyOf(id)); err != nil {
 				t.Fatal(err)
 			}
-			h.work()
+			h.runBackground()
 			if r := h.Registry(); len(r.Pools)+r.Leases.Len() > 0 {
 				t.Errorf("left behind: %v %v", r.Pools, r.Leases)
 			}
@@ -195,14 +195,14 @@ func TestUncleanShutdown(t *testing.T) {
 		t.Errorf("%s given away at once", a)
 	}
 	h.sweep()
-	l.pass(idleTimeout)
+	l.advance(idleTimeout)
 	h.sweep()
 	if used := h.Used(keyOf(id)); len(used) != 3 {
 		t.Errorf("used %v", used)
 	}
 }
 
-func TestSpacesAreApart(t *testing.T) {
+func TestAddressSpacesAreIndependent(t *testing.T) {
 	l := newLab(t, "h1", "h2")
 	var got []netip.Addr
 	for _, h := range l.hosts {
@@ -263,7 +263,7 @@ func TestSeveralSubnets(t *testing.T) {
 	// Docker refers to the address by the first pool, even after a restart.
 	h.setLive(second, last.Addr(), false)
 	h.reboot()
-	l.pass(endpointGracePeriod)
+	l.advance(endpointGracePeriod)
 	res, err := h.RequestAddress(t.Context(), &docker.RequestAddressRequest{PoolID: first, Address: last.Addr().String()})
 	if err != nil || res.Address != last.String() {
 		t.Errorf("again: %v, %v", res, err)
@@ -280,7 +280,7 @@ func TestSeveralSubnets(t *testing.T) {
 }
 
 // TestAutomaticSubnets checks the subnets that the cluster chooses if --subnet is omitted or specifies only a size.
-func TestPickedSubnets(t *testing.T) {
+func TestAutomaticSubnets(t *testing.T) {
 	h := newLab(t, "h1").hosts[0]
 	h.routes = []netip.Prefix{prefix("10.64.0.0/16"), prefix("192.168.0.0/24")}
 	seen := []netip.Prefix{prefix("10.64.0.0/16")}

@@ -20,13 +20,13 @@ import (
 // crashes.
 type sim struct {
 	*lab
-	t      *testing.T
-	dice   sync.Mutex
-	rng    *rand.Rand
-	owner  map[string]string // maps "pool address" to the host and container that use it
-	docker map[*host]*engine
-	starts int
-	backs  int // number of disk rollbacks
+	t         *testing.T
+	rngMu     sync.Mutex
+	rng       *rand.Rand
+	owner     map[string]string // maps "pool address" to the host and container that use it
+	docker    map[*host]*engine
+	starts    int
+	rollbacks int // number of disk rollbacks
 }
 
 type engine struct {
@@ -41,8 +41,8 @@ type simNetwork struct {
 }
 
 func (s *sim) chance(percent int) bool {
-	s.dice.Lock() // Several hosts may be handling recalls concurrently.
-	defer s.dice.Unlock()
+	s.rngMu.Lock() // Several hosts may be handling recalls concurrently.
+	defer s.rngMu.Unlock()
 	return s.rng.IntN(100) < percent
 }
 
@@ -104,9 +104,9 @@ func (s *sim) step() {
 		h.snapshot()
 		e.saved = true
 	case n == 82:
-		h.setBack()
+		h.rollBack()
 		e.saved = false
-		s.backs++
+		s.rollbacks++
 		s.boot(h)
 	case n < 86:
 		h.Reach(false)
@@ -120,9 +120,9 @@ func (s *sim) step() {
 	case n < 92:
 		h.LoseAnswers(1)
 	case n < 94:
-		s.pass(time.Duration(s.rng.IntN(100)) * time.Second)
+		s.advance(time.Duration(s.rng.IntN(100)) * time.Second)
 	case n < 95:
-		s.pass(unusedPoolRetention)
+		s.advance(unusedPoolRetention)
 	default:
 		if h.cfg.Ledger.Fresh() {
 			h.blocks.reconcile(s.t.Context(), h.cfg.Ledger.Registry())
@@ -249,7 +249,7 @@ func TestSimulation(t *testing.T) {
 	if testing.Short() || race.Enabled {
 		seeds = 4
 	}
-	total, backs := 0, 0
+	total, rollbacks := 0, 0
 	for seed := range seeds {
 		t.Run(fmt.Sprint("seed", seed), func(t *testing.T) {
 			rng := rand.New(rand.NewPCG(uint64(seed), 7))
@@ -260,10 +260,10 @@ func TestSimulation(t *testing.T) {
 			s := &sim{lab: newLab(t, names...), t: t, rng: rng, owner: map[string]string{}, docker: map[*host]*engine{}}
 			for _, h := range s.hosts {
 				s.docker[h] = &engine{}
-				h.cut = func(cluster.Command) (bool, bool) { return s.chance(2), s.chance(2) }
+				h.crashAt = func(cluster.Command) (bool, bool) { return s.chance(2), s.chance(2) }
 				h.lag = func() bool { return s.chance(80) }
 				h.boot = func() cluster.Boot { return cluster.Boot{Settled: true, Witness: s.witness(h)} }
-				h.foreign = s.claimed(h)
+				h.claimSource = s.claimed(h)
 			}
 			for range steps {
 				s.step()
@@ -271,19 +271,19 @@ func TestSimulation(t *testing.T) {
 				s.check()
 			}
 			s.settle()
-			total, backs = total+s.starts, backs+s.backs
+			total, rollbacks = total+s.starts, rollbacks+s.rollbacks
 		})
 	}
-	t.Logf("%d starts, %d disks set back", total, backs)
-	if total < seeds*steps/20 || backs < seeds/4 {
-		t.Errorf("only %d starts and %d disks set back: the simulation tries too little", total, backs)
+	t.Logf("%d starts, %d disks set back", total, rollbacks)
+	if total < seeds*steps/20 || rollbacks < seeds/4 {
+		t.Errorf("only %d starts and %d disks set back: the simulation tries too little", total, rollbacks)
 	}
 }
 
 // settle stops all faults and containers, and checks that no pool or lease remains.
 func (s *sim) settle() {
 	for _, h := range s.hosts {
-		h.cut, h.lag = nil, nil
+		h.crashAt, h.lag = nil, nil
 		h.LoseAnswers(0)
 		h.Reach(true)
 		if !h.Fresh() {
@@ -306,9 +306,9 @@ func (s *sim) settle() {
 	for range 4 {
 		for _, h := range s.hosts {
 			h.sweep()
-			h.work()
+			h.runBackground()
 		}
-		s.pass(unusedPoolRetention)
+		s.advance(unusedPoolRetention)
 	}
 	s.check()
 	if r := s.log.Registry(); r.Leases.Len()+len(r.Pools) != 0 {

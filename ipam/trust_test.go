@@ -16,7 +16,7 @@ import (
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
-func signalled(ch <-chan struct{}) bool {
+func signaled(ch <-chan struct{}) bool {
 	select {
 	case <-ch:
 		return true
@@ -27,7 +27,7 @@ func signalled(ch <-chan struct{}) bool {
 
 // TestUntrustedDiskAllocatesNothing checks that, while the disk is not trusted, calls wait briefly for the cluster and
 // then fail with the reason. Once the cluster confirms the blocks, allocation works again.
-func TestSuspectHandsOutNothing(t *testing.T) {
+func TestUntrustedDiskAllocatesNothing(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		l := newLab(t, "h1", "h2")
 		h := l.hosts[0]
@@ -54,8 +54,8 @@ func TestSuspectHandsOutNothing(t *testing.T) {
 		if _, ok := asRefusal(err, cluster.Held); !ok {
 			t.Errorf("not a refusal: %v", err)
 		}
-		h.work()
-		if signalled(changed) {
+		h.runBackground()
+		if signaled(changed) {
 			t.Error("signalled, and nothing changed")
 		}
 		h.free(id, a) // Freeing an address is always allowed.
@@ -64,7 +64,7 @@ func TestSuspectHandsOutNothing(t *testing.T) {
 			t.Fatal(err)
 		}
 		must[netip.Addr](t)(h.start(id, "", "web")) // must work even if Run has not reconciled yet
-		if why := h.Suspect(); why != "" || !signalled(changed) {
+		if why := h.Suspect(); why != "" || !signaled(changed) {
 			t.Errorf("after Hello: %q", why)
 		}
 	})
@@ -72,7 +72,7 @@ func TestSuspectHandsOutNothing(t *testing.T) {
 
 // TestCallsWaitForStartupCheck checks that a container start immediately after boot waits for the startup check, but
 // not any longer, even if the cluster is unreachable.
-func TestCallsWaitForTheOthersToBeAsked(t *testing.T) {
+func TestCallsWaitForStartupCheck(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		l := newLab(t, "h1")
 		h := l.hosts[0]
@@ -95,7 +95,7 @@ func TestCallsWaitForTheOthersToBeAsked(t *testing.T) {
 }
 
 // TestDiskRollback starts a host with a disk from before it released an address that another host now holds.
-func TestDiskSetBack(t *testing.T) {
+func TestDiskRollback(t *testing.T) {
 	l := newLab(t, "h1", "h2")
 	h1, h2 := l.hosts[0], l.hosts[1]
 	id := must[string](t)(h1.network("10.0.0.0/29", "", ""))
@@ -104,7 +104,7 @@ func TestDiskSetBack(t *testing.T) {
 	h1.snapshot()
 	must[netip.Addr](t)(h2.start(id, "10.0.0.3", "db"))
 	h1.Reach(false)
-	h1.setBack()
+	h1.rollBack()
 	h1.boot = func() cluster.Boot { return cluster.Boot{Settled: true, Witness: l.witness(h1)} }
 	h1.reboot()
 	if why := h1.Suspect(); !strings.Contains(why, "10.0.0.3") {
@@ -126,15 +126,15 @@ func TestDiskSetBack(t *testing.T) {
 
 // TestGrantConflictsWithClaim makes the log lose a lease of h1 and grant the same block to h2, which must check the
 // grant against h1's claim.
-func TestGrantAgainstAClaim(t *testing.T) {
+func TestGrantConflictsWithClaim(t *testing.T) {
 	for _, c := range []struct {
 		name   string
 		mutate func(l *lab, h1, h2 *host)
 		used   bool // whether h2 may use the block
 	}{
 		{"the holder still claims it", func(*lab, *host, *host) {}, false},
-		{"the holder does not answer", func(_ *lab, h1, _ *host) { h1.silent = true }, false},
-		{"the holder is not to be asked", func(_ *lab, _, h2 *host) { h2.deaf = true }, false},
+		{"the holder does not answer", func(_ *lab, h1, _ *host) { h1.unresponsive = true }, false},
+		{"the holder is not to be asked", func(_ *lab, _, h2 *host) { h2.claimCheckFails = true }, false},
 		{"the claim is out of date", func(l *lab, h1, _ *host) {
 			h1.remove(h1.id)
 			if err := h1.Recalled(l.t.Context(), keyOf(h1.id), netip.Addr{}); err != nil {
@@ -156,7 +156,7 @@ func TestGrantAgainstAClaim(t *testing.T) {
 			base := *l.log.Registry()
 			base.Leases = cluster.Leases{}
 			kept := h1.Claims()
-			h2.claims = map[netip.Prefix]foreign{kept[0].Block: {h1.ID(), kept[0]}}
+			h2.claims = map[netip.Prefix]remoteClaim{kept[0].Block: {h1.ID(), kept[0]}}
 			c.mutate(l, h1, h2)
 			l.log.Rebuild(&base)
 			if err := h2.Hello(); err != nil {
@@ -191,17 +191,17 @@ func TestGrantAgainstAClaim(t *testing.T) {
 			if n := len(h2.Status()[0].Alarms); n != len(strings.Split(alarms, "\n")) {
 				t.Errorf("%d alarms, before %s", n, alarms)
 			}
-			h1.claims = map[netip.Prefix]foreign{kept[0].Block: {h2.ID(), cluster.Claim{Lease: 999, Pool: keyOf(h1.id), Block: kept[0].Block}}}
+			h1.claims = map[netip.Prefix]remoteClaim{kept[0].Block: {h2.ID(), cluster.Claim{Lease: 999, Pool: keyOf(h1.id), Block: kept[0].Block}}}
 			h1.blocks.checkClaims(t.Context()) // h2 replies that it claims none of the block.
-			h2.silent = true
+			h2.unresponsive = true
 			for range 2 {
 				h1.blocks.checkClaims(t.Context())
 			}
-			h2.silent, h1.claims = false, nil
+			h2.unresponsive, h1.claims = false, nil
 			if got := strings.Join(h1.Status()[0].Alarms, "\n"); !strings.Contains(got, "here and on h2 may have the same addresses: both hosts keep some of 10.0.0.0/29") {
 				t.Errorf("alarms of h1: %q", got)
 			}
-			l.pass(alarmRetention)
+			l.advance(alarmRetention)
 			if got := h1.Status()[0].Alarms; len(got) > 0 {
 				t.Errorf("alarms after an hour: %q", got)
 			}
@@ -209,8 +209,8 @@ func TestGrantAgainstAClaim(t *testing.T) {
 			if err := h1.Hello(); err != nil {
 				t.Fatal(err)
 			}
-			h2.work()
-			h1.work()
+			h2.runBackground()
+			h1.runBackground()
 			if !slices.Contains(h1.Claims(), kept[0]) {
 				t.Errorf("h1 claims %v", h1.Claims())
 			}
@@ -258,7 +258,7 @@ func TestAdopt(t *testing.T) {
 	if h1.LeaseOf(key, addr("10.0.0.99")) != 0 {
 		t.Error("leased before anybody could ask")
 	}
-	h1.work()
+	h1.runBackground()
 	if h1.LeaseOf(key, addr("10.0.0.99")) == 0 {
 		t.Error("not leased")
 	}
@@ -348,7 +348,7 @@ func TestDrain(t *testing.T) {
 
 // TestUnleasedAddresses checks that Unleased lists an address for exactly as long as the host is known to have no lease
 // on it.
-func TestLost(t *testing.T) {
+func TestUnleasedAddresses(t *testing.T) {
 	l := newLab(t, "h1", "h2")
 	h1, h2 := l.hosts[0], l.hosts[1]
 	id := must[string](t)(h1.network("10.0.0.0/24", "", ""))
@@ -373,7 +373,7 @@ func TestLost(t *testing.T) {
 	must[string](t)(h2.network("10.0.0.0/24", "", ""))
 	db := must[netip.Addr](t)(h2.start(id, web.String(), "db"))
 	h1.Reach(false)
-	h1.setBack()
+	h1.rollBack()
 	h1.boot = func() cluster.Boot { return cluster.Boot{Settled: true, Suspect: "STRICT_BOOT is on"} }
 	h1.reboot()
 	h1.setLive(id, web, true)
@@ -390,12 +390,12 @@ func TestLost(t *testing.T) {
 	}
 	h1.blocks.reconcile(t.Context(), h1.Registry())
 	lost("reconciled", "map[10.0.0.2:web 10.0.0.200:found]")
-	if !signalled(changed) {
+	if !signaled(changed) {
 		t.Error("nobody is told of what was lost")
 	}
-	h1.work()
+	h1.runBackground()
 	lost("leased if nobody has it", "map[10.0.0.2:web]")
-	if !signalled(changed) {
+	if !signaled(changed) {
 		t.Error("nobody is told of what is leased")
 	}
 
@@ -407,19 +407,19 @@ func TestLost(t *testing.T) {
 	if err := h1.Hello(); err != nil {
 		t.Fatal(err)
 	}
-	h1.work()
+	h1.runBackground()
 	h2.stop(id, db)
 	h2.remove(id)
 	if err := h2.Recalled(t.Context(), key, netip.Addr{}); err != nil {
 		t.Fatal(err)
 	}
-	l.pass(leaseAheadPause)
-	h1.work()
+	l.advance(leaseAheadPause)
+	h1.runBackground()
 	lost("leased again", "map[]")
 }
 
 // TestBlockLostDuringAllocation checks that an allocation fails if its block is lost before the allocation is stored.
-func TestLostWhileHandedOut(t *testing.T) {
+func TestBlockLostDuringAllocation(t *testing.T) {
 	l := newLab(t, "h1")
 	h := l.hosts[0]
 	id := must[string](t)(h.network("10.0.0.0/24", "", ""))
@@ -449,14 +449,14 @@ func TestLostWhileHandedOut(t *testing.T) {
 
 // TestMarkRebuilt checks that, after the cluster state was rebuilt, no block is trusted until it has been reconciled
 // with the new state, even across crashes.
-func TestRebuilt(t *testing.T) {
+func TestMarkRebuilt(t *testing.T) {
 	l := newLab(t, "h1", "h2")
 	h := l.hosts[0]
 	id := must[string](t)(h.network("10.0.0.0/24", "", ""))
 	must[netip.Addr](t)(h.start(id, "", "web"))
-	h.work()
+	h.runBackground()
 	changed := h.IPAM.Subscribe()
-	doubted := func(when string) {
+	wantUntrusted := func(when string) {
 		t.Helper()
 		if why := h.Suspect(); !strings.Contains(why, "rebuilt (generation 2)") {
 			t.Errorf("%s: suspect %q", when, why)
@@ -468,21 +468,21 @@ func TestRebuilt(t *testing.T) {
 	if err := h.Rebuilt(h.cfg.Ledger.Registry().Cluster, 2); err != nil {
 		t.Fatal(err)
 	}
-	doubted("told")
-	if !signalled(changed) {
+	wantUntrusted("told")
+	if !signaled(changed) {
 		t.Error("nobody is told")
 	}
 	h.blocks.reconcile(t.Context(), h.Registry()) // a copy from before the rebuild
-	doubted("reconciled with the lost registry")
+	wantUntrusted("reconciled with the lost registry")
 	base := l.log.Registry()
 	l.log.Rebuild(base, h.HostClaims())
 	h.crash()
 	h.open()
-	doubted("after a crash")
+	wantUntrusted("after a crash")
 	if err := h.Hello(); err != nil {
 		t.Fatal(err)
 	}
-	h.work()
+	h.runBackground()
 	if why := h.Suspect(); why != "" {
 		t.Errorf("reconciled: suspect %q", why)
 	}

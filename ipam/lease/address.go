@@ -23,25 +23,25 @@ var (
 // name had last, then the lowest address that was never used, and then the address that was freed longest ago. If exact
 // is set, it may also use blocks that are retained for an earlier --ip. The error is an *UntrustedError or
 // ErrNoFreeAddress.
-func (m *Keeper) Allocate(pool cluster.PoolKey, s Scope, name string, exact bool, now time.Time) (Step, netip.Addr, error) {
-	if err := m.CheckTrusted(); err != nil {
+func (k *Keeper) Allocate(pool cluster.PoolKey, s Scope, name string, exact bool, now time.Time) (Step, netip.Addr, error) {
+	if err := k.CheckTrusted(); err != nil {
 		return Step{}, netip.Addr{}, err
 	}
-	p := m.Pool(pool)
+	p := k.Pool(pool)
 	a, ok := choose(s, p.Active(exact), p.Taken, p.Freed, name)
 	if !ok {
 		return Step{}, a, ErrNoFreeAddress
 	}
-	return m.markUsed(pool, a, name, now), a, nil
+	return k.markUsed(pool, a, name, now), a, nil
 }
 
 // AllocateExact allocates a specific address (rule H1). The error is an *UntrustedError, ErrUncovered, ErrBusy or
 // ErrInUse.
-func (m *Keeper) AllocateExact(pool cluster.PoolKey, a netip.Addr, name string, now time.Time) (Step, error) {
-	if err := m.CheckTrusted(); err != nil {
+func (k *Keeper) AllocateExact(pool cluster.PoolKey, a netip.Addr, name string, now time.Time) (Step, error) {
+	if err := k.CheckTrusted(); err != nil {
 		return Step{}, err
 	}
-	p := m.Pool(pool)
+	p := k.Pool(pool)
 	_, used := p.Used[a]
 	switch b, ok := p.Covering(a); {
 	case !ok || b.Draining:
@@ -51,17 +51,17 @@ func (m *Keeper) AllocateExact(pool cluster.PoolKey, a netip.Addr, name string, 
 	case used || p.Pinned[a]:
 		return Step{}, ErrInUse
 	}
-	return m.markUsed(pool, a, name, now), nil
+	return k.markUsed(pool, a, name, now), nil
 }
 
 // Reassign transfers an allocated address to a new user. This is needed when Docker requests the address again, or when
 // an unclean shutdown left it allocated. The seq argument identifies the allocation that the caller observed. The error
 // is an *UntrustedError, ErrUncovered, ErrBusy, or ErrInUse if that allocation has ended.
-func (m *Keeper) Reassign(pool cluster.PoolKey, a netip.Addr, seq uint64, name string, now time.Time) (Step, error) {
-	if err := m.CheckTrusted(); err != nil {
+func (k *Keeper) Reassign(pool cluster.PoolKey, a netip.Addr, seq uint64, name string, now time.Time) (Step, error) {
+	if err := k.CheckTrusted(); err != nil {
 		return Step{}, err
 	}
-	p := m.Pool(pool)
+	p := k.Pool(pool)
 	if p.busy[a] {
 		return Step{}, ErrBusy
 	}
@@ -75,13 +75,13 @@ func (m *Keeper) Reassign(pool cluster.PoolKey, a netip.Addr, seq uint64, name s
 	case p.isChanging(b.Lease):
 		return Step{}, ErrBusy
 	}
-	return m.markUsed(pool, a, name, now), nil
+	return k.markUsed(pool, a, name, now), nil
 }
 
 // Free releases an address, which can be allocated again once the step is done. It returns false if the address is not
 // allocated or if another step is changing it.
-func (m *Keeper) Free(pool cluster.PoolKey, a netip.Addr, now time.Time) (Step, bool) {
-	p := m.Pool(pool)
+func (k *Keeper) Free(pool cluster.PoolKey, a netip.Addr, now time.Time) (Step, bool) {
+	p := k.Pool(pool)
 	u, ok := p.Used[a]
 	if !ok || p.busy[a] {
 		return Step{}, false
@@ -96,18 +96,18 @@ func (m *Keeper) Free(pool cluster.PoolKey, a netip.Addr, now time.Time) (Step, 
 
 // Adopt records an address that was found in a running container as allocated. It does so even if no block covers the
 // address or the blocks are not trusted. It returns false if the address is already recorded.
-func (m *Keeper) Adopt(pool cluster.PoolKey, a netip.Addr, name string, now time.Time) (Step, bool) {
-	p := m.Pool(pool)
+func (k *Keeper) Adopt(pool cluster.PoolKey, a netip.Addr, name string, now time.Time) (Step, bool) {
+	p := k.Pool(pool)
 	if _, used := p.Used[a]; used || p.busy[a] {
 		return Step{}, false
 	}
-	return m.markUsed(pool, a, name, now), true
+	return k.markUsed(pool, a, name, now), true
 }
 
 // ForgetFreed returns a step that deletes the records of who last used the free addresses of a pool.
-func (m *Keeper) ForgetFreed(pool cluster.PoolKey) Step {
+func (k *Keeper) ForgetFreed(pool cluster.PoolKey) Step {
 	var s Step
-	p := m.Pool(pool)
+	p := k.Pool(pool)
 	for _, a := range slices.SortedFunc(maps.Keys(p.Freed), netip.Addr.Compare) {
 		if !p.Taken(a) {
 			s.Writes = append(s.Writes, Write{Pool: pool, Addr: a})
@@ -116,10 +116,10 @@ func (m *Keeper) ForgetFreed(pool cluster.PoolKey) Step {
 	return s
 }
 
-func (m *Keeper) markUsed(pool cluster.PoolKey, a netip.Addr, name string, now time.Time) Step {
-	m.lastSeq++
-	m.Pool(pool).busy[a] = true
-	return Step{Writes: []Write{{Pool: pool, Addr: a, Used: &Use{Name: name, Since: now, Seq: m.lastSeq}}}}
+func (k *Keeper) markUsed(pool cluster.PoolKey, a netip.Addr, name string, now time.Time) Step {
+	k.lastSeq++
+	k.Pool(pool).busy[a] = true
+	return Step{Writes: []Write{{Pool: pool, Addr: a, Used: &Use{Name: name, Since: now, Seq: k.lastSeq}}}}
 }
 
 // Uncovered returns the allocated addresses that no active block covers, in ascending order. This host is not entitled

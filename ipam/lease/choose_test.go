@@ -56,7 +56,7 @@ func drawScope(t *rapid.T) (Scope, []Block) {
 	return s, blocks
 }
 
-func TestChooseTakesWhatIsFree(t *testing.T) {
+func TestChoosePicksBestFreeAddress(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		s, blocks := drawScope(t)
 		now := time.Unix(1e9, 0)
@@ -118,7 +118,7 @@ func TestChooseTakesWhatIsFree(t *testing.T) {
 	})
 }
 
-func TestSizeCountsWhatEndpointsCanHave(t *testing.T) {
+func TestSizeCountsUsableAddresses(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		s, _ := drawScope(t)
 		want := 0
@@ -163,7 +163,7 @@ func TestLowestOutsideAvoidsForeignBlocks(t *testing.T) {
 	})
 }
 
-func TestEdge(t *testing.T) {
+func TestIsSubnetAddress(t *testing.T) {
 	for _, c := range []struct {
 		pool, addr string
 		want       bool
@@ -218,7 +218,7 @@ func TestLowWater(t *testing.T) {
 	}
 }
 
-func TestPeakFades(t *testing.T) {
+func TestPeakExpires(t *testing.T) {
 	at := time.Unix(1e9, 0)
 	p := Peak{}.Observe(at, 40)
 	for _, c := range []struct {
@@ -240,33 +240,33 @@ func TestPeakFades(t *testing.T) {
 
 // TestGrantOfReleasedLease checks that a GrantExact response does not restore a lease that this host is releasing, and
 // that it returns ErrReleased so that the caller retries.
-func TestGivenBack(t *testing.T) {
+func TestGrantOfReleasedLease(t *testing.T) {
 	pool := cluster.PoolKey{Prefix: netip.MustParsePrefix("10.0.0.0/24")}
-	m := New("a")
-	m.ApplyBoot(cluster.Boot{Settled: true})
+	k := New("a")
+	k.ApplyBoot(cluster.Boot{Settled: true})
 	l := cluster.Lease{ID: 7, Pool: pool, Block: netip.MustParsePrefix("10.0.0.9/32"), Holder: "a"}
 	ask := func() error {
-		msg := m.BeginRequest(cluster.Command{GrantExact: &cluster.GrantExact{Pool: pool, Addr: l.Block.Addr()}})
-		s, err := m.HandleResponse(msg.Request, cluster.Result{Index: l.ID, Lease: l}, nil)
-		m.Done(s, nil)
+		msg := k.BeginRequest(cluster.Command{GrantExact: &cluster.GrantExact{Pool: pool, Addr: l.Block.Addr()}})
+		s, err := k.HandleResponse(msg.Request, cluster.Result{Index: l.ID, Lease: l}, nil)
+		k.Done(s, nil)
 		return err
 	}
 	if err := ask(); err != nil {
 		t.Fatal(err)
 	}
-	s, err := m.Drain(pool, l.ID)
+	s, err := k.Drain(pool, l.ID)
 	if err != nil {
 		t.Fatal(err)
 	}
-	m.Done(s, nil)
+	k.Done(s, nil)
 	if err := ask(); !errors.Is(err, ErrReleased) {
 		t.Errorf("taking up what is being given back: %v", err)
 	}
-	msg := m.BeginRequest(s.Send[0])
-	if s, err = m.HandleResponse(msg.Request, cluster.Result{Index: 8, Lease: l}, nil); err != nil {
+	msg := k.BeginRequest(s.Send[0])
+	if s, err = k.HandleResponse(msg.Request, cluster.Result{Index: 8, Lease: l}, nil); err != nil {
 		t.Fatal(err)
 	}
-	m.Done(s, nil)
+	k.Done(s, nil)
 	if err := ask(); !errors.Is(err, ErrReleased) {
 		t.Errorf("taking up what was given back: %v", err)
 	}

@@ -28,22 +28,22 @@ var ErrReleased = errors.New("the lease has already been released")
 
 // handleGrant adds a granted block (rule H2). If another host claims the block, it releases the block without using it
 // (rule H7).
-func (m *Keeper) handleGrant(pool cluster.PoolKey, l cluster.Lease, exact bool, conflict *ClaimConflict) (Step, error) {
+func (k *Keeper) handleGrant(pool cluster.PoolKey, l cluster.Lease, exact bool, conflict *ClaimConflict) (Step, error) {
 	b := Block{Lease: l.ID, Pool: l.Pool, Prefix: l.Block, Holes: slices.Clone(l.Without), Exact: exact && l.Block.IsSingleIP()}
 	if l.Pool != pool {
 		return Step{}, fmt.Errorf("add %s: not a valid block of pool %s", b, pool)
 	}
-	return m.addBlock(b, slices.Collect(maps.Values(m.Pool(b.Pool).Blocks)), conflict)
+	return k.addBlock(b, slices.Collect(maps.Values(k.Pool(b.Pool).Blocks)), conflict)
 }
 
 // addBlock is the only function that activates a block. The others argument contains the blocks that this host already
 // has in the pool.
-func (m *Keeper) addBlock(b Block, others []Block, conflict *ClaimConflict) (Step, error) {
-	p := m.Pool(b.Pool)
+func (k *Keeper) addBlock(b Block, others []Block, conflict *ClaimConflict) (Step, error) {
+	p := k.Pool(b.Pool)
 	if b.Lease == 0 || !isBlockOf(b.Pool.Prefix, b.Prefix) {
 		return Step{}, fmt.Errorf("add %s: not a valid block of pool %s", b, b.Pool)
 	}
-	if m.Released[b.Lease] {
+	if k.Released[b.Lease] {
 		return Step{}, fmt.Errorf("add %s: %w", b, ErrReleased)
 	}
 	if p.isChanging(b.Lease) {
@@ -62,16 +62,16 @@ func (m *Keeper) addBlock(b Block, others []Block, conflict *ClaimConflict) (Ste
 	}
 	if conflict != nil {
 		b.Draining = true
-		return Step{Writes: []Write{m.changeBlock(b)}, Send: []cluster.Command{releaseOf(b, netip.Addr{})}, Dropped: []Block{b}}, conflict
+		return Step{Writes: []Write{k.changeBlock(b)}, Send: []cluster.Command{releaseOf(b, netip.Addr{})}, Dropped: []Block{b}}, conflict
 	}
-	return Step{Writes: []Write{m.changeBlock(b)}, Added: []Block{b}}, nil
+	return Step{Writes: []Write{k.changeBlock(b)}, Added: []Block{b}}, nil
 }
 
 // Claims returns the blocks that this host claims as its own (rule H7), sorted by lease ID. These are the active blocks
 // and the blocks that a pending step is adding.
-func (m *Keeper) Claims() []cluster.Claim {
+func (k *Keeper) Claims() []cluster.Claim {
 	var out []cluster.Claim
-	for _, p := range m.Pools {
+	for _, p := range k.Pools {
 		for b := range p.claimedBlocks() {
 			out = append(out, b.Claim())
 		}
@@ -100,8 +100,8 @@ func (p *Pool) claimedBlocks() func(func(Block) bool) {
 
 // OverlapsClaim reports whether this host claims any address that another host's claim covers. It provides the reply to
 // a host that was just granted that block.
-func (m *Keeper) OverlapsClaim(claim cluster.Claim) bool {
-	p, ok := m.Pools[claim.Pool]
+func (k *Keeper) OverlapsClaim(claim cluster.Claim) bool {
+	p, ok := k.Pools[claim.Pool]
 	if !ok {
 		return false
 	}
@@ -263,12 +263,12 @@ func releaseOf(b Block, a netip.Addr) cluster.Command {
 // Drain starts releasing blocks (rule H3). Once the step is done, no address is allocated from them. If any of their
 // addresses is taken, Drain returns ErrInUse and drains none of the blocks. Blocks that are unknown or already draining
 // are skipped.
-func (m *Keeper) Drain(pool cluster.PoolKey, leases ...uint64) (Step, error) {
+func (k *Keeper) Drain(pool cluster.PoolKey, leases ...uint64) (Step, error) {
 	var s Step
-	if err := m.CheckTrusted(); err != nil {
+	if err := k.CheckTrusted(); err != nil {
 		return s, err
 	}
-	p := m.Pool(pool)
+	p := k.Pool(pool)
 	var blocks []Block
 	for _, id := range leases {
 		b, ok := p.Blocks[id]
@@ -285,7 +285,7 @@ func (m *Keeper) Drain(pool cluster.PoolKey, leases ...uint64) (Step, error) {
 	}
 	for _, b := range blocks {
 		b.Draining = true
-		s.Writes = append(s.Writes, m.changeBlock(b))
+		s.Writes = append(s.Writes, k.changeBlock(b))
 		s.Send = append(s.Send, releaseOf(b, netip.Addr{}))
 	}
 	return s, nil
@@ -294,11 +294,11 @@ func (m *Keeper) Drain(pool cluster.PoolKey, leases ...uint64) (Step, error) {
 // DrainAddress starts releasing one address. Once the step is done, the address is a hole in its block and is never
 // allocated from that block again. If no usable address would remain, the whole block is drained instead. The scope
 // determines which addresses are usable.
-func (m *Keeper) DrainAddress(pool cluster.PoolKey, scope Scope, a netip.Addr) (Step, error) {
-	if err := m.CheckTrusted(); err != nil {
+func (k *Keeper) DrainAddress(pool cluster.PoolKey, scope Scope, a netip.Addr) (Step, error) {
+	if err := k.CheckTrusted(); err != nil {
 		return Step{}, err
 	}
-	p := m.Pool(pool)
+	p := k.Pool(pool)
 	b, ok := p.Covering(a)
 	switch {
 	case !ok || b.Draining:
@@ -313,16 +313,16 @@ func (m *Keeper) DrainAddress(pool cluster.PoolKey, scope Scope, a netip.Addr) (
 		left = left || x != a && (scope.Usable(x) || p.Taken(x))
 	}
 	if !left {
-		return m.Drain(pool, b.Lease)
+		return k.Drain(pool, b.Lease)
 	}
-	return Step{Writes: []Write{m.changeBlock(b.withHoles(a)), {Pool: pool, Addr: a}}, Send: []cluster.Command{releaseOf(b, a)}}, nil
+	return Step{Writes: []Write{k.changeBlock(b.withHoles(a)), {Pool: pool, Addr: a}}, Send: []cluster.Command{releaseOf(b, a)}}, nil
 }
 
 // Releases returns the commands for all stored releases that may not have reached the cluster, so that they can be sent
 // again. Blocks and addresses that turned out to be in use are omitted; they are neither allocated on this host nor
 // released to other hosts.
-func (m *Keeper) Releases(pool cluster.PoolKey) []cluster.Command {
-	p, ok := m.Pools[pool]
+func (k *Keeper) Releases(pool cluster.PoolKey) []cluster.Command {
+	p, ok := k.Pools[pool]
 	if !ok {
 		return nil
 	}
@@ -335,7 +335,7 @@ func (m *Keeper) Releases(pool cluster.PoolKey) []cluster.Command {
 			continue
 		}
 		for _, a := range b.Holes {
-			if m.ReleasedHoles[Hole{b.Lease, a}] == 0 && !p.Taken(a) {
+			if k.ReleasedHoles[Hole{b.Lease, a}] == 0 && !p.Taken(a) {
 				out = append(out, releaseOf(b, a))
 			}
 		}
@@ -344,23 +344,23 @@ func (m *Keeper) Releases(pool cluster.PoolKey) []cluster.Command {
 }
 
 // handleRelease processes the cluster's confirmation that a block, or one address of it, was released.
-func (m *Keeper) handleRelease(r cluster.Release, index uint64) Step {
-	b, ok := m.find(r.Lease)
+func (k *Keeper) handleRelease(r cluster.Release, index uint64) Step {
+	b, ok := k.find(r.Lease)
 	switch {
 	case !ok:
 		return Step{}
 	case r.Addr.IsValid():
-		m.ReleasedHoles[Hole{r.Lease, r.Addr}] = max(1, index)
+		k.ReleasedHoles[Hole{r.Lease, r.Addr}] = max(1, index)
 		return Step{}
-	case !b.Draining || m.Pool(b.Pool).isChanging(b.Lease):
+	case !b.Draining || k.Pool(b.Pool).isChanging(b.Lease):
 		return Step{} // not requested in this run, or already handled
 	}
-	return m.forget(b)
+	return k.forget(b)
 }
 
 // forget returns a step that deletes a block and the records of who last used its free addresses.
-func (m *Keeper) forget(b Block) Step {
-	p := m.Pool(b.Pool)
+func (k *Keeper) forget(b Block) Step {
+	p := k.Pool(b.Pool)
 	p.changing[b.Lease] = nil
 	s := Step{Writes: []Write{{Lease: b.Lease, Pool: b.Pool}}}
 	for a := range b.addrs() {

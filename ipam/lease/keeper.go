@@ -92,7 +92,7 @@ func New(host cluster.HostID) *Keeper { return Load(host, Disk{}) }
 // Load returns the Keeper for a host that starts with the stored state d, and takes ownership of d. The Keeper
 // allocates no address until the startup check has completed; see ApplyBoot.
 func Load(host cluster.HostID, d Disk) *Keeper {
-	m := &Keeper{
+	k := &Keeper{
 		Host:          host,
 		Generation:    d.Generation,
 		Pools:         map[cluster.PoolKey]*Pool{},
@@ -102,15 +102,15 @@ func Load(host cluster.HostID, d Disk) *Keeper {
 		ReleasedHoles: map[Hole]uint64{},
 	}
 	for key, s := range d.Pools {
-		m.Pools[key] = newPool(s)
+		k.Pools[key] = newPool(s)
 		for id := range s.Blocks {
-			m.Unconfirmed[id] = true
+			k.Unconfirmed[id] = true
 		}
 	}
-	if m.Generation.pending() {
-		m.distrustBlocks()
+	if k.Generation.pending() {
+		k.distrustBlocks()
 	}
-	return m
+	return k
 }
 
 func newPool(s *StoredPool) *Pool {
@@ -118,40 +118,40 @@ func newPool(s *StoredPool) *Pool {
 }
 
 // Disk returns a copy of the stored state. It includes all completed steps.
-func (m *Keeper) Disk() Disk {
-	d := m.disk()
+func (k *Keeper) Disk() Disk {
+	d := k.disk()
 	return d.Clone()
 }
 
-func (m *Keeper) disk() *Disk {
-	d := &Disk{Generation: m.Generation, Pools: make(map[cluster.PoolKey]*StoredPool, len(m.Pools))}
-	for key, p := range m.Pools {
+func (k *Keeper) disk() *Disk {
+	d := &Disk{Generation: k.Generation, Pools: make(map[cluster.PoolKey]*StoredPool, len(k.Pools))}
+	for key, p := range k.Pools {
 		d.Pools[key] = p.StoredPool
 	}
 	return d
 }
 
 // Pool returns the state of a pool, creating it if necessary.
-func (m *Keeper) Pool(key cluster.PoolKey) *Pool {
-	p, ok := m.Pools[key]
+func (k *Keeper) Pool(key cluster.PoolKey) *Pool {
+	p, ok := k.Pools[key]
 	if !ok {
 		p = newPool(newStoredPool())
-		m.Pools[key] = p
+		k.Pools[key] = p
 	}
 	return p
 }
 
 // Done completes a step. If err is nil, the step's writes are on disk, and Done applies them to the state. Otherwise
 // the writes are discarded.
-func (m *Keeper) Done(s Step, err error) {
+func (k *Keeper) Done(s Step, err error) {
 	for _, w := range s.Writes {
 		if w.Generation != nil {
 			if err == nil {
-				m.setGeneration(*w.Generation)
+				k.setGeneration(*w.Generation)
 			}
 			continue
 		}
-		p := m.Pool(w.Pool)
+		p := k.Pool(w.Pool)
 		if w.Lease == 0 {
 			delete(p.busy, w.Addr)
 		} else {
@@ -165,29 +165,29 @@ func (m *Keeper) Done(s Step, err error) {
 			p.Blocks[w.Lease] = *w.Block
 		case w.Lease != 0:
 			delete(p.Blocks, w.Lease)
-			delete(m.Unconfirmed, w.Lease)
-			m.Released[w.Lease] = true
+			delete(k.Unconfirmed, w.Lease)
+			k.Released[w.Lease] = true
 		default:
 			set(p.Used, w.Addr, w.Used)
 			set(p.Freed, w.Addr, w.Freed)
 		}
 	}
-	if s.confirms && err == nil && !m.Generation.pending() {
-		m.Confirmed, m.BootChecked, m.DistrustReason, m.Refused = true, true, "", false
+	if s.confirms && err == nil && !k.Generation.pending() {
+		k.Confirmed, k.BootChecked, k.DistrustReason, k.Refused = true, true, "", false
 	}
 }
 
 // BeginRequest assigns a request number to a command that is about to be sent. The caller must pass the response to
 // HandleResponse, or call Abandon if there is no response.
-func (m *Keeper) BeginRequest(c cluster.Command) Message {
-	m.Request++
-	m.Outstanding[m.Request] = c
-	return Message{m.Request, c}
+func (k *Keeper) BeginRequest(c cluster.Command) Message {
+	k.Request++
+	k.Outstanding[k.Request] = c
+	return Message{k.Request, c}
 }
 
 // Abandon cancels a request, so that a late response is ignored. A later cluster state shows whether the command was
 // applied.
-func (m *Keeper) Abandon(request uint64) { delete(m.Outstanding, request) }
+func (k *Keeper) Abandon(request uint64) { delete(k.Outstanding, request) }
 
 // ErrStale is returned for a response that matches no outstanding request.
 var ErrStale = errors.New("process response: no matching request is outstanding")
@@ -195,30 +195,30 @@ var ErrStale = errors.New("process response: no matching request is outstanding"
 // HandleResponse processes the response to a grant or release request. Rejected grants and the responses to other
 // commands change nothing. If conflict is not nil, another host claims the granted block. The block is then released
 // without being used, and conflict is returned as the error.
-func (m *Keeper) HandleResponse(request uint64, res cluster.Result, conflict *ClaimConflict) (Step, error) {
-	c, ok := m.Outstanding[request]
+func (k *Keeper) HandleResponse(request uint64, res cluster.Result, conflict *ClaimConflict) (Step, error) {
+	c, ok := k.Outstanding[request]
 	if !ok {
 		return Step{}, ErrStale
 	}
-	delete(m.Outstanding, request)
+	delete(k.Outstanding, request)
 	switch {
 	case c.Release != nil:
 		if res.Refused != nil && res.Refused.Code != cluster.NotHeld {
 			return Step{}, res.Refused
 		}
-		return m.handleRelease(*c.Release, res.Index), nil
+		return k.handleRelease(*c.Release, res.Index), nil
 	case res.Refused != nil:
 		return Step{}, res.Refused
 	case c.Grant != nil:
-		return m.handleGrant(c.Grant.Pool, res.Lease, false, conflict)
+		return k.handleGrant(c.Grant.Pool, res.Lease, false, conflict)
 	case c.GrantExact != nil:
-		return m.handleGrant(c.GrantExact.Pool, res.Lease, true, conflict)
+		return k.handleGrant(c.GrantExact.Pool, res.Lease, true, conflict)
 	}
 	return Step{}, nil
 }
 
-func (m *Keeper) find(lease uint64) (Block, bool) {
-	for _, p := range m.Pools {
+func (k *Keeper) find(lease uint64) (Block, bool) {
+	for _, p := range k.Pools {
 		if b, ok := p.Blocks[lease]; ok {
 			return b, true
 		}
@@ -227,8 +227,8 @@ func (m *Keeper) find(lease uint64) (Block, bool) {
 }
 
 // changeBlock marks a block as changing and returns the write that stores its new value.
-func (m *Keeper) changeBlock(b Block) Write {
-	m.Pool(b.Pool).changing[b.Lease] = &b
+func (k *Keeper) changeBlock(b Block) Write {
+	k.Pool(b.Pool).changing[b.Lease] = &b
 	return Write{Lease: b.Lease, Block: &b, Pool: b.Pool}
 }
 
@@ -407,11 +407,11 @@ func (d *Disk) Apply(writes []Write) {
 	}
 }
 
-func set[V any](m map[netip.Addr]V, a netip.Addr, v *V) {
+func set[V any](k map[netip.Addr]V, a netip.Addr, v *V) {
 	if v == nil {
-		delete(m, a)
+		delete(k, a)
 	} else {
-		m[a] = *v
+		k[a] = *v
 	}
 }
 

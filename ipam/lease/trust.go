@@ -11,16 +11,16 @@ import (
 // ApplyBoot applies the result of the startup check of this host's disk (rule H5). Call it at startup and whenever the
 // result changes, until the cluster has confirmed the blocks in this run. Once set, DistrustReason is cleared only by
 // that confirmation.
-func (m *Keeper) ApplyBoot(b cluster.Boot) {
-	if m.Confirmed {
+func (k *Keeper) ApplyBoot(b cluster.Boot) {
+	if k.Confirmed {
 		return
 	}
-	m.BootChecked = m.BootChecked || b.Settled
+	k.BootChecked = k.BootChecked || b.Settled
 	if b.Suspect != "" {
-		m.DistrustReason, m.Refused = b.Suspect, b.Refused // The latest reason is the actionable one.
+		k.DistrustReason, k.Refused = b.Suspect, b.Refused // The latest reason is the actionable one.
 	}
-	if m.DistrustReason == "" {
-		m.DistrustReason = m.findRollback(b.Witness)
+	if k.DistrustReason == "" {
+		k.DistrustReason = k.findRollback(b.Witness)
 	}
 }
 
@@ -28,19 +28,19 @@ func (m *Keeper) ApplyBoot(b cluster.Boot) {
 // description of the evidence or "". Evidence is an active block whose lease has ended, or a block that still contains
 // a released address. A lease that is missing locally proves nothing, because the response to its request may have been
 // lost.
-func (m *Keeper) findRollback(w cluster.Witness) string {
+func (k *Keeper) findRollback(w cluster.Witness) string {
 	held := map[uint64]cluster.Lease{}
 	for _, l := range w.Leases {
 		held[l.ID] = l
 	}
-	for _, key := range m.sortedKeys() {
-		for _, b := range m.Pools[key].Sorted() {
+	for _, key := range k.sortedKeys() {
+		for _, b := range k.Pools[key].Sorted() {
 			if b.Draining || w.Index < b.Lease {
 				continue
 			}
 			l, ok := held[b.Lease]
 			switch {
-			case !ok && max(w.Gen, 1) > max(m.Generation.forCluster(w.Cluster).Seen, 1):
+			case !ok && max(w.Gen, 1) > max(k.Generation.forCluster(w.Cluster).Seen, 1):
 				return fmt.Sprintf("block %s of subnet %s is stored on this host, but the cluster state has no such lease; either the disk was rolled back or the cluster state was rebuilt while this host was offline", b.Prefix, b.Pool)
 			case !ok:
 				return fmt.Sprintf("the disk was rolled back: block %s of subnet %s is stored on this host, but another host reports that it was released", b.Prefix, b.Pool)
@@ -56,13 +56,13 @@ func (m *Keeper) findRollback(w cluster.Witness) string {
 }
 
 // UntrustedReason returns the reason why the stored blocks cannot be used, or "" if they are trusted.
-func (m *Keeper) UntrustedReason() string {
+func (k *Keeper) UntrustedReason() string {
 	switch {
-	case m.Confirmed:
+	case k.Confirmed:
 		return ""
-	case m.DistrustReason != "":
-		return m.DistrustReason
-	case !m.BootChecked:
+	case k.DistrustReason != "":
+		return k.DistrustReason
+	case !k.BootChecked:
 		return "this host has not yet checked with the other hosts whether its disk is up to date"
 	}
 	return ""
@@ -84,16 +84,16 @@ func (e *UntrustedError) Error() string {
 
 // CheckTrusted returns an *UntrustedError while the disk is not trusted. Every step that allocates addresses or
 // releases them to the cluster calls it.
-func (m *Keeper) CheckTrusted() error {
-	if why := m.UntrustedReason(); why != "" {
-		return &UntrustedError{why, m.Refused}
+func (k *Keeper) CheckTrusted() error {
+	if why := k.UntrustedReason(); why != "" {
+		return &UntrustedError{why, k.Refused}
 	}
 	return nil
 }
 
-func (m *Keeper) sortedKeys() []cluster.PoolKey {
-	keys := make([]cluster.PoolKey, 0, len(m.Pools))
-	for key := range m.Pools {
+func (k *Keeper) sortedKeys() []cluster.PoolKey {
+	keys := make([]cluster.PoolKey, 0, len(k.Pools))
+	for key := range k.Pools {
 		keys = append(keys, key)
 	}
 	slices.SortFunc(keys, cluster.ComparePools)
@@ -135,10 +135,10 @@ func (g Generation) merge(other Generation) Generation {
 // confirmation.
 //
 // The host must not send its Hello to the rebuilt cluster until the step is done.
-func (m *Keeper) MarkRebuilt(id cluster.ID, gen uint64) Step {
-	before := m.Generation.forCluster(id)
+func (k *Keeper) MarkRebuilt(id cluster.ID, gen uint64) Step {
+	before := k.Generation.forCluster(id)
 	next := before.merge(Generation{Cluster: id, Seen: gen})
-	if m.empty() {
+	if k.empty() {
 		next.Confirmed = next.Seen
 	}
 	if max(next.Seen, 1) == max(before.Seen, 1) {
@@ -149,56 +149,56 @@ func (m *Keeper) MarkRebuilt(id cluster.ID, gen uint64) Step {
 
 // FenceReason returns the reason why this host must not use any block until the rebuilt cluster state has confirmed it,
 // or "" if no confirmation is pending. The result depends only on the local disk.
-func (m *Keeper) FenceReason() string {
-	if !m.Generation.pending() {
+func (k *Keeper) FenceReason() string {
+	if !k.Generation.pending() {
 		return ""
 	}
-	return fmt.Sprintf("the cluster state was rebuilt (generation %d) and has not yet confirmed this host's address blocks", m.Generation.Seen)
+	return fmt.Sprintf("the cluster state was rebuilt (generation %d) and has not yet confirmed this host's address blocks", k.Generation.Seen)
 }
 
 // empty reports whether the host has nothing that the cluster would need to confirm.
-func (m *Keeper) empty() bool {
-	for _, p := range m.Pools {
+func (k *Keeper) empty() bool {
+	for _, p := range k.Pools {
 		if len(p.Blocks)+len(p.Used)+len(p.busy)+len(p.changing) > 0 {
 			return false
 		}
 	}
-	return len(m.Outstanding) == 0
+	return len(k.Outstanding) == 0
 }
 
-func (m *Keeper) setGeneration(next Generation) {
-	before := m.Generation.forCluster(next.Cluster)
-	m.Generation = before.merge(next)
-	if m.Generation.Seen > before.Seen && m.Generation.pending() {
-		m.distrustBlocks()
+func (k *Keeper) setGeneration(next Generation) {
+	before := k.Generation.forCluster(next.Cluster)
+	k.Generation = before.merge(next)
+	if k.Generation.Seen > before.Seen && k.Generation.pending() {
+		k.distrustBlocks()
 	}
 }
 
-func (m *Keeper) distrustBlocks() {
-	m.Confirmed = false
-	m.DistrustReason = m.FenceReason()
-	clear(m.Outstanding)
-	for _, p := range m.Pools {
+func (k *Keeper) distrustBlocks() {
+	k.Confirmed = false
+	k.DistrustReason = k.FenceReason()
+	clear(k.Outstanding)
+	for _, p := range k.Pools {
 		for id := range p.Blocks {
-			m.Unconfirmed[id] = true
+			k.Unconfirmed[id] = true
 		}
 	}
 }
 
 // Outdated reports whether r belongs to an older generation than the latest one that this host has seen.
-func (m *Keeper) Outdated(r *cluster.Registry) bool {
-	return max(r.Gen, 1) < max(m.Generation.forCluster(r.Cluster).Seen, 1)
+func (k *Keeper) Outdated(r *cluster.Registry) bool {
+	return max(r.Gen, 1) < max(k.Generation.forCluster(r.Cluster).Seen, 1)
 }
 
 // UnknownLeases returns this host's leases in r that are missing locally, sorted by lease ID. Reconcile would add them,
 // so the caller should first check them against the claims of other hosts.
-func (m *Keeper) UnknownLeases(r *cluster.Registry) []cluster.Lease {
+func (k *Keeper) UnknownLeases(r *cluster.Registry) []cluster.Lease {
 	var out []cluster.Lease
-	for l := range r.Leases.OfHost(m.Host) {
-		if m.Released[l.ID] {
+	for l := range r.Leases.OfHost(k.Host) {
+		if k.Released[l.ID] {
 			continue
 		}
-		if p, ok := m.Pools[l.Pool]; ok {
+		if p, ok := k.Pools[l.Pool]; ok {
 			if _, known := p.Blocks[l.ID]; known || p.isChanging(l.ID) {
 				continue
 			}
@@ -220,21 +220,21 @@ func (m *Keeper) UnknownLeases(r *cluster.Registry) []cluster.Lease {
 //
 // Once the step is done, the disk is trusted. The returned errors describe the leases that could not be added. A
 // cluster state from an older generation changes nothing.
-func (m *Keeper) Reconcile(r *cluster.Registry, conflicts map[uint64]ClaimConflict) (Step, []error) {
+func (k *Keeper) Reconcile(r *cluster.Registry, conflicts map[uint64]ClaimConflict) (Step, []error) {
 	var s Step
-	if m.Outdated(r) {
+	if k.Outdated(r) {
 		return s, nil
 	}
 	var kept []Block
-	for _, key := range m.sortedKeys() {
-		for _, b := range m.Pools[key].Sorted() {
-			switch l, held := r.Leases.Held(m.Host, b.Lease); {
-			case m.Pools[key].isChanging(b.Lease): // left to the next reconcile
+	for _, key := range k.sortedKeys() {
+		for _, b := range k.Pools[key].Sorted() {
+			switch l, held := r.Leases.Held(k.Host, b.Lease); {
+			case k.Pools[key].isChanging(b.Lease): // left to the next reconcile
 			case held:
-				delete(m.Unconfirmed, b.Lease)
-				s.add(m.updateHoles(b, l, r.Index))
-			case r.Index >= b.Lease || m.Unconfirmed[b.Lease]:
-				s.add(m.forget(b))
+				delete(k.Unconfirmed, b.Lease)
+				s.add(k.updateHoles(b, l, r.Index))
+			case r.Index >= b.Lease || k.Unconfirmed[b.Lease]:
+				s.add(k.forget(b))
 				s.Dropped = append(s.Dropped, b)
 				continue
 			}
@@ -242,13 +242,13 @@ func (m *Keeper) Reconcile(r *cluster.Registry, conflicts map[uint64]ClaimConfli
 		}
 	}
 	var errs []error
-	for _, l := range m.UnknownLeases(r) {
+	for _, l := range k.UnknownLeases(r) {
 		var conflict *ClaimConflict
 		if c, ok := conflicts[l.ID]; ok {
 			conflict = &c
 		}
 		b := Block{Lease: l.ID, Pool: l.Pool, Prefix: l.Block, Holes: slices.Clone(l.Without)}
-		step, err := m.addBlock(b, kept, conflict)
+		step, err := k.addBlock(b, kept, conflict)
 		s.add(step)
 		kept = append(kept, step.Added...)
 		if err != nil {
@@ -256,7 +256,7 @@ func (m *Keeper) Reconcile(r *cluster.Registry, conflicts map[uint64]ClaimConfli
 		}
 	}
 	s.confirms = true
-	before := m.Generation.forCluster(r.Cluster)
+	before := k.Generation.forCluster(r.Cluster)
 	if held := before.merge(Generation{r.Cluster, r.Gen, r.Gen}); max(held.Confirmed, 1) > max(before.Confirmed, 1) {
 		s.Writes = append(s.Writes, Write{Generation: &held})
 	}
@@ -264,10 +264,10 @@ func (m *Keeper) Reconcile(r *cluster.Registry, conflicts map[uint64]ClaimConfli
 }
 
 // updateHoles reconciles the holes of a block with its lease in the cluster state.
-func (m *Keeper) updateHoles(b Block, l cluster.Lease, index uint64) Step {
+func (k *Keeper) updateHoles(b Block, l cluster.Lease, index uint64) Step {
 	var s Step
 	var more []netip.Addr
-	p := m.Pool(b.Pool)
+	p := k.Pool(b.Pool)
 	for _, a := range l.Without {
 		if !b.Prefix.Contains(a) || slices.Contains(b.Holes, a) {
 			continue
@@ -281,15 +281,15 @@ func (m *Keeper) updateHoles(b Block, l cluster.Lease, index uint64) Step {
 		h := Hole{b.Lease, a}
 		switch taken := slices.Contains(l.Without, a); {
 		case taken:
-			m.ReleasedHoles[h] = max(m.ReleasedHoles[h], index, 1)
-		case m.ReleasedHoles[h] <= index:
-			delete(m.ReleasedHoles, h) // The release was lost or not yet sent in this run, so send it.
+			k.ReleasedHoles[h] = max(k.ReleasedHoles[h], index, 1)
+		case k.ReleasedHoles[h] <= index:
+			delete(k.ReleasedHoles, h) // The release was lost or not yet sent in this run, so send it.
 		}
 	}
 	if len(more) > 0 {
-		s.Writes = append(s.Writes, m.changeBlock(b.withHoles(more...)))
+		s.Writes = append(s.Writes, k.changeBlock(b.withHoles(more...)))
 		for _, a := range more {
-			m.ReleasedHoles[Hole{b.Lease, a}] = max(index, 1)
+			k.ReleasedHoles[Hole{b.Lease, a}] = max(index, 1)
 		}
 	}
 	return s

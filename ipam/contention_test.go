@@ -30,17 +30,17 @@ func bubble(t *testing.T, test func(*testing.T)) {
 }
 
 // smallSubnet is a test case with a small subnet that many hosts share.
-type crowd struct {
+type smallSubnet struct {
 	subnet string
 	hosts  int
 }
 
-var crowds = []crowd{{"10.0.0.0/26", 20}, {"10.0.0.0/29", 5}, {"10.0.0.0/28", 7}, {"10.0.0.0/30", 3}, {"10.0.0.0/31", 2}, {"fd00:1::/123", 10}}
+var smallSubnets = []smallSubnet{{"10.0.0.0/26", 20}, {"10.0.0.0/29", 5}, {"10.0.0.0/28", 7}, {"10.0.0.0/30", 3}, {"10.0.0.0/31", 2}, {"fd00:1::/123", 10}}
 
-func (c crowd) String() string { return fmt.Sprintf("%s on %d hosts", c.subnet, c.hosts) }
+func (c smallSubnet) String() string { return fmt.Sprintf("%s on %d hosts", c.subnet, c.hosts) }
 
 // open creates the network on all hosts. The size result is the number of addresses that containers can use.
-func (c crowd) open(t testing.TB) (l *lab, ids map[*host]string, size int) {
+func (c smallSubnet) open(t testing.TB) (l *lab, ids map[*host]string, size int) {
 	var names []string
 	for n := range c.hosts {
 		names = append(names, fmt.Sprint("h", n))
@@ -55,7 +55,7 @@ func (c crowd) open(t testing.TB) (l *lab, ids map[*host]string, size int) {
 }
 
 func TestEveryLastAddressIsServed(t *testing.T) {
-	for _, c := range crowds {
+	for _, c := range smallSubnets {
 		t.Run(c.String(), func(t *testing.T) {
 			bubble(t, func(t *testing.T) {
 				rng := rand.New(rand.NewPCG(3, 9))
@@ -76,7 +76,7 @@ func TestEveryLastAddressIsServed(t *testing.T) {
 				}
 				for len(owner) < size {
 					start(any())
-					any().work() // leases ahead where possible
+					any().runBackground() // leases ahead where possible
 				}
 				for range 3 {
 					h := any()
@@ -92,7 +92,7 @@ func TestEveryLastAddressIsServed(t *testing.T) {
 					owner[a].stop(ids[owner[a]], a)
 					delete(owner, a)
 					order = append(order[:n], order[n+1:]...)
-					any().work()
+					any().runBackground()
 					start(any())
 				}
 				// A container moves to another host and keeps its address.
@@ -112,9 +112,9 @@ func TestEveryLastAddressIsServed(t *testing.T) {
 					h.remove(ids[h])
 				}
 				for range 2 {
-					l.pass(unusedPoolRetention)
+					l.advance(unusedPoolRetention)
 					for _, h := range l.hosts {
-						h.work()
+						h.runBackground()
 					}
 				}
 				if r := l.log.Registry(); r.Leases.Len()+len(r.Pools) > 0 {
@@ -127,8 +127,8 @@ func TestEveryLastAddressIsServed(t *testing.T) {
 
 // TestConcurrentRecalls makes all hosts of a full pool recall from each other at the same time. No address may be
 // allocated twice, no call may hang, and afterward every address must still be allocatable.
-func TestCrowdsStartAtOnce(t *testing.T) {
-	c := crowd{"10.0.0.0/27", 6}
+func TestConcurrentRecalls(t *testing.T) {
+	c := smallSubnet{"10.0.0.0/27", 6}
 	bubble(t, func(t *testing.T) {
 		l, ids, size := c.open(t)
 		var mu sync.Mutex
@@ -171,7 +171,7 @@ func TestCrowdsStartAtOnce(t *testing.T) {
 		}
 		// Grants whose callers timed out are in the cluster state, and the background work adds them.
 		for _, h := range l.hosts {
-			h.work()
+			h.runBackground()
 		}
 		for len(owner) < size {
 			if h := l.hosts[len(owner)%len(l.hosts)]; !start(h) {
@@ -306,7 +306,7 @@ func BenchmarkRefill(b *testing.B) {
 // BenchmarkRecall starts a container in a full subnet that 20 hosts share, so that another host must release an address
 // first.
 func BenchmarkRecall(b *testing.B) {
-	c := crowd{"10.0.0.0/26", 20}
+	c := smallSubnet{"10.0.0.0/26", 20}
 	l, ids, size := c.open(b)
 	for n := range size {
 		h := l.hosts[n%len(l.hosts)]
