@@ -9,8 +9,9 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// TestFailedSinceAfterCrash: host 1 is alive until host 0 crashes, and host 2 fails earlier. After each restart, host 0 dates neither
-// failure before it happened, and keeps both dates.
+// TestFailedSinceAfterCrash checks the failure times that a host reports after it has crashed. Host 2 fails before host
+// 0 crashes, and host 1 is still alive at the crash. After each restart, host 0 must report both times unchanged, and
+// neither earlier than the actual failure.
 func TestFailedSinceAfterCrash(t *testing.T) {
 	simulate(t, func(s *sim) {
 		crash := func() {

@@ -6,8 +6,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// BenchmarkPublish adds and removes one endpoint of a host that has 1,000:
-// difference, hash and signature.
+// BenchmarkPublish adds or removes one endpoint on a host that has 1,000 endpoints. It covers computing the difference,
+// hashing and signing.
 func BenchmarkPublish(b *testing.B) {
 	tab := newTable(identity(1), 1)
 	records := recordsOf(1, 0, 1001)
@@ -16,8 +16,8 @@ func BenchmarkPublish(b *testing.B) {
 	}
 }
 
-// BenchmarkMergeDelta is the same change as another host takes it in: decoding,
-// signature, hash and view.
+// BenchmarkMergeDelta measures the same change on a receiving host. It covers decoding, signature verification, hashing
+// and updating the view.
 func BenchmarkMergeDelta(b *testing.B) {
 	owner, other := newTable(identity(1), 1), newTable(identity(2), 1)
 	records := recordsOf(1, 0, 1001)
@@ -40,8 +40,7 @@ func BenchmarkMergeDelta(b *testing.B) {
 	}
 }
 
-// BenchmarkMergeSnapshots takes in 10,000 records of 100 hosts, as a host does
-// that restarts.
+// BenchmarkMergeSnapshots merges 10,000 records from 100 hosts, as a host does after a restart.
 func BenchmarkMergeSnapshots(b *testing.B) {
 	var wire [][]byte
 	size := 0

@@ -18,7 +18,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
-// TestManyExchangesAtOnce calls one host with ten times as many exchanges as it answers at a time.
+// TestManyExchangesAtOnce starts ten times as many exchanges with one host as that host serves concurrently.
 func TestManyExchangesAtOnce(t *testing.T) {
 	simulate(t, func(s *sim) {
 		s.startAll(2)
@@ -34,8 +34,8 @@ func TestManyExchangesAtOnce(t *testing.T) {
 	})
 }
 
-// TestStalledExchanges occupies every slot for answers with a caller that sends nothing. Small changes must still spread, and
-// exchanges must work again after the timeout.
+// TestStalledExchanges occupies every slot for incoming exchanges with a peer that sends nothing. Small changes must
+// still spread, and exchanges must work again after the timeout.
 func TestStalledExchanges(t *testing.T) {
 	simulate(t, func(s *sim) {
 		s.startAll(2)
@@ -71,7 +71,8 @@ func TestMessageQueueOverflows(t *testing.T) {
 	})
 }
 
-// TestMoreHostsThanDirectUpdates has hosts that learn of a change only from other hosts.
+// TestMoreHostsThanDirectUpdates checks that a change reaches the hosts beyond maxDirect, which receive it only through
+// gossip.
 func TestMoreHostsThanDirectUpdates(t *testing.T) {
 	simulate(t, func(s *sim) {
 		const n = maxDirect + 6
@@ -81,7 +82,7 @@ func TestMoreHostsThanDirectUpdates(t *testing.T) {
 	})
 }
 
-// TestJoinAmongDeadHosts names ten times as many dead hosts in JOIN as are dialed at a time.
+// TestJoinAmongDeadHosts lists ten times as many unreachable hosts in JOIN as are dialed in parallel.
 func TestJoinAmongDeadHosts(t *testing.T) {
 	simulate(t, func(s *sim) {
 		s.start(0, nil).Publish(nil)
@@ -92,7 +93,7 @@ func TestJoinAmongDeadHosts(t *testing.T) {
 	})
 }
 
-// largestRecords returns 5,000 endpoints that have all the names that one host may publish.
+// largestRecords returns 5,000 endpoints that together use the maximum size of DNS names that one host may publish.
 func largestRecords() []cluster.Record {
 	records := recordsOf(1, 0, 5000)
 	name := strings.Repeat("n", cluster.HostNamesMax/len(records)/2-1)

@@ -19,7 +19,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
-// loopHost is a host on a real transport.
+// loopHost is a host that uses a real transport on the loopback interface.
 type loopHost struct {
 	*Cluster
 	transport *transport.Transport
@@ -80,7 +80,7 @@ func newKey(t *testing.T) ed25519.PrivateKey {
 	return key
 }
 
-// await waits for a condition that the changes of a host bring about.
+// await waits until cond is true, and rechecks it whenever the host reports a change.
 func (h *loopHost) await(t *testing.T, limit time.Duration, what string, cond func() bool) {
 	t.Helper()
 	sub := h.Subscribe()
@@ -121,7 +121,7 @@ func TestThreeHostsOnLoopback(t *testing.T) {
 	dir := t.TempDir()
 	any4 := netip.MustParseAddrPort("127.0.0.1:0")
 	const id = "00000000000000c1"
-	const limit = 30 * time.Second // generous: the machine may be busy
+	const limit = 30 * time.Second // generous, because the machine may be busy
 
 	keys := []ed25519.PrivateKey{newKey(t), newKey(t), newKey(t)}
 	a := startLoop(t, any4, keys[0], "secret", id, filepath.Join(dir, "a"))
@@ -142,7 +142,7 @@ func TestThreeHostsOnLoopback(t *testing.T) {
 		h.await(t, limit, "settled", h.Settled)
 	}
 
-	// Many records do not fit a datagram: this goes by stream.
+	// This many records do not fit into a datagram, so they require an exchange.
 	many := recordsOf(2, 0, 3000)
 	b.Publish(many)
 	c.await(t, limit, "many records", c.hears(b, many[2999]))
@@ -151,8 +151,8 @@ func TestThreeHostsOnLoopback(t *testing.T) {
 	a.await(t, limit, "one record", a.hears(c, many[0]))
 	t.Logf("one record after %v", time.Since(start))
 
-	// Another key, and another cluster: neither is let in, and both ends of
-	// the transport can say why.
+	// Neither a host with another key nor a host of another cluster is admitted, and both ends of the transport report
+	// the reason.
 	x := startLoop(t, any4, newKey(t), "other", id, filepath.Join(dir, "x"), seed)
 	y := startLoop(t, any4, newKey(t), "secret", "00000000000000c2", filepath.Join(dir, "y"), seed)
 	x.Publish(nil)
@@ -172,7 +172,7 @@ func TestThreeHostsOnLoopback(t *testing.T) {
 
 	t.Logf("strangers are alone because of: %v; %v", x.Trouble(), y.Trouble())
 
-	// A host dies, and comes back with its state on the same address.
+	// A host fails, and then restarts with its previous state and address.
 	addr := c.transport.Addr()
 	c.stop()
 	a.await(t, limit, "failure", a.sees(c, cluster.Failed))
@@ -190,7 +190,7 @@ func TestThreeHostsOnLoopback(t *testing.T) {
 	for _, h := range []*loopHost{a, b, c, x, y} {
 		h.stop()
 	}
-	// memberlist ends its probes when they are over.
+	// memberlist's goroutines exit only when their running probes have finished.
 	for deadline := time.Now().Add(limit); ; time.Sleep(100 * time.Millisecond) {
 		if err := goleak.Find(leaks); err == nil {
 			break

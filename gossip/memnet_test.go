@@ -16,17 +16,17 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
-// memNet is a network in memory with partitions, loss and delay. It keeps the
-// clock of the bubble that it is used in.
+// memNet is an in-memory network with partitions, packet loss and delay. It uses the clock of the synctest bubble that
+// it runs in.
 type memNet struct {
-	delay time.Duration // one way
+	delay time.Duration // one-way delay
 
 	mu    sync.Mutex
 	rand  *rand.Rand
 	nodes map[netip.AddrPort]*memNode
-	loss  float64                            // of datagrams
-	cut   func(from, to netip.AddrPort) bool // may be nil
-	down  map[netip.AddrPort]bool            // hosts without a link: their own sockets refuse to send
+	loss  float64                            // probability that a datagram is lost
+	cut   func(from, to netip.AddrPort) bool // reports whether traffic is blocked; may be nil
+	down  map[netip.AddrPort]bool            // hosts whose interface is down, so that their sockets fail to send
 
 	datagrams, datagramBytes, streams, streamBytes int
 }
@@ -47,7 +47,7 @@ func (n *memNet) setDown(a netip.AddrPort, down bool) {
 	n.down[a] = down
 }
 
-// noLink is what the transport returns for a host without a link.
+// noLink returns the error that the transport returns while the host's interface is down, or nil if it is up.
 func (n *memNode) noLink(network, op string, to netip.AddrPort) error {
 	n.net.mu.Lock()
 	defer n.net.mu.Unlock()
@@ -69,14 +69,14 @@ func (n *memNet) isCut(a, b netip.AddrPort) bool {
 	return n.down[a] || n.down[b] || n.cut != nil && n.cut(a, b)
 }
 
-// reset begins a new count of the traffic.
+// reset resets the traffic counters.
 func (n *memNet) reset() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.datagrams, n.datagramBytes, n.streams, n.streamBytes = 0, 0, 0, 0
 }
 
-// memNode is one host's end of a memNet.
+// memNode is one host's attachment to a memNet.
 type memNode struct {
 	net       *memNet
 	id        cluster.HostID
@@ -88,7 +88,7 @@ type memNode struct {
 
 var _ network = (*memNode)(nil)
 
-// node puts a host on the network, in the place of one that was there.
+// node attaches a host to the network, replacing any host at the same address.
 func (n *memNet) node(id cluster.HostID, addr netip.AddrPort, keys func() [][]byte) *memNode {
 	node := &memNode{net: n, id: id, addr: addr, keys: keys, packets: make(chan transport.Packet, 256)}
 	node.listeners = map[transport.Protocol]*memListener{
@@ -101,7 +101,7 @@ func (n *memNet) node(id cluster.HostID, addr netip.AddrPort, keys func() [][]by
 	return node
 }
 
-// unplug takes the host off again.
+// unplug detaches the host from the network.
 func (n *memNode) unplug() {
 	n.net.mu.Lock()
 	defer n.net.mu.Unlock()
@@ -137,15 +137,14 @@ func (n *memNode) WritePacket(b []byte, to netip.AddrPort) (time.Time, error) {
 			p.Time = time.Now()
 			select {
 			case peer.packets <- p:
-			default: // as a full socket buffer
+			default: // dropped, as by a full socket buffer
 			}
 		})
 	}
 	return time.Now(), nil
 }
 
-// Dial takes two round trips, as TCP and TLS do. Into a cut it tries again
-// every second, as TCP does.
+// Dial takes two round trips, like TCP with TLS. During a partition it retries every second, like TCP.
 func (n *memNode) Dial(ctx context.Context, to netip.AddrPort, p transport.Protocol) (peerConn, error) {
 	if err := n.noLink("tcp", "dial", to); err != nil {
 		return nil, err
@@ -178,8 +177,8 @@ func (n *memNode) Dial(ctx context.Context, to netip.AddrPort, p transport.Proto
 	}
 }
 
-// memConn is a stream. What is written into a cut waits for its end, or for
-// the deadline.
+// memConn is an in-memory connection. During a partition, writes block until the partition heals or the deadline
+// passes.
 type memConn struct {
 	net.Conn
 	peer     cluster.HostID

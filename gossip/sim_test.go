@@ -26,7 +26,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/race"
 )
 
-// sim is many hosts in one bubble of virtual time.
+// sim runs many hosts in one synctest bubble, on virtual time.
 type sim struct {
 	testing.TB
 	*memNet
@@ -45,7 +45,7 @@ type simHost struct {
 
 const simCluster = "00000000000000c1"
 
-// simulate runs fn in a bubble, and ends all hosts after it.
+// simulate runs fn in a synctest bubble and then stops all hosts.
 func simulate(t *testing.T, fn func(s *sim)) {
 	t.Helper()
 	if race.Enabled {
@@ -61,8 +61,8 @@ func runSim(tb testing.TB, dir string, fn func(s *sim)) {
 		for n := range s.hosts {
 			s.kill(n)
 		}
-		// memberlist's own goroutines end a probe late, and a bubble has no
-		// time after its main goroutine.
+		// memberlist's goroutines need time to finish their probes, and time stops in a bubble when its main goroutine
+		// exits.
 		time.Sleep(30 * time.Second)
 	}()
 	fn(s)
@@ -78,14 +78,14 @@ type simConfig struct {
 	Config
 	keys   func() [][]byte
 	at     netip.AddrPort
-	ledger *fakeLedger // that of Config
+	ledger *fakeLedger // the same value as Config.Ledger
 }
 
-// fakeLedger answers as a test wants.
+// fakeLedger is a Ledger whose results the test controls.
 type fakeLedger struct {
 	id    func() cluster.ID
 	hosts map[cluster.HostID]cluster.Host
-	admit func(cluster.HostID) error // nil: all hosts
+	admit func(cluster.HostID) error // if nil, all hosts are admitted
 }
 
 func (l *fakeLedger) Cluster(context.Context) (cluster.ID, error) { return l.id(), nil }
@@ -102,8 +102,7 @@ func inCluster(id func() cluster.ID) simOption {
 	return func(c *simConfig) { c.ledger.id = id }
 }
 
-// start begins host n, or begins it again with the state that it had. It joins
-// the hosts named, and does not publish.
+// start starts host n, with its previous state if it ran before. The host joins the given hosts but publishes nothing.
 func (s *sim) start(n int, join []int, opts ...simOption) *simHost {
 	s.Helper()
 	db, err := bbolt.Open(filepath.Join(s.dir, fmt.Sprint(n)), 0o600, &bbolt.Options{NoSync: true, NoFreelistSync: true})
@@ -137,16 +136,16 @@ func (s *sim) start(n int, join []int, opts ...simOption) *simHost {
 	return h
 }
 
-// startAll begins hosts 0 to n-1; all join host 0 and publish a record.
+// startAll starts hosts 0 to n-1 and waits until they agree. Each joins host 0 and publishes one record.
 func (s *sim) startAll(n int) {
 	s.Helper()
 	for i := range n {
 		s.start(i, []int{0}).Publish(recordsOf(1, i, i+1))
 	}
-	s.await(time.Minute, "all hosts hear all", func() bool { return s.agree(all(n)) })
+	s.await(time.Minute, "all hosts converge", func() bool { return s.agree(all(n)) })
 }
 
-// kill ends a host without a good-bye; its state stays.
+// kill stops a host without notifying the other hosts. Its stored state is kept.
 func (s *sim) kill(n int) {
 	h := s.hosts[n]
 	h.node.unplug()
@@ -160,7 +159,7 @@ func (s *sim) kill(n int) {
 	delete(s.hosts, n)
 }
 
-// await waits in virtual time, and returns how long.
+// await waits on virtual time until cond is true, and returns the elapsed time.
 func (s *sim) await(limit time.Duration, what string, cond func() bool) time.Duration {
 	s.Helper()
 	start := time.Now()
@@ -175,8 +174,7 @@ func (s *sim) await(limit time.Duration, what string, cond func() bool) time.Dur
 
 func all(n int) []int { return indices(n) }
 
-// agree reports whether these hosts hold one another alive and hold the same
-// streams, at the versions of their owners.
+// agree reports whether the given hosts consider each other alive and have the same versions of all streams.
 func (s *sim) agree(hosts []int) bool {
 	root := s.hosts[hosts[0]].root()
 	for _, n := range hosts {
@@ -198,7 +196,7 @@ func (s *sim) agree(hosts []int) bool {
 	return true
 }
 
-// state is what a host believes of host n.
+// state returns the member state of host n as seen by h.
 func (h *simHost) state(n int) cluster.MemberState {
 	for _, m := range h.Members() {
 		if m.ID == hostID(n) {
@@ -208,7 +206,7 @@ func (h *simHost) state(n int) cluster.MemberState {
 	return ""
 }
 
-// holds reports whether a host knows a record of host n.
+// holds reports whether h has received a record of host n.
 func (h *simHost) holds(n int, r cluster.Record) bool {
 	for _, s := range h.Streams() {
 		if s.Owner == hostID(n) {
@@ -239,8 +237,7 @@ func TestManyHostsConverge(t *testing.T) {
 	}
 }
 
-// The promise to users is 1 s from a container's start to the entry on every
-// other host; gossip may use a third of it.
+// The target is that every other host knows a container within 1 s of its start. Gossip may use a third of that time.
 func TestNewEndpointIsHeardAtOnce(t *testing.T) {
 	simulate(t, func(s *sim) {
 		const n = 20
@@ -288,8 +285,7 @@ func TestNewEndpointIsHeardDespiteLoss(t *testing.T) {
 	})
 }
 
-// A change too large for a hint is fetched, and the hosts fetch from one
-// another.
+// A change that is too large for a datagram is fetched in exchanges, and hosts relay it to each other.
 func TestLargeChangeIsFetched(t *testing.T) {
 	simulate(t, func(s *sim) {
 		const n = 20
@@ -303,7 +299,7 @@ func TestLargeChangeIsFetched(t *testing.T) {
 	})
 }
 
-// sides cuts hosts below n from the others.
+// sides returns a partition between the hosts below n and the remaining hosts.
 func sides(n int) func(a, b netip.AddrPort) bool {
 	side := func(a netip.AddrPort) bool { return a.Addr().Less(addrOf(n).Addr()) }
 	return func(a, b netip.AddrPort) bool { return side(a) != side(b) }
@@ -318,11 +314,12 @@ func TestPartitionHeals(t *testing.T) {
 					s.startAll(test.hosts)
 					s.setCut(sides(test.cut))
 					time.Sleep(lasts)
-					// (One host that is cut off takes minutes to doubt all others.)
+					// Check the larger side, because a single isolated host needs minutes to mark all other hosts as
+					// failed.
 					if got := s.hosts[test.hosts-1].state(0); lasts >= time.Minute && got != cluster.Failed {
 						s.Fatalf("in the partition the other side is %s", got)
 					}
-					// Both sides change, and keep what they know of the other.
+					// Both sides publish changes, and both keep the records of the other side.
 					s.hosts[0].Publish(recordsOf(1, 500, 510))
 					s.hosts[test.hosts-1].Publish(recordsOf(1, 600, 610))
 					if !s.hosts[0].holds(test.hosts-1, record(1, test.hosts-1)) {
@@ -338,8 +335,8 @@ func TestPartitionHeals(t *testing.T) {
 	}
 }
 
-// Packets pass one way only: the hosts never lose one another's records, and
-// find together afterwards.
+// While packets between two hosts pass in only one direction, the hosts still receive each other's records. They
+// converge after the fault ends.
 func TestOneWayCutHeals(t *testing.T) {
 	simulate(t, func(s *sim) {
 		s.startAll(5)
@@ -363,8 +360,8 @@ func TestHostReturnsAfterTenMinutes(t *testing.T) {
 	})
 }
 
-// A host whose own sockets refuse to send, since its link is gone, doubts the
-// others as they doubt it.
+// A host whose interface is down gets errors when it sends. It must still mark the other hosts as failed, just as they
+// mark it as failed.
 func TestHostWithoutLinkDoubtsAll(t *testing.T) {
 	simulate(t, func(s *sim) {
 		s.startAll(4)
@@ -380,12 +377,12 @@ func TestHostWithoutLinkDoubtsAll(t *testing.T) {
 	})
 }
 
-// registered has hosts in the registry, which all share.
+// registered returns an option that lists the given hosts in the cluster state.
 func registered(hosts map[cluster.HostID]cluster.Host) simOption {
 	return func(c *simConfig) { c.ledger.hosts = hosts }
 }
 
-// Host 2 is in the cluster's registry, and its JOIN leads to nobody.
+// Host 2 is listed in the cluster state, but its JOIN setting leads to no live host.
 func TestRegistryLeadsToTheOthers(t *testing.T) {
 	hosts := map[cluster.HostID]cluster.Host{}
 	for n := range 3 {
@@ -401,20 +398,20 @@ func TestRegistryLeadsToTheOthers(t *testing.T) {
 						}
 					}).Publish(recordsOf(1, n, n+1))
 				}
-				s.await(15*time.Second, "all hosts hear all", func() bool { return s.agree(all(3)) })
+				s.await(15*time.Second, "all hosts converge", func() bool { return s.agree(all(3)) })
 			})
 		})
 	}
 }
 
-// A host that only the registry knows is missed until the registry drops it.
+// A host that is known only from the cluster state is reported as failed until it is removed from that state.
 func TestRegisteredHostIsMissed(t *testing.T) {
 	hosts := map[cluster.HostID]cluster.Host{hostID(1): {ID: hostID(1), Name: "lost", Address: addrOf(1)}}
 	simulate(t, func(s *sim) {
 		began := time.Now()
-		for range 2 { // the second time from its address book
+		for range 2 { // The second run loads the host from the address book.
 			s.start(0, nil, registered(hosts)).Publish(nil)
-			s.await(10*time.Second, "the host is missed", func() bool { return s.hosts[0].state(1) == cluster.Failed })
+			s.await(10*time.Second, "the host is reported as failed", func() bool { return s.hosts[0].state(1) == cluster.Failed })
 			if m := s.hosts[0].Members()[1]; m.Info.Name != "lost" || m.Address != addrOf(1) || m.Since.Before(began) {
 				s.Errorf("it is shown as %+v", m)
 			}
@@ -426,12 +423,12 @@ func TestRegisteredHostIsMissed(t *testing.T) {
 	})
 }
 
-// All hosts but one were restarted while it was away, and it lost its power:
-// only the address book knows it, and only the others are left to dial.
+// Host 2 is offline while all other hosts restart, so they know it only from their address books. When it returns, it
+// does not dial them, and they must find it.
 func TestAddressBookOutlivesRestarts(t *testing.T) {
 	simulate(t, func(s *sim) {
 		s.startAll(3)
-		time.Sleep(2 * time.Second) // the address book is written once a second
+		time.Sleep(2 * time.Second) // the address book is written at most once a second
 		s.kill(2)
 		time.Sleep(time.Minute)
 		for n := range 2 {
@@ -447,7 +444,7 @@ func TestAddressBookOutlivesRestarts(t *testing.T) {
 		}
 		time.Sleep(10 * time.Minute)
 		h := s.start(2, nil)
-		clear(h.book.hosts) // it does not look for them
+		clear(h.book.hosts) // so that host 2 does not dial the other hosts
 		h.Publish(recordsOf(1, 2, 3))
 		s.await(15*time.Second, "host 2 is found", func() bool { return s.agree(all(3)) })
 	})
@@ -460,7 +457,7 @@ func TestRecordsOfFailedHostAreSuspended(t *testing.T) {
 		s.kill(3)
 		s.await(30*time.Second, "failure is noticed", func() bool { return s.hosts[0].state(3) == cluster.Failed })
 		time.Sleep(time.Hour)
-		// A host that restarts meanwhile learns them from the others.
+		// A host that restarts in the meantime gets the failed host's records from the other hosts.
 		s.kill(1)
 		s.start(1, []int{0}).Publish(nil)
 		s.await(15*time.Second, "restarted host knows the failed one's records", func() bool {
@@ -471,7 +468,7 @@ func TestRecordsOfFailedHostAreSuspended(t *testing.T) {
 				s.Errorf("host %d dropped the records", n)
 			}
 		}
-		// The failed host comes back. Until it speaks, its old records hold.
+		// The failed host returns. Its old records stay valid until it publishes new ones.
 		h := s.start(3, []int{0})
 		s.await(15*time.Second, "it is alive again", func() bool { return s.hosts[0].state(3) == cluster.Alive })
 		time.Sleep(5 * time.Second)
@@ -503,8 +500,8 @@ func TestRestartBeginsNewEpoch(t *testing.T) {
 	})
 }
 
-// The state of a host is deleted but for its identity, as a restored backup
-// would: it begins at epoch 1 again, and is believed all the same.
+// A host loses all its state except its identity, as if it was restored from a backup. It starts at epoch 1 again, and
+// its new records must still be accepted.
 func TestRolledBackHostIsBelieved(t *testing.T) {
 	simulate(t, func(s *sim) {
 		s.startAll(3)
@@ -555,14 +552,15 @@ func TestHostMovesToAnotherCluster(t *testing.T) {
 		time.Sleep(20 * time.Second)
 		id = simCluster
 		s.await(30*time.Second, "host is in the other cluster", func() bool { return s.agree(all(2)) })
-		// Its earlier company is not missed, after a restart neither.
+		// After moving to another cluster, the host does not report the members of the previous cluster, even if the
+		// move happens across a restart.
 		time.Sleep(2 * time.Second)
 		s.kill(0)
 		time.Sleep(time.Minute)
 		s.kill(1)
 		id = "00000000000000c3"
 		s.start(1, nil, inCluster(func() cluster.ID { return id })).Publish(nil)
-		s.await(2*time.Second, "a lone host settles", s.hosts[1].Settled)
+		s.await(2*time.Second, "a single host converges", s.hosts[1].Settled)
 		if got := s.hosts[1].Members(); len(got) != 1 {
 			s.Errorf("in a new cluster it has members %v", got)
 		}
@@ -581,7 +579,8 @@ func TestWrongKeyIsNotHeard(t *testing.T) {
 	})
 }
 
-// A former key of the cluster is not heard after its time, and one that counts for longer still is.
+// A previous cluster key is rejected once it has expired, while a previous key with a longer lifetime is still
+// accepted.
 func TestFormerKeyExpires(t *testing.T) {
 	simulate(t, func(s *sim) {
 		key := func(b byte) []byte { return bytes.Repeat([]byte{b}, 32) }
@@ -613,15 +612,15 @@ func TestFormerKeyExpires(t *testing.T) {
 
 func TestSettled(t *testing.T) {
 	simulate(t, func(s *sim) {
-		// Nobody is known.
+		// No other host is known.
 		s.start(0, nil)
-		s.await(time.Second, "a founder settles", s.hosts[0].Settled)
+		s.await(time.Second, "the first host converges", s.hosts[0].Settled)
 		s.hosts[0].Publish(nil)
-		// JOIN names only this host.
+		// JOIN lists only this host.
 		s.start(1, []int{1})
-		s.await(time.Second, "a host that joins itself settles", s.hosts[1].Settled)
+		s.await(time.Second, "a host that joins itself converges", s.hosts[1].Settled)
 		s.kill(1)
-		// JOIN names one that does not answer.
+		// JOIN lists a host that does not respond.
 		s.start(2, []int{9})
 		time.Sleep(5 * time.Minute)
 		if s.hosts[2].Settled() {
@@ -631,10 +630,10 @@ func TestSettled(t *testing.T) {
 			s.Errorf("trouble: %v, want the reason of the dial", err)
 		}
 		s.kill(2)
-		// It answers.
+		// JOIN lists a host that responds.
 		h := s.start(3, []int{0})
 		sub := h.Subscribe()
-		s.await(2*time.Second, "a joiner settles", h.Settled)
+		s.await(2*time.Second, "a joining host converges", h.Settled)
 		if err := h.Trouble(); !err.none() {
 			s.Errorf("trouble of a member: %v", err)
 		}
@@ -645,7 +644,7 @@ func TestSettled(t *testing.T) {
 	})
 }
 
-// After a power failure nobody has settled, so nobody may vouch for anything.
+// After a power failure no host has converged, so no host can tell another host that its view is complete.
 func TestWholeClusterRestarts(t *testing.T) {
 	simulate(t, func(s *sim) {
 		const n = 4
@@ -660,15 +659,15 @@ func TestWholeClusterRestarts(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		for i := range n - 1 {
 			if s.hosts[i].Settled() {
-				s.Errorf("host %d settled while hosts that it knows said nothing", i)
+				s.Errorf("host %d converged before the known hosts published", i)
 			}
 			s.hosts[i].Publish(recordsOf(1, i, i+1))
 		}
 		s.start(n-1, []int{0}).Publish(recordsOf(1, n-1, n))
-		s.await(15*time.Second, "settled once all have spoken", func() bool {
+		s.await(15*time.Second, "converged once all hosts have published", func() bool {
 			return s.agree(all(n)) && !slices.ContainsFunc(all(n), func(i int) bool { return !s.hosts[i].Settled() })
 		})
-		// The same with one that never comes back: time decides.
+		// If one host never returns, the other hosts converge after the timeout.
 		for i := range n {
 			s.kill(i)
 		}
@@ -681,7 +680,7 @@ func TestWholeClusterRestarts(t *testing.T) {
 	})
 }
 
-// gate is the answer of one host's Admit.
+// gate controls the result of one host's Ledger.Admit.
 type gate struct {
 	mu      sync.Mutex
 	refused map[cluster.HostID]error
@@ -699,8 +698,8 @@ func (g *gate) admit(id cluster.HostID) error {
 	return g.refused[id]
 }
 
-// TestAdmit: host 2 was removed from the cluster. Host 3 has not heard of that
-// yet, and goes on talking of it.
+// TestAdmit removes host 2 from the cluster. Host 3 has not learned of the removal yet and keeps relaying the records
+// of host 2.
 func TestAdmit(t *testing.T) {
 	simulate(t, func(s *sim) {
 		gates := []*gate{{}, {}}
@@ -709,7 +708,7 @@ func TestAdmit(t *testing.T) {
 		s.start(1, []int{0}, guarded(1)).Publish(recordsOf(1, 1, 2))
 		s.start(2, []int{0}).Publish(recordsOf(1, 2, 3))
 		s.start(3, []int{0}).Publish(recordsOf(1, 3, 4))
-		s.await(time.Minute, "all hosts hear all", func() bool { return s.agree(all(4)) })
+		s.await(time.Minute, "all hosts converge", func() bool { return s.agree(all(4)) })
 		gone := func(n int) bool { return s.hosts[n].state(2) == "" && len(s.hosts[n].Streams()) == 2 }
 
 		news := s.hosts[0].Subscribe()
@@ -719,11 +718,11 @@ func TestAdmit(t *testing.T) {
 		if !gone(0) || !gone(1) {
 			s.Fatal("a refused host is served")
 		}
-		s.await(2*time.Second, "the change is told", func() bool { return len(news) > 0 })
+		s.await(2*time.Second, "subscribers are notified", func() bool { return len(news) > 0 })
 		if _, ok := s.hosts[0].table.streams[hostID(2)]; ok {
 			s.Fatal("what a refused host said is kept")
 		}
-		// It is still running, and goes on talking, and others pass it on.
+		// Host 2 is still running and keeps publishing, and host 3 relays its records.
 		for i := range 60 {
 			time.Sleep(time.Second)
 			s.hosts[2].Publish(recordsOf(1, 100, 101+i))
@@ -733,22 +732,22 @@ func TestAdmit(t *testing.T) {
 		}
 		s.await(10*time.Second, "a host that admits it hears it", func() bool { return s.hosts[3].holds(2, record(1, 159)) })
 		for n := range 2 {
-			s.await(5*time.Minute, "trouble tells why", func() bool {
+			s.await(5*time.Minute, "the diagnostics list the excluded host", func() bool {
 				return slices.Contains(s.hosts[n].Trouble().Refused, hostID(2))
 			})
 		}
 		s.kill(0)
 		s.start(0, []int{1, 2, 3}, guarded(0)).Publish(nil)
-		s.await(time.Minute, "it settles", s.hosts[0].Settled)
+		s.await(time.Minute, "the host converges", s.hosts[0].Settled)
 		time.Sleep(time.Minute)
 		if !gone(0) {
 			s.Fatal("a refused host is back after a restart")
 		}
-		// Nothing but the answer of Admit keeps it out.
+		// Only the result of Admit excludes the host, so it returns once it is admitted again.
 		for _, g := range gates {
 			g.refuse(2, nil)
 		}
-		s.await(time.Minute, "all hosts hear all", func() bool { return s.agree(all(4)) })
+		s.await(time.Minute, "all hosts converge", func() bool { return s.agree(all(4)) })
 		time.Sleep(2 * rejectionAge)
 		for n := range 4 {
 			if err := s.hosts[n].Trouble(); !err.none() {
@@ -760,16 +759,16 @@ func TestAdmit(t *testing.T) {
 
 func (t Trouble) none() bool { return t.Alone == nil && len(t.Refused) == 0 }
 
-// TestReset: a refused host is reset, and comes back as another one at the same
-// address. Nobody is told to reset it any more.
+// TestReset resets an excluded host, which returns with a new identity at the same address. The old identity must no
+// longer be reported as excluded.
 func TestReset(t *testing.T) {
 	simulate(t, func(s *sim) {
 		var g gate
 		s.start(0, []int{0}, func(c *simConfig) { c.ledger.admit = g.admit }).Publish(nil)
 		s.start(1, []int{0}).Publish(nil)
-		s.await(time.Minute, "both hear both", func() bool { return s.agree(all(2)) })
+		s.await(time.Minute, "both hosts converge", func() bool { return s.agree(all(2)) })
 		g.refuse(1, errors.New("it was removed from the cluster: reset it"))
-		s.await(time.Minute, "trouble tells why", func() bool { return !s.hosts[0].Trouble().none() })
+		s.await(time.Minute, "the diagnostics list the excluded host", func() bool { return !s.hosts[0].Trouble().none() })
 		s.kill(1)
 		s.start(2, []int{0}, func(c *simConfig) { c.at = addrOf(1) }).Publish(nil)
 		s.await(10*time.Second, "the new host is in", func() bool { return s.hosts[0].state(2) == cluster.Alive })
@@ -779,8 +778,8 @@ func TestReset(t *testing.T) {
 	})
 }
 
-// TestClaims: what a host claims reaches hosts that never met it, changes, and
-// ends.
+// TestClaims checks that claims are relayed to hosts that never contacted their owner, and that claims can be
+// withdrawn.
 func TestClaims(t *testing.T) {
 	simulate(t, func(s *sim) {
 		claim := func(lease uint64, space, pool, block string) cluster.Record {
@@ -838,7 +837,7 @@ func TestHostChangesItsAddress(t *testing.T) {
 		s.startAll(3)
 		s.kill(2)
 		s.start(2, []int{0}, func(c *simConfig) { c.at = addrOf(7) }).Publish(recordsOf(1, 2, 3))
-		// Until the old address is given up, the new one is refused.
+		// The new address is rejected until the old address has expired.
 		s.await(90*time.Second, "the new address is known", func() bool {
 			return s.agree(all(3)) && s.hosts[0].book.hosts[hostID(2)].Addresses[0] == addrOf(7)
 		})
@@ -857,8 +856,8 @@ func TestInfoTravels(t *testing.T) {
 
 var burstHosts = flag.Int("hosts", 30, "hosts in TestBurst; 100 for the figure to publish")
 
-// The measure of the design: 100 records of each host, all published at once.
-// The network has delay and no other limit, so this is a floor.
+// TestBurst measures the design target, in which every host publishes 100 records at the same time. The simulated
+// network has delay but unlimited bandwidth, so the result is a lower bound.
 func TestBurst(t *testing.T) {
 	simulate(t, func(s *sim) {
 		n, each := *burstHosts, 100

@@ -16,7 +16,7 @@ import (
 	"pgregory.net/rapid"
 )
 
-// identities are the keys of test hosts, and hostIDs their names.
+// identities contains the keys of the test hosts, and hostIDs the corresponding IDs.
 var (
 	identities [256]ed25519.PrivateKey
 	hostIDs    [256]cluster.HostID
@@ -51,7 +51,7 @@ func recordsOf(network uint32, from, to int) []cluster.Record {
 	return out
 }
 
-// say makes entries of texts.
+// textEntries returns one entry for each text.
 func say(texts ...string) []entry {
 	var list []entry
 	for _, s := range texts {
@@ -60,7 +60,7 @@ func say(texts ...string) []entry {
 	return sorted(list)
 }
 
-// contents prints a table: what two tables that agree have in common.
+// contents formats the streams of a table. Tables that agree have equal contents.
 func contents(t *table) map[cluster.HostID]string {
 	out := map[cluster.HostID]string{}
 	for owner, s := range t.streams {
@@ -75,7 +75,7 @@ type fataler interface {
 	Fatal(...any)
 }
 
-// copyOf makes a table of another host hold the same streams, by snapshots.
+// copyOf returns a table for another host that has received the streams of t as snapshots.
 func copyOf(tb fataler, self int, t *table) *table {
 	tb.Helper()
 	c := newTable(identity(self), 1)
@@ -88,7 +88,7 @@ func copyOf(tb fataler, self int, t *table) *table {
 	return c
 }
 
-// exchangeOnce runs one exchange between two bare tables.
+// exchangeOnce runs one exchange directly between two tables.
 func exchangeOnce(tb fataler, a, b *table, budget int) (outcome, outcome) {
 	tb.Helper()
 	ca, cb := net.Pipe()
@@ -182,8 +182,8 @@ func TestUnknownEntriesTravelOn(t *testing.T) {
 	}
 }
 
-// drawHistory lets one owner publish a few times, over several runs, and
-// returns all updates that anybody might see, and the owner's table.
+// drawHistory generates several versions of one owner's stream, across restarts. It returns all updates that a peer
+// could receive, and the owner's final table.
 func drawHistory(t *rapid.T) (updates []update, owner *table) {
 	owner = newTable(identity(1), 1)
 	id := hostID(1)
@@ -203,9 +203,8 @@ func drawHistory(t *rapid.T) (updates []update, owner *table) {
 	return updates, owner
 }
 
-// Whatever arrives, in any order and however often: a table never goes back,
-// holds nothing that the owner did not publish, and after one exchange with
-// the owner holds what the owner holds.
+// Regardless of the order and repetition of updates, a table never returns to an older version and never contains
+// anything that the owner did not publish. After one exchange with the owner, it equals the owner's table.
 func TestMergeConvergesInAnyOrder(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		updates, owner := drawHistory(t)
@@ -247,7 +246,7 @@ func TestMergeConvergesInAnyOrder(t *testing.T) {
 	})
 }
 
-// Snapshots alone commute: two orders, one result, no exchange needed.
+// Merging snapshots is commutative. Two different orders produce the same table without an exchange.
 func TestSnapshotsCommute(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		updates, _ := drawHistory(t)
@@ -273,8 +272,8 @@ func indices(n int) []int {
 	return out
 }
 
-// Any byte of an update changed on its way: it is refused, or it says nothing
-// else than the owner said.
+// If any bit of an update is flipped in transit, the update is either rejected or still produces exactly what the owner
+// published.
 func TestForgeryIsRefused(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		owner := newTable(identity(1), 3)
@@ -294,12 +293,12 @@ func TestForgeryIsRefused(t *testing.T) {
 			return
 		}
 		before := contents(relay)
-		// One that looks older than what is known is passed over unread.
+		// An update that appears older than the local version is ignored without verification.
 		known := relay.streams[forged.owner()]
 		old := known != nil && forged.version.compare(known.version) <= 0
 		changed, err := relay.merge(forged)
 		if !changed && err == nil && !old {
-			t.Fatal("a forgery passed without a word")
+			t.Fatal("a forged update was ignored without an error")
 		}
 		if changed {
 			before[hostID(1)] = contents(owner)[hostID(1)]
@@ -330,7 +329,7 @@ func TestMemberCannotSpeakForAnother(t *testing.T) {
 	if diff := cmp.Diff(contents(victim), contents(got)); diff != "" {
 		t.Fatal(diff)
 	}
-	// The victim itself must not be driven to a higher epoch either.
+	// The forged update must not make the victim start a new epoch either.
 	victim.merge(update{head: forged.head, full: true, ops: forged.entries})
 	if victim.needsNewEpoch() {
 		t.Fatal("a forged version raised the owner's epoch")
@@ -357,13 +356,12 @@ func TestManyTablesConverge(t *testing.T) {
 				exchangeOnce(t, tables[n], tables[m], budget)
 			}
 		}
-		for n := range hosts { // an owner that never spoke cannot agree on its own stream
+		for n := range hosts { // every owner needs a stream for the tables to agree
 			if tables[n].streams[hostID(n)] == nil {
 				tables[n].publish(say("late"))
 			}
 		}
-		// A ring of exchanges, round after round, spreads everything; a tiny
-		// budget needs several per pair.
+		// Repeated exchanges around a ring spread all streams. With a tiny budget, each pair needs several exchanges.
 		rounds := 0
 		for agree := false; !agree; rounds++ {
 			if rounds > 4*hosts {
@@ -385,8 +383,8 @@ func TestManyTablesConverge(t *testing.T) {
 	})
 }
 
-// A disk that was rolled back makes a host publish other content under
-// versions that others know. It must win in the end, under a new epoch.
+// After a disk rollback, a host publishes different content under versions that its peers already have. Its current
+// content must eventually win, in a new epoch.
 func TestRolledBackOwnerWins(t *testing.T) {
 	before := newTable(identity(1), 5)
 	for _, s := range []string{"a", "b", "c", "d"} {
@@ -396,7 +394,7 @@ func TestRolledBackOwnerWins(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			peer := copyOf(t, 2, before)
 			back := newTable(identity(1), 5)
-			for n := range count { // each publish but the first makes two changes
+			for n := range count { // each publish after the first makes two changes
 				back.publish(say(fmt.Sprint("after rollback ", n)))
 			}
 			for range 3 {
@@ -426,7 +424,7 @@ func TestRestartedHostKeepsSilentUntilItPublishes(t *testing.T) {
 		t.Fatalf("before the first publish: %s", diff)
 	}
 	if again.needsNewEpoch() {
-		t.Fatal("its own earlier epoch frightens the host")
+		t.Fatal("the host's own earlier epoch triggers a new epoch")
 	}
 	again.publish(nil)
 	exchangeOnce(t, peer, again, exchangeBudget)
@@ -458,7 +456,7 @@ func TestDeltasUntilTheLogEnds(t *testing.T) {
 	if s := tab.streams[id]; len(s.log) != logSize || s.floor+logSize != s.seq {
 		t.Fatalf("log of %d changes from %d to %d", len(s.log), s.floor, s.seq)
 	}
-	// A long history of a small set is no better than the set.
+	// The log of a small stream is trimmed, because a snapshot is shorter than a long history.
 	for n := range 200 {
 		tab.publish(say(fmt.Sprint(n)))
 	}
@@ -483,9 +481,9 @@ func TestHintsFit(t *testing.T) {
 		if _, err := old.merge(u); err != nil && !errors.Is(err, errGap) {
 			t.Fatal(err)
 		} else if err == nil && old.root() != tab.root() {
-			t.Fatal("hint taken in, content differs")
+			t.Fatal("the update was merged, but the content differs")
 		}
-		// The usual change, one more endpoint, always fits.
+		// The typical change, one additional endpoint, always fits.
 		tab.publish(entriesOf(cluster.HostInfo{Name: "host"}, recordsOf(1, 0, m+1)))
 		if u, _ := tab.latestUpdate(hostID(1), 400); len(u.ops) == 0 {
 			t.Fatal("one change does not fit 400 bytes")
@@ -493,7 +491,8 @@ func TestHintsFit(t *testing.T) {
 	})
 }
 
-// TestRecordsOfTheFirstRelease: its hosts tell no names, and its values are what such records still are.
+// TestRecordEncodingOfFirstRelease checks that a record without DNS names is still encoded exactly as in release 0.1.0,
+// which did not send names.
 func TestRecordsOfTheFirstRelease(t *testing.T) {
 	r := cluster.Record{Network: 3, Endpoint: cluster.EndpointID{1}, MAC: cluster.MAC{2, 0, 0, 0, 0, 1}, IPv4: netip.MustParseAddr("10.1.0.2"), Lease4: 300, Name: "web"}
 	value := "\x02\x00\x00\x00\x00\x01" + "\x04\x0a\x01\x00\x02" + "\x00" + "\xac\x02" + "\x00" + "\x03web"
@@ -505,7 +504,7 @@ func TestRecordsOfTheFirstRelease(t *testing.T) {
 	}
 }
 
-// Bytes from anywhere must not crash a host.
+// Decoding arbitrary bytes must not panic.
 func FuzzMessages(f *testing.F) {
 	tab := newTable(identity(1), 1)
 	tab.publish(entriesOf(cluster.HostInfo{Name: "a"}, recordsOf(1, 0, 3)))

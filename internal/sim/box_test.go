@@ -11,7 +11,7 @@ import (
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
-// box is a machine. What is installed on it may be copied to another one.
+// machine is a physical or virtual machine. Its installation can be cloned to another machine.
 type box struct {
 	site    *site
 	at      int
@@ -21,14 +21,14 @@ type box struct {
 
 	image
 	installed bool
-	on        bool   // has power
-	gone      bool   // for ever
-	older     bool   // its disk was set back, or comes from another machine
-	snap      *image // of the machine at some time
-	run       *run   // of the plugin; nil while it does not run
+	on        bool   // powered on
+	gone      bool   // permanently destroyed
+	older     bool   // the disk was rolled back or cloned from another machine
+	snap      *image // the most recent snapshot
+	run       *run   // the running plugin, or nil
 }
 
-// image is what a snapshot of a machine holds.
+// image is the content of a machine snapshot.
 type image struct {
 	identity
 	disk       disk
@@ -41,61 +41,61 @@ func (i image) clone() image {
 	return i
 }
 
-// disk is what the plugin stores.
+// disk is the state that the plugin stores.
 type disk struct {
 	lease     lease.Disk
-	session   uint64            // of the newest Hello that was answered
-	machine   cluster.Machine   // that said it
-	copy      *cluster.Registry // written now and then
-	forgotten bool              // this identity has no right to anything any more
-	leaving   bool              // it has given everything back
+	session   uint64            // session of the latest acknowledged Hello
+	machine   cluster.Machine   // the machine that sent that Hello
+	copy      *cluster.Registry // copy of the cluster state, written occasionally
+	forgotten bool              // this identity was removed from the cluster
+	leaving   bool              // the host has released everything in order to leave
 }
 
-// claims lists the active blocks.
+// claims returns the claims of the active blocks.
 func (d disk) claims() []cluster.Claim {
 	stored := d.lease.Clone()
 	return lease.Load("", stored).Claims()
 }
 
-// container is one of Docker's, and outlives the plugin.
+// container is a Docker container. It outlives the plugin.
 type container struct {
 	key      cluster.PoolKey
 	addr     netip.Addr
-	attached bool // its endpoint takes part in the network
+	attached bool // its endpoint is connected to the network
 }
 
-// run is one life of the plugin: what a crash loses.
+// run is the in-memory state of one run of the plugin, which a crash loses.
 type run struct {
 	number  uint64
 	nonce   uint64
 	m       *lease.Keeper
-	steps   []step // decided, not on disk yet
+	steps   []step // steps that have not been written to disk yet
 	copy    *cluster.Registry
-	asked   []bool              // boxes that testified
-	said    []*cluster.Registry // the copies that they did it from
+	asked   []bool              // machines that have acted as a witness
+	said    []*cluster.Registry // the cluster state that each witness reported from
 	witness cluster.Witness
 	suspect string
 	session uint64
 	doubted bool
 	refused cluster.Code    // why the last Hello failed
-	queue   []lease.Message // to be sent one after the other
+	queue   []lease.Message // commands to send, one at a time
 	out     *attempt
 	seq     uint64
-	heard   [][]cluster.Claim // by box
-	from    []cluster.HostID  // whose they are
+	heard   [][]cluster.Claim // gossiped claims, by machine
+	from    []cluster.HostID  // the host that published each of those lists
 }
 
-// step is a decision of the lease machine on its way to the disk.
+// step is a step of the lease.Keeper that is waiting to be written to disk.
 type step struct {
 	lease.Step
-	start   *container // that waits for the address
-	settles bool       // it is a Reconcile
+	start   *container // the container that is waiting for the address
+	settles bool       // the step is from Keeper.Reconcile
 }
 
-// The lease machine's clock: it decides nothing here.
+// noon is the constant time that is passed to the keeper. Time has no effect on safety.
 var noon = time.Unix(0, 0)
 
-// install makes a new host of the box.
+// install gives the machine a new host identity and an empty disk.
 func (s *site) install(b *box) {
 	s.births++
 	b.image = image{identity: identityOf(fmt.Sprint("host ", s.births))}
@@ -105,7 +105,7 @@ func (s *site) install(b *box) {
 
 func (b *box) name() string { return "host-" + letter(b.at) }
 
-// pend takes up a decision of the lease machine.
+// queueStep queues a step of the keeper for writing to disk.
 func (b *box) pend(st lease.Step, start *container) {
 	if len(st.Send) > 0 && b.site.early(st.Send[0]) {
 		for _, c := range st.Send {
@@ -116,7 +116,8 @@ func (b *box) pend(st lease.Step, start *container) {
 	b.run.steps = append(b.run.steps, step{Step: st, start: start})
 }
 
-// write does one decision: disk, then machine, then the network and Docker.
+// write executes a step. It writes to the disk, updates the keeper, sends the commands, and detaches the containers
+// whose addresses were lost.
 func (b *box) write(st lease.Step) {
 	b.disk.lease.Apply(st.Writes)
 	b.run.m.Done(st, nil)
@@ -136,7 +137,7 @@ func (b *box) detach(key cluster.PoolKey, a netip.Addr) {
 	b.containers = slices.DeleteFunc(slices.Clone(b.containers), func(c container) bool { return c.key == key && c.addr == a })
 }
 
-// flush brings the oldest decision to disk.
+// flush executes the oldest queued step.
 func (b *box) flush() bool {
 	r := b.run
 	if r == nil || len(r.steps) == 0 {
@@ -162,7 +163,7 @@ func (b *box) flush() bool {
 	return true
 }
 
-// start begins a run.
+// start starts the plugin.
 func (b *box) start() bool {
 	s := b.site
 	if !b.on || !b.installed || b.run != nil {
@@ -194,7 +195,7 @@ func (b *box) start() bool {
 	if otherMachine(b.disk.machine, b.machine) && s.mutation != "machine check" {
 		r.suspect = "another machine"
 	}
-	// What runs in containers is the truth about addresses in use.
+	// Running containers are the source of truth for the addresses in use.
 	for _, c := range b.containers {
 		if s.mutation == "adopt and store" {
 			break
@@ -207,13 +208,13 @@ func (b *box) start() bool {
 	return true
 }
 
-// otherMachine compares as far as both are known.
+// otherMachine reports whether two machines differ in any identifier that is known for both.
 func otherMachine(a, b cluster.Machine) bool {
 	differ := func(x, y string) bool { return x != "" && y != "" && x != y }
 	return differ(a.ID, b.ID) || differ(a.UUID, b.UUID) || differ(a.MAC, b.MAC)
 }
 
-// testify asks another host what it knows of this one.
+// queryWitness asks another host what its copy of the cluster state says about this host.
 func (b *box) testify(from *box) bool {
 	r, o := b.run, from.run
 	if r == nil || o == nil || b == from || r.asked[from.at] || r.m.Confirmed || !b.site.reaches(b.at, from.at) {
@@ -245,7 +246,7 @@ func (b *box) testify(from *box) bool {
 	return true
 }
 
-// settle ends the wait for testimony: those in reach have answered.
+// finishStartupCheck completes the startup check once all reachable hosts have been queried.
 func (b *box) settle() bool {
 	r := b.run
 	if r == nil || r.m.BootChecked {
@@ -264,9 +265,9 @@ func (b *box) settle() bool {
 	return true
 }
 
-// evident is what is asked of the world, not of the rules: that a disk that was
-// set back behind the end of a lease does not start where no host that saw that
-// end can be asked. Without STRICT_BOOT nothing can be known then.
+// rollbackDetectable reports whether a witness could reveal every lease that has ended since the state on disk. The
+// simulation assumes that a rolled-back host starts only in that case. This is an assumption about the environment, not
+// a rule, because without STRICT_BOOT the host has no way to detect the rollback otherwise.
 func (b *box) evident() bool {
 	if b.site.has("strict") {
 		return true
@@ -305,8 +306,8 @@ func (b *box) evident() bool {
 	return true
 }
 
-// believe tells the lease machine what the ledger holds of the disk, and the
-// driver what both hold of it.
+// updateTrust passes the result of the startup check to the keeper. It then attaches or fences the containers, as the
+// network driver would.
 func (b *box) believe() {
 	r := b.run
 	if r == nil {
@@ -335,8 +336,8 @@ func (b *box) believe() {
 	}
 }
 
-// told takes note of a generation of the registry, before the host can be let in
-// by it.
+// recordGeneration records a generation of the cluster state. It must be called before that generation can admit the
+// host.
 func (b *box) told(gen uint64) {
 	if b.site.mutation != "generation" {
 		b.write(b.run.m.MarkRebuilt(b.site.log.Cluster, gen))

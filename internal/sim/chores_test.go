@@ -10,11 +10,11 @@ import (
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
-// What a host does by itself, and what Docker and its operator ask of it.
+// This file implements a host's background work, and the requests that Docker and the operator make.
 
 func sortedKeys[K cmp.Ordered, V any](m map[K]V) []K { return slices.Sorted(maps.Keys(m)) }
 
-// follow brings the copy forward: by one entry, or with n = 1 to the newest.
+// follow advances the local copy of the cluster state by one entry or, if n is 1, to the latest entry.
 func (b *box) follow(n int) bool {
 	r := b.run
 	if r == nil || !b.site.reachesLog(b.at) || r.refused == cluster.Forgotten {
@@ -34,7 +34,7 @@ func (b *box) follow(n int) bool {
 	return true
 }
 
-// learn takes up a newer copy.
+// learn installs a newer copy of the cluster state.
 func (b *box) learn(next *cluster.Registry) {
 	r := b.run
 	r.copy = next
@@ -49,7 +49,7 @@ func newer(a, b *cluster.Registry) bool {
 	return cmp.Or(cmp.Compare(a.Gen, b.Gen), cmp.Compare(a.Index, b.Index)) > 0
 }
 
-// save writes the copy to disk, which the plugin does now and then.
+// save writes the local copy of the cluster state to disk, which the plugin does periodically.
 func (b *box) save() bool {
 	if b.run == nil || b.disk.copy == b.run.copy {
 		return false
@@ -58,7 +58,7 @@ func (b *box) save() bool {
 	return true
 }
 
-// hear takes in what another host claims, by gossip.
+// receiveClaims receives another host's claims through gossip.
 func (b *box) hear(from *box) bool {
 	if b.run == nil || from.run == nil || b == from || !b.site.reaches(b.at, from.at) {
 		return false
@@ -71,13 +71,13 @@ func (b *box) works() bool {
 	return b.run != nil && !b.disk.forgotten && !b.disk.leaving && len(b.run.steps) < 3
 }
 
-// scope is the whole pool.
+// scope returns the scope of the whole pool.
 func (b *box) scope(key cluster.PoolKey) lease.Scope {
 	p := b.run.copy.Pools[key]
 	return lease.Scope{Pool: key.Prefix, Within: key.Prefix, Gateway: p.Gateway, Reserved: p.Reserved}
 }
 
-// startContainer starts one on any free address.
+// startContainer starts a container with any free address.
 func (b *box) startContainer(pool int) bool {
 	if !b.works() || pool >= len(b.site.keys) {
 		return false
@@ -91,7 +91,7 @@ func (b *box) startContainer(pool int) bool {
 	return true
 }
 
-// startAt starts one on an address that the user named.
+// startAt starts a container with a specific address, as with --ip.
 func (b *box) startAt(pool, n int) bool {
 	if !b.works() || pool >= len(b.site.keys) {
 		return false
@@ -110,7 +110,7 @@ func (b *box) startAt(pool, n int) bool {
 }
 
 func (b *box) handOut(st lease.Step, c container) {
-	if b.site.mutation == "adopt and store" { // Docker is answered, the disk knows nothing
+	if b.site.mutation == "adopt and store" { // Reply to Docker without writing to disk.
 		b.run.m.Done(st, nil)
 		c.attached = true
 		b.containers = append(slices.Clone(b.containers), c)
@@ -127,8 +127,7 @@ func offset(key cluster.PoolKey, n int) netip.Addr {
 	return a
 }
 
-// stop ends the n-th container, and then Docker gives its address back, if the
-// plugin runs.
+// stop stops the nth container. Docker then releases its address if the plugin is running.
 func (b *box) stop(n int) bool {
 	if n >= len(b.containers) {
 		return false
@@ -143,7 +142,7 @@ func (b *box) stop(n int) bool {
 	return true
 }
 
-// sweep frees an address that no container has.
+// sweep frees one allocated address that no container uses.
 func (b *box) sweep() bool {
 	if !b.works() {
 		return false
@@ -168,7 +167,7 @@ func (b *box) starting(key cluster.PoolKey, a netip.Addr) bool {
 	return slices.ContainsFunc(b.run.steps, func(st step) bool { return st.start != nil && st.start.key == key && st.start.addr == a })
 }
 
-// grow asks for a block of that many addresses.
+// requestBlock requests a block of want addresses.
 func (b *box) grow(pool, want int) bool {
 	if !b.works() || pool >= len(b.site.keys) || len(b.run.queue) > 1 {
 		return false
@@ -177,7 +176,7 @@ func (b *box) grow(pool, want int) bool {
 	return true
 }
 
-// want asks for one address that the user named.
+// requestExact requests a lease on a specific address.
 func (b *box) want(pool, n int) bool {
 	if !b.works() || pool >= len(b.site.keys) || len(b.run.queue) > 1 {
 		return false
@@ -187,7 +186,7 @@ func (b *box) want(pool, n int) bool {
 	return true
 }
 
-// drain begins to give the n-th block back.
+// drain starts releasing the nth block.
 func (b *box) drain(n int) bool {
 	if !b.works() {
 		return false
@@ -207,7 +206,7 @@ func (b *box) drain(n int) bool {
 	return false
 }
 
-// carve gives one address back that another host asked for.
+// drainAddress starts releasing one address, as if another host had recalled it.
 func (b *box) carve(pool, n int) bool {
 	if !b.works() || pool >= len(b.site.keys) {
 		return false
@@ -221,7 +220,7 @@ func (b *box) carve(pool, n int) bool {
 	return true
 }
 
-// remind sends again what is given back, and not known to have arrived.
+// resendRelease resends a release that has not been acknowledged.
 func (b *box) remind() bool {
 	if !b.works() || len(b.run.queue) > 0 || b.run.out != nil {
 		return false
@@ -235,8 +234,8 @@ func (b *box) remind() bool {
 	return false
 }
 
-// forget takes the n-th identity out of the cluster, at the word of an
-// operator on this host, who may know that it is dead.
+// forget removes the nth identity from the cluster, as if an operator had requested it on this host. If dead is set,
+// the operator asserts that the removed host is permanently gone.
 func (b *box) forget(n int, dead bool) bool {
 	if !b.works() || n >= len(b.site.born) || len(b.run.queue) > 1 {
 		return false
@@ -245,7 +244,7 @@ func (b *box) forget(n int, dead bool) bool {
 	if id == b.id {
 		return false
 	}
-	if dead { // that is what the operator says, so it is so
+	if dead { // The simulation assumes that the operator's assertion is true.
 		for _, o := range b.site.boxes {
 			if o.id == id && o.installed && !o.gone {
 				return false
@@ -256,14 +255,14 @@ func (b *box) forget(n int, dead bool) bool {
 	return true
 }
 
-// confirm says that nothing of a forgotten host uses an address any more.
+// confirm makes a removed host confirm that none of its containers uses an address any longer.
 func (b *box) confirm() bool {
 	r := b.run
 	if r == nil || !b.disk.forgotten {
 		return false
 	}
 	if b.disk.machine != b.machine && b.site.mutation != "clone confirms" {
-		return false // it cannot speak for the machine that it was copied from
+		return false // A clone cannot confirm for the original machine.
 	}
 	if slices.ContainsFunc(b.containers, func(c container) bool { return c.attached }) && b.site.mutation != "confirm" {
 		return false
@@ -272,8 +271,8 @@ func (b *box) confirm() bool {
 	return true
 }
 
-// leave takes the host out, once it has given everything back. That it leaves
-// is stored first: it takes up nothing any more, whether the answer comes or not.
+// leave makes a host leave the cluster once it has released everything. The intent to leave is stored first, so the
+// host accepts no more leases even if the response is lost.
 func (b *box) leave() bool {
 	r := b.run
 	if r == nil || len(r.queue) > 0 || len(r.steps) > 0 || r.out != nil || r.session == 0 || b.disk.forgotten {
@@ -294,7 +293,7 @@ func (b *box) leave() bool {
 	return true
 }
 
-// wipe deletes the state; the next start is that of a new host.
+// wipe deletes the plugin's state, so that it next starts as a new host.
 func (b *box) wipe() {
 	b.run = nil
 	b.site.install(b)

@@ -8,14 +8,14 @@ import (
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
-// attempt is the request that waits for its answer.
+// attempt is a request that is waiting for its response.
 type attempt struct {
 	msg   lease.Message
 	hello bool
 	seq   uint64
 }
 
-// ask queues a command. The queue is short: what does not fit is given up.
+// enqueue queues a command. The queue is short, and a command that does not fit is abandoned.
 func (b *box) ask(c cluster.Command) {
 	m := b.run.m.BeginRequest(c)
 	if len(b.run.queue) >= 3 {
@@ -25,7 +25,7 @@ func (b *box) ask(c cluster.Command) {
 	b.run.queue = append(b.run.queue, m)
 }
 
-// hello opens a session.
+// hello sends a Hello to open a session.
 func (b *box) hello() bool {
 	r := b.run
 	if r == nil || r.session != 0 || r.out != nil || b.disk.forgotten {
@@ -37,7 +37,7 @@ func (b *box) hello() bool {
 	return true
 }
 
-// speak sends the next command of the queue.
+// sendNext sends the next queued command.
 func (b *box) speak() bool {
 	r := b.run
 	if r == nil || r.session == 0 || r.out != nil || len(r.queue) == 0 {
@@ -88,7 +88,7 @@ func kindOfCommand(c cluster.Command) string {
 	return "other"
 }
 
-// retry says the same again.
+// retry retransmits the outstanding request.
 func (b *box) retry() bool {
 	if b.run == nil || b.run.out == nil {
 		return false
@@ -97,7 +97,7 @@ func (b *box) retry() bool {
 	return true
 }
 
-// giveUp stops waiting for an answer.
+// giveUp abandons the outstanding request.
 func (b *box) giveUp() bool {
 	r := b.run
 	if r == nil || r.out == nil {
@@ -110,7 +110,7 @@ func (b *box) giveUp() bool {
 	return true
 }
 
-// answered takes in an answer, whoever it is for.
+// handleResponse processes a response, which may be for an earlier run or an abandoned request.
 func (b *box) answered(m message) {
 	r := b.run
 	if r == nil {
@@ -121,7 +121,7 @@ func (b *box) answered(m message) {
 		if m.cmd.Hello != nil {
 			return
 		}
-		// Nobody waits for it. The lease machine must see that by itself.
+		// No request is waiting for this response. The keeper must detect that on its own.
 		if b.site.mutation == "stale answer" {
 			for _, id := range sortedKeys(r.m.Outstanding) {
 				if kindOfCommand(r.m.Outstanding[id]) == m.kindOfAnswer() {
@@ -165,8 +165,8 @@ func (b *box) answered(m message) {
 	b.believe()
 }
 
-// included waits until the copy includes a lease: the host that is granted one
-// uses it from then on. Where the log has lost it, that wait is in vain.
+// awaitLease advances the local copy until it contains a lease, because a host may use a granted lease only from then
+// on. It returns false if the log has lost the lease.
 func (b *box) included(id uint64) bool {
 	past := b.site.past
 	i, _ := slices.BinarySearchFunc(past, id, func(p *cluster.Registry, at uint64) int { return cmp.Compare(p.Index, at) })
@@ -182,7 +182,7 @@ func (b *box) included(id uint64) bool {
 
 func (m message) kindOfAnswer() string { return kindOfCommand(m.cmd) }
 
-// greeted takes in the answer to Hello.
+// handleHelloResponse processes the response to a Hello.
 func (b *box) greeted(res cluster.Result) {
 	r := b.run
 	if r.refused = ""; res.Refused != nil {
@@ -197,8 +197,8 @@ func (b *box) greeted(res cluster.Result) {
 	b.believe()
 }
 
-// contest finds another host that claims what this one was granted (rule H7):
-// whose claim was heard, and who says so again when asked, or does not answer.
+// findClaimConflict finds another host that claims a block that was granted to this host (rule H7). The claim must have
+// been received through gossip, and its host must either confirm it or be unreachable.
 func (b *box) contest(l cluster.Lease) *lease.ClaimConflict {
 	if l.ID == 0 || b.site.mutation == "claims" {
 		return nil
@@ -216,7 +216,7 @@ func (b *box) contest(l cluster.Lease) *lease.ClaimConflict {
 	for i, claims := range b.run.heard {
 		host := b.run.from[i]
 		if host == b.id || b.run.copy.Hosts[host].Tombstone {
-			continue // a host that the copy does not know yet counts
+			continue // A host that the local copy does not list yet is not skipped.
 		}
 		for _, c := range claims {
 			if !c.Overlaps(granted) {
@@ -233,12 +233,12 @@ func (b *box) contest(l cluster.Lease) *lease.ClaimConflict {
 	return nil
 }
 
-// fresh reports whether the copy includes the Hello of this run.
+// fresh reports whether the local copy includes this run's Hello.
 func (b *box) fresh() bool {
 	return b.run != nil && b.run.session != 0 && b.run.copy.Hosts[b.id].Session == b.run.session
 }
 
-// reconcile holds the disk against a fresh copy.
+// reconcile reconciles the stored blocks with a fresh copy of the cluster state.
 func (b *box) reconcile() bool {
 	if !b.fresh() || b.disk.leaving {
 		return false

@@ -8,8 +8,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/rules"
 )
 
-// happening is a kind of event: its fields, how likely it is, which fault it
-// belongs to ("" for daily life), and what it does.
+// eventKind describes one kind of event: the fields of its text form, its relative probability, the fault that enables
+// it ("" for normal operation), and its effect.
 type happening struct {
 	fields string
 	weight int
@@ -17,7 +17,7 @@ type happening struct {
 	do     func(s *site, e event) bool
 }
 
-// on makes an event of something that a box does.
+// on adapts a method of machine to the do function of an eventKind.
 func on(do func(*box) bool) func(*site, event) bool {
 	return func(s *site, e event) bool { return do(s.boxes[e.who]) }
 }
@@ -30,9 +30,10 @@ func on2(do func(*box, *box) bool) func(*site, event) bool {
 	return func(s *site, e event) bool { return do(s.boxes[e.who], s.boxes[e.whom]) }
 }
 
-// The pools are told apart by the op: run and run2.
+// eventKinds contains all events, by the name that they have in traces. The methods that implement them describe their
+// effects.
 var happenings = map[string]happening{
-	// The plugin and its ledger.
+	// The plugin and its ledger client.
 	"start":     {"who", 20, "", on((*box).start)},
 	"ask":       {"who whom", 14, "", on2((*box).testify)},
 	"settle":    {"who", 14, "", on((*box).settle)},
@@ -46,7 +47,7 @@ var happenings = map[string]happening{
 	"save":      {"who", 6, "", on((*box).save)},
 	"hear":      {"who whom", 12, "", on2((*box).hear)},
 
-	// Docker, and the upkeep of blocks. n is a pool and something in it.
+	// Docker's calls and block management. The value n selects a pool, or an item such as an address or a container.
 	"run":    {"who n", 70, "", onN((*box).startContainer)},
 	"run-at": {"who n", 14, "", func(s *site, e event) bool { return s.boxes[e.who].startAt(e.n/perPool, e.n%perPool) }},
 	"stop":   {"who n", 34, "", onN((*box).stop)},
@@ -64,7 +65,7 @@ var happenings = map[string]happening{
 	"cut":     {"who whom", 2, "cut", func(s *site, e event) bool { return s.part(e.who, e.whom, true) }},
 	"mend":    {"who whom", 4, "cut", func(s *site, e event) bool { return s.part(e.who, e.whom, false) }},
 
-	// Machines.
+	// Machine faults.
 	"crash":    {"who", 8, "crash", on((*box).crash)},
 	"off":      {"who", 2, "crash", on((*box).off)},
 	"on":       {"who", 12, "crash", on((*box).power)},
@@ -75,18 +76,18 @@ var happenings = map[string]happening{
 	"reset":    {"who", 4, "forget", on((*box).reset)},
 	"bury":     {"who", 1, "forget", on((*box).bury)},
 
-	// The log. n is how many entries it loses.
+	// Faults of the log. The value n is the number of entries that are lost.
 	"amnesia": {"n", 2, "amnesia", (*site).amnesia},
 	"rebuild": {"who", 2, "rebuild", on((*box).rebuild)},
 
-	// Operators. n is an identity, in the order in which they were made.
+	// Operator commands. The value n is the index of a host identity, in order of creation.
 	"forget":  {"who n", 8, "forget", func(s *site, e event) bool { return s.boxes[e.who].forget(e.n, false) }},
 	"dead":    {"who n", 8, "forget", func(s *site, e event) bool { return s.boxes[e.who].forget(e.n, true) }},
 	"confirm": {"who", 12, "forget", on((*box).confirm)},
 	"leave":   {"who", 6, "forget", on((*box).leave)},
 }
 
-// perPool is how many values of n belong to one pool.
+// perPool is the number of values of n per pool. An event addresses item n%perPool of pool n/perPool.
 const perPool = 32
 
 var allShapes = func() shapes {
@@ -99,14 +100,14 @@ var allShapes = func() shapes {
 	return out
 }()
 
-// dice are the ops that a config allows, with their weights summed up.
+// weightedOps contains the operations that a config allows, with their cumulative weights.
 type dice struct {
 	ops   []string
 	until []int
 }
 
-// loaded makes the dice of a config, with some ops more likely than usual; those
-// with a minus are less so.
+// weights returns the weighted operations of a config. Operations in likely are three times as probable as usual, or a
+// third as probable if they are prefixed with a minus sign.
 func (c config) loaded(likely []string) dice {
 	var d dice
 	sum := 0
@@ -151,7 +152,7 @@ func (s *site) draw(rng *rand.Rand) event {
 	switch e.op {
 	case "bury":
 		if rng.IntN(8) > 0 {
-			e.op = "off" // for ever is rare
+			e.op = "off" // Permanent loss of a machine should be rare.
 		}
 	case "follow":
 		e.n = rng.IntN(2)
@@ -194,7 +195,7 @@ func (s *site) lose(e event) bool {
 	return i >= 0
 }
 
-// crash ends the plugin. Containers go on.
+// crash stops the plugin. Containers keep running.
 func (b *box) crash() bool {
 	if b.run == nil {
 		return false
@@ -203,8 +204,8 @@ func (b *box) crash() bool {
 	return true
 }
 
-// off takes the power; on gives it back, and Docker starts its containers
-// again, without their networks so far.
+// powerOff cuts the power. After powerOn, Docker restarts the containers, but they are not yet attached to their
+// networks.
 func (b *box) off() bool {
 	if !b.on {
 		return false
@@ -225,7 +226,7 @@ func (b *box) power() bool {
 	return true
 }
 
-// bury takes a machine away for good.
+// destroy removes a machine permanently.
 func (b *box) bury() bool {
 	if b.gone || !b.installed {
 		return false
@@ -244,8 +245,8 @@ func (b *box) snapshot() bool {
 	return true
 }
 
-// rollback sets the machine back to its snapshot, or with state only what the
-// plugin stored, under running containers.
+// rollback restores the machine from its snapshot. If state is set, it restores only the plugin's state, and the
+// containers keep running.
 func (b *box) rollback(state bool) bool {
 	if b.snap == nil || b.run != nil || b.on && !state || b.snap.id != b.id {
 		return false
@@ -262,7 +263,7 @@ func (b *box) rollback(state bool) bool {
 	return true
 }
 
-// clone copies a machine's disk to a machine that has nothing on it.
+// clone copies a machine's disk to an empty machine.
 func (b *box) clone(to *box) bool {
 	if !b.installed || to.installed || to.gone {
 		return false
@@ -275,7 +276,7 @@ func (b *box) clone(to *box) bool {
 	return true
 }
 
-// reset deletes the plugin's state; what it attached is detached.
+// reset deletes the plugin's state and detaches its containers.
 func (b *box) reset() bool {
 	if b.run != nil || !b.on || !b.installed {
 		return false
@@ -284,7 +285,7 @@ func (b *box) reset() bool {
 	return true
 }
 
-// part cuts two boxes off from each other, or a box from the log.
+// partition creates or heals a partition between two machines, or between a machine and the log.
 func (s *site) part(a, b int, apart bool) bool {
 	if a == b || s.cut[a][b] == apart {
 		return false
@@ -293,7 +294,7 @@ func (s *site) part(a, b int, apart bool) bool {
 	return true
 }
 
-// amnesia lets the log lose its newest entries, and go on without knowing it.
+// truncateLog silently drops the latest entries of the log.
 func (s *site) amnesia(e event) bool {
 	if e.n <= 0 || len(s.past)-e.n < s.founded {
 		return false
@@ -305,8 +306,8 @@ func (s *site) amnesia(e event) bool {
 	return true
 }
 
-// rebuild puts the registry together again, from what the hosts in reach know:
-// the log is lost.
+// rebuild simulates the loss of the log, and rebuilds the cluster state from the copies and claims of the reachable
+// hosts.
 func (b *box) rebuild() bool {
 	if b.run == nil {
 		return false

@@ -9,9 +9,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/bootstrap"
 )
 
-// drawJoins makes up the JOIN lists of some hosts: the same list everywhere,
-// or, up to the five entries that agree to a founding, in an order of each
-// host's own.
+// drawJoins generates the JOIN lists of some hosts. All lists have the same entries. With up to five hosts, which is
+// how many entries take part in the bootstrap agreement, each host may list them in a different order.
 func drawJoins(rng *rand.Rand) [][]int {
 	hosts := 2 + rng.IntN(5)
 	list := rng.Perm(hosts)
@@ -27,8 +26,8 @@ func drawJoins(rng *rand.Rand) [][]int {
 
 const foundingLife = 250
 
-// The hosts of one JOIN list never found two clusters, whatever their order of
-// start, the network's, and however many want one at once.
+// Hosts that share a JOIN list never bootstrap two clusters, regardless of the order in which they start, the order in
+// which messages arrive, and how many of them need a cluster at the same time.
 func TestOneClusterOfOneList(t *testing.T) {
 	steps, founded := 0, 0
 	for seed := uint64(0); steps < budget()/2; seed++ {
@@ -49,9 +48,9 @@ func TestOneClusterOfOneList(t *testing.T) {
 	}
 }
 
-// Hosts whose lists begin with different entries may found several clusters.
-// Those never merge: one without networks dissolves, the others stay apart; and
-// in the end, when all is quiet, the hosts of one that dissolved are in another.
+// Hosts whose JOIN lists start with different entries may bootstrap several clusters. Such clusters never merge. A
+// cluster without networks dissolves, and the other clusters stay separate. Once all faults have ended, the hosts of a
+// dissolved cluster belong to another cluster.
 func TestClustersThatMeet(t *testing.T) {
 	steps, several, dissolved := 0, 0, 0
 	for seed := uint64(0); steps < budget()/4; seed++ {
@@ -93,11 +92,11 @@ func TestClustersThatMeet(t *testing.T) {
 	}
 }
 
-// What is defeated of the rules of founding. Two hosts whose lists have the
-// same entries in another order want a cluster each.
+// bootstrapMutations describes the bootstrap rules that can be disabled. They matter when two hosts have the same JOIN
+// entries in a different order, and both need a cluster.
 var foundingMutations = map[string]string{
-	"promise":  "a promise is stored before it is given",
-	"majority": "a founder needs a majority of the list, and silence is no consent",
+	"promise":  "a promise is stored before it is sent",
+	"majority": "bootstrapping needs promises from a majority of the JOIN list, and a missing response is not a promise",
 }
 
 func joinsText(joins [][]int) string {
@@ -132,7 +131,7 @@ func TestEachRuleOfFoundingIsNeeded(t *testing.T) {
 			w := newNursery(joins, r.keys["defeated"])
 			done, broken := replay(w, r.events)
 			if kindOf(broken) != "two clusters" || len(done) != len(r.events) || r.keys["defeated"] != name {
-				t.Errorf("%s: %d of %d events happened and led to %q, not to two clusters; if the rules changed, record it again: go test ./sim -run Search -args -record\n%s",
+				t.Errorf("%s: %d of %d events happened and led to %q, not to two clusters; if the rules changed, record it again: go test ./internal/sim -run Search -args -record\n%s",
 					foundingMutations[name], len(done), len(r.events), broken, w)
 			}
 			w = newNursery(joins, "")
@@ -145,14 +144,14 @@ func TestEachRuleOfFoundingIsNeeded(t *testing.T) {
 
 func TestSearchFindsEachFoundingMutation(t *testing.T) {
 	if budget() < nightly && !*record {
-		t.Logf("under %d steps only the recordings are done again", nightly)
+		t.Logf("under %d steps only the recordings are replayed", nightly)
 		return
 	}
 	for _, name := range sortedKeys(foundingMutations) {
 		t.Run(name, func(t *testing.T) {
 			seed, steps := uint64(1), 0
 			if !*record {
-				seed = 1_000_000 // not those that the recordings are from
+				seed = 1_000_000 // use different seeds than the recordings
 			}
 			for ; steps < nightly; seed++ {
 				rng := rand.New(rand.NewPCG(seed, 6))
@@ -165,7 +164,7 @@ func TestSearchFindsEachFoundingMutation(t *testing.T) {
 				if *record {
 					short := shrink(func() world { return newNursery(joins, name) }, trace, broken)
 					recording{map[string]string{"join": joinsText(joins), "defeated": name}, short}.write(t, recordingOf("founding "+name),
-						fmt.Sprintf("Defeated: %s.\nFound after %d steps from seed %d; ends in %s.", foundingMutations[name], steps, seed, broken))
+						fmt.Sprintf("Disabled rule: %s.\nFound after %d steps from seed %d; ends in %s.", foundingMutations[name], steps, seed, broken))
 				}
 				return
 			}
@@ -258,7 +257,7 @@ func (n *nursery) String() string {
 	return w.String()
 }
 
-// foundingHappenings are the events of a nursery: their fields and weights.
+// bootstrapEventKinds contains the events of a bootstrapSim, with their fields and weights.
 var foundingHappenings = map[string]happening{
 	"begin": {fields: "who", weight: 12}, "stop-host": {fields: "who", weight: 4}, "want-cluster": {fields: "who", weight: 12},
 	"sated": {fields: "who", weight: 2}, "tick": {fields: "who", weight: 20}, "pass": {fields: "n", weight: 100}, "fail": {fields: "n", weight: 16},

@@ -13,54 +13,54 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// mutation defeats a rule, or a pair of rules that back each other up, from
-// outside. Those that lie in a host's order of doing things are where that
-// order is: see the uses of site.mutation.
+// mutation disables a rule, or a pair of rules that back each other up, without changing the production code. Mutations
+// that change the order of a host's operations are implemented where that order is simulated; see the uses of
+// config.mutation.
 type mutation struct {
-	rule   string   // what is defeated
-	faults []string // under which it shows
-	mode   string   // of the network
-	bits   int      // of its subnet
-	likely []string // what the way there leads over: see loaded
-	begin  string   // events that the search begins with, where the way is long
+	rule   string   // description of the disabled rule
+	faults []string // faults that are needed to expose the missing rule
+	mode   string   // network mode
+	bits   int      // prefix length of the subnet
+	likely []string // operations whose probability is adjusted; see config.weights
+	begin  string   // initial events, for failures that a random search takes too long to reach
 }
 
 var mutations = map[string]mutation{
 	"adopt and store": {
-		"an address is stored as used before Docker is answered, and one found in a container counts (H1)",
+		"an allocation is stored before Docker gets the address, and addresses found in containers are adopted (H1)",
 		[]string{"crash"}, "vxlan", 32, nil, "",
 	},
 	"stale answer": {
-		"only the answer to the outstanding request counts, and no lease that this run gave back (H2)",
+		"only the response to an outstanding request is accepted, and never for a lease that this run released (H2)",
 		[]string{"crash"}, "vxlan", 32, nil, "",
 	},
 	"release order": {
-		"a block is stored as draining before its Release leaves (H3)",
+		"a block is stored as draining before its Release is sent (H3)",
 		[]string{"crash"}, "vxlan", 32, []string{"drain", "crash"}, "",
 	},
 	"hole order": {
-		"an address is stored as a hole before its Release leaves (H3)",
+		"an address is stored as a hole before its Release is sent (H3)",
 		[]string{"crash"}, "vxlan", 29, []string{"carve", "crash", "want"}, "grow a 4, speak a, deliver grant a 0, deliver answer a 0, flush a",
 	},
 	"release binding": {
-		"a Release ends the lease that it names, in the order of requests (I4)",
+		"a Release ends only the lease that it names, and requests are applied in order (I4)",
 		nil, "vxlan", 32, []string{"drain", "repeat"}, "",
 	},
 	"readopt and session": {
-		"a draining block is never used again, and commands of an earlier run are refused (H4)",
+		"a draining block is never used again, and commands of an earlier run are rejected (H4)",
 		[]string{"crash"}, "vxlan", 32, nil, "",
 	},
 	"session fence": {
-		"commands of an earlier run are refused, should the disk have been set back",
+		"commands of an earlier run are rejected, in case the disk was rolled back",
 		[]string{"crash", "rollback"}, "vxlan", 32, []string{"restore", "-deliver", "-lose", "-repeat"},
 		"grow a 1, speak a, deliver grant a 0, deliver answer a 0, flush a, snapshot a, drain a 0, flush a, speak a, crash a, restore a, start a, hello a, deliver hello a 0",
 	},
 	"witness": {
-		"a disk that was set back is not used before the cluster confirms it (H5)",
+		"a rolled-back disk is not used before the cluster confirms it (H5)",
 		[]string{"crash", "rollback"}, "vxlan", 32, nil, "",
 	},
 	"lost": {
-		"endpoints on addresses that a host turns out not to hold any more are detached (H4)",
+		"endpoints are detached if the host has lost the lease on their address (H4)",
 		[]string{"crash", "rollback"}, "vxlan", 32, nil,
 		"grow a 1, speak a, deliver grant a 0, deliver answer a 0, flush a, run a 0, flush a, snapshot a, stop a 0, flush a, drain a 0, flush a, speak a, deliver release a 0, deliver answer a 0, flush a",
 	},
@@ -69,40 +69,40 @@ var mutations = map[string]mutation{
 		[]string{"crash", "clone"}, "vxlan", 32, nil, "",
 	},
 	"clone check": {
-		"an identity is not let in from another machine, nor a second time while it is alive",
+		"an identity is not admitted from another machine, or a second time while it is alive",
 		[]string{"crash", "clone"}, "vxlan", 32, nil, "",
 	},
 	"claims": {
-		"a granted block that another host claims is not used, should the log have lost its end (H7)",
+		"a granted block that another host claims is not used, in case the log was truncated (H7)",
 		[]string{"amnesia", "crash", "gossip"}, "vxlan", 32, nil, "",
 	},
 	"reclaim": {
-		"the leases of a host are freed only with the host being fenced",
+		"the leases of a host are released only if the host is fenced",
 		[]string{"crash", "forget"}, "vxlan", 32, nil, "",
 	},
 	"quarantine": {
-		"where nothing fences, the leases of a forgotten host stay with it",
+		"in networks that cannot fence a host, the leases of a removed host are quarantined",
 		[]string{"crash", "forget"}, "macvlan", 32, nil, "",
 	},
 	"confirm": {
-		"a forgotten host detaches its endpoints before it confirms",
+		"a removed host detaches its endpoints before it confirms",
 		[]string{"crash", "forget"}, "macvlan", 32, nil, "",
 	},
 	"clone confirms": {
-		"a machine does not confirm for the one that it was copied from",
+		"a clone does not confirm for the original machine",
 		[]string{"clone", "forget"}, "macvlan", 32, []string{"clone", "forget", "confirm", "start"}, "",
 	},
 	"generation": {
-		"a host lets go of what a rebuilt registry does not lease to it before it is let in",
+		"a host stops using its old blocks before a rebuilt cluster state admits it",
 		[]string{"crash", "cut", "rebuild"}, "vxlan", 32, nil, "",
 	},
 	"rebuild fence": {
-		"hosts that a rebuilt registry did not hear are not admitted until their Hello",
+		"hosts that did not take part in a rebuild are not admitted until their Hello",
 		[]string{"crash", "cut", "rebuild"}, "vxlan", 32, nil, "",
 	},
 }
 
-// early reports a command that leaves before its decision is on disk.
+// sendsEarly reports whether the mutation sends a command before its step is on disk.
 func (s *site) early(c cluster.Command) bool {
 	if c.Release == nil {
 		return false
@@ -110,7 +110,7 @@ func (s *site) early(c cluster.Command) bool {
 	return s.mutation == "release order" && !c.Release.Addr.IsValid() || s.mutation == "hole order" && c.Release.Addr.IsValid()
 }
 
-// alter changes a command before it is applied.
+// alter applies the mutation to a command before the command is applied.
 func (s *site) alter(c cluster.Command) cluster.Command {
 	h, known := s.log.Hosts[c.Host]
 	last := s.log.Answered(c.Host).Request
@@ -149,7 +149,7 @@ func (s *site) alter(c cluster.Command) cluster.Command {
 	return c
 }
 
-// former finds a lease that is over.
+// formerLease looks up a lease that has ended.
 func (s *site) former(id uint64) (cluster.Lease, bool) {
 	for _, r := range slices.Backward(s.past) {
 		if l, ok := r.Leases.Get(id), r.Leases.Has(id); ok {
@@ -159,8 +159,8 @@ func (s *site) former(id uint64) (cluster.Lease, bool) {
 	return cluster.Lease{}, false
 }
 
-// disguise changes the registry before a command is applied; what it returns
-// changes it back after.
+// mutateState applies the mutation to the cluster state before a command is applied. The returned function must be
+// called afterward to complete or undo the change.
 func (s *site) disguise(c cluster.Command) (undo func()) {
 	if c.Forget == nil {
 		return func() {}
@@ -194,21 +194,20 @@ func (s *site) disguise(c cluster.Command) (undo func()) {
 	return func() {}
 }
 
-// swap replaces the newest registry.
+// swap replaces the latest cluster state.
 func (s *site) swap(r *cluster.Registry) {
 	s.past[len(s.past)-1], s.log = r, r
 }
 
-// config is a small cluster, in which two hosts soon want the same.
+// config returns a small cluster in which two hosts soon compete for the same address.
 func (m mutation) config(name string) config {
 	return config{hosts: 2, pools: []ground{{prefixes[m.bits], m.mode}}, faults: m.faults, mutation: name}
 }
 
-// short is how many events a cluster of two hosts lives through in a search,
-// after both have joined.
+// searchSteps is the number of events that a search runs on each cluster after both hosts have joined.
 const short = 150
 
-// joined is how hosts begin to take part, one after the other.
+// joined returns the events with which the given number of hosts join, one after the other.
 func joined(hosts int) []event {
 	var out []event
 	for i := range hosts {
@@ -217,7 +216,7 @@ func joined(hosts int) []event {
 	return out
 }
 
-// events reads events with commas between them.
+// events parses a comma-separated list of events.
 func events(text string) []event {
 	var out []event
 	for _, line := range strings.Split(text, ", ") {
@@ -233,11 +232,11 @@ func events(text string) []event {
 	return out
 }
 
-// beginning is what a search begins with: both hosts take part, and more.
+// initialEvents returns the events that a search starts with. Both hosts join, and then m.begin runs.
 func (m mutation) beginning() []event { return slices.Concat(joined(2), events(m.begin)) }
 
-// search walks through clusters until a duplicate shows, or the steps are used
-// up, and says how many it took.
+// search simulates random clusters until it finds a duplicate address or reaches the step limit. It also returns the
+// number of steps taken.
 func (m mutation) search(name string, seed uint64, most int) (trace []event, broken string, steps int) {
 	for ; steps < most; seed++ {
 		w := newSite(m.config(name))
@@ -256,8 +255,8 @@ func recordingOf(name string) string {
 	return filepath.Join("testdata", strings.ReplaceAll(name, " ", "-")+".trace")
 }
 
-// Every rule is needed: with it defeated, the recorded trace ends in a
-// duplicate, and with it in force the same trace does not.
+// TestEachRuleIsNeeded checks that each recorded trace ends in a duplicate address if its rule is disabled, and does
+// not if the rule is enabled.
 func TestEachRuleIsNeeded(t *testing.T) {
 	for _, name := range sortedKeys(mutations) {
 		t.Run(name, func(t *testing.T) {
@@ -272,7 +271,7 @@ func TestEachRuleIsNeeded(t *testing.T) {
 			w := newSite(c)
 			done, broken := replay(w, r.events)
 			if kindOf(broken) != "I6" || len(done) != len(r.events) {
-				t.Errorf("%s: %d of %d events happened and led to %q, not to a duplicate; if the rules changed, record it again: go test ./sim -run Search -args -record\n%s",
+				t.Errorf("%s: %d of %d events happened and led to %q, not to a duplicate; if the rules changed, record it again: go test ./internal/sim -run Search -args -record\n%s",
 					mutations[name].rule, len(done), len(r.events), broken, w)
 			}
 			c.mutation = ""
@@ -286,10 +285,11 @@ func TestEachRuleIsNeeded(t *testing.T) {
 
 var record = flag.Bool("record", false, "search for duplicates under each mutation, and write the traces to testdata")
 
-// A random search finds each mutation again. It takes its time: nightly.
+// TestSearchFindsEachMutation checks that a random search finds a duplicate address for each mutation. It is slow, so
+// it runs only with the nightly step budget.
 func TestSearchFindsEachMutation(t *testing.T) {
 	if budget() < nightly && !*record {
-		t.Logf("under %d steps only the recordings are done again", nightly)
+		t.Logf("under %d steps only the recordings are replayed", nightly)
 		return
 	}
 	for _, name := range sortedKeys(mutations) {
@@ -297,7 +297,7 @@ func TestSearchFindsEachMutation(t *testing.T) {
 			m := mutations[name]
 			seed := uint64(1)
 			if !*record {
-				seed = 1_000_000 // not those that the recordings are from
+				seed = 1_000_000 // use different seeds than the recordings
 			}
 			trace, broken, steps := m.search(name, seed, 3*nightly)
 			if broken == "" {
@@ -310,7 +310,7 @@ func TestSearchFindsEachMutation(t *testing.T) {
 			c := m.config(name)
 			short := shrink(func() world { return newSite(c) }, trace, broken)
 			_, broken = replay(newSite(c), short)
-			recording{c.keys(), short}.write(t, recordingOf(name), fmt.Sprintf("Defeated: %s.\nFound after %d steps from seed %d; ends in %s.", m.rule, steps, seed, broken))
+			recording{c.keys(), short}.write(t, recordingOf(name), fmt.Sprintf("Disabled rule: %s.\nFound after %d steps from seed %d; ends in %s.", m.rule, steps, seed, broken))
 		})
 	}
 }

@@ -10,49 +10,47 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/rules"
 )
 
-// nursery is a set of hosts that look for a cluster, over a network that
-// delays, orders anew and loses.
+// bootstrapSim simulates hosts that are looking for a cluster, over a network that delays, reorders and loses messages.
 type nursery struct {
 	hosts    []*founder
 	cut      [][]bool
 	calls    []*call
-	logs     []*birth // in the order in which they were founded
+	logs     []*birth // one per cluster, in the order in which they were bootstrapped
 	ids      int
 	mutation string
-	many     bool // more than one cluster is as it should be
+	many     bool // several clusters are allowed
 	wrong    string
 	dice     dice
 }
 
-// founder is one host of a nursery.
+// bootstrapHost is one host of a bootstrapSim.
 type founder struct {
 	n    *nursery
 	at   int
 	join []string
 	id   cluster.HostID
-	m    *bootstrap.Seeker // nil while it does not run
+	m    *bootstrap.Seeker // nil while the host is not running
 	run  int
 
-	// On its disk.
+	// State that is stored on disk.
 	member  cluster.ID
 	promise bootstrap.Promise
-	wrote   cluster.ID // the log that it founded
+	wrote   cluster.ID // the cluster whose log this host created
 	known   []netip.AddrPort
 }
 
-// birth is the log of a cluster that was founded.
+// clusterLog is the log of a cluster that has been bootstrapped.
 type birth struct {
 	by  int
 	log *cluster.Registry
 }
 
-// call is a question on its way, its answer on its way back, or what a host
-// does by itself.
+// call is a request or a response in flight, or a pending local action of a host.
 type call struct {
 	from, run int
-	effect    any             // bootstrap.Effect, or dissolve
-	back      bootstrap.Event // nil before it was answered
-	asked     bool            // and the answer waits
+	effect    any             // a bootstrap.Effect or a dissolve
+	back      bootstrap.Event // the response; nil until the request is served
+	asked     bool            // the request has arrived, and its response is deferred
 }
 
 func (n *nursery) address(i int) netip.AddrPort {
@@ -75,7 +73,7 @@ func newNursery(joins [][]int, mutation string) *nursery {
 	return n
 }
 
-// place finds a host by its entry in JOIN, or by its address.
+// indexOf returns the index of the host with the given JOIN entry or address, or -1.
 func (n *nursery) place(peer string) int {
 	for i := range n.hosts {
 		if peer == letter(i) || peer == n.address(i).String() {
@@ -95,7 +93,7 @@ func (n *nursery) logOf(id cluster.ID) *birth {
 
 func (n *nursery) fresh() cluster.ID {
 	n.ids++
-	// Ids are drawn at random: which of two is the lower one is open.
+	// Real IDs are random, so scramble the counter to make their order unpredictable.
 	return cluster.ID(fmt.Sprintf("%016x", uint64(n.ids)*0x9e3779b97f4a7c15))
 }
 
@@ -104,7 +102,7 @@ func (f *founder) start() bool {
 		return false
 	}
 	f.run++
-	if f.wrote != "" && f.member == "" { // the log tells which cluster it is
+	if f.wrote != "" && f.member == "" { // The stored log identifies the cluster.
 		f.member, f.promise = f.wrote, bootstrap.Promise{}
 	}
 	f.m = bootstrap.New(bootstrap.Config{Host: f.id, Join: f.join, Known: f.known, Promise: f.promise})
@@ -147,7 +145,7 @@ func (f *founder) do(effect any) {
 	}
 }
 
-// answer is what a host says of itself.
+// answer returns the status that a host reports about itself.
 func (f *founder) answer() bootstrap.Answer {
 	a := bootstrap.Answer{Host: f.id, Name: letter(f.at), Cluster: f.member, Promise: f.promise}
 	if f.member != "" {
@@ -158,8 +156,7 @@ func (f *founder) answer() bootstrap.Answer {
 	return a
 }
 
-// serve does the question of a call at the host that it is for, and reports
-// false when that one does not run.
+// serve executes a request on its target host. It returns false if that host is not running or is unreachable.
 func (n *nursery) serve(c *call) bool {
 	ask := func(peer string) *founder {
 		if i := n.place(peer); i >= 0 && n.hosts[i].m != nil && !n.cut[c.from][i] {
@@ -191,7 +188,7 @@ func (n *nursery) serve(c *call) bool {
 		if to == nil {
 			return false
 		}
-		if to.member == "" { // it answers once it has a cluster
+		if to.member == "" { // The host responds only once it has a cluster.
 			again := c.asked
 			c.asked = true
 			return !again && to.step(bootstrap.Wanted{})
@@ -220,14 +217,14 @@ func (n *nursery) serve(c *call) bool {
 	return true
 }
 
-// end is the failure of a call.
+// failCall completes a call with an error.
 func (n *nursery) end(c *call, why string) {
 	switch e := c.effect.(type) {
 	case bootstrap.Ask:
 		c.back = bootstrap.Answered{Peer: e.Peer, Self: n.place(e.Peer) == c.from, Err: why}
 	case bootstrap.AskPromise:
 		c.back = bootstrap.PromiseAnswered{Peer: e.Peer, Cluster: e.Cluster, Err: why}
-		if n.mutation == "majority" { // silence is taken for consent
+		if n.mutation == "majority" { // Treat a missing response as a promise.
 			c.back = bootstrap.PromiseAnswered{Peer: e.Peer, Cluster: e.Cluster, OK: true, Answer: bootstrap.Answer{Host: cluster.HostID("host-" + e.Peer)}}
 		}
 	case bootstrap.AskToFound:
@@ -242,8 +239,7 @@ func (n *nursery) end(c *call, why string) {
 	n.calls = append(n.calls, c)
 }
 
-// advance takes the i-th call on: to the host that it is for, or back. With
-// lost it fails instead.
+// advance delivers the request or the response of the ith call. If lost is set, the request fails instead.
 func (n *nursery) advance(i int, lost bool) bool {
 	if i >= len(n.calls) {
 		return false
@@ -253,7 +249,7 @@ func (n *nursery) advance(i int, lost bool) bool {
 	drop := func() { n.calls = slices.Delete(slices.Clone(n.calls), i, i+1) }
 	switch {
 	case f.m == nil || f.run != c.run || (f.member != "") != isDissolve(c.effect):
-		drop() // nobody waits for it
+		drop() // the caller is no longer waiting
 	case c.back != nil:
 		drop()
 		f.step(c.back)
@@ -268,10 +264,10 @@ func (n *nursery) advance(i int, lost bool) bool {
 	return true
 }
 
-// creator is a host that makes and removes networks.
+// creator is a host that creates and removes networks.
 var creator = identityOf("creator")
 
-// propose puts a command into the log of a cluster.
+// propose applies a command to the cluster's log and reports whether it was accepted.
 func (b *birth) propose(c cluster.Command) bool {
 	apply := func(c cluster.Command) cluster.Result {
 		next, res := rules.Apply(b.log, c, b.log.Index+1)
@@ -289,7 +285,7 @@ func (b *birth) propose(c cluster.Command) bool {
 
 var somePool = cluster.PoolKey{Prefix: netip.MustParsePrefix("10.0.0.0/24")}
 
-// network makes a network in the cluster of a host, or removes it.
+// network creates a network in the host's cluster or, if exists is false, removes it.
 func (f *founder) network(there bool) bool {
 	if f.m == nil || f.member == "" {
 		return false
@@ -306,8 +302,8 @@ func (f *founder) network(there bool) bool {
 
 func isDissolve(effect any) bool { _, is := effect.(dissolve); return is }
 
-// dissolve is the proposal of a host that judged a cluster that it met: on its
-// way to the log, while either cluster may change.
+// dissolve is a pending proposal to dissolve a cluster, made by a host that has discovered another cluster. Either
+// cluster may change before the proposal reaches the log.
 type dissolve struct {
 	own, into cluster.ID
 	at        netip.AddrPort
@@ -334,7 +330,7 @@ func (f *founder) meet(o *founder) bool {
 	return true
 }
 
-// learn lets a host find out that its cluster dissolved.
+// learn lets a host discover that its cluster has been dissolved.
 func (f *founder) learn() bool {
 	if f.m == nil || f.member == "" {
 		return false
@@ -348,8 +344,8 @@ func (f *founder) learn() bool {
 	return f.start()
 }
 
-// quiet ends all trouble and lets the hosts come to rest. At most one cluster
-// without networks is left then, and none beside one that has some.
+// quiesce ends all faults and runs the hosts until they are stable. Afterward, there must be at most one cluster
+// without networks, and none if another cluster has networks.
 func (n *nursery) quiet() string {
 	for i := range n.cut {
 		clear(n.cut[i])

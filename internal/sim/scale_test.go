@@ -12,7 +12,7 @@ import (
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
-// town is a large cluster in which nothing goes wrong.
+// largeCluster simulates a large cluster without any faults.
 type town struct {
 	tb    testing.TB
 	log   *cluster.Registry
@@ -57,7 +57,7 @@ func (w *town) apply(c cluster.Command) cluster.Result {
 	return res
 }
 
-// ask does a command and takes up the answer, as if both took no time.
+// propose applies a command and processes its response synchronously.
 func (h *house) ask(c cluster.Command) {
 	m := h.m.BeginRequest(c)
 	c.Host, c.Session, c.Request = h.id, h.session, m.Request
@@ -80,8 +80,7 @@ func (h *house) scope() lease.Scope {
 	return lease.Scope{Pool: h.pool.Prefix, Within: h.pool.Prefix}
 }
 
-// upkeep is what runs behind the calls: it leases ahead of need, and gives back
-// what is not needed.
+// maintain performs the background work of a host. It leases blocks ahead of demand and releases surplus blocks.
 func (h *house) upkeep() {
 	key := h.pool
 	p, holders := h.m.Pool(key), len(h.log.Pools[key].Holders)
@@ -100,7 +99,7 @@ func (h *house) upkeep() {
 func (h *house) start() {
 	h.starts++
 	s, a, err := h.m.Allocate(h.pool, h.scope(), "", true, h.now)
-	if err != nil { // nothing at hand: this start waits for the cluster
+	if err != nil { // No address is free, so this start waits for the cluster.
 		h.waited++
 		h.upkeep()
 		if s, a, err = h.m.Allocate(h.pool, h.scope(), "", true, h.now); err != nil {
@@ -121,7 +120,8 @@ func (h *house) stop(i int) {
 	h.used = h.used[:len(h.used)-1]
 }
 
-// check holds all hosts against each other and against the registry.
+// check verifies the cluster state and that no address is used twice. It returns the numbers of used and leased
+// addresses.
 func (w *town) check() (used, leased int) {
 	if err := rules.Check(w.log); err != nil {
 		w.tb.Fatal(err)
@@ -149,14 +149,14 @@ func (w *town) report(what string) (unused float64) {
 	return unused
 }
 
-// 200 hosts with 200 endpoints each in one /16: what it takes from the
-// cluster, and what lies idle. The bounds are not far above what is measured.
+// TestTwoHundredHosts runs 200 hosts with 200 endpoints each in one /16. It checks how many grants they need and how
+// many leased addresses stay unused. The limits are only slightly above the measured values.
 func TestTwoHundredHosts(t *testing.T) {
 	hosts, endpoints, pool := 200, 200, "10.0.0.0/16"
 	w := newTown(t, hosts, pool)
 	rng := rand.New(rand.NewPCG(1, 7))
 	for _, h := range w.hosts {
-		h.upkeep() // the first block comes with the network
+		h.upkeep() // The first block is leased when the network is created.
 	}
 	for range endpoints {
 		for _, i := range rng.Perm(hosts) {
@@ -173,7 +173,7 @@ func TestTwoHundredHosts(t *testing.T) {
 		t.Errorf("%.4f grants a start, %.3f unused", perStart, filled)
 	}
 
-	// Containers come and go: a tenth of them every twenty minutes, for an hour.
+	// Replace a tenth of the containers every twenty minutes, for an hour.
 	w.starts, w.grants, w.releases = 0, 0, 0
 	for range 3 {
 		for _, h := range w.hosts {
@@ -193,7 +193,7 @@ func TestTwoHundredHosts(t *testing.T) {
 		t.Errorf("%.4f grants a start, %d waited", perStart, w.waited)
 	}
 
-	// Nine in ten end for good.
+	// Stop 90% of the containers permanently.
 	for _, h := range w.hosts {
 		for len(h.used) > endpoints/10 {
 			h.stop(rng.IntN(len(h.used)))
@@ -223,8 +223,8 @@ func TestTwoHundredHosts(t *testing.T) {
 	}
 }
 
-// BenchmarkTwoHundredHosts is the time of one start with its upkeep, the log's
-// part included, when the /16 is filled as above.
+// BenchmarkTwoHundredHosts measures one container start in the cluster of TestTwoHundredHosts, including the background
+// work and the application of commands to the cluster state.
 func BenchmarkTwoHundredHosts(b *testing.B) {
 	w := newTown(b, 200, "10.0.0.0/16")
 	i := 0

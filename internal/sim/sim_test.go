@@ -15,7 +15,7 @@ import (
 
 var stepsFlag = flag.Int("steps", 0, "steps of the simulation; 0: ISTHMUS_STEPS, else 200000")
 
-// budget is how many steps a search takes.
+// budget returns the number of steps that a search may take.
 func budget() int {
 	if *stepsFlag > 0 {
 		return *stepsFlag
@@ -30,7 +30,7 @@ var prefixes = map[int]netip.Prefix{
 	32: netip.MustParsePrefix("10.0.0.0/32"), 31: netip.MustParsePrefix("10.0.0.0/31"), 30: netip.MustParsePrefix("10.0.0.0/30"), 29: netip.MustParsePrefix("10.0.0.0/29"), 28: netip.MustParsePrefix("10.0.0.0/28"), 27: netip.MustParsePrefix("10.0.0.0/27"),
 }
 
-// drawConfig makes up a cluster and what is to happen to it.
+// drawConfig generates a random cluster and the set of faults to inject.
 func drawConfig(rng *rand.Rand) config {
 	c := config{hosts: 3 + rng.IntN(5)}
 	mode := func() string { return []string{"vxlan", "vxlan", "macvlan"}[rng.IntN(3)] }
@@ -48,14 +48,13 @@ func drawConfig(rng *rand.Rand) config {
 	}
 	switch rng.IntN(6) {
 	case 0:
-		// A log that forgot what it had committed breaks the promise on which all
-		// else rests. Claims that were heard make up for it, as long as it does not
-		// forget who belongs to it as well.
+		// A log that loses committed entries violates the guarantee that all other rules rely on. Gossiped claims
+		// compensate for this, provided that the log does not also lose its list of hosts.
 		c.faults = []string{"crash", "cut", "amnesia", "gossip"}
 	case 1:
 		c.faults = append(c.faults, "rebuild")
-		// Leases of the lost end of a log can be granted again, and their holders
-		// are fenced: so this is for networks that fence.
+		// Leases in the lost entries of a log can be granted again while their previous holders are fenced. Use only
+		// network modes that can fence a host.
 		for i := range c.pools {
 			c.pools[i].mode = "vxlan"
 		}
@@ -63,10 +62,10 @@ func drawConfig(rng *rand.Rand) config {
 	return c
 }
 
-// nightly is the number of steps from which on a run is not one of everyday.
+// nightly is the step budget at which the slow searches are enabled.
 const nightly = 10_000_000
 
-// life is how many events one cluster lives through.
+// stepsPerCluster is the number of events that are simulated for each cluster.
 const life = 600
 
 func TestNoDuplicates(t *testing.T) {
@@ -106,12 +105,12 @@ func TestNoDuplicates(t *testing.T) {
 		"grant refused: full", "grant refused: stale-session", "hello refused: clone", "hello refused: alive", "hello refused: forgotten", "exact refused: held",
 	} {
 		if tally[what] == 0 {
-			t.Errorf("%q never came about in %d steps: the world tries too little", what, steps)
+			t.Errorf("%q never occurred in %d steps; the simulation has too little coverage", what, steps)
 		}
 	}
 }
 
-// The same seed leads to the same events and the same state.
+// The same seed produces the same events and the same state.
 func TestSeedsRepeat(t *testing.T) {
 	for seed := range uint64(20) {
 		var traces, states [2]string
@@ -127,20 +126,19 @@ func TestSeedsRepeat(t *testing.T) {
 	}
 }
 
-// world is what a walk goes through.
+// model is a simulated system that walk and replay can drive.
 type world interface {
-	// draw proposes an event; it may turn out to be impossible.
+	// draw generates a random event, which may not be possible in the current state.
 	draw(rng *rand.Rand) event
-	// do lets an event happen, and reports false, with nothing changed, when
-	// it is not possible now.
+	// do executes an event. If the event is not possible in the current state, it changes nothing and returns false.
 	do(event) bool
-	// broken says which invariant does not hold, "" when all do.
+	// violation describes an invariant that is violated, or returns "" if all invariants hold.
 	broken() string
-	// String is the whole state, for people and for comparison.
+	// String returns the complete state, for display and for comparison.
 	String() string
 }
 
-// walk draws steps events that happen, and stops where an invariant breaks.
+// walk executes up to steps random events, and stops early if an invariant is violated.
 func walk(w world, rng *rand.Rand, steps int) (trace []event, broken string) {
 	trace = make([]event, 0, steps)
 	for idle := 0; len(trace) < steps && idle < 10_000; {
@@ -158,7 +156,7 @@ func walk(w world, rng *rand.Rand, steps int) (trace []event, broken string) {
 	return trace, ""
 }
 
-// replay lets the events happen that can, and stops where an invariant breaks.
+// replay executes the given events, skipping impossible ones, and stops early if an invariant is violated.
 func replay(w world, events []event) (done []event, broken string) {
 	for _, e := range events {
 		if !w.do(e) {
@@ -172,8 +170,8 @@ func replay(w world, events []event) (done []event, broken string) {
 	return done, ""
 }
 
-// shrink leaves out events as long as the rest still breaks an invariant of
-// the same kind, and returns the shortest list it finds.
+// shrink removes events for as long as the remaining events still violate the same kind of invariant. It returns the
+// shortest list that it finds.
 func shrink(fresh func() world, events []event, broken string) []event {
 	best := events
 	try := func(events []event) bool {
@@ -195,10 +193,11 @@ func shrink(fresh func() world, events []event, broken string) []event {
 				if at <= 0 {
 					break
 				}
-				at = max(at, size) // the first piece may be shorter
+				at = max(at, size) // the first chunk may be shorter
 			}
 		}
-		// Pairs that only go together: a cut and its end, a message and its delivery.
+		// Try pairs of events that can only be removed together, such as a partition and its end, or a message and its
+		// delivery.
 		if len(best) <= 80 && !again {
 		pairs:
 			for i := range best {
@@ -214,14 +213,13 @@ func shrink(fresh func() world, events []event, broken string) []event {
 	return best
 }
 
-// kindOf is the name of the invariant that a message begins with.
+// kindOf returns the name of the invariant at the start of a violation message.
 func kindOf(broken string) string {
 	kind, _, _ := strings.Cut(broken, ":")
 	return kind
 }
 
-// report fails the test with everything that is needed to see the failure
-// again.
+// report fails the test with all the information that is needed to reproduce the failure.
 func report(t *testing.T, what string, fresh func() world, trace []event, broken string) {
 	t.Helper()
 	short := shrink(fresh, trace, broken)
@@ -238,8 +236,8 @@ func script(events []event) string {
 	return b.String()
 }
 
-// event is one thing that happens. Its text is "op [what] [who] [whom] [n]",
-// as far as the op has them; hosts are letters.
+// event is one step of a simulation. Its text form is "op [what] [who] [whom] [n]", with only the fields that the op
+// uses. Hosts are written as letters.
 type event struct {
 	op        string
 	what      string
@@ -247,7 +245,7 @@ type event struct {
 	n         int
 }
 
-// shapes says which fields the events have, by op.
+// eventFields maps each op to the fields of its text form.
 type shapes map[string]string
 
 func (e event) String() string {
@@ -302,8 +300,8 @@ func parseEvent(line string) (event, error) {
 	return e, nil
 }
 
-// recording is a file of testdata: "key: value" lines, an empty line, events.
-// Lines that begin with # are for people.
+// recording is a trace file in testdata. It consists of "key: value" lines, an empty line, and the events. Lines that
+// start with # are comments.
 type recording struct {
 	keys   map[string]string
 	events []event

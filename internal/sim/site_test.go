@@ -15,15 +15,15 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/rules"
 )
 
-// config is what a run starts from. Its text is in the head of a recording.
+// config is the initial configuration of a simulation. Its text form is the header of a recording.
 type config struct {
-	hosts    int      // boxes with a host on them; there are two spare boxes more
-	pools    []ground // in this order
-	faults   []string // kinds of trouble that may come, see the table of events
-	mutation string   // the rule that is defeated, "" for none
+	hosts    int      // number of machines with a host installed; two spare machines are added
+	pools    []ground // events refer to pools by their index
+	faults   []string // faults that may occur; see eventKinds
+	mutation string   // the disabled rule, or ""
 }
 
-// ground is a pool, and the mode of the network on it.
+// poolSpec is a pool together with the mode of its network.
 type ground struct {
 	prefix netip.Prefix
 	mode   string
@@ -62,38 +62,38 @@ func configOf(keys map[string]string) (config, error) {
 	return c, nil
 }
 
-// site is a cluster: machines, the log, and what is between them.
+// simCluster is a simulated cluster, consisting of the machines, the log and the network between them.
 type site struct {
 	config
 	boxes []*box
 	log   *cluster.Registry
-	raft  uint64 // the log's own newest position
-	// past is every registry that the log had since its last rebuild, oldest
-	// first: the copies of the hosts lie somewhere in it.
+	raft  uint64 // latest Raft index
+	// past contains every cluster state since the last rebuild, oldest first. The local copy of each host is one of
+	// them.
 	past    []*cluster.Registry
 	net     []message
-	cut     [][]bool // by boxes: no way between them; the last row is the log's
+	cut     [][]bool // partitions between machines; the last index stands for the log
 	keys    []cluster.PoolKey
 	runs    uint64
-	births  int // identities made
+	births  int // number of identities created
 	born    []cluster.HostID
 	empty   *cluster.Registry
-	founded int  // how many of past are never lost
-	torn    bool // the registry itself was lost once
+	founded int  // number of initial entries of past that are never lost
+	torn    bool // the log has been truncated or rebuilt
 	dice    dice
-	widest  int            // addresses of the largest pool
-	tally   map[string]int // what came about, to see that the world tries enough
-	wrong   string         // what a step found broken by itself
+	widest  int            // size of the largest pool
+	tally   map[string]int // counts what has occurred, to verify coverage
+	wrong   string         // a violation that was detected during a step
 	checked *cluster.Registry
 }
 
-// message is a command on its way to the log, or an answer on its way back.
+// message is a command in flight to the log, or a response in flight to a host.
 type message struct {
 	answer bool
 	kind   string
 	box    int
 	run    uint64
-	seq    uint64 // of the client's attempt: an answer is for one attempt
+	seq    uint64 // identifies the client's attempt that a response belongs to
 	cmd    cluster.Command
 	res    cluster.Result
 }
@@ -118,7 +118,7 @@ func newSite(c config) *site {
 	for i := range s.cut {
 		s.cut[i] = make([]bool, len(s.boxes)+1)
 	}
-	// A host that takes no part keeps the networks alive.
+	// A passive host holds the networks so that they are never removed.
 	keeper := identityOf("keeper")
 	s.apply(cluster.Command{Found: &cluster.Found{Cluster: "00000000c0ffee00"}})
 	session := s.apply(cluster.Command{Host: keeper.id, Hello: &cluster.Hello{
@@ -144,7 +144,7 @@ func newSite(c config) *site {
 	return s
 }
 
-// identity is what a host is known by; its private half is not needed here.
+// identity is the ID and public key of a host. The private key is not needed here.
 type identity struct {
 	id  cluster.HostID
 	key ed25519.PublicKey
@@ -156,7 +156,7 @@ func identityOf(name string) identity {
 	return identity{cluster.HostIDOf(key), key}
 }
 
-// apply puts a command into the log.
+// apply appends a command to the log and applies it.
 func (s *site) apply(c cluster.Command) cluster.Result {
 	s.raft++
 	next, res := rules.Apply(s.log, c, s.raft)
@@ -167,20 +167,20 @@ func (s *site) apply(c cluster.Command) cluster.Result {
 
 func (s *site) ground(key cluster.PoolKey) ground { return s.pools[slices.Index(s.keys, key)] }
 
-// send puts a message on its way. A network that is full loses it.
+// send adds a message to the network. The message is lost if the network is full.
 func (s *site) send(m message) {
 	if len(s.net) < inFlight {
 		s.net = append(s.net, m)
 	}
 }
 
-// reaches reports whether two boxes hear each other.
+// reaches reports whether two machines can communicate.
 func (s *site) reaches(a, b int) bool { return !s.cut[a][b] }
 
 func (s *site) reachesLog(a int) bool { return !s.cut[a][len(s.boxes)] }
 
-// deliver brings the n-th message of a box and kind to where it goes; with
-// again, it stays on its way as well.
+// deliver delivers the nth in-flight message of the given kind and machine. If again is set, a duplicate stays in
+// flight.
 func (s *site) deliver(kind string, at, n int, again bool) bool {
 	i := s.find(kind, at, n)
 	if i < 0 || !s.reachesLog(at) {
@@ -188,7 +188,7 @@ func (s *site) deliver(kind string, at, n int, again bool) bool {
 	}
 	m := s.net[i]
 	if again && m.answer {
-		return false // an answer comes on a stream
+		return false // Responses arrive on a connection and cannot be duplicated.
 	}
 	if !again {
 		s.net = slices.Delete(slices.Clone(s.net), i, i+1)
@@ -225,12 +225,12 @@ func (s *site) nth(i int) int {
 	return n
 }
 
-// commit is what the leader does with a command that arrived.
+// commit handles a command as the leader would.
 func (s *site) commit(m message) cluster.Result {
 	c := m.cmd
 	if c.Hello != nil {
-		// The leader asks the registered address first: a run that is alive there
-		// under the same identity is not to be ended by another one.
+		// The leader first contacts the host's registered address. If a run with the same identity is alive there, a
+		// new Hello must not end its session.
 		if h, ok := s.log.Hosts[c.Host]; ok && h.Session != 0 && h.Nonce != c.Hello.Nonce && s.mutation != "clone check" {
 			for _, b := range s.boxes {
 				if b.address == h.Address && b.run != nil && b.run.nonce == h.Nonce && b.id == c.Host && s.reachesLog(b.at) {
@@ -254,10 +254,11 @@ func (s *site) commit(m message) cluster.Result {
 	return res
 }
 
-// judge holds one entry of the log against the rules that are about steps.
+// checkTransition checks the invariants on state transitions for one log entry. A lease may end only through its holder
+// or the holder's removal (I4), and a removed host never returns (I5).
 func (s *site) judge(before *cluster.Registry, c cluster.Command, res cluster.Result) {
 	if s.mutation != "" {
-		return // what is defeated is seen by its outcome
+		return // A mutation is detected by the duplicate address that it causes.
 	}
 	for id, l := range before.Leases.All() {
 		if still := s.log.Leases.Has(id); still {
@@ -285,7 +286,7 @@ func (s *site) fail(format string, args ...any) {
 	}
 }
 
-// broken looks after every step whether the invariants hold.
+// violation checks all invariants. It runs after every step.
 func (s *site) broken() string {
 	if s.wrong != "" {
 		return s.wrong
@@ -314,7 +315,7 @@ type place struct {
 	addr netip.Addr
 }
 
-// duplicate finds one address that two endpoints use which others hear (I6).
+// duplicate looks for an address that two reachable endpoints use (I6).
 func (s *site) duplicate() string {
 	var seen [16]place
 	var where [16]int
@@ -339,9 +340,8 @@ func (s *site) duplicate() string {
 	return ""
 }
 
-// heeded reports whether what a box sends into a network reaches others.
-// Where the VTEP fences, the hosts that the registry does not admit are not
-// heard; on a plain LAN every machine is.
+// isAccepted reports whether other hosts accept the traffic that a machine sends into a network. In a VXLAN network,
+// hosts that the cluster state does not admit are fenced by their VTEP. On a plain LAN, all traffic is accepted.
 func (s *site) heeded(b *box, key cluster.PoolKey) bool {
 	if s.ground(key).mode != "vxlan" {
 		return true
@@ -350,8 +350,8 @@ func (s *site) heeded(b *box, key cluster.PoolKey) bool {
 	return ok && !h.Tombstone && (h.Session != 0 || s.mutation == "rebuild fence")
 }
 
-// rightful checks I3 on a box whose disk is its own and the newest: what it
-// keeps as active is its lease, and what it uses lies in that.
+// checkOwnership checks invariant I3 for a machine whose disk was neither rolled back nor cloned. Every active block
+// must be leased to the host, and every attached container must use an address in such a block.
 func (s *site) rightful(b *box) string {
 	if !b.installed || b.older || s.torn || b.gone {
 		return ""
