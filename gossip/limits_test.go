@@ -87,7 +87,7 @@ func TestJoinAmongDeadHosts(t *testing.T) {
 	simulate(t, func(s *sim) {
 		s.start(0, nil).Publish(nil)
 		dead := all(10*parallelDials + 2)[2:]
-		s.setCut(func(from, to netip.AddrPort) bool { return to != addrOf(0) && to != addrOf(1) })
+		s.setPartition(func(from, to netip.AddrPort) bool { return to != addrOf(0) && to != addrOf(1) })
 		s.start(1, append(dead, 0)).Publish(nil)
 		s.await(time.Minute, "the hosts find each other", func() bool { return s.agree(all(2)) })
 	})

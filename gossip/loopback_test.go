@@ -94,7 +94,7 @@ func (h *loopHost) await(t *testing.T, limit time.Duration, what string, cond fu
 	}
 }
 
-func (h *loopHost) hears(peer *loopHost, r cluster.Record) func() bool {
+func (h *loopHost) hasRecord(peer *loopHost, r cluster.Record) func() bool {
 	return func() bool {
 		for _, s := range h.Streams() {
 			if s.Owner == peer.cfg.ID {
@@ -105,7 +105,7 @@ func (h *loopHost) hears(peer *loopHost, r cluster.Record) func() bool {
 	}
 }
 
-func (h *loopHost) sees(peer *loopHost, state cluster.MemberState) func() bool {
+func (h *loopHost) hasMember(peer *loopHost, state cluster.MemberState) func() bool {
 	return func() bool {
 		for _, m := range h.Members() {
 			if m.ID == peer.cfg.ID {
@@ -135,8 +135,8 @@ func TestThreeHostsOnLoopback(t *testing.T) {
 	for _, h := range hosts {
 		for m, peer := range hosts {
 			if h != peer {
-				h.await(t, limit, "member", h.sees(peer, cluster.Alive))
-				h.await(t, limit, "record", h.hears(peer, record(1, m)))
+				h.await(t, limit, "member", h.hasMember(peer, cluster.Alive))
+				h.await(t, limit, "record", h.hasRecord(peer, record(1, m)))
 			}
 		}
 		h.await(t, limit, "settled", h.Settled)
@@ -145,10 +145,10 @@ func TestThreeHostsOnLoopback(t *testing.T) {
 	// This many records do not fit into a datagram, so they require an exchange.
 	many := recordsOf(2, 0, 3000)
 	b.Publish(many)
-	c.await(t, limit, "many records", c.hears(b, many[2999]))
+	c.await(t, limit, "many records", c.hasRecord(b, many[2999]))
 	c.Publish(many[:1])
 	start := time.Now()
-	a.await(t, limit, "one record", a.hears(c, many[0]))
+	a.await(t, limit, "one record", a.hasRecord(c, many[0]))
 	t.Logf("one record after %v", time.Since(start))
 
 	// Neither a host with another key nor a host of another cluster is admitted, and both ends of the transport report
@@ -157,11 +157,11 @@ func TestThreeHostsOnLoopback(t *testing.T) {
 	y := startLoop(t, any4, newKey(t), "secret", "00000000000000c2", filepath.Join(dir, "y"), seed)
 	x.Publish(nil)
 	y.Publish(nil)
-	said := func() bool {
+	reported := func() bool {
 		return len(x.transport.Refusals()) > 0 && len(y.transport.Refusals()) > 0 && len(a.transport.Refusals()) >= 2 &&
 			x.Trouble().Alone != nil && y.Trouble().Alone != nil
 	}
-	for deadline := time.Now().Add(limit); !said(); time.Sleep(20 * time.Millisecond) {
+	for deadline := time.Now().Add(limit); !reported(); time.Sleep(20 * time.Millisecond) {
 		if time.Now().After(deadline) {
 			t.Fatalf("refusals: %v, %v, %v; strangers are alone because of: %v, %v", x.transport.Refusals(), y.transport.Refusals(), a.transport.Refusals(), x.Trouble(), y.Trouble())
 		}
@@ -175,15 +175,15 @@ func TestThreeHostsOnLoopback(t *testing.T) {
 	// A host fails, and then restarts with its previous state and address.
 	addr := c.transport.Addr()
 	c.stop()
-	a.await(t, limit, "failure", a.sees(c, cluster.Failed))
-	if !a.hears(c, many[0])() {
+	a.await(t, limit, "failure", a.hasMember(c, cluster.Failed))
+	if !a.hasRecord(c, many[0])() {
 		t.Error("records of the failed host were dropped")
 	}
 	c = startLoop(t, addr, keys[2], "secret", id, filepath.Join(dir, "c"))
-	a.await(t, limit, "return", a.sees(c, cluster.Alive))
+	a.await(t, limit, "return", a.hasMember(c, cluster.Alive))
 	c.Publish(many[1:2])
-	a.await(t, limit, "new record", a.hears(c, many[1]))
-	if a.hears(c, many[0])() {
+	a.await(t, limit, "new record", a.hasRecord(c, many[1]))
+	if a.hasRecord(c, many[0])() {
 		t.Error("a record of the earlier run is still there")
 	}
 
@@ -209,8 +209,8 @@ func TestIPv6Underlay(t *testing.T) {
 	a.Publish(recordsOf(1, 0, 1))
 	b.Publish(recordsOf(1, 1, 2))
 	const limit = 30 * time.Second
-	a.await(t, limit, "member", a.sees(b, cluster.Alive))
-	b.await(t, limit, "member", b.sees(a, cluster.Alive))
-	a.await(t, limit, "record", a.hears(b, record(1, 1)))
-	b.await(t, limit, "record", b.hears(a, record(1, 0)))
+	a.await(t, limit, "member", a.hasMember(b, cluster.Alive))
+	b.await(t, limit, "member", b.hasMember(a, cluster.Alive))
+	a.await(t, limit, "record", a.hasRecord(b, record(1, 1)))
+	b.await(t, limit, "record", b.hasRecord(a, record(1, 0)))
 }

@@ -21,12 +21,12 @@ import (
 type memNet struct {
 	delay time.Duration // one-way delay
 
-	mu    sync.Mutex
-	rand  *rand.Rand
-	nodes map[netip.AddrPort]*memNode
-	loss  float64                            // probability that a datagram is lost
-	cut   func(from, to netip.AddrPort) bool // reports whether traffic is blocked; may be nil
-	down  map[netip.AddrPort]bool            // hosts whose interface is down, so that their sockets fail to send
+	mu        sync.Mutex
+	rand      *rand.Rand
+	nodes     map[netip.AddrPort]*memNode
+	loss      float64                            // probability that a datagram is lost
+	partition func(from, to netip.AddrPort) bool // reports whether traffic is blocked; may be nil
+	down      map[netip.AddrPort]bool            // hosts whose interface is down, so that their sockets fail to send
 
 	datagrams, datagramBytes, streams, streamBytes int
 }
@@ -35,10 +35,10 @@ func newMemNet(seed uint64, delay time.Duration) *memNet {
 	return &memNet{delay: delay, rand: rand.New(rand.NewPCG(seed, 0)), nodes: map[netip.AddrPort]*memNode{}, down: map[netip.AddrPort]bool{}}
 }
 
-func (n *memNet) setCut(cut func(from, to netip.AddrPort) bool) {
+func (n *memNet) setPartition(cut func(from, to netip.AddrPort) bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.cut = cut
+	n.partition = cut
 }
 
 func (n *memNet) setDown(a netip.AddrPort, down bool) {
@@ -63,10 +63,10 @@ func (n *memNet) setLoss(loss float64) {
 	n.loss = loss
 }
 
-func (n *memNet) isCut(a, b netip.AddrPort) bool {
+func (n *memNet) isPartitioned(a, b netip.AddrPort) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return n.down[a] || n.down[b] || n.cut != nil && n.cut(a, b)
+	return n.down[a] || n.down[b] || n.partition != nil && n.partition(a, b)
 }
 
 // reset resets the traffic counters.
@@ -123,7 +123,7 @@ func (n *memNode) WritePacket(b []byte, to netip.AddrPort) (time.Time, error) {
 	m.mu.Lock()
 	m.datagrams++
 	m.datagramBytes += len(b) + 28
-	lost := m.down[to] || m.cut != nil && m.cut(n.addr, to) || m.rand.Float64() < m.loss
+	lost := m.down[to] || m.partition != nil && m.partition(n.addr, to) || m.rand.Float64() < m.loss
 	m.mu.Unlock()
 	if !lost {
 		p := transport.Packet{Data: append([]byte(nil), b...), From: n.addr}
@@ -149,7 +149,7 @@ func (n *memNode) Dial(ctx context.Context, to netip.AddrPort, p transport.Proto
 	if err := n.noLink("tcp", "dial", to); err != nil {
 		return nil, err
 	}
-	for n.net.isCut(n.addr, to) || n.net.isCut(to, n.addr) {
+	for n.net.isPartitioned(n.addr, to) || n.net.isPartitioned(to, n.addr) {
 		if !sleep(ctx, time.Second) {
 			return nil, ctx.Err()
 		}
@@ -209,7 +209,7 @@ func (c *memConn) Close() error {
 }
 
 func (c *memConn) Write(b []byte) (int, error) {
-	for c.net.isCut(c.from, c.to) {
+	for c.net.isPartitioned(c.from, c.to) {
 		c.mu.Lock()
 		deadline, closed := c.deadline, c.closed
 		c.mu.Unlock()

@@ -238,7 +238,7 @@ func TestManyHostsConverge(t *testing.T) {
 }
 
 // The target is that every other host knows a container within 1 s of its start. Gossip may use a third of that time.
-func TestNewEndpointIsHeardAtOnce(t *testing.T) {
+func TestNewEndpointSpreadsImmediately(t *testing.T) {
 	simulate(t, func(s *sim) {
 		const n = 20
 		s.startAll(n)
@@ -259,7 +259,7 @@ func TestNewEndpointIsHeardAtOnce(t *testing.T) {
 	})
 }
 
-func TestNewEndpointIsHeardDespiteLoss(t *testing.T) {
+func TestNewEndpointSpreadsDespiteLoss(t *testing.T) {
 	simulate(t, func(s *sim) {
 		const n = 20
 		s.startAll(n)
@@ -312,7 +312,7 @@ func TestPartitionHeals(t *testing.T) {
 				simulate(t, func(s *sim) {
 					s.rand = rand.New(rand.NewPCG(uint64(round), 0))
 					s.startAll(test.hosts)
-					s.setCut(sides(test.cut))
+					s.setPartition(sides(test.cut))
 					time.Sleep(lasts)
 					// Check the larger side, because a single isolated host needs minutes to mark all other hosts as
 					// failed.
@@ -326,7 +326,7 @@ func TestPartitionHeals(t *testing.T) {
 						s.Fatal("records of the other side were dropped")
 					}
 					time.Sleep(time.Second)
-					s.setCut(nil)
+					s.setPartition(nil)
 					took := s.await(15*time.Second, "partition heals", func() bool { return s.agree(all(test.hosts)) })
 					s.Logf("cut for %v, healed after %v", lasts, took)
 				})
@@ -337,15 +337,15 @@ func TestPartitionHeals(t *testing.T) {
 
 // While packets between two hosts pass in only one direction, the hosts still receive each other's records. They
 // converge after the fault ends.
-func TestOneWayCutHeals(t *testing.T) {
+func TestOneWayPartitionHeals(t *testing.T) {
 	simulate(t, func(s *sim) {
 		s.startAll(5)
-		s.setCut(func(from, to netip.AddrPort) bool { return from == addrOf(1) && to == addrOf(2) })
+		s.setPartition(func(from, to netip.AddrPort) bool { return from == addrOf(1) && to == addrOf(2) })
 		time.Sleep(2 * time.Minute)
 		r := record(9, 1)
 		s.hosts[1].Publish([]cluster.Record{r})
 		s.await(5*time.Second, "records pass by way of others", func() bool { return s.hosts[2].holds(1, r) })
-		s.setCut(nil)
+		s.setPartition(nil)
 		s.await(15*time.Second, "cut heals", func() bool { return s.agree(all(5)) })
 	})
 }
@@ -353,16 +353,16 @@ func TestOneWayCutHeals(t *testing.T) {
 func TestHostReturnsAfterTenMinutes(t *testing.T) {
 	simulate(t, func(s *sim) {
 		s.startAll(4)
-		s.setCut(func(a, b netip.AddrPort) bool { return (a == addrOf(3)) != (b == addrOf(3)) })
+		s.setPartition(func(a, b netip.AddrPort) bool { return (a == addrOf(3)) != (b == addrOf(3)) })
 		time.Sleep(10 * time.Minute)
-		s.setCut(nil)
+		s.setPartition(nil)
 		s.await(15*time.Second, "host 3 is talked to again", func() bool { return s.agree(all(4)) })
 	})
 }
 
 // A host whose interface is down gets errors when it sends. It must still mark the other hosts as failed, just as they
 // mark it as failed.
-func TestHostWithoutLinkDoubtsAll(t *testing.T) {
+func TestHostWithoutLinkMarksAllFailed(t *testing.T) {
 	simulate(t, func(s *sim) {
 		s.startAll(4)
 		s.setDown(addrOf(0), true)
@@ -383,7 +383,7 @@ func registered(hosts map[cluster.HostID]cluster.Host) simOption {
 }
 
 // Host 2 is listed in the cluster state, but its JOIN setting leads to no live host.
-func TestRegistryLeadsToTheOthers(t *testing.T) {
+func TestHostsAreDiscoveredFromClusterState(t *testing.T) {
 	hosts := map[cluster.HostID]cluster.Host{}
 	for n := range 3 {
 		hosts[hostID(n)] = cluster.Host{ID: hostID(n), Name: fmt.Sprintf("host%03d", n), Address: addrOf(n)}
@@ -405,7 +405,7 @@ func TestRegistryLeadsToTheOthers(t *testing.T) {
 }
 
 // A host that is known only from the cluster state is reported as failed until it is removed from that state.
-func TestRegisteredHostIsMissed(t *testing.T) {
+func TestRegisteredHostIsReportedFailed(t *testing.T) {
 	hosts := map[cluster.HostID]cluster.Host{hostID(1): {ID: hostID(1), Name: "lost", Address: addrOf(1)}}
 	simulate(t, func(s *sim) {
 		began := time.Now()
@@ -450,7 +450,7 @@ func TestAddressBookOutlivesRestarts(t *testing.T) {
 	})
 }
 
-func TestRecordsOfFailedHostAreSuspended(t *testing.T) {
+func TestRecordsOfFailedHostAreRetained(t *testing.T) {
 	simulate(t, func(s *sim) {
 		s.startAll(4)
 		r := record(1, 3)
@@ -502,7 +502,7 @@ func TestRestartBeginsNewEpoch(t *testing.T) {
 
 // A host loses all its state except its identity, as if it was restored from a backup. It starts at epoch 1 again, and
 // its new records must still be accepted.
-func TestRolledBackHostIsBelieved(t *testing.T) {
+func TestRolledBackHostIsAccepted(t *testing.T) {
 	simulate(t, func(s *sim) {
 		s.startAll(3)
 		for range 3 {
@@ -567,7 +567,7 @@ func TestHostMovesToAnotherCluster(t *testing.T) {
 	})
 }
 
-func TestWrongKeyIsNotHeard(t *testing.T) {
+func TestWrongKeyIsRejected(t *testing.T) {
 	simulate(t, func(s *sim) {
 		s.start(0, nil).Publish(nil)
 		s.key = append([]byte{1}, s.key[1:]...)
@@ -610,7 +610,7 @@ func TestFormerKeyExpires(t *testing.T) {
 	})
 }
 
-func TestSettled(t *testing.T) {
+func TestConverged(t *testing.T) {
 	simulate(t, func(s *sim) {
 		// No other host is known.
 		s.start(0, nil)
@@ -711,14 +711,14 @@ func TestAdmit(t *testing.T) {
 		s.await(time.Minute, "all hosts converge", func() bool { return s.agree(all(4)) })
 		gone := func(n int) bool { return s.hosts[n].state(2) == "" && len(s.hosts[n].Streams()) == 2 }
 
-		news := s.hosts[0].Subscribe()
+		changed := s.hosts[0].Subscribe()
 		for _, g := range gates {
 			g.refuse(2, errors.New("it was removed from the cluster: reset it"))
 		}
 		if !gone(0) || !gone(1) {
 			s.Fatal("a refused host is served")
 		}
-		s.await(2*time.Second, "subscribers are notified", func() bool { return len(news) > 0 })
+		s.await(2*time.Second, "subscribers are notified", func() bool { return len(changed) > 0 })
 		if _, ok := s.hosts[0].table.streams[hostID(2)]; ok {
 			s.Fatal("what a refused host said is kept")
 		}
@@ -788,7 +788,7 @@ func TestClaims(t *testing.T) {
 		old, v6, mine := claim(7, "", "10.1.0.0/16", "10.1.4.0/29"), claim(9, "blue", "fd01::/64", "fd01::8/125"), record(1, 1)
 		s.startAll(3)
 		s.hosts[1].Publish([]cluster.Record{mine, old, v6})
-		said := func(n int, want ...cluster.Record) func() bool {
+		hasRecords := func(n int, want ...cluster.Record) func() bool {
 			return func() bool {
 				for _, st := range s.hosts[n].Streams() {
 					if st.Owner == hostID(1) {
@@ -798,14 +798,14 @@ func TestClaims(t *testing.T) {
 				return false
 			}
 		}
-		s.await(2*time.Second, "claims are heard", said(2, mine, old, v6))
+		s.await(2*time.Second, "claims are heard", hasRecords(2, mine, old, v6))
 		s.kill(1)
 		s.start(3, []int{2}).Publish(nil)
-		s.await(time.Minute, "claims are relayed", said(3, mine, old, v6))
+		s.await(time.Minute, "claims are relayed", hasRecords(3, mine, old, v6))
 		s.start(1, []int{0}).Publish([]cluster.Record{mine, v6})
 		for n := range 4 {
 			if n != 1 {
-				s.await(time.Minute, "a claim ends", said(n, mine, v6))
+				s.await(time.Minute, "a claim ends", hasRecords(n, mine, v6))
 			}
 		}
 	})
@@ -844,7 +844,7 @@ func TestHostChangesItsAddress(t *testing.T) {
 	})
 }
 
-func TestInfoTravels(t *testing.T) {
+func TestHostInfoIsReplicated(t *testing.T) {
 	simulate(t, func(s *sim) {
 		s.startAll(3)
 		sub := s.hosts[1].Subscribe()

@@ -52,7 +52,7 @@ func recordsOf(network uint32, from, to int) []cluster.Record {
 }
 
 // textEntries returns one entry for each text.
-func say(texts ...string) []entry {
+func textEntries(texts ...string) []entry {
 	var list []entry
 	for _, s := range texts {
 		list = append(list, entry{"r" + s, "value of " + s})
@@ -164,7 +164,7 @@ func TestRecordsSurviveEncoding(t *testing.T) {
 	})
 }
 
-func TestUnknownEntriesTravelOn(t *testing.T) {
+func TestUnknownEntriesAreRelayed(t *testing.T) {
 	a := newTable(identity(1), 1)
 	entries := entriesOf(cluster.HostInfo{Name: "a"}, recordsOf(1, 0, 1))
 	for i := range entries {
@@ -192,7 +192,7 @@ func drawHistory(t *rapid.T) (updates []update, owner *table) {
 		if rapid.IntRange(0, 4).Draw(t, "restart") == 0 {
 			owner = newTable(identity(1), owner.epoch+1)
 		}
-		owner.publish(say(rapid.SliceOfN(rapid.SampledFrom([]string{"a", "b", "c", "d"}), 0, 4).Draw(t, "set")...))
+		owner.publish(textEntries(rapid.SliceOfN(rapid.SampledFrom([]string{"a", "b", "c", "d"}), 0, 4).Draw(t, "set")...))
 		versions = append(versions, owner.streams[id].summary(id))
 		for _, have := range append(versions, summary{owner: id}) {
 			if u, ok := owner.updateSince(have); ok {
@@ -309,13 +309,13 @@ func TestForgeryIsRefused(t *testing.T) {
 	})
 }
 
-func TestMemberCannotSpeakForAnother(t *testing.T) {
+func TestMemberCannotForgeAnotherStream(t *testing.T) {
 	victim := newTable(identity(1), 1)
-	victim.publish(say("true"))
+	victim.publish(textEntries("true"))
 	u, _ := victim.updateSince(summary{owner: hostID(1)})
 
 	liar := newTable(identity(2), 1)
-	liar.publish(say("false"))
+	liar.publish(textEntries("false"))
 	forged := *liar.streams[hostID(2)]
 	forged.epoch = 9
 	forged.sig = ed25519.Sign(identity(2), forged.signedBytes())
@@ -358,7 +358,7 @@ func TestManyTablesConverge(t *testing.T) {
 		}
 		for n := range hosts { // every owner needs a stream for the tables to agree
 			if tables[n].streams[hostID(n)] == nil {
-				tables[n].publish(say("late"))
+				tables[n].publish(textEntries("late"))
 			}
 		}
 		// Repeated exchanges around a ring spread all streams. With a tiny budget, each pair needs several exchanges.
@@ -388,14 +388,14 @@ func TestManyTablesConverge(t *testing.T) {
 func TestRolledBackOwnerWins(t *testing.T) {
 	before := newTable(identity(1), 5)
 	for _, s := range []string{"a", "b", "c", "d"} {
-		before.publish(say(s))
+		before.publish(textEntries(s))
 	}
 	for name, count := range map[string]int{"others know more": 1, "same version": 4, "others know less": 9} {
 		t.Run(name, func(t *testing.T) {
 			peer := copyOf(t, 2, before)
 			back := newTable(identity(1), 5)
 			for n := range count { // each publish after the first makes two changes
-				back.publish(say(fmt.Sprint("after rollback ", n)))
+				back.publish(textEntries(fmt.Sprint("after rollback ", n)))
 			}
 			for range 3 {
 				exchangeOnce(t, back, peer, exchangeBudget)
@@ -413,9 +413,9 @@ func TestRolledBackOwnerWins(t *testing.T) {
 	}
 }
 
-func TestRestartedHostKeepsSilentUntilItPublishes(t *testing.T) {
+func TestOldStreamIsKeptUntilFirstPublish(t *testing.T) {
 	first := newTable(identity(1), 1)
-	first.publish(say("a"))
+	first.publish(textEntries("a"))
 	peer := copyOf(t, 2, first)
 	again := newTable(identity(1), 2)
 	exchangeOnce(t, again, peer, exchangeBudget)
@@ -458,14 +458,14 @@ func TestDeltasUntilTheLogEnds(t *testing.T) {
 	}
 	// The log of a small stream is trimmed, because a snapshot is shorter than a long history.
 	for n := range 200 {
-		tab.publish(say(fmt.Sprint(n)))
+		tab.publish(textEntries(fmt.Sprint(n)))
 	}
 	if n := len(tab.streams[id].log); n > 64 {
 		t.Fatalf("log of %d changes for one entry", n)
 	}
 }
 
-func TestHintsFit(t *testing.T) {
+func TestLatestUpdateFitsLimit(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		tab := newTable(identity(1), 1<<32-1)
 		n := rapid.IntRange(0, 40).Draw(t, "records")
@@ -493,7 +493,7 @@ func TestHintsFit(t *testing.T) {
 
 // TestRecordEncodingOfFirstRelease checks that a record without DNS names is still encoded exactly as in release 0.1.0,
 // which did not send names.
-func TestRecordsOfTheFirstRelease(t *testing.T) {
+func TestRecordEncodingOfFirstRelease(t *testing.T) {
 	r := cluster.Record{Network: 3, Endpoint: cluster.EndpointID{1}, MAC: cluster.MAC{2, 0, 0, 0, 0, 1}, IPv4: netip.MustParseAddr("10.1.0.2"), Lease4: 300, Name: "web"}
 	value := "\x02\x00\x00\x00\x00\x01" + "\x04\x0a\x01\x00\x02" + "\x00" + "\xac\x02" + "\x00" + "\x03web"
 	if got := encodeRecord(r); got != value {

@@ -16,17 +16,17 @@ type attempt struct {
 }
 
 // enqueue queues a command. The queue is short, and a command that does not fit is abandoned.
-func (b *box) ask(c cluster.Command) {
-	m := b.run.m.BeginRequest(c)
+func (b *machine) enqueue(c cluster.Command) {
+	m := b.run.keeper.BeginRequest(c)
 	if len(b.run.queue) >= 3 {
-		b.run.m.Abandon(m.Request)
+		b.run.keeper.Abandon(m.Request)
 		return
 	}
 	b.run.queue = append(b.run.queue, m)
 }
 
 // hello sends a Hello to open a session.
-func (b *box) hello() bool {
+func (b *machine) hello() bool {
 	r := b.run
 	if r == nil || r.session != 0 || r.out != nil || b.disk.forgotten {
 		return false
@@ -38,7 +38,7 @@ func (b *box) hello() bool {
 }
 
 // sendNext sends the next queued command.
-func (b *box) speak() bool {
+func (b *machine) sendNext() bool {
 	r := b.run
 	if r == nil || r.session == 0 || r.out != nil || len(r.queue) == 0 {
 		return false
@@ -50,20 +50,20 @@ func (b *box) speak() bool {
 	return true
 }
 
-func (b *box) transmit() {
+func (b *machine) transmit() {
 	r := b.run
-	m := message{box: b.at, run: r.number, seq: r.out.seq}
+	m := message{machine: b.index, run: r.number, seq: r.out.seq}
 	if r.out.hello {
 		m.kind = "hello"
 		m.cmd = cluster.Command{Host: b.id, Hello: &cluster.Hello{
-			PublicKey: b.key, Nonce: r.nonce, Name: b.name(), VTEP: b.vtep, Address: b.address, Machine: b.machine, Gen: max(r.m.Generation.Seen, 1), Claims: r.m.Claims(),
+			PublicKey: b.key, Nonce: r.nonce, Name: b.name(), VTEP: b.vtep, Address: b.address, Machine: b.machine, Gen: max(r.keeper.Generation.Seen, 1), Claims: r.keeper.Claims(),
 		}}
 	} else {
 		m.cmd = r.out.msg.Command
 		m.cmd.Host, m.cmd.Session, m.cmd.Request = b.id, r.session, r.out.msg.Request
 		m.kind = kindOfCommand(m.cmd)
 	}
-	b.site.send(m)
+	b.sim.send(m)
 }
 
 func kindOfCommand(c cluster.Command) string {
@@ -89,7 +89,7 @@ func kindOfCommand(c cluster.Command) string {
 }
 
 // retry retransmits the outstanding request.
-func (b *box) retry() bool {
+func (b *machine) retry() bool {
 	if b.run == nil || b.run.out == nil {
 		return false
 	}
@@ -98,20 +98,20 @@ func (b *box) retry() bool {
 }
 
 // giveUp abandons the outstanding request.
-func (b *box) giveUp() bool {
+func (b *machine) giveUp() bool {
 	r := b.run
 	if r == nil || r.out == nil {
 		return false
 	}
 	if !r.out.hello {
-		r.m.Abandon(r.out.msg.Request)
+		r.keeper.Abandon(r.out.msg.Request)
 	}
 	r.out = nil
 	return true
 }
 
 // handleResponse processes a response, which may be for an earlier run or an abandoned request.
-func (b *box) answered(m message) {
+func (b *machine) handleResponse(m message) {
 	r := b.run
 	if r == nil {
 		return
@@ -122,24 +122,24 @@ func (b *box) answered(m message) {
 			return
 		}
 		// No request is waiting for this response. The keeper must detect that on its own.
-		if b.site.mutation == "stale answer" {
-			for _, id := range sortedKeys(r.m.Outstanding) {
-				if kindOfCommand(r.m.Outstanding[id]) == m.kindOfAnswer() {
+		if b.sim.mutation == "stale answer" {
+			for _, id := range sortedKeys(r.keeper.Outstanding) {
+				if kindOfCommand(r.keeper.Outstanding[id]) == m.kindOfAnswer() {
 					request = id
 				}
 			}
 		}
-		if b.site.mutation == "stale answer" {
-			clear(r.m.Released)
+		if b.sim.mutation == "stale answer" {
+			clear(r.keeper.Released)
 		}
-		st, _ := r.m.HandleResponse(request, m.res, nil)
-		b.pend(st, nil)
+		st, _ := r.keeper.HandleResponse(request, m.res, nil)
+		b.queueStep(st, nil)
 		return
 	}
 	out := r.out
 	r.out = nil
 	if out.hello {
-		b.greeted(m.res)
+		b.handleHelloResponse(m.res)
 		return
 	}
 	if why := m.res.Refused; why != nil && (why.Code == cluster.StaleSession || why.Code == cluster.UnknownHost) {
@@ -154,21 +154,21 @@ func (b *box) answered(m message) {
 		b.wipe()
 		return
 	}
-	if !b.included(m.res.Lease.ID) {
-		r.m.Abandon(request)
+	if !b.awaitLease(m.res.Lease.ID) {
+		r.keeper.Abandon(request)
 		return
 	}
-	st, err := r.m.HandleResponse(request, m.res, b.contest(m.res.Lease))
+	st, err := r.keeper.HandleResponse(request, m.res, b.findClaimConflict(m.res.Lease))
 	if err == nil || len(st.Writes) > 0 {
-		b.pend(st, nil)
+		b.queueStep(st, nil)
 	}
-	b.believe()
+	b.updateTrust()
 }
 
 // awaitLease advances the local copy until it contains a lease, because a host may use a granted lease only from then
 // on. It returns false if the log has lost the lease.
-func (b *box) included(id uint64) bool {
-	past := b.site.past
+func (b *machine) awaitLease(id uint64) bool {
+	past := b.sim.past
 	i, _ := slices.BinarySearchFunc(past, id, func(p *cluster.Registry, at uint64) int { return cmp.Compare(p.Index, at) })
 	switch {
 	case b.run.copy.Index >= id:
@@ -183,38 +183,38 @@ func (b *box) included(id uint64) bool {
 func (m message) kindOfAnswer() string { return kindOfCommand(m.cmd) }
 
 // handleHelloResponse processes the response to a Hello.
-func (b *box) greeted(res cluster.Result) {
+func (b *machine) handleHelloResponse(res cluster.Result) {
 	r := b.run
 	if r.refused = ""; res.Refused != nil {
 		r.refused = res.Refused.Code
 		if r.refused == cluster.OtherGen {
-			b.told(res.Refused.Gen)
+			b.recordGeneration(res.Refused.Gen)
 		}
 	} else {
 		r.session = res.Index
 		b.disk.session, b.disk.machine = max(b.disk.session, res.Index), b.machine
 	}
-	b.believe()
+	b.updateTrust()
 }
 
 // findClaimConflict finds another host that claims a block that was granted to this host (rule H7). The claim must have
 // been received through gossip, and its host must either confirm it or be unreachable.
-func (b *box) contest(l cluster.Lease) *lease.ClaimConflict {
-	if l.ID == 0 || b.site.mutation == "claims" {
+func (b *machine) findClaimConflict(l cluster.Lease) *lease.ClaimConflict {
+	if l.ID == 0 || b.sim.mutation == "claims" {
 		return nil
 	}
-	if b.site.has("gossip") {
-		for _, o := range b.site.boxes {
+	if b.sim.has("gossip") {
+		for _, o := range b.sim.machines {
 			if b != o && o.run == nil {
-				b.run.heard[o.at], b.run.from[o.at] = o.disk.claims(), o.id
+				b.run.claims[o.index], b.run.claimOwners[o.index] = o.disk.claims(), o.id
 			} else if b != o {
-				b.run.heard[o.at], b.run.from[o.at] = o.run.m.Claims(), o.id
+				b.run.claims[o.index], b.run.claimOwners[o.index] = o.run.keeper.Claims(), o.id
 			}
 		}
 	}
 	granted := l.Claim()
-	for i, claims := range b.run.heard {
-		host := b.run.from[i]
+	for i, claims := range b.run.claims {
+		host := b.run.claimOwners[i]
 		if host == b.id || b.run.copy.Hosts[host].Tombstone {
 			continue // A host that the local copy does not list yet is not skipped.
 		}
@@ -222,11 +222,11 @@ func (b *box) contest(l cluster.Lease) *lease.ClaimConflict {
 			if !c.Overlaps(granted) {
 				continue
 			}
-			o := b.site.boxes[i]
-			if o.run != nil && b.site.reaches(b.at, i) && !o.run.m.OverlapsClaim(granted) {
+			o := b.sim.machines[i]
+			if o.run != nil && b.sim.reaches(b.index, i) && !o.run.keeper.OverlapsClaim(granted) {
 				continue
 			}
-			b.site.tally["contest"]++
+			b.sim.tally["contest"]++
 			return &lease.ClaimConflict{Host: host, Claim: c}
 		}
 	}
@@ -234,29 +234,29 @@ func (b *box) contest(l cluster.Lease) *lease.ClaimConflict {
 }
 
 // fresh reports whether the local copy includes this run's Hello.
-func (b *box) fresh() bool {
+func (b *machine) fresh() bool {
 	return b.run != nil && b.run.session != 0 && b.run.copy.Hosts[b.id].Session == b.run.session
 }
 
 // reconcile reconciles the stored blocks with a fresh copy of the cluster state.
-func (b *box) reconcile() bool {
+func (b *machine) reconcile() bool {
 	if !b.fresh() || b.disk.leaving {
 		return false
 	}
 	r := b.run
-	contests := map[uint64]lease.ClaimConflict{}
-	for _, l := range r.m.UnknownLeases(r.copy) {
-		if c := b.contest(l); c != nil {
-			contests[l.ID] = *c
+	conflicts := map[uint64]lease.ClaimConflict{}
+	for _, l := range r.keeper.UnknownLeases(r.copy) {
+		if c := b.findClaimConflict(l); c != nil {
+			conflicts[l.ID] = *c
 		}
 	}
-	before := r.m.Confirmed
-	st, _ := r.m.Reconcile(r.copy, contests)
+	before := r.keeper.Confirmed
+	st, _ := r.keeper.Reconcile(r.copy, conflicts)
 	if before && len(st.Writes)+len(st.Send)+len(st.Lost) == 0 {
 		return false // nothing to do
 	}
 	r.suspect = ""
-	b.pend(st, nil)
-	r.steps[len(r.steps)-1].settles = true
+	b.queueStep(st, nil)
+	r.steps[len(r.steps)-1].reconciles = true
 	return true
 }

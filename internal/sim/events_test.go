@@ -10,89 +10,89 @@ import (
 
 // eventKind describes one kind of event: the fields of its text form, its relative probability, the fault that enables
 // it ("" for normal operation), and its effect.
-type happening struct {
+type eventKind struct {
 	fields string
 	weight int
 	fault  string
-	do     func(s *site, e event) bool
+	do     func(s *simCluster, e event) bool
 }
 
 // on adapts a method of machine to the do function of an eventKind.
-func on(do func(*box) bool) func(*site, event) bool {
-	return func(s *site, e event) bool { return do(s.boxes[e.who]) }
+func on(do func(*machine) bool) func(*simCluster, event) bool {
+	return func(s *simCluster, e event) bool { return do(s.machines[e.who]) }
 }
 
-func onN(do func(*box, int) bool) func(*site, event) bool {
-	return func(s *site, e event) bool { return do(s.boxes[e.who], e.n) }
+func onN(do func(*machine, int) bool) func(*simCluster, event) bool {
+	return func(s *simCluster, e event) bool { return do(s.machines[e.who], e.n) }
 }
 
-func on2(do func(*box, *box) bool) func(*site, event) bool {
-	return func(s *site, e event) bool { return do(s.boxes[e.who], s.boxes[e.whom]) }
+func on2(do func(*machine, *machine) bool) func(*simCluster, event) bool {
+	return func(s *simCluster, e event) bool { return do(s.machines[e.who], s.machines[e.whom]) }
 }
 
 // eventKinds contains all events, by the name that they have in traces. The methods that implement them describe their
 // effects.
-var happenings = map[string]happening{
+var eventKinds = map[string]eventKind{
 	// The plugin and its ledger client.
-	"start":     {"who", 20, "", on((*box).start)},
-	"ask":       {"who whom", 14, "", on2((*box).testify)},
-	"settle":    {"who", 14, "", on((*box).settle)},
-	"hello":     {"who", 24, "", on((*box).hello)},
-	"speak":     {"who", 60, "", on((*box).speak)},
-	"retry":     {"who", 6, "", on((*box).retry)},
-	"give-up":   {"who", 3, "", on((*box).giveUp)},
-	"flush":     {"who", 90, "", on((*box).flush)},
-	"follow":    {"who n", 30, "", onN((*box).follow)},
-	"reconcile": {"who", 30, "", on((*box).reconcile)},
-	"save":      {"who", 6, "", on((*box).save)},
-	"hear":      {"who whom", 12, "", on2((*box).hear)},
+	"start":     {"who", 20, "", on((*machine).start)},
+	"ask":       {"who whom", 14, "", on2((*machine).queryWitness)},
+	"settle":    {"who", 14, "", on((*machine).finishStartupCheck)},
+	"hello":     {"who", 24, "", on((*machine).hello)},
+	"speak":     {"who", 60, "", on((*machine).sendNext)},
+	"retry":     {"who", 6, "", on((*machine).retry)},
+	"give-up":   {"who", 3, "", on((*machine).giveUp)},
+	"flush":     {"who", 90, "", on((*machine).flush)},
+	"follow":    {"who n", 30, "", onN((*machine).follow)},
+	"reconcile": {"who", 30, "", on((*machine).reconcile)},
+	"save":      {"who", 6, "", on((*machine).save)},
+	"hear":      {"who whom", 12, "", on2((*machine).receiveClaims)},
 
 	// Docker's calls and block management. The value n selects a pool, or an item such as an address or a container.
-	"run":    {"who n", 70, "", onN((*box).startContainer)},
-	"run-at": {"who n", 14, "", func(s *site, e event) bool { return s.boxes[e.who].startAt(e.n/perPool, e.n%perPool) }},
-	"stop":   {"who n", 34, "", onN((*box).stop)},
-	"sweep":  {"who", 4, "", on((*box).sweep)},
-	"grow":   {"who n", 16, "", func(s *site, e event) bool { return s.boxes[e.who].grow(e.n/perPool, e.n%perPool) }},
-	"want":   {"who n", 9, "", func(s *site, e event) bool { return s.boxes[e.who].want(e.n/perPool, e.n%perPool) }},
-	"drain":  {"who n", 36, "", onN((*box).drain)},
-	"carve":  {"who n", 14, "", func(s *site, e event) bool { return s.boxes[e.who].carve(e.n/perPool, e.n%perPool) }},
-	"remind": {"who", 16, "", on((*box).remind)},
+	"run":    {"who n", 70, "", onN((*machine).startContainer)},
+	"run-at": {"who n", 14, "", func(s *simCluster, e event) bool { return s.machines[e.who].startAt(e.n/perPool, e.n%perPool) }},
+	"stop":   {"who n", 34, "", onN((*machine).stop)},
+	"sweep":  {"who", 4, "", on((*machine).sweep)},
+	"grow":   {"who n", 16, "", func(s *simCluster, e event) bool { return s.machines[e.who].requestBlock(e.n/perPool, e.n%perPool) }},
+	"want":   {"who n", 9, "", func(s *simCluster, e event) bool { return s.machines[e.who].requestExact(e.n/perPool, e.n%perPool) }},
+	"drain":  {"who n", 36, "", onN((*machine).drain)},
+	"carve":  {"who n", 14, "", func(s *simCluster, e event) bool { return s.machines[e.who].drainAddress(e.n/perPool, e.n%perPool) }},
+	"remind": {"who", 16, "", on((*machine).resendRelease)},
 
 	// The network.
-	"deliver": {"what who n", 130, "", func(s *site, e event) bool { return s.deliver(e.what, e.who, e.n, false) }},
-	"repeat":  {"what who n", 30, "", func(s *site, e event) bool { return s.deliver(e.what, e.who, e.n, true) }},
-	"lose":    {"what who n", 10, "", (*site).lose},
-	"cut":     {"who whom", 2, "cut", func(s *site, e event) bool { return s.part(e.who, e.whom, true) }},
-	"mend":    {"who whom", 4, "cut", func(s *site, e event) bool { return s.part(e.who, e.whom, false) }},
+	"deliver": {"what who n", 130, "", func(s *simCluster, e event) bool { return s.deliver(e.what, e.who, e.n, false) }},
+	"repeat":  {"what who n", 30, "", func(s *simCluster, e event) bool { return s.deliver(e.what, e.who, e.n, true) }},
+	"lose":    {"what who n", 10, "", (*simCluster).lose},
+	"cut":     {"who whom", 2, "cut", func(s *simCluster, e event) bool { return s.partition(e.who, e.whom, true) }},
+	"mend":    {"who whom", 4, "cut", func(s *simCluster, e event) bool { return s.partition(e.who, e.whom, false) }},
 
 	// Machine faults.
-	"crash":    {"who", 8, "crash", on((*box).crash)},
-	"off":      {"who", 2, "crash", on((*box).off)},
-	"on":       {"who", 12, "crash", on((*box).power)},
-	"snapshot": {"who", 2, "rollback", on((*box).snapshot)},
-	"set-back": {"who", 5, "rollback", func(s *site, e event) bool { return s.boxes[e.who].rollback(false) }},
-	"restore":  {"who", 5, "rollback", func(s *site, e event) bool { return s.boxes[e.who].rollback(true) }},
-	"clone":    {"who whom", 4, "clone", on2((*box).clone)},
-	"reset":    {"who", 4, "forget", on((*box).reset)},
-	"bury":     {"who", 1, "forget", on((*box).bury)},
+	"crash":    {"who", 8, "crash", on((*machine).crash)},
+	"off":      {"who", 2, "crash", on((*machine).powerOff)},
+	"on":       {"who", 12, "crash", on((*machine).powerOn)},
+	"snapshot": {"who", 2, "rollback", on((*machine).snapshot)},
+	"set-back": {"who", 5, "rollback", func(s *simCluster, e event) bool { return s.machines[e.who].rollback(false) }},
+	"restore":  {"who", 5, "rollback", func(s *simCluster, e event) bool { return s.machines[e.who].rollback(true) }},
+	"clone":    {"who whom", 4, "clone", on2((*machine).clone)},
+	"reset":    {"who", 4, "forget", on((*machine).reset)},
+	"bury":     {"who", 1, "forget", on((*machine).destroy)},
 
 	// Faults of the log. The value n is the number of entries that are lost.
-	"amnesia": {"n", 2, "amnesia", (*site).amnesia},
-	"rebuild": {"who", 2, "rebuild", on((*box).rebuild)},
+	"amnesia": {"n", 2, "amnesia", (*simCluster).truncateLog},
+	"rebuild": {"who", 2, "rebuild", on((*machine).rebuild)},
 
 	// Operator commands. The value n is the index of a host identity, in order of creation.
-	"forget":  {"who n", 8, "forget", func(s *site, e event) bool { return s.boxes[e.who].forget(e.n, false) }},
-	"dead":    {"who n", 8, "forget", func(s *site, e event) bool { return s.boxes[e.who].forget(e.n, true) }},
-	"confirm": {"who", 12, "forget", on((*box).confirm)},
-	"leave":   {"who", 6, "forget", on((*box).leave)},
+	"forget":  {"who n", 8, "forget", func(s *simCluster, e event) bool { return s.machines[e.who].forget(e.n, false) }},
+	"dead":    {"who n", 8, "forget", func(s *simCluster, e event) bool { return s.machines[e.who].forget(e.n, true) }},
+	"confirm": {"who", 12, "forget", on((*machine).confirm)},
+	"leave":   {"who", 6, "forget", on((*machine).leave)},
 }
 
 // perPool is the number of values of n per pool. An event addresses item n%perPool of pool n/perPool.
 const perPool = 32
 
-var allShapes = func() shapes {
-	out := shapes{}
-	for _, all := range []map[string]happening{happenings, foundingHappenings} {
+var allEventFields = func() eventFields {
+	out := eventFields{}
+	for _, all := range []map[string]eventKind{eventKinds, bootstrapEventKinds} {
 		for op, h := range all {
 			out[op] = h.fields
 		}
@@ -101,18 +101,18 @@ var allShapes = func() shapes {
 }()
 
 // weightedOps contains the operations that a config allows, with their cumulative weights.
-type dice struct {
-	ops   []string
-	until []int
+type weightedOps struct {
+	ops        []string
+	cumulative []int
 }
 
 // weights returns the weighted operations of a config. Operations in likely are three times as probable as usual, or a
 // third as probable if they are prefixed with a minus sign.
-func (c config) loaded(likely []string) dice {
-	var d dice
+func (c config) weights(likely []string) weightedOps {
+	var d weightedOps
 	sum := 0
-	for _, op := range sortedKeys(happenings) {
-		h := happenings[op]
+	for _, op := range sortedKeys(eventKinds) {
+		h := eventKinds[op]
 		if h.fault != "" && !c.has(h.fault) {
 			continue
 		}
@@ -124,31 +124,31 @@ func (c config) loaded(likely []string) dice {
 		default:
 			sum += h.weight
 		}
-		d.ops, d.until = append(d.ops, op), append(d.until, sum)
+		d.ops, d.cumulative = append(d.ops, op), append(d.cumulative, sum)
 	}
 	return d
 }
 
-func (d dice) roll(rng *rand.Rand) string {
-	i, _ := slices.BinarySearch(d.until, rng.IntN(d.until[len(d.until)-1])+1)
+func (d weightedOps) pick(rng *rand.Rand) string {
+	i, _ := slices.BinarySearch(d.cumulative, rng.IntN(d.cumulative[len(d.cumulative)-1])+1)
 	return d.ops[i]
 }
 
-func (s *site) draw(rng *rand.Rand) event {
-	e := event{op: s.dice.roll(rng)}
+func (s *simCluster) draw(rng *rand.Rand) event {
+	e := event{op: s.ops.pick(rng)}
 	switch e.op {
 	case "deliver", "repeat", "lose":
 		if len(s.net) == 0 {
 			return e
 		}
 		i := rng.IntN(len(s.net))
-		e.what, e.who, e.n = s.net[i].kind, s.net[i].box, s.nth(i)
+		e.what, e.who, e.n = s.net[i].kind, s.net[i].machine, s.nth(i)
 		return e
 	case "cut", "mend":
-		e.who, e.whom = rng.IntN(len(s.boxes)+1), rng.IntN(len(s.boxes)+1)
+		e.who, e.whom = rng.IntN(len(s.machines)+1), rng.IntN(len(s.machines)+1)
 		return e
 	}
-	e.who, e.whom = rng.IntN(len(s.boxes)), rng.IntN(len(s.boxes))
+	e.who, e.whom = rng.IntN(len(s.machines)), rng.IntN(len(s.machines))
 	switch e.op {
 	case "bury":
 		if rng.IntN(8) > 0 {
@@ -159,35 +159,35 @@ func (s *site) draw(rng *rand.Rand) event {
 	case "run":
 		e.n = rng.IntN(len(s.pools))
 	case "run-at", "want", "carve", "grow":
-		e.n = rng.IntN(len(s.pools))*perPool + rng.IntN(s.widest)
+		e.n = rng.IntN(len(s.pools))*perPool + rng.IntN(s.largestPool)
 	case "amnesia":
 		e.n = 1 + rng.IntN(6)
 	case "stop":
-		e.n = rng.IntN(1 + len(s.boxes[e.who].containers))
+		e.n = rng.IntN(1 + len(s.machines[e.who].containers))
 	case "drain":
 		n := 1
-		for _, shelf := range s.boxes[e.who].disk.lease.Pools {
-			n += len(shelf.Blocks)
+		for _, stored := range s.machines[e.who].disk.lease.Pools {
+			n += len(stored.Blocks)
 		}
 		e.n = rng.IntN(n)
 	case "forget", "dead":
-		e.n = rng.IntN(len(s.born))
+		e.n = rng.IntN(len(s.identities))
 	}
 	return e
 }
 
-func (s *site) do(e event) bool {
-	h, ok := happenings[e.op]
+func (s *simCluster) do(e event) bool {
+	h, ok := eventKinds[e.op]
 	if !ok || h.fault != "" && !s.has(h.fault) || e.who >= len(s.cut) || e.whom >= len(s.cut) {
 		return false
 	}
-	if e.op != "cut" && e.op != "mend" && (e.who >= len(s.boxes) || e.whom >= len(s.boxes)) {
+	if e.op != "cut" && e.op != "mend" && (e.who >= len(s.machines) || e.whom >= len(s.machines)) {
 		return false
 	}
 	return h.do(s, e)
 }
 
-func (s *site) lose(e event) bool {
+func (s *simCluster) lose(e event) bool {
 	i := s.find(e.what, e.who, e.n)
 	if i >= 0 {
 		s.net = slices.Delete(slices.Clone(s.net), i, i+1)
@@ -196,7 +196,7 @@ func (s *site) lose(e event) bool {
 }
 
 // crash stops the plugin. Containers keep running.
-func (b *box) crash() bool {
+func (b *machine) crash() bool {
 	if b.run == nil {
 		return false
 	}
@@ -206,7 +206,7 @@ func (b *box) crash() bool {
 
 // powerOff cuts the power. After powerOn, Docker restarts the containers, but they are not yet attached to their
 // networks.
-func (b *box) off() bool {
+func (b *machine) powerOff() bool {
 	if !b.on {
 		return false
 	}
@@ -218,7 +218,7 @@ func (b *box) off() bool {
 	return true
 }
 
-func (b *box) power() bool {
+func (b *machine) powerOn() bool {
 	if b.on || b.gone || !b.installed {
 		return false
 	}
@@ -227,16 +227,16 @@ func (b *box) power() bool {
 }
 
 // destroy removes a machine permanently.
-func (b *box) bury() bool {
+func (b *machine) destroy() bool {
 	if b.gone || !b.installed {
 		return false
 	}
-	b.off()
+	b.powerOff()
 	b.gone = true
 	return true
 }
 
-func (b *box) snapshot() bool {
+func (b *machine) snapshot() bool {
 	if !b.installed {
 		return false
 	}
@@ -247,7 +247,7 @@ func (b *box) snapshot() bool {
 
 // rollback restores the machine from its snapshot. If state is set, it restores only the plugin's state, and the
 // containers keep running.
-func (b *box) rollback(state bool) bool {
+func (b *machine) rollback(state bool) bool {
 	if b.snap == nil || b.run != nil || b.on && !state || b.snap.id != b.id {
 		return false
 	}
@@ -259,12 +259,12 @@ func (b *box) rollback(state bool) bool {
 	for k := range i.containers {
 		i.containers[k].attached = i.containers[k].attached && state
 	}
-	b.image, b.older = i, true
+	b.image, b.staleDisk = i, true
 	return true
 }
 
 // clone copies a machine's disk to an empty machine.
-func (b *box) clone(to *box) bool {
+func (b *machine) clone(to *machine) bool {
 	if !b.installed || to.installed || to.gone {
 		return false
 	}
@@ -272,21 +272,21 @@ func (b *box) clone(to *box) bool {
 	for k := range to.containers {
 		to.containers[k].attached = false
 	}
-	to.installed, to.older, to.on = true, true, true
+	to.installed, to.staleDisk, to.on = true, true, true
 	return true
 }
 
 // reset deletes the plugin's state and detaches its containers.
-func (b *box) reset() bool {
+func (b *machine) reset() bool {
 	if b.run != nil || !b.on || !b.installed {
 		return false
 	}
-	b.site.install(b)
+	b.sim.install(b)
 	return true
 }
 
 // partition creates or heals a partition between two machines, or between a machine and the log.
-func (s *site) part(a, b int, apart bool) bool {
+func (s *simCluster) partition(a, b int, apart bool) bool {
 	if a == b || s.cut[a][b] == apart {
 		return false
 	}
@@ -295,28 +295,28 @@ func (s *site) part(a, b int, apart bool) bool {
 }
 
 // truncateLog silently drops the latest entries of the log.
-func (s *site) amnesia(e event) bool {
-	if e.n <= 0 || len(s.past)-e.n < s.founded {
+func (s *simCluster) truncateLog(e event) bool {
+	if e.n <= 0 || len(s.past)-e.n < s.initialEntries {
 		return false
 	}
 	s.past = slices.Clone(s.past[:len(s.past)-e.n])
 	s.log = s.past[len(s.past)-1]
 	s.raft -= uint64(e.n)
-	s.torn = true
+	s.logDamaged = true
 	return true
 }
 
 // rebuild simulates the loss of the log, and rebuilds the cluster state from the copies and claims of the reachable
 // hosts.
-func (b *box) rebuild() bool {
+func (b *machine) rebuild() bool {
 	if b.run == nil {
 		return false
 	}
-	s := b.site
+	s := b.sim
 	base, gen := s.empty, uint64(0)
-	var heard []rules.HostClaims
-	for _, o := range s.boxes {
-		if o.run == nil || o != b && !s.reaches(b.at, o.at) || o.disk.forgotten {
+	var claims []rules.HostClaims
+	for _, o := range s.machines {
+		if o.run == nil || o != b && !s.reaches(b.index, o.index) || o.disk.forgotten {
 			continue
 		}
 		if newer(o.run.copy, base) {
@@ -327,13 +327,13 @@ func (b *box) rebuild() bool {
 		if !ok {
 			h = cluster.Host{ID: o.id, Name: o.name(), PublicKey: o.key, VTEP: o.vtep, Address: o.address, Machine: o.machine}
 		}
-		heard = append(heard, rules.HostClaims{Host: h, Claims: o.run.m.Claims()})
+		claims = append(claims, rules.HostClaims{Host: h, Claims: o.run.keeper.Claims()})
 	}
 	if base.Cluster == "" {
 		return false
 	}
-	next, _ := rules.Renew(base, gen+1, heard)
-	s.log, s.past, s.raft, s.founded, s.torn = s.empty, nil, 1, 1, true
+	next, _ := rules.Renew(base, gen+1, claims)
+	s.log, s.past, s.raft, s.initialEntries, s.logDamaged = s.empty, nil, 1, 1, true
 	if res := s.apply(cluster.Command{Rebuild: &cluster.Rebuild{Registry: next}}); res.Refused != nil {
 		s.fail("rebuild: refused: %s", res.Refused.Text)
 	}

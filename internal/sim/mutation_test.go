@@ -103,7 +103,7 @@ var mutations = map[string]mutation{
 }
 
 // sendsEarly reports whether the mutation sends a command before its step is on disk.
-func (s *site) early(c cluster.Command) bool {
+func (s *simCluster) sendsEarly(c cluster.Command) bool {
 	if c.Release == nil {
 		return false
 	}
@@ -111,7 +111,7 @@ func (s *site) early(c cluster.Command) bool {
 }
 
 // alter applies the mutation to a command before the command is applied.
-func (s *site) alter(c cluster.Command) cluster.Command {
+func (s *simCluster) alter(c cluster.Command) cluster.Command {
 	h, known := s.log.Hosts[c.Host]
 	last := s.log.Answered(c.Host).Request
 	switch s.mutation {
@@ -126,7 +126,7 @@ func (s *site) alter(c cluster.Command) cluster.Command {
 		}
 		c.Request = max(c.Request, last+1)
 		if there := s.log.Leases.Has(c.Release.Lease); !there {
-			old, ok := s.former(c.Release.Lease)
+			old, ok := s.formerLease(c.Release.Lease)
 			for id, l := range s.log.Leases.All() {
 				if ok && l.Holder == c.Host && l.Pool == old.Pool && l.Block == old.Block {
 					c.Release = &cluster.Release{Lease: id, Addr: c.Release.Addr}
@@ -150,7 +150,7 @@ func (s *site) alter(c cluster.Command) cluster.Command {
 }
 
 // formerLease looks up a lease that has ended.
-func (s *site) former(id uint64) (cluster.Lease, bool) {
+func (s *simCluster) formerLease(id uint64) (cluster.Lease, bool) {
 	for _, r := range slices.Backward(s.past) {
 		if l, ok := r.Leases.Get(id), r.Leases.Has(id); ok {
 			return l, true
@@ -161,7 +161,7 @@ func (s *site) former(id uint64) (cluster.Lease, bool) {
 
 // mutateState applies the mutation to the cluster state before a command is applied. The returned function must be
 // called afterward to complete or undo the change.
-func (s *site) disguise(c cluster.Command) (undo func()) {
+func (s *simCluster) mutateState(c cluster.Command) (undo func()) {
 	if c.Forget == nil {
 		return func() {}
 	}
@@ -195,17 +195,17 @@ func (s *site) disguise(c cluster.Command) (undo func()) {
 }
 
 // swap replaces the latest cluster state.
-func (s *site) swap(r *cluster.Registry) {
+func (s *simCluster) swap(r *cluster.Registry) {
 	s.past[len(s.past)-1], s.log = r, r
 }
 
 // config returns a small cluster in which two hosts soon compete for the same address.
 func (m mutation) config(name string) config {
-	return config{hosts: 2, pools: []ground{{prefixes[m.bits], m.mode}}, faults: m.faults, mutation: name}
+	return config{hosts: 2, pools: []poolSpec{{prefixes[m.bits], m.mode}}, faults: m.faults, mutation: name}
 }
 
 // searchSteps is the number of events that a search runs on each cluster after both hosts have joined.
-const short = 150
+const searchSteps = 150
 
 // joined returns the events with which the given number of hosts join, one after the other.
 func joined(hosts int) []event {
@@ -233,16 +233,16 @@ func events(text string) []event {
 }
 
 // initialEvents returns the events that a search starts with. Both hosts join, and then m.begin runs.
-func (m mutation) beginning() []event { return slices.Concat(joined(2), events(m.begin)) }
+func (m mutation) initialEvents() []event { return slices.Concat(joined(2), events(m.begin)) }
 
 // search simulates random clusters until it finds a duplicate address or reaches the step limit. It also returns the
 // number of steps taken.
 func (m mutation) search(name string, seed uint64, most int) (trace []event, broken string, steps int) {
 	for ; steps < most; seed++ {
-		w := newSite(m.config(name))
-		w.dice = w.loaded(m.likely)
-		begin, _ := replay(w, m.beginning())
-		trace, broken := walk(w, rand.New(rand.NewPCG(seed, 2)), short)
+		w := newSimCluster(m.config(name))
+		w.ops = w.weights(m.likely)
+		begin, _ := replay(w, m.initialEvents())
+		trace, broken := walk(w, rand.New(rand.NewPCG(seed, 2)), searchSteps)
 		steps += len(begin) + len(trace)
 		if kindOf(broken) == "I6" {
 			return slices.Concat(begin, trace), broken, steps
@@ -268,14 +268,14 @@ func TestEachRuleIsNeeded(t *testing.T) {
 			if c.mutation != name {
 				t.Fatalf("the recording defeats %q", c.mutation)
 			}
-			w := newSite(c)
+			w := newSimCluster(c)
 			done, broken := replay(w, r.events)
 			if kindOf(broken) != "I6" || len(done) != len(r.events) {
 				t.Errorf("%s: %d of %d events happened and led to %q, not to a duplicate; if the rules changed, record it again: go test ./internal/sim -run Search -args -record\n%s",
 					mutations[name].rule, len(done), len(r.events), broken, w)
 			}
 			c.mutation = ""
-			w = newSite(c)
+			w = newSimCluster(c)
 			if _, broken := replay(w, r.events); broken != "" {
 				t.Errorf("with the rule in force: %s\n%s", broken, w)
 			}
@@ -308,8 +308,8 @@ func TestSearchFindsEachMutation(t *testing.T) {
 				return
 			}
 			c := m.config(name)
-			short := shrink(func() world { return newSite(c) }, trace, broken)
-			_, broken = replay(newSite(c), short)
+			short := shrink(func() model { return newSimCluster(c) }, trace, broken)
+			_, broken = replay(newSimCluster(c), short)
 			recording{c.keys(), short}.write(t, recordingOf(name), fmt.Sprintf("Disabled rule: %s.\nFound after %d steps from seed %d; ends in %s.", m.rule, steps, seed, broken))
 		})
 	}

@@ -13,42 +13,42 @@ import (
 )
 
 // largeCluster simulates a large cluster without any faults.
-type town struct {
+type largeCluster struct {
 	tb    testing.TB
 	log   *cluster.Registry
 	pool  cluster.PoolKey
-	hosts []*house
+	hosts []*largeClusterHost
 	now   time.Time
 
 	starts, waited, grants, releases int
 }
 
-type house struct {
-	*town
+type largeClusterHost struct {
+	*largeCluster
 	identity
-	m       *lease.Keeper
+	keeper  *lease.Keeper
 	session uint64
 	used    []netip.Addr
 }
 
-func newTown(tb testing.TB, hosts int, pool string) *town {
-	w := &town{tb: tb, log: rules.New(), pool: cluster.PoolKey{Prefix: netip.MustParsePrefix(pool)}, now: time.Unix(1e9, 0)}
+func newLargeCluster(tb testing.TB, hosts int, pool string) *largeCluster {
+	w := &largeCluster{tb: tb, log: rules.New(), pool: cluster.PoolKey{Prefix: netip.MustParsePrefix(pool)}, now: time.Unix(1e9, 0)}
 	w.apply(cluster.Command{Found: &cluster.Found{Cluster: "00000000c0ffee00"}})
 	for i := range hosts {
-		h := &house{town: w, identity: identityOf(fmt.Sprint("house ", i))}
+		h := &largeClusterHost{largeCluster: w, identity: identityOf(fmt.Sprint("house ", i))}
 		vtep := netip.AddrFrom4([4]byte{192, 0, byte(i >> 8), byte(i)})
 		h.session = w.apply(cluster.Command{Host: h.id, Hello: &cluster.Hello{
 			PublicKey: h.key, Nonce: 1, Name: fmt.Sprint("house-", i), VTEP: vtep, Address: netip.AddrPortFrom(vtep, 7950), Machine: cluster.Machine{ID: fmt.Sprint(i)},
 		}}).Index
-		h.m = lease.New(h.id)
-		h.m.ApplyBoot(cluster.Boot{Settled: true})
+		h.keeper = lease.New(h.id)
+		h.keeper.ApplyBoot(cluster.Boot{Settled: true})
 		w.hosts = append(w.hosts, h)
-		h.ask(cluster.Command{AttachPool: &cluster.AttachPool{Prefix: w.pool.Prefix}})
+		h.propose(cluster.Command{AttachPool: &cluster.AttachPool{Prefix: w.pool.Prefix}})
 	}
 	return w
 }
 
-func (w *town) apply(c cluster.Command) cluster.Result {
+func (w *largeCluster) apply(c cluster.Command) cluster.Result {
 	next, res := rules.Apply(w.log, c, w.log.Index+1)
 	if res.Refused != nil {
 		w.tb.Fatalf("%+v: %s", c, res.Refused.Text)
@@ -58,51 +58,51 @@ func (w *town) apply(c cluster.Command) cluster.Result {
 }
 
 // propose applies a command and processes its response synchronously.
-func (h *house) ask(c cluster.Command) {
-	m := h.m.BeginRequest(c)
+func (h *largeClusterHost) propose(c cluster.Command) {
+	m := h.keeper.BeginRequest(c)
 	c.Host, c.Session, c.Request = h.id, h.session, m.Request
-	s, err := h.m.HandleResponse(m.Request, h.apply(c), nil)
+	s, err := h.keeper.HandleResponse(m.Request, h.apply(c), nil)
 	if err != nil {
 		h.tb.Fatal(err)
 	}
 	h.done(s)
 }
 
-func (h *house) done(s lease.Step) {
-	h.m.Done(s, nil)
+func (h *largeClusterHost) done(s lease.Step) {
+	h.keeper.Done(s, nil)
 	for _, c := range s.Send {
 		h.releases++
-		h.ask(c)
+		h.propose(c)
 	}
 }
 
-func (h *house) scope() lease.Scope {
+func (h *largeClusterHost) scope() lease.Scope {
 	return lease.Scope{Pool: h.pool.Prefix, Within: h.pool.Prefix}
 }
 
 // maintain performs the background work of a host. It leases blocks ahead of demand and releases surplus blocks.
-func (h *house) upkeep() {
+func (h *largeClusterHost) maintain() {
 	key := h.pool
-	p, holders := h.m.Pool(key), len(h.log.Pools[key].Holders)
+	p, holders := h.keeper.Pool(key), len(h.log.Pools[key].Holders)
 	p.Peak = p.Peak.Observe(h.now, len(p.Used))
 	for p.Low(h.scope(), holders, h.now) {
 		h.grants++
-		h.ask(cluster.Command{Grant: &cluster.Grant{Pool: key, Want: p.NextBlockSize()}})
+		h.propose(cluster.Command{Grant: &cluster.Grant{Pool: key, Want: p.NextBlockSize()}})
 	}
-	s, err := h.m.Drain(key, p.Surplus([]lease.Scope{h.scope()}, holders, h.now)...)
+	s, err := h.keeper.Drain(key, p.Surplus([]lease.Scope{h.scope()}, holders, h.now)...)
 	if err != nil {
 		h.tb.Fatal(err)
 	}
 	h.done(s)
 }
 
-func (h *house) start() {
+func (h *largeClusterHost) start() {
 	h.starts++
-	s, a, err := h.m.Allocate(h.pool, h.scope(), "", true, h.now)
+	s, a, err := h.keeper.Allocate(h.pool, h.scope(), "", true, h.now)
 	if err != nil { // No address is free, so this start waits for the cluster.
 		h.waited++
-		h.upkeep()
-		if s, a, err = h.m.Allocate(h.pool, h.scope(), "", true, h.now); err != nil {
+		h.maintain()
+		if s, a, err = h.keeper.Allocate(h.pool, h.scope(), "", true, h.now); err != nil {
 			h.tb.Fatal(err)
 		}
 	}
@@ -110,8 +110,8 @@ func (h *house) start() {
 	h.used = append(h.used, a)
 }
 
-func (h *house) stop(i int) {
-	s, ok := h.m.Free(h.pool, h.used[i], h.now)
+func (h *largeClusterHost) stop(i int) {
+	s, ok := h.keeper.Free(h.pool, h.used[i], h.now)
 	if !ok {
 		h.tb.Fatalf("cannot free %s", h.used[i])
 	}
@@ -122,7 +122,7 @@ func (h *house) stop(i int) {
 
 // check verifies the cluster state and that no address is used twice. It returns the numbers of used and leased
 // addresses.
-func (w *town) check() (used, leased int) {
+func (w *largeCluster) check() (used, leased int) {
 	if err := rules.Check(w.log); err != nil {
 		w.tb.Fatal(err)
 	}
@@ -141,7 +141,7 @@ func (w *town) check() (used, leased int) {
 	return len(seen), leased
 }
 
-func (w *town) report(what string) (unused float64) {
+func (w *largeCluster) report(what string) (unused float64) {
 	used, leased := w.check()
 	unused = 1 - float64(used)/float64(leased)
 	w.tb.Logf("%s: %d starts, %.4f grants a start, %d starts waited, %d blocks given back; %d in use, %d leased in %d blocks, %.1f %% of that unused",
@@ -153,15 +153,15 @@ func (w *town) report(what string) (unused float64) {
 // many leased addresses stay unused. The limits are only slightly above the measured values.
 func TestTwoHundredHosts(t *testing.T) {
 	hosts, endpoints, pool := 200, 200, "10.0.0.0/16"
-	w := newTown(t, hosts, pool)
+	w := newLargeCluster(t, hosts, pool)
 	rng := rand.New(rand.NewPCG(1, 7))
 	for _, h := range w.hosts {
-		h.upkeep() // The first block is leased when the network is created.
+		h.maintain() // The first block is leased when the network is created.
 	}
 	for range endpoints {
 		for _, i := range rng.Perm(hosts) {
 			w.hosts[i].start()
-			w.hosts[i].upkeep()
+			w.hosts[i].maintain()
 		}
 		w.now = w.now.Add(time.Second)
 	}
@@ -180,10 +180,10 @@ func TestTwoHundredHosts(t *testing.T) {
 			for range endpoints / 10 {
 				h.stop(rng.IntN(len(h.used)))
 			}
-			h.upkeep()
+			h.maintain()
 			for range endpoints / 10 {
 				h.start()
-				h.upkeep()
+				h.maintain()
 			}
 		}
 		w.now = w.now.Add(20 * time.Minute)
@@ -202,7 +202,7 @@ func TestTwoHundredHosts(t *testing.T) {
 	for range 25 {
 		w.now = w.now.Add(5 * time.Minute)
 		for _, h := range w.hosts {
-			h.upkeep()
+			h.maintain()
 		}
 	}
 	w.report("nine in ten ended")
@@ -215,7 +215,7 @@ func TestTwoHundredHosts(t *testing.T) {
 	for range 5 {
 		w.now = w.now.Add(time.Hour)
 		for _, h := range w.hosts {
-			h.upkeep()
+			h.maintain()
 		}
 	}
 	if used, leased := w.check(); used != 0 || leased > hosts*20 {
@@ -226,7 +226,7 @@ func TestTwoHundredHosts(t *testing.T) {
 // BenchmarkTwoHundredHosts measures one container start in the cluster of TestTwoHundredHosts, including the background
 // work and the application of commands to the cluster state.
 func BenchmarkTwoHundredHosts(b *testing.B) {
-	w := newTown(b, 200, "10.0.0.0/16")
+	w := newLargeCluster(b, 200, "10.0.0.0/16")
 	i := 0
 	for b.Loop() {
 		h := w.hosts[i%len(w.hosts)]
@@ -234,7 +234,7 @@ func BenchmarkTwoHundredHosts(b *testing.B) {
 			h.stop(i % 200)
 		}
 		h.start()
-		h.upkeep()
+		h.maintain()
 		i++
 	}
 	b.ReportMetric(float64(w.grants)/float64(w.starts), "grants/op")

@@ -34,9 +34,9 @@ var prefixes = map[int]netip.Prefix{
 func drawConfig(rng *rand.Rand) config {
 	c := config{hosts: 3 + rng.IntN(5)}
 	mode := func() string { return []string{"vxlan", "vxlan", "macvlan"}[rng.IntN(3)] }
-	c.pools = append(c.pools, ground{prefixes[27+rng.IntN(4)], mode()})
+	c.pools = append(c.pools, poolSpec{prefixes[27+rng.IntN(4)], mode()})
 	if rng.IntN(3) == 0 {
-		c.pools = append(c.pools, ground{netip.MustParsePrefix("10.0.1.0/29"), mode()})
+		c.pools = append(c.pools, poolSpec{netip.MustParsePrefix("10.0.1.0/29"), mode()})
 	}
 	for _, fault := range []string{"crash", "cut", "rollback", "clone", "forget"} {
 		if rng.IntN(3) > 0 {
@@ -66,7 +66,7 @@ func drawConfig(rng *rand.Rand) config {
 const nightly = 10_000_000
 
 // stepsPerCluster is the number of events that are simulated for each cluster.
-const life = 600
+const stepsPerCluster = 600
 
 func TestNoDuplicates(t *testing.T) {
 	steps, seed, tally := 0, uint64(0), map[string]int{}
@@ -74,7 +74,7 @@ func TestNoDuplicates(t *testing.T) {
 	for ; steps < budget(); seed++ {
 		rng := rand.New(rand.NewPCG(seed, 1))
 		c := drawConfig(rng)
-		w := newSite(c)
+		w := newSimCluster(c)
 		var begin []event
 		if seed%2 == 1 {
 			begin = joined(c.hosts)
@@ -82,7 +82,7 @@ func TestNoDuplicates(t *testing.T) {
 		begin, broken := replay(w, begin)
 		trace := begin
 		if broken == "" {
-			trace, broken = walk(w, rng, life)
+			trace, broken = walk(w, rng, stepsPerCluster)
 			trace = slices.Concat(begin, trace)
 		}
 		steps += len(trace)
@@ -93,7 +93,7 @@ func TestNoDuplicates(t *testing.T) {
 			tally[e.op]++
 		}
 		if broken != "" {
-			report(t, fmt.Sprintf("seed %d, %v", seed, c.keys()), func() world { return newSite(c) }, trace, broken)
+			report(t, fmt.Sprintf("seed %d, %v", seed, c.keys()), func() model { return newSimCluster(c) }, trace, broken)
 			return
 		}
 	}
@@ -111,13 +111,13 @@ func TestNoDuplicates(t *testing.T) {
 }
 
 // The same seed produces the same events and the same state.
-func TestSeedsRepeat(t *testing.T) {
+func TestSeedsAreDeterministic(t *testing.T) {
 	for seed := range uint64(20) {
 		var traces, states [2]string
 		for i := range 2 {
 			rng := rand.New(rand.NewPCG(seed, 3))
-			w := newSite(drawConfig(rng))
-			trace, broken := walk(w, rng, life)
+			w := newSimCluster(drawConfig(rng))
+			trace, broken := walk(w, rng, stepsPerCluster)
 			traces[i], states[i] = script(trace), w.String()+broken
 		}
 		if traces[0] != traces[1] || states[0] != states[1] {
@@ -127,19 +127,19 @@ func TestSeedsRepeat(t *testing.T) {
 }
 
 // model is a simulated system that walk and replay can drive.
-type world interface {
+type model interface {
 	// draw generates a random event, which may not be possible in the current state.
 	draw(rng *rand.Rand) event
 	// do executes an event. If the event is not possible in the current state, it changes nothing and returns false.
 	do(event) bool
 	// violation describes an invariant that is violated, or returns "" if all invariants hold.
-	broken() string
+	violation() string
 	// String returns the complete state, for display and for comparison.
 	String() string
 }
 
 // walk executes up to steps random events, and stops early if an invariant is violated.
-func walk(w world, rng *rand.Rand, steps int) (trace []event, broken string) {
+func walk(w model, rng *rand.Rand, steps int) (trace []event, broken string) {
 	trace = make([]event, 0, steps)
 	for idle := 0; len(trace) < steps && idle < 10_000; {
 		e := w.draw(rng)
@@ -149,7 +149,7 @@ func walk(w world, rng *rand.Rand, steps int) (trace []event, broken string) {
 		}
 		idle = 0
 		trace = append(trace, e)
-		if broken = w.broken(); broken != "" {
+		if broken = w.violation(); broken != "" {
 			return trace, broken
 		}
 	}
@@ -157,13 +157,13 @@ func walk(w world, rng *rand.Rand, steps int) (trace []event, broken string) {
 }
 
 // replay executes the given events, skipping impossible ones, and stops early if an invariant is violated.
-func replay(w world, events []event) (done []event, broken string) {
+func replay(w model, events []event) (done []event, broken string) {
 	for _, e := range events {
 		if !w.do(e) {
 			continue
 		}
 		done = append(done, e)
-		if broken = w.broken(); broken != "" {
+		if broken = w.violation(); broken != "" {
 			return done, broken
 		}
 	}
@@ -172,7 +172,7 @@ func replay(w world, events []event) (done []event, broken string) {
 
 // shrink removes events for as long as the remaining events still violate the same kind of invariant. It returns the
 // shortest list that it finds.
-func shrink(fresh func() world, events []event, broken string) []event {
+func shrink(fresh func() model, events []event, broken string) []event {
 	best := events
 	try := func(events []event) bool {
 		done, why := replay(fresh(), events)
@@ -220,7 +220,7 @@ func kindOf(broken string) string {
 }
 
 // report fails the test with all the information that is needed to reproduce the failure.
-func report(t *testing.T, what string, fresh func() world, trace []event, broken string) {
+func report(t *testing.T, what string, fresh func() model, trace []event, broken string) {
 	t.Helper()
 	short := shrink(fresh, trace, broken)
 	w := fresh()
@@ -246,11 +246,11 @@ type event struct {
 }
 
 // eventFields maps each op to the fields of its text form.
-type shapes map[string]string
+type eventFields map[string]string
 
 func (e event) String() string {
 	out := e.op
-	for _, field := range strings.Fields(allShapes[e.op]) {
+	for _, field := range strings.Fields(allEventFields[e.op]) {
 		switch field {
 		case "what":
 			out += " " + e.what
@@ -269,7 +269,7 @@ func letter(host int) string { return string(rune('a' + host)) }
 
 func parseEvent(line string) (event, error) {
 	fields := strings.Fields(line)
-	shape, ok := allShapes[fields[0]]
+	shape, ok := allEventFields[fields[0]]
 	want := strings.Fields(shape)
 	if !ok || len(want) != len(fields)-1 {
 		return event{}, fmt.Errorf("parse event %q: want %q %s", line, fields[0], shape)

@@ -12,9 +12,9 @@ import (
 )
 
 // machine is a physical or virtual machine. Its installation can be cloned to another machine.
-type box struct {
-	site    *site
-	at      int
+type machine struct {
+	sim     *simCluster
+	index   int
 	machine cluster.Machine
 	vtep    netip.Addr
 	address netip.AddrPort
@@ -23,7 +23,7 @@ type box struct {
 	installed bool
 	on        bool   // powered on
 	gone      bool   // permanently destroyed
-	older     bool   // the disk was rolled back or cloned from another machine
+	staleDisk bool   // the disk was rolled back or cloned from another machine
 	snap      *image // the most recent snapshot
 	run       *run   // the running plugin, or nil
 }
@@ -66,50 +66,50 @@ type container struct {
 
 // run is the in-memory state of one run of the plugin, which a crash loses.
 type run struct {
-	number  uint64
-	nonce   uint64
-	m       *lease.Keeper
-	steps   []step // steps that have not been written to disk yet
-	copy    *cluster.Registry
-	asked   []bool              // machines that have acted as a witness
-	said    []*cluster.Registry // the cluster state that each witness reported from
-	witness cluster.Witness
-	suspect string
-	session uint64
-	doubted bool
-	refused cluster.Code    // why the last Hello failed
-	queue   []lease.Message // commands to send, one at a time
-	out     *attempt
-	seq     uint64
-	heard   [][]cluster.Claim // gossiped claims, by machine
-	from    []cluster.HostID  // the host that published each of those lists
+	number        uint64
+	nonce         uint64
+	keeper        *lease.Keeper
+	steps         []step // steps that have not been written to disk yet
+	copy          *cluster.Registry
+	queried       []bool              // machines that have acted as a witness
+	witnessStates []*cluster.Registry // the cluster state that each witness reported from
+	witness       cluster.Witness
+	suspect       string
+	session       uint64
+	distrusted    bool
+	refused       cluster.Code    // why the last Hello failed
+	queue         []lease.Message // commands to send, one at a time
+	out           *attempt
+	seq           uint64
+	claims        [][]cluster.Claim // gossiped claims, by machine
+	claimOwners   []cluster.HostID  // the host that published each of those lists
 }
 
 // step is a step of the lease.Keeper that is waiting to be written to disk.
 type step struct {
 	lease.Step
-	start   *container // the container that is waiting for the address
-	settles bool       // the step is from Keeper.Reconcile
+	start      *container // the container that is waiting for the address
+	reconciles bool       // the step is from Keeper.Reconcile
 }
 
 // noon is the constant time that is passed to the keeper. Time has no effect on safety.
 var noon = time.Unix(0, 0)
 
 // install gives the machine a new host identity and an empty disk.
-func (s *site) install(b *box) {
-	s.births++
-	b.image = image{identity: identityOf(fmt.Sprint("host ", s.births))}
-	s.born = append(s.born, b.id)
-	b.installed, b.older = true, false
+func (s *simCluster) install(b *machine) {
+	s.identityCount++
+	b.image = image{identity: identityOf(fmt.Sprint("host ", s.identityCount))}
+	s.identities = append(s.identities, b.id)
+	b.installed, b.staleDisk = true, false
 }
 
-func (b *box) name() string { return "host-" + letter(b.at) }
+func (b *machine) name() string { return "host-" + letter(b.index) }
 
 // queueStep queues a step of the keeper for writing to disk.
-func (b *box) pend(st lease.Step, start *container) {
-	if len(st.Send) > 0 && b.site.early(st.Send[0]) {
+func (b *machine) queueStep(st lease.Step, start *container) {
+	if len(st.Send) > 0 && b.sim.sendsEarly(st.Send[0]) {
 		for _, c := range st.Send {
-			b.ask(c)
+			b.enqueue(c)
 		}
 		st.Send = nil
 	}
@@ -118,27 +118,27 @@ func (b *box) pend(st lease.Step, start *container) {
 
 // write executes a step. It writes to the disk, updates the keeper, sends the commands, and detaches the containers
 // whose addresses were lost.
-func (b *box) write(st lease.Step) {
+func (b *machine) write(st lease.Step) {
 	b.disk.lease.Apply(st.Writes)
-	b.run.m.Done(st, nil)
+	b.run.keeper.Done(st, nil)
 	for _, c := range st.Send {
-		b.ask(c)
+		b.enqueue(c)
 	}
 	for _, a := range st.Lost {
 		b.detach(a.Pool, a.Addr)
 	}
 }
 
-func (b *box) detach(key cluster.PoolKey, a netip.Addr) {
-	if b.site.mutation == "lost" {
+func (b *machine) detach(key cluster.PoolKey, a netip.Addr) {
+	if b.sim.mutation == "lost" {
 		return
 	}
-	b.site.tally["lost"]++
+	b.sim.tally["lost"]++
 	b.containers = slices.DeleteFunc(slices.Clone(b.containers), func(c container) bool { return c.key == key && c.addr == a })
 }
 
 // flush executes the oldest queued step.
-func (b *box) flush() bool {
+func (b *machine) flush() bool {
 	r := b.run
 	if r == nil || len(r.steps) == 0 {
 		return false
@@ -146,49 +146,49 @@ func (b *box) flush() bool {
 	st := r.steps[0]
 	r.steps = r.steps[1:]
 	b.write(st.Step)
-	if st.settles {
-		for _, key := range b.site.keys {
-			for _, a := range r.m.Pool(key).Uncovered() {
+	if st.reconciles {
+		for _, key := range b.sim.keys {
+			for _, a := range r.keeper.Pool(key).Uncovered() {
 				b.detach(key, a)
 			}
 		}
 	}
 	if st.start != nil {
 		c := *st.start
-		c.attached = r.m.UntrustedReason() == ""
+		c.attached = r.keeper.UntrustedReason() == ""
 		b.containers = append(slices.Clone(b.containers), c)
-		b.site.tally["container"]++
+		b.sim.tally["container"]++
 	}
-	b.believe()
+	b.updateTrust()
 	return true
 }
 
 // start starts the plugin.
-func (b *box) start() bool {
-	s := b.site
+func (b *machine) start() bool {
+	s := b.sim
 	if !b.on || !b.installed || b.run != nil {
 		return false
 	}
 	s.runs++
 	stored := b.disk.lease.Clone()
 	if s.mutation == "readopt and session" {
-		for _, shelf := range stored.Pools {
-			for id, block := range shelf.Blocks {
+		for _, stored := range stored.Pools {
+			for id, block := range stored.Blocks {
 				block.Draining = false
-				shelf.Blocks[id] = block
+				stored.Blocks[id] = block
 			}
 		}
 	}
 	r := &run{
-		number: s.runs, nonce: s.runs, m: lease.Load(b.id, stored), copy: b.disk.copy,
-		asked: make([]bool, len(s.boxes)), said: make([]*cluster.Registry, len(s.boxes)), heard: make([][]cluster.Claim, len(s.boxes)), from: make([]cluster.HostID, len(s.boxes)),
+		number: s.runs, nonce: s.runs, keeper: lease.Load(b.id, stored), copy: b.disk.copy,
+		queried: make([]bool, len(s.machines)), witnessStates: make([]*cluster.Registry, len(s.machines)), claims: make([][]cluster.Claim, len(s.machines)), claimOwners: make([]cluster.HostID, len(s.machines)),
 	}
-	r.m.Request = s.runs * 1000
+	r.keeper.Request = s.runs * 1000
 	b.run = r
 	if r.copy == nil {
 		r.copy = s.empty
 	}
-	b.told(r.copy.Gen)
+	b.recordGeneration(r.copy.Gen)
 	if s.has("strict") {
 		r.suspect = "strict"
 	}
@@ -200,11 +200,11 @@ func (b *box) start() bool {
 		if s.mutation == "adopt and store" {
 			break
 		}
-		if st, ok := r.m.Adopt(c.key, c.addr, "", noon); ok {
+		if st, ok := r.keeper.Adopt(c.key, c.addr, "", noon); ok {
 			b.write(st)
 		}
 	}
-	b.believe()
+	b.updateTrust()
 	return true
 }
 
@@ -215,13 +215,13 @@ func otherMachine(a, b cluster.Machine) bool {
 }
 
 // queryWitness asks another host what its copy of the cluster state says about this host.
-func (b *box) testify(from *box) bool {
+func (b *machine) queryWitness(from *machine) bool {
 	r, o := b.run, from.run
-	if r == nil || o == nil || b == from || r.asked[from.at] || r.m.Confirmed || !b.site.reaches(b.at, from.at) {
+	if r == nil || o == nil || b == from || r.queried[from.index] || r.keeper.Confirmed || !b.sim.reaches(b.index, from.index) {
 		return false
 	}
-	r.asked[from.at], r.said[from.at] = true, o.copy
-	if b.site.mutation == "witness" || b.id == from.id {
+	r.queried[from.index], r.witnessStates[from.index] = true, o.copy
+	if b.sim.mutation == "witness" || b.id == from.id {
 		return true
 	}
 	c := o.copy
@@ -242,44 +242,44 @@ func (b *box) testify(from *box) bool {
 	case w.Host.Session > b.disk.session:
 		r.suspect = "another host knows a later run"
 	}
-	b.believe()
+	b.updateTrust()
 	return true
 }
 
 // finishStartupCheck completes the startup check once all reachable hosts have been queried.
-func (b *box) settle() bool {
+func (b *machine) finishStartupCheck() bool {
 	r := b.run
-	if r == nil || r.m.BootChecked {
+	if r == nil || r.keeper.BootChecked {
 		return false
 	}
-	for _, o := range b.site.boxes {
-		if o != b && o.run != nil && b.site.reaches(b.at, o.at) && !r.asked[o.at] {
+	for _, o := range b.sim.machines {
+		if o != b && o.run != nil && b.sim.reaches(b.index, o.index) && !r.queried[o.index] {
 			return false
 		}
 	}
-	if b.older && b.site.mutation != "witness" && !b.evident() {
+	if b.staleDisk && b.sim.mutation != "witness" && !b.rollbackDetectable() {
 		return false
 	}
-	r.m.ApplyBoot(cluster.Boot{Settled: true, Suspect: r.suspect, Witness: r.witness})
-	b.believe()
+	r.keeper.ApplyBoot(cluster.Boot{Settled: true, Suspect: r.suspect, Witness: r.witness})
+	b.updateTrust()
 	return true
 }
 
 // rollbackDetectable reports whether a witness could reveal every lease that has ended since the state on disk. The
 // simulation assumes that a rolled-back host starts only in that case. This is an assumption about the environment, not
 // a rule, because without STRICT_BOOT the host has no way to detect the rollback otherwise.
-func (b *box) evident() bool {
-	if b.site.has("strict") {
+func (b *machine) rollbackDetectable() bool {
+	if b.sim.has("strict") {
 		return true
 	}
-	for _, m := range b.site.net {
+	for _, m := range b.sim.net {
 		if m.cmd.Host == b.id && m.cmd.Release != nil && m.run != b.run.number {
 			return false
 		}
 	}
 	seen := func(id uint64, a netip.Addr) bool {
-		for _, o := range b.site.boxes {
-			if said := b.run.said[o.at]; said != nil && o.id != b.id && said.Index >= id {
+		for _, o := range b.sim.machines {
+			if said := b.run.witnessStates[o.index]; said != nil && o.id != b.id && said.Index >= id {
 				if l, ok := said.Leases.Get(id), said.Leases.Has(id); !ok || l.Holder != b.id || a.IsValid() && !l.Covers(a) {
 					return true
 				}
@@ -287,9 +287,9 @@ func (b *box) evident() bool {
 		}
 		return false
 	}
-	for _, shelf := range b.disk.lease.Pools {
-		for id, block := range shelf.Blocks {
-			l, ok := b.site.log.Leases.Get(id), b.site.log.Leases.Has(id)
+	for _, stored := range b.disk.lease.Pools {
+		for id, block := range stored.Blocks {
+			l, ok := b.sim.log.Leases.Get(id), b.sim.log.Leases.Has(id)
 			if ok = ok && l.Holder == b.id; block.Draining || !ok && seen(id, netip.Addr{}) {
 				continue
 			}
@@ -308,7 +308,7 @@ func (b *box) evident() bool {
 
 // updateTrust passes the result of the startup check to the keeper. It then attaches or fences the containers, as the
 // network driver would.
-func (b *box) believe() {
+func (b *machine) updateTrust() {
 	r := b.run
 	if r == nil {
 		return
@@ -316,30 +316,30 @@ func (b *box) believe() {
 	if h, ok := r.copy.Hosts[b.id]; ok && h.Tombstone || r.refused == cluster.Forgotten {
 		b.disk.forgotten = true
 	}
-	r.m.ApplyBoot(cluster.Boot{Settled: r.m.BootChecked, Suspect: r.suspect, Witness: r.witness})
-	if r.m.DistrustReason != "" && !r.doubted {
-		r.doubted = true
-		b.site.tally["doubt"]++
+	r.keeper.ApplyBoot(cluster.Boot{Settled: r.keeper.BootChecked, Suspect: r.suspect, Witness: r.witness})
+	if r.keeper.DistrustReason != "" && !r.distrusted {
+		r.distrusted = true
+		b.sim.tally["doubt"]++
 	}
-	apart := r.suspect != "" && !r.m.Confirmed || r.m.DistrustReason != "" || r.refused == cluster.Clone ||
-		b.disk.leaving || b.disk.forgotten && b.site.mutation != "confirm"
+	fenced := r.suspect != "" && !r.keeper.Confirmed || r.keeper.DistrustReason != "" || r.refused == cluster.Clone ||
+		b.disk.leaving || b.disk.forgotten && b.sim.mutation != "confirm"
 	for i := range b.containers {
 		c := &b.containers[i]
 		switch {
-		case apart:
+		case fenced:
 			c.attached = false
-		case r.m.UntrustedReason() == "" && !c.attached:
-			_, used := r.m.Pool(c.key).Used[c.addr]
-			block, ok := r.m.Pool(c.key).Covering(c.addr)
-			c.attached = used && ok && !block.Draining || b.site.mutation == "lost"
+		case r.keeper.UntrustedReason() == "" && !c.attached:
+			_, used := r.keeper.Pool(c.key).Used[c.addr]
+			block, ok := r.keeper.Pool(c.key).Covering(c.addr)
+			c.attached = used && ok && !block.Draining || b.sim.mutation == "lost"
 		}
 	}
 }
 
 // recordGeneration records a generation of the cluster state. It must be called before that generation can admit the
 // host.
-func (b *box) told(gen uint64) {
-	if b.site.mutation != "generation" {
-		b.write(b.run.m.MarkRebuilt(b.site.log.Cluster, gen))
+func (b *machine) recordGeneration(gen uint64) {
+	if b.sim.mutation != "generation" {
+		b.write(b.run.keeper.MarkRebuilt(b.sim.log.Cluster, gen))
 	}
 }

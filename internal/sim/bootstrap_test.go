@@ -24,26 +24,26 @@ func drawJoins(rng *rand.Rand) [][]int {
 	return joins
 }
 
-const foundingLife = 250
+const bootstrapSteps = 250
 
 // Hosts that share a JOIN list never bootstrap two clusters, regardless of the order in which they start, the order in
 // which messages arrive, and how many of them need a cluster at the same time.
-func TestOneClusterOfOneList(t *testing.T) {
+func TestSharedJoinListBootstrapsOneCluster(t *testing.T) {
 	steps, founded := 0, 0
 	for seed := uint64(0); steps < budget()/2; seed++ {
 		rng := rand.New(rand.NewPCG(seed, 4))
 		joins := drawJoins(rng)
-		w := newNursery(joins, "")
-		trace, broken := walk(w, rng, foundingLife)
+		w := newBootstrapSim(joins, "")
+		trace, broken := walk(w, rng, bootstrapSteps)
 		steps += len(trace)
 		founded += len(w.logs)
 		if broken != "" {
-			report(t, fmt.Sprintf("seed %d, JOIN %v", seed, joins), func() world { return newNursery(joins, "") }, trace, broken)
+			report(t, fmt.Sprintf("seed %d, JOIN %v", seed, joins), func() model { return newBootstrapSim(joins, "") }, trace, broken)
 			return
 		}
 	}
 	t.Logf("%d steps, %d clusters", steps, founded)
-	if founded < steps/foundingLife/4 {
+	if founded < steps/bootstrapSteps/4 {
 		t.Errorf("%d clusters in %d steps: too little happens", founded, steps)
 	}
 }
@@ -51,7 +51,7 @@ func TestOneClusterOfOneList(t *testing.T) {
 // Hosts whose JOIN lists start with different entries may bootstrap several clusters. Such clusters never merge. A
 // cluster without networks dissolves, and the other clusters stay separate. Once all faults have ended, the hosts of a
 // dissolved cluster belong to another cluster.
-func TestClustersThatMeet(t *testing.T) {
+func TestSeparateClustersNeverMerge(t *testing.T) {
 	steps, several, dissolved := 0, 0, 0
 	for seed := uint64(0); steps < budget()/4; seed++ {
 		rng := rand.New(rand.NewPCG(seed, 5))
@@ -62,13 +62,13 @@ func TestClustersThatMeet(t *testing.T) {
 				joins[i] = []int{i / 2 * 2}
 			}
 		}
-		fresh := func() world {
-			n := newNursery(joins, "")
+		fresh := func() model {
+			n := newBootstrapSim(joins, "")
 			n.many = true
 			return n
 		}
-		w := fresh().(*nursery)
-		trace, broken := walk(w, rng, foundingLife)
+		w := fresh().(*bootstrapSim)
+		trace, broken := walk(w, rng, bootstrapSteps)
 		steps += len(trace)
 		if len(w.logs) > 1 {
 			several++
@@ -79,7 +79,7 @@ func TestClustersThatMeet(t *testing.T) {
 			}
 		}
 		if broken == "" {
-			broken = w.quiet()
+			broken = w.quiesce()
 		}
 		if broken != "" {
 			report(t, fmt.Sprintf("seed %d, JOIN %v", seed, joins), fresh, trace, broken)
@@ -94,7 +94,7 @@ func TestClustersThatMeet(t *testing.T) {
 
 // bootstrapMutations describes the bootstrap rules that can be disabled. They matter when two hosts have the same JOIN
 // entries in a different order, and both need a cluster.
-var foundingMutations = map[string]string{
+var bootstrapMutations = map[string]string{
 	"promise":  "a promise is stored before it is sent",
 	"majority": "bootstrapping needs promises from a majority of the JOIN list, and a missing response is not a promise",
 }
@@ -123,18 +123,18 @@ func joinsOf(text string) [][]int {
 	return out
 }
 
-func TestEachRuleOfFoundingIsNeeded(t *testing.T) {
-	for _, name := range sortedKeys(foundingMutations) {
+func TestEachBootstrapRuleIsNeeded(t *testing.T) {
+	for _, name := range sortedKeys(bootstrapMutations) {
 		t.Run(name, func(t *testing.T) {
 			r := readRecording(t, recordingOf("founding "+name))
 			joins := joinsOf(r.keys["join"])
-			w := newNursery(joins, r.keys["defeated"])
+			w := newBootstrapSim(joins, r.keys["defeated"])
 			done, broken := replay(w, r.events)
 			if kindOf(broken) != "two clusters" || len(done) != len(r.events) || r.keys["defeated"] != name {
 				t.Errorf("%s: %d of %d events happened and led to %q, not to two clusters; if the rules changed, record it again: go test ./internal/sim -run Search -args -record\n%s",
-					foundingMutations[name], len(done), len(r.events), broken, w)
+					bootstrapMutations[name], len(done), len(r.events), broken, w)
 			}
-			w = newNursery(joins, "")
+			w = newBootstrapSim(joins, "")
 			if _, broken := replay(w, r.events); broken != "" {
 				t.Errorf("with the rule in force: %s\n%s", broken, w)
 			}
@@ -142,12 +142,12 @@ func TestEachRuleOfFoundingIsNeeded(t *testing.T) {
 	}
 }
 
-func TestSearchFindsEachFoundingMutation(t *testing.T) {
+func TestSearchFindsEachBootstrapMutation(t *testing.T) {
 	if budget() < nightly && !*record {
 		t.Logf("under %d steps only the recordings are replayed", nightly)
 		return
 	}
-	for _, name := range sortedKeys(foundingMutations) {
+	for _, name := range sortedKeys(bootstrapMutations) {
 		t.Run(name, func(t *testing.T) {
 			seed, steps := uint64(1), 0
 			if !*record {
@@ -156,32 +156,32 @@ func TestSearchFindsEachFoundingMutation(t *testing.T) {
 			for ; steps < nightly; seed++ {
 				rng := rand.New(rand.NewPCG(seed, 6))
 				joins := drawJoins(rng)
-				trace, broken := walk(newNursery(joins, name), rng, foundingLife)
+				trace, broken := walk(newBootstrapSim(joins, name), rng, bootstrapSteps)
 				if steps += len(trace); broken == "" {
 					continue
 				}
 				t.Logf("%s, after %d steps", broken, steps)
 				if *record {
-					short := shrink(func() world { return newNursery(joins, name) }, trace, broken)
+					short := shrink(func() model { return newBootstrapSim(joins, name) }, trace, broken)
 					recording{map[string]string{"join": joinsText(joins), "defeated": name}, short}.write(t, recordingOf("founding "+name),
-						fmt.Sprintf("Disabled rule: %s.\nFound after %d steps from seed %d; ends in %s.", foundingMutations[name], steps, seed, broken))
+						fmt.Sprintf("Disabled rule: %s.\nFound after %d steps from seed %d; ends in %s.", bootstrapMutations[name], steps, seed, broken))
 				}
 				return
 			}
-			t.Fatalf("%s: no two clusters in %d steps", foundingMutations[name], steps)
+			t.Fatalf("%s: no two clusters in %d steps", bootstrapMutations[name], steps)
 		})
 	}
 }
 
-func (n *nursery) draw(rng *rand.Rand) event {
-	e := event{op: n.dice.roll(rng), who: rng.IntN(len(n.hosts)), whom: rng.IntN(len(n.hosts))}
+func (n *bootstrapSim) draw(rng *rand.Rand) event {
+	e := event{op: n.ops.pick(rng), who: rng.IntN(len(n.hosts)), whom: rng.IntN(len(n.hosts))}
 	if e.op == "pass" || e.op == "fail" {
 		e.n = rng.IntN(1 + len(n.calls))
 	}
 	return e
 }
 
-func (n *nursery) do(e event) bool {
+func (n *bootstrapSim) do(e event) bool {
 	if e.who >= len(n.hosts) || e.whom >= len(n.hosts) {
 		return false
 	}
@@ -196,7 +196,7 @@ func (n *nursery) do(e event) bool {
 	case "sated":
 		return f.step(bootstrap.NotWanted{})
 	case "tick":
-		return f.m != nil && f.step(bootstrap.Tick{Fresh: n.fresh()})
+		return f.seeker != nil && f.step(bootstrap.Tick{Fresh: n.fresh()})
 	case "pass":
 		return n.advance(e.n, false)
 	case "fail":
@@ -219,9 +219,9 @@ func (n *nursery) do(e event) bool {
 	return false
 }
 
-func (n *nursery) broken() string {
-	if n.wrong != "" {
-		return n.wrong
+func (n *bootstrapSim) violation() string {
+	if n.failure != "" {
+		return n.failure
 	}
 	if len(n.logs) > 1 && !n.many {
 		return fmt.Sprintf("two clusters: %s by %s and %s by %s", n.logs[0].log.Cluster, letter(n.logs[0].by), n.logs[1].log.Cluster, letter(n.logs[1].by))
@@ -239,38 +239,38 @@ func (n *nursery) broken() string {
 	return ""
 }
 
-func (n *nursery) String() string {
+func (n *bootstrapSim) String() string {
 	var w strings.Builder
 	for _, b := range n.logs {
 		fmt.Fprintf(&w, "cluster %s, founded by %s, empty %v, dissolved into %q\n", b.log.Cluster, letter(b.by), b.log.Empty(), b.log.Dissolved)
 	}
 	for _, f := range n.hosts {
-		fmt.Fprintf(&w, "%s: JOIN %v, runs %v, cluster %q, promise %+v\n", letter(f.at), f.join, f.m != nil, f.member, f.promise)
-		if f.m != nil && f.member == "" {
-			text, _ := f.m.Text()
+		fmt.Fprintf(&w, "%s: JOIN %v, runs %v, cluster %q, promise %+v\n", letter(f.at), f.join, f.seeker != nil, f.member, f.promise)
+		if f.seeker != nil && f.member == "" {
+			text, _ := f.seeker.Text()
 			fmt.Fprintf(&w, "  %s\n", text)
 		}
 	}
 	for _, c := range n.calls {
-		fmt.Fprintf(&w, "on its way from %s: %T%+v, answer %+v\n", letter(c.from), c.effect, c.effect, c.back)
+		fmt.Fprintf(&w, "on its way from %s: %T%+v, answer %+v\n", letter(c.from), c.effect, c.effect, c.response)
 	}
 	return w.String()
 }
 
 // bootstrapEventKinds contains the events of a bootstrapSim, with their fields and weights.
-var foundingHappenings = map[string]happening{
+var bootstrapEventKinds = map[string]eventKind{
 	"begin": {fields: "who", weight: 12}, "stop-host": {fields: "who", weight: 4}, "want-cluster": {fields: "who", weight: 12},
 	"sated": {fields: "who", weight: 2}, "tick": {fields: "who", weight: 20}, "pass": {fields: "n", weight: 100}, "fail": {fields: "n", weight: 16},
 	"apart": {fields: "who whom", weight: 4}, "together": {fields: "who whom", weight: 6},
 	"network": {fields: "who", weight: 2}, "no-network": {fields: "who", weight: 2}, "meet": {fields: "who whom", weight: 10}, "learn": {fields: "who", weight: 8},
 }
 
-func loadedFounding() dice {
-	var d dice
+func bootstrapWeights() weightedOps {
+	var d weightedOps
 	sum := 0
-	for _, op := range sortedKeys(foundingHappenings) {
-		sum += foundingHappenings[op].weight
-		d.ops, d.until = append(d.ops, op), append(d.until, sum)
+	for _, op := range sortedKeys(bootstrapEventKinds) {
+		sum += bootstrapEventKinds[op].weight
+		d.ops, d.cumulative = append(d.ops, op), append(d.cumulative, sum)
 	}
 	return d
 }

@@ -17,14 +17,14 @@ import (
 
 // config is the initial configuration of a simulation. Its text form is the header of a recording.
 type config struct {
-	hosts    int      // number of machines with a host installed; two spare machines are added
-	pools    []ground // events refer to pools by their index
-	faults   []string // faults that may occur; see eventKinds
-	mutation string   // the disabled rule, or ""
+	hosts    int        // number of machines with a host installed; two spare machines are added
+	pools    []poolSpec // events refer to pools by their index
+	faults   []string   // faults that may occur; see eventKinds
+	mutation string     // the disabled rule, or ""
 }
 
 // poolSpec is a pool together with the mode of its network.
-type ground struct {
+type poolSpec struct {
 	prefix netip.Prefix
 	mode   string
 }
@@ -57,53 +57,53 @@ func configOf(keys map[string]string) (config, error) {
 		if err != nil {
 			return c, fmt.Errorf("parse pools: %w", err)
 		}
-		c.pools = append(c.pools, ground{p, mode})
+		c.pools = append(c.pools, poolSpec{p, mode})
 	}
 	return c, nil
 }
 
 // simCluster is a simulated cluster, consisting of the machines, the log and the network between them.
-type site struct {
+type simCluster struct {
 	config
-	boxes []*box
-	log   *cluster.Registry
-	raft  uint64 // latest Raft index
+	machines []*machine
+	log      *cluster.Registry
+	raft     uint64 // latest Raft index
 	// past contains every cluster state since the last rebuild, oldest first. The local copy of each host is one of
 	// them.
-	past    []*cluster.Registry
-	net     []message
-	cut     [][]bool // partitions between machines; the last index stands for the log
-	keys    []cluster.PoolKey
-	runs    uint64
-	births  int // number of identities created
-	born    []cluster.HostID
-	empty   *cluster.Registry
-	founded int  // number of initial entries of past that are never lost
-	torn    bool // the log has been truncated or rebuilt
-	dice    dice
-	widest  int            // size of the largest pool
-	tally   map[string]int // counts what has occurred, to verify coverage
-	wrong   string         // a violation that was detected during a step
-	checked *cluster.Registry
+	past           []*cluster.Registry
+	net            []message
+	cut            [][]bool // partitions between machines; the last index stands for the log
+	keys           []cluster.PoolKey
+	runs           uint64
+	identityCount  int // number of identities created
+	identities     []cluster.HostID
+	empty          *cluster.Registry
+	initialEntries int  // number of initial entries of past that are never lost
+	logDamaged     bool // the log has been truncated or rebuilt
+	ops            weightedOps
+	largestPool    int            // size of the largest pool
+	tally          map[string]int // counts what has occurred, to verify coverage
+	failure        string         // a violation that was detected during a step
+	checked        *cluster.Registry
 }
 
 // message is a command in flight to the log, or a response in flight to a host.
 type message struct {
-	answer bool
-	kind   string
-	box    int
-	run    uint64
-	seq    uint64 // identifies the client's attempt that a response belongs to
-	cmd    cluster.Command
-	res    cluster.Result
+	answer  bool
+	kind    string
+	machine int
+	run     uint64
+	seq     uint64 // identifies the client's attempt that a response belongs to
+	cmd     cluster.Command
+	res     cluster.Result
 }
 
 const inFlight = 10
 
-func newSite(c config) *site {
-	s := &site{config: c, log: rules.New(), empty: rules.New(), tally: map[string]int{}, dice: c.loaded(nil)}
+func newSimCluster(c config) *simCluster {
+	s := &simCluster{config: c, log: rules.New(), empty: rules.New(), tally: map[string]int{}, ops: c.weights(nil)}
 	for i := range c.hosts + spares {
-		b := &box{site: s, at: i}
+		b := &machine{sim: s, index: i}
 		hw := sha256.Sum256([]byte("machine " + letter(i)))
 		b.machine = cluster.Machine{ID: fmt.Sprintf("%x", hw[:4]), UUID: fmt.Sprintf("%x", hw[4:8]), MAC: fmt.Sprintf("02:00:00:00:00:%02x", i)}
 		vtep := netip.AddrFrom4([4]byte{192, 0, 2, byte(i + 1)})
@@ -112,11 +112,11 @@ func newSite(c config) *site {
 			s.install(b)
 			b.on = true
 		}
-		s.boxes = append(s.boxes, b)
+		s.machines = append(s.machines, b)
 	}
-	s.cut = make([][]bool, len(s.boxes)+1)
+	s.cut = make([][]bool, len(s.machines)+1)
 	for i := range s.cut {
-		s.cut[i] = make([]bool, len(s.boxes)+1)
+		s.cut[i] = make([]bool, len(s.machines)+1)
 	}
 	// A passive host holds the networks so that they are never removed.
 	keeper := identityOf("keeper")
@@ -136,11 +136,11 @@ func newSite(c config) *site {
 	for _, g := range c.pools {
 		key := cluster.PoolKey{Prefix: g.prefix}
 		s.keys = append(s.keys, key)
-		s.widest = max(s.widest, 1<<(32-g.prefix.Bits()))
+		s.largestPool = max(s.largestPool, 1<<(32-g.prefix.Bits()))
 		do(cluster.Command{AttachPool: &cluster.AttachPool{Prefix: g.prefix}})
 		do(cluster.Command{AttachNetwork: &cluster.AttachNetwork{Pools: []cluster.PoolKey{key}, Def: cluster.Definition{Mode: g.mode}}})
 	}
-	s.founded = len(s.past)
+	s.initialEntries = len(s.past)
 	return s
 }
 
@@ -157,7 +157,7 @@ func identityOf(name string) identity {
 }
 
 // apply appends a command to the log and applies it.
-func (s *site) apply(c cluster.Command) cluster.Result {
+func (s *simCluster) apply(c cluster.Command) cluster.Result {
 	s.raft++
 	next, res := rules.Apply(s.log, c, s.raft)
 	s.log = next
@@ -165,23 +165,25 @@ func (s *site) apply(c cluster.Command) cluster.Result {
 	return res
 }
 
-func (s *site) ground(key cluster.PoolKey) ground { return s.pools[slices.Index(s.keys, key)] }
+func (s *simCluster) poolSpec(key cluster.PoolKey) poolSpec {
+	return s.pools[slices.Index(s.keys, key)]
+}
 
 // send adds a message to the network. The message is lost if the network is full.
-func (s *site) send(m message) {
+func (s *simCluster) send(m message) {
 	if len(s.net) < inFlight {
 		s.net = append(s.net, m)
 	}
 }
 
 // reaches reports whether two machines can communicate.
-func (s *site) reaches(a, b int) bool { return !s.cut[a][b] }
+func (s *simCluster) reaches(a, b int) bool { return !s.cut[a][b] }
 
-func (s *site) reachesLog(a int) bool { return !s.cut[a][len(s.boxes)] }
+func (s *simCluster) reachesLog(a int) bool { return !s.cut[a][len(s.machines)] }
 
 // deliver delivers the nth in-flight message of the given kind and machine. If again is set, a duplicate stays in
 // flight.
-func (s *site) deliver(kind string, at, n int, again bool) bool {
+func (s *simCluster) deliver(kind string, at, n int, again bool) bool {
 	i := s.find(kind, at, n)
 	if i < 0 || !s.reachesLog(at) {
 		return false
@@ -194,17 +196,17 @@ func (s *site) deliver(kind string, at, n int, again bool) bool {
 		s.net = slices.Delete(slices.Clone(s.net), i, i+1)
 	}
 	if m.answer {
-		s.boxes[at].answered(m)
+		s.machines[at].handleResponse(m)
 		return true
 	}
 	res := s.commit(m)
-	s.send(message{answer: true, kind: "answer", box: m.box, run: m.run, seq: m.seq, res: res, cmd: m.cmd})
+	s.send(message{answer: true, kind: "answer", machine: m.machine, run: m.run, seq: m.seq, res: res, cmd: m.cmd})
 	return true
 }
 
-func (s *site) find(kind string, at, n int) int {
+func (s *simCluster) find(kind string, at, n int) int {
 	for i, m := range s.net {
-		if m.box == at && m.kind == kind {
+		if m.machine == at && m.kind == kind {
 			if n == 0 {
 				return i
 			}
@@ -215,10 +217,10 @@ func (s *site) find(kind string, at, n int) int {
 }
 
 // nth is the inverse of find.
-func (s *site) nth(i int) int {
+func (s *simCluster) nth(i int) int {
 	n := 0
 	for _, m := range s.net[:i] {
-		if m.box == s.net[i].box && m.kind == s.net[i].kind {
+		if m.machine == s.net[i].machine && m.kind == s.net[i].kind {
 			n++
 		}
 	}
@@ -226,14 +228,14 @@ func (s *site) nth(i int) int {
 }
 
 // commit handles a command as the leader would.
-func (s *site) commit(m message) cluster.Result {
+func (s *simCluster) commit(m message) cluster.Result {
 	c := m.cmd
 	if c.Hello != nil {
 		// The leader first contacts the host's registered address. If a run with the same identity is alive there, a
 		// new Hello must not end its session.
 		if h, ok := s.log.Hosts[c.Host]; ok && h.Session != 0 && h.Nonce != c.Hello.Nonce && s.mutation != "clone check" {
-			for _, b := range s.boxes {
-				if b.address == h.Address && b.run != nil && b.run.nonce == h.Nonce && b.id == c.Host && s.reachesLog(b.at) {
+			for _, b := range s.machines {
+				if b.address == h.Address && b.run != nil && b.run.nonce == h.Nonce && b.id == c.Host && s.reachesLog(b.index) {
 					s.tally["hello refused: alive"]++
 					return cluster.Result{Refused: cluster.Refuse(cluster.Clone, "host %s is alive elsewhere", h.Name)}
 				}
@@ -242,10 +244,10 @@ func (s *site) commit(m message) cluster.Result {
 	}
 	c = s.alter(c)
 	before := s.log
-	undo := s.disguise(c)
+	undo := s.mutateState(c)
 	res := s.apply(c)
 	undo()
-	s.judge(before, c, res)
+	s.checkTransition(before, c, res)
 	if why := res.Refused; why != nil {
 		s.tally[kindOfCommand(c)+" refused: "+string(why.Code)]++
 	} else {
@@ -256,7 +258,7 @@ func (s *site) commit(m message) cluster.Result {
 
 // checkTransition checks the invariants on state transitions for one log entry. A lease may end only through its holder
 // or the holder's removal (I4), and a removed host never returns (I5).
-func (s *site) judge(before *cluster.Registry, c cluster.Command, res cluster.Result) {
+func (s *simCluster) checkTransition(before *cluster.Registry, c cluster.Command, res cluster.Result) {
 	if s.mutation != "" {
 		return // A mutation is detected by the duplicate address that it causes.
 	}
@@ -280,16 +282,16 @@ func (s *site) judge(before *cluster.Registry, c cluster.Command, res cluster.Re
 	}
 }
 
-func (s *site) fail(format string, args ...any) {
-	if s.wrong == "" {
-		s.wrong = fmt.Sprintf(format, args...)
+func (s *simCluster) fail(format string, args ...any) {
+	if s.failure == "" {
+		s.failure = fmt.Sprintf(format, args...)
 	}
 }
 
 // violation checks all invariants. It runs after every step.
-func (s *site) broken() string {
-	if s.wrong != "" {
-		return s.wrong
+func (s *simCluster) violation() string {
+	if s.failure != "" {
+		return s.failure
 	}
 	if s.checked != s.log {
 		s.checked = s.log
@@ -301,8 +303,8 @@ func (s *site) broken() string {
 		return why
 	}
 	if s.mutation == "" {
-		for _, b := range s.boxes {
-			if why := s.rightful(b); why != "" {
+		for _, b := range s.machines {
+			if why := s.checkOwnership(b); why != "" {
 				return why
 			}
 		}
@@ -310,29 +312,29 @@ func (s *site) broken() string {
 	return ""
 }
 
-type place struct {
+type poolAddr struct {
 	key  cluster.PoolKey
 	addr netip.Addr
 }
 
 // duplicate looks for an address that two reachable endpoints use (I6).
-func (s *site) duplicate() string {
-	var seen [16]place
+func (s *simCluster) duplicate() string {
+	var seen [16]poolAddr
 	var where [16]int
 	n := 0
-	for _, b := range s.boxes {
+	for _, b := range s.machines {
 		for _, c := range b.containers {
-			if !c.attached || !b.on || !s.heeded(b, c.key) {
+			if !c.attached || !b.on || !s.isAccepted(b, c.key) {
 				continue
 			}
-			p := place{c.key, c.addr}
+			p := poolAddr{c.key, c.addr}
 			for i := range n {
 				if seen[i] == p {
-					return fmt.Sprintf("I6: %s is used on %s and on %s", c.addr, letter(where[i]), letter(b.at))
+					return fmt.Sprintf("I6: %s is used on %s and on %s", c.addr, letter(where[i]), letter(b.index))
 				}
 			}
 			if n < len(seen) {
-				seen[n], where[n] = p, b.at
+				seen[n], where[n] = p, b.index
 				n++
 			}
 		}
@@ -342,8 +344,8 @@ func (s *site) duplicate() string {
 
 // isAccepted reports whether other hosts accept the traffic that a machine sends into a network. In a VXLAN network,
 // hosts that the cluster state does not admit are fenced by their VTEP. On a plain LAN, all traffic is accepted.
-func (s *site) heeded(b *box, key cluster.PoolKey) bool {
-	if s.ground(key).mode != "vxlan" {
+func (s *simCluster) isAccepted(b *machine, key cluster.PoolKey) bool {
+	if s.poolSpec(key).mode != "vxlan" {
 		return true
 	}
 	h, ok := s.log.Hosts[b.id]
@@ -352,24 +354,24 @@ func (s *site) heeded(b *box, key cluster.PoolKey) bool {
 
 // checkOwnership checks invariant I3 for a machine whose disk was neither rolled back nor cloned. Every active block
 // must be leased to the host, and every attached container must use an address in such a block.
-func (s *site) rightful(b *box) string {
-	if !b.installed || b.older || s.torn || b.gone {
+func (s *simCluster) checkOwnership(b *machine) string {
+	if !b.installed || b.staleDisk || s.logDamaged || b.gone {
 		return ""
 	}
 	if h, ok := s.log.Hosts[b.id]; ok && h.Tombstone {
 		return ""
 	}
-	for key, shelf := range b.disk.lease.Pools {
-		for id, block := range shelf.Blocks {
+	for key, stored := range b.disk.lease.Pools {
+		for id, block := range stored.Blocks {
 			l, ok := s.log.Leases.Get(id), s.log.Leases.Has(id)
 			switch {
 			case block.Draining:
 			case !ok || l.Holder != b.id || l.Pool != key || l.Block != block.Prefix:
-				return fmt.Sprintf("I3: %s keeps block %s of lease %d, which the registry has as %+v", letter(b.at), block.Prefix, id, l)
+				return fmt.Sprintf("I3: %s keeps block %s of lease %d, which the registry has as %+v", letter(b.index), block.Prefix, id, l)
 			default:
 				for _, a := range l.Without {
 					if block.Covers(a) {
-						return fmt.Sprintf("I3: %s keeps %s of lease %d, which it gave back", letter(b.at), a, id)
+						return fmt.Sprintf("I3: %s keeps %s of lease %d, which it gave back", letter(b.index), a, id)
 					}
 				}
 			}
@@ -380,20 +382,20 @@ next:
 		if !c.attached {
 			continue
 		}
-		if shelf, ok := b.disk.lease.Pools[c.key]; ok {
-			for _, block := range shelf.Blocks {
+		if stored, ok := b.disk.lease.Pools[c.key]; ok {
+			for _, block := range stored.Blocks {
 				if !block.Draining && block.Covers(c.addr) {
 					continue next
 				}
 			}
 		}
-		return fmt.Sprintf("I3: %s uses %s outside of its blocks", letter(b.at), c.addr)
+		return fmt.Sprintf("I3: %s uses %s outside of its blocks", letter(b.index), c.addr)
 	}
 	return ""
 }
 
 // String is all of the state, in a fixed order.
-func (s *site) String() string {
+func (s *simCluster) String() string {
 	var w strings.Builder
 	r := s.log
 	fmt.Fprintf(&w, "registry: gen %d index %d offset %d\n", r.Gen, r.Index, r.Offset)
@@ -409,24 +411,24 @@ func (s *site) String() string {
 		l := r.Leases.Get(id)
 		fmt.Fprintf(&w, "  lease %d: %s of %s without %v\n", id, l.Block, r.HostName(l.Holder), l.Without)
 	}
-	for _, b := range s.boxes {
+	for _, b := range s.machines {
 		if !b.installed {
 			continue
 		}
-		fmt.Fprintf(&w, "%s: identity %s, on %v, gone %v, older disk %v, stored session %d, forgotten %v\n", letter(b.at), b.id.Short(), b.on, b.gone, b.older, b.disk.session, b.disk.forgotten)
+		fmt.Fprintf(&w, "%s: identity %s, on %v, gone %v, older disk %v, stored session %d, forgotten %v\n", letter(b.index), b.id.Short(), b.on, b.gone, b.staleDisk, b.disk.session, b.disk.forgotten)
 		if b.disk.copy != nil {
 			fmt.Fprintf(&w, "  stored copy: gen %d index %d\n", b.disk.copy.Gen, b.disk.copy.Index)
 		}
 		for _, key := range s.keys {
-			shelf, ok := b.disk.lease.Pools[key]
+			stored, ok := b.disk.lease.Pools[key]
 			if !ok {
 				continue
 			}
-			for _, id := range sortedKeys(shelf.Blocks) {
-				k := shelf.Blocks[id]
+			for _, id := range sortedKeys(stored.Blocks) {
+				k := stored.Blocks[id]
 				fmt.Fprintf(&w, "  block %d: %s draining %v exact %v holes %v\n", id, k.Prefix, k.Draining, k.Exact, k.Holes)
 			}
-			for _, a := range sortedAddrs(shelf.Used) {
+			for _, a := range sortedAddrs(stored.Used) {
 				fmt.Fprintf(&w, "  used %s\n", a)
 			}
 		}
@@ -435,14 +437,14 @@ func (s *site) String() string {
 		}
 		if r := b.run; r != nil {
 			fmt.Fprintf(&w, "  run %d: session %d, copy gen %d index %d, suspect %q, refused %q, steps %d, queue %d\n",
-				r.number, r.session, r.copy.Gen, r.copy.Index, cmp.Or(r.m.UntrustedReason(), r.suspect), r.refused, len(r.steps), len(r.queue))
-			for _, id := range sortedKeys(r.m.Outstanding) {
-				fmt.Fprintf(&w, "  waits for %s %d\n", kindOfCommand(r.m.Outstanding[id]), id)
+				r.number, r.session, r.copy.Gen, r.copy.Index, cmp.Or(r.keeper.UntrustedReason(), r.suspect), r.refused, len(r.steps), len(r.queue))
+			for _, id := range sortedKeys(r.keeper.Outstanding) {
+				fmt.Fprintf(&w, "  waits for %s %d\n", kindOfCommand(r.keeper.Outstanding[id]), id)
 			}
 		}
 	}
 	for _, m := range s.net {
-		fmt.Fprintf(&w, "on its way: %s of %s run %d session %d request %d index %d\n", m.kind, letter(m.box), m.run, m.cmd.Session, m.cmd.Request, m.res.Index)
+		fmt.Fprintf(&w, "on its way: %s of %s run %d session %d request %d index %d\n", m.kind, letter(m.machine), m.run, m.cmd.Session, m.cmd.Request, m.res.Index)
 	}
 	return w.String()
 }

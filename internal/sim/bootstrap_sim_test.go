@@ -11,26 +11,26 @@ import (
 )
 
 // bootstrapSim simulates hosts that are looking for a cluster, over a network that delays, reorders and loses messages.
-type nursery struct {
-	hosts    []*founder
+type bootstrapSim struct {
+	hosts    []*bootstrapHost
 	cut      [][]bool
 	calls    []*call
-	logs     []*birth // one per cluster, in the order in which they were bootstrapped
+	logs     []*clusterLog // one per cluster, in the order in which they were bootstrapped
 	ids      int
 	mutation string
 	many     bool // several clusters are allowed
-	wrong    string
-	dice     dice
+	failure  string
+	ops      weightedOps
 }
 
 // bootstrapHost is one host of a bootstrapSim.
-type founder struct {
-	n    *nursery
-	at   int
-	join []string
-	id   cluster.HostID
-	m    *bootstrap.Seeker // nil while the host is not running
-	run  int
+type bootstrapHost struct {
+	n      *bootstrapSim
+	at     int
+	join   []string
+	id     cluster.HostID
+	seeker *bootstrap.Seeker // nil while the host is not running
+	run    int
 
 	// State that is stored on disk.
 	member  cluster.ID
@@ -40,7 +40,7 @@ type founder struct {
 }
 
 // clusterLog is the log of a cluster that has been bootstrapped.
-type birth struct {
+type clusterLog struct {
 	by  int
 	log *cluster.Registry
 }
@@ -49,18 +49,18 @@ type birth struct {
 type call struct {
 	from, run int
 	effect    any             // a bootstrap.Effect or a dissolve
-	back      bootstrap.Event // the response; nil until the request is served
+	response  bootstrap.Event // the response; nil until the request is served
 	asked     bool            // the request has arrived, and its response is deferred
 }
 
-func (n *nursery) address(i int) netip.AddrPort {
+func (n *bootstrapSim) address(i int) netip.AddrPort {
 	return netip.AddrPortFrom(netip.AddrFrom4([4]byte{192, 0, 2, byte(i + 1)}), 7950)
 }
 
-func newNursery(joins [][]int, mutation string) *nursery {
-	n := &nursery{mutation: mutation, dice: loadedFounding()}
+func newBootstrapSim(joins [][]int, mutation string) *bootstrapSim {
+	n := &bootstrapSim{mutation: mutation, ops: bootstrapWeights()}
 	for i, join := range joins {
-		f := &founder{n: n, at: i, id: cluster.HostID("host-" + letter(i))}
+		f := &bootstrapHost{n: n, at: i, id: cluster.HostID("host-" + letter(i))}
 		for _, j := range join {
 			f.join = append(f.join, letter(j))
 		}
@@ -74,7 +74,7 @@ func newNursery(joins [][]int, mutation string) *nursery {
 }
 
 // indexOf returns the index of the host with the given JOIN entry or address, or -1.
-func (n *nursery) place(peer string) int {
+func (n *bootstrapSim) indexOf(peer string) int {
 	for i := range n.hosts {
 		if peer == letter(i) || peer == n.address(i).String() {
 			return i
@@ -83,51 +83,51 @@ func (n *nursery) place(peer string) int {
 	return -1
 }
 
-func (n *nursery) logOf(id cluster.ID) *birth {
-	i := slices.IndexFunc(n.logs, func(b *birth) bool { return b.log.Cluster == id })
+func (n *bootstrapSim) logOf(id cluster.ID) *clusterLog {
+	i := slices.IndexFunc(n.logs, func(b *clusterLog) bool { return b.log.Cluster == id })
 	if i < 0 {
 		return nil
 	}
 	return n.logs[i]
 }
 
-func (n *nursery) fresh() cluster.ID {
+func (n *bootstrapSim) fresh() cluster.ID {
 	n.ids++
 	// Real IDs are random, so scramble the counter to make their order unpredictable.
 	return cluster.ID(fmt.Sprintf("%016x", uint64(n.ids)*0x9e3779b97f4a7c15))
 }
 
-func (f *founder) start() bool {
-	if f.m != nil {
+func (f *bootstrapHost) start() bool {
+	if f.seeker != nil {
 		return false
 	}
 	f.run++
 	if f.wrote != "" && f.member == "" { // The stored log identifies the cluster.
 		f.member, f.promise = f.wrote, bootstrap.Promise{}
 	}
-	f.m = bootstrap.New(bootstrap.Config{Host: f.id, Join: f.join, Known: f.known, Promise: f.promise})
+	f.seeker = bootstrap.New(bootstrap.Config{Host: f.id, Join: f.join, Known: f.known, Promise: f.promise})
 	return true
 }
 
-func (f *founder) crash() bool {
-	if f.m == nil {
+func (f *bootstrapHost) crash() bool {
+	if f.seeker == nil {
 		return false
 	}
-	f.m = nil
+	f.seeker = nil
 	return true
 }
 
-func (f *founder) step(e bootstrap.Event) bool {
-	if f.m == nil || f.member != "" {
+func (f *bootstrapHost) step(e bootstrap.Event) bool {
+	if f.seeker == nil || f.member != "" {
 		return false
 	}
-	for _, effect := range f.m.Step(e) {
+	for _, effect := range f.seeker.Step(e) {
 		f.do(effect)
 	}
 	return true
 }
 
-func (f *founder) do(effect any) {
+func (f *bootstrapHost) do(effect any) {
 	n := f.n
 	switch e := effect.(type) {
 	case bootstrap.SavePromise:
@@ -140,26 +140,26 @@ func (f *founder) do(effect any) {
 		if len(n.calls) < 24 {
 			n.calls = append(n.calls, &call{from: f.at, run: f.run, effect: effect})
 		} else {
-			n.end(&call{from: f.at, run: f.run, effect: effect}, "too busy")
+			n.failCall(&call{from: f.at, run: f.run, effect: effect}, "too busy")
 		}
 	}
 }
 
 // answer returns the status that a host reports about itself.
-func (f *founder) answer() bootstrap.Answer {
+func (f *bootstrapHost) answer() bootstrap.Answer {
 	a := bootstrap.Answer{Host: f.id, Name: letter(f.at), Cluster: f.member, Promise: f.promise}
 	if f.member != "" {
 		a.Empty = f.n.logOf(f.member).log.Empty()
 	} else {
-		a.Founds = f.m.Founds()
+		a.Founds = f.seeker.Founds()
 	}
 	return a
 }
 
 // serve executes a request on its target host. It returns false if that host is not running or is unreachable.
-func (n *nursery) serve(c *call) bool {
-	ask := func(peer string) *founder {
-		if i := n.place(peer); i >= 0 && n.hosts[i].m != nil && !n.cut[c.from][i] {
+func (n *bootstrapSim) serve(c *call) bool {
+	ask := func(peer string) *bootstrapHost {
+		if i := n.indexOf(peer); i >= 0 && n.hosts[i].seeker != nil && !n.cut[c.from][i] {
 			return n.hosts[i]
 		}
 		return nil
@@ -174,7 +174,7 @@ func (n *nursery) serve(c *call) bool {
 		if asker.member != "" {
 			to.step(bootstrap.MemberSeen{At: n.address(c.from)})
 		}
-		c.back = bootstrap.Answered{Peer: e.Peer, At: n.address(to.at), Self: to.at == c.from, Answer: to.answer()}
+		c.response = bootstrap.Answered{Peer: e.Peer, At: n.address(to.at), Self: to.at == c.from, Answer: to.answer()}
 	case bootstrap.AskPromise:
 		to := ask(e.Peer)
 		if to == nil {
@@ -182,7 +182,7 @@ func (n *nursery) serve(c *call) bool {
 		}
 		var ok bool
 		to.step(bootstrap.PromiseAsked{Promise: bootstrap.Promise{Cluster: e.Cluster, Founder: asker.id, Name: letter(c.from), At: n.address(c.from)}, Force: e.Force, Token: &ok})
-		c.back = bootstrap.PromiseAnswered{Peer: e.Peer, Cluster: e.Cluster, OK: ok, Answer: to.answer()}
+		c.response = bootstrap.PromiseAnswered{Peer: e.Peer, Cluster: e.Cluster, OK: ok, Answer: to.answer()}
 	case bootstrap.AskToFound:
 		to := ask(e.Peer)
 		if to == nil {
@@ -193,7 +193,7 @@ func (n *nursery) serve(c *call) bool {
 			c.asked = true
 			return !again && to.step(bootstrap.Wanted{})
 		}
-		c.back = bootstrap.FoundAnswered{Peer: e.Peer, Answer: to.answer()}
+		c.response = bootstrap.FoundAnswered{Peer: e.Peer, Answer: to.answer()}
 	case dissolve:
 		if b := n.logOf(e.own); b.log.Dissolved == "" {
 			b.propose(cluster.Command{Dissolve: &cluster.Dissolve{Into: e.into, At: []netip.AddrPort{e.at}}})
@@ -201,9 +201,9 @@ func (n *nursery) serve(c *call) bool {
 	case bootstrap.Found:
 		log, res := rules.Apply(nil, cluster.Command{Found: &cluster.Found{Cluster: e.Cluster}}, 1)
 		if res.Refused != nil {
-			n.wrong = "founding: " + res.Refused.Text
+			n.failure = "founding: " + res.Refused.Text
 		}
-		n.logs = append(n.logs, &birth{c.from, log})
+		n.logs = append(n.logs, &clusterLog{c.from, log})
 		asker.wrote, asker.member, asker.promise = e.Cluster, e.Cluster, bootstrap.Promise{}
 	case bootstrap.JoinCluster:
 		for _, peer := range e.Peers {
@@ -218,21 +218,21 @@ func (n *nursery) serve(c *call) bool {
 }
 
 // failCall completes a call with an error.
-func (n *nursery) end(c *call, why string) {
+func (n *bootstrapSim) failCall(c *call, why string) {
 	switch e := c.effect.(type) {
 	case bootstrap.Ask:
-		c.back = bootstrap.Answered{Peer: e.Peer, Self: n.place(e.Peer) == c.from, Err: why}
+		c.response = bootstrap.Answered{Peer: e.Peer, Self: n.indexOf(e.Peer) == c.from, Err: why}
 	case bootstrap.AskPromise:
-		c.back = bootstrap.PromiseAnswered{Peer: e.Peer, Cluster: e.Cluster, Err: why}
+		c.response = bootstrap.PromiseAnswered{Peer: e.Peer, Cluster: e.Cluster, Err: why}
 		if n.mutation == "majority" { // Treat a missing response as a promise.
-			c.back = bootstrap.PromiseAnswered{Peer: e.Peer, Cluster: e.Cluster, OK: true, Answer: bootstrap.Answer{Host: cluster.HostID("host-" + e.Peer)}}
+			c.response = bootstrap.PromiseAnswered{Peer: e.Peer, Cluster: e.Cluster, OK: true, Answer: bootstrap.Answer{Host: cluster.HostID("host-" + e.Peer)}}
 		}
 	case bootstrap.AskToFound:
-		c.back = bootstrap.FoundAnswered{Peer: e.Peer, Err: why}
+		c.response = bootstrap.FoundAnswered{Peer: e.Peer, Err: why}
 	case bootstrap.Found:
-		c.back = bootstrap.Founded{Err: why}
+		c.response = bootstrap.Founded{Err: why}
 	case bootstrap.JoinCluster:
-		c.back = bootstrap.Joined{Err: why}
+		c.response = bootstrap.Joined{Err: why}
 	case dissolve:
 		return
 	}
@@ -240,7 +240,7 @@ func (n *nursery) end(c *call, why string) {
 }
 
 // advance delivers the request or the response of the ith call. If lost is set, the request fails instead.
-func (n *nursery) advance(i int, lost bool) bool {
+func (n *bootstrapSim) advance(i int, lost bool) bool {
 	if i >= len(n.calls) {
 		return false
 	}
@@ -248,17 +248,17 @@ func (n *nursery) advance(i int, lost bool) bool {
 	f := n.hosts[c.from]
 	drop := func() { n.calls = slices.Delete(slices.Clone(n.calls), i, i+1) }
 	switch {
-	case f.m == nil || f.run != c.run || (f.member != "") != isDissolve(c.effect):
+	case f.seeker == nil || f.run != c.run || (f.member != "") != isDissolve(c.effect):
 		drop() // the caller is no longer waiting
-	case c.back != nil:
+	case c.response != nil:
 		drop()
-		f.step(c.back)
+		f.step(c.response)
 	case lost:
 		drop()
-		n.end(c, "no answer")
+		n.failCall(c, "no answer")
 	case !n.serve(c):
 		return false
-	case c.back == nil && !c.asked:
+	case c.response == nil && !c.asked:
 		drop()
 	}
 	return true
@@ -268,7 +268,7 @@ func (n *nursery) advance(i int, lost bool) bool {
 var creator = identityOf("creator")
 
 // propose applies a command to the cluster's log and reports whether it was accepted.
-func (b *birth) propose(c cluster.Command) bool {
+func (b *clusterLog) propose(c cluster.Command) bool {
 	apply := func(c cluster.Command) cluster.Result {
 		next, res := rules.Apply(b.log, c, b.log.Index+1)
 		b.log = next
@@ -286,15 +286,15 @@ func (b *birth) propose(c cluster.Command) bool {
 var somePool = cluster.PoolKey{Prefix: netip.MustParsePrefix("10.0.0.0/24")}
 
 // network creates a network in the host's cluster or, if exists is false, removes it.
-func (f *founder) network(there bool) bool {
-	if f.m == nil || f.member == "" {
+func (f *bootstrapHost) network(exists bool) bool {
+	if f.seeker == nil || f.member == "" {
 		return false
 	}
 	b := f.n.logOf(f.member)
-	if b.log.Empty() != there || b.log.Dissolved != "" {
+	if b.log.Empty() != exists || b.log.Dissolved != "" {
 		return false
 	}
-	if there {
+	if exists {
 		return b.propose(cluster.Command{AttachPool: &cluster.AttachPool{Prefix: somePool.Prefix}})
 	}
 	return b.propose(cluster.Command{DetachPool: &cluster.DetachPool{Pool: somePool}})
@@ -309,9 +309,9 @@ type dissolve struct {
 	at        netip.AddrPort
 }
 
-func (f *founder) meet(o *founder) bool {
+func (f *bootstrapHost) meet(o *bootstrapHost) bool {
 	n := f.n
-	if f.m == nil || o.m == nil || n.cut[f.at][o.at] || f.member == "" || o.member == "" || f.member == o.member || len(n.calls) >= 24 {
+	if f.seeker == nil || o.seeker == nil || n.cut[f.at][o.at] || f.member == "" || o.member == "" || f.member == o.member || len(n.calls) >= 24 {
 		return false
 	}
 	own, other := n.logOf(f.member).log, n.logOf(o.member).log
@@ -319,9 +319,9 @@ func (f *founder) meet(o *founder) bool {
 	back := bootstrap.Compare(o.member, other.Empty(), f.member, own.Empty())
 	switch fits := map[bootstrap.Verdict]bootstrap.Verdict{bootstrap.Remain: bootstrap.Dissolve, bootstrap.Dissolve: bootstrap.Remain, bootstrap.Conflict: bootstrap.Conflict}; {
 	case fits[verdict] != back:
-		n.wrong = fmt.Sprintf("meeting: one cluster is to %s, the other to %s", verdict, back)
+		n.failure = fmt.Sprintf("meeting: one cluster is to %s, the other to %s", verdict, back)
 	case verdict == bootstrap.Dissolve && !own.Empty():
-		n.wrong = "meeting: a cluster with networks is to dissolve"
+		n.failure = "meeting: a cluster with networks is to dissolve"
 	}
 	if verdict != bootstrap.Dissolve {
 		return true
@@ -331,8 +331,8 @@ func (f *founder) meet(o *founder) bool {
 }
 
 // learn lets a host discover that its cluster has been dissolved.
-func (f *founder) learn() bool {
-	if f.m == nil || f.member == "" {
+func (f *bootstrapHost) learn() bool {
+	if f.seeker == nil || f.member == "" {
 		return false
 	}
 	b := f.n.logOf(f.member)
@@ -340,13 +340,13 @@ func (f *founder) learn() bool {
 		return false
 	}
 	f.member, f.wrote, f.promise, f.known = "", "", bootstrap.Promise{}, b.log.Members
-	f.m = nil
+	f.seeker = nil
 	return f.start()
 }
 
 // quiesce ends all faults and runs the hosts until they are stable. Afterward, there must be at most one cluster
 // without networks, and none if another cluster has networks.
-func (n *nursery) quiet() string {
+func (n *bootstrapSim) quiesce() string {
 	for i := range n.cut {
 		clear(n.cut[i])
 	}
@@ -365,8 +365,8 @@ func (n *nursery) quiet() string {
 				i++
 			}
 		}
-		if n.wrong != "" {
-			return n.wrong
+		if n.failure != "" {
+			return n.failure
 		}
 	}
 	empty, full := map[cluster.ID]bool{}, map[cluster.ID]bool{}
