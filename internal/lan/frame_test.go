@@ -25,14 +25,14 @@ func raw(t *testing.T, text string) []byte {
 	return b
 }
 
-// What the filter lets pass and claim reads, against hand-made frames.
+// TestClaims checks the socket filter and parseClaim against handcrafted frames.
 func TestClaims(t *testing.T) {
 	const v6 = "86dd 60000000 0018 3a ff "
 	for _, c := range []struct {
 		name, frame string
-		ip          string // "": no claim
+		ip          string // empty if the frame is not a claim
 		mac         cluster.MAC
-		filtered    bool // dropped by the filter already
+		filtered    bool // whether the socket filter drops the frame
 	}{
 		{"ARP reply", "020000000001 020000000009 0806 0001 0800 06 04 0002 020000000009 c0000209 020000000001 00000000", "192.0.2.9", mac(9), false},
 		{"ARP request of the holder", "ffffffffffff 020000000009 0806 0001 0800 06 04 0001 020000000009 c0000209 000000000000 c0000201", "192.0.2.9", mac(9), false},

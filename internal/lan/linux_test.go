@@ -19,7 +19,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/lan/lantest"
 )
 
-// site is a host and a stranger on one switch.
+// site is a host and an external device that are connected to the same switch.
 type site struct {
 	t                  *testing.T
 	host, wire, alien  *lantest.Space
@@ -67,7 +67,8 @@ func (s *site) probe(ifname string, ips ...string) (map[netip.Addr]cluster.MAC, 
 	return held, err
 }
 
-// is checks who holds the addresses on an interface: "" for nobody.
+// wantHolders checks which MAC address responds for each address on an interface. The zero MAC address means that the
+// address is free.
 func (s *site) is(ifname string, want map[string]cluster.MAC) {
 	s.t.Helper()
 	var ips []string
@@ -85,7 +86,7 @@ func (s *site) is(ifname string, want map[string]cluster.MAC) {
 	}
 }
 
-// Real machines answer, both families at once; nobody learns of the probes.
+// A real Linux device responds to probes for both address families, and does not add the prober to its neighbor cache.
 func TestLinuxProbe(t *testing.T) {
 	s := newSite(t)
 	s.host.Sh("ip addr add 192.0.2.1/24 dev eth0")
@@ -95,14 +96,14 @@ func TestLinuxProbe(t *testing.T) {
 		"192.0.2.8": {}, "fd00::8": {}, "198.51.100.7": {},
 	})
 	if out := s.alien.Sh("ip neigh show"); strings.Contains(out, s.hostMAC.String()) && strings.Contains(out, "192.0.2.1") {
-		t.Errorf("the stranger learned from a probe: %s", out)
+		t.Errorf("the external device updated its neighbor cache from a probe: %s", out)
 	}
 	s.alien.Sh("ip addr del 192.0.2.9/24 dev eth0")
 	s.is("eth0", map[string]cluster.MAC{"192.0.2.9": {}})
 }
 
-// The host's parent may have neither address nor IPv6, and bear macvlan
-// children, the stranger may be one.
+// Probing works on a parent that has no IP address, has IPv6 disabled, and has macvlan interfaces. The responding
+// device may also be a macvlan interface.
 func TestLinuxProbeBareParent(t *testing.T) {
 	s := newSite(t)
 	s.host.Sh("sysctl -qw net.ipv6.conf.all.disable_ipv6=1; ip link add m0 link eth0 type macvlan mode bridge; ip link set m0 up")
@@ -111,7 +112,7 @@ func TestLinuxProbeBareParent(t *testing.T) {
 	s.is("eth0", map[string]cluster.MAC{"192.0.2.9": child, "fd00::9": child, "192.0.2.8": {}, "fd00::8": {}})
 }
 
-// A passthru child takes all frames of its parent: they are seen before.
+// A passthru macvlan interface takes all frames of its parent, but the packet socket sees them first.
 func TestLinuxProbeBelowPassthru(t *testing.T) {
 	s := newSite(t)
 	s.alien.Sh("ip addr add 192.0.2.9/24 dev eth0; ip addr add fd00::9/64 dev eth0 nodad")
@@ -119,7 +120,7 @@ func TestLinuxProbeBelowPassthru(t *testing.T) {
 	s.is("eth0", map[string]cluster.MAC{"192.0.2.9": s.strangers, "fd00::9": s.strangers, "192.0.2.8": {}})
 }
 
-// A machine that is just taking the address counts, though nobody has it yet.
+// An address counts as in use if another device is probing for it, even though no device has it yet.
 func TestLinuxProbeRival(t *testing.T) {
 	s := newSite(t)
 	ask := append([]byte{0xff, 0xff, 0xff, 0xff, 0xff, 0xff}, s.strangers[:]...)
@@ -153,7 +154,7 @@ func TestLinuxProbeRival(t *testing.T) {
 	}
 }
 
-// The filter keeps out what does not belong to the interface.
+// The socket filter drops frames that do not belong to the interface.
 func TestLinuxSocketFilter(t *testing.T) {
 	s := newSite(t)
 	err := s.host.In(func() error {
@@ -179,7 +180,7 @@ func TestLinuxSocketFilter(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		send(s.host, frame())                        // own
+		send(s.host, frame())                        // outgoing
 		send(s.alien, frame(0x81, 0x00, 0x00, 0x05)) // VLAN 5
 		marked := func(mark byte, tag ...byte) []byte {
 			f := frame(tag...)
@@ -239,7 +240,7 @@ func TestLinuxSocketErrors(t *testing.T) {
 		}
 		ctx, cancel = context.WithTimeout(context.Background(), 50*time.Millisecond)
 		defer cancel()
-		for err == nil { // other frames may come
+		for err == nil { // Unrelated frames may arrive.
 			_, err = w.Receive(ctx)
 		}
 		if !errors.Is(err, context.DeadlineExceeded) || errors.Is(err, os.ErrDeadlineExceeded) {

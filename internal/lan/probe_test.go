@@ -25,8 +25,7 @@ func addr(s string) netip.Addr { return netip.MustParseAddr(s) }
 
 func mac(last byte) cluster.MAC { return cluster.MAC{2, 0, 0, 0, 0, last} }
 
-// holder is a machine that answers ARP for an address from its try-th request
-// on.
+// holder returns a device that responds to ARP for an address while on returns true, starting with request number try.
 func holder(ip netip.Addr, who cluster.MAC, try int, on func() bool) lantest.Machine {
 	return func(frame []byte) [][]byte {
 		target := ip.As4()
@@ -53,7 +52,7 @@ type bench struct {
 	groups []cluster.MAC
 }
 
-// bubble runs a test in time that does not pass by itself.
+// bubble runs a test on virtual time.
 func bubble(t *testing.T, test func(b *bench)) {
 	t.Helper()
 	if race.Enabled {
@@ -87,7 +86,7 @@ func (b *bench) probe(ips ...netip.Addr) (map[netip.Addr]cluster.MAC, time.Durat
 func TestProbe(t *testing.T) {
 	bubble(t, func(b *bench) {
 		b.Join(holder(addr("192.0.2.9"), mac(9), 1, always))
-		b.Join(holder(addr("192.0.2.8"), mac(8), 3, always)) // hears the last one only
+		b.Join(holder(addr("192.0.2.8"), mac(8), 3, always)) // responds only to the last probe
 		for _, c := range []struct {
 			name string
 			ips  []netip.Addr
@@ -97,13 +96,13 @@ func TestProbe(t *testing.T) {
 		}{
 			{"free", []netip.Addr{addr("192.0.2.7")}, nil, 350 * time.Millisecond, 3},
 			{"held", []netip.Addr{addr("192.0.2.9")}, map[netip.Addr]cluster.MAC{addr("192.0.2.9"): mac(9)}, time.Millisecond, 1},
-			{"held by one that is hard of hearing", []netip.Addr{addr("192.0.2.8")}, map[netip.Addr]cluster.MAC{addr("192.0.2.8"): mac(8)}, 201 * time.Millisecond, 3},
+			{"held by a device that misses probes", []netip.Addr{addr("192.0.2.8")}, map[netip.Addr]cluster.MAC{addr("192.0.2.8"): mac(8)}, 201 * time.Millisecond, 3},
 			{"own", []netip.Addr{addr("192.0.2.1")}, map[netip.Addr]cluster.MAC{addr("192.0.2.1"): mac(1)}, 0, 0},
 			{"several at once", []netip.Addr{addr("192.0.2.7"), addr("192.0.2.9"), addr("192.0.2.1"), addr("192.0.2.6")},
 				map[netip.Addr]cluster.MAC{addr("192.0.2.9"): mac(9), addr("192.0.2.1"): mac(1)}, 350 * time.Millisecond, 3 + 1 + 3},
 			{"none", nil, nil, 0, 0},
 		} {
-			time.Sleep(time.Second) // another burst
+			time.Sleep(time.Second) // Refill the rate limiter's burst.
 			held, took := b.probe(c.ips...)
 			if !maps.Equal(held, c.want) || took != c.took {
 				b.Errorf("%s: %v after %s, want %v after %s", c.name, held, took, c.want, c.took)
@@ -118,9 +117,8 @@ func TestProbe(t *testing.T) {
 	})
 }
 
-// Neighbour discovery is answered to all nodes, and rivals ask in the group of
-// the address: both groups are heard, once.
-// TestRival: another machine may have an address of this host, which a probe takes for its own.
+// TestFindDuplicate checks that FindDuplicate detects another device with an address of this host, whereas Probe
+// attributes that address to this host.
 func TestRival(t *testing.T) {
 	bubble(t, func(b *bench) {
 		own := addr("192.0.2.1")
@@ -140,6 +138,8 @@ func TestRival(t *testing.T) {
 	})
 }
 
+// Neighbor advertisements are sent to the all-nodes group, and competing probes to the solicited-node group of the address.
+// The prober joins each of these groups once.
 func TestProbeJoinsGroups(t *testing.T) {
 	bubble(t, func(b *bench) {
 		b.probe(addr("fd00::1:2:3"), addr("fd01::2:3"))
@@ -180,8 +180,7 @@ func TestProbeErrors(t *testing.T) {
 	})
 }
 
-// However many containers start, no more than 200 probes a second are sent
-// after the first 60.
+// After an initial burst of 60, at most 200 probes per second are sent, regardless of how many containers start.
 func TestProbePace(t *testing.T) {
 	bubble(t, func(b *bench) {
 		var done sync.WaitGroup

@@ -7,16 +7,16 @@ import (
 
 func TestList(t *testing.T) {
 	var l List
-	l.Notify() // nobody to tell
+	l.Notify() // no subscribers yet
 	first, second := l.Subscribe(), l.Subscribe()
 	if len(first) != 0 {
-		t.Error("a new subscriber is told of an earlier change")
+		t.Error("a new subscriber was notified of an earlier change")
 	}
 	l.Notify()
 	l.Notify() // must not block
 	<-first
 	if len(first) != 0 {
-		t.Error("two changes count as two")
+		t.Error("two notifications were not coalesced")
 	}
 	l.Notify()
 	if len(first) != 1 || len(second) != 1 {
@@ -26,7 +26,7 @@ func TestList(t *testing.T) {
 	l.Unsubscribe(first)
 	l.Notify()
 	if len(first) != 0 {
-		t.Error("told after unsubscribing")
+		t.Error("notified after unsubscribing")
 	}
 }
 
@@ -34,11 +34,11 @@ func TestBroadcast(t *testing.T) {
 	var b Broadcast
 	told := 0
 	b.Also(func() { told++ })
-	b.Notify() // nobody waits
+	b.Notify() // no waiters yet
 	changed := b.Changed()
 	b.Notify()
 	if !Wait(t.Context(), changed, time.Minute) || told != 2 {
-		t.Errorf("told %d times", told)
+		t.Errorf("the callback ran %d times", told)
 	}
 	select {
 	case <-b.Changed():

@@ -6,7 +6,8 @@ import (
 	"time"
 )
 
-// A host that does some things every second and others every five wakes up once a second, whenever they began.
+// Ticks of one second and of five seconds coincide regardless of when they were requested, so that a host wakes only
+// once per second.
 func TestTicksCoincide(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		second := <-Tick(time.Second)

@@ -21,8 +21,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/race"
 )
 
-// bench is a host on a LAN with one server, in time that does not pass by
-// itself.
+// fixture is a host on an in-memory LAN with one DHCP server. It runs on virtual time.
 type bench struct {
 	*testing.T
 	*lantest.Net
@@ -67,11 +66,11 @@ func (b *bench) obtain(r dhcp.Request) dhcp.Lease {
 	return l
 }
 
-// heard checks what the server heard since the last call.
+// wantReceived checks the messages that the server has received since the previous call.
 func (b *bench) heard(want ...string) {
 	b.Helper()
 	if got := b.said(); got != strings.Join(want, "\n") {
-		b.Errorf("the server heard\n%s\nwant\n%s", got, strings.Join(want, "\n"))
+		b.Errorf("the server received\n%s\nwant\n%s", got, strings.Join(want, "\n"))
 	}
 }
 
@@ -80,7 +79,7 @@ func TestObtain(t *testing.T) {
 		l := b.obtain(of("my_web"))
 		b.heard("DISCOVER from 02:00:00:00:00:32, called my-web",
 			"REQUEST from 02:00:00:00:00:32, wants 192.0.2.10, of 192.0.2.1, called my-web")
-		at := b.start.Add(time.Millisecond) // of the request
+		at := b.start.Add(time.Millisecond) // when the REQUEST was sent
 		want := dhcp.Lease{
 			Request: of("my_web"), Prefix: netip.MustParsePrefix("192.0.2.10/24"), Router: addr("192.0.2.1"),
 			DNS: []netip.Addr{addr("192.0.2.2"), addr("192.0.2.3")}, Domain: "example.org", MTU: 1400,
@@ -101,8 +100,8 @@ func TestObtain(t *testing.T) {
 	})
 }
 
-// Relays and switches pass the REQUEST on only if it belongs to the DISCOVER that
-// they passed on: RFC 2131, table 5 and section 3.1, step 3.
+// Relay agents and switches forward a REQUEST only if it belongs to the transaction of a DISCOVER that they forwarded
+// (RFC 2131, table 5 and section 3.1, step 3).
 func TestRequestBelongsToOffer(t *testing.T) {
 	bubble(t, func(b *bench) {
 		var said []string
@@ -118,7 +117,7 @@ func TestRequestBelongsToOffer(t *testing.T) {
 	})
 }
 
-// Hosts that booted together do not go on in step.
+// Jitter keeps hosts that booted together from staying in lockstep.
 func TestSpread(t *testing.T) {
 	bubble(t, func(b *bench) {
 		b.Client.Random = nil
@@ -143,7 +142,7 @@ func TestSpread(t *testing.T) {
 	})
 }
 
-// Children of one ipvlan parent share its MAC.
+// All ipvlan interfaces on one parent share its MAC address.
 func TestObtainOneMAC(t *testing.T) {
 	bubble(t, func(b *bench) {
 		first, second := b.obtain(of("a")), b.obtain(of("b"))
@@ -153,7 +152,7 @@ func TestObtainOneMAC(t *testing.T) {
 	})
 }
 
-// Answers for others pass by as well, and broken ones.
+// The client ignores replies to other clients and malformed replies.
 func TestObtainAmongOthers(t *testing.T) {
 	bubble(t, func(b *bench) {
 		b.mangle = func(m *dhcpv4.DHCPv4) (out []*dhcpv4.DHCPv4) {
@@ -180,13 +179,13 @@ func TestObtainAmongOthers(t *testing.T) {
 	})
 }
 
-// Two servers: the one that offered first is asked, and only it.
+// With two servers, the client requests its address only from the server that offered first.
 func TestObtainOfTwoServers(t *testing.T) {
 	bubble(t, func(b *bench) {
 		other := newServer(2, time.Hour, "192.0.2.20")
 		other.refuse = "not authoritative"
 		b.Join(other.hear)
-		b.Delay = 0 // in order
+		b.Delay = 0 // deliver the replies in order
 		if l := b.obtain(of("web")); l.Addr != addr("192.0.2.10") || l.Server != addr("192.0.2.1") {
 			b.Errorf("lease of %s from %s", l.Addr, l.Server)
 		}
@@ -210,7 +209,7 @@ func TestObtainFails(t *testing.T) {
 		line := "DISCOVER from 02:00:00:00:00:32, called web"
 		b.heard(slices.Repeat([]string{line}, 7)...)
 		sent := b.Sent()
-		if !reflect.DeepEqual(sent[0].Frame[46:50], sent[2].Frame[46:50]) || sent[2].Frame[51] != 3 { // xid; secs
+		if !reflect.DeepEqual(sent[0].Frame[46:50], sent[2].Frame[46:50]) || sent[2].Frame[51] != 3 { // the xid and secs fields
 			b.Error("a repeated DISCOVER is another exchange, or does not say since when")
 		}
 		if took, err := try(1500*time.Millisecond, of("web")); !errors.Is(err, dhcp.ErrSilent) || !strings.HasSuffix(err.Error(), "answers (context deadline exceeded)") || took != 1500*time.Millisecond {
@@ -253,7 +252,7 @@ func TestExtend(t *testing.T) {
 	const from = " from 02:00:00:00:00:32"
 	for _, c := range []struct {
 		name  string
-		up    bool // the container answers ARP
+		up    bool // whether the container responds to ARP
 		with  func(b *bench, l dhcp.Lease) (dhcp.Lease, error)
 		heard []string
 		took  time.Duration
@@ -317,8 +316,8 @@ func TestRegainAnother(t *testing.T) {
 	})
 }
 
-// A server that knows nothing of the lease, and says so to all, is first to
-// speak: it counts only where the right one is silent.
+// A second server that does not know the lease sends a NAK before the right server replies. That NAK counts only if the
+// right server does not reply at all.
 func TestExtendBesideAnother(t *testing.T) {
 	bubble(t, func(b *bench) {
 		l := b.obtain(of("web"))
@@ -360,7 +359,7 @@ func TestReplies(t *testing.T) {
 	for _, c := range []struct {
 		name   string
 		change func(*dhcpv4.DHCPv4)
-		want   string // router and routes, or the end of the error
+		want   string // expected router and routes, or the suffix of the expected error
 	}{
 		{"routes replace the router", option(routes, 16, 10, 1, 192, 0, 2, 7, 24, 10, 2, 3, 0, 0, 0, 0), "invalid IP [{10.1.0.0/16 192.0.2.7} {10.2.3.0/24 invalid IP}]"},
 		{"default route", option(routes, 0, 192, 0, 2, 9, 25, 10, 1, 1, 255, 192, 0, 2, 7), "192.0.2.9 [{10.1.1.128/25 192.0.2.7}]"},

@@ -27,12 +27,12 @@ import (
 	"github.com/isthmus-net/isthmus/internal/lan/lantest"
 )
 
-// site is a host and a dnsmasq on one switch.
+// site is a host and a dnsmasq server that are connected to the same switch.
 type site struct {
 	*testing.T
 	host, far *lantest.Space
 	dir       string
-	mac       cluster.MAC // of the host's eth0
+	mac       cluster.MAC // MAC address of the host's eth0
 	dhcp.Client
 
 	cmd *exec.Cmd
@@ -96,7 +96,7 @@ const (
 	certain = "--dhcp-authoritative"
 )
 
-// serve runs dnsmasq until kill, or the end of the test.
+// serve runs dnsmasq until kill is called or the test ends.
 func (s *site) serve(options ...string) {
 	s.Helper()
 	args := append([]string{"--keep-in-foreground", "--conf-file=/dev/null", "--port=0", "--user=root", "--pid-file", "--log-facility=-",
@@ -126,8 +126,8 @@ func (s *site) kill() {
 
 func (s *site) leases() string { return filepath.Join(s.dir, "leases") }
 
-// lease returns dnsmasq's account of an address, or "": time of expiry, MAC,
-// address, name, client identifier.
+// lease returns the fields of an address in dnsmasq's lease file, or nil. The fields are expiry time, MAC address, IP
+// address, name and client identifier.
 func (s *site) lease(a netip.Addr) []string {
 	b, err := os.ReadFile(s.leases())
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
@@ -150,7 +150,7 @@ func (s *site) get(r dhcp.Request) dhcp.Lease {
 	return l
 }
 
-// container makes a macvlan child with the MAC and address of a lease.
+// container creates a namespace with a macvlan interface that has the MAC and IP address of a lease.
 func (s *site) container(l dhcp.Lease) *lantest.Space {
 	s.Helper()
 	box := lantest.NewSpace(s)
@@ -184,13 +184,13 @@ func TestDnsmasqLease(t *testing.T) {
 	})
 }
 
-// A server that looks for three seconds whether the address is free.
+// The client waits for a server that pings an address for three seconds before offering it.
 func TestDnsmasqPings(t *testing.T) {
 	s := newSite(t, three)
 	s.get(of("web"))
 }
 
-// As many addresses as identifiers, for one MAC; and no more than there are.
+// Clients that share a MAC address get one address per client identifier, until the range is exhausted.
 func TestDnsmasqOneMAC(t *testing.T) {
 	s := newSite(t, three, noPing)
 	seen := map[netip.Addr]dhcp.Lease{}
@@ -222,8 +222,8 @@ func TestDnsmasqOneMAC(t *testing.T) {
 	}
 }
 
-// dnsmasq takes a client with the MAC of the host for the host, when that
-// sends no identifier.
+// If the host's own DHCP client sends no identifier, dnsmasq mistakes any client with the host's MAC address for the
+// host.
 func TestDnsmasqHost(t *testing.T) {
 	s := newSite(t, three, noPing)
 	script := filepath.Join(s.dir, "script")
@@ -246,7 +246,7 @@ func TestDnsmasqHost(t *testing.T) {
 	}
 }
 
-// noted is a Wire that remembers to whom the last frame went.
+// recordingWire is a Wire that records the destination IP address of the last frame that it received.
 type noted struct {
 	lan.Wire
 	to *netip.Addr
@@ -260,8 +260,8 @@ func (w noted) Receive(ctx context.Context) ([]byte, error) {
 	return b, err
 }
 
-// The answer to a renewal goes to the container, and is seen as it passes; that
-// for one that is down, to all.
+// The reply to a renewal is unicast to the container and captured on the parent interface. If the container is down,
+// the client falls back to a request whose reply is broadcast.
 func TestDnsmasqRenews(t *testing.T) {
 	s := newSite(t, three, noPing)
 	var to netip.Addr
@@ -298,8 +298,8 @@ func TestDnsmasqRenews(t *testing.T) {
 	}
 }
 
-// With its lease file the server knows its clients after a restart; without,
-// it refuses or is silent, and gives the same address on demand.
+// After a restart with its lease file, the server still knows its clients. Without the file, it sends a NAK or does not
+// reply, but it grants the same address again on request.
 func TestDnsmasqRestarts(t *testing.T) {
 	s := newSite(t, three, noPing)
 	l := s.get(of("web"))
@@ -334,7 +334,8 @@ func TestDnsmasqRestarts(t *testing.T) {
 	}
 }
 
-// A Keeper over a database: renewals, a dead server, a restart, and the end.
+// TestDnsmasqKeeper runs a Keeper with a real database through renewals, a server restart, a restart of the Keeper, and
+// the release of the lease.
 func TestDnsmasqKeeper(t *testing.T) {
 	short := "--dhcp-option=option:T1,3"
 	s := newSite(t, three, noPing, short)

@@ -24,7 +24,7 @@ func TestIdentities(t *testing.T) {
 		web     = stopped(1, dhcp.Request{ClientID: id("web"), Hostname: "web"})
 		printer = stopped(2, dhcp.Request{ClientID: dhcp.MACIdentity(mac(2)), Hostname: "printer", MAC: mac(2), UserMAC: mac(2)})
 		unnamed = stopped(3, dhcp.Request{ClientID: id("once")})
-		static  = stopped(4, dhcp.Request{ClientID: id("at 192.0.2.4")}) // as release 0.4.0 stored --ip
+		static  = stopped(4, dhcp.Request{ClientID: id("at 192.0.2.4")}) // how release 0.4.0 stored a lease for --ip
 		refused = stopped(5, dhcp.Request{ClientID: id("nas"), Hostname: "nas", UserMAC: mac(5)})
 	)
 	running := func(s dhcp.Status) dhcp.Status { s.Idle = false; return s }
@@ -35,7 +35,7 @@ func TestIdentities(t *testing.T) {
 		leases leases
 		is     dhcp.Container
 		id     []byte
-		mac    cluster.MAC // zero: derived from the identifier
+		mac    cluster.MAC // if zero, derived from the identifier
 	}{
 		{"a new name has the identifier of release 0.4.0", nil, dhcp.Container{Name: "web"}, id("web"), cluster.MAC{}},
 		{"a name returns", leases{unnamed, ended(web)}, dhcp.Container{Name: "web"}, id("web"), cluster.MAC{}},

@@ -21,7 +21,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/lan/lantest"
 )
 
-// keaConfig keeps leases in memory, so a restart forgets them.
+// keaConfig keeps leases only in memory, so that a restart loses them.
 const keaConfig = `{"Dhcp4": {
 	"interfaces-config": {"interfaces": ["core0"], "dhcp-socket-type": "udp"},
 	"lease-database": {"type": "memfile", "persist": false},
@@ -33,7 +33,7 @@ const keaConfig = `{"Dhcp4": {
 	}]
 }}`
 
-// startKea runs Kea in a namespace, and returns a function that ends it.
+// startKea runs Kea in a namespace and returns a function that stops it.
 func startKea(t *testing.T, in *lantest.Space) func() {
 	t.Helper()
 	dir := t.TempDir()
@@ -59,7 +59,7 @@ func startKea(t *testing.T, in *lantest.Space) func() {
 	return stop
 }
 
-// TestKeaBehindRelay keeps 100 leases of a Kea server in another subnet, with dnsmasq as the relay.
+// TestKeaBehindRelay maintains 100 leases from a Kea server in another subnet, with dnsmasq as the relay agent.
 func TestKeaBehindRelay(t *testing.T) {
 	const count = 100
 	s := newSite(t, three)
@@ -113,7 +113,7 @@ func TestKeaBehindRelay(t *testing.T) {
 		t.Error(err)
 	}
 
-	// Kea does not answer INIT-REBOOT for a lease that it has forgotten.
+	// Kea does not reply to INIT-REBOOT for a lease that it has lost.
 	stop()
 	stopKea()
 	startKea(t, core)

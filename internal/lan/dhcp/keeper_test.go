@@ -20,7 +20,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/lan/dhcp"
 )
 
-// disk is a Store in memory.
+// memStore is an in-memory Store.
 type disk struct {
 	mu     sync.Mutex
 	leases map[dhcp.Key]dhcp.Lease
@@ -49,13 +49,13 @@ func (d *disk) Delete(k dhcp.Key) error {
 	return d.broken
 }
 
-// keeping is a bench with a Keeper that runs.
+// keeperFixture is a fixture with a running Keeper.
 type keeping struct {
 	*bench
 	*dhcp.Keeper
 	disk    *disk
 	log     bytes.Buffer
-	holders map[netip.Addr]string // who else answers for an address
+	holders map[netip.Addr]string // MAC addresses of other devices that use an address
 	stop    func()
 }
 
@@ -69,7 +69,7 @@ func keep(t *testing.T, test func(k *keeping)) {
 	})
 }
 
-// held lists the addresses that are kept for a group, sorted.
+// held returns the addresses of the Keeper's leases in a group, sorted.
 func (k *keeping) held(group string) (out []netip.Addr) {
 	for _, s := range k.Status() {
 		if s.Key.Group == group {
@@ -79,7 +79,7 @@ func (k *keeping) held(group string) (out []netip.Addr) {
 	return out
 }
 
-// run starts a Keeper with what is on disk.
+// run starts a Keeper with the current contents of the store.
 func (k *keeping) run() {
 	k.Helper()
 	log := logrus.New()
@@ -130,14 +130,14 @@ func (k *keeping) must(err error) {
 	}
 }
 
-// pass lets time pass to a time since the start of the test.
+// advanceTo advances virtual time to the given offset from the start of the test.
 func (k *keeping) pass(to time.Duration) {
 	k.Helper()
 	time.Sleep(time.Until(k.start.Add(to)))
 	synctest.Wait()
 }
 
-// is checks the status of the only lease.
+// wantStatus checks that there is exactly one lease and that it has the given status.
 func (k *keeping) is(lost bool, problem string) {
 	k.Helper()
 	st := k.Keeper.Status()
@@ -146,7 +146,7 @@ func (k *keeping) is(lost bool, problem string) {
 	}
 }
 
-// times lists when the server heard something, rounded to seconds.
+// times returns the type and the time, rounded to seconds, of each message that was sent since the previous call.
 func (k *keeping) times() string {
 	var out []string
 	for _, s := range k.Sent() {
@@ -159,7 +159,7 @@ func (k *keeping) times() string {
 	return strings.Join(out, ", ")
 }
 
-// A day of a lease of an hour: one question every half an hour.
+// A one-hour lease is renewed every half hour, over the course of a day.
 func TestKeeperRenews(t *testing.T) {
 	keep(t, func(k *keeping) {
 		k.reaches = func(netip.Addr) bool { return true }
@@ -177,7 +177,7 @@ func TestKeeperRenews(t *testing.T) {
 		}
 		select {
 		case <-news:
-			k.Error("a renewal without news is told")
+			k.Error("a renewal that changed only the times notified subscribers")
 		default:
 		}
 		k.extra = func(m *dhcpv4.DHCPv4) { m.UpdateOption(dhcpv4.OptRouter([]byte{192, 0, 2, 254})) }
@@ -189,7 +189,8 @@ func TestKeeperRenews(t *testing.T) {
 	})
 }
 
-// The container has another MAC than the server was asked for. If the server refuses that MAC, the lease continues.
+// The container has a different MAC address than the one in the request. If the server refuses the new MAC address, the
+// lease continues with the old one.
 func TestKeeperSetMAC(t *testing.T) {
 	keep(t, func(k *keeping) {
 		k.reaches = func(netip.Addr) bool { return true }
@@ -222,7 +223,7 @@ func TestKeeperSetMAC(t *testing.T) {
 	})
 }
 
-// A name reaches the server, and moves from a stopped container's lease to the lease that the container has now.
+// SetName sends the name to the server, and moves it from the container's previous lease to its current lease.
 func TestKeeperSetName(t *testing.T) {
 	keep(t, func(k *keeping) {
 		old, key := k.get("web"), k.get("db")
@@ -237,8 +238,8 @@ func TestKeeperSetName(t *testing.T) {
 	})
 }
 
-// The server falls silent for longer than the lease: RFC 2131 section 4.4.5.
-// The container keeps its address, and gets it back.
+// The server stops responding for longer than the lease lasts (RFC 2131 section 4.4.5). The container keeps its
+// address, and the lease is reacquired when the server returns.
 func TestKeeperSilence(t *testing.T) {
 	keep(t, func(k *keeping) {
 		k.reaches = func(netip.Addr) bool { return true }
@@ -250,7 +251,8 @@ func TestKeeperSilence(t *testing.T) {
 			k.Error(got)
 		}
 		k.pass(52 * time.Minute)
-		// Each try: three to the server, three to all, three DISCOVERs; then half of what is left to T2.
+		// Each attempt consists of three unicast REQUESTs, three broadcast REQUESTs and three DISCOVERs. The next
+		// attempt follows after half of the time until T2.
 		if got := k.times(); !strings.HasPrefix(got, "30m0s REQUEST, 30m1s REQUEST, 30m3s REQUEST, 30m6s REQUEST, 30m7s REQUEST, 30m9s REQUEST, 30m12s DISCOVER, 30m13s DISCOVER, 30m15s DISCOVER, 41m24s REQUEST, ") {
 			k.Error(got)
 		}
@@ -265,23 +267,23 @@ func TestKeeperSilence(t *testing.T) {
 		k.pass(65 * time.Minute)
 		k.is(true, "regain address 192.0.2.10")
 		if n := strings.Count(k.log.String(), "the DHCP lease of a container is lost"); n != 1 {
-			k.Errorf("the loss is told %d times", n)
+			k.Errorf("the loss was logged %d times", n)
 		}
 		k.said()
 		k.pass(75 * time.Minute)
-		if n := strings.Count(k.said(), "DISCOVER"); n < 20 || n > 30 { // three copies a try
+		if n := strings.Count(k.said(), "DISCOVER"); n < 20 || n > 30 { // three transmissions per attempt
 			k.Errorf("%d DISCOVERs in ten minutes", n)
 		}
 		k.do(func() { k.silent = false })
 		k.pass(77 * time.Minute)
 		k.is(false, "")
 		if !strings.Contains(k.log.String(), "the DHCP lease was regained") {
-			k.Error("the return is not told")
+			k.Error("the reacquired lease was not logged")
 		}
 	})
 }
 
-// A server that lost its memory refuses; the address is free, so it is had again.
+// A server that has lost its leases sends a NAK. The address is still free, so the client reacquires it.
 func TestKeeperRefused(t *testing.T) {
 	keep(t, func(k *keeping) {
 		key := k.get("web")
@@ -303,7 +305,7 @@ func TestKeeperRefused(t *testing.T) {
 		if err := k.Keeper.Release(k.Context(), key); err != nil {
 			k.Error(err)
 		}
-		k.heard() // what belongs to another is not given back
+		k.heard() // No RELEASE is sent for an address that belongs to another client.
 	})
 }
 
@@ -329,13 +331,13 @@ func TestKeeperRestart(t *testing.T) {
 		k.is(false, "")
 		k.said()
 
-		k.restart(2 * time.Hour) // expired meanwhile
+		k.restart(2 * time.Hour) // the lease expires in the meantime
 		k.heard("DISCOVER from 02:00:00:00:00:32, wants 192.0.2.10, called web",
 			"REQUEST from 02:00:00:00:00:32, wants 192.0.2.10, of 192.0.2.1, called web")
 		k.is(false, "")
 
 		k.do(func() { k.given = map[string]netip.Addr{string(dhcp.Identity("web")): addr("192.0.2.12")} })
-		k.restart(time.Minute) // the server gave it another one
+		k.restart(time.Minute) // the server now has a different address for the client
 		time.Sleep(10 * time.Second)
 		k.is(true, "offers 192.0.2.12 instead")
 		if next := k.get("web"); next.Addr != addr("192.0.2.12") {
@@ -369,14 +371,14 @@ func TestKeeperGivesBack(t *testing.T) {
 		}
 		k.heard("DECLINE from 02:00:00:00:00:32, wants 192.0.2.11, of 192.0.2.1: leased to another host")
 
-		// A server out of reach is no reason to keep what is not wanted.
+		// The lease is deleted even if the server is unreachable.
 		web = k.get("web")
 		k.Down = errors.New("network is down")
 		if err := k.Keeper.Release(k.Context(), web); err != nil || len(k.disk.leases) > 0 {
 			k.Errorf("%v, on disk %v", err, k.disk.leases)
 		}
 		if !strings.Contains(k.log.String(), "network is down") {
-			k.Error("not told")
+			k.Error("the failure was not logged")
 		}
 		k.Down = nil
 		k.disk.broken = errors.New("disk is full")
@@ -386,13 +388,13 @@ func TestKeeperGivesBack(t *testing.T) {
 	})
 }
 
-// No server answers: RFC 2131 section 3.2 lets a client go on until its lease ends.
+// If no server responds, RFC 2131 section 3.2 allows a client to keep using its lease until it expires.
 func TestKeeperWithoutServer(t *testing.T) {
 	for _, c := range []struct {
 		name   string
 		before func(k *keeping, key dhcp.Key)
-		after  time.Duration // the container starts
-		want   string        // error; none: it has its address again
+		after  time.Duration // delay until the container starts
+		want   string        // expected error; if empty, the container gets its previous address
 	}{
 		{"a container restarts", func(k *keeping, key dhcp.Key) { k.Leave(key) }, time.Second, ""},
 		{"all power was cut", func(k *keeping, key dhcp.Key) { k.restart(20 * time.Minute); k.Leave(key) }, time.Minute, ""},
@@ -435,10 +437,10 @@ func TestKeeperWithoutServer(t *testing.T) {
 	}
 }
 
-// Where the engine tells no names, another container may go on with a lease, and has a MAC
-// of its own. The server hears of it when it is back.
+// If Docker does not provide container names, a different container with a different MAC address may take over a lease.
+// The server learns the new MAC address when it returns.
 func TestKeeperWithoutServerMAC(t *testing.T) {
-	for _, after := range []time.Duration{0, time.Second} { // later, the old one is being asked for
+	for _, after := range []time.Duration{0, time.Second} { // After a second, a request with the old MAC address is in progress.
 		keep(t, func(k *keeping) {
 			key := k.get("web")
 			k.must(k.SetMAC(key, mac(77), true))
@@ -461,7 +463,7 @@ func TestKeeperWithoutServerMAC(t *testing.T) {
 	}
 }
 
-// What nobody uses is kept for a while, and longer while the server is away.
+// An unused lease is kept for a while, and for longer while the server is unreachable.
 func TestKeeperLeave(t *testing.T) {
 	const release = "RELEASE from 02:00:00:00:00:32 to me, in use 192.0.2.10, of 192.0.2.1"
 	keep(t, func(k *keeping) {
@@ -477,7 +479,7 @@ func TestKeeperLeave(t *testing.T) {
 			k.Errorf("on disk %v, status %v", k.disk.leases, k.Keeper.Status())
 		}
 
-		key = k.get("web") // a container with the same MAC on another host has it meanwhile
+		key = k.get("web") // A container with the same MAC address on another host takes over the address.
 		k.said()
 		k.Leave(key)
 		k.holders[key.Addr] = "02:00:00:00:00:32"
@@ -485,14 +487,14 @@ func TestKeeperLeave(t *testing.T) {
 		k.heard()
 		clear(k.holders)
 
-		key = k.get("web") // a container comes back
+		key = k.get("web") // The container restarts.
 		k.Leave(key)
 		k.get("web")
 		k.said()
 		time.Sleep(10 * time.Minute)
 		k.heard()
 
-		k.Leave(key) // and wants another address
+		k.Leave(key) // The container then requests a different address.
 		other := of("web")
 		other.Addr, other.Exact = addr("192.0.2.12"), true
 		if l := k.obtainKept(other); l.Addr != other.Addr {
@@ -516,7 +518,7 @@ func TestKeeperLeave(t *testing.T) {
 	})
 }
 
-// The server gives what somebody else on the LAN has.
+// The server assigns an address that another device on the LAN uses.
 func TestKeeperDeclines(t *testing.T) {
 	keep(t, func(k *keeping) {
 		k.holders[addr("192.0.2.10")], k.holders[addr("192.0.2.11")] = "02:00:00:00:00:63", "02:00:00:00:00:63"
@@ -535,7 +537,7 @@ func TestKeeperDeclines(t *testing.T) {
 	})
 }
 
-// Release ends a renewal in progress, which must not store the lease again.
+// Release cancels a renewal in progress, which must not store the lease again.
 func TestKeeperReleaseDuringRenewal(t *testing.T) {
 	keep(t, func(k *keeping) {
 		k.reaches = func(netip.Addr) bool { return true }
@@ -553,7 +555,7 @@ func TestKeeperReleaseDuringRenewal(t *testing.T) {
 	})
 }
 
-// Ten times as many leases as are maintained at once are due together, with and without a server.
+// Ten times maxRenewals leases become due at the same time, both with and without a responding server.
 func TestKeeperManyLeases(t *testing.T) {
 	const count = 320
 	keep(t, func(k *keeping) {
@@ -588,7 +590,8 @@ func TestKeeperManyLeases(t *testing.T) {
 	})
 }
 
-// A server without a record of a lease stays silent, and does not offer an address that answers its ping.
+// A server that has no record of a lease does not reply to requests for it, and does not offer an address that responds
+// to its ping.
 func TestKeeperForgotten(t *testing.T) {
 	keep(t, func(k *keeping) {
 		key := k.get("web")
@@ -611,7 +614,7 @@ func TestKeeperForgotten(t *testing.T) {
 	})
 }
 
-// The answer of a slow server arrives after Obtain has failed, and serves the next call without another exchange.
+// The reply of a slow server arrives after Obtain has failed. The next call uses it without another exchange.
 func TestKeeperSlowServer(t *testing.T) {
 	keep(t, func(k *keeping) {
 		k.Delay = 12 * time.Second
@@ -627,7 +630,7 @@ func TestKeeperSlowServer(t *testing.T) {
 	})
 }
 
-// While the server answers other clients, Obtain waits for its turn.
+// Obtain keeps waiting as long as the server replies to other clients.
 func TestKeeperBusyServer(t *testing.T) {
 	keep(t, func(k *keeping) {
 		k.deaf = func(m *dhcpv4.DHCPv4) bool { return m.HostName() == "web" && time.Since(k.start) < 17*time.Second }
@@ -645,8 +648,8 @@ func TestKeeperBusyServer(t *testing.T) {
 	})
 }
 
-// At boot without a server, only the first container waits. Containers whose leases have expired fail, and request their
-// former addresses later.
+// If the server is down at boot, only the first container waits for it. Containers whose leases have expired fail to
+// start, and request their previous addresses later.
 func TestKeeperBoot(t *testing.T) {
 	names := []string{"web", "db", "mail"}
 	for _, off := range []time.Duration{time.Minute, 2 * time.Hour} {
@@ -679,7 +682,7 @@ func TestKeeperBoot(t *testing.T) {
 	}
 }
 
-// A released lease is remembered across restarts, up to a limit.
+// Released leases are remembered across restarts, up to a limit.
 func TestKeeperRemembers(t *testing.T) {
 	keep(t, func(k *keeping) {
 		first, second := k.get("web"), k.get("db")
@@ -700,7 +703,8 @@ func TestKeeperRemembers(t *testing.T) {
 	})
 }
 
-// A forgetful server offers the address of a container on this host, which ARP probes from the parent cannot detect.
+// A server that has lost its leases offers the address of a container on this host. ARP probes from the parent
+// interface cannot detect that conflict.
 func TestKeeperOwnContainer(t *testing.T) {
 	keep(t, func(k *keeping) {
 		web := k.get("web")
@@ -711,7 +715,7 @@ func TestKeeperOwnContainer(t *testing.T) {
 	})
 }
 
-// A second user of a MAC must not decline the lease of the first.
+// A second container with the same MAC address must not decline the lease of the first container.
 func TestKeeperDuplicateMAC(t *testing.T) {
 	keep(t, func(k *keeping) {
 		k.holders[addr("192.0.2.10")] = mac(50).String()

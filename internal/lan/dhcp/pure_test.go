@@ -84,7 +84,7 @@ func TestRetry(t *testing.T) {
 	}
 }
 
-// The wall clock may be set while the process runs.
+// The wall clock may be adjusted while the process is running.
 func TestReached(t *testing.T) {
 	now := time.Now()
 	for _, c := range []struct {
@@ -124,13 +124,13 @@ func TestNames(t *testing.T) {
 	}
 }
 
-// The clock was set while the process was not running.
+// The wall clock may be adjusted while the process is not running.
 func TestReadAgain(t *testing.T) {
 	boot := func(id string, started time.Duration) clock { return clock{id, zero.Add(started)} }
 	for _, c := range []struct {
 		name        string
 		then, today clock
-		now         time.Duration // by the wall clock; the lease was granted at 0 for an hour
+		now         time.Duration // wall clock time; the lease was granted at 0 for one hour
 		left        time.Duration
 	}{
 		{"right", boot("a", 0), boot("a", 0), 20 * time.Minute, 40 * time.Minute},
@@ -222,7 +222,7 @@ func TestBolt(t *testing.T) {
 	}
 }
 
-// What the filter and unwrap let pass: only whole UDP datagrams to port 68.
+// The socket filter and decodeFrame accept only complete UDP datagrams to port 68.
 func TestUnwrap(t *testing.T) {
 	e := addressing{fromMAC: cluster.MAC{2, 0, 0, 0, 0, 9}, toMAC: broadcastMAC, from: anyIP, to: broadcastIP}
 	good := encodeFrame(e, []byte("hello"))
@@ -265,7 +265,7 @@ func TestUnwrap(t *testing.T) {
 		}
 		n, err := vm.Run(c.frame)
 		if err != nil {
-			n = 0 // the kernel drops what is too short for a load
+			n = 0 // The kernel drops a packet that is too short for a load instruction.
 		}
 		if c.name != "IP header too short" && (n == 0) != c.filtered {
 			t.Errorf("%s: the filter passes %d bytes", c.name, n)
@@ -273,8 +273,7 @@ func TestUnwrap(t *testing.T) {
 	}
 }
 
-// Any frame at all is read without harm, and a lease that comes of it makes
-// sense.
+// Parsing an arbitrary frame must not panic, and any resulting lease must be consistent.
 func FuzzAnswer(f *testing.F) {
 	a := discover(some.Request)
 	reply, err := dhcpv4.New(dhcpv4.WithHwAddr(a.MAC[:]), dhcpv4.WithYourIP(net.IP{192, 0, 2, 9}), dhcpv4.WithMessageType(dhcpv4.MessageTypeAck),

@@ -22,7 +22,7 @@ func addr(s string) netip.Addr { return netip.MustParseAddr(s) }
 
 func mac(last byte) cluster.MAC { return cluster.MAC{2, 0, 0, 0, 0, last} }
 
-// server is a DHCP server in memory, as a machine of a lantest.Net.
+// server is an in-memory DHCP server for a lantest.Net.
 type server struct {
 	ip    netip.Addr
 	mac   cluster.MAC
@@ -30,15 +30,15 @@ type server struct {
 	lease time.Duration
 
 	mu      sync.Mutex
-	given   map[string]netip.Addr // by client identifier
-	bad     []netip.Addr          // declined
-	heard   []string              // what clients said
+	given   map[string]netip.Addr // assigned addresses by client identifier
+	bad     []netip.Addr          // declined addresses
+	heard   []string              // descriptions of the received messages
 	silent  bool
-	refuse  string                                  // NAK to any REQUEST
-	deaf    func(m *dhcpv4.DHCPv4) bool             // does not hear it
-	reaches func(ip netip.Addr) bool                // whether a client answers ARP for its address; nil: none
-	mangle  func(m *dhcpv4.DHCPv4) []*dhcpv4.DHCPv4 // what is said besides, before
-	extra   func(m *dhcpv4.DHCPv4)                  // last change of an answer
+	refuse  string                                  // if set, every REQUEST gets a NAK with this message
+	deaf    func(m *dhcpv4.DHCPv4) bool             // reports whether to ignore a message
+	reaches func(ip netip.Addr) bool                // reports whether a client responds to ARP; if nil, no client does
+	mangle  func(m *dhcpv4.DHCPv4) []*dhcpv4.DHCPv4 // returns extra replies to send before the real reply
+	extra   func(m *dhcpv4.DHCPv4)                  // modifies a reply before it is sent
 }
 
 func newServer(last byte, lease time.Duration, free ...string) *server {
@@ -49,7 +49,7 @@ func newServer(last byte, lease time.Duration, free ...string) *server {
 	return s
 }
 
-// said returns what clients said since the last call, one line a message.
+// takeLog returns the messages that were received since the previous call, one per line.
 func (s *server) said() string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -69,7 +69,7 @@ func ip4(ip net.IP) netip.Addr {
 	return a.Unmap()
 }
 
-// hear is the server as a lantest.Machine.
+// handleFrame implements lantest.Device.
 func (s *server) hear(f []byte) [][]byte {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -138,7 +138,7 @@ func (s *server) answer(m *dhcpv4.DHCPv4, id string) [][]byte {
 		case named.IsValid() && s.pick(id, wants) == wants:
 			s.given[id] = wants
 		case !has:
-			return nil // no record of it: silence
+			return nil // A server does not reply for a lease that it has no record of.
 		case mine != wants:
 			return s.reply(m, dhcpv4.MessageTypeNak, netip.Addr{})
 		}
@@ -156,7 +156,8 @@ func (s *server) answer(m *dhcpv4.DHCPv4, id string) [][]byte {
 	return nil
 }
 
-// pick chooses what a client gets: what it has, what it wants, or any.
+// pick chooses the address for a client. It prefers the client's current address, then the requested address, and then
+// any free address.
 func (s *server) pick(id string, wants netip.Addr) netip.Addr {
 	if a, ok := s.given[id]; ok {
 		return a
@@ -201,8 +202,8 @@ func (s *server) reply(m *dhcpv4.DHCPv4, kind dhcpv4.MessageType, a netip.Addr) 
 	if s.extra != nil {
 		s.extra(r)
 	}
-	// RFC 2131 section 4.1: to the address in use; a refusal, and what the
-	// broadcast flag asks for, to all.
+	// A reply is unicast to the client's address if it has one. NAKs and replies to requests with the broadcast flag
+	// are broadcast (RFC 2131 section 4.1).
 	if inUse := ip4(r.ClientIPAddr); !inUse.IsUnspecified() && (s.reaches == nil || !s.reaches(inUse)) {
 		return nil
 	}

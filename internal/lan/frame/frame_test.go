@@ -13,7 +13,7 @@ func addr(s string) netip.Addr { return netip.MustParseAddr(s) }
 
 func mac(last byte) cluster.MAC { return cluster.MAC{2, 0, 0, 0, 0, last} }
 
-// The checksums (RFC 4443 section 2.3) were computed elsewhere.
+// The expected checksums (RFC 4443 section 2.3) were computed independently.
 func TestFrames(t *testing.T) {
 	for _, c := range []struct {
 		name string
@@ -39,7 +39,7 @@ func TestFrames(t *testing.T) {
 }
 
 func TestChecksum(t *testing.T) {
-	// RFC 1071 section 3; an odd last byte counts as if a zero followed.
+	// The example is from RFC 1071 section 3. An odd final byte is padded with zero.
 	if got := Checksum([]byte{0, 1, 0xf2, 3, 0xf4, 0xf5, 0xf6, 0xf7}); got != 0x220d {
 		t.Errorf("%#x", got)
 	}
