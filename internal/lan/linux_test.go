@@ -22,17 +22,17 @@ import (
 // site is a host and an external device that are connected to the same switch.
 type site struct {
 	t                  *testing.T
-	host, wire, alien  *lantest.Space
-	hostMAC, strangers cluster.MAC
+	host, wire, device *lantest.Space
+	hostMAC, deviceMAC cluster.MAC
 	*lan.Prober
 }
 
 func newSite(t *testing.T) *site {
 	t.Helper()
 	t.Parallel()
-	s := &site{t: t, host: lantest.NewSpace(t), wire: lantest.NewSpace(t), alien: lantest.NewSpace(t)}
-	s.wire.Switch(s.host, s.alien)
-	s.hostMAC, s.strangers = macOf(t, s.host, "eth0"), macOf(t, s.alien, "eth0")
+	s := &site{t: t, host: lantest.NewSpace(t), wire: lantest.NewSpace(t), device: lantest.NewSpace(t)}
+	s.wire.Switch(s.host, s.device)
+	s.hostMAC, s.deviceMAC = macOf(t, s.host, "eth0"), macOf(t, s.device, "eth0")
 	log := logrus.New()
 	log.SetOutput(t.Output())
 	s.Prober = lan.New(lan.Config{Log: log})
@@ -69,7 +69,7 @@ func (s *site) probe(ifname string, ips ...string) (map[netip.Addr]cluster.MAC, 
 
 // wantHolders checks which MAC address responds for each address on an interface. The zero MAC address means that the
 // address is free.
-func (s *site) is(ifname string, want map[string]cluster.MAC) {
+func (s *site) wantHolders(ifname string, want map[string]cluster.MAC) {
 	s.t.Helper()
 	var ips []string
 	for ip := range want {
@@ -90,16 +90,16 @@ func (s *site) is(ifname string, want map[string]cluster.MAC) {
 func TestLinuxProbe(t *testing.T) {
 	s := newSite(t)
 	s.host.Sh("ip addr add 192.0.2.1/24 dev eth0")
-	s.alien.Sh("ip addr add 192.0.2.9/24 dev eth0; ip addr add fd00::9/64 dev eth0 nodad; ip neigh flush all")
-	s.is("eth0", map[string]cluster.MAC{
-		"192.0.2.9": s.strangers, "fd00::9": s.strangers, "192.0.2.1": s.hostMAC,
+	s.device.Sh("ip addr add 192.0.2.9/24 dev eth0; ip addr add fd00::9/64 dev eth0 nodad; ip neigh flush all")
+	s.wantHolders("eth0", map[string]cluster.MAC{
+		"192.0.2.9": s.deviceMAC, "fd00::9": s.deviceMAC, "192.0.2.1": s.hostMAC,
 		"192.0.2.8": {}, "fd00::8": {}, "198.51.100.7": {},
 	})
-	if out := s.alien.Sh("ip neigh show"); strings.Contains(out, s.hostMAC.String()) && strings.Contains(out, "192.0.2.1") {
+	if out := s.device.Sh("ip neigh show"); strings.Contains(out, s.hostMAC.String()) && strings.Contains(out, "192.0.2.1") {
 		t.Errorf("the external device updated its neighbor cache from a probe: %s", out)
 	}
-	s.alien.Sh("ip addr del 192.0.2.9/24 dev eth0")
-	s.is("eth0", map[string]cluster.MAC{"192.0.2.9": {}})
+	s.device.Sh("ip addr del 192.0.2.9/24 dev eth0")
+	s.wantHolders("eth0", map[string]cluster.MAC{"192.0.2.9": {}})
 }
 
 // Probing works on a parent that has no IP address, has IPv6 disabled, and has macvlan interfaces. The responding
@@ -107,29 +107,29 @@ func TestLinuxProbe(t *testing.T) {
 func TestLinuxProbeBareParent(t *testing.T) {
 	s := newSite(t)
 	s.host.Sh("sysctl -qw net.ipv6.conf.all.disable_ipv6=1; ip link add m0 link eth0 type macvlan mode bridge; ip link set m0 up")
-	s.alien.Sh("sysctl -qw net.ipv4.conf.all.arp_ignore=1; ip link add m0 link eth0 type macvlan mode bridge; ip link set m0 up; ip addr add 192.0.2.9/24 dev m0; ip addr add fd00::9/64 dev m0 nodad")
-	child := macOf(t, s.alien, "m0")
-	s.is("eth0", map[string]cluster.MAC{"192.0.2.9": child, "fd00::9": child, "192.0.2.8": {}, "fd00::8": {}})
+	s.device.Sh("sysctl -qw net.ipv4.conf.all.arp_ignore=1; ip link add m0 link eth0 type macvlan mode bridge; ip link set m0 up; ip addr add 192.0.2.9/24 dev m0; ip addr add fd00::9/64 dev m0 nodad")
+	child := macOf(t, s.device, "m0")
+	s.wantHolders("eth0", map[string]cluster.MAC{"192.0.2.9": child, "fd00::9": child, "192.0.2.8": {}, "fd00::8": {}})
 }
 
 // A passthru macvlan interface takes all frames of its parent, but the packet socket sees them first.
 func TestLinuxProbeBelowPassthru(t *testing.T) {
 	s := newSite(t)
-	s.alien.Sh("ip addr add 192.0.2.9/24 dev eth0; ip addr add fd00::9/64 dev eth0 nodad")
+	s.device.Sh("ip addr add 192.0.2.9/24 dev eth0; ip addr add fd00::9/64 dev eth0 nodad")
 	s.host.Sh("ip link add m0 link eth0 type macvlan mode passthru; ip link set m0 up")
-	s.is("eth0", map[string]cluster.MAC{"192.0.2.9": s.strangers, "fd00::9": s.strangers, "192.0.2.8": {}})
+	s.wantHolders("eth0", map[string]cluster.MAC{"192.0.2.9": s.deviceMAC, "fd00::9": s.deviceMAC, "192.0.2.8": {}})
 }
 
 // An address counts as in use if another device is probing for it, even though no device has it yet.
-func TestLinuxProbeRival(t *testing.T) {
+func TestLinuxProbeDetectsConcurrentProbe(t *testing.T) {
 	s := newSite(t)
-	ask := append([]byte{0xff, 0xff, 0xff, 0xff, 0xff, 0xff}, s.strangers[:]...)
-	ask = append(append(ask, 0x08, 0x06, 0, 1, 0x08, 0, 6, 4, 0, 1), s.strangers[:]...)
+	ask := append([]byte{0xff, 0xff, 0xff, 0xff, 0xff, 0xff}, s.deviceMAC[:]...)
+	ask = append(append(ask, 0x08, 0x06, 0, 1, 0x08, 0, 6, 4, 0, 1), s.deviceMAC[:]...)
 	ask = append(ask, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 192, 0, 2, 9)
 	probed := make(chan struct{})
 	rival := make(chan error, 1)
 	go func() {
-		rival <- s.alien.In(func() error {
+		rival <- s.device.In(func() error {
 			w, err := lan.Open("eth0", nil)
 			if err != nil {
 				return err
@@ -147,7 +147,7 @@ func TestLinuxProbeRival(t *testing.T) {
 			}
 		})
 	}()
-	s.is("eth0", map[string]cluster.MAC{"192.0.2.9": s.strangers})
+	s.wantHolders("eth0", map[string]cluster.MAC{"192.0.2.9": s.deviceMAC})
 	close(probed)
 	if err := <-rival; err != nil {
 		t.Fatal(err)
@@ -164,7 +164,7 @@ func TestLinuxSocketFilter(t *testing.T) {
 		}
 		defer w.Close()
 		frame := func(tag ...byte) []byte {
-			b := append([]byte{0xff, 0xff, 0xff, 0xff, 0xff, 0xff}, s.strangers[:]...)
+			b := append([]byte{0xff, 0xff, 0xff, 0xff, 0xff, 0xff}, s.deviceMAC[:]...)
 			return append(append(b, tag...), append([]byte{0x88, 0xb5}, make([]byte, 60)...)...)
 		}
 		send := func(from *lantest.Space, f []byte) {
@@ -180,15 +180,15 @@ func TestLinuxSocketFilter(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		send(s.host, frame())                        // outgoing
-		send(s.alien, frame(0x81, 0x00, 0x00, 0x05)) // VLAN 5
+		send(s.host, frame())                         // outgoing
+		send(s.device, frame(0x81, 0x00, 0x00, 0x05)) // VLAN 5
 		marked := func(mark byte, tag ...byte) []byte {
 			f := frame(tag...)
 			f[14+len(tag)] = mark
 			return f
 		}
-		send(s.alien, marked(41, 0x81, 0x00, 0xa0, 0x00)) // priority 5, no VLAN
-		send(s.alien, marked(42))
+		send(s.device, marked(41, 0x81, 0x00, 0xa0, 0x00)) // priority 5, no VLAN
+		send(s.device, marked(42))
 		priority := false
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 		defer cancel()

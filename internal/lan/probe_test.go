@@ -44,7 +44,7 @@ func holder(ip netip.Addr, who cluster.MAC, try int, on func() bool) lantest.Mac
 
 func always() bool { return true }
 
-type bench struct {
+type fixture struct {
 	*testing.T
 	*lantest.Net
 	*lan.Prober
@@ -53,13 +53,13 @@ type bench struct {
 }
 
 // bubble runs a test on virtual time.
-func bubble(t *testing.T, test func(b *bench)) {
+func bubble(t *testing.T, test func(b *fixture)) {
 	t.Helper()
 	if race.Enabled {
 		t.Skip("synctest bubbles crash under the race detector before Go 1.27; TestLinuxProbe covers it")
 	}
 	synctest.Test(t, func(t *testing.T) {
-		b := &bench{T: t, Net: &lantest.Net{MAC: mac(1), Own: []netip.Addr{addr("192.0.2.1")}, Delay: time.Millisecond}}
+		b := &fixture{T: t, Net: &lantest.Net{MAC: mac(1), Own: []netip.Addr{addr("192.0.2.1")}, Delay: time.Millisecond}}
 		log := logrus.New()
 		log.SetOutput(&b.log)
 		b.Prober = lan.New(lan.Config{Log: log, Open: func(ifname string, groups ...cluster.MAC) (lan.Wire, error) {
@@ -73,7 +73,7 @@ func bubble(t *testing.T, test func(b *bench)) {
 	})
 }
 
-func (b *bench) probe(ips ...netip.Addr) (map[netip.Addr]cluster.MAC, time.Duration) {
+func (b *fixture) probe(ips ...netip.Addr) (map[netip.Addr]cluster.MAC, time.Duration) {
 	b.Helper()
 	start := time.Now()
 	held, err := b.Probe(b.Context(), "eth0", ips...)
@@ -84,7 +84,7 @@ func (b *bench) probe(ips ...netip.Addr) (map[netip.Addr]cluster.MAC, time.Durat
 }
 
 func TestProbe(t *testing.T) {
-	bubble(t, func(b *bench) {
+	bubble(t, func(b *fixture) {
 		b.Join(holder(addr("192.0.2.9"), mac(9), 1, always))
 		b.Join(holder(addr("192.0.2.8"), mac(8), 3, always)) // responds only to the last probe
 		for _, c := range []struct {
@@ -119,8 +119,8 @@ func TestProbe(t *testing.T) {
 
 // TestFindDuplicate checks that FindDuplicate detects another device with an address of this host, whereas Probe
 // attributes that address to this host.
-func TestRival(t *testing.T) {
-	bubble(t, func(b *bench) {
+func TestFindDuplicate(t *testing.T) {
+	bubble(t, func(b *fixture) {
 		own := addr("192.0.2.1")
 		if who, err := b.Rival(b.Context(), "eth0", own); err != nil || who != (cluster.MAC{}) {
 			b.Errorf("%s has it, %v", who, err)
@@ -141,7 +141,7 @@ func TestRival(t *testing.T) {
 // Neighbor advertisements are sent to the all-nodes group, and competing probes to the solicited-node group of the address.
 // The prober joins each of these groups once.
 func TestProbeJoinsGroups(t *testing.T) {
-	bubble(t, func(b *bench) {
+	bubble(t, func(b *fixture) {
 		b.probe(addr("fd00::1:2:3"), addr("fd01::2:3"))
 		want := []cluster.MAC{{0x33, 0x33, 0, 0, 0, 1}, {0x33, 0x33, 0xff, 2, 0, 3}}
 		if len(b.groups) != 2 || b.groups[0] != want[0] || b.groups[1] != want[1] {
@@ -151,7 +151,7 @@ func TestProbeJoinsGroups(t *testing.T) {
 }
 
 func TestProbeErrors(t *testing.T) {
-	bubble(t, func(b *bench) {
+	bubble(t, func(b *fixture) {
 		for _, c := range []struct {
 			ifname, ip, want string
 		}{
@@ -181,8 +181,8 @@ func TestProbeErrors(t *testing.T) {
 }
 
 // After an initial burst of 60, at most 200 probes per second are sent, regardless of how many containers start.
-func TestProbePace(t *testing.T) {
-	bubble(t, func(b *bench) {
+func TestProbeRateLimit(t *testing.T) {
+	bubble(t, func(b *fixture) {
 		var done sync.WaitGroup
 		ip := addr("192.0.2.10")
 		for range 100 {
@@ -208,7 +208,7 @@ func TestProbePace(t *testing.T) {
 }
 
 func TestConflicts(t *testing.T) {
-	bubble(t, func(b *bench) {
+	bubble(t, func(b *fixture) {
 		there := true
 		b.Join(holder(addr("192.0.2.9"), mac(9), 1, func() bool { return there }))
 		ctx, cancel := context.WithCancel(b.Context())

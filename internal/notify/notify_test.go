@@ -32,13 +32,13 @@ func TestList(t *testing.T) {
 
 func TestBroadcast(t *testing.T) {
 	var b Broadcast
-	told := 0
-	b.Also(func() { told++ })
+	calls := 0
+	b.Also(func() { calls++ })
 	b.Notify() // no waiters yet
 	changed := b.Changed()
 	b.Notify()
-	if !Wait(t.Context(), changed, time.Minute) || told != 2 {
-		t.Errorf("the callback ran %d times", told)
+	if !Wait(t.Context(), changed, time.Minute) || calls != 2 {
+		t.Errorf("the callback ran %d times", calls)
 	}
 	select {
 	case <-b.Changed():

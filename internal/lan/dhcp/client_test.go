@@ -22,7 +22,7 @@ import (
 )
 
 // fixture is a host on an in-memory LAN with one DHCP server. It runs on virtual time.
-type bench struct {
+type fixture struct {
 	*testing.T
 	*lantest.Net
 	*server
@@ -30,15 +30,15 @@ type bench struct {
 	start time.Time
 }
 
-func bubble(t *testing.T, test func(b *bench)) {
+func bubble(t *testing.T, test func(b *fixture)) {
 	t.Helper()
 	if race.Enabled {
 		t.Skip("synctest bubbles crash under the race detector before Go 1.27; TestDnsmasq covers it")
 	}
 	synctest.Test(t, func(t *testing.T) {
-		b := &bench{T: t, Net: &lantest.Net{MAC: mac(100), Own: []netip.Addr{addr("192.0.2.100")}, Delay: time.Millisecond}, start: time.Now()}
+		b := &fixture{T: t, Net: &lantest.Net{MAC: mac(100), Own: []netip.Addr{addr("192.0.2.100")}, Delay: time.Millisecond}, start: time.Now()}
 		b.server = newServer(1, time.Hour, "192.0.2.10", "192.0.2.11", "192.0.2.12")
-		b.Join(b.hear)
+		b.Join(b.handleFrame)
 		b.Client.Open = func(ifname string, also cluster.MAC) (lan.Wire, error) {
 			if ifname != "eth0" {
 				return nil, errors.New("no such interface")
@@ -53,11 +53,11 @@ func bubble(t *testing.T, test func(b *bench)) {
 	})
 }
 
-func of(name string) dhcp.Request {
+func requestFor(name string) dhcp.Request {
 	return dhcp.Request{Interface: "eth0", ClientID: dhcp.Identity(name), MAC: mac(50), Hostname: name}
 }
 
-func (b *bench) obtain(r dhcp.Request) dhcp.Lease {
+func (b *fixture) obtain(r dhcp.Request) dhcp.Lease {
 	b.Helper()
 	l, err := b.Obtain(b.Context(), r)
 	if err != nil {
@@ -67,21 +67,21 @@ func (b *bench) obtain(r dhcp.Request) dhcp.Lease {
 }
 
 // wantReceived checks the messages that the server has received since the previous call.
-func (b *bench) heard(want ...string) {
+func (b *fixture) wantReceived(want ...string) {
 	b.Helper()
-	if got := b.said(); got != strings.Join(want, "\n") {
+	if got := b.takeLog(); got != strings.Join(want, "\n") {
 		b.Errorf("the server received\n%s\nwant\n%s", got, strings.Join(want, "\n"))
 	}
 }
 
 func TestObtain(t *testing.T) {
-	bubble(t, func(b *bench) {
-		l := b.obtain(of("my_web"))
-		b.heard("DISCOVER from 02:00:00:00:00:32, called my-web",
+	bubble(t, func(b *fixture) {
+		l := b.obtain(requestFor("my_web"))
+		b.wantReceived("DISCOVER from 02:00:00:00:00:32, called my-web",
 			"REQUEST from 02:00:00:00:00:32, wants 192.0.2.10, of 192.0.2.1, called my-web")
 		at := b.start.Add(time.Millisecond) // when the REQUEST was sent
 		want := dhcp.Lease{
-			Request: of("my_web"), Prefix: netip.MustParsePrefix("192.0.2.10/24"), Router: addr("192.0.2.1"),
+			Request: requestFor("my_web"), Prefix: netip.MustParsePrefix("192.0.2.10/24"), Router: addr("192.0.2.1"),
 			DNS: []netip.Addr{addr("192.0.2.2"), addr("192.0.2.3")}, Domain: "example.org", MTU: 1400,
 			Server: addr("192.0.2.1"), ServerMAC: mac(1),
 			Granted: at, Renew: at.Add(30 * time.Minute), Rebind: at.Add(52*time.Minute + 30*time.Second), Expires: at.Add(time.Hour),
@@ -90,12 +90,12 @@ func TestObtain(t *testing.T) {
 		if !reflect.DeepEqual(l, want) {
 			b.Errorf("lease\n%+v\nwant\n%+v", l, want)
 		}
-		wish := of("db")
-		wish.Addr, wish.MAC = addr("192.0.2.12"), cluster.MAC{}
-		if l := b.obtain(wish); l.Prefix.Addr() != wish.Addr || l.MAC != b.Net.MAC {
+		preferred := requestFor("db")
+		preferred.Addr, preferred.MAC = addr("192.0.2.12"), cluster.MAC{}
+		if l := b.obtain(preferred); l.Prefix.Addr() != preferred.Addr || l.MAC != b.Net.MAC {
 			b.Errorf("lease of %s for %s", l.Prefix, l.MAC)
 		}
-		b.heard("DISCOVER from 02:00:00:00:00:64, wants 192.0.2.12, called db",
+		b.wantReceived("DISCOVER from 02:00:00:00:00:64, wants 192.0.2.12, called db",
 			"REQUEST from 02:00:00:00:00:64, wants 192.0.2.12, of 192.0.2.1, called db")
 	})
 }
@@ -103,27 +103,27 @@ func TestObtain(t *testing.T) {
 // Relay agents and switches forward a REQUEST only if it belongs to the transaction of a DISCOVER that they forwarded
 // (RFC 2131, table 5 and section 3.1, step 3).
 func TestRequestBelongsToOffer(t *testing.T) {
-	bubble(t, func(b *bench) {
-		var said []string
-		b.deaf = func(m *dhcpv4.DHCPv4) bool {
-			said = append(said, fmt.Sprint(m.MessageType(), m.TransactionID, m.NumSeconds))
-			return len(said) < 3 || len(said) == 4 // two DISCOVERs and a REQUEST are lost
+	bubble(t, func(b *fixture) {
+		var sent []string
+		b.ignore = func(m *dhcpv4.DHCPv4) bool {
+			sent = append(sent, fmt.Sprint(m.MessageType(), m.TransactionID, m.NumSeconds))
+			return len(sent) < 3 || len(sent) == 4 // two DISCOVERs and a REQUEST are lost
 		}
-		b.obtain(of("web"))
-		id := strings.TrimSuffix(strings.TrimPrefix(said[0], "DISCOVER"), "0")
-		if want := []string{"DISCOVER" + id + "0", "DISCOVER" + id + "1", "DISCOVER" + id + "3", "REQUEST" + id + "3", "REQUEST" + id + "3"}; !slices.Equal(said, want) {
-			b.Errorf("said %q, want %q", said, want)
+		b.obtain(requestFor("web"))
+		id := strings.TrimSuffix(strings.TrimPrefix(sent[0], "DISCOVER"), "0")
+		if want := []string{"DISCOVER" + id + "0", "DISCOVER" + id + "1", "DISCOVER" + id + "3", "REQUEST" + id + "3", "REQUEST" + id + "3"}; !slices.Equal(sent, want) {
+			b.Errorf("said %q, want %q", sent, want)
 		}
 	})
 }
 
 // Jitter keeps hosts that booted together from staying in lockstep.
-func TestSpread(t *testing.T) {
-	bubble(t, func(b *bench) {
+func TestTimersAreJittered(t *testing.T) {
+	bubble(t, func(b *fixture) {
 		b.Client.Random = nil
 		renew, rebind, silence := map[time.Duration]bool{}, map[time.Duration]bool{}, map[time.Duration]bool{}
 		for range 20 {
-			l := b.obtain(of("web"))
+			l := b.obtain(requestFor("web"))
 			renew[l.Renew.Sub(l.Granted)], rebind[l.Rebind.Sub(l.Granted)] = true, true
 			if t1 := l.Renew.Sub(l.Granted); t1 <= 27*time.Minute || t1 > 30*time.Minute || !l.Rebind.After(l.Renew) || l.Rebind.Sub(l.Granted) > 53*time.Minute {
 				b.Errorf("lease %+v", l)
@@ -144,17 +144,17 @@ func TestSpread(t *testing.T) {
 
 // All ipvlan interfaces on one parent share its MAC address.
 func TestObtainOneMAC(t *testing.T) {
-	bubble(t, func(b *bench) {
-		first, second := b.obtain(of("a")), b.obtain(of("b"))
-		if first.Addr == second.Addr || b.obtain(of("a")).Addr != first.Addr {
+	bubble(t, func(b *fixture) {
+		first, second := b.obtain(requestFor("a")), b.obtain(requestFor("b"))
+		if first.Addr == second.Addr || b.obtain(requestFor("a")).Addr != first.Addr {
 			b.Errorf("%s and %s", first.Addr, second.Addr)
 		}
 	})
 }
 
 // The client ignores replies to other clients and malformed replies.
-func TestObtainAmongOthers(t *testing.T) {
-	bubble(t, func(b *bench) {
+func TestObtainIgnoresUnrelatedReplies(t *testing.T) {
+	bubble(t, func(b *fixture) {
 		b.mangle = func(m *dhcpv4.DHCPv4) (out []*dhcpv4.DHCPv4) {
 			for _, change := range []func(m *dhcpv4.DHCPv4){
 				func(m *dhcpv4.DHCPv4) { m.TransactionID[0]++ },
@@ -173,27 +173,27 @@ func TestObtainAmongOthers(t *testing.T) {
 			}
 			return out
 		}
-		if l := b.obtain(of("web")); l.Addr != addr("192.0.2.10") {
+		if l := b.obtain(requestFor("web")); l.Addr != addr("192.0.2.10") {
 			b.Errorf("got the address of another: %s", l.Addr)
 		}
 	})
 }
 
 // With two servers, the client requests its address only from the server that offered first.
-func TestObtainOfTwoServers(t *testing.T) {
-	bubble(t, func(b *bench) {
+func TestObtainWithTwoServers(t *testing.T) {
+	bubble(t, func(b *fixture) {
 		other := newServer(2, time.Hour, "192.0.2.20")
 		other.refuse = "not authoritative"
-		b.Join(other.hear)
+		b.Join(other.handleFrame)
 		b.Delay = 0 // deliver the replies in order
-		if l := b.obtain(of("web")); l.Addr != addr("192.0.2.10") || l.Server != addr("192.0.2.1") {
+		if l := b.obtain(requestFor("web")); l.Addr != addr("192.0.2.10") || l.Server != addr("192.0.2.1") {
 			b.Errorf("lease of %s from %s", l.Addr, l.Server)
 		}
 	})
 }
 
 func TestObtainFails(t *testing.T) {
-	bubble(t, func(b *bench) {
+	bubble(t, func(b *fixture) {
 		try := func(limit time.Duration, r dhcp.Request) (time.Duration, error) {
 			ctx, cancel := context.WithTimeout(b.Context(), limit)
 			defer cancel()
@@ -202,35 +202,35 @@ func TestObtainFails(t *testing.T) {
 			return time.Since(start), err
 		}
 		b.silent = true
-		took, err := try(time.Minute, of("web"))
+		took, err := try(time.Minute, requestFor("web"))
 		if !errors.Is(err, dhcp.ErrSilent) || took != 30*time.Second || err.Error() != "obtain an address by DHCP on eth0: no DHCP server answers" {
 			b.Errorf("without a server: %v after %s", err, took)
 		}
 		line := "DISCOVER from 02:00:00:00:00:32, called web"
-		b.heard(slices.Repeat([]string{line}, 7)...)
+		b.wantReceived(slices.Repeat([]string{line}, 7)...)
 		sent := b.Sent()
 		if !reflect.DeepEqual(sent[0].Frame[46:50], sent[2].Frame[46:50]) || sent[2].Frame[51] != 3 { // the xid and secs fields
 			b.Error("a repeated DISCOVER is another exchange, or does not say since when")
 		}
-		if took, err := try(1500*time.Millisecond, of("web")); !errors.Is(err, dhcp.ErrSilent) || !strings.HasSuffix(err.Error(), "answers (context deadline exceeded)") || took != 1500*time.Millisecond {
+		if took, err := try(1500*time.Millisecond, requestFor("web")); !errors.Is(err, dhcp.ErrSilent) || !strings.HasSuffix(err.Error(), "answers (context deadline exceeded)") || took != 1500*time.Millisecond {
 			b.Errorf("with a limit: %v after %s", err, took)
 		}
-		b.heard(line, line)
+		b.wantReceived(line, line)
 		b.silent, b.free = false, nil
-		if _, err := try(time.Minute, of("web")); !errors.Is(err, dhcp.ErrSilent) {
+		if _, err := try(time.Minute, requestFor("web")); !errors.Is(err, dhcp.ErrSilent) {
 			b.Errorf("without a free address: %v", err)
 		}
 		b.free = []netip.Addr{addr("192.0.2.100")}
-		if _, err := try(time.Minute, of("web")); !errors.Is(err, dhcp.ErrHostAddress) || !strings.Contains(err.Error(), "192.0.2.100") {
+		if _, err := try(time.Minute, requestFor("web")); !errors.Is(err, dhcp.ErrHostAddress) || !strings.Contains(err.Error(), "192.0.2.100") {
 			b.Errorf("the host's own address: %v", err)
 		}
 		b.free, b.refuse = []netip.Addr{addr("192.0.2.10")}, "go away"
-		b.said()
-		_, err = try(time.Minute, of("web"))
+		b.takeLog()
+		_, err = try(time.Minute, requestFor("web"))
 		if nak := (*dhcp.NAK)(nil); !errors.As(err, &nak) || err.Error() != "obtain an address by DHCP on eth0: DHCP server 192.0.2.1 refuses the address: go away" {
 			b.Errorf("refused: %v", err)
 		}
-		if n := strings.Count(b.said(), "DISCOVER"); n != 3 {
+		if n := strings.Count(b.takeLog(), "DISCOVER"); n != 3 {
 			b.Errorf("after a refusal %d DISCOVERs", n)
 		}
 		for want, r := range map[string]dhcp.Request{
@@ -242,7 +242,7 @@ func TestObtainFails(t *testing.T) {
 			}
 		}
 		b.Down = errors.New("network is down")
-		if _, err := try(time.Minute, of("web")); !errors.Is(err, b.Down) {
+		if _, err := try(time.Minute, requestFor("web")); !errors.Is(err, b.Down) {
 			b.Errorf("on a dead interface: %v", err)
 		}
 	})
@@ -253,34 +253,34 @@ func TestExtend(t *testing.T) {
 	for _, c := range []struct {
 		name  string
 		up    bool // whether the container responds to ARP
-		with  func(b *bench, l dhcp.Lease) (dhcp.Lease, error)
+		with  func(b *fixture, l dhcp.Lease) (dhcp.Lease, error)
 		heard []string
 		took  time.Duration
 	}{
-		{"renew", true, func(b *bench, l dhcp.Lease) (dhcp.Lease, error) { return b.Renew(b.Context(), l) },
+		{"renew", true, func(b *fixture, l dhcp.Lease) (dhcp.Lease, error) { return b.Renew(b.Context(), l) },
 			[]string{"REQUEST" + from + " to me, in use 192.0.2.10, called web"}, 0},
-		{"renew for a container that is down", false, func(b *bench, l dhcp.Lease) (dhcp.Lease, error) { return b.Renew(b.Context(), l) },
+		{"renew for a container that is down", false, func(b *fixture, l dhcp.Lease) (dhcp.Lease, error) { return b.Renew(b.Context(), l) },
 			[]string{"REQUEST" + from + " to me, in use 192.0.2.10, called web", "REQUEST" + from + " to me, in use 192.0.2.10, called web",
 				"REQUEST" + from + " to me, in use 192.0.2.10, called web", "REQUEST" + from + ", wants 192.0.2.10, called web"}, 6 * time.Second},
-		{"rebind", true, func(b *bench, l dhcp.Lease) (dhcp.Lease, error) { return b.Rebind(b.Context(), l) },
+		{"rebind", true, func(b *fixture, l dhcp.Lease) (dhcp.Lease, error) { return b.Rebind(b.Context(), l) },
 			[]string{"REQUEST" + from + ", in use 192.0.2.10, called web"}, 0},
-		{"reboot", false, func(b *bench, l dhcp.Lease) (dhcp.Lease, error) { return b.Reboot(b.Context(), l) },
+		{"reboot", false, func(b *fixture, l dhcp.Lease) (dhcp.Lease, error) { return b.Reboot(b.Context(), l) },
 			[]string{"REQUEST" + from + ", wants 192.0.2.10, called web"}, 0},
-		{"regain", false, func(b *bench, l dhcp.Lease) (dhcp.Lease, error) { return b.Regain(b.Context(), l) },
+		{"regain", false, func(b *fixture, l dhcp.Lease) (dhcp.Lease, error) { return b.Regain(b.Context(), l) },
 			[]string{"DISCOVER" + from + ", wants 192.0.2.10, called web", "REQUEST" + from + ", wants 192.0.2.10, of 192.0.2.1, called web"}, time.Millisecond},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			bubble(t, func(b *bench) {
+			bubble(t, func(b *fixture) {
 				b.reaches = func(netip.Addr) bool { return c.up }
-				old := b.obtain(of("web"))
-				b.said()
+				old := b.obtain(requestFor("web"))
+				b.takeLog()
 				time.Sleep(40 * time.Minute)
 				before := time.Now()
 				l, err := c.with(b, old)
 				if err != nil {
 					b.Fatal(err)
 				}
-				b.heard(c.heard...)
+				b.wantReceived(c.heard...)
 				want := old
 				want.Granted = before.Add(c.took)
 				want.Renew, want.Rebind, want.Expires = want.Granted.Add(30*time.Minute), want.Granted.Add(52*time.Minute+30*time.Second), want.Granted.Add(time.Hour)
@@ -302,31 +302,31 @@ func TestExtend(t *testing.T) {
 	}
 }
 
-func TestRegainAnother(t *testing.T) {
-	bubble(t, func(b *bench) {
-		l := b.obtain(of("web"))
+func TestReacquireRejectsOtherAddress(t *testing.T) {
+	bubble(t, func(b *fixture) {
+		l := b.obtain(requestFor("web"))
 		delete(b.given, string(l.ClientID))
 		b.given["another"] = l.Addr
-		b.said()
+		b.takeLog()
 		if _, err := b.Regain(b.Context(), l); err == nil || err.Error() != "regain address 192.0.2.10 by DHCP on eth0: DHCP server 192.0.2.1 refuses the address: it offers 192.0.2.11 instead" {
 			b.Error(err)
 		}
 		line := "REQUEST from 02:00:00:00:00:32, wants 192.0.2.10, of 192.0.2.1, called web"
-		b.heard("DISCOVER from 02:00:00:00:00:32, wants 192.0.2.10, called web", line, line, line)
+		b.wantReceived("DISCOVER from 02:00:00:00:00:32, wants 192.0.2.10, called web", line, line, line)
 	})
 }
 
 // A second server that does not know the lease sends a NAK before the right server replies. That NAK counts only if the
 // right server does not reply at all.
-func TestExtendBesideAnother(t *testing.T) {
-	bubble(t, func(b *bench) {
-		l := b.obtain(of("web"))
+func TestExtendWithSecondServer(t *testing.T) {
+	bubble(t, func(b *fixture) {
+		l := b.obtain(requestFor("web"))
 		b.Delay = 2 * time.Millisecond
 		b.reaches = func(netip.Addr) bool { return true }
 		other := newServer(2, time.Hour, "192.0.2.20")
 		other.refuse = "wrong network"
 		b.Join(func(f []byte) [][]byte {
-			for _, a := range other.hear(f) {
+			for _, a := range other.handleFrame(f) {
 				b.Deliver(a)
 			}
 			return nil
@@ -375,8 +375,8 @@ func TestReplies(t *testing.T) {
 		{"another address", func(m *dhcpv4.DHCPv4) { m.YourIPAddr = []byte{192, 0, 2, 12} }, "refuses the address: it acknowledges 192.0.2.12 instead"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			bubble(t, func(b *bench) {
-				l := b.obtain(of("web"))
+			bubble(t, func(b *fixture) {
+				l := b.obtain(requestFor("web"))
 				b.extra = c.change
 				l, err := b.Reboot(b.Context(), l)
 				got := fmt.Sprint(l.Router, l.Routes)
@@ -391,24 +391,24 @@ func TestReplies(t *testing.T) {
 	}
 }
 
-func TestGiveBack(t *testing.T) {
-	bubble(t, func(b *bench) {
-		l := b.obtain(of("web"))
-		b.said()
+func TestReleaseAndDecline(t *testing.T) {
+	bubble(t, func(b *fixture) {
+		l := b.obtain(requestFor("web"))
+		b.takeLog()
 		if err := b.Release(b.Context(), l); err != nil {
 			b.Error(err)
 		}
-		b.heard("RELEASE from 02:00:00:00:00:32 to me, in use 192.0.2.10, of 192.0.2.1")
+		b.wantReceived("RELEASE from 02:00:00:00:00:32 to me, in use 192.0.2.10, of 192.0.2.1")
 		if len(b.given) > 0 {
 			b.Error("it is not released")
 		}
-		l = b.obtain(of("web"))
-		b.said()
+		l = b.obtain(requestFor("web"))
+		b.takeLog()
 		if err := b.Decline(b.Context(), l, "in use"); err != nil {
 			b.Error(err)
 		}
-		b.heard("DECLINE from 02:00:00:00:00:32, wants 192.0.2.10, of 192.0.2.1: in use")
-		if l := b.obtain(of("web")); l.Addr != addr("192.0.2.11") {
+		b.wantReceived("DECLINE from 02:00:00:00:00:32, wants 192.0.2.10, of 192.0.2.1: in use")
+		if l := b.obtain(requestFor("web")); l.Addr != addr("192.0.2.11") {
 			b.Errorf("after a DECLINE: %s", l.Addr)
 		}
 		b.Down = errors.New("network is down")

@@ -91,9 +91,9 @@ func newSite(t *testing.T, options ...string) *site {
 }
 
 const (
-	three   = "--dhcp-range=192.0.2.10,192.0.2.12,255.255.255.0,1h"
-	noPing  = "--no-ping"
-	certain = "--dhcp-authoritative"
+	threeAddresses = "--dhcp-range=192.0.2.10,192.0.2.12,255.255.255.0,1h"
+	noPing         = "--no-ping"
+	authoritative  = "--dhcp-authoritative"
 )
 
 // serve runs dnsmasq until kill is called or the test ends.
@@ -160,8 +160,8 @@ func (s *site) container(l dhcp.Lease) *lantest.Space {
 }
 
 func TestDnsmasqLease(t *testing.T) {
-	s := newSite(t, three, noPing)
-	l := s.get(of("my_web"))
+	s := newSite(t, threeAddresses, noPing)
+	l := s.get(requestFor("my_web"))
 	if l.Prefix.Bits() != 24 || l.Router != addr("192.0.2.1") || l.MTU != 1400 || len(l.DNS) != 2 || l.Domain != "example.org" || l.Server != addr("192.0.2.1") ||
 		l.ServerMAC.IsZero() || l.Expires.Sub(l.Granted) != time.Hour || l.Renew.Sub(l.Granted).Round(time.Minute) != 30*time.Minute {
 		t.Errorf("lease %+v", l)
@@ -170,7 +170,7 @@ func TestDnsmasqLease(t *testing.T) {
 	if f == nil || f[1] != mac(50).String() || f[3] != "my-web" || strings.ReplaceAll(f[4], ":", "") != hex.EncodeToString(dhcp.Identity("my_web")) {
 		t.Errorf("dnsmasq has %v", f)
 	}
-	if again := s.get(of("my_web")); again.Addr != l.Addr {
+	if again := s.get(requestFor("my_web")); again.Addr != l.Addr {
 		t.Errorf("the same client got %s, then %s", l.Addr, again.Addr)
 	}
 	if err := s.Release(t.Context(), l); err != nil {
@@ -186,16 +186,16 @@ func TestDnsmasqLease(t *testing.T) {
 
 // The client waits for a server that pings an address for three seconds before offering it.
 func TestDnsmasqPings(t *testing.T) {
-	s := newSite(t, three)
-	s.get(of("web"))
+	s := newSite(t, threeAddresses)
+	s.get(requestFor("web"))
 }
 
 // Clients that share a MAC address get one address per client identifier, until the range is exhausted.
 func TestDnsmasqOneMAC(t *testing.T) {
-	s := newSite(t, three, noPing)
+	s := newSite(t, threeAddresses, noPing)
 	seen := map[netip.Addr]dhcp.Lease{}
 	for _, name := range []string{"a", "b", "c"} {
-		r := of(name)
+		r := requestFor(name)
 		r.MAC = cluster.MAC{}
 		l := s.get(r)
 		seen[l.Addr] = l
@@ -208,14 +208,14 @@ func TestDnsmasqOneMAC(t *testing.T) {
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 	defer cancel()
-	if _, err := s.Obtain(ctx, of("d")); !errors.Is(err, dhcp.ErrSilent) {
+	if _, err := s.Obtain(ctx, requestFor("d")); !errors.Is(err, dhcp.ErrSilent) {
 		t.Errorf("a fourth of three addresses: %v", err)
 	}
 	for a, l := range seen {
 		if err := s.Release(t.Context(), l); err != nil {
 			t.Fatal(err)
 		}
-		if l := s.get(of("d")); l.Addr != a {
+		if l := s.get(requestFor("d")); l.Addr != a {
 			t.Errorf("%s was released, %s given", a, l.Addr)
 		}
 		break
@@ -225,14 +225,14 @@ func TestDnsmasqOneMAC(t *testing.T) {
 // If the host's own DHCP client sends no identifier, dnsmasq mistakes any client with the host's MAC address for the
 // host.
 func TestDnsmasqHost(t *testing.T) {
-	s := newSite(t, three, noPing)
+	s := newSite(t, threeAddresses, noPing)
 	script := filepath.Join(s.dir, "script")
 	if err := os.WriteFile(script, []byte("#!/bin/sh\n[ \"$1\" != bound ] || ip addr add $ip/24 dev $interface\n"), 0o755); err != nil {
 		t.Fatal(err)
 	}
 	s.host.Sh("busybox udhcpc -i eth0 -C -q -n -f -s %s", script)
 	own := s.host.Sh("ip -4 -o addr show dev eth0")
-	r := of("web")
+	r := requestFor("web")
 	r.MAC = cluster.MAC{}
 	if _, err := s.Obtain(t.Context(), r); !errors.Is(err, dhcp.ErrHostAddress) {
 		t.Errorf("with the host's MAC: %v", err)
@@ -247,12 +247,12 @@ func TestDnsmasqHost(t *testing.T) {
 }
 
 // recordingWire is a Wire that records the destination IP address of the last frame that it received.
-type noted struct {
+type recordingWire struct {
 	lan.Wire
 	to *netip.Addr
 }
 
-func (w noted) Receive(ctx context.Context) ([]byte, error) {
+func (w recordingWire) Receive(ctx context.Context) ([]byte, error) {
 	b, err := w.Wire.Receive(ctx)
 	if err == nil {
 		*w.to = netip.AddrFrom4([4]byte(b[30:34]))
@@ -263,15 +263,15 @@ func (w noted) Receive(ctx context.Context) ([]byte, error) {
 // The reply to a renewal is unicast to the container and captured on the parent interface. If the container is down,
 // the client falls back to a request whose reply is broadcast.
 func TestDnsmasqRenews(t *testing.T) {
-	s := newSite(t, three, noPing)
+	s := newSite(t, threeAddresses, noPing)
 	var to netip.Addr
 	open := s.Client.Open
 	s.Client.Open = func(ifname string, also cluster.MAC) (lan.Wire, error) {
 		w, err := open(ifname, also)
-		return noted{w, &to}, err
+		return recordingWire{w, &to}, err
 	}
 	for _, up := range []bool{true, false} {
-		l := s.get(of(fmt.Sprint("up ", up)))
+		l := s.get(requestFor(fmt.Sprint("up ", up)))
 		if up {
 			s.container(l)
 		}
@@ -301,11 +301,11 @@ func TestDnsmasqRenews(t *testing.T) {
 // After a restart with its lease file, the server still knows its clients. Without the file, it sends a NAK or does not
 // reply, but it grants the same address again on request.
 func TestDnsmasqRestarts(t *testing.T) {
-	s := newSite(t, three, noPing)
-	l := s.get(of("web"))
+	s := newSite(t, threeAddresses, noPing)
+	l := s.get(requestFor("web"))
 	s.container(l)
 	s.kill()
-	s.serve(three, noPing)
+	s.serve(threeAddresses, noPing)
 	if _, err := s.Renew(t.Context(), l); err != nil {
 		t.Errorf("after a restart: %v", err)
 	}
@@ -313,7 +313,7 @@ func TestDnsmasqRestarts(t *testing.T) {
 	if err := os.Remove(s.leases()); err != nil {
 		t.Fatal(err)
 	}
-	s.serve(three, noPing)
+	s.serve(threeAddresses, noPing)
 	var nak *dhcp.NAK
 	if _, err := s.Renew(t.Context(), l); !errors.As(err, &nak) {
 		t.Errorf("after it forgot: %v", err)
@@ -325,7 +325,7 @@ func TestDnsmasqRestarts(t *testing.T) {
 		t.Error("dnsmasq knows nothing of what was regained")
 	}
 	s.kill() // the LAN was renumbered
-	s.serve("--dhcp-range=192.0.2.50,192.0.2.60,255.255.255.0,1h", noPing, certain)
+	s.serve("--dhcp-range=192.0.2.50,192.0.2.60,255.255.255.0,1h", noPing, authoritative)
 	if _, err := s.Reboot(t.Context(), l); !errors.As(err, &nak) || nak.Server != addr("192.0.2.1") {
 		t.Errorf("an address of yesterday: %v", err)
 	}
@@ -338,7 +338,7 @@ func TestDnsmasqRestarts(t *testing.T) {
 // the release of the lease.
 func TestDnsmasqKeeper(t *testing.T) {
 	short := "--dhcp-option=option:T1,3"
-	s := newSite(t, three, noPing, short)
+	s := newSite(t, threeAddresses, noPing, short)
 	db, err := bbolt.Open(filepath.Join(s.dir, "db"), 0o600, nil)
 	if err != nil {
 		t.Fatal(err)
@@ -362,7 +362,7 @@ func TestDnsmasqKeeper(t *testing.T) {
 		}
 	}
 	k, stop := run()
-	l, err := k.Obtain(t.Context(), "lab", of("web"))
+	l, err := k.Obtain(t.Context(), "lab", requestFor("web"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -378,7 +378,7 @@ func TestDnsmasqKeeper(t *testing.T) {
 	}
 	lantest.Await(t, "renew", renewed(l.Granted))
 	s.kill()
-	s.serve(three, noPing, short)
+	s.serve(threeAddresses, noPing, short)
 	lantest.Await(t, "renew after a restart of the server", renewed(time.Now()))
 	stop()
 	restarted := time.Now()

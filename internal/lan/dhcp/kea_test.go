@@ -62,7 +62,7 @@ func startKea(t *testing.T, in *lantest.Space) func() {
 // TestKeaBehindRelay maintains 100 leases from a Kea server in another subnet, with dnsmasq as the relay agent.
 func TestKeaBehindRelay(t *testing.T) {
 	const count = 100
-	s := newSite(t, three)
+	s := newSite(t, threeAddresses)
 	s.kill()
 	core := lantest.NewSpace(t)
 	s.far.Sh("ip link add core0 type veth peer name core0 netns %s; ip addr add 198.51.100.1/24 dev core0; ip link set core0 up; sysctl -qw net.ipv4.ip_forward=1", core.Path())
@@ -77,7 +77,7 @@ func TestKeaBehindRelay(t *testing.T) {
 
 	log := logrus.New()
 	log.SetOutput(t.Output())
-	store := &disk{leases: map[dhcp.Key]dhcp.Lease{}}
+	store := &memStore{leases: map[dhcp.Key]dhcp.Lease{}}
 	run := func() (*dhcp.Keeper, func()) {
 		k, err := dhcp.NewKeeper(dhcp.Config{Store: store, Log: log, Client: &s.Client})
 		if err != nil {

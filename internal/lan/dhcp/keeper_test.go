@@ -21,19 +21,19 @@ import (
 )
 
 // memStore is an in-memory Store.
-type disk struct {
+type memStore struct {
 	mu     sync.Mutex
 	leases map[dhcp.Key]dhcp.Lease
 	broken error
 }
 
-func (d *disk) Load() (map[dhcp.Key]dhcp.Lease, error) {
+func (d *memStore) Load() (map[dhcp.Key]dhcp.Lease, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return maps.Clone(d.leases), d.broken
 }
 
-func (d *disk) Put(k dhcp.Key, l dhcp.Lease) error {
+func (d *memStore) Put(k dhcp.Key, l dhcp.Lease) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.broken == nil {
@@ -42,7 +42,7 @@ func (d *disk) Put(k dhcp.Key, l dhcp.Lease) error {
 	return d.broken
 }
 
-func (d *disk) Delete(k dhcp.Key) error {
+func (d *memStore) Delete(k dhcp.Key) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	delete(d.leases, k)
@@ -50,19 +50,19 @@ func (d *disk) Delete(k dhcp.Key) error {
 }
 
 // keeperFixture is a fixture with a running Keeper.
-type keeping struct {
-	*bench
+type keeperFixture struct {
+	*fixture
 	*dhcp.Keeper
-	disk    *disk
+	disk    *memStore
 	log     bytes.Buffer
 	holders map[netip.Addr]string // MAC addresses of other devices that use an address
 	stop    func()
 }
 
-func keep(t *testing.T, test func(k *keeping)) {
+func withKeeper(t *testing.T, test func(k *keeperFixture)) {
 	t.Helper()
-	bubble(t, func(b *bench) {
-		k := &keeping{bench: b, disk: &disk{leases: map[dhcp.Key]dhcp.Lease{}}, holders: map[netip.Addr]string{}}
+	bubble(t, func(b *fixture) {
+		k := &keeperFixture{fixture: b, disk: &memStore{leases: map[dhcp.Key]dhcp.Lease{}}, holders: map[netip.Addr]string{}}
 		k.run()
 		defer func() { k.stop() }()
 		test(k)
@@ -70,7 +70,7 @@ func keep(t *testing.T, test func(k *keeping)) {
 }
 
 // held returns the addresses of the Keeper's leases in a group, sorted.
-func (k *keeping) held(group string) (out []netip.Addr) {
+func (k *keeperFixture) held(group string) (out []netip.Addr) {
 	for _, s := range k.Status() {
 		if s.Key.Group == group {
 			out = append(out, s.Key.Addr)
@@ -80,7 +80,7 @@ func (k *keeping) held(group string) (out []netip.Addr) {
 }
 
 // run starts a Keeper with the current contents of the store.
-func (k *keeping) run() {
+func (k *keeperFixture) run() {
 	k.Helper()
 	log := logrus.New()
 	log.SetOutput(&k.log)
@@ -101,7 +101,7 @@ func (k *keeping) run() {
 	}
 }
 
-func (k *keeping) restart(down time.Duration) {
+func (k *keeperFixture) restart(down time.Duration) {
 	k.Helper()
 	k.stop()
 	time.Sleep(down)
@@ -109,12 +109,12 @@ func (k *keeping) restart(down time.Duration) {
 	time.Sleep(time.Second)
 }
 
-func (k *keeping) get(name string) dhcp.Key {
+func (k *keeperFixture) get(name string) dhcp.Key {
 	k.Helper()
-	return dhcp.Key{Group: "lab", Addr: k.obtainKept(of(name)).Prefix.Addr()}
+	return dhcp.Key{Group: "lab", Addr: k.obtainKept(requestFor(name)).Prefix.Addr()}
 }
 
-func (k *keeping) obtainKept(r dhcp.Request) dhcp.Lease {
+func (k *keeperFixture) obtainKept(r dhcp.Request) dhcp.Lease {
 	k.Helper()
 	l, err := k.Keeper.Obtain(k.Context(), "lab", r)
 	if err != nil {
@@ -123,7 +123,7 @@ func (k *keeping) obtainKept(r dhcp.Request) dhcp.Lease {
 	return l
 }
 
-func (k *keeping) must(err error) {
+func (k *keeperFixture) must(err error) {
 	k.Helper()
 	if err != nil {
 		k.Fatal(err)
@@ -131,14 +131,14 @@ func (k *keeping) must(err error) {
 }
 
 // advanceTo advances virtual time to the given offset from the start of the test.
-func (k *keeping) pass(to time.Duration) {
+func (k *keeperFixture) advanceTo(to time.Duration) {
 	k.Helper()
 	time.Sleep(time.Until(k.start.Add(to)))
 	synctest.Wait()
 }
 
 // wantStatus checks that there is exactly one lease and that it has the given status.
-func (k *keeping) is(lost bool, problem string) {
+func (k *keeperFixture) wantStatus(lost bool, problem string) {
 	k.Helper()
 	st := k.Keeper.Status()
 	if len(st) != 1 || st[0].Lost != lost || (problem == "") != (st[0].Problem == "") || !strings.Contains(st[0].Problem, problem) {
@@ -147,7 +147,7 @@ func (k *keeping) is(lost bool, problem string) {
 }
 
 // times returns the type and the time, rounded to seconds, of each message that was sent since the previous call.
-func (k *keeping) times() string {
+func (k *keeperFixture) times() string {
 	var out []string
 	for _, s := range k.Sent() {
 		m, err := dhcpv4.FromBytes(s.Frame[42:])
@@ -161,28 +161,28 @@ func (k *keeping) times() string {
 
 // A one-hour lease is renewed every half hour, over the course of a day.
 func TestKeeperRenews(t *testing.T) {
-	keep(t, func(k *keeping) {
+	withKeeper(t, func(k *keeperFixture) {
 		k.reaches = func(netip.Addr) bool { return true }
-		news := k.Subscribe()
+		changed := k.Subscribe()
 		key := k.get("web")
-		k.said()
-		<-news
-		k.pass(24 * time.Hour)
-		if n := strings.Count(k.said(), "to me, in use 192.0.2.10"); n != 47 && n != 48 {
+		k.takeLog()
+		<-changed
+		k.advanceTo(24 * time.Hour)
+		if n := strings.Count(k.takeLog(), "to me, in use 192.0.2.10"); n != 47 && n != 48 {
 			k.Errorf("%d renewals in a day", n)
 		}
-		k.is(false, "")
+		k.wantStatus(false, "")
 		if l, _ := k.Keeper.Lease(key); l.Expires.Before(time.Now().Add(30*time.Minute)) || k.disk.leases[key].Expires != l.Expires {
 			k.Errorf("lease until %s, on disk %s", l.Expires, k.disk.leases[key].Expires)
 		}
 		select {
-		case <-news:
+		case <-changed:
 			k.Error("a renewal that changed only the times notified subscribers")
 		default:
 		}
 		k.extra = func(m *dhcpv4.DHCPv4) { m.UpdateOption(dhcpv4.OptRouter([]byte{192, 0, 2, 254})) }
 		time.Sleep(time.Hour)
-		<-news
+		<-changed
 		if l, _ := k.Keeper.Lease(key); l.Router != addr("192.0.2.254") {
 			k.Errorf("router %s", l.Router)
 		}
@@ -192,46 +192,46 @@ func TestKeeperRenews(t *testing.T) {
 // The container has a different MAC address than the one in the request. If the server refuses the new MAC address, the
 // lease continues with the old one.
 func TestKeeperSetMAC(t *testing.T) {
-	keep(t, func(k *keeping) {
+	withKeeper(t, func(k *keeperFixture) {
 		k.reaches = func(netip.Addr) bool { return true }
 		key := k.get("web")
 		was, _ := k.Keeper.Lease(key)
 		k.must(k.SetMAC(key, was.MAC, false))
 		k.must(k.SetMAC(dhcp.Key{Group: "lab", Addr: addr("192.0.2.99")}, mac(77), true))
-		k.said()
-		k.pass(time.Minute)
-		k.heard()
+		k.takeLog()
+		k.advanceTo(time.Minute)
+		k.wantReceived()
 		k.must(k.SetMAC(key, mac(77), true))
-		k.pass(2 * time.Minute)
+		k.advanceTo(2 * time.Minute)
 		l, _ := k.Keeper.Lease(key)
 		if l.MAC != mac(77) || k.disk.leases[key].MAC != mac(77) || !bytes.Equal(l.ClientID, was.ClientID) {
 			k.Errorf("the lease is %+v, on disk %+v", l, k.disk.leases[key])
 		}
-		k.is(false, "")
+		k.wantStatus(false, "")
 		k.do(func() { k.refuse = "no" })
-		k.said()
+		k.takeLog()
 		k.must(k.SetMAC(key, mac(78), true))
-		k.pass(10 * time.Minute)
-		k.heard("REQUEST from 02:00:00:00:00:4e, wants 192.0.2.10, called web")
+		k.advanceTo(10 * time.Minute)
+		k.wantReceived("REQUEST from 02:00:00:00:00:4e, wants 192.0.2.10, called web")
 		if s := k.Status()[0]; s.Lease.MAC != mac(77) || s.Lease.UserMAC != mac(78) || !s.MACRefused {
 			k.Errorf("the status is %+v", s)
 		}
-		k.is(false, "")
+		k.wantStatus(false, "")
 		k.do(func() { k.refuse = "" })
-		k.pass(24 * time.Hour)
-		k.is(false, "")
+		k.advanceTo(24 * time.Hour)
+		k.wantStatus(false, "")
 	})
 }
 
 // SetName sends the name to the server, and moves it from the container's previous lease to its current lease.
 func TestKeeperSetName(t *testing.T) {
-	keep(t, func(k *keeping) {
+	withKeeper(t, func(k *keeperFixture) {
 		old, key := k.get("web"), k.get("db")
 		k.Leave(old)
-		k.said()
+		k.takeLog()
 		k.must(k.SetName(key, "web"))
 		time.Sleep(time.Second)
-		k.heard("REQUEST from 02:00:00:00:00:32, wants 192.0.2.11, called web")
+		k.wantReceived("REQUEST from 02:00:00:00:00:32, wants 192.0.2.11, called web")
 		if k.disk.leases[old].Hostname != "" || k.disk.leases[key].Hostname != "web" {
 			k.Errorf("on disk: %+v", k.disk.leases)
 		}
@@ -240,43 +240,43 @@ func TestKeeperSetName(t *testing.T) {
 
 // The server stops responding for longer than the lease lasts (RFC 2131 section 4.4.5). The container keeps its
 // address, and the lease is reacquired when the server returns.
-func TestKeeperSilence(t *testing.T) {
-	keep(t, func(k *keeping) {
+func TestKeeperServerOutage(t *testing.T) {
+	withKeeper(t, func(k *keeperFixture) {
 		k.reaches = func(netip.Addr) bool { return true }
 		k.get("web")
 		k.do(func() { k.silent = true })
 		k.Sent()
-		k.pass(29 * time.Minute)
+		k.advanceTo(29 * time.Minute)
 		if got := k.times(); got != "" {
 			k.Error(got)
 		}
-		k.pass(52 * time.Minute)
+		k.advanceTo(52 * time.Minute)
 		// Each attempt consists of three unicast REQUESTs, three broadcast REQUESTs and three DISCOVERs. The next
 		// attempt follows after half of the time until T2.
 		if got := k.times(); !strings.HasPrefix(got, "30m0s REQUEST, 30m1s REQUEST, 30m3s REQUEST, 30m6s REQUEST, 30m7s REQUEST, 30m9s REQUEST, 30m12s DISCOVER, 30m13s DISCOVER, 30m15s DISCOVER, 41m24s REQUEST, ") {
 			k.Error(got)
 		}
-		k.is(false, "renew address 192.0.2.10 by DHCP on eth0: no DHCP server answers")
-		k.pass(54 * time.Minute)
-		k.said()
-		k.pass(59 * time.Minute)
-		if got := k.said(); strings.Contains(got, "to me") || !strings.Contains(got, "in use 192.0.2.10") {
+		k.wantStatus(false, "renew address 192.0.2.10 by DHCP on eth0: no DHCP server answers")
+		k.advanceTo(54 * time.Minute)
+		k.takeLog()
+		k.advanceTo(59 * time.Minute)
+		if got := k.takeLog(); strings.Contains(got, "to me") || !strings.Contains(got, "in use 192.0.2.10") {
 			k.Errorf("rebinding: %s", got)
 		}
-		k.is(false, "rebind address")
-		k.pass(65 * time.Minute)
-		k.is(true, "regain address 192.0.2.10")
+		k.wantStatus(false, "rebind address")
+		k.advanceTo(65 * time.Minute)
+		k.wantStatus(true, "regain address 192.0.2.10")
 		if n := strings.Count(k.log.String(), "the DHCP lease of a container is lost"); n != 1 {
 			k.Errorf("the loss was logged %d times", n)
 		}
-		k.said()
-		k.pass(75 * time.Minute)
-		if n := strings.Count(k.said(), "DISCOVER"); n < 20 || n > 30 { // three transmissions per attempt
+		k.takeLog()
+		k.advanceTo(75 * time.Minute)
+		if n := strings.Count(k.takeLog(), "DISCOVER"); n < 20 || n > 30 { // three transmissions per attempt
 			k.Errorf("%d DISCOVERs in ten minutes", n)
 		}
 		k.do(func() { k.silent = false })
-		k.pass(77 * time.Minute)
-		k.is(false, "")
+		k.advanceTo(77 * time.Minute)
+		k.wantStatus(false, "")
 		if !strings.Contains(k.log.String(), "the DHCP lease was regained") {
 			k.Error("the reacquired lease was not logged")
 		}
@@ -285,61 +285,61 @@ func TestKeeperSilence(t *testing.T) {
 
 // A server that has lost its leases sends a NAK. The address is still free, so the client reacquires it.
 func TestKeeperRefused(t *testing.T) {
-	keep(t, func(k *keeping) {
+	withKeeper(t, func(k *keeperFixture) {
 		key := k.get("web")
 		k.do(func() {
 			k.given = map[string]netip.Addr{}
 			k.reaches = func(netip.Addr) bool { return true }
 			k.refuse = "who are you"
 		})
-		k.said()
-		k.pass(31 * time.Minute)
-		k.is(true, "regain address 192.0.2.10 by DHCP on eth0: DHCP server 192.0.2.1 refuses the address: who are you")
+		k.takeLog()
+		k.advanceTo(31 * time.Minute)
+		k.wantStatus(true, "regain address 192.0.2.10 by DHCP on eth0: DHCP server 192.0.2.1 refuses the address: who are you")
 		k.do(func() { k.refuse = "" })
-		k.pass(33 * time.Minute)
-		k.is(false, "")
+		k.advanceTo(33 * time.Minute)
+		k.wantStatus(false, "")
 		k.do(func() { k.given = map[string]netip.Addr{"another": key.Addr}; k.refuse = "who are you" })
-		k.pass(64 * time.Minute)
-		k.is(true, "offers 192.0.2.11 instead")
-		k.said()
+		k.advanceTo(64 * time.Minute)
+		k.wantStatus(true, "offers 192.0.2.11 instead")
+		k.takeLog()
 		if err := k.Keeper.Release(k.Context(), key); err != nil {
 			k.Error(err)
 		}
-		k.heard() // No RELEASE is sent for an address that belongs to another client.
+		k.wantReceived() // No RELEASE is sent for an address that belongs to another client.
 	})
 }
 
 func TestKeeperRestart(t *testing.T) {
 	const confirm = "REQUEST from 02:00:00:00:00:32, wants 192.0.2.10, called web"
-	keep(t, func(k *keeping) {
+	withKeeper(t, func(k *keeperFixture) {
 		key := k.get("web")
-		k.said()
+		k.takeLog()
 		k.restart(time.Minute)
-		k.heard(confirm)
-		k.is(false, "")
+		k.wantReceived(confirm)
+		k.wantStatus(false, "")
 		if again := k.get("web"); again != key {
 			k.Errorf("asked again: %s", again.Addr)
 		}
-		k.heard(confirm)
+		k.wantReceived(confirm)
 
 		k.do(func() { k.silent = true })
 		k.restart(time.Minute)
 		time.Sleep(15 * time.Second)
-		k.is(false, "confirm address 192.0.2.10 by DHCP on eth0: no DHCP server answers")
+		k.wantStatus(false, "confirm address 192.0.2.10 by DHCP on eth0: no DHCP server answers")
 		k.do(func() { k.silent = false })
 		time.Sleep(20 * time.Minute)
-		k.is(false, "")
-		k.said()
+		k.wantStatus(false, "")
+		k.takeLog()
 
 		k.restart(2 * time.Hour) // the lease expires in the meantime
-		k.heard("DISCOVER from 02:00:00:00:00:32, wants 192.0.2.10, called web",
+		k.wantReceived("DISCOVER from 02:00:00:00:00:32, wants 192.0.2.10, called web",
 			"REQUEST from 02:00:00:00:00:32, wants 192.0.2.10, of 192.0.2.1, called web")
-		k.is(false, "")
+		k.wantStatus(false, "")
 
 		k.do(func() { k.given = map[string]netip.Addr{string(dhcp.Identity("web")): addr("192.0.2.12")} })
 		k.restart(time.Minute) // the server now has a different address for the client
 		time.Sleep(10 * time.Second)
-		k.is(true, "offers 192.0.2.12 instead")
+		k.wantStatus(true, "offers 192.0.2.12 instead")
 		if next := k.get("web"); next.Addr != addr("192.0.2.12") {
 			k.Errorf("asked again: %s", next.Addr)
 		}
@@ -350,26 +350,26 @@ func TestKeeperRestart(t *testing.T) {
 	})
 }
 
-func TestKeeperGivesBack(t *testing.T) {
-	keep(t, func(k *keeping) {
+func TestKeeperReleaseAndDecline(t *testing.T) {
+	withKeeper(t, func(k *keeperFixture) {
 		web, db := k.get("web"), k.get("db")
 		if got := k.held("lab"); len(got) != 2 || got[0] != web.Addr || got[1] != db.Addr || len(k.held("other")) > 0 {
 			k.Errorf("held %v", got)
 		}
-		k.said()
+		k.takeLog()
 		for range 2 {
 			if err := k.Keeper.Release(k.Context(), web); err != nil {
 				k.Error(err)
 			}
 		}
-		k.heard("RELEASE from 02:00:00:00:00:32 to me, in use 192.0.2.10, of 192.0.2.1")
+		k.wantReceived("RELEASE from 02:00:00:00:00:32 to me, in use 192.0.2.10, of 192.0.2.1")
 		if _, ok := k.disk.leases[web]; ok || len(k.disk.leases) != 1 || len(k.held("lab")) != 1 {
 			k.Errorf("on disk %v", k.disk.leases)
 		}
 		if err := k.Keeper.Decline(k.Context(), db, "leased to another host"); err != nil {
 			k.Error(err)
 		}
-		k.heard("DECLINE from 02:00:00:00:00:32, wants 192.0.2.11, of 192.0.2.1: leased to another host")
+		k.wantReceived("DECLINE from 02:00:00:00:00:32, wants 192.0.2.11, of 192.0.2.1: leased to another host")
 
 		// The lease is deleted even if the server is unreachable.
 		web = k.get("web")
@@ -382,7 +382,7 @@ func TestKeeperGivesBack(t *testing.T) {
 		}
 		k.Down = nil
 		k.disk.broken = errors.New("disk is full")
-		if _, err := k.Keeper.Obtain(k.Context(), "lab", of("web")); !errors.Is(err, k.disk.broken) || len(k.held("lab")) > 0 {
+		if _, err := k.Keeper.Obtain(k.Context(), "lab", requestFor("web")); !errors.Is(err, k.disk.broken) || len(k.held("lab")) > 0 {
 			k.Errorf("without a disk: %v, held %v", err, k.held("lab"))
 		}
 	})
@@ -392,25 +392,25 @@ func TestKeeperGivesBack(t *testing.T) {
 func TestKeeperWithoutServer(t *testing.T) {
 	for _, c := range []struct {
 		name   string
-		before func(k *keeping, key dhcp.Key)
+		before func(k *keeperFixture, key dhcp.Key)
 		after  time.Duration // delay until the container starts
 		want   string        // expected error; if empty, the container gets its previous address
 	}{
-		{"a container restarts", func(k *keeping, key dhcp.Key) { k.Leave(key) }, time.Second, ""},
-		{"all power was cut", func(k *keeping, key dhcp.Key) { k.restart(20 * time.Minute); k.Leave(key) }, time.Minute, ""},
-		{"all power was cut, and the engine was killed", func(k *keeping, _ dhcp.Key) { k.restart(20 * time.Minute) }, 5 * time.Minute, ""},
-		{"the lease ended meanwhile", func(k *keeping, key dhcp.Key) { k.restart(50 * time.Minute); k.Leave(key) }, 11 * time.Minute, "no DHCP server answers"},
-		{"somebody has it", func(k *keeping, key dhcp.Key) { k.Leave(key); k.holders[key.Addr] = "02:00:00:00:00:63" }, time.Second, "no DHCP server answers"},
-		{"another one is wanted", func(k *keeping, key dhcp.Key) { k.Leave(key) }, 0, "no DHCP server answers"},
+		{"a container restarts", func(k *keeperFixture, key dhcp.Key) { k.Leave(key) }, time.Second, ""},
+		{"all power was cut", func(k *keeperFixture, key dhcp.Key) { k.restart(20 * time.Minute); k.Leave(key) }, time.Minute, ""},
+		{"all power was cut, and the engine was killed", func(k *keeperFixture, _ dhcp.Key) { k.restart(20 * time.Minute) }, 5 * time.Minute, ""},
+		{"the lease ended meanwhile", func(k *keeperFixture, key dhcp.Key) { k.restart(50 * time.Minute); k.Leave(key) }, 11 * time.Minute, "no DHCP server answers"},
+		{"somebody has it", func(k *keeperFixture, key dhcp.Key) { k.Leave(key); k.holders[key.Addr] = "02:00:00:00:00:63" }, time.Second, "no DHCP server answers"},
+		{"another one is wanted", func(k *keeperFixture, key dhcp.Key) { k.Leave(key) }, 0, "no DHCP server answers"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			keep(t, func(k *keeping) {
+			withKeeper(t, func(k *keeperFixture) {
 				key := k.get("web")
 				was := k.disk.leases[key]
 				k.do(func() { k.silent = true })
 				c.before(k, key)
 				time.Sleep(c.after)
-				r, start := of("web"), time.Now()
+				r, start := requestFor("web"), time.Now()
 				if c.after == 0 {
 					r.Addr, r.Exact = addr("192.0.2.12"), true
 				}
@@ -425,10 +425,10 @@ func TestKeeperWithoutServer(t *testing.T) {
 					k.Errorf("lease %+v, %v, after %s; had %+v", l, err, time.Since(start), was)
 				}
 				time.Sleep(15 * time.Second)
-				k.is(false, "no DHCP server answers")
+				k.wantStatus(false, "no DHCP server answers")
 				k.do(func() { k.silent = false })
 				time.Sleep(2 * time.Minute)
-				k.is(false, "")
+				k.wantStatus(false, "")
 				if l, ok := k.Keeper.Lease(key); !ok || !l.Expires.After(was.Expires) {
 					k.Errorf("it is not renewed: %+v", l)
 				}
@@ -441,13 +441,13 @@ func TestKeeperWithoutServer(t *testing.T) {
 // The server learns the new MAC address when it returns.
 func TestKeeperWithoutServerMAC(t *testing.T) {
 	for _, after := range []time.Duration{0, time.Second} { // After a second, a request with the old MAC address is in progress.
-		keep(t, func(k *keeping) {
+		withKeeper(t, func(k *keeperFixture) {
 			key := k.get("web")
 			k.must(k.SetMAC(key, mac(77), true))
 			time.Sleep(time.Second)
 			k.do(func() { k.silent = true })
 			k.Leave(key)
-			if l := k.obtainKept(of("web")); l.MAC != mac(50) {
+			if l := k.obtainKept(requestFor("web")); l.MAC != mac(50) {
 				k.Errorf("MAC %s", l.MAC)
 			}
 			time.Sleep(after)
@@ -458,61 +458,61 @@ func TestKeeperWithoutServerMAC(t *testing.T) {
 			if l, _ := k.Keeper.Lease(key); l.MAC != mac(78) || strings.Contains(k.log.String(), "another MAC") {
 				k.Errorf("the lease is %+v; log:\n%s", l, &k.log)
 			}
-			k.is(false, "")
+			k.wantStatus(false, "")
 		})
 	}
 }
 
 // An unused lease is kept for a while, and for longer while the server is unreachable.
-func TestKeeperLeave(t *testing.T) {
+func TestKeeperMarkIdle(t *testing.T) {
 	const release = "RELEASE from 02:00:00:00:00:32 to me, in use 192.0.2.10, of 192.0.2.1"
-	keep(t, func(k *keeping) {
+	withKeeper(t, func(k *keeperFixture) {
 		key := k.get("web")
-		k.said()
+		k.takeLog()
 		k.Leave(key)
 		time.Sleep(20 * time.Second)
 		k.Leave(key)
-		k.heard()
+		k.wantReceived()
 		time.Sleep(11 * time.Second)
-		k.heard(release)
+		k.wantReceived(release)
 		if s := k.Keeper.Status(); !k.disk.leases[key].Released || len(s) != 1 || !s[0].Idle || !s[0].Lost {
 			k.Errorf("on disk %v, status %v", k.disk.leases, k.Keeper.Status())
 		}
 
 		key = k.get("web") // A container with the same MAC address on another host takes over the address.
-		k.said()
+		k.takeLog()
 		k.Leave(key)
 		k.holders[key.Addr] = "02:00:00:00:00:32"
 		time.Sleep(time.Minute)
-		k.heard()
+		k.wantReceived()
 		clear(k.holders)
 
 		key = k.get("web") // The container restarts.
 		k.Leave(key)
 		k.get("web")
-		k.said()
+		k.takeLog()
 		time.Sleep(10 * time.Minute)
-		k.heard()
+		k.wantReceived()
 
 		k.Leave(key) // The container then requests a different address.
-		other := of("web")
+		other := requestFor("web")
 		other.Addr, other.Exact = addr("192.0.2.12"), true
 		if l := k.obtainKept(other); l.Addr != other.Addr {
 			k.Errorf("got %s", l.Addr)
 		}
-		k.heard(release, "DISCOVER from 02:00:00:00:00:32, wants 192.0.2.12, called web",
+		k.wantReceived(release, "DISCOVER from 02:00:00:00:00:32, wants 192.0.2.12, called web",
 			"REQUEST from 02:00:00:00:00:32, wants 192.0.2.12, of 192.0.2.1, called web")
 
 		k.do(func() { k.silent = true })
 		k.restart(time.Minute)
 		k.Leave(dhcp.Key{Group: "lab", Addr: other.Addr})
 		time.Sleep(10 * time.Minute)
-		if got := k.said(); strings.Contains(got, "RELEASE") || len(k.disk.leases) != 1 {
+		if got := k.takeLog(); strings.Contains(got, "RELEASE") || len(k.disk.leases) != 1 {
 			k.Errorf("without a server: said %s", got)
 		}
 		k.do(func() { k.silent = false })
 		time.Sleep(2 * time.Minute)
-		if got := k.said(); !strings.Contains(got, "RELEASE") {
+		if got := k.takeLog(); !strings.Contains(got, "RELEASE") {
 			k.Errorf("after its return: said %s", got)
 		}
 	})
@@ -520,17 +520,17 @@ func TestKeeperLeave(t *testing.T) {
 
 // The server assigns an address that another device on the LAN uses.
 func TestKeeperDeclines(t *testing.T) {
-	keep(t, func(k *keeping) {
+	withKeeper(t, func(k *keeperFixture) {
 		k.holders[addr("192.0.2.10")], k.holders[addr("192.0.2.11")] = "02:00:00:00:00:63", "02:00:00:00:00:63"
 		if key := k.get("web"); key.Addr != addr("192.0.2.12") {
 			k.Errorf("got %s", key.Addr)
 		}
-		if n := strings.Count(k.said(), "DECLINE from 02:00:00:00:00:32, wants 192.0.2.1"); n != 2 {
+		if n := strings.Count(k.takeLog(), "DECLINE from 02:00:00:00:00:32, wants 192.0.2.1"); n != 2 {
 			k.Errorf("%d declined", n)
 		}
-		k.do(func() { k.bad = nil; k.free = append(k.free, addr("192.0.2.13")) })
+		k.do(func() { k.declined = nil; k.free = append(k.free, addr("192.0.2.13")) })
 		k.holders[addr("192.0.2.13")] = "02:00:00:00:00:63"
-		_, err := k.Keeper.Obtain(k.Context(), "lab", of("db"))
+		_, err := k.Keeper.Obtain(k.Context(), "lab", requestFor("db"))
 		if err == nil || !strings.Contains(err.Error(), "DHCP server 192.0.2.1 gives address 192.0.2.1") || !strings.Contains(err.Error(), "which 02:00:00:00:00:63 on the LAN answers for") {
 			k.Errorf("all taken: %v", err)
 		}
@@ -539,16 +539,16 @@ func TestKeeperDeclines(t *testing.T) {
 
 // Release cancels a renewal in progress, which must not store the lease again.
 func TestKeeperReleaseDuringRenewal(t *testing.T) {
-	keep(t, func(k *keeping) {
+	withKeeper(t, func(k *keeperFixture) {
 		k.reaches = func(netip.Addr) bool { return true }
 		web := k.get("web")
 		k.do(func() { k.silent = true })
-		k.pass(30*time.Minute + 2*time.Second)
+		k.advanceTo(30*time.Minute + 2*time.Second)
 		k.do(func() { k.silent = false })
 		k.must(k.Keeper.Release(k.Context(), web))
-		k.said()
+		k.takeLog()
 		time.Sleep(2 * time.Hour)
-		k.heard()
+		k.wantReceived()
 		if len(k.held("lab"))+len(k.disk.leases) > 0 {
 			k.Errorf("held %v, on disk %v", k.held("lab"), k.disk.leases)
 		}
@@ -558,7 +558,7 @@ func TestKeeperReleaseDuringRenewal(t *testing.T) {
 // Ten times maxRenewals leases become due at the same time, both with and without a responding server.
 func TestKeeperManyLeases(t *testing.T) {
 	const count = 320
-	keep(t, func(k *keeping) {
+	withKeeper(t, func(k *keeperFixture) {
 		k.reaches = func(netip.Addr) bool { return true }
 		k.free = nil
 		for a := addr("192.0.3.1"); len(k.free) < count; a = a.Next() {
@@ -592,8 +592,8 @@ func TestKeeperManyLeases(t *testing.T) {
 
 // A server that has no record of a lease does not reply to requests for it, and does not offer an address that responds
 // to its ping.
-func TestKeeperForgotten(t *testing.T) {
-	keep(t, func(k *keeping) {
+func TestKeeperServerLostLease(t *testing.T) {
+	withKeeper(t, func(k *keeperFixture) {
 		key := k.get("web")
 		k.do(func() {
 			clear(k.given)
@@ -605,7 +605,7 @@ func TestKeeperForgotten(t *testing.T) {
 		})
 		k.restart(time.Minute)
 		time.Sleep(10 * time.Second)
-		k.is(false, "")
+		k.wantStatus(false, "")
 		k.do(func() {
 			if got := k.given[string(dhcp.Identity("web"))]; got != key.Addr {
 				k.Errorf("the server has %s", got)
@@ -616,30 +616,30 @@ func TestKeeperForgotten(t *testing.T) {
 
 // The reply of a slow server arrives after Obtain has failed. The next call uses it without another exchange.
 func TestKeeperSlowServer(t *testing.T) {
-	keep(t, func(k *keeping) {
+	withKeeper(t, func(k *keeperFixture) {
 		k.Delay = 12 * time.Second
-		if _, err := k.Keeper.Obtain(k.Context(), "lab", of("web")); !errors.Is(err, dhcp.ErrSilent) || time.Since(k.start) != 7*time.Second {
+		if _, err := k.Keeper.Obtain(k.Context(), "lab", requestFor("web")); !errors.Is(err, dhcp.ErrSilent) || time.Since(k.start) != 7*time.Second {
 			k.Errorf("the first call: %v after %s", err, time.Since(k.start))
 		}
-		k.pass(time.Minute)
-		k.said()
+		k.advanceTo(time.Minute)
+		k.takeLog()
 		if key := k.get("web"); key.Addr != addr("192.0.2.10") || time.Since(k.start) != time.Minute {
 			k.Errorf("the second call: %s after %s", key.Addr, time.Since(k.start))
 		}
-		k.heard()
+		k.wantReceived()
 	})
 }
 
 // Obtain keeps waiting as long as the server replies to other clients.
 func TestKeeperBusyServer(t *testing.T) {
-	keep(t, func(k *keeping) {
-		k.deaf = func(m *dhcpv4.DHCPv4) bool { return m.HostName() == "web" && time.Since(k.start) < 17*time.Second }
+	withKeeper(t, func(k *keeperFixture) {
+		k.ignore = func(m *dhcpv4.DHCPv4) bool { return m.HostName() == "web" && time.Since(k.start) < 17*time.Second }
 		var others sync.WaitGroup
 		defer others.Wait()
 		others.Go(func() {
 			for range 6 {
 				time.Sleep(3 * time.Second)
-				if _, err := k.Client.Obtain(k.Context(), of("on another host")); err != nil {
+				if _, err := k.Client.Obtain(k.Context(), requestFor("on another host")); err != nil {
 					k.Error(err)
 				}
 			}
@@ -653,7 +653,7 @@ func TestKeeperBusyServer(t *testing.T) {
 func TestKeeperBoot(t *testing.T) {
 	names := []string{"web", "db", "mail"}
 	for _, off := range []time.Duration{time.Minute, 2 * time.Hour} {
-		keep(t, func(k *keeping) {
+		withKeeper(t, func(k *keeperFixture) {
 			keys := map[string]dhcp.Key{}
 			for _, name := range names {
 				keys[name] = k.get(name)
@@ -663,7 +663,7 @@ func TestKeeperBoot(t *testing.T) {
 			start := time.Now()
 			for _, name := range names {
 				k.Leave(keys[name])
-				if _, err := k.Keeper.Obtain(k.Context(), "lab", of(name)); errors.Is(err, dhcp.ErrSilent) != (off > time.Hour) {
+				if _, err := k.Keeper.Obtain(k.Context(), "lab", requestFor(name)); errors.Is(err, dhcp.ErrSilent) != (off > time.Hour) {
 					k.Errorf("%s after %s without power: %v", name, off, err)
 				}
 			}
@@ -684,14 +684,14 @@ func TestKeeperBoot(t *testing.T) {
 
 // Released leases are remembered across restarts, up to a limit.
 func TestKeeperRemembers(t *testing.T) {
-	keep(t, func(k *keeping) {
+	withKeeper(t, func(k *keeperFixture) {
 		first, second := k.get("web"), k.get("db")
 		k.Leave(first)
 		k.Leave(second)
 		time.Sleep(time.Minute)
 		k.stop()
 		for n, a := 0, addr("10.0.0.1"); n < 1100; n, a = n+1, a.Next() {
-			k.disk.leases[dhcp.Key{Group: "lab", Addr: a}] = dhcp.Lease{Request: of(a.String()), Released: true}
+			k.disk.leases[dhcp.Key{Group: "lab", Addr: a}] = dhcp.Lease{Request: requestFor(a.String()), Released: true}
 		}
 		k.run()
 		if key := k.get("db"); key != second || len(k.disk.leases) != 1001 {
@@ -706,7 +706,7 @@ func TestKeeperRemembers(t *testing.T) {
 // A server that has lost its leases offers the address of a container on this host. ARP probes from the parent
 // interface cannot detect that conflict.
 func TestKeeperOwnContainer(t *testing.T) {
-	keep(t, func(k *keeping) {
+	withKeeper(t, func(k *keeperFixture) {
 		web := k.get("web")
 		k.do(func() { clear(k.given) })
 		if db := k.get("db"); db == web || k.disk.leases[web].Hostname != "web" {
@@ -717,10 +717,10 @@ func TestKeeperOwnContainer(t *testing.T) {
 
 // A second container with the same MAC address must not decline the lease of the first container.
 func TestKeeperDuplicateMAC(t *testing.T) {
-	keep(t, func(k *keeping) {
+	withKeeper(t, func(k *keeperFixture) {
 		k.holders[addr("192.0.2.10")] = mac(50).String()
-		_, err := k.Keeper.Obtain(k.Context(), "lab", of("web"))
-		if said := k.said(); err == nil || !strings.Contains(err.Error(), "already in use on the LAN") || strings.Contains(said, "DECLINE") {
+		_, err := k.Keeper.Obtain(k.Context(), "lab", requestFor("web"))
+		if said := k.takeLog(); err == nil || !strings.Contains(err.Error(), "already in use on the LAN") || strings.Contains(said, "DECLINE") {
 			k.Errorf("%v; the server heard\n%s", err, said)
 		}
 	})

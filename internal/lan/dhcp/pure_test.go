@@ -19,8 +19,8 @@ import (
 func addr(s string) netip.Addr { return netip.MustParseAddr(s) }
 
 var (
-	zero = time.Unix(1.7e9, 0).UTC()
-	some = Lease{
+	zero        = time.Unix(1.7e9, 0).UTC()
+	sampleLease = Lease{
 		Request: Request{Interface: "eth0", ClientID: Identity("web"), MAC: cluster.MAC{2, 0, 0, 0, 0, 9}, Hostname: "web", Addr: addr("192.0.2.9")},
 		Prefix:  netip.MustParsePrefix("192.0.2.9/24"), Router: addr("192.0.2.1"), DNS: []netip.Addr{addr("192.0.2.2")}, Domain: "example.org", MTU: 1400,
 		Server: addr("192.0.2.1"), ServerMAC: cluster.MAC{2, 0, 0, 0, 0, 1},
@@ -28,8 +28,8 @@ var (
 	}
 )
 
-func TestDue(t *testing.T) {
-	forever := some
+func TestNextAction(t *testing.T) {
+	forever := sampleLease
 	forever.Renew, forever.Rebind, forever.Expires = time.Time{}, time.Time{}, time.Time{}
 	at := func(m int) time.Time { return zero.Add(time.Duration(m) * time.Minute) }
 	for _, c := range []struct {
@@ -40,21 +40,21 @@ func TestDue(t *testing.T) {
 		want  action
 		until time.Time
 	}{
-		{"fresh", some, leaseState{confirmed: true}, 1, wait, some.Renew},
-		{"T1", some, leaseState{confirmed: true}, 30, extend, at(30)},
-		{"T2", some, leaseState{confirmed: true}, 52, rebind, at(52)},
-		{"expired", some, leaseState{confirmed: true}, 60, reacquire, at(60)},
-		{"refused", some, leaseState{confirmed: true, lost: true}, 1, reacquire, at(1)},
-		{"of an earlier run", some, leaseState{}, 1, confirm, at(1)},
-		{"of an earlier run, in T2", some, leaseState{}, 55, confirm, at(55)},
-		{"of an earlier run, expired", some, leaseState{}, 90, reacquire, at(90)},
-		{"to be tried later", some, leaseState{next: at(40)}, 35, wait, at(40)},
-		{"to be tried now", some, leaseState{confirmed: true, next: at(40)}, 40, extend, at(40)},
-		{"idle", some, leaseState{confirmed: true, releaseAt: at(2)}, 1, wait, at(2)},
-		{"idle for long enough", some, leaseState{confirmed: true, releaseAt: at(2)}, 2, releaseIdle, at(2)},
-		{"idle, of an earlier run", some, leaseState{releaseAt: at(2)}, 3, confirm, at(3)},
-		{"idle while the server is away", some, leaseState{releaseAt: at(2), next: at(4)}, 3, wait, at(4)},
-		{"idle, expired", some, leaseState{releaseAt: at(70)}, 61, wait, time.Time{}},
+		{"fresh", sampleLease, leaseState{confirmed: true}, 1, wait, sampleLease.Renew},
+		{"T1", sampleLease, leaseState{confirmed: true}, 30, extend, at(30)},
+		{"T2", sampleLease, leaseState{confirmed: true}, 52, rebind, at(52)},
+		{"expired", sampleLease, leaseState{confirmed: true}, 60, reacquire, at(60)},
+		{"refused", sampleLease, leaseState{confirmed: true, lost: true}, 1, reacquire, at(1)},
+		{"of an earlier run", sampleLease, leaseState{}, 1, confirm, at(1)},
+		{"of an earlier run, in T2", sampleLease, leaseState{}, 55, confirm, at(55)},
+		{"of an earlier run, expired", sampleLease, leaseState{}, 90, reacquire, at(90)},
+		{"to be tried later", sampleLease, leaseState{next: at(40)}, 35, wait, at(40)},
+		{"to be tried now", sampleLease, leaseState{confirmed: true, next: at(40)}, 40, extend, at(40)},
+		{"idle", sampleLease, leaseState{confirmed: true, releaseAt: at(2)}, 1, wait, at(2)},
+		{"idle for long enough", sampleLease, leaseState{confirmed: true, releaseAt: at(2)}, 2, releaseIdle, at(2)},
+		{"idle, of an earlier run", sampleLease, leaseState{releaseAt: at(2)}, 3, confirm, at(3)},
+		{"idle while the server is away", sampleLease, leaseState{releaseAt: at(2), next: at(4)}, 3, wait, at(4)},
+		{"idle, expired", sampleLease, leaseState{releaseAt: at(70)}, 61, wait, time.Time{}},
 		{"for ever", forever, leaseState{confirmed: true}, 1e6, wait, time.Time{}},
 		{"for ever, of an earlier run", forever, leaseState{}, 1, confirm, at(1)},
 	} {
@@ -64,7 +64,7 @@ func TestDue(t *testing.T) {
 	}
 }
 
-func TestRetry(t *testing.T) {
+func TestNextRetry(t *testing.T) {
 	for _, c := range []struct {
 		name      string
 		lost      bool
@@ -78,7 +78,7 @@ func TestRetry(t *testing.T) {
 		{"expired", false, 70 * time.Minute, 71 * time.Minute},
 		{"refused", true, 2 * time.Minute, 3 * time.Minute},
 	} {
-		if got := nextRetry(some, leaseState{confirmed: true, lost: c.lost}, zero.Add(c.now)).Sub(zero); got != c.want {
+		if got := nextRetry(sampleLease, leaseState{confirmed: true, lost: c.lost}, zero.Add(c.now)).Sub(zero); got != c.want {
 			t.Errorf("%s: again at %s, want %s", c.name, got, c.want)
 		}
 	}
@@ -125,7 +125,7 @@ func TestNames(t *testing.T) {
 }
 
 // The wall clock may be adjusted while the process is not running.
-func TestReadAgain(t *testing.T) {
+func TestAdjustToClock(t *testing.T) {
 	boot := func(id string, started time.Duration) clock { return clock{id, zero.Add(started)} }
 	for _, c := range []struct {
 		name        string
@@ -143,12 +143,12 @@ func TestReadAgain(t *testing.T) {
 		{"of a former release", clock{}, boot("b", 0), 20 * time.Minute, 40 * time.Minute},
 	} {
 		now := zero.Add(c.now)
-		l := some.adjustToClock(c.then, c.today, now)
+		l := sampleLease.adjustToClock(c.then, c.today, now)
 		if left := l.Expires.Sub(now); left != c.left || l.Expired(now) != (c.left <= 0) || c.left != 0 && l.Expires.Sub(l.Granted) != time.Hour {
 			t.Errorf("%s: %s are left of %+v", c.name, left, l)
 		}
 	}
-	forever := some
+	forever := sampleLease
 	forever.Expires = time.Time{}
 	if l := forever.adjustToClock(clock{}, boot("b", 0), zero.Add(-time.Hour)); l.Expired(zero) {
 		t.Errorf("for ever: %+v", l)
@@ -156,7 +156,7 @@ func TestReadAgain(t *testing.T) {
 }
 
 func TestLeaseJSON(t *testing.T) {
-	b, err := json.Marshal(some)
+	b, err := json.Marshal(sampleLease)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -164,7 +164,7 @@ func TestLeaseJSON(t *testing.T) {
 	if err := json.Unmarshal(b, &got); err != nil {
 		t.Fatal(err)
 	}
-	if !reflect.DeepEqual(got, some) {
+	if !reflect.DeepEqual(got, sampleLease) {
 		t.Errorf("%s\nread back as %+v", b, got)
 	}
 }
@@ -180,11 +180,11 @@ func TestBolt(t *testing.T) {
 		return Bolt{db}
 	}
 	s := open()
-	other := some
+	other := sampleLease
 	other.Hostname = "db"
 	keys := []Key{{"lab|192.0.2.0/24", addr("192.0.2.9")}, {"lab|192.0.2.0/24", addr("192.0.2.10")}, {"", addr("192.0.2.9")}}
 	for _, k := range keys {
-		if err := s.Put(k, some); err != nil {
+		if err := s.Put(k, sampleLease); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -205,7 +205,7 @@ func TestBolt(t *testing.T) {
 		}
 		got[k] = l
 	}
-	if want := map[Key]Lease{keys[0]: other, keys[2]: some}; err != nil || !reflect.DeepEqual(got, want) {
+	if want := map[Key]Lease{keys[0]: other, keys[2]: sampleLease}; err != nil || !reflect.DeepEqual(got, want) {
 		t.Errorf("%+v, %v; want %+v", got, err, want)
 	}
 	for _, bad := range []struct{ key, value string }{{"no key of ours", "{}"}, {"x\x00192.0.2.9", "no JSON"}} {
@@ -223,7 +223,7 @@ func TestBolt(t *testing.T) {
 }
 
 // The socket filter and decodeFrame accept only complete UDP datagrams to port 68.
-func TestUnwrap(t *testing.T) {
+func TestDecodeFrame(t *testing.T) {
 	e := addressing{fromMAC: cluster.MAC{2, 0, 0, 0, 0, 9}, toMAC: broadcastMAC, from: anyIP, to: broadcastIP}
 	good := encodeFrame(e, []byte("hello"))
 	good[34], good[35], good[36], good[37] = 0, serverPort, 0, clientPort
@@ -274,8 +274,8 @@ func TestUnwrap(t *testing.T) {
 }
 
 // Parsing an arbitrary frame must not panic, and any resulting lease must be consistent.
-func FuzzAnswer(f *testing.F) {
-	a := discover(some.Request)
+func FuzzReply(f *testing.F) {
+	a := discover(sampleLease.Request)
 	reply, err := dhcpv4.New(dhcpv4.WithHwAddr(a.MAC[:]), dhcpv4.WithYourIP(net.IP{192, 0, 2, 9}), dhcpv4.WithMessageType(dhcpv4.MessageTypeAck),
 		dhcpv4.WithLeaseTime(3600), dhcpv4.WithNetmask(net.IPMask{255, 255, 255, 0}))
 	if err != nil {
@@ -326,7 +326,7 @@ func TestLeaseTimes(t *testing.T) {
 		if c.t2 > 0 {
 			m.UpdateOption(dhcpv4.OptRebindingTimeValue(c.t2))
 		}
-		l, err := reply{DHCPv4: m, addressing: addressing{from: addr("192.0.2.1")}}.lease(some.Request, zero)
+		l, err := reply{DHCPv4: m, addressing: addressing{from: addr("192.0.2.1")}}.lease(sampleLease.Request, zero)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -335,15 +335,15 @@ func TestLeaseTimes(t *testing.T) {
 		}
 	}
 	m, _ := dhcpv4.New(dhcpv4.WithYourIP(net.IP{192, 0, 2, 9}), dhcpv4.WithLeaseTime(0xffffffff))
-	if l, err := (reply{DHCPv4: m, addressing: addressing{from: addr("192.0.2.1")}}).lease(some.Request, zero); err != nil || !l.Expires.IsZero() || l.Prefix.Bits() != 32 || l.Server != addr("192.0.2.1") {
+	if l, err := (reply{DHCPv4: m, addressing: addressing{from: addr("192.0.2.1")}}).lease(sampleLease.Request, zero); err != nil || !l.Expires.IsZero() || l.Prefix.Bits() != 32 || l.Server != addr("192.0.2.1") {
 		t.Errorf("for ever: %+v, %v", l, err)
 	}
 	m, _ = dhcpv4.New(dhcpv4.WithYourIP(net.IP{192, 0, 2, 9}))
-	if _, err := (reply{DHCPv4: m}).lease(some.Request, zero); err == nil {
+	if _, err := (reply{DHCPv4: m}).lease(sampleLease.Request, zero); err == nil {
 		t.Error("an answer without a lease time is taken")
 	}
 	m, _ = dhcpv4.New(dhcpv4.WithLeaseTime(60))
-	if _, err := (reply{DHCPv4: m}).lease(some.Request, zero); err == nil {
+	if _, err := (reply{DHCPv4: m}).lease(sampleLease.Request, zero); err == nil {
 		t.Error("an answer without an address is taken")
 	}
 }

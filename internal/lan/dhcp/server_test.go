@@ -29,16 +29,16 @@ type server struct {
 	free  []netip.Addr
 	lease time.Duration
 
-	mu      sync.Mutex
-	given   map[string]netip.Addr // assigned addresses by client identifier
-	bad     []netip.Addr          // declined addresses
-	heard   []string              // descriptions of the received messages
-	silent  bool
-	refuse  string                                  // if set, every REQUEST gets a NAK with this message
-	deaf    func(m *dhcpv4.DHCPv4) bool             // reports whether to ignore a message
-	reaches func(ip netip.Addr) bool                // reports whether a client responds to ARP; if nil, no client does
-	mangle  func(m *dhcpv4.DHCPv4) []*dhcpv4.DHCPv4 // returns extra replies to send before the real reply
-	extra   func(m *dhcpv4.DHCPv4)                  // modifies a reply before it is sent
+	mu       sync.Mutex
+	given    map[string]netip.Addr // assigned addresses by client identifier
+	declined []netip.Addr          // declined addresses
+	received []string              // descriptions of the received messages
+	silent   bool
+	refuse   string                                  // if set, every REQUEST gets a NAK with this message
+	ignore   func(m *dhcpv4.DHCPv4) bool             // reports whether to ignore a message
+	reaches  func(ip netip.Addr) bool                // reports whether a client responds to ARP; if nil, no client does
+	mangle   func(m *dhcpv4.DHCPv4) []*dhcpv4.DHCPv4 // returns extra replies to send before the real reply
+	extra    func(m *dhcpv4.DHCPv4)                  // modifies a reply before it is sent
 }
 
 func newServer(last byte, lease time.Duration, free ...string) *server {
@@ -50,11 +50,11 @@ func newServer(last byte, lease time.Duration, free ...string) *server {
 }
 
 // takeLog returns the messages that were received since the previous call, one per line.
-func (s *server) said() string {
+func (s *server) takeLog() string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	out := strings.Join(s.heard, "\n")
-	s.heard = nil
+	out := strings.Join(s.received, "\n")
+	s.received = nil
 	return out
 }
 
@@ -70,7 +70,7 @@ func ip4(ip net.IP) netip.Addr {
 }
 
 // handleFrame implements lantest.Device.
-func (s *server) hear(f []byte) [][]byte {
+func (s *server) handleFrame(f []byte) [][]byte {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	dst := netip.AddrFrom4([4]byte(f[30:34]))
@@ -110,8 +110,8 @@ func (s *server) hear(f []byte) [][]byte {
 	if len(id) == 0 {
 		line += ", WITHOUT IDENTIFIER"
 	}
-	s.heard = append(s.heard, line)
-	if s.silent || s.deaf != nil && s.deaf(m) {
+	s.received = append(s.received, line)
+	if s.silent || s.ignore != nil && s.ignore(m) {
 		return nil
 	}
 	return s.answer(m, string(id))
@@ -150,7 +150,7 @@ func (s *server) answer(m *dhcpv4.DHCPv4, id string) [][]byte {
 	case dhcpv4.MessageTypeDecline:
 		if named == s.ip {
 			delete(s.given, id)
-			s.bad = append(s.bad, ip4(m.RequestedIPAddress()))
+			s.declined = append(s.declined, ip4(m.RequestedIPAddress()))
 		}
 	}
 	return nil
@@ -168,7 +168,7 @@ func (s *server) pick(id string, wants netip.Addr) netip.Addr {
 				return false
 			}
 		}
-		return slices.Contains(s.free, a) && !slices.Contains(s.bad, a)
+		return slices.Contains(s.free, a) && !slices.Contains(s.declined, a)
 	}
 	if usable(wants) {
 		return wants
