@@ -140,7 +140,7 @@ func (p *poolState) userList() string {
 	s := ""
 	for n, a := range slices.SortedFunc(maps.Keys(p.Used), netip.Addr.Compare) {
 		if n == 3 {
-			return s + " and more addresses in use"
+			return s + " and more addresses"
 		}
 		if n > 0 {
 			s += ", "
@@ -150,7 +150,7 @@ func (p *poolState) userList() string {
 			s += " (" + name + ")"
 		}
 	}
-	return s + " in use"
+	return s
 }
 
 // alarm is a problem that the status shows for an hour. An alarm about a specific address ends earlier if that address

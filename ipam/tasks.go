@@ -251,7 +251,7 @@ func (p *poolState) neededBy() string {
 	case p.rec != nil && p.rec.networks() > 0:
 		return fmt.Sprintf("subnet %s is used by a Docker network on this host", p.key)
 	case len(p.Used)+len(p.Pinned) > 0:
-		return fmt.Sprintf("subnet %s has %s", p.key, p.userList())
+		return fmt.Sprintf("subnet %s has %s in use", p.key, p.userList())
 	}
 	return ""
 }
@@ -355,7 +355,7 @@ func (p *pool) beginDetach(uses int) (bool, error) {
 	case p.rec.networks() > uses:
 		return false, p.errInUse()
 	case len(p.Used) > 0 || len(p.Pinned) > 0:
-		return false, fmt.Errorf("release pool %s: %w (%s)", p.key, lease.ErrInUse, p.userList())
+		return false, fmt.Errorf("release pool %s: addresses are %w: %s", p.key, lease.ErrInUse, p.userList())
 	}
 	if err := p.drain(slices.Collect(maps.Keys(p.Blocks))); err != nil {
 		return false, err
