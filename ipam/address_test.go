@@ -123,12 +123,12 @@ func TestStaticAddresses(t *testing.T) {
 		name, address, want string
 		h                   *host
 	}{
-		{"network address", "10.0.0.0", "address 10.0.0.0: is the network or broadcast address of subnet 10.0.0.0/24; choose another one", h1},
-		{"gateway", "10.0.0.1", "address 10.0.0.1: is the gateway of subnet 10.0.0.0/24; choose another one", h1},
-		{"elsewhere", "10.1.0.1", "address 10.1.0.1: is not part of subnet 10.0.0.0/24", h1},
-		{"live here", "10.0.0.200", "address 10.0.0.200 of subnet 10.0.0.0/24 is in use by far on this host; choose another one, or free it there", h1},
-		{"live here, own block", own.String(), "address 10.0.0.2 of subnet 10.0.0.0/24 is in use by own on this host; choose another one, or free it there", h1},
-		{"used there", "10.0.0.200", "address 10.0.0.200 of subnet 10.0.0.0/24 is in use by far on h1; choose another one, or free it there", h2},
+		{"network address", "10.0.0.0", "address 10.0.0.0 is the network or broadcast address of subnet 10.0.0.0/24; choose another address", h1},
+		{"gateway", "10.0.0.1", "address 10.0.0.1 is the gateway of subnet 10.0.0.0/24; choose another address", h1},
+		{"elsewhere", "10.1.0.1", "address 10.1.0.1 is outside subnet 10.0.0.0/24", h1},
+		{"live here", "10.0.0.200", "address 10.0.0.200 of subnet 10.0.0.0/24 is in use by far on this host; choose another address or release this one first", h1},
+		{"live here, own block", own.String(), "address 10.0.0.2 of subnet 10.0.0.0/24 is in use by own on this host; choose another address or release this one first", h1},
+		{"used there", "10.0.0.200", "address 10.0.0.200 of subnet 10.0.0.0/24 is in use by far on h1; choose another address or release this one first", h2},
 	} {
 		_, err := c.h.start(id, c.address, "new")
 		if c.want == "" {
@@ -138,7 +138,7 @@ func TestStaticAddresses(t *testing.T) {
 	}
 	h2.holders[addr("10.0.0.200")] = "far on h1"
 	_, err := h2.start(id, "10.0.0.200", "new")
-	wantErr(t, err, "address 10.0.0.200 of subnet 10.0.0.0/24 is in use by far on h1; choose another one, or free it there")
+	wantErr(t, err, "address 10.0.0.200 of subnet 10.0.0.0/24 is in use by far on h1; choose another address or release this one first")
 	delete(h2.holders, addr("10.0.0.200"))
 
 	// Once the address is free, it can move to the other host and back.
@@ -168,7 +168,7 @@ func TestRepeatedAddressRequest(t *testing.T) {
 		must[netip.Addr](t)(h.requestAddress(id, "10.0.0.99", options{endpointName: "web"}))
 	}
 	_, err := h.requestAddress(id, "10.0.0.99", options{endpointName: "db"})
-	wantErr(t, err, "address 10.0.0.99 of subnet 10.0.0.0/24 is in use by web on this host; choose another one, or free it there")
+	wantErr(t, err, "address 10.0.0.99 of subnet 10.0.0.0/24 is in use by web on this host; choose another address or release this one first")
 	l.advance(endpointGracePeriod)
 	must[netip.Addr](t)(h.requestAddress(id, "10.0.0.99", options{endpointName: "db"}))
 	if used := h.Used(keyOf(id)); len(used) != 2 || used[1].Name != "db" {
@@ -179,11 +179,11 @@ func TestRepeatedAddressRequest(t *testing.T) {
 func TestUnknownPoolOfAddress(t *testing.T) {
 	h := newLab(t, "h1").hosts[0]
 	_, err := h.requestAddress("|10.0.0.0/24", "", nil)
-	wantErr(t, err, "pool 10.0.0.0/24 is not known on this host: remove the Docker network and create it again")
+	wantErr(t, err, "pool 10.0.0.0/24 is not known on this host; remove the Docker network and create it again")
 	_, err = h.RequestAddress(t.Context(), &docker.RequestAddressRequest{PoolID: "LocalDefault/10.0.0.0/24"})
-	wantErr(t, err, `pool id "LocalDefault/10.0.0.0/24" is not one of isthmus`)
+	wantErr(t, err, `pool ID "LocalDefault/10.0.0.0/24" was not issued by isthmus`)
 	wantErr(t, h.Prepare(t.Context(), []cluster.PoolKey{{Prefix: prefix("10.0.0.0/24")}}),
-		"prepare pool 10.0.0.0/24: Docker has not requested it from isthmus on this host: create the network with --ipam-driver")
+		"prepare pool 10.0.0.0/24: Docker has not requested the pool from isthmus on this host; create the network with --ipam-driver")
 	for _, a := range []string{"10.0.0.1", "", "x"} {
 		for _, id := range []string{"|10.0.0.0/24", "x"} {
 			if err := h.ReleaseAddress(t.Context(), &docker.ReleaseAddressRequest{PoolID: id, Address: a}); err != nil {
@@ -208,7 +208,7 @@ func testFullPool(t *testing.T) {
 	must[netip.Addr](t)(h2.start(id, "", ""))
 	for _, h := range l.hosts {
 		_, err := h.start(id, "", "")
-		wantErr(t, err, "subnet 10.0.0.0/29 is full: 5 addresses, all in use by: host1 4, host2 1; free one or create a larger network")
+		wantErr(t, err, "subnet 10.0.0.0/29 is full: all 5 addresses are allocated (per host: host1 4, host2 1); release an address or create a larger network")
 	}
 	h1.stop(id, h1.Used(keyOf(id))[3].Addr)
 	must[netip.Addr](t)(h2.start(id, "", ""))
@@ -218,9 +218,9 @@ func testFullPool(t *testing.T) {
 		must[netip.Addr](t)(h1.start(small, "", ""))
 	}
 	_, err := h1.start(small, "", "")
-	wantErr(t, err, "range 10.1.0.0/30 of subnet 10.1.0.0/24 is full: 2 addresses, all in use by: host1 2; free one or create a larger network")
+	wantErr(t, err, "range 10.1.0.0/30 of subnet 10.1.0.0/24 is full: all 2 addresses are allocated (per host: host1 2); release an address or create a larger network")
 	_, err = h1.network("10.2.0.0/32", "", "10.2.0.0")
-	wantErr(t, err, "subnet 10.2.0.0/32 has no address for a container; create a larger network")
+	wantErr(t, err, "subnet 10.2.0.0/32 has no usable address for containers; create a larger network")
 }
 
 func TestDiskFull(t *testing.T) {
@@ -311,7 +311,7 @@ func TestExactAddressInRemoteBlock(t *testing.T) {
 		}
 	}
 	_, err := h1.start(id, db.String(), "thief")
-	wantErr(t, err, "address "+db.String()+" of subnet 10.0.0.0/24 is in use by db on h2; choose another one, or free it there")
+	wantErr(t, err, "address "+db.String()+" of subnet 10.0.0.0/24 is in use by db on h2; choose another address or release this one first")
 	h2.stop(id, db)
 	must[netip.Addr](t)(h3.start(id, db.String(), "db"))
 	h3.stop(id, db)
@@ -371,7 +371,7 @@ func TestHolderThatIsDown(t *testing.T) {
 	must[string](t)(h2.network("10.0.0.0/24", "", ""))
 	h1.crash()
 	_, err := h2.start(id, "10.0.0.5", "db")
-	wantErr(t, err, "address 10.0.0.5 of subnet 10.0.0.0/24 lies in a block of host h1, which does not answer: choose another address, or bring h1 back; `isthmus node rm h1 --dead` frees its addresses if it is gone for good (connection refused)")
+	wantErr(t, err, "address 10.0.0.5 of subnet 10.0.0.0/24 is in a block of host h1, which is not responding (connection refused); choose another address or bring h1 back online; if the host is permanently gone, `isthmus node rm h1 --dead` releases its addresses")
 }
 
 // TestUnresponsiveHoldersCauseLittleDelay checks that unresponsive hosts neither prevent a recall from a responsive
@@ -394,7 +394,7 @@ func TestUnresponsiveHoldersCauseLittleDelay(t *testing.T) {
 		l.hosts[2].unresponsive, l.hosts[3].unresponsive = true, true
 		begin := time.Now()
 		_, err := h0.start(id, "", "")
-		wantErr(t, err, "subnet 10.0.0.0/28 is full: 13 addresses, all in use by: h0 10, h1 1, h2 1, h3 1; free one or create a larger network (h2, h3 do not answer: what they do not use cannot be given back now; `isthmus node rm` frees the addresses of a host that is gone for good)")
+		wantErr(t, err, "subnet 10.0.0.0/28 is full: all 13 addresses are allocated (per host: h0 10, h1 1, h2 1, h3 1); release an address or create a larger network (h2, h3 are not responding, so their unused addresses cannot be reclaimed now; `isthmus node rm` releases the addresses of a host that is permanently gone)")
 		if took := time.Since(begin); took > recallTimeout {
 			t.Errorf("refused after %s", took)
 		}
@@ -406,7 +406,7 @@ func TestUnresponsiveHoldersCauseLittleDelay(t *testing.T) {
 		}
 		begin = time.Now()
 		_, err = h0.start(id, l.hosts[2].Used(keyOf(id))[0].Addr.String(), "")
-		if err == nil || !strings.Contains(err.Error(), "lies in a block of host h2, which does not answer") {
+		if err == nil || !strings.Contains(err.Error(), "is in a block of host h2, which is not responding") {
 			t.Errorf("--ip of a silent host: %v", err)
 		}
 		if took := time.Since(begin); took > recallTimeout {

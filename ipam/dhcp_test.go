@@ -77,7 +77,7 @@ func (d *fakeDHCPClient) Obtain(_ context.Context, pool cluster.PoolKey, e Endpo
 			a, d.free = d.free[0], d.free[1:]
 		} else {
 			defer d.mu.Unlock()
-			return a, errors.New("no DHCP server answers")
+			return a, errors.New("no DHCP server responded")
 		}
 	}
 	d.given[who] = a
@@ -193,13 +193,13 @@ func (h *host) dhcpNetwork(gateway string) (string, error) {
 func TestDHCPRequests(t *testing.T) {
 	h := newLab(t, "h1").hosts[0]
 	_, _, err := h.requestPool("10.0.0.0/24", "", options{"dhcp": "on"})
-	wantErr(t, err, "--ipam-opt dhcp=on: this host cannot ask DHCP servers")
+	wantErr(t, err, "--ipam-opt dhcp=on: DHCP is not available on this host")
 	(&fakeDHCPServer{given: map[string]netip.Addr{}}).newClient(h)
 	for _, c := range []struct{ subnet, within, value, want string }{
-		{"", "", "on", "--ipam-opt dhcp=on: needs the LAN's --subnet"},
-		{"0.0.0.0/24", "", "on", "--ipam-opt dhcp=on: needs the LAN's --subnet"},
-		{"10.0.0.0/24", "10.0.0.128/25", "on", "--ip-range 10.0.0.128/25: with --ipam-opt dhcp=on the LAN's server chooses the addresses; set the range there"},
-		{"10.0.0.0/24", "", "maybe", "--ipam-opt dhcp=maybe: is on or off"},
+		{"", "", "on", "--ipam-opt dhcp=on requires --subnet; set it to the subnet of the LAN"},
+		{"0.0.0.0/24", "", "on", "--ipam-opt dhcp=on requires --subnet; set it to the subnet of the LAN"},
+		{"10.0.0.0/24", "10.0.0.128/25", "on", "--ip-range 10.0.0.128/25 cannot be combined with --ipam-opt dhcp=on; configure the range on the DHCP server instead"},
+		{"10.0.0.0/24", "", "maybe", "--ipam-opt dhcp=maybe: must be on or off"},
 	} {
 		_, _, err := h.requestPool(c.subnet, c.within, options{"dhcp": c.value})
 		wantErr(t, err, c.want)
@@ -336,7 +336,7 @@ func TestDHCPRefusals(t *testing.T) {
 	o, hosts, id := newDHCPLab(t, "192.168.7.9", "10.0.0.1")
 	h := hosts[0]
 	_, err := h.start(id, "", "web")
-	wantErr(t, err, "the DHCP server of the LAN gives 192.168.7.9, which is not part of --subnet 10.0.0.0/24: create the network on the LAN's own subnet")
+	wantErr(t, err, "the DHCP server assigned 192.168.7.9, which is outside --subnet 10.0.0.0/24; create the network with the subnet of the LAN")
 	h.lan.releaseUnused(t.Context())
 	if got := o.takeLog(); got != "h1 releases 192.168.7.9" {
 		t.Errorf("said %s", got)
@@ -345,9 +345,9 @@ func TestDHCPRefusals(t *testing.T) {
 	if _, err := h.start(id, "10.0.0.1", "web"); err == nil || !strings.Contains(err.Error(), "is the gateway of subnet 10.0.0.0/24") {
 		t.Errorf("the gateway: %v", err)
 	}
-	o.err = errors.New("no DHCP server answers")
+	o.err = errors.New("no DHCP server responded")
 	_, err = h.start(id, "", "web")
-	wantErr(t, err, "subnet 10.0.0.0/24: no DHCP server answers")
+	wantErr(t, err, "subnet 10.0.0.0/24: no DHCP server responded")
 	if used := h.Used(keyOf(id)); len(used) > 0 {
 		t.Errorf("used %v", used)
 	}

@@ -36,22 +36,22 @@ func TestErrorsNameTheCause(t *testing.T) {
 	}{
 		{
 			"no quorum", errors.New(noQuorum), noQuorum,
-			"no free address of subnet 10.0.0.0/29 is left on this host, and none can be leased: " + noQuorum,
-			"address 10.0.0.6 lies in no block of this host, and cannot be leased: " + noQuorum,
+			"this host has no free address in subnet 10.0.0.0/29 and cannot lease more: " + noQuorum,
+			"address 10.0.0.6 is outside this host's blocks and cannot be leased: " + noQuorum,
 		},
 		{
 			"not joined", errors.New(notJoined), notJoined,
-			"no free address of subnet 10.0.0.0/29 is left on this host, and none can be leased: " + notJoined,
-			"address 10.0.0.6 lies in no block of this host, and cannot be leased: " + notJoined,
+			"this host has no free address in subnet 10.0.0.0/29 and cannot lease more: " + notJoined,
+			"address 10.0.0.6 is outside this host's blocks and cannot be leased: " + notJoined,
 		},
 		{
 			"forgotten", cluster.Refuse(cluster.Forgotten, forgotten), forgotten,
-			"no free address of subnet 10.0.0.0/29 is left on this host, and none can be leased: " + forgotten,
+			"this host has no free address in subnet 10.0.0.0/29 and cannot lease more: " + forgotten,
 			forgotten,
 		},
 		{
 			"clone", cluster.Refuse(cluster.Clone, clone), clone,
-			"no free address of subnet 10.0.0.0/29 is left on this host, and none can be leased: " + clone,
+			"this host has no free address in subnet 10.0.0.0/29 and cannot lease more: " + clone,
 			clone,
 		},
 	} {
@@ -226,7 +226,7 @@ func TestExactAddressInUseOnLAN(t *testing.T) {
 	id := must[string](t)(h.network("10.0.0.0/24", "", ""))
 	for range 2 {
 		_, err := h.start(id, "10.0.0.2", "web")
-		wantErr(t, err, "address 10.0.0.2 of subnet 10.0.0.0/24 is in use on the LAN by 02:00:00:00:00:63; choose another one, or free it there")
+		wantErr(t, err, "address 10.0.0.2 of subnet 10.0.0.0/24 is in use on the LAN by 02:00:00:00:00:63; choose another address or remove this one from that device")
 	}
 	if used := h.Used(keyOf(id)); len(used) > 0 {
 		t.Errorf("used %v", used)
@@ -251,8 +251,8 @@ func TestProxyARP(t *testing.T) {
 	s.proxyMAC = "02:00:00:00:00:01"
 	id := must[string](t)(h.network("10.0.0.0/24", "", ""))
 	_, err := h.start(id, "", "")
-	wantErr(t, err, "8 addresses of subnet 10.0.0.0/24 in a row are in use on the LAN, the last one, 10.0.0.17, by 02:00:00:00:00:01: "+
-		"keep the cluster to what others leave free, with --ip-range or --aux-address; if one machine answers for all addresses, switch off its proxy ARP")
+	wantErr(t, err, "8 consecutive addresses of subnet 10.0.0.0/24 are in use on the LAN (the last, 10.0.0.17, by 02:00:00:00:00:01); "+
+		"use --ip-range or --aux-address to exclude the addresses of external devices, or disable proxy ARP if one device responds for all addresses")
 	if used := h.Used(keyOf(id)); len(used) > 0 {
 		t.Errorf("used %v", used)
 	}

@@ -21,7 +21,7 @@ func TestGatewayIsTheSameOnAllHosts(t *testing.T) {
 			t.Errorf("asked gateway on host %d is %s", n, g)
 		}
 		_, err := h.requestAddress(id, "10.0.0.254", forGateway)
-		wantErr(t, err, "--gateway 10.0.0.254: subnet 10.0.0.0/24 has the gateway 10.0.0.1 on all hosts; use that one, or leave --gateway out (a network of this host is on it)")
+		wantErr(t, err, "--gateway 10.0.0.254: subnet 10.0.0.0/24 already has the gateway 10.0.0.1 on all hosts (a network on this host still uses the subnet); use that gateway or omit --gateway")
 	}
 }
 
@@ -69,10 +69,10 @@ func TestGatewayRefusals(t *testing.T) {
 	}
 	a := must[netip.Addr](t)(h.start(id, "", "web"))
 	for asked, want := range map[string]string{
-		"10.0.1.1":   "address 10.0.1.1: is not part of subnet 10.0.0.0/24",
-		"10.0.0.0":   "--gateway 10.0.0.0: is the network or broadcast address of subnet 10.0.0.0/24; choose another one",
-		"10.0.0.255": "--gateway 10.0.0.255: is the network or broadcast address of subnet 10.0.0.0/24; choose another one",
-		a.String():   "--gateway " + a.String() + ": is in use by web on this host; choose another one, or free it first",
+		"10.0.1.1":   "address 10.0.1.1 is outside subnet 10.0.0.0/24",
+		"10.0.0.0":   "--gateway 10.0.0.0 is the network or broadcast address of subnet 10.0.0.0/24; choose another address",
+		"10.0.0.255": "--gateway 10.0.0.255 is the network or broadcast address of subnet 10.0.0.0/24; choose another address",
+		a.String():   "--gateway " + a.String() + " is in use by web on this host; choose another address or release this one first",
 		"gw":         `address "gw": not an IP address`,
 	} {
 		_, err := h.requestAddress(id, asked, forGateway)
@@ -122,7 +122,7 @@ func TestUnusedPoolAcceptsNewGateway(t *testing.T) {
 	must[netip.Addr](t)(h1.start(id, "", ""))
 	must[string](t)(h2.network("10.0.0.0/24", "", "10.0.0.254"))
 	_, err := h2.network("10.0.0.0/24", "", "10.0.0.7")
-	wantErr(t, err, "--gateway 10.0.0.7: subnet 10.0.0.0/24 has the gateway 10.0.0.254 on all hosts; use that one, or leave --gateway out (give up pool 10.0.0.0/24: a network of this host is on it: in use)")
+	wantErr(t, err, "--gateway 10.0.0.7: subnet 10.0.0.0/24 already has the gateway 10.0.0.254 on all hosts (release pool 10.0.0.0/24: in use by a network on this host); use that gateway or omit --gateway")
 }
 
 func TestAuxiliaryAddresses(t *testing.T) {
@@ -141,16 +141,16 @@ func TestAuxiliaryAddresses(t *testing.T) {
 	must[string](t)(h1.network("10.0.0.0/27", "10.0.0.0/28", "", "10.0.0.5", "10.0.0.20"))
 	h1.free(id, addr("10.0.0.5"))
 	_, err := h1.start(id, "10.0.0.5", "")
-	wantErr(t, err, "address 10.0.0.5: is reserved by --aux-address of subnet 10.0.0.0/27; choose another one")
+	wantErr(t, err, "address 10.0.0.5 is reserved by --aux-address in subnet 10.0.0.0/27; choose another address")
 
 	_, err = h2.network("10.0.0.0/27", "", "", "10.0.0.1")
-	wantErr(t, err, "--aux-address 10.0.0.1: is the gateway of subnet 10.0.0.0/27; choose another one")
+	wantErr(t, err, "--aux-address 10.0.0.1 is the gateway of subnet 10.0.0.0/27; choose another address")
 	_, err = h2.network("10.0.0.0/27", "", "", "10.0.0.6")
 	wantErr(t, err, "address 10.0.0.6 of pool 10.0.0.0/27 is in the block 10.0.0.0/29 of host h1, which may be using it: choose another address, or free it there")
 	id2 := must[string](t)(h2.network("10.0.0.0/27", "", "", "10.0.0.5"))
 	a := must[netip.Addr](t)(h2.start(id2, "", "db"))
 	_, err = h2.network("10.0.0.0/27", "", "", a.String())
-	wantErr(t, err, "--aux-address "+a.String()+": is in use by db on this host; choose another one, or free it first")
+	wantErr(t, err, "--aux-address "+a.String()+" is in use by db on this host; choose another address or release this one first")
 }
 
 // TestHostAddress checks that each host gets a unique address inside the --ip-range, and keeps it as long as the driver
@@ -192,7 +192,7 @@ func TestHostAddress(t *testing.T) {
 		}
 	}
 	_, err := l.hosts[0].HostAddress(t.Context(), cluster.PoolKey{Prefix: netip.MustParsePrefix("10.9.0.0/24")})
-	wantErr(t, err, "pool 10.9.0.0/24 belongs to no network of this host")
+	wantErr(t, err, "pool 10.9.0.0/24 is not used by any network on this host")
 }
 
 // TestHostAddressOnLAN checks that a host address, like a container address, avoids external devices and comes from the
@@ -309,7 +309,7 @@ func TestHostAddressIsHighest(t *testing.T) {
 			must[netip.Addr](t)(l.hosts[0].start(id, fixed.String(), "web-"+fixed.String()))
 		}
 		_, err := l.hosts[0].start(id, c.want[1], "db")
-		wantErr(t, err, "address "+c.want[1]+" of subnet "+c.subnet+" is that of host h2 in the network; choose another one")
+		wantErr(t, err, "address "+c.want[1]+" of subnet "+c.subnet+" is the address of host h2 in the network; choose another address")
 	}
 }
 

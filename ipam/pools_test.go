@@ -23,31 +23,31 @@ func TestRequestPoolRejectsInvalidInput(t *testing.T) {
 		want string
 	}{
 		{"unknown option", docker.RequestPoolRequest{Pool: "10.0.0.0/24", Options: options{"spce": "x"}},
-			"--ipam-opt spce: unknown option; isthmus knows dhcp, network, space"},
+			"--ipam-opt spce: unknown option; valid options are dhcp, network and space"},
 		{"bad name", docker.RequestPoolRequest{Options: options{"network": "a b"}},
-			"--ipam-opt network=a b: need up to 64 letters, digits, '_', '.' or '-', the first a letter or digit"},
+			"--ipam-opt network=a b: must be up to 64 letters, digits, '_', '.' or '-', starting with a letter or digit"},
 		{"bad space", docker.RequestPoolRequest{Options: options{"space": "a|b"}},
-			"--ipam-opt space=a|b: need up to 64 letters, digits, '_', '.' or '-', the first a letter or digit"},
+			"--ipam-opt space=a|b: must be up to 64 letters, digits, '_', '.' or '-', starting with a letter or digit"},
 		{"host bits", docker.RequestPoolRequest{Pool: "10.0.0.5/24"},
-			"--subnet 10.0.0.5/24: has bits set beyond its length; did you mean 10.0.0.0/24?"},
+			"--subnet 10.0.0.5/24 has host bits set; did you mean 10.0.0.0/24?"},
 		{"no subnet", docker.RequestPoolRequest{Pool: "ten"},
-			"--subnet ten: need an address and a prefix length, such as 10.32.0.0/16"},
+			"--subnet ten: must be an address and a prefix length, such as 10.32.0.0/16"},
 		{"family", docker.RequestPoolRequest{Pool: "fd00::/64"},
-			"--subnet fd00::/64: Docker asked for the other address family"},
+			"--subnet fd00::/64: Docker requested a pool of the other address family"},
 		{"null pool", docker.RequestPoolRequest{Pool: "0.0.0.0/0"},
-			"--subnet 0.0.0.0/0: isthmus hands out addresses of a real subnet; name one, or leave --subnet out"},
+			"--subnet 0.0.0.0/0: the prefix length must not be 0; specify an actual subnet or omit --subnet"},
 		{"multicast", docker.RequestPoolRequest{Pool: "224.1.0.0/16"},
-			"--subnet 224.1.0.0/16: no addresses that containers can have"},
+			"--subnet 224.1.0.0/16: containers cannot use multicast, loopback or IPv4-mapped addresses"},
 		{"range without subnet", docker.RequestPoolRequest{SubPool: "10.0.0.0/25"},
-			"--ip-range 10.0.0.0/25: needs a --subnet that it is part of"},
+			"--ip-range 10.0.0.0/25 requires a --subnet that contains it"},
 		{"range of any subnet", docker.RequestPoolRequest{Pool: "0.0.0.0/24", SubPool: "10.0.0.0/25"},
-			"--ip-range 10.0.0.0/25: needs a --subnet that it is part of, not 0.0.0.0/24"},
+			"--ip-range 10.0.0.0/25 requires an explicit --subnet that contains it, not 0.0.0.0/24"},
 		{"range outside", docker.RequestPoolRequest{Pool: "10.0.0.0/24", SubPool: "10.0.1.0/25"},
-			"--ip-range 10.0.1.0/25: is not part of --subnet 10.0.0.0/24"},
+			"--ip-range 10.0.1.0/25 is outside --subnet 10.0.0.0/24"},
 		{"range too large", docker.RequestPoolRequest{Pool: "10.0.0.0/24", SubPool: "10.0.0.0/16"},
-			"--ip-range 10.0.0.0/16: is not part of --subnet 10.0.0.0/24"},
+			"--ip-range 10.0.0.0/16 is outside --subnet 10.0.0.0/24"},
 		{"range host bits", docker.RequestPoolRequest{Pool: "10.0.0.0/24", SubPool: "10.0.0.9/25"},
-			"--ip-range 10.0.0.9/25: has bits set beyond its length; did you mean 10.0.0.0/25?"},
+			"--ip-range 10.0.0.9/25 has host bits set; did you mean 10.0.0.0/25?"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			h := newLab(t, "h1").hosts[0]
@@ -119,7 +119,7 @@ func TestAutomaticIPv6NeedsACluster(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 	defer cancel()
 	_, err := h.RequestPool(ctx, &docker.RequestPoolRequest{V6: true})
-	wantErr(t, err, "choose a subnet: this host does not belong to a cluster yet; see isthmus status, or name a --subnet")
+	wantErr(t, err, "choose a subnet: this host does not belong to a cluster yet; see isthmus status, or specify --subnet")
 }
 
 // noClusterLedger is the ledger of a host that does not belong to a cluster.
@@ -195,16 +195,16 @@ func TestUnreachableLedger(t *testing.T) {
 	id := must[string](t)(h.network("10.0.0.0/24", "", ""))
 	h.Reach(false)
 	h.reboot()
-	const why = "reach the voter: cut off; new networks and blocks wait until it returns"
+	const why = "reach the voter: partitioned; new networks and address blocks must wait until it returns"
 	_, err := h.network("10.1.0.0/24", "", "")
 	wantErr(t, err, why)
 	for range 6 { // the first block has 8 addresses, minus the network address and the gateway
 		must[netip.Addr](t)(h.start(id, "", ""))
 	}
 	_, err = h.start(id, "", "")
-	wantErr(t, err, "no free address of subnet 10.0.0.0/24 is left on this host, and none can be leased: "+why)
+	wantErr(t, err, "this host has no free address in subnet 10.0.0.0/24 and cannot lease more: "+why)
 	_, err = h.start(id, "10.0.0.99", "")
-	wantErr(t, err, "address 10.0.0.99 lies in no block of this host, and cannot be leased: "+why)
+	wantErr(t, err, "address 10.0.0.99 is outside this host's blocks and cannot be leased: "+why)
 	h.Reach(true)
 	if err := h.Hello(); err != nil {
 		t.Fatal(err)

@@ -189,14 +189,14 @@ func TestRecallKeepsAddressesInUse(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	wantErr(t, h.Recalled(t.Context(), keyOf(id), netip.Addr{}), "give up pool 10.0.0.0/24: a network of this host is on it: in use")
+	wantErr(t, h.Recalled(t.Context(), keyOf(id), netip.Addr{}), "release pool 10.0.0.0/24: in use by a network on this host")
 	if err := h.Recalled(t.Context(), cluster.PoolKey{Prefix: prefix("10.9.0.0/24")}, netip.Addr{}); err != nil {
 		t.Errorf("of an unknown pool: %v", err)
 	}
 	if err := h.release(id); err != nil {
 		t.Fatal(err)
 	}
-	wantErr(t, h.Recalled(t.Context(), keyOf(id), netip.Addr{}), "give up pool 10.0.0.0/24: 10.0.0.2 (web) in use: in use")
+	wantErr(t, h.Recalled(t.Context(), keyOf(id), netip.Addr{}), "release pool 10.0.0.0/24: addresses are in use: 10.0.0.2 (web)")
 }
 
 func TestLostBlockIsReported(t *testing.T) {
@@ -210,7 +210,7 @@ func TestLostBlockIsReported(t *testing.T) {
 	}
 	h.blocks.reconcile(t.Context(), h.Registry())
 	st := h.Status()[0]
-	if st.Problem != "the cluster took block 10.0.0.0/29 from this host" || len(st.Used) != 1 || st.Used[0].Lease != 0 || len(st.Blocks) != 0 {
+	if st.Problem != "this host lost the lease on block 10.0.0.0/29" || len(st.Used) != 1 || st.Used[0].Lease != 0 || len(st.Blocks) != 0 {
 		t.Errorf("status %+v", st)
 	}
 	h.stop(id, a)
@@ -267,7 +267,7 @@ func TestNewBlockWaitsForLocalCopy(t *testing.T) {
 		must[netip.Addr](t)(h2.requestAddress(other, "10.1.0.3", nil))
 		begin := time.Now()
 		err = h1.Prepare(t.Context(), []cluster.PoolKey{keyOf(other)})
-		wantErr(t, err, "use block 10.1.0.0/29 of subnet 10.1.0.0/24, which was just leased: this host's copy of the registry lags behind; try again: context deadline exceeded")
+		wantErr(t, err, "use newly leased block 10.1.0.0/29 of subnet 10.1.0.0/24: the local copy of the cluster state is behind (context deadline exceeded); try again")
 		if took := time.Since(begin); !race.Enabled && took != localCopyTimeout {
 			t.Errorf("refused after %s", took)
 		}

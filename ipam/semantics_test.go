@@ -27,15 +27,15 @@ func TestSubnetSizes(t *testing.T) {
 		{subnet: "10.0.0.0/24", ipRange: "10.0.0.64/30", gateway: "10.0.0.65", want: "10.0.0.65", first: "10.0.0.64", starts: 3},
 		{subnet: "10.0.0.0/24", ipRange: "10.0.0.64/30", aux: []string{"10.0.0.64", "10.0.0.9"}, want: "10.0.0.1", first: "10.0.0.65", starts: 3},
 		{subnet: "10.0.0.0/24", ipRange: "10.0.0.7/32", want: "10.0.0.1", first: "10.0.0.7", starts: 1},
-		{subnet: "10.0.0.0/24", ipRange: "10.0.0.1/32", want: "range 10.0.0.1/32 of subnet 10.0.0.0/24 has no address for a container; create a larger network"},
+		{subnet: "10.0.0.0/24", ipRange: "10.0.0.1/32", want: "range 10.0.0.1/32 of subnet 10.0.0.0/24 has no usable address for containers; create a larger network"},
 		{subnet: "10.0.0.0/24", ipRange: "10.0.0.0/24", want: "10.0.0.1", first: "10.0.0.2", starts: some},
 		{subnet: "10.0.0.0/28", want: "10.0.0.1", first: "10.0.0.2", starts: 13},
 		{subnet: "10.0.0.0/29", aux: []string{"10.0.0.3"}, want: "10.0.0.1", first: "10.0.0.2", starts: 4},
 		{subnet: "10.0.0.0/30", want: "10.0.0.1", first: "10.0.0.2", starts: 1},
 		{subnet: "10.0.0.0/31", want: "10.0.0.0", first: "10.0.0.1", starts: 1},
 		{subnet: "10.0.0.0/31", gateway: "10.0.0.1", want: "10.0.0.1", first: "10.0.0.0", starts: 1},
-		{subnet: "10.0.0.0/31", aux: []string{"10.0.0.1"}, want: "subnet 10.0.0.0/31 has no address for a container; create a larger network"},
-		{subnet: "10.0.0.5/32", want: "subnet 10.0.0.5/32 has no address for a container; create a larger network"},
+		{subnet: "10.0.0.0/31", aux: []string{"10.0.0.1"}, want: "subnet 10.0.0.0/31 has no usable address for containers; create a larger network"},
+		{subnet: "10.0.0.5/32", want: "subnet 10.0.0.5/32 has no usable address for containers; create a larger network"},
 		{subnet: "fd00:1::/48", want: "fd00:1::1", first: "fd00:1::2", starts: some},
 		{subnet: "fd00:1::/64", want: "fd00:1::1", first: "fd00:1::2", starts: some},
 		{subnet: "fd00:1::/64", ipRange: "fd00:1::c0de:0/112", want: "fd00:1::1", first: "fd00:1::c0de:0", starts: some},
@@ -45,7 +45,7 @@ func TestSubnetSizes(t *testing.T) {
 		{subnet: "fd00:1::/125", want: "fd00:1::1", first: "fd00:1::2", starts: 6},
 		{subnet: "fd00:1::/126", want: "fd00:1::1", first: "fd00:1::2", starts: 2},
 		{subnet: "fd00:1::/127", want: "fd00:1::", first: "fd00:1::1", starts: 1},
-		{subnet: "fd00:1::7/128", want: "subnet fd00:1::7/128 has no address for a container; create a larger network"},
+		{subnet: "fd00:1::7/128", want: "subnet fd00:1::7/128 has no usable address for containers; create a larger network"},
 	} {
 		name := strings.Join(append([]string{c.subnet, c.ipRange, c.gateway}, c.aux...), " ")
 		t.Run(strings.ReplaceAll(name, "/", "_"), func(t *testing.T) {
@@ -259,7 +259,7 @@ func TestSeveralSubnets(t *testing.T) {
 		t.Errorf("addresses by subnet: %v", got)
 	}
 	_, err := h.requestAddress(first, "", nil)
-	wantErr(t, err, "subnet 10.0.0.0/29 is full: 5 addresses, all in use by: h1 5; free one or create a larger network; range 10.9.0.0/30 of subnet 10.9.0.0/29 is full: 2 addresses, all in use by: h1 2; free one or create a larger network")
+	wantErr(t, err, "subnet 10.0.0.0/29 is full: all 5 addresses are allocated (per host: h1 5); release an address or create a larger network; range 10.9.0.0/30 of subnet 10.9.0.0/29 is full: all 2 addresses are allocated (per host: h1 2); release an address or create a larger network")
 	// Docker refers to the address by the first pool, even after a restart.
 	h.setLive(second, last.Addr(), false)
 	h.reboot()
@@ -309,10 +309,10 @@ func TestAutomaticSubnets(t *testing.T) {
 		must[netip.Addr](t)(h.start(id, "", ""))
 	}
 	for _, c := range []struct{ pool, want string }{
-		{"0.0.0.0/8", "--subnet of length /8: isthmus picks subnets out of 10.64.0.0/10; ask for /10 or a longer one, or name the subnet"},
-		{"::/40", "--subnet of length /40: isthmus picks subnets out of " + default6(h.Registry().Cluster).String() + "; ask for /48 or a longer one, or name the subnet"},
+		{"0.0.0.0/8", "a /8 subnet is too large to allocate from 10.64.0.0/10; request /10 or a longer prefix, or specify the subnet with --subnet"},
+		{"::/40", "a /40 subnet is too large to allocate from " + default6(h.Registry().Cluster).String() + "; request /48 or a longer prefix, or specify the subnet with --subnet"},
 		{"0.0.0.0/10", "no free subnet of length /10 is left to choose from (9 pools exist): name one with --subnet, or remove a network"},
-		{"::/0", "--subnet ::/0: isthmus hands out addresses of a real subnet; name one, or leave --subnet out"},
+		{"::/0", "--subnet ::/0: the prefix length must not be 0; specify an actual subnet or omit --subnet"},
 		{"0.0.0.0/31", ""},
 	} {
 		_, _, err := h.requestPool(c.pool, "", options{})

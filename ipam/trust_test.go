@@ -40,7 +40,7 @@ func TestUntrustedDiskAllocatesNothing(t *testing.T) {
 		if why := h.Suspect(); why != "STRICT_BOOT is on" {
 			t.Errorf("suspect: %q", why)
 		}
-		const want = "the address blocks stored on this host are not trusted: STRICT_BOOT is on; they are used again as soon as the cluster confirms them: see isthmus status, and bring this host in reach of the others"
+		const want = "the address blocks stored on this host are not trusted: STRICT_BOOT is on; the blocks are used again as soon as the cluster confirms them, so make sure that this host can reach the other hosts, and see isthmus status"
 		for _, asked := range []string{"", "10.0.0.4"} {
 			begin := time.Now()
 			_, err := h.start(id, asked, "db")
@@ -88,7 +88,7 @@ func TestCallsWaitForStartupCheck(t *testing.T) {
 		h.boot = func() cluster.Boot { return cluster.Boot{} }
 		h.reboot()
 		_, err := h.start(id, "", "")
-		if !errors.As(err, new(*lease.UntrustedError)) || !strings.Contains(err.Error(), "have not been asked yet") {
+		if !errors.As(err, new(*lease.UntrustedError)) || !strings.Contains(err.Error(), "has not yet checked with the other hosts") {
 			t.Errorf("before anybody was asked: %v", err)
 		}
 	})
@@ -118,7 +118,7 @@ func TestDiskRollback(t *testing.T) {
 		t.Fatal(err)
 	}
 	_, err := h1.start(id, "10.0.0.3", "thief")
-	wantErr(t, err, "address 10.0.0.3 of subnet 10.0.0.0/29 is in use by db on h2; choose another one, or free it there")
+	wantErr(t, err, "address 10.0.0.3 of subnet 10.0.0.0/29 is in use by db on h2; choose another address or release this one first")
 	if used := h1.Used(keyOf(id)); len(used) != 1 || used[0].Addr != own || used[0].Lease == 0 {
 		t.Errorf("used %+v", used)
 	}
@@ -183,8 +183,8 @@ func TestGrantConflictsWithClaim(t *testing.T) {
 			if taken || len(got) == 0 {
 				t.Errorf("addresses %v: h1 keeps %s", got, kept[0].Block)
 			}
-			wantErr(t, exact, "address 10.0.0.2: host h1 keeps block 10.0.0.0/29 of subnet 10.0.0.0/28, although the cluster granted it to this host: it is not used; see the alarm in isthmus status")
-			if !strings.Contains(alarms, "it was granted to this host, but h1 keeps some") {
+			wantErr(t, exact, "address 10.0.0.2: host h1 still claims block 10.0.0.0/29 of subnet 10.0.0.0/28, so this host does not use the overlapping block that the cluster granted to it; see the alarm in isthmus status")
+			if !strings.Contains(alarms, "it was leased to this host, but h1 still claims addresses in it") {
 				t.Errorf("alarms %q", alarms)
 			}
 			h2.blocks.checkClaims(t.Context())
@@ -198,7 +198,7 @@ func TestGrantConflictsWithClaim(t *testing.T) {
 				h1.blocks.checkClaims(t.Context())
 			}
 			h2.unresponsive, h1.claims = false, nil
-			if got := strings.Join(h1.Status()[0].Alarms, "\n"); !strings.Contains(got, "here and on h2 may have the same addresses: both hosts keep some of 10.0.0.0/29") {
+			if got := strings.Join(h1.Status()[0].Alarms, "\n"); !strings.Contains(got, "on this host and on h2 may have duplicate addresses: both hosts claim addresses in block 10.0.0.0/29") {
 				t.Errorf("alarms of h1: %q", got)
 			}
 			l.advance(alarmRetention)
@@ -236,7 +236,7 @@ func TestAdopt(t *testing.T) {
 		h1.setLive(id, addr(a), true)
 	}
 	other := must[netip.Addr](t)(h2.start(id, "", "db"))
-	h1.boot = func() cluster.Boot { return cluster.Boot{Settled: true, Suspect: "its disk was set back"} }
+	h1.boot = func() cluster.Boot { return cluster.Boot{Settled: true, Suspect: "the disk was rolled back"} }
 	h1.Reach(false)
 	h1.reboot()
 	adopt("10.0.0.3")
@@ -270,8 +270,8 @@ func TestAdopt(t *testing.T) {
 	}
 	alarms := strings.Join(h1.Status()[0].Alarms, "\n")
 	for _, want := range []string{
-		"a running container has 10.0.0.3, which this host did not remember",
-		other.String() + " reaches no other host: this host could not lease that address: address " + other.String() + " of pool 10.0.0.0/24 is in the block",
+		"A running container uses 10.0.0.3, but this host had no record of that address",
+		other.String() + " cannot reach other hosts because this host could not lease that address: address " + other.String() + " of pool 10.0.0.0/24 is in the block",
 	} {
 		if !strings.Contains(alarms, want) {
 			t.Errorf("alarms\n%s\nlack\n%s", alarms, want)
@@ -290,12 +290,12 @@ func TestLeave(t *testing.T) {
 	h := l.hosts[0]
 	four, six := must[string](t)(h.network("10.0.0.0/24", "", "")), must[string](t)(h.network("fd00:1::/64", "", ""))
 	a := must[netip.Addr](t)(h.start(four, "", "web"))
-	wantErr(t, h.Leave(t.Context()), "give back the addresses of this host: subnet 10.0.0.0/24 belongs to a Docker network of this host; subnet fd00:1::/64 belongs to a Docker network of this host: remove its containers and networks first: in use")
+	wantErr(t, h.Leave(t.Context()), "release the addresses of this host: in use (subnet 10.0.0.0/24 is used by a Docker network on this host; subnet fd00:1::/64 is used by a Docker network on this host); remove its containers and networks first")
 	h.remove(six)
 	if err := h.release(four); err != nil {
 		t.Fatal(err)
 	}
-	wantErr(t, h.Leave(t.Context()), "give back the addresses of this host: subnet 10.0.0.0/24 has 10.0.0.2 (web) in use: remove its containers and networks first: in use")
+	wantErr(t, h.Leave(t.Context()), "release the addresses of this host: in use (subnet 10.0.0.0/24 has 10.0.0.2 (web) in use); remove its containers and networks first")
 	if n := len(h.Claims()); n != 2 {
 		t.Errorf("%d blocks after a refusal", n)
 	}
@@ -438,7 +438,7 @@ func TestBlockLostDuringAllocation(t *testing.T) {
 	}
 	h.reportReconcile(&gone, taken, nil)
 	err = p.commitAllocation(a, s) // releases the lock
-	wantErr(t, err, "address 10.0.0.2: the cluster took its block from this host just now; try again")
+	wantErr(t, err, "address 10.0.0.2: this host lost the lease on the block during the allocation; try again")
 	if used, lost := h.Used(p.key), h.Unleased(); len(used)+len(lost) > 0 {
 		t.Errorf("used %v, lost %v", used, lost)
 	}

@@ -156,9 +156,9 @@ func TestProbeErrors(t *testing.T) {
 			ifname, ip, want string
 		}{
 			{"eth1", "192.0.2.9", "probe addresses on eth1: no such interface"},
-			{"eth0", "224.0.0.1", "address 224.0.0.1: is not one of a single machine"},
-			{"eth0", "::ffff:192.0.2.9", "is not one of a single machine"},
-			{"eth0", "0.0.0.0", "is not one of a single machine"},
+			{"eth0", "224.0.0.1", "address 224.0.0.1 is not a valid unicast address"},
+			{"eth0", "::ffff:192.0.2.9", "is not a valid unicast address"},
+			{"eth0", "0.0.0.0", "is not a valid unicast address"},
 		} {
 			if _, err := b.Probe(b.Context(), c.ifname, addr(c.ip)); err == nil || !strings.Contains(err.Error(), c.want) {
 				b.Errorf("%s on %s: %v, want %q", c.ip, c.ifname, err, c.want)
@@ -241,7 +241,7 @@ func TestConflicts(t *testing.T) {
 		b.Down = nil
 		time.Sleep(80 * time.Second)
 		check("when it is gone")
-		if n := strings.Count(b.log.String(), "stranger"); n != 1 || !strings.Contains(b.log.String(), "no more") {
+		if n := strings.Count(b.log.String(), "in use by an external device"); n != 1 || !strings.Contains(b.log.String(), "no longer in use") {
 			b.Errorf("log:\n%s", &b.log)
 		}
 		there = true

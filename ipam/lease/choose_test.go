@@ -180,7 +180,7 @@ func TestIsSubnetAddress(t *testing.T) {
 		{"fd00::/127", "fd00::", false},
 	} {
 		if got := IsSubnetAddress(prefix(c.pool), addr(c.addr)); got != c.want {
-			t.Errorf("Edge(%s, %s) = %v", c.pool, c.addr, got)
+			t.Errorf("IsSubnetAddress(%s, %s) = %v", c.pool, c.addr, got)
 		}
 	}
 }

@@ -306,7 +306,7 @@ func TestTrust(t *testing.T) {
 		boot cluster.Boot
 		want string
 	}{
-		{"nobody asked yet", cluster.Boot{}, "the other hosts have not been asked yet whether its disk is the newest"},
+		{"nobody asked yet", cluster.Boot{}, "this host has not yet checked with the other hosts whether its disk is up to date"},
 		{"nobody knows anything", cluster.Boot{Settled: true}, ""},
 		{"strict", cluster.Boot{Settled: true, Suspect: "STRICT_BOOT is on"}, "STRICT_BOOT is on"},
 		{"strict, and nobody asked yet", cluster.Boot{Suspect: "STRICT_BOOT is on"}, "STRICT_BOOT is on"},
@@ -315,11 +315,11 @@ func TestTrust(t *testing.T) {
 		{"a witness with a block more", cluster.Boot{Settled: true, Witness: witness(12, held, leaseOf(11, "10.0.0.64/29", me))}, ""},
 		{"a witness that is older", cluster.Boot{Settled: true, Witness: witness(6)}, ""},
 		{"a witness without the block", cluster.Boot{Settled: true, Witness: witness(9)},
-			"its disk holds block 10.0.0.0/29 of subnet 10.0.0.0/24 as its own, which it had given back according to another host: the disk was set back"},
+			"the disk was rolled back: block 10.0.0.0/29 of subnet 10.0.0.0/24 is stored on this host, but another host reports that it was released"},
 		{"a witness of a rebuilt registry", cluster.Boot{Settled: true, Witness: cluster.Witness{Cluster: "c", Gen: 2, Index: 9}},
-			"its disk holds block 10.0.0.0/29 of subnet 10.0.0.0/24 as its own, and the registry does not: the disk was set back, or the registry was rebuilt while this host was away"},
+			"block 10.0.0.0/29 of subnet 10.0.0.0/24 is stored on this host, but the cluster state has no such lease; either the disk was rolled back or the cluster state was rebuilt while this host was offline"},
 		{"a witness of a hole", cluster.Boot{Settled: true, Witness: witness(9, leaseOf(7, "10.0.0.0/29", me, "10.0.0.4"))},
-			"its disk holds address 10.0.0.4 of subnet 10.0.0.0/24 as its own, which it had given back according to another host: the disk was set back"},
+			"the disk was rolled back: address 10.0.0.4 of subnet 10.0.0.0/24 is stored as leased to this host, but another host reports that it was released"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			k := Load(me, disk())
@@ -335,7 +335,7 @@ func TestTrust(t *testing.T) {
 				if got := errors.As(err, new(*UntrustedError)); got != (c.want != "") {
 					t.Errorf("error %v", err)
 				}
-				if got := errors.As(err, new(*UntrustedError)); got && strings.Contains(err.Error(), "in reach") == c.boot.Refused {
+				if got := errors.As(err, new(*UntrustedError)); got && strings.Contains(err.Error(), "can reach the other hosts") == c.boot.Refused {
 					t.Errorf("the last remedy does not help: %v", err)
 				}
 			}

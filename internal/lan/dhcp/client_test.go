@@ -203,7 +203,7 @@ func TestObtainFails(t *testing.T) {
 		}
 		b.silent = true
 		took, err := try(time.Minute, requestFor("web"))
-		if !errors.Is(err, dhcp.ErrSilent) || took != 30*time.Second || err.Error() != "obtain an address by DHCP on eth0: no DHCP server answers" {
+		if !errors.Is(err, dhcp.ErrSilent) || took != 30*time.Second || err.Error() != "obtain an address by DHCP on eth0: no DHCP server responded" {
 			b.Errorf("without a server: %v after %s", err, took)
 		}
 		line := "DISCOVER from 02:00:00:00:00:32, called web"
@@ -212,7 +212,7 @@ func TestObtainFails(t *testing.T) {
 		if !reflect.DeepEqual(sent[0].Frame[46:50], sent[2].Frame[46:50]) || sent[2].Frame[51] != 3 { // the xid and secs fields
 			b.Error("a repeated DISCOVER is another exchange, or does not say since when")
 		}
-		if took, err := try(1500*time.Millisecond, requestFor("web")); !errors.Is(err, dhcp.ErrSilent) || !strings.HasSuffix(err.Error(), "answers (context deadline exceeded)") || took != 1500*time.Millisecond {
+		if took, err := try(1500*time.Millisecond, requestFor("web")); !errors.Is(err, dhcp.ErrSilent) || !strings.HasSuffix(err.Error(), "responded (context deadline exceeded)") || took != 1500*time.Millisecond {
 			b.Errorf("with a limit: %v after %s", err, took)
 		}
 		b.wantReceived(line, line)
@@ -227,7 +227,7 @@ func TestObtainFails(t *testing.T) {
 		b.free, b.refuse = []netip.Addr{addr("192.0.2.10")}, "go away"
 		b.takeLog()
 		_, err = try(time.Minute, requestFor("web"))
-		if nak := (*dhcp.NAK)(nil); !errors.As(err, &nak) || err.Error() != "obtain an address by DHCP on eth0: DHCP server 192.0.2.1 refuses the address: go away" {
+		if nak := (*dhcp.NAK)(nil); !errors.As(err, &nak) || err.Error() != "obtain an address by DHCP on eth0: DHCP server 192.0.2.1 refused the address: go away" {
 			b.Errorf("refused: %v", err)
 		}
 		if n := strings.Count(b.takeLog(), "DISCOVER"); n != 3 {
@@ -294,7 +294,7 @@ func TestExtend(t *testing.T) {
 					b.Errorf("refused: %v", err)
 				}
 				b.silent = true
-				if _, err := c.with(b, l); !errors.Is(err, dhcp.ErrSilent) || !strings.Contains(err.Error(), " address 192.0.2.10 by DHCP on eth0: no DHCP server answers") {
+				if _, err := c.with(b, l); !errors.Is(err, dhcp.ErrSilent) || !strings.Contains(err.Error(), " address 192.0.2.10 by DHCP on eth0: no DHCP server responded") {
 					b.Errorf("unanswered: %v", err)
 				}
 			})
@@ -308,7 +308,7 @@ func TestReacquireRejectsOtherAddress(t *testing.T) {
 		delete(b.given, string(l.ClientID))
 		b.given["another"] = l.Addr
 		b.takeLog()
-		if _, err := b.Regain(b.Context(), l); err == nil || err.Error() != "regain address 192.0.2.10 by DHCP on eth0: DHCP server 192.0.2.1 refuses the address: it offers 192.0.2.11 instead" {
+		if _, err := b.Regain(b.Context(), l); err == nil || err.Error() != "reacquire address 192.0.2.10 by DHCP on eth0: DHCP server 192.0.2.1 refused the address: it offered 192.0.2.11 instead" {
 			b.Error(err)
 		}
 		line := "REQUEST from 02:00:00:00:00:32, wants 192.0.2.10, of 192.0.2.1, called web"
@@ -344,7 +344,7 @@ func TestExtendWithSecondServer(t *testing.T) {
 				b.Errorf("%s: %v after %s", name, err, time.Since(start))
 			}
 		}
-		if _, err := b.Regain(b.Context(), l); err == nil || !strings.HasSuffix(err.Error(), "it offers 192.0.2.20 instead") {
+		if _, err := b.Regain(b.Context(), l); err == nil || !strings.HasSuffix(err.Error(), "it offered 192.0.2.20 instead") {
 			b.Errorf("regain: %v", err)
 		}
 	})
@@ -370,9 +370,9 @@ func TestReplies(t *testing.T) {
 			option(dhcpv4.OptionOptionOverload, 1)(m)
 			m.BootFileName = string([]byte{121, 6, 8, 10, 192, 1, 2, 7, 255})
 		}, "invalid IP [{10.0.0.0/8 192.1.2.7}]"},
-		{"no lease time", func(m *dhcpv4.DHCPv4) { m.Options.Del(dhcpv4.OptionIPAddressLeaseTime) }, "names no lease time"},
-		{"no address", func(m *dhcpv4.DHCPv4) { m.YourIPAddr = nil }, "names no address"},
-		{"another address", func(m *dhcpv4.DHCPv4) { m.YourIPAddr = []byte{192, 0, 2, 12} }, "refuses the address: it acknowledges 192.0.2.12 instead"},
+		{"no lease time", func(m *dhcpv4.DHCPv4) { m.Options.Del(dhcpv4.OptionIPAddressLeaseTime) }, "contains no lease time"},
+		{"no address", func(m *dhcpv4.DHCPv4) { m.YourIPAddr = nil }, "contains no address"},
+		{"another address", func(m *dhcpv4.DHCPv4) { m.YourIPAddr = []byte{192, 0, 2, 12} }, "refused the address: it acknowledged 192.0.2.12 instead"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			bubble(t, func(b *fixture) {

@@ -256,7 +256,7 @@ func TestKeeperServerOutage(t *testing.T) {
 		if got := k.times(); !strings.HasPrefix(got, "30m0s REQUEST, 30m1s REQUEST, 30m3s REQUEST, 30m6s REQUEST, 30m7s REQUEST, 30m9s REQUEST, 30m12s DISCOVER, 30m13s DISCOVER, 30m15s DISCOVER, 41m24s REQUEST, ") {
 			k.Error(got)
 		}
-		k.wantStatus(false, "renew address 192.0.2.10 by DHCP on eth0: no DHCP server answers")
+		k.wantStatus(false, "renew address 192.0.2.10 by DHCP on eth0: no DHCP server responded")
 		k.advanceTo(54 * time.Minute)
 		k.takeLog()
 		k.advanceTo(59 * time.Minute)
@@ -265,8 +265,8 @@ func TestKeeperServerOutage(t *testing.T) {
 		}
 		k.wantStatus(false, "rebind address")
 		k.advanceTo(65 * time.Minute)
-		k.wantStatus(true, "regain address 192.0.2.10")
-		if n := strings.Count(k.log.String(), "the DHCP lease of a container is lost"); n != 1 {
+		k.wantStatus(true, "reacquire address 192.0.2.10")
+		if n := strings.Count(k.log.String(), "a container lost its DHCP lease"); n != 1 {
 			k.Errorf("the loss was logged %d times", n)
 		}
 		k.takeLog()
@@ -277,7 +277,7 @@ func TestKeeperServerOutage(t *testing.T) {
 		k.do(func() { k.silent = false })
 		k.advanceTo(77 * time.Minute)
 		k.wantStatus(false, "")
-		if !strings.Contains(k.log.String(), "the DHCP lease was regained") {
+		if !strings.Contains(k.log.String(), "reacquired a DHCP lease") {
 			k.Error("the reacquired lease was not logged")
 		}
 	})
@@ -294,13 +294,13 @@ func TestKeeperRefused(t *testing.T) {
 		})
 		k.takeLog()
 		k.advanceTo(31 * time.Minute)
-		k.wantStatus(true, "regain address 192.0.2.10 by DHCP on eth0: DHCP server 192.0.2.1 refuses the address: who are you")
+		k.wantStatus(true, "reacquire address 192.0.2.10 by DHCP on eth0: DHCP server 192.0.2.1 refused the address: who are you")
 		k.do(func() { k.refuse = "" })
 		k.advanceTo(33 * time.Minute)
 		k.wantStatus(false, "")
 		k.do(func() { k.given = map[string]netip.Addr{"another": key.Addr}; k.refuse = "who are you" })
 		k.advanceTo(64 * time.Minute)
-		k.wantStatus(true, "offers 192.0.2.11 instead")
+		k.wantStatus(true, "offered 192.0.2.11 instead")
 		k.takeLog()
 		if err := k.Keeper.Release(k.Context(), key); err != nil {
 			k.Error(err)
@@ -325,7 +325,7 @@ func TestKeeperRestart(t *testing.T) {
 		k.do(func() { k.silent = true })
 		k.restart(time.Minute)
 		time.Sleep(15 * time.Second)
-		k.wantStatus(false, "confirm address 192.0.2.10 by DHCP on eth0: no DHCP server answers")
+		k.wantStatus(false, "confirm address 192.0.2.10 by DHCP on eth0: no DHCP server responded")
 		k.do(func() { k.silent = false })
 		time.Sleep(20 * time.Minute)
 		k.wantStatus(false, "")
@@ -339,7 +339,7 @@ func TestKeeperRestart(t *testing.T) {
 		k.do(func() { k.given = map[string]netip.Addr{string(dhcp.Identity("web")): addr("192.0.2.12")} })
 		k.restart(time.Minute) // the server now has a different address for the client
 		time.Sleep(10 * time.Second)
-		k.wantStatus(true, "offers 192.0.2.12 instead")
+		k.wantStatus(true, "offered 192.0.2.12 instead")
 		if next := k.get("web"); next.Addr != addr("192.0.2.12") {
 			k.Errorf("asked again: %s", next.Addr)
 		}
@@ -399,9 +399,9 @@ func TestKeeperWithoutServer(t *testing.T) {
 		{"a container restarts", func(k *keeperFixture, key dhcp.Key) { k.Leave(key) }, time.Second, ""},
 		{"all power was cut", func(k *keeperFixture, key dhcp.Key) { k.restart(20 * time.Minute); k.Leave(key) }, time.Minute, ""},
 		{"all power was cut, and the engine was killed", func(k *keeperFixture, _ dhcp.Key) { k.restart(20 * time.Minute) }, 5 * time.Minute, ""},
-		{"the lease ended meanwhile", func(k *keeperFixture, key dhcp.Key) { k.restart(50 * time.Minute); k.Leave(key) }, 11 * time.Minute, "no DHCP server answers"},
-		{"somebody has it", func(k *keeperFixture, key dhcp.Key) { k.Leave(key); k.holders[key.Addr] = "02:00:00:00:00:63" }, time.Second, "no DHCP server answers"},
-		{"another one is wanted", func(k *keeperFixture, key dhcp.Key) { k.Leave(key) }, 0, "no DHCP server answers"},
+		{"the lease ended meanwhile", func(k *keeperFixture, key dhcp.Key) { k.restart(50 * time.Minute); k.Leave(key) }, 11 * time.Minute, "no DHCP server responded"},
+		{"somebody has it", func(k *keeperFixture, key dhcp.Key) { k.Leave(key); k.holders[key.Addr] = "02:00:00:00:00:63" }, time.Second, "no DHCP server responded"},
+		{"another one is wanted", func(k *keeperFixture, key dhcp.Key) { k.Leave(key) }, 0, "no DHCP server responded"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			withKeeper(t, func(k *keeperFixture) {
@@ -425,7 +425,7 @@ func TestKeeperWithoutServer(t *testing.T) {
 					k.Errorf("lease %+v, %v, after %s; had %+v", l, err, time.Since(start), was)
 				}
 				time.Sleep(15 * time.Second)
-				k.wantStatus(false, "no DHCP server answers")
+				k.wantStatus(false, "no DHCP server responded")
 				k.do(func() { k.silent = false })
 				time.Sleep(2 * time.Minute)
 				k.wantStatus(false, "")
@@ -455,7 +455,7 @@ func TestKeeperWithoutServerMAC(t *testing.T) {
 			time.Sleep(time.Minute)
 			k.do(func() { k.silent = false })
 			time.Sleep(2 * time.Minute)
-			if l, _ := k.Keeper.Lease(key); l.MAC != mac(78) || strings.Contains(k.log.String(), "another MAC") {
+			if l, _ := k.Keeper.Lease(key); l.MAC != mac(78) || strings.Contains(k.log.String(), "refused to move a lease") {
 				k.Errorf("the lease is %+v; log:\n%s", l, &k.log)
 			}
 			k.wantStatus(false, "")
@@ -531,7 +531,7 @@ func TestKeeperDeclines(t *testing.T) {
 		k.do(func() { k.declined = nil; k.free = append(k.free, addr("192.0.2.13")) })
 		k.holders[addr("192.0.2.13")] = "02:00:00:00:00:63"
 		_, err := k.Keeper.Obtain(k.Context(), "lab", requestFor("db"))
-		if err == nil || !strings.Contains(err.Error(), "DHCP server 192.0.2.1 gives address 192.0.2.1") || !strings.Contains(err.Error(), "which 02:00:00:00:00:63 on the LAN answers for") {
+		if err == nil || !strings.Contains(err.Error(), "DHCP server 192.0.2.1 assigned address 192.0.2.1") || !strings.Contains(err.Error(), "which is in use on the LAN by 02:00:00:00:00:63") {
 			k.Errorf("all taken: %v", err)
 		}
 	})
