@@ -16,65 +16,131 @@ import (
 	"testing"
 )
 
-var update = flag.Bool("update", false, "write the table in docs/problems.md anew")
+var update = flag.Bool("update", false, "regenerate the catalog in docs/problems.md")
 
-// TestWords: each code fits two lines, says what to do and where, and has what may harm behind a condition.
-func TestWords(t *testing.T) {
-	jargon := regexp.MustCompile(`(?i)\b(ledger|endpoint|pool|VTEP|underlay|tried again)\b`)
+// TestTemplates checks that every code is described in short, complete sentences, that its remedy shows its command, and that a
+// harmful command comes only after an "only if" condition.
+func TestTemplates(t *testing.T) {
+	const maxLength = 180
+	jargon := regexp.MustCompile(`(?i)\b(ledger|registry|endpoint|pool|VTEP|underlay|tried again)\b`)
+	sentence := regexp.MustCompile(`^[A-Z].*\.$`)
 	length := func(text string) int { return len(placeholder.ReplaceAllString(text, "host2")) }
 	for _, k := range Kinds() {
 		harmless, _, _ := strings.Cut(strings.ToLower(k.Remedy), "only if")
-		for wrong, is := range map[string]bool{
-			"has no level":                            k.Level != Fault && k.Level != Warning,
-			"lacks cause or remedy":                   k.Cause == "" || k.Remedy == "",
-			"has a line of more than 100 characters":  max(length(k.Cause), length(k.Remedy)) > 100,
-			"has a word that only its authors know":   jargon.MatchString(k.Cause + " " + k.Remedy),
-			"has a command or its place, not both":    (k.Run == "") != (k.On == ""),
-			"does not say its command":                (k.Run == "") == strings.Contains(k.Remedy, "{run}"),
-			"has what harms before the words only if": k.Harm != "" && (strings.Contains(harmless, "{run}") || len(harmless) == len(k.Remedy)),
+		for mistake, found := range map[string]bool{
+			"has no level": k.Level != Fault && k.Level != Warning,
+			"has a cause or remedy that is not a sentence": !sentence.MatchString(k.Cause) || !sentence.MatchString(k.Remedy),
+			"has a harm that is not a sentence":            k.Harm != "" && !sentence.MatchString(k.Harm),
+			"has a cause or remedy that is too long":       max(length(k.Cause), length(k.Remedy)) > maxLength,
+			"uses internal jargon":                         jargon.MatchString(k.Cause + " " + k.Remedy),
+			"sets only one of Run and On":                  (k.Run == "") != (k.On == ""),
+			"has only one of Run and {run}":                (k.Run == "") == strings.Contains(k.Remedy, "{run}"),
+			`has a harmful step before "only if"`:          k.Harm != "" && (strings.Contains(harmless, "{run}") || len(harmless) == len(k.Remedy)),
 		} {
-			if is {
-				t.Errorf("%s %s", k.Code, wrong)
+			if found {
+				t.Errorf("%s %s", k.Code, mistake)
 			}
 		}
 	}
 }
 
-// TestManual: docs/problems.md has each code, in its words.
+// TestExamples checks that every code has exactly one example, and that the example fills all placeholders.
+func TestExamples(t *testing.T) {
+	count := map[Code]int{}
+	for _, s := range sections {
+		for _, e := range s.examples {
+			count[e.code]++
+			k := e.code.Kind()
+			for _, name := range placeholder.FindAllString(k.Cause+k.Remedy+k.Run, -1) {
+				value := e.facts.word(strings.Trim(name, "{}"))
+				if name != "{run}" && (value == "" || value == "<nil>" || name == "{since}" && e.facts.Since.IsZero()) {
+					t.Errorf("the example of %s leaves %s empty", e.code, name)
+				}
+			}
+		}
+	}
+	for _, k := range Kinds() {
+		if count[k.Code] != 1 {
+			t.Errorf("%s has %d examples in examples_test.go, want 1", k.Code, count[k.Code])
+		}
+	}
+}
+
+// TestManual checks that the catalog in docs/problems.md matches the declared codes and their examples.
 func TestManual(t *testing.T) {
-	const file, head = "../../docs/problems.md", "| code | what is wrong | what to do |\n|---|---|---|\n"
+	const (
+		file   = "../../docs/problems.md"
+		marker = "<!-- The rest of this page is generated. To update it, run: go test ./internal/problem -update -->\n"
+	)
 	text, err := os.ReadFile(file)
 	if err != nil {
 		t.Fatal(err)
 	}
-	want, _, _ := strings.Cut(string(text), head)
-	want += head
-	for _, k := range Kinds() {
-		words := func(text string) string {
-			text = strings.ReplaceAll(text, "{run}", "`"+k.Run+"`")
-			return strings.ReplaceAll(fill(text, strings.ToUpper), "|", `\|`)
-		}
-		remedy := words(k.Remedy)
-		if k.Harm != "" {
-			remedy += ". That " + k.Harm
-		}
-		if k.More != "" {
-			remedy += ". " + k.More
-		}
-		want += fmt.Sprintf("| `%s` | %s: %s | %s |\n", k.Code, k.Level, words(k.Cause), remedy)
-	}
+	intro, _, _ := strings.Cut(string(text), marker)
+	want := intro + marker + catalog()
 	if *update {
 		if err := os.WriteFile(file, []byte(want), 0o644); err != nil {
 			t.Fatal(err)
 		}
 	} else if string(text) != want {
-		t.Error("docs/problems.md is not as the registry: run go test ./internal/problem -update")
+		t.Error("docs/problems.md is out of date; run go test ./internal/problem -update")
 	}
 }
 
-// TestCallers reads the program: New makes all problems, each code is used, and gets the values that its words name.
+// catalog returns the generated part of docs/problems.md.
+func catalog() string {
+	var b strings.Builder
+	b.WriteString("\n## Contents\n\n")
+	for _, s := range sections {
+		anchor := strings.NewReplacer(" ", "-", ",", "", "=", "").Replace(strings.ToLower(s.title))
+		fmt.Fprintf(&b, "- [%s](#%s)\n", s.title, anchor)
+	}
+	for _, s := range sections {
+		fmt.Fprintf(&b, "\n## %s\n", s.title)
+		if s.intro != "" {
+			b.WriteString("\n" + wrap(s.intro, "", "", proseWidth))
+		}
+		for _, e := range s.examples {
+			p := New(e.code, e.facts)
+			fmt.Fprintf(&b, "\n### %s\n\nLevel: %s\n\n```text\n", p.Code, p.Level)
+			b.WriteString(wrap(p.What(), "  - ", "    ", terminalWidth))
+			b.WriteString(wrap(p.Remedy+" ["+string(p.Code)+"]", "    ", "    ", terminalWidth) + "```\n")
+			if p.Harm != "" {
+				b.WriteString("\n" + wrap("**Risk:** "+p.Harm, "", "", proseWidth))
+			}
+			if more := e.code.Kind().More; more != "" {
+				b.WriteString("\n" + wrap(more, "", "", proseWidth))
+			}
+		}
+	}
+	return b.String()
+}
+
+const terminalWidth, proseWidth = 100, 150
+
+// unbreakable matches text that must stay on one line: a Markdown link, a command in backquotes, an option with its value, or a word.
+var unbreakable = regexp.MustCompile("\\[[^]]*\\]\\(\\S+|[^\\s`]*`[^`]*`\\S*|-o \\S+|\\S+")
+
+// wrap breaks text into lines, as the CLI does on a terminal. The first line starts with first, and the other lines with indent.
+func wrap(text, first, indent string, width int) string {
+	var lines []string
+	for i, word := range unbreakable.FindAllString(text, -1) {
+		switch last := len(lines) - 1; {
+		case i == 0:
+			lines = append(lines, first+word)
+		case len(lines[last]+" "+word) <= width:
+			lines[last] += " " + word
+		default:
+			lines = append(lines, indent+word)
+		}
+	}
+	return strings.Join(lines, "\n") + "\n"
+}
+
+// TestCallers parses the module's source. It checks that all problems are created by New, that every code is used, and that each
+// call supplies the values for the placeholders of its code.
 func TestCallers(t *testing.T) {
-	codes, used := map[string]Code{}, map[string]bool{} // by their names in Go
+	codes, used := map[string]Code{}, map[string]bool{} // by Go identifier
 	files := source(t)
 	for _, file := range files {
 		ast.Inspect(file, func(n ast.Node) bool {
@@ -89,23 +155,23 @@ func TestCallers(t *testing.T) {
 	}
 	for path, file := range files {
 		ast.Inspect(file, func(n ast.Node) bool {
-			used[ofPackage(n)] = true
-			if lit, ok := n.(*ast.CompositeLit); ok && ofPackage(lit.Type) == "Problem" && fields(lit)["Cause"] != nil {
-				t.Errorf("%s has words of its own for a problem", path)
+			used[problemSelector(n)] = true
+			if lit, ok := n.(*ast.CompositeLit); ok && problemSelector(lit.Type) == "Problem" && fields(lit)["Cause"] != nil {
+				t.Errorf("%s builds a Problem without calling New", path)
 			}
 			call, ok := n.(*ast.CallExpr)
-			if !ok || ofPackage(call.Fun) != "New" {
+			if !ok || problemSelector(call.Fun) != "New" {
 				return true
 			}
 			given := fields(call.Args[1])
 			if given == nil || given["Words"] != nil && fields(given["Words"]) == nil {
-				return true // made elsewhere
+				return true // The facts are not a literal, so they cannot be checked.
 			}
-			k := codes[ofPackage(call.Args[0])].Kind()
+			k := codes[problemSelector(call.Args[0])].Kind()
 			for _, word := range placeholder.FindAllString(k.Cause+k.Remedy+k.Run, -1) {
 				name := strings.Trim(word, "{}")
 				if name != "run" && given[strings.ToUpper(name[:1])+name[1:]] == nil && fields(given["Words"])[strconv.Quote(name)] == nil {
-					t.Errorf("%s gives %s no %s", path, k.Code, word)
+					t.Errorf("%s creates %s without a value for %s", path, k.Code, word)
 				}
 			}
 			return true
@@ -113,7 +179,7 @@ func TestCallers(t *testing.T) {
 	}
 	for name, code := range codes {
 		if !used[name] {
-			t.Errorf("nobody has the problem %s", code)
+			t.Errorf("code %s is never used", code)
 		}
 	}
 	if len(codes) != len(kinds) {
@@ -121,7 +187,7 @@ func TestCallers(t *testing.T) {
 	}
 }
 
-// source parses the module without its tests.
+// source parses all files of the module, except tests.
 func source(t *testing.T) map[string]*ast.File {
 	files := map[string]*ast.File{}
 	err := filepath.WalkDir("../..", func(path string, d fs.DirEntry, err error) error {
@@ -139,15 +205,15 @@ func source(t *testing.T) map[string]*ast.File {
 	return files
 }
 
-// ofPackage is X of problem.X.
-func ofPackage(n ast.Node) string {
+// problemSelector returns X if n is the expression problem.X, and "" otherwise.
+func problemSelector(n ast.Node) string {
 	if s, ok := n.(*ast.SelectorExpr); ok && fmt.Sprint(s.X) == "problem" {
 		return s.Sel.Name
 	}
 	return ""
 }
 
-// fields has the values of a literal by their keys; nil if it is no literal.
+// fields returns the values of a composite literal by key, or nil if e is not a composite literal.
 func fields(e ast.Expr) map[string]ast.Expr {
 	lit, ok := e.(*ast.CompositeLit)
 	if !ok {

@@ -17,7 +17,7 @@ func about(code Code, hosts ...string) Problem {
 	return New(code, f)
 }
 
-// TestExplain: people read causes, the worst first, and a cause hides nothing that it does not explain.
+// TestExplain checks that root causes come first, faults before warnings, and that a cause hides only the problems that it explains.
 func TestExplain(t *testing.T) {
 	in := func(network string, p Problem) Problem { p.Network = network; return p }
 	for _, tt := range []struct {
@@ -30,7 +30,7 @@ func TestExplain(t *testing.T) {
 		{"a dead host", []Problem{about(HostSilent, "a"), about(TunnelCut, "a"), about(HostOff, "a")}, "host-off, host-silent<host-off, tunnel-cut<host-off"},
 		{"a dead host, and a cut to another", []Problem{about(HostOff, "a"), about(TunnelCut, "a", "b")}, "tunnel-cut, host-off"},
 		{"two causes together", []Problem{about(TunnelCut, "a", "b"), about(HostOff, "a"), about(PluginOff, "b")}, "host-off, plugin-off, tunnel-cut<host-off"},
-		{"no way to the leader", []Problem{about(NetworkFails), about(RegistryAway, "a"), about(HostSilent, "a")}, "host-silent, network-fails<registry-away, registry-away<host-silent"},
+		{"unreachable leader", []Problem{about(NetworkFails), about(RegistryAway, "a"), about(HostSilent, "a")}, "host-silent, network-fails<registry-away, registry-away<host-silent"},
 		{"two cables", []Problem{New(LinkDown, Facts{Link: "eth0"}), New(ParentUnplugged, Facts{Link: "eth0.5"}), New(ParentUnplugged, Facts{Link: "eth01"})},
 			"link-down, parent-unplugged, parent-unplugged<link-down"},
 		{"a lost address", []Problem{
@@ -43,7 +43,7 @@ func TestExplain(t *testing.T) {
 		}, "network-unknown, container-cut, container-cut<network-unknown"},
 		{"two faults", []Problem{about(DiskLow), about(LinkDown), about(ForwardOff)}, "link-down, forward-off, disk-low"},
 		{"another network", []Problem{in("a", about(HostSilent, "a")), in("b", about(TunnelCut, "a"))}, "host-silent, tunnel-cut"},
-		{"twice", []Problem{about(ForwardOff), New(ForwardOff, Facts{Seen: "otherwise"})}, "forward-off"},
+		{"duplicates", []Problem{about(ForwardOff), New(ForwardOff, Facts{Seen: "otherwise"})}, "forward-off"},
 		{"without codes", []Problem{{Cause: "a"}, {Cause: "b"}, {Cause: "a"}}, ", "},
 	} {
 		var got []string
@@ -56,8 +56,8 @@ func TestExplain(t *testing.T) {
 	}
 }
 
-// TestNamesStayText: what users named is neither a word of the registry nor a command.
-func TestNamesStayText(t *testing.T) {
+// TestNamesAreNotInterpreted checks that a user-supplied name is never expanded as a placeholder or executed by the shell.
+func TestNamesAreNotInterpreted(t *testing.T) {
 	for _, name := range []string{"web", "a b", "it's", "$(false)", "`false`; exit 1", "{run} {container}", "*", ""} {
 		p := New(ResolverSilent, Facts{Container: name})
 		if !strings.Contains(p.Cause, "Container "+name+" cannot resolve") {
@@ -67,5 +67,23 @@ func TestNamesStayText(t *testing.T) {
 		if err != nil || string(out) != "2 "+name {
 			t.Errorf("%s gives %q, %v", p.Run, out, err)
 		}
+	}
+}
+
+// TestString checks how the cause and the remedy are joined, including the fragments that releases up to 0.4.0 send.
+func TestString(t *testing.T) {
+	network := Facts{Network: "10.1.0.0/16"}
+	for want, p := range map[string]Problem{
+		"The disk is full. Free some space.":                      {Cause: "The disk is full.", Remedy: "Free some space."},
+		"Network 10.1.0.0/16: The disk is full. Free some space.": {Facts: network, Cause: "The disk is full.", Remedy: "Free some space."},
+		"network 10.1.0.0/16: the disk is full: free some space":  {Facts: network, Cause: "the disk is full", Remedy: "free some space"},
+		"the disk is full": {Cause: "the disk is full"},
+	} {
+		if got := p.String(); got != want {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	}
+	if cause := New(NotReady, Facts{Seen: "The disk is full."}).Cause; !strings.HasSuffix(cause, " full.") {
+		t.Errorf("want a single final period: %q", cause)
 	}
 }
