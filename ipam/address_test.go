@@ -358,7 +358,7 @@ func TestHoleIsStoredBeforeRelease(t *testing.T) {
 			must[netip.Addr](t)(h2.start(id, "10.0.0.5", "db"))
 			h1.runBackground()
 			if due := h1.keeper.Releases(keyOf(id)); len(due) > 0 {
-				t.Errorf("still to be told: %+v", due)
+				t.Errorf("releases still pending: %+v", due)
 			}
 		})
 	}

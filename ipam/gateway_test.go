@@ -237,7 +237,7 @@ func TestHostAddressIsNotLeaked(t *testing.T) {
 	}
 	h.remove(id)
 	if _, err := h.HostAddress(t.Context(), keyOf(id)); err == nil {
-		t.Error("an address of a pool that is parked")
+		t.Error("got a host address from an unused pool")
 	}
 }
 

@@ -101,7 +101,7 @@ func TestLostResponsesLeakNothing(t *testing.T) {
 	}
 	h.runBackground()
 	if st := h.Status(); len(st) != 1 {
-		t.Errorf("taken up at once, while it may be in the making: %+v", st)
+		t.Errorf("the pool was adopted immediately, although it may still be in creation: %+v", st)
 	}
 	l.advance(orphanPoolDelay)
 	h.runBackground()
@@ -404,7 +404,7 @@ func TestFullPoolProblemClears(t *testing.T) {
 		}
 		h.runBackground()
 		if _, err := h.start(id, "", ""); err == nil || h.Status()[0].Problem == "" {
-			t.Errorf("a full network is no problem: %v", err)
+			t.Errorf("a full pool is not reported as a problem: %v", err)
 		}
 		for _, a := range used {
 			h.stop(id, a)

@@ -56,7 +56,7 @@ func TestUntrustedDiskAllocatesNothing(t *testing.T) {
 		}
 		h.runBackground()
 		if signaled(changed) {
-			t.Error("signalled, and nothing changed")
+			t.Error("subscribers were notified although nothing changed")
 		}
 		h.free(id, a) // Freeing an address is always allowed.
 		h.Reach(true)
@@ -134,14 +134,14 @@ func TestGrantConflictsWithClaim(t *testing.T) {
 	}{
 		{"the holder still claims it", func(*lab, *host, *host) {}, false},
 		{"the holder does not answer", func(_ *lab, h1, _ *host) { h1.unresponsive = true }, false},
-		{"the holder is not to be asked", func(_ *lab, _, h2 *host) { h2.claimCheckFails = true }, false},
+		{"the claim check fails", func(_ *lab, _, h2 *host) { h2.claimCheckFails = true }, false},
 		{"the claim is out of date", func(l *lab, h1, _ *host) {
 			h1.remove(h1.id)
 			if err := h1.Recalled(l.t.Context(), keyOf(h1.id), netip.Addr{}); err != nil {
 				l.t.Fatal(err)
 			}
 		}, true},
-		{"nothing was heard", func(_ *lab, _, h2 *host) { h2.claims = nil }, true},
+		{"the claim was not received", func(_ *lab, _, h2 *host) { h2.claims = nil }, true},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			l := newLab(t, "h1", "h2")
@@ -391,12 +391,12 @@ func TestUnleasedAddresses(t *testing.T) {
 	h1.blocks.reconcile(t.Context(), h1.Registry())
 	lost("reconciled", "map[10.0.0.2:web 10.0.0.200:found]")
 	if !signaled(changed) {
-		t.Error("nobody is told of what was lost")
+		t.Error("subscribers were not notified of the lost addresses")
 	}
 	h1.runBackground()
 	lost("leased if nobody has it", "map[10.0.0.2:web]")
 	if !signaled(changed) {
-		t.Error("nobody is told of what is leased")
+		t.Error("subscribers were not notified of the new lease")
 	}
 
 	h1.Reach(false)
@@ -470,7 +470,7 @@ func TestMarkRebuilt(t *testing.T) {
 	}
 	wantUntrusted("told")
 	if !signaled(changed) {
-		t.Error("nobody is told")
+		t.Error("subscribers were not notified")
 	}
 	h.blocks.reconcile(t.Context(), h.Registry()) // a copy from before the rebuild
 	wantUntrusted("reconciled with the lost registry")

@@ -394,7 +394,7 @@ next:
 	return ""
 }
 
-// String is all of the state, in a fixed order.
+// String returns the complete state in a deterministic order.
 func (s *simCluster) String() string {
 	var w strings.Builder
 	r := s.log

@@ -62,7 +62,7 @@ func TestRebuiltStateMustConfirmBlocks(t *testing.T) {
 	allocate(t, k)
 	for _, old := range []uint64{0, 1, 2} {
 		if s := k.MarkRebuilt("", old); len(s.Writes) > 0 {
-			t.Errorf("generation %d is no news: %+v", old, s)
+			t.Errorf("known generation %d caused a write: %+v", old, s)
 		}
 	}
 }
@@ -142,11 +142,11 @@ func TestGenerationsArePerCluster(t *testing.T) {
 	r := clusterState(20, leaseOf(7, "10.0.0.0/29", me))
 	r.Cluster = "a"
 	if !k.Outdated(r) {
-		t.Error("a registry of a generation before the newest is taken")
+		t.Error("a state of an older generation is not outdated")
 	}
 	r.Cluster = "b"
 	if k.Outdated(r) {
-		t.Error("a registry of another cluster is held for an old one")
+		t.Error("a state of another cluster is treated as outdated")
 	}
 	done(t, k)(first(k.Reconcile(r, nil)))
 	allocate(t, k)

@@ -327,10 +327,10 @@ func TestDnsmasqRestarts(t *testing.T) {
 	s.kill() // the LAN was renumbered
 	s.serve("--dhcp-range=192.0.2.50,192.0.2.60,255.255.255.0,1h", noPing, authoritative)
 	if _, err := s.Reboot(t.Context(), l); !errors.As(err, &nak) || nak.Server != addr("192.0.2.1") {
-		t.Errorf("an address of yesterday: %v", err)
+		t.Errorf("an address from before the renumbering: %v", err)
 	}
 	if _, err := s.Regain(t.Context(), l); err == nil || !strings.Contains(err.Error(), "instead") {
-		t.Errorf("an address of yesterday: %v", err)
+		t.Errorf("an address from before the renumbering: %v", err)
 	}
 }
 
