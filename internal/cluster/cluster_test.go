@@ -19,7 +19,7 @@ func addrs(s ...string) []netip.Addr {
 	return out
 }
 
-func TestAClaimSaysWhatItsLeaseCovers(t *testing.T) {
+func TestClaimMatchesLease(t *testing.T) {
 	pool := cluster.PoolKey{Prefix: netip.MustParsePrefix("10.1.0.0/24")}
 	l := cluster.Lease{ID: 7, Pool: pool, Block: netip.MustParsePrefix("10.1.0.64/26"), Without: addrs("10.1.0.64", "10.1.0.70", "10.1.0.127")}
 	c := l.Claim()
@@ -36,7 +36,7 @@ func TestAClaimSaysWhatItsLeaseCovers(t *testing.T) {
 	}
 }
 
-func TestClaimsOverlapInAnAddressOnly(t *testing.T) {
+func TestClaimOverlaps(t *testing.T) {
 	claim := func(block string, without ...string) cluster.Claim {
 		p := netip.MustParsePrefix(block)
 		return cluster.Lease{ID: 1, Pool: cluster.PoolKey{Prefix: netip.PrefixFrom(p.Addr(), 16).Masked()}, Block: p, Without: addrs(without...)}.Claim()
@@ -60,7 +60,7 @@ func TestClaimsOverlapInAnAddressOnly(t *testing.T) {
 	}
 }
 
-func TestHostsCalled(t *testing.T) {
+func TestHostsByName(t *testing.T) {
 	r := &cluster.Registry{Hosts: map[cluster.HostID]cluster.Host{}}
 	for _, h := range []cluster.Host{
 		{ID: "aaaaaaaa11111111", Name: "web", Tombstone: true},
@@ -87,8 +87,9 @@ func TestHostsCalled(t *testing.T) {
 	}
 }
 
-// TestHostsCalledNow: a host that took the name of another one may be meant by it, and by its former one.
-func TestHostsCalledNow(t *testing.T) {
+// TestHostsByCurrentName checks that a host that has switched to another host's name is found under both its new and
+// its registered name.
+func TestHostsByCurrentName(t *testing.T) {
 	const first, second, gone, former = cluster.HostID("aaaaaaaa11111111"), cluster.HostID("bbbbbbbb11111111"), cluster.HostID("cccccccc11111111"), cluster.HostID("dddddddd11111111")
 	r := &cluster.Registry{Hosts: map[cluster.HostID]cluster.Host{
 		first: {ID: first, Name: "web"}, second: {ID: second, Name: "db"}, gone: {ID: gone, Name: "old", Tombstone: true},
@@ -163,7 +164,8 @@ func relayMembers(n int) (out []cluster.Member) {
 	return out
 }
 
-// TestRelays: all hosts find the same ones, the load spreads, and one that goes changes nothing for those that do not use it.
+// TestRelays checks that the choice of relays is independent of member order, that the load is spread, and that
+// removing one relay leaves the others in place.
 func TestRelays(t *testing.T) {
 	members, load := relayMembers(100), map[cluster.HostID]int{}
 	for i := range 300 {
@@ -179,7 +181,7 @@ func TestRelays(t *testing.T) {
 		}
 		for _, r := range relays {
 			if load[r.ID]++; !r.Info.Relays {
-				t.Errorf("%s passes nothing on", r.ID)
+				t.Errorf("%s is not a relay", r.ID)
 			}
 		}
 		gone := slices.DeleteFunc(slices.Clone(members), func(m cluster.Member) bool { return m.ID == relays[1].ID })
@@ -187,7 +189,7 @@ func TestRelays(t *testing.T) {
 			t.Errorf("%v became %v", relays, now)
 		}
 	}
-	for id, n := range load { // ten on average
+	for id, n := range load { // the average load is ten
 		if n > 30 {
 			t.Errorf("%s has %d of 300", id, n)
 		}
@@ -198,11 +200,11 @@ func TestRelays(t *testing.T) {
 	a, there := cluster.RelayBetween("x", "y", members)
 	b, _ := cluster.RelayBetween("y", "x", members)
 	if !there || a != b {
-		t.Errorf("two hosts do not meet: %v, %v", a, b)
+		t.Errorf("two hosts choose different relays: %v, %v", a, b)
 	}
 }
 
-// TestRelayedAddr: these addresses are no machine's, and tell hosts apart.
+// TestRelayedAddr checks that placeholder addresses are distinct and lie outside the usable address ranges.
 func TestRelayedAddr(t *testing.T) {
 	seen := map[netip.Addr]bool{}
 	for i := range 1000 {
@@ -214,7 +216,7 @@ func TestRelayedAddr(t *testing.T) {
 	}
 	for _, a := range []string{"192.168.1.5", "224.0.0.1", "fd69:7374:686d:7573::1"} {
 		if cluster.Relayed(netip.MustParseAddr(a)) {
-			t.Errorf("%s counts as one", a)
+			t.Errorf("%s is considered a relayed address", a)
 		}
 	}
 }

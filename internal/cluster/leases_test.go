@@ -12,8 +12,9 @@ import (
 	"pgregory.net/rapid"
 )
 
-// Leases are a map by id, as earlier releases have and write it, and no change shows in an earlier value.
-func TestLeasesAreAMap(t *testing.T) {
+// Leases must behave and be encoded like the map by ID that earlier releases use, and a change must not affect earlier
+// values.
+func TestLeasesMatchMapModel(t *testing.T) {
 	pools := []PoolKey{{Prefix: netip.MustParsePrefix("10.1.0.0/24")}, {Space: "b", Prefix: netip.MustParsePrefix("10.1.0.0/24")}}
 	hosts := []HostID{"a", "b", "c"}
 	addr := func(t *rapid.T) netip.Addr {
@@ -59,7 +60,7 @@ func TestLeasesAreAMap(t *testing.T) {
 	})
 }
 
-func TestLeasesFiledWrongly(t *testing.T) {
+func TestLeasesRejectMismatchedKeys(t *testing.T) {
 	for _, text := range []string{`{"7":null}`, `{"7":{"id":8}}`, `[]`} {
 		if err := json.Unmarshal([]byte(text), new(Leases)); err == nil {
 			t.Errorf("%s was read", text)

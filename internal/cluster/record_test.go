@@ -5,7 +5,8 @@ import (
 	"testing"
 )
 
-// TestClaimsOfOthers checks that the claims of this host and of removed hosts are left out, and so are other records.
+// TestClaimsOfOthers checks that the result omits the claims of this host and of removed hosts, and all records that
+// are not claims.
 func TestClaimsOfOthers(t *testing.T) {
 	stream := func(owner HostID, leases ...uint64) Stream {
 		s := Stream{Owner: owner, Records: map[RecordKey]Record{{Network: 1}: {Network: 1}}}

@@ -19,7 +19,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/storage"
 )
 
-// image copies the state of a host that does not run.
+// image copies the state directory of a stopped host.
 func (n *node) image() string {
 	n.t.Helper()
 	dir := n.t.TempDir()
@@ -29,8 +29,7 @@ func (n *node) image() string {
 	return dir
 }
 
-// loseCopy takes the copy of the registry from the disk, as if it had not been
-// written yet.
+// loseCopy deletes the stored copy of the cluster state, as if it had not been written yet.
 func (n *node) loseCopy() {
 	n.t.Helper()
 	db, err := bolt.Open(filepath.Join(n.dir, "state.db"), 0o600, nil)
@@ -70,14 +69,14 @@ func TestBootAlone(t *testing.T) {
 	}
 }
 
-func TestBootIsSettledThoughNobodyAnswers(t *testing.T) {
+func TestBootSettlesWithoutResponses(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 2)
 	nodes[0].start().fresh()
 	nodes[1].start(join[0]).fresh()
 	nodes[0].kill()
 	nodes[1].kill()
-	// Somebody takes the questions and does not answer.
+	// Accept connections at the voter's address, but never respond.
 	silence(t, nodes[0].addr)
 	began := time.Now()
 	n := nodes[1].start(join[0])
@@ -93,30 +92,29 @@ func TestBootIsSettledThoughNobodyAnswers(t *testing.T) {
 	}
 }
 
-// The disk of a host is set back while the voter is away; a third host knows
-// better.
-func TestBootOfAnOldDisk(t *testing.T) {
+// A host's disk is rolled back while the voter is offline. A third host's newer copy reveals the rollback.
+func TestBootDetectsRolledBackDisk(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 3)
-	founder, host := nodes[0], nodes[1]
-	founder.start().fresh()
+	firstHost, host := nodes[0], nodes[1]
+	firstHost.start().fresh()
 	nodes[2].start(join[0]).fresh()
 	host.start(join[0]).fresh().must(attach("10.1.0.0/16"))
 	lost := host.must(grant("10.1.0.0/16")).Lease
 	host.kill()
 	old := host.image()
 	host.start(join[0]).fresh()
-	// What was there is given up; the old disk does not know.
+	// Release the first block, which the old disk still lists.
 	host.must(cluster.Command{Release: &cluster.Release{Lease: lost.ID}})
 	kept := host.must(grant("10.1.0.0/16")).Lease
 	nodes[2].await("it has all", func() bool { return nodes[2].Registry().Index >= host.Registry().Index })
 	host.kill()
-	founder.kill()
+	firstHost.kill()
 
-	// The disk as it is: nobody doubts it.
-	host.start(join[0]).await("a witness speaks", func() bool { return host.Boot().Witness.Gen != 0 && host.Boot().Settled })
+	// The current disk raises no suspicion.
+	host.start(join[0]).await("a witness responds", func() bool { return host.Boot().Witness.Gen != 0 && host.Boot().Settled })
 	if b := host.Boot(); b.Suspect != "" || host.Fresh() {
-		t.Errorf("an honest disk: %+v", b)
+		t.Errorf("a current disk: %+v", b)
 	}
 	host.kill()
 
@@ -126,7 +124,7 @@ func TestBootOfAnOldDisk(t *testing.T) {
 	if !strings.Contains(b.Suspect, "host3 knows session") || b.Witness.Host.ID != host.id() || len(b.Witness.Leases) != 1 || !b.Witness.Leases[0].Equal(kept) {
 		t.Errorf("%+v", b)
 	}
-	founder.start()
+	firstHost.start()
 	host.await("it is confirmed", host.Fresh)
 	if b := host.Boot(); b.Suspect != "" || !b.Settled {
 		t.Errorf("confirmed: %+v", b)
@@ -147,15 +145,15 @@ func TestBootOnAnotherMachine(t *testing.T) {
 	}
 }
 
-// All machines have a new network card, and no product UUID. They are who they were: nothing
-// is in doubt, and the voters let each other in.
+// All machines get a new network card, and none has a product UUID. No host becomes suspect, and the voters still
+// accept each other.
 func TestNewNetworkCards(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 3)
 	start := func(card string) {
 		for _, n := range nodes {
 			n.startWith(func(c *Config) {
-				c.Join, c.Timing, c.Self.Machine = join, hasty, cluster.Machine{ID: n.name, MAC: card + n.name}
+				c.Join, c.Timing, c.Self.Machine = join, fastTiming, cluster.Machine{ID: n.name, MAC: card + n.name}
 			})
 		}
 	}
@@ -179,9 +177,9 @@ func TestNewNetworkCards(t *testing.T) {
 	}
 }
 
-// A copy of a host's state runs on another machine, and speaks while the
-// original is down. It gets nothing, and the original loses nothing.
-func TestCloneSpeaksFirst(t *testing.T) {
+// A clone on another machine starts while the original is down. The clone is rejected, and the original keeps its
+// session and leases.
+func TestCloneStartsBeforeOriginal(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 2)
 	nodes[0].start().fresh()
@@ -213,12 +211,11 @@ func TestCloneSpeaksFirst(t *testing.T) {
 	host.must(grant("10.1.0.0/16"))
 }
 
-// A copy that cannot be told from the original by its machine is refused while
-// the original runs.
+// A clone whose machine is indistinguishable from the original's is rejected while the original is running.
 func TestCloneOfARunningHost(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 2)
-	// Boards without a product UUID, from one image.
+	// Two boards without a product UUID, installed from the same image.
 	here, there := cluster.Machine{ID: "m1", MAC: "02:00:00:00:00:01"}, cluster.Machine{ID: "m1", MAC: "02:00:00:00:00:02"}
 	for _, host := range nodes {
 		host.on(here, join[0]).fresh().must(attach("10.1.0.0/16"))
@@ -232,7 +229,7 @@ func TestCloneOfARunningHost(t *testing.T) {
 		clone := &node{t: t, name: host.name, dir: dir, key: host.key, addr: nextAddr()}
 		t.Cleanup(clone.kill)
 		if i == 0 {
-			// The copy of a voter brings a log of its own; without it, it is a client.
+			// A clone of a voter has its own log. Delete it, so that the clone is a client.
 			if err := storage.DeleteLog(clone.dir + "/raft"); err != nil {
 				t.Fatal(err)
 			}
@@ -252,46 +249,45 @@ func TestCloneOfARunningHost(t *testing.T) {
 	}
 }
 
-// A copy of the only voter brings its log. It serves nobody: not on another
-// machine, and not while the original runs, however much newer that is.
+// A clone of the sole voter includes the log, but must not serve other hosts. That applies on a different machine, and
+// also while the original is running, however far ahead the original is.
 func TestCloneOfTheOnlyVoter(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 2)
 	here := cluster.Machine{ID: "m1"}
-	founder, client := nodes[0].on(here).fresh(), nodes[1].start(join[0]).fresh()
+	firstHost, client := nodes[0].on(here).fresh(), nodes[1].start(join[0]).fresh()
 	for _, n := range nodes {
 		n.must(attach(pool))
 	}
-	founder.kill()
-	clone := &node{t: t, name: founder.name, dir: founder.image(), key: founder.key, addr: nextAddr()}
+	firstHost.kill()
+	clone := &node{t: t, name: firstHost.name, dir: firstHost.image(), key: firstHost.key, addr: nextAddr()}
 	t.Cleanup(clone.kill)
-	// While the original is down, on another machine.
+	// The clone runs on a different machine while the original is down.
 	clone.on(cluster.Machine{ID: "m2"}).await("it is refused", func() bool { return clone.Status().Refused == cluster.Clone })
 	if s := clone.Status(); s.Reachable || !strings.Contains(s.Error, "isthmus reset") {
 		t.Errorf("status %+v", s)
 	}
 	clone.kill()
-	founder.on(here).fresh()
+	firstHost.on(here).fresh()
 	client.fresh()
 	for range 5 {
 		client.block(pool)
 	}
-	// While the original runs, on a machine that looks the same.
+	// The clone runs on an indistinguishable machine while the original is running.
 	clone.on(here, join[1]).await("it is refused", func() bool { return clone.Status().Refused == cluster.Clone })
-	if s := clone.Status(); s.Reachable || !strings.Contains(s.Error, "runs already at "+founder.addr.String()) {
+	if s := clone.Status(); s.Reachable || !strings.Contains(s.Error, "runs already at "+firstHost.addr.String()) {
 		t.Errorf("status %+v", s)
 	}
 	if _, err := clone.Recover(t.Context(), nil); err == nil {
 		t.Error("the copy recovered the log")
 	}
 	client.block(pool)
-	if g := client.Registry().Gen; g != 1 || !founder.Fresh() || founder.Status().Error != "" {
-		t.Errorf("generation %d; %+v", g, founder.Status())
+	if g := client.Registry().Gen; g != 1 || !firstHost.Fresh() || firstHost.Status().Error != "" {
+		t.Errorf("generation %d; %+v", g, firstHost.Status())
 	}
 }
 
-// TestMachineIsStoredWithTheSession: the copy of the registry is written some
-// time after the Hello; that the machine is another shows without it.
+// The cluster state is written to disk some time after the Hello. A change of machine must be detected even without it.
 func TestMachineIsStoredWithTheSession(t *testing.T) {
 	t.Parallel()
 	n := newNode(t, "host1").on(cluster.Machine{ID: "m1"}).fresh()
@@ -310,8 +306,7 @@ func TestMachineIsStoredWithTheSession(t *testing.T) {
 	}
 }
 
-// TestRemovedHostConfirms: a host that was taken out has no session any more,
-// and says all the same that it stopped. What it knows by then survives a crash.
+// A removed host can send Confirm although it has no session. It still knows about its removal after a crash.
 func TestRemovedHostConfirms(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 2)
@@ -334,20 +329,19 @@ func TestRemovedHostConfirms(t *testing.T) {
 	}
 }
 
-// The disk of a host is set back to before its copy was written the first time:
-// the copy knows nobody who could be asked. JOIN does, and so does the address
-// book.
-func TestBootWithACopyThatKnowsNobody(t *testing.T) {
+// A host's disk is rolled back to before the cluster state was first written, so the host knows no peers from that
+// state. It finds them through JOIN or through gossip's address book.
+func TestBootWithoutStoredState(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 3)
-	founder, host, witness := nodes[0].start().fresh(), nodes[1], nodes[2].start(join[0]).fresh()
+	firstHost, host, witness := nodes[0].start().fresh(), nodes[1], nodes[2].start(join[0]).fresh()
 	host.start(join[0]).fresh().kill()
 	old := host.image()
 	host.start(join[0]).fresh()
 	session := host.Registry().Hosts[host.id()].Session
 	witness.await("it knows of the newer run", func() bool { return witness.Registry().Hosts[host.id()].Session == session })
 	host.kill()
-	founder.kill()
+	firstHost.kill()
 	host.dir = old
 	host.loseCopy()
 	for _, tt := range []struct {
@@ -367,15 +361,15 @@ func TestBootWithACopyThatKnowsNobody(t *testing.T) {
 		}
 		host.kill()
 	}
-	// With neither there is nobody to wait for.
+	// Without either source, there is no host to wait for.
 	host.book = nil
 	if b := host.start().Boot(); !b.Settled || b.Suspect != "" {
 		t.Errorf("nobody to ask: %+v", b)
 	}
 }
 
-// The very host runs elsewhere, where JOIN finds it.
-func TestBootBesideItself(t *testing.T) {
+// A clone finds its running original through JOIN.
+func TestBootDetectsRunningOriginal(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 2)
 	nodes[0].start().fresh()
@@ -392,8 +386,8 @@ func TestBootBesideItself(t *testing.T) {
 	}
 }
 
-// The copy of a witness may not include yet what the witness keeps itself.
-func TestAWitnessSaysWhatItKeeps(t *testing.T) {
+// A witness reports its own claims, which its copy of the cluster state may not include yet.
+func TestWitnessReportsItsClaims(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 3)
 	nodes[0].start().fresh()
@@ -415,8 +409,8 @@ func TestAWitnessSaysWhatItKeeps(t *testing.T) {
 		says string
 	}{
 		{claim(1001, "10.1.0.4/32"), "host3 was leased addresses of the block 10.1.0.0/29 after this host"},
-		{claim(999, "10.1.0.4/32"), ""},  // then it is the other that is behind
-		{claim(1001, "10.1.0.8/32"), ""}, // beside it
+		{claim(999, "10.1.0.4/32"), ""},  // the witness's claim is the outdated one
+		{claim(1001, "10.1.0.8/32"), ""}, // no overlap
 	} {
 		keep(witness, tt.kept)
 		host.start(join[2]).await("it is settled", func() bool { return host.Boot().Settled })

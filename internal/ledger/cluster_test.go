@@ -31,12 +31,12 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
-// A raft that is shut down leaves some of its futures without an answer for ever, and offers no way to give one up.
+// After a shutdown, Raft never completes some of its futures, and offers no way to cancel them.
 func TestMain(m *testing.M) {
 	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction("github.com/isthmus-net/isthmus/internal/ledger/replica.wait.func1"))
 }
 
-// node is one host: its state on disk, and its process while it runs.
+// node is a test host. It has a state directory, and a Ledger while it is running.
 type node struct {
 	*Ledger
 	t      *testing.T
@@ -45,14 +45,14 @@ type node struct {
 	key    ed25519.PrivateKey
 	addr   netip.AddrPort
 	path   func(to netip.AddrPort) context.Context // see rpc.Client
-	book   map[cluster.HostID]netip.AddrPort       // what its gossip remembers
-	secret string                                  // the cluster's secret, if it has another one
-	timing Timing                                  // in place of hasty
+	book   map[cluster.HostID]netip.AddrPort       // addresses that its gossip layer reports
+	secret string                                  // overrides the default cluster key
+	timing Timing                                  // overrides fastTiming
 	stop   func() error
-	ran    chan error // the end of Ledger.Run
+	ran    chan error // receives the result of Ledger.Run
 
 	mu   sync.Mutex
-	kept map[uint64]cluster.Claim // the blocks that it keeps, as its ipam would
+	kept map[uint64]cluster.Claim // blocks in use, as ipam would report them
 }
 
 func (n *node) claims() []cluster.Claim {
@@ -61,7 +61,7 @@ func (n *node) claims() []cluster.Claim {
 	return slices.Collect(maps.Values(n.kept))
 }
 
-// block leases a block and keeps it.
+// block leases a block and records it as a claim.
 func (n *node) block(prefix string) cluster.Lease {
 	n.t.Helper()
 	lease := n.must(grant(prefix)).Lease
@@ -76,13 +76,12 @@ var (
 	ports    atomic.Uint32
 )
 
-// nextAddr is an address that nobody else has: not another test of this run,
-// nor another run on this machine, nor an outgoing connection.
+// nextAddr returns a loopback address that is not used by another test, another test process or an outgoing connection.
 func nextAddr() netip.AddrPort {
 	return netip.AddrPortFrom(netip.AddrFrom4(loopback), uint16(10000+ports.Add(1)))
 }
 
-// newNode makes a host.
+// newNode returns a host that is not running yet.
 func newNode(t *testing.T, name string) *node {
 	t.Helper()
 	_, key, err := ed25519.GenerateKey(rand.Reader)
@@ -105,29 +104,29 @@ func (n *node) logger() logrus.FieldLogger {
 	return log.WithField("host", n.name)
 }
 
-// nodesCluster is the cluster to which the ledger of a node belongs.
-type nodesCluster struct {
+// nodeCluster reports a node's cluster ID to the transport.
+type nodeCluster struct {
 	transport.OpenCluster
 	node *node
 }
 
-func (c nodesCluster) ID() cluster.ID {
+func (c nodeCluster) ID() cluster.ID {
 	if c.node.Ledger == nil {
 		return ""
 	}
 	return c.node.ID()
 }
 
-// nodesRest is the rest of a host: the blocks that it keeps, and how it gets ready.
-type nodesRest struct {
+// nodeLocal implements Local for a node.
+type nodeLocal struct {
 	ledgerOnly
 	node  *node
-	ready *readying // nil: at once
+	ready *preparer // if nil, Prepare succeeds immediately
 }
 
-func (r nodesRest) Claims() []cluster.Claim { return r.node.claims() }
+func (r nodeLocal) Claims() []cluster.Claim { return r.node.claims() }
 
-func (r nodesRest) Prepare(ctx context.Context, gen uint64) error {
+func (r nodeLocal) Prepare(ctx context.Context, gen uint64) error {
 	if r.ready == nil {
 		return nil
 	}
@@ -138,7 +137,7 @@ func (n *node) listen() *transport.Transport {
 	n.t.Helper()
 	tr, err := transport.Listen(transport.Config{
 		Address: n.addr, Secret: []byte(cmp.Or(n.secret, "secret")), Identity: n.key, Log: n.logger(),
-		Cluster: nodesCluster{node: n},
+		Cluster: nodeCluster{node: n},
 	})
 	if err != nil {
 		n.t.Fatal(err)
@@ -146,7 +145,7 @@ func (n *node) listen() *transport.Transport {
 	return tr
 }
 
-// start runs the host with this JOIN.
+// start starts the host with the given JOIN entries.
 func (n *node) start(join ...string) *node {
 	n.t.Helper()
 	return n.startWith(func(c *Config) { c.Join = join })
@@ -165,7 +164,7 @@ func (n *node) startWith(change func(*Config)) *node {
 	}
 	cfg := Config{
 		Transport: tr, DB: db, Dir: filepath.Join(n.dir, "raft"), Host: n.id(), Port: n.addr.Port(), Log: n.logger(),
-		Local: nodesRest{node: n},
+		Local: nodeLocal{node: n},
 		Self:  cluster.Hello{PublicKey: n.key.Public().(ed25519.PublicKey), Name: n.name, VTEP: n.addr.Addr(), Address: n.addr},
 	}
 	change(&cfg)
@@ -192,7 +191,7 @@ func (n *node) startWith(change func(*Config)) *node {
 	return n
 }
 
-// kill ends the process of the host; its state stays.
+// kill stops the host and keeps its stored state.
 func (n *node) kill() {
 	n.t.Helper()
 	if n.stop == nil {
@@ -204,11 +203,10 @@ func (n *node) kill() {
 	n.stop = nil
 }
 
-// patience is how long a test waits for what takes a second on a machine that has nothing
-// else to do.
-const patience = 2 * time.Minute
+// waitTimeout is how long a test waits for something that takes a second on an idle machine.
+const waitTimeout = 2 * time.Minute
 
-// ended waits until the ledger's Run returns by itself, and returns why.
+// ended waits until Ledger.Run returns without being canceled, and returns its error.
 func (n *node) ended() error {
 	n.t.Helper()
 	select {
@@ -218,20 +216,20 @@ func (n *node) ended() error {
 		}
 		n.stop = nil
 		return err
-	case <-time.After(patience):
+	case <-time.After(waitTimeout):
 		n.t.Fatalf("%s: it does not end; %+v", n.name, n.Status())
 		return nil
 	}
 }
 
-// await waits until ok holds on this host.
+// await waits until ok returns true.
 func (n *node) await(what string, ok func() bool) {
 	n.t.Helper()
 	changed := n.cache.Subscribe()
 	defer n.cache.Unsubscribe(changed)
-	timeout := time.NewTimer(patience)
+	timeout := time.NewTimer(waitTimeout)
 	defer timeout.Stop()
-	tick := time.NewTicker(50 * time.Millisecond) // not all that is awaited is signalled
+	tick := time.NewTicker(50 * time.Millisecond) // some conditions change without a notification
 	defer tick.Stop()
 	for !ok() {
 		select {
@@ -243,10 +241,10 @@ func (n *node) await(what string, ok func() bool) {
 	}
 }
 
-// fresh brings the host into a cluster, and waits until it has a session.
+// fresh makes the host join or bootstrap a cluster, and waits until it has a session.
 func (n *node) fresh() *node {
 	n.t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
 	defer cancel()
 	if _, err := n.self.WantCluster(ctx); err != nil {
 		n.t.Fatalf("%s: %v", n.name, err)
@@ -259,10 +257,10 @@ func (n *node) must(c cluster.Command) cluster.Result {
 	n.t.Helper()
 	var res cluster.Result
 	var err error
-	// On a starved machine voters take longer to agree on a leader than a call waits.
+	// Retry, because on an overloaded machine an election can take longer than the timeout of a call.
 	before := n.Registry().Index
 	n.await("a command is answered", func() bool {
-		if err != nil && c.Grant != nil { // The try that timed out may have leased a block, and another try would lease a second one.
+		if err != nil && c.Grant != nil { // The attempt that timed out may have leased a block, and a retry would lease a second one.
 			if n.Sync(context.Background()) != nil {
 				return false
 			}
@@ -296,7 +294,7 @@ func grant(prefix string) cluster.Command {
 	return cluster.Command{Grant: &cluster.Grant{Pool: cluster.PoolKey{Prefix: netip.MustParsePrefix(prefix)}, Want: 8}}
 }
 
-// hosts makes hosts host1, host2 ... that do not run yet.
+// hosts returns n stopped hosts named host1, host2 and so on, and their addresses for JOIN.
 func hosts(t *testing.T, n int) (nodes []*node, join []string) {
 	t.Helper()
 	for i := range n {
@@ -306,7 +304,7 @@ func hosts(t *testing.T, n int) (nodes []*node, join []string) {
 	return nodes, join
 }
 
-// silence takes connections at an address, and says nothing.
+// silence listens at an address but never responds.
 func silence(t *testing.T, at netip.AddrPort) {
 	t.Helper()
 	l, err := net.ListenTCP("tcp", net.TCPAddrFromAddrPort(at))
@@ -316,55 +314,55 @@ func silence(t *testing.T, at netip.AddrPort) {
 	t.Cleanup(func() { l.Close() })
 }
 
-// readying is what a host does about a registry that was rebuilt.
-type readying struct {
+// preparer is a fake of Local.Prepare that records its calls.
+type preparer struct {
 	mu    sync.Mutex
 	asked []uint64
-	not   error // why it is not ready
+	err   error // error to return
 }
 
-func (r *readying) prepare(_ context.Context, gen uint64) error {
+func (r *preparer) prepare(_ context.Context, gen uint64) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.asked = append(r.asked, gen)
-	return r.not
+	return r.err
 }
 
-func (r *readying) set(not error) {
+func (r *preparer) set(err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.not = not
+	r.err = err
 }
 
-func (r *readying) told() []uint64 {
+func (r *preparer) generations() []uint64 {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return slices.Compact(slices.Clone(r.asked))
 }
 
-func (n *node) ready(r *readying, join ...string) *node {
+func (n *node) startWithPreparer(r *preparer, join ...string) *node {
 	n.t.Helper()
-	return n.startWith(func(c *Config) { c.Join, c.Local = join, nodesRest{node: n, ready: r} })
+	return n.startWith(func(c *Config) { c.Join, c.Local = join, nodeLocal{node: n, ready: r} })
 }
 
-// A host is let in by a registry that was rebuilt once it has prepared for it.
+// A rebuilt cluster state admits a host only after the host has prepared for it.
 func TestNoHelloBeforeTheHostIsPrepared(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 3)
-	at := readying{not: errors.New("a container cannot be cut off")}
+	at := preparer{err: errors.New("a container cannot be fenced")}
 	nodes[0].start().fresh()
-	host := nodes[1].ready(&at, join...).fresh()
-	if asked := at.told(); len(asked) != 0 {
-		t.Errorf("prepared for %v in a log that is whole", asked)
+	host := nodes[1].startWithPreparer(&at, join...).fresh()
+	if asked := at.generations(); len(asked) != 0 {
+		t.Errorf("prepared for %v although the log was never rebuilt", asked)
 	}
 	nodes[0].kill()
 	host.await("the leader is missed", func() bool { return !host.Status().Reachable })
 	if _, err := host.Recover(t.Context(), nil); err != nil {
 		t.Fatal(err)
 	}
-	host.await("it is to prepare", func() bool { return len(at.told()) > 0 })
-	host.await("it says why it is not let in", func() bool { return strings.Contains(host.Status().Error, "cannot be cut off") })
-	if _, err := host.Propose(t.Context(), attach(pool)); err == nil || !strings.Contains(err.Error(), "cannot be cut off") {
+	host.await("it is to prepare", func() bool { return len(at.generations()) > 0 })
+	host.await("it says why it is not let in", func() bool { return strings.Contains(host.Status().Error, "cannot be fenced") })
+	if _, err := host.Propose(t.Context(), attach(pool)); err == nil || !strings.Contains(err.Error(), "cannot be fenced") {
 		t.Errorf("propose: %v", err)
 	}
 	if h := host.Registry().Hosts[host.id()]; h.Session != 0 || host.Fresh() {
@@ -372,22 +370,22 @@ func TestNoHelloBeforeTheHostIsPrepared(t *testing.T) {
 	}
 	at.set(nil)
 	host.gen(2)
-	if asked := at.told(); !slices.Equal(asked, []uint64{2}) {
+	if asked := at.generations(); !slices.Equal(asked, []uint64{2}) {
 		t.Errorf("prepared for %v", asked)
 	}
 
-	// A stored copy is no proof, so each run prepares.
+	// Each run prepares again, because a stored copy does not prove that the host is prepared.
 	host.kill()
-	again := readying{}
-	host.ready(&again, join...).gen(2)
-	if asked := again.told(); !slices.Equal(asked, []uint64{2}) {
+	again := preparer{}
+	host.startWithPreparer(&again, join...).gen(2)
+	if asked := again.generations(); !slices.Equal(asked, []uint64{2}) {
 		t.Errorf("prepared for %v in the next run", asked)
 	}
 
-	// Who knows of no generation is told.
-	other := readying{}
-	nodes[2].ready(&other, join[1]).gen(2)
-	if asked := other.told(); !slices.Equal(asked, []uint64{2}) {
+	// A new host learns the current generation from the refusal.
+	other := preparer{}
+	nodes[2].startWithPreparer(&other, join[1]).gen(2)
+	if asked := other.generations(); !slices.Equal(asked, []uint64{2}) {
 		t.Errorf("a new host prepared for %v", asked)
 	}
 }
@@ -395,8 +393,8 @@ func TestNoHelloBeforeTheHostIsPrepared(t *testing.T) {
 func TestAwait(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 2)
-	founder, client := nodes[0].start().fresh(), nodes[1].start(join[0]).fresh()
-	next := founder.Registry().Index + 5
+	firstHost, client := nodes[0].start().fresh(), nodes[1].start(join[0]).fresh()
+	next := firstHost.Registry().Index + 5
 	short, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
 	defer cancel()
 	if err := client.Await(short, next); !errors.Is(err, context.DeadlineExceeded) {
@@ -404,8 +402,8 @@ func TestAwait(t *testing.T) {
 	}
 	done := make(chan error, 1)
 	go func() { done <- client.Await(t.Context(), next) }()
-	for founder.Registry().Index < next {
-		founder.must(attach(pool))
+	for firstHost.Registry().Index < next {
+		firstHost.must(attach(pool))
 	}
 	if err := <-done; err != nil || client.Registry().Index < next {
 		t.Errorf("%v at %d", err, client.Registry().Index)

@@ -16,24 +16,23 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/storage"
 )
 
-// network is what lies between hosts in a test. What one host says to another
-// can be cut off in one direction: it is lost in silence then, and the streams
-// that the one had opened to the other end.
+// network simulates the links between test hosts. A link can be cut in one direction. Requests in that direction are
+// then dropped silently, and the sender's open streams end.
 type network struct {
 	mu    sync.Mutex
-	links map[link]life
+	links map[link]linkState
 }
 
 type link struct{ from, to netip.AddrPort }
 
-type life struct {
+type linkState struct {
 	context.Context
 	end context.CancelFunc
 }
 
-func newNetwork() *network { return &network{links: map[link]life{}} }
+func newNetwork() *network { return &network{links: map[link]linkState{}} }
 
-// join puts a host into the network.
+// join routes the RPCs of a host through the simulated network.
 func (w *network) join(n *node) {
 	n.path = func(to netip.AddrPort) context.Context {
 		w.mu.Lock()
@@ -42,22 +41,22 @@ func (w *network) join(n *node) {
 	}
 }
 
-func (w *network) of(l link) life {
+func (w *network) of(l link) linkState {
 	if _, ok := w.links[l]; !ok {
 		ctx, end := context.WithCancel(context.Background())
-		w.links[l] = life{ctx, end}
+		w.links[l] = linkState{ctx, end}
 	}
 	return w.links[l]
 }
 
-// cut ends what from says to to.
+// cut drops all requests from one host to another.
 func (w *network) cut(from, to *node) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.of(link{from.addr, to.addr}).end()
 }
 
-// isolate ends what a host says and hears.
+// isolate cuts all links to and from a host.
 func (w *network) isolate(n *node, nodes []*node) {
 	for _, other := range others(nodes, n) {
 		w.cut(n, other)
@@ -65,7 +64,7 @@ func (w *network) isolate(n *node, nodes []*node) {
 	}
 }
 
-// heal mends all links.
+// heal restores all links.
 func (w *network) heal() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -76,7 +75,7 @@ func (w *network) heal() {
 	}
 }
 
-// close ends all links, for those who wait on them.
+// close cancels all links, which releases the goroutines that wait on them.
 func (w *network) close() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -85,9 +84,9 @@ func (w *network) close() {
 	}
 }
 
-// The leader is cut off: the others go on, it does not, and when the links are
-// mended it has all that they agreed meanwhile.
-func TestLeaderIsCutOff(t *testing.T) {
+// While the leader is partitioned, the other voters can commit and the old leader cannot. After the partition heals,
+// the old leader catches up.
+func TestLeaderIsPartitioned(t *testing.T) {
 	t.Parallel()
 	nodes, w := assembleIn(t, 3)
 	lead := leaderOf(t, nodes)
@@ -98,10 +97,10 @@ func TestLeaderIsCutOff(t *testing.T) {
 	short, cancel := context.WithTimeout(t.Context(), time.Second)
 	defer cancel()
 	if _, err := lead.Propose(short, attach("10.2.0.0/16")); err == nil {
-		t.Error("a leader that was cut off agreed with itself")
+		t.Error("a partitioned leader committed a command")
 	}
 	if err := lead.Sync(short); err == nil {
-		t.Error("a leader that was cut off knows the newest state")
+		t.Error("Sync succeeded on a partitioned leader")
 	}
 	w.heal()
 	lead.await("it has all", func() bool { return lead.Registry().Index >= last.Index })
@@ -109,17 +108,17 @@ func TestLeaderIsCutOff(t *testing.T) {
 	lead.must(grant("10.1.0.0/16"))
 }
 
-// The leader vanishes silently, with election timeouts close to those in production. A proposal
-// survives that on a voter and on a client. Each call must succeed within its real time limit, so
-// the test does not share the CPU with the parallel tests.
-func TestProposalOutlivesTheLeader(t *testing.T) {
+// The leader fails silently, with election timeouts close to the production values. Proposals from a voter and from a
+// client must survive the failure. Each call must succeed within its real timeout, so this test does not share the CPU
+// with the parallel tests.
+func TestProposalSurvivesLeaderFailure(t *testing.T) {
 	nodes, join := hosts(t, 4)
 	w := newNetwork()
 	t.Cleanup(w.close)
 	for _, n := range nodes {
 		w.join(n)
 		n.startWith(func(c *Config) {
-			c.Join, c.Timing = join, Timing{Election: 700 * time.Millisecond, Position: hasty.Position, Stable: hasty.Stable}
+			c.Join, c.Timing = join, Timing{Election: 700 * time.Millisecond, Position: fastTiming.Position, Stable: fastTiming.Stable}
 		})
 	}
 	for _, n := range nodes {
@@ -141,26 +140,27 @@ func TestProposalOutlivesTheLeader(t *testing.T) {
 	w.heal()
 }
 
-// The leader resigns while a voter is silent. Its heir, none of whose heartbeats has failed yet, must not count on that one.
-func TestResignBesideSilentVoter(t *testing.T) {
+// The leader resigns while a voter is unresponsive. The new leader has not seen any heartbeat fail yet, but must not
+// rely on that voter for quorum.
+func TestResignWithUnresponsiveVoter(t *testing.T) {
 	t.Parallel()
-	nodes, _ := assembleWith(t, 3, Timing{Election: steady.Election, Position: steady.Position, Stable: 3 * time.Second})
+	nodes, _ := assembleWith(t, 3, Timing{Election: stableTiming.Election, Position: stableTiming.Position, Stable: 3 * time.Second})
 	lead := leaderOf(t, nodes)
-	heir, silent := others(nodes, lead)[0], others(nodes, lead)[1]
+	successor, silent := others(nodes, lead)[0], others(nodes, lead)[1]
 	silent.kill()
 	silence(t, silent.addr)
 	lead.await("it misses a voter", func() bool { s := lead.Status(); return s.Reachable && s.Quorum.Reachable == 2 })
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), waitTimeout)
 	defer cancel()
 	if err := lead.Resign(ctx); err != nil {
 		t.Fatal(err)
 	}
 	lead.kill()
-	heir.must(attach(pool))
+	successor.must(attach(pool))
 }
 
-// One voter does not hear another, which hears it.
-func TestOneWay(t *testing.T) {
+// The cluster keeps working when the link between two voters fails in one direction.
+func TestOneWayPartition(t *testing.T) {
 	t.Parallel()
 	nodes, w := assembleIn(t, 3)
 	lead := leaderOf(t, nodes)
@@ -173,10 +173,10 @@ func TestOneWay(t *testing.T) {
 	awaitVoters(t, nodes, 3)
 }
 
-// assembleIn makes a cluster whose links can be cut.
+// assembleIn starts a cluster on a simulated network.
 func assembleIn(t *testing.T, count int) ([]*node, *network) {
 	t.Helper()
-	return assembleWith(t, count, hasty)
+	return assembleWith(t, count, fastTiming)
 }
 
 func assembleWith(t *testing.T, count int, timing Timing) ([]*node, *network) {
@@ -187,7 +187,7 @@ func assembleWith(t *testing.T, count int, timing Timing) ([]*node, *network) {
 	for _, n := range nodes {
 		w.join(n)
 		n.timing = timing
-		n.startHasty(join...)
+		n.startFast(join...)
 	}
 	for _, n := range nodes {
 		n.fresh()
@@ -200,8 +200,8 @@ func assembleWith(t *testing.T, count int, timing Timing) ([]*node, *network) {
 	return nodes, w
 }
 
-// trouble does one bad thing after the other until ctx ends, and mends it all.
-func (w *network) trouble(ctx context.Context, nodes []*node, seats []*seat) {
+// injectFaults injects one fault after another until ctx is done, and then heals the network.
+func (w *network) injectFaults(ctx context.Context, nodes []*node, members []*restartable) {
 	pause := func(d time.Duration) {
 		select {
 		case <-ctx.Done():
@@ -211,9 +211,9 @@ func (w *network) trouble(ctx context.Context, nodes []*node, seats []*seat) {
 	for round := rand.IntN(4); ctx.Err() == nil; round++ {
 		pick := rand.IntN(len(nodes))
 		switch round % 4 {
-		case 0: // whoever leads
+		case 0: // isolate the current leader
 			for i, n := range nodes {
-				if seats[i].leads() {
+				if members[i].leads() {
 					w.isolate(n, nodes)
 				}
 			}
@@ -223,7 +223,7 @@ func (w *network) trouble(ctx context.Context, nodes []*node, seats []*seat) {
 			w.cut(nodes[pick], nodes[(pick+1)%len(nodes)])
 			w.cut(nodes[(pick+1)%len(nodes)], nodes[(pick+2)%len(nodes)])
 		case 3:
-			seats[pick].restart(ctx, func() { pause(500 * time.Millisecond) })
+			members[pick].restart(ctx, func() { pause(500 * time.Millisecond) })
 		}
 		pause(time.Second)
 		w.heal()
@@ -232,8 +232,7 @@ func (w *network) trouble(ctx context.Context, nodes []*node, seats []*seat) {
 	w.heal()
 }
 
-// Hosts leave one after the other, the leader first; the log stays with those
-// that are left.
+// Hosts leave one at a time, each time starting with the leader. The remaining hosts keep the log.
 func TestLeave(t *testing.T) {
 	t.Parallel()
 	nodes := assemble(t, 3)
@@ -244,7 +243,7 @@ func TestLeave(t *testing.T) {
 	rest := nodes
 	for len(rest) > 1 {
 		lead := leaderOf(t, rest)
-		ctx, cancel := context.WithTimeout(t.Context(), patience)
+		ctx, cancel := context.WithTimeout(t.Context(), waitTimeout)
 		if err := lead.Leave(ctx); err != nil {
 			t.Fatalf("%s: %v", lead.name, err)
 		}
@@ -257,7 +256,7 @@ func TestLeave(t *testing.T) {
 				t.Error(err)
 			}
 		}
-		// It does not come back by itself.
+		// The host does not rejoin automatically.
 		_, err := lead.Propose(t.Context(), attach(pool))
 		if why := (*cluster.Refusal)(nil); err == nil || !errors.As(err, &why) && !strings.Contains(err.Error(), "left the cluster") {
 			t.Errorf("propose after leaving: %v", err)
@@ -274,7 +273,7 @@ func TestLeave(t *testing.T) {
 	} else {
 		rest[0].holds(nodes[1], lease)
 	}
-	// The last one takes the cluster with it.
+	// The last host can leave, which ends the cluster.
 	if err := rest[0].Leave(t.Context()); err != nil {
 		t.Errorf("the last host: %v", err)
 	}
@@ -288,7 +287,7 @@ func TestLeaveRefuses(t *testing.T) {
 	}
 	nodes[0].fresh()
 	nodes[1].start(join[0]).fresh()
-	// Nobody could take the log over.
+	// No other host is available to take over the log.
 	nodes[1].kill()
 	short, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 	defer cancel()
@@ -303,8 +302,8 @@ func TestLeaveRefuses(t *testing.T) {
 	}
 }
 
-// Two of three voters are lost. The third goes on alone; the others return with
-// what would be a majority of the log that was given up.
+// Two of three voters are lost, and the third recovers alone. The two then return, although they form a quorum of the
+// abandoned log.
 func TestRecoverFromAMinority(t *testing.T) {
 	t.Parallel()
 	nodes := assemble(t, 3)
@@ -332,7 +331,7 @@ func TestRecoverFromAMinority(t *testing.T) {
 	mine := survivor.block(pool)
 	join := []string{survivor.addr.String()}
 	for _, n := range nodes[:2] {
-		n.startHasty(join...)
+		n.startFast(join...)
 	}
 	for _, n := range nodes {
 		n.gen(2)
@@ -353,33 +352,33 @@ func TestRecoverFromAMinority(t *testing.T) {
 	}
 }
 
-// The founder, whose JOIN is empty, comes back as a new host, and is asked for a network at
-// once. It joins the others rather than founding a second cluster on the same subnets.
-func TestFounderReturns(t *testing.T) {
+// The first host, whose JOIN is empty, returns with a new identity and immediately needs a cluster. It must join the
+// existing cluster instead of bootstrapping a second one with the same subnets.
+func TestFirstHostRejoinsWithNewIdentity(t *testing.T) {
 	t.Parallel()
-	for name, leaves := range map[string]bool{"after leaving": true, "installed anew": false} {
+	for name, leaves := range map[string]bool{"after leaving": true, "reinstalled": false} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			nodes, join := hosts(t, 3)
-			founder := nodes[0].startHasty().fresh()
+			firstHost := nodes[0].startFast().fresh()
 			for _, n := range nodes[1:] {
-				n.startHasty(join[0]).fresh()
+				n.startFast(join[0]).fresh()
 			}
 			awaitVoters(t, nodes, 3)
 			nodes[1].must(attach(pool))
-			again := newNode(t, founder.name)
-			again.addr = founder.addr
+			again := newNode(t, firstHost.name)
+			again.addr = firstHost.addr
 			change := func(c *Config) {}
 			if leaves {
-				ctx, cancel := context.WithTimeout(t.Context(), patience)
+				ctx, cancel := context.WithTimeout(t.Context(), waitTimeout)
 				defer cancel()
-				if err := founder.Leave(ctx); err != nil {
+				if err := firstHost.Leave(ctx); err != nil {
 					t.Fatal(err)
 				}
-				members := founder.Members()
+				members := firstHost.Members()
 				change = func(c *Config) { c.FormerMembers = members }
 			}
-			founder.kill()
+			firstHost.kill()
 			again.startWith(change)
 			again.must(attach(pool))
 			if again.ID() != nodes[1].ID() {
@@ -389,10 +388,11 @@ func TestFounderReturns(t *testing.T) {
 	}
 }
 
-// A host that cannot reach the leader still counts the other two voters, whenever its proposal ends.
+// A host that cannot reach the leader must still count the other two voters as reachable, however early its request
+// times out.
 func TestOnlyLeaderIsUnreachable(t *testing.T) {
 	t.Parallel()
-	nodes, w := assembleWith(t, 4, steady)
+	nodes, w := assembleWith(t, 4, stableTiming)
 	lead := leaderOf(t, nodes)
 	n := nodes[slices.IndexFunc(nodes, func(n *node) bool { return n.server.ID() == "" })]
 	w.cut(n, lead)

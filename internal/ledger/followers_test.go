@@ -28,8 +28,8 @@ func memoryInUse() int64 {
 	return int64(m.HeapAlloc + m.StackInuse)
 }
 
-// TestThousandFollowers connects 1,000 followers to one leader at once, which exceeds the limit of concurrent handshakes.
-// All followers receive each entry. The test measures memory, so it is not parallel.
+// TestThousandFollowers connects 1,000 followers to one leader at once, which exceeds the limit on concurrent
+// handshakes, and checks that all of them receive each entry. The test measures memory, so it is not parallel.
 func TestThousandFollowers(t *testing.T) {
 	count := 1000
 	if race.Enabled {
@@ -92,19 +92,20 @@ func TestThousandFollowers(t *testing.T) {
 	t.Logf("an entry reached all followers in %v on average", time.Since(began)/entries)
 }
 
-// TestStalledFollower fills the socket buffers of a follower that does not read. Another follower receives each entry meanwhile.
+// TestStalledFollower fills the socket buffers of a follower that does not read, and checks that another follower still
+// receives each entry.
 func TestStalledFollower(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 2)
 	lead, healthy := nodes[0].start().fresh(), nodes[1].start(join[0]).fresh()
 	stalled, resume, ended := make(chan struct{}), make(chan struct{}), make(chan error, 1)
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), waitTimeout)
 	defer cancel()
 	const entries, entrySize = 60, 256 << 10
 	errBatched := errors.New("the leader had to hold entries back")
 	client := newNode(t, "stalled").start().peers.Client
 	go func() {
-		stall := sync.OnceFunc(func() { close(stalled); notify.Wait(ctx, resume, patience) })
+		stall := sync.OnceFunc(func() { close(stalled); notify.Wait(ctx, resume, waitTimeout) })
 		ended <- rpc.Follow.Call(ctx, client, lead.addr, rpc.FollowRequest{Cluster: lead.ID(), Version: rules.Version}, func(u rpc.Update) error {
 			if stall(); len(u.Entries) > entries/4 {
 				return errBatched
@@ -117,7 +118,7 @@ func TestStalledFollower(t *testing.T) {
 	case err := <-ended:
 		t.Fatal(err)
 	}
-	for range entries { // The rules refuse these commands, but they are entries of the log.
+	for range entries { // The FSM rejects these commands, but they are still log entries.
 		res, err := lead.self.Replica().Propose(ctx, cluster.Command{Host: lead.id(), Hello: &cluster.Hello{Name: strings.Repeat("x", entrySize)}})
 		if err == nil {
 			err = healthy.Await(ctx, res.Index)
@@ -127,7 +128,7 @@ func TestStalledFollower(t *testing.T) {
 		}
 	}
 	close(resume)
-	// On a slow machine, the leader has closed the connection by now.
+	// On a slow machine, the leader may already have closed the connection.
 	if err := <-ended; !errors.Is(err, errBatched) && !strings.Contains(fmt.Sprint(err), "connection lost") {
 		t.Errorf("the stream to the stalled follower never blocked: %v", err)
 	}

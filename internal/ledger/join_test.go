@@ -16,11 +16,11 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/storage"
 )
 
-// All hosts have one JOIN list and start in some order: one cluster comes out,
-// founded by the first of the list.
-func TestSameListEverywhere(t *testing.T) {
+// Hosts with the same JOIN list form one cluster, which the first host in the list bootstraps, regardless of the order
+// in which they start.
+func TestSameJoinListOnAllHosts(t *testing.T) {
 	t.Parallel()
-	for name, order := range map[string][]int{"first to last": {0, 1, 2}, "last to first": {2, 1, 0}, "founder in between": {1, 0, 2}} {
+	for name, order := range map[string][]int{"first to last": {0, 1, 2}, "last to first": {2, 1, 0}, "first host in between": {1, 0, 2}} {
 		t.Run(name, func(t *testing.T) {
 			nodes, join := hosts(t, 3)
 			for _, i := range order {
@@ -39,9 +39,9 @@ func TestSameListEverywhere(t *testing.T) {
 	}
 }
 
-// All hosts start at once, and all want a network at once. Each call must succeed within its
-// real time limit, so the test does not share the CPU with the parallel tests.
-func TestAllAtOnce(t *testing.T) {
+// All hosts start and request a pool at the same time. Each call must succeed within its real timeout, so this test
+// does not share the CPU with the parallel tests.
+func TestConcurrentBootstrap(t *testing.T) {
 	nodes, join := hosts(t, 5)
 	var wg sync.WaitGroup
 	for _, n := range nodes {
@@ -63,9 +63,9 @@ func TestAllAtOnce(t *testing.T) {
 	}
 }
 
-// A member of JOIN takes connections and says nothing: the others do not wait
-// for it longer than a command may take.
-func TestSilentMember(t *testing.T) {
+// A host in JOIN accepts connections but never responds. It must not delay the other hosts beyond the timeout of a
+// command.
+func TestBootstrapWithUnresponsiveHost(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 3)
 	silence(t, nodes[2].addr)
@@ -77,7 +77,7 @@ func TestSilentMember(t *testing.T) {
 	}
 }
 
-func TestNothingBeforeTheFirstCommand(t *testing.T) {
+func TestNoClusterBeforeFirstCommand(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 3)
 	nodes[0].start(join...)
@@ -91,7 +91,7 @@ func TestNothingBeforeTheFirstCommand(t *testing.T) {
 			t.Errorf("%s: %+v", n.name, n.Status())
 		}
 	}
-	// Another host than the first asks for one.
+	// A host other than the first triggers the bootstrap.
 	nodes[2].must(attach("10.1.0.0/16"))
 	if nodes[0].Status().Role != Voter || nodes[0].ID() != nodes[2].ID() {
 		t.Errorf("%+v", nodes[0].Status())
@@ -99,7 +99,7 @@ func TestNothingBeforeTheFirstCommand(t *testing.T) {
 	nodes[1].start(join...).await("it enters by itself", nodes[1].Fresh)
 }
 
-func TestFounderWaitsForAMajority(t *testing.T) {
+func TestBootstrapWaitsForMajority(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 3)
 	nodes[0].start(join...)
@@ -122,7 +122,7 @@ func TestFounderWaitsForAMajority(t *testing.T) {
 	}
 }
 
-func TestNobodyButTheFirstFounds(t *testing.T) {
+func TestOnlyFirstHostBootstraps(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 3)
 	nodes[1].start(join...)
@@ -134,16 +134,16 @@ func TestNobodyButTheFirstFounds(t *testing.T) {
 	began := time.Now()
 	_, err := nodes[1].Propose(t.Context(), attach("10.1.0.0/16"))
 	if err == nil || !strings.Contains(err.Error(), join[0]+", the first member of JOIN") || time.Since(began) > 6*time.Second {
-		t.Errorf("propose without the founder: %v after %v", err, time.Since(began))
+		t.Errorf("propose without the first host: %v after %v", err, time.Since(began))
 	}
 	if nodes[1].ID() != "" || nodes[2].ID() != "" {
-		t.Error("a host that is not the first founded a cluster")
+		t.Error("a host other than the first bootstrapped a cluster")
 	}
 	nodes[0].start(join...)
 	nodes[1].fresh()
 }
 
-// Each of two hosts names the other: neither may found.
+// Each of two hosts lists only the other in JOIN, so neither may bootstrap a cluster.
 func TestJoinInACircle(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 2)
@@ -155,9 +155,8 @@ func TestJoinInACircle(t *testing.T) {
 	}
 }
 
-// What a member recorded for a founder is on its disk before the founder goes
-// on, and survives it.
-func TestPromiseIsKept(t *testing.T) {
+// A promise is on disk before it is acknowledged, and survives a restart.
+func TestPromiseSurvivesRestart(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 3)
 	nodes[1].start(join...)
@@ -186,18 +185,18 @@ func TestPromiseIsKept(t *testing.T) {
 	}
 }
 
-func TestForceFounds(t *testing.T) {
+func TestForcedBootstrap(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 2)
 	nodes[0].startWith(func(c *Config) { c.Join, c.Force = []string{join[1]}, true }).fresh()
-	// Where a member does answer, there is nothing to force.
+	// Force has no effect if a member of a cluster responds.
 	nodes[1].startWith(func(c *Config) { c.Join, c.Force = []string{join[0]}, true }).fresh()
 	if nodes[0].ID() != nodes[1].ID() {
 		t.Error("two clusters")
 	}
 }
 
-func TestWipedFounderJoinsItsCluster(t *testing.T) {
+func TestWipedFirstHostDoesNotBootstrapAgain(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 3)
 	for _, n := range nodes {
@@ -216,11 +215,11 @@ func TestWipedFounderJoinsItsCluster(t *testing.T) {
 			strings.Contains(wiped.Status().Error, "isthmus recover")
 	})
 	if wiped.ID() != "" {
-		t.Errorf("it founded cluster %s beside %s", wiped.ID(), id)
+		t.Errorf("it bootstrapped cluster %s in addition to %s", wiped.ID(), id)
 	}
 }
 
-// A cluster without networks whose only voter was installed anew is over, and its hosts agree on another one.
+// A cluster without networks ends when its sole voter is reinstalled, and its hosts form a new cluster.
 func TestEmptyClusterWithoutVoters(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 3)
@@ -255,7 +254,7 @@ func TestClustersWithNetworksStayApart(t *testing.T) {
 	nodes[1].start().fresh().must(attach("10.2.0.0/16"))
 	nodes[1].kill()
 	nodes[1].start(join[0])
-	// The one whose JOIN names the other sees it, and the other is told.
+	// Both hosts report the conflict, although only one lists the other in JOIN.
 	for i, n := range nodes {
 		n.await("it says so", func() bool {
 			s := n.Status().Error
@@ -265,8 +264,8 @@ func TestClustersWithNetworksStayApart(t *testing.T) {
 	}
 }
 
-// An empty cluster dissolves into the other when they meet, whichever of the two
-// names the other, and its hosts join that one.
+// An empty cluster dissolves into a cluster with networks, regardless of which one lists the other in JOIN. Its hosts
+// then join the surviving cluster.
 func TestEmptyClusterDissolves(t *testing.T) {
 	t.Parallel()
 	for _, names := range []string{"the empty one names the other", "the other names the empty one"} {
@@ -279,7 +278,7 @@ func TestEmptyClusterDissolves(t *testing.T) {
 			empty[0].start().fresh()
 			empty[1].start(join[2]).fresh()
 			away := nodes[3]
-			away.kill() // and hears of it later
+			away.kill() // this host learns of the dissolution later
 			if names == "the empty one names the other" {
 				empty[0].kill()
 				empty[0].start(join[0])
@@ -308,8 +307,8 @@ func TestEmptyClusterDissolves(t *testing.T) {
 	}
 }
 
-// A host that was away with networks of a cluster that dissolved meanwhile says why it is stuck.
-func TestDissolvedWhileAway(t *testing.T) {
+// A host that still has networks of a cluster that was dissolved while the host was offline reports why it is stuck.
+func TestDissolvedWhileOffline(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 3)
 	full, empty, away := nodes[0].start().fresh(), nodes[1].start().fresh(), nodes[2].start(join[1]).fresh()
@@ -330,7 +329,7 @@ func TestDissolvedWhileAway(t *testing.T) {
 	})
 }
 
-// Of two empty clusters that of the lower id stays.
+// Of two empty clusters, the one with the lower ID survives.
 func TestTwoEmptyClusters(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 2)
@@ -369,9 +368,8 @@ func TestNameTaken(t *testing.T) {
 	nodes[1].start(join[0]).fresh()
 }
 
-// What a host says about an attempt to enter must not hold what it said of the
-// one before.
-func TestEnterSaysWhyOnce(t *testing.T) {
+// The error of a join attempt must not include the error of the previous attempt.
+func TestJoinErrorOmitsPreviousAttempt(t *testing.T) {
 	t.Parallel()
 	n, silent := newNode(t, "host1").start(), nextAddr()
 	silence(t, silent)

@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-// hangDisk blocks all writes to the database of the host until the returned function is called.
+// hangDisk blocks all writes to the host's database until release is called.
 func (n *node) hangDisk() (release func()) {
 	n.t.Helper()
 	tx, err := n.cfg.DB.Begin(true)
@@ -20,13 +20,14 @@ func (n *node) hangDisk() (release func()) {
 	return release
 }
 
-// TestStalledCopyIsReported hangs the disk of a follower. The next change of the voters blocks its stream, which stays connected.
+// TestStalledCopyIsReported stalls the disk of a follower. The next change of the voters then blocks the follower's
+// stream, although the stream stays connected.
 func TestStalledCopyIsReported(t *testing.T) {
 	t.Parallel()
 	for _, failed := range []string{"a voter fails", "the leader fails"} {
 		t.Run(failed, func(t *testing.T) {
 			t.Parallel()
-			timing := steady
+			timing := stableTiming
 			timing.MaxLag = 200 * time.Millisecond
 			nodes, _ := assembleWith(t, 4, timing)
 			lead := leaderOf(t, nodes)

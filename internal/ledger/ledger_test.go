@@ -21,7 +21,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
-func TestFounderAlone(t *testing.T) {
+func TestSingleHost(t *testing.T) {
 	t.Parallel()
 	n := newNode(t, "host1").start()
 	n.await("it looks for a cluster", func() bool { return n.Status().Founding != "" })
@@ -93,7 +93,8 @@ func TestClientsPropose(t *testing.T) {
 	}
 }
 
-// TestOtherKey: a host that lost the cluster's key is told so, and not to make a second log.
+// A host with the wrong cluster key reports the key mismatch, and must not advise `isthmus recover`, which would create
+// a second log.
 func TestOtherKey(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 2)
@@ -109,14 +110,14 @@ func TestOtherKey(t *testing.T) {
 	}
 }
 
-func TestFounderRestarts(t *testing.T) {
+func TestSoleVoterRestarts(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 2)
-	founder, client := nodes[0].start(join[0]).fresh(), nodes[1].start(join[0]).fresh()
+	firstHost, client := nodes[0].start(join[0]).fresh(), nodes[1].start(join[0]).fresh()
 	client.must(attach("10.1.0.0/16"))
 	lease := client.must(grant("10.1.0.0/16")).Lease
-	id := founder.ID()
-	founder.kill()
+	id := firstHost.ID()
+	firstHost.kill()
 	client.await("it notices", func() bool { return !client.Status().Reachable })
 
 	began := time.Now()
@@ -125,7 +126,7 @@ func TestFounderRestarts(t *testing.T) {
 	if !errors.As(err, &away) || len(away.Voters) != 1 || time.Since(began) > 6*time.Second {
 		t.Fatalf("propose without the voter: %v after %v", err, time.Since(began))
 	}
-	for _, words := range []string{"reach the voter host1 (" + founder.addr.String() + ")", "connection refused", "wait until it returns", "`isthmus recover`"} {
+	for _, words := range []string{"reach the voter host1 (" + firstHost.addr.String() + ")", "connection refused", "wait until it returns", "`isthmus recover`"} {
 		if !strings.Contains(err.Error(), words) {
 			t.Errorf("%q does not say %q", err, words)
 		}
@@ -136,12 +137,12 @@ func TestFounderRestarts(t *testing.T) {
 	}
 
 	began = time.Now()
-	founder.start(join[0]).fresh()
+	firstHost.start(join[0]).fresh()
 	if d := time.Since(began); d > 5*time.Second {
-		t.Errorf("the founder needed %v to be back", d)
+		t.Errorf("the first host took %v to restart", d)
 	}
-	if founder.ID() != id || !founder.Registry().Leases.Get(lease.ID).Equal(lease) {
-		t.Errorf("the founder forgot: cluster %s, %+v", founder.ID(), founder.Registry().Leases)
+	if firstHost.ID() != id || !firstHost.Registry().Leases.Get(lease.ID).Equal(lease) {
+		t.Errorf("the first host lost its state: cluster %s, %+v", firstHost.ID(), firstHost.Registry().Leases)
 	}
 	client.must(grant("10.1.0.0/16"))
 	client.await("it is well", func() bool { return client.Status().Error == "" })
@@ -150,9 +151,9 @@ func TestFounderRestarts(t *testing.T) {
 func TestClientBootsAlone(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 2)
-	founder, client := nodes[0].start().fresh(), nodes[1].start(join[0]).fresh()
+	firstHost, client := nodes[0].start().fresh(), nodes[1].start(join[0]).fresh()
 	pool := client.must(attach("10.1.0.0/16")).Pool
-	founder.kill()
+	firstHost.kill()
 	client.kill()
 
 	client.start(join[0])
@@ -160,15 +161,14 @@ func TestClientBootsAlone(t *testing.T) {
 		t.Errorf("alone: cluster %q, pools %v, fresh %v", client.ID(), client.Registry().Pools, client.Fresh())
 	}
 	client.await("it says why", func() bool { return strings.Contains(client.Status().Error, "connection refused") })
-	if s := client.Status(); s.Role != Client || s.Reachable || s.Voters[0].Host != founder.id() {
+	if s := client.Status(); s.Role != Client || s.Reachable || s.Voters[0].Host != firstHost.id() {
 		t.Errorf("status %+v", s)
 	}
-	founder.start()
+	firstHost.start()
 	client.fresh().must(grant("10.1.0.0/16"))
 }
 
-// Another run of the same host opened a session: the first run notices, and
-// opens the next one.
+// If another run of the same host opens a session, the first run detects that and opens a new session.
 func TestStaleSession(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 2)
@@ -186,7 +186,7 @@ func TestStaleSession(t *testing.T) {
 		}
 		return *reply.Result
 	}
-	// The leader would ask the run that lives, and refuse.
+	// Bypass the leader's clone check, which would query the live run and reject this Hello.
 	if res, err := nodes[0].self.Replica().Propose(t.Context(), cluster.Command{Host: client.id(), Hello: &hello}); err != nil || res.Refused != nil {
 		t.Fatal(res.Refused, err)
 	}
@@ -202,7 +202,7 @@ func TestStaleSession(t *testing.T) {
 	}
 }
 
-func TestNobodySpeaksForAnother(t *testing.T) {
+func TestImpersonationIsRejected(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 2)
 	nodes[0].start().fresh()
@@ -217,7 +217,7 @@ func TestNobodySpeaksForAnother(t *testing.T) {
 			t.Errorf("%+v: %v", c, err)
 		}
 	}
-	// Nor does a host that is no voter speak raft.
+	// A host that is not a voter cannot open a Raft connection either.
 	conn, err := client.cfg.Transport.Dial(t.Context(), nodes[0].addr, transport.Raft)
 	if err != nil {
 		t.Fatal(err)
@@ -229,42 +229,42 @@ func TestNobodySpeaksForAnother(t *testing.T) {
 	}
 }
 
-// The answer to a grant is lost: the same request again gives the same block.
+// If the response to a grant is lost, retrying the request returns the same block.
 func TestLostAnswer(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 2)
-	founder := nodes[0].start().fresh()
+	firstHost := nodes[0].start().fresh()
 	client := nodes[1].start(join[0]).fresh()
 	client.must(attach("10.1.0.0/16"))
 	c := grant("10.1.0.0/16")
 	c.Host, c.Session, c.Request = client.id(), client.client.Session(), 1000
-	r := founder.self.Replica()
-	first, err := r.Propose(t.Context(), c) // as if the answer had not reached the client
+	r := firstHost.self.Replica()
+	first, err := r.Propose(t.Context(), c) // simulates a response that never reached the client
 	if err != nil {
 		t.Fatal(err)
 	}
-	reply, err := rpc.Propose.Call(t.Context(), client.peers.Client, founder.addr, rpc.ProposeRequest{Cluster: client.ID(), Command: c})
+	reply, err := rpc.Propose.Call(t.Context(), client.peers.Client, firstHost.addr, rpc.ProposeRequest{Cluster: client.ID(), Command: c})
 	if err != nil || reply.Result == nil {
 		t.Fatal(err)
 	}
 	if again := reply.Result; !again.Lease.Equal(first.Lease) || again.Index != first.Index {
 		t.Errorf("again %+v (%v), first %+v", again, err, first)
 	}
-	if n := founder.Registry().Leases.Len(); n != 1 {
+	if n := firstHost.Registry().Leases.Len(); n != 1 {
 		t.Errorf("%d leases", n)
 	}
 }
 
-// The voter moved to another port. Gossip hears of it there.
+// The voter moves to another port, and the client learns the new address from gossip.
 func TestVoterMoves(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 2)
-	founder, client := nodes[0].start().fresh(), nodes[1].start(join[0]).fresh()
-	founder.kill()
+	firstHost, client := nodes[0].start().fresh(), nodes[1].start(join[0]).fresh()
+	firstHost.kill()
 	moved := nextAddr()
-	founder.addr = moved
-	founder.start().fresh()
-	client.UpdateAddresses(map[cluster.HostID]netip.AddrPort{founder.id(): moved})
+	firstHost.addr = moved
+	firstHost.start().fresh()
+	client.UpdateAddresses(map[cluster.HostID]netip.AddrPort{firstHost.id(): moved})
 	client.await("it follows", func() bool { return client.Status().Reachable })
 	if v := client.Status().Voters; v[0].Address != moved {
 		t.Errorf("voters %v", v)
@@ -272,18 +272,18 @@ func TestVoterMoves(t *testing.T) {
 	client.must(attach("10.1.0.0/16"))
 }
 
-// A third host knows where the voter is now.
-func TestAnyHostTellsWhereTheVoterIs(t *testing.T) {
+// A host learns the voter's new address from a third host.
+func TestVoterAddressFromThirdHost(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 3)
-	founder := nodes[0].start().fresh()
+	firstHost := nodes[0].start().fresh()
 	nodes[1].start(join[0]).fresh()
 	nodes[2].start(join[1]).fresh()
 	nodes[2].kill()
-	founder.kill()
-	founder.addr = nextAddr()
-	founder.start().fresh()
-	nodes[1].UpdateAddresses(map[cluster.HostID]netip.AddrPort{founder.id(): founder.addr})
+	firstHost.kill()
+	firstHost.addr = nextAddr()
+	firstHost.start().fresh()
+	nodes[1].UpdateAddresses(map[cluster.HostID]netip.AddrPort{firstHost.id(): firstHost.addr})
 	nodes[2].start(join[1]).fresh()
 }
 
@@ -297,7 +297,7 @@ func TestSnapshotsAreRestored(t *testing.T) {
 	}
 	after := n.must(grant("10.1.0.0/16")).Lease
 	n.kill()
-	// Without the copy, all comes from the log and its snapshot.
+	// Without the local copy, the state must be restored from the log and its snapshot.
 	if err := os.Remove(filepath.Join(n.dir, "state.db")); err != nil {
 		t.Fatal(err)
 	}
@@ -307,7 +307,7 @@ func TestSnapshotsAreRestored(t *testing.T) {
 	}
 }
 
-// The machine loses power: what was answered is on disk.
+// Every acknowledged command survives a power loss.
 func TestPowerLoss(t *testing.T) {
 	t.Parallel()
 	n := newNode(t, "host1").start().fresh()
@@ -325,9 +325,9 @@ func TestPowerLoss(t *testing.T) {
 	}
 }
 
-// Clients go on asking while the voter comes and goes. What was granted stays
-// granted, to one host only.
-func TestVoterComesAndGoes(t *testing.T) {
+// Clients keep proposing while the voter restarts repeatedly. Every granted lease persists and belongs to exactly one
+// host.
+func TestGrantsSurviveVoterRestarts(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 3)
 	for _, n := range nodes {

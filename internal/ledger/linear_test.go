@@ -22,61 +22,61 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/rules"
 )
 
-// The registry under faults, against a model of what it promises. An operation
-// is on one of three kinds of things, each of which is checked on its own:
+// This file checks the cluster state for linearizability under faults, against a sequential model. Each operation
+// affects one of three kinds of object, and each object is checked separately:
 //
-//   - an address that is leased and released by itself,
-//   - a network that hosts hold and let go,
-//   - all blocks of one pool together: no two that overlap are held at a time.
+//   - a single address that is leased and released;
+//   - a network to which hosts attach and from which they detach;
+//   - the set of blocks of one pool, in which no two held blocks may overlap.
 //
-// A read is Sync, and then the copy. An operation without an answer may have
-// been done at any time after its call, or not at all.
+// A read calls Sync and then reads the local copy. An operation without a response may have taken effect at any time
+// after its call, or not at all.
 type input struct {
-	thing string
-	op    string
-	host  cluster.HostID
-	id    uint64       // of the lease or network that is given back
-	block netip.Prefix // that is given back
+	object string
+	op     string
+	host   cluster.HostID
+	id     uint64       // ID of the lease or network to release
+	block  netip.Prefix // block to release
 }
 
 type output struct {
 	unknown bool
 	id      uint64
 	block   netip.Prefix
-	holders string // of a network, or of an address
+	holders string // holders of the network or address
 	refused bool
 }
 
-// thing is the state of an address (id: its lease) or a network. An id of 0
-// with holders is one that nobody was told yet.
-type thing struct {
+// object is the model state of an address, a network or a set of blocks. For an address, id is the lease ID. An id of 0
+// with holders means that no client has seen the ID yet.
+type object struct {
 	id      uint64
 	holders string
 	blocks  string
 }
 
 const (
-	take = "take"
-	give = "give"
-	look = "look"
+	opAcquire = "take"
+	opRelease = "give"
+	opRead    = "look"
 )
 
 var model = porcupine.Model{
 	Partition: func(history []porcupine.Operation) [][]porcupine.Operation {
 		by := map[string][]porcupine.Operation{}
 		for _, op := range history {
-			name := op.Input.(input).thing
+			name := op.Input.(input).object
 			by[name] = append(by[name], op)
 		}
 		return slices.Collect(maps.Values(by))
 	},
-	Init: func() any { return thing{} },
+	Init: func() any { return object{} },
 	Step: func(state, in, out any) (bool, any) {
-		s, i, o := state.(thing), in.(input), out.(output)
+		s, i, o := state.(object), in.(input), out.(output)
 		switch {
-		case strings.HasPrefix(i.thing, "block"):
+		case strings.HasPrefix(i.object, "block"):
 			return s.stepBlock(i, o)
-		case strings.HasPrefix(i.thing, "address"):
+		case strings.HasPrefix(i.object, "address"):
 			return s.stepAddress(i, o)
 		default:
 			return s.stepNetwork(i, o)
@@ -85,23 +85,23 @@ var model = porcupine.Model{
 	DescribeOperation: func(in, out any) string { return fmt.Sprintf("%+v -> %+v", in, out) },
 }
 
-// known reports whether an answer fits what is known of the id, and takes it in.
-func (s thing) known(id uint64) (bool, thing) {
+// known reports whether id is consistent with the ID seen so far, and records it.
+func (s object) known(id uint64) (bool, object) {
 	if s.id == 0 {
 		s.id = id
 	}
 	return s.id == id, s
 }
 
-func (s thing) stepAddress(i input, o output) (bool, thing) {
+func (s object) stepAddress(i input, o output) (bool, object) {
 	free := s.holders == ""
 	switch i.op {
-	case take:
+	case opAcquire:
 		switch {
 		case free && o.unknown:
-			return true, thing{holders: string(i.host)}
+			return true, object{holders: string(i.host)}
 		case free:
-			return !o.refused, thing{id: o.id, holders: string(i.host)}
+			return !o.refused, object{id: o.id, holders: string(i.host)}
 		case o.unknown:
 			return true, s
 		case s.holders != string(i.host):
@@ -110,9 +110,9 @@ func (s thing) stepAddress(i input, o output) (bool, thing) {
 			return false, s
 		}
 		return s.known(o.id)
-	case give:
+	case opRelease:
 		if !free && s.id == i.id {
-			s = thing{}
+			s = object{}
 		}
 		return !o.refused, s
 	default:
@@ -124,12 +124,12 @@ func (s thing) stepAddress(i input, o output) (bool, thing) {
 	}
 }
 
-func (s thing) stepNetwork(i input, o output) (bool, thing) {
+func (s object) stepNetwork(i input, o output) (bool, object) {
 	hosts := strings.Fields(s.holders)
 	switch i.op {
-	case take:
+	case opAcquire:
 		if len(hosts) == 0 {
-			return o.unknown || !o.refused, thing{id: o.id, holders: string(i.host)}
+			return o.unknown || !o.refused, object{id: o.id, holders: string(i.host)}
 		}
 		if !slices.Contains(hosts, string(i.host)) {
 			hosts = append(hosts, string(i.host))
@@ -140,13 +140,13 @@ func (s thing) stepNetwork(i input, o output) (bool, thing) {
 			return true, s
 		}
 		return s.known(o.id)
-	case give:
+	case opRelease:
 		if s.id != i.id {
-			return !o.refused, s // it was another network on these pools
+			return !o.refused, s // the request targeted an earlier network with the same pools
 		}
 		hosts = slices.DeleteFunc(hosts, func(h string) bool { return h == string(i.host) })
 		if s.holders = strings.Join(hosts, " "); len(hosts) == 0 {
-			s = thing{}
+			s = object{}
 		}
 		return !o.refused, s
 	default:
@@ -158,10 +158,10 @@ func (s thing) stepNetwork(i input, o output) (bool, thing) {
 	}
 }
 
-func (s thing) stepBlock(i input, o output) (bool, thing) {
+func (s object) stepBlock(i input, o output) (bool, object) {
 	held := strings.Fields(s.blocks)
 	switch {
-	case i.op == take && !o.unknown: // a block that nobody heard of is in nobody's way
+	case i.op == opAcquire && !o.unknown: // a block that no client knows of cannot cause a conflict
 		for _, h := range held {
 			if netip.MustParsePrefix(h).Overlaps(o.block) {
 				return false, s
@@ -169,29 +169,28 @@ func (s thing) stepBlock(i input, o output) (bool, thing) {
 		}
 		held = append(held, o.block.String())
 		slices.Sort(held)
-	case i.op == give:
+	case i.op == opRelease:
 		held = slices.DeleteFunc(held, func(h string) bool { return h == i.block.String() })
 	}
 	s.blocks = strings.Join(held, " ")
 	return true, s
 }
 
-// history is what happened, by one clock.
+// history records all operations with timestamps from one clock.
 type history struct {
 	mu    sync.Mutex
 	began time.Time
 	ops   []porcupine.Operation
 }
 
-// note writes down an operation. One that is not known to have ended may have
-// been done at any time.
+// note runs and records an operation. If the outcome is unknown, the operation may have taken effect at any later time.
 func (h *history) note(client int, in input, do func() (output, error)) output {
 	call := time.Since(h.began)
 	out, err := do()
 	end := time.Since(h.began)
 	if err != nil {
-		if in.op == look {
-			return out // it tells nothing
+		if in.op == opRead {
+			return out // a failed read carries no information
 		}
 		out, end = output{unknown: true}, math.MaxInt64
 	}
@@ -201,28 +200,28 @@ func (h *history) note(client int, in input, do func() (output, error)) output {
 	return out
 }
 
-// seat is a host that may be stopped and started under its clients.
-type seat struct {
+// restartable is a host that can be restarted while clients use it.
+type restartable struct {
 	mu   sync.RWMutex
 	node *node
 	join []string
 }
 
-func (s *seat) restart(ctx context.Context, meanwhile func()) {
+func (s *restartable) restart(ctx context.Context, meanwhile func()) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.node.kill()
 	meanwhile()
-	s.node.startHasty(s.join...)
+	s.node.startFast(s.join...)
 }
 
-func (s *seat) leads() bool {
+func (s *restartable) leads() bool {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	return s.node.self.IsLeader()
 }
 
-func (s *seat) propose(ctx context.Context, c cluster.Command) (cluster.Result, error) {
+func (s *restartable) propose(ctx context.Context, c cluster.Command) (cluster.Result, error) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
@@ -230,7 +229,7 @@ func (s *seat) propose(ctx context.Context, c cluster.Command) (cluster.Result, 
 	return s.node.Propose(ctx, c)
 }
 
-func (s *seat) read(ctx context.Context) (*cluster.Registry, error) {
+func (s *restartable) read(ctx context.Context) (*cluster.Registry, error) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
@@ -249,8 +248,8 @@ var (
 
 func key(p netip.Prefix) cluster.PoolKey { return cluster.PoolKey{Prefix: p} }
 
-// client does what a host does, in random order, until ctx ends.
-func (s *seat) client(ctx context.Context, id int, h *history) {
+// client performs random host operations until ctx is done.
+func (s *restartable) client(ctx context.Context, id int, h *history) {
 	host := s.node.id()
 	blocks := map[netip.Prefix]uint64{}
 	exact := map[netip.Addr]uint64{}
@@ -258,7 +257,7 @@ func (s *seat) client(ctx context.Context, id int, h *history) {
 	for ctx.Err() == nil {
 		switch rand.IntN(6) {
 		case 0:
-			out := h.note(id, input{thing: "blocks", op: take, host: host}, func() (output, error) {
+			out := h.note(id, input{object: "blocks", op: opAcquire, host: host}, func() (output, error) {
 				res, err := s.propose(ctx, cluster.Command{Grant: &cluster.Grant{Pool: key(blockPool), Want: 8}})
 				if why := (*cluster.Refusal)(nil); errors.As(err, &why) {
 					return output{refused: true}, err
@@ -271,7 +270,7 @@ func (s *seat) client(ctx context.Context, id int, h *history) {
 		case 1:
 			for block, lease := range blocks {
 				delete(blocks, block)
-				h.note(id, input{thing: "blocks", op: give, host: host, id: lease, block: block}, func() (output, error) {
+				h.note(id, input{object: "blocks", op: opRelease, host: host, id: lease, block: block}, func() (output, error) {
 					_, err := s.propose(ctx, cluster.Command{Release: &cluster.Release{Lease: lease}})
 					return output{}, err
 				})
@@ -282,17 +281,17 @@ func (s *seat) client(ctx context.Context, id int, h *history) {
 			for range rand.IntN(4) {
 				addr = addr.Next()
 			}
-			in := input{thing: "address " + addr.String(), host: host}
+			in := input{object: "address " + addr.String(), host: host}
 			if lease, held := exact[addr]; held {
 				delete(exact, addr)
-				in.op, in.id = give, lease
+				in.op, in.id = opRelease, lease
 				h.note(id, in, func() (output, error) {
 					_, err := s.propose(ctx, cluster.Command{Release: &cluster.Release{Lease: lease}})
 					return output{}, err
 				})
 				continue
 			}
-			in.op = take
+			in.op = opAcquire
 			out := h.note(id, in, func() (output, error) {
 				res, err := s.propose(ctx, cluster.Command{GrantExact: &cluster.GrantExact{Pool: key(exactPool), Addr: addr}})
 				if why := (*cluster.Refusal)(nil); errors.As(err, &why) && why.Code == cluster.Held && len(why.Holders) == 1 {
@@ -305,17 +304,17 @@ func (s *seat) client(ctx context.Context, id int, h *history) {
 			}
 		case 4:
 			pool := netPools[rand.IntN(len(netPools))]
-			in := input{thing: "network " + pool.String(), host: host}
+			in := input{object: "network " + pool.String(), host: host}
 			if n, held := nets[pool]; held {
 				delete(nets, pool)
-				in.op, in.id = give, n
+				in.op, in.id = opRelease, n
 				h.note(id, in, func() (output, error) {
 					_, err := s.propose(ctx, cluster.Command{DetachNetwork: &cluster.DetachNetwork{Network: uint32(n)}})
 					return output{}, err
 				})
 				continue
 			}
-			in.op = take
+			in.op = opAcquire
 			out := h.note(id, in, func() (output, error) {
 				res, err := s.propose(ctx, cluster.Command{AttachNetwork: &cluster.AttachNetwork{Pools: []cluster.PoolKey{key(pool)}}})
 				return output{id: uint64(res.Network.ID)}, err
@@ -324,16 +323,16 @@ func (s *seat) client(ctx context.Context, id int, h *history) {
 				nets[pool] = out.id
 			}
 		case 5:
-			s.look(ctx, id, h)
+			s.readRandom(ctx, id, h)
 		}
 	}
 }
 
-// look reads one thing, which a copy of the registry tells.
-func (s *seat) look(ctx context.Context, id int, h *history) {
+// readRandom reads one address or network from the local copy.
+func (s *restartable) readRandom(ctx context.Context, id int, h *history) {
 	if rand.IntN(2) == 0 {
 		pool := netPools[rand.IntN(len(netPools))]
-		h.note(id, input{thing: "network " + pool.String(), op: look}, func() (output, error) {
+		h.note(id, input{object: "network " + pool.String(), op: opRead}, func() (output, error) {
 			r, err := s.read(ctx)
 			if err != nil {
 				return output{}, err
@@ -348,7 +347,7 @@ func (s *seat) look(ctx context.Context, id int, h *history) {
 		return
 	}
 	addr := exactPool.Addr().Next().Next()
-	h.note(id, input{thing: "address " + addr.String(), op: look}, func() (output, error) {
+	h.note(id, input{object: "address " + addr.String(), op: opRead}, func() (output, error) {
 		r, err := s.read(ctx)
 		if err != nil {
 			return output{}, err
@@ -362,7 +361,7 @@ func (s *seat) look(ctx context.Context, id int, h *history) {
 	})
 }
 
-// nemesisTime is how long faults last: short in an ordinary run.
+// nemesisTime returns how long faults are injected. It is short except in nightly runs.
 func nemesisTime() time.Duration {
 	if os.Getenv("ISTHMUS_NIGHTLY") != "" {
 		return 3 * time.Minute
@@ -384,23 +383,23 @@ func TestLinearizable(t *testing.T) {
 	h := &history{began: time.Now()}
 	ctx, cancel := context.WithTimeout(t.Context(), nemesisTime())
 	defer cancel()
-	var seats []*seat
+	var members []*restartable
 	for _, n := range nodes {
-		seats = append(seats, &seat{node: n, join: join})
+		members = append(members, &restartable{node: n, join: join})
 	}
 	var wg sync.WaitGroup
-	for i, s := range seats {
+	for i, s := range members {
 		wg.Go(func() { s.client(ctx, 2*i, h) })
 		wg.Go(func() {
 			for ctx.Err() == nil {
-				s.look(ctx, 2*i+1, h)
+				s.readRandom(ctx, 2*i+1, h)
 			}
 		})
 	}
-	w.trouble(ctx, nodes, seats)
+	w.injectFaults(ctx, nodes, members)
 	wg.Wait()
 
-	// All is mended by itself.
+	// The cluster recovers without intervention.
 	awaitVoters(t, nodes, 3)
 	last := nodes[0].must(attach("10.5.0.0/24"))
 	for _, n := range nodes {
@@ -423,7 +422,7 @@ func (h *history) check(t *testing.T) {
 	}
 	t.Logf("%d operations, of %d the answer is not known", len(h.ops), lost)
 	if len(h.ops) < 50 {
-		t.Errorf("%d operations tell little", len(h.ops))
+		t.Errorf("only %d operations were recorded", len(h.ops))
 	}
 	slices.SortFunc(h.ops, func(a, b porcupine.Operation) int { return cmp.Compare(a.Call, b.Call) })
 	verdict, info := porcupine.CheckOperationsVerbose(model, h.ops, time.Minute)
@@ -437,8 +436,8 @@ func (h *history) check(t *testing.T) {
 	}
 }
 
-// The checker finds what it is there for.
-func TestModelRefuses(t *testing.T) {
+// The model must reject histories that are not linearizable.
+func TestModelRejectsInvalidHistories(t *testing.T) {
 	a, b := cluster.HostID("a"), cluster.HostID("b")
 	at := func(call, end int64, in input, out output) porcupine.Operation {
 		return porcupine.Operation{Input: in, Output: out, Call: call, Return: end}
@@ -449,37 +448,37 @@ func TestModelRefuses(t *testing.T) {
 		ok  bool
 	}{
 		"one address, two hosts": {[]porcupine.Operation{
-			at(0, 1, input{thing: "address x", op: take, host: a}, output{id: 5}),
-			at(2, 3, input{thing: "address x", op: take, host: b}, output{id: 6}),
+			at(0, 1, input{object: "address x", op: opAcquire, host: a}, output{id: 5}),
+			at(2, 3, input{object: "address x", op: opAcquire, host: b}, output{id: 6}),
 		}, false},
 		"released in between": {[]porcupine.Operation{
-			at(0, 1, input{thing: "address x", op: take, host: a}, output{id: 5}),
-			at(2, 3, input{thing: "address x", op: give, host: a, id: 5}, output{}),
-			at(4, 5, input{thing: "address x", op: take, host: b}, output{id: 6}),
+			at(0, 1, input{object: "address x", op: opAcquire, host: a}, output{id: 5}),
+			at(2, 3, input{object: "address x", op: opRelease, host: a, id: 5}, output{}),
+			at(4, 5, input{object: "address x", op: opAcquire, host: b}, output{id: 6}),
 		}, true},
 		"an old read": {[]porcupine.Operation{
-			at(0, 1, input{thing: "address x", op: take, host: a}, output{id: 5}),
-			at(2, 3, input{thing: "address x", op: look}, output{}),
+			at(0, 1, input{object: "address x", op: opAcquire, host: a}, output{id: 5}),
+			at(2, 3, input{object: "address x", op: opRead}, output{}),
 		}, false},
 		"an answer that was lost": {[]porcupine.Operation{
-			at(0, math.MaxInt64, input{thing: "address x", op: take, host: a}, output{unknown: true}),
-			at(2, 3, input{thing: "address x", op: look}, output{}),
-			at(4, 5, input{thing: "address x", op: look}, output{id: 7, holders: "a"}),
-			at(6, 7, input{thing: "address x", op: look}, output{id: 8, holders: "a"}),
+			at(0, math.MaxInt64, input{object: "address x", op: opAcquire, host: a}, output{unknown: true}),
+			at(2, 3, input{object: "address x", op: opRead}, output{}),
+			at(4, 5, input{object: "address x", op: opRead}, output{id: 7, holders: "a"}),
+			at(6, 7, input{object: "address x", op: opRead}, output{id: 8, holders: "a"}),
 		}, false},
 		"blocks overlap": {[]porcupine.Operation{
-			at(0, 1, input{thing: "blocks", op: take, host: a}, output{block: block("10.0.0.0/29")}),
-			at(0, 1, input{thing: "blocks", op: take, host: b}, output{block: block("10.0.0.0/30")}),
+			at(0, 1, input{object: "blocks", op: opAcquire, host: a}, output{block: block("10.0.0.0/29")}),
+			at(0, 1, input{object: "blocks", op: opAcquire, host: b}, output{block: block("10.0.0.0/30")}),
 		}, false},
 		"two networks on one pool": {[]porcupine.Operation{
-			at(0, 1, input{thing: "network x", op: take, host: a}, output{id: 1}),
-			at(2, 3, input{thing: "network x", op: take, host: b}, output{id: 2}),
+			at(0, 1, input{object: "network x", op: opAcquire, host: a}, output{id: 1}),
+			at(2, 3, input{object: "network x", op: opAcquire, host: b}, output{id: 2}),
 		}, false},
 		"a network that was dropped": {[]porcupine.Operation{
-			at(0, 1, input{thing: "network x", op: take, host: a}, output{id: 1}),
-			at(2, 3, input{thing: "network x", op: give, host: a, id: 1}, output{}),
-			at(4, 5, input{thing: "network x", op: take, host: b}, output{id: 2}),
-			at(6, 7, input{thing: "network x", op: look}, output{id: 2, holders: "b"}),
+			at(0, 1, input{object: "network x", op: opAcquire, host: a}, output{id: 1}),
+			at(2, 3, input{object: "network x", op: opRelease, host: a, id: 1}, output{}),
+			at(4, 5, input{object: "network x", op: opAcquire, host: b}, output{id: 2}),
+			at(6, 7, input{object: "network x", op: opRead}, output{id: 2, holders: "b"}),
 		}, true},
 	} {
 		if got := porcupine.CheckOperations(model, test.ops); got != test.ok {

@@ -20,7 +20,7 @@ import (
 
 const pool = "10.1.0.0/16"
 
-// holds checks that a host has exactly these leases in the copy of another.
+// holds checks that, in n's copy of the state, host holds exactly the given leases.
 func (n *node) holds(host *node, want ...cluster.Lease) {
 	n.t.Helper()
 	for _, l := range want {
@@ -36,7 +36,7 @@ func (n *node) holds(host *node, want ...cluster.Lease) {
 	}
 }
 
-// gen waits until a host is confirmed in a generation.
+// gen waits until the host has a session in the given generation.
 func (n *node) gen(gen uint64) *node {
 	n.t.Helper()
 	n.await("its copy is of the new generation, and confirmed", func() bool {
@@ -45,29 +45,29 @@ func (n *node) gen(gen uint64) *node {
 	return n
 }
 
-// The disk of the only voter is set back, while the others are in reach.
-func TestOnlyVoterSetBack(t *testing.T) {
+// The disk of the sole voter is rolled back while the other hosts are reachable.
+func TestSoleVoterRolledBack(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 3)
-	founder, client := nodes[0].start().fresh(), nodes[1].start(join[0]).fresh()
+	firstHost, client := nodes[0].start().fresh(), nodes[1].start(join[0]).fresh()
 	nodes[2].start(join[0]).fresh()
 	for _, n := range nodes {
 		n.must(attach(pool))
 	}
 	early := client.block(pool)
-	founder.kill()
-	old := founder.image()
-	founder.start().fresh()
+	firstHost.kill()
+	old := firstHost.image()
+	firstHost.start().fresh()
 	client.fresh()
 	late, other := client.block(pool), nodes[2].block(pool)
-	founder.kill()
-	founder.dir = old
-	founder.start()
+	firstHost.kill()
+	firstHost.dir = old
+	firstHost.start()
 	for _, n := range nodes {
 		n.gen(2)
 	}
 	for _, n := range nodes {
-		last := founder.must(attach(pool)).Index
+		last := firstHost.must(attach(pool)).Index
 		n.await("it has all", func() bool { return n.Registry().Index >= last })
 		n.holds(client, early, late)
 		n.holds(nodes[2], other)
@@ -78,84 +78,83 @@ func TestOnlyVoterSetBack(t *testing.T) {
 	}
 }
 
-// The disk of the only voter is set back, and it starts with nobody in reach:
-// what it does then is kept as far as it can be when the others return.
-func TestOnlyVoterSetBackAlone(t *testing.T) {
+// The disk of the sole voter is rolled back, and the voter starts while no other host is reachable. When the other
+// hosts return, its new leases are kept only if they do not conflict.
+func TestSoleVoterRolledBackWhileIsolated(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 2)
-	founder, client := nodes[0].start().fresh(), nodes[1].start(join[0]).fresh()
-	founder.must(attach(pool))
+	firstHost, client := nodes[0].start().fresh(), nodes[1].start(join[0]).fresh()
+	firstHost.must(attach(pool))
 	client.must(attach(pool))
 	early := client.block(pool)
-	founder.kill()
-	old := founder.image()
-	founder.start().fresh()
+	firstHost.kill()
+	old := firstHost.image()
+	firstHost.start().fresh()
 	client.fresh()
 	late := []cluster.Lease{early}
 	for range 10 {
 		late = append(late, client.block(pool))
 	}
 	client.kill()
-	founder.kill()
+	firstHost.kill()
 
-	founder.dir = old
-	founder.start().fresh()
-	if g := founder.Registry().Gen; g != 1 {
+	firstHost.dir = old
+	firstHost.start().fresh()
+	if g := firstHost.Registry().Gen; g != 1 {
 		t.Fatalf("generation %d", g)
 	}
-	doubtful := founder.block(pool) // the client has that block as well
-	if !doubtful.Block.Overlaps(late[1].Block) {
-		t.Fatalf("%+v and %+v", doubtful, late[1])
+	conflicting := firstHost.block(pool) // the client also holds this block
+	if !conflicting.Block.Overlaps(late[1].Block) {
+		t.Fatalf("%+v and %+v", conflicting, late[1])
 	}
 	client.start(join[0]).gen(2)
-	founder.gen(2)
+	firstHost.gen(2)
 	client.holds(client, late...)
-	if got := client.Registry().LeasesOf(doubtful.Pool, founder.id()); len(got) != 0 {
-		t.Errorf("the founder holds %+v", got)
+	if got := client.Registry().LeasesOf(conflicting.Pool, firstHost.id()); len(got) != 0 {
+		t.Errorf("the first host holds %+v", got)
 	}
 }
 
-// As above, and its log has grown longer than the one that was lost. What the
-// client was leased tells that it is another.
-func TestOnlyVoterSetBackAndGrown(t *testing.T) {
+// As in the previous test, but the rolled-back log grows beyond the lost one. Only the client's lease shows that the
+// log has diverged.
+func TestSoleVoterRolledBackAndDiverged(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 2)
-	founder, client := nodes[0].start().fresh(), nodes[1].start(join[0]).fresh()
-	founder.must(attach(pool))
+	firstHost, client := nodes[0].start().fresh(), nodes[1].start(join[0]).fresh()
+	firstHost.must(attach(pool))
 	client.must(attach(pool))
 	early := client.block(pool)
-	founder.kill()
-	old := founder.image()
-	founder.start().fresh()
+	firstHost.kill()
+	old := firstHost.image()
+	firstHost.start().fresh()
 	client.fresh()
 	late := client.block(pool)
 	client.kill()
-	founder.kill()
+	firstHost.kill()
 
-	founder.dir = old
-	founder.start().fresh()
-	grown := []cluster.Lease{founder.block(pool)}
-	for founder.Registry().Index < client.Registry().Index+10 {
-		grown = append(grown, founder.block(pool))
+	firstHost.dir = old
+	firstHost.start().fresh()
+	grown := []cluster.Lease{firstHost.block(pool)}
+	for firstHost.Registry().Index < client.Registry().Index+10 {
+		grown = append(grown, firstHost.block(pool))
 	}
 	client.start(join[0]).gen(2)
-	founder.gen(2)
-	client.holds(client, early) // another host was given the other block
-	client.holds(founder, grown...)
+	firstHost.gen(2)
+	client.holds(client, early) // the client's later block went to another host
+	client.holds(firstHost, grown...)
 	if !grown[0].Block.Overlaps(late.Block) {
 		t.Errorf("%+v and %+v", grown[0], late)
 	}
-	if g := founder.Registry().Gen; g != 2 {
-		t.Errorf("generation %d: the refused claim has the log rebuilt again", g)
+	if g := firstHost.Registry().Gen; g != 2 {
+		t.Errorf("generation %d: the rejected claim caused another rebuild", g)
 	}
 }
 
-// The only voter is lost for good: another host goes on, and what the lost one
-// was told last is not granted again.
+// The sole voter is permanently lost. Another host recovers the cluster, and all existing leases are preserved.
 func TestRecover(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 4)
-	founder, client, other, away := nodes[0].start().fresh(), nodes[1].start(join[0]), nodes[2].start(join...), nodes[3].start(join...)
+	firstHost, client, other, away := nodes[0].start().fresh(), nodes[1].start(join[0]), nodes[2].start(join...), nodes[3].start(join...)
 	for _, n := range nodes {
 		n.fresh().must(attach(pool))
 	}
@@ -163,11 +162,11 @@ func TestRecover(t *testing.T) {
 	for _, n := range nodes {
 		leases[n] = n.block(pool)
 	}
-	if _, err := client.Recover(t.Context(), nil); err == nil || !strings.Contains(err.Error(), "host1 ("+founder.addr.String()+") serves it") {
+	if _, err := client.Recover(t.Context(), nil); err == nil || !strings.Contains(err.Error(), "host1 ("+firstHost.addr.String()+") serves it") {
 		t.Errorf("recover while all is well: %v", err)
 	}
 	away.kill()
-	founder.kill()
+	firstHost.kill()
 	client.await("it notices", func() bool { return !client.Status().Reachable })
 	other.await("it notices", func() bool { return !other.Status().Reachable })
 
@@ -185,14 +184,14 @@ func TestRecover(t *testing.T) {
 		t.Errorf("status %+v", s)
 	}
 	if h := client.Registry().Hosts[away.id()]; h.Session != 0 {
-		t.Errorf("a host that was not heard has session %d", h.Session)
+		t.Errorf("a host that did not respond has session %d", h.Session)
 	}
 	for _, n := range nodes {
 		client.holds(n, leases[n])
 	}
-	// The old voter returns: its log is of the past.
-	founder.start().gen(2)
-	founder.await("it is a client", func() bool { return founder.Status().Role == Client && !storage.LogExists(founder.cfg.Dir) })
+	// The old voter returns with a log of the previous generation.
+	firstHost.start().gen(2)
+	firstHost.await("it is a client", func() bool { return firstHost.Status().Role == Client && !storage.LogExists(firstHost.cfg.Dir) })
 	away.start(join...).gen(2)
 	for _, n := range nodes {
 		n.must(grant(pool))
@@ -202,35 +201,35 @@ func TestRecover(t *testing.T) {
 	}
 }
 
-// A silent member of JOIN takes all the time for questions. What the others answered counts all
-// the same, and an outdated voter deletes its log.
-func TestOutdatedVoterWithASilentMember(t *testing.T) {
+// An unresponsive host in JOIN uses up the query timeout. The responses of the other hosts must still be processed, so
+// that an outdated voter deletes its log.
+func TestOutdatedVoterWithUnresponsiveHost(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 2)
-	founder, client := nodes[0].start().fresh(), nodes[1].start(join[0]).fresh()
-	founder.kill()
+	firstHost, client := nodes[0].start().fresh(), nodes[1].start(join[0]).fresh()
+	firstHost.kill()
 	client.await("it notices", func() bool { return !client.Status().Reachable })
 	if _, err := client.Recover(t.Context(), nil); err != nil {
 		t.Fatal(err)
 	}
 	silent := nextAddr()
 	silence(t, silent)
-	founder.start(silent.String()).gen(2)
+	firstHost.start(silent.String()).gen(2)
 }
 
-// What the voter granted in its last moment is in no copy. The host that got
-// it says so, at once or when it comes back.
-func TestClaimsOutliveTheLog(t *testing.T) {
+// The voter's last grants are in no copy of the state. Their holders claim them, either during the rebuild or when they
+// return.
+func TestClaimsSurviveLogLoss(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 3)
-	founder, client, away := nodes[0].start().fresh(), nodes[1].start(join[0]).fresh(), nodes[2].start(join[0]).fresh()
+	firstHost, client, away := nodes[0].start().fresh(), nodes[1].start(join[0]).fresh(), nodes[2].start(join[0]).fresh()
 	for _, n := range nodes {
 		n.must(attach(pool))
 	}
 	lease := client.block(pool)
 	last := client.Registry().Index
 	away.await("it has all", func() bool { return away.Registry().Index >= last })
-	founder.kill()
+	firstHost.kill()
 	away.kill()
 	claim := func(number uint64, block string) cluster.Claim {
 		c := lease.Claim()
@@ -260,19 +259,19 @@ func TestClaimsOutliveTheLog(t *testing.T) {
 func TestBackupAndRestore(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 3)
-	founder, client := nodes[0].start().fresh(), nodes[1].start(join[0]).fresh()
+	firstHost, client := nodes[0].start().fresh(), nodes[1].start(join[0]).fresh()
 	for _, n := range nodes[:2] {
 		n.must(attach(pool))
 	}
 	prefix := netip.MustParsePrefix(pool)
-	network := founder.must(cluster.Command{AttachNetwork: &cluster.AttachNetwork{Pools: []cluster.PoolKey{{Prefix: prefix}}}}).Network
-	founder.must(ofVersion(cluster.ShareVersion, cluster.Command{Share: &cluster.Share{
+	network := firstHost.must(cluster.Command{AttachNetwork: &cluster.AttachNetwork{Pools: []cluster.PoolKey{{Prefix: prefix}}}}).Network
+	firstHost.must(ofVersion(cluster.ShareVersion, cluster.Command{Share: &cluster.Share{
 		Network: network.ID, ID: "x1", Template: cluster.Template{Name: "app", Subnets: []cluster.Subnet{{Prefix: prefix}}},
 	}}))
 	lease := client.block(pool)
-	founder.await("it has all", func() bool { return founder.Registry().Index >= client.Registry().Index })
+	firstHost.await("it has all", func() bool { return firstHost.Registry().Index >= client.Registry().Index })
 	var file bytes.Buffer
-	if err := founder.Backup(t.Context(), &file); err != nil {
+	if err := firstHost.Backup(t.Context(), &file); err != nil {
 		t.Fatal(err)
 	}
 	if strings.Contains(file.String(), "secret") {
@@ -283,9 +282,9 @@ func TestBackupAndRestore(t *testing.T) {
 		t.Errorf("restore while all is well: %v", err)
 	}
 	late := client.block(pool)
-	founder.kill()
+	firstHost.kill()
 	client.await("it notices", func() bool { return !client.Status().Reachable })
-	// The client has seen more than the backup.
+	// The client's copy is newer than the backup.
 	if _, err := client.Restore(t.Context(), from(), nil); err == nil || !strings.Contains(err.Error(), "the copy on host2 is newer") || !strings.Contains(err.Error(), "isthmus recover") {
 		t.Errorf("restore over a newer copy: %v", err)
 	}
@@ -297,7 +296,7 @@ func TestBackupAndRestore(t *testing.T) {
 		t.Error("a host without a cluster has a backup")
 	}
 	client.kill()
-	// Nobody is left: a new host takes the backup.
+	// No member is left, so a new host can restore the backup.
 	report, err := empty.Restore(t.Context(), from(), nil)
 	if err != nil {
 		t.Fatal(err)
@@ -309,17 +308,17 @@ func TestBackupAndRestore(t *testing.T) {
 	if shared := empty.Registry().Shared(); len(shared) != 1 || shared[0].Shared.Name != "app" {
 		t.Errorf("all hosts have %+v", shared)
 	}
-	// The others return, with newer copies of the older generation.
+	// The old hosts return with copies that are newer than the backup, but of the older generation.
 	client.start(join[2]).gen(2)
 	empty.holds(client, lease, late)
-	founder.start(join[2]).gen(2).must(grant(pool))
-	if founder.ID() != empty.ID() || founder.Status().Role != Client {
-		t.Errorf("status %+v", founder.Status())
+	firstHost.start(join[2]).gen(2).must(grant(pool))
+	if firstHost.ID() != empty.ID() || firstHost.Status().Role != Client {
+		t.Errorf("status %+v", firstHost.Status())
 	}
 }
 
-// What a host says of its leader is held against what that says itself.
-func TestResigned(t *testing.T) {
+// HasSteppedDown verifies a report about a leader by querying that leader.
+func TestHasSteppedDown(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 2)
 	lead, other := nodes[0].start().fresh(), nodes[1].start(join[0]).fresh()
@@ -373,9 +372,9 @@ func TestRestoreRefuses(t *testing.T) {
 	}
 }
 
-// A voter's log holds an entry that was not committed when the others were
-// lost. Whoever sent it may have been told that it was: it counts.
-func TestRecoverKeepsTheEndOfTheLog(t *testing.T) {
+// A voter's log contains an entry that was not known to be committed when the other voters were lost. Its sender may
+// have received a success response, so the rebuild must apply it.
+func TestRecoverAppliesLogTail(t *testing.T) {
 	t.Parallel()
 	n := newNode(t, "host1").start().fresh()
 	n.must(attach(pool))
@@ -389,7 +388,7 @@ func TestRecoverKeepsTheEndOfTheLog(t *testing.T) {
 	}
 }
 
-// lateEntry appends a command to the log without committing it.
+// lateEntry appends a command to the log without committing it, and returns its index.
 func (n *node) lateEntry(c cluster.Command) uint64 {
 	n.t.Helper()
 	s := n.self.Replica().Store
@@ -407,24 +406,24 @@ func (n *node) lateEntry(c cluster.Command) uint64 {
 	return last + 1
 }
 
-// A crash while the new log is put in its place leaves the old or the new one.
-func TestNewLogIsWhole(t *testing.T) {
+// A crash while a new log is being moved into place leaves either the old log or the new one.
+func TestLogReplacementIsAtomic(t *testing.T) {
 	t.Parallel()
 	n := newNode(t, "host1").start().fresh()
 	n.must(attach(pool))
 	n.kill()
 	dir := n.cfg.Dir
 	found := cluster.Command{Host: n.id(), Found: &cluster.Found{Cluster: "00000000c0ffee00"}}
-	// Before it was complete.
+	// Crash before the new log is complete.
 	n.prepareLog(dir+".part", 1, &found)
 	n.start().fresh().kill()
-	// After.
+	// Crash after the new log is complete.
 	next, _ := rules.Renew(n.Registry(), 2, []rules.HostClaims{{Host: n.Registry().Hosts[n.id()]}})
 	n.prepareLog(dir+".next", 2, &cluster.Command{Host: n.id(), Rebuild: &cluster.Rebuild{Registry: next}})
 	n.start().gen(2).must(grant(pool))
 }
 
-// prepareLog writes a log that is not put in its place.
+// prepareLog writes a new log to dir without moving it into place.
 func (n *node) prepareLog(dir string, gen uint64, first *cluster.Command) {
 	n.t.Helper()
 	aside := filepath.Join(n.t.TempDir(), "log")

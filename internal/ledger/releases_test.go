@@ -24,25 +24,25 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/storage"
 )
 
-// startRelease runs the host as a release that understands this version of the log.
+// startRelease starts the host as a release that supports log versions up to version.
 func (n *node) startRelease(version uint64, join []string) *node {
 	n.t.Helper()
-	return n.startWith(func(c *Config) { c.Join, c.Timing, c.Version = join, hasty, version })
+	return n.startWith(func(c *Config) { c.Join, c.Timing, c.Version = join, fastTiming, version })
 }
 
-// ofVersion is a command of a version of the log.
+// ofVersion returns c with its log version set.
 func ofVersion(version uint64, c cluster.Command) cluster.Command {
 	c.Version = version
 	return c
 }
 
-// says waits until the status of the host has a text.
-func (n *node) says(text string) {
+// awaitError waits until the host's status error contains text.
+func (n *node) awaitError(text string) {
 	n.t.Helper()
 	n.await("status says: "+text, func() bool { return strings.Contains(n.Status().Error, text) })
 }
 
-// leasesNothing checks that the cluster grants no block to the host.
+// leasesNothing checks that the cluster grants no block to the host, according to seenBy.
 func (n *node) leasesNothing(seenBy *node) {
 	n.t.Helper()
 	before := seenBy.Registry().Leases.Len()
@@ -51,7 +51,7 @@ func (n *node) leasesNothing(seenBy *node) {
 	if res, err := n.Propose(ctx, grant(pool)); err == nil {
 		n.t.Errorf("%s was granted %v", n.name, res.Lease)
 	}
-	seenBy.await("it has the newest state", func() bool { return seenBy.Sync(n.t.Context()) == nil }) // An election may come first.
+	seenBy.await("it has the newest state", func() bool { return seenBy.Sync(n.t.Context()) == nil }) // An election may have to finish first.
 	if got := seenBy.Registry().Leases.Len(); got != before {
 		n.t.Errorf("there are %d leases after %d", got, before)
 	}
@@ -59,8 +59,8 @@ func (n *node) leasesNothing(seenBy *node) {
 
 const upgrade = "the cluster runs a later release than this host: upgrade this host"
 
-// A command of a later release waits until all members understand it. A member that goes
-// back to an earlier release afterwards is told so, and the others go on.
+// A command of a later release is rejected until all members support it. A member that is downgraded afterwards is told
+// to upgrade, and the other hosts keep working.
 func TestCommandsOfALaterRelease(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 3)
@@ -93,15 +93,14 @@ func TestCommandsOfALaterRelease(t *testing.T) {
 	}
 	nodes[2].kill()
 	nodes[2].startRelease(1, join)
-	nodes[2].says(": " + upgrade)
+	nodes[2].awaitError(": " + upgrade)
 	nodes[2].leasesNothing(nodes[0])
 	nodes[0].must(grant(pool))
 	nodes[2].kill()
 	nodes[2].startRelease(2, join).fresh().must(grant(pool))
 }
 
-// A host that meets a command that it does not understand stops there, as a voter and as one
-// that follows.
+// Both a voter and a client stop applying the log at a command that they do not support.
 func TestUnknownCommand(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 4)
@@ -119,7 +118,7 @@ func TestUnknownCommand(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, n := range nodes[2:] {
-		n.says(upgrade)
+		n.awaitError(upgrade)
 		if r := n.Registry(); r.Version > 1 {
 			t.Errorf("%s went on to %d", n.name, r.Index)
 		}
@@ -128,7 +127,7 @@ func TestUnknownCommand(t *testing.T) {
 	nodes[1].must(grant(pool))
 }
 
-// changeLog changes the log of a host that does not run.
+// changeLog modifies the Raft log of a stopped host.
 func (n *node) changeLog(change func(*bolt.Bucket) error) {
 	n.t.Helper()
 	db, err := bolt.Open(filepath.Join(n.cfg.Dir, storage.LogFile), 0o600, nil)
@@ -141,7 +140,7 @@ func (n *node) changeLog(change func(*bolt.Bucket) error) {
 	}
 }
 
-// otherFormat makes the last entry one that this release cannot read.
+// otherFormat rewrites the last log entry in a format that this release cannot read.
 func (n *node) otherFormat() {
 	n.changeLog(func(log *bolt.Bucket) error {
 		last, _ := log.Cursor().Last()
@@ -149,7 +148,7 @@ func (n *node) otherFormat() {
 	})
 }
 
-// A voter that cannot use its log is given another one by the others.
+// A voter that cannot use its log gets a new one from the other voters.
 func TestUnreadableLog(t *testing.T) {
 	t.Parallel()
 	nodes := assemble(t, 3)
@@ -176,7 +175,7 @@ func TestUnreadableLog(t *testing.T) {
 		n := leaderOf(t, nodes)
 		n.kill()
 		spoil(n)
-		n.startHasty(nodes[0].addr.String(), nodes[1].addr.String())
+		n.startFast(nodes[0].addr.String(), nodes[1].addr.String())
 		n.must(grant(pool))
 		kept := n.cfg.Dir + ".kept"
 		n.await("the old log is kept aside", func() bool {
@@ -193,7 +192,7 @@ func TestUnreadableLog(t *testing.T) {
 	}
 }
 
-// When no voter can read its log, recover on one host brings all back.
+// If no voter can read its log, Recover on one host restores all of them.
 func TestRecoverWhenNoLogCanBeRead(t *testing.T) {
 	t.Parallel()
 	nodes := assemble(t, 3)
@@ -206,10 +205,10 @@ func TestRecoverWhenNoLogCanBeRead(t *testing.T) {
 		n.otherFormat()
 	}
 	for _, n := range nodes {
-		n.startHasty(nodes[0].addr.String())
+		n.startFast(nodes[0].addr.String())
 	}
 	for _, n := range nodes {
-		n.says("isthmus recover")
+		n.awaitError("isthmus recover")
 	}
 	if _, err := nodes[1].Recover(t.Context(), nil); err != nil {
 		t.Fatal(err)
@@ -222,8 +221,8 @@ func TestRecoverWhenNoLogCanBeRead(t *testing.T) {
 
 var writeGolden = flag.Bool("update", false, "write the golden file")
 
-// TestEncodings holds what is on disk and what hosts say to each other as it was
-// released: hosts of different versions share a cluster.
+// TestEncodings checks that the stored and transmitted formats match the released ones, because hosts of different
+// releases run in one cluster.
 func TestEncodings(t *testing.T) {
 	var out strings.Builder
 	for _, v := range []struct {
@@ -282,7 +281,7 @@ func TestEncodings(t *testing.T) {
 	}
 }
 
-// encoded is the JSON of a value whose fields are all set.
+// encoded sets all fields of v and returns its JSON encoding.
 func encoded(t *testing.T, v any) string {
 	t.Helper()
 	if v == nil {
@@ -318,7 +317,7 @@ func fill(v reflect.Value, depth int) {
 		fill(reflect.ValueOf(&l).Elem(), depth+2)
 		v.Set(reflect.ValueOf(cluster.NewLeases(l)))
 		return
-	case **cluster.LastRequest: // as deep as when it was no pointer
+	case **cluster.LastRequest: // the pointer does not count toward the depth, which keeps the golden file stable
 		depth--
 	case *json.RawMessage:
 		v.Set(reflect.ValueOf(json.RawMessage(`{"a":1}`)))

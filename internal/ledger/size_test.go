@@ -20,7 +20,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/storage"
 )
 
-// restoreLarge has a host begin a cluster with a registry in which other hosts have networks.
+// restoreLarge makes the host start a cluster from a backup with the given numbers of hosts and networks.
 func (n *node) restoreLarge(hosts, networks int) *node {
 	n.t.Helper()
 	var file bytes.Buffer
@@ -34,7 +34,8 @@ func (n *node) restoreLarge(hosts, networks int) *node {
 	return n.fresh()
 }
 
-// firstUpdates asks a leader as a follower would, up to the first update that is no piece.
+// firstUpdates follows the leader and returns the updates up to the first complete one, and the number of bytes
+// received.
 func (n *node) firstUpdates(leader *node, req rpc.FollowRequest) (out []rpc.Update, bytes uint64) {
 	n.t.Helper()
 	tr := newNode(n.t, "asker").listen()
@@ -54,11 +55,12 @@ func (n *node) firstUpdates(leader *node, req rpc.FollowRequest) (out []rpc.Upda
 	return out, tr.Traffic().Received
 }
 
-// A registry that is too large for an entry of raft reaches new hosts and new voters. A new leader does not send it again, and it
-// is recovered from the newest copy, of which the others only say that they have it.
+// A state that is too large for a Raft entry must reach new hosts and new voters. A new leader must not resend it in
+// full. Recovery must fetch the newest copy although the other hosts send only brief inventories.
 //
-// The test is not parallel. It keeps every thread of the process busy, which makes the leaders in other tests miss heartbeats.
-func TestLargeRegistry(t *testing.T) {
+// The test is not parallel. It keeps every thread of the process busy, which makes the leaders in other tests miss
+// heartbeats.
+func TestLargeState(t *testing.T) {
 	nodes, join := hosts(t, 3)
 	nodes[0].start(join...).restoreLarge(100, 60).must(attach(pool))
 	size := rules.Size(nodes[0].Registry())
@@ -87,14 +89,14 @@ func TestLargeRegistry(t *testing.T) {
 	first, _ := lead.self.Replica().Packed()
 	lease := lead.block(pool)
 	if again, _ := lead.self.Replica().Packed(); again != first || u[0].Piece == nil {
-		t.Error("a whole copy is not packed once for all")
+		t.Error("the packed copy is not reused")
 	}
 	req.Pieces = false
 	if u, _ := lead.firstUpdates(lead, req); u[0].State == nil || !u[0].State.Leases.Has(lease.ID) || u[0].Sum != nil {
-		t.Error("a host of an earlier release gets no whole registry")
+		t.Error("a host of an earlier release gets no full copy")
 	}
 
-	// The former leader knows least, and is the one that recovers.
+	// Recover on the former leader, which has the oldest copy.
 	left := others(rest, lead)[0]
 	left.await("it has the lease", func() bool { return left.Registry().Leases.Has(lease.ID) })
 	left.kill()
@@ -111,8 +113,8 @@ func TestLargeRegistry(t *testing.T) {
 	}
 }
 
-// A copy that is not what the log made is not gone on from.
-func TestCopyThatDiffers(t *testing.T) {
+// A follower whose copy differs from the leader's state gets a full copy.
+func TestDivergedCopyIsReplaced(t *testing.T) {
 	t.Parallel()
 	nodes := assemble(t, 2)
 	lead := leaderOf(t, nodes)
@@ -133,8 +135,8 @@ func TestCopyThatDiffers(t *testing.T) {
 	}
 }
 
-// At its limit, a registry takes no more networks, and all else goes on.
-func TestRegistryAtItsLimit(t *testing.T) {
+// At its size limit, the cluster state rejects new networks but accepts other commands.
+func TestStateSizeLimit(t *testing.T) {
 	t.Parallel()
 	n := newNode(t, "host1").startWith(func(c *Config) { c.MaxStateSize = 1000 }).fresh()
 	n.must(attach(pool))
@@ -149,8 +151,8 @@ func TestRegistryAtItsLimit(t *testing.T) {
 	n.block(pool)
 }
 
-// A host without a leader is told by the voter that is left, and does not ask again and again.
-func TestCalmWithoutLeader(t *testing.T) {
+// A host without a leader waits for a notification from the remaining voter instead of polling.
+func TestNoPollingWithoutLeader(t *testing.T) {
 	t.Parallel()
 	nodes := assemble(t, 4)
 	var voters []*node
@@ -164,7 +166,7 @@ func TestCalmWithoutLeader(t *testing.T) {
 	}
 	voters[0].crash()
 	voters[1].crash()
-	// Each question takes a handshake of some kilobytes, and came three times a second.
+	// Polling would cause a handshake of several kilobytes about three times per second.
 	var since time.Time
 	var sent uint64
 	client.await("it is silent for three seconds", func() bool {
@@ -176,14 +178,14 @@ func TestCalmWithoutLeader(t *testing.T) {
 	if s := client.Status(); s.Quorum.Reachable != 1 || s.Trouble != NoQuorum {
 		t.Errorf("%+v", s)
 	}
-	voters[0].startHasty()
+	voters[0].startFast()
 	client.await("it follows again", func() bool { return client.Status().Reachable })
 	client.must(attach(pool))
 }
 
-// TestRestoreLarge: a restore takes as long as its backup needs, and tells its guard of the hosts that it does not hear.
+// Restore has no fixed deadline, however large the backup is, and passes the unresponsive hosts to its guard.
 func TestRestoreLarge(t *testing.T) {
-	// The test is not parallel, for the same reason as TestLargeRegistry.
+	// The test is not parallel, for the same reason as TestLargeState.
 	n := newNode(t, "host1").start().fresh()
 	n.must(attach(pool))
 	r := *n.Registry()
@@ -204,13 +206,13 @@ func TestRestoreLarge(t *testing.T) {
 	if err := recovery.WriteBackup(&file, r); err != nil {
 		t.Fatal(err)
 	}
-	empty, no := newNode(t, "host2").start(n.addr.String()), errors.New("it may live")
-	_, err := empty.Restore(t.Context(), bytes.NewReader(file.Bytes()), func(ctx context.Context, unheard []Server) error {
+	empty, no := newNode(t, "host2").start(n.addr.String()), errors.New("it may be alive")
+	_, err := empty.Restore(t.Context(), bytes.NewReader(file.Bytes()), func(ctx context.Context, unresponsive []Server) error {
 		if end, bounded := ctx.Deadline(); bounded {
 			t.Errorf("it has to be done by %v, whatever its size", end)
 		}
-		if len(unheard) != 1 || unheard[0].Host != n.id() {
-			t.Errorf("not heard: %v", unheard)
+		if len(unresponsive) != 1 || unresponsive[0].Host != n.id() {
+			t.Errorf("unresponsive hosts: %v", unresponsive)
 		}
 		return no
 	})
@@ -222,21 +224,21 @@ func TestRestoreLarge(t *testing.T) {
 	}
 }
 
-// Hosts that go on asking for what is refused write nothing into the log: neither one that
-// was removed while it was off, nor one whose network contradicts that of the others.
-func TestRefusalsCostTheLogNothing(t *testing.T) {
+// Repeated rejected commands must not grow the log. The test uses a host that was removed while it was offline, and a
+// host whose network definition conflicts with the cluster's.
+func TestRefusalsAreNotLogged(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 3)
-	founder := nodes[0].start().fresh()
+	firstHost := nodes[0].start().fresh()
 	removed, member := nodes[1].start(join[0]).fresh(), nodes[2].start(join[0]).fresh()
-	key := founder.must(attach(pool)).Pool.Key
+	key := firstHost.must(attach(pool)).Pool.Key
 	removed.must(attach(pool))
 	network := func(mode string) cluster.Command {
 		return cluster.Command{AttachNetwork: &cluster.AttachNetwork{Pools: []cluster.PoolKey{key}, Def: cluster.Definition{Mode: mode}}}
 	}
-	founder.must(network("vxlan"))
+	firstHost.must(network("vxlan"))
 	removed.kill()
-	founder.must(cluster.Command{Forget: &cluster.Forget{Host: removed.id()}})
+	firstHost.must(cluster.Command{Forget: &cluster.Forget{Host: removed.id()}})
 	removed.start(join[0])
 	refused := func(n *node, c cluster.Command, code cluster.Code) {
 		t.Helper()
@@ -246,10 +248,10 @@ func TestRefusalsCostTheLogNothing(t *testing.T) {
 		}
 	}
 	refused(removed, network("vxlan"), cluster.Forgotten)
-	member.await("it is up to date", func() bool { return member.Registry().Index == founder.Registry().Index })
+	member.await("it is up to date", func() bool { return member.Registry().Index == firstHost.Registry().Index })
 
-	end := founder.self.Replica().LastIndex()
-	changed := removed.Subscribe() // as the driver does, which tries again at any change
+	end := firstHost.self.Replica().LastIndex()
+	changed := removed.Subscribe() // like the driver, which retries on every change
 	calls := 0
 	for until := time.Now().Add(3 * time.Second); time.Now().Before(until); calls++ {
 		refused(removed, network("vxlan"), cluster.Forgotten)
@@ -259,8 +261,8 @@ func TestRefusalsCostTheLogNothing(t *testing.T) {
 		case <-time.After(100 * time.Millisecond):
 		}
 	}
-	if now := founder.self.Replica().LastIndex(); now != end {
+	if now := firstHost.self.Replica().LastIndex(); now != end {
 		t.Errorf("%d refusals of each host grew the log by %d entries", calls, now-end)
 	}
-	member.must(attach(pool)) // its session goes on
+	member.must(attach(pool)) // the member's session is still valid
 }

@@ -22,19 +22,19 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/storage"
 )
 
-// hasty is how patient voters are in tests.
-var hasty = Timing{Election: 300 * time.Millisecond, Position: 100 * time.Millisecond, Stable: 300 * time.Millisecond, Replace: 2 * time.Second}
+// fastTiming has short timeouts for tests.
+var fastTiming = Timing{Election: 300 * time.Millisecond, Position: 100 * time.Millisecond, Stable: 300 * time.Millisecond, Replace: 2 * time.Second}
 
-// steady keeps the same leader and voters on a busy machine.
-var steady = Timing{Election: 1500 * time.Millisecond, Position: time.Second, Stable: hasty.Stable}
+// stableTiming has timeouts that keep the leader and voters unchanged on a busy machine.
+var stableTiming = Timing{Election: 1500 * time.Millisecond, Position: time.Second, Stable: fastTiming.Stable}
 
-// startHasty runs the host with voters in a hurry.
-func (n *node) startHasty(join ...string) *node {
+// startFast starts the host with fastTiming, unless n.timing is set.
+func (n *node) startFast(join ...string) *node {
 	n.t.Helper()
-	return n.startWith(func(c *Config) { c.Join, c.Timing = join, cmp.Or(n.timing, hasty) })
+	return n.startWith(func(c *Config) { c.Join, c.Timing = join, cmp.Or(n.timing, fastTiming) })
 }
 
-// voters lists who votes, as this host knows.
+// voting returns the names of the voters that this host knows.
 func (n *node) voting() (names []string) {
 	for _, v := range n.Status().Voters {
 		if v.Suffrage == Voting {
@@ -44,21 +44,20 @@ func (n *node) voting() (names []string) {
 	return names
 }
 
-// awaitVoters waits until the hosts agree on so many voters, all of them well,
-// and returns who leads.
+// awaitVoters waits until all hosts see the given number of healthy voters, and returns the leader.
 func awaitVoters(t *testing.T, nodes []*node, count int) *node {
 	t.Helper()
 	for _, n := range nodes {
 		n.await(fmt.Sprintf("there are %d voters", count), func() bool {
 			s := n.Status()
-			votes := s.Role == Voter || count < len(nodes) // a log that was replaced still counts for a moment
+			votes := s.Role == Voter || count < len(nodes) // a replaced log still counts as a voter for a moment
 			return votes && s.Reachable && len(s.Voters) == count && s.Quorum == Quorum{count, count/2 + 1, count} && s.Leader != ""
 		})
 	}
 	return leaderOf(t, nodes)
 }
 
-// leaderOf waits until one of the hosts leads.
+// leaderOf waits until one of the hosts is the leader, and returns it.
 func leaderOf(t *testing.T, nodes []*node) (lead *node) {
 	t.Helper()
 	nodes[0].await("it knows who leads", func() bool {
@@ -85,12 +84,12 @@ func others(nodes []*node, not ...*node) (out []*node) {
 	return out
 }
 
-// assemble makes a cluster of so many hosts, with its voters.
+// assemble starts a cluster with the given number of hosts, and waits for its voters.
 func assemble(t *testing.T, hostCount int) []*node {
 	t.Helper()
 	nodes, join := hosts(t, hostCount)
 	for _, n := range nodes {
-		n.startHasty(join...)
+		n.startFast(join...)
 	}
 	for _, n := range nodes {
 		n.fresh()
@@ -108,7 +107,7 @@ func TestThreeVoters(t *testing.T) {
 			t.Errorf("%s: %+v", n.name, s)
 		}
 	}
-	// Two hosts want one voter; and no host is asked twice.
+	// The other hosts can lease blocks from the pool.
 	for _, n := range nodes[1:] {
 		n.must(grant("10.1.0.0/16"))
 	}
@@ -128,7 +127,7 @@ func TestLeaderDies(t *testing.T) {
 			leases = append(leases, n.must(grant("10.1.0.0/16")).Lease)
 		}
 		t.Logf("two grants %v after the leader died", time.Since(began))
-		lead.startHasty(nodes[0].addr.String(), nodes[1].addr.String())
+		lead.startFast(nodes[0].addr.String(), nodes[1].addr.String())
 		lead.fresh()
 		awaitVoters(t, nodes, 3)
 	}
@@ -142,7 +141,7 @@ func TestLeaderDies(t *testing.T) {
 	}
 }
 
-// crash ends a host without a farewell: nothing it holds is given back.
+// crash stops a host without a leadership transfer.
 func (n *node) crash() {
 	n.t.Helper()
 	if r := n.self.Replica(); r != nil {
@@ -151,7 +150,7 @@ func (n *node) crash() {
 	n.kill()
 }
 
-// A planned stop of the leader hands over first.
+// A leader transfers leadership before a clean shutdown.
 func TestLeaderStops(t *testing.T) {
 	t.Parallel()
 	nodes := assemble(t, 3)
@@ -163,7 +162,7 @@ func TestLeaderStops(t *testing.T) {
 	t.Logf("a pool %v after the leader stopped", time.Since(began))
 }
 
-// A leader whose disk hangs, without an error, is replaced, and takes part again later.
+// A leader whose disk stalls without an error is replaced, and rejoins once the disk recovers.
 func TestLeaderHangs(t *testing.T) {
 	t.Parallel()
 	nodes := assemble(t, 3)
@@ -212,12 +211,12 @@ func TestQuorumLost(t *testing.T) {
 	if s := lead.Status(); s.Reachable || s.Quorum != (Quorum{3, 2, 1}) || s.Error == "" {
 		t.Errorf("status %+v", s)
 	}
-	rest[0].startHasty(lead.addr.String()).fresh()
+	rest[0].startFast(lead.addr.String()).fresh()
 	lead.must(attach("10.1.0.0/16"))
 }
 
-// Seven hosts have five voters; one that stays away is replaced, one that
-// returns in time is not; one that is forgotten goes at once.
+// In a cluster of four hosts, a voter that stays offline is replaced, and a voter that is removed from the cluster
+// loses its vote.
 func TestVotersAreReplaced(t *testing.T) {
 	t.Parallel()
 	nodes := assemble(t, 4)
@@ -235,9 +234,9 @@ func TestVotersAreReplaced(t *testing.T) {
 	rest := others(nodes, out)
 	spare.await("it is a voter", func() bool { return spare.Status().Role == Voter })
 	awaitVoters(t, rest, 3)
-	// It comes back to a cluster that has no seat for four: who has none is a
-	// client, and its log is gone.
-	out.startHasty(lead.addr.String()).fresh()
+	// After the host returns, the cluster still needs only three voters. One of the four hosts must be a client without
+	// a log.
+	out.startFast(lead.addr.String()).fresh()
 	out.await("one of four is a client", func() bool {
 		clients := 0
 		for _, n := range nodes {
@@ -269,7 +268,7 @@ func TestVotersAreReplaced(t *testing.T) {
 	}
 }
 
-// Hosts come and go until one voter is enough again.
+// The cluster shrinks to one voter when only two hosts remain.
 func TestVotersShrink(t *testing.T) {
 	t.Parallel()
 	nodes := assemble(t, 3)
@@ -283,10 +282,10 @@ func TestVotersShrink(t *testing.T) {
 	client.await("it is a client", func() bool { return client.Status().Role == Client })
 	client.must(attach("10.1.0.0/16"))
 	lead.kill()
-	lead.startHasty().fresh().must(attach("10.1.0.0/16"))
+	lead.startFast().fresh().must(attach("10.1.0.0/16"))
 }
 
-// The leader is forgotten by another host: it hands over, and is taken out.
+// When another host removes the leader, the leader transfers leadership and is then removed.
 func TestLeaderIsForgotten(t *testing.T) {
 	t.Parallel()
 	for _, count := range []int{2, 3} {
@@ -296,15 +295,15 @@ func TestLeaderIsForgotten(t *testing.T) {
 			lead := leaderOf(t, nodes)
 			rest := others(nodes, lead)
 			rest[0].must(cluster.Command{Forget: &cluster.Forget{Host: lead.id()}})
-			heir := awaitVoters(t, rest, 1)
-			heir.must(attach("10.1.0.0/16"))
+			successor := awaitVoters(t, rest, 1)
+			successor.must(attach("10.1.0.0/16"))
 		})
 	}
 }
 
-// The directory of a voter's log is set back by a copy of its files. The other
-// voters know better: it takes part anew, and nothing is lost.
-func TestVoterIsSetBack(t *testing.T) {
+// A voter's log directory is replaced by an older copy. The other voters detect the rollback, the host rejoins with a
+// new log, and no lease is lost.
+func TestVoterIsRolledBack(t *testing.T) {
 	t.Parallel()
 	nodes := assemble(t, 3)
 	nodes[0].must(attach("10.1.0.0/16"))
@@ -316,13 +315,13 @@ func TestVoterIsSetBack(t *testing.T) {
 		t.Fatal(err)
 	}
 	join := nodes[0].addr.String()
-	victim.startHasty(join).fresh()
+	victim.startFast(join).fresh()
 	awaitVoters(t, nodes, 3)
 	var leases []cluster.Lease
 	for range 5 {
 		leases = append(leases, victim.must(grant("10.1.0.0/16")).Lease)
 	}
-	for _, n := range nodes { // they have heard where its log is
+	for _, n := range nodes { // wait until the other voters know the position of its log
 		n.await("it has heard the victim", func() bool {
 			p, _ := n.server.Positions.Get(was)
 			return n == victim || p.Now.Index >= leases[4].ID
@@ -335,7 +334,7 @@ func TestVoterIsSetBack(t *testing.T) {
 	if err := os.CopyFS(filepath.Join(victim.dir, "raft"), os.DirFS(filepath.Join(old, "raft"))); err != nil {
 		t.Fatal(err)
 	}
-	victim.startHasty(join).fresh()
+	victim.startFast(join).fresh()
 	victim.await("it has another server", func() bool { return victim.server.ID() != "" && victim.server.ID() != was })
 	lead := awaitVoters(t, nodes, 3)
 	for _, v := range lead.Status().Voters {
@@ -359,9 +358,9 @@ func TestVoterIsSetBack(t *testing.T) {
 	}
 }
 
-// A client that was set back claims a block that it gave back since. That is no
-// reason to take the log of three voters for one that was set back.
-func TestClientThatWasSetBackFollows(t *testing.T) {
+// A client that was rolled back claims a block that it has since released. With three voters, it must not conclude that
+// the leader's log was rolled back.
+func TestRolledBackClientFollowsLeader(t *testing.T) {
 	t.Parallel()
 	nodes := assemble(t, 4)
 	awaitVoters(t, nodes, 3)
@@ -370,17 +369,18 @@ func TestClientThatWasSetBackFollows(t *testing.T) {
 	lease := client.block("10.1.0.0/16")
 	client.must(cluster.Command{Release: &cluster.Release{Lease: lease.ID}})
 	client.kill()
-	client.loseCopy() // it is sent a whole copy
-	client.startHasty(others(nodes, client)[0].addr.String()).fresh()
+	client.loseCopy() // forces a full copy from the leader
+	client.startFast(others(nodes, client)[0].addr.String()).fresh()
 }
 
-// threeMachines are three voters, each on a machine of its own name, and what starts a host on any.
+// threeMachines starts three voters, each with its host name as its machine ID. It also returns a function that starts
+// a host on a given machine.
 func threeMachines(t *testing.T) (nodes []*node, on func(n *node, machine string) *node) {
 	t.Helper()
 	nodes, join := hosts(t, 3)
 	on = func(n *node, machine string) *node {
 		return n.startWith(func(c *Config) {
-			c.Join, c.Timing, c.Self.Machine = join, hasty, cluster.Machine{ID: machine}
+			c.Join, c.Timing, c.Self.Machine = join, fastTiming, cluster.Machine{ID: machine}
 		})
 	}
 	for _, n := range nodes {
@@ -393,8 +393,8 @@ func threeMachines(t *testing.T) (nodes []*node, on func(n *node, machine string
 	return nodes, on
 }
 
-// The copy of a voter brings its log to another machine, while the original is
-// off. It does not vote: the original would be the one that lacks what it took in.
+// A clone of a voter starts with the voter's log on another machine while the original is off. The clone must not vote,
+// because the original would lack the entries that the clone acknowledged.
 func TestCloneOfAVoter(t *testing.T) {
 	t.Parallel()
 	nodes, on := threeMachines(t)
@@ -406,7 +406,7 @@ func TestCloneOfAVoter(t *testing.T) {
 	clone := &node{t: t, name: victim.name, dir: victim.image(), key: victim.key, addr: nextAddr()}
 	t.Cleanup(clone.kill)
 	for _, n := range rest {
-		n.UpdateAddresses(map[cluster.HostID]netip.AddrPort{clone.id(): clone.addr}) // gossip hears the copy
+		n.UpdateAddresses(map[cluster.HostID]netip.AddrPort{clone.id(): clone.addr}) // gossip reports the clone's address
 	}
 	on(clone, "copy").await("it is refused", func() bool { return clone.Status().Refused == cluster.Clone })
 	rest[0].must(attach("10.2.0.0/16"))
@@ -427,9 +427,9 @@ func TestCloneOfAVoter(t *testing.T) {
 	}
 }
 
-// All hosts of a cluster are on other machines, as after a move to another hypervisor. Each goes on as what it was when
-// somebody says so there. A copy of one that runs cannot.
-func TestOtherHardware(t *testing.T) {
+// All hosts move to different machines, as in a migration to another hypervisor. Each host keeps its identity after
+// Adopt. A clone of a running host cannot be adopted.
+func TestAdoptNewHardware(t *testing.T) {
 	t.Parallel()
 	nodes, on := threeMachines(t)
 	nodes[0].must(attach("10.1.0.0/16"))
@@ -477,20 +477,20 @@ func TestOtherHardware(t *testing.T) {
 	on(former, nodes[0].name).await("the former machine is refused", func() bool { return former.Status().Refused == cluster.Clone })
 }
 
-// A voter gets another address: the others find it where gossip hears it.
+// A voter changes its address, and the other voters find it through gossip.
 func TestVoterGetsAnotherAddress(t *testing.T) {
 	t.Parallel()
 	nodes := assemble(t, 3)
 	mover := others(nodes, leaderOf(t, nodes))[0]
 	mover.kill()
 	mover.addr = nextAddr()
-	mover.startHasty()
+	mover.startFast()
 	for _, n := range nodes {
 		n.UpdateAddresses(map[cluster.HostID]netip.AddrPort{mover.id(): mover.addr})
 	}
 	mover.fresh()
 	awaitVoters(t, nodes, 3)
-	// It is needed now.
+	// Crash another voter, so that the quorum depends on the moved one.
 	lead := leaderOf(t, nodes)
 	if lead == mover {
 		lead = others(nodes, mover)[0]
@@ -509,7 +509,7 @@ func TestSync(t *testing.T) {
 	for i := range 10 {
 		writer, reader := nodes[i%4], nodes[(i+1)%4]
 		res := writer.must(attach(fmt.Sprintf("10.%d.0.0/16", i+1)))
-		reader.await("it is in step", func() bool { return reader.Sync(t.Context()) == nil }) // as in must
+		reader.await("it is in step", func() bool { return reader.Sync(t.Context()) == nil }) // retry, as node.must does
 		if at := reader.Registry().Index; at < res.Index {
 			t.Errorf("the copy is at %d after Sync, %d was agreed before", at, res.Index)
 		}

@@ -11,11 +11,13 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// parse reads a state. Servers: "a" a voter, "a-" without a vote; then "!" not
-// healthy, "!!" out for long, "~" not current, "_" silent, "?" lost. The first one leads.
-// Hosts: every letter of the servers, and "a" a candidate, "a." one that is too
-// new, "a!" one that is not healthy, "a*" one that is gone, "a>" a relayed one, "a0" a
-// server's host that is no member.
+// parse builds a State from a compact notation in which each host is one letter.
+//
+// In servers, the first word is the leader. A plain letter is a healthy voter, and these suffixes modify it: "-"
+// non-voter, "!" unhealthy, "!!" unhealthy for a long time, "~" not caught up, "_" unresponsive, "?" log lost.
+//
+// The host of each server is a member. In hosts, a plain letter adds a candidate, and these suffixes modify it: "." not
+// stable yet, "!" unhealthy, "*" gone, ">" relayed, "0" not a member.
 func parse(t *testing.T, servers, hosts string) State {
 	t.Helper()
 	s := State{Stable: 10 * time.Second, Replace: time.Minute}
@@ -107,13 +109,13 @@ func TestNext(t *testing.T) {
 		{"the leader leaves", "a b c", "a*", "yield b"},
 		{"the leader leaves to one that is ready", "a b~ c", "a*", "yield c"},
 		{"the only voter leaves", "a", "a* b", "enlist b"},
-		{"the only voter makes its heir", "a b-", "a*", "promote b"},
+		{"the only voter promotes its successor", "a b-", "a*", "promote b"},
 		{"the only voter hands over", "a b", "a*", "yield b"},
-		{"the heir removes it", "b a", "a*", "remove a"},
-		{"the heir does not count on a silent voter", "b a c_", "a* d!", ""},
+		{"the successor removes it", "b a", "a*", "remove a"},
+		{"the successor does not rely on an unresponsive voter", "b a c_", "a* d!", ""},
 		{"which goes first if one voter is enough", "b a c_", "a*", "remove c"},
-		{"a silent voter is no heir", "a b_ c", "a*", "yield c"},
-		{"a silent server gets no vote that the quorum would need", "a b-_", "a*", ""},
+		{"an unresponsive voter does not become the leader", "a b_ c", "a*", "yield c"},
+		{"an unresponsive server gets no vote that the quorum would need", "a b-_", "a*", ""},
 		{"the only voter of many leaves", "a", "a* b c d", "enlist b"},
 		{"the last one cannot leave", "a", "a*", ""},
 	} {
@@ -124,15 +126,15 @@ func TestNext(t *testing.T) {
 	}
 }
 
-// world is a cluster as the leader sees it, and time.
-type world struct {
+// simulation models a cluster from the leader's point of view, in virtual time.
+type simulation struct {
 	t      *rapid.T
 	hosts  map[cluster.HostID]*Candidate
 	state  State
 	serial int
 }
 
-func (w *world) see() State {
+func (w *simulation) snapshot() State {
 	s := w.state
 	s.Hosts = nil
 	for _, h := range w.hosts {
@@ -142,7 +144,7 @@ func (w *world) see() State {
 	return s
 }
 
-func (w *world) pass(d time.Duration) {
+func (w *simulation) advance(d time.Duration) {
 	for _, h := range w.hosts {
 		h.For += d
 	}
@@ -152,7 +154,7 @@ func (w *world) pass(d time.Duration) {
 	}
 }
 
-func (w *world) quorum() (voters, healthy int) {
+func (w *simulation) quorum() (voters, healthy int) {
 	for _, s := range w.state.Servers {
 		if s.Voter {
 			voters++
@@ -164,10 +166,10 @@ func (w *world) quorum() (voters, healthy int) {
 	return voters, healthy
 }
 
-// do applies a change as raft would, and checks that it was a good one.
-func (w *world) do(c Change) {
+// do applies a change as Raft would, and checks that the change is safe.
+func (w *simulation) do(c Change) {
 	if voters, healthy := w.quorum(); healthy <= voters/2 {
-		return // nothing can be changed
+		return // no change is possible without a quorum
 	}
 	at := -1
 	for i, s := range w.state.Servers {
@@ -205,24 +207,24 @@ func (w *world) do(c Change) {
 	}
 }
 
-// settle does all changes, and fails when they do not end.
-func (w *world) settle() (changes int) {
+// settle applies changes until there are none left, and fails if they do not converge.
+func (w *simulation) settle() (changes int) {
 	for range 60 {
-		c := Next(w.see())
+		c := Next(w.snapshot())
 		if c.Action == None {
 			return changes
 		}
 		changes++
 		w.do(c)
-		w.pass(time.Second)
+		w.advance(time.Second)
 	}
-	w.t.Fatalf("no end of changes: %+v", w.see())
+	w.t.Fatalf("no end of changes: %+v", w.snapshot())
 	return 0
 }
 
 func TestProperties(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		w := &world{t: t, hosts: map[cluster.HostID]*Candidate{}, state: State{
+		w := &simulation{t: t, hosts: map[cluster.HostID]*Candidate{}, state: State{
 			Leader: "a0", Servers: []Server{{ID: "a0", Host: "a", Voter: true, Healthy: true, CaughtUp: true}}, Stable: 10 * time.Second, Replace: time.Minute,
 		}}
 		letters := "abcdefghij"[:rapid.IntRange(1, 10).Draw(t, "hosts")]
@@ -244,7 +246,7 @@ func TestProperties(t *testing.T) {
 			led := w.leader()
 			switch rapid.IntRange(0, 6).Draw(t, "event") {
 			case 0:
-				if id != led { // another one would lead: that is a new State
+				if id != led { // a failed leader would be replaced, which starts a new State
 					set(false)
 				}
 			case 1:
@@ -253,24 +255,23 @@ func TestProperties(t *testing.T) {
 				if h.Healthy {
 					h.Gone = true
 				}
-			case 3: // the log is lost, its host is well
+			case 3: // the host is healthy but has lost its log
 				for i := range w.state.Servers {
 					if srv := &w.state.Servers[i]; srv.Host == id && id != led {
 						srv.Lost, srv.Healthy, srv.For = true, false, 0
 					}
 				}
 			case 4:
-				w.pass(time.Duration(rapid.IntRange(1, 90).Draw(t, "seconds")) * time.Second)
+				w.advance(time.Duration(rapid.IntRange(1, 90).Draw(t, "seconds")) * time.Second)
 			default:
-				w.do(Next(w.see()))
-				w.pass(time.Second)
+				w.do(Next(w.snapshot()))
+				w.advance(time.Second)
 			}
 		}
 		if voters, healthy := w.quorum(); healthy <= voters/2 {
-			return // lost for good, in this run
+			return // quorum is permanently lost in this run
 		}
-		// Everybody comes back, and time passes: the voters are as many as
-		// they should be, and all is quiet.
+		// After all hosts have returned and time has passed, the cluster must settle on the target number of voters.
 		members := 0
 		for _, h := range w.hosts {
 			if !h.Gone {
@@ -283,46 +284,46 @@ func TestProperties(t *testing.T) {
 				srv.Healthy = true
 			}
 		}
-		w.pass(time.Hour)
+		w.advance(time.Hour)
 		w.settle()
 		if members == 0 {
 			return
 		}
 		if voters, _ := w.quorum(); voters != min(VoterCount(members), members) {
-			t.Fatalf("%d voters of %d members: %+v", voters, members, w.see())
+			t.Fatalf("%d voters of %d members: %+v", voters, members, w.snapshot())
 		}
 		for _, s := range w.state.Servers {
 			if !s.Voter || s.Lost || w.hosts[s.Host].Gone {
 				t.Fatalf("it stayed: %+v", s)
 			}
 		}
-		// One voter that blinks changes nothing.
+		// A brief outage of one voter causes no change.
 		for i := range w.state.Servers {
 			srv := &w.state.Servers[i]
 			if srv.ID == w.state.Leader {
 				continue
 			}
 			srv.Healthy, srv.For = false, 0
-			w.pass(30 * time.Second)
-			if c := Next(w.see()); c.Action != None {
-				t.Fatalf("%+v because %+v blinked", c, srv)
+			w.advance(30 * time.Second)
+			if c := Next(w.snapshot()); c.Action != None {
+				t.Fatalf("%+v because %+v was briefly down", c, srv)
 			}
 			srv.Healthy, srv.For = true, 0
-			if c := Next(w.see()); c.Action != None {
+			if c := Next(w.snapshot()); c.Action != None {
 				t.Fatalf("%+v because %+v came back", c, srv)
 			}
 		}
-		// One that stays away is replaced when there is somebody.
+		// A voter that stays offline is replaced if a candidate is available.
 		if members > VoterCount(members) && members >= 3 {
 			for i := range w.state.Servers {
 				if srv := &w.state.Servers[i]; srv.ID != w.state.Leader {
 					gone := srv.Host
 					srv.Healthy, srv.For, w.hosts[gone].Healthy = false, 0, false
-					w.pass(time.Hour)
+					w.advance(time.Hour)
 					w.settle()
 					for _, s := range w.state.Servers {
 						if s.Host == gone {
-							t.Fatalf("%s was not replaced: %+v", gone, w.see())
+							t.Fatalf("%s was not replaced: %+v", gone, w.snapshot())
 						}
 					}
 					break
@@ -335,7 +336,7 @@ func TestProperties(t *testing.T) {
 	})
 }
 
-func (w *world) leader() cluster.HostID {
+func (w *simulation) leader() cluster.HostID {
 	for _, s := range w.state.Servers {
 		if s.ID == w.state.Leader {
 			return s.Host
@@ -344,7 +345,7 @@ func (w *world) leader() cluster.HostID {
 	return ""
 }
 
-// The order in which the leader lists what it knows decides nothing.
+// The result of Next does not depend on the order of its input.
 func TestOrderDoesNotMatter(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		s := State{Leader: "a1", Stable: time.Second, Replace: time.Minute}

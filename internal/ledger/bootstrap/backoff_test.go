@@ -8,13 +8,14 @@ import (
 
 func never() bool { return false }
 
-// TestIdleRate bounds the questions of hosts that wait for their first network, in the first ten seconds and later.
+// TestIdleRate checks the query rate of hosts that are waiting for their first network, both in the first ten seconds
+// and in the long run.
 func TestIdleRate(t *testing.T) {
 	for _, tt := range []struct {
 		hosts int
-		rate  float64 // per host and second
+		rate  float64 // queries per host per second
 	}{{4, 0.4}, {48, 1.2}} {
-		w, list := newWorld(t, 1), names(tt.hosts)
+		w, list := newSimulation(t, 1), names(tt.hosts)
 		for _, name := range list {
 			w.host(name, list...)
 		}
@@ -41,10 +42,10 @@ func TestIdleRate(t *testing.T) {
 	}
 }
 
-// TestPromptAfterBackoff: after a long wait, a command gets a cluster in time, and a host that starts with a cluster is found at once.
+// Even after a long backoff, a command gets a cluster in time, and a host that starts with a cluster is found promptly.
 func TestPromptAfterBackoff(t *testing.T) {
 	for seed := range uint64(50) {
-		w := newWorld(t, seed)
+		w := newSimulation(t, seed)
 		list := names(2 + w.rng.IntN(12))
 		for _, name := range list {
 			w.host(name, list...)
@@ -58,7 +59,7 @@ func TestPromptAfterBackoff(t *testing.T) {
 			t.Errorf("seed %d: %s has no cluster two seconds after a command: %v", seed, h.name, w.journal)
 		}
 
-		w = newWorld(t, seed)
+		w = newSimulation(t, seed)
 		for _, name := range list {
 			w.host(name)
 		}
@@ -73,7 +74,7 @@ func TestPromptAfterBackoff(t *testing.T) {
 	}
 }
 
-// TestRefusedJoinBacksOff: a host that the cluster refuses tries ever more rarely, and at once for a command.
+// A host that the cluster rejects backs off, but retries immediately when a command is waiting.
 func TestRefusedJoinBacksOff(t *testing.T) {
 	m, tries := New(Config{Host: "own", Join: []string{"a"}}), 0
 	var step func(Event)

@@ -6,11 +6,12 @@ import (
 	"time"
 )
 
-// TestTwoClustersInJoin places two clusters anywhere in a list whose other entries are dead or have no cluster. The host joins neither,
-// whichever answers first and however many answers are lost later. With one cluster in the list, it joins in time.
+// TestTwoClustersInJoin places two clusters at random positions in a JOIN list whose other entries are dead or have no
+// cluster. The host must join neither, regardless of which responds first and how many later responses are lost. Once
+// only one cluster remains, the host must join it in time.
 func TestTwoClustersInJoin(t *testing.T) {
 	for seed := range uint64(100) {
-		w := newWorld(t, seed)
+		w := newSimulation(t, seed)
 		list := names(2 + w.rng.IntN(20))
 		for _, name := range list {
 			if h := w.host(name); w.rng.IntN(2) == 0 {
@@ -40,8 +41,8 @@ func TestTwoClustersInJoin(t *testing.T) {
 	}
 }
 
-// TestWaitForSilentEntry: the wait for an entry ends with its second timeout, or with its first one while a command waits.
-func TestWaitForSilentEntry(t *testing.T) {
+// A host waits two timeouts for an unresponsive entry, or one timeout while a command is waiting.
+func TestWaitForUnresponsiveEntry(t *testing.T) {
 	for wanted, timeouts := range map[bool]int{false: 2, true: 1} {
 		m := New(Config{Host: "own", Join: []string{"a", "silent"}})
 		m.Step(Tick{})
@@ -61,7 +62,7 @@ func TestWaitForSilentEntry(t *testing.T) {
 	}
 }
 
-// TestOneNameForTwoClusters: an entry of JOIN resolves to hosts of two clusters.
+// A conflict is also detected if one entry of JOIN resolves to hosts of two clusters.
 func TestOneNameForTwoClusters(t *testing.T) {
 	m := New(Config{Host: "own", Join: []string{"all"}})
 	m.Step(Tick{})

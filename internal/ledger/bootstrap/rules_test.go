@@ -9,8 +9,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// founder returns a machine that heard all of its JOIN, and is first in it.
-func founder(force bool) *Seeker {
+// firstHost returns the Machine of the first host in JOIN, after all entries have responded.
+func firstHost(force bool) *Seeker {
 	m := New(Config{Host: "own", Join: []string{"own", "a", "b"}, Force: force})
 	m.Step(Tick{Fresh: "ff"})
 	m.Step(Answered{Peer: "own", Self: true})
@@ -33,9 +33,9 @@ func effect[T Effect](all []Effect) (T, bool) {
 	return all[i].(T), true
 }
 
-// What was heard before somebody wanted a cluster may be old.
-func TestEverybodyIsAskedAnew(t *testing.T) {
-	m := founder(false)
+// Responses from before a cluster was wanted may be stale, so all peers are queried again.
+func TestPeersAreQueriedAgainBeforeBootstrap(t *testing.T) {
+	m := firstHost(false)
 	got := m.Step(Wanted{})
 	if _, ok := effect[AskPromise](got); ok || len(got) != 3 {
 		t.Fatalf("%v", got)
@@ -48,11 +48,11 @@ func TestEverybodyIsAskedAnew(t *testing.T) {
 	}
 }
 
-// One that objects is enough, even for a forced founder.
+// A single objection blocks the bootstrap, even with Force.
 func TestObjection(t *testing.T) {
 	for _, force := range []bool{false, true} {
 		for _, ok := range []bool{true, false} {
-			m := founder(force)
+			m := firstHost(force)
 			m.Step(Wanted{})
 			for _, e := range []Event{Answered{Peer: "own", Self: true}, free("a"), free("b"), PromiseAnswered{Peer: "a", Cluster: "ff", OK: true, Answer: free("a").Answer}} {
 				m.Step(e)
@@ -65,12 +65,11 @@ func TestObjection(t *testing.T) {
 	}
 }
 
-// An answer to a question that was asked before the promise does not end it; a
-// later one does, and only if it comes from the founder itself.
-func TestPromiseEndsByTheFounderAlone(t *testing.T) {
+// A promise ends only through a response from its recipient, to a query that was sent after the promise.
+func TestOnlyRecipientEndsPromise(t *testing.T) {
 	at := Promise{Cluster: "aa", Founder: "host-a", Name: "a"}
-	m := founder(false)
-	m.Step(Tick{Fresh: "fe"}) // asks all
+	m := firstHost(false)
+	m.Step(Tick{Fresh: "fe"}) // queries all peers
 	if got := m.Step(PromiseAsked{Promise: at, Token: 1}); len(got) != 2 || got[0] != (SavePromise{at}) || got[1] != (AnswerPromise{1, true}) {
 		t.Fatalf("%v", got)
 	}
@@ -90,39 +89,39 @@ func TestPromiseEndsByTheFounderAlone(t *testing.T) {
 	wiped.Answer.Host = "host-c"
 	m.Step(wiped)
 	if m.Promise() != at {
-		t.Error("it ended although the founder is at it, or another host answered")
+		t.Error("it ended although its recipient is still bootstrapping, or another host answered")
 	}
 	for range idlePause {
 		m.Step(Tick{Fresh: "fb"})
 	}
 	if got := m.Step(free("a")); len(got) != 1 || got[0] != (SavePromise{}) || m.Promise() != (Promise{}) {
-		t.Errorf("the founder gave up: %v", got)
+		t.Errorf("the recipient gave up: %v", got)
 	}
 }
 
-// Of two founders at once the one with the higher id gives way.
-func TestHigherAttemptGivesWay(t *testing.T) {
+// Of two concurrent bootstrap attempts, the one with the higher cluster ID is abandoned.
+func TestHigherClusterIDYields(t *testing.T) {
 	for _, tt := range []struct {
 		other cluster.ID
 		ok    bool
 	}{{"ee", true}, {"fff", false}} {
-		m := founder(false)
+		m := firstHost(false)
 		m.Step(Wanted{})
 		for _, e := range []Event{Answered{Peer: "own", Self: true}, free("a"), free("b")} {
 			m.Step(e)
 		}
 		if m.Founds() != "ff" {
-			t.Fatalf("founds %q", m.Founds())
+			t.Fatalf("bootstrapping %q", m.Founds())
 		}
 		got := m.Step(PromiseAsked{Promise: Promise{Cluster: tt.other, Founder: "host-b"}, Token: 1})
 		if r, _ := effect[AnswerPromise](got); r.OK != tt.ok || (m.Founds() == "") != tt.ok {
-			t.Errorf("%s: %v, founds %q", tt.other, got, m.Founds())
+			t.Errorf("%s: %v, bootstrapping %q", tt.other, got, m.Founds())
 		}
 	}
 }
 
-// A host that left a cluster goes back to it rather than founding another one, but not against its JOIN. The same with one
-// that a member of a cluster calls.
+// A host rejoins its former cluster instead of bootstrapping a new one, unless JOIN directs it elsewhere. The same
+// applies to the cluster of a member that queries the host.
 func TestFormerMembers(t *testing.T) {
 	at := netip.MustParseAddrPort("10.0.0.3:7950")
 	old := Answered{Peer: at.String(), At: at, Answer: Answer{Host: "host-3", Cluster: "old"}}
@@ -141,8 +140,8 @@ func TestFormerMembers(t *testing.T) {
 		{"JOIN is empty", nil, []Event{old}, "old"},
 		{"JOIN names another cluster", []string{"a"}, []Event{old, in("a", "new")}, "new"},
 		{"JOIN names another cluster, which is empty", []string{"a"}, []Event{old, Answered{Peer: "a", Answer: Answer{Host: "host-a", Cluster: "new", Empty: true}}}, "new"},
-		{"another is to found", []string{"a"}, []Event{old, free("a")}, ""},
-		{"another is to found, and does not answer", []string{"a"}, []Event{old, Answered{Peer: "a", Err: "no answer"}}, ""},
+		{"another host must bootstrap", []string{"a"}, []Event{old, free("a")}, ""},
+		{"another host must bootstrap, and does not answer", []string{"a"}, []Event{old, Answered{Peer: "a", Err: "no answer"}}, ""},
 		{"the first of JOIN, before the others answer", []string{"own", "a"}, []Event{old, self}, ""},
 		{"the first of JOIN, and another has a cluster", []string{"own", "a"}, []Event{old, self, in("a", "new")}, "new"},
 		{"the first of JOIN, and another has none", []string{"own", "a"}, []Event{old, self, free("a")}, "old"},
@@ -192,7 +191,7 @@ func TestCompare(t *testing.T) {
 	}
 }
 
-// What a person is told names who is missing, and what to do.
+// The status text names the missing hosts and the remedy.
 func TestText(t *testing.T) {
 	at := func(s string) netip.AddrPort { return netip.MustParseAddrPort(s) }
 	here := func(name string) Answered {
@@ -225,9 +224,9 @@ func TestText(t *testing.T) {
 			[]string{"two clusters that both have networks (cluster c1 at host1; cluster c2 at host2)", "set JOIN to the hosts of one cluster"}, true},
 		{"two clusters, one empty", Config{Host: "own", Join: list}, []Event{member("host1", "c1", true), member("host2", "c2", false), here("host3"), Joined{Err: "name taken"}},
 			[]string{"name taken"}, true},
-		{"the first founds not", Config{Host: "own", Join: list}, []Event{here("host1"), here("host2"), here("host3"), Wanted{}, FoundAnswered{Peer: "host1", Err: "1 of 3 members of JOIN answer"}},
+		{"the first host does not bootstrap", Config{Host: "own", Join: list}, []Event{here("host1"), here("host2"), here("host3"), Wanted{}, FoundAnswered{Peer: "host1", Err: "1 of 3 members of JOIN answer"}},
 			[]string{"host1, the first member of JOIN, does not found the cluster: 1 of 3"}, true},
-		{"another founder was there", Config{Host: "own", Join: list}, []Event{self, promised, here("host3")},
+		{"another host started to bootstrap", Config{Host: "own", Join: list}, []Event{self, promised, here("host3")},
 			[]string{"host2 recorded that host1 (10.0.0.1:7950) founds cluster c1", "if that is lost, FOUND=force"}, true},
 		{"a promise was given", Config{Host: "own", Promise: Promise{"c1", "other", "host9", at("10.0.0.9:7950")}}, nil,
 			[]string{"host9 (10.0.0.9:7950) was about to found cluster c1", "if that is lost, FOUND=force"}, false},
@@ -241,7 +240,7 @@ func TestText(t *testing.T) {
 		}
 		text, stuck := m.Text()
 		if strings.Contains(text, "FOUND=force") != strings.Contains(text, "that is lost") {
-			t.Errorf("%s: %q founds a second cluster when it is followed", tt.name, text)
+			t.Errorf("%s: %q advises bootstrapping a second cluster", tt.name, text)
 		}
 		for _, s := range tt.says {
 			if !strings.Contains(text, s) {
@@ -252,13 +251,13 @@ func TestText(t *testing.T) {
 			t.Errorf("%s: stuck is %v: %q", tt.name, stuck, text)
 		}
 		if m.Founds() != "" {
-			t.Errorf("%s: it founds", tt.name)
+			t.Errorf("%s: it bootstraps", tt.name)
 		}
 	}
 }
 
-// Of two clusters the one with networks is entered, of two empty ones the lower.
-func TestWhichClusterIsEntered(t *testing.T) {
+// A host prefers the cluster that has networks. Of two empty clusters, it joins the one with the lower ID.
+func TestClusterPreference(t *testing.T) {
 	for _, tt := range []struct {
 		name string
 		a, b Answer
@@ -283,12 +282,12 @@ func TestWhichClusterIsEntered(t *testing.T) {
 	}
 }
 
-// A forced host founds although nobody answers, but not beside a cluster.
+// With Force, a host bootstraps a cluster even if no peer responds, but still joins an existing cluster.
 func TestForce(t *testing.T) {
 	m := New(Config{Host: "own", Join: []string{"a", "b"}, Force: true})
 	m.Step(Tick{Fresh: "ff"})
 	m.Step(Answered{Peer: "a", Err: "no answer"})
-	if got := m.Step(Wanted{}); len(got) != 1 { // b is being asked already
+	if got := m.Step(Wanted{}); len(got) != 1 { // a query to b is already in flight
 		t.Fatalf("%v", got)
 	}
 	m.Step(Answered{Peer: "a", Err: "no answer"})

@@ -11,58 +11,58 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// world runs machines over a network that delays and loses, in virtual time.
-type world struct {
-	t        *testing.T
-	rng      *rand.Rand
-	now      time.Duration
-	seq      int
-	queue    []happening
-	hosts    []*host
-	founded  []cluster.ID
-	loss     float64
-	ids      int
-	journal  []string
-	patience time.Duration
+// simulation runs state machines in virtual time, over a network that delays and drops messages.
+type simulation struct {
+	t       *testing.T
+	rng     *rand.Rand
+	now     time.Duration
+	seq     int
+	queue   []scheduledEvent
+	hosts   []*host
+	created []cluster.ID
+	loss    float64
+	ids     int
+	journal []string
+	timeout time.Duration
 }
 
-type happening struct {
+type scheduledEvent struct {
 	at  time.Duration
 	seq int
 	do  func()
 }
 
-// host is one host: what is on its disk, and its machine while it is up.
+// host is a simulated host. It has stored state, and a Machine while it is up.
 type host struct {
-	w       *world
+	w       *simulation
 	name    string
 	join    []string
 	force   bool
 	id      cluster.HostID
 	cluster cluster.ID // on disk
 	promise Promise    // on disk
-	log     cluster.ID // on disk: the log that it founded
+	log     cluster.ID // on disk: cluster of the log that it created
 	m       *Seeker
 	run     int
 	wants   int
-	asked   []time.Duration // when it asked another host
+	asked   []time.Duration // times of its queries to other hosts
 }
 
-func newWorld(t *testing.T, seed uint64) *world {
-	return &world{t: t, rng: rand.New(rand.NewPCG(seed, 1)), patience: 1400 * time.Millisecond}
+func newSimulation(t *testing.T, seed uint64) *simulation {
+	return &simulation{t: t, rng: rand.New(rand.NewPCG(seed, 1)), timeout: 1400 * time.Millisecond}
 }
 
-func (w *world) after(d time.Duration, do func()) {
+func (w *simulation) after(d time.Duration, do func()) {
 	w.seq++
-	w.queue = append(w.queue, happening{w.now + d, w.seq, do})
+	w.queue = append(w.queue, scheduledEvent{w.now + d, w.seq, do})
 }
 
-func (w *world) between(a, b time.Duration) time.Duration {
+func (w *simulation) between(a, b time.Duration) time.Duration {
 	return a + time.Duration(w.rng.Int64N(int64(b-a)))
 }
 
-// runUntil lets time pass until then, or until ok.
-func (w *world) runUntil(then time.Duration, ok func() bool) bool {
+// runUntil advances the virtual time until then, or until ok returns true.
+func (w *simulation) runUntil(then time.Duration, ok func() bool) bool {
 	for len(w.queue) > 0 {
 		i := 0
 		for j, h := range w.queue {
@@ -85,18 +85,18 @@ func (w *world) runUntil(then time.Duration, ok func() bool) bool {
 	return ok()
 }
 
-func (w *world) log(format string, args ...any) {
+func (w *simulation) log(format string, args ...any) {
 	w.journal = append(w.journal, fmt.Sprintf("%6.3fs ", w.now.Seconds())+fmt.Sprintf(format, args...))
 }
 
-func (w *world) host(name string, join ...string) *host {
+func (w *simulation) host(name string, join ...string) *host {
 	h := &host{w: w, name: name, join: join}
 	w.hosts = append(w.hosts, h)
 	h.wipe()
 	return h
 }
 
-func (w *world) find(name string) *host {
+func (w *simulation) find(name string) *host {
 	for _, h := range w.hosts {
 		if h.name == name {
 			return h
@@ -117,14 +117,14 @@ func (h *host) start() {
 	h.w.log("%s starts (cluster %q, promise %q)", h.name, h.cluster, h.promise.Cluster)
 	h.m = New(Config{Host: h.id, Join: h.join, Force: h.force, Promise: h.promise})
 	if h.wants = 0; h.log != "" && h.cluster == "" {
-		h.m = nil // it answers nothing before the log is replayed
+		h.m = nil // it does not respond until the log is replayed
 		h.replay()
 		return
 	}
 	h.tick(h.run)
 }
 
-// replay finds out from the log on disk which cluster this is.
+// replay simulates reading the cluster ID from the log on disk.
 func (h *host) replay() {
 	run := h.run
 	h.w.after(h.w.between(200*time.Millisecond, 600*time.Millisecond), func() {
@@ -152,7 +152,7 @@ func (h *host) tick(run int) {
 	h.w.after(h.w.between(250*time.Millisecond, 500*time.Millisecond), func() { h.tick(run) })
 }
 
-// want asks for a cluster, and gives up after five seconds.
+// want simulates a command that waits up to five seconds for a cluster.
 func (h *host) want() {
 	if !h.up() || h.cluster != "" {
 		return
@@ -177,8 +177,8 @@ func (h *host) answer() Answer {
 	return a
 }
 
-// call carries a question to a host and its answer back.
-func (h *host) call(patience time.Duration, to *host, serve func(reply func(func())), failed func(string)) {
+// call simulates an RPC to another host.
+func (h *host) call(timeout time.Duration, to *host, serve func(reply func(func())), failed func(string)) {
 	w, run, done := h.w, h.run, false
 	finish := func(f func()) {
 		if !done && h.run == run && h.up() {
@@ -187,7 +187,7 @@ func (h *host) call(patience time.Duration, to *host, serve func(reply func(func
 		}
 	}
 	lost := func() bool { return w.rng.Float64() < w.loss }
-	w.after(patience, func() { finish(func() { failed("no answer") }) })
+	w.after(timeout, func() { finish(func() { failed("no answer") }) })
 	if lost() {
 		return
 	}
@@ -225,13 +225,13 @@ func (h *host) do(e Effect) {
 		if to != h {
 			h.asked = append(h.asked, w.now)
 		}
-		h.call(w.patience, to, func(reply func(func())) {
+		h.call(w.timeout, to, func(reply func(func())) {
 			a := to.answer()
 			reply(func() { h.step(Answered{Peer: e.Peer, Self: to == h, Answer: a}) })
 		}, func(err string) { h.step(Answered{Peer: e.Peer, Self: to == h, Err: err, Down: !to.up()}) })
 	case AskPromise:
 		to := w.find(e.Peer)
-		h.call(w.patience, to, func(reply func(func())) {
+		h.call(w.timeout, to, func(reply func(func())) {
 			to.step(PromiseAsked{Promise: Promise{Cluster: e.Cluster, Founder: h.id, Name: h.name}, Force: e.Force, Token: func(ok bool) {
 				a := to.answer()
 				reply(func() { h.step(PromiseAnswered{Peer: e.Peer, Cluster: e.Cluster, OK: ok, Answer: a}) })
@@ -263,8 +263,8 @@ func (h *host) do(e Effect) {
 			if h.run != run {
 				return
 			}
-			w.log("%s founds %s", h.name, e.Cluster)
-			w.founded = append(w.founded, e.Cluster)
+			w.log("%s bootstraps %s", h.name, e.Cluster)
+			w.created = append(w.created, e.Cluster)
 			h.log = e.Cluster
 			h.replay()
 		})
@@ -290,20 +290,20 @@ func (h *host) do(e Effect) {
 	}
 }
 
-func (w *world) all(ok func(*host) bool) func() bool {
+func (w *simulation) all(ok func(*host) bool) func() bool {
 	return func() bool { return !slices.ContainsFunc(w.hosts, func(h *host) bool { return !ok(h) }) }
 }
 
 func in(h *host) bool { return h.cluster != "" }
 
-// check fails when there is more than one cluster.
-func (w *world) check(seed uint64) {
+// check fails the test if more than one cluster was bootstrapped.
+func (w *simulation) check(seed uint64) {
 	w.t.Helper()
-	if len(w.founded) > 1 {
+	if len(w.created) > 1 {
 		for _, line := range w.journal {
 			w.t.Log(line)
 		}
-		w.t.Fatalf("seed %d: clusters %v were founded", seed, w.founded)
+		w.t.Fatalf("seed %d: clusters %v were bootstrapped", seed, w.created)
 	}
 }
 
@@ -315,11 +315,11 @@ func names(n int) []string {
 	return out
 }
 
-// The same list on all hosts, which start in any order and all want a cluster:
-// exactly one comes out, within five seconds after the last of them started.
+// Hosts with the same JOIN list start in random order, and all want a cluster. Exactly one cluster must form, within
+// five seconds after the last host starts.
 func TestSameListGivesOneCluster(t *testing.T) {
 	for seed := range uint64(2000) {
-		w := newWorld(t, seed)
+		w := newSimulation(t, seed)
 		list := names(1 + w.rng.IntN(7))
 		last := time.Duration(0)
 		for _, name := range list {
@@ -350,9 +350,9 @@ func TestSameListGivesOneCluster(t *testing.T) {
 	}
 }
 
-// Nobody wants a cluster: there is none.
-func TestNothingIsFoundedUnasked(t *testing.T) {
-	w := newWorld(t, 1)
+// No cluster is bootstrapped until a command needs one.
+func TestNoBootstrapWithoutCommand(t *testing.T) {
+	w := newSimulation(t, 1)
 	for _, name := range names(3) {
 		w.host(name, names(3)...)
 	}
@@ -361,8 +361,8 @@ func TestNothingIsFoundedUnasked(t *testing.T) {
 		h.start()
 	}
 	w.runUntil(time.Minute, func() bool { return false })
-	if len(w.founded) != 0 {
-		t.Errorf("founded %v", w.founded)
+	if len(w.created) != 0 {
+		t.Errorf("bootstrapped %v", w.created)
 	}
 	if text, stuck := w.hosts[1].m.Text(); stuck || text != "no cluster yet: it is founded with the first network; of JOIN, host1 and host3 answer" {
 		t.Errorf("%q, stuck %v", text, stuck)
@@ -372,12 +372,12 @@ func TestNothingIsFoundedUnasked(t *testing.T) {
 	}
 }
 
-// Hosts crash and come back, answers get lost, and the lists have the same
-// entries, up to five of them in any order: never two clusters, and one in the
-// end where the order is the same.
-func TestOneClusterInAWorldOfFaults(t *testing.T) {
+// Hosts crash and restart, and messages are lost. All JOIN lists have the same entries, and lists of up to five entries
+// may be in different orders. There must never be two clusters. If all lists have the same order, one cluster must
+// eventually form.
+func TestOneClusterUnderFaults(t *testing.T) {
 	for seed := range uint64(600) {
-		w := newWorld(t, seed)
+		w := newSimulation(t, seed)
 		w.loss = []float64{0, 0.1, 0.3}[seed%3]
 		shuffled := seed%2 == 0
 		list := names(2 + w.rng.IntN(4))
@@ -419,11 +419,11 @@ func TestOneClusterInAWorldOfFaults(t *testing.T) {
 	}
 }
 
-// A founder that lost its disk does not found a second cluster while any of
-// those that agreed to the first is in reach.
-func TestWipedFounderFoundsNoSecondCluster(t *testing.T) {
+// A first host that has lost its disk does not bootstrap a second cluster while any host that agreed to the first
+// cluster is reachable.
+func TestWipedFirstHostCreatesNoSecondCluster(t *testing.T) {
 	for seed := range uint64(300) {
-		w := newWorld(t, seed)
+		w := newSimulation(t, seed)
 		list := names(3 + w.rng.IntN(3))
 		for _, name := range list {
 			w.host(name, list...)
@@ -431,18 +431,17 @@ func TestWipedFounderFoundsNoSecondCluster(t *testing.T) {
 		for _, h := range w.hosts {
 			h.start()
 		}
-		founder := w.hosts[0]
+		first := w.hosts[0]
 		w.after(w.between(0, time.Second), w.hosts[1].want)
-		if !w.runUntil(10*time.Second, func() bool { return len(w.founded) == 1 }) {
-			t.Fatalf("seed %d: nothing founded", seed)
+		if !w.runUntil(10*time.Second, func() bool { return len(w.created) == 1 }) {
+			t.Fatalf("seed %d: no cluster was bootstrapped", seed)
 		}
-		founder.crash()
-		founder.wipe()
-		// Those who entered already are one case, and those who hold a promise
-		// another.
-		w.after(w.between(0, 2*time.Second), founder.start)
+		first.crash()
+		first.wipe()
+		// The random delay covers both peers that have already joined and peers that only hold a promise.
+		w.after(w.between(0, 2*time.Second), first.start)
 		for i := range 5 {
-			w.after(time.Duration(i+1)*3*time.Second, founder.want)
+			w.after(time.Duration(i+1)*3*time.Second, first.want)
 		}
 		w.runUntil(w.now+20*time.Second, func() bool { return false })
 		w.check(seed)

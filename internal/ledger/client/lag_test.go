@@ -7,13 +7,13 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// TestLag runs a leader that commits an entry every second for ten times as long as the samples reach back.
+// TestLag simulates a leader that commits one entry per second, for ten times as long as the sample history covers.
 func TestLag(t *testing.T) {
 	const interval, limit, end = 30, 10, 10 * maxSamples * 30
 	at := func(second int) time.Time { return time.Unix(int64(second), 0) }
 	for _, tt := range []struct {
 		name   string
-		index  func(second int) int // of the local copy
+		index  func(second int) int // index of the local copy
 		behind bool
 	}{
 		{"current", func(s int) int { return s }, false},

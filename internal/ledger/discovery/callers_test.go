@@ -9,13 +9,12 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/bootstrap"
 )
 
-// TestCallers: a host that asks is listed once, beside those of JOIN, while it
-// goes on asking.
+// A caller is listed once, after the entries of JOIN, for as long as it keeps querying.
 func TestCallers(t *testing.T) {
 	c, now := callers{}, time.Unix(0, 0)
 	one, two := netip.MustParseAddrPort("192.0.2.1:7950"), netip.MustParseAddrPort("192.0.2.2:7950")
 	if !c.add("one", one, now) || c.add("one", one, now) || !c.add("two", two, now) {
-		t.Error("news is what was not known")
+		t.Error("add must report exactly the new callers")
 	}
 	listed := func(at time.Time) (names []string) {
 		for _, m := range c.list([]bootstrap.Contact{{Entry: "one", Address: one}}, at) {

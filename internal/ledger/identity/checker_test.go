@@ -7,7 +7,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-func TestDiffers(t *testing.T) {
+func TestMachineDifference(t *testing.T) {
 	was := cluster.Machine{ID: "m1", UUID: "u1", MAC: "02:00:00:00:00:01"}
 	for _, tt := range []struct {
 		is   cluster.Machine

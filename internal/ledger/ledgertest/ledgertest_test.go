@@ -55,7 +55,7 @@ func TestHostsShareOneLog(t *testing.T) {
 	}
 }
 
-func TestARebuiltRegistryFencesUntilHello(t *testing.T) {
+func TestRebuiltStateFencesUntilHello(t *testing.T) {
 	c := ledgertest.New(t)
 	a, b := c.Host("host1"), c.Host("host2")
 	pool := netip.MustParsePrefix("10.32.0.0/16")
@@ -108,7 +108,7 @@ func TestACloneIsRefused(t *testing.T) {
 	}
 }
 
-func TestBootIsBelievedUntilDoubted(t *testing.T) {
+func TestSetBoot(t *testing.T) {
 	a := ledgertest.New(t).Host("host1")
 	if b := a.Boot(); !b.Settled || b.Suspect != "" {
 		t.Errorf("boot %+v", b)

@@ -6,7 +6,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// TestSummarize: of the addresses of one entry, a cluster with networks takes precedence, and a second such cluster is reported.
+// Among the addresses of one entry, a cluster with networks takes precedence, and a second such cluster is reported.
 func TestSummarize(t *testing.T) {
 	in := func(id cluster.ID, empty bool) (a Answer) {
 		a.Info.Cluster, a.Info.Empty = id, empty

@@ -10,9 +10,9 @@ import (
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
-// The search for a cluster may still explain itself when this host already leads the one that it
-// founded.
-func TestExplainTooLate(t *testing.T) {
+// The search for a cluster may set a reason after this host has already become the leader of the new cluster. That
+// reason must be ignored.
+func TestSetReasonIgnoredWhileAvailable(t *testing.T) {
 	log := logrus.New()
 	log.SetOutput(t.Output())
 	a := NewAvailability("starting", func() bool { return false }, &notify.Broadcast{}, log)
@@ -24,7 +24,7 @@ func TestExplainTooLate(t *testing.T) {
 	}
 }
 
-// A host that is cut off fails to find the leader in many ways, and says so once.
+// A partitioned host gets many different errors while it searches for the leader, but logs the outage only once.
 func TestAnOutageIsLoggedOnce(t *testing.T) {
 	log, hook := test.NewNullLogger()
 	a := NewAvailability("starting", func() bool { return false }, &notify.Broadcast{}, log)

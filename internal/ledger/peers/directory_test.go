@@ -50,8 +50,9 @@ func TestSample(t *testing.T) {
 	}
 }
 
-// A search that ends with the request of a user must not make a host with another key advise to recover.
-func TestRefusalOutlastsASearchCutShort(t *testing.T) {
+// A search that is interrupted by its caller must not clear an earlier key mismatch. Otherwise the host would wrongly
+// advise `isthmus recover`.
+func TestRefusalSurvivesInterruptedSearch(t *testing.T) {
 	d := &Directory{Config: Config{Self: &Self{}}, hints: []netip.AddrPort{netip.MustParseAddrPort("192.0.2.1:7950")}}
 	over, cancel := context.WithCancel(t.Context())
 	cancel()

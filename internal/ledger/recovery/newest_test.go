@@ -11,8 +11,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/rules"
 )
 
-// A copy is gone on from with the end of a voter's log, but not with one that
-// went another way.
+// The newest copy is extended with the tail of a voter's log, unless that log has diverged from the copy.
 func TestNewest(t *testing.T) {
 	log := func(commands ...cluster.Command) (*cluster.Registry, []rules.Entry) {
 		r, all := rules.New(), []rules.Entry(nil)
@@ -50,11 +49,11 @@ func TestNewest(t *testing.T) {
 		source string
 	}{
 		{"the newest copy", []rpc.Inventory{at("a", found), at("b", found, hello("x")), at("c", found)}, 3, "b"},
-		{"its own end", []rpc.Inventory{tail(at("a", found), 1, found, hello("x"), hello("xx")), at("b", found)}, 4, "a"},
-		{"the end of another's log", []rpc.Inventory{tail(at("a", found), 1, found, hello("x"), hello("xx")), at("b", found, hello("x"))}, 4, "b and the log of a"},
-		{"a log that went another way", []rpc.Inventory{tail(at("a", found), 1, found, hello("y"), hello("yy"), hello("yyy")), at("b", found, hello("xx"))}, 3, "b"},
+		{"the tail of the same host", []rpc.Inventory{tail(at("a", found), 1, found, hello("x"), hello("xx")), at("b", found)}, 4, "a"},
+		{"the tail of another host", []rpc.Inventory{tail(at("a", found), 1, found, hello("x"), hello("xx")), at("b", found, hello("x"))}, 4, "b and the log of a"},
+		{"a log that diverged", []rpc.Inventory{tail(at("a", found), 1, found, hello("y"), hello("yy"), hello("yyy")), at("b", found, hello("xx"))}, 3, "b"},
 		{"a log that is behind", []rpc.Inventory{tail(at("a", found), 1, found, hello("x")), at("b", found, hello("x"), hello("xx"))}, 4, "b"},
-		{"of two ends that of the later term", []rpc.Inventory{
+		{"the tail with the later term wins", []rpc.Inventory{
 			tail(at("a", found), 1, found, hello("x"), hello("xx"), hello("xxx")), tail(at("b", found), 2, found, hello("x")),
 		}, 3, "a and the log of b"},
 	} {

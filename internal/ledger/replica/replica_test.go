@@ -21,18 +21,18 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/storage"
 )
 
-// switchboard connects the replicas of a test, but for two that are apart.
-type switchboard struct {
+// testNet connects the replicas of a test, except for pairs that are partitioned.
+type testNet struct {
 	mu    sync.Mutex
-	hosts map[cluster.HostID]*wire
+	hosts map[cluster.HostID]*pipeListener
 	apart map[cluster.HostID]cluster.HostID
 	open  []net.Conn
 
-	stop    func() // ends Run of the replica that was started last
+	stop    func() // cancels Run of the most recently started replica
 	stopped atomic.Bool
 }
 
-func (s *switchboard) dial(by, to cluster.HostID) (net.Conn, error) {
+func (s *testNet) dial(by, to cluster.HostID) (net.Conn, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.apart[by] == to || s.apart[to] == by || s.hosts[to] == nil {
@@ -45,8 +45,8 @@ func (s *switchboard) dial(by, to cluster.HostID) (net.Conn, error) {
 	return c, err
 }
 
-// part lets nothing pass between two hosts. Others connect anew.
-func (s *switchboard) part(a, b cluster.HostID) {
+// partition blocks all traffic between two hosts. It closes all connections, and the other pairs reconnect.
+func (s *testNet) partition(a, b cluster.HostID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.apart[a] = b
@@ -55,8 +55,8 @@ func (s *switchboard) part(a, b cluster.HostID) {
 	}
 }
 
-// start runs a voter with a log of its own, which is empty without a first command.
-func (s *switchboard) start(t *testing.T, host cluster.HostID, first *cluster.Command) *Replica {
+// start starts a replica with a new log. If first is nil, the log is empty.
+func (s *testNet) start(t *testing.T, host cluster.HostID, first *cluster.Command) *Replica {
 	t.Helper()
 	dir := filepath.Join(t.TempDir(), "raft")
 	if err := storage.CreateLog(dir, host, 1, first); err != nil {
@@ -73,12 +73,12 @@ func (s *switchboard) start(t *testing.T, host cluster.HostID, first *cluster.Co
 	}
 	log := logrus.New()
 	log.SetOutput(io.Discard)
-	ear := newWire()
+	listener := newPipeListener()
 	s.mu.Lock()
-	s.hosts[host] = ear
+	s.hosts[host] = listener
 	s.mu.Unlock()
 	r, err := Open(Config{
-		Dir: dir, Version: 1, Listener: ear, Positions: positions, Election: 300 * time.Millisecond, Interval: time.Hour,
+		Dir: dir, Version: 1, Listener: listener, Positions: positions, Election: 300 * time.Millisecond, Interval: time.Hour,
 		Server: server{dial: func(to cluster.HostID) (net.Conn, error) { return s.dial(host, to) }}, AddTimeout: time.Minute, Feed: cache.Feed(nil),
 		Log: log.WithField("host", host),
 	})
@@ -107,9 +107,9 @@ func await(t *testing.T, what string, done func() bool) {
 	}
 }
 
-// A server is stopped when it has just become the leader, and has not applied its log yet.
+// A server can be stopped right after it became the leader, before it has applied its log.
 func TestStopBeforeTheLogIsApplied(t *testing.T) {
-	s := &switchboard{hosts: map[cluster.HostID]*wire{}}
+	s := &testNet{hosts: map[cluster.HostID]*pipeListener{}}
 	r := s.start(t, "a", &cluster.Command{Found: &cluster.Found{Cluster: "00000000c0ffee00"}})
 	await(t, "it leads", r.Ready)
 	r.fsm.mu.Lock()
@@ -122,10 +122,10 @@ func TestStopBeforeTheLogIsApplied(t *testing.T) {
 	await(t, "it has stopped", s.stopped.Load)
 }
 
-// The leader dies right after it gave a third server a vote, and the second one has not
-// heard of that. Only the third one can lead.
-func TestVoteForAVoterThatWasUnknown(t *testing.T) {
-	s := &switchboard{hosts: map[cluster.HostID]*wire{}, apart: map[cluster.HostID]cluster.HostID{}}
+// The leader dies right after it promoted a third server, and the second server has not received the promotion. Only
+// the third server can win the election.
+func TestVoteForNewlyPromotedServer(t *testing.T) {
+	s := &testNet{hosts: map[cluster.HostID]*pipeListener{}, apart: map[cluster.HostID]cluster.HostID{}}
 	first := s.start(t, "a", &cluster.Command{Found: &cluster.Found{Cluster: "00000000c0ffee00"}})
 	second, third := s.start(t, "b", nil), s.start(t, "c", nil)
 	await(t, "the first one leads", first.Ready)
@@ -139,7 +139,7 @@ func TestVoteForAVoterThatWasUnknown(t *testing.T) {
 	must(first.AddVoter(t.Context(), second.ID))
 	must(first.AddNonvoter(t.Context(), third.ID))
 	await(t, "all have the log", func() bool { return len(second.Servers()) == 3 && len(third.Servers()) == 3 })
-	s.part("a", "b")
+	s.partition("a", "b")
 	must(first.AddVoter(t.Context(), third.ID))
 	if got := len(second.Voters()); got != 2 {
 		t.Fatalf("the second one knows %d voters", got)
@@ -211,8 +211,8 @@ func TestPositions(t *testing.T) {
 	}
 }
 
-// A voter that is cut off holds one election after the other, and says so once.
-func TestRaftRepeatsNothing(t *testing.T) {
+// A partitioned voter starts one election after another, but each message is logged only once.
+func TestLoggerSuppressesRepeats(t *testing.T) {
 	log, hook := test.NewNullLogger()
 	l := newLogger(log)
 	for term := range 100 {
@@ -229,7 +229,7 @@ func TestRaftRepeatsNothing(t *testing.T) {
 	}
 }
 
-// server knows all others, and wants to hear of nothing.
+// server is a Server that admits every peer and ignores all notifications.
 type server struct {
 	dial func(cluster.HostID) (net.Conn, error)
 }

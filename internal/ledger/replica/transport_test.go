@@ -20,20 +20,20 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/storage"
 )
 
-// wire is a listener that a test dials.
-type wire struct {
+// pipeListener is an in-memory listener.
+type pipeListener struct {
 	calls chan net.Conn
 	done  chan struct{}
 	close func()
 }
 
-func newWire() *wire {
-	w := &wire{calls: make(chan net.Conn), done: make(chan struct{})}
+func newPipeListener() *pipeListener {
+	w := &pipeListener{calls: make(chan net.Conn), done: make(chan struct{})}
 	w.close = sync.OnceFunc(func() { close(w.done) })
 	return w
 }
 
-func (w *wire) Accept() (net.Conn, error) {
+func (w *pipeListener) Accept() (net.Conn, error) {
 	select {
 	case c := <-w.calls:
 		return c, nil
@@ -42,52 +42,52 @@ func (w *wire) Accept() (net.Conn, error) {
 	}
 }
 
-func (w *wire) Close() error { w.close(); return nil }
-func (*wire) Addr() net.Addr { return serverAddr("") }
+func (w *pipeListener) Close() error { w.close(); return nil }
+func (*pipeListener) Addr() net.Addr { return serverAddr("") }
 
-// call lets a host open a connection, and returns its end.
-func (w *wire) call(host cluster.HostID) (net.Conn, error) {
+// call opens a connection on behalf of host, and returns the dialer's end.
+func (w *pipeListener) call(host cluster.HostID) (net.Conn, error) {
 	here, there := net.Pipe()
 	select {
-	case w.calls <- opened{there, host}:
+	case w.calls <- peerConn{there, host}:
 		return here, nil
 	case <-w.done:
 		return nil, net.ErrClosed
 	}
 }
 
-// opened is a connection that a host opened.
-type opened struct {
+// peerConn is a connection that reports the host that opened it.
+type peerConn struct {
 	net.Conn
 	by cluster.HostID
 }
 
-func (c opened) Peer() cluster.HostID { return c.by }
+func (c peerConn) Peer() cluster.HostID { return c.by }
 
 func TestHandshake(t *testing.T) {
 	for _, test := range []struct {
 		name   string
 		to     raft.ServerID
 		change func(dialer, acceptor *conns)
-		want   string // in the dialer's error
+		want   string // substring of the dialer's error
 	}{
-		{"well", "b.1", func(_, _ *conns) {}, ""},
+		{"success", "b.1", func(_, _ *conns) {}, ""},
 		{"its log is gone", "b.0", func(_, _ *conns) {}, "b.0 does not exist here any more"},
 		{"no member", "b.1", func(_, b *conns) { b.admit = func(raft.ServerID) bool { return false } }, "in no configuration"},
 		{"it speaks for another", "b.1", func(a, _ *conns) {
 			a.handshake = func(to string) rpc.Handshake { return rpc.Handshake{To: to, Own: rpc.LogState{Server: "c.1"}} }
 		}, "runs on another host"},
-		{"the dialer was set back", "b.1", func(_, b *conns) { b.check = func(rpc.Handshake) error { return ErrRolledBack } }, "set back"},
-		{"the acceptor was set back", "b.1", func(a, _ *conns) { a.check = func(rpc.Handshake) error { return ErrRolledBack } }, "set back"},
+		{"the dialer was rolled back", "b.1", func(_, b *conns) { b.check = func(rpc.Handshake) error { return ErrRolledBack } }, "set back"},
+		{"the acceptor was rolled back", "b.1", func(a, _ *conns) { a.check = func(rpc.Handshake) error { return ErrRolledBack } }, "set back"},
 		{"another server answers", "b.1", func(_, b *conns) {
 			b.handshake = func(to string) rpc.Handshake { return rpc.Handshake{To: to, Own: rpc.LogState{Server: "b.2"}} }
 		}, "b.2 answers there"},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			w := newWire()
+			w := newPipeListener()
 			open := func(id raft.ServerID) *conns {
 				return newConns(connConfig{
-					server: id, listener: newWire(),
+					server: id, listener: newPipeListener(),
 					handshake: func(to string) rpc.Handshake { return rpc.Handshake{To: to, Own: rpc.LogState{Server: string(id)}} },
 					sent:      func(rpc.Handshake) {}, check: func(rpc.Handshake) error { return nil },
 					admit: func(raft.ServerID) bool { return true },
@@ -131,19 +131,19 @@ func TestHandshake(t *testing.T) {
 	}
 }
 
-// tape is a connection that reads what was written to it.
-type tape struct {
+// bufferConn is a connection that reads back the data written to it.
+type bufferConn struct {
 	net.Conn
 	bytes.Buffer
 }
 
-func (t *tape) Read(b []byte) (int, error)  { return t.Buffer.Read(b) }
-func (t *tape) Write(b []byte) (int, error) { return t.Buffer.Write(b) }
+func (t *bufferConn) Read(b []byte) (int, error)  { return t.Buffer.Read(b) }
+func (t *bufferConn) Write(b []byte) (int, error) { return t.Buffer.Write(b) }
 
-// All that is written arrives, and a short write that repeats the last such takes one byte.
-func TestTerse(t *testing.T) {
+// All written data arrives, and a short write that repeats the previous short write takes one byte.
+func TestDedupConn(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		var wire tape
+		var wire bufferConn
 		var all, last []byte
 		out := &dedupConn{Conn: &wire}
 		for range 20 {
@@ -158,7 +158,7 @@ func TestTerse(t *testing.T) {
 				}
 				last = bytes.Clone(b)
 			}
-			clear(b) // raft uses its buffer again
+			clear(b) // Raft reuses its buffer
 		}
 		if err := iotest.TestReader(&dedupConn{Conn: &wire}, all); err != nil {
 			t.Fatal(err)
@@ -166,13 +166,13 @@ func TestTerse(t *testing.T) {
 	})
 }
 
-// No byte stands for more than a short write.
-func FuzzTerse(f *testing.F) {
+// No input byte expands to more than one short write.
+func FuzzDedupConn(f *testing.F) {
 	for _, seed := range []string{"\x00", "\x02ab\x00\x00", "\x05ab", "\xff\xff\xff\xff\xff\x01", "\x81\x08long"} {
 		f.Add([]byte(seed))
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if n, _ := io.Copy(io.Discard, &dedupConn{Conn: &tape{Buffer: *bytes.NewBuffer(b)}}); n > int64(len(b))*shortWrite {
+		if n, _ := io.Copy(io.Discard, &dedupConn{Conn: &bufferConn{Buffer: *bytes.NewBuffer(b)}}); n > int64(len(b))*shortWrite {
 			t.Errorf("%d bytes became %d", len(b), n)
 		}
 	})

@@ -16,7 +16,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/rules"
 )
 
-// log drives the rules by hand: it numbers requests and checks every step.
+// log applies commands to a state for tests. It numbers the requests and checks the invariants after every command.
 type log struct {
 	t        *testing.T
 	r        *cluster.Registry
@@ -33,16 +33,16 @@ func newLog(t *testing.T, hosts ...string) *log {
 	return l
 }
 
-// drawn are the keys that were made before: making one takes long.
-var drawn sync.Map
+// keyCache caches the generated keys, because generating a key is slow.
+var keyCache sync.Map
 
 func key(name string) ed25519.PublicKey {
-	if k, ok := drawn.Load(name); ok {
+	if k, ok := keyCache.Load(name); ok {
 		return k.(ed25519.PublicKey)
 	}
 	seed := sha256.Sum256([]byte(name))
 	k := ed25519.NewKeyFromSeed(seed[:]).Public().(ed25519.PublicKey)
-	drawn.Store(name, k)
+	keyCache.Store(name, k)
 	return k
 }
 
@@ -53,7 +53,7 @@ func hello(name string, nonce uint64) cluster.Command {
 	return cluster.Command{Host: id(name), Hello: &cluster.Hello{PublicKey: key(name), Nonce: nonce, Name: name, VTEP: n, Address: netip.AddrPortFrom(n, 7950)}}
 }
 
-// after is the index in the log of what follows a registry.
+// after returns the Raft index of the command that follows r.
 func after(r *cluster.Registry) uint64 { return r.Index - r.Offset + 1 }
 
 func (l *log) apply(c cluster.Command) cluster.Result {
@@ -158,17 +158,17 @@ func leaveNet(n uint32) cluster.Command {
 	return cluster.Command{DetachNetwork: &cluster.DetachNetwork{Network: n}}
 }
 
-func TestNothingBeforeFounding(t *testing.T) {
+func TestCommandsRequireBootstrap(t *testing.T) {
 	r, res := rules.Apply(nil, hello("a", 1), 1)
 	if res.Refused == nil || r.Index != 1 || len(r.Hosts) != 0 {
-		t.Errorf("hello in an unfounded log: %+v", res)
+		t.Errorf("hello before bootstrap: %+v", res)
 	}
 	l := newLog(t)
 	if res := l.apply(cluster.Command{Found: &cluster.Found{Cluster: "c1"}}); res.Refused != nil {
-		t.Errorf("the same founding again: %v", res.Refused)
+		t.Errorf("repeated bootstrap: %v", res.Refused)
 	}
 	if res := l.apply(cluster.Command{Found: &cluster.Found{Cluster: "c2"}}); res.Refused == nil || l.r.Cluster != "c1" {
-		t.Errorf("another founding: %+v", res)
+		t.Errorf("bootstrap with another ID: %+v", res)
 	}
 }
 
@@ -207,7 +207,7 @@ func TestHello(t *testing.T) {
 	}
 }
 
-func TestRequestsAreDoneOnce(t *testing.T) {
+func TestRequestsAreAppliedOnce(t *testing.T) {
 	l := newLog(t, "a")
 	l.must("a", attach("10.1.0.0/16"))
 	c := grant("10.1.0.0/16", 8)
@@ -218,7 +218,7 @@ func TestRequestsAreDoneOnce(t *testing.T) {
 		t.Errorf("repeated: %+v, first %+v", again, first)
 	}
 	if kept := l.r.Answered(id("a")).Result; len(first.Pool.Holders) != 1 || len(kept.Pool.Holders) != 0 {
-		t.Errorf("the registry remembers for each host who all the others are: %+v", kept)
+		t.Errorf("the stored result includes the list of holders: %+v", kept)
 	}
 	c.Request = 99
 	if res := l.apply(c); res.Refused == nil || res.Refused.Code != cluster.StaleSession || l.r.Leases.Len() != 1 {
@@ -272,8 +272,7 @@ func TestNetworks(t *testing.T) {
 	l.refused("b", network(cluster.Definition{MTU: 1300}, "10.2.0.0/16"), cluster.Contradiction, "mtu=computed")
 }
 
-// TestLANNetworks: the hosts of a network in a LAN agree about what it is, and
-// one that does not say gets what it is.
+// The hosts of a LAN network must agree on its definition, and a host that omits an option gets the existing value.
 func TestLANNetworks(t *testing.T) {
 	l := newLog(t, "a", "b")
 	for _, h := range []string{"a", "b"} {
@@ -309,7 +308,7 @@ func TestLANNetworks(t *testing.T) {
 	}
 }
 
-func TestNetworkLivesWithItsLeases(t *testing.T) {
+func TestNetworkPersistsWhileLeased(t *testing.T) {
 	l := newLog(t, "a", "b")
 	l.must("a", attach("10.1.0.0/16"))
 	lease := l.must("a", grant("10.1.0.0/16", 8)).Lease
@@ -317,7 +316,7 @@ func TestNetworkLivesWithItsLeases(t *testing.T) {
 	l.must("a", leaveNet(n.ID))
 	l.must("a", detach("10.1.0.0/16"))
 
-	// Nobody holds it: it keeps its identity, but defines nothing.
+	// A network without holders keeps its ID, but its old definition no longer applies.
 	l.must("b", attach("10.1.0.0/16"))
 	again := l.must("b", network(cluster.Definition{MTU: 1300}, "10.1.0.0/16")).Network
 	if again.ID != n.ID || again.Def.VNI != n.Def.VNI || again.Def.MTU != 1300 || again.Creator != id("b") {
@@ -331,7 +330,7 @@ func TestNetworkLivesWithItsLeases(t *testing.T) {
 	}
 	l.must("b", leaveNet(n.ID))
 
-	// A freed VNI is the last to be used again.
+	// A released VNI is the last to be reused.
 	l.must("b", attach("10.2.0.0/16"))
 	if m := l.must("b", network(cluster.Definition{}, "10.2.0.0/16")).Network; m.Def.VNI != n.Def.VNI+1 || m.ID != n.ID+1 {
 		t.Errorf("next network %+v", m)
@@ -354,32 +353,32 @@ func TestVNIWraps(t *testing.T) {
 	}
 }
 
-func TestNonsenseIsRefused(t *testing.T) {
+func TestInvalidCommandsAreRejected(t *testing.T) {
 	l := newLog(t, "a")
 	for name, c := range map[string]cluster.Command{
-		"empty":            {},
-		"two orders":       {Release: &cluster.Release{}, Grant: &cluster.Grant{Pool: pool("10.1.0.0/16")}},
-		"no pool":          {Grant: &cluster.Grant{}},
-		"no prefix":        {AttachPool: &cluster.AttachPool{}},
-		"no bits":          {AttachPool: &cluster.AttachPool{From: []netip.Prefix{netip.MustParsePrefix("10.0.0.0/8")}}},
-		"wrong family":     {AttachPool: &cluster.AttachPool{V6: true, Bits: 64, From: []netip.Prefix{netip.MustParsePrefix("10.0.0.0/8")}}},
-		"default route":    attach("0.0.0.0/0"),
-		"loopback":         attach("127.0.0.0/8"),
-		"multicast":        attach("224.1.0.0/16"),
-		"link-local":       attach("fe80::/64"),
-		"mapped":           {AttachPool: &cluster.AttachPool{Prefix: netip.PrefixFrom(netip.MustParseAddr("::ffff:10.0.0.0"), 104)}},
-		"space":            {AttachPool: &cluster.AttachPool{Space: "a|b", Prefix: netip.MustParsePrefix("10.1.0.0/16")}},
-		"no address":       {GrantExact: &cluster.GrantExact{Pool: pool("10.1.0.0/16")}},
-		"no pools":         {AttachNetwork: &cluster.AttachNetwork{}},
-		"this network":     attach("0.1.0.0/24"),
-		"half of all":      attach("128.0.0.0/1"),
-		"too much":         attach("fc00::/6"),
-		"IPv4 inside":      attach("::10.1.0.0/120"),
-		"forget nobody":    {Forget: &cluster.Forget{}},
-		"into nothing":     {Dissolve: &cluster.Dissolve{}},
-		"rebuilt nothing":  {Rebuild: &cluster.Rebuild{}},
-		"two spaces":       {AttachNetwork: &cluster.AttachNetwork{Pools: []cluster.PoolKey{pool("10.1.0.0/16"), {Space: "x", Prefix: netip.MustParsePrefix("fd00::/64")}}}},
-		"founded nameless": {Found: &cluster.Found{}},
+		"empty":                {},
+		"two operations":       {Release: &cluster.Release{}, Grant: &cluster.Grant{Pool: pool("10.1.0.0/16")}},
+		"no pool":              {Grant: &cluster.Grant{}},
+		"no prefix":            {AttachPool: &cluster.AttachPool{}},
+		"no bits":              {AttachPool: &cluster.AttachPool{From: []netip.Prefix{netip.MustParsePrefix("10.0.0.0/8")}}},
+		"wrong family":         {AttachPool: &cluster.AttachPool{V6: true, Bits: 64, From: []netip.Prefix{netip.MustParsePrefix("10.0.0.0/8")}}},
+		"default route":        attach("0.0.0.0/0"),
+		"loopback":             attach("127.0.0.0/8"),
+		"multicast":            attach("224.1.0.0/16"),
+		"link-local":           attach("fe80::/64"),
+		"mapped":               {AttachPool: &cluster.AttachPool{Prefix: netip.PrefixFrom(netip.MustParseAddr("::ffff:10.0.0.0"), 104)}},
+		"space":                {AttachPool: &cluster.AttachPool{Space: "a|b", Prefix: netip.MustParsePrefix("10.1.0.0/16")}},
+		"no address":           {GrantExact: &cluster.GrantExact{Pool: pool("10.1.0.0/16")}},
+		"no pools":             {AttachNetwork: &cluster.AttachNetwork{}},
+		"this network":         attach("0.1.0.0/24"),
+		"half of all":          attach("128.0.0.0/1"),
+		"too much":             attach("fc00::/6"),
+		"IPv4 inside":          attach("::10.1.0.0/120"),
+		"forget nobody":        {Forget: &cluster.Forget{}},
+		"into nothing":         {Dissolve: &cluster.Dissolve{}},
+		"rebuilt nothing":      {Rebuild: &cluster.Rebuild{}},
+		"two spaces":           {AttachNetwork: &cluster.AttachNetwork{Pools: []cluster.PoolKey{pool("10.1.0.0/16"), {Space: "x", Prefix: netip.MustParsePrefix("fd00::/64")}}}},
+		"bootstrap without ID": {Found: &cluster.Found{}},
 	} {
 		res := l.do("a", c)
 		if name == "no prefix" {
@@ -394,7 +393,7 @@ func TestNonsenseIsRefused(t *testing.T) {
 	}
 }
 
-// A command of a later release is not skipped. Nonsense is, as the first release does.
+// A command of a later release stops the FSM. A malformed command is skipped, as in the first release.
 func TestEntriesOfLaterReleases(t *testing.T) {
 	for command, later := range map[string]bool{
 		`{"host":"a","request":1,"leave":{}}`:                    false,

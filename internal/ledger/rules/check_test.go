@@ -11,14 +11,14 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/rules"
 )
 
-// Check sees each thing that must not be, and names it.
-func TestCheckSees(t *testing.T) {
-	l, leases := two(t)
+// Check detects and describes each kind of invariant violation.
+func TestCheckDetectsViolations(t *testing.T) {
+	l, leases := twoNetworks(t)
 	l.hello("c")
 	l.must("b", forget("a", false))
 	l.must("b", reserve("10.1.0.0/24", "10.1.0.100"))
 	l.must("b", gateway("10.1.0.0/24", "10.1.0.101"))
-	l.must("b", carve(leases["b vxlan"].ID, leases["b vxlan"].Block.Addr().Next().String()))
+	l.must("b", releaseAddr(leases["b vxlan"].ID, leases["b vxlan"].Block.Addr().Next().String()))
 	vxlan, macvlan := pool("10.1.0.0/24"), pool("10.2.0.0/24")
 	kept, quarantined := leases["b vxlan"].ID, leases["a macvlan"].ID
 
@@ -139,7 +139,7 @@ func TestCheckSees(t *testing.T) {
 			}
 		}
 	}
-	// An address that was carved out is nobody's, so it can be another's.
+	// An address that was released from a block may be leased to another host.
 	r, _ := rules.Decode([]byte(text(t, l.r)))
 	r.Leases = r.Leases.With(cluster.Lease{ID: 1, Pool: vxlan, Block: netip.PrefixFrom(r.Leases.Get(kept).Without[0], 32), Holder: id("c")})
 	if err := rules.Check(r); err != nil {
@@ -147,28 +147,28 @@ func TestCheckSees(t *testing.T) {
 	}
 }
 
-// keeps tests one step against the words of cluster/command.go.
-func keeps(before, after *cluster.Registry, c cluster.Command, res cluster.Result) error {
+// checkContract checks one step against the behavior documented in cluster/command.go.
+func checkContract(before, after *cluster.Registry, c cluster.Command, res cluster.Result) error {
 	if c.Rebuild != nil {
 		return nil
 	}
-	if err := still(before, after, c, res); err != nil {
+	if err := checkTransition(before, after, c, res); err != nil {
 		return err
 	}
 	if res.Refused != nil {
 		if res.Refused.Text == "" || res.Refused.Code == "" {
-			return fmt.Errorf("a refusal without words")
+			return fmt.Errorf("a refusal without a text or code")
 		}
 		if after.Leases.Len() != before.Leases.Len() || len(after.Pools) != len(before.Pools) || len(after.Networks) != len(before.Networks) {
 			return fmt.Errorf("a refused command changed something")
 		}
 		if res.Refused.Code == cluster.Full && c.Grant != nil {
-			return really(before, c.Grant)
+			return verifyFull(before, c.Grant)
 		}
 		return nil
 	}
 	if res.Index != after.Index {
-		return nil // answered before
+		return nil // the stored result of an earlier request
 	}
 	switch {
 	case c.Grant != nil:
@@ -188,7 +188,7 @@ func keeps(before, after *cluster.Registry, c cluster.Command, res cluster.Resul
 		if size > 1 || endpoint(p, l.Block.Addr()) {
 			return nil
 		}
-		return fmt.Errorf("block %s is good for nothing", l.Block)
+		return fmt.Errorf("block %s has no usable address", l.Block)
 	case c.GrantExact != nil:
 		if !res.Lease.Block.Contains(c.GrantExact.Addr) || res.Lease.Holder != c.Host {
 			return fmt.Errorf("wrong lease")
@@ -238,10 +238,9 @@ func keeps(before, after *cluster.Registry, c cluster.Command, res cluster.Resul
 	return nil
 }
 
-// still tests what no single command may change: an address passes from one
-// lease to another only over the free space, a lease only ends by its holder's
-// word or with its holder, numbers rise, and who was forgotten stays so.
-func still(before, after *cluster.Registry, c cluster.Command, res cluster.Result) error {
+// checkTransition checks the rules that hold for every command. An address must be free before it passes to another
+// lease. A lease ends only if its holder releases it or is removed. Lease IDs increase, and removed hosts stay removed.
+func checkTransition(before, after *cluster.Registry, c cluster.Command, res cluster.Result) error {
 	for id, l := range after.Leases.All() {
 		old, had := before.Leases.Get(id), before.Leases.Has(id)
 		if had {
@@ -297,8 +296,8 @@ func unfenced(r *cluster.Registry, key cluster.PoolKey) bool {
 	return false
 }
 
-// endpoint reports whether an address may be given to one, written another way
-// than in the rules.
+// endpoint reports whether an address may be assigned to an endpoint. It is implemented independently of the product
+// code.
 func endpoint(p cluster.Pool, a netip.Addr) bool {
 	if a == p.Gateway {
 		return false
@@ -314,9 +313,8 @@ func endpoint(p cluster.Pool, a netip.Addr) bool {
 	return a.Is4() || p.Key.Prefix.Bits() >= 127 || p.Key.Prefix.Contains(a.Prev())
 }
 
-// really verifies, address by address, that a range without a free address has
-// none.
-func really(r *cluster.Registry, c *cluster.Grant) error {
+// verifyFull verifies, address by address, that a range reported as full has no free address.
+func verifyFull(r *cluster.Registry, c *cluster.Grant) error {
 	p := r.Pools[c.Pool]
 	in := c.Pool.Prefix
 	if c.Range.IsValid() {
@@ -337,7 +335,7 @@ next:
 	return nil
 }
 
-// bench is a log of hosts whose commands must be done.
+// bench applies commands for benchmarks, and fails if one is rejected.
 type bench struct {
 	b *testing.B
 	r *cluster.Registry
@@ -361,7 +359,7 @@ func (l *bench) do(host int, c cluster.Command) cluster.Result {
 	return res
 }
 
-// A cluster of 100 hosts, with 50 blocks on each of 100 networks.
+// BenchmarkGrant uses a cluster of 100 hosts with 100 networks of 50 blocks each.
 func BenchmarkGrant(b *testing.B) {
 	l := newBench(b, 100)
 	pool := func(i int) string { return fmt.Sprintf("10.%d.0.0/16", i) }
@@ -377,8 +375,8 @@ func BenchmarkGrant(b *testing.B) {
 	}
 }
 
-// One network for 200 endpoints on each of 200 hosts, in blocks that double,
-// with an address of every host's first block leased to its neighbour.
+// BenchmarkOneLargePool uses one network with 200 endpoints on each of 200 hosts, in blocks of doubling size. One
+// address of each host's first block is leased to the next host.
 func BenchmarkOneLargePool(b *testing.B) {
 	const subnet = "10.1.0.0/16"
 	l := newBench(b, 200)
@@ -404,12 +402,12 @@ func BenchmarkOneLargePool(b *testing.B) {
 				holder = j
 			}
 		}
-		l.do(holder, carve(lease.ID, a))
+		l.do(holder, releaseAddr(lease.ID, a))
 		l.do((holder+1)%200, exact(subnet, a))
 	}
 	for b.Loop() {
 		lease := l.do(7, grant(subnet, 8)).Lease
-		l.do(7, carve(lease.ID, lease.Block.Addr().String()))
+		l.do(7, releaseAddr(lease.ID, lease.Block.Addr().String()))
 		l.do(7, release(lease.ID))
 	}
 	b.ReportMetric(float64(grants)/200, "blocks/host")
@@ -418,7 +416,8 @@ func BenchmarkOneLargePool(b *testing.B) {
 	}
 }
 
-// What each host does for a lease, where all have 300 networks and each was answered before.
+// BenchmarkLeaseBySize measures the cost of applying one grant, in clusters in which every host has 300 networks and a
+// stored result.
 func BenchmarkLeaseBySize(b *testing.B) {
 	for _, hosts := range []int{30, 1000} {
 		b.Run(fmt.Sprint(hosts, " hosts"), func(b *testing.B) {

@@ -11,12 +11,12 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/rules"
 )
 
-func TestACloneIsToldByItsMachine(t *testing.T) {
+func TestCloneIsDetectedByMachine(t *testing.T) {
 	full := cluster.Machine{ID: "m1", UUID: "u1", MAC: "02:00:00:00:00:01"}
 	for _, tc := range []struct {
 		name    string
 		was, is cluster.Machine
-		clone   string // what the refusal names
+		clone   string // substring of the refusal; "" if the Hello is accepted
 	}{
 		{"the same", full, full, ""},
 		{"another machine id", full, cluster.Machine{ID: "m2", UUID: "u1", MAC: full.MAC}, "machine id m1, not m2"},
@@ -36,7 +36,7 @@ func TestACloneIsToldByItsMachine(t *testing.T) {
 			l.sessions["a"] = l.apply(first).Index
 			l.must("a", attach("10.1.0.0/24"))
 			was := l.r.Hosts[id("a")]
-			for _, nonce := range []uint64{2, 1} { // a clone of memory has the nonce too
+			for _, nonce := range []uint64{2, 1} { // a clone that includes memory also has the same nonce
 				c := hello("a", nonce)
 				c.Hello.Machine = tc.is
 				res := l.apply(c)
@@ -65,7 +65,7 @@ func TestACloneIsToldByItsMachine(t *testing.T) {
 	}
 }
 
-func TestWhatWasKnownOfAMachineStaysKnown(t *testing.T) {
+func TestMachineFieldsAreRetained(t *testing.T) {
 	l := newLog(t)
 	for i, m := range []cluster.Machine{{ID: "m1", UUID: "u1", MAC: "a"}, {ID: "m1"}, {UUID: "u1", MAC: "b"}} {
 		c := hello("a", uint64(i+1))
@@ -102,7 +102,7 @@ func TestReinstalledHostTakesItsNameBack(t *testing.T) {
 	}
 	l.refused("a", grant("10.1.0.0/16", 8), cluster.StaleSession)
 
-	// What it held is found by its former name, and freed under it.
+	// The old identity's leases are reported and released under its new name.
 	l.refused("b", exact("10.1.0.0/16", "10.1.0.5"), cluster.Held, "former installation of host a", "`isthmus node rm "+former+" --dead`")
 	if got := l.r.HostsCalled(former); len(got) != 1 || got[0].ID != id("a") {
 		t.Errorf("called %s: %v", former, got)
@@ -111,7 +111,7 @@ func TestReinstalledHostTakesItsNameBack(t *testing.T) {
 	l.must("b", exact("10.1.0.0/16", "10.1.0.5"))
 }
 
-func TestAFormerNameIsNobodyElses(t *testing.T) {
+func TestRetiredNameIsUnique(t *testing.T) {
 	l := newLog(t, "a")
 	squatter := hello("b", 1)
 	squatter.Hello.Name = "a-" + id("a").Short()
@@ -134,9 +134,9 @@ func confirm(name string) cluster.Command {
 	return cluster.Command{Host: id(name), Confirm: &cluster.Confirm{}}
 }
 
-// two makes a vxlan network on 10.1.0.0/24 and a macvlan one on 10.2.0.0/24,
-// held by a and b, with a block for each host on each.
-func two(t *testing.T) (l *log, leases map[string]cluster.Lease) {
+// twoNetworks creates a vxlan network on 10.1.0.0/24 and a macvlan network on 10.2.0.0/24. Hosts a and b are attached
+// to both, and each leases one block of each.
+func twoNetworks(t *testing.T) (l *log, leases map[string]cluster.Lease) {
 	l, leases = newLog(t, "a", "b"), map[string]cluster.Lease{}
 	for pool, mode := range map[string]string{"10.1.0.0/24": "vxlan", "10.2.0.0/24": "macvlan"} {
 		for _, host := range []string{"a", "b"} {
@@ -148,8 +148,8 @@ func two(t *testing.T) (l *log, leases map[string]cluster.Lease) {
 	return l, leases
 }
 
-func TestForgetKeepsWhatCannotBeFenced(t *testing.T) {
-	l, leases := two(t)
+func TestForgetQuarantinesUnfencedLeases(t *testing.T) {
+	l, leases := twoNetworks(t)
 	res := l.must("b", forget("a", false))
 	if !slices.EqualFunc(res.Leases, []cluster.Lease{leases["a macvlan"]}, cluster.Lease.Equal) {
 		t.Errorf("in quarantine: %v", res.Leases)
@@ -167,7 +167,7 @@ func TestForgetKeepsWhatCannotBeFenced(t *testing.T) {
 		}
 	}
 
-	// It is never let in again, and forgetting it again changes nothing.
+	// The host is never admitted again, and a second Forget changes nothing.
 	if res := l.apply(hello("a", 77)); res.Refused == nil || res.Refused.Code != cluster.Forgotten || !strings.Contains(res.Refused.Text, "isthmus reset") {
 		t.Errorf("hello of a forgotten host: %+v", res)
 	}
@@ -178,7 +178,7 @@ func TestForgetKeepsWhatCannotBeFenced(t *testing.T) {
 		t.Errorf("forgotten twice: %s, before %s", after, before)
 	}
 
-	// Quarantine counts as held, and says what helps.
+	// A quarantined address counts as held, and the refusal includes the remedy.
 	in := leases["a macvlan"].Block.Addr().Next().Next().String()
 	why := l.refused("b", exact("10.2.0.0/24", in), cluster.Held, "host a was removed", "`isthmus node rm a --dead`")
 	if !slices.Equal(why.Holders, []cluster.HostID{id("a")}) {
@@ -193,7 +193,7 @@ func TestForgetKeepsWhatCannotBeFenced(t *testing.T) {
 }
 
 func TestConfirmEndsQuarantine(t *testing.T) {
-	l, leases := two(t)
+	l, leases := twoNetworks(t)
 	if res := l.apply(confirm("a")); res.Refused == nil || res.Refused.Code != cluster.Invalid || !strings.Contains(res.Refused.Text, "isthmus leave") {
 		t.Errorf("confirm of a member: %+v", res)
 	}
@@ -211,8 +211,8 @@ func TestConfirmEndsQuarantine(t *testing.T) {
 	}
 }
 
-// A network that only a quarantine keeps may become another one; what is in
-// quarantine was decided before.
+// A network that exists only because of quarantined leases can be redefined with another mode. The leases stay in
+// quarantine.
 func TestQuarantineOutlivesTheModeOfItsNetwork(t *testing.T) {
 	l := newLog(t, "a", "b")
 	l.must("a", attach("10.2.0.0/24"))
@@ -236,14 +236,14 @@ func TestQuarantineOutlivesTheModeOfItsNetwork(t *testing.T) {
 }
 
 func TestForgetFreesTheName(t *testing.T) {
-	l, leases := two(t)
+	l, leases := twoNetworks(t)
 	l.must("b", forget("a", false))
 	anew := hello("a2", 1)
 	anew.Hello.Name = "a"
 	if res := l.apply(anew); res.Refused != nil {
 		t.Fatalf("hello under a freed name: %v", res.Refused)
 	}
-	// Two hosts have been called a: the remedy is about the first.
+	// Two hosts now have the name a, so the remedy identifies the removed one by its ID.
 	l.refused("b", exact("10.2.0.0/24", leases["a macvlan"].Block.Addr().Next().Next().String()), cluster.Held, "`isthmus node rm "+id("a").Short()+" --dead`")
 	if got := l.r.HostsCalled("a"); len(got) != 2 || got[0].ID != id("a2") {
 		t.Errorf("called a: %v", got)
@@ -251,7 +251,7 @@ func TestForgetFreesTheName(t *testing.T) {
 }
 
 func TestForgetIsRefused(t *testing.T) {
-	l, _ := two(t)
+	l, _ := twoNetworks(t)
 	l.refused("a", forget("a", false), cluster.Invalid, "isthmus leave", "node rm a")
 	l.refused("a", forget("nobody", true), cluster.Invalid, id("nobody").Short(), "isthmus status")
 	l.must("b", forget("a", false))
@@ -259,7 +259,7 @@ func TestForgetIsRefused(t *testing.T) {
 }
 
 func TestLeave(t *testing.T) {
-	l, leases := two(t)
+	l, leases := twoNetworks(t)
 	leave := cluster.Command{Leave: &cluster.Leave{}}
 	why := l.refused("a", leave, cluster.InUse, "host a", "10.1.0.0/24", "10.2.0.0/24", "docker network rm")
 	if !slices.Equal(why.Holders, []cluster.HostID{id("a")}) {
@@ -275,13 +275,13 @@ func TestLeave(t *testing.T) {
 	if ok := l.r.Leases.Has(leases["a vxlan"].ID); ok {
 		t.Error("a lease stayed behind")
 	}
-	l.must("a", leave) // its answer may have been lost
+	l.must("a", leave) // a retry succeeds, because the response may have been lost
 	l.refused("a", grant("10.1.0.0/24", 8), cluster.UnknownHost)
-	l.hello("a") // its identity is not remembered
+	l.hello("a") // Leave leaves no tombstone
 	l.must("a", attach("10.1.0.0/24"))
 }
 
-func TestTheLastToLeaveTakesThePoolsAlong(t *testing.T) {
+func TestLastLeaveDeletesPools(t *testing.T) {
 	l := newLog(t, "a")
 	l.must("a", attach("10.1.0.0/24"))
 	l.must("a", grant("10.1.0.0/24", 8))
@@ -330,7 +330,7 @@ func TestDissolve(t *testing.T) {
 	}
 }
 
-// A clone of a removed host cannot know whether the original still runs.
+// A clone of a removed host cannot know whether the original is still running.
 func TestACloneDoesNotConfirm(t *testing.T) {
 	l := newLog(t, "b")
 	first := hello("a", 1)
@@ -387,19 +387,19 @@ func TestHelloIsForOneGeneration(t *testing.T) {
 	if h := l.r.Hosts[id("a")]; h.Session != l.r.Index || h.Gen != 2 {
 		t.Errorf("prepared for 2: %+v", h)
 	}
-	// One that came late of the lost log does not open, nor repeat, anything.
+	// A delayed Hello for the lost log neither opens a session nor counts as a retry.
 	late := hello("a", l.requests["a"])
 	if res := l.apply(late); res.Refused == nil || res.Refused.Code != cluster.OtherGen {
 		t.Errorf("a late hello: %+v", res)
 	}
 }
 
-// What the lost end of the log leased is not known until its holder is heard.
-// Where its frames cannot be fenced, nothing is leased until then.
-func TestNothingIsLeasedBesideAnUnheardHost(t *testing.T) {
-	l, leases := two(t)
+// The leases from the lost tail of the log are unknown until their holders send Hello. Until then, networks without
+// fencing grant no new leases.
+func TestUnfencedGrantsWaitForAllHellos(t *testing.T) {
+	l, leases := twoNetworks(t)
 	l.hello("c")
-	l.lose(l.r, l.heard("a", leases["a vxlan"], leases["a macvlan"]))
+	l.lose(l.r, l.hostClaims("a", leases["a vxlan"], leases["a macvlan"]))
 	l.hello("a")
 	const bare, tunnel = "10.2.0.0/24", "10.1.0.0/24"
 	why := l.refused("a", grant(bare, 8), cluster.Unheard, "b and c were not heard", "Start those hosts", "`isthmus node rm b --dead` and `isthmus node rm c --dead`")
@@ -414,7 +414,7 @@ func TestNothingIsLeasedBesideAnUnheardHost(t *testing.T) {
 	l.must("a", grant(tunnel, 8))
 	l.must("a", exact(tunnel, "10.1.0.200"))
 
-	// To be heard helps, and to be off; to be taken out without a word does not.
+	// The wait for a host ends when it sends Hello or is declared dead, but not when it is merely removed.
 	l.hello("c")
 	l.refused("a", grant(bare, 8), cluster.Unheard, "b was not heard", "`isthmus node rm b --dead`")
 	l.must("a", forget("b", false))
@@ -424,10 +424,10 @@ func TestNothingIsLeasedBesideAnUnheardHost(t *testing.T) {
 	l.must("a", forget("b", true))
 	l.must("a", grant(bare, 8))
 	if l.r.Hosts[id("b")].MissedRebuild {
-		t.Error("it is off, and waited for")
+		t.Error("a dead host still blocks new leases")
 	}
 
-	// Or its own word, in a later generation too.
+	// The host's own Confirm also ends the wait, even in a later generation.
 	l.r = silent
 	l.lose(l.r)
 	l.hello("a")
@@ -439,8 +439,8 @@ func TestNothingIsLeasedBesideAnUnheardHost(t *testing.T) {
 	}
 }
 
-func TestNobodyIsUnheardInAnUnbrokenLog(t *testing.T) {
-	l, _ := two(t)
+func TestMissedRebuildRequiresRebuild(t *testing.T) {
+	l, _ := twoNetworks(t)
 	l.must("b", forget("a", false))
 	if l.r.Hosts[id("a")].MissedRebuild {
 		t.Error("a host of the same generation is marked")

@@ -49,7 +49,7 @@ func TestPoolsOverlap(t *testing.T) {
 	l.must("c", detach("10.1.200.0/24"))
 }
 
-func TestAnIdlePoolIsNoObstacle(t *testing.T) {
+func TestUnusedPoolDoesNotConflict(t *testing.T) {
 	l := newLog(t, "a")
 	r := *l.r
 	r.Pools = map[cluster.PoolKey]cluster.Pool{pool("10.1.0.0/16"): {Key: pool("10.1.0.0/16")}}
@@ -327,8 +327,8 @@ func TestShare(t *testing.T) {
 
 var update = flag.Bool("update", false, "write what the rules say into testdata")
 
-// TestContradictions: the log keeps why a host was refused, so all releases must refuse the same in the same words. Networks and
-// requests for them are drawn at random.
+// The cluster state stores refusals, so all releases must reject the same requests with the same text. The test uses
+// pseudo-random network definitions.
 func TestContradictions(t *testing.T) {
 	const file = "testdata/contradictions.txt"
 	r := rand.New(rand.NewPCG(1, 2))

@@ -21,8 +21,8 @@ var (
 	somePools = []string{"10.1.0.0/24", "10.1.0.0/28", "10.1.0.64/29", "10.2.0.0/30", "10.3.0.0/31", "10.4.0.1/32", "fd00::/48", "fd01::/64", "fd02::/120", "fd02::/126"}
 )
 
-// anyCommand draws commands that collide often. Sessions and request numbers
-// are mostly right.
+// anyCommand generates commands that often conflict with each other. Most of them have a valid session and request
+// number.
 func anyCommand(t *rapid.T, r *cluster.Registry) cluster.Command {
 	name := rapid.SampledFrom(someHosts).Draw(t, "host")
 	c := cluster.Command{Host: id(name), Session: r.Hosts[id(name)].Session, Request: r.Answered(id(name)).Request + 1}
@@ -127,7 +127,7 @@ func anyCommand(t *rapid.T, r *cluster.Registry) cluster.Command {
 	return c
 }
 
-// someClaims are blocks that a host might believe to be its own.
+// someClaims generates claims that a host might wrongly or rightly hold.
 func someClaims(t *rapid.T, r *cluster.Registry) []cluster.Claim {
 	var out []cluster.Claim
 	for range rapid.IntRange(0, 2).Draw(t, "claims") {
@@ -153,8 +153,7 @@ func encode(t *rapid.T, r *cluster.Registry) []byte {
 	return b
 }
 
-// step is one command of a log, and the registry after it. A rebuilt registry
-// begins a new log.
+// step is one command of a log and the resulting state. A Rebuild command starts a new log.
 type step struct {
 	index uint64
 	cmd   []byte
@@ -162,7 +161,7 @@ type step struct {
 	text  []byte
 }
 
-// history draws a log that has been lost and rebuilt a few times.
+// history is a generated log that may be lost and rebuilt several times.
 type history struct {
 	t     *rapid.T
 	steps []step
@@ -170,7 +169,7 @@ type history struct {
 
 func (h *history) last() *cluster.Registry { return h.steps[len(h.steps)-1].state }
 
-// apply does a command, tests what every step must keep, and does it again.
+// apply applies a command, checks the invariants of the step, and checks that a retry has no effect.
 func (h *history) apply(c cluster.Command, gap uint64) cluster.Result {
 	b, err := json.Marshal(c)
 	if err != nil {
@@ -188,10 +187,10 @@ func (h *history) apply(c cluster.Command, gap uint64) cluster.Result {
 	if next.Index != index+next.Offset {
 		h.t.Fatalf("after %s: number %d at index %d, offset %d", b, next.Index, index, next.Offset)
 	}
-	if err := keeps(before, next, c, res); err != nil {
+	if err := checkContract(before, next, c, res); err != nil {
 		h.t.Fatalf("%s answered %+v: %v", b, res, err)
 	}
-	for host := range before.Hosts { // Hosts ignore such changes, so none may affect their leases.
+	for host := range before.Hosts { // Hosts ignore changes to other pools, so such a change must not affect their leases.
 		claims := claimsOf(before, host)
 		leased := func(key cluster.PoolKey) bool {
 			return slices.ContainsFunc(claims, func(c cluster.Claim) bool { return c.Pool == key })
@@ -205,14 +204,14 @@ func (h *history) apply(c cluster.Command, gap uint64) cluster.Result {
 	return res
 }
 
-// repeat does a command again, as when its answer was lost.
+// repeat applies a command again, as if its response had been lost.
 func (h *history) repeat(r *cluster.Registry, c cluster.Command, index uint64, res cluster.Result) {
 	if a, ok := r.Requests[c.Host]; c.Hello == nil && (!ok || a.Request != c.Request || a.Result.Index != res.Index) {
-		return // it was not taken down
+		return // the result was not stored
 	}
 	next, again := rules.Apply(r, c, index)
 	if c.Hello != nil && res.Refused != nil {
-		again.Index = res.Index // a refused Hello is none
+		again.Index = res.Index // a rejected Hello is not stored, so its index differs
 	}
 	if !reflect.DeepEqual(again, res) {
 		h.t.Fatalf("repeated, %+v was answered %+v, at first %+v", c, again, res)
@@ -224,7 +223,7 @@ func (h *history) repeat(r *cluster.Registry, c cluster.Command, index uint64, r
 	}
 }
 
-// claimsOf is what a host truly holds.
+// claimsOf returns the claims that match a host's actual leases.
 func claimsOf(r *cluster.Registry, host cluster.HostID) []cluster.Claim {
 	var out []cluster.Claim
 	for _, n := range slices.Sorted(maps.Keys(maps.Collect(r.Leases.All()))) {
@@ -235,8 +234,7 @@ func claimsOf(r *cluster.Registry, host cluster.HostID) []cluster.Claim {
 	return out
 }
 
-// lose rebuilds the registry from an older one. The hosts testify to what they
-// have now.
+// lose rebuilds the state from an older copy. Random hosts report their current claims.
 func (h *history) lose() {
 	base, now := rapid.SampledFrom(h.steps).Draw(h.t, "base").state, h.last()
 	if base.Cluster == "" || base.Dissolved != "" {
@@ -252,7 +250,7 @@ func (h *history) lose() {
 	next, _ := rules.Renew(base, now.Gen+1, hosts)
 	slices.Reverse(hosts)
 	if again, _ := rules.Renew(base, now.Gen+1, hosts); !bytes.Equal(encode(h.t, again), encode(h.t, next)) {
-		h.t.Fatal("the same testimony gave another registry")
+		h.t.Fatal("the same claims produced a different state")
 	}
 	if !bytes.Equal(encode(h.t, base), was) {
 		h.t.Fatal("the copy was changed")
@@ -262,10 +260,12 @@ func (h *history) lose() {
 	}
 }
 
-// The rules under random logs: every registry is sound, none is changed after
-// it was handed out, a replay from the start or from a snapshot gives the same
-// bytes, a repeated command is answered as before, and each kind of command
-// answers as its documentation says.
+// TestRandomLogs checks these properties on random logs:
+//
+//   - Every state satisfies the invariants and is never modified afterwards.
+//   - A replay from the start or from a snapshot produces identical bytes.
+//   - A retried command returns its earlier result.
+//   - Each command behaves as documented.
 func TestRandomLogs(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		h := &history{t: t}
@@ -312,10 +312,8 @@ func TestRandomLogs(t *testing.T) {
 	})
 }
 
-// However much of the end of a log is lost: when all hosts testify to what they
-// hold, each holds it in the rebuilt registry, and nothing but that is leased
-// anew. The exception is a pool in the way of which stands one that the
-// lost end had dropped.
+// If all hosts report their actual leases, the rebuilt state preserves those leases and adds no others, however much of
+// the log was lost. The exception is a lease whose pool overlaps a pool that was deleted in the lost tail.
 func TestTruthfulClaimsSurvive(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		h := &history{t: t}

@@ -12,7 +12,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/rules"
 )
 
-// lose replaces the registry of a log by one that was put together again.
+// lose replaces the state with one that is rebuilt from base and the given claims.
 func (l *log) lose(base *cluster.Registry, hosts ...rules.HostClaims) []rules.RejectedClaim {
 	l.t.Helper()
 	was, _ := json.Marshal(base)
@@ -44,7 +44,7 @@ func text(t *testing.T, r *cluster.Registry) string {
 	return string(b)
 }
 
-// claims says hello for a host that claims blocks.
+// claims sends a Hello with the given claims.
 func (l *log) claims(name string, claims ...cluster.Claim) cluster.Result {
 	l.t.Helper()
 	l.requests[name]++
@@ -58,7 +58,7 @@ func (l *log) claims(name string, claims ...cluster.Claim) cluster.Result {
 	return res
 }
 
-func (l *log) heard(name string, leases ...cluster.Lease) rules.HostClaims {
+func (l *log) hostClaims(name string, leases ...cluster.Lease) rules.HostClaims {
 	t := rules.HostClaims{Host: l.r.Hosts[id(name)]}
 	for _, lease := range leases {
 		t.Claims = append(t.Claims, lease.Claim())
@@ -66,7 +66,7 @@ func (l *log) heard(name string, leases ...cluster.Lease) rules.HostClaims {
 	return t
 }
 
-func TestRebuildBeginsALog(t *testing.T) {
+func TestRebuildStartsLog(t *testing.T) {
 	l := newLog(t, "a", "b")
 	l.must("a", attach("10.1.0.0/24"))
 	good, _ := rules.Renew(l.r, 2, nil)
@@ -106,14 +106,14 @@ func TestRebuildBeginsALog(t *testing.T) {
 	}
 }
 
-// r2 is a registry of generation 2 in which hosts have sessions.
+// r2 returns an invalid state of generation 2 in which hosts still have sessions.
 func (l *log) r2(t *testing.T) *cluster.Registry {
 	r := *l.r
 	r.Gen, r.Offset, r.Requests = 2, r.Index, nil
 	return &r
 }
 
-func TestNumbersOnlyRise(t *testing.T) {
+func TestIndexesIncreaseAcrossRebuild(t *testing.T) {
 	l := newLog(t, "a")
 	l.must("a", attach("10.1.0.0/24"))
 	base := l.r
@@ -133,7 +133,7 @@ func TestNumbersOnlyRise(t *testing.T) {
 	if first.Lease.ID != first.Index || first.Index != l.r.Index-1 || again.Index != first.Index || !again.Lease.Equal(first.Lease) {
 		t.Errorf("granted %+v, again %+v, at %d", first, again, l.r.Index)
 	}
-	// What was granted in the lost end is not granted again at once.
+	// A block that was granted in the lost tail is not the next one to be granted.
 	if first.Lease.Block.Overlaps(lost.Block) {
 		t.Errorf("granted %s, as before the loss", first.Lease.Block)
 	}
@@ -147,7 +147,7 @@ func TestClaimsAreLeasedAgain(t *testing.T) {
 	base := l.r
 	one := l.must("a", grant("10.1.0.0/24", 8)).Lease
 	two := l.must("b", grant("10.1.0.0/24", 8)).Lease
-	l.must("a", carve(one.ID, "10.1.0.5"))
+	l.must("a", releaseAddr(one.ID, "10.1.0.5"))
 	hole := l.must("b", exact("10.1.0.0/24", "10.1.0.5")).Lease
 	one = l.r.Leases.Get(one.ID)
 	l.must("c", attach("10.9.0.0/24"))
@@ -181,7 +181,7 @@ func TestClaimsAreLeasedAgain(t *testing.T) {
 		if p := l.r.Pools[far.Pool]; p.Key != far.Pool || len(p.Holders) != 0 {
 			t.Errorf("the pool was made again as %+v", p)
 		}
-		// Only the first hello counts, and only the own generation is behind.
+		// Claims count only in a host's first Hello of a generation.
 		l.must("a", release(one.ID))
 		if res := l.claims("a", one.Claim()); len(res.Leases) != 0 {
 			t.Errorf("claimed twice: %+v", res.Leases)
@@ -199,7 +199,7 @@ func TestClaimsAreLeasedAgain(t *testing.T) {
 	t.Run("before", func(t *testing.T) {
 		l := *l
 		l.t = t
-		no := l.lose(base, l.heard("b", two, hole), l.heard("a", one), l.heard("c", far))
+		no := l.lose(base, l.hostClaims("b", two, hole), l.hostClaims("a", one), l.hostClaims("c", far))
 		if len(no) != 0 {
 			t.Errorf("refused: %v", no)
 		}
@@ -220,8 +220,8 @@ func TestClaimsAreLeasedAgain(t *testing.T) {
 	})
 }
 
-// What was granted in the lost end of the log goes before what base knew.
-func TestTheNewestClaimIsTheTrueOne(t *testing.T) {
+// Leases from the lost tail of the log take precedence over the leases in the base state.
+func TestNewestClaimWins(t *testing.T) {
 	l := newLog(t, "a", "b", "c")
 	for _, h := range []string{"a", "b", "c"} {
 		l.must(h, attach("10.1.0.0/27"))
@@ -231,16 +231,16 @@ func TestTheNewestClaimIsTheTrueOne(t *testing.T) {
 	l.must("a", reserve("10.1.0.0/27", "10.1.0.20"))
 	base := l.r
 	l.must("a", release(whole.ID))
-	l.must("a", carve(kept.ID, kept.Block.Addr().Next().String())) // nobody leases it
+	l.must("a", releaseAddr(kept.ID, kept.Block.Addr().Next().String())) // no host leases this address afterwards
 	first := whole.Block.Addr()
 	b := l.must("b", exact("10.1.0.0/27", first.Next().String())).Lease
-	l.must("a", carve(kept.ID, kept.Block.Addr().String()))
+	l.must("a", releaseAddr(kept.ID, kept.Block.Addr().String()))
 	c := l.must("c", exact("10.1.0.0/27", kept.Block.Addr().String())).Lease
 	kept = l.r.Leases.Get(kept.ID)
 
 	stale := cluster.Lease{ID: kept.ID + 1, Pool: kept.Pool, Block: netip.PrefixFrom(kept.Block.Addr().Next().Next(), 32), Holder: id("b")}
 	mad := cluster.Lease{ID: 1 << 60, Pool: kept.Pool, Block: netip.MustParsePrefix("10.1.0.24/32")}
-	no := l.lose(base, l.heard("a", kept), l.heard("b", b, stale, mad), l.heard("c", c))
+	no := l.lose(base, l.hostClaims("a", kept), l.hostClaims("b", b, stale, mad), l.hostClaims("c", c))
 	if len(no) != 2 || no[0].Claim != mad.Claim() || no[1].Claim != stale.Claim() || !strings.Contains(no[1].Why, "host a has") {
 		t.Errorf("refused: %v", no)
 	}
@@ -249,14 +249,14 @@ func TestTheNewestClaimIsTheTrueOne(t *testing.T) {
 			t.Errorf("lease %+v, want %+v", got, want)
 		}
 	}
-	// a had given the whole block back. What nobody claims of it stays with
-	// a, who will give it back again.
+	// Host a had released the whole block in the lost tail. The unclaimed addresses stay with a, which will release
+	// them again.
 	if got := l.r.Leases.Get(whole.ID); got.Holder != id("a") || got.Covers(first.Next()) || !got.Covers(first.Next().Next()) {
 		t.Errorf("the lease that ended: %+v", got)
 	}
 }
 
-func TestHostsThatBaseDoesNotKnow(t *testing.T) {
+func TestRenewAddsUnknownHosts(t *testing.T) {
 	l := newLog(t, "a")
 	l.must("a", attach("10.1.0.0/24"))
 	base := l.r
@@ -264,7 +264,7 @@ func TestHostsThatBaseDoesNotKnow(t *testing.T) {
 	lease := l.must("b", cluster.Command{GrantExact: &cluster.GrantExact{Pool: pool("10.1.0.0/24"), Addr: netip.MustParseAddr("10.1.0.9")}}).Lease
 	namesake := rules.HostClaims{Host: cluster.Host{ID: id("c"), PublicKey: key("c"), Name: "a"}}
 	forged := rules.HostClaims{Host: cluster.Host{ID: "0123456789abcdef", PublicKey: key("d"), Name: "d"}, Claims: []cluster.Claim{{Lease: 3, Pool: pool("10.1.0.0/24"), Block: netip.MustParsePrefix("10.1.0.8/32")}}}
-	no := l.lose(base, l.heard("b", lease), namesake, forged)
+	no := l.lose(base, l.hostClaims("b", lease), namesake, forged)
 	if len(no) != 1 || no[0].Host != forged.Host.ID || !strings.Contains(no[0].Why, "key") {
 		t.Errorf("refused: %v", no)
 	}
@@ -276,9 +276,9 @@ func TestHostsThatBaseDoesNotKnow(t *testing.T) {
 	}
 }
 
-func TestTheForgottenStayForgotten(t *testing.T) {
-	l, leases := two(t)
-	hosts := l.heard("a", leases["a vxlan"], leases["a macvlan"])
+func TestRemovedHostsStayRemovedAfterRebuild(t *testing.T) {
+	l, leases := twoNetworks(t)
+	hosts := l.hostClaims("a", leases["a vxlan"], leases["a macvlan"])
 	l.must("b", forget("a", false))
 	no := l.lose(l.r, hosts)
 	if len(no) != 2 || !strings.Contains(no[0].Why, "removed") {
@@ -295,8 +295,8 @@ func TestTheForgottenStayForgotten(t *testing.T) {
 	}
 }
 
-func TestCursorsMoveOn(t *testing.T) {
-	for subnet, want := range map[string][2]string{ // at the start, and after another loss
+func TestRebuildAdvancesCursors(t *testing.T) {
+	for subnet, want := range map[string][2]string{ // cursor after the first and the second rebuild
 		"10.1.0.0/16": {"10.1.16.0", "10.1.32.0"},
 		"10.2.0.0/24": {"10.2.0.128", "10.2.0.0"},
 		"10.3.0.0/30": {"10.3.0.2", "10.3.0.0"},

@@ -17,14 +17,14 @@ import (
 	"github.com/isthmus-net/isthmus/internal/race"
 )
 
-// disk has a copy that is large enough for a journal, and knows what each index of its log makes of that.
+// disk is a Cache whose state is large enough to use a journal. It also holds the expected state after each log entry.
 type disk struct {
 	*Cache
 	t       rapid.TB
 	db      DB
 	path    string
 	log     []*cluster.Registry
-	entries []rules.Entry // the one at i makes log[i+1]
+	entries []rules.Entry // entries[i] leads from log[i] to log[i+1]
 }
 
 func newDisk(t rapid.TB, dir string) *disk {
@@ -51,12 +51,12 @@ func (d *disk) start() {
 	d.must(err)
 }
 
-// at returns the registry after so many entries, in each of which another host says Hello.
+// at returns the state after n entries. Each entry is the Hello of a new host.
 func (d *disk) at(n int) *cluster.Registry {
 	for i := len(d.entries); i < n; i++ {
 		hello := cluster.Hello{PublicKey: ledgertest.KeyOf(1000 + i).Public().(ed25519.PublicKey), Name: fmt.Sprint("host", i), Nonce: 1}
 		command, _ := json.Marshal(cluster.Command{Host: cluster.HostIDOf(hello.PublicKey), Hello: &hello})
-		e := rules.Entry{Index: d.log[i].Index + 2, Command: command} // raft has entries of its own
+		e := rules.Entry{Index: d.log[i].Index + 2, Command: command} // leave gaps, because Raft has entries of its own
 		next, res, _ := e.Apply(d.log[i], rules.Version)
 		if res.Refused != nil {
 			d.t.Fatal(res.Refused)
@@ -71,7 +71,7 @@ func (d *disk) feed(f *Feed, from, to int) {
 	f.Advance(d.at(from), d.entries[from:to], last)
 }
 
-// position checks that the copy is one of the log, and says which.
+// position returns the number of entries that the copy includes, and checks that the copy matches the expected state.
 func (d *disk) position() int {
 	d.t.Helper()
 	n := int(d.State().Index-d.log[0].Index) / 2
@@ -89,7 +89,8 @@ func (d *disk) whole() *cluster.Registry {
 	return r
 }
 
-// Whatever two feeds bring, and wherever a crash ends the journal, a start finds a copy that the log made, and all that was saved.
+// For any interleaving of two feeds and any crash point in the journal, a restart must load a valid state that includes
+// everything that was saved.
 func TestJournal(t *testing.T) {
 	if race.Enabled {
 		t.Skip("one goroutine: nothing to find there")
@@ -113,7 +114,7 @@ func TestJournal(t *testing.T) {
 			case 1:
 				value++
 				d.must(d.Save(Servers, value))
-			case 2: // a crash in the middle of a line
+			case 2: // crash in the middle of a line
 				f, err := os.OpenFile(d.path, os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o600)
 				d.must(err)
 				fmt.Fprint(f, rapid.SampledFrom([]string{`{"entry":{"index":9999,"command":{}}}`, "\x00\x00\n", `{"ent`}).Draw(rt, "rest"))
@@ -143,8 +144,9 @@ func TestJournal(t *testing.T) {
 	})
 }
 
-// Neither a change nor a value has the whole copy written, whichever feed is first, until the journal is as costly as that.
-func TestChangesAreNoCopies(t *testing.T) {
+// Entries from either feed and saved values go to the journal. The full copy is rewritten only once the journal has
+// cost as much.
+func TestChangesGoToJournal(t *testing.T) {
 	d := newDisk(t, t.TempDir())
 	defer d.db.Close()
 	feeds, writes := []*Feed{d.Feed(d.State()), d.Feed(nil)}, func() int64 { s := d.db.Stats(); return s.TxStats.GetWrite() }
@@ -166,12 +168,12 @@ func TestJournalOfAnotherCopy(t *testing.T) {
 	defer d.db.Close()
 	d.feed(d.Feed(d.State()), 0, 1)
 	d.must(d.save(false))
-	d.must(d.db.Save(State, d.at(3))) // as an earlier release does
+	d.must(d.db.Save(State, d.at(3))) // simulate an earlier release, which ignores the journal
 	if d.start(); d.position() != 3 {
 		t.Errorf("the copy is at entry %d, want 3", d.position())
 	}
 
-	// A log that went on differently, after a disk was set back, replaces the copy on disk as well.
+	// A log that diverged after a rollback must also replace the copy on disk.
 	other := *d.at(3)
 	other.NextNet++
 	d.at(4)
@@ -179,7 +181,7 @@ func TestJournalOfAnotherCopy(t *testing.T) {
 	d.Feed(nil).Advance(&other, d.entries[3:4], next)
 	d.must(d.save(false))
 	if d.start(); rules.Sum(d.State()) != rules.Sum(next) {
-		t.Error("an entry of another log was written behind the copy")
+		t.Error("an entry of another log was appended to the journal of this copy")
 	}
 }
 

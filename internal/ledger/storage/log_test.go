@@ -119,7 +119,7 @@ func TestStoreKeepsStableValues(t *testing.T) {
 	}
 }
 
-// TestEncoding: the log of an earlier release is read as it is.
+// The log encoding must not change, so that logs of earlier releases stay readable.
 func TestEncoding(t *testing.T) {
 	log := raft.Log{Index: 1, Term: 2, Type: raft.LogCommand, Data: []byte("data"), Extensions: []byte("ext"), AppendedAt: time.Unix(5, 7)}
 	if got := hex.EncodeToString(encodeLog(&log)); got != "01000000000000000002000000012a05f2070000000464617461657874" {
@@ -133,7 +133,7 @@ func TestEncoding(t *testing.T) {
 	}
 }
 
-// A damaged file is an error, each time, wherever it is damaged.
+// Opening a damaged file returns an error every time, wherever the damage is.
 func TestDamagedFile(t *testing.T) {
 	whole := filepath.Join(t.TempDir(), "whole.db")
 	db, err := OpenFile(whole, time.Second, func(tx *bolt.Tx) error {
@@ -166,7 +166,7 @@ func TestDamagedFile(t *testing.T) {
 			}
 			for range 2 {
 				db, err := OpenFile(path, time.Second, nil)
-				if err == nil { // the page was free
+				if err == nil { // the damaged page was unused
 					db.Close()
 					continue
 				}

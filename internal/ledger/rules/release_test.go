@@ -13,32 +13,32 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/rules"
 )
 
-func carve(lease uint64, addr string) cluster.Command {
+func releaseAddr(lease uint64, addr string) cluster.Command {
 	return cluster.Command{Release: &cluster.Release{Lease: lease, Addr: netip.MustParseAddr(addr)}}
 }
 
-func TestAnAddressIsCarvedOutOfABlock(t *testing.T) {
+func TestReleaseSingleAddress(t *testing.T) {
 	l := newLog(t, "a", "b")
 	for _, h := range []string{"a", "b"} {
 		l.must(h, attach("10.1.0.0/24"))
 	}
 	block := l.must("a", grant("10.1.0.0/24", 8)).Lease // 10.1.0.0/29
-	l.refused("b", carve(block.ID, "10.1.0.5"), cluster.NotHeld, "host a")
-	l.refused("a", carve(block.ID, "10.1.0.8"), cluster.OutOfRange, "10.1.0.8", "10.1.0.0/29")
+	l.refused("b", releaseAddr(block.ID, "10.1.0.5"), cluster.NotHeld, "host a")
+	l.refused("a", releaseAddr(block.ID, "10.1.0.8"), cluster.OutOfRange, "10.1.0.8", "10.1.0.0/29")
 	for range 2 {
 		for _, addr := range []string{"10.1.0.5", "10.1.0.3"} {
-			l.must("a", carve(block.ID, addr))
+			l.must("a", releaseAddr(block.ID, addr))
 		}
 	}
 	got := l.r.Leases.Get(block.ID)
 	if !slices.Equal(got.Without, []netip.Addr{netip.MustParseAddr("10.1.0.3"), netip.MustParseAddr("10.1.0.5")}) {
 		t.Errorf("without %v", got.Without)
 	}
-	if res := l.must("a", carve(block.ID, "10.1.0.5")); !res.Lease.Equal(got) {
+	if res := l.must("a", releaseAddr(block.ID, "10.1.0.5")); !res.Lease.Equal(got) {
 		t.Errorf("carved again: %+v", res.Lease)
 	}
 
-	// It is anybody's now, though it lies inside the block.
+	// Any host can now lease the address, although it lies inside the block.
 	one := l.must("b", exact("10.1.0.0/24", "10.1.0.5")).Lease
 	if one.Block.String() != "10.1.0.5/32" || one.Holder != id("b") {
 		t.Errorf("leased %+v", one)
@@ -49,18 +49,18 @@ func TestAnAddressIsCarvedOutOfABlock(t *testing.T) {
 	if back.ID == block.ID || back.Block.String() != "10.1.0.3/32" {
 		t.Errorf("a carved address came back as %+v", back)
 	}
-	// The block goes, what was carved out of it stays.
+	// Releasing the block does not affect the leases inside it.
 	l.must("a", release(block.ID))
 	l.refused("a", exact("10.1.0.0/24", "10.1.0.5"), cluster.Held, "host b")
 	l.must("a", exact("10.1.0.0/24", "10.1.0.6"))
 }
 
-func TestCarvedAddressesStaySorted(t *testing.T) {
+func TestReleasedAddressesStaySorted(t *testing.T) {
 	l := newLog(t, "a")
 	l.must("a", attach("10.1.0.0/24"))
 	block := l.must("a", grant("10.1.0.0/24", 16)).Lease
 	for i, last := range []int{9, 7, 8, 5, 6, 3, 4, 2, 10, 1} {
-		if got := l.must("a", carve(block.ID, fmt.Sprint("10.1.0.", last))).Lease; len(got.Without) != i+1 || got.Claim().Without>>last&1 == 0 {
+		if got := l.must("a", releaseAddr(block.ID, fmt.Sprint("10.1.0.", last))).Lease; len(got.Without) != i+1 || got.Claim().Without>>last&1 == 0 {
 			t.Errorf("without %v", got.Without)
 		}
 	}
@@ -73,12 +73,12 @@ func TestALeaseWithNothingLeftEnds(t *testing.T) {
 	in := grant("10.1.0.0/24", 4)
 	in.Grant.Range = netip.MustParsePrefix("10.1.0.0/30") // network, gateway, .2, .3
 	block := l.must("a", in).Lease
-	l.must("a", carve(block.ID, "10.1.0.2"))
-	l.must("a", carve(block.ID, "10.1.0.3"))
+	l.must("a", releaseAddr(block.ID, "10.1.0.2"))
+	l.must("a", releaseAddr(block.ID, "10.1.0.3"))
 	if ok := l.r.Leases.Has(block.ID); ok {
 		t.Error("a lease without an address for an endpoint is still there")
 	}
-	if res := l.must("a", carve(block.ID, "10.1.0.3")); res.Lease.ID != 0 {
+	if res := l.must("a", releaseAddr(block.ID, "10.1.0.3")); res.Lease.ID != 0 {
 		t.Errorf("carved out of a lease that ended: %+v", res.Lease)
 	}
 	l.must("a", detach("10.1.0.0/24"))
@@ -87,13 +87,13 @@ func TestALeaseWithNothingLeftEnds(t *testing.T) {
 	}
 	l.must("a", attach("fd00::/64"))
 	one := l.must("a", exact("fd00::/64", "fd00::9")).Lease
-	l.must("a", carve(one.ID, "fd00::9"))
+	l.must("a", releaseAddr(one.ID, "fd00::9"))
 	if l.r.Leases.Len() != 0 {
 		t.Error("an exact lease outlived its address")
 	}
 }
 
-func TestCarvedAddressesAreGrantedAgain(t *testing.T) {
+func TestReleasedAddressesAreGrantedAgain(t *testing.T) {
 	l := newLog(t, "a", "b")
 	l.must("a", attach("10.1.0.0/28"))
 	var blocks []cluster.Lease
@@ -103,7 +103,7 @@ func TestCarvedAddressesAreGrantedAgain(t *testing.T) {
 	l.must("b", attach("10.1.0.0/28"))
 	l.refused("b", grant("10.1.0.0/28", 8), cluster.Full, "all 14 are leased", "a 14")
 	for _, addr := range []string{"10.1.0.4", "10.1.0.5", "10.1.0.7"} {
-		l.must("a", carve(blocks[0].ID, addr))
+		l.must("a", releaseAddr(blocks[0].ID, addr))
 	}
 	var got []string
 	for range 2 {
@@ -119,21 +119,21 @@ func TestCarvedAddressesAreGrantedAgain(t *testing.T) {
 	}
 }
 
-func TestAGatewayAvoidsWhatOthersCover(t *testing.T) {
+func TestGatewayAvoidsLeasesOfOtherHosts(t *testing.T) {
 	l := newLog(t, "a", "b")
 	l.must("a", attach("10.1.0.0/24"))
 	l.must("b", attach("10.1.0.0/24"))
 	block := l.must("a", grant("10.1.0.0/24", 8)).Lease
 	l.refused("b", reserve("10.1.0.0/24", "10.1.0.3"), cluster.Held, "host a")
-	l.must("a", carve(block.ID, "10.1.0.3"))
+	l.must("a", releaseAddr(block.ID, "10.1.0.3"))
 	l.must("b", reserve("10.1.0.0/24", "10.1.0.3"))
-	l.must("a", carve(block.ID, "10.1.0.4"))
+	l.must("a", releaseAddr(block.ID, "10.1.0.4"))
 	if got := l.must("b", gateway("10.1.0.0/24", "")).Pool.Gateway.String(); got != "10.1.0.4" {
 		t.Errorf("gateway %s", got)
 	}
 }
 
-func TestFullNamesWhatAnOperatorCanFree(t *testing.T) {
+func TestPoolFullListsRemedies(t *testing.T) {
 	l := newLog(t, "a", "b", "c")
 	for _, h := range []string{"a", "b", "c"} {
 		l.must(h, attach("10.2.0.0/29"))
@@ -159,14 +159,14 @@ func TestFullNamesWhatAnOperatorCanFree(t *testing.T) {
 	l.refused("b", attach("10.2.0.0/24"), cluster.Overlap, "`isthmus node rm a --dead`")
 }
 
-// A pool that is full of other hosts' blocks is filled to its last address, when
-// each of them gives an address back that it does not use.
-func TestASmallPoolServesItsLastAddress(t *testing.T) {
+// A pool that is fully leased in blocks can still be used up to its last address, if the holders release their unused
+// addresses.
+func TestSmallPoolCanBeFullyUsed(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		tc := rapid.SampledFrom([]struct {
 			pool  string
 			hosts int
-			free  int // addresses for endpoints beside the gateway
+			free  int // number of addresses for endpoints, excluding the gateway
 		}{
 			{"10.1.0.0/26", 20, 61}, {"10.1.0.0/29", 5, 5}, {"10.1.0.0/28", 3, 13}, {"10.1.0.0/30", 4, 1},
 			{"10.1.0.0/31", 3, 1}, {"10.1.0.7/32", 2, 0}, {"fd00::/124", 6, 14}, {"fd00::/127", 2, 1}, {"fd00::/128", 2, 0},
@@ -209,8 +209,8 @@ func TestASmallPoolServesItsLastAddress(t *testing.T) {
 			}
 			return netip.Addr{}, 0
 		}
-		// start gives a container an address, as ipam does: its own, a new block,
-		// or one that another host gives back.
+		// start assigns an address to a container as ipam does. It tries the host's own blocks, then a new block, and
+		// then an address that another host releases.
 		start := func(h cluster.HostID) *cluster.Refusal {
 			for {
 				if a, _ := spare(h); a.IsValid() {

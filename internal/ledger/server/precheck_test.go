@@ -6,15 +6,15 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// Requests that are refused without the log keep the order that it would give them.
+// Requests that are rejected without being logged are ordered in the same way as logged requests.
 func TestOrderOfRefusedRequests(t *testing.T) {
 	type step struct {
 		request, applied uint64
-		refused          bool // by the rules, as things are then
+		refused          bool // the dry run rejects the request
 	}
 	for name, test := range map[string]struct {
 		steps []step
-		want  cluster.Code // of the last one; "": the log decides
+		want  cluster.Code // result of the last step; "" if it goes through the log
 	}{
 		"refused":                               {[]step{{1, 0, true}}, cluster.Full},
 		"an earlier one may still be applied":   {[]step{{1, 0, false}, {2, 0, true}}, ""},

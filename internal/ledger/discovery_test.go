@@ -15,7 +15,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/race"
 )
 
-// proxy forwards TCP connections to a host after a delay, and counts them.
+// proxy forwards TCP connections to a host after a delay, and counts the connections.
 func proxy(t *testing.T, to netip.AddrPort, delay time.Duration) (address string, connections *atomic.Int64) {
 	t.Helper()
 	l, err := net.Listen("tcp", nextAddr().String())
@@ -48,8 +48,8 @@ func proxy(t *testing.T, to netip.AddrPort, delay time.Duration) (address string
 	return l.Addr().String(), connections
 }
 
-// TestIdleHostBacksOff waits until a host without a cluster pauses between two connections. The host in its JOIN then bootstraps a
-// cluster and notifies the idle host, long before that would have asked again.
+// TestIdleHostBacksOff waits until a host without a cluster has backed off. The host in its JOIN then bootstraps a
+// cluster, and must notify the idle host long before the idle host's next query.
 func TestIdleHostBacksOff(t *testing.T) {
 	t.Parallel()
 	nodes, _ := hosts(t, 2)
@@ -77,8 +77,8 @@ func TestIdleHostBacksOff(t *testing.T) {
 	}
 }
 
-// TestManyHostsAtOnce starts 48 hosts that all list each other in JOIN, and all need a cluster. The test keeps the CPU busy, so it
-// is not parallel.
+// TestManyHostsAtOnce starts 48 hosts that all list each other in JOIN and all need a cluster. The test is
+// CPU-intensive, so it is not parallel.
 func TestManyHostsAtOnce(t *testing.T) {
 	count := 48
 	if race.Enabled {
@@ -88,7 +88,7 @@ func TestManyHostsAtOnce(t *testing.T) {
 	for _, n := range nodes {
 		n.start(join...)
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), waitTimeout)
 	defer cancel()
 	began := time.Now()
 	var wg sync.WaitGroup
@@ -111,8 +111,8 @@ func TestManyHostsAtOnce(t *testing.T) {
 	t.Logf("%d hosts joined after %v, and sent %d MB", count, time.Since(began), sent>>20)
 }
 
-// TestJoinNamesTwoClusters: a host refuses both clusters although one of them answers much later, and keeps refusing while that one
-// is down. Dead entries do not keep it from joining after JOIN was corrected.
+// A host whose JOIN leads to two clusters joins neither, even if one responds much later or then goes down. After JOIN
+// is corrected, dead entries do not prevent the host from joining.
 func TestJoinNamesTwoClusters(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 3)
