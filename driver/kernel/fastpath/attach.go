@@ -13,24 +13,24 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Kind says what a link is for, and so which programs it has.
+// Kind is the role of an interface, which determines the programs that are attached to it.
 type Kind string
 
 const (
-	Veth   Kind = "veth"   // host end of a container's
-	Wire   Kind = "wire"   // to other hosts
-	VXLAN  Kind = "vxlan"  // device of a tunnel
-	Bridge Kind = "bridge" // of containers; it has none, and is passed by
-	// Those of encrypted overlays.
-	Inner     Kind = "inner" // device of a tunnel inside of WireGuard
+	Veth   Kind = "veth"   // host end of a container's veth pair
+	Wire   Kind = "wire"   // interface that leads to other hosts
+	VXLAN  Kind = "vxlan"  // VXLAN device
+	Bridge Kind = "bridge" // container bridge; it has no programs, but the fast path bypasses it
+	// Kinds used by encrypted overlays.
+	Inner     Kind = "inner" // VXLAN device whose tunnels run inside WireGuard
 	WireGuard Kind = "wg"
 )
 
-// symbolOf is the name of a program in the object.
+// symbolOf returns the name of a program in the object file.
 func symbolOf(kind Kind, h hook) string { return "is_" + string(kind) + "_" + h.name }
 
-// nameOf is the name of a program in the kernel, by which another process finds it, also one of a release that knows the first
-// three kinds alone.
+// nameOf returns the name of a program in the kernel, which other processes use to recognize it. Inner and WireGuard
+// programs reuse the VXLAN and Wire names, so that releases that know only Veth, Wire and VXLAN also recognize them.
 func nameOf(kind Kind, h hook) string {
 	switch kind {
 	case Inner:
@@ -41,33 +41,33 @@ func nameOf(kind Kind, h hook) string {
 	return symbolOf(kind, h)
 }
 
-// hook is a place at a link.
+// hook is a tc attach point (ingress or egress) of an interface.
 type hook struct {
 	name string
 	tcx  ebpf.AttachType
-	tc   uint32 // parent of filters, where the kernel has no tcx
+	tc   uint32 // parent handle for tc filters, used if the kernel lacks tcx
 }
 
 var hooks = []hook{{"in", ebpf.AttachTCXIngress, netlink.HANDLE_MIN_INGRESS}, {"out", ebpf.AttachTCXEgress, netlink.HANDLE_MIN_EGRESS}}
 
-// priority is that of our filters.
+// priority is the priority of our tc filters.
 const priority = 26995
 
-// attached is a program at a hook.
+// attached describes a program that is attached to a hook.
 type attached struct {
 	id     ebpf.ProgramID
 	name   string
-	filter *netlink.BpfFilter // without tcx
+	filter *netlink.BpfFilter // set only if the kernel lacks tcx
 }
 
-// isOurs reports whether a program is one of these, of whichever process.
+// isOurs reports whether a is a fast path program, regardless of which process loaded it.
 func (a attached) isOurs() bool {
 	return slices.ContainsFunc(hooks, func(h hook) bool {
 		return a.name == nameOf(Veth, h) || a.name == nameOf(Wire, h) || a.name == nameOf(VXLAN, h)
 	})
 }
 
-// is reports whether a is a program of this process; nil is none.
+// isProgram reports whether a is the given program. It returns false if program is nil.
 func (a attached) is(program *ebpf.Program) (bool, error) {
 	if program == nil {
 		return false, nil
@@ -80,7 +80,8 @@ func (a attached) is(program *ebpf.Program) (bool, error) {
 	return a.id == id, nil
 }
 
-// Attach gives a link of the calling thread's namespace the programs of its kind, in place of those of an earlier process.
+// Attach attaches the programs for kind to an interface in the calling thread's network namespace. It replaces programs
+// that an earlier process attached.
 func (p *Programs) Attach(index int, kind Kind) error {
 	if port := map[Kind]string{VXLAN: "vxlan_port", Inner: "inner_port"}[kind]; port != "" {
 		if err := p.setPort(port, index); err != nil {
@@ -92,7 +93,7 @@ func (p *Programs) Attach(index int, kind Kind) error {
 		if err != nil {
 			return err
 		}
-		var former []attached // of ours
+		var former []attached // our programs that must be replaced
 		program, there := p.Programs[symbolOf(kind, h)], false
 		for _, a := range all {
 			is, err := a.is(program)
@@ -118,7 +119,8 @@ func (p *Programs) Attach(index int, kind Kind) error {
 	return nil
 }
 
-// setPort tells the programs by which UDP port tunnels come: that of the device, which all of its kind have in common.
+// setPort stores the UDP port of a VXLAN device in the given BPF variable, so that the programs can recognize tunnel
+// packets. All devices of the same Kind use the same port.
 func (p *Programs) setPort(variable string, index int) error {
 	l, err := netlink.LinkByIndex(index)
 	if err != nil {
@@ -131,7 +133,8 @@ func (p *Programs) setPort(variable string, index int) error {
 	return p.Variables[variable].Set(binary.NativeEndian.Uint16(binary.BigEndian.AppendUint16(nil, uint16(device.Port))))
 }
 
-// Detach takes the programs off a link of the calling thread's namespace, whichever process put them there.
+// Detach removes the fast path programs from an interface in the calling thread's network namespace, regardless of
+// which process attached them.
 func Detach(index int) error {
 	for _, h := range hooks {
 		all, tcx, err := list(index, h)
@@ -146,15 +149,15 @@ func Detach(index int) error {
 	return nil
 }
 
-// oldKernel is replaced to test what kernels before 6.6 need.
+// oldKernel is set by tests to exercise the code for kernels before 6.6, which lack tcx.
 var oldKernel = false
 
-// list returns the programs at a hook, and whether the kernel has tcx.
+// listPrograms returns the programs that are attached to a hook, and reports whether the kernel supports tcx.
 func list(index int, h hook) (all []attached, tcx bool, err error) {
 	if !oldKernel {
 		found, err := link.QueryPrograms(link.QueryOptions{Target: index, Attach: h.tcx})
 		switch {
-		case errors.Is(err, unix.ENOENT): // there is none
+		case errors.Is(err, unix.ENOENT): // no program is attached
 			return nil, true, nil
 		case errors.Is(err, unix.ENODEV):
 			return nil, true, err
@@ -162,7 +165,7 @@ func list(index int, h hook) (all []attached, tcx bool, err error) {
 			for _, p := range found.Programs {
 				a, err := named(p.ID)
 				if errors.Is(err, unix.ENOENT) {
-					continue // gone meanwhile
+					continue // unloaded since the query
 				}
 				if err != nil {
 					return nil, true, err
@@ -173,7 +176,7 @@ func list(index int, h hook) (all []attached, tcx bool, err error) {
 		}
 	}
 	filters, err := netlink.FilterList(&netlink.Dummy{LinkAttrs: netlink.LinkAttrs{Index: index}}, h.tc)
-	if err != nil && !errors.Is(err, unix.EINVAL) && !errors.Is(err, unix.ENOENT) { // no clsact there
+	if err != nil && !errors.Is(err, unix.EINVAL) && !errors.Is(err, unix.ENOENT) { // the interface has no clsact qdisc
 		return nil, false, fmt.Errorf("list tc filters: %w", err)
 	}
 	for _, f := range filters {
@@ -215,7 +218,7 @@ func put(index int, h hook, tcx bool, program *ebpf.Program, name string) error 
 	})
 }
 
-// removeEmpty removes the place for filters once there is none.
+// removeEmptyClsact deletes the interface's clsact qdisc if no filters are left on it.
 func removeEmpty(index int) {
 	link := &netlink.Dummy{LinkAttrs: netlink.LinkAttrs{Index: index}}
 	for _, h := range hooks {
@@ -253,10 +256,10 @@ func remove(index int, h hook, tcx bool, ours []attached) error {
 	return nil
 }
 
-// Qdiscs are those of a namespace, by the index of their link.
+// Qdiscs holds the qdiscs of a network namespace, keyed by interface index.
 type Qdiscs map[int][]netlink.Qdisc
 
-// ListQdiscs returns those of the calling thread's namespace.
+// ListQdiscs returns the qdiscs in the calling thread's network namespace.
 func ListQdiscs() (Qdiscs, error) {
 	all, err := netlink.QdiscList(nil)
 	if err != nil {
@@ -269,8 +272,9 @@ func ListQdiscs() (Qdiscs, error) {
 	return q, nil
 }
 
-// Bypassed names something that others have at a link, and that carried packets would pass by: a qdisc, a filter or a program. It
-// is empty if there is nothing. What leaves by a wire meets all that is there, carried or not.
+// FindConflict describes a third-party qdisc, filter or program on an interface that fast path packets would bypass. It
+// returns "" if there is none. The egress side of Wire and WireGuard interfaces never conflicts, because fast path
+// packets still pass through it.
 func (q Qdiscs) Bypassed(index int, kind Kind) (string, error) {
 	wire, filters := kind == Wire || kind == WireGuard, false
 	for _, qdisc := range q[index] {
@@ -303,7 +307,8 @@ func (q Qdiscs) Bypassed(index int, kind Kind) (string, error) {
 	return "", nil
 }
 
-// hasFilter reports whether others have one at a hook. netlink.FilterList leaves out the kinds that it does not know.
+// hasFilter reports whether a third-party tc filter is attached to a hook. It does not use netlink.FilterList, which
+// omits filter types that the library does not know.
 func hasFilter(index int, h hook) (bool, error) {
 	r := nl.NewNetlinkRequest(unix.RTM_GETTFILTER, unix.NLM_F_DUMP)
 	r.AddData(&nl.TcMsg{Ifindex: int32(index), Parent: h.tc})

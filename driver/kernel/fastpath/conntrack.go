@@ -20,14 +20,14 @@ import (
 )
 
 const (
-	valid    = 600 * time.Millisecond // VALID of the programs
-	round    = 2 * time.Second        // between two looks at the connections that are carried
-	rest     = time.Minute            // and at one that was
-	untended = 5 * round              // after so long without a round, the programs carry nothing
+	valid    = 600 * time.Millisecond // must equal VALID in the BPF programs
+	round    = 2 * time.Second        // between checks of connections on the fast path
+	rest     = time.Minute            // between checks of a connection that has left the fast path
+	untended = 5 * round              // the programs stop forwarding after this long without a check
 )
 
-// tender keeps connection tracking right about what passes it by. It allows the programs each flow, and looks after connections
-// of TCP until they end.
+// flowManager keeps connection tracking consistent although fast path packets bypass it. It approves each flow before
+// the programs may forward it, and maintains the conntrack entries of TCP connections until they end.
 type tender struct {
 	flows, eased *ebpf.Map
 	tended       *ebpf.Variable
@@ -38,23 +38,23 @@ type tender struct {
 	done         chan struct{}
 
 	mu          sync.Mutex
-	connections map[flowKey]connection // a direction each
+	connections map[flowKey]connection // one entry per direction
 }
 
-// connection has times of the programs' clock.
+// connection is the state of an approved TCP connection. Its times are on the clock that now reads.
 type connection struct {
-	due     time.Duration // of the next look
-	expires time.Duration // its entry, as of the last one; 0: it was carried since
+	due     time.Duration // time of the next check
+	expires time.Duration // expiry of the conntrack entry at the last check; 0 if the fast path was used since
 }
 
-// now is the time of the programs.
+// now returns the current time on the monotonic clock that the BPF programs use.
 func now() time.Duration {
 	var t unix.Timespec
-	_ = unix.ClockGettime(unix.CLOCK_MONOTONIC, &t) // which each kernel has
+	_ = unix.ClockGettime(unix.CLOCK_MONOTONIC, &t) // cannot fail: every kernel has this clock
 	return time.Duration(t.Nano())
 }
 
-// tend begins with that in the calling thread's namespace.
+// startFlowManager starts a flowManager in the calling thread's network namespace.
 func tend(c *ebpf.Collection, log logrus.FieldLogger) (*tender, error) {
 	ns, err := os.Open("/proc/thread-self/ns/net")
 	if err != nil {
@@ -118,7 +118,8 @@ func (t *tender) run() error {
 	}
 }
 
-// warn passes over connections that ended meanwhile.
+// warn logs the first error that it receives. It ignores ENOENT, which means that the connection has ended in the
+// meantime.
 func (t *tender) warn(err error) {
 	if err != nil && !errors.Is(err, unix.ENOENT) {
 		t.warned.Do(func() {
@@ -127,7 +128,8 @@ func (t *tender) warn(err error) {
 	}
 }
 
-// allow has the programs carry a flow that began at some time, if connection tracking can do without its packets.
+// allow approves a flow for the fast path if connection tracking does not need to see its packets. since is the start
+// time of the flow, which distinguishes it from earlier flows with the same key.
 func (t *tender) allow(k flowKey, since uint64) error {
 	e, err := t.conntrack.get(k)
 	if !e.found || e.helped {
@@ -147,7 +149,8 @@ func (t *tender) allow(k flowKey, since uint64) error {
 	return t.eased.Put(k, since)
 }
 
-// adopt looks after a flow that an earlier process allowed. It is in the map for the next one.
+// adopt takes over a flow that an earlier process approved. It also adds the flow to the BPF map, so that the next
+// process can adopt it in turn.
 func (t *tender) adopt(k flowKey) {
 	if k.protocol() == unix.IPPROTO_TCP && t.eased.Update(k, uint64(0), ebpf.UpdateNoExist) == nil {
 		t.mu.Lock()
@@ -156,18 +159,18 @@ func (t *tender) adopt(k flowKey) {
 	}
 }
 
-// leave gives all connections back to the plain path.
+// releaseAll returns all connections to the kernel path.
 func (t *tender) leave() {
 	t.warn(t.tended.Set(uint64(0)))
 	t.mu.Lock()
 	for k := range t.connections {
-		_ = t.flows.Delete(k) // or it is gone
+		_ = t.flows.Delete(k) // the flow may already be gone
 	}
 	t.mu.Unlock()
 	t.warn(t.settleAll())
 }
 
-// settleAll settles those that are due, and not carried.
+// refreshTimeouts calls refreshTimeout for each connection that is due for a check and is not using the fast path.
 func (t *tender) settleAll() error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -187,25 +190,27 @@ func (t *tender) settleAll() error {
 	return nil
 }
 
-// busy reports whether packets of a flow came out of the plain path so lately that others may be carried.
+// isActive reports whether a flow may be using the fast path, because one of its packets recently completed the kernel
+// path.
 func (t *tender) busy(k flowKey, at time.Duration) bool {
 	flow, _ := t.flows.LookupBytes(k)
-	return flow != nil && at-time.Duration(binary.NativeEndian.Uint64(flow)) < 2*valid // by a coarser clock
+	return flow != nil && at-time.Duration(binary.NativeEndian.Uint64(flow)) < 2*valid // the programs use a coarser clock
 }
 
-// settle has a connection kept as long as one without gaps. That is done again where a later packet cut its time short: no
-// request takes back a closed window, or retransmissions, that connection tracking saw last.
+// refreshTimeout gives a conntrack entry the full timeout of an established connection, as if conntrack had seen every
+// packet. It does so again if a later packet has shortened the timeout. That happens when conntrack last saw a zero
+// window or retransmissions, and no netlink request can clear that state.
 func (t *tender) settle(k flowKey, c connection, keep timeouts) error {
 	e, err := t.conntrack.get(k)
 	if err != nil {
 		return err
 	}
-	if !e.established || !e.liberal { // it ended, or is another one
+	if !e.established || !e.liberal { // the connection ended, or a new one has the same key
 		delete(t.connections, k)
 		return t.eased.Delete(k)
 	}
 	at := now()
-	reset := e.left <= keep.reset // by an RST of which it is not sure: the state stays
+	reset := e.left <= keep.reset // an RST that conntrack cannot verify shortens the timeout but keeps the state
 	if !reset && (c.expires == 0 || at+e.left < c.expires-round) {
 		if err := t.conntrack.ease(k, keep.established); err != nil {
 			return err
@@ -224,19 +229,19 @@ const (
 	maxAckSet      = 0x20 // IP_CT_TCP_FLAG_MAXACK_SET
 )
 
-// flowKey is struct key of the programs.
+// flowKey mirrors struct key in the BPF programs.
 type flowKey [40]byte
 
 func (k flowKey) protocol() byte { return byte(binary.NativeEndian.Uint32(k[36:])) }
 
-// conntrack is the connection tracking of the calling thread's namespace, in zone 0.
+// conntrack accesses zone 0 of the connection tracking table in the calling thread's network namespace.
 type conntrack struct{ socket *nl.SocketHandle }
 
-// entry is what it knows of a connection.
+// entry is the conntrack state of a connection.
 type entry struct {
-	found       bool // else it is not tracked, or in another zone
-	helped      bool // a helper reads its packets, as of FTP
-	established bool // of TCP, as is the next
+	found       bool // false if the connection is untracked or in another zone
+	helped      bool // a conntrack helper, such as the one for FTP, inspects its packets
+	established bool // TCP only, like liberal
 	liberal     bool
 	left        time.Duration
 }
@@ -272,15 +277,19 @@ func attribute(all []byte, kind uint16) []byte {
 	return nil
 }
 
-// ease has it mind no gaps in a connection of TCP, and keep that for so long, unless 0. Being liberal is not enough: from
-// segments beyond the window it learns nothing (tcp_in_window in nf_conntrack_proto_tcp.c). So it would wait in vain for what
-// acknowledges the last one that it saw, and give up after 5 minutes; and 2 GB later it would take an RST for an old one.
+// relax makes conntrack tolerate missed packets in a TCP connection. If keep is not zero, it also sets the entry's
+// timeout to keep.
+//
+// Setting the liberal flag is not enough, because conntrack does not update its state from segments outside the window
+// (tcp_in_window in nf_conntrack_proto_tcp.c). It would keep waiting for the acknowledgment of the last segment that it
+// saw, and expire the entry after 5 minutes. After 2 GB of data it would also mistake a valid RST for an old one. relax
+// therefore clears the flags behind these two checks.
 func (c conntrack) ease(k flowKey, keep time.Duration) error {
 	r := c.request(nl.IPCTNL_MSG_CT_NEW, k)
 	info := nl.NewRtAttr(nl.CTA_PROTOINFO|unix.NLA_F_NESTED, nil)
 	tcp := info.AddRtAttr(nl.CTA_PROTOINFO_TCP|unix.NLA_F_NESTED, nil)
 	for _, direction := range []int{nl.CTA_PROTOINFO_TCP_FLAGS_ORIGINAL, nl.CTA_PROTOINFO_TCP_FLAGS_REPLY} {
-		tcp.AddRtAttr(direction, []byte{beLiberal, beLiberal | unacknowledged | maxAckSet}) // flags, and their mask
+		tcp.AddRtAttr(direction, []byte{beLiberal, beLiberal | unacknowledged | maxAckSet}) // flags and mask
 	}
 	r.AddData(info)
 	if keep > 0 {
@@ -298,7 +307,7 @@ func (c conntrack) request(message int, k flowKey) *nl.NetlinkRequest {
 	r := nl.NewNetlinkRequest(unix.NFNL_SUBSYS_CTNETLINK<<8|message, unix.NLM_F_ACK)
 	r.Sockets = map[int]*nl.SocketHandle{unix.NETLINK_NETFILTER: c.socket}
 	r.AddData(&nl.Nfgenmsg{NfgenFamily: family, Version: nl.NFNETLINK_V0})
-	tuple := nl.NewRtAttr(nl.CTA_TUPLE_ORIG|unix.NLA_F_NESTED, nil) // the kernel finds those of answers, too
+	tuple := nl.NewRtAttr(nl.CTA_TUPLE_ORIG|unix.NLA_F_NESTED, nil) // the kernel also matches this against reply tuples
 	ip := tuple.AddRtAttr(nl.CTA_TUPLE_IP|unix.NLA_F_NESTED, nil)
 	ip.AddRtAttr(field, src)
 	ip.AddRtAttr(field+1, dst)
@@ -310,7 +319,7 @@ func (c conntrack) request(message int, k flowKey) *nl.NetlinkRequest {
 	return r
 }
 
-// timeouts say how long connections of TCP are kept.
+// timeouts holds the conntrack timeouts for TCP connections.
 type timeouts struct{ established, reset time.Duration }
 
 func (conntrack) timeouts() (t timeouts, err error) {

@@ -1,11 +1,14 @@
-// Package fastpath carries packets between containers and the wire past the host's stack, by programs at tc (bpf/fastpath.c
-// says how, and bpf/encrypted.h for WireGuard). They learn each flow from what the stack did with its packets, so that nothing has
-// to be told to them but their links, and what WireGuard takes from which host. What they do not carry takes the plain path, which
-// serves without them, too.
+// Package fastpath uses eBPF programs attached at tc to forward packets between containers and the physical network,
+// bypassing the host's network stack. bpf/fastpath.c explains the design, and bpf/encrypted.h extends it to WireGuard.
 //
-// What has to see each packet, they cannot find out. Connection tracking is asked about each flow (conntrack.go), and who attaches
-// them looks first for what others have at the links (attach.go) and in the firewall. So they stay on their links when the process
-// ends, but soon carry nothing.
+// The programs learn each flow by observing how the stack handled its packets. They therefore need no configuration
+// other than the interfaces to attach to and the addresses that WireGuard accepts from each host. Packets that they do
+// not forward take the normal kernel path, which also works without the programs.
 //
-// scripts/bpf compiles them. The result is in the repository, for all machines with little-endian words.
+// The programs cannot detect features that must see every packet, so user space does that. This package checks each
+// flow with connection tracking (conntrack.go). Before attaching the programs, the caller checks for third-party
+// qdiscs, filters and programs on the interfaces (attach.go) and for per-packet firewall rules. When the process exits,
+// the programs remain attached but soon stop forwarding.
+//
+// scripts/bpf compiles the programs. The object file is checked in and works on all little-endian architectures.
 package fastpath

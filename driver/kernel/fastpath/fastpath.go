@@ -3,7 +3,7 @@ package fastpath
 import (
 	"bytes"
 	"crypto/rand"
-	_ "embed" // the programs
+	_ "embed" // for the compiled BPF programs
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -18,10 +18,11 @@ import (
 //go:embed bpf/fastpath.o
 var object []byte
 
-// flowMemory is the share of the host's memory that the flows may take at most; each takes about 150 bytes, in each direction.
+// flowMemory is the maximum fraction of the host's memory to use for flows. Each direction of a flow takes about 150
+// bytes.
 const flowMemory = 1. / 800
 
-// Programs are those of the fast path, in the kernel.
+// Programs is a loaded instance of the fast path's BPF programs and maps.
 type Programs struct {
 	*ebpf.Collection
 	tender    *tender
@@ -30,8 +31,8 @@ type Programs struct {
 	inherited map[ebpf.MapID]bool
 }
 
-// Load brings the programs into the kernel, where they do nothing until they are attached. They are for the links of the calling
-// thread's namespace.
+// Load loads the programs into the kernel. They have no effect until they are attached to interfaces, which must be in
+// the calling thread's network namespace.
 func Load(log logrus.FieldLogger) (*Programs, error) {
 	err := probeDecapGSO()
 	if err != nil {
@@ -40,7 +41,7 @@ func Load(log logrus.FieldLogger) (*Programs, error) {
 	return load(log, err == nil)
 }
 
-// load is Load with the result of probeDecapGSO.
+// load implements Load. decapGSO reports whether probeDecapGSO succeeded.
 func load(log logrus.FieldLogger, decapGSO bool) (*Programs, error) {
 	spec, err := ebpf.LoadCollectionSpecFromReader(bytes.NewReader(object))
 	if err != nil {
@@ -78,14 +79,15 @@ func load(log logrus.FieldLogger, decapGSO bool) (*Programs, error) {
 	return &Programs{Collection: c, tender: t, blocks: map[netip.Prefix][16]byte{}, subnets: map[netip.Prefix]uint32{}, inherited: map[ebpf.MapID]bool{}}, nil
 }
 
-// Close gives the programs up. Those that are attached stay, and leave their flows to the plain path.
+// Close releases the programs. Attached programs remain attached, but leave their flows to the kernel path.
 func (p *Programs) Close() {
 	p.tender.stop()
 	p.Collection.Close()
 }
 
-// inherit takes over from a program of an earlier process which containers send each other bare packets, since other hosts may go
-// on with that for a moment, and which connections have gaps.
+// inherit copies state from a program that an earlier process attached. It copies the container pairs that exchange
+// packets without VXLAN headers, because remote hosts may keep sending such packets for a moment. It also adopts the
+// connections of which conntrack has missed packets.
 func (p *Programs) inherit(id ebpf.ProgramID) {
 	former, err := ebpf.NewProgramFromID(id)
 	if err != nil {
@@ -122,7 +124,7 @@ func (p *Programs) inherit(id ebpf.ProgramID) {
 	}
 }
 
-// Carried is how many packets took the fast path, to the wire and from it.
+// PacketCounts returns the number of packets that the fast path has sent to and received from the physical network.
 func (p *Programs) Carried() (out, in uint64) {
 	sum := func(key uint32) (n uint64) {
 		var each []uint64
@@ -137,7 +139,8 @@ func (p *Programs) Carried() (out, in uint64) {
 	return sum(0), sum(1)
 }
 
-// flowsOf is how many flows a host with so much memory may know, a power of two.
+// maxFlows returns the size of the flow table for a host with the given amount of memory in bytes. The result is a
+// power of two.
 func flowsOf(memory uint64) uint32 {
 	n := uint32(1 << 12)
 	for n < 1<<18 && uint64(n)*2*150 < uint64(float64(memory)*flowMemory) {
@@ -154,7 +157,7 @@ func memory() uint64 {
 	return uint64(info.Totalram) * uint64(info.Unit)
 }
 
-// explain says what the kernel's refusal of programs means.
+// explainLoadError adds the likely cause to an error from loading the programs.
 func explain(err error) error {
 	var refused *ebpf.VerifierError
 	switch {
@@ -166,7 +169,7 @@ func explain(err error) error {
 	return err
 }
 
-// block is struct block of the programs.
+// block mirrors struct block in the BPF programs.
 type block struct {
 	Bits uint32
 	IP   [16]byte
@@ -176,8 +179,9 @@ func blockOf(p netip.Prefix) block {
 	return block{uint32(p.Bits() + 128 - p.Addr().BitLen()), p.Addr().As16()}
 }
 
-// SetBlocks says at which VTEP WireGuard has which addresses, and which subnets the VXLAN devices have, by their index. Containers
-// with other addresses do not send each other bare packets.
+// SetBlocks configures the encrypted fast path. vteps maps each address block to the VTEP of the WireGuard peer that
+// owns it, and devices maps each subnet to the interface index of its VXLAN device. Traffic between containers with
+// other addresses always keeps its VXLAN headers.
 func (p *Programs) SetBlocks(vteps map[netip.Prefix]netip.Addr, devices map[netip.Prefix]uint32) error {
 	blocks := make(map[netip.Prefix][16]byte, len(vteps))
 	for prefix, vtep := range vteps {
@@ -186,7 +190,8 @@ func (p *Programs) SetBlocks(vteps map[netip.Prefix]netip.Addr, devices map[neti
 	return errors.Join(fill(p.Maps["blocks"], p.blocks, blocks), fill(p.Maps["subnets"], p.subnets, devices))
 }
 
-// fill gives a map of prefixes what it should have. has says what is in it, and is kept so.
+// syncMap updates the prefix map m so that it contains exactly want. current must mirror the contents of m, and is
+// updated along with it.
 func fill[V comparable](m *ebpf.Map, has, want map[netip.Prefix]V) error {
 	for prefix := range has {
 		if _, still := want[prefix]; !still {
