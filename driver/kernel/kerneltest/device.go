@@ -12,11 +12,11 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// What follows holds the links of others, and how links stand on each other.
+// This file simulates third-party interfaces, container interfaces, and the dependencies between interfaces.
 
-// SetDevice does what somebody does by hand: a link of his appears, or changes.
-// Its Children are those that Fake knows nothing else of. As with Linux, a lower
-// MTU lowers that of what stands on it, and ipvlan links follow a higher one too.
+// SetDevice simulates an administrator adding or changing a third-party interface. d.Children should list only children
+// that the Fake does not otherwise know. As in Linux, lowering the MTU also lowers the MTU of the interfaces stacked on
+// d, and ipvlan interfaces also follow an increase.
 func (f *Fake) SetDevice(d kernel.Device) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -29,8 +29,8 @@ func (f *Fake) SetDevice(d kernel.Device) {
 	f.wake()
 }
 
-// RemoveDevice does what somebody does by hand, or a cable: a link of his goes,
-// and with it all that stands on it.
+// RemoveDevice simulates deleting or unplugging a third-party interface. All interfaces stacked on it are deleted as
+// well.
 func (f *Fake) RemoveDevice(name string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -39,7 +39,7 @@ func (f *Fake) RemoveDevice(name string) {
 	f.wake()
 }
 
-// RenameDevice does what somebody does by hand; what stands on the link stays.
+// RenameDevice simulates an administrator renaming a third-party interface. The interfaces stacked on it remain.
 func (f *Fake) RenameDevice(from, to string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -128,7 +128,7 @@ func (f *Fake) Links(ctx context.Context) ([]kernel.Device, error) {
 	return out, nil
 }
 
-// SandboxChildren implements kernel.Kernel; all sandboxes are in Docker's directory.
+// SandboxChildren implements kernel.Kernel. It treats all sandboxes as being in Docker's default directory.
 func (f *Fake) SandboxChildren(ctx context.Context) (map[int][]kernel.Child, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -156,14 +156,14 @@ func (f *Fake) SandboxChildren(ctx context.Context) (map[int][]kernel.Child, err
 	return out, nil
 }
 
-// ChildScans counts the calls of SandboxChildren.
+// ChildScans returns the number of calls to SandboxChildren.
 func (f *Fake) ChildScans() int {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.childScans
 }
 
-// childOf describes a link as its parent sees it.
+// childOf converts l to a kernel.Child, and reports whether l is a macvlan or ipvlan interface.
 func childOf(l kernel.Link, name, sandbox string) (kernel.Child, bool) {
 	c := kernel.Child{Name: name, Kind: l.Kind, Mode: cmp.Or(l.Mode, "bridge"), Ours: true, Sandbox: sandbox}
 	if l.Kind == kernel.IPvlan {
@@ -172,7 +172,8 @@ func childOf(l kernel.Link, name, sandbox string) (kernel.Child, bool) {
 	return c, l.Kind == kernel.Macvlan || l.Kind == kernel.IPvlan
 }
 
-// index numbers a link, as long as it is there.
+// index returns the index of an interface, assigning one on first use. The index is stable until the interface is
+// deleted.
 func (f *Fake) index(name string) int {
 	if f.indexes[name] == 0 {
 		f.newest++
@@ -181,21 +182,21 @@ func (f *Fake) index(name string) int {
 	return f.indexes[name]
 }
 
-// WatchLinks implements kernel.Kernel; Watch signals every change anyhow.
+// WatchLinks implements kernel.Kernel. It only records the names, because the fake's Watch signals every change.
 func (f *Fake) WatchLinks(names ...string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.heeded = slices.Clone(names)
 }
 
-// WatchedLinks lists what WatchLinks was last told.
+// WatchedLinks returns the names passed to the last call of WatchLinks.
 func (f *Fake) WatchedLinks() []string {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return slices.Clone(f.heeded)
 }
 
-// below finds what a link stands on, ours or not.
+// anyLink looks up an interface by name, whether it is ours or a third-party one.
 func (f *Fake) below(name string) (kernel.Link, bool) {
 	if d, ok := f.devices[name]; ok {
 		return kernel.Link{Name: name, Kind: d.Kind, MTU: d.MTU, MAC: d.MAC, Down: !d.Up, Master: d.Master}, true
@@ -203,7 +204,7 @@ func (f *Fake) below(name string) (kernel.Link, bool) {
 	return f.link(name)
 }
 
-// local reports whether the host has an address.
+// local reports whether ip is assigned to an interface of the host.
 func (f *Fake) local(ip netip.Addr) bool {
 	has := func(p netip.Prefix) bool { return p.Addr() == ip }
 	for _, d := range f.devices {
@@ -219,7 +220,7 @@ func (f *Fake) local(ip netip.Addr) bool {
 	return false
 }
 
-// canonical is l as a dump shows it.
+// canonical returns l as it would appear in a dump.
 func canonical(l kernel.Link) kernel.Link {
 	switch {
 	case l.Kind == kernel.Macvlan && l.Mode == "bridge", l.Kind == kernel.IPvlan && l.Mode == "l2":
@@ -283,7 +284,7 @@ func (f *Fake) setCutOff(ctx context.Context, verb string, h kernel.Interface, m
 	if in == nil || in.Link.Down == muted {
 		return false, nil
 	}
-	in.Link.Down, in.Routes = muted, nil // the routes of a link that goes down go
+	in.Link.Down, in.Routes = muted, nil // an interface that goes down loses its routes
 	if !muted {
 		in.Routes = h.Routes
 	}
@@ -303,7 +304,7 @@ func (f *Fake) InterfaceName(ctx context.Context, h kernel.Interface) (string, e
 	return f.find(h), nil
 }
 
-// ScopeLinkLocal finds nothing to do: the fake's containers have no such addresses.
+// ScopeLinkLocal implements kernel.Kernel. It does nothing, because simulated containers have no link-local addresses.
 func (f *Fake) ScopeLinkLocal(context.Context, kernel.Interface) (bool, error) { return true, nil }
 
 func (f *Fake) Bypassed(ctx context.Context, h kernel.Interface) (four, six bool, err error) {
@@ -319,7 +320,7 @@ func (f *Fake) Bypassed(ctx context.Context, h kernel.Interface) (four, six bool
 	return b[0], b[1], nil
 }
 
-// SandboxInterfaces implements kernel.Kernel; all sandboxes are in reach.
+// SandboxInterfaces implements kernel.Kernel. It lists all sandboxes, regardless of their directory.
 func (f *Fake) SandboxInterfaces(ctx context.Context, _ ...string) ([]kernel.SandboxInterface, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -362,7 +363,7 @@ func (f *Fake) makeInterface(h kernel.Interface) error {
 	return nil
 }
 
-// makeEndpoint makes the container's end, and a veth's host end with it.
+// createEndpoint creates the container interface and, for a veth pair, the host end.
 func (f *Fake) makeEndpoint(h kernel.Interface) error {
 	l := h.Link
 	if l.Kind != kernel.Veth {
@@ -410,7 +411,7 @@ func (f *Fake) restoreInterface(h kernel.Interface) (bool, error) {
 	return true, nil
 }
 
-// findInterface returns the name of h's interface in its sandbox.
+// find returns the name of h's interface in its sandbox, or "" if it is missing.
 func (f *Fake) find(h kernel.Interface) string {
 	for name, in := range f.sandboxes[h.Sandbox] {
 		if in.Link.MAC == h.Link.MAC && (!h.Link.MAC.IsZero() || in.Link.Name == h.Link.Name) {

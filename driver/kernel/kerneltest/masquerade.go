@@ -5,7 +5,7 @@ import (
 	"net/netip"
 )
 
-// LacksMasquerade implements kernel.Kernel. The fake has none of Docker's bridges.
+// LacksMasquerade implements kernel.Kernel. It always returns false, because the fake has no Docker bridges.
 func (f *Fake) LacksMasquerade(context.Context, string, netip.Prefix) (bool, error) {
 	return false, nil
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// What follows is how the kernel behaves. The lock is held.
+// This file simulates the behavior of Linux. All methods require f.mu to be held.
 
 func (f *Fake) link(name string) (kernel.Link, bool) {
 	l, ok := f.state[kernel.Link{Name: name}.Key()].(kernel.Link)
@@ -87,7 +87,7 @@ func (f *Fake) do(op kernel.Op) error {
 	return nil
 }
 
-// putLink makes a link or changes it in place, up or down.
+// putLink creates an interface or updates it in place, including its up or down state.
 func (f *Fake) putLink(l kernel.Link) error {
 	old, present := f.link(l.Name)
 	_, foreign := f.devices[l.Name]
@@ -165,7 +165,7 @@ func (f *Fake) putLink(l kernel.Link) error {
 	return nil
 }
 
-// remove deletes an object with all that dies with it.
+// remove deletes an object and all objects that depend on it.
 func (f *Fake) remove(k kernel.Key) {
 	o := f.state[k]
 	delete(f.state, k)
@@ -182,8 +182,8 @@ func stands(o, on kernel.Link) bool {
 		o.Kind == kernel.Veth && on.Kind == kernel.Veth && o.Peer == on.Name
 }
 
-// checkParent says why a parent does not take a link: it serves macvlan or ipvlan, a
-// passthru link alone, and a VLAN once.
+// checkParent returns an error if l cannot be added to its parent. A parent cannot have both macvlan and ipvlan
+// interfaces, a passthru interface cannot have siblings, and each VLAN can exist only once.
 func (f *Fake) checkParent(l kernel.Link) error {
 	check := func(other kernel.Link, where string) error {
 		switch {
@@ -220,7 +220,7 @@ func (f *Fake) checkParent(l kernel.Link) error {
 	return nil
 }
 
-// shareMode gives all ipvlan links on a parent the mode of the newest.
+// shareMode applies the mode and flag of l to all ipvlan interfaces on the same parent.
 func (f *Fake) shareMode(l kernel.Link) {
 	for k, o := range f.state {
 		if other, ok := o.(kernel.Link); ok && other.Kind == kernel.IPvlan && other.Parent == l.Parent {
@@ -237,8 +237,8 @@ func (f *Fake) shareMode(l kernel.Link) {
 	}
 }
 
-// lowerMTU gives what stands on a link no higher an MTU than it has. An ipvlan
-// link follows a higher one too.
+// lowerMTU limits the MTU of the interfaces stacked on the named interface to mtu. For ipvlan interfaces, it also
+// raises the MTU to that value.
 func (f *Fake) lowerMTU(name string, mtu int) {
 	if mtu == 0 {
 		return
@@ -260,7 +260,7 @@ func (f *Fake) lowerMTU(name string, mtu int) {
 	}
 }
 
-// carry takes VLANs down and up with what they stand on.
+// propagateDown takes the VLAN devices on the named interface down, or brings them up, together with that interface.
 func (f *Fake) carry(name string, down bool) {
 	for _, o := range f.state {
 		l, ok := o.(kernel.Link)
@@ -276,8 +276,8 @@ func (f *Fake) carry(name string, down bool) {
 	}
 }
 
-// removeAddr drops what a route owes to an address that is gone from all links: an IPv4
-// one goes altogether, an IPv6 one forgets its source.
+// removeAddr updates the routes that use a as their source, once no interface has that address. IPv4 routes are
+// deleted, and IPv6 routes lose their source.
 func (f *Fake) removeAddr(a kernel.Addr) {
 	if f.local(a.Prefix.Addr()) {
 		return
@@ -296,7 +296,7 @@ func (f *Fake) removeAddr(a kernel.Addr) {
 	}
 }
 
-// flushDown drops what a link loses as it goes down.
+// flushDown removes the routes and IPv6 addresses that an interface loses when it goes down.
 func (f *Fake) flushDown(name string) {
 	for k, o := range f.state {
 		switch o := o.(type) {
@@ -313,8 +313,8 @@ func (f *Fake) flushDown(name string) {
 	}
 }
 
-// linkRemoved takes along what stood on a link: its entries, addresses and routes, the
-// links above it, wherever they are, and the other end of a veth pair.
+// linkRemoved deletes everything that depended on a deleted interface: its entries, addresses and routes, the
+// interfaces stacked on it in any namespace, and its veth peer.
 func (f *Fake) linkRemoved(l kernel.Link) {
 	delete(f.indexes, l.Name)
 	for k, o := range f.state {
@@ -323,7 +323,7 @@ func (f *Fake) linkRemoved(l kernel.Link) {
 			if k.Dev == l.Name {
 				delete(f.state, k)
 			}
-		case kernel.Gateway: // its rules stay, its sysctls went
+		case kernel.Gateway: // its firewall rules remain, but its sysctls are gone
 			if o.Dev == l.Name {
 				o.Broken = true
 				f.state[k] = o

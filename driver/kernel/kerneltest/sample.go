@@ -12,14 +12,14 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// StateOf is the state that has these objects.
+// StateOf returns a State that contains the given objects.
 func StateOf(objects ...kernel.Object) kernel.State {
 	s := kernel.State{}
 	s.Put(objects...)
 	return s
 }
 
-// Text prints operations, a line each.
+// Text formats operations, one per line.
 func Text(ops []kernel.Op) string {
 	var b strings.Builder
 	for _, op := range ops {
@@ -28,11 +28,11 @@ func Text(ops []kernel.Op) string {
 	return b.String()
 }
 
-// MAC is a MAC by its last byte.
+// MAC returns the test MAC address that ends in the byte n.
 func MAC(n byte) cluster.MAC { return cluster.MAC{2, 0, 0, 0, 0, n} }
 
-// Recreated names the links that ops create, in order: what stood above them
-// in a sandbox is gone, and must be restored.
+// Recreated returns the names of the interfaces that the operations create, in order. Container interfaces that were
+// stacked on them no longer exist and must be restored.
 func Recreated(list []kernel.Op) []string {
 	var names []string
 	for _, op := range list {
@@ -43,9 +43,8 @@ func Recreated(list []kernel.Op) []string {
 	return names
 }
 
-// TypicalHost is a host with a translated network, an internal one, a routed endpoint
-// of a third one, one of another address space in the same subnet, and two segments
-// that it only bridges.
+// TypicalHost returns a sample firewall state. It includes a network with NAT, an internal network, a routed endpoint
+// of a third network, an overlapping network from another address space, and two segments that the host only bridges.
 func TypicalHost() kernel.State {
 	pool := func(p string, network uint32, nat, internal bool) kernel.Pool {
 		return kernel.Pool{Prefix: netip.MustParsePrefix(p), Network: network, NAT: nat, Internal: internal}
@@ -79,7 +78,8 @@ func TypicalHost() kernel.State {
 	)
 }
 
-// A LAN that two VLANs lead to, with what the host has there, and a container.
+// Sample objects for a LAN that is reached through two nested VLANs: the host's interface, address and routes, and one
+// container interface.
 var (
 	OuterVLAN = kernel.Link{Name: "eth0.50", Kind: kernel.VLAN, Parent: "eth0", VID: 50, MTU: 1500}
 	InnerVLAN = kernel.Link{Name: "eth0.50.7", Kind: kernel.VLAN, Parent: "eth0.50", VID: 7, MTU: 1500}
@@ -90,11 +90,11 @@ var (
 	Guest     = kernel.Link{Name: "is-g9", Kind: kernel.Macvlan, Parent: "eth0.50.7", MAC: MAC(0x5a), MTU: 1500, Ownership: kernel.HandedOver}
 )
 
-// Kinds is what a kernel can make that lacks nothing.
+// Kinds lists the optional interface kinds, all of which a full-featured kernel supports.
 var Kinds = []kernel.Kind{kernel.Macvlan, kernel.IPvlan, kernel.VLAN, kernel.Dummy}
 
-// DrawState draws a consistent wanted state: a few networks in both attach kinds, and
-// networks on parents, of what the kernel can make.
+// DrawState generates a random but consistent desired state. It contains a few VXLAN networks, attached by bridge or by
+// macvlan, and networks on parent interfaces. Optional interface kinds are used only if they are listed in supported.
 func DrawState(t *rapid.T, label string, able []kernel.Kind) kernel.State {
 	s := DrawLANs(t, label, able)
 	for n := range byte(4) {
@@ -112,7 +112,7 @@ func DrawState(t *rapid.T, label string, able []kernel.Kind) kernel.State {
 		if v6 {
 			local, far = "fd00::%d", "fd01::%d"
 		}
-		// One of two names for one VNI, and now and then another VNI.
+		// Choose between two names for the same VNI, and sometimes choose a different VNI.
 		v := kernel.Link{Name: "is-v" + pick("name", "a", "b") + string('0'+n), Kind: kernel.VXLAN,
 			VNI: uint32(int(n)*10 + number("vni", 0, 1)), Local: netip.MustParseAddr(fmt.Sprintf(local, number("local", 1, 2))),
 			Port: 8475, Down: pick("down", "no", "no", "yes") == "yes",
@@ -147,8 +147,8 @@ func DrawState(t *rapid.T, label string, able []kernel.Kind) kernel.State {
 	return s
 }
 
-// DrawLANs draws networks on eth0, which is not ours: on itself or on VLANs, each
-// parent with links of one kind, a shim of the host's own among them.
+// DrawLANs generates random networks on the third-party interface eth0 or on VLANs of it. Each parent has interfaces of
+// a single kind, including one for the host itself.
 func DrawLANs(t *rapid.T, label string, able []kernel.Kind) kernel.State {
 	s := kernel.State{}
 	pick := func(what string, of ...string) string { return rapid.SampledFrom(of).Draw(t, label+" "+what) }
@@ -175,7 +175,7 @@ func DrawLANs(t *rapid.T, label string, able []kernel.Kind) kernel.State {
 	for _, parent := range on {
 		i := slices.Index([]string{"eth0", "eth0.50", "eth0.50.7", "eth0.51", "eth0.51.7", "is-d7"}, parent)
 		l := kernel.Link{Name: fmt.Sprint("is-p", i), Kind: kernel.Macvlan, Parent: parent, MAC: MAC(0x60 + byte(i)), MTU: 1500}
-		// Where containers stand the kind stays what it is, as with a network.
+		// A parent with containers always uses the same kind, because a network never changes its kind.
 		kinds := []string{"none", "macvlan", "passthru", "ipvlan"}
 		guests := i%2 == 0
 		if guests {

@@ -12,8 +12,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// SetNextHop says by which router, and which link, an address is reached. Without a
-// word, what lies in a subnet of a link that is up is on-link there.
+// SetNextHop sets the gateway and interface through which an address is reached. By default, an address in the subnet
+// of an interface that is up is directly connected.
 func (f *Fake) SetNextHop(to netip.Addr, h kernel.NextHop) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -21,28 +21,28 @@ func (f *Fake) SetNextHop(to netip.Addr, h kernel.NextHop) {
 	f.wake()
 }
 
-// SetUnanswered says that an address answers no echo, or does again.
+// SetUnanswered sets whether an address ignores pings and neighbor solicitations.
 func (f *Fake) SetUnanswered(to netip.Addr, deaf bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.unanswered[to] = deaf
 }
 
-// SetOtherRoutes says what OtherRoutes answers.
+// SetOtherRoutes sets the result of OtherRoutes.
 func (f *Fake) SetOtherRoutes(routes ...kernel.OtherRoute) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.otherRoutes = routes
 }
 
-// SetRejecting says what firewalld rejects; nil: there is none.
+// SetRejecting sets the function that decides which packets firewalld rejects. nil simulates a host without firewalld.
 func (f *Fake) SetRejecting(rejects func(kernel.Packet) bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.rejects = rejects
 }
 
-// Rejected implements kernel.Kernel.
+// DroppedPackets implements kernel.Kernel.
 func (f *Fake) Rejected(ctx context.Context, crossings []kernel.Packet) ([]kernel.Packet, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -66,7 +66,7 @@ func (f *Fake) NextHop(ctx context.Context, to netip.Addr) (kernel.NextHop, erro
 	return kernel.NextHop{}, fmt.Errorf("find route to %s: network is unreachable", to)
 }
 
-// neighbour finds the link in whose subnet an address lies.
+// connectedLink returns the interface whose subnet contains an address, and the host's address in that subnet.
 func (f *Fake) neighbour(to netip.Addr) (dev string, src netip.Addr) {
 	for name, d := range f.devices {
 		for _, p := range d.Addrs {
@@ -78,7 +78,7 @@ func (f *Fake) neighbour(to netip.Addr) (dev string, src netip.Addr) {
 	return "", netip.Addr{}
 }
 
-// ForwardingAddrs6 implements kernel.Kernel: every link forwards.
+// ForwardingAddrs6 implements kernel.Kernel. It assumes that every interface forwards.
 func (f *Fake) ForwardingAddrs6(ctx context.Context, dev string) (near, far netip.Addr, err error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -94,8 +94,9 @@ func (f *Fake) ForwardingAddrs6(ctx context.Context, dev string) (near, far neti
 	return near, far, f.fails(ctx, "IPv6 at "+dev)
 }
 
-// Ping implements kernel.Kernel: whoever is reachable answers, if a route leads to him
-// by no tunnel and the source is this host's, or if he is in the subnet of the source.
+// Ping implements kernel.Kernel. A destination replies if the source is a local address and the route to the
+// destination uses no tunnel, or if the destination is in the subnet of the source. Addresses passed to SetUnanswered
+// never reply.
 func (f *Fake) Ping(ctx context.Context, echoes []kernel.Echo) ([]bool, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -111,7 +112,7 @@ func (f *Fake) Ping(ctx context.Context, echoes []kernel.Echo) ([]bool, error) {
 	return out, nil
 }
 
-// leads reports whether what this host sends to an address goes by a link of others.
+// routedDirectly reports whether this host's route to an address uses a third-party interface rather than one of ours.
 func (f *Fake) leads(to netip.Addr) bool {
 	var best kernel.Route
 	for _, o := range f.state {
@@ -145,14 +146,14 @@ func (f *Fake) LinkState(name string) (kernel.LinkState, error) {
 	return kernel.Running, nil
 }
 
-// DefaultRouter implements kernel.Kernel: it is what SetNextHop said of the zero address.
+// DefaultRouter implements kernel.Kernel. It returns the gateway that SetNextHop set for the zero address.
 func (f *Fake) DefaultRouter(ctx context.Context, link string, _ netip.Addr) (netip.Addr, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.hops[netip.Addr{}].Via, f.fails(ctx, "router of "+link)
 }
 
-// Solicit implements kernel.Kernel: all answer but those of SetUnanswered.
+// Solicit implements kernel.Kernel. All neighbors reply, except those passed to SetUnanswered.
 func (f *Fake) Solicit(ctx context.Context, who []kernel.Nearby) (map[kernel.Nearby]bool, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -163,7 +164,7 @@ func (f *Fake) Solicit(ctx context.Context, who []kernel.Nearby) (map[kernel.Nea
 	return out, f.fails(ctx, "solicit")
 }
 
-// Counted implements kernel.Kernel.
+// PerPacketRules implements kernel.Kernel.
 func (f *Fake) Counted(ctx context.Context, flows []kernel.Flows) (map[kernel.Flows]string, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -176,7 +177,8 @@ func (f *Fake) Counted(ctx context.Context, flows []kernel.Flows) (map[kernel.Fl
 	return found, f.fails(ctx, "counted")
 }
 
-// SetCounted says which chains have to see each packet, by its source.
+// SetPerPacketRules sets the result of PerPacketRules. chains maps the source prefix of a flow to the chain that must
+// see every packet.
 func (f *Fake) SetCounted(chains map[netip.Prefix]string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -197,17 +199,17 @@ func (f *Fake) SetFastLinks(ctx context.Context, links []kernel.FastLink) ([]ker
 // FastPackets implements kernel.Kernel.
 func (f *Fake) FastPackets() (out, in uint64) { return 0, 0 }
 
-// FastLinks are those that were set last.
+// FastLinks returns the interfaces passed to the last successful call of SetFastLinks.
 func (f *Fake) FastLinks() []kernel.FastLink {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.fast
 }
 
-// Sent implements kernel.Kernel.
+// LastSent implements kernel.Kernel.
 func (f *Fake) Sent() map[netip.Addr]time.Time { return nil }
 
-// WireGuardKey implements kernel.Kernel: one that no other device has had, once there is one.
+// WireGuardKey implements kernel.Kernel. Each WireGuard device that is created gets a unique key.
 func (f *Fake) WireGuardKey() (key cluster.WireGuardKey, inside bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -217,7 +219,7 @@ func (f *Fake) WireGuardKey() (key cluster.WireGuardKey, inside bool) {
 	return key, false
 }
 
-// Examine implements kernel.Kernel: the host is well.
+// CheckHealth implements kernel.Kernel. It reports a healthy host.
 func (f *Fake) Examine(context.Context, string) (kernel.Health, error) { return kernel.Health{}, nil }
 
 // RenewWireGuardKey implements kernel.Kernel.
@@ -226,5 +228,5 @@ func (f *Fake) RenewWireGuardKey(context.Context) error {
 	return nil
 }
 
-// Renewals counts the calls of RenewWireGuardKey.
+// Renewals returns the number of calls to RenewWireGuardKey.
 func (f *Fake) Renewals() int { return int(f.renewals.Load()) }
