@@ -17,17 +17,17 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// commentPrefix, followed by the name of a link or of two (in, out), is the comment by
-// which we recognise our rules in chains of others. One of the links is ours: see acceptOf.
+// commentPrefix starts the comment that identifies our rules in third-party chains. It is followed by one interface
+// name, or by two (incoming and outgoing). At least one of the interfaces is ours; see acceptOf.
 const commentPrefix = "isthmus "
 
-// backend is a place where table filter of one family can be. A host may have it in
-// several, and a packet passes if all accept it.
+// backend is the filter table of one address family in either nftables or iptables-legacy. A host can use both, and a
+// packet passes only if both accept it.
 type backend interface {
-	// forward returns chain FORWARD, and whether there is one.
+	// forward returns the FORWARD chain and reports whether it exists.
 	forward() (c forwardRules, exists bool, err error)
-	// write removes the rules of ours that have one of these comments from FORWARD, and
-	// puts new ones where they belong.
+	// write removes our rules with the comments in stale from FORWARD, and inserts rules for accepts at the correct
+	// position.
 	write(stale []string, accepts []kernel.Guard) error
 }
 
@@ -38,25 +38,25 @@ func (fw *firewall) backends() []backend {
 	}
 }
 
-// rawRule is a rule in a chain of somebody else: no more of it is read than
-// what tells ours from theirs and from a policy, so that no match or target of theirs, of
-// whatever version, can make a dump fail.
+// rawRule is a minimally parsed rule in a third-party chain. It contains only what is needed to distinguish our rules,
+// third-party rules and rules that act as a policy. Parsing no more than that ensures that an unknown match or target,
+// or an unknown version of one, cannot make a dump fail.
 type rawRule struct {
-	handle  uint64 // in nftables
-	comment string // if it begins with commentPrefix; else empty
-	chain   string // in nftables
-	jump    string // the chain that it leads to
-	target  string // else DROP, or an extension such as REJECT; empty for other verdicts
-	selects bool   // it is not for all packets
+	handle  uint64 // nftables only
+	comment string // empty unless it starts with commentPrefix
+	chain   string // nftables only
+	jump    string // chain to which the rule jumps
+	target  string // otherwise DROP or an extension such as REJECT; empty for other verdicts
+	selects bool   // the rule does not match all packets
 }
 
-// forwardRules are those of a chain FORWARD.
+// forwardRules holds the rules of a FORWARD chain.
 type forwardRules struct {
 	rules      []rawRule
-	begin, end int // see places
+	begin, end int // see acceptRange
 }
 
-// accepts reports whether a rule of ours is in its place for what is forwarded between two links.
+// accepts reports whether one of our rules is correctly positioned and accepts packets forwarded from in to out.
 func (c forwardRules) accepts(in, out string) bool {
 	fits := func(name, link string) bool {
 		begin, many := strings.CutSuffix(name, "+")
@@ -70,11 +70,11 @@ func (c forwardRules) accepts(in, out string) bool {
 	return false
 }
 
-// filter is what matters of a table filter.
+// filter summarizes the FORWARD chain of one backend.
 type filter struct {
 	backend
-	exists bool                    // else nothing drops here
-	ours   map[kernel.Guard][]bool // for each rule of ours whether it is where it belongs
+	exists bool                    // if false, this backend drops nothing
+	ours   map[kernel.Guard][]bool // for each copy of our rule, whether it is correctly positioned
 }
 
 func (fw *firewall) readFilters() ([]filter, error) {
@@ -95,8 +95,8 @@ func (fw *firewall) readFilters() ([]filter, error) {
 	return out, nil
 }
 
-// acceptComment is that of the rule of g, and acceptOf the reverse. Operators may have
-// comments that only begin as ours do.
+// acceptComment returns the comment for the rule that implements g. acceptOf parses such a comment. It checks more than
+// the prefix, because operators may write comments that start with the same word.
 func acceptComment(g kernel.Guard) string {
 	return strings.TrimSpace(commentPrefix + g.Dev + " " + g.Out)
 }
@@ -107,16 +107,14 @@ func acceptOf(comment string) (g kernel.Guard, ours bool) {
 	return kernel.Guard{Rule: kernel.AcceptForward, Dev: in, Out: out}, ours && !strings.Contains(out, " ")
 }
 
-// state reports whether g's rule is where it belongs, and whether there is
-// any rule of it at all.
+// state reports whether g's rule is correctly installed, and whether any rule for g is present.
 func (f filter) state(g kernel.Guard) (right, present bool) {
 	in := f.ours[g]
 	return len(in) == 1 && in[0] || !f.exists, len(in) > 0
 }
 
-// dumpAccepts adds the accept rules in FORWARD to state. A host
-// without that chain has nothing that drops: the guards that were asked for
-// there hold although there is no rule of them.
+// dumpAccepts adds our accept rules in FORWARD to state. If the host has no such chain, nothing drops the packets, so
+// guards that were applied count as present even though they have no rule.
 func (fw *firewall) dumpAccepts(state kernel.State) error {
 	filters, err := fw.readFilters()
 	if err != nil {
@@ -185,25 +183,25 @@ func (fw *firewall) acceptForward(ops []kernel.Op) error {
 	return nil
 }
 
-// What follows says where in FORWARD our accept rules belong. They are an exception to the chain's policy, and to nothing
-// else: so they come last, but before the rules that a firewall has in place of a policy.
+// The code below determines where in FORWARD our accept rules belong. They must override the chain's policy and nothing
+// else. They therefore come last, but before any rules that a firewall uses in place of a policy.
 
-// dockerUser is the chain of table filter that Docker leaves to the operator, and that
-// FORWARD leads to before all of Docker's own.
+// dockerUser is the chain in the filter table that Docker reserves for the operator's rules. FORWARD jumps to it before
+// any of Docker's own rules.
 const dockerUser = "DOCKER-USER"
 
-// ufwPolicy are the chains with which the policy of ufw begins: they log all that comes so far as blocked.
+// ufwPolicy lists the chains that start the default policy of ufw. They log every packet that reaches them as blocked.
 var ufwPolicy = []string{"ufw-after-logging-forward", "ufw6-after-logging-forward"}
 
-// places returns the indexes in FORWARD between which our rules belong: none of others is there. New ones go to begin.
-// chain lists the rules of another chain.
+// acceptRange returns the range of indexes in FORWARD in which our rules belong. The range contains no third-party
+// rules, and new rules are inserted at begin. chain returns the rules of another chain.
 func places(forward []rawRule, chain func(name string) []rawRule) (begin, end int) {
 	for i, r := range forward {
 		if r.jump == dockerUser {
 			end = i + 1
 		}
 	}
-	// Who puts a rule that drops everything before ours means ours, too.
+	// A drop-all rule that was inserted ahead of our rules is meant to override them, so it does not count as a policy.
 	first := slices.IndexFunc(forward, rawRule.ours)
 	for ; end < len(forward); end++ {
 		if r := forward[end]; r.dropsAll() && end > first || r.leadsToPolicy(chain) {
@@ -225,7 +223,7 @@ func (r rawRule) dropsAll() bool {
 	return !r.selects && (r.target == "DROP" || r.target == "REJECT")
 }
 
-// leadsToPolicy reports whether r sends all packets to a chain that does nothing but log and drop them.
+// leadsToPolicy reports whether r sends all packets to a chain that only logs and drops them.
 func (r rawRule) leadsToPolicy(chain func(name string) []rawRule) bool {
 	if r.selects || r.jump == "" || strings.HasPrefix(r.jump, "DOCKER") {
 		return false
@@ -238,7 +236,7 @@ func (r rawRule) leadsToPolicy(chain func(name string) []rawRule) bool {
 	return i >= 0 && rules[i].dropsAll()
 }
 
-// nftFilter is table filter in nftables, as iptables-nft makes it.
+// nftFilter is the nftables filter table that iptables-nft creates.
 type nftFilter struct {
 	fw     *firewall
 	family nftables.TableFamily
@@ -261,7 +259,7 @@ func (f nftFilter) forward() (c forwardRules, exists bool, err error) {
 	return c, err == nil, err
 }
 
-// readExprs finds out from a rule's expressions what it does, and to which packets.
+// readExprs determines from a rule's expressions what the rule does and whether it matches all packets.
 func (r *rawRule) readExprs(b []byte) {
 	list, _ := nl.ParseRouteAttr(b)
 	for _, e := range list {
@@ -286,7 +284,7 @@ func (r *rawRule) readExprs(b []byte) {
 	}
 }
 
-// nested is the value of an attribute among those in b; nil if there is none.
+// nested returns the value of the netlink attribute of type typ in b, or nil if there is none.
 func nested(b []byte, typ uint16) []byte {
 	list, _ := nl.ParseRouteAttr(b)
 	for _, a := range list {
@@ -303,13 +301,13 @@ func (f nftFilter) write(stale []string, accepts []kernel.Guard) error {
 		return err
 	}
 	err = f.fw.nft.transact(func(conn *nftables.Conn) error { return f.queue(conn, c, stale, accepts) })
-	if errors.Is(err, unix.ENOENT) { // flushed by somebody meanwhile: the next pass looks again
+	if errors.Is(err, unix.ENOENT) { // the chain was flushed concurrently; the next reconcile retries
 		return nil
 	}
 	return err
 }
 
-// queue adds the changes of write to a transaction.
+// queue adds the changes for write to a transaction.
 func (f nftFilter) queue(conn *nftables.Conn, c forwardRules, stale []string, accepts []kernel.Guard) error {
 	table, chain := &nftables.Table{Name: "filter", Family: f.family}, &nftables.Chain{Name: "FORWARD"}
 	for _, r := range c.rules {
@@ -320,7 +318,7 @@ func (f nftFilter) queue(conn *nftables.Conn, c forwardRules, stale []string, ac
 			return err
 		}
 	}
-	for _, g := range slices.Backward(accepts) { // each comes before the last
+	for _, g := range slices.Backward(accepts) { // each rule is inserted ahead of the previous one
 		rule := &nftables.Rule{
 			Table: table, Chain: chain,
 			UserData: userdata.AppendString(nil, userdata.TypeComment, acceptComment(g)),
@@ -328,7 +326,7 @@ func (f nftFilter) queue(conn *nftables.Conn, c forwardRules, stale []string, ac
 		}
 		if c.begin > 0 {
 			rule.Position = c.rules[c.begin-1].handle
-			conn.AddRule(rule) // behind that one
+			conn.AddRule(rule) // inserts after Position
 		} else {
 			conn.InsertRule(rule)
 		}
@@ -336,8 +334,8 @@ func (f nftFilter) queue(conn *nftables.Conn, c forwardRules, stale []string, ac
 	return nil
 }
 
-// acceptExprs is the rule of g, as iptables-nft would write it, so that it can read
-// the chain.
+// acceptExprs returns the expressions of g's rule. They are the same that iptables-nft would generate, so that
+// iptables-nft can still parse the chain.
 func acceptExprs(g kernel.Guard) []expr.Any {
 	return []expr.Any{
 		&expr.Meta{Key: expr.MetaKeyIIFNAME, Register: 1}, named(g.Dev),
@@ -347,8 +345,8 @@ func acceptExprs(g kernel.Guard) []expr.Any {
 	}
 }
 
-// named compares with the name of a link, which ends with a zero byte; or, where it
-// ends with +, with what names begin with.
+// matchLinkName returns an expression that compares an interface name, including its terminating NUL byte. If link ends
+// in "+", the expression compares only the prefix.
 func named(link string) expr.Any {
 	if begin, ok := strings.CutSuffix(link, "+"); ok {
 		return &expr.Cmp{Op: expr.CmpOpEq, Register: 1, Data: []byte(begin)}

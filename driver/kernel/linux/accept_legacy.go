@@ -17,33 +17,35 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// legacyFilter is table filter in iptables-legacy, which the kernel gives and takes as
-// a whole, and tells nobody of: what others flush there returns with the next look at the
-// kernel that something else asks for, or the periodic one.
+// legacyFilter is the filter table of iptables-legacy. The kernel reads and replaces this table only as a whole, and
+// sends no change notifications. If another program flushes our rules, they are restored by the next reconcile, whether
+// periodic or triggered by something else.
 //
-// So that writers do not undo each other, the program locks a file. Where that is not in
-// reach, as in a managed plugin, there is only the kernel's check that the number of rules
-// is still what the writer has read. Between our reading and writing lies well below a
-// millisecond, and we write only where a rule lacks or goes. What remains of it: a command
-// of somebody else that began to read before, and writes after us, is told EAGAIN
-// ("Resource temporarily unavailable"); and one that falls in between, and leaves the
-// number of rules as it was, as a change of a policy does, is undone.
+// iptables uses a lock file to keep writers from overwriting each other's changes. If that file is not accessible, as
+// in a managed plugin, the only protection is the kernel's check that the number of rules has not changed since the
+// writer read the table. We write well under a millisecond after reading, and only if a rule must be added or removed.
+// Two races remain:
+//
+//   - Another command that reads before our write and writes after it fails with EAGAIN ("Resource temporarily
+//     unavailable").
+//   - A change between our read and our write is lost if it keeps the number of rules the same, as a policy change
+//     does.
 type legacyFilter struct {
 	fw *firewall
 	*xfamily
 }
 
-// Of linux/netfilter_ipv4/ip_tables.h; those of ip6_tables.h are the same. Reading and
-// writing have numbers of their own.
+// Constants from linux/netfilter_ipv4/ip_tables.h; ip6_tables.h uses the same values. The get and set socket options
+// are numbered separately.
 const (
 	xtGetInfo     = 64 // IPT_SO_GET_INFO
 	xtGetEntries  = 65 // IPT_SO_GET_ENTRIES
 	xtReplace     = 64 // IPT_SO_SET_REPLACE
 	xtAddCounters = 65 // IPT_SO_SET_ADD_COUNTERS
 
-	xtCounter = 16       // bytes of struct xt_counters
-	xtMost    = 64 << 20 // bytes of a table that somebody can have meant
-	xtTries   = 20       // against changes of others
+	xtCounter = 16       // size of struct xt_counters
+	xtMost    = 64 << 20 // largest plausible table size in bytes
+	xtTries   = 20       // attempts when other programs change the table concurrently
 )
 
 func (f legacyFilter) forward() (c forwardRules, exists bool, err error) {
@@ -81,8 +83,8 @@ func (f legacyFilter) write(stale []string, accepts []kernel.Guard) error {
 	})
 }
 
-// open calls fn with a socket by which a table is read and written, if there is one:
-// asking for it would make it, and load modules that slow every packet down.
+// open calls fn with a socket for reading and writing a table. It does nothing if the table does not exist, because
+// accessing the table would create it and load modules that slow down every packet.
 func (f legacyFilter) open(table string, fn func(fd int) error) error {
 	names, err := os.ReadFile("/proc/thread-self/net/" + f.names)
 	if errors.Is(err, fs.ErrNotExist) || err == nil && !slices.Contains(strings.Fields(string(names)), table) {
@@ -122,7 +124,7 @@ func (f legacyFilter) read(fd int, table string) (*xtable, error) {
 		if err == nil {
 			after, err = head()
 		}
-		// It is of another size now, or its chains begin elsewhere.
+		// Retry if the table's size or chain offsets changed while it was being read.
 		if (errors.Is(err, unix.EAGAIN) || !bytes.Equal(after, info)) && try < xtTries {
 			continue
 		}
@@ -143,11 +145,11 @@ func (f legacyFilter) get(fd, option int, b []byte) error {
 	return nil
 }
 
-// replace puts t in the place of a table that had so many rules. The kernel begins to
-// count anew, and returns what it had counted: that is added where the rules are now.
+// replace installs t in place of the current table, which has oldCount rules. The kernel resets the counters and
+// returns their old values, so replace adds them back to the rules at their new positions.
 func (f legacyFilter) replace(fd int, t *xtable, was []int, had int) error {
 	old := make([]byte, had*xtCounter)
-	var pin runtime.Pinner // the kernel finds it by an address that Go does not see
+	var pin runtime.Pinner // the kernel writes to old through an address that is hidden from the Go runtime
 	defer pin.Unpin()
 	pin.Pin(&old[0])
 	if err := unix.SetsockoptString(fd, f.level, xtReplace, string(t.replacement(had, uint64(uintptr(unsafe.Pointer(&old[0])))))); err != nil {
@@ -169,15 +171,15 @@ func (f legacyFilter) replace(fd int, t *xtable, was []int, had int) error {
 	return nil
 }
 
-// lockXtables takes the lock of iptables-legacy, if its file is here, and returns how to
-// give it back. Who holds it longer than a second is not waited for.
+// lockXtables acquires the iptables-legacy lock, if the lock file exists, and returns a function that releases it. It
+// stops waiting for the lock after one second.
 func lockXtables() (unlock func()) {
 	file, err := os.Open("/run/xtables.lock")
 	if err != nil {
 		return func() {}
 	}
 	taken := make(chan struct{})
-	go func() { // in the queue with all others; what it gets too late goes with the file
+	go func() { // queue for the lock; if it is granted too late, closing the file releases it
 		for errors.Is(unix.Flock(int(file.Fd()), unix.LOCK_EX), unix.EINTR) {
 		}
 		close(taken)

@@ -14,12 +14,12 @@ import (
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
-// Dump implements Kernel: one dump of all links, one of all forwarding entries,
-// one of each family's neighbours and of its routes of our protocol, one of the
-// addresses, the rules, our tables, and WireGuard's peers.
+// Dump implements Kernel. It makes one netlink dump each of the interfaces, the FDB entries, the addresses and the
+// routing rules, and one per address family of the neighbor entries and of the routes with our protocol number. It also
+// reads our nftables tables and the WireGuard peers.
 func (k *Kernel) Dump(ctx context.Context) (kernel.State, error) { return k.DumpBut(ctx, nil) }
 
-// DumpBut implements Kernel.
+// DumpExcept implements Kernel.
 func (k *Kernel) DumpBut(ctx context.Context, resting map[string]bool) (kernel.State, error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -48,16 +48,16 @@ func (k *Kernel) DumpBut(ctx context.Context, resting map[string]bool) (kernel.S
 	return state, nil
 }
 
-// Do implements Kernel. After a link failed, what stands on it is not tried:
-// one error instead of thousands. A VXLAN device or bridge whose drop guard
-// failed is not brought up.
+// Do implements Kernel. If an operation on an interface fails, Do skips the operations that depend on that interface,
+// which yields one error instead of thousands. A VXLAN device or bridge is not brought up if its drop guard could not
+// be installed.
 func (k *Kernel) Do(ctx context.Context, ops []kernel.Op) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	var errs []error
-	failed := map[string]int{} // links that failed, and how many operations were skipped for it
+	failed := map[string]int{} // failed interfaces, with the number of operations skipped for each
 	index := map[string]int{}
-	var peers []kernel.Key // that were changed
+	var peers []kernel.Key // WireGuard peers that were changed
 	for i := 0; i < len(ops); i++ {
 		if err := ctx.Err(); err != nil {
 			errs = append(errs, fmt.Errorf("%d operations were not attempted: %w", len(ops)-i, err))
@@ -72,13 +72,13 @@ func (k *Kernel) Do(ctx context.Context, ops []kernel.Op) error {
 		var err error
 		switch o := op.Object.(type) {
 		case kernel.Guard, kernel.Pool, kernel.Passage, kernel.Source, kernel.PublishedPort, kernel.Gateway, kernel.Uplink:
-			// A run of what is in our tables is one transaction.
+			// Apply consecutive firewall operations in one transaction.
 			n := i + 1
 			for n < len(ops) && inTables(ops[n].Object) {
 				n++
 			}
 			var others error
-			tables := sandbox.Enter(int(k.ns), func() error { // it may need a /proc of its own
+			tables := sandbox.Enter(int(k.ns), func() error { // use a disposable thread, which may need to mount its own /proc
 				return k.firewall.read(func(conn *nftables.Conn) (err error) {
 					err, others = k.firewall.apply(conn, ops[i:n])
 					return err
@@ -155,7 +155,7 @@ func keysOf(ops []kernel.Op) []kernel.Key {
 	return keys
 }
 
-// inTables reports whether o is in our tables of nftables.
+// inTables reports whether o is stored in our nftables tables.
 func inTables(o kernel.Object) bool {
 	switch o.(type) {
 	case kernel.Guard, kernel.Gateway, kernel.Uplink, kernel.Source, kernel.Pool, kernel.Passage, kernel.PublishedPort:
@@ -164,10 +164,10 @@ func inTables(o kernel.Object) bool {
 	return false
 }
 
-// ofIPv6 marks, behind a link's name, that its IPv6 failed.
+// ipv6Suffix is appended to an interface name to record that only IPv6 failed on the interface.
 const ofIPv6 = " (IPv6)"
 
-// standsOn returns the failed thing that o depends on, if there is one.
+// failedDependency returns the key in failed that o depends on, and reports whether there is one.
 func standsOn(o kernel.Object, failed map[string]int) (string, bool) {
 	dev := o.Key().Dev
 	switch o := o.(type) {
@@ -188,10 +188,9 @@ func standsOn(o kernel.Object, failed map[string]int) (string, bool) {
 	return "", false
 }
 
-// enableIPv6 switches IPv6 on for one of our own links: without it the kernel
-// takes no IPv6 neighbours there, and many servers have it off for all links.
-// The host still takes no part: it has no address on the link, and what comes
-// in is dropped.
+// enableIPv6 enables IPv6 on one of our interfaces. Many servers disable IPv6 on all interfaces, and the kernel then
+// rejects IPv6 neighbor entries. This does not connect the host to the network, because the host has no address on the
+// interface and drops incoming packets.
 func (k *Kernel) enableIPv6(dev string) error {
 	l, err := k.handle.LinkByName(dev)
 	if err != nil {

@@ -26,7 +26,7 @@ type autoconf struct {
 
 type autoconfKey struct{ sandbox, link string }
 
-// save records the sysctls of the interface h, which has this name in its sandbox.
+// save records the sysctls of the interface h, which has the given name in its sandbox.
 func (a *autoconf) save(h kernel.Interface, name, sandboxDir string) {
 	values := map[string]string{}
 	for _, sysctl := range autoconfSysctls {

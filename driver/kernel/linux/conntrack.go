@@ -15,10 +15,9 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel/nft"
 )
 
-// forgetPorts drops what connection tracking knows of UDP and SCTP to ports whose
-// target is another one now, or none: a client that goes on sending would reach
-// the old one, or the host itself, as long as it does. (TCP finds out by itself.)
-// A zero To is none.
+// flushPortFlows deletes the UDP and SCTP conntrack entries for published ports whose target has changed or was removed
+// (a zero To). Otherwise, a client that keeps sending would keep reaching the old target or the host itself. TCP
+// recovers without help.
 func (fw *firewall) forgetPorts(ports []kernel.PublishedPort) error {
 	byFamily := map[bool][]kernel.PublishedPort{}
 	for _, p := range ports {
@@ -44,8 +43,8 @@ func (fw *firewall) forgetPorts(ports []kernel.PublishedPort) error {
 	return errors.Join(errs...)
 }
 
-// forgetTranslations drops what connection tracking knows of all that containers began whose
-// addresses are translated now, or no more: that is decided once for each flow.
+// flushNATFlows deletes the conntrack entries of all connections opened from pools whose NAT setting has changed. The
+// kernel decides only once per connection whether to translate it.
 func forgetTranslations(before, after kernel.State) error {
 	var errs []error
 	for key, o := range after {
@@ -64,16 +63,16 @@ func flowFamily(a netip.Addr) uint8 {
 	return unix.AF_INET6
 }
 
-// flow is the part that matters of a flow that connection tracking knows: its
-// protocol, who sent its first packet to where, and who answers.
+// flow holds the relevant fields of a conntrack entry: the protocol, the source and destination of the first packet,
+// and the source of the replies.
 type flow struct {
 	proto    byte
 	source   netip.Addr
 	dest, by netip.AddrPort
 }
 
-// deleteFlows deletes the flows of an address family that match. (netlink's own
-// ConntrackDeleteFilters knows the ports of TCP and UDP only.)
+// deleteFlows deletes the matching conntrack entries of an address family. It does not use
+// netlink.ConntrackDeleteFilters, which parses ports only for TCP and UDP.
 func deleteFlows(family uint8, match func(flow) bool) error {
 	request := func(kind, flags int) *nl.NetlinkRequest {
 		r := nl.NewNetlinkRequest(unix.NFNL_SUBSYS_CTNETLINK<<8|kind, flags)
@@ -96,15 +95,15 @@ func deleteFlows(family uint8, match func(flow) bool) error {
 			r.AddRawData(attributes)
 			_, err = r.Execute(unix.NETLINK_NETFILTER, 0)
 		}
-		if err != nil && !errors.Is(err, unix.ENOENT) { // gone by itself meanwhile
+		if err != nil && !errors.Is(err, unix.ENOENT) { // the entry may have expired in the meantime
 			errs = append(errs, fmt.Errorf("delete conntrack entry: %w", err))
 		}
 	}
 	return errors.Join(errs...)
 }
 
-// readFlow reads the attributes of linux/netfilter/nfnetlink_conntrack.h that
-// matter; others are passed over.
+// readFlow parses a conntrack entry. It ignores the attributes from linux/netfilter/nfnetlink_conntrack.h that flow
+// does not need.
 func readFlow(attributes []byte) (f flow, err error) {
 	err = eachAttribute(attributes, func(kind uint16, tuple []byte) error {
 		if kind != nl.CTA_TUPLE_ORIG && kind != nl.CTA_TUPLE_REPLY {
@@ -139,7 +138,7 @@ func readFlow(attributes []byte) (f flow, err error) {
 	return f, err
 }
 
-// eachAttribute calls do with the type and the value of each attribute.
+// eachAttribute calls do with the type and value of each netlink attribute in b.
 func eachAttribute(b []byte, do func(kind uint16, value []byte) error) error {
 	list, err := nl.ParseRouteAttr(b)
 	if err != nil {
@@ -153,7 +152,7 @@ func eachAttribute(b []byte, do func(kind uint16, value []byte) error) error {
 	return nil
 }
 
-// movedPorts matches the flows to ports of this host that do not go to their target.
+// changedPorts matches flows to this host's published ports that do not lead to the port's current target.
 type movedPorts struct {
 	ports []kernel.PublishedPort
 	local map[netip.Addr]bool // addresses of this host
@@ -165,7 +164,7 @@ func (m movedPorts) match(f flow) bool {
 		if f.proto != nft.Protocols[p.Proto] || f.dest.Port() != p.Host.Port() || f.by == p.To {
 			continue
 		}
-		// What others send through this host to the same port elsewhere goes on.
+		// Keep flows that this host only forwards to the same port on another machine.
 		if host == p.Host.Addr() || p.Host.Addr().IsUnspecified() && (m.local[host] || host.IsLoopback()) {
 			return true
 		}

@@ -79,7 +79,8 @@ func (k *Kernel) Links(ctx context.Context) ([]kernel.Device, error) {
 	return out, nil
 }
 
-// childOf reads a macvlan or ipvlan link. (A macvtap or ipvtap one counts as such.)
+// childOf converts l to a kernel.Child, and reports whether l is a macvlan or ipvlan interface. macvtap and ipvtap
+// interfaces count as macvlan and ipvlan.
 func childOf(l netlink.Link, sandbox string) (kernel.Child, bool) {
 	a := l.Attrs()
 	c := kernel.Child{Name: a.Name, Ours: a.Group == kernel.Group || a.Group == unfinished, Sandbox: sandbox}
@@ -102,8 +103,7 @@ func compareChildren(a, b kernel.Child) int {
 	return cmp.Or(cmp.Compare(a.Sandbox, b.Sandbox), cmp.Compare(a.Name, b.Name))
 }
 
-// SandboxChildren implements Kernel. A namespace that is none of Docker's holds none, as
-// far as this can tell.
+// SandboxChildren implements Kernel. It does not find interfaces in network namespaces that Docker does not manage.
 func (s sandboxes) SandboxChildren(ctx context.Context) (map[int][]kernel.Child, error) {
 	children := map[int][]kernel.Child{}
 	if err := s.addSandboxChildren(ctx, children); err != nil {
@@ -115,7 +115,8 @@ func (s sandboxes) SandboxChildren(ctx context.Context) (map[int][]kernel.Child,
 	return children, nil
 }
 
-// addSandboxChildren adds the children that are in sandboxes to those of each parent.
+// addSandboxChildren adds the macvlan and ipvlan interfaces in all sandboxes to children, keyed by the index of their
+// parent.
 func (s sandboxes) addSandboxChildren(ctx context.Context, children map[int][]kernel.Child) error {
 	var own unix.Stat_t
 	if err := unix.Fstat(int(s.ns), &own); err != nil {
@@ -144,7 +145,7 @@ func (s sandboxes) addSandboxChildren(ctx context.Context, children map[int][]ke
 	return nil
 }
 
-// driverOf asks for the name of a link's driver; empty when it has none to say.
+// driverOf returns the name of an interface's driver, or "" if the interface does not report one.
 func (k *Kernel) driverOf(name string) string {
 	info, err := unix.IoctlGetEthtoolDrvinfo(k.packetSocket, name)
 	if err != nil {
@@ -153,8 +154,8 @@ func (k *Kernel) driverOf(name string) string {
 	return unix.ByteSliceToString(info.Driver[:])
 }
 
-// LinkTowards implements Kernel. For an address of this host itself it describes
-// the link that holds it, not the loopback that the kernel would route by.
+// LinkTowards implements Kernel. For a local address, it describes the interface that has the address, although the
+// kernel would route it via loopback.
 func (k *Kernel) LinkTowards(ctx context.Context, to netip.Addr) (kernel.UnderlayLink, error) {
 	u, err := k.linkTowards(ctx, to.Unmap())
 	if err != nil {
@@ -190,7 +191,7 @@ func (k *Kernel) linkTowards(ctx context.Context, to netip.Addr) (kernel.Underla
 	return k.defaultRoute(ctx, 0)
 }
 
-// DefaultRouteBy implements Kernel.
+// DefaultRouteVia implements Kernel.
 func (k *Kernel) DefaultRouteBy(ctx context.Context, link string) (u kernel.UnderlayLink, err error) {
 	l, err := k.handle.LinkByName(link)
 	if err == nil {
@@ -202,7 +203,8 @@ func (k *Kernel) DefaultRouteBy(ctx context.Context, link string) (u kernel.Unde
 	return u, nil
 }
 
-// defaultRoute describes the link of the best one, IPv4 before IPv6, among those by a link; 0: by any.
+// defaultRoute describes the interface of the best default route, preferring IPv4 to IPv6. If linkIndex is not 0, it
+// considers only routes through that interface.
 func (k *Kernel) defaultRoute(ctx context.Context, by int) (kernel.UnderlayLink, error) {
 	for _, family := range []int{netlink.FAMILY_V4, netlink.FAMILY_V6} {
 		routes, err := k.routes(ctx, family, unix.RT_TABLE_MAIN)
@@ -210,7 +212,7 @@ func (k *Kernel) defaultRoute(ctx context.Context, by int) (kernel.UnderlayLink,
 			return kernel.UnderlayLink{}, err
 		}
 		routes = slices.DeleteFunc(routes, func(r netlink.Route) bool {
-			// One that a router gave by BGP stands on the underlay, and does not say where that is.
+			// Ignore default routes that we imported by BGP. They depend on the underlay, so they cannot identify it.
 			return !isDefault(r) || r.Type != unix.RTN_UNICAST || r.Protocol == kernel.Protocol || by != 0 && routeIndex(r) != by
 		})
 		if len(routes) == 0 {
@@ -223,7 +225,7 @@ func (k *Kernel) defaultRoute(ctx context.Context, by int) (kernel.UnderlayLink,
 		}
 		u, err := k.describeLink(ctx, routeIndex(best), addrOf(best.Src), best.MTU, any)
 		if errors.Is(err, errNoAddress) {
-			err = nil // its host's address is on lo
+			err = nil // the host's address is on lo
 		}
 		return u, err
 	}
@@ -232,9 +234,8 @@ func (k *Kernel) defaultRoute(ctx context.Context, by int) (kernel.UnderlayLink,
 
 var errNoAddress = errors.New("no global address in the required address family")
 
-// describeLink describes a link. Without a source address of the route's
-// own it takes the first global one of like's family. A route's MTU counts
-// where it is smaller than the link's.
+// describeLink describes the interface with the given index. If the route's source address src is invalid, it uses the
+// interface's first global address in the family of like. The route's MTU applies if it is lower than the interface's.
 func (k *Kernel) describeLink(ctx context.Context, index int, src netip.Addr, mtu int, like netip.Addr) (kernel.UnderlayLink, error) {
 	l, err := k.handle.LinkByIndex(index)
 	if err != nil {
@@ -264,8 +265,7 @@ func (k *Kernel) describeLink(ctx context.Context, index int, src netip.Addr, mt
 	return u, fmt.Errorf("interface %s: %w", u.Name, errNoAddress)
 }
 
-// What follows is what stands on a parent: macvlan and ipvlan links, by the words
-// that ip has for their modes.
+// These maps translate the names that the ip command uses for macvlan, ipvlan and VLAN settings to netlink constants.
 
 var (
 	macvlanModes = map[string]netlink.MacvlanMode{
@@ -277,7 +277,7 @@ var (
 	vlanProtos  = map[string]netlink.VlanProtocol{"802.1q": netlink.VLAN_PROTOCOL_8021Q, "802.1ad": netlink.VLAN_PROTOCOL_8021AD}
 )
 
-// nameOf is the key of a value.
+// nameOf returns the key under which value is stored in names.
 func nameOf[V comparable](words map[string]V, value V) string {
 	for word, v := range words {
 		if v == value {
@@ -287,8 +287,7 @@ func nameOf[V comparable](words map[string]V, value V) string {
 	return fmt.Sprint(value)
 }
 
-// macvlanOf turns a macvlan or ipvlan link into what the library creates, with
-// attributes a that hold its parent.
+// macvlanOf converts a macvlan or ipvlan Link to the netlink library's type. The attributes a must specify the parent.
 func macvlanOf(l kernel.Link, a netlink.LinkAttrs) (netlink.Link, error) {
 	if l.Kind == kernel.IPvlan {
 		mode, ok := ipvlanModes[cmp.Or(l.Mode, "l2")]
@@ -311,7 +310,7 @@ func macvlanOf(l kernel.Link, a netlink.LinkAttrs) (netlink.Link, error) {
 	return &netlink.Macvlan{LinkAttrs: a, Mode: mode, BCQueueLen: uint32(l.BCQueue)}, nil
 }
 
-// readMode puts into o what l says of mode, flag and queue.
+// readMode copies the macvlan or ipvlan settings of l to o.
 func readMode(l netlink.Link, o *kernel.Link) {
 	switch l := l.(type) {
 	case *netlink.Macvlan:
@@ -322,7 +321,7 @@ func readMode(l netlink.Link, o *kernel.Link) {
 		}
 		o.Sources = kernel.JoinMACs(macs)
 		if l.Mode == netlink.MACVLAN_MODE_PASSTHRU {
-			o.MAC = cluster.MAC{} // it is the parent's
+			o.MAC = cluster.MAC{} // a passthru interface uses its parent's MAC address
 		}
 	case *netlink.IPVlan:
 		o.Mode, o.Flag = nameOf(ipvlanModes, l.Mode), nameOf(ipvlanFlags, l.Flag)
@@ -331,9 +330,8 @@ func readMode(l netlink.Link, o *kernel.Link) {
 	*o = o.Normal()
 }
 
-// setMode makes the mode, flag, queue and sources of an existing macvlan or
-// ipvlan link those of want, where they differ. ask makes requests to the
-// namespace of in.
+// setMode updates the mode, flag, broadcast queue length and sources of an existing macvlan or ipvlan interface if they
+// differ from want. newRequest and in must refer to the same network namespace.
 func setMode(ask asker, in *netlink.Handle, l netlink.Link, have, want kernel.Link) error {
 	if want.Kind != kernel.Macvlan && want.Kind != kernel.IPvlan {
 		return nil

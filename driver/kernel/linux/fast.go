@@ -25,19 +25,20 @@ import (
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
-// checkAgain is how long after a kernel failed the check it is checked again: it may have been busy.
+// checkRetryInterval is the delay before a failed self-test is repeated. The test may have failed only because the host
+// was busy.
 const checkAgain = 10 * time.Minute
 
-// fastLinks is the fast path of a Kernel.
+// fastLinks implements the fast path methods of Kernel.
 type fastLinks struct {
 	*access
 	blocks   func() (map[netip.Prefix]netip.Addr, error) // Kernel.encryptedBlocks
-	programs atomic.Pointer[fastpath.Programs]           // nil: none is in use; read without mu, which a check may hold for seconds
+	programs atomic.Pointer[fastpath.Programs]           // nil until loaded; read without mu, which the self-test can hold for seconds
 
 	mu       sync.Mutex
-	failed   error // what the newest check found
+	failed   error // result of the latest self-test
 	checked  time.Time
-	attached map[int]bool // links, by index, that have programs; nil: those of an earlier process are unknown
+	attached map[int]bool // indexes of the interfaces with programs; nil until those of an earlier process are cleaned up
 }
 
 // SetFastLinks implements Kernel.
@@ -62,7 +63,7 @@ func (f *fastLinks) SetFastLinks(ctx context.Context, links []kernel.FastLink) (
 	return out, err
 }
 
-// load brings the programs into the kernel once it proved that they work.
+// load runs the self-test and, if it passes, loads the programs into the kernel.
 func (f *fastLinks) load(ctx context.Context) error {
 	if f.programs.Load() != nil {
 		return nil
@@ -72,7 +73,7 @@ func (f *fastLinks) load(ctx context.Context) error {
 	}
 	err := checkFastPath(ctx, f.log)
 	if ctx.Err() != nil {
-		return ctx.Err() // that says nothing of the kernel
+		return ctx.Err() // a canceled test says nothing about the kernel
 	}
 	if f.failed, f.checked = err, time.Now(); err != nil {
 		return err
@@ -84,7 +85,8 @@ func (f *fastLinks) load(ctx context.Context) error {
 	})
 }
 
-// attach gives the links their programs, unless something of others is there, and takes them off all others.
+// attach attaches the programs to the given interfaces, except those with a conflict, and detaches them from all other
+// interfaces.
 func (f *fastLinks) attach(ctx context.Context, links []kernel.FastLink) (out []kernel.FastLink, err error) {
 	all, err := retry(ctx, netlink.LinkList)
 	if err != nil {
@@ -131,7 +133,7 @@ func (f *fastLinks) attach(ctx context.Context, links []kernel.FastLink) (out []
 	return out, errors.Join(errs...)
 }
 
-// inTheWay is FastLink.Plain.
+// fastPathConflict returns the FastLink.DisabledReason for an interface, or "" if the fast path can be used on it.
 func inTheWay(qdiscs fastpath.Qdiscs, link *netlink.LinkAttrs, kind fastpath.Kind) (string, error) {
 	what, err := qdiscs.Bypassed(link.Index, kind)
 	where := link.Name
@@ -142,13 +144,14 @@ func inTheWay(qdiscs fastpath.Qdiscs, link *netlink.LinkAttrs, kind fastpath.Kin
 	switch {
 	case what != "":
 		return what + " on " + where + " must see every packet", err
-	case kind == fastpath.Veth && peerMTU(link) < link.MTU: // a veth drops what is longer, bpf_redirect_peer does not
+	case kind == fastpath.Veth && peerMTU(link) < link.MTU: // a veth drops oversized packets, but bpf_redirect_peer does not
 		return "the container attached to " + link.Name + " has a lower MTU than its network", err
 	}
 	return "", err
 }
 
-// peerMTU is that of the other end of a veth, in its namespace; that of this end if it has none.
+// peerMTU returns the MTU of a veth's peer in the peer's network namespace. If the peer cannot be found, it returns the
+// MTU of link itself.
 func peerMTU(link *netlink.LinkAttrs) int {
 	r := nl.NewNetlinkRequest(unix.RTM_GETLINK, unix.NLM_F_ACK)
 	r.AddData(&nl.IfInfomsg{IfInfomsg: unix.IfInfomsg{Index: int32(link.ParentIndex)}})
@@ -171,7 +174,7 @@ func fastKind(l kernel.FastLink) fastpath.Kind {
 
 var fastKinds = map[kernel.Kind]fastpath.Kind{"": fastpath.Wire, kernel.Veth: fastpath.Veth, kernel.VXLAN: fastpath.VXLAN, kernel.WireGuard: fastpath.WireGuard}
 
-// gone passes over that a link went meanwhile.
+// ignoreNoDevice returns nil if err means that the interface no longer exists, and err otherwise.
 func gone(err error) error {
 	if errors.Is(err, unix.ENODEV) {
 		return nil
@@ -195,12 +198,14 @@ func (f *fastLinks) close() {
 	}
 }
 
-// checkTime bounds the check of the fast path. It takes some 50 ms.
+// checkTimeout limits the fast path self-test, which normally takes about 50 ms.
 const checkTime = 5 * time.Second
 
-// checkFastPath sends packets by the fast path, in namespaces that it makes for them: versions of kernels say little.
+// checkFastPath is the fast path self-test. Kernel version numbers are a poor indicator of BPF support, so it sends
+// real packets through the fast path in three temporary network namespaces:
 //
-//	box 10.0.0.2 - 10.0.0.1 host 10.0.1.1 - 10.0.1.2 far, and 10.0.2.1 - 10.0.2.2 by VXLAN
+//	container 10.0.0.2 - 10.0.0.1 host 10.0.1.1 - 10.0.1.2 remote
+//	                 10.0.2.1 host  (VXLAN)   10.0.2.2 remote
 func checkFastPath(ctx context.Context, log logrus.FieldLogger) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, checkTime)
 	defer cancel()
@@ -271,12 +276,13 @@ func checkFastPath(ctx context.Context, log logrus.FieldLogger) (err error) {
 	return nil
 }
 
-// newNamespace makes a network namespace that ends with its file, and with what is open there.
+// newNamespace creates a network namespace. The namespace exists until the returned file and all sockets opened in it
+// are closed.
 func newNamespace() (ns *os.File, err error) {
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		runtime.LockOSThread() // and never unlocked: see sandbox.Enter
+		runtime.LockOSThread() // deliberately never unlocked; see sandbox.Enter
 		if unix.Gettid() == unix.Getpid() {
 			defer runtime.UnlockOSThread()
 			ns, err = newNamespace()
@@ -293,7 +299,7 @@ func newNamespace() (ns *os.File, err error) {
 	return ns, nil
 }
 
-// furnishHost makes the links of the host in the middle, with programs.
+// setUpTestHost creates the interfaces of the self-test's host namespace and attaches the programs to them.
 func furnishHost(programs *fastpath.Programs, box, far int) error {
 	for _, l := range []struct {
 		name, address string
@@ -308,7 +314,8 @@ func furnishHost(programs *fastpath.Programs, box, far int) error {
 	return errors.Join(tunnel(10, 0, 1, 1), attachTo(programs, "v0", fastpath.VXLAN), track())
 }
 
-// track has connections tracked, which they are once a rule asks for their state.
+// enableConntrack activates connection tracking by adding a rule that reads the connection state. The kernel tracks
+// connections only if a rule needs it.
 func track() error {
 	return nftDialer{timeout: nftTimeout}.transact(func(c *nftables.Conn) error {
 		table := c.AddTable(&nftables.Table{Family: nftables.TableFamilyIPv4, Name: "check"})
@@ -326,7 +333,8 @@ func attachTo(programs *fastpath.Programs, link string, kind fastpath.Kind) erro
 	return err
 }
 
-// tunnel makes a VXLAN device at an address that ends with 1 or 2, to the other one.
+// addTestTunnel creates a VXLAN device between the addresses a.b.c.1 and a.b.c.2. own is the last byte of the local
+// address.
 func tunnel(a, b, c, own byte) error {
 	v := &netlink.Vxlan{LinkAttrs: netlink.LinkAttrs{Name: "v0"}, VxlanId: 1, SrcAddr: net.IPv4(a, b, c, own), Group: net.IPv4(a, b, c, 3-own), Port: 8475}
 	return errors.Join(netlink.LinkAdd(v), address("v0", fmt.Sprintf("10.0.2.%d/24", own)))
@@ -344,7 +352,7 @@ func address(link, prefix string) error {
 	return errors.Join(netlink.AddrAdd(l, a), netlink.LinkSetUp(l))
 }
 
-// sendUntil sends packets one after the other, each of which must be answered, until a condition holds.
+// sendUntil sends packets one at a time and waits for the echo of each, until done returns true.
 func sendUntil(ctx context.Context, c net.Conn, done func() bool) error {
 	answered, answer := 0, make([]byte, 100)
 	for n := byte(0); !done(); n++ {
@@ -358,14 +366,14 @@ func sendUntil(ctx context.Context, c net.Conn, done func() bool) error {
 		if _, err := c.Write(sent); err != nil {
 			return err
 		}
-		wait := 200 * time.Millisecond // a neighbour may be looked for
+		wait := 200 * time.Millisecond // allows time for neighbor resolution
 		if err := c.SetReadDeadline(time.Now().Add(wait)); err != nil {
 			return err
 		}
 		for {
 			got, err := c.Read(answer)
 			if err != nil {
-				break // the next one may come through
+				break // the next packet may still get through
 			}
 			if bytes.Equal(answer[:got], sent) {
 				answered++

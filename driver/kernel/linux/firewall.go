@@ -17,7 +17,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
-// dumpTables adds what is in our tables to state.
+// dumpTables adds the objects in our nftables tables to state.
 func (fw *firewall) dumpTables(conn *nftables.Conn, state kernel.State) error {
 	read, err := steady(fw.generation, func() (map[nftables.TableFamily]nft.Contents, error) { return fw.readTables(conn) })
 	if err != nil {
@@ -28,9 +28,9 @@ func (fw *firewall) dumpTables(conn *nftables.Conn, state kernel.State) error {
 	return nil
 }
 
-// steady repeats a look at nftables while which somebody changed it, so that entries may be
-// missing: the kernel marks such lists (NLM_F_DUMP_INTR), but the library does not tell.
-// Where changes never end, the last look has to do.
+// readConsistent calls read repeatedly until nftables does not change during the call. A concurrent change can cause a
+// dump to miss entries. The kernel flags such dumps (NLM_F_DUMP_INTR), but the library does not expose the flag. If
+// nftables keeps changing, readConsistent eventually returns the latest result.
 func steady[T any](generation func() (uint32, error), look func() (T, error)) (T, error) {
 	for n := 0; ; n++ {
 		before, err := generation()
@@ -88,19 +88,21 @@ func (fw *firewall) readTable(conn *nftables.Conn, t *nftables.Table) (nft.Conte
 	return c, err
 }
 
-// firewall is our tables of nftables and our rules in Docker's FORWARD chain, with the sysctls that they need.
+// firewall manages our nftables tables, our rules in Docker's FORWARD chain, and the sysctls that they depend on.
 type firewall struct {
 	*access
 	nft      nftDialer
-	accepted map[kernel.Guard]bool // AcceptForward guards that needed no rule, under Kernel.mu: see accept.go
+	accepted map[kernel.Guard]bool // applied AcceptForward guards, even those without a rule; guarded by Kernel.mu; see accept.go
 	counted  counted
 	omitted  omittedResets
 }
 
-// read calls fn on a thread in the host's namespace, where sysctls and iptables-legacy
-// are, with a connection to read nftables by. A thread or a socket costs more than most of
-// what is read: there is one of each, and in the plugin, whose threads are there, no new
-// thread. What writes has a socket of its own, since an error may leave answers in it.
+// read calls fn with an nftables connection for reading. fn runs on a thread in the host's network namespace, so it can
+// also access sysctls and iptables-legacy.
+//
+// Creating a thread or a socket costs more than most reads, so fn shares one of each. In the plugin, whose threads are
+// already in that namespace, no thread is created. Writes use a separate socket, because a failed write can leave
+// unread replies in it.
 func (fw *firewall) read(fn func(conn *nftables.Conn) error) error {
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
@@ -120,10 +122,9 @@ func (fw *firewall) read(fn func(conn *nftables.Conn) error) error {
 	return fn(conn)
 }
 
-// apply does a run of operations on guards and on what routes: our tables are
-// replaced in one transaction, so that there is no moment without them. The first
-// error is one of the tables; the second of what is not in them, and of objects
-// that make no sense.
+// apply performs a batch of firewall operations. It replaces our tables in a single transaction, so the host is never
+// without them. tables is the error from reading or writing the tables. others holds the errors for invalid objects and
+// for settings outside the tables.
 func (fw *firewall) apply(conn *nftables.Conn, ops []kernel.Op) (tables, others error) {
 	have := kernel.State{}
 	if err := fw.dumpTables(conn, have); err != nil {
@@ -160,7 +161,7 @@ func (fw *firewall) apply(conn *nftables.Conn, ops []kernel.Op) (tables, others 
 			return fw.nft.transact(func(c *nftables.Conn) error { return nft.Replace(c, tables) })
 		}
 		if err := fw.omitted.write(fw.log, want, write); err != nil {
-			if most := 20; len(names) > most { // people read it
+			if most := 20; len(names) > most { // keep the error message readable
 				names = append(names[:most], fmt.Sprintf("and %d more", len(names)-most))
 			}
 			tables = fmt.Errorf("write nftables tables %s (%s): %w", nft.TableName, strings.Join(names, ", "), err)
@@ -190,8 +191,9 @@ func (fw *firewall) dump(conn *nftables.Conn, state kernel.State) error {
 	return nil
 }
 
-// applySettings sets right, of a run of operations, what is no rule: sysctls, and
-// the connections that follow an earlier rule. In a dump those come as Broken.
+// applySettings performs the parts of the operations that are not firewall rules. It sets sysctls, and deletes
+// conntrack entries that were created under an earlier rule. A dump reports wrong settings by marking the object as
+// Broken.
 func (fw *firewall) applySettings(ops []kernel.Op, before kernel.State) error {
 	var errs []error
 	var moved []kernel.PublishedPort
@@ -223,7 +225,7 @@ func (fw *firewall) applySettings(ops []kernel.Op, before kernel.State) error {
 	return errors.Join(errs...)
 }
 
-// checkSettings marks as broken what lacks its sysctls, or ports that lack their mode.
+// checkSettings marks objects in state as Broken if their sysctls are wrong or their bridge ports lack hairpin mode.
 func (fw *firewall) checkSettings(state kernel.State) error {
 	var gateways []kernel.Gateway
 	var uplinks []kernel.Uplink

@@ -20,7 +20,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
-// Examine implements Kernel.
+// CheckHealth implements Kernel.
 func (k *Kernel) Examine(ctx context.Context, uplink string) (h kernel.Health, err error) {
 	h.ClockAdrift = clockAdrift()
 	if err := sandbox.Enter(int(k.ns), func() error {
@@ -36,40 +36,44 @@ func (k *Kernel) Examine(ctx context.Context, uplink string) (h kernel.Health, e
 	return h, err
 }
 
-// forwardingOff names the sysctl because of which a link forwards no IPv4.
+// forwardingOff returns the name of the sysctl that disables IPv4 forwarding on an interface, or "" if forwarding is
+// not disabled.
 func forwardingOff(dev string) string {
 	switch {
 	case dev == "" || readConf("ipv4", dev, "forwarding") != "0":
 		return ""
 	case readConf("ipv4", "all", "forwarding") == "0":
-		return "net.ipv4.ip_forward" // which sets that of all links
+		return "net.ipv4.ip_forward" // this sysctl sets forwarding on all interfaces
 	}
 	return confName("ipv4", dev, "forwarding")
 }
 
-// linksFrom lists all links only where others may lie below the uplink: a host has one for each container.
+// uplinkDevices returns the uplink and any interfaces that may be its lower devices. It lists all interfaces only if
+// the uplink can have lower devices, because that is expensive on a host with one interface per container.
 func (k *Kernel) linksFrom(ctx context.Context, uplink string) ([]kernel.Device, error) {
 	k.mu.Lock()
 	l, err := k.handle.LinkByName(uplink)
 	k.mu.Unlock()
 	switch {
 	case err != nil:
-		return nil, nil // that it is gone is told elsewhere
+		return nil, nil // a missing uplink is reported elsewhere
 	case l.Type() == "device", l.Type() == "veth":
 		return []kernel.Device{{Name: uplink, Kind: kernel.Kind(l.Type()), MTU: l.Attrs().MTU}}, nil
 	}
 	return k.Links(ctx)
 }
 
-// clockAdrift says of the clock what timedatectl does: an NTP client sets a greatest error, which grows up to 16 s without one
-// (NTP_PHASE_LIMIT in kernel/time/ntp.c). The kernel's flag STA_UNSYNC is about the clock of the hardware, too.
+// clockUnsynced reports whether the clock is not synchronized, using the same test as timedatectl. An NTP client keeps
+// the kernel's maximum error estimate low; without one, the estimate grows to 16 s (NTP_PHASE_LIMIT in
+// kernel/time/ntp.c). The flag STA_UNSYNC is unsuitable because it also concerns the hardware clock.
 func clockAdrift() bool {
 	var now unix.Timex
 	_, err := unix.Adjtimex(&now)
 	return err != nil || now.Maxerror >= 16_000_000
 }
 
-// neighbourTables reads what the kernel counts, a line for each processor. Only the first network namespace has these files.
+// neighborTables reads the kernel's neighbor table statistics, which have one line per CPU. The files exist only in the
+// initial network namespace.
 func neighbourTables() (out []kernel.NeighbourTable) {
 	for _, of := range []struct{ family, file string }{{"ipv4", "arp_cache"}, {"ipv6", "ndisc_cache"}} {
 		most, err := os.ReadFile("/proc/sys/net/" + of.family + "/neigh/default/gc_thresh3")
@@ -107,7 +111,7 @@ func parseNeighbours(text string) (t kernel.NeighbourTable) {
 	return t
 }
 
-// ForwardChains lists the chains FORWARD of iptables, in nftables and in iptables-legacy.
+// ForwardChains lists the iptables FORWARD chains in both nftables and iptables-legacy.
 func (fw *firewall) ForwardChains(context.Context) (out []kernel.ForwardChain, err error) {
 	err = fw.read(func(conn *nftables.Conn) error {
 		chains, err := conn.ListChains()
@@ -115,7 +119,7 @@ func (fw *firewall) ForwardChains(context.Context) (out []kernel.ForwardChain, e
 			return fmt.Errorf("list nftables chains: %w", err)
 		}
 		drops := map[nftables.TableFamily]bool{}
-		docker := map[bool]bool{} // whether the engine has rules somewhere, for IPv6 or not
+		docker := map[bool]bool{} // whether Docker has rules in any backend; the key is true for IPv6
 		for _, c := range chains {
 			if c.Table.Name == "docker-bridges" { // moby, daemon/libnetwork/drivers/bridge/internal/nftabler
 				docker[c.Table.Family == nftables.TableFamilyIPv6] = true
@@ -175,8 +179,8 @@ func (f legacyFilter) drops() (drops bool, err error) {
 	return drops, err
 }
 
-// drops reports whether the policy of a chain that packets enter by themselves is DROP: the verdict -1 behind the head of the
-// policy's target (struct xt_standard_target; a verdict V is -V-1 there, and NF_DROP is 0).
+// drops reports whether the policy of a built-in chain is DROP. The verdict follows the header of the policy's target
+// (struct xt_standard_target). A verdict V is stored as -V-1 and NF_DROP is 0, so the value for DROP is -1.
 func (t *xtable) drops(chain string) bool {
 	for h, name := range xtChains {
 		if name == chain && t.enters(h) {
@@ -187,7 +191,8 @@ func (t *xtable) drops(chain string) bool {
 	return false
 }
 
-// explainSocket adds cause and remedy to an error of the socket that the kernel opens when a tunnel is set up.
+// explainSocket adds the cause and a remedy to errors from the UDP socket that the kernel opens when a tunnel is
+// brought up.
 func (k *Kernel) explainSocket(l kernel.Link, err error) error {
 	switch {
 	case errors.Is(err, unix.EADDRINUSE) && l.Port != 0:
@@ -196,15 +201,16 @@ func (k *Kernel) explainSocket(l kernel.Link, err error) error {
 			remedy = "use a different port on all VTEPs (on this host with -o port=)"
 		}
 		return fmt.Errorf("UDP port %d is in use %s; free the port, or %s: %w", l.Port, k.holder(l), remedy, err)
-	// All devices of a port have one socket, which joins their groups (ip_mc_join_group, ipv6_sock_mc_join).
+	// All VXLAN devices with the same port share one socket, which joins all their groups (ip_mc_join_group,
+	// ipv6_sock_mc_join).
 	case errors.Is(err, unix.ENOBUFS) && l.Group.Is4():
 		return fmt.Errorf("the VXLAN devices on port %d have joined the maximum number of multicast groups (20 by default); raise the limit (sysctl -w net.ipv4.igmp_max_memberships=1024), or share one group among several networks: %w", l.Port, err)
 	}
 	return err
 }
 
-// holder names who has the port of a tunnel. VXLAN devices share a port only if their flags are alike (vxlan_find_sock in
-// drivers/net/vxlan/vxlan_core.c).
+// portOwner describes the device or program that uses the UDP port of tunnel l, as a phrase that starts with "by".
+// VXLAN devices can share a port only if their flags match (vxlan_find_sock in drivers/net/vxlan/vxlan_core.c).
 func (k *Kernel) holder(l kernel.Link) (who string) {
 	links, _ := k.handle.LinkList()
 	for _, other := range links {

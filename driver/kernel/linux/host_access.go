@@ -8,20 +8,20 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// announceOwnAddrs makes an interface use its own address as the sender of ARP requests. By default, the kernel
-// uses the source of the packet that caused the request, which can be any address of the host. The calling thread
-// must be thrown away afterwards.
+// announceOwnAddrs makes an interface use its own address as the sender of ARP requests. By default, the kernel uses
+// the source of the packet that caused the request, which can be any address of the host. The calling thread must be
+// discarded afterward.
 func announceOwnAddrs(dev string) error { return writeConf("ipv4", dev, "arp_announce", "2") }
 
-// announcesOtherAddrs reports whether an interface exists and lacks that setting.
+// announcesOtherAddrs reports whether an interface exists and lacks the setting that announceOwnAddrs applies.
 func announcesOtherAddrs(dev string) bool {
 	value := readConf("ipv4", dev, "arp_announce")
 	return value != "" && value != "2"
 }
 
-// repairHostLink corrects an interface that existed without an intact kernel.HostAccess guard. Machines in the LAN
-// may have learned its MAC for the parent's addresses, and the guard now drops their connections. Routers keep such
-// an entry for hours, so the parent announces its addresses.
+// repairHostLink corrects an interface that existed without an intact kernel.HostAccess guard. Devices on the LAN may
+// have learned its MAC address for the parent's IP addresses, and the guard now drops their connections. Routers cache
+// such an entry for hours, so the parent announces its addresses.
 func (fw *firewall) repairHostLink(dev string) error {
 	l, err := fw.handle.LinkByName(dev)
 	if isNotFound(err) {

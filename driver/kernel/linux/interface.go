@@ -18,7 +18,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
-// MakeInterface implements Kernel.
+// CreateInterface implements Kernel.
 func (k *Kernel) MakeInterface(ctx context.Context, h kernel.Interface) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -53,8 +53,8 @@ func (k *Kernel) makeInterface(h kernel.Interface) error {
 	return nil
 }
 
-// completeLink gives a fresh link in the host's namespace what cannot be said in the
-// act of creation.
+// completeLink applies the settings that cannot be specified at creation time to a new interface in the host's network
+// namespace.
 func (k *Kernel) completeLink(h kernel.Interface) error {
 	l, err := k.handle.LinkByName(h.Link.Name)
 	if err != nil {
@@ -63,7 +63,8 @@ func (k *Kernel) completeLink(h kernel.Interface) error {
 	return setAliasAndMode(k.request, k.handle, l, h.Link)
 }
 
-// setAliasAndMode gives a fresh link its alias, by which findInterface knows it, and its sources.
+// setAliasAndMode sets the alias by which findInterface recognizes a new interface, and the interface's mode and source
+// MAC addresses.
 func setAliasAndMode(ask asker, in *netlink.Handle, l netlink.Link, want kernel.Link) error {
 	if want.MAC.IsZero() && l.Attrs().Alias != want.Name {
 		if err := in.LinkSetAlias(l, want.Name); err != nil {
@@ -74,7 +75,7 @@ func setAliasAndMode(ask asker, in *netlink.Handle, l netlink.Link, want kernel.
 	return setMode(ask, in, l, have, want)
 }
 
-// removeLeftover removes what stands in the host's namespace under h's names.
+// removeLeftover deletes our leftover interfaces in the host's network namespace that have the names h needs.
 func (k *Kernel) removeLeftover(h kernel.Interface) error {
 	for _, name := range []string{h.Link.Name, h.Host.Name} {
 		if name == "" {
@@ -97,8 +98,8 @@ func (k *Kernel) removeLeftover(h kernel.Interface) error {
 	return nil
 }
 
-// containerLink describes the container's end of h under some name, down. A veth
-// brings its host end along.
+// containerLink returns the netlink description of h's container end, with the given name and link group and in the
+// down state. For a veth pair, the description includes the host end.
 func (k *Kernel) containerLink(h kernel.Interface, name string, group uint32) (netlink.Link, error) {
 	a := netlink.NewLinkAttrs()
 	a.Name, a.MTU, a.Group = name, h.Link.MTU, group
@@ -125,8 +126,8 @@ func (k *Kernel) containerLink(h kernel.Interface, name string, group uint32) (n
 	return nil, fmt.Errorf("cannot create a container interface of type %q", h.Link.Kind)
 }
 
-// setUpHostEnd marks the host end of a fresh veth pair as ours, and sets it up. (The
-// library cannot give the peer its group in the act of creation.)
+// setUpHostEnd marks the host end of a new veth pair as ours and brings it up. The library cannot set the peer's link
+// group at creation time.
 func (k *Kernel) setUpHostEnd(h kernel.Interface) error {
 	host, err := k.handle.LinkByName(h.Host.Name)
 	if err != nil {
@@ -141,8 +142,8 @@ func (k *Kernel) setUpHostEnd(h kernel.Interface) error {
 	if h.Host.Master == "" || h.Link.MAC.IsZero() {
 		return nil
 	}
-	// A container that came from another host with its MAC need not say a word before the
-	// bridge, which has seen the MAC at its tunnel, leads to it.
+	// A container may have moved here from another host with the same MAC address, which the bridge has learned on its
+	// tunnel port. Add an FDB entry so that the container is reachable before it has sent a frame.
 	if err := k.handle.NeighSet(&netlink.Neigh{
 		LinkIndex: host.Attrs().Index, Family: unix.AF_BRIDGE, Flags: netlink.NTF_MASTER, State: netlink.NUD_NOARP, HardwareAddr: net.HardwareAddr(h.Link.MAC[:]),
 	}); err != nil {
@@ -151,10 +152,9 @@ func (k *Kernel) setUpHostEnd(h kernel.Interface) error {
 	return nil
 }
 
-// unfinished is the link group of an interface that RestoreInterface is still making. It
-// becomes Group in the last step, so that a RestoreInterface that was killed half-way is
-// taken up again, while an interface that Docker is just configuring is left
-// to Docker.
+// unfinishedGroup is the link group of an interface that RestoreInterface is still configuring. The last step changes
+// it to kernel.Group. This lets a later call resume the work if the process was killed partway, without touching
+// interfaces that Docker is still configuring.
 const unfinished = kernel.Group + 1
 
 // RestoreInterface implements Kernel.
@@ -172,7 +172,7 @@ func (k *Kernel) RestoreInterface(ctx context.Context, h kernel.Interface) (bool
 			return errors.Join(announceMTU(ns, in, l), update(in, l, h))
 		}
 		if h.Link.Down {
-			return nil // to finish one would set it up
+			return nil // completing the interface would bring it up
 		}
 		if l == nil {
 			if err := k.addToSandbox(h, ns); err != nil {
@@ -202,13 +202,14 @@ func (k *Kernel) RestoreInterface(ctx context.Context, h kernel.Interface) (bool
 	return made, nil
 }
 
-// update gives an interface in a sandbox what may have changed of h since. A
-// macvlan follows its parent's MTU down, an ipvlan link down and up, a veth does not: it drops
-// in silence what is larger than the MTU of the receiving end.
+// update applies the settings of h that can change to an existing interface in a sandbox.
+//
+// A macvlan interface follows decreases of its parent's MTU, and an ipvlan interface follows all changes. A veth
+// follows none, and silently drops packets that exceed the MTU of the receiving end.
 func update(in *netlink.Handle, l netlink.Link, h kernel.Interface) error {
 	have, ok := linkOf(l, nil)
 	if !ok {
-		return nil // the user replaced it by another kind of link
+		return nil // the user replaced it with a different type of interface
 	}
 	if mtu := h.Link.MTU; mtu != 0 && have.MTU != mtu {
 		if err := in.LinkSetMTU(l, mtu); err != nil {
@@ -221,16 +222,17 @@ func update(in *netlink.Handle, l netlink.Link, h kernel.Interface) error {
 	return setMode(nl.NewNetlinkRequest, in, l, have, h.Link)
 }
 
-// announceMTU has IPv6 in a sandbox follow an ipvlan link that followed its parent down. The kernel changes that link's MTU without
-// telling the protocols (ipvlan_adjust_mtu in drivers/net/ipvlan/ipvlan_main.c), and IPv6 goes on sending what it has noted. Only
-// a change is announced, so this makes two.
+// announceMTU updates the IPv6 MTU of an ipvlan interface in a sandbox after its parent's MTU was lowered. The kernel
+// changes the interface's MTU without notifying the protocols (ipvlan_adjust_mtu in drivers/net/ipvlan/ipvlan_main.c),
+// so IPv6 keeps using its cached value. Only an actual change triggers a notification, so this function changes the MTU
+// and then changes it back.
 func announceMTU(ns *os.File, in *netlink.Handle, l netlink.Link) error {
 	if l.Type() != string(kernel.IPvlan) {
 		return nil
 	}
 	noted, mtu := 0, l.Attrs().MTU
 	err := sandbox.Enter(int(ns.Fd()), func() error {
-		noted, _ = strconv.Atoi(readConf("ipv6", l.Attrs().Name, "mtu")) // there is none without IPv6
+		noted, _ = strconv.Atoi(readConf("ipv6", l.Attrs().Name, "mtu")) // the sysctl does not exist without IPv6
 		return nil
 	})
 	if err == nil && noted > mtu {
@@ -242,9 +244,8 @@ func announceMTU(ns *os.File, in *netlink.Handle, l netlink.Link) error {
 	return nil
 }
 
-// addToSandbox makes h's interface directly inside the sandbox, under the name that
-// it had when it was handed over. It never exists in the host's namespace, so
-// neither Diff nor udev there sees it.
+// addToSandbox creates h's interface directly inside the sandbox, with the name that it had before Docker renamed it.
+// The interface never exists in the host's network namespace, so neither Diff nor the host's udev sees it.
 func (k *Kernel) addToSandbox(h kernel.Interface, ns *os.File) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -262,8 +263,7 @@ func (k *Kernel) addToSandbox(h kernel.Interface, ns *os.File) error {
 	return k.explain(h.Link, k.handle.LinkAdd(l))
 }
 
-// configure gives the interface name, addresses and routes, and sets it up. Each
-// step may be repeated.
+// configure sets the interface's name, addresses and routes, and brings it up. Every step is idempotent.
 func configure(in *netlink.Handle, l netlink.Link, h kernel.Interface) error {
 	if err := setAliasAndMode(nl.NewNetlinkRequest, in, l, h.Link); err != nil {
 		return err
@@ -292,8 +292,8 @@ func configure(in *netlink.Handle, l netlink.Link, h kernel.Interface) error {
 	return nil
 }
 
-// addRoutes gives the interface, which is up, the routes that it had. Where the
-// container has another one to a destination, that stays.
+// addRoutes restores the routes of an interface, which must be up. If the container already has a route to a
+// destination, that route is kept.
 func addRoutes(in *netlink.Handle, l netlink.Link, routes []kernel.SandboxRoute) error {
 	for _, r := range routes {
 		n := netlink.Route{LinkIndex: l.Attrs().Index, Dst: ipNet(r.Dst), Scope: netlink.SCOPE_LINK}
@@ -307,18 +307,17 @@ func addRoutes(in *netlink.Handle, l netlink.Link, routes []kernel.SandboxRoute)
 	return nil
 }
 
-// addAddrs gives the interface, of that name by now, addresses that it has
-// already or had before.
+// addAddrs assigns addresses to an interface whose current name is name. Addresses that are already assigned are not an
+// error.
 func addAddrs(in *netlink.Handle, l netlink.Link, name string, addrs []netip.Prefix) error {
 	for _, p := range addrs {
 		a := netlink.Addr{IPNet: ipNet(p)}
 		if p.Addr().Is6() {
-			// Docker switches IPv6 off for a sandbox as a whole, and on for each
-			// interface that has an IPv6 address.
+			// Docker disables IPv6 for the whole sandbox, and enables it for each interface that has an IPv6 address.
 			if err := allowIPv6(name); err != nil {
 				return err
 			}
-			a.Flags = unix.IFA_F_NODAD // the address never left: it is leased to this endpoint
+			a.Flags = unix.IFA_F_NODAD // the address is still leased to this endpoint, so it cannot be a duplicate
 		}
 		if err := in.AddrReplace(l, &a); err != nil {
 			return fmt.Errorf("add address %s: %w", p, err)
@@ -327,8 +326,8 @@ func addAddrs(in *netlink.Handle, l netlink.Link, name string, addrs []netip.Pre
 	return nil
 }
 
-// freeName is the name that h's interface shall have: its own, or, when that
-// is unknown or taken by another interface, the first free one of its row.
+// freeName chooses the name for h's interface. That is h.Name, unless it is empty or used by another interface.
+// Otherwise, it is the first free name with the same prefix, such as eth0 or eth1.
 func freeName(in *netlink.Handle, current string, h kernel.Interface) (string, error) {
 	row := strings.TrimRight(h.Name, "0123456789")
 	if row == "" {
@@ -353,12 +352,12 @@ func freeName(in *netlink.Handle, current string, h kernel.Interface) (string, e
 	return "", fmt.Errorf("no interface name %sN is free", row)
 }
 
-// cutOffMark ends the alias of a link that CutOff took down. Reconnect leaves links
-// without it down.
+// fenceMark is appended to the alias of an interface that Fence took down. Reconnect brings up only interfaces that
+// have this mark.
 const cutOffMark = " isthmus: cut off"
 
-// CutOff implements Kernel. The mark comes first and goes last, so that one that
-// was killed half-way is taken up again.
+// Fence implements Kernel. The mark is set first and removed last, so that the work can be resumed if the process is
+// killed partway.
 func (s sandboxes) CutOff(ctx context.Context, h kernel.Interface) (bool, error) {
 	changed, err := s.withInterface(ctx, h, func(in *netlink.Handle, l netlink.Link) (bool, error) {
 		a := l.Attrs()
@@ -369,8 +368,8 @@ func (s sandboxes) CutOff(ctx context.Context, h kernel.Interface) (bool, error)
 		if err := in.LinkSetAlias(l, strings.TrimSuffix(a.Alias, cutOffMark)+cutOffMark); err != nil {
 			return false, fmt.Errorf("mark interface as fenced: %w", err)
 		}
-		// Without it the kernel drops the IPv6 addresses; Reconnect adds those that it
-		// is told of, and the routes, which go in any case.
+		// Without this sysctl, the kernel removes the IPv6 addresses when the interface goes down. Reconnect restores
+		// only the addresses passed to it, along with the routes, which are always removed.
 		_ = setIPv6(a.Name, "keep_addr_on_down", "1")
 		if err := in.LinkSetDown(l); err != nil {
 			return false, fmt.Errorf("take interface down: %w", err)
@@ -410,7 +409,7 @@ func (s sandboxes) Reconnect(ctx context.Context, h kernel.Interface) (bool, err
 	return changed, nil
 }
 
-// withInterface runs fn on h's interface in its sandbox, if it is there.
+// withInterface calls fn for h's interface inside its sandbox. It does nothing if the interface does not exist.
 func (s sandboxes) withInterface(ctx context.Context, h kernel.Interface, fn func(*netlink.Handle, netlink.Link) (bool, error)) (changed bool, err error) {
 	err = s.inSandbox(h.Sandbox, func(_ *os.File, in *netlink.Handle) error {
 		l, err := findInterface(ctx, in, h)
@@ -423,7 +422,7 @@ func (s sandboxes) withInterface(ctx context.Context, h kernel.Interface, fn fun
 	return changed, err
 }
 
-// describeInterface names the interface for people.
+// describeInterface identifies h in error messages.
 func describeInterface(h kernel.Interface) string {
 	if h.Link.MAC.IsZero() {
 		return "interface " + h.Link.Name

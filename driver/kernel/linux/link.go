@@ -16,15 +16,16 @@ import (
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
-// addrGenNone keeps IPv6 link-local addresses off a link: without one, the host
-// takes no part in what happens there.
+// addrGenNone prevents the kernel from generating an IPv6 link-local address for an interface. Without that address,
+// the host does not participate in the attached network.
 const addrGenNone = 1
 
 // IN6_ADDR_GEN_MODE_NONE
 
-// ours reports whether l bears our marks. names are by index: a VLAN device is
-// ours by its group with its alias, or with its name, which is complete before
-// the alias is and stays when its parent is renamed.
+// isOurs reports whether l is marked as managed by isthmus. names maps interface indexes to names.
+//
+// A VLAN device must have our link group and either our alias or a name of the form PARENT.VID. Both checks are needed:
+// the name is already set before the alias is, and the alias still matches after the parent is renamed.
 func ours(l netlink.Link, names map[int]string) bool {
 	a := l.Attrs()
 	if a.Group != kernel.Group {
@@ -36,14 +37,14 @@ func ours(l netlink.Link, names map[int]string) bool {
 	return strings.HasPrefix(a.Name, kernel.Prefix)
 }
 
-// indexed is what the rest of a dump needs of the links: names by index.
+// linkNames maps interface indexes to names, for the later steps of a dump.
 type indexed struct {
 	all     map[int]string
 	ours    map[int]string
 	tunnels map[int]string // our VXLAN devices
 }
 
-// dumpLinks adds our links to state.
+// dumpLinks adds our interfaces to state.
 func (k *Kernel) dumpLinks(ctx context.Context, state kernel.State) (indexed, error) {
 	links, err := retry(ctx, k.handle.LinkList)
 	if err != nil {
@@ -72,7 +73,8 @@ func (k *Kernel) dumpLinks(ctx context.Context, state kernel.State) (indexed, er
 	return found, err
 }
 
-// linkOf reads a link of the library; names are by index.
+// linkOf converts a netlink.Link to a kernel.Link, and reports whether its type is supported. names maps interface
+// indexes to names.
 func linkOf(l netlink.Link, names map[int]string) (kernel.Link, bool) {
 	a := l.Attrs()
 	o := kernel.Link{Name: a.Name, MTU: a.MTU, Master: names[a.MasterIndex], Down: a.RawFlags&unix.IFF_UP == 0}
@@ -114,7 +116,7 @@ func linkOf(l netlink.Link, names map[int]string) (kernel.Link, bool) {
 		o.Kind, o.MAC = kernel.WireGuard, cluster.MAC{}
 	case *netlink.Veth:
 		o.Kind = kernel.Veth
-		if a.NetNsID < 0 { // else the index is of another namespace
+		if a.NetNsID < 0 { // otherwise, the index belongs to another namespace
 			o.Peer = names[a.ParentIndex]
 		}
 	default:
@@ -123,7 +125,7 @@ func linkOf(l netlink.Link, names map[int]string) (kernel.Link, bool) {
 	return o, true
 }
 
-// ownLink finds a link of ours by name; nil when there is none.
+// ownLink looks up one of our interfaces by name. It returns nil if the interface does not exist or is not ours.
 func (k *Kernel) ownLink(name string) (netlink.Link, error) {
 	l, err := k.handle.LinkByName(name)
 	if isNotFound(err) {
@@ -139,7 +141,7 @@ func (k *Kernel) ownLink(name string) (netlink.Link, error) {
 	return l, nil
 }
 
-// link does one operation on a link.
+// link performs one operation on an interface.
 func (k *Kernel) link(action kernel.Action, l kernel.Link) error {
 	switch action {
 	case kernel.Add:
@@ -167,7 +169,7 @@ func (k *Kernel) addLink(l kernel.Link) error {
 	}
 	if errors.Is(err, unix.EEXIST) {
 		if _, gone := k.handle.LinkByName(l.Name); gone == nil {
-			return k.setLink(l) // present already
+			return k.setLink(l) // the interface already exists
 		}
 		if l.Kind == kernel.VLAN {
 			return fmt.Errorf("VLAN %d of %s is in use by another interface on this host; use that interface as the parent (ip -d link show type vlan), or delete it: %w", l.VID, l.Parent, err)
@@ -190,17 +192,17 @@ func (k *Kernel) addLink(l kernel.Link) error {
 		err = k.setLink(l)
 	}
 	if err != nil {
-		// Better absent than half made: the next pass starts anew.
+		// Do not leave a partly configured interface behind. The next reconcile starts over.
 		return errors.Join(err, k.removeLink(l.Name))
 	}
 	return nil
 }
 
-// groupTTL lets routers pass on what is for a multicast group. The kernel's own is 1 (vxlan_xmit_one in
-// drivers/net/vxlan/vxlan_core.c).
+// groupTTL is the TTL of VXLAN packets sent to a multicast group. It allows routers to forward them, unlike the
+// kernel's default of 1 (vxlan_xmit_one in drivers/net/vxlan/vxlan_core.c).
 const groupTTL = 64
 
-// describe turns l into what the library creates, down.
+// netlinkLink converts l to the netlink library's type, for creating the interface in the down state.
 func (k *Kernel) describe(l kernel.Link) (netlink.Link, error) {
 	a := netlink.NewLinkAttrs()
 	a.Name, a.MTU, a.Group = l.Name, l.MTU, kernel.Group
@@ -209,11 +211,11 @@ func (k *Kernel) describe(l kernel.Link) (netlink.Link, error) {
 	}
 	switch l.Kind {
 	case kernel.VXLAN:
-		// Among the cluster's hosts there is no lower device: the tunnel would die
-		// with it, and be clamped to its MTU. TTL 0 is the host's default. Learning
-		// and miss notifications stay off: what the device knows, it knows from us.
+		// A tunnel between cluster hosts has no lower device, because it would be deleted with that device and limited
+		// by its MTU. TTL 0 selects the host's default. Learning and miss notifications stay disabled, because isthmus
+		// installs all entries.
 		v := &netlink.Vxlan{LinkAttrs: a, VxlanId: int(l.VNI), SrcAddr: l.Local.AsSlice(), Port: int(l.Port), Proxy: l.Proxy, UDPCSum: true}
-		if l.Learns { // from others, some of which send no checksum (RFC 7348, section 5)
+		if l.Learns { // some external VTEPs send no UDP checksum (RFC 7348, section 5)
 			v.Learning, v.UDP6ZeroCSumRx = true, l.Local.Is6()
 		}
 		if l.Group.IsValid() {
@@ -225,10 +227,10 @@ func (k *Kernel) describe(l kernel.Link) (netlink.Link, error) {
 		}
 		return v, nil
 	case kernel.Bridge:
-		// Its MTU follows the smallest of its ports until somebody sets it;
-		// given in the act of creation, it does not count as set.
+		// A bridge follows the smallest MTU of its ports until its MTU is set explicitly. A value given at creation
+		// time does not count as explicit, so setLink sets it afterward.
 		a.MTU = 0
-		snooping := false // multicast reaches all, with or without a querier
+		snooping := false // flood multicast to all ports, with or without a querier
 		return &netlink.Bridge{LinkAttrs: a, MulticastSnooping: &snooping}, nil
 	case kernel.Macvlan, kernel.IPvlan, kernel.VLAN:
 		parent, err := k.handle.LinkByName(l.Parent)
@@ -260,8 +262,8 @@ func (k *Kernel) describe(l kernel.Link) (netlink.Link, error) {
 	return nil, fmt.Errorf("cannot create a standalone interface of type %q", l.Kind)
 }
 
-// addPair makes a veth pair that stays in the host's namespace. The near end
-// becomes ours last, so that a pair of which only one end is marked is made anew.
+// addPair creates a veth pair with both ends in the host's network namespace. The primary end is marked as ours last,
+// so that a pair with only one marked end is recreated.
 func (k *Kernel) addPair(made netlink.Link) error {
 	v := made.(*netlink.Veth)
 	group := v.Group
@@ -286,8 +288,8 @@ func (k *Kernel) addPair(made netlink.Link) error {
 	return nil
 }
 
-// ignoreRouters keeps a fresh link on somebody's LAN from taking part there by itself: a
-// router's advertisement must not give the host a route through it.
+// ignoreRouters disables router advertisements on a new interface that is attached to a LAN, so that the host does not
+// learn routes through it.
 func (k *Kernel) ignoreRouters(l kernel.Link) error {
 	switch l.Kind {
 	case kernel.VLAN, kernel.Macvlan, kernel.IPvlan:
@@ -296,9 +298,8 @@ func (k *Kernel) ignoreRouters(l kernel.Link) error {
 	return nil
 }
 
-// setLink makes the existing link like l, up or down. It touches only
-// what differs: setting the MAC that a device has already would flush its
-// neighbours.
+// setLink updates an existing interface to match l, including its up or down state. It changes only the attributes that
+// differ, because even setting the same MAC address again would flush the neighbor entries.
 func (k *Kernel) setLink(l kernel.Link) error {
 	cur, err := k.handle.LinkByName(l.Name)
 	if err != nil {
@@ -317,13 +318,13 @@ func (k *Kernel) setLink(l kernel.Link) error {
 	}
 	have, ok := linkOf(cur, names)
 	if l.Kind == kernel.WireGuard {
-		have.Port = l.Port // which the caller knows
+		have.Port = l.Port // netlink does not report the port; Diff has already compared it
 	}
 	if !ok || !kernel.Changeable(have, l) {
 		return fmt.Errorf("existing %s cannot be changed in place", have)
 	}
 	if err := k.handle.LinkSetIP6AddrGenMode(cur, addrGenNone); err != nil &&
-		!errors.Is(err, unix.EAFNOSUPPORT) && !errors.Is(err, unix.EOPNOTSUPP) { // a host without IPv6
+		!errors.Is(err, unix.EAFNOSUPPORT) && !errors.Is(err, unix.EOPNOTSUPP) { // IPv6 is unavailable on this host
 		return fmt.Errorf("set addrgenmode none: %w", err)
 	}
 	if !l.MAC.IsZero() && have.MAC != l.MAC {
@@ -391,7 +392,7 @@ func (k *Kernel) setMaster(l netlink.Link, master string) error {
 	return err
 }
 
-// removeLink deletes a link of ours; any other one of this name is left alone.
+// removeLink deletes one of our interfaces. It does not touch a third-party interface with the same name.
 func (k *Kernel) removeLink(name string) error {
 	l, err := k.ownLink(name)
 	if err != nil || l == nil {
@@ -406,19 +407,19 @@ func (k *Kernel) removeLink(name string) error {
 	return nil
 }
 
-// tunnelTTL is that of the outer packets, as of the host's own.
+// tunnelTTL is the TTL of outer packets. It is the same as for the host's own packets.
 const tunnelTTL = 64
 
-// Flags of linux/ip6_tunnel.h: no destination option of 8 bytes in each packet, and
-// its traffic class is that of the packet inside.
+// Flags from linux/ip6_tunnel.h. The first omits the 8-byte encapsulation limit option from each packet, and the second
+// copies the traffic class from the inner packet.
 const (
 	ignoreEncapLimit = 0x1 // IP6_TNL_F_IGN_ENCAP_LIMIT
 	keepClass        = 0x2 // IP6_TNL_F_USE_ORIG_TCLASS
 )
 
-// tunnelOf turns an IPIP or GRE link into what the library creates. Traffic class
-// is that of the packet inside, but for GRE over IPv6, of which the library cannot say
-// it; a packet that is too large is an ICMP error, and no fragments.
+// tunnelOf converts an IPIP or GRE Link to the netlink library's type. The tunnel copies the traffic class from the
+// inner packet, except for GRE over IPv6, for which the library has no such setting. Oversized packets cause an ICMP
+// error instead of being fragmented.
 func tunnelOf(l kernel.Link, a netlink.LinkAttrs) (netlink.Link, error) {
 	if !l.Local.IsValid() || !l.Remote.IsValid() || l.Local.Is4() != l.Remote.Is4() {
 		return nil, fmt.Errorf("a tunnel needs two addresses of the same family, got %q and %q", l.Local, l.Remote)

@@ -27,50 +27,50 @@ import (
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
-// timeout bounds one netlink exchange. The kernel answers from memory; more
-// than this means that it does not answer at all.
+// timeout limits a single netlink request. The kernel replies from memory, so a reply that takes longer will never
+// arrive.
 const timeout = 5 * time.Second
 
-// Config is what Open needs.
+// Config configures Open.
 type Config struct {
 	Log       logrus.FieldLogger
-	Sandboxes string // directory of sandboxes; empty: Docker's usual one
-	Keys      string // file for those of WireGuard, where this process encrypts; empty: they end with it
-	Onlooker  bool   // another process may encrypt, and keeps its device
+	Sandboxes string // directory that contains the sandboxes; empty for Docker's default
+	Keys      string // file that stores the keys of user-space WireGuard; if empty, they are lost on exit
+	Onlooker  bool   // do not take over a user-space WireGuard device, which another process may be running
 }
 
-// Kernel is the network stack of the machine: the network namespace of the thread that called
-// Open, whichever threads call its methods.
+// Kernel implements kernel.Kernel. It operates on the network namespace of the thread that called Open, regardless of
+// which threads call its methods.
 type Kernel struct {
 	*access
-	*firewall // Rejected
-	sandboxes // InterfaceName, Bypassed, CutOff, Reconnect, SandboxChildren
+	*firewall // DroppedPackets
+	sandboxes // InterfaceName, DefaultRouteElsewhere, Fence, Reconnect, SandboxChildren
 	watcher   // Watch, WatchLinks
 	fastLinks // SetFastLinks
 	wg        encrypted
 	autoconf  autoconf
 
-	sent atomic.Pointer[map[netip.Addr]time.Time] // see Sent
+	sent atomic.Pointer[map[netip.Addr]time.Time] // see LastSent
 
-	// mu is held by each Dump and Do: a dump never shows half of a Do, and no two calls make a
-	// link of the same name.
+	// mu serializes Dump and Do, so that a dump never sees a partly applied Do and two calls never create an interface
+	// with the same name.
 	mu sync.Mutex
 }
 
-// access is how Kernel and its parts reach the network namespace.
+// access holds the handles through which Kernel and its components access the network namespace.
 type access struct {
 	log     logrus.FieldLogger
 	ns      netns.NsHandle
 	handle  *netlink.Handle
-	sockets map[int]*nl.SocketHandle // for requests that the library cannot make, by netlink family
+	sockets map[int]*nl.SocketHandle // for requests that the library does not support, by netlink family
 
-	packetSocket int // sends announcements; it has no protocol, so it receives nothing
+	packetSocket int // sends announcements; bound to no protocol, so it receives nothing
 }
 
 var _ kernel.Kernel = (*Kernel)(nil)
 
-// Open connects to the kernel of the calling thread's network namespace. It
-// needs CAP_NET_ADMIN and CAP_NET_RAW, and CAP_SYS_ADMIN for sandboxes.
+// Open returns a Kernel for the calling thread's network namespace. It requires CAP_NET_ADMIN and CAP_NET_RAW, and
+// CAP_SYS_ADMIN to enter sandboxes.
 func Open(c Config) (*Kernel, error) {
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
@@ -108,7 +108,7 @@ func (k *Kernel) open() (err error) {
 		k.sockets[family] = &nl.SocketHandle{Socket: s}
 		_ = s.SetSendTimeout(&tv)
 		_ = s.SetReceiveTimeout(&tv)
-		// The kernel's own words are the best cause to name.
+		// Extended acknowledgments add the kernel's own explanation to errors.
 		_ = s.SetExtAck(true)
 	}
 	if k.packetSocket, err = unix.Socket(unix.AF_PACKET, unix.SOCK_RAW|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, 0); err != nil {
@@ -117,10 +117,10 @@ func (k *Kernel) open() (err error) {
 	return k.takeUp()
 }
 
-// Close releases the sockets. It changes nothing in the kernel.
+// Close releases the sockets. It leaves the kernel configuration unchanged.
 func (k *Kernel) Close() {
 	k.fastLinks.close()
-	_ = k.wg.close(false) // which forgets nothing
+	_ = k.wg.close(false) // keep the stored keys
 	if k.handle != nil {
 		k.handle.Close()
 	}
@@ -129,7 +129,7 @@ func (k *Kernel) Close() {
 	}
 	if k.packetSocket >= 0 {
 		_ = unix.Close(k.packetSocket)
-		k.packetSocket = -1 // a second Close would hit whatever has the number by then
+		k.packetSocket = -1 // a second Close must not close a reused descriptor
 	}
 	if k.ns.IsOpen() {
 		_ = k.ns.Close()
@@ -146,7 +146,7 @@ func addrOf(ip net.IP) netip.Addr {
 	return a.Unmap()
 }
 
-// namesOf looks up links by index; indexes of other namespaces have no name.
+// namesOf maps the given interface indexes to names. Indexes that do not exist in this network namespace are omitted.
 func (k *Kernel) namesOf(indexes ...int) (map[int]string, error) {
 	names := map[int]string{}
 	for _, i := range indexes {
@@ -165,7 +165,7 @@ func (k *Kernel) namesOf(indexes ...int) (map[int]string, error) {
 	return names, nil
 }
 
-// What follows says by hand what the libraries cannot.
+// The code below builds netlink requests that the libraries do not support.
 
 func (a *access) request(typ, flags int) *nl.NetlinkRequest {
 	r := nl.NewNetlinkRequest(typ, flags)
@@ -173,13 +173,13 @@ func (a *access) request(typ, flags int) *nl.NetlinkRequest {
 	return r
 }
 
-// asker makes requests to one network namespace: access.request to the host's, and
-// nl.NewNetlinkRequest to that of the calling thread.
+// requestFunc creates a netlink request for a particular network namespace. access.request uses the host's namespace,
+// and nl.NewNetlinkRequest uses the calling thread's.
 type asker func(typ, flags int) *nl.NetlinkRequest
 
-// changeMode changes mode, flag and queue of an existing macvlan or ipvlan
-// link. The library's LinkModify repeats the link's name, which kernels before
-// 6.2 take for renaming it, and refuse while it is up.
+// changeMode changes the mode, flag and broadcast queue length of an existing macvlan or ipvlan interface. The
+// library's LinkModify cannot be used because it includes the interface name. Kernels before 6.2 treat that as a
+// rename, which they reject while the interface is up.
 func changeMode(ask asker, index int, l kernel.Link) error {
 	req := ask(unix.RTM_NEWLINK, unix.NLM_F_ACK)
 	msg := nl.NewIfInfomsg(unix.AF_UNSPEC)
@@ -205,8 +205,8 @@ func changeMode(ask asker, index int, l kernel.Link) error {
 	return err
 }
 
-// setLocal changes a VXLAN device's own VTEP in place. The library's changelink
-// always repeats attributes that the kernel refuses to see again.
+// setLocal changes the local VTEP address of a VXLAN device in place. The library cannot be used because it always
+// sends attributes that the kernel rejects in a change request.
 func (k *Kernel) setLocal(index int, local netip.Addr) error {
 	req := k.request(unix.RTM_NEWLINK, unix.NLM_F_ACK)
 	msg := nl.NewIfInfomsg(unix.AF_UNSPEC)
@@ -224,7 +224,7 @@ func (k *Kernel) setLocal(index int, local netip.Addr) error {
 	return err
 }
 
-// generation numbers the state of nftables, which every transaction changes.
+// generation returns the nftables generation ID, which changes with every transaction.
 func (fw *firewall) generation() (uint32, error) {
 	req := fw.request(unix.NFNL_SUBSYS_NFTABLES<<8|unix.NFT_MSG_GETGEN, 0)
 	req.AddData(&nl.Nfgenmsg{Version: nl.NFNETLINK_V0})
@@ -246,8 +246,8 @@ func (fw *firewall) generation() (uint32, error) {
 	return 0, errors.New("nftables did not report its generation")
 }
 
-// hasChain asks for one chain: a list of all may lack it, where somebody changes nftables
-// meanwhile.
+// hasChain reports whether a chain exists. It queries that chain directly, because a list of all chains can be
+// incomplete if nftables changes concurrently.
 func (fw *firewall) hasChain(table *nftables.Table, chain string) (bool, error) {
 	req := fw.request(unix.NFNL_SUBSYS_NFTABLES<<8|unix.NFT_MSG_GETCHAIN, 0)
 	req.AddData(&nl.Nfgenmsg{NfgenFamily: uint8(table.Family), Version: nl.NFNETLINK_V0})
@@ -260,10 +260,10 @@ func (fw *firewall) hasChain(table *nftables.Table, chain string) (bool, error) 
 	return err == nil, err
 }
 
-// rules lists the rules of a chain in nftables, or of all chains of a table; none when
-// there is no such chain.
+// rules lists the rules of an nftables chain, or of all chains in the table if chain is empty. It returns no rules if
+// the chain does not exist.
 func (fw *firewall) rules(table *nftables.Table, chain string) ([]rawRule, error) {
-	msgs, err := retry(context.Background(), func() ([][]byte, error) { // whatever anybody changes in nftables interrupts it
+	msgs, err := retry(context.Background(), func() ([][]byte, error) { // any change to nftables interrupts the dump
 		req := fw.request(unix.NFNL_SUBSYS_NFTABLES<<8|unix.NFT_MSG_GETRULE, unix.NLM_F_DUMP)
 		req.AddData(&nl.Nfgenmsg{NfgenFamily: uint8(table.Family), Version: nl.NFNETLINK_V0})
 		req.AddData(nl.NewRtAttr(unix.NFTA_RULE_TABLE, nl.ZeroTerminated(table.Name)))
@@ -294,7 +294,7 @@ func (fw *firewall) rules(table *nftables.Table, chain string) ([]rawRule, error
 				}
 			case unix.NFTA_RULE_EXPRESSIONS:
 				r.readExprs(a.Value)
-				// iptables-save and -restore turn our comment into a comment match.
+				// iptables-save and iptables-restore convert our comment to a comment match.
 				if comment, ok := attribute(a.Value, unix.NFTA_MATCH_INFO, xtComment-xtPart, commentPrefix); ok {
 					r.comment = comment
 				}
@@ -305,17 +305,18 @@ func (fw *firewall) rules(table *nftables.Table, chain string) ([]rawRule, error
 	return out, nil
 }
 
-// attribute finds, at whatever depth of b, the text of an attribute by its type, its size
-// and how it begins. In other places the same words mean nothing.
+// attribute searches b, at any nesting depth, for a netlink attribute with the given type and size whose value starts
+// with prefix, and returns the value as a string. Matching the attribute header ensures that the same text elsewhere in
+// b is ignored.
 func attribute(b []byte, typ uint16, size int, begin string) (string, bool) {
 	head := order.AppendUint16(order.AppendUint16(nil, uint16(unix.SizeofNlAttr+size)), typ)
 	_, found, ok := bytes.Cut(b, append(head, begin...))
 	return begin + text(found), ok
 }
 
-// askFor asks the kernel to create a link of a kind, in words that it refuses
-// whatever the kind: without the link below and without the properties that it
-// needs, and with an address that is none.
+// probeKind sends a deliberately invalid request to create an interface of the given kind. The request has no lower
+// device, no required properties and an invalid address, so the kernel rejects it. The error shows whether the kernel
+// supports the kind.
 func (k *Kernel) askFor(kind kernel.Kind) error {
 	req := k.request(unix.RTM_NEWLINK, unix.NLM_F_CREATE|unix.NLM_F_EXCL|unix.NLM_F_ACK)
 	req.AddData(nl.NewIfInfomsg(unix.AF_UNSPEC))
@@ -328,13 +329,13 @@ func (k *Kernel) askFor(kind kernel.Kind) error {
 	return err
 }
 
-// nl80211 in include/uapi/linux/nl80211.h.
+// Constants from include/uapi/linux/nl80211.h.
 const (
 	nl80211GetInterface = 5 // NL80211_CMD_GET_INTERFACE
 	nl80211Ifindex      = 3 // NL80211_ATTR_IFINDEX
 )
 
-// wireless lists the wireless links by index; none where no driver is loaded.
+// wireless returns the indexes of all wireless interfaces. The result is empty if no wireless driver is loaded.
 func (k *Kernel) wireless() (map[int]bool, error) {
 	family, err := k.handle.GenlFamilyGet("nl80211")
 	if errors.Is(err, unix.ENOENT) {
@@ -364,8 +365,8 @@ func (k *Kernel) wireless() (map[int]bool, error) {
 	return out, nil
 }
 
-// retry repeats a netlink dump that the kernel says is inconsistent, because
-// something changed meanwhile, or that a signal interrupted.
+// retry repeats a netlink dump if it was interrupted by a signal, or if the kernel reports that a concurrent change
+// made it inconsistent.
 func retry[T any](ctx context.Context, fn func() (T, error)) (T, error) {
 	for n := 0; ; n++ {
 		v, err := fn()
@@ -376,12 +377,12 @@ func retry[T any](ctx context.Context, fn func() (T, error)) (T, error) {
 	}
 }
 
-// Supports implements Kernel. What askFor asks for is refused as invalid (EINVAL) by a
-// kernel that knows the kind, or as there already (EEXIST: a tunnel from anywhere to
-// anywhere, which the module makes for itself), and as not supported by one that does
-// not, after it tried to load the module (rtnl_newlink in net/core/rtnetlink.c). A host
-// may keep modules from making that tunnel (net.core.fb_tunnels_only_for_init_net): then
-// there is one now, which goes at once.
+// Supports implements Kernel by interpreting the error from probeKind.
+//
+// A kernel that supports the kind returns EINVAL, or EEXIST if the request matches the wildcard fallback tunnel that a
+// tunnel module creates for itself. Otherwise, the kernel tries to load the module and then returns EOPNOTSUPP
+// (rtnl_newlink in net/core/rtnetlink.c). If fallback tunnels are disabled (net.core.fb_tunnels_only_for_init_net), the
+// request succeeds, and the new interface is deleted immediately.
 func (k *Kernel) Supports(_ context.Context, kind kernel.Kind) (bool, error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -391,7 +392,7 @@ func (k *Kernel) Supports(_ context.Context, kind kernel.Kind) (bool, error) {
 func (k *Kernel) supports(kind kernel.Kind) (bool, error) {
 	switch kind {
 	case kernel.Bridge, kernel.Veth:
-		return true, nil // without these Docker itself does not work
+		return true, nil // Docker itself requires these
 	}
 	err := k.askFor(kind)
 	switch {
@@ -408,7 +409,7 @@ func (k *Kernel) supports(kind kernel.Kind) (bool, error) {
 	return false, fmt.Errorf("check kernel support for %s: %w", kind, err)
 }
 
-// explain says what the kernel's refusal to create a link means.
+// explainCreateError adds the likely cause to an error from creating the interface l.
 func (k *Kernel) explain(l kernel.Link, err error) error {
 	switch {
 	case err == nil:

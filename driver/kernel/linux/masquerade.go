@@ -12,7 +12,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
-// externalAddress stands for any destination on the internet when rules are evaluated. No packet is sent to it.
+// externalAddress represents any internet destination when rules are evaluated. No packet is sent to it.
 var externalAddress = netip.MustParsePrefix("198.51.100.1/32")
 
 // LacksMasquerade implements Kernel.
@@ -28,11 +28,11 @@ func (k *Kernel) LacksMasquerade(ctx context.Context, bridge string, subnet neti
 	if translated {
 		return false, nil
 	}
-	links, err := k.Links(ctx) // This comes last, because a host has an interface for each container.
+	links, err := k.Links(ctx) // checked last, because it is expensive on a host with many containers
 	return slices.ContainsFunc(links, func(d kernel.Device) bool { return d.Master == bridge }), err
 }
 
-// mayTranslate evaluates the source NAT rules of other programs, in nftables and in iptables-legacy.
+// mayTranslate reports whether a third-party source NAT rule in nftables or iptables-legacy can apply to flows.
 func (fw *firewall) mayTranslate(flows kernel.Flows) (translated bool, err error) {
 	err = sandbox.Enter(int(fw.ns), func() error {
 		var legacy []netfilter.Chain

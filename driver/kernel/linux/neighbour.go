@@ -20,10 +20,10 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// clockTick is the unit of struct nda_cacheinfo (USER_HZ).
+// clockTick is the unit of the times in struct nda_cacheinfo (USER_HZ).
 const clockTick = 10 * time.Millisecond
 
-// Sent implements Kernel.
+// LastSent implements Kernel.
 func (k *Kernel) Sent() map[netip.Addr]time.Time {
 	if sent := k.sent.Load(); sent != nil {
 		return *sent
@@ -31,7 +31,7 @@ func (k *Kernel) Sent() map[netip.Addr]time.Time {
 	return nil
 }
 
-// ownIndex finds a link of ours by name; 0 when there is none.
+// ownIndex returns the index of one of our interfaces, or 0 if it does not exist or is not ours.
 func (k *Kernel) ownIndex(name string) (int, error) {
 	l, err := k.ownLink(name)
 	if err != nil || l == nil {
@@ -40,8 +40,8 @@ func (k *Kernel) ownIndex(name string) (int, error) {
 	return l.Attrs().Index, nil
 }
 
-// dumpEntries adds the permanent neighbours on our links to state, and the forwarding
-// entries of our VXLAN devices, but for links that rest.
+// dumpEntries adds the permanent neighbor entries of our interfaces and the FDB entries of our VXLAN devices to state,
+// except for the interfaces in skip.
 func (k *Kernel) dumpEntries(ctx context.Context, state kernel.State, links indexed, resting map[string]bool) error {
 	sent := map[netip.Addr]time.Time{}
 	if len(resting) > 0 {
@@ -60,9 +60,9 @@ func (k *Kernel) dumpEntries(ctx context.Context, state kernel.State, links inde
 		for _, n := range list {
 			dev, ok := on[n.LinkIndex]
 			ip := addrOf(n.IP)
-			// A VXLAN device reports entries without a destination, and its
-			// bridge reports entries of its own for the same device. The one that
-			// leads to a device's group comes and goes with the device.
+			// Skip entries that we do not manage. A VXLAN device reports entries without a destination, and its bridge
+			// reports its own entries for the same device. The entry for a device's multicast group is created and
+			// deleted with the device.
 			if !ok || n.State&netlink.NUD_PERMANENT == 0 || !ip.IsValid() || ip.IsMulticast() || len(n.HardwareAddr) != 6 {
 				continue
 			}
@@ -72,7 +72,8 @@ func (k *Kernel) dumpEntries(ctx context.Context, state kernel.State, links inde
 				state.Put(kernel.Neighbour{Dev: dev, IP: ip, MAC: mac})
 			case n.Flags&netlink.NTF_SELF != 0:
 				state.Put(kernel.FDB{Dev: dev, MAC: mac, Dst: ip})
-				// The entry that floods says nothing of one host. The fast path has a packet use the entry twice a second.
+				// Ignore flood entries, whose use says nothing about a particular host. The fast path does not hide
+				// traffic here, because it sends a packet through the entry twice per second.
 				if used := time.Now().Add(-time.Duration(n.Used) * clockTick); !mac.IsZero() && used.After(sent[ip]) {
 					sent[ip] = used
 				}
@@ -82,18 +83,20 @@ func (k *Kernel) dumpEntries(ctx context.Context, state kernel.State, links inde
 	return nil
 }
 
-// fewLinks is for how many links it pays to ask one by one: for each, the kernel goes through all neighbours of the machine.
+// fewLinks is the maximum number of interfaces for which separate requests are faster than one dump. For each request,
+// the kernel scans all neighbor entries on the machine.
 const fewLinks = 8
 
-// entries lists those of some links, by index. The library would have the kernel send all, and read each.
+// entries lists the neighbor or FDB entries of the interfaces in on, which is keyed by index. It does not use the
+// library, which would request and parse the entries of all interfaces.
 func (k *Kernel) entries(family int, on map[int]string, oneByOne bool) (out []netlink.Neigh, err error) {
-	indexes := []int{0} // all at once
+	indexes := []int{0} // index 0 requests all interfaces
 	if oneByOne {
 		indexes = slices.Collect(maps.Keys(on))
 	}
 	for _, index := range indexes {
 		req := k.request(unix.RTM_GETNEIGH, unix.NLM_F_DUMP)
-		if family == unix.AF_BRIDGE { // which is asked by the header of a link (valid_fdb_dump_legacy in net/core/rtnetlink.c)
+		if family == unix.AF_BRIDGE { // FDB dumps take an ifinfomsg header (valid_fdb_dump_legacy in net/core/rtnetlink.c)
 			link := nl.NewIfInfomsg(family)
 			link.Index = int32(index)
 			req.AddData(link)
@@ -117,7 +120,7 @@ func (k *Kernel) entries(family int, on map[int]string, oneByOne bool) (out []ne
 	return out, nil
 }
 
-// entry does one operation on an FDB or neighbour entry of the link at index.
+// entry performs one operation on an FDB or neighbor entry of the interface with the given index.
 func (k *Kernel) entry(op kernel.Op, index int) error {
 	n := netlink.Neigh{LinkIndex: index, State: netlink.NUD_PERMANENT}
 	put := k.handle.NeighSet
@@ -128,7 +131,7 @@ func (k *Kernel) entry(op kernel.Op, index int) error {
 		n.IP = o.Dst.AsSlice()
 		n.HardwareAddr = net.HardwareAddr(o.MAC[:])
 		if o.MAC.IsZero() {
-			put = k.handle.NeighAppend // one of many
+			put = k.handle.NeighAppend // there is one flood entry per VTEP
 		}
 	case kernel.Neighbour:
 		n.IP = o.IP.AsSlice()
@@ -143,13 +146,13 @@ func (k *Kernel) entry(op kernel.Op, index int) error {
 	return nil
 }
 
-// isNoFamily recognises a kernel that was booted without IPv6.
+// isNoFamily reports whether err indicates a kernel that was booted without IPv6.
 func isNoFamily(err error) bool {
 	return errors.Is(err, unix.EAFNOSUPPORT) || errors.Is(err, unix.EOPNOTSUPP)
 }
 
-// bridgeFiltered reports whether br_netfilter shows bridged frames of a family to the
-// firewall of the calling thread's network namespace.
+// bridgeFiltered reports whether br_netfilter passes bridged IPv4 or IPv6 frames to the firewall in the calling
+// thread's network namespace.
 func bridgeFiltered(v6 bool) bool {
 	name := "iptables"
 	if v6 {
@@ -159,13 +162,13 @@ func bridgeFiltered(v6 bool) bool {
 	return err == nil && strings.TrimSpace(string(b)) == "1"
 }
 
-// bridgePort is a link in a bridge.
+// bridgePort is an interface that is attached to a bridge.
 type bridgePort struct {
 	index, master int
-	flags         map[uint16]bool // by IFLA_BRPORT_*, as far as the kernel has them
+	flags         map[uint16]bool // by IFLA_BRPORT_* type; only flags that the kernel supports
 }
 
-// bridgePorts lists those of all bridges.
+// bridgePorts lists the ports of all bridges.
 func bridgePorts(req *nl.NetlinkRequest) ([]bridgePort, error) {
 	req.AddData(nl.NewIfInfomsg(unix.AF_BRIDGE))
 	msgs, err := req.Execute(unix.NETLINK_ROUTE, unix.RTM_NEWLINK)
@@ -202,11 +205,12 @@ func bridgePorts(req *nl.NetlinkRequest) ([]bridgePort, error) {
 	return out, nil
 }
 
-// passing are the flags of a new port. With another value, each of them keeps frames from a container.
+// defaultPortFlags lists flags of a bridge port with their default values. Changing any of them blocks frames to a
+// container.
 var passing = []struct {
 	flag  uint16
 	on    bool
-	other string // as bridge link set has it
+	other string // the non-default value, in the syntax of "bridge link set"
 }{
 	{unix.IFLA_BRPORT_ISOLATED, false, "isolated on"},
 	{unix.IFLA_BRPORT_LOCKED, false, "locked on"},
@@ -215,7 +219,8 @@ var passing = []struct {
 	{unix.IFLA_BRPORT_BCAST_FLOOD, true, "bcast_flood off"},
 }
 
-// dumpPorts adds to our links in state what keeps frames from them as ports. ours are their names, by index.
+// dumpPorts sets BlockingFlags for our interfaces in state that are bridge ports. ours maps the indexes of our
+// interfaces to their names.
 func (k *Kernel) dumpPorts(ctx context.Context, state kernel.State, ours map[int]string) error {
 	ports, err := retry(ctx, func() ([]bridgePort, error) { return bridgePorts(k.request(unix.RTM_GETLINK, unix.NLM_F_DUMP)) })
 	for _, p := range ports {
@@ -230,7 +235,7 @@ func (k *Kernel) dumpPorts(ctx context.Context, state kernel.State, ours map[int
 	return err
 }
 
-// letPass gives a port the flags that it had when it was new.
+// resetPortFlags resets a bridge port to defaultPortFlags.
 func (k *Kernel) letPass(index int) error {
 	msg := nl.NewIfInfomsg(unix.AF_BRIDGE)
 	msg.Index = int32(index)
@@ -249,10 +254,9 @@ func (k *Kernel) letPass(index int) error {
 	return err
 }
 
-// portsWithoutHairpin lists the ports, by their bridges, that send nothing back to where it came
-// from. With br_netfilter, a container that asks for its own published port is led
-// back to itself while its frames are still bridged, which only a port in hairpin
-// mode lets happen.
+// portsWithoutHairpin returns the indexes of the bridge ports that are not in hairpin mode, keyed by the index of their
+// bridge. With br_netfilter, a container's connection to its own published port is translated back to the container
+// while the frames are still being bridged. The bridge delivers such frames only if the port is in hairpin mode.
 func (fw *firewall) portsWithoutHairpin() (map[int][]int, error) {
 	ports, err := bridgePorts(fw.request(unix.RTM_GETLINK, unix.NLM_F_DUMP))
 	out := map[int][]int{}
@@ -264,8 +268,8 @@ func (fw *firewall) portsWithoutHairpin() (map[int][]int, error) {
 	return out, err
 }
 
-// needHairpin lists the ports to containers that are not in hairpin mode although they
-// need to be (see portsWithoutHairpin): their link indexes, by the name of their gateway.
+// needHairpin returns the indexes of the container ports that require hairpin mode but do not have it, keyed by the
+// name of their gateway. See portsWithoutHairpin.
 func (fw *firewall) needHairpin(gateways []kernel.Gateway) (map[string][]int, error) {
 	if len(gateways) == 0 || !bridgeFiltered(false) && !bridgeFiltered(true) {
 		return nil, nil
@@ -281,7 +285,7 @@ func (fw *firewall) needHairpin(gateways []kernel.Gateway) (map[string][]int, er
 			continue
 		}
 		for _, index := range ports[l.Attrs().Index] {
-			// Not a tunnel: two hosts would return each other's frames for ever.
+			// Never use hairpin mode on a tunnel, because two hosts would reflect each other's frames forever.
 			if port, err := fw.handle.LinkByIndex(index); err == nil && port.Type() == string(kernel.Veth) {
 				out[g.Dev] = append(out[g.Dev], index)
 			}

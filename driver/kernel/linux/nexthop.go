@@ -22,7 +22,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
-// What follows is how other hosts are reached, and whether they are.
+// This file determines the routes to other hosts and tests whether those hosts are reachable.
 
 // NextHop implements Kernel.
 func (k *Kernel) NextHop(_ context.Context, to netip.Addr) (kernel.NextHop, error) {
@@ -41,7 +41,7 @@ func (k *Kernel) NextHop(_ context.Context, to netip.Addr) (kernel.NextHop, erro
 	return kernel.NextHop{Via: viaOf(r), Dev: names[routeIndex(r)]}, nil
 }
 
-// ForwardingAddrs6 implements Kernel. Of several global addresses it is the least one that lasts.
+// ForwardingAddrs6 implements Kernel. If there are several candidates, it chooses the lowest stable address.
 func (k *Kernel) ForwardingAddrs6(ctx context.Context, dev string) (near, far netip.Addr, err error) {
 	forwarded := false
 	if err := sandbox.Enter(int(k.ns), func() error { forwarded = forwards6(dev); return nil }); err != nil || !forwarded {
@@ -70,8 +70,7 @@ func (k *Kernel) ForwardingAddrs6(ctx context.Context, dev string) (near, far ne
 	return near, far, nil
 }
 
-// Ping implements Kernel: one socket of each family, which sends all requests and
-// takes the answers.
+// Ping implements Kernel. It uses one socket per address family to send all requests and receive the replies.
 func (k *Kernel) Ping(ctx context.Context, echoes []kernel.Echo) ([]bool, error) {
 	out := make([]bool, len(echoes))
 	g, ctx := errgroup.WithContext(ctx)
@@ -92,7 +91,7 @@ func (k *Kernel) Ping(ctx context.Context, echoes []kernel.Echo) ([]bool, error)
 	return out, nil
 }
 
-// echoFamily is what differs between ICMP and ICMPv6.
+// echoFamily holds the parameters that differ between ICMP and ICMPv6.
 type echoFamily struct {
 	v4             bool
 	network, any   string
@@ -105,9 +104,9 @@ var (
 	echo6 = echoFamily{false, "ip6:ipv6-icmp", "::", 58, ipv6.ICMPTypeEchoRequest, ipv6.ICMPTypeEchoReply}
 )
 
-// growBuffer makes room for so many answers, which come while there is more to ask: else the
-// kernel drops them. It counts up to a page for each. In a container of its own the host
-// gets no more than net.core.rmem_max.
+// growBuffer enlarges the receive buffer to hold the given number of replies. Replies arrive while requests are still
+// being sent, and the kernel would drop those that do not fit. The kernel charges up to one page per reply. If the host
+// itself runs in a container, the buffer is limited to net.core.rmem_max.
 func growBuffer(conn *net.IPConn, answers int) error {
 	raw, err := conn.SyscallConn()
 	if err != nil {
@@ -121,8 +120,8 @@ func growBuffer(conn *net.IPConn, answers int) error {
 	})
 }
 
-// ping asks those of echoes that mine counts up. Answers of one batch bear its id
-// and the place in mine as their number.
+// ping sends the echo requests at the given indexes of echoes, and records the replies in answered. All requests share
+// one ICMP identifier, and the sequence number of each is its position in indexes.
 func (k *Kernel) ping(ctx context.Context, f echoFamily, echoes []kernel.Echo, mine []int, answered []bool) error {
 	var conn net.PacketConn
 	err := sandbox.Enter(int(k.ns), func() (err error) {
@@ -163,13 +162,13 @@ func (k *Kernel) ping(ctx context.Context, f echoFamily, echoes []kernel.Echo, m
 	id := rand.IntN(1 << 16)
 	for n, i := range mine {
 		m := icmp.Message{Type: f.request, Body: &icmp.Echo{ID: id, Seq: n, Data: []byte("isthmus")}}
-		b, err := m.Marshal(nil) // the kernel fills in the checksum of ICMPv6
+		b, err := m.Marshal(nil) // the kernel computes the ICMPv6 checksum
 		if err != nil {
 			return err
 		}
 		to, src := &net.IPAddr{IP: echoes[i].Dst.AsSlice()}, net.IP(echoes[i].Src.AsSlice())
 		if f.v4 {
-			_, _ = p4.WriteTo(b, &ipv4.ControlMessage{Src: src}, to) // one that cannot be sent is not answered
+			_, _ = p4.WriteTo(b, &ipv4.ControlMessage{Src: src}, to) // a request that cannot be sent counts as unanswered
 		} else {
 			_, _ = p6.WriteTo(b, &ipv6.ControlMessage{Src: src}, to)
 		}
@@ -178,10 +177,10 @@ func (k *Kernel) ping(ctx context.Context, f echoFamily, echoes []kernel.Echo, m
 	for left := len(mine); left > 0; {
 		n, from, err := conn.ReadFrom(b)
 		if errors.Is(err, unix.EHOSTUNREACH) || errors.Is(err, unix.ENETUNREACH) || errors.Is(err, unix.ECONNREFUSED) {
-			continue // of one of them
+			continue // the error concerns only one destination
 		}
 		if err != nil {
-			return nil // the time is over
+			return nil // the deadline has passed
 		}
 		m, err := icmp.ParseMessage(f.protocol, b[:n])
 		if err != nil {
@@ -200,9 +199,10 @@ func (k *Kernel) ping(ctx context.Context, f echoFamily, echoes []kernel.Echo, m
 	return nil
 }
 
-// What follows is whether the first step towards other hosts works.
+// The code below checks the first hop toward other hosts: the interface, the default router and the neighbors.
 
-// LinkState implements Kernel. Unlike netlink, the ioctl waits for no change of another link.
+// LinkState implements Kernel. It uses an ioctl because, unlike netlink, the ioctl does not block while another
+// interface is being changed.
 func (k *Kernel) LinkState(name string) (kernel.LinkState, error) {
 	req, err := unix.NewIfreq(name)
 	if err == nil {
@@ -245,7 +245,7 @@ func neighbourFamily(of netip.Addr) int {
 	return netlink.FAMILY_V6
 }
 
-// solicitFirst is when Solicit first reads what the kernel has found out. The pauses double from there.
+// solicitFirst is how long Solicit waits before it first reads the neighbor table. The delay doubles after each read.
 const solicitFirst = 20 * time.Millisecond
 
 // Solicit implements Kernel.
@@ -262,7 +262,8 @@ func (k *Kernel) Solicit(ctx context.Context, who []kernel.Nearby) (map[kernel.N
 	}
 	answers := map[kernel.Nearby]bool{}
 	for n, index := range indexes {
-		// An entry stays reachable for half a minute after its machine died, so the kernel is made to doubt it. It is used meanwhile.
+		// An entry stays REACHABLE for about 30 seconds after the neighbor has failed, so force the kernel to probe it.
+		// The entry remains usable during the probe.
 		ask := netlink.Neigh{LinkIndex: index, IP: net.IP(n.IP.AsSlice()), Family: neighbourFamily(n.IP), Flags: netlink.NTF_USE}
 		switch e := entries[n]; {
 		case e.State&(netlink.NUD_PERMANENT|netlink.NUD_NOARP) != 0, e.Flags&netlink.NTF_EXT_LEARNED != 0:
@@ -290,7 +291,8 @@ func (k *Kernel) Solicit(ctx context.Context, who []kernel.Nearby) (map[kernel.N
 	return answers, nil
 }
 
-// entriesOf reads those of neighbours, which are given with the index of their link.
+// entriesOf returns the neighbor table entries of the given neighbors. indexes maps each neighbor to the index of its
+// interface.
 func (k *Kernel) entriesOf(ctx context.Context, indexes map[kernel.Nearby]int) (map[kernel.Nearby]netlink.Neigh, error) {
 	out, tables := map[kernel.Nearby]netlink.Neigh{}, map[int][]netlink.Neigh{}
 	for n, index := range indexes {

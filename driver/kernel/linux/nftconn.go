@@ -11,8 +11,8 @@ import (
 	"github.com/mdlayher/netlink"
 )
 
-// nftTimeout limits the use of one nftables socket. It is longer than the timeout of other netlink requests because it covers a
-// whole transaction or dump, which may have many thousand messages.
+// nftTimeout limits the use of one nftables socket. It is longer than the timeout of other netlink requests because it
+// covers a whole transaction or dump, which can have many thousands of messages.
 const nftTimeout = 20 * time.Second
 
 // nftDialer opens connections to nftables in the network namespace of the calling thread. The library sets no deadline itself.
@@ -36,7 +36,7 @@ func (d nftDialer) reader() (*nftables.Conn, error) {
 // The batch goes to the kernel as one message, which the send buffer must hold, and the kernel queues all replies before the first
 // is read. The default buffers are too small for more than about 200 networks.
 //
-// The library waits for one reply per message. The kernel sends a single error instead if it runs out of memory or refuses the
+// The library waits for one reply per message. The kernel sends a single error instead if it runs out of memory or rejects the
 // whole batch (nfnetlink_rcv_batch in net/netfilter/nfnetlink.c). Only the deadline ends that wait.
 func (d nftDialer) transact(add func(*nftables.Conn) error) error {
 	const most = 64 << 20 // bytes; the kernel allocates only what is used
@@ -53,7 +53,7 @@ func (d nftDialer) transact(add func(*nftables.Conn) error) error {
 	if !errors.Is(err, os.ErrDeadlineExceeded) {
 		return err
 	}
-	// The library reports a timeout for each missing reply. Only the first error says something about the cause.
+	// The library reports a timeout for each missing reply. Only the first error indicates the cause.
 	return fmt.Errorf("the kernel did not acknowledge the whole transaction within %s: %w", d.timeout, firstCause(err))
 }
 

@@ -13,11 +13,12 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel/nft"
 )
 
-// This file tells what the rules of others drop. An accept in one table does not override a drop in another one.
+// This file determines which packets third-party rules drop. Our rules cannot prevent that, because an accept in one
+// table does not override a drop in another.
 
 const firewalldTable = "firewalld"
 
-// Rejected implements Kernel.
+// DroppedPackets implements Kernel.
 func (fw *firewall) Rejected(_ context.Context, packets []kernel.Packet) (out []kernel.Packet, err error) {
 	if len(packets) == 0 {
 		return nil, nil
@@ -65,8 +66,8 @@ func (fw *firewall) rejected(conn *nftables.Conn, chains []*nftables.Chain, pack
 	return out, errors.Join(errs...)
 }
 
-// atFault reports whether a chain that drops p is the one to name. FORWARD is not while our rule there is yet to come, or if
-// it only leads to DOCKER-USER.
+// isCause reports whether a chain that drops p should be reported as the cause. FORWARD is not reported if our accept
+// rule has yet to be installed there, or if the packet is actually dropped in DOCKER-USER.
 func (fw *firewall) atFault(p kernel.Packet, chain *nftables.Chain, table *ruleset) bool {
 	if p.Forward || chain.Table.Family == nftables.TableFamilyINet || chain.Table.Name != "filter" || chain.Name != "FORWARD" {
 		return true
@@ -79,9 +80,12 @@ var nftFamilies = map[nftables.TableFamily]string{
 	nftables.TableFamilyINet: "inet", nftables.TableFamilyIPv4: "ip", nftables.TableFamilyIPv6: "ip6",
 }
 
-// enters reports whether p meets a chain of which is asked here. Of tables other than firewalld's those are the chains that
-// forward: what drops tunnels is found by sending some, and sought only then. In FORWARD of iptables-nft we have rules, see accept.go. Before
-// them come DOCKER-USER and the other rules by which operators keep others out, and may drop containers of other hosts unawares.
+// shouldEvaluate reports whether chain is relevant to p.
+//
+// Outside firewalld's table, normally only forwarding chains are relevant. Rules that drop tunnel packets are searched
+// for only after probes have shown that a path is broken. The FORWARD chain of iptables-nft contains our accept rules
+// (see accept.go). They are preceded by DOCKER-USER and by other rules with which operators restrict access, and such
+// rules can unintentionally drop traffic from containers on other hosts.
 func enters(p kernel.Packet, chain *nftables.Chain) bool {
 	hook, family := nftables.ChainHookForward, chain.Table.Family
 	switch {
@@ -101,11 +105,11 @@ func enters(p kernel.Packet, chain *nftables.Chain) bool {
 		return hook == nftables.ChainHookForward && !strings.HasPrefix(p.In, kernel.Prefix)
 	case chain.Hooknum == nil || *chain.Hooknum != *hook || chain.Type != nftables.ChainTypeFilter:
 		return false
-	case chain.Table.Name == nft.TableName: // what it drops, as from an internal network to the world, is meant to be
+	case chain.Table.Name == nft.TableName: // our own drops are intentional, such as from an internal network to external networks
 		return false
 	case chain.Table.Name == firewalldTable:
 		return family == nftables.TableFamilyINet
-	case hook != nftables.ChainHookForward, strings.HasPrefix(chain.Table.Name, firewalldTable): // such as firewalld_policy_drop, while it starts
+	case hook != nftables.ChainHookForward, strings.HasPrefix(chain.Table.Name, firewalldTable): // such as firewalld_policy_drop, which exists while firewalld starts
 		return false
 	case ofIP:
 		return p.Forward || !strings.HasPrefix(p.In, kernel.Prefix) || chain.Table.Name != "filter" || chain.Name != "FORWARD"
@@ -113,7 +117,8 @@ func enters(p kernel.Packet, chain *nftables.Chain) bool {
 	return family == nftables.TableFamilyINet
 }
 
-// meets reports whether a packet that this host receives or sends itself meets a chain of somebody else.
+// traversesLocal reports whether a packet that this host sends or receives itself traverses chain, and chain is a
+// third-party chain.
 func meets(p kernel.Packet, chain *nftables.Chain) bool {
 	hooks := []*nftables.ChainHook{nftables.ChainHookPrerouting, nftables.ChainHookInput}
 	if p.In == "" {
@@ -128,7 +133,7 @@ func meets(p kernel.Packet, chain *nftables.Chain) bool {
 		chain.Hooknum != nil && chain.Type != nftables.ChainTypeNAT && slices.ContainsFunc(hooks, func(h *nftables.ChainHook) bool { return *h == *chain.Hooknum })
 }
 
-// linkIndex is 0 for a link that does not exist.
+// linkIndex returns the index of an interface, or 0 if it does not exist.
 func (fw *firewall) linkIndex(name string) int {
 	l, err := fw.handle.LinkByName(name)
 	if err != nil {

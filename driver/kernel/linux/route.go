@@ -17,9 +17,9 @@ import (
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
-// What follows is what the host itself has on our links: addresses and routes.
+// This file manages the host's addresses on our interfaces, and our routes.
 
-// dumpAddrs adds the addresses of our links to state.
+// dumpAddrs adds the addresses of our interfaces to state.
 func (k *Kernel) dumpAddrs(ctx context.Context, state kernel.State, links map[int]string) error {
 	list, err := retry(ctx, func() ([]netlink.Addr, error) { return k.handle.AddrList(nil, netlink.FAMILY_ALL) })
 	if err != nil {
@@ -35,7 +35,7 @@ func (k *Kernel) dumpAddrs(ctx context.Context, state kernel.State, links map[in
 	return nil
 }
 
-// isLinkGateway reports a link-local address that is of our making.
+// isLinkGateway reports whether ip is a link-local address that isthmus assigns.
 func isLinkGateway(ip netip.Addr) bool {
 	if !ip.IsLinkLocalUnicast() {
 		return false
@@ -44,7 +44,7 @@ func isLinkGateway(ip netip.Addr) bool {
 	return ip.Is4() || [6]byte(b[8:14]) == [6]byte{4: kernel.Group >> 8, 5: kernel.Group & 0xff}
 }
 
-// dumpRoutes adds our routes to state; names of links are by index.
+// dumpRoutes adds our routes to state. names maps interface indexes to names.
 func (k *Kernel) dumpRoutes(ctx context.Context, state kernel.State, names map[int]string) error {
 	for _, family := range []int{netlink.FAMILY_V4, netlink.FAMILY_V6} {
 		list, err := retry(ctx, func() ([]netlink.Route, error) {
@@ -59,7 +59,7 @@ func (k *Kernel) dumpRoutes(ctx context.Context, state kernel.State, names map[i
 				continue
 			}
 			switch r.Type {
-			case unix.RTN_UNREACHABLE, unix.RTN_BLACKHOLE: // one of IPv6 has a link all the same
+			case unix.RTN_UNREACHABLE, unix.RTN_BLACKHOLE: // ignore the interface, which IPv6 reports even for these routes
 				state.Put(kernel.Route{Dst: dst, Blackhole: r.Type == unix.RTN_BLACKHOLE})
 			case unix.RTN_UNICAST:
 				state.Put(kernel.Route{
@@ -72,7 +72,7 @@ func (k *Kernel) dumpRoutes(ctx context.Context, state kernel.State, names map[i
 	return nil
 }
 
-// addr does one operation on an address.
+// addr performs one operation on an address.
 func (k *Kernel) addr(op kernel.Op, a kernel.Addr) error {
 	l, err := k.ownLink(a.Dev)
 	if err != nil {
@@ -86,7 +86,7 @@ func (k *Kernel) addr(op kernel.Op, a kernel.Addr) error {
 	}
 	n := netlink.Addr{IPNet: ipNet(a.Prefix), Flags: unix.IFA_F_NOPREFIXROUTE}
 	if isLinkGateway(a.Prefix.Addr()) {
-		n.Flags, n.Scope = 0, unix.RT_SCOPE_LINK // its neighbours are reached by their link-local addresses
+		n.Flags, n.Scope = 0, unix.RT_SCOPE_LINK // keep the prefix route, because neighbors are reached at their link-local addresses
 	}
 	if op.Action == kernel.Remove {
 		if err := k.handle.AddrDel(l, &n); err != nil && !errors.Is(err, unix.EADDRNOTAVAIL) {
@@ -95,7 +95,7 @@ func (k *Kernel) addr(op kernel.Op, a kernel.Addr) error {
 		return nil
 	}
 	if a.Prefix.Addr().Is6() {
-		n.Flags |= unix.IFA_F_NODAD // the cluster gave it to this host alone
+		n.Flags |= unix.IFA_F_NODAD // the cluster assigned the address to this host only
 		if err := sandbox.Enter(int(k.ns), func() error { return allowIPv6(a.Dev) }); err != nil {
 			return err
 		}
@@ -107,7 +107,7 @@ func (k *Kernel) addr(op kernel.Op, a kernel.Addr) error {
 	return err
 }
 
-// route does one operation on a route of ours.
+// route performs one operation on one of our routes.
 func (k *Kernel) route(op kernel.Op, f kernel.Route) error {
 	r := netlink.Route{Dst: ipNet(f.Dst.Masked()), Table: unix.RT_TABLE_MAIN, Protocol: kernel.Protocol, Priority: kernel.Metric}
 	if f.HostOnly {
@@ -124,7 +124,7 @@ func (k *Kernel) route(op kernel.Op, f kernel.Route) error {
 	}
 	l, err := k.handle.LinkByName(f.Dev)
 	if isNotFound(err) && op.Action == kernel.Remove {
-		return nil // it went with its link
+		return nil // the route was deleted with its interface
 	}
 	if err != nil {
 		return fmt.Errorf("find interface %s: %w", f.Dev, err)
@@ -137,7 +137,7 @@ func (k *Kernel) route(op kernel.Op, f kernel.Route) error {
 	case !f.Via.IsValid():
 	case f.Via.Is4() == f.Dst.Addr().Is4():
 		r.Gw, r.Scope = f.Via.AsSlice(), netlink.SCOPE_UNIVERSE
-	default: // IPv4 by way of an IPv6 neighbour (RFC 5549), from Linux 5.2 on
+	default: // IPv4 route with an IPv6 next hop (RFC 5549); requires Linux 5.2
 		r.Via, r.Scope = &netlink.Via{AddrFamily: unix.AF_INET6, Addr: f.Via.AsSlice()}, netlink.SCOPE_UNIVERSE
 	}
 	if f.Src.IsValid() {
@@ -146,7 +146,7 @@ func (k *Kernel) route(op kernel.Op, f kernel.Route) error {
 	return k.applyRoute(op, r)
 }
 
-// multipathRoute does one operation on a route with several next hops.
+// multipathRoute performs one operation on a route with several next hops.
 func (k *Kernel) multipathRoute(op kernel.Op, r netlink.Route, hops []kernel.NextHop) error {
 	if op.Action == kernel.Remove {
 		return k.applyRoute(op, r) // a request without next hops removes all of them
@@ -167,7 +167,7 @@ func (k *Kernel) multipathRoute(op kernel.Op, r netlink.Route, hops []kernel.Nex
 	return k.applyRoute(op, r)
 }
 
-// hopsOf returns the next hops of a route; names of links are by index.
+// hopsOf returns the next hops of a route. names maps interface indexes to names.
 func hopsOf(r netlink.Route, names map[int]string) (hops []kernel.NextHop) {
 	if len(r.MultiPath) == 0 {
 		return []kernel.NextHop{{Via: viaOf(r), Dev: names[r.LinkIndex]}}
@@ -188,10 +188,9 @@ func (k *Kernel) applyRoute(op kernel.Op, r netlink.Route) error {
 	return nil
 }
 
-// What follows reads the routes of the host, whoever made them.
+// The code below reads all routes of the host, including third-party ones.
 
-// Destinations implements Kernel. The host's own addresses are among them, link-local
-// ones are not.
+// Destinations implements Kernel. The result includes the host's own addresses, except for link-local ones.
 func (k *Kernel) Destinations(ctx context.Context) ([]netip.Prefix, error) {
 	var out []netip.Prefix
 	for _, family := range []int{netlink.FAMILY_V4, netlink.FAMILY_V6} {
@@ -263,7 +262,7 @@ func prefixOf(n *net.IPNet) netip.Prefix {
 	return netip.PrefixFrom(addrOf(n.IP), bits)
 }
 
-// viaOf returns the next hop of a route, which need not be of its family.
+// viaOf returns the gateway of a route, which can be in a different address family than the route.
 func viaOf(r netlink.Route) netip.Addr {
 	if via, ok := r.Via.(*netlink.Via); ok && via != nil {
 		return addrOf(via.Addr)
@@ -278,7 +277,7 @@ func routeIndex(r netlink.Route) int {
 	return r.LinkIndex
 }
 
-// hostTable holds these routes, and is the rule's preference as well.
+// hostTable is the routing table for HostOnly routes. It is also the priority of the rule that selects this table.
 const hostTable = kernel.Metric
 
 func ruleOf(r kernel.HostRule) *netlink.Rule {
@@ -287,7 +286,7 @@ func ruleOf(r kernel.HostRule) *netlink.Rule {
 	if r.IPv4 {
 		rule.Family = netlink.FAMILY_V4
 	}
-	// The kernel takes what it sends itself for what comes in by lo.
+	// In routing rules, "iif lo" matches locally generated packets.
 	rule.Priority, rule.Table, rule.IifName, rule.Protocol = hostTable, hostTable, "lo", kernel.Protocol
 	return rule
 }

@@ -17,23 +17,24 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// ruleset is a table of nftables by whose rules the way of a packet is followed: the names of chains say little, and an
-// operator has more than one way to let something pass. Where a rule asks for more than is known of the packet, such as
-// its mark, the packet has the benefit of the doubt.
+// ruleset simulates how an nftables table handles a packet. Simulation is necessary because chain names reveal little,
+// and an operator can allow traffic in many ways. If a rule depends on an unknown property of the packet, such as its
+// mark, the simulation assumes the outcome that lets the packet pass.
 type ruleset struct {
 	conn  *nftables.Conn
 	table *nftables.Table
 	index func(link string) int
 
-	rules map[string][][]expr.Any // of the chains on the way, which are few of hundreds
+	rules map[string][][]expr.Any // loaded on demand, because a packet visits only a few of hundreds of chains
 	sets  map[string][]nftables.SetElement
 	err   error
 }
 
-// packet is a kernel.Packet that begins a TCP connection, or has a UDP port.
+// packet is a kernel.Packet under simulation. It is a UDP packet if Port is set, and otherwise the first packet of a
+// TCP connection.
 type packet struct{ kernel.Packet }
 
-// drops reports whether p ends in a chain that the kernel calls.
+// drops reports whether a base chain drops p.
 func (r *ruleset) drops(p kernel.Packet, chain *nftables.Chain) bool {
 	switch r.follow(packet{Packet: p}, chain.Name) {
 	case expr.VerdictDrop:
@@ -44,7 +45,7 @@ func (r *ruleset) drops(p kernel.Packet, chain *nftables.Chain) bool {
 	return false
 }
 
-// follow is what becomes of p in a chain: accept, drop, or return where no rule decides.
+// follow returns the verdict of a chain for p: accept, drop, or return if no rule decides.
 func (r *ruleset) follow(p packet, chain string) expr.VerdictKind {
 	for _, rule := range r.chain(chain) {
 		v, sure := r.verdict(p, rule)
@@ -83,10 +84,11 @@ func (r *ruleset) chain(name string) [][]expr.Any {
 	return rules
 }
 
-// verdict is that of one rule, and continue where it does not match. It is not sure where the rule may not match either.
+// verdict returns the verdict of one rule for p, which is continue if the rule does not match. sure is false if it is
+// unknown whether the rule matches.
 func (r *ruleset) verdict(p packet, rule []expr.Any) (v expr.Verdict, sure bool) {
 	next := expr.Verdict{Kind: expr.VerdictContinue}
-	loaded := map[uint32][]byte{} // by register; nil: unknown
+	loaded := map[uint32][]byte{} // register contents; nil if unknown
 	sure = true
 	for _, e := range rule {
 		matches, known := true, true
@@ -118,7 +120,7 @@ func (r *ruleset) verdict(p packet, rule []expr.Any) (v expr.Verdict, sure bool)
 			matches = (found != nil) != e.Invert
 			switch {
 			case !e.IsDestRegSet:
-			case e.DestRegister != unix.NFT_REG_VERDICT: // a map to values, such as marks
+			case e.DestRegister != unix.NFT_REG_VERDICT: // a map to data, such as marks, rather than to verdicts
 				loaded[e.DestRegister] = nil
 			case !known:
 				return expr.Verdict{Kind: expr.VerdictAccept}, false
@@ -147,8 +149,8 @@ func (r *ruleset) verdict(p packet, rule []expr.Any) (v expr.Verdict, sure bool)
 	return next, true
 }
 
-// lookup finds the element of a set that a value is, or is in. Only sets that are part of a rule are read: others may be
-// lists of countries.
+// lookup returns the element of a set that equals or contains value. It reads only anonymous sets, which are part of a
+// rule, because named sets can be huge, such as the address ranges of whole countries.
 func (r *ruleset) lookup(set string, value []byte) (found *nftables.SetElement, known bool) {
 	if value == nil || !strings.HasPrefix(set, "__") {
 		return nil, false
@@ -164,10 +166,10 @@ func (r *ruleset) lookup(set string, value []byte) (found *nftables.SetElement, 
 		}
 		r.sets[set] = elements
 	}
-	ranges := false // each begins with an element, and ends before one that says so
+	ranges := false // an interval starts at one element and ends before an element with IntervalEnd
 	for i, e := range elements {
 		if len(e.Key) != len(value) {
-			return nil, false // of several values
+			return nil, false // the key is a concatenation
 		}
 		ranges = ranges || e.IntervalEnd
 		if bytes.Compare(e.Key, value) > 0 {
@@ -183,7 +185,7 @@ func (r *ruleset) lookup(set string, value []byte) (found *nftables.SetElement, 
 	return found, true
 }
 
-// mapped is a verdict as an element of a map has it: the library leaves it as the kernel sends it.
+// decodeVerdict decodes the value of a verdict map element, which the library returns as raw netlink attributes.
 func mapped(b []byte) (v expr.Verdict) {
 	attributes, err := netlink.NewAttributeDecoder(b)
 	if err != nil {
@@ -201,8 +203,8 @@ func mapped(b []byte) (v expr.Verdict) {
 	return v
 }
 
-// holds reports whether a comparison does that came out below, at or above zero. Of a
-// range of ports, nft makes two.
+// satisfies reports whether the result of a three-way comparison satisfies op. The ordering operators are needed
+// because nft compiles a port range to two comparisons.
 func holds(op expr.CmpOp, is int) bool {
 	switch op {
 	case expr.CmpOpEq:
@@ -252,7 +254,8 @@ func (p packet) protocol() []byte {
 	return []byte{unix.IPPROTO_TCP}
 }
 
-// connection is that of p, which is not translated unless it is for a published port.
+// connection returns a conntrack property of p, or nil if it is unknown. The connection is new, and it has no NAT
+// unless p is addressed to a published port.
 func (p packet) connection(key expr.CtKey) []byte {
 	switch {
 	case key == expr.CtKeySTATE:
@@ -263,7 +266,7 @@ func (p packet) connection(key expr.CtKey) []byte {
 	return nil
 }
 
-// matchXT knows the extensions of iptables that many rules have: comments, UDP ports, and the state of connections.
+// matchXT evaluates the most common iptables match extensions: comment, UDP ports, and connection state.
 func (p packet) matchXT(m *expr.Match) (matches, known bool) {
 	if m.Name == "comment" {
 		return true, true
@@ -281,7 +284,8 @@ func (p packet) matchXT(m *expr.Match) (matches, known bool) {
 	return uint32(c.StateMask)&expr.CtStateBitNEW != 0 == (c.InvertFlags&uint16(xt.ConntrackState) == 0), true
 }
 
-// payload is what e reads of the protocol and the addresses, which end an IP header, or of the port.
+// payload returns the header bytes that e loads, or nil if they are unknown. Only the IP protocol, the IP addresses and
+// the UDP destination port are known.
 func (p packet) payload(e *expr.Payload) []byte {
 	known, first, protocol := slices.Concat(p.Src.AsSlice(), p.Dst.AsSlice()), uint32(12), uint32(9)
 	if p.Src.Is6() {
@@ -303,7 +307,8 @@ func (p packet) payload(e *expr.Payload) []byte {
 	return known[e.Offset-first:][:e.Len]
 }
 
-// wayBack is the link of the route to the source, or whether it is the one that p came by.
+// reversePath evaluates a fib expression that performs a reverse-path check. The result is nonzero if the route back to
+// the source uses the incoming interface, and nil for other fib expressions.
 func (p packet) wayBack(e *expr.Fib) []byte {
 	switch {
 	case !e.FlagSADDR || !e.FlagIIF || !e.ResultOIF && !e.FlagPRESENT:

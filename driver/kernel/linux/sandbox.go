@@ -20,14 +20,13 @@ import (
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
-// sandboxes are the network namespaces of Docker's containers.
+// sandboxes provides access to the network namespaces of Docker's containers.
 type sandboxes struct {
 	*access
-	dir string // has them
+	dir string // directory in which the namespaces are mounted
 }
 
-// InterfaceName implements Kernel. An interface that Docker moved but did not rename
-// yet has no name.
+// InterfaceName implements Kernel. It returns "" for an interface that Docker has moved but not yet renamed.
 func (s sandboxes) InterfaceName(ctx context.Context, h kernel.Interface) (string, error) {
 	var name string
 	err := s.inSandbox(h.Sandbox, func(_ *os.File, in *netlink.Handle) error {
@@ -43,8 +42,9 @@ func (s sandboxes) InterfaceName(ctx context.Context, h kernel.Interface) (strin
 	return name, nil
 }
 
-// ScopeLinkLocal implements Kernel. Docker adds those of --link-local-ip as global ones in 169.254.0.0/16, before it sets the
-// link up. The kernel prefers a global source in the subnet of the gateway (inet_select_addr in net/ipv4/devinet.c).
+// ScopeLinkLocal implements Kernel. Docker adds the addresses from --link-local-ip with global scope in 169.254.0.0/16,
+// before it brings the interface up. The kernel would choose them as the source address, because it prefers a global
+// address in the gateway's subnet (inet_select_addr in net/ipv4/devinet.c).
 func (s sandboxes) ScopeLinkLocal(ctx context.Context, h kernel.Interface) (bool, error) {
 	return s.withInterface(ctx, h, func(in *netlink.Handle, l netlink.Link) (bool, error) {
 		if l.Attrs().RawFlags&unix.IFF_UP == 0 {
@@ -55,7 +55,7 @@ func (s sandboxes) ScopeLinkLocal(ctx context.Context, h kernel.Interface) (bool
 			own := slices.ContainsFunc(h.Addrs, func(p netip.Prefix) bool { return p.Addr() == addrOf(a.IP) })
 			return own || !a.IP.IsLinkLocalUnicast() || a.Scope != unix.RT_SCOPE_UNIVERSE
 		})
-		for _, a := range slices.Backward(addrs) { // a scope cannot be changed, and is the same in a subnet
+		for _, a := range slices.Backward(addrs) { // delete all first: a scope cannot be changed, and must be the same within a subnet
 			err = errors.Join(err, in.AddrDel(l, &netlink.Addr{IPNet: a.IPNet}))
 		}
 		for _, a := range addrs {
@@ -65,7 +65,7 @@ func (s sandboxes) ScopeLinkLocal(ctx context.Context, h kernel.Interface) (bool
 	})
 }
 
-// Bypassed implements Kernel.
+// DefaultRouteElsewhere implements Kernel.
 func (s sandboxes) Bypassed(ctx context.Context, h kernel.Interface) (four, six bool, err error) {
 	_, err = s.withInterface(ctx, h, func(in *netlink.Handle, l netlink.Link) (_ bool, err error) {
 		if four, err = bypassed(ctx, in, l, netlink.FAMILY_V4); err == nil {
@@ -79,8 +79,7 @@ func (s sandboxes) Bypassed(ctx context.Context, h kernel.Interface) (four, six 
 	return four, six, nil
 }
 
-// bypassed reports whether all default routes of a family, of which there is one at
-// least, are by other links than l.
+// defaultRouteElsewhere reports whether an address family has at least one default route and none of them uses l.
 func bypassed(ctx context.Context, in *netlink.Handle, l netlink.Link, family int) (bool, error) {
 	routes, err := retry(ctx, func() ([]netlink.Route, error) { return in.RouteList(nil, family) })
 	if err != nil && !isNoFamily(err) {
@@ -98,7 +97,7 @@ func bypassed(ctx context.Context, in *netlink.Handle, l netlink.Link, family in
 	return others, nil
 }
 
-// inSandbox runs fn inside a sandbox, with a netlink handle there.
+// inSandbox calls fn on a thread inside a sandbox, with a netlink handle for that network namespace.
 func (s sandboxes) inSandbox(path string, fn func(ns *os.File, in *netlink.Handle) error) error {
 	ns, err := sandbox.Open(path, s.dir)
 	switch {
@@ -123,9 +122,11 @@ func (s sandboxes) inSandbox(path string, fn func(ns *os.File, in *netlink.Handl
 	})
 }
 
-// findInterface returns h's interface in the sandbox, or nil: by its MAC, which links that the
-// container makes on it have as well, without our mark; or where it has none of its own by
-// its alias, or by the name that it has before it got that.
+// findInterface returns h's interface in the sandbox, or nil if it is missing.
+//
+// It matches the MAC address and our link group; the group excludes interfaces that the container stacked on ours,
+// which have the same MAC address. An interface without its own MAC address is matched by its alias, or by its initial
+// name if the alias is not set yet.
 func findInterface(ctx context.Context, in *netlink.Handle, h kernel.Interface) (netlink.Link, error) {
 	links, err := retry(ctx, in.LinkList)
 	if err != nil {
@@ -171,7 +172,7 @@ func (k *Kernel) SandboxInterfaces(ctx context.Context, dirs ...string) ([]kerne
 	}
 	var all []kernel.SandboxInterface
 	var errs []error
-	// Docker may show one sandbox under two names, such as that of the host.
+	// Docker can list one namespace under two names, as it does for the host's.
 	seen := map[uint64]bool{own.Ino: true}
 	for _, dir := range append([]string{k.sandboxes.dir}, dirs...) {
 		entries, err := os.ReadDir(dir)
@@ -193,18 +194,19 @@ func (k *Kernel) SandboxInterfaces(ctx context.Context, dirs ...string) ([]kerne
 	return all, errors.Join(errs...)
 }
 
-// hostLink is a link in the host's namespace that an interface in a sandbox may be on.
+// hostLink is an interface in the host's network namespace that can be the parent or veth peer of a container
+// interface.
 type hostLink struct {
 	kernel.Link
 	ours bool
 }
 
-// carries reports whether o, in a sandbox and with this link group, is an interface of ours
-// on g. It needs our mark, which it keeps there, unless it is the end of a veth of ours.
+// carries reports whether o, a container interface with the given link group, is one of our interfaces on g. A macvlan
+// or ipvlan interface must have our link group, which it keeps inside the sandbox. A veth is ours if its host end is.
 func (g hostLink) carries(o kernel.Link, group uint32) bool {
 	marked := group == kernel.Group || group == unfinished
 	switch o.Kind {
-	case kernel.Macvlan, kernel.IPvlan: // keepalived makes some of its own, below its container's interface
+	case kernel.Macvlan, kernel.IPvlan: // keepalived creates its own on the same parent as its container's interface
 		return marked
 	case kernel.Veth:
 		return g.ours && g.Kind == kernel.Veth
@@ -212,8 +214,8 @@ func (g hostLink) carries(o kernel.Link, group uint32) bool {
 	return false
 }
 
-// interfacesOf lists those of one sandbox, unless it was seen; below are the links
-// in the host's namespace by index.
+// interfacesOf lists our interfaces in one sandbox, unless the sandbox is in seen. hostLinks holds the host's
+// interfaces by index.
 func (s sandboxes) interfacesOf(ctx context.Context, sandbox string, below map[int]hostLink, seen map[uint64]bool) (out []kernel.SandboxInterface, err error) {
 	err = s.eachOnHostLink(ctx, sandbox, seen, func(in *netlink.Handle, l netlink.Link) error {
 		a := l.Attrs()
@@ -236,7 +238,7 @@ func (s sandboxes) interfacesOf(ctx context.Context, sandbox string, below map[i
 		}
 		for _, p := range addrs {
 			if p.Flags&unix.IFA_F_PERMANENT == 0 {
-				continue // a container's own, from a router's advertisement or a DHCP server: nobody leased it here
+				continue // the container got it from a router advertisement or DHCP; isthmus did not lease it
 			}
 			bits, _ := p.Mask.Size()
 			if ip := addrOf(p.IP); ip.IsValid() && !ip.IsLinkLocalUnicast() {
@@ -252,7 +254,7 @@ func (s sandboxes) interfacesOf(ctx context.Context, sandbox string, below map[i
 	return out, err
 }
 
-// subnets lists those that are routed by a link, sorted.
+// subnets returns the sorted subnets that are routed through an interface.
 func subnets(ctx context.Context, in *netlink.Handle, l netlink.Link) (out []netip.Prefix, err error) {
 	for _, family := range []int{netlink.FAMILY_V4, netlink.FAMILY_V6} {
 		routes, err := retry(ctx, func() ([]netlink.Route, error) { return in.RouteList(l, family) })
@@ -269,8 +271,9 @@ func subnets(ctx context.Context, in *netlink.Handle, l netlink.Link) (out []net
 	return out, nil
 }
 
-// eachOnHostLink calls fn inside a sandbox, unless it was seen, for each link there that
-// stands on one in the host's namespace: its ParentIndex is of that.
+// eachOnHostLink calls fn, inside the sandbox, for each interface whose parent or veth peer is in the host's network
+// namespace. The ParentIndex of such an interface refers to the host's namespace. A sandbox that is already in seen is
+// skipped.
 func (s sandboxes) eachOnHostLink(ctx context.Context, sandbox string, seen map[uint64]bool, fn func(in *netlink.Handle, l netlink.Link) error) error {
 	return s.inSandbox(sandbox, func(ns *os.File, in *netlink.Handle) error {
 		var st unix.Stat_t
@@ -278,8 +281,8 @@ func (s sandboxes) eachOnHostLink(ctx context.Context, sandbox string, seen map[
 			return err
 		}
 		seen[st.Ino] = true
-		// What the host's namespace is called there: of a link whose other end is
-		// elsewhere, the index means nothing here.
+		// Look up the ID that the host's namespace has in this sandbox. The ParentIndex of an interface that is linked
+		// to any other namespace is meaningless on the host.
 		host, err := in.GetNetNsIdByFd(int(s.ns))
 		if err != nil {
 			return fmt.Errorf("get ID of the host's network namespace: %w", err)
@@ -300,10 +303,12 @@ func (s sandboxes) eachOnHostLink(ctx context.Context, sandbox string, seen map[
 	})
 }
 
-// Announce implements Kernel. Frames to one container are unicast: a macvlan in
-// bridge mode delivers them to its sibling, a bridge to the port of that MAC, and
-// nothing reaches the wire; they are from the sending link's own MAC, of which no
-// bridge learns anything. Those to a LAN leave by the parent.
+// Announce implements Kernel.
+//
+// An announcement to one container is a unicast frame that never reaches the physical network: a macvlan interface in
+// bridge mode delivers it to its sibling, and a bridge to the port with that MAC address. Its Ethernet source is the
+// sending interface's own address, so bridges learn nothing from it. An announcement to a LAN is sent through the
+// parent interface.
 func (k *access) Announce(ctx context.Context, list []kernel.Announcement) error {
 	type device struct {
 		index int

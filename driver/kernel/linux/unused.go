@@ -10,9 +10,9 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// omittedResets holds the ResetUnused guards that the kernel does not support. They need the module nft_reject_inet, and
-// Linux accepts a reject statement in prerouting from 5.11 on. Networks work without these guards, so dumps include them as if
-// they were present. Kernel.mu protects the value.
+// omittedResets holds the ResetUnused guards that the kernel does not support. They need the module nft_reject_inet,
+// and Linux 5.11 or later for a reject statement in prerouting. Networks work without these guards, so dumps include
+// them as if they were present. Kernel.mu protects the value.
 type omittedResets struct{ guards kernel.State }
 
 // write calls write with want, and repeats the call without the ResetUnused guards if the kernel does not support them.

@@ -21,17 +21,17 @@ import (
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
-// watcher tells what others change.
+// watcher monitors netlink notifications for changes that require a reconcile.
 type watcher struct {
 	*access
-	watched atomic.Pointer[map[string]bool] // links of others, by name: see WatchLinks
+	watched atomic.Pointer[map[string]bool] // names of third-party interfaces; see WatchLinks
 
 	mu      sync.Mutex
-	stirred map[string]bool // nil while nothing is watched
-	missed  bool            // there was such a time since Stirred was called
+	stirred map[string]bool // nil while there is no subscription
+	missed  bool            // the subscription was interrupted since the last call to ChangedLinks
 }
 
-// Stirred implements Kernel.
+// ChangedLinks implements Kernel.
 func (w *watcher) Stirred() (links map[string]bool, known bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -57,9 +57,9 @@ func (w *watcher) stir(link string) {
 	}
 }
 
-// Watch implements Kernel. It signals once at the start, and again whenever it
-// had to subscribe anew: what happened meanwhile is unknown. Our own changes
-// signal too; they end when Diff is empty. Returns nil when ctx ends.
+// Watch implements Kernel. It signals once at the start and after every resubscription, because notifications may have
+// been lost. Our own changes also cause signals, but these stop once Diff finds nothing to do. Watch returns nil when
+// ctx is done.
 func (w *watcher) Watch(ctx context.Context, changed chan<- struct{}) error {
 	for {
 		err := w.watch(ctx, func() { notify.Send(changed) })
@@ -79,7 +79,7 @@ func (w *watcher) Watch(ctx context.Context, changed chan<- struct{}) error {
 	}
 }
 
-// watch subscribes, signals, and then reads notifications until something fails.
+// watch subscribes to notifications, signals once, and then processes notifications until an error occurs.
 func (w *watcher) watch(ctx context.Context, signal func()) error {
 	route, err := w.subscribe(unix.NETLINK_ROUTE, unix.RTNLGRP_LINK, unix.RTNLGRP_NEIGH,
 		unix.RTNLGRP_IPV4_IFADDR, unix.RTNLGRP_IPV6_IFADDR, unix.RTNLGRP_IPV4_ROUTE, unix.RTNLGRP_IPV6_ROUTE,
@@ -99,7 +99,7 @@ func (w *watcher) watch(ctx context.Context, signal func()) error {
 		return fmt.Errorf("list interfaces: %w", err)
 	}
 	seen := linkStates{links: map[int]linkState{}, watched: w.isWatched, stir: w.stir}
-	for range 2 { // a VLAN device is told by its parent's name
+	for range 2 { // twice, because recognizing a VLAN device requires the name of its parent
 		for _, l := range links {
 			seen.links[l.Attrs().Index] = seen.stateOf(l)
 		}
@@ -127,7 +127,7 @@ func (w *watcher) subscribe(family int, groups ...uint) (s *nl.NetlinkSocket, er
 	if err != nil {
 		return nil, fmt.Errorf("subscribe to netlink family %d: %w", family, err)
 	}
-	// Ten thousand entries that we write at once come back as notifications.
+	// Writing ten thousand entries at once produces as many notifications.
 	_ = s.SetReceiveBufferSize(4<<20, true)
 	return s, nil
 }
@@ -145,7 +145,7 @@ func receive(s *nl.NetlinkSocket, concerns func(syscall.NetlinkMessage) bool, si
 			continue
 		}
 		wake := false
-		for _, m := range msgs { // all of them: concerns keeps state from each
+		for _, m := range msgs { // no early exit, because relevant updates its state from every message
 			wake = concerns(m) || wake
 		}
 		if wake {
@@ -154,7 +154,7 @@ func receive(s *nl.NetlinkSocket, concerns func(syscall.NetlinkMessage) bool, si
 	}
 }
 
-// WatchLinks implements Kernel. Who looks at the links afterwards misses nothing.
+// WatchLinks implements Kernel. A caller that reads the interfaces after this call misses no change.
 func (w *watcher) WatchLinks(names ...string) {
 	set := map[string]bool{}
 	for _, name := range names {
@@ -168,19 +168,19 @@ func (w *watcher) isWatched(name string) bool {
 	return set != nil && (*set)[name]
 }
 
-// linkStates is what the watcher knows of the links, to tell what concerns us.
+// linkStates caches the state of the interfaces, so that the watcher can decide which notifications are relevant.
 type linkStates struct {
-	links   map[int]linkState      // of all, since the underlay's MTU is part of ours
-	watched func(name string) bool // whether to signal changes of this link of others
-	stir    func(name string)      // is told of a link of ours that changed, or whose entries did
+	links   map[int]linkState      // all interfaces, because our MTUs depend on the underlay's
+	watched func(name string) bool // reports whether a third-party interface is monitored
+	stir    func(name string)      // called when one of our interfaces or its entries changed
 }
 
-// linkState has what Watch signals when it changes.
+// linkState holds the interface attributes whose changes Watch signals.
 type linkState struct {
 	name, mac   string
 	own         bool
 	mtu, master int
-	flags       uint32 // up, and with carrier
+	flags       uint32 // IFF_UP and IFF_LOWER_UP
 }
 
 func (s *linkStates) stateOf(l netlink.Link) linkState {
@@ -192,9 +192,9 @@ func (s *linkStates) stateOf(l netlink.Link) linkState {
 	}
 }
 
-// concernsUs reports whether a notification is about something of ours, about
-// a link that is watched, or about the underlay: addresses, link MTU, default route. Qdiscs
-// and filters may be in the way of the fast path.
+// isRelevant reports whether a notification concerns one of our objects, a watched interface, or the underlay
+// (addresses, MTU or default route). Changes to qdiscs and filters are also relevant, because they can conflict with
+// the fast path.
 func (s *linkStates) concernsUs(m syscall.NetlinkMessage) bool {
 	switch m.Header.Type {
 	case unix.RTM_NEWLINK, unix.RTM_DELLINK:
@@ -206,7 +206,8 @@ func (s *linkStates) concernsUs(m syscall.NetlinkMessage) bool {
 			return false
 		}
 		n, err := netlink.NeighDeserialize(m.Data)
-		// What a bridge learns about its ports does not matter, nor do the moments in which a probe has an entry (a multicast MAC).
+		// Ignore the entries that a bridge learns for its ports, and the short-lived entries for probes, which have a
+		// multicast MAC address.
 		probe := len(n.HardwareAddr) > 0 && n.HardwareAddr[0]&1 != 0
 		return err == nil && (n.Family != unix.AF_BRIDGE || n.Flags&netlink.NTF_SELF != 0 && !probe) && s.stirs(s.links[n.LinkIndex])
 	case unix.RTM_NEWADDR, unix.RTM_DELADDR:
@@ -222,7 +223,7 @@ func (s *linkStates) concernsUs(m syscall.NetlinkMessage) bool {
 		r := nl.DeserializeRtMsg(m.Data)
 		return r.Protocol == kernel.Protocol || r.Dst_len == 0 && r.Table == unix.RT_TABLE_MAIN
 	case unix.RTM_NEWRULE, unix.RTM_DELRULE:
-		if len(m.Data) < unix.SizeofRtMsg { // a rule's header is as long as that of a route
+		if len(m.Data) < unix.SizeofRtMsg { // rule and route headers have the same size
 			return false
 		}
 		attrs, err := nl.ParseRouteAttr(m.Data[unix.SizeofRtMsg:])
@@ -233,7 +234,7 @@ func (s *linkStates) concernsUs(m syscall.NetlinkMessage) bool {
 	return false
 }
 
-// stirs notes a change of a link, and reports whether that is ours.
+// noteChange records a change to l if l is one of our interfaces, and reports whether it is.
 func (s *linkStates) stirs(l linkState) bool {
 	if l.own {
 		s.stir(l.name)
@@ -264,9 +265,9 @@ func (s *linkStates) link(m syscall.NetlinkMessage) bool {
 	return s.stirs(is) || was.own || known && was.mtu != is.mtu || was != is && (s.watched(was.name) || s.watched(is.name))
 }
 
-// concernsTables reports whether an nftables notification is about our tables,
-// about the chains that hold our accept rules, or about a rule, which may have to see
-// each packet. Those of table nat, where Docker is busy, see only the first.
+// isRelevantNftables reports whether an nftables notification concerns our tables, a chain that holds our accept rules,
+// or any rule that might need to see every packet. Rules in the nat table, which Docker changes often, are ignored
+// because they see only the first packet of a connection.
 func concernsTables(m syscall.NetlinkMessage) bool {
 	if m.Header.Type>>8 != unix.NFNL_SUBSYS_NFTABLES || len(m.Data) < nl.SizeofNfgenmsg {
 		return false
@@ -283,7 +284,7 @@ func concernsTables(m syscall.NetlinkMessage) bool {
 		}
 		return ""
 	}
-	// The first attribute of each of these is the table's name.
+	// In all of these messages, attribute 1 is the table name.
 	table, chain := text(unix.NFTA_TABLE_NAME), ""
 	switch m.Header.Type & 0xff {
 	case unix.NFT_MSG_NEWTABLE, unix.NFT_MSG_DELTABLE:

@@ -16,20 +16,21 @@ import (
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
-// encrypted is kernel.WireGuardLink, and what this process knows of it. Its fields are guarded by Kernel.mu.
+// wireGuardState is this process's handle to kernel.WireGuardLink and its cached state. Kernel.mu guards the fields.
 type encrypted struct {
 	*access
-	file     string // where a device in this process keeps its keys; empty: nowhere
+	file     string // key file of a user-space device; if empty, keys are not stored
 	onlooker bool   // see Config
 	device   wireguard.Device
-	inside   bool // it is in this process
+	inside   bool // the device runs in this process
 	key      cluster.WireGuardKey
-	// endpoints are where peers were said to be. They may have moved since, which is no difference to mend.
+	// endpoints holds the configured endpoint of each peer. A dump reports these instead of the current endpoints, so
+	// that Diff does not undo the roaming of a peer.
 	endpoints map[cluster.WireGuardKey]netip.AddrPort
-	keyAt     map[netip.AddrPort]cluster.WireGuardKey // of the peer that was there last
+	keyAt     map[netip.AddrPort]cluster.WireGuardKey // key of the peer that last had each endpoint
 }
 
-// open takes up the device that exists.
+// open opens the existing WireGuard device l, unless a device is already open.
 func (e *encrypted) open(l netlink.Link) error {
 	if e.device != nil {
 		return nil
@@ -49,7 +50,8 @@ func (e *encrypted) open(l netlink.Link) error {
 	})
 }
 
-// takeUp goes on with the device of an earlier process: what is sent there is lost until then.
+// resumeWireGuard opens the WireGuard device that an earlier process left behind. Packets sent to a user-space device
+// are lost until then.
 func (k *Kernel) takeUp() error {
 	l, err := k.ownLink(kernel.WireGuardLink)
 	if err == nil && l != nil {
@@ -60,7 +62,7 @@ func (k *Kernel) takeUp() error {
 	return err
 }
 
-// close lets go of the device; forget removes its keys, too.
+// close releases the device. If removeKeys is set, it also deletes the stored keys.
 func (e *encrypted) close(forget bool) error {
 	if e.device != nil {
 		e.device.Close()
@@ -72,25 +74,26 @@ func (e *encrypted) close(forget bool) error {
 	return wireguard.Forget(e.file)
 }
 
-// resized tells the device of the MTU of a link, if that is its own.
+// setMTU passes a new MTU on to the device if l is the WireGuard interface.
 func (e *encrypted) resized(l kernel.Link) {
 	if l.Kind == kernel.WireGuard && e.device != nil {
 		e.device.Resized(l.MTU)
 	}
 }
 
-// dumpPeers adds to the device's link in state what only WireGuard tells, and its peers.
+// dumpPeers adds the WireGuard peers to state, and sets the listen port of the WireGuard interface, which only
+// WireGuard's own API reports.
 func (k *Kernel) dumpPeers(state kernel.State) error {
 	l, there := state[kernel.Link{Name: kernel.WireGuardLink}.Key()].(kernel.Link)
 	if !there {
-		return k.wg.close(false) // somebody deleted it
+		return k.wg.close(false) // the interface was deleted
 	}
 	found, err := k.handle.LinkByName(l.Name)
 	if err == nil {
 		err = k.wg.open(found)
 	}
 	if err != nil {
-		// A link without a port is made anew.
+		// The interface stays in state without a port, so Diff recreates it.
 		k.log.WithError(err).Warn("cannot open the WireGuard device; recreating it")
 		return k.wg.close(true)
 	}
@@ -112,7 +115,8 @@ func (k *Kernel) dumpPeers(state kernel.State) error {
 	return nil
 }
 
-// encryptedBlocks are the addresses that the device takes from other hosts, with the VTEP of each.
+// encryptedBlocks maps each address block that the device accepts from another host to that host's VTEP inside
+// WireGuard.
 func (k *Kernel) encryptedBlocks() (map[netip.Prefix]netip.Addr, error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -143,13 +147,14 @@ func joined(list []netip.Prefix) string {
 	return strings.Join(texts, ",")
 }
 
-// addWireGuardLink makes the device for addLink: the kernel's, or one in this process.
+// addWireGuardLink creates the WireGuard device for addLink. It falls back to a user-space device if the kernel does
+// not support WireGuard.
 func (k *Kernel) addWireGuardLink(made netlink.Link) error {
 	err := k.handle.LinkAdd(made)
 	if able, failed := k.supports(kernel.WireGuard); err == nil || able || failed != nil {
 		return err
 	}
-	if err := k.wg.close(true); err != nil { // a new device has new keys
+	if err := k.wg.close(true); err != nil { // a new device gets new keys
 		return err
 	}
 	if err := k.wg.open(&netlink.Tuntap{}); err != nil {
@@ -162,19 +167,20 @@ func (k *Kernel) addWireGuardLink(made netlink.Link) error {
 	return k.handle.LinkSetGroup(l, kernel.Group)
 }
 
-// newWireGuardKeys gives the device a new key pair: when addLink has made it, and after the cluster's key was replaced.
+// newWireGuardKeys generates a new key pair for the device. It is called after addLink has created the device, and
+// after the cluster key was rotated.
 func (k *Kernel) newWireGuardKeys(port uint16) error {
 	l, err := k.handle.LinkByName(kernel.WireGuardLink)
 	if err == nil {
 		err = k.wg.open(l)
 	}
 	if err == nil {
-		err = sandbox.Enter(int(k.ns), func() error { return k.wg.device.NewKeys(port) }) // where its sockets have to be
+		err = sandbox.Enter(int(k.ns), func() error { return k.wg.device.NewKeys(port) }) // the sockets must be opened in the host's namespace
 	}
 	return err
 }
 
-// peer does one operation on a peer.
+// peer performs one operation on a WireGuard peer.
 func (k *Kernel) peer(op kernel.Op, p kernel.Peer) error {
 	switch {
 	case k.wg.device == nil && op.Action == kernel.Remove:
@@ -212,7 +218,8 @@ func (k *Kernel) WireGuardKey() (key cluster.WireGuardKey, inside bool) {
 	return k.wg.key, k.wg.inside
 }
 
-// possible reports whether there can be a device of a kind, if not by the kernel then by this process.
+// canCreate reports whether an interface of the given kind can be created, either by the kernel or, for WireGuard, in
+// user space.
 func (k *Kernel) possible(kind kernel.Kind) (bool, error) {
 	able, err := k.supports(kind)
 	if kind == kernel.WireGuard && err == nil && !able {

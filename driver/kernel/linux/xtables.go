@@ -20,23 +20,23 @@ import (
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
-// What follows reads and edits a table of iptables-legacy as the bytes that the kernel
-// gives and takes: x_tables.h, ip_tables.h and ip6_tables.h in include/uapi/linux, as
-// they are laid out on 64-bit machines.
+// This file parses and edits an iptables-legacy table in the kernel's binary format. The structures are defined in
+// x_tables.h, ip_tables.h and ip6_tables.h in include/uapi/linux, and the offsets here are those of 64-bit
+// architectures.
 //
-// Rules are one behind the other, those of a chain together. A chain that packets enter
-// by themselves begins and ends where the table's head says, with its policy; another one
-// begins with a rule that is nothing but its name, and ends with a return. A jump is the
-// offset of the rule that it leads to. So a new rule moves all behind it, and changes all
-// that leads there; else what others wrote stays as it is, to the byte.
+// A table is a sequence of rules, in which the rules of each chain are contiguous. The table header gives the offsets
+// of the first rule and of the final policy rule of each built-in chain. A user-defined chain starts with a pseudo-rule
+// that holds its name and ends with a return. A jump is stored as the offset of its target rule. Inserting a rule
+// therefore shifts all later rules and requires updating every offset that refers to them. Apart from that, third-party
+// rules are preserved byte for byte.
 
-// xfamily is what differs between IPv4 and IPv6.
+// xfamily holds the parameters that differ between IPv4 and IPv6.
 type xfamily struct {
 	domain, level int
-	names         string // file below /proc/net that lists the tables that exist
-	links         int    // offsets in a rule: of the names of links,
-	sizes         int    // of its target's offset and its own size,
-	matches       int    // and of its matches
+	names         string // file in /proc/net that lists the existing tables
+	links         int    // offset in a rule of the interface names
+	sizes         int    // offset in a rule of the fields target_offset and next_offset
+	matches       int    // offset in a rule of the first match
 }
 
 var (
@@ -45,28 +45,28 @@ var (
 )
 
 const (
-	xtName     = 32            // struct xt_table's name
-	xtInfo     = xtName + 13*4 // struct ipt_getinfo
-	xtPart     = 32            // a match or target before its data: size, name and revision
-	xtComment  = xtPart + 256  // match comment
-	xtStandard = xtPart + 8    // target that is a verdict or a jump
+	xtName     = 32            // size of the name in struct xt_table
+	xtInfo     = xtName + 13*4 // size of struct ipt_getinfo
+	xtPart     = 32            // header of a match or target: size, name and revision
+	xtComment  = xtPart + 256  // size of a comment match
+	xtStandard = xtPart + 8    // size of a standard target (a verdict or a jump)
 	xtHooks    = 5
 )
 
-// xtChains are those that hooks enter, by hook.
+// xtChains lists the names of the built-in chains, indexed by hook.
 var xtChains = [xtHooks]string{"PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING"}
 
-// xtable is a table, taken apart as far as needed.
+// xtable is a partly parsed iptables-legacy table.
 type xtable struct {
 	family        *xfamily
-	hooks         uint32          // that enter it, a bit each
-	entry, policy [xtHooks]uint32 // offsets of where they do, and of the policy there
+	hooks         uint32          // bit mask of the hooks that the table uses
+	entry, policy [xtHooks]uint32 // offsets of each hook's first rule and policy rule
 	data          []byte
 	rules         []xrule
-	chainAt       map[int]string // by the offset of its first rule
+	chainAt       map[int]string // chain names by the offset of their first rule
 }
 
-// xrule is a rule by its offsets.
+// xrule locates a rule by its offsets in the table.
 type xrule struct {
 	at, target, end int
 	chain           string
@@ -74,7 +74,7 @@ type xrule struct {
 
 var order = binary.NativeEndian
 
-// parseTable takes what IPT_SO_GET_INFO and IPT_SO_GET_ENTRIES say of a table.
+// parseTable parses the results of IPT_SO_GET_INFO and IPT_SO_GET_ENTRIES.
 func parseTable(family *xfamily, info, data []byte) (*xtable, error) {
 	if len(info) != xtInfo {
 		return nil, fmt.Errorf("parse table: unexpected header size of %d bytes", len(info))
@@ -121,7 +121,7 @@ func (t *xtable) parse() error {
 
 func (t *xtable) enters(hook int) bool { return t.hooks&(1<<hook) != 0 }
 
-// rule finds the parts of the rule at an offset.
+// rule locates the target and the end of the rule at the given offset.
 func (t *xtable) rule(at int) (xrule, error) {
 	rest := t.data[at:]
 	if len(rest) < t.family.matches {
@@ -134,7 +134,8 @@ func (t *xtable) rule(at int) (xrule, error) {
 	return xrule{at: at, target: at + target, end: at + size}, nil
 }
 
-// check tells whether all that leads to a rule does, so that it can be moved.
+// check verifies that every jump and hook offset points to the start of a rule. Otherwise, rules could not be moved
+// safely.
 func (t *xtable) check() error {
 	rules := map[int]xrule{}
 	for _, r := range t.rules {
@@ -154,7 +155,7 @@ func (t *xtable) check() error {
 	return nil
 }
 
-// jump is the offset of the rule that r leads to, if it is another one's.
+// jump returns the offset to which r jumps, and reports whether r is a jump.
 func (t *xtable) jump(r xrule) (int, bool) {
 	if t.data[r.target+2] != 0 || r.end-r.target < xtPart+4 {
 		return 0, false
@@ -163,10 +164,11 @@ func (t *xtable) jump(r xrule) (int, bool) {
 	return to, to >= 0
 }
 
-// raw is what matters of a rule.
+// raw converts r to a rawRule.
 func (t *xtable) raw(r xrule) rawRule {
 	out := rawRule{target: text(t.data[r.target+2 : r.target+xtPart-1])}
-	// Addresses, links and protocol come first, and then a word that the kernel does not read (nfcache).
+	// A rule starts with the addresses, interfaces and protocol to match, followed by a word that the kernel ignores
+	// (nfcache).
 	out.selects = slices.Max(t.data[r.at:r.at+t.family.sizes-4]) != 0
 	for at := r.at + t.family.matches; at+xtPart <= r.target; {
 		size := int(order.Uint16(t.data[at:]))
@@ -189,7 +191,8 @@ func (t *xtable) raw(r xrule) rawRule {
 	return out
 }
 
-// chain lists the rules of a chain, its policy or return not among them, and the offsets of all.
+// chain returns the rules of a chain without its final policy or return rule, and the offsets of all rules including
+// that one.
 func (t *xtable) chain(name string) (rules []rawRule, offsets []int) {
 	for _, r := range t.rules {
 		if r.chain == name {
@@ -199,7 +202,7 @@ func (t *xtable) chain(name string) (rules []rawRule, offsets []int) {
 	return rules[:max(0, len(rules)-1)], offsets
 }
 
-// forward returns chain FORWARD, and where our own rules belong: the offset of the rule that is there now.
+// forward returns the FORWARD chain and the offset at which to insert our rules.
 func (t *xtable) forward() (c forwardRules, at int, exists bool) {
 	var offsets []int
 	if c.rules, offsets = t.chain("FORWARD"); len(offsets) == 0 {
@@ -212,9 +215,9 @@ func (t *xtable) forward() (c forwardRules, at int, exists bool) {
 	return c, offsets[c.begin], true
 }
 
-// edit makes a table without the rules of ours that have one of these comments in
-// FORWARD, and with new ones where they belong. For each rule it says which of t it is;
-// -1: none.
+// edit returns a copy of t in which our FORWARD rules with the comments in stale are removed, and rules for accepts are
+// inserted at the correct position. The second result gives, for each rule of the copy, its index in t, or -1 for a new
+// rule.
 func (t *xtable) edit(stale []string, accepts []kernel.Guard) (*xtable, []int, error) {
 	_, place, exists := t.forward()
 	if !exists {
@@ -222,8 +225,8 @@ func (t *xtable) edit(stale []string, accepts []kernel.Guard) (*xtable, []int, e
 	}
 	out := &xtable{family: t.family, hooks: t.hooks, entry: t.entry, policy: t.policy, chainAt: map[int]string{}}
 	var was []int
-	moved, kept := map[int]int{}, map[int]int{} // by offset in t: what leads to a rule comes to those put before it; a policy stays itself
-	jumps := map[int]int{}                      // by offset in out of what says where: where that was in t
+	moved, kept := map[int]int{}, map[int]int{} // old to new offsets: jumps lead to rules inserted ahead of their target (moved), policy offsets do not (kept)
+	jumps := map[int]int{}                      // offset of each jump field in out, to the jump's target offset in t
 	for i, r := range t.rules {
 		moved[r.at] = len(out.data)
 		if r.at == place {
@@ -253,8 +256,8 @@ func (t *xtable) edit(stale []string, accepts []kernel.Guard) (*xtable, []int, e
 	return out, was, out.parse()
 }
 
-// replacement is what IPT_SO_SET_REPLACE takes, for a table that had so many rules, whose
-// counters go to an address.
+// replacement returns the argument for IPT_SO_SET_REPLACE. oldCount is the number of rules in the current table, and
+// counters is the address at which the kernel stores their counters.
 func (t *xtable) replacement(had int, counters uint64) []byte {
 	b := make([]byte, xtName, xtName+64+len(t.data)) // struct ipt_replace
 	copy(b, "filter")
@@ -264,8 +267,8 @@ func (t *xtable) replacement(had int, counters uint64) []byte {
 	return append(order.AppendUint64(b, counters), t.data...)
 }
 
-// accept is the rule of g, as iptables-legacy would write it. Behind a name's end, and
-// where it ends with +, the mask is empty.
+// accept encodes the rule for g exactly as iptables-legacy would. The interface mask covers the name and its
+// terminating NUL byte, or only the prefix if the name ends in "+".
 func (f *xfamily) accept(g kernel.Guard) []byte {
 	target := f.matches + xtComment
 	b := make([]byte, target+xtStandard)
@@ -284,17 +287,17 @@ func (f *xfamily) accept(g kernel.Guard) []byte {
 	copy(b[f.matches+2:], "comment")
 	copy(b[f.matches+xtPart:target-1], acceptComment(g))
 	order.PutUint16(b[target:], xtStandard)
-	order.PutUint32(b[target+xtPart:], ^uint32(1)) // -NF_ACCEPT-1: what is no jump is negative
+	order.PutUint32(b[target+xtPart:], ^uint32(1)) // -NF_ACCEPT-1; verdicts are negative, unlike jump offsets
 	return b
 }
 
-// text is what a field holds up to its first zero byte.
+// text returns the NUL-terminated string in field.
 func text(field []byte) string {
 	s, _, _ := bytes.Cut(field, []byte{0})
 	return string(s)
 }
 
-// counted is the newest answer of Counted. It holds until the rules change.
+// perPacketCache caches the latest result of PerPacketRules, which is valid until the rules change.
 type counted struct {
 	sync.Mutex
 	generation uint32
@@ -303,7 +306,7 @@ type counted struct {
 	found      map[kernel.Flows]string
 }
 
-// Counted implements Kernel.
+// PerPacketRules implements Kernel.
 func (fw *firewall) Counted(_ context.Context, flows []kernel.Flows) (map[kernel.Flows]string, error) {
 	if len(flows) == 0 {
 		return nil, nil
@@ -344,7 +347,7 @@ func countedBy(legacy []netfilter.Legacy, flows []kernel.Flows) (map[kernel.Flow
 	return found, nftables.Err
 }
 
-// legacyTables reads those of iptables-legacy that exist and see each packet.
+// legacyTables reads the existing iptables-legacy tables that see every packet, which excludes nat.
 func (fw *firewall) legacyTables() (tables []netfilter.Legacy, err error) {
 	for _, family := range []*xfamily{xtables4, xtables6} {
 		for _, name := range []string{"raw", "mangle", "filter", "security"} {
@@ -363,7 +366,7 @@ func (fw *firewall) legacyTables() (tables []netfilter.Legacy, err error) {
 	return tables, nil
 }
 
-// parts are those of all rules, without their counters.
+// parts splits all rules into the form that package netfilter evaluates, without their counters.
 func (t *xtable) parts() map[string][]netfilter.LegacyRule {
 	chains := map[string][]netfilter.LegacyRule{}
 	for _, r := range t.rules {
