@@ -12,7 +12,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// Chain is one that packets enter by themselves.
+// Chain is a base chain, that is, a chain attached to a netfilter hook.
 type Chain struct {
 	table  table
 	name   string
@@ -26,26 +26,28 @@ type table interface {
 }
 
 type rule interface {
-	// meet says what becomes of packets. More than one thing may, where a map has the verdicts.
+	// evaluate returns the possible outcomes of the rule for the given packets. A verdict map can produce more than
+	// one.
 	meet(packet) []outcome
 }
 
-// outcome is a verdict, and for which packets it is.
+// outcome is a verdict together with the set of packets to which it applies.
 type outcome struct {
 	match   match
-	verdict int32 // as nftables has them
+	verdict int32 // nftables verdict code
 	chain   string
 }
 
-const final = 0 // NF_DROP; accepted packets meet no more rules of the table either
+const final = 0 // NF_DROP; also used for accept, which equally ends the evaluation
 
-// each is the outcome of a rule that has to see each packet.
+// perPacket is the outcome of a rule that must see every packet.
 var each = []outcome{{match: somePackets}}
 
-// Counted names a chain with a rule that has to see each packet of the flows. It is empty if there is none.
+// FindPerPacketRule returns the name of a chain with a rule that must see every packet of the flows f, or "" if there
+// is none.
 func Counted(chains []Chain, f kernel.Flows) string { return search(chains, packet{Flows: f}) }
 
-// search is Counted for the packets that p describes, with each protocol.
+// search implements FindPerPacketRule for the packets that p describes. It tries each transport protocol in turn.
 func search(chains []Chain, p packet) string {
 	protocols := []byte{unix.IPPROTO_UDP, unix.IPPROTO_TCP}
 	if p.tunnel() {
@@ -81,22 +83,23 @@ func (c Chain) sees(p packet) bool {
 	return (c.family == unix.NFPROTO_INET || c.family == p.family()) && p.meets(c.hook)
 }
 
-// walk is the way of packets through a table.
+// walk is the state of one traversal of a table.
 type walk struct {
 	table  table
 	packet packet
-	ends   map[string]bool // what follow said
+	ends   map[string]bool // cached results of follow
 	found  string
 }
 
-// follow reports whether the way of all packets ends in a chain.
+// follow evaluates a chain and reports whether all packets reach a final verdict in it. If it finds a rule that must
+// see every packet, it sets w.found.
 func (w *walk) follow(chain string) (ends bool) {
 	if ends, seen := w.ends[chain]; seen {
 		return ends
 	}
 	w.ends[chain] = false
 	defer func() { w.ends[chain] = ends }()
-	returned := false // some did
+	returned := false // some packets have returned to the calling chain
 	for _, r := range w.table.rules(chain) {
 		for _, o := range r.meet(w.packet) {
 			if o.match == none {
@@ -116,18 +119,19 @@ func (w *walk) follow(chain string) (ends bool) {
 	return false
 }
 
-// packet stands for all that the fast path may carry of some flows by one protocol: see read() in its programs.
+// packet represents all packets of one protocol that the fast path may forward for a set of flows. See parse_packet in
+// the BPF programs for which packets qualify.
 type packet struct {
 	kernel.Flows
 	protocol byte
-	atLink   bool // it is at one of its links, or at a bridge, and not in the stack of IP
-	first    bool // its connection is new
+	atLink   bool // the chain runs at an interface or a bridge rather than in the IP stack
+	first    bool // the packet opens a new connection
 }
 
 func (p packet) tunnel() bool { return p.Port != 0 }
 func (p packet) is4() bool    { return p.Src.Addr().Is4() }
 
-// family is as nftables has it.
+// family returns the nftables family (NFPROTO_*) of p.
 func (p packet) family() byte {
 	if p.is4() {
 		return unix.NFPROTO_IPV4
@@ -135,7 +139,7 @@ func (p packet) family() byte {
 	return unix.NFPROTO_IPV6
 }
 
-// meets reports whether p passes a hook of IP.
+// traverses reports whether p passes through the given IP hook.
 func (p packet) meets(hook uint32) bool {
 	switch hook {
 	case unix.NF_INET_LOCAL_IN:
@@ -157,7 +161,7 @@ func (p packet) etherType() value {
 	return known(0x86, 0xdd)
 }
 
-// ip is that header. It has no options and is of no fragment.
+// ip returns the IP header of p, which has no options and is not a fragment.
 func (p packet) ip() value {
 	if p.is4() {
 		tos, dontFragment := octet{byFlow: 0xfc, byPacket: 0x03}, octet{byPacket: 0xc0}
@@ -167,7 +171,8 @@ func (p packet) ip() value {
 	return slices.Concat(class, byPacket(4), known(p.protocol), byPacket(1), addressIn(p.Src), addressIn(p.Dst))
 }
 
-// transport is the header of TCP or UDP. All that a tunnel has for one host counts as one flow, whatever its source port.
+// transport returns the TCP or UDP header of p. All tunnel traffic to one host counts as a single flow, regardless of
+// the source port.
 func (p packet) transport() value {
 	switch {
 	case p.tunnel():
@@ -179,7 +184,7 @@ func (p packet) transport() value {
 	return slices.Concat(byFlow(4), byPacket(9), value{{is: ack, byPacket: psh | ece | cwr}})
 }
 
-// link is the name of one of its links.
+// link returns the value that a rule reads as the name of p's incoming or outgoing interface.
 func (p packet) link(name string) value {
 	begin, many := strings.CutSuffix(name, "+")
 	v := make(value, unix.IFNAMSIZ)
@@ -192,10 +197,10 @@ func (p packet) link(name string) value {
 	return v
 }
 
-// Bits of the state of a connection. That of match conntrack has another one for the second.
+// Connection state bits. The iptables conntrack match uses a different bit for untracked packets.
 const established, newConnection, untracked, untrackedXT = 1 << 1, 1 << 3, 1 << 6, 1 << 8
 
-// state is that of its connection. Our own rules have tunnels not tracked.
+// state returns the connection state of p. Tunnel packets are untracked because of our own notrack rules.
 func (p packet) state() uint32 {
 	if p.tunnel() {
 		return untracked
@@ -206,7 +211,8 @@ func (p packet) state() uint32 {
 	return established
 }
 
-// addressType is that of the address at the end which has a link: this host's own has none.
+// addressType returns the route type (RTN_*) of the address that is reached through the given interface. An empty name
+// denotes this host's own address.
 func addressType(link string) uint32 {
 	if link == "" {
 		return unix.RTN_LOCAL
@@ -216,7 +222,8 @@ func addressType(link string) uint32 {
 
 func number(n uint32) value { return known(binary.NativeEndian.AppendUint32(nil, n)...) }
 
-// match says which packets meet a condition. Of two conditions, the greater one holds for both.
+// match describes which packets satisfy a condition. The values are ordered so that max gives the conjunction of two
+// conditions.
 type match int
 
 const (
@@ -233,7 +240,7 @@ func matchOf(holds bool) match {
 	return none
 }
 
-// not inverts a match, if told so.
+// not negates m if invert is true.
 func (m match) not(invert bool) match {
 	if invert && (m == all || m == none) {
 		return none - m
@@ -243,10 +250,11 @@ func (m match) not(invert bool) match {
 
 func (m match) or(other match) match { return max(m.not(true), other.not(true)).not(true) }
 
-// value is what a rule reads of packets.
+// value is a sequence of bytes that a rule reads from packets. Its bits can be known or unknown.
 type value []octet
 
-// octet has each bit in one of its fields at most.
+// octet is one byte of a value. ones holds the bits that are known to be 1, and byFlow and byPacket hold the bits that
+// vary between flows and between packets. Each bit is set in at most one field.
 type octet struct{ is, byFlow, byPacket byte }
 
 func known(b ...byte) value {
@@ -268,14 +276,14 @@ func addressIn(p netip.Prefix) value {
 	return v
 }
 
-// cut is a copy of n bytes. What lies beyond the end may be anything.
+// slice returns a copy of the n bytes at offset at. Bytes beyond the end of v are assumed to vary between packets.
 func (v value) cut(at, n int) value {
 	out := byPacket(n)
 	copy(out, v[min(at, len(v)):])
 	return out
 }
 
-// masked is v & mask ^ xor; xor may be shorter.
+// masked returns v & mask ^ xor. xor may be shorter than mask.
 func (v value) masked(mask, xor []byte) value {
 	v = v.cut(0, len(mask))
 	for i, m := range mask {
@@ -288,7 +296,7 @@ func (v value) masked(mask, xor []byte) value {
 	return v
 }
 
-// doubt is the match of a condition that the known bits do not decide.
+// uncertainty returns the match for a condition on v that the known bits do not decide.
 func (v value) doubt() match {
 	if slices.ContainsFunc(v, func(o octet) bool { return o.byPacket != 0 }) {
 		return somePackets
@@ -310,7 +318,7 @@ func (v value) equals(b []byte) match {
 	return m
 }
 
-// compare tells for which packets v comes before b (-1), or behind it (1).
+// compare returns the packets for which v is less than b (side -1) or greater than b (side 1).
 func (v value) compare(b []byte, side int) match {
 	v = v.cut(0, len(b))
 	least, most := make([]byte, len(v)), make([]byte, len(v))

@@ -1,9 +1,11 @@
-// Package netfilter finds the rules of others that have to see each packet of a flow, in nftables and in iptables-legacy. The
-// fast path shows rules one packet now and then, which is enough only for those that treat all packets of a flow alike.
+// Package netfilter finds third-party rules in nftables and iptables-legacy that must see every packet of a flow. The
+// fast path sends only an occasional packet through the firewall, which is sufficient only for rules that treat all
+// packets of a flow alike.
 //
-// Many flows are followed through the chains at once. Each bit that a rule reads of them is known, or differs from flow to flow,
-// or from packet to packet. A rule that may match by the last kind has to see each packet, and so has one that counts, logs or
-// changes them. What this package does not know is taken to be of that kind.
+// The package evaluates the chains symbolically, for a whole set of flows at once. Each bit that a rule reads is either
+// known, varies between flows, or varies between the packets of one flow. A rule must see every packet if its match can
+// depend on a bit of the last kind, or if it counts, logs or modifies packets. Matches and actions that this package
+// does not know are assumed to need every packet.
 //
 // The same evaluation, applied to the NAT chains, shows whether any rule masquerades a subnet.
 package netfilter

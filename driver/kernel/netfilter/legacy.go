@@ -7,21 +7,21 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Legacy is a table of iptables-legacy.
+// Legacy is an iptables-legacy table.
 type Legacy struct {
 	Name  string
 	IPv6  bool
-	Rules map[string][]LegacyRule // by chain
+	Rules map[string][]LegacyRule // by chain name
 }
 
-// LegacyRule has the parts of a rule as the kernel gives them (ip_tables.h, ip6_tables.h).
+// LegacyRule holds the parts of a rule in the kernel's binary format (ip_tables.h, ip6_tables.h).
 type LegacyRule struct {
 	IP              []byte // struct ipt_ip or ip6t_ip6
 	Matches, Target []byte
-	Jump            string // chain, if the target is one
+	Jump            string // name of the target chain, if the rule is a jump
 }
 
-// Chains lists those that packets enter by themselves.
+// Chains returns the built-in chains of t.
 func (t Legacy) Chains() (chains []Chain) {
 	family := byte(unix.NFPROTO_IPV4)
 	if t.IPv6 {
@@ -73,13 +73,14 @@ func (r *LegacyRule) meet(p packet) []outcome {
 		return []outcome{{match: m, verdict: final}}
 	case verdict == back:
 		return []outcome{{match: m, verdict: unix.NFT_RETURN}}
-	case verdict >= 0: // the offset of the next rule
+	case verdict >= 0: // the offset of the next rule, so evaluation continues
 		return []outcome{{match: m, verdict: unix.NFT_CONTINUE}}
 	}
 	return each
 }
 
-// next takes a match or target apart: its size, name, revision and data.
+// next parses the match or target at the start of b, which consists of a size, name, revision and data. It also returns
+// the remaining bytes.
 func next(b []byte) (x extension, rest []byte) {
 	const head = 32
 	size := int(extension{data: b}.word(0))
@@ -89,13 +90,14 @@ func next(b []byte) (x extension, rest []byte) {
 	return extension{unix.ByteSliceToString(b[2 : head-1]), b[head-1], b[head:size]}, b[size:]
 }
 
-// selects is the match of addresses, links and protocol, and whether the rule has -g.
+// matchHeader evaluates the rule's conditions on addresses, interfaces and protocol. It also reports whether the rule
+// uses -g (goto).
 func (r *LegacyRule) selects(p packet) (m match, goes bool) {
 	n := p.Src.Addr().BitLen() / 8
 	if len(r.IP) < 4*n+4*unix.IFNAMSIZ+4 {
 		return somePackets, false
 	}
-	// Two things, and then the mask of each.
+	// Addresses and interface names are stored as a pair of values followed by the pair of their masks.
 	same := func(v value, at int) match {
 		mask := r.IP[at+2*len(v):][:len(v)]
 		masked := make([]byte, len(v))
@@ -116,7 +118,7 @@ func (r *LegacyRule) selects(p packet) (m match, goes bool) {
 	), goes
 }
 
-// extension is a match or a target of iptables, whichever backend that has. Its data is laid out as in
+// extension is an iptables match or target, in either backend. The layout of its data is defined in
 // include/uapi/linux/netfilter/xt_NAME.h.
 type extension struct {
 	name     string
@@ -136,7 +138,8 @@ func (x extension) word(at int) uint16 {
 }
 func (x extension) port(at int) []byte { return binary.BigEndian.AppendUint16(nil, x.word(at)) }
 
-// counts reports whether a match remembers packets, whatever the rest of its rule says of them.
+// isStateful reports whether x is a match that keeps state about the packets it sees, regardless of the rest of the
+// rule.
 func (x extension) counts() bool {
 	return slices.Contains([]string{"hashlimit", "limit", "nfacct", "quota", "recent", "statistic"}, x.name)
 }
@@ -180,7 +183,7 @@ func (x extension) ports(p packet, invert byte) match {
 
 func (x extension) multiport(p packet) match {
 	const source, destination = 0, 1
-	const ports, begins, invert = 2, 32, 47 // offsets; the second says of each port whether a range begins with it
+	const ports, begins, invert = 2, 32, 47 // field offsets; the second field flags each port that starts a range
 	m := none
 	for i := 0; i < int(x.byte(1)); i++ {
 		first := x.port(ports + 2*i)
@@ -216,9 +219,10 @@ func (x extension) conntrack(p packet) match {
 	return m
 }
 
-// target is the outcome for the packets that came so far; see expression.acts.
+// target returns the outcome of the target x for the packets that have matched the rule so far. See
+// expression.isHarmlessAction for which actions are compatible with the fast path.
 func (x extension) target(p packet, sofar match) []outcome {
-	const zone, zoneByMark, timeout = 2, 1 << 4, 28 // of CT: an offset, a flag, an offset
+	const zone, zoneByMark, timeout = 2, 1 << 4, 28 // CT target: a field offset, a flag, and a field offset
 	switch {
 	case x.name == "REJECT":
 		return []outcome{{match: sofar, verdict: final}}

@@ -12,10 +12,11 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Nftables reads the rules of the calling thread's namespace as they are needed: those on the way are few of thousands. It does
-// without google/nftables, which leaves out in silence the expressions that it does not know (exprsFromBytes).
+// Nftables reads the rules in the calling thread's network namespace on demand, because a packet visits only a few of
+// possibly thousands. It does not use github.com/google/nftables, which silently omits expressions that it does not
+// know (exprsFromBytes).
 type Nftables struct {
-	Err error // of the first request that failed: what was found since means nothing
+	Err error // first failed request; if set, the results are invalid
 
 	links map[string]uint32
 }
@@ -24,7 +25,7 @@ var families = map[byte]string{
 	unix.NFPROTO_INET: "inet", unix.NFPROTO_IPV4: "ip", unix.NFPROTO_IPV6: "ip6", unix.NFPROTO_NETDEV: "netdev", unix.NFPROTO_BRIDGE: "bridge",
 }
 
-// Chains lists those that see each packet, but for those of tables with one name.
+// Chains lists the base chains that see every packet, except those in tables with the given name.
 func (n *Nftables) Chains(but string) []Chain { return n.baseChains(but, false) }
 
 // NATChains lists the base chains of type nat, except those in tables with the given name.
@@ -46,7 +47,8 @@ func (n *Nftables) baseChains(but string, nat bool) (chains []Chain) {
 	return chains
 }
 
-// ask makes a request with the names of a table and of something in it, which are the first attributes of each.
+// request sends an nftables request and returns the replies. names are the table name and the name of an object in the
+// table, which are attributes 1 and 2 of every such request.
 func (n *Nftables) ask(message, flags int, family byte, names ...string) [][]byte {
 	r := nl.NewNetlinkRequest(unix.NFNL_SUBSYS_NFTABLES<<8|message, flags)
 	r.AddData(&nl.Nfgenmsg{NfgenFamily: family, Version: nl.NFNETLINK_V0})
@@ -60,7 +62,7 @@ func (n *Nftables) ask(message, flags int, family byte, names ...string) [][]byt
 	return answers
 }
 
-// index is that of a link, and 0 if there is none of that name.
+// index returns the index of the named interface, or 0 if it does not exist.
 func (n *Nftables) index(name string) uint32 {
 	index, asked := n.links[name]
 	if !asked {
@@ -98,18 +100,18 @@ func (t *nftTable) rules(chain string) []rule {
 	return rules
 }
 
-// set is one of nftables, or a map. Its elements are read if they are part of a rule, or have verdicts: others may be lists of
-// countries, and change without notice.
+// set is an nftables set or map. Elements are read only for anonymous sets and verdict maps. Other sets can be huge,
+// such as the address ranges of whole countries, and can change without a notification.
 type set struct {
-	fixed    bool // it is part of a rule
+	fixed    bool // the set is anonymous, that is, part of a rule
 	ranges   bool
-	counts   bool // its elements have limits or the like
+	counts   bool // its elements have stateful expressions, such as limits
 	elements []element
 }
 
 type element struct {
 	key     []byte
-	end     bool // of a range, and not in it
+	end     bool // exclusive end of an interval
 	outcome outcome
 }
 
@@ -136,14 +138,14 @@ func (t *nftTable) set(name string) set {
 			}
 		}
 	}
-	slices.SortFunc(s.elements, func(a, b element) int { // a range ends before the next one begins
+	slices.SortFunc(s.elements, func(a, b element) int { // for equal keys, the end of an interval sorts before the start of the next
 		return cmp.Or(bytes.Compare(a.key, b.key), cmp.Compare(matchOf(a.end), matchOf(b.end)))
 	})
 	t.sets[name] = s
 	return s
 }
 
-// attributes are those of a netlink message, by their type.
+// attributes holds the attributes of a netlink message by type.
 type attributes map[uint16][]byte
 
 func parse(b []byte) attributes {
@@ -180,7 +182,8 @@ func (a attributes) verdict(kind uint16) outcome {
 	return outcome{verdict: int32(v.number(unix.NFTA_VERDICT_CODE)), chain: v.text(unix.NFTA_VERDICT_CHAIN)}
 }
 
-// nftRule is a rule of nftables. Its expressions load something into a register, compare that, or act.
+// nftRule is an nftables rule. Each of its expressions loads a value into a register, compares a register, or performs
+// an action.
 type nftRule struct {
 	table       *nftTable
 	expressions []expression
@@ -191,13 +194,14 @@ type expression struct {
 	attributes
 }
 
-// registers has what was loaded last. Where several things were loaded for one look-up, it knows no bit of them.
+// registers models the nftables registers by the value that was loaded last. If several values are loaded for one
+// lookup (a concatenation), all bits are treated as unknown.
 type registers struct {
 	value
 	unused bool
 }
 
-const allRegisters = 64 // bytes
+const allRegisters = 64 // total size of the registers in bytes
 
 func (r *registers) load(v value) {
 	if r.unused {
@@ -211,7 +215,7 @@ func (r *registers) use() value {
 	return r.value
 }
 
-// blurred is whatever may be computed from v.
+// derived returns an unknown value that represents the result of any computation on v.
 func blurred(v value) value {
 	if v.doubt() == somePackets {
 		return byPacket(allRegisters)
@@ -288,7 +292,7 @@ func compared(v value, op uint32, with []byte) match {
 	return v.equals(with).not(op == unix.NFT_CMP_NEQ)
 }
 
-// outcomes are those of each element, for the packets that came so far.
+// outcomes returns the outcome of each element of s for the packets that have matched the rule so far.
 func (s set) outcomes(key value, sofar match) (out []outcome) {
 	for i, e := range s.elements {
 		m := key.equals(e.key)
@@ -319,8 +323,9 @@ func (s set) has(key value) match {
 	return m
 }
 
-// acts reports whether e does something that the fast path can bear: it carries no packet that got a mark, and no connection that
-// has a helper or is not tracked; counters are known to miss packets.
+// isHarmlessAction reports whether e is an action that is compatible with the fast path. The fast path never forwards
+// marked packets, untracked connections or connections with a helper, so the actions that cause these are safe.
+// Counters are accepted, although they are known to miss fast path packets.
 func (e expression) acts(p packet) bool {
 	switch e.name {
 	case "counter", "notrack":
@@ -337,7 +342,7 @@ func (e expression) acts(p packet) bool {
 	return false
 }
 
-// loads is what e reads; nil if it does something else.
+// loadedValue returns the value that e loads into a register, or nil if e is not a known load.
 func (e expression) loads(p packet, n *Nftables) value {
 	switch {
 	case e.name == "immediate":
