@@ -8,15 +8,15 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// What follows is the rules of each chain. Those that could match nothing are left
-// out: each costs every packet of the host something. What most packets lack and
-// is cheap to ask comes first: a look into a set costs as much as several comparisons.
+// This file generates the rules of each chain. Every rule adds to the cost of every packet on the host, so rules that
+// cannot match are omitted. Within a rule, cheap conditions that most packets fail come first, because a set lookup
+// costs as much as several comparisons.
 
 func is(statements ...statement) rule { return rule{statements: statements} }
 
-// prerouting is about what arrives, before it is known whether this host takes or
-// forwards it. Frames that a macvlan child or a bridge port takes never come here,
-// unless br_netfilter shows them.
+// prerouting returns the rules for incoming packets, which apply before the host decides whether to deliver or forward
+// them. Frames that go to a macvlan child or a bridge port do not reach this chain, unless br_netfilter passes them to
+// it.
 func (s objects) prerouting() (out []rule) {
 	for _, f := range families {
 		if len(s.untrackedPairs(f)) > 0 {
@@ -29,8 +29,9 @@ func (s objects) prerouting() (out []rule) {
 	return append(out, s.untrack(true)...)
 }
 
-// joined is for what goes between networks that are joined and not tracked. What is for
-// this host itself may be for a published port: it sees both directions of that.
+// joinedChain exempts traffic between networks with an untracked Passage from connection tracking. Packets to this host
+// itself stay tracked, because they may be addressed to a published port, and the host sees both directions of such
+// connections.
 func (s objects) joined() (out []rule) {
 	for _, f := range families {
 		for _, pair := range s.untrackedPairs(f) {
@@ -43,8 +44,8 @@ func (s objects) joined() (out []rule) {
 	return out
 }
 
-// untrack is about packets of tunnels that arrive, or leave. Kinds without a port of
-// our own may be others' too, who have other peers.
+// untrack returns the notrack rules for incoming or outgoing tunnel packets. IPIP and GRE have no port that identifies
+// our tunnels, so their rules also check the remote address to exclude third-party tunnels.
 func (s objects) untrack(arrive bool) (out []rule) {
 	for _, g := range s.untracked {
 		f := familyOf(g.Tunnel.Addr())
@@ -64,7 +65,8 @@ func (s objects) untrack(arrive bool) (out []rule) {
 	return out
 }
 
-// refused is for links on which this host takes part in nothing.
+// refusedChain drops all packets. It handles the interfaces with a DropInput guard, whose traffic must never reach the
+// host.
 func (s objects) refused() []rule {
 	if len(s.dropLinks) == 0 {
 		return nil
@@ -72,8 +74,8 @@ func (s objects) refused() []rule {
 	return []rule{is(drop())}
 }
 
-// checked drops what bears the address of somebody else. Translation of addresses
-// comes later, for answers too.
+// checkedChain drops packets with a spoofed source address. It runs before NAT, including the reverse translation of
+// replies.
 func (s objects) checked() (out []rule) {
 	if len(s.sources) == 0 {
 		return nil
@@ -87,8 +89,9 @@ func (s objects) checked() (out []rule) {
 	return append(out, is(v6.saddr(netip.MustParsePrefix("fe80::/10"), true), goTo("sent")), is(v6.saddr(netip.MustParsePrefix("::/128"), true), goTo("sent")), is(drop()))
 }
 
-// sent keeps containers from the host's loopback addresses: route_localnet lets
-// them in. Answers to what came from there still bear the link's own address here.
+// sentChain prevents containers from reaching the host's loopback addresses, which route_localnet would otherwise
+// allow. Replies to connections from loopback still pass, because at this point their destination is the address of the
+// gateway interface.
 func (s objects) sent() []rule {
 	if len(s.gateways)+len(s.sources) == 0 {
 		return nil
@@ -96,7 +99,8 @@ func (s objects) sent() []rule {
 	return []rule{is(families[0].daddr(netip.MustParsePrefix("127.0.0.0/8"), true), drop())}
 }
 
-// input is about what enters the host's own stack: its sockets, its neighbour table.
+// input returns the rules for packets that enter the host's own network stack, where they can reach its sockets and its
+// neighbor table.
 func (s objects) input() (out []rule) {
 	if len(s.dropBridges) > 0 {
 		out = append(out, is(iifnameLike(s.dropBridges), iifname("drop_bridges"), drop()))
@@ -104,7 +108,8 @@ func (s objects) input() (out []rule) {
 	return slices.Concat(out, s.tunnelsIn(), s.hostAccessInput())
 }
 
-// sealed drops what should be encrypted and is not, of what this host sends or forwards.
+// dropUnencrypted returns the rules that drop packets that must be encrypted but would bypass WireGuard. The rules are
+// for chain forward if forwards is set, and otherwise for chain output.
 func (s objects) sealed(forwards bool) (out []rule) {
 	for _, g := range s.onlyEncrypted {
 		inside := []statement{families[1].daddr(netip.PrefixFrom(g.Tunnel.Addr(), 64).Masked(), true)}
@@ -112,7 +117,7 @@ func (s objects) sealed(forwards bool) (out []rule) {
 			inside = append(inside, leavesNotBy(kernel.WireGuardLink))
 		}
 		out = append(out, is(append(inside, drop())...))
-		if forwards { // the fast path takes packets of overlays before: without it they would go on in the clear
+		if forwards { // the fast path normally handles overlay packets first; without it, they would be forwarded unencrypted
 			out = append(out, s.onlyToContainers())
 		}
 	}
@@ -132,9 +137,11 @@ func (s objects) sealed(forwards bool) (out []rule) {
 	return out
 }
 
-// onlyInOverlay does so for the subnet of an overlay. A socket that was opened while its container had no link there keeps the
-// address of another link, and answers to that would leave by the default route: more so since Docker masquerades what
-// br_netfilter shows it of such frames.
+// onlyInOverlay returns the equivalent of dropUnencrypted for the subnet of an overlay.
+//
+// A socket that was opened before its container had an interface in the overlay keeps the source address of another
+// interface. Replies to that address would leave via the default route, especially because Docker masquerades such
+// frames when br_netfilter passes them to the firewall.
 func (s objects) onlyInOverlay(g kernel.Guard, forwards bool) (out []rule) {
 	f, outside := familyOf(g.Subnet.Addr()), oifnameUnlike(kernel.OverlayBridge)
 	routed := slices.ContainsFunc(s.pools, func(p kernel.Pool) bool { return p.Prefix.Overlaps(g.Subnet) })
@@ -150,7 +157,8 @@ func (s objects) onlyInOverlay(g kernel.Guard, forwards bool) (out []rule) {
 	return out
 }
 
-// onlyToContainers drops what WireGuard brings and is for none here.
+// onlyToContainers returns a rule that drops packets forwarded from WireGuard unless they are addressed to a local
+// container.
 func (s objects) onlyToContainers() rule {
 	by := iifnameLike([]string{kernel.WireGuardLink})
 	if len(s.gateways) == 0 {
@@ -159,7 +167,7 @@ func (s objects) onlyToContainers() rule {
 	return is(by, oifnameNot("gateways"), drop())
 }
 
-// inputARP is the same of ARP.
+// inputARP returns the rules that drop ARP packets on interfaces with a DropInput or DropBridgeInput guard.
 func (s objects) inputARP() (out []rule) {
 	if len(s.dropLinks) > 0 {
 		out = append(out, is(iifname("drop_links"), drop()))
@@ -170,8 +178,8 @@ func (s objects) inputARP() (out []rule) {
 	return out
 }
 
-// forward decides about what this host forwards, or what br_netfilter shows of
-// frames that are bridged: those have the bridge on both sides.
+// forward returns the rules for forwarded packets. With br_netfilter, they also see bridged frames, for which the
+// bridge is both the incoming and the outgoing interface.
 func (s objects) forward() (out []rule) {
 	out = slices.Concat(s.sealed(true), s.tunnelsThrough(), s.hostAccessForward())
 	if len(s.dropBridges) > 0 {
@@ -180,7 +188,8 @@ func (s objects) forward() (out []rule) {
 	if len(s.gateways) > 0 {
 		out = append(out, is(syn(), jump("clamp")))
 	}
-	// Before the source is believed: nobody has checked it on the bridges of others, nor on those of overlays.
+	// These rules come before any rule that trusts the source address, because source addresses are not validated on
+	// third-party bridges or overlay bridges.
 	if len(s.across()) > 0 {
 		out = append(out, is(iifname("others"), oifnameNot("others"), jump("across")))
 	}
@@ -196,13 +205,15 @@ func (s objects) forward() (out []rule) {
 			if slices.ContainsFunc(pools, func(p kernel.Pool) bool { return s.internal(p.Network) }) {
 				out = append(out, is(f.verdictOf("daddr", "into"+f.digit)))
 			}
-			out = append(out, is(f.verdictOf("saddr", "from"+f.digit))) // which decides
+			out = append(out, is(f.verdictOf("saddr", "from"+f.digit))) // this lookup makes the final decision
 		}
 	}
 	return out
 }
 
-// across is for what containers of others send. With an address of the pools, that may pass for a part of any connection.
+// acrossChain filters packets from containers on third-party bridges to the pools. It drops new connections, and all
+// packets with a source address in the pools, because such a spoofed packet could be mistaken for part of any existing
+// connection.
 func (s objects) across() (out []rule) {
 	if len(s.otherBridges) == 0 || len(s.pools) == 0 {
 		return nil
@@ -217,7 +228,7 @@ func (s objects) across() (out []rule) {
 	return out
 }
 
-// onlyPublished drops what is for the pools, but for published ports.
+// onlyPublished drops packets to the pools unless they are addressed to a published port.
 func (s objects) onlyPublished() []rule {
 	out := []rule{is(dnatted(), back())}
 	for _, f := range families {
@@ -228,7 +239,7 @@ func (s objects) onlyPublished() []rule {
 	return out
 }
 
-// clamp keeps segments as small as what their route carries.
+// clamp limits the TCP maximum segment size to what the route's MTU allows.
 func (s objects) clamp() []rule {
 	if len(s.gateways) == 0 {
 		return nil
@@ -236,10 +247,12 @@ func (s objects) clamp() []rule {
 	return []rule{is(iifname("gateways"), maxSegment()), is(oifname("gateways"), maxSegment())}
 }
 
-// output also keeps the host from telling a container that another one is its
-// neighbour: that one may be on another host soon, and the container would ask for it
-// in vain for minutes. (send_redirects of a link counts for nothing where that of
-// "all" is on.)
+// output returns the rules for locally generated packets.
+//
+// These include dropping ICMP redirects to containers. A redirect tells a container that another container is directly
+// connected. If that container then moved to another host, the first one would try to resolve it locally for minutes.
+// The per-interface sysctl send_redirects cannot prevent redirects, because it has no effect while the sysctl for "all"
+// is enabled.
 func (s objects) output() []rule {
 	out := append(s.untrack(false), s.sealed(false)...)
 	if len(s.gateways) > 0 {
@@ -275,8 +288,8 @@ func (s objects) publish() []rule {
 	return []rule{is(jump("published"))}
 }
 
-// publishOwn is for what the host itself sends. From ::1 the kernel would send
-// nothing to a container.
+// publishOwn applies published ports to locally generated packets. It excludes ::1, because the kernel would not route
+// packets from that address to a container.
 func (s objects) publishOwn() []rule {
 	if len(s.publishes) == 0 {
 		return nil
@@ -284,8 +297,8 @@ func (s objects) publishOwn() []rule {
 	return []rule{is(families[1].daddr(netip.MustParsePrefix("::1/128"), true), back()), is(jump("published"))}
 }
 
-// masquerade leaves no flow the port of the host's tunnels: its answers would be
-// taken for packets of a tunnel.
+// masquerade returns the rules of chain translate. They ensure that no flow keeps a tunnel's port as its source port,
+// because its replies would be mistaken for tunnel packets.
 func (s objects) masquerade() (out []rule) {
 	if !slices.ContainsFunc(s.pools, func(p kernel.Pool) bool { return translated(p) || p.Hosts }) && len(s.publishes) == 0 {
 		return nil
@@ -298,12 +311,12 @@ func (s objects) masquerade() (out []rule) {
 
 func translated(p kernel.Pool) bool { return p.NAT && !p.Internal }
 
-// egress translates what leaves.
+// egress returns the rules that select outgoing packets for source NAT.
 func (s objects) egress() (out []rule) {
 	if len(s.publishes) > 0 {
 		out = append(out, is(oifname("gateways"), families[0].saddr(netip.MustParsePrefix("127.0.0.0/8"), true), dnatted(), jump("translate")))
-		// A container that uses a published port of one that has a network in common with
-		// it: that would answer it directly, from an address that it did not ask.
+		// Masquerade connections from a container to the published port of another container. If the two share a
+		// network, the target would otherwise reply directly, from an address that the client did not connect to.
 		for _, f := range families {
 			if len(s.disjoint(f)) > 0 {
 				out = append(out, is(dnatted(), f.saddrIn("pools"+f.digit, true), f.daddrIn("pools"+f.digit, true), jump("translate")))
@@ -343,8 +356,8 @@ func familyOf(a netip.Addr) ipFamily {
 	return families[1]
 }
 
-// networkChains say what a network may send to, and, of internal ones, what it
-// may receive from. A dump finds pools and passages by the comments of their rules.
+// networkChains returns one chain per network that restricts its destinations, and one more per internal network that
+// restricts its sources. A dump reconstructs pools and passages from the comments of these rules.
 func (s objects) networkChains() (out []ruleChain) {
 	networks := map[uint32][]kernel.Pool{}
 	for _, p := range s.pools {

@@ -1,33 +1,33 @@
-// Package nft says which tables of nftables the objects of package kernel make (Render,
-// Replace), and reads the objects back from tables (Read). It is pure: package linux talks to
-// the kernel. testdata/tables.nft holds the tables of a typical host.
+// Package nft translates the firewall objects of package kernel into nftables tables (Render, Replace), and
+// reconstructs the objects from existing tables (Read). It performs no I/O; package linux talks to the kernel.
+// testdata/tables.nft shows the tables of a typical host.
 //
-// Links, VTEPs, sources and ports are read from sets, and tunnels, pools and passages from the
-// comments of rules. Tables that differ in anything from what their objects make are written
-// again, as a whole and in one transaction.
+// Interfaces, VTEPs, sources and ports are read back from sets. Tunnels, pools and passages are read back from rule
+// comments. If the tables differ in any way from what their objects would generate, they are rewritten completely in
+// one transaction.
 //
 // # Costs
 //
-// Every packet of the host pays for each chain that it enters and each set that is looked up:
-// 0.5 to 0.7 µs for a round trip, 1.2 µs on a bridge. So a hook has one chain, and only if a rule
-// there can match. Rules compare the beginning of a link's name before they look into a set of
-// links, and compare a tunnel's address and port directly. The size of a set makes no difference.
+// Each chain that a packet enters and each set lookup adds to the cost of every packet on the host. The RTT increases
+// by 0.5 to 0.7 µs, or by 1.2 µs on a bridge. Each hook therefore has one chain, which exists only if one of its
+// rules can match. Rules compare the prefix of an interface name before they look it up in a set, and compare a
+// tunnel's address and port directly. The size of a set does not affect the cost.
 //
-// Tunnel packets are not tracked: each would add an entry to the connection table, and nothing
-// answers them. Traffic between an overlay and a network that it is joined with is not tracked
-// either, because hosts answer straight into the overlay and none sees both directions.
+// Tunnel packets bypass connection tracking, because each would add a conntrack entry that never sees a reply. Traffic
+// between an overlay and a network joined with it is also untracked, because hosts reply directly through the overlay
+// and no host sees both directions.
 //
 // # Traps
 //
-//   - A VXLAN device receives at all addresses of the host. So packets of unknown VTEPs are
-//     dropped by port and source, in chain input, where fragments are whole again, and so are those
-//     to other addresses than the VTEP.
-//   - With br_netfilter, the chains see frames that are only bridged.
-//   - A masqueraded flow must not get the source port of a tunnel: its answers would be taken
-//     for packets of the tunnel.
-//   - An accept does not override a drop in another table. Package linux adds rules to Docker's
-//     chain for that.
-//   - A set of intervals needs the end of each, even where the next begins, and takes no interval
-//     inside another.
-//   - The byte order of a set's keys only changes what nft prints; the kernel compares bytes.
+//   - A VXLAN device receives packets on all addresses of the host. Packets from unknown VTEPs are therefore dropped by
+//     port and source address, as are packets to any address other than the local VTEP. This happens in chain input,
+//     after fragments have been reassembled.
+//   - With br_netfilter, the chains also see frames that are only bridged.
+//   - A masqueraded flow must not get a tunnel's port as its source port, or its replies would be mistaken for tunnel
+//     packets.
+//   - An accept does not override a drop in another table. That is why package linux adds rules to Docker's FORWARD
+//     chain.
+//   - An interval set needs an explicit end for each interval, even if the next interval starts there, and does not
+//     accept nested intervals.
+//   - The byte order of a set's keys affects only how nft prints them. The kernel compares raw bytes.
 package nft

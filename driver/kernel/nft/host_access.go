@@ -22,9 +22,9 @@ func (s objects) hostAccessInput() []rule {
 	return []rule{is(iifnameLike(s.hostLinks), iifname("host_links"), jump("host_access"))}
 }
 
-// hostAccessForward also keeps connections from being opened in the reverse direction of an Uplink, because the
-// accept rules in Docker's chain are stateless. An interface without a guard is open to all machines of its
-// network, so it forwards new connections to no interface at all.
+// hostAccessForward returns the host access rules for forwarded packets. They also prevent connections from being
+// opened in the reverse direction of an Uplink, because the accept rules in Docker's chain are stateless. An interface
+// without a guard is open to all devices on its network, so new connections from it are never forwarded.
 func (s objects) hostAccessForward() []rule {
 	out := s.hostAccessInput()
 	for _, u := range s.uplinks {
@@ -40,8 +40,8 @@ func (s objects) hostAccessForward() []rule {
 
 func isHostLink(u kernel.Uplink) bool { return strings.HasPrefix(u.Dev, kernel.HostLinkPrefix) }
 
-// hostAccessChains are the chains to which those rules jump. Neighbour discovery passes, so that the
-// interface defends its IPv6 address against duplicates.
+// hostAccessChains returns the chains to which the host access rules jump. Neighbor discovery is allowed, so that the
+// interface can defend its IPv6 address against duplicates.
 func (s objects) hostAccessChains() (out []ruleChain) {
 	if len(s.hostLinks) > 0 {
 		out = append(out, ruleChain{name: "host_access", rules: []rule{

@@ -15,20 +15,19 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// Damaged stands in a dump for tables of ours that are not as we make them, where no
-// guard is left that could say so by being Broken.
+// Damaged is a placeholder that appears in a dump if our tables have been modified and contain no guard that could be
+// marked as Broken.
 var Damaged = kernel.Guard{Rule: kernel.DropInput, Broken: true}
 
-// Contents is what one of our tables holds: the elements of sets, and the comments of
-// the rules of chains.
+// Contents holds what was read from one of our tables: the elements of each set, and the rule comments of each chain.
 type Contents struct {
 	Elements map[string][]nftables.SetElement
 	Comments map[string][]string
 }
 
-// Read returns what our tables say, by what each family's holds. Where they are not
-// just as Replace makes them of these objects, all guards are Broken, or, if there
-// are none, Damaged is among them.
+// Read reconstructs the objects from the contents of our tables, which are keyed by family. If the tables differ from
+// what Replace would generate for these objects, all guards are marked as Broken. If there are no guards, Damaged is
+// added instead.
 func Read(tables map[nftables.TableFamily]Contents) kernel.State {
 	found := kernel.State{}
 	for _, c := range tables {
@@ -55,7 +54,7 @@ func Read(tables map[nftables.TableFamily]Contents) kernel.State {
 	return found
 }
 
-// is reports whether c is what r makes.
+// matches reports whether c has exactly the chains, rule comments and set elements of r.
 func (c Contents) is(r ruleset) bool {
 	if len(r.chains) != len(c.Comments) || len(r.sets) != len(c.Elements) {
 		return false
@@ -77,7 +76,7 @@ func (c Contents) is(r ruleset) bool {
 	return true
 }
 
-// objects adds those that c holds, in comments or as elements.
+// objects adds the objects that are encoded in c's rule comments and set elements to out.
 func (c Contents) objects(out kernel.State) {
 	for _, comments := range c.Comments {
 		for _, comment := range comments {
@@ -144,7 +143,8 @@ func (c Contents) objects(out kernel.State) {
 	}
 }
 
-// putPublish adds what an element says: key is of portKey, val an address and a port.
+// putPublish adds the PublishedPort that a map element describes to objects. key is in the format of portKey, and val
+// is an address followed by a port.
 func putPublish(objects kernel.State, host netip.Addr, key, val []byte) {
 	n := host.BitLen() / 8
 	if len(key) != 8 || len(val) < n+2 {
@@ -159,7 +159,7 @@ func putPublish(objects kernel.State, host netip.Addr, key, val []byte) {
 	}
 }
 
-// parsePool and parsePassage are the reverse of String.
+// parsePool parses the result of Pool.String. parsePassage does the same for Passage.String.
 func parsePool(text string) (kernel.Pool, bool) {
 	var p kernel.Pool
 	words := strings.Fields(text)
@@ -186,7 +186,7 @@ func parsePassage(text string) (kernel.Passage, bool) {
 	return p, err == nil && p.String() == text
 }
 
-// readObject is the reverse of the comments of objects.
+// readObject parses the object that is encoded in a rule comment.
 func readObject(text string) (kernel.Object, error) {
 	if p, ok := parsePool(text); ok {
 		return p, nil
@@ -213,7 +213,7 @@ func readEnd(text string) (kind kernel.Kind, tunnel netip.AddrPort, err error) {
 	return "", tunnel, err
 }
 
-// objects is a state by kinds, each sorted.
+// objects holds the firewall objects of a State, grouped by type and sorted.
 type objects struct {
 	gateways  []kernel.Gateway
 	uplinks   []kernel.Uplink
@@ -231,7 +231,7 @@ type objects struct {
 	onlyEncrypted, resets  []kernel.Guard
 }
 
-// tunnelPorts are the UDP ports of the host's tunnels.
+// tunnelPorts returns the UDP ports of this host's tunnels.
 func (s objects) tunnelPorts() (out []uint16) {
 	for _, g := range s.untracked {
 		if g.Kind == "" {
@@ -293,15 +293,15 @@ func sortObjects(state kernel.State) (s objects) {
 	return s
 }
 
-// ipFamily is what differs between IPv4 and IPv6.
+// ipFamily holds the parameters that differ between IPv4 and IPv6.
 type ipFamily struct {
-	digit    string // ends the names of its sets
+	digit    string // suffix of the family's set names
 	proto    byte   // NFPROTO_*
-	word     string // of nft, for its header
+	word     string // nft keyword for the IP header
 	typ      nftables.SetDatatype
-	src, dst uint32 // offsets of the addresses in its header
+	src, dst uint32 // offsets of the addresses in the IP header
 	size     uint32
-	// notRouted are destinations that are not masqueraded.
+	// notRouted lists the destinations that are never masqueraded.
 	notRouted []netip.Prefix
 }
 

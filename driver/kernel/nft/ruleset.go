@@ -17,70 +17,70 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// What our tables hold is made of values that print themselves as nft does. sets.go has the sets, chains.go the rules, statement.go
-// their words, and read.go reads them back.
+// This file defines the model of our tables, which can print itself in nft syntax. sets.go generates the sets,
+// chains.go generates the rules, statement.go defines the statements that rules consist of, and read.go parses existing
+// tables.
 
 // TableName is the name of our nftables tables, in the families inet and arp.
 const TableName = "isthmus"
 
-// layout begins the comment of each rule of ours, and the object that is found by it
-// follows. Tables of another layout, or with other rules, are replaced.
+// layout starts the comment of each of our rules. If the rule encodes an object, the object's text follows. Tables with
+// a different layout version or with different rules are replaced.
 const layout = "isthmus layout 10"
 
-// ruleset is a table of ours.
+// ruleset is one of our tables.
 type ruleset struct {
 	family nftables.TableFamily
-	word   string // of nft, for the family
+	word   string // nft keyword for the family
 	sets   []ruleSet
 	chains []ruleChain
 }
 
-// ruleSet is a set or map.
+// ruleSet is an nftables set or map.
 type ruleSet struct {
 	name     string
 	key      []nftables.SetDatatype
-	data     []nftables.SetDatatype // of a map
-	native   bool                   // keys are in the order of the machine
+	data     []nftables.SetDatatype // value type; set only for maps
+	native   bool                   // keys are in host byte order
 	interval bool
 	elements []element
 }
 
 type element struct {
-	text     string // empty of the end of an interval
+	text     string // empty for the end of an interval
 	key, val []byte
 	end      bool
-	to       string // of a verdict map: this chain
+	to       string // target chain, in a verdict map
 	kind     expr.VerdictKind
 }
 
-// verdictElement leads to a chain: goto, or jump and back.
+// verdictElement returns a verdict map element that transfers control to the chain to, with either goto or jump.
 func verdictElement(text string, key []byte, kind expr.VerdictKind, to string) element {
 	return element{text: fmt.Sprintf("%s : %s %s", text, map[expr.VerdictKind]string{expr.VerdictGoto: "goto", expr.VerdictJump: "jump"}[kind], to), key: key, to: to, kind: kind}
 }
 
-// ruleChain is a base chain, or one that others jump to.
+// ruleChain is a base chain, or a regular chain that other rules jump to.
 type ruleChain struct {
 	name     string
-	typ      nftables.ChainType // empty: no base chain
+	typ      nftables.ChainType // empty for a regular chain
 	hook     *nftables.ChainHook
-	word     string // of nft, for the hook; empty: as the chain
+	word     string // nft keyword for the hook; defaults to the chain's name
 	priority nftables.ChainPriority
 	rules    []rule
 }
 
 type rule struct {
 	statements []statement
-	object     string // of an object that is found by it
+	object     string // text of the object that the rule's comment encodes, if any
 }
 
-// comment is what a dump knows a rule by.
+// comment returns the comment by which a dump identifies r.
 func (r rule) comment() string { return strings.TrimSpace(layout + " " + r.object) }
 
-// Protocols are those that a port can be published of.
+// Protocols maps the protocols that published ports support to their IP protocol numbers.
 var Protocols = map[string]byte{"tcp": 6, "udp": 17, "sctp": 132}
 
-// Render prints our tables as nft does, for what of state is in them: empty for
-// nothing.
+// Render returns the tables for the firewall objects in state, in nft syntax. It returns "" if no tables are needed.
 func Render(state kernel.State) string {
 	var b strings.Builder
 	for _, r := range render(state) {
@@ -89,7 +89,7 @@ func Render(state kernel.State) string {
 	return b.String()
 }
 
-// render says what the objects of state mean.
+// render generates the tables that implement the objects in state.
 func render(state kernel.State) []ruleset {
 	s := sortObjects(state)
 	inet, arp := ruleset{family: nftables.TableFamilyINet, word: "inet"}, ruleset{family: nftables.TableFamilyARP, word: "arp"}
@@ -98,7 +98,7 @@ func render(state kernel.State) []ruleset {
 		inet.sets = append(inet.sets, s.addressSets(f)...)
 	}
 	filter := func(name string, hook *nftables.ChainHook, rules []rule) ruleChain {
-		// Before all others, and before connections are tracked at -200.
+		// Run before all other chains, and before connection tracking (priority -200).
 		return ruleChain{name: name, typ: nftables.ChainTypeFilter, hook: hook, priority: -310, rules: rules}
 	}
 	nat := func(name string, hook *nftables.ChainHook, word string, priority nftables.ChainPriority, rules []rule) ruleChain {
@@ -115,7 +115,7 @@ func render(state kernel.State) []ruleset {
 		ruleChain{name: "clamp", rules: s.clamp()},
 		ruleChain{name: "across", rules: s.across()},
 		filter("output", nftables.ChainHookOutput, s.output()),
-		// Before those of others, at -100 and 100: the first one that translates counts.
+		// Run before third-party NAT chains (priorities -100 and 100), because the first translation wins.
 		ruleChain{name: "published", rules: s.published()},
 		nat("publish", nftables.ChainHookPrerouting, "prerouting", -105, s.publish()),
 		nat("publish_own", nftables.ChainHookOutput, "output", -105, s.publishOwn()),
@@ -132,8 +132,8 @@ func render(state kernel.State) []ruleset {
 	return []ruleset{inet.trimmed(), arp.trimmed()}
 }
 
-// addUsed adds the chains that have rules: each that is entered costs every packet of
-// the host something.
+// addUsed adds the given chains to r, except empty ones. Every chain that packets enter adds to the cost of every
+// packet on the host.
 func (r *ruleset) addUsed(chains ...ruleChain) {
 	for _, c := range chains {
 		if len(c.rules) > 0 {
@@ -142,7 +142,7 @@ func (r *ruleset) addUsed(chains ...ruleChain) {
 	}
 }
 
-// trimmed leaves out the sets that hold nothing, and that no rule asks.
+// trimmed returns r without the sets that are both empty and unreferenced.
 func (r ruleset) trimmed() ruleset {
 	asked := map[string]bool{}
 	for _, c := range r.chains {
@@ -156,7 +156,7 @@ func (r ruleset) trimmed() ruleset {
 	return r
 }
 
-// lookups are the questions of r to sets.
+// lookups returns the set lookup expressions in r.
 func (r rule) lookups() (out []*expr.Lookup) {
 	for _, s := range r.statements {
 		for _, e := range s.exprs {
@@ -172,7 +172,7 @@ func (r ruleset) empty() bool { return len(r.sets)+len(r.chains) == 0 }
 
 func (f ipFamily) has(a netip.Addr) bool { return a.IsValid() && a.BitLen() == int(f.size)*8 }
 
-// String prints the table as nft list does, without comments but those of objects.
+// String formats the table like "nft list". It prints only the rule comments that encode objects.
 func (r ruleset) String() string {
 	if r.empty() {
 		return ""
@@ -229,7 +229,7 @@ func typeNames(types []nftables.SetDatatype) string {
 	return strings.Join(names, " . ")
 }
 
-// sameElements compares a set with what was read of it, in whatever order.
+// sameElements reports whether the elements read from the kernel equal those of s, in any order.
 func (s ruleSet) sameElements(read []nftables.SetElement) bool {
 	text := func(key, val []byte, end bool) string { return fmt.Sprintf("%x %x %t", key, val, end) }
 	verdicts := len(s.data) == 1 && s.data[0].Name == nftables.TypeVerdict.Name
@@ -239,7 +239,7 @@ func (s ruleSet) sameElements(read []nftables.SetElement) bool {
 	}
 	for _, e := range read {
 		if e.IntervalEnd && bytes.Count(e.Key, []byte{0}) == len(e.Key) {
-			continue // nft puts one there
+			continue // nft adds an interval end at the zero address
 		}
 		if verdicts {
 			e.Val = nil
@@ -251,7 +251,7 @@ func (s ruleSet) sameElements(read []nftables.SetElement) bool {
 	return slices.Equal(want, have)
 }
 
-// Check says why an object cannot be among the others of want.
+// Check returns an error if o is invalid, or is inconsistent with the other objects in want.
 func Check(o kernel.Object, want kernel.State) error {
 	switch o := o.(type) {
 	case kernel.Guard:
@@ -311,12 +311,12 @@ func checkDev(dev string) error {
 	return nil
 }
 
-// Replace has conn put what want says in the place of our tables; where that is
-// nothing, there is no table. Nothing happens before conn is flushed.
+// Replace queues the commands on conn that replace our tables with tables that implement want. A table that would be
+// empty is deleted. Nothing changes until the caller flushes conn.
 func Replace(conn *nftables.Conn, want kernel.State) error {
 	for _, r := range render(want) {
 		t := &nftables.Table{Name: TableName, Family: r.family}
-		conn.AddTable(t) // deleting what is not there would fail
+		conn.AddTable(t) // deleting a missing table would fail
 		conn.DelTable(t)
 		if r.empty() {
 			continue
@@ -329,8 +329,7 @@ func Replace(conn *nftables.Conn, want kernel.State) error {
 	return nil
 }
 
-// write adds r to the new table t. Chains come first, since elements and rules
-// jump to them.
+// write adds the contents of r to the new table t. Chains are added first, because set elements and rules jump to them.
 func (r ruleset) write(conn *nftables.Conn, t *nftables.Table) error {
 	chains := map[string]*nftables.Chain{}
 	policy := nftables.ChainPolicyAccept
@@ -347,7 +346,7 @@ func (r ruleset) write(conn *nftables.Conn, t *nftables.Table) error {
 		if err != nil {
 			return fmt.Errorf("set %s: %w", s.name, err)
 		}
-		made.ID = uint32(t.Family)<<8 + uint32(i) // of its own in the transaction
+		made.ID = uint32(t.Family)<<8 + uint32(i) // must be unique within the transaction
 		if err := conn.AddSet(made, nil); err != nil {
 			return fmt.Errorf("set %s: %w", s.name, err)
 		}
@@ -359,7 +358,7 @@ func (r ruleset) write(conn *nftables.Conn, t *nftables.Table) error {
 			}
 			elements = append(elements, one)
 		}
-		for part := range slices.Chunk(elements, 400) { // an attribute holds 64 kB
+		for part := range slices.Chunk(elements, 400) { // a netlink attribute holds at most 64 kB
 			if err := conn.SetAddElements(made, part); err != nil {
 				return fmt.Errorf("set %s: %w", s.name, err)
 			}
@@ -382,7 +381,7 @@ func (r ruleset) write(conn *nftables.Conn, t *nftables.Table) error {
 	return nil
 }
 
-// describe is s as the library creates it.
+// describe converts s to the nftables library's type.
 func (s ruleSet) describe(t *nftables.Table) (*nftables.Set, error) {
 	made := &nftables.Set{Table: t, Name: s.name, Interval: s.interval, KeyByteOrder: binaryutil.BigEndian}
 	if s.native {

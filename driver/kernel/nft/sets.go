@@ -13,9 +13,9 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// This file is the sets and maps of our tables.
+// This file generates the sets and maps of our tables.
 
-// linkSet holds the names of links, which objects are read from.
+// linkSet returns a set of interface names. Read reconstructs objects from these sets.
 func linkSet(name string, devs []string) ruleSet {
 	set := ruleSet{name: name, key: []nftables.SetDatatype{nftables.TypeIFName}, native: true}
 	for _, dev := range devs {
@@ -24,8 +24,8 @@ func linkSet(name string, devs []string) ruleSet {
 	return set
 }
 
-// linkSets are the sets of links, and the map links, which says by which chain what
-// arrives on a link goes on: one lookup instead of one for each set.
+// linkSets returns the sets of interface names and the verdict map "links". The map selects the chain for packets that
+// arrive on each interface, which takes one lookup instead of one per set.
 func (s objects) linkSets() []ruleSet {
 	var gateways, gateways6, uplinks, uplinks6, forwarded, loose []string
 	for _, g := range s.gateways {
@@ -56,7 +56,7 @@ func (s objects) linkSets() []ruleSet {
 		linkSet("uplinks", uplinks), linkSet("uplinks6", uplinks6), linkSet("forwarded", forwarded), linkSet("loose", loose), linkSet("host_links", s.hostLinks), links}
 }
 
-// arriving says by which chain what arrives on a link goes on.
+// ingressChains maps interface names to the chain that handles the packets arriving on them.
 func (s objects) arriving() map[string]string {
 	out := map[string]string{}
 	for _, g := range s.gateways {
@@ -73,7 +73,7 @@ func (s objects) arriving() map[string]string {
 	return out
 }
 
-// peerSets hold the peers that are admitted, and those that are idle, by family.
+// peerSets returns the sets of allowed and of idle VTEPs for each address family.
 func (s objects) peerSets() (out []ruleSet) {
 	for _, f := range families {
 		out = append(out, f.peerSet("admitted", s.peers), f.peerSet("idle", s.idle))
@@ -91,7 +91,7 @@ func (f ipFamily) peerSet(name string, peers []netip.Addr) ruleSet {
 	return set
 }
 
-// sourceSet contains the Sources of one family.
+// sourceSet returns the set of Sources for one address family.
 func (s objects) sourceSet(f ipFamily) ruleSet {
 	sources := ruleSet{name: "sources" + f.digit, key: []nftables.SetDatatype{nftables.TypeIFName, f.typ}, native: true}
 	for _, a := range s.sources {
@@ -102,7 +102,7 @@ func (s objects) sourceSet(f ipFamily) ruleSet {
 	return sources
 }
 
-// addressSets are the sets of one family.
+// addressSets returns the sets and maps of sources, published ports and pools for one address family.
 func (s objects) addressSets(f ipFamily) []ruleSet {
 	ports := ruleSet{name: "ports" + f.digit, data: []nftables.SetDatatype{f.typ, nftables.TypeInetService},
 		key: []nftables.SetDatatype{f.typ, nftables.TypeInetProto, nftables.TypeInetService}}
@@ -138,8 +138,8 @@ func (s objects) addressSets(f ipFamily) []ruleSet {
 	return []ruleSet{s.sourceSet(f), ports, every, pools, from, into, joined}
 }
 
-// untrackedPairs lists the pools of a family that have a passage which is not tracked: from
-// which to which, both ways.
+// untrackedPairs returns the (source, destination) pairs of pools in one address family that an untracked Passage
+// connects. Each pair appears in both directions.
 func (s objects) untrackedPairs(f ipFamily) (out [][2]kernel.Pool) {
 	of := map[uint32][]kernel.Pool{}
 	for _, p := range s.pools {
@@ -159,9 +159,9 @@ func (s objects) untrackedPairs(f ipFamily) (out [][2]kernel.Pool) {
 	return out
 }
 
-// disjoint lists the pools of a family that lie in no other one. Those that do,
-// which takes networks of different address spaces, are one with that to the
-// firewall: no packet says which of the two it is of.
+// disjoint returns the pools of one address family that are not contained in another pool. Pools can overlap only if
+// their networks are in different address spaces. The firewall treats a contained pool as part of the enclosing one,
+// because a packet does not reveal which of the two it belongs to.
 func (s objects) disjoint(f ipFamily) (out []kernel.Pool) {
 	for _, p := range s.pools {
 		if !f.has(p.Prefix.Addr()) {
@@ -175,13 +175,13 @@ func (s objects) disjoint(f ipFamily) (out []kernel.Pool) {
 	return out
 }
 
-// internal reports whether a network is.
+// internal reports whether a network is internal.
 func (s objects) internal(network uint32) bool {
 	return slices.ContainsFunc(s.pools, func(p kernel.Pool) bool { return p.Network == network && p.Internal })
 }
 
-// intervals turns pools, sorted and apart, into elements. The kernel wants the end
-// of each said, even if the next one begins there.
+// intervals converts sorted, disjoint pools to the elements of an interval set. The kernel requires an explicit end for
+// each interval, even if the next one starts there.
 func intervals(pools []kernel.Pool, kind expr.VerdictKind, chain func(kernel.Pool) string) (out []element) {
 	for _, p := range pools {
 		first, after := p.Prefix.Addr(), lastOf(p.Prefix).Next()
@@ -212,7 +212,7 @@ func ifname(dev string) []byte {
 	return key
 }
 
-// portKey fills whole registers, as all parts of a concatenation do.
+// portKey returns the key for a protocol and port. Each part of a concatenation is padded to a whole register.
 func portKey(proto string, port uint16) []byte {
 	return append([]byte{Protocols[proto], 0, 0, 0}, word16(port)...)
 }

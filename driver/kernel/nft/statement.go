@@ -13,19 +13,19 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// statement is a part of a rule, in the words of nft and in those of the kernel.
+// statement is one part of a rule, both in nft syntax and as kernel expressions.
 type statement struct {
 	text  string
 	exprs []expr.Any
 }
 
-// Registers of 4 bytes; the first four are register 1.
+// reg32 is the first of the 4-byte registers. The first four of them overlay the 16-byte register 1.
 const reg32 = unix.NFT_REG32_00
 
 func iifname(set string) statement { return linkIn("iifname", expr.MetaKeyIIFNAME, set) }
 
-// iifnameLike asks whether the name of a link begins as all these do: cheap, unlike a
-// look into a set, and enough for most packets, those of the host's own links above all.
+// iifnamePrefix matches incoming interfaces whose name starts with the common prefix of names. This is cheaper than a
+// set lookup and rules out most packets, in particular those on the host's own interfaces.
 func iifnameLike(names []string) statement {
 	begin := names[0]
 	for _, name := range names {
@@ -45,7 +45,7 @@ func linkIn(word string, key expr.MetaKey, set string) statement {
 	return statement{word + " @" + set, []expr.Any{&expr.Meta{Key: key, Register: 1}, &expr.Lookup{SourceRegister: 1, SetName: set}}}
 }
 
-// oifnameNot and iifnameNot ask for links that are not in a set.
+// oifnameNot and iifnameNot match interfaces that are not in a set.
 func oifnameNot(set string) statement { return notIn("oifname", set, oifname(set)) }
 
 func iifnameNot(set string) statement { return notIn("iifname", set, iifname(set)) }
@@ -56,7 +56,7 @@ func notIn(word, set string, s statement) statement {
 	return s
 }
 
-// leavesNotBy and arrivesNotBy ask for all links but one.
+// oifnameIsNot and iifnameIsNot match all interfaces except the named one.
 func leavesNotBy(link string) statement { return linkNot("oifname", expr.MetaKeyOIFNAME, link) }
 
 func arrivesNotBy(link string) statement { return linkNot("iifname", expr.MetaKeyIIFNAME, link) }
@@ -67,24 +67,24 @@ func linkNot(word string, key expr.MetaKey, link string) statement {
 	return statement{fmt.Sprintf("%s != %q", word, link), []expr.Any{&expr.Meta{Key: key, Register: 1}, &expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: name}}}
 }
 
-// arrivesBy asks for one link.
+// iifnameIs matches packets that arrive on the named interface.
 func arrivesBy(link string) statement {
 	return statement{fmt.Sprintf("iifname %q", link), []expr.Any{&expr.Meta{Key: expr.MetaKeyIIFNAME, Register: 1}, equals(ifname(link)...)}}
 }
 
-// oifnameUnlike asks for links whose names do not begin so.
+// oifnameNotPrefix matches outgoing interfaces whose name does not start with prefix.
 func oifnameUnlike(begin string) statement {
 	return statement{fmt.Sprintf("oifname != %q", begin+"*"), []expr.Any{&expr.Meta{Key: expr.MetaKeyOIFNAME, Register: 1}, &expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: []byte(begin)}}}
 }
 
-// verdictOfLink does what a verdict map says of the link that a packet arrived on.
+// verdictOfLink looks up the incoming interface in a verdict map and applies the verdict.
 func verdictOfLink(set string) statement {
 	return statement{"iifname vmap @" + set, []expr.Any{&expr.Meta{Key: expr.MetaKeyIIFNAME, Register: 1},
 		&expr.Lookup{SourceRegister: 1, SetName: set, IsDestRegSet: true, DestRegister: unix.NFT_REG_VERDICT}}}
 }
 
-// outer asks for the packets of tunnels of g's kind, of either family: what most
-// packets lack. Each statement is for one protocol.
+// tunnelPackets returns statements that match the outer packets of g's kind of tunnel, one statement per protocol. They
+// match both address families. Most packets fail this test, so it goes first in a rule.
 func outer(g kernel.Guard) (out []statement) {
 	switch {
 	case g.Kind == kernel.GRE:
@@ -105,30 +105,28 @@ func l4proto(number byte) statement {
 	return statement{fmt.Sprintf("meta l4proto %d", number), []expr.Any{&expr.Meta{Key: expr.MetaKeyL4PROTO, Register: 1}, equals(number)}}
 }
 
-// at asks whether an address of the header, saddr or daddr, is that of the tunnel.
+// tunnelAddr matches packets whose address field, "saddr" or "daddr", is the address of g's tunnel.
 func at(g kernel.Guard, field string) statement {
 	f := familyOf(g.Tunnel.Addr())
 	offset := map[string]uint32{"saddr": f.src, "daddr": f.dst}[field]
 	return statement{fmt.Sprintf("%s %s %s", f.word, field, g.Tunnel.Addr()), append(f.ofFamily(), f.load(offset, 1), equals(g.Tunnel.Addr().AsSlice()...))}
 }
 
-// noTrack keeps a packet out of connection tracking. Those of a tunnel have a source
-// port for each flow inside and none that answers it, so that tracking them costs an
-// entry each and is of no use.
+// noTrack exempts a packet from connection tracking. A tunnel uses a different source port for each inner flow and
+// never gets replies on that port, so tracking would waste one entry per flow.
 func noTrack() statement { return statement{"notrack", []expr.Any{&expr.Notrack{}}} }
 
-// ofFamily asks for the family of a packet, which nft leaves unsaid where
-// something else implies it.
+// ofFamily matches packets of the address family f. nft does not print this match if another match implies it.
 func (f ipFamily) ofFamily() []expr.Any {
 	return []expr.Any{&expr.Meta{Key: expr.MetaKeyNFPROTO, Register: 1}, equals(f.proto)}
 }
 
-// load puts an address of the header into a register.
+// load loads an address from the IP header into a register.
 func (f ipFamily) load(offset, register uint32) expr.Any {
 	return &expr.Payload{DestRegister: register, Base: expr.PayloadBaseNetworkHeader, Offset: offset, Len: f.size}
 }
 
-// saddr and daddr ask whether an address is in a prefix, or is not.
+// saddr and daddr match if the address is in the prefix p or, if member is false, if it is not.
 func (f ipFamily) saddr(p netip.Prefix, is bool) statement { return f.within("saddr", f.src, p, is) }
 
 func (f ipFamily) daddr(p netip.Prefix, is bool) statement { return f.within("daddr", f.dst, p, is) }
@@ -151,7 +149,7 @@ func (f ipFamily) within(field string, offset uint32, p netip.Prefix, is bool) s
 		&expr.Cmp{Op: op, Register: 1, Data: p.Addr().AsSlice()})}
 }
 
-// saddrIn and daddrIn ask whether an address is in a set, or is not.
+// saddrIn and daddrIn match if the address is in the set or, if member is false, if it is not.
 func (f ipFamily) saddrIn(set string, is bool) statement { return f.among("saddr", f.src, set, is) }
 
 func (f ipFamily) daddrIn(set string, is bool) statement { return f.among("daddr", f.dst, set, is) }
@@ -164,7 +162,7 @@ func (f ipFamily) among(field string, offset uint32, set string, is bool) statem
 	return statement{fmt.Sprintf("%s %s %s@%s", f.word, field, not, set), append(f.ofFamily(), f.load(offset, 1), &expr.Lookup{SourceRegister: 1, SetName: set, Invert: !is})}
 }
 
-// verdictOf does what a verdict map says of an address.
+// verdictOf looks up an address field in a verdict map and applies the verdict.
 func (f ipFamily) verdictOf(field string, set string) statement {
 	offset := f.src
 	if field == "daddr" {
@@ -174,15 +172,15 @@ func (f ipFamily) verdictOf(field string, set string) statement {
 		&expr.Lookup{SourceRegister: 1, SetName: set, IsDestRegSet: true, DestRegister: unix.NFT_REG_VERDICT})}
 }
 
-// from asks whether a packet comes with an address that its link may send from.
+// allowedSource matches packets whose source address is allowed on their incoming interface.
 func (f ipFamily) from(set string) statement {
 	return statement{fmt.Sprintf("iifname . %s saddr @%s", f.word, set), append(f.ofFamily(),
 		&expr.Meta{Key: expr.MetaKeyIIFNAME, Register: 1}, f.load(f.src, reg32+4),
 		&expr.Lookup{SourceRegister: 1, SetName: set})}
 }
 
-// dnat gives a packet the destination that a map has for its own address and port,
-// or for its port alone.
+// dnat translates a packet's destination by looking up its address, protocol and port in a map. If anyAddr is set, it
+// matches any local address and looks up only the protocol and port.
 func (f ipFamily) dnat(set string, any bool) statement {
 	var exprs []expr.Any
 	text, next := fmt.Sprintf("dnat %s to %s daddr . meta l4proto . th dport map @%s", f.word, f.word, set), f.size/4
@@ -202,7 +200,7 @@ func (f ipFamily) dnat(set string, any bool) statement {
 	return statement{text, exprs}
 }
 
-// dnatted asks for connections whose destination was translated.
+// dnatted matches connections whose destination was translated.
 func dnatted() statement {
 	const dnat = 1 << 5 // IPS_DST_NAT
 	return statement{"ct status dnat", []expr.Any{&expr.Ct{Key: expr.CtKeySTATUS, Register: 1},
@@ -210,8 +208,8 @@ func dnatted() statement {
 		&expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: native32(0)}}}
 }
 
-// begins asks for packets of connections that nobody has answered yet, and for those of none:
-// their addresses, which may be forged, say whether they are tracked.
+// notEstablished matches packets of connections that have had no reply yet, and invalid or untracked packets. Untracked
+// packets are included because a packet's addresses, which can be spoofed, determine whether it is tracked.
 func begins() statement {
 	const fresh = 1<<0 | 1<<3 | 1<<6 // NF_CT_STATE_INVALID_BIT, NF_CT_STATE_BIT(IP_CT_NEW), NF_CT_STATE_UNTRACKED_BIT
 	return statement{"ct state invalid,new,untracked", []expr.Any{&expr.Ct{Key: expr.CtKeySTATE, Register: 1},
@@ -219,22 +217,22 @@ func begins() statement {
 		&expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: native32(0)}}}
 }
 
-// forHost asks for packets to an address of this host.
+// forHost matches packets to a local address.
 func forHost() statement {
 	return statement{"fib daddr type local", []expr.Any{&expr.Fib{Register: 1, FlagDADDR: true, ResultADDRTYPE: true}, equals(native32(unix.RTN_LOCAL)...)}}
 }
 
-// noWayBack asks for packets to whose source this host has no route by the link that they came by.
+// noReverseRoute matches packets for which this host has no route back to the source through the incoming interface.
 func noWayBack() statement {
 	return statement{"fib saddr . iif oif 0", []expr.Any{&expr.Fib{Register: 1, FlagSADDR: true, FlagIIF: true, ResultOIF: true}, equals(native32(0)...)}}
 }
 
-// wayBackBy asks for packets to whose source this host routes by a link of a set.
+// reverseRouteVia matches packets for which the route back to the source uses an interface in the set.
 func wayBackBy(set string) statement {
 	return statement{"fib saddr oifname @" + set, []expr.Any{&expr.Fib{Register: 1, FlagSADDR: true, ResultOIFNAME: true}, &expr.Lookup{SourceRegister: 1, SetName: set}}}
 }
 
-// syn asks for the packets that open a TCP connection.
+// syn matches the SYN and SYN-ACK packets of a TCP handshake.
 func syn() statement {
 	return statement{"tcp flags & (syn | rst) == syn", []expr.Any{
 		&expr.Meta{Key: expr.MetaKeyL4PROTO, Register: 1}, equals(unix.IPPROTO_TCP),
@@ -243,7 +241,7 @@ func syn() statement {
 	}}
 }
 
-// maxSegment lowers the segment size that a SYN offers to what its route carries.
+// maxSegment lowers the MSS option of a SYN packet to fit the MTU of its route.
 func maxSegment() statement {
 	return statement{"tcp option maxseg size set rt mtu", []expr.Any{
 		&expr.Rt{Register: 1, Key: expr.RtTCPMSS},
@@ -252,10 +250,10 @@ func maxSegment() statement {
 	}}
 }
 
-// masquerade gives a packet the address of the link that it leaves by.
+// masquerade sets a packet's source to the address of the outgoing interface.
 func masquerade() statement { return statement{"masquerade", []expr.Any{&expr.Masq{}}} }
 
-// masqueradeFrom does so with UDP of a port, and gives it another port.
+// masqueradeFrom masquerades UDP packets with the given source port and assigns them a random port.
 func masqueradeFrom(port uint16) statement {
 	return statement{fmt.Sprintf("udp sport %d masquerade fully-random", port), []expr.Any{
 		&expr.Meta{Key: expr.MetaKeyL4PROTO, Register: 1}, equals(unix.IPPROTO_UDP),
@@ -271,7 +269,7 @@ func verdict(kind expr.VerdictKind, text string) statement {
 
 func back() statement { return verdict(expr.VerdictReturn, "return") }
 
-// drop counts what it drops.
+// drop counts and drops a packet.
 func drop() statement {
 	return statement{"counter drop", []expr.Any{&expr.Counter{}, &expr.Verdict{Kind: expr.VerdictDrop}}}
 }
@@ -280,7 +278,7 @@ func jump(chain string) statement {
 	return statement{"jump " + chain, []expr.Any{&expr.Verdict{Kind: expr.VerdictJump, Chain: chain}}}
 }
 
-// goTo is a jump that does not come back.
+// goTo continues in another chain without returning.
 func goTo(chain string) statement {
 	return statement{"goto " + chain, []expr.Any{&expr.Verdict{Kind: expr.VerdictGoto, Chain: chain}}}
 }
@@ -289,21 +287,22 @@ func equals(data ...byte) expr.Any { return &expr.Cmp{Op: expr.CmpOpEq, Register
 
 func native32(v uint32) []byte { return binary.NativeEndian.AppendUint32(nil, v) }
 
-// message asks for one of ICMP, by its protocol (of IPv4 or IPv6) and type.
+// icmpType matches ICMP or ICMPv6 messages, depending on protocol, of the given type.
 func message(protocol, kind byte, text string) statement {
 	return statement{text, append(l4proto(protocol).exprs, &expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Len: 1}, equals(kind))}
 }
 
-// multicast asks for frames to more than one: they are bridged, not routed.
+// multicast matches broadcast and multicast frames, which are bridged rather than routed.
 func multicast() statement {
 	return statement{"meta pkttype != host", []expr.Any{&expr.Meta{Key: expr.MetaKeyPKTTYPE, Register: 1}, &expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: []byte{unix.PACKET_HOST}}}}
 }
 
-// What follows keeps containers out of the tunnels between hosts. A host knows a tunnel's packets by their source alone, and
-// masquerading gives a container that of its host. So the container's host drops them on their way to a VTEP, and the
-// other one takes them at no address but its VTEP.
+// The rules below prevent containers from injecting packets into the tunnels between hosts. A host authenticates tunnel
+// packets only by their source address, and masquerading gives a container's packets the address of its host. The
+// container's host therefore drops tunnel packets that it would forward to a VTEP, and the receiving host accepts
+// tunnel packets only on its VTEP address.
 
-// clearTunnels are the cluster's tunnels that are not encrypted, if there is a host at their other end.
+// unencryptedTunnels returns the guards of the cluster's unencrypted tunnels, or nil if there is no remote host.
 func (s objects) clearTunnels() []kernel.Guard {
 	if len(s.peers) == 0 {
 		return nil
@@ -311,13 +310,14 @@ func (s objects) clearTunnels() []kernel.Guard {
 	return slices.Concat(s.closedPorts, slices.DeleteFunc(slices.Clone(s.untracked), func(g kernel.Guard) bool { return g.Kind == "" }))
 }
 
-// tunnelsIn is about packets of tunnels for this host, whatever their destination: the kernel takes them at all addresses.
+// tunnelInput returns the rules for tunnel packets that are delivered to this host. They match any destination, because
+// the kernel accepts tunnel packets on all local addresses.
 func (s objects) tunnelsIn() (out []rule) {
 	for _, g := range s.closedPorts {
 		f := familyOf(g.Tunnel.Addr())
 		out = append(out, rule{append(outer(g), f.saddrIn("admitted"+f.digit, false), drop()), g.Comment()}, onlyAtVTEP(g, s.closedPorts))
 	}
-	for _, g := range s.onlyEncrypted { // WireGuard also brings what containers send to this host's addresses in their networks
+	for _, g := range s.onlyEncrypted { // WireGuard also delivers packets from containers to this host's addresses in their networks
 		out = append(out, rule{append(outer(g), arrivesNotBy(kernel.WireGuardLink), drop()), g.Comment()}, onlyAtVTEP(g, s.onlyEncrypted))
 	}
 	for _, g := range s.clearTunnels() {
@@ -328,7 +328,8 @@ func (s objects) tunnelsIn() (out []rule) {
 	return append(out, s.toOpenPorts("no_containers")...)
 }
 
-// onlyAtVTEP drops what is for the port of g at another address. A guard of the host's former address may be left among all.
+// onlyAtVTEP returns a rule that drops packets to g's port unless they are addressed to the VTEP of one of the guards
+// in all. There can be several, because a guard for the host's previous address may still exist.
 func onlyAtVTEP(g kernel.Guard, all []kernel.Guard) rule {
 	f, elsewhere := familyOf(g.Tunnel.Addr()), outer(g)
 	for _, own := range all {
@@ -339,7 +340,7 @@ func onlyAtVTEP(g kernel.Guard, all []kernel.Guard) rule {
 	return is(append(elsewhere, drop())...)
 }
 
-// tunnelsThrough is about packets of tunnels that this host forwards.
+// tunnelForward returns the rules for tunnel packets that this host forwards.
 func (s objects) tunnelsThrough() (out []rule) {
 	for _, g := range s.clearTunnels() {
 		f := familyOf(g.Tunnel.Addr())
@@ -350,7 +351,7 @@ func (s objects) tunnelsThrough() (out []rule) {
 	return append(out, s.toOpenPorts("open_vteps")...)
 }
 
-// toOpenPorts leads to a chain what is for the port of a VXLAN with other machines.
+// toOpenPorts returns rules that jump to chain for packets to the port of a VXLAN network with external VTEPs.
 func (s objects) toOpenPorts(chain string) (out []rule) {
 	seen := map[uint16]bool{}
 	for _, g := range s.openVTEPs {
@@ -362,8 +363,9 @@ func (s objects) toOpenPorts(chain string) (out []rule) {
 	return out
 }
 
-// tunnelChains are those that these rules lead to. A host may be the router of others, and have them on a bridge as
-// virtual machines: the route back tells them from a container that bears their address.
+// tunnelChains returns the chains to which the tunnel rules jump. A host can be the router for other hosts, for example
+// for virtual machines on one of its bridges. A reverse-path check distinguishes those hosts from a container that
+// spoofs their address.
 func (s objects) tunnelChains() (out []ruleChain) {
 	if len(s.clearTunnels()) > 0 {
 		var between []rule
