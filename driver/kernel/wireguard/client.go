@@ -8,7 +8,7 @@ import (
 	"golang.zx2c4.com/wireguard/wgctrl/wgtypes"
 )
 
-// requestTimeout limits one request to the kernel's WireGuard.
+// requestTimeout limits one request to the kernel's WireGuard implementation.
 const requestTimeout = 20 * time.Second
 
 // client is the part of wgctrl.Client that is used here.
@@ -25,7 +25,7 @@ type timedClient struct {
 	current client // nil before the first request and after a timeout
 }
 
-// connect opens the socket if necessary. That takes a request as well.
+// connect opens the socket if necessary. Opening it involves a request to the kernel, so the timeout applies.
 func (t *timedClient) connect() (err error) {
 	if t.current == nil {
 		t.current, err = withTimeout(t.open, func(late client) { _ = late.Close() })

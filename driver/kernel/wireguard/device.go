@@ -20,44 +20,46 @@ import (
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
-// Peer is another host.
+// Peer is the WireGuard configuration of a remote host.
 type Peer struct {
-	Key       cluster.WireGuardKey // public
-	Secret    cluster.WireGuardKey // that both hosts must have beside their keys
-	Endpoint  netip.AddrPort       // where it was said to be; it may be followed elsewhere. Invalid: it begins itself
-	KeepAlive bool                 // the way to it is kept open
-	Allowed   []netip.Prefix       // what it may send from, and is sent to, sorted
+	Key       cluster.WireGuardKey // public key
+	Secret    cluster.WireGuardKey // preshared key, which both hosts need in addition to their key pairs
+	Endpoint  netip.AddrPort       // configured address, which changes if the peer roams; invalid if the peer must initiate
+	KeepAlive bool                 // send keepalives to keep NAT mappings open
+	Allowed   []netip.Prefix       // sorted prefixes that are accepted from and routed to the peer
 }
 
-// keepAliveEvery is what WireGuard's manual advises: few routers forget a connection sooner.
+// keepAliveEvery is the interval that the WireGuard manual recommends. Few NAT routers expire a mapping sooner.
 const keepAliveEvery = 25 * time.Second
 
-// State is what a device has.
+// State is the current configuration of a device.
 type State struct {
-	Key   cluster.WireGuardKey // public
-	Port  uint16               // UDP
+	Key   cluster.WireGuardKey // public key
+	Port  uint16               // UDP listen port
 	Peers []Peer
 }
 
 // Device is a WireGuard device. Its methods are not safe for concurrent use.
 type Device interface {
-	// NewKeys gives it a new key pair and a port.
+	// NewKeys generates a new key pair and sets the listen port.
 	NewKeys(port uint16) error
 	Read() (State, error)
-	// Resized tells it the MTU that its link has now, beyond which it pads no packet.
+	// SetMTU informs the device of its interface's current MTU, which limits the padding of packets.
 	Resized(mtu int)
-	// SetPeer adds a peer, or changes it. A prefix that another one has is that peer's no more.
+	// SetPeer adds or updates a peer. If another peer has one of its allowed prefixes, that peer loses the prefix.
 	SetPeer(Peer) error
 	RemovePeer(cluster.WireGuardKey) error
 	// Save stores the peers for the next process. Call it once after a series of changes: it writes all peers.
 	Save() error
-	// Close lets go of the device. What the kernel has stays as it is.
+	// Close releases the device. It leaves the kernel configuration unchanged.
 	Close()
 }
 
-// Greet begins a handshake with a peer that has a new key. The peer may have tried before this host knew that key, and would try
-// again only after 5 s (REKEY_TIMEOUT). WireGuard has no call for it, but sends a keepalive as soon as these are switched on
-// (set_peer in drivers/net/wireguard/netlink.c), so the peer has to be set as it should be afterwards.
+// StartHandshake initiates a handshake with a peer that has a new key. The peer may have tried to connect before this
+// host knew the key, and would retry only after 5 s (REKEY_TIMEOUT).
+//
+// WireGuard has no API for this, but it sends a keepalive as soon as keepalives are enabled (set_peer in
+// drivers/net/wireguard/netlink.c). The caller must therefore call SetPeer afterward to restore the intended setting.
 func Greet(d Device, p Peer) error {
 	p.KeepAlive = true
 	return d.SetPeer(p)
@@ -68,14 +70,14 @@ func newKey() (cluster.WireGuardKey, error) {
 	return cluster.WireGuardKey(key), err
 }
 
-// ofKernel is a device of the kernel.
+// kernelDevice is a Device that the kernel implements.
 type ofKernel struct {
 	client *timedClient
 	name   string
-	ns     netns.NsHandle // in which the client opens its sockets
+	ns     netns.NsHandle // namespace in which the client opens its sockets
 }
 
-// OfKernel opens a device of the kernel, in the network namespace of the calling thread.
+// OpenKernel opens a kernel WireGuard device in the calling thread's network namespace.
 func OfKernel(name string) (Device, error) {
 	ns, err := netns.Get()
 	if err != nil {
@@ -135,7 +137,7 @@ func (d ofKernel) Read() (s State, err error) {
 	return s, nil
 }
 
-func (ofKernel) Resized(int) {} // the kernel knows
+func (ofKernel) Resized(int) {} // The kernel already knows the MTU.
 
 func (d ofKernel) SetPeer(p Peer) error {
 	secret, keep := wgtypes.Key(p.Secret), time.Duration(0)
@@ -163,7 +165,8 @@ func (d ofKernel) Close() {
 	_ = d.ns.Close()
 }
 
-// The words by which a device in a process is configured: https://www.wireguard.com/xplatform.
+// The functions below generate and parse the text protocol that configures a user-space device. See
+// https://www.wireguard.com/xplatform.
 
 func beginText(private cluster.WireGuardKey, port uint16) string {
 	return fmt.Sprintf("private_key=%x\nlisten_port=%d\n", private[:], port)
@@ -190,7 +193,7 @@ func removeText(key cluster.WireGuardKey) string {
 	return fmt.Sprintf("public_key=%x\nremove=true\n", key[:])
 }
 
-// parse reads what a device says of itself.
+// parse parses the configuration that a user-space device reports.
 func parse(text string) (s State, err error) {
 	var p *Peer
 	for line := range strings.Lines(text) {

@@ -1,7 +1,7 @@
-// Package wireguard has the WireGuard device of a host: that of the kernel, or, where that lacks WireGuard, one whose
-// packets this process encrypts.
+// Package wireguard manages a host's WireGuard device. It uses the kernel's implementation if available, and otherwise
+// encrypts packets in this process.
 //
-// The second kind stands on a TUN device, which stays when the process ends, with its addresses and routes: what is sent
-// there meanwhile is lost, and never leaves in the clear. The next process takes it up again, with the keys and the peers
-// that it had, which are in a file for that.
+// The user-space implementation uses a persistent TUN device, which keeps its addresses and routes when the process
+// exits. Packets sent to the device while no process is running are lost, but never leave the host unencrypted. The
+// next process resumes the device with the same keys and peers, which are stored in a file.
 package wireguard

@@ -21,16 +21,17 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// inProcess is a device whose packets this process encrypts.
+// userspaceDevice is a Device that encrypts packets in this process.
 type inProcess struct {
 	*device.Device
 	link *link
 	file string
-	kept *string // what the file has
+	kept *string // current contents of the file
 }
 
-// InProcess opens a device of this process on the TUN device of that name, which it makes if need be, in the network
-// namespace of the calling thread. What an earlier process had there goes on, if the file says so.
+// OpenUserspace starts a user-space WireGuard device on the named TUN device in the calling thread's network namespace,
+// creating the TUN device if necessary. If file exists, the keys and peers of the previous process are restored from
+// it.
 func InProcess(name string, file string, log logrus.FieldLogger) (Device, error) {
 	l, err := openLink(name)
 	if err != nil {
@@ -50,7 +51,7 @@ func InProcess(name string, file string, log logrus.FieldLogger) (Device, error)
 	return d, nil
 }
 
-// resume has the device be as the file says.
+// resume restores the device's configuration from its file, if the file exists.
 func (d inProcess) resume() error {
 	text, err := os.ReadFile(d.file)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -65,7 +66,8 @@ func (d inProcess) resume() error {
 	return nil
 }
 
-// greet begins to talk to all peers: they still use the session of the process before, and would notice after 15 s.
+// startHandshakes initiates a handshake with every peer. The peers still use their session with the previous process,
+// and would take 15 s to notice that it is gone.
 func (d inProcess) greet() {
 	s, err := d.Read()
 	if err != nil {
@@ -73,7 +75,7 @@ func (d inProcess) greet() {
 	}
 	for _, p := range s.Peers {
 		if peer := d.LookupPeer(device.NoisePublicKey(p.Key)); peer != nil {
-			_ = peer.SendHandshakeInitiation(false) // the next packet tries again
+			_ = peer.SendHandshakeInitiation(false) // on failure, the next packet triggers another attempt
 		}
 	}
 	time.AfterFunc(handshakeRetry, func() { d.retryHandshakes(s.Key) })
@@ -82,9 +84,9 @@ func (d inProcess) greet() {
 // handshakeRetry is how long a handshake after a restart may take before it is repeated.
 const handshakeRetry = 300 * time.Millisecond
 
-// retryHandshakes repeats the handshakes that have not completed. A key rotation restarts the devices of all hosts at once.
-// If the handshakes of two hosts cross, both fail, and WireGuard would retry only after 5 s. Only the host with the lower
-// public key repeats its handshake, so the second attempts cannot cross.
+// retryHandshakes repeats the handshakes that have not completed. A key rotation restarts the devices of all hosts at
+// once. If two hosts initiate a handshake simultaneously, both attempts fail, and WireGuard would retry only after 5 s.
+// Only the host with the lower public key retries, so the second attempts cannot collide.
 func (d inProcess) retryHandshakes(own cluster.WireGuardKey) {
 	text, err := d.IpcGet()
 	if err != nil {
@@ -98,7 +100,8 @@ func (d inProcess) retryHandshakes(own cluster.WireGuardKey) {
 	}
 }
 
-// handshakesToRetry lists the peers in a device's text that have had no handshake and whose key is higher than own.
+// handshakesToRetry returns the peers in a device's configuration text that have not completed a handshake and whose
+// key is greater than own.
 func handshakesToRetry(text string, own cluster.WireGuardKey) (keys []cluster.WireGuardKey) {
 	for _, peer := range strings.Split(text, "\npublic_key=")[1:] {
 		encoded, _, _ := strings.Cut(peer, "\n")
@@ -126,7 +129,7 @@ func (d inProcess) Read() (State, error) {
 	if err != nil {
 		return State{}, fmt.Errorf("read WireGuard configuration: %w", err)
 	}
-	if err := d.save(text); err != nil { // a peer moved, and may be one that only this host can greet
+	if err := d.save(text); err != nil { // a peer may have roamed, and this host may be the only side that can initiate
 		return State{}, err
 	}
 	return parse(text)
@@ -138,7 +141,7 @@ func (d inProcess) SetPeer(p Peer) error { return d.set(peerText(p)) }
 
 func (d inProcess) RemovePeer(key cluster.WireGuardKey) error { return d.set(removeText(key)) }
 
-// set changes the device, but not the file.
+// set configures the device without updating the file.
 func (d inProcess) set(text string) error {
 	if err := d.IpcSet(text); err != nil {
 		return fmt.Errorf("configure WireGuard: %w", err)
@@ -154,7 +157,7 @@ func (d inProcess) Save() error {
 	return d.save(text)
 }
 
-// save writes the file for the next process, if something changed.
+// save writes the configuration to the file for the next process, if it has changed.
 func (d inProcess) save(text string) error {
 	text = lasting(text)
 	if d.file == "" || text == *d.kept {
@@ -172,7 +175,7 @@ func (d inProcess) save(text string) error {
 	return nil
 }
 
-// Forget removes the file of a device that is gone.
+// RemoveKeys deletes the key file of a device that no longer exists.
 func Forget(file string) error {
 	if err := os.Remove(file); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("delete WireGuard keys: %w", err)
@@ -180,9 +183,10 @@ func Forget(file string) error {
 	return nil
 }
 
-// lasting is what of a device's text stays true when the process ends. It sorts the peers, which the library has in a map.
+// persistentConfig removes the statistics from a device's configuration text, leaving what remains valid after a
+// restart. It also sorts the peers, which the library lists in map order.
 func lasting(text string) string {
-	parts := []string{""} // the device, and each peer
+	parts := []string{""} // the device's section, then one section per peer
 	for line := range strings.Lines(text) {
 		switch key, _, _ := strings.Cut(line, "="); {
 		case key == "public_key":
@@ -195,8 +199,8 @@ func lasting(text string) string {
 	return strings.Join(parts, "")
 }
 
-// link is the TUN device, as the library sees it. It is told its MTU: the library would ask for that in the network namespace
-// of whichever thread it runs on.
+// link wraps the TUN device for the WireGuard library. It caches the MTU, because the library would query the MTU in
+// the network namespace of whichever thread it happens to run on.
 type link struct {
 	tun.Device
 	fd     int
@@ -207,8 +211,8 @@ type link struct {
 	closed bool
 }
 
-// segments is how many packets one read may return. The library drops those that it has no buffers for, so the kernel has to
-// cut up what has more (gso_features_check in net/core/dev.c).
+// maxSegments is the maximum number of packets that one read can return. The library drops packets for which it has no
+// buffer, so the kernel must split GSO packets with more segments (gso_features_check in net/core/dev.c).
 const segments = 64
 
 func openLink(name string) (*link, error) {
@@ -231,8 +235,8 @@ func openLink(name string) (*link, error) {
 	return l, nil
 }
 
-// Read reads all packets that wait. The library reads one at a time, of which the kernel makes several segments only where
-// they are of TCP itself, and not of a tunnel.
+// Read reads all pending packets. The library reads one packet at a time, which yields a batch of segments only for
+// plain TCP, but not for tunneled traffic.
 func (l *link) Read(packets [][]byte, sizes []int, offset int) (n int, err error) {
 	for more := true; more; {
 		var got int
@@ -265,7 +269,7 @@ func (l *link) MTU() (int, error) {
 
 func (l *link) Events() <-chan tun.Event { return l.events }
 
-// Close is called once, by the library: also of its own accord, when somebody deleted the device.
+// Close is called exactly once, by the library. The library also calls it on its own if the TUN device is deleted.
 func (l *link) Close() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -274,11 +278,11 @@ func (l *link) Close() error {
 	return l.Device.Close()
 }
 
-// releaseTime is how long to wait for a device that was just closed. It is busy until the last reader has returned, and the last
-// child that was forked meanwhile has begun its own program.
+// releaseTime is how long to wait for a TUN device that was just closed. The device stays busy until its last reader
+// has returned and every child process forked while it was open has called exec.
 const releaseTime = 2 * time.Second
 
-// openTUN opens a TUN device that stays when it is closed.
+// openTUN opens or creates a persistent TUN device, which continues to exist after it is closed.
 func openTUN(name string) (int, error) {
 	fd, err := openCloner()
 	if err != nil {
@@ -303,8 +307,8 @@ func openTUN(name string) (int, error) {
 	return fd, nil
 }
 
-// openCloner opens what TUN devices are made by. A managed plugin has a /dev of its own without it, and may look at that of
-// the kernel.
+// openCloneDevice opens /dev/net/tun, through which TUN devices are created. A managed plugin has its own /dev without
+// that file, so the fallback is a new mount of the kernel's devtmpfs.
 func openCloner() (int, error) {
 	const path = "net/tun"
 	fd, err := unix.Open(filepath.Join("/dev", path), unix.O_RDWR|unix.O_CLOEXEC, 0)
@@ -331,7 +335,7 @@ func openCloner() (int, error) {
 	return fd, nil
 }
 
-// Possible reports whether this process can have a device.
+// CheckUserspace returns an error if this process cannot create a user-space device.
 func Possible() error {
 	fd, err := openCloner()
 	if err == nil {
@@ -340,12 +344,13 @@ func Possible() error {
 	return err
 }
 
-// socket gets packets out that the library would give up, as the kernel's WireGuard does.
+// socket wraps the library's UDP socket to retry packets that the library would drop but the kernel's WireGuard would
+// send.
 type socket struct{ conn.Bind }
 
-// Send falls back to single packets. The library sends several as the segments of one, which the kernel does not fragment but
-// refuses if the route carries less: with EMSGSIZE, older ones with EINVAL (udp_send_skb in net/ipv4/udp.c). The peer drops
-// what it gets twice.
+// Send sends a batch of packets, and falls back to sending them one by one. The library sends a batch as one GSO
+// packet. If the segments exceed the route's MTU, the kernel does not fragment them but returns EMSGSIZE, or EINVAL in
+// older versions (udp_send_skb in net/ipv4/udp.c). Resending is safe because the peer drops duplicates.
 func (s socket) Send(packets [][]byte, to conn.Endpoint) error {
 	err := s.Bind.Send(packets, to)
 	if !errors.Is(err, unix.EMSGSIZE) && !sourceGone(err) {
@@ -353,7 +358,7 @@ func (s socket) Send(packets [][]byte, to conn.Endpoint) error {
 	}
 	for i := range packets {
 		err := s.Bind.Send(packets[i:i+1], to)
-		if sourceGone(err) { // the library watches routes only for its own kind of socket (device/sticky_linux.go)
+		if sourceGone(err) { // the library monitors routes only for its own socket type (device/sticky_linux.go)
 			if to, err = s.ParseEndpoint(to.DstToString()); err == nil {
 				err = s.Bind.Send(packets[i:i+1], to)
 			}
@@ -365,7 +370,8 @@ func (s socket) Send(packets [][]byte, to conn.Endpoint) error {
 	return nil
 }
 
-// sourceGone reports whether an error may mean that this host lost the address or the link at which the peer reached it last.
+// sourceGone reports whether err may mean that this host has lost the address or interface on which it last heard from
+// the peer.
 func sourceGone(err error) bool {
 	return errors.Is(err, unix.EINVAL) || errors.Is(err, unix.ENETUNREACH) || errors.Is(err, unix.ENODEV)
 }
