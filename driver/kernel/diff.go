@@ -8,50 +8,47 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// Options bound what Diff may do.
+// Options restricts which objects Diff may remove.
 type Options struct {
-	// KeepRemote keeps what was learned from other hosts, since the view of the cluster has not
-	// settled:
+	// KeepRemote keeps objects that were derived from other hosts' state, even if they are not in the desired state.
+	// Set it while gossip has not converged. It applies to:
 	//
-	//	FDB entries, neighbours and peers, if their link is wanted
-	//	admitted peers, if there are tunnels
-	//	pools of networks that are not wanted here, if anything is routed
-	//	routes through other hosts
+	//   - FDB entries, neighbor entries and WireGuard peers, if their interface is in the desired state
+	//   - allowed VTEPs, if the desired state has tunnels
+	//   - pools of networks that are not in the desired state, if this host routes any network
+	//   - routes via other hosts
 	//
-	// A link that nobody wants goes even so, since networks are the user's word and not the
-	// cluster's.
+	// An interface that is not in the desired state is still removed, because the user, not the cluster, decides which
+	// networks exist on this host.
 	KeepRemote bool
-	// Stale names entries that KeepRemote does not protect: those known to be
-	// wrong without the cluster, such as a neighbour whose address is now an
-	// endpoint of this host. nil: none.
+	// Stale, if not nil, reports whether an object must be removed despite KeepRemote. It selects objects that are
+	// known to be wrong from local information alone, such as a neighbor entry for an address that now belongs to a
+	// local endpoint.
 	Stale func(Object) bool
-	// Leave returns what an unwanted object should be from now on, usually itself, or nil if it
-	// may go. Without the function, all unwanted objects go.
+	// Keep, if not nil, is called for each object that is not in the desired state. It returns the object to keep in
+	// its place (usually the same object), or nil to allow its removal. If Keep is nil, all such objects are removed.
 	Leave func(Object) Object
 }
 
-// Diff computes the operations that turn have into want, in an order in which
-// each can succeed:
+// Diff returns the operations that turn the actual state have into the desired state want. They are ordered so that
+// each one can succeed:
 //
-//	guards to add, before the links that they guard come up
-//	links to remove first: what cannot be changed in place (Remove, then Add),
-//	  and unwanted ones that something wanted conflicts with
-//	links to add or set: bridges, VXLAN devices, veth and dummy, VLANs (outer
-//	  before inner), then macvlan and ipvlan
-//	addresses, gateways and uplinks, FDB entries, neighbours, then routes, to add or set
-//	removals in reverse: routes, neighbours, FDB entries, gateways and uplinks,
-//	  addresses, links (children first), guards
+//   - Add guards, so that they are in place before the interfaces they protect come up. Pools, passages, sources and
+//     published ports are ordered together with the guards.
+//   - Remove interfaces that cannot be changed in place (they are added again below), and unwanted interfaces that
+//     conflict with desired ones.
+//   - Add or update interfaces: bridges, VXLAN devices, veth and dummy interfaces, VLANs (outer before inner), and then
+//     macvlan and ipvlan interfaces.
+//   - Add or update addresses, gateways and uplinks, FDB entries, neighbor entries, and then routes.
+//   - Remove unwanted objects in the reverse order: routes, neighbor entries, FDB entries, gateways and uplinks,
+//     addresses, interfaces (children first), and guards.
 //
-// What else routes comes with the guards.
+// Diff accounts for the kernel's side effects. Deleting an interface also deletes the interfaces stacked on it and its
+// entries, addresses and routes. Taking an interface down removes its neighbor entries, routes and IPv6 addresses, and
+// changing its MAC address removes its neighbor entries. Desired objects that are lost in this way are added again in
+// the same list. Objects that disappear with their interface get no Remove operation of their own.
 //
-// A link's removal takes the links above it with it, and its entries, addresses
-// and routes; going down costs it neighbours, routes and IPv6 addresses, and a new
-// MAC its neighbours. The kernel does all that, so those of them
-// that are wanted are added again in the same list. What stands on a link that
-// is removed is not removed one by one.
-//
-// Diff is pure, and its result does not depend on the order of maps. It changes
-// neither argument.
+// Diff is a pure function. It does not modify its arguments, and its result does not depend on map iteration order.
 func Diff(have, want State, o Options) []Op {
 	if o.Leave != nil {
 		want = withKept(have, want, o.Leave)
@@ -92,15 +89,15 @@ func Diff(have, want State, o Options) []Op {
 			continue
 		}
 		if on := onLink(h); on != "" && has(base, on) && !has(want, on) {
-			continue // it goes with its link
+			continue // the kernel removes it together with its interface
 		}
 		remove.append(Op{Remove, h})
 	}
 	return slices.Concat(add.sorted(1), remove.sorted(-1))
 }
 
-// waits reports what is for the host end of a pair that is not there yet: it comes
-// with the container's end, which Docker or the driver makes.
+// awaitsVeth reports whether o belongs to the host end of a veth pair that does not exist yet. That interface appears
+// only when Docker or the driver creates the container end.
 func waits(base, want State, o Object) bool {
 	dev := o.Key().Dev
 	if f, ok := o.(Route); ok {
@@ -121,7 +118,7 @@ func has(s State, link string) bool {
 	return ok
 }
 
-// onLink names the link whose end is that of o; empty where none is.
+// owningLink returns the name of the interface whose deletion also deletes o, or "" if there is none.
 func onLink(o Object) string {
 	switch o := o.(type) {
 	case FDB, Neighbour, Addr, Peer:
@@ -132,7 +129,7 @@ func onLink(o Object) string {
 	return ""
 }
 
-// withKept adds to want what is left alone of have.
+// withKept returns want plus the objects from have that the Options.Keep function retains.
 func withKept(have, want State, leave func(Object) Object) State {
 	out := maps.Clone(want)
 	for k, h := range have {
@@ -146,10 +143,12 @@ func withKept(have, want State, leave func(Object) Object) State {
 	return out
 }
 
-// withRemote adds to want the entries of have on wanted links, but the stale
-// ones and those whose VTEP is of another family than the link is to have;
-// the peers admitted, but stale ones, where there are tunnels; the pools of
-// other networks, but stale ones, where there is a gateway; and the routes through other hosts, but stale ones and those on links of ours that go.
+// withRemote returns want plus the objects from have that Options.KeepRemote protects, except for stale ones:
+//
+//   - entries on desired interfaces, except FDB entries whose VTEP is not in the interface's desired address family
+//   - allowed VTEPs, if want has tunnels
+//   - pools of other networks, if want has a gateway
+//   - routes via other hosts, except routes on our interfaces that are being removed
 func withRemote(have, want State, stale func(Object) bool) State {
 	out := maps.Clone(want)
 	tunnels, routed, wanted := false, false, map[uint32]bool{}
@@ -178,7 +177,7 @@ func withRemote(have, want State, stale func(Object) bool) State {
 			keep = routed && o.Remote.IsValid()
 		case Route:
 			if t, ok := have[linkKey(o.Dev)].(Link); ok && t.Remote.IsValid() && routed {
-				keep, judged = true, t // it goes with its tunnel
+				keep, judged = true, t // the route is kept or removed together with its tunnel
 			} else {
 				keep = o.Via.IsValid() && (!has(have, o.Dev) || has(want, o.Dev))
 			}
@@ -187,7 +186,7 @@ func withRemote(have, want State, stale func(Object) bool) State {
 		case Peer:
 			keep = on
 		case Neighbour:
-			keep = on && !l.Down // a link that is down has no neighbours
+			keep = on && !l.Down // an interface that is down has no neighbor entries
 		}
 		if keep && (stale == nil || !stale(judged)) {
 			out[k] = Repaired(h)
@@ -196,8 +195,8 @@ func withRemote(have, want State, stale func(Object) bool) State {
 	return out
 }
 
-// removedFirst lists the links of have that must go before anything is added,
-// children before their parents.
+// removedFirst returns the interfaces in have that must be removed before anything is added. Children come before their
+// parents.
 func removedFirst(have, want State) []Link {
 	type vni struct {
 		id   uint32
@@ -212,7 +211,7 @@ func removedFirst(have, want State) []Link {
 		parent, proto string
 		vid           uint16
 	}
-	type tenure struct { // what a parent is wanted for
+	type tenure struct { // how the desired state uses a parent
 		parent string
 		kind   Kind
 		alone  bool
@@ -238,10 +237,9 @@ func removedFirst(have, want State) []Link {
 			ports[l.Name] = true
 		}
 	}
-	// The kernel refuses a second VXLAN device of one VNI, a second VLAN device of
-	// one VLAN, a second macvlan of one MAC, macvlan and ipvlan on one parent, a
-	// neighbour of a passthru link, and to make a bridge port of what has any of
-	// them above it.
+	// The kernel rejects a second VXLAN device with the same VNI, a second VLAN device with the same tag, a second
+	// macvlan interface with the same MAC address, macvlan and ipvlan interfaces on the same parent, and any sibling of
+	// a passthru interface. It also refuses to attach the parent of macvlan or ipvlan interfaces to a bridge.
 	inTheWay := func(l Link) bool {
 		l = l.Normal()
 		switch l.Kind {
@@ -277,8 +275,8 @@ func removedFirst(have, want State) []Link {
 	return out
 }
 
-// without returns what is left of have once the kernel removed links, and what
-// it takes from links that will go down or change their MAC.
+// afterLinkChanges predicts what remains of have after the given interfaces are deleted, and after the kernel has
+// flushed the interfaces that want takes down or assigns a new MAC address.
 func without(have, want State, links []Link) State {
 	gone, flushed, downed := map[string]bool{}, map[string]bool{}, map[string]bool{}
 	for _, l := range links {
@@ -342,13 +340,14 @@ func without(have, want State, links []Link) State {
 	return base
 }
 
-// alone reports whether l is the only link that its parent can have.
+// exclusive reports whether l must be the only interface on its parent.
 func (l Link) alone() bool { return l.Mode == "passthru" }
 
-// Changeable reports whether Set can make w of l. MAC, MTU, master, the mode of
-// a macvlan (but passthru) or ipvlan, and the VTEP's address (within its family)
-// change in place; VNI, port, proxy, learning, group and family of a VXLAN device, the tag of a
-// VLAN, and what a link stands on do not.
+// Changeable reports whether a Set operation can turn l into w without recreating the interface.
+//
+// The MAC address, the MTU, the master, the macvlan or ipvlan mode (except to or from passthru) and the local VTEP
+// address (within its family) can be changed in place. The VNI, port, proxy and learning settings, group and address
+// family of a VXLAN device, the tag of a VLAN, and the parent cannot.
 func Changeable(l, w Link) bool {
 	l, w = l.Normal(), w.Normal()
 	return l.Kind == w.Kind && l.Parent == w.Parent && l.alone() == w.alone() && l.VID == w.VID && l.Proto == w.Proto &&
@@ -356,8 +355,8 @@ func Changeable(l, w Link) bool {
 		l.Remote == w.Remote && (!l.Remote.IsValid() || l.Local == w.Local)
 }
 
-// sameLink compares a link of a dump with a wanted one that it can be changed
-// into; a zero MAC or MTU is not compared.
+// sameLink reports whether the actual interface l already matches the desired interface w. Changeable(l, w) must be
+// true. A zero MAC or MTU in w matches any value.
 func sameLink(l, w Link) bool {
 	l, w = l.Normal(), w.Normal()
 	return (w.MAC.IsZero() || l.MAC == w.MAC) && (w.MTU == 0 || l.MTU == w.MTU) &&
@@ -365,7 +364,7 @@ func sameLink(l, w Link) bool {
 		l.Mode == w.Mode && l.Flag == w.Flag && l.BCQueue == w.BCQueue && (w.Mode != "source" || l.Sources == w.Sources)
 }
 
-// ops sorts operations by the kind of their object.
+// ops groups operations by the type of their object.
 type ops struct{ guards, links, addrs, gateways, fdb, neigh, fib []Op }
 
 func (o *ops) append(op Op) {
@@ -387,8 +386,8 @@ func (o *ops) append(op Op) {
 	}
 }
 
-// sorted returns all in the order of creation (1) or of removal (-1).
-// Removals among operations to add keep their place at the front.
+// sorted returns all operations in creation order (direction 1) or removal order (direction -1). In creation order, the
+// interface removals at the start of o.links stay ahead of the other interface operations.
 func (o *ops) sorted(direction int) []Op {
 	early := 0
 	for direction > 0 && early < len(o.links) && o.links[early].Action == Remove {
@@ -408,8 +407,8 @@ func (o *ops) sorted(direction int) []Op {
 	return slices.Concat(o.guards, o.links, o.addrs, o.gateways, o.fdb, o.neigh, o.fib)
 }
 
-// compareLinks puts what stands below before what stands on it. The name of a
-// VLAN begins with that of its parent.
+// compareLinks orders lower interfaces before the interfaces stacked on them. Sorting by name is enough for nested
+// VLANs, because the name of a VLAN starts with the name of its parent.
 func compareLinks(a, b Link) int {
 	rank := func(l Link) int {
 		return slices.Index([]Kind{WireGuard, Bridge, VXLAN, IPIP, GRE, Veth, Dummy, VLAN, Macvlan, IPvlan}, l.Kind)

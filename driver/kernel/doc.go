@@ -1,38 +1,41 @@
-// Package kernel describes what the network stack of a host holds, or should hold, as
-// comparable values: links, addresses, routes, neighbours and rules of the firewall.
+// Package kernel represents the network configuration of a host as comparable values: interfaces, addresses, routes,
+// neighbor entries and firewall rules. The same types describe both the actual and the desired state.
 //
-// A pass of the driver reads the State of our objects (Kernel.Dump), compares it with the
-// wanted one (Diff), and applies the difference (Kernel.Do). A restart, a failed pass and a device
-// that somebody deleted are repaired in the same way.
-// Package linux implements Kernel, and kerneltest.Fake does so for tests.
+// To reconcile, the driver reads the actual State of the objects that isthmus owns (Kernel.Dump), compares it with the
+// desired state (Diff), and applies the difference (Kernel.Do). The same three steps recover from a restart, from a
+// failed reconcile, and from an interface that was deleted by hand. Package linux implements Kernel, and
+// kerneltest.Fake implements it for tests.
 //
-// Interfaces of containers are apart from this, since Docker moves and renames them.
-// MakeInterface, RestoreInterface, CutOff and SandboxInterfaces are for them.
+// Container interfaces are managed separately, because Docker moves them into the container's network namespace (its
+// sandbox) and renames them. See the Kernel methods CreateInterface, RestoreInterface, Fence and SandboxInterfaces.
 //
-// # How our objects are recognised
+// # How isthmus recognizes its objects
 //
-//	links       the name begins with "is-", and the link group is 26995; a VLAN device, which
-//	            the user named, has the group and the alias "isthmus" or a name PARENT.VID
-//	addresses   all on our links; link-local ones only if we made them
-//	entries     permanent FDB and neighbour entries on our links
-//	routes      protocol 105 and metric 26995, in the tables main and 26995
-//	firewall    tables "isthmus" of nftables, and rules with the comment "isthmus LINK" in
-//	            Docker's FORWARD chain
+//	interfaces  The name starts with "is-" and the link group is 26995. VLAN devices are named
+//	            by the user; they have that group and either the alias "isthmus" or a name of
+//	            the form PARENT.VID.
+//	addresses   All addresses on our interfaces, except link-local ones that we did not add.
+//	entries     Permanent FDB and neighbor entries on our interfaces.
+//	routes      Protocol 105 and metric 26995, in the routing tables main and 26995.
+//	firewall    The nftables tables named "isthmus", and rules with the comment "isthmus LINK"
+//	            in Docker's FORWARD chain.
 //
-// Whatever else is there is never changed, except for what the user allows of an Uplink.
+// Nothing else is ever changed, except for the sysctls of an Uplink if the user allows it.
 //
 // # Traps
 //
-//   - Removing a link removes all links above it, in containers too. So Diff changes in place
-//     what it can.
-//   - The mode and flag of ipvlan belong to the parent: a new link changes those of all others.
-//   - A link that goes down, or gets another MAC, loses its neighbours, but not its FDB. Diff
-//     adds them again after changes of its own.
-//   - A VLAN device goes down and up with its parent. macvlan links only lose their carrier, and
-//     keep addresses and routes.
-//   - When a link moves into a sandbox or back, it keeps its alias and link group, and loses its
+//   - Deleting an interface also deletes all interfaces stacked on it, including those in containers. Diff therefore
+//     changes interfaces in place whenever it can.
+//   - The ipvlan mode and flag are properties of the parent. Creating an ipvlan interface changes them for all other
+//     ipvlan interfaces on that parent.
+//   - An interface that goes down or changes its MAC address loses its neighbor entries, but keeps its FDB entries.
+//     When Diff causes such a change, it adds the neighbor entries again.
+//   - A VLAN device goes down and up with its parent. A macvlan interface only loses its carrier, and keeps its
 //     addresses and routes.
-//   - The kernel deletes IPv4 routes when their source address goes; IPv6 routes only lose the source.
-//   - Lowering the MTU of a link lowers that of the macvlan links above it; raising it does not.
-//     An ipvlan link follows its parent both ways.
+//   - An interface that moves into or out of a sandbox keeps its alias and link group, but loses its addresses and
+//     routes.
+//   - When an address is removed, the kernel deletes the IPv4 routes that use it as their source. IPv6 routes remain
+//     and only lose the source.
+//   - Lowering the MTU of a parent lowers the MTU of its macvlan interfaces, but raising it has no effect on them. An
+//     ipvlan interface follows its parent's MTU in both directions.
 package kernel

@@ -6,85 +6,86 @@ import (
 	"strings"
 )
 
-// Gateway is a link of ours on which this host is the router of a network: a
-// bridge, or the host end of one endpoint's veth. It forwards what comes from
-// there, whatever the host's other links do; nothing from there reaches the host's
-// loopback addresses, although connections from these to published ports are taken
-// there (route_localnet); and no TCP connection is agreed upon with segments
-// larger than its route.
+// Gateway is one of our interfaces on which this host acts as the router of a network. It is either a bridge or the
+// host end of an endpoint's veth pair.
+//
+// Forwarding is enabled on it, regardless of the settings of other interfaces. Connections from the host's loopback
+// addresses to published ports can be routed to it (route_localnet), but packets that arrive on it cannot reach those
+// addresses. The TCP maximum segment size is clamped to the MTU of the route.
 type Gateway struct {
 	Dev    string
-	IPv6   bool // it routes IPv6 as well
-	Broken bool // in a dump: a sysctl is not as it should be
+	IPv6   bool // also route IPv6
+	Broken bool // set in a dump if a sysctl has the wrong value
 }
 
-// Uplink is a link of somebody else by which networks of this host reach the
-// world: what goes between it and a Gateway is let pass where Docker's FORWARD
-// policy would drop it. What goes between a Gateway and any other link is left
-// to Docker's rules: they isolate Docker's own networks.
+// Uplink is a third-party interface through which this host's networks reach external networks. Traffic between an
+// Uplink and a Gateway is accepted even if Docker's FORWARD policy would drop it. Traffic between a Gateway and any
+// other interface is left to Docker's rules, which isolate Docker's own networks.
 type Uplink struct {
 	Dev  string
 	IPv6 bool
-	// Forward makes Dev forward what it receives, which answers to containers
-	// need. Only the user may say so. Else, where it does not, that is an error
-	// that names the sysctl.
+	// Forward enables forwarding on Dev, which replies to containers require. It is set only if the user allows it. If
+	// it is false and Dev does not forward, applying the Uplink returns an error that names the sysctl.
 	Forward bool
-	// Loose says that the way back to who sent what arrives may be by another link, which
-	// strict source checks (rp_filter=1) would take for spoofed. They are treated as
-	// missing forwarding is. On a link without an IPv4 address, loose checks (2) are strict.
+	// Loose indicates that routing may be asymmetric: the route back to the sender of a packet may use a different
+	// interface. A strict reverse-path filter (rp_filter=1) would drop such packets as spoofed, so it is handled like
+	// disabled forwarding: corrected if Forward is set, and reported otherwise. On an interface without an IPv4
+	// address, loose mode (rp_filter=2) behaves like strict mode.
 	Loose  bool
-	Broken bool // in a dump, as of Gateway
+	Broken bool // set in a dump if a sysctl has the wrong value
 }
 
-// Source is an address that may be the source of what arrives on Dev. Where there
-// is one, anything else from there is dropped, unless it is link-local IPv6.
-// On an interface with the guard HostAccess, the rules of that guard apply instead.
+// Source is an allowed source address for packets that arrive on Dev. If Dev has at least one Source, packets from all
+// other addresses are dropped, except for IPv6 link-local ones. On an interface with a HostAccess guard, the rules of
+// that guard apply instead.
 type Source struct {
 	Dev string
 	IP  netip.Addr
 }
 
-// Pool is a subnet of a network of the cluster, whether this host holds it or not.
-// What is routed from one network to another is dropped, unless there is a Passage
-// between them or it goes to a published port.
+// Pool is a subnet of a network in the cluster. The network does not have to exist on this host. Traffic routed from
+// one network to another is dropped, unless a Passage connects the two networks or the traffic is addressed to a
+// published port.
 type Pool struct {
 	Prefix  netip.Prefix
-	Network uint32 // cluster.Network.ID; the pools of one network reach each other
-	// NAT gives what leaves the pools of the cluster the address of this host.
+	Network uint32 // cluster.Network.ID; pools of the same network can reach each other
+	// NAT masquerades traffic from this pool to destinations outside the cluster's pools.
 	NAT bool
-	// Hosts does so with what goes to other hosts (AllowVTEP, IdleVTEP), NAT or not: they
-	// would answer straight into an overlay, and this host see one direction alone.
+	// NATToHosts masquerades traffic to other hosts (AllowVTEP, IdleVTEP), even if NAT is false. Those hosts would
+	// otherwise reply directly through the overlay, and this host would see only one direction of the connection.
 	Hosts bool
-	// Internal drops all that is routed between it and others, published ports
-	// included; not what Passage allows.
+	// Internal drops all routed traffic into and out of the network, including traffic to published ports, unless a
+	// Passage allows it.
 	Internal bool
-	// Return gives what comes to its published ports the address of this host: its
-	// containers may answer by another one.
+	// SNATPublished masquerades connections to the pool's published ports. Its containers might otherwise send their
+	// replies via another host.
 	Return bool
-	// Bridge is the link of an overlay here. What leaves by it keeps its source, though
-	// br_netfilter shows it: a container may be the router to somewhere else.
+	// Bridge is the local bridge of an overlay network. Frames that leave through this bridge are not masqueraded,
+	// although br_netfilter passes them to the firewall, because a container on the bridge may be a router to another
+	// network.
 	Bridge string
-	// Sealed drops what is from it or for it, and neither comes by WireGuardLink or a Gateway nor leaves
-	// by one: other hosts must get and send it encrypted.
+	// Encrypted ensures that the pool's traffic between hosts is encrypted. Packets from the pool are dropped unless
+	// they arrive on WireGuardLink or a Gateway, and packets to the pool are dropped unless they leave through one of
+	// these.
 	Sealed bool
 }
 
-// Passage lets two networks reach each other. A is below B, and both have a Pool.
+// Passage allows traffic between two networks. A must be less than B, and both networks must have a Pool.
 type Passage struct {
 	A, B uint32
-	// Untracked keeps what goes between them out of connection tracking. It is for an
-	// overlay: a host answers straight into that, so that the other one sees one direction
-	// alone, takes all that follows for invalid, and firewalld would drop it.
+	// Untracked exempts traffic between the two networks from connection tracking. It is needed for overlays, where a
+	// host replies directly through the overlay. The other host then sees only one direction of the connection and
+	// considers all further packets invalid, so firewalld would drop them.
 	Untracked bool
 }
 
-// PublishedPort makes a port of this host one of a container: for what arrives from
-// other hosts and from containers, and for what this host sends itself, from
-// 127.0.0.1 too (not from ::1: the kernel routes that nowhere else).
+// PublishedPort forwards a port of this host to a container (DNAT). It applies to connections from other hosts, from
+// containers, and from this host itself. That includes connections from 127.0.0.1, but not from ::1, which the kernel
+// never routes to another interface.
 type PublishedPort struct {
 	Proto string         // tcp, udp or sctp
-	Host  netip.AddrPort // an unspecified address stands for all of the host's of its family
-	To    netip.AddrPort // of the same family
+	Host  netip.AddrPort // an unspecified address matches all host addresses of its family
+	To    netip.AddrPort // must be in the same address family as Host
 }
 
 func (g Gateway) Key() Key { return Key{"gateway", g.Dev, ""} }
@@ -109,13 +110,13 @@ func (u Uplink) String() string {
 
 func (s Source) String() string { return fmt.Sprintf("source %s dev %s", s.IP, s.Dev) }
 
-// String is also the comment by which a dump finds p.
+// String formats p. The result is also the nftables rule comment from which a dump reconstructs p.
 func (p Pool) String() string {
 	return fmt.Sprintf("pool %s network %d", p.Prefix, p.Network) + word(p.NAT, " nat") + word(p.Hosts, " nat-hosts") + word(p.Internal, " internal") + word(p.Return, " return") + word(p.Sealed, " sealed") +
 		word(p.Bridge != "", " bridge "+p.Bridge)
 }
 
-// String is also the comment by which a dump finds p.
+// String formats p. The result is also the nftables rule comment from which a dump reconstructs p.
 func (p Passage) String() string {
 	return fmt.Sprintf("passage %d %d", p.A, p.B) + word(p.Untracked, " untracked")
 }
@@ -131,30 +132,32 @@ func word(is bool, text string) string {
 	return ""
 }
 
-// Packet is the first packet of a connection, which this host forwards from one link
-// to another; where both are the same, a bridge does. Without Out it is for a UDP port
-// of the host itself.
+// Packet describes the first packet of a connection, for evaluating firewall rules. This host forwards the packet from
+// interface In to interface Out, or bridges it if the two are equal. If Out is empty, the packet is addressed to a UDP
+// port of the host itself.
 type Packet struct {
 	In, Out  string
 	Src, Dst netip.Addr
-	Pool     netip.Prefix // has both addresses; invalid where they are of different pools or of hosts
+	Pool     netip.Prefix // contains both addresses; invalid if they are in different pools or belong to hosts
 	Port     uint16
-	// Asymmetric: the route back to Src is by another link than In. All that is asked is whether
-	// the check of sources drops the packet.
+	// Asymmetric indicates that the route back to Src does not use In. Only reverse-path filtering is evaluated for
+	// such a packet.
 	Asymmetric bool
-	// Forward: chain FORWARD of iptables counts as well, in which somebody may have a rule before all others. It is for the
-	// packet of two known containers.
+	// Forward includes the iptables FORWARD chain in the evaluation, because a third-party rule may precede all other
+	// rules there. It is set for a packet between two known containers.
 	Forward bool
-	// Cut: it is of a path that is known to be cut, so all chains count that it meets. Without In, this host sends it.
+	// PathBroken indicates that the packet belongs to a path that is known to be broken, so every chain that the packet
+	// traverses is evaluated. If In is empty, this host sends the packet.
 	Cut bool
-	// Published: it is from anybody to a published port. Its addresses only tell the family, and without Out, that link is
-	// unknown, too: only what drops all such packets counts.
+	// Published indicates a packet from any client to a published port. Src and Dst only determine the address family,
+	// and if Out is empty, the outgoing interface is unknown. Only rules that drop all such packets are reported.
 	Published bool
-	// Chain is the one of nftables that drops the packet; Rejected sets it. Empty: firewalld does.
+	// Chain is the nftables chain that drops the packet. Kernel.DroppedPackets sets it, and leaves it empty if
+	// firewalld drops the packet.
 	Chain string
 }
 
-// Repaired returns an object of a dump without the mark that something of it is Broken.
+// Repaired returns o with its Broken flag cleared.
 func Repaired(o Object) Object {
 	switch o := o.(type) {
 	case Guard:
@@ -170,91 +173,100 @@ func Repaired(o Object) Object {
 	return o
 }
 
-// Guard is a rule of the firewall for one link, for the tunnels of this host, or for one other
-// host. It is in our tables of nftables, but AcceptForward in Docker's chain.
+// Guard is a firewall rule that applies to one interface, to this host's tunnels, or to one remote host. Guards are
+// installed in our nftables tables, except for AcceptForward, which is installed in Docker's FORWARD chain.
 type Guard struct {
-	Dev    string // empty in a dump: see nft.Damaged
+	Dev    string // can be empty in a dump; see nft.Damaged
 	Rule   GuardRule
-	Tunnel netip.AddrPort // of NoTrack, DropUnknownVTEPs and OnlyEncrypted, instead of Dev: VTEP of this host and UDP port; of NoContainers, any VTEP
-	Subnet netip.Prefix   // of OnlyInOverlay and ResetUnused, instead of Dev
-	Peer   netip.Addr     // of AllowVTEP and IdleVTEP, instead of Dev: VTEP of another host
-	Out    string         // of AcceptForward: the link that it leaves by, if another one
-	Kind   Kind           // of NoTrack: IPIP or GRE, whose Tunnel has no port; empty: VXLAN
-	// Broken says, in a dump, that only a part of it is there (somebody flushed
-	// a chain). Nobody wants that, so Diff sets it right.
+	Tunnel netip.AddrPort // replaces Dev: local VTEP and UDP port (NoTrack, DropUnknownVTEPs, OnlyEncrypted), or any VTEP (NoContainers)
+	Subnet netip.Prefix   // replaces Dev for OnlyInOverlay and ResetUnused
+	Peer   netip.Addr     // replaces Dev for AllowVTEP and IdleVTEP: the VTEP of a remote host
+	Out    string         // AcceptForward only: the outgoing interface, if it differs from Dev
+	Kind   Kind           // NoTrack only: IPIP or GRE (Tunnel then has no port); empty for VXLAN
+	// Broken is set in a dump if the guard is only partly installed, for example because a chain was flushed. It is
+	// never set in the desired state, so Diff repairs the guard.
 	Broken bool
 }
 
-// OverlayBridge begins the names of the bridges of overlays.
+// OverlayBridge is the name prefix of the bridges of overlay networks.
 const OverlayBridge = Prefix + "b"
 
-// HostLinkPrefix begins the names of the interfaces that host_access=on creates. If such an interface is
-// an Uplink, it forwards only replies and connections to published ports to a Gateway.
+// HostLinkPrefix is the name prefix of the interfaces that host_access=on creates. If such an interface is an Uplink,
+// only replies and connections to published ports are forwarded from it to a Gateway.
 const HostLinkPrefix = Prefix + "h"
 
-// GuardRule says what a Guard does.
+// GuardRule specifies what a Guard does.
 type GuardRule string
 
 const (
-	// DropInput drops all that arrives on Dev and would enter the host's own
-	// stack: table inet isthmus, chain prerouting at priority -310, and table
-	// arp isthmus, chain input, by iifname. For VXLAN devices with macvlan
-	// children, and for their announcer. The children take their frames before that. A
-	// device is not brought up without this rule.
-	DropInput GuardRule = "drop-input"
-	// DropBridgeInput does the same for a bridge: table inet isthmus, chains
-	// input and forward, and table arp isthmus, by iifname. Not in prerouting:
-	// with br_netfilter on, that also sees frames that are only bridged. Not by
-	// meta ibrname in a bridge table: kernels lack it.
-	DropBridgeInput GuardRule = "drop-bridge-input"
-	// HostAccess hides the host's interface Dev from the LAN that it shares with its parent. The Sources of Dev
-	// are the addresses of the local containers, and the IPv4 addresses of Dev itself.
+	// DropInput drops all packets that arrive on Dev and would enter the host's own network stack. It protects VXLAN
+	// devices that have macvlan children, and the interface that sends announcements on them. The children are
+	// unaffected, because they receive their frames before the rule is evaluated. A device is not brought up until this
+	// rule is in place.
 	//
-	// Only Sources can open connections through Dev, because firewall rules for the parent do not match
-	// there: table inet isthmus, chains input and forward. Dev uses the host's other addresses in ARP only to
-	// reply to Sources: table arp isthmus, chain output, and arp_announce=2. IPv6 needs no such rule, because
-	// neighbour discovery uses only the addresses of the interface itself.
+	// The rule matches by iifname in table inet isthmus, chain prerouting (priority -310), and in table arp isthmus,
+	// chain input.
+	DropInput GuardRule = "drop-input"
+	// DropBridgeInput is the equivalent of DropInput for a bridge. It matches by iifname in table inet isthmus, chains
+	// input and forward, and in table arp isthmus.
+	//
+	// It cannot use prerouting, which also sees bridged frames if br_netfilter is enabled. It cannot use meta ibrname
+	// in a bridge table either, because some kernels do not support that.
+	DropBridgeInput GuardRule = "drop-bridge-input"
+	// HostAccess hides the host's interface Dev from the LAN that it shares with its parent. The Sources of Dev are the
+	// addresses of the local containers and the IPv4 addresses of Dev itself.
+	//
+	// Only Sources can open connections through Dev, because firewall rules written for the parent do not match on Dev
+	// (table inet isthmus, chains input and forward). Dev uses the host's other addresses in ARP only to reply to
+	// Sources (table arp isthmus, chain output, and arp_announce=2). IPv6 needs no such rule, because neighbor
+	// discovery uses only the addresses of the interface itself.
 	HostAccess GuardRule = "host-access"
-	// IsolateBridge keeps the containers of somebody else's bridge Dev, Docker's own among
-	// them, from those of the pools: table inet isthmus, chain forward, for all but answers and
-	// what is for a published port. DropUnknownVTEPs and NoContainers know containers by it.
+	// IsolateBridge prevents containers on the third-party bridge Dev, such as one of Docker's own, from reaching
+	// containers in the pools. Replies and connections to published ports are still allowed (table inet isthmus, chain
+	// forward). DropUnknownVTEPs and NoContainers also use these guards to recognize traffic from containers.
 	IsolateBridge GuardRule = "drop-across"
-	// NoTrack keeps the packets of tunnels out of connection tracking: table inet
-	// isthmus, chain prerouting by destination address and UDP port, and chain
-	// output by source address and UDP destination port. What is not from or to
-	// this host's own VTEP is tracked as before; so is what others send by tunnels of a
-	// Kind, which is asked for admitted peers.
+	// NoTrack exempts tunnel packets from connection tracking. In table inet isthmus, chain prerouting matches the
+	// destination address and UDP port, and chain output matches the source address and UDP destination port.
+	//
+	// Packets that are neither from nor to this host's VTEP are still tracked. If Kind is set, the remote address must
+	// also be an allowed VTEP, so third-party tunnels of the same kind are still tracked.
 	NoTrack GuardRule = "notrack"
-	// DropUnknownVTEPs drops UDP packets to the port of Tunnel, at whatever address
-	// of this host, that do not come from an admitted VTEP to that of this host: table
-	// inet isthmus, chain input. Chain forward drops what is for that port of an admitted
-	// VTEP and not from one; so it does with the tunnels of a Kind that have NoTrack.
+	// DropUnknownVTEPs drops UDP packets to the port of Tunnel on any local address, unless they are sent from an
+	// allowed VTEP to this host's VTEP (table inet isthmus, chain input).
+	//
+	// Chain forward drops packets to that port of an allowed VTEP unless they also come from an allowed VTEP. It does
+	// the same for IPIP and GRE tunnels that have a NoTrack guard.
 	DropUnknownVTEPs GuardRule = "drop-strangers"
-	// NoContainers drops what comes by a Gateway or by the bridge of an IsolateBridge and is for Tunnel, or for
-	// its port at this host: table inet isthmus, chains forward and input. It is for a VXLAN that is open to other machines.
+	// NoContainers prevents containers from sending packets into a VXLAN network that is open to external VTEPs. It
+	// drops packets that arrive on a Gateway or on the bridge of an IsolateBridge guard and are addressed to Tunnel, or
+	// to the same port on this host (table inet isthmus, chains forward and input).
 	NoContainers GuardRule = "no-containers"
-	// OnlyInOverlay drops what is routed to Subnet by another link than the bridge of an overlay: table inet
-	// isthmus, chain forward, and chain output where it is of a Pool. Where not, what is from Subnet is dropped as well.
+	// OnlyInOverlay drops packets that are routed to Subnet through any interface other than an overlay bridge (table
+	// inet isthmus, chain forward). If Subnet belongs to a Pool, the rule is also installed in chain output. Otherwise,
+	// packets from Subnet are dropped as well.
 	OnlyInOverlay GuardRule = "only-in-overlay"
-	// ResetUnused answers TCP connection requests with a reset if their destination is in Subnet and has no route: table
-	// inet isthmus, chain unused. An unreachable route alone is not enough, because the kernel sends each client only about
-	// one ICMP error per second, and a proxy opens many connections at once.
+	// ResetUnused answers TCP connection requests with a reset if their destination is in Subnet and has no route
+	// (table inet isthmus, chain unused). An unreachable route alone is not enough, because the kernel sends each
+	// client only about one ICMP error per second, and a proxy opens many connections at once.
 	ResetUnused GuardRule = "reset-unused"
-	// OnlyEncrypted drops what is for the tunnels at Tunnel, an address inside of WireGuard, and did not
-	// come by WireGuardLink to that address, and what is for such addresses of other hosts and would not leave by it: table
-	// inet isthmus, chains input and output. What others send through this host, as its containers may,
-	// is dropped in chain forward.
+	// OnlyEncrypted confines the tunnels at Tunnel, an address inside WireGuard, to WireGuardLink. Incoming tunnel
+	// packets are dropped unless they arrive on WireGuardLink and are addressed to that address. Packets to the
+	// corresponding addresses of other hosts are dropped unless they leave through WireGuardLink (table inet isthmus,
+	// chains input and output). Chain forward drops such packets if other senders, such as local containers, try to
+	// route them through this host.
 	OnlyEncrypted GuardRule = "only-encrypted"
-	// AllowVTEP takes the VTEP Peer out of DropUnknownVTEPs, and its tunnels of a Kind into
-	// NoTrack: sets admitted4 and admitted6 of table inet isthmus.
+	// AllowVTEP exempts the VTEP Peer from DropUnknownVTEPs, and makes NoTrack apply to its IPIP and GRE tunnels (sets
+	// admitted4 and admitted6 of table inet isthmus).
 	AllowVTEP GuardRule = "admit"
-	// IdleVTEP is that of a host without tunnels, for Pool.Hosts: sets idle4 and idle6 of table inet isthmus.
+	// IdleVTEP records the address of a host to which there is no tunnel, so that Pool.NATToHosts applies to it (sets
+	// idle4 and idle6 of table inet isthmus).
 	IdleVTEP GuardRule = "idle"
-	// AcceptForward lets pass what is forwarded from Dev to Out, where a FORWARD chain
-	// with policy DROP, as Docker makes it, would not: iifname Dev oifname Out accept, in
-	// that chain of tables ip filter and ip6 filter, behind the way to DOCKER-USER. A
-	// name that ends with + stands for all that begin so. Without Out it is from Dev to
-	// itself: frames of a bridge, which br_netfilter shows there.
+	// AcceptForward accepts packets forwarded from Dev to Out, which the DROP policy that Docker sets on the FORWARD
+	// chain would otherwise drop. It adds the rule "iifname Dev oifname Out accept" to that chain in the tables ip
+	// filter and ip6 filter, after the jump to DOCKER-USER.
+	//
+	// An interface name that ends in "+" matches all names with that prefix. If Out is empty, the rule matches packets
+	// from Dev to Dev, which is how br_netfilter presents bridged frames.
 	AcceptForward GuardRule = "accept-forward"
 )
 
@@ -286,7 +298,8 @@ func (g Guard) String() string {
 	return text
 }
 
-// Comment is the comment by which a dump finds g, a guard of tunnels or of a subnet.
+// Comment returns the nftables rule comment from which a dump reconstructs g. It applies to guards that have a Tunnel
+// or a Subnet.
 func (g Guard) Comment() string {
 	if g.Subnet.IsValid() {
 		return string(g.Rule) + " " + g.Subnet.String()
@@ -294,7 +307,7 @@ func (g Guard) Comment() string {
 	return string(g.Rule) + " " + g.end()
 }
 
-// end is this host's end of the tunnels of g, and readEnd the reverse.
+// tunnelEndpoint formats the local endpoint of the tunnels that g applies to. Package nft parses the result.
 func (g Guard) end() string {
 	if g.Kind != "" {
 		return string(g.Kind) + " " + g.Tunnel.Addr().String()

@@ -10,7 +10,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// Kind is the kind of a link.
+// Kind is the type of a network interface.
 type Kind string
 
 const (
@@ -21,15 +21,16 @@ const (
 	IPvlan  Kind = "ipvlan"
 	VLAN    Kind = "vlan"
 	Dummy   Kind = "dummy"
-	// IPIP and GRE are point-to-point tunnels between two hosts; over IPv6 their
-	// kinds are ip6tnl and ip6gre. IPIP over IPv4 carries IPv4 only.
+	// IPIP and GRE are point-to-point tunnels between two hosts. Over IPv6, the kernel calls these types ip6tnl and
+	// ip6gre. IPIP over IPv4 carries only IPv4.
 	IPIP Kind = "ipip"
 	GRE  Kind = "gre"
-	// WireGuard is WireGuardLink. Where the kernel has none, this process encrypts what is sent there.
+	// WireGuard is the kind of WireGuardLink. If the kernel does not support WireGuard, this process implements the
+	// device in user space.
 	WireGuard Kind = "wireguard"
 )
 
-// Over is the kind that the kernel makes of a tunnel between addresses like vtep.
+// Over returns the kernel's interface type for a tunnel of kind k in the address family of vtep.
 func (k Kind) Over(vtep netip.Addr) Kind {
 	switch {
 	case vtep.Is6() && k == IPIP:
@@ -40,7 +41,7 @@ func (k Kind) Over(vtep netip.Addr) Kind {
 	return k
 }
 
-// Module names the kernel module that makes links of a kind.
+// Module returns the name of the kernel module that implements k.
 func (k Kind) Module() string {
 	switch k {
 	case VLAN:
@@ -55,73 +56,79 @@ func (k Kind) Module() string {
 	return string(k)
 }
 
-// Unsupported is the error of a kernel that cannot make links of a kind.
+// Unsupported returns the error for a kernel that cannot create interfaces of the given kind.
 func Unsupported(kind Kind) error {
 	return fmt.Errorf("kernel does not support %[1]s; load the module %[2]s (modprobe %[2]s), or boot a kernel that includes it", kind, kind.Module())
 }
 
-// Ownership says what Diff may do with a link.
+// Ownership determines which operations Diff may perform on a Link.
 type Ownership uint8
 
 const (
-	// Owned links are created, repaired and pruned.
+	// Owned interfaces are created, repaired, and deleted when no longer needed.
 	Owned Ownership = iota
-	// Adopted links (the host end of a veth pair) are repaired and pruned but
-	// never created by themselves: they come with the end that was handed over.
+	// Adopted interfaces (the host end of a veth pair) are repaired and deleted, but Diff never creates them. They are
+	// created together with the container end.
 	Adopted
-	// HandedOver links (the container's end) belong to Docker once Join made
-	// them. Absence from the host's namespace is their normal state; presence
-	// is normal too, before Docker took them and after it gave them back.
+	// HandedOver interfaces (the container end) belong to Docker once Join has created them. They are normally absent
+	// from the host's network namespace, but are present before Docker moves them into the container and after it moves
+	// them back.
 	HandedOver
 )
 
-// Link is a network device of ours in the host's namespace. Zero fields that a
-// kind does not have stay zero in a dump as well, so that links compare by ==.
+// Link is a network interface that isthmus manages in the host's network namespace. Fields that do not apply to its
+// Kind are zero, both in the desired state and in a dump, so that Links can be compared with ==.
 type Link struct {
 	Name      string
 	Kind      Kind
-	Ownership Ownership   // not read back from the kernel; ignored in comparison
-	MAC       cluster.MAC // zero: any
+	Ownership Ownership   // not read from the kernel, and ignored in comparisons
+	MAC       cluster.MAC // zero accepts any address
 	MTU       int
-	Master    string // bridge that it is a port of
-	Parent    string // of a macvlan, ipvlan or vlan, and of a vxlan with a group: the link below, which need not be ours
-	Peer      string // of a veth: the name of the other end, ignored in comparison
-	Down      bool   // administratively down: what stands on it is cut off, and recovers
-	// Hindered has flags of the port that keep frames away, such as "isolated on". No plan has any.
+	Master    string // bridge to which the interface is attached
+	Parent    string // lower interface, not necessarily ours (macvlan, ipvlan, vlan, multicast vxlan)
+	Peer      string // name of the other end of a veth pair; ignored in comparisons
+	Down      bool   // administratively down; interfaces stacked on it lose connectivity until it is up again
+	// BlockingFlags lists the bridge port flags that block frames, such as "isolated on". It is always empty in the
+	// desired state.
 	Hindered string
 
-	// VXLAN only.
+	// Settings for VXLAN devices.
 	VNI   uint32
-	Local netip.Addr // VTEP of this host, of IPIP and GRE too; its family is the underlay's
-	Port  uint16     // UDP, of WireGuard too
-	Proxy bool       // answer ARP and ND from the neighbour table, drop what it lacks
-	// Learns which VTEP has a MAC, as others do. Such a device may have a multicast Group to flood to, by its Parent.
+	Local netip.Addr // local VTEP address, in the underlay's family; also used for IPIP and GRE
+	Port  uint16     // UDP port; also used for WireGuard
+	Proxy bool       // answer ARP and ND from the neighbor table, and drop requests for unknown addresses
+	// Learning makes the device learn from received frames which VTEP a MAC address is behind, as external VTEPs do.
+	// Such a device can have a multicast Group, to which it floods frames via its Parent.
 	Learns bool
 	Group  netip.Addr
 
-	// IPIP and GRE: VTEP of the other host.
+	// Remote is the VTEP address of the remote host of an IPIP or GRE tunnel.
 	Remote netip.Addr
 
-	// Macvlan: bridge, private, vepa, passthru or source; empty: bridge. A passthru
-	// link has the MAC of its parent, so MAC stays zero.
-	// IPvlan: l2, l3 or l3s; empty: l2. It is that of the parent, so that a new
-	// link, or a Set, changes it for all ipvlan links there, whoever made them.
+	// Mode is the macvlan or ipvlan mode.
+	//
+	// For Macvlan, it is bridge (the default if empty), private, vepa, passthru or source. A passthru interface uses
+	// its parent's MAC address, so MAC must be zero.
+	//
+	// For IPvlan, it is l2 (the default if empty), l3 or l3s. The mode is a property of the parent, so adding or
+	// updating one interface changes the mode of all ipvlan interfaces on that parent, including third-party ones.
 	Mode string
-	// Flag of IPvlan: bridge, private or vepa; empty: bridge. That of the parent, too.
+	// Flag is the ipvlan flag: bridge (the default if empty), private or vepa. Like the ipvlan mode, it is a property
+	// of the parent.
 	Flag string
-	// BCQueue of Macvlan is how many broadcast frames may wait in its parent's
-	// queue; the parent takes the largest of its links. 0: 1000.
+	// BCQueue is the length of the macvlan broadcast queue, in frames. The queue belongs to the parent, which uses the
+	// largest value among its macvlan interfaces. Zero means 1000.
 	BCQueue int
-	// Sources of a Macvlan in mode source lists the MACs whose frames it takes,
-	// see JoinMACs. Empty: it takes none.
+	// Sources lists the MAC addresses from which a macvlan interface in source mode accepts frames, in the format of
+	// JoinMACs. If it is empty, no frames are accepted.
 	Sources string
 
-	// VLAN only. Its name is "PARENT.VID".
+	// Settings for VLAN devices, which are named "PARENT.VID".
 	VID   uint16 // 1 to 4094
-	Proto string // 802.1q or 802.1ad; empty: 802.1q
+	Proto string // 802.1q (the default if empty) or 802.1ad
 }
 
-// JoinMACs puts MACs into the form of Link.Sources: sorted, each once, joined by commas.
+// JoinMACs formats MAC addresses for Link.Sources: sorted, deduplicated and separated by commas.
 func JoinMACs(macs []cluster.MAC) string {
 	texts := make([]string, len(macs))
 	for i, m := range macs {
@@ -131,7 +138,7 @@ func JoinMACs(macs []cluster.MAC) string {
 	return strings.Join(slices.Compact(texts), ",")
 }
 
-// Normal replaces words for what is the default anyhow by nothing, as in a dump.
+// Normalize returns l with all default values replaced by zero values, which is how they appear in a dump.
 func (l Link) Normal() Link {
 	switch {
 	case l.Kind == Macvlan && l.Mode == "bridge", l.Kind == IPvlan && l.Mode == "l2":
@@ -149,7 +156,8 @@ func (l Link) Normal() Link {
 	return l
 }
 
-// DefaultBCQueue is MACVLAN_DEFAULT_BC_QUEUE_LEN of drivers/net/macvlan.c.
+// DefaultBCQueue is the default length of the macvlan broadcast queue (MACVLAN_DEFAULT_BC_QUEUE_LEN in
+// drivers/net/macvlan.c).
 const DefaultBCQueue = 1000
 
 func (l Link) String() string {
@@ -216,54 +224,55 @@ func (l Link) String() string {
 
 func (l Link) Key() Key { return Key{"link", l.Name, ""} }
 
-// Device is a link of the host's namespace, ours or not, with what matters to a network
-// that uses it as its parent.
+// Device describes any interface in the host's network namespace, including third-party ones. It has the properties
+// that matter to a network that uses the interface as its parent.
 type Device struct {
 	Name       string
-	Index      int  // another one when it was made anew
-	Kind       Kind // as ip shows it; "device" for what is no software
+	Index      int  // changes when the interface is recreated
+	Kind       Kind // as shown by ip; "device" for a physical interface
 	MTU        int
-	MAC        cluster.MAC // zero: it is no Ethernet
+	MAC        cluster.MAC // zero if the interface is not Ethernet
 	Loopback   bool
-	Up         bool   // administratively
-	Carrier    bool   // there is a peer: a cable, a switch
-	Parent     string // link below, if it is in this namespace
-	Master     string // bridge, bond or other link that it is a port of
+	Up         bool   // administrative state
+	Carrier    bool   // the interface is connected, for example by a cable to a switch
+	Parent     string // lower interface, if it is in the same namespace
+	Master     string // bridge, bond or other interface to which it is attached
 	MasterKind Kind
-	VID        uint16 // of a VLAN
-	Proto      string // of a VLAN: 802.1q or 802.1ad
-	Ours       bool   // it bears our marks
+	VID        uint16 // VLAN devices only
+	Proto      string // VLAN devices only: 802.1q or 802.1ad
+	Ours       bool   // the interface is marked as managed by isthmus
 	Wireless   bool
-	Driver     string // "virtio_net", "ena"; empty: unknown
+	Driver     string // such as "virtio_net" or "ena"; empty if unknown
 	Addrs      []netip.Prefix
-	Children   []Child // macvlan and ipvlan links that stand on it, see Kernel.Links
+	Children   []Child // macvlan and ipvlan interfaces on this parent; see Kernel.Links
 }
 
-// Child is a macvlan or ipvlan link on a Device.
+// Child is a macvlan or ipvlan interface whose parent is a Device.
 type Child struct {
 	Name    string
 	Kind    Kind
-	Mode    string // in words, never empty: see Link.Mode
-	Flag    string // of an ipvlan, never empty
+	Mode    string // see Link.Mode; the default is spelled out, so never empty
+	Flag    string // ipvlan only; the default is spelled out, so never empty
 	Ours    bool
-	Sandbox string // path of its namespace; empty: the host's
+	Sandbox string // path of its network namespace; empty for the host's
 }
 
-// Interface is a container's interface with all its settings. So it can be made for Docker to
-// move into the sandbox, and made again there after the link below it was deleted.
+// Interface is the complete configuration of a container interface. It contains everything needed to create the
+// interface for Docker to move into the sandbox, and to recreate it in the sandbox after its lower interface was
+// deleted.
 //
-// In the sandbox it is found by its MAC. Links that share the MAC of their parent (ipvlan, and
-// macvlan in mode passthru) have no Link.MAC: they are found by their alias, which is Link.Name.
+// Inside the sandbox, the interface is identified by its MAC address. Interfaces that share their parent's MAC address
+// (ipvlan, and macvlan in passthru mode) have a zero Link.MAC and are identified by their alias, which is Link.Name.
 type Interface struct {
-	Link    Link   // Macvlan or IPvlan (with Parent), or Veth whose Peer is the host end
-	Host    Link   // of a veth: the host end (Adopted, with Master); else zero
-	Sandbox string // path of the sandbox's network namespace, empty before Join
-	Name    string // its name inside the sandbox, empty while not yet seen there
+	Link    Link   // Macvlan or IPvlan with a Parent, or Veth with the host end as its Peer
+	Host    Link   // host end of a veth pair (Adopted, with Master); otherwise zero
+	Sandbox string // path of the sandbox's network namespace; empty before Join
+	Name    string // name inside the sandbox; empty until it has been observed there
 	Addrs   []netip.Prefix
 	Routes  []SandboxRoute
 }
 
-// Below returns the link whose removal removes the container's interface too.
+// LowerLink returns the name of the host interface whose deletion also deletes the container interface.
 func (h Interface) Below() string {
 	if h.Link.Kind == Veth {
 		return h.Host.Name
@@ -271,26 +280,26 @@ func (h Interface) Below() string {
 	return h.Link.Parent
 }
 
-// HasLinkLocalGateway reports whether a route leads to a gateway in 169.254.0.0/16.
+// HasLinkLocalGateway reports whether any route uses a gateway in 169.254.0.0/16.
 func (h Interface) HasLinkLocalGateway() bool {
 	return slices.ContainsFunc(h.Routes, func(r SandboxRoute) bool { return r.Via.Is4() && r.Via.IsLinkLocalUnicast() })
 }
 
-// SandboxInterface is an interface of ours that was found inside a sandbox.
+// SandboxInterface describes an isthmus interface that was found inside a sandbox.
 type SandboxInterface struct {
 	Sandbox string // path of its network namespace
-	Name    string // of the interface, inside
-	Link    string // its Interface.Link.Name, where MAC is zero
+	Name    string // interface name inside the sandbox
+	Link    string // its Interface.Link.Name; set only if MAC is zero
 	MAC     cluster.MAC
-	Addrs   []netip.Prefix // all but link-local ones, and those with a lifetime
+	Addrs   []netip.Prefix // excludes link-local addresses and addresses with a limited lifetime
 	Kind    Kind           // Macvlan, IPvlan or Veth
-	Below   string         // link in the host's namespace: the VXLAN device, the parent, or the host end
-	Master  string         // of a host end: its bridge
-	CutOff  bool           // see Kernel.CutOff
-	Subnets []netip.Prefix // to which it has routes, if an address of it is of none
+	Below   string         // interface in the host's namespace: the VXLAN device, the parent, or the veth host end
+	Master  string         // bridge to which the veth host end is attached
+	CutOff  bool           // see Kernel.Fence
+	Subnets []netip.Prefix // subnets routed via the interface; set only if it has a /32 or /128 address
 }
 
-// SandboxRoute is a route inside a sandbox. An invalid Via means connected.
+// SandboxRoute is a route inside a sandbox. If Via is invalid, Dst is directly connected.
 type SandboxRoute struct {
 	Dst netip.Prefix
 	Via netip.Addr

@@ -10,10 +10,10 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// Prefix begins the name of every link that isthmus makes, and Group is its
-// link group (the bytes "is"; the kernel sets it in the act of creation). A
-// restarted plugin with no memory recognises its links by both together, so
-// that a user's own link that happens to be called is-something is not touched.
+// Prefix starts the name of every interface that isthmus creates, and Group is the link group of these interfaces (the
+// bytes "is"). The kernel sets the group atomically when it creates the interface. After a restart, the plugin
+// recognizes its interfaces without any stored state by checking both, so it never touches a user's interface whose
+// name happens to start with "is-".
 const (
 	Prefix = "is-"
 	Group  = 0x6973
@@ -21,26 +21,26 @@ const (
 
 // Key identifies an object in the kernel.
 type Key struct {
-	Type string // "link", "addr", "fdb", "neigh", "peer", "fib", "guard", and those in firewall.go
-	Dev  string // link name; empty of a fib, since a destination has one route
+	Type string // "link", "addr", "fdb", "neigh", "peer", "fib", "guard", or a type from firewall.go
+	Dev  string // interface name; empty for routes, because each destination has only one route
 	Sub  string // address, or empty
 }
 
 func (k Key) String() string { return strings.Join(strings.Fields(k.Type+" "+k.Dev+" "+k.Sub), " ") }
 
-// IsEntry reports whether it is that of an FDB or Neighbour.
+// IsEntry reports whether k identifies an FDB entry or a neighbor entry.
 func (k Key) IsEntry() bool { return k.Type == "fdb" || k.Type == "neigh" }
 
-// Object is one thing in the kernel: Link, Addr, FDB, Neighbour, Peer, Route, HostRule or Guard,
-// or what routes (Gateway, Uplink, Source, Pool, Passage, PublishedPort). All are comparable, so
-// that Diff is ==.
+// Object is a single item of kernel configuration: a Link, Addr, FDB, Neighbor, Peer, Route, HostRule or Guard, or one
+// of the forwarding and NAT objects (Gateway, Uplink, Source, Pool, Passage, PublishedPort). All of these types are
+// comparable, so Diff can compare objects with ==.
 type Object interface {
 	Key() Key
-	// String prints the object as the ip, bridge or nft command would show it.
+	// String formats the object in the style of the ip, bridge or nft command.
 	String() string
 }
 
-// State is a set of objects: what the kernel holds, or what it should hold.
+// State is a set of objects. It describes either the actual or the desired state of the kernel.
 type State map[Key]Object
 
 // Put adds or replaces objects.
@@ -50,22 +50,22 @@ func (s State) Put(objects ...Object) {
 	}
 }
 
-// CompareKeys orders keys by type, link and address, for printing. (The order
-// of dependency is Diff's.)
+// CompareKeys orders keys by type, interface and address, for printing. This is not dependency order, which Diff
+// determines.
 func CompareKeys(a, b Key) int {
 	return cmp.Or(cmp.Compare(a.Type, b.Type), cmp.Compare(a.Dev, b.Dev), cmp.Compare(a.Sub, b.Sub))
 }
 
-// Action is what an Op does with its object.
+// Action specifies what an Op does to its object.
 type Action string
 
 const (
 	Add    Action = "add"
-	Set    Action = "set" // make the existing object equal, without recreating it
+	Set    Action = "set" // update the existing object in place
 	Remove Action = "del"
 )
 
-// Op is one change of the kernel.
+// Op is a single change to the kernel state.
 type Op struct {
 	Action Action
 	Object Object
@@ -73,16 +73,16 @@ type Op struct {
 
 func (o Op) String() string { return string(o.Action) + " " + o.Object.String() }
 
-// FDB is a permanent forwarding entry of a VXLAN device: frames to MAC go to
-// the VTEP Dst. A zero MAC is one copy of all broadcast, multicast and unknown
-// frames; there may be many of those, one for each Dst.
+// FDB is a permanent forwarding database entry of a VXLAN device. Frames addressed to MAC are sent to the VTEP Dst. An
+// entry with a zero MAC sends a copy of every broadcast, multicast and unknown unicast frame to Dst; a device can have
+// one such entry per Dst.
 type FDB struct {
 	Dev string
 	MAC cluster.MAC
 	Dst netip.Addr
 }
 
-// Neighbour is a permanent neighbour entry on a link of ours.
+// Neighbor is a permanent ARP or NDP entry on one of our interfaces.
 type Neighbour struct {
 	Dev string
 	IP  netip.Addr
@@ -104,28 +104,31 @@ func (n Neighbour) String() string {
 	return fmt.Sprintf("neigh %s dev %s lladdr %s", n.IP, n.Dev, n.MAC)
 }
 
-// Protocol and Metric mark our routes in the host's main table. Routes of others to the same
-// destination usually have a lower metric, and are preferred then.
+// Protocol and Metric identify our routes in the host's main routing table. A third-party route to the same destination
+// usually has a lower metric and therefore takes precedence.
 const (
 	Protocol = 0x69
 	Metric   = 0x6973
 )
 
-// Alias marks our VLAN devices, whose names ("eth0.50") the user chose. ip link shows it.
+// Alias is the interface alias that identifies our VLAN devices, whose names (such as "eth0.50") are chosen by the
+// user. It appears in the output of ip link.
 const Alias = "isthmus"
 
-// Route is a route of our making.
+// Route is a route that isthmus manages.
 type Route struct {
 	Dst      netip.Prefix
-	Via      netip.Addr // another host, on-link on Dev, of Dst's family or IPv6; invalid: Dst itself is on-link
-	Dev      string     // of ours or not; empty: an unreachable route
-	Src      netip.Addr // address that the host sends from; invalid: the kernel chooses
-	MTU      int        // of the path, in bytes; 0: that of Dev
-	Onlink   bool       // Via is on Dev, whatever the other routes say
-	HostOnly bool       // only for what this host itself sends, and before all others: see HostRule
-	// Blackhole marks, in a dump, an unreachable route that sends no ICMP errors. Earlier releases create such routes.
+	Via      netip.Addr // next hop on Dev, in Dst's family or IPv6; invalid if Dst is directly connected
+	Dev      string     // any interface, not only ours; empty for an unreachable route
+	Src      netip.Addr // preferred source address; if invalid, the kernel chooses one
+	MTU      int        // path MTU in bytes; 0 means the MTU of Dev
+	Onlink   bool       // treat Via as directly connected to Dev, regardless of other routes
+	HostOnly bool       // applies only to locally generated packets, and takes precedence; see HostRule
+	// Blackhole is set in a dump for an unreachable route that sends no ICMP errors. Earlier releases create such
+	// routes.
 	Blackhole bool
-	// More has the other next hops of a multipath route, as text so that routes stay comparable. See WithHops and Hops.
+	// ExtraHops lists the additional next hops of a multipath route. It is a string so that Route remains comparable.
+	// Use WithHops and Hops to access it.
 	More string
 }
 
@@ -144,15 +147,15 @@ func (f Route) WithHops(hops []NextHop) Route {
 func (f Route) Hops() []NextHop {
 	hops := []NextHop{{Via: f.Via, Dev: f.Dev}}
 	for words := strings.Fields(f.More); len(words) >= 4; words = words[4:] {
-		via, _ := netip.ParseAddr(words[1]) // WithHops printed it
+		via, _ := netip.ParseAddr(words[1]) // WithHops formatted the address, so it is valid
 		hops = append(hops, NextHop{Via: via, Dev: words[3]})
 	}
 	return hops
 }
 
-// Addr is an address of the host on a link of ours, but not on a VXLAN device.
-// It brings no route along, whatever its length. A link-local one of IPv6 has the
-// bytes "is" before its last two, so that it is told from those of the kernel's making.
+// Addr is a host address on one of our interfaces other than a VXLAN device. Adding it creates no prefix route,
+// regardless of the prefix length. In our IPv6 link-local addresses, the bytes "is" precede the last two bytes, which
+// distinguishes them from addresses that the kernel generates.
 type Addr struct {
 	Dev    string
 	Prefix netip.Prefix
@@ -182,10 +185,12 @@ func (f Route) String() string {
 
 func (a Addr) String() string { return fmt.Sprintf("addr %s dev %s", a.Prefix, a.Dev) }
 
-// HostRule has what the host itself sends take the routes that are HostOnly before all
-// others; what it forwards does not see them. The kernel looks up routes faster until it
-// was given a rule for the first time (fib_has_custom_rules, fib_unmerge), which costs a
-// few percent of a packet's way until the next boot: it is for those who must have it.
+// HostRule is a policy routing rule that makes locally generated packets try the HostOnly routes before all other
+// routes. Forwarded packets do not use those routes.
+//
+// Use it only where it is required. Once any routing rule has been added, the kernel switches to a slower route lookup
+// until the next reboot (fib_has_custom_rules, fib_unmerge), which adds a few percent to the processing time of each
+// packet.
 type HostRule struct{ IPv4 bool }
 
 func (r HostRule) Key() Key { return Key{"rule", "", r.String()} }
@@ -194,17 +199,19 @@ func (r HostRule) String() string {
 	return "own routes " + map[bool]string{true: "ipv4", false: "ipv6"}[r.IPv4]
 }
 
-// WireGuardLink is the WireGuard device, by which hosts send each other what is encrypted.
+// WireGuardLink is the name of the WireGuard device that carries encrypted traffic between hosts.
 const WireGuardLink = Prefix + "w"
 
-// Peer is another host at the WireGuard device. What comes from an address that is not Allowed is dropped there.
+// Peer is a remote host configured on the WireGuard device. WireGuard drops packets from the peer whose source address
+// is not in Allowed.
 type Peer struct {
 	Public   cluster.WireGuardKey
-	Secret   Secret         // of the two hosts
-	Endpoint netip.AddrPort // where it is asked first; it is followed when it moves. Invalid: it begins itself
-	// KeepAlive sends it something every now and then, so that a router between the two lets it answer.
+	Secret   Secret         // preshared key of the two hosts
+	Endpoint netip.AddrPort // initial address, which WireGuard updates if the peer roams; invalid if the peer must initiate
+	// KeepAlive enables periodic keepalive packets, so that a NAT router between the two hosts continues to pass the
+	// peer's packets.
 	KeepAlive bool
-	Allowed   string // prefixes, sorted, joined by commas
+	Allowed   string // sorted, comma-separated prefixes
 }
 
 // Secret is a key that is never printed.
