@@ -1,46 +1,53 @@
 /*
- * Encrypted networks, a part of fastpath.c. What hosts route passes WireGuard's device as another wire, without frames.
+ * The fast path for encrypted networks. This file is included by fastpath.c. For routed traffic, the WireGuard device
+ * is treated like any other interface to remote hosts, except that it has no Ethernet header.
  *
- * The device takes and gives many segments of TCP at once, but not if they are in a tunnel. So what two containers of an overlay
- * send each other enters it bare: without the VXLAN header and the frame's, which the other host puts before it again. WireGuard
- * itself refuses there what is from an address of somebody else.
+ * The WireGuard device can process many TCP segments as one batch, but not if they are encapsulated. Packets between
+ * two containers in an overlay are therefore sent through it "bare", that is, without the VXLAN and Ethernet headers.
+ * The receiving host restores the Ethernet header. WireGuard itself rejects packets whose source address does not
+ * belong to the sending host.
  *
- * The plain path shows each host the frames of both directions. What this host sends by it then has a flow label in the outer
- * header (IPv6 between hosts, inside of WireGuard), which says that it takes bare packets of these two containers, and whether it
- * got any. The other one sends them as long as it hears so, from scouts. No host that lacks this says it.
+ * Hosts negotiate this for each pair of containers. Once a host has seen frames in both directions on the kernel path,
+ * it sets a flow label in the outer header of the frames that it sends on that path (the outer header is IPv6 between
+ * the hosts, inside WireGuard). The label offers to accept bare packets for this pair, and indicates whether any have
+ * arrived. The other host sends bare packets for as long as probes keep renewing the offer. A host without this
+ * feature never sets the label.
  *
- *   is_inner_out, is_inner_in   at a VXLAN device whose tunnels are inside of WireGuard
- *   is_wg_out, is_wg_in         at WireGuard's device
+ *   is_inner_out, is_inner_in   attached to a VXLAN device whose tunnels run inside WireGuard
+ *   is_wg_out, is_wg_in         attached to the WireGuard device
  */
 
-/* The low bits of a flow label: the host takes bare packets, and got some of late. */
-#define TAKES bpf_htons(0xba7e)
-#define GOT bpf_htons(0xba7f)
+/*
+ * Values for the low bits of the flow label. Both mean that the host accepts bare packets; LABEL_RECEIVED also means
+ * that it has recently received some.
+ */
+#define LABEL_ACCEPTS bpf_htons(0xba7e)
+#define LABEL_RECEIVED bpf_htons(0xba7f)
 
-#define LATELY (2 * VALID)
-#define BOUND (4 * VALID)   /* by an invitation: the other host may be late to hear that it is over */
-#define AGAIN (100 * VALID) /* after bare packets did not arrive */
+#define RECENT (2 * VALID)
+#define OFFER_TIME (4 * VALID)    /* how long an offer is honored; the other host may learn late that it has ended */
+#define RETRY_TIME (100 * VALID)  /* delay before trying again after bare packets did not arrive */
 
-/* A container here, and one on another host. An IPv4 address is ::ffff:a.b.c.d. */
+/* The addresses of a local and a remote container. IPv4 addresses are stored as ::ffff:a.b.c.d. */
 struct pair {
 	__u32 own[4], other[4];
 } __attribute__((aligned(8)));
 
-/* Times are of the newest packet that did so, but for tried. */
-struct way {
-	__u64 out;     /* left by the plain path, and said that this host takes bare packets */
-	__u64 in;      /* came by the plain path */
-	__u64 invited; /* did so, and said that the other host takes them */
-	__u64 got;     /* came bare */
-	__u64 tried;   /* left bare, first since the other host said that it got some; 0: none did */
-	__u64 refused; /* came from the other host, which had got none */
-	__u32 vxlan, wireguard; /* links */
-	__u8 own[ETH_ALEN], other[ETH_ALEN]; /* MACs */
-	__u16 scouted; /* a scout is on its way */
-	__u16 length;  /* as of struct flow */
+/* The state of a container pair. Each timestamp except tried is that of the latest packet that fits the description. */
+struct pair_state {
+	__u64 out;                            /* sent on the kernel path with an offer to accept bare packets */
+	__u64 in;                             /* received on the kernel path */
+	__u64 invited;                        /* received on the kernel path with an offer from the other host */
+	__u64 got;                            /* received bare */
+	__u64 tried;                          /* first packet sent bare since the other host last confirmed receipt; 0 if none */
+	__u64 refused;                        /* received with a label showing that no bare packets had arrived */
+	__u32 vxlan, wireguard;               /* interface indexes */
+	__u8 own[ETH_ALEN], other[ETH_ALEN];  /* MAC addresses */
+	__u16 probing;                        /* a probe is in flight */
+	__u16 length;                         /* like length in struct flow */
 };
 
-/* What a VXLAN device puts before a frame, inside of WireGuard. */
+/* The headers of a VXLAN packet inside WireGuard, up to and including the inner Ethernet header. */
 struct inner {
 	struct ipv6hdr ip;
 	struct udphdr udp;
@@ -48,7 +55,7 @@ struct inner {
 	struct ethhdr eth;
 } __attribute__((packed));
 
-/* Addresses: those that WireGuard takes from a host and sends to it, or those of a network. */
+/* An LPM trie key: either a prefix in the allowed IPs of a WireGuard peer, or the subnet of a network. */
 struct block {
 	__u32 bits;
 	__u32 ip[4];
@@ -58,13 +65,13 @@ struct vtep {
 	__u32 ip[4];
 };
 
-__u16 inner_port; /* in network order, of tunnels inside of WireGuard */
+__u16 inner_port; /* UDP port of the tunnels inside WireGuard, in network byte order */
 
 struct {
 	__uint(type, BPF_MAP_TYPE_LRU_HASH);
 	__uint(max_entries, 1 << 14);
 	__type(key, struct pair);
-	__type(value, struct way);
+	__type(value, struct pair_state);
 } ways SEC(".maps");
 
 struct {
@@ -75,7 +82,7 @@ struct {
 	__type(value, struct vtep);
 } blocks SEC(".maps");
 
-struct { /* the VXLAN device of each */
+struct { /* maps each subnet to the index of its VXLAN device */
 	__uint(type, BPF_MAP_TYPE_LPM_TRIE);
 	__uint(map_flags, BPF_F_NO_PREALLOC);
 	__uint(max_entries, 1 << 16);
@@ -83,13 +90,13 @@ struct { /* the VXLAN device of each */
 	__type(value, __u32);
 } subnets SEC(".maps");
 
-static __always_inline int same(const __u32 *a, const __u32 *b)
+static __always_inline int same_addr(const __u32 *a, const __u32 *b)
 {
 	return !((a[0] ^ b[0]) | (a[1] ^ b[1]) | (a[2] ^ b[2]) | (a[3] ^ b[3]));
 }
 
-/* Reports whether WireGuard has an address at the host with a VTEP. */
-static __always_inline int at(const __u32 *ip, struct in6_addr vtep)
+/* Reports whether WireGuard routes an address to the host with the given VTEP. */
+static __always_inline int owned_by_vtep(const __u32 *ip, struct in6_addr vtep)
 {
 	struct block b = { .bits = 128 };
 	__u32 host[4];
@@ -98,11 +105,11 @@ static __always_inline int at(const __u32 *ip, struct in6_addr vtep)
 	__builtin_memcpy(host, &vtep, sizeof(host));
 	struct vtep *v = bpf_map_lookup_elem(&blocks, &b);
 
-	return v && same(v->ip, host);
+	return v && same_addr(v->ip, host);
 }
 
-/* Reports whether an address is of the network that has a VXLAN device. */
-static __always_inline int within(const __u32 *ip, __u32 vxlan)
+/* Reports whether an address belongs to the network of the given VXLAN device. */
+static __always_inline int in_network(const __u32 *ip, __u32 vxlan)
 {
 	struct block b = { .bits = 128 };
 
@@ -112,8 +119,8 @@ static __always_inline int within(const __u32 *ip, __u32 vxlan)
 	return link && *link == vxlan;
 }
 
-/* Reads the addresses of an IP packet. */
-static __always_inline int addresses(void *packet, void *end, __u16 proto, __u32 *src, __u32 *dst)
+/* Reads the source and destination addresses of an IP packet. Returns 0 if it cannot. */
+static __always_inline int parse_addrs(void *packet, void *end, __u16 proto, __u32 *src, __u32 *dst)
 {
 	struct iphdr *ip = packet;
 	struct ipv6hdr *ip6 = packet;
@@ -143,24 +150,27 @@ static __always_inline int same_mac(const void *a, const void *b)
 	return !((x[0] ^ y[0]) | (x[1] ^ y[1]) | (x[2] ^ y[2]));
 }
 
-/* Finds the way of a pair by a link, between two MACs. */
-static __always_inline struct way *way_by(struct pair *p, __u32 vxlan, const __u8 *own, const __u8 *other)
+/* Returns the state of a container pair if its VXLAN device and both MAC addresses match. */
+static __always_inline struct pair_state *lookup_pair(struct pair *p, __u32 vxlan, const __u8 *own, const __u8 *other)
 {
-	struct way *w = bpf_map_lookup_elem(&ways, p);
+	struct pair_state *w = bpf_map_lookup_elem(&ways, p);
 
 	return w && w->vxlan == vxlan && same_mac(w->own, own) && same_mac(w->other, other) ? w : 0;
 }
 
-/* Finds that, or begins it anew. A bare packet has nothing but its addresses, and a container may write any into its frames. So
- * those of another network have no way here, and a way stays whose packets may still come. */
-static __always_inline struct way *begin(struct pair *p, __u32 vxlan, const __u8 *own, const __u8 *other)
+/*
+ * Like lookup_pair, but creates the state if there is no match. A bare packet is identified only by its IP addresses,
+ * and a container can put any addresses into its frames. Addresses from another network are therefore rejected, and
+ * existing state is not replaced while bare packets may still arrive for it.
+ */
+static __always_inline struct pair_state *get_or_create_pair(struct pair *p, __u32 vxlan, const __u8 *own, const __u8 *other)
 {
-	struct way first = { .vxlan = vxlan }, *w = way_by(p, vxlan, own, other);
+	struct pair_state first = { .vxlan = vxlan }, *w = lookup_pair(p, vxlan, own, other);
 
 	if (w)
 		return w;
 	w = bpf_map_lookup_elem(&ways, p);
-	if ((w && bpf_ktime_get_coarse_ns() - w->out < BOUND) || !within(p->own, vxlan) || !within(p->other, vxlan))
+	if ((w && bpf_ktime_get_coarse_ns() - w->out < OFFER_TIME) || !in_network(p->own, vxlan) || !in_network(p->other, vxlan))
 		return 0;
 	__builtin_memcpy(first.own, own, ETH_ALEN);
 	__builtin_memcpy(first.other, other, ETH_ALEN);
@@ -178,25 +188,28 @@ int is_inner_out(struct __sk_buff *skb)
 	void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
 	struct ethhdr *eth = data;
 	if ((void *)(eth + 1) > end || eth->h_dest[0] & 1 || skb->vlan_present || skb->mark ||
-	    !addresses(eth + 1, end, eth->h_proto, p.own, p.other))
+	    !parse_addrs(eth + 1, end, eth->h_proto, p.own, p.other))
 		return NEXT;
-	struct way *w = way_by(&p, skb->ifindex, eth->h_source, eth->h_dest);
+	struct pair_state *w = lookup_pair(&p, skb->ifindex, eth->h_source, eth->h_dest);
 	if (w && fits(skb, w->length)) {
 		__u64 now = bpf_ktime_get_coarse_ns(), age = now - w->out;
 
-		if (now - w->invited < VALID && (!w->refused || now - w->refused >= AGAIN) && (age < SCOUT || (age < VALID && w->scouted))) {
+		if (now - w->invited < VALID && (!w->refused || now - w->refused >= RETRY_TIME) && (age < PROBE || (age < VALID && w->probing))) {
 			if (!w->tried)
 				w->tried = now;
 			count(OUT);
-			return bpf_redirect(w->wireguard, 0); /* which leaves the frame behind */
+			return bpf_redirect(w->wireguard, 0); /* the redirect strips the Ethernet header */
 		}
-		w->scouted = 1;
+		w->probing = 1;
 	}
 	mark(skb, TUNNEL, hash_pair(&p));
 	return NEXT;
 }
 
-/* Learns that a frame left in its tunnel, and invites the other host to send bare packets if those are known here. */
+/*
+ * Learns from an outgoing VXLAN packet. If frames of the same pair have also been received recently, offers to accept
+ * bare packets.
+ */
 SEC("tc")
 int is_wg_out(struct __sk_buff *skb)
 {
@@ -209,23 +222,23 @@ int is_wg_out(struct __sk_buff *skb)
 	__u32 slot = skb->tc_index & SLOT;
 	struct marked *m = bpf_map_lookup_elem(&marks, &slot);
 	if (!m || (void *)(o + 1) > end || o->ip.nexthdr != IPPROTO_UDP || o->udp.dest != inner_port ||
-	    !addresses(o + 1, end, o->eth.h_proto, p.own, p.other) || m->hash != hash_pair(&p) || !at(p.other, o->ip.daddr))
+	    !parse_addrs(o + 1, end, o->eth.h_proto, p.own, p.other) || m->hash != hash_pair(&p) || !owned_by_vtep(p.other, o->ip.daddr))
 		return NEXT;
-	struct way *w = begin(&p, m->link, o->eth.h_source, o->eth.h_dest);
+	struct pair_state *w = get_or_create_pair(&p, m->link, o->eth.h_source, o->eth.h_dest);
 	__u64 now = bpf_ktime_get_coarse_ns();
 	if (!w || now - w->in >= VALID)
 		return NEXT;
 	w->wireguard = skb->ifindex;
 	w->length = inner_length(skb, offsetof(struct inner, eth));
 	w->out = now;
-	w->scouted = 0;
-	__u16 label = now - w->got < LATELY ? GOT : TAKES;
+	w->probing = 0;
+	__u16 label = now - w->got < RECENT ? LABEL_RECEIVED : LABEL_ACCEPTS;
 	bpf_skb_store_bytes(skb, offsetof(struct inner, ip.flow_lbl) + 1, &label, sizeof(label), 0);
 	return NEXT;
 }
 
-/* Puts a frame's header before a packet. */
-static __always_inline int frame(struct __sk_buff *skb, const __u8 *dst, const __u8 *src)
+/* Prepends an Ethernet header to a packet. */
+static __always_inline int push_eth_header(struct __sk_buff *skb, const __u8 *dst, const __u8 *src)
 {
 	struct ethhdr eth = { .h_proto = protocol(skb) };
 
@@ -234,7 +247,10 @@ static __always_inline int frame(struct __sk_buff *skb, const __u8 *dst, const _
 	return !bpf_skb_change_head(skb, ETH_HLEN, 0) && !bpf_skb_store_bytes(skb, 0, &eth, sizeof(eth), 0);
 }
 
-/* Gives a packet to its container. What is not known takes the plain path, where the firewall drops bare packets of overlays. */
+/*
+ * Delivers a packet from WireGuard to its container. Unknown packets take the kernel path, where the firewall drops
+ * bare packets of overlays.
+ */
 SEC("tc")
 int is_wg_in(struct __sk_buff *skb)
 {
@@ -244,20 +260,20 @@ int is_wg_in(struct __sk_buff *skb)
 	pull(skb, sizeof(struct inner) + sizeof(struct ipv6hdr));
 	struct inner *o = (void *)(long)skb->data;
 	void *end = (void *)(long)skb->data_end;
-	if (!addresses(o, end, protocol(skb), p.other, p.own))
+	if (!parse_addrs(o, end, protocol(skb), p.other, p.own))
 		return NEXT;
-	struct way *w = bpf_map_lookup_elem(&ways, &p);
+	struct pair_state *w = bpf_map_lookup_elem(&ways, &p);
 	__u64 now = bpf_ktime_get_coarse_ns();
-	if (w && now - w->out < BOUND) {
+	if (w && now - w->out < OFFER_TIME) {
 		w->got = now;
 		__u32 to = w->vxlan;
-		if (!frame(skb, w->own, w->other))
+		if (!push_eth_header(skb, w->own, w->other))
 			return DROP;
 		count(IN);
 		return bpf_redirect(to, BPF_F_INGRESS);
 	}
 	if ((void *)(o + 1) <= end && protocol(skb) == bpf_htons(ETH_P_IPV6) && o->ip.nexthdr == IPPROTO_UDP && o->udp.dest == inner_port) {
-		if (addresses(o + 1, end, o->eth.h_proto, p.other, p.own) && at(p.other, o->ip.saddr)) {
+		if (parse_addrs(o + 1, end, o->eth.h_proto, p.other, p.own) && owned_by_vtep(p.other, o->ip.saddr)) {
 			struct marked *m = mark(skb, WIRE, hash_pair(&p));
 
 			if (m)
@@ -266,16 +282,16 @@ int is_wg_in(struct __sk_buff *skb)
 		return NEXT;
 	}
 	struct packet routed = {};
-	struct flow *f = way(skb, &routed, WIRE, 0);
+	struct flow *f = lookup_flow(skb, &routed, WIRE, 0);
 	if (!f)
 		return NEXT;
-	if (!frame(skb, f->macs, f->macs + ETH_ALEN) || !forward(skb, f))
+	if (!push_eth_header(skb, f->macs, f->macs + ETH_ALEN) || !forward(skb, f))
 		return DROP;
 	count(IN);
 	return bpf_redirect_peer(f->to, 0);
 }
 
-/* Learns from a frame that came out of its tunnel. */
+/* Learns from a frame that the VXLAN device has decapsulated. */
 SEC("tc")
 int is_inner_in(struct __sk_buff *skb)
 {
@@ -288,17 +304,17 @@ int is_inner_in(struct __sk_buff *skb)
 	__u32 slot = skb->tc_index & SLOT;
 	struct marked *m = bpf_map_lookup_elem(&marks, &slot);
 	skb->tc_index = 0;
-	if (!m || (void *)(eth + 1) > end || eth->h_dest[0] & 1 || !addresses(eth + 1, end, eth->h_proto, p.other, p.own) || m->hash != hash_pair(&p))
+	if (!m || (void *)(eth + 1) > end || eth->h_dest[0] & 1 || !parse_addrs(eth + 1, end, eth->h_proto, p.other, p.own) || m->hash != hash_pair(&p))
 		return NEXT;
-	struct way *w = begin(&p, skb->ifindex, eth->h_dest, eth->h_source);
+	struct pair_state *w = get_or_create_pair(&p, skb->ifindex, eth->h_dest, eth->h_source);
 	if (!w)
 		return NEXT;
 	__u64 now = bpf_ktime_get_coarse_ns(), tried = w->tried ? now - w->tried : 0;
 	w->in = now;
-	w->invited = m->label == TAKES || m->label == GOT ? now : 0;
-	if (m->label == TAKES && tried >= VALID && tried < LATELY)
+	w->invited = m->label == LABEL_ACCEPTS || m->label == LABEL_RECEIVED ? now : 0;
+	if (m->label == LABEL_ACCEPTS && tried >= VALID && tried < RECENT)
 		w->refused = now;
-	if (m->label == GOT || tried >= VALID)
+	if (m->label == LABEL_RECEIVED || tried >= VALID)
 		w->tried = 0;
 	return NEXT;
 }

@@ -1,17 +1,21 @@
 /*
- * The fast path carries packets between a container and the wire, past the host's stack.
+ * The fast path forwards packets between a container and the physical network, bypassing the host's network stack.
  *
- * The plain path, which is that stack, shows the way. A flow is carried only after its packets came out there as they went
- * in, in both directions, and every now and then one of them goes that way again, as a scout. So the host's rules decide
- * about each flow, those that change later too, and nobody has to tell these programs which address is where. What the host
- * translates, answers, marks or drops never comes out as it went in. What tells the packets of one flow apart, as a limit
- * does, no scout can find: the plugin looks for that, and takes the programs away. Without the plugin they carry nothing.
+ * The programs learn from the kernel path, that is, from the normal stack. They mark some packets as these enter the
+ * stack, and observe them as they leave it. A flow moves to the fast path only after its packets have left the stack
+ * unmodified in both directions. From then on, one packet of the flow is periodically sent through the stack again as
+ * a probe. The host's firewall rules therefore decide about every flow, even if they change later, and the programs
+ * need no configuration about addresses. Flows that the host translates, answers, marks or drops never leave the stack
+ * unmodified, so they stay on the kernel path.
  *
- *   is_veth_in, is_wire_in, is_vxlan_out   carry a packet, or mark it with the link that it came by
- *   is_veth_out, is_wire_out, is_vxlan_in  learn where marked packets go
+ * Probes cannot detect rules that treat the packets of one flow differently, such as rate limits. The plugin checks
+ * for such rules and detaches the programs if it finds one. The programs forward nothing unless the plugin is running.
  *
- * They are named after the kind of link, and tc's ingress (in) or egress (out) of it. Any of them may be missing at any time.
- * Those of encrypted networks are in encrypted.h.
+ *   is_veth_in, is_wire_in, is_vxlan_out   forward a packet, or mark it with its incoming interface
+ *   is_veth_out, is_wire_out, is_vxlan_in  learn where marked packets leave the stack
+ *
+ * Each program is named after the kind of interface and the tc hook, ingress (in) or egress (out), to which it is
+ * attached. Any of them may be missing at any time. The programs for encrypted networks are in encrypted.h.
  */
 #include <linux/bpf.h>
 #include <linux/if_ether.h>
@@ -23,23 +27,26 @@
 #include <bpf/bpf_endian.h>
 #include <bpf/bpf_helpers.h>
 
-#define NEXT (-1) /* TCX_NEXT, which is TC_ACT_UNSPEC: other programs, then the stack */
-#define DROP 2    /* TC_ACT_SHOT */
+#define NEXT (-1)  /* TCX_NEXT (same as TC_ACT_UNSPEC): continue with other programs, then the stack */
+#define DROP 2     /* TC_ACT_SHOT */
 
 #define DECAP_L4_UDP (1ULL << 10) /* BPF_F_ADJ_ROOM_DECAP_L4_UDP, which older headers lack */
 
-#define VALID 600000000ULL /* ns after a packet on the plain path; a new rule may have no effect for so long */
-#define SCOUT (VALID / 2)  /* then the next packet is a scout */
-#define RARELY 16          /* of so many small packets that are not carried yet, one is marked: short flows are not worth the trouble */
-#define LASTING 4          /* so many marked packets make a flow worth the trouble of telling connection tracking */
+#define VALID 600000000ULL       /* ns for which a packet on the kernel path validates its flow; the maximum delay of a new rule */
+#define PROBE (VALID / 2)        /* after this time, the next packet is sent through the stack as a probe */
+#define SAMPLE_RATE 16           /* mark one in this many non-GSO packets of a new flow; short flows are not worth the overhead */
+#define MIN_SAMPLES 4            /* marked packets after which a flow is worth the cost of updating conntrack */
 
-#define FRAGMENT bpf_htons(0x3fff) /* of frag_off: more follow, or it is not the first */
-#define ECN 3                      /* of tos, and its values (RFC 3168) */
+#define FRAGMENT bpf_htons(0x3fff)  /* frag_off bits: more fragments, and the fragment offset */
+#define ECN 3                       /* ECN mask in tos, followed by its values (RFC 3168) */
 #define ECT0 2
 #define ECT1 1
 #define CE 3
 
-/* The mark of a packet is in skb->tc_index, which the stack leaves alone: the kind of link by which it came, and a slot. */
+/*
+ * A packet's mark is stored in skb->tc_index, which the stack preserves. It consists of the kind of the incoming
+ * interface and a slot in the marks map.
+ */
 #define CONTAINER 0x4000
 #define WIRE 0x8000
 #define TUNNEL 0xc000
@@ -48,62 +55,62 @@
 
 #define HEADERS (ETH_HLEN + sizeof(struct ipv6hdr) + sizeof(struct tcphdr))
 
-/* What the packets of a flow have in common that come by one link. An IPv4 address is ::ffff:a.b.c.d. */
+/* Identifies one direction of a flow on one incoming interface. IPv4 addresses are stored as ::ffff:a.b.c.d. */
 struct key {
 	__u32 src[4], dst[4];
 	__u16 sport, dport;
-	__u32 by; /* see by() */
+	__u32 by; /* incoming interface and protocol; see link_proto() */
 } __attribute__((aligned(8)));
 
 struct packet {
 	struct key key;
-	__u32 length; /* of IP, of each segment if there are several; 0: only the plain path has what it needs */
+	__u32 length; /* IP length, per segment for GSO; 0 if the packet must take the kernel path */
 	__u8 ttl, tos;
-	__u8 lap;  /* of TCP: in which eighth of all numbers its sequence is */
-	__u8 edge; /* it may begin or end a connection */
+	__u8 seq_top;   /* TCP only: the top three bits of the sequence number */
+	__u8 control;   /* the packet may open or close a connection */
 };
 
-/* Who sends frames of which VXLAN network, over IPv4. */
+/* Identifies the remote VTEP, local VTEP and VNI of incoming VXLAN packets over IPv4. */
 struct sender {
 	__u32 vtep, own, vni;
 };
 
-/* A packet that was marked. */
+/* Describes a marked packet while it passes through the stack. */
 struct marked {
-	__u32 hash; /* of what it has to be still when it comes out */
-	__u32 link; /* by which it came */
-	struct sender sender; /* of a frame in a tunnel */
-	__u32 label; /* of the tunnel inside of WireGuard */
+	__u32 hash;            /* hash of the fields that must match when the packet leaves the stack */
+	__u32 link;            /* incoming interface */
+	struct sender sender;  /* set for VXLAN packets */
+	__u32 label;           /* flow label of a VXLAN packet inside WireGuard */
 };
 
 struct flow {
-	__u64 shown;  /* when a packet last came out of the plain path */
-	__u64 since;  /* when the first one did: that tells it from earlier flows with its key */
-	__u64 asked;  /* when the plugin was, last */
-	__u32 to;     /* link: the uplink, or the host's end of a container's veth */
-	__u32 length; /* of the packet that came out last; longer ones have to show that they fit */
+	__u64 valid_from;   /* when a packet last completed the kernel path */
+	__u64 since;        /* when the first packet did; distinguishes the flow from earlier ones with the same key */
+	__u64 requested;    /* when approval was last requested from the plugin */
+	__u32 to;           /* outgoing interface: the uplink, or the host end of a container's veth */
+	__u32 length;       /* length of the last packet on the kernel path; longer ones must take that path first */
 	__u32 priority;
-	__u8 macs[12]; /* with which packets leave */
-	__u8 tos, lap;
-	__u8 open;    /* packets are carried */
-	__u8 scouted; /* a scout is on its way */
-	__u8 seen;    /* marked packets before it was open */
+	__u8 macs[12]; /* destination and source MAC addresses of outgoing packets */
+	__u8 tos, seq_top;
+	__u8 open;     /* the flow is on the fast path */
+	__u8 probing;  /* a probe is in flight */
+	__u8 seen;     /* number of marked packets seen before open was set */
 };
 
-/* A flow that the plugin is asked to allow. */
-struct wish {
+/* A request to the plugin to approve a flow. */
+struct approval_request {
 	struct key key;
 	__u64 since;
 };
 
-/* Frames that a VXLAN device sends to one MAC. */
+/* Identifies the frames that a VXLAN device sends to one MAC address. */
 struct station {
 	__u32 device;
 	__u8 mac[6];
 	__u16 pad;
 } __attribute__((aligned(4)));
 
-/* What a VXLAN device puts before a frame, over IPv4. */
+/* The outer headers that a VXLAN device adds to a frame, over IPv4. */
 struct outer {
 	struct ethhdr eth;
 	struct iphdr ip;
@@ -111,44 +118,44 @@ struct outer {
 	__u32 flags, vni;
 } __attribute__((packed));
 
-#define PORTS (60999 - 32768) /* from which a VXLAN device takes its source port, if nobody changed that */
+#define PORTS (60999 - 32768) /* size of the default source port range of a VXLAN device */
 
 struct tunnel {
-	__u64 shown;
+	__u64 valid_from;
 	__u32 to;
-	__u32 length; /* as of struct flow, of what is inside */
+	__u32 length; /* like length in struct flow, for the inner packet */
 	struct outer outer;
-	__u8 scouted;
+	__u8 probing;
 	__u8 pad;
 };
 
-/* The device that takes the frames of a sender. */
+/* The VXLAN device that receives the frames of a sender. */
 struct device {
-	__u64 shown, bulk; /* the second: when there last was a packet that it had to take itself */
+	__u64 valid_from, bulk; /* bulk is when a packet last had to be left to the device */
 	__u32 link;
-	__u32 scouted;
+	__u32 probing;
 };
 
-__u16 vxlan_port; /* in network order; 0: there is no tunnel */
-__u64 tended;     /* until when: the plugin puts that off as long as it runs */
-const volatile __u64 secret; /* so that no container can make a packet with the hash of another one */
+__u16 vxlan_port; /* in network byte order; 0 if there is no tunnel */
+__u64 tended;     /* watchdog deadline, which the plugin keeps extending while it runs */
+const volatile __u64 secret; /* hash seed; prevents containers from crafting hash collisions */
 const volatile __u8 decap_gso; /* the kernel accepts DECAP_L4_UDP; the loader probes for it */
 
 struct {
 	__uint(type, BPF_MAP_TYPE_LRU_HASH);
-	__uint(max_entries, 1 << 14); /* the loader says how many */
+	__uint(max_entries, 1 << 14); /* overridden by the loader */
 	__type(key, struct key);
 	__type(value, struct flow);
 } flows SEC(".maps");
 
-struct { /* flows in which connection tracking minds no gaps, with their since; the plugin writes them */
+struct { /* flows for which the plugin has made conntrack tolerate missed packets; the value is flow.since */
 	__uint(type, BPF_MAP_TYPE_LRU_HASH);
 	__uint(max_entries, 1 << 14);
 	__type(key, struct key);
 	__type(value, __u64);
 } eased SEC(".maps");
 
-struct { /* those of which it has to be told so */
+struct { /* requests to the plugin to add a flow to eased */
 	__uint(type, BPF_MAP_TYPE_RINGBUF);
 	__uint(max_entries, 1 << 16);
 } wishes SEC(".maps");
@@ -167,35 +174,39 @@ struct {
 	__type(value, struct device);
 } senders SEC(".maps");
 
-struct { /* by slot */
+struct { /* indexed by the slot in a packet's mark */
 	__uint(type, BPF_MAP_TYPE_ARRAY);
 	__uint(max_entries, SLOT + 1);
 	__type(key, __u32);
 	__type(value, struct marked);
 } marks SEC(".maps");
 
-/* In which second flows that are carried came out last, by a cheap hash of them, and in which any did; 0: never. Packets of short
- * connections are not among them, and so spared the look-up, which takes as long as all else here. */
+/*
+ * A coarse filter in front of the flows map. seconds holds the time at which a fast path flow last completed the
+ * kernel path, indexed by a cheap hash of the flow; 0 means never. newest is the latest of these times. Short
+ * connections are never recorded, so their packets skip the map lookup, which costs as much as the rest of the
+ * program.
+ */
 __u8 seconds[1 << 16], newest;
 
 enum { OUT, IN, COUNTERS };
 
-struct { /* packets that were carried */
+struct { /* number of packets forwarded in each direction */
 	__uint(type, BPF_MAP_TYPE_PERCPU_ARRAY);
 	__uint(max_entries, COUNTERS);
 	__type(key, __u32);
 	__type(value, __u64);
 } carried SEC(".maps");
 
-static __always_inline void count(__u32 way)
+static __always_inline void count(__u32 direction)
 {
-	__u64 *n = bpf_map_lookup_elem(&carried, &way);
+	__u64 *n = bpf_map_lookup_elem(&carried, &direction);
 
 	if (n)
 		(*n)++;
 }
 
-static __always_inline __u32 by(__u32 link, __u8 proto) { return link << 8 | proto; }
+static __always_inline __u32 link_proto(__u32 link, __u8 proto) { return link << 8 | proto; }
 
 static __always_inline __u32 hash(const __u64 *word, int words)
 {
@@ -221,7 +232,7 @@ static __always_inline __u32 hash_station(struct station *s)
 	return hash(words, 2);
 }
 
-/* A frame, by its MACs and its sender. */
+/* Hashes a frame's MAC addresses and its sender. */
 static __always_inline __u32 hash_frame(struct ethhdr *eth, struct sender *s)
 {
 	struct {
@@ -233,7 +244,7 @@ static __always_inline __u32 hash_frame(struct ethhdr *eth, struct sender *s)
 	return hash((void *)&frame, sizeof(frame) / 8);
 }
 
-/* Marks a packet, so that its way is learnt when it comes out. */
+/* Marks a packet, so that its route is learned when it leaves the stack. */
 static __always_inline struct marked *mark(struct __sk_buff *skb, __u16 kind, __u32 hash)
 {
 	if (bpf_ktime_get_coarse_ns() > tended)
@@ -249,12 +260,15 @@ static __always_inline struct marked *mark(struct __sk_buff *skb, __u16 kind, __
 	return m;
 }
 
-/* Compilers would else add to the pointer first, which the kernel refuses. */
+/* Without volatile, the compiler may first add the offset to the context pointer, which the verifier rejects. */
 static __always_inline __u16 protocol(struct __sk_buff *skb) { return *(volatile __u32 *)&skb->protocol; }
 
-/* Reads what matters of a packet, behind so many bytes of the link's header: ETH_HLEN or none. The plain path has to have
- * fragments, options, packets at their last hop, and segments with other flags than the usual ones. */
-static __always_inline void read(struct __sk_buff *skb, struct packet *p, __u32 link)
+/*
+ * Parses the packet headers into p. link is the length of the link-layer header, either ETH_HLEN or 0. p->length stays
+ * 0 for packets that must take the kernel path: fragments, packets with IP options or an expiring TTL, and TCP
+ * segments with unusual flags.
+ */
+static __always_inline void parse_packet(struct __sk_buff *skb, struct packet *p, __u32 link)
 {
 	void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
 	struct ethhdr *eth = data;
@@ -296,17 +310,17 @@ static __always_inline void read(struct __sk_buff *skb, struct packet *p, __u32 
 		return;
 	k->sport = udp->source;
 	k->dport = udp->dest;
-	k->by = by(skb->ifindex, proto);
+	k->by = link_proto(skb->ifindex, proto);
 	if (proto == IPPROTO_TCP) {
 		struct tcphdr *tcp = (void *)udp;
 
 		if ((void *)(tcp + 1) > end)
 			return;
 		if ((tcp_flag_word(tcp) & (TCP_FLAG_SYN | TCP_FLAG_FIN | TCP_FLAG_RST | TCP_FLAG_URG | TCP_FLAG_ACK)) != TCP_FLAG_ACK) {
-			p->edge = 1;
+			p->control = 1;
 			return;
 		}
-		p->lap = *(__u8 *)&tcp->seq >> 5;
+		p->seq_top = *(__u8 *)&tcp->seq >> 5;
 		headers += tcp->doff * 4;
 	} else if (proto == IPPROTO_UDP) {
 		headers += sizeof(*udp);
@@ -316,80 +330,83 @@ static __always_inline void read(struct __sk_buff *skb, struct packet *p, __u32 
 	p->length = skb->gso_size ? skb->gso_size + headers : skb->len - link;
 }
 
-/* Some drivers leave the headers where a program does not see them. */
+/* Makes the headers directly accessible. Some drivers leave them outside the linear part of the skb. */
 static __always_inline void pull(struct __sk_buff *skb, __u32 headers)
 {
 	if ((void *)(long)skb->data + headers > (void *)(long)skb->data_end && skb->len >= headers)
 		bpf_skb_pull_data(skb, headers);
 }
 
-static __always_inline __u8 *second(struct key *k)
+static __always_inline __u8 *activity_slot(struct key *k)
 {
 	__u32 h = (k->src[3] ^ k->dst[3] * 5 ^ ((__u32)k->sport << 16 | k->dport)) * 0x9e3779b1;
 
 	return &seconds[h >> 16];
 }
 
-/* Notes that a flow is carried, or is about to be. */
-static __always_inline void note(struct key *k, __u64 now) { *second(k) = newest = now >> 29 | 1; }
+/* Records that a flow is on the fast path, or is about to be. */
+static __always_inline void set_active(struct key *k, __u64 now) { *activity_slot(k) = newest = now >> 29 | 1; }
 
-/* Reports whether a flow may be. */
-static __always_inline int noted(struct key *k)
+/* Reports whether a flow may be on the fast path. */
+static __always_inline int maybe_active(struct key *k)
 {
-	__u8 at = *second(k);
+	__u8 at = *activity_slot(k);
 
 	return at && (__u8)(newest - at) < 4;
 }
 
-/* Finds the answers of a flow that leaves by a link. */
-static __always_inline struct flow *answers(struct key *k, __u32 link)
+/* Returns the reverse direction of a flow that leaves through the given interface. */
+static __always_inline struct flow *reverse_flow(struct key *k, __u32 link)
 {
-	struct key back = { .sport = k->dport, .dport = k->sport, .by = by(link, k->by) };
+	struct key reverse = { .sport = k->dport, .dport = k->sport, .by = link_proto(link, k->by) };
 
-	__builtin_memcpy(back.src, k->dst, sizeof(back.src));
-	__builtin_memcpy(back.dst, k->src, sizeof(back.dst));
-	return bpf_map_lookup_elem(&flows, &back);
+	__builtin_memcpy(reverse.src, k->dst, sizeof(reverse.src));
+	__builtin_memcpy(reverse.dst, k->src, sizeof(reverse.dst));
+	return bpf_map_lookup_elem(&flows, &reverse);
 }
 
-/* Has a flow begin anew. */
-static __always_inline void forget(struct flow *f)
+/* Resets a flow, so that it must be learned again. */
+static __always_inline void reset_flow(struct flow *f)
 {
 	if (f)
-		f->shown = f->open = 0;
+		f->valid_from = f->open = 0;
 }
 
-/* Finds the way of a packet that came by a link of a kind, if it is to be carried. */
-static __always_inline struct flow *way(struct __sk_buff *skb, struct packet *p, __u16 kind, __u32 link)
+/*
+ * Returns the packet's flow if the packet can take the fast path. Otherwise, it returns NULL and may mark the packet
+ * with kind, the kind of its incoming interface.
+ */
+static __always_inline struct flow *lookup_flow(struct __sk_buff *skb, struct packet *p, __u16 kind, __u32 link)
 {
 	skb->tc_index = 0;
 	pull(skb, HEADERS);
-	read(skb, p, link);
-	if (!p->length && !p->edge)
+	parse_packet(skb, p, link);
+	if (!p->length && !p->control)
 		return 0;
-	struct flow *f = noted(&p->key) ? bpf_map_lookup_elem(&flows, &p->key) : 0;
+	struct flow *f = maybe_active(&p->key) ? bpf_map_lookup_elem(&flows, &p->key) : 0;
 
-	if (p->edge) { /* connection tracking has to see what follows, which may be another connection */
+	if (p->control) { /* conntrack must see the following packets, which may belong to a new connection */
 		if (f)
-			forget(answers(&p->key, f->to));
-		forget(f);
+			reset_flow(reverse_flow(&p->key, f->to));
+		reset_flow(f);
 		return 0;
 	}
 	if (f && f->open) {
-		if (p->length <= f->length && p->tos == f->tos && p->lap == f->lap) {
-			__u64 age = bpf_ktime_get_coarse_ns() - f->shown;
+		if (p->length <= f->length && p->tos == f->tos && p->seq_top == f->seq_top) {
+			__u64 age = bpf_ktime_get_coarse_ns() - f->valid_from;
 
-			if (age < SCOUT || (age < VALID && f->scouted))
+			if (age < PROBE || (age < VALID && f->probing))
 				return f;
-			f->scouted = 1;
+			f->probing = 1;
 		}
-	} else if (!skb->gso_size && bpf_get_prandom_u32() % RARELY) {
+	} else if (!skb->gso_size && bpf_get_prandom_u32() % SAMPLE_RATE) {
 		return 0;
 	}
-	mark(skb, kind, hash_packet(p, p->ttl - 1)); /* a router takes one hop off */
+	mark(skb, kind, hash_packet(p, p->ttl - 1)); /* forwarding decrements the TTL */
 	return 0;
 }
 
-/* Changes a packet as a router does. */
+/* Rewrites the MAC addresses and decrements the TTL, as a router does. */
 static __always_inline int forward(struct __sk_buff *skb, struct flow *f)
 {
 	void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
@@ -400,40 +417,40 @@ static __always_inline int forward(struct __sk_buff *skb, struct flow *f)
 		return 0;
 	__builtin_memcpy(data, f->macs, sizeof(f->macs));
 	if (eth->h_proto == bpf_htons(ETH_P_IP)) {
-		__u32 sum = ip->check + bpf_htons(0x0100); /* as ip_decrease_ttl() */
+		__u32 sum = ip->check + bpf_htons(0x0100); /* same as ip_decrease_ttl() */
 
 		ip->check = sum + (sum >= 0xffff);
 		ip->ttl--;
 	} else {
 		((struct ipv6hdr *)ip)->hop_limit--;
-		bpf_csum_update(skb, (__u16)~bpf_htons(1)); /* of the whole packet, which some drivers have; IPv4 has a sum that keeps it */
+		bpf_csum_update(skb, (__u16)~bpf_htons(1)); /* some drivers supply a checksum of the whole packet; in IPv4, the header checksum compensates */
 	}
 	skb->priority = f->priority;
 	return 1;
 }
 
-/* Asks the plugin to have connection tracking mind no gaps in a flow. */
-static __always_inline void ask(struct key *k, struct flow *f, __u64 now)
+/* Asks the plugin to make conntrack tolerate missed packets in a flow. */
+static __always_inline void request_approval(struct key *k, struct flow *f, __u64 now)
 {
-	struct wish w = { *k, f->since };
+	struct approval_request w = { *k, f->since };
 
-	f->asked = now;
+	f->requested = now;
 	bpf_ringbuf_output(&wishes, &w, sizeof(w), 0);
 }
 
-/* Reports whether it did. */
-static __always_inline int allowed(struct key *k, struct flow *f, __u64 now)
+/* Reports whether the plugin has approved a flow. If not, requests approval at most once per VALID. */
+static __always_inline int check_approval(struct key *k, struct flow *f, __u64 now)
 {
 	__u64 *since = bpf_map_lookup_elem(&eased, k);
 
 	if (since && *since == f->since)
 		return 1;
-	if (now - f->asked >= VALID)
-		ask(k, f, now);
+	if (now - f->requested >= VALID)
+		request_approval(k, f, now);
 	return 0;
 }
 
-/* Learns from a packet that comes out of the plain path, if it came by a link of that kind. */
+/* Learns a flow from a marked packet that leaves the kernel path, if it arrived on an interface of the given kind. */
 static __always_inline int learn(struct __sk_buff *skb, __u16 kind, __u32 link)
 {
 	if ((skb->tc_index & KIND) != kind || skb->mark)
@@ -444,8 +461,8 @@ static __always_inline int learn(struct __sk_buff *skb, __u16 kind, __u32 link)
 	struct marked *m = bpf_map_lookup_elem(&marks, &slot);
 	if (!m)
 		return NEXT;
-	read(skb, &p, link);
-	p.key.by = by(m->link, p.key.by);
+	parse_packet(skb, &p, link);
+	p.key.by = link_proto(m->link, p.key.by);
 	void *data = (void *)(long)skb->data;
 	if (!p.length || data + ETH_HLEN > (void *)(long)skb->data_end || m->hash != hash_packet(&p, p.ttl))
 		return NEXT;
@@ -457,29 +474,29 @@ static __always_inline int learn(struct __sk_buff *skb, __u16 kind, __u32 link)
 			return NEXT;
 	}
 	__u64 now = bpf_ktime_get_coarse_ns();
-	if (f->to != skb->ifindex || now - f->shown >= VALID) {
+	if (f->to != skb->ifindex || now - f->valid_from >= VALID) {
 		f->since = bpf_ktime_get_ns(); /* a connection may end within one tick of the coarse clock */
-		f->asked = f->open = f->seen = 0;
+		f->requested = f->open = f->seen = 0;
 	}
 	if (f->tos != p.tos)
 		f->open = f->seen = 0;
-	if (f->asked && f->lap != p.lap) /* before what connection tracking remembers of the sequence seems to lie ahead */
-		ask(&p.key, f, now);
+	if (f->requested && f->seq_top != p.seq_top) /* update conntrack before the sequence number it remembers appears to be ahead */
+		request_approval(&p.key, f, now);
 	f->length = p.length;
 	f->to = skb->ifindex;
 	f->tos = p.tos;
-	f->lap = p.lap;
+	f->seq_top = p.seq_top;
 	f->priority = skb->priority;
 	__builtin_memcpy(f->macs, data, sizeof(f->macs));
-	f->scouted = 0;
-	f->shown = now;
+	f->probing = 0;
+	f->valid_from = now;
 	if (!f->open) {
-		struct flow *back = answers(&p.key, skb->ifindex);
+		struct flow *reverse = reverse_flow(&p.key, skb->ifindex);
 
-		f->open = back && now - back->shown < VALID && ++f->seen >= LASTING && allowed(&p.key, f, now);
+		f->open = reverse && now - reverse->valid_from < VALID && ++f->seen >= MIN_SAMPLES && check_approval(&p.key, f, now);
 	}
-	if (f->asked)
-		note(&p.key, now);
+	if (f->requested)
+		set_active(&p.key, now);
 	return NEXT;
 }
 
@@ -487,7 +504,7 @@ SEC("tc")
 int is_veth_in(struct __sk_buff *skb)
 {
 	struct packet p = {};
-	struct flow *f = way(skb, &p, CONTAINER, ETH_HLEN);
+	struct flow *f = lookup_flow(skb, &p, CONTAINER, ETH_HLEN);
 
 	if (!f || !forward(skb, f))
 		return NEXT;
@@ -495,8 +512,8 @@ int is_veth_in(struct __sk_buff *skb)
 	return bpf_redirect(f->to, 0);
 }
 
-/* Reports whether a packet is all of one of a tunnel, without options. */
-static __always_inline int tunnelled(struct outer *o)
+/* Reports whether a packet is an unfragmented VXLAN packet without IP options. */
+static __always_inline int is_vxlan_packet(struct outer *o)
 {
 	return o->udp.dest == vxlan_port && o->ip.protocol == IPPROTO_UDP && o->eth.h_proto == bpf_htons(ETH_P_IP) &&
 	       *(__u8 *)&o->ip == 0x45 && !(o->ip.frag_off & FRAGMENT);
@@ -521,7 +538,7 @@ static __always_inline int can_decap_gso(struct __sk_buff *skb, struct ethhdr *e
 /* Decapsulates a frame, as the VXLAN device does. Two kinds of packets are left to the device: GSO packets that cannot be
  * decapsulated here, and packets whose outer ECN field changes the inner one, ECT(1) and CE (RFC 6040, section 4.2). The packets
  * that follow them from the same sender also go to the device for a while, which keeps them in order. */
-static __always_inline int unwrap(struct __sk_buff *skb)
+static __always_inline int decapsulate(struct __sk_buff *skb)
 {
 	struct outer *o = (void *)(long)skb->data;
 	struct ethhdr *eth = (void *)(o + 1);
@@ -531,17 +548,17 @@ static __always_inline int unwrap(struct __sk_buff *skb)
 		return NEXT;
 	struct sender s = { .vtep = o->ip.saddr, .own = o->ip.daddr, .vni = o->vni };
 	struct device *d = bpf_map_lookup_elem(&senders, &s);
-	__u64 now = bpf_ktime_get_coarse_ns(), age = d ? now - d->shown : VALID;
+	__u64 now = bpf_ktime_get_coarse_ns(), age = d ? now - d->valid_from : VALID;
 	if ((skb->gso_size && !can_decap_gso(skb, eth)) || o->ip.tos & ECT1) {
 		if (d)
 			d->bulk = now;
 		return NEXT;
 	}
-	if (d && now - d->bulk < SCOUT)
+	if (d && now - d->bulk < PROBE)
 		return NEXT;
-	if (age >= VALID || (age >= SCOUT && !d->scouted)) {
+	if (age >= VALID || (age >= PROBE && !d->probing)) {
 		if (d)
-			d->scouted = 1;
+			d->probing = 1;
 		struct marked *m = mark(skb, WIRE, hash_frame(eth, &s));
 		if (m)
 			m->sender = s;
@@ -569,7 +586,7 @@ static __always_inline int unwrap(struct __sk_buff *skb)
 	return bpf_redirect(to, BPF_F_INGRESS);
 }
 
-/* Learns from a frame that a VXLAN device took out of its tunnel. */
+/* Learns the VXLAN device for a sender from a frame that the device has decapsulated. */
 SEC("tc")
 int is_vxlan_in(struct __sk_buff *skb)
 {
@@ -585,7 +602,7 @@ int is_vxlan_in(struct __sk_buff *skb)
 	struct sender s = m->sender;
 	if (m->hash != hash_frame(eth, &s))
 		return NEXT;
-	struct device d = { .shown = bpf_ktime_get_coarse_ns(), .link = skb->ifindex };
+	struct device d = { .valid_from = bpf_ktime_get_coarse_ns(), .link = skb->ifindex };
 	bpf_map_update_elem(&senders, &s, &d, BPF_ANY);
 	return NEXT;
 }
@@ -598,9 +615,9 @@ int is_wire_in(struct __sk_buff *skb)
 
 	if (skb->pkt_type != 0) /* PACKET_HOST */
 		return NEXT;
-	if (vxlan_port && (void *)(o + 1) <= (void *)(long)skb->data_end && tunnelled(o))
-		return unwrap(skb);
-	struct flow *f = way(skb, &p, WIRE, ETH_HLEN);
+	if (vxlan_port && (void *)(o + 1) <= (void *)(long)skb->data_end && is_vxlan_packet(o))
+		return decapsulate(skb);
+	struct flow *f = lookup_flow(skb, &p, WIRE, ETH_HLEN);
 	if (!f || !forward(skb, f))
 		return NEXT;
 	count(IN);
@@ -610,16 +627,19 @@ int is_wire_in(struct __sk_buff *skb)
 SEC("tc")
 int is_veth_out(struct __sk_buff *skb) { return learn(skb, WIRE, ETH_HLEN); }
 
-/* The length of what a frame has behind its header, of each segment if there are several; 0: unknown. So many bytes are before it. */
-static __always_inline __u32 inner_length(struct __sk_buff *skb, __u32 before)
+/*
+ * Returns the payload length of the Ethernet frame that starts at offset, per segment for GSO packets. Returns 0 if
+ * the length is unknown.
+ */
+static __always_inline __u32 inner_length(struct __sk_buff *skb, __u32 offset)
 {
 	void *end = (void *)(long)skb->data_end;
-	struct ethhdr *eth = (void *)(long)skb->data + before;
+	struct ethhdr *eth = (void *)(long)skb->data + offset;
 	struct iphdr *ip = (void *)(eth + 1);
 	__u32 headers = sizeof(*ip);
 
 	if (!skb->gso_size)
-		return skb->len - before - ETH_HLEN;
+		return skb->len - offset - ETH_HLEN;
 	if ((void *)(ip + 1) > end)
 		return 0;
 	__u8 proto = ip->protocol;
@@ -637,15 +657,18 @@ static __always_inline __u32 inner_length(struct __sk_buff *skb, __u32 before)
 	return skb->gso_size + headers + tcp->doff * 4;
 }
 
-/* Reports whether a frame is no longer than one that passed. */
-static __always_inline int fits(struct __sk_buff *skb, __u32 passed)
+/* Reports whether a frame's payload is at most max_length, a length that is known to pass the kernel path. */
+static __always_inline int fits(struct __sk_buff *skb, __u32 max_length)
 {
 	__u32 length = inner_length(skb, 0);
 
-	return length && length <= passed;
+	return length && length <= max_length;
 }
 
-/* The ECN of a tunnel's packet is that of the one inside, but for CE, which the kernel does not copy (INET_ECN_encapsulate). */
+/*
+ * Returns the ECN value for the outer header. It equals the inner one, except that the kernel does not copy CE
+ * (INET_ECN_encapsulate).
+ */
 static __always_inline __u8 outer_ecn(struct ethhdr *eth)
 {
 	__u8 second = ((__u8 *)(eth + 1))[1], ecn = 0;
@@ -657,7 +680,7 @@ static __always_inline __u8 outer_ecn(struct ethhdr *eth)
 	return ecn == CE ? ECT0 : ecn;
 }
 
-/* Learns what a VXLAN device puts before the frames to a MAC. */
+/* Learns the outer headers that a VXLAN device adds to frames for one MAC address. */
 static __always_inline int learn_tunnel(struct __sk_buff *skb)
 {
 	void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
@@ -666,13 +689,13 @@ static __always_inline int learn_tunnel(struct __sk_buff *skb)
 	__u32 slot = skb->tc_index & SLOT;
 	struct marked *m = bpf_map_lookup_elem(&marks, &slot);
 
-	if (!m || skb->mark || (void *)(eth + 1) > end || !tunnelled(o))
+	if (!m || skb->mark || (void *)(eth + 1) > end || !is_vxlan_packet(o))
 		return NEXT;
 	struct station s = { .device = m->link };
 	__builtin_memcpy(s.mac, eth->h_dest, 6);
 	if (m->hash != hash_station(&s))
 		return NEXT;
-	struct tunnel t = { .shown = bpf_ktime_get_coarse_ns(), .to = skb->ifindex, .outer = *o, .length = inner_length(skb, sizeof(*o)) };
+	struct tunnel t = { .valid_from = bpf_ktime_get_coarse_ns(), .to = skb->ifindex, .outer = *o, .length = inner_length(skb, sizeof(*o)) };
 	bpf_map_update_elem(&tunnels, &s, &t, BPF_ANY);
 	return NEXT;
 }
@@ -683,7 +706,7 @@ int is_wire_out(struct __sk_buff *skb)
 	return (skb->tc_index & KIND) == TUNNEL ? learn_tunnel(skb) : learn(skb, CONTAINER, ETH_HLEN);
 }
 
-/* At a VXLAN device: puts before a frame what the device would, and sends it. */
+/* Runs at the egress of a VXLAN device. Encapsulates a frame as the device would, and sends it directly. */
 SEC("tc")
 int is_vxlan_out(struct __sk_buff *skb)
 {
@@ -697,10 +720,10 @@ int is_vxlan_out(struct __sk_buff *skb)
 	struct station s = { .device = skb->ifindex };
 	__builtin_memcpy(s.mac, eth->h_dest, 6);
 	struct tunnel *t = bpf_map_lookup_elem(&tunnels, &s);
-	__u64 age = t ? bpf_ktime_get_coarse_ns() - t->shown : VALID;
-	if (!t || !fits(skb, t->length) || age >= VALID || (age >= SCOUT && !t->scouted)) {
+	__u64 age = t ? bpf_ktime_get_coarse_ns() - t->valid_from : VALID;
+	if (!t || !fits(skb, t->length) || age >= VALID || (age >= PROBE && !t->probing)) {
 		if (t && fits(skb, t->length))
-			t->scouted = 1;
+			t->probing = 1;
 		mark(skb, TUNNEL, hash_station(&s));
 		return NEXT;
 	}
@@ -714,7 +737,7 @@ int is_vxlan_out(struct __sk_buff *skb)
 				BPF_F_ADJ_ROOM_ENCAP_L4_UDP | BPF_F_ADJ_ROOM_ENCAP_L2(ETH_HLEN) | BPF_F_ADJ_ROOM_ENCAP_L2_ETH))
 		return NEXT;
 	__u16 size = skb->len - ETH_HLEN, id = bpf_get_prandom_u32();
-	/* The sum of the header that was learnt, without what changes in it (RFC 1624). */
+	/* Update the learned header's checksum incrementally for the fields that change (RFC 1624). */
 	__u32 sum = (__u16)~head.o.ip.check + (__u16)~head.o.ip.tot_len + (__u16)~head.o.ip.id + (__u16)~bpf_htons(head.o.ip.tos) +
 		    bpf_htons(size) + id + bpf_htons(tos);
 	sum = (sum & 0xffff) + (sum >> 16);
@@ -723,15 +746,15 @@ int is_vxlan_out(struct __sk_buff *skb)
 	head.o.ip.tos = tos;
 	head.o.ip.id = id;
 	head.o.ip.tot_len = bpf_htons(size);
-	head.o.udp.source = bpf_htons(32768 + (__u16)((__u64)(flow ^ flow << 16) * PORTS >> 32)); /* as udp_flow_src_port() */
+	head.o.udp.source = bpf_htons(32768 + (__u16)((__u64)(flow ^ flow << 16) * PORTS >> 32)); /* same as udp_flow_src_port() */
 	head.o.udp.len = bpf_htons(size - sizeof(head.o.ip));
 	head.o.udp.check = 0;
 	if (bpf_skb_store_bytes(skb, 0, &head, sizeof(head), 0))
-		return DROP; /* it is no frame any more */
+		return DROP; /* the packet has been modified and is no longer a valid frame */
 	count(OUT);
 	return bpf_redirect(to, 0);
 }
 
 #include "encrypted.h"
 
-char _license[] SEC("license") = "Apache-2.0"; /* no helper asks for more */
+char _license[] SEC("license") = "Apache-2.0"; /* none of the helpers used requires the GPL */
