@@ -57,7 +57,7 @@ func Diff(have, want State, o Options) []Op {
 		want = withRemote(have, want, o.Stale)
 	}
 	early := removedFirst(have, want)
-	base := without(have, want, early)
+	base := afterLinkChanges(have, want, early)
 
 	var add, remove ops
 	for _, l := range early {
@@ -74,7 +74,7 @@ func Diff(have, want State, o Options) []Op {
 				continue
 			}
 		default:
-			if ok && h == w || waits(base, want, w) {
+			if ok && h == w || awaitsVeth(base, want, w) {
 				continue
 			}
 		}
@@ -88,7 +88,7 @@ func Diff(have, want State, o Options) []Op {
 		if _, ok := want[k]; ok {
 			continue
 		}
-		if on := onLink(h); on != "" && has(base, on) && !has(want, on) {
+		if on := owningLink(h); on != "" && hasLink(base, on) && !hasLink(want, on) {
 			continue // the kernel removes it together with its interface
 		}
 		remove.append(Op{Remove, h})
@@ -98,7 +98,7 @@ func Diff(have, want State, o Options) []Op {
 
 // awaitsVeth reports whether o belongs to the host end of a veth pair that does not exist yet. That interface appears
 // only when Docker or the driver creates the container end.
-func waits(base, want State, o Object) bool {
+func awaitsVeth(base, want State, o Object) bool {
 	dev := o.Key().Dev
 	if f, ok := o.(Route); ok {
 		dev = f.Dev
@@ -106,20 +106,20 @@ func waits(base, want State, o Object) bool {
 	switch o.(type) {
 	case Addr, Route, Neighbour, Gateway:
 		l, ok := want[linkKey(dev)].(Link)
-		return ok && l.Ownership == Adopted && !has(base, dev)
+		return ok && l.Ownership == Adopted && !hasLink(base, dev)
 	}
 	return false
 }
 
 func linkKey(name string) Key { return Key{"link", name, ""} }
 
-func has(s State, link string) bool {
+func hasLink(s State, link string) bool {
 	_, ok := s[linkKey(link)]
 	return ok
 }
 
 // owningLink returns the name of the interface whose deletion also deletes o, or "" if there is none.
-func onLink(o Object) string {
+func owningLink(o Object) string {
 	switch o := o.(type) {
 	case FDB, Neighbour, Addr, Peer:
 		return o.Key().Dev
@@ -130,13 +130,13 @@ func onLink(o Object) string {
 }
 
 // withKept returns want plus the objects from have that the Options.Keep function retains.
-func withKept(have, want State, leave func(Object) Object) State {
+func withKept(have, want State, keep func(Object) Object) State {
 	out := maps.Clone(want)
 	for k, h := range have {
 		if _, ok := want[k]; ok {
 			continue
 		}
-		if o := leave(h); o != nil {
+		if o := keep(h); o != nil {
 			out[k] = o
 		}
 	}
@@ -167,7 +167,7 @@ func withRemote(have, want State, stale func(Object) bool) State {
 			continue
 		}
 		l, on := want[linkKey(k.Dev)].(Link)
-		keep, judged := false, h
+		keep, subject := false, h
 		switch o := h.(type) {
 		case Guard:
 			keep = tunnels && o.Rule == AllowVTEP
@@ -177,9 +177,9 @@ func withRemote(have, want State, stale func(Object) bool) State {
 			keep = routed && o.Remote.IsValid()
 		case Route:
 			if t, ok := have[linkKey(o.Dev)].(Link); ok && t.Remote.IsValid() && routed {
-				keep, judged = true, t // the route is kept or removed together with its tunnel
+				keep, subject = true, t // the route is kept or removed together with its tunnel
 			} else {
-				keep = o.Via.IsValid() && (!has(have, o.Dev) || has(want, o.Dev))
+				keep = o.Via.IsValid() && (!hasLink(have, o.Dev) || hasLink(want, o.Dev))
 			}
 		case FDB:
 			keep = on && (!l.Local.IsValid() || o.Dst.Is4() == l.Local.Is4())
@@ -188,7 +188,7 @@ func withRemote(have, want State, stale func(Object) bool) State {
 		case Neighbour:
 			keep = on && !l.Down // an interface that is down has no neighbor entries
 		}
-		if keep && (stale == nil || !stale(judged)) {
+		if keep && (stale == nil || !stale(subject)) {
 			out[k] = Repaired(h)
 		}
 	}
@@ -203,7 +203,7 @@ func removedFirst(have, want State) []Link {
 		port uint16
 		v4   bool
 	}
-	type station struct {
+	type macOnParent struct {
 		parent string
 		mac    cluster.MAC
 	}
@@ -211,27 +211,27 @@ func removedFirst(have, want State) []Link {
 		parent, proto string
 		vid           uint16
 	}
-	type tenure struct { // how the desired state uses a parent
+	type parentUse struct { // how the desired state uses a parent
 		parent string
 		kind   Kind
 		alone  bool
 	}
 	vnis, tags, ports := map[vni]bool{}, map[tag]bool{}, map[string]bool{}
-	stations, tenures := map[station]bool{}, map[tenure]bool{}
+	macs, uses := map[macOnParent]bool{}, map[parentUse]bool{}
 	for _, w := range want {
 		l, ok := w.(Link)
 		if !ok || l.Ownership != Owned {
 			continue
 		}
-		l = l.Normal()
+		l = l.Normalize()
 		switch l.Kind {
 		case VXLAN:
 			vnis[vni{l.VNI, l.Port, l.Local.Is4()}] = true
 		case VLAN:
 			tags[tag{l.Parent, l.Proto, l.VID}] = true
 		case Macvlan, IPvlan:
-			stations[station{l.Parent, l.MAC}] = true
-			tenures[tenure{l.Parent, l.Kind, l.alone()}] = true
+			macs[macOnParent{l.Parent, l.MAC}] = true
+			uses[parentUse{l.Parent, l.Kind, l.exclusive()}] = true
 		}
 		if l.Master != "" {
 			ports[l.Name] = true
@@ -240,8 +240,8 @@ func removedFirst(have, want State) []Link {
 	// The kernel rejects a second VXLAN device with the same VNI, a second VLAN device with the same tag, a second
 	// macvlan interface with the same MAC address, macvlan and ipvlan interfaces on the same parent, and any sibling of
 	// a passthru interface. It also refuses to attach the parent of macvlan or ipvlan interfaces to a bridge.
-	inTheWay := func(l Link) bool {
-		l = l.Normal()
+	conflicts := func(l Link) bool {
+		l = l.Normalize()
 		switch l.Kind {
 		case VXLAN:
 			return vnis[vni{l.VNI, l.Port, l.Local.Is4()}]
@@ -252,9 +252,9 @@ func removedFirst(have, want State) []Link {
 			if l.Kind == IPvlan {
 				other = Macvlan
 			}
-			return ports[l.Parent] || !l.MAC.IsZero() && stations[station{l.Parent, l.MAC}] ||
-				tenures[tenure{l.Parent, other, false}] || tenures[tenure{l.Parent, other, true}] ||
-				tenures[tenure{l.Parent, l.Kind, true}] || l.alone() && tenures[tenure{l.Parent, l.Kind, false}]
+			return ports[l.Parent] || !l.MAC.IsZero() && macs[macOnParent{l.Parent, l.MAC}] ||
+				uses[parentUse{l.Parent, other, false}] || uses[parentUse{l.Parent, other, true}] ||
+				uses[parentUse{l.Parent, l.Kind, true}] || l.exclusive() && uses[parentUse{l.Parent, l.Kind, false}]
 		}
 		return false
 	}
@@ -267,7 +267,7 @@ func removedFirst(have, want State) []Link {
 		w, wanted := want[k].(Link)
 		switch {
 		case wanted && w.Ownership == HandedOver:
-		case wanted && !Changeable(l, w), !wanted && inTheWay(l):
+		case wanted && !Changeable(l, w), !wanted && conflicts(l):
 			out = append(out, l)
 		}
 	}
@@ -277,7 +277,7 @@ func removedFirst(have, want State) []Link {
 
 // afterLinkChanges predicts what remains of have after the given interfaces are deleted, and after the kernel has
 // flushed the interfaces that want takes down or assigns a new MAC address.
-func without(have, want State, links []Link) State {
+func afterLinkChanges(have, want State, links []Link) State {
 	gone, flushed, downed := map[string]bool{}, map[string]bool{}, map[string]bool{}
 	for _, l := range links {
 		gone[l.Name] = true
@@ -309,7 +309,7 @@ func without(have, want State, links []Link) State {
 	}
 	base := make(State, len(have))
 	for k, h := range have {
-		on := onLink(h)
+		on := owningLink(h)
 		if gone[on] {
 			continue
 		}
@@ -341,7 +341,7 @@ func without(have, want State, links []Link) State {
 }
 
 // exclusive reports whether l must be the only interface on its parent.
-func (l Link) alone() bool { return l.Mode == "passthru" }
+func (l Link) exclusive() bool { return l.Mode == "passthru" }
 
 // Changeable reports whether a Set operation can turn l into w without recreating the interface.
 //
@@ -349,8 +349,8 @@ func (l Link) alone() bool { return l.Mode == "passthru" }
 // address (within its family) can be changed in place. The VNI, port, proxy and learning settings, group and address
 // family of a VXLAN device, the tag of a VLAN, and the parent cannot.
 func Changeable(l, w Link) bool {
-	l, w = l.Normal(), w.Normal()
-	return l.Kind == w.Kind && l.Parent == w.Parent && l.alone() == w.alone() && l.VID == w.VID && l.Proto == w.Proto &&
+	l, w = l.Normalize(), w.Normalize()
+	return l.Kind == w.Kind && l.Parent == w.Parent && l.exclusive() == w.exclusive() && l.VID == w.VID && l.Proto == w.Proto &&
 		l.VNI == w.VNI && l.Port == w.Port && l.Proxy == w.Proxy && l.Learns == w.Learns && l.Group == w.Group && l.Local.Is4() == w.Local.Is4() &&
 		l.Remote == w.Remote && (!l.Remote.IsValid() || l.Local == w.Local)
 }
@@ -358,7 +358,7 @@ func Changeable(l, w Link) bool {
 // sameLink reports whether the actual interface l already matches the desired interface w. Changeable(l, w) must be
 // true. A zero MAC or MTU in w matches any value.
 func sameLink(l, w Link) bool {
-	l, w = l.Normal(), w.Normal()
+	l, w = l.Normalize(), w.Normalize()
 	return (w.MAC.IsZero() || l.MAC == w.MAC) && (w.MTU == 0 || l.MTU == w.MTU) &&
 		l.Master == w.Master && l.Hindered == w.Hindered && l.Local == w.Local && l.Down == w.Down &&
 		l.Mode == w.Mode && l.Flag == w.Flag && l.BCQueue == w.BCQueue && (w.Mode != "source" || l.Sources == w.Sources)

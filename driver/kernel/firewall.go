@@ -101,32 +101,32 @@ func (p Passage) Key() Key { return Key{"passage", "", fmt.Sprintf("%d-%d", p.A,
 func (p PublishedPort) Key() Key { return Key{"publish", "", p.Proto + " " + p.Host.String()} }
 
 func (g Gateway) String() string {
-	return "gateway dev " + g.Dev + word(g.IPv6, " ipv6") + word(g.Broken, " broken")
+	return "gateway dev " + g.Dev + textIf(g.IPv6, " ipv6") + textIf(g.Broken, " broken")
 }
 
 func (u Uplink) String() string {
-	return "uplink dev " + u.Dev + word(u.IPv6, " ipv6") + word(u.Forward, " forward") + word(u.Loose, " loose") + word(u.Broken, " broken")
+	return "uplink dev " + u.Dev + textIf(u.IPv6, " ipv6") + textIf(u.Forward, " forward") + textIf(u.Loose, " loose") + textIf(u.Broken, " broken")
 }
 
 func (s Source) String() string { return fmt.Sprintf("source %s dev %s", s.IP, s.Dev) }
 
 // String formats p. The result is also the nftables rule comment from which a dump reconstructs p.
 func (p Pool) String() string {
-	return fmt.Sprintf("pool %s network %d", p.Prefix, p.Network) + word(p.NAT, " nat") + word(p.Hosts, " nat-hosts") + word(p.Internal, " internal") + word(p.Return, " return") + word(p.Sealed, " sealed") +
-		word(p.Bridge != "", " bridge "+p.Bridge)
+	return fmt.Sprintf("pool %s network %d", p.Prefix, p.Network) + textIf(p.NAT, " nat") + textIf(p.Hosts, " nat-hosts") + textIf(p.Internal, " internal") + textIf(p.Return, " return") + textIf(p.Sealed, " sealed") +
+		textIf(p.Bridge != "", " bridge "+p.Bridge)
 }
 
 // String formats p. The result is also the nftables rule comment from which a dump reconstructs p.
 func (p Passage) String() string {
-	return fmt.Sprintf("passage %d %d", p.A, p.B) + word(p.Untracked, " untracked")
+	return fmt.Sprintf("passage %d %d", p.A, p.B) + textIf(p.Untracked, " untracked")
 }
 
 func (p PublishedPort) String() string {
 	return fmt.Sprintf("publish %s %s to %s", p.Proto, p.Host, p.To)
 }
 
-func word(is bool, text string) string {
-	if is {
+func textIf(cond bool, text string) string {
+	if cond {
 		return text
 	}
 	return ""
@@ -284,7 +284,7 @@ func (g Guard) String() string {
 	text := fmt.Sprintf("guard %s dev %s", g.Rule, g.Dev)
 	switch {
 	case g.Tunnel.IsValid():
-		text = fmt.Sprintf("guard %s tunnel %s", g.Rule, g.end())
+		text = fmt.Sprintf("guard %s tunnel %s", g.Rule, g.tunnelEndpoint())
 	case g.Subnet.IsValid():
 		text = "guard " + g.Comment()
 	case g.Peer.IsValid():
@@ -304,11 +304,11 @@ func (g Guard) Comment() string {
 	if g.Subnet.IsValid() {
 		return string(g.Rule) + " " + g.Subnet.String()
 	}
-	return string(g.Rule) + " " + g.end()
+	return string(g.Rule) + " " + g.tunnelEndpoint()
 }
 
 // tunnelEndpoint formats the local endpoint of the tunnels that g applies to. Package nft parses the result.
-func (g Guard) end() string {
+func (g Guard) tunnelEndpoint() string {
 	if g.Kind != "" {
 		return string(g.Kind) + " " + g.Tunnel.Addr().String()
 	}

@@ -139,7 +139,7 @@ func JoinMACs(macs []cluster.MAC) string {
 }
 
 // Normalize returns l with all default values replaced by zero values, which is how they appear in a dump.
-func (l Link) Normal() Link {
+func (l Link) Normalize() Link {
 	switch {
 	case l.Kind == Macvlan && l.Mode == "bridge", l.Kind == IPvlan && l.Mode == "l2":
 		l.Mode = ""
@@ -178,7 +178,7 @@ func (l Link) String() string {
 			fmt.Fprintf(&b, " group %s", l.Group)
 		}
 	}
-	switch n := l.Normal(); l.Kind {
+	switch n := l.Normalize(); l.Kind {
 	case WireGuard:
 		fmt.Fprintf(&b, " listen-port %d", l.Port)
 	case IPIP, GRE:

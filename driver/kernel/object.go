@@ -161,19 +161,19 @@ type Addr struct {
 	Prefix netip.Prefix
 }
 
-func (f Route) Key() Key { return Key{"fib", "", f.Dst.String() + word(f.HostOnly, " own")} }
+func (f Route) Key() Key { return Key{"fib", "", f.Dst.String() + textIf(f.HostOnly, " own")} }
 
 func (a Addr) Key() Key { return Key{"addr", a.Dev, a.Prefix.String()} }
 
 func (f Route) String() string {
-	text := "fib " + f.Dst.String() + word(f.HostOnly, " own")
+	text := "fib " + f.Dst.String() + textIf(f.HostOnly, " own")
 	if f.Dev == "" {
-		return text + " unreachable" + word(f.Blackhole, " blackhole")
+		return text + " unreachable" + textIf(f.Blackhole, " blackhole")
 	}
 	if f.Via.IsValid() {
 		text += " via " + f.Via.String()
 	}
-	text += " dev " + f.Dev + word(f.Onlink, " onlink") + f.More
+	text += " dev " + f.Dev + textIf(f.Onlink, " onlink") + f.More
 	if f.Src.IsValid() {
 		text += " src " + f.Src.String()
 	}

@@ -33,7 +33,7 @@ func TestDiffParents(t *testing.T) {
 		options    kernel.Options
 		ops        string
 	}{
-		{"creation: outer VLAN, inner VLAN, shim, its address, routes", stateOf(), plus(lan, kerneltest.Guest), kernel.Options{}, `
+		{"creation: outer VLAN, inner VLAN, shim, its address, routes", stateOf(), plus(lan, kerneltest.ContainerLink), kernel.Options{}, `
 add link eth0.50 type vlan link eth0 protocol 802.1Q id 50 mtu 1500
 add link eth0.50.7 type vlan link eth0.50 protocol 802.1Q id 7 mtu 1500
 add link is-h9 type macvlan link eth0.50.7 address 02:00:00:00:00:59 mtu 1500
@@ -51,7 +51,7 @@ del link eth0.50 type vlan link eth0 protocol 802.1Q id 50 mtu 1500
 del fib 10.9.0.7/32 dev is-h9 src 10.9.0.1
 del addr 10.9.0.1/32 dev is-h9
 `},
-		{"another VLAN protocol needs another device, with all on it", plus(lan, kerneltest.Guest), plus(lan, with(kerneltest.OuterVLAN, func(l *kernel.Link) { l.Proto = "802.1ad" }), kerneltest.Guest), kernel.Options{}, `
+		{"another VLAN protocol needs another device, with all on it", plus(lan, kerneltest.ContainerLink), plus(lan, with(kerneltest.OuterVLAN, func(l *kernel.Link) { l.Proto = "802.1ad" }), kerneltest.ContainerLink), kernel.Options{}, `
 del link eth0.50 type vlan link eth0 protocol 802.1Q id 50 mtu 1500
 add link eth0.50 type vlan link eth0 protocol 802.1ad id 50 mtu 1500
 add link eth0.50.7 type vlan link eth0.50 protocol 802.1Q id 7 mtu 1500

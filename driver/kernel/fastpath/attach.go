@@ -68,7 +68,7 @@ func (a attached) isOurs() bool {
 }
 
 // isProgram reports whether a is the given program. It returns false if program is nil.
-func (a attached) is(program *ebpf.Program) (bool, error) {
+func (a attached) isProgram(program *ebpf.Program) (bool, error) {
 	if program == nil {
 		return false, nil
 	}
@@ -89,30 +89,30 @@ func (p *Programs) Attach(index int, kind Kind) error {
 		}
 	}
 	for _, h := range hooks {
-		all, tcx, err := list(index, h)
+		all, tcx, err := listPrograms(index, h)
 		if err != nil {
 			return err
 		}
-		var former []attached // our programs that must be replaced
-		program, there := p.Programs[symbolOf(kind, h)], false
+		var previous []attached // our programs that must be replaced
+		program, present := p.Programs[symbolOf(kind, h)], false
 		for _, a := range all {
-			is, err := a.is(program)
+			same, err := a.isProgram(program)
 			switch {
 			case err != nil:
 				return err
-			case is:
-				there = true
+			case same:
+				present = true
 			case a.isOurs():
-				former = append(former, a)
+				previous = append(previous, a)
 				p.inherit(a.id)
 			}
 		}
-		if program != nil && !there {
-			if err := put(index, h, tcx, program, nameOf(kind, h)); err != nil {
+		if program != nil && !present {
+			if err := attachProgram(index, h, tcx, program, nameOf(kind, h)); err != nil {
 				return err
 			}
 		}
-		if err := remove(index, h, tcx, former); err != nil {
+		if err := detachPrograms(index, h, tcx, previous); err != nil {
 			return err
 		}
 	}
@@ -137,12 +137,12 @@ func (p *Programs) setPort(variable string, index int) error {
 // which process attached them.
 func Detach(index int) error {
 	for _, h := range hooks {
-		all, tcx, err := list(index, h)
+		all, tcx, err := listPrograms(index, h)
 		if err != nil {
 			return err
 		}
 		ours := slices.DeleteFunc(all, func(a attached) bool { return !a.isOurs() })
-		if err := remove(index, h, tcx, ours); err != nil {
+		if err := detachPrograms(index, h, tcx, ours); err != nil {
 			return err
 		}
 	}
@@ -153,7 +153,7 @@ func Detach(index int) error {
 var oldKernel = false
 
 // listPrograms returns the programs that are attached to a hook, and reports whether the kernel supports tcx.
-func list(index int, h hook) (all []attached, tcx bool, err error) {
+func listPrograms(index int, h hook) (all []attached, tcx bool, err error) {
 	if !oldKernel {
 		found, err := link.QueryPrograms(link.QueryOptions{Target: index, Attach: h.tcx})
 		switch {
@@ -163,7 +163,7 @@ func list(index int, h hook) (all []attached, tcx bool, err error) {
 			return nil, true, err
 		case err == nil:
 			for _, p := range found.Programs {
-				a, err := named(p.ID)
+				a, err := describeProgram(p.ID)
 				if errors.Is(err, unix.ENOENT) {
 					continue // unloaded since the query
 				}
@@ -187,7 +187,7 @@ func list(index int, h hook) (all []attached, tcx bool, err error) {
 	return all, false, nil
 }
 
-func named(id ebpf.ProgramID) (attached, error) {
+func describeProgram(id ebpf.ProgramID) (attached, error) {
 	program, err := ebpf.NewProgramFromID(id)
 	if err != nil {
 		return attached{}, err
@@ -204,7 +204,7 @@ func clsact(index int) *netlink.Clsact {
 	return &netlink.Clsact{QdiscAttrs: netlink.QdiscAttrs{LinkIndex: index, Handle: netlink.MakeHandle(0xffff, 0), Parent: netlink.HANDLE_CLSACT}}
 }
 
-func put(index int, h hook, tcx bool, program *ebpf.Program, name string) error {
+func attachProgram(index int, h hook, tcx bool, program *ebpf.Program, name string) error {
 	if tcx {
 		return link.RawAttachProgram(link.RawAttachProgramOptions{Target: index, Program: program, Attach: h.tcx})
 	}
@@ -219,7 +219,7 @@ func put(index int, h hook, tcx bool, program *ebpf.Program, name string) error 
 }
 
 // removeEmptyClsact deletes the interface's clsact qdisc if no filters are left on it.
-func removeEmpty(index int) {
+func removeEmptyClsact(index int) {
 	link := &netlink.Dummy{LinkAttrs: netlink.LinkAttrs{Index: index}}
 	for _, h := range hooks {
 		if filters, err := netlink.FilterList(link, h.tc); err != nil || len(filters) > 0 {
@@ -229,9 +229,9 @@ func removeEmpty(index int) {
 	_ = netlink.QdiscDel(clsact(index))
 }
 
-func remove(index int, h hook, tcx bool, ours []attached) error {
+func detachPrograms(index int, h hook, tcx bool, ours []attached) error {
 	if len(ours) > 0 && !tcx {
-		defer removeEmpty(index)
+		defer removeEmptyClsact(index)
 	}
 	for _, a := range ours {
 		if !tcx {
@@ -275,7 +275,7 @@ func ListQdiscs() (Qdiscs, error) {
 // FindConflict describes a third-party qdisc, filter or program on an interface that fast path packets would bypass. It
 // returns "" if there is none. The egress side of Wire and WireGuard interfaces never conflicts, because fast path
 // packets still pass through it.
-func (q Qdiscs) Bypassed(index int, kind Kind) (string, error) {
+func (q Qdiscs) FindConflict(index int, kind Kind) (string, error) {
 	wire, filters := kind == Wire || kind == WireGuard, false
 	for _, qdisc := range q[index] {
 		switch name := qdisc.Type(); {
@@ -289,7 +289,7 @@ func (q Qdiscs) Bypassed(index int, kind Kind) (string, error) {
 		if wire && h.tc == netlink.HANDLE_MIN_EGRESS {
 			continue
 		}
-		programs, _, err := list(index, h)
+		programs, _, err := listPrograms(index, h)
 		if err != nil {
 			return "", err
 		}

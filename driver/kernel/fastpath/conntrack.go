@@ -20,22 +20,22 @@ import (
 )
 
 const (
-	valid    = 600 * time.Millisecond // must equal VALID in the BPF programs
-	round    = 2 * time.Second        // between checks of connections on the fast path
-	rest     = time.Minute            // between checks of a connection that has left the fast path
-	untended = 5 * round              // the programs stop forwarding after this long without a check
+	validFor        = 600 * time.Millisecond // must equal VALID in the BPF programs
+	checkInterval   = 2 * time.Second        // between checks of connections on the fast path
+	recheckInterval = time.Minute            // between checks of a connection that has left the fast path
+	watchdogTimeout = 5 * checkInterval      // the programs stop forwarding after this long without a check
 )
 
 // flowManager keeps connection tracking consistent although fast path packets bypass it. It approves each flow before
 // the programs may forward it, and maintains the conntrack entries of TCP connections until they end.
-type tender struct {
-	flows, eased *ebpf.Map
-	tended       *ebpf.Variable
-	wishes       *ringbuf.Reader
-	conntrack    conntrack
-	log          logrus.FieldLogger
-	warned       sync.Once
-	done         chan struct{}
+type flowManager struct {
+	flows, approved *ebpf.Map
+	deadline        *ebpf.Variable
+	requests        *ringbuf.Reader
+	conntrack       conntrack
+	log             logrus.FieldLogger
+	warned          sync.Once
+	done            chan struct{}
 
 	mu          sync.Mutex
 	connections map[flowKey]connection // one entry per direction
@@ -55,18 +55,18 @@ func now() time.Duration {
 }
 
 // startFlowManager starts a flowManager in the calling thread's network namespace.
-func tend(c *ebpf.Collection, log logrus.FieldLogger) (*tender, error) {
+func startFlowManager(c *ebpf.Collection, log logrus.FieldLogger) (*flowManager, error) {
 	ns, err := os.Open("/proc/thread-self/ns/net")
 	if err != nil {
 		return nil, err
 	}
-	wishes, err := ringbuf.NewReader(c.Maps["wishes"])
+	requests, err := ringbuf.NewReader(c.Maps["wishes"])
 	if err != nil {
 		ns.Close()
 		return nil, fmt.Errorf("open ring buffer of the BPF programs: %w", err)
 	}
-	t := &tender{
-		flows: c.Maps["flows"], eased: c.Maps["eased"], tended: c.Variables["tended"], wishes: wishes,
+	t := &flowManager{
+		flows: c.Maps["flows"], approved: c.Maps["eased"], deadline: c.Variables["tended"], requests: requests,
 		log: log, done: make(chan struct{}), connections: map[flowKey]connection{},
 	}
 	go func() {
@@ -79,12 +79,12 @@ func tend(c *ebpf.Collection, log logrus.FieldLogger) (*tender, error) {
 	return t, nil
 }
 
-func (t *tender) stop() {
-	t.wishes.Close()
+func (t *flowManager) stop() {
+	t.requests.Close()
 	<-t.done
 }
 
-func (t *tender) run() error {
+func (t *flowManager) run() error {
 	socket, err := nl.Subscribe(unix.NETLINK_NETFILTER)
 	if err != nil {
 		return fmt.Errorf("open connection tracking: %w", err)
@@ -95,16 +95,16 @@ func (t *tender) run() error {
 		return fmt.Errorf("set netlink timeout: %w", err)
 	}
 	t.conntrack = conntrack{&nl.SocketHandle{Socket: socket}}
-	defer t.leave()
-	var wish ringbuf.Record
+	defer t.releaseAll()
+	var request ringbuf.Record
 	for {
-		if err := t.tended.Set(uint64(now() + untended)); err != nil {
+		if err := t.deadline.Set(uint64(now() + watchdogTimeout)); err != nil {
 			return err
 		}
-		t.warn(t.settleAll())
-		next := time.Now().Add(round)
-		for t.wishes.SetDeadline(next); time.Now().Before(next); {
-			switch err := t.wishes.ReadInto(&wish); {
+		t.warn(t.refreshTimeouts())
+		next := time.Now().Add(checkInterval)
+		for t.requests.SetDeadline(next); time.Now().Before(next); {
+			switch err := t.requests.ReadInto(&request); {
 			case errors.Is(err, ringbuf.ErrClosed):
 				return nil
 			case errors.Is(err, os.ErrDeadlineExceeded):
@@ -112,7 +112,7 @@ func (t *tender) run() error {
 			case err != nil:
 				return err
 			default:
-				t.warn(t.allow(flowKey(wish.RawSample), binary.NativeEndian.Uint64(wish.RawSample[len(flowKey{}):])))
+				t.warn(t.allow(flowKey(request.RawSample), binary.NativeEndian.Uint64(request.RawSample[len(flowKey{}):])))
 			}
 		}
 	}
@@ -120,7 +120,7 @@ func (t *tender) run() error {
 
 // warn logs the first error that it receives. It ignores ENOENT, which means that the connection has ended in the
 // meantime.
-func (t *tender) warn(err error) {
+func (t *flowManager) warn(err error) {
 	if err != nil && !errors.Is(err, unix.ENOENT) {
 		t.warned.Do(func() {
 			t.log.WithError(err).Warn("cannot update connection tracking; the affected connections take the kernel path")
@@ -130,48 +130,48 @@ func (t *tender) warn(err error) {
 
 // allow approves a flow for the fast path if connection tracking does not need to see its packets. since is the start
 // time of the flow, which distinguishes it from earlier flows with the same key.
-func (t *tender) allow(k flowKey, since uint64) error {
+func (t *flowManager) allow(k flowKey, since uint64) error {
 	e, err := t.conntrack.get(k)
-	if !e.found || e.helped {
+	if !e.found || e.hasHelper {
 		return err
 	}
 	if k.protocol() == unix.IPPROTO_TCP {
 		if !e.established {
 			return nil
 		}
-		if err := t.conntrack.ease(k, 0); err != nil {
+		if err := t.conntrack.relax(k, 0); err != nil {
 			return err
 		}
 		t.mu.Lock()
 		defer t.mu.Unlock()
 		t.connections[k] = connection{}
 	}
-	return t.eased.Put(k, since)
+	return t.approved.Put(k, since)
 }
 
 // adopt takes over a flow that an earlier process approved. It also adds the flow to the BPF map, so that the next
 // process can adopt it in turn.
-func (t *tender) adopt(k flowKey) {
-	if k.protocol() == unix.IPPROTO_TCP && t.eased.Update(k, uint64(0), ebpf.UpdateNoExist) == nil {
+func (t *flowManager) adopt(k flowKey) {
+	if k.protocol() == unix.IPPROTO_TCP && t.approved.Update(k, uint64(0), ebpf.UpdateNoExist) == nil {
 		t.mu.Lock()
 		defer t.mu.Unlock()
-		t.connections[k] = connection{due: now() + valid}
+		t.connections[k] = connection{due: now() + validFor}
 	}
 }
 
 // releaseAll returns all connections to the kernel path.
-func (t *tender) leave() {
-	t.warn(t.tended.Set(uint64(0)))
+func (t *flowManager) releaseAll() {
+	t.warn(t.deadline.Set(uint64(0)))
 	t.mu.Lock()
 	for k := range t.connections {
 		_ = t.flows.Delete(k) // the flow may already be gone
 	}
 	t.mu.Unlock()
-	t.warn(t.settleAll())
+	t.warn(t.refreshTimeouts())
 }
 
 // refreshTimeouts calls refreshTimeout for each connection that is due for a check and is not using the fast path.
-func (t *tender) settleAll() error {
+func (t *flowManager) refreshTimeouts() error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if len(t.connections) == 0 {
@@ -183,8 +183,8 @@ func (t *tender) settleAll() error {
 	}
 	at := now()
 	for k, c := range t.connections {
-		if c.due <= at && !t.busy(k, at) {
-			t.warn(t.settle(k, c, keep))
+		if c.due <= at && !t.isActive(k, at) {
+			t.warn(t.refreshTimeout(k, c, keep))
 		}
 	}
 	return nil
@@ -192,38 +192,38 @@ func (t *tender) settleAll() error {
 
 // isActive reports whether a flow may be using the fast path, because one of its packets recently completed the kernel
 // path.
-func (t *tender) busy(k flowKey, at time.Duration) bool {
+func (t *flowManager) isActive(k flowKey, at time.Duration) bool {
 	flow, _ := t.flows.LookupBytes(k)
-	return flow != nil && at-time.Duration(binary.NativeEndian.Uint64(flow)) < 2*valid // the programs use a coarser clock
+	return flow != nil && at-time.Duration(binary.NativeEndian.Uint64(flow)) < 2*validFor // the programs use a coarser clock
 }
 
 // refreshTimeout gives a conntrack entry the full timeout of an established connection, as if conntrack had seen every
 // packet. It does so again if a later packet has shortened the timeout. That happens when conntrack last saw a zero
 // window or retransmissions, and no netlink request can clear that state.
-func (t *tender) settle(k flowKey, c connection, keep timeouts) error {
+func (t *flowManager) refreshTimeout(k flowKey, c connection, keep timeouts) error {
 	e, err := t.conntrack.get(k)
 	if err != nil {
 		return err
 	}
 	if !e.established || !e.liberal { // the connection ended, or a new one has the same key
 		delete(t.connections, k)
-		return t.eased.Delete(k)
+		return t.approved.Delete(k)
 	}
 	at := now()
-	reset := e.left <= keep.reset // an RST that conntrack cannot verify shortens the timeout but keeps the state
-	if !reset && (c.expires == 0 || at+e.left < c.expires-round) {
-		if err := t.conntrack.ease(k, keep.established); err != nil {
+	reset := e.timeout <= keep.reset // an RST that conntrack cannot verify shortens the timeout but keeps the state
+	if !reset && (c.expires == 0 || at+e.timeout < c.expires-checkInterval) {
+		if err := t.conntrack.relax(k, keep.established); err != nil {
 			return err
 		}
-		e.left = keep.established
+		e.timeout = keep.established
 	}
-	t.connections[k] = connection{due: at + rest, expires: at + e.left}
+	t.connections[k] = connection{due: at + recheckInterval, expires: at + e.timeout}
 	return nil
 }
 
 // From include/uapi/linux/netfilter/nfnetlink_conntrack.h and nf_conntrack_tcp.h.
 const (
-	helper         = 5    // CTA_HELP
+	ctaHelp        = 5    // CTA_HELP
 	beLiberal      = 0x08 // IP_CT_TCP_FLAG_BE_LIBERAL
 	unacknowledged = 0x10 // IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED
 	maxAckSet      = 0x20 // IP_CT_TCP_FLAG_MAXACK_SET
@@ -240,29 +240,29 @@ type conntrack struct{ socket *nl.SocketHandle }
 // entry is the conntrack state of a connection.
 type entry struct {
 	found       bool // false if the connection is untracked or in another zone
-	helped      bool // a conntrack helper, such as the one for FTP, inspects its packets
+	hasHelper   bool // a conntrack helper, such as the one for FTP, inspects its packets
 	established bool // TCP only, like liberal
 	liberal     bool
-	left        time.Duration
+	timeout     time.Duration
 }
 
 func (c conntrack) get(k flowKey) (e entry, err error) {
-	answers, err := c.request(nl.IPCTNL_MSG_CT_GET, k).Execute(unix.NETLINK_NETFILTER, 0)
+	replies, err := c.request(nl.IPCTNL_MSG_CT_GET, k).Execute(unix.NETLINK_NETFILTER, 0)
 	if errors.Is(err, unix.ENOENT) {
 		return entry{}, nil
 	}
-	if err != nil || len(answers) == 0 {
+	if err != nil || len(replies) == 0 {
 		return entry{}, err
 	}
-	all := answers[0][nl.SizeofNfgenmsg:]
+	all := replies[0][nl.SizeofNfgenmsg:]
 	tcp := attribute(attribute(all, nl.CTA_PROTOINFO), nl.CTA_PROTOINFO_TCP)
 	state, flags := attribute(tcp, nl.CTA_PROTOINFO_TCP_STATE), attribute(tcp, nl.CTA_PROTOINFO_TCP_FLAGS_ORIGINAL)
 	e = entry{
-		found: true, helped: attribute(all, helper) != nil,
+		found: true, hasHelper: attribute(all, ctaHelp) != nil,
 		established: len(state) > 0 && state[0] == nl.TCP_CONNTRACK_ESTABLISHED, liberal: len(flags) > 0 && flags[0]&beLiberal != 0,
 	}
 	if left := attribute(all, nl.CTA_TIMEOUT); len(left) == 4 {
-		e.left = time.Duration(binary.BigEndian.Uint32(left)) * time.Second
+		e.timeout = time.Duration(binary.BigEndian.Uint32(left)) * time.Second
 	}
 	return e, nil
 }
@@ -284,7 +284,7 @@ func attribute(all []byte, kind uint16) []byte {
 // (tcp_in_window in nf_conntrack_proto_tcp.c). It would keep waiting for the acknowledgment of the last segment that it
 // saw, and expire the entry after 5 minutes. After 2 GB of data it would also mistake a valid RST for an old one. relax
 // therefore clears the flags behind these two checks.
-func (c conntrack) ease(k flowKey, keep time.Duration) error {
+func (c conntrack) relax(k flowKey, keep time.Duration) error {
 	r := c.request(nl.IPCTNL_MSG_CT_NEW, k)
 	info := nl.NewRtAttr(nl.CTA_PROTOINFO|unix.NLA_F_NESTED, nil)
 	tcp := info.AddRtAttr(nl.CTA_PROTOINFO_TCP|unix.NLA_F_NESTED, nil)

@@ -25,7 +25,7 @@ const flowMemory = 1. / 800
 // Programs is a loaded instance of the fast path's BPF programs and maps.
 type Programs struct {
 	*ebpf.Collection
-	tender    *tender
+	manager   *flowManager
 	blocks    map[netip.Prefix][16]byte // see SetBlocks
 	subnets   map[netip.Prefix]uint32
 	inherited map[ebpf.MapID]bool
@@ -65,23 +65,23 @@ func load(log logrus.FieldLogger, decapGSO bool) (*Programs, error) {
 			spec.Programs[symbolOf(kind, h)].Name = nameOf(kind, h)
 		}
 	}
-	flows := flowsOf(memory())
+	flows := maxFlows(memory())
 	spec.Maps["flows"].MaxEntries, spec.Maps["eased"].MaxEntries = flows, flows
 	c, err := ebpf.NewCollection(spec)
 	if err != nil {
-		return nil, fmt.Errorf("load BPF programs: %w", explain(err))
+		return nil, fmt.Errorf("load BPF programs: %w", explainLoadError(err))
 	}
-	t, err := tend(c, log)
+	t, err := startFlowManager(c, log)
 	if err != nil {
 		c.Close()
 		return nil, err
 	}
-	return &Programs{Collection: c, tender: t, blocks: map[netip.Prefix][16]byte{}, subnets: map[netip.Prefix]uint32{}, inherited: map[ebpf.MapID]bool{}}, nil
+	return &Programs{Collection: c, manager: t, blocks: map[netip.Prefix][16]byte{}, subnets: map[netip.Prefix]uint32{}, inherited: map[ebpf.MapID]bool{}}, nil
 }
 
 // Close releases the programs. Attached programs remain attached, but leave their flows to the kernel path.
 func (p *Programs) Close() {
-	p.tender.stop()
+	p.manager.stop()
 	p.Collection.Close()
 }
 
@@ -89,12 +89,12 @@ func (p *Programs) Close() {
 // packets without VXLAN headers, because remote hosts may keep sending such packets for a moment. It also adopts the
 // connections of which conntrack has missed packets.
 func (p *Programs) inherit(id ebpf.ProgramID) {
-	former, err := ebpf.NewProgramFromID(id)
+	previous, err := ebpf.NewProgramFromID(id)
 	if err != nil {
 		return
 	}
-	defer former.Close()
-	info, err := former.Info()
+	defer previous.Close()
+	info, err := previous.Info()
 	if err != nil {
 		return
 	}
@@ -109,15 +109,15 @@ func (p *Programs) inherit(id ebpf.ProgramID) {
 		}
 		p.inherited[id] = true
 		var key, value []byte
-		switch about, err := m.Info(); {
+		switch mapInfo, err := m.Info(); {
 		case err != nil:
-		case about.Name == "ways" && m.ValueSize() == p.Maps["ways"].ValueSize():
+		case mapInfo.Name == "ways" && m.ValueSize() == p.Maps["ways"].ValueSize():
 			for all := m.Iterate(); all.Next(&key, &value); {
 				_ = p.Maps["ways"].Update(key, value, ebpf.UpdateNoExist)
 			}
-		case about.Name == "eased" && m.KeySize() == p.Maps["eased"].KeySize():
+		case mapInfo.Name == "eased" && m.KeySize() == p.Maps["eased"].KeySize():
 			for all := m.Iterate(); all.Next(&key, &value); {
-				p.tender.adopt(flowKey(key))
+				p.manager.adopt(flowKey(key))
 			}
 		}
 		m.Close()
@@ -125,14 +125,14 @@ func (p *Programs) inherit(id ebpf.ProgramID) {
 }
 
 // PacketCounts returns the number of packets that the fast path has sent to and received from the physical network.
-func (p *Programs) Carried() (out, in uint64) {
+func (p *Programs) PacketCounts() (out, in uint64) {
 	sum := func(key uint32) (n uint64) {
-		var each []uint64
-		if p.Maps["carried"].Lookup(key, &each) != nil {
+		var perCPU []uint64
+		if p.Maps["carried"].Lookup(key, &perCPU) != nil {
 			return 0
 		}
-		for _, processor := range each {
-			n += processor
+		for _, count := range perCPU {
+			n += count
 		}
 		return n
 	}
@@ -141,7 +141,7 @@ func (p *Programs) Carried() (out, in uint64) {
 
 // maxFlows returns the size of the flow table for a host with the given amount of memory in bytes. The result is a
 // power of two.
-func flowsOf(memory uint64) uint32 {
+func maxFlows(memory uint64) uint32 {
 	n := uint32(1 << 12)
 	for n < 1<<18 && uint64(n)*2*150 < uint64(float64(memory)*flowMemory) {
 		n *= 2
@@ -158,13 +158,13 @@ func memory() uint64 {
 }
 
 // explainLoadError adds the likely cause to an error from loading the programs.
-func explain(err error) error {
-	var refused *ebpf.VerifierError
+func explainLoadError(err error) error {
+	var verifierErr *ebpf.VerifierError
 	switch {
 	case errors.Is(err, unix.EPERM):
 		return errors.New("the kernel is locked down, or this process lacks permission: " + err.Error())
-	case errors.As(err, &refused):
-		return fmt.Errorf("the kernel lacks BPF features that are available from Linux 5.13 on: %w", refused)
+	case errors.As(err, &verifierErr):
+		return fmt.Errorf("the kernel lacks BPF features that are available from Linux 5.13 on: %w", verifierErr)
 	}
 	return err
 }
@@ -187,26 +187,26 @@ func (p *Programs) SetBlocks(vteps map[netip.Prefix]netip.Addr, devices map[neti
 	for prefix, vtep := range vteps {
 		blocks[prefix] = vtep.As16()
 	}
-	return errors.Join(fill(p.Maps["blocks"], p.blocks, blocks), fill(p.Maps["subnets"], p.subnets, devices))
+	return errors.Join(syncMap(p.Maps["blocks"], p.blocks, blocks), syncMap(p.Maps["subnets"], p.subnets, devices))
 }
 
 // syncMap updates the prefix map m so that it contains exactly want. current must mirror the contents of m, and is
 // updated along with it.
-func fill[V comparable](m *ebpf.Map, has, want map[netip.Prefix]V) error {
-	for prefix := range has {
+func syncMap[V comparable](m *ebpf.Map, current, want map[netip.Prefix]V) error {
+	for prefix := range current {
 		if _, still := want[prefix]; !still {
 			if err := m.Delete(blockOf(prefix)); err != nil && !errors.Is(err, ebpf.ErrKeyNotExist) {
 				return fmt.Errorf("delete %s from BPF map: %w", prefix, err)
 			}
-			delete(has, prefix)
+			delete(current, prefix)
 		}
 	}
 	for prefix, value := range want {
-		if has[prefix] != value {
+		if current[prefix] != value {
 			if err := m.Put(blockOf(prefix), value); err != nil {
 				return fmt.Errorf("add %s to BPF map: %w", prefix, err)
 			}
-			has[prefix] = value
+			current[prefix] = value
 		}
 	}
 	return nil

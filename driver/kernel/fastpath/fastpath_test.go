@@ -129,7 +129,7 @@ func (h *host) detach(t testing.TB, links ...string) {
 
 // carried reports whether both directions are.
 func (h *host) carried() error {
-	if out, in := h.programs.Carried(); out == 0 || in == 0 {
+	if out, in := h.programs.PacketCounts(); out == 0 || in == 0 {
 		return fmt.Errorf("%d packets to the wire and %d from it took the fast path", out, in)
 	}
 	return nil
@@ -402,20 +402,20 @@ func TestNextProcess(t *testing.T) {
 			echo(t, b.box, "10.0.2.2:53")
 			c := dial(t, a.box, "udp", "10.0.2.2:53")
 			until(t, c, a, b)
-			former := a.programs
+			previous := a.programs
 			a.load(t)
 			until(t, c, a, b)
-			before, _ := former.Carried()
+			before, _ := previous.PacketCounts()
 			until(t, c, a, b)
-			if after, _ := former.Carried(); after != before {
+			if after, _ := previous.PacketCounts(); after != before {
 				t.Errorf("%d packets more by the former programs", after-before)
 			}
 			a.detach(t, "u0", "c0")
-			before, _ = a.programs.Carried()
+			before, _ = a.programs.PacketCounts()
 			for range 100 {
 				lantest.Await(t, "an answer", func() error { return ask(c, 100) })
 			}
-			if after, _ := a.programs.Carried(); after != before {
+			if after, _ := a.programs.PacketCounts(); after != before {
 				t.Errorf("%d packets more after the programs were detached", after-before)
 			}
 			if left := a.Sh("tc qdisc show dev u0"); strings.Contains(left, "clsact") {

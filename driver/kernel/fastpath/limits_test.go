@@ -15,12 +15,12 @@ import (
 // awaitFast waits until the packets of a connection take the fast path on a host.
 func awaitFast(t *testing.T, c net.Conn, h *host) {
 	t.Helper()
-	before, _ := h.programs.Carried()
+	before, _ := h.programs.PacketCounts()
 	lantest.Await(t, "the connection takes the fast path", func() error {
 		if err := askWithin(c, 100, 5*time.Second); err != nil {
 			t.Fatal(err)
 		}
-		if now, _ := h.programs.Carried(); now == before {
+		if now, _ := h.programs.PacketCounts(); now == before {
 			return fmt.Errorf("the count remains %d", now)
 		}
 		return nil

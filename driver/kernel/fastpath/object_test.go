@@ -28,7 +28,7 @@ func TestObject(t *testing.T) {
 
 func TestFlowsOf(t *testing.T) {
 	for memory, want := range map[uint64]uint32{0: 1 << 12, 512 << 20: 1 << 12, 4 << 30: 1 << 15, 24 << 30: 1 << 17, 1 << 40: 1 << 18} {
-		if got := flowsOf(memory); got != want {
+		if got := maxFlows(memory); got != want {
 			t.Errorf("%d flows in %d MB, not %d", got, memory>>20, want)
 		}
 	}

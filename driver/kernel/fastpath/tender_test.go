@@ -60,10 +60,10 @@ func pour(t *testing.T, from, to net.Conn, megabytes int) {
 // pourFast sends until more was carried than a window holds.
 func pourFast(t *testing.T, from, to net.Conn, h *host) {
 	t.Helper()
-	out, in := h.programs.Carried()
+	out, in := h.programs.PacketCounts()
 	lantest.Await(t, "the fast path", func() error {
 		pour(t, from, to, 32)
-		if nowOut, nowIn := h.programs.Carried(); nowOut == out || nowIn == in {
+		if nowOut, nowIn := h.programs.PacketCounts(); nowOut == out || nowIn == in {
 			return errors.New("one direction is not carried")
 		}
 		return nil
@@ -109,9 +109,9 @@ func TestIdle(t *testing.T) {
 		"running": func(*testing.T, *host) {},
 		"stopped": func(_ *testing.T, h *host) { h.programs.Close() },
 		"killed": func(t *testing.T, h *host) {
-			h.programs.tender.mu.Lock()
-			clear(h.programs.tender.connections)
-			h.programs.tender.mu.Unlock()
+			h.programs.manager.mu.Lock()
+			clear(h.programs.manager.connections)
+			h.programs.manager.mu.Unlock()
 			h.load(t)
 		},
 	} {
@@ -124,7 +124,7 @@ func TestIdle(t *testing.T) {
 			if err := a.programs.Maps["eased"].NextKey(nil, &k); err != nil {
 				t.Fatal(err)
 			}
-			if err := a.programs.tender.conntrack.ease(k, 5*time.Minute); err != nil {
+			if err := a.programs.manager.conntrack.relax(k, 5*time.Minute); err != nil {
 				t.Fatal(err)
 			}
 			then(t, a)
@@ -153,7 +153,7 @@ func TestNotAllowed(t *testing.T) {
 			a.Sh("iptables-nft -t raw -A PREROUTING -p tcp -j CT %s", target)
 			client, server := connect(t, a, listen(t, b.box, "10.0.2.2:21"))
 			pourFast(t, server, client, b)
-			if out, in := a.programs.Carried(); out+in > 0 {
+			if out, in := a.programs.PacketCounts(); out+in > 0 {
 				t.Errorf("%d and %d packets were carried", out, in)
 			}
 		})
@@ -167,15 +167,15 @@ func TestUntended(t *testing.T) {
 	echo(t, b.box, "10.0.2.2:53")
 	c := dial(t, a.box, "udp", "10.0.2.2:53")
 	until(t, c, a, b)
-	a.programs.tender.stop()
+	a.programs.manager.stop()
 	lantest.Await(t, "the plain path", func() error {
-		before, _ := a.programs.Carried()
+		before, _ := a.programs.PacketCounts()
 		for range 1000 {
 			if err := ask(c, 100); err != nil {
 				return err
 			}
 		}
-		if after, _ := a.programs.Carried(); after != before {
+		if after, _ := a.programs.PacketCounts(); after != before {
 			return fmt.Errorf("%d packets were carried", after-before)
 		}
 		return nil
@@ -231,7 +231,7 @@ func BenchmarkFlows(b *testing.B) {
 					n++
 					trip(n)
 				}
-				out, _ := left.programs.Carried()
+				out, _ := left.programs.PacketCounts()
 				b.ReportMetric(float64(longest.Microseconds())/1000, "max-ms")
 				b.ReportMetric(float64(out)/float64(b.N), "carried")
 			})

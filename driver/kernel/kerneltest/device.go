@@ -25,7 +25,7 @@ func (f *Fake) SetDevice(d kernel.Device) {
 	if !d.Up {
 		f.flushDown(d.Name)
 	}
-	f.carry(d.Name, !d.Up)
+	f.propagateDown(d.Name, !d.Up)
 	f.wake()
 }
 
@@ -77,7 +77,7 @@ func (f *Fake) RenameDevice(from, to string) {
 func (f *Fake) Links(ctx context.Context) ([]kernel.Device, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if err := f.fails(ctx, "links"); err != nil {
+	if err := f.injectedError(ctx, "links"); err != nil {
 		return nil, err
 	}
 	all := map[string]kernel.Device{}
@@ -133,7 +133,7 @@ func (f *Fake) SandboxChildren(ctx context.Context) (map[int][]kernel.Child, err
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.childScans++
-	if err := f.fails(ctx, "children"); err != nil {
+	if err := f.injectedError(ctx, "children"); err != nil {
 		return nil, err
 	}
 	out := map[int][]kernel.Child{}
@@ -176,8 +176,8 @@ func childOf(l kernel.Link, name, sandbox string) (kernel.Child, bool) {
 // deleted.
 func (f *Fake) index(name string) int {
 	if f.indexes[name] == 0 {
-		f.newest++
-		f.indexes[name] = f.newest
+		f.lastIndex++
+		f.indexes[name] = f.lastIndex
 	}
 	return f.indexes[name]
 }
@@ -186,18 +186,18 @@ func (f *Fake) index(name string) int {
 func (f *Fake) WatchLinks(names ...string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.heeded = slices.Clone(names)
+	f.watched = slices.Clone(names)
 }
 
 // WatchedLinks returns the names passed to the last call of WatchLinks.
 func (f *Fake) WatchedLinks() []string {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return slices.Clone(f.heeded)
+	return slices.Clone(f.watched)
 }
 
 // anyLink looks up an interface by name, whether it is ours or a third-party one.
-func (f *Fake) below(name string) (kernel.Link, bool) {
+func (f *Fake) anyLink(name string) (kernel.Link, bool) {
 	if d, ok := f.devices[name]; ok {
 		return kernel.Link{Name: name, Kind: d.Kind, MTU: d.MTU, MAC: d.MAC, Down: !d.Up, Master: d.Master}, true
 	}
@@ -238,11 +238,11 @@ func (f *Fake) MakeInterface(ctx context.Context, h kernel.Interface) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	text := "make " + h.Link.Name
-	err := f.fails(ctx, text)
+	err := f.injectedError(ctx, text)
 	if err == nil {
-		err = f.makeInterface(h)
+		err = f.createInterface(h)
 	}
-	f.note(text, err)
+	f.record(text, err)
 	return err
 }
 
@@ -250,30 +250,30 @@ func (f *Fake) RestoreInterface(ctx context.Context, h kernel.Interface) (bool, 
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	text := "restore " + h.Link.Name
-	err := f.fails(ctx, text)
+	err := f.injectedError(ctx, text)
 	made := false
 	if err == nil {
 		made, err = f.restoreInterface(h)
 	}
 	if made || err != nil {
-		f.note(text, err)
+		f.record(text, err)
 	}
 	return made, err
 }
 
 func (f *Fake) CutOff(ctx context.Context, h kernel.Interface) (bool, error) {
-	return f.setCutOff(ctx, "cut-off", h, true)
+	return f.setFenced(ctx, "cut-off", h, true)
 }
 
 func (f *Fake) Reconnect(ctx context.Context, h kernel.Interface) (bool, error) {
-	return f.setCutOff(ctx, "reconnect", h, false)
+	return f.setFenced(ctx, "reconnect", h, false)
 }
 
-func (f *Fake) setCutOff(ctx context.Context, verb string, h kernel.Interface, muted bool) (bool, error) {
+func (f *Fake) setFenced(ctx context.Context, verb string, h kernel.Interface, fenced bool) (bool, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	text := verb + " " + h.Link.Name
-	if err := f.fails(ctx, text); err != nil {
+	if err := f.injectedError(ctx, text); err != nil {
 		return false, err
 	}
 	inside := f.sandboxes[h.Sandbox]
@@ -281,21 +281,21 @@ func (f *Fake) setCutOff(ctx context.Context, verb string, h kernel.Interface, m
 		return false, kernel.ErrNoSandbox
 	}
 	in := inside[f.find(h)]
-	if in == nil || in.Link.Down == muted {
+	if in == nil || in.Link.Down == fenced {
 		return false, nil
 	}
-	in.Link.Down, in.Routes = muted, nil // an interface that goes down loses its routes
-	if !muted {
+	in.Link.Down, in.Routes = fenced, nil // an interface that goes down loses its routes
+	if !fenced {
 		in.Routes = h.Routes
 	}
-	f.note(text, nil)
+	f.record(text, nil)
 	return true, nil
 }
 
 func (f *Fake) InterfaceName(ctx context.Context, h kernel.Interface) (string, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if err := f.fails(ctx, "observe "+h.Sandbox); err != nil {
+	if err := f.injectedError(ctx, "observe "+h.Sandbox); err != nil {
 		return "", err
 	}
 	if f.sandboxes[h.Sandbox] == nil {
@@ -310,13 +310,13 @@ func (f *Fake) ScopeLinkLocal(context.Context, kernel.Interface) (bool, error) {
 func (f *Fake) Bypassed(ctx context.Context, h kernel.Interface) (four, six bool, err error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if err := f.fails(ctx, "bypassed "+h.Sandbox); err != nil {
+	if err := f.injectedError(ctx, "bypassed "+h.Sandbox); err != nil {
 		return false, false, err
 	}
 	if f.sandboxes[h.Sandbox] == nil {
 		return false, false, kernel.ErrNoSandbox
 	}
-	b := f.bypassed[h.Sandbox]
+	b := f.routedElsewhere[h.Sandbox]
 	return b[0], b[1], nil
 }
 
@@ -324,7 +324,7 @@ func (f *Fake) Bypassed(ctx context.Context, h kernel.Interface) (four, six bool
 func (f *Fake) SandboxInterfaces(ctx context.Context, _ ...string) ([]kernel.SandboxInterface, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if err := f.fails(ctx, "sandboxes"); err != nil {
+	if err := f.injectedError(ctx, "sandboxes"); err != nil {
 		return nil, err
 	}
 	var out []kernel.SandboxInterface
@@ -351,12 +351,12 @@ func (f *Fake) SandboxInterfaces(ctx context.Context, _ ...string) ([]kernel.San
 	return out, nil
 }
 
-func (f *Fake) makeInterface(h kernel.Interface) error {
+func (f *Fake) createInterface(h kernel.Interface) error {
 	f.remove(h.Link.Key())
-	if err := f.makeEndpoint(h); err != nil {
+	if err := f.createEndpoint(h); err != nil {
 		return err
 	}
-	f.handed[h.Link.Name] = h
+	f.handedOver[h.Link.Name] = h
 	l, _ := f.link(h.Link.Name)
 	l.Down = true
 	f.state.Put(l)
@@ -364,7 +364,7 @@ func (f *Fake) makeInterface(h kernel.Interface) error {
 }
 
 // createEndpoint creates the container interface and, for a veth pair, the host end.
-func (f *Fake) makeEndpoint(h kernel.Interface) error {
+func (f *Fake) createEndpoint(h kernel.Interface) error {
 	l := h.Link
 	if l.Kind != kernel.Veth {
 		return f.putLink(l)
@@ -394,20 +394,20 @@ func (f *Fake) restoreInterface(h kernel.Interface) (bool, error) {
 	if h.Link.Down {
 		return false, nil
 	}
-	if err := f.makeEndpoint(h); err != nil {
+	if err := f.createEndpoint(h); err != nil {
 		return false, err
 	}
 	l, _ := f.link(h.Link.Name)
 	delete(f.state, l.Key())
 	name := h.Name
-	row := strings.TrimRight(name, "0123456789")
-	if row == "" {
-		row = "eth"
+	prefix := strings.TrimRight(name, "0123456789")
+	if prefix == "" {
+		prefix = "eth"
 	}
 	for n := 0; name == "" || inside[name] != nil; n++ {
-		name = fmt.Sprint(row, n)
+		name = fmt.Sprint(prefix, n)
 	}
-	inside[name] = &Inside{Link: l, Addrs: h.Addrs, Routes: h.Routes}
+	inside[name] = &SandboxLink{Link: l, Addrs: h.Addrs, Routes: h.Routes}
 	return true, nil
 }
 
@@ -423,6 +423,6 @@ func (f *Fake) find(h kernel.Interface) string {
 
 func (f *Fake) sandbox(path string) {
 	if f.sandboxes[path] == nil {
-		f.sandboxes[path] = map[string]*Inside{}
+		f.sandboxes[path] = map[string]*SandboxLink{}
 	}
 }

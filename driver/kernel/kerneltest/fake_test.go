@@ -162,7 +162,7 @@ func TestParents(t *testing.T) {
 	if err := f.Do(ctx, all); err == nil || !strings.Contains(err.Error(), "add link is-h: kernel lacks ipvlan: load the module ipvlan") {
 		t.Error(err)
 	}
-	if able, _ := f.Supports(ctx, kernel.IPvlan); able {
+	if supported, _ := f.Supports(ctx, kernel.IPvlan); supported {
 		t.Error("makes what it lacks")
 	}
 	f.Lack()

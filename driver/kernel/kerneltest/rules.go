@@ -42,7 +42,7 @@ func (f *Fake) do(op kernel.Op) error {
 		if o.Dev == "" {
 			break
 		}
-		if l, ok := f.below(o.Dev); !ok {
+		if l, ok := f.anyLink(o.Dev); !ok {
 			return fmt.Errorf("no such link %s", o.Dev)
 		} else if l.Down {
 			return errors.New("network is down")
@@ -78,7 +78,7 @@ func (f *Fake) do(op kernel.Op) error {
 	case kernel.Uplink:
 		o.Broken = false
 		f.state.Put(o)
-		if _, ok := f.below(o.Dev); !ok {
+		if _, ok := f.anyLink(o.Dev); !ok {
 			return errors.New("no such link")
 		}
 		return nil
@@ -107,7 +107,7 @@ func (f *Fake) putLink(l kernel.Link) error {
 			l.MTU = old.MTU
 		}
 		l.Peer = old.Peer
-	case slices.Contains(f.lacks, l.Kind):
+	case slices.Contains(f.unsupported, l.Kind):
 		return kernel.Unsupported(l.Kind)
 	}
 	l = canonical(l)
@@ -115,7 +115,7 @@ func (f *Fake) putLink(l kernel.Link) error {
 		return fmt.Errorf("no such bridge %s", l.Master)
 	}
 	if l.Parent != "" {
-		p, ok := f.below(l.Parent)
+		p, ok := f.anyLink(l.Parent)
 		if l.MTU == 0 {
 			l.MTU = p.MTU
 		}
@@ -160,7 +160,7 @@ func (f *Fake) putLink(l kernel.Link) error {
 	l.Ownership = kernel.Owned
 	f.state.Put(l)
 	if present && old.Down != l.Down {
-		f.carry(l.Name, l.Down)
+		f.propagateDown(l.Name, l.Down)
 	}
 	return nil
 }
@@ -177,7 +177,7 @@ func (f *Fake) remove(k kernel.Key) {
 	}
 }
 
-func stands(o, on kernel.Link) bool {
+func dependsOn(o, on kernel.Link) bool {
 	return o.Parent != "" && o.Parent == on.Name ||
 		o.Kind == kernel.Veth && on.Kind == kernel.Veth && o.Peer == on.Name
 }
@@ -261,7 +261,7 @@ func (f *Fake) lowerMTU(name string, mtu int) {
 }
 
 // propagateDown takes the VLAN devices on the named interface down, or brings them up, together with that interface.
-func (f *Fake) carry(name string, down bool) {
+func (f *Fake) propagateDown(name string, down bool) {
 	for _, o := range f.state {
 		l, ok := o.(kernel.Link)
 		if !ok || l.Kind != kernel.VLAN || l.Parent != name || l.Down == down {
@@ -272,7 +272,7 @@ func (f *Fake) carry(name string, down bool) {
 		if down {
 			f.flushDown(l.Name)
 		}
-		f.carry(l.Name, down)
+		f.propagateDown(l.Name, down)
 	}
 }
 
@@ -338,7 +338,7 @@ func (f *Fake) linkRemoved(l kernel.Link) {
 			}
 		case kernel.Link:
 			switch {
-			case stands(o, l):
+			case dependsOn(o, l):
 				f.remove(k)
 			case o.Master == l.Name:
 				o.Master = ""
@@ -348,7 +348,7 @@ func (f *Fake) linkRemoved(l kernel.Link) {
 	}
 	for _, inside := range f.sandboxes {
 		for name, in := range inside {
-			if stands(in.Link, l) {
+			if dependsOn(in.Link, l) {
 				delete(inside, name)
 			}
 		}

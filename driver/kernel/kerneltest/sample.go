@@ -81,13 +81,13 @@ func TypicalHost() kernel.State {
 // Sample objects for a LAN that is reached through two nested VLANs: the host's interface, address and routes, and one
 // container interface.
 var (
-	OuterVLAN = kernel.Link{Name: "eth0.50", Kind: kernel.VLAN, Parent: "eth0", VID: 50, MTU: 1500}
-	InnerVLAN = kernel.Link{Name: "eth0.50.7", Kind: kernel.VLAN, Parent: "eth0.50", VID: 7, MTU: 1500}
-	HostLink  = kernel.Link{Name: "is-h9", Kind: kernel.Macvlan, Parent: "eth0.50.7", MAC: MAC(0x59), MTU: 1500}
-	HostAddr  = kernel.Addr{Dev: "is-h9", Prefix: netip.MustParsePrefix("10.9.0.1/32")}
-	HostRoute = kernel.Route{Dst: netip.MustParsePrefix("10.9.0.7/32"), Dev: "is-h9", Src: netip.MustParseAddr("10.9.0.1")}
-	Block     = kernel.Route{Dst: netip.MustParsePrefix("10.8.0.0/28"), Via: netip.MustParseAddr("192.0.2.9"), Dev: "eth0"}
-	Guest     = kernel.Link{Name: "is-g9", Kind: kernel.Macvlan, Parent: "eth0.50.7", MAC: MAC(0x5a), MTU: 1500, Ownership: kernel.HandedOver}
+	OuterVLAN     = kernel.Link{Name: "eth0.50", Kind: kernel.VLAN, Parent: "eth0", VID: 50, MTU: 1500}
+	InnerVLAN     = kernel.Link{Name: "eth0.50.7", Kind: kernel.VLAN, Parent: "eth0.50", VID: 7, MTU: 1500}
+	HostLink      = kernel.Link{Name: "is-h9", Kind: kernel.Macvlan, Parent: "eth0.50.7", MAC: MAC(0x59), MTU: 1500}
+	HostAddr      = kernel.Addr{Dev: "is-h9", Prefix: netip.MustParsePrefix("10.9.0.1/32")}
+	HostRoute     = kernel.Route{Dst: netip.MustParsePrefix("10.9.0.7/32"), Dev: "is-h9", Src: netip.MustParseAddr("10.9.0.1")}
+	Block         = kernel.Route{Dst: netip.MustParsePrefix("10.8.0.0/28"), Via: netip.MustParseAddr("192.0.2.9"), Dev: "eth0"}
+	ContainerLink = kernel.Link{Name: "is-g9", Kind: kernel.Macvlan, Parent: "eth0.50.7", MAC: MAC(0x5a), MTU: 1500, Ownership: kernel.HandedOver}
 )
 
 // Kinds lists the optional interface kinds, all of which a full-featured kernel supports.
@@ -95,8 +95,8 @@ var Kinds = []kernel.Kind{kernel.Macvlan, kernel.IPvlan, kernel.VLAN, kernel.Dum
 
 // DrawState generates a random but consistent desired state. It contains a few VXLAN networks, attached by bridge or by
 // macvlan, and networks on parent interfaces. Optional interface kinds are used only if they are listed in supported.
-func DrawState(t *rapid.T, label string, able []kernel.Kind) kernel.State {
-	s := DrawLANs(t, label, able)
+func DrawState(t *rapid.T, label string, supported []kernel.Kind) kernel.State {
+	s := DrawLANs(t, label, supported)
 	for n := range byte(4) {
 		if !rapid.Bool().Draw(t, label+" network") {
 			continue
@@ -108,9 +108,9 @@ func DrawState(t *rapid.T, label string, able []kernel.Kind) kernel.State {
 			return rapid.IntRange(low, high).Draw(t, fmt.Sprint(label, " ", n, " ", what))
 		}
 		v6 := pick("family", "4", "6") == "6"
-		local, far := "192.0.2.%d", "198.51.100.%d"
+		local, remote := "192.0.2.%d", "198.51.100.%d"
 		if v6 {
-			local, far = "fd00::%d", "fd01::%d"
+			local, remote = "fd00::%d", "fd01::%d"
 		}
 		// Choose between two names for the same VNI, and sometimes choose a different VNI.
 		v := kernel.Link{Name: "is-v" + pick("name", "a", "b") + string('0'+n), Kind: kernel.VXLAN,
@@ -134,7 +134,7 @@ func DrawState(t *rapid.T, label string, able []kernel.Kind) kernel.State {
 		}
 		s.Put(v, kernel.Guard{Rule: kernel.NoTrack, Tunnel: netip.AddrPortFrom(v.Local, v.Port)})
 		for i := range number("remotes", 0, 3) {
-			dst := netip.MustParseAddr(fmt.Sprintf(far, number("host", 1, 2)))
+			dst := netip.MustParseAddr(fmt.Sprintf(remote, number("host", 1, 2)))
 			m := MAC(200 + byte(i))
 			s.Put(kernel.FDB{Dev: v.Name, MAC: m, Dst: dst}, kernel.FDB{Dev: v.Name, Dst: dst}, kernel.Guard{Rule: kernel.AllowVTEP, Peer: dst})
 			if v.Down {
@@ -149,11 +149,11 @@ func DrawState(t *rapid.T, label string, able []kernel.Kind) kernel.State {
 
 // DrawLANs generates random networks on the third-party interface eth0 or on VLANs of it. Each parent has interfaces of
 // a single kind, including one for the host itself.
-func DrawLANs(t *rapid.T, label string, able []kernel.Kind) kernel.State {
+func DrawLANs(t *rapid.T, label string, supported []kernel.Kind) kernel.State {
 	s := kernel.State{}
 	pick := func(what string, of ...string) string { return rapid.SampledFrom(of).Draw(t, label+" "+what) }
 	on := []string{"eth0"}
-	if slices.Contains(able, kernel.VLAN) {
+	if slices.Contains(supported, kernel.VLAN) {
 		for _, vid := range []uint16{50, 51} {
 			if pick(fmt.Sprint("vlan ", vid), "yes", "no") == "no" {
 				continue
@@ -168,7 +168,7 @@ func DrawLANs(t *rapid.T, label string, able []kernel.Kind) kernel.State {
 			}
 		}
 	}
-	if slices.Contains(able, kernel.Dummy) && pick("dummy", "yes", "no") == "yes" {
+	if slices.Contains(supported, kernel.Dummy) && pick("dummy", "yes", "no") == "yes" {
 		s.Put(kernel.Link{Name: "is-d7", Kind: kernel.Dummy, MTU: 1500})
 		on = append(on, "is-d7")
 	}
@@ -177,8 +177,8 @@ func DrawLANs(t *rapid.T, label string, able []kernel.Kind) kernel.State {
 		l := kernel.Link{Name: fmt.Sprint("is-p", i), Kind: kernel.Macvlan, Parent: parent, MAC: MAC(0x60 + byte(i)), MTU: 1500}
 		// A parent with containers always uses the same kind, because a network never changes its kind.
 		kinds := []string{"none", "macvlan", "passthru", "ipvlan"}
-		guests := i%2 == 0
-		if guests {
+		containers := i%2 == 0
+		if containers {
 			kinds = []string{"none", map[bool]string{true: "ipvlan", false: "macvlan"}[i == 2]}
 		}
 		kind := pick(parent, kinds...)
@@ -194,7 +194,7 @@ func DrawLANs(t *rapid.T, label string, able []kernel.Kind) kernel.State {
 		case "passthru":
 			l.Mode, l.MAC = "passthru", kernel.Link{}.MAC
 		case "ipvlan":
-			if !slices.Contains(able, kernel.IPvlan) {
+			if !slices.Contains(supported, kernel.IPvlan) {
 				continue
 			}
 			l.Kind, l.MAC = kernel.IPvlan, kernel.Link{}.MAC
@@ -207,7 +207,7 @@ func DrawLANs(t *rapid.T, label string, able []kernel.Kind) kernel.State {
 				s.Put(kernel.Addr{Dev: l.Name, Prefix: own}, kernel.Route{Dst: netip.MustParsePrefix(fmt.Sprintf(f.guest, i)), Dev: l.Name, Src: own.Addr()})
 			}
 		}
-		if guests && pick("guest", "yes", "no") == "yes" {
+		if containers && pick("guest", "yes", "no") == "yes" {
 			g := l
 			g.Name, g.Ownership = fmt.Sprint("is-q", i), kernel.HandedOver
 			if !g.MAC.IsZero() {

@@ -42,12 +42,12 @@ func (fw *firewall) backends() []backend {
 // third-party rules and rules that act as a policy. Parsing no more than that ensures that an unknown match or target,
 // or an unknown version of one, cannot make a dump fail.
 type rawRule struct {
-	handle  uint64 // nftables only
-	comment string // empty unless it starts with commentPrefix
-	chain   string // nftables only
-	jump    string // chain to which the rule jumps
-	target  string // otherwise DROP or an extension such as REJECT; empty for other verdicts
-	selects bool   // the rule does not match all packets
+	handle      uint64 // nftables only
+	comment     string // empty unless it starts with commentPrefix
+	chain       string // nftables only
+	jump        string // chain to which the rule jumps
+	target      string // otherwise DROP or an extension such as REJECT; empty for other verdicts
+	conditional bool   // the rule does not match all packets
 }
 
 // forwardRules holds the rules of a FORWARD chain.
@@ -59,8 +59,8 @@ type forwardRules struct {
 // accepts reports whether one of our rules is correctly positioned and accepts packets forwarded from in to out.
 func (c forwardRules) accepts(in, out string) bool {
 	fits := func(name, link string) bool {
-		begin, many := strings.CutSuffix(name, "+")
-		return name == link || many && strings.HasPrefix(link, begin)
+		begin, wildcard := strings.CutSuffix(name, "+")
+		return name == link || wildcard && strings.HasPrefix(link, begin)
 	}
 	for _, r := range c.rules[c.begin:c.end] {
 		if g, _ := acceptOf(r.comment); fits(g.Dev, in) && fits(cmp.Or(g.Out, g.Dev), out) {
@@ -195,7 +195,7 @@ var ufwPolicy = []string{"ufw-after-logging-forward", "ufw6-after-logging-forwar
 
 // acceptRange returns the range of indexes in FORWARD in which our rules belong. The range contains no third-party
 // rules, and new rules are inserted at begin. chain returns the rules of another chain.
-func places(forward []rawRule, chain func(name string) []rawRule) (begin, end int) {
+func acceptRange(forward []rawRule, chain func(name string) []rawRule) (begin, end int) {
 	for i, r := range forward {
 		if r.jump == dockerUser {
 			end = i + 1
@@ -220,12 +220,12 @@ func (r rawRule) ours() bool {
 }
 
 func (r rawRule) dropsAll() bool {
-	return !r.selects && (r.target == "DROP" || r.target == "REJECT")
+	return !r.conditional && (r.target == "DROP" || r.target == "REJECT")
 }
 
 // leadsToPolicy reports whether r sends all packets to a chain that only logs and drops them.
 func (r rawRule) leadsToPolicy(chain func(name string) []rawRule) bool {
-	if r.selects || r.jump == "" || strings.HasPrefix(r.jump, "DOCKER") {
+	if r.conditional || r.jump == "" || strings.HasPrefix(r.jump, "DOCKER") {
 		return false
 	}
 	if slices.Contains(ufwPolicy, r.jump) {
@@ -255,7 +255,7 @@ func (f nftFilter) forward() (c forwardRules, exists bool, err error) {
 		return rules
 	}
 	c.rules = chain("FORWARD")
-	c.begin, c.end = places(c.rules, chain)
+	c.begin, c.end = acceptRange(c.rules, chain)
 	return c, err == nil, err
 }
 
@@ -271,7 +271,7 @@ func (r *rawRule) readExprs(b []byte) {
 		case "target":
 			r.target = text(nested(data, unix.NFTA_TARGET_NAME))
 		case "match":
-			r.selects = r.selects || text(nested(data, unix.NFTA_MATCH_NAME)) != "comment"
+			r.conditional = r.conditional || text(nested(data, unix.NFTA_MATCH_NAME)) != "comment"
 		case "immediate":
 			verdict := nested(nested(data, unix.NFTA_IMMEDIATE_DATA), unix.NFTA_DATA_VERDICT)
 			r.jump, r.target = text(nested(verdict, unix.NFTA_VERDICT_CHAIN)), ""
@@ -279,7 +279,7 @@ func (r *rawRule) readExprs(b []byte) {
 				r.target = "DROP"
 			}
 		default:
-			r.selects = true
+			r.conditional = true
 		}
 	}
 }
@@ -338,8 +338,8 @@ func (f nftFilter) queue(conn *nftables.Conn, c forwardRules, stale []string, ac
 // iptables-nft can still parse the chain.
 func acceptExprs(g kernel.Guard) []expr.Any {
 	return []expr.Any{
-		&expr.Meta{Key: expr.MetaKeyIIFNAME, Register: 1}, named(g.Dev),
-		&expr.Meta{Key: expr.MetaKeyOIFNAME, Register: 1}, named(cmp.Or(g.Out, g.Dev)),
+		&expr.Meta{Key: expr.MetaKeyIIFNAME, Register: 1}, matchLinkName(g.Dev),
+		&expr.Meta{Key: expr.MetaKeyOIFNAME, Register: 1}, matchLinkName(cmp.Or(g.Out, g.Dev)),
 		&expr.Counter{},
 		&expr.Verdict{Kind: expr.VerdictAccept},
 	}
@@ -347,9 +347,9 @@ func acceptExprs(g kernel.Guard) []expr.Any {
 
 // matchLinkName returns an expression that compares an interface name, including its terminating NUL byte. If link ends
 // in "+", the expression compares only the prefix.
-func named(link string) expr.Any {
-	if begin, ok := strings.CutSuffix(link, "+"); ok {
-		return &expr.Cmp{Op: expr.CmpOpEq, Register: 1, Data: []byte(begin)}
+func matchLinkName(link string) expr.Any {
+	if prefix, ok := strings.CutSuffix(link, "+"); ok {
+		return &expr.Cmp{Op: expr.CmpOpEq, Register: 1, Data: []byte(prefix)}
 	}
 	return &expr.Cmp{Op: expr.CmpOpEq, Register: 1, Data: append([]byte(link), 0)}
 }

@@ -44,7 +44,7 @@ const (
 	xtAddCounters = 65 // IPT_SO_SET_ADD_COUNTERS
 
 	xtCounter = 16       // size of struct xt_counters
-	xtMost    = 64 << 20 // largest plausible table size in bytes
+	xtMaxSize = 64 << 20 // largest plausible table size in bytes
 	xtTries   = 20       // attempts when other programs change the table concurrently
 )
 
@@ -113,7 +113,7 @@ func (f legacyFilter) read(fd int, table string) (*xtable, error) {
 			return nil, fmt.Errorf("read iptables-legacy table: %w", err)
 		}
 		size := order.Uint32(info[xtInfo-4:])
-		if size > xtMost {
+		if size > xtMaxSize {
 			return nil, fmt.Errorf("read iptables-legacy table: size of %d bytes exceeds the limit", size)
 		}
 		entries := make([]byte, xtName+8+size) // struct ipt_get_entries
@@ -147,12 +147,12 @@ func (f legacyFilter) get(fd, option int, b []byte) error {
 
 // replace installs t in place of the current table, which has oldCount rules. The kernel resets the counters and
 // returns their old values, so replace adds them back to the rules at their new positions.
-func (f legacyFilter) replace(fd int, t *xtable, was []int, had int) error {
-	old := make([]byte, had*xtCounter)
+func (f legacyFilter) replace(fd int, t *xtable, was []int, oldCount int) error {
+	old := make([]byte, oldCount*xtCounter)
 	var pin runtime.Pinner // the kernel writes to old through an address that is hidden from the Go runtime
 	defer pin.Unpin()
 	pin.Pin(&old[0])
-	if err := unix.SetsockoptString(fd, f.level, xtReplace, string(t.replacement(had, uint64(uintptr(unsafe.Pointer(&old[0])))))); err != nil {
+	if err := unix.SetsockoptString(fd, f.level, xtReplace, string(t.replacement(oldCount, uint64(uintptr(unsafe.Pointer(&old[0])))))); err != nil {
 		return fmt.Errorf("replace iptables-legacy table: %w", err)
 	}
 	counters := make([]byte, xtName+8, xtName+8+len(was)*xtCounter) // struct xt_counters_info

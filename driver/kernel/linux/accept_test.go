@@ -244,8 +244,8 @@ func TestLinuxForwardChains(t *testing.T) {
 	)
 }
 
-// counted lists the flows of which a rule has to see each packet: those that are routed, and of tunnels that go out and come in.
-func counted(t *testing.T, k kernel.Kernel, six bool) (which, chain string) {
+// perPacketCache lists the flows of which a rule has to see each packet: those that are routed, and of tunnels that go out and come in.
+func perPacketCache(t *testing.T, k kernel.Kernel, six bool) (which, chain string) {
 	t.Helper()
 	p := netip.MustParsePrefix
 	routed := kernel.Flows{In: "is-p+", Out: "eth0", Src: p("10.60.0.0/16"), Dst: p("0.0.0.0/0")}
@@ -312,15 +312,15 @@ func TestLinuxCountedByIptables(t *testing.T) {
 			}
 			do := func(rules string) { s.sh("%s%s", names, strings.ReplaceAll(";"+rules, ";", "; "+command+" -w ")) }
 			do("-N LATER; -A FORWARD -p udp --dport 53 -j ACCEPT; -A FORWARD -j LATER; -A LATER -j LOG")
-			if _, chain := counted(t, k, six); chain != table+" filter LATER" {
+			if _, chain := perPacketCache(t, k, six); chain != table+" filter LATER" {
 				t.Errorf("the chain is %q", chain)
 			}
-			if got, _ := counted(t, k, !six); got != "" {
+			if got, _ := perPacketCache(t, k, !six); got != "" {
 				t.Errorf("rules of the other family count for %s", got)
 			}
 			for _, c := range cases {
 				do("-F; -t mangle -F; -t raw -F;" + c.rules)
-				if got, _ := counted(t, k, six); got != c.want {
+				if got, _ := perPacketCache(t, k, six); got != c.want {
 					t.Errorf("%s: %q, not %q", c.rules, got, c.want)
 				}
 			}
@@ -368,7 +368,7 @@ func TestLinuxCountedByNftables(t *testing.T) {
 	} {
 		s.sh(`nft flush ruleset; nft 'table %s t { set ports { type inet_service; }; set limits { type inet_service; limit rate over 9/second; };
 			chain logs { log; }; chain c { type filter hook %s priority 0; %s; }; }'`, c.family, c.hook, c.rules)
-		if got, _ := counted(t, k, false); got != c.want {
+		if got, _ := perPacketCache(t, k, false); got != c.want {
 			t.Errorf("%s %s: %s: %q, not %q", c.family, c.hook, c.rules, got, c.want)
 		}
 	}

@@ -20,7 +20,7 @@ import (
 func (k *Kernel) Dump(ctx context.Context) (kernel.State, error) { return k.DumpBut(ctx, nil) }
 
 // DumpExcept implements Kernel.
-func (k *Kernel) DumpBut(ctx context.Context, resting map[string]bool) (kernel.State, error) {
+func (k *Kernel) DumpBut(ctx context.Context, skip map[string]bool) (kernel.State, error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	state := kernel.State{}
@@ -29,7 +29,7 @@ func (k *Kernel) DumpBut(ctx context.Context, resting map[string]bool) (kernel.S
 		err = k.dumpPeers(state)
 	}
 	if err == nil && len(links.ours) > 0 {
-		if err = k.dumpEntries(ctx, state, links, resting); err == nil {
+		if err = k.dumpEntries(ctx, state, links, skip); err == nil {
 			err = k.dumpAddrs(ctx, state, links.ours)
 		}
 	}
@@ -65,7 +65,7 @@ func (k *Kernel) Do(ctx context.Context, ops []kernel.Op) error {
 		}
 		op := ops[i]
 		key := op.Object.Key()
-		if on, ok := standsOn(op.Object, failed); ok && op.Action != kernel.Remove {
+		if on, ok := failedDependency(op.Object, failed); ok && op.Action != kernel.Remove {
 			failed[on]++
 			continue
 		}
@@ -123,7 +123,7 @@ func (k *Kernel) Do(ctx context.Context, ops []kernel.Op) error {
 					err = k.entry(op, index[key.Dev])
 				}
 				if err != nil {
-					failed[n.Dev+ofIPv6] = 0
+					failed[n.Dev+ipv6Suffix] = 0
 				}
 			}
 			if errors.Is(err, errNoLink) {
@@ -165,10 +165,10 @@ func inTables(o kernel.Object) bool {
 }
 
 // ipv6Suffix is appended to an interface name to record that only IPv6 failed on the interface.
-const ofIPv6 = " (IPv6)"
+const ipv6Suffix = " (IPv6)"
 
 // failedDependency returns the key in failed that o depends on, and reports whether there is one.
-func standsOn(o kernel.Object, failed map[string]int) (string, bool) {
+func failedDependency(o kernel.Object, failed map[string]int) (string, bool) {
 	dev := o.Key().Dev
 	switch o := o.(type) {
 	case kernel.Route:
@@ -182,8 +182,8 @@ func standsOn(o kernel.Object, failed map[string]int) (string, bool) {
 		return dev, true
 	}
 	if n, ok := o.(kernel.Neighbour); ok && n.IP.Is6() {
-		_, ok = failed[dev+ofIPv6]
-		return dev + ofIPv6, ok
+		_, ok = failed[dev+ipv6Suffix]
+		return dev + ipv6Suffix, ok
 	}
 	return "", false
 }

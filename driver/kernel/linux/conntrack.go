@@ -18,7 +18,7 @@ import (
 // flushPortFlows deletes the UDP and SCTP conntrack entries for published ports whose target has changed or was removed
 // (a zero To). Otherwise, a client that keeps sending would keep reaching the old target or the host itself. TCP
 // recovers without help.
-func (fw *firewall) forgetPorts(ports []kernel.PublishedPort) error {
+func (fw *firewall) flushPortFlows(ports []kernel.PublishedPort) error {
 	byFamily := map[bool][]kernel.PublishedPort{}
 	for _, p := range ports {
 		if p.Proto != "tcp" {
@@ -38,14 +38,14 @@ func (fw *firewall) forgetPorts(ports []kernel.PublishedPort) error {
 	}
 	var errs []error
 	for _, list := range byFamily {
-		errs = append(errs, deleteFlows(flowFamily(list[0].Host.Addr()), movedPorts{list, local}.match))
+		errs = append(errs, deleteFlows(flowFamily(list[0].Host.Addr()), changedPorts{list, local}.match))
 	}
 	return errors.Join(errs...)
 }
 
 // flushNATFlows deletes the conntrack entries of all connections opened from pools whose NAT setting has changed. The
 // kernel decides only once per connection whether to translate it.
-func forgetTranslations(before, after kernel.State) error {
+func flushNATFlows(before, after kernel.State) error {
 	var errs []error
 	for key, o := range after {
 		p, _ := o.(kernel.Pool)
@@ -66,9 +66,9 @@ func flowFamily(a netip.Addr) uint8 {
 // flow holds the relevant fields of a conntrack entry: the protocol, the source and destination of the first packet,
 // and the source of the replies.
 type flow struct {
-	proto    byte
-	source   netip.Addr
-	dest, by netip.AddrPort
+	proto             byte
+	source            netip.Addr
+	dest, replySource netip.AddrPort
 }
 
 // deleteFlows deletes the matching conntrack entries of an address family. It does not use
@@ -131,7 +131,7 @@ func readFlow(attributes []byte) (f flow, err error) {
 		if kind == nl.CTA_TUPLE_ORIG {
 			f.source, f.dest = src, netip.AddrPortFrom(dst, to)
 		} else {
-			f.by = netip.AddrPortFrom(src, from)
+			f.replySource = netip.AddrPortFrom(src, from)
 		}
 		return err
 	})
@@ -153,15 +153,15 @@ func eachAttribute(b []byte, do func(kind uint16, value []byte) error) error {
 }
 
 // changedPorts matches flows to this host's published ports that do not lead to the port's current target.
-type movedPorts struct {
+type changedPorts struct {
 	ports []kernel.PublishedPort
 	local map[netip.Addr]bool // addresses of this host
 }
 
-func (m movedPorts) match(f flow) bool {
+func (m changedPorts) match(f flow) bool {
 	for _, p := range m.ports {
 		host := f.dest.Addr()
-		if f.proto != nft.Protocols[p.Proto] || f.dest.Port() != p.Host.Port() || f.by == p.To {
+		if f.proto != nft.Protocols[p.Proto] || f.dest.Port() != p.Host.Port() || f.replySource == p.To {
 			continue
 		}
 		// Keep flows that this host only forwards to the same port on another machine.

@@ -58,7 +58,7 @@ func (k *Kernel) Links(ctx context.Context) ([]kernel.Device, error) {
 		d := kernel.Device{
 			Name: a.Name, Index: a.Index, Kind: kinds[a.Index], MTU: a.MTU, Loopback: a.RawFlags&unix.IFF_LOOPBACK != 0,
 			Up: a.RawFlags&unix.IFF_UP != 0, Carrier: a.RawFlags&unix.IFF_LOWER_UP != 0,
-			Master: names[a.MasterIndex], MasterKind: kinds[a.MasterIndex], Ours: ours(l, names),
+			Master: names[a.MasterIndex], MasterKind: kinds[a.MasterIndex], Ours: isOurs(l, names),
 			Wireless: wireless[a.Index], Driver: k.driverOf(a.Name),
 			Addrs: held[a.Index], Children: children[a.Index],
 		}
@@ -83,7 +83,7 @@ func (k *Kernel) Links(ctx context.Context) ([]kernel.Device, error) {
 // interfaces count as macvlan and ipvlan.
 func childOf(l netlink.Link, sandbox string) (kernel.Child, bool) {
 	a := l.Attrs()
-	c := kernel.Child{Name: a.Name, Ours: a.Group == kernel.Group || a.Group == unfinished, Sandbox: sandbox}
+	c := kernel.Child{Name: a.Name, Ours: a.Group == kernel.Group || a.Group == unfinishedGroup, Sandbox: sandbox}
 	switch l := l.(type) {
 	case *netlink.Macvlan:
 		c.Kind, c.Mode = kernel.Macvlan, nameOf(macvlanModes, l.Mode)
@@ -205,7 +205,7 @@ func (k *Kernel) DefaultRouteBy(ctx context.Context, link string) (u kernel.Unde
 
 // defaultRoute describes the interface of the best default route, preferring IPv4 to IPv6. If linkIndex is not 0, it
 // considers only routes through that interface.
-func (k *Kernel) defaultRoute(ctx context.Context, by int) (kernel.UnderlayLink, error) {
+func (k *Kernel) defaultRoute(ctx context.Context, linkIndex int) (kernel.UnderlayLink, error) {
 	for _, family := range []int{netlink.FAMILY_V4, netlink.FAMILY_V6} {
 		routes, err := k.routes(ctx, family, unix.RT_TABLE_MAIN)
 		if err != nil && !isNoFamily(err) {
@@ -213,7 +213,7 @@ func (k *Kernel) defaultRoute(ctx context.Context, by int) (kernel.UnderlayLink,
 		}
 		routes = slices.DeleteFunc(routes, func(r netlink.Route) bool {
 			// Ignore default routes that we imported by BGP. They depend on the underlay, so they cannot identify it.
-			return !isDefault(r) || r.Type != unix.RTN_UNICAST || r.Protocol == kernel.Protocol || by != 0 && routeIndex(r) != by
+			return !isDefault(r) || r.Type != unix.RTN_UNICAST || r.Protocol == kernel.Protocol || linkIndex != 0 && routeIndex(r) != linkIndex
 		})
 		if len(routes) == 0 {
 			continue
@@ -278,8 +278,8 @@ var (
 )
 
 // nameOf returns the key under which value is stored in names.
-func nameOf[V comparable](words map[string]V, value V) string {
-	for word, v := range words {
+func nameOf[V comparable](names map[string]V, value V) string {
+	for word, v := range names {
 		if v == value {
 			return word
 		}
@@ -327,18 +327,18 @@ func readMode(l netlink.Link, o *kernel.Link) {
 		o.Mode, o.Flag = nameOf(ipvlanModes, l.Mode), nameOf(ipvlanFlags, l.Flag)
 		o.MAC = cluster.MAC{}
 	}
-	*o = o.Normal()
+	*o = o.Normalize()
 }
 
 // setMode updates the mode, flag, broadcast queue length and sources of an existing macvlan or ipvlan interface if they
 // differ from want. newRequest and in must refer to the same network namespace.
-func setMode(ask asker, in *netlink.Handle, l netlink.Link, have, want kernel.Link) error {
+func setMode(newRequest requestFunc, in *netlink.Handle, l netlink.Link, have, want kernel.Link) error {
 	if want.Kind != kernel.Macvlan && want.Kind != kernel.IPvlan {
 		return nil
 	}
-	have, want = have.Normal(), want.Normal()
+	have, want = have.Normalize(), want.Normalize()
 	if have.Mode != want.Mode || have.Flag != want.Flag || have.BCQueue != want.BCQueue {
-		if err := changeMode(ask, l.Attrs().Index, want); err != nil {
+		if err := changeMode(newRequest, l.Attrs().Index, want); err != nil {
 			return fmt.Errorf("set mode %s: %w", strings.TrimSpace(cmp.Or(want.Mode, "to its default")+" "+want.Flag), err)
 		}
 	}

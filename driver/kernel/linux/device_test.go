@@ -68,11 +68,11 @@ func TestLinuxVLAN(t *testing.T) {
 	apply(t, k, want)
 	contains(t, s.sh("ip -d link show eth0.50"), "vlan protocol 802.1ad id 50", "group 26995", "alias isthmus", "addrgenmode none", ",UP")
 	contains(t, s.sh("ip -d link show eth0.50.7"), "eth0.50.7@eth0.50", "vlan protocol 802.1Q id 7", ",UP")
-	h := kernel.Interface{Link: kerneltest.Guest, Sandbox: box.path(), Name: "eth0", Addrs: []netip.Prefix{prefix("10.9.0.7/24")}}
+	h := kernel.Interface{Link: kerneltest.ContainerLink, Sandbox: box.path(), Name: "eth0", Addrs: []netip.Prefix{prefix("10.9.0.7/24")}}
 	if err := k.MakeInterface(ctx, h); err != nil {
 		t.Fatal(err)
 	}
-	take(s, box, kerneltest.Guest.Name, "eth0", "10.9.0.7/24")
+	take(s, box, kerneltest.ContainerLink.Name, "eth0", "10.9.0.7/24")
 	apply(t, k, want)
 	s.sh("ping -c1 -W5 10.9.0.7")
 	contains(t, s.sh("ip route get 10.9.0.7"), "dev is-h9", "src 10.9.0.1")
@@ -177,7 +177,7 @@ func device(t *testing.T, k *linux.Kernel, name string) kernel.Device {
 	if err != nil {
 		t.Fatal(err)
 	}
-	inside, err := k.SandboxChildren(context.Background())
+	userspace, err := k.SandboxChildren(context.Background())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -186,7 +186,7 @@ func device(t *testing.T, k *linux.Kernel, name string) kernel.Device {
 		t.Fatalf("no link %s in %+v", name, all)
 	}
 	d := all[i]
-	d.Children = append(d.Children, inside[d.Index]...)
+	d.Children = append(d.Children, userspace[d.Index]...)
 	return d
 }
 

@@ -299,7 +299,7 @@ func lifeOf(t *testing.T, c linkMode) {
 			t.Errorf("observed %q, %v, want %q", name, err, want)
 		}
 	}
-	inside := func(want int) {
+	userspace := func(want int) {
 		t.Helper()
 		interfaces, err := k.SandboxInterfaces(ctx)
 		if err != nil || len(interfaces) != want {
@@ -329,7 +329,7 @@ func lifeOf(t *testing.T, c linkMode) {
 		t.Errorf("restored what Docker is configuring: %t, %v", made, err)
 	}
 	box.sh("ip addr add 192.0.2.77/24 dev eth0; ip link set eth0 up")
-	inside(1)
+	userspace(1)
 	if got := device(t, k, "eth0").Children; len(got) != 1 || got[0] != c.child(got[0].Sandbox) {
 		t.Errorf("children %+v", got)
 	}
@@ -360,7 +360,7 @@ func lifeOf(t *testing.T, c linkMode) {
 
 	// The parent is unplugged, and another one comes.
 	s.sh("ip link del eth0")
-	inside(0)
+	userspace(0)
 	if made, err := k.RestoreInterface(ctx, h); made || err == nil || !strings.Contains(err.Error(), "find parent eth0") {
 		t.Errorf("restored without a parent: %t, %v", made, err)
 	}
@@ -371,7 +371,7 @@ func lifeOf(t *testing.T, c linkMode) {
 	out = box.sh("ip -d link show eth0; ip addr show eth0; ip route show default")
 	contains(t, out, append(c.shows[:1:1], "mtu 1350", "inet 192.0.2.77/24", "inet6 fd02::77/64", ",UP", "default dev eth0 scope link")...)
 	observed("eth0")
-	inside(1)
+	userspace(1)
 
 	// Renamed by the user of the container, it is the same.
 	box.sh("ip link set eth0 down; ip link set eth0 name net7; ip link set eth0 up 2>/dev/null || ip link set net7 up")

@@ -65,7 +65,7 @@ func agree(t *testing.T, plan func(*rapid.T, string, []kernel.Kind) kernel.State
 	s.parent()
 	k := s.open()
 	ctx := context.Background()
-	able := slices.DeleteFunc(slices.Clone(kerneltest.Kinds), func(kind kernel.Kind) bool { return !makes(t, k, kind) })
+	supported := slices.DeleteFunc(slices.Clone(kerneltest.Kinds), func(kind kernel.Kind) bool { return !makes(t, k, kind) })
 	fewer(t, "30") // removing links for real takes its time
 	rapid.Check(t, func(t *rapid.T) {
 		f := kerneltest.New()
@@ -95,7 +95,7 @@ func agree(t *testing.T, plan func(*rapid.T, string, []kernel.Kind) kernel.State
 			t.Fatal(err)
 		}
 		for range rapid.IntRange(1, 3).Draw(t, "plans") {
-			want := kerneltest.DrawState(t, "want", able)
+			want := kerneltest.DrawState(t, "want", supported)
 			do(kernel.Diff(agree("the start"), want, kernel.Options{}))
 			keys := slices.SortedFunc(maps.Keys(want), kernel.CompareKeys)
 			for _, key := range keys {

@@ -27,7 +27,7 @@ import (
 
 // checkRetryInterval is the delay before a failed self-test is repeated. The test may have failed only because the host
 // was busy.
-const checkAgain = 10 * time.Minute
+const checkRetryInterval = 10 * time.Minute
 
 // fastLinks implements the fast path methods of Kernel.
 type fastLinks struct {
@@ -68,7 +68,7 @@ func (f *fastLinks) load(ctx context.Context) error {
 	if f.programs.Load() != nil {
 		return nil
 	}
-	if f.failed != nil && time.Since(f.checked) < checkAgain {
+	if f.failed != nil && time.Since(f.checked) < checkRetryInterval {
 		return f.failed
 	}
 	err := checkFastPath(ctx, f.log)
@@ -105,13 +105,13 @@ func (f *fastLinks) attach(ctx context.Context, links []kernel.FastLink) (out []
 	for _, link := range all {
 		a := link.Attrs()
 		if l, want := wanted[a.Name]; want {
-			if l.Plain, err = inTheWay(qdiscs, a, fastKind(l)); err == nil && l.Plain == "" {
+			if l.Plain, err = fastPathConflict(qdiscs, a, fastKind(l)); err == nil && l.Plain == "" {
 				attached[a.Index] = true
 				err = f.programs.Load().Attach(a.Index, fastKind(l))
 			}
 			if err == nil {
 				out = append(out, l)
-			} else if gone(err) != nil {
+			} else if ignoreNoDevice(err) != nil {
 				errs = append(errs, fmt.Errorf("%s: %w", a.Name, err))
 			}
 			for _, subnet := range l.Encrypted {
@@ -119,7 +119,7 @@ func (f *fastLinks) attach(ctx context.Context, links []kernel.FastLink) (out []
 			}
 		}
 		if !attached[a.Index] && (f.attached == nil || f.attached[a.Index]) {
-			errs = append(errs, gone(fastpath.Detach(a.Index)))
+			errs = append(errs, ignoreNoDevice(fastpath.Detach(a.Index)))
 		}
 	}
 	f.attached = attached
@@ -134,11 +134,11 @@ func (f *fastLinks) attach(ctx context.Context, links []kernel.FastLink) (out []
 }
 
 // fastPathConflict returns the FastLink.DisabledReason for an interface, or "" if the fast path can be used on it.
-func inTheWay(qdiscs fastpath.Qdiscs, link *netlink.LinkAttrs, kind fastpath.Kind) (string, error) {
-	what, err := qdiscs.Bypassed(link.Index, kind)
+func fastPathConflict(qdiscs fastpath.Qdiscs, link *netlink.LinkAttrs, kind fastpath.Kind) (string, error) {
+	what, err := qdiscs.FindConflict(link.Index, kind)
 	where := link.Name
 	if err == nil && what == "" && kind == fastpath.Veth && link.MasterIndex != 0 {
-		what, err = qdiscs.Bypassed(link.MasterIndex, fastpath.Bridge)
+		what, err = qdiscs.FindConflict(link.MasterIndex, fastpath.Bridge)
 		where = "the bridge of " + link.Name
 	}
 	switch {
@@ -175,7 +175,7 @@ func fastKind(l kernel.FastLink) fastpath.Kind {
 var fastKinds = map[kernel.Kind]fastpath.Kind{"": fastpath.Wire, kernel.Veth: fastpath.Veth, kernel.VXLAN: fastpath.VXLAN, kernel.WireGuard: fastpath.WireGuard}
 
 // ignoreNoDevice returns nil if err means that the interface no longer exists, and err otherwise.
-func gone(err error) error {
+func ignoreNoDevice(err error) error {
 	if errors.Is(err, unix.ENODEV) {
 		return nil
 	}
@@ -185,7 +185,7 @@ func gone(err error) error {
 // FastPackets implements Kernel.
 func (f *fastLinks) FastPackets() (out, in uint64) {
 	if p := f.programs.Load(); p != nil {
-		return p.Carried()
+		return p.PacketCounts()
 	}
 	return 0, 0
 }
@@ -199,7 +199,7 @@ func (f *fastLinks) close() {
 }
 
 // checkTimeout limits the fast path self-test, which normally takes about 50 ms.
-const checkTime = 5 * time.Second
+const checkTimeout = 5 * time.Second
 
 // checkFastPath is the fast path self-test. Kernel version numbers are a poor indicator of BPF support, so it sends
 // real packets through the fast path in three temporary network namespaces:
@@ -207,26 +207,26 @@ const checkTime = 5 * time.Second
 //	container 10.0.0.2 - 10.0.0.1 host 10.0.1.1 - 10.0.1.2 remote
 //	                 10.0.2.1 host  (VXLAN)   10.0.2.2 remote
 func checkFastPath(ctx context.Context, log logrus.FieldLogger) (err error) {
-	ctx, cancel := context.WithTimeout(ctx, checkTime)
+	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
 	defer cancel()
-	var spaces [3]*os.File
-	for i := range spaces {
-		if spaces[i], err = newNamespace(); err != nil {
+	var namespaces [3]*os.File
+	for i := range namespaces {
+		if namespaces[i], err = newNamespace(); err != nil {
 			return err
 		}
-		defer spaces[i].Close()
+		defer namespaces[i].Close()
 	}
-	box, host, far := spaces[0], spaces[1], spaces[2]
+	container, host, remote := namespaces[0], namespaces[1], namespaces[2]
 	var programs *fastpath.Programs
 	if err := sandbox.Enter(int(host.Fd()), func() (err error) { programs, err = fastpath.Load(log); return err }); err != nil {
 		return err
 	}
 	defer programs.Close()
-	if err := sandbox.Enter(int(host.Fd()), func() error { return furnishHost(programs, int(box.Fd()), int(far.Fd())) }); err != nil {
+	if err := sandbox.Enter(int(host.Fd()), func() error { return setUpTestHost(programs, int(container.Fd()), int(remote.Fd())) }); err != nil {
 		return fmt.Errorf("create interfaces for the fast path self-test: %w", err)
 	}
-	if err := sandbox.Enter(int(box.Fd()), func() error {
-		if err := address("eth0", "10.0.0.2/24"); err != nil {
+	if err := sandbox.Enter(int(container.Fd()), func() error {
+		if err := addAddress("eth0", "10.0.0.2/24"); err != nil {
 			return err
 		}
 		return netlink.RouteAdd(&netlink.Route{Gw: net.IPv4(10, 0, 0, 1)})
@@ -234,8 +234,8 @@ func checkFastPath(ctx context.Context, log logrus.FieldLogger) (err error) {
 		return fmt.Errorf("create interfaces for the fast path self-test: %w", err)
 	}
 	var echo net.PacketConn
-	if err := sandbox.Enter(int(far.Fd()), func() (err error) {
-		if err = errors.Join(address("eth0", "10.0.1.2/24"), netlink.RouteAdd(&netlink.Route{Gw: net.IPv4(10, 0, 1, 1)}), tunnel(10, 0, 1, 2)); err == nil {
+	if err := sandbox.Enter(int(remote.Fd()), func() (err error) {
+		if err = errors.Join(addAddress("eth0", "10.0.1.2/24"), netlink.RouteAdd(&netlink.Route{Gw: net.IPv4(10, 0, 1, 1)}), addTestTunnel(10, 0, 1, 2)); err == nil {
 			echo, err = net.ListenPacket("udp4", ":7")
 		}
 		return err
@@ -254,23 +254,23 @@ func checkFastPath(ctx context.Context, log logrus.FieldLogger) (err error) {
 		}
 	}()
 	var outBefore, inBefore uint64
-	for _, way := range []struct {
+	for _, path := range []struct {
 		name, to string
 		from     *os.File
-	}{{"routed packets", "10.0.1.2:7", box}, {"tunnels", "10.0.2.2:7", host}} {
+	}{{"routed packets", "10.0.1.2:7", container}, {"tunnels", "10.0.2.2:7", host}} {
 		var c net.Conn
-		if err := sandbox.Enter(int(way.from.Fd()), func() (err error) { c, err = net.Dial("udp4", way.to); return err }); err != nil {
-			return fmt.Errorf("fast path self-test with %s: %w", way.name, err)
+		if err := sandbox.Enter(int(path.from.Fd()), func() (err error) { c, err = net.Dial("udp4", path.to); return err }); err != nil {
+			return fmt.Errorf("fast path self-test with %s: %w", path.name, err)
 		}
 		err := sendUntil(ctx, c, func() bool {
-			out, in := programs.Carried()
+			out, in := programs.PacketCounts()
 			return out > outBefore+10 && in > inBefore+10
 		})
 		c.Close()
 		if err != nil {
-			return fmt.Errorf("fast path self-test with %s: %w", way.name, err)
+			return fmt.Errorf("fast path self-test with %s: %w", path.name, err)
 		}
-		outBefore, inBefore = programs.Carried()
+		outBefore, inBefore = programs.PacketCounts()
 	}
 	log.Debug("the fast path self-test passed")
 	return nil
@@ -300,23 +300,23 @@ func newNamespace() (ns *os.File, err error) {
 }
 
 // setUpTestHost creates the interfaces of the self-test's host namespace and attaches the programs to them.
-func furnishHost(programs *fastpath.Programs, box, far int) error {
+func setUpTestHost(programs *fastpath.Programs, container, remote int) error {
 	for _, l := range []struct {
 		name, address string
 		other         int
 		kind          fastpath.Kind
-	}{{"c0", "10.0.0.1/24", box, fastpath.Veth}, {"u0", "10.0.1.1/24", far, fastpath.Wire}} {
+	}{{"c0", "10.0.0.1/24", container, fastpath.Veth}, {"u0", "10.0.1.1/24", remote, fastpath.Wire}} {
 		pair := &netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: l.name}, PeerName: "eth0", PeerNamespace: netlink.NsFd(l.other)}
-		if err := errors.Join(netlink.LinkAdd(pair), address(l.name, l.address), writeSysctl("ipv4", l.name, "forwarding", "1"), attachTo(programs, l.name, l.kind)); err != nil {
+		if err := errors.Join(netlink.LinkAdd(pair), addAddress(l.name, l.address), writeSysctl("ipv4", l.name, "forwarding", "1"), attachTo(programs, l.name, l.kind)); err != nil {
 			return err
 		}
 	}
-	return errors.Join(tunnel(10, 0, 1, 1), attachTo(programs, "v0", fastpath.VXLAN), track())
+	return errors.Join(addTestTunnel(10, 0, 1, 1), attachTo(programs, "v0", fastpath.VXLAN), enableConntrack())
 }
 
 // enableConntrack activates connection tracking by adding a rule that reads the connection state. The kernel tracks
 // connections only if a rule needs it.
-func track() error {
+func enableConntrack() error {
 	return nftDialer{timeout: nftTimeout}.transact(func(c *nftables.Conn) error {
 		table := c.AddTable(&nftables.Table{Family: nftables.TableFamilyIPv4, Name: "check"})
 		chain := c.AddChain(&nftables.Chain{Table: table, Name: "check"})
@@ -335,12 +335,12 @@ func attachTo(programs *fastpath.Programs, link string, kind fastpath.Kind) erro
 
 // addTestTunnel creates a VXLAN device between the addresses a.b.c.1 and a.b.c.2. own is the last byte of the local
 // address.
-func tunnel(a, b, c, own byte) error {
+func addTestTunnel(a, b, c, own byte) error {
 	v := &netlink.Vxlan{LinkAttrs: netlink.LinkAttrs{Name: "v0"}, VxlanId: 1, SrcAddr: net.IPv4(a, b, c, own), Group: net.IPv4(a, b, c, 3-own), Port: 8475}
-	return errors.Join(netlink.LinkAdd(v), address("v0", fmt.Sprintf("10.0.2.%d/24", own)))
+	return errors.Join(netlink.LinkAdd(v), addAddress("v0", fmt.Sprintf("10.0.2.%d/24", own)))
 }
 
-func address(link, prefix string) error {
+func addAddress(link, prefix string) error {
 	l, err := netlink.LinkByName(link)
 	if err != nil {
 		return err

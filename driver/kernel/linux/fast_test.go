@@ -96,7 +96,7 @@ func TestLinuxFastLinks(t *testing.T) {
 	box := newSpace(t)
 	s.sh("ip link add is-g1 type bridge; ip link set is-p1 master is-g1; ip link set is-e1 netns %s", box.path())
 	const limit, filter = " root tbf rate 8mbit burst 64k latency 50ms", " u32 match u32 0 0"
-	inside := "nsenter --net=" + box.path() + " ip link set is-e1 mtu "
+	userspace := "nsenter --net=" + box.path() + " ip link set is-e1 mtu "
 	for _, c := range []struct{ do, undo, uplink, container string }{
 		{"tc qdisc add dev is-p1" + limit, "tc qdisc del dev is-p1 root", "", "the qdisc tbf on is-p1"},
 		{"tc qdisc add dev is-g1" + limit, "tc qdisc del dev is-g1 root", "", "the qdisc tbf on the bridge of is-p1"},
@@ -105,7 +105,7 @@ func TestLinuxFastLinks(t *testing.T) {
 		{"tc qdisc replace dev eth0 clsact; tc filter add dev eth0 ingress" + filter, "tc qdisc del dev eth0 clsact", "a filter of tc on eth0", ""},
 		{"tc qdisc replace dev eth0 clsact; tc filter add dev eth0 egress" + filter, "tc qdisc del dev eth0 clsact", "", ""},
 		{"tc qdisc replace dev is-p1 clsact; tc filter add dev is-p1 egress" + filter, "tc qdisc del dev is-p1 clsact", "", "a filter of tc on is-p1"},
-		{inside + "1300", inside + "1500", "", "the container at is-p1 has a lower MTU"},
+		{userspace + "1300", userspace + "1500", "", "the container at is-p1 has a lower MTU"},
 	} {
 		s.sh("%s", c.do)
 		got, err := next.SetFastLinks(t.Context(), []kernel.FastLink{uplink, container})

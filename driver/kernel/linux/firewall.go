@@ -19,7 +19,7 @@ import (
 
 // dumpTables adds the objects in our nftables tables to state.
 func (fw *firewall) dumpTables(conn *nftables.Conn, state kernel.State) error {
-	read, err := steady(fw.generation, func() (map[nftables.TableFamily]nft.Contents, error) { return fw.readTables(conn) })
+	read, err := readConsistent(fw.generation, func() (map[nftables.TableFamily]nft.Contents, error) { return fw.readTables(conn) })
 	if err != nil {
 		return err
 	}
@@ -31,10 +31,10 @@ func (fw *firewall) dumpTables(conn *nftables.Conn, state kernel.State) error {
 // readConsistent calls read repeatedly until nftables does not change during the call. A concurrent change can cause a
 // dump to miss entries. The kernel flags such dumps (NLM_F_DUMP_INTR), but the library does not expose the flag. If
 // nftables keeps changing, readConsistent eventually returns the latest result.
-func steady[T any](generation func() (uint32, error), look func() (T, error)) (T, error) {
+func readConsistent[T any](generation func() (uint32, error), read func() (T, error)) (T, error) {
 	for n := 0; ; n++ {
 		before, err := generation()
-		found, failed := look()
+		found, failed := read()
 		if err != nil || n == 20 {
 			return found, errors.Join(err, failed)
 		}
@@ -91,10 +91,10 @@ func (fw *firewall) readTable(conn *nftables.Conn, t *nftables.Table) (nft.Conte
 // firewall manages our nftables tables, our rules in Docker's FORWARD chain, and the sysctls that they depend on.
 type firewall struct {
 	*access
-	nft      nftDialer
-	accepted map[kernel.Guard]bool // applied AcceptForward guards, even those without a rule; guarded by Kernel.mu; see accept.go
-	counted  counted
-	omitted  omittedResets
+	nft       nftDialer
+	accepted  map[kernel.Guard]bool // applied AcceptForward guards, even those without a rule; guarded by Kernel.mu; see accept.go
+	perPacket perPacketCache
+	omitted   omittedResets
 }
 
 // read calls fn with an nftables connection for reading. fn runs on a thread in the host's network namespace, so it can
@@ -161,11 +161,11 @@ func (fw *firewall) apply(conn *nftables.Conn, ops []kernel.Op) (tables, others 
 			return fw.nft.transact(func(c *nftables.Conn) error { return nft.Replace(c, tables) })
 		}
 		if err := fw.omitted.write(fw.log, want, write); err != nil {
-			if most := 20; len(names) > most { // keep the error message readable
-				names = append(names[:most], fmt.Sprintf("and %d more", len(names)-most))
+			if limit := 20; len(names) > limit { // keep the error message readable
+				names = append(names[:limit], fmt.Sprintf("and %d more", len(names)-limit))
 			}
 			tables = fmt.Errorf("write nftables tables %s (%s): %w", nft.TableName, strings.Join(names, ", "), err)
-		} else if err := forgetTranslations(have, want); err != nil {
+		} else if err := flushNATFlows(have, want); err != nil {
 			errs = append(errs, fmt.Errorf("delete conntrack entries of containers: %w", err))
 		}
 	}
@@ -219,7 +219,7 @@ func (fw *firewall) applySettings(ops []kernel.Op, before kernel.State) error {
 			errs = append(errs, kernel.Failed(fmt.Errorf("%s %s: %w", op.Action, op.Object.Key(), err), op.Object.Key()))
 		}
 	}
-	if err := fw.forgetPorts(moved); err != nil {
+	if err := fw.flushPortFlows(moved); err != nil {
 		errs = append(errs, fmt.Errorf("delete conntrack entries of published ports: %w", err))
 	}
 	return errors.Join(errs...)
@@ -242,16 +242,16 @@ func (fw *firewall) checkSettings(state kernel.State) error {
 			uplinks = append(uplinks, o)
 		}
 	}
-	lacks, err := fw.needHairpin(gateways)
+	missing, err := fw.needHairpin(gateways)
 	if err != nil {
 		return err
 	}
 	for _, g := range gateways {
-		g.Broken = !forwards(g.Dev, g.IPv6) || readConf("ipv4", g.Dev, "route_localnet") != "1" || acceptsRA(g.Dev) || len(lacks[g.Dev]) > 0
+		g.Broken = !forwards(g.Dev, g.IPv6) || readConf("ipv4", g.Dev, "route_localnet") != "1" || acceptsRA(g.Dev) || len(missing[g.Dev]) > 0
 		state.Put(g)
 	}
 	for _, u := range uplinks {
-		u.Broken = !forwards(u.Dev, u.IPv6) || u.Loose && fw.strict(u.Dev, u.Dev)
+		u.Broken = !forwards(u.Dev, u.IPv6) || u.Loose && fw.isStrict(u.Dev, u.Dev)
 		state.Put(u)
 	}
 	return nil

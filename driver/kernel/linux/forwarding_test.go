@@ -28,7 +28,7 @@ func TestForwardAll(t *testing.T) {
 		echo 0 >/proc/sys/net/ipv6/conf/all/forwarding
 		ip -6 route add 2001:db8::/32 via fe80::1 dev eth0.7 proto ra`)
 	const want = "net.ipv6.conf.eth0/7.accept_ra=2 net.ipv6.conf.all.forwarding=1"
-	if got := forwardAll(); got != want {
+	if got := globalForwardingSettings(); got != want {
 		t.Errorf("%s, want %s", got, want)
 	}
 	sh("sysctl -w " + want)

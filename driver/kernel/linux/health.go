@@ -22,14 +22,14 @@ import (
 
 // CheckHealth implements Kernel.
 func (k *Kernel) Examine(ctx context.Context, uplink string) (h kernel.Health, err error) {
-	h.ClockAdrift = clockAdrift()
+	h.ClockAdrift = clockUnsynced()
 	if err := sandbox.Enter(int(k.ns), func() error {
-		h.NotForwarding, h.IPv6, h.Neighbours = forwardingOff(uplink), readConf("ipv6", "all", "forwarding") == "1", neighbourTables()
+		h.NotForwarding, h.IPv6, h.Neighbours = forwardingOff(uplink), readConf("ipv6", "all", "forwarding") == "1", neighborTables()
 		return nil
 	}); err != nil {
 		return h, err
 	}
-	if h.Links, err = k.linksFrom(ctx, uplink); err != nil {
+	if h.Links, err = k.uplinkDevices(ctx, uplink); err != nil {
 		return h, err
 	}
 	h.Chains, err = k.ForwardChains(ctx)
@@ -50,7 +50,7 @@ func forwardingOff(dev string) string {
 
 // uplinkDevices returns the uplink and any interfaces that may be its lower devices. It lists all interfaces only if
 // the uplink can have lower devices, because that is expensive on a host with one interface per container.
-func (k *Kernel) linksFrom(ctx context.Context, uplink string) ([]kernel.Device, error) {
+func (k *Kernel) uplinkDevices(ctx context.Context, uplink string) ([]kernel.Device, error) {
 	k.mu.Lock()
 	l, err := k.handle.LinkByName(uplink)
 	k.mu.Unlock()
@@ -66,7 +66,7 @@ func (k *Kernel) linksFrom(ctx context.Context, uplink string) ([]kernel.Device,
 // clockUnsynced reports whether the clock is not synchronized, using the same test as timedatectl. An NTP client keeps
 // the kernel's maximum error estimate low; without one, the estimate grows to 16 s (NTP_PHASE_LIMIT in
 // kernel/time/ntp.c). The flag STA_UNSYNC is unsuitable because it also concerns the hardware clock.
-func clockAdrift() bool {
+func clockUnsynced() bool {
 	var now unix.Timex
 	_, err := unix.Adjtimex(&now)
 	return err != nil || now.Maxerror >= 16_000_000
@@ -74,9 +74,9 @@ func clockAdrift() bool {
 
 // neighborTables reads the kernel's neighbor table statistics, which have one line per CPU. The files exist only in the
 // initial network namespace.
-func neighbourTables() (out []kernel.NeighbourTable) {
+func neighborTables() (out []kernel.NeighbourTable) {
 	for _, of := range []struct{ family, file string }{{"ipv4", "arp_cache"}, {"ipv6", "ndisc_cache"}} {
-		most, err := os.ReadFile("/proc/sys/net/" + of.family + "/neigh/default/gc_thresh3")
+		limit, err := os.ReadFile("/proc/sys/net/" + of.family + "/neigh/default/gc_thresh3")
 		if err != nil {
 			continue
 		}
@@ -84,16 +84,16 @@ func neighbourTables() (out []kernel.NeighbourTable) {
 		if err != nil {
 			continue
 		}
-		t := parseNeighbours(string(counts))
+		t := parseNeighborStats(string(counts))
 		t.Sysctl = "net." + of.family + ".neigh.default.gc_thresh3"
-		if t.Most, err = strconv.Atoi(strings.TrimSpace(string(most))); err == nil {
+		if t.Most, err = strconv.Atoi(strings.TrimSpace(string(limit))); err == nil {
 			out = append(out, t)
 		}
 	}
 	return out
 }
 
-func parseNeighbours(text string) (t kernel.NeighbourTable) {
+func parseNeighborStats(text string) (t kernel.NeighbourTable) {
 	lines := strings.Split(strings.TrimSpace(text), "\n")
 	head := strings.Fields(lines[0])
 	refused := slices.Index(head, "table_fulls")
@@ -183,7 +183,7 @@ func (f legacyFilter) drops() (drops bool, err error) {
 // (struct xt_standard_target). A verdict V is stored as -V-1 and NF_DROP is 0, so the value for DROP is -1.
 func (t *xtable) drops(chain string) bool {
 	for h, name := range xtChains {
-		if name == chain && t.enters(h) {
+		if name == chain && t.hasHook(h) {
 			verdict := int(t.policy[h]) + t.family.matches + xtPart
 			return int32(order.Uint32(t.data[verdict:])) == -1
 		}
@@ -200,7 +200,7 @@ func (k *Kernel) explainSocket(l kernel.Link, err error) error {
 		if l.Learns {
 			remedy = "use a different port on all VTEPs (on this host with -o port=)"
 		}
-		return fmt.Errorf("UDP port %d is in use %s; free the port, or %s: %w", l.Port, k.holder(l), remedy, err)
+		return fmt.Errorf("UDP port %d is in use %s; free the port, or %s: %w", l.Port, k.portOwner(l), remedy, err)
 	// All VXLAN devices with the same port share one socket, which joins all their groups (ip_mc_join_group,
 	// ipv6_sock_mc_join).
 	case errors.Is(err, unix.ENOBUFS) && l.Group.Is4():
@@ -211,7 +211,7 @@ func (k *Kernel) explainSocket(l kernel.Link, err error) error {
 
 // portOwner describes the device or program that uses the UDP port of tunnel l, as a phrase that starts with "by".
 // VXLAN devices can share a port only if their flags match (vxlan_find_sock in drivers/net/vxlan/vxlan_core.c).
-func (k *Kernel) holder(l kernel.Link) (who string) {
+func (k *Kernel) portOwner(l kernel.Link) (owner string) {
 	links, _ := k.handle.LinkList()
 	for _, other := range links {
 		v, ok := other.(*netlink.Vxlan)
@@ -221,8 +221,8 @@ func (k *Kernel) holder(l kernel.Link) (who string) {
 		if v.Name == fmt.Sprint("vxlan_sys_", l.Port) {
 			return "by Open vSwitch (" + v.Name + ")"
 		}
-		if who == "" || v.FlowBased || v.GBP {
-			who = "by the VXLAN device " + v.Name
+		if owner == "" || v.FlowBased || v.GBP {
+			owner = "by the VXLAN device " + v.Name
 		}
 	}
 	all := netip.IPv4Unspecified()
@@ -230,8 +230,8 @@ func (k *Kernel) holder(l kernel.Link) (who string) {
 		all = netip.IPv6Unspecified()
 	}
 	_ = sandbox.Enter(int(k.ns), func() error {
-		who = cmp.Or(who, portmap.WhoHolds("udp", netip.AddrPortFrom(all, l.Port)))
+		owner = cmp.Or(owner, portmap.WhoHolds("udp", netip.AddrPortFrom(all, l.Port)))
 		return nil
 	})
-	return who
+	return owner
 }

@@ -25,13 +25,13 @@ func (k *Kernel) MakeInterface(ctx context.Context, h kernel.Interface) error {
 	if err := ctx.Err(); err != nil {
 		return err
 	}
-	if err := k.makeInterface(h); err != nil {
+	if err := k.createInterface(h); err != nil {
 		return fmt.Errorf("create interface %s: %w", h.Link.Name, err)
 	}
 	return nil
 }
 
-func (k *Kernel) makeInterface(h kernel.Interface) error {
+func (k *Kernel) createInterface(h kernel.Interface) error {
 	if err := k.removeLeftover(h); err != nil {
 		return err
 	}
@@ -40,7 +40,7 @@ func (k *Kernel) makeInterface(h kernel.Interface) error {
 		return err
 	}
 	if err := k.handle.LinkAdd(link); err != nil {
-		return k.explain(h.Link, err)
+		return k.explainCreateError(h.Link, err)
 	}
 	if h.Link.Kind == kernel.Veth {
 		err = k.setUpHostEnd(h)
@@ -65,14 +65,14 @@ func (k *Kernel) completeLink(h kernel.Interface) error {
 
 // setAliasAndMode sets the alias by which findInterface recognizes a new interface, and the interface's mode and source
 // MAC addresses.
-func setAliasAndMode(ask asker, in *netlink.Handle, l netlink.Link, want kernel.Link) error {
+func setAliasAndMode(newRequest requestFunc, in *netlink.Handle, l netlink.Link, want kernel.Link) error {
 	if want.MAC.IsZero() && l.Attrs().Alias != want.Name {
 		if err := in.LinkSetAlias(l, want.Name); err != nil {
 			return fmt.Errorf("set alias: %w", err)
 		}
 	}
 	have, _ := linkOf(l, nil)
-	return setMode(ask, in, l, have, want)
+	return setMode(newRequest, in, l, have, want)
 }
 
 // removeLeftover deletes our leftover interfaces in the host's network namespace that have the names h needs.
@@ -88,7 +88,7 @@ func (k *Kernel) removeLeftover(h kernel.Interface) error {
 		if err != nil {
 			return err
 		}
-		if g := l.Attrs().Group; g != kernel.Group && g != unfinished {
+		if g := l.Attrs().Group; g != kernel.Group && g != unfinishedGroup {
 			return fmt.Errorf("an interface named %s already exists and was not created by isthmus; delete it (ip link delete %s) or rename it", name, name)
 		}
 		if err := k.handle.LinkDel(l); err != nil && !isNotFound(err) {
@@ -155,7 +155,7 @@ func (k *Kernel) setUpHostEnd(h kernel.Interface) error {
 // unfinishedGroup is the link group of an interface that RestoreInterface is still configuring. The last step changes
 // it to kernel.Group. This lets a later call resume the work if the process was killed partway, without touching
 // interfaces that Docker is still configuring.
-const unfinished = kernel.Group + 1
+const unfinishedGroup = kernel.Group + 1
 
 // RestoreInterface implements Kernel.
 func (k *Kernel) RestoreInterface(ctx context.Context, h kernel.Interface) (bool, error) {
@@ -165,7 +165,7 @@ func (k *Kernel) RestoreInterface(ctx context.Context, h kernel.Interface) (bool
 		if err != nil {
 			return err
 		}
-		if l != nil && l.Attrs().Group != unfinished {
+		if l != nil && l.Attrs().Group != unfinishedGroup {
 			if h.Link.Kind != kernel.Veth {
 				k.autoconf.save(h, l.Attrs().Name, k.sandboxes.dir)
 			}
@@ -230,12 +230,12 @@ func announceMTU(ns *os.File, in *netlink.Handle, l netlink.Link) error {
 	if l.Type() != string(kernel.IPvlan) {
 		return nil
 	}
-	noted, mtu := 0, l.Attrs().MTU
+	cached, mtu := 0, l.Attrs().MTU
 	err := sandbox.Enter(int(ns.Fd()), func() error {
-		noted, _ = strconv.Atoi(readConf("ipv6", l.Attrs().Name, "mtu")) // the sysctl does not exist without IPv6
+		cached, _ = strconv.Atoi(readConf("ipv6", l.Attrs().Name, "mtu")) // the sysctl does not exist without IPv6
 		return nil
 	})
-	if err == nil && noted > mtu {
+	if err == nil && cached > mtu {
 		err = errors.Join(in.LinkSetMTU(l, mtu+1), in.LinkSetMTU(l, mtu))
 	}
 	if err != nil {
@@ -252,7 +252,7 @@ func (k *Kernel) addToSandbox(h kernel.Interface, ns *os.File) error {
 	if err := k.removeLeftover(h); err != nil {
 		return err
 	}
-	l, err := k.containerLink(h, h.Link.Name, unfinished)
+	l, err := k.containerLink(h, h.Link.Name, unfinishedGroup)
 	if err != nil {
 		return err
 	}
@@ -260,7 +260,7 @@ func (k *Kernel) addToSandbox(h kernel.Interface, ns *os.File) error {
 	if v, ok := l.(*netlink.Veth); ok {
 		v.PeerNamespace = netlink.NsFd(int(k.ns))
 	}
-	return k.explain(h.Link, k.handle.LinkAdd(l))
+	return k.explainCreateError(h.Link, k.handle.LinkAdd(l))
 }
 
 // configure sets the interface's name, addresses and routes, and brings it up. Every step is idempotent.
@@ -329,14 +329,14 @@ func addAddrs(in *netlink.Handle, l netlink.Link, name string, addrs []netip.Pre
 // freeName chooses the name for h's interface. That is h.Name, unless it is empty or used by another interface.
 // Otherwise, it is the first free name with the same prefix, such as eth0 or eth1.
 func freeName(in *netlink.Handle, current string, h kernel.Interface) (string, error) {
-	row := strings.TrimRight(h.Name, "0123456789")
-	if row == "" {
-		row = "eth"
+	prefix := strings.TrimRight(h.Name, "0123456789")
+	if prefix == "" {
+		prefix = "eth"
 	}
 	for n := -1; n < 1000; n++ {
 		name := h.Name
 		if n >= 0 {
-			name = fmt.Sprint(row, n)
+			name = fmt.Sprint(prefix, n)
 		} else if name == "" {
 			continue
 		}
@@ -349,23 +349,23 @@ func freeName(in *netlink.Handle, current string, h kernel.Interface) (string, e
 			return "", err
 		}
 	}
-	return "", fmt.Errorf("no interface name %sN is free", row)
+	return "", fmt.Errorf("no interface name %sN is free", prefix)
 }
 
 // fenceMark is appended to the alias of an interface that Fence took down. Reconnect brings up only interfaces that
 // have this mark.
-const cutOffMark = " isthmus: cut off"
+const fenceMark = " isthmus: cut off"
 
 // Fence implements Kernel. The mark is set first and removed last, so that the work can be resumed if the process is
 // killed partway.
 func (s sandboxes) CutOff(ctx context.Context, h kernel.Interface) (bool, error) {
 	changed, err := s.withInterface(ctx, h, func(in *netlink.Handle, l netlink.Link) (bool, error) {
 		a := l.Attrs()
-		up, marked := a.RawFlags&unix.IFF_UP != 0, strings.HasSuffix(a.Alias, cutOffMark)
+		up, marked := a.RawFlags&unix.IFF_UP != 0, strings.HasSuffix(a.Alias, fenceMark)
 		if strings.HasPrefix(a.Name, kernel.Prefix) || !up && marked {
 			return false, nil
 		}
-		if err := in.LinkSetAlias(l, strings.TrimSuffix(a.Alias, cutOffMark)+cutOffMark); err != nil {
+		if err := in.LinkSetAlias(l, strings.TrimSuffix(a.Alias, fenceMark)+fenceMark); err != nil {
 			return false, fmt.Errorf("mark interface as fenced: %w", err)
 		}
 		// Without this sysctl, the kernel removes the IPv6 addresses when the interface goes down. Reconnect restores
@@ -385,7 +385,7 @@ func (s sandboxes) CutOff(ctx context.Context, h kernel.Interface) (bool, error)
 // Reconnect implements Kernel.
 func (s sandboxes) Reconnect(ctx context.Context, h kernel.Interface) (bool, error) {
 	changed, err := s.withInterface(ctx, h, func(in *netlink.Handle, l netlink.Link) (bool, error) {
-		alias, marked := strings.CutSuffix(l.Attrs().Alias, cutOffMark)
+		alias, marked := strings.CutSuffix(l.Attrs().Alias, fenceMark)
 		if !marked {
 			return false, nil
 		}

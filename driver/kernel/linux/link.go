@@ -18,15 +18,13 @@ import (
 
 // addrGenNone prevents the kernel from generating an IPv6 link-local address for an interface. Without that address,
 // the host does not participate in the attached network.
-const addrGenNone = 1
-
-// IN6_ADDR_GEN_MODE_NONE
+const addrGenNone = 1 // IN6_ADDR_GEN_MODE_NONE
 
 // isOurs reports whether l is marked as managed by isthmus. names maps interface indexes to names.
 //
 // A VLAN device must have our link group and either our alias or a name of the form PARENT.VID. Both checks are needed:
 // the name is already set before the alias is, and the alias still matches after the parent is renamed.
-func ours(l netlink.Link, names map[int]string) bool {
+func isOurs(l netlink.Link, names map[int]string) bool {
 	a := l.Attrs()
 	if a.Group != kernel.Group {
 		return false
@@ -38,25 +36,25 @@ func ours(l netlink.Link, names map[int]string) bool {
 }
 
 // linkNames maps interface indexes to names, for the later steps of a dump.
-type indexed struct {
+type linkNames struct {
 	all     map[int]string
 	ours    map[int]string
 	tunnels map[int]string // our VXLAN devices
 }
 
 // dumpLinks adds our interfaces to state.
-func (k *Kernel) dumpLinks(ctx context.Context, state kernel.State) (indexed, error) {
+func (k *Kernel) dumpLinks(ctx context.Context, state kernel.State) (linkNames, error) {
 	links, err := retry(ctx, k.handle.LinkList)
 	if err != nil {
-		return indexed{}, fmt.Errorf("list interfaces: %w", err)
+		return linkNames{}, fmt.Errorf("list interfaces: %w", err)
 	}
 	names := make(map[int]string, len(links))
 	for _, l := range links {
 		names[l.Attrs().Index] = l.Attrs().Name
 	}
-	found, ports := indexed{names, map[int]string{}, map[int]string{}}, false
+	found, ports := linkNames{names, map[int]string{}, map[int]string{}}, false
 	for _, l := range links {
-		if !ours(l, names) {
+		if !isOurs(l, names) {
 			continue
 		}
 		if o, ok := linkOf(l, names); ok {
@@ -103,7 +101,7 @@ func linkOf(l netlink.Link, names map[int]string) (kernel.Link, bool) {
 		o.Kind = kernel.VLAN
 		o.Parent = names[a.ParentIndex]
 		o.VID, o.Proto = uint16(l.VlanId), nameOf(vlanProtos, l.VlanProtocol)
-		o = o.Normal()
+		o = o.Normalize()
 	case *netlink.Dummy:
 		o.Kind = kernel.Dummy
 	case *netlink.Iptun:
@@ -135,7 +133,7 @@ func (k *Kernel) ownLink(name string) (netlink.Link, error) {
 		return nil, err
 	}
 	names, err := k.namesOf(l.Attrs().ParentIndex)
-	if err != nil || !ours(l, names) {
+	if err != nil || !isOurs(l, names) {
 		return nil, err
 	}
 	return l, nil
@@ -155,7 +153,7 @@ func (k *Kernel) link(action kernel.Action, l kernel.Link) error {
 }
 
 func (k *Kernel) addLink(l kernel.Link) error {
-	made, err := k.describe(l)
+	made, err := k.netlinkLink(l)
 	if err != nil {
 		return err
 	}
@@ -168,7 +166,7 @@ func (k *Kernel) addLink(l kernel.Link) error {
 		err = k.handle.LinkAdd(made)
 	}
 	if errors.Is(err, unix.EEXIST) {
-		if _, gone := k.handle.LinkByName(l.Name); gone == nil {
+		if _, lookupErr := k.handle.LinkByName(l.Name); lookupErr == nil {
 			return k.setLink(l) // the interface already exists
 		}
 		if l.Kind == kernel.VLAN {
@@ -179,7 +177,7 @@ func (k *Kernel) addLink(l kernel.Link) error {
 		}
 	}
 	if err != nil {
-		return k.explain(l, err)
+		return k.explainCreateError(l, err)
 	}
 	err = k.ignoreRouters(l)
 	if err == nil && strings.HasPrefix(l.Name, kernel.HostLinkPrefix) {
@@ -203,7 +201,7 @@ func (k *Kernel) addLink(l kernel.Link) error {
 const groupTTL = 64
 
 // netlinkLink converts l to the netlink library's type, for creating the interface in the down state.
-func (k *Kernel) describe(l kernel.Link) (netlink.Link, error) {
+func (k *Kernel) netlinkLink(l kernel.Link) (netlink.Link, error) {
 	a := netlink.NewLinkAttrs()
 	a.Name, a.MTU, a.Group = l.Name, l.MTU, kernel.Group
 	if !l.MAC.IsZero() {
@@ -267,8 +265,8 @@ func (k *Kernel) describe(l kernel.Link) (netlink.Link, error) {
 func (k *Kernel) addPair(made netlink.Link) error {
 	v := made.(*netlink.Veth)
 	group := v.Group
-	v.Group = unfinished
-	if half, err := k.handle.LinkByName(v.Name); err == nil && half.Attrs().Group == unfinished {
+	v.Group = unfinishedGroup
+	if half, err := k.handle.LinkByName(v.Name); err == nil && half.Attrs().Group == unfinishedGroup {
 		if err := k.handle.LinkDel(half); err != nil {
 			return err
 		}
@@ -313,7 +311,7 @@ func (k *Kernel) setLink(l kernel.Link) error {
 	if err != nil {
 		return err
 	}
-	if !ours(cur, names) {
+	if !isOurs(cur, names) {
 		return fmt.Errorf("an interface with this name already exists and was not created by isthmus; delete it (ip link delete %s) or rename it", l.Name)
 	}
 	have, ok := linkOf(cur, names)
@@ -336,7 +334,7 @@ func (k *Kernel) setLink(l kernel.Link) error {
 		if err := k.handle.LinkSetMTU(cur, l.MTU); err != nil {
 			return fmt.Errorf("set mtu %d: %w", l.MTU, err)
 		}
-		k.wg.resized(l)
+		k.wg.setMTU(l)
 	}
 	if l.Kind == kernel.VLAN && cur.Attrs().Alias != kernel.Alias {
 		if err := k.handle.LinkSetAlias(cur, kernel.Alias); err != nil {
@@ -356,7 +354,7 @@ func (k *Kernel) setLink(l kernel.Link) error {
 			return fmt.Errorf("set master %q: %w", l.Master, err)
 		}
 	} else if l.Master != "" {
-		if err := k.letPass(cur.Attrs().Index); err != nil {
+		if err := k.resetPortFlags(cur.Attrs().Index); err != nil {
 			return fmt.Errorf("set bridge port flags: %w", err)
 		}
 	}

@@ -47,7 +47,7 @@ type Kernel struct {
 	sandboxes // InterfaceName, DefaultRouteElsewhere, Fence, Reconnect, SandboxChildren
 	watcher   // Watch, WatchLinks
 	fastLinks // SetFastLinks
-	wg        encrypted
+	wg        wireGuardState
 	autoconf  autoconf
 
 	sent atomic.Pointer[map[netip.Addr]time.Time] // see LastSent
@@ -78,7 +78,7 @@ func Open(c Config) (*Kernel, error) {
 	k := &Kernel{
 		access: a, firewall: &firewall{access: a, nft: nftDialer{timeout: nftTimeout}, accepted: map[kernel.Guard]bool{}}, sandboxes: sandboxes{a, cmp.Or(c.Sandboxes, sandbox.Dir)}, watcher: watcher{access: a},
 		fastLinks: fastLinks{access: a},
-		wg:        encrypted{access: a, file: c.Keys, onlooker: c.Onlooker},
+		wg:        wireGuardState{access: a, file: c.Keys, observer: c.Onlooker},
 	}
 	k.autoconf.saved = map[autoconfKey]map[string]string{}
 	k.fastLinks.blocks = k.encryptedBlocks
@@ -114,7 +114,7 @@ func (k *Kernel) open() (err error) {
 	if k.packetSocket, err = unix.Socket(unix.AF_PACKET, unix.SOCK_RAW|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, 0); err != nil {
 		return fmt.Errorf("open packet socket: %w", err)
 	}
-	return k.takeUp()
+	return k.resumeWireGuard()
 }
 
 // Close releases the sockets. It leaves the kernel configuration unchanged.
@@ -175,13 +175,13 @@ func (a *access) request(typ, flags int) *nl.NetlinkRequest {
 
 // requestFunc creates a netlink request for a particular network namespace. access.request uses the host's namespace,
 // and nl.NewNetlinkRequest uses the calling thread's.
-type asker func(typ, flags int) *nl.NetlinkRequest
+type requestFunc func(typ, flags int) *nl.NetlinkRequest
 
 // changeMode changes the mode, flag and broadcast queue length of an existing macvlan or ipvlan interface. The
 // library's LinkModify cannot be used because it includes the interface name. Kernels before 6.2 treat that as a
 // rename, which they reject while the interface is up.
-func changeMode(ask asker, index int, l kernel.Link) error {
-	req := ask(unix.RTM_NEWLINK, unix.NLM_F_ACK)
+func changeMode(newRequest requestFunc, index int, l kernel.Link) error {
+	req := newRequest(unix.RTM_NEWLINK, unix.NLM_F_ACK)
 	msg := nl.NewIfInfomsg(unix.AF_UNSPEC)
 	msg.Index = int32(index)
 	req.AddData(msg)
@@ -308,16 +308,16 @@ func (fw *firewall) rules(table *nftables.Table, chain string) ([]rawRule, error
 // attribute searches b, at any nesting depth, for a netlink attribute with the given type and size whose value starts
 // with prefix, and returns the value as a string. Matching the attribute header ensures that the same text elsewhere in
 // b is ignored.
-func attribute(b []byte, typ uint16, size int, begin string) (string, bool) {
+func attribute(b []byte, typ uint16, size int, prefix string) (string, bool) {
 	head := order.AppendUint16(order.AppendUint16(nil, uint16(unix.SizeofNlAttr+size)), typ)
-	_, found, ok := bytes.Cut(b, append(head, begin...))
-	return begin + text(found), ok
+	_, found, ok := bytes.Cut(b, append(head, prefix...))
+	return prefix + text(found), ok
 }
 
 // probeKind sends a deliberately invalid request to create an interface of the given kind. The request has no lower
 // device, no required properties and an invalid address, so the kernel rejects it. The error shows whether the kernel
 // supports the kind.
-func (k *Kernel) askFor(kind kernel.Kind) error {
+func (k *Kernel) probeKind(kind kernel.Kind) error {
 	req := k.request(unix.RTM_NEWLINK, unix.NLM_F_CREATE|unix.NLM_F_EXCL|unix.NLM_F_ACK)
 	req.AddData(nl.NewIfInfomsg(unix.AF_UNSPEC))
 	req.AddData(nl.NewRtAttr(unix.IFLA_IFNAME, nl.ZeroTerminated(kernel.Prefix+"probe")))
@@ -386,7 +386,7 @@ func retry[T any](ctx context.Context, fn func() (T, error)) (T, error) {
 func (k *Kernel) Supports(_ context.Context, kind kernel.Kind) (bool, error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	return k.possible(kind)
+	return k.canCreate(kind)
 }
 
 func (k *Kernel) supports(kind kernel.Kind) (bool, error) {
@@ -394,7 +394,7 @@ func (k *Kernel) supports(kind kernel.Kind) (bool, error) {
 	case kernel.Bridge, kernel.Veth:
 		return true, nil // Docker itself requires these
 	}
-	err := k.askFor(kind)
+	err := k.probeKind(kind)
 	switch {
 	case errors.Is(err, unix.EINVAL), errors.Is(err, unix.EEXIST):
 		return true, nil
@@ -410,13 +410,13 @@ func (k *Kernel) supports(kind kernel.Kind) (bool, error) {
 }
 
 // explainCreateError adds the likely cause to an error from creating the interface l.
-func (k *Kernel) explain(l kernel.Link, err error) error {
+func (k *Kernel) explainCreateError(l kernel.Link, err error) error {
 	switch {
 	case err == nil:
 		return nil
 	case errors.Is(err, unix.EOPNOTSUPP):
 		kind := l.Kind.Over(l.Local)
-		if able, failed := k.supports(kind); failed == nil && !able {
+		if supported, failed := k.supports(kind); failed == nil && !supported {
 			return fmt.Errorf("%w (%w)", kernel.Unsupported(kind), err)
 		}
 	case l.Parent == "":

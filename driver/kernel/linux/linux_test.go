@@ -107,8 +107,8 @@ func TestLinuxSupports(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
 	for _, kind := range []kernel.Kind{kernel.VXLAN, kernel.Bridge, kernel.Veth, kernel.Macvlan} {
-		if able, err := s.open().Supports(t.Context(), kind); err != nil || !able {
-			t.Errorf("make %s: %t, %v", kind, able, err)
+		if supported, err := s.open().Supports(t.Context(), kind); err != nil || !supported {
+			t.Errorf("make %s: %t, %v", kind, supported, err)
 		}
 	}
 	// Of the rest ip has the same to say.
@@ -117,8 +117,8 @@ func TestLinuxSupports(t *testing.T) {
 		kernel.IPvlan: "ip link add link eth0 name x0 type ipvlan", kernel.VLAN: "ip link add link eth0 name x1 type vlan id 5", kernel.Dummy: "ip link add x2 type dummy",
 	} {
 		_, err := s.try(command)
-		if able, asked := s.open().Supports(t.Context(), kind); asked != nil || able != (err == nil) {
-			t.Errorf("make %s: %t, %v; ip: %v", kind, able, asked, err)
+		if supported, asked := s.open().Supports(t.Context(), kind); asked != nil || supported != (err == nil) {
+			t.Errorf("make %s: %t, %v; ip: %v", kind, supported, asked, err)
 		}
 	}
 	// A tunnel from anywhere to anywhere may be there already, made by the kernel's module.
@@ -127,12 +127,12 @@ func TestLinuxSupports(t *testing.T) {
 		kernel.IPIP.Over(addr("fd00::1")): "ip link add x5 type ip6tnl mode any local fd00::1 remote fd00::2", kernel.GRE.Over(addr("fd00::1")): "ip link add x6 type ip6gre local fd00::1 remote fd00::2",
 	} {
 		_, err := s.try(command)
-		if able, asked := s.open().Supports(t.Context(), kind); asked != nil || able != (err == nil) {
-			t.Errorf("make %s: %t, %v; ip: %v", kind, able, asked, err)
+		if supported, asked := s.open().Supports(t.Context(), kind); asked != nil || supported != (err == nil) {
+			t.Errorf("make %s: %t, %v; ip: %v", kind, supported, asked, err)
 		}
 	}
-	if able, err := s.open().Supports(t.Context(), "nonsense"); err != nil || able {
-		t.Errorf("a kind that no kernel knows: %t, %v", able, err)
+	if supported, err := s.open().Supports(t.Context(), "nonsense"); err != nil || supported {
+		t.Errorf("a kind that no kernel knows: %t, %v", supported, err)
 	}
 	if left := s.sh("ip -br link show group 26995"); left != "" {
 		t.Errorf("asking left a link behind: %s", left)
@@ -371,11 +371,11 @@ func TestLinuxScale(t *testing.T) {
 	s := newSpace(t)
 	k := s.open()
 	want := stateOf()
-	many := spared(100, 30)
-	for d := range many {
+	wildcard := spared(100, 30)
+	for d := range wildcard {
 		v := kernel.Link{Name: fmt.Sprint("is-v", d), Kind: kernel.VXLAN, MAC: cluster.MAC{2, 1, 0, 0, 0, byte(d)}, MTU: 1450, VNI: uint32(d + 1), Local: addr("192.0.2.1"), Port: 8475, Proxy: true}
 		want.Put(v, kernel.Guard{Dev: v.Name, Rule: kernel.DropInput})
-		for i := range many {
+		for i := range wildcard {
 			m := cluster.MAC{2, 2, 0, 0, byte(d), byte(i)}
 			want.Put(kernel.FDB{Dev: v.Name, MAC: m, Dst: netip.AddrFrom4([4]byte{192, 0, 2, byte(2 + i%200)})},
 				kernel.Neighbour{Dev: v.Name, IP: netip.AddrFrom4([4]byte{10, 0, byte(d), byte(i)}), MAC: m},
@@ -384,7 +384,7 @@ func TestLinuxScale(t *testing.T) {
 	}
 	start := time.Now()
 	apply(t, k, want)
-	t.Logf("%d devices with %d entries made and dumped twice in %v", many, 3*many*many, time.Since(start))
+	t.Logf("%d devices with %d entries made and dumped twice in %v", wildcard, 3*wildcard*wildcard, time.Since(start))
 	start = time.Now()
 	have := mustDump(t, k)
 	took := time.Since(start)
@@ -461,8 +461,8 @@ func TestLinuxDumpAmongChanges(t *testing.T) {
 	}()
 	for dumps := 0; ; dumps++ {
 		select {
-		case said := <-others:
-			t.Logf("%d dumps meanwhile; %s", dumps, said)
+		case configured := <-others:
+			t.Logf("%d dumps meanwhile; %s", dumps, configured)
 			return
 		default:
 			if lost := kernel.Diff(mustDump(t, k), want, kernel.Options{}); len(lost) > 0 {

@@ -16,8 +16,8 @@ func TestMachineSupports(t *testing.T) {
 	k := newSpace(t).open()
 	for _, kind := range []kernel.Kind{kernel.IPIP, kernel.GRE} {
 		for _, vtep := range []string{"192.0.2.1", "2001:db8::1"} {
-			if able, err := k.Supports(context.Background(), kind.Over(addr(vtep))); err != nil || !able {
-				t.Errorf("%s over %s: %t, %v", kind, vtep, able, err)
+			if supported, err := k.Supports(context.Background(), kind.Over(addr(vtep))); err != nil || !supported {
+				t.Errorf("%s over %s: %t, %v", kind, vtep, supported, err)
 			}
 		}
 	}
@@ -37,11 +37,11 @@ func TestMachineModule(t *testing.T) {
 		t.Fatal(err)
 	}
 	s.sh("modprobe -r ipvlan")
-	if able, err := k.Supports(t.Context(), kernel.IPvlan); able || err != nil {
-		t.Fatalf("without its module: %t, %v", able, err)
+	if supported, err := k.Supports(t.Context(), kernel.IPvlan); supported || err != nil {
+		t.Fatalf("without its module: %t, %v", supported, err)
 	}
 	heed(t, s, kernel.Unsupported(kernel.IPvlan), "modprobe")
-	if able, err := k.Supports(t.Context(), kernel.IPvlan); !able || err != nil {
-		t.Errorf("after that: %t, %v", able, err)
+	if supported, err := k.Supports(t.Context(), kernel.IPvlan); !supported || err != nil {
+		t.Errorf("after that: %t, %v", supported, err)
 	}
 }

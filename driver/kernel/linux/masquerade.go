@@ -46,7 +46,7 @@ func (fw *firewall) mayTranslate(flows kernel.Flows) (translated bool, err error
 		}); err != nil {
 			return err
 		}
-		translated, err = steady(fw.generation, func() (bool, error) {
+		translated, err = readConsistent(fw.generation, func() (bool, error) {
 			var nftables netfilter.Nftables
 			found := netfilter.MayTranslate(append(nftables.NATChains(nft.TableName), legacy...), flows)
 			return found, nftables.Err

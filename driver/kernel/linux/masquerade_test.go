@@ -13,8 +13,8 @@ func TestLinuxLacksMasquerade(t *testing.T) {
 	const setup = `ip addr add 203.0.113.1/24 dev eth0; ip route add default via 203.0.113.254
 		ip link add gwbridge type bridge; ip link add port master gwbridge type veth peer name inside`
 	type testCase struct {
-		rules string
-		lacks bool
+		rules   string
+		missing bool
 	}
 	iptables := []testCase{
 		{"-A POSTROUTING", true},
@@ -65,7 +65,7 @@ func TestLinuxLacksMasquerade(t *testing.T) {
 				} else {
 					s.sh("true%s", strings.ReplaceAll(";-F; -X; -N OWN; "+c.rules, ";", "; "+program+" -w -t nat "))
 				}
-				check(c.rules, c.lacks)
+				check(c.rules, c.missing)
 			}
 			s.sh("ip link delete port")
 			check("a bridge without containers", false)

@@ -42,32 +42,32 @@ func (k *Kernel) NextHop(_ context.Context, to netip.Addr) (kernel.NextHop, erro
 }
 
 // ForwardingAddrs6 implements Kernel. If there are several candidates, it chooses the lowest stable address.
-func (k *Kernel) ForwardingAddrs6(ctx context.Context, dev string) (near, far netip.Addr, err error) {
+func (k *Kernel) ForwardingAddrs6(ctx context.Context, dev string) (linkLocal, global netip.Addr, err error) {
 	forwarded := false
 	if err := sandbox.Enter(int(k.ns), func() error { forwarded = forwards6(dev); return nil }); err != nil || !forwarded {
-		return near, far, err
+		return linkLocal, global, err
 	}
 	l, err := k.handle.LinkByName(dev)
 	if err != nil {
-		return near, far, fmt.Errorf("find the IPv6 addresses of %s: %w", dev, err)
+		return linkLocal, global, fmt.Errorf("find the IPv6 addresses of %s: %w", dev, err)
 	}
 	addrs, err := retry(ctx, func() ([]netlink.Addr, error) { return k.handle.AddrList(l, netlink.FAMILY_V6) })
 	if err != nil {
-		return near, far, fmt.Errorf("find the IPv6 addresses of %s: %w", dev, err)
+		return linkLocal, global, fmt.Errorf("find the IPv6 addresses of %s: %w", dev, err)
 	}
 	for _, a := range addrs {
 		if a.Flags&(unix.IFA_F_TENTATIVE|unix.IFA_F_DADFAILED|unix.IFA_F_DEPRECATED|unix.IFA_F_TEMPORARY) != 0 {
 			continue
 		}
-		best := &far
+		best := &global
 		if addrOf(a.IP).IsLinkLocalUnicast() {
-			best = &near
+			best = &linkLocal
 		}
 		if ip := addrOf(a.IP); !best.IsValid() || ip.Less(*best) {
 			*best = ip
 		}
 	}
-	return near, far, nil
+	return linkLocal, global, nil
 }
 
 // Ping implements Kernel. It uses one socket per address family to send all requests and receive the replies.
@@ -75,14 +75,14 @@ func (k *Kernel) Ping(ctx context.Context, echoes []kernel.Echo) ([]bool, error)
 	out := make([]bool, len(echoes))
 	g, ctx := errgroup.WithContext(ctx)
 	for _, f := range []echoFamily{echo4, echo6} {
-		var mine []int
+		var indexes []int
 		for i, p := range echoes {
 			if p.Dst.Is4() == f.v4 {
-				mine = append(mine, i)
+				indexes = append(indexes, i)
 			}
 		}
-		if len(mine) > 0 {
-			g.Go(func() error { return k.ping(ctx, f, echoes, mine, out) })
+		if len(indexes) > 0 {
+			g.Go(func() error { return k.ping(ctx, f, echoes, indexes, out) })
 		}
 	}
 	if err := g.Wait(); err != nil {
@@ -122,7 +122,7 @@ func growBuffer(conn *net.IPConn, answers int) error {
 
 // ping sends the echo requests at the given indexes of echoes, and records the replies in answered. All requests share
 // one ICMP identifier, and the sequence number of each is its position in indexes.
-func (k *Kernel) ping(ctx context.Context, f echoFamily, echoes []kernel.Echo, mine []int, answered []bool) error {
+func (k *Kernel) ping(ctx context.Context, f echoFamily, echoes []kernel.Echo, indexes []int, answered []bool) error {
 	var conn net.PacketConn
 	err := sandbox.Enter(int(k.ns), func() (err error) {
 		conn, err = net.ListenPacket(f.network, f.any)
@@ -156,11 +156,11 @@ func (k *Kernel) ping(ctx context.Context, f echoFamily, echoes []kernel.Echo, m
 	if err != nil {
 		return err
 	}
-	if err := growBuffer(conn.(*net.IPConn), len(mine)); err != nil {
+	if err := growBuffer(conn.(*net.IPConn), len(indexes)); err != nil {
 		return err
 	}
 	id := rand.IntN(1 << 16)
-	for n, i := range mine {
+	for n, i := range indexes {
 		m := icmp.Message{Type: f.request, Body: &icmp.Echo{ID: id, Seq: n, Data: []byte("isthmus")}}
 		b, err := m.Marshal(nil) // the kernel computes the ICMPv6 checksum
 		if err != nil {
@@ -174,7 +174,7 @@ func (k *Kernel) ping(ctx context.Context, f echoFamily, echoes []kernel.Echo, m
 		}
 	}
 	b := make([]byte, 1500)
-	for left := len(mine); left > 0; {
+	for left := len(indexes); left > 0; {
 		n, from, err := conn.ReadFrom(b)
 		if errors.Is(err, unix.EHOSTUNREACH) || errors.Is(err, unix.ENETUNREACH) || errors.Is(err, unix.ECONNREFUSED) {
 			continue // the error concerns only one destination
@@ -187,10 +187,10 @@ func (k *Kernel) ping(ctx context.Context, f echoFamily, echoes []kernel.Echo, m
 			continue
 		}
 		e, ok := m.Body.(*icmp.Echo)
-		if !ok || m.Type != f.reply || e.ID != id || e.Seq >= len(mine) {
+		if !ok || m.Type != f.reply || e.ID != id || e.Seq >= len(indexes) {
 			continue
 		}
-		i := mine[e.Seq]
+		i := indexes[e.Seq]
 		if ip, ok := from.(*net.IPAddr); ok && addrOf(ip.IP) == echoes[i].Dst && !answered[i] {
 			answered[i] = true
 			left--
@@ -226,7 +226,7 @@ func (k *Kernel) DefaultRouter(ctx context.Context, link string, like netip.Addr
 	l, err := k.handle.LinkByName(link)
 	var routes []netlink.Route
 	if err == nil {
-		routes, err = k.routes(ctx, neighbourFamily(like), unix.RT_TABLE_MAIN)
+		routes, err = k.routes(ctx, neighborFamily(like), unix.RT_TABLE_MAIN)
 	}
 	if err != nil {
 		return netip.Addr{}, fmt.Errorf("find default router of interface %s: %w", link, err)
@@ -238,7 +238,7 @@ func (k *Kernel) DefaultRouter(ctx context.Context, link string, like netip.Addr
 	return viaOf(slices.MinFunc(routes, func(a, b netlink.Route) int { return a.Priority - b.Priority })), nil
 }
 
-func neighbourFamily(of netip.Addr) int {
+func neighborFamily(of netip.Addr) int {
 	if of.Is4() {
 		return netlink.FAMILY_V4
 	}
@@ -264,15 +264,15 @@ func (k *Kernel) Solicit(ctx context.Context, who []kernel.Nearby) (map[kernel.N
 	for n, index := range indexes {
 		// An entry stays REACHABLE for about 30 seconds after the neighbor has failed, so force the kernel to probe it.
 		// The entry remains usable during the probe.
-		ask := netlink.Neigh{LinkIndex: index, IP: net.IP(n.IP.AsSlice()), Family: neighbourFamily(n.IP), Flags: netlink.NTF_USE}
+		probe := netlink.Neigh{LinkIndex: index, IP: net.IP(n.IP.AsSlice()), Family: neighborFamily(n.IP), Flags: netlink.NTF_USE}
 		switch e := entries[n]; {
 		case e.State&(netlink.NUD_PERMANENT|netlink.NUD_NOARP) != 0, e.Flags&netlink.NTF_EXT_LEARNED != 0:
 			delete(indexes, n)
 			continue
 		case e.State&(netlink.NUD_REACHABLE|netlink.NUD_STALE|netlink.NUD_DELAY|netlink.NUD_PROBE) != 0:
-			ask.State, ask.Flags = netlink.NUD_PROBE, e.Flags&netlink.NTF_ROUTER
+			probe.State, probe.Flags = netlink.NUD_PROBE, e.Flags&netlink.NTF_ROUTER
 		}
-		if err := k.handle.NeighSet(&ask); err != nil {
+		if err := k.handle.NeighSet(&probe); err != nil {
 			return nil, fmt.Errorf("probe neighbor %s: %w", n.IP, err)
 		}
 		answers[n] = false
@@ -296,7 +296,7 @@ func (k *Kernel) Solicit(ctx context.Context, who []kernel.Nearby) (map[kernel.N
 func (k *Kernel) entriesOf(ctx context.Context, indexes map[kernel.Nearby]int) (map[kernel.Nearby]netlink.Neigh, error) {
 	out, tables := map[kernel.Nearby]netlink.Neigh{}, map[int][]netlink.Neigh{}
 	for n, index := range indexes {
-		family := neighbourFamily(n.IP)
+		family := neighborFamily(n.IP)
 		if _, read := tables[family]; !read {
 			table, err := retry(ctx, func() ([]netlink.Neigh, error) { return k.handle.NeighList(0, family) })
 			if err != nil {

@@ -173,18 +173,18 @@ func TestLinuxOtherFamily(t *testing.T) {
 		for _, p := range []*peer{a, b} {
 			p.sh("echo 0 >/proc/sys/net/ipv6/conf/all/forwarding")
 			p.sh("ip address add fd99::2/64 dev u0 nodad; ip address add fd99::1/64 dev u0 nodad")
-			if near, far, err := p.k.ForwardingAddrs6(ctx, "u0"); err != nil || near.IsValid() || far.IsValid() {
-				t.Errorf("a host that forwards no IPv6 says %s and %s, %v", near, far, err)
+			if linkLocal, far, err := p.k.ForwardingAddrs6(ctx, "u0"); err != nil || linkLocal.IsValid() || far.IsValid() {
+				t.Errorf("a host that forwards no IPv6 says %s and %s, %v", linkLocal, far, err)
 			}
 			p.sh("echo 1 >/proc/sys/net/ipv6/conf/all/forwarding")
 		}
 		for _, p := range []struct{ from, to *peer }{{a, b}, {b, a}} {
 			await(t, "a link-local address", func() error {
-				near, far, err := p.to.k.ForwardingAddrs6(ctx, "u0")
-				if err == nil && (!near.IsLinkLocalUnicast() || far != addr("fd99::1")) {
-					err = fmt.Errorf("next hops %s and %s", near, far)
+				linkLocal, far, err := p.to.k.ForwardingAddrs6(ctx, "u0")
+				if err == nil && (!linkLocal.IsLinkLocalUnicast() || far != addr("fd99::1")) {
+					err = fmt.Errorf("next hops %s and %s", linkLocal, far)
 				}
-				p.from.leads(p.to, kernel.Route{Via: near, Dev: "u0"}, false)
+				p.from.leads(p.to, kernel.Route{Via: linkLocal, Dev: "u0"}, false)
 				return err
 			})
 			apply(t, p.from.k, p.from.want)
@@ -308,9 +308,9 @@ func TestLinuxTunnels(t *testing.T) {
 				} else if kind == kernel.IPIP {
 					families = []bool{true} // it carries no IPv6
 				}
-				if able, err := a.k.Supports(context.Background(), kind.Over(a.vtep)); err != nil {
+				if supported, err := a.k.Supports(context.Background(), kind.Over(a.vtep)); err != nil {
 					t.Fatal(err)
-				} else if !able {
+				} else if !supported {
 					err := a.k.Do(context.Background(), []kernel.Op{{Action: kernel.Add, Object: kernel.Link{Name: "is-t1", Kind: kind, MTU: mtu, Local: a.vtep, Remote: b.vtep}}})
 					if err == nil || !strings.Contains(err.Error(), "kernel lacks "+string(kind.Over(a.vtep))) {
 						t.Errorf("made one on a kernel that lacks it, or said %v", err)
@@ -422,31 +422,31 @@ func TestSolicit(t *testing.T) {
 		join(a, b, family.net+"1"+family.bits, family.net+"2"+family.bits)
 		k := a.open()
 		nearby := func(last string) kernel.Nearby { return kernel.Nearby{Dev: "u0", IP: addr(family.net + last)} }
-		there, nobody, fixed := nearby("2"), nearby("3"), nearby("4")
+		exists, nobody, fixed := nearby("2"), nearby("3"), nearby("4")
 		a.sh("ip neigh add %s dev u0 lladdr 02:00:00:00:00:04", fixed.IP)
 		solicit := func(want map[kernel.Nearby]bool) error {
 			ctx, cancel := context.WithTimeout(t.Context(), 700*time.Millisecond)
 			defer cancel()
-			got, err := k.Solicit(ctx, []kernel.Nearby{there, nobody, fixed})
+			got, err := k.Solicit(ctx, []kernel.Nearby{exists, nobody, fixed})
 			if err == nil && !maps.Equal(got, want) {
 				err = fmt.Errorf("answers %v, want %v", got, want)
 			}
 			return err
 		}
 		for _, entry := range []string{"new", "known"} {
-			await(t, "the neighbour answers, "+entry, func() error { return solicit(map[kernel.Nearby]bool{there: true, nobody: false}) })
+			await(t, "the neighbour answers, "+entry, func() error { return solicit(map[kernel.Nearby]bool{exists: true, nobody: false}) })
 		}
 		b.sh("ip address flush dev u0")
-		if err := solicit(map[kernel.Nearby]bool{there: false, nobody: false}); err != nil {
+		if err := solicit(map[kernel.Nearby]bool{exists: false, nobody: false}); err != nil {
 			t.Error(err)
 		}
 		contains(t, a.sh("ip neigh show %s", fixed.IP), "PERMANENT")
 
-		if router, err := k.DefaultRouter(t.Context(), "u0", there.IP); err != nil || router.IsValid() {
+		if router, err := k.DefaultRouter(t.Context(), "u0", exists.IP); err != nil || router.IsValid() {
 			t.Errorf("without a default route: %v, %v", router, err)
 		}
-		a.sh("ip route add default via %s", there.IP)
-		if router, err := k.DefaultRouter(t.Context(), "u0", there.IP); err != nil || router != there.IP {
+		a.sh("ip route add default via %s", exists.IP)
+		if router, err := k.DefaultRouter(t.Context(), "u0", exists.IP); err != nil || router != exists.IP {
 			t.Errorf("the router is %v, %v", router, err)
 		}
 	}

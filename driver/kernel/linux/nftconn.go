@@ -39,10 +39,10 @@ func (d nftDialer) reader() (*nftables.Conn, error) {
 // The library waits for one reply per message. The kernel sends a single error instead if it runs out of memory or rejects the
 // whole batch (nfnetlink_rcv_batch in net/netfilter/nfnetlink.c). Only the deadline ends that wait.
 func (d nftDialer) transact(add func(*nftables.Conn) error) error {
-	const most = 64 << 20 // bytes; the kernel allocates only what is used
+	const limit = 64 << 20 // bytes; the kernel allocates only what is used
 	conn, err := nftables.New(d.socketOptions(
-		func(c *netlink.Conn) error { return c.SetWriteBuffer(most) },
-		func(c *netlink.Conn) error { return c.SetReadBuffer(most) },
+		func(c *netlink.Conn) error { return c.SetWriteBuffer(limit) },
+		func(c *netlink.Conn) error { return c.SetReadBuffer(limit) },
 	))
 	if err == nil {
 		err = add(conn)

@@ -24,26 +24,26 @@ func (fw *firewall) Rejected(_ context.Context, packets []kernel.Packet) (out []
 		return nil, nil
 	}
 	err = fw.read(func(conn *nftables.Conn) error {
-		out, err = steady(fw.generation, func() ([]kernel.Packet, error) {
+		out, err = readConsistent(fw.generation, func() ([]kernel.Packet, error) {
 			chains, err := conn.ListChains()
 			if err != nil {
 				return nil, fmt.Errorf("list nftables chains: %w", err)
 			}
-			return fw.rejected(conn, chains, packets)
+			return fw.droppedPackets(conn, chains, packets)
 		})
 		return err
 	})
 	return out, err
 }
 
-func (fw *firewall) rejected(conn *nftables.Conn, chains []*nftables.Chain, packets []kernel.Packet) (out []kernel.Packet, err error) {
+func (fw *firewall) droppedPackets(conn *nftables.Conn, chains []*nftables.Chain, packets []kernel.Packet) (out []kernel.Packet, err error) {
 	tables, seen := map[string]*ruleset{}, map[kernel.Packet]bool{} // old versions of firewalld have several chains
 	for _, p := range packets {
 		if p.In == p.Out && !bridgeFiltered(p.Src.Is6()) {
 			continue
 		}
 		for _, chain := range chains {
-			if !enters(p, chain) {
+			if !shouldEvaluate(p, chain) {
 				continue
 			}
 			name := nftFamilies[chain.Table.Family] + " " + chain.Table.Name
@@ -54,7 +54,7 @@ func (fw *firewall) rejected(conn *nftables.Conn, chains []*nftables.Chain, pack
 			if chain.Table.Name != firewalldTable {
 				found.Chain = name + " " + chain.Name
 			}
-			if tables[name].drops(p, chain) && !seen[found] && fw.atFault(p, chain, tables[name]) {
+			if tables[name].drops(p, chain) && !seen[found] && fw.isCause(p, chain, tables[name]) {
 				out, seen[found] = append(out, found), true
 			}
 		}
@@ -68,7 +68,7 @@ func (fw *firewall) rejected(conn *nftables.Conn, chains []*nftables.Chain, pack
 
 // isCause reports whether a chain that drops p should be reported as the cause. FORWARD is not reported if our accept
 // rule has yet to be installed there, or if the packet is actually dropped in DOCKER-USER.
-func (fw *firewall) atFault(p kernel.Packet, chain *nftables.Chain, table *ruleset) bool {
+func (fw *firewall) isCause(p kernel.Packet, chain *nftables.Chain, table *ruleset) bool {
 	if p.Forward || chain.Table.Family == nftables.TableFamilyINet || chain.Table.Name != "filter" || chain.Name != "FORWARD" {
 		return true
 	}
@@ -86,11 +86,11 @@ var nftFamilies = map[nftables.TableFamily]string{
 // for only after probes have shown that a path is broken. The FORWARD chain of iptables-nft contains our accept rules
 // (see accept.go). They are preceded by DOCKER-USER and by other rules with which operators restrict access, and such
 // rules can unintentionally drop traffic from containers on other hosts.
-func enters(p kernel.Packet, chain *nftables.Chain) bool {
+func shouldEvaluate(p kernel.Packet, chain *nftables.Chain) bool {
 	hook, family := nftables.ChainHookForward, chain.Table.Family
 	switch {
 	case p.Cut && chain.Table.Name != firewalldTable:
-		return meets(p, chain)
+		return traversesLocal(p, chain)
 	case p.Cut && p.In == "":
 		return false
 	case p.Published:
@@ -119,7 +119,7 @@ func enters(p kernel.Packet, chain *nftables.Chain) bool {
 
 // traversesLocal reports whether a packet that this host sends or receives itself traverses chain, and chain is a
 // third-party chain.
-func meets(p kernel.Packet, chain *nftables.Chain) bool {
+func traversesLocal(p kernel.Packet, chain *nftables.Chain) bool {
 	hooks := []*nftables.ChainHook{nftables.ChainHookPrerouting, nftables.ChainHookInput}
 	if p.In == "" {
 		hooks = []*nftables.ChainHook{nftables.ChainHookOutput, nftables.ChainHookPostrouting}

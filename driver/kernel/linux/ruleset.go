@@ -103,11 +103,11 @@ func (r *ruleset) verdict(p packet, rule []expr.Any) (v expr.Verdict, sure bool)
 		case *expr.Bitwise:
 			loaded[e.DestRegister] = masked(loaded[e.SourceRegister], e.Mask)
 		case *expr.Fib:
-			loaded[e.Register] = p.wayBack(e)
+			loaded[e.Register] = p.reversePath(e)
 		case *expr.Cmp:
 			have := loaded[e.Register]
 			if known = len(have) >= len(e.Data); known {
-				matches = holds(e.Op, bytes.Compare(have[:len(e.Data)], e.Data))
+				matches = satisfies(e.Op, bytes.Compare(have[:len(e.Data)], e.Data))
 			}
 		case *expr.Range:
 			have := loaded[e.Register]
@@ -125,7 +125,7 @@ func (r *ruleset) verdict(p packet, rule []expr.Any) (v expr.Verdict, sure bool)
 			case !known:
 				return expr.Verdict{Kind: expr.VerdictAccept}, false
 			case found != nil:
-				return mapped(found.Val), sure
+				return decodeVerdict(found.Val), sure
 			}
 		case *expr.Match:
 			matches, known = p.matchXT(e)
@@ -186,7 +186,7 @@ func (r *ruleset) lookup(set string, value []byte) (found *nftables.SetElement, 
 }
 
 // decodeVerdict decodes the value of a verdict map element, which the library returns as raw netlink attributes.
-func mapped(b []byte) (v expr.Verdict) {
+func decodeVerdict(b []byte) (v expr.Verdict) {
 	attributes, err := netlink.NewAttributeDecoder(b)
 	if err != nil {
 		return expr.Verdict{Kind: expr.VerdictAccept}
@@ -205,20 +205,20 @@ func mapped(b []byte) (v expr.Verdict) {
 
 // satisfies reports whether the result of a three-way comparison satisfies op. The ordering operators are needed
 // because nft compiles a port range to two comparisons.
-func holds(op expr.CmpOp, is int) bool {
+func satisfies(op expr.CmpOp, result int) bool {
 	switch op {
 	case expr.CmpOpEq:
-		return is == 0
+		return result == 0
 	case expr.CmpOpNeq:
-		return is != 0
+		return result != 0
 	case expr.CmpOpLt:
-		return is < 0
+		return result < 0
 	case expr.CmpOpLte:
-		return is <= 0
+		return result <= 0
 	case expr.CmpOpGt:
-		return is > 0
+		return result > 0
 	case expr.CmpOpGte:
-		return is >= 0
+		return result >= 0
 	}
 	return false
 }
@@ -272,8 +272,8 @@ func (p packet) matchXT(m *expr.Match) (matches, known bool) {
 		return true, true
 	}
 	if u, is := m.Info.(*xt.Udp); is && p.Port != 0 {
-		inside := u.DstPorts[0] <= p.Port && p.Port <= u.DstPorts[1]
-		matches = inside == (u.InvFlags&xt.UdpInvDestPorts == 0)
+		userspace := u.DstPorts[0] <= p.Port && p.Port <= u.DstPorts[1]
+		matches = userspace == (u.InvFlags&xt.UdpInvDestPorts == 0)
 		return matches, !matches || u.SrcPorts == [2]uint16{0, math.MaxUint16} && u.InvFlags&xt.UdpInvSrcPorts == 0
 	}
 	const translated = 1 << 7 // XT_CONNTRACK_STATE_DNAT
@@ -309,7 +309,7 @@ func (p packet) payload(e *expr.Payload) []byte {
 
 // reversePath evaluates a fib expression that performs a reverse-path check. The result is nonzero if the route back to
 // the source uses the incoming interface, and nil for other fib expressions.
-func (p packet) wayBack(e *expr.Fib) []byte {
+func (p packet) reversePath(e *expr.Fib) []byte {
 	switch {
 	case !e.FlagSADDR || !e.FlagIIF || !e.ResultOIF && !e.FlagPRESENT:
 		return nil

@@ -68,8 +68,8 @@ func (s sandboxes) ScopeLinkLocal(ctx context.Context, h kernel.Interface) (bool
 // DefaultRouteElsewhere implements Kernel.
 func (s sandboxes) Bypassed(ctx context.Context, h kernel.Interface) (four, six bool, err error) {
 	_, err = s.withInterface(ctx, h, func(in *netlink.Handle, l netlink.Link) (_ bool, err error) {
-		if four, err = bypassed(ctx, in, l, netlink.FAMILY_V4); err == nil {
-			six, err = bypassed(ctx, in, l, netlink.FAMILY_V6)
+		if four, err = defaultRouteElsewhere(ctx, in, l, netlink.FAMILY_V4); err == nil {
+			six, err = defaultRouteElsewhere(ctx, in, l, netlink.FAMILY_V6)
 		}
 		return false, err
 	})
@@ -80,7 +80,7 @@ func (s sandboxes) Bypassed(ctx context.Context, h kernel.Interface) (four, six 
 }
 
 // defaultRouteElsewhere reports whether an address family has at least one default route and none of them uses l.
-func bypassed(ctx context.Context, in *netlink.Handle, l netlink.Link, family int) (bool, error) {
+func defaultRouteElsewhere(ctx context.Context, in *netlink.Handle, l netlink.Link, family int) (bool, error) {
 	routes, err := retry(ctx, func() ([]netlink.Route, error) { return in.RouteList(nil, family) })
 	if err != nil && !isNoFamily(err) {
 		return false, err
@@ -135,8 +135,8 @@ func findInterface(ctx context.Context, in *netlink.Handle, h kernel.Interface) 
 	mac := h.Link.MAC
 	for _, l := range links {
 		a := l.Attrs()
-		if mac.IsZero() && (strings.TrimSuffix(a.Alias, cutOffMark) == h.Link.Name || a.Name == h.Link.Name) ||
-			!mac.IsZero() && (a.Group == kernel.Group || a.Group == unfinished) && len(a.HardwareAddr) == len(mac) && cluster.MAC(a.HardwareAddr) == mac {
+		if mac.IsZero() && (strings.TrimSuffix(a.Alias, fenceMark) == h.Link.Name || a.Name == h.Link.Name) ||
+			!mac.IsZero() && (a.Group == kernel.Group || a.Group == unfinishedGroup) && len(a.HardwareAddr) == len(mac) && cluster.MAC(a.HardwareAddr) == mac {
 			return l, nil
 		}
 	}
@@ -155,16 +155,16 @@ func (k *Kernel) SandboxInterfaces(ctx context.Context, dirs ...string) ([]kerne
 	if err != nil {
 		return nil, fmt.Errorf("inspect network namespaces of containers: %w", err)
 	}
-	names, below := map[int]string{}, map[int]hostLink{}
+	names, hostLinks := map[int]string{}, map[int]hostLink{}
 	for _, l := range links {
 		names[l.Attrs().Index] = l.Attrs().Name
 	}
 	for _, l := range links {
 		g := hostLink{Link: kernel.Link{Name: l.Attrs().Name}}
-		if o, ok := linkOf(l, names); ok && ours(l, names) {
+		if o, ok := linkOf(l, names); ok && isOurs(l, names) {
 			g = hostLink{o, true}
 		}
-		below[l.Attrs().Index] = g
+		hostLinks[l.Attrs().Index] = g
 	}
 	var own unix.Stat_t
 	if err := unix.Fstat(int(k.ns), &own); err != nil {
@@ -184,7 +184,7 @@ func (k *Kernel) SandboxInterfaces(ctx context.Context, dirs ...string) ([]kerne
 				return all, errors.Join(append(errs, ctx.Err())...)
 			}
 			path := filepath.Join(dir, e.Name())
-			found, err := k.interfacesOf(ctx, path, below, seen)
+			found, err := k.interfacesOf(ctx, path, hostLinks, seen)
 			if err != nil && !errors.Is(err, kernel.ErrNoSandbox) {
 				errs = append(errs, fmt.Errorf("inspect network namespace %s: %w", path, err))
 			}
@@ -204,7 +204,7 @@ type hostLink struct {
 // carries reports whether o, a container interface with the given link group, is one of our interfaces on g. A macvlan
 // or ipvlan interface must have our link group, which it keeps inside the sandbox. A veth is ours if its host end is.
 func (g hostLink) carries(o kernel.Link, group uint32) bool {
-	marked := group == kernel.Group || group == unfinished
+	marked := group == kernel.Group || group == unfinishedGroup
 	switch o.Kind {
 	case kernel.Macvlan, kernel.IPvlan: // keepalived creates its own on the same parent as its container's interface
 		return marked
@@ -216,16 +216,16 @@ func (g hostLink) carries(o kernel.Link, group uint32) bool {
 
 // interfacesOf lists our interfaces in one sandbox, unless the sandbox is in seen. hostLinks holds the host's
 // interfaces by index.
-func (s sandboxes) interfacesOf(ctx context.Context, sandbox string, below map[int]hostLink, seen map[uint64]bool) (out []kernel.SandboxInterface, err error) {
+func (s sandboxes) interfacesOf(ctx context.Context, sandbox string, hostLinks map[int]hostLink, seen map[uint64]bool) (out []kernel.SandboxInterface, err error) {
 	err = s.eachOnHostLink(ctx, sandbox, seen, func(in *netlink.Handle, l netlink.Link) error {
 		a := l.Attrs()
-		on, known := below[a.ParentIndex]
+		on, known := hostLinks[a.ParentIndex]
 		o, ok := linkOf(l, nil)
 		if !known || !ok || !on.carries(o, a.Group) {
 			return nil
 		}
 		t := kernel.SandboxInterface{Sandbox: sandbox, Name: a.Name, MAC: o.MAC, Kind: o.Kind, Below: on.Name}
-		t.Link, t.CutOff = strings.CutSuffix(a.Alias, cutOffMark)
+		t.Link, t.CutOff = strings.CutSuffix(a.Alias, fenceMark)
 		if o.Kind == kernel.Veth {
 			t.Master = on.Master
 		}

@@ -106,11 +106,11 @@ func (s *space) parent() {
 // error of trying it must name the module.
 func makes(t *testing.T, k *linux.Kernel, kind kernel.Kind) bool {
 	t.Helper()
-	able, err := k.Supports(context.Background(), kind)
+	supported, err := k.Supports(context.Background(), kind)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if able {
+	if supported {
 		return true
 	}
 	l := kernel.Link{Name: "is-x", Kind: kind, Parent: "eth0"}

@@ -27,7 +27,7 @@ type watcher struct {
 	watched atomic.Pointer[map[string]bool] // names of third-party interfaces; see WatchLinks
 
 	mu      sync.Mutex
-	stirred map[string]bool // nil while there is no subscription
+	changed map[string]bool // nil while there is no subscription
 	missed  bool            // the subscription was interrupted since the last call to ChangedLinks
 }
 
@@ -35,8 +35,8 @@ type watcher struct {
 func (w *watcher) Stirred() (links map[string]bool, known bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if links, known = w.stirred, w.stirred != nil && !w.missed; links != nil {
-		w.stirred, w.missed = map[string]bool{}, false
+	if links, known = w.changed, w.changed != nil && !w.missed; links != nil {
+		w.changed, w.missed = map[string]bool{}, false
 	}
 	return links, known
 }
@@ -44,16 +44,16 @@ func (w *watcher) Stirred() (links map[string]bool, known bool) {
 func (w *watcher) setWatching(on bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if w.stirred, w.missed = nil, true; on {
-		w.stirred = map[string]bool{}
+	if w.changed, w.missed = nil, true; on {
+		w.changed = map[string]bool{}
 	}
 }
 
-func (w *watcher) stir(link string) {
+func (w *watcher) markChanged(link string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if w.stirred != nil {
-		w.stirred[link] = true
+	if w.changed != nil {
+		w.changed[link] = true
 	}
 }
 
@@ -98,7 +98,7 @@ func (w *watcher) watch(ctx context.Context, signal func()) error {
 	if err != nil {
 		return fmt.Errorf("list interfaces: %w", err)
 	}
-	seen := linkStates{links: map[int]linkState{}, watched: w.isWatched, stir: w.stir}
+	seen := linkStates{links: map[int]linkState{}, watched: w.isWatched, markChanged: w.markChanged}
 	for range 2 { // twice, because recognizing a VLAN device requires the name of its parent
 		for _, l := range links {
 			seen.links[l.Attrs().Index] = seen.stateOf(l)
@@ -114,8 +114,8 @@ func (w *watcher) watch(ctx context.Context, signal func()) error {
 		filter.Close()
 	})
 	defer stop()
-	g.Go(func() error { return receive(route, seen.concernsUs, signal) })
-	g.Go(func() error { return receive(filter, concernsTables, signal) })
+	g.Go(func() error { return receive(route, seen.isRelevant, signal) })
+	g.Go(func() error { return receive(filter, isRelevantNftables, signal) })
 	return g.Wait()
 }
 
@@ -132,7 +132,7 @@ func (w *watcher) subscribe(family int, groups ...uint) (s *nl.NetlinkSocket, er
 	return s, nil
 }
 
-func receive(s *nl.NetlinkSocket, concerns func(syscall.NetlinkMessage) bool, signal func()) error {
+func receive(s *nl.NetlinkSocket, relevant func(syscall.NetlinkMessage) bool, signal func()) error {
 	for {
 		msgs, from, err := s.Receive()
 		if errors.Is(err, unix.EINTR) {
@@ -146,7 +146,7 @@ func receive(s *nl.NetlinkSocket, concerns func(syscall.NetlinkMessage) bool, si
 		}
 		wake := false
 		for _, m := range msgs { // no early exit, because relevant updates its state from every message
-			wake = concerns(m) || wake
+			wake = relevant(m) || wake
 		}
 		if wake {
 			signal()
@@ -170,9 +170,9 @@ func (w *watcher) isWatched(name string) bool {
 
 // linkStates caches the state of the interfaces, so that the watcher can decide which notifications are relevant.
 type linkStates struct {
-	links   map[int]linkState      // all interfaces, because our MTUs depend on the underlay's
-	watched func(name string) bool // reports whether a third-party interface is monitored
-	stir    func(name string)      // called when one of our interfaces or its entries changed
+	links       map[int]linkState      // all interfaces, because our MTUs depend on the underlay's
+	watched     func(name string) bool // reports whether a third-party interface is monitored
+	markChanged func(name string)      // called when one of our interfaces or its entries changed
 }
 
 // linkState holds the interface attributes whose changes Watch signals.
@@ -187,7 +187,7 @@ func (s *linkStates) stateOf(l netlink.Link) linkState {
 	a := l.Attrs()
 	names := map[int]string{a.ParentIndex: s.links[a.ParentIndex].name}
 	return linkState{
-		name: a.Name, mac: a.HardwareAddr.String(), own: ours(l, names),
+		name: a.Name, mac: a.HardwareAddr.String(), own: isOurs(l, names),
 		mtu: a.MTU, master: a.MasterIndex, flags: a.RawFlags & (unix.IFF_UP | unix.IFF_LOWER_UP),
 	}
 }
@@ -195,7 +195,7 @@ func (s *linkStates) stateOf(l netlink.Link) linkState {
 // isRelevant reports whether a notification concerns one of our objects, a watched interface, or the underlay
 // (addresses, MTU or default route). Changes to qdiscs and filters are also relevant, because they can conflict with
 // the fast path.
-func (s *linkStates) concernsUs(m syscall.NetlinkMessage) bool {
+func (s *linkStates) isRelevant(m syscall.NetlinkMessage) bool {
 	switch m.Header.Type {
 	case unix.RTM_NEWLINK, unix.RTM_DELLINK:
 		return s.link(m)
@@ -209,7 +209,7 @@ func (s *linkStates) concernsUs(m syscall.NetlinkMessage) bool {
 		// Ignore the entries that a bridge learns for its ports, and the short-lived entries for probes, which have a
 		// multicast MAC address.
 		probe := len(n.HardwareAddr) > 0 && n.HardwareAddr[0]&1 != 0
-		return err == nil && (n.Family != unix.AF_BRIDGE || n.Flags&netlink.NTF_SELF != 0 && !probe) && s.stirs(s.links[n.LinkIndex])
+		return err == nil && (n.Family != unix.AF_BRIDGE || n.Flags&netlink.NTF_SELF != 0 && !probe) && s.noteChange(s.links[n.LinkIndex])
 	case unix.RTM_NEWADDR, unix.RTM_DELADDR:
 		if len(m.Data) < unix.SizeofIfAddrmsg {
 			return false
@@ -235,9 +235,9 @@ func (s *linkStates) concernsUs(m syscall.NetlinkMessage) bool {
 }
 
 // noteChange records a change to l if l is one of our interfaces, and reports whether it is.
-func (s *linkStates) stirs(l linkState) bool {
+func (s *linkStates) noteChange(l linkState) bool {
 	if l.own {
-		s.stir(l.name)
+		s.markChanged(l.name)
 	}
 	return l.own
 }
@@ -247,28 +247,28 @@ func (s *linkStates) link(m syscall.NetlinkMessage) bool {
 		return false
 	}
 	msg := nl.DeserializeIfInfomsg(m.Data)
-	was, known := s.links[int(msg.Index)]
-	s.stirs(was)
+	before, known := s.links[int(msg.Index)]
+	s.noteChange(before)
 	if m.Header.Type == unix.RTM_DELLINK && msg.Family == unix.AF_UNSPEC {
 		delete(s.links, int(msg.Index))
-		return was.own || s.watched(was.name)
+		return before.own || s.watched(before.name)
 	}
 	if msg.Family != unix.AF_UNSPEC {
-		return was.own
+		return before.own
 	}
 	l, err := netlink.LinkDeserialize(nil, m.Data)
 	if err != nil {
-		return was.own
+		return before.own
 	}
-	is := s.stateOf(l)
-	s.links[int(msg.Index)] = is
-	return s.stirs(is) || was.own || known && was.mtu != is.mtu || was != is && (s.watched(was.name) || s.watched(is.name))
+	after := s.stateOf(l)
+	s.links[int(msg.Index)] = after
+	return s.noteChange(after) || before.own || known && before.mtu != after.mtu || before != after && (s.watched(before.name) || s.watched(after.name))
 }
 
 // isRelevantNftables reports whether an nftables notification concerns our tables, a chain that holds our accept rules,
 // or any rule that might need to see every packet. Rules in the nat table, which Docker changes often, are ignored
 // because they see only the first packet of a connection.
-func concernsTables(m syscall.NetlinkMessage) bool {
+func isRelevantNftables(m syscall.NetlinkMessage) bool {
 	if m.Header.Type>>8 != unix.NFNL_SUBSYS_NFTABLES || len(m.Data) < nl.SizeofNfgenmsg {
 		return false
 	}

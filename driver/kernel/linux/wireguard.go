@@ -17,13 +17,13 @@ import (
 )
 
 // wireGuardState is this process's handle to kernel.WireGuardLink and its cached state. Kernel.mu guards the fields.
-type encrypted struct {
+type wireGuardState struct {
 	*access
-	file     string // key file of a user-space device; if empty, keys are not stored
-	onlooker bool   // see Config
-	device   wireguard.Device
-	inside   bool // the device runs in this process
-	key      cluster.WireGuardKey
+	file      string // key file of a user-space device; if empty, keys are not stored
+	observer  bool   // see Config
+	device    wireguard.Device
+	userspace bool // the device runs in this process
+	key       cluster.WireGuardKey
 	// endpoints holds the configured endpoint of each peer. A dump reports these instead of the current endpoints, so
 	// that Diff does not undo the roaming of a peer.
 	endpoints map[cluster.WireGuardKey]netip.AddrPort
@@ -31,28 +31,28 @@ type encrypted struct {
 }
 
 // open opens the existing WireGuard device l, unless a device is already open.
-func (e *encrypted) open(l netlink.Link) error {
+func (e *wireGuardState) open(l netlink.Link) error {
 	if e.device != nil {
 		return nil
 	}
-	_, inside := l.(*netlink.Tuntap)
-	if inside && e.onlooker {
+	_, userspace := l.(*netlink.Tuntap)
+	if userspace && e.observer {
 		return errors.New("the WireGuard device belongs to another process")
 	}
 	return sandbox.Enter(int(e.ns), func() (err error) {
-		if inside {
-			e.device, err = wireguard.InProcess(kernel.WireGuardLink, e.file, e.log)
+		if userspace {
+			e.device, err = wireguard.OpenUserspace(kernel.WireGuardLink, e.file, e.log)
 		} else {
-			e.device, err = wireguard.OfKernel(kernel.WireGuardLink)
+			e.device, err = wireguard.OpenKernel(kernel.WireGuardLink)
 		}
-		e.inside, e.endpoints, e.keyAt = inside, map[cluster.WireGuardKey]netip.AddrPort{}, map[netip.AddrPort]cluster.WireGuardKey{}
+		e.userspace, e.endpoints, e.keyAt = userspace, map[cluster.WireGuardKey]netip.AddrPort{}, map[netip.AddrPort]cluster.WireGuardKey{}
 		return err
 	})
 }
 
 // resumeWireGuard opens the WireGuard device that an earlier process left behind. Packets sent to a user-space device
 // are lost until then.
-func (k *Kernel) takeUp() error {
+func (k *Kernel) resumeWireGuard() error {
 	l, err := k.ownLink(kernel.WireGuardLink)
 	if err == nil && l != nil {
 		if err := k.wg.open(l); err != nil {
@@ -63,29 +63,29 @@ func (k *Kernel) takeUp() error {
 }
 
 // close releases the device. If removeKeys is set, it also deletes the stored keys.
-func (e *encrypted) close(forget bool) error {
+func (e *wireGuardState) close(removeKeys bool) error {
 	if e.device != nil {
 		e.device.Close()
 	}
 	e.device, e.key = nil, cluster.WireGuardKey{}
-	if !forget || e.file == "" {
+	if !removeKeys || e.file == "" {
 		return nil
 	}
-	return wireguard.Forget(e.file)
+	return wireguard.RemoveKeys(e.file)
 }
 
 // setMTU passes a new MTU on to the device if l is the WireGuard interface.
-func (e *encrypted) resized(l kernel.Link) {
+func (e *wireGuardState) setMTU(l kernel.Link) {
 	if l.Kind == kernel.WireGuard && e.device != nil {
-		e.device.Resized(l.MTU)
+		e.device.SetMTU(l.MTU)
 	}
 }
 
 // dumpPeers adds the WireGuard peers to state, and sets the listen port of the WireGuard interface, which only
 // WireGuard's own API reports.
 func (k *Kernel) dumpPeers(state kernel.State) error {
-	l, there := state[kernel.Link{Name: kernel.WireGuardLink}.Key()].(kernel.Link)
-	if !there {
+	l, exists := state[kernel.Link{Name: kernel.WireGuardLink}.Key()].(kernel.Link)
+	if !exists {
 		return k.wg.close(false) // the interface was deleted
 	}
 	found, err := k.handle.LinkByName(l.Name)
@@ -97,7 +97,7 @@ func (k *Kernel) dumpPeers(state kernel.State) error {
 		k.log.WithError(err).Warn("cannot open the WireGuard device; recreating it")
 		return k.wg.close(true)
 	}
-	k.wg.resized(l)
+	k.wg.setMTU(l)
 	has, err := k.wg.device.Read()
 	if err != nil {
 		return err
@@ -105,12 +105,12 @@ func (k *Kernel) dumpPeers(state kernel.State) error {
 	k.wg.key, l.Port = has.Key, has.Port
 	state.Put(l)
 	for _, p := range has.Peers {
-		at, said := k.wg.endpoints[p.Key]
-		if !said {
+		at, configured := k.wg.endpoints[p.Key]
+		if !configured {
 			at = p.Endpoint
 		}
 		k.wg.keyAt[at] = p.Key
-		state.Put(kernel.Peer{Public: p.Key, Secret: kernel.Secret(p.Secret), Endpoint: at, KeepAlive: p.KeepAlive, Allowed: joined(p.Allowed)})
+		state.Put(kernel.Peer{Public: p.Key, Secret: kernel.Secret(p.Secret), Endpoint: at, KeepAlive: p.KeepAlive, Allowed: joinPrefixes(p.Allowed)})
 	}
 	return nil
 }
@@ -139,7 +139,7 @@ func (k *Kernel) encryptedBlocks() (map[netip.Prefix]netip.Addr, error) {
 	return out, nil
 }
 
-func joined(list []netip.Prefix) string {
+func joinPrefixes(list []netip.Prefix) string {
 	var texts []string
 	for _, p := range list {
 		texts = append(texts, p.String())
@@ -151,7 +151,7 @@ func joined(list []netip.Prefix) string {
 // not support WireGuard.
 func (k *Kernel) addWireGuardLink(made netlink.Link) error {
 	err := k.handle.LinkAdd(made)
-	if able, failed := k.supports(kernel.WireGuard); err == nil || able || failed != nil {
+	if supported, failed := k.supports(kernel.WireGuard); err == nil || supported || failed != nil {
 		return err
 	}
 	if err := k.wg.close(true); err != nil { // a new device gets new keys
@@ -200,7 +200,7 @@ func (k *Kernel) peer(op kernel.Op, p kernel.Peer) error {
 		one.Allowed = append(one.Allowed, a)
 	}
 	if former, known := k.wg.keyAt[p.Endpoint]; known && former != p.Public && p.Endpoint.IsValid() {
-		if err := wireguard.Greet(k.wg.device, one); err != nil {
+		if err := wireguard.StartHandshake(k.wg.device, one); err != nil {
 			return err
 		}
 	}
@@ -212,21 +212,21 @@ func (k *Kernel) peer(op kernel.Op, p kernel.Peer) error {
 }
 
 // WireGuardKey implements Kernel.
-func (k *Kernel) WireGuardKey() (key cluster.WireGuardKey, inside bool) {
+func (k *Kernel) WireGuardKey() (key cluster.WireGuardKey, userspace bool) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	return k.wg.key, k.wg.inside
+	return k.wg.key, k.wg.userspace
 }
 
 // canCreate reports whether an interface of the given kind can be created, either by the kernel or, for WireGuard, in
 // user space.
-func (k *Kernel) possible(kind kernel.Kind) (bool, error) {
-	able, err := k.supports(kind)
-	if kind == kernel.WireGuard && err == nil && !able {
-		err = wireguard.Possible()
+func (k *Kernel) canCreate(kind kernel.Kind) (bool, error) {
+	supported, err := k.supports(kind)
+	if kind == kernel.WireGuard && err == nil && !supported {
+		err = wireguard.CheckUserspace()
 		return err == nil, err
 	}
-	return able, err
+	return supported, err
 }
 
 // RenewWireGuardKey implements Kernel.

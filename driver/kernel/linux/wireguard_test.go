@@ -74,11 +74,11 @@ func encryptedHosts(t *testing.T) (a, b *encryptedHost) {
 func (x *encryptedHost) reopen(t *testing.T) {
 	t.Helper()
 	if x.k != nil {
-		_, inside := x.k.WireGuardKey()
+		_, userspace := x.k.WireGuardKey()
 		x.k.Close()
 		// A child that another test has just forked holds our socket until it begins its program. The plugin forks none.
 		await(t, "the port is free", func() error {
-			if held := x.sh("ss -Huan sport = :8476"); inside && held != "" {
+			if held := x.sh("ss -Huan sport = :8476"); userspace && held != "" {
 				return errors.New(held)
 			}
 			return nil

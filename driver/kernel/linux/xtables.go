@@ -99,7 +99,7 @@ func (t *xtable) parse() error {
 			return fmt.Errorf("rule at offset %d: %w", at, err)
 		}
 		for h := range xtHooks {
-			if t.enters(h) && at == int(t.entry[h]) {
+			if t.hasHook(h) && at == int(t.entry[h]) {
 				chain = xtChains[h]
 				t.chainAt[at] = chain
 			}
@@ -119,7 +119,7 @@ func (t *xtable) parse() error {
 	return t.check()
 }
 
-func (t *xtable) enters(hook int) bool { return t.hooks&(1<<hook) != 0 }
+func (t *xtable) hasHook(hook int) bool { return t.hooks&(1<<hook) != 0 }
 
 // rule locates the target and the end of the rule at the given offset.
 func (t *xtable) rule(at int) (xrule, error) {
@@ -148,7 +148,7 @@ func (t *xtable) check() error {
 	}
 	for h := range xtHooks {
 		policy := rules[int(t.policy[h])]
-		if t.enters(h) && (rules[int(t.entry[h])].end == 0 || policy.end == 0 || policy.target != policy.at+t.family.matches) {
+		if t.hasHook(h) && (rules[int(t.entry[h])].end == 0 || policy.end == 0 || policy.target != policy.at+t.family.matches) {
 			return fmt.Errorf("hook %d has an invalid entry offset %d or policy offset %d", h, t.entry[h], t.policy[h])
 		}
 	}
@@ -169,7 +169,7 @@ func (t *xtable) raw(r xrule) rawRule {
 	out := rawRule{target: text(t.data[r.target+2 : r.target+xtPart-1])}
 	// A rule starts with the addresses, interfaces and protocol to match, followed by a word that the kernel ignores
 	// (nfcache).
-	out.selects = slices.Max(t.data[r.at:r.at+t.family.sizes-4]) != 0
+	out.conditional = slices.Max(t.data[r.at:r.at+t.family.sizes-4]) != 0
 	for at := r.at + t.family.matches; at+xtPart <= r.target; {
 		size := int(order.Uint16(t.data[at:]))
 		if size < xtPart || at+size > r.target {
@@ -177,7 +177,7 @@ func (t *xtable) raw(r xrule) rawRule {
 		}
 		match := t.data[at : at+size]
 		if text(match[2:xtPart-1]) != "comment" {
-			out.selects = true
+			out.conditional = true
 		} else if comment := text(match[xtPart:]); strings.HasPrefix(comment, commentPrefix) {
 			out.comment = comment
 		}
@@ -208,7 +208,7 @@ func (t *xtable) forward() (c forwardRules, at int, exists bool) {
 	if c.rules, offsets = t.chain("FORWARD"); len(offsets) == 0 {
 		return c, 0, false
 	}
-	c.begin, c.end = places(c.rules, func(name string) []rawRule {
+	c.begin, c.end = acceptRange(c.rules, func(name string) []rawRule {
 		rules, _ := t.chain(name)
 		return rules
 	})
@@ -249,7 +249,7 @@ func (t *xtable) edit(stale []string, accepts []kernel.Guard) (*xtable, []int, e
 		order.PutUint32(out.data[at:], uint32(moved[to]))
 	}
 	for h := range xtHooks {
-		if t.enters(h) {
+		if t.hasHook(h) {
 			out.entry[h], out.policy[h] = uint32(moved[int(t.entry[h])]), uint32(kept[int(t.policy[h])])
 		}
 	}
@@ -258,10 +258,10 @@ func (t *xtable) edit(stale []string, accepts []kernel.Guard) (*xtable, []int, e
 
 // replacement returns the argument for IPT_SO_SET_REPLACE. oldCount is the number of rules in the current table, and
 // counters is the address at which the kernel stores their counters.
-func (t *xtable) replacement(had int, counters uint64) []byte {
+func (t *xtable) replacement(oldCount int, counters uint64) []byte {
 	b := make([]byte, xtName, xtName+64+len(t.data)) // struct ipt_replace
 	copy(b, "filter")
-	for _, v := range slices.Concat([]uint32{t.hooks, uint32(len(t.rules)), uint32(len(t.data))}, t.entry[:], t.policy[:], []uint32{uint32(had)}) {
+	for _, v := range slices.Concat([]uint32{t.hooks, uint32(len(t.rules)), uint32(len(t.data))}, t.entry[:], t.policy[:], []uint32{uint32(oldCount)}) {
 		b = order.AppendUint32(b, v)
 	}
 	return append(order.AppendUint64(b, counters), t.data...)
@@ -275,8 +275,8 @@ func (f *xfamily) accept(g kernel.Guard) []byte {
 	for i, link := range []string{g.Dev, cmp.Or(g.Out, g.Dev)} {
 		name, mask := b[f.links+16*i:][:16], b[f.links+32+16*i:][:16]
 		copy(name, link)
-		begin, many := strings.CutSuffix(link, "+")
-		if !many {
+		begin, wildcard := strings.CutSuffix(link, "+")
+		if !wildcard {
 			begin += "\x00"
 		}
 		copy(mask, bytes.Repeat([]byte{0xff}, len(begin)))
@@ -298,11 +298,11 @@ func text(field []byte) string {
 }
 
 // perPacketCache caches the latest result of PerPacketRules, which is valid until the rules change.
-type counted struct {
+type perPacketCache struct {
 	sync.Mutex
 	generation uint32
 	legacy     []netfilter.Legacy
-	asked      []kernel.Flows
+	flows      []kernel.Flows
 	found      map[kernel.Flows]string
 }
 
@@ -311,7 +311,7 @@ func (fw *firewall) Counted(_ context.Context, flows []kernel.Flows) (map[kernel
 	if len(flows) == 0 {
 		return nil, nil
 	}
-	c := &fw.counted
+	c := &fw.perPacket
 	c.Lock()
 	defer c.Unlock()
 	err := sandbox.Enter(int(fw.ns), func() error {
@@ -320,19 +320,19 @@ func (fw *firewall) Counted(_ context.Context, flows []kernel.Flows) (map[kernel
 			return err
 		}
 		legacy, err := fw.legacyTables()
-		if err != nil || c.generation == generation && slices.Equal(c.asked, flows) && reflect.DeepEqual(c.legacy, legacy) {
+		if err != nil || c.generation == generation && slices.Equal(c.flows, flows) && reflect.DeepEqual(c.legacy, legacy) {
 			return err
 		}
-		found, err := steady(fw.generation, func() (map[kernel.Flows]string, error) { return countedBy(legacy, flows) })
+		found, err := readConsistent(fw.generation, func() (map[kernel.Flows]string, error) { return findPerPacketRules(legacy, flows) })
 		if err == nil {
-			c.generation, c.legacy, c.asked, c.found = generation, legacy, flows, found
+			c.generation, c.legacy, c.flows, c.found = generation, legacy, flows, found
 		}
 		return err
 	})
 	return c.found, err
 }
 
-func countedBy(legacy []netfilter.Legacy, flows []kernel.Flows) (map[kernel.Flows]string, error) {
+func findPerPacketRules(legacy []netfilter.Legacy, flows []kernel.Flows) (map[kernel.Flows]string, error) {
 	var nftables netfilter.Nftables
 	chains := nftables.Chains(nft.TableName)
 	for _, t := range legacy {
@@ -340,7 +340,7 @@ func countedBy(legacy []netfilter.Legacy, flows []kernel.Flows) (map[kernel.Flow
 	}
 	found := map[kernel.Flows]string{}
 	for _, f := range flows {
-		if chain := netfilter.Counted(chains, f); chain != "" {
+		if chain := netfilter.FindPerPacketRule(chains, f); chain != "" {
 			found[f] = chain
 		}
 	}

@@ -96,7 +96,7 @@ func (t *xtable) listed() (out []string) {
 			copy(data[r.target-r.at+xtPart:], make([]byte, 4))
 		}
 		for h := range xtHooks {
-			if t.enters(h) && int(t.policy[h]) == r.at {
+			if t.hasHook(h) && int(t.policy[h]) == r.at {
 				leads = "policy of " + xtChains[h]
 			}
 		}
@@ -224,7 +224,7 @@ func TestSteady(t *testing.T) {
 		want    int // which look counts
 	}{{"quiet", 0, 1}, {"a change", 1, 2}, {"three changes", 3, 4}, {"without end", 1000, 21}} {
 		number, looks := uint32(7), 0
-		got, err := steady(func() (uint32, error) { return number, nil }, func() (int, error) {
+		got, err := readConsistent(func() (uint32, error) { return number, nil }, func() (int, error) {
 			if looks++; looks <= c.changes {
 				number++
 				if looks < c.want {
@@ -241,7 +241,7 @@ func TestSteady(t *testing.T) {
 
 // TestParseNeighbours reads what a kernel with two processors says.
 func TestParseNeighbours(t *testing.T) {
-	got := parseNeighbours(`entries  allocs   destroys hash_grows lookups  hits     res_failed rcv_probes_mcast rcv_probes_ucast periodic_gc_runs forced_gc_runs unresolved_discards table_fulls
+	got := parseNeighborStats(`entries  allocs   destroys hash_grows lookups  hits     res_failed rcv_probes_mcast rcv_probes_ucast periodic_gc_runs forced_gc_runs unresolved_discards table_fulls
 000003e9 00000006 00000004 00000000 00000009 00000007 00000000 00000000 00000000 00000abc 00000000 00000000 00000002
 000003e9 00000006 00000004 00000000 00000009 00000007 00000000 00000000 00000000 00000000 00000000 00000000 0000000a
 `)

@@ -28,7 +28,7 @@ type table interface {
 type rule interface {
 	// evaluate returns the possible outcomes of the rule for the given packets. A verdict map can produce more than
 	// one.
-	meet(packet) []outcome
+	evaluate(packet) []outcome
 }
 
 // outcome is a verdict together with the set of packets to which it applies.
@@ -41,11 +41,13 @@ type outcome struct {
 const final = 0 // NF_DROP; also used for accept, which equally ends the evaluation
 
 // perPacket is the outcome of a rule that must see every packet.
-var each = []outcome{{match: somePackets}}
+var perPacket = []outcome{{match: somePackets}}
 
 // FindPerPacketRule returns the name of a chain with a rule that must see every packet of the flows f, or "" if there
 // is none.
-func Counted(chains []Chain, f kernel.Flows) string { return search(chains, packet{Flows: f}) }
+func FindPerPacketRule(chains []Chain, f kernel.Flows) string {
+	return search(chains, packet{Flows: f})
+}
 
 // search implements FindPerPacketRule for the packets that p describes. It tries each transport protocol in turn.
 func search(chains []Chain, p packet) string {
@@ -80,7 +82,7 @@ func (c Chain) sees(p packet) bool {
 	case unix.NFPROTO_BRIDGE:
 		return !p.tunnel() && c.hook != unix.NF_INET_FORWARD
 	}
-	return (c.family == unix.NFPROTO_INET || c.family == p.family()) && p.meets(c.hook)
+	return (c.family == unix.NFPROTO_INET || c.family == p.family()) && p.traverses(c.hook)
 }
 
 // walk is the state of one traversal of a table.
@@ -101,7 +103,7 @@ func (w *walk) follow(chain string) (ends bool) {
 	defer func() { w.ends[chain] = ends }()
 	returned := false // some packets have returned to the calling chain
 	for _, r := range w.table.rules(chain) {
-		for _, o := range r.meet(w.packet) {
+		for _, o := range r.evaluate(w.packet) {
 			if o.match == none {
 				continue
 			}
@@ -140,7 +142,7 @@ func (p packet) family() byte {
 }
 
 // traverses reports whether p passes through the given IP hook.
-func (p packet) meets(hook uint32) bool {
+func (p packet) traverses(hook uint32) bool {
 	switch hook {
 	case unix.NF_INET_LOCAL_IN:
 		return p.Out == ""
@@ -165,9 +167,9 @@ func (p packet) etherType() value {
 func (p packet) ip() value {
 	if p.is4() {
 		tos, dontFragment := octet{byFlow: 0xfc, byPacket: 0x03}, octet{byPacket: 0xc0}
-		return slices.Concat(value{{is: 0x45}, tos}, byPacket(4), value{dontFragment, {}}, byPacket(1), known(p.protocol), byPacket(2), addressIn(p.Src), addressIn(p.Dst))
+		return slices.Concat(value{{ones: 0x45}, tos}, byPacket(4), value{dontFragment, {}}, byPacket(1), known(p.protocol), byPacket(2), addressIn(p.Src), addressIn(p.Dst))
 	}
-	class := value{{is: 0x60, byFlow: 0x0f}, {byFlow: 0xc0, byPacket: 0x3f}}
+	class := value{{ones: 0x60, byFlow: 0x0f}, {byFlow: 0xc0, byPacket: 0x3f}}
 	return slices.Concat(class, byPacket(4), known(p.protocol), byPacket(1), addressIn(p.Src), addressIn(p.Dst))
 }
 
@@ -176,23 +178,23 @@ func (p packet) ip() value {
 func (p packet) transport() value {
 	switch {
 	case p.tunnel():
-		return slices.Concat(value{{is: 0x80, byPacket: 0x7f}}, byPacket(1), known(byte(p.Port>>8), byte(p.Port)))
+		return slices.Concat(value{{ones: 0x80, byPacket: 0x7f}}, byPacket(1), known(byte(p.Port>>8), byte(p.Port)))
 	case p.protocol == unix.IPPROTO_UDP:
 		return byFlow(4)
 	}
 	const ack, psh, ece, cwr = 0x10, 0x08, 0x40, 0x80
-	return slices.Concat(byFlow(4), byPacket(9), value{{is: ack, byPacket: psh | ece | cwr}})
+	return slices.Concat(byFlow(4), byPacket(9), value{{ones: ack, byPacket: psh | ece | cwr}})
 }
 
 // link returns the value that a rule reads as the name of p's incoming or outgoing interface.
 func (p packet) link(name string) value {
-	begin, many := strings.CutSuffix(name, "+")
+	prefix, wildcard := strings.CutSuffix(name, "+")
 	v := make(value, unix.IFNAMSIZ)
-	if many || p.atLink {
+	if wildcard || p.atLink {
 		v = byFlow(unix.IFNAMSIZ)
 	}
 	if !p.atLink {
-		copy(v, known([]byte(begin)...))
+		copy(v, known([]byte(prefix)...))
 	}
 	return v
 }
@@ -255,12 +257,12 @@ type value []octet
 
 // octet is one byte of a value. ones holds the bits that are known to be 1, and byFlow and byPacket hold the bits that
 // vary between flows and between packets. Each bit is set in at most one field.
-type octet struct{ is, byFlow, byPacket byte }
+type octet struct{ ones, byFlow, byPacket byte }
 
 func known(b ...byte) value {
 	v := make(value, len(b))
 	for i := range b {
-		v[i].is = b[i]
+		v[i].ones = b[i]
 	}
 	return v
 }
@@ -277,7 +279,7 @@ func addressIn(p netip.Prefix) value {
 }
 
 // slice returns a copy of the n bytes at offset at. Bytes beyond the end of v are assumed to vary between packets.
-func (v value) cut(at, n int) value {
+func (v value) slice(at, n int) value {
 	out := byPacket(n)
 	copy(out, v[min(at, len(v)):])
 	return out
@@ -285,11 +287,11 @@ func (v value) cut(at, n int) value {
 
 // masked returns v & mask ^ xor. xor may be shorter than mask.
 func (v value) masked(mask, xor []byte) value {
-	v = v.cut(0, len(mask))
+	v = v.slice(0, len(mask))
 	for i, m := range mask {
-		o := octet{v[i].is & m, v[i].byFlow & m, v[i].byPacket & m}
+		o := octet{v[i].ones & m, v[i].byFlow & m, v[i].byPacket & m}
 		if i < len(xor) {
-			o.is ^= xor[i] &^ (o.byFlow | o.byPacket)
+			o.ones ^= xor[i] &^ (o.byFlow | o.byPacket)
 		}
 		v[i] = o
 	}
@@ -297,7 +299,7 @@ func (v value) masked(mask, xor []byte) value {
 }
 
 // uncertainty returns the match for a condition on v that the known bits do not decide.
-func (v value) doubt() match {
+func (v value) uncertainty() match {
 	if slices.ContainsFunc(v, func(o octet) bool { return o.byPacket != 0 }) {
 		return somePackets
 	}
@@ -305,14 +307,14 @@ func (v value) doubt() match {
 }
 
 func (v value) equals(b []byte) match {
-	v, m := v.cut(0, len(b)), all
+	v, m := v.slice(0, len(b)), all
 	for i, o := range v {
 		open := o.byFlow | o.byPacket
-		if o.is != b[i]&^open {
+		if o.ones != b[i]&^open {
 			return none
 		}
 		if open != 0 {
-			m = v.doubt()
+			m = v.uncertainty()
 		}
 	}
 	return m
@@ -320,15 +322,15 @@ func (v value) equals(b []byte) match {
 
 // compare returns the packets for which v is less than b (side -1) or greater than b (side 1).
 func (v value) compare(b []byte, side int) match {
-	v = v.cut(0, len(b))
+	v = v.slice(0, len(b))
 	least, most := make([]byte, len(v)), make([]byte, len(v))
 	for i, o := range v {
-		least[i], most[i] = o.is, o.is|o.byFlow|o.byPacket
+		least[i], most[i] = o.ones, o.ones|o.byFlow|o.byPacket
 	}
 	if is := bytes.Compare(least, b) == side; is == (bytes.Compare(most, b) == side) {
 		return matchOf(is)
 	}
-	return v.doubt()
+	return v.uncertainty()
 }
 
 func (v value) between(first, last []byte) match {

@@ -47,12 +47,12 @@ func (t Legacy) rules(chain string) (rules []rule) {
 	return rules
 }
 
-func (r *LegacyRule) meet(p packet) []outcome {
-	m, goes := r.selects(p)
+func (r *LegacyRule) evaluate(p packet) []outcome {
+	m, isGoto := r.matchHeader(p)
 	for rest := r.Matches; len(rest) > 0 && m != none; {
 		var x extension
-		if x, rest = next(rest); x.counts() {
-			return each
+		if x, rest = next(rest); x.isStateful() {
+			return perPacket
 		}
 		m = max(m, x.match(p))
 	}
@@ -60,7 +60,7 @@ func (r *LegacyRule) meet(p packet) []outcome {
 	switch {
 	case m == none:
 		return nil
-	case r.Jump != "" && goes:
+	case r.Jump != "" && isGoto:
 		return []outcome{{m, unix.NFT_GOTO, r.Jump}}
 	case r.Jump != "":
 		return []outcome{{m, unix.NFT_JUMP, r.Jump}}
@@ -76,7 +76,7 @@ func (r *LegacyRule) meet(p packet) []outcome {
 	case verdict >= 0: // the offset of the next rule, so evaluation continues
 		return []outcome{{match: m, verdict: unix.NFT_CONTINUE}}
 	}
-	return each
+	return perPacket
 }
 
 // next parses the match or target at the start of b, which consists of a size, name, revision and data. It also returns
@@ -92,7 +92,7 @@ func next(b []byte) (x extension, rest []byte) {
 
 // matchHeader evaluates the rule's conditions on addresses, interfaces and protocol. It also reports whether the rule
 // uses -g (goto).
-func (r *LegacyRule) selects(p packet) (m match, goes bool) {
+func (r *LegacyRule) matchHeader(p packet) (m match, isGoto bool) {
 	n := p.Src.Addr().BitLen() / 8
 	if len(r.IP) < 4*n+4*unix.IFNAMSIZ+4 {
 		return somePackets, false
@@ -107,15 +107,15 @@ func (r *LegacyRule) selects(p packet) (m match, goes bool) {
 		return v.masked(mask, nil).equals(masked)
 	}
 	end := extension{data: r.IP[4*n+4*unix.IFNAMSIZ:]}
-	protocol, fragment, goes, invert := end.word(0), end.byte(2)&1 != 0, end.byte(2)&2 != 0, end.byte(3)
+	protocol, fragment, isGoto, invert := end.word(0), end.byte(2)&1 != 0, end.byte(2)&2 != 0, end.byte(3)
 	if !p.is4() {
-		fragment, goes, invert = false, end.byte(3)&4 != 0, end.byte(4)
+		fragment, isGoto, invert = false, end.byte(3)&4 != 0, end.byte(4)
 	}
 	return max(
 		same(p.link(p.In), 4*n).not(invert&0x01 != 0), same(p.link(p.Out), 4*n+unix.IFNAMSIZ).not(invert&0x02 != 0),
 		same(addressIn(p.Src), 0).not(invert&0x08 != 0), same(addressIn(p.Dst), n).not(invert&0x10 != 0),
 		matchOf(!fragment).not(invert&0x20 != 0), matchOf(protocol == 0 || protocol == uint16(p.protocol)).not(invert&0x40 != 0),
-	), goes
+	), isGoto
 }
 
 // extension is an iptables match or target, in either backend. The layout of its data is defined in
@@ -140,7 +140,7 @@ func (x extension) port(at int) []byte { return binary.BigEndian.AppendUint16(ni
 
 // isStateful reports whether x is a match that keeps state about the packets it sees, regardless of the rest of the
 // rule.
-func (x extension) counts() bool {
+func (x extension) isStateful() bool {
 	return slices.Contains([]string{"hashlimit", "limit", "nfacct", "quota", "recent", "statistic"}, x.name)
 }
 
@@ -152,7 +152,7 @@ func (x extension) match(p packet) match {
 		return x.ports(p, x.byte(8))
 	case "tcp":
 		option, mask, flags, invert := x.byte(8), x.byte(9), x.byte(10), x.byte(11)
-		m := max(x.ports(p, invert), p.transport().cut(13, 1).masked([]byte{mask}, nil).equals([]byte{flags}).not(invert&4 != 0))
+		m := max(x.ports(p, invert), p.transport().slice(13, 1).masked([]byte{mask}, nil).equals([]byte{flags}).not(invert&4 != 0))
 		if option != 0 {
 			m = max(m, somePackets)
 		}
@@ -177,7 +177,7 @@ func (x extension) match(p packet) match {
 }
 
 func (x extension) ports(p packet, invert byte) match {
-	from, to := p.transport().cut(0, 2), p.transport().cut(2, 2)
+	from, to := p.transport().slice(0, 2), p.transport().slice(2, 2)
 	return max(from.between(x.port(0), x.port(2)).not(invert&1 != 0), to.between(x.port(4), x.port(6)).not(invert&2 != 0))
 }
 
@@ -191,10 +191,10 @@ func (x extension) multiport(p packet) match {
 			i++
 		}
 		if x.byte(0) != destination {
-			m = m.or(p.transport().cut(0, 2).between(first, x.port(ports+2*i)))
+			m = m.or(p.transport().slice(0, 2).between(first, x.port(ports+2*i)))
 		}
 		if x.byte(0) != source {
-			m = m.or(p.transport().cut(2, 2).between(first, x.port(ports+2*i)))
+			m = m.or(p.transport().slice(2, 2).between(first, x.port(ports+2*i)))
 		}
 	}
 	return m.not(x.byte(invert) != 0)
@@ -221,14 +221,14 @@ func (x extension) conntrack(p packet) match {
 
 // target returns the outcome of the target x for the packets that have matched the rule so far. See
 // expression.isHarmlessAction for which actions are compatible with the fast path.
-func (x extension) target(p packet, sofar match) []outcome {
+func (x extension) target(p packet, matched match) []outcome {
 	const zone, zoneByMark, timeout = 2, 1 << 4, 28 // CT target: a field offset, a flag, and a field offset
 	switch {
 	case x.name == "REJECT":
-		return []outcome{{match: sofar, verdict: final}}
+		return []outcome{{match: matched, verdict: final}}
 	case slices.Contains([]string{"CONNMARK", "MARK", "NOTRACK", "TCPMSS"}, x.name), x.name == "CLASSIFY" && !p.tunnel(),
 		x.name == "CT" && x.word(zone) == 0 && x.word(0)&zoneByMark == 0 && x.byte(timeout) == 0:
-		return []outcome{{match: sofar, verdict: unix.NFT_CONTINUE}}
+		return []outcome{{match: matched, verdict: unix.NFT_CONTINUE}}
 	}
-	return each
+	return perPacket
 }

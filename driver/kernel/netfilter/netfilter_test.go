@@ -31,7 +31,7 @@ func TestMatchIsSound(t *testing.T) {
 		} {
 			said[c.match]++
 			for n := range 256 {
-				x := o.is | byte(n)&open
+				x := o.ones | byte(n)&open
 				if c.match == all && !c.holds(x) || c.match == none && c.holds(x) || c.match == someFlows && c.holds(x) != c.holds(x&^o.byPacket) {
 					t.Fatalf("%+v has match %d, which is not true of %d (%d, %d, %d, %d)", o, c.match, x, mask, xor, a, b)
 				}
@@ -53,7 +53,7 @@ func FuzzLegacy(f *testing.F) {
 	everybody := netip.MustParsePrefix("0.0.0.0/0")
 	f.Fuzz(func(t *testing.T, ip, matches, target []byte, jump string) {
 		table := Legacy{Name: "filter", Rules: map[string][]LegacyRule{"FORWARD": {{ip, matches, target, jump}}}}
-		if got := Counted(table.Chains(), kernel.Flows{In: "is-p+", Out: "eth0", Src: everybody, Dst: everybody}); got != "" && got != "iptables-legacy filter FORWARD" {
+		if got := FindPerPacketRule(table.Chains(), kernel.Flows{In: "is-p+", Out: "eth0", Src: everybody, Dst: everybody}); got != "" && got != "iptables-legacy filter FORWARD" {
 			t.Error(got)
 		}
 	})

@@ -26,18 +26,18 @@ var families = map[byte]string{
 }
 
 // Chains lists the base chains that see every packet, except those in tables with the given name.
-func (n *Nftables) Chains(but string) []Chain { return n.baseChains(but, false) }
+func (n *Nftables) Chains(exclude string) []Chain { return n.baseChains(exclude, false) }
 
 // NATChains lists the base chains of type nat, except those in tables with the given name.
-func (n *Nftables) NATChains(but string) []Chain { return n.baseChains(but, true) }
+func (n *Nftables) NATChains(exclude string) []Chain { return n.baseChains(exclude, true) }
 
-func (n *Nftables) baseChains(but string, nat bool) (chains []Chain) {
+func (n *Nftables) baseChains(exclude string, nat bool) (chains []Chain) {
 	n.links = map[string]uint32{}
 	tables := map[string]*nftTable{}
-	for _, m := range n.ask(unix.NFT_MSG_GETCHAIN, unix.NLM_F_DUMP, unix.NFPROTO_UNSPEC) {
+	for _, m := range n.request(unix.NFT_MSG_GETCHAIN, unix.NLM_F_DUMP, unix.NFPROTO_UNSPEC) {
 		c := parse(m[nl.SizeofNfgenmsg:])
 		t := &nftTable{Nftables: n, family: m[0], name: c.text(unix.NFTA_CHAIN_TABLE), chains: map[string][]rule{}, sets: map[string]set{}}
-		if !c.has(unix.NFTA_CHAIN_HOOK) || (c.text(unix.NFTA_CHAIN_TYPE) == "nat") != nat || t.name == but {
+		if !c.has(unix.NFTA_CHAIN_HOOK) || (c.text(unix.NFTA_CHAIN_TYPE) == "nat") != nat || t.name == exclude {
 			continue
 		}
 		t = cmp.Or(tables[t.String()], t)
@@ -49,23 +49,23 @@ func (n *Nftables) baseChains(but string, nat bool) (chains []Chain) {
 
 // request sends an nftables request and returns the replies. names are the table name and the name of an object in the
 // table, which are attributes 1 and 2 of every such request.
-func (n *Nftables) ask(message, flags int, family byte, names ...string) [][]byte {
+func (n *Nftables) request(message, flags int, family byte, names ...string) [][]byte {
 	r := nl.NewNetlinkRequest(unix.NFNL_SUBSYS_NFTABLES<<8|message, flags)
 	r.AddData(&nl.Nfgenmsg{NfgenFamily: family, Version: nl.NFNETLINK_V0})
 	for i, name := range names {
 		r.AddData(nl.NewRtAttr(1+i, nl.ZeroTerminated(name)))
 	}
-	answers, err := r.Execute(unix.NETLINK_NETFILTER, 0)
+	replies, err := r.Execute(unix.NETLINK_NETFILTER, 0)
 	if err != nil && n.Err == nil {
 		n.Err = fmt.Errorf("read nftables %q: %w", names, err)
 	}
-	return answers
+	return replies
 }
 
 // index returns the index of the named interface, or 0 if it does not exist.
 func (n *Nftables) index(name string) uint32 {
-	index, asked := n.links[name]
-	if !asked {
+	index, cached := n.links[name]
+	if !cached {
 		if l, err := netlink.LinkByName(name); err == nil {
 			index = uint32(l.Attrs().Index)
 		}
@@ -89,7 +89,7 @@ func (t *nftTable) rules(chain string) []rule {
 	if read {
 		return rules
 	}
-	for _, m := range t.ask(unix.NFT_MSG_GETRULE, unix.NLM_F_DUMP, t.family, t.name, chain) {
+	for _, m := range t.request(unix.NFT_MSG_GETRULE, unix.NLM_F_DUMP, t.family, t.name, chain) {
 		r := nftRule{table: t}
 		for _, e := range parse(m[nl.SizeofNfgenmsg:]).list(unix.NFTA_RULE_EXPRESSIONS) {
 			r.expressions = append(r.expressions, expression{e.text(unix.NFTA_EXPR_NAME), e.in(unix.NFTA_EXPR_DATA)})
@@ -103,10 +103,10 @@ func (t *nftTable) rules(chain string) []rule {
 // set is an nftables set or map. Elements are read only for anonymous sets and verdict maps. Other sets can be huge,
 // such as the address ranges of whole countries, and can change without a notification.
 type set struct {
-	fixed    bool // the set is anonymous, that is, part of a rule
-	ranges   bool
-	counts   bool // its elements have stateful expressions, such as limits
-	elements []element
+	anonymous bool // the set is anonymous, that is, part of a rule
+	ranges    bool
+	stateful  bool // its elements have stateful expressions, such as limits
+	elements  []element
 }
 
 type element struct {
@@ -121,17 +121,17 @@ func (t *nftTable) set(name string) set {
 		return s
 	}
 	const oneExpression, expressions = 17, 18 // NFTA_SET_EXPR, NFTA_SET_EXPRESSIONS
-	var about attributes
-	for _, m := range t.ask(unix.NFT_MSG_GETSET, 0, t.family, t.name, name) {
-		about = parse(m[nl.SizeofNfgenmsg:])
+	var attrs attributes
+	for _, m := range t.request(unix.NFT_MSG_GETSET, 0, t.family, t.name, name) {
+		attrs = parse(m[nl.SizeofNfgenmsg:])
 	}
-	flags := about.number(unix.NFTA_SET_FLAGS)
+	flags := attrs.number(unix.NFTA_SET_FLAGS)
 	s = set{
-		fixed: flags&unix.NFT_SET_ANONYMOUS != 0, ranges: flags&unix.NFT_SET_INTERVAL != 0,
-		counts: about.has(expressions) || about.has(oneExpression) && about.in(oneExpression).text(unix.NFTA_EXPR_NAME) != "counter",
+		anonymous: flags&unix.NFT_SET_ANONYMOUS != 0, ranges: flags&unix.NFT_SET_INTERVAL != 0,
+		stateful: attrs.has(expressions) || attrs.has(oneExpression) && attrs.in(oneExpression).text(unix.NFTA_EXPR_NAME) != "counter",
 	}
-	if s.fixed || about.number(unix.NFTA_SET_DATA_TYPE) == unix.NFT_DATA_VERDICT {
-		for _, m := range t.ask(unix.NFT_MSG_GETSETELEM, unix.NLM_F_DUMP, t.family, t.name, name) {
+	if s.anonymous || attrs.number(unix.NFTA_SET_DATA_TYPE) == unix.NFT_DATA_VERDICT {
+		for _, m := range t.request(unix.NFT_MSG_GETSETELEM, unix.NLM_F_DUMP, t.family, t.name, name) {
 			for _, e := range parse(m[nl.SizeofNfgenmsg:]).list(unix.NFTA_SET_ELEM_LIST_ELEMENTS) {
 				end := e.number(unix.NFTA_SET_ELEM_FLAGS)&unix.NFT_SET_ELEM_INTERVAL_END != 0
 				s.elements = append(s.elements, element{e.data(unix.NFTA_SET_ELEM_KEY), end, e.verdict(unix.NFTA_SET_ELEM_DATA)})
@@ -205,7 +205,7 @@ const allRegisters = 64 // total size of the registers in bytes
 
 func (r *registers) load(v value) {
 	if r.unused {
-		v = blurred(slices.Concat(r.value, v))
+		v = derived(slices.Concat(r.value, v))
 	}
 	r.value, r.unused = v, true
 }
@@ -216,14 +216,14 @@ func (r *registers) use() value {
 }
 
 // derived returns an unknown value that represents the result of any computation on v.
-func blurred(v value) value {
-	if v.doubt() == somePackets {
+func derived(v value) value {
+	if v.uncertainty() == somePackets {
 		return byPacket(allRegisters)
 	}
 	return byFlow(allRegisters)
 }
 
-func (r nftRule) meet(p packet) []outcome {
+func (r nftRule) evaluate(p packet) []outcome {
 	var loaded registers
 	m := all
 	for _, e := range r.expressions {
@@ -236,22 +236,22 @@ func (r nftRule) meet(p packet) []outcome {
 		case e.name == "bitwise" && e.has(unix.NFTA_BITWISE_MASK) && len(loaded.value) < allRegisters:
 			loaded.load(loaded.use().masked(e.data(unix.NFTA_BITWISE_MASK), e.data(unix.NFTA_BITWISE_XOR)))
 		case e.name == "bitwise", e.name == "byteorder":
-			loaded.load(blurred(loaded.use()))
+			loaded.load(derived(loaded.use()))
 		case e.name == "lookup":
 			s, key := r.table.set(e.text(unix.NFTA_LOOKUP_SET)), loaded.use()
 			switch {
-			case s.counts:
-				return each
+			case s.stateful:
+				return perPacket
 			case e.has(unix.NFTA_LOOKUP_DREG) && e.number(unix.NFTA_LOOKUP_DREG) == unix.NFT_REG_VERDICT:
 				return s.outcomes(key, m)
 			case e.has(unix.NFTA_LOOKUP_DREG):
-				loaded.load(blurred(key))
+				loaded.load(derived(key))
 			}
 			m = max(m, s.has(key).not(e.number(unix.NFTA_LOOKUP_FLAGS)&unix.NFT_LOOKUP_F_INV != 0))
 		case e.name == "match":
 			x := extension{e.text(unix.NFTA_MATCH_NAME), byte(e.number(unix.NFTA_MATCH_REV)), e.attributes[unix.NFTA_MATCH_INFO]}
-			if x.counts() {
-				return each
+			if x.isStateful() {
+				return perPacket
 			}
 			m = max(m, x.match(p))
 		case e.name == "target":
@@ -264,14 +264,14 @@ func (r nftRule) meet(p packet) []outcome {
 			return []outcome{{match: m, verdict: final}}
 		case e.name == "connlimit":
 			m = max(m, someFlows)
-		case e.acts(p):
-			if loaded.unused && loaded.use().doubt() == somePackets {
-				return each
+		case e.isHarmlessAction(p):
+			if loaded.unused && loaded.use().uncertainty() == somePackets {
+				return perPacket
 			}
 		default:
-			v := e.loads(p, r.table.Nftables)
+			v := e.loadedValue(p, r.table.Nftables)
 			if v == nil {
-				return each
+				return perPacket
 			}
 			loaded.load(v)
 		}
@@ -293,28 +293,28 @@ func compared(v value, op uint32, with []byte) match {
 }
 
 // outcomes returns the outcome of each element of s for the packets that have matched the rule so far.
-func (s set) outcomes(key value, sofar match) (out []outcome) {
+func (s set) outcomes(key value, matched match) (out []outcome) {
 	for i, e := range s.elements {
 		m := key.equals(e.key)
 		switch {
 		case e.end:
 			continue
 		case len(key) == allRegisters:
-			m = key.doubt()
+			m = key.uncertainty()
 		case s.ranges:
 			if m = key.compare(e.key, -1).not(true); i+1 < len(s.elements) {
 				m = max(m, key.compare(s.elements[i+1].key, -1))
 			}
 		}
-		e.outcome.match = max(sofar, m)
+		e.outcome.match = max(matched, m)
 		out = append(out, e.outcome)
 	}
 	return out
 }
 
 func (s set) has(key value) match {
-	if !s.fixed {
-		return key.doubt()
+	if !s.anonymous {
+		return key.uncertainty()
 	}
 	m := none
 	for _, o := range s.outcomes(key, all) {
@@ -326,7 +326,7 @@ func (s set) has(key value) match {
 // isHarmlessAction reports whether e is an action that is compatible with the fast path. The fast path never forwards
 // marked packets, untracked connections or connections with a helper, so the actions that cause these are safe.
 // Counters are accepted, although they are known to miss fast path packets.
-func (e expression) acts(p packet) bool {
+func (e expression) isHarmlessAction(p packet) bool {
 	switch e.name {
 	case "counter", "notrack":
 		return true
@@ -343,12 +343,12 @@ func (e expression) acts(p packet) bool {
 }
 
 // loadedValue returns the value that e loads into a register, or nil if e is not a known load.
-func (e expression) loads(p packet, n *Nftables) value {
+func (e expression) loadedValue(p packet, n *Nftables) value {
 	switch {
 	case e.name == "immediate":
 		return known(e.data(unix.NFTA_IMMEDIATE_DATA)...)
 	case e.name == "payload" && e.has(unix.NFTA_PAYLOAD_DREG):
-		return p.header(e.number(unix.NFTA_PAYLOAD_BASE)).cut(int(e.number(unix.NFTA_PAYLOAD_OFFSET)), int(e.number(unix.NFTA_PAYLOAD_LEN)))
+		return p.header(e.number(unix.NFTA_PAYLOAD_BASE)).slice(int(e.number(unix.NFTA_PAYLOAD_OFFSET)), int(e.number(unix.NFTA_PAYLOAD_LEN)))
 	case e.name == "meta" && e.has(unix.NFTA_META_DREG):
 		return p.meta(e.number(unix.NFTA_META_KEY), n)
 	case e.name == "ct" && e.has(unix.NFTA_CT_DREG):

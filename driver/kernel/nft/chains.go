@@ -12,7 +12,7 @@ import (
 // cannot match are omitted. Within a rule, cheap conditions that most packets fail come first, because a set lookup
 // costs as much as several comparisons.
 
-func is(statements ...statement) rule { return rule{statements: statements} }
+func newRule(statements ...statement) rule { return rule{statements: statements} }
 
 // prerouting returns the rules for incoming packets, which apply before the host decides whether to deliver or forward
 // them. Frames that go to a macvlan child or a bridge port do not reach this chain, unless br_netfilter passes them to
@@ -20,11 +20,11 @@ func is(statements ...statement) rule { return rule{statements: statements} }
 func (s objects) prerouting() (out []rule) {
 	for _, f := range families {
 		if len(s.untrackedPairs(f)) > 0 {
-			out = append(out, is(f.saddrIn("joined"+f.digit, true), jump("joined")))
+			out = append(out, newRule(f.saddrIn("joined"+f.digit, true), jump("joined")))
 		}
 	}
-	if links := slices.Sorted(maps.Keys(s.arriving())); len(links) > 0 {
-		out = append(out, is(iifnameLike(links), verdictOfLink("links")))
+	if links := slices.Sorted(maps.Keys(s.ingressChains())); len(links) > 0 {
+		out = append(out, newRule(iifnamePrefix(links), verdictOfLink("links")))
 	}
 	return append(out, s.untrack(true)...)
 }
@@ -32,29 +32,29 @@ func (s objects) prerouting() (out []rule) {
 // joinedChain exempts traffic between networks with an untracked Passage from connection tracking. Packets to this host
 // itself stay tracked, because they may be addressed to a published port, and the host sees both directions of such
 // connections.
-func (s objects) joined() (out []rule) {
+func (s objects) joinedChain() (out []rule) {
 	for _, f := range families {
 		for _, pair := range s.untrackedPairs(f) {
-			out = append(out, is(f.saddr(pair[0].Prefix, true), f.daddr(pair[1].Prefix, true), noTrack()))
+			out = append(out, newRule(f.saddr(pair[0].Prefix, true), f.daddr(pair[1].Prefix, true), noTrack()))
 		}
 	}
 	if len(out) > 0 {
-		out = slices.Concat([]rule{is(forHost(), back())}, s.toUnused(), out)
+		out = slices.Concat([]rule{newRule(forHost(), returnVerdict())}, s.toUnused(), out)
 	}
 	return out
 }
 
 // untrack returns the notrack rules for incoming or outgoing tunnel packets. IPIP and GRE have no port that identifies
 // our tunnels, so their rules also check the remote address to exclude third-party tunnels.
-func (s objects) untrack(arrive bool) (out []rule) {
+func (s objects) untrack(incoming bool) (out []rule) {
 	for _, g := range s.untracked {
 		f := familyOf(g.Tunnel.Addr())
-		here, peer := at(g, "saddr"), f.daddrIn("admitted"+f.digit, true)
-		if arrive {
-			here, peer = at(g, "daddr"), f.saddrIn("admitted"+f.digit, true)
+		local, peer := tunnelAddr(g, "saddr"), f.daddrIn("admitted"+f.digit, true)
+		if incoming {
+			local, peer = tunnelAddr(g, "daddr"), f.saddrIn("admitted"+f.digit, true)
 		}
-		for _, packet := range outer(g) {
-			r := rule{[]statement{packet, here}, g.Comment()}
+		for _, packet := range tunnelPackets(g) {
+			r := rule{[]statement{packet, local}, g.Comment()}
 			if g.Kind != "" {
 				r.statements = append(r.statements, peer)
 			}
@@ -67,56 +67,56 @@ func (s objects) untrack(arrive bool) (out []rule) {
 
 // refusedChain drops all packets. It handles the interfaces with a DropInput guard, whose traffic must never reach the
 // host.
-func (s objects) refused() []rule {
+func (s objects) refusedChain() []rule {
 	if len(s.dropLinks) == 0 {
 		return nil
 	}
-	return []rule{is(drop())}
+	return []rule{newRule(drop())}
 }
 
 // checkedChain drops packets with a spoofed source address. It runs before NAT, including the reverse translation of
 // replies.
-func (s objects) checked() (out []rule) {
+func (s objects) checkedChain() (out []rule) {
 	if len(s.sources) == 0 {
 		return nil
 	}
 	for _, f := range families {
 		if slices.ContainsFunc(s.sources, func(a kernel.Source) bool { return f.has(a.IP) }) {
-			out = append(out, is(f.from("sources"+f.digit), goTo("sent")))
+			out = append(out, newRule(f.allowedSource("sources"+f.digit), goTo("sent")))
 		}
 	}
 	v6 := families[1]
-	return append(out, is(v6.saddr(netip.MustParsePrefix("fe80::/10"), true), goTo("sent")), is(v6.saddr(netip.MustParsePrefix("::/128"), true), goTo("sent")), is(drop()))
+	return append(out, newRule(v6.saddr(netip.MustParsePrefix("fe80::/10"), true), goTo("sent")), newRule(v6.saddr(netip.MustParsePrefix("::/128"), true), goTo("sent")), newRule(drop()))
 }
 
 // sentChain prevents containers from reaching the host's loopback addresses, which route_localnet would otherwise
 // allow. Replies to connections from loopback still pass, because at this point their destination is the address of the
 // gateway interface.
-func (s objects) sent() []rule {
+func (s objects) sentChain() []rule {
 	if len(s.gateways)+len(s.sources) == 0 {
 		return nil
 	}
-	return []rule{is(families[0].daddr(netip.MustParsePrefix("127.0.0.0/8"), true), drop())}
+	return []rule{newRule(families[0].daddr(netip.MustParsePrefix("127.0.0.0/8"), true), drop())}
 }
 
 // input returns the rules for packets that enter the host's own network stack, where they can reach its sockets and its
 // neighbor table.
 func (s objects) input() (out []rule) {
 	if len(s.dropBridges) > 0 {
-		out = append(out, is(iifnameLike(s.dropBridges), iifname("drop_bridges"), drop()))
+		out = append(out, newRule(iifnamePrefix(s.dropBridges), iifname("drop_bridges"), drop()))
 	}
-	return slices.Concat(out, s.tunnelsIn(), s.hostAccessInput())
+	return slices.Concat(out, s.tunnelInput(), s.hostAccessInput())
 }
 
 // dropUnencrypted returns the rules that drop packets that must be encrypted but would bypass WireGuard. The rules are
 // for chain forward if forwards is set, and otherwise for chain output.
-func (s objects) sealed(forwards bool) (out []rule) {
+func (s objects) dropUnencrypted(forwards bool) (out []rule) {
 	for _, g := range s.onlyEncrypted {
 		inside := []statement{families[1].daddr(netip.PrefixFrom(g.Tunnel.Addr(), 64).Masked(), true)}
 		if !forwards {
-			inside = append(inside, leavesNotBy(kernel.WireGuardLink))
+			inside = append(inside, oifnameIsNot(kernel.WireGuardLink))
 		}
-		out = append(out, is(append(inside, drop())...))
+		out = append(out, newRule(append(inside, drop())...))
 		if forwards { // the fast path normally handles overlay packets first; without it, they would be forwarded unencrypted
 			out = append(out, s.onlyToContainers())
 		}
@@ -130,9 +130,9 @@ func (s objects) sealed(forwards bool) (out []rule) {
 		}
 		f := familyOf(p.Prefix.Addr())
 		if forwards {
-			out = append(out, is(f.saddr(p.Prefix, true), arrivesNotBy(kernel.WireGuardLink), iifnameNot("gateways"), drop()))
+			out = append(out, newRule(f.saddr(p.Prefix, true), iifnameIsNot(kernel.WireGuardLink), iifnameNot("gateways"), drop()))
 		}
-		out = append(out, is(f.daddr(p.Prefix, true), leavesNotBy(kernel.WireGuardLink), oifnameNot("gateways"), drop()))
+		out = append(out, newRule(f.daddr(p.Prefix, true), oifnameIsNot(kernel.WireGuardLink), oifnameNot("gateways"), drop()))
 	}
 	return out
 }
@@ -143,15 +143,15 @@ func (s objects) sealed(forwards bool) (out []rule) {
 // interface. Replies to that address would leave via the default route, especially because Docker masquerades such
 // frames when br_netfilter passes them to the firewall.
 func (s objects) onlyInOverlay(g kernel.Guard, forwards bool) (out []rule) {
-	f, outside := familyOf(g.Subnet.Addr()), oifnameUnlike(kernel.OverlayBridge)
+	f, outside := familyOf(g.Subnet.Addr()), oifnameNotPrefix(kernel.OverlayBridge)
 	routed := slices.ContainsFunc(s.pools, func(p kernel.Pool) bool { return p.Prefix.Overlaps(g.Subnet) })
 	if forwards || routed {
 		out = append(out, rule{[]statement{f.daddr(g.Subnet, true), outside, drop()}, g.Comment()})
 	}
 	if forwards && !routed {
-		out = append(out, is(f.saddr(g.Subnet, true), outside, drop()))
+		out = append(out, newRule(f.saddr(g.Subnet, true), outside, drop()))
 		if len(s.dropBridges) > 0 {
-			out = append(out, is(f.daddr(g.Subnet, true), f.saddr(g.Subnet, false), wayBackBy("others"), drop()))
+			out = append(out, newRule(f.daddr(g.Subnet, true), f.saddr(g.Subnet, false), reverseRouteVia("others"), drop()))
 		}
 	}
 	return out
@@ -160,20 +160,20 @@ func (s objects) onlyInOverlay(g kernel.Guard, forwards bool) (out []rule) {
 // onlyToContainers returns a rule that drops packets forwarded from WireGuard unless they are addressed to a local
 // container.
 func (s objects) onlyToContainers() rule {
-	by := iifnameLike([]string{kernel.WireGuardLink})
+	by := iifnamePrefix([]string{kernel.WireGuardLink})
 	if len(s.gateways) == 0 {
-		return is(by, drop())
+		return newRule(by, drop())
 	}
-	return is(by, oifnameNot("gateways"), drop())
+	return newRule(by, oifnameNot("gateways"), drop())
 }
 
 // inputARP returns the rules that drop ARP packets on interfaces with a DropInput or DropBridgeInput guard.
 func (s objects) inputARP() (out []rule) {
 	if len(s.dropLinks) > 0 {
-		out = append(out, is(iifname("drop_links"), drop()))
+		out = append(out, newRule(iifname("drop_links"), drop()))
 	}
 	if len(s.dropBridges) > 0 {
-		out = append(out, is(iifname("drop_bridges"), drop()))
+		out = append(out, newRule(iifname("drop_bridges"), drop()))
 	}
 	return out
 }
@@ -181,31 +181,31 @@ func (s objects) inputARP() (out []rule) {
 // forward returns the rules for forwarded packets. With br_netfilter, they also see bridged frames, for which the
 // bridge is both the incoming and the outgoing interface.
 func (s objects) forward() (out []rule) {
-	out = slices.Concat(s.sealed(true), s.tunnelsThrough(), s.hostAccessForward())
+	out = slices.Concat(s.dropUnencrypted(true), s.tunnelForward(), s.hostAccessForward())
 	if len(s.dropBridges) > 0 {
-		out = append(out, is(iifnameLike(s.dropBridges), iifname("drop_bridges"), oifnameNot("drop_bridges"), drop()))
+		out = append(out, newRule(iifnamePrefix(s.dropBridges), iifname("drop_bridges"), oifnameNot("drop_bridges"), drop()))
 	}
 	if len(s.gateways) > 0 {
-		out = append(out, is(syn(), jump("clamp")))
+		out = append(out, newRule(syn(), jump("clamp")))
 	}
 	// These rules come before any rule that trusts the source address, because source addresses are not validated on
 	// third-party bridges or overlay bridges.
-	if len(s.across()) > 0 {
-		out = append(out, is(iifname("others"), oifnameNot("others"), jump("across")))
+	if len(s.acrossChain()) > 0 {
+		out = append(out, newRule(iifname("others"), oifnameNot("others"), jump("across")))
 	}
 	seen := map[string]bool{"": true}
 	for _, p := range s.pools {
 		if !seen[p.Bridge] {
-			out = append(out, is(arrivesBy(p.Bridge), leavesNotBy(p.Bridge), jump(chainFrom(p.Network))))
+			out = append(out, newRule(iifnameIs(p.Bridge), oifnameIsNot(p.Bridge), jump(chainFrom(p.Network))))
 		}
 		seen[p.Bridge] = true
 	}
 	for _, f := range families {
 		if pools := s.disjoint(f); len(pools) > 0 {
 			if slices.ContainsFunc(pools, func(p kernel.Pool) bool { return s.internal(p.Network) }) {
-				out = append(out, is(f.verdictOf("daddr", "into"+f.digit)))
+				out = append(out, newRule(f.verdictOf("daddr", "into"+f.digit)))
 			}
-			out = append(out, is(f.verdictOf("saddr", "from"+f.digit))) // this lookup makes the final decision
+			out = append(out, newRule(f.verdictOf("saddr", "from"+f.digit))) // this lookup makes the final decision
 		}
 	}
 	return out
@@ -214,15 +214,15 @@ func (s objects) forward() (out []rule) {
 // acrossChain filters packets from containers on third-party bridges to the pools. It drops new connections, and all
 // packets with a source address in the pools, because such a spoofed packet could be mistaken for part of any existing
 // connection.
-func (s objects) across() (out []rule) {
+func (s objects) acrossChain() (out []rule) {
 	if len(s.otherBridges) == 0 || len(s.pools) == 0 {
 		return nil
 	}
-	out = []rule{is(dnatted(), back())}
+	out = []rule{newRule(dnatted(), returnVerdict())}
 	for _, f := range families {
 		if len(s.disjoint(f)) > 0 {
 			to := f.daddrIn("pools"+f.digit, true)
-			out = append(out, is(begins(), to, drop()), is(f.saddrIn("pools"+f.digit, true), to, drop()))
+			out = append(out, newRule(notEstablished(), to, drop()), newRule(f.saddrIn("pools"+f.digit, true), to, drop()))
 		}
 	}
 	return out
@@ -230,10 +230,10 @@ func (s objects) across() (out []rule) {
 
 // onlyPublished drops packets to the pools unless they are addressed to a published port.
 func (s objects) onlyPublished() []rule {
-	out := []rule{is(dnatted(), back())}
+	out := []rule{newRule(dnatted(), returnVerdict())}
 	for _, f := range families {
 		if len(s.disjoint(f)) > 0 {
-			out = append(out, is(f.daddrIn("pools"+f.digit, true), drop()))
+			out = append(out, newRule(f.daddrIn("pools"+f.digit, true), drop()))
 		}
 	}
 	return out
@@ -244,7 +244,7 @@ func (s objects) clamp() []rule {
 	if len(s.gateways) == 0 {
 		return nil
 	}
-	return []rule{is(iifname("gateways"), maxSegment()), is(oifname("gateways"), maxSegment())}
+	return []rule{newRule(iifname("gateways"), maxSegment()), newRule(oifname("gateways"), maxSegment())}
 }
 
 // output returns the rules for locally generated packets.
@@ -254,10 +254,10 @@ func (s objects) clamp() []rule {
 // The per-interface sysctl send_redirects cannot prevent redirects, because it has no effect while the sysctl for "all"
 // is enabled.
 func (s objects) output() []rule {
-	out := append(s.untrack(false), s.sealed(false)...)
+	out := append(s.untrack(false), s.dropUnencrypted(false)...)
 	if len(s.gateways) > 0 {
-		out = append(out, is(message(1, 5, "icmp type redirect"), oifname("gateways"), drop()),
-			is(message(58, 137, "icmpv6 type nd-redirect"), oifname("gateways"), drop()))
+		out = append(out, newRule(icmpType(1, 5, "icmp type redirect"), oifname("gateways"), drop()),
+			newRule(icmpType(58, 137, "icmpv6 type nd-redirect"), oifname("gateways"), drop()))
 	}
 	return out
 }
@@ -272,10 +272,10 @@ func (s objects) published() (out []rule) {
 			}
 		}
 		if one {
-			out = append(out, is(f.dnat("ports"+f.digit, false)))
+			out = append(out, newRule(f.dnat("ports"+f.digit, false)))
 		}
 		if every {
-			out = append(out, is(f.dnat("every"+f.digit, true)))
+			out = append(out, newRule(f.dnat("every"+f.digit, true)))
 		}
 	}
 	return out
@@ -285,7 +285,7 @@ func (s objects) publish() []rule {
 	if len(s.publishes) == 0 {
 		return nil
 	}
-	return []rule{is(jump("published"))}
+	return []rule{newRule(jump("published"))}
 }
 
 // publishOwn applies published ports to locally generated packets. It excludes ::1, because the kernel would not route
@@ -294,7 +294,7 @@ func (s objects) publishOwn() []rule {
 	if len(s.publishes) == 0 {
 		return nil
 	}
-	return []rule{is(families[1].daddr(netip.MustParsePrefix("::1/128"), true), back()), is(jump("published"))}
+	return []rule{newRule(families[1].daddr(netip.MustParsePrefix("::1/128"), true), returnVerdict()), newRule(jump("published"))}
 }
 
 // masquerade returns the rules of chain translate. They ensure that no flow keeps a tunnel's port as its source port,
@@ -304,9 +304,9 @@ func (s objects) masquerade() (out []rule) {
 		return nil
 	}
 	for _, port := range s.tunnelPorts() {
-		out = append(out, is(masqueradeFrom(port)))
+		out = append(out, newRule(masqueradeFrom(port)))
 	}
-	return append(out, is(masquerade()))
+	return append(out, newRule(masquerade()))
 }
 
 func translated(p kernel.Pool) bool { return p.NAT && !p.Internal }
@@ -314,26 +314,26 @@ func translated(p kernel.Pool) bool { return p.NAT && !p.Internal }
 // egress returns the rules that select outgoing packets for source NAT.
 func (s objects) egress() (out []rule) {
 	if len(s.publishes) > 0 {
-		out = append(out, is(oifname("gateways"), families[0].saddr(netip.MustParsePrefix("127.0.0.0/8"), true), dnatted(), jump("translate")))
+		out = append(out, newRule(oifname("gateways"), families[0].saddr(netip.MustParsePrefix("127.0.0.0/8"), true), dnatted(), jump("translate")))
 		// Masquerade connections from a container to the published port of another container. If the two share a
 		// network, the target would otherwise reply directly, from an address that the client did not connect to.
 		for _, f := range families {
 			if len(s.disjoint(f)) > 0 {
-				out = append(out, is(dnatted(), f.saddrIn("pools"+f.digit, true), f.daddrIn("pools"+f.digit, true), jump("translate")))
+				out = append(out, newRule(dnatted(), f.saddrIn("pools"+f.digit, true), f.daddrIn("pools"+f.digit, true), jump("translate")))
 			}
 		}
 	}
 	for _, p := range s.pools {
 		f := familyOf(p.Prefix.Addr())
 		if len(s.publishes) > 0 && p.Return && !p.Internal {
-			out = append(out, is(f.daddr(p.Prefix, true), dnatted(), jump("translate")))
+			out = append(out, newRule(f.daddr(p.Prefix, true), dnatted(), jump("translate")))
 		}
 		from := []statement{f.saddr(p.Prefix, true)}
 		if p.Bridge != "" {
-			from = append(from, leavesNotBy(p.Bridge))
+			from = append(from, oifnameIsNot(p.Bridge))
 		}
 		if translated(p) {
-			r := is(slices.Concat(from, []statement{f.daddrIn("pools"+f.digit, false)})...)
+			r := newRule(slices.Concat(from, []statement{f.daddrIn("pools"+f.digit, false)})...)
 			for _, not := range f.notRouted {
 				r.statements = append(r.statements, f.daddr(not, false))
 			}
@@ -342,7 +342,7 @@ func (s objects) egress() (out []rule) {
 		}
 		if p.Hosts && !p.Internal {
 			for _, hosts := range []string{"admitted", "idle"} {
-				out = append(out, is(slices.Concat(from, []statement{f.daddrIn(hosts+f.digit, true), jump("translate")})...))
+				out = append(out, newRule(slices.Concat(from, []statement{f.daddrIn(hosts+f.digit, true), jump("translate")})...))
 			}
 		}
 	}
@@ -370,8 +370,8 @@ func (s objects) networkChains() (out []ruleChain) {
 		to := ruleChain{name: chainInto(id)}
 		let := func(p kernel.Pool, object string) {
 			f := familyOf(p.Prefix.Addr())
-			from.rules = append(from.rules, rule{[]statement{f.daddr(p.Prefix, true), back()}, object})
-			to.rules = append(to.rules, is(f.saddr(p.Prefix, true), back()))
+			from.rules = append(from.rules, rule{[]statement{f.daddr(p.Prefix, true), returnVerdict()}, object})
+			to.rules = append(to.rules, newRule(f.saddr(p.Prefix, true), returnVerdict()))
 		}
 		for _, p := range networks[id] {
 			let(p, p.String())
@@ -390,8 +390,8 @@ func (s objects) networkChains() (out []ruleChain) {
 			}
 		}
 		if s.internal(id) {
-			from.rules = append(from.rules, is(multicast(), back()), is(drop()))
-			to.rules = append(to.rules, is(multicast(), back()), is(drop()))
+			from.rules = append(from.rules, newRule(multicast(), returnVerdict()), newRule(drop()))
+			to.rules = append(to.rules, newRule(multicast(), returnVerdict()), newRule(drop()))
 			into = append(into, to)
 		} else {
 			from.rules = append(from.rules, others...)

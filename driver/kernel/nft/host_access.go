@@ -19,7 +19,7 @@ func (s objects) hostAccessInput() []rule {
 	if len(s.hostLinks) == 0 {
 		return nil
 	}
-	return []rule{is(iifnameLike(s.hostLinks), iifname("host_links"), jump("host_access"))}
+	return []rule{newRule(iifnamePrefix(s.hostLinks), iifname("host_links"), jump("host_access"))}
 }
 
 // hostAccessForward returns the host access rules for forwarded packets. They also prevent connections from being
@@ -30,9 +30,9 @@ func (s objects) hostAccessForward() []rule {
 	for _, u := range s.uplinks {
 		switch {
 		case slices.Contains(s.hostLinks, u.Dev):
-			out = append(out, is(arrivesBy(u.Dev), oifname("gateways"), jump("only_replies")))
+			out = append(out, newRule(iifnameIs(u.Dev), oifname("gateways"), jump("only_replies")))
 		case isHostLink(u):
-			out = append(out, is(arrivesBy(u.Dev), jump("only_replies")))
+			out = append(out, newRule(iifnameIs(u.Dev), jump("only_replies")))
 		}
 	}
 	return out
@@ -45,15 +45,15 @@ func isHostLink(u kernel.Uplink) bool { return strings.HasPrefix(u.Dev, kernel.H
 func (s objects) hostAccessChains() (out []ruleChain) {
 	if len(s.hostLinks) > 0 {
 		out = append(out, ruleChain{name: "host_access", rules: []rule{
-			is(families[0].from("sources4"), back()),
-			is(families[1].from("sources6"), back()),
-			is(message(unix.IPPROTO_ICMPV6, 135, "icmpv6 type nd-neighbor-solicit"), back()),
-			is(message(unix.IPPROTO_ICMPV6, 136, "icmpv6 type nd-neighbor-advert"), back()),
-			is(begins(), drop()),
+			newRule(families[0].allowedSource("sources4"), returnVerdict()),
+			newRule(families[1].allowedSource("sources6"), returnVerdict()),
+			newRule(icmpType(unix.IPPROTO_ICMPV6, 135, "icmpv6 type nd-neighbor-solicit"), returnVerdict()),
+			newRule(icmpType(unix.IPPROTO_ICMPV6, 136, "icmpv6 type nd-neighbor-advert"), returnVerdict()),
+			newRule(notEstablished(), drop()),
 		}})
 	}
 	if slices.ContainsFunc(s.uplinks, isHostLink) {
-		out = append(out, ruleChain{name: "only_replies", rules: []rule{is(dnatted(), back()), is(begins(), drop())}})
+		out = append(out, ruleChain{name: "only_replies", rules: []rule{newRule(dnatted(), returnVerdict()), newRule(notEstablished(), drop())}})
 	}
 	return out
 }
@@ -69,9 +69,9 @@ func (s objects) addHostAccessARP(arp *ruleset) {
 	guarded := objects{sources: slices.DeleteFunc(slices.Clone(s.sources), func(a kernel.Source) bool { return !slices.Contains(s.hostLinks, a.Dev) })}
 	arp.sets = append(arp.sets, linkSet("host_links", s.hostLinks), guarded.sourceSet(families[0]))
 	arp.addUsed(ruleChain{name: "output", typ: nftables.ChainTypeFilter, hook: nftables.ChainHookRef(arpOutputHook), rules: []rule{
-		is(arpSource("saddr", arpSenderIP), back()),
-		is(arpReply(), arpSource("daddr", arpTargetIP), back()),
-		is(oifname("host_links"), drop()),
+		newRule(arpSource("saddr", arpSenderIP), returnVerdict()),
+		newRule(arpReply(), arpSource("daddr", arpTargetIP), returnVerdict()),
+		newRule(oifname("host_links"), drop()),
 	}})
 }
 

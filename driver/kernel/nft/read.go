@@ -35,8 +35,8 @@ func Read(tables map[nftables.TableFamily]Contents) kernel.State {
 	}
 	intact := true
 	for _, want := range render(found) {
-		c, there := tables[want.family]
-		intact = intact && there != want.empty() && c.is(want)
+		c, exists := tables[want.family]
+		intact = intact && exists != want.empty() && c.matches(want)
 	}
 	if intact {
 		return found
@@ -55,7 +55,7 @@ func Read(tables map[nftables.TableFamily]Contents) kernel.State {
 }
 
 // matches reports whether c has exactly the chains, rule comments and set elements of r.
-func (c Contents) is(r ruleset) bool {
+func (c Contents) matches(r ruleset) bool {
 	if len(r.chains) != len(c.Comments) || len(r.sets) != len(c.Elements) {
 		return false
 	}
@@ -198,13 +198,13 @@ func readObject(text string) (kernel.Object, error) {
 	if subnet, err := netip.ParsePrefix(end); err == nil && slices.Contains([]kernel.GuardRule{kernel.OnlyInOverlay, kernel.ResetUnused}, kernel.GuardRule(word)) {
 		return kernel.Guard{Rule: kernel.GuardRule(word), Subnet: subnet}, nil
 	}
-	if kind, tunnel, err := readEnd(end); err == nil && slices.Contains([]kernel.GuardRule{kernel.NoTrack, kernel.DropUnknownVTEPs, kernel.OnlyEncrypted, kernel.NoContainers}, kernel.GuardRule(word)) {
+	if kind, tunnel, err := parseTunnelEndpoint(end); err == nil && slices.Contains([]kernel.GuardRule{kernel.NoTrack, kernel.DropUnknownVTEPs, kernel.OnlyEncrypted, kernel.NoContainers}, kernel.GuardRule(word)) {
 		return kernel.Guard{Rule: kernel.GuardRule(word), Kind: kind, Tunnel: tunnel}, nil
 	}
 	return nil, fmt.Errorf("unknown object %q", text)
 }
 
-func readEnd(text string) (kind kernel.Kind, tunnel netip.AddrPort, err error) {
+func parseTunnelEndpoint(text string) (kind kernel.Kind, tunnel netip.AddrPort, err error) {
 	if name, address, ok := strings.Cut(text, " "); ok {
 		a, err := netip.ParseAddr(address)
 		return kernel.Kind(name), netip.AddrPortFrom(a, 0), err
@@ -297,7 +297,7 @@ func sortObjects(state kernel.State) (s objects) {
 type ipFamily struct {
 	digit    string // suffix of the family's set names
 	proto    byte   // NFPROTO_*
-	word     string // nft keyword for the IP header
+	keyword  string // nft keyword for the IP header
 	typ      nftables.SetDatatype
 	src, dst uint32 // offsets of the addresses in the IP header
 	size     uint32

@@ -30,10 +30,10 @@ const layout = "isthmus layout 10"
 
 // ruleset is one of our tables.
 type ruleset struct {
-	family nftables.TableFamily
-	word   string // nft keyword for the family
-	sets   []ruleSet
-	chains []ruleChain
+	family  nftables.TableFamily
+	keyword string // nft keyword for the family
+	sets    []ruleSet
+	chains  []ruleChain
 }
 
 // ruleSet is an nftables set or map.
@@ -64,7 +64,7 @@ type ruleChain struct {
 	name     string
 	typ      nftables.ChainType // empty for a regular chain
 	hook     *nftables.ChainHook
-	word     string // nft keyword for the hook; defaults to the chain's name
+	keyword  string // nft keyword for the hook; defaults to the chain's name
 	priority nftables.ChainPriority
 	rules    []rule
 }
@@ -92,7 +92,7 @@ func Render(state kernel.State) string {
 // render generates the tables that implement the objects in state.
 func render(state kernel.State) []ruleset {
 	s := sortObjects(state)
-	inet, arp := ruleset{family: nftables.TableFamilyINet, word: "inet"}, ruleset{family: nftables.TableFamilyARP, word: "arp"}
+	inet, arp := ruleset{family: nftables.TableFamilyINet, keyword: "inet"}, ruleset{family: nftables.TableFamilyARP, keyword: "arp"}
 	inet.sets = append(s.linkSets(), s.peerSets()...)
 	for _, f := range families {
 		inet.sets = append(inet.sets, s.addressSets(f)...)
@@ -102,18 +102,18 @@ func render(state kernel.State) []ruleset {
 		return ruleChain{name: name, typ: nftables.ChainTypeFilter, hook: hook, priority: -310, rules: rules}
 	}
 	nat := func(name string, hook *nftables.ChainHook, word string, priority nftables.ChainPriority, rules []rule) ruleChain {
-		return ruleChain{name: name, typ: nftables.ChainTypeNAT, hook: hook, word: word, priority: priority, rules: rules}
+		return ruleChain{name: name, typ: nftables.ChainTypeNAT, hook: hook, keyword: word, priority: priority, rules: rules}
 	}
 	inet.addUsed(
 		filter("prerouting", nftables.ChainHookPrerouting, s.prerouting()),
-		ruleChain{name: "refused", rules: s.refused()},
-		ruleChain{name: "checked", rules: s.checked()},
-		ruleChain{name: "sent", rules: s.sent()},
-		ruleChain{name: "joined", rules: s.joined()},
+		ruleChain{name: "refused", rules: s.refusedChain()},
+		ruleChain{name: "checked", rules: s.checkedChain()},
+		ruleChain{name: "sent", rules: s.sentChain()},
+		ruleChain{name: "joined", rules: s.joinedChain()},
 		filter("input", nftables.ChainHookInput, s.input()),
 		filter("forward", nftables.ChainHookForward, s.forward()),
 		ruleChain{name: "clamp", rules: s.clamp()},
-		ruleChain{name: "across", rules: s.across()},
+		ruleChain{name: "across", rules: s.acrossChain()},
 		filter("output", nftables.ChainHookOutput, s.output()),
 		// Run before third-party NAT chains (priorities -100 and 100), because the first translation wins.
 		ruleChain{name: "published", rules: s.published()},
@@ -144,15 +144,15 @@ func (r *ruleset) addUsed(chains ...ruleChain) {
 
 // trimmed returns r without the sets that are both empty and unreferenced.
 func (r ruleset) trimmed() ruleset {
-	asked := map[string]bool{}
+	referenced := map[string]bool{}
 	for _, c := range r.chains {
 		for _, rule := range c.rules {
 			for _, l := range rule.lookups() {
-				asked[l.SetName] = true
+				referenced[l.SetName] = true
 			}
 		}
 	}
-	r.sets = slices.DeleteFunc(r.sets, func(s ruleSet) bool { return len(s.elements) == 0 && !asked[s.name] })
+	r.sets = slices.DeleteFunc(r.sets, func(s ruleSet) bool { return len(s.elements) == 0 && !referenced[s.name] })
 	return r
 }
 
@@ -201,7 +201,7 @@ func (r ruleset) String() string {
 	for _, c := range r.chains {
 		fmt.Fprintf(&b, "\tchain %s {\n", c.name)
 		if c.typ != "" {
-			fmt.Fprintf(&b, "\t\ttype %s hook %s priority %d; policy accept;\n", c.typ, cmp.Or(c.word, c.name), c.priority)
+			fmt.Fprintf(&b, "\t\ttype %s hook %s priority %d; policy accept;\n", c.typ, cmp.Or(c.keyword, c.name), c.priority)
 		}
 		for _, rule := range c.rules {
 			var words []string
@@ -218,7 +218,7 @@ func (r ruleset) String() string {
 		}
 		b.WriteString("\t}\n")
 	}
-	return fmt.Sprintf("table %s %s {\n%s}\n", r.word, TableName, b.String())
+	return fmt.Sprintf("table %s %s {\n%s}\n", r.keyword, TableName, b.String())
 }
 
 func typeNames(types []nftables.SetDatatype) string {

@@ -46,7 +46,7 @@ func (s objects) linkSets() []ruleSet {
 			loose = append(loose, u.Dev)
 		}
 	}
-	arriving := s.arriving()
+	arriving := s.ingressChains()
 	links := linkSet("links", nil)
 	links.data = []nftables.SetDatatype{nftables.TypeVerdict}
 	for _, dev := range slices.Sorted(maps.Keys(arriving)) {
@@ -57,7 +57,7 @@ func (s objects) linkSets() []ruleSet {
 }
 
 // ingressChains maps interface names to the chain that handles the packets arriving on them.
-func (s objects) arriving() map[string]string {
+func (s objects) ingressChains() map[string]string {
 	out := map[string]string{}
 	for _, g := range s.gateways {
 		out[g.Dev] = "sent"
@@ -130,10 +130,10 @@ func (s objects) addressSets(f ipFamily) []ruleSet {
 	}
 	slices.SortFunc(overlaid, func(a, b kernel.Pool) int { return a.Prefix.Compare(b.Prefix) })
 	joined := ruleSet{name: "joined" + f.digit, key: pools.key, interval: true, elements: intervals(objects{pools: overlaid}.disjoint(f), expr.VerdictGoto, func(kernel.Pool) string { return "" })}
-	apart := s.disjoint(f)
-	pools.elements = intervals(apart, expr.VerdictGoto, func(kernel.Pool) string { return "" })
-	from.elements = intervals(apart, expr.VerdictGoto, func(p kernel.Pool) string { return chainFrom(p.Network) })
-	into.elements = intervals(slices.DeleteFunc(apart, func(p kernel.Pool) bool { return !s.internal(p.Network) }), expr.VerdictJump,
+	disjoint := s.disjoint(f)
+	pools.elements = intervals(disjoint, expr.VerdictGoto, func(kernel.Pool) string { return "" })
+	from.elements = intervals(disjoint, expr.VerdictGoto, func(p kernel.Pool) string { return chainFrom(p.Network) })
+	into.elements = intervals(slices.DeleteFunc(disjoint, func(p kernel.Pool) bool { return !s.internal(p.Network) }), expr.VerdictJump,
 		func(p kernel.Pool) string { return chainInto(p.Network) })
 	return []ruleSet{s.sourceSet(f), ports, every, pools, from, into, joined}
 }

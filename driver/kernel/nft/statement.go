@@ -26,17 +26,17 @@ func iifname(set string) statement { return linkIn("iifname", expr.MetaKeyIIFNAM
 
 // iifnamePrefix matches incoming interfaces whose name starts with the common prefix of names. This is cheaper than a
 // set lookup and rules out most packets, in particular those on the host's own interfaces.
-func iifnameLike(names []string) statement {
-	begin := names[0]
+func iifnamePrefix(names []string) statement {
+	prefix := names[0]
 	for _, name := range names {
-		for !strings.HasPrefix(name, begin) {
-			begin = begin[:len(begin)-1]
+		for !strings.HasPrefix(name, prefix) {
+			prefix = prefix[:len(prefix)-1]
 		}
 	}
-	if begin == "" {
+	if prefix == "" {
 		return statement{}
 	}
-	return statement{fmt.Sprintf("iifname %q", begin+"*"), []expr.Any{&expr.Meta{Key: expr.MetaKeyIIFNAME, Register: 1}, equals([]byte(begin)...)}}
+	return statement{fmt.Sprintf("iifname %q", prefix+"*"), []expr.Any{&expr.Meta{Key: expr.MetaKeyIIFNAME, Register: 1}, equals([]byte(prefix)...)}}
 }
 
 func oifname(set string) statement { return linkIn("oifname", expr.MetaKeyOIFNAME, set) }
@@ -57,9 +57,9 @@ func notIn(word, set string, s statement) statement {
 }
 
 // oifnameIsNot and iifnameIsNot match all interfaces except the named one.
-func leavesNotBy(link string) statement { return linkNot("oifname", expr.MetaKeyOIFNAME, link) }
+func oifnameIsNot(link string) statement { return linkNot("oifname", expr.MetaKeyOIFNAME, link) }
 
-func arrivesNotBy(link string) statement { return linkNot("iifname", expr.MetaKeyIIFNAME, link) }
+func iifnameIsNot(link string) statement { return linkNot("iifname", expr.MetaKeyIIFNAME, link) }
 
 func linkNot(word string, key expr.MetaKey, link string) statement {
 	name := make([]byte, unix.IFNAMSIZ)
@@ -68,13 +68,13 @@ func linkNot(word string, key expr.MetaKey, link string) statement {
 }
 
 // iifnameIs matches packets that arrive on the named interface.
-func arrivesBy(link string) statement {
+func iifnameIs(link string) statement {
 	return statement{fmt.Sprintf("iifname %q", link), []expr.Any{&expr.Meta{Key: expr.MetaKeyIIFNAME, Register: 1}, equals(ifname(link)...)}}
 }
 
 // oifnameNotPrefix matches outgoing interfaces whose name does not start with prefix.
-func oifnameUnlike(begin string) statement {
-	return statement{fmt.Sprintf("oifname != %q", begin+"*"), []expr.Any{&expr.Meta{Key: expr.MetaKeyOIFNAME, Register: 1}, &expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: []byte(begin)}}}
+func oifnameNotPrefix(prefix string) statement {
+	return statement{fmt.Sprintf("oifname != %q", prefix+"*"), []expr.Any{&expr.Meta{Key: expr.MetaKeyOIFNAME, Register: 1}, &expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: []byte(prefix)}}}
 }
 
 // verdictOfLink looks up the incoming interface in a verdict map and applies the verdict.
@@ -85,7 +85,7 @@ func verdictOfLink(set string) statement {
 
 // tunnelPackets returns statements that match the outer packets of g's kind of tunnel, one statement per protocol. They
 // match both address families. Most packets fail this test, so it goes first in a rule.
-func outer(g kernel.Guard) (out []statement) {
+func tunnelPackets(g kernel.Guard) (out []statement) {
 	switch {
 	case g.Kind == kernel.GRE:
 		return []statement{l4proto(unix.IPPROTO_GRE)}
@@ -106,10 +106,10 @@ func l4proto(number byte) statement {
 }
 
 // tunnelAddr matches packets whose address field, "saddr" or "daddr", is the address of g's tunnel.
-func at(g kernel.Guard, field string) statement {
+func tunnelAddr(g kernel.Guard, field string) statement {
 	f := familyOf(g.Tunnel.Addr())
 	offset := map[string]uint32{"saddr": f.src, "daddr": f.dst}[field]
-	return statement{fmt.Sprintf("%s %s %s", f.word, field, g.Tunnel.Addr()), append(f.ofFamily(), f.load(offset, 1), equals(g.Tunnel.Addr().AsSlice()...))}
+	return statement{fmt.Sprintf("%s %s %s", f.keyword, field, g.Tunnel.Addr()), append(f.ofFamily(), f.load(offset, 1), equals(g.Tunnel.Addr().AsSlice()...))}
 }
 
 // noTrack exempts a packet from connection tracking. A tunnel uses a different source port for each inner flow and
@@ -127,39 +127,47 @@ func (f ipFamily) load(offset, register uint32) expr.Any {
 }
 
 // saddr and daddr match if the address is in the prefix p or, if member is false, if it is not.
-func (f ipFamily) saddr(p netip.Prefix, is bool) statement { return f.within("saddr", f.src, p, is) }
+func (f ipFamily) saddr(p netip.Prefix, member bool) statement {
+	return f.within("saddr", f.src, p, member)
+}
 
-func (f ipFamily) daddr(p netip.Prefix, is bool) statement { return f.within("daddr", f.dst, p, is) }
+func (f ipFamily) daddr(p netip.Prefix, member bool) statement {
+	return f.within("daddr", f.dst, p, member)
+}
 
-func (f ipFamily) within(field string, offset uint32, p netip.Prefix, is bool) statement {
+func (f ipFamily) within(field string, offset uint32, p netip.Prefix, member bool) statement {
 	mask := make([]byte, f.size)
 	for i := range p.Bits() {
 		mask[i/8] |= 0x80 >> (i % 8)
 	}
 	op, not := expr.CmpOpEq, ""
-	if !is {
+	if !member {
 		op, not = expr.CmpOpNeq, "!= "
 	}
 	value := p.String()
 	if p.IsSingleIP() {
 		value = p.Addr().String()
 	}
-	return statement{fmt.Sprintf("%s %s %s%s", f.word, field, not, value), append(f.ofFamily(), f.load(offset, 1),
+	return statement{fmt.Sprintf("%s %s %s%s", f.keyword, field, not, value), append(f.ofFamily(), f.load(offset, 1),
 		&expr.Bitwise{SourceRegister: 1, DestRegister: 1, Len: f.size, Mask: mask, Xor: make([]byte, f.size)},
 		&expr.Cmp{Op: op, Register: 1, Data: p.Addr().AsSlice()})}
 }
 
 // saddrIn and daddrIn match if the address is in the set or, if member is false, if it is not.
-func (f ipFamily) saddrIn(set string, is bool) statement { return f.among("saddr", f.src, set, is) }
+func (f ipFamily) saddrIn(set string, member bool) statement {
+	return f.among("saddr", f.src, set, member)
+}
 
-func (f ipFamily) daddrIn(set string, is bool) statement { return f.among("daddr", f.dst, set, is) }
+func (f ipFamily) daddrIn(set string, member bool) statement {
+	return f.among("daddr", f.dst, set, member)
+}
 
-func (f ipFamily) among(field string, offset uint32, set string, is bool) statement {
+func (f ipFamily) among(field string, offset uint32, set string, member bool) statement {
 	not := ""
-	if !is {
+	if !member {
 		not = "!= "
 	}
-	return statement{fmt.Sprintf("%s %s %s@%s", f.word, field, not, set), append(f.ofFamily(), f.load(offset, 1), &expr.Lookup{SourceRegister: 1, SetName: set, Invert: !is})}
+	return statement{fmt.Sprintf("%s %s %s@%s", f.keyword, field, not, set), append(f.ofFamily(), f.load(offset, 1), &expr.Lookup{SourceRegister: 1, SetName: set, Invert: !member})}
 }
 
 // verdictOf looks up an address field in a verdict map and applies the verdict.
@@ -168,25 +176,25 @@ func (f ipFamily) verdictOf(field string, set string) statement {
 	if field == "daddr" {
 		offset = f.dst
 	}
-	return statement{fmt.Sprintf("%s %s vmap @%s", f.word, field, set), append(f.ofFamily(), f.load(offset, 1),
+	return statement{fmt.Sprintf("%s %s vmap @%s", f.keyword, field, set), append(f.ofFamily(), f.load(offset, 1),
 		&expr.Lookup{SourceRegister: 1, SetName: set, IsDestRegSet: true, DestRegister: unix.NFT_REG_VERDICT})}
 }
 
 // allowedSource matches packets whose source address is allowed on their incoming interface.
-func (f ipFamily) from(set string) statement {
-	return statement{fmt.Sprintf("iifname . %s saddr @%s", f.word, set), append(f.ofFamily(),
+func (f ipFamily) allowedSource(set string) statement {
+	return statement{fmt.Sprintf("iifname . %s saddr @%s", f.keyword, set), append(f.ofFamily(),
 		&expr.Meta{Key: expr.MetaKeyIIFNAME, Register: 1}, f.load(f.src, reg32+4),
 		&expr.Lookup{SourceRegister: 1, SetName: set})}
 }
 
 // dnat translates a packet's destination by looking up its address, protocol and port in a map. If anyAddr is set, it
 // matches any local address and looks up only the protocol and port.
-func (f ipFamily) dnat(set string, any bool) statement {
+func (f ipFamily) dnat(set string, anyAddr bool) statement {
 	var exprs []expr.Any
-	text, next := fmt.Sprintf("dnat %s to %s daddr . meta l4proto . th dport map @%s", f.word, f.word, set), f.size/4
-	if any {
+	text, next := fmt.Sprintf("dnat %s to %s daddr . meta l4proto . th dport map @%s", f.keyword, f.keyword, set), f.size/4
+	if anyAddr {
 		own := forHost()
-		text, next = fmt.Sprintf("%s dnat %s to meta l4proto . th dport map @%s", own.text, f.word, set), 0
+		text, next = fmt.Sprintf("%s dnat %s to meta l4proto . th dport map @%s", own.text, f.keyword, set), 0
 		exprs = append(exprs, own.exprs...)
 	} else {
 		exprs = append(exprs, f.load(f.dst, 1))
@@ -210,7 +218,7 @@ func dnatted() statement {
 
 // notEstablished matches packets of connections that have had no reply yet, and invalid or untracked packets. Untracked
 // packets are included because a packet's addresses, which can be spoofed, determine whether it is tracked.
-func begins() statement {
+func notEstablished() statement {
 	const fresh = 1<<0 | 1<<3 | 1<<6 // NF_CT_STATE_INVALID_BIT, NF_CT_STATE_BIT(IP_CT_NEW), NF_CT_STATE_UNTRACKED_BIT
 	return statement{"ct state invalid,new,untracked", []expr.Any{&expr.Ct{Key: expr.CtKeySTATE, Register: 1},
 		&expr.Bitwise{SourceRegister: 1, DestRegister: 1, Len: 4, Mask: native32(fresh), Xor: native32(0)},
@@ -223,12 +231,12 @@ func forHost() statement {
 }
 
 // noReverseRoute matches packets for which this host has no route back to the source through the incoming interface.
-func noWayBack() statement {
+func noReverseRoute() statement {
 	return statement{"fib saddr . iif oif 0", []expr.Any{&expr.Fib{Register: 1, FlagSADDR: true, FlagIIF: true, ResultOIF: true}, equals(native32(0)...)}}
 }
 
 // reverseRouteVia matches packets for which the route back to the source uses an interface in the set.
-func wayBackBy(set string) statement {
+func reverseRouteVia(set string) statement {
 	return statement{"fib saddr oifname @" + set, []expr.Any{&expr.Fib{Register: 1, FlagSADDR: true, ResultOIFNAME: true}, &expr.Lookup{SourceRegister: 1, SetName: set}}}
 }
 
@@ -267,7 +275,7 @@ func verdict(kind expr.VerdictKind, text string) statement {
 	return statement{text, []expr.Any{&expr.Verdict{Kind: kind}}}
 }
 
-func back() statement { return verdict(expr.VerdictReturn, "return") }
+func returnVerdict() statement { return verdict(expr.VerdictReturn, "return") }
 
 // drop counts and drops a packet.
 func drop() statement {
@@ -288,7 +296,7 @@ func equals(data ...byte) expr.Any { return &expr.Cmp{Op: expr.CmpOpEq, Register
 func native32(v uint32) []byte { return binary.NativeEndian.AppendUint32(nil, v) }
 
 // icmpType matches ICMP or ICMPv6 messages, depending on protocol, of the given type.
-func message(protocol, kind byte, text string) statement {
+func icmpType(protocol, kind byte, text string) statement {
 	return statement{text, append(l4proto(protocol).exprs, &expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Len: 1}, equals(kind))}
 }
 
@@ -303,7 +311,7 @@ func multicast() statement {
 // tunnel packets only on its VTEP address.
 
 // unencryptedTunnels returns the guards of the cluster's unencrypted tunnels, or nil if there is no remote host.
-func (s objects) clearTunnels() []kernel.Guard {
+func (s objects) unencryptedTunnels() []kernel.Guard {
 	if len(s.peers) == 0 {
 		return nil
 	}
@@ -312,17 +320,17 @@ func (s objects) clearTunnels() []kernel.Guard {
 
 // tunnelInput returns the rules for tunnel packets that are delivered to this host. They match any destination, because
 // the kernel accepts tunnel packets on all local addresses.
-func (s objects) tunnelsIn() (out []rule) {
+func (s objects) tunnelInput() (out []rule) {
 	for _, g := range s.closedPorts {
 		f := familyOf(g.Tunnel.Addr())
-		out = append(out, rule{append(outer(g), f.saddrIn("admitted"+f.digit, false), drop()), g.Comment()}, onlyAtVTEP(g, s.closedPorts))
+		out = append(out, rule{append(tunnelPackets(g), f.saddrIn("admitted"+f.digit, false), drop()), g.Comment()}, onlyAtVTEP(g, s.closedPorts))
 	}
 	for _, g := range s.onlyEncrypted { // WireGuard also delivers packets from containers to this host's addresses in their networks
-		out = append(out, rule{append(outer(g), arrivesNotBy(kernel.WireGuardLink), drop()), g.Comment()}, onlyAtVTEP(g, s.onlyEncrypted))
+		out = append(out, rule{append(tunnelPackets(g), iifnameIsNot(kernel.WireGuardLink), drop()), g.Comment()}, onlyAtVTEP(g, s.onlyEncrypted))
 	}
-	for _, g := range s.clearTunnels() {
-		for _, packet := range outer(g) {
-			out = append(out, is(packet, jump("forged")))
+	for _, g := range s.unencryptedTunnels() {
+		for _, packet := range tunnelPackets(g) {
+			out = append(out, newRule(packet, jump("forged")))
 		}
 	}
 	return append(out, s.toOpenPorts("no_containers")...)
@@ -331,21 +339,21 @@ func (s objects) tunnelsIn() (out []rule) {
 // onlyAtVTEP returns a rule that drops packets to g's port unless they are addressed to the VTEP of one of the guards
 // in all. There can be several, because a guard for the host's previous address may still exist.
 func onlyAtVTEP(g kernel.Guard, all []kernel.Guard) rule {
-	f, elsewhere := familyOf(g.Tunnel.Addr()), outer(g)
+	f, elsewhere := familyOf(g.Tunnel.Addr()), tunnelPackets(g)
 	for _, own := range all {
 		if vtep := own.Tunnel.Addr(); f.has(vtep) {
 			elsewhere = append(elsewhere, f.daddr(netip.PrefixFrom(vtep, vtep.BitLen()), false))
 		}
 	}
-	return is(append(elsewhere, drop())...)
+	return newRule(append(elsewhere, drop())...)
 }
 
 // tunnelForward returns the rules for tunnel packets that this host forwards.
-func (s objects) tunnelsThrough() (out []rule) {
-	for _, g := range s.clearTunnels() {
+func (s objects) tunnelForward() (out []rule) {
+	for _, g := range s.unencryptedTunnels() {
 		f := familyOf(g.Tunnel.Addr())
-		for _, packet := range outer(g) {
-			out = append(out, is(packet, f.daddrIn("admitted"+f.digit, true), jump("between_hosts")))
+		for _, packet := range tunnelPackets(g) {
+			out = append(out, newRule(packet, f.daddrIn("admitted"+f.digit, true), jump("between_hosts")))
 		}
 	}
 	return append(out, s.toOpenPorts("open_vteps")...)
@@ -356,7 +364,7 @@ func (s objects) toOpenPorts(chain string) (out []rule) {
 	seen := map[uint16]bool{}
 	for _, g := range s.openVTEPs {
 		if !seen[g.Tunnel.Port()] {
-			out = append(out, is(append(outer(g), jump(chain))...))
+			out = append(out, newRule(append(tunnelPackets(g), jump(chain))...))
 		}
 		seen[g.Tunnel.Port()] = true
 	}
@@ -367,23 +375,23 @@ func (s objects) toOpenPorts(chain string) (out []rule) {
 // for virtual machines on one of its bridges. A reverse-path check distinguishes those hosts from a container that
 // spoofs their address.
 func (s objects) tunnelChains() (out []ruleChain) {
-	if len(s.clearTunnels()) > 0 {
+	if len(s.unencryptedTunnels()) > 0 {
 		var between []rule
 		for _, f := range families {
 			if slices.ContainsFunc(s.peers, f.has) {
-				between = append(between, is(f.saddrIn("admitted"+f.digit, false), drop()))
+				between = append(between, newRule(f.saddrIn("admitted"+f.digit, false), drop()))
 			}
 		}
-		out = append(out, ruleChain{name: "between_hosts", rules: append(between, is(goTo("forged")))},
-			ruleChain{name: "forged", rules: []rule{is(iifname("others"), noWayBack(), drop()), is(iifname("gateways"), noWayBack(), drop())}})
+		out = append(out, ruleChain{name: "between_hosts", rules: append(between, newRule(goTo("forged")))},
+			ruleChain{name: "forged", rules: []rule{newRule(iifname("others"), noReverseRoute(), drop()), newRule(iifname("gateways"), noReverseRoute(), drop())}})
 	}
 	if len(s.openVTEPs) > 0 {
 		var open []rule
 		for _, g := range s.openVTEPs {
-			open = append(open, rule{append(outer(g), at(g, "daddr"), goTo("no_containers")), g.Comment()})
+			open = append(open, rule{append(tunnelPackets(g), tunnelAddr(g, "daddr"), goTo("no_containers")), g.Comment()})
 		}
 		out = append(out, ruleChain{name: "open_vteps", rules: open},
-			ruleChain{name: "no_containers", rules: []rule{is(iifname("others"), drop()), is(iifname("gateways"), drop())}})
+			ruleChain{name: "no_containers", rules: []rule{newRule(iifname("others"), drop()), newRule(iifname("gateways"), drop())}})
 	}
 	return out
 }

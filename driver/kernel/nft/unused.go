@@ -16,9 +16,9 @@ func (s objects) unusedChains() []ruleChain {
 		return nil
 	}
 	rules := []rule{
-		is(forHost(), back()),
+		newRule(forHost(), returnVerdict()),
 		// With br_netfilter, the hook also sees the frames of other bridges, whose subnets may be the same.
-		is(iifnameNot("gateways"), iifnameNot("uplinks"), back()),
+		newRule(iifnameNot("gateways"), iifnameNot("uplinks"), returnVerdict()),
 	}
 	for _, g := range s.resets {
 		rules = append(rules, rule{[]statement{familyOf(g.Subnet.Addr()).daddr(g.Subnet, true), tcpReset()}, g.Comment()})
@@ -26,7 +26,7 @@ func (s objects) unusedChains() []ruleChain {
 	const afterDNAT = -90
 	return []ruleChain{
 		{name: "unused", rules: rules},
-		{name: "unrouted", typ: nftables.ChainTypeNAT, hook: nftables.ChainHookPrerouting, word: "prerouting", priority: afterDNAT, rules: s.toUnused()},
+		{name: "unrouted", typ: nftables.ChainTypeNAT, hook: nftables.ChainHookPrerouting, keyword: "prerouting", priority: afterDNAT, rules: s.toUnused()},
 	}
 }
 
@@ -35,7 +35,7 @@ func (s objects) toUnused() []rule {
 	if len(s.resets) == 0 {
 		return nil
 	}
-	return []rule{is(connectionRequest(), noRoute(), jump("unused"))}
+	return []rule{newRule(connectionRequest(), noRoute(), jump("unused"))}
 }
 
 // connectionRequest matches only the first segment of a TCP handshake, so that a temporary loss of a route resets no

@@ -34,7 +34,7 @@ func (c fakeClient) Close() error { close(c.closed); return nil }
 func TestRequestTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		silent := true
-		d := ofKernel{name: "is-w", client: &timedClient{open: func() (client, error) { return fakeClient{silent, make(chan struct{})}, nil }}}
+		d := kernelDevice{name: "is-w", client: &timedClient{open: func() (client, error) { return fakeClient{silent, make(chan struct{})}, nil }}}
 		if _, err := d.Read(); !errors.Is(err, os.ErrDeadlineExceeded) {
 			t.Errorf("Read: got %v, want a timeout", err)
 		}

@@ -45,7 +45,7 @@ type Device interface {
 	NewKeys(port uint16) error
 	Read() (State, error)
 	// SetMTU informs the device of its interface's current MTU, which limits the padding of packets.
-	Resized(mtu int)
+	SetMTU(mtu int)
 	// SetPeer adds or updates a peer. If another peer has one of its allowed prefixes, that peer loses the prefix.
 	SetPeer(Peer) error
 	RemovePeer(cluster.WireGuardKey) error
@@ -60,7 +60,7 @@ type Device interface {
 //
 // WireGuard has no API for this, but it sends a keepalive as soon as keepalives are enabled (set_peer in
 // drivers/net/wireguard/netlink.c). The caller must therefore call SetPeer afterward to restore the intended setting.
-func Greet(d Device, p Peer) error {
+func StartHandshake(d Device, p Peer) error {
 	p.KeepAlive = true
 	return d.SetPeer(p)
 }
@@ -71,19 +71,19 @@ func newKey() (cluster.WireGuardKey, error) {
 }
 
 // kernelDevice is a Device that the kernel implements.
-type ofKernel struct {
+type kernelDevice struct {
 	client *timedClient
 	name   string
 	ns     netns.NsHandle // namespace in which the client opens its sockets
 }
 
 // OpenKernel opens a kernel WireGuard device in the calling thread's network namespace.
-func OfKernel(name string) (Device, error) {
+func OpenKernel(name string) (Device, error) {
 	ns, err := netns.Get()
 	if err != nil {
 		return nil, fmt.Errorf("open network namespace: %w", err)
 	}
-	d := ofKernel{name: name, ns: ns, client: &timedClient{open: func() (c client, err error) {
+	d := kernelDevice{name: name, ns: ns, client: &timedClient{open: func() (c client, err error) {
 		err = sandbox.Enter(int(ns), func() error {
 			opened, err := wgctrl.New()
 			if err == nil {
@@ -100,12 +100,12 @@ func OfKernel(name string) (Device, error) {
 	return d, nil
 }
 
-func (d ofKernel) configure(config wgtypes.Config) error {
+func (d kernelDevice) configure(config wgtypes.Config) error {
 	_, err := request(d.client, func(c client) (struct{}, error) { return struct{}{}, c.ConfigureDevice(d.name, config) })
 	return err
 }
 
-func (d ofKernel) NewKeys(port uint16) error {
+func (d kernelDevice) NewKeys(port uint16) error {
 	key, err := newKey()
 	if err != nil {
 		return err
@@ -114,7 +114,7 @@ func (d ofKernel) NewKeys(port uint16) error {
 	return d.configure(wgtypes.Config{PrivateKey: &private, ListenPort: &listen})
 }
 
-func (d ofKernel) Read() (s State, err error) {
+func (d kernelDevice) Read() (s State, err error) {
 	have, err := request(d.client, func(c client) (*wgtypes.Device, error) { return c.Device(d.name) })
 	if err != nil {
 		return s, fmt.Errorf("read %s: %w", d.name, err)
@@ -137,9 +137,9 @@ func (d ofKernel) Read() (s State, err error) {
 	return s, nil
 }
 
-func (ofKernel) Resized(int) {} // The kernel already knows the MTU.
+func (kernelDevice) SetMTU(int) {} // The kernel already knows the MTU.
 
-func (d ofKernel) SetPeer(p Peer) error {
+func (d kernelDevice) SetPeer(p Peer) error {
 	secret, keep := wgtypes.Key(p.Secret), time.Duration(0)
 	if p.KeepAlive {
 		keep = keepAliveEvery
@@ -154,13 +154,13 @@ func (d ofKernel) SetPeer(p Peer) error {
 	return d.configure(wgtypes.Config{Peers: []wgtypes.PeerConfig{c}})
 }
 
-func (d ofKernel) RemovePeer(key cluster.WireGuardKey) error {
+func (d kernelDevice) RemovePeer(key cluster.WireGuardKey) error {
 	return d.configure(wgtypes.Config{Peers: []wgtypes.PeerConfig{{PublicKey: wgtypes.Key(key), Remove: true}}})
 }
 
-func (ofKernel) Save() error { return nil } // The kernel keeps the peers.
+func (kernelDevice) Save() error { return nil } // The kernel keeps the peers.
 
-func (d ofKernel) Close() {
+func (d kernelDevice) Close() {
 	d.client.close()
 	_ = d.ns.Close()
 }
@@ -168,11 +168,11 @@ func (d ofKernel) Close() {
 // The functions below generate and parse the text protocol that configures a user-space device. See
 // https://www.wireguard.com/xplatform.
 
-func beginText(private cluster.WireGuardKey, port uint16) string {
+func deviceConfig(private cluster.WireGuardKey, port uint16) string {
 	return fmt.Sprintf("private_key=%x\nlisten_port=%d\n", private[:], port)
 }
 
-func peerText(p Peer) string {
+func peerConfig(p Peer) string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "public_key=%x\npreshared_key=%x\nreplace_allowed_ips=true\n", p.Key[:], p.Secret[:])
 	if p.Endpoint.IsValid() {
@@ -189,7 +189,7 @@ func peerText(p Peer) string {
 	return b.String()
 }
 
-func removeText(key cluster.WireGuardKey) string {
+func removePeerConfig(key cluster.WireGuardKey) string {
 	return fmt.Sprintf("public_key=%x\nremove=true\n", key[:])
 }
 
@@ -198,32 +198,32 @@ func parse(text string) (s State, err error) {
 	var p *Peer
 	for line := range strings.Lines(text) {
 		key, value, _ := strings.Cut(strings.TrimSpace(line), "=")
-		var wrong error
+		var parseErr error
 		switch {
 		case key == "private_key":
-			s.Key, wrong = publicOf(value)
+			s.Key, parseErr = publicOf(value)
 		case key == "listen_port":
 			var port uint64
-			port, wrong = strconv.ParseUint(value, 10, 16)
+			port, parseErr = strconv.ParseUint(value, 10, 16)
 			s.Port = uint16(port)
 		case key == "public_key":
 			s.Peers = append(s.Peers, Peer{})
 			p = &s.Peers[len(s.Peers)-1]
-			p.Key, wrong = keyIn(value)
+			p.Key, parseErr = parseKey(value)
 		case p == nil:
 		case key == "preshared_key":
-			p.Secret, wrong = keyIn(value)
+			p.Secret, parseErr = parseKey(value)
 		case key == "persistent_keepalive_interval":
 			p.KeepAlive = value != "0"
 		case key == "endpoint":
-			p.Endpoint, wrong = netip.ParseAddrPort(value)
+			p.Endpoint, parseErr = netip.ParseAddrPort(value)
 		case key == "allowed_ip":
 			var a netip.Prefix
-			a, wrong = netip.ParsePrefix(value)
+			a, parseErr = netip.ParsePrefix(value)
 			p.Allowed = append(p.Allowed, a)
 		}
-		if wrong != nil {
-			err = errors.Join(err, fmt.Errorf("parse WireGuard setting %s: %w", key, wrong))
+		if parseErr != nil {
+			err = errors.Join(err, fmt.Errorf("parse WireGuard setting %s: %w", key, parseErr))
 		}
 	}
 	for _, p := range s.Peers {
@@ -232,7 +232,7 @@ func parse(text string) (s State, err error) {
 	return s, err
 }
 
-func keyIn(text string) (key cluster.WireGuardKey, err error) {
+func parseKey(text string) (key cluster.WireGuardKey, err error) {
 	b, err := hex.DecodeString(text)
 	if err == nil && len(b) != len(key) {
 		err = fmt.Errorf("invalid key length of %d bytes", len(b))
@@ -244,7 +244,7 @@ func keyIn(text string) (key cluster.WireGuardKey, err error) {
 }
 
 func publicOf(private string) (cluster.WireGuardKey, error) {
-	key, err := keyIn(private)
+	key, err := parseKey(private)
 	if err != nil || key.IsZero() {
 		return cluster.WireGuardKey{}, err
 	}

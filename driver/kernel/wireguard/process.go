@@ -22,23 +22,23 @@ import (
 )
 
 // userspaceDevice is a Device that encrypts packets in this process.
-type inProcess struct {
+type userspaceDevice struct {
 	*device.Device
-	link *link
-	file string
-	kept *string // current contents of the file
+	link  *link
+	file  string
+	saved *string // current contents of the file
 }
 
 // OpenUserspace starts a user-space WireGuard device on the named TUN device in the calling thread's network namespace,
 // creating the TUN device if necessary. If file exists, the keys and peers of the previous process are restored from
 // it.
-func InProcess(name string, file string, log logrus.FieldLogger) (Device, error) {
+func OpenUserspace(name string, file string, log logrus.FieldLogger) (Device, error) {
 	l, err := openLink(name)
 	if err != nil {
 		return nil, err
 	}
 	logger := &device.Logger{Verbosef: device.DiscardLogf, Errorf: func(format string, args ...any) { log.Debugf(format, args...) }}
-	d := inProcess{device.NewDevice(l, socket{conn.NewDefaultBind()}, logger), l, file, new(string)}
+	d := userspaceDevice{device.NewDevice(l, socket{conn.NewDefaultBind()}, logger), l, file, new(string)}
 	if err := d.resume(); err != nil {
 		d.Close()
 		return nil, err
@@ -47,12 +47,12 @@ func InProcess(name string, file string, log logrus.FieldLogger) (Device, error)
 		d.Close()
 		return nil, fmt.Errorf("start WireGuard on %s: %w", name, err)
 	}
-	d.greet()
+	d.startHandshakes()
 	return d, nil
 }
 
 // resume restores the device's configuration from its file, if the file exists.
-func (d inProcess) resume() error {
+func (d userspaceDevice) resume() error {
 	text, err := os.ReadFile(d.file)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
@@ -68,7 +68,7 @@ func (d inProcess) resume() error {
 
 // startHandshakes initiates a handshake with every peer. The peers still use their session with the previous process,
 // and would take 15 s to notice that it is gone.
-func (d inProcess) greet() {
+func (d userspaceDevice) startHandshakes() {
 	s, err := d.Read()
 	if err != nil {
 		return
@@ -87,7 +87,7 @@ const handshakeRetry = 300 * time.Millisecond
 // retryHandshakes repeats the handshakes that have not completed. A key rotation restarts the devices of all hosts at
 // once. If two hosts initiate a handshake simultaneously, both attempts fail, and WireGuard would retry only after 5 s.
 // Only the host with the lower public key retries, so the second attempts cannot collide.
-func (d inProcess) retryHandshakes(own cluster.WireGuardKey) {
+func (d userspaceDevice) retryHandshakes(own cluster.WireGuardKey) {
 	text, err := d.IpcGet()
 	if err != nil {
 		return
@@ -105,7 +105,7 @@ func (d inProcess) retryHandshakes(own cluster.WireGuardKey) {
 func handshakesToRetry(text string, own cluster.WireGuardKey) (keys []cluster.WireGuardKey) {
 	for _, peer := range strings.Split(text, "\npublic_key=")[1:] {
 		encoded, _, _ := strings.Cut(peer, "\n")
-		key, err := keyIn(encoded)
+		key, err := parseKey(encoded)
 		if err == nil && slices.Compare(own[:], key[:]) < 0 && strings.Contains(peer, "\nlast_handshake_time_sec=0\n") {
 			keys = append(keys, key)
 		}
@@ -113,18 +113,18 @@ func handshakesToRetry(text string, own cluster.WireGuardKey) (keys []cluster.Wi
 	return keys
 }
 
-func (d inProcess) NewKeys(port uint16) error {
+func (d userspaceDevice) NewKeys(port uint16) error {
 	key, err := newKey()
 	if err != nil {
 		return err
 	}
-	if err := d.set(beginText(key, port)); err != nil {
+	if err := d.set(deviceConfig(key, port)); err != nil {
 		return err
 	}
 	return d.Save()
 }
 
-func (d inProcess) Read() (State, error) {
+func (d userspaceDevice) Read() (State, error) {
 	text, err := d.IpcGet()
 	if err != nil {
 		return State{}, fmt.Errorf("read WireGuard configuration: %w", err)
@@ -135,21 +135,23 @@ func (d inProcess) Read() (State, error) {
 	return parse(text)
 }
 
-func (d inProcess) Resized(mtu int) { d.link.resized(mtu) }
+func (d userspaceDevice) SetMTU(mtu int) { d.link.setMTU(mtu) }
 
-func (d inProcess) SetPeer(p Peer) error { return d.set(peerText(p)) }
+func (d userspaceDevice) SetPeer(p Peer) error { return d.set(peerConfig(p)) }
 
-func (d inProcess) RemovePeer(key cluster.WireGuardKey) error { return d.set(removeText(key)) }
+func (d userspaceDevice) RemovePeer(key cluster.WireGuardKey) error {
+	return d.set(removePeerConfig(key))
+}
 
 // set configures the device without updating the file.
-func (d inProcess) set(text string) error {
+func (d userspaceDevice) set(text string) error {
 	if err := d.IpcSet(text); err != nil {
 		return fmt.Errorf("configure WireGuard: %w", err)
 	}
 	return nil
 }
 
-func (d inProcess) Save() error {
+func (d userspaceDevice) Save() error {
 	text, err := d.IpcGet()
 	if err != nil {
 		return fmt.Errorf("save WireGuard keys: %w", err)
@@ -158,9 +160,9 @@ func (d inProcess) Save() error {
 }
 
 // save writes the configuration to the file for the next process, if it has changed.
-func (d inProcess) save(text string) error {
-	text = lasting(text)
-	if d.file == "" || text == *d.kept {
+func (d userspaceDevice) save(text string) error {
+	text = persistentConfig(text)
+	if d.file == "" || text == *d.saved {
 		return nil
 	}
 	next := d.file + ".new"
@@ -171,12 +173,12 @@ func (d inProcess) save(text string) error {
 	if err != nil {
 		return fmt.Errorf("save WireGuard keys: %w", err)
 	}
-	*d.kept = text
+	*d.saved = text
 	return nil
 }
 
 // RemoveKeys deletes the key file of a device that no longer exists.
-func Forget(file string) error {
+func RemoveKeys(file string) error {
 	if err := os.Remove(file); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("delete WireGuard keys: %w", err)
 	}
@@ -185,7 +187,7 @@ func Forget(file string) error {
 
 // persistentConfig removes the statistics from a device's configuration text, leaving what remains valid after a
 // restart. It also sorts the peers, which the library lists in map order.
-func lasting(text string) string {
+func persistentConfig(text string) string {
 	parts := []string{""} // the device's section, then one section per peer
 	for line := range strings.Lines(text) {
 		switch key, _, _ := strings.Cut(line, "="); {
@@ -213,7 +215,7 @@ type link struct {
 
 // maxSegments is the maximum number of packets that one read can return. The library drops packets for which it has no
 // buffer, so the kernel must split GSO packets with more segments (gso_features_check in net/core/dev.c).
-const segments = 64
+const maxSegments = 64
 
 func openLink(name string) (*link, error) {
 	fd, err := openTUN(name)
@@ -223,7 +225,7 @@ func openLink(name string) (*link, error) {
 	l := &link{fd: fd, events: make(chan tun.Event, 1)}
 	found, err := netlink.LinkByName(name)
 	if err == nil {
-		l.mtu, err = found.Attrs().MTU, netlink.LinkSetGSOMaxSegs(found, segments)
+		l.mtu, err = found.Attrs().MTU, netlink.LinkSetGSOMaxSegs(found, maxSegments)
 	}
 	if err == nil {
 		l.Device, _, err = tun.CreateUnmonitoredTUNFromFD(fd)
@@ -243,7 +245,7 @@ func (l *link) Read(packets [][]byte, sizes []int, offset int) (n int, err error
 		got, err = l.Device.Read(packets[n:], sizes[n:], offset)
 		n += got
 		waits := []unix.PollFd{{Fd: int32(l.fd), Events: unix.POLLIN}}
-		more = err == nil && len(packets)-n >= segments
+		more = err == nil && len(packets)-n >= maxSegments
 		if more {
 			ready, failed := unix.Poll(waits, 0)
 			more = ready == 1 && failed == nil && waits[0].Revents == unix.POLLIN
@@ -252,7 +254,7 @@ func (l *link) Read(packets [][]byte, sizes []int, offset int) (n int, err error
 	return n, err
 }
 
-func (l *link) resized(mtu int) {
+func (l *link) setMTU(mtu int) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if mtu != l.mtu && !l.closed && len(l.events) == 0 {
@@ -284,7 +286,7 @@ const releaseTime = 2 * time.Second
 
 // openTUN opens or creates a persistent TUN device, which continues to exist after it is closed.
 func openTUN(name string) (int, error) {
-	fd, err := openCloner()
+	fd, err := openCloneDevice()
 	if err != nil {
 		return -1, err
 	}
@@ -309,22 +311,22 @@ func openTUN(name string) (int, error) {
 
 // openCloneDevice opens /dev/net/tun, through which TUN devices are created. A managed plugin has its own /dev without
 // that file, so the fallback is a new mount of the kernel's devtmpfs.
-func openCloner() (int, error) {
+func openCloneDevice() (int, error) {
 	const path = "net/tun"
 	fd, err := unix.Open(filepath.Join("/dev", path), unix.O_RDWR|unix.O_CLOEXEC, 0)
 	if err == nil {
 		return fd, nil
 	}
 	missing := fmt.Errorf("the kernel supports neither WireGuard nor TUN devices; load the module wireguard (modprobe wireguard) or the module tun: %w", err)
-	space, err := unix.Fsopen("devtmpfs", unix.FSOPEN_CLOEXEC)
+	fsContext, err := unix.Fsopen("devtmpfs", unix.FSOPEN_CLOEXEC)
 	if err != nil {
 		return -1, missing
 	}
-	defer unix.Close(space)
-	if err := unix.FsconfigCreate(space); err != nil {
+	defer unix.Close(fsContext)
+	if err := unix.FsconfigCreate(fsContext); err != nil {
 		return -1, missing
 	}
-	mounted, err := unix.Fsmount(space, unix.FSMOUNT_CLOEXEC, 0)
+	mounted, err := unix.Fsmount(fsContext, unix.FSMOUNT_CLOEXEC, 0)
 	if err != nil {
 		return -1, missing
 	}
@@ -336,8 +338,8 @@ func openCloner() (int, error) {
 }
 
 // CheckUserspace returns an error if this process cannot create a user-space device.
-func Possible() error {
-	fd, err := openCloner()
+func CheckUserspace() error {
+	fd, err := openCloneDevice()
 	if err == nil {
 		err = unix.Close(fd)
 	}

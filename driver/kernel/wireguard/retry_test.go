@@ -11,7 +11,7 @@ import (
 // TestHandshakesToRetry: of two hosts without a handshake, only the one with the lower key retries.
 func TestHandshakesToRetry(t *testing.T) {
 	own, lower, higher, connected := cluster.WireGuardKey{5}, cluster.WireGuardKey{4}, cluster.WireGuardKey{6}, cluster.WireGuardKey{7}
-	text := beginText(cluster.WireGuardKey{1}, 8476)
+	text := deviceConfig(cluster.WireGuardKey{1}, 8476)
 	for key, handshake := range map[cluster.WireGuardKey]int{lower: 0, higher: 0, connected: 1700000000} {
 		text += fmt.Sprintf("public_key=%x\nprotocol_version=1\nlast_handshake_time_sec=%d\nlast_handshake_time_nsec=0\n", key[:], handshake)
 	}

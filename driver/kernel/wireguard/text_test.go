@@ -24,8 +24,8 @@ func TestText(t *testing.T) {
 		Key: cluster.WireGuardKey{1}, Secret: cluster.WireGuardKey{2}, Endpoint: netip.MustParseAddrPort("[2001:db8::1]:8476"),
 		Allowed: []netip.Prefix{netip.MustParsePrefix("10.1.0.8/29"), netip.MustParsePrefix("fd69:7374:686d:7573::1/128")},
 	}
-	text := beginText(private, 8476) + peerText(p)
-	for _, said := range []string{text, lasting(text + "last_handshake_time_sec=1\nrx_bytes=2\ntx_bytes=3\n")} {
+	text := deviceConfig(private, 8476) + peerConfig(p)
+	for _, said := range []string{text, persistentConfig(text + "last_handshake_time_sec=1\nrx_bytes=2\ntx_bytes=3\n")} {
 		got, err := parse(said)
 		if want := (State{Key: public, Port: 8476, Peers: []Peer{p}}); err != nil || !reflect.DeepEqual(got, want) {
 			t.Errorf("got %+v, %v\nwant %+v", got, err, want)

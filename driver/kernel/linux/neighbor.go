@@ -42,18 +42,18 @@ func (k *Kernel) ownIndex(name string) (int, error) {
 
 // dumpEntries adds the permanent neighbor entries of our interfaces and the FDB entries of our VXLAN devices to state,
 // except for the interfaces in skip.
-func (k *Kernel) dumpEntries(ctx context.Context, state kernel.State, links indexed, resting map[string]bool) error {
+func (k *Kernel) dumpEntries(ctx context.Context, state kernel.State, links linkNames, skip map[string]bool) error {
 	sent := map[netip.Addr]time.Time{}
-	if len(resting) > 0 {
+	if len(skip) > 0 {
 		maps.Copy(sent, k.Sent())
 	}
 	defer func() { k.sent.Store(&sent) }()
 	for family, on := range map[int]map[int]string{unix.AF_BRIDGE: links.tunnels, unix.AF_INET: links.ours, unix.AF_INET6: links.ours} {
 		on = maps.Clone(on)
-		if maps.DeleteFunc(on, func(_ int, dev string) bool { return resting[dev] }); len(on) == 0 {
+		if maps.DeleteFunc(on, func(_ int, dev string) bool { return skip[dev] }); len(on) == 0 {
 			continue
 		}
-		list, err := retry(ctx, func() ([]netlink.Neigh, error) { return k.entries(family, on, len(resting) > 0 && len(on) <= fewLinks) })
+		list, err := retry(ctx, func() ([]netlink.Neigh, error) { return k.entries(family, on, len(skip) > 0 && len(on) <= fewLinks) })
 		if err != nil && !(family == unix.AF_INET6 && isNoFamily(err)) {
 			return fmt.Errorf("list neighbors of address family %d: %w", family, err)
 		}
@@ -207,7 +207,7 @@ func bridgePorts(req *nl.NetlinkRequest) ([]bridgePort, error) {
 
 // defaultPortFlags lists flags of a bridge port with their default values. Changing any of them blocks frames to a
 // container.
-var passing = []struct {
+var defaultPortFlags = []struct {
 	flag  uint16
 	on    bool
 	other string // the non-default value, in the syntax of "bridge link set"
@@ -225,7 +225,7 @@ func (k *Kernel) dumpPorts(ctx context.Context, state kernel.State, ours map[int
 	ports, err := retry(ctx, func() ([]bridgePort, error) { return bridgePorts(k.request(unix.RTM_GETLINK, unix.NLM_F_DUMP)) })
 	for _, p := range ports {
 		l, ok := state[kernel.Link{Name: ours[p.index]}.Key()].(kernel.Link)
-		for _, want := range passing {
+		for _, want := range defaultPortFlags {
 			if is, known := p.flags[want.flag]; ok && known && is != want.on {
 				l.Hindered = strings.TrimSpace(l.Hindered + " " + want.other)
 				state.Put(l)
@@ -236,11 +236,11 @@ func (k *Kernel) dumpPorts(ctx context.Context, state kernel.State, ours map[int
 }
 
 // resetPortFlags resets a bridge port to defaultPortFlags.
-func (k *Kernel) letPass(index int) error {
+func (k *Kernel) resetPortFlags(index int) error {
 	msg := nl.NewIfInfomsg(unix.AF_BRIDGE)
 	msg.Index = int32(index)
 	flags := nl.NewRtAttr(unix.IFLA_PROTINFO|unix.NLA_F_NESTED, nil)
-	for _, want := range passing {
+	for _, want := range defaultPortFlags {
 		value := []byte{0}
 		if want.on {
 			value[0] = 1

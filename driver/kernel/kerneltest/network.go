@@ -22,10 +22,10 @@ func (f *Fake) SetNextHop(to netip.Addr, h kernel.NextHop) {
 }
 
 // SetUnanswered sets whether an address ignores pings and neighbor solicitations.
-func (f *Fake) SetUnanswered(to netip.Addr, deaf bool) {
+func (f *Fake) SetUnanswered(to netip.Addr, unanswered bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.unanswered[to] = deaf
+	f.unanswered[to] = unanswered
 }
 
 // SetOtherRoutes sets the result of OtherRoutes.
@@ -43,31 +43,31 @@ func (f *Fake) SetRejecting(rejects func(kernel.Packet) bool) {
 }
 
 // DroppedPackets implements kernel.Kernel.
-func (f *Fake) Rejected(ctx context.Context, crossings []kernel.Packet) ([]kernel.Packet, error) {
+func (f *Fake) Rejected(ctx context.Context, packets []kernel.Packet) ([]kernel.Packet, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	passes := func(c kernel.Packet) bool { return f.rejects == nil || !f.rejects(c) }
-	return slices.DeleteFunc(slices.Clone(crossings), passes), f.fails(ctx, "rejected")
+	return slices.DeleteFunc(slices.Clone(packets), passes), f.injectedError(ctx, "rejected")
 }
 
 // NextHop implements kernel.Kernel.
 func (f *Fake) NextHop(ctx context.Context, to netip.Addr) (kernel.NextHop, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if err := f.fails(ctx, "hop "+to.String()); err != nil {
+	if err := f.injectedError(ctx, "hop "+to.String()); err != nil {
 		return kernel.NextHop{}, err
 	}
 	if h, ok := f.hops[to]; ok {
 		return h, nil
 	}
-	if dev, _ := f.neighbour(to); dev != "" {
+	if dev, _ := f.connectedLink(to); dev != "" {
 		return kernel.NextHop{Dev: dev}, nil
 	}
 	return kernel.NextHop{}, fmt.Errorf("find route to %s: network is unreachable", to)
 }
 
 // connectedLink returns the interface whose subnet contains an address, and the host's address in that subnet.
-func (f *Fake) neighbour(to netip.Addr) (dev string, src netip.Addr) {
+func (f *Fake) connectedLink(to netip.Addr) (dev string, src netip.Addr) {
 	for name, d := range f.devices {
 		for _, p := range d.Addrs {
 			if d.Up && p.Contains(to) && p.Addr() != to {
@@ -79,19 +79,19 @@ func (f *Fake) neighbour(to netip.Addr) (dev string, src netip.Addr) {
 }
 
 // ForwardingAddrs6 implements kernel.Kernel. It assumes that every interface forwards.
-func (f *Fake) ForwardingAddrs6(ctx context.Context, dev string) (near, far netip.Addr, err error) {
+func (f *Fake) ForwardingAddrs6(ctx context.Context, dev string) (linkLocal, global netip.Addr, err error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for _, p := range f.devices[dev].Addrs {
 		switch {
 		case p.Addr().Is4():
 		case p.Addr().IsLinkLocalUnicast():
-			near = p.Addr()
+			linkLocal = p.Addr()
 		default:
-			far = p.Addr()
+			global = p.Addr()
 		}
 	}
-	return near, far, f.fails(ctx, "IPv6 at "+dev)
+	return linkLocal, global, f.injectedError(ctx, "IPv6 at "+dev)
 }
 
 // Ping implements kernel.Kernel. A destination replies if the source is a local address and the route to the
@@ -100,20 +100,20 @@ func (f *Fake) ForwardingAddrs6(ctx context.Context, dev string) (near, far neti
 func (f *Fake) Ping(ctx context.Context, echoes []kernel.Echo) ([]bool, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if err := f.fails(ctx, "echo"); err != nil {
+	if err := f.injectedError(ctx, "echo"); err != nil {
 		return nil, err
 	}
 	out := make([]bool, len(echoes))
 	for i, p := range echoes {
-		routed := f.leads(p.Dst)
-		_, src := f.neighbour(p.Dst)
+		routed := f.routedDirectly(p.Dst)
+		_, src := f.connectedLink(p.Dst)
 		out[i] = (routed && f.local(p.Src) || src == p.Src) && !f.unanswered[p.Dst]
 	}
 	return out, nil
 }
 
 // routedDirectly reports whether this host's route to an address uses a third-party interface rather than one of ours.
-func (f *Fake) leads(to netip.Addr) bool {
+func (f *Fake) routedDirectly(to netip.Addr) bool {
 	var best kernel.Route
 	for _, o := range f.state {
 		r, ok := o.(kernel.Route)
@@ -128,7 +128,7 @@ func (f *Fake) leads(to netip.Addr) bool {
 func (f *Fake) OtherRoutes(ctx context.Context) ([]kernel.OtherRoute, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return slices.Clone(f.otherRoutes), f.fails(ctx, "foreign routes")
+	return slices.Clone(f.otherRoutes), f.injectedError(ctx, "foreign routes")
 }
 
 // LinkState implements kernel.Kernel.
@@ -150,18 +150,18 @@ func (f *Fake) LinkState(name string) (kernel.LinkState, error) {
 func (f *Fake) DefaultRouter(ctx context.Context, link string, _ netip.Addr) (netip.Addr, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return f.hops[netip.Addr{}].Via, f.fails(ctx, "router of "+link)
+	return f.hops[netip.Addr{}].Via, f.injectedError(ctx, "router of "+link)
 }
 
 // Solicit implements kernel.Kernel. All neighbors reply, except those passed to SetUnanswered.
-func (f *Fake) Solicit(ctx context.Context, who []kernel.Nearby) (map[kernel.Nearby]bool, error) {
+func (f *Fake) Solicit(ctx context.Context, neighbors []kernel.Nearby) (map[kernel.Nearby]bool, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	out := map[kernel.Nearby]bool{}
-	for _, n := range who {
+	for _, n := range neighbors {
 		out[n] = !f.unanswered[n.IP]
 	}
-	return out, f.fails(ctx, "solicit")
+	return out, f.injectedError(ctx, "solicit")
 }
 
 // PerPacketRules implements kernel.Kernel.
@@ -170,11 +170,11 @@ func (f *Fake) Counted(ctx context.Context, flows []kernel.Flows) (map[kernel.Fl
 	defer f.mu.Unlock()
 	found := map[kernel.Flows]string{}
 	for _, flow := range flows {
-		if chain := f.counted[flow.Src]; chain != "" {
+		if chain := f.perPacketRules[flow.Src]; chain != "" {
 			found[flow] = chain
 		}
 	}
-	return found, f.fails(ctx, "counted")
+	return found, f.injectedError(ctx, "counted")
 }
 
 // SetPerPacketRules sets the result of PerPacketRules. chains maps the source prefix of a flow to the chain that must
@@ -182,14 +182,14 @@ func (f *Fake) Counted(ctx context.Context, flows []kernel.Flows) (map[kernel.Fl
 func (f *Fake) SetCounted(chains map[netip.Prefix]string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.counted = chains
+	f.perPacketRules = chains
 }
 
 // SetFastLinks implements kernel.Kernel.
 func (f *Fake) SetFastLinks(ctx context.Context, links []kernel.FastLink) ([]kernel.FastLink, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if err := f.fails(ctx, "fast"); err != nil {
+	if err := f.injectedError(ctx, "fast"); err != nil {
 		return nil, err
 	}
 	f.fast = links
