@@ -20,15 +20,15 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/disk"
 )
 
-// Config is Settings after the check.
+// Config is the validated form of Settings.
 type Config struct {
-	Version      string // of the program
+	Version      string // version of the program
 	Join         []string
 	Advertise    Advertise
 	Name         string
 	Secret       Secret
-	SecretBefore Secret // as the first releases read the same text, if that is another one: hosts that have it keep it
-	NoSecret     bool   // the user said that there is none, and not just nothing
+	SecretBefore Secret // the key as releases before 0.3.0 parsed it, if different; hosts that use it keep it
+	NoSecret     bool   // the user explicitly disabled the key with CLUSTER_KEY=none
 	KeyFile      SecretFile
 	GossipPort   uint16
 	VXLANPort    uint16
@@ -37,31 +37,31 @@ type Config struct {
 	LogLevel     logrus.Level
 	LogJSON      bool
 	DockerSocket string
-	Names        bool // containers find those of other hosts by name
+	Names        bool // containers can resolve the names of containers on other hosts
 	Socket       string
 	State        string
 	Forward      bool
-	NoFast       bool       // packets stay on the plain path of the kernel
-	Encrypt      bool       // new networks are encrypted
-	BGP          bgp.Config // without peers: none
-	Passwords    Secret     // of routers, as their file has them, or its copy if it is gone
+	NoFast       bool       // disables the fast path
+	Encrypt      bool       // new networks are encrypted by default
+	BGP          bgp.Config // BGP is disabled if there are no peers
+	Passwords    Secret     // contents of the BGP password file, or of its copy if the file is missing
 	PasswordFile SecretFile
-	Metrics      netip.AddrPort    // where metrics are served; zero: nowhere but on the socket
-	Warnings     []problem.Problem // what works but should be changed
+	Metrics      netip.AddrPort    // if zero, metrics are served only on the plugin socket
+	Warnings     []problem.Problem // settings that work but should be changed
 
-	// Again checks the same settings anew, for a file that was gone.
+	// Recheck validates the same settings again, to pick up a file that was missing.
 	Again func() (Config, error) `json:"-"`
 }
 
-// Advertise says how the underlay address is picked: at most one field is set,
-// none means by the default route.
+// Advertise selects the underlay address. At most one field is set. If none is set, the address is taken from the
+// default route.
 type Advertise struct {
 	Addr      netip.Addr
 	Interface string
 	Prefix    netip.Prefix
 }
 
-// String returns what the user said.
+// String returns the value as it is written in the ADVERTISE setting.
 func (a Advertise) String() string {
 	switch {
 	case a.Addr.IsValid():
@@ -72,7 +72,8 @@ func (a Advertise) String() string {
 	return a.Interface
 }
 
-// Check makes a Config of the settings, the key file and the hostname. It reports all errors at once, a line for each.
+// Check validates the settings and combines them with the key file and the hostname into a Config. It reports all
+// errors at once, one per line.
 func (s Settings) Check() (Config, error) {
 	unread := s.readFile()
 	s.fillDefaults()
@@ -125,7 +126,7 @@ func (s Settings) Check() (Config, error) {
 	return c, errors.Join(errs...)
 }
 
-// key reads the cluster's key.
+// key reads the cluster key into c.
 func (s Settings) key(c *Config) (err error) {
 	if c.NoSecret = strings.EqualFold(unquote(strings.TrimSpace(s.ClusterKey)), noKey); c.NoSecret {
 		s.ClusterKey = ""
@@ -141,13 +142,13 @@ func (s Settings) key(c *Config) (err error) {
 	return errors.Join(err, c.KeyFile.checkOutside(c, "key", len(c.Secret) == 0 && !disk.Exists(filepath.Join(s.State, KeyCopy))))
 }
 
-// bgp reads the settings of BGP, and the file of passwords.
+// bgp reads the BGP settings and the password file into c.
 func (s Settings) bgp(c *Config) (err error) {
 	if c.PasswordFile, c.Passwords, err = readSecretFile("BGP_PASSWORD_FILE", s.BGPPasswordFile, defaultBGPFile); err != nil {
 		return err
 	}
 	if c.PasswordFile.Gone {
-		c.Passwords, _ = os.ReadFile(filepath.Join(s.State, PasswordCopy)) // without one, the plugin waits for the file
+		c.Passwords, _ = os.ReadFile(filepath.Join(s.State, PasswordCopy)) // without a copy, the plugin waits for the file
 	}
 	c.BGP, err = bgp.Parse(bgp.Settings{
 		AS: s.BGPAS, RouterID: s.BGPRouterID, Listen: s.BGPListen, Peers: s.BGPPeers, Passwords: withoutComments(Text(c.Passwords)),
@@ -157,7 +158,7 @@ func (s Settings) bgp(c *Config) (err error) {
 	return errors.Join(err, c.PasswordFile.checkOutside(c, "bgp", len(c.Passwords) == 0 && len(c.BGP.Peers) > 0))
 }
 
-// oneOf replaces a value by the word that it means.
+// oneOf checks that *value means one of the allowed words, and replaces it with that word.
 func oneOf(name string, value *string, allowed ...string) error {
 	word, ok := choice.Of(*value, allowed...)
 	if !ok {
@@ -175,7 +176,8 @@ func parsePort(name, s string) (uint16, error) {
 	return uint16(n), nil
 }
 
-// parseJoin splits the list at commas and spaces. The ledger and gossip resolve its names, again and again.
+// parseJoin splits the JOIN setting at commas and whitespace. It does not resolve names, because the ledger and gossip
+// resolve them on every attempt.
 func parseJoin(s string) ([]string, error) {
 	entries := strings.FieldsFunc(s, func(r rune) bool { return r == ',' || unicode.IsSpace(r) })
 	var errs []error
@@ -187,7 +189,7 @@ func parseJoin(s string) ([]string, error) {
 	return entries, errors.Join(errs...)
 }
 
-// ParseAdvertise reads the setting ADVERTISE.
+// ParseAdvertise parses the ADVERTISE setting.
 func ParseAdvertise(s string) (Advertise, error) {
 	if s == "" {
 		return Advertise{}, nil
@@ -208,8 +210,9 @@ func ParseAdvertise(s string) (Advertise, error) {
 	return Advertise{Interface: s}, nil
 }
 
-// parseMetrics reads the setting METRICS: a port, with an address of this host before it or none for all of them. Empty and off
-// mean nowhere. A port that hosts or routers connect to is refused, since the plugin would keep it from itself.
+// parseMetrics parses the METRICS setting, which is a port with an optional local address. Without an address, the
+// server listens on all addresses. An empty value or "off" disables it. The gossip and BGP ports are rejected, because
+// the plugin needs them itself.
 func parseMetrics(s string, c Config) (netip.AddrPort, error) {
 	if s == "" || strings.EqualFold(s, "off") {
 		return netip.AddrPort{}, nil
@@ -222,7 +225,7 @@ func parseMetrics(s string, c Config) (netip.AddrPort, error) {
 	if err != nil {
 		return netip.AddrPort{}, fmt.Errorf("%w, optionally preceded by an address of this host, as in 127.0.0.1:7951 or :7951", err)
 	}
-	addr := netip.IPv6Unspecified() // IPv4 as well
+	addr := netip.IPv6Unspecified() // also covers IPv4
 	switch {
 	case strings.EqualFold(host, "localhost"): // the managed plugin has no /etc/hosts
 		addr = netip.AddrFrom4([4]byte{127, 0, 0, 1})
@@ -246,9 +249,10 @@ func parseMetrics(s string, c Config) (netip.AddrPort, error) {
 
 var namePattern = regexp.MustCompile(`^[A-Za-z0-9]([A-Za-z0-9._-]{0,62})$`)
 
-// nodeName checks the name that the user gave, or finds the hostname. The UTS namespace of a managed plugin has the
-// host's name of the time when the plugin started. If there was none yet, /host/etc/hostname may have it. Before a DHCP
-// server has named the host, its last name counts.
+// nodeName validates the configured name or, if there is none, determines the hostname. The UTS namespace of a managed
+// plugin has the hostname from the time the plugin started. If the hostname was not set yet at that time,
+// /host/etc/hostname may contain it. If the host is still waiting for a name from a DHCP server, nodeName returns the
+// name from the previous run.
 func nodeName(s, state string) (string, error) {
 	if s != "" {
 		if !namePattern.MatchString(s) {
@@ -270,7 +274,7 @@ func nodeName(s, state string) (string, error) {
 	return name, nil
 }
 
-// NameFile, in the directory of the state, has the last name of this host.
+// NameFile is the file in the state directory that contains the last name of this host.
 const NameFile = "name"
 
 func isName(s string) bool {

@@ -14,13 +14,13 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/disk"
 )
 
-// minSecret is the least length of the cluster's secret, in bytes.
+// minSecretLength is the minimum length of the cluster key, in bytes.
 const minSecret = 16
 
-// noKey, as CLUSTER_KEY, is no key, also for a host that had one.
+// noKey is the value of CLUSTER_KEY that disables the key, even on a host that had one.
 const noKey = "none"
 
-// Secret is the cluster's secret. It prints as whether it is set.
+// Secret holds a key or password. When printed, it reveals only whether it is set.
 type Secret []byte
 
 func (s Secret) String() string {
@@ -35,8 +35,8 @@ func (s Secret) GoString() string { return s.String() }
 
 func (s Secret) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
 
-// secretIn finds the secret in what people wrote: without comments, and without quotes around it. A short one needs them to
-// be long enough, and has them.
+// parseSecret extracts the secret from user input by removing comments and surrounding quotes. If the result would be
+// too short, they are kept as part of the secret.
 func secretIn(written []byte) string {
 	text := strings.TrimSpace(Text(written))
 	key := unquote(text)
@@ -49,10 +49,11 @@ func secretIn(written []byte) string {
 	return key
 }
 
-// literal is how the first releases found the secret: all but the spaces around it belonged to it.
+// parseLegacySecret extracts the secret as releases before 0.3.0 did, by removing only the surrounding whitespace.
 func literal(written []byte) string { return strings.TrimSpace(string(written)) }
 
-// SecretText is what people write into a file for a secret: that in quotes, where some of it would not be taken for a part.
+// FormatSecret returns the text to write to a key file for s. It adds quotes if parseSecret would otherwise strip part
+// of the secret.
 func SecretText(s Secret) string {
 	if secretIn(s) == string(s) {
 		return string(s)
@@ -60,7 +61,8 @@ func SecretText(s Secret) string {
 	return `"` + string(s) + `"`
 }
 
-// readSecret takes the secret from the text of the key file or from the value, and also as the first releases did.
+// readSecret returns the key from the contents b of the key file, or else from the value of CLUSTER_KEY. If the
+// earliest releases would have parsed the same text differently, it also returns their result.
 func readSecret(file SecretFile, b []byte, given string) (key, before Secret, err error) {
 	inFile, value := secretIn(b), secretIn([]byte(given))
 	if file.Name != "" && !file.Gone && inFile == "" {
@@ -81,19 +83,20 @@ func readSecret(file SecretFile, b []byte, given string) (key, before Secret, er
 	return key, before, nil
 }
 
-// The directory of the state has copies of the secrets with which this host ran last.
+// These files in the state directory contain copies of the secrets that this host last ran with.
 const (
 	KeyCopy      = "key"
 	PasswordCopy = "bgp-passwords"
 )
 
-// SecretFile is where the key is from, or the passwords of routers. Zero: there is no file.
+// SecretFile describes the file that contains the cluster key or the BGP passwords. The zero value means that there is
+// no file.
 type SecretFile struct {
-	Name    string // as people on the host know it
-	Path    string // where this process finds it
-	Mounted bool   // by the engine, which does not start without it
-	Gone    bool   // when it was to be read
-	Outside string // the target of a symbolic link that leaves /etc, which a managed plugin cannot follow; the file counts as Gone
+	Name    string // path on the host, as shown to users
+	Path    string // path at which this process accesses the file
+	Mounted bool   // mounted by the engine, which does not start if the file is missing
+	Gone    bool   // the file did not exist when the settings were read
+	Outside string // the target of a symbolic link that leaves /etc, which a managed plugin cannot follow; the file counts as missing
 }
 
 // Stat examines the file. It follows the host's symbolic links again, because they may have changed.
@@ -106,7 +109,8 @@ func (f SecretFile) resolved() string {
 	return f.Path
 }
 
-// checkOutside handles a file that is out of the plugin's sight. That is only a warning if the plugin can run without the file.
+// checkOutside reports a file that the plugin cannot access because it is outside /etc. This is an error if the file is
+// needed, and otherwise a warning.
 func (f SecretFile) checkOutside(c *Config, mount string, needed bool) error {
 	if f.Outside == "" {
 		return nil
@@ -121,19 +125,21 @@ func (f SecretFile) checkOutside(c *Config, mount string, needed bool) error {
 
 func managed() bool { return disk.Exists(filepath.Join(hostFiles, "proc/1")) }
 
-// hostFiles is where a managed plugin has the host's /etc. Others have nothing there.
+// hostRoot is the directory under which a managed plugin sees the host's /etc. It does not exist in other
+// installations.
 var hostFiles = hostfs.Root
 
-// readSecretFile reads the file that a setting names, or else the mount that a managed plugin has for it.
+// readSecretFile reads the file that a setting names, or else the corresponding mount of a managed plugin.
 //
-// A setting is the safer way, since /etc is always there. If the source of a mount is gone, the engine fails to start the plugin
-// and leaves it enabled, without a client (moby, plugin/manager_linux.go, enable). It then asks that client for the capabilities
-// of the driver, and panics (libnetwork/drivers/remote/driver.go, in Init; seen with 20.10 and 26): no container runs.
+// The setting is safer than the mount, because /etc always exists. If the source of a mount is missing, the engine
+// fails to start the plugin but leaves it enabled, without a client (moby, plugin/manager_linux.go, enable). The engine
+// then asks that client for the driver's capabilities and panics (libnetwork/drivers/remote/driver.go, in Init; seen
+// with 20.10 and 26), so no container can run.
 func readSecretFile(setting, name, mount string) (SecretFile, []byte, error) {
 	managed := managed()
 	f := SecretFile{Name: name, Path: name, Mounted: managed && name == mount}
 	if managed && !f.Mounted && name != os.DevNull {
-		if !strings.HasPrefix(filepath.Clean(name), "/etc/") { // the value may be the secret itself
+		if !strings.HasPrefix(filepath.Clean(name), "/etc/") { // do not quote the value, which may be the secret itself
 			return SecretFile{}, nil, fmt.Errorf("read %s: the value must be the path of a file in /etc, because the plugin cannot access other files on the host", setting)
 		}
 		f.Path = hostFiles + name // not cleaned, because ".." may follow a link
@@ -144,7 +150,7 @@ func readSecretFile(setting, name, mount string) (SecretFile, []byte, error) {
 	}
 	b, err := os.ReadFile(f.resolved())
 	switch {
-	case errors.Is(err, fs.ErrNotExist) && name == mount: // a plain install has no mounts
+	case errors.Is(err, fs.ErrNotExist) && name == mount: // a standalone installation has no mounts
 		return SecretFile{}, nil, nil
 	case errors.Is(err, fs.ErrNotExist):
 		f.Gone = true
@@ -155,7 +161,7 @@ func readSecretFile(setting, name, mount string) (SecretFile, []byte, error) {
 	if mounted, _ := os.ReadFile(mount); managed && len(mounted) > 0 && !bytes.Equal(mounted, b) {
 		return SecretFile{}, nil, fmt.Errorf("read %s: the file differs from the file mounted by %s.source; set only one of them", setting, filepath.Base(mount))
 	}
-	if info, err := f.Stat(); err != nil || !info.Mode().IsRegular() { // /dev/null is not
+	if info, err := f.Stat(); err != nil || !info.Mode().IsRegular() { // for example /dev/null
 		return SecretFile{}, b, nil
 	}
 	return f, b, nil

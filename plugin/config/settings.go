@@ -1,4 +1,5 @@
-// Package config checks what users set, as flags or as environment, before anything else is touched.
+// Package config reads the plugin's settings from flags, environment variables and a settings file, and validates them
+// before the plugin changes anything.
 package config
 
 import (
@@ -19,9 +20,9 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/disk"
 )
 
-// Settings are flags of isthmus serve, and variables of the managed plugin, which has a mount for each field with a mount
-// tag. A flag is called as its variable, or as the name tag says. All are strings, so that an empty variable
-// (docker plugin set NAME=) means the default.
+// Settings defines the flags of isthmus serve and the environment variables of the managed plugin. The managed plugin
+// also has a mount for each field with a mount tag. A flag is named after its variable unless the field has a name tag.
+// All fields are strings, so that an empty variable (docker plugin set NAME=) selects the default.
 type Settings struct {
 	Join       string `env:"JOIN" placeholder:"HOST[:PORT],..." help:"Hosts to contact to join the cluster. The list may include this host. If empty, this host bootstraps a new cluster."`
 	Advertise  string `env:"ADVERTISE" placeholder:"ADDRESS|INTERFACE|PREFIX" help:"Underlay address of this host, given as an IP address, an interface name, or a prefix that contains the address. Defaults to the source address of the default route."`
@@ -59,20 +60,20 @@ type Settings struct {
 	File            string `name:"settings" placeholder:"FILE" help:"File with additional settings, one NAME=value per line. The files key and bgp in the same directory are also read."`
 }
 
-// The fixed paths inside a managed plugin; a plain install uses the same ones.
+// These paths are fixed inside a managed plugin. A standalone installation uses the same paths.
 const (
 	defaultKeyFile = "/run/isthmus/key"
 	defaultBGPFile = "/run/isthmus/bgp"
-	// DockerSocketMount is where a managed plugin has the engine's socket, or the directory with that.
+	// DockerSocketMount is where a managed plugin mounts the Docker socket or the directory that contains it.
 	DockerSocketMount = "/run/isthmus/docker.sock"
 	// PluginSocket is where Docker looks for the plugin.
 	PluginSocket = "/run/docker/plugins/isthmus.sock"
 )
 
-// formerFlags are names that flags had before.
+// renamedFlags maps old flag names, which are still accepted, to the current names.
 var formerFlags = map[string]pflag.NormalizedName{"bgpas": "bgp-as", "bgpbfd": "bgp-bfd", "bgpttl-security": "bgp-ttl-security"}
 
-// AddTo makes a flag of each setting, which begins as its variable says.
+// AddTo adds a flag for each setting to flags. Each flag is initialized from its environment variable.
 func (s *Settings) AddTo(flags *pflag.FlagSet) {
 	flags.SetNormalizeFunc(func(_ *pflag.FlagSet, name string) pflag.NormalizedName {
 		if now, ok := formerFlags[name]; ok {
@@ -93,7 +94,7 @@ func (s *Settings) AddTo(flags *pflag.FlagSet) {
 	}
 }
 
-// value is a setting as a flag, whose help names what it takes.
+// value implements pflag.Value for a setting. Its Type method returns the placeholder that the help shows.
 type value struct {
 	text  *string
 	takes string
@@ -107,12 +108,12 @@ func (v value) Set(text string) error {
 	return nil
 }
 
-// fillDefaults sets empty fields to their defaults, and takes away what surrounds the values of others.
+// fillDefaults strips surrounding whitespace and quotes from all fields, and sets empty fields to their defaults.
 func (s *Settings) fillDefaults() {
 	v := reflect.ValueOf(s).Elem()
 	for i := range v.NumField() {
 		text := v.Field(i).Addr().Interface().(*string)
-		if text != &s.ClusterKey { // readSecret knows what belongs to it
+		if text != &s.ClusterKey { // readSecret decides which characters are part of the key
 			*text = strings.TrimSpace(unquote(strings.TrimSpace(*text)))
 		}
 		if *text == "" {
@@ -121,7 +122,8 @@ func (s *Settings) fillDefaults() {
 	}
 }
 
-// SocketIn finds the engine's socket where its directory was given. A mount of that lets the engine start without the socket.
+// ResolveSocket returns the path of the Docker socket, given either the socket or its directory. Mounting the directory
+// allows the engine to start while the socket does not exist.
 func SocketIn(path string) string {
 	if info, err := os.Stat(path); err == nil && info.IsDir() {
 		return path + "/docker.sock"
@@ -129,12 +131,12 @@ func SocketIn(path string) string {
 	return path
 }
 
-// readFile takes settings from the lines NAME=value of the file that the user named. They are called as for docker plugin
-// install: JOIN=host1, docker.source=/run/other.sock. The files key and bgp beside it are those that the managed plugin has
-// as mounts. What a flag or a variable sets stays.
+// readFile reads NAME=value lines from the settings file. The names are the same as for docker plugin install, for
+// example JOIN=host1 or docker.source=/run/other.sock. The files key and bgp in the same directory take the place of
+// the managed plugin's mounts. Flags and environment variables take precedence over the file.
 //
-// EnvironmentFile of systemd leaves out lines with export and names that do not exist, and tells only the journal: a host
-// would found a cluster of its own instead of joining one.
+// The service does not use systemd's EnvironmentFile, because that skips lines with export and unknown names, and
+// reports this only in the journal. A host could then bootstrap its own cluster instead of joining one.
 func (s *Settings) readFile() error {
 	if s.File == "" {
 		return nil
@@ -148,7 +150,7 @@ func (s *Settings) readFile() error {
 	for i := range v.NumField() {
 		f, tag := v.Field(i), v.Type().Field(i).Tag
 		if f.String() != "" {
-			f = reflect.New(f.Type()).Elem() // known, and to be forgotten
+			f = reflect.New(f.Type()).Elem() // already set: accept the name, but discard the value
 		}
 		if name := tag.Get("env"); name != "" {
 			fields[strings.ToLower(name)] = f
@@ -166,7 +168,7 @@ func (s *Settings) readFile() error {
 		name, value := assignment(line)
 		if f, ok := fields[strings.ToLower(name)]; ok {
 			f.SetString(value)
-		} else { // the rest of the line may be a secret
+		} else { // do not quote the rest of the line, which may be a secret
 			errs = append(errs, fmt.Errorf("read %s, line %d: unknown setting %q", s.File, i+1, name))
 		}
 	}
@@ -178,11 +180,12 @@ func (s *Settings) readFile() error {
 	return errors.Join(errs...)
 }
 
-// comment is one behind a value.
+// trailingComment matches a comment after a value.
 var comment = regexp.MustCompile(`(^|\s+)#.*$`)
 
-// assignment splits a line of a settings file, which people also write as for a shell. A comment may follow, but not an
-// unquoted key, which may have such words.
+// parseAssignment splits a line of the settings file into name and value. It accepts the shell syntax that users tend
+// to write: export, quotes and a trailing comment. It does not strip a comment from an unquoted CLUSTER_KEY, because
+// the key may contain a #.
 func assignment(line string) (name, value string) {
 	name, value, _ = strings.Cut(line, "=")
 	name, value = strings.TrimSpace(strings.TrimPrefix(name, "export ")), strings.TrimSpace(value)
@@ -195,11 +198,12 @@ func assignment(line string) (name, value string) {
 	return name, unquote(value)
 }
 
-// Text decodes a file as editors and shells save it: in UTF-8 or UTF-16, with a byte-order mark or without one, and with
-// the line ends of any system. PowerShell's > writes UTF-16, and Notepad may do so.
+// DecodeText decodes a text file as editors and shells may have saved it: in UTF-8 or UTF-16, with or without a
+// byte-order mark, and with any style of line ending. PowerShell's > operator writes UTF-16, and Notepad can do the
+// same.
 func Text(b []byte) string {
 	unmarked := transform.Transformer(transform.Nop)
-	if bytes.IndexByte(b, 0) >= 0 { // no text in UTF-8 has one
+	if bytes.IndexByte(b, 0) >= 0 { // UTF-8 text never contains a zero byte
 		unmarked = unicode.UTF16(endianness(b), unicode.IgnoreBOM).NewDecoder()
 	}
 	if decoded, _, err := transform.Bytes(unicode.BOMOverride(unmarked), b); err == nil {
@@ -208,7 +212,7 @@ func Text(b []byte) string {
 	return strings.NewReplacer("\r\n", "\n", "\r", "\n").Replace(string(b))
 }
 
-// endianness finds the end of the characters at which UTF-16 has the zeros of plain letters.
+// endianness guesses the byte order of UTF-16 text from the position of the zero bytes in ASCII characters.
 func endianness(b []byte) unicode.Endianness {
 	var zeros [2]int
 	for i, c := range b {
@@ -222,7 +226,7 @@ func endianness(b []byte) unicode.Endianness {
 	return unicode.LittleEndian
 }
 
-// unquote takes away the quotes around a value, which people write as for a shell.
+// unquote removes shell-style quotes around a value.
 func unquote(text string) string {
 	for _, quote := range []string{`"`, "'"} {
 		if inner, ok := strings.CutPrefix(text, quote); ok && strings.HasSuffix(inner, quote) {
@@ -232,8 +236,8 @@ func unquote(text string) string {
 	return text
 }
 
-// withoutComments leaves out lines that begin with #, unless nothing else is there: then it is a secret that begins so.
-// The other lines keep their numbers.
+// withoutComments blanks the lines that start with #, which preserves line numbers. If no other text remains, it
+// returns the input unchanged, because the input is then a secret that starts with #.
 func withoutComments(text string) string {
 	lines := strings.Split(text, "\n")
 	for i, line := range lines {
