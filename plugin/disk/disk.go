@@ -1,4 +1,5 @@
-// Package disk finds the host's files from inside a managed plugin, and writes files that are whole after a power loss.
+// Package disk locates host files from inside a managed plugin, and writes files atomically so that they survive a
+// power loss intact.
 package disk
 
 import (
@@ -9,8 +10,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/hostfs"
 )
 
-// HostPath returns where a file of the host lies: below /host in a managed
-// plugin, else at its own path.
+// HostPath returns the path at which this process can access a file of the host. That is below /host in a managed
+// plugin, and path itself otherwise.
 func HostPath(path string) string {
 	if in := hostfs.Path(hostfs.Root, path); Exists(in) {
 		return in
@@ -18,13 +19,14 @@ func HostPath(path string) string {
 	return path
 }
 
-// Exists reports whether there is a file.
+// Exists reports whether a file exists at path.
 func Exists(path string) bool {
 	_, err := os.Stat(path)
 	return err == nil
 }
 
-// WriteFile writes a file that is whole or not there, after a power loss too.
+// WriteFile atomically replaces the file at path with b and syncs it to disk. Even after a power loss, the file is
+// never partially written.
 func WriteFile(path string, b []byte) error {
 	dir := filepath.Dir(path)
 	f, err := os.CreateTemp(dir, filepath.Base(path)+".*") // mode 0600
