@@ -1,2 +1,3 @@
-// Package events keeps what happened on this host, and finds it out by comparing one look at the host with the next.
+// Package events maintains the event log of this host. It derives events by comparing successive snapshots of the
+// host's state.
 package events

@@ -23,32 +23,34 @@ import (
 )
 
 const (
-	// MaxFile bounds the log on disk, in bytes. When it is full, the newest half stays. That is a thousand events or so.
+	// MaxFileSize limits the size of the log file, in bytes. When the file is full, the newest half is kept, which is
+	// about a thousand events.
 	MaxFile = 256 << 10
 
-	maxText = 1000 // characters of an event
+	maxText = 1000 // maximum number of characters in an event text
 )
 
-// Log has the newest events, in memory and in a file with a line of JSON for each. Only Run writes that, so nobody waits for the
-// disk: if it is full or broken, events are lost with the process. All methods are safe for concurrent use.
+// Log stores the most recent events in memory and in a file with one JSON object per line. Only Run writes the file, so
+// callers never wait for the disk. If the disk is full or broken, events are lost when the process exits. All methods
+// are safe for concurrent use.
 type Log struct {
 	path string
 	log  logrus.FieldLogger
 
 	mu     sync.Mutex
-	events []report.Event // the oldest first
-	sizes  []int          // of their lines
-	size   int            // of all lines
-	next   uint64         // number of the event after the newest
+	events []report.Event // oldest first
+	sizes  []int          // encoded size of each event
+	size   int            // sum of sizes
+	next   uint64         // sequence number of the next event
 	more   notify.Broadcast
 
-	// Of Run alone:
-	stored uint64 // number of the first event that is not in the file
-	file   int    // bytes in the file; MaxFile: it is to be written anew
-	failed bool   // and somebody was told
+	// Only Run accesses the following fields.
+	stored uint64 // sequence number of the first event that is not yet in the file
+	file   int    // size of the file; MaxFileSize forces a rewrite
+	failed bool   // the last write failed, and a warning was logged
 }
 
-// Open reads the log of earlier runs. Lines that cannot be read are left out.
+// Open loads the events of earlier runs from path. It skips lines that cannot be parsed.
 func Open(path string, log logrus.FieldLogger) *Log {
 	l := &Log{path: path, log: log, file: MaxFile}
 	b, err := os.ReadFile(path)
@@ -61,13 +63,13 @@ func Open(path string, log logrus.FieldLogger) *Log {
 			l.append(e)
 		}
 	}
-	if l.stored = l.next; bytes.HasSuffix(b, []byte("\n")) { // else it was cut off by a power loss
+	if l.stored = l.next; bytes.HasSuffix(b, []byte("\n")) { // otherwise a power loss has truncated the file
 		l.file = len(b)
 	}
 	return l
 }
 
-// Add takes events. Those without a time happened now.
+// Add appends events to the log. Events without a time get the current time.
 func (l *Log) Add(events ...report.Event) {
 	if len(events) == 0 {
 		return
@@ -96,20 +98,21 @@ func (l *Log) append(e report.Event) {
 	}
 }
 
-// Clear forgets all events. Those that wait for more go on.
+// Clear discards all events. Readers that are following the log continue to receive new events.
 func (l *Log) Clear() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.events, l.sizes, l.size = nil, nil, 0
 }
 
-// Newest returns the events that are kept, the oldest first.
+// Newest returns all retained events, oldest first.
 func (l *Log) Newest() []report.Event {
 	events, _, _ := l.From(0)
 	return events
 }
 
-// From returns the events from a number on, the number that follows them, and a channel that is closed when there are more.
+// From returns the events starting at the given sequence number, the sequence number for the next call, and a channel
+// that is closed when more events are available.
 func (l *Log) From(number uint64) ([]report.Event, uint64, <-chan struct{}) {
 	more := l.more.Changed()
 	l.mu.Lock()
@@ -118,7 +121,7 @@ func (l *Log) From(number uint64) ([]report.Event, uint64, <-chan struct{}) {
 	return slices.Clone(l.events[min(max(number, first), l.next)-first:]), l.next, more
 }
 
-// Run stores events until ctx ends, and then what is left.
+// Run writes events to the file until ctx is canceled, and then writes any remaining events.
 func (l *Log) Run(ctx context.Context) error {
 	for {
 		more := l.more.Changed()
@@ -132,8 +135,8 @@ func (l *Log) Run(ctx context.Context) error {
 	}
 }
 
-// store appends what is new to the file, or writes that anew where it is full or broken. It does not wait until the disk has what
-// was appended: after a power loss, the last events may be missing.
+// store appends new events to the file, or rewrites the file if it is full or damaged. Appends are not synced, so the
+// last events may be missing after a power loss.
 func (l *Log) store() {
 	news, next, _ := l.From(l.stored)
 	if len(news) == 0 {
@@ -167,29 +170,30 @@ func appendTo(path string, b []byte) error {
 	return errors.Join(err, f.Close())
 }
 
-// encode writes a line for each event.
+// encode returns the events as JSON, one per line.
 func encode(events ...report.Event) []byte {
 	var b bytes.Buffer
 	lines := json.NewEncoder(&b)
 	for _, e := range events {
 		e.Text = strings.ToValidUTF8(e.Text, "?")
-		_ = lines.Encode(e) // into memory, and of plain fields
+		_ = lines.Encode(e) // encoding plain fields into memory cannot fail
 	}
 	return b.Bytes()
 }
 
-// quiet is for how long an event that happens again and again is only counted.
+// repeatWindow is the period during which repetitions of an event are counted instead of reported.
 const quiet = 10 * time.Minute
 
-// repeats holds back what is said again soon: another program may delete the same routes every few seconds.
+// repeats suppresses events that recur quickly, as when another program deletes the same routes every few seconds.
 type repeats map[report.Event]*repeat
 
 type repeat struct {
 	told  time.Time
-	times int // since then
+	times int // occurrences suppressed since then
 }
 
-// first returns the events that were not told lately, with how often they happened meanwhile.
+// filter returns the events that were not reported within repeatWindow, and appends the number of suppressed
+// repetitions to their text.
 func (r repeats) first(now time.Time, events []report.Event) (out []report.Event) {
 	for _, e := range events {
 		have := r[e]
