@@ -1,3 +1,4 @@
-// Package metrics tells Prometheus how this host is, by the conventions of its client libraries: base units, counters that end
-// in _total, and labels with few values. No label names a container.
+// Package metrics exports the state of this host to Prometheus. It follows the conventions of the Prometheus client
+// libraries: base units, counter names that end in _total, and labels with low cardinality. No label identifies a
+// container.
 package metrics
