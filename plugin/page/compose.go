@@ -20,13 +20,14 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-// firstNames is how many containers of a host are named in the picture.
+// maxNamesPerHost is the number of container names that the diagram shows for each host.
 const firstNames = 6
 
-// compose makes the answer out of what this host knows and what others told, but for the search: all endpoints are in it.
+// compose builds the overview from the local snapshot and the views of other hosts. The result contains all endpoints;
+// search filters them later.
 func compose(s Snapshot, views map[cluster.HostID]View) Answer {
 	registry := s.Registry
-	if registry == nil { // there is no cluster yet
+	if registry == nil { // no cluster exists yet
 		registry = &cluster.Registry{}
 	}
 	views[s.Status.Host] = s.View()
@@ -61,7 +62,7 @@ func hostsOf(members []cluster.Member) []Member {
 			continue
 		}
 		h := Member{ID: m.ID, Name: m.Info.Name, Address: m.Address.Addr().Unmap(), State: m.State, Since: m.Since, MTU: m.Info.MTU, Version: m.Info.Version}
-		if m.Info.Inside.IsValid() { // nobody knows it by the other one
+		if m.Info.Inside.IsValid() { // behind NAT: show the address that users know
 			h.Address = m.Info.Inside
 		}
 		out = append(out, h)
@@ -70,12 +71,12 @@ func hostsOf(members []cluster.Member) []Member {
 	return out
 }
 
-// networksOf lists the networks of the cluster by subnet, and where each is in the list. Names are those that this host's
-// engine has, or else those of their subnets.
+// networksOf returns the cluster's networks, sorted by subnet, and a map from network ID to list index. It uses the
+// network names from the local engine, and falls back to the names of the pools.
 func networksOf(r *cluster.Registry, here []driver.NetworkStatus) ([]Network, map[uint32]int) {
 	leased := map[cluster.PoolKey]int{}
 	for _, l := range r.Leases.All() {
-		if have := leased[l.Pool]; have < math.MaxInt32 { // of an IPv6 subnet, nobody counts them
+		if have := leased[l.Pool]; have < math.MaxInt32 { // cap the count, which is meaningless for IPv6 subnets
 			leased[l.Pool] = have + min(scopeOf(r, l.Pool).Size(l.Block)-len(l.Without), math.MaxInt32)
 		}
 	}
@@ -115,7 +116,8 @@ func scopeOf(r *cluster.Registry, key cluster.PoolKey) lease.Scope {
 	return lease.Scope{Pool: key.Prefix, Within: key.Prefix, Gateway: p.Gateway, Reserved: p.Reserved}
 }
 
-// endpointsOf lists containers by network and address, and counts the addresses that are used in each network.
+// endpointsOf returns the container endpoints, sorted by network and address. It also increments the Used counter of
+// each network.
 func endpointsOf(records []cluster.Stream, hosts map[cluster.HostID]int, networks map[uint32]int, count []Network) []Endpoint {
 	out := []Endpoint{}
 	for _, s := range records {
@@ -128,7 +130,7 @@ func endpointsOf(records []cluster.Stream, hosts map[cluster.HostID]int, network
 			if r.IPv4.IsValid() || r.IPv6.IsValid() {
 				count[network].Used++
 			}
-			if r.Endpoint != (cluster.EndpointID{}) { // else it is one of the host itself
+			if r.Endpoint != (cluster.EndpointID{}) { // otherwise the address belongs to the host itself
 				out = append(out, Endpoint{
 					Name: r.Name, Names: othersOf(r), Address: r.IPv4, Address6: r.IPv6, Host: host, Network: network, Waiting: r.Waiting,
 				})
@@ -141,21 +143,22 @@ func endpointsOf(records []cluster.Stream, hosts map[cluster.HostID]int, network
 	return out
 }
 
-// othersOf are the names of an endpoint that its container is not called itself.
+// aliasesOf returns the names of an endpoint other than the container name.
 func othersOf(r cluster.Record) cluster.Names {
 	return cluster.NamesOf(slices.DeleteFunc(r.Names.List(), func(name string) bool { return name == r.Name }))
 }
 
 const eventsMost = 100
 
-// newest returns the newest events, the last one first.
+// newest returns up to maxEvents events, newest first.
 func newest(events []report.Event) []report.Event {
 	out := report.List(slices.Clone(events))
 	slices.SortStableFunc(out, func(a, b report.Event) int { return b.Time.Compare(a.Time) })
 	return out[:min(len(out), eventsMost)]
 }
 
-// eventsOf joins the events of several hosts, the newest one first. What many notice at about the same time is told once.
+// eventsOf merges the events of all hosts, newest first. An event that several hosts record at about the same time
+// appears only once.
 func eventsOf(views map[cluster.HostID]View, hosts []Member, at map[cluster.HostID]int) []Event {
 	all := []Event{}
 	for id, view := range views {
@@ -182,53 +185,54 @@ func eventsOf(views map[cluster.HostID]View, hosts []Member, at map[cluster.Host
 	return all[:min(len(all), eventsMost)]
 }
 
-// Answer is what the page shows; web/answer.d.ts has it for the page's code. Hosts and networks are meant by their positions.
-// There is no clock in it: it stays the same while nothing happens.
+// Overview is the content of /status.json. web/overview.d.ts declares the same type for the scripts. Hosts and networks
+// are referenced by list index. It contains no current time, so it stays identical while nothing changes.
 type Answer struct {
-	Host      string        `json:"host"` // that answers
+	Host      string        `json:"host"` // the host that serves the page
 	Version   string        `json:"version"`
 	Cluster   cluster.ID    `json:"cluster"`
-	Encrypted bool          `json:"encrypted"` // what hosts tell each other; each network says it of its containers
+	Encrypted bool          `json:"encrypted"` // control traffic; see Network.Encrypted for container traffic
 	Voters    ledger.Quorum `json:"voters"`
-	Told      int           `json:"told"`             // hosts that told what they see
-	Asking    bool          `json:"asking,omitempty"` // more are about to
+	Told      int           `json:"told"`             // number of hosts whose views are included
+	Asking    bool          `json:"asking,omitempty"` // more views are being fetched
 	Problems  []Problem     `json:"problems"`
-	Hidden    int           `json:"hidden,omitempty"` // problems above problemsMost
-	Hosts     []Member      `json:"hosts"`            // by address
-	Ways      []string      `json:"ways"`             // see waysOf
+	Hidden    int           `json:"hidden,omitempty"` // number of problems beyond maxProblems
+	Hosts     []Member      `json:"hosts"`            // sorted by address
+	Ways      []string      `json:"ways"`             // see pathMatrix
 	Networks  []Network     `json:"networks"`
-	Endpoints []Endpoint    `json:"endpoints"` // the first of those that were asked for
-	Found     int           `json:"found"`     // how many these are
-	Events    []Event       `json:"events"`    // the newest one first
+	Endpoints []Endpoint    `json:"endpoints"` // the first endpoints that match the search
+	Found     int           `json:"found"`     // total number of matching endpoints
+	Events    []Event       `json:"events"`    // newest first
 }
 
-// Problem is one that some hosts have. Those of earlier releases have no code, and are about nobody.
+// Problem is a problem that one or more hosts report. Problems from releases before 0.4.0 have no code and do not refer to
+// other hosts.
 type Problem struct {
 	Cause   string `json:"cause"`
-	Remedy  string `json:"remedy,omitempty"` // commands are in backquotes
-	On      []int  `json:"on"`               // hosts that have it; the words are those of the first one
-	About   []int  `json:"about,omitempty"`  // other hosts that it is about
+	Remedy  string `json:"remedy,omitempty"` // commands are enclosed in backquotes
+	On      []int  `json:"on"`               // hosts that report it; the text comes from the first
+	About   []int  `json:"about,omitempty"`  // other hosts that it concerns
 	Network *int   `json:"network,omitempty"`
 
 	Code    problem.Code  `json:"code,omitempty"`
 	Level   problem.Level `json:"level,omitempty"`
 	Since   time.Time     `json:"since,omitzero"`
-	Because problem.Code  `json:"because,omitempty"` // it comes of another problem, and ends with that
-	Behind  *int          `json:"behind,omitempty"`  // where that one is in the list
+	Because problem.Code  `json:"because,omitempty"` // code of the root cause, if this is a consequence
+	Behind  *int          `json:"behind,omitempty"`  // index of the root cause in the list
 
-	Run       string   `json:"run,omitempty"`       // the command of the remedy
-	RunOn     []string `json:"runOn,omitempty"`     // names of the hosts on which to type it, which need not be members
-	Harm      string   `json:"harm,omitempty"`      // what it does where the diagnosis is wrong
-	Otherwise []int    `json:"otherwise,omitempty"` // hosts whose own remedy differs, such as by the name of a link
+	Run       string   `json:"run,omitempty"`       // the command in the remedy
+	RunOn     []string `json:"runOn,omitempty"`     // names of the hosts on which to run it; not necessarily members
+	Harm      string   `json:"harm,omitempty"`      // the damage it does if the diagnosis is wrong
+	Otherwise []int    `json:"otherwise,omitempty"` // hosts whose remedy differs, for example in an interface name
 }
 
-// Event is something that happened in the cluster.
+// Event is an event from one of the hosts in the cluster.
 type Event struct {
 	report.Event
-	By string `json:"by,omitempty"` // the host that means itself by "here" in it; empty: it tells of a member, and names that
+	By string `json:"by,omitempty"` // the host that recorded it; empty for member events, whose text names the host
 }
 
-// Member is one host on the page.
+// Member describes one host on the page.
 type Member struct {
 	ID         cluster.HostID      `json:"id"`
 	Name       string              `json:"name"`
@@ -238,48 +242,49 @@ type Member struct {
 	MTU        int                 `json:"mtu"`
 	Version    string              `json:"version"`
 	Containers int                 `json:"containers"`
-	First      []string            `json:"first,omitempty"` // names of a few of them
+	First      []string            `json:"first,omitempty"` // names of the first few containers
 }
 
-// Network is one network of the cluster, with the addresses of its smallest subnet.
+// Network describes one network of the cluster. The address counts refer to its smallest subnet.
 type Network struct {
 	Name    string `json:"name,omitempty"`
 	Subnets string `json:"subnets"`
 	Mode    string `json:"mode"`
-	MTU     int    `json:"mtu,omitempty"` // where this host has the network
+	MTU     int    `json:"mtu,omitempty"` // set if the network exists on this host
 	Hosts   int    `json:"hosts"`
-	Size    int    `json:"size"`   // addresses that containers can have
-	Leased  int    `json:"leased"` // of these, that hosts hold
+	Size    int    `json:"size"`   // number of addresses available to containers
+	Leased  int    `json:"leased"` // number of those addresses that hosts lease
 	Used    int    `json:"used"`
 
-	Encrypted bool `json:"encrypted"`         // packets of its containers, between hosts
-	Removed   bool `json:"removed,omitempty"` // no host has it, but the cluster still reserves its addresses
+	Encrypted bool `json:"encrypted"`         // container traffic between hosts is encrypted
+	Removed   bool `json:"removed,omitempty"` // no host has the network, but its addresses are still reserved
 }
 
-// Endpoint is a container in a network.
+// Endpoint describes a container's attachment to a network.
 type Endpoint struct {
 	Name     string        `json:"name,omitempty"`
-	Names    cluster.Names `json:"names,omitempty"` // by which others find it
+	Names    cluster.Names `json:"names,omitempty"` // additional DNS names
 	Address  netip.Addr    `json:"address,omitzero"`
 	Address6 netip.Addr    `json:"address6,omitzero"`
 	Host     int           `json:"host"`
 	Network  int           `json:"network"`
-	Waiting  bool          `json:"waiting,omitempty"` // its health check has not passed
+	Waiting  bool          `json:"waiting,omitempty"` // the container's health check has not passed yet
 }
 
 const (
 	askAtOnce = 8
-	askBound  = 3 * time.Second // of one host
-	// askEvery is how old the views of others may be. In a large cluster they may be older, so that ten hosts are asked a second.
+	askBound  = 3 * time.Second // per host
+	// fetchInterval is how often the view of each host is refreshed. In a large cluster the interval grows, so that ten
+	// hosts are queried per second.
 	askEvery = 10 * time.Second
 	askPause = time.Second / 10
-	// keepViews is when a host that tells nothing is asked again, such as one of an earlier release, and how long a view
-	// counts at least.
+	// viewTTL is the minimum time for which a view stays valid. It is also the retry delay for a host that returns no
+	// view, such as one that runs an older release.
 	keepViews = time.Minute
 )
 
-// others has what other hosts told of themselves. Only requests for the page make it ask them: while nobody looks, it does
-// nothing.
+// viewCache caches the views of the other hosts. Only requests for the page trigger a refresh, so it causes no traffic
+// while the page is not open.
 type others struct {
 	ask func(context.Context, cluster.Member) (View, error)
 
@@ -290,17 +295,17 @@ type others struct {
 
 type told struct {
 	view View
-	got  time.Time // when the view came; zero: none ever did
-	next time.Time // when to ask again
+	got  time.Time // when the view was received; zero if never
+	next time.Time // when to fetch it again
 }
 
-// views returns the newest ones, and has hosts asked whose turn it is. more says that others are about to answer for the
-// first time.
+// views returns the cached views, and starts a background refresh for the hosts that are due. more reports whether some
+// hosts are being queried for the first time.
 func (o *others) views(members []cluster.Member, now time.Time) (views map[cluster.HostID]View, more bool) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	every := max(askEvery, time.Duration(len(members))*askPause)
-	views, told := map[cluster.HostID]View{}, map[cluster.HostID]told{} // without the hosts that left
+	views, told := map[cluster.HostID]View{}, map[cluster.HostID]told{} // rebuilt to drop hosts that have left
 	var due []cluster.Member
 	for _, m := range members {
 		have, known := o.told[m.ID]
@@ -323,7 +328,7 @@ func (o *others) views(members []cluster.Member, now time.Time) (views map[clust
 	return views, more
 }
 
-// round asks some hosts once.
+// refresh fetches the view of each given host once.
 func (o *others) round(hosts []cluster.Member, every time.Duration) {
 	var group errgroup.Group
 	group.SetLimit(askAtOnce)
@@ -349,7 +354,7 @@ func (o *others) round(hosts []cluster.Member, every time.Duration) {
 	o.asking = false
 }
 
-// asked are the members that can answer.
+// aliveRemotes returns the other members that are alive.
 func asked(self cluster.HostID, members []cluster.Member) (out []cluster.Member) {
 	for _, m := range members {
 		if m.ID != self && m.State == cluster.Alive {

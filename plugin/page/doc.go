@@ -1,7 +1,8 @@
-// Package page serves a page for people with a browser: what is wrong in the cluster, and how to mend it, then its hosts, the
-// ways between them, networks, containers and events. It changes nothing.
+// Package page serves the read-only status page. The page shows the cluster's problems and their remedies, followed by
+// its hosts, the paths between them, and its networks, containers and events.
 //
-// A request takes a Snapshot of this host, adds what other hosts told of themselves (compose.go), and composes the Answer, which
-// web/ draws. Each problem that a host says is a claim; those of one thing become a line. All parts of the page are one file when
-// they are sent, so that it needs nothing from elsewhere.
+// For each request, the handler takes a Snapshot of this host, adds the View of each other host, and composes an
+// Overview (compose.go), which the scripts in web/ render. A problem as reported by one host is an observation, and
+// observations of the same problem are merged into a group (problem.go). The page is served as a single HTML document,
+// so it loads no external resources.
 package page

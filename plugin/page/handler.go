@@ -22,10 +22,11 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-// Fresh is how old an answer may be, which bounds what the page costs, however many people look at it.
+// CacheTTL is how long a composed status is reused. It bounds the cost of the page, regardless of the number of
+// viewers.
 const Fresh = 2 * time.Second
 
-// Handler serves the page at / and what it shows at /status.json.
+// Handler returns a handler that serves the page at / and its data at /status.json.
 func Handler(source Source) http.Handler {
 	s := &server{source: source, others: others{ask: source.Ask}}
 	html := inline(web)
@@ -54,7 +55,7 @@ func (s *server) serveStatus(w http.ResponseWriter, r *http.Request) {
 	send(w, r, "application/json", "no-store", b)
 }
 
-// answer says what this host and others see now.
+// overview composes the current status from the local snapshot and the cached views of other hosts.
 func (s *server) answer() Answer {
 	snapshot := s.source.Snapshot()
 	views, asking := s.others.views(asked(snapshot.Status.Host, snapshot.Status.Members), time.Now())
@@ -63,7 +64,8 @@ func (s *server) answer() Answer {
 	return a
 }
 
-// send answers with a body, compressed, or with nothing if the browser has it.
+// send writes body as the response, compressed if the client accepts gzip. If the client's ETag matches, it responds
+// with 304 Not Modified instead.
 func send(w http.ResponseWriter, r *http.Request, kind, cache string, body []byte) {
 	head := w.Header()
 	sum := sha256.Sum256(body)
@@ -88,34 +90,35 @@ func send(w http.ResponseWriter, r *http.Request, kind, cache string, body []byt
 	_, _ = w.Write(body)
 }
 
-// Source is the host that serves the page.
+// Source provides the data for the page.
 type Source interface {
 	Snapshot() Snapshot
-	// Ask returns the View of another host.
+	// FetchView requests the View of another host.
 	Ask(ctx context.Context, host cluster.Member) (View, error)
 }
 
-// Snapshot is what a host knows at one moment.
+// Snapshot is what the local host knows at one point in time.
 type Snapshot struct {
 	Status   report.Status
 	Registry *cluster.Registry
-	Records  []cluster.Stream // of all hosts, this one included
+	Records  []cluster.Stream // records of all hosts, including this one
 	Paths    []report.PathStatus
 	Events   []report.Event
 }
 
-// View is what only the host itself can tell. Hosts of all releases read each other's: fields are only ever added.
+// View is the part of the status that only the host itself knows. It is exchanged between hosts that run different
+// releases, so fields may be added but never changed or removed.
 type View struct {
-	Ways     map[cluster.HostID]Way `json:"ways"` // to and from the hosts that it shares networks with
+	Ways     map[cluster.HostID]Way `json:"ways"` // paths to and from the hosts with which it shares networks
 	Problems []problem.Problem      `json:"problems"`
 	Events   []report.Event         `json:"events"`
 }
 
-// View is the part of the snapshot for the pages of other hosts.
+// View returns the part of the snapshot that other hosts show on their pages.
 func (s Snapshot) View() View {
 	v := View{Ways: make(map[cluster.HostID]Way, len(s.Paths)), Problems: s.Status.Problems, Events: newest(s.Events)}
 	for _, p := range s.Paths {
-		v.Ways[p.Host] = wayOf(p).or(v.Ways[p.Host]) // there is a path for each kind of tunnel
+		v.Ways[p.Host] = wayOf(p).or(v.Ways[p.Host]) // there is one path per tunnel type
 	}
 	return v
 }
@@ -123,21 +126,23 @@ func (s Snapshot) View() View {
 //go:embed web/*.html web/*.css web/*.js
 var web embed.FS
 
-// document is the page in one piece, with a policy that lets a browser run and load nothing but what is in it.
+// document is the page as a single HTML file, with a content security policy that allows only its inlined scripts and
+// styles.
 type document struct {
 	text   []byte
 	policy string
 }
 
-// part is a line of index.html that names another file. So the page also works as files, without this program.
+// assetTag matches the tags in index.html that reference other files. Because these are ordinary tags, the page also
+// works as static files, without this package.
 var part = regexp.MustCompile(`<link rel="stylesheet" href="([a-z]+\.css)">|<script src="([a-z]+\.js)"></script>`)
 
-// inline puts the other files into index.html.
+// inline embeds the referenced stylesheets and scripts in index.html.
 func inline(files fs.FS) document {
 	read := func(name string) string {
 		b, err := fs.ReadFile(files, "web/"+name)
 		if err != nil {
-			panic("page: " + err.Error()) // the program was built without it
+			panic("page: " + err.Error()) // the file was not embedded at build time
 		}
 		return string(b)
 	}
@@ -163,14 +168,14 @@ func inline(files fs.FS) document {
 	}, "; ")}
 }
 
-// Recent has a value that takes a while to make, for the many who ask at about the same time.
+// Cached holds a value that is expensive to compute, so that requests at about the same time can share it.
 type Recent[T any] struct {
 	mu    sync.Mutex
 	value T
 	made  time.Time
 }
 
-// Get returns the value, made anew if it is older than an age.
+// Get returns the cached value, and recomputes it first if it is older than age.
 func (r *Recent[T]) Get(age time.Duration, make func() T) T {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -180,11 +185,11 @@ func (r *Recent[T]) Get(age time.Duration, make func() T) T {
 	return r.value
 }
 
-// endpointsMost is how many containers an answer has. Who looks for another one searches for it.
+// maxEndpoints limits the number of containers in a response. Users find other containers by searching.
 const endpointsMost = 100
 
-// search leaves in the answer the first endpoints of a host, or of all, that have all the words; those that are called exactly
-// so come first.
+// search filters the endpoints of an overview by host, if one is given, and by the words in text, all of which must
+// match. It keeps at most maxEndpoints, and lists exact matches first.
 func search(a Answer, text, host string) Answer {
 	words := strings.Fields(strings.ToLower(text))
 	var found, exact []Endpoint
