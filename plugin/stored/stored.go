@@ -1,5 +1,5 @@
-// Package stored opens the database of this host, which the parts of the plugin share, and
-// brings what an earlier release stored to the format of this one.
+// Package stored opens the local database that the plugin's components share, and migrates data written by earlier
+// releases to the current format.
 package stored
 
 import (
@@ -17,26 +17,27 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/disk"
 )
 
-// migration changes a database to the next format.
+// migration upgrades a database to the next format.
 type migration func(*bbolt.Tx) error
 
-// migrations lead from each format to the next. A format has all buckets of the database: those
-// of driver, ipam, gossip, ledger, dhcp, bgp and everywhere. Fields and buckets that earlier releases may
-// ignore need no new one, and let people go back.
+// migrations lists the upgrades from each format to the next. One format number covers all buckets in the database:
+// driver, ipam, gossip, ledger, dhcp, bgp and everywhere. Adding fields or buckets that earlier releases can ignore
+// does not require a new format, which keeps downgrades possible.
 var migrations []migration
 
-// mark is what a database says of itself. One without a mark is of format 1.
+// formatInfo records the format of a database. A database without this record has format 1.
 type mark struct {
 	Format  int    `json:"format"`
-	Release string `json:"release"` // that made it so
+	Release string `json:"release"` // the release that wrote this format
 }
 
 var bucket, key = []byte("isthmus"), []byte("format")
 
-// Open opens the database in a directory, and makes it when there is none.
+// Open opens the database in dir, creating or migrating it if necessary.
 func Open(dir, release string) (*bbolt.DB, error) { return open(dir, release, migrations) }
 
-// Check says why Open would not read the database in a directory. It changes nothing, and takes none for a new one.
+// Check returns the error that would prevent Open from reading the database in dir. It changes nothing, and succeeds if
+// the database does not exist yet.
 func Check(dir string) error {
 	if !disk.Exists(filepath.Join(dir, file)) {
 		return nil
@@ -78,8 +79,7 @@ func open(dir, release string, steps []migration) (*bbolt.DB, error) {
 	return db, nil
 }
 
-// migrate brings a database to the newest format in one transaction, after a copy of it was
-// written to path.formatN.
+// migrate upgrades a database to the latest format in a single transaction, after writing a backup to path.formatN.
 func migrate(db *bbolt.DB, path string, now mark, steps []migration) error {
 	was, empty := mark{Format: 1}, false
 	var before bytes.Buffer
