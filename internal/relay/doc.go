@@ -1,14 +1,16 @@
-// Package relay finds out for whom a WireGuard packet is that two hosts behind routers send each other by this one. It can
-// neither read these packets nor make any: it looks at what WireGuard leaves in the clear.
+// Package relay determines the recipient of the WireGuard packets that two hosts behind NAT exchange through this host.
+// It uses only the unencrypted fields of WireGuard messages, and can neither decrypt nor forge packets.
 //
-// Such a host registers from the very port of its WireGuard device, and so tells by which outside address the others reach
-// it. Its peers behind other routers have this host as their endpoint.
+// A host behind NAT sends its registration from the UDP port of its WireGuard device, which reveals the external
+// address at which that device is reachable. Its peers behind other NATs use the relay host as their WireGuard
+// endpoint.
 //
 // # Traps
 //
-//   - A handshake says for whom it is, but a data packet has only a number that its receiver chose in the handshake. A host
-//     that starts anew has seen none. Until the next one, each registered host gets the packets that may be its own, and
-//     drops the others. Nothing shows which of them took a packet, so only a handshake ends this.
-//   - Whoever copies a registration and is faster than its host gets that host's packets until the next one. He cannot read
-//     them.
+//   - A handshake message identifies its recipient, but a data packet carries only an index that the recipient chose
+//     during the handshake. After a restart, the relay has seen no handshakes. Until the next handshake, it forwards
+//     such packets to every registered host that could be the recipient, and the wrong hosts drop them. The relay
+//     cannot tell which host accepted a packet, so only a handshake ends the flooding.
+//   - An attacker who copies a registration and delivers it before the original receives that host's packets until the
+//     next registration. The attacker cannot decrypt them.
 package relay

@@ -17,19 +17,19 @@ import (
 )
 
 const (
-	hostLife    = time.Minute                    // without a new registration
-	sessionLife = 3*time.Minute + 10*time.Second // WireGuard sends nothing in a session of more than 3 minutes
+	hostLife    = time.Minute                    // a host expires unless it registers again
+	sessionLife = 3*time.Minute + 10*time.Second // WireGuard does not send on a session older than 3 minutes
 	tidyEvery   = 10 * time.Second
 
-	// Each two hosts shake hands every two minutes, so that the table has up to four indices of theirs: there may be 16,384 such
-	// pairs.
+	// Each pair of hosts performs a handshake every two minutes, so the table holds up to four indexes per pair.
+	// maxSessions therefore allows 16,384 pairs.
 	maxHosts    = 1024
 	maxSessions = 1 << 16
 
 	maxGuesses = 8
 )
 
-// Table knows the registered hosts, and which of them talk to each other. Its methods are safe for concurrent use.
+// Table tracks the registered hosts and the WireGuard sessions between them. Its methods are safe for concurrent use.
 type Table struct {
 	mu       sync.Mutex
 	hosts    map[cluster.WireGuardKey]*host
@@ -41,29 +41,31 @@ type Table struct {
 type host struct {
 	key   cluster.WireGuardKey
 	mac1  hash.Hash
-	at    []netip.AddrPort // always one, and never changed in place: Forward returns it
+	at    []netip.AddrPort // always one element; never modified in place, because Forward returns it
 	count uint64
 	heard time.Time
 }
 
-// session is what a data packet shows: who sends it, and the index that the receiver chose. Others may have chosen the same.
+// session identifies a session by what is visible in a data packet: the sender, and the index that the receiver chose.
+// The index alone is not unique, because other hosts may have chosen the same one.
 type session struct {
 	sender cluster.WireGuardKey
 	index  uint32
 }
 
 type receiver struct {
-	key   cluster.WireGuardKey // no pointer, as the host may be forgotten and come again meanwhile
+	key   cluster.WireGuardKey // not a pointer, because the host may expire and register again
 	since time.Time
 }
 
-// NewTable returns a table without hosts.
+// NewTable returns an empty table.
 func NewTable() *Table {
 	return &Table{hosts: map[cluster.WireGuardKey]*host{}, at: map[netip.AddrPort]*host{}, sessions: map[session]receiver{}}
 }
 
-// Register has a host be where its registration came from. It refuses a registration that is no newer than the last one,
-// and further hosts when the table is full.
+// Register records that the host is reachable at the source address of its registration, and reports whether it
+// accepted the registration. It rejects a registration that is not newer than the previous one, and rejects new hosts
+// when the table is full.
 func (t *Table) Register(r Registration, from netip.AddrPort, now time.Time) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -75,7 +77,7 @@ func (t *Table) Register(r Registration, from netip.AddrPort, now time.Time) boo
 	case h == nil:
 		h = &host{key: r.Key, mac1: newMAC1(r.Key)}
 		t.hosts[r.Key] = h
-	case t.at[h.at[0]] == h: // a router may have given the address to another host
+	case t.at[h.at[0]] == h: // the NAT may have reassigned the old address to another host
 		delete(t.at, h.at[0])
 	}
 	h.at, h.count, h.heard = []netip.AddrPort{from}, r.Count, now
@@ -83,14 +85,14 @@ func (t *Table) Register(r Registration, from netip.AddrPort, now time.Time) boo
 	return true
 }
 
-// Knows reports whether a registered host speaks from there.
+// IsRegistered reports whether from is the address of a registered host.
 func (t *Table) Knows(from netip.AddrPort) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.at[from] != nil
 }
 
-// Forward returns where a datagram of a registered host goes. The caller must not change the answer.
+// Forward returns the destinations for a datagram from a registered host. The caller must not modify the result.
 func (t *Table) Forward(b []byte, from netip.AddrPort, now time.Time) []netip.AddrPort {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -119,15 +121,16 @@ func (t *Table) Forward(b []byte, from netip.AddrPort, now time.Time) []netip.Ad
 	return nil
 }
 
-// learn notes whom a host means by an index.
+// learn records the receiver of a session, unless the table is full.
 func (t *Table) learn(s session, to receiver) {
 	if _, known := t.sessions[s]; known || len(t.sessions) < maxSessions {
 		t.sessions[s] = to
 	}
 }
 
-// guess returns all hosts that a packet of an unknown session may be for. If they are many, nobody gets it: WireGuard begins
-// a new session after 15 s without an answer, but not if some packets get through.
+// floodTargets returns all hosts that could be the recipient of a packet from an unknown session. If there are too
+// many, it returns none. WireGuard starts a new session after 15 s without a reply, but would not do so if some packets
+// got through.
 func (t *Table) guess(sender *host) []netip.AddrPort {
 	if len(t.hosts)-1 > maxGuesses {
 		return nil
@@ -141,7 +144,7 @@ func (t *Table) guess(sender *host) []netip.AddrPort {
 	return all
 }
 
-// tidy forgets what is too old, now and then.
+// expire removes expired hosts and sessions, at most once per expireInterval.
 func (t *Table) tidy(now time.Time) {
 	if now.Sub(t.tidied) < tidyEvery {
 		return
@@ -152,27 +155,28 @@ func (t *Table) tidy(now time.Time) {
 	maps.DeleteFunc(t.sessions, func(_ session, r receiver) bool { return now.Sub(r.since) > sessionLife })
 }
 
-// What WireGuard's messages show to everybody: https://www.wireguard.com/papers/wireguard.pdf, section 5.4.
+// kind is the type of a WireGuard message. These are the unencrypted fields of each type, with their sizes in bytes
+// (https://www.wireguard.com/papers/wireguard.pdf, section 5.4):
 //
 //	initiation    type 4 | sender 4 | … | MAC1 16 | MAC2 16
 //	response      type 4 | sender 4 | receiver 4 | … | MAC1 16 | MAC2 16
 //	cookie reply  type 4 | receiver 4 | …
 //	data          type 4 | receiver 4 | …
 //
-// Sender and receiver are indices: numbers by which a host finds its own sessions.
+// Sender and receiver are indexes that a host chooses in order to look up its own sessions.
 type kind uint32
 
 const (
-	foreign kind = iota // no message of WireGuard
+	foreign kind = iota // not a WireGuard message
 	initiation
 	response
 	cookieReply
 	data
 )
 
-// kindOf finds out what a datagram is by its type and length.
+// kindOf classifies a datagram by its type field and length.
 func kindOf(b []byte) kind {
-	const keepalive = 32 // the shortest of all
+	const keepalive = 32 // length of the shortest message
 	if len(b) < keepalive {
 		return foreign
 	}
@@ -184,20 +188,20 @@ func kindOf(b []byte) kind {
 	return foreign
 }
 
-// index is the sender's in a handshake, and the receiver's in other messages.
+// index returns the sender index of a handshake message, or the receiver index of any other message.
 func index(b []byte) uint32 { return binary.LittleEndian.Uint32(b[4:]) }
 
-// newMAC1 is the hash by which a handshake names its receiver.
+// newMAC1 returns the keyed hash that computes the MAC1 field of handshake messages for the given receiver.
 func newMAC1(receiver cluster.WireGuardKey) hash.Hash {
 	key := blake2s.Sum256(append([]byte("mac1----"), receiver[:]...))
 	mac, err := blake2s.New128(key[:])
 	if err != nil {
-		panic(err) // only for a key of another length
+		panic(err) // only fails for an invalid key length
 	}
 	return mac
 }
 
-// fits reports whether a handshake is for the receiver that the hash is of.
+// matchesMAC1 reports whether the handshake message b is addressed to the receiver for which mac was created.
 func fits(mac hash.Hash, b []byte) bool {
 	signed, rest := b[:len(b)-2*blake2s.Size128], b[len(b)-2*blake2s.Size128:]
 	mac.Reset()
@@ -205,7 +209,7 @@ func fits(mac hash.Hash, b []byte) bool {
 	return bytes.Equal(mac.Sum(nil), rest[:blake2s.Size128])
 }
 
-// A registration is a datagram of
+// A registration datagram has these fields, with their sizes in bytes:
 //
 //	magic 4 | count 8 | key 32 | HMAC-SHA256 32
 const (
@@ -213,13 +217,14 @@ const (
 	registrationLength = len(magic) + 8 + len(cluster.WireGuardKey{}) + sha256.Size
 )
 
-// Registration says from where a host's WireGuard device speaks: from where it comes.
+// Registration announces a host's WireGuard device to a relay. The source address of the datagram is the external
+// address of the device.
 type Registration struct {
-	Key   cluster.WireGuardKey // public, of the device
-	Count uint64               // grows, also when the host starts anew, so that an old one that is sent again changes nothing
+	Key   cluster.WireGuardKey // public key of the device
+	Count uint64               // increases even across restarts, so that a replayed registration has no effect
 }
 
-// Encode returns the datagram.
+// Encode returns the registration datagram, authenticated with key.
 func (r Registration) Encode(key []byte) []byte {
 	b := make([]byte, 0, registrationLength)
 	b = append(b, magic...)
@@ -230,7 +235,7 @@ func (r Registration) Encode(key []byte) []byte {
 	return mac.Sum(b)
 }
 
-// ParseRegistration accepts only what Encode makes with one of these keys.
+// ParseRegistration decodes a registration datagram. It reports false unless Encode produced b with one of the keys.
 func ParseRegistration(keys [][]byte, b []byte) (Registration, bool) {
 	if len(b) != registrationLength || string(b[:len(magic)]) != magic {
 		return Registration{}, false
