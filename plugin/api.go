@@ -10,7 +10,8 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-// addAPI registers the API of the command line. Most requests are registered in the file that answers them.
+// addAPI registers the handlers for the command-line API. Most handlers are registered in the file that implements
+// them.
 func (s *server) addAPI(mux *http.ServeMux) {
 	s.addReports(mux)
 	s.addLeaving(mux)
@@ -23,7 +24,8 @@ func (s *server) addAPI(mux *http.ServeMux) {
 	mux.Handle(report.Path+"page/", http.StripPrefix(report.Path+"page", s.statusPage()))
 }
 
-// post makes the handler of a request that changes something.
+// post returns an HTTP handler for a POST request. The handler decodes the JSON body, calls fn with the given timeout,
+// and encodes the result.
 func post[Req, Resp any](s *server, bound time.Duration, fn func(*server, context.Context, Req) (Resp, error)) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		ctx, cancel := context.WithTimeout(r.Context(), bound)
@@ -51,7 +53,7 @@ func encodeReport(w http.ResponseWriter, v any) {
 	_ = json.NewEncoder(w).Encode(v)
 }
 
-// withInstance has fn wait for an instance.
+// withInstance wraps fn so that it waits for an instance before it runs.
 func withInstance[Req, Resp any](fn func(*instance, context.Context, Req) (Resp, error)) func(*server, context.Context, Req) (Resp, error) {
 	return func(s *server, ctx context.Context, req Req) (Resp, error) {
 		n, err := s.gate.Wait(ctx)

@@ -18,18 +18,19 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// bgpRoutes announces the blocks that this host leases to the routers of the network, and passes the routes on that it
-// imports from them.
+// bgpRoutes connects the BGP speaker to the driver. It announces the blocks that this host leases to the routers, and
+// passes imported routes to the driver.
 type bgpRoutes struct {
-	speaker *bgp.Speaker // nil: no router is named
+	speaker *bgp.Speaker // nil if no BGP peers are configured
 	driver  *driver.Driver
 	log     logrus.FieldLogger
 }
 
-// The bucket says under which kernel a speaker ran last. Whether that kernel still has the routes is for the driver to say, by boot.
+// The bucket stores the kernel boot ID from the last run of the speaker. The driver decides, based on bootIdentity,
+// whether the kernel still has the routes.
 var bgpBucket, bootKey = []byte("plugin.bgp"), []byte("boot")
 
-// routerLinks is the driver as the speaker sees it.
+// routerLinks adapts the driver to the interface that the BGP speaker needs.
 type routerLinks struct{ *driver.Driver }
 
 func (d routerLinks) LinkTo(ctx context.Context, router netip.Addr) (bgp.Link, error) {
@@ -37,7 +38,7 @@ func (d routerLinks) LinkTo(ctx context.Context, router netip.Addr) (bgp.Link, e
 	return bgp.Link(link), err
 }
 
-// unnumberedLinks lists the interfaces with link-local sessions.
+// unnumberedLinks returns the names of the interfaces that carry sessions over link-local addresses.
 func unnumberedLinks(c bgp.Config) (names []string) {
 	for _, p := range c.Peers {
 		if name := p.LinkName(); name != "" {
@@ -47,8 +48,8 @@ func unnumberedLinks(c bgp.Config) (names []string) {
 	return names
 }
 
-// openBGP makes the speaker, if there are routers. If another process
-// announced since this host booted, its routes still work, and the routers learn that.
+// openBGP creates the BGP speaker if peers are configured. If a previous process has announced routes since the host
+// booted, those routes still forward traffic, so the speaker tells the routers that it is restarting.
 func openBGP(c bgp.Config, db *bbolt.DB, vtep netip.Addr, id cluster.HostID, d *driver.Driver, log logrus.FieldLogger) (*bgpRoutes, error) {
 	b := &bgpRoutes{driver: d, log: log}
 	if len(c.Peers) == 0 {
@@ -87,7 +88,8 @@ func openBGP(c bgp.Config, db *bbolt.DB, vtep netip.Addr, id cluster.HostID, d *
 	return b, err
 }
 
-// routerID is unique: the underlay address, or, if that is an IPv6 address, the beginning of the host's id.
+// routerID returns a unique BGP router ID. This is the underlay address if it is IPv4, and otherwise the first four
+// bytes of the host ID.
 func routerID(vtep netip.Addr, id cluster.HostID) (netip.Addr, error) {
 	if vtep = vtep.Unmap(); vtep.Is4() {
 		return vtep, nil
@@ -99,7 +101,7 @@ func routerID(vtep netip.Addr, id cluster.HostID) (netip.Addr, error) {
 	return netip.AddrFrom4([4]byte(raw)), nil
 }
 
-// Run keeps the sessions until ctx ends. Routers keep the routes then, for the process that follows.
+// Run maintains the BGP sessions until ctx is canceled. The routers then retain the routes for the next plugin process.
 func (b *bgpRoutes) Run(ctx context.Context) error {
 	if b.speaker == nil {
 		<-ctx.Done()
@@ -134,14 +136,14 @@ func (b *bgpRoutes) announce() {
 	}
 }
 
-// withdraw has all routers forget this host at once.
+// withdraw makes all routers drop the routes of this host immediately.
 func (b *bgpRoutes) withdraw() {
 	if b.speaker != nil {
 		b.speaker.Withdraw()
 	}
 }
 
-// status is nil without routers.
+// status returns the state of the BGP sessions, or nil if no peers are configured.
 func (b *bgpRoutes) status() *bgp.Status {
 	if b.speaker == nil {
 		return nil
@@ -150,7 +152,7 @@ func (b *bgpRoutes) status() *bgp.Status {
 	return &s
 }
 
-// problems lists the sessions that are down, or not as they should be.
+// problems returns a problem for each session that is down or degraded.
 func (b *bgpRoutes) problems() (out []problem.Problem) {
 	s := b.status()
 	if s == nil {

@@ -21,23 +21,24 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/underlay"
 )
 
-// clusterProblems lists what keeps this host from the others, and them from this one.
+// clusterProblems returns the problems that prevent communication between this host and the other hosts.
 func (n *instance) clusterProblems(st report.Status) []problem.Problem {
 	return append(n.rival.Problems(), n.clusterFacts(st.Ledger, st.Members, n.lookout.Signs()).problems()...)
 }
 
-// clusterFacts is what a host knows of its place in the cluster. Its methods are pure.
+// clusterFacts is a snapshot of what this host knows about its connectivity to the cluster. Its methods are pure
+// functions of the snapshot.
 type clusterFacts struct {
 	self     cluster.HostID
 	name     string
 	port     uint16
 	key      keyPlace
-	own      []problem.Problem // of its link and its address
+	own      []problem.Problem // problems with the underlay interface or address
 	registry *cluster.Registry
 	ledger   ledger.Status
 	members  []cluster.Member
-	expected []cluster.Member // those of them that should answer
-	unheard  bool             // there are several of these, and none does
+	expected []cluster.Member // the members that should be responding
+	unheard  bool             // several members are expected, and none responds
 	signs    underlay.Signs
 	gossip   gossip.Trouble
 	refusals []transport.Refusal
@@ -52,12 +53,12 @@ func (n *instance) clusterFacts(st ledger.Status, members []cluster.Member, sign
 	}
 }
 
-// expected are the other hosts that should answer.
+// expectedMembers returns the other members that should be responding.
 func (n *instance) expected(members []cluster.Member) []cluster.Member {
 	registry := n.ledger.Registry()
 	return slices.DeleteFunc(slices.Clone(members), func(m cluster.Member) bool {
 		return m.ID == n.id || m.State == cluster.Left || m.State == cluster.Waiting ||
-			registry.Hosts[m.ID].Replaced != "" // its new self says what is left of a former one
+			registry.Hosts[m.ID].Replaced != "" // the host that replaced it reports the leftovers
 	})
 }
 
@@ -67,7 +68,7 @@ var linkStates = map[kernel.LinkState]string{
 	kernel.Gone:      "is gone",
 }
 
-// linkProblems looks at the link to the other hosts as it is now.
+// linkProblems checks the current state of the underlay interface and its address.
 func (n *instance) linkProblems() (out []problem.Problem) {
 	u := n.underlay.Current()
 	if state, err := n.kernel.LinkState(u.Name); err == nil && state != kernel.Running {
@@ -82,15 +83,16 @@ func (n *instance) linkProblems() (out []problem.Problem) {
 	return out
 }
 
-// askHosts looks afresh for signs of life.
+// probeHosts runs a fresh liveness check on the given hosts.
 func (n *instance) askHosts(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort) underlay.Signs {
 	return underlay.Asker{Kernel: n.kernel, Instance: underlaid{n}, Log: n.logOf("lookout")}.Ask(ctx, hosts)
 }
 
-// forLookout is the instance as its lookout sees it.
+// livenessAdapter exposes the instance to the liveness monitor, underlay.Lookout.
 type forLookout struct{ *instance }
 
-// Ask finds nothing without a link: that would tell nothing of the hosts, and stay for a while after the link is back.
+// Ask probes the hosts. While the underlay interface has a problem it returns no results, because they would say
+// nothing about the hosts and would linger after the interface has recovered.
 func (n forLookout) Ask(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort) underlay.Signs {
 	if len(n.linkProblems()) == 0 {
 		if signs := n.askHosts(ctx, hosts); len(n.linkProblems()) == 0 {
@@ -100,7 +102,7 @@ func (n forLookout) Ask(ctx context.Context, hosts map[cluster.HostID]netip.Addr
 	return underlay.Signs{}
 }
 
-// Found notes whether signs show that it is this host which is cut off.
+// Found records whether the liveness results show that this host itself is isolated.
 func (n forLookout) Found(signs underlay.Signs) {
 	n.wasCutOff.Store(len(n.clusterFacts(ledger.Status{}, n.gossip.Members(), signs).lostOthers()) > 0)
 }
@@ -109,7 +111,7 @@ func (n *instance) runLookout(ctx context.Context) error {
 	return n.lookout.Run(ctx, n.gossip.Subscribe(), n.ledger.Subscribe())
 }
 
-// Missed lists the hosts that do not answer, and where they were.
+// Missed returns the hosts that are not responding, with their last known addresses.
 func (n forLookout) Missed(doubted []cluster.HostID) map[cluster.HostID]netip.AddrPort {
 	out := map[cluster.HostID]netip.AddrPort{}
 	if st := n.ledger.Status(); st.Trouble == ledger.NoQuorum {
@@ -126,8 +128,9 @@ func (n forLookout) Missed(doubted []cluster.HostID) map[cluster.HostID]netip.Ad
 	return out
 }
 
-// mayBeLost reports whether voters were asked, and nothing showed that it is this host which is cut off. The driver may wait for
-// the error that needs this, so it takes what the lookout found last.
+// mayBeLost reports whether all given voters have been probed and nothing suggests that this host itself is isolated.
+// The result goes into an error that the driver may be waiting for, so mayBeLost uses the latest liveness results
+// instead of probing.
 func (n *instance) mayBeLost(voters []cluster.HostID) bool {
 	signs := n.lookout.Signs()
 	return !n.wasCutOff.Load() && len(n.linkProblems()) == 0 && !slices.ContainsFunc(voters, func(id cluster.HostID) bool {
@@ -137,7 +140,7 @@ func (n *instance) mayBeLost(voters []cluster.HostID) bool {
 }
 
 func (s clusterFacts) problems() []problem.Problem {
-	switch s.ledger.Refused { // all else comes of these
+	switch s.ledger.Refused { // these two cause all other problems
 	case cluster.Forgotten:
 		return append(s.own, problem.New(problem.Removed, problem.Facts{Seen: s.ledger.Seen}))
 	case cluster.Clone:
@@ -152,7 +155,8 @@ func (s clusterFacts) problems() []problem.Problem {
 	return append(out, report.Namesakes(s.registry, s.members)...)
 }
 
-// sign returns that of a member, unless gossip has met it again since.
+// livenessOf returns the liveness result for m. It reports false if there is none, or if gossip has seen m come back
+// since the check.
 func (s clusterFacts) sign(m cluster.Member) (underlay.Sign, bool) {
 	sign, ok := s.signs.Hosts[m.ID]
 	if !ok || m.State == cluster.Alive && m.Since.After(sign.At) {
@@ -161,7 +165,7 @@ func (s clusterFacts) sign(m cluster.Member) (underlay.Sign, bool) {
 	return sign, true
 }
 
-// lostOthers lists what shows that it is this host which has lost the others.
+// isolationProblems returns the problems that show that this host, and not the other hosts, has lost connectivity.
 func (s clusterFacts) lostOthers() []problem.Problem {
 	out := slices.Clone(s.own)
 	if router := s.silentRouter(); router.IP.IsValid() {
@@ -173,7 +177,9 @@ func (s clusterFacts) lostOthers() []problem.Problem {
 	return out
 }
 
-// silentRouter is, while no host answers, that of the default route or the one on the way to several hosts that are all there are.
+// unresponsiveRouter returns the router to blame while no host responds, or the zero value. If there are several other
+// hosts and all are behind the same unresponsive router, it returns that router. Otherwise it returns the default
+// gateway if that is unresponsive.
 func (s clusterFacts) silentRouter() kernel.Nearby {
 	routers := map[kernel.Nearby]bool{}
 	for _, m := range s.expected {
@@ -191,10 +197,11 @@ func (s clusterFacts) silentRouter() kernel.Nearby {
 	return s.signs.Router
 }
 
-// fewHosts may well be off at the same time. If more are silent, it is rather this one.
+// maxSimultaneousFailures is the number of hosts that may plausibly be down at the same time. If more hosts stop
+// responding and none is left, the fault is more likely on this host.
 const fewHosts = 2
 
-// alone reports whether nobody answers, and the others seem to run.
+// isolated reports whether no other host responds although the other hosts appear to be running.
 func (s clusterFacts) alone() bool {
 	if !s.unheard {
 		return false
@@ -204,7 +211,7 @@ func (s clusterFacts) alone() bool {
 		sign, _ := s.sign(m)
 		switch sign.Life {
 		case underlay.Shut, underlay.Refuses, underlay.Replaced:
-			return false // packets pass
+			return false // packets get through
 		case underlay.InLAN, underlay.Pings, underlay.Answers:
 			likely = true
 		}
@@ -213,9 +220,9 @@ func (s clusterFacts) alone() bool {
 	return likely && !noWay
 }
 
-// routeProblems lists the hosts to which this one has no way, by the router that is in it.
+// routeProblems reports the hosts to which this host has no working route, grouped by next hop.
 func (s clusterFacts) routeProblems() (out []problem.Problem) {
-	var routers []kernel.Nearby // zero: there is no route
+	var routers []kernel.Nearby // the zero value means that there is no route
 	behind := map[kernel.Nearby][]cluster.Member{}
 	for _, m := range s.expected {
 		if sign, _ := s.sign(m); sign.NoWay() {
@@ -239,7 +246,8 @@ func (s clusterFacts) routeProblems() (out []problem.Problem) {
 	return out
 }
 
-// hostProblems lists the hosts that failed, by what is left of them, but for those that other problems tell of.
+// hostProblems reports the failed hosts, classified by the result of their liveness check. It skips hosts that an
+// already reported problem covers.
 func (s clusterFacts) hostProblems(told []problem.Problem) (out []problem.Problem) {
 	var off, shut, filtered, answering []cluster.Member
 	for _, m := range s.expected {
@@ -270,16 +278,16 @@ func (s clusterFacts) hostProblems(told []problem.Problem) (out []problem.Proble
 	return out
 }
 
-// together is how far apart gossip notices hosts that failed for one reason.
+// outageWindow is the longest gap between the times at which gossip detects hosts that failed for the same reason.
 const together = time.Minute
 
-// outage is hosts that failed at the same time, as a rack without power does.
+// outage is a group of hosts that failed at about the same time, for example when a rack loses power.
 type outage struct {
-	Hosts []problem.Host // by name
+	Hosts []problem.Host // sorted by name
 	Since time.Time
 }
 
-// outages lists the members that do not answer, the earliest first.
+// outages groups the failed members into outages, earliest first.
 func outages(members []cluster.Member) (out []outage) {
 	failed := slices.DeleteFunc(slices.Clone(members), func(m cluster.Member) bool { return m.State != cluster.Failed })
 	slices.SortFunc(failed, func(a, b cluster.Member) int { return a.Since.Compare(b.Since) })
@@ -295,7 +303,8 @@ func outages(members []cluster.Member) (out []outage) {
 	return out
 }
 
-// registryProblems says what keeps this host from the registry. cut says that it is cut off itself.
+// clusterStateProblems reports why this host cannot use the cluster state. isolated indicates that this host itself has
+// lost connectivity.
 func (s clusterFacts) registryProblems(cut bool) []problem.Problem {
 	var p problem.Problem
 	switch seen := s.ledger.Seen; s.ledger.Trouble {
@@ -321,7 +330,7 @@ func (s clusterFacts) registryProblems(cut bool) []problem.Problem {
 			p = problem.New(problem.RegistryAway, problem.Facts{Hosts: missing, Since: s.ledger.Away, Seen: seen})
 		}
 	case ledger.Unserved:
-		missing, _ := s.missingVoters() // the leader among them, if only the way there is cut
+		missing, _ := s.missingVoters() // includes the leader if only the path to it is broken
 		p = problem.New(problem.RegistryAway, problem.Facts{Hosts: missing, Since: s.ledger.Away, Seen: seen})
 	}
 	return []problem.Problem{p}
@@ -336,7 +345,7 @@ func (s clusterFacts) lagProblems() []problem.Problem {
 	return []problem.Problem{problem.New(problem.RegistryBehind, problem.Facts{Since: s.ledger.Behind, Seen: seen})}
 }
 
-// namesake describes the host that the cluster knows by the name of this one.
+// describeNameConflict describes the other member that is registered under the name of this host.
 func (s clusterFacts) namesake() string {
 	for _, h := range s.registry.Hosts {
 		if h.Name == s.name && h.ID != s.self && !h.Tombstone {
@@ -346,7 +355,8 @@ func (s clusterFacts) namesake() string {
 	return "a member"
 }
 
-// missingVoters lists the others that serve no log, and those of them that may be lost, as far as this host has asked them.
+// missingVoters returns the other voters that are not serving the Raft log, and the subset that may be permanently lost
+// according to the liveness checks so far.
 func (s clusterFacts) missingVoters() (missing, lost []problem.Host) {
 	for _, v := range s.ledger.Missing() {
 		if v.Host == s.self {

@@ -14,24 +14,24 @@ import (
 	"github.com/isthmus-net/isthmus/ipam"
 )
 
-// cutOff cuts this host's containers off from other hosts while the cluster refuses the host, or while its stored
-// leases are in doubt: others may use the same addresses then.
+// fencer fences the local containers off from other hosts while the cluster rejects this host or while its stored
+// leases are unconfirmed. In both cases, other hosts may be using the same addresses.
 type cutOff struct {
 	ledger *ledger.Ledger
 	ipam   *ipam.IPAM
 	driver *driver.Driver
 	log    logrus.FieldLogger
 
-	mu sync.Mutex // one update at a time, so that the last one has the newest state
+	mu sync.Mutex // serializes updates, so that the last one applies the latest state
 }
 
-// confirmEvery is how often a removed host tries to tell the cluster that it is cut off.
+// confirmInterval is how often a removed host tries to confirm to the cluster that it is fenced.
 const confirmEvery = 10 * time.Second
 
 func (c *cutOff) Run(ctx context.Context) error {
 	agreed, addresses := c.ledger.Subscribe(), c.ipam.Subscribe()
 	confirmed := false
-	var again <-chan time.Time // nil before the first try
+	var again <-chan time.Time // nil before the first attempt
 	for {
 		if c.update().Refused == cluster.Forgotten && !confirmed && again == nil {
 			confirmed = c.confirm(ctx)
@@ -48,7 +48,7 @@ func (c *cutOff) Run(ctx context.Context) error {
 	}
 }
 
-// update tells the driver whether to cut the containers off.
+// update tells the driver whether to fence the containers, and returns the status on which the decision was based.
 func (c *cutOff) update() ledger.Status {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -57,8 +57,9 @@ func (c *cutOff) update() ledger.Status {
 	return st
 }
 
-// cutOffReason is "" where containers may talk to other hosts. After a restart of the plugin they go on until the
-// cluster was asked, unless the disk has a reason (unconfirmed) not to.
+// fenceReason returns why the local containers must be fenced, or "" if they may communicate with other hosts. After a
+// plugin restart they stay connected until the cluster has been consulted, unless the on-disk state already gives a
+// reason (unconfirmed) to fence them.
 func cutOffReason(st ledger.Status, boot cluster.Boot, suspect, unconfirmed string) string {
 	switch {
 	case st.Refused == cluster.Forgotten, st.Refused == cluster.Clone:
@@ -71,14 +72,15 @@ func cutOffReason(st ledger.Status, boot cluster.Boot, suspect, unconfirmed stri
 	return ""
 }
 
-// prepare cuts this host off before it joins a registry that was rebuilt. It stays so, over restarts too, until that
-// registry has confirmed its leases: others may have got its addresses meanwhile.
+// prepare fences this host before it joins a cluster whose state was rebuilt, because its addresses may have been
+// assigned to other hosts in the meantime. The host stays fenced, even across restarts, until the rebuilt cluster state
+// has confirmed its leases.
 func (c *cutOff) prepare(ctx context.Context, gen uint64) error {
 	if err := c.ipam.Rebuilt(c.ledger.ID(), gen); err != nil {
 		return err
 	}
 	if c.ipam.WhyCutOff() == "" {
-		return nil // it holds nothing, or was confirmed before
+		return nil // the host holds no addresses, or is already confirmed
 	}
 	c.update()
 	if err := c.driver.Sync(ctx, 0); err != nil {
@@ -87,7 +89,8 @@ func (c *cutOff) prepare(ctx context.Context, gen uint64) error {
 	return nil
 }
 
-// confirm tells the cluster, which removed this host, that its containers are cut off: others may have its addresses.
+// confirm reports to the cluster, which has removed this host, that the local containers are fenced, so that other
+// hosts can reuse their addresses. It reports whether it succeeded.
 func (c *cutOff) confirm(ctx context.Context) bool {
 	err := c.driver.Sync(ctx, 0)
 	if err == nil {

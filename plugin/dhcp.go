@@ -25,10 +25,11 @@ import (
 )
 
 const (
-	// linkBound is how long to wait for the parent of a network without leases: a new network may still lack its VLAN interface.
+	// parentWaitTimeout is how long to wait for the parent interface of a network that has no leases yet. The VLAN
+	// interface of a new network may not have been created yet.
 	linkBound = 2 * time.Second
 	linkEvery = 20 * time.Millisecond
-	// releaseBound is how long it may take to release all addresses of this host.
+	// releaseTimeout limits the time for releasing all DHCP leases of this host.
 	releaseBound = 3 * time.Second
 )
 
@@ -36,7 +37,7 @@ const (
 type dhcpLeases struct {
 	*dhcp.Keeper
 	host      cluster.HostID
-	name      string // of the host
+	name      string // host name
 	driver    *lateDriver
 	ipam      *ipam.IPAM
 	engine    *engine.Client
@@ -44,10 +45,10 @@ type dhcpLeases struct {
 	log       logrus.FieldLogger
 
 	mu       sync.Mutex
-	expected map[dhcp.Key]ipam.Endpoint // with --ip, between RequestAddress and CreateEndpoint
+	expected map[dhcp.Key]ipam.Endpoint // containers with --ip, between RequestAddress and CreateEndpoint
 }
 
-// groupOf names a pool to the Keeper.
+// groupOf returns the group name that identifies a pool in the dhcp.Keeper.
 func groupOf(pool cluster.PoolKey) string {
 	text, _ := pool.MarshalText() // never fails
 	return string(text)
@@ -57,7 +58,7 @@ func keyOf(pool cluster.PoolKey, a netip.Addr) dhcp.Key {
 	return dhcp.Key{Group: groupOf(pool), Addr: a}
 }
 
-// hostID is the client identifier of the host's own address in a pool, for host_access=on.
+// hostClientID returns the DHCP client identifier for the host's own address in a pool, which host_access=on requires.
 func (l *dhcpLeases) hostID(pool cluster.PoolKey) []byte {
 	return dhcp.Identity(string(l.host), groupOf(pool), ipam.HostName)
 }
@@ -105,7 +106,8 @@ func (l *dhcpLeases) obtain(ctx context.Context, pool cluster.PoolKey, r dhcp.Re
 	return lease, err
 }
 
-// parent returns the interface that leads to a pool's LAN. The interface may be down: a valid lease is usable anyway.
+// parent returns the interface that connects a pool to its LAN. The interface may be down, because a valid lease is
+// usable regardless.
 func (l *dhcpLeases) parent(ctx context.Context, pool cluster.PoolKey) (driver.LAN, error) {
 	ctx, cancel := context.WithTimeout(ctx, linkBound)
 	defer cancel()
@@ -122,7 +124,8 @@ func (l *dhcpLeases) parent(ctx context.Context, pool cluster.PoolKey) (driver.L
 	}
 }
 
-// errUnidentified postpones a start until the restarter repeats it, and thereby knows the container.
+// errUnidentified postpones a container start until the restarter retries it. At that point isthmus knows which
+// container is starting.
 var errUnidentified = problem.Temporary(errors.New("Docker before version 29 does not report which container is starting, and a container with --mac-address must get its previous address; " +
 	"isthmus will start the containers of this network one at a time as soon as Docker has finished starting; a network with --ipam-driver " + dhcpDriver + " avoids this delay"))
 
@@ -227,8 +230,8 @@ func (l *dhcpLeases) obtainExact(ctx context.Context, pool cluster.PoolKey, c dh
 	return err
 }
 
-// followNames passes the names of running containers on to their leases. Engines before 29 reveal a name only after the
-// start, and any engine may rename a container.
+// syncNames copies the names of running containers to their DHCP leases. Engines before 29 reveal a name only after the
+// container has started, and a container can be renamed at any time.
 func (l *dhcpLeases) followNames(ctx context.Context, containers *engine.Containers) error {
 	for changed := containers.Subscribe(); ; {
 		if leases := l.Status(); len(leases) > 0 && containers.Err() == nil {
@@ -307,7 +310,7 @@ func (l *dhcpLeases) Decline(ctx context.Context, pool cluster.PoolKey, a netip.
 // Serves implements driver.DHCP.
 func (l *dhcpLeases) Serves(pool cluster.PoolKey) bool { return l.ipam.ByDHCP(pool) }
 
-// releaseAll gives all addresses back.
+// releaseAll releases all DHCP leases of this host.
 func (l *dhcpLeases) releaseAll(ctx context.Context) {
 	l.release(ctx, func(dhcp.Status) bool { return true })
 }

@@ -16,12 +16,14 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/config"
 )
 
-// dhcpDriver is a second IPAM driver. It is the first one with dhcp=on, except that it asks Docker for the MAC of each
-// container. Before engine 29, the MAC is all that identifies a container when its address is requested.
+// dhcpDriver is the name of a second IPAM driver. It behaves like the main IPAM driver with dhcp=on, except that it
+// asks Docker for the MAC address of each container. Before engine 29, the MAC address is the only thing that
+// identifies a container when its address is requested.
 //
-// The capability RequiresMACAddress applies to a whole IPAM driver, and makes Docker set a random MAC on every interface
-// that has no --mac-address (moby, daemon/libnetwork/network.go). In the first driver it would replace the
-// stable MACs of macvlan containers, and no ipvlan container could start.
+// A separate driver is needed because the capability RequiresMACAddress applies to a whole IPAM driver, and makes
+// Docker set a random MAC address on every interface that has no --mac-address (moby, daemon/libnetwork/network.go). In
+// the main driver, it would override the stable MAC addresses of macvlan containers and prevent ipvlan containers from
+// starting.
 const dhcpDriver = driver.DHCPAddressSpace
 
 // dhcpSocket returns where Docker discovers dhcpDriver. A managed plugin can register only one name, so this is an
@@ -43,7 +45,7 @@ var dhcpRoutes = []route{
 	{"IpamDriver.ReleaseAddress", false, act(ipamOf, (*ipam.IPAM).ReleaseAddress)},
 }
 
-// serveDHCPDriver answers on l until ctx ends.
+// serveDHCPDriver serves the dhcpDriver protocol on l until ctx is canceled.
 func (s *server) serveDHCPDriver(ctx context.Context, l net.Listener) error {
 	handler := s.protocol(`{"Implements": ["IpamDriver"]}`, dhcpRoutes)
 	if err := serveUntil(ctx, &http.Server{Handler: handler, ReadHeaderTimeout: 5 * time.Second}, l); err != nil {

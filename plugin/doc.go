@@ -1,22 +1,35 @@
-// Package plugin is the Docker plugin. It serves Docker's calls, and the API of its own command line, on one socket.
+// Package plugin implements the Docker plugin. It serves Docker's driver calls and the API for the isthmus command line
+// on a single Unix socket.
 //
-// The server opens the socket before all else, since dockerd disables a plugin that does not listen within ten seconds.
-// Calls wait for an instance: that has all parts (transport, ledger, gossip, ipam, driver) for one underlay address. The parts
-// do not import each other; open.go connects them. When the address changes, one instance ends and another begins. The
-// kernel keeps its state meanwhile.
+// The server opens the socket before it does anything else, because dockerd disables a plugin that is not listening
+// within ten seconds. Calls then wait for an instance, which bundles all components (transport, ledger, gossip, ipam
+// and driver) for one underlay address. The components do not import each other; open.go wires them together. When the
+// underlay address changes, the server stops the instance and opens a new one. The kernel state is left in place in the
+// meantime.
 //
-//	server.go    the socket, and what is served there
-//	docker.go    the table of Docker's calls, which names the method that answers each
-//	api.go       what the requests of the command line share; hosts.go has what hosts ask each other
-//	instance.go  runs the parts, and one instance after the other; calls wait at its gate until there is one
-//	state.go     what this host is, on disk: its identity, its machine, its key; rotate.go and rotate_pending.go replace the key
-//	leave.go     leave, reset, forget; rescue.go has recover and restore
-//	status.go    status and the other reports, and the list of all that is wrong
-//	cluster_problems.go  what keeps this host from others, by their signs of life; refusals.go who is turned away
-//	events.go    what happened; web.go has metrics and the page
+// The main files are:
 //
-// The other files connect two parts each. One that is named as a package, such as underlay.go, gives that package what it needs.
+//	server.go            the socket and its HTTP handlers
+//	docker.go            the table that maps Docker's calls to the methods that handle them
+//	api.go               shared code for requests from the command line
+//	hosts.go             RPCs between hosts
+//	instance.go          the instance life cycle, and the gate at which calls wait for an instance
+//	state.go             the on-disk identity, machine ID and cluster key of this host
+//	rotate.go            key rotation, together with rotate_pending.go
+//	leave.go             the commands leave, reset, node rm and networks forget
+//	recover.go           the commands recover and restore
+//	status.go            status and the other reports, including the list of problems
+//	cluster_problems.go  diagnosis of lost connectivity, based on liveness checks
+//	refusals.go          diagnosis of rejected connections
+//	events.go            the event log
+//	web.go               the HTTP server for metrics and the status page
 //
-// Traps: no driver call depends on an answer of the engine, which would deadlock at boot. The engine may retry a request with
-// an empty body. In a managed plugin /run/docker/plugins is a mount of its own, and /proc/sys is read-only.
+// Each remaining file connects two components. A file that is named after a package, such as underlay.go, implements
+// the interfaces that this package needs.
+//
+// # Traps
+//
+//   - A driver call must never depend on a response from the engine, because that would deadlock at boot.
+//   - The engine may retry a request with an empty body.
+//   - In a managed plugin, /run/docker/plugins is a separate mount and /proc/sys is read-only.
 package plugin

@@ -23,34 +23,35 @@ import (
 	"github.com/isthmus-net/isthmus/ipam"
 )
 
-// callBound is how long a call of Docker may take, and callWait how long it may wait for an instance. Docker itself has no
-// limit, and holds locks meanwhile.
+// callTimeout limits the duration of a call from Docker, and instanceWaitTimeout limits how long the call waits for an
+// instance. Docker sets no timeout of its own, and it holds locks during the call.
 const (
 	callBound = 10 * time.Second
 	callWait  = 8 * time.Second
-	// dhcpExtra is added for a call that may wait for a busy DHCP server. The sum stays below the 30 s after which the engine
-	// gives up on a plugin that was started by docker plugin enable.
+	// dhcpExtraTime extends the timeout of a call that may wait for a busy DHCP server. The total stays below the 30 s
+	// after which the engine gives up on a plugin that was started by docker plugin enable.
 	dhcpExtra = 15 * time.Second
-	// answerMargin is kept for the answer to get out within callBound.
+	// responseMargin is the time reserved for sending the response within callTimeout.
 	answerMargin = 250 * time.Millisecond
 	maxBody      = 4 << 20
 )
 
-// call is one call of Docker, decoded: it returns what is to be encoded.
-// body is nil where the request had none.
+// callHandler handles one call from Docker and returns the value to encode as the response. body is nil if the request
+// had no body.
 type call func(ctx context.Context, s *server, body []byte) (any, error)
 
-// route is one line of the protocol.
+// route maps a method of the plugin protocol to its handler.
 type route struct {
-	method   string // as in "NetworkDriver.Join"
-	bodiless bool   // the request has no body by right
+	method   string // for example "NetworkDriver.Join"
+	bodiless bool   // the protocol defines no request body
 	call     call
 }
 
-// badRequest is an error of the caller.
+// badRequest marks an error as the caller's fault. It results in HTTP status 400.
 type badRequest struct{ error }
 
-// answer makes a call that waits for an instance, and then calls fn of one of its parts.
+// withResult returns a handler that decodes the request, waits for an instance, and calls fn on the component that part
+// selects.
 func answer[Part, Req, Resp any](part func(*instance) Part, fn func(Part, context.Context, *Req) (Resp, error)) call {
 	return func(ctx context.Context, s *server, body []byte) (any, error) {
 		req, err := decode[Req](body)
@@ -65,14 +66,14 @@ func answer[Part, Req, Resp any](part func(*instance) Part, fn func(Part, contex
 	}
 }
 
-// act is answer for calls without a result.
+// withoutResult is like withResult, for methods that return only an error.
 func act[Part, Req any](part func(*instance) Part, fn func(Part, context.Context, *Req) error) call {
 	return answer(part, func(p Part, ctx context.Context, req *Req) (struct{}, error) {
 		return struct{}{}, fn(p, ctx, req)
 	})
 }
 
-// static makes a call that always has the same result, and needs no instance.
+// static returns a handler that always responds with v and does not need an instance.
 func static(v any) call {
 	return func(context.Context, *server, []byte) (any, error) { return v, nil }
 }
@@ -85,7 +86,8 @@ func decode[Req any](body []byte) (*Req, error) {
 	return req, nil
 }
 
-// serveCall answers one request. It refuses an empty body, which the engine may send when it retries.
+// serveCall handles one HTTP request from Docker. It rejects an empty body, which the engine may send when it retries a
+// call.
 func (s *server) serveCall(w http.ResponseWriter, r *http.Request, rt route) {
 	start := time.Now()
 	log := s.log.WithField("call", rt.method)
@@ -114,22 +116,24 @@ func (s *server) serveCall(w http.ResponseWriter, r *http.Request, rt route) {
 	sdk.EncodeResponse(w, resp, false)
 }
 
-// startCalls are the calls after whose failure the start of a container can be repeated. Join is not among them: if it
-// fails, engine 29 removes the network from the container's configuration (moby, daemon/container_operations.go).
+// startCalls lists the calls after whose failure it is safe to retry starting the container. Join is excluded because,
+// if Join fails, engine 29 removes the network from the container's configuration (moby,
+// daemon/container_operations.go).
 var startCalls = []string{"IpamDriver.RequestAddress", "NetworkDriver.CreateEndpoint"}
 
-// markTemporary marks the error of a start that is to be retried.
+// markTemporary appends restart.Marker to a temporary error of one of the startCalls, so that the restarter retries the
+// container.
 func (s *server) markTemporary(method string, err error) error {
 	if !problem.IsTemporary(err) || !slices.Contains(startCalls, method) {
 		return err
 	}
-	if n, _ := s.gate.Now(); n != nil { // A new instance looks for failed starts by itself.
+	if n, _ := s.gate.Now(); n != nil { // A new instance scans for failed starts on its own.
 		n.restarter.Wake()
 	}
 	return fmt.Errorf("%w%s", err, restart.Marker)
 }
 
-// boundOf returns how long a call may take.
+// timeoutFor returns the timeout of a call, which is longer if the call may wait for a DHCP server.
 func (s *server) boundOf(method string, body []byte) time.Duration {
 	var dhcp bool
 	switch n, _ := s.gate.Now(); method {
@@ -146,10 +150,12 @@ func (s *server) boundOf(method string, body []byte) time.Duration {
 	return s.bound
 }
 
-// run returns in time even if a part ignores its context. Such a part may finish later: that does no harm, since the
-// engine repeats or undoes a call that failed, and all calls allow both.
+// runCall runs the handler and returns within the timeout, even if a component ignores its context. The component may
+// then finish after the call has failed. That is harmless, because the engine either repeats or undoes a failed call,
+// and all calls tolerate both.
 func (s *server) run(rt route, body []byte, log logrus.FieldLogger) (any, error) {
-	// Not the request's context: a call that has begun should finish although the user pressed ^C.
+	// Do not use the request's context. A call that has started should run to completion even if the user presses
+	// Ctrl-C.
 	bound := s.boundOf(rt.method, body)
 	ctx, cancel := context.WithTimeout(context.Background(), bound-answerMargin)
 	type result struct {
@@ -176,8 +182,8 @@ func (s *server) run(rt route, body []byte, log logrus.FieldLogger) (any, error)
 	}
 }
 
-// encodeError answers with the error under both names: the engine reads Err
-// for network calls, and Error for IPAM calls that answer with status 200.
+// encodeError writes an error response with the message in two fields. The engine reads Err for network driver calls,
+// and Error for IPAM calls that respond with status 200.
 func encodeError(w http.ResponseWriter, err error) {
 	status := http.StatusInternalServerError
 	if errors.As(err, new(badRequest)) {
@@ -196,8 +202,8 @@ func driverOf(n *instance) *driver.Driver { return n.driver }
 func ipamOf(n *instance) *ipam.IPAM       { return n.ipam }
 func whole(n *instance) *instance         { return n }
 
-// routes is the protocol of engines 20.10 to 29 (moby, daemon/libnetwork/drivers/remote and ipams/remote). The types of
-// go-plugins-helpers lack GwAllocCheck, its capability, and RequiresRequestReplay.
+// routes lists the plugin protocol of engines 20.10 to 29 (moby, daemon/libnetwork/drivers/remote and ipams/remote).
+// The types in go-plugins-helpers lack GwAllocCheck, the capability that enables it, and RequiresRequestReplay.
 var routes = []route{
 	{"NetworkDriver.GetCapabilities", true, capabilities},
 	{"NetworkDriver.GwAllocCheck", false, gwAllocCheck},
@@ -215,7 +221,8 @@ var routes = []route{
 	{"NetworkDriver.DiscoverNew", false, act(driverOf, (*driver.Driver).DiscoverNew)},
 	{"NetworkDriver.DiscoverDelete", false, act(driverOf, (*driver.Driver).DiscoverDelete)},
 
-	// The plugin stores pools and addresses, so the engine need not request them again when it starts.
+	// RequiresRequestReplay is false: the plugin persists pools and addresses, so the engine need not request them
+	// again at startup.
 	{"IpamDriver.GetCapabilities", true, static(ipamCapabilities{})},
 	{"IpamDriver.GetDefaultAddressSpaces", true, static(addressSpaces{ipam.AddressSpace, ipam.AddressSpace})},
 	{"IpamDriver.RequestPool", false, answer(whole, (*instance).requestPool)},
@@ -224,13 +231,14 @@ var routes = []route{
 	{"IpamDriver.ReleaseAddress", false, act(ipamOf, (*ipam.IPAM).ReleaseAddress)},
 }
 
-// networkCapabilities adds what engines from 28 on ask.
+// networkCapabilities extends the capabilities response with the field that engine 28 introduced.
 type networkCapabilities struct {
 	network.CapabilitiesResponse
 	GwAllocChecker bool
 }
 
-// capabilities is the first call of an engine that started.
+// capabilities handles NetworkDriver.GetCapabilities. This is the first call that an engine makes, so it also signals
+// that the engine has started.
 func capabilities(_ context.Context, s *server, _ []byte) (any, error) {
 	notify.Send(s.engineStarted)
 	if n, _ := s.gate.Now(); n != nil {
@@ -248,8 +256,9 @@ type addressSpaces struct {
 	LocalDefaultAddressSpace, GlobalDefaultAddressSpace string
 }
 
-// gwAllocCheck has the engine reserve a gateway address in every network, so that no endpoint gets it. Engines from 28 on
-// call it before they request any pool, and only these have networks without IPv4.
+// gwAllocCheck tells the engine to reserve a gateway address in every network, so that the address is never assigned to
+// an endpoint. Engine 28 and later make this call before they request any pool, and only those versions support
+// networks without IPv4.
 func gwAllocCheck(ctx context.Context, s *server, body []byte) (any, error) {
 	req, err := decode[struct{ Options map[string]any }](body)
 	if n, _ := s.gate.Now(); n != nil && err == nil && req.Options["com.docker.network.enable_ipv4"] == false {

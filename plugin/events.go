@@ -22,17 +22,20 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/underlay"
 )
 
-// eventsFile, in the directory of the state, has the events of this host.
+// eventsFile is the name of the event log in the state directory.
 const eventsFile = "events"
 
 const (
-	// lookRest is the least time between two looks at what happened: what comes together is told together.
+	// eventBatchInterval is the minimum time between two checks for events, so that related changes are reported
+	// together.
 	lookRest = 2 * time.Second
-	// problemsShare bounds what looks at problems cost, which need a plan of all networks, to this part of a processor.
+	// problemCheckBackoff limits the CPU usage of problem checks, which need a plan of all networks. After a check, the
+	// next one is delayed by this multiple of the time that the check took.
 	problemsShare = 200
 )
 
-// passes has what the driver did since the last look. All that changes comes by the driver's loop, so this is the only signal.
+// repairQueue collects the repairs that the driver has made since the last check for events, and signals each
+// reconcile. Every change passes through the reconcile loop, so no other trigger is needed.
 type passes struct {
 	mu      sync.Mutex
 	repairs []driver.Repair
@@ -54,13 +57,13 @@ func (p *passes) take() []driver.Repair {
 	return out
 }
 
-// events returns the newest events of this host, the oldest first.
+// events returns the recent events of this host, oldest first.
 func (n *instance) events() []report.Event { return n.history.Newest() }
 
-// observe tells the log what happened.
+// recordEvents watches the instance for changes and adds them to the event log until ctx is canceled.
 func (n *instance) observe(ctx context.Context) error {
 	o := events.NewObserver(n.view())
-	var due time.Time // to look at problems
+	var due time.Time // time of the next problem check
 	for {
 		var soon <-chan time.Time
 		if o.Waiting() {
@@ -87,7 +90,7 @@ func (n *instance) observe(ctx context.Context) error {
 	}
 }
 
-// tell has problems that began or ended among the events, and in the log.
+// recordProblemChanges writes new and resolved problems to the event log and to the plugin log.
 func (n *instance) tell(changes events.Changes) {
 	n.history.Add(changes.Few()...)
 	for _, e := range changes.All() {
@@ -103,7 +106,7 @@ func (n *instance) tell(changes events.Changes) {
 	}
 }
 
-// view looks at this host.
+// eventSnapshot captures the state of this host that the event observer compares.
 func (n *instance) view() events.View {
 	v := events.View{Cluster: n.ledger.ID(), Networks: map[string]string{}, Containers: map[string]events.Container{}, Blocks: map[events.Block]bool{}}
 	if n.gossip.Settled() {
@@ -128,7 +131,8 @@ func (n *instance) view() events.View {
 	return v
 }
 
-// began is the event of a plugin that starts.
+// startEvent returns the event for a plugin start. It inspects the earlier events to report a version change or an
+// unclean shutdown.
 func began(version string, log []report.Event) report.Event {
 	e := report.Event{Kind: "plugin", Text: "isthmus " + version + " started"}
 	i := len(log) - 1
@@ -151,15 +155,18 @@ func began(version string, log []report.Event) report.Event {
 
 var startText = regexp.MustCompile(`^isthmus (\S*) started`)
 
+// stopText is the text of the stop event. It must not change, because every release looks for it in the stored event log to
+// detect an unclean shutdown.
 const stopText = "isthmus stops; packets of containers go on"
 
-// endEvents ends the streams of events, after one that says so.
+// closeEventStreams records the stop event and then ends all event streams.
 func (s *server) endEvents() {
 	s.history.Add(report.Event{Kind: "plugin", Text: stopText})
 	close(s.stopping)
 }
 
-// tellEnd adds the event of an instance that ended, if users have to do with that. What was before goes with the state.
+// recordInstanceExit adds an event if an instance stopped for a reason that matters to users. If the state is about to
+// be deleted, it also clears the earlier events.
 func (s *server) tellEnd(reason error) {
 	text := ""
 	var move underlay.Move
@@ -183,7 +190,8 @@ func (s *server) tellEnd(reason error) {
 	s.history.Add(report.Event{Kind: "plugin", Text: text})
 }
 
-// serveEvents writes the newest events, one a line, and then new ones as they come.
+// serveEvents writes the recent events as JSON lines. If the request asks to follow, it then streams new events as they
+// occur.
 func (s *server) serveEvents(w http.ResponseWriter, r *http.Request) {
 	var since time.Time
 	var err error
@@ -221,7 +229,7 @@ func (s *server) serveEvents(w http.ResponseWriter, r *http.Request) {
 		select {
 		case <-more:
 		case <-s.stopping:
-			ending = true // after the event that says so
+			ending = true // send the stop event first
 		case <-r.Context().Done():
 			return
 		}

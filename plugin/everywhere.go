@@ -35,7 +35,9 @@ func (n *instance) openEverywhere() (err error) {
 	return err
 }
 
-// requestPool is the first call of the engine for a new network, whoever creates it.
+// requestPool handles IpamDriver.RequestPool, which is the engine's first call for a new network, whether a user or the
+// everywhere loop creates it. If both create the network at the same time, the second request releases its pool, waits
+// for the first, and tries again.
 func (n *instance) requestPool(ctx context.Context, req *docker.RequestPoolRequest) (*docker.RequestPoolResponse, error) {
 	for {
 		resp, err := n.ipam.RequestPool(ctx, req)
@@ -52,13 +54,13 @@ func (n *instance) requestPool(ctx context.Context, req *docker.RequestPoolReque
 	}
 }
 
-// networkEngine is the engine in terms of templates, which are the same on all hosts.
+// networkEngine wraps the engine client to work with network templates, which are identical on all hosts.
 type networkEngine struct {
 	*engine.Client
-	socket   string // of the plugin
-	managed  bool   // by the engine
+	socket   string // path of the plugin socket
+	managed  bool   // running as a managed plugin
 	registry func() *cluster.Registry
-	learn    func(listed []engine.Network, driver string) // receives every listing
+	learn    func(listed []engine.Network, driver string) // called with every network list
 	underlay *underlay.Watch
 }
 
@@ -66,7 +68,8 @@ func (n *instance) networkEngine() networkEngine {
 	return networkEngine{n.engine, n.cfg.Socket, managed(), n.ledger.Registry, n.learnNetworks, n.underlay}
 }
 
-// driverName is by which name this host's engine knows isthmus. A managed plugin may have any.
+// driverName returns the name under which the local engine knows isthmus. A managed plugin can be installed under any
+// name.
 func (e networkEngine) driverName(ctx context.Context) (string, error) {
 	socket := path.Base(e.socket)
 	if !e.managed {
@@ -79,7 +82,8 @@ func (e networkEngine) driverName(ctx context.Context) (string, error) {
 	return name, err
 }
 
-// known lists the networks of the engine, unless it is another one than that which this plugin serves.
+// listNetworks returns the engine's networks. It fails if the Docker socket belongs to a different engine than the one
+// that this plugin serves.
 func (e networkEngine) known(ctx context.Context) ([]engine.Network, error) {
 	name, err := e.driverName(ctx)
 	if err != nil {
@@ -108,7 +112,7 @@ func (e networkEngine) Networks(ctx context.Context) ([]everywhere.Network, erro
 	}
 	out := make([]everywhere.Network, 0, len(listed))
 	for _, n := range listed {
-		ours := n.Driver == name && n.Scope != "swarm" // a Swarm has its networks on all instances by itself
+		ours := n.Driver == name && n.Scope != "swarm" // Swarm distributes its own networks
 		out = append(out, everywhere.Network{ID: n.ID, Template: templateOf(n, name, e.registry()), Ours: ours})
 	}
 	return out, nil
@@ -124,7 +128,7 @@ func (e networkEngine) Create(ctx context.Context, t cluster.Template) (string, 
 		return "", problem.New(problem.NetworkRefused, problem.Facts{Subject: t.Name})
 	}
 	id, err := e.CreateNetwork(ctx, detailsOf(t, name))
-	if refusal, ok := errors.AsType[*engine.Error](err); ok { // which is that of this driver, as a rule
+	if refusal, ok := errors.AsType[*engine.Error](err); ok { // usually an error from this driver
 		return "", errors.New(strings.TrimPrefix(refusal.Message, "NetworkDriver.CreateNetwork: create network: "))
 	}
 	if err != nil || !t.NoIPv4 {
@@ -135,7 +139,7 @@ func (e networkEngine) Create(ctx context.Context, t cluster.Template) (string, 
 		return "", err
 	}
 	for _, n := range made {
-		if n.ID == id && !n.Template.NoIPv4 { // it has a subnet more, and would be another network
+		if n.ID == id && !n.Template.NoIPv4 { // the engine added an IPv4 subnet, which makes it a different network
 			return "", errors.Join(errors.New("Docker before version 28 cannot create a network without IPv4; upgrade Docker on this host"), e.Remove(ctx, id))
 		}
 	}
@@ -151,8 +155,9 @@ func (e networkEngine) Remove(ctx context.Context, id string) error {
 	return err
 }
 
-// templateOf is what a network was made from. Engines also list gateways that they were given by the IPAM driver. A gateway
-// that the cluster agreed about is left out, since all hosts are given the same.
+// templateOf returns the template from which a network was created. The engine also lists gateways that the IPAM driver
+// assigned. The template omits a gateway that is recorded in the cluster state, because every host is assigned the same
+// one.
 func templateOf(n engine.Network, driver string, r *cluster.Registry) cluster.Template {
 	t := cluster.Template{
 		Name: n.Name, Internal: n.Internal, Attachable: n.Attachable, IPv6: n.EnableIPv6, NoIPv4: n.EnableIPv4 != nil && !*n.EnableIPv4,
@@ -164,7 +169,7 @@ func templateOf(n engine.Network, driver string, r *cluster.Registry) cluster.Te
 	for _, c := range n.IPAM.Config {
 		prefix, err := netip.ParsePrefix(c.Subnet)
 		if err != nil {
-			continue // of a network without addresses
+			continue // a network without addresses
 		}
 		s := cluster.Subnet{Prefix: prefix.Masked()}
 		s.Range, _ = netip.ParsePrefix(c.IPRange)
@@ -187,7 +192,7 @@ func templateOf(n engine.Network, driver string, r *cluster.Registry) cluster.Te
 	return t
 }
 
-// detailsOf is the opposite of templateOf.
+// networkFromTemplate is the inverse of templateOf.
 func detailsOf(t cluster.Template, driver string) engine.Network {
 	n := engine.Network{
 		Name: t.Name, Driver: driver, Internal: t.Internal, Attachable: t.Attachable, EnableIPv6: t.IPv6, Labels: t.Labels, Options: t.Options,
@@ -218,7 +223,7 @@ func detailsOf(t cluster.Template, driver string) engine.Network {
 	return n
 }
 
-// filled returns nil for an empty map, so that templates can be compared.
+// cloneOrNil returns a copy of m, or nil if m is empty, so that templates can be compared.
 func filled(m map[string]string) map[string]string {
 	if len(m) == 0 {
 		return nil

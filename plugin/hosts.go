@@ -18,11 +18,11 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
-// What hosts ask each other.
+// RPC methods between hosts.
 const (
-	recallMethod = "ipam.recall" // give back one address of a pool, or what is not used of it
-	claimsMethod = "ipam.claims" // whether a block, or a part of it, is kept
-	routesMethod = "host.routes" // where its routes lead
+	recallMethod = "ipam.recall" // release one address of a pool, or its unused addresses
+	claimsMethod = "ipam.claims" // check whether the host still holds all or part of a block
+	routesMethod = "host.routes" // list the destinations in the host's routing table
 )
 
 type recallRequest struct {
@@ -40,10 +40,10 @@ type routesReply struct {
 	Routes []netip.Prefix `json:"routes"`
 }
 
-// routesMost bounds an answer: a host with a full routing table sends a part of it.
+// maxRoutes limits the size of a routes reply. A host with a full routing table sends only part of it.
 const routesMost = 4096
 
-// answerOthers answers what other hosts ask.
+// registerHostRPCs registers the handlers for the RPC methods above.
 func (n *instance) answerOthers() {
 	transport.Handle(n.transport, recallMethod, func(ctx context.Context, _ cluster.HostID, req recallRequest) (struct{}, error) {
 		return struct{}{}, n.ipam.Recalled(ctx, req.Pool, req.Addr)
@@ -57,7 +57,7 @@ func (n *instance) answerOthers() {
 	})
 }
 
-// otherHosts asks the other hosts, and is ipam.Others.
+// hostClient makes RPCs to the other hosts. It implements ipam.Others.
 type otherHosts struct {
 	*memberRoutes
 	self      cluster.HostID
@@ -79,7 +79,7 @@ func (o otherHosts) StillClaims(ctx context.Context, host cluster.HostID, claim 
 	return reply.Keeps, err
 }
 
-// callHost asks one host.
+// callHost makes an RPC to the host with the given ID.
 func callHost[Req, Resp any](ctx context.Context, o otherHosts, host cluster.HostID, method string, req Req) (resp Resp, err error) {
 	at, err := o.address(host)
 	if err == nil {
@@ -91,7 +91,7 @@ func callHost[Req, Resp any](ctx context.Context, o otherHosts, host cluster.Hos
 	return resp, nil
 }
 
-// address is where gossip has a host, else where the registry has it.
+// address returns the address of a host according to gossip, falling back to the cluster state.
 func (o otherHosts) address(host cluster.HostID) (netip.AddrPort, error) {
 	at, ok := o.addresses()[host]
 	if !ok {
@@ -103,7 +103,7 @@ func (o otherHosts) address(host cluster.HostID) (netip.AddrPort, error) {
 	return at, nil
 }
 
-// addresses lists where gossip has the other hosts, also those of earlier runs.
+// addresses returns the addresses that gossip has for the other hosts, including addresses stored by earlier runs.
 func (o otherHosts) addresses() map[cluster.HostID]netip.AddrPort {
 	out := map[cluster.HostID]netip.AddrPort{}
 	for _, m := range o.gossip.Members() {
@@ -114,7 +114,8 @@ func (o otherHosts) addresses() map[cluster.HostID]netip.AddrPort {
 	return out
 }
 
-// shareAddresses passes these to the ledger, which finds voters by them that moved.
+// shareAddresses passes the addresses from gossip to the ledger whenever they change, so that the ledger can find
+// voters that have moved.
 func (o otherHosts) shareAddresses(ctx context.Context) error {
 	changed := o.gossip.Subscribe()
 	for {
@@ -127,16 +128,17 @@ func (o otherHosts) shareAddresses(ctx context.Context) error {
 	}
 }
 
-// Claims yields the blocks that other hosts publish by gossip.
+// Claims yields the blocks that other hosts publish via gossip.
 func (o otherHosts) Claims() iter.Seq2[cluster.HostID, cluster.Claim] {
 	return cluster.ClaimsOfOthers(o.gossip.Streams(), o.ledger.Registry(), o.self)
 }
 
-// routesBound is how long the members may take to answer: Docker waits for the pool meanwhile.
+// routesTimeout limits the wait for the routes of other members, because Docker is waiting for the pool in the
+// meantime.
 const routesBound = time.Second
 
-// memberRoutes knows where the routes of all members lead: pools that the cluster picks must not overlap them. For a
-// member that is down, its last answer counts.
+// memberRoutes collects the route destinations of all members, which automatically chosen pools must not overlap. For a
+// member that is down, it uses the last reply.
 type memberRoutes struct {
 	own     func(ctx context.Context) ([]netip.Prefix, error)
 	members func() []cluster.Member
@@ -149,7 +151,8 @@ type memberRoutes struct {
 	answers map[cluster.HostID][]netip.Prefix
 }
 
-// Routes lists them, sorted, each once. It fails only if this host's own routes are not known.
+// Routes returns the route destinations of all members, sorted and without duplicates. It fails only if the local
+// routes cannot be read.
 func (r *memberRoutes) Routes(ctx context.Context) ([]netip.Prefix, error) {
 	all, err := r.own(ctx)
 	if err != nil {
@@ -174,8 +177,9 @@ func (r *memberRoutes) Routes(ctx context.Context) ([]netip.Prefix, error) {
 			if r.answers == nil {
 				r.answers = map[cluster.HostID][]netip.Prefix{}
 			}
-			// A default route in parts, as VPNs make it, takes no subnet from other hosts. This host's own has to count: its
-			// engine would refuse one pool after the other (requestPoolHelper in libnetwork).
+			// VPNs split the default route into a few large prefixes. Ignore such prefixes from other hosts, so that
+			// they do not rule out any subnet. Local ones must be kept, because the local engine would reject one pool
+			// after another (requestPoolHelper in libnetwork).
 			r.answers[m.ID] = slices.DeleteFunc(routes, func(p netip.Prefix) bool { return p.Bits() < 4 })
 		})
 	}
@@ -189,7 +193,7 @@ func (r *memberRoutes) Routes(ctx context.Context) ([]netip.Prefix, error) {
 	return slices.Compact(all), nil
 }
 
-// askRoutes is memberRoutes.ask over the transport.
+// fetchRoutes returns an implementation of memberRoutes.fetch that uses the transport.
 func askRoutes(t *transport.Transport) func(context.Context, netip.AddrPort) ([]netip.Prefix, error) {
 	return func(ctx context.Context, at netip.AddrPort) ([]netip.Prefix, error) {
 		reply, err := transport.Call[routesRequest, routesReply](ctx, t, at, routesMethod, routesRequest{})

@@ -34,14 +34,14 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/underlay"
 )
 
-// Reasons for which an instance ends while the plugin goes on.
+// These errors stop an instance without stopping the plugin process.
 var (
 	errAdopted = errors.New("this machine took over the identity of another machine")
 	errReset   = errors.New("this host was reset")
 	errLeft    = errors.New("this host left its cluster; to join again, disable and enable the plugin, or restart it")
 )
 
-// instance is all parts of the plugin, plugged together for one underlay address.
+// instance holds all components of the plugin, wired together for one underlay address and one cluster key.
 type instance struct {
 	cfg      config.Config
 	id       cluster.HostID
@@ -49,9 +49,9 @@ type instance struct {
 	kernel   kernel.Kernel
 	log      logrus.FieldLogger
 
-	keyKept  bool       // see keepKey
-	key      clusterKey // what the key became since: the one in use, which cfg.Secret need not be
-	keyFiles sync.Mutex // guards the files of a rotation
+	keyKept  bool       // see loadKey
+	key      clusterKey // the key in use; differs from cfg.Secret after a rotation
+	keyFiles sync.Mutex // guards the key rotation files
 
 	db        *bbolt.DB
 	transport *transport.Transport
@@ -66,7 +66,7 @@ type instance struct {
 	router     *underlay.Router
 	rival      *underlay.Rival
 	lookout    *underlay.Lookout
-	wasCutOff  atomic.Bool // by what the lookout found last
+	wasCutOff  atomic.Bool // the last liveness check found this host isolated
 	lan        *lanProbe
 	dhcp       *dhcpLeases
 	bgp        *bgpRoutes
@@ -84,19 +84,19 @@ type instance struct {
 	networkNames networkNames
 	localBridges localBridges
 
-	history       *events.Log // of the server
-	web           *web        // of the server
+	history       *events.Log // owned by the server
+	web           *web        // owned by the server
 	health        *health.Watch
 	knownProblems *events.Problems
 	passes        passes
 
-	near6, far6 netip.Addr // as info returned last
+	near6, far6 netip.Addr // last values returned by hostInfo
 
-	end chan error // why to end
+	end chan error // receives the reason for stopping; see stop
 }
 
-// info is what gossip tells other hosts about this one. An address that cannot be looked up now stays as it was, since
-// other hosts route by it. One goroutine calls it at a time.
+// hostInfo returns the information about this host that gossip publishes. If the IPv6 forwarding addresses cannot be
+// looked up, it keeps the previous ones, because other hosts use them as next hops. It is not safe for concurrent use.
 func (n *instance) info(ctx context.Context, u kernel.UnderlayLink) cluster.HostInfo {
 	near, far, err := n.kernel.ForwardingAddrs6(ctx, u.Name)
 	if err != nil {
@@ -110,8 +110,8 @@ func (n *instance) info(ctx context.Context, u kernel.UnderlayLink) cluster.Host
 	}
 }
 
-// Run runs all parts until ctx ends, one of them fails, or stop is called. It leaves the kernel as it is. The transport
-// ends last, so that its end is no failure for the others.
+// Run runs all components until ctx is canceled, a component fails, or stop is called. It leaves the kernel state in
+// place. The transport stops last, so that the other components do not see its shutdown as a failure.
 func (n *instance) Run(ctx context.Context) error {
 	below, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	defer cancel()
@@ -124,7 +124,7 @@ func (n *instance) Run(ctx context.Context) error {
 		return nil
 	})
 	group, ctx := errgroup.WithContext(ctx)
-	// Users may meet these names in errors.
+	// These names appear in error messages.
 	for name, run := range map[string]func(context.Context) error{
 		"cluster state": func(ctx context.Context) error {
 			n.router.AskFirst(ctx, n.ledger.ID() == "")
@@ -174,7 +174,7 @@ func (n *instance) Run(ctx context.Context) error {
 	return errors.Join(err, wire.Wait())
 }
 
-// runRestarter retries failed starts of containers, unless the user withholds the engine's socket.
+// runRestarter retries failed container starts. It does nothing if the user has disabled access to the Docker socket.
 func (n *instance) runRestarter(ctx context.Context) error {
 	if n.engine.Withheld() {
 		return nil
@@ -182,7 +182,8 @@ func (n *instance) runRestarter(ctx context.Context) error {
 	return n.restarter.Run(ctx)
 }
 
-// runGossip says that the plugin stops before gossip ends.
+// runGossip runs gossip. When ctx is canceled, it announces to the other hosts that the plugin is stopping before it
+// shuts gossip down.
 func (n *instance) runGossip(ctx context.Context) error {
 	running, end := context.WithCancel(context.WithoutCancel(ctx))
 	defer end()
@@ -190,11 +191,11 @@ func (n *instance) runGossip(ctx context.Context) error {
 	return n.gossip.Run(running)
 }
 
-// discard closes what openInstance opened of an instance that will not run.
+// discard releases the resources of a fully or partly opened instance that will never run.
 func (n *instance) discard() error {
 	var err error
 	if n.transport != nil {
-		// Run closes the port when it ends, here at once.
+		// The transport closes its port when Run returns, so run it with a canceled context.
 		over, cancel := context.WithCancel(context.Background())
 		cancel()
 		err = n.transport.Run(over)
@@ -202,7 +203,7 @@ func (n *instance) discard() error {
 	return errors.Join(err, n.close())
 }
 
-// close closes what the parts share.
+// close closes the resources that the components share.
 func (n *instance) close() error {
 	n.engine.Close()
 	if n.prober != nil {
@@ -217,7 +218,7 @@ func (n *instance) close() error {
 	return nil
 }
 
-// stop ends the instance, for a reason.
+// stop makes Run return with the given reason. It does not block.
 func (n *instance) stop(reason error) {
 	select {
 	case n.end <- reason:
@@ -225,10 +226,11 @@ func (n *instance) stop(reason error) {
 	}
 }
 
-// retryEvery is the pause after an instance failed, or could not be opened. Calls get the reason meanwhile.
+// retryInterval is the delay before the server opens a new instance after a failure. Calls that fail in the meantime
+// report the cause of the failure.
 const retryEvery = 2 * time.Second
 
-// runInstances opens the next instance when one ends, until ctx ends.
+// runInstances runs one instance after another until ctx is canceled.
 func (s *server) runInstances(ctx context.Context) error {
 	var last string
 	for ctx.Err() == nil {
@@ -242,7 +244,7 @@ func (s *server) runInstances(ctx context.Context) error {
 			continue
 		case errors.Is(err, errLeft):
 			s.log.Info("this host left its cluster")
-			// A host that left does not join again by itself, even if its state could not be deleted.
+			// A host that has left must not rejoin automatically, even if its state could not be deleted.
 			reason := errLeft
 			if err := wipe(s.cfg.State); err != nil {
 				reason = errors.Join(errLeft, err)
@@ -262,7 +264,7 @@ func (s *server) runInstances(ctx context.Context) error {
 			return nil
 		}
 		s.gate.Shut(err)
-		if err.Error() != last { // once, although it is tried again and again
+		if err.Error() != last { // log a recurring error only once
 			last = err.Error()
 			s.log.WithError(err).Error("not ready")
 		}
@@ -289,14 +291,15 @@ func (s *server) runInstance(ctx context.Context) error {
 	return errors.Join(err, n.close())
 }
 
-// closeKernel closes the real kernel. The fake has no Close.
+// closeKernel closes k if it has a Close method. The fake kernel of the tests does not.
 func closeKernel(k kernel.Kernel) {
 	if c, ok := k.(interface{ Close() }); ok {
 		c.Close()
 	}
 }
 
-// gate has calls wait for an instance. Without one it has the reason.
+// gate makes calls wait until an instance is available. While there is no instance, it holds an error that explains
+// why.
 type gate struct {
 	mu       sync.Mutex
 	instance *instance
@@ -308,10 +311,10 @@ func newGate() *gate {
 	return &gate{reason: errors.New("isthmus is starting"), changed: make(chan struct{})}
 }
 
-// Open lets calls through to n.
+// Open makes n available to waiting and future calls.
 func (g *gate) Open(n *instance) { g.set(n, nil) }
 
-// Shut has calls wait. They fail with reason when they cannot wait longer.
+// Block makes calls wait for the next instance. Calls that time out fail with reason.
 func (g *gate) Shut(reason error) { g.set(nil, reason) }
 
 func (g *gate) set(n *instance, reason error) {
@@ -322,7 +325,7 @@ func (g *gate) set(n *instance, reason error) {
 	g.changed = make(chan struct{})
 }
 
-// Now returns the instance, or nil and the reason.
+// Current returns the current instance without waiting, or nil and the reason why there is none.
 func (g *gate) Now() (*instance, error) {
 	n, _, reason := g.now()
 	return n, reason
@@ -334,7 +337,8 @@ func (g *gate) now() (*instance, <-chan struct{}, error) {
 	return g.instance, g.changed, g.reason
 }
 
-// Wait returns the instance, as soon as there is one, for at most callWait.
+// Wait returns the instance as soon as one is available. It waits for at most instanceWaitTimeout, and fails
+// immediately if the settings are invalid.
 func (g *gate) Wait(ctx context.Context) (*instance, error) {
 	ctx, cancel := context.WithTimeout(ctx, callWait)
 	defer cancel()
@@ -354,7 +358,7 @@ func (g *gate) Wait(ctx context.Context) (*instance, error) {
 	}
 }
 
-// Next waits until there is another instance than n, and fails with the reason why there is none.
+// WaitNext waits until an instance other than n is available. If none becomes available, it returns the reason.
 func (g *gate) Next(ctx context.Context, n *instance) error {
 	for {
 		is, changed, reason := g.now()

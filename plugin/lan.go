@@ -13,17 +13,18 @@ import (
 	"github.com/isthmus-net/isthmus/internal/lan"
 )
 
-// lanProbeBound is how long a container may wait for answers. Without one the address is free.
+// lanProbeTimeout is how long a starting container waits for replies to an address probe. Without a reply, the address
+// is considered free.
 const lanProbeBound = time.Second
 
-// lanProbe asks by ARP and neighbour discovery who else on the LANs of this host's networks has an address.
+// lanProbe uses ARP and neighbor discovery to check whether an address is already in use on the LAN of a network.
 type lanProbe struct {
 	prober *lan.Prober
 	driver *lateDriver
 	log    logrus.FieldLogger
 
 	mu    sync.Mutex
-	asked map[cluster.PoolKey]string // links by which pools were asked for
+	asked map[cluster.PoolKey]string // the interface on which each pool was probed
 }
 
 // Probe implements ipam.LAN.
@@ -47,7 +48,8 @@ func (p *lanProbe) Probe(ctx context.Context, pool cluster.PoolKey, a netip.Addr
 	return mac.String(), true
 }
 
-// holder is the Probe of the DHCP leases: who answers on a link for an address.
+// holder returns the MAC address that answers for a on the given interface, or "" if none does. The DHCP client uses it
+// as its address probe.
 func (p *lanProbe) holder(ctx context.Context, link string, a netip.Addr) string {
 	if mac, taken := p.ask(ctx, link, a); taken {
 		return mac.String()
@@ -82,7 +84,7 @@ func (p *lanProbe) Conflicts(pool cluster.PoolKey) []netip.Addr {
 	return out
 }
 
-// forget ends the probes on a link that no pool has any more.
+// forget drops the entry for a pool, and stops probing on its interface if no other pool uses that interface.
 func (p *lanProbe) forget(pool cluster.PoolKey) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -17,7 +17,7 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-// addLeaving registers the requests by which a host or a network leaves the cluster.
+// addLeaveHandlers registers the requests that remove a host or a network from the cluster.
 func (s *server) addLeaving(mux *http.ServeMux) {
 	mux.HandleFunc("POST "+report.Path+"node/rm", post(s, 60*time.Second, withInstance((*instance).remove)))
 	mux.HandleFunc("POST "+report.Path+"leave", post(s, 60*time.Second, withInstance((*instance).leave)))
@@ -25,7 +25,7 @@ func (s *server) addLeaving(mux *http.ServeMux) {
 	mux.HandleFunc("POST "+report.Path+"networks/forget", post(s, 30*time.Second, withInstance((*instance).forget)))
 }
 
-// remove takes a host out of the cluster for good.
+// remove permanently removes another host from the cluster.
 func (n *instance) remove(ctx context.Context, req report.RemoveRequest) (report.Removed, error) {
 	before := n.ledger.Registry()
 	h, err := findHost(before, n.gossip.Members(), req.What, req.Dead)
@@ -55,8 +55,9 @@ func (n *instance) remove(ctx context.Context, req report.RemoveRequest) (report
 	return r, nil
 }
 
-// findHost finds a host by name or id. Members come before removed hosts. Of several removed hosts any will do, since
-// removing one again changes nothing, unless it is dead: that frees what is kept for it.
+// findHost looks up a host by name or ID, preferring members over removed hosts. If several removed hosts match, it
+// returns any of them, because removing a host again has no effect. The exception is dead, which frees the addresses
+// reserved for that host and therefore requires a unique match.
 func findHost(r *cluster.Registry, members []cluster.Member, what string, dead bool) (cluster.Host, error) {
 	if what == "" {
 		return cluster.Host{}, errors.New("specify a host by name or ID")
@@ -83,7 +84,7 @@ func findHost(r *cluster.Registry, members []cluster.Member, what string, dead b
 	return cluster.Host{}, fmt.Errorf("unknown host %s; the cluster has these hosts: %s", what, strings.Join(names, ", "))
 }
 
-// whichHost tells a host from another of its name.
+// describeHost returns the ID and address of a host, to distinguish it from another host with the same name.
 func whichHost(h cluster.Host, members []cluster.Member) string {
 	if i := slices.IndexFunc(members, func(m cluster.Member) bool { return m.ID == h.ID }); i >= 0 {
 		return fmt.Sprintf("%s (%s)", h.ID, members[i].Address.Addr())
@@ -91,8 +92,8 @@ func whichHost(h cluster.Host, members []cluster.Member) string {
 	return string(h.ID)
 }
 
-// leave gives back all that this host holds in the cluster, and ends the instance. It removes the networks that all hosts have,
-// and refuses while this one has others.
+// leave releases everything that this host holds in the cluster and stops the instance. It removes the local copies of
+// everywhere=on networks, and fails if the host has any other network.
 func (n *instance) leave(ctx context.Context, _ struct{}) (_ report.Left, failed error) {
 	if c := n.driver.Attached(ctx); c > 0 {
 		return report.Left{}, fmt.Errorf("leave: %d local containers are attached to isthmus networks; remove the containers and their networks first", c)
@@ -109,7 +110,7 @@ func (n *instance) leave(ctx context.Context, _ struct{}) (_ report.Left, failed
 	var held, ids []string
 	for _, net := range n.driver.Held() {
 		held = append(held, fmt.Sprintf("%s (%s)", strings.Join(n.networkNames.of(net.Docker), ", "), report.PoolsText(net.Pools)))
-		ids = append(ids, strings.ReplaceAll(report.DockerText(net.Docker), ",", " ")) // to type, since a name may be any text
+		ids = append(ids, strings.ReplaceAll(report.DockerText(net.Docker), ",", " ")) // use IDs in the command, because a name can contain any text
 	}
 	if len(held) > 0 {
 		return report.Left{}, fmt.Errorf("leave: this host still has the networks %s; run `docker network rm %s` first, and `isthmus networks forget` for networks that no longer exist in Docker",
@@ -133,10 +134,10 @@ func (n *instance) leave(ctx context.Context, _ struct{}) (_ report.Left, failed
 	return report.Left{}, nil
 }
 
-// readyBound is how long a reset waits for the new host.
+// readyTimeout is how long a reset waits for the next instance.
 const readyBound = 15 * time.Second
 
-// reset resets this host, and answers when the new one takes calls of Docker.
+// reset resets this host and returns once the new instance accepts calls from Docker.
 func (s *server) reset(ctx context.Context, req report.ResetRequest) (report.Reset, error) {
 	old, done, err := s.resetNow(ctx, req)
 	if err != nil {
@@ -150,7 +151,7 @@ func (s *server) reset(ctx context.Context, req report.ResetRequest) (report.Res
 	return done, nil
 }
 
-// resetNow returns the instance that there was, if any.
+// resetNow resets this host and returns the instance that was running, if any.
 func (s *server) resetNow(ctx context.Context, req report.ResetRequest) (*instance, report.Reset, error) {
 	n, _ := s.gate.Now()
 	if n == nil {
@@ -166,7 +167,8 @@ func (s *server) resetNow(ctx context.Context, req report.ResetRequest) (*instan
 	return n, done, err
 }
 
-// resetUnready resets this host without an instance: damaged state may keep one from opening.
+// resetUnready resets this host while no instance is running, which happens when corrupt state prevents one from
+// opening.
 func (s *server) resetUnready(ctx context.Context, req report.ResetRequest, reason error) (report.Reset, error) {
 	if !req.Force {
 		return report.Reset{}, fmt.Errorf("reset: cannot check for attached containers (use --force if there are none), because isthmus is not ready: %w", reason)
@@ -180,20 +182,20 @@ func (s *server) resetUnready(ctx context.Context, req report.ResetRequest, reas
 	return report.Reset{Left: []string{"the host was reset without loading its state: " + reason.Error()}}, resetWithout(ctx, k, s.cfg.State)
 }
 
-// reset removes the networks of this host, gives back what it holds in the cluster as far as that can be reached, and
-// ends the instance. The server deletes the state then.
+// reset removes the networks of this host, releases its resources in the cluster if the cluster is reachable, and stops
+// the instance. The server then deletes the state.
 func (n *instance) reset(ctx context.Context, req report.ResetRequest) (report.Reset, error) {
 	if !req.Force {
 		if err := n.mayReset(ctx); err != nil {
 			return report.Reset{}, err
 		}
 	}
-	served := n.ledger.Status().Reachable // a voter that resigns has no leader for a moment
+	served := n.ledger.Status().Reachable // check first: resigning leaves a voter briefly without a leader
 	if err := n.resign(ctx); err != nil && !req.Force {
 		return report.Reset{}, err
 	}
 	n.log.Warn("resetting this host")
-	n.dhcp.releaseAll(ctx) // as long as there are links to the LANs
+	n.dhcp.releaseAll(ctx) // while the interfaces to the LANs still exist
 	if err := n.driver.Reset(ctx); err != nil {
 		return report.Reset{}, fmt.Errorf("reset: %w", err)
 	}
@@ -212,7 +214,7 @@ func (n *instance) reset(ctx context.Context, req report.ResetRequest) (report.R
 	return report.Reset{Left: left}, nil
 }
 
-// mayReset refuses a reset while containers are attached, or if the cluster would lose its only voter.
+// checkReset rejects a reset if containers are attached or if the cluster would lose its only voter.
 func (n *instance) mayReset(ctx context.Context) error {
 	if c := n.driver.Attached(ctx); c > 0 {
 		return fmt.Errorf("reset: %d local containers are attached to isthmus networks; stop them, or disconnect them with `isthmus reset --force`", c)
@@ -232,13 +234,14 @@ func (n *instance) mayReset(ctx context.Context) error {
 	return nil
 }
 
-// isOutcast reports whether the cluster has no place for this host: it holds nothing there, and nobody listens to it.
+// isRejected reports whether the cluster rejects this host. Such a host holds nothing in the cluster, and other hosts
+// ignore its messages.
 func isOutcast(st ledger.Status) bool {
 	return st.Refused == cluster.Forgotten || st.Refused == cluster.Clone
 }
 
-// resign hands on this host's vote, before anything is removed: a voter that is reset with its vote counts as failed until
-// a majority replaces it. It fails if the host keeps its vote, and the other voters are no majority.
+// resign hands over the voter role before anything is removed. Otherwise the reset host would count as a failed voter
+// until a quorum replaces it. resign fails if the handover fails and the other voters have no quorum without this host.
 func (n *instance) resign(ctx context.Context) error {
 	if st := n.ledger.Status(); st.Role != ledger.Voter || st.Quorum.Voters == 1 || isOutcast(st) {
 		return nil
@@ -252,9 +255,10 @@ func (n *instance) resign(ctx context.Context) error {
 	return nil
 }
 
-// majorityWithout fails if the other voters have no quorum without this host. A leader knows which voters are healthy. During
-// an election, gossip decides, provided that this host reaches a quorum. Otherwise this host may be the partitioned one, so
-// every voter that has not left counts as available.
+// checkQuorumWithout returns an error if the other voters would have no quorum without this host. If there is a leader,
+// its view of which voters are healthy is used. During an election, the view of gossip is used, provided that this host
+// reaches a quorum. Otherwise this host may be the partitioned one, so every voter that has not left counts as
+// available.
 func majorityWithout(host cluster.HostID, st ledger.Status, members []cluster.Member) error {
 	states := map[cluster.HostID]cluster.MemberState{}
 	for _, m := range members {
@@ -290,23 +294,23 @@ func majorityWithout(host cluster.HostID, st ledger.Status, members []cluster.Me
 		remain, st.Quorum.Voters, st.Quorum.Needed, remedy)
 }
 
-// How long the cluster may delay a reset.
+// These timeouts limit how long the cluster can delay a reset.
 const (
 	resignBound   = 20 * time.Second
-	giveBackBound = 25 * time.Second // where a leader serves this host
-	aloneBound    = 5 * time.Second  // where none does
+	giveBackBound = 25 * time.Second // if this host has a leader
+	aloneBound    = 5 * time.Second  // if it has no leader
 	goodByeBound  = 3 * time.Second
 )
 
-// giveBack takes this host out of the cluster with all that it holds, and returns what failed. served says that a leader served
-// it a moment ago.
+// releaseResources removes this host and everything it holds from the cluster state, and returns the messages of the
+// steps that failed. hadLeader indicates that the host could reach a leader a moment ago.
 func (n *instance) giveBack(ctx context.Context, served bool) (left []string) {
 	for _, p := range n.ipam.Status() {
 		if err := n.ipam.Forget(ctx, p.Pool); err != nil {
 			left = append(left, err.Error())
 		}
 	}
-	if err := n.ipam.Drain(); err != nil { // it keeps addresses that a container is about to use
+	if err := n.ipam.Drain(); err != nil { // Drain keeps addresses that a container is about to use
 		n.log.WithError(err).Debug("cannot release all address blocks")
 	}
 	for begun := time.Now(); ; {
@@ -325,7 +329,7 @@ func (n *instance) giveBack(ctx context.Context, served bool) (left []string) {
 	}
 }
 
-// proposeAll stops at the first command that fails.
+// proposeAll proposes the commands in order and stops at the first failure.
 func (n *instance) proposeAll(ctx context.Context, commands []cluster.Command, until time.Time) error {
 	ctx, cancel := context.WithDeadline(ctx, until)
 	defer cancel()
@@ -337,7 +341,8 @@ func (n *instance) proposeAll(ctx context.Context, commands []cluster.Command, u
 	return nil
 }
 
-// departure is the fewest commands that take a host out of the cluster. The last one ends its leases, however many they are.
+// leaveCommands returns the shortest sequence of commands that removes a host from the cluster. The final command
+// releases all its leases, however many there are.
 func departure(r *cluster.Registry, host cluster.HostID) (out []cluster.Command) {
 	for _, net := range r.Networks {
 		if slices.Contains(net.Holders, host) {
@@ -347,7 +352,7 @@ func departure(r *cluster.Registry, host cluster.HostID) (out []cluster.Command)
 	return append(out, cluster.Command{Leave: &cluster.Leave{}})
 }
 
-// resetWithout clears a host without an instance: what isthmus made in the kernel, and the state.
+// resetOffline resets a host without an instance. It removes all isthmus objects from the kernel and deletes the state.
 func resetWithout(ctx context.Context, k kernel.Kernel, state string) error {
 	have, err := k.Dump(ctx)
 	if err != nil {
@@ -362,8 +367,8 @@ func resetWithout(ctx context.Context, k kernel.Kernel, state string) error {
 	return wipe(state)
 }
 
-// forget removes a network that Docker does not have any more, with its addresses. It also removes pools that are kept
-// in case a removed network returns.
+// forget removes a network that no longer exists in Docker, along with its addresses. It also removes the spare pools
+// that are retained in case a removed network is created again.
 func (n *instance) forget(ctx context.Context, req report.ForgetRequest) (report.Forgotten, error) {
 	if req.What == "" {
 		return report.Forgotten{}, badRequest{errors.New("forget network: specify a Docker network ID, VNI or subnet")}
@@ -385,7 +390,7 @@ func (n *instance) forget(ctx context.Context, req report.ForgetRequest) (report
 	return report.Forgotten{Pools: report.List(pools)}, errors.Join(errs...)
 }
 
-// keptWith lists the kept pools that match, and the other kept pools of their networks.
+// relatedSparePools returns the spare pools that match, plus the other spare pools of the same networks.
 func keptWith(kept []cluster.PoolKey, r *cluster.Registry, match func(cluster.PoolKey) bool) []cluster.PoolKey {
 	found := slices.DeleteFunc(slices.Clone(kept), func(p cluster.PoolKey) bool { return !match(p) })
 	all := slices.Clone(found)

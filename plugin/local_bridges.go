@@ -16,7 +16,7 @@ import (
 type localBridges struct {
 	mu     sync.Mutex
 	names  []string // sorted
-	driver string   // the name by which the engine knows isthmus
+	driver string   // the name under which the engine knows isthmus
 }
 
 // update finds these networks in the engine's list, and logs the new ones.

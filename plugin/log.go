@@ -12,8 +12,9 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/config"
 )
 
-// logStreams returns where lines below the level error go, and where errors go. Whatever a line says, dockerd logs a managed
-// plugin's stdout at level info and its stderr at level error (moby, daemon/pkg/plugin/manager.go).
+// logStreams returns the stream for lines below error level and the stream for errors. Regardless of their content,
+// dockerd logs a managed plugin's stdout at info level and its stderr at error level (moby,
+// daemon/pkg/plugin/manager.go).
 func logStreams(managed bool) (out, errOut io.Writer) {
 	if managed {
 		return os.Stdout, os.Stderr

@@ -18,14 +18,16 @@ import (
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
-// nameService has this host's containers found by name, and find others.
+// nameService bundles the service discovery components, which publish the names of local containers and resolve names
+// for them.
 type nameService struct {
 	containers *engine.Containers
 	publisher  *names.Publisher
 	service    *names.Service
 }
 
-// openNames opens it, before the driver: what that publishes goes through it.
+// openNames opens service discovery. It must run before openDriver, because the driver publishes its records through
+// the name publisher.
 func (n *instance) openNames() error {
 	n.names.containers = engine.NewContainers(n.engine, n.logOf("engine"))
 	n.names.publisher = &names.Publisher{Local: forNames{n}, Gossip: n.gossip}
@@ -35,13 +37,13 @@ func (n *instance) openNames() error {
 	return nil
 }
 
-// forNames is the instance as package names sees it.
+// namesAdapter exposes the instance to package names.
 type forNames struct{ *instance }
 
 func (n forNames) Endpoints() map[string]engine.Endpoint { return n.names.containers.Endpoints() }
 func (n forNames) NameByCall(r cluster.Record) string    { return n.nameByCall(r) }
 
-// containerIn returns the name of the container in a sandbox; empty if the engine has not told it.
+// containerIn returns the name of the container in a sandbox, or "" if the engine has not reported it.
 func (s *nameService) containerIn(sandbox string) string {
 	for _, e := range s.containers.Endpoints() {
 		if e.Sandbox == sandbox {
@@ -51,7 +53,8 @@ func (s *nameService) containerIn(sandbox string) string {
 	return ""
 }
 
-// nameByCall returns the name of a container that engines from 29 on told with the request for its address.
+// nameFromRequest returns the container name that came with the request for the record's address. Only engine 29 and
+// later send it.
 func (n *instance) nameByCall(r cluster.Record) string {
 	for _, pool := range n.ledger.Registry().Networks[r.Network].Pools {
 		for _, a := range []netip.Addr{r.IPv4, r.IPv6} {
@@ -65,9 +68,9 @@ func (n *instance) nameByCall(r cluster.Record) string {
 	return ""
 }
 
-// Sandboxes lists those of this host, with what the engine says of them.
+// Sandboxes returns the local sandboxes, combined with the engine's information about their endpoints.
 func (n forNames) Sandboxes() []names.Sandbox {
-	joined := map[string]map[string]uint32{} // networks of the cluster, by sandbox and Docker's id
+	joined := map[string]map[string]uint32{} // cluster network IDs, by sandbox and Docker network ID
 	for _, j := range n.driver.Joined() {
 		if joined[j.Sandbox] == nil {
 			joined[j.Sandbox] = map[string]uint32{}
@@ -76,7 +79,7 @@ func (n forNames) Sandboxes() []names.Sandbox {
 	}
 	endpoints := n.names.containers.Endpoints()
 	told := map[string][]engine.Endpoint{} // by sandbox
-	docker := map[string]map[string]bool{} // names on the other networks of these sandboxes, by Docker's id
+	docker := map[string]map[string]bool{} // names on the sandboxes' non-isthmus networks, by Docker network ID
 	for _, e := range endpoints {
 		if at, ok := joined[e.Sandbox]; ok {
 			told[e.Sandbox] = append(told[e.Sandbox], e)
@@ -107,7 +110,7 @@ func (n forNames) Sandboxes() []names.Sandbox {
 			s.Networks = append(s.Networks, names.Network{ID: at[e.Network], Name: e.NetworkName, Subnets: subnets(at[e.Network]), Docker: docker[e.Network], Links: e.Links})
 			delete(at, e.Network)
 		}
-		for _, id := range slices.Sorted(maps.Values(at)) { // the engine did not tell of them yet
+		for _, id := range slices.Sorted(maps.Values(at)) { // networks that the engine has not reported yet
 			s.Networks = append(s.Networks, names.Network{ID: id, Subnets: subnets(id)})
 		}
 		out = append(out, s)
@@ -115,7 +118,7 @@ func (n forNames) Sandboxes() []names.Sandbox {
 	return out
 }
 
-// endpoints lists those of the networks of this host, with their names.
+// endpoints returns the endpoints in this host's networks, with the names of local containers filled in.
 func (n *instance) endpoints() []driver.EndpointStatus {
 	own := map[string]cluster.Record{}
 	for key, r := range n.names.publisher.Records() {
@@ -130,7 +133,7 @@ func (n *instance) endpoints() []driver.EndpointStatus {
 	return out
 }
 
-// runNames runs it, unless the user does not want it.
+// runNames runs service discovery unless it is disabled with NAMES=off.
 func (n *instance) runNames(ctx context.Context) error {
 	if !n.cfg.Names {
 		<-ctx.Done()
@@ -146,10 +149,10 @@ func (n *instance) runNames(ctx context.Context) error {
 	return group.Wait()
 }
 
-// unnamedTime is within which the engine tells the names of a container that it started.
+// nameTimeout is the time within which the engine is expected to report the names of a container that it has started.
 const unnamedTime = 20 * time.Second
 
-// nameProblems tells of containers that others do not find, and that find nobody.
+// nameProblems reports containers whose names cannot be resolved, and containers that cannot resolve names.
 func (n *instance) nameProblems() []problem.Problem {
 	if !n.cfg.Names {
 		return nil
@@ -167,7 +170,7 @@ func (n *instance) nameProblems() []problem.Problem {
 	return out
 }
 
-// unnamed says why the engine told no names of some containers.
+// missingNamesProblem explains why the engine has not reported the names of some containers.
 func unnamed(lost int, withheld bool, err error) problem.Problem {
 	if withheld {
 		return problem.New(problem.NamesWithheld, problem.Facts{Words: problem.Words{"count": lost, "how": giveSocket()}})
@@ -179,7 +182,8 @@ func unnamed(lost int, withheld bool, err error) problem.Problem {
 	return problem.New(problem.NamesUntold, problem.Facts{Seen: seen, Words: problem.Words{"count": lost}})
 }
 
-// publisher takes the records of the driver.
+// publisher returns the destination for the driver's records: the name publisher, or gossip directly if service
+// discovery is disabled.
 func (n *instance) publisher() driver.Publisher {
 	if !n.cfg.Names {
 		return n.gossip

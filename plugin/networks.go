@@ -19,16 +19,16 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-// networkNames has the names that people gave to the networks of this host's engine, as it listed them last. A status does not
-// ask for them: the engine may be busy, or off.
+// networkNames caches the engine's latest network list and the network names in it. Status reports use this cache
+// instead of querying the engine, which may be busy or stopped.
 type networkNames struct {
 	mu     sync.Mutex
 	byID   map[string]string
 	listed []engine.Network
 }
 
-// learnNetworks passes a list of the engine's networks to everything that the status derives from it. driver is the name by
-// which the engine knows isthmus.
+// updateNetworkList passes a list of the engine's networks to everything that the status derives from it. driver is the
+// name under which the engine knows isthmus.
 func (n *instance) learnNetworks(listed []engine.Network, driver string) {
 	n.networkNames.learn(listed)
 	n.localBridges.update(listed, driver, n.log)
@@ -41,13 +41,13 @@ func (n *instance) networksForHealth() []engine.Network {
 		if state, err := n.kernel.LinkState(health.GatewayNetwork); err == nil && state == kernel.Running && n.engine.Given() {
 			ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 			defer cancel()
-			_, _ = n.networkEngine().known(ctx) // After a failure, the next examination asks again.
+			_, _ = n.networkEngine().known(ctx) // After a failure, the next health check tries again.
 		}
 	}
 	return n.networkNames.listing()
 }
 
-// learn takes the names out of a listing.
+// update replaces the cache with a new network list.
 func (n *networkNames) learn(listed []engine.Network) {
 	names := make(map[string]string, len(listed))
 	for _, l := range listed {
@@ -58,14 +58,14 @@ func (n *networkNames) learn(listed []engine.Network) {
 	n.byID, n.listed = names, listed
 }
 
-// listing returns the engine's networks as it listed them last. The caller must not modify them.
+// listing returns the engine's latest network list. The caller must not modify it.
 func (n *networkNames) listing() []engine.Network {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.listed
 }
 
-// of names networks for people, by their ids if the engine told no name.
+// displayNames returns the names of the networks with the given IDs, falling back to the ID if the name is unknown.
 func (n *networkNames) of(ids []string) []string {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -76,7 +76,7 @@ func (n *networkNames) of(ids []string) []string {
 	return out
 }
 
-// addTo names the networks of a report, as far as the engine told.
+// addTo adds the known network names to a report.
 func (n *networkNames) addTo(networks []driver.NetworkStatus) []driver.NetworkStatus {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -94,22 +94,24 @@ func (n *networkNames) addTo(networks []driver.NetworkStatus) []driver.NetworkSt
 }
 
 const (
-	listFirst = 10 * time.Second // after the start: at boot the engine does not answer yet
+	listFirst = 10 * time.Second // the engine does not respond yet during boot
 	listEvery = time.Minute
 )
 
-// removedNetworks forgets networks that Docker removed while it could not tell the plugin. It works only where the user
-// gave the engine's socket, and never within a driver call: at boot the engine answers only after its containers started.
+// networkSweeper removes networks that Docker deleted while it could not notify the plugin. It needs access to the
+// Docker socket. It never runs inside a driver call, because at boot the engine responds only after its containers have
+// started.
 type removedNetworks struct {
-	list   func(ctx context.Context) ([]engine.Network, error) // all networks of the engine
-	known  func() []string                                     // ids of the networks that we hold
+	list   func(ctx context.Context) ([]engine.Network, error) // lists all networks of the engine
+	known  func() []string                                     // returns the Docker IDs of the driver's networks
 	forget func(ctx context.Context, id string) error
 	log    logrus.FieldLogger
 
-	missing map[string]bool // in the listing before
+	missing map[string]bool // networks that were missing from the previous list
 }
 
-// Run compares from time to time. An engine that does not answer may be starting.
+// Run sweeps periodically until ctx is canceled. It keeps trying after errors, because an engine that does not respond
+// may be starting.
 func (s *removedNetworks) Run(ctx context.Context) error {
 	wait := listFirst
 	for {
@@ -125,8 +127,8 @@ func (s *removedNetworks) Run(ctx context.Context) error {
 	}
 }
 
-// compare forgets what two listings in a row did not have. One is not enough: a
-// network that is being created is known here before the engine lists it.
+// sweep removes the networks that were missing from two consecutive lists. One list is not enough, because the driver
+// learns of a new network before the engine lists it.
 func (s *removedNetworks) compare(ctx context.Context) error {
 	networks, err := s.list(ctx)
 	if err != nil {
@@ -173,8 +175,8 @@ func (n *instance) removedNetworks() *removedNetworks {
 	}
 }
 
-// forgetRemoved forgets what Docker removed, where it is sure that the socket is that of the engine which this plugin serves:
-// a plain install may serve another one than that at the usual place.
+// runNetworkSweeper runs the sweeper only if the Docker socket is known to belong to the engine that this plugin
+// serves. A standalone installation may serve a different engine than the one at the default socket path.
 func (n *instance) forgetRemoved(ctx context.Context) error {
 	if n.engine.Withheld() || !managed() && n.cfg.DockerSocket == config.DockerSocketMount {
 		<-ctx.Done()

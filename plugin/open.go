@@ -36,14 +36,15 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/underlay"
 )
 
-// sockets are how an instance talks to the LANs of this host. Nil fields are real sockets; tests have others.
+// sockets holds the means by which an instance accesses the LANs of this host. Nil fields select real sockets; tests
+// supply fakes.
 type sockets struct {
 	lan    func(ifname string, groups ...cluster.MAC) (lan.Wire, error)
 	dhcp   dhcp.Exchanger
 	linger time.Duration // see dhcp.Config
 }
 
-// open opens an instance for calls.
+// open determines the underlay address, opens an instance for it, and opens the gate so that calls reach the instance.
 func (s *server) open(ctx context.Context, k kernel.Kernel) (*instance, error) {
 	s.opening.Lock()
 	defer s.opening.Unlock()
@@ -61,10 +62,10 @@ func (s *server) open(ctx context.Context, k kernel.Kernel) (*instance, error) {
 		if known {
 			tellMove(s.history, s.log, underlay.Found(s.cfg.Advertise, last, u))
 		}
-		if err := underlay.Store(s.cfg.State, u); err != nil { // as on a full disk
+		if err := underlay.Store(s.cfg.State, u); err != nil { // for example, the disk is full
 			s.log.WithError(err).Warn("cannot store the underlay address; it will be detected again at the next start")
 		}
-	case err != nil && known: // networks and containers of this host need not wait for it
+	case err != nil && known: // local networks and containers need not wait for the underlay
 		s.log.WithError(err).Warn("cannot find the underlay interface; using the last known underlay address")
 		u, err = last, nil
 	}
@@ -86,8 +87,8 @@ func (s *server) open(ctx context.Context, k kernel.Kernel) (*instance, error) {
 	return n, nil
 }
 
-// openInstance opens all parts over the state in cfg.State. None of them waits for another host: what is on disk serves
-// at once.
+// openInstance opens all components on the state in cfg.State. No component waits for another host, so the instance can
+// serve calls from its on-disk state immediately.
 func openInstance(cfg config.Config, k kernel.Kernel, to sockets, u kernel.UnderlayLink, log logrus.FieldLogger) (*instance, error) {
 	n := &instance{cfg: cfg, kernel: k, engine: engine.New(engineSocket(cfg)), log: log, end: make(chan error, 1), passes: passes{passed: make(chan struct{}, 1)}}
 	n.health = &health.Watch{Kernel: k, Networks: n.networksForHealth, State: cfg.State, Log: log}
@@ -126,7 +127,7 @@ func openInstance(cfg config.Config, k kernel.Kernel, to sockets, u kernel.Under
 	return n, nil
 }
 
-// traced is the instance as a trace needs it.
+// traceAdapter exposes the instance to the tracer.
 type traced struct{ *instance }
 
 func (n traced) Registry() *cluster.Registry                         { return n.ledger.Registry() }
@@ -144,7 +145,7 @@ func (n traced) Resolves(sandbox, name string) bool {
 func (n *instance) logOf(part string) logrus.FieldLogger { return n.log.WithField("part", part) }
 
 func (n *instance) openState() (err error) {
-	if err := n.openKey(); err != nil { // before there is an identity for certain
+	if err := n.openKey(); err != nil { // must run first: it checks whether an identity already exists
 		return err
 	}
 	if n.identity, err = identity(n.cfg.State); err != nil {
@@ -155,7 +156,7 @@ func (n *instance) openState() (err error) {
 	return err
 }
 
-// openCluster opens what talks to the other hosts.
+// openCluster opens the components that communicate with other hosts.
 func (n *instance) openCluster() (err error) {
 	u := n.underlay.Current()
 	n.relays = &underlay.Relays{
@@ -220,11 +221,12 @@ func (n *instance) openCluster() (err error) {
 	n.hosts = otherHosts{self: n.id, transport: n.transport, ledger: n.ledger, gossip: n.gossip, memberRoutes: &memberRoutes{
 		own: n.kernel.Destinations, members: n.gossip.Members, ask: askRoutes(n.transport), self: n.id, bound: routesBound, log: n.logOf("ipam"),
 	}}
-	n.ledger.UpdateAddresses(n.hosts.addresses()) // stored by earlier runs, for asking these hosts at once
+	n.ledger.UpdateAddresses(n.hosts.addresses()) // use the stored addresses to contact hosts right away
 	return nil
 }
 
-// forTransport is the cluster as the transport sees it. The ledger comes later: it needs the transport to be opened.
+// transportAdapter exposes cluster membership to the transport. The ledger is set later, because opening it requires
+// the transport.
 type forTransport struct {
 	ledger atomic.Pointer[ledger.Ledger]
 	relays *underlay.Relays
@@ -251,14 +253,14 @@ func (c *forTransport) Knows(id cluster.HostID) bool {
 
 func (c *forTransport) Ways(to netip.Addr) transport.Ways { return c.relays.Ways(to) }
 
-// forLedger is the instance as the ledger sees it.
+// ledgerAdapter exposes the instance to the ledger.
 type forLedger struct{ *instance }
 
 func (n forLedger) Claims() []cluster.Claim                       { return n.ipam.Claims() }
 func (n forLedger) Prepare(ctx context.Context, gen uint64) error { return n.cutOff.prepare(ctx, gen) }
 func (n forLedger) MayBeLost(voters []cluster.HostID) bool        { return n.mayBeLost(voters) }
 
-// openAddresses opens address management, with what it asks the LANs and the other hosts.
+// openIPAM opens address management, along with the LAN prober and the DHCP client that it uses.
 func (n *instance) openAddresses(to sockets) error {
 	n.lan = &lanProbe{prober: lan.New(lan.Config{Open: to.lan, Log: n.logOf("lan")}), driver: &n.later, asked: map[cluster.PoolKey]string{}, log: n.logOf("lan")}
 	keeper, err := dhcp.NewKeeper(dhcp.Config{Store: dhcp.Bolt{DB: n.db}, Client: to.dhcp, Probe: n.lan.holder, Linger: to.linger, Log: n.logOf("dhcp")})
@@ -285,19 +287,20 @@ func (n *instance) openAddresses(to sockets) error {
 	return err
 }
 
-// lateDriver is the driver for the parts that it needs, which are opened before it.
+// lateDriver breaks an initialization cycle. The driver depends on components that also need the driver, so they
+// receive a lateDriver whose pointer is set once the driver is open.
 type lateDriver struct{ *driver.Driver }
 
-// resolve finds machines by their names.
+// resolve resolves host names to IP addresses.
 func resolve(ctx context.Context, names []string) (out []netip.Addr, err error) {
-	found, err := transport.Resolve(ctx, names, 1) // any port
+	found, err := transport.Resolve(ctx, names, 1) // the port is ignored
 	for _, a := range found {
 		out = append(out, a.Addr())
 	}
 	return out, err
 }
 
-// containers is what the driver may know of those that start.
+// containerLookup gives the driver information about containers that are starting.
 type containers struct {
 	*engine.Client
 	ipam *ipam.IPAM
@@ -305,7 +308,7 @@ type containers struct {
 
 func (c containers) Name(pool cluster.PoolKey, a netip.Addr) string { return c.ipam.NameOf(pool, a) }
 
-// openDriver opens the driver, and what follows from its networks.
+// openDriver opens the network driver and the components that depend on it: path monitoring, fencing and BGP.
 func (n *instance) openDriver() (err error) {
 	u := n.underlay.Current()
 	secret, err := n.key.wireGuard()

@@ -24,12 +24,13 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/doctor"
 )
 
-// gcPercent trades processor time, of which the plugin uses little, for memory, which
-// the host's containers need: 10 MB of 65 with a thousand endpoints.
+// gcPercent trades CPU time, of which the plugin uses little, for memory, which the containers on the host need. With a
+// thousand endpoints, it saves 10 MB out of 65 MB.
 const gcPercent = 50
 
-// Serve is the plugin, until ctx ends. refused is what is wrong with the settings, or nil: that ends a plain
-// install, but a managed plugin or a service stays up to say so, because nobody sees its exit, and Docker waits for it.
+// Serve runs the plugin until ctx is canceled. settingsErr is the result of validating the settings. If it is not nil,
+// a standalone process exits with that error. A managed plugin or a systemd service stays up to report it instead,
+// because users would not see the exit and Docker would wait for the plugin.
 func Serve(ctx context.Context, cfg config.Config, refused error) error {
 	relaxTimers()
 	if os.Getenv("GOGC") == "" {
@@ -55,10 +56,11 @@ func Serve(ctx context.Context, cfg config.Config, refused error) error {
 	}, log).Run(ctx, refused)
 }
 
-// wireguardKeys, in the directory of the state, is there while this process encrypts for want of a kernel that does.
+// wireguardKeys names an entry in the state directory that exists while this process runs WireGuard in user space
+// because the kernel does not support it.
 const wireguardKeys = "wireguard"
 
-// Reset clears a host on which no plugin runs.
+// Reset removes all isthmus state from a host on which the plugin is not running.
 func Reset(ctx context.Context, state string) error {
 	log := logrus.New()
 	log.SetLevel(logrus.WarnLevel)
@@ -70,7 +72,7 @@ func Reset(ctx context.Context, state string) error {
 	return resetWithout(ctx, k, state)
 }
 
-// OpenKernel opens the machine's kernel to look at it, beside a plugin that may run.
+// OpenKernel opens the kernel for inspection only, so it can be used while the plugin is running.
 func OpenKernel() (doctor.Kernel, error) {
 	log := logrus.New()
 	log.SetOutput(io.Discard)
@@ -81,8 +83,8 @@ func OpenKernel() (doctor.Kernel, error) {
 	return k, nil
 }
 
-// managed reports whether this is the managed plugin, by a mount that only its
-// manifest makes.
+// managed reports whether this process is the managed plugin. It checks for a mount that only the plugin manifest
+// creates.
 func managed() bool { return disk.Exists("/host/proc/1") }
 
 // protectHostMounts makes the mounts below /host/etc and /host/proc read-only for this plugin. The option ro in the manifest
@@ -96,7 +98,8 @@ func protectHostMounts() error {
 	return errors.Join(errs...)
 }
 
-// engineSocket is where the engine is asked. A plain install has no mount, but what that has by default.
+// engineSocket returns the path of the Docker API socket. A standalone installation has no mounts, so it uses the
+// mount's default source instead.
 func engineSocket(cfg config.Config) string {
 	if !managed() && cfg.DockerSocket == config.DockerSocketMount {
 		return "/var/run/docker.sock"
@@ -104,13 +107,13 @@ func engineSocket(cfg config.Config) string {
 	return config.SocketIn(cfg.DockerSocket)
 }
 
-// programLink is where people find the program of a managed plugin: isthmus install puts it on their PATH. The directory
-// is the host's, by the mount sandboxes. The engine keeps its own files there, by their names, and looks for plugins in
-// plugins/ only (moby, pkg/plugins/discovery.go).
+// binaryLink is a symbolic link to the binary of the managed plugin, which isthmus install makes available on the PATH.
+// The directory belongs to the host and is visible through the mount "sandboxes". The link does not disturb the engine,
+// which accesses its own files there by name and looks for plugins only in plugins/ (moby, pkg/plugins/discovery.go).
 const programLink = "/var/run/docker/isthmus"
 
-// linkProgram makes a link to the program of this managed plugin. It goes on leading there after an upgrade, which keeps
-// the plugin's id (moby, daemon/pkg/plugin/manager_linux.go).
+// linkBinary creates a symbolic link to the binary of this managed plugin. The link stays valid after an upgrade,
+// because an upgrade keeps the plugin ID (moby, daemon/pkg/plugin/manager_linux.go).
 func linkProgram(link string) error {
 	root, err := onHost("/")
 	if err != nil {
@@ -133,7 +136,7 @@ func linkProgram(link string) error {
 	return os.Rename(next, link)
 }
 
-// onHost finds where the host has what this managed plugin has at a mount point.
+// hostPathOf returns the path on the host that corresponds to a mount point of this managed plugin.
 func onHost(point string) (string, error) {
 	own, err := os.ReadFile("/proc/self/mountinfo")
 	if err != nil {
@@ -150,12 +153,12 @@ func onHost(point string) (string, error) {
 	return source, nil
 }
 
-// mountOnHost does so by what both have mounted (proc_pid_mountinfo(5)).
+// mountOnHost implements hostPathOf, given the mountinfo of the plugin and of the host (see proc_pid_mountinfo(5)).
 func mountOnHost(point, own, host string) (string, bool) {
 	var root mount
 	for _, m := range mounts(own) {
 		if m.on == point {
-			root = m // the last one covers the others
+			root = m // the last mount hides earlier ones
 		}
 	}
 	for _, m := range mounts(host) {
@@ -167,7 +170,7 @@ func mountOnHost(point, own, host string) (string, bool) {
 	return "", false
 }
 
-// A mount shows a directory of a device.
+// mount is a mountinfo entry: a directory of a device, and where it is mounted.
 type mount struct{ device, dir, on string }
 
 func mounts(mountinfo string) []mount {
@@ -181,12 +184,14 @@ func mounts(mountinfo string) []mount {
 	return all
 }
 
-// notifySocket names the socket on which a service of systemd (Type=notify) says how it is, sd_notify(3).
+// notifySocket is the environment variable that names the socket on which a systemd service of Type=notify reports its
+// state. See sd_notify(3).
 const notifySocket = "NOTIFY_SOCKET"
 
 func service() bool { return os.Getenv(notifySocket) != "" }
 
-// tellService tells systemd that the plugin's socket is open, so that the engine may start, and what systemctl status shows.
+// notifySystemd tells systemd that the plugin socket is open, so that Docker can start. It also sets the text that
+// systemctl status shows.
 func tellService(refused error) error {
 	if !service() {
 		return nil
@@ -203,24 +208,26 @@ func tellService(refused error) error {
 	return errors.Join(err, c.Close())
 }
 
-// timerSlack is by how much the kernel may let a pause of a thread grow, so that the processor wakes up less often. Go's own
-// monitor, which pauses for 20 µs at a time after each wake-up, takes a fifth of an idle plugin's processor time without it.
+// timerSlack is how much the kernel may extend a thread's sleep in order to reduce CPU wake-ups. Without it, the Go
+// runtime's monitor thread, which sleeps for 20 µs at a time after each wake-up, accounts for a fifth of the CPU time
+// of an idle plugin.
 const timerSlack = time.Millisecond
 
-// relaxTimers sets it for all threads. Only a thread itself may set its own, and those that it begins inherit it; those of Go's
-// run already, so the program begins anew, as the same process.
+// raiseTimerSlack applies timerSlack to all threads. A thread can set only its own slack, which the threads it creates
+// inherit. The Go runtime's threads are already running, so the program re-executes itself in the same process.
 func relaxTimers() {
 	if slack, err := unix.PrctlRetInt(unix.PR_GET_TIMERSLACK, 0, 0, 0, 0); err != nil || slack >= int(timerSlack) {
 		return
 	}
 	program, err := os.Executable()
 	if err == nil && unix.Prctl(unix.PR_SET_TIMERSLACK, uintptr(timerSlack), 0, 0, 0) == nil {
-		_ = unix.Exec(program, os.Args, os.Environ()) // else it goes on as it is
+		_ = unix.Exec(program, os.Args, os.Environ()) // on failure, continue with the default slack
 	}
 }
 
-// giveSocket says how to give the plugin the engine's socket, as most hosts have it. A managed one gets its directory: the
-// engine does not start where a file that it should mount is gone.
+// socketRemedy returns instructions for giving the plugin access to the Docker socket at its usual path. A managed
+// plugin mounts the directory instead of the socket, because the engine does not start if the source of a mount is
+// missing.
 func giveSocket() string {
 	if service() {
 		return setting("docker.source=/var/run/docker.sock")
@@ -228,7 +235,7 @@ func giveSocket() string {
 	return setting("docker.source=/var/run")
 }
 
-// setting says in a message how to give this plugin a setting: that depends on how it is run.
+// settingRemedy returns instructions for applying the setting s, which depend on how the plugin is installed.
 func setting(s string) string {
 	if service() {
 		return "write " + s + " into /etc/isthmus/isthmus.conf, and run `systemctl restart isthmus`"

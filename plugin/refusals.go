@@ -11,7 +11,8 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/underlay"
 )
 
-// keyPlace says how a host is given another key. Others are taken to be installed as this one is.
+// keyLocation holds the key file path and the restart command for the remedy that replaces a host's key. It assumes
+// that other hosts are installed in the same way as this one.
 type keyPlace struct{ file, restart string }
 
 func (n *instance) keyPlace() keyPlace {
@@ -21,7 +22,8 @@ func (n *instance) keyPlace() keyPlace {
 	return keyPlace{cmp.Or(n.cfg.KeyFile.Name, "/etc/isthmus.key"), "docker plugin disable -f isthmus; docker plugin enable isthmus"}
 }
 
-// refusalProblems lists the hosts that this one turns away, or is turned away by: each once, whoever called whom.
+// refusalProblems reports the hosts that this host rejects or is rejected by. Each host is reported once, regardless of
+// which side opened the connection.
 func (s clusterFacts) refusalProblems() (out []problem.Problem) {
 	by, seen := map[transport.Cause][]problem.Host{}, map[transport.Cause]string{}
 	clusters := map[cluster.ID][]problem.Host{}
@@ -34,7 +36,7 @@ func (s clusterFacts) refusalProblems() (out []problem.Problem) {
 			removed = append(removed, r.Host)
 		case r.Cause == transport.OtherCluster:
 			clusters[r.Cluster] = withHost(clusters[r.Cluster], h)
-		default: // that others do not admit this host, the registry tells
+		default: // if other hosts do not admit this one, clusterStateProblems reports that
 			by[r.Cause], seen[r.Cause] = withHost(by[r.Cause], h), r.Reason
 			keyRefused = keyRefused || r.Cause == transport.OtherKey && r.Outgoing
 		}
@@ -46,7 +48,7 @@ func (s clusterFacts) refusalProblems() (out []problem.Problem) {
 	if hosts := by[transport.NotIsthmus]; len(hosts) > 0 {
 		out = append(out, problem.New(problem.NotIsthmus, problem.Facts{Hosts: hosts, Seen: seen[transport.NotIsthmus]}))
 	}
-	for _, r := range s.ledger.Rivals { // they are asked for again and again, while refusals come and go
+	for _, r := range s.ledger.Rivals { // the ledger polls for these, whereas refusals are transient
 		clusters[r.Cluster] = append(slices.DeleteFunc(clusters[r.Cluster], func(h problem.Host) bool { return h.ID == "" }), problem.Host{Name: r.Member})
 	}
 	for _, id := range slices.Sorted(maps.Keys(clusters)) {
@@ -60,8 +62,8 @@ func (s clusterFacts) refusalProblems() (out []problem.Problem) {
 	return out
 }
 
-// keyProblems finds out whose key is the odd one, of this host and some that have another. It is this one's if it asks in vain to
-// be let in, and has no company.
+// keyProblems decides which side has the wrong key, given the hosts whose key differs from the local one. This host is
+// at fault if its outgoing connections were rejected and no other member shares its key.
 func (s clusterFacts) keyProblems(hosts []problem.Host, asked bool, seen string) (out []problem.Problem) {
 	if len(hosts) == 0 {
 		return nil
@@ -75,7 +77,7 @@ func (s clusterFacts) keyProblems(hosts []problem.Host, asked bool, seen string)
 		p := problem.New(problem.KeyDiffers, problem.Facts{Seen: seen, Words: problem.Words{
 			"odd": s.name, "others": cluster.Listed(names), "member": names[0], "file": s.key.file, "restart": s.key.restart,
 		}})
-		p.Level = problem.Fault // it is the containers of this host that are left out
+		p.Level = problem.Fault // the local containers are the ones affected
 		return []problem.Problem{p}
 	}
 	var strangers []problem.Host
@@ -94,7 +96,7 @@ func (s clusterFacts) keyProblems(hosts []problem.Host, asked bool, seen string)
 	return out
 }
 
-// peer names who is at the other end of a refusal: a member, an entry of JOIN, or an address.
+// peer identifies the other side of a rejected connection as a member, an entry of JOIN, or a bare address.
 func (s clusterFacts) peer(r transport.Refusal) problem.Host {
 	for _, m := range s.expected {
 		if m.Address.Addr() == r.Peer.Addr() {
@@ -109,14 +111,15 @@ func (s clusterFacts) peer(r transport.Refusal) problem.Host {
 	return problem.Host{Name: r.Peer.Addr().String()}
 }
 
-// overcome reports whether a refusal is a thing of the past: the host there became a member later, such as after a reset.
+// isObsolete reports whether a refusal no longer applies because the host at that address has since become a member,
+// for example after a reset.
 func overcome(r transport.Refusal, members []cluster.Member) bool {
 	return slices.ContainsFunc(members, func(m cluster.Member) bool {
 		return m.State == cluster.Alive && m.Address.Addr() == r.Peer.Addr() && m.Since.After(r.Time)
 	})
 }
 
-// silentSince reports whether isthmus on a host was found to be away after a refusal.
+// offlineSince reports whether a liveness check after the refusal r found that isthmus is not responding on the host.
 func (s clusterFacts) silentSince(host cluster.HostID, r transport.Refusal) bool {
 	sign, asked := s.signs.Hosts[host]
 	return asked && sign.At.After(r.Time) && sign.Life <= underlay.Shut

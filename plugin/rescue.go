@@ -20,15 +20,16 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/underlay"
 )
 
-// This file is the commands that take hosts for lost, and harm if they are not.
+// This file implements the commands that treat other hosts as permanently lost, and that cause damage if those hosts
+// are still running.
 
-// gossipPatience is how long they wait for gossip to give up a host that has just died.
+// gossipWaitTimeout is how long these commands wait for gossip to detect a host that has just failed.
 const gossipPatience = 30 * time.Second
 
-// rescue is recover or restore on an instance.
+// recoveryFunc runs recover or restore on an instance.
 type rescue func(context.Context, ledger.Guard) (ledger.Report, error)
 
-// addRescues registers recover and restore, and the request for a backup.
+// addRecoveryHandlers registers the handlers for recover, restore and backup.
 func (s *server) addRescues(mux *http.ServeMux) {
 	s.addRescue(mux, "recover", func(n *instance, _ []byte) rescue { return n.ledger.Recover })
 	s.addRescue(mux, "restore", (*instance).restore)
@@ -47,8 +48,8 @@ func (s *server) addRescues(mux *http.ServeMux) {
 	})
 }
 
-// addRescue registers a request that makes a new registry, and its rehearsal. They take as long as the registry needs, which may be
-// large: what they wait for has bounds of its own.
+// addRecoveryHandler registers the handlers for a request that rebuilds the cluster state, and for its dry run. They
+// have no overall timeout, because the cluster state may be large. Each step that waits has its own timeout.
 func (s *server) addRescue(mux *http.ServeMux, name string, of func(n *instance, body []byte) rescue) {
 	handle := func(path string, fn func(*instance, *http.Request, rescue) (any, error)) {
 		mux.HandleFunc("POST "+report.Path+path, func(w http.ResponseWriter, r *http.Request) {
@@ -81,7 +82,8 @@ func (n *instance) restore(backup []byte) rescue {
 	}
 }
 
-// rescue makes a new registry, unless the one that there is may go on elsewhere.
+// runRecovery rebuilds the cluster state. Unless force is set, it fails if the existing cluster may still be running on
+// other hosts.
 func (n *instance) rescue(ctx context.Context, do rescue, force bool) (ledger.Report, error) {
 	if force {
 		return do(ctx, nil)
@@ -91,7 +93,8 @@ func (n *instance) rescue(ctx context.Context, do rescue, force bool) (ledger.Re
 
 var errRehearsed = errors.New("dry run")
 
-// rehearse refuses as rescue does, and else only says whom that would take for lost.
+// dryRun performs the same checks as runRecovery. If they pass, it returns the voters that would be treated as lost,
+// and changes nothing.
 func (n *instance) rehearse(ctx context.Context, do rescue) (report.Rehearsed, error) {
 	out := report.Rehearsed{Lost: []string{}}
 	_, err := n.guarded(ctx, do, func(lost []ledger.Server) error {
@@ -106,10 +109,10 @@ func (n *instance) rehearse(ctx context.Context, do rescue) (report.Rehearsed, e
 	return out, err
 }
 
-// guarded does a rescue if the voters that it does not hear seem lost, and last has nothing against it.
+// runGuarded runs a recovery if the unresponsive voters appear to be lost and the final check, last, returns nil.
 func (n *instance) guarded(ctx context.Context, do rescue, last func(lost []ledger.Server) error) (done ledger.Report, err error) {
 	const harm = "two independent copies of the cluster state would allocate the same addresses"
-	if own := n.linkProblems(); len(own) > 0 { // the registry may seem to be in reach for some seconds yet
+	if own := n.linkProblems(); len(own) > 0 { // the leader may still appear reachable for a few seconds
 		return done, refusal(cutOffItself(own[0]), harm)
 	}
 	err = patiently(ctx, func() (err error) {
@@ -124,7 +127,8 @@ func (n *instance) guarded(ctx context.Context, do rescue, last func(lost []ledg
 	return done, err
 }
 
-// checkDead refuses to give away the addresses of a host that shows a sign of life. A former self has none of its own.
+// checkDead returns an error if h shows any sign of life, so that its addresses are not reassigned. It skips a replaced
+// host, because any response would come from its successor.
 func (n *instance) checkDead(ctx context.Context, h cluster.Host) error {
 	if h.Replaced != "" {
 		return nil
@@ -145,10 +149,11 @@ func cutOffItself(p problem.Problem) error {
 	return fmt.Errorf("this host has lost connectivity, so the other hosts may still be healthy: %w", p)
 }
 
-// stillHeard is the refusal for hosts of which only gossip says that they live.
+// gossipAliveError rejects a recovery when gossip is the only source that still reports the hosts as alive.
 type stillHeard struct{ error }
 
-// patiently tries again while only gossip objects.
+// retryWhileGossipAlive calls try until it returns anything other than a gossipAliveError, for at most
+// gossipWaitTimeout.
 func patiently(ctx context.Context, try func() error) error {
 	for began := time.Now(); ; {
 		err := try()
@@ -158,7 +163,7 @@ func patiently(ctx context.Context, try func() error) error {
 	}
 }
 
-// checkLost asks hosts afresh, and says what speaks against their being lost.
+// checkLost probes the hosts and returns an error if there is evidence that they are not lost.
 func (n *instance) checkLost(ctx context.Context, hosts []ledger.Server) error {
 	if len(hosts) == 0 {
 		return nil
@@ -170,11 +175,11 @@ func (n *instance) checkLost(ctx context.Context, hosts []ledger.Server) error {
 		}
 	}
 	signs := n.askHosts(ctx, places)
-	if err := ctx.Err(); err != nil { // they had no time to answer
+	if err := ctx.Err(); err != nil { // the hosts did not get enough time to respond
 		return err
 	}
 	s := n.clusterFacts(ledger.Status{}, n.gossip.Members(), signs)
-	for _, h := range hosts { // one that restores may have met none of them
+	for _, h := range hosts { // a host that restores a backup may not know any of them from gossip
 		if !slices.ContainsFunc(s.expected, func(m cluster.Member) bool { return m.ID == h.Host }) {
 			s.expected = append(s.expected, cluster.Member{ID: h.Host, Address: places[h.Host], State: cluster.Failed, Info: cluster.HostInfo{Name: h.Name}})
 		}
@@ -190,7 +195,7 @@ var signsOfLife = map[underlay.Life]string{
 	underlay.Answers: "it responds",
 }
 
-// againstLost is nil if hosts are silent, though this one has a way to them.
+// verifyLost returns nil only if none of the hosts responds although this host has working connectivity to them.
 func (s clusterFacts) againstLost(hosts []ledger.Server) error {
 	var living, heard []string
 	for _, h := range hosts {

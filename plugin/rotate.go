@@ -28,49 +28,57 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-// A key is replaced in four steps:
+// Key rotation has four steps:
 //
-//	replaceKey         the host on which the command was typed has all that are alive store the new key, and then use it
-//	usePendingKey      each host ends its instance, and runInstances in instance.go opens the next one at once, in the same process
-//	openKey            that instance reads the new key, whose secret, former and wireGuard go to transport and driver (open.go)
-//	renewAndFetchKeys  runs in each instance: it gives WireGuard a new key pair, and fetches a key that this host missed
+//  1. rotateKey runs on the host where the user ran the command. It tells all live hosts to store the new key, and then
+//     to use it.
+//  2. usePendingKey stops the instance on each host. runInstances immediately opens the next instance in the same
+//     process.
+//  3. openKey loads the new key into that instance, and open.go passes the derived secrets to the transport and the
+//     driver.
+//  4. renewAndFetchKeys, which runs in every instance, renews the WireGuard key pair and fetches any key that this host
+//     has missed.
 
-// errRotated ends an instance, so that the next one has the cluster's new key.
+// errRotated stops an instance so that the next one starts with the new cluster key.
 var errRotated = errors.New("the cluster key was rotated")
 
 const (
-	rotatedFile = "rotated" // in the directory of the state
+	rotatedFile = "rotated" // in the state directory
 	nextFile    = "rotated.next"
-	renewFile   = "rotated.renew" // is there while encrypted networks need new keys
+	renewFile   = "rotated.renew" // exists until the WireGuard key pair has been renewed
 
-	// askKeyMethod hands the newest key to a host that knows the one before, takeKeyMethod brings one that is not used yet,
-	// useKeyMethod has it used, and dropKeyMethod deletes it after the rotation failed.
+	// RPC methods for key rotation. fetchKeyMethod returns the latest key to a host that has an earlier one.
+	// storeKeyMethod delivers a new key without activating it, useKeyMethod activates it, and dropKeyMethod deletes it
+	// after a failed rotation.
 	askKeyMethod  = "key.new"
 	takeKeyMethod = "key.take"
 	useKeyMethod  = "key.use"
 	dropKeyMethod = "key.drop"
 
-	// A host that was away asks for the newest key when it starts, and every now and then while it misses another one.
+	// To catch up after being offline, a host asks for the latest key shortly after it starts, and periodically while
+	// any member is not alive.
 	askKeySoon  = 2 * time.Second
 	askKeyEvery = time.Minute
-	// It also asks a peer that connects with an unknown key, but at most once in askKeyPause.
+	// A host also asks a peer that connects with an unknown key, at most once per minKeyFetchInterval.
 	askKeyPause = time.Second
 
-	// keyCallTime limits a request for a key, and the cleanup after a failed rotation.
+	// keyCallTimeout limits a key request, and the cleanup after a failed rotation.
 	keyCallTime = 5 * time.Second
 
-	// leastKeep lets hosts ask that are alive, but did not hear when the others began to use the new key.
+	// minGracePeriod is the minimum time for which the previous key stays valid. It allows live hosts that missed the
+	// switch to fetch the new key.
 	leastKeep = 5 * askKeyEvery
 )
 
-// clusterKey is what the cluster's key became since users gave it.
+// clusterKey is the current cluster key together with its rotation history.
 type clusterKey struct {
-	Number uint64    `json:"number"` // of rotations; 0: none
+	Number uint64    `json:"number"` // number of rotations so far
 	Key    string    `json:"key"`
 	At     time.Time `json:"at"`
-	// Former are the keys before, the newest first, by which hosts that were away may return.
+	// Former lists the previous keys, newest first. Hosts that were offline can use them to rejoin.
 	Former []formerKey `json:"former"`
-	// Replaced has the sums of all keys that this one stands for: the file of the user still has one of them.
+	// Replaced contains the digests of all keys that this key supersedes. The user's key file still contains one of
+	// those keys.
 	Replaced []string `json:"replaced"`
 }
 
@@ -84,7 +92,8 @@ func sumOf(key string) string {
 	return hex.EncodeToString(sum[:])
 }
 
-// readClusterKey reads what the key that users gave has become. Another one than those that were replaced is theirs to choose.
+// readClusterKey returns the key that has replaced the configured key through rotations. If the configured key is
+// neither the current key nor one of its predecessors, the user has chosen a new key, which takes precedence.
 func readClusterKey(state string, given config.Secret) (r clusterKey, err error) {
 	b, err := os.ReadFile(filepath.Join(state, rotatedFile))
 	if errors.Is(err, fs.ErrNotExist) {
@@ -102,10 +111,11 @@ func readClusterKey(state string, given config.Secret) (r clusterKey, err error)
 	return r, nil
 }
 
-// version orders the keys of a cluster: of two rotations at once all hosts follow one.
+// keyVersion defines a total order on the keys of a cluster, so that all hosts pick the same key after two concurrent
+// rotations.
 type version struct {
 	Number uint64 `json:"number"`
-	Sum    string `json:"sum"` // of the key
+	Sum    string `json:"sum"` // digest of the key
 }
 
 func (r clusterKey) version() version { return version{r.Number, sumOf(r.Key)} }
@@ -114,7 +124,7 @@ func (v version) before(w version) bool {
 	return v.Number < w.Number || v.Number == w.Number && v.Number > 0 && v.Sum < w.Sum
 }
 
-// next makes a new key, beside which the present one counts for a while.
+// next generates the successor of r. The key of r stays valid for the duration keep.
 func (r clusterKey) next(keep time.Duration, now time.Time) (clusterKey, error) {
 	raw := make([]byte, 32)
 	if _, err := rand.Read(raw); err != nil {
@@ -127,13 +137,14 @@ func (r clusterKey) next(keep time.Duration, now time.Time) (clusterKey, error) 
 	}, nil
 }
 
-// isSet reports whether the cluster has a key at all.
+// isSet reports whether the cluster has a key.
 func (r clusterKey) isSet() bool { return r.Key != "" }
 
-// secret is the key for the transport, which derives its own from it.
+// secret returns the secret from which the transport derives its keys.
 func (r clusterKey) secret() []byte { return []byte(r.Key) }
 
-// wireGuard is what the driver derives the preshared key of each peer from; zero if there is no key.
+// wireGuard returns the secret from which the driver derives the preshared key for each peer, or the zero key if the
+// cluster has no key.
 func (r clusterKey) wireGuard() (key cluster.WireGuardKey, err error) {
 	if !r.isSet() {
 		return key, nil
@@ -143,7 +154,7 @@ func (r clusterKey) wireGuard() (key cluster.WireGuardKey, err error) {
 	return key, err
 }
 
-// former are the keys before, for the transport.
+// previousKeys returns the previous keys in the form that the transport needs.
 func (r clusterKey) former() (out []transport.Former) {
 	for _, f := range r.Former {
 		out = append(out, transport.Former{Secret: []byte(f.Key), Until: f.Until})
@@ -151,7 +162,7 @@ func (r clusterKey) former() (out []transport.Former) {
 	return out
 }
 
-// status is nil while the key is that of the users.
+// status returns the rotation status, or nil if the key has never been rotated.
 func (r clusterKey) status() *report.KeyStatus {
 	if r.Number == 0 {
 		return nil
@@ -170,7 +181,7 @@ func (r clusterKey) write(state, file string) error {
 	return nil
 }
 
-// openKey reads the key with which an instance runs: the one that users gave, or what rotations made of it.
+// openKey loads the key for the instance, which is the configured key or its successor after rotations.
 func (n *instance) openKey() error {
 	given, kept, err := keepKey(n.cfg)
 	if err != nil {
@@ -181,7 +192,7 @@ func (n *instance) openKey() error {
 	return err
 }
 
-// answerKeys answers what hosts ask about keys.
+// registerKeyRPCs registers the handlers for the key rotation RPCs.
 func (n *instance) answerKeys() {
 	transport.Handle(n.transport, askKeyMethod, func(_ context.Context, from cluster.HostID, have version) (clusterKey, error) {
 		if !have.before(n.key.version()) || !n.ledger.Knows(from) {
@@ -209,13 +220,14 @@ func (n *instance) answerKeys() {
 	})
 }
 
-// addRotation registers the request of isthmus key rotate.
+// addRotation registers the handler for isthmus key rotate.
 func (s *server) addRotation(mux *http.ServeMux) {
 	mux.HandleFunc("POST "+report.Path+"key/rotate", post(s, 30*time.Second, (*server).rotate))
 }
 
-// rotate answers isthmus key rotate: it replaces the cluster's key on all hosts, and has each make new ones for encrypted
-// networks. All that are alive get the key before any uses it. It returns when this host has its next instance.
+// rotate handles isthmus key rotate. It replaces the cluster key on all hosts, which makes each host renew its
+// WireGuard keys. All live hosts receive the new key before any host uses it. rotate returns when the next local
+// instance is ready.
 func (s *server) rotate(ctx context.Context, req report.RotateRequest) (report.Rotated, error) {
 	n, err := s.gate.Wait(ctx)
 	if err != nil {
@@ -282,7 +294,7 @@ func (n *instance) replaceKey(ctx context.Context, keep time.Duration) (done rep
 		_, err := callHost[version, struct{}](ctx, n.hosts, host, useKeyMethod, next.version())
 		return err
 	})
-	if late != nil { // such a host asks for it soon
+	if late != nil { // those hosts will fetch the key soon
 		n.log.WithError(late).Warn("a host did not switch to the new key; it will switch later")
 	}
 	done.Until = next.Former[0].Until
@@ -290,24 +302,25 @@ func (n *instance) replaceKey(ctx context.Context, keep time.Duration) (done rep
 	return done, n.usePendingKey(next.version())
 }
 
-// renewOwedKeyPair makes new keys for encrypted networks if a rotation still owes them, also one before a restart.
+// renewKeyPairIfDue renews the WireGuard key pair if that is still outstanding after a rotation, even if the plugin has
+// restarted since.
 func (n *instance) renewOwedKeyPair(ctx context.Context) error {
 	owed := filepath.Join(n.cfg.State, renewFile)
 	if _, err := os.Stat(owed); err != nil || !n.gossip.Settled() {
 		return nil
 	}
-	defer n.driver.Wake() // its next pass publishes the public key
+	defer n.driver.Wake() // the next reconcile publishes the public key
 	if err := n.kernel.RenewWireGuardKey(ctx); err != nil {
 		return err
 	}
 	return os.Remove(owed)
 }
 
-// renewAndFetchKeys asks others for a newer key than this host has, and after a rotation gives WireGuard a new key pair. For that it waits
-// until gossip has settled: others have to hear of the public key at once.
+// renewAndFetchKeys fetches newer keys from other hosts, and renews the WireGuard key pair after a rotation. The
+// renewal waits until gossip has converged, because the other hosts must receive the new public key immediately.
 func (n *instance) renewAndFetchKeys(ctx context.Context) error {
 	answered := false
-	// Not all at one moment: two hosts that begin a handshake at once both have to wait 5 s for the next.
+	// Add jitter. If two hosts initiate a handshake at the same time, both have to wait 5 s for the next attempt.
 	due := time.After(askKeySoon + random.N(askKeySoon))
 	for {
 		var theirs clusterKey
@@ -326,7 +339,8 @@ func (n *instance) renewAndFetchKeys(ctx context.Context) error {
 			if err := n.dropAbandonedKey(); err != nil {
 				n.log.WithError(err).Warn("cannot delete an unused key from the state directory")
 			}
-			// Gossip does not hear a host that has a newer key.
+			// Gossip cannot receive messages from a host that has a newer key, so such a host does not appear to be
+			// alive.
 			if n.key.isSet() && (!answered || slices.ContainsFunc(n.gossip.Members(), func(m cluster.Member) bool { return m.State != cluster.Alive })) {
 				var ok bool
 				theirs, ok = n.askAnyHostForKey(ctx)
@@ -342,15 +356,15 @@ func (n *instance) renewAndFetchKeys(ctx context.Context) error {
 	}
 }
 
-// askForKey returns the key of a host if it is newer, and otherwise the zero key.
+// fetchKey returns the key of the given host if it is newer than the local key, and otherwise the zero key.
 func (n *instance) askForKey(ctx context.Context, host cluster.HostID) (clusterKey, error) {
 	ctx, cancel := context.WithTimeout(ctx, keyCallTime)
 	defer cancel()
 	return callHost[version, clusterKey](ctx, n.hosts, host, askKeyMethod, n.key.version())
 }
 
-// askAnyHostForKey asks other hosts, in random order, until one answers. A peer that shows an unknown key meanwhile comes first:
-// during a partition each of the others takes a timeout.
+// fetchKeyFromAnyHost queries the other hosts in random order until one responds. A peer that presents an unknown key
+// in the meantime is queried first, because during a partition each of the other attempts has to time out.
 func (n *instance) askAnyHostForKey(ctx context.Context) (theirs clusterKey, answered bool) {
 	for host := range n.hosts.addresses() {
 		select {
@@ -359,7 +373,7 @@ func (n *instance) askAnyHostForKey(ctx context.Context) (theirs clusterKey, ans
 		}
 		if theirs, err := n.askForKey(ctx, host); err == nil {
 			return theirs, true
-		} // else it is of an earlier release, or away
+		} // otherwise the host is offline or runs an older release
 	}
 	return clusterKey{}, false
 }

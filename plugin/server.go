@@ -23,22 +23,22 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/underlay"
 )
 
-// server has the plugin's socket, from start to end, and opens one instance after the other below it.
+// server owns the plugin socket for the lifetime of the process, and runs one instance after another behind it.
 type server struct {
 	cfg        config.Config
 	openKernel func() (kernel.Kernel, error)
 	gate       *gate
-	opening    sync.Mutex    // while an instance opens, or the host is reset without one
-	bound      time.Duration // of one call of Docker
-	look       time.Duration // how often the underlay is looked at
-	sockets    sockets       // of instances
+	opening    sync.Mutex    // held while an instance opens, or during a reset without an instance
+	bound      time.Duration // timeout of one call from Docker
+	look       time.Duration // how often the underlay is checked for changes
+	sockets    sockets       // passed to each instance
 	metrics    *metrics.Plugin
 	web        *web
 	log        logrus.FieldLogger
 	history    *events.Log
-	stopping   chan struct{} // closed when the socket stops
+	stopping   chan struct{} // closed when the server stops serving the socket
 
-	engineStarted chan struct{} // has room for one
+	engineStarted chan struct{} // has a buffer of one
 }
 
 func newServer(cfg config.Config, openKernel func() (kernel.Kernel, error), log logrus.FieldLogger) *server {
@@ -52,15 +52,15 @@ func newServer(cfg config.Config, openKernel func() (kernel.Kernel, error), log 
 	return s
 }
 
-// Run opens the socket, and then one instance after the other, until ctx ends. If refused is not nil, calls only get this
-// error.
+// Run opens the socket and then runs instances until ctx is canceled. If settingsErr is not nil, it opens no instance,
+// and calls fail with that error.
 func (s *server) Run(ctx context.Context, refused error) error {
 	l, err := listen(s.cfg.Socket)
 	if err != nil {
 		return err
 	}
 	group, ctx := errgroup.WithContext(ctx)
-	// The instance outlives the socket: calls that have begun still need it.
+	// The instance must outlive the socket, because calls in progress still need it.
 	instances, end := context.WithCancel(context.WithoutCancel(ctx))
 	group.Go(func() error {
 		defer end()
@@ -92,9 +92,12 @@ func (s *server) Run(ctx context.Context, refused error) error {
 	return group.Wait()
 }
 
-// watchEngine ends a managed plugin that outlived its engine (live-restore), if that made its socket anew: the mount still
-// has the old one. The next engine starts the plugin again at once, with the new one. A socket that nobody served since the
-// plugin started is no reason: it would be the same one then. A mount of its directory always has the new one.
+// watchEngine makes a managed plugin exit if it has outlived its engine (live-restore) and the new engine has recreated
+// the Docker socket, because the plugin's mount still refers to the old socket. The new engine immediately restarts the
+// plugin with the new socket.
+//
+// The plugin does not exit if the socket has been dead since the plugin started, because a restart would mount the same
+// socket again. If the socket's directory is mounted, the plugin always sees the new socket.
 func (s *server) watchEngine(ctx context.Context) error {
 	client, served := engine.New(engineSocket(s.cfg)), false
 	for {
@@ -111,15 +114,17 @@ func (s *server) watchEngine(ctx context.Context) error {
 	}
 }
 
-// refusedSettings is the only reason for which calls do not wait: a person has to mend settings, or the files that they name.
+// settingsError is the only error for which calls fail immediately instead of waiting for an instance. A user has to
+// fix the settings or the files that they refer to.
 type refusedSettings struct{ error }
 
 func (r *refusedSettings) Unwrap() error { return r.error }
 
-// manifest answers Docker's first call to a plain install. A managed plugin has config.json for that.
+// manifest is the response to Plugin.Activate, Docker's first call to a standalone installation. For a managed plugin,
+// config.json provides this information.
 const manifest = `{"Implements": ["NetworkDriver", "IpamDriver"]}`
 
-// handler serves Docker's calls and the plugin's own API.
+// handler returns the handler for Docker's calls and for the plugin's own API.
 func (s *server) handler(routes []route) http.Handler {
 	mux := s.protocol(manifest, routes)
 	s.addAPI(mux)
@@ -127,7 +132,7 @@ func (s *server) handler(routes []route) http.Handler {
 	return mux
 }
 
-// protocol serves Docker's calls.
+// protocol returns a mux that serves the Docker plugin protocol with the given manifest and routes.
 func (s *server) protocol(manifest string, routes []route) *http.ServeMux {
 	mux := http.NewServeMux()
 	mux.HandleFunc("/Plugin.Activate", func(w http.ResponseWriter, _ *http.Request) {
@@ -143,7 +148,7 @@ func (s *server) protocol(manifest string, routes []route) *http.ServeMux {
 	return mux
 }
 
-// Serve answers on l until ctx ends.
+// Serve serves requests on l until ctx is canceled.
 func (s *server) Serve(ctx context.Context, l net.Listener) error {
 	defer context.AfterFunc(ctx, s.endEvents)()
 	if err := serveUntil(ctx, &http.Server{Handler: s.handler(routes), ReadHeaderTimeout: 5 * time.Second}, l); err != nil {
@@ -152,7 +157,7 @@ func (s *server) Serve(ctx context.Context, l net.Listener) error {
 	return nil
 }
 
-// serveUntil serves until ctx ends. Calls that have begun get two seconds more.
+// serveUntil runs srv until ctx is canceled, and then gives requests in progress two seconds to finish.
 func serveUntil(ctx context.Context, srv *http.Server, l net.Listener) error {
 	stopped := make(chan error, 1)
 	stop := context.AfterFunc(ctx, func() {
@@ -170,8 +175,8 @@ func serveUntil(ctx context.Context, srv *http.Server, l net.Listener) error {
 	return nil
 }
 
-// listen opens the plugin's socket. It replaces the socket file of a
-// process that was killed, but not one that another process listens on.
+// listen opens the plugin socket. It replaces a stale socket file left by a killed process, but fails if another
+// process is listening on the socket.
 func listen(path string) (net.Listener, error) {
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return nil, fmt.Errorf("open plugin socket: %w", err)
@@ -187,7 +192,7 @@ func listen(path string) (net.Listener, error) {
 	if err != nil {
 		return nil, fmt.Errorf("open plugin socket: %w", err)
 	}
-	// The API below the socket can reset the host: root only.
+	// Restrict the socket to root, because its API can reset the host.
 	if err := os.Chmod(path, 0o600); err != nil {
 		return nil, fmt.Errorf("open plugin socket: %w", errors.Join(err, l.Close()))
 	}

@@ -26,12 +26,12 @@ import (
 )
 
 const (
-	identityFile = "identity" // in the directory of the state
+	identityFile = "identity" // in the state directory
 	identityType = "ISTHMUS IDENTITY"
 )
 
-// identity returns this host's key, and makes one for a new host. It never replaces a key that cannot be read, since the
-// host would lose its leases with it.
+// identity returns the private key that identifies this host, and generates one for a new host. It never replaces an
+// unreadable key, because the host would lose its leases.
 func identity(dir string) (ed25519.PrivateKey, error) {
 	path := filepath.Join(dir, identityFile)
 	b, err := os.ReadFile(path)
@@ -60,13 +60,15 @@ func newIdentity(path string) (ed25519.PrivateKey, error) {
 	return key, nil
 }
 
-// adoptedFile, in the directory of the state, is there if another machine goes on as this host.
+// adoptedFile exists in the state directory if a different machine has taken over the identity of this host.
 const adoptedFile = "machine"
 
-// adopted has two machines: the one that the cluster knows as this host, and the one that goes on as that.
+// adoption records a takeover. Known is the machine that the cluster associates with this host, and Here is the machine
+// that has taken its place.
 type adopted struct{ Known, Here cluster.Machine }
 
-// machineOf returns what this host says of its machine to the cluster. A copy of the state on a third one says what that is.
+// effectiveMachine returns the machine identity that this host reports to the cluster. The adopting machine reports the
+// identity of the original machine. If the state is copied to a third machine, that machine reports its own identity.
 func machineOf(state string, here cluster.Machine) cluster.Machine {
 	var a adopted
 	b, err := os.ReadFile(filepath.Join(state, adoptedFile))
@@ -74,7 +76,7 @@ func machineOf(state string, here cluster.Machine) cluster.Machine {
 		return here
 	}
 	if here.ID != "" || here.UUID != "" {
-		a.Here.MAC = here.MAC // of a network card that may have changed since
+		a.Here.MAC = here.MAC // the network card may have been replaced since
 	}
 	if a.Here != here {
 		return here
@@ -90,7 +92,8 @@ func storeAdopted(state string, a adopted) error {
 	return disk.WriteFile(filepath.Join(state, adoptedFile), b)
 }
 
-// adopt has this machine go on as the host whose state it has: with a new mainboard, or on another hypervisor.
+// adopt lets this machine take over as the host whose state it has, for example after a mainboard replacement or a move
+// to another hypervisor.
 func (n *instance) adopt(ctx context.Context, _ struct{}) (report.Adopted, error) {
 	known, err := n.ledger.Adopt(ctx)
 	if err == nil {
@@ -104,8 +107,10 @@ func (n *instance) adopt(ctx context.Context, _ struct{}) (report.Adopted, error
 	return report.Adopted{Name: n.cfg.Name}, nil
 }
 
-// boot names the time since this machine began. In a container that is a host itself, the kernel's boot id stays, and the network
-// namespace is another one; Linux tells these apart since 5.14 (SO_NETNS_COOKIE), and earlier by an inode that may come again.
+// bootIdentity returns a string that identifies the current boot of this host. If the host is itself a container,
+// restarting it keeps the kernel's boot ID but creates a new network namespace, so the string includes the namespace.
+// Linux 5.14 and later identify a namespace uniquely (SO_NETNS_COOKIE); older kernels only provide an inode number,
+// which may be reused.
 func boot() string {
 	id, err := bootID()
 	if err != nil {
@@ -125,7 +130,8 @@ func boot() string {
 
 func bootID() ([]byte, error) { return os.ReadFile("/proc/sys/kernel/random/boot_id") }
 
-// machine reads what differs between this machine and a clone of it. What cannot be read stays empty.
+// readMachine reads the identifiers that distinguish this machine from a clone. Identifiers that cannot be read are
+// left empty.
 func machine(underlayMAC string) cluster.Machine {
 	read := func(path string) string {
 		b, _ := os.ReadFile(path)
@@ -138,8 +144,9 @@ func machine(underlayMAC string) cluster.Machine {
 	}
 }
 
-// formerFile has the members of the cluster that this host left. It is all that is kept when the state is deleted: by
-// its settings this host may found a cluster, and would found a second one on the same subnets.
+// formerMembersFile lists the members of the cluster that this host has left. It is the only file that survives
+// deletion of the state. Without it, a host whose settings allow bootstrapping would create a second cluster on the
+// same subnets.
 const formerFile = "former"
 
 func (n *instance) rememberMembers() {
@@ -152,7 +159,7 @@ func (n *instance) rememberMembers() {
 	}
 }
 
-// formerMembers is empty for a host that left no cluster.
+// formerMembers returns the addresses in formerMembersFile, or nil if this host has not left a cluster.
 func formerMembers(state string) (out []netip.AddrPort) {
 	if b, err := os.ReadFile(filepath.Join(state, formerFile)); err != nil || json.Unmarshal(b, &out) != nil {
 		return nil
@@ -160,23 +167,25 @@ func formerMembers(state string) (out []netip.AddrPort) {
 	return out
 }
 
-// keptKey, in the directory of the state, is the cluster's key as this host ran with it last.
+// storedKeyFile is the copy, in the state directory, of the cluster key that this host last ran with.
 const keptKey = config.KeyCopy
 
-// keepKey returns the key to run with: the one that was given, else the one that was kept, and whether it is that.
+// loadKey returns the configured key and stores a copy of it. If no key is configured, it returns the stored copy and
+// reports that it did so.
 //
-// `docker plugin upgrade` forgets the sources of mounts, and a host without its key is alone. A copy risks little, since
-// the identity of the host beside it is as secret. It is the key that the host would still have without the upgrade, and
-// any other one wins. That none was given does not withdraw it, since it looks the same after an upgrade: only
-// CLUSTER_KEY=none, a reset and leaving the cluster do. A host that is to have a key, and has neither its file nor the copy,
+// The copy exists because `docker plugin upgrade` resets the sources of mounts, and a host without its key cannot reach
+// the cluster. It adds little risk, because the host identity in the same directory is equally secret. The copy is the
+// key that the host would still have without the upgrade, and any configured key takes precedence over it. An unset key
+// does not delete the copy, because that is indistinguishable from an upgrade. Only CLUSTER_KEY=none, a reset, or
+// leaving the cluster deletes it. A host that is configured with a key file, but has neither that file nor the copy,
 // does not run.
 //
-// What the first releases took for a part of the key, such as quotes, stays one on hosts that ran with it: all others of
-// their cluster have it, too.
+// Releases before 0.3.0 treated characters such as quotes as part of the key. A host that has run with such a key keeps
+// it, because all other hosts in its cluster use the same key.
 func keepKey(cfg config.Config) (key config.Secret, kept bool, err error) {
 	path, given, none := filepath.Join(cfg.State, keptKey), cfg.Secret, cfg.NoSecret
 	last, err := os.ReadFile(path)
-	unknown := errors.Is(err, fs.ErrNotExist) && disk.Exists(filepath.Join(cfg.State, identityFile)) // the first release kept none
+	unknown := errors.Is(err, fs.ErrNotExist) && disk.Exists(filepath.Join(cfg.State, identityFile)) // release 0.1.0 stored no copy
 	if len(cfg.SecretBefore) > 0 && (unknown || string(last) == string(cfg.SecretBefore)) {
 		given = cfg.SecretBefore
 	}
@@ -199,7 +208,8 @@ func keepKey(cfg config.Config) (key config.Secret, kept bool, err error) {
 	return given, false, nil
 }
 
-// withSecrets returns the settings for the next instance. Files that were gone at the start may be back.
+// withSecrets returns the configuration for the next instance. It rereads secret files that were missing at startup,
+// because they may exist now.
 func (s *server) withSecrets() (config.Config, error) {
 	cfg := s.cfg
 	if cfg.KeyFile.Gone || cfg.PasswordFile.Gone {
@@ -209,16 +219,17 @@ func (s *server) withSecrets() (config.Config, error) {
 		}
 		cfg.Secret, cfg.SecretBefore, cfg.Passwords, cfg.BGP = now.Secret, now.SecretBefore, now.Passwords, now.BGP
 	}
-	if cfg.PasswordFile.Gone && len(cfg.Passwords) == 0 && len(cfg.BGP.Peers) > 0 { // also while somebody writes the file
+	if cfg.PasswordFile.Gone && len(cfg.Passwords) == 0 && len(cfg.BGP.Peers) > 0 { // also while the file is still being written
 		return cfg, &refusedSettings{problem.New(problem.PasswordGone, problem.Facts{Subject: cfg.PasswordFile.Name, Words: problem.Words{"then": problem.Shell("")}})}
 	}
-	if err := storePasswords(cfg); err != nil { // as on a full disk
+	if err := storePasswords(cfg); err != nil { // for example, the disk is full
 		s.log.WithError(err).Warn("cannot store a copy of the BGP passwords; the password file must exist at the next start")
 	}
 	return cfg, nil
 }
 
-// storePasswords keeps a copy of those of routers, as long as some are given.
+// storePasswords keeps a copy of the BGP passwords in the state directory, and deletes the copy when no passwords are
+// configured.
 func storePasswords(cfg config.Config) error {
 	path := filepath.Join(cfg.State, config.PasswordCopy)
 	last, _ := os.ReadFile(path)
@@ -231,7 +242,8 @@ func storePasswords(cfg config.Config) error {
 	return disk.WriteFile(path, cfg.Passwords)
 }
 
-// sourceOf finds out which file of the host a managed plugin has as a mount. If that is in /etc, it sees when the file is gone.
+// resolveMountSource determines which host file is mounted into a managed plugin as f. If that file is in /etc, the
+// result refers to it through /host/etc, so that the plugin notices when the file is deleted.
 func sourceOf(f config.SecretFile) config.SecretFile {
 	if !f.Mounted {
 		return f
@@ -248,10 +260,11 @@ func sourceOf(f config.SecretFile) config.SecretFile {
 	return f
 }
 
-// managedState is where the host has the state of a managed plugin.
+// managedState returns the path of the managed plugin's state directory on the host.
 var managedState = sync.OnceValues(func() (string, error) { return onHost("/var/lib/isthmus") })
 
-// fileProblems looks at a file with a secret, of which the state has a copy.
+// fileProblems checks a secret file for unsafe permissions, and reports if it is missing while its copy in the state
+// directory is in use.
 func fileProblems(f config.SecretFile, state, kept string) []problem.Problem {
 	if f.Name == "" || f.Outside != "" { // The warnings about settings cover a file outside /etc.
 		return nil
@@ -260,7 +273,7 @@ func fileProblems(f config.SecretFile, state, kept string) []problem.Problem {
 	if err == nil && kept == config.KeyCopy && info.Mode().Perm()&0o077 != 0 {
 		return []problem.Problem{problem.New(problem.KeyReadable, problem.Facts{Subject: f.Name, Seen: fmt.Sprintf("%04o", info.Mode().Perm())})}
 	}
-	if !errors.Is(err, fs.ErrNotExist) || !disk.Exists(filepath.Join(state, kept)) { // without a copy, nothing of it is in use
+	if !errors.Is(err, fs.ErrNotExist) || !disk.Exists(filepath.Join(state, kept)) { // without a copy, the secret is not in use
 		return nil
 	}
 	if dir, err := managedState(); err == nil {
@@ -273,7 +286,8 @@ func fileProblems(f config.SecretFile, state, kept string) []problem.Problem {
 	return []problem.Problem{problem.New(problem.FileGone, problem.Facts{Subject: f.Name, Words: problem.Words{"mend": mend}})}
 }
 
-// wipe deletes the state, which makes this a new host. The directory stays, since it may be a mount.
+// wipe deletes the state, which gives this host a new identity. It keeps the directory itself, which may be a mount
+// point.
 func wipe(dir string) error {
 	entries, err := os.ReadDir(dir)
 	if err != nil && !errors.Is(err, os.ErrNotExist) {

@@ -20,10 +20,10 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/underlay"
 )
 
-// joinBound is within which the names in JOIN have to have addresses.
+// joinResolveTimeout limits the time for resolving the names in JOIN.
 const joinBound = 2 * time.Second
 
-// underlaid is the instance as those see it who watch its underlay.
+// underlayAdapter exposes the instance to the monitors in package underlay.
 type underlaid struct{ *instance }
 
 func (n underlaid) Now() kernel.UnderlayLink                     { return n.underlay.Current() }
@@ -51,7 +51,8 @@ func (n underlaid) WhoElseHas(ctx context.Context, u kernel.UnderlayLink) (clust
 	if mac == (cluster.MAC{}) || err != nil {
 		return mac, err
 	}
-	// Linux answers by each link of a host that is in the same LAN (arp_ignore).
+	// Ignore a reply from this host itself. Linux answers ARP requests on every interface that is in the same LAN (see
+	// arp_ignore).
 	links, err := net.Interfaces()
 	if slices.ContainsFunc(links, func(l net.Interface) bool { return l.HardwareAddr.String() == mac.String() }) {
 		mac = cluster.MAC{}
@@ -75,7 +76,7 @@ func (n *instance) detour() *underlay.Detour {
 		Kernel: n.kernel, Self: n.id, Off: n.cfg.Advertise != (config.Advertise{}),
 		Instance: underlaid{n},
 		Moved: func(m underlay.Move) {
-			if err := underlay.Store(n.cfg.State, m.To); err != nil { // the next instance would have the old one again
+			if err := underlay.Store(n.cfg.State, m.To); err != nil { // the next instance would use the old address again
 				n.log.WithError(err).WithField("address", m.To.Addr).Warn("cannot switch to the address at which other hosts can reach this host")
 				return
 			}
@@ -84,7 +85,7 @@ func (n *instance) detour() *underlay.Detour {
 	}
 }
 
-// tellMove says what changed the underlay.
+// recordUnderlayChange writes a visible change of the underlay to the plugin log and the event log.
 func tellMove(history *events.Log, log logrus.FieldLogger, m underlay.Move) {
 	if m.Shows() {
 		log.Warn(m.Error())
@@ -92,7 +93,7 @@ func tellMove(history *events.Log, log logrus.FieldLogger, m underlay.Move) {
 	}
 }
 
-// joinEntries are the addresses in JOIN.
+// joinEntries resolves the entries of JOIN to addresses.
 func (n *instance) joinEntries(ctx context.Context) []netip.AddrPort {
 	ctx, cancel := context.WithTimeout(ctx, joinBound)
 	defer cancel()

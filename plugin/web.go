@@ -25,31 +25,32 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/page"
 )
 
-// What others may ask of the plugin, whose first job is Docker.
+// These limits keep web clients from interfering with the plugin's main job of serving Docker.
 const (
-	webRequests    = 32  // at a time; one more is refused at once
-	webConnections = 128 // for one more, that which has waited longest is closed
+	webRequests    = 32  // concurrent requests; further requests are rejected immediately
+	webConnections = 128 // a further connection evicts the one that has waited longest
 	webRetry       = 2 * time.Second
 )
 
-// web is the HTTP server at the address of the setting METRICS, for Prometheus and browsers. It lives as long as the plugin,
-// answers while no instance is ready, and only ever reads.
+// web is the read-only HTTP server for Prometheus and browsers, which listens on the address in the METRICS setting. It
+// runs for the lifetime of the process, and responds even while no instance is ready.
 type web struct {
-	at       netip.AddrPort // zero: nobody wants it
-	name     string         // of this host
+	at       netip.AddrPort // the zero value disables the server
+	name     string         // name of this host
 	mux      *http.ServeMux
 	requests chan struct{}
 	log      logrus.FieldLogger
 
 	mu      sync.Mutex
-	failure error // why it does not serve
+	failure error // why the server is not serving
 }
 
 func newWeb(at netip.AddrPort, name string, log logrus.FieldLogger) *web {
 	return &web{at: at, name: name, mux: http.NewServeMux(), requests: make(chan struct{}, webRequests), log: log}
 }
 
-// Run serves until ctx ends. What keeps it from that is a problem for status, and tried again: an address may come later.
+// Run serves until ctx is canceled. A failure is reported as a problem in the status and retried, because the listen
+// address may be assigned later.
 func (w *web) Run(ctx context.Context) error {
 	if !w.at.IsValid() {
 		return nil
@@ -72,9 +73,9 @@ func (w *web) Run(ctx context.Context) error {
 func (w *web) listen(ctx context.Context) (net.Listener, error) {
 	network, address := "tcp", w.at.String()
 	switch {
-	case w.at.Addr() == netip.IPv6Unspecified(): // IPv4 alone where the host has no IPv6
+	case w.at.Addr() == netip.IPv6Unspecified(): // falls back to IPv4 if the host has no IPv6
 		address = fmt.Sprintf(":%d", w.at.Port())
-	case w.at.Addr().Is4(): // else 0.0.0.0 is IPv6, too
+	case w.at.Addr().Is4(): // otherwise 0.0.0.0 would also listen on IPv6
 		network = "tcp4"
 	}
 	return new(net.ListenConfig).Listen(ctx, network, address)
@@ -99,14 +100,14 @@ func (w *web) problems() []problem.Problem {
 	if errors.Is(why, syscall.EADDRINUSE) {
 		return []problem.Problem{problem.New(problem.PagePort, problem.Facts{Port: port, Words: problem.Words{"number": w.at.Port()}})}
 	}
-	if errno, ok := errors.AsType[syscall.Errno](why); ok { // the rest repeats the address
+	if errno, ok := errors.AsType[syscall.Errno](why); ok { // the full error would repeat the address
 		why = errno
 	}
 	return []problem.Problem{problem.New(problem.PageAddress, problem.Facts{Address: w.at.Addr().String(), Port: port, Seen: why.Error()})}
 }
 
 func (w *web) ServeHTTP(to http.ResponseWriter, r *http.Request) {
-	to.Header().Set("X-Content-Type-Options", "nosniff") // names that users chose are text
+	to.Header().Set("X-Content-Type-Options", "nosniff") // never interpret user-chosen names as markup
 	if r.Method != http.MethodGet && r.Method != http.MethodHead {
 		to.Header().Set("Allow", "GET, HEAD")
 		http.Error(to, "only GET and HEAD are allowed", http.StatusMethodNotAllowed)
@@ -126,23 +127,23 @@ func (w *web) ServeHTTP(to http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// connections bounds those of a server. A new one takes the place of that which has been silent longest, so that nobody keeps others
-// out by holding connections open.
+// connLimiter limits the number of connections to a server. A new connection evicts the one that has been idle longest,
+// so that a client cannot lock others out by holding connections open.
 type connections struct {
 	most int
 
 	mu           sync.Mutex
-	silent, busy []net.Conn // the oldest first
+	silent, busy []net.Conn // oldest first
 }
 
-// follow is the server's ConnState.
+// track is the server's ConnState hook.
 func (cs *connections) follow(c net.Conn, state http.ConnState) {
 	cs.mu.Lock()
 	defer cs.mu.Unlock()
 	if state == http.StateNew {
 		cs.makeRoom()
 	} else if !cs.drop(c) {
-		return // it has made room
+		return // already evicted
 	}
 	switch state {
 	case http.StateNew, http.StateIdle:
@@ -161,7 +162,7 @@ func (cs *connections) makeRoom() {
 	_ = oldest.Close()
 }
 
-// drop forgets a connection, and reports whether it was known.
+// drop removes c from the lists and reports whether it was present.
 func (cs *connections) drop(c net.Conn) bool {
 	for _, list := range []*[]net.Conn{&cs.silent, &cs.busy} {
 		if i := slices.Index(*list, c); i >= 0 {
@@ -172,11 +173,13 @@ func (cs *connections) drop(c net.Conn) bool {
 	return false
 }
 
-// privateDomains are those in which nobody on the internet can have a name.
+// privateDomains lists the domains in which names cannot be registered on the public internet.
 var privateDomains = []string{".internal", ".local", ".localdomain", ".home.arpa", ".lan", ".home", ".corp"}
 
-// checkName refuses a request that came by a name which may be a stranger's. Their DNS can lead it here, so that their web page, in
-// the browser of somebody who reaches this host, reads page and metrics. That needs a browser: Prometheus may use any name.
+// checkHostHeader protects against DNS rebinding by rejecting requests whose Host header may be a name that an attacker
+// controls. An attacker could point that name at this host, so that their web page can read the status page and the
+// metrics through the browser of a user who can reach this host. The attack requires a browser, so Prometheus may use
+// any name.
 func checkName(r *http.Request, host string) error {
 	name := strings.TrimSuffix(strings.ToLower((&url.URL{Host: r.Host}).Hostname()), ".")
 	at, _ := r.Context().Value(http.LocalAddrContextKey).(*net.TCPAddr)
@@ -195,22 +198,25 @@ func checkName(r *http.Request, host string) error {
 	return fmt.Errorf("%q is not a known name of this host; open http://%s, or configure the proxy to send Host: localhost", name, at)
 }
 
-// isOwnName reports whether a name is that of a host, in whichever domain, or one that only its own network can give.
+// isOwnName reports whether name is the given host's name in any domain, or a name that only the local network can
+// assign.
 func isOwnName(name, host string) bool {
 	first, domain, _ := strings.Cut(name, ".")
 	short, _, _ := strings.Cut(host, ".")
 	return domain == "" || strings.EqualFold(first, short) || slices.ContainsFunc(privateDomains, func(d string) bool { return strings.HasSuffix(name, d) })
 }
 
-// isBrowser goes by two headers of all browsers. A web page can change what Accept-Language says, but not leave it out.
+// isBrowser detects a browser by two headers that all browsers send. A web page can change the value of
+// Accept-Language, but cannot remove the header.
 func isBrowser(r *http.Request) bool {
 	return len(r.Header.Values("Accept-Language")) > 0 || strings.HasPrefix(r.UserAgent(), "Mozilla/")
 }
 
-// viewMethod asks a host for what only it can tell on the status page. Earlier releases do not have it.
+// viewMethod is the RPC that fetches the part of the status page that only the remote host knows. Older releases do not
+// implement it.
 const viewMethod = "page.view"
 
-// statusPage serves the status page, also while there is no instance.
+// statusPage returns the handler for the status page, which also works while there is no instance.
 func (s *server) statusPage() http.Handler { return page.Handler(pageSource{s}) }
 
 type pageSource struct{ *server }
@@ -231,7 +237,7 @@ func (s pageSource) Ask(ctx context.Context, host cluster.Member) (page.View, er
 	return transport.Call[struct{}, page.View](ctx, n.transport, host.Address, viewMethod, struct{}{})
 }
 
-// snapshot is what the page shows of this host.
+// snapshot returns the local data for the status page.
 func (n *instance) snapshot() page.Snapshot {
 	return page.Snapshot{
 		Status: n.status(), Registry: n.ledger.Registry(), Records: append(n.gossip.Streams(), n.gossip.Own()),
@@ -239,7 +245,7 @@ func (n *instance) snapshot() page.Snapshot {
 	}
 }
 
-// answerPages answers the hosts whose status page somebody looks at.
+// registerPageRPC registers the handler for viewMethod, which other hosts call while a user views their status page.
 func (n *instance) answerPages() {
 	var recent page.Recent[page.View]
 	transport.Handle(n.transport, viewMethod, func(context.Context, cluster.HostID, struct{}) (page.View, error) {
@@ -255,7 +261,7 @@ func newMetrics(host func() metrics.Pulse) *metrics.Plugin {
 	return metrics.New(host, methods)
 }
 
-// pulse is what is at hand for a scrape.
+// metricsSnapshot collects the data for a metrics scrape.
 func (s *server) pulse() metrics.Pulse {
 	h := metrics.Pulse{Now: time.Now()}
 	if n, err := s.gate.Now(); err != nil {
