@@ -353,7 +353,7 @@ func (s *site) changedMTU(t *testing.T) {
 			t.Helper()
 			with("1300")
 			err := k.compose(first, "up", "-d")
-			_, rest, _ := strings.Cut(fmt.Sprint(err), "has mtu=1400 on host2, and this one asks for mtu=1300")
+			_, rest, _ := strings.Cut(fmt.Sprint(err), "uses mtu=1400 on host2, but this request specifies mtu=1300")
 			_, rest, found := strings.Cut(rest, "`docker compose ")
 			if !found {
 				t.Fatalf("%s: with another MTU: %v", k.name(), err)

@@ -148,7 +148,7 @@ func TestEncrypted(t *testing.T) {
 		{"healthy", func(t *testing.T) {
 			eventually(t, time.Minute, func() error {
 				for _, h := range s.Hosts() {
-					if out, err := isthmus(t.Context(), h, "status"); err != nil || !strings.Contains(out, "All is well.") || !strings.Contains(out, "by WireGuard") {
+					if out, err := isthmus(t.Context(), h, "status"); err != nil || !strings.Contains(out, "All is well.") || !strings.Contains(out, "wireguard   in ") {
 						return fmt.Errorf("%s: %v\n%s", h.Name, err, out)
 					}
 				}
@@ -222,7 +222,7 @@ func TestPortForwarding(t *testing.T) {
 	boxes := s.oneOnEach(t, "app")
 	boxes[0].must(t, "box", "tcp", boxes[1].ip4)
 	boxes[1].must(t, "box", "tcp", boxes[0].ip4)
-	if said := lab.Must(t)(far.Exec(t.Context(), "isthmus", "status")); !strings.Contains(said, public+":7950 of a router, which forwards it to eth0") {
+	if said := lab.Must(t)(far.Exec(t.Context(), "isthmus", "status")); !strings.Contains(said, public+":7950 forwarded by a NAT router to eth0") {
 		t.Errorf("its status does not say how it is reached:\n%s", said)
 	}
 	if _, err := createNetwork(t.Context(), far, "clear", "--subnet", "10.49.0.0/24"); err == nil || !strings.Contains(err.Error(), "encrypt=wireguard") {
@@ -231,7 +231,7 @@ func TestPortForwarding(t *testing.T) {
 	s.createNetwork(t, "all", []string{"--subnet", "10.50.0.0/24", "-o", "everywhere=on"}, near)
 	eventually(t, time.Minute, func() error {
 		out, err := isthmus(t.Context(), far, "status")
-		if err == nil && !strings.Contains(out, "this host lacks network all: it is behind a router, and all is not encrypted") {
+		if err == nil && !strings.Contains(out, "Network all cannot be created on this host: the host is behind NAT") {
 			err = fmt.Errorf("a network of all hosts that cannot work here:\n%s", out)
 		}
 		return err

@@ -82,7 +82,7 @@ func (s *engineStartLab) key(t *testing.T) {
 // stateAndKey checks that a host that lost both its state and its key does not bootstrap a cluster.
 func (s *engineStartLab) stateAndKey(t *testing.T) {
 	s.restart(t, "rm -r /etc/isthmus.key "+s.state)
-	if _, err := createNetwork(t.Context(), s.h, "app"); err == nil || !strings.Contains(err.Error(), "/etc/isthmus.key is gone") {
+	if _, err := createNetwork(t.Context(), s.h, "app"); err == nil || !strings.Contains(err.Error(), "/etc/isthmus.key is missing") {
 		t.Errorf("create a network without the key: %v", err)
 	}
 	s.runRemedy(t, "status", problem.KeyGone, "(umask", clusterKey+"\n")
@@ -221,7 +221,7 @@ func TestStoppedEngine(t *testing.T) {
 			steady := run(t, h, "steady", "app")
 			far.awaitLookup(t, "steady", steady.ip4)
 			sh(t, h, "systemctl stop docker; systemctl reset-failed docker") // systemd allows three starts per minute
-			if out := sh(t, h, "isthmus invite || true"); !strings.Contains(out, "the engine is stopped") {
+			if out := sh(t, h, "isthmus invite || true"); !strings.Contains(out, "dockerd is stopped") {
 				t.Errorf("isthmus invite says %s", out)
 			}
 			staysStopped(t, h)
@@ -343,7 +343,7 @@ func hiddenSandboxes(t *testing.T, s *site, h *lab.Host) {
 			s.awaitMembers(t, 2, h)
 			near := run(t, h, "near", "app")
 			eventually(t, 10*time.Second, func() error { return execFunc(near.exec).reaches(t, far.ip4) })
-			if err := runStatusRemedy(t.Context(), h, "containers here do not find those of other hosts by name", c.remedy, h); err != nil {
+			if err := runStatusRemedy(t.Context(), h, "Local containers cannot resolve the names of containers on other hosts", c.remedy, h); err != nil {
 				t.Fatal(err)
 			}
 			next := run(t, h, "next", "app")

@@ -39,7 +39,7 @@ func TestEverywhere(t *testing.T) {
 			s.removeNetwork(t, "app", s.Host(1))
 			eventually(t, 20*time.Second, func() error {
 				out, err := isthmus(t.Context(), s.Host(1), "status")
-				if err == nil && !strings.Contains(out, "it is used by app-host2 on host2, app-host3 on host3") {
+				if err == nil && !strings.Contains(out, "it is in use by app-host2 on host2, app-host3 on host3") {
 					err = fmt.Errorf("host1 does not say who uses the network: %s", out)
 				}
 				return err
@@ -163,7 +163,7 @@ func concurrentCreation(t *testing.T, s *site) {
 		s.awaitNowhere(t, "same")
 	}
 	for _, h := range s.Hosts() {
-		t.Logf("on %s, two creations raced %d times", h.Name, strings.Count(h.Logs(), "created twice at the same moment"))
+		t.Logf("on %s, two creations raced %d times", h.Name, strings.Count(h.Logs(), "two requests created the same network concurrently"))
 	}
 }
 

@@ -101,7 +101,7 @@ func (l *lan) externalMulticast(t *testing.T) {
 			}
 		}
 	}
-	if out, err := isthmus(t.Context(), l.Host(1), "networks"); err != nil || !strings.Contains(out, "vni=100 group=239.1.2.3") || !strings.Contains(out, "outside of the cluster") {
+	if out, err := isthmus(t.Context(), l.Host(1), "networks"); err != nil || !strings.Contains(out, "vni=100 group=239.1.2.3") || !strings.Contains(out, "may include external VTEPs") {
 		t.Errorf("networks: %v\n%s", err, out)
 	}
 	for _, to := range []string{machine, "fd77::9"} {

@@ -39,7 +39,7 @@ func TestFastPath(t *testing.T) {
 			const rule = "DOCKER-USER -s 10.60.0.0/24 -d 10.60.0.0/24 -m limit --limit 1/min -j RETURN"
 			h := r.Host(1)
 			lab.Must(t)(h.Exec(t.Context(), "sh", "-ec", "iptables -I "+rule))
-			r.awaitFastPath(t, h, "gw", "a rule in chain ip filter DOCKER-USER has to see each packet")
+			r.awaitFastPath(t, h, "gw", "a firewall rule in chain ip filter DOCKER-USER must see every packet")
 			r.awaitFastPath(t, h, "rt", "on")
 			lab.Must(t)(h.Exec(t.Context(), "sh", "-ec", "iptables -D "+rule))
 			r.awaitFastPath(t, h, "gw", "on")
@@ -232,10 +232,10 @@ func TestUnderlay(t *testing.T) {
 		}},
 		part{"late-address", func(t *testing.T) {
 			must(t, swapState(t.Context(), h, func() error { return runOn(h, "ip -4 addr flush dev eth0") }))
-			awaitEvent(t, "from "+own+" on eth0 to 10.8.0.2 on vpn0: the old one is gone")
+			awaitEvent(t, "from "+own+" on eth0 to 10.8.0.2 on vpn0: the old address is gone")
 			must(t, runOn(h, "ip addr add "+own+"/24 dev eth0; "+lanRoute+" metric 100"))
 			worksBy(t, "eth0", own)
-			awaitEvent(t, "to "+own+" on eth0: other hosts answer only the new one")
+			awaitEvent(t, "to "+own+" on eth0: other hosts answer only when it uses the new address")
 			must(t, runOn(h, vpns[0].down))
 		}},
 		part{"second-uplink", func(t *testing.T) {

@@ -51,7 +51,7 @@ func TestFaultDiagnosis(t *testing.T) {
 			n.boxes = n.oneOnEach(t, "app", "--restart", "always", "-p", "7070:7000")
 			eventually(t, time.Minute, func() error {
 				out, err := isthmus(t.Context(), n.Host(1), "status")
-				if err == nil && !strings.Contains(out, "3 of 3 in reach") {
+				if err == nil && !strings.Contains(out, "3 of 3 reachable") {
 					err = errors.New("not all hosts vote:\n" + out)
 				}
 				return err

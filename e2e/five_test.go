@@ -6,6 +6,7 @@ import (
 	"context"
 	"fmt"
 	"net/netip"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -351,6 +352,9 @@ func powerCycle(t *testing.T, s *site) {
 	s.removeNetwork(t, "power")
 }
 
+// cloneError matches the errors with which the cluster rejects a clone.
+var cloneError = regexp.MustCompile(`state was copied from that machine|state is a copy`)
+
 // clonedHost copies the state of one host to another machine. The clone must be rejected and the original must keep
 // working, regardless of which one connects first.
 func clonedHost(t *testing.T, s *site) {
@@ -368,14 +372,14 @@ func clonedHost(t *testing.T, s *site) {
 	}
 	eventually(t, 30*time.Second, func() error {
 		st, err := statusOf(t.Context(), copied)
-		if err == nil && !strings.Contains(st.Ledger.Error, "was copied from there") {
+		if err == nil && !cloneError.MatchString(st.Ledger.Error) {
 			err = fmt.Errorf("the clone does not say so: %+v", st)
 		}
 		return err
 	})
 	if _, err := start(t.Context(), copied, "clone-box", "soak"); err == nil {
 		t.Error("a container started on the clone")
-	} else if !strings.Contains(err.Error(), "was copied from there") {
+	} else if !cloneError.MatchString(err.Error()) {
 		t.Errorf("the start on the clone fails with %v, want it to name the cause", err)
 	}
 	copied.Docker(t.Context(), "rm", "-f", "clone-box")
@@ -401,7 +405,7 @@ func clonedHost(t *testing.T, s *site) {
 	if err := recreate(t.Context(), copied, "soak", soakSubnet); err != nil {
 		t.Fatal(err)
 	}
-	if err := runStatusRemedy(t.Context(), copied, "this host was installed anew", "isthmus node rm", copied); err != nil {
+	if err := runStatusRemedy(t.Context(), copied, "This host was reinstalled", "isthmus node rm", copied); err != nil {
 		t.Fatal(err)
 	}
 	s.awaitMembers(t, len(s.Hosts()))

@@ -116,7 +116,7 @@ func (r *routes) dualHomed(t *testing.T) {
 		removeBoxes(t, one)
 	}
 	out, err := r.Host(2).Docker(t.Context(), "network", "connect", "gw2", r.boxes["hidden"][1].name)
-	if err == nil || !strings.Contains(err.Error()+out, "one of them is internal: let it be in one of the two") {
+	if err == nil || !strings.Contains(err.Error()+out, "one of the two is internal; connect the container to only one of them") {
 		t.Errorf("a container of an internal network came into one that is joined with it: %v %s", err, out)
 	}
 }
@@ -156,7 +156,7 @@ func (r *routes) failOver(t *testing.T) {
 	}
 	eventually(t, 20*time.Second, func() error { // all hosts must agree on the new gateway
 		for _, h := range r.Hosts()[1:] {
-			if _, err := findProblem(t.Context(), h, problem.GatewayOff, "leave by "+second.Name, "their gateway host1"); err != nil {
+			if _, err := findProblem(t.Context(), h, problem.GatewayOff, second.Name+" has taken over", "Gateway host host1"); err != nil {
 				return err
 			}
 			if err := checkEgressHost(r.boxes["one"][h.Index-1], second); err != nil {

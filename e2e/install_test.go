@@ -76,7 +76,7 @@ func TestReadme(t *testing.T) {
 func joinManually(t *testing.T, member, h *lab.Host) {
 	must := lab.Must(t)
 	said := must(member.Exec(t.Context(), "script", "-qc", "isthmus invite", "/dev/null"))
-	_, lines, found := strings.Cut(strings.ReplaceAll(said, "\r", ""), "Or on that host, as root:\n\n")
+	_, lines, found := strings.Cut(strings.ReplaceAll(said, "\r", ""), "Or run these commands on that host, as root:\n\n")
 	key := must(member.Exec(t.Context(), "isthmus", "invite", "--key"))
 	if !found || strings.Contains(said, strings.TrimSpace(key)) {
 		t.Fatalf("isthmus invite says\n%s", said)

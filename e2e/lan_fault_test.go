@@ -46,7 +46,7 @@ func (l *lan) faults(t *testing.T) {
 		if err := l.HostDown(2); err != nil {
 			t.Fatal(err)
 		}
-		awaitProblem(t, two, problem.ParentUnplugged, "parent eth0")
+		awaitProblem(t, two, problem.ParentUnplugged, "parent interface eth0")
 		l.status(t, two, "eth0 has no carrier", "cable")
 		if err := l.HostUp(2); err != nil {
 			t.Fatal(err)
@@ -56,7 +56,7 @@ func (l *lan) faults(t *testing.T) {
 	})
 	t.Run("down", func(t *testing.T) {
 		lab.Must(t)(one.Exec(t.Context(), "ip", "link", "set", "lan0", "down"))
-		l.status(t, one, "parent lan0 is down", "ip link set lan0 up")
+		l.status(t, one, "parent interface lan0 is down", "ip link set lan0 up")
 		lab.Must(t)(one.Exec(t.Context(), "ip", "link", "set", "lan0", "up"))
 		repaired(t)
 	})
@@ -65,7 +65,7 @@ func (l *lan) faults(t *testing.T) {
 			lab.Must(t)(one.Exec(t.Context(), "sh", "-ec", fmt.Sprintf("ip link set %[1]s down; ip link set %[1]s name %[2]s; ip link set %[2]s up", from, to)))
 		}
 		rename("lan0", "lan9")
-		l.status(t, one, "parent lan0 does not exist", "ip -br link")
+		l.status(t, one, "parent interface lan0 does not exist", "ip -br link")
 		if err := works(); err != nil { // running containers keep working
 			t.Error(err)
 		}
@@ -87,7 +87,7 @@ func (l *lan) faults(t *testing.T) {
 	})
 	t.Run("deleted", func(t *testing.T) {
 		lab.Must(t)(one.Exec(t.Context(), "ip", "link", "del", "lan0"))
-		l.status(t, one, "parent lan0 does not exist", "ip -br link")
+		l.status(t, one, "parent interface lan0 does not exist", "ip -br link")
 		if err := l.AddLink(t.Context(), 1, "lan0"); err != nil {
 			t.Fatal(err)
 		}

@@ -87,7 +87,7 @@ func TestMachineFallback(t *testing.T) {
 			// Dropping ICMP forces the fallback to the tunnel, whose packets are also dropped.
 			lab.Must(t)(r.Host(1).Exec(t.Context(), "nft", "add table ip closed; add chain ip closed input { type filter hook input priority 0; }; "+
 				"add rule ip closed input ip protocol { 1, "+f.number+" } drop"))
-			wants := []string{strings.ToUpper(f.kind) + " packets of", "let IP protocol " + f.number + " "}
+			wants := []string{strings.ToUpper(f.kind) + " packets sent", "allow IP protocol " + f.number + " "}
 			r.awaitPathProblem(t, true, wants...)
 			lab.Must(t)(r.Host(1).Exec(t.Context(), "nft", "delete table ip closed"))
 			r.awaitPathProblem(t, false, wants...)
@@ -264,7 +264,7 @@ func (f fabric) ipvlan(t *testing.T) {
 		if err := native(t, a, b, f.address); err != nil {
 			t.Error(err)
 		}
-		if out, err := isthmus(t.Context(), a.host, "status"); err != nil || f.family == "-4" && strings.Contains(out, "routes nothing") {
+		if out, err := isthmus(t.Context(), a.host, "status"); err != nil || f.family == "-4" && strings.Contains(out, "has no routes to containers") {
 			t.Errorf("status: %v\n%s", err, out)
 		}
 	}
@@ -405,7 +405,7 @@ func (l *lan) ipvlanParent(t *testing.T) {
 			args = append(args, "-o", o)
 		}
 		_, err := createNetwork(t.Context(), one, "other", args...)
-		if err == nil || !strings.Contains(err.Error(), lanSubnet4) || !strings.Contains(err.Error(), "parent eth0 serves ipvlan") {
+		if err == nil || !strings.Contains(err.Error(), lanSubnet4) || !regexp.MustCompile("parent eth0 is in use (for|with) ipvlan").MatchString(err.Error()) {
 			t.Errorf("%v beside ipvlan l2: %v, want it refused with the network's name", options, err)
 		}
 		one.Docker(t.Context(), "network", "rm", "other")

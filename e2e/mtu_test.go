@@ -205,7 +205,7 @@ func (s *site) refusedForPath(t *testing.T, options, why string) {
 		_, err := createNetwork(t.Context(), s.Host(2), "wide", strings.Fields(options)...)
 		if err == nil {
 			s.removeNetwork(t, "wide", s.Host(2))
-		} else if strings.Contains(err.Error(), "the path to host1 loses") && strings.Contains(err.Error(), why) {
+		} else if strings.Contains(err.Error(), "the path to host1 drops") && strings.Contains(err.Error(), why) {
 			return nil
 		}
 		return fmt.Errorf("%s is not refused for the path: %v", options, err)
@@ -229,7 +229,7 @@ func (x *transfers) checkTransfers(t *testing.T, w mtuSetup) {
 		if to.ip6 != "" && w.least() < x.ipv6MTU(n) && (n.overlay() || strings.Contains(n.options, "encrypt")) {
 			eventually(t, time.Minute, func() error {
 				out, err := isthmus(t.Context(), from.host, "status")
-				if err == nil && !regexp.MustCompile(strings.TrimRight(to.ip4, "0123456789")+`0/24.*IPv6 needs`).MatchString(out) {
+				if err == nil && !regexp.MustCompile(strings.TrimRight(to.ip4, "0123456789")+`0/24.*IPv6 (needs|requires)`).MatchString(out) {
 					err = fmt.Errorf("nothing is said of IPv6 in %s: %s", n.name, out)
 				}
 				return err

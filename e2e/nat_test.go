@@ -133,8 +133,8 @@ func TestNAT(t *testing.T) {
 				for i, h := range homes {
 					out, err := isthmus(t.Context(), h, "status")
 					for _, want := range []string{
-						"192.168.1.5:7950 on home", "lets no other host connect to this one; they reach it by way of host1",
-						"host1 passes on what containers here and on " + homes[1-i].Name, "All is well.",
+						"192.168.1.5:7950 on home", "which blocks incoming connections; relayed by host1",
+						"host1 relays encrypted container traffic between this host and " + homes[1-i].Name, "All is well.",
 					} {
 						if err == nil && !strings.Contains(strings.Join(strings.Fields(out), " "), want) {
 							err = fmt.Errorf("no %q", want)
@@ -236,7 +236,7 @@ func TestSharedNAT(t *testing.T) {
 	eventually(t, time.Minute, func() error {
 		for _, h := range homes {
 			out, err := isthmus(t.Context(), h, "status")
-			if words := strings.Join(strings.Fields(out), " "); err != nil || !strings.Contains(words, "All is well.") || strings.Contains(words, "passes on what containers here") {
+			if words := strings.Join(strings.Fields(out), " "); err != nil || !strings.Contains(words, "All is well.") || strings.Contains(words, "relays encrypted container traffic") {
 				return fmt.Errorf("%s: %v\n%s", h.Name, err, out)
 			}
 		}

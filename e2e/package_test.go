@@ -263,7 +263,7 @@ func (p *packaged) stopEngine(t *testing.T) {
 func (p *packaged) refusesSettings(t *testing.T) {
 	h := p.Host(2)
 	sh(t, h, "cp /etc/isthmus/isthmus.conf /root/; echo export JION=host1 >>/etc/isthmus/isthmus.conf; systemctl restart isthmus")
-	const wants = `no setting is called "JION"`
+	const wants = `unknown setting "JION"`
 	if out := sh(t, h, "systemctl status -l isthmus"); !strings.Contains(out, wants) {
 		t.Errorf("systemctl status does not say what is refused: %s", out)
 	}

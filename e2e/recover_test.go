@@ -46,7 +46,7 @@ func TestRecover(t *testing.T) {
 		if err == nil || strings.Contains(err.Error()+status, "isthmus recover") {
 			t.Errorf("a partitioned host creates a network or recommends recovery: %v\n%s", err, status)
 		}
-		refused(t, "this host is cut off")
+		refused(t, "this host has lost connectivity")
 	}
 	awaitGeneration(t, s, 1)
 
@@ -65,7 +65,7 @@ func TestRecover(t *testing.T) {
 	t.Run("plugins-off", func(t *testing.T) {
 		onVoters(t, "plugin", "disable", "-f", driverName)
 		awaitCauses(t, h, "plugin-off", "voters-away")
-		refused(t, "host2 is not lost")
+		refused(t, "host2 is still running")
 		onVoters(t, "plugin", "enable", driverName)
 		awaitGeneration(t, s, 1)
 	})
@@ -75,7 +75,7 @@ func TestRecover(t *testing.T) {
 
 		// script provides a terminal.
 		asked, err := h.Exec(t.Context(), "sh", "-c", "echo n | script -qec 'isthmus recover' /dev/null; echo status $?")
-		if err != nil || !strings.Contains(asked, "No answer from host2, host3.") || !strings.Contains(asked, "status 1") {
+		if err != nil || !strings.Contains(asked, "No response from host2, host3.") || !strings.Contains(asked, "status 1") {
 			t.Errorf("in a terminal: %v: %s", err, asked)
 		}
 		if st, err := statusOf(t.Context(), h); err != nil || st.Ledger.Gen != 1 {
@@ -197,7 +197,7 @@ func restoreBackup(t *testing.T, s *site) {
 	// leader while it is starting. Until then, restore correctly refuses.
 	var out string
 	eventually(t, 20*time.Second, func() error {
-		if out, err = isthmus(t.Context(), empty, "restore", "/var/tmp/registry.json", "--json"); err != nil && strings.Contains(err.Error(), "the log is in reach") {
+		if out, err = isthmus(t.Context(), empty, "restore", "/var/tmp/registry.json", "--json"); err != nil && strings.Contains(err.Error(), "the cluster still has a leader") {
 			return err
 		}
 		return nil
@@ -243,8 +243,8 @@ func restoreBackup(t *testing.T, s *site) {
 	if bad := duplicateAddrs(t.Context(), s.Hosts(), "kept"); len(bad) > 0 {
 		t.Error(bad)
 	}
-	if st, err := statusOf(t.Context(), knows); err != nil || strings.Contains(fmt.Sprint(st.Problems), "the cluster took that address") {
-		t.Errorf("%s: %v, %+v; want none of its addresses cut off", knows.Name, err, st.Problems)
+	if st, err := statusOf(t.Context(), knows); err != nil || strings.Contains(fmt.Sprint(st.Problems), "the cluster revoked this host's lease") {
+		t.Errorf("%s: %v, %+v; want none of its addresses revoked", knows.Name, err, st.Problems)
 	}
 	eventually(t, 30*time.Second, func() error {
 		for _, h := range anew {
@@ -275,7 +275,7 @@ func restoreBackup(t *testing.T, s *site) {
 		}
 	}
 	for _, h := range lost {
-		if err := runStatusRemedy(t.Context(), h, "this host was installed anew", "isthmus node rm", h); err != nil {
+		if err := runStatusRemedy(t.Context(), h, "This host was reinstalled", "isthmus node rm", h); err != nil {
 			t.Error(err)
 		}
 	}
@@ -296,7 +296,7 @@ func previousIdentity(t *testing.T, h *lab.Host) string {
 		}
 		for _, p := range st.Problems {
 			if _, what, ok := strings.Cut(p.Remedy, "isthmus node rm "); ok && strings.HasPrefix(what, h.Name+"-") {
-				name = strings.TrimSuffix(what, " --dead`")
+				name, _, _ = strings.Cut(what, " --dead`")
 				return nil
 			}
 		}

@@ -219,7 +219,7 @@ func (f fabric) test(t *testing.T) {
 		}
 	}
 	r.moveBehindRouter(t)
-	usual := map[string]string{"gw": "native", "rt": "native", "refused": "by vxlan"}
+	usual := map[string]string{"gw": "native", "rt": "native", "refused": "via vxlan"}
 	meet(usual)
 	for name, by := range usual {
 		list := r.boxes[name]
@@ -267,7 +267,7 @@ func (f fabric) test(t *testing.T) {
 
 	// When the router's daemon stops, networks that have a fallback use it.
 	lab.Must(t)(r.router.Exec(t.Context(), "sh", "-ec", `p=$(cat "$1/pid"); kill $p; while kill -0 $p 2>&-; do sleep 0.1; done`, "sh", r.dir))
-	meet(map[string]string{"gw": "by vxlan", "refused": "by vxlan"})
+	meet(map[string]string{"gw": "via vxlan", "refused": "via vxlan"})
 	lab.Must(t)(r.router.Exec(t.Context(), "sh", "-ec", f.daemon, "sh", "", r.dir))
 	r.awaitRoutes(t, 12)
 	meet(usual)

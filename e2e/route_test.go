@@ -53,7 +53,7 @@ func TestRoutes(t *testing.T) {
 	// The hosts' LAN counts as an external network even if it also has containers.
 	r.createNetwork(t, "lan", slices.Concat(lanArgs, []string{"-o", "mode=macvlan", "-o", "parent=eth0"}))
 	r.networks(t)
-	awaitStatusText(t, r.Host(1), true, []string{"somebody else routes " + foreign, "somebody else routes " + foreign6})
+	awaitStatusText(t, r.Host(1), true, []string{"isthmus did not create (" + foreign, "isthmus did not create (" + foreign6})
 	parts := []part{
 		{"legacy", r.legacy},
 		{"reach", r.reach},
@@ -293,7 +293,7 @@ func (r *routes) publish(t *testing.T, h *lab.Host, network, apart string) {
 	}
 	published()
 	out, err := h.Docker(t.Context(), "run", "--rm", "--name", "second", "--network", network, "-p", "8081:80", lab.Image, "true")
-	if err == nil || !strings.Contains(err.Error()+out, "8081 is taken") {
+	if err == nil || !strings.Contains(err.Error()+out, "8081 is already published") {
 		t.Errorf("a port that is taken: %v %s", err, out)
 	}
 	docker(t, h, "rm", "-f", "second")
@@ -452,7 +452,7 @@ func (r *routes) moveAndReturn(t *testing.T, network, fallback string, meanwhile
 		}
 	}
 	move("add")
-	took := by("by " + fallback)
+	took := by("via " + fallback)
 	t.Logf("by the fallback after %s", took)
 	a.must(t, "box", "tcp", b.ip4, "--size", "1000000")
 	for _, end := range []*box{a, b} { // in both directions
@@ -525,12 +525,12 @@ func (r *routes) sourceCheck(t *testing.T) {
 	}
 	lab.Must(t)(from.host.Exec(t.Context(), "nft", "add table inet deaf; add chain inet deaf check { type filter hook prerouting priority -400; }; add rule inet deaf check iifname eth0 icmp type echo-request drop"))
 	check("delete table inet cloud")
-	tells(from.host, " on "+to.host.Name+": by vxlan", false)
-	tells(to.host, " on "+from.host.Name+": by vxlan", true)
+	tells(from.host, " on "+to.host.Name+": via vxlan", false)
+	tells(to.host, " on "+from.host.Name+": via vxlan", true)
 	from.must(t, "ping", "-c", "10", "-i", "0.1", "-W", "1", to.ip4)
 	lab.Must(t)(from.host.Exec(t.Context(), "nft", "delete table inet deaf"))
 	for _, h := range r.Hosts() {
-		tells(h, ": by vxlan", false)
+		tells(h, ": via vxlan", false)
 	}
 	for i, end := range []*box{from, to} {
 		end.must(t, "sh", "-c", `for p in $(pidof box); do [ "$p" = 1 ] || kill "$p"; done`)
@@ -715,9 +715,9 @@ func (r *routes) stateLost(t *testing.T) {
 	former := previousIdentity(t, h)
 	for _, network := range []string{"gw", "rt"} {
 		from, old := r.boxes[network][near.Index-1], r.boxes[network][h.Index-1]
-		awaitStatusText(t, h, true, []string{"with eth0 (" + old.ip4, "create both again"})
+		awaitStatusText(t, h, true, []string{"Interface eth0 (" + old.ip4, "create both again"})
 		eventually(t, 30*time.Second, func() error {
-			if !strings.Contains(h.Logs(), "with eth0 ("+old.ip4) {
+			if !strings.Contains(h.Logs(), "Interface eth0 ("+old.ip4) {
 				return fmt.Errorf("the log does not name %s", old.ip4)
 			}
 			return nil
@@ -753,8 +753,8 @@ func (r *routes) stateLost(t *testing.T) {
 	old = r.boxes["rt"][h.Index-1]
 	removeBoxes(t, old)
 	docker(t, h, "stop", "-t", "1", r.boxes["gw2"][h.Index-1].name, r.boxes["rt2"][h.Index-1].name)
-	awaitStatusText(t, h, false, []string{"is left alone"})
-	if err := runStatusRemedy(t.Context(), h, "its former self, "+former, "isthmus node rm", h); err != nil {
+	awaitStatusText(t, h, false, []string{"is no longer managed"})
+	if err := runStatusRemedy(t.Context(), h, "its previous identity, "+former, "isthmus node rm", h); err != nil {
 		t.Fatal(err)
 	}
 	again("rt", "--subnet 10.62.0.0/16 -o mode=routed --ipv6 --subnet fd62::/64", "--ip", old.ip4)

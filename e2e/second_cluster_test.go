@@ -109,8 +109,8 @@ func onlyVoterRolledBack(t *testing.T, s *site, voter, client *lab.Host) {
 		return nil
 	})
 	t.Logf("the cluster state was rebuilt %s after the plugin was enabled", took.Round(10*time.Millisecond))
-	if log := voter.Logs()[logged:]; !strings.Contains(log, "the log on this host was set back") {
-		t.Errorf("the log of %s does not say that it was set back:\n%s", voter.Name, log)
+	if log := voter.Logs()[logged:]; !strings.Contains(log, "the Raft log on this host was rolled back") {
+		t.Errorf("the log of %s does not say that it was rolled back:\n%s", voter.Name, log)
 	}
 	for _, h := range pair {
 		eventually(t, 30*time.Second, func() error {

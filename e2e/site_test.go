@@ -167,8 +167,9 @@ func (s *site) createNetwork(t *testing.T, name string, args []string, hosts ...
 // mayRetry reports whether creating the first network merely exceeded the timeout of a call. That network bootstraps
 // the cluster. In an emulated machine, where tests run with -short, it also waits for kernel modules to load.
 func mayRetry(err error) bool {
-	return strings.Contains(err.Error(), "networks and blocks wait until") ||
-		testing.Short() && strings.Contains(err.Error(), "the kernel did not answer in time")
+	return strings.Contains(err.Error(), "networks and address blocks must wait until") ||
+		strings.Contains(err.Error(), "networks and blocks wait until") || // releases up to 0.4.0
+		testing.Short() && strings.Contains(err.Error(), "timed out waiting for the kernel")
 }
 
 func createNetwork(ctx context.Context, h *lab.Host, name string, args ...string) (string, error) {

@@ -141,7 +141,7 @@ func (k *soaker) clear(h *lab.Host) error {
 	// A rolled-back state can contain endpoints of removed containers for up to settleTime.
 	return retry(settleTime, time.Second, func() error {
 		out, err := isthmus(uncanceled, h, "status")
-		if err == nil && !strings.Contains(out, "endpoints  0 on this host") {
+		if err == nil && !strings.Contains(out, "endpoints   0 on this host") {
 			err = fmt.Errorf("%s has endpoints without a container:\n%s", h.Name, out)
 		}
 		return err

@@ -187,12 +187,12 @@ func (k *soaker) end(ctx context.Context, h *lab.Host, name string) bool {
 
 // reasons lists the acceptable reasons for which isthmus may reject a start.
 var reasons = []string{
-	"is used by", "in use", "may be using it", "is held by", "belongs to", "is full", "no free address", "voters reachable", "not trusted", "set back",
-	"was removed from the cluster", "was copied from there", "cut off", "does not answer", "did not answer in time", "not ready", "is starting",
-	"given back", "connection refused", "EOF", "connection reset", "no such file", "not done within",
-	"is not known to this plugin", // the state was rolled back or reset during a start
-	"keeps block",                 // a rolled-back host whose block went to another host after node rm
-	"empty body",                  // the engine retried a call during which the plugin was killed
+	"is used by", "in use", "may be using it", "is held by", "belongs to", "is full", "no free address", "voters reachable", "not trusted", "rolled back",
+	"was removed from the cluster", "was copied from", "state is a copy", "fenced", "not respond", "does not answer", "not ready", "is starting",
+	"is restarting", "is not used by any network", "recalled", "been released", "connection refused", "EOF", "connection reset", "no such file", "timed out",
+	"is unknown to the plugin", // the state was rolled back or reset during a start
+	"still claims block",       // a rolled-back host whose block went to another host after node rm
+	"empty body",               // the engine retried a call during which the plugin was killed
 }
 
 // explain checks that an error from isthmus gives a known reason. It accepts any error from the engine or the lab about
@@ -279,7 +279,7 @@ func confirmed(ctx context.Context, h *lab.Host) error {
 		return err
 	case !st.Ledger.Reachable || len(st.Ledger.Voters) != 3 || slices.ContainsFunc(st.Ledger.Voters, func(v voter) bool { return !v.Healthy }):
 		return fmt.Errorf("%s: the voters have not recovered: %+v", h.Name, st.Ledger)
-	case strings.Contains(fmt.Sprint(st.Problems), "containers of this host are cut off"):
+	case strings.Contains(fmt.Sprint(st.Problems), "Local containers are fenced off"):
 		return fmt.Errorf("%s is not confirmed: %+v", h.Name, st.Problems)
 	}
 	return nil
@@ -387,9 +387,11 @@ func onAllHosts(hosts []*lab.Host, wants ...string) statusPatterns {
 
 // The following functions return patterns for what status reports about another host. Probes may detect an offline host
 // before gossip does.
-func unreachablePattern(h *lab.Host) string { return `those on [^:]*` + h.Name + `.*\[host-silent\]` }
+func unreachablePattern(h *lab.Host) string {
+	return `cannot reach containers on [^:]*` + h.Name + `.*\[host-silent\]`
+}
 func offlinePattern(h *lab.Host) string {
-	return `containers on .*` + h.Name + `.* are out of reach|isthmus is off on .*` + h.Name + `|` + unreachablePattern(h) + "|" + isolatedPattern
+	return `Containers on .*` + h.Name + `.* (are|have been) unreachable|plugin has been down on .*` + h.Name + `|` + unreachablePattern(h) + "|" + isolatedPattern
 }
 func mtuPattern(h *lab.Host, mtu int) string {
 	return fmt.Sprintf(`(?m)^ *%s .* %d `, h.Name, mtu) // in the member table
@@ -398,11 +400,11 @@ func alivePattern(h *lab.Host) string { return fmt.Sprintf(`(?m)^ *%s +\S+ +aliv
 
 // Patterns for what status reports about the local host and about networks.
 const (
-	isolatedPattern = "containers here reach no other host"
+	isolatedPattern = "Local containers cannot reach other hosts"
 	removedPattern  = "was removed from the cluster"
 	clonedPattern   = "was copied from another machine"
-	rollbackPattern = "the disk was set back"
-	lowMTUPattern   = "big packets .*get lost"
+	rollbackPattern = "the disk was rolled back"
+	lowMTUPattern   = "Large packets .*are dropped"
 )
 
 // expectFault waits until status reports a fault, calls end, and waits until status no longer reports the fault.

@@ -38,7 +38,7 @@ func TestTrace(t *testing.T) {
 		}},
 		{"one-line-per-hop", func(t *testing.T) {
 			out, err := isthmus(t.Context(), s.Host(1), "trace", "web", "db")
-			if err != nil || !strings.Contains(out, "All is well.") || !strings.Contains(out, "db is "+db.ip4+", says isthmus") {
+			if err != nil || !strings.Contains(out, "All is well.") || !strings.Contains(out, "db resolves to "+db.ip4+" (answered by isthmus)") {
 				t.Errorf("%v: %s", err, out)
 			}
 			for line := range strings.Lines(out) {
@@ -83,7 +83,7 @@ func TestTrace(t *testing.T) {
 			}
 			awaitProblem(t, s.Host(1), problem.HostOff, "host2")
 			w := awaitConclusion(t, s.Host(1), []string{"web", "db"}, problem.HostOff)
-			if strings.Contains(fmt.Sprint(w), "correct the name") {
+			if strings.Contains(strings.ToLower(fmt.Sprint(w)), "correct the name") {
 				t.Errorf("%+v", w)
 			}
 		}},
@@ -231,15 +231,15 @@ func traceUnknownEnds(t *testing.T, s *site, db *box) {
 		}
 		return out
 	}
-	if out := ask("web", "nosuch"); !strings.Contains(out, `nobody knows "nosuch"`) {
+	if out := ask("web", "nosuch"); !strings.Contains(out, `"nosuch" is not a running container`) {
 		t.Error(out)
 	}
-	if out := ask("web", "10.60.0.250"); !strings.Contains(out, "no container of the cluster has that address") {
+	if out := ask("web", "10.60.0.250"); !strings.Contains(out, "No container in the cluster has that address") {
 		t.Error(out)
 	}
 	twin := run(t, s.Host(1), "db", "app")
 	eventually(t, 20*time.Second, func() error {
-		if out, err := try("db", "web"); err == nil || !strings.Contains(out, `several containers are called "db"`) || !strings.Contains(out, twin.ip4) {
+		if out, err := try("db", "web"); err == nil || !strings.Contains(out, `multiple containers are named "db"`) || !strings.Contains(out, twin.ip4) {
 			return fmt.Errorf("%s", out) // the trace succeeds until this host has learned the second name
 		}
 		return nil

@@ -356,11 +356,11 @@ func (r *routes) firewalld(t *testing.T) {
 	}
 	rejects := func() bool {
 		out, _ := isthmus(t.Context(), h, "status")
-		return strings.Contains(out, "firewalld on this host rejects what it forwards")
+		return strings.Contains(out, "firewalld on this host rejects forwarded packets")
 	}
 	r.createNetwork(t, "joined", strings.Fields("--subnet 10.66.0.0/24 --ipv6 --subnet fd66::/64 -o gateway=distributed -o route_to=fd60::/64"), h)
 	defer r.removeNetwork(t, "joined", h)
-	awaitStatusText(t, h, true, []string{"firewalld on this host takes them for forged", "set IPv6_rpfilter=no in /etc/firewalld/firewalld.conf"})
+	awaitStatusText(t, h, true, []string{"firewalld's reverse-path filter on this host drops them", "Set IPv6_rpfilter=no in /etc/firewalld/firewalld.conf"})
 	lab.Must(t)(h.Exec(t.Context(), "sh", "-ec", noIPv6RPFilter)) // takes effect with the reload below
 	// The second command triggers an immediate reconcile.
 	if out, err := h.Exec(t.Context(), "sh", "-ec", "firewall-cmd -q --zone=isthmus --remove-interface=is-+; iptables -D FORWARD -i is-+ -o eth0 -m comment --comment 'isthmus is-+ eth0' -j ACCEPT"); err != nil {
@@ -375,7 +375,7 @@ func (r *routes) firewalld(t *testing.T) {
 	if reached() == nil {
 		t.Error("firewalld rejects nothing, but status says so")
 	}
-	if err := runStatusRemedy(t.Context(), h, "firewalld on this host rejects what it forwards", "firewall-cmd", h); err != nil {
+	if err := runStatusRemedy(t.Context(), h, "firewalld on this host rejects forwarded packets", "firewall-cmd", h); err != nil {
 		t.Fatal(err)
 	}
 	eventually(t, 15*time.Second, reached)
@@ -385,7 +385,7 @@ func (r *routes) firewalld(t *testing.T) {
 		}
 		t.Logf("%s: %s", what, eventually(t, 15*time.Second, reached))
 	}
-	awaitStatusText(t, h, false, []string{"firewalld on this host"})
+	awaitStatusText(t, h, false, []string{"firewalld on this host", "firewalld's reverse-path filter"})
 }
 
 // defaultDrop adds a forward chain with a policy of drop, as is common on routers, and checks that the remedy from
@@ -400,7 +400,7 @@ func (r *routes) defaultDrop(t *testing.T) {
 		}
 	}`))
 	defer h.Exec(context.Background(), "nft", "delete table inet own")
-	if err := runStatusRemedy(t.Context(), h, "chain inet own forward of this host drops", "nft insert", h); err != nil {
+	if err := runStatusRemedy(t.Context(), h, "chain inet own forward on this host drops", "nft insert", h); err != nil {
 		t.Fatal(err)
 	}
 	for _, network := range []string{"gw", "rt"} {
@@ -417,7 +417,7 @@ func (r *routes) dockerUser(t *testing.T) {
 	h, here, there := r.Host(1), r.boxes["rt"][0], r.boxes["rt"][1]
 	lab.Must(t)(h.Exec(t.Context(), "sh", "-ec", "iptables -I DOCKER-USER -i eth0 -d 10.62.0.0/16 -m conntrack --ctstate NEW,UNTRACKED -j DROP"))
 	defer h.Exec(context.Background(), "sh", "-c", "iptables -D DOCKER-USER 1; iptables -D DOCKER-USER 1")
-	if err := runStatusRemedy(t.Context(), h, "a rule in DOCKER-USER drops", "iptables", h); err != nil {
+	if err := runStatusRemedy(t.Context(), h, "a rule in the DOCKER-USER chain drops", "iptables", h); err != nil {
 		t.Fatal(err)
 	}
 	eventually(t, 5*time.Second, func() error { return execFunc(there.exec).reaches(t, here.ip4) })
