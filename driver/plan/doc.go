@@ -1,24 +1,25 @@
-// Package plan computes what this host should hold: links, forwarding entries,
-// routes and firewall rules, records for the other hosts, and problems for
-// people. It is pure. Make takes what Docker asked for (intent) and what is
-// known of the host and the cluster (World), and returns a Plan.
+// Package plan computes the desired network state of this host: interfaces, forwarding entries, routes and firewall
+// rules. It also computes the records to publish to other hosts and the problems to report to users.
 //
-// A Planner returns the same from one pass to the next, without planning networks again of which there is no news.
+// Planning is a pure function. [Make] takes what Docker requested (the intent) and what is known about the host and the
+// cluster (an [Input]), and returns a [Plan]. A [Planner] computes the same plan incrementally: between reconciles, it
+// skips the networks whose inputs have not changed.
 //
-// To learn it, read plan.go, segment.go and vxlan.go. Each kind of network has a file, and each mode a line in the table of plan.go:
+// Start reading with plan.go, segment.go and vxlan.go. Each mode is an entry in the modes table in plan.go, and each
+// kind of network has its own file:
 //
-//	overlay  vxlan.go   hosts carry frames in tunnels, and may be gateways
-//	LAN      lan.go     macvlan and ipvlan; parent.go has the links below them
-//	routed   routed.go  how the blocks of other hosts are reached, and what routers are told
+//	overlay  vxlan.go   hosts tunnel Ethernet frames, and can act as gateways
+//	LAN      lan.go     macvlan and ipvlan; parent.go handles their parent interfaces
+//	routed   routed.go  routes to the address blocks of other hosts, and BGP announcements
 //
-// Networks whose gateways are hosts of the cluster also need the firewall (firewall.go).
+// Networks that use cluster hosts as their gateways also need firewall rules, which firewall.go plans.
 //
 // # Traps
 //
-//   - A host's own endpoints are never neighbours or forwarding entries on its
-//     own device: duplicate address detection would fail.
-//   - A record of another host counts for an address only if that host leases
-//     the address (remote.go). So no two hosts are reached there.
-//   - A parent may be deleted and made again between two looks. Only its new
-//     index shows that the interfaces on it are gone.
+//   - Never add neighbor or forwarding entries for local endpoints to the local device. They would make duplicate
+//     address detection fail.
+//   - An address in a record from another host is accepted only if that host holds the lease on the address
+//     (remote.go). This ensures that no address leads to two hosts.
+//   - A parent interface can be deleted and recreated between two reconciles. Its new interface index is the only sign
+//     that its child interfaces are gone.
 package plan

@@ -15,25 +15,28 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// With encrypt=wireguard, packets between hosts leave by one WireGuard device. Each host has an address inside of it, which
-// is its VTEP in encrypted overlays. Where hosts route, the device leads to their blocks. It takes from each host only what
-// comes from that address and from the blocks that the cluster leased to it.
+// With encrypt=wireguard, all packets between hosts go through a single WireGuard device. Each host has an address
+// inside the WireGuard tunnel, which serves as its VTEP in encrypted overlays. In routed networks, the blocks of other
+// hosts are routed to the device. The device accepts packets from a host only if their source is that host's tunnel
+// address or is in a block that the host leases.
 //
-// Nothing leaves in the clear when the device is gone: behind its routes lies an unreachable route, and firewall rules drop what
-// would take another way.
+// Nothing is sent in plaintext if the device disappears. A less specific unreachable route backs up the routes through
+// the device, and firewall rules drop packets that would take any other path.
 
-// WireGuard says how this host takes part in encrypted networks.
+// WireGuard contains the keys with which this host takes part in encrypted networks.
 type WireGuard struct {
-	Secret cluster.WireGuardKey // of the cluster; zero: it has no key
-	Key    cluster.WireGuardKey // public, of the device; zero: there is none yet
+	Secret cluster.WireGuardKey // shared by the cluster; zero if the cluster has no key
+	Key    cluster.WireGuardKey // public key of the local device; zero until it has one
 }
 
-// WireGuardPort is next to that of VXLAN. The one after it is for the overlays inside, and never seen on the wire.
+// WireGuardPort returns the UDP port for WireGuard, which is the VXLAN port plus one. The next port is used by the
+// overlays inside WireGuard, and never appears on the wire.
 func WireGuardPort(vxlan uint16) uint16 { return vxlan + 1 }
 
 func encryptedPort(vxlan uint16) uint16 { return vxlan + 2 }
 
-// WireGuardOverhead counts the outer IP header, UDP (8), and WireGuard's header (16) and tag (16).
+// WireGuardOverhead returns the bytes that WireGuard adds to a packet: the outer IP header, UDP (8), the WireGuard
+// header (16) and the authentication tag (16).
 func WireGuardOverhead(vtep netip.Addr) int {
 	if intent.Family(vtep) == "ipv4" {
 		return 20 + 8 + 16 + 16
@@ -41,7 +44,8 @@ func WireGuardOverhead(vtep netip.Addr) int {
 	return 40 + 8 + 16 + 16
 }
 
-// overhead is what carrying a network's packets between VTEPs like one takes from the underlay's MTU, in bytes.
+// overhead returns the encapsulation overhead of a network in bytes, for an underlay of the same address family as
+// vtep.
 func overhead(def cluster.Definition, vtep netip.Addr) int {
 	taken := 0
 	if intent.Encrypted(def) {
@@ -53,15 +57,17 @@ func overhead(def cluster.Definition, vtep netip.Addr) int {
 	return taken
 }
 
-// wireGuardMTU is that of the device of a host with such a link. The hosts' addresses inside are of IPv6, so it never has less
-// than that needs: there the MTUs of networks and routes keep packets small.
+// wireGuardMTU returns the MTU of the WireGuard device for an underlay interface with the MTU link. The tunnel
+// addresses are IPv6, so the result is never below the IPv6 minimum. On a smaller underlay, the MTUs of networks and
+// routes keep packets small enough.
 func (w World) wireGuardMTU(link int) int { return max(link-WireGuardOverhead(w.VTEP), leastIPv6) }
 
-// padding is what WireGuard fills packets up to a multiple of, as far as the MTU of its device allows (device/send.go of
+// padding is the multiple to which WireGuard pads packets, up to the MTU of its device (device/send.go in
 // wireguard-go).
 const padding = 16
 
-// room is the largest packet of a network that passes a path, from a host with such a link.
+// maxPacket returns the largest container packet that fits through a path with the MTU path, when it is sent by a host
+// whose underlay interface has the MTU link.
 func (w World) room(def cluster.Definition, path, link int) int {
 	if inside := path - WireGuardOverhead(w.VTEP); intent.Encrypted(def) && inside < w.wireGuardMTU(link) {
 		path -= inside % padding
@@ -69,7 +75,7 @@ func (w World) room(def cluster.Definition, path, link int) int {
 	return path - overhead(def, w.VTEP)
 }
 
-// onWire is what a path must carry for a packet of a network that this host sends.
+// wireSize returns the path MTU that is needed for a container packet of the given size that this host sends.
 func (w World) onWire(def cluster.Definition, packet int) int {
 	size := packet + overhead(def, w.VTEP)
 	for size < w.UnderlayMTU() && w.room(def, size, w.UnderlayMTU()) < packet {
@@ -78,7 +84,8 @@ func (w World) onWire(def cluster.Definition, packet int) int {
 	return size
 }
 
-// checkEncrypted refuses an encrypted network that this host could not take part in, and one that would have to be.
+// checkEncrypted returns an error if the network is encrypted and this host cannot encrypt, or if it is unencrypted and
+// this host supports only encrypted networks.
 func (s Site) checkEncrypted(n intent.Network) error {
 	if !intent.Encrypted(n.Def) {
 		return s.needsEncryption()
@@ -86,14 +93,14 @@ func (s Site) checkEncrypted(n intent.Network) error {
 	if s.WireGuard.Secret.IsZero() {
 		return errors.New("encrypt=wireguard: the cluster has no key, so any machine could join it and read the traffic; set the same cluster key on all hosts (KEY_FILE=/etc/isthmus.key)")
 	}
-	if _, err := s.Makes(kernel.WireGuard); err != nil { // neither the kernel nor this process can
+	if _, err := s.Makes(kernel.WireGuard); err != nil { // neither kernel nor user-space WireGuard is available
 		return fmt.Errorf("encrypt=wireguard: %w", err)
 	}
 	return nil
 }
 
-// needsEncryption says why this host takes part in encrypted networks alone: others send tunnels of another kind to the
-// router before it, which does not know them.
+// needsEncryption returns an error if this host supports only encrypted networks. This is the case behind NAT, because
+// other hosts would send unencrypted tunnel packets to the NAT router, which does not know what to do with them.
 func (w World) needsEncryption() error {
 	if !w.Forwarded {
 		return nil
@@ -105,7 +112,8 @@ func (w World) needsEncryption() error {
 	return fmt.Errorf("this host is behind NAT with the public address %s; %s", w.VTEP, remedy)
 }
 
-// vtep is a host's VTEP in an overlay: its underlay address, or that inside WireGuard if the overlay is encrypted.
+// vtep returns a host's VTEP address in an overlay. This is its underlay address or, if the overlay is encrypted, its
+// address inside WireGuard.
 func (s *Segment) vtep(host cluster.HostID, underlay netip.Addr) netip.Addr {
 	if intent.Encrypted(s.Def) && underlay.IsValid() {
 		return cluster.WireGuardAddr(host)
@@ -113,7 +121,8 @@ func (s *Segment) vtep(host cluster.HostID, underlay netip.Addr) netip.Addr {
 	return underlay
 }
 
-// addWireGuard adds the device, if a network here is encrypted, and the other hosts that have one.
+// addWireGuard adds the WireGuard device if any local network is encrypted, and adds a peer for every other host that
+// has such a device.
 func (plan *Plan) addWireGuard(w World) {
 	if !slices.ContainsFunc(plan.Segments, func(s *Segment) bool { return intent.Encrypted(s.Def) }) {
 		return
@@ -161,7 +170,7 @@ func (plan *Plan) addWireGuard(w World) {
 	plan.reportUnready(w, ready)
 }
 
-// pairSecret is the preshared key of two hosts. Who does not know the cluster's secret does not know it.
+// pairSecret returns the WireGuard preshared key for two hosts. It cannot be derived without the cluster's secret.
 func pairSecret(secret cluster.WireGuardKey, a, b cluster.HostID) (out kernel.Secret) {
 	mac := hmac.New(sha256.New, secret[:])
 	fmt.Fprintf(mac, "%s %s", min(a, b), max(a, b))
@@ -169,8 +178,8 @@ func pairSecret(secret cluster.WireGuardKey, a, b cluster.HostID) (out kernel.Se
 	return out
 }
 
-// encryptedBlocks lists what other hosts lease of the encrypted networks whose packets enter WireGuard bare: those that hosts
-// route for, and overlays with a fast path.
+// encryptedBlocks returns, by lease holder, the blocks of the encrypted networks whose packets enter WireGuard without
+// VXLAN encapsulation. These are routed networks and overlays that can use the fast path.
 func (w World) encryptedBlocks(segments []*Segment) map[cluster.HostID][]netip.Prefix {
 	out := map[cluster.HostID][]netip.Prefix{}
 	for _, s := range segments {
@@ -186,7 +195,8 @@ func (w World) encryptedBlocks(segments []*Segment) map[cluster.HostID][]netip.P
 	return out
 }
 
-// reportUnready reports hosts that have an encrypted network and, after gossip has heard all, no WireGuard device.
+// reportMissingWireGuard reports hosts that have an encrypted network but have not published a WireGuard key, although
+// gossip has converged.
 func (plan *Plan) reportUnready(w World, ready map[cluster.HostID]bool) {
 	for _, s := range plan.Segments {
 		if !intent.Encrypted(s.Def) || w.Partial {
@@ -200,12 +210,12 @@ func (plan *Plan) reportUnready(w World, ready map[cluster.HostID]bool) {
 	}
 }
 
-// addEncryptedPaths routes the blocks of other hosts into WireGuard.
+// addEncryptedPaths routes the blocks of other hosts through the WireGuard device.
 func (plan *Plan) addEncryptedPaths(s *Segment, w World) {
 	for _, l := range s.remoteBlocks(w) {
 		to := kernel.Route{Dst: l.Block, Dev: kernel.WireGuardLink, Src: s.hostAddr(l.Block.Addr())}
 		if room := w.room(s.Def, w.pathMTU(l.Holder), w.UnderlayMTU()); room < s.MTU {
-			to.MTU = room // so that this host tells containers whose packets do not fit
+			to.MTU = room // makes this host notify containers whose packets are too large
 		}
 		plan.replaceUnreachable(s, to)
 		s.Paths = append(s.Paths, PathStatus{Host: w.HostName(l.Holder), Block: l.Block, By: intent.EncryptWireGuard})
@@ -213,15 +223,16 @@ func (plan *Plan) addEncryptedPaths(s *Segment, w World) {
 	s.Tunnels = []string{kernel.WireGuardLink}
 }
 
-// A relayed host (cluster.Relayed) begins to talk to all others, and keeps the way back open. Two of them meet at a third host,
-// which passes on what WireGuard encrypted for the other one; or directly, behind one router.
+// A relayed host (see cluster.Relayed) initiates its WireGuard sessions with all other hosts, and keeps the NAT
+// mappings open. Two relayed hosts communicate through a third host, which forwards their encrypted packets, or
+// directly if they are behind the same NAT router.
 
-// meeting is where WireGuard finds another host.
+// peerEndpoint describes where WireGuard sends packets for another host.
 type meeting struct {
-	At      netip.AddrPort // invalid: the other host begins
-	Keep    bool           // a router on the way forgets connections that are silent
-	Relay   cluster.HostID // that passes packets on; "" for none
-	Nowhere bool           // there is no such place
+	At      netip.AddrPort // invalid if the other host must initiate
+	Keep    bool           // send keepalives, because a NAT router on the path drops idle mappings
+	Relay   cluster.HostID // the host that forwards the packets, or ""
+	Nowhere bool           // a relay is needed, but none is available
 }
 
 func (w World) meet(other cluster.HostID, info cluster.HostInfo, port uint16) meeting {
@@ -241,9 +252,10 @@ func (w World) meet(other cluster.HostID, info cluster.HostInfo, port uint16) me
 	return meeting{At: relay.Address, Keep: true, Relay: relay.ID}
 }
 
-// seal keeps what is for the subnets of encrypted networks from the host's default route. A container that has lost its link in
-// such a network sends by its other one, and a host that has lost a link has no routes by it. An unreachable route and a rule of the
-// firewall do so, each without the other. Where hosts route, the rule is that of a Sealed pool.
+// preventLeaks keeps packets for the subnets of encrypted networks from following the host's default route. This could
+// happen if a container loses its interface in such a network and sends through another one, or if the host loses an
+// interface along with its routes. Both an unreachable route and a firewall rule prevent the leak, and either is
+// sufficient. For routed networks, the firewall rule comes from kernel.Pool.Sealed.
 func (plan *Plan) seal(w World) {
 	for _, s := range plan.Segments {
 		for _, p := range w.sealed(s, plan.Segments) {
@@ -256,7 +268,8 @@ func (plan *Plan) seal(w World) {
 	}
 }
 
-// sealed lists the subnets of an encrypted network, without the addresses that this host has to reach outside of it, too.
+// protectedSubnets returns the subnets of an encrypted network, minus the addresses that this host must also reach
+// outside the network.
 func (w World) sealed(s *Segment, segments []*Segment) (out []netip.Prefix) {
 	routed := intent.HostGateway(s.Def)
 	if !intent.Encrypted(s.Def) || !routed && s.Options.Overlap {
@@ -266,7 +279,7 @@ func (w World) sealed(s *Segment, segments []*Segment) (out []netip.Prefix) {
 	for _, h := range w.needed.overlapping(s.Prefixes()) {
 		elsewhere = append(elsewhere, h.Prefix)
 	}
-	if !routed { // nothing was refused because it has the same addresses
+	if !routed { // the overlay may overlap bridges and other networks, since no check rejects that
 		_, bridges := Uplinks(w.Links, w.VTEP)
 		for _, h := range w.hostSubnets(bridges) {
 			elsewhere = append(elsewhere, h.Prefix)
@@ -283,7 +296,8 @@ func (w World) sealed(s *Segment, segments []*Segment) (out []netip.Prefix) {
 	return out
 }
 
-// addUnreachable adds an unreachable route. A route to the same destination becomes one to each half of it.
+// addUnreachable adds an unreachable route. An existing route to the same destination is split into two more specific
+// routes, one for each half of the prefix.
 func (plan *Plan) addUnreachable(p netip.Prefix) {
 	hole := kernel.Route{Dst: p}
 	if r, ok := plan.State[hole.Key()].(kernel.Route); ok && r != hole {

@@ -9,8 +9,9 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// FastLinks are the links by which packets of a network may pass by the host's stack on their way to other hosts and back, those
-// to the world left out. If there are none, why says so; it is empty for a LAN, whose packets do not meet that stack.
+// FastLinks returns the interfaces, other than uplinks, on which a network's packets to and from other hosts may bypass
+// the host's network stack. If the network cannot use the fast path, why gives the reason. Both results are empty for a
+// LAN network, whose packets never enter the host's stack.
 func (w World) FastLinks(s *Segment, segments []*Segment) (links []kernel.FastLink, why string) {
 	switch {
 	case s.Kind() == intent.LAN:
@@ -37,14 +38,16 @@ func (w World) FastLinks(s *Segment, segments []*Segment) (links []kernel.FastLi
 	return links, ""
 }
 
-// shared reports whether another network here has addresses of one's subnets: a packet alone does not tell whose it is.
+// overlapsOther reports whether the subnets of s overlap those of another local network. If they do, a packet's
+// addresses do not identify its network.
 func shared(s *Segment, segments []*Segment) bool {
 	return slices.ContainsFunc(segments, func(other *Segment) bool {
 		return other != s && slices.ContainsFunc(other.Prefixes(), func(p netip.Prefix) bool { return slices.ContainsFunc(s.Prefixes(), p.Overlaps) })
 	})
 }
 
-// FastUplinks are the links to the world that packets may leave and come by fast: only Ethernet has the headers for it.
+// FastUplinks returns the uplinks on which the fast path may send and receive packets. Only Ethernet interfaces have
+// the headers that it needs.
 func (w World) FastUplinks() (links []kernel.FastLink) {
 	uplinks, _ := Uplinks(w.Links, w.VTEP, w.RouterLinks...)
 	for _, l := range uplinks {
@@ -55,10 +58,11 @@ func (w World) FastUplinks() (links []kernel.FastLink) {
 	return links
 }
 
-// FastFlows are those of networks that pass by the host's rules on the fast path: the tunnels of an overlay, and else all that
-// containers exchange with whomever behind the uplinks. Overlays share their tunnels.
+// FastFlows returns the flows that bypass the host's firewall rules when the given networks use the fast path. For an
+// overlay, these are its tunnels. For other networks, they are all traffic between containers and any address beyond
+// the uplinks. Overlays share their tunnels, so each tunnel is listed once.
 func (w World) FastFlows(uplinks []kernel.FastLink, segments ...*Segment) (flows []kernel.Flows) {
-	var tunnels [2]addrSet // the VTEPs that are listed, in the clear and encrypted
+	var tunnels [2]addrSet // VTEPs that are already listed: unencrypted, encrypted
 	for _, s := range segments {
 		var wires []string
 		listed := &tunnels[0]
@@ -79,12 +83,13 @@ func (w World) FastFlows(uplinks []kernel.FastLink, segments ...*Segment) (flows
 	return flows
 }
 
-// leaving are the flows of a network to other hosts, by whichever link, but for tunnels that are listed already.
+// outboundFlows returns the flows from a network to other hosts, without an output interface. It skips the tunnels in
+// listed, and adds the new ones to it.
 func (w World) leaving(s *Segment, listed *addrSet) (flows []kernel.Flows) {
 	if s.Kind() == intent.Routed {
 		in := s.Device
 		if s.Def.Mode == intent.ModeRouted {
-			in = kernel.Prefix + "p+" // see Endpoint.PeerName
+			in = kernel.Prefix + "p+" // see intent.Endpoint.PeerName
 		}
 		for _, p := range s.Prefixes() {
 			flows = append(flows, kernel.Flows{In: in, Src: p, Dst: netip.PrefixFrom(p.Addr(), 0).Masked()})
@@ -126,7 +131,7 @@ func (s *addrSet) add(other addrSet) (added addrSet) {
 	return added
 }
 
-// findRemoteVTEPs lists the ends of the tunnels to the hosts of s.Remotes.
+// findRemoteVTEPs returns the VTEPs of the hosts in s.Remotes.
 func (s *Segment) findRemoteVTEPs() (ends addrSet) {
 	for i := range s.Remotes {
 		if r := &s.Remotes[i]; i == 0 || r.Host != s.Remotes[i-1].Host {

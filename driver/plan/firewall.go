@@ -13,27 +13,28 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// RoutedNetwork is a network that this host routes for, as the firewall needs to know it.
+// RoutedNetwork contains what the firewall needs to know about a network that this host routes for.
 type RoutedNetwork struct {
-	Cluster   uint32 // id
+	Cluster   uint32 // ID of the cluster network
 	Pools     []netip.Prefix
 	Internal  bool
-	NAT       bool // what leaves the cluster gets this host's address
-	Hosts     bool // what goes to hosts of the cluster gets this host's address, NAT or not
-	Direct    bool // other hosts send its packets without a tunnel
-	Sealed    bool // or encrypted, and no others
-	Uneven    bool // of two hosts, one may send IPv4 by a tunnel and the other one directly
-	Announced bool // routers send IPv4 to its containers, by any uplink
-	Elsewhere bool // another host may be the containers' gateway: what comes to ports published here must return here
-	// Gateways are the links of its containers: its bridge, or the host ends of their veths.
+	NAT       bool // masquerade traffic that leaves the cluster
+	Hosts     bool // masquerade traffic to cluster hosts, even if NAT is false
+	Direct    bool // other hosts send the network's packets without a tunnel
+	Sealed    bool // other hosts send them through WireGuard, and nothing else is accepted
+	Uneven    bool // one host of a pair may tunnel IPv4 while the other sends it directly
+	Announced bool // routers may send IPv4 to the containers through any uplink
+	Elsewhere bool // another host may be the gateway, but replies from ports published here must return through this host
+	// Gateways are the interfaces that lead to the network's containers: its bridge, or the host ends of the veth
+	// pairs.
 	Gateways []string
-	// Sources are the addresses that containers may send from, by gateway link. Nothing is
-	// checked where there are none. That is so for a bridge with a tunnel in it, since
-	// br_netfilter shows there what other hosts' containers send.
+	// Sources are the source addresses that containers may use, by gateway interface. Interfaces without an entry are
+	// not checked. A bridge with a tunnel port has no entry, because br_netfilter also shows packets from remote
+	// containers as arriving on that bridge.
 	Sources map[string][]netip.Addr
-	Detours []string               // its tunnels to other hosts
-	Bridge  string                 // of an overlay
-	Ports   []kernel.PublishedPort // of its containers
+	Detours []string               // tunnel devices to other hosts
+	Bridge  string                 // set only for overlays
+	Ports   []kernel.PublishedPort // ports that the network's containers publish
 }
 
 // addFirewall adds the firewall rules for the networks that this host routes for.
@@ -42,8 +43,8 @@ func (plan *Plan) addFirewall(w World, in *intent.Intent) {
 	for _, s := range plan.Segments {
 		sealed := intent.Encrypted(s.Def) && s.Kind() == intent.Routed
 		if intent.HostGateway(s.Def) {
-			// Packets to a gateway on another host are bridged. br_netfilter shows them to the
-			// firewall, which must not change them.
+			// Packets to a gateway on another host are bridged. br_netfilter passes them through the firewall, which
+			// must not modify them.
 			isGateway := intent.GatewayHost(s.Def) == "" || s.GatewayHost == w.Host
 			bridge := ""
 			if s.Kind() == intent.Overlay {
@@ -61,17 +62,18 @@ func (plan *Plan) addFirewall(w World, in *intent.Intent) {
 	w.PlanEgress(here, plan.passages(w), plan.State)
 }
 
-// PlanEgress adds the rules for what enters and leaves the networks here. Packets between
-// networks of the cluster keep their addresses, whether this host has both networks or not.
-// Networks are separate unless passages (pairs of ids) join them. The subnets of a LAN, and of
-// overlays with Docker's gateway, count as outside: there may be other machines in them.
+// PlanEgress adds the firewall rules for traffic that enters and leaves the local networks. Packets between cluster
+// networks keep their addresses, even if this host has only one of the two networks. Networks are isolated from each
+// other unless joined lists their IDs as a pair. The subnets of LAN networks, and of overlays that use Docker's
+// gateway, count as external because other machines may have addresses in them.
 func (w World) PlanEgress(here []RoutedNetwork, passages [][2]uint32, state kernel.State) {
 	if len(here) == 0 {
 		return
 	}
 	known, native := map[uint32]bool{}, map[uint32]bool{}
-	// loose: the way back of what comes by the uplink may be another link. The other host may
-	// send directly while this one uses a tunnel, or an overlay is joined with a routed network.
+	// loose selects loose reverse-path filtering, which is needed if the route back to the source of a packet from an
+	// uplink may use another interface. This happens if the other host sends directly while this host uses a tunnel, or
+	// if an overlay is joined with a routed network.
 	ipv6, loose, anywhere := false, false, false
 	for _, n := range here {
 		known[n.Cluster], native[n.Cluster] = true, n.Direct
@@ -89,12 +91,12 @@ func (w World) PlanEgress(here []RoutedNetwork, passages [][2]uint32, state kern
 		}
 		for _, dev := range n.Detours {
 			up := kernel.Uplink{Dev: dev, IPv6: six, Forward: true, Loose: n.Uneven}
-			if other, ok := state[up.Key()].(kernel.Uplink); ok { // networks share the tunnels to a host
+			if other, ok := state[up.Key()].(kernel.Uplink); ok { // all networks share the tunnels to a host
 				up.IPv6, up.Loose = up.IPv6 || other.IPv6, up.Loose || other.Loose
 			}
 			state.Put(up)
 		}
-		if n.Internal { // no ports are published there, as with Docker's own networks
+		if n.Internal { // as in Docker, internal networks publish no ports
 			continue
 		}
 		for _, p := range n.Ports {
@@ -126,7 +128,7 @@ func (w World) PlanEgress(here []RoutedNetwork, passages [][2]uint32, state kern
 	w.isolateBridges(state)
 	uplinks, _ := Uplinks(w.Links, w.VTEP, w.RouterLinks...)
 	for _, l := range uplinks {
-		// Neighbours may route IPv6 to a link-local address.
+		// Neighbors may use a link-local address as their IPv6 next hop.
 		six := slices.ContainsFunc(l.Addrs, func(p netip.Prefix) bool {
 			return p.Addr().Is6() && (w.Forward || onLoopback || !p.Addr().IsLinkLocalUnicast())
 		})
@@ -138,7 +140,8 @@ func (w World) PlanEgress(here []RoutedNetwork, passages [][2]uint32, state kern
 	state.Put(forwardRules(state)...)
 }
 
-// isolateBridges tells the firewall where the containers of others are.
+// isolateBridges adds a firewall rule for each third-party container bridge, so that the firewall can recognize traffic
+// from those containers.
 func (w World) isolateBridges(state kernel.State) {
 	_, others := Uplinks(w.Links, w.VTEP)
 	for _, l := range others {
@@ -146,10 +149,12 @@ func (w World) isolateBridges(state kernel.State) {
 	}
 }
 
-// forwardRules are rules in Docker's own chain that accept packets between gateways, and
-// between gateways and uplinks. The kernel compares every forwarded packet with them, so they
-// are few: one prefix of names stands for all our links, or for each kind of them if this host
-// has a link in a LAN, which is no gateway. Such a link is named in full, because other links of its kind
+// forwardRules returns the rules for Docker's own chain that accept packets between gateway interfaces, and between
+// gateway interfaces and uplinks.
+//
+// The kernel evaluates these rules for every forwarded packet, so wildcards keep them few. One name prefix matches all
+// isthmus interfaces. If this host has a host_access interface in a LAN, which is not a gateway, there is one prefix
+// for each kind of interface instead. A host_access interface is matched by its full name, because others of its kind
 // may belong to internal networks.
 func forwardRules(state kernel.State) (out []kernel.Object) {
 	begin := len(kernel.Prefix)
@@ -184,13 +189,14 @@ func forwardRules(state kernel.State) (out []kernel.Object) {
 	return out
 }
 
-// Uplinks separates the links that lead to the world from the bridges of other engines'
-// containers (others). Both have an address and are no port of another link. Such a bridge has
-// only ends of containers' links as ports. Who may reach those containers is up to their own
-// rules; they reach ours by published ports.
+// Uplinks classifies the host's interfaces into uplinks, which lead to external networks, and third-party container
+// bridges (others). Both kinds have an address and are not a port of another interface. A container bridge is one whose
+// ports all lead to containers. The bridge owner's rules decide who may reach those containers, and those containers
+// reach isthmus containers through published ports.
 //
-// If the host's underlay address is on no link but lo, as with BGP on the host, an uplink may
-// have a link-local address only. So may the interfaces that lead to BGP routers.
+// If the host's underlay address is only on the loopback interface, as is common with BGP on the host, an interface
+// with only a link-local address also counts as an uplink. The same applies to the interfaces in toRouters, which lead
+// to BGP routers.
 func Uplinks(links []kernel.Device, underlay netip.Addr, toRouters ...string) (uplinks, others []kernel.Device) {
 	onLoopback := underlayOnLoopback(links, underlay)
 	for _, l := range links {
@@ -202,7 +208,7 @@ func Uplinks(links []kernel.Device, underlay netip.Addr, toRouters ...string) (u
 			return p.Master == l.Name && p.Kind != kernel.Veth && p.Kind != "tun" && p.Kind != kernel.Dummy
 		}
 		if l.Kind == kernel.Bridge && !hasAddr(l, underlay) && !slices.ContainsFunc(links, hosts) {
-			others = append(others, l) // up or not: engines bring a bridge up last
+			others = append(others, l) // even if it is down, because container engines bring a bridge up last
 			continue
 		}
 		if l.Up {
@@ -220,8 +226,8 @@ func hasAddr(l kernel.Device, underlay netip.Addr) bool {
 	return slices.ContainsFunc(l.Addrs, func(p netip.Prefix) bool { return p.Addr() == underlay })
 }
 
-// passages lists the networks of the cluster that route_to joins, as pairs of ids. It reports
-// what a network of this host lacks for it.
+// joinedNetworks returns the pairs of cluster network IDs that route_to joins. It reports a problem for each local
+// network whose route_to cannot take effect.
 func (plan *Plan) passages(w World) (out [][2]uint32) {
 	if w.Registry == nil {
 		return nil
@@ -258,8 +264,8 @@ func (plan *Plan) passages(w World) (out [][2]uint32) {
 	return out
 }
 
-// joinedSubnets lists the subnets of the networks that route_to joins with a network, in either
-// direction.
+// joinedSubnets returns the subnets of the networks that route_to joins with n, regardless of which network has the
+// option.
 func (c Cluster) joinedSubnets(n intent.Network) []netip.Prefix {
 	own, out := n.Prefixes(), intent.SplitPrefixes(n.Def.RouteTo)
 	is := func(p netip.Prefix) bool { return slices.Contains(own, p) }
@@ -276,7 +282,7 @@ func (c Cluster) joinedSubnets(n intent.Network) []netip.Prefix {
 	return slices.DeleteFunc(slices.Compact(out), is)
 }
 
-// subnet finds the network that has a pool.
+// subnet returns the cluster network that contains the pool p.
 func (c Cluster) subnet(p cluster.PoolKey) (cluster.Network, bool) {
 	for _, n := range c.Registry.Networks {
 		if slices.Contains(n.Pools, p) {
@@ -286,8 +292,8 @@ func (c Cluster) subnet(p cluster.PoolKey) (cluster.Network, bool) {
 	return cluster.Network{}, false
 }
 
-// CheckPassages refuses a container that would be in an internal network and in one that is
-// joined with it. Docker refuses it too, but does not say why.
+// CheckJoinedNetworks returns an error if a container would be connected to both an internal network and a network that
+// route_to joins with it. Docker also rejects this, but without an explanation.
 func (w World) CheckPassages(in *intent.Intent, n intent.Network, sandbox string) error {
 	for _, e := range in.Endpoints {
 		other := in.Networks[e.Network]
@@ -303,19 +309,20 @@ func (w World) CheckPassages(in *intent.Intent, n intent.Network, sandbox string
 	return nil
 }
 
-// clearTunnels reports whether a network has tunnels between hosts that know each other by their addresses alone.
+// usesPlaintextTunnels reports whether a network uses unencrypted tunnels, in which hosts are identified only by their
+// addresses.
 func clearTunnels(def cluster.Definition) bool {
 	return !intent.Encrypted(def) && (intent.UsesVXLAN(def) || def.Fallback == "ipip" || def.Fallback == "gre")
 }
 
-// guardTunnels lets only hosts into such tunnels, and of these only those that have some, too: the others have no rules that
-// keep their containers out.
+// guardTunnels accepts unencrypted tunnel packets only from cluster hosts that use such tunnels themselves. The other
+// hosts lack the rules that stop their containers from sending packets into the tunnels.
 func (plan *Plan) guardTunnels(w World) {
 	end := netip.AddrPortFrom(w.VTEP, w.Port)
 	plan.State.Put(kernel.Guard{Rule: kernel.NoTrack, Tunnel: end}, kernel.Guard{Rule: kernel.DropUnknownVTEPs, Tunnel: end})
 	w.isolateBridges(plan.State)
 	var idle map[cluster.HostID]bool
-	if !plan.keepsVXLAN() { // else nobody knows who has that network
+	if !plan.keepsVXLAN() { // if an unknown network is kept, any host may have it
 		idle = w.withoutTunnels(plan.Segments)
 	}
 	vteps, _ := w.vtepsBut(idle)
@@ -330,13 +337,14 @@ func (plan *Plan) guardTunnels(w World) {
 	}
 }
 
-// withoutTunnels lists the hosts of which both the registry and gossip say that they have no network with clearTunnels.
+// withoutTunnels returns the hosts that, according to both the cluster state and gossip, have no network with
+// unencrypted tunnels.
 func (w World) withoutTunnels(here []*Segment) map[cluster.HostID]bool {
 	if w.Registry == nil {
 		return nil
 	}
 	idle := slices.Collect(maps.Keys(w.Registry.Hosts))
-	tunnels := map[uint32]bool{0: false} // by network; records of none have 0
+	tunnels := map[uint32]bool{0: false} // by network ID; records that belong to no network have ID 0
 	for _, s := range here {
 		tunnels[s.Cluster] = clearTunnels(s.Def)
 	}
@@ -362,8 +370,9 @@ func (w World) withoutTunnels(here []*Segment) map[cluster.HostID]bool {
 	return out
 }
 
-// guardOpenVTEPs keeps the containers of this host from the VTEPs of a network with others, as far as these are known. It does
-// not where one of them is on a bridge here, as a virtual machine is: the firewall would take that for a container.
+// guardExternalVTEPs blocks local containers from sending directly to the known VTEPs of a network with external VTEPs.
+// It adds no rules if one of the VTEPs is on a local bridge, as a virtual machine would be, because the firewall would
+// mistake that VTEP for a container.
 func (plan *Plan) guardOpenVTEPs(s *Segment, w World, parent Parent) {
 	device, ok := parent.vxlan()
 	if !ok {

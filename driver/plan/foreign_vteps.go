@@ -10,8 +10,9 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// parentWithOthers is the parent of a network that others are in, too: a VXLAN device that floods to a group or to the VTEPs that
-// are known, and learns which of them has a MAC. The host itself takes no part.
+// externalVXLANParent returns the parent of a network with external VTEPs. The parent is a VXLAN device that floods to
+// a multicast group or to the known VTEPs, and learns which VTEP has each MAC. The host itself does not take part in
+// the network.
 func (w World) parentWithOthers(n intent.Network) Parent {
 	o := n.Options
 	parent := Parent{Link: o.Parent, Base: o.Below, Watch: []string{o.Parent}}
@@ -41,7 +42,7 @@ func (w World) parentWithOthers(n intent.Network) Parent {
 		return parent
 	}
 	mtu := below.MTU
-	if hasAddr(below, w.VTEP) { // which may be on the loopback interface
+	if hasAddr(below, w.VTEP) { // the VTEP address may be on the loopback interface
 		mtu = w.UnderlayMTU()
 	}
 	device := kernel.Link{
@@ -52,15 +53,15 @@ func (w World) parentWithOthers(n intent.Network) Parent {
 		device.Parent = below.Name
 	}
 	parent.Made = []kernel.Object{device, kernel.Guard{Dev: device.Name, Rule: kernel.DropInput}}
-	// If the device exists already, its children and index are known.
+	// If the device already exists, keep its children and its index.
 	parent.Device, _ = w.Link(device.Name)
 	parent.Device.Name, parent.Device.Kind, parent.Device.MTU, parent.Device.MAC = device.Name, device.Kind, device.MTU, device.MAC
 	parent.Device.Up, parent.Device.Carrier = below.Up, below.Carrier
 	return parent
 }
 
-// vtepOn is the address that this host has as a VTEP beside others: that of the underlay, or the one of the group's family on
-// the link that the user named.
+// vtepOn returns this host's VTEP address on the interface l, for a network with external VTEPs. It prefers the
+// underlay address. If the network has a multicast group, the address must be of the group's family.
 func (w World) vtepOn(l kernel.Device, o intent.Options) netip.Addr {
 	fits := func(a netip.Addr) bool {
 		return !o.Group.IsValid() || intent.Family(a) == intent.Family(o.Group)
@@ -80,7 +81,7 @@ func (w World) vtepOn(l kernel.Device, o intent.Options) netip.Addr {
 	return slices.MinFunc(all, netip.Addr.Compare)
 }
 
-// vxlan is the device of a network with others.
+// vxlan returns the VXLAN device if the parent belongs to a network with external VTEPs.
 func (parent Parent) vxlan() (kernel.Link, bool) {
 	for _, o := range parent.Made {
 		if l, is := o.(kernel.Link); is && l.Kind == kernel.VXLAN {
@@ -90,7 +91,7 @@ func (parent Parent) vxlan() (kernel.Link, bool) {
 	return kernel.Link{}, false
 }
 
-// checkVTEPs refuses VTEPs that this host cannot send to.
+// checkVTEPs returns a fault if none of the network's external VTEPs is in the address family of the local VTEP.
 func checkVTEPs(n intent.Network, parent Parent) *fault {
 	device, _ := parent.vxlan()
 	for _, a := range n.VTEPs {
@@ -104,8 +105,8 @@ func checkVTEPs(n intent.Network, parent Parent) *fault {
 	return faulty("list the VTEPs by addresses of that family", "none of the VTEPs %s is in the same address family as this host's VTEP address %s", n.Options.VTEPs, device.Local)
 }
 
-// addVTEPs has the device of a network with others flood to the VTEPs that its users named, and without a group to the other hosts
-// that have the network.
+// addVTEPs adds the flood entries for a network with external VTEPs. The device floods to the VTEPs that the user
+// listed and, if there is no multicast group, to the other hosts that have the network.
 func (plan *Plan) addVTEPs(s *Segment, parent Parent) {
 	device, ok := parent.vxlan()
 	if !ok {
@@ -124,7 +125,7 @@ func (plan *Plan) addVTEPs(s *Segment, parent Parent) {
 	}
 }
 
-// othersConflict explains that another network here has the same device for another VXLAN.
+// externalVXLANConflict returns a fault if another local network uses the same VXLAN device with different settings.
 func othersConflict(n, other intent.Network) *fault {
 	if a, b := n.Options.OthersVXLAN(), other.Options.OthersVXLAN(); a != b {
 		return faulty("use a different -o vni for one of the networks", "network %s uses the same VNI with different VXLAN settings (%s)", intent.PoolText(other.Pools), cmp.Or(strings.TrimPrefix(b, "vxlan "), "none"))

@@ -13,25 +13,25 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// A network that this host routes for has routes more specific than those of the host's own
-// links. If the host lives in its subnets, these would take its neighbours and its router from
-// it, and the other members of the cluster. So such a network is refused when it is created. One
-// that is there all the same, because the host got another address since, or another host
-// created it, leaves the host what it needs.
+// The routes of a network that this host routes for are more specific than the host's own connected routes. If the
+// network overlaps the host's subnets, its routes would make the host's neighbors, its router and the other cluster
+// members unreachable. Such a network is therefore rejected when it is created. It can exist anyway if the host's
+// address changed later or another host created the network. In that case, the addresses that the host needs are
+// reserved and excluded from the network's routes.
 //
-// An overlay whose way out is Docker's bridge takes nothing from the host. But its containers look
-// in it for all its addresses, and so do not reach those that machines elsewhere have.
+// An overlay that uses Docker's bridge as its gateway does not affect the host's routes. However, its containers treat
+// all addresses in its subnets as on-link, so they cannot reach external machines that have such addresses.
 
-// hostSubnet is what this host needs for itself: the subnet of a link, or the address of a
-// neighbour or another host.
+// hostSubnet is a prefix that the host itself must be able to reach: the subnet of an interface, or the address of a
+// neighbor or of another host.
 type hostSubnet struct {
 	netip.Prefix
 	link string
 	host cluster.HostID
 }
 
-// hostSubnets lists the subnets of links, and the underlay addresses of other hosts outside of
-// these.
+// hostSubnets returns the subnets of the given interfaces, followed by the addresses of neighbors and other hosts that
+// are outside those subnets.
 func (w World) hostSubnets(links []kernel.Device) []hostSubnet {
 	near := []hostSubnet{}
 	for _, l := range links {
@@ -48,7 +48,7 @@ func (w World) hostSubnets(links []kernel.Device) []hostSubnet {
 			out = append(out, h)
 		}
 	}
-	for _, r := range w.OtherRoutes { // in some clouds the router is in no subnet of the host
+	for _, r := range w.OtherRoutes { // in some clouds, the router is outside the host's subnets
 		if r.Dst.IsSingleIP() && !r.Via.IsValid() && slices.ContainsFunc(links, func(l kernel.Device) bool { return l.Name == r.Dev }) {
 			add(r.Dst.Addr(), hostSubnet{link: r.Dev})
 		}
@@ -60,9 +60,9 @@ func (w World) hostSubnets(links []kernel.Device) []hostSubnet {
 	return out
 }
 
-// neededOf lists what this host needs of a network's subnets, if it routes all of them. With
-// ipvlan in mode l3 it routes only the blocks of other hosts: what of the LAN may be in these is
-// the user's to say, by --ip-range.
+// reservedIn returns the reserved host subnets that overlap a network, if this host routes the network's entire
+// subnets. With ipvlan in l3 mode, the host routes only the blocks of other hosts, and the user must keep LAN addresses
+// out of those blocks with --ip-range.
 func (w World) neededOf(n intent.Network) (out []hostSubnet) {
 	if !intent.HostGateway(n.Def) {
 		return nil
@@ -70,7 +70,7 @@ func (w World) neededOf(n intent.Network) (out []hostSubnet) {
 	return w.overlapped(n)
 }
 
-// overlapped lists what this host needs, as far as it overlaps a network's subnets.
+// overlappingReserved returns the reserved host subnets that overlap the subnets of n.
 func (w World) overlapped(n intent.Network) []hostSubnet {
 	if w.needed.all == nil {
 		uplinks, _ := Uplinks(w.Links, w.VTEP)
@@ -86,7 +86,7 @@ func (c Cluster) hostSubnetText(h hostSubnet) string {
 	return fmt.Sprintf("%s, the underlay address of %s", h.Addr(), c.holderName(h.host))
 }
 
-// neededText is hostSubnetText for problems.
+// reservedText is a shorter form of hostSubnetText for use in problems.
 func (c Cluster) neededText(h hostSubnet) string {
 	if h.link != "" {
 		return c.hostSubnetText(h)
@@ -94,8 +94,8 @@ func (c Cluster) neededText(h hostSubnet) string {
 	return fmt.Sprintf("%s of %s", h.Addr(), c.holderName(h.host))
 }
 
-// reportOverlap reports that the host keeps a part of a network's subnets, or that the network
-// hides from its containers what the host has there.
+// reportOverlap reports a problem if the host reserves part of a network's subnets, or if the network hides a host
+// subnet from its containers.
 func (plan *Plan) reportOverlap(w World, n intent.Merged) {
 	if n.ByDocker() && !n.Options.Overlap && len(n.DockerIDs) > 0 {
 		for _, h := range w.overlapped(n.Network) {
@@ -107,8 +107,9 @@ func (plan *Plan) reportOverlap(w World, n intent.Merged) {
 	}
 }
 
-// takenBy finds what this host needs of an endpoint's addresses, so that the endpoint is cut off.
-// Containers of an overlay reach each other even so, and those in a LAN need no route here.
+// reservedConflict returns the reserved host subnet that contains an address of the endpoint, in which case the
+// endpoint must be fenced. It applies only to routed networks. Containers in an overlay reach each other despite the
+// overlap, and containers in a LAN need no route on the host.
 func (w World) takenBy(n intent.Network, e intent.Endpoint) (hostSubnet, bool) {
 	if n.Kind() != intent.Routed {
 		return hostSubnet{}, false
@@ -121,7 +122,7 @@ func (w World) takenBy(n intent.Network, e intent.Endpoint) (hostSubnet, bool) {
 	return needed[i], true
 }
 
-// CheckServed refuses an endpoint whose address this host needs for itself.
+// CheckReserved returns an error if the endpoint has an address that the host itself must be able to reach.
 func (w World) CheckServed(n intent.Network, e intent.Endpoint) error {
 	if h, taken := w.takenBy(n, e); taken {
 		return fmt.Errorf("the endpoint's address is in %s, which this host needs to reach; remove the network on all hosts and create it with another --subnet", w.hostSubnetText(h))
@@ -129,7 +130,7 @@ func (w World) CheckServed(n intent.Network, e intent.Endpoint) error {
 	return nil
 }
 
-// checkSubnets refuses subnets that the host would lose, or that somebody else routes.
+// checkSubnets returns an error if the network's subnets overlap a host subnet or a third-party route.
 func (s Site) checkSubnets(n intent.Network) error {
 	if s.has(n) || !n.HostRoutes() {
 		return nil
@@ -146,7 +147,7 @@ func (s Site) checkSubnets(n intent.Network) error {
 		}
 	}
 	for _, r := range s.OtherRoutes {
-		if r.Dst.Bits() < 4 { // a default route in parts, as VPNs make it
+		if r.Dst.Bits() < 4 { // part of a split default route, as VPN clients install
 			continue
 		}
 		if p := overlapping(n, r.Dst); p.IsValid() && !n.Options.Overlap {
@@ -156,9 +157,9 @@ func (s Site) checkSubnets(n intent.Network) error {
 	return nil
 }
 
-// checkHidden refuses an overlay that would hide from its containers what this host reaches: its
-// neighbours, or all that a route leads to, such as that of a VPN. What the cluster has already
-// works as it did, and reportOverlap tells.
+// checkShadowed returns an error if a new overlay would hide from its containers something that this host can reach:
+// its neighbors, or the entire destination of a route, such as a VPN route. A network that already exists in the
+// cluster is accepted, and reportOverlap reports the overlap instead.
 func (s Site) checkHidden(n intent.Network) error {
 	if !n.ByDocker() || n.Options.Overlap || s.has(n) {
 		return nil
@@ -193,10 +194,10 @@ func overlapping(n intent.Network, with netip.Prefix) netip.Prefix {
 	return netip.Prefix{}
 }
 
-// spareHost takes what this host needs out of the routes, addresses and firewall rules for
-// networks, also of those that only other hosts have.
+// excludeReserved removes the reserved host subnets from the planned routes, addresses and firewall rules. This
+// includes the rules for networks that only other hosts have.
 func (plan *Plan) spareHost(w World) {
-	var subnets, routed []netip.Prefix // routed: those that this host routes as a whole
+	var subnets, routed []netip.Prefix // routed contains the subnets that this host routes entirely
 	for _, s := range plan.Segments {
 		subnets = append(subnets, s.Prefixes()...)
 		if intent.HostGateway(s.Def) {
@@ -233,7 +234,7 @@ func (plan *Plan) spareHost(w World) {
 			if !slices.ContainsFunc(routed, o.Dst.Overlaps) {
 				continue
 			}
-			if needs(o.Src) { // which the host has not
+			if needs(o.Src) { // the source address will not be assigned to the host
 				o.Src = netip.Addr{}
 				plan.State.Put(o)
 			}
@@ -242,7 +243,7 @@ func (plan *Plan) spareHost(w World) {
 			cuts = append(cuts, cut{o.Prefix, func(p netip.Prefix) kernel.Object { o.Prefix = p; return o }})
 		}
 	}
-	// The most specific come first: what is left of others does not replace them.
+	// Process the most specific prefixes first, so that the remainders of shorter prefixes do not replace them.
 	slices.SortFunc(cuts, func(a, b cut) int { return cmp.Or(b.Bits()-a.Bits(), a.Compare(b.Prefix)) })
 	for _, c := range cuts {
 		if !slices.ContainsFunc(needed, c.Overlaps) {
@@ -257,7 +258,7 @@ func (plan *Plan) spareHost(w World) {
 	}
 }
 
-// without returns what is left of a prefix without others.
+// without returns the prefixes that cover p except for the addresses in others.
 func without(p netip.Prefix, others []netip.Prefix) []netip.Prefix {
 	i := slices.IndexFunc(others, p.Overlaps)
 	switch {
@@ -272,12 +273,11 @@ func without(p netip.Prefix, others []netip.Prefix) []netip.Prefix {
 	return append(without(netip.PrefixFrom(p.Addr(), p.Bits()+1), others), without(netip.PrefixFrom(half, p.Bits()+1), others)...)
 }
 
-// FirewallPackets are examples of packets that the host's firewall must let pass: what
-// containers send, one for each way and pool, and what tunnels of other hosts bring by the link
-// underlay. A host answers an overlay directly, and has no route to one unless hosts are its
-// gateways.
+// FirewallPackets returns sample packets that the host's firewall must accept. There is one container packet for each
+// path and pool, and there are tunnel packets that arrive from other hosts on the interface named underlay. A host
+// replies directly to packets from an overlay, and has a route to an overlay only if hosts are its gateways.
 func (w World) FirewallPackets(segments []*Segment, underlay string) (out []kernel.Packet) {
-	overlay := map[netip.Prefix]bool{} // whether a subnet that this host routes to is one
+	overlay := map[netip.Prefix]bool{} // for each subnet that this host has a route to, whether it is an overlay
 	for _, s := range segments {
 		if intent.HostGateway(s.Def) {
 			for _, p := range s.Prefixes() {
@@ -333,7 +333,7 @@ func (w World) FirewallPackets(segments []*Segment, underlay string) (out []kern
 	for _, port := range slices.Sorted(maps.Keys(ports)) {
 		for _, vtep := range slices.SortedFunc(maps.Keys(vteps), netip.Addr.Compare) {
 			if cluster.Relayed(vtep) || cluster.Relayed(w.VTEP) {
-				continue // nobody knows from where its packets come
+				continue // the source address of relayed packets is unknown
 			}
 			out = append(out, kernel.Packet{In: underlay, Src: vtep, Dst: w.VTEP, Port: port})
 		}

@@ -15,11 +15,11 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// In a LAN, the LAN delivers the frames, so no forwarding entries are needed. Nor can other hosts
-// block a host that was removed: it keeps its blocks until it confirms that its containers are
-// cut off.
+// In the LAN modes (macvlan and ipvlan), the physical network delivers the frames, so no forwarding entries are needed.
+// This also means that other hosts cannot block a host that was removed from the cluster. Such a host keeps its blocks
+// until it confirms that its containers are fenced.
 
-// defineLAN is the Define of modes in a LAN.
+// defineLAN implements Mode.Define for the LAN modes.
 func defineLAN(n intent.Network, w World) cluster.Definition {
 	o := n.Options
 	if o.HasOthers() && o.UnderlayMTU != 0 {
@@ -31,7 +31,7 @@ func defineLAN(n intent.Network, w World) cluster.Definition {
 	}
 }
 
-// checkLAN is the Check of modes in a LAN.
+// checkLAN implements Mode.Check for the LAN modes.
 func checkLAN(n intent.Network, s Site) error {
 	parent := s.ParentOf(n)
 	if n.Options.Parent == "" && !n.Options.Internal {
@@ -59,7 +59,7 @@ func checkLAN(n intent.Network, s Site) error {
 	if mtu := n.Def.MTU; n.HasFamily(false) && mtu > 0 && mtu < leastIPv6 {
 		return fmt.Errorf("%smtu=%d is too small for IPv6, which needs 1280; use -o mtu=1280 or more, or omit the IPv6 subnet", who, mtu)
 	}
-	// The kernel comes last: a module does not help where the host's network is wrong.
+	// Check kernel support last, because loading a module does not help if the host's network configuration is wrong.
 	for _, o := range parent.Made {
 		if l, is := o.(kernel.Link); is && !parent.Alone {
 			if _, made := s.Link(l.Name); !made {
@@ -72,8 +72,8 @@ func checkLAN(n intent.Network, s Site) error {
 	return s.checkMakes(intent.ParentUseOf(n.Def).Kind)
 }
 
-// CheckAgreed refuses a network in a LAN if this host asks for another one than the cluster
-// agreed on. creator is the host that defined it.
+// CheckAgreed returns an error if the definition that this host requests for a LAN network differs from the definition
+// that the cluster agreed on. creator is the host that defined the network.
 func CheckAgreed(n intent.Network, asked cluster.Definition, creator string) error {
 	if n.Kind() != intent.LAN {
 		return nil
@@ -91,9 +91,9 @@ func CheckAgreed(n intent.Network, asked cluster.Definition, creator string) err
 	return nil
 }
 
-// addLAN is what the modes in a LAN share. link makes the interface of an endpoint, as far as
-// that is the mode's own. The checks that refuse a network when it is created are problems
-// here; the network then stays as it is, and new interfaces wait.
+// addLAN does the planning that is common to the LAN modes. link returns the mode-specific part of an endpoint's
+// interface. Conditions that would reject the network at creation are reported as problems here. The network is then
+// left unchanged, and new interfaces are not created until the problem is resolved.
 func (plan *Plan) addLAN(s *Segment, w World, link func(intent.Endpoint) kernel.Link) {
 	parent := w.ParentOf(s.Network)
 	s.Device = parent.Link
@@ -134,7 +134,7 @@ func (plan *Plan) addLAN(s *Segment, w World, link func(intent.Endpoint) kernel.
 		}
 		plan.addHostAccess(s, w, parent, link)
 	} else {
-		// The links here stay as they are: the parent may just have another name now.
+		// Keep the existing interfaces, because the parent may only have been renamed.
 		host := HostLink(s.Pools)
 		for _, name := range append(slices.Clone(parent.Watch), host) {
 			dev, ok := w.Link(name)
@@ -148,14 +148,14 @@ func (plan *Plan) addLAN(s *Segment, w World, link func(intent.Endpoint) kernel.
 	}
 }
 
-// hasInterface reports whether an endpoint's interface was seen in its sandbox.
+// hasInterface reports whether an endpoint's interface was found in its sandbox as a child of the parent.
 func (parent Parent) hasInterface(e intent.Endpoint) bool {
 	return e.Inside != "" && slices.ContainsFunc(parent.Device.Children, func(c kernel.Child) bool {
 		return c.Sandbox != "" && path.Base(c.Sandbox) == path.Base(e.Sandbox) && c.Name == e.Inside
 	})
 }
 
-// macvlan gives each container a MAC of its own in the LAN of the parent.
+// macvlan is the mode that gives each container its own MAC in the parent's LAN.
 var macvlan = Mode{Name: intent.ModeMacvlan, Define: defineLAN, Check: checkLAN, Plan: (*Plan).addMacvlan}
 
 func (plan *Plan) addMacvlan(s *Segment, w World) {
@@ -169,10 +169,10 @@ func (plan *Plan) addMacvlan(s *Segment, w World) {
 	})
 }
 
-// sources lists the MACs whose frames an endpoint accepts in macvlan_mode=source: those of all
-// other endpoints of the network, and those that the user named.
+// sources returns the MACs from which an endpoint accepts frames with macvlan_mode=source. These are the MACs of all
+// other endpoints in the network and the MACs that the user listed.
 func (s *Segment) sources(e intent.Endpoint) string {
-	macs, _ := intent.ParseMACs(s.Options.Source) // ParseOptions checked them
+	macs, _ := intent.ParseMACs(s.Options.Source) // already validated by intent.ParseOptions
 	for _, other := range s.Endpoints {
 		if other.ID != e.ID && !other.MAC.IsZero() {
 			macs = append(macs, other.MAC)
@@ -186,7 +186,7 @@ func (s *Segment) sources(e intent.Endpoint) string {
 	return kernel.JoinMACs(macs)
 }
 
-// CheckExclusive refuses a second container on a parent that serves one alone.
+// CheckExclusive returns an error if e would be a second container on a parent that supports only one.
 func CheckExclusive(in *intent.Intent, n intent.Network, e intent.Endpoint) error {
 	if !intent.ParentUseOf(n.Def).Exclusive() || n.Kind() != intent.LAN {
 		return nil
@@ -203,7 +203,8 @@ func CheckExclusive(in *intent.Intent, n intent.Network, e intent.Endpoint) erro
 	return fmt.Errorf("macvlan_mode=passthru allows only one container on parent %s, and endpoint %s already uses it; stop that container first, or use another mode", n.Options.Parent, intent.ShortID(slices.Min(others)))
 }
 
-// CheckMAC refuses a MAC that the user chose if containers have the MAC of their parent.
+// CheckMAC returns an error if the user requested a MAC address that cannot be used because containers have the MAC of
+// their parent.
 func (w World) CheckMAC(n intent.Network, asked cluster.MAC) error {
 	kin := intent.ParentUseOf(n.Def)
 	switch {
@@ -215,8 +216,8 @@ func (w World) CheckMAC(n intent.Network, asked cluster.MAC) error {
 	return nil
 }
 
-// ipvlan puts containers into the LAN of the parent under the parent's MAC. In mode l2 they
-// send frames; in l3 and l3s this host routes their packets.
+// ipvlan is the mode in which containers share the parent's MAC in the parent's LAN. In l2 mode they send Ethernet
+// frames; in l3 and l3s mode this host routes their packets.
 var ipvlan = Mode{Name: intent.ModeIPvlan, Define: defineLAN, Check: checkLAN, Plan: (*Plan).addIPvlan}
 
 func (plan *Plan) addIPvlan(s *Segment, w World) {
@@ -229,9 +230,9 @@ func (plan *Plan) addIPvlan(s *Segment, w World) {
 	}
 }
 
-// addBlockRoutes routes the blocks of other hosts to them. The kernel sends what containers send by
-// the parent only, so that a host must be in the same LAN, or behind a router there. While the
-// parent is missing, it may just have another name: then any link counts.
+// addBlockRoutes adds routes to the blocks of other hosts. The kernel sends container packets only through the parent,
+// so each host must be in the parent's LAN or behind a router in that LAN. A missing parent may only have been renamed,
+// so routes through any interface are accepted while it is missing.
 func (plan *Plan) addBlockRoutes(s *Segment, w World, parent Parent) {
 	if w.Registry == nil {
 		return
@@ -240,7 +241,7 @@ func (plan *Plan) addBlockRoutes(s *Segment, w World, parent Parent) {
 	if parent.Fault != nil {
 		link = ""
 	}
-	away := map[cluster.HostID]string{} // why hosts are not reached
+	away := map[cluster.HostID]string{} // why each host is unreachable
 	for _, pool := range s.Pools {
 		for _, l := range w.Registry.LeasesOf(pool, "") {
 			if l.Holder == w.Host || !w.Admits(l.Holder) {
@@ -271,9 +272,9 @@ func (plan *Plan) addBlockRoutes(s *Segment, w World, parent Parent) {
 	}
 }
 
-// addHostAccess gives this host an interface of its own in a LAN if host_access=on, with a
-// route to each container. The kernel passes no frames between a parent and the macvlan or
-// ipvlan links on it.
+// addHostAccess implements host_access=on. It gives the host its own interface in the LAN network, with a route to each
+// local container. The interface is needed because the kernel does not pass frames between a parent and its macvlan or
+// ipvlan children.
 func (plan *Plan) addHostAccess(s *Segment, w World, parent Parent, link func(intent.Endpoint) kernel.Link) {
 	if !s.Options.HostAccess {
 		return
@@ -288,14 +289,14 @@ func (plan *Plan) addHostAccess(s *Segment, w World, parent Parent, link func(in
 	plan.State.Put(host)
 	plan.Devices[host.Name] = s
 	plan.guardHostAccess(s)
-	if host.Down { // the kernel refuses routes by it, and drops its IPv6 addresses
+	if host.Down { // the kernel rejects routes through a down interface, and removes its IPv6 addresses
 		return
 	}
 	own := plan.leasedHostAddrs(s, w)
 	for _, a := range own {
 		plan.address(host.Name, a)
 		for _, p := range s.Prefixes() {
-			if s.Options.HasOthers() && p.Contains(a) { // the host is in the LAN itself, but not in a VXLAN
+			if s.Options.HasOthers() && p.Contains(a) { // the host has no other route into a VXLAN, unlike a physical LAN
 				plan.route(s, kernel.Route{Dst: p, Dev: host.Name, Src: a})
 			}
 		}
@@ -338,8 +339,8 @@ func (plan *Plan) guardHostAccess(s *Segment) {
 	}
 }
 
-// forwardToHostLinks lets the containers that this host routes for reach its containers in a LAN, as
-// they reach other machines of that LAN. Internal networks are excluded.
+// forwardToHostLinks allows the containers that this host routes for to reach the local containers of LAN networks,
+// just as they reach other machines in those LANs. Internal networks are excluded.
 func (plan *Plan) forwardToHostLinks(here []RoutedNetwork) {
 	var routes, six bool
 	for _, n := range here {
@@ -357,8 +358,8 @@ func (plan *Plan) forwardToHostLinks(here []RoutedNetwork) {
 	}
 }
 
-// checkHostAccess refuses host_access=on where the kernel separates the host from its
-// containers.
+// checkHostAccess returns an error if host_access=on cannot work, for example in a mode in which the kernel isolates
+// the host from its containers.
 func checkHostAccess(n intent.Network, have bool) error {
 	kin := intent.ParentUseOf(n.Def)
 	refuse := func(word, why string) error {

@@ -15,14 +15,14 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// leastIPv6 is the smallest MTU of a link that carries IPv6 (RFC 8200, section 5).
+// minIPv6MTU is the minimum MTU of a link that carries IPv6 (RFC 8200, section 5).
 const leastIPv6 = 1280
 
-// leastIPv4 is the packet that every host must take (RFC 791).
+// minIPv4MTU is the packet size that every IPv4 host must accept (RFC 791).
 const leastIPv4 = 576
 
-// UnderlayMTU returns the largest packet that the underlay links of this host and of others
-// carry. Only hosts of our address family count.
+// UnderlayMTU returns the lowest underlay interface MTU among this host and the given hosts. Hosts whose underlay is in
+// another address family are ignored.
 func (w World) UnderlayMTU(others ...cluster.HostID) int {
 	least := cmp.Or(w.MTU, w.Member(w.Host).Info.MTU, 1500)
 	for _, host := range others {
@@ -33,21 +33,23 @@ func (w World) UnderlayMTU(others ...cluster.HostID) int {
 	return least
 }
 
-// pathMTU returns the largest packet that reaches another host without a tunnel.
+// pathMTU returns the size of the largest packet that reaches another host without a tunnel.
 func (w World) pathMTU(host cluster.HostID) int {
 	return min(w.UnderlayMTU(host), cmp.Or(w.PathMTU[host], math.MaxInt))
 }
 
-// chooseMTU chooses the MTU of a network's links. Nobody tells a container that a frame does not
-// fit an overlay, so there the smallest underlay link and the narrowest path decide for all hosts
-// that have the network. Where hosts route, each has its own MTU, and the routes to others say theirs.
+// chooseMTU sets the MTU of a network's interfaces.
+//
+// In an overlay, a container is not notified when a frame is too large. The lowest underlay MTU and the lowest path MTU
+// therefore determine the MTU for all hosts that have the network. In a routed network, each host has its own MTU, and
+// each route to another host has the MTU of that path.
 func (plan *Plan) chooseMTU(s *Segment, w World) {
-	var hosts []cluster.HostID // by the registry, since a new interface is planned without the streams
+	var hosts []cluster.HostID // from the cluster state, because new interfaces are planned without Streams
 	if w.Registry != nil {
 		hosts = w.Registry.Networks[s.Cluster].Holders
 	}
 	link, over := w.UnderlayMTU(), overhead(s.Def, w.VTEP)
-	widest, least := link, 0 // least is what the paths should carry
+	widest, least := link, 0 // required is the path MTU that the network needs
 	s.MTU = cmp.Or(s.Def.MTU, link-over)
 	if s.HasFamily(false) {
 		least = min(link, w.onWire(s.Def, leastIPv6))
@@ -64,10 +66,10 @@ func (plan *Plan) chooseMTU(s *Segment, w World) {
 			least = w.onWire(s.Def, s.Def.MTU)
 		}
 	}
-	if s.HasFamily(false) { // a smaller one would take IPv6 from running containers for good
+	if s.HasFamily(false) { // a lower MTU would permanently remove IPv6 from running containers
 		s.MTU = max(s.MTU, leastIPv6)
 	}
-	// report says that links, or the paths to some hosts, carry less than they should.
+	// report reports that the underlay interfaces, or the paths to the given hosts, have a lower MTU than required.
 	report := func(carries int, narrow []cluster.HostID) {
 		fits, way, about := w.room(s.Def, carries, widest), "the smallest link", w.aboutAll(narrow)
 		if len(narrow) > 0 {
@@ -93,7 +95,7 @@ func (plan *Plan) chooseMTU(s *Segment, w World) {
 	} else if s.Kind() == intent.Overlay {
 		least = max(least, w.onWire(s.Def, s.MTU))
 	}
-	narrow := map[int][]cluster.HostID{} // by what the paths carry
+	narrow := map[int][]cluster.HostID{} // hosts by path MTU
 	for _, host := range hosts {
 		if carries := w.pathMTU(host); host != w.Host && carries < least && w.StateOf(host) == cluster.Alive {
 			narrow[carries] = append(narrow[carries], host)
@@ -104,8 +106,9 @@ func (plan *Plan) chooseMTU(s *Segment, w World) {
 	}
 }
 
-// reportNarrow reports the paths that carry less than their links say, once for all networks. A lower MTU of this host's link
-// ends that, whichever end the narrow place is near: paths are tried with the smaller of two links.
+// reportLowPathMTU reports the paths whose MTU is below the MTU of the underlay interfaces, once for all networks.
+// Lowering the MTU of this host's interface resolves the problem regardless of where the bottleneck is, because a path
+// is probed with the lower MTU of its two ends.
 func (plan *Plan) reportNarrow(w World) {
 	byWidth := map[int][]cluster.HostID{}
 	for host := range plan.narrow {
@@ -122,7 +125,8 @@ func (plan *Plan) reportNarrow(w World) {
 	}
 }
 
-// PathNeeded is what paths have to carry for a network that cannot follow them, and why, with the remedy; 0 for one that can.
+// RequiredPathMTU returns the path MTU that a network needs if it cannot adapt its MTU to the paths, along with an
+// explanation and a remedy. It returns 0 if the network can adapt.
 func (w World) PathNeeded(n intent.Network) (size int, why string) {
 	const remedy = "; raise the path MTU, or create the network on all hosts "
 	switch overlay := n.Kind() == intent.Overlay; {
@@ -134,8 +138,9 @@ func (w World) PathNeeded(n intent.Network) (size int, why string) {
 	return 0, ""
 }
 
-// narrowest returns what all paths between the hosts of an overlay carry, whose smallest link is given, and notes what this
-// host has to tell the others. They must agree, since a bridge drops the frames of a host with a larger MTU.
+// minPathMTU returns the lowest path MTU between any two hosts of an overlay, given their lowest interface MTU in link.
+// It also stores in s the local measurement that this host must publish. All hosts must arrive at the same value,
+// because a bridge drops the frames from a host with a larger MTU.
 func (w World) narrowest(s *Segment, hosts []cluster.HostID, link int) int {
 	least := link
 	for _, host := range hosts {
@@ -151,7 +156,7 @@ func (w World) narrowest(s *Segment, hosts []cluster.HostID, link int) int {
 	return least
 }
 
-// NarrowPaths returns of the streams only what the MTU of a network depends on.
+// PathMTUStreams returns the streams reduced to the records that affect the MTU of a network.
 func (w World) NarrowPaths(network uint32) (out []cluster.Stream) {
 	key := cluster.RecordKey{Network: network}
 	for _, s := range w.Streams {
@@ -163,8 +168,8 @@ func (w World) NarrowPaths(network uint32) (out []cluster.Stream) {
 	return out
 }
 
-// omitIPv6 takes out of the plan what the kernel cannot hold: on a link whose MTU is too small for
-// IPv6, it has no IPv6 addresses, neighbours and routes (ipv6_add_dev in net/ipv6/addrconf.c).
+// omitIPv6 removes the IPv6 addresses, neighbors and routes from planned interfaces whose MTU is too small for IPv6.
+// The kernel does not support them on such an interface (ipv6_add_dev in net/ipv6/addrconf.c).
 func (plan *Plan) omitIPv6() {
 	small := func(dev string) bool {
 		l, ok := plan.State[kernel.Link{Name: dev}.Key()].(kernel.Link)
@@ -189,7 +194,7 @@ func (plan *Plan) omitIPv6() {
 	}
 }
 
-// FallbackOverhead is what a fallback tunnel takes from the MTU of the network's containers.
+// FallbackOverhead returns the encapsulation overhead of a fallback tunnel in bytes.
 func (w World) FallbackOverhead(fallback string) int {
 	switch fallback {
 	case "vxlan":
@@ -200,8 +205,8 @@ func (w World) FallbackOverhead(fallback string) int {
 	return 0
 }
 
-// vxlanOverhead counts the inner Ethernet header (14), VXLAN (8), UDP (8) and the outer IP
-// header.
+// vxlanOverhead returns the bytes that VXLAN adds to a packet: the inner Ethernet header (14), VXLAN (8), UDP (8) and
+// the outer IP header.
 func vxlanOverhead(vtep netip.Addr) int {
 	if intent.Family(vtep) == "ipv4" {
 		return 14 + 8 + 8 + 20
@@ -209,8 +214,8 @@ func vxlanOverhead(vtep netip.Addr) int {
 	return 14 + 8 + 8 + 40
 }
 
-// tunnelOverhead counts the outer IP header and that of GRE (RFC 2784), which over IPv6 has a
-// destination option of 8 bytes (RFC 2473, section 5.1).
+// tunnelOverhead returns the bytes that IPIP or GRE adds to a packet: the outer IP header and the GRE header (RFC
+// 2784). GRE over IPv6 also has an 8-byte destination option (RFC 2473, section 5.1).
 func tunnelOverhead(kind string, vtep netip.Addr) int {
 	v6 := intent.Family(vtep) == "ipv6"
 	switch {

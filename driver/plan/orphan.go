@@ -16,11 +16,11 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// AddOrphans adds interfaces that intent does not know to the networks, as endpoints while they
-// are there. They keep their connections, but are never made again. If nobody knows their
-// network, its links stay as they are.
+// AddOrphans returns networks with the orphaned interfaces added as endpoints. An orphan is an interface that exists in
+// a sandbox but is not in the intent. Orphans keep their connectivity as long as they exist, but are never recreated.
+// If an orphan's network is unknown, the interfaces that it depends on are left unchanged.
 func (plan *Plan) AddOrphans(w World, networks []intent.Merged) []intent.Merged {
-	known := func(t Found) bool { // it was stored since the sandboxes were looked into
+	known := func(t Found) bool { // the endpoint was stored after the sandboxes were scanned
 		return slices.ContainsFunc(networks, func(n intent.Merged) bool { return slices.ContainsFunc(n.Endpoints, t.Is) })
 	}
 	networks = slices.Clone(networks)
@@ -65,8 +65,8 @@ func (plan *Plan) AddOrphans(w World, networks []intent.Merged) []intent.Merged 
 	return networks
 }
 
-// NetworkOf finds the network of an interface: among those of this host (held), or in the
-// registry.
+// NetworkOf returns the network that an interface belongs to. It searches the local networks first, in which case held
+// is true, and then the cluster state.
 func (w World) NetworkOf(t Found, networks []intent.Merged) (n intent.Network, held bool) {
 	vni := t.vni()
 	switch {
@@ -95,8 +95,7 @@ func (w World) NetworkOf(t Found, networks []intent.Merged) (n intent.Network, h
 	return intent.Network{}, false
 }
 
-// routedNetworkOf finds the network of an interface that this host routes for, by its
-// addresses.
+// routedNetworkOf finds the routed network of an interface by the interface's addresses.
 func (c Cluster) routedNetworkOf(t Found, networks []intent.Merged) (n intent.Network, held bool) {
 	fits := func(n intent.Network) bool {
 		return n.Kind() == intent.Routed && (t.Master == "") == (n.Def.Mode == intent.ModeRouted) && slices.ContainsFunc(t.Addrs, func(p netip.Prefix) bool {
@@ -122,7 +121,7 @@ func (c Cluster) routedNetworkOf(t Found, networks []intent.Merged) (n intent.Ne
 	return intent.Network{}, false
 }
 
-// lanNetworkOf finds the network of an interface in a LAN, by its addresses and its parent.
+// lanNetworkOf finds the LAN network of an interface by the interface's addresses and parent.
 func (w World) lanNetworkOf(t Found, networks []intent.Merged) (n intent.Network, held bool) {
 	fits := func(n intent.Network) bool {
 		return n.Kind() == intent.LAN && intent.ParentUseOf(n.Def).Kind == t.Kind && slices.ContainsFunc(t.Addrs, func(p netip.Prefix) bool {
@@ -161,7 +160,7 @@ func (w World) lanNetworkOf(t Found, networks []intent.Merged) (n intent.Network
 	return intent.Network{}, false
 }
 
-// gateways lists the gateways that the cluster agreed on, if hosts are the network's gateways.
+// gateways returns the gateway addresses that the cluster agreed on, if hosts are the network's gateways.
 func (c Cluster) gateways(n intent.Network) (out []netip.Addr) {
 	for _, p := range n.Pools {
 		if g := c.Registry.Pools[p].Gateway; g.IsValid() && intent.HostGateway(n.Def) {
@@ -171,14 +170,14 @@ func (c Cluster) gateways(n intent.Network) (out []netip.Addr) {
 	return out
 }
 
-// Found is an interface in a sandbox that is on a device of ours. Intent may not know it if the
-// plugin's state was lost or set back.
+// FoundInterface is an interface that was found in a sandbox and is attached to an isthmus device. It may be missing
+// from the intent if the plugin's state was lost or rolled back.
 type Found struct {
 	kernel.SandboxInterface
-	Lease4, Lease6 uint64 // that cover its addresses, 0 if none
+	Lease4, Lease6 uint64 // the leases that cover its addresses, or 0
 }
 
-// In reports whether intent knows the interface.
+// In reports whether the interface belongs to an endpoint in the intent.
 func (t Found) In(in *intent.Intent) bool {
 	for _, e := range in.Endpoints {
 		if t.Is(e) {
@@ -188,22 +187,22 @@ func (t Found) In(in *intent.Intent) bool {
 	return false
 }
 
-// Is reports whether the interface is that of an endpoint.
+// Is reports whether the interface belongs to the endpoint e.
 func (t Found) Is(e intent.Endpoint) bool {
 	return Identity(t.MAC, t.Link) == Identity(e.MAC, e.LinkName())
 }
 
-// InLAN reports an interface on a parent in a LAN.
+// InLAN reports whether the interface is the child of a parent in a LAN.
 func (t Found) InLAN() bool {
 	return t.vni() == 0 && (t.Kind == kernel.Macvlan || t.Kind == kernel.IPvlan)
 }
 
-// routed reports an interface that this host routes for.
+// routed reports whether the interface belongs to a host-gw or routed network.
 func (t Found) routed() bool {
 	return t.Kind == kernel.Veth && strings.HasPrefix(t.Below, "is-p") && (t.Master == "" || strings.HasPrefix(t.Master, "is-g"))
 }
 
-// vni returns the VNI that is in the name of the interface's device; 0 if there is none.
+// vni returns the VNI from the name of the device that the interface is attached to, or 0 if the name has none.
 func (t Found) vni() uint32 {
 	name, begin := t.Below, "is-v"
 	if t.Kind == kernel.Veth {
@@ -216,8 +215,8 @@ func (t Found) vni() uint32 {
 	return 0
 }
 
-// Subnet returns the pool of an address, as the sandbox shows it. Docker gave the address the
-// length of the pool; where this host routes, there is a route to the pool.
+// Subnet returns the pool of an address, based on the sandbox's configuration. Normally Docker gives the address the
+// pool's prefix length. In a routed network, the sandbox has a route to the pool instead.
 func (t Found) Subnet(a netip.Prefix) netip.Prefix {
 	if i := slices.IndexFunc(t.Subnets, func(p netip.Prefix) bool { return p.Contains(a.Addr()) }); a.IsSingleIP() && i >= 0 {
 		return t.Subnets[i]
@@ -225,8 +224,8 @@ func (t Found) Subnet(a netip.Prefix) netip.Prefix {
 	return a.Masked()
 }
 
-// endpoint makes the endpoint that intent would know. The name of a veth has the beginning of
-// the endpoint's id; a macvlan interface was renamed by Docker.
+// endpoint reconstructs the endpoint that the interface belongs to. The name of a veth contains a prefix of the
+// endpoint ID. A macvlan interface has been renamed by Docker, so its ID is derived from a hash.
 func (t Found) endpoint(network string) intent.Endpoint {
 	id, ok := strings.CutPrefix(t.Below, "is-p")
 	if t.MAC.IsZero() {
@@ -252,9 +251,9 @@ func (t Found) endpoint(network string) intent.Endpoint {
 	return e
 }
 
-// leaveUnknown takes out the networks that a later release stored with a mode of its own. Other
-// hosts still hear of their containers. What they have in the kernel cannot be told from what
-// is left of others, so nothing is removed there while this host has one.
+// skipUnknownModes returns networks without those whose mode is unknown because a later release stored them. Their
+// containers are still published to other hosts. Their kernel objects cannot be distinguished from leftovers of other
+// networks, so nothing is removed from the kernel while this host has such a network.
 func (plan *Plan) leaveUnknown(w World, networks []intent.Merged) []intent.Merged {
 	return slices.DeleteFunc(networks, func(n intent.Merged) bool {
 		if intent.Knows(n.Def.Mode) {
@@ -269,10 +268,14 @@ func (plan *Plan) leaveUnknown(w World, networks []intent.Merged) []intent.Merge
 	})
 }
 
-// Keep says which objects stay in the kernel although they are not planned, and as what: links
-// below containers whose network nobody knows; all links until the sandboxes were looked into
-// once; everything beside a network whose mode is unknown; and routes that routers sent to the
-// previous process, until they send them again. It is nil where nothing stays.
+// Keep returns a function that decides whether an unplanned object stays in the kernel. The function returns the object
+// in the form to keep, or nil to remove it. Keep itself returns nil if there is nothing to keep. These objects are
+// kept:
+//
+//   - interfaces that containers of unknown networks depend on
+//   - all interfaces, until the sandboxes have been scanned once
+//   - everything, while this host has a network with an unknown mode
+//   - routes that the previous process imported through BGP, until the routers resend them
 func (plan *Plan) Keep(w World) func(kernel.Object) kernel.Object {
 	routersSilent := w.RoutersSilent && slices.ContainsFunc(plan.Segments, func(s *Segment) bool { return s.ByBGP() })
 	if !w.Blind && !routersSilent && len(plan.KeepLinks) == 0 && !plan.KeepAll {
@@ -300,7 +303,7 @@ func (plan *Plan) Keep(w World) func(kernel.Object) kernel.Object {
 				return nil
 			}
 		case kernel.Neighbour:
-			if cutOff { // the kernel drops them with the device
+			if cutOff { // the kernel flushes neighbors when the device goes down
 				return nil
 			}
 		}
@@ -308,9 +311,9 @@ func (plan *Plan) Keep(w World) func(kernel.Object) kernel.Object {
 	}
 }
 
-// Stale tells which entries are wrong even while gossip has not heard all hosts: those for
-// addresses of this host's own endpoints, those that lead to hosts that are not admitted, and
-// routes of networks that this host does not have any more.
+// Stale returns a function that reports whether an entry is known to be wrong even before gossip has converged. This
+// applies to entries for the addresses of local endpoints, entries that lead to hosts that are not admitted, and routes
+// of networks that this host no longer has.
 func (plan *Plan) Stale(have kernel.State) func(kernel.Object) bool {
 	refused := map[kernel.Key]bool{} // forwarding entries to hosts that are not admitted
 	for _, o := range have {
@@ -336,15 +339,15 @@ func (plan *Plan) Stale(have kernel.State) func(kernel.Object) bool {
 	}
 }
 
-// routes reports whether a network of this host, or a router that it listens to, may route a
-// destination.
+// routes reports whether dst could be the destination of a route that belongs to a local network or was imported
+// through BGP.
 func (plan *Plan) routes(dst netip.Prefix) bool {
 	return slices.ContainsFunc(plan.Segments, func(s *Segment) bool {
 		return s.Options.BGP || slices.ContainsFunc(s.Prefixes(), dst.Overlaps)
 	})
 }
 
-// Covers reports whether a destination is inside of a network of this host.
+// Covers reports whether dst is inside a subnet of a local network.
 func (plan *Plan) Covers(dst netip.Prefix) bool {
 	return slices.ContainsFunc(plan.Segments, func(s *Segment) bool {
 		return slices.ContainsFunc(s.Prefixes(), func(p netip.Prefix) bool { return p.Overlaps(dst) && dst.Bits() >= p.Bits() })

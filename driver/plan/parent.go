@@ -12,18 +12,18 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// Parent is the link that a network in a LAN uses on this host.
+// Parent describes the parent interface of a LAN network on this host.
 type Parent struct {
-	Link   string          // that the containers' interfaces are on
-	Device kernel.Device   // Link as it is, or as it will be when it is made
-	Base   string          // link below what isthmus makes, or Link itself
-	Made   []kernel.Object // what isthmus makes: links, lower ones first, and their guards
-	Alone  bool            // it leads to no other host
-	Watch  []string        // links of others whose changes matter
-	Fault  *fault          // why the parent cannot be used now
+	Link   string          // name of the interface that the containers' interfaces are attached to
+	Device kernel.Device   // the state of Link, or its expected state if it must still be created
+	Base   string          // the interface underneath those that isthmus creates, or Link itself
+	Made   []kernel.Object // interfaces that isthmus creates, lowest first, and their firewall rules
+	Alone  bool            // the parent is not connected to any other host
+	Watch  []string        // third-party interfaces whose changes affect the parent
+	Fault  *fault          // why the parent cannot be used now, or nil
 }
 
-// vlans lists the VLAN devices that isthmus makes, outer before inner.
+// vlans returns the VLAN interfaces that isthmus creates, outer tag first.
 func (parent Parent) vlans() (out []kernel.Link) {
 	for _, o := range parent.Made {
 		if l, is := o.(kernel.Link); is && l.Kind == kernel.VLAN {
@@ -33,8 +33,8 @@ func (parent Parent) vlans() (out []kernel.Link) {
 	return out
 }
 
-// ParentOf finds the parent of a network, and what of it has to be made. It does not check who
-// else uses it.
+// ParentOf resolves the parent of a network, including the interfaces that must be created for it. It does not check
+// for conflicts with other users of the parent; see ParentConflict.
 func (w World) ParentOf(n intent.Network) Parent {
 	switch {
 	case n.Options.Parent == "":
@@ -43,7 +43,7 @@ func (w World) ParentOf(n intent.Network) Parent {
 		return w.parentWithOthers(n)
 	}
 	parent := Parent{Link: n.Options.Parent}
-	// Go from the innermost VLAN down to a link that exists and is not ours.
+	// Walk down from the innermost VLAN to an existing interface that isthmus did not create.
 	var tags []kernel.Link
 	base := n.Options.Parent
 	for {
@@ -90,7 +90,8 @@ func (w World) ParentOf(n intent.Network) Parent {
 	if f := unusable(base0); f != nil {
 		parent.Fault = f
 	}
-	// If the VLAN device exists already, its children and index are known. The rest follows from the link below.
+	// If the VLAN interface already exists, keep its children and its index. The other properties come from the
+	// underlying interface.
 	dev, _ := w.Link(parent.Link)
 	dev.Name, dev.Kind, dev.Parent = parent.Link, kernel.VLAN, tags[len(tags)-1].Parent
 	dev.VID = tags[len(tags)-1].VID
@@ -100,7 +101,8 @@ func (w World) ParentOf(n intent.Network) Parent {
 	return parent
 }
 
-// loneParent makes a parent for a network of this host alone: a link that leads nowhere.
+// isolatedParent returns the parent for a network that is local to this host. It is a dummy or veth interface that is
+// not connected to anything.
 func (w World) loneParent(n intent.Network) Parent {
 	name, end := LoneDevice(n.Pools)
 	dummy := kernel.Link{Name: name, Kind: kernel.Dummy, MAC: intent.DeriveMAC(w.Host, name), MTU: cmp.Or(n.Def.MTU, 1500)}
@@ -115,12 +117,12 @@ func (w World) loneParent(n intent.Network) Parent {
 	dummy.Kind, dummy.Peer = kernel.Veth, end
 	other := dummy
 	other.Name, other.Peer, other.MAC = end, name, intent.DeriveMAC(w.Host, end)
-	// What containers send arrives at the other end of the veth, and must not reach the host there.
+	// Frames from containers arrive at the other end of the veth pair, where they must not enter the host's stack.
 	parent.Made = []kernel.Object{dummy, other, kernel.Guard{Dev: end, Rule: kernel.DropInput}}
 	return parent
 }
 
-// splitVLAN splits "eth0.50" into the link below and the VLAN.
+// splitVLAN splits a name such as "eth0.50" into the underlying interface and the VLAN ID.
 func splitVLAN(name string) (below string, vid int, ok bool) {
 	i := strings.LastIndexByte(name, '.')
 	if i < 1 {
@@ -133,7 +135,7 @@ func splitVLAN(name string) (below string, vid int, ok bool) {
 	return name[:i], n, true
 }
 
-// VLANOf names the VLAN of a parent, as far as this host tags it.
+// VLANOf returns the VLAN tags that this host adds to frames on the parent, separated by dots, outer tag first.
 func (w World) VLANOf(parent Parent) string {
 	var ids []string
 	name, made := parent.Link, parent.vlans()
@@ -143,7 +145,7 @@ func (w World) VLANOf(parent Parent) string {
 	if len(made) > 0 {
 		name = made[0].Parent
 	}
-	for range 8 { // the kernel stacks at most 8
+	for range 8 { // the kernel nests at most 8 interfaces
 		dev, ok := w.Link(name)
 		if !ok || dev.Kind != kernel.VLAN {
 			break
@@ -154,7 +156,7 @@ func (w World) VLANOf(parent Parent) string {
 	return strings.Join(ids, ".")
 }
 
-// SuggestParent names the links of this host that can be a parent.
+// SuggestParent returns a phrase for error messages that lists the local interfaces that could be a parent.
 func (w World) SuggestParent() string {
 	var names []string
 	for _, d := range w.Links {
@@ -171,9 +173,9 @@ func (w World) SuggestParent() string {
 	return "one of " + strings.Join(names, ", ")
 }
 
-// ParentConflict explains why a network cannot use its parent now. before lists the networks
-// that came first. fresh says that the network has no interfaces yet, so that all links on the
-// parent are those of others.
+// ParentConflict returns a fault if a network cannot use its parent now. before lists the networks that take
+// precedence. fresh indicates that the network has no interfaces yet, so all existing children of the parent belong to
+// other users.
 func (w World) ParentConflict(n intent.Network, parent Parent, before []intent.Merged, fresh bool) *fault {
 	if parent.Fault != nil {
 		return parent.Fault
@@ -189,7 +191,7 @@ func (w World) ParentConflict(n intent.Network, parent Parent, before []intent.M
 		return f
 	}
 	elsewhere := "use another parent, or a VLAN on this one, such as -o parent=" + dev.Name + ".50"
-	// conflict compares with another use of the parent.
+	// conflict checks the requested use of the parent against an existing use.
 	conflict := func(have intent.ParentUse, who string) *fault {
 		switch {
 		case have.Kind != want.Kind:
@@ -250,7 +252,7 @@ func (w World) ParentConflict(n intent.Network, parent Parent, before []intent.M
 	return nil
 }
 
-// vlanConflict names a VLAN device that two networks need with different protocols.
+// vlanConflict returns the name of a VLAN interface that both parents need with different VLAN protocols, or "".
 func vlanConflict(a, b Parent) string {
 	for _, x := range a.vlans() {
 		for _, y := range b.vlans() {
@@ -262,7 +264,7 @@ func vlanConflict(a, b Parent) string {
 	return ""
 }
 
-// childText names a link on a parent for people.
+// childText describes a child interface of a parent for error messages.
 func childText(c kernel.Child) string {
 	if c.Sandbox != "" {
 		return fmt.Sprintf("a container (interface %s in %s)", c.Name, c.Sandbox)
@@ -270,7 +272,7 @@ func childText(c kernel.Child) string {
 	return "interface " + c.Name + " on this host"
 }
 
-// unusable explains that a link can never be a parent.
+// unusable returns a fault if the interface can never be a parent.
 func unusable(dev kernel.Device) *fault {
 	switch {
 	case dev.Loopback:
@@ -283,8 +285,8 @@ func unusable(dev kernel.Device) *fault {
 	return nil
 }
 
-// portOf explains that a link is a port of another one, which gets its frames. tail is the VLAN
-// above it, if any.
+// portOf returns a fault if the interface is a port of a bridge, bond or similar device, which receives all of its
+// frames. tail is the VLAN suffix of the requested parent, if any.
 func portOf(dev kernel.Device, tail string) *fault {
 	if dev.Master == "" || dev.MasterKind == "vrf" {
 		return nil
@@ -292,8 +294,8 @@ func portOf(dev kernel.Device, tail string) *fault {
 	return faulty(fmt.Sprintf("use -o parent=%s%s", dev.Master, tail), "parent %s is a port of %s %s, which receives all of its frames", dev.Name, cmp.Or(string(dev.MasterKind), "interface"), dev.Master)
 }
 
-// filters lists drivers of virtual machines' interfaces. The switch behind them drops frames of
-// MACs that it did not assign: always, or unless somebody allowed them.
+// macFilters lists the drivers of virtual NICs whose virtual switch drops frames from MACs that it did not assign. Some
+// switches always do this, and others can be configured to allow such frames.
 var filters = []struct {
 	driver, where string
 	always        bool
@@ -304,7 +306,7 @@ var filters = []struct {
 	{"vmxnet3", "VMware", false},
 }
 
-// filtered explains that frames of the containers' own MACs never arrive.
+// macFilterFault returns a fault if frames with the containers' own MACs can never pass through the interface.
 func filtered(dev kernel.Device) *fault {
 	const remedy = "use -o mode=ipvlan, whose containers share the host's MAC address, or mode vxlan"
 	if dev.Wireless {
@@ -318,7 +320,7 @@ func filtered(dev kernel.Device) *fault {
 	return nil
 }
 
-// warnings lists what limits a network in a LAN, but does not prevent it.
+// warnings returns the problems that impair a LAN network but do not prevent its creation.
 func (parent Parent) warnings(n intent.Network) (out []problem.Problem) {
 	dev, want := parent.Device, intent.ParentUseOf(n.Def)
 	if parent.Alone || dev.Name == "" {
@@ -330,7 +332,7 @@ func (parent Parent) warnings(n intent.Network) (out []problem.Problem) {
 	case !dev.Carrier:
 		out = append(out, problem.New(problem.ParentUnplugged, problem.Facts{Link: parent.Base}))
 	}
-	// A VXLAN with others takes its headers from what the link below it carries.
+	// With external VTEPs, the underlying interface must also carry the VXLAN headers.
 	headers := 0
 	if vxlan, ok := parent.vxlan(); ok {
 		headers = vxlanOverhead(vxlan.Local)
@@ -353,8 +355,8 @@ func (parent Parent) warnings(n intent.Network) (out []problem.Problem) {
 	return out
 }
 
-// withoutIPv6 reports whether a network's containers have no IPv6, since the parent's frames are too
-// small for it.
+// withoutIPv6 reports whether the network has an IPv6 subnet that its containers cannot use because the parent's MTU is
+// too small.
 func (parent Parent) withoutIPv6(n intent.Network) bool {
 	return n.HasFamily(false) && parent.Device.MTU > 0 && parent.Device.MTU < leastIPv6
 }

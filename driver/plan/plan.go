@@ -16,7 +16,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// Make computes the plan. What cannot be planned becomes a problem.
+// Make computes the complete plan for this host. It never fails; anything that cannot be planned is reported in
+// Plan.Problems.
 func Make(in *intent.Intent, w World) Plan { return (*Planner)(nil).Make(in, w) }
 
 func newPlan(w World, objects int) *Plan {
@@ -27,7 +28,8 @@ func newPlan(w World, objects int) *Plan {
 	}
 }
 
-// Make computes a plan, but for the networks that rest (planner.go). With a nil Planner none does.
+// Make computes a plan, reusing the cached results for networks that have not changed (see planner.go). A nil Planner
+// has no cache and plans every network.
 func (p *Planner) Make(in *intent.Intent, w World) Plan {
 	w.Index = IndexOf(w.Members)
 	uplinks, _ := Uplinks(w.Links, w.VTEP)
@@ -80,7 +82,8 @@ func (p *Planner) Make(in *intent.Intent, w World) Plan {
 	return *plan
 }
 
-// addSegment has the mode plan one network, and checks what hosts say of its addresses.
+// addSegment plans one network. It checks the addresses that local and remote endpoints claim, and then calls the Plan
+// function of the network's mode.
 func (plan *Plan) addSegment(s *Segment, w World, remotes []remote, leases Leases) {
 	plan.checkLocal(s, w, leases)
 	s.Remotes = plan.resolveDuplicates(s, w, plan.dropUnleased(s, w.Cluster, leases, remotes))
@@ -98,8 +101,8 @@ func (plan *Plan) addSegment(s *Segment, w World, remotes []remote, leases Lease
 	}
 }
 
-// ownRecords are what this host publishes of a network: that it has the network, with its own
-// addresses there, and the endpoints that others may send to.
+// ownRecords returns the records that this host publishes for a network. The first record says that this host has the
+// network and contains the host's own addresses in it. The others describe the endpoints that other hosts may send to.
 func (w World) ownRecords(s *Segment) []cluster.Record {
 	holds := cluster.Record{Network: s.Cluster, PathMTU: s.pathMTU}
 	for _, a := range s.hostAddrs {
@@ -118,7 +121,7 @@ func (w World) ownRecords(s *Segment) []cluster.Record {
 	return out
 }
 
-// keepsVXLAN reports whether a VXLAN device of an unknown network stays.
+// keepsVXLAN reports whether the plan keeps the VXLAN device of an unknown network.
 func (plan *Plan) keepsVXLAN() bool {
 	for link := range plan.KeepLinks {
 		if strings.HasPrefix(link, "is-v") {
@@ -128,55 +131,53 @@ func (plan *Plan) keepsVXLAN() bool {
 	return false
 }
 
-// Plan is what this host should hold. Its slices are sorted.
+// Plan is the desired state of this host. Its slices are sorted.
 type Plan struct {
-	State      kernel.State         // links, addresses, routes, forwarding entries, firewall
-	Interfaces []Interface          // of containers
-	CutOff     []Interface          // to cut off inside their sandboxes
-	ByEndpoint map[string]Interface // of all endpoints here, joined or not
-	Segments   []*Segment           // by cluster network
-	Devices    map[string]*Segment  // by link
+	State      kernel.State         // interfaces, addresses, routes, forwarding entries and firewall rules
+	Interfaces []Interface          // container interfaces
+	CutOff     []Interface          // interfaces to fence inside their sandboxes
+	ByEndpoint map[string]Interface // interfaces of all local endpoints, joined or not, by endpoint ID
+	Segments   []*Segment           // one per cluster network, sorted by network ID
+	Devices    map[string]*Segment  // the segment that each interface belongs to, by name
 	Problems   []problem.Problem
-	Resting    map[string]bool // links whose entries are as in an earlier plan, and left out: see Planner
+	Resting    map[string]bool // interfaces whose entries are omitted because they are unchanged; see Planner
 
-	// For the other hosts and for routers.
+	// Information for other hosts and for routers.
 	Records []cluster.Record
-	Owners  map[Address]cluster.MAC           // who has which address in the networks here
-	BGP     map[netip.Prefix]netip.Addr       // blocks of this host, with their next hop
-	Relayed map[cluster.HostID]cluster.HostID // hosts that WireGuard reaches by way of another one, which is the value
+	Owners  map[Address]cluster.MAC           // the MAC that owns each address in this host's networks
+	BGP     map[netip.Prefix]netip.Addr       // local blocks to announce, with their next hops
+	Relayed map[cluster.HostID]cluster.HostID // the relay for each host that WireGuard reaches through one
 
-	// What to observe.
-	Echoes       map[Target]Echo               // show which hosts are reached without a tunnel
-	GatewayHosts map[cluster.HostID]netip.Addr // VTEPs of the hosts that are a gateway for all, or stand in for one
-	WatchLinks   []string                      // links of others that the plan depends on
+	// Hosts and interfaces to monitor.
+	Echoes       map[Target]Echo               // pings that test which hosts are reachable without a tunnel
+	GatewayHosts map[cluster.HostID]netip.Addr // VTEPs of the hosts that are a network's single gateway or its substitute
+	WatchLinks   []string                      // third-party interfaces that the plan depends on
 
-	// What stays or goes in any case.
-	KeepLinks    map[string]bool     // links below containers of networks that nobody knows
-	KeepAll      bool                // see leaveUnknown
-	RefusedVTEPs map[netip.Addr]bool // of hosts that are not admitted
-	blind        bool                // see World.Blind
+	// Objects to keep although they are not planned, or to remove without waiting for gossip.
+	KeepLinks    map[string]bool     // interfaces that containers of unknown networks depend on
+	KeepAll      bool                // keep all unplanned objects; see skipUnknownModes
+	RefusedVTEPs map[netip.Addr]bool // VTEPs of hosts that are not admitted
+	blind        bool                // see Input.SandboxScanPending
 
-	narrow map[cluster.HostID]bool // hosts whose paths carry less than links say, which overlays make do with
+	narrow map[cluster.HostID]bool // hosts with a low path MTU to which the networks have adapted
 }
 
-// Echo asks whether packets from this host's own address in a network to that of another host
-// are answered.
+// Echo describes a ping from this host's own address in a network to another host's own address in that network.
 type Echo struct {
 	kernel.Echo
 	Via netip.Addr // next hop
-	// Container asks a container there, if a tunnel cannot answer for it. A firewall may keep
-	// echoes from the host itself, and yet let pass what the host forwards.
+	// Container is a ping to a container on the other host, used if the network has no fallback tunnel. A firewall may
+	// block pings to the host itself but still allow the traffic that the host forwards.
 	Container kernel.Echo
 }
 
-// address gives this host an address on a link, without a subnet.
+// addAddress assigns an address to an interface of this host as a /32 or /128.
 func (plan *Plan) address(dev string, a netip.Addr) {
 	plan.State.Put(kernel.Addr{Dev: dev, Prefix: netip.PrefixFrom(a, a.BitLen())})
 }
 
-// neighbour adds a permanent neighbour on a link where this host is the gateway. When a
-// container is restarted with another MAC, the kernel would else use the old one for half a
-// minute.
+// addNeighbor adds a permanent neighbor entry to an interface on which this host is the gateway. Without it, the kernel
+// would keep using the old MAC for half a minute after a container restarts with a new one.
 func (plan *Plan) neighbour(dev string, a netip.Addr, mac cluster.MAC) {
 	if !mac.IsZero() {
 		plan.State.Put(kernel.Neighbour{Dev: dev, IP: a, MAC: mac})
@@ -192,7 +193,8 @@ func (plan *Plan) replaceUnreachable(s *Segment, r kernel.Route) {
 	plan.route(s, r)
 }
 
-// route adds a route of the host, which has one table for all networks.
+// addRoute adds a route to the host. All networks share one routing table, so a different route to the same destination
+// is reported as a problem.
 func (plan *Plan) route(s *Segment, r kernel.Route) {
 	if have, ok := plan.State[r.Key()]; ok && have != kernel.Object(r) {
 		plan.report(s.Pools, problem.New(problem.RouteTwice, problem.Facts{Address: r.Dst.String()}))
@@ -210,23 +212,24 @@ func (plan *Plan) sort() {
 	plan.Problems = slices.CompactFunc(plan.Problems, problem.Problem.Same)
 }
 
-// Mode is how the containers of a network reach each other. Its functions are pure.
+// Mode implements one way in which the containers of a network reach each other. Its functions are pure.
 type Mode struct {
-	Name string // as intent has it
-	// Define says what a network asks all hosts to agree on.
+	Name string // one of the intent.Mode constants
+	// Define returns the definition of the network that all hosts must agree on.
 	Define func(n intent.Network, w World) cluster.Definition
-	// Check refuses a network that cannot work on this host as it is defined.
+	// Check returns an error if the network, as defined, cannot work on this host.
 	Check func(n intent.Network, s Site) error
-	// Plan adds the network's links to the plan, and what its endpoints and remotes need. It
-	// also sets the Device and the Announcer of the segment. It is addVXLAN, addMacvlan, and so on,
-	// each in the file that declares its mode.
+	// Plan adds the network's interfaces to the plan, along with everything that its local and remote endpoints need.
+	// It also sets the segment's Device and Announcer. The implementations are addVXLAN, addMacvlan and so on, each in
+	// the file that declares its mode.
 	Plan func(plan *Plan, s *Segment, w World)
 }
 
-// modes lists all modes, the default first.
+// modes lists all modes. The first is the default.
 var modes = []Mode{vxlan, macvlan, ipvlan, hostGW, routed}
 
-// ModeOf finds a mode. Networks with other names get no further than leaveUnknown.
+// ModeOf returns the mode with the given name, or the default mode if the name is unknown. Networks with an unknown
+// mode are never planned, because skipUnknownModes removes them first.
 func ModeOf(name string) Mode {
 	for _, m := range modes {
 		if m.Name == name {
@@ -236,58 +239,58 @@ func ModeOf(name string) Mode {
 	return modes[0]
 }
 
-// VXLANDevice names this host's device of an overlay.
+// VXLANDevice returns the name of the local VXLAN device of an overlay.
 func VXLANDevice(vni uint32) string { return fmt.Sprintf("is-v%d", vni) }
 
 func announcerDevice(vni uint32) string { return fmt.Sprintf("is-a%d", vni) }
 
 func bridgeDevice(vni uint32) string { return fmt.Sprintf("%s%d", kernel.OverlayBridge, vni) }
 
-// routedBridge names the bridge of host-gw and routed. In mode routed it only has this host's
-// own addresses.
+// routedBridge returns the name of the bridge of a host-gw or routed network. In routed mode, the bridge only holds the
+// host's own addresses.
 func routedBridge(pools []cluster.PoolKey) string { return lanDevice("is-g", pools) }
 
-// LoneDevice names the link that replaces a missing parent; end is its other end, if it is
-// a veth.
+// IsolatedDevice returns the name of the interface that serves as the parent of a network without a parent option. If
+// that interface is a veth, end is the name of its peer.
 func LoneDevice(pools []cluster.PoolKey) (name, end string) {
 	return lanDevice("is-d", pools), lanDevice("is-o", pools)
 }
 
-// HostLink names the link by which this host is in the LAN of its containers.
+// HostLink returns the name of the interface that connects the host itself to its containers in a LAN network.
 func HostLink(pools []cluster.PoolKey) string { return lanDevice(kernel.HostLinkPrefix, pools) }
 
-// lanDevice names a link after the network's pools, so that it is the same after every restart,
-// and when the cluster numbers its networks anew.
+// lanDevice derives an interface name from the network's pools, so that the name survives restarts and a renumbering of
+// the cluster's networks.
 func lanDevice(begin string, pools []cluster.PoolKey) string {
 	sum := sha256.Sum256([]byte("isthmus network\x00" + intent.PoolText(pools)))
 	return begin + hex.EncodeToString(sum[:4])
 }
 
-// TunnelDevice is named after the address of the tunnel's end. The kernel allows one tunnel
-// between two addresses, and a host may have the address of another one that died.
+// TunnelDevice returns the name of the IPIP or GRE device that leads to vtep. The name is derived from the remote
+// address instead of the host ID, because the kernel allows only one tunnel between two addresses, and a host may have
+// taken over the address of a dead host.
 func TunnelDevice(kind string, vtep netip.Addr) string {
 	sum := sha256.Sum256([]byte("isthmus tunnel\x00" + vtep.String()))
 	return "is-" + map[string]string{"ipip": "i", "gre": "t"}[kind] + hex.EncodeToString(sum[:4])
 }
 
-// fallbackMAC is the MAC of a host on the VXLAN device that is the fallback of a network. All
-// hosts derive it.
+// fallbackMAC returns the MAC of a host on a network's fallback VXLAN device. Every host derives the same value.
 func fallbackMAC(host cluster.HostID, vni uint32) cluster.MAC {
 	return intent.DeriveMAC(host, fmt.Sprintf("fallback %d", vni))
 }
 
-// report adds a problem of the network on some pools; without any, it is one of this host as a whole.
+// report adds a problem for the network with the given pools. Without pools, the problem applies to the whole host.
 func (plan *Plan) report(pools []cluster.PoolKey, p problem.Problem) {
 	p.Network = intent.PoolText(pools)
 	plan.Problems = append(plan.Problems, p)
 }
 
-// About names a host as the one that a problem is about.
+// ProblemHost returns host in the form that problem.Facts.Hosts expects.
 func (c Cluster) About(host cluster.HostID) []problem.Host {
 	return []problem.Host{{ID: host, Name: c.HostName(host)}}
 }
 
-// aboutAll does so for several, by name.
+// problemHosts is like ProblemHost for several hosts. The result is sorted by name.
 func (c Cluster) aboutAll(hosts []cluster.HostID) (out []problem.Host) {
 	for _, host := range hosts {
 		out = append(out, c.About(host)...)
@@ -304,8 +307,8 @@ func hostNames(hosts []problem.Host) string {
 	return cluster.Listed(names)
 }
 
-// ContainerName names the container of an endpoint here as the engine does. Where that has not told, the endpoint's id stands in,
-// or that of its sandbox.
+// ContainerName returns Docker's name for the container of a local endpoint. If the engine has not reported the name,
+// it returns the ID of the endpoint or, for an orphaned interface, the ID of the sandbox.
 func (w World) ContainerName(e intent.Endpoint) string {
 	if w.Named != nil && e.Sandbox != "" {
 		if name := w.Named(e.Sandbox); name != "" {
@@ -318,17 +321,18 @@ func (w World) ContainerName(e intent.Endpoint) string {
 	return intent.ShortID(e.ID)
 }
 
-// fault is why a network cannot use its parent: the reason of a refusal when it is created, and a problem later.
+// fault explains why a network cannot use its parent. It is returned as an error when the network is created, and
+// reported as a problem if the network already exists.
 type fault struct {
 	cause, remedy string
-	missing       string // the link that is not there, if that is all
+	missing       string // name of the missing interface, if that is the only fault
 }
 
 func faulty(remedy, cause string, args ...any) *fault {
 	return &fault{cause: fmt.Sprintf(cause, args...), remedy: remedy}
 }
 
-// lacking marks a fault as that of a link which does not exist.
+// withMissing records that the fault is a missing interface, and returns f.
 func (f *fault) lacking(link string) *fault {
 	f.missing = link
 	return f
@@ -336,7 +340,7 @@ func (f *fault) lacking(link string) *fault {
 
 func (f *fault) Error() string { return f.cause + "; " + f.remedy }
 
-// Problem is the fault in a network that exists already.
+// Problem converts the fault to a problem of an existing network.
 func (f *fault) Problem(n intent.Network) problem.Problem {
 	if f.missing != "" {
 		return problem.New(problem.ParentMissing, problem.Facts{Link: f.missing})

@@ -12,45 +12,47 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// Planner makes one plan after the other, at the cost of what is news. The endpoints of other hosts are most of the work
-// of any plan. While nothing changes that a network is planned from, it rests: it is not planned again, and the plan leaves out
-// its forwarding entries, neighbours and Owners. All else is what Make returns.
+// Planner computes successive plans incrementally, so that the cost of a plan depends on what has changed. Most of the
+// work of planning goes into the endpoints of other hosts. As long as the inputs of a network stay the same, the
+// Planner reuses its cached result, and the plan omits the network's forwarding entries, neighbors and Owners.
+// Otherwise the plan equals the result of Make.
 //
-// Networks in a LAN do not rest, since they depend on each other by their parents. Nor do routed ones that overlap another.
+// LAN networks are never cached, because they can conflict with each other over their parents. Routed networks that
+// overlap another network are not cached either.
 //
-// The zero Planner is ready for use, and plans everything.
+// The zero Planner is ready to use. Its first plan is complete.
 type Planner struct {
-	world   World // what was last planned from, see common
+	world   World // the shared input of the last plan; see Input.common
 	paths   map[Target]Path
 	streams map[cluster.HostID]indexedStream
 	resting map[uint32]*part
 }
 
-// indexedStream has the records of a host by network.
+// indexedStream is a host's stream with its records indexed by network ID.
 type indexedStream struct {
 	cluster.Stream
 	of map[uint32][]cluster.Record
 }
 
-// part is the plan of one network, and what it was made from beside the world and the records.
+// networkPlan is the cached plan of one network, with the network-specific input that it was computed from.
 type part struct {
 	*Plan
 	segment *Segment
 	from    input
-	newest  uint64 // of the leases that its endpoints name
+	newest  uint64 // the newest lease that the network's endpoints refer to
 }
 
 type input struct {
 	network intent.Merged
 	cutOff  map[string]bool
 	holders []cluster.HostID
-	leases  []uint64 // the sums of its pools
+	leases  []uint64 // checksum of the leases in each pool
 	joined  []netip.Prefix
-	agreed  bool            // there is a registry
-	claims  []cluster.Claim // of a routed one
+	agreed  bool            // the cluster state is available
+	claims  []cluster.Claim // only for routed networks
 }
 
-// Invalidate has the networks planned again that have one of these links.
+// Invalidate removes from the cache the networks that own any of the given interfaces.
 func (p *Planner) Invalidate(links map[string]bool) {
 	maps.DeleteFunc(p.resting, func(_ uint32, o *part) bool {
 		for dev := range o.Devices {
@@ -62,16 +64,18 @@ func (p *Planner) Invalidate(links map[string]bool) {
 	})
 }
 
-// InvalidateAll has all planned again.
+// InvalidateAll clears the cache, so that the next plan is complete.
 func (p *Planner) InvalidateAll() { p.resting = nil }
 
-// common takes from a world what not all networks that rest are planned from, so that none depends on it unnoticed.
+// common returns the part of the input that all cached networks share. It clears the other fields, so that a cached
+// network cannot depend on one of them by accident.
 func (w World) common() World {
 	w.Streams, w.Claims, w.Links, w.Orphans, w.Paths, w.Imported = nil, nil, nil, nil, nil, nil
 	return w
 }
 
-// sameCommon compares all of two such worlds, but for the parts of the registry that input has.
+// sameCommon reports whether two results of Input.common are equal. It ignores the parts of the cluster state that
+// networkInput tracks.
 func sameCommon(a, b World) bool {
 	if (a.Registry == nil) != (b.Registry == nil) || !slices.Equal(a.Members, b.Members) {
 		return false
@@ -80,7 +84,7 @@ func sameCommon(a, b World) bool {
 		return false
 	}
 	for _, w := range []*World{&a, &b} {
-		w.Registry, w.Members, w.Index, w.Named = nil, nil, nil, nil // names are in problems alone, and who has one does not rest
+		w.Registry, w.Members, w.Index, w.Named = nil, nil, nil, nil // container names appear only in problems, which prevent caching
 	}
 	return reflect.DeepEqual(a, b)
 }
@@ -106,7 +110,8 @@ func (w World) inputOf(n intent.Merged, cutOff map[string]bool) input {
 	return in
 }
 
-// review wakes the networks of which there is news, and returns those that may rest.
+// invalidateChanged removes from the cache the networks whose input has changed. It returns the networks that may be
+// cached.
 func (p *Planner) review(w World, networks []intent.Merged, cutOff []map[string]bool) (mayRest map[uint32]bool) {
 	now, samePaths := w.common(), maps.Equal(p.paths, w.Paths)
 	if !sameCommon(p.world, now) {
@@ -132,7 +137,8 @@ func (p *Planner) review(w World, networks []intent.Merged, cutOff []map[string]
 	return mayRest
 }
 
-// overlappingEachOther finds the networks whose routes may meet those of another.
+// overlappingEachOther returns the networks whose subnets overlap those of another network, so that their routes may
+// conflict.
 func overlappingEachOther(networks []intent.Merged) map[uint32]bool {
 	type subnet struct {
 		netip.Prefix
@@ -144,7 +150,7 @@ func overlappingEachOther(networks []intent.Merged) map[uint32]bool {
 			all = append(all, subnet{p, n.Cluster})
 		}
 	}
-	slices.SortFunc(all, func(a, b subnet) int { return a.Compare(b.Prefix) }) // each before those that it contains
+	slices.SortFunc(all, func(a, b subnet) int { return a.Compare(b.Prefix) }) // a prefix sorts before the prefixes that it contains
 	out := map[uint32]bool{}
 	var outer subnet
 	for _, s := range all {
@@ -157,7 +163,8 @@ func overlappingEachOther(networks []intent.Merged) map[uint32]bool {
 	return out
 }
 
-// knows reports whether the registry is as new as a lease. Until then each change of it may end the doubt that mayUse grants.
+// includes reports whether the local copy of the cluster state is at least as new as the lease. Until it is, mayUse
+// accepts the lease unchecked, and any update of the cluster state may change that result.
 func (h Leases) knows(lease uint64) bool { return h.index == 0 || lease <= h.index }
 
 func (p *Planner) reviewStreams(streams []cluster.Stream) {
@@ -167,7 +174,7 @@ func (p *Planner) reviewStreams(streams []cluster.Stream) {
 		old := was[s.Owner]
 		delete(was, s.Owner)
 		if old.Info == s.Info && reflect.ValueOf(old.Records).UnsafePointer() == reflect.ValueOf(s.Records).UnsafePointer() {
-			p.streams[s.Owner] = old // records are never changed
+			p.streams[s.Owner] = old // record maps are immutable, so the same map means no change
 			continue
 		}
 		now := indexedStream{s, map[uint32][]cluster.Record{}}
@@ -193,7 +200,7 @@ func (p *Planner) reviewStreams(streams []cluster.Stream) {
 	}
 }
 
-// recordsOfOthers lists those of a host that networks need which do not rest.
+// recordsToPlan returns a function that selects a host's records for the networks that are not cached.
 func (p *Planner) recordsOfOthers(networks []intent.Merged) func(cluster.Stream) []cluster.Record {
 	var awake []uint32
 	for _, n := range networks {
@@ -212,7 +219,8 @@ func (p *Planner) recordsOfOthers(networks []intent.Merged) func(cluster.Stream)
 	}
 }
 
-// planPart adds a network to a plan, and returns its segment: the one of an earlier plan if it rests.
+// planNetwork adds a network to plan and returns its segment. If the network is cached, the segment comes from an
+// earlier plan.
 func (p *Planner) planPart(s *Segment, remotes []remote, whole World, plan *Plan) *Segment {
 	if o := p.resting[s.Cluster]; o != nil {
 		plan.add(o.segment, o.Plan)
@@ -246,7 +254,7 @@ func (p *Planner) planPart(s *Segment, remotes []remote, whole World, plan *Plan
 	return s
 }
 
-// add adds what was planned for a network by itself.
+// merge adds the separately computed plan of one network to plan.
 func (plan *Plan) add(s *Segment, part *Plan) {
 	for key, o := range part.State {
 		if r, ok := o.(kernel.Route); ok {

@@ -12,8 +12,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// remote is a record of another host in a network of this one. An address or a MAC is zero if
-// another endpoint has it.
+// remote is a record that another host publishes for a network that this host also has. An address or the MAC is zero
+// if another endpoint won the conflict over it.
 type remote struct {
 	cluster.Record
 	Host  cluster.HostID
@@ -21,7 +21,8 @@ type remote struct {
 	alive bool
 }
 
-// IsHost reports a record of the host itself: it says that the host has the network.
+// IsHost reports whether the record describes the host itself instead of an endpoint. Such a record says that the host
+// has the network.
 func (p *remote) IsHost() bool { return p.Endpoint == cluster.EndpointID{} }
 
 func (p *remote) addrs() []netip.Addr {
@@ -41,18 +42,19 @@ func (p *remote) lease(ip netip.Addr) uint64 {
 	return p.Lease6
 }
 
-// container names it for people: by the id of its endpoint, where its host has told no name.
+// container returns the container's display name, or the endpoint ID if its host has not published a name.
 func (p *remote) container() string { return cmp.Or(p.Name, intent.ShortID(p.Endpoint.String())) }
 
-// Remotes lists the other hosts' records by cluster network. It leaves out hosts that are not
-// admitted, and those that no tunnel of ours can reach if the network needs one.
+// Remotes returns the records of other hosts by cluster network ID. It omits hosts that are not admitted and, for
+// networks that need a tunnel, hosts that no tunnel can reach.
 func (plan *Plan) Remotes(w World, networks []intent.Merged) map[uint32][]remote {
 	return plan.remotes(w, networks, allRecords)
 }
 
 func allRecords(s cluster.Stream) []cluster.Record { return slices.Collect(maps.Values(s.Records)) }
 
-// remotes does so with some of the records of each host that gives no reason for a problem.
+// remotes is like Remotes, but considers only the records that selectRecords returns. For a host that may have a
+// problem to report, it considers all records.
 func (plan *Plan) remotes(w World, networks []intent.Merged, some func(cluster.Stream) []cluster.Record) map[uint32][]remote {
 	out, tunnel := make(map[uint32][]remote, len(networks)), make(map[uint32]bool, len(networks))
 	for _, n := range networks {
@@ -67,7 +69,7 @@ func (plan *Plan) remotes(w World, networks []intent.Merged, some func(cluster.S
 		reachable := vtep.IsValid() && intent.Family(vtep) == intent.Family(w.VTEP) && vtep != w.VTEP
 		alive := w.StateOf(s.Owner) == cluster.Alive
 		admitted := w.Admits(s.Owner)
-		useful, wanted := false, false // whether networks here have the records, and whether any of these needs a tunnel
+		useful, wanted := false, false // whether the host shares a network with this one, and whether that needs a tunnel
 		records := some
 		if !reachable || !admitted {
 			records = allRecords
@@ -83,7 +85,7 @@ func (plan *Plan) remotes(w World, networks []intent.Merged, some func(cluster.S
 			}
 		}
 		switch {
-		case useful && !admitted && (vtep == w.VTEP || current[vtep]): // the machine is a new host by now
+		case useful && !admitted && (vtep == w.VTEP || current[vtep]): // the machine has rejoined under a new host ID
 		case useful && !admitted:
 			plan.report(nil, w.notAdmitted(s.Owner, wanted))
 		case wanted && !reachable:
@@ -104,13 +106,13 @@ func (w World) unreachable(s cluster.Stream) problem.Problem {
 	return problem.New(problem.HostOtherFamily, problem.Facts{Hosts: hosts, Address: vtep.String(), Words: problem.Words{"own": w.VTEP}})
 }
 
-// Leases tells which host may use an address, by the registry.
+// Leases determines from the cluster state which host may use an address.
 type Leases struct {
-	index uint64 // of the registry
+	index uint64 // Raft index of the cluster state
 	all   cluster.Leases
 }
 
-// Leases reads those of the registry.
+// Leases returns the leases in the cluster state.
 func (c Cluster) Leases() Leases {
 	if c.Registry == nil {
 		return Leases{}
@@ -118,9 +120,9 @@ func (c Cluster) Leases() Leases {
 	return Leases{c.Registry.Index, c.Registry.Leases}
 }
 
-// dropUnleased returns the remotes without the addresses that their hosts may not use, and
-// reports those. So two hosts that both claim an address are not both reached there. A remote
-// without any address left only says that its host has the network.
+// dropUnleased returns a copy of remotes without the addresses that their hosts may not use, and reports those
+// addresses as problems. As a result, an address that two hosts claim leads to at most one of them. A remote that loses
+// all of its addresses only indicates that its host has the network.
 func (plan *Plan) dropUnleased(s *Segment, c Cluster, leases Leases, remotes []remote) []remote {
 	if s.Options.Foreign || leases.index == 0 {
 		return remotes
@@ -150,8 +152,8 @@ func (plan *Plan) dropUnleased(s *Segment, c Cluster, leases Leases, remotes []r
 	return out
 }
 
-// checkLocal reports endpoints here with addresses that other hosts lease, unless they are cut
-// off for that.
+// checkLocal reports local endpoints whose addresses are leased to other hosts, unless the endpoints are already
+// fenced.
 func (plan *Plan) checkLocal(s *Segment, w World, leases Leases) {
 	if s.Options.Foreign {
 		return
@@ -168,23 +170,23 @@ func (plan *Plan) checkLocal(s *Segment, w World, leases Leases) {
 	}
 }
 
-// mayUse reports whether a host may use an address that it says is of a lease, and else who
-// holds it. A lease that is newer than the local copy of the registry counts. An address
-// without a lease, from another IPAM driver, is free to use unless a host leases it.
+// mayUse reports whether a host may use an address for which it claims the given lease. It also returns the address's
+// current holder. A lease that is newer than the local copy of the cluster state is trusted. An address without a
+// lease, which comes from another IPAM driver, may be used unless some host leases it.
 func (h Leases) mayUse(host cluster.HostID, pool cluster.PoolKey, ip netip.Addr, lease uint64) (holder cluster.HostID, ok bool) {
 	holder = h.Holder(pool, ip)
 	return holder, holder == host || h.index < lease || holder == "" && lease == 0
 }
 
-// Holder returns the host that leases an address; empty if none does.
+// Holder returns the host that leases an address, or "" if there is none.
 func (h Leases) Holder(pool cluster.PoolKey, ip netip.Addr) cluster.HostID {
 	l, _ := h.all.Covering(pool, ip)
 	return l.Holder
 }
 
-// resolveDuplicates settles who has an address or a MAC that several endpoints claim. An own
-// endpoint wins on its host; then the higher lease wins, then a host that is alive, then the
-// lower id. The claims of the others are zero in the result.
+// resolveDuplicates decides which endpoint gets an address or MAC that several endpoints claim. A local endpoint always
+// wins on its own host. Among remote endpoints, the newer lease wins, then the host that is alive, then the lower ID.
+// In the result, the losing claims are zero.
 func (plan *Plan) resolveDuplicates(s *Segment, w World, remotes []remote) []remote {
 	byIP, byMAC := make(map[netip.Addr]*remote, len(remotes)), make(map[cluster.MAC]*remote, len(remotes))
 	for i := range remotes {
@@ -201,7 +203,7 @@ func (plan *Plan) resolveDuplicates(s *Segment, w World, remotes []remote) []rem
 			}
 		}
 	}
-	// loses reports whether p loses a claim, and adds the problem.
+	// loses reports whether p loses a claim, and reports the conflict as a problem.
 	loses := func(p *remote, own *intent.Endpoint, winner *remote, what fmt.Stringer) bool {
 		switch {
 		case own != nil:
@@ -256,7 +258,8 @@ func (p *remote) beats(q *remote, mine, theirs uint64) bool {
 	return cmp.Or(cmp.Compare(p.Host, q.Host), slices.Compare(p.Endpoint[:], q.Endpoint[:])) < 0
 }
 
-// duplicate is what all hosts of the network report, in the same words: the container with the weaker claim is to be restarted.
+// duplicate returns the problem for an address or MAC that two containers claim. All hosts in the network report it
+// identically, and recommend restarting the container with the weaker claim.
 func (c Cluster) duplicate(what fmt.Stringer, keeps, yields *remote) problem.Problem {
 	claim := func(p *remote) uint64 {
 		if ip, ok := what.(netip.Addr); ok {
@@ -277,19 +280,19 @@ func (c Cluster) duplicate(what fmt.Stringer, keeps, yields *remote) problem.Pro
 	return p
 }
 
-// FindCutOff lists the endpoints of a network that use an address without a lease, and reports
-// those in containers. Endpoints whose address the host needs for itself are among them, too.
-// Their interfaces are set down and other hosts do not hear of them, so that whoever leases the
-// address now is reached. They come back when the address is leased to this host again.
+// FindFenced returns the IDs of the network's endpoints that must be fenced, because they use an address without a
+// lease or an address that the host reserves. It reports a problem for each unleased address that is in a container.
+// The interfaces of fenced endpoints are set down and are not published, so that traffic reaches the current holder of
+// the address. An endpoint is restored when this host leases the address again.
 //
-// A veth is set down at its host end, by the plan. A macvlan or ipvlan interface has no end
-// here: package reconcile cuts it off inside its sandbox, and marks it there, since the mark
-// outlives the plugin. All endpoints in a LAN are cut off in that way while this host is
-// cut off as a whole (World.HostCutOff); there, no tunnel can be taken down instead.
+// The plan fences a veth by setting its host end down. A macvlan or ipvlan interface has no host end, so package
+// reconcile fences it inside its sandbox, and marks it there because the mark survives a plugin restart. While the
+// whole host is fenced (Input.FenceReason), all endpoints in LAN networks are fenced in this way, because these
+// networks have no tunnel that could be taken down instead.
 func (plan *Plan) FindCutOff(w World, n intent.Merged, leases Leases) map[string]bool {
 	out := map[string]bool{}
 	for _, e := range n.Endpoints {
-		if _, taken := w.takenBy(n.Network, e); taken { // reportOverlap says so
+		if _, taken := w.takenBy(n.Network, e); taken { // reported by reportOverlap
 			out[e.ID] = true
 		}
 	}
@@ -312,10 +315,10 @@ func (plan *Plan) FindCutOff(w World, n intent.Merged, leases Leases) map[string
 	return out
 }
 
-// cut is the problem of a container here whose address this host does not lease.
+// fencedProblem returns the problem for a local container whose address this host does not lease.
 func (c Cluster) cut(container string, a netip.Addr, holder cluster.HostID) problem.Problem {
 	if holder == c.Host {
-		holder = "" // the local copy of the registry is behind
+		holder = "" // the local copy of the cluster state is out of date
 	}
 	return problem.New(problem.ContainerCut, problem.Facts{
 		Container: container, Address: a.String(), Words: problem.Words{"holder": cmp.Or(c.holderName(holder), "no host")},

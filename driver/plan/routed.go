@@ -14,14 +14,13 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// The modes host-gw and routed have no frames between hosts. Each host is the gateway of its
-// own containers, and routes the blocks of other hosts to them.
+// The host-gw and routed modes do not carry Ethernet frames between hosts. Each host is the gateway for its own
+// containers, and has routes to the address blocks of the other hosts.
 //
-// host-gw has a bridge with the network's gateway on it, which is the same address on every
-// host, since Docker asks for it before the mode is known. routed has none: the host end of
-// each container's veth is a gateway of its own, at link-local addresses. In both modes a
-// container's address has no subnet (/32, /128), so that the container asks for no neighbour
-// but its gateway.
+// In host-gw mode, a bridge holds the network's gateway address. The address is the same on every host, because Docker
+// requests it before the mode is known. In routed mode, containers are not attached to a bridge. Instead, the host end
+// of each veth pair is a separate gateway with link-local addresses. In both modes, container addresses are /32 or
+// /128, so that the gateway is the only neighbor that a container resolves.
 var (
 	hostGW = Mode{Name: intent.ModeHostGW, Define: defineRouted, Check: checkRouted, Plan: (*Plan).addRouted}
 	routed = Mode{Name: intent.ModeRouted, Define: defineRouted, Check: checkRouted, Plan: (*Plan).addRouted}
@@ -30,7 +29,7 @@ var (
 func defineRouted(n intent.Network, _ World) cluster.Definition {
 	o := n.Options
 	if o.Encrypt == intent.EncryptWireGuard && o.Mode == intent.ModeHostGW {
-		o.Fallback = "none" // WireGuard reaches all hosts
+		o.Fallback = "none" // no fallback is needed, because WireGuard reaches all hosts
 	}
 	return cluster.Definition{Mode: o.Mode, MTU: cmp.Or(o.MTU, o.UnderlayMTU), Encrypt: o.Encrypt, Fallback: o.Fallback, RouteTo: o.RouteTo}
 }
@@ -54,7 +53,7 @@ func (plan *Plan) addRouted(s *Segment, w World) {
 			plan.address(dev, a)
 		}
 		if six := s.LinkGateway(false); s.HasFamily(false) && !slices.Contains(list, six) {
-			plan.address(dev, six) // the kernel asks for neighbours from a link-local address
+			plan.address(dev, six) // the kernel sends neighbor solicitations from a link-local address
 		}
 		s.GatewayLinks = append(s.GatewayLinks, dev)
 	}
@@ -70,7 +69,7 @@ func (plan *Plan) addRouted(s *Segment, w World) {
 		plan.address(bridge.Name, s.LinkGateway(false))
 	}
 	if w.HostCutOff == "" {
-		for _, pool := range s.Pools { // else packets to addresses that no host has would take the default route
+		for _, pool := range s.Pools { // unreachable routes keep packets to unallocated addresses off the default route
 			plan.route(s, kernel.Route{Dst: pool.Prefix})
 			plan.State.Put(kernel.Guard{Rule: kernel.ResetUnused, Subnet: pool.Prefix})
 		}
@@ -111,18 +110,17 @@ func (plan *Plan) addRouted(s *Segment, w World) {
 	}
 }
 
-// PathStatus is how the block of another host is reached, for people.
+// PathStatus describes, for display, how a block of another host is reached.
 type PathStatus struct {
 	Host  string       `json:"host"`
 	Block netip.Prefix `json:"block"`
-	By    string       `json:"by"` // native, or the fallback: vxlan, ipip, gre
+	By    string       `json:"by"` // "native", "wireguard", or the fallback tunnel: "vxlan", "ipip" or "gre"
 	Via   netip.Addr   `json:"via,omitzero"`
 	Dev   string       `json:"dev,omitempty"`
-	Why   string       `json:"why,omitempty"` // it is not native
+	Why   string       `json:"why,omitempty"` // why the path is not native
 }
 
-// addPaths routes the blocks of other hosts, and adds this host's end of the tunnels that the
-// network falls back to.
+// addPaths adds routes to the blocks of other hosts, and the local ends of the network's fallback tunnels.
 func (plan *Plan) addPaths(s *Segment, w World) {
 	if w.Registry == nil {
 		return
@@ -134,8 +132,8 @@ func (plan *Plan) addPaths(s *Segment, w World) {
 	}
 	slices.Sort(s.Tunnels)
 	s.Tunnels = slices.Compact(s.Tunnels)
-	// The other host may still send IPv4 by a tunnel when this one already sends directly. A
-	// tunnel device without an IPv4 address would drop that, see kernel.Uplink.
+	// The other host may still send IPv4 through a tunnel after this host has switched to the direct path. A tunnel
+	// device without an IPv4 address would drop those packets; see kernel.Uplink.
 	for _, own := range s.hostAddrs {
 		for _, dev := range s.Tunnels {
 			if own.Is4() {
@@ -164,10 +162,10 @@ func (s *Segment) remoteBlocks(w World) (out []cluster.Lease) {
 	return out
 }
 
-// addOpenPaths routes the blocks of other hosts directly, or through the fallback tunnel.
+// addUnencryptedPaths routes the blocks of other hosts either directly or through the fallback tunnel.
 func (plan *Plan) addOpenPaths(s *Segment, w World) {
 	hosts, containers, holders := s.remoteHostAddrs(), s.remoteContainers(), s.holders()
-	reasons := map[cluster.HostID][]string{} // why hosts are not reached, which may differ between IPv4 and IPv6
+	reasons := map[cluster.HostID][]string{} // why each host is unreachable; IPv4 and IPv6 may have different reasons
 	for _, l := range s.remoteBlocks(w) {
 		plan.addTunnel(s, w, l.Holder)
 		to := Target{Host: l.Holder, V4: l.Block.Addr().Is4()}
@@ -189,11 +187,12 @@ func (plan *Plan) addOpenPaths(s *Segment, w World) {
 	}
 }
 
-// routeBlock routes a block that another host leases: directly if that host answers echoes,
-// else through the fallback tunnel. theirs is that host's own address in the network, which is
-// asked; it is invalid while gossip does not have it. So is container, an address of a container
-// there, if there is none. why says why containers there are out of reach; it is empty if they are
-// not, or if nobody can say.
+// routeBlock adds the route to a block that another host leases. The route is direct if that host answers pings, and
+// otherwise uses the fallback tunnel.
+//
+// remoteAddr is that host's own address in the network, and is the ping target. It is invalid until gossip delivers it.
+// container is the address of a container on that host, and is invalid if there is none. The result explains why
+// containers on that host are unreachable. It is empty if they are reachable or if their reachability is unknown.
 func (plan *Plan) routeBlock(s *Segment, w World, l cluster.Lease, theirs, container netip.Addr) (why string) {
 	at := Target{Host: l.Holder, V4: l.Block.Addr().Is4()}
 	path := w.Paths[at]
@@ -212,21 +211,21 @@ func (plan *Plan) routeBlock(s *Segment, w World, l cluster.Lease, theirs, conta
 		}
 		plan.Echoes[at] = echo
 		if !native || path.OwnTable && !at.V4 {
-			// Echoes take the direct path in any case, since they test it. Containers' answers to
-			// that host must not, so the route may need a table of its own (Path.OwnTable). Without
-			// a fallback, only IPv6 needs that.
+			// Pings always take the direct path, because they test it. The containers' replies to that host must not
+			// take an untested path, so the route may need a separate table (Path.OwnTable). Without a fallback, only
+			// IPv6 needs the separate table.
 			direct := kernel.Route{Dst: netip.PrefixFrom(theirs, theirs.BitLen()), Via: path.Via, Dev: path.Dev, Src: own, HostOnly: path.OwnTable}
 			plan.State.Put(direct)
 			if path.OwnTable {
 				plan.State.Put(kernel.HostRule{IPv4: at.V4})
 			} else if direct.Dst == l.Block {
-				return "" // the block has no other address
+				return "" // the block consists of this one address
 			}
 		}
 	}
 	direct := kernel.Route{Dst: l.Block, Via: path.Via, Dev: path.Dev, Src: s.hostAddr(l.Block.Addr())}
 	if carries := w.pathMTU(l.Holder); carries < s.MTU {
-		direct.MTU = carries // so that this host tells containers whose packets do not fit
+		direct.MTU = carries // makes this host notify containers whose packets are too large
 	}
 	if native {
 		plan.replaceUnreachable(s, direct)
@@ -241,7 +240,7 @@ func (plan *Plan) routeBlock(s *Segment, w World, l cluster.Lease, theirs, conta
 		why = fmt.Sprintf("it is behind router %s", path.Via)
 	}
 	if s.fallback() == "none" {
-		if path.Via.IsValid() { // routers may know the block without BGP
+		if path.Via.IsValid() { // routers may have a route to the block even without BGP
 			plan.replaceUnreachable(s, direct)
 		}
 		return cmp.Or(why, notAsked)
@@ -255,9 +254,8 @@ func (plan *Plan) routeBlock(s *Segment, w World, l cluster.Lease, theirs, conta
 
 const notAsked = "it has not been probed yet"
 
-// reportUnreachable reports a host whose containers are out of reach. It says nothing of a
-// network that only orphans are in: this host has no address there to ask from, and
-// AddOrphans reports them.
+// reportUnreachable reports a host whose containers are unreachable. It skips networks that contain only orphaned
+// interfaces, because this host has no address to ping from in such a network, and AddOrphans already reports it.
 func (plan *Plan) reportUnreachable(s *Segment, c Cluster, host cluster.HostID, why string) {
 	if len(s.DockerIDs) == 0 {
 		return
@@ -273,12 +271,12 @@ func (plan *Plan) reportUnreachable(s *Segment, c Cluster, host cluster.HostID, 
 	plan.report(s.Pools, problem.New(problem.Unreached, problem.Facts{Hosts: c.About(host), Seen: why, Words: problem.Words{"options": options}}))
 }
 
-// reportOtherRoutes reports routes of others to subnets of the network. They are never changed,
-// and usually win.
+// reportOtherRoutes reports third-party routes into the network's subnets. isthmus never modifies these routes, and
+// they usually take precedence over its own.
 func (plan *Plan) reportOtherRoutes(s *Segment, w World) {
 	for _, f := range w.OtherRoutes {
 		for _, p := range s.Pools {
-			needed := slices.ContainsFunc(w.needed.all, func(h hostSubnet) bool { return h.Prefix == f.Dst }) // reportOverlap says so
+			needed := slices.ContainsFunc(w.needed.all, func(h hostSubnet) bool { return h.Prefix == f.Dst }) // already reported by reportOverlap
 			if f.Dst.Overlaps(p.Prefix) && f.Dst.Bits() >= p.Prefix.Bits() && !needed {
 				plan.report(s.Pools, problem.New(problem.RouteForeign, problem.Facts{Address: f.Dst.String(), Subject: f.String()}))
 			}
@@ -286,22 +284,22 @@ func (plan *Plan) reportOtherRoutes(s *Segment, w World) {
 	}
 }
 
-// addTunnel adds this host's end of an IPIP or GRE tunnel. It is there whether this host uses
-// it or not, since the other host may send by it.
+// addTunnel adds the local end of an IPIP or GRE tunnel. The tunnel exists even if this host does not send through it,
+// because the other host might.
 func (plan *Plan) addTunnel(s *Segment, w World, host cluster.HostID) {
 	kind, vtep := s.fallback(), w.VtepOf(host)
 	if kind != "ipip" && kind != "gre" || !vtep.IsValid() || intent.Family(vtep) != intent.Family(w.VTEP) || vtep == w.VTEP {
 		return
 	}
 	l := kernel.Link{Name: TunnelDevice(kind, vtep), Kind: kernel.Kind(kind), MTU: w.UnderlayMTU(host) - tunnelOverhead(kind, w.VTEP), Local: w.VTEP, Remote: vtep}
-	// The kernel gives it packets of that host only.
+	// The kernel delivers only packets from that host to the tunnel device.
 	plan.State.Put(l, kernel.Guard{Rule: kernel.NoTrack, Kind: l.Kind, Tunnel: netip.AddrPortFrom(w.VTEP, 0)}, kernel.Guard{Rule: kernel.AllowVTEP, Peer: vtep})
 	plan.Devices[l.Name] = s
 	s.Tunnels = append(s.Tunnels, l.Name)
 }
 
-// routeByTunnel routes a block through the network's fallback tunnel. theirs is its host's own address in the
-// network. The error says why that does not work.
+// routeByTunnel routes a block through the network's fallback tunnel, or returns an error that explains why it cannot.
+// remoteAddr is the lease holder's own address in the network.
 func (plan *Plan) routeByTunnel(s *Segment, w World, l cluster.Lease, theirs netip.Addr) error {
 	vtep := w.VtepOf(l.Holder)
 	if !vtep.IsValid() || intent.Family(vtep) != intent.Family(w.VTEP) || vtep == w.VTEP {
@@ -316,7 +314,7 @@ func (plan *Plan) routeByTunnel(s *Segment, w World, l cluster.Lease, theirs net
 	if kind == "vxlan" {
 		mac := fallbackMAC(l.Holder, s.Def.VNI)
 		to.Dev, to.Via = VXLANDevice(s.Def.VNI), intent.LinkLocal(mac)
-		if l.Block.Addr().Is4() { // kernels before 5.2 need a next hop of that family
+		if l.Block.Addr().Is4() { // kernels before 5.2 need an IPv4 next hop for an IPv4 route
 			if !theirs.IsValid() {
 				return errors.New("the remote host has not published its address in the network")
 			}
@@ -330,8 +328,8 @@ func (plan *Plan) routeByTunnel(s *Segment, w World, l cluster.Lease, theirs net
 	return nil
 }
 
-// addBGP says which blocks routers shall send to this host, and adds the routes that routers
-// sent. Those never replace routes to networks of the cluster.
+// addBGP selects the blocks to announce to routers, and adds the routes that were imported from routers. Imported
+// routes never replace routes to cluster networks.
 func (plan *Plan) addBGP(w World) {
 	any := false
 	for _, s := range plan.Segments {
@@ -361,11 +359,11 @@ func (plan *Plan) addBGP(w World) {
 	}
 }
 
-// nextHop is the address at which this host receives packets for containers of one family;
-// 0.0.0.0 and :: stand for any address that it has. Where there is none, the problem says why.
+// nextHop returns the address at which this host receives packets for containers of the same address family as like.
+// 0.0.0.0 and :: stand for any address of the host. If there is no suitable address, the returned problem explains why.
 func (w World) nextHop(n intent.Network, like netip.Addr) (via netip.Addr, lacks problem.Problem) {
 	switch parent := w.ParentOf(n); {
-	case n.L3() && parent.Fault == nil: // else the parent may just have another name
+	case n.L3() && parent.Fault == nil: // a faulty parent may only have been renamed
 		return w.parentAddr(parent.Device, like)
 	case like.Is4():
 		return netip.IPv4Unspecified(), lacks
@@ -373,8 +371,8 @@ func (w World) nextHop(n intent.Network, like netip.Addr) (via netip.Addr, lacks
 	return netip.IPv6Unspecified(), lacks
 }
 
-// parentAddr is the next hop to ipvlan containers, which only get what arrives on their parent.
-// If the parent has several addresses, it is the one that other hosts know.
+// parentAddr returns the next hop for ipvlan containers, which receive only packets that arrive on their parent. If the
+// parent has several addresses, it prefers the address that other hosts know.
 func (w World) parentAddr(dev kernel.Device, like netip.Addr) (via netip.Addr, lacks problem.Problem) {
 	var own []netip.Addr
 	for _, p := range dev.Addrs {
@@ -391,7 +389,7 @@ func (w World) parentAddr(dev kernel.Device, like netip.Addr) (via netip.Addr, l
 		return own[0], lacks
 	}
 	if slices.ContainsFunc(dev.Addrs, func(p netip.Prefix) bool { return like.Is4() && p.Addr() == w.VTEP }) {
-		return w.VTEP, lacks // IPv4 by an IPv6 next hop (RFC 8950)
+		return w.VTEP, lacks // IPv4 route with an IPv6 next hop (RFC 8950)
 	}
 	family := "IPv4"
 	if like.Is6() {

@@ -11,36 +11,36 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// Segment is one cluster network on this host, while it is planned.
+// Segment is the local part of one cluster network. It is filled in during planning.
 type Segment struct {
 	intent.Merged
-	earlier []intent.Merged // networks that came first to this host
+	earlier []intent.Merged // networks that come before this one and win conflicts over a parent
 	MTU     int
-	pathMTU uint16 // see cluster.Record
+	pathMTU uint16 // published as cluster.Record.PathMTU
 
-	// Endpoints.
-	Remotes  []remote                        // on other hosts, duplicates resolved
-	Local    []cluster.MAC                   // of the joined ones here
-	CutOff   map[string]bool                 // here, without a right to their address
-	LocalIP  map[netip.Addr]*intent.Endpoint // all others here, joined or not
+	// Endpoints of the network.
+	Remotes  []remote                        // records from other hosts, with duplicates resolved
+	Local    []cluster.MAC                   // MACs of the local endpoints that have joined a sandbox
+	CutOff   map[string]bool                 // IDs of the local endpoints that may not use their address
+	LocalIP  map[netip.Addr]*intent.Endpoint // local endpoints that are not fenced, joined or not
 	localMAC map[cluster.MAC]*intent.Endpoint
 
-	remoteVTEPs addrSet // of Remotes
+	remoteVTEPs addrSet // VTEPs of the hosts in Remotes
 
-	// Links. The mode fills them in.
-	Device    string // leads to the other hosts
-	Announcer string // the host itself sends announcements by it; empty: it sends none
+	// Interface names, set by the mode.
+	Device    string // the interface that leads to the other hosts
+	Announcer string // the interface on which the host sends address announcements; empty if it sends none
 
-	// Where hosts are the containers' gateways.
-	GatewayHost  cluster.HostID          // that is the gateway for all, where there is one
-	GatewayLinks []string                // links on which this host is a gateway
-	Sources      map[string][]netip.Addr // addresses that may send, by gateway link
-	Tunnels      []string                // to hosts that are not reached directly
-	Paths        []PathStatus            // how other hosts' blocks are reached
-	hostAddrs    []netip.Addr            // of this host itself
+	// The following fields are used only if hosts are the containers' gateways.
+	GatewayHost  cluster.HostID          // the single gateway for all containers, if the network has one
+	GatewayLinks []string                // interfaces on which this host is a gateway
+	Sources      map[string][]netip.Addr // allowed source addresses, by gateway interface
+	Tunnels      []string                // tunnel devices to hosts that are not directly reachable
+	Paths        []PathStatus            // how the blocks of other hosts are reached
+	hostAddrs    []netip.Addr            // this host's own addresses in the network
 }
 
-// newSegment begins the plan of a network. It indexes the endpoints here that are not cut off.
+// newSegment returns the initial Segment for a network. It indexes the local endpoints that are not fenced.
 func newSegment(n intent.Merged, cutOff map[string]bool) *Segment {
 	s := &Segment{Merged: n, CutOff: cutOff, LocalIP: map[netip.Addr]*intent.Endpoint{}, localMAC: map[cluster.MAC]*intent.Endpoint{}}
 	for i := range n.Endpoints {
@@ -61,7 +61,7 @@ func newSegment(n intent.Merged, cutOff map[string]bool) *Segment {
 	return s
 }
 
-// published lists the ports of the network's containers.
+// published returns the published ports of the network's local containers.
 func (s *Segment) published(in *intent.Intent) (out []kernel.PublishedPort) {
 	for _, e := range s.Endpoints {
 		if e.Joined() && !s.CutOff[e.ID] {
@@ -71,8 +71,8 @@ func (s *Segment) published(in *intent.Intent) (out []kernel.PublishedPort) {
 	return out
 }
 
-// leasedHostAddrs lists the host's own addresses in the network, and reports those that it has
-// no lease of any more.
+// leasedHostAddrs returns the host's own addresses in the network. It omits addresses whose lease the host has lost,
+// and reports them as problems.
 func (plan *Plan) leasedHostAddrs(s *Segment, w World) (out []netip.Addr) {
 	if w.HostCutOff != "" && s.Options.Parent != "" {
 		return nil
@@ -88,7 +88,7 @@ func (plan *Plan) leasedHostAddrs(s *Segment, w World) (out []netip.Addr) {
 	return out
 }
 
-// hostAddr returns this host's own address in the network, of the family of a.
+// hostAddr returns this host's own address in the network that has the same family as a.
 func (s *Segment) hostAddr(a netip.Addr) netip.Addr {
 	for _, own := range s.hostAddrs {
 		if own.Is4() == a.Is4() {
@@ -98,15 +98,15 @@ func (s *Segment) hostAddr(a netip.Addr) netip.Addr {
 	return netip.Addr{}
 }
 
-// IsLocal reports whether an endpoint of this host has the address and may use it.
+// IsLocal reports whether a local endpoint has the address and is allowed to use it.
 func (s *Segment) IsLocal(ip netip.Addr) bool {
 	return slices.ContainsFunc(s.Endpoints, func(e intent.Endpoint) bool {
 		return e.Joined() && !s.CutOff[e.ID] && (e.IPv4.Addr() == ip || e.IPv6.Addr() == ip)
 	})
 }
 
-// mtuOf is the MTU of an endpoint's interface: that of the network, or a lower one that a DHCP
-// server asked for and that still carries IP.
+// mtuOf returns the MTU of an endpoint's interface. This is the network's MTU, unless a DHCP server requested a lower
+// MTU that is still large enough for IP.
 func (s *Segment) mtuOf(e intent.Endpoint) int {
 	least := 68
 	if e.IPv6.IsValid() {
@@ -118,8 +118,9 @@ func (s *Segment) mtuOf(e intent.Endpoint) int {
 	return s.MTU
 }
 
-// hostEndMTU is the MTU of the host's end of an endpoint's veth. That drops in silence what is
-// larger, so it stays as it is (0) while the other end is in a sandbox that cannot be seen.
+// hostEndMTU returns the MTU for the host end of an endpoint's veth pair. The host end silently drops larger packets,
+// so the function returns 0, which leaves the MTU unchanged, while the other end is in a sandbox that cannot be
+// inspected.
 func (s *Segment) hostEndMTU(e intent.Endpoint) int {
 	if e.Joined() && e.Inside == "" {
 		return 0
@@ -127,11 +128,11 @@ func (s *Segment) hostEndMTU(e intent.Endpoint) int {
 	return s.MTU
 }
 
-// fallback is the tunnel to hosts that are not reached directly.
+// fallback returns the kind of tunnel to use for hosts that are not directly reachable, or "none".
 func (s *Segment) fallback() string { return cmp.Or(s.Def.Fallback, "none") }
 
-// holders are the other hosts that have the network. A host that does not may still lease
-// blocks of it.
+// holders returns the other hosts that have the network. A host can still lease blocks of a network that it no longer
+// has.
 func (s *Segment) holders() map[cluster.HostID]bool {
 	out := map[cluster.HostID]bool{}
 	for _, p := range s.Remotes {
@@ -140,7 +141,7 @@ func (s *Segment) holders() map[cluster.HostID]bool {
 	return out
 }
 
-// remoteHostAddrs lists the own addresses of other hosts in the network.
+// remoteHostAddrs returns the addresses that other hosts themselves have in the network.
 func (s *Segment) remoteHostAddrs() map[Target]netip.Addr {
 	out := map[Target]netip.Addr{}
 	for _, p := range s.Remotes {
@@ -154,7 +155,7 @@ func (s *Segment) remoteHostAddrs() map[Target]netip.Addr {
 	return out
 }
 
-// remoteContainers lists a container of each other host.
+// remoteContainers returns the lowest container address of each other host, per address family.
 func (s *Segment) remoteContainers() map[Target]netip.Addr {
 	out := map[Target]netip.Addr{}
 	for _, p := range s.Remotes {
@@ -168,13 +169,13 @@ func (s *Segment) remoteContainers() map[Target]netip.Addr {
 	return out
 }
 
-// Address is an address in a cluster network.
+// Address identifies an IP address within a cluster network.
 type Address struct {
 	Network uint32
 	IP      netip.Addr
 }
 
-// AddressesOf lists the addresses of an endpoint in a cluster network.
+// AddressesOf returns the addresses of an endpoint in a cluster network.
 func AddressesOf(network uint32, e intent.Endpoint) []Address {
 	var out []Address
 	for _, a := range e.Addrs() {
@@ -183,19 +184,19 @@ func AddressesOf(network uint32, e intent.Endpoint) []Address {
 	return out
 }
 
-// Interface is an endpoint's interface with all that it takes to make it.
+// Interface describes an endpoint's interface and contains everything that is needed to create it.
 type Interface struct {
 	kernel.Interface
 	Endpoint intent.Endpoint
 
-	// In a LAN.
+	// The following fields are used only in LAN networks.
 	InLAN       bool
-	InPlace     bool   // it was seen in its sandbox
-	ParentIndex int    // index of the parent
-	Fault       *fault // why it cannot be made now
+	InPlace     bool   // the interface was found in its sandbox
+	ParentIndex int    // interface index of the parent
+	Fault       *fault // why the interface cannot be created now, or nil
 }
 
-// addInterface adds an endpoint's interface.
+// addInterface adds an endpoint's interface to the plan.
 func (plan *Plan) addInterface(e intent.Endpoint, h Interface) {
 	h.Endpoint = e
 	plan.ByEndpoint[e.ID] = h
@@ -207,11 +208,12 @@ func (plan *Plan) addInterface(e intent.Endpoint, h Interface) {
 	}
 }
 
-// Identity tells the interface from all others of this host, also inside its sandbox.
+// Identity returns a key that distinguishes the interface from all others on this host, even after it has moved into
+// its sandbox.
 func (h Interface) Identity() string { return Identity(h.Link.MAC, h.Link.Name) }
 
-// Identity returns the MAC of an interface in a sandbox. One that shares the MAC of its parent,
-// and is listed with a zero MAC, is known by the name that it was made with.
+// Identity returns the key that identifies an interface in a sandbox, which is normally its MAC. An interface that
+// shares its parent's MAC is listed with a zero MAC, and is identified by the name that it was created with.
 func Identity(mac cluster.MAC, link string) string {
 	if mac.IsZero() {
 		return link
@@ -219,12 +221,12 @@ func Identity(mac cluster.MAC, link string) string {
 	return mac.String()
 }
 
-// Incomplete reports an interface in its place whose planned list of sources may lack MACs that
-// gossip has not heard yet.
+// Incomplete reports whether the interface is already in its sandbox and has a list of allowed source MACs
+// (macvlan_mode=source). Until gossip has converged, the planned list may lack some MACs.
 func (h Interface) Incomplete() bool { return h.InLAN && h.InPlace && h.Link.Mode == "source" }
 
-// Entitled finds the interface of an identity. It reports whether all of its addresses are
-// leased to this host.
+// LeasedInterface returns the interface with the given identity, and reports whether this host holds leases on all of
+// its addresses.
 func (plan *Plan) Entitled(who string, leaseOf func(cluster.PoolKey, netip.Addr) uint64) (Interface, bool) {
 	for _, s := range plan.Segments {
 		for _, e := range s.Endpoints {
@@ -243,12 +245,15 @@ func (plan *Plan) Entitled(who string, leaseOf func(cluster.PoolKey, netip.Addr)
 	return Interface{}, false
 }
 
-// ContainerRoutes lists the routes of a container's interface, beside that to its subnet. Outside
-// a LAN, these are the other subnets of the same segment. If a host of
-// the cluster is the gateway, all else goes through it; of an internal network, only what it is
-// joined with. A routed container also needs a route to the gateway itself, and reaches its own
-// subnets through it. There must be no more: Docker lets a container into no network to which
-// it has a route already.
+// ContainerRoutes returns the routes for a container's interface, apart from the route to its own subnet.
+//
+// Outside LAN networks, these are routes to the other subnets of the same network. If a cluster host is the gateway, a
+// default route goes through it; an internal network instead gets routes only to the networks that route_to joins it
+// with. A container in a routed network also needs a route to the gateway itself, and reaches its own subnets through
+// the gateway.
+//
+// There must be no other routes, because Docker refuses to connect a container to a network to which the container
+// already has a route.
 func (w World) ContainerRoutes(n intent.Network, e intent.Endpoint) (out []kernel.SandboxRoute) {
 	if n.Kind() == intent.LAN {
 		return n.LANRoutes(e)
@@ -288,14 +293,14 @@ func (w World) ContainerRoutes(n intent.Network, e intent.Endpoint) (out []kerne
 	return out
 }
 
-// RoutesElsewhere lists the destinations that other interfaces of a sandbox have. Docker cannot
-// start a container if two interfaces have the same one.
+// RoutesOfOtherInterfaces returns the route destinations that the other interfaces of a sandbox already use. Docker
+// cannot start a container if two of its interfaces have a route to the same destination.
 func (w World) RoutesElsewhere(in *intent.Intent, sandbox, but string) map[netip.Prefix]bool {
 	out := map[netip.Prefix]bool{}
 	for id, e := range in.Endpoints {
 		if id != but && e.Sandbox == sandbox {
 			for _, r := range w.ContainerRoutes(in.Networks[e.Network], e) {
-				out[r.Dst] = r.Dst.Bits() > 0 // Docker chooses one of several default routes
+				out[r.Dst] = r.Dst.Bits() > 0 // default routes do not conflict, because Docker picks one
 			}
 		}
 	}

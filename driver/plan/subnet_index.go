@@ -9,8 +9,8 @@ import (
 // cluster, so comparing each with each network would be slow.
 type subnetIndex struct {
 	all    []hostSubnet
-	single []int // positions in all of the single addresses, sorted by address
-	wider  []int // positions of the other subnets
+	single []int // indexes in all of the single addresses, sorted by address
+	wider  []int // indexes in all of the other subnets
 }
 
 func indexSubnets(all []hostSubnet) subnetIndex {

@@ -12,13 +12,14 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// vxlan carries Ethernet frames between hosts in UDP (RFC 7348). Each network has a device that
-// does not learn: the other hosts' records say which MAC is where. Containers are macvlan
-// interfaces on the device, or veths on a bridge with it. Without a bridge, neither bridge
-// netfilter nor Docker's FORWARD policy sees their frames, and they pass one queue less.
+// vxlan is the mode that carries Ethernet frames between hosts in UDP (RFC 7348). Each network has a VXLAN device with
+// learning disabled; the forwarding entries come from the records that other hosts publish. Containers attach either as
+// macvlan interfaces on the VXLAN device or as veths on a bridge that contains the device. With macvlan, their frames
+// bypass bridge netfilter and Docker's FORWARD policy, and pass through one queue fewer.
 //
-// Frames that arrive on the device and are for no container would enter the host's own stack: a
-// container's router advertisement could give another host a default route. A guard drops them.
+// A frame that arrives on the device and is not addressed to a container would enter the host's network stack. For
+// example, a container's router advertisement could install a default route on another host. A firewall rule
+// (kernel.Guard) drops these frames.
 var vxlan = Mode{Name: intent.ModeVXLAN, Define: defineVXLAN, Check: checkVXLAN, Plan: (*Plan).addVXLAN}
 
 func defineVXLAN(n intent.Network, w World) cluster.Definition {
@@ -55,8 +56,8 @@ func (plan *Plan) addVXLAN(s *Segment, w World) {
 	if intent.Encrypted(s.Def) {
 		device.Port = encryptedPort(w.Port)
 	}
-	// The announcer is the link by which the host itself sends: a macvlan interface beside those
-	// of the containers, or their bridge.
+	// The announcer is the interface on which the host itself sends into the overlay. It is either a macvlan interface
+	// next to the containers' interfaces, or their bridge.
 	announcer := kernel.Link{Name: announcerDevice(s.Def.VNI), Kind: kernel.Macvlan, Parent: device.Name, MTU: device.MTU}
 	guards := []kernel.Object{
 		kernel.Guard{Dev: device.Name, Rule: kernel.DropInput},
@@ -108,8 +109,8 @@ func (plan *Plan) addVXLAN(s *Segment, w World) {
 	}
 }
 
-// vxlanInterface is an endpoint's interface: a macvlan interface on the device, or a veth at the
-// bridge.
+// vxlanInterface returns an endpoint's interface, which is either a macvlan interface on the VXLAN device or a veth
+// attached to the bridge.
 func (s *Segment) vxlanInterface(e intent.Endpoint, w World) kernel.Interface {
 	h := kernel.Interface{
 		Link: kernel.Link{
@@ -128,8 +129,8 @@ func (s *Segment) vxlanInterface(e intent.Endpoint, w World) kernel.Interface {
 	return h
 }
 
-// addGateway makes this host the gateway of an overlay's containers, or leads them to the host
-// that is. They meet it at the bridge; device leads to the other hosts.
+// addGateway makes this host the gateway for an overlay's containers, or directs them to the host that is the gateway.
+// Containers reach the gateway on bridge; device is the VXLAN device that leads to the other hosts.
 func (plan *Plan) addGateway(s *Segment, w World, device kernel.Link, bridge *kernel.Link) {
 	s.hostAddrs = plan.leasedHostAddrs(s, w)
 	for _, a := range s.hostAddrs {
@@ -140,21 +141,21 @@ func (plan *Plan) addGateway(s *Segment, w World, device kernel.Link, bridge *ke
 	if intent.GatewayHost(s.Def) != "" {
 		s.GatewayHost = plan.chooseGateway(s, w)
 		here = s.GatewayHost == w.Host
-		// All hosts use one MAC for the gateway, so that containers go on when another one takes over.
+		// All hosts use the same MAC for the gateway, so that containers keep working when another host takes over.
 		if vtep := s.vtep(s.GatewayHost, w.VtepOf(s.GatewayHost)); here {
 			bridge.MAC = mac
 		} else if s.GatewayHost != "" && vtep.IsValid() {
 			plan.addRemoteHost(device, bridge.Name, mac, vtep, s.Gateways...)
 		}
 	}
-	src := s.hostAddrs // no other host has these
+	src := s.hostAddrs // preferred as route sources, because they are unique to this host
 	if here {
 		src = append(slices.Clone(src), s.Gateways...)
 		for _, g := range s.Gateways {
 			plan.address(bridge.Name, g)
 		}
 	}
-	if six := s.LinkGateway(false); s.HasFamily(false) { // the kernel asks for neighbours from a link-local address
+	if six := s.LinkGateway(false); s.HasFamily(false) { // the kernel sends neighbor solicitations from a link-local address
 		plan.address(bridge.Name, six)
 	}
 	s.GatewayLinks = []string{bridge.Name}
@@ -190,16 +191,16 @@ func (plan *Plan) addGateway(s *Segment, w World, device kernel.Link, bridge *ke
 	}
 }
 
-// chooseGateway chooses the host that is the gateway for all: the one that the user named, or while
-// that is away, the first by id of the others that have the network. All hosts choose the same
-// one, unless they see different hosts alive.
+// chooseGateway returns the host that acts as the single gateway of the network. This is the host that the user named
+// or, while that host is offline, the host with the lowest ID among the others that have the network. All hosts make
+// the same choice as long as they agree on which hosts are alive.
 func (plan *Plan) chooseGateway(s *Segment, w World) cluster.HostID {
 	name := intent.GatewayHost(s.Def)
 	hosts := map[cluster.HostID]bool{w.Host: w.HostCutOff == ""}
 	for _, p := range s.Remotes {
 		hosts[p.Host] = p.alive && !w.DeadGateways[p.Host]
 	}
-	if w.Partial && w.Registry != nil { // else this host would take over from one that gossip has not heard yet
+	if w.Partial && w.Registry != nil { // do not take over from a host just because gossip has not reported it yet
 		for _, h := range w.Registry.Networks[s.Cluster].Holders {
 			if _, heard := hosts[h]; !heard {
 				hosts[h] = !w.DeadGateways[h]
@@ -215,7 +216,7 @@ func (plan *Plan) chooseGateway(s *Segment, w World) cluster.HostID {
 	isNamed := w.isNamed(name)
 	for _, h := range slices.Sorted(maps.Keys(hosts)) {
 		named := isNamed(h)
-		if named || w.DeadGateways[h] { // without echoes, a dead gateway would count as alive
+		if named || w.DeadGateways[h] { // keep pinging a dead gateway, or it would count as alive again
 			watch(h)
 		}
 		switch {
@@ -234,7 +235,7 @@ func (plan *Plan) chooseGateway(s *Segment, w World) cluster.HostID {
 	}
 	if silent != "" && silent != w.Host {
 		plan.report(s.Pools, problem.New(problem.GatewayOff, problem.Facts{Hosts: w.About(silent), Words: problem.Words{"standin": other}}))
-	} else if silent == "" { // else this host is cut off, and says so
+	} else if silent == "" { // otherwise the named host is this one, which already reports that it is fenced
 		usual := problem.Host{Name: name}
 		if i := slices.IndexFunc(w.Members, func(m cluster.Member) bool { return isNamed(m.ID) }); i >= 0 {
 			usual.ID = w.Members[i].ID
@@ -244,8 +245,8 @@ func (plan *Plan) chooseGateway(s *Segment, w World) cluster.HostID {
 	return standIn
 }
 
-// addRemoteHost adds what this host and its containers need to reach addresses of another host
-// itself.
+// addRemoteHost adds the forwarding and neighbor entries that this host and its containers need to reach addresses that
+// belong to another host itself.
 func (plan *Plan) addRemoteHost(device kernel.Link, bridge string, mac cluster.MAC, vtep netip.Addr, list ...netip.Addr) {
 	for _, a := range list {
 		plan.State.Put(kernel.FDB{Dev: device.Name, MAC: mac, Dst: vtep})
@@ -256,7 +257,7 @@ func (plan *Plan) addRemoteHost(device kernel.Link, bridge string, mac cluster.M
 	}
 }
 
-// GatewayText names the gateway of a network for people.
+// GatewayText describes the network's gateway for display.
 func (s *Segment) GatewayText(c Cluster) string {
 	usual := cmp.Or(s.Def.Gateway, intent.GatewayDocker)
 	if s.Options.Gateway == "none" {

@@ -15,62 +15,62 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// World is all that Make knows beside the intent. It is gathered once for each pass.
+// Input is everything that Make needs apart from the intent. It is collected once per reconcile.
 type World struct {
 	Cluster
 
-	// This host.
+	// Properties of this host.
 	VTEP       netip.Addr
-	Port       uint16 // of VXLAN
-	MTU        int    // of the underlay link; 0: only Members tell
-	Forward    bool   // uplinks shall forward
-	Forwarded  bool   // the VTEP is no address of this host, but forwarded to it
+	Port       uint16 // VXLAN UDP port
+	MTU        int    // MTU of the underlay interface; if 0, it is taken from Members
+	Forward    bool   // whether to enable forwarding on uplinks
+	Forwarded  bool   // the VTEP address is not on this host, but is forwarded to it
 	WireGuard  WireGuard
-	Links      []kernel.Device // by name; none while this host has no network
-	HostCutOff string          // why this host's containers are cut off; empty: they are not
+	Links      []kernel.Device // sorted by name; empty while this host has no network
+	HostCutOff string          // why all local containers are fenced; empty if they are not
 
-	// What gossip tells.
-	Streams []cluster.Stream // endpoints that other hosts publish
-	Partial bool             // gossip has not heard all hosts yet
+	// State received through gossip.
+	Streams []cluster.Stream // records that other hosts publish
+	Partial bool             // gossip has not converged yet
 
-	// Addresses of this host's containers.
+	// Local containers and their addresses.
 	Claims   []cluster.Claim                           // blocks that this host leases
-	Unleased map[cluster.PoolKey]map[netip.Addr]string // addresses in use without a lease, with the container's name
-	Orphans  []Found                                   // interfaces in sandboxes that intent does not know
-	Named    func(sandbox string) string               // tells the name of a container here, for problems; nil or empty: unknown
-	Blind    bool                                      // the sandboxes were not looked into yet
+	Unleased map[cluster.PoolKey]map[netip.Addr]string // addresses in use without a lease, mapped to container names
+	Orphans  []Found                                   // interfaces in sandboxes that are not in the intent
+	Named    func(sandbox string) string               // returns a local container's name for problems, or ""; may be nil
+	Blind    bool                                      // the sandboxes have not been scanned yet
 
-	// Ways to other hosts; only where this host routes for a network.
-	Paths         map[Target]Path         // without a tunnel
-	PathMTU       map[cluster.HostID]int  // of the hosts whose path carries less than the links say
-	DeadGateways  map[cluster.HostID]bool // that answered echoes once, and do not any more
-	OtherRoutes   []kernel.OtherRoute     // that somebody else has on this host
-	Imported      []kernel.Route          // from routers, by BGP
-	RouterLinks   []string                // interfaces of unnumbered BGP sessions, and of the next hops that routers sent
+	// Paths to other hosts. These fields are set only if this host routes for a network.
+	Paths         map[Target]Path         // direct paths, without a tunnel
+	PathMTU       map[cluster.HostID]int  // only for hosts whose path MTU is below the interface MTU
+	DeadGateways  map[cluster.HostID]bool // gateway hosts that have stopped answering pings
+	OtherRoutes   []kernel.OtherRoute     // third-party routes on this host
+	Imported      []kernel.Route          // routes imported through BGP
+	RouterLinks   []string                // interfaces of unnumbered BGP sessions and of imported next hops
 	RoutersSilent bool                    // routers have not sent their routes yet
 
-	needed subnetIndex // what this host needs for itself; Make fills it in
+	needed subnetIndex // subnets that the host itself must keep reaching; set by Make
 }
 
-// Path is how this host reaches the containers of another one without a tunnel.
+// Path describes how this host reaches the containers of another host without a tunnel.
 type Path struct {
-	Via      netip.Addr // next hop: the host itself, or a router; invalid: there is none
+	Via      netip.Addr // next hop, either the other host or a router; invalid if there is none
 	Dev      string
-	Routed   bool   // Via is a router, which must know where the host's blocks are
-	Native   bool   // an address inside of the host's blocks answers echoes
-	OwnTable bool   // only echoes use this route: it is in a table of its own
+	Routed   bool   // Via is a router, which needs its own routes to the host's blocks
+	Native   bool   // an address in the host's blocks answers pings
+	OwnTable bool   // the route is in a separate table that only pings use
 	Why      string // why the path is not native
 }
 
-// Target is another host in one address family. Behind a router there is one for each network:
-// the router may know the host's blocks of one network, and not of another.
+// Target identifies another host in one address family. A host behind a router has a separate Target for each network,
+// because the router may have routes to the host's blocks in one network but not in another.
 type Target struct {
 	Host    cluster.HostID
 	V4      bool
-	Network uint32 // 0: all networks, or the host itself
+	Network uint32 // 0 means all networks, or the host itself
 }
 
-// Link finds a link of this host.
+// Link returns the local interface with the given name.
 func (w World) Link(name string) (kernel.Device, bool) {
 	i, ok := slices.BinarySearchFunc(w.Links, name, func(d kernel.Device, name string) int { return strings.Compare(d.Name, name) })
 	if !ok {
@@ -79,9 +79,8 @@ func (w World) Link(name string) (kernel.Device, bool) {
 	return w.Links[i], true
 }
 
-// onLink names the link by which an address is reached without a router. That is the preferred
-// link, or the one of the underlay; if none is preferred, any link will do. It is empty if
-// there is none.
+// onLink returns the name of the interface on whose subnet a is, or "" if there is none. It considers the preferred
+// interface first and then the underlay interface. If preferred is empty, any interface qualifies.
 func (w World) onLink(a netip.Addr, preferred string) string {
 	found := ""
 	for _, dev := range w.Links {
@@ -101,15 +100,15 @@ func (w World) onLink(a netip.Addr, preferred string) string {
 	return found
 }
 
-// Cluster is who is in the cluster, and what all agreed about.
+// Cluster contains the members of the cluster and the state that they have agreed on.
 type Cluster struct {
-	Host     cluster.HostID    // this one
-	Registry *cluster.Registry // nil: the cluster agreed on nothing yet
+	Host     cluster.HostID    // ID of this host
+	Registry *cluster.Registry // nil until the cluster has agreed on anything
 	Members  []cluster.Member
-	Index    map[cluster.HostID]int // of Members; Make fills it in
+	Index    map[cluster.HostID]int // position of each host in Members; set by Make
 }
 
-// Member returns what gossip knows of a host.
+// Member returns the gossip membership entry of a host, or the zero Member if the host is unknown.
 func (c Cluster) Member(host cluster.HostID) cluster.Member {
 	i, ok := c.Index[host]
 	if c.Index == nil {
@@ -122,7 +121,7 @@ func (c Cluster) Member(host cluster.HostID) cluster.Member {
 	return c.Members[i]
 }
 
-// IndexOf makes an index of members for Cluster.Index. Make asks for a member for each lease.
+// IndexOf builds the value for Cluster.Index. The index is needed because Make looks up a member for every lease.
 func IndexOf(members []cluster.Member) map[cluster.HostID]int {
 	out := make(map[cluster.HostID]int, len(members))
 	for i, m := range members {
@@ -131,12 +130,13 @@ func IndexOf(members []cluster.Member) map[cluster.HostID]int {
 	return out
 }
 
-// HostName names a host for people.
+// HostName returns the display name of a host.
 func (c Cluster) HostName(host cluster.HostID) string {
 	return cmp.Or(c.Member(host).Info.Name, host.Short())
 }
 
-// holderName names a host that leases an address, which gossip may not know.
+// holderName returns the display name of a lease holder. It prefers the cluster state, because gossip may not know the
+// host.
 func (c Cluster) holderName(host cluster.HostID) string {
 	if host == "" {
 		return ""
@@ -147,12 +147,12 @@ func (c Cluster) holderName(host cluster.HostID) string {
 	return c.HostName(host)
 }
 
-// StateOf returns the state of a host; one that gossip does not know has failed.
+// StateOf returns the membership state of a host. A host that gossip does not know counts as failed.
 func (c Cluster) StateOf(host cluster.HostID) cluster.MemberState {
 	return cmp.Or(c.Member(host).State, cluster.Failed)
 }
 
-// VtepOf returns the underlay address of a host: from gossip, else from the registry.
+// VtepOf returns the underlay address of a host from gossip or, failing that, from the cluster state.
 func (c Cluster) VtepOf(host cluster.HostID) netip.Addr {
 	if vtep := c.Member(host).Info.VTEP; vtep.IsValid() {
 		return vtep.Unmap()
@@ -169,7 +169,7 @@ func (c Cluster) registered(host cluster.HostID) (cluster.Host, bool) {
 	return h, ok
 }
 
-// OtherHosts lists the other hosts that may hold leases.
+// OtherHosts returns the other hosts that may hold leases.
 func (c Cluster) OtherHosts() []cluster.HostID {
 	set := map[cluster.HostID]bool{}
 	for _, m := range c.Members {
@@ -185,8 +185,8 @@ func (c Cluster) OtherHosts() []cluster.HostID {
 	return slices.Sorted(maps.Keys(set))
 }
 
-// isNamed tells which host an option means by a name. The registry gives each name to one host, and that one is meant although
-// another may call itself so, too.
+// isNamed returns a function that reports whether a host is the one that an option refers to by name. The cluster state
+// assigns each name to one host, and that host wins even if another host uses the same name.
 func (c Cluster) isNamed(name string) func(cluster.HostID) bool {
 	if c.Registry != nil {
 		for _, h := range c.Registry.HostsCalled(name) {
@@ -198,7 +198,7 @@ func (c Cluster) isNamed(name string) func(cluster.HostID) bool {
 	return func(host cluster.HostID) bool { return c.HostName(host) == name }
 }
 
-// CheckHostName refuses the name in an option that may mean two hosts.
+// CheckHostName returns an error if a host name in an option matches more than one host.
 func (c Cluster) CheckHostName(option, name string) error {
 	if c.Registry == nil {
 		return nil
@@ -215,20 +215,19 @@ func (c Cluster) CheckHostName(option, name string) error {
 	return fmt.Errorf("option %s is ambiguous, because it matches host %s; set a different NODE_NAME on all but one of them", option, strings.Join(ids, " and host "))
 }
 
-// Admits reports whether frames and records of a host are accepted. They are not if the cluster
-// forgot the host, or if the host has not confirmed its addresses since the registry was
-// rebuilt. A host that the local copy of the registry does not have is a new one.
+// Admits reports whether frames and records from a host are accepted. They are rejected if the host was removed from
+// the cluster, or if it has not confirmed its addresses since the cluster state was rebuilt. A host that is missing
+// from the local copy of the cluster state is new, and is accepted.
 func (c Cluster) Admits(host cluster.HostID) bool {
 	h, known := c.registered(host)
 	return !known || !h.Tombstone && h.Session != 0
 }
 
-// vteps lists the VTEPs of other hosts in our address family, as the registry and gossip have
-// them. refused are those of hosts that are not admitted, unless an admitted one has the same
-// address by now.
+// vteps returns the VTEPs of the other hosts in this host's address family, according to the cluster state and gossip.
+// refused contains the VTEPs of hosts that are not admitted, except for addresses that an admitted host has taken over.
 func (w World) vteps() (admitted, refused map[netip.Addr]bool) { return w.vtepsBut(nil) }
 
-// vtepsBut does so without some hosts.
+// vtepsExcept is like vteps but skips the given hosts.
 func (w World) vtepsBut(hosts map[cluster.HostID]bool) (admitted, refused map[netip.Addr]bool) {
 	admitted, refused = map[netip.Addr]bool{}, map[netip.Addr]bool{}
 	put := func(host cluster.HostID, vtep netip.Addr) {
@@ -260,8 +259,8 @@ func (w World) vtepsBut(hosts map[cluster.HostID]bool) (admitted, refused map[ne
 	return admitted, refused
 }
 
-// notAdmitted explains why a host that still publishes is ignored. Only a tunnel can keep its
-// containers out.
+// notAdmitted returns the problem that explains why a host that still publishes records is ignored. Its containers can
+// be blocked only if the network uses a tunnel.
 func (c Cluster) notAdmitted(host cluster.HostID, tunnel bool) problem.Problem {
 	become := "are cut off"
 	if !tunnel {
@@ -273,22 +272,22 @@ func (c Cluster) notAdmitted(host cluster.HostID, tunnel bool) problem.Problem {
 	return problem.New(problem.HostUnconfirmed, problem.Facts{Hosts: c.About(host), Words: problem.Words{"become": become}})
 }
 
-// Site is this host when a network is created on it.
+// CheckInput describes this host for the checks that run when a network is created.
 type Site struct {
 	World
-	Networks  []intent.Merged                 // that are here already
-	HostAddrs bool                            // there are addresses for the host itself
-	Creator   string                          // host that defined the network; empty: the user who asks now
-	Makes     func(kernel.Kind) (bool, error) // whether the kernel can make such links
+	Networks  []intent.Merged                 // networks that already exist on this host
+	HostAddrs bool                            // whether the host can get addresses of its own in a network
+	Creator   string                          // the host that defined the network; empty if the current request defines it
+	Makes     func(kernel.Kind) (bool, error) // reports whether the kernel can create interfaces of a kind
 }
 
-// has reports whether the network is here already, as another Docker network.
+// hasNetwork reports whether the same cluster network already exists on this host as another Docker network.
 func (s Site) has(n intent.Network) bool {
 	return slices.ContainsFunc(s.Networks, func(m intent.Merged) bool { return slices.Equal(m.Pools, n.Pools) })
 }
 
-// checkMTU refuses a network whose packets the underlay cannot carry, or that are too small for
-// IPv6, also by the network's fallback.
+// checkMTU returns an error if the network's packets are too large for the underlay, or if its MTU is too small for
+// IPv6, either directly or through the fallback tunnel.
 func (s Site) checkMTU(n intent.Network, overhead int) error {
 	fits := s.UnderlayMTU() - overhead
 	mtu := cmp.Or(n.Def.MTU, fits)
@@ -314,7 +313,7 @@ func (s Site) checkMTU(n intent.Network, overhead int) error {
 	return nil
 }
 
-// checkHostGateway refuses a network that this host cannot route for.
+// checkHostGateway returns an error if this host cannot route for the network.
 func (s Site) checkHostGateway(n intent.Network) error {
 	what := "mode " + n.Def.Mode
 	if n.Kind() != intent.Routed {
@@ -350,8 +349,8 @@ func (s Site) checkHostGateway(n intent.Network) error {
 	return nil
 }
 
-// checkGatewayName refuses a new network whose gateway is no host of the cluster, as far as that is
-// known already.
+// checkGatewayName returns an error if a new network names a gateway host that is not a cluster member. The check is
+// skipped while the list of members may be incomplete.
 func (s Site) checkGatewayName(n intent.Network) error {
 	name := intent.GatewayHost(n.Def)
 	if name == "" || s.Partial || s.Registry == nil {
@@ -374,7 +373,7 @@ func (s Site) checkGatewayName(n intent.Network) error {
 	return fmt.Errorf("option gateway=host:%s does not name a member of the cluster; the members are %s", name, strings.Join(names, ", "))
 }
 
-// checkMakes refuses links that the kernel cannot make.
+// checkSupported returns an error if the kernel cannot create interfaces of the given kind.
 func (s Site) checkMakes(kind kernel.Kind) error {
 	able, err := s.Makes(kind)
 	if err == nil && !able {
@@ -383,9 +382,9 @@ func (s Site) checkMakes(kind kernel.Kind) error {
 	return err
 }
 
-// Attach chooses how containers meet the device of an overlay: as macvlan, which is faster,
-// unless the user, the gateway or the kernel needs a bridge. In a LAN it chooses the kind of
-// link that takes the place of a missing parent.
+// Attach chooses how containers attach to an overlay's VXLAN device. It prefers macvlan, which is faster, unless the
+// user, the gateway option or the kernel requires a bridge. For a LAN network without a parent, it chooses the kind of
+// interface that replaces the parent.
 func Attach(o intent.Options, makes func(kernel.Kind) (bool, error)) (string, error) {
 	switch kind := intent.KindOf(o.Mode); {
 	case kind == intent.Routed, kind == intent.LAN && o.Parent != "":
