@@ -9,8 +9,8 @@ import (
 	"github.com/osrg/gobgp/v4/pkg/packet/bgp"
 )
 
-// causes turns the library's log lines that tell why a session is not there
-// into a sentence with the remedy. TestCauses holds their wording.
+// causes maps each log message with which the library reports a session failure to a function that builds an
+// explanation and a remedy for the user. TestCauses verifies that the library still uses these messages.
 var causes = map[string]func(p Peer, as uint32, field func(string) slog.Value) string{
 	"failed to connect": func(p Peer, _ uint32, field func(string) slog.Value) string {
 		return unreachable(p, fmt.Sprint(field("Error").Any()))
@@ -32,16 +32,17 @@ var causes = map[string]func(p Peer, as uint32, field func(string) slog.Value) s
 	},
 }
 
-// sentNotification is the message with which the library ends a session.
+// sentNotification is the message that the library logs when it closes a session.
 const sentNotification = "sent notification"
 
 // bfdDown is the Cease subcode of RFC 9384.
 const bfdDown = 10
 
-// unsigned is the message after which a session would be without its password.
+// md5Failed is the message that the library logs when it cannot set a session's password. The session would then run
+// without authentication.
 const unsigned = "failed to set md5"
 
-// unreachable explains why the router could not be connected.
+// explainConnectError explains why the TCP connection to a router failed.
 func unreachable(p Peer, err string) string {
 	at := fmt.Sprintf("connect to %s port %d: ", p.Name(), p.Port)
 	switch {
@@ -61,7 +62,7 @@ func unreachable(p Peer, err string) string {
 	return at + err[strings.LastIndex(err, ": ")+len(": "):]
 }
 
-// refusal explains a notification, with which either end refuses the other.
+// explainNotification explains a NOTIFICATION message that this host sent or received.
 func refusal(p Peer, as uint32, code, subcode uint8, sent bool) string {
 	said := bgp.NewNotificationErrorCode(code, subcode).String()
 	who := p.Name() + " closed the session"
@@ -90,13 +91,13 @@ func refusal(p Peer, as uint32, code, subcode uint8, sent bool) string {
 	return fmt.Sprintf("%s: %s", who, said)
 }
 
-// notNeighbor explains a router that ends the session before it began.
+// notNeighbor returns the explanation for a router that closes the connection before the session is established.
 func notNeighbor(p Peer, as uint32) string {
 	return fmt.Sprintf("%s refused the session: the router does not expect AS %d from this address; add this host as a neighbor on the router, or correct BGP_AS", p.Name(), as)
 }
 
-// disconnected explains the end of an established session, of which the library tells
-// the reason. Empty: another line tells more.
+// explainDisconnect explains why an established session ended, given the reason that the library reports. It returns ""
+// if a log message of the library provides a better explanation.
 func disconnected(p Peer, reason api.PeerState_DisconnectReason) string {
 	switch reason {
 	case api.PeerState_DISCONNECT_REASON_READ_FAILED, api.PeerState_DISCONNECT_REASON_WRITE_FAILED, api.PeerState_DISCONNECT_REASON_GRACEFUL_RESTART:

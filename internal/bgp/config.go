@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-// Secret is a password of sessions. It prints as whether it is set.
+// Secret is a session password. Printing it shows only whether it is set.
 type Secret string
 
 func (s Secret) String() string {
@@ -23,25 +23,25 @@ func (s Secret) String() string {
 func (s Secret) GoString() string             { return s.String() }
 func (s Secret) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
 
-// Config is what a Speaker goes by. Parse fills all but Address, Restarting and the fields
-// after it, and RouterID if the settings name none.
+// Config configures a Speaker. Parse sets all fields except Address, Restarting, Links and Imported. It also leaves
+// RouterID unset if the settings do not specify one.
 type Config struct {
 	AS          uint32
-	RouterID    netip.Addr     // IPv4, unique among the routers' neighbours
+	RouterID    netip.Addr     // an IPv4 address that is unique among the routers' neighbors
 	Address     netip.Addr     // underlay address of this host: the next hop for routers that are not direct neighbors
-	Listen      netip.AddrPort // where routers may connect; zero: nowhere
+	Listen      netip.AddrPort // address for incoming connections; if zero, the speaker does not listen
 	Peers       []Peer
-	Communities []uint32         // on every announced prefix, RFC 1997
-	Large       []LargeCommunity // the same, RFC 8092
-	Hold        time.Duration    // whole seconds
-	Restart     time.Duration    // how long routers keep routes of a host that restarts; zero: no graceful restart
+	Communities []uint32         // attached to every announced prefix (RFC 1997)
+	Large       []LargeCommunity // attached to every announced prefix (RFC 8092)
+	Hold        time.Duration    // hold time, in whole seconds
+	Restart     time.Duration    // how long routers keep the routes of a restarting host; zero disables graceful restart
 	BFD         bool
-	Import      []Match // what is let in; none: nothing
-	ImportMax   int     // how many prefixes are let in
-	ReceiveMax  int     // how many routes of a family a router may offer before its session is cut
+	Import      []Match // prefixes to import; if empty, nothing is imported
+	ImportMax   int     // maximum number of imported prefixes
+	ReceiveMax  int     // maximum number of routes per family that a router may send before its session is closed
 
-	// Restarting says that a process before this one announced, and that the
-	// kernel still forwards by its routes. False on the first start of a host.
+	// Restarting indicates that a previous process announced routes, and that the kernel still forwards according to
+	// that process's routes. It is false when a host starts for the first time.
 	Restarting bool
 
 	// Links describes the interfaces of this host. If it is nil, no router counts as a direct neighbor.
@@ -62,26 +62,26 @@ type Links interface {
 // Link is the interface that leads to a router.
 type Link struct {
 	Name  string         // empty if the router is not a direct neighbor
-	Addrs []netip.Prefix // of this host on the interface
+	Addrs []netip.Prefix // this host's addresses on the interface
 	// IPv6 is the address at which this host receives IPv6 for containers: a global address of the interface, or else its
 	// link-local address. Without Name it is the global address of the underlay interface. It is invalid if the
 	// interface does not forward IPv6.
 	IPv6 netip.Addr
 }
 
-// Peer is one router.
+// Peer is the configuration of one router.
 type Peer struct {
-	Addr        netip.Addr // with a zone if link-local
-	Interface   string     // instead of Addr: whoever is the one IPv6 neighbour there
+	Addr        netip.Addr // includes a zone if it is link-local
+	Interface   string     // alternative to Addr: use the only IPv6 neighbor on this interface
 	AS          uint32
-	Port        uint16     // where the router listens
-	Source      netip.Addr // this host's end; zero: as routed
-	Multihop    uint8      // hops to a router of another AS; zero: it is a neighbour
-	TTLSecurity bool       // take packets only from a direct neighbour (RFC 5082)
+	Port        uint16     // the router's TCP port
+	Source      netip.Addr // local address; if zero, the kernel chooses it
+	Multihop    uint8      // maximum hops to an eBGP router; zero for a direct neighbor
+	TTLSecurity bool       // accept packets only from a direct neighbor (RFC 5082)
 	Password    Secret
 }
 
-// Name is what the user calls the router.
+// Name returns the interface or address by which the user configured the router.
 func (p Peer) Name() string {
 	if p.Interface != "" {
 		return p.Interface
@@ -92,27 +92,26 @@ func (p Peer) Name() string {
 // LinkName returns the interface of a link-local session. It is empty for other sessions.
 func (p Peer) LinkName() string { return cmp.Or(p.Interface, p.Addr.Zone()) }
 
-// LargeCommunity is a community of three numbers.
+// LargeCommunity is a BGP large community (RFC 8092).
 type LargeCommunity struct{ Global, Local1, Local2 uint32 }
 
-// Match lets in one prefix, and with Within also all inside of it.
+// Match is an import filter that accepts one prefix. If Within is set, it also accepts all more specific prefixes.
 type Match struct {
 	Prefix netip.Prefix
 	Within bool
 }
 
-// Route is a prefix and where its packets go. The next hop of an IPv6 prefix
-// is an IPv6 address; that of an IPv4 prefix may be of either family. A
-// link-local next hop of an imported route has its link as zone, if that is known.
+// Route is a prefix with its next hop. An IPv6 prefix has an IPv6 next hop; an IPv4 prefix may have a next hop of
+// either family. A link-local next hop of an imported route has its interface as the zone, if the interface is known.
 //
-// A prefix that is reachable through every interface of this host is announced with the
-// next hop 0.0.0.0 or ::. Each router then gets a next hop on its own link.
+// A prefix that is reachable through every interface of this host is announced with the next hop 0.0.0.0 or ::. Each
+// router then receives a next hop on its own link.
 type Route struct {
 	Prefix  netip.Prefix
 	NextHop netip.Addr
 }
 
-// check says what is wrong with a route that is to be announced.
+// check returns an error if the route cannot be announced.
 func (r Route) check() error {
 	switch {
 	case !r.Prefix.IsValid() || r.Prefix != r.Prefix.Masked():
@@ -125,7 +124,7 @@ func (r Route) check() error {
 	return nil
 }
 
-// check refuses what Parse cannot see, or what was never parsed.
+// check validates the fields that Parse does not set, and rejects a Config that did not come from Parse.
 func (c Config) check() error {
 	switch {
 	case c.AS == 0:

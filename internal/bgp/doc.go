@@ -1,24 +1,30 @@
-// Package bgp announces prefixes of this host to the routers of its network, and imports the prefixes that the user
-// lets in. The library gobgp has the protocol.
+// Package bgp announces this host's prefixes to routers, and imports the prefixes that the user allows. The protocol
+// itself is implemented by gobgp, which the comments call "the library".
 //
-// A [Speaker] has a session with each router of its [Config]. Callers give it the full set of prefixes
-// ([Speaker.Announce]), and get the full set of imported ones (Config.Imported); the routes of the kernel are theirs.
-// When [Speaker.Run] ends, sessions close without a notification: routers with graceful restart keep the routes until
-// the next process takes over. [Speaker.Withdraw] takes the routes back at once.
+// A [Speaker] maintains a session with each router in its [Config]. Callers pass the full set of prefixes to
+// [Speaker.Announce], and receive the full set of imported prefixes through Config.Imported. Installing routes in the
+// kernel is up to the caller. When [Speaker.Run] returns, sessions close without a NOTIFICATION message, so routers
+// that support graceful restart keep the routes until the next process takes over. [Speaker.Withdraw] withdraws the
+// routes immediately.
 //
-// By default nothing is imported. A router that sends more than Config.ReceiveMax routes of a family is cut off for a
-// minute, since the library keeps rejected routes in memory. This host is no transit: it passes no routes on.
+// By default, nothing is imported. If a router sends more than Config.ReceiveMax routes in one address family, its
+// session is closed for a minute, because the library keeps rejected routes in memory. This host never provides
+// transit, so it does not re-advertise received routes.
 //
-// Each router gets next hops on its own link (export.go). Imported prefixes keep all of their paths, ranked by this
-// package (import.go). A session is reset when its interface loses carrier or its hold timer expires (peers.go).
+// Each router receives next hops that are on its own link (export.go). Imported prefixes keep all of their paths, which
+// this package ranks (import.go). A session is reset when its interface loses carrier or its hold timer expires
+// (peers.go).
 //
-// Traps:
-//   - gobgp couples the restart flags of its OPEN message to its deferral of updates. See restartAnchor.
-//   - gobgp logs while it holds its own lock, and the log handler takes the lock of the sessions. Never call the library
-//     with that lock held.
-//   - BFD defeats graceful restart: it reports the end of a process within seconds. [Parse] refuses both together.
-//   - A wrong password looks like a router that is off: the kernel drops what is signed otherwise (RFC 2385).
-//   - A router is found on an interface by its router advertisements. This host sends none: the router needs its
-//     link-local address, or a listen range.
-//   - gobgp keeps some options in variables of the process. Only tests have two speakers in one.
+// # Traps
+//
+//   - gobgp couples the restart flags in its OPEN message to its deferral of updates. See restartAnchor.
+//   - gobgp logs while holding its own lock, and the log handler acquires the sessions lock. Never call the library
+//     while holding the sessions lock.
+//   - BFD defeats graceful restart, because it detects the exit of the process within seconds. [Parse] rejects the
+//     combination.
+//   - A wrong password looks the same as a router that is down, because the kernel drops segments with a wrong
+//     signature (RFC 2385).
+//   - A router on an interface is discovered through its router advertisements. This host sends none, so the router
+//     must be configured with this host's link-local address or with a listen range.
+//   - gobgp stores some options in global variables. Only tests run two speakers in one process.
 package bgp

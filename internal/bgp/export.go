@@ -78,7 +78,8 @@ func (x *session) sentNextHop(r Route) netip.Addr {
 // They are the dummy address of RFC 7600 and a discard address of RFC 6666.
 var placeholder4, placeholder6 = netip.MustParseAddr("192.0.0.8"), netip.MustParseAddr("100::1")
 
-// exportPolicy makes the policy that sends only the routes of this host, each with a next hop that its router can use.
+// exportPolicy builds the policy that exports only this host's own routes, each with a next hop that the receiving
+// router can use.
 func exportPolicy(exports map[netip.Addr]export) (*api.Policy, []*api.DefinedSet) {
 	policy := &api.Policy{Name: "out"}
 	add := func(when *api.Conditions, action api.RouteAction, hop *api.NexthopAction) {

@@ -39,7 +39,7 @@ type candidate struct {
 
 const defaultLocalPref = 100
 
-// newCandidate reads a path that a router on link sent.
+// newCandidate converts a path that was received from a router on link.
 func newCandidate(p *apiutil.Path, link Link, localAS uint32) candidate {
 	c := candidate{stale: p.Stale, localPref: defaultLocalPref, internal: p.PeerASN == localAS}
 	for _, a := range p.Attrs {
@@ -157,7 +157,8 @@ func (s *Speaker) deliver(kept []Import, left int) {
 	}
 }
 
-// choose keeps at most max prefixes, the shortest first, and sorts them. The result is never nil.
+// limitImports keeps at most max prefixes, preferring shorter ones, and returns them sorted along with the number of
+// prefixes dropped. The returned slice is never nil.
 func choose(imports []Import, max int) (kept []Import, left int) {
 	slices.SortFunc(imports, func(a, b Import) int {
 		return cmp.Or(cmp.Compare(a.Prefix.Bits(), b.Prefix.Bits()), a.Prefix.Compare(b.Prefix))

@@ -17,23 +17,23 @@ import (
 )
 
 const (
-	// connectRetry is the pause between attempts to connect, in seconds.
+	// connectRetry is the delay between connection attempts, in seconds.
 	connectRetry = 5
-	// idleHold is the pause after this host ended a session, in seconds.
+	// idleHold is the delay before reconnecting after this host closed a session, in seconds.
 	idleHold = 5
 	// deferral is how long the library waits for the routes of a router after a restart before it announces to any router,
 	// in seconds. This is its minimum, and sessions start only after it. The routes of this host do not depend
 	// on received routes, and a router deletes the retained routes if a session ends again before they were refreshed
 	// (RFC 4724, section 4.2).
 	deferral = 1
-	// bfdInterval is the time between BFD packets, in microseconds. A path is dead when as
-	// many as bfdMissed are missing: within a second, as users are told. The library's own
-	// interval is a second.
+	// bfdInterval is the time between BFD packets, in microseconds. A path is declared down after bfdMissed missing
+	// packets, which is within the one second that the documentation promises. The library's default interval is one
+	// second.
 	bfdInterval = 300_000
 	bfdMissed   = 3
 )
 
-// global makes the library's settings of this host.
+// global returns the library's global configuration for this host.
 func (c Config) global() *api.Global {
 	g := &api.Global{Asn: c.AS, RouterId: c.RouterID.String(), ListenPort: -1}
 	if c.Listen.IsValid() {
@@ -43,7 +43,7 @@ func (c Config) global() *api.Global {
 	return g
 }
 
-// neighbor makes the library's settings of one router. It starts disabled: see enableSessions.
+// neighbor returns the library's configuration for one router. The neighbor starts out disabled; see enableSessions.
 func (c Config) neighbor(p Peer) *api.Peer {
 	n := &api.Peer{
 		Conf:      &api.PeerConf{PeerAsn: p.AS, AuthPassword: string(p.Password), NeighborInterface: p.Interface, AdminDown: true},
@@ -87,12 +87,11 @@ func (c Config) restartAnchor() *api.Peer {
 	}
 }
 
-// watches says whether BFD watches the path to a router. It is used for direct
-// neighbors only (RFC 5881).
+// usesBFD reports whether BFD monitors the path to a router. BFD is used only for direct neighbors (RFC 5881).
 func (c Config) watches(p Peer) bool { return c.BFD && p.Multihop == 0 }
 
-// policies makes what is let in and out: routes of this host, and from outside
-// what Import names; nothing of the latter leaves again.
+// policies builds the import and export policies. The import policy accepts this host's own routes and the received
+// routes that match Config.Import. Received routes are never exported.
 func (c Config) policies(exports map[netip.Addr]export) *api.SetPoliciesRequest {
 	accept := &api.Actions{RouteAction: api.RouteAction_ROUTE_ACTION_ACCEPT}
 	own := &api.Statement{Name: "own", Conditions: &api.Conditions{RouteType: api.Conditions_ROUTE_TYPE_LOCAL}, Actions: accept}
@@ -124,8 +123,8 @@ func (c Config) policies(exports map[netip.Addr]export) *api.SetPoliciesRequest 
 	return r
 }
 
-// listen starts the library. It may be called again after it failed: one address
-// is all that it listens at, so that nothing is left open.
+// listen starts the library. It can be retried after a failure, because the library listens on only one address and
+// therefore leaves no socket open.
 func listen(ctx context.Context, lib *server.BgpServer, c Config) error {
 	err := lib.StartBgp(ctx, &api.StartBgpRequest{Global: c.global()})
 	switch {
@@ -137,7 +136,7 @@ func listen(ctx context.Context, lib *server.BgpServer, c Config) error {
 	return fmt.Errorf("start BGP: %w", err)
 }
 
-// setPolicies lets nothing in or out but by policy.
+// setPolicies installs the import and export policies, and rejects all routes that they do not accept.
 func setPolicies(ctx context.Context, lib *server.BgpServer, c Config) error {
 	request := c.policies(nil)
 	if err := lib.SetPolicies(ctx, request); err != nil {
@@ -156,7 +155,7 @@ func setPolicies(ctx context.Context, lib *server.BgpServer, c Config) error {
 	return nil
 }
 
-// neighborOn returns the address of the one router on an interface.
+// neighborOn returns the address of the router that the library discovered on an interface.
 func neighborOn(ctx context.Context, lib *server.BgpServer, link string) (netip.Addr, error) {
 	var addr netip.Addr
 	err := lib.ListPeer(ctx, &api.ListPeerRequest{Address: link}, func(p *api.Peer) {
@@ -170,7 +169,7 @@ func neighborOn(ctx context.Context, lib *server.BgpServer, link string) (netip.
 	return addr, err
 }
 
-// path makes the library's form of a route of this host.
+// path converts a local route to the library's representation.
 func (c Config) path(r Route) (*apiutil.Path, error) {
 	nlri, err := bgp.NewIPAddrPrefix(r.Prefix)
 	if err != nil {
@@ -210,14 +209,13 @@ func (c Config) path(r Route) (*apiutil.Path, error) {
 	return p, nil
 }
 
-// bridge carries what the library logs to the log of the program, one level
-// lower than the library has it: what matters of a session, the speaker says
-// itself. Some failures are told nowhere but in the library's log; onRouter gets
-// those that name a router.
+// logBridge is a slog.Handler that forwards the library's log to the plugin's log. It lowers each message by one level,
+// because the speaker logs the important session events itself. Some failures are visible only in the library's log, so
+// messages that name a router are also passed to onRouter.
 type bridge struct {
 	log      logrus.FieldLogger
-	debug    bool         // the log takes debug lines
-	ended    *atomic.Bool // what the library says now means nothing any more
+	debug    bool         // debug logging is enabled
+	ended    *atomic.Bool // set when the library's messages are no longer relevant
 	onRouter func(router netip.Addr, message string, field func(string) slog.Value)
 	attrs    []slog.Attr
 }
@@ -233,7 +231,7 @@ func newBridge(log logrus.FieldLogger, ended *atomic.Bool, onRouter func(netip.A
 	return b
 }
 
-// Enabled lets all pass: failures to connect are debug lines.
+// Enabled always returns true, because the library logs connection failures at debug level.
 func (b *bridge) Enabled(context.Context, slog.Level) bool { return true }
 
 func (b *bridge) Handle(_ context.Context, r slog.Record) error {
@@ -267,7 +265,7 @@ func (b *bridge) Handle(_ context.Context, r slog.Record) error {
 	return nil
 }
 
-// passOn passes on a line that names a router.
+// notifyRouter calls onRouter if the record names a router.
 func (b *bridge) passOn(r slog.Record) {
 	fields := map[string]slog.Value{}
 	for _, a := range b.attrs {
@@ -288,5 +286,5 @@ func (b *bridge) WithAttrs(attrs []slog.Attr) slog.Handler {
 	return &c
 }
 
-// WithGroup is not used by the library; fields keep their names.
+// WithGroup ignores the group name. The library does not use groups.
 func (b *bridge) WithGroup(string) slog.Handler { return b }

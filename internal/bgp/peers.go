@@ -12,8 +12,9 @@ import (
 	"github.com/osrg/gobgp/v4/pkg/server"
 )
 
-// updateSessions adds routers that are due, and removes those that must not stay. Only this goroutine adds and removes.
-// It reports whether the interfaces should be looked up again: a router was added, or an interface is not ready for IPv6.
+// updateSessions adds the routers that are due for a connection attempt, and removes those whose sessions must be
+// closed. Only this goroutine adds and removes routers. It reports whether the interfaces should be looked up again,
+// because a router was added or an interface is not ready for IPv6.
 func (s *Speaker) updateSessions(ctx context.Context, lib *server.BgpServer) (lookUp bool) {
 	now := time.Now()
 	for _, x := range s.sessions.all {
@@ -96,7 +97,7 @@ func (s *Speaker) readSessions(ctx context.Context, lib *server.BgpServer) error
 		l := libraryState{established: p.GetState().GetSessionState() == api.PeerState_SESSION_STATE_ESTABLISHED}
 		l.local, _ = netip.ParseAddr(p.GetTransport().GetLocalAddress()) // invalid without a connection
 		for _, f := range p.GetAfiSafis() {
-			l.received += int(f.GetState().GetAccepted()) // without those of this host that come back
+			l.received += int(f.GetState().GetAccepted()) // excludes this host's own routes that the router sends back
 		}
 		l.bfd = strings.ToLower(strings.TrimPrefix(p.GetState().GetBfdState().GetSessionState().String(), "BFD_SESSION_STATE_"))
 		known[addr] = l
@@ -113,14 +114,14 @@ func (s *Speaker) readSessions(ctx context.Context, lib *server.BgpServer) error
 	return nil
 }
 
-// cut removes a router that sent too much, and with it what it sent.
+// closeOverLimit removes a router that exceeded Config.ReceiveMax, along with its routes.
 func (s *Speaker) cut(ctx context.Context, lib *server.BgpServer, x *session) {
 	err := s.remove(ctx, lib, x)
 	s.sessions.mu.Lock()
 	if err != nil {
 		x.lastError = err.Error()
 		s.sessions.mu.Unlock()
-		return // tried again with the next interval
+		return // retried at the next tick
 	}
 	cause := fmt.Sprintf("%s sends more than %d routes in one address family, so the session was closed to limit memory use; filter the routes that the router sends to this host", x.peer.Name(), s.config.ReceiveMax)
 	x.overLimit, x.until, x.lastError = false, time.Now().Add(s.cutPause), cause
@@ -129,11 +130,11 @@ func (s *Speaker) cut(ctx context.Context, lib *server.BgpServer, x *session) {
 	s.log.WithField("router", x.peer.Name()).Error(cause)
 }
 
-// add makes the library open a session; with a password, only one that is
-// signed in both directions.
+// add adds a router to the library. If the router has a password that cannot be set, add removes the router again, so
+// that the session never runs unauthenticated.
 func (s *Speaker) add(ctx context.Context, lib *server.BgpServer, x *session) {
 	s.sessions.mu.Lock()
-	x.added, x.enabled = true, false // before the first event comes
+	x.added, x.enabled = true, false // must be set before the first event arrives
 	s.sessions.mu.Unlock()
 	err := lib.AddPeer(ctx, &api.AddPeerRequest{Peer: s.config.neighbor(x.peer)})
 	addr := x.peer.Addr
@@ -189,11 +190,11 @@ func (s *Speaker) reset(ctx context.Context, lib *server.BgpServer, x *session) 
 	}
 }
 
-// remove makes the library forget a router.
+// remove deletes a router from the library.
 func (s *Speaker) remove(ctx context.Context, lib *server.BgpServer, x *session) error {
 	s.sessions.mu.Lock()
 	addr := x.addr
-	x.added = false // its last events mean nothing any more
+	x.added = false // ignore the session's remaining events
 	s.sessions.mu.Unlock()
 	err := lib.DeletePeer(ctx, &api.DeletePeerRequest{Address: addr.String()})
 	s.sessions.mu.Lock()

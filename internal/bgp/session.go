@@ -14,17 +14,17 @@ import (
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
-// State is where a session stands.
+// State is the state of a BGP session.
 type State string
 
 const (
-	Waiting     State = "waiting"     // for the first Announce, for carrier, or for the neighbor on an interface
-	Connecting  State = "connecting"  // no session
-	Established State = "established" // prefixes are exchanged
-	Cut         State = "cut"         // the router sent too much; tried again later
+	Waiting     State = "waiting"     // waiting for the first Announce, for carrier, or for neighbor discovery
+	Connecting  State = "connecting"  // the session is not established yet
+	Established State = "established" // routes are being exchanged
+	Cut         State = "cut"         // the router exceeded Config.ReceiveMax; the session is retried later
 )
 
-// sessions remembers what is known of each router. It is safe for concurrent use.
+// sessions holds the state of the sessions with all routers. It is safe for concurrent use.
 type sessions struct {
 	mu  sync.Mutex
 	now func() time.Time
@@ -33,16 +33,16 @@ type sessions struct {
 
 type session struct {
 	peer      Peer
-	addr      netip.Addr // zero until an interface's neighbour was found
+	addr      netip.Addr // for an interface peer, zero until the neighbor is discovered
 	state     State
 	since     time.Time
 	lastError string
-	added     bool      // the library knows of it; else its events are old
+	added     bool      // the router is in the library; if not, its events are ignored
 	unsigned  bool      // the password could not be set
-	overLimit bool      // the router sent too much
-	until     time.Time // not before then is it added again
-	families  families  // what the session carries
-	pending   families  // without an End-of-RIB marker yet
+	overLimit bool      // the router exceeded Config.ReceiveMax
+	until     time.Time // earliest time to add the router again
+	families  families  // negotiated address families
+	pending   families  // families whose End-of-RIB marker has not arrived yet
 	graceful  bool
 	accepted  int
 
@@ -53,7 +53,7 @@ type session struct {
 	expired   bool // the hold timer expired, and the library still retains the router's routes
 	addedAt   time.Time
 	enabled   bool   // the library may connect
-	export    export // what the export policy contains for the router
+	export    export // the router's next hops in the export policy
 	resend    bool   // export changed since the routes were last sent
 	library   libraryState
 }
@@ -82,7 +82,7 @@ func newSessions(c Config, now func() time.Time) *sessions {
 	return s
 }
 
-// of finds the session of an address; the zone names the interface.
+// of returns the session with the given address, or nil. An interface peer also matches by the address's zone.
 func (s *sessions) of(addr netip.Addr) *session {
 	i := slices.IndexFunc(s.all, func(x *session) bool {
 		return x.addr == addr || x.peer.Interface != "" && x.peer.Interface == addr.Zone()
@@ -93,7 +93,7 @@ func (s *sessions) of(addr netip.Addr) *session {
 	return s.all[i]
 }
 
-// update changes the session of an address under the lock, if there is one.
+// update calls change under the lock for the session with the given address, if there is one.
 func (s *sessions) update(addr netip.Addr, change func(*session)) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -111,12 +111,12 @@ func (s *sessions) each(f func(*session)) {
 	}
 }
 
-// setError sets the reason why no session is up.
+// setError sets the last error of all sessions.
 func (s *sessions) setError(reason string) {
 	s.each(func(x *session) { x.lastError = reason })
 }
 
-// setState reports whether the state is a new one.
+// setState sets the state of a session and reports whether it changed.
 func (s *sessions) setState(x *session, state State) bool {
 	if x.state == state {
 		return false
@@ -135,8 +135,8 @@ func (s *sessions) synced() (some, all bool) {
 	return some, some && all
 }
 
-// onLogLine takes a line of the library's log that names a cause. It must not call
-// the library, which may hold its lock.
+// onLogLine handles a library log message that is listed in causes. It must not call the library, which may be holding
+// its lock.
 func (s *Speaker) onLogLine(router netip.Addr, message string, field func(string) slog.Value) {
 	s.sessions.update(router, func(x *session) {
 		x.lastError = causes[message](x.peer, s.config.AS, field)
@@ -147,7 +147,7 @@ func (s *Speaker) onLogLine(router netip.Addr, message string, field func(string
 	})
 }
 
-// onPeerState takes a change of a session's state.
+// onPeerState handles a change of a session's state.
 func (s *Speaker) onPeerState(e *apiutil.WatchEventMessage_PeerEvent, _ time.Time) {
 	if e.Type != apiutil.PEER_EVENT_STATE || s.ended.Load() {
 		return
@@ -215,12 +215,12 @@ func capabilities(offered []bgp.ParameterCapabilityInterface, restart bool) (sup
 		}
 	}
 	if supported == 0 {
-		supported = ipv4 // RFC 4760: what is meant without a word
+		supported = ipv4 // the default if no family is advertised (RFC 4760)
 	}
 	return supported, graceful, extended
 }
 
-// onEndOfRIB takes the End-of-RIB marker of one family (RFC 4724).
+// onEndOfRIB handles the End-of-RIB marker of one address family (RFC 4724).
 func (s *Speaker) onEndOfRIB(p *apiutil.Path, _ time.Time) {
 	s.sessions.update(p.PeerAddress, func(x *session) {
 		switch p.Family {

@@ -13,19 +13,19 @@ import (
 	"github.com/isthmus-net/isthmus/internal/choice"
 )
 
-// Settings is what a user may say, as text. An empty field means its default.
+// Settings contains the user's BGP settings as unparsed text. An empty field selects the default.
 type Settings struct {
-	AS              string // BGP_AS: number of this host's AS
+	AS              string // BGP_AS: this host's AS number
 	RouterID        string // BGP_ROUTER_ID: an IPv4 address
 	Listen          string // BGP_LISTEN: off, or ADDRESS:PORT
 	Peers           string // BGP_PEERS: ROUTER as=N [port=N] [source=ADDRESS] [multihop=N], ...
-	Passwords       string // the password file: one for all, or lines ROUTER PASSWORD or ROUTER=PASSWORD
+	Passwords       string // the password file: one password for all routers, or lines of ROUTER PASSWORD or ROUTER=PASSWORD
 	Communities     string // BGP_COMMUNITIES: 65001:100, 65001:1:2, no-export, ...
 	Hold            string // BGP_HOLD: seconds, as 90 or 90s
 	TTLSecurity     string // BGP_TTL_SECURITY: off, on
-	GracefulRestart string // BGP_GRACEFUL_RESTART: off, or a time as 120s
+	GracefulRestart string // BGP_GRACEFUL_RESTART: off, or a duration such as 120s
 	BFD             string // BGP_BFD: off, on
-	Import          string // BGP_IMPORT: prefixes; with + also what lies inside
+	Import          string // BGP_IMPORT: prefixes; a trailing + includes more specific prefixes
 	ImportMax       string // BGP_IMPORT_MAX: number
 }
 
@@ -36,13 +36,12 @@ const (
 	defaultImportMax  = 1000
 	defaultReceiveMax = 100_000
 	maxImport         = 10_000
-	maxPassword       = 80 // bytes, of the kernel
+	maxPassword       = 80 // the kernel's limit, in bytes
 	asTrans           = 23456
 )
 
-// Parse turns what the user said into a Config. It touches nothing. All that
-// is wrong is reported at once, one line each. Without peers there is nothing
-// to do, and the other settings wait.
+// Parse converts the user's settings to a Config. It has no side effects, and reports all errors together, one per
+// line. If no peers are set, BGP is disabled and the other settings are ignored.
 func Parse(s Settings) (Config, error) {
 	if strings.TrimSpace(s.Peers) == "" {
 		return Config{}, nil
@@ -173,7 +172,8 @@ func parseSeconds(text string, fallback time.Duration, low, high int) (time.Dura
 	return d, nil
 }
 
-// parseRestart knows that BFD and graceful restart are opposites.
+// parseRestart parses BGP_GRACEFUL_RESTART. Graceful restart and BFD are mutually exclusive, so with BFD it defaults to
+// off and cannot be enabled.
 func parseRestart(text string, bfd bool) (time.Duration, error) {
 	if _, off := choice.Of(text, "off"); off || text == "" && bfd {
 		return 0, nil
@@ -188,7 +188,7 @@ func parseRestart(text string, bfd bool) (time.Duration, error) {
 	return d, nil
 }
 
-// linkName is what the kernel takes as the name of an interface, and no address.
+// linkName matches interface names that the kernel accepts and that cannot be mistaken for an address.
 var linkName = regexp.MustCompile(`^[A-Za-z][A-Za-z0-9_.-]{0,14}$`)
 
 func parsePeers(text string, as uint32, ttlSecurity bool) ([]Peer, error) {
@@ -250,7 +250,7 @@ func parsePeer(text string, as uint32, ttlSecurity bool) (Peer, error) {
 	return p, nil
 }
 
-// set takes one word of a peer, as key=value.
+// set applies one key=value option of a peer.
 func (p *Peer) set(word string) error {
 	key, value, _ := strings.Cut(word, "=")
 	if value == "" {
@@ -278,14 +278,14 @@ func (p *Peer) set(word string) error {
 	return nil
 }
 
-// assigned is ROUTER=PASSWORD. A password itself may begin with =.
+// assigned matches ROUTER=PASSWORD. The password itself may begin with =.
 var assigned = regexp.MustCompile(`(?s)^\s*([^\s=]+)(?:=|\s+=\s)(.*)$`)
 
 // passwordWords splits a line of the password file.
 func passwordWords(line string, peers []Peer) []string {
 	if m := assigned.FindStringSubmatch(line); m != nil {
 		_, err := netip.ParseAddr(m[1])
-		if err == nil || slices.ContainsFunc(peers, func(p Peer) bool { return p.Name() == m[1] }) { // else = is in a password
+		if err == nil || slices.ContainsFunc(peers, func(p Peer) bool { return p.Name() == m[1] }) { // otherwise the = is part of a password
 			line = m[1] + " " + m[2]
 		}
 	}
@@ -298,7 +298,7 @@ func passwordWords(line string, peers []Peer) []string {
 	return words
 }
 
-// setPasswords reads the password file. No error names a password.
+// setPasswords parses the password file and sets the peers' passwords. Its errors never contain a password.
 func setPasswords(peers []Peer, text string) error {
 	if strings.TrimSpace(text) == "" {
 		return nil

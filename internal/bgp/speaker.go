@@ -21,19 +21,19 @@ import (
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
-// Settle is how long a speaker waits for the routes of all routers before it delivers
-// imports without them.
+// InitialSyncTimeout is how long a speaker waits for all routers to send their routes before it delivers the imports
+// that it has.
 const Settle = 30 * time.Second
 
 const (
 	interval     = 500 * time.Millisecond
-	cutPause     = time.Minute      // before a router that sent too much is tried again
-	findPause    = 2 * time.Second  // between two looks for the neighbour on an interface
-	startOver    = 30 * time.Second // without a session; then the library's backoff is reset, and the neighbor is looked up again
-	linkPause    = 5 * time.Second  // between two lookups of the addresses of interfaces
-	signPause    = time.Minute      // before a password is tried to be set again
-	openPause    = 3 * time.Second  // before BGP_LISTEN is tried again
-	closeTimeout = 5 * time.Second  // for closing the sessions
+	cutPause     = time.Minute      // delay before retrying a router that exceeded Config.ReceiveMax
+	findPause    = 2 * time.Second  // delay between attempts to discover the neighbor on an interface
+	startOver    = 30 * time.Second // time without a session after which the library's backoff is reset and the neighbor is rediscovered
+	linkPause    = 5 * time.Second  // interval between lookups of interface addresses
+	signPause    = time.Minute      // delay before retrying to set a password
+	openPause    = 3 * time.Second  // delay before retrying to listen on BGP_LISTEN
+	closeTimeout = 5 * time.Second  // time limit for closing the sessions
 )
 
 // Speaker announces prefixes to routers. Its methods are safe for concurrent use.
@@ -42,22 +42,22 @@ type Speaker struct {
 	log      logrus.FieldLogger
 	sessions *sessions
 	cutPause time.Duration
-	ended    atomic.Bool // the library's log lines mean nothing any more
-	dirty    atomic.Bool // something that may be imported has changed
+	ended    atomic.Bool // the speaker is shutting down, so the library's log is ignored
+	dirty    atomic.Bool // the set of imported routes may have changed
 	wanted   chan struct{}
 	changed  chan struct{} // a session went up or down
 
-	exports map[netip.Addr]export // in the library's policy, by router; only drive uses it
+	exports map[netip.Addr]export // next hops in the library's export policy, by router; used only by controlLoop
 
 	mu        sync.Mutex
-	stated    bool // Announce was called
+	stated    bool // Announce has been called
 	want      map[netip.Prefix]Route
 	imported  []Import
 	leftOut   int
 	withdrawn bool
 }
 
-// New makes a Speaker. It refuses a Config that Parse did not make whole.
+// New returns a Speaker for c. It returns an error if c is incomplete.
 func New(c Config, log logrus.FieldLogger) (*Speaker, error) {
 	if err := c.check(); err != nil {
 		return nil, err
@@ -68,9 +68,8 @@ func New(c Config, log logrus.FieldLogger) (*Speaker, error) {
 	}, nil
 }
 
-// Announce sets the full set of prefixes of this host. It does not wait for
-// routers. A set with a route that cannot be announced is refused as a whole.
-// After Withdraw it does nothing.
+// Announce replaces the full set of prefixes that this host announces. It does not wait for routers. If any route is
+// invalid, the whole set is rejected. After Withdraw, Announce has no effect.
 func (s *Speaker) Announce(routes []Route) error {
 	want := map[netip.Prefix]Route{}
 	var errs []error
@@ -94,8 +93,8 @@ func (s *Speaker) Announce(routes []Route) error {
 	return nil
 }
 
-// Withdraw takes back all that was announced, for good. Run closes the sessions with a notification then, so that
-// routers keep no route.
+// Withdraw permanently withdraws all announced prefixes. It also makes Run close the sessions with a NOTIFICATION
+// message, so that routers do not retain any routes.
 func (s *Speaker) Withdraw() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -104,7 +103,8 @@ func (s *Speaker) Withdraw() {
 	notify.Send(s.wanted)
 }
 
-// Run keeps the sessions until ctx ends, once per Speaker. While it cannot listen there is none, and Status says why.
+// Run maintains the sessions until ctx is canceled. It may be called only once. While the speaker cannot listen, there
+// are no sessions, and Status reports the reason.
 func (s *Speaker) Run(ctx context.Context) error {
 	lib := server.NewBgpServer(server.LoggerOption(slog.New(newBridge(s.log, &s.ended, s.onLogLine)), &slog.LevelVar{}))
 	g, ctx := errgroup.WithContext(ctx)
@@ -120,8 +120,8 @@ func (s *Speaker) Run(ctx context.Context) error {
 		s.ended.Store(true)
 		end, cancel := context.WithTimeout(context.WithoutCancel(ctx), closeTimeout)
 		defer cancel()
-		// The second stop ends BFD; of BGP, which the first one ended with or
-		// without a notification, it finds nothing.
+		// StopBgp closes the BGP sessions, with or without a NOTIFICATION message. Stop is still needed to shut down
+		// BFD, and finds no BGP sessions left.
 		err = errors.Join(err, lib.StopBgp(end, &api.StopBgpRequest{AllowGracefulRestart: !withdrawn}))
 		lib.Stop()
 		return err
@@ -129,7 +129,7 @@ func (s *Speaker) Run(ctx context.Context) error {
 	return g.Wait()
 }
 
-// drive keeps the library at what is wanted, until ctx ends.
+// controlLoop keeps the library in sync with the desired routes and sessions until ctx is canceled.
 func (s *Speaker) drive(ctx context.Context, lib *server.BgpServer) error {
 	if !s.open(ctx, lib) {
 		return nil
@@ -189,7 +189,8 @@ func (s *Speaker) drive(ctx context.Context, lib *server.BgpServer) error {
 		}
 		err = errors.Join(err, s.readSessions(ctx, lib))
 		if !settled {
-			// A router that stays silent for the hold time is dead, and must not delay the routes of the others.
+			// A router that does not respond within the hold time is considered down, and must not delay the routes
+			// from other routers.
 			some, all := s.sessions.synced()
 			settled = all || some && time.Since(started) > s.config.Hold+connectRetry*time.Second || time.Since(started) > Settle
 		}
@@ -203,8 +204,8 @@ func (s *Speaker) drive(ctx context.Context, lib *server.BgpServer) error {
 	}
 }
 
-// open starts the library, as soon as nobody else has the port and this host has
-// the address; false if ctx ends before.
+// open starts the library, retrying until the listen port is free and the listen address exists on this host. It
+// returns false if ctx is canceled first.
 func (s *Speaker) open(ctx context.Context, lib *server.BgpServer) bool {
 	settleBy, said := time.Now().Add(Settle), ""
 	for {
@@ -219,7 +220,7 @@ func (s *Speaker) open(ctx context.Context, lib *server.BgpServer) bool {
 			s.log.WithError(err).Error("BGP is down until it can listen")
 		}
 		if time.Now().After(settleBy) {
-			s.deliver([]Import{}, 0) // what an earlier process imported is out of date
+			s.deliver([]Import{}, 0) // the routes that a previous process imported are now out of date
 		}
 		select {
 		case <-ctx.Done():
@@ -229,8 +230,7 @@ func (s *Speaker) open(ctx context.Context, lib *server.BgpServer) bool {
 	}
 }
 
-// announce makes what the library holds what is wanted. What fails is tried
-// again with the next beat.
+// announce adds and withdraws routes in the library so that held matches want. Failures are retried at the next tick.
 func (s *Speaker) announce(lib *server.BgpServer, held, want map[netip.Prefix]Route) error {
 	var errs []error
 	for _, prefix := range slices.SortedFunc(maps.Keys(want), netip.Prefix.Compare) {

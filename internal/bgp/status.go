@@ -9,37 +9,37 @@ import (
 	"time"
 )
 
-// Session is one router in a Status.
+// Session is the status of the session with one router.
 type Session struct {
 	Peer      string     `json:"peer"`
-	Address   netip.Addr `json:"address,omitzero"` // found on an interface, else as configured
+	Address   netip.Addr `json:"address,omitzero"` // the configured address, or the one discovered on the interface
 	AS        uint32     `json:"as"`
 	Password  Secret     `json:"password"`
 	State     State      `json:"state"`
 	Since     time.Time  `json:"since"`               // when State began
 	Announced int        `json:"announced"`           // prefixes sent with a next hop that the router can use
-	Received  int        `json:"received"`            // routes the router sent, but for those of this host
-	Accepted  int        `json:"accepted"`            // of these, what Config.Import lets in
+	Received  int        `json:"received"`            // routes received from the router, excluding this host's own
+	Accepted  int        `json:"accepted"`            // received routes that match Config.Import
 	Graceful  bool       `json:"graceful,omitempty"`  // the router agreed to keep routes while this host restarts
-	BFD       string     `json:"bfd,omitempty"`       // state of BFD, if asked for
-	Problem   string     `json:"problem,omitempty"`   // what is wrong, and what to do
-	LastError string     `json:"lastError,omitempty"` // why the session was last not there
+	BFD       string     `json:"bfd,omitempty"`       // BFD state, if BFD is enabled
+	Problem   string     `json:"problem,omitempty"`   // description of the current problem, with a remedy
+	LastError string     `json:"lastError,omitempty"` // reason for the most recent session failure
 
-	Interface    string `json:"interface,omitempty"`    // that the router is a direct neighbor on
+	Interface    string `json:"interface,omitempty"`    // set if the router is a direct neighbor
 	NoCarrier    bool   `json:"noCarrier,omitempty"`    // Interface has no carrier, is down or does not exist
 	WithheldIPv4 int    `json:"withheldIPv4,omitempty"` // prefixes of a negotiated family for which there is no usable next hop
 	WithheldIPv6 int    `json:"withheldIPv6,omitempty"`
 }
 
-// Status is what a Speaker does.
+// Status is a snapshot of a Speaker's state.
 type Status struct {
 	AS          uint32         `json:"as"`
 	RouterID    netip.Addr     `json:"routerID"`
 	Sessions    []Session      `json:"sessions"`
-	Announced   []Route        `json:"announced"`             // to at least one router, with the next hop that the first of them gets; sorted
+	Announced   []Route        `json:"announced"`             // routes sent to at least one router, with the next hop sent to the first; sorted
 	Unannounced []netip.Prefix `json:"unannounced,omitempty"` // prefixes that no established session carries; sorted
 	Imported    []Route        `json:"imported,omitempty"`    // one entry for each best path; sorted
-	LeftOut     int            `json:"leftOut,omitempty"`     // routes that Import lets in, beyond ImportMax
+	LeftOut     int            `json:"leftOut,omitempty"`     // routes that match Config.Import but exceed ImportMax
 	Withdrawn   bool           `json:"withdrawn,omitempty"`   // Withdraw was called
 }
 
@@ -87,8 +87,7 @@ func (s *Speaker) Status() Status {
 	return out
 }
 
-// ignoredMax is how many routes beyond those asked for a router may send before
-// it is a problem.
+// ignoredMax is how many routes that do not match Config.Import a router may send before a problem is reported.
 const ignoredMax = 1000
 
 // report describes a session, except for what is announced in it.
@@ -115,10 +114,11 @@ func (x *session) report(leftOut int) Session {
 
 func noCarrier(link string) string { return "interface " + link + " has no carrier" }
 
-// bfdTime is how long BFD may take to come up after BGP did.
+// bfdTime is how long BFD may take to come up after the BGP session is established.
 const bfdTime = 10 * time.Second
 
-// unwatched says why BFD, which the user asked for, does not watch a session.
+// bfdProblem explains why BFD is not monitoring a session although the user enabled it. It returns "" if there is no
+// problem.
 func (x *session) unwatched(bfd string, now time.Time) string {
 	switch {
 	case x.state != Established || bfd == "up" || now.Sub(x.since) < bfdTime:
