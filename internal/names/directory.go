@@ -12,7 +12,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// Directory knows the containers of some networks by their names. The zero Directory has no network.
+// Directory indexes the containers of a set of networks by name and by address. The zero Directory contains no
+// networks.
 type Directory struct {
 	mu       sync.RWMutex
 	networks map[uint32]*network
@@ -21,19 +22,19 @@ type Directory struct {
 
 type records = map[cluster.RecordKey]cluster.Record
 
-// network has the containers of one network.
+// network is the index of one network's containers.
 type network struct {
-	byName map[string][]bearer    // in lower case
-	byAddr map[netip.Addr][]owner // more than one while the records of two hosts overlap
+	byName map[string][]bearer    // keyed by lowercase name
+	byAddr map[netip.Addr][]owner // several entries only while the records of two hosts conflict
 }
 
-// owner is a container that has an address.
+// addrOwner is an entry in the index by address.
 type owner struct {
 	bearer
-	name string // its first name; empty if its host has published none
+	name string // the container's first name; empty if its host has published none
 }
 
-// bearer is a container that has a name.
+// container is an entry in the index by name.
 type bearer struct {
 	endpoint cluster.EndpointID
 	ipv4     netip.Addr
@@ -41,7 +42,7 @@ type bearer struct {
 	waiting  bool // its health check has not passed
 }
 
-// SetNetworks makes these networks the ones that the directory knows.
+// SetNetworks sets the networks that the directory indexes.
 func (d *Directory) SetNetworks(networks []uint32) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -64,8 +65,8 @@ func (d *Directory) SetNetworks(networks []uint32) {
 	}
 }
 
-// Set replaces what a host tells of its containers. It takes as long as there are records, and keeps them: they are not
-// to be changed any more.
+// Set replaces the records of a host, in time proportional to their number. The directory retains the map, so the
+// caller must not modify it afterward.
 func (d *Directory) Set(host cluster.HostID, told records) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -89,7 +90,7 @@ func (d *Directory) Set(host cluster.HostID, told records) {
 	}
 }
 
-// find returns the containers that have a name in a network.
+// find returns the containers with the given name in a network.
 func (d *Directory) find(id uint32, name string) []bearer {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
@@ -99,7 +100,7 @@ func (d *Directory) find(id uint32, name string) []bearer {
 	return nil
 }
 
-// ownersOf returns the containers that have an address in a network.
+// ownersOf returns the containers with the given address in a network.
 func (d *Directory) ownersOf(id uint32, addr netip.Addr) []owner {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
@@ -109,7 +110,7 @@ func (d *Directory) ownersOf(id uint32, addr netip.Addr) []owner {
 	return nil
 }
 
-// add adds a container to a network, if that is known.
+// add adds a container to the index. It does nothing if n is nil.
 func (n *network) add(r cluster.Record) {
 	if n == nil || r.Endpoint == (cluster.EndpointID{}) {
 		return
@@ -146,28 +147,30 @@ func (n *network) remove(r cluster.Record) {
 	}
 }
 
-// Network is a network that a sandbox is on.
+// Network is a network that a sandbox is connected to.
 type Network struct {
-	ID   uint32 // of the cluster
-	Name string // as this host's Docker calls it
-	// Subnets is empty for a network of Docker's own.
+	ID   uint32 // ID of the cluster network
+	Name string // name of the network in the local Docker Engine
+	// Subnets is empty for a network that isthmus does not manage.
 	Subnets []netip.Prefix
-	// Docker has the names on a network of Docker's own, in lower case. Its resolver knows whose they are.
+	// Docker contains the lowercase names in a network that isthmus does not manage. Docker's resolver answers queries
+	// for them.
 	Docker map[string]bool
-	// Links has names that the container itself gave to others there (docker run --link), and what these are called.
+	// Links maps the aliases that the container defined for other containers (docker run --link) to the names of those
+	// containers.
 	Links map[string]string
 }
 
-// View is what the containers in one sandbox find in a directory.
+// View is the part of a directory that is visible to the containers in one sandbox.
 type View struct {
 	Directory *Directory
-	Networks  []Network // in the order in which Docker looks for names
-	Partial   bool      // the engine has not told of the container yet: there may be other networks, in another order
+	Networks  []Network // in the order in which Docker searches them
+	Partial   bool      // the engine has not reported the container yet, so Networks may be incomplete or out of order
 }
 
-// Lookup returns the addresses of one family of the containers that have a name, NAME or NAME.NETWORK, in the first network
-// where somebody has it. While some of them are healthy, the others are left out. known is true also if there is none of
-// that family, and false if Docker's resolver is to answer.
+// Lookup resolves NAME or NAME.NETWORK to the IPv4 or IPv6 addresses of the matching containers in the first network
+// that has a match. If some of the containers are healthy, the others are omitted. known is true if the name exists,
+// even without an address of the requested family. If it is false, Docker's resolver must answer.
 func (v View) Lookup(name string, v6 bool) (addrs []netip.Addr, known bool) {
 	found := v.find(name)
 	if slices.ContainsFunc(found, func(b bearer) bool { return !b.waiting }) {
@@ -185,9 +188,10 @@ func (v View) Lookup(name string, v6 bool) (addrs []netip.Addr, known bool) {
 	return addrs, len(found) > 0
 }
 
-// find looks for a name as Docker's resolver does (moby, daemon/libnetwork/sandbox.go, ResolveName): for the name as it is,
-// and then for each beginning of it in the network that the rest names, since both may have dots. A link comes before the
-// names that others have, and hides them in its network. Only these are the same in any letter case.
+// find resolves a name in the same way as Docker's resolver (moby, daemon/libnetwork/sandbox.go, ResolveName). Both
+// container names and network names may contain dots, so it first tries the whole name, and then each split into a
+// container name and a network name. A link alias takes precedence over container names, and hides them in its network.
+// Container names are case-insensitive, but link aliases and network names are not.
 func (v View) find(name string) []bearer {
 	if found := v.findByAddress(name); found != nil {
 		return found
@@ -223,14 +227,15 @@ func (v View) Covers(addr netip.Addr) bool {
 	})
 }
 
-// patience is how long a container that just started waits for the engine to tell of its networks, with its first query.
+// partialViewTimeout is how long the first query from a new container waits for the engine to report the container's
+// networks.
 const patience = time.Second
 
-// liveView is what a sandbox sees at the moment. It answers for the resolver.
+// liveView holds the current View of a sandbox. It implements resolver.Names.
 type liveView struct {
 	view  atomic.Pointer[View]
-	whole chan struct{} // closed when the view is not partial, or that takes too long
-	hurry func()        // has it closed soon
+	whole chan struct{} // closed when the view is complete or the timeout has expired
+	hurry func()        // starts the timer that closes complete
 	close func()
 }
 
@@ -248,7 +253,8 @@ func (s *liveView) set(v View) {
 	}
 }
 
-// now returns the view, but waits if that is partial and knows something: others may come first.
+// current returns the view. If the view is partial and has a match, current first waits for the complete view, because
+// a match in another network may take precedence.
 func (s *liveView) now(known func(*View) bool) *View {
 	if v := s.view.Load(); !v.Partial || !known(v) {
 		return v

@@ -1,6 +1,7 @@
-// Package names has containers find each other by name, on all hosts of a network.
+// Package names provides DNS service discovery, so that containers can find each other by name on all hosts of a
+// network.
 //
-// A host tells the names of its containers with their endpoints' records. The
-// [Directory] has those of all hosts; in each sandbox a resolver answers from it,
-// and asks Docker's resolver what it does not know.
+// Each host publishes the names of its containers in their endpoint records. The [Directory] collects the names from
+// all hosts. In each sandbox, a resolver answers queries from the directory, and forwards all other queries to Docker's
+// resolver.
 package names

@@ -11,7 +11,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
-// Publisher adds the names of this host's containers to what the driver publishes of their endpoints.
+// Publisher adds container names to the endpoint records from the driver, and publishes the result through gossip.
 type Publisher struct {
 	Local  Local
 	Gossip Gossip
@@ -19,14 +19,14 @@ type Publisher struct {
 	changed notify.List
 
 	mu        sync.Mutex
-	driver    []cluster.Record // without names
+	driver    []cluster.Record // the driver's records, without names
 	published []cluster.Record
-	byKey     records                          // the same
-	unnamed   map[cluster.EndpointID]time.Time // containers of which no name is known, and since when
-	cut       string                           // a container that has more names than others are told
+	byKey     records                          // published, indexed by key
+	unnamed   map[cluster.EndpointID]time.Time // endpoints whose container name is unknown, and since when
+	cut       string                           // a container whose names were not all published
 }
 
-// Publish takes all records of this host.
+// Publish replaces all records of this host.
 func (p *Publisher) Publish(driver []cluster.Record) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -34,7 +34,8 @@ func (p *Publisher) Publish(driver []cluster.Record) {
 	p.publish()
 }
 
-// Run publishes again whenever the engine tells of other containers, until ctx ends. That may also change who sees whom.
+// Run republishes the records whenever the engine reports a container change, until ctx is canceled. It also notifies
+// the Service, because such a change can affect which names a sandbox sees.
 func (p *Publisher) Run(ctx context.Context, containersChanged <-chan struct{}) error {
 	for {
 		select {
@@ -43,7 +44,7 @@ func (p *Publisher) Run(ctx context.Context, containersChanged <-chan struct{}) 
 		case <-containersChanged:
 		}
 		p.mu.Lock()
-		if p.driver != nil { // else the driver has not looked yet, and what earlier runs published still counts
+		if p.driver != nil { // until the driver has published, the records of the previous run remain valid
 			p.publish()
 		}
 		p.mu.Unlock()
@@ -90,8 +91,8 @@ func (p *Publisher) publish() {
 	p.changed.Notify()
 }
 
-// limitNames shortens the longest lists of names until all names fit into cluster.HostNamesMax. Every container keeps at least
-// its first name. The result is a container that lost names, or "".
+// limitNames truncates the longest lists of names until the total fits within cluster.HostNamesMax. Every container
+// keeps at least its first name. It returns the name of a container that lost names, or "".
 func limitNames(records []cluster.Record) (cut string) {
 	const oneName = 256
 	for limit := cluster.NamesMax / 2; limit >= oneName && namesSize(records) > cluster.HostNamesMax; limit /= 2 {
@@ -111,7 +112,7 @@ func namesSize(records []cluster.Record) (size int) {
 	return size
 }
 
-// Unnamed counts the containers of which no name is known for some time.
+// Unnamed returns the number of containers whose name has been unknown for longer than d.
 func (p *Publisher) Unnamed(d time.Duration) (n int) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -123,14 +124,14 @@ func (p *Publisher) Unnamed(d time.Duration) (n int) {
 	return n
 }
 
-// Cut returns a container that has more names than others are told, if there is one.
+// Truncated returns the name of a container that has more names than could be published, or "".
 func (p *Publisher) Cut() string {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.cut
 }
 
-// Records returns what was published last, not to be changed.
+// Records returns the most recently published records. The caller must not modify the map.
 func (p *Publisher) Records() map[cluster.RecordKey]cluster.Record {
 	p.mu.Lock()
 	defer p.mu.Unlock()

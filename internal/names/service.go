@@ -20,24 +20,26 @@ import (
 )
 
 const (
-	opening = 4                     // sandboxes that are entered at a time
-	settle  = 10 * time.Millisecond // after a change, since many come at once
+	opening = 4                     // maximum number of sandboxes to enter concurrently
+	settle  = 10 * time.Millisecond // delay after a change, to batch bursts of changes
 	retry   = 5 * time.Second
-	refused = time.Minute // after which a container's own firewall may let us ask again
-	// stoppedTime is how long names outlast a plugin that said that it stops. After that its machine may well be off.
+	refused = time.Minute // delay before retrying a container whose firewall blocked the plugin
+	// stoppedGrace is how long a host's names stay resolvable after its plugin has announced that it is stopping. After
+	// that, the machine has probably been shut down.
 	stoppedTime = 10 * time.Minute
 )
 
-// Local knows the containers of this host: forNames in plugin/names.go.
+// Local provides information about this host's containers. It is implemented in plugin/names.go.
 type Local interface {
-	// Endpoints returns those that the engine knows, by id.
+	// Endpoints returns the endpoints that the engine has reported, by ID.
 	Endpoints() map[string]engine.Endpoint
-	// NameByCall returns the name of a container that the engine did not tell of yet, if it came with a call.
+	// NameFromRequest returns the name of a container that the engine has not reported yet, if Docker included the name
+	// in a plugin request.
 	NameByCall(cluster.Record) string
 	Sandboxes() []Sandbox
 }
 
-// Gossip has what other hosts tell, and tells them.
+// Gossip publishes this host's records and provides the records of other hosts.
 type Gossip interface {
 	Publish([]cluster.Record)
 	Streams() []cluster.Stream
@@ -45,55 +47,56 @@ type Gossip interface {
 	Subscribe() <-chan struct{}
 }
 
-// Sandbox is a sandbox of this host that is on networks of the cluster.
+// Sandbox is a local sandbox that is connected to at least one cluster network.
 type Sandbox struct {
 	Path     string
 	Networks []Network // see View
 	Partial  bool
 }
 
-// Config is what a Service needs.
+// Config configures a Service.
 type Config struct {
 	Host      cluster.HostID
 	Gossip    Gossip
 	Publisher *Publisher
 	Local     Local
-	Dir       string // where Docker has its sandboxes
+	Dir       string // directory that contains Docker's network namespaces
 	Log       logrus.FieldLogger
 }
 
-// Service answers the queries in all sandboxes of this host.
+// Service answers DNS queries in all sandboxes of this host.
 type Service struct {
 	cfg       Config
 	directory Directory
-	seen      map[cluster.HostID]version // of what the directory has
-	servers   map[string]*servedSandbox  // by the path of the sandbox
+	seen      map[cluster.HostID]version // the version of each host's records in the directory
+	servers   map[string]*servedSandbox  // by sandbox path
 	running   sync.WaitGroup
 	slots     chan struct{}
 	engine    chan struct{} // see EngineStarted
 
-	served  atomic.Int32 // sandboxes in which queries come to us
+	served  atomic.Int32 // number of sandboxes whose queries are being intercepted
 	queries resolver.Queries
 
 	mu     sync.Mutex
-	failed map[string]error // why sandboxes are not served, by path
+	failed map[string]error // errors of the sandboxes that cannot be served, by path
 }
 
 type version struct {
 	epoch uint32
 	seq   uint64
-	away  bool // its plugin is stopped
+	away  bool // the host's plugin is stopped
 }
 
-// NewService returns a service that Run starts.
+// NewService returns a Service. Call Run to start it.
 func NewService(cfg Config) *Service {
 	return &Service{cfg: cfg, seen: map[cluster.HostID]version{}, servers: map[string]*servedSandbox{}, failed: map[string]error{}, slots: make(chan struct{}, opening), engine: make(chan struct{}, 1)}
 }
 
-// EngineStarted says that the engine began anew. Below running containers (live-restore), its resolvers have other ports then.
+// EngineStarted notifies the service that the engine has restarted. With live-restore, Docker's resolvers in running
+// containers then listen on new ports.
 func (s *Service) EngineStarted() { notify.Send(s.engine) }
 
-// Run answers until ctx ends. From then on Docker's resolver is asked again.
+// Run answers queries until ctx is canceled. After that, queries go directly to Docker's resolver again.
 func (s *Service) Run(ctx context.Context) error {
 	defer s.running.Wait()
 	gossip, own := s.cfg.Gossip.Subscribe(), s.cfg.Publisher.changed.Subscribe()
@@ -116,12 +119,13 @@ func (s *Service) Run(ctx context.Context) error {
 	}
 }
 
-// Queries returns how many the plugin answered itself, and how many it passed on to Docker's resolver.
+// Queries returns the number of queries that the plugin answered itself, and the number that it forwarded to Docker's
+// resolver.
 func (s *Service) Queries() (answered, passed uint64) {
 	return s.queries.Answered.Load(), s.queries.Passed.Load()
 }
 
-// Err returns why a sandbox is not served; nil if all are.
+// Err returns the error of a sandbox that cannot be served, or nil if all are served.
 func (s *Service) Err() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -139,9 +143,12 @@ func (s *Service) setFailed(path string, err error) {
 	}
 }
 
-// learn brings the directory up to date, until a time if that is not zero. The containers of a failed host are not to be found
-// until it returns. Those of a host whose plugin is stopped are, for a while, where no others have their names: they run, but
-// know nothing of containers that started since.
+// syncDirectory updates the directory. It returns the time at which it must be called again, or zero if there is no
+// such deadline.
+//
+// The containers of a failed host do not resolve until the host returns. If only the host's plugin was stopped, its
+// containers still resolve for stoppedGrace, but only where no other container has the same name. They are still
+// running, but their host does not know about containers that started after the plugin stopped.
 func (s *Service) learn() (until time.Time) {
 	failed := map[cluster.HostID]time.Time{}
 	for _, m := range s.cfg.Gossip.Members() {
@@ -180,7 +187,7 @@ func (s *Service) learn() (until time.Time) {
 	return until
 }
 
-// lastChoice has containers count like those whose health check has not passed.
+// deprioritize returns a copy of the records in which every container is treated as if its health check had not passed.
 func lastChoice(told records) records {
 	out := make(records, len(told))
 	for key, r := range told {
@@ -190,7 +197,7 @@ func lastChoice(told records) records {
 	return out
 }
 
-// serveSandboxes has a server in each sandbox, and in no others.
+// serveSandboxes starts a server in each current sandbox, and stops the servers of all others.
 func (s *Service) serveSandboxes(ctx context.Context) {
 	wanted, networks := map[string]Sandbox{}, map[uint32]bool{}
 	for _, b := range s.cfg.Local.Sandboxes() {
@@ -224,21 +231,22 @@ type servedSandbox struct {
 	path  string
 	ctx   context.Context
 	stop  context.CancelFunc
-	begin func()        // once it has a view
-	ended chan struct{} // closed when nothing of it is left in the sandbox
+	begin func()        // starts the server; called once the view is set
+	ended chan struct{} // closed when the server has released everything in the sandbox
 	*liveView
 	front atomic.Pointer[front]
 
-	finder *intercept.Finder // while the sandbox is awaited
+	finder *intercept.Finder // set while waiting for Docker's resolver to appear
 }
 
-// front says in front of which resolver of Docker's a server is.
+// interception records the ports of the Docker resolver whose queries a server intercepts, and how to stop intercepting
+// them.
 type front struct {
 	docker intercept.Ports
 	leave  func()
 }
 
-// newServer returns the server of a sandbox, which follows on the one before.
+// newServer returns a server for a sandbox. It starts only after the previous server, if any, has stopped.
 func (s *Service) newServer(ctx context.Context, path string, before *servedSandbox) *servedSandbox {
 	srv := &servedSandbox{path: path, ended: make(chan struct{}), liveView: newLiveView()}
 	srv.ctx, srv.stop = context.WithCancel(ctx)
@@ -258,9 +266,9 @@ func (s *servedSandbox) over() bool {
 	}
 }
 
-// await has a sandbox served from the moment on in which Docker's resolver is there, and the server before is gone. The
-// container, which may ask for a name at once, starts some 10 ms later or more. A timer waits, since a goroutine would take
-// 8 kB.
+// await starts serving a sandbox as soon as Docker's resolver is listening and the previous server has stopped. The
+// container, which may send a query immediately, starts about 10 ms or more after that. await polls with a timer,
+// because a waiting goroutine would take 8 kB.
 func (s *Service) await(srv, before *servedSandbox, begun time.Time) {
 	if srv.ctx.Err() == nil && (before != nil && !before.over() || !s.canServe(srv)) {
 		time.AfterFunc(pause(begun), func() { s.await(srv, before, begun) })
@@ -276,13 +284,13 @@ func (s *Service) await(srv, before *servedSandbox, begun time.Time) {
 	}()
 }
 
-// pause is how long to wait before Docker's resolver is looked for again.
+// pollDelay returns the delay before checking again for Docker's resolver. It grows with the time since begun.
 func pause(begun time.Time) time.Duration {
 	const first, last = 2 * time.Millisecond, time.Second
 	return min(max(first, time.Since(begun)/50), last)
 }
 
-// canServe reports whether a sandbox can be served, or why not can be told.
+// canServe reports whether to stop waiting, because Docker's resolver is listening or there is an error to report.
 func (s *Service) canServe(srv *servedSandbox) bool {
 	if srv.finder == nil {
 		ns, err := sandbox.Open(srv.path, s.cfg.Dir)
@@ -300,7 +308,7 @@ func (s *Service) canServe(srv *servedSandbox) bool {
 	return !errors.Is(err, intercept.ErrNone)
 }
 
-// keepServing serves a sandbox until ctx ends.
+// keepServing serves a sandbox until ctx is canceled, retrying after errors.
 func (s *Service) keepServing(ctx context.Context, srv *servedSandbox) {
 	defer s.setFailed(srv.path, nil)
 	for ctx.Err() == nil {
@@ -309,10 +317,10 @@ func (s *Service) keepServing(ctx context.Context, srv *servedSandbox) {
 		switch {
 		case ctx.Err() != nil:
 			return
-		case err == nil: // Docker's resolver is at other ports
+		case err == nil: // Docker's resolver moved to other ports
 			continue
 		case errors.Is(err, sandbox.ErrNone), errors.Is(err, intercept.ErrNone):
-			// The container ended, and the driver will hear of it.
+			// The container has exited, and Docker will notify the driver.
 		case errors.Is(err, resolver.ErrRefused):
 			wait = refused
 			fallthrough
@@ -324,7 +332,7 @@ func (s *Service) keepServing(ctx context.Context, srv *servedSandbox) {
 	}
 }
 
-// serve answers in a sandbox until ctx ends, or Docker's resolver is elsewhere.
+// serve answers queries in a sandbox until ctx is canceled or Docker's resolver moves to other ports.
 func (s *Service) serve(ctx context.Context, srv *servedSandbox) error {
 	sockets, err := s.open(srv.path)
 	if err != nil {
@@ -337,7 +345,7 @@ func (s *Service) serve(ctx context.Context, srv *servedSandbox) error {
 	defer leave()
 	srv.front.Store(&front{sockets.Ports, leave})
 	defer srv.front.Store(nil)
-	// Docker's resolver is asked again before ours ends.
+	// Stop intercepting before stopping the server, so that no query is lost.
 	serving, stop := context.WithCancel(context.WithoutCancel(ctx))
 	defer stop()
 	defer context.AfterFunc(ctx, func() {
@@ -352,7 +360,7 @@ func (s *Service) serve(ctx context.Context, srv *servedSandbox) error {
 	return errors.Join(err, sockets.Close())
 }
 
-// open opens the sockets in a sandbox, if Docker's resolver can be asked from there.
+// open opens the sockets in a sandbox, and verifies that they can reach Docker's resolver.
 func (s *Service) open(path string) (*intercept.Sockets, error) {
 	s.slots <- struct{}{}
 	defer func() { <-s.slots }()
@@ -375,7 +383,8 @@ func (s *Service) open(path string) (*intercept.Sockets, error) {
 	return sockets, nil
 }
 
-// followResolvers has servers go where Docker's resolver is now. One that is nowhere yet goes on answering until there is another.
+// followResolvers restarts the servers whose Docker resolver has moved to other ports. If the new resolver is not
+// listening yet, the server keeps running and is checked again later.
 func (s *Service) followResolvers(servers []*servedSandbox, begun time.Time) {
 	var left []*servedSandbox
 	for _, srv := range servers {
@@ -396,7 +405,7 @@ func (s *Service) followResolvers(servers []*servedSandbox, begun time.Time) {
 	}
 }
 
-// findResolver tells where Docker's resolver listens in a sandbox.
+// findResolver returns the ports on which Docker's resolver listens in a sandbox.
 func (s *Service) findResolver(path string) (intercept.Ports, error) {
 	ns, err := sandbox.Open(path, s.cfg.Dir)
 	if err != nil {
@@ -406,7 +415,8 @@ func (s *Service) findResolver(path string) (intercept.Ports, error) {
 	return intercept.Find(ns)
 }
 
-// Knows reports whether the containers in a sandbox get the answer to a name from here. If not, Docker's resolver answers them.
+// Resolves reports whether this service answers queries for name in the given sandbox. If it does not, Docker's
+// resolver answers them.
 func (s *Service) Knows(path, name string) bool {
 	for _, b := range s.cfg.Local.Sandboxes() {
 		if b.Path == path {

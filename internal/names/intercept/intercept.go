@@ -1,17 +1,15 @@
-// Package intercept leads the DNS queries of a container to the plugin.
+// Package intercept redirects a container's DNS queries to the plugin.
 //
-// Docker's resolver listens in each sandbox at 127.0.0.11 and a random port, to
-// which rules of NAT lead what is sent to port 53. All rules, Docker's and the
-// container's own, see the same packets as without us. Only where a packet
-// reaches the resolver's socket, ours gets it instead:
+// In each sandbox, Docker's resolver listens on 127.0.0.11 at a random port, and NAT rules redirect port 53 to that
+// port. All firewall rules, both Docker's and the container's own, see the same packets as they would without isthmus.
+// The redirection happens at the last step, where a packet would be delivered to the resolver's socket:
 //
 //	client ── 127.0.0.11:53 ── rules, Docker's NAT ── 127.0.0.11:PORT ──► 127.0.0.12:PORT, the plugin
-//	                                Docker's resolver, 127.0.0.11:PORT ◄── from 127.0.0.12: what it does not know
+//	                            Docker's resolver, 127.0.0.11:PORT ◄── from 127.0.0.12: forwarded queries
 //
-// A program of type sk_lookup does that, which nobody sees in the container; on
-// kernels before 5.9, and where they refuse it, a table of nftables behind
-// Docker's. Both end with this process, however it ends. From that moment
-// Docker's resolver is asked again, as if we had never been there.
+// The redirection uses a BPF sk_lookup program, which is invisible inside the container. On kernels before 5.9, or if
+// the kernel rejects the program, an nftables table that runs after Docker's rules is used instead. Either mechanism
+// stops when this process exits, even if it crashes. Queries then reach Docker's resolver directly again.
 package intercept
 
 import (
@@ -37,29 +35,31 @@ import (
 )
 
 var (
-	// dockerIP is where Docker's resolver listens.
+	// dockerIP is the address of Docker's resolver.
 	dockerIP = [4]byte{127, 0, 0, 11}
-	// own is where we do, at the same ports: answers must come from the port that was asked. What comes from here is for
-	// Docker's resolver, so all isthmus plugins of a host must have the same address, or two would ask each other for ever.
+	// pluginIP is the address on which the plugin listens. It uses the same ports as Docker's resolver, because a reply
+	// must come from the port that was queried. Packets from this address are not redirected. All isthmus plugins on a
+	// host must therefore use the same address, or two of them would forward queries to each other forever.
 	own = [4]byte{127, 0, 0, 12}
 )
 
-// Sockets receive what the containers of one sandbox ask, and ask Docker's resolver.
+// Sockets are the sockets in one sandbox that receive the containers' queries and forward queries to Docker's resolver.
 type Sockets struct {
 	UDP    *net.UDPConn
 	TCP    *net.TCPListener
 	Docker *net.UDPConn // connected to Docker's resolver
-	Ports  Ports        // of that
+	Ports  Ports        // ports of Docker's resolver
 
 	ns       *os.File
-	lead     io.Closer // what leads queries to the sockets, until it is closed
+	lead     io.Closer // redirects queries to the sockets until it is closed
 	released sync.Once
 }
 
-// Source has what is sent by UDP leave from the address that was asked.
+// Source is the control message that makes UDP replies come from the address that the client queried.
 var Source = unix.PktInfo4(&unix.Inet4Pktinfo{Spec_dst: dockerIP})
 
-// Open makes sockets in a network namespace, in front of Docker's resolver. The namespace lives on as long as the sockets do.
+// Open creates the sockets in a network namespace and starts intercepting queries to Docker's resolver. The sockets
+// keep the namespace alive until they are closed.
 func Open(ns *os.File, docker Ports) (*Sockets, error) {
 	fd, err := unix.FcntlInt(ns.Fd(), unix.F_DUPFD_CLOEXEC, 0)
 	if err != nil {
@@ -78,7 +78,7 @@ func (s *Sockets) open() (err error) {
 		return err
 	}
 	var listen net.ListenConfig
-	listen.SetMultipathTCP(false) // which Go has on, and no map of sockets takes
+	listen.SetMultipathTCP(false) // Go enables MPTCP by default, but socket maps do not accept it
 	streams, err := listen.Listen(context.Background(), "tcp4", at(own, s.Ports.TCP).String())
 	if err != nil {
 		return err
@@ -100,7 +100,7 @@ func (s *Sockets) open() (err error) {
 	return nil
 }
 
-// DialDocker connects to Docker's resolver in the sandbox by TCP.
+// DialDocker opens a TCP connection to Docker's resolver in the sandbox.
 func (s *Sockets) DialDocker(ctx context.Context) (conn net.Conn, err error) {
 	dialer := net.Dialer{LocalAddr: net.TCPAddrFromAddrPort(at(own, 0))}
 	err = sandbox.Enter(int(s.ns.Fd()), func() error {
@@ -110,7 +110,8 @@ func (s *Sockets) DialDocker(ctx context.Context) (conn net.Conn, err error) {
 	return conn, err
 }
 
-// Release has Docker's resolver asked again. The sockets still have what was asked before.
+// Release stops the interception, so that new queries reach Docker's resolver directly. Queries that were already
+// received can still be read from the sockets.
 func (s *Sockets) Release() (err error) {
 	s.released.Do(func() {
 		if s.lead != nil {
@@ -120,7 +121,7 @@ func (s *Sockets) Release() (err error) {
 	return err
 }
 
-// Close leaves the sandbox. Who serves the sockets may have closed them.
+// Close releases all resources in the sandbox. It is safe to call even if the server has already closed the sockets.
 func (s *Sockets) Close() error {
 	err := s.Release()
 	if s.UDP != nil {
@@ -137,13 +138,14 @@ func (s *Sockets) Close() error {
 
 func at(a [4]byte, port uint16) netip.AddrPort { return netip.AddrPortFrom(netip.AddrFrom4(a), port) }
 
-// ErrNone says that Docker's resolver is not in a sandbox: not yet, or not any more.
+// ErrNoResolver indicates that Docker's resolver is not listening in a sandbox, because it has not started yet or has
+// stopped.
 var ErrNone = errors.New("the container has no Docker DNS resolver")
 
-// Ports are those at which Docker's resolver listens in a sandbox. The kernel chose them.
+// Ports are the ephemeral ports on which Docker's resolver listens in a sandbox.
 type Ports struct{ UDP, TCP uint16 }
 
-// Find looks once for Docker's resolver in a sandbox.
+// Find returns the ports of Docker's resolver in a sandbox. To poll repeatedly, use a Finder.
 func Find(ns *os.File) (Ports, error) {
 	f, err := NewFinder(ns)
 	if err != nil {
@@ -153,10 +155,11 @@ func Find(ns *os.File) (Ports, error) {
 	return f.Find()
 }
 
-// Finder looks for Docker's resolver in one sandbox. It enters that once: the files go on telling of its sockets.
+// Finder polls for Docker's resolver in one sandbox. It enters the sandbox only once, because the open /proc files
+// continue to list the sockets of that namespace.
 type Finder struct{ udp, tcp *os.File }
 
-// NewFinder returns a finder, which the caller closes.
+// NewFinder returns a Finder for a network namespace. The caller must close it.
 func NewFinder(ns *os.File) (*Finder, error) {
 	f := &Finder{}
 	err := sandbox.Enter(int(ns.Fd()), func() (err error) {
@@ -171,7 +174,8 @@ func NewFinder(ns *os.File) (*Finder, error) {
 	return f, nil
 }
 
-// Find returns where Docker's resolver listens, or an ErrNone. Docker opens UDP first, and TCP a moment later.
+// Find returns the ports of Docker's resolver, or ErrNoResolver. Docker opens the UDP socket first, and the TCP socket
+// shortly after.
 func (f *Finder) Find() (p Ports, err error) {
 	const unconnected, listening = "07", "0A"
 	if p.UDP, err = listener(f.udp, unconnected); err == nil {
@@ -190,8 +194,8 @@ func (f *Finder) Close() (err error) {
 	return err
 }
 
-// listener reads one of the kernel's tables of sockets (proc_net_tcp in the kernel's documentation), in which an address is a
-// number in the order of the machine.
+// listener returns the port of Docker's resolver from a kernel socket table (see proc_net_tcp in the kernel
+// documentation). The table shows addresses as numbers in host byte order.
 func listener(table *os.File, state string) (found uint16, err error) {
 	text, err := io.ReadAll(io.NewSectionReader(table, 0, 1<<30))
 	if err != nil {
@@ -219,19 +223,20 @@ func listener(table *os.File, state string) (found uint16, err error) {
 	return found, nil
 }
 
-// Places in the map of sockets.
+// Keys in the socket map.
 const (
 	udpSocket = iota
 	tcpSocket
 	socketCount
 )
 
-// attach is replaced to test what older kernels need.
+// attach is a variable so that tests can simulate older kernels.
 var attach = attachProgram
 
-// attachProgram attaches a program to the namespace of the sockets. It chooses the socket for what arrives at Docker's
-// resolver, behind all rules of NAT and firewall. It needs Linux 5.9 or later, and ends with this process. The link holds
-// program and map, and must be referred to: the library closes what is garbage.
+// attachProgram attaches an sk_lookup program to the sockets' namespace. The program selects the socket for packets
+// that are addressed to Docker's resolver, after all NAT and firewall rules have run. It requires Linux 5.9 or later,
+// and is detached when this process exits. The returned link holds the program and the map. The caller must keep a
+// reference to it, because the library closes links when they are garbage collected.
 func attachProgram(s *Sockets) (link.Link, error) {
 	sockets, err := ebpf.NewMap(&ebpf.MapSpec{Type: ebpf.SockMap, KeySize: 4, ValueSize: 8, MaxEntries: socketCount})
 	if err != nil {
@@ -263,16 +268,16 @@ func put(sockets *ebpf.Map, key uint32, socket syscall.Conn) error {
 	return errors.Join(err, failed)
 }
 
-// choose is, in C:
+// lookupProgram returns the BPF equivalent of this C code:
 //
-//	if (ctx->local_ip4 == dockerIP && ctx->remote_ip4 != own) {
+//	if (ctx->local_ip4 == dockerIP && ctx->remote_ip4 != pluginIP) {
 //		if (ctx->protocol == IPPROTO_UDP ? ctx->local_port == udp : ctx->local_port == tcp)
 //			assign the socket of the protocol, if it is still open
 //	}
 //	return SK_PASS;
 func choose(sockets int, docker Ports) asm.Instructions {
-	const protocol, remoteIP4, localIP4, localPort = 12, 16, 40, 60 // in struct bpf_sk_lookup
-	const key = -4                                                  // on the stack
+	const protocol, remoteIP4, localIP4, localPort = 12, 16, 40, 60 // offsets in struct bpf_sk_lookup
+	const key = -4                                                  // stack offset
 	ip := func(a [4]byte) int32 { return int32(binary.NativeEndian.Uint32(a[:])) }
 	return asm.Instructions{
 		asm.Mov.Reg(asm.R6, asm.R1),

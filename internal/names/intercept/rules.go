@@ -14,22 +14,23 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// rules do the same as a program, where the kernel has none: a table in one sandbox rewrites the address, behind Docker's NAT.
+// rules is the fallback for kernels without sk_lookup. It is an nftables table in one sandbox that rewrites the
+// destination address after Docker's NAT.
 type rules struct {
 	conn  *nftables.Conn
 	wire  *netlink.Conn // the socket of conn
 	ports Ports
-	// stop ends what keeps the rules alive, where the kernel cannot tell that we died.
+	// stop stops keepAlive. It is set only on kernels that cannot delete the table when this process dies.
 	stop    chan struct{}
 	renewal sync.WaitGroup
 }
 
 var table = &nftables.Table{Name: "isthmus", Family: nftables.TableFamilyIPv4}
 
-// takeTable is replaced to test what older kernels need.
+// createTable is a variable so that tests can simulate older kernels.
 var takeTable = makeOwned
 
-// openRules makes the table in the namespace of the calling thread.
+// openRules creates the table in the network namespace of the calling thread.
 func openRules(docker Ports) (*rules, error) {
 	var wire *netlink.Conn
 	conn, err := nftables.New(nftables.AsLasting(), nftables.WithSockOptions(func(c *netlink.Conn) error { wire = c; return nil }))
@@ -56,7 +57,8 @@ func openRules(docker Ports) (*rules, error) {
 	return r, nil
 }
 
-// replyTimeout ends the wait for replies that never come: without memory, the kernel answers a whole batch with one error.
+// replyTimeout limits the wait for netlink replies. Some never arrive, because a kernel that is out of memory answers a
+// whole batch with a single error.
 const replyTimeout = 5 * time.Second
 
 // flush sends the queued changes.
@@ -64,7 +66,7 @@ func (r *rules) flush() error {
 	return errors.Join(r.wire.SetDeadline(time.Now().Add(replyTimeout)), r.conn.Flush())
 }
 
-// Close deletes the table at once. The kernel would do so a moment after the socket is closed.
+// Close deletes the table immediately. The kernel would otherwise delete it shortly after the socket is closed.
 func (r *rules) Close() error {
 	if r.stop != nil {
 		close(r.stop)
@@ -78,16 +80,16 @@ func (r *rules) Close() error {
 	return errors.Join(err, r.conn.CloseLasting())
 }
 
-// add adds the chains. What comes in is rewritten after all rules of the container have seen it, and answers of TCP are
-// written back before any of them does; those of UDP have the right source by themselves. alive matches a port in register
-// 1 while we live.
+// add adds the chains. Queries are rewritten after all of the container's rules have seen them, and TCP replies are
+// rewritten back before any of those rules see them. UDP replies already have the correct source address. alive
+// contains the expressions that match the port in register 1 only while this process is running.
 func (r *rules) add(alive []expr.Any) {
 	chain := func(name string, hook *nftables.ChainHook, priority nftables.ChainPriority) *nftables.Chain {
 		return r.conn.AddChain(&nftables.Chain{Name: name, Table: table, Type: nftables.ChainTypeFilter, Hooknum: hook, Priority: &priority})
 	}
 	const (
-		source, destination = 12, 16 // in the IP header
-		from, to            = 0, 2   // in those of UDP and TCP
+		source, destination = 12, 16 // offsets in the IP header
+		from, to            = 0, 2   // offsets of the ports in the UDP and TCP headers
 	)
 	queries, answers := chain("queries", nftables.ChainHookInput, 300), chain("answers", nftables.ChainHookOutput, -350)
 	for _, p := range []struct {
@@ -122,7 +124,7 @@ func port(protocol byte, offset uint32, port uint16) []expr.Any {
 	)
 }
 
-// rewrite writes an address into the IP header, whose checksum and those of UDP and TCP cover it.
+// rewrite writes an address into the IP header, and updates the IP checksum and the UDP or TCP checksum.
 func rewrite(offset uint32, address [4]byte) []expr.Any {
 	const checksum, ofPayload = 10, 1 // NFT_PAYLOAD_L4CSUM_PSEUDOHDR
 	return []expr.Any{
@@ -132,8 +134,8 @@ func rewrite(offset uint32, address [4]byte) []expr.Any {
 	}
 }
 
-// makeOwned makes a table that the kernel deletes when the socket is closed, from Linux 5.12 on (NFT_TABLE_F_OWNER). The
-// library does not write flags.
+// createOwned creates a table that the kernel deletes when the netlink socket is closed (NFT_TABLE_F_OWNER, Linux 5.12
+// or later). It builds the message itself, because the nftables library does not send table flags.
 func makeOwned(wire *netlink.Conn) error {
 	const owner = 2
 	attrs, err := netlink.MarshalAttributes([]netlink.Attribute{
@@ -158,14 +160,15 @@ func makeOwned(wire *netlink.Conn) error {
 	return err
 }
 
-// On kernels before 5.12, what we died of may leave the table behind. Docker's ports are in a set there, for a few seconds at
-// a time.
+// On kernels before 5.12, the table remains if this process crashes. The rules there match Docker's ports through a set
+// whose elements expire after a few seconds unless they are renewed.
 const (
 	lifetime   = 3 * time.Second
 	renewEvery = time.Second
 )
 
-// makeExpiring makes the table, in place of one that was left, and returns what matches a port of the set.
+// createExpiring creates the table, replacing any leftover one, and returns the expressions that match a port in the
+// expiring set.
 func (r *rules) makeExpiring() ([]expr.Any, error) {
 	r.conn.AddTable(table)
 	r.conn.DelTable(table)
@@ -190,7 +193,8 @@ func (r *rules) alive() (out []nftables.SetElement) {
 	return out
 }
 
-// keepAlive renews the element until the rules are closed. An element that is there keeps its time, so it is made anew.
+// keepAlive renews the set's elements until the rules are closed. Adding an existing element does not reset its
+// timeout, so the set is flushed first.
 func (r *rules) keepAlive() {
 	tick := time.NewTicker(renewEvery)
 	defer tick.Stop()
@@ -201,7 +205,7 @@ func (r *rules) keepAlive() {
 		case <-tick.C:
 		}
 		r.conn.FlushSet(expiring())
-		_ = r.conn.SetAddElements(expiring(), r.alive()) // fails for elements of another type only
-		_ = r.flush()                                    // tried again
+		_ = r.conn.SetAddElements(expiring(), r.alive()) // fails only for elements of the wrong type
+		_ = r.flush()                                    // retried at the next tick
 	}
 }

@@ -1,6 +1,6 @@
-// Package resolver is the DNS server of one sandbox. It answers names of the cluster, and passes everything else on to
-// Docker's resolver as it came.
+// Package resolver implements the DNS server for one sandbox. It answers queries for the names of containers in the
+// cluster, and forwards all other queries unchanged to Docker's resolver.
 //
-// A host has a thousand sandboxes, most of which ask nothing. So a server at rest has two goroutines with small stacks,
-// and neither a buffer nor a timer.
+// A host may have a thousand sandboxes, most of which send no queries. An idle server therefore uses only two
+// goroutines with small stacks, and holds no buffers or timers.
 package resolver

@@ -14,30 +14,32 @@ import (
 )
 
 const (
-	// dockerTimeout is how long an answer of Docker's resolver may take. That tries for 12 s.
+	// dockerTimeout is how long to wait for a reply from Docker's resolver, which itself gives up after 12 s.
 	dockerTimeout = 16 * time.Second
-	// maxWaiting is how many questions may wait in a sandbox. Docker's resolver takes 1024 at a time.
+	// maxWaiting is the maximum number of outstanding forwarded queries per sandbox. Docker's resolver handles 1024
+	// concurrently.
 	maxWaiting = 1 << 14
-	// lastAnswers is how long clients have to wait for theirs when the server ends.
+	// drainTimeout is how long a server that is shutting down waits for outstanding replies.
 	lastAnswers = time.Second
 )
 
-// ErrRefused ends a server: who asks gets an answer from Docker's resolver only without it.
+// ErrBlocked indicates that the container's firewall blocks forwarded queries. The server stops in this case, because
+// clients can reach Docker's resolver only if their queries are not intercepted.
 var ErrRefused = errors.New("a firewall in the container blocks the plugin's queries to Docker's resolver, so only Docker's resolver answers")
 
 var errBusy = errors.New("too many queries are waiting for Docker's resolver")
 
-// Reach returns an ErrRefused if the container lets nothing pass to Docker's resolver.
+// CheckReachable returns ErrBlocked if the container's firewall blocks packets from the plugin to Docker's resolver.
 func Reach(docker *net.UDPConn) error {
-	const header = 12 // of a message without a question, which nobody answers
+	const header = 12 // size of a DNS message without a question, which gets no reply
 	if _, err := docker.Write(make([]byte, header)); errors.Is(err, syscall.EPERM) {
 		return ErrRefused
 	}
 	return nil
 }
 
-// forwarder passes queries by UDP on to Docker's resolver, and its answers back to who asked. It has a goroutine only if somebody
-// asked of late.
+// forwarder forwards UDP queries to Docker's resolver, and returns the replies to the clients. Its goroutine runs only
+// while there have been recent queries.
 type forwarder struct {
 	docker *net.UDPConn
 	answer func(reply []byte, client netip.AddrPort)
@@ -45,10 +47,10 @@ type forwarder struct {
 	reading sync.WaitGroup
 
 	mu      sync.Mutex
-	waiting map[uint16]question // by the id that Docker's resolver got; nil without the goroutine
-	swept   time.Time           // when late ones were forgotten
-	until   time.Time           // how long the goroutine waits for an answer
-	ended   bool                // nothing is passed on any more
+	waiting map[uint16]question // by the ID sent to Docker's resolver; nil if the goroutine is not running
+	swept   time.Time           // when expired queries were last removed
+	until   time.Time           // the goroutine's read deadline
+	ended   bool                // no more queries will be forwarded
 }
 
 type question struct {
@@ -59,8 +61,8 @@ type question struct {
 
 func (q question) id() uint16 { return binary.BigEndian.Uint16(q.query) }
 
-// pass passes a query on. It keeps the id if no other client waits with that, so that Docker's resolver gets what it would
-// have got without us; otherwise nobody can guess the new one.
+// forward sends a query to Docker's resolver. It keeps the query's ID, so that the resolver receives exactly what the
+// client sent. If another client's outstanding query has the same ID, it uses an unpredictable new one.
 func (r *forwarder) pass(query []byte, client netip.AddrPort) error {
 	q := question{client, bytes.Clone(query), time.Now()}
 	id, err := r.expect(q)
@@ -69,7 +71,7 @@ func (r *forwarder) pass(query []byte, client netip.AddrPort) error {
 	}
 	binary.BigEndian.PutUint16(query, id)
 	defer binary.BigEndian.PutUint16(query, q.id())
-	if _, err = r.docker.Write(query); errors.Is(err, syscall.ECONNREFUSED) { // so was the query before
+	if _, err = r.docker.Write(query); errors.Is(err, syscall.ECONNREFUSED) { // this error belongs to the previous query
 		_, err = r.docker.Write(query)
 	}
 	if err != nil {
@@ -80,7 +82,7 @@ func (r *forwarder) pass(query []byte, client netip.AddrPort) error {
 	return err
 }
 
-// expect has the answer to a question awaited, and returns its id.
+// expect registers an outstanding query, and returns the ID under which to forward it.
 func (r *forwarder) expect(q question) (uint16, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -93,7 +95,7 @@ func (r *forwarder) expect(q question) (uint16, error) {
 	id := q.id()
 	for {
 		other, taken := r.waiting[id]
-		if !taken || other.client == q.client && other.id() == q.id() { // it asks again
+		if !taken || other.client == q.client && other.id() == q.id() { // a retransmission reuses its ID
 			break
 		}
 		id = uint16(rand.Uint32())
@@ -106,7 +108,7 @@ func (r *forwarder) expect(q question) (uint16, error) {
 	return id, nil
 }
 
-// forget gives up, under the lock, what waited too long.
+// expire removes the queries that have timed out. r.mu must be held.
 func (r *forwarder) forget(now time.Time) {
 	r.swept = now
 	for id, q := range r.waiting {
@@ -116,7 +118,8 @@ func (r *forwarder) forget(now time.Time) {
 	}
 }
 
-// read passes answers back until nobody has asked for some time: a goroutine for each query would take much longer.
+// read returns replies to the clients until there have been no queries for a while. Starting a goroutine for each query
+// would be much slower.
 func (r *forwarder) read() {
 	var err error
 	for r.more(err) {
@@ -124,14 +127,14 @@ func (r *forwarder) read() {
 	}
 }
 
-// more reports whether to read on, after the error of the last time.
+// keepReading handles the error from the previous read, and reports whether to read again.
 func (r *forwarder) more(err error) bool {
 	now := time.Now()
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if errors.Is(err, os.ErrDeadlineExceeded) {
 		r.forget(now)
-	} else if err != nil { // Docker's resolver is gone, or we are
+	} else if err != nil { // Docker's resolver has stopped, or the socket was closed
 		for _, q := range r.waiting {
 			r.answer(serverFailure(q.query), q.client)
 		}
@@ -170,7 +173,8 @@ func (r *forwarder) receive() error {
 	return nil
 }
 
-// end waits for the last answers, for some time, when nothing is passed on any more.
+// shutdown waits up to drainTimeout for outstanding replies, and then closes the socket. No queries may be forwarded
+// after it is called.
 func (r *forwarder) end() {
 	late := time.AfterFunc(lastAnswers, func() { _ = r.docker.Close() })
 	defer late.Stop()

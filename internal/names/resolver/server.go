@@ -21,30 +21,32 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Names answers for the containers on the networks of a sandbox: liveView in package names. Its methods are
-// called at the same time, for each query. While one waits, so do all queries by UDP.
+// Names provides the DNS data for the networks of a sandbox. It is implemented in package names. Its methods are called
+// concurrently for every query. While a call for a UDP query blocks, all other UDP queries wait.
 type Names interface {
-	// Lookup returns the addresses of one family that a name has, in any order; they
-	// are not changed. known is true also when it has none of that family. The name
-	// is as the client wrote it, without the final dot.
+	// Lookup returns the IPv4 or IPv6 addresses of a name, in any order. The server does not modify the slice. known is
+	// true if the name exists, even without an address of that family. The name is passed as the client wrote it,
+	// without the trailing dot.
 	Lookup(name string, v6 bool) (addrs []netip.Addr, known bool)
-	// Reverse returns the name of an address, without the final dot; empty: unknown.
+	// Reverse returns the name for an address without the trailing dot, or "" if the address is unknown.
 	Reverse(addr netip.Addr) string
 	// Covers reports whether an address belongs to an isthmus network of the sandbox. It never waits.
 	Covers(addr netip.Addr) bool
 }
 
-// Config has what a server needs in its sandbox. The sockets belong to the server from New on.
+// Config configures the server for one sandbox. New takes ownership of the sockets.
 type Config struct {
 	UDP *net.UDPConn
 	TCP *net.TCPListener
-	// Source is the control message of answers by UDP, which says from where they leave. Empty: from the socket's address.
+	// Source is the control message that sets the source address of UDP replies. If it is empty, replies come from the
+	// socket's address.
 	Source []byte
-	// Docker is connected to Docker's resolver by UDP, and DialDocker connects to it by TCP.
+	// Docker is a UDP socket that is connected to Docker's resolver. DialDocker opens a TCP connection to the same
+	// resolver.
 	Docker     *net.UDPConn
 	DialDocker func(ctx context.Context) (net.Conn, error)
 	Names      Names
-	Queries    *Queries // counts them; may be nil
+	Queries    *Queries // query counters; may be nil
 	Log        logrus.FieldLogger
 }
 
@@ -54,13 +56,13 @@ type Server struct {
 	forwarder forwarder
 }
 
-// Queries counts those of many servers.
+// Queries contains query counters, which several servers can share.
 type Queries struct {
-	Answered atomic.Uint64 // by us
-	Passed   atomic.Uint64 // on to Docker's resolver
+	Answered atomic.Uint64 // answered by the plugin
+	Passed   atomic.Uint64 // forwarded to Docker's resolver
 }
 
-// count counts a query after answer.
+// count counts a query, given the results of answer.
 func (q *Queries) count(reply []byte, pass bool) {
 	switch {
 	case q == nil:
@@ -71,7 +73,7 @@ func (q *Queries) count(reply []byte, pass bool) {
 	}
 }
 
-// New returns a server that Run starts.
+// New returns a Server. Call Run to start it.
 func New(cfg Config) *Server {
 	s := &Server{cfg: cfg}
 	s.forwarder = forwarder{docker: cfg.Docker, answer: func(reply []byte, client netip.AddrPort) {
@@ -81,11 +83,13 @@ func New(cfg Config) *Server {
 	return s
 }
 
-// arrived is how long queries may still come in when the server ends: they were sent before, and nobody else has them.
+// shutdownGrace is how long a server keeps reading after it is told to stop. Queries that were already redirected to it
+// would otherwise be lost.
 const arrived = 50 * time.Millisecond
 
-// Run serves until ctx ends, and then who has asked already, or until somebody closes a socket. Neither is an error. It closes
-// all sockets, and leaves no goroutine behind.
+// Run serves queries until ctx is canceled or a socket is closed; neither is an error. After ctx is canceled, it still
+// answers the queries that it has already received. Before returning, it closes all sockets and waits for all of its
+// goroutines.
 func (s *Server) Run(ctx context.Context) error {
 	defer context.AfterFunc(ctx, func() {
 		end := time.Now().Add(arrived)
@@ -101,7 +105,8 @@ func (s *Server) Run(ctx context.Context) error {
 	return errors.Join(udpErr, tcpErr)
 }
 
-// until serves by one protocol. If that ends before its time, so does the other.
+// runProtocol runs the serve loop of one protocol. If the loop ends for any reason other than the shutdown deadline,
+// the other protocol is stopped as well.
 func (s *Server) until(serve func() error) error {
 	err := serve()
 	if errors.Is(err, os.ErrDeadlineExceeded) {
@@ -118,13 +123,13 @@ func (s *Server) close() {
 	_, _ = s.cfg.UDP.Close(), s.cfg.TCP.Close()
 }
 
-// send sends an answer by UDP. If that fails, the client asks again.
+// send sends a UDP reply. Errors are ignored, because the client retries.
 func (s *Server) send(reply []byte, client netip.AddrPort) {
 	_, _, _ = s.cfg.UDP.WriteMsgUDPAddrPort(reply, s.cfg.Source, client)
 }
 
-// serveUDP answers one query after the other: that takes less time than to start a
-// goroutine, and bounds what a flood can use.
+// serveUDP answers queries sequentially. This is faster than starting a goroutine for each query, and limits the
+// resources that a flood can consume.
 func (s *Server) serveUDP() error {
 	for {
 		if err := s.receive(); err != nil {
@@ -160,33 +165,32 @@ func (s *Server) receive() error {
 	return nil
 }
 
-// buffers hold packets of any size. Only who has a packet to read takes one.
+// buffers is a pool of buffers that fit any UDP packet. A buffer is taken only when a packet is ready to be read.
 var buffers = sync.Pool{New: func() any { return new([maxUDP]byte) }}
 
-// waitReadable waits until a packet or an error can be read, which needs no buffer.
+// waitReadable blocks until a packet or an error can be read, without holding a buffer.
 func waitReadable(conn syscall.Conn) error {
 	raw, err := conn.SyscallConn()
 	if err != nil {
 		return err
 	}
 	return raw.Read(func(fd uintptr) bool {
-		// Errors of poll show again when somebody reads.
+		// An error from poll is reported by the read that follows.
 		n, err := unix.Poll([]unix.PollFd{{Fd: int32(fd), Events: unix.POLLIN}}, 0)
 		return n != 0 || err != nil && err != unix.EINTR
 	})
 }
 
 const (
-	// maxQuery is the size of the largest query that is read. One name and some
-	// options fit well; it is also the size that every path carries in one piece.
+	// maxQuery is the size of the largest query that the server accepts. It is ample for one name and some options, and
+	// is also the size that every path carries without fragmentation.
 	maxQuery = 1232
 	// maxUDP is the largest payload of a UDP packet over IPv4.
 	maxUDP = 65507
 )
 
-// answer answers a message of a client. If that is for Docker's resolver to do,
-// pass is true. Neither reply nor pass: the message deserves no answer. The reply
-// may lie in the memory of the message.
+// answer returns the reply to a client's message, or sets forward if Docker's resolver must answer it. If there is no
+// reply and forward is false, the message should be dropped. The reply may reuse the memory of message.
 func answer(names Names, message []byte, tcp bool) (reply []byte, pass bool) {
 	var query dns.Msg
 	err := query.Unpack(message)
@@ -196,7 +200,7 @@ func answer(names Names, message []byte, tcp bool) (reply []byte, pass bool) {
 	case query.Opcode != dns.OpcodeQuery && len(message) <= maxQuery:
 		return nil, true
 	case err != nil || len(message) > maxQuery || len(query.Question) != 1 || countOptions(&query) > 1:
-		query.Question, query.Extra = nil, nil // they may be broken
+		query.Question, query.Extra = nil, nil // these sections may be malformed
 		return pack(respond(&query, dns.RcodeFormatError), message), false
 	}
 	records, known := lookup(names, query.Question[0])
@@ -220,7 +224,7 @@ func answer(names Names, message []byte, tcp bool) (reply []byte, pass bool) {
 	return pack(response, message), false
 }
 
-// serverFailure answers a query that could not be passed on.
+// serverFailure returns a SERVFAIL reply for a query that could not be forwarded.
 func serverFailure(message []byte) []byte {
 	var query dns.Msg
 	if query.Unpack(message) != nil {
@@ -232,7 +236,7 @@ func serverFailure(message []byte) []byte {
 func respond(query *dns.Msg, rcode int) *dns.Msg {
 	response := new(dns.Msg).SetReply(query)
 	response.Rcode = rcode
-	// glibc takes an empty answer without it for a referral, and asks the next server.
+	// Without this flag, glibc treats an empty answer as a referral and queries the next server.
 	response.RecursionAvailable = true
 	if opt := query.IsEdns0(); opt != nil {
 		response.SetEdns0(maxQuery, opt.Do())
@@ -240,10 +244,10 @@ func respond(query *dns.Msg, rcode int) *dns.Msg {
 	return response
 }
 
-// pack writes a response, into memory if it fits.
+// pack encodes a response, using memory as the buffer if it is large enough.
 func pack(response *dns.Msg, memory []byte) []byte {
 	packed, err := response.PackBuffer(memory[:cap(memory)])
-	if err != nil { // a container has a name that no message can hold
+	if err != nil { // a container's name cannot be encoded in DNS
 		response.Answer = nil
 		response.Rcode = dns.RcodeServerFailure
 		packed, _ = response.PackBuffer(nil)
@@ -261,9 +265,13 @@ func countOptions(m *dns.Msg) int {
 	return n
 }
 
-// lookup returns the records that answer a question, of the types of which Docker's resolver has answers of its own (moby,
-// daemon/libnetwork/resolver.go, serveDNS). A known name may have none of them. The domain of that name may have all the
-// other types elsewhere: who asks for a certificate looks for SOA and TXT, and a proxy bears the names of domains.
+// lookup returns the records that answer a question. It handles only the record types that Docker's resolver also
+// answers itself (moby, daemon/libnetwork/resolver.go, serveDNS). A known name may have no records of the requested
+// type.
+//
+// Other types are forwarded even for a known name, because a real domain of that name may exist. For example, a proxy
+// container may have domain names as aliases, while a client that requests a certificate looks up the SOA and TXT
+// records of those domains.
 func lookup(names Names, q dns.Question) (records []dns.RR, known bool) {
 	name := unescape(strings.TrimSuffix(q.Name, "."))
 	if name == "" || q.Qclass != dns.ClassINET && q.Qclass != dns.ClassANY {
@@ -274,9 +282,9 @@ func lookup(names Names, q dns.Question) (records []dns.RR, known bool) {
 		var addrs []netip.Addr
 		addrs, known = names.Lookup(name, q.Qtype == dns.TypeAAAA)
 		records = appendAddrs(records, q.Name, addrs)
-		// Many clients take the first one: share the load.
+		// Many clients use only the first address, so shuffle to spread the load.
 		rand.Shuffle(len(records), func(i, j int) { records[i], records[j] = records[j], records[i] })
-	case dns.TypeMX: // none: mail goes to the address
+	case dns.TypeMX: // an empty answer makes mailers use the address records
 		_, known = names.Lookup(name, false)
 	case dns.TypePTR:
 		if addr, ok := parseReverse(strings.ToLower(name)); ok {
@@ -288,7 +296,7 @@ func lookup(names Names, q dns.Question) (records []dns.RR, known bool) {
 	return records, known
 }
 
-// unescape undoes the escapes of zone files (\X and \DDD), with which the library reads names.
+// unescape decodes the zone file escapes (\X and \DDD) that the dns library uses in names.
 func unescape(name string) string {
 	if !strings.Contains(name, `\`) {
 		return name
@@ -328,7 +336,7 @@ func header(name string, rrtype uint16) dns.RR_Header {
 	return dns.RR_Header{Name: name, Rrtype: rrtype, Class: dns.ClassINET, Ttl: ttl}
 }
 
-// parseReverse returns the address that a name in in-addr.arpa or ip6.arpa is for.
+// parseReverse returns the address that a name in in-addr.arpa or ip6.arpa represents.
 func parseReverse(name string) (netip.Addr, bool) {
 	var text string
 	if digits, ok := strings.CutSuffix(name, ".in-addr.arpa"); ok {
@@ -336,7 +344,7 @@ func parseReverse(name string) (netip.Addr, bool) {
 		slices.Reverse(labels)
 		text = strings.Join(labels, ".")
 	} else if digits, ok := strings.CutSuffix(name, ".ip6.arpa"); ok && len(digits) == 63 {
-		// The digits are at even places, the last one first.
+		// The hex digits are at the even positions, in reverse order.
 		var b strings.Builder
 		for i := 62; i >= 0; i -= 2 {
 			b.WriteByte(digits[i])
@@ -352,7 +360,7 @@ func parseReverse(name string) (netip.Addr, bool) {
 	if err != nil {
 		return netip.Addr{}, false
 	}
-	// There is one way to write it, so this finds what else is wrong.
+	// An address has exactly one reverse name, so a round trip detects any other malformation.
 	back, err := dns.ReverseAddr(addr.String())
 	return addr, err == nil && back == name+"."
 }

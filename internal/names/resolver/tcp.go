@@ -15,14 +15,15 @@ import (
 )
 
 const (
-	// maxClients is how many clients are served by TCP at a time. One more takes the
-	// place of the one that has asked nothing for the longest time.
+	// maxClients is the maximum number of concurrent TCP clients. An additional client evicts the one that has been
+	// idle the longest.
 	maxClients = 128
-	// acceptPause follows a failure to accept, as when the process has too many files.
+	// acceptPause is the delay after Accept fails, for example because the process is out of file descriptors.
 	acceptPause = 100 * time.Millisecond
 )
 
-// serveTCP serves until nobody can connect any more, and then the last clients for some time.
+// serveTCP accepts clients until the listener is closed or its deadline passes. It then gives the remaining clients
+// drainTimeout to finish.
 func (s *Server) serveTCP() error {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
@@ -48,7 +49,7 @@ func (s *Server) serveTCP() error {
 	}
 }
 
-// clients are those served at the moment.
+// clients is the set of connected TCP clients.
 type clients struct {
 	running sync.WaitGroup
 	places  chan struct{}
@@ -57,7 +58,7 @@ type clients struct {
 	open map[*client]context.CancelFunc
 }
 
-// serve starts to serve a client, and ends another one if there is no place.
+// serve starts serving a client, and evicts another client if all slots are taken.
 func (s *clients) serve(ctx context.Context, c *client) {
 	select {
 	case s.places <- struct{}{}:
@@ -91,32 +92,31 @@ func (s *clients) endOldest() {
 			oldest = c
 		}
 	}
-	if oldest != nil { // else one has just ended
+	if oldest != nil { // otherwise a client has just finished, which frees a slot
 		s.open[oldest]()
 	}
 }
 
 const (
-	// clientTimeout is how long a client may take for its next query, as at Docker's
-	// resolver.
+	// clientTimeout is how long the server waits for a client's next query. Docker's resolver uses the same value.
 	clientTimeout = 8 * time.Second
-	// dialTimeout is for a connection to Docker's resolver.
+	// dialTimeout is the time limit for connecting to Docker's resolver.
 	dialTimeout = 2 * time.Second
-	// writeTimeout is for clients that do not read.
+	// writeTimeout is the time limit for a write, in case a client does not read.
 	writeTimeout = 2 * time.Second
 )
 
-// A client asks by TCP. With its first query that is not for us it gets a
-// connection to Docker's resolver for itself. Both end together.
+// client is a TCP client. When the first of its queries must be forwarded, it gets a dedicated connection to Docker's
+// resolver. The two connections are closed together.
 type client struct {
 	cfg  Config
 	conn *net.TCPConn
 
-	docker  net.Conn // nil: not needed yet
+	docker  net.Conn // nil until a query is forwarded
 	answers sync.WaitGroup
 
-	writing sync.Mutex   // keeps answers apart
-	asked   atomic.Int64 // when, in ns
+	writing sync.Mutex   // serializes replies
+	asked   atomic.Int64 // time of the last query, in Unix nanoseconds
 }
 
 func newClient(cfg Config, conn *net.TCPConn) *client {
@@ -130,7 +130,7 @@ func (c *client) serve(ctx context.Context) {
 	defer context.AfterFunc(ctx, func() { _ = c.conn.Close() })()
 	for c.serveQuery(ctx) == nil {
 	}
-	// Some clients end their side before they have all answers.
+	// Some clients close their side of the connection before they have received all replies.
 	if c.docker != nil {
 		_ = c.docker.SetReadDeadline(time.Now().Add(dockerTimeout))
 		if half, ok := c.docker.(interface{ CloseWrite() error }); ok {
@@ -161,7 +161,8 @@ func (c *client) serveQuery(ctx context.Context) error {
 	return c.write(reply)
 }
 
-// connect connects the client to Docker's resolver, and passes its answers back.
+// connect opens the client's connection to Docker's resolver, unless it is already open, and starts relaying the
+// replies.
 func (c *client) connect(ctx context.Context) error {
 	if c.docker != nil {
 		return nil
@@ -197,7 +198,7 @@ func (c *client) write(reply []byte) error {
 	return writeMessage(c.conn, reply)
 }
 
-// readMessage reads a message that follows its length.
+// readMessage reads a length-prefixed DNS message.
 func readMessage(r io.Reader, limit int) ([]byte, error) {
 	length := make([]byte, 2)
 	if _, err := io.ReadFull(r, length); err != nil {

@@ -10,17 +10,18 @@ import (
 )
 
 const (
-	// ttl is short, since a container may get another address at any time.
+	// ttl is the TTL of the plugin's records, in seconds. It is short because a container's address can change at any
+	// time.
 	ttl = 2
-	// dockerTTL is the TTL of all records that Docker's resolver has itself (moby, daemon/libnetwork/resolver.go).
+	// dockerTTL is the TTL of all records that Docker's resolver answers itself (moby, daemon/libnetwork/resolver.go).
 	dockerTTL = 600
 )
 
 var dockerTTLField = binary.BigEndian.AppendUint32(nil, dockerTTL)
 
-// shortenTTLs gives our TTL to Docker's own records for addresses in isthmus networks. Docker answers for the names of Swarm
-// services, and for local containers that the directory does not know yet. A proxy would otherwise use these addresses for ten
-// minutes. The reply is changed in place, and all its other bytes stay the same.
+// shortenTTLs lowers the TTL to ttl in Docker's own records for addresses in isthmus networks. Docker answers for the
+// names of Swarm services, and for local containers that are not in the directory yet. A proxy would otherwise cache
+// these addresses for ten minutes. The reply is modified in place, and only the TTL fields change.
 func shortenTTLs(names Names, reply []byte) {
 	const headerSize = 12
 	if len(reply) < headerSize || !bytes.Contains(reply, dockerTTLField) {
