@@ -1,8 +1,9 @@
-// Package paths finds out whether containers of this host and of others reach each other, and how well.
+// Package paths monitors whether local containers can reach the containers on other hosts, and measures the quality of
+// each path.
 //
-//	paths.go     visits each host, and keeps what is known of the path there
-//	measure.go   looks for lost packets and damaged segments
-//	problems.go  says what that comes to: the fault of each path, or that this host is alone
-//	turns.go     pure: whose turn it is, and what lost packets mean
-//	probe/       the packets themselves
+//	paths.go     probes each host and stores the state of the path to it
+//	measure.go   measures packet loss and detects broken TCP segmentation offload
+//	problems.go  derives the fault of each path, and whether this host is isolated
+//	turns.go     pure functions that schedule probes and evaluate packet loss
+//	probe/       sends and answers the probe packets
 package paths

@@ -12,31 +12,32 @@ import (
 )
 
 const (
-	measureBound = 5 * time.Second // by one way
-	deafSeries   = 3               // packets to a host that did not answer any yet: its release may not know them
+	measureBound = 5 * time.Second // time limit for one measurement over one route
+	deafSeries   = 3               // series length for a host that has never answered one; its release may not support them
 
-	// tunnelMost is what VXLAN takes at most from a packet, over IPv6.
+	// maxVXLANOverhead is the largest VXLAN overhead, which occurs over IPv6.
 	tunnelMost = 70
 )
 
-// measured is what series of packets showed of a path.
+// measurements contains the results of the loss and offload measurements on a path.
 type measured struct {
-	ways      map[string]*way // by kind
-	bulk      time.Time       // when long segments were sent last
-	damaged   time.Time       // since when they do not arrive; zero: they do
-	lost      time.Time       // when they last did not
-	elsewhere netip.Addr      // from which it answers
+	ways      map[string]*way // by kind; see path.kinds
+	bulk      time.Time       // when the last offload probe was sent
+	damaged   time.Time       // when offload probes started to fail; zero if they succeed
+	lost      time.Time       // when an offload probe last failed
+	elsewhere netip.Addr      // the unexpected address from which the host answers, if any
 }
 
-// way is how packets of containers get to a host. A pair of hosts may have several, for different networks.
+// routeStats contains the measurements for one route that container packets take to a host. A pair of hosts may use
+// several routes, for different networks.
 type way struct {
 	out, in loss
 	trip    time.Duration
 	at      time.Time
-	told    bool // by the other host
+	told    bool // the last measurement was reported by the other host
 }
 
-// doubt reports that another look is due soon.
+// suspect reports whether the measurements indicate a fault, so that the path should be probed again soon.
 func (m *measured) doubt() bool {
 	for _, w := range m.ways {
 		if w.out.Doubt() || w.in.Doubt() {
@@ -46,8 +47,8 @@ func (m *measured) doubt() bool {
 	return !m.damaged.IsZero()
 }
 
-// kinds are those of the ways in use. What goes by IPIP, GRE or no tunnel is measured beside the tunnel: their devices are for
-// packets of containers alone.
+// kinds returns the kinds of routes that are in use. IPIP, GRE and direct routes are all measured outside any tunnel,
+// because IPIP and GRE devices carry only container packets.
 func (to *path) kinds() (out []string) {
 	for _, kind := range probe.Tunnels {
 		if to.Tunnels[kind] {
@@ -73,8 +74,8 @@ func (p *Watch) wayOf(to *path, kind string) probe.Way {
 	return probe.Way{To: to.Address}
 }
 
-// measure sends small packets, of which the path may lose some, and long segments of TCP, which a NIC may damage. fits is the
-// largest packet that arrived; 0: none did.
+// measure sends a series of small packets to measure loss, and large TCP segments to detect NICs that corrupt them.
+// fits is the size of the largest MTU probe that arrived, or 0 if none did.
 func (p *Watch) measure(ctx context.Context, to path, visit turn, fits int) {
 	if fits == 0 {
 		p.findElsewhere(ctx, to)
@@ -90,8 +91,8 @@ func (p *Watch) measure(ctx context.Context, to path, visit turn, fits int) {
 	}
 }
 
-// toldLately reports whether the other host measured a way since this one would have: a series shows both directions, so one of
-// them is enough.
+// recentlyReported reports whether the other host has measured a route within the current probe interval. A series
+// measures both directions, so only one of the two hosts needs to send one.
 func (p *Watch) toldLately(to *path, kind string) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -114,9 +115,9 @@ func (p *Watch) countLost(ctx context.Context, to *path, kind string, n int) {
 	c, err := p.Prober.CountLost(ctx, p.wayOf(to, kind), n)
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if err != nil { // whether nothing arrives is known otherwise
+	if err != nil { // total loss is detected by the other probes
 		if w := to.ways[kind]; w != nil && late(w.at, time.Now()) {
-			delete(to.ways, kind) // the host may run an earlier release now, and no series will end what the last ones showed
+			delete(to.ways, kind) // the host may have been downgraded, and no new series would clear the old results
 		}
 		return
 	}
@@ -125,7 +126,7 @@ func (p *Watch) countLost(ctx context.Context, to *path, kind string, n int) {
 	w.in.Add(w.at, c.Arrived, c.Back)
 }
 
-// Counted takes in what another host found out about a way between both.
+// SeriesReported records the result of a series that another host sent to this host.
 func (p *Watch) Counted(from cluster.HostID, by string, c probe.Count) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -142,7 +143,7 @@ func (p *Watch) Counted(from cluster.HostID, by string, c probe.Count) {
 	}
 }
 
-// came notes that packets went by a way, and back, just now.
+// recordRoundTrip records that packets have just made a round trip over a route.
 func (p *Watch) came(to *path, kind string, trip time.Duration, told bool) *way {
 	if to.ways == nil {
 		to.ways = map[string]*way{}
@@ -170,7 +171,7 @@ func (p *Watch) sendBulk(ctx context.Context, to path, by probe.Way) {
 	switch {
 	case err != nil:
 		if late(to.lost, to.bulk) {
-			to.damaged = time.Time{} // see countLost
+			to.damaged = time.Time{} // see measureLoss
 		}
 		p.Log.WithField("host", to.Info.Name).WithError(err).Debug("cannot determine whether large TCP segments arrive")
 	case arrived:
@@ -182,7 +183,7 @@ func (p *Watch) sendBulk(ctx context.Context, to path, by probe.Way) {
 	}
 }
 
-// findElsewhere learns whether a host that seems silent answers from another address.
+// findReplyAddr checks whether a host that seems unresponsive is answering from a different address.
 func (p *Watch) findElsewhere(ctx context.Context, to path) {
 	if cluster.Relayed(to.Address.Addr()) {
 		return
@@ -197,7 +198,7 @@ func (p *Watch) findElsewhere(ctx context.Context, to path) {
 	}
 }
 
-// AnswerBy is the overlay by which a host gets answers.
+// ReplyRoute returns the overlay route on which to send replies to a host.
 func (p *Watch) AnswerBy(host cluster.HostID) probe.Way {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -12,12 +12,12 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-// Problems lists the hosts that are alive, and whose containers are out of reach.
+// Problems returns the problems of the paths to hosts that are alive.
 func (p *Watch) Problems(now time.Time) []problem.Problem {
 	return report.PathProblems(p.here(), p.Known(now))
 }
 
-// Known lists what is known of all paths, sorted by the names of the hosts.
+// Statuses returns the status of all paths, sorted by host name.
 func (p *Watch) Known(now time.Time) (out []report.PathStatus) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -48,7 +48,7 @@ func (p *Watch) Known(now time.Time) (out []report.PathStatus) {
 	return out
 }
 
-// fault names what is wrong with a way, the worst first.
+// fault returns the most severe fault of a route, or "" if there is none.
 func (to *path) fault(kind string, missed func(time.Time) bool, now time.Time) string {
 	var t tunnel
 	if i := slices.Index(probe.Tunnels[:], kind); i >= 0 {
@@ -60,7 +60,7 @@ func (to *path) fault(kind string, missed func(time.Time) bool, now time.Time) s
 	switch {
 	case missed(to.answered) && to.elsewhere.IsValid():
 		return "detour"
-	case missed(to.answered) && to.asked.Sub(to.answered) > tryGood+2*time.Second: // its packets arrive here
+	case missed(to.answered) && to.asked.Sub(to.answered) > tryGood+2*time.Second: // the host's own probes still arrive
 		return "cut-out"
 	case missed(to.answered), kind == "wireguard" && missed(to.encrypted), missed(t.sent) && missed(t.came):
 		return "cut"
@@ -70,7 +70,7 @@ func (to *path) fault(kind string, missed func(time.Time) bool, now time.Time) s
 		return "cut-in"
 	case to.carries > 0 && to.carries < to.size, to.back > 0 && to.back < to.size:
 		return "narrow"
-	case !to.damaged.IsZero() && late(to.damaged, to.lost): // seen again: a plugin may be replaced in the midst of a probe
+	case !to.damaged.IsZero() && late(to.damaged, to.lost): // require a repeated failure, because a plugin may be upgraded during a probe
 		return "offload"
 	case w != nil && (w.out.Lasts() || w.in.Lasts()):
 		return "loss"
@@ -82,8 +82,9 @@ func (p *Watch) here() report.Here {
 	return report.Here{Addr: p.Addr, VXLAN: p.Port, Link: p.Underlay.Current().Name}
 }
 
-// Alone reports whether none of several hosts answers: it is this one that is cut off. Gossip may take minutes to find that
-// out, since a member that nobody confirms its doubts to trusts the others rather than itself (Lifeguard in memberlist).
+// Isolated reports whether there are several other hosts and none of them answers, which means that this host is the
+// one that is partitioned. Gossip can take minutes to detect this, because a member whose suspicions are not confirmed
+// trusts the other members more than itself (Lifeguard in memberlist).
 func (p *Watch) Alone(others []cluster.Member, now time.Time) bool {
 	return alone(others, p.silent(now))
 }
@@ -92,7 +93,7 @@ func alone(others []cluster.Member, silent map[cluster.HostID]bool) bool {
 	return len(others) > 1 && !slices.ContainsFunc(others, func(m cluster.Member) bool { return m.State == cluster.Alive && !silent[m.ID] })
 }
 
-// silent returns the hosts that do not answer, though gossip has them as alive.
+// unresponsive returns the hosts that do not answer probes although gossip considers them alive.
 func (p *Watch) silent(now time.Time) map[cluster.HostID]bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -107,7 +108,7 @@ func (p *Watch) silent(now time.Time) map[cluster.HostID]bool {
 			}
 		}
 	}
-	if lately > noneOf && answered == 0 { // nor would the others, whose turn is later
+	if lately > noneOf && answered == 0 { // assume that the hosts that have not been probed yet would not answer either
 		for id := range out {
 			out[id] = true
 		}

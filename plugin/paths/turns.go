@@ -8,53 +8,55 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// Up to fewHosts others, a host visits each as soon as that is due. More of them take turns, one every 2 s from 80 on, so that it
-// costs no more to have a thousand. A fault is then found first where containers are talking.
+// With up to fewHosts other hosts, each path is probed as soon as it is due. With more hosts, probes are rate limited,
+// down to one every 2 s for 80 or more hosts, so that a thousand hosts cost no more than that. Faults are then detected
+// first on the paths that containers are using.
 const (
 	fewHosts = 20
 	turnMost = 2 * time.Second
 )
 
-// idleAfter is how long containers send nothing before a path gets short series, and long segments only once in that time. Both are
-// much of what an idle host sends, and tell of faults that hurt nobody yet.
+// idleAfter is how long a path must carry no container traffic before it counts as idle. An idle path gets short
+// series, and only one offload probe per idleAfter. These probes make up much of an idle host's traffic, and detect
+// faults that do not affect anything yet.
 const idleAfter = 5 * time.Minute
 
-// dueHost is one whose path is due.
+// dueHost is a host whose path is due to be probed.
 type dueHost struct {
 	ID    cluster.HostID
-	Last  time.Time // visit
-	Doubt bool      // whether the path is well
-	Talks bool      // with containers here
-	Idle  bool      // the path has carried nothing of containers for idleAfter
-	Bulk  time.Time // when long segments went there last
+	Last  time.Time // when the path was last probed
+	Doubt bool      // the path may be faulty
+	Talks bool      // local containers have recently sent to the host
+	Idle  bool      // the path has carried no container traffic for idleAfter
+	Bulk  time.Time // when the last offload probe was sent
 }
 
-// turn says what to send to a host.
+// probeSpec specifies the probes to send to a host.
 type turn struct {
 	ID      cluster.HostID
-	Packets int  // small ones, of which some may get lost
-	Bulk    bool // long segments, too
+	Packets int  // length of the series that measures loss
+	Bulk    bool // also send an offload probe
 }
 
-// Sizes of a series of packets. Of twenty, one at least is lost with a probability of 46 % where 3 % are, so that a few visits
-// find that out. A hundred then tell how many.
+// Series lengths, in packets. At a loss rate of 3%, a series of 20 loses at least one packet with a probability of 46%,
+// so a few series detect the loss. Series of 100 then measure the rate.
 const (
 	seriesFew  = 20
 	seriesMany = 4
 	seriesIdle = 2
 	seriesLong = 100
 
-	bulkEvery = 25 * time.Second // to one host
-	bulkTurn  = 8                // of so many turns one has long segments
+	bulkEvery = 25 * time.Second // interval between offload probes to one host
+	bulkTurn  = 8                // when rate limited, one in this many probes includes an offload probe
 )
 
-// turns says whose turn it is. The zero value is ready for use.
+// scheduler decides which hosts to probe next. The zero value is ready to use.
 type turns struct {
 	next time.Time
 	n    int
 }
 
-// Take chooses some of the hosts that are due, of all that there are. It changes their order.
+// Take selects the hosts to probe now from those that are due. all is the total number of hosts. Take reorders due.
 func (t *turns) Take(now time.Time, all int, due []dueHost) (out []turn) {
 	if all <= fewHosts {
 		for _, h := range due {
@@ -68,7 +70,7 @@ func (t *turns) Take(now time.Time, all int, due []dueHost) (out []turn) {
 	}
 	gap := min(time.Duration(all)*10*time.Second/(fewHosts*fewHosts), turnMost)
 	if now.Sub(t.next) > time.Minute {
-		t.next = now // nothing is made up for
+		t.next = now // do not catch up on missed slots
 	}
 	for ; len(due) > 0 && !now.Before(t.next); t.next = t.next.Add(gap) {
 		best := 0
@@ -86,7 +88,8 @@ func (t *turns) Take(now time.Time, all int, due []dueHost) (out []turn) {
 	return out
 }
 
-// rank is smaller for those who come first this time. Every third turn is for all alike.
+// rank returns the priority of a host in the current slot; lower values come first. In every third slot, all hosts have
+// the same priority.
 func (t *turns) rank(h dueHost) int {
 	switch {
 	case t.n%3 == 1 && h.Doubt, t.n%3 == 2 && h.Talks:
@@ -104,17 +107,17 @@ func length(h dueHost, usual int) int {
 	return usual
 }
 
-// A full queue drops many packets at once, and a good path one in thousands. So a path loses packets only if these were lost
-// again and again.
+// A full queue drops many packets at once, and even a good path drops one in several thousand. A path therefore counts
+// as lossy only if it loses packets repeatedly.
 const (
 	lossShown = 0.015
-	lossSent  = 300 // packets at least
+	lossSent  = 300 // minimum number of packets sent
 	lossLasts = 18 * time.Second
-	lossKept  = 8 // series
-	lossOver  = 2 // so many without a loss end it
+	lossKept  = 8 // number of series to keep
+	lossOver  = 2 // this many consecutive series without loss clear the fault
 )
 
-// loss remembers the newest series of packets that went one way.
+// loss stores the results of the most recent series in one direction.
 type loss struct{ series []series }
 
 type series struct {
@@ -122,13 +125,13 @@ type series struct {
 	sent, lost int
 }
 
-// Add notes a series.
+// Add records the result of a series.
 func (l *loss) Add(at time.Time, sent, arrived int) {
 	l.series = append(l.series, series{at, sent, sent - arrived})
 	l.series = l.series[max(0, len(l.series)-lossKept):]
 }
 
-// Part is that of the packets that got lost, from 0 to 1.
+// Rate returns the fraction of packets that were lost, from 0 to 1.
 func (l *loss) Part() float64 {
 	sent, lost := l.count()
 	return float64(lost) / float64(max(sent, 1))
@@ -141,12 +144,12 @@ func (l *loss) count() (sent, lost int) {
 	return sent, lost
 }
 
-// Doubt reports that some were lost lately: a closer look is due.
+// Recent reports whether packets were lost recently, which calls for a more precise measurement.
 func (l *loss) Doubt() bool {
 	return slices.ContainsFunc(l.series[max(0, len(l.series)-lossOver):], func(s series) bool { return s.lost > 0 })
 }
 
-// Lasts reports whether the path loses packets all the time.
+// Persistent reports whether the path loses packets persistently.
 func (l *loss) Lasts() bool {
 	lossy := slices.DeleteFunc(slices.Clone(l.series), func(s series) bool { return s.lost == 0 })
 	sent, _ := l.count()

@@ -37,7 +37,7 @@ func (pr *Prober) confirmSizeLimit(ctx context.Context, to netip.AddrPort, small
 	for range pairsMost {
 		pair := [2]int{small, large}
 		for _, i := range random.Perm(len(pair)) {
-			p := probe{kind: probeAsk, length: uint16(pair[i] - headers(to.Addr()))} // without a host, for the shortest answer
+			p := probe{kind: probeAsk, length: uint16(pair[i] - headers(to.Addr()))} // omit the host ID to get the shortest reply
 			rand.Read(p.nonce[:])
 			unanswered[p.nonce] = pair[i]
 			// EMSGSIZE reports a large probe that the kernel or a router refused. It may be the previous probe.

@@ -17,7 +17,7 @@ import (
 // socketOptions sets how a socket fragments its datagrams.
 type socketOptions = func(network, address string, c syscall.RawConn) error
 
-// headers is what IP and UDP add to a payload.
+// headers returns the combined size of the IP and UDP headers for an address.
 func headers(a netip.Addr) int {
 	if a.Unmap().Is4() {
 		return 20 + 8
@@ -25,11 +25,9 @@ func headers(a netip.Addr) int {
 	return 40 + 8
 }
 
-// TryMTU sends a datagram that is an IP packet of exactly size bytes, never
-// fragmented, and waits for the
-// peer to answer it: at most three tries within 0.9 s, or ctx. Without an error
-// the path to the peer carries packets of that size. Of the way back only the
-// answer tells.
+// ProbeMTU sends an unfragmented IP packet of exactly size bytes and waits for the peer's reply. It tries up to three
+// times within 0.9 s, or until ctx is canceled. A nil error means that the path to the peer carries packets of that
+// size. The reverse path is not tested, but the Answer describes it.
 func (pr *Prober) TryMTU(ctx context.Context, to netip.AddrPort, size int) (Answer, error) {
 	to = unmap(to)
 	answer, err := pr.tryMTU(ctx, to, size, neverFragment)
@@ -56,7 +54,7 @@ func (pr *Prober) tryMTU(ctx context.Context, to netip.AddrPort, size int, how s
 	defer conn.Close()
 	defer context.AfterFunc(ctx, func() { conn.Close() })()
 
-	answer := make([]byte, probeNamed) // longer than any
+	answer := make([]byte, probeNamed) // larger than any reply
 	for try := range probeTries {
 		if _, err := conn.Write(datagram); err != nil {
 			return none, explainProbe(ctx, to, size, try == 0, err)
@@ -78,8 +76,8 @@ func (pr *Prober) tryMTU(ctx context.Context, to netip.AddrPort, size int, how s
 	return none, fmt.Errorf("no answer to %d probes (the path MTU is lower, or a firewall drops UDP port %d)", probeTries, to.Port())
 }
 
-// explainProbe translates what the kernel says of a probe. Before anything was
-// sent it can only speak of the own link or route, later of what routers reported.
+// explainProbe adds an explanation to a socket error. An error on the first write can only come from the local
+// interface or route. Later errors come from ICMP messages sent by routers.
 func explainProbe(ctx context.Context, to netip.AddrPort, size int, first bool, err error) error {
 	switch {
 	case ctx.Err() != nil:
@@ -94,9 +92,8 @@ func explainProbe(ctx context.Context, to netip.AddrPort, size int, first bool, 
 	return err
 }
 
-// neverFragment makes datagrams leave whole, with DF, or fail. The MTU that a
-// route has, or that the kernel remembers, counts for IPv6 alone: there it drops
-// the larger packets of tunnels (ip6_fragment in net/ipv6/ip6_output.c).
+// neverFragment sets DF, so that a datagram is either sent whole or fails. The route's MTU and the kernel's cached path
+// MTU apply only to IPv6, where the kernel also drops larger tunnel packets (ip6_fragment in net/ipv6/ip6_output.c).
 func neverFragment(network, _ string, c syscall.RawConn) error {
 	return control(c, func(fd int) error {
 		if network == "udp6" {
@@ -106,7 +103,7 @@ func neverFragment(network, _ string, c syscall.RawConn) error {
 	})
 }
 
-// likeTunnels lets datagrams of IPv4 be cut into fragments, here and by routers.
+// likeTunnels allows IPv4 datagrams to be fragmented, both locally and by routers, as tunnel packets are.
 func likeTunnels(network, address string, c syscall.RawConn) error {
 	if network == "udp6" {
 		return neverFragment(network, address, c)
@@ -116,8 +113,8 @@ func likeTunnels(network, address string, c syscall.RawConn) error {
 	})
 }
 
-// Loses reports whether a tunnel's packets of a size do not reach a peer, whole or in fragments, although small packets do.
-// It takes at most 3 s, and returns false if the result is not certain.
+// DropsSize reports whether tunnel packets of the given size fail to reach a peer, whole or in fragments, although
+// small packets arrive. It takes at most 3 s, and returns false if the result is uncertain.
 func (pr *Prober) Loses(ctx context.Context, to netip.AddrPort, size int) bool {
 	const small = 576
 	if to = unmap(to); size <= small || size > 65535 {
@@ -127,9 +124,9 @@ func (pr *Prober) Loses(ctx context.Context, to netip.AddrPort, size int) bool {
 	return err == nil && pr.confirmSizeLimit(ctx, to, small, size, likeTunnels) == nil
 }
 
-// FitMTU finds the largest size from low to high that TryMTU lets through,
-// by bisection. It fails when not even low passes, when a result below high cannot be confirmed, or with ctx.
-// A size that is lost takes 0.9 s, so from 576 to 1500 it needs at most 12 s.
+// FindMTU uses binary search to find the largest size between low and high for which ProbeMTU succeeds. It fails if
+// even low does not get through, if a result below high cannot be confirmed, or if ctx is canceled. Each size that is
+// lost takes 0.9 s, so a search from 576 to 1500 takes at most 12 s.
 func (pr *Prober) FitMTU(ctx context.Context, to netip.AddrPort, low, high int) (int, error) {
 	if _, err := pr.TryMTU(ctx, to, low); err != nil {
 		return 0, err

@@ -10,35 +10,37 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
-// A probe shows what the path to a host carries. It is a datagram of
+// A probe is a datagram with the following fields (sizes in bytes):
 //
 //	magic 4 | kind 1 | length 2 | nonce 8 | HMAC-SHA256 32 | host 16 | zeros up to length
 //
-// and is answered with
+// The reply is:
 //
-//	magic 4 | kind 1 | length 2 | nonce 8 | records 8 | carries 2 | tunnels 3 × 2 | HMAC-SHA256 32
+//	magic 4 | kind 1 | length 2 | nonce 8 | records 8 | MTU 2 | tunnels 3 × 2 | HMAC-SHA256 32
 //
-// which is no longer, so that a forged source gains nothing. The first release sends zeros for
-// the host, and neither it nor the answer to it has records, carries and tunnels.
+// A reply is never longer than its probe, so a spoofed source address gains no amplification. Release 0.1.0 sends zeros
+// in the host field, and replies from or to that release omit records, MTU and tunnels.
 //
-// Those of a series (see Count) have a number at the end of the nonce, and as answer
+// The probes of a series (see Count) have a sequence number at the end of the nonce. Their reply is:
 //
 //	magic 4 | kind 1 | length 2 | nonce 8 | arrived 2 | HMAC-SHA256 32
 //
-// Releases before them do not answer these. What a series showed is told in the end, in the same form with
-// sent 2 | arrived 2 | back 2 | microseconds of a round trip 4.
+// Releases that predate series do not reply to them. After a series, the sender reports the result in the same format,
+// with these fields in place of arrived:
+//
+//	sent 2 | arrived 2 | returned 2 | RTT in microseconds 4
 const (
 	probeAsk    = 'p'
-	probeAck    = 'a' // of or to the first release
+	probeAck    = 'a' // reply from or to release 0.1.0
 	probeAnswer = 'A'
-	probeTunnel = 't' // comes as a frame of an overlay, and is not answered
-	probeCount  = 'c' // one of a series, which comes by either way, and is answered by the same
-	probeListen = 'l' // long segments of TCP follow by the overlay that it came by, see SendSegments
-	probeGot    = 'g' // answers both
-	probeTold   = 'T' // what a series showed
+	probeTunnel = 't' // arrives in an overlay frame, and gets no reply
+	probeCount  = 'c' // part of a series; the reply takes the same route as the probe
+	probeListen = 'l' // announces an offload probe on the same overlay; see SendSegments
+	probeGot    = 'g' // reply to probeCount and probeListen
+	probeTold   = 'T' // the result of a series
 	probeHead   = 4 + 1 + 2 + 8
-	probeShort  = probeHead + sha256.Size // length of an acknowledgement
-	probeNamed  = probeShort + 16         // length of a probe that says who asks
+	probeShort  = probeHead + sha256.Size // length of a probeAck
+	probeNamed  = probeShort + 16         // length of a probe that includes the sender's host ID
 
 	probeTries = 3
 	probeWait  = 300 * time.Millisecond
@@ -46,26 +48,27 @@ const (
 
 type probe struct {
 	kind   byte
-	length uint16 // of the asking datagram's UDP payload
+	length uint16 // UDP payload length of the request
 	nonce  [8]byte
-	host   [16]byte // that asks. No secret proves it: it only chooses of whom the answer tells
+	host   [16]byte // the sender's ID; not authenticated, and only selects the host that the reply describes
 	answer Answer
-	got    uint16 // probes of the series that arrived so far
-	count  Count  // without From
+	got    uint16 // number of probes of the series that have arrived so far
+	count  Count  // From is not transmitted
 }
 
-// asks reports whether a kind has the length that it says, and names who asks.
+// isRequest reports whether probes of this kind are requests, which are padded to their length field and contain the
+// sender's host ID.
 func asks(kind byte) bool {
 	return kind == probeAsk || kind == probeTunnel || kind == probeCount || kind == probeListen
 }
 
-// Answer is what a host tells another one that tries the path to it.
+// Answer is a host's reply to an MTU probe.
 type Answer struct {
-	Told    bool   // false: it is of the first release, which tells nothing
-	Records uint64 // how new the asker's records are there, as the asker counts
-	Carries int    // the largest packet that got from there to the asker; 0: that is not known
-	// Tunnels has for each of the global Tunnels how long ago something of the asker came there by it. On the wire it has
-	// milliseconds, up to a minute.
+	Told    bool   // false if the host runs release 0.1.0, whose reply has no other fields
+	Records uint64 // version of the prober's records that the replying host has
+	Carries int    // path MTU from the replying host to the prober; 0 if unknown
+	// Tunnels contains, for each entry of the package variable Tunnels, the time since the replying host last received
+	// a packet from the prober through that tunnel. It is transmitted in milliseconds, and capped at about a minute.
 	Tunnels [len(Tunnels)]time.Duration
 }
 
@@ -105,7 +108,7 @@ func probeMAC(key, head []byte) []byte {
 	return mac.Sum(nil)
 }
 
-// parseProbe accepts only what encode makes with the same key.
+// parseProbe decodes a probe. It accepts only the output of encode with the same key.
 func parseProbe(key, b []byte) (probe, bool) {
 	if len(b) < probeShort || !bytes.HasPrefix(b, []byte(transport.ProbeMagic)) {
 		return probe{}, false

@@ -1,11 +1,11 @@
-// Package probe has the packets by which hosts measure the paths between them. They go by the port of the transport, or by the
-// tunnels that containers use, and are signed with the cluster's key.
+// Package probe sends and answers the packets with which hosts measure the paths between them. Probes use either the
+// transport's port or the tunnels that carry container traffic, and are signed with the cluster key.
 //
-//	probe.go     what they look like
-//	mtu.go       how large a packet gets through
-//	compare.go   whether packets are lost because of their size
-//	series.go    how many are lost, and whether tunnels are open
-//	segments.go  whether a NIC damages long segments of TCP
+//	probe.go     the wire format
+//	mtu.go       path MTU discovery
+//	compare.go   confirms that packets are lost because of their size
+//	series.go    measures packet loss, and checks that tunnels are not blocked
+//	segments.go  offload probes, which detect NICs that corrupt large TCP segments
 package probe
 
 import (
@@ -22,19 +22,21 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
-// Watch knows the paths of this host, and is told what the probes of others show. Its methods must not block.
+// Monitor holds the state of this host's paths, and is notified of probes from other hosts. Its methods must not block.
 type Watch interface {
-	// Tell says what a host that probes the path to this one shall know.
+	// AnswerTo returns the reply for a host that probes the path to this host.
 	Tell(asker cluster.HostID) Answer
-	// Tunnelled is called when a probe of a host came by a tunnel.
+	// TunnelProbeReceived is called when a probe from a host arrives through a tunnel.
 	Tunnelled(from cluster.HostID)
-	// AnswerBy is the overlay by which a host gets answers to what came by one; without a VNI it gets none.
+	// ReplyRoute returns the overlay route for replies to probes that a host sent through an overlay. If its VNI is 0,
+	// no reply is sent.
 	AnswerBy(cluster.HostID) Way
-	// Counted is called with what a series of another host showed, see CountLost. That came by vxlan, wireguard or neither ("direct").
+	// SeriesReported is called with the result of a series that another host sent; see MeasureLoss. by is the route
+	// that the series took: "vxlan", "wireguard" or "direct".
 	Counted(from cluster.HostID, by string, count Count)
 }
 
-// Prober sends the probes of one host, and answers those of others.
+// Prober sends this host's probes, and answers the probes of other hosts.
 type Prober struct {
 	wire  *transport.Transport
 	dial  func(context.Context, netip.AddrPort, socketOptions) (net.Conn, error) // opens the sockets of MTU probes
@@ -43,12 +45,12 @@ type Prober struct {
 
 	answers   listeners
 	arrivals  arrivals
-	tunnel    *os.File   // nil: see listenTunnel
-	pieces    *os.File   // the same: see listenSegments
-	listening sync.Mutex // held while pieces is in use
+	tunnel    *os.File   // may be nil; see listenTunnel
+	pieces    *os.File   // may be nil; see listenSegments
+	listening sync.Mutex // held while offload is in use
 }
 
-// Open opens the sockets for what comes by tunnels.
+// Open returns a Prober, and opens the sockets that receive probes from tunnels.
 func Open(wire *transport.Transport, log logrus.FieldLogger) (_ *Prober, err error) {
 	pr := &Prober{wire: wire, dial: wire.DialUDP, log: log}
 	if pr.tunnel, err = listenTunnel(); err == nil {
@@ -61,31 +63,32 @@ func Open(wire *transport.Transport, log logrus.FieldLogger) (_ *Prober, err err
 	return pr, nil
 }
 
-// AnswerFor has the probes of other hosts answered with what a Watch knows. It comes before Run.
+// SetMonitor starts answering the probes of other hosts with information from the Monitor. It must be called before
+// Run.
 func (pr *Prober) AnswerFor(w Watch) {
 	pr.watch = w
 	pr.wire.AnswerProbes(pr)
 }
 
-// Run takes what comes by tunnels until ctx ends, and closes the sockets.
+// Run receives probes from tunnels until ctx is canceled, and then closes the sockets.
 func (pr *Prober) Run(ctx context.Context) error {
 	context.AfterFunc(ctx, pr.Close)
 	pr.receiveTunnel(ctx)
 	return nil
 }
 
-// Close closes the sockets, unless Run did.
+// Close closes the sockets. It is needed only if Run is not called.
 func (pr *Prober) Close() {
-	pr.tunnel.Close() // a nil one says so
+	pr.tunnel.Close() // closing a nil *os.File only returns an error
 	pr.pieces.Close()
 }
 
 func (pr *Prober) host() cluster.HostID { return pr.wire.Host() }
 
-// key is the one that this host signs with.
+// key returns the key with which this host signs probes.
 func (pr *Prober) key() []byte { return pr.wire.DatagramKeys()[0] }
 
-// parse finds the key that a probe was signed with.
+// parse decodes a probe, and returns the key that it was signed with.
 func (pr *Prober) parse(b []byte) (probe, []byte, bool) {
 	for _, key := range pr.wire.DatagramKeys() {
 		if p, ok := parseProbe(key, b); ok {
@@ -95,7 +98,7 @@ func (pr *Prober) parse(b []byte) (probe, []byte, bool) {
 	return probe{}, nil, false
 }
 
-// AnswerProbe takes a probe that came to the port of the transport, and returns the answer, if it gets one.
+// AnswerProbe handles a probe that arrived on the transport's port. It returns the reply, or nil if there is none.
 func (pr *Prober) AnswerProbe(b []byte, from netip.AddrPort) []byte {
 	p, key, ok := pr.parse(b)
 	asker := cluster.HostID(hex.EncodeToString(p.host[:]))

@@ -14,27 +14,29 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Containers give the kernel long pieces of TCP, without checksums. The NIC cuts them into segments and adds the sums, also of
-// what is inside of a tunnel. Where that fails, small packets pass and connections hang. So hosts also send each other such a
-// piece, by the device of an overlay. It is for nobody: see emptyPacket.
+// Containers pass large TCP packets without checksums to the kernel (GSO packets). The NIC splits them into segments
+// and computes the checksums, even for packets inside a tunnel. If this offload is broken, small packets get through
+// but connections hang. To detect this, hosts send each other an offload probe, which is a GSO packet sent through an
+// overlay's VXLAN device. Its IP destination has no receiver; see emptyPacket.
 //
-// The device finds a host by the MAC that a frame is for. This MAC gets an entry in its table for that moment, which would go by
-// itself if the process ended. If it leads to several hosts just then, each knows its own piece.
+// The VXLAN device selects the remote host by the frame's destination MAC. The probe's MAC therefore gets a temporary
+// forwarding entry, which expires by itself if the process exits. If the entry briefly leads to several hosts, each
+// host recognizes the probe that is meant for it.
 const (
-	idleType    = unix.ETH_P_802_EX1 + 1 // nobody sends that
-	segments    = 3                      // in a piece
-	segmentWait = time.Second            // for all of them
-	segmentHead = 14 + 20 + 20           // Ethernet, IPv4, TCP
+	idleType    = unix.ETH_P_802_EX1 + 1 // an EtherType that is never sent
+	segments    = 3                      // number of segments in an offload probe
+	segmentWait = time.Second            // time limit for receiving all segments
+	segmentHead = 14 + 20 + 20           // Ethernet, IPv4 and TCP headers
 	vnetHead    = 10                     // struct virtio_net_hdr
-	pieceMost   = 64<<10 + 1<<10         // with headers
+	pieceMost   = 64<<10 + 1<<10         // size of the largest GSO packet, including headers
 	auxdata     = 20                     // struct tpacket_auxdata
 	needsSum    = 1                      // VIRTIO_NET_HDR_F_NEEDS_CSUM
 	isTCP       = 1                      // VIRTIO_NET_HDR_GSO_TCPV4
-	sumLater    = 1 << 3                 // TP_STATUS_CSUMNOTREADY: a NIC would add it, and none was on the way
+	sumLater    = 1 << 3                 // TP_STATUS_CSUMNOTREADY: the packet passed no NIC that would have added the checksum
 )
 
-// SendSegments reports whether long segments of TCP get to a host by an overlay, whose device here has that name, and are whole
-// there. None of them is a longer packet than mtu says. An error says that nobody can tell.
+// SendSegments sends an offload probe through the named VXLAN device, and reports whether its TCP segments arrived
+// intact. No segment is larger than mtu. An error means that the result is unknown.
 func (pr *Prober) SendSegments(ctx context.Context, by Way, device string, mtu int) (bool, error) {
 	arrived, err := pr.sendSegments(ctx, by, device, mtu)
 	if err != nil {
@@ -82,7 +84,7 @@ func (pr *Prober) sendSegments(ctx context.Context, by Way, device string, mtu i
 		return false, errors.Join(errors.New("no answer"), ctx.Err())
 	}
 	entry := &netlink.Neigh{
-		LinkIndex: link.Index, Family: unix.AF_BRIDGE, State: netlink.NUD_REACHABLE, Flags: netlink.NTF_SELF, // not permanent: the driver leaves it alone
+		LinkIndex: link.Index, Family: unix.AF_BRIDGE, State: netlink.NUD_REACHABLE, Flags: netlink.NTF_SELF, // not permanent, so the driver ignores it
 		IP: by.To.Addr().Unmap().AsSlice(), HardwareAddr: tunnelTo[:],
 	}
 	if err := netlink.NeighAppend(entry); err != nil {
@@ -100,9 +102,10 @@ func (pr *Prober) sendSegments(ctx context.Context, by Way, device string, mtu i
 	return false, ctx.Err()
 }
 
-// piece is one of TCP in a frame, whose acknowledgement says how long it is, and whose data repeats the nonce.
+// gsoPacket builds the frame for an offload probe. Its TCP acknowledgment number contains the payload length, and its
+// payload repeats the nonce.
 func piece(mtu int, from []byte, nonce [8]byte) []byte {
-	each := min(mtu-40, 20<<10) &^ 7 // an IP packet has 64 kB at most
+	each := min(mtu-40, 20<<10) &^ 7 // an IP packet is limited to 64 kB
 	b := make([]byte, vnetHead+segmentHead, vnetHead+segmentHead+segments*each)
 	b[0], b[1] = needsSum, isTCP
 	for i, v := range []int{segmentHead, each, 14 + 20, 16} {
@@ -118,7 +121,7 @@ func piece(mtu int, from []byte, nonce [8]byte) []byte {
 	binary.BigEndian.PutUint16(ip[2:], uint16(40+segments*each))
 	binary.BigEndian.PutUint16(ip[10:], ^fold(sum(ip[:20])))
 	binary.BigEndian.PutUint32(tcp[8:], uint32(segments*each))
-	tcp[12], tcp[13] = 5<<4, 1<<4 // length, ACK
+	tcp[12], tcp[13] = 5<<4, 1<<4 // data offset and the ACK flag
 	binary.BigEndian.PutUint16(tcp[16:], fold(sum(ip[12:20])+unix.IPPROTO_TCP+uint32(20+segments*each)))
 	for range segments * each / 8 {
 		b = append(b, nonce[:]...)
@@ -138,8 +141,8 @@ func sendPiece(link *net.Interface, b []byte) error {
 	return unix.Sendto(fd, b, 0, &unix.SockaddrLinklayer{Protocol: networkOrder(unix.ETH_P_IP), Ifindex: link.Index})
 }
 
-// awaitSegments answers 0 once it listens at a link, and 1 when a whole piece with that nonce came there. Meanwhile it listens to
-// nobody else.
+// awaitSegments receives an offload probe on an interface. It calls answer with 0 when it starts listening, and with 1
+// when all segments with the nonce have arrived intact. Only one offload probe can be received at a time.
 func (pr *Prober) awaitSegments(link int, nonce [8]byte, answer func(got uint16)) error {
 	if !pr.listening.TryLock() {
 		return errors.New("the offload probe of another host is in progress")
@@ -169,8 +172,9 @@ func (pr *Prober) awaitSegments(link int, nonce [8]byte, answer func(got uint16)
 	return nil
 }
 
-// listenSegments opens the socket for them, which gets nothing until it is bound to a VXLAN device. There it gets what is for the
-// host itself: the packets of containers are gone by then. It is nil without CAP_NET_RAW.
+// listenSegments opens the socket for offload probes. The socket receives nothing until it is bound to a VXLAN device.
+// It then receives only packets for the host itself, because container packets have been delivered before that point.
+// Without CAP_NET_RAW, the result is nil.
 func listenSegments() (*os.File, error) {
 	fd, err := unix.Socket(unix.AF_PACKET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, 0)
 	if errors.Is(err, unix.EPERM) {
@@ -195,7 +199,7 @@ func bindPacket(f *os.File, kind uint16, link int) error {
 	})
 }
 
-// readSegment reads a packet, and whether it has no checksum yet.
+// readSegment reads a packet, and reports whether its checksum has not been computed yet.
 func readSegment(f *os.File, b []byte) (packet []byte, whole bool, err error) {
 	c, err := f.SyscallConn()
 	if err != nil {
@@ -211,13 +215,14 @@ func readSegment(f *os.File, b []byte) (packet []byte, whole bool, err error) {
 	if err = errors.Join(err, failed); err != nil {
 		return nil, false, err
 	}
-	if oobn >= unix.CmsgLen(4) { // tp_status comes first
+	if oobn >= unix.CmsgLen(4) { // tp_status is the first field
 		whole = binary.NativeEndian.Uint32(oob[unix.CmsgLen(0):])&sumLater != 0
 	}
 	return b[:n], whole, nil
 }
 
-// segmentOf returns how long the piece is, and how much of it is in this packet; 0: nothing, or it is damaged.
+// segmentOf returns the total payload length of the offload probe, and the number of payload bytes in this packet. Both
+// are 0 if the packet is corrupt or is not part of the probe.
 func segmentOf(ip []byte, nonce [8]byte, whole bool) (length, data int) {
 	if len(ip) < 48 || ip[0] != 0x45 || ip[9] != unix.IPPROTO_TCP || [6]byte(ip[40:]) != [6]byte(nonce[:6]) {
 		return 0, 0
@@ -232,7 +237,7 @@ func segmentOf(ip []byte, nonce [8]byte, whole bool) (length, data int) {
 	return int(binary.BigEndian.Uint32(ip[28:])), size - 40
 }
 
-// sum adds the words of b, at most 64 kB, as RFC 1071 has it.
+// sum adds up the 16-bit words of b for the Internet checksum (RFC 1071). b must not exceed 64 kB.
 func sum(b []byte) (s uint32) {
 	for ; len(b) > 1; b = b[2:] {
 		s += uint32(binary.BigEndian.Uint16(b))

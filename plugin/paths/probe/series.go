@@ -21,29 +21,30 @@ import (
 )
 
 const (
-	seriesGap  = 100 * time.Millisecond // between two groups: all at once would only show how long the queues are
-	seriesOf   = 10                     // packets at once, as TCP begins (RFC 6928): to wake up for each costs hosts more than the packet
-	seriesWait = time.Second            // for the last answers, since busy hosts are slow
-	seriesLife = 10 * time.Second       // for which the other host remembers one
+	seriesGap  = 100 * time.Millisecond // delay between bursts; one large burst would only measure queue lengths
+	seriesOf   = 10                     // packets per burst, like TCP's initial window (RFC 6928); a wakeup costs more than a packet
+	seriesWait = time.Second            // how long to wait for the last replies, since busy hosts are slow
+	seriesLife = 10 * time.Second       // how long the receiver remembers a series
 )
 
-// Way is how small packets get to another host.
+// Route specifies how to send probes to another host.
 type Way struct {
-	To  netip.AddrPort // the VTEP with the port of VXLAN, or else the host's own port, which may be one inside of WireGuard
-	VNI uint32         // of an overlay that both hosts have; 0: by no VXLAN
+	To  netip.AddrPort // the VTEP and VXLAN port, or the host's transport address, which may be inside WireGuard
+	VNI uint32         // VNI of an overlay that both hosts have; 0 to send without VXLAN
 }
 
-// Count is what became of a series of small packets, and of the answer to each.
+// Count is the result of a series of small probes, each of which gets a reply.
 type Count struct {
-	Sent    int // up to the newest of which an answer tells: nobody knows on which way the ones after it were lost
-	Arrived int // there
+	Sent    int // probes up to the last answered one; later probes may have been lost in either direction
+	Arrived int // probes that reached the other host
 	Back    int
-	Trip    time.Duration // round trip of those that waited for no other
-	From    netip.Addr    // who answered, if no VXLAN did
+	Trip    time.Duration // RTT of the probes that were not queued behind others
+	From    netip.Addr    // source address of the replies, unless they came through VXLAN
 }
 
-// CountLost sends n small packets, ten at a time, which the other host answers by the same way, and tells it what came of them, so that
-// one of both needs to look. An error says that no answer came: all are lost, or that host runs a release that does not know them.
+// MeasureLoss sends a series of n small probes in bursts of ten, which the other host answers over the same route. It
+// then reports the result to that host, so that only one of the two needs to measure. If no reply arrives, it returns
+// an error; either all probes were lost, or the host runs a release that does not support series.
 func (pr *Prober) CountLost(ctx context.Context, by Way, n int) (Count, error) {
 	count, err := pr.countLost(ctx, by, n)
 	if err == nil && count.Back == 0 {
@@ -71,7 +72,7 @@ func (pr *Prober) countLost(ctx context.Context, by Way, n int) (Count, error) {
 		mu.Lock()
 		defer mu.Unlock()
 		i := int(binary.BigEndian.Uint16(a.nonce[6:]))
-		if i >= n || sent[i].IsZero() { // or the network doubled it
+		if i >= n || sent[i].IsZero() { // out of range, or a duplicate reply
 			return
 		}
 		trips, sent[i] = append(trips, time.Since(sent[i])), time.Time{}
@@ -109,12 +110,12 @@ func (pr *Prober) countLost(ctx context.Context, by Way, n int) (Count, error) {
 	}
 	count.Arrived = min(max(count.Arrived, count.Back), count.Sent)
 	if p.kind, p.count = probeTold, count; count.Back > 0 {
-		_ = send(p) // who does not hear of it looks itself
+		_ = send(p) // if the report is lost, the other host measures by itself
 	}
 	return count, nil
 }
 
-// newProbe has a nonce that others of a series may continue.
+// newProbe returns a probe with a random nonce whose last two bytes are left for a sequence number.
 func (pr *Prober) newProbe(kind byte) probe {
 	p := probe{kind: kind, length: probeNamed}
 	rand.Read(p.nonce[:6])
@@ -122,13 +123,13 @@ func (pr *Prober) newProbe(kind byte) probe {
 	return p
 }
 
-// listeners wait for the answers to their series.
+// listeners dispatches replies to the series that are waiting for them.
 type listeners struct {
 	mu  sync.Mutex
 	all map[[6]byte]func(probe, netip.Addr)
 }
 
-// listen calls f for each answer, until the function that it returns is called.
+// listen calls f for each reply with the given nonce, until the returned function is called.
 func (l *listeners) listen(nonce [8]byte, f func(answer probe, from netip.Addr)) (end func()) {
 	id := [6]byte(nonce[:6])
 	l.mu.Lock()
@@ -153,7 +154,7 @@ func (l *listeners) tell(p probe, from netip.Addr) {
 	}
 }
 
-// arrivals counts what comes here of the series of other hosts.
+// arrivals counts the probes that have arrived from each series of another host.
 type arrivals struct {
 	mu     sync.Mutex
 	series map[[6]byte]*arrived
@@ -189,7 +190,7 @@ func (a *arrivals) count(nonce [8]byte, from cluster.HostID, by string) uint16 {
 	return s.n
 }
 
-// end forgets a series: what it showed is heard once.
+// end removes and returns a series, so that its result is accepted only once.
 func (a *arrivals) end(nonce [8]byte) *arrived {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -208,25 +209,28 @@ func (pr *Prober) told(p probe) {
 // Tunnels are the kinds of tunnels between hosts.
 var Tunnels = [...]string{"vxlan", "ipip", "gre"}
 
-// A firewall may let the hosts' own port pass and drop tunnels. So hosts also send each other packets by the way that those
-// of containers take. They get no answer. The other host tells when the newest came (Answer.Tunnels).
+// A firewall may allow the transport's port but drop tunnel traffic. Hosts therefore also send each other probes
+// through the tunnels that containers use. These probes get no direct reply. Instead, the other host reports when the
+// last one arrived (Answer.Tunnels).
 //
-// By VXLAN that is a probe in a frame of an overlay that both have. Two choices keep these frames from everybody else. Their
-// EtherType is for private use (IEEE 802, local experimental 1), so the socket that waits for them costs other packets
-// nothing. Their destination is that of LLDP, which the device itself receives, below a bridge too: bridges forward nothing
-// to it (br_handle_frame in Linux).
+// For VXLAN, the probe is sent in a frame of an overlay that both hosts have. Two choices keep these frames from
+// affecting anything else. Their EtherType is for private use (IEEE 802 Local Experimental 1), so the listening socket
+// adds no cost to other packets. Their destination is the LLDP multicast address, which the VXLAN device receives
+// itself even as a bridge port, because bridges do not forward frames to that address (br_handle_frame in Linux).
 const tunnelType = unix.ETH_P_802_EX1
 
 var tunnelTo = cluster.MAC{0x01, 0x80, 0xc2, 0, 0, 0x0e}
 
-// By IPIP and GRE it is an empty IPv4 packet. A device there has one sender, so that its counter tells of it. The host then
-// drops the packet without a word, since it is in no group for experiments (224.0.0.254, protocol 254: RFC 4727).
+// For IPIP and GRE, the probe is an empty IPv4 packet. Each such device has only one sender, so its receive counter
+// shows that the probe arrived. The host then silently drops the packet, because it has not joined the experimental
+// multicast group (224.0.0.254, protocol 254; RFC 4727).
 var (
 	emptyPacket = []byte{0x45, 0, 0, 20, 0, 0, 0, 0, 1, 254, 0xd7, 0xee, 0, 0, 0, 0, 224, 0, 0, 254}
-	emptyByGRE  = append([]byte{0, 0, 8, 0}, emptyPacket...) // no options, IPv4 follows: RFC 2784
+	emptyByGRE  = append([]byte{0, 0, 8, 0}, emptyPacket...) // GRE header without options, for an IPv4 payload (RFC 2784)
 )
 
-// listenTunnel opens the socket for these frames; nil without CAP_NET_RAW, which only tests lack.
+// listenTunnel opens the socket for probes that arrive through VXLAN. It returns nil without CAP_NET_RAW, which happens
+// only in tests.
 func listenTunnel() (*os.File, error) {
 	fd, err := unix.Socket(unix.AF_PACKET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, int(networkOrder(tunnelType)))
 	switch {
@@ -238,8 +242,8 @@ func listenTunnel() (*os.File, error) {
 	return os.NewFile(uintptr(fd), "tunnel probes"), nil
 }
 
-// TryTunnel sends a small packet to a VTEP by one of Tunnels, as those of containers are sent. Port and VNI are for VXLAN.
-// An error says that it did not leave.
+// ProbeTunnel sends a small probe to a VTEP, encapsulated like a container packet. kind is one of Tunnels. The port and
+// the VNI are used only for VXLAN. An error means that the probe could not be sent.
 func (pr *Prober) TryTunnel(ctx context.Context, kind string, vtep netip.AddrPort, vni uint32) error {
 	var conn net.Conn
 	var err error
@@ -267,22 +271,22 @@ func (pr *Prober) TryTunnel(ctx context.Context, kind string, vtep netip.AddrPor
 	return nil
 }
 
-// frame puts a probe of a host into an overlay.
+// frame encapsulates a probe in an Ethernet frame and a VXLAN header.
 func frame(vni uint32, from cluster.HostID, payload []byte) []byte {
-	b := binary.BigEndian.AppendUint32(nil, 1<<27) // a VNI follows: RFC 7348, section 5
+	b := binary.BigEndian.AppendUint32(nil, 1<<27) // the I flag, which marks the VNI as valid (RFC 7348, section 5)
 	b = binary.BigEndian.AppendUint32(b, vni<<8)
 	b = append(append(b, tunnelTo[:]...), tunnelFrom(from)...)
 	b = binary.BigEndian.AppendUint16(b, tunnelType)
 	return append(b, payload...)
 }
 
-// tunnelFrom is any local MAC.
+// tunnelFrom returns an arbitrary locally administered MAC to use as the source of a host's probes.
 func tunnelFrom(host cluster.HostID) []byte {
 	id, _ := hex.DecodeString(string(host)[:10])
 	return append([]byte{2}, id...)
 }
 
-// receiveTunnel takes these frames until ctx ends.
+// receiveTunnel handles the probes that arrive through VXLAN until ctx is canceled.
 func (pr *Prober) receiveTunnel(ctx context.Context) {
 	b := make([]byte, 2048)
 	for pr.tunnel != nil {
@@ -311,7 +315,7 @@ func (pr *Prober) receiveTunnel(ctx context.Context) {
 	}
 }
 
-// answerTunnel answers a probe that came by the overlay of a link.
+// answerTunnel answers a probe that arrived on the VXLAN device with the interface index link.
 func (pr *Prober) answerTunnel(by Way, p probe, key []byte, link int) {
 	answer := func(got uint16) {
 		b := frame(by.VNI, pr.host(), probe{kind: probeGot, length: p.length, nonce: p.nonce, got: got}.encode(key))
@@ -329,7 +333,7 @@ func (pr *Prober) answerTunnel(by Way, p probe, key []byte, link int) {
 	}
 }
 
-// readFrom reads a packet, and by which link it came.
+// readFrom reads a packet, and returns the index of the interface on which it arrived.
 func readFrom(f *os.File, b []byte) (n, link int, err error) {
 	c, err := f.SyscallConn()
 	if err != nil {
