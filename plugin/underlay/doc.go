@@ -1,3 +1,4 @@
-// Package underlay finds out how other hosts reach this one: by which address and link, through which router, and whether relays or
-// another machine with the same address are in between.
+// Package underlay determines how other hosts reach this host. It finds the underlay address and interface, detects
+// NAT, maintains connections to relays, and detects other machines that use the same address. It also diagnoses why a
+// host does not respond.
 package underlay

@@ -22,7 +22,7 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/disk"
 )
 
-// link is an interface of this host.
+// link is a network interface of this host.
 type link struct {
 	name     string
 	mtu      int
@@ -31,18 +31,19 @@ type link struct {
 	addrs    []netip.Prefix // in the kernel's order
 }
 
-// Find finds the underlay address and its link. was is the one in use: of several addresses, it stays.
+// Find returns the underlay address and its interface. was is the underlay that is currently in use, and is preferred
+// if several addresses qualify.
 func Find(ctx context.Context, k kernel.Kernel, how config.Advertise, was kernel.UnderlayLink) (kernel.UnderlayLink, error) {
 	current := was.Addr
 	if was.Relayed() {
 		direct := was
 		direct.Addr, direct.Inside, direct.Router, direct.Forwarded = was.Inside, netip.Addr{}, netip.Addr{}, false
-		// Others know it by no address of its own, and it sends from that of the best route.
+		// Other hosts do not know a relayed host by a local address, so it can simply follow the best default route.
 		if best, err := k.LinkTowards(ctx, netip.Addr{}); err == nil && best.Name != was.Name && best.Addr.Is4() {
 			direct = best
 		}
 		u, err := Find(ctx, k, how, direct)
-		if err == nil && how == (config.Advertise{}) { // else the user says how it is reached
+		if err == nil && how == (config.Advertise{}) { // otherwise ADVERTISE determines how the host is reached
 			u.Addr, u.Inside, u.Router, u.Forwarded = was.Addr, u.Addr, was.Router, true
 		}
 		return u, err
@@ -66,7 +67,7 @@ func Find(ctx context.Context, k kernel.Kernel, how config.Advertise, was kernel
 	if err != nil || !slices.ContainsFunc(links, func(l link) bool { return l.loopback && l.name == u.Name }) {
 		return u, err
 	}
-	// An address of the host and of no link: packets leave by the link of the default route.
+	// The address is on the loopback interface, so packets leave through the interface of the default route.
 	via, err := wayOut(ctx, k, was)
 	switch {
 	case err == nil:
@@ -79,15 +80,16 @@ func Find(ctx context.Context, k kernel.Kernel, how config.Advertise, was kernel
 	return u, nil
 }
 
-// sharedSpace is what providers have between themselves and their customers (RFC 6598).
+// sharedSpace is the shared address space for carrier-grade NAT (RFC 6598).
 var sharedSpace = netip.MustParsePrefix("100.64.0.0/10")
 
 func public(a netip.Addr) bool {
 	return a.IsGlobalUnicast() && !a.IsPrivate() && !sharedSpace.Contains(a)
 }
 
-// behindRouter reports whether an address that no link has may be that of a router which translates this host's own. A host
-// that has a public one itself is not behind any: there it is a mistake.
+// behindNAT reports whether address, which is not on any local interface, could be the public address of a NAT router
+// that translates own. A host that has a public address itself is not behind NAT, so the mismatch is a configuration
+// error there.
 func behindRouter(own, address netip.Addr) bool {
 	return own.IsValid() && own.Is4() == address.Is4() && !public(own) && public(address)
 }
@@ -105,7 +107,7 @@ func hostLinks() ([]link, error) {
 		l := link{name: i.Name, mtu: i.MTU, mac: i.HardwareAddr.String(), loopback: i.Flags&net.FlagLoopback != 0}
 		addrs, err := i.Addrs()
 		if err != nil {
-			continue // gone meanwhile
+			continue // the interface has just been removed
 		}
 		for _, a := range addrs {
 			if n, ok := a.(*net.IPNet); ok {
@@ -119,8 +121,8 @@ func hostLinks() ([]link, error) {
 	return out, nil
 }
 
-// pick finds the address that how means. Among several it keeps
-// current, else takes the first, IPv4 before IPv6.
+// pick returns the address that the ADVERTISE setting selects. If several match, it prefers current, then the first
+// IPv4 address, then the first IPv6 address.
 func pick(how config.Advertise, links []link, current netip.Addr) (kernel.UnderlayLink, error) {
 	var found []kernel.UnderlayLink
 	for _, l := range links {
@@ -128,7 +130,7 @@ func pick(how config.Advertise, links []link, current netip.Addr) (kernel.Underl
 			u := kernel.UnderlayLink{Name: l.name, MTU: l.mtu, Addr: p.Addr(), MAC: l.mac}
 			switch {
 			case how.Addr.IsValid():
-				// All of a loopback's network is the host's own.
+				// Every address in a loopback interface's subnet is local.
 				if how.Addr == p.Addr() || l.loopback && p.Contains(how.Addr) {
 					u.Addr = how.Addr
 					return u, nil
@@ -152,7 +154,8 @@ func pick(how config.Advertise, links []link, current netip.Addr) (kernel.Underl
 	return kernel.UnderlayLink{}, fmt.Errorf("find the underlay: no address of this host matches ADVERTISE=%s; see ip address", how)
 }
 
-// Last is the underlay of the last run. With it, networks work although the host's own network is not up yet.
+// Last returns the underlay that the previous run stored. It lets networks work at boot, before the host's own network
+// is up.
 func Last(dir string) (kernel.UnderlayLink, bool) {
 	var u kernel.UnderlayLink
 	b, err := os.ReadFile(filepath.Join(dir, "underlay"))
@@ -173,8 +176,9 @@ func Store(dir string, u kernel.UnderlayLink) error {
 	return nil
 }
 
-// unadvertised finds the underlay where the user names none. The default route says which address it is at first, and when
-// that is gone. In between it says nothing: a VPN or a phone takes it, and leads to no other host. See also Detour.
+// unadvertised finds the underlay if ADVERTISE is not set. The default route selects the address at the first start,
+// and again if that address disappears. Otherwise, changes of the default route are ignored, because a VPN or a
+// tethered phone may take over the default route without leading to the other hosts. See also Failover.
 func unadvertised(ctx context.Context, k kernel.Kernel, was kernel.UnderlayLink) (kernel.UnderlayLink, error) {
 	u, err := wayOut(ctx, k, was)
 	if was.Addr.IsValid() && !was.Addr.IsLoopback() && (err != nil || u.Addr != was.Addr) {
@@ -193,7 +197,7 @@ func unadvertised(ctx context.Context, k kernel.Kernel, was kernel.UnderlayLink)
 			}
 		}
 	}
-	if err == nil && !u.Addr.IsValid() { // its link has a route left, and no address
+	if err == nil && !u.Addr.IsValid() { // the interface still has a route, but no address
 		u, err = k.LinkTowards(ctx, netip.Addr{})
 	}
 	switch {
@@ -201,13 +205,14 @@ func unadvertised(ctx context.Context, k kernel.Kernel, was kernel.UnderlayLink)
 		return kernel.UnderlayLink{}, fmt.Errorf("find the underlay from the default route: %w; set ADVERTISE if this host has no default route", err)
 	case !u.Addr.IsValid():
 		return kernel.UnderlayLink{}, errors.New("find the underlay from the default route: there is no default route yet; set ADVERTISE if this host will not have one")
-	case was.Addr.Is4() && u.Addr.Is6(): // the other hosts are not reached from there
+	case was.Addr.Is4() && u.Addr.Is6(): // the other hosts could not be reached over IPv6
 		return kernel.UnderlayLink{}, fmt.Errorf("find the underlay from the default route: the default route of %s is gone; set ADVERTISE if this host should switch to %s", was.Addr, u.Addr)
 	}
 	return u, nil
 }
 
-// wayOut is the link of a default route: the one in use as long as it has one, else that of the best.
+// defaultRouteLink returns an interface with a default route. It prefers the interface that is in use, and otherwise
+// returns the interface of the best default route.
 func wayOut(ctx context.Context, k kernel.Kernel, was kernel.UnderlayLink) (kernel.UnderlayLink, error) {
 	best, err := k.LinkTowards(ctx, netip.Addr{})
 	if err != nil || was.Name == "" || best.Name == was.Name {
@@ -219,7 +224,7 @@ func wayOut(ctx context.Context, k kernel.Kernel, was kernel.UnderlayLink) (kern
 	return best, nil
 }
 
-// holder finds the link that is up and has an address.
+// linkWithAddr returns the interface that is up and has the address a.
 func holder(links []kernel.Device, a netip.Addr) (kernel.Device, bool) {
 	for _, l := range links {
 		if l.Up && slices.ContainsFunc(l.Addrs, func(p netip.Prefix) bool { return p.Addr() == a }) {
@@ -229,14 +234,14 @@ func holder(links []kernel.Device, a netip.Addr) (kernel.Device, bool) {
 	return kernel.Device{}, false
 }
 
-// Move is a change of the underlay, in words for people. As an error, it ends an instance that has to begin anew with another
-// address.
+// Change describes a change of the underlay. It is also an error, which stops the plugin instance so that it restarts
+// with the new address.
 type Move struct {
 	From, To kernel.UnderlayLink
-	Why      string // of another address
+	Why      string // reason for a change of address
 }
 
-// Found is the move to what Find returned.
+// ChangeFromFind returns the Change to an underlay that Find returned.
 func Found(how config.Advertise, from, to kernel.UnderlayLink) Move {
 	if how != (config.Advertise{}) {
 		return Move{from, to, "ADVERTISE=" + how.String() + " now selects the new address"}
@@ -247,7 +252,7 @@ func Found(how config.Advertise, from, to kernel.UnderlayLink) Move {
 	return Move{from, to, "the old address is gone, and the new address has a default route"}
 }
 
-// Routed is the move that a Router found.
+// ChangeFromNAT returns the Change to an underlay that a NATDetector found.
 func Routed(from, to kernel.UnderlayLink) Move {
 	if to.Relayed() {
 		return Move{from, to, "other hosts can reach it only through relays"}
@@ -262,7 +267,7 @@ func (m Move) Error() string {
 	return fmt.Sprintf("this host's address changed from %s on %s to %s on %s: %s", own(m.From), m.From.Name, own(m.To), m.To.Name, m.Why)
 }
 
-// Shows reports whether the move changes anything that its words tell of.
+// Visible reports whether the change affects anything that its message mentions.
 func (m Move) Shows() bool {
 	return own(m.From) != own(m.To) || m.From.Name != m.To.Name || m.From.MTU != m.To.MTU
 }
@@ -274,26 +279,26 @@ func own(u kernel.UnderlayLink) string {
 	return u.Addr.String()
 }
 
-// Every is how often a Watch looks.
+// PollInterval is how often a Watcher checks the underlay.
 const Every = 2 * time.Second
 
-// movedTwice: a route that flaps is no new address.
+// changeConfirmations is how many checks must find a new address, so that a flapping route does not cause a change.
 const movedTwice = 2
 
-// Watch follows the address and the link that the tunnels use. A new address ends the instance. While there is
-// no address at all, the last one stays in use.
+// Watcher tracks the address and the interface that tunnels use. If the address changes, Run returns a Change, which
+// stops the plugin instance. While the host has no address at all, the last one stays in use.
 type Watch struct {
 	Kernel  kernel.Kernel
 	How     config.Advertise
-	State   string                                     // directory
-	Every   time.Duration                              // how often to look
-	Changed func(Move)                                 // another link or MTU
-	Found   func(context.Context, kernel.UnderlayLink) // the same address as before, after each look
+	State   string                                     // state directory
+	Every   time.Duration                              // interval between checks
+	Changed func(Move)                                 // called when the interface or its MTU changes
+	Found   func(context.Context, kernel.UnderlayLink) // called after each check that finds the address unchanged
 	Log     logrus.FieldLogger
 
 	mu  sync.Mutex
-	Now kernel.UnderlayLink // set before Run; see Current
-	err error               // of the newest look
+	Now kernel.UnderlayLink // the initial underlay; after Run has started, use Current
+	err error               // error from the most recent check
 }
 
 func (w *Watch) Run(ctx context.Context) error {

@@ -17,23 +17,25 @@ import (
 )
 
 const (
-	signsEvery  = 12 * time.Second // of one host
-	signsRest   = time.Second      // between two rounds
+	signsEvery  = 12 * time.Second // interval between probes of one host
+	signsRest   = time.Second      // minimum delay between two rounds
 	signsAtOnce = 64
 	doubtFor    = 20 * time.Second
 )
 
-// Sought are the hosts that a Lookout asks: forLookout in plugin/cluster_problems.go.
+// MissingHosts selects and probes the hosts for a LivenessMonitor. It is implemented in plugin/cluster_problems.go.
 type Sought interface {
-	// Missed lists them. doubted are those that Doubt was lately told of.
+	// Unresponsive returns the hosts to probe, with their addresses. suspected lists the hosts that were recently
+	// passed to LivenessMonitor.Suspect.
 	Missed(doubted []cluster.HostID) map[cluster.HostID]netip.AddrPort
-	// Ask has an Asker try them.
+	// Probe probes the hosts with a HostProber.
 	Ask(context.Context, map[cluster.HostID]netip.AddrPort) Signs
-	// Found is told of signs before Signs has them.
+	// Observe is called with new results before LivenessMonitor.Results returns them.
 	Found(Signs)
 }
 
-// Lookout keeps the signs of hosts that gossip or the ledger miss. While none is missed, it asks nobody and sleeps.
+// LivenessMonitor probes the hosts that gossip or Raft cannot reach, and stores the results. It is idle while all hosts
+// respond.
 type Lookout struct {
 	Hosts Sought
 
@@ -44,7 +46,8 @@ type Lookout struct {
 	doubted map[cluster.HostID]time.Time
 }
 
-// Run asks until ctx ends. members and voters signal that others may be missed.
+// Run probes hosts until ctx is canceled. The members and voters channels signal that the set of unresponsive hosts may
+// have changed.
 func (l *Lookout) Run(ctx context.Context, members, voters <-chan struct{}) error {
 	doubts := l.doubts.Subscribe()
 	for {
@@ -64,7 +67,7 @@ func (l *Lookout) Run(ctx context.Context, members, voters <-chan struct{}) erro
 	}
 }
 
-// look asks those whose turn it is, and reports whether any is missed.
+// check probes the hosts that are due, and reports whether any host is unresponsive.
 func (l *Lookout) look(ctx context.Context) bool {
 	l.mu.Lock()
 	maps.DeleteFunc(l.doubted, func(_ cluster.HostID, at time.Time) bool { return time.Since(at) > doubtFor })
@@ -80,7 +83,8 @@ func (l *Lookout) look(ctx context.Context) bool {
 		if known {
 			now.Hosts[id], now.Router = s, was.Router
 		}
-		// All are asked anew with one that is missed since a moment ago: what it shows of the way may hold for them.
+		// Once one host is due, probe all the others again, because a network fault that affects it may also affect
+		// them.
 		if len(due) < signsAtOnce && (len(due) > 0 || time.Since(s.At) > signsEvery) {
 			due[id] = missed[id]
 		}
@@ -98,7 +102,7 @@ func (l *Lookout) look(ctx context.Context) bool {
 	return len(missed) > 0
 }
 
-// Doubt has a host asked for a while that gossip takes for alive.
+// Suspect causes a host to be probed for a while, even though gossip considers it alive.
 func (l *Lookout) Doubt(host cluster.HostID) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -109,56 +113,57 @@ func (l *Lookout) Doubt(host cluster.HostID) {
 	l.doubts.Notify()
 }
 
-// Signs are the newest ones. They are never changed.
+// Results returns the most recent probe results. The returned value is never modified.
 func (l *Lookout) Signs() Signs {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.signs
 }
 
-// signsBound is how long a host has to show that it lives. ARP asks three times meanwhile.
+// probeTimeout is how long a host has to respond. It allows for three ARP requests.
 const signsBound = 3500 * time.Millisecond
 
-// Life is the best sign that a host gave.
+// Liveness is the strongest sign of life that a host has shown.
 type Life int
 
-// The signs.
+// The Liveness values.
 const (
 	NoSign   Life = iota
-	InLAN         // its address answers ARP or neighbour discovery, and nothing else. In a cloud, all do
-	Pings         // it answers ping, and its port is silent
-	Shut          // the machine answers, and isthmus does not
-	Refuses       // what listens there turns this host away
-	Answers       // the host itself does
-	Replaced      // another host answers at its address
+	InLAN         // only ARP or neighbor discovery is answered; in a cloud, this is true for any address
+	Pings         // the machine answers ping, but the isthmus port does not respond
+	Shut          // the machine responds, but isthmus does not
+	Refuses       // the service on the port rejects this host
+	Answers       // the expected host responds
+	Replaced      // a different host responds at the address
 )
 
-// Sign is what is known of one host.
+// ProbeResult is the result of probing one host.
 type Sign struct {
-	At   time.Time // when it was asked
+	At   time.Time // when the host was probed
 	Life Life
-	// Why a silent host cannot have heard this one.
-	Router  kernel.Nearby // the way there leads by it, and it is silent
+	// The following fields explain why the probes cannot have reached the host.
+	Router  kernel.Nearby // the next-hop router to the host, if that router does not respond
 	NoRoute bool
 }
 
-// NoWay reports whether this host has no way there.
+// Unroutable reports whether this host has no working route to the host.
 func (s Sign) NoWay() bool { return s.NoRoute || s.Router.IP.IsValid() }
 
-// Signs are what asking found out.
+// ProbeResults contains the results of probing several hosts.
 type Signs struct {
 	Hosts  map[cluster.HostID]Sign
-	Router kernel.Nearby // that of the default route, if it is as silent as some host
+	Router kernel.Nearby // the default router, if neither it nor some host responds
 }
 
-// Asker finds out what is left of hosts that do not answer, and whether it is this one that is cut off.
+// HostProber determines at which layer unresponsive hosts still answer, and whether this host is the one that has lost
+// connectivity.
 type Asker struct {
 	Kernel kernel.Kernel
 	Instance
 	Log logrus.FieldLogger
 }
 
-// Ask asks hosts afresh, by all means at once, for signsBound at most.
+// Probe probes the hosts with all methods in parallel, for at most probeTimeout.
 func (a Asker) Ask(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort) Signs {
 	began := time.Now()
 	ctx, cancel := context.WithTimeout(ctx, signsBound)
@@ -195,7 +200,7 @@ func (a Asker) Ask(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort)
 	return out
 }
 
-// knockAll leaves out the hosts whose port is silent.
+// checkPorts connects to the isthmus port of each host. The result omits hosts whose port does not respond.
 func (a Asker) knockAll(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort) map[cluster.HostID]Life {
 	out := map[cluster.HostID]Life{}
 	var mu sync.Mutex
@@ -224,11 +229,12 @@ func (a Asker) knockAll(ctx context.Context, hosts map[cluster.HostID]netip.Addr
 	return out
 }
 
-// askMachines asks addresses, and the routers on the way. It also returns that of the default route, if it is silent.
+// probeMachines probes addresses with ping, and their next hops with ARP or neighbor discovery. It also returns the
+// default router if that does not respond.
 func (a Asker) askMachines(ctx context.Context, addrs []netip.Addr) (map[netip.Addr]Sign, kernel.Nearby) {
 	var echoes []kernel.Echo
 	var nearby []kernel.Nearby
-	first := map[netip.Addr]kernel.Nearby{} // where packets go
+	first := map[netip.Addr]kernel.Nearby{} // the next hop to each address
 	for _, to := range addrs {
 		hop, err := a.Kernel.NextHop(ctx, to)
 		if err != nil {
@@ -258,7 +264,7 @@ func (a Asker) askMachines(ctx context.Context, addrs []netip.Addr) (map[netip.A
 	}
 	soliciting.Wait()
 
-	silent := func(router kernel.Nearby) bool { // one that is among the hosts is told of as that
+	silent := func(router kernel.Nearby) bool { // a router that is itself a probed host is reported as a host
 		yes, asked := answered[router]
 		return asked && !yes && !slices.Contains(addrs, router.IP)
 	}

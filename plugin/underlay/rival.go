@@ -21,18 +21,19 @@ import (
 
 const (
 	rivalEvery = time.Minute
-	rivalBound = time.Second     // for the answer
-	rivalAgain = 2 * time.Second // after one was found or lost: one answer may be late
+	rivalBound = time.Second     // how long to wait for a reply
+	rivalAgain = 2 * time.Second // delay before confirming a changed result, because a reply may be late
 )
 
-// Rival finds out whether another machine has this host's underlay address, too: what is sent to it then goes to either
-// of them, as their answers to ARP come. For IPv6 the kernel does so itself, and gives such an address up.
+// DuplicateAddressDetector checks whether another machine uses this host's IPv4 underlay address. Packets to such an
+// address go to either machine, depending on the order of their ARP replies. For IPv6, the kernel performs duplicate
+// address detection itself and stops using the address.
 type Rival struct {
 	Instance
 	Log logrus.FieldLogger
 
 	mu          sync.Mutex
-	last, found cluster.MAC // last: of the newest answer; found: of two in turn
+	last, found cluster.MAC // the latest result, and the latest result that was seen twice in a row
 }
 
 func (w *Rival) Run(ctx context.Context) error {
@@ -49,7 +50,7 @@ func (w *Rival) Run(ctx context.Context) error {
 	}
 }
 
-// look asks once, and reports whether the answer was another one than before.
+// check probes the address once, and reports whether the result differs from the previous one.
 func (w *Rival) look(ctx context.Context) bool {
 	u := w.Now()
 	if !u.Addr.Is4() || u.Addr.IsLoopback() || u.Forwarded || u.MAC == "" {
@@ -82,21 +83,22 @@ func (w *Rival) Problems() []problem.Problem {
 
 const (
 	detourEvery = 10 * time.Second
-	detourAsks  = 3  // hosts at one look
-	detourDials = 64 // at a time
+	detourAsks  = 3  // maximum number of hosts to try per check
+	detourDials = 64 // maximum number of concurrent connection attempts
 )
 
-// Detour moves a host whose address is still there, but reaches nobody, to one that does. That nobody answers is no reason
-// by itself: the others may be down. And that gossip hears of them is none to stay: they also connect to former addresses.
+// Failover switches the underlay to another local address if the current address still exists but no longer reaches any
+// host, and the other address does. A lack of replies alone is no reason to switch, because the other hosts may be
+// down. Working gossip is no reason to stay, because other hosts also connect to this host's former addresses.
 type Detour struct {
 	Kernel kernel.Kernel
 	Self   cluster.HostID
-	Off    bool // the user says how the host is reached
+	Off    bool // disabled because ADVERTISE is set
 	Instance
 	Moved func(Move)
 }
 
-// Run looks every now and then until ctx ends.
+// Run checks periodically until ctx is canceled.
 func (d *Detour) Run(ctx context.Context) error {
 	for {
 		select {
@@ -122,7 +124,8 @@ func (d *Detour) look(ctx context.Context) {
 		if d.Reaches(ctx, now.Addr, to) {
 			return
 		}
-		// The new address is tried before and after the old one: the other host may just come or go.
+		// Try the new address both before and after the old one, because the other host may be just starting or
+		// stopping.
 		if !d.Reaches(ctx, u.Addr, to) {
 			continue
 		}
@@ -149,7 +152,8 @@ func (d *Detour) reachesAny(ctx context.Context, from netip.Addr, others []netip
 	return reached.Load()
 }
 
-// others lists the hosts that can be connected to, in random order. Until any is known, they are those in JOIN.
+// others returns the hosts that accept connections, in random order. Until any member is known, it returns the hosts in
+// JOIN.
 func (d *Detour) others(ctx context.Context) (out []netip.AddrPort) {
 	for _, m := range d.Members() {
 		if m.ID != d.Self && m.State != cluster.Left && m.Address.IsValid() {

@@ -19,14 +19,16 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
-// seenMethod asks another host from which address this one speaks to it, and whether it can connect to this one.
+// observedAddrMethod is the RPC that asks another host which source address it sees for this host, and whether it can
+// connect back.
 const seenMethod = "host.seen"
 
 type seenRequest struct {
-	Address netip.AddrPort `json:"address"` // that this host has
+	Address netip.AddrPort `json:"address"` // the caller's local address
 }
 
-// Seen is how another host sees this one.
+// ObservedAddr contains the source address that another host sees for this host, and whether that host could connect
+// back.
 type Seen struct {
 	From    netip.Addr `json:"from"`
 	Reached bool       `json:"reached"`
@@ -34,25 +36,26 @@ type Seen struct {
 
 const (
 	askSeen      = time.Minute
-	askSeenSoon  = 2 * time.Second // while nobody answered
-	askSeenFirst = 4 * time.Second // bounds the question of a host that joins
+	askSeenSoon  = 2 * time.Second // interval while there is no conclusive result
+	askSeenFirst = 4 * time.Second // time limit for the check before joining
 	connectBack  = 2 * time.Second
-	askSeenOf    = 3 // hosts
-	unseenLooks  = 3 // in turn make a member a relayed host: a packet may get lost
+	askSeenOf    = 3 // maximum number of hosts to query
+	unseenLooks  = 3 // consecutive failures before switching to relays, since packets can be lost
 )
 
-// AskSeen asks a host how it sees this one, which has the address own.
+// QueryObservedAddr asks a host how it sees this host, whose local address is own.
 func AskSeen(ctx context.Context, t *transport.Transport, to, own netip.AddrPort) (Seen, error) {
 	return transport.Call[seenRequest, Seen](ctx, t, to, seenMethod, seenRequest{own})
 }
 
-// AnswerSeen connects only to who asks, and to no public address, so that nobody has others looked at by this host. Without a key
-// it connects to nobody.
+// HandleObservedAddr registers the handler for QueryObservedAddr. To keep callers from using this host to scan other
+// machines, the handler reports success only if it reaches the caller itself, and never connects to a public address.
+// Without a cluster key, it does not connect at all.
 func AnswerSeen(t *transport.Transport, key bool) {
 	transport.Handle(t, seenMethod, func(ctx context.Context, from cluster.HostID, req seenRequest) (Seen, error) {
 		reply := Seen{From: transport.CallerAddr(ctx).Addr()}
 		if reply.From == req.Address.Addr() {
-			reply.Reached = true // no router changes addresses in between
+			reply.Reached = true // there is no NAT between the hosts
 			return reply, nil
 		}
 		if !key || public(req.Address.Addr()) || req.Address.Addr().IsLoopback() {
@@ -68,39 +71,41 @@ func AnswerSeen(t *transport.Transport, key bool) {
 	})
 }
 
-// Instance is what this host knows of itself and the others, and how it asks them.
+// Instance provides information about this host and the other hosts, and the means to probe them.
 type Instance interface {
 	Now() kernel.UnderlayLink
 	Members() []cluster.Member
-	Entries(context.Context) []netip.AddrPort // of JOIN
-	// NeedsOwnAddress reports whether it has networks that relays cannot carry.
+	Entries(context.Context) []netip.AddrPort // the resolved addresses in JOIN
+	// NeedsOwnAddress reports whether this host has networks that cannot work through relays.
 	NeedsOwnAddress() bool
 
 	AskSeen(ctx context.Context, to, own netip.AddrPort) (Seen, error)
 	Reaches(ctx context.Context, from netip.Addr, to netip.AddrPort) bool
-	// Knock is that of the transport: what answers at the port of a host.
+	// CheckPort reports what responds on a host's isthmus port; see transport.Transport.CheckPort.
 	Knock(context.Context, netip.AddrPort) (transport.Door, cluster.HostID)
-	// WhoElseHas returns the MAC of another machine in the LAN that has the address of the link; zero if there is none.
+	// FindDuplicate returns the MAC of another machine in the LAN that uses the underlay address, or zero if there is
+	// none.
 	WhoElseHas(context.Context, kernel.UnderlayLink) (cluster.MAC, error)
 }
 
-// Router finds out whether a router is before this host that lets nobody connect to it. Then the host goes on as a
-// relayed one.
+// NATDetector detects whether this host is behind a NAT router that blocks incoming connections. If so, the host
+// switches to being reached through relays.
 type Router struct {
 	Self cluster.HostID
 	Port uint16
-	Off  bool // the user says how the host is reached, or there can be no relays
+	Off  bool // disabled because ADVERTISE is set or relays are not possible
 	Instance
 	Moved func(kernel.UnderlayLink)
 	Log   logrus.FieldLogger
 
-	mu     sync.Mutex // of one look at a time
-	direct int        // how often in turn all said that they reach a relayed host
-	calm   bool       // all who were asked last reach this host directly: one is enough to ask
-	unseen int        // how often in turn somebody said that he does not reach a direct one
+	mu     sync.Mutex // serializes checks
+	direct int        // consecutive checks in which all hosts could connect to this relayed host
+	calm   bool       // the last check found this host directly reachable, so querying one host is enough
+	unseen int        // consecutive checks in which a host could not connect to this unrelayed host
 }
 
-// AskFirst asks before a new host joins, so that others never hear of an address at which they do not reach it.
+// DetectBeforeJoin runs a check before a new host joins the cluster, so that other hosts never learn an address that
+// they cannot reach.
 func (w *Router) AskFirst(ctx context.Context, joins bool) {
 	if !joins {
 		return
@@ -108,12 +113,12 @@ func (w *Router) AskFirst(ctx context.Context, joins bool) {
 	ctx, cancel := context.WithTimeout(ctx, askSeenFirst)
 	defer cancel()
 	w.mu.Lock()
-	w.unseen = unseenLooks // it has nothing to lose
+	w.unseen = unseenLooks // a new host can switch to relays at once, because nothing depends on its address yet
 	w.mu.Unlock()
 	w.look(ctx)
 }
 
-// Run asks every now and then until ctx ends.
+// Run checks periodically until ctx is canceled.
 func (w *Router) Run(ctx context.Context) error {
 	for wait := askSeenSoon; ; {
 		select {
@@ -127,7 +132,7 @@ func (w *Router) Run(ctx context.Context) error {
 	}
 }
 
-// look asks some hosts, and reports whether that is all for now.
+// check queries a few hosts, and reports whether the result is conclusive.
 func (w *Router) look(ctx context.Context) bool {
 	u := w.Now()
 	own := u.Addr
@@ -147,7 +152,7 @@ func (w *Router) look(ctx context.Context) bool {
 		r, err := w.AskSeen(ctx, to, netip.AddrPortFrom(own, w.Port))
 		switch {
 		case err != nil:
-			continue // an earlier release, or away
+			continue // the host is offline or runs an earlier release
 		case r.Reached:
 			reached++
 		case !u.Relayed() && w.unseen < unseenLooks:
@@ -169,7 +174,7 @@ func (w *Router) look(ctx context.Context) bool {
 	case !u.Relayed() || answered == 0 || reached < answered:
 		w.direct = 0
 	case w.direct == 0:
-		w.direct++ // one look may have met the wrong hosts
+		w.direct++ // wait for a second check, because the sampled hosts may not be representative
 	default:
 		w.Log.Info("other hosts reach this host directly again, without relays")
 		u.Addr, u.Inside, u.Router, u.Forwarded = own, netip.Addr{}, netip.Addr{}, false
@@ -178,7 +183,8 @@ func (w *Router) look(ctx context.Context) bool {
 	return answered > 0
 }
 
-// others are hosts to ask: public ones first, to which a router changes addresses, and those in JOIN while no member is known.
+// others returns the hosts to query. Hosts with public addresses come first, because NAT applies on the path to them.
+// Until any member is known, the hosts in JOIN are used.
 func (w *Router) others(ctx context.Context) (out []netip.AddrPort) {
 	for _, m := range w.Members() {
 		if m.ID != w.Self && m.State == cluster.Alive && m.Info.Relays {
@@ -202,13 +208,15 @@ func (w *Router) others(ctx context.Context) (out []netip.AddrPort) {
 }
 
 const (
-	// uplinkAgain is when a relay that did not answer is tried again.
+	// uplinkRetry is the delay before reconnecting to a relay.
 	uplinkAgain = 2 * time.Second
-	// registerEvery is how often relays hear from where encrypted packets come, which keeps the router's port open, too.
+	// registerInterval is how often this host registers the source address of its WireGuard packets with relays. This
+	// also keeps the NAT mapping open.
 	registerEvery = 5 * time.Second
 )
 
-// Relays finds the hosts by which relayed ones are reached, and keeps the uplinks of this one if it is relayed itself.
+// Relays tracks the relays through which each relayed host is reached. If this host is relayed itself, Relays also
+// maintains its uplinks.
 type Relays struct {
 	Self      cluster.HostID
 	Relayed   bool
@@ -216,16 +224,16 @@ type Relays struct {
 	Gossip    *gossip.Cluster
 	Instance  Instance
 	Kernel    kernel.Kernel
-	Tunnel    uint16 // the port of WireGuard
+	Tunnel    uint16 // WireGuard UDP port
 	Log       logrus.FieldLogger
 
 	known atomic.Pointer[map[netip.Addr]transport.Ways]
 
 	mu sync.Mutex
-	up map[netip.AddrPort]bool // those that this host has an uplink to
+	up map[netip.AddrPort]bool // the relays to which this host has an uplink
 }
 
-// Names are those of the hosts that pass on what is for this one.
+// Names returns the names of the hosts that currently relay for this host.
 func (r *Relays) Names() (out []string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -246,7 +254,7 @@ func (r *Relays) set(to netip.AddrPort, up bool) {
 	r.up[to] = up
 }
 
-// Ways says how a relayed host is reached.
+// Routes returns the routes to a relayed host.
 func (r *Relays) Ways(to netip.Addr) transport.Ways {
 	if known := r.known.Load(); known != nil {
 		return (*known)[to]
@@ -254,7 +262,7 @@ func (r *Relays) Ways(to netip.Addr) transport.Ways {
 	return transport.Ways{}
 }
 
-// Find looks up how each relayed host is reached now.
+// Refresh recomputes the routes to all relayed hosts.
 func (r *Relays) Find() {
 	members := r.Gossip.Members()
 	out := waysOf(r.Self, members)
@@ -283,12 +291,12 @@ func waysOf(self cluster.HostID, members []cluster.Member) map[netip.Addr]transp
 	return out
 }
 
-// behindOne reports whether two relayed hosts are behind the same router.
+// behindSameNAT reports whether two relayed hosts are behind the same NAT router.
 func behindOne(a, b cluster.HostInfo) bool {
 	return a.Inside.IsValid() && b.Inside.IsValid() && a.Router == b.Router
 }
 
-// Run follows the members until ctx ends.
+// Run updates the routes and uplinks as the membership changes, until ctx is canceled.
 func (r *Relays) Run(ctx context.Context) error {
 	changed := r.Gossip.Subscribe()
 	uplinks := map[netip.AddrPort]context.CancelFunc{}
@@ -322,12 +330,13 @@ func (r *Relays) Run(ctx context.Context) error {
 		case <-ctx.Done():
 			return nil
 		case <-changed:
-		case <-notify.Tick(registerEvery): // a name in JOIN may have another address by now
+		case <-notify.Tick(registerEvery): // a name in JOIN may resolve to a new address
 		}
 	}
 }
 
-// register tells the relays by which other relayed hosts send encrypted packets from where those of this one come.
+// register registers the source address of this host's WireGuard packets with the relays that other relayed hosts use
+// to reach it.
 func (r *Relays) register() {
 	key, _ := r.Kernel.WireGuardKey()
 	if key.IsZero() {
@@ -340,7 +349,7 @@ func (r *Relays) register() {
 	}
 }
 
-// meetingsOf are the relays between a relayed host and others behind other routers.
+// wireGuardRelays returns the relays that connect a relayed host with hosts behind other NAT routers.
 func meetingsOf(self cluster.HostID, members []cluster.Member) (out []netip.AddrPort) {
 	i := slices.IndexFunc(members, func(m cluster.Member) bool { return m.ID == self })
 	for _, m := range members {
@@ -354,7 +363,8 @@ func meetingsOf(self cluster.HostID, members []cluster.Member) (out []netip.Addr
 	return out
 }
 
-// wanted are the relays of this host. Until it knows members, those are the hosts in JOIN.
+// wanted returns the relays that this host should have uplinks to. Until any member is known, these are the hosts in
+// JOIN.
 func (r *Relays) wanted(ctx context.Context) (out []netip.AddrPort) {
 	for _, m := range cluster.Relays(r.Self, r.Gossip.Members()) {
 		out = append(out, m.Address)
@@ -365,7 +375,7 @@ func (r *Relays) wanted(ctx context.Context) (out []netip.AddrPort) {
 	return out
 }
 
-// holdUplink holds one uplink until ctx ends.
+// holdUplink maintains one uplink until ctx is canceled, reconnecting as needed.
 func (r *Relays) holdUplink(ctx context.Context, to netip.AddrPort) {
 	for ctx.Err() == nil {
 		err := r.Transport.KeepUplink(ctx, to, func() {
