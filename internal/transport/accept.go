@@ -12,13 +12,13 @@ import (
 )
 
 const (
-	// Connections that have not proven themselves: in all, and from one
-	// address. A handshake takes milliseconds, so honest peers stay far below.
+	// Limits on unauthenticated connections, in total and per source address. A handshake takes milliseconds, so
+	// legitimate peers stay far below them.
 	maxHandshakes        = 512
 	maxHandshakesPerAddr = 128
 )
 
-// accept serves the TCP socket until ctx ends.
+// accept accepts TCP connections until ctx is canceled.
 func (t *Transport) accept(ctx context.Context, g *errgroup.Group) error {
 	for {
 		tcp, err := t.tcp.Accept()
@@ -43,7 +43,7 @@ func (t *Transport) accept(ctx context.Context, g *errgroup.Group) error {
 	}
 }
 
-// serveConn serves a connection that came by way of a relay.
+// serveConn serves a connection that arrived through a relay.
 func (t *Transport) serveConn(ctx context.Context, c net.Conn, from netip.AddrPort) {
 	if !t.handshakes.acquire(from.Addr()) {
 		c.Close()
@@ -52,7 +52,7 @@ func (t *Transport) serveConn(ctx context.Context, c net.Conn, from netip.AddrPo
 	t.serveAccepted(ctx, c, from)
 }
 
-// serveAccepted serves one that counts as a handshake.
+// serveAccepted serves a connection for which a slot in t.handshakes has been acquired.
 func (t *Transport) serveAccepted(ctx context.Context, tcp net.Conn, from netip.AddrPort) {
 	if t.track(tcp) != nil {
 		t.handshakes.release(from.Addr())
@@ -69,8 +69,7 @@ func (t *Transport) serveAccepted(ctx context.Context, tcp net.Conn, from netip.
 	t.dispatch(ctx, c)
 }
 
-// acceptConn runs the handshake of an incoming connection; nil when the peer was
-// refused.
+// acceptConn performs the handshake on an incoming connection. It returns nil if the handshake fails.
 func (t *Transport) acceptConn(tcp net.Conn, from netip.AddrPort) *Conn {
 	tcp.SetDeadline(time.Now().Add(handshakeTime))
 	c, err := t.acceptHandshake(tcp)
@@ -91,7 +90,7 @@ func (t *Transport) acceptConn(tcp net.Conn, from netip.AddrPort) *Conn {
 	return c
 }
 
-// acceptHandshake is the handshake of the end that accepts.
+// acceptHandshake performs the server side of the handshake.
 func (t *Transport) acceptHandshake(tcp net.Conn) (*Conn, error) {
 	c := &Conn{Conn: tls.Server(meteredConn{tcp, &t.meter}, &tls.Config{GetConfigForClient: t.answer}), t: t, tcp: tcp}
 	if err := c.Handshake(); err != nil {
@@ -114,7 +113,7 @@ func (t *Transport) acceptHandshake(tcp net.Conn) (*Conn, error) {
 	}
 	own := t.prelude()
 	if own.Version = c.version; t.wire.compare(peer.speaks()) != nil {
-		own.Version = t.wire.max // the first release compares nothing else
+		own.Version = t.wire.max // release 0.1.0 compares only this field
 	}
 	turnedAway := t.checkAdmitted(c.protocol, c.Peer())
 	switch {
@@ -123,8 +122,7 @@ func (t *Transport) acceptHandshake(tcp net.Conn) (*Conn, error) {
 	case !t.serves(c.protocol):
 		own.Refusal = string(c.protocol) + " is not served on this host yet"
 	}
-	// The answer goes out before the check: the dialer shall see the same
-	// reason.
+	// Send the prelude before checking the peer's, so that the dialer can detect the same mismatch.
 	if err := writeJSON(c, preludeLimit, own); err != nil {
 		return nil, err
 	}
@@ -162,7 +160,7 @@ func (t *Transport) dispatch(ctx context.Context, c *Conn) {
 	c.abort()
 }
 
-// handshakeLimit counts the connections that are still in the handshake.
+// handshakeLimit limits the number of concurrent handshakes.
 type handshakeLimit struct {
 	mu      sync.Mutex
 	total   int
@@ -189,7 +187,7 @@ func (l *handshakeLimit) release(a netip.Addr) {
 	}
 }
 
-// listener hands out the accepted streams of one protocol.
+// listener is the net.Listener for the streams of one protocol.
 type listener struct {
 	t     *Transport
 	conns chan *Conn
@@ -197,10 +195,10 @@ type listener struct {
 	once  sync.Once
 }
 
-// Listener returns the accepted streams of a protocol, each of type *Conn.
-// Until it is called, and after it was closed, dialers are told that the
-// protocol is not served. There is one per protocol: a second call returns the
-// same, or a new one after Close. RPC has none; its listener is closed.
+// Listener returns the listener for a protocol. The connections that it accepts have the type *Conn. Before Listener is
+// called and after the listener is closed, dialers get an error that the protocol is not served. Each protocol has one
+// listener, so repeated calls return the same listener until it is closed. RPC has no listener; for RPC, the result is
+// already closed.
 func (t *Transport) Listener(p Protocol) net.Listener {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -223,7 +221,7 @@ func (t *Transport) serves(p Protocol) bool {
 	return !p.forMembers() || l != nil && !l.stopped()
 }
 
-// offer waits until somebody accepts c, as long as a handshake may take.
+// offer passes c to a caller of Accept, and reports whether that succeeded within handshakeTime.
 func (l *listener) offer(c *Conn) bool {
 	timer := time.NewTimer(handshakeTime)
 	defer timer.Stop()

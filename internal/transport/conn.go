@@ -20,11 +20,11 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// handshakeTime bounds connection, TLS and prelude together.
+// handshakeTime is the total time limit for connecting, the TLS handshake and the prelude.
 const handshakeTime = 5 * time.Second
 
-// Conn is an authenticated stream. It is a net.Conn; CloseWrite ends one
-// direction, which the peer reads as io.EOF while it may still send.
+// Conn is an authenticated stream that implements net.Conn. CloseWrite closes only the sending direction; the peer then
+// reads io.EOF, but can still send.
 type Conn struct {
 	*tls.Conn
 	t        *Transport
@@ -34,27 +34,27 @@ type Conn struct {
 	version  int
 }
 
-// Peer is the other host: the hash of the key that it proved to hold.
+// Peer returns the ID of the other host, which is the hash of its authenticated identity key.
 func (c *Conn) Peer() cluster.HostID { return cluster.HostIDOf(c.key) }
 
-// Version is the wire version that both ends speak.
+// Version returns the negotiated wire version.
 func (c *Conn) Version() int { return c.version }
 
 // Close closes the stream with a TLS close message. It may take up to five
 // seconds when the peer does not read.
 func (c *Conn) Close() error {
-	defer c.t.untrack(c.tcp) // last, so that the end of Run can interrupt a blocked close
+	defer c.t.untrack(c.tcp) // runs last, so that Run can interrupt a blocked Close when it shuts down
 	return c.Conn.Close()
 }
 
-// abort closes the stream at once, from any goroutine.
+// abort closes the stream immediately. It may be called from any goroutine.
 func (c *Conn) abort() {
 	c.t.untrack(c.tcp)
 	c.tcp.Close()
 }
 
-// Dial opens a stream to a peer, within five seconds or ctx. The error is a
-// *DialError, whose text is meant for people as it is. A host may dial itself.
+// Dial opens a stream to a peer. It gives up after five seconds or when ctx is canceled. Errors have the type
+// *DialError, and their text can be shown to users unchanged. A host may dial itself.
 func (t *Transport) Dial(ctx context.Context, to netip.AddrPort, p Protocol) (*Conn, error) {
 	to = unmap(to)
 	bounded, cancel := context.WithTimeout(ctx, handshakeTime)
@@ -69,8 +69,8 @@ func (t *Transport) Dial(ctx context.Context, to netip.AddrPort, p Protocol) (*C
 	return nil, failed
 }
 
-// Reaches reports whether another host answers what this one sends from one of its addresses. It takes a handshake: some VPNs
-// accept every connection themselves.
+// Reaches reports whether another host can be reached from the given local address. It performs a full handshake,
+// because some VPNs accept every TCP connection themselves.
 func (t *Transport) Reaches(ctx context.Context, from netip.Addr, to netip.AddrPort) bool {
 	ctx, cancel := context.WithTimeout(ctx, handshakeTime)
 	defer cancel()
@@ -86,7 +86,7 @@ func (t *Transport) Reaches(ctx context.Context, from netip.Addr, to netip.AddrP
 	return c.Peer() != t.host
 }
 
-// open tries all ways to a host.
+// open tries each route to a host in turn, and returns the first stream that it can establish.
 func (t *Transport) open(ctx context.Context, to netip.AddrPort, p Protocol) (*Conn, error) {
 	err := error(&fault{Unreachable, "the peer is behind NAT, and no relay for it is known", nil})
 	for _, by := range t.waysTo(to) {
@@ -137,13 +137,13 @@ func (t *Transport) openBy(ctx context.Context, by way, p Protocol) (*Conn, erro
 
 type anonymous struct{}
 
-// Anonymous makes Dial and Call name no cluster, so that a host of another
-// cluster answers. Only RPC is let through then.
+// Anonymous returns a context that makes Dial and Call omit the cluster ID, so that a host in another cluster accepts
+// the connection. Only RPC is allowed on such a connection.
 func Anonymous(ctx context.Context) context.Context {
 	return context.WithValue(ctx, anonymous{}, true)
 }
 
-// dialHandshake is the handshake of the end that dials.
+// dialHandshake performs the client side of the handshake.
 func (t *Transport) dialHandshake(tcp net.Conn, p Protocol, own prelude) (*Conn, error) {
 	config := t.ring.dialer(t.tls)
 	config.NextProtos = t.wire.alpn(p)
@@ -183,7 +183,7 @@ func (t *Transport) dialHandshake(tcp net.Conn, p Protocol, own prelude) (*Conn,
 	return c, nil
 }
 
-// checkAdmitted asks Config.Admit where only members may speak.
+// checkAdmitted calls Cluster.Admit if the protocol is restricted to members.
 func (t *Transport) checkAdmitted(p Protocol, peer cluster.HostID) error {
 	if !p.forMembers() {
 		return nil
@@ -198,8 +198,7 @@ func (t *Transport) prelude() prelude {
 	return prelude{Min: t.wire.min, Max: t.wire.max, Cluster: t.cluster.ID(), Host: t.host}
 }
 
-// linger gives the peer time to read why it was refused: closing a socket with
-// unread data would reset the connection.
+// linger gives the peer time to read why it was rejected. Closing a socket with unread data would reset the connection.
 func linger(tcp net.Conn) {
 	if c, ok := tcp.(*net.TCPConn); ok {
 		c.CloseWrite()
@@ -208,7 +207,7 @@ func linger(tcp net.Conn) {
 	io.Copy(io.Discard, io.LimitReader(tcp, 64<<10))
 }
 
-// Traffic counts the bytes of streams, with their TLS, and of membership packets.
+// Traffic contains byte counts for streams, including TLS overhead, and for membership packets.
 type Traffic struct{ Sent, Received uint64 }
 
 // Traffic returns the counts since Listen.
@@ -233,22 +232,21 @@ func (c meteredConn) Write(b []byte) (int, error) {
 	return n, err
 }
 
-// preludeLimit bounds a prelude, in bytes.
+// preludeLimit is the maximum size of a prelude, in bytes.
 const preludeLimit = 1 << 10
 
-// prelude is the first message of each end inside TLS: of the dialer, then of the
-// acceptor.
+// prelude is the first message that each end sends after the TLS handshake. The dialer sends first.
 type prelude struct {
-	Version int            `json:"version"`       // of this stream
-	Min     int            `json:"min,omitempty"` // Min to Max is what the host speaks; 0: only Version
+	Version int            `json:"version"`       // wire version of this stream
+	Min     int            `json:"min,omitempty"` // Min and Max are the supported versions; if 0, only Version is supported
 	Max     int            `json:"max,omitempty"`
 	Cluster cluster.ID     `json:"cluster"`
 	Host    cluster.HostID `json:"host"`
-	Refusal string         `json:"refusal,omitempty"` // of the acceptor: why not, where the rest does not show it
-	Cause   Cause          `json:"cause,omitempty"`   // of Refusal
+	Refusal string         `json:"refusal,omitempty"` // the acceptor's reason for rejecting the stream, if the other fields do not show it
+	Cause   Cause          `json:"cause,omitempty"`   // the cause that goes with Refusal
 }
 
-// printable makes a reason fit to stand in a prelude.
+// printable converts s to printable ASCII and truncates it to fit in a prelude.
 func printable(s string) string {
 	s = strings.Map(func(r rune) rune {
 		if r < ' ' || r > '~' {
@@ -264,7 +262,7 @@ func parsePrelude(b []byte) (prelude, error) {
 	if err := json.Unmarshal(b, &p); err != nil {
 		return prelude{}, errNotIsthmus("the peer's handshake message is malformed")
 	}
-	// These are shown to people.
+	// These fields are displayed to users, so allow only printable ASCII.
 	for _, s := range []string{string(p.Cluster), string(p.Host), p.Refusal, string(p.Cause)} {
 		if strings.ContainsFunc(s, func(r rune) bool { return r < ' ' || r > '~' }) {
 			return prelude{}, errNotIsthmus("the peer's handshake message is malformed")
@@ -280,7 +278,7 @@ func (p prelude) speaks() versions {
 	return versions{p.Min, p.Max}
 }
 
-// check compares the preludes of both ends. Both come to the same result.
+// check verifies that the preludes of the two ends are compatible. Both ends reach the same result.
 func (own prelude) check(peer prelude, p Protocol, proven cluster.HostID) error {
 	if err := own.speaks().compare(peer.speaks()); err != nil {
 		return err
@@ -312,7 +310,7 @@ func writeJSON(w io.Writer, limit int, v any) error {
 	return writeFrame(w, limit, body)
 }
 
-// writeFrame sends its parts behind their common length, in one write.
+// writeFrame sends the parts as one length-prefixed frame, in a single write.
 func writeFrame(w io.Writer, limit int, parts ...[]byte) error {
 	n := 0
 	for _, p := range parts {
@@ -329,8 +327,8 @@ func writeFrame(w io.Writer, limit int, parts ...[]byte) error {
 	return err
 }
 
-// readFrame reads one message of at most limit bytes. It allocates memory for
-// what arrives, not for what the length says.
+// readFrame reads one frame of at most limit bytes. It allocates memory as data arrives, instead of trusting the length
+// prefix.
 func readFrame(r io.Reader, limit int) ([]byte, error) {
 	var head [4]byte
 	if _, err := io.ReadFull(r, head[:]); err != nil {
@@ -350,14 +348,14 @@ func readFrame(r io.Reader, limit int) ([]byte, error) {
 	return b.Bytes(), nil
 }
 
-// versions is a range of wire versions. Two hosts speak the highest that both know.
+// versions is a range of wire versions. Two hosts use the highest version that both support.
 type versions struct{ min, max int }
 
-// wire is what this release speaks. Version 1 is that of the first release. Raise max where
-// hosts could misunderstand each other otherwise, and act on [Conn.Version]. Raise min when
-// no release that can still be upgraded from speaks less.
+// wire is the range of versions that this release supports. Release 0.1.0 introduced version 1. Raise max for a change
+// that hosts could otherwise misinterpret, and branch on [Conn.Version]. Raise min once every release from which
+// upgrades are supported can use the higher version.
 //
-// The prelude is the same in all versions, so that a host can always say which is too old.
+// The prelude has the same format in all versions, so that a host can always report which side is too old.
 var wire = versions{1, 1}
 
 func (v versions) String() string {
@@ -367,13 +365,13 @@ func (v versions) String() string {
 	return fmt.Sprintf("%d to %d", v.min, v.max)
 }
 
-// common is the version that two hosts speak, if there is one.
+// common returns the highest version that is in both ranges, if there is one.
 func (v versions) common(o versions) (version int, ok bool) {
 	version = min(v.max, o.max)
 	return version, version >= max(v.min, o.min)
 }
 
-// compare explains why there is none.
+// compare returns an error that says which host to upgrade if there is no common version.
 func (v versions) compare(peer versions) error {
 	if _, ok := v.common(peer); ok {
 		return nil
@@ -385,7 +383,7 @@ func (v versions) compare(peer versions) error {
 	return &fault{cause: OtherVersion, text: fmt.Sprintf("the peer speaks wire version %s and this host speaks %s; upgrade isthmus on %s", peer, v, late)}
 }
 
-// alpn lists the values for a protocol, the newest first.
+// alpn returns the ALPN values for a protocol, newest version first.
 func (v versions) alpn(p Protocol) (names []string) {
 	for i := v.max; i >= v.min; i-- {
 		names = append(names, fmt.Sprintf("isthmus-%s/%d", p, i))
@@ -393,7 +391,7 @@ func (v versions) alpn(p Protocol) (names []string) {
 	return names
 }
 
-// parseALPN returns "" for what is not isthmus'.
+// parseALPN parses an ALPN value. The protocol is "" if the value does not belong to isthmus.
 func parseALPN(name string) (Protocol, int) {
 	for _, p := range protocols {
 		if number, ok := strings.CutPrefix(name, "isthmus-"+string(p)+"/"); ok {
@@ -405,8 +403,8 @@ func parseALPN(name string) (Protocol, int) {
 	return "", 0
 }
 
-// answer is the TLS configuration for a peer that connects. A peer without a common version
-// gets one of its own, in which both only say what they speak.
+// serverConfig returns the TLS configuration for an incoming connection. If there is no common version, it accepts one
+// of the peer's ALPN values anyway, so that both ends can exchange preludes and report the mismatch.
 func (t *Transport) answer(hello *tls.ClientHelloInfo) (*tls.Config, error) {
 	config := t.tls.Clone()
 	config.Certificates = []tls.Certificate{t.ring.certificate(hello.ServerName)}

@@ -1,26 +1,26 @@
-// Package transport carries all control traffic between the hosts of a cluster on
-// one port number: TCP for streams, UDP for membership packets and probes.
+// Package transport carries all control traffic between the hosts of a cluster on a single port number. It uses TCP for
+// streams, and UDP for membership packets and probes.
 //
-// Streams are TLS 1.3 with certificates on both ends; ALPN selects the protocol.
-// Both ends then exchange a prelude: wire versions, cluster, host. They speak the highest
-// version that both know. Hosts without a common one, and those of two clusters, separate
-// there, with an error that names both and the remedy. All keys
-// derive from the cluster's secret. Each host signs a certificate for its own
-// identity key with the derived authority, so [Conn.Peer] is proven. Certificates
-// do not expire. Without a secret anybody may join, and membership packets are not
-// encrypted.
+// Streams use TLS 1.3 with mutual authentication, and ALPN selects the protocol. After the TLS handshake, both ends
+// exchange a prelude with their wire versions, cluster ID and host ID, and use the highest version that both support.
+// If the hosts have no common version or belong to different clusters, the connection fails with an error that names
+// both sides and the remedy.
 //
-// A host behind a router that forwards nothing to it is reached by way of others, to which it keeps connections
-// ([Transport.KeepUplink]). Who dials its address, which no machine has, need not know that.
+// All keys are derived from the cluster secret. Each host uses the derived certificate authority to sign a certificate
+// for its own identity key, so [Conn.Peer] is authenticated. Certificates do not expire. Without a secret, any machine
+// can join, and membership packets are not encrypted.
+//
+// A host behind NAT without port forwarding is reached through relays, to which it keeps connections open
+// ([Transport.KeepUplink]). Such a host has a virtual address, and callers dial that address like any other.
 //
 // # Traps
 //
-//   - Anybody who can connect can try to guess the secret offline. So it must be
-//     random, not a word.
-//   - TCP segments stay below 1280 bytes, and membership packets leave without DF.
-//     So control traffic works where full packets are lost.
-//   - A Conn that nobody accepts is closed after five seconds, and a peer that does
-//     not answer after about ten, also in the middle of a write.
-//   - [Transport.Packets] drops packets when its reader is slow, as UDP does.
-//   - Handlers must return when their context ends: Run waits for them.
+//   - Anyone who can connect can try to guess the secret offline. The secret must therefore be random, and not a
+//     password.
+//   - TCP packets are limited to 1280 bytes, and membership packets are sent without DF. This keeps control traffic
+//     working on paths that drop full-size packets.
+//   - A Conn that is not accepted is closed after five seconds. A connection to an unresponsive peer is closed after
+//     about ten seconds, even in the middle of a write.
+//   - [Transport.Packets] drops packets if its reader is slow, as UDP does.
+//   - Handlers must return when their context is canceled, because Run waits for them.
 package transport

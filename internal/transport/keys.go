@@ -16,20 +16,18 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// publicSecret replaces the secret of a cluster that has none, so that the code
-// is the same.
+// publicSecret is used as the secret of a cluster that has none, so that both cases share one code path.
 const publicSecret = "isthmus: no cluster key"
 
-// organization marks the certificates of isthmus. So a host with another key
-// differs from another service.
+// organization marks isthmus certificates, which distinguishes a host with a different key from an unrelated service.
 const organization = "isthmus"
 
-// keys are all that derives from the secret, which itself is not kept.
+// keys contains the keys that are derived from a secret. The secret itself is not retained.
 type keys struct {
 	authority ed25519.PrivateKey
 	gossip    []byte // nil without a secret
 	datagram  []byte
-	secret    bool // there is one
+	secret    bool // the cluster has a secret
 }
 
 func deriveKeys(secret []byte) (keys, error) {
@@ -55,7 +53,7 @@ func deriveKeys(secret []byte) (keys, error) {
 	return k, nil
 }
 
-// publicAuthority is the authority of clusters without a secret.
+// publicAuthority is the certificate authority of clusters without a secret.
 var publicAuthority = func() ed25519.PublicKey {
 	k, err := deriveKeys(nil)
 	if err != nil {
@@ -64,8 +62,7 @@ var publicAuthority = func() ed25519.PublicKey {
 	return k.authority.Public().(ed25519.PublicKey)
 }()
 
-// certify makes the certificate of a host. X.509 needs the dates; nobody checks
-// them.
+// certify creates the certificate of a host. The validity dates are required by X.509, but are never checked.
 func (k keys) certify(identity ed25519.PrivateKey) (tls.Certificate, error) {
 	name := pkix.Name{Organization: []string{organization}}
 	leaf := &x509.Certificate{
@@ -110,34 +107,34 @@ func (k keys) verify(state tls.ConnectionState) (ed25519.PublicKey, error) {
 	}
 }
 
-// A cluster may replace its secret while it runs. Hosts that were away meanwhile know only the one before, by which those
-// that the cluster knows are heard for a while, so that they can ask for the new one. Each end shows the certificate that
-// the other one can check: who dials names the newest secret that it has, in the place of a server's name, and then sees
-// which one the other end used.
+// A cluster can rotate its secret while it is running. Hosts that were offline during the rotation have only the
+// previous secret. For a limited time, known members may still connect with that secret, so that they can request the
+// new one. Each end presents a certificate that the other end can verify. The dialer identifies its newest secret in
+// the TLS server name (SNI), and then uses whichever secret the server chose.
 
-// Former is a secret that the cluster had before.
+// FormerSecret is a previous cluster secret that remains valid until the given time.
 type Former struct {
 	Secret []byte
 	Until  time.Time
 }
 
-// ringKey is what derives from one secret, with the certificate of this host.
+// ringKey contains the keys that are derived from one secret, and this host's certificate for that secret.
 type ringKey struct {
 	keys
 	cert  tls.Certificate
-	until time.Time // zero: for ever
+	until time.Time // expiry time; zero if the key does not expire
 }
 
-// name tells a secret from others, without telling anything of it.
+// name returns an identifier for the secret that reveals nothing about it.
 func (k ringKey) name() string {
 	sum := sha256.Sum256(k.authority.Public().(ed25519.PublicKey))
 	return fmt.Sprintf("%x.isthmus", sum[:8])
 }
 
-// ring has the keys of all secrets, the newest first.
+// ring contains the keys for all secrets, newest first.
 type ring struct {
 	all     []ringKey
-	cluster Cluster // knows who may use others than the newest
+	cluster Cluster // decides which hosts may use a former secret
 }
 
 func newRing(c Config) (r ring, err error) {
@@ -151,20 +148,21 @@ func newRing(c Config) (r ring, err error) {
 			return r, err
 		}
 		if i > 0 && f.Until.IsZero() {
-			continue // it never counted
+			continue // a former secret without an expiry time is never valid
 		}
 		r.all = append(r.all, k)
 	}
 	return r, nil
 }
 
-// now are those that count.
+// valid returns the keys that have not expired.
 func (r ring) now() []ringKey {
 	return slices.DeleteFunc(slices.Clone(r.all), func(k ringKey) bool { return !k.until.IsZero() && time.Now().After(k.until) })
 }
 
-// certificate is the one for a peer that names its newest secret. One that this host does not know is newer, or of another
-// rotation at the same time, and earlier releases name none: the oldest that counts is what all of them know.
+// certificate returns the certificate for a peer whose newest secret has the given name. If the name is unknown, the
+// peer's secret is newer or comes from a concurrent rotation, or the peer runs an earlier release that sends no name.
+// In all these cases, the peer knows the oldest valid secret, so that one is used.
 func (r ring) certificate(name string) tls.Certificate {
 	all := r.now()
 	for _, k := range all {
@@ -175,7 +173,7 @@ func (r ring) certificate(name string) tls.Certificate {
 	return all[len(all)-1].cert
 }
 
-// verify checks a peer's certificate, and returns its identity key and by which secret it was made.
+// verify checks a peer's certificate. It returns the peer's identity key, and the ring key that signed the certificate.
 func (r ring) verify(state tls.ConnectionState) (ed25519.PublicKey, ringKey, error) {
 	all := r.now()
 	key, err := all[0].verify(state)
@@ -195,7 +193,7 @@ func (r ring) verify(state tls.ConnectionState) (ed25519.PublicKey, ringKey, err
 	return nil, all[0], err
 }
 
-// dialer is the configuration of an end that dials.
+// dialer returns the TLS configuration for an outgoing connection.
 func (r ring) dialer(config *tls.Config) *tls.Config {
 	config = config.Clone()
 	config.ServerName = r.all[0].name()
@@ -225,7 +223,7 @@ func (t *Transport) noteUnknownKey(c *Conn) {
 	}
 }
 
-// DatagramKeys are those that protect single datagrams, the newest first.
+// DatagramKeys returns the keys that authenticate individual datagrams, newest first.
 func (t *Transport) DatagramKeys() (out [][]byte) {
 	for _, k := range t.ring.now() {
 		out = append(out, k.datagram)
@@ -233,8 +231,8 @@ func (t *Transport) DatagramKeys() (out [][]byte) {
 	return out
 }
 
-// GossipKeys returns the 32-byte membership keys, the newest first; none without a secret. Gossip gives them to memberlist
-// when it starts, and takes a former one back when it is no longer among them.
+// GossipKeys returns the 32-byte keys for membership packets, newest first, or nil if the cluster has no secret.
+// Package gossip passes them to memberlist at startup, and removes a former key once it is no longer in the result.
 func (t *Transport) GossipKeys() (out [][]byte) {
 	for _, k := range t.ring.now() {
 		if k.secret {

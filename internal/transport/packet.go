@@ -19,30 +19,30 @@ import (
 
 const (
 	packetQueue  = 1024
-	packetBuffer = 2 << 20 // of the kernel, bytes; a burst of gossip is some hundred packets
+	packetBuffer = 2 << 20 // socket receive buffer in bytes; a gossip burst is a few hundred packets
 
-	// ownMagic begins all datagrams but the membership packets of wire version 1, which
-	// carry no version: their first byte is a message type or an encryption version, both
-	// small, or 244 for a label. The next byte is the kind: of a probe, or the version of a
-	// membership packet, once there is another one.
+	// ownMagic is the prefix of all datagrams except the membership packets of wire version 1. Those packets have no
+	// version field, and cannot be confused with the prefix, because their first byte is a small message type, a small
+	// encryption version, or 244 for a label. The byte after the prefix identifies the kind of datagram, such as a
+	// probe or a future version of membership packets.
 	ownMagic = "\xf5is"
-	// ProbeMagic begins those that are for the Prober.
+	// ProbeMagic is the prefix of the datagrams that are passed to the Prober.
 	ProbeMagic = ownMagic + "p"
 )
 
-// Packet is one membership datagram. Its receiver owns Data.
+// Packet is one membership datagram. The receiver owns Data.
 type Packet struct {
 	Data []byte
 	From netip.AddrPort
-	Time time.Time // of reception
+	Time time.Time // when the packet was received
 }
 
-// Packets returns the membership datagrams that arrived. When nobody reads,
-// new ones are dropped. The channel is never closed.
+// Packets returns the channel of received membership datagrams. If the channel is full, new datagrams are dropped. The
+// channel is never closed.
 func (t *Transport) Packets() <-chan Packet { return t.packets }
 
-// WritePacket sends one datagram as it is, neither encrypted nor
-// authenticated. It returns the time of sending.
+// WritePacket sends one datagram without encrypting or authenticating it. It returns the time at which the datagram was
+// sent.
 func (t *Transport) WritePacket(b []byte, to netip.AddrPort) (time.Time, error) {
 	var err error
 	if cluster.Relayed(to.Addr()) {
@@ -57,8 +57,8 @@ func (t *Transport) WritePacket(b []byte, to netip.AddrPort) (time.Time, error) 
 	return time.Now(), nil
 }
 
-// receive answers probes, and passes all other datagrams to Packets, until ctx
-// ends.
+// receive reads datagrams until ctx is canceled. It answers probes, relays datagrams for other hosts, and delivers
+// membership packets to Packets.
 func (t *Transport) receive(ctx context.Context) error {
 	buf := make([]byte, 64<<10)
 	oob := make([]byte, 256)
@@ -84,7 +84,7 @@ func (t *Transport) receive(ctx context.Context) error {
 		case t.keys.secret && t.passWireGuard(buf[:n], from):
 			continue
 		case bytes.HasPrefix(buf[:n], []byte(ownMagic)):
-			continue // of a later version
+			continue // a kind of datagram from a later version
 		}
 		t.deliver(Packet{Data: bytes.Clone(buf[:n]), From: from, Time: now})
 	}
@@ -100,16 +100,16 @@ func (t *Transport) deliver(p Packet) {
 	}
 }
 
-// Prober measures paths by datagrams that share the port of the transport (plugin/paths/probe).
+// Prober handles the path probes that share the transport's port. It is implemented in plugin/paths/probe.
 type Prober interface {
-	// AnswerProbe returns nil for one that gets no answer. It must not block, nor keep b.
+	// AnswerProbe returns the reply to a probe, or nil if there is none. It must not block or retain b.
 	AnswerProbe(b []byte, from netip.AddrPort) []byte
 }
 
-// AnswerProbes gives all probes to p from now on.
+// AnswerProbes registers p to handle all subsequent probes.
 func (t *Transport) AnswerProbes(p Prober) { t.prober.Store(&p) }
 
-// answerProbe answers from the address that the probe was sent to.
+// answerProbe sends the reply to a probe from the address that the probe was sent to.
 func (t *Transport) answerProbe(b, oob []byte, from netip.AddrPort) {
 	p := t.prober.Load()
 	if p == nil {
@@ -121,27 +121,28 @@ func (t *Transport) answerProbe(b, oob []byte, from netip.AddrPort) {
 	}
 	own, ifindex := t.udp.destination(oob)
 	if !own.IsLinkLocalUnicast() {
-		ifindex = 0 // the way back is the routes' choice
+		ifindex = 0 // let the routing table choose the interface
 	}
 	if err := t.udp.send(answer, own, ifindex, from); err != nil {
 		t.log.WithField("peer", from).WithError(err).Debug("cannot answer an MTU probe")
 	}
 }
 
-// WriteProbe sends one datagram as it is, by no relay.
+// WriteProbe sends one datagram unchanged and directly, never through a relay.
 func (t *Transport) WriteProbe(b []byte, to netip.AddrPort) error {
 	return t.udp.send(b, source(t.addr.Addr(), to.Addr()), 0, to)
 }
 
-// DialUDP opens a socket that sends from this host's address, for probes that need options of their own. tune may be nil.
+// DialUDP opens a socket that sends from this host's address, for probes that need their own socket options. tune may
+// be nil.
 func (t *Transport) DialUDP(ctx context.Context, to netip.AddrPort, tune func(network, address string, c syscall.RawConn) error) (net.Conn, error) {
 	return dial(ctx, "udp", t.addr.Addr(), to, tune)
 }
 
-// packetSocket is a UDP socket that can choose the source of each datagram.
+// packetSocket is a UDP socket that can set the source address of each datagram.
 type packetSocket struct {
 	*net.UDPConn
-	v6 bool // AF_INET6, for both families
+	v6 bool // the socket is dual-stack AF_INET6
 }
 
 func listenUDP(addr string) (*packetSocket, error) {
@@ -155,7 +156,7 @@ func listenUDP(addr string) (*packetSocket, error) {
 		return nil, err
 	}
 	s.UDPConn = conn.(*net.UDPConn)
-	// The kernel caps it without an error; less only drops more in a burst.
+	// The kernel silently caps the size. A smaller buffer only drops more packets in a burst.
 	if err := s.SetReadBuffer(packetBuffer); err != nil {
 		conn.Close()
 		return nil, err
@@ -163,8 +164,7 @@ func listenUDP(addr string) (*packetSocket, error) {
 	return s, nil
 }
 
-// tune lets routers fragment datagrams, and asks for the address that each was
-// sent to.
+// tune allows routers to fragment datagrams, and enables reporting of each datagram's destination address.
 func (s *packetSocket) tune(fd int) error {
 	err := unix.SetsockoptInt(fd, unix.IPPROTO_IP, unix.IP_MTU_DISCOVER, unix.IP_PMTUDISC_DONT)
 	if !s.v6 {
@@ -175,8 +175,8 @@ func (s *packetSocket) tune(fd int) error {
 		unix.SetsockoptInt(fd, unix.IPPROTO_IPV6, unix.IPV6_RECVPKTINFO, 1))
 }
 
-// send writes one datagram, from an address of this host when that is valid
-// and still its own. A link-local source needs its interface.
+// send writes one datagram. It uses from as the source address if that is valid and still assigned to this host. A
+// link-local source also requires ifindex.
 func (s *packetSocket) send(b []byte, from netip.Addr, ifindex int, to netip.AddrPort) error {
 	to = unmap(to)
 	if from.IsValid() {
@@ -196,8 +196,7 @@ func (s *packetSocket) pktinfo(from netip.Addr, ifindex int) []byte {
 	return unix.PktInfo4(&unix.Inet4Pktinfo{Spec_dst: from.As4(), Ifindex: int32(ifindex)})
 }
 
-// destination reads the address that a datagram was sent to, and the interface
-// that it came by.
+// destination returns a datagram's destination address and incoming interface index from its control messages.
 func (s *packetSocket) destination(oob []byte) (netip.Addr, int) {
 	messages, err := unix.ParseSocketControlMessage(oob)
 	if err != nil {
@@ -209,7 +208,7 @@ func (s *packetSocket) destination(oob []byte) (netip.Addr, int) {
 				return netip.AddrFrom16([16]byte(m.Data)).Unmap(), int(binary.NativeEndian.Uint32(m.Data[16:]))
 			}
 		} else if m.Header.Level == unix.IPPROTO_IP && m.Header.Type == unix.IP_PKTINFO && len(m.Data) >= unix.SizeofInet4Pktinfo {
-			return netip.AddrFrom4([4]byte(m.Data[4:])), int(binary.NativeEndian.Uint32(m.Data)) // index, local address, destination
+			return netip.AddrFrom4([4]byte(m.Data[4:])), int(binary.NativeEndian.Uint32(m.Data)) // struct in_pktinfo: index, local address, destination
 		}
 	}
 	return netip.Addr{}, 0

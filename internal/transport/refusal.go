@@ -20,24 +20,24 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// Cause says why two hosts cannot talk, for callers that branch on it.
+// Cause classifies why two hosts cannot communicate. Its values are sent in the prelude and compared by other releases,
+// so they must not change.
 type Cause string
 
 const (
 	OtherKey     Cause = "other key"           // the cluster secrets differ
-	OtherCluster Cause = "other cluster"       // same secret, two clusters
-	OtherVersion Cause = "other version"       // of the wire protocol
-	NotIsthmus   Cause = "not an isthmus port" // something else answers, or asks
-	NoCluster    Cause = "no cluster yet"      // one end belongs to none so far; passes by itself
-	Unreachable  Cause = "unreachable"         // no connection at all
-	NotAdmitted  Cause = "not admitted"        // one end turns the other away (Config.Admit)
+	OtherCluster Cause = "other cluster"       // the secret is the same, but the clusters differ
+	OtherVersion Cause = "other version"       // there is no common wire version
+	NotIsthmus   Cause = "not an isthmus port" // the other end is not isthmus
+	NoCluster    Cause = "no cluster yet"      // one end has not joined a cluster yet; this is temporary
+	Unreachable  Cause = "unreachable"         // no connection could be established
+	NotAdmitted  Cause = "not admitted"        // one end rejects the other; see Cluster.Admit
 )
 
-// DialError says why no stream to a peer came to be. Its text names the cause
-// and the remedy.
+// DialError describes why a stream to a peer could not be opened. Its text includes the cause and the remedy.
 type DialError struct {
 	Peer  netip.AddrPort
-	Cause Cause // "" when it is none of the known ones
+	Cause Cause // empty if the cause is not one of the known ones
 	Err   error
 }
 
@@ -47,11 +47,11 @@ func (e *DialError) Unwrap() error { return e.Err }
 // NoConnection reports whether the dial failed before the handshake began.
 func (e *DialError) NoConnection() bool { return e.Cause == Unreachable && !errors.Is(e.Err, errMute) }
 
-// fault is an error with its cause. Its text stands alone.
+// fault is an error with a Cause. Its text is complete without the text of the wrapped error.
 type fault struct {
 	cause Cause
 	text  string
-	err   error // below, where a caller may ask for it
+	err   error // the wrapped error, if callers may need it
 }
 
 func (f *fault) Error() string { return f.text }
@@ -69,20 +69,20 @@ func causeOf(err error) Cause {
 	return ""
 }
 
-// Refusal is a peer that was refused, or that this host was refused by.
+// Refusal records that this host rejected a peer, or was rejected by it.
 type Refusal struct {
-	Time     time.Time      `json:"time"` // of the newest one
+	Time     time.Time      `json:"time"` // time of the most recent occurrence
 	Peer     netip.AddrPort `json:"peer"`
 	Outgoing bool           `json:"outgoing"` // this host dialed
 	Cause    Cause          `json:"cause"`
-	Reason   string         `json:"reason"` // for people: cause and remedy
+	Reason   string         `json:"reason"` // the cause and the remedy, for users
 	Count    int            `json:"count"`
 
-	Host    cluster.HostID `json:"host,omitempty"`    // the peer, where this host does not admit it
-	Cluster cluster.ID     `json:"cluster,omitempty"` // of the peer, where that is another one
+	Host    cluster.HostID `json:"host,omitempty"`    // the peer's ID, if this host does not admit it
+	Cluster cluster.ID     `json:"cluster,omitempty"` // the peer's cluster, if it differs from this host's
 }
 
-// about is an error below a fault, with what the peer has proved to be.
+// peerError annotates the error inside a fault with the authenticated identity of the peer.
 type about struct {
 	error
 	host    cluster.HostID
@@ -100,20 +100,20 @@ func refusalOf(peer netip.AddrPort, outgoing bool, err error) Refusal {
 const (
 	refusalsKept = 64
 	refusalAge   = 10 * time.Minute
-	// A refused peer tries again and again: one line a minute tells it, and
-	// many peers together may not flood the log either.
+	// A rejected peer retries continuously. Log each peer at most once a minute, and limit the total so that many peers
+	// cannot flood the log.
 	logEvery = time.Minute
 	logBurst = 20
 )
 
-// refusals remembers refused peers, and limits how often they are logged.
+// refusals stores recent refusals, and limits how often they are logged.
 type refusals struct {
 	log logrus.FieldLogger
 
 	mu      sync.Mutex
-	entries []refusalEntry // by time of the first occurrence
+	entries []refusalEntry // ordered by first occurrence
 	window  time.Time      // start of the current log window
-	logged  int            // lines in it
+	logged  int            // number of lines logged in the current window
 }
 
 type refusalEntry struct {
@@ -121,8 +121,8 @@ type refusalEntry struct {
 	logged time.Time
 }
 
-// peerKey is what makes two refusals one. The port of a dialing peer is a
-// random one.
+// peerKey returns the key by which refusals are merged. It ignores the port of an incoming connection, which is
+// ephemeral.
 func (r Refusal) peerKey() netip.AddrPort {
 	if r.Outgoing {
 		return r.Peer
@@ -130,8 +130,7 @@ func (r Refusal) peerKey() netip.AddrPort {
 	return netip.AddrPortFrom(r.Peer.Addr(), 0)
 }
 
-// add stores a refusal. It logs incoming ones, since no caller gets them as an
-// error.
+// add stores a refusal. It also logs refusals of incoming connections, because those are not returned to any caller.
 func (rs *refusals) add(r Refusal) {
 	if r.Cause == "" || r.Cause == NoCluster || r.Cause == Unreachable {
 		return
@@ -163,7 +162,7 @@ func (rs *refusals) add(r Refusal) {
 	}
 }
 
-// clear forgets the refusals of a peer that is connected now.
+// clear removes the refusals of a peer that has now connected successfully.
 func (rs *refusals) clear(peer netip.AddrPort, outgoing bool) {
 	key := Refusal{Peer: peer, Outgoing: outgoing}.peerKey()
 	rs.mu.Lock()
@@ -173,7 +172,7 @@ func (rs *refusals) clear(peer netip.AddrPort, outgoing bool) {
 	})
 }
 
-// list returns what is not too old, newest first.
+// list returns the refusals that are newer than refusalAge, newest first.
 func (rs *refusals) list(now time.Time) []Refusal {
 	rs.mu.Lock()
 	defer rs.mu.Unlock()
@@ -187,7 +186,7 @@ func (rs *refusals) list(now time.Time) []Refusal {
 	return out
 }
 
-// explainConnect says why no TCP connection came to be, and what to look at.
+// explainConnect explains why a TCP connection failed, and what to check.
 func explainConnect(ctx context.Context, to netip.AddrPort, err error) error {
 	switch {
 	case errors.Is(ctx.Err(), context.Canceled):
@@ -202,7 +201,7 @@ func explainConnect(ctx context.Context, to netip.AddrPort, err error) error {
 	return err
 }
 
-// explainHandshake explains to the dialer why a handshake failed.
+// explainHandshake explains why the handshake of an outgoing connection failed.
 func (t *Transport) explainHandshake(ctx context.Context, err error) error {
 	if errors.Is(ctx.Err(), context.Canceled) {
 		return ctx.Err()
@@ -257,7 +256,7 @@ func remoteAlert(err error) (string, bool) {
 	return "", false
 }
 
-// explainAlert translates the two alerts that isthmus hosts send each other.
+// explainAlert explains the two TLS alerts that isthmus hosts send each other.
 func (t *Transport) explainAlert(alert string) error {
 	switch {
 	case strings.Contains(alert, "bad certificate") && t.keys.secret:
@@ -265,7 +264,7 @@ func (t *Transport) explainAlert(alert string) error {
 	case strings.Contains(alert, "bad certificate"):
 		return &fault{cause: OtherKey, text: "the peer has a cluster key and this host has none (set CLUSTER_KEY or the key file)"}
 	case strings.Contains(alert, "application protocol"):
-		// Only the first release refuses without saying what it speaks.
+		// Only release 0.1.0 rejects a connection without reporting its versions.
 		if err := t.wire.compare(versions{1, 1}); err != nil {
 			return err
 		}
@@ -274,7 +273,7 @@ func (t *Transport) explainAlert(alert string) error {
 	return errNotIsthmus("the peer aborted the handshake with " + alert)
 }
 
-// connectionLost reports whether an error only says that the connection broke.
+// connectionLost reports whether err only indicates that the connection was closed or reset.
 func connectionLost(err error) bool {
 	return errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) ||
 		errors.Is(err, syscall.ECONNRESET) || errors.Is(err, syscall.EPIPE)

@@ -19,32 +19,35 @@ import (
 	"github.com/isthmus-net/isthmus/internal/relay"
 )
 
-// A relayed host (cluster.Relayed) keeps an uplink to each of its relays: a connection by which these open streams to it, and
-// pass on packets. Who wants to reach it asks one of them for a stream, and begins TLS inside of it as on any other
-// connection. So a relay sees neither what two hosts say nor under whose name.
+// A relayed host (see cluster.Relayed) keeps an uplink to each of its relays. An uplink is a connection over which the
+// relay can open streams to the host and forward packets to it. To reach the host, a peer requests a stream from one of
+// the relays, and performs the usual TLS handshake inside that stream. A relay therefore sees neither the content nor
+// the identities that the two hosts exchange.
 
-// Ways are how a relayed host is reached.
+// RelayRoutes lists the routes to a relayed host.
 type Ways struct {
-	Near   netip.AddrPort   // its own address, if this host is behind the same router
-	Relays []netip.AddrPort // the first one first
+	Near   netip.AddrPort   // the host's private address, if this host is behind the same NAT router
+	Relays []netip.AddrPort // in order of preference
 }
 
 const (
-	streamKind = 's' // a stream of an uplink carries a connection,
-	packetKind = 'p' // or membership packets
+	streamKind = 's' // an uplink stream that carries a connection
+	packetKind = 'p' // an uplink stream that carries membership packets
 
-	// passedMagic begins a datagram for a relayed host, whose address comes next.
+	// relayMagic is the prefix of a datagram for a relayed host. The host's address follows it.
 	passedMagic = ownMagic + "f"
-	// packetRelays is by how many relays a packet goes: one of them may have lost its uplink, and a second copy does no harm.
+	// packetRelays is the number of relays through which each packet is sent. One of them may have lost its uplink, and
+	// duplicates are harmless.
 	packetRelays = 2
 	uplinkQueue  = 256
 	nearTime     = time.Second
 )
 
-// errNoUplink is what a relay says of a host that it cannot reach.
+// errNoUplink indicates that a relay has no uplink from the requested host.
 var errNoUplink = errors.New("the host is not currently connected to the relay")
 
-// muxConfig leaves it to TCP to notice a dead peer (keepAlive).
+// muxConfig returns the yamux configuration. Its keepalives are disabled, because TCP keepalives already detect a dead
+// peer.
 func muxConfig() *yamux.Config {
 	c := yamux.DefaultConfig()
 	c.EnableKeepAlive, c.LogOutput = false, io.Discard
@@ -52,13 +55,13 @@ func muxConfig() *yamux.Config {
 	return c
 }
 
-// uplinks are those that relayed hosts have to this one.
+// uplinks is the set of uplinks from relayed hosts to this host.
 type uplinks struct {
 	mu   sync.Mutex
 	from map[netip.Addr]*upstream
 }
 
-// upstream is one of them, as the relay has it.
+// upstream is the relay's end of an uplink.
 type upstream struct {
 	*yamux.Session
 	packets chan []byte
@@ -70,7 +73,7 @@ func (u *uplinks) of(host netip.Addr) *upstream {
 	return u.from[host.Unmap()]
 }
 
-// set takes the newest one of a host, and returns what removes it.
+// set registers a host's uplink, replacing any earlier one, and returns a function that unregisters it.
 func (u *uplinks) set(host netip.Addr, is *upstream) (remove func()) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -87,7 +90,7 @@ func (u *uplinks) set(host netip.Addr, is *upstream) (remove func()) {
 	}
 }
 
-// stream opens one for a connection to the host.
+// stream opens a stream that carries a connection to the host.
 func (u *upstream) stream() (net.Conn, error) { return u.open(streamKind) }
 
 func (u *upstream) open(kind byte) (net.Conn, error) {
@@ -102,7 +105,7 @@ func (u *upstream) open(kind byte) (net.Conn, error) {
 	return s, nil
 }
 
-// pass hands a packet to the host. It is lost where others wait, as with UDP.
+// enqueue queues a packet for the host. If the queue is full, the packet is dropped, as with UDP.
 func (u *upstream) pass(b []byte) {
 	select {
 	case u.packets <- slices.Clone(b):
@@ -110,8 +113,8 @@ func (u *upstream) pass(b []byte) {
 	}
 }
 
-// serveUplink is a relay's end of an uplink. Without a secret anybody could come, and there is nothing to relay then: such
-// hosts take part in encrypted networks alone.
+// serveUplink serves the relay's end of an uplink. It rejects uplinks if the cluster has no secret, because anyone
+// could connect, and because relayed hosts can take part only in encrypted networks.
 func (t *Transport) serveUplink(ctx context.Context, c *Conn) {
 	defer c.abort()
 	if !t.keys.secret {
@@ -142,10 +145,11 @@ func (t *Transport) serveUplink(ctx context.Context, c *Conn) {
 	}
 }
 
-// maxPacket is what one datagram may have.
+// maxPacket is the maximum size of a datagram.
 const maxPacket = 64 << 10
 
-// KeepUplink has this host reached by a relay, until ctx ends or the connection is lost. It calls up once it is.
+// KeepUplink maintains an uplink to a relay until ctx is canceled or the connection is lost. It calls up once this host
+// is reachable through the relay.
 func (t *Transport) KeepUplink(ctx context.Context, by netip.AddrPort, up func()) error {
 	c, err := t.Dial(ctx, by, beReached)
 	if err != nil {
@@ -165,14 +169,14 @@ func (t *Transport) KeepUplink(ctx context.Context, by netip.AddrPort, up func()
 		if err != nil {
 			return fmt.Errorf("uplink to relay %s: %w", by, err)
 		}
-		if first { // that for packets
+		if first { // the first stream is the packet stream
 			up()
 		}
 		streams.Go(func() { t.takeStream(ctx, s, by) })
 	}
 }
 
-// takeStream serves a stream that a relay opened.
+// serveUplinkStream serves a stream that a relay opened.
 func (t *Transport) takeStream(ctx context.Context, s net.Conn, by netip.AddrPort) {
 	kind := make([]byte, 1)
 	s.SetReadDeadline(time.Now().Add(handshakeTime))
@@ -195,7 +199,7 @@ func (t *Transport) takeStream(ctx context.Context, s net.Conn, by netip.AddrPor
 	s.Close()
 }
 
-// serveRelay passes a connection on to a relayed host.
+// serveRelay forwards a connection to a relayed host.
 func (t *Transport) serveRelay(ctx context.Context, c *Conn) {
 	defer c.abort()
 	c.SetDeadline(time.Now().Add(handshakeTime))
@@ -231,16 +235,16 @@ func (t *Transport) serveRelay(ctx context.Context, c *Conn) {
 	back.Wait()
 }
 
-// passage is a connection by way of a relay.
+// relayedConn is a connection through a relay.
 type passage struct{ *Conn }
 
-// Close is never held up, as that of a TCP connection.
+// Close closes the underlying TCP connection, so that it never blocks.
 func (p passage) Close() error { return p.tcp.Close() }
 
-// way is one of those by which a host may be reached.
+// dialFunc connects to a host over one route.
 type way func(ctx context.Context) (net.Conn, error)
 
-// waysTo lists them in the order to try.
+// dialersFor returns a dialFunc for each route to a host, in order of preference.
 func (t *Transport) waysTo(to netip.AddrPort) (out []way) {
 	direct := func(to netip.AddrPort) way {
 		return func(ctx context.Context) (net.Conn, error) {
@@ -273,7 +277,7 @@ func (t *Transport) waysTo(to netip.AddrPort) (out []way) {
 	return out
 }
 
-// askRelay opens a connection to a relayed host.
+// dialViaRelay opens a connection to a relayed host through the given relay.
 func (t *Transport) askRelay(ctx context.Context, by netip.AddrPort, to netip.Addr) (net.Conn, error) {
 	c, err := t.open(ctx, by, passOn)
 	if err != nil {
@@ -292,7 +296,7 @@ func (t *Transport) askRelay(ctx context.Context, by netip.AddrPort, to netip.Ad
 		c.abort()
 		return nil, &fault{Unreachable, fmt.Sprintf("via relay %s: %v", by, err), err}
 	}
-	t.untrack(c.tcp) // what is inside of it is tracked in its place
+	t.untrack(c.tcp) // the caller tracks the returned connection instead
 	return passage{c}, nil
 }
 
@@ -312,7 +316,7 @@ func (t *Transport) writeRelayed(b []byte, to netip.Addr) error {
 	for _, r := range ways.Relays[:min(len(ways.Relays), packetRelays)] {
 		errs = append(errs, t.udp.send(passed, source(t.addr.Addr(), r.Addr()), 0, r))
 	}
-	if len(errs) == 0 { // of a kind that callers know
+	if len(errs) == 0 { // return an error type that callers recognize
 		return &net.OpError{Op: "write", Net: "udp", Addr: net.UDPAddrFromAddrPort(netip.AddrPortFrom(to, t.addr.Port())), Err: errNoUplink}
 	}
 	if slices.Contains(errs, nil) {
@@ -321,7 +325,7 @@ func (t *Transport) writeRelayed(b []byte, to netip.Addr) error {
 	return errors.Join(errs...)
 }
 
-// passOn gives a packet to the relayed host that it is for.
+// relayPacket forwards a datagram to the relayed host that it is addressed to.
 func (t *Transport) passPacket(b []byte) {
 	head := len(passedMagic) + 4
 	if len(b) <= head || !t.keys.secret {
@@ -332,9 +336,10 @@ func (t *Transport) passPacket(b []byte) {
 	}
 }
 
-// RegisterWireGuard tells a relay that the WireGuard device of this host speaks from a port, so that it passes on what others send
-// there for it. Only a packet from that very port shows the relay which one the router made of it. The kernel has a socket
-// there, so this one is written as a whole, without a checksum (RFC 768).
+// RegisterWireGuard registers the port of this host's WireGuard device with a relay, so that the relay can forward
+// packets from other hosts to it. The relay learns the NAT mapping only from a packet that is sent from that same port.
+// The kernel already has a socket on the port, so the datagram is sent through a raw socket, without a UDP checksum
+// (RFC 768).
 func (t *Transport) RegisterWireGuard(by netip.AddrPort, port uint16, key cluster.WireGuardKey) error {
 	datagram := relay.Registration{Key: key, Count: uint64(time.Now().UnixNano())}.Encode(t.keys.datagram)
 	b := binary.BigEndian.AppendUint16(nil, port)
@@ -352,7 +357,8 @@ func (t *Transport) RegisterWireGuard(by netip.AddrPort, port uint16, key cluste
 	return nil
 }
 
-// passWireGuard passes on what came for another WireGuard device, and reports whether it did.
+// relayWireGuard handles a WireGuard registration, or forwards a WireGuard packet to another host. It reports whether
+// it consumed the datagram.
 func (t *Transport) passWireGuard(b []byte, from netip.AddrPort) bool {
 	if bytes.HasPrefix(b, []byte(ownMagic)) {
 		r, ok := relay.ParseRegistration(t.DatagramKeys(), b)

@@ -19,19 +19,17 @@ import (
 	"github.com/isthmus-net/isthmus/internal/hostfs"
 )
 
-// Resolve turns host[:port] entries into addresses. A host is a name, an IPv4
-// or an IPv6 address; an IPv6 address needs brackets only before a port. A
-// name stands for all its A and AAAA records. The default port is used where
-// an entry has none.
+// Resolve resolves host[:port] entries to addresses. A host is a name, an IPv4 address or an IPv6 address. An IPv6
+// address needs brackets only if a port follows. A name resolves to all of its A and AAAA records. Entries without a
+// port use the given default port.
 //
-// What can be resolved is returned, without duplicates and in the order of the
-// entries, together with an error that names each entry that could not. Names
-// are looked up at the same time, bounded by ctx.
+// Resolve returns the addresses that it could resolve, in the order of the entries and without duplicates, along with
+// an error that lists every entry that failed. Names are looked up concurrently until ctx is canceled.
 func Resolve(ctx context.Context, entries []string, port uint16) ([]netip.AddrPort, error) {
 	return hostNames.resolveAll(ctx, entries, port)
 }
 
-// CheckEntry says why an entry can never be resolved.
+// CheckEntry returns an error if an entry for Resolve is malformed.
 func CheckEntry(entry string) error {
 	_, _, err := splitEntry(entry, 0)
 	return err
@@ -87,8 +85,7 @@ func (n names) resolve(ctx context.Context, entry string, port uint16) ([]netip.
 	return out, nil
 }
 
-// splitEntry parts host[:port]. More than one colon without brackets is a bare
-// IPv6 address.
+// splitEntry splits host[:port]. An entry with several colons and no brackets is an IPv6 address without a port.
 func splitEntry(entry string, port uint16) (string, uint16, error) {
 	host := entry
 	if strings.HasPrefix(entry, "[") || strings.Count(entry, ":") == 1 {
@@ -124,8 +121,8 @@ func splitEntry(entry string, port uint16) (string, uint16, error) {
 	return host, port, nil
 }
 
-// isName reports whether a host may be called so. Only digits and dots are an
-// address that is wrong.
+// isName reports whether host is a valid host name. A string of only digits and dots is treated as a malformed address
+// instead.
 func isName(host string) bool {
 	digits := true
 	for _, c := range host {
@@ -140,15 +137,14 @@ func isName(host string) bool {
 	return !digits
 }
 
-// names looks up hosts as the machine does now.
+// hostResolver resolves names with the host's current DNS configuration.
 //
-// Docker gives a managed plugin /etc/hosts and /etc/resolv.conf as mounts of single
-// files. Editors and DHCP clients put a new file in the place of the old one, and
-// such a mount keeps the old. The mounted directory etc has the new files. A plain
-// install has no such directory, and needs none.
+// Docker bind-mounts /etc/hosts and /etc/resolv.conf into a managed plugin as individual files. Editors and DHCP
+// clients replace these files, but a file bind mount keeps showing the old version. The mount of the host's /etc
+// directory shows the current files. A plugin that runs directly on the host has no such mount, and does not need it.
 type names struct {
-	root string                                                              // contains etc
-	dial func(ctx context.Context, network, server string) (net.Conn, error) // to a DNS server
+	root string                                                              // the directory that contains etc
+	dial func(ctx context.Context, network, server string) (net.Conn, error) // connects to a DNS server
 }
 
 var hostNames = names{root: hostfs.Root, dial: new(net.Dialer).DialContext}
@@ -159,7 +155,7 @@ func (n names) lookup(ctx context.Context, host string) ([]netip.Addr, error) {
 	}
 	found, err := n.resolver().LookupNetIP(ctx, "ip", host)
 	if e := (*net.DNSError)(nil); errors.As(err, &e) {
-		// Neither wraps e: callers would take its timeout for that of a host.
+		// Do not wrap e, because callers would mistake its timeout for an unresponsive host.
 		switch {
 		case e.IsNotFound:
 			err = errors.New("no such name; correct it, or add it to DNS or /etc/hosts")
@@ -170,8 +166,8 @@ func (n names) lookup(ctx context.Context, host string) ([]netip.Addr, error) {
 	return found, err
 }
 
-// resolver asks the present DNS servers. Go's own resolver knows the old ones, which
-// count as long as they are among the present.
+// resolver returns a resolver that queries the current DNS servers. Go's resolver picks a server from the old
+// resolv.conf, which is used only if it is still listed in the current file.
 func (n names) resolver() *net.Resolver {
 	var servers []string
 	for f := range n.lines("resolv.conf", "#;") {
@@ -200,11 +196,10 @@ func (n names) inHosts(host string) (found []netip.Addr) {
 	return found
 }
 
-// lines splits the lines of a file into words, without comments and without lines
-// of less than two words.
+// lines returns the fields of each line of a file in /etc. It skips comments, and lines with fewer than two fields.
 func (n names) lines(file, comment string) iter.Seq[[]string] {
 	return func(yield func([]string) bool) {
-		b, _ := os.ReadFile(hostfs.Path(n.root, "/etc/"+file)) // it may be a link that leads nowhere here
+		b, _ := os.ReadFile(hostfs.Path(n.root, "/etc/"+file)) // the file may be a symlink whose target is not mounted
 		for s := bufio.NewScanner(bytes.NewReader(b)); s.Scan(); {
 			line := s.Text()
 			if i := strings.IndexAny(line, comment); i >= 0 {

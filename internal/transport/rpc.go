@@ -15,16 +15,16 @@ import (
 
 const (
 	requestLimit = 1 << 20
-	// MaxMessage bounds a response, and each message of a stream.
+	// MaxMessage is the maximum size of a response, and of each message in a stream.
 	MaxMessage = 64 << 20
 
-	// handlerTime bounds a handler of Handle, by its context.
+	// handlerTime is the context timeout for a handler that was registered with Handle.
 	handlerTime = 10 * time.Second
-	// answerWait is how long a caller hears nothing before it gives up: the
-	// handler's time and some for the way.
+	// answerWait is how long a caller waits without receiving anything before it gives up. It is the handler's time
+	// limit plus an allowance for the network.
 	answerWait = handlerTime + 5*time.Second
-	// A server sends at least every heartbeat, and the client gives up after
-	// maxSilence.
+	// On a streaming call, the server sends a frame at least once per heartbeat, and the client gives up after
+	// maxSilence without one.
 	heartbeat  = 3 * time.Second
 	maxSilence = 10 * time.Second
 )
@@ -35,16 +35,17 @@ type request struct {
 	Body   json.RawMessage `json:"body"`
 }
 
-// A frame from server to client begins with what it is.
+// The first byte of each frame from the server to the client is the frame's type.
 const (
-	isMessage   = 'm' // and JSON
+	isMessage   = 'm' // followed by JSON
 	isHeartbeat = 'h'
-	isRefusal   = 'r' // and the cluster.Refusal as JSON; the last frame
-	isError     = 'e' // and its text; the last frame
-	isEnd       = '.' // the last frame
+	isRefusal   = 'r' // followed by a cluster.Refusal as JSON; ends the call
+	isError     = 'e' // followed by the error text; ends the call
+	isEnd       = '.' // ends the call successfully
 )
 
-// ErrNoMethod is the error of a call that the release of the peer does not know. Its text is part of the wire protocol.
+// ErrNoMethod is returned if the peer's release does not implement the method. Its text is part of the wire protocol
+// and must not change.
 var ErrNoMethod = errors.New("no such method on this host (run one isthmus release on both)")
 
 type handler struct {
@@ -52,10 +53,10 @@ type handler struct {
 	serve  func(ctx context.Context, from cluster.HostID, body json.RawMessage, send func(any) error) error
 }
 
-// Handle serves a method: one request, one response, both JSON, at most 1 MiB
-// and 64 MiB. from is proven. ctx ends after ten seconds, when the caller
-// gives up, or when Run ends. A *cluster.Refusal in the error arrives as such,
-// any other error as its text. A method has one handler; a second one panics.
+// Handle registers the handler for a method with one JSON request of up to 1 MiB and one JSON response of up to 64 MiB.
+// from is the authenticated caller. ctx is canceled after ten seconds, when the caller gives up, or when Run returns.
+// If the error wraps a *cluster.Refusal, the caller receives that value; for other errors, it receives only the text.
+// Handle panics if the method already has a handler.
 func Handle[Req, Resp any](t *Transport, method string, fn func(ctx context.Context, from cluster.HostID, req Req) (Resp, error)) {
 	t.handle(method, handler{serve: func(ctx context.Context, from cluster.HostID, body json.RawMessage, send func(any) error) error {
 		var req Req
@@ -72,11 +73,10 @@ func Handle[Req, Resp any](t *Transport, method string, fn func(ctx context.Cont
 	}})
 }
 
-// HandleStream serves a method that pushes messages for as long as it likes.
-// ctx ends within about ten seconds of the caller's death, at once when the
-// caller gives up, and when Run ends. send blocks while the caller is slow and
-// fails once it is gone; messages may be sent from several goroutines, but not
-// after fn returned. Errors travel as with Handle.
+// HandleStream registers the handler for a method that streams messages to the caller for an unlimited time. ctx is
+// canceled immediately when the caller gives up or Run returns, and within about ten seconds if the caller dies. send
+// blocks while the caller is slow, and fails once the caller is gone. It may be called concurrently, but not after fn
+// has returned. Errors are transmitted as for Handle.
 func HandleStream[Req any](t *Transport, method string, fn func(ctx context.Context, from cluster.HostID, req Req, send func(any) error) error) {
 	t.handle(method, handler{stream: true, serve: func(ctx context.Context, from cluster.HostID, body json.RawMessage, send func(any) error) error {
 		var req Req
@@ -98,13 +98,14 @@ func (t *Transport) handle(method string, h handler) {
 
 type callerKey struct{}
 
-// CallerAddr tells a handler from which address the call came; the router before a host may have put its own there.
+// CallerAddr returns the source address of the call that a handler is serving. If the caller is behind NAT, this is the
+// translated address.
 func CallerAddr(ctx context.Context) netip.AddrPort {
 	a, _ := ctx.Value(callerKey{}).(netip.AddrPort)
 	return a
 }
 
-// serve answers the one request of an RPC stream.
+// serve handles the single request on an RPC stream.
 func (t *Transport) serve(ctx context.Context, c *Conn) {
 	defer c.Close()
 	c.SetReadDeadline(time.Now().Add(handshakeTime))
@@ -129,7 +130,7 @@ func (t *Transport) serve(ctx context.Context, c *Conn) {
 
 	ctx, cancel := context.WithCancel(context.WithValue(ctx, callerKey{}, addrPortOf(c.tcp.RemoteAddr())))
 	var wg sync.WaitGroup
-	// The caller has nothing more to say: whatever Read returns, it is gone.
+	// The caller sends nothing after the request, so any result from Read means that it is gone.
 	wg.Go(func() {
 		c.Read(make([]byte, 1))
 		cancel()
@@ -163,7 +164,7 @@ func (r *replies) send(v any) error {
 	return r.write(isMessage, body)
 }
 
-// finish ends the call. An error means that the caller is gone, so it is ignored.
+// finish sends the final frame of the call. Write errors are ignored, because they mean that the caller is gone.
 func (r *replies) finish(err error) {
 	if err == nil {
 		_ = r.write(isEnd, nil)
@@ -178,8 +179,7 @@ func (r *replies) finish(err error) {
 	_ = r.write(isError, []byte(err.Error()))
 }
 
-// sendHeartbeats shows the caller that this host lives, and ends the call when
-// nothing can be written any more.
+// sendHeartbeats sends heartbeats to show the caller that this host is alive. It cancels the call if a write fails.
 func (r *replies) sendHeartbeats(ctx context.Context, cancel context.CancelFunc) {
 	for {
 		select {
@@ -194,10 +194,9 @@ func (r *replies) sendHeartbeats(ctx context.Context, cancel context.CancelFunc)
 	}
 }
 
-// Call asks a peer and waits for its response, at most until ctx ends or
-// nothing was heard for 15 s. The error is a *cluster.Refusal (errors.As) when
-// the handler refused, a *DialError when the peer was not reached; otherwise
-// it is not known whether the handler ran.
+// Call calls a method on a peer and waits for the response, until ctx is canceled or nothing has been received for 15
+// s. The error wraps a *cluster.Refusal if the handler refused the request, or a *DialError if the peer could not be
+// reached. After any other error, it is unknown whether the handler ran.
 func Call[Req, Resp any](ctx context.Context, t *Transport, to netip.AddrPort, method string, req Req) (Resp, error) {
 	var resp Resp
 	got := false
@@ -214,10 +213,9 @@ func Call[Req, Resp any](ctx context.Context, t *Transport, to netip.AddrPort, m
 	return resp, err
 }
 
-// CallStream asks a peer and calls each for every message that it pushes, one
-// after the other. It returns nil when the handler there ended without error,
-// the error of each as it is, and an error like Call's otherwise: a peer that
-// died is noticed within ten seconds. A slow each slows the peer down.
+// CallStream calls a streaming method on a peer, and calls each sequentially for every message. It returns nil if the
+// remote handler succeeded. An error from each is returned unchanged, and other errors are as for Call. A dead peer is
+// detected within ten seconds. A slow each function applies backpressure to the peer.
 func CallStream[Req, Msg any](ctx context.Context, t *Transport, to netip.AddrPort, method string, req Req, each func(Msg) error) error {
 	return t.call(ctx, to, method, true, req, maxSilence, func(body json.RawMessage) error {
 		var msg Msg
@@ -283,8 +281,7 @@ func (t *Transport) call(ctx context.Context, to netip.AddrPort, method string, 
 	}
 }
 
-// idleTimeout limits how long a stream may stand still, not how long a message
-// may take.
+// idleTimeout wraps a stream to limit how long it may make no progress. It does not limit the total time for a message.
 type idleTimeout struct {
 	c    *Conn
 	wait time.Duration

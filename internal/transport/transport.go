@@ -22,13 +22,13 @@ import (
 	"github.com/isthmus-net/isthmus/internal/relay"
 )
 
-// Protocol says what a stream is for. Its name and a wire version make an ALPN value.
+// Protocol identifies the purpose of a stream. Its name and a wire version form the ALPN value.
 type Protocol string
 
 const (
-	Gossip    Protocol = "gossip" // membership's own streams
+	Gossip    Protocol = "gossip" // memberlist's streams
 	Sync      Protocol = "sync"   // anti-entropy of endpoint records
-	Raft      Protocol = "raft"   // the replicated log
+	Raft      Protocol = "raft"   // Raft replication
 	RPC       Protocol = "rpc"    // served by Handle and HandleStream
 	beReached Protocol = "uplink" // see relay.go
 	passOn    Protocol = "relay"
@@ -36,38 +36,40 @@ const (
 
 var protocols = []Protocol{Gossip, Sync, Raft, RPC, beReached, passOn}
 
-// forMembers reports whether only members of one cluster may speak it to each other.
+// forMembers reports whether the protocol is restricted to members of the same cluster.
 func (p Protocol) forMembers() bool { return p != RPC && p != beReached && p != passOn }
 
-// Config is what a Transport is made from.
+// Config configures a Transport.
 type Config struct {
-	// Address is advertised, and the source of what this host sends. Its port
-	// is bound for TCP and UDP; 0 picks one, which Addr tells. A loopback
-	// address is bound as it is, every other one through the wildcard.
+	// Address is the advertised address, and the source address of outgoing traffic. Its port is bound for both TCP and
+	// UDP. If the port is 0, a free one is chosen, which Addr returns. The sockets are bound to the wildcard address,
+	// unless Address is a loopback address.
 	Address netip.AddrPort
-	// Secret is the cluster's; empty means no authentication and no
-	// membership key. It is not kept.
+	// Secret is the cluster secret. If it is empty, there is no authentication and no key for membership packets. The
+	// Transport does not retain it.
 	Secret   []byte
-	Former   []Former // secrets that it had before, the newest first
+	Former   []Former // previous secrets, newest first
 	Identity ed25519.PrivateKey
 	Cluster  Cluster
 	Log      logrus.FieldLogger
 }
 
-// Cluster is what a transport has to know of the cluster of its host. No method may block.
+// Cluster provides the information that a Transport needs about its host's cluster. Its methods must not block.
 type Cluster interface {
-	// ID is asked at every stream, and "" while this host has no cluster. Where both ends name one, they must be equal; where
-	// either is "", only RPC is let through.
+	// ID returns the cluster ID, or "" while this host has no cluster. It is called for every stream. If both ends have
+	// an ID, the IDs must match. If either end has none, only RPC is allowed.
 	ID() cluster.ID
-	// Admit says whether a host may speak to this one, and why not. RPC is open to everybody, so that a host can be told.
+	// Admit returns an error if a host may not communicate with this host. It does not apply to RPC, so that a rejected
+	// host can find out why.
 	Admit(cluster.HostID) error
 	// Knows reports whether a host may use former secrets.
 	Knows(cluster.HostID) bool
-	// Ways says how a relayed host is reached (cluster.Relayed). Without any, only hosts that have an uplink to this one are.
+	// Routes returns the routes to a relayed host (see cluster.Relayed). Without routes, the host is reachable only if
+	// it has an uplink to this host.
 	Ways(netip.Addr) Ways
 }
 
-// OpenCluster is a Cluster, by its id, that admits every host which has the newest secret, and has no relays.
+// OpenCluster is a Cluster with a fixed ID that admits every host with the current secret, and has no relays.
 type OpenCluster cluster.ID
 
 func (c OpenCluster) ID() cluster.ID           { return cluster.ID(c) }
@@ -75,12 +77,12 @@ func (OpenCluster) Admit(cluster.HostID) error { return nil }
 func (OpenCluster) Knows(cluster.HostID) bool  { return false }
 func (OpenCluster) Ways(netip.Addr) Ways       { return Ways{} }
 
-// Transport is one host's end of all control traffic. All methods may be
-// called at the same time, and before Run.
+// Transport sends and receives all control traffic of one host. Its methods are safe for concurrent use, and may be
+// called before Run.
 type Transport struct {
 	host    cluster.HostID
 	addr    netip.AddrPort
-	keys    keys // of the newest secret
+	keys    keys // derived from the newest secret
 	ring    ring
 	tls     *tls.Config
 	wire    versions
@@ -102,7 +104,7 @@ type Transport struct {
 
 	refused    refusals
 	handshakes handshakeLimit
-	done       chan struct{} // closed when Run ends
+	done       chan struct{} // closed when Run shuts down
 
 	mu        sync.Mutex
 	closed    bool
@@ -111,8 +113,8 @@ type Transport struct {
 	handlers  map[string]handler
 }
 
-// Listen binds the port for TCP and UDP. Nothing is served before Run; the
-// sockets are closed when Run ends.
+// Listen binds the port for TCP and UDP. Nothing is served until Run is called, and the sockets are closed when Run
+// returns.
 func Listen(c Config) (*Transport, error) {
 	if len(c.Identity) != ed25519.PrivateKeySize || c.Cluster == nil || c.Log == nil {
 		return nil, errors.New("open transport: Identity, Cluster and Log are required")
@@ -148,7 +150,7 @@ func Listen(c Config) (*Transport, error) {
 	t.unknownKeys = make(chan cluster.HostID, 1)
 	t.tls = &tls.Config{
 		MinVersion: tls.VersionTLS13,
-		// Both ends verify in VerifyConnection: by key, without names or time.
+		// Both ends verify the certificate in VerifyConnection, which checks the signature but not names or dates.
 		InsecureSkipVerify:     true,
 		ClientAuth:             tls.RequireAnyClientCert,
 		SessionTicketsDisabled: true,
@@ -160,32 +162,31 @@ func Listen(c Config) (*Transport, error) {
 	return t, nil
 }
 
-// Addr is the advertised address with the port that was bound.
+// Addr returns the advertised address with the bound port.
 func (t *Transport) Addr() netip.AddrPort { return t.addr }
 
-// Host is the identity that this host proves to its peers.
+// Host returns the ID with which this host authenticates to its peers.
 func (t *Transport) Host() cluster.HostID { return t.host }
 
-// Refusals lists the peers of the last ten minutes that refused this host or
-// were refused by it, newest first. A peer that got through since is not
-// listed.
+// Refusals returns the peers that rejected this host or were rejected by it in the last ten minutes, newest first.
+// Peers that have connected successfully since then are omitted.
 func (t *Transport) Refusals() []Refusal { return t.refused.list(time.Now()) }
 
-// Door is what a knock found at an address.
+// PortState is the result of CheckPort.
 type Door int
 
-// What may be there.
+// The PortState values.
 const (
-	Nothing Door = iota // no answer, or no way there
-	Shut                // a machine on which isthmus does not listen, or hangs
-	Refuses             // something that turns this host away: see Refusals
-	Opens               // a host with the same key, of whatever cluster
+	Nothing Door = iota // there is no response or no route
+	Shut                // the machine responds, but isthmus is not listening or hangs
+	Refuses             // the service on the port rejects this host; see Refusals
+	Opens               // a host with the same key responds; it may be in another cluster
 )
 
-// errMute is below the fault of a port that accepts a connection, and says nothing.
+// errNoResponse is wrapped by the fault for a port that accepts a connection but never responds.
 var errMute = errors.New("no response after connecting")
 
-// Knock finds out what is at an address, and which host if that opens.
+// CheckPort connects to an address and reports what responds. For PortOpen, it also returns the ID of the host.
 func (t *Transport) Knock(ctx context.Context, to netip.AddrPort) (Door, cluster.HostID) {
 	c, err := t.Dial(Anonymous(ctx), to, RPC)
 	switch cause := causeOf(err); {
@@ -194,16 +195,16 @@ func (t *Transport) Knock(ctx context.Context, to netip.AddrPort) (Door, cluster
 		return Opens, c.Peer()
 	case cause == OtherKey, cause == OtherVersion, cause == NotIsthmus:
 		return Refuses, ""
-	case cluster.Relayed(to.Addr()): // the error may be that of a relay
+	case cluster.Relayed(to.Addr()): // the error may come from a relay instead of the host
 	case errors.Is(err, syscall.ECONNREFUSED), errors.Is(err, errMute), connectionLost(err):
 		return Shut, ""
 	}
 	return Nothing, ""
 }
 
-// Run serves until ctx ends, then closes sockets, listeners and every stream,
-// dialed ones too, and waits for the handlers. It returns an error only when a
-// socket failed before ctx ended. It may be called once.
+// Run serves until ctx is canceled. It then closes the sockets, the listeners and all streams, including outgoing ones,
+// and waits for the handlers to return. It returns an error only if a socket fails before ctx is canceled. Run may be
+// called only once.
 func (t *Transport) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error {
@@ -223,8 +224,7 @@ func (t *Transport) close() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.closed = true
-	// The TCP connections are closed below TLS: a close message to a dead peer
-	// would block.
+	// Close the TCP connections directly, because sending a TLS close message to a dead peer would block.
 	for c := range t.conns {
 		c.Close()
 	}
@@ -233,7 +233,7 @@ func (t *Transport) close() {
 	}
 }
 
-// track registers a TCP connection, to be closed when Run ends.
+// track registers a TCP connection to be closed when Run shuts down.
 func (t *Transport) track(c net.Conn) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -250,11 +250,10 @@ func (t *Transport) untrack(c net.Conn) {
 	delete(t.conns, c)
 }
 
-// retryDelay is the time before a socket that failed is used again.
+// retryDelay is the delay before retrying a failed socket call.
 const retryDelay = 100 * time.Millisecond
 
-// pause waits before a failed socket call is tried again. It returns false if the
-// transport was closed.
+// waitToRetry logs a failed socket call and waits for retryDelay. It returns false if the transport was closed.
 func (t *Transport) pause(ctx context.Context, what string, err error) bool {
 	if ctx.Err() != nil || errors.Is(err, net.ErrClosed) {
 		return false
@@ -269,19 +268,18 @@ func (t *Transport) pause(ctx context.Context, what string, err error) bool {
 }
 
 const (
-	// maxSegment bounds TCP segments both ways, so that no packet is larger than
-	// the 1280 bytes that every IPv6 path carries.
+	// maxSegment is the TCP MSS in both directions. It keeps packets within the 1280 bytes that every IPv6 path
+	// carries.
 	maxSegment = 1280 - 40 - 20
-	// peerTimeout bounds how long sent data may stay unacknowledged, and a silent
-	// peer unnoticed.
+	// peerTimeout limits how long sent data may remain unacknowledged, and how long it takes to detect a dead peer.
 	peerTimeout = 10 * time.Second
-	// bindTries bounds the search for a port that is free for TCP and UDP.
+	// bindTries is the maximum number of attempts to find a port that is free for both TCP and UDP.
 	bindTries = 32
 )
 
 var keepAlive = net.KeepAliveConfig{Enable: true, Idle: 4 * time.Second, Interval: 3 * time.Second, Count: 2}
 
-// tuneTCP sets what a listener hands down to its connections.
+// tuneTCP sets the TCP socket options. Accepted connections inherit them from the listener.
 func tuneTCP(_, _ string, c syscall.RawConn) error {
 	return control(c, func(fd int) error {
 		return errors.Join(
@@ -299,14 +297,14 @@ func control(c syscall.RawConn, set func(fd int) error) error {
 	return failed
 }
 
-// bind opens the TCP and the UDP socket on one port number.
+// bind opens the TCP and UDP sockets on the same port number.
 func bind(addr netip.AddrPort) (*net.TCPListener, *packetSocket, error) {
 	host := ""
 	if addr.Addr().IsLoopback() {
 		host = addr.Addr().String()
 	}
 	lc := net.ListenConfig{Control: tuneTCP, KeepAliveConfig: keepAlive}
-	lc.SetMultipathTCP(false) // knows neither of the options
+	lc.SetMultipathTCP(false) // MPTCP supports neither of the options in tuneTCP
 	for try := 1; ; try++ {
 		ln, err := lc.Listen(context.Background(), "tcp", net.JoinHostPort(host, strconv.Itoa(int(addr.Port()))))
 		if err != nil {
@@ -332,8 +330,8 @@ func bindError(network string, port uint16, err error) error {
 	return fmt.Errorf("listen on %s port %d: %w", network, port, err)
 }
 
-// source is the local address to send from to a peer; an invalid one lets the
-// kernel choose. Inside of WireGuard, a host has another address.
+// source returns the local address from which to send to a peer, or an invalid address to let the kernel choose. The
+// kernel must choose for peers inside WireGuard, where this host has a different address.
 func source(own, peer netip.Addr) netip.Addr {
 	own, peer = own.Unmap(), peer.Unmap()
 	if cluster.WireGuardNet.Contains(peer) || cluster.Relayed(own) || !own.IsValid() || own.IsUnspecified() || own.IsLoopback() || own.IsLinkLocalUnicast() || own.Is4() != peer.Is4() {
@@ -342,13 +340,13 @@ func source(own, peer netip.Addr) netip.Addr {
 	return own
 }
 
-// sourceGone reports whether an error may mean that this host lost its source
-// address: bind, IPv6 and IPv4 routing report that differently.
+// sourceGone reports whether err may mean that the source address is no longer assigned to this host. bind, IPv6
+// routing and IPv4 routing each report this with a different error.
 func sourceGone(err error) bool {
 	return errors.Is(err, syscall.EADDRNOTAVAIL) || errors.Is(err, syscall.EINVAL) || errors.Is(err, syscall.ENETUNREACH)
 }
 
-// dial connects from the advertised address, or from any when that is gone.
+// dial connects from the advertised address, or from any address if that one is no longer assigned.
 func dial(ctx context.Context, network string, own netip.Addr, to netip.AddrPort, tune func(string, string, syscall.RawConn) error) (net.Conn, error) {
 	d := net.Dialer{Control: tune, KeepAliveConfig: keepAlive}
 	d.SetMultipathTCP(false)
@@ -368,7 +366,7 @@ func dial(ctx context.Context, network string, own netip.Addr, to netip.AddrPort
 	return conn, err
 }
 
-// addrPortOf reads the address of a TCP or UDP connection.
+// addrPortOf converts a TCP or UDP address to a netip.AddrPort.
 func addrPortOf(a net.Addr) netip.AddrPort {
 	if ap, ok := a.(interface{ AddrPort() netip.AddrPort }); ok {
 		return unmap(ap.AddrPort())
