@@ -1,6 +1,6 @@
 package problem
 
-// What keeps this host from all others. Each explains the next.
+// Problems that isolate this host from all other hosts. Earlier codes in the list are possible causes of later ones.
 var (
 	LinkDown = declare(Kind{
 		Code: "link-down", Level: Fault,
@@ -38,7 +38,7 @@ var (
 	})
 )
 
-// What keeps this host from some others.
+// Problems that make some of the other hosts unreachable.
 var (
 	RouteDead = declare(Kind{
 		Code: "route-dead", Level: Fault, Event: "path", Of: []Code{RouterSilent},
@@ -76,7 +76,8 @@ var (
 		More: "Open the [required ports](routing.md#ports-and-protocols-between-hosts). " +
 			"Another machine that has taken the host's address causes the same symptom.",
 	})
-	// GossipSilent is no "member" event, which would be recorded at once: every host that restarts is in this state for a moment.
+	// GossipSilent does not use the event kind "member", because those events are recorded immediately and every
+	// restarting host is briefly in this state.
 	GossipSilent = declare(Kind{
 		Code: "gossip-silent", Level: Warning, Of: []Code{Alone, PortDropped, HostSilent, Translated},
 		Cause:  "The isthmus plugin on {hosts} responds, but has not taken part in gossip since {since}.",
@@ -87,7 +88,7 @@ var (
 	})
 )
 
-// Why hosts that reach each other do not work together.
+// Problems that prevent mutually reachable hosts from forming one cluster.
 var (
 	KeyDiffers = declare(Kind{
 		Code: "key-differs", Level: Warning, Of: []Code{LinkDown},
@@ -142,7 +143,7 @@ var (
 	})
 )
 
-// Who this host is to its cluster.
+// Problems with this host's identity and membership.
 var (
 	Removed = declare(Kind{
 		Code: "removed", Level: Fault,
@@ -189,10 +190,11 @@ var (
 	})
 )
 
-// What keeps this host from the registry.
+// Problems with access to the cluster state.
 var (
-	// VotersAway stands beside the line of its hosts, since it has a remedy of its own. A host that is cut off has RegistryAway instead.
-	// It names all the voters also where it is told host by host, as in events: one that is lost is no reason to recover.
+	// VotersAway is reported in addition to the problems of the individual hosts, because it has its own remedy. A host
+	// that is itself partitioned reports RegistryAway instead. The message lists all missing voters even when the
+	// problem is split by host, as in events, because losing a single voter is not a reason to run isthmus recover.
 	VotersAway = declare(Kind{
 		Code: "voters-away", Level: Warning, Of: []Code{Alone}, General: true,
 		Cause:  "Networks cannot be created or changed: the cluster has lost quorum, with no response from {voters}. Containers keep running.",

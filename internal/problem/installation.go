@@ -1,6 +1,6 @@
 package problem
 
-// Problems with the way isthmus is installed.
+// Problems with the installation of isthmus.
 var (
 	InstalledTwice = declare(Kind{
 		Code: "installed-twice", Level: Fault,

@@ -1,6 +1,6 @@
 package problem
 
-// What is wrong with the machine itself.
+// Problems with the host's kernel settings, clock and disk.
 var (
 	ForwardOff = declare(Kind{
 		Code: "forward-off", Level: Fault,
@@ -82,7 +82,8 @@ var (
 	})
 )
 
-// What the firewall of this host drops. Each remedy lets pass what containers need, and nobody else whom the rules keep out.
+// Problems caused by this host's firewall. Each remedy allows only the traffic that containers need, so everything else
+// stays blocked.
 var (
 	PortDropped = declare(Kind{
 		Code: "port-dropped", Level: Fault, Event: "path",
@@ -99,7 +100,8 @@ var (
 		Run:    "firewall-cmd --permanent --add-port={port}; firewall-cmd --reload", On: Here,
 		More: "See [firewalld](routing.md#firewalld).",
 	})
-	// isthmus does not change firewalld itself. docs/routing.md has the same commands. A policy cannot have the name of a zone.
+	// isthmus never changes firewalld itself. The same commands are in docs/routing.md. The policy is called to-isthmus
+	// because firewalld does not allow a policy and a zone to share a name.
 	FirewalldForward = declare(Kind{
 		Code: "firewalld-forward", Level: Fault,
 		Cause:  "Container traffic is blocked: firewalld on this host rejects forwarded packets, for example from {from} to {to}.",
@@ -145,7 +147,7 @@ var (
 	})
 )
 
-// What keeps the plugin from starting.
+// Problems that prevent the plugin from starting.
 var (
 	NotReady = declare(Kind{
 		Code: "not-ready", Level: Fault, Of: []Code{DiskFull, DiskReadOnly, DiskFails, PortTaken},
@@ -200,7 +202,7 @@ var (
 	})
 )
 
-// What the plugin has started with, and should be changed.
+// Configuration problems that do not prevent the plugin from starting, but should be fixed.
 var (
 	MountAtRisk = declare(Kind{
 		Code: "mount-at-risk", Level: Warning,
@@ -239,12 +241,12 @@ var (
 	})
 )
 
-// PutBack is the command that makes a file for root alone of a copy.
+// RestoreCommand returns the shell command that restores file from the copy at from, readable only by root.
 func PutBack(file, from string) Shell {
 	return Shell("install -D -m 600 " + Quote(from) + " " + Quote(file))
 }
 
-// What is wrong with BGP.
+// Problems with BGP sessions.
 var (
 	BGPDown = declare(Kind{
 		Code: "bgp-down", Level: Fault, Of: []Code{LinkDown},
@@ -272,7 +274,7 @@ var (
 	})
 )
 
-// What keeps containers from finding each other by name.
+// Problems with service discovery.
 var (
 	NamesWithheld = declare(Kind{
 		Code: "names-withheld", Level: Warning,
@@ -298,7 +300,7 @@ var (
 	})
 )
 
-// What keeps a network with everywhere=on from being the same on all hosts. Their subject is its name.
+// Problems with synchronizing networks that have everywhere=on. Subject is the name of the network.
 var (
 	EverywhereWithheld = declare(Kind{
 		Code: "everywhere-withheld", Level: Warning,
@@ -342,7 +344,8 @@ var (
 	})
 )
 
-// What isthmus doctor alone finds: it takes the engine, the host's processes, or a plugin that does not run.
+// Problems that only isthmus doctor detects, because the check needs Docker or the host's processes, or because the
+// plugin is not running.
 var (
 	EngineOff = declare(Kind{
 		Code: "engine-off", Level: Fault,

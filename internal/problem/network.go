@@ -1,6 +1,6 @@
 package problem
 
-// What keeps the containers of a network from those on other hosts.
+// Problems that separate a network's local containers from its containers on other hosts.
 var (
 	HostCut = declare(Kind{
 		Code: "host-cut", Level: Fault, Of: []Code{Removed, Copied},
@@ -81,7 +81,7 @@ var (
 	})
 )
 
-// What is wrong with the size of packets.
+// Problems with the MTU.
 var (
 	PathNarrow = declare(Kind{
 		Code: "path-narrow", Level: Warning, Of: []Code{HostSilent},
@@ -116,7 +116,7 @@ var (
 	})
 )
 
-// What is wrong with the addresses that this host hands out.
+// Problems with address allocation on this host.
 var (
 	NoAddresses = declare(Kind{
 		Code: "no-addresses", Level: Fault, Event: "address", Of: []Code{Alone, DiskFull, DiskReadOnly},
@@ -183,10 +183,10 @@ var (
 	})
 )
 
-// unnamed is what the manual says wherever a remedy names a container.
+// containerIDNote is appended to the manual's entry for problems whose remedy names a container.
 const unnamed = " If Docker has not reported the container's name, the message shows an ID instead. Look it up with `isthmus endpoints --json`."
 
-// What is wrong with single containers.
+// Problems with individual containers.
 var (
 	ContainerTwice = declare(Kind{
 		Code: "container-twice", Level: Fault,
@@ -196,7 +196,7 @@ var (
 		More: "If both containers got the address from `--ip` or `--mac-address`, recreate one of them with a different value." + unnamed,
 	})
 	ContainerCut = declare(Kind{
-		Code: "container-cut", Level: Fault, Of: []Code{NetworkUnknown}, // whose container would not start again
+		Code: "container-cut", Level: Fault, Of: []Code{NetworkUnknown}, // Without its network, the container could not restart.
 		Cause:  "Container {container} is fenced and has no connectivity: {holder} currently holds the lease for its address {address}.",
 		Remedy: "Run {run} to give the container a new address.",
 		Run:    "docker restart {container}", On: Here,
@@ -261,7 +261,7 @@ var (
 	})
 )
 
-// What is wrong with a network in a LAN, or in a VXLAN with other machines.
+// Problems with LAN networks and with VXLANs that include external VTEPs.
 var (
 	ParentMissing = declare(Kind{
 		Code: "parent-missing", Level: Fault,

@@ -1,7 +1,9 @@
-// Package problem has what can be wrong, and the words in which people are told of it.
+// Package problem defines the problems that isthmus can report, and the messages that describe them.
 //
-// A Problem is a code with what it hurts. Each code is declared once, with its words, in the file of its subject. Status, doctor,
-// trace, events, the page, metrics, the log and docs/problems.md take them from there, and no code reads the words back.
+// A [Problem] consists of a [Code] and the [Facts] about what is affected. Each code is declared once, together with
+// its message templates, in the file for its subject. Status, doctor, trace, events, the status page, metrics, the log
+// and docs/problems.md all use these declarations. Programs must identify a problem by its code and never parse its
+// text.
 package problem
 
 import (
@@ -16,13 +18,13 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// Problem is something that a person should know of. New makes one. Those that hosts of earlier releases tell have only a network,
-// a cause and a remedy.
+// Problem is a fault or warning to report to the user. Create one with [New]. Problems received from hosts that run
+// earlier releases may contain only a network, a cause and a remedy.
 type Problem struct {
 	Code  Code  `json:"code,omitempty"`
 	Level Level `json:"level,omitempty"`
 	Facts
-	Because Code `json:"because,omitempty"` // it comes of another problem in the same list, and ends with that
+	Because Code `json:"because,omitempty"` // the root cause in the same list, if this problem is a side effect
 
 	Cause  string `json:"cause"`
 	Remedy string `json:"remedy"`
@@ -31,43 +33,44 @@ type Problem struct {
 	Harm   string `json:"harm,omitempty"` // see Kind
 }
 
-// Facts are what a problem is about, and what shows it. The words of a code name each by its key in JSON, as {hosts}.
+// Facts describe what a problem affects and the evidence for it. Message templates refer to a field by its JSON key in
+// braces, as in {hosts}.
 type Facts struct {
-	Network   string `json:"network,omitempty"` // its subnets
-	Hosts     []Host `json:"hosts,omitempty"`   // others than the one that says it
+	Network   string `json:"network,omitempty"` // the network's subnets
+	Hosts     []Host `json:"hosts,omitempty"`   // affected hosts other than the reporting host
 	Container string `json:"container,omitempty"`
 	Link      string `json:"link,omitempty"`
-	Address   string `json:"address,omitempty"` // or a subnet
-	Port      string `json:"port,omitempty"`    // as 8475/udp
-	Subject   string `json:"subject,omitempty"` // what else tells it from others of its code: a chain, a sysctl, a setting
+	Address   string `json:"address,omitempty"` // an IP address or a subnet
+	Port      string `json:"port,omitempty"`    // for example 8475/udp
+	Subject   string `json:"subject,omitempty"` // anything else that identifies the problem, such as a chain, sysctl or setting
 
 	Since time.Time `json:"since,omitzero"`
 	Seen  string    `json:"seen,omitempty"`
-	Words Words     `json:"-"` // what else the words of its code name
+	Words Words     `json:"-"` // values for additional placeholders
 }
 
-// Host is one that a problem is about.
+// Host identifies a host that a problem concerns.
 type Host struct {
-	ID   cluster.HostID `json:"id,omitempty"` // empty: it is no member
+	ID   cluster.HostID `json:"id,omitempty"` // empty if the host is not a member
 	Name string         `json:"name"`
 }
 
-// Level says how bad a problem is.
+// Level is the severity of a problem.
 type Level string
 
-// The levels.
+// Severity levels.
 const (
-	Fault   Level = "fault" // containers of the host that says it lack something now
+	Fault   Level = "fault" // containers on the reporting host are affected now
 	Warning Level = "warning"
 )
 
-// Place is where a command is to be typed.
+// Place specifies on which host to run the command of a remedy.
 type Place string
 
-// The places.
+// Places to run a command.
 const (
-	Here  Place = "here"  // on the host that has the problem
-	There Place = "there" // on the hosts that it is about
+	Here  Place = "here"  // on the host that reports the problem
+	There Place = "there" // on the hosts in Facts.Hosts
 	Both  Place = "both"
 )
 
@@ -102,15 +105,16 @@ func Join(cause, remedy string) string {
 
 func isSentence(text string) bool { return strings.HasSuffix(text, ".") }
 
-// Error lets a problem be the reason why something failed: errors.AsType finds it again.
+// Error implements the error interface, so that a Problem can be wrapped in an error and extracted with errors.AsType.
 func (p Problem) Error() string { return p.String() }
 
-// About reports whether a problem is about a host.
+// About reports whether the problem concerns host.
 func (p Problem) About(host cluster.HostID) bool {
 	return slices.ContainsFunc(p.Hosts, func(h Host) bool { return h.ID == host })
 }
 
-// Key is the same for two problems that are the same, whatever was seen of them.
+// Key returns a string that identifies the problem. It depends on the code and the affected objects, but not on the
+// evidence or the time.
 func (p Problem) Key() string {
 	key := p.keyWithoutHosts()
 	for _, h := range p.Hosts {
@@ -119,7 +123,7 @@ func (p Problem) Key() string {
 	return key
 }
 
-// Keys has one key for each host of a problem, which stays while others join it or recover.
+// Keys returns one key for each affected host. A host's key stays the same when other hosts become affected or recover.
 func (p Problem) Keys() []string {
 	if len(p.Hosts) == 0 {
 		return []string{p.Key()}
@@ -145,7 +149,7 @@ func (h Host) key() string {
 	return string(h.ID)
 }
 
-// Find returns the first problem of a list that has one of the codes.
+// Find returns the first problem in list that has one of the codes.
 func Find(list []Problem, codes ...Code) (Problem, bool) {
 	if i := slices.IndexFunc(list, func(p Problem) bool { return slices.Contains(codes, p.Code) }); i >= 0 {
 		return list[i], true
@@ -153,34 +157,39 @@ func Find(list []Problem, codes ...Code) (Problem, bool) {
 	return Problem{}, false
 }
 
-// Same reports whether two problems are one.
+// Same reports whether p and q have the same key.
 func (p Problem) Same(q Problem) bool { return p.Key() == q.Key() }
 
-// Code names a kind of problem. It never changes, since alerts and scripts know it.
+// Code identifies a kind of problem. Codes never change, because alerts and scripts depend on them.
 type Code string
 
-// Kind is what is said of all problems of one code.
+// Kind contains the properties and message templates that all problems with one code share.
 type Kind struct {
 	Code  Code
 	Level Level
-	Event string // the kind of its events; empty: problem
+	Event string // the event kind; defaults to "problem"
 
-	// Cause says who suffers, and then what shows it. Remedy says what to type, and where. It begins with what changes nothing, and
-	// has what may harm behind "only if". Each fits a line, is right for one host and for many, and names Facts in braces.
+	// Cause states what is affected and why. Remedy states what to do and on which host. It starts with the steps that
+	// change nothing, and puts any harmful step after an "only if" condition.
+	//
+	// Both are templates of one or two full sentences that refer to Facts in braces. They must read correctly for one
+	// host and for several, and must not start with a placeholder, because values are inserted without being
+	// capitalized.
 	Cause, Remedy string
 
-	Run  string // the command that Remedy has as {run}
-	On   Place  // where to type it
-	Harm string // what it does where the diagnosis is wrong; empty: nothing
+	Run  string // the command that replaces {run} in Remedy
+	On   Place  // where to run the command
+	Harm string // the damage that the remedy can do if the diagnosis is wrong, if any
 
-	Of      []Code // the problems that explain it, and so do those that explain these
-	General bool   // it hurts this host as a whole, though it names the hosts that it comes of
-	More    string // what the manual adds, in Markdown
+	Of      []Code // possible root causes; the relation is transitive
+	General bool   // affects this host as a whole, although Hosts lists the hosts that cause it
+	More    string // further explanation for the manual, in Markdown
 }
 
 var kinds = map[Code]Kind{}
 
-// declare adds a kind to the registry. Codes are variables so that the compiler refuses a circle of explanations.
+// declare registers a kind and returns its code. Codes are variables rather than constants, so that the compiler
+// rejects a cycle in CausedBy as an initialization cycle.
 func declare(k Kind) Code {
 	if _, twice := kinds[k.Code]; twice {
 		panic("duplicate problem code " + k.Code)
@@ -190,24 +199,25 @@ func declare(k Kind) Code {
 	return k.Code
 }
 
-// Kinds lists all of them, by code.
+// Kinds returns all declared kinds, sorted by code.
 func Kinds() []Kind {
 	return slices.SortedFunc(maps.Values(kinds), func(a, b Kind) int { return cmp.Compare(a.Code, b.Code) })
 }
 
-// Kind is that of a code; zero for one that only later releases know.
+// Kind returns the declaration of c. It returns the zero Kind for an unknown code, such as a code from a later release.
 func (c Code) Kind() Kind { return kinds[c] }
 
-// Words are values by the names that they have in the words of a code.
+// Words maps placeholder names to the values that replace them in message templates.
 type Words map[string]any
 
-// Shell is a value that consists of commands or arguments already. All others are quoted where they go into a command.
+// Shell is a value in Words that is already valid shell syntax. All other values are quoted when they are inserted into
+// a command.
 type Shell string
 
-// New is a problem with the words of its code.
+// New returns a problem whose cause, remedy and command are the templates of code, filled in with f.
 func New(code Code, f Facts) Problem {
 	k := kinds[code]
-	f.Seen = strings.ReplaceAll(f.Seen, "\n", "; ") // of errors that were joined
+	f.Seen = strings.ReplaceAll(f.Seen, "\n", "; ") // errors.Join separates errors with newlines.
 	p := Problem{Code: code, Level: k.Level, Facts: f, On: k.On, Harm: k.Harm}
 	p.Run = fill(k.Run, func(name string) string {
 		if s, ok := f.Words[name].(Shell); ok {
@@ -227,7 +237,7 @@ func New(code Code, f Facts) Problem {
 
 var placeholder = regexp.MustCompile(`\{[a-z]+\}`)
 
-// fill goes through the text once, so braces in what users named stay as they are.
+// expand replaces the placeholders in text. It makes a single pass, so braces in user-supplied names are not expanded.
 func fill(text string, word func(name string) string) string {
 	return placeholder.ReplaceAllStringFunc(text, func(name string) string { return word(name[1 : len(name)-1]) })
 }
@@ -262,7 +272,7 @@ func (f Facts) word(name string) string {
 
 var plain = regexp.MustCompile(`^[\w@%+=:,./-]+$`)
 
-// Quote makes one word for the shell of a text.
+// Quote returns text as a single shell word, quoted if necessary.
 func Quote(text string) string {
 	if plain.MatchString(text) {
 		return text
@@ -270,8 +280,9 @@ func Quote(text string) string {
 	return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
 }
 
-// Explain makes one diagnosis of what the parts of a host found: nothing twice, each problem that comes of another one with the
-// code of that, and causes first, faults before warnings.
+// Explain merges the problems that the components of a host found into one diagnosis. It removes duplicates, sets
+// Because on each problem that is a side effect of another, and sorts the result into faults, warnings and side
+// effects.
 func Explain(found []Problem) []Problem {
 	list, had := []Problem{}, map[string]bool{}
 	byCode := map[Code][]Problem{}
@@ -288,7 +299,7 @@ func Explain(found []Problem) []Problem {
 	return list
 }
 
-// Causes takes a diagnosis apart: what people should read, and what ends with that.
+// Causes splits the result of [Explain] into root causes and their side effects.
 func Causes(list []Problem) (causes, consequences []Problem) {
 	for _, p := range list {
 		if p.Because == "" {
@@ -310,8 +321,9 @@ func (p Problem) rank() int {
 	return 0
 }
 
-// because finds the deepest cause of a problem. Causes count that are about all of its hosts, together, or about this host as a
-// whole: so one dead host does not hide that another one is cut off.
+// rootCause returns the code of the deepest cause of p, or "" if p has none. Other problems explain p only if one of
+// them affects this host as a whole, or if together they cover all hosts of p. This rule prevents one offline host from
+// hiding that another host is unreachable.
 func because(p Problem, byCode map[Code][]Problem) (deepest Code) {
 	explained := map[string]bool{}
 	for _, code := range p.Code.causes() {
@@ -336,16 +348,18 @@ func because(p Problem, byCode map[Code][]Problem) (deepest Code) {
 	return deepest
 }
 
-// besides reports whether a problem is about another network, container or link than q. A VLAN is called after its link.
+// unrelatedTo reports whether p concerns a different network, container or interface than q. A VLAN interface such as
+// eth0.5 is related to its parent interface, which is recognized by name.
 func (p Problem) besides(q Problem) bool {
 	if p.Address != "" && p.Address == q.Address {
-		return false // only one of them may know whose that is
+		return false // Possibly only one of the two problems knows which container has the address.
 	}
 	return p.Network != "" && p.Network != q.Network || p.Container != "" && p.Container != q.Container ||
 		p.Link != "" && q.Link != "" && !strings.HasPrefix(q.Link+".", p.Link+".")
 }
 
-// causes lists the codes that explain one, each before those that it explains.
+// possibleCauses returns all codes that can explain c, directly or indirectly. Each code precedes the codes that it
+// explains.
 func (c Code) causes() (out []Code) {
 	for _, of := range kinds[c].Of {
 		for _, code := range append(of.causes(), of) {

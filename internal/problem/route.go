@@ -1,6 +1,6 @@
 package problem
 
-// What is wrong where hosts route for a network.
+// Problems with networks that the hosts route.
 var (
 	Unreached = declare(Kind{
 		Code: "unreached", Level: Fault, Of: []Code{HostSilent, HostFiltered},
@@ -130,10 +130,11 @@ var (
 	})
 )
 
-// showDrops lists the rules of a firewall that may be at fault. Where iptables is that of nftables, it has these, too.
+// listFirewallDrops is a command that lists the firewall rules that may be dropping packets. Its output includes
+// iptables rules if iptables uses the nftables backend.
 const showDrops = "nft list ruleset | grep -E 'table|chain|drop|reject'"
 
-// What is wrong on the way between this host and others that live.
+// Problems on the path between this host and other hosts that are alive.
 var (
 	HostSilent = declare(Kind{
 		Code: "host-silent", Level: Fault, Event: "path", Of: []Code{HostOff, PluginOff, RouteDead, PortDropped},

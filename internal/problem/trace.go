@@ -1,6 +1,7 @@
 package problem
 
-// What only isthmus trace finds, of one way. Each stands behind the host and the hop that it is about, which is "it".
+// Problems that only isthmus trace detects. The CLI prints the affected host and hop before the cause, so "the host" in
+// these messages is the host of that hop.
 var (
 	TraceApart = declare(Kind{
 		Code: "trace-apart", Level: Fault,
@@ -199,7 +200,7 @@ var (
 	})
 )
 
-// What keeps this host from serving metrics and the status page.
+// Problems with serving metrics and the status page.
 var (
 	PagePort = declare(Kind{
 		Code: "page-port", Level: Warning,

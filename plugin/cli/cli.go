@@ -1,5 +1,6 @@
-// Package cli is the command line of isthmus. All commands but serve ask the plugin on this host over its socket;
-// reset does without where none is running. Each command has a function in a file of its part, and a line in Command.
+// Package cli implements the isthmus command line. Most commands send a request to the plugin on this host over its
+// Unix socket. The serve command runs the plugin, and reset does its work directly if no plugin is running. Each
+// command is built by a function in the file for its subject, and is registered in [Program.Command].
 package cli
 
 import (
@@ -28,18 +29,18 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-// Program is what a command does itself, without a plugin to ask.
+// Program provides the operations that the CLI performs itself instead of requesting them from a running plugin.
 type Program struct {
 	Version string
-	// Serve is the plugin. refused is what is wrong with the settings, or nil.
+	// Serve runs the plugin. refused is the error from validating the settings, or nil.
 	Serve func(ctx context.Context, cfg config.Config, refused error) error
-	// Reset clears a host on which no plugin runs.
+	// Reset clears a host on which the plugin is not running.
 	Reset func(ctx context.Context, state string) error
-	// Kernel opens the machine's, for doctor.
+	// Kernel gives isthmus doctor access to the host's kernel.
 	Kernel func() (doctor.Kernel, error)
 }
 
-// Main runs the command line that the process was started with, and ends the process if that fails.
+// Main runs the command in os.Args, and exits with a non-zero status if the command fails.
 func (p Program) Main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
@@ -50,20 +51,20 @@ func (p Program) Main() {
 	}
 }
 
-// Run runs one command line, and writes to out what it prints.
+// Run runs the command in args and writes its output to out.
 func (p Program) Run(ctx context.Context, out io.Writer, args ...string) error {
 	return p.run(ctx, "isthmus", out, args)
 }
 
-// run runs a command line of a program that people call by a name.
+// run is like Run, but shows name as the program's name in help and error messages.
 func (p Program) run(ctx context.Context, name string, out io.Writer, args []string) error {
 	root := p.Command()
 	root.Annotations = map[string]string{cobra.CommandDisplayNameAnnotation: name}
 	root.SetOut(out)
-	root.SetArgs(append([]string{}, args...)) // cobra takes nil for the arguments of the process
+	root.SetArgs(append([]string{}, args...)) // cobra would use os.Args if the slice were nil.
 	var unknown error
 	root.SetHelpFunc(func(cmd *cobra.Command, _ []string) {
-		if cmd.HasSubCommands() && cmd.Flags().NArg() > 0 { // cobra shows the help of what it found
+		if cmd.HasSubCommands() && cmd.Flags().NArg() > 0 { // For an unknown subcommand, cobra would show the parent's help.
 			unknown = arguments(cmd, cmd.Flags().Args())
 			return
 		}
@@ -72,7 +73,7 @@ func (p Program) run(ctx context.Context, name string, out io.Writer, args []str
 	return errors.Join(root.ExecuteContext(ctx), unknown)
 }
 
-// Command is the tree of all commands.
+// Command returns the root command with all subcommands.
 func (p Program) Command() *cobra.Command {
 	c := &console{Program: p}
 	root := &cobra.Command{
@@ -111,16 +112,17 @@ func serveCommand(c *console) *cobra.Command {
 	return cmd
 }
 
-func init() { cobra.EnableCommandSorting = false } // what people need first comes first
+func init() { cobra.EnableCommandSorting = false } // List the most frequently used commands first.
 
-// misuse is what is wrong with a command line itself.
+// usageError is an error in the command line itself.
 type misuse struct{ error }
 
 func misused(cmd *cobra.Command, err error) error {
 	return misuse{fmt.Errorf("%w; see %s --help", err, cmd.CommandPath())}
 }
 
-// exitStatus is 80 for a command line that nothing was done for, and 1 for all else that is not well.
+// exitStatus returns the exit status for err: 80 for a usage error, after which nothing was done, and 1 for any other
+// error.
 func exitStatus(err error) int {
 	switch {
 	case err == nil:
@@ -131,13 +133,14 @@ func exitStatus(err error) int {
 	return 1
 }
 
-// obey holds a command and those below it to their usage lines, and has them complete.
+// configureCommand sets up argument validation and shell completion for cmd and its subcommands, based on their usage
+// lines.
 func obey(cmd *cobra.Command) {
 	cmd.Flags().SortFlags = false
 	cmd.SuggestionsMinimumDistance = 2
 	cmd.Args = arguments
 	completes(cmd)
-	if cmd.RunE == nil { // without it, cobra would show help for a wrong command, and succeed
+	if cmd.RunE == nil { // Without RunE, cobra would show the help and succeed for an unknown subcommand.
 		cmd.RunE = func(*cobra.Command, []string) error { return nil }
 	}
 	for _, sub := range cmd.Commands() {
@@ -145,7 +148,8 @@ func obey(cmd *cobra.Command) {
 	}
 }
 
-// arguments compares them with the usage line, in which HOST is needed, [FILE] is not, and ... is any number.
+// validateArgs checks args against the usage line of cmd. In that line, HOST is required, [FILE] is optional, and ...
+// allows any number of arguments.
 func arguments(cmd *cobra.Command, args []string) error {
 	names := strings.Fields(cmd.Use)[1:]
 	switch {
@@ -172,7 +176,8 @@ func suggestions(cmd *cobra.Command, typed string) []string {
 	return slices.DeleteFunc(cmd.SuggestionsFor(typed), func(name string) bool { return slices.Contains(destructive, name) })
 }
 
-// toggle is a flag that needs no value, and takes all that settings take.
+// toggle defines a boolean flag whose value is optional. It accepts the same spellings of on and off as the plugin's
+// settings.
 func toggle(flags *pflag.FlagSet, to *bool, name, help string) {
 	flags.BoolFunc(name, help, func(text string) error {
 		word, ok := choice.Of(text, "off", "on")
@@ -199,7 +204,7 @@ func helpCommand() *cobra.Command {
 	}
 }
 
-// help shows how to use a command.
+// help prints the help text of cmd.
 func help(cmd *cobra.Command) {
 	w := cmd.OutOrStdout()
 	about := cmd.Long
@@ -208,7 +213,7 @@ func help(cmd *cobra.Command) {
 	}
 	fmt.Fprintf(w, "Usage: %s\n\n", cmd.UseLine())
 	for line := range strings.SplitSeq(about, "\n") {
-		if !strings.HasPrefix(line, " ") { // a command stays whole
+		if !strings.HasPrefix(line, " ") { // Indented lines are commands, which must not be wrapped.
 			line = strings.Join(fold(strings.Fields(line), " ", width(w)), "\n")
 		}
 		fmt.Fprintln(w, line)
@@ -230,7 +235,7 @@ func help(cmd *cobra.Command) {
 	}
 }
 
-// width is that of a terminal, or of a page.
+// width returns the width of the terminal, or 80 if w is not a terminal.
 func width(w io.Writer) int {
 	if f, ok := w.(*os.File); ok {
 		if size, err := unix.IoctlGetWinsize(int(f.Fd()), unix.TIOCGWINSZ); err == nil && size.Col > 0 {
@@ -240,7 +245,7 @@ func width(w io.Writer) int {
 	return 80
 }
 
-// listCommands shows all commands below one, each with what it takes.
+// listCommands prints all subcommands of cmd recursively, each with its arguments and summary.
 func listCommands(w io.Writer, path string, cmd *cobra.Command) {
 	for _, sub := range cmd.Commands() {
 		if sub.Hidden {
@@ -253,11 +258,11 @@ func listCommands(w io.Writer, path string, cmd *cobra.Command) {
 	}
 }
 
-// dockerName is how the program is called as a plugin of Docker's command line (docker/cli, cli-plugins/manager).
+// dockerName is the program's file name as a Docker CLI plugin (docker/cli, cli-plugins/manager).
 const dockerName = "docker-isthmus"
 
-// calledAs returns how people called the program, and what follows. Docker passes on its whole command line: its own flags,
-// perhaps help or __complete, and then isthmus again.
+// calledAs returns the name under which the user invoked the program, and the remaining arguments. The Docker CLI
+// passes its whole command line to a plugin: its own flags, possibly help or __complete, and then "isthmus".
 func calledAs(argv []string) (string, []string) {
 	if filepath.Base(argv[0]) != dockerName {
 		return "isthmus", argv[1:]
@@ -285,7 +290,7 @@ func calledAs(argv []string) (string, []string) {
 	return "docker isthmus", args
 }
 
-// metadataCommand tells Docker's command line about this plugin of it.
+// metadataCommand returns the command through which the Docker CLI discovers this program as a CLI plugin.
 func metadataCommand(c *console) *cobra.Command {
 	return &cobra.Command{
 		Use: "docker-cli-plugin-metadata", Short: "Print the plugin metadata for the Docker CLI", Hidden: true,
@@ -298,7 +303,7 @@ func metadataCommand(c *console) *cobra.Command {
 	}
 }
 
-// versionCommand answers without a plugin, too.
+// versionCommand returns the version command, which works even if the plugin is not running.
 func versionCommand(c *console) *cobra.Command {
 	show := func(cmd *cobra.Command, _ []string) error {
 		v := struct {
@@ -318,7 +323,7 @@ func versionCommand(c *console) *cobra.Command {
 	return &cobra.Command{Use: "version", Short: "Show the versions of this command and the plugin", Example: "isthmus version", RunE: show}
 }
 
-// licences names each part of the program with its licence. make licenses writes it anew.
+// licenses contains the license of every module in the program. Run "make licenses" to regenerate it.
 //
 //go:embed licenses.txt
 var licences string
@@ -329,7 +334,7 @@ func licensesCommand(c *console) *cobra.Command {
 	}}
 }
 
-// completionCommand prints what a shell needs to complete command lines. It then asks isthmus __complete.
+// completionCommand returns the command that prints a shell completion script. The script calls isthmus __complete.
 func completionCommand() *cobra.Command {
 	return &cobra.Command{
 		Use: "completion SHELL", Short: "Print a completion script for bash, zsh or fish", Example: "source <(isthmus completion bash)", ValidArgs: []string{"bash", "zsh", "fish"},
@@ -349,7 +354,8 @@ func completionCommand() *cobra.Command {
 	}
 }
 
-// completes has a command complete what its usage line and its flags name.
+// registerCompletion derives the completion of arguments and flag values from the placeholders in the usage text of
+// cmd.
 func completes(cmd *cobra.Command) {
 	if cmd.ValidArgsFunction == nil && len(cmd.ValidArgs) == 0 {
 		cmd.ValidArgsFunction = func(_ *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
@@ -369,7 +375,8 @@ func completes(cmd *cobra.Command) {
 	cmd.PersistentFlags().VisitAll(complete)
 }
 
-// valuesOf returns the words of a placeholder like off|ADDRESS that are meant literally, or has the shell name files.
+// valuesOf returns the completions for a placeholder. For a placeholder such as off|ADDRESS, these are the lower-case
+// alternatives. For FILE and DIR, the shell completes paths.
 func valuesOf(placeholder string) ([]string, cobra.ShellCompDirective) {
 	switch placeholder {
 	case "FILE":
@@ -386,7 +393,8 @@ func valuesOf(placeholder string) ([]string, cobra.ShellCompDirective) {
 	return words, cobra.ShellCompDirectiveNoFileComp
 }
 
-// fromPlugin completes an argument with what the plugin knows. Without one, or if it takes a second, it is silent.
+// fromPlugin returns a function that completes an argument from the plugin's report called name. It offers no
+// completions if the plugin is not running or takes more than a second.
 func fromPlugin[T any](c *console, name string, choices func(T) []string) cobra.CompletionFunc {
 	return func(cmd *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
 		if len(args) > 0 {
@@ -402,7 +410,7 @@ func fromPlugin[T any](c *console, name string, choices func(T) []string) cobra.
 	}
 }
 
-// otherHosts are those that node rm can take out.
+// otherHosts returns the names of the hosts that node rm can remove.
 func otherHosts(s report.Status) []string {
 	var names []string
 	for _, m := range s.Members {
@@ -413,7 +421,7 @@ func otherHosts(s report.Status) []string {
 	return names
 }
 
-// heldSubnets are those that this host has addresses of.
+// heldSubnets returns the subnets in which this host holds an address block.
 func heldSubnets(pools []report.Pool) []string {
 	var subnets []string
 	for _, p := range pools {

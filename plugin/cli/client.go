@@ -19,14 +19,14 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-// console is what each command gets: where to ask, and how to print.
+// console holds the global options of all commands: the plugin's socket and the output format.
 type console struct {
 	Program
 	json   bool
-	socket string // "": wherever the plugin listens
+	socket string // empty means that the socket is detected automatically
 }
 
-// show prints v, as JSON or as the table that render draws.
+// show prints v as JSON if --json is set, and otherwise calls render.
 func (c *console) show(cmd *cobra.Command, v any, render func(io.Writer)) error {
 	if !c.json {
 		render(screenOf(cmd.OutOrStdout()))
@@ -37,7 +37,7 @@ func (c *console) show(cmd *cobra.Command, v any, render func(io.Writer)) error 
 	return e.Encode(v)
 }
 
-// get asks the plugin for a report.
+// get connects to the plugin and fetches the report called name.
 func get[T any](ctx context.Context, c *console, name string) (T, error) {
 	var v T
 	plugin, err := Connect(ctx, c.socket)
@@ -47,16 +47,16 @@ func get[T any](ctx context.Context, c *console, name string) (T, error) {
 	return v, err
 }
 
-// managedSockets is where the sockets of managed plugins lie on the host, below the --exec-root of their engine.
+// managedSockets matches the sockets of managed plugins on the host, which are under Docker's --exec-root.
 const managedSockets = "/run/*/plugins/*/isthmus.sock"
 
-// ErrNoPlugin says that no plugin listens on this host.
+// ErrNoPlugin indicates that no plugin is listening on this host.
 var ErrNoPlugin = errors.New("the isthmus plugin is not running on this host")
 
-// packagedService is there if the package is installed.
+// packagedService is the unit file of the package. It exists only if the package is installed.
 const packagedService = "/usr/lib/systemd/system/isthmus.service"
 
-// noPlugin says how to start it, too.
+// noPlugin wraps ErrNoPlugin with advice on how to start the plugin.
 func noPlugin() error {
 	if disk.Exists(packagedService) {
 		return fmt.Errorf("%w; run `systemctl start isthmus`", ErrNoPlugin)
@@ -64,14 +64,14 @@ func noPlugin() error {
 	return fmt.Errorf("%w; run `docker plugin enable isthmus`, or pass the socket of isthmus serve with --socket", ErrNoPlugin)
 }
 
-// Client asks the plugin on this host.
+// Client sends requests to the plugin on this host.
 type Client struct {
 	socket string
 	http   http.Client
 }
 
-// Connect finds the plugin's socket: the one that the user named, that of a
-// plain install, or that of a managed plugin.
+// Connect returns a client for the plugin that listens on the named socket. If named is empty, it tries the default
+// sockets of the package, the binary and managed plugins, and fails unless exactly one is listening.
 func Connect(ctx context.Context, named string) (*Client, error) {
 	switch living := listening(ctx, named); {
 	case len(living) == 1:
@@ -106,21 +106,21 @@ func clientOf(socket string) *Client {
 	}}}}
 }
 
-// Get asks for a report, and decodes it into out.
+// Get fetches a report and decodes it into out.
 func (c *Client) Get(ctx context.Context, name string, out any) error {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
 	return c.do(ctx, http.MethodGet, name, nil, out)
 }
 
-// Post asks for a change, and decodes what was done into out.
+// Post requests a change and decodes the result into out.
 func (c *Client) Post(ctx context.Context, name string, in, out any) error {
 	ctx, cancel := context.WithTimeout(ctx, 90*time.Second)
 	defer cancel()
 	return c.Await(ctx, name, in, out)
 }
 
-// Await is Post for a change that takes the longer the larger the cluster is.
+// Await is like Post, but has no timeout. Use it for changes whose duration grows with the size of the cluster.
 func (c *Client) Await(ctx context.Context, name string, in, out any) error {
 	body, err := json.Marshal(in)
 	if err != nil {
@@ -152,7 +152,7 @@ func (c *Client) do(ctx context.Context, method, name string, body []byte, out a
 	return nil
 }
 
-// refused is the error of an answer.
+// responseError converts an unsuccessful HTTP response to an error.
 func refused(status string, body []byte) error {
 	var said struct{ Err string }
 	if json.Unmarshal(body, &said) == nil && said.Err != "" {

@@ -70,7 +70,7 @@ func renderRotated(w io.Writer, r report.Rotated) {
 	fmt.Fprintln(w, ".\nNew hosts need the new key, which `isthmus invite` provides.")
 }
 
-// change has the plugin do something, and prints what it did.
+// postAndShow sends a request to the plugin and prints the result.
 func change[Req, Resp any](cmd *cobra.Command, c *console, name string, req Req, render func(io.Writer, Resp)) error {
 	plugin, err := Connect(cmd.Context(), c.socket)
 	if err != nil {
@@ -103,7 +103,8 @@ func recoverCommand(c *console) *cobra.Command {
 	return cmd
 }
 
-// backupCommand replaces an older backup only when the new one is complete.
+// backupCommand returns the backup command. It replaces an existing backup only after the new one is completely
+// written.
 func backupCommand(c *console) *cobra.Command {
 	return &cobra.Command{
 		Use: "backup [FILE]", Short: "Write the cluster state to a file", Example: "isthmus backup /root/isthmus.json",
@@ -153,7 +154,7 @@ func readBackup(file string) (json.RawMessage, error) {
 		from = f
 	}
 	b, err := io.ReadAll(io.LimitReader(from, report.MaxBackup))
-	b = []byte(config.Text(b)) // another shell may have saved what ssh brought
+	b = []byte(config.Text(b)) // The file may have been re-encoded by the shell that saved the output of ssh.
 	if err == nil && !json.Valid(b) {
 		err = fmt.Errorf("%s was not written by isthmus backup", file)
 	}
@@ -188,7 +189,7 @@ func renderAdopted(w io.Writer, a report.Adopted) {
 	fmt.Fprintf(w, "This machine now runs as host %s and is reconnecting its containers.\n", a.Name)
 }
 
-// renderRebuilt shows what recover and restore put together.
+// renderRebuilt prints the result of recover or restore.
 func renderRebuilt(w io.Writer, r ledger.Report) {
 	fmt.Fprintf(w, "Cluster %s was rebuilt on this host from the copy of %s at index %d. It is now at generation %d.\n", r.Cluster, r.Base, r.Index, r.Gen)
 	var rows [][]string
@@ -206,8 +207,8 @@ func renderRebuilt(w io.Writer, r ledger.Report) {
 
 const forceRescue = "Skip the confirmation, and continue even if this host seems partitioned or a voter still responds."
 
-// rescue has the plugin make a new registry, by recover or restore. A person is asked first: only they know whether hosts that are
-// silent are lost.
+// rebuildCluster asks the plugin to rebuild the cluster state, for recover or restore. In a terminal it first asks for
+// confirmation, because only the user knows whether unresponsive hosts are permanently lost.
 func rescue(cmd *cobra.Command, c *console, name string, body any, force bool) error {
 	plugin, err := Connect(cmd.Context(), c.socket)
 	if err != nil {
@@ -242,7 +243,7 @@ func terminal(r io.Reader) bool {
 
 var errNotConfirmed = errors.New("nothing was changed")
 
-// confirmLost fails unless the answer is yes.
+// confirmLost asks whether hosts are permanently lost, and returns an error unless the answer is yes.
 func confirmLost(cmd *cobra.Command, hosts []string) error {
 	if len(hosts) == 0 {
 		return nil
@@ -258,7 +259,7 @@ func confirmLost(cmd *cobra.Command, hosts []string) error {
 func confirm(cmd *cobra.Command, question string) bool {
 	fmt.Fprintf(cmd.ErrOrStderr(), "%s [y/N] ", question)
 	typed := make(chan string, 1)
-	go func() { // Ctrl-C ends no read
+	go func() { // Ctrl-C does not interrupt a blocked read.
 		var line string
 		for b := make([]byte, 1); !strings.HasSuffix(line, "\n"); line += string(b) { // A buffer would swallow the next answer.
 			if _, err := io.ReadFull(cmd.InOrStdin(), b); err != nil {

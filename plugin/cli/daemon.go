@@ -32,11 +32,11 @@ const (
 type daemon struct {
 	plugin  engine.Plugin  // zero unless the daemon is a managed plugin
 	unit    string         // the systemd service, if any
-	process doctor.Process // of a running daemon that is not a managed plugin
+	process doctor.Process // set only for a running daemon that is not a managed plugin
 	program string         // the executable of that process
 	socket  string         // empty if the daemon is not running
 
-	state        string // directory
+	state        string // path of the state directory
 	keyFile      string
 	passwordFile string
 }
@@ -55,7 +55,7 @@ func (d *daemon) String() string {
 	return "the isthmus process"
 }
 
-// stopCommand returns the command by which a user stops the daemon, also for later boots.
+// stopCommand returns the shell command that stops the daemon and keeps it from starting at boot.
 func (d *daemon) stopCommand() string {
 	switch {
 	case d.managed():
@@ -107,8 +107,8 @@ func secretOf(p engine.Plugin, setting, mount string) string {
 	return ""
 }
 
-// plainDaemon returns the installation from the package or the binary, or nil. A running process reveals its own paths;
-// state applies only if none is running.
+// plainDaemon returns the installation from the package or the binary, or nil if there is none. It reads the paths of a
+// running daemon from its process. The state argument is used only if no daemon is running.
 func plainDaemon(ctx context.Context, socket, state string) *daemon {
 	d, settings := &daemon{state: state}, config.Settings{}
 	if disk.Exists(packagedService) {
@@ -196,7 +196,7 @@ func (d *daemon) stop(ctx context.Context, docker *engine.Client) (err error) {
 	return nil
 }
 
-// terminate ends a process that neither Docker nor systemd manages.
+// terminate stops a process that neither Docker nor systemd manages.
 func (d *daemon) terminate(ctx context.Context) error {
 	if d.process <= 0 {
 		return errors.New("the process is not visible from here; stop it yourself")

@@ -20,10 +20,10 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-// examined is what isthmus doctor prints.
+// doctorResult is the output of isthmus doctor.
 type examined struct {
 	doctor.Report
-	Bundle []doctor.Part `json:"bundle,omitempty"` // what was written to a file
+	Bundle []doctor.Part `json:"bundle,omitempty"` // the files in the bundle, if one was written
 }
 
 func doctorCommand(c *console) *cobra.Command {
@@ -33,7 +33,7 @@ func doctorCommand(c *console) *cobra.Command {
 		Use: "doctor", Short: "Diagnose this host, even if the plugin is not running", Example: "isthmus doctor --bundle /root/isthmus.tar.gz",
 		Long: "Diagnose problems on this host and suggest remedies. This works even if the plugin is not running.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if c.Kernel == nil { // a test, say, which is not to examine the machine that it runs on
+			if c.Kernel == nil { // Tests must not examine the machine on which they run.
 				return errors.New("this program has no access to the kernel")
 			}
 			host := c.host(cmd)
@@ -59,7 +59,7 @@ func doctorCommand(c *console) *cobra.Command {
 	return cmd
 }
 
-// host is what doctor looks at, with the plugin's socket if there is one.
+// collector returns a doctor.Collector for this host, connected to the plugin if the plugin is running.
 func (c *console) host(cmd *cobra.Command) *doctor.Places {
 	h := &doctor.Places{Version: c.Version, Packaged: disk.Exists(packagedService), Engine: engineSocket(), Kernel: c.Kernel}
 	if h.Inside = disk.Exists("/host/proc/1"); h.Inside {
@@ -84,7 +84,7 @@ func runningInstallations(ctx context.Context) (out []doctor.Installation) {
 	}
 	docker := engine.New(engineSocket())
 	defer docker.Close()
-	daemons, _ := managedDaemons(ctx, docker) // Doctor reports a silent engine itself.
+	daemons, _ := managedDaemons(ctx, docker) // Doctor has its own check for an unresponsive engine.
 	if d := plainDaemon(ctx, config.PluginSocket, defaultState); d != nil {
 		daemons = append(daemons, d)
 	}
@@ -97,7 +97,7 @@ func runningInstallations(ctx context.Context) (out []doctor.Installation) {
 	return out
 }
 
-// marks say how a check ended.
+// levelLabels contains the label and color for each outcome of a check.
 var marks = map[doctor.Level]struct {
 	word string
 	colour
@@ -105,8 +105,8 @@ var marks = map[doctor.Level]struct {
 	doctor.Fault: {"FAULT", red}, doctor.Warning: {"WARNING", yellow}, doctor.Unasked: {"not checked", 0}, doctor.Well: {"OK", green},
 }
 
-// renderDoctor shows faults and warnings, each with its remedy. Of all else it lists the groups, or where the user wants all,
-// everything.
+// renderDoctor prints each fault and warning with its remedy, followed by a summary of the skipped and passed checks.
+// If all is true, it prints every finding in full.
 func renderDoctor(w io.Writer, e examined, all bool, bundle string) {
 	const width = len("not checked  ")
 	show := func(level doctor.Level, text string) {
@@ -121,7 +121,7 @@ func renderDoctor(w io.Writer, e examined, all bool, bundle string) {
 		fmt.Fprint(w, coloured+strings.TrimPrefix(lines.String(), label))
 	}
 	unasked := map[string][]string{}
-	var how, well []string // remedies of what was not checked; groups
+	var how, well []string // remedies of skipped checks, and groups of passed checks
 	for _, f := range e.Findings {
 		f.Cause, f.Remedy = printable(f.Cause), printable(f.Remedy)
 		switch {
@@ -188,7 +188,7 @@ func traceCommand(c *console) *cobra.Command {
 	return cmd
 }
 
-// traceable completes both arguments with the names of containers.
+// completeContainers completes both arguments of trace with container names.
 func traceable(c *console) cobra.CompletionFunc {
 	names := fromPlugin(c, "endpoints", func(endpoints []driver.EndpointStatus) (out []string) {
 		for _, e := range endpoints {
@@ -206,7 +206,7 @@ func traceable(c *console) cobra.CompletionFunc {
 	}
 }
 
-// renderTrace prints a line for each hop, and below what is wrong with the first one that is.
+// renderTrace prints one line for each hop, followed by the problem of the first faulty hop.
 func renderTrace(w io.Writer, t report.Trace, probed bool) {
 	if t.To == (report.TraceEnd{}) {
 		fmt.Fprintf(w, "%s\n\n", traceEndText(t.From))
@@ -246,7 +246,7 @@ func renderTrace(w io.Writer, t report.Trace, probed bool) {
 	case t.Well:
 		fmt.Fprintln(w, "All is well.")
 	default:
-		if columns(w) == 0 || remedy == "" { // one line, for grep
+		if columns(w) == 0 || remedy == "" { // Print a single line for grep.
 			paragraph(w, "", "%s", problem.Join(printable(cause), printable(remedy))+codeText(t.Code))
 			return
 		}
@@ -255,7 +255,7 @@ func renderTrace(w io.Writer, t report.Trace, probed bool) {
 	}
 }
 
-// renderEchoes prints a line for each direction.
+// renderEchoes prints the ping results, one line for each direction.
 func renderEchoes(w io.Writer, echoes []report.TraceEcho) {
 	for len(echoes) > 0 {
 		first, n := echoes[0], 0

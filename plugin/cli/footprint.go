@@ -24,7 +24,7 @@ import (
 // programLink is the link that a managed plugin creates to its own executable.
 const programLink = "/run/docker/isthmus"
 
-// footprint is everything that isthmus has on this host, apart from kernel objects.
+// footprint lists everything that belongs to isthmus on this host, except kernel objects.
 type footprint struct {
 	docker  *engine.Client // nil if Docker is not running
 	program string         // the executable of this command
@@ -36,7 +36,7 @@ type footprint struct {
 	keys    []string
 }
 
-// survey finds the footprint without changing anything.
+// findFootprint inspects the host without changing anything.
 func survey(ctx context.Context, docker *engine.Client, socket, state string) (*footprint, error) {
 	f := &footprint{docker: docker}
 	var err error

@@ -24,12 +24,13 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-// Where Docker's command line looks for its plugins, after the directory of each user (docker/cli, cli-plugins/manager).
+// dockerPluginDirs are the system directories that the Docker CLI searches for plugins, after the user's own directory
+// (docker/cli, cli-plugins/manager).
 var dockerPluginDirs = []string{
 	"/usr/local/lib/docker/cli-plugins", "/usr/local/libexec/docker/cli-plugins", "/usr/lib/docker/cli-plugins", "/usr/libexec/docker/cli-plugins",
 }
 
-// commandDir is where install links the command.
+// commandDir is the directory in which install creates the isthmus link.
 const commandDir = "/usr/local/bin"
 
 func installCommand(c *console) *cobra.Command {
@@ -58,8 +59,8 @@ func installCommand(c *console) *cobra.Command {
 	}
 }
 
-// rootsDockerPlugins is root's own directory. Others could not run a program below /var/lib/docker, and their docker would
-// warn of it if it were in a directory for all.
+// rootsDockerPlugins returns root's own Docker CLI plugin directory. A system directory is not suitable, because other
+// users cannot execute a program under /var/lib/docker, and their docker command would warn about the unusable plugin.
 func rootsDockerPlugins() (string, error) {
 	if dir := os.Getenv("DOCKER_CONFIG"); dir != "" {
 		return filepath.Join(dir, "cli-plugins"), nil
@@ -68,22 +69,22 @@ func rootsDockerPlugins() (string, error) {
 }
 
 func rootsDefaultPlugins() (string, error) {
-	root, err := user.LookupId("0") // not $HOME, which sudo may leave as it was
+	root, err := user.LookupId("0") // Avoid $HOME, which sudo may leave unchanged.
 	if err != nil {
 		return "", err
 	}
 	return filepath.Join(root.HomeDir, ".docker", "cli-plugins"), nil
 }
 
-// installation says by which files the program is found.
+// installation contains the path of the program and the paths through which the shell and the Docker CLI find it.
 type installation struct {
 	Program string `json:"program"`
 	Command string `json:"command"`
 	Docker  string `json:"docker"`
 }
 
-// install makes a link in bin unless the PATH has the program already, and one in the first of dockerDirs unless one of
-// them has it.
+// install creates a link in bin unless the program is already on PATH. It also creates a link in the first of
+// dockerDirs unless one of those directories already contains the program.
 func (i *installation) install(bin string, dockerDirs []string) error {
 	if i.Command, _ = exec.LookPath("isthmus"); !same(i.Command, i.Program) {
 		i.Command = filepath.Join(bin, "isthmus")
@@ -104,7 +105,7 @@ func (i *installation) render(w io.Writer) {
 	fmt.Fprintf(w, "Installed for root:\n  isthmus         %s\n  docker isthmus  %s\n", i.Command, i.Docker)
 }
 
-// found says why a shell would not find the command.
+// checkPath returns an error if a shell would not find this program under the name isthmus.
 func (i *installation) found() error {
 	switch found, _ := exec.LookPath("isthmus"); {
 	case found == "":
@@ -124,10 +125,11 @@ func same(a, b string) bool {
 	return err == nil && os.SameFile(first, second)
 }
 
-// managedProgram is the program of a managed plugin, perhaps of a former one.
+// managedProgram matches the path of a managed plugin's executable, even if the plugin has been removed.
 var managedProgram = regexp.MustCompile(`/plugins/[0-9a-f]{64}/rootfs/isthmus$`)
 
-// link makes a link, also in the place of one to a managed plugin or to nothing.
+// link creates a symbolic link at path. It replaces an existing link only if that link is dangling or points to a
+// managed plugin.
 func link(to, path string) error {
 	was, err := os.Readlink(path)
 	if _, gone := os.Stat(path); err == nil && (managedProgram.MatchString(was) || errors.Is(gone, os.ErrNotExist)) {
@@ -143,14 +145,14 @@ func link(to, path string) error {
 	return os.Symlink(to, path)
 }
 
-// invitation is what another host needs to join the cluster.
+// invitation contains the information that another host needs to join the cluster.
 type invitation struct {
-	Plugin    string   `json:"plugin,omitempty"` // its name; empty: hosts run the service of the package
+	Plugin    string   `json:"plugin,omitempty"` // name of the managed plugin; empty if this host does not run one
 	Reference string   `json:"reference,omitempty"`
-	KeyFile   string   `json:"keyFile,omitempty"` // empty: the cluster has no key
+	KeyFile   string   `json:"keyFile,omitempty"` // empty if the cluster has no key
 	Settings  []string `json:"settings"`
 
-	Cluster cluster.ID     `json:"cluster,omitempty"` // empty: it is founded with the first network
+	Cluster cluster.ID     `json:"cluster,omitempty"` // empty until the first network bootstraps the cluster
 	Inviter netip.AddrPort `json:"inviter"`
 }
 
@@ -169,7 +171,7 @@ func inviteCommand(c *console) *cobra.Command {
 			if err := plugin.Get(cmd.Context(), "key", &secret); err != nil {
 				return err
 			}
-			if strings.ContainsAny(secret.Key, "\x00\ufffd") { // JSON has the second one for bytes that are no text
+			if strings.ContainsAny(secret.Key, "\x00\ufffd") { // JSON encoding replaces invalid UTF-8 with U+FFFD.
 				return errors.New("invite a host: the cluster key was read from a UTF-16 file by an earlier release and cannot be copied; " +
 					"save the key file as plain text, copy it to all hosts, and restart their plugins")
 			}
@@ -196,7 +198,7 @@ func inviteCommand(c *console) *cobra.Command {
 	return cmd
 }
 
-// invite asks the plugin where its cluster is, and the engine where the plugin is from.
+// invite builds an invitation from the plugin's status and, for a managed plugin, its image reference in Docker.
 func invite(ctx context.Context, plugin *Client, encrypted bool) (invitation, error) {
 	var s report.Status
 	if err := plugin.Get(ctx, "status", &s); err != nil {
@@ -228,7 +230,8 @@ func invite(ctx context.Context, plugin *Client, encrypted bool) (invitation, er
 	return in, nil
 }
 
-// keySetting says how another host gives its key to the same plugin: in the same file, if a setting can name that.
+// keySetting returns the setting and the path with which another host passes its key file to the same plugin. The path
+// is the same as on this host if it is under /etc, which the setting requires.
 func keySetting(p engine.Plugin) (setting, file string) {
 	file, known := p.Setting("KEY_FILE")
 	for _, m := range p.Config.Mounts {
@@ -239,13 +242,13 @@ func keySetting(p engine.Plugin) (setting, file string) {
 	if !strings.HasPrefix(file, "/etc/") {
 		file = "/etc/isthmus.key"
 	}
-	if !known { // an earlier release
+	if !known { // Earlier releases have no KEY_FILE setting.
 		return "key.source", file
 	}
 	return "KEY_FILE", file
 }
 
-// engineSocket is where this host's engine listens.
+// engineSocket returns the path of the Docker socket on this host.
 func engineSocket() string {
 	if socket, ok := strings.CutPrefix(os.Getenv("DOCKER_HOST"), "unix://"); ok {
 		return socket
@@ -253,8 +256,8 @@ func engineSocket() string {
 	return "/var/run/docker.sock"
 }
 
-// sharedSettings are those that all hosts of a cluster have in common. JOIN names up to three hosts, this one first, and
-// voters before others.
+// sharedSettings returns the settings that all hosts of a cluster have in common. JOIN lists up to three live hosts:
+// this host first, then voters, then other members.
 func sharedSettings(s report.Status) []string {
 	voters := map[cluster.HostID]bool{}
 	for _, v := range s.Ledger.Voters {
@@ -282,19 +285,19 @@ func sharedSettings(s report.Status) []string {
 		}
 	}
 	out := []string{"JOIN=" + strings.Join(join, ",")}
-	if port := s.Address.Port(); port != 7950 { // the defaults need no setting
+	if port := s.Address.Port(); port != 7950 { // Default ports are omitted.
 		out = append(out, fmt.Sprintf("GOSSIP_PORT=%d", port))
 	}
 	if s.VXLANPort != 8475 {
 		out = append(out, fmt.Sprintf("VXLAN_PORT=%d", s.VXLANPort))
 	}
-	if s.EncryptsNew { // or the new host would create networks in the clear
+	if s.EncryptsNew { // Otherwise the new host would create unencrypted networks.
 		out = append(out, "ENCRYPT=on")
 	}
 	return out
 }
 
-// explain says what to type.
+// explain prints instructions for joining a host.
 func (in invitation) explain(w io.Writer, command string) {
 	fmt.Fprintf(w, "If you can log in to the other host as root with ssh, run this command here:\n\n    %s | ssh root@HOST sh\n\n", command)
 	if in.Plugin != "" {
@@ -318,7 +321,8 @@ func (in invitation) explain(w io.Writer, command string) {
 //go:embed join.sh
 var joinScript string
 
-// script has a host join that runs it. Neither a history of commands nor a list of processes gets to see the key.
+// script returns a shell script that joins the host on which it runs to the cluster. The key appears neither in the
+// shell history nor in the process list.
 func (in invitation) script(key string) string {
 	release := in.Reference
 	for _, machine := range []string{"-arm64", "-armv7"} {
@@ -339,7 +343,7 @@ func (in invitation) script(key string) string {
 	return b.String() + "\n" + joinScript
 }
 
-// quote makes one word of a shell.
+// quote returns s as a single shell word, quoted if necessary.
 func quote(s string) string {
 	if strings.Trim(s, "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_./:=,-@%+") == "" && s != "" {
 		return s
@@ -347,7 +351,7 @@ func quote(s string) string {
 	return "'" + strings.ReplaceAll(s, "'", `'\''`) + "'"
 }
 
-// machine is this host's kind of processor, as uname -m says it.
+// machine returns this host's CPU architecture, as printed by uname -m.
 func machine() string {
 	var u unix.Utsname
 	_ = unix.Uname(&u)

@@ -53,7 +53,8 @@ func renderNetworks(w io.Writer, networks []driver.NetworkStatus) {
 	table(w, "No networks.", "NETWORK MODE VIA ATTACH MTU GATEWAY HOSTS LOCAL REMOTE NAME", rows)
 }
 
-// dockerText lists the names of a network in Docker, or ids as docker network ls does where the engine told none.
+// dockerText returns the Docker names of a network. If a name is unknown, it uses the short ID, as in docker network
+// ls.
 func dockerText(n driver.NetworkStatus) string {
 	var out []string
 	for _, id := range n.Docker {
@@ -64,7 +65,7 @@ func dockerText(n driver.NetworkStatus) string {
 
 func isEncrypted(n driver.NetworkStatus) bool { return n.Encrypt != "off" && n.Encrypt != "" }
 
-// encryptedText says in which networks hosts encrypt the packets of containers.
+// encryptedText describes in which networks container traffic is encrypted.
 func encryptedText(networks []driver.NetworkStatus) string {
 	var encrypted, readable []string
 	for _, n := range networks {
@@ -84,7 +85,8 @@ func encryptedText(networks []driver.NetworkStatus) string {
 	return fmt.Sprintf("on in %s, off in %s", cluster.Listed(encrypted), cluster.Listed(readable))
 }
 
-// onText is the VNI of a network, or its parent, with the VLAN if the parent's name does not have it.
+// viaText returns the VIA column of a network: its VNI, its fallback tunnel or its parent interface. The VLAN is added
+// if the parent's name does not already contain it.
 func onText(n driver.NetworkStatus) string {
 	switch {
 	case isEncrypted(n) && n.VNI != 0:
@@ -105,7 +107,7 @@ func onText(n driver.NetworkStatus) string {
 	return n.Parent
 }
 
-// pathText says how this host reaches another host's block.
+// pathText describes how this host reaches an address block of another host.
 func pathText(w driver.PathStatus) string {
 	if w.By == "native" {
 		return fmt.Sprintf("native via %s dev %s", w.Via, w.Dev)
@@ -116,8 +118,8 @@ func pathText(w driver.PathStatus) string {
 	return fmt.Sprintf("via %s, because %s", w.By, w.Why)
 }
 
-// renderNetworksWith adds what is encrypted, the addresses of this host, who else may be there, networks with several names,
-// the paths to other hosts, and problems.
+// renderNetworkDetails prints the network table, followed by notes on encryption, this host's addresses, external
+// VTEPs, networks with several names, paths to other hosts, and problems.
 func renderNetworksWith(w io.Writer, networks []driver.NetworkStatus) {
 	renderNetworks(w, networks)
 	if len(networks) > 0 {
@@ -262,7 +264,7 @@ func renderLeases(w io.Writer, leases []report.Lease) {
 	table(w, "No leases.", "ADDRESS NAME SERVER ROUTER EXPIRES PROBLEM", rows)
 }
 
-// sharesText says how much of a pool each host has.
+// sharesText describes how many addresses of a pool each host holds.
 func sharesText(p report.Pool) string {
 	var out []string
 	for _, s := range p.Shares {

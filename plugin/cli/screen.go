@@ -16,13 +16,14 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// screen is a terminal that a report is folded for. Where the output is something else, scripts find each line whole.
+// screen is a terminal of known width, for which output is wrapped. Other output is not wrapped, so that scripts can
+// match whole lines.
 type screen struct {
 	io.Writer
 	columns int
 }
 
-// screenOf returns w as a screen if it is a terminal that says its width.
+// screenOf wraps w in a screen if w is a terminal that reports its width.
 func screenOf(w io.Writer) io.Writer {
 	if f, ok := w.(*os.File); ok {
 		if size, err := unix.IoctlGetWinsize(int(f.Fd()), unix.TIOCGWINSZ); err == nil && size.Col > 0 {
@@ -32,7 +33,7 @@ func screenOf(w io.Writer) io.Writer {
 	return w
 }
 
-// colour is for what stands out on a screen.
+// color is an ANSI foreground color code.
 type colour int
 
 const (
@@ -41,7 +42,7 @@ const (
 	yellow colour = 33
 )
 
-// inColour is a text as it stands out on a screen, unless the user wants none (https://no-color.org).
+// colorize returns text in color c if w is a terminal, unless the user has disabled colors (https://no-color.org).
 func inColour(w io.Writer, c colour, text string) string {
 	if columns(w) == 0 || os.Getenv("NO_COLOR") != "" || os.Getenv("TERM") == "dumb" {
 		return text
@@ -49,17 +50,18 @@ func inColour(w io.Writer, c colour, text string) string {
 	return fmt.Sprintf("\x1b[%dm%s\x1b[0m", c, text)
 }
 
-// columns is the width of a screen; 0: w is none.
+// columns returns the width of w, or 0 if w is not a screen.
 func columns(w io.Writer) int {
 	s, _ := w.(screen)
 	return s.columns
 }
 
-// piece is what stays on one line of a text: a command in quotes or brackets, so that it works when pasted, an option with its
-// value, or a word.
+// unbreakable matches text that must stay on one line: a command in backquotes (so that it can be pasted), a short
+// parenthesis, an option with its value, or a word.
 var piece = regexp.MustCompile("[^\\s`]*`[^`]*`\\S*|\\([^()]{1,40}\\)\\S*|-o \\S+|\\S+")
 
-// paragraph prints what begins with a label. On a screen, the text goes on in further lines beside that.
+// paragraph prints a label followed by formatted text. On a screen, it wraps the text and indents the continuation
+// lines by the width of the label.
 func paragraph(w io.Writer, label, format string, args ...any) {
 	text := fmt.Sprintf(format, args...)
 	if width := columns(w) - len(label); columns(w) > 0 && utf8.RuneCountInString(text) > width {
@@ -68,7 +70,7 @@ func paragraph(w io.Writer, label, format string, args ...any) {
 	fmt.Fprintln(w, label+text)
 }
 
-// fold joins pieces to lines. A piece that is longer than a line has one of its own.
+// wrapLines joins pieces into lines of at most width characters. A longer piece gets a line of its own.
 func fold(pieces []string, between string, width int) (lines []string) {
 	for _, p := range pieces {
 		last := len(lines) - 1
@@ -81,12 +83,13 @@ func fold(pieces []string, between string, width int) (lines []string) {
 	return lines
 }
 
-// part is what stays on one line of a table's cell.
+// cellPart matches the parts of a table cell between which a line break is allowed.
 var part = regexp.MustCompile(`\d{4}-\d\d-\d\dT|[^,+ _]*[,+ _]?`)
 
-const gap = 2 // between the columns of a table
+const gap = 2 // spaces between the columns of a table
 
-// foldRows breaks the cells of a table that is wider than a screen, the widest first, as far as they have parts.
+// wrapRows wraps the cells of a table that is wider than width. It narrows the widest column first, and breaks cells
+// only between matches of cellPart.
 func foldRows(rows [][]string, width int) (out [][]string) {
 	parts := func(cell string) []string {
 		return slices.DeleteFunc(part.FindAllString(cell, -1), func(p string) bool { return p == "" })
@@ -132,7 +135,7 @@ func foldRows(rows [][]string, width int) (out [][]string) {
 	return out
 }
 
-// table draws rows under a head; without rows it says so.
+// table prints rows under the space-separated column headings in head. If there are no rows, it prints none instead.
 func table(w io.Writer, none string, head string, rows [][]string) {
 	if len(rows) == 0 {
 		fmt.Fprintln(w, none)
@@ -160,7 +163,8 @@ func table(w io.Writer, none string, head string, rows [][]string) {
 	}
 }
 
-// printable quotes a text with characters that a terminal obeys. Users and other hosts choose many of these texts.
+// printable quotes text if it contains non-printable characters, such as terminal escape sequences. Much of the printed
+// text comes from users or from other hosts.
 func printable(text string) string {
 	if strings.ContainsFunc(text, func(r rune) bool { return !unicode.IsPrint(r) }) {
 		return strconv.Quote(text)
@@ -168,7 +172,7 @@ func printable(text string) string {
 	return text
 }
 
-// number leaves out what is not known.
+// numberText formats n, or returns "" for 0, which means unknown.
 func number(n int) string {
 	if n == 0 {
 		return ""

@@ -21,7 +21,7 @@ const (
 	problemsPerCode = 10
 )
 
-// brevity says how much of the status is summarized. Each level includes the levels before it.
+// brevity specifies how much of the status is summarized. Each level includes the levels before it.
 type brevity int
 
 const (

@@ -90,7 +90,7 @@ func (u *uninstallation) run(cmd *cobra.Command) error {
 		return unchanged(errors.Join(ctx.Err(), cannotLeave(obstacle)))
 	}
 	if err := u.remove(ctx, obstacle); err != nil {
-		for _, next := range u.result.Next { // The next run may not know this any more.
+		for _, next := range u.result.Next { // A later run may no longer be able to produce these notes.
 			fmt.Fprintln(u.out, next)
 		}
 		return fmt.Errorf("%w. The uninstallation is incomplete. To continue, run `%s`", err, u.resumeCommand())
@@ -99,7 +99,7 @@ func (u *uninstallation) run(cmd *cobra.Command) error {
 	return nil
 }
 
-// inspect finds what there is to delete, checks that nothing depends on it, and prints the plan.
+// inspect determines what to delete, checks that nothing depends on it, and prints the plan.
 func (u *uninstallation) inspect(ctx context.Context) error {
 	switch {
 	case u.Reset == nil || u.Kernel == nil: // Tests must not uninstall from the machine on which they run.
@@ -221,7 +221,8 @@ func (u *uninstallation) plan(ctx context.Context, networks []engine.Network) (s
 	return steps
 }
 
-// keyFiles returns the keys that may be deleted. A symbolic link belongs to whoever manages its target.
+// keyFiles returns the key files that may be deleted. Symbolic links are excluded, because their targets are managed by
+// something else.
 func (u *uninstallation) keyFiles() []string {
 	return slices.DeleteFunc(slices.Clone(u.keys), func(key string) bool { return !hasType(key, 0) })
 }
@@ -265,7 +266,8 @@ func (u *uninstallation) remove(ctx context.Context, obstacle error) error {
 			return err
 		}
 	}
-	// The key goes only now: Docker does not start while an enabled plugin lacks the source of a mount.
+	// Delete the key only after the plugin is disabled, because Docker does not start if a mount source of an enabled
+	// plugin is missing.
 	if u.deleteKey {
 		if err := removeFiles(u.keyFiles()...); err != nil {
 			return fmt.Errorf("delete the key: %w", err)
@@ -380,7 +382,7 @@ func (u *uninstallation) note(format string, args ...any) {
 	}
 }
 
-// noteRest tells the user about files that were kept.
+// noteKeptFiles tells the user about the files that were kept.
 func (u *uninstallation) noteRest() {
 	kept := existing(u.keys...)
 	for _, key := range kept {

@@ -51,7 +51,8 @@ func otherMembers(s report.Status) []cluster.Member {
 	return slices.DeleteFunc(slices.Clone(s.Members), func(m cluster.Member) bool { return m.ID == s.Host || m.State == cluster.Left })
 }
 
-// removedFromCluster reports whether the cluster has no place for this host, so that there is nothing to leave.
+// removedFromCluster reports whether the cluster has removed this host or rejected it as a clone. In both cases there
+// is nothing to leave.
 func removedFromCluster(s report.Status) bool {
 	return s.Ledger.Refused == cluster.Forgotten || s.Ledger.Refused == cluster.Clone
 }

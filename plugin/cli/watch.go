@@ -18,7 +18,7 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-// watchAgain is the pause before the plugin is asked again after it went away.
+// reconnectDelay is how long watch waits before it reconnects to the plugin.
 const watchAgain = time.Second
 
 func watchCommand(c *console) *cobra.Command {
@@ -42,7 +42,7 @@ func watchCommand(c *console) *cobra.Command {
 	return cmd
 }
 
-// moment reads a time of this host's clock, or how long ago it was.
+// parseSince parses the value of --since, which is either a time in the local time zone or a duration before now.
 func moment(text string, now time.Time) (time.Time, error) {
 	if d, err := time.ParseDuration(text); err == nil {
 		return now.Add(-d.Abs()), nil
@@ -52,7 +52,7 @@ func moment(text string, now time.Time) (time.Time, error) {
 			return at, nil
 		}
 	}
-	for _, layout := range []string{time.TimeOnly, "15:04"} { // of the last 24 hours
+	for _, layout := range []string{time.TimeOnly, "15:04"} { // a time within the last 24 hours
 		if at, err := time.Parse(layout, text); err == nil {
 			at = time.Date(now.Year(), now.Month(), now.Day(), at.Hour(), at.Minute(), at.Second(), 0, now.Location())
 			if at.After(now) {
@@ -64,7 +64,8 @@ func moment(text string, now time.Time) (time.Time, error) {
 	return now, fmt.Errorf("invalid time --since=%q; use a value such as 1h, 15:04 or 2006-01-02", text)
 }
 
-// watch prints events until ctx ends, which is no error. Once the plugin has answered, it waits for the next one when that ends.
+// watch prints events until ctx is canceled, and then returns nil. If the plugin stops after it has responded once,
+// watch waits for it to return.
 func (c *console) watch(ctx context.Context, from url.Values, out, notes io.Writer) error {
 	answered, waiting := false, false
 	from.Set("follow", "true")
@@ -74,7 +75,7 @@ func (c *console) watch(ctx context.Context, from url.Values, out, notes io.Writ
 			err = plugin.events(ctx, from, func(line []byte) error {
 				var e report.Event
 				if err := json.Unmarshal(line, &e); err != nil {
-					return nil // cut off as the plugin ended
+					return nil // The line was truncated when the plugin stopped.
 				}
 				from.Del("newest")
 				from.Set("since", e.Time.Format(time.RFC3339Nano))
@@ -104,10 +105,11 @@ func (c *console) watch(ctx context.Context, from url.Values, out, notes io.Writ
 	}
 }
 
-// refusal is an answer that will be the same when asked again.
+// permanentError is an error that a retry would not resolve.
 type refusal struct{ error }
 
-// events calls each with the lines of a stream, until that ends. It fails if none began.
+// events calls each for every line of the event stream, until the stream ends. It returns an error if the stream cannot
+// be opened or if each fails.
 func (c *Client) events(ctx context.Context, from url.Values, each func([]byte) error) error {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://isthmus"+report.Path+"events?"+from.Encode(), nil)
 	if err != nil {
@@ -134,10 +136,10 @@ func (c *Client) events(ctx context.Context, from url.Values, each func([]byte) 
 	}
 }
 
-// colours of events, by level.
+// eventColors maps event levels to colors.
 var colours = map[string]colour{"warning": yellow, "fault": red}
 
-// renderEvent prints an event. On a screen, trouble has a colour.
+// renderEvent prints an event. On a terminal, warnings and faults are colored.
 func renderEvent(w io.Writer, e report.Event) error {
 	var b bytes.Buffer
 	paragraph(screen{&b, columns(w)}, e.Time.Local().Format(time.Stamp)+" ", "%s", printable(e.String()))

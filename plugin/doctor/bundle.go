@@ -27,14 +27,15 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-// Part is a file of a bundle.
+// BundleFile is a file in a diagnostic bundle.
 type Part struct {
 	Name string `json:"name"`
 	What string `json:"what"`
 	text string
 }
 
-// Bundle writes a file with all that a report of a bug needs, and lists what is in it. It replaces no file.
+// Bundle writes a diagnostic bundle for a bug report to file, and returns the list of its contents. It fails if file
+// already exists.
 func (h *Places) Bundle(ctx context.Context, file string, f Facts, r Report) ([]Part, error) {
 	to, err := os.OpenFile(file, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if errors.Is(err, fs.ErrExist) {
@@ -50,7 +51,7 @@ func (h *Places) Bundle(ctx context.Context, file string, f Facts, r Report) ([]
 	return parts, nil
 }
 
-// archive writes parts without secrets.
+// archive writes parts as a tar.gz archive, with secrets redacted.
 func archive(to io.Writer, parts []Part, clean redactor) error {
 	compressed := gzip.NewWriter(to)
 	files := tar.NewWriter(compressed)
@@ -66,7 +67,7 @@ func archive(to io.Writer, parts []Part, clean redactor) error {
 	return errors.Join(files.Close(), compressed.Close())
 }
 
-// parts has what is known, secrets included.
+// bundleFiles collects the contents of a bundle. The result is not yet redacted.
 func (h *Places) parts(ctx context.Context, f Facts, r Report) []Part {
 	found, _ := json.MarshalIndent(r, "", "  ")
 	sysctls := ""
@@ -86,7 +87,7 @@ func (h *Places) parts(ctx context.Context, f Facts, r Report) []Part {
 	for _, name := range []string{"status", "members", "networks", "endpoints", "ipam"} {
 		var answer json.RawMessage
 		if h.Socket == "" || h.Ask(ctx, name, &answer) != nil {
-			continue // doctor.json says why
+			continue // The reason is in doctor.json.
 		}
 		var indented bytes.Buffer
 		if json.Indent(&indented, answer, "", "  ") == nil {
@@ -118,8 +119,8 @@ func versions(f Facts) string {
 	return text + string(b)
 }
 
-// settings are lines NAME=value, of the variables and flags of the plugin's process, its file of settings, or of what the engine
-// has for a plugin that is off. No other variables are among them, nor the key.
+// settings returns the plugin's settings as NAME=value lines. It omits the cluster key and all variables that are not
+// isthmus settings.
 func (h *Places) settings(f Facts) (out []string) {
 	for _, line := range h.assignments(f) {
 		name, _, _ := strings.Cut(line, "=")
@@ -141,7 +142,9 @@ var settingNames = func() (out []string) {
 	return out
 }()
 
-// assignments are all lines that may be settings.
+// assignments returns all lines that may contain settings. They come from the environment and flags of the plugin's
+// process, from its settings file, and from Docker's configuration of the plugin, which is available even if the plugin
+// is disabled.
 func (h *Places) assignments(f Facts) (out []string) {
 	if h.process != 0 {
 		out = strings.Split(h.process.read("environ"), "\x00")
@@ -158,7 +161,8 @@ func (h *Places) assignments(f Facts) (out []string) {
 	return append(out, strings.Split(config.Text(b), "\n")...)
 }
 
-// secrets lists all that this host has: the cluster's keys and those of routers, and what is secret in the plugin's state.
+// secrets returns all secrets on this host: the cluster keys, the BGP passwords, and the private keys in the plugin's
+// state.
 func (h *Places) secrets(ctx context.Context, f Facts) (out []string) {
 	var key report.Key
 	if h.Socket != "" && h.Ask(ctx, "key", &key) == nil {
@@ -194,24 +198,24 @@ func (h *Places) secrets(ctx context.Context, f Facts) (out []string) {
 	return out
 }
 
-// hidden stands in a bundle for each secret.
+// redacted replaces each secret in a bundle.
 const hidden = "[hidden]"
 
 var (
-	// assigned is a value whose name says that it is secret, as in settings, logs and JSON.
+	// secretAssignment matches a value whose name indicates a secret, in settings, logs or JSON.
 	assigned = regexp.MustCompile(`(?i)([\w.-]*(?:cluster[_-]?key|passw(?:or)?d|secret|token|private[_-]?key|preshared[_-]?key)\\*"?\s*[:=]\s*)(\\*["'])?([^\s"'\\,}\]]+)`)
-	// keyLike is 32 bytes or more in base64: a key of WireGuard or of a host, or what isthmus tells people to make for the cluster.
-	// Public keys look the same, and go with them.
+	// keyLike matches 32 or more bytes in base64, which is the format of WireGuard keys, host keys and the recommended
+	// cluster key. Public keys look the same, so they are also redacted.
 	keyLike = regexp.MustCompile(`[A-Za-z0-9+/_-]{42,}={1,2}`)
 )
 
-// A redactor takes secrets out of texts. All that a bundle has goes through it.
+// A redactor removes secrets from text. Every file of a bundle passes through it.
 type redactor struct{ known []string }
 
-// leastSecret is how many bytes a secret has that can be told from other words.
+// minSecretLen is the length in bytes below which a secret cannot be distinguished from ordinary words.
 const leastSecret = 5
 
-// newRedactor makes one that knows some secrets, in all ways in which texts may have them.
+// newRedactor returns a redactor that recognizes the given secrets in plain, JSON-quoted, URL-escaped and base64 form.
 func newRedactor(secrets []string) redactor {
 	var known []string
 	for _, s := range secrets {
@@ -220,11 +224,11 @@ func newRedactor(secrets []string) redactor {
 		}
 		quoted, _ := json.Marshal(s)
 		inner := string(quoted[1 : len(quoted)-1])
-		again, _ := json.Marshal(inner) // as in a log in a log
+		again, _ := json.Marshal(inner) // quoted twice, as in a plugin log line inside Docker's log
 		known = append(known, s, inner, string(again[1:len(again)-1]), url.QueryEscape(s), url.PathEscape(s),
 			base64.RawStdEncoding.EncodeToString([]byte(s)), base64.RawURLEncoding.EncodeToString([]byte(s)))
 	}
-	slices.SortFunc(known, func(a, b string) int { return len(b) - len(a) }) // the whole before what is a part of it
+	slices.SortFunc(known, func(a, b string) int { return len(b) - len(a) }) // Replace a secret before any of its substrings.
 	return redactor{known}
 }
 
@@ -235,11 +239,11 @@ func (r redactor) redact(text string) string {
 	return keyLike.ReplaceAllString(assigned.ReplaceAllString(text, "${1}${2}"+hidden), hidden)
 }
 
-// longString is one in JSON that is no name of a field.
+// longString matches JSON strings that are too long to be field names.
 var longString = regexp.MustCompile(`"([^"]{16,})"`)
 
-// secretsIn lists what may be a secret in a file of them: each line without quotes, what follows the first word, as in those
-// with the passwords of routers, and long strings in JSON.
+// secretsIn returns every part of a secret file that may be a secret: each line with and without quotes, the rest of
+// each line after its first word (as in BGP password files), and long JSON strings.
 func secretsIn(text string) (out []string) {
 	for line := range strings.Lines(text) {
 		line = strings.TrimSpace(line)

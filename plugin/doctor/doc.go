@@ -1,6 +1,7 @@
-// Package doctor finds what keeps isthmus from working on a host, also where the plugin does not run. Gather collects the
-// facts, from the plugin, its process, the engine, the kernel and files; Examine judges them, and asks nobody. What the plugin
-// itself knows is taken from its status, and not found out a second time.
+// Package doctor diagnoses why isthmus does not work on a host, even if the plugin is not running.
 //
-// A bundle has all that for a report of a bug, and none of the host's secrets.
+// [Collector.Gather] collects facts from the plugin, its process, Docker, the kernel and the file system. [Examine] evaluates
+// those facts without any I/O. Problems that the plugin detects itself are taken from its status instead of being checked again.
+//
+// [Collector.Bundle] writes the collected information to an archive for bug reports, with the host's secrets removed.
 package doctor

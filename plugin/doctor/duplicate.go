@@ -10,14 +10,15 @@ import (
 
 // Installation is a running managed plugin, service or binary.
 type Installation struct {
-	Name     string // for people
+	Name     string // human-readable description
 	Stop     string // the command that stops it
 	Process  Process
 	Ready    bool
 	Networks int
 }
 
-// duplicate names the installations that compete for this host, and advises stopping the one that is least in use.
+// duplicate returns the problem for installations that compete for this host. Its remedy stops the installation that is
+// least in use.
 func duplicate(running []Installation) problem.Problem {
 	var names []string
 	for _, r := range running {

@@ -17,22 +17,22 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// Level is how a check ended.
+// Level is the outcome of a check.
 type Level string
 
-// The levels.
+// Outcomes of a check.
 const (
 	Fault         = Level(problem.Fault)
 	Warning       = Level(problem.Warning)
-	Unasked Level = "not checked" // the cause says why, the remedy how it can be
+	Unasked Level = "not checked" // Cause names the check, and Remedy explains how to enable it.
 	Well    Level = "well"
 )
 
-// The groups of checks.
+// Groups of checks.
 const (
 	groupPlugin   = "plugin"
 	groupEngine   = "engine"
-	groupCluster  = "cluster" // what the plugin says of itself, of other hosts and of networks
+	groupCluster  = "cluster" // problems that the plugin reports about itself, other hosts and networks
 	groupKernel   = "kernel"
 	groupFirewall = "firewall"
 	groupPorts    = "ports"
@@ -43,28 +43,29 @@ const (
 	groupNames    = "names"
 )
 
-// Finding is what one check found. Where all is well, or nobody could look, it has no code.
+// Finding is the result of one check. A check that passed or could not run has no code.
 type Finding struct {
 	Group  string `json:"group"`
 	Level  Level  `json:"level"`
-	Cause  string `json:"cause"` // where all is well: what was found
+	Cause  string `json:"cause"` // for a check that passed, what it found
 	Remedy string `json:"remedy,omitempty"`
 
 	Code    problem.Code    `json:"code,omitempty"`
-	Problem problem.Problem `json:"problem,omitzero"` // as isthmus status has it
+	Problem problem.Problem `json:"problem,omitzero"` // in the format of isthmus status
 }
 
 // String returns the cause and the remedy on one line.
 func (f Finding) String() string { return problem.Join(f.Cause, f.Remedy) }
 
-// Report is the answer of isthmus doctor.
+// Report is the result of isthmus doctor.
 type Report struct {
-	Version  string    `json:"version"` // of the command
-	Well     bool      `json:"well"`    // the plugin runs, nothing is a fault, and the cluster has no problem
+	Version  string    `json:"version"` // version of the CLI
+	Well     bool      `json:"well"`    // the plugin is running, there are no faults, and the cluster has no problems
 	Findings []Finding `json:"findings"`
 }
 
-// Examine judges the facts. Problems come first, as isthmus status would have them if it knew all: causes without their consequences.
+// Examine evaluates the facts. Problems come first in the report. They are ordered as in isthmus status, and their side
+// effects are omitted.
 func Examine(f Facts) Report {
 	var found []Finding
 	for _, check := range []func(Facts) []Finding{
@@ -81,7 +82,8 @@ func Examine(f Facts) Report {
 	}
 }
 
-// explained makes one diagnosis of the problems among the findings. A group with a problem is not well in part.
+// consolidate merges the problems among the findings into one diagnosis. It drops the passed checks of every group that
+// has a problem.
 func explained(found []Finding) (out []Finding) {
 	var problems []problem.Problem
 	var rest []Finding
@@ -91,7 +93,7 @@ func explained(found []Finding) (out []Finding) {
 			rest = append(rest, f)
 			continue
 		}
-		if have, twice := first[f.Problem.Key()]; twice { // in the words of doctor, at the place that it has in the status
+		if have, twice := first[f.Problem.Key()]; twice { // Keep doctor's wording, but use the position from the status.
 			f, problems = have, slices.DeleteFunc(problems, f.Problem.Same)
 		}
 		first[f.Problem.Key()], problems, wrong[f.Group] = f, append(problems, f.Problem), true
@@ -101,18 +103,19 @@ func explained(found []Finding) (out []Finding) {
 		out = append(out, first[p.Key()])
 	}
 	rest = slices.DeleteFunc(rest, func(f Finding) bool { return f.Level == Well && wrong[f.Group] })
-	slices.SortStableFunc(rest, func(a, b Finding) int { return cmp.Compare(a.Level, b.Level) }) // what was not checked first
+	slices.SortStableFunc(rest, func(a, b Finding) int { return cmp.Compare(a.Level, b.Level) }) // Skipped checks come before passed checks.
 	return append(out, rest...)
 }
 
-// wrong is the finding of a problem. One that a plugin of an earlier release tells has no level.
+// failed returns the finding for a problem. A problem from a plugin of an earlier release has no level, and counts as a
+// fault.
 func wrong(group string, p problem.Problem) []Finding {
 	return []Finding{{Group: group, Level: cmp.Or(Level(p.Level), Fault), Cause: p.What(), Remedy: p.Remedy, Code: p.Code, Problem: p}}
 }
 
 func well(group, what string) []Finding { return []Finding{{Group: group, Level: Well, Cause: what}} }
 
-// unchecked says how what was not checked can be.
+// unchecked returns the finding for a check that could not run, with advice on how to enable it.
 func unchecked(f Facts, group, what, how string) []Finding {
 	if !f.Root {
 		how = askRoot
@@ -122,12 +125,12 @@ func unchecked(f Facts, group, what, how string) []Finding {
 
 const askRoot = "Root privileges are required. Run the command with sudo."
 
-// kinds are the links that isthmus makes, with what does not work without them.
+// kinds lists the interface types that isthmus creates, each with the feature that depends on it.
 var kinds = []struct {
 	kind  kernel.Kind
 	lacks string
 }{
-	{kernel.VXLAN, ""}, // nearly all
+	{kernel.VXLAN, ""}, // required for nearly everything
 	{kernel.Macvlan, "mode=macvlan"},
 	{kernel.IPvlan, "mode=ipvlan"},
 	{kernel.VLAN, "VLANs on a parent interface"},
@@ -136,7 +139,8 @@ var kinds = []struct {
 	{kernel.WireGuard, "in-kernel encryption, which falls back to user space"},
 }
 
-// kernelKinds says what the kernel can do. What it lacks beside VXLAN is no fault: who creates a network that needs it is told.
+// kernelKinds checks which interface types the kernel supports. Only missing VXLAN support is a fault. For the other
+// types, the user gets an error when creating a network that needs them.
 func kernelKinds(f Facts) []Finding {
 	if f.NoKernel != nil {
 		return unchecked(f, groupKernel, "kernel features", f.NoKernel.Error())
@@ -164,7 +168,7 @@ func kernelKinds(f Facts) []Finding {
 	return well(groupKernel, "The kernel supports all features that isthmus can use.")
 }
 
-// fastPath says why packets go the plain way, which is no fault.
+// fastPath reports whether packets take the fast path, and if not, why. Using the kernel path is not a fault.
 func fastPath(f Facts) (out []Finding) {
 	if f.Status == nil {
 		return nil
@@ -183,14 +187,15 @@ func fastPath(f Facts) (out []Finding) {
 	return out
 }
 
-// groups has that of each problem of the machine.
+// groups maps each problem of package health to its group.
 var groups = map[problem.Code]string{
 	problem.ForwardOff: groupKernel, problem.NeighboursFull: groupKernel, problem.ForwardDropped: groupFirewall, problem.ForwardPolicy: groupFirewall,
 	problem.MasqueradeMissing: groupFirewall, problem.LinkNarrow: groupLinks, problem.ClockAdrift: groupClock,
 	problem.DiskFull: groupState, problem.DiskLow: groupState, problem.DiskReadOnly: groupState, problem.DiskFails: groupState,
 }
 
-// machine judges it as the plugin does, by a look of its own: there may be no plugin. It says what was looked at, too.
+// machine evaluates the same host checks as the plugin, but on doctor's own facts, because the plugin may not be
+// running. It also returns findings for the checks that passed.
 func machine(f Facts) (out []Finding) {
 	for _, p := range f.Problems(f.Uplink, f.Status) {
 		out = append(out, wrong(groups[p.Code], p)...)
@@ -241,7 +246,7 @@ func clock(f Facts) []Finding {
 	return well(groupClock, "The clock is synchronized.")
 }
 
-// ports finds who has those that isthmus needs.
+// ports checks whether another program or a container uses a port that isthmus needs.
 func ports(f Facts) []Finding {
 	if len(f.Ports) == 0 {
 		return unchecked(f, groupPorts, "port conflicts", "Run the command on the host itself, outside the plugin.")
@@ -272,14 +277,16 @@ func ports(f Facts) []Finding {
 	return well(groupPorts, text+".")
 }
 
-// dockerPools are where Docker takes subnets from that nobody chose (moby, daemon/libnetwork/ipamutils/utils.go).
+// dockerPools are Docker's default address pools, from which it allocates a subnet if the user specifies none (moby,
+// daemon/libnetwork/ipamutils/utils.go).
 var dockerPools = []netip.Prefix{
 	netip.MustParsePrefix("172.17.0.0/16"), netip.MustParsePrefix("172.18.0.0/15"), netip.MustParsePrefix("172.20.0.0/14"),
 	netip.MustParsePrefix("172.24.0.0/13"), netip.MustParsePrefix("192.168.0.0/16"),
 }
 
-// subnets finds those that Docker may give to a network of its own. It leaves out what the host has a route to. Overlaps with
-// routes and VPNs are among the plugin's problems.
+// subnets reports cluster subnets that Docker may also assign to one of its own networks. Docker avoids subnets that
+// the host has a route to, so only the other subnets are checked. The plugin itself reports overlaps with routes and
+// VPNs.
 func subnets(f Facts) []Finding {
 	if f.Status == nil || f.NoEngine != nil {
 		return unchecked(f, groupSubnets, "subnet conflicts with Docker", "Both the plugin and Docker must be running.")
@@ -304,7 +311,7 @@ func subnets(f Facts) []Finding {
 	return out
 }
 
-// names says whether a container's queries are answered.
+// names checks whether a container's DNS queries are answered.
 func names(f Facts) []Finding {
 	switch {
 	case f.NoAnswer != nil:
@@ -315,7 +322,7 @@ func names(f Facts) []Finding {
 	return well(groupNames, "The DNS resolver of container "+f.Asked+" responds.")
 }
 
-// plugin says whether it runs, and else why not.
+// plugin checks whether the plugin is running, and if not, why.
 func plugin(f Facts) []Finding {
 	last := ""
 	if f.Last != "" {
@@ -328,7 +335,7 @@ func plugin(f Facts) []Finding {
 	case f.unmountable():
 		return nil
 	case f.Status != nil && !f.Status.Ready:
-		return nil // it tells why
+		return nil // statusProblems reports the reason.
 	case f.Status != nil && len(f.Lacks) > 0:
 		p = problem.New(problem.NotGranted, problem.Facts{Seen: strings.Join(f.Lacks, ", ")})
 	case f.Status != nil:
@@ -353,7 +360,7 @@ func plugin(f Facts) []Finding {
 
 var release = regexp.MustCompile(`^v?(\d+)\.(\d+)\.(\d+)`)
 
-// engineHealth says whether the engine answers, and whether plugins work with its version.
+// engineHealth checks whether Docker responds and whether its version works with network plugins.
 func engineHealth(f Facts) []Finding {
 	switch {
 	case f.NoEngine != nil && f.unmountable():
@@ -383,7 +390,8 @@ func engineHealth(f Facts) []Finding {
 	return well(groupEngine, "Docker Engine "+f.Engine.ServerVersion+" responds.")
 }
 
-// told has the problems of isthmus status. It is the last check, so that of a problem found twice the words with more in them stay.
+// statusProblems returns the problems from isthmus status. It must be the last check, so that doctor's more detailed
+// wording is kept when both find the same problem.
 func told(f Facts) (out []Finding) {
 	if f.Status == nil {
 		return nil
@@ -399,7 +407,7 @@ func told(f Facts) (out []Finding) {
 	return out
 }
 
-// state says whether the plugin can open what it stored.
+// state checks whether the plugin can open its stored state.
 func state(f Facts) []Finding {
 	switch {
 	case f.Disk.Dir == "" || errors.Is(f.Disk.Unwritable, fs.ErrPermission):

@@ -15,21 +15,21 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/disk"
 )
 
-// LostMount is one of a managed plugin whose source is gone. The engine cannot start the plugin then, and if that is enabled, does
-// not start itself.
+// LostMount is a mount of a managed plugin whose source no longer exists. Docker cannot start such a plugin, and fails
+// to start at all if the plugin is enabled.
 type LostMount struct {
 	engine.Mount
 	Plugin  string
 	Enabled bool
-	Copy    string // of a secret, in the plugin's state; empty: there is none
+	Copy    string // path of the secret's copy in the plugin's state, if any
 }
 
-// copies are the files in the state, by the mounts that have secrets.
+// secretCopies maps the mounts that contain secrets to the file names of their copies in the state directory.
 var copies = map[string]string{"key": config.KeyCopy, "bgp": config.PasswordCopy}
 
-// lookAtMounts asks the engine's files if the engine does not answer.
+// checkMounts finds lost mounts. If Docker does not respond, it reads the plugin configurations from Docker's files.
 func (h *Places) lookAtMounts(f *Facts) {
-	if h.Inside { // the sources are not in sight
+	if h.Inside { // The mount sources are not visible inside a managed plugin.
 		return
 	}
 	dir, plugins := filepath.Join(f.Engine.DockerRootDir, "plugins"), f.Plugins
@@ -39,14 +39,14 @@ func (h *Places) lookAtMounts(f *Facts) {
 		plugins = enabledIn(dir)
 	}
 	f.Lost = lostMounts(dir, plugins)
-	if f.NoEngine != nil { // it makes these when it starts
+	if f.NoEngine != nil { // Docker creates these paths when it starts.
 		f.Lost = slices.DeleteFunc(f.Lost, func(m LostMount) bool {
 			return m.Name == "sandboxes" && inRun(m.Source) == "/run/docker" || m.Name == "docker" && inRun(m.Source) == inRun(h.Engine)
 		})
 	}
 }
 
-// inRun is a path without the link that /var/run is.
+// resolveVarRun replaces a leading /var/run, which is a symbolic link, with /run.
 func inRun(path string) string {
 	if rest, ok := strings.CutPrefix(path, "/var/run/"); ok {
 		return "/run/" + rest
@@ -54,7 +54,8 @@ func inRun(path string) string {
 	return path
 }
 
-// pluginsOf is where the engine has its plugins. The command mostly is the program of one of them.
+// pluginsDir returns the directory in which Docker stores its plugins. It derives the directory from program, which is
+// usually the executable of a managed plugin, and otherwise returns the default.
 func pluginsOf(program string) string {
 	if own, ok := strings.CutSuffix(program, "/rootfs/isthmus"); ok {
 		return filepath.Dir(own)
@@ -62,7 +63,8 @@ func pluginsOf(program string) string {
 	return "/var/lib/docker/plugins"
 }
 
-// enabledIn reads what an engine stored of its plugins (moby, plugin/manager.go, save), and lists isthmus if it is enabled.
+// enabledPlugins reads the plugin configurations that Docker stored in dir (moby, plugin/manager.go, save), and returns
+// the enabled isthmus plugins.
 func enabledIn(dir string) (out []engine.Plugin) {
 	entries, _ := os.ReadDir(dir)
 	for _, e := range entries {
@@ -78,7 +80,7 @@ func enabledIn(dir string) (out []engine.Plugin) {
 func lostMounts(dir string, plugins []engine.Plugin) (out []LostMount) {
 	for _, p := range plugins {
 		for _, m := range p.Config.Mounts {
-			if _, err := os.Stat(m.Source); !filepath.IsAbs(m.Source) || !errors.Is(err, fs.ErrNotExist) { // a tmpfs has no path
+			if _, err := os.Stat(m.Source); !filepath.IsAbs(m.Source) || !errors.Is(err, fs.ErrNotExist) { // A tmpfs mount has no source path.
 				continue
 			}
 			lost := LostMount{Mount: m, Plugin: p.Name, Enabled: p.Enabled}
@@ -91,7 +93,7 @@ func lostMounts(dir string, plugins []engine.Plugin) (out []LostMount) {
 	return out
 }
 
-// mounts says how to bring back what is lost, and to start what that kept from starting.
+// mounts reports each lost mount, with a command that restores its source and starts whatever it blocked.
 func mounts(f Facts) (out []Finding) {
 	for _, m := range f.Lost {
 		out = append(out, wrong(groupPlugin, m.problem(f))...)
@@ -99,14 +101,15 @@ func mounts(f Facts) (out []Finding) {
 	return out
 }
 
-// unmountable reports whether a lost mount keeps the plugin from starting. To start it, or the engine, is no remedy then.
+// unmountable reports whether a lost mount prevents the plugin from starting. In that case, advising the user to start
+// the plugin or Docker would not help.
 func (f Facts) unmountable() bool { return f.Status == nil && len(f.Lost) > 0 }
 
 func (m LostMount) problem(f Facts) problem.Problem {
 	name := problem.Quote(m.Plugin)
 	then := problem.Shell(" && docker plugin enable " + name)
 	switch {
-	case f.NoEngine != nil: // systemd refuses one that failed three times in a minute
+	case f.NoEngine != nil: // systemd refuses to start a unit that failed three times within a minute.
 		then = " && systemctl reset-failed docker && systemctl start docker"
 	case m.Enabled:
 		then = problem.Shell(" && docker plugin disable -f "+name) + then

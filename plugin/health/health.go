@@ -1,5 +1,6 @@
-// Package health judges what isthmus needs of its host and does not own: forwarding, the firewall's chains, links, the disk and the
-// clock. The plugin looks all the time, and isthmus doctor also where no plugin runs.
+// Package health checks the parts of the host that isthmus depends on but does not manage: IP forwarding, firewall
+// chains, interfaces, the disk and the clock. The plugin repeats these checks while it runs, and isthmus doctor
+// performs them even without a plugin.
 package health
 
 import (
@@ -22,19 +23,19 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-// Facts are what a look at the host found.
+// Facts are the results of inspecting the host.
 type Facts struct {
 	kernel.Health
 	Disk          Disk
 	Unmasqueraded Bridge // see FindUnmasqueraded
 }
 
-// Problems judges the facts. s is nil where no plugin answers.
+// Problems returns the problems that the facts indicate. s is nil if the plugin does not respond.
 func (f Facts) Problems(uplink string, s *report.Status) []problem.Problem {
 	return slices.Concat(f.forwarding(), f.firewall(), f.masquerade(), f.neighbours(), f.mtu(uplink), f.Disk.Problems(), f.clock(s))
 }
 
-// forwarding is switched on by Docker when it starts.
+// forwarding reports that IP forwarding is disabled. Docker normally enables it at startup.
 func (f Facts) forwarding() []problem.Problem {
 	if f.NotForwarding == "" {
 		return nil
@@ -42,8 +43,9 @@ func (f Facts) forwarding() []problem.Problem {
 	return []problem.Problem{problem.New(problem.ForwardOff, problem.Facts{Subject: f.NotForwarding})}
 }
 
-// firewall finds chains that drop all that the host forwards. Docker's policy is DROP too, with rules that accept. Where these are
-// gone, the policy is all that keeps the LAN from unpublished ports, and has to stay.
+// firewall reports FORWARD chains that drop all packets. Docker also sets the policy to DROP, but adds rules that
+// accept container traffic. If those rules are missing, the policy must stay, because nothing else keeps the LAN from
+// reaching unpublished ports.
 func (f Facts) firewall() (out []problem.Problem) {
 	for _, c := range f.Chains {
 		switch {
@@ -57,8 +59,9 @@ func (f Facts) firewall() (out []problem.Problem) {
 	return out
 }
 
-// neighbours finds tables without room for the containers of other hosts. They count what they refused since the boot, so one that
-// was enlarged is well.
+// neighbors reports neighbor tables that have no room for the containers on other hosts. The kernel counts overflows
+// since boot, so a table is reported only while it is also more than three quarters full. Enlarging the table therefore
+// clears the problem.
 func (f Facts) neighbours() (out []problem.Problem) {
 	for _, t := range f.Neighbours {
 		if t.Refused > 0 && t.Entries > t.Most*3/4 {
@@ -70,7 +73,7 @@ func (f Facts) neighbours() (out []problem.Problem) {
 	return out
 }
 
-// mtu finds a link below the uplink that carries less than it is given.
+// mtu reports an interface in the uplink's stack whose MTU is lower than the MTU of the interface above it.
 func (f Facts) mtu(uplink string) []problem.Problem {
 	way := f.Way(uplink)
 	for i := 1; i < len(way); i++ {
@@ -83,7 +86,7 @@ func (f Facts) mtu(uplink string) []problem.Problem {
 	return nil
 }
 
-// Way lists the links by which packets leave, from the uplink down.
+// UplinkStack returns the interfaces through which packets leave the host, from the uplink down to the lowest device.
 func (f Facts) Way(uplink string) (way []kernel.Device) {
 	at := slices.IndexFunc(f.Links, func(d kernel.Device) bool { return d.Name == uplink })
 	if at < 0 {
@@ -95,8 +98,8 @@ func (f Facts) Way(uplink string) (way []kernel.Device) {
 	return way
 }
 
-// below is the link by which another one sends: its parent, or the widest port of a bridge or bond. Ports of virtual machines
-// and containers lead nowhere.
+// lowerLink returns the interface through which upper sends packets: its parent or, for a bridge or bond, the port with
+// the highest MTU. Ports of virtual machines and containers are ignored, because they do not lead out of the host.
 func below(links []kernel.Device, upper kernel.Device) (lower kernel.Device, found bool) {
 	for _, d := range links {
 		leads := d.Name == upper.Parent || d.Master == upper.Name && slices.Contains([]kernel.Kind{"device", "bond", "team", kernel.VLAN}, d.Kind)
@@ -107,7 +110,8 @@ func below(links []kernel.Device, upper kernel.Device) (lower kernel.Device, fou
 	return lower, found
 }
 
-// clock warns where time decides: a host that is away may return with a replaced key up to a date. All else does without clocks.
+// clock reports an unsynchronized clock only when it matters, which is when a host is offline after a key rotation and
+// must return before the old key expires. Nothing else in isthmus depends on the clock.
 func (f Facts) clock(s *report.Status) []problem.Problem {
 	if !f.ClockAdrift || s == nil || s.Rotated == nil || !slices.ContainsFunc(s.Members, func(m cluster.Member) bool { return m.State == cluster.Failed }) {
 		return nil
@@ -115,10 +119,11 @@ func (f Facts) clock(s *report.Status) []problem.Problem {
 	return []problem.Problem{problem.New(problem.ClockAdrift, problem.Facts{})}
 }
 
-// spare is how much room the state should have: many times what it grows by before it is compacted.
+// minFreeBytes is the free space below which the disk is reported as low. It is many times the amount by which the
+// state grows between compactions.
 const spare = 100 << 20
 
-// Problems says whether the plugin can store what it is asked to.
+// Problems returns a problem if the plugin cannot write its state, or is about to run out of space.
 func (d Disk) Problems() []problem.Problem {
 	var p problem.Problem
 	switch err := d.Unwritable; {
@@ -127,7 +132,7 @@ func (d Disk) Problems() []problem.Problem {
 	case errors.Is(err, syscall.EROFS):
 		p = problem.New(problem.DiskReadOnly, problem.Facts{})
 	case errors.Is(err, syscall.EACCES), d.Dir == "":
-		return nil // not known
+		return nil // The condition of the disk is unknown.
 	case err != nil:
 		p = problem.New(problem.DiskFails, problem.Facts{Seen: err.Error()})
 	case d.Free < spare:
@@ -138,15 +143,16 @@ func (d Disk) Problems() []problem.Problem {
 	return []problem.Problem{p}
 }
 
-// Disk is that of the plugin's state.
+// Disk describes the file system that holds the plugin's state.
 type Disk struct {
-	Dir        string // empty: nobody looked
+	Dir        string // empty if the disk was not checked
 	Free       uint64 // bytes
 	Unwritable error
 }
 
-// LookAtDisk makes a test write only if the disk is nearly full or refuses write access, so that an idle host does not wear out
-// its SD card. The write decides, because root can still use the blocks that are reserved for it.
+// CheckDisk inspects the file system that contains dir. It makes a test write only if the disk is nearly full or
+// refuses write access, so that an idle host does not wear out its SD card. A nearly full disk needs the test write
+// because root can still use the reserved blocks.
 func LookAtDisk(dir string) Disk {
 	var fs unix.Statfs_t
 	d := Disk{Dir: dir, Unwritable: unix.Statfs(dir, &fs)}
@@ -169,7 +175,8 @@ func opensForWriting(dir string) bool {
 	return err == nil && file.Close() == nil
 }
 
-// TryDisk always writes, and so finds quotas and broken disks, too.
+// CheckDiskWithWrite is like CheckDisk, but always makes a test write, and so also detects exceeded quotas and failing
+// disks.
 func TryDisk(dir string) Disk {
 	d := LookAtDisk(dir)
 	if d.Unwritable == nil {
@@ -188,21 +195,22 @@ func write(dir string) error {
 	return errors.Join(err, file.Sync(), file.Close())
 }
 
-// How long a look counts. Who has typed a remedy wants to see at once that it helped.
+// How long the results of a check are cached. The time is short while there are problems, so that a user who applies a
+// remedy sees its effect immediately.
 const (
 	wellFor = 15 * time.Second
 	illFor  = time.Second
 )
 
-// Watch examines the host when it is asked and its last look is old, so it has no timer of its own. Its methods are safe for
+// Checker inspects the host on demand and caches the results, so it needs no timer of its own. Its methods are safe for
 // concurrent use.
 type Watch struct {
 	Kernel interface {
 		NATReader
 		Examine(ctx context.Context, uplink string) (kernel.Health, error)
 	}
-	Networks func() []engine.Network // returns the engine's networks, as far as they are known
-	State    string                  // directory
+	Networks func() []engine.Network // returns Docker's networks, if known
+	State    string                  // path of the state directory
 	Log      logrus.FieldLogger
 
 	mu    sync.Mutex
@@ -210,7 +218,7 @@ type Watch struct {
 	until time.Time
 }
 
-// Problems lists what is wrong with the host.
+// Problems returns the host's problems. It inspects the host again if the cached results have expired.
 func (w *Watch) Problems(now time.Time, s *report.Status) []problem.Problem {
 	w.mu.Lock()
 	defer w.mu.Unlock()

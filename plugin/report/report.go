@@ -1,5 +1,5 @@
-// Package report has the requests and answers of the plugin's own API. Its only client is the command line, which prints
-// the answers with --json.
+// Package report defines the requests and responses of the plugin's management API, and derives problems from the state
+// that they describe. The API's only client is the CLI, which prints the responses with --json.
 package report
 
 import (
@@ -20,64 +20,65 @@ import (
 	"github.com/isthmus-net/isthmus/ipam"
 )
 
-// Path is the beginning of all paths of the API.
+// Path is the prefix of all URL paths of the API.
 const Path = "/isthmus/v1/"
 
-// Status is the answer of isthmus status.
+// Status is the response to isthmus status.
 type Status struct {
 	Version     string                 `json:"version"`
 	Ready       bool                   `json:"ready"`
 	Host        cluster.HostID         `json:"host,omitempty"`
 	Name        string                 `json:"name"`
 	Cluster     cluster.ID             `json:"cluster,omitempty"`
-	HasKey      bool                   `json:"encrypted"` // what hosts tell each other is encrypted
+	HasKey      bool                   `json:"encrypted"` // control plane traffic is encrypted
 	Underlay    Underlay               `json:"underlay"`
-	Address     netip.AddrPort         `json:"address,omitzero"` // where other hosts reach this one
+	Address     netip.AddrPort         `json:"address,omitzero"` // the address at which other hosts reach this host
 	VXLANPort   uint16                 `json:"vxlanPort"`
-	Docker      bool                   `json:"docker"`             // the engine's socket was given
-	EncryptsNew bool                   `json:"encrypts,omitempty"` // new networks, by the settings
+	Docker      bool                   `json:"docker"`             // the plugin has access to the Docker socket
+	EncryptsNew bool                   `json:"encrypts,omitempty"` // new networks are encrypted by default
 	Ledger      ledger.Status          `json:"ledger"`
 	Members     []cluster.Member       `json:"members"`
 	Networks    []driver.NetworkStatus `json:"networks"`
-	Endpoints   int                    `json:"endpoints"` // of this host
+	Endpoints   int                    `json:"endpoints"` // number of local endpoints
 	Fast        driver.FastPackets     `json:"fast"`
 	WireGuard   string                 `json:"wireguard,omitempty"` // see driver.Status
 	Relayed     []driver.Relayed       `json:"relayed,omitempty"`   // see driver.Status
-	Rotated     *KeyStatus             `json:"rotated,omitempty"`   // nil: the cluster's key is that of the users
+	Rotated     *KeyStatus             `json:"rotated,omitempty"`   // nil if the user-supplied key has never been rotated
 	BGP         *bgp.Status            `json:"bgp,omitempty"`
 	Notices     []string               `json:"notices,omitempty"` // possible mistakes that are not problems and do not affect the exit status
 	Problems    []problem.Problem      `json:"problems"`
 }
 
-// RotateRequest asks for a new key of the cluster.
+// RotateRequest requests a rotation of the cluster key.
 type RotateRequest struct {
-	Keep time.Duration `json:"keep"` // how long the present one counts beside it
+	Keep time.Duration `json:"keep"` // how long the current key remains valid after the rotation
 }
 
-// Rotated is what came of it.
+// RotateResult is the response to a RotateRequest.
 type Rotated struct {
-	Until time.Time `json:"until"`          // to when hosts may return with the key before
-	Away  []string  `json:"away,omitempty"` // hosts that have to
+	Until time.Time `json:"until"`          // hosts can rejoin with the old key until this time
+	Away  []string  `json:"away,omitempty"` // offline hosts, which still have the old key
 }
 
-// KeyStatus says when the cluster's key was replaced last.
+// KeyStatus describes the most recent rotation of the cluster key.
 type KeyStatus struct {
 	At    time.Time `json:"at"`
-	Until time.Time `json:"until"` // to when the one before counts for hosts that were away
+	Until time.Time `json:"until"` // offline hosts can rejoin with the old key until this time
 }
 
-// Key is the cluster's secret; empty: it has none.
+// Key contains the cluster key, which is empty if the cluster has none.
 type Key struct {
 	Key string `json:"key"`
 }
 
-// Underlay is the link and the address that tunnels use.
+// Underlay describes the interface and the address that tunnels use.
 type Underlay struct {
 	Link      string     `json:"link"`
 	Addr      netip.Addr `json:"addr"`
 	MTU       int        `json:"mtu"`
-	Forwarded bool       `json:"forwarded,omitempty"` // a router has the address, and forwards what is for it
-	// Router is that before a host to which nobody can connect, and Relays are the hosts by way of which others reach it.
+	Forwarded bool       `json:"forwarded,omitempty"` // Addr belongs to a NAT router that forwards traffic to this host
+	// Router is set if this host is behind a NAT router that blocks incoming connections. Relays are the hosts through
+	// which other hosts then reach this host.
 	Router netip.Addr `json:"router,omitzero"`
 	Relays []string   `json:"relays,omitempty"`
 }
@@ -90,17 +91,17 @@ type Pool struct {
 	Reserved []netip.Addr    `json:"reserved,omitempty"`
 	Hosts    []string        `json:"hosts"`
 	Blocks   []Block         `json:"blocks"`
-	Used     []ipam.Use      `json:"used"`   // on this host
-	Size     int             `json:"size"`   // addresses that endpoints can have
-	Shares   []ipam.Share    `json:"shares"` // of each host
+	Used     []ipam.Use      `json:"used"`   // addresses in use on this host
+	Size     int             `json:"size"`   // number of addresses available to endpoints
+	Shares   []ipam.Share    `json:"shares"` // number of addresses leased to each host
 	Problem  string          `json:"problem,omitempty"`
 	Alarms   []string        `json:"alarms,omitempty"`
 
-	Conflicts []ipam.Conflict `json:"conflicts,omitempty"` // addresses that something else on the LAN answers for
-	DHCP      []Lease         `json:"dhcp,omitempty"`      // addresses that this host has of the LAN's own server
+	Conflicts []ipam.Conflict `json:"conflicts,omitempty"` // addresses that another device on the LAN responds for
+	DHCP      []Lease         `json:"dhcp,omitempty"`      // this host's leases from the LAN's DHCP server
 }
 
-// Block is a leased block. Used and Free are known only on its host.
+// Block is a leased address block. Used and Free are set only on the host that holds the lease.
 type Block struct {
 	Block    netip.Prefix   `json:"block"`
 	Lease    uint64         `json:"lease"`
@@ -112,75 +113,74 @@ type Block struct {
 	Draining bool           `json:"draining,omitempty"`
 }
 
-// Lease is an address from the DHCP server of a LAN.
+// Lease is an address leased from the DHCP server of a LAN.
 type Lease struct {
 	Pool    string     `json:"pool"`
 	Addr    netip.Addr `json:"addr"`
-	Name    string     `json:"name,omitempty"` // container, where the engine tells it
+	Name    string     `json:"name,omitempty"` // the container's name, if Docker reported it
 	Server  netip.Addr `json:"server"`
 	Router  netip.Addr `json:"router,omitzero"`
 	MTU     int        `json:"mtu,omitempty"`
-	Expires time.Time  `json:"expires,omitzero"` // zero: never
-	Lost    bool       `json:"lost,omitempty"`   // the server may give it to others
+	Expires time.Time  `json:"expires,omitzero"` // zero if the lease never expires
+	Lost    bool       `json:"lost,omitempty"`   // the server may assign the address to another client
 	Problem string     `json:"problem,omitempty"`
 
 	RefusedMAC cluster.MAC `json:"refusedMAC,omitzero"` // the container's MAC, if the server refuses the address for it
 }
 
-// ForgetRequest names a network: a Docker network id or its beginning, a VNI
-// or a pool.
+// ForgetRequest identifies a network by its Docker network ID, a prefix of that ID, its VNI or one of its pools.
 type ForgetRequest struct {
 	What string `json:"what"`
 }
 
-// Forgotten lists the pools that were removed with it.
+// ForgetResult lists the pools that were removed together with the network.
 type Forgotten struct {
 	Pools []cluster.PoolKey `json:"pools"`
 }
 
-// ResetRequest asks to make this host a new one.
+// ResetRequest requests that this host erase its state and take a new identity.
 type ResetRequest struct {
-	Force bool `json:"force"` // although containers are attached
+	Force bool `json:"force"` // reset even if containers are attached
 }
 
-// Reset lists what could not be given back to the cluster.
+// ResetResult lists the resources that could not be released to the cluster.
 type Reset struct {
 	Left []string `json:"left,omitempty"`
 }
 
-// RemoveRequest names the host to take out of the cluster: its name, its id, or
-// the first eight digits of that.
+// RemoveRequest identifies the host to remove from the cluster by its name, its ID, or the first eight characters of
+// its ID.
 type RemoveRequest struct {
 	What  string `json:"what"`
-	Dead  bool   `json:"dead"`            // it is off for good: what it had may be used by others at once
-	Force bool   `json:"force,omitempty"` // although it shows a sign of life
+	Dead  bool   `json:"dead"`            // the host is permanently off, so its addresses can be reused immediately
+	Force bool   `json:"force,omitempty"` // remove the host even if it still responds
 }
 
-// Rehearsed names the hosts that recover or restore would take for lost.
+// RecoveryPlan lists the hosts that recover or restore would treat as lost.
 type Rehearsed struct {
 	Lost []string `json:"lost"`
 }
 
-// Removed lists the blocks that the host had.
+// RemoveResult identifies a removed host and lists the blocks that it held.
 type Removed struct {
 	Host       cluster.HostID  `json:"host"`
 	Name       string          `json:"name"`
 	Freed      []cluster.Lease `json:"freed"`
-	Quarantine []cluster.Lease `json:"quarantine"` // kept until the host confirms, or --dead
+	Quarantine []cluster.Lease `json:"quarantine"` // reserved until the host confirms or is removed with --dead
 }
 
-// Left is empty: a host that left holds nothing.
+// LeaveResult is empty, because a host that has left holds no resources.
 type Left struct{}
 
-// Adopted is the host that goes on on this machine.
+// AdoptResult names the host whose identity this machine has taken over.
 type Adopted struct {
 	Name string `json:"name"`
 }
 
-// MaxBackup bounds what restore reads.
+// MaxBackup is the maximum size in bytes of a backup that restore reads.
 const MaxBackup = 1 << 30
 
-// String is the text with the network that it is about.
+// String returns the event's text, prefixed with the affected network unless the text already mentions it.
 func (e Event) String() string {
 	if strings.Contains(e.Text, e.Network) {
 		return e.Text
@@ -188,43 +188,44 @@ func (e Event) String() string {
 	return problem.WithNetwork(e.Network, e.Text)
 }
 
-// TraceRequest asks for the way of packets. From and To are as the user wrote them; without To, From is a published port.
+// TraceRequest requests a trace of the path between two ends. From and To are the user's arguments, unparsed. If To is
+// empty, From is a published port.
 type TraceRequest struct {
 	From  string `json:"from"`
 	To    string `json:"to,omitempty"`
 	IPv6  bool   `json:"ipv6,omitempty"`
-	Probe bool   `json:"probe,omitempty"` // send echoes beyond the first router, too
+	Probe bool   `json:"probe,omitempty"` // ping an external destination instead of the first router
 }
 
-// Trace is the way of packets between two ends, from the first to the last hop. What comes back passes the same hops.
+// Trace is the path of packets between two ends, from the first hop to the last. Replies pass through the same hops.
 type Trace struct {
 	From   TraceEnd          `json:"from"`
 	To     TraceEnd          `json:"to"`
 	Hops   []driver.TraceHop `json:"hops"`
 	Echoes []TraceEcho       `json:"echoes"`
-	First  int               `json:"first"` // hop that is wrong, the first of them; -1: none is
+	First  int               `json:"first"` // index of the first faulty hop, or -1
 	Well   bool              `json:"well"`
-	Code   problem.Code      `json:"code,omitempty"`  // of the first hop that is wrong, or of Cause
-	Cause  string            `json:"cause,omitempty"` // why it is not, if no hop says so
+	Code   problem.Code      `json:"code,omitempty"`  // code of the first faulty hop, or of Cause
+	Cause  string            `json:"cause,omitempty"` // why the trace failed, if no hop is faulty
 	Remedy string            `json:"remedy,omitempty"`
 }
 
-// TraceEnd is one end.
+// TraceEnd is the source or the destination of a trace.
 type TraceEnd struct {
 	Name string `json:"name,omitempty"`
 	Addr string `json:"addr,omitempty"`
-	Host string `json:"host,omitempty"` // by name; empty: it is outside of the cluster
+	Host string `json:"host,omitempty"` // host name; empty if the end is outside the cluster
 }
 
-// TraceEcho is a packet that was sent, and answered or not.
+// TraceEcho is the result of one ping.
 type TraceEcho struct {
 	From   string  `json:"from"`
 	To     string  `json:"to"`
-	Size   int     `json:"size"`   // of the IP packet, in bytes
-	Millis float64 `json:"millis"` // until the answer came; 0: none came
+	Size   int     `json:"size"`   // size of the IP packet in bytes
+	Millis float64 `json:"millis"` // RTT; 0 if no reply arrived
 }
 
-// PoolsText lists pools for people.
+// PoolsText formats pools as a comma-separated list.
 func PoolsText(pools []cluster.PoolKey) string {
 	var out []string
 	for _, p := range pools {
@@ -233,7 +234,7 @@ func PoolsText(pools []cluster.PoolKey) string {
 	return strings.Join(out, ",")
 }
 
-// DockerText lists ids as docker network ls does.
+// DockerText formats Docker network IDs as a comma-separated list, truncated as in docker network ls.
 func DockerText(ids []string) string {
 	var out []string
 	for _, id := range ids {
@@ -242,7 +243,7 @@ func DockerText(ids []string) string {
 	return strings.Join(out, ",")
 }
 
-// TimeText returns "" for the zero time.
+// TimeText formats t in UTC. It returns "" for the zero time.
 func TimeText(t time.Time) string {
 	if t.IsZero() {
 		return ""
@@ -250,7 +251,7 @@ func TimeText(t time.Time) string {
 	return t.UTC().Format("2006-01-02T15:04:05Z")
 }
 
-// List makes JSON say [] and not null.
+// NonNil returns s, or an empty slice if s is nil, so that the JSON encoding is [] instead of null.
 func List[T any](s []T) []T {
 	if s == nil {
 		return []T{}
@@ -258,7 +259,7 @@ func List[T any](s []T) []T {
 	return s
 }
 
-// Pools joins what the cluster agreed about with what this host uses.
+// Pools combines the pools in the cluster state with their usage on this host.
 func Pools(r *cluster.Registry, here []ipam.PoolStatus, self cluster.HostID) []Pool {
 	own := map[cluster.PoolKey]ipam.PoolStatus{}
 	keys := []cluster.PoolKey{}
@@ -292,11 +293,11 @@ func Pools(r *cluster.Registry, here []ipam.PoolStatus, self cluster.HostID) []P
 	return out
 }
 
-// Leases lists the leases by pool and address, with who uses them.
+// Leases converts DHCP leases for reporting. It calls used to find the container that uses each address.
 func Leases(leases []dhcp.Status, used func(cluster.PoolKey) []ipam.Use) []Lease {
 	var out []Lease
 	for _, s := range leases {
-		if s.Idle && s.Lost { // It is only remembered.
+		if s.Idle && s.Lost { // The lease is unused and has ended.
 			continue
 		}
 		r := Lease{
@@ -323,8 +324,9 @@ func Leases(leases []dhcp.Status, used func(cluster.PoolKey) []ipam.Use) []Lease
 	return out
 }
 
-// ReplacedHosts lists the earlier identities of this host, which was installed again without its state. They keep their
-// leases until the user says that none of their containers runs.
+// ReplacedHosts returns a problem for each previous identity of this host that still holds leases. Such an identity
+// remains when a host is reinstalled without its state, and keeps its leases until the user confirms that none of its
+// containers is running.
 func ReplacedHosts(r *cluster.Registry, self cluster.HostID) []problem.Problem {
 	var out []problem.Problem
 	for _, h := range r.Hosts {
@@ -333,7 +335,7 @@ func ReplacedHosts(r *cluster.Registry, self cluster.HostID) []problem.Problem {
 		}
 		blocks := len(slices.Collect(r.Leases.OfHost(h.ID)))
 		if blocks == 0 {
-			continue // it was reset in order
+			continue // The host was reset cleanly.
 		}
 		out = append(out, problem.New(problem.FormerSelf, problem.Facts{Subject: h.Name, Words: problem.Words{"blocks": blocks}}))
 	}
@@ -341,12 +343,12 @@ func ReplacedHosts(r *cluster.Registry, self cluster.HostID) []problem.Problem {
 	return out
 }
 
-// Namesakes lists the names that more than one member has now. The cluster goes on with the former name of the one that
-// changed its own.
+// DuplicateNameProblems returns a problem for each name that several members currently use. The cluster state keeps the
+// previous name of the host that was renamed.
 func Namesakes(r *cluster.Registry, members []cluster.Member) []problem.Problem {
 	at, names := map[cluster.HostID]netip.AddrPort{}, map[string]bool{}
 	for _, m := range members {
-		if at[m.ID] = m.Address; m.Info.Name != r.Hosts[m.ID].Name { // no two are called so in the registry
+		if at[m.ID] = m.Address; m.Info.Name != r.Hosts[m.ID].Name { // Names in the cluster state are unique.
 			names[m.Info.Name] = true
 		}
 	}
@@ -365,7 +367,7 @@ func Namesakes(r *cluster.Registry, members []cluster.Member) []problem.Problem 
 	return out
 }
 
-// PoolProblems lists what is wrong with the addresses of a pool.
+// PoolProblems returns the problems with the addresses of a pool.
 func PoolProblems(p ipam.PoolStatus) []problem.Problem {
 	out := slices.Clone(p.Problems)
 	for _, c := range p.Conflicts {
@@ -374,7 +376,8 @@ func PoolProblems(p ipam.PoolStatus) []problem.Problem {
 	return out
 }
 
-// LeaseProblems lists DHCP leases that are lost or not renewed.
+// LeaseProblems returns a problem for each DHCP lease that is lost, cannot be renewed, or is refused for the
+// container's MAC address.
 func LeaseProblems(leases []Lease) (out []problem.Problem) {
 	for _, l := range leases {
 		who, container, how := "container "+l.Name, l.Name, "restart container "+l.Name
