@@ -10,26 +10,26 @@ var (
 		More: "An interface loses its routes when it is set down. Add the default route again, unless a network manager does that for you.",
 	})
 	AddressLost = declare(Kind{
-		Code: "address-lost", Level: Fault, Of: []Code{LinkDown},
+		Code: "address-lost", Level: Fault, CausedBy: []Code{LinkDown},
 		Cause:  "Local containers cannot reach other hosts: this host has lost its address {address} or its outbound route.",
 		Remedy: "Check {run}. Restore that address and a default route on interface {link}, or set ADVERTISE to another address.",
 		Run:    "ip -brief address; ip route", On: Here,
 		More: "See [how a host chooses its address](operating.md#the-underlay).",
 	})
 	AddressTwice = declare(Kind{
-		Code: "address-twice", Level: Fault, Of: []Code{LinkDown},
+		Code: "address-twice", Level: Fault, CausedBy: []Code{LinkDown},
 		Cause:  "Packets for this host may be misdelivered: the device with MAC address {seen} also uses this host's address {address}.",
 		Remedy: "Assign a different IP address to this host or to that device.",
 		More:   "The host checks its LAN for a duplicate address once a minute. To locate the device, look up its MAC address on the switch.",
 	})
 	RouterSilent = declare(Kind{
-		Code: "router-silent", Level: Fault, Of: []Code{AddressLost, AddressTwice},
+		Code: "router-silent", Level: Fault, CausedBy: []Code{AddressLost, AddressTwice},
 		Cause:  "Local containers cannot reach other hosts: even router {address} does not respond on interface {link}.",
 		Remedy: "Check the router, and this host's switch port and VLAN. To see which neighbors respond, run {run}.",
 		Run:    "ip neigh show dev {link}", On: Here,
 	})
 	Alone = declare(Kind{
-		Code: "alone", Level: Fault, Of: []Code{RouterSilent, Removed, Copied, KeyDiffers},
+		Code: "alone", Level: Fault, CausedBy: []Code{RouterSilent, Removed, Copied, KeyDiffers},
 		Cause:  "Local containers cannot reach other hosts: no other host is responding.",
 		Remedy: "If the other hosts are running, check the firewall with {run} and allow {port}.",
 		Run:    "nft list ruleset | grep -E 'table|chain|drop|reject'", On: Here,
@@ -41,19 +41,19 @@ var (
 // Problems that make some of the other hosts unreachable.
 var (
 	RouteDead = declare(Kind{
-		Code: "route-dead", Level: Fault, Event: "path", Of: []Code{RouterSilent},
+		Code: "route-dead", Level: Fault, Event: "path", CausedBy: []Code{RouterSilent},
 		Cause:  "Local containers cannot reach containers on {hosts}: the route goes through router {address}, which is not responding.",
 		Remedy: "Check {run} on this host. Start that router, or remove the route if it is wrong.",
 		Run:    "ip route get {to}", On: Here,
 	})
 	RouteMissing = declare(Kind{
-		Code: "route-missing", Level: Fault, Event: "path", Of: []Code{RouterSilent},
+		Code: "route-missing", Level: Fault, Event: "path", CausedBy: []Code{RouterSilent},
 		Cause:  "Local containers cannot reach containers on {hosts}: this host has no route to that destination.",
 		Remedy: "Check {run} on this host. Add a route, or remove the route that blocks the destination.",
 		Run:    "ip route show to match {to}", On: Here,
 	})
 	HostOff = declare(Kind{
-		Code: "host-off", Level: Warning, Event: "member", Of: []Code{Alone, RouteDead, RouteMissing},
+		Code: "host-off", Level: Warning, Event: "member", CausedBy: []Code{Alone, RouteDead, RouteMissing},
 		Cause:  "Containers on {hosts} are unreachable: no response since {since}.",
 		Remedy: "Check power and network connectivity on {hosts}. If the machine is running, run {run} on it.",
 		Run:    "isthmus doctor", On: There,
@@ -61,7 +61,7 @@ var (
 			"If it is permanently gone, [remove it](operating.md#removing-hosts).",
 	})
 	PluginOff = declare(Kind{
-		Code: "plugin-off", Level: Warning, Event: "member", Of: []Code{Alone},
+		Code: "plugin-off", Level: Warning, Event: "member", CausedBy: []Code{Alone},
 		Cause:  "The isthmus plugin has been down on {hosts} since {since}. Containers there keep running, but do not learn about new containers.",
 		Remedy: "Run {run} on {hosts}.",
 		Run:    "isthmus doctor", On: There,
@@ -69,7 +69,7 @@ var (
 			"A firewall that rejects TCP port 7950 causes the same symptom, and so does another machine that has taken the host's address.",
 	})
 	HostFiltered = declare(Kind{
-		Code: "host-filtered", Level: Warning, Event: "member", Of: []Code{Alone, PortDropped},
+		Code: "host-filtered", Level: Warning, Event: "member", CausedBy: []Code{Alone, PortDropped},
 		Cause:  "Containers on {hosts} have been unreachable since {since}: ping works, but port {port} does not respond.",
 		Remedy: "Check the firewall on both ends with {run}, and allow TCP and UDP port {port}.",
 		Run:    "nft list ruleset | grep -E 'table|chain|drop|reject'", On: Both,
@@ -79,7 +79,7 @@ var (
 	// GossipSilent does not use the event kind "member", because those events are recorded immediately and every
 	// restarting host is briefly in this state.
 	GossipSilent = declare(Kind{
-		Code: "gossip-silent", Level: Warning, Of: []Code{Alone, PortDropped, HostSilent, Translated},
+		Code: "gossip-silent", Level: Warning, CausedBy: []Code{Alone, PortDropped, HostSilent, Translated},
 		Cause:  "The isthmus plugin on {hosts} responds, but has not taken part in gossip since {since}.",
 		Remedy: "If this persists for a minute, run {run} on {hosts}, and allow TCP and UDP port {port} in both directions.",
 		Run:    "isthmus status", On: There,
@@ -91,7 +91,7 @@ var (
 // Problems that prevent mutually reachable hosts from forming one cluster.
 var (
 	KeyDiffers = declare(Kind{
-		Code: "key-differs", Level: Warning, Of: []Code{LinkDown},
+		Code: "key-differs", Level: Warning, CausedBy: []Code{LinkDown},
 		Cause:  "Host {odd} cannot take part in the cluster: its cluster key differs from the key on {others}.",
 		Remedy: "Run {run} on {member}, and save the output as {file} on {odd}. Then run `{restart}` on {odd}. Containers keep running.",
 		Run:    "isthmus invite --key", On: Both,
@@ -130,12 +130,12 @@ var (
 		More:   "A port scanner causes the same symptom. The warning clears ten minutes after the last connection attempt.",
 	})
 	JoinSilent = declare(Kind{
-		Code: "join-silent", Level: Warning, Of: []Code{RouterSilent, KeyDiffers},
+		Code: "join-silent", Level: Warning, CausedBy: []Code{RouterSilent, KeyDiffers},
 		Cause:  "This host is the only member of its cluster, although JOIN lists other hosts: {seen}.",
 		Remedy: "Start isthmus on those hosts, or correct the JOIN setting.",
 	})
 	NotJoined = declare(Kind{
-		Code: "not-joined", Level: Warning, Of: []Code{RouterSilent, KeyDiffers},
+		Code: "not-joined", Level: Warning, CausedBy: []Code{RouterSilent, KeyDiffers},
 		Cause:  "Networks cannot be created until this host has joined a cluster: {seen}.",
 		Remedy: "Run {run} on the hosts that are listed in JOIN.",
 		Run:    "isthmus status", On: There,
@@ -168,7 +168,7 @@ var (
 		Harm: "The host's networks are removed.",
 	})
 	NotAdmitted = declare(Kind{
-		Code: "not-admitted", Level: Warning, Of: []Code{Alone},
+		Code: "not-admitted", Level: Warning, CausedBy: []Code{Alone},
 		Cause:  "Networks cannot be created on this host because the cluster has not admitted it: {seen}.",
 		Remedy: "If this persists for a minute, compare the output of {run} on this host and on a voter.",
 		Run:    "isthmus status", On: Both,
@@ -196,7 +196,7 @@ var (
 	// that is itself partitioned reports RegistryAway instead. The message lists all missing voters even when the
 	// problem is split by host, as in events, because losing a single voter is not a reason to run isthmus recover.
 	VotersAway = declare(Kind{
-		Code: "voters-away", Level: Warning, Of: []Code{Alone}, General: true,
+		Code: "voters-away", Level: Warning, CausedBy: []Code{Alone}, HostWide: true,
 		Cause:  "Networks cannot be created or changed: the cluster has lost quorum, with no response from {voters}. Containers keep running.",
 		Remedy: "Start the missing voters, or restore connectivity to them. Only if you have permanently lost {voters}, run {run}.",
 		Run:    "isthmus recover", On: Here,
@@ -204,7 +204,7 @@ var (
 		More: "See [voters](operating.md#voters).",
 	})
 	RegistryAway = declare(Kind{
-		Code: "registry-away", Level: Warning, Of: []Code{HostSilent, HostFiltered, Translated, Unheard}, General: true,
+		Code: "registry-away", Level: Warning, CausedBy: []Code{HostSilent, HostFiltered, Translated, RecordsCut}, HostWide: true,
 		Cause:  "Networks cannot be created or changed, although containers keep running: {seen}.",
 		Remedy: "If this persists for a minute, run {run} on the voters.",
 		Run:    "isthmus status", On: There,
@@ -219,7 +219,7 @@ var (
 			"If you find no cause, restart the plugin; containers keep running. See [stale copies](operating.md#stale-copies).",
 	})
 	RegistryUnsaved = declare(Kind{
-		Code: "registry-unsaved", Level: Warning, Of: []Code{DiskFull},
+		Code: "registry-unsaved", Level: Warning, CausedBy: []Code{DiskFull},
 		Cause:  "This host cannot save the cluster state, and would forget new networks after a restart: {seen}.",
 		Remedy: "Run {run} to check whether the disk is full or read-only.",
 		Run:    "isthmus doctor", On: Here,

@@ -56,7 +56,7 @@ var sections = []section{
 		{HostSilent, Facts{Hosts: host3, Words: Words{"pass": "UDP port 7950", "between": between}}},
 		{TunnelCut, Facts{Hosts: host3, Seen: "WireGuard probes get no reply", Words: Words{"pass": "UDP port 8476", "between": between}}},
 		{Translated, Facts{Hosts: host3, Address: "192.0.2.99", Words: Words{"between": between}}},
-		{Unheard, Facts{Hosts: host3, Words: Words{"pass": "TCP port 7950", "between": between}}},
+		{RecordsCut, Facts{Hosts: host3, Words: Words{"pass": "TCP port 7950", "between": between}}},
 		{PacketsLost, Facts{Hosts: host3, Link: "eth0"}},
 		{Offload, Facts{Hosts: host3, Link: "eth0"}},
 		{HostAddressless, Facts{Hosts: host3}},

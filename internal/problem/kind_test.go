@@ -52,7 +52,7 @@ func TestExamples(t *testing.T) {
 			count[e.code]++
 			k := e.code.Kind()
 			for _, name := range placeholder.FindAllString(k.Cause+k.Remedy+k.Run, -1) {
-				value := e.facts.word(strings.Trim(name, "{}"))
+				value := e.facts.value(strings.Trim(name, "{}"))
 				if name != "{run}" && (value == "" || value == "<nil>" || name == "{since}" && e.facts.Since.IsZero()) {
 					t.Errorf("the example of %s leaves %s empty", e.code, name)
 				}

@@ -3,7 +3,7 @@ package problem
 // Problems that separate a network's local containers from its containers on other hosts.
 var (
 	HostCut = declare(Kind{
-		Code: "host-cut", Level: Fault, Of: []Code{Removed, Copied},
+		Code: "host-cut", Level: Fault, CausedBy: []Code{Removed, Copied},
 		Cause:  "Local containers are fenced off from other hosts: {seen}.",
 		Remedy: "If this persists for a minute, run {run} to check whether this host can reach the other hosts.",
 		Run:    "isthmus members", On: Here,
@@ -18,7 +18,7 @@ var (
 		More: "On a LAN network, the other hosts cannot block the containers of a removed host. See [removing hosts](operating.md#removing-hosts).",
 	})
 	HostUnconfirmed = declare(Kind{
-		Code: "host-unconfirmed", Level: Warning, Of: []Code{HostSilent},
+		Code: "host-unconfirmed", Level: Warning, CausedBy: []Code{HostSilent},
 		Cause:  "Containers on {hosts} {become}: that host has not confirmed its addresses since the cluster state was rebuilt.",
 		Remedy: "If this persists for a minute, run {run} on {hosts}.",
 		Run:    "isthmus status", On: There,
@@ -42,13 +42,13 @@ var (
 		More:   "See [how to change a setting](settings.md#settings).",
 	})
 	HostKeyless = declare(Kind{
-		Code: "host-keyless", Level: Fault, Of: []Code{HostSilent},
+		Code: "host-keyless", Level: Fault, CausedBy: []Code{HostSilent},
 		Cause:  "Local containers cannot reach containers on {hosts}: that host has not published its WireGuard key yet.",
 		Remedy: "If this persists for a minute, run {run} on {hosts}.",
 		Run:    "isthmus status", On: There,
 	})
 	NoRelay = declare(Kind{
-		Code: "no-relay", Level: Fault, Of: []Code{Alone},
+		Code: "no-relay", Level: Fault, CausedBy: []Code{Alone},
 		Cause:  "Local containers cannot reach containers on {hosts}: both hosts are behind NAT, and no relay is available.",
 		Remedy: "Add a host to the cluster that both hosts can connect to.",
 		More:   "That host [relays the encrypted packets](encryption.md#behind-a-router), but cannot read them.",
@@ -61,7 +61,7 @@ var (
 		More:   "Only encrypted tunnels [work through NAT](encryption.md#behind-a-router).",
 	})
 	NetworkUnagreed = declare(Kind{
-		Code: "network-unagreed", Level: Warning, Of: []Code{VotersAway, RegistryAway},
+		Code: "network-unagreed", Level: Warning, CausedBy: []Code{VotersAway, RegistryAway},
 		Cause:  "The network works locally, but this host could not register it with the cluster: {seen}.",
 		Remedy: "If this persists although {run} shows all voters as alive, recreate the network with the same subnets and options as on the other hosts.",
 		Run:    "isthmus members", On: Here,
@@ -74,7 +74,7 @@ var (
 		More:   "See [upgrading](operating.md#upgrading).",
 	})
 	KernelRefuses = declare(Kind{
-		Code: "kernel-refuses", Level: Fault, Of: []Code{LinkDown},
+		Code: "kernel-refuses", Level: Fault, CausedBy: []Code{LinkDown},
 		Cause:  "Interfaces, routes or firewall rules for local containers may be missing because the kernel rejected a change: {seen}.",
 		Remedy: "If this persists for a minute, run {run} to check for missing kernel modules and port conflicts.",
 		Run:    "isthmus doctor", On: Here,
@@ -84,7 +84,7 @@ var (
 // Problems with the MTU.
 var (
 	PathNarrow = declare(Kind{
-		Code: "path-narrow", Level: Warning, Of: []Code{HostSilent},
+		Code: "path-narrow", Level: Warning, CausedBy: []Code{HostSilent},
 		Cause:  "Large packets to {hosts} are dropped: the path MTU is {subject}, but the interfaces have an MTU of {links}.",
 		Remedy: "Run {run} on this host, and again at every boot. Networks adjust their MTU within seconds.",
 		Run:    "ip link set {link} mtu {subject}", On: Here,
@@ -92,7 +92,7 @@ var (
 			"Alternatively, configure the switch or router to support the MTU of the interfaces. See [path MTU](operating.md#the-paths-mtu).",
 	})
 	PathSmall = declare(Kind{
-		Code: "path-small", Level: Warning, Of: []Code{HostSilent},
+		Code: "path-small", Level: Warning, CausedBy: []Code{HostSilent},
 		Cause:  "Large packets to {hosts} are dropped: the path MTU is {subject}, but the interfaces have an MTU of {links}.",
 		Remedy: "Configure the switches, routers and tunnels on the path for an MTU of {links}.",
 		More: "This problem is reported instead of `path-narrow` when lowering the MTU of an interface is not an option. " +
@@ -100,7 +100,7 @@ var (
 			"See [path MTU](operating.md#the-paths-mtu).",
 	})
 	MTUFixed = declare(Kind{
-		Code: "mtu-fixed", Level: Fault, Of: []Code{HostSilent},
+		Code: "mtu-fixed", Level: Fault, CausedBy: []Code{HostSilent},
 		Cause:  "Large packets are dropped: -o mtu={mtu} requires an MTU of {needs} between hosts, but {way} supports only {carries}.",
 		Remedy: "Raise that MTU to {needs}. Only if that is impossible, recreate the network on all hosts with -o mtu={fits}.",
 		Harm:   "The containers on that network must be stopped.",
@@ -108,7 +108,7 @@ var (
 			"A network without `-o mtu` [follows the path MTU](operating.md#the-paths-mtu) automatically.",
 	})
 	MTUIPv6 = declare(Kind{
-		Code: "mtu-ipv6", Level: Fault, Of: []Code{HostSilent},
+		Code: "mtu-ipv6", Level: Fault, CausedBy: []Code{HostSilent},
 		Cause:  "Large packets are dropped: IPv6 requires an MTU of {needs} between hosts, but {way} supports only {carries}.",
 		Remedy: "Raise that MTU to {needs}. Only if that is impossible, recreate the network on all hosts without IPv6.",
 		Harm:   "The containers on that network must be stopped.",
@@ -119,7 +119,7 @@ var (
 // Problems with address allocation on this host.
 var (
 	NoAddresses = declare(Kind{
-		Code: "no-addresses", Level: Fault, Event: "address", Of: []Code{Alone, DiskFull, DiskReadOnly},
+		Code: "no-addresses", Level: Fault, Event: "address", CausedBy: []Code{Alone, DiskFull, DiskReadOnly},
 		Cause:  "New containers on this host may not get an address: {seen}.",
 		Remedy: "Run {run} to see which hosts hold the addresses. The problem clears as soon as this host obtains some.",
 		Run:    "isthmus ipam", On: Here,
@@ -139,13 +139,13 @@ var (
 		More: "This problem is reported for one hour.",
 	})
 	AddressTaken = declare(Kind{
-		Code: "address-taken", Level: Fault, Event: "address", Of: []Code{ContainerCut},
+		Code: "address-taken", Level: Fault, Event: "address", CausedBy: []Code{ContainerCut},
 		Cause:  "The container with address {address} is fenced: the cluster revoked this host's lease for that address.",
 		Remedy: "Find the container with {run}, and restart it to give it a new address.",
 		Run:    "isthmus endpoints", On: Here,
 	})
 	AddressUnleased = declare(Kind{
-		Code: "address-unleased", Level: Fault, Event: "address", Of: []Code{ContainerCut},
+		Code: "address-unleased", Level: Fault, Event: "address", CausedBy: []Code{ContainerCut},
 		Cause:  "The container with address {address} cannot reach other hosts because this host could not lease that address{why}.",
 		Remedy: "Find the container with {run}, and restart it to give it a new address.",
 		Run:    "isthmus endpoints", On: Here,
@@ -162,7 +162,7 @@ var (
 		Remedy: "Exclude the address with --ip-range or --aux-address, or stop using it on the other device.",
 	})
 	DHCPLate = declare(Kind{
-		Code: "dhcp-late", Level: Warning, Event: "address", Of: []Code{LinkDown},
+		Code: "dhcp-late", Level: Warning, Event: "address", CausedBy: []Code{LinkDown},
 		Cause:  "The DHCP lease of {who} for {address} could not be renewed, so the address may be lost: {seen}.",
 		Remedy: "Check DHCP server {server}. The lease is valid {until}.",
 	})
@@ -177,14 +177,14 @@ var (
 		Remedy: "Pass the container's reserved address with --ip, or recreate the network with --ipam-driver isthmus-dhcp.",
 	})
 	ContainerWaiting = declare(Kind{
-		Code: "container-waiting", Level: Fault, Event: "container", Of: []Code{ParentMissing, ParentDown, ParentUnplugged, LinkDown},
+		Code: "container-waiting", Level: Fault, Event: "container", CausedBy: []Code{ParentMissing, ParentDown, ParentUnplugged, LinkDown},
 		Cause:  "Container {container} is not running because it failed to start: {seen}.",
 		Remedy: "Fix the cause; isthmus keeps retrying as long as the container has a restart policy.",
 	})
 )
 
 // containerIDNote is appended to the manual's entry for problems whose remedy names a container.
-const unnamed = " If Docker has not reported the container's name, the message shows an ID instead. Look it up with `isthmus endpoints --json`."
+const containerIDNote = " If Docker has not reported the container's name, the message shows an ID instead. Look it up with `isthmus endpoints --json`."
 
 // Problems with individual containers.
 var (
@@ -193,21 +193,21 @@ var (
 		Cause:  "Containers {other} and {container} on {host} have the same address {address}, so only one of them is reachable.",
 		Remedy: "Run {run} on {host} to give that container a new address.",
 		Run:    "docker restart {container}", On: There,
-		More: "If both containers got the address from `--ip` or `--mac-address`, recreate one of them with a different value." + unnamed,
+		More: "If both containers got the address from `--ip` or `--mac-address`, recreate one of them with a different value." + containerIDNote,
 	})
 	ContainerCut = declare(Kind{
-		Code: "container-cut", Level: Fault, Of: []Code{NetworkUnknown}, // Without its network, the container could not restart.
+		Code: "container-cut", Level: Fault, CausedBy: []Code{NetworkUnknown}, // Without its network, the container could not restart.
 		Cause:  "Container {container} is fenced and has no connectivity: {holder} currently holds the lease for its address {address}.",
 		Remedy: "Run {run} to give the container a new address.",
 		Run:    "docker restart {container}", On: Here,
-		More: "This host lost the lease, for example because the host was [removed or restored](operating.md#restored-and-cloned-machines)." + unnamed,
+		More: "This host lost the lease, for example because the host was [removed or restored](operating.md#restored-and-cloned-machines)." + containerIDNote,
 	})
 	ContainerIgnored = declare(Kind{
 		Code: "container-ignored", Level: Warning,
 		Cause:  "Local containers cannot reach container {container} on {hosts}: {holder} holds the lease for its address {address}.",
 		Remedy: "Run {run} on {hosts} to give the container a new address.",
 		Run:    "docker restart {container}", On: There,
-		More: "The container uses an address that the cluster has not leased to its host, so other hosts do not send traffic to it." + unnamed,
+		More: "The container uses an address that the cluster has not leased to its host, so other hosts do not send traffic to it." + containerIDNote,
 	})
 	ContainerUncut = declare(Kind{
 		Code: "container-uncut", Level: Fault,
@@ -220,7 +220,7 @@ var (
 		Cause:  "Interface {link} ({address}) of container {container} is no longer managed: the isthmus state was lost or rolled back.",
 		Remedy: "Run {run}.",
 		Run:    "docker restart {container}", On: Here,
-		More: "The container keeps its connections, but isthmus cannot restore the interface if it is deleted." + unnamed,
+		More: "The container keeps its connections, but isthmus cannot restore the interface if it is deleted." + containerIDNote,
 	})
 	NetworkUnknown = declare(Kind{
 		Code: "network-unknown", Level: Fault,
@@ -272,13 +272,13 @@ var (
 			"If interface names differ between hosts, use `-o parent.HOST=` to set [the parent](lan.md#parents) for each host.",
 	})
 	ParentDown = declare(Kind{
-		Code: "parent-down", Level: Fault, Of: []Code{LinkDown},
+		Code: "parent-down", Level: Fault, CausedBy: []Code{LinkDown},
 		Cause:  "Local containers on this network have no connectivity: parent interface {link} is down.",
 		Remedy: "Run {run}.",
 		Run:    "ip link set {link} up", On: Here,
 	})
 	ParentUnplugged = declare(Kind{
-		Code: "parent-unplugged", Level: Fault, Of: []Code{LinkDown},
+		Code: "parent-unplugged", Level: Fault, CausedBy: []Code{LinkDown},
 		Cause:  "Local containers on this network cannot reach anything outside this host: parent interface {link} has no carrier.",
 		Remedy: "Check the cable and the switch port.",
 	})

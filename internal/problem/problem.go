@@ -181,9 +181,9 @@ type Kind struct {
 	On   Place  // where to run the command
 	Harm string // the damage that the remedy can do if the diagnosis is wrong, if any
 
-	Of      []Code // possible root causes; the relation is transitive
-	General bool   // affects this host as a whole, although Hosts lists the hosts that cause it
-	More    string // further explanation for the manual, in Markdown
+	CausedBy []Code // possible root causes; the relation is transitive
+	HostWide bool   // affects this host as a whole, although Hosts lists the hosts that cause it
+	More     string // further explanation for the manual, in Markdown
 }
 
 var kinds = map[Code]Kind{}
@@ -191,7 +191,7 @@ var kinds = map[Code]Kind{}
 // declare registers a kind and returns its code. Codes are variables rather than constants, so that the compiler
 // rejects a cycle in CausedBy as an initialization cycle.
 func declare(k Kind) Code {
-	if _, twice := kinds[k.Code]; twice {
+	if _, exists := kinds[k.Code]; exists {
 		panic("duplicate problem code " + k.Code)
 	}
 	k.Event = cmp.Or(k.Event, "problem")
@@ -219,30 +219,30 @@ func New(code Code, f Facts) Problem {
 	k := kinds[code]
 	f.Seen = strings.ReplaceAll(f.Seen, "\n", "; ") // errors.Join separates errors with newlines.
 	p := Problem{Code: code, Level: k.Level, Facts: f, On: k.On, Harm: k.Harm}
-	p.Run = fill(k.Run, func(name string) string {
+	p.Run = expand(k.Run, func(name string) string {
 		if s, ok := f.Words[name].(Shell); ok {
 			return string(s)
 		}
-		return Quote(f.word(name))
+		return Quote(f.value(name))
 	})
 	word := func(name string) string {
 		if name == "run" {
 			return "`" + p.Run + "`"
 		}
-		return f.word(name)
+		return f.value(name)
 	}
-	p.Cause, p.Remedy = fill(k.Cause, word), fill(k.Remedy, word)
+	p.Cause, p.Remedy = expand(k.Cause, word), expand(k.Remedy, word)
 	return p
 }
 
 var placeholder = regexp.MustCompile(`\{[a-z]+\}`)
 
 // expand replaces the placeholders in text. It makes a single pass, so braces in user-supplied names are not expanded.
-func fill(text string, word func(name string) string) string {
+func expand(text string, word func(name string) string) string {
 	return placeholder.ReplaceAllStringFunc(text, func(name string) string { return word(name[1 : len(name)-1]) })
 }
 
-func (f Facts) word(name string) string {
+func (f Facts) value(name string) string {
 	switch name {
 	case "hosts":
 		names := make([]string, len(f.Hosts))
@@ -270,11 +270,11 @@ func (f Facts) word(name string) string {
 	return fmt.Sprint(f.Words[name])
 }
 
-var plain = regexp.MustCompile(`^[\w@%+=:,./-]+$`)
+var shellSafe = regexp.MustCompile(`^[\w@%+=:,./-]+$`)
 
 // Quote returns text as a single shell word, quoted if necessary.
 func Quote(text string) string {
-	if plain.MatchString(text) {
+	if shellSafe.MatchString(text) {
 		return text
 	}
 	return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
@@ -284,16 +284,16 @@ func Quote(text string) string {
 // Because on each problem that is a side effect of another, and sorts the result into faults, warnings and side
 // effects.
 func Explain(found []Problem) []Problem {
-	list, had := []Problem{}, map[string]bool{}
+	list, seen := []Problem{}, map[string]bool{}
 	byCode := map[Code][]Problem{}
 	for _, p := range found {
-		if key := p.Key(); !had[key] {
-			had[key] = true
+		if key := p.Key(); !seen[key] {
+			seen[key] = true
 			list, byCode[p.Code] = append(list, p), append(byCode[p.Code], p)
 		}
 	}
 	for i, p := range list {
-		list[i].Because = because(p, byCode)
+		list[i].Because = rootCause(p, byCode)
 	}
 	slices.SortStableFunc(list, func(a, b Problem) int { return cmp.Compare(a.rank(), b.rank()) })
 	return list
@@ -324,14 +324,14 @@ func (p Problem) rank() int {
 // rootCause returns the code of the deepest cause of p, or "" if p has none. Other problems explain p only if one of
 // them affects this host as a whole, or if together they cover all hosts of p. This rule prevents one offline host from
 // hiding that another host is unreachable.
-func because(p Problem, byCode map[Code][]Problem) (deepest Code) {
+func rootCause(p Problem, byCode map[Code][]Problem) (deepest Code) {
 	explained := map[string]bool{}
-	for _, code := range p.Code.causes() {
+	for _, code := range p.Code.possibleCauses() {
 		for _, q := range byCode[code] {
-			if q.besides(p) {
+			if q.unrelatedTo(p) {
 				continue
 			}
-			if len(q.Hosts) == 0 || kinds[code].General {
+			if len(q.Hosts) == 0 || kinds[code].HostWide {
 				return code
 			}
 			for _, h := range q.Hosts {
@@ -350,7 +350,7 @@ func because(p Problem, byCode map[Code][]Problem) (deepest Code) {
 
 // unrelatedTo reports whether p concerns a different network, container or interface than q. A VLAN interface such as
 // eth0.5 is related to its parent interface, which is recognized by name.
-func (p Problem) besides(q Problem) bool {
+func (p Problem) unrelatedTo(q Problem) bool {
 	if p.Address != "" && p.Address == q.Address {
 		return false // Possibly only one of the two problems knows which container has the address.
 	}
@@ -360,9 +360,9 @@ func (p Problem) besides(q Problem) bool {
 
 // possibleCauses returns all codes that can explain c, directly or indirectly. Each code precedes the codes that it
 // explains.
-func (c Code) causes() (out []Code) {
-	for _, of := range kinds[c].Of {
-		for _, code := range append(of.causes(), of) {
+func (c Code) possibleCauses() (out []Code) {
+	for _, of := range kinds[c].CausedBy {
+		for _, code := range append(of.possibleCauses(), of) {
 			if !slices.Contains(out, code) {
 				out = append(out, code)
 			}

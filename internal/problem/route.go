@@ -3,7 +3,7 @@ package problem
 // Problems with networks that the hosts route.
 var (
 	Unreached = declare(Kind{
-		Code: "unreached", Level: Fault, Of: []Code{HostSilent, HostFiltered},
+		Code: "unreached", Level: Fault, CausedBy: []Code{HostSilent, HostFiltered},
 		Cause:  "Local containers cannot reach containers on {hosts}: {seen}.",
 		Remedy: "Put the hosts in the same subnet and allow ICMP between them. Only if that is impossible, recreate the network with {options}.",
 		Harm:   "The containers on that network must be stopped.",
@@ -11,7 +11,7 @@ var (
 			"A host that is reached through a router needs [BGP](routing.md#bgp) or a fallback tunnel.",
 	})
 	FallbackFails = declare(Kind{
-		Code: "fallback-fails", Level: Fault, Of: []Code{HostSilent, HostAddressless, HostSameAddress, HostOtherFamily, MTUIPv6},
+		Code: "fallback-fails", Level: Fault, CausedBy: []Code{HostSilent, HostAddressless, HostSameAddress, HostOtherFamily, MTUIPv6},
 		Cause:  "Local containers cannot reach containers on {hosts}: {seen}.",
 		Remedy: "Run {run} on {hosts}.",
 		Run:    "isthmus status", On: There,
@@ -24,13 +24,13 @@ var (
 		Run:    "isthmus ipam", On: Here,
 	})
 	GatewayOff = declare(Kind{
-		Code: "gateway-off", Level: Warning, Of: []Code{HostSilent, HostFiltered},
+		Code: "gateway-off", Level: Warning, CausedBy: []Code{HostSilent, HostFiltered},
 		Cause:  "Gateway host {hosts} is not responding, and {standin} has taken over the network's outbound traffic.",
 		Remedy: "Start {hosts}.",
 		More:   "The configured gateway takes over again as soon as it responds. See [overlay gateways](routing.md#gateways-of-an-overlay).",
 	})
 	GatewayAbsent = declare(Kind{
-		Code: "gateway-absent", Level: Warning, Of: []Code{HostOff, PluginOff, HostFiltered, GossipSilent, HostCut},
+		Code: "gateway-absent", Level: Warning, CausedBy: []Code{HostOff, PluginOff, HostFiltered, GossipSilent, HostCut},
 		Cause:  "Gateway host {hosts} does not have this network, and {standin} has taken over the network's outbound traffic.",
 		Remedy: "Start {hosts}, and create the network on it.",
 		More:   "The gateway host is the one named in [`gateway=host:NAME`](routing.md#gateways-of-an-overlay).",
@@ -107,7 +107,7 @@ var (
 		More: "If you set [`FORWARD=on`](routing.md#forwarding), isthmus configures the interface's reverse-path filter itself.",
 	})
 	BlocksWithoutIPv6 = declare(Kind{
-		Code: "blocks-without-ipv6", Level: Fault, Of: []Code{Forward6Off},
+		Code: "blocks-without-ipv6", Level: Fault, CausedBy: []Code{Forward6Off},
 		Cause:  "No IPv6 routes are announced to router {subject}: the interface {link} does not forward IPv6 or has no suitable address.",
 		Remedy: "Set FORWARD=on. For a multihop router, also give the interface a global IPv6 address.",
 		More:   "You can enable forwarding with [a sysctl](routing.md#forwarding) instead of the setting.",
@@ -124,7 +124,7 @@ var (
 		Remedy: "Give the interface an address in the routers' subnet. With ipvlan, containers receive only packets that arrive on the parent interface.",
 	})
 	NextHopUnfit = declare(Kind{
-		Code: "next-hop-unfit", Level: Fault, Of: []Code{LinkDown},
+		Code: "next-hop-unfit", Level: Fault, CausedBy: []Code{LinkDown},
 		Cause:  "Some routes received over BGP cannot be installed for local containers: {seen}.",
 		Remedy: "Configure the routers to announce a next hop that is in one of this host's subnets.",
 	})
@@ -132,45 +132,45 @@ var (
 
 // listFirewallDrops is a command that lists the firewall rules that may be dropping packets. Its output includes
 // iptables rules if iptables uses the nftables backend.
-const showDrops = "nft list ruleset | grep -E 'table|chain|drop|reject'"
+const listFirewallDrops = "nft list ruleset | grep -E 'table|chain|drop|reject'"
 
 // Problems on the path between this host and other hosts that are alive.
 var (
 	HostSilent = declare(Kind{
-		Code: "host-silent", Level: Fault, Event: "path", Of: []Code{HostOff, PluginOff, RouteDead, PortDropped},
+		Code: "host-silent", Level: Fault, Event: "path", CausedBy: []Code{HostOff, PluginOff, RouteDead, PortDropped},
 		Cause:  "Local containers cannot reach containers on {hosts}: no packet from this host gets a reply.",
 		Remedy: "Check the firewall on both ends with {run}, and allow {pass} {between}.",
-		Run:    showDrops, On: Both,
+		Run:    listFirewallDrops, On: Both,
 		More: "The other host is running, because a third host can reach it. " +
 			"All [required ports](routing.md#ports-and-protocols-between-hosts) must be open.",
 	})
 	TunnelCut = declare(Kind{
-		Code: "tunnel-cut", Level: Fault, Event: "path", Of: []Code{HostSilent, FirewalldDrops},
+		Code: "tunnel-cut", Level: Fault, Event: "path", CausedBy: []Code{HostSilent, FirewalldDrops},
 		Cause:  "Local containers cannot reach containers on {hosts}: {seen}.",
 		Remedy: "Check the firewall on both ends with {run}, and allow {pass} {between}.",
-		Run:    showDrops, On: Both,
+		Run:    listFirewallDrops, On: Both,
 		More: "Cloud networks may drop IPIP and GRE regardless of your firewall rules. In that case, create the network with `-o fallback=vxlan`.",
 	})
 	Translated = declare(Kind{
-		Code: "address-translated", Level: Fault, Event: "path", Of: []Code{HostOff, PluginOff},
+		Code: "address-translated", Level: Fault, Event: "path", CausedBy: []Code{HostOff, PluginOff},
 		Cause:  "Local containers cannot reach containers on {hosts}: replies arrive from the unexpected address {address} and are dropped.",
 		Remedy: "Make sure that no router or NAT rule translates addresses {between}.",
 	})
-	Unheard = declare(Kind{
-		Code: "records-cut", Level: Fault, Event: "path", Of: []Code{HostSilent},
+	RecordsCut = declare(Kind{
+		Code: "records-cut", Level: Fault, Event: "path", CausedBy: []Code{HostSilent},
 		Cause:  "New local containers receive no traffic from {hosts}: updates about new containers do not arrive there.",
 		Remedy: "Check the firewall on both ends with {run}, and allow {pass} {between}.",
-		Run:    showDrops, On: Both,
+		Run:    listFirewallDrops, On: Both,
 	})
 	PacketsLost = declare(Kind{
-		Code: "packets-lost", Level: Warning, Event: "path", Of: []Code{HostSilent},
+		Code: "packets-lost", Level: Warning, Event: "path", CausedBy: []Code{HostSilent},
 		Cause:  "Connections to containers on {hosts} are slow because of packet loss.",
 		Remedy: "Run {run} on both ends. Errors indicate a bad cable or port, and drops indicate a saturated link.",
 		Run:    "ip -s link show dev {link}", On: Both,
 		More: "See [how paths are measured](operating.md#paths-between-hosts).",
 	})
 	Offload = declare(Kind{
-		Code: "nic-offload", Level: Fault, Event: "path", Of: []Code{HostSilent},
+		Code: "nic-offload", Level: Fault, Event: "path", CausedBy: []Code{HostSilent},
 		Cause:  "Connections to containers on {hosts} hang: the NIC's offloading corrupts large tunnel packets.",
 		Remedy: "Run {run} on this host, and again at every boot.",
 		Run:    "ethtool -K {link} tx-udp_tnl-segmentation off tx-udp_tnl-csum-segmentation off", On: Here,

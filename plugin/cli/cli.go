@@ -65,7 +65,7 @@ func (p Program) run(ctx context.Context, name string, out io.Writer, args []str
 	var unknown error
 	root.SetHelpFunc(func(cmd *cobra.Command, _ []string) {
 		if cmd.HasSubCommands() && cmd.Flags().NArg() > 0 { // For an unknown subcommand, cobra would show the parent's help.
-			unknown = arguments(cmd, cmd.Flags().Args())
+			unknown = validateArgs(cmd, cmd.Flags().Args())
 			return
 		}
 		help(cmd)
@@ -92,9 +92,9 @@ func (p Program) Command() *cobra.Command {
 		inviteCommand(c), keyCommand(c), nodeCommand(c), leaveCommand(c), adoptCommand(c), recoverCommand(c), backupCommand(c), restoreCommand(c), resetCommand(c),
 		serveCommand(c), installCommand(c), uninstallCommand(c), completionCommand(), versionCommand(c), licensesCommand(c), metadataCommand(c),
 	)
-	obey(root)
+	configureCommand(root)
 	root.SetHelpCommand(helpCommand())
-	root.SetFlagErrorFunc(misused)
+	root.SetFlagErrorFunc(newUsageError)
 	return root
 }
 
@@ -115,10 +115,10 @@ func serveCommand(c *console) *cobra.Command {
 func init() { cobra.EnableCommandSorting = false } // List the most frequently used commands first.
 
 // usageError is an error in the command line itself.
-type misuse struct{ error }
+type usageError struct{ error }
 
-func misused(cmd *cobra.Command, err error) error {
-	return misuse{fmt.Errorf("%w; see %s --help", err, cmd.CommandPath())}
+func newUsageError(cmd *cobra.Command, err error) error {
+	return usageError{fmt.Errorf("%w; see %s --help", err, cmd.CommandPath())}
 }
 
 // exitStatus returns the exit status for err: 80 for a usage error, after which nothing was done, and 1 for any other
@@ -127,7 +127,7 @@ func exitStatus(err error) int {
 	switch {
 	case err == nil:
 		return 0
-	case errors.As(err, new(misuse)):
+	case errors.As(err, new(usageError)):
 		return 80
 	}
 	return 1
@@ -135,36 +135,36 @@ func exitStatus(err error) int {
 
 // configureCommand sets up argument validation and shell completion for cmd and its subcommands, based on their usage
 // lines.
-func obey(cmd *cobra.Command) {
+func configureCommand(cmd *cobra.Command) {
 	cmd.Flags().SortFlags = false
 	cmd.SuggestionsMinimumDistance = 2
-	cmd.Args = arguments
-	completes(cmd)
+	cmd.Args = validateArgs
+	registerCompletion(cmd)
 	if cmd.RunE == nil { // Without RunE, cobra would show the help and succeed for an unknown subcommand.
 		cmd.RunE = func(*cobra.Command, []string) error { return nil }
 	}
 	for _, sub := range cmd.Commands() {
-		obey(sub)
+		configureCommand(sub)
 	}
 }
 
 // validateArgs checks args against the usage line of cmd. In that line, HOST is required, [FILE] is optional, and ...
 // allows any number of arguments.
-func arguments(cmd *cobra.Command, args []string) error {
+func validateArgs(cmd *cobra.Command, args []string) error {
 	names := strings.Fields(cmd.Use)[1:]
 	switch {
 	case len(args) > 0 && cmd.HasSubCommands():
-		if near := suggestions(cmd, args[0]); len(near) > 0 {
-			return misuse{fmt.Errorf("unknown command %q; did you mean %s?", args[0], strings.Join(near, " or "))}
+		if similar := suggestions(cmd, args[0]); len(similar) > 0 {
+			return usageError{fmt.Errorf("unknown command %q; did you mean %s?", args[0], strings.Join(similar, " or "))}
 		}
-		return misused(cmd, fmt.Errorf("unknown command %q", args[0]))
+		return newUsageError(cmd, fmt.Errorf("unknown command %q", args[0]))
 	case len(args) < len(names) && names[len(args)] == "COMMAND":
 		cmd.Help()
-		return misuse{errors.New("a command is required")}
+		return usageError{errors.New("a command is required")}
 	case len(args) < len(names) && !strings.HasPrefix(names[len(args)], "["):
-		return misused(cmd, fmt.Errorf("missing argument %s", names[len(args)]))
+		return newUsageError(cmd, fmt.Errorf("missing argument %s", names[len(args)]))
 	case len(args) > len(names) && !strings.HasSuffix(cmd.Use, "..."):
-		return misused(cmd, fmt.Errorf("unexpected argument %q", args[len(names)]))
+		return newUsageError(cmd, fmt.Errorf("unexpected argument %q", args[len(names)]))
 	}
 	return nil
 }
@@ -194,7 +194,7 @@ func helpCommand() *cobra.Command {
 		RunE: func(cmd *cobra.Command, args []string) error {
 			about, rest, err := cmd.Root().Find(args)
 			if err == nil && len(rest) > 0 {
-				err = arguments(about, rest)
+				err = validateArgs(about, rest)
 			}
 			if err != nil {
 				return err
@@ -214,7 +214,7 @@ func help(cmd *cobra.Command) {
 	fmt.Fprintf(w, "Usage: %s\n\n", cmd.UseLine())
 	for line := range strings.SplitSeq(about, "\n") {
 		if !strings.HasPrefix(line, " ") { // Indented lines are commands, which must not be wrapped.
-			line = strings.Join(fold(strings.Fields(line), " ", width(w)), "\n")
+			line = strings.Join(wrapLines(strings.Fields(line), " ", width(w)), "\n")
 		}
 		fmt.Fprintln(w, line)
 	}
@@ -326,11 +326,11 @@ func versionCommand(c *console) *cobra.Command {
 // licenses contains the license of every module in the program. Run "make licenses" to regenerate it.
 //
 //go:embed licenses.txt
-var licences string
+var licenses string
 
 func licensesCommand(c *console) *cobra.Command {
 	return &cobra.Command{Use: "licenses", Short: "Show the licenses of isthmus and its dependencies", Example: "isthmus licenses | less", RunE: func(cmd *cobra.Command, _ []string) error {
-		return c.show(cmd, licences, func(w io.Writer) { io.WriteString(w, licences) })
+		return c.show(cmd, licenses, func(w io.Writer) { io.WriteString(w, licenses) })
 	}}
 }
 
@@ -349,14 +349,14 @@ func completionCommand() *cobra.Command {
 			case "fish":
 				return root.GenFishCompletion(out, true)
 			}
-			return misused(cmd, fmt.Errorf("unsupported shell %q; use bash, zsh or fish", args[0]))
+			return newUsageError(cmd, fmt.Errorf("unsupported shell %q; use bash, zsh or fish", args[0]))
 		},
 	}
 }
 
 // registerCompletion derives the completion of arguments and flag values from the placeholders in the usage text of
 // cmd.
-func completes(cmd *cobra.Command) {
+func registerCompletion(cmd *cobra.Command) {
 	if cmd.ValidArgsFunction == nil && len(cmd.ValidArgs) == 0 {
 		cmd.ValidArgsFunction = func(_ *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
 			if names := strings.Fields(cmd.Use)[1:]; len(args) < len(names) {

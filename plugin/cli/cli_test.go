@@ -336,7 +336,7 @@ func TestColour(t *testing.T) {
 		none, want string
 	}{{80, "", "\x1b[31mbad\x1b[0m"}, {80, "1", "bad"}, {0, "", "bad"}} {
 		t.Setenv("NO_COLOR", c.none)
-		if got := inColour(screen{&bytes.Buffer{}, c.columns}, red, "bad"); got != c.want {
+		if got := colorize(screen{&bytes.Buffer{}, c.columns}, red, "bad"); got != c.want {
 			t.Errorf("%+v: %q", c, got)
 		}
 	}
@@ -350,7 +350,7 @@ func TestJSONFields(t *testing.T) {
 		of      reflect.Type
 	}{
 		{"status", reflect.TypeFor[report.Status]()},
-		{"doctor", reflect.TypeFor[examined]()},
+		{"doctor", reflect.TypeFor[doctorResult]()},
 		{"members", reflect.TypeFor[[]cluster.Member]()},
 		{"networks", reflect.TypeFor[[]driver.NetworkStatus]()},
 		{"networks forget", reflect.TypeFor[report.Forgotten]()},
@@ -362,7 +362,7 @@ func TestJSONFields(t *testing.T) {
 		{"leave", reflect.TypeFor[report.Left]()},
 		{"recover, restore", reflect.TypeFor[ledger.Report]()},
 		{"reset", reflect.TypeFor[report.Reset]()},
-		{"uninstall", reflect.TypeFor[uninstalled]()},
+		{"uninstall", reflect.TypeFor[uninstallResult]()},
 	} {
 		fmt.Fprintln(&b, answer.command)
 		writeFields(&b, "  ", answer.of)

@@ -73,11 +73,11 @@ type Client struct {
 // Connect returns a client for the plugin that listens on the named socket. If named is empty, it tries the default
 // sockets of the package, the binary and managed plugins, and fails unless exactly one is listening.
 func Connect(ctx context.Context, named string) (*Client, error) {
-	switch living := listening(ctx, named); {
-	case len(living) == 1:
-		return clientOf(living[0]), nil
-	case len(living) > 1:
-		return nil, fmt.Errorf("several isthmus plugins are running (%s); run `isthmus doctor`, or select one with --socket", living)
+	switch sockets := listening(ctx, named); {
+	case len(sockets) == 1:
+		return clientOf(sockets[0]), nil
+	case len(sockets) > 1:
+		return nil, fmt.Errorf("several isthmus plugins are running (%s); run `isthmus doctor`, or select one with --socket", sockets)
 	case named != "":
 		return nil, fmt.Errorf("%w: nothing is listening on %s", ErrNoPlugin, named)
 	}
@@ -144,7 +144,7 @@ func (c *Client) do(ctx context.Context, method, name string, body []byte, out a
 		return fmt.Errorf("query the plugin: %w", err)
 	}
 	if resp.StatusCode != http.StatusOK {
-		return refused(resp.Status, b)
+		return responseError(resp.Status, b)
 	}
 	if err := json.Unmarshal(b, out); err != nil {
 		return fmt.Errorf("decode the plugin's response: %w; check that this command is not older than the plugin", err)
@@ -153,10 +153,10 @@ func (c *Client) do(ctx context.Context, method, name string, body []byte, out a
 }
 
 // responseError converts an unsuccessful HTTP response to an error.
-func refused(status string, body []byte) error {
-	var said struct{ Err string }
-	if json.Unmarshal(body, &said) == nil && said.Err != "" {
-		return errors.New(said.Err)
+func responseError(status string, body []byte) error {
+	var response struct{ Err string }
+	if json.Unmarshal(body, &response) == nil && response.Err != "" {
+		return errors.New(response.Err)
 	}
 	return fmt.Errorf("query the plugin: unexpected status %s", status)
 }

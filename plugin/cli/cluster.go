@@ -31,7 +31,7 @@ func nodeCommand(c *console) *cobra.Command {
 			"HOST is the host's name, its ID, or the first eight characters of its ID.",
 		ValidArgsFunction: fromPlugin(c, "status", otherHosts),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return change(cmd, c, "node/rm", report.RemoveRequest{What: args[0], Dead: dead, Force: force}, renderRemove)
+			return postAndShow(cmd, c, "node/rm", report.RemoveRequest{What: args[0], Dead: dead, Force: force}, renderRemove)
 		},
 	}
 	toggle(remove.Flags(), &dead, "dead", "Confirm that the host is off and will not return, so other hosts may reuse its addresses immediately.")
@@ -44,7 +44,9 @@ func leaveCommand(c *console) *cobra.Command {
 	return &cobra.Command{
 		Use: "leave", Short: "Remove this host from the cluster", Example: "isthmus leave",
 		Long: "Remove this host from the cluster and release all its resources.",
-		RunE: func(cmd *cobra.Command, _ []string) error { return change(cmd, c, "leave", struct{}{}, renderLeave) },
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return postAndShow(cmd, c, "leave", struct{}{}, renderLeave)
+		},
 	}
 }
 
@@ -55,7 +57,9 @@ func keyCommand(c *console) *cobra.Command {
 		Use: "rotate", Short: "Rotate the cluster key and the WireGuard keys", Example: "isthmus key rotate --keep 48h",
 		Long: "Replace the cluster key and the keys of encrypted networks on all hosts, without interrupting container traffic.\n" +
 			"Offline hosts use the old key to fetch the new one, provided that they return within the --keep period.",
-		RunE: func(cmd *cobra.Command, _ []string) error { return change(cmd, c, "key/rotate", req, renderRotated) },
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return postAndShow(cmd, c, "key/rotate", req, renderRotated)
+		},
 	}
 	rotate.Flags().DurationVar(&req.Keep, "keep", 7*24*time.Hour, "Accept the old key from returning hosts for this `TIME`, such as 48h.")
 	cmd.AddCommand(rotate)
@@ -71,7 +75,7 @@ func renderRotated(w io.Writer, r report.Rotated) {
 }
 
 // postAndShow sends a request to the plugin and prints the result.
-func change[Req, Resp any](cmd *cobra.Command, c *console, name string, req Req, render func(io.Writer, Resp)) error {
+func postAndShow[Req, Resp any](cmd *cobra.Command, c *console, name string, req Req, render func(io.Writer, Resp)) error {
 	plugin, err := Connect(cmd.Context(), c.socket)
 	if err != nil {
 		return err
@@ -87,7 +91,9 @@ func adoptCommand(c *console) *cobra.Command {
 	return &cobra.Command{
 		Use: "adopt", Short: "Keep this host's identity on new hardware", Example: "isthmus adopt",
 		Long: "Keep this host's identity and networks after moving it to different hardware, such as another hypervisor.\nReset a clone instead, because two machines cannot be the same host.",
-		RunE: func(cmd *cobra.Command, _ []string) error { return change(cmd, c, "adopt", struct{}{}, renderAdopted) },
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return postAndShow(cmd, c, "adopt", struct{}{}, renderAdopted)
+		},
 	}
 }
 
@@ -97,9 +103,11 @@ func recoverCommand(c *console) *cobra.Command {
 		Use: "recover", Short: "Rebuild the cluster from this host after losing quorum", Example: "isthmus recover",
 		Long: "Rebuild the cluster from this host after a majority of the voters is permanently lost.\n" +
 			"The command refuses to run while this host is partitioned from the network or a missing voter still responds. In a terminal, it asks for confirmation.",
-		RunE: func(cmd *cobra.Command, _ []string) error { return rescue(cmd, c, "recover", struct{}{}, force) },
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return rebuildCluster(cmd, c, "recover", struct{}{}, force)
+		},
 	}
-	toggle(cmd.Flags(), &force, "force", forceRescue)
+	toggle(cmd.Flags(), &force, "force", forceRebuildHelp)
 	return cmd
 }
 
@@ -136,10 +144,10 @@ func restoreCommand(c *console) *cobra.Command {
 			if err != nil {
 				return fmt.Errorf("read backup: %w", err)
 			}
-			return rescue(cmd, c, "restore", b, force)
+			return rebuildCluster(cmd, c, "restore", b, force)
 		},
 	}
-	toggle(cmd.Flags(), &force, "force", forceRescue)
+	toggle(cmd.Flags(), &force, "force", forceRebuildHelp)
 	return cmd
 }
 
@@ -205,18 +213,18 @@ func renderRebuilt(w io.Writer, r ledger.Report) {
 	}
 }
 
-const forceRescue = "Skip the confirmation, and continue even if this host seems partitioned or a voter still responds."
+const forceRebuildHelp = "Skip the confirmation, and continue even if this host seems partitioned or a voter still responds."
 
 // rebuildCluster asks the plugin to rebuild the cluster state, for recover or restore. In a terminal it first asks for
 // confirmation, because only the user knows whether unresponsive hosts are permanently lost.
-func rescue(cmd *cobra.Command, c *console, name string, body any, force bool) error {
+func rebuildCluster(cmd *cobra.Command, c *console, name string, body any, force bool) error {
 	plugin, err := Connect(cmd.Context(), c.socket)
 	if err != nil {
 		return err
 	}
 	if force {
 		name += "?force"
-	} else if terminal(cmd.InOrStdin()) {
+	} else if isTerminalInput(cmd.InOrStdin()) {
 		var plan report.Rehearsed
 		if err := plugin.Await(cmd.Context(), name+"/rehearse", body, &plan); err != nil {
 			return err
@@ -232,7 +240,7 @@ func rescue(cmd *cobra.Command, c *console, name string, body any, force bool) e
 	return c.show(cmd, done, func(w io.Writer) { renderRebuilt(w, done) })
 }
 
-func terminal(r io.Reader) bool {
+func isTerminalInput(r io.Reader) bool {
 	f, ok := r.(*os.File)
 	if !ok {
 		return false
@@ -286,7 +294,7 @@ func resetCommand(c *console) *cobra.Command {
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			_, err := Connect(cmd.Context(), c.socket)
 			if !errors.Is(err, ErrNoPlugin) || c.socket != "" {
-				return change(cmd, c, "reset", report.ResetRequest{Force: force}, renderReset)
+				return postAndShow(cmd, c, "reset", report.ResetRequest{Force: force}, renderReset)
 			}
 			if err := c.Reset(cmd.Context(), state); err != nil {
 				return err

@@ -21,9 +21,9 @@ import (
 )
 
 // doctorResult is the output of isthmus doctor.
-type examined struct {
+type doctorResult struct {
 	doctor.Report
-	Bundle []doctor.Part `json:"bundle,omitempty"` // the files in the bundle, if one was written
+	Bundle []doctor.BundleFile `json:"bundle,omitempty"` // the files in the bundle, if one was written
 }
 
 func doctorCommand(c *console) *cobra.Command {
@@ -36,9 +36,9 @@ func doctorCommand(c *console) *cobra.Command {
 			if c.Kernel == nil { // Tests must not examine the machine on which they run.
 				return errors.New("this program has no access to the kernel")
 			}
-			host := c.host(cmd)
+			host := c.collector(cmd)
 			facts := host.Gather(cmd.Context())
-			e := examined{Report: doctor.Examine(facts)}
+			e := doctorResult{Report: doctor.Examine(facts)}
 			if bundle != "" {
 				var err error
 				if e.Bundle, err = host.Bundle(cmd.Context(), bundle, facts, e.Report); err != nil {
@@ -60,19 +60,19 @@ func doctorCommand(c *console) *cobra.Command {
 }
 
 // collector returns a doctor.Collector for this host, connected to the plugin if the plugin is running.
-func (c *console) host(cmd *cobra.Command) *doctor.Places {
-	h := &doctor.Places{Version: c.Version, Packaged: disk.Exists(packagedService), Engine: engineSocket(), Kernel: c.Kernel}
-	if h.Inside = disk.Exists("/host/proc/1"); h.Inside {
-		h.Engine = config.SocketIn(config.DockerSocketMount)
+func (c *console) collector(cmd *cobra.Command) *doctor.Collector {
+	h := &doctor.Collector{Version: c.Version, Packaged: disk.Exists(packagedService), EngineSocket: engineSocket(), Kernel: c.Kernel}
+	if h.InsidePlugin = disk.Exists("/host/proc/1"); h.InsidePlugin {
+		h.EngineSocket = config.SocketIn(config.DockerSocketMount)
 	} else {
 		h.Running = runningInstallations(cmd.Context())
 	}
 	plugin, err := Connect(cmd.Context(), c.socket)
 	if err != nil {
-		h.NoPlugin = err
+		h.PluginErr = err
 		return h
 	}
-	h.Socket, h.Ask = plugin.socket, plugin.Get
+	h.Socket, h.Get = plugin.socket, plugin.Get
 	return h
 }
 
@@ -98,49 +98,49 @@ func runningInstallations(ctx context.Context) (out []doctor.Installation) {
 }
 
 // levelLabels contains the label and color for each outcome of a check.
-var marks = map[doctor.Level]struct {
+var levelLabels = map[doctor.Level]struct {
 	word string
-	colour
+	color
 }{
-	doctor.Fault: {"FAULT", red}, doctor.Warning: {"WARNING", yellow}, doctor.Unasked: {"not checked", 0}, doctor.Well: {"OK", green},
+	doctor.Fault: {"FAULT", red}, doctor.Warning: {"WARNING", yellow}, doctor.NotChecked: {"not checked", 0}, doctor.OK: {"OK", green},
 }
 
 // renderDoctor prints each fault and warning with its remedy, followed by a summary of the skipped and passed checks.
 // If all is true, it prints every finding in full.
-func renderDoctor(w io.Writer, e examined, all bool, bundle string) {
+func renderDoctor(w io.Writer, e doctorResult, all bool, bundle string) {
 	const width = len("not checked  ")
 	show := func(level doctor.Level, text string) {
-		mark := marks[level]
+		mark := levelLabels[level]
 		label := fmt.Sprintf("%-*s", width, mark.word)
-		coloured := label
-		if mark.colour != 0 {
-			coloured = inColour(w, mark.colour, mark.word) + label[len(mark.word):]
+		colored := label
+		if mark.color != 0 {
+			colored = colorize(w, mark.color, mark.word) + label[len(mark.word):]
 		}
 		var lines strings.Builder
 		paragraph(screen{&lines, columns(w)}, label, "%s", text)
-		fmt.Fprint(w, coloured+strings.TrimPrefix(lines.String(), label))
+		fmt.Fprint(w, colored+strings.TrimPrefix(lines.String(), label))
 	}
-	unasked := map[string][]string{}
-	var how, well []string // remedies of skipped checks, and groups of passed checks
+	skipped := map[string][]string{}
+	var remedies, passed []string // remedies of skipped checks, and groups of passed checks
 	for _, f := range e.Findings {
 		f.Cause, f.Remedy = printable(f.Cause), printable(f.Remedy)
 		switch {
 		case f.Level == doctor.Fault, f.Level == doctor.Warning, all:
 			show(f.Level, f.Group+": "+f.String()+codeText(f.Code))
-		case f.Level == doctor.Unasked:
-			if unasked[f.Remedy] == nil {
-				how = append(how, f.Remedy)
+		case f.Level == doctor.NotChecked:
+			if skipped[f.Remedy] == nil {
+				remedies = append(remedies, f.Remedy)
 			}
-			unasked[f.Remedy] = append(unasked[f.Remedy], f.Cause)
-		case !slices.Contains(well, f.Group):
-			well = append(well, f.Group)
+			skipped[f.Remedy] = append(skipped[f.Remedy], f.Cause)
+		case !slices.Contains(passed, f.Group):
+			passed = append(passed, f.Group)
 		}
 	}
-	for _, remedy := range how {
-		show(doctor.Unasked, strings.Join(unasked[remedy], ", ")+": "+remedy)
+	for _, remedy := range remedies {
+		show(doctor.NotChecked, strings.Join(skipped[remedy], ", ")+": "+remedy)
 	}
-	if len(well) > 0 {
-		show(doctor.Well, strings.Join(well, ", "))
+	if len(passed) > 0 {
+		show(doctor.OK, strings.Join(passed, ", "))
 	}
 	if e.Well && !anyOf(e.Findings, func(f doctor.Finding) bool { return f.Level == doctor.Warning }) {
 		fmt.Fprintln(w, "No problems found.")
@@ -160,7 +160,7 @@ func traceCommand(c *console) *cobra.Command {
 		Long: "Trace the path of packets from SRC to DST, hop by hop, and show where they stop.\n" +
 			"SRC and DST are containers (by name, ID or address) or hosts of the cluster. DST can also be any other name or address.\n" +
 			"Without DST, SRC is a published port (HOST:PORT or HOST:PORT/udp), and the trace shows which container publishes it and whether a program is listening.",
-		ValidArgsFunction: traceable(c),
+		ValidArgsFunction: completeContainers(c),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req.From = args[0]
 			if len(args) > 1 {
@@ -189,7 +189,7 @@ func traceCommand(c *console) *cobra.Command {
 }
 
 // completeContainers completes both arguments of trace with container names.
-func traceable(c *console) cobra.CompletionFunc {
+func completeContainers(c *console) cobra.CompletionFunc {
 	names := fromPlugin(c, "endpoints", func(endpoints []driver.EndpointStatus) (out []string) {
 		for _, e := range endpoints {
 			if e.Name != "" && !slices.Contains(out, e.Name) {
@@ -229,7 +229,7 @@ func renderTrace(w io.Writer, t report.Trace, probed bool) {
 		paragraph(screen{&line, columns(w)}, fmt.Sprintf("%s %-*s  %-*s  ", mark, hosts, printable(h.Host), kinds, h.Kind), "%s", printable(h.Text))
 		text := strings.TrimSuffix(line.String(), "\n")
 		if i == t.First {
-			text = inColour(w, red, text)
+			text = colorize(w, red, text)
 		}
 		fmt.Fprintln(w, text)
 	}

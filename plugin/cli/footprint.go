@@ -37,7 +37,7 @@ type footprint struct {
 }
 
 // findFootprint inspects the host without changing anything.
-func survey(ctx context.Context, docker *engine.Client, socket, state string) (*footprint, error) {
+func findFootprint(ctx context.Context, docker *engine.Client, socket, state string) (*footprint, error) {
 	f := &footprint{docker: docker}
 	var err error
 	if f.program, err = os.Executable(); err != nil {

@@ -54,7 +54,7 @@ func installCommand(c *console) *cobra.Command {
 			if err := i.install(commandDir, append([]string{dir}, dockerPluginDirs...)); err != nil {
 				return fmt.Errorf("install: %w", err)
 			}
-			return errors.Join(c.show(cmd, i, i.render), i.found())
+			return errors.Join(c.show(cmd, i, i.render), i.checkPath())
 		},
 	}
 }
@@ -86,14 +86,14 @@ type installation struct {
 // install creates a link in bin unless the program is already on PATH. It also creates a link in the first of
 // dockerDirs unless one of those directories already contains the program.
 func (i *installation) install(bin string, dockerDirs []string) error {
-	if i.Command, _ = exec.LookPath("isthmus"); !same(i.Command, i.Program) {
+	if i.Command, _ = exec.LookPath("isthmus"); !sameFile(i.Command, i.Program) {
 		i.Command = filepath.Join(bin, "isthmus")
 		if err := link(i.Program, i.Command); err != nil {
 			return err
 		}
 	}
 	for _, dir := range dockerDirs {
-		if i.Docker = filepath.Join(dir, dockerName); same(i.Docker, i.Program) {
+		if i.Docker = filepath.Join(dir, dockerName); sameFile(i.Docker, i.Program) {
 			return nil
 		}
 	}
@@ -106,17 +106,17 @@ func (i *installation) render(w io.Writer) {
 }
 
 // checkPath returns an error if a shell would not find this program under the name isthmus.
-func (i *installation) found() error {
+func (i *installation) checkPath() error {
 	switch found, _ := exec.LookPath("isthmus"); {
 	case found == "":
 		return fmt.Errorf("%s is not on root's PATH; add it to PATH, or run %s", filepath.Dir(i.Command), i.Command)
-	case !same(found, i.Program):
+	case !sameFile(found, i.Program):
 		return fmt.Errorf("a different isthmus comes first on PATH; remove %s", found)
 	}
 	return nil
 }
 
-func same(a, b string) bool {
+func sameFile(a, b string) bool {
 	first, err := os.Stat(a)
 	if err != nil {
 		return false
@@ -131,8 +131,8 @@ var managedProgram = regexp.MustCompile(`/plugins/[0-9a-f]{64}/rootfs/isthmus$`)
 // link creates a symbolic link at path. It replaces an existing link only if that link is dangling or points to a
 // managed plugin.
 func link(to, path string) error {
-	was, err := os.Readlink(path)
-	if _, gone := os.Stat(path); err == nil && (managedProgram.MatchString(was) || errors.Is(gone, os.ErrNotExist)) {
+	target, err := os.Readlink(path)
+	if _, statErr := os.Stat(path); err == nil && (managedProgram.MatchString(target) || errors.Is(statErr, os.ErrNotExist)) {
 		err = os.Remove(path)
 	} else if err = os.MkdirAll(filepath.Dir(path), 0o755); err == nil {
 		if _, err := os.Lstat(path); err == nil {

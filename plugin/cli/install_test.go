@@ -229,11 +229,11 @@ func TestInstallation(t *testing.T) {
 				t.Errorf("%v, %+v", err, i)
 			}
 			for _, path := range []string{i.Command, i.Docker} {
-				if !same(path, program) {
+				if !sameFile(path, program) {
 					t.Errorf("%s leads elsewhere", path)
 				}
 			}
-			if err := i.found(); (err == nil) != (tt.found == "") || err != nil && !strings.Contains(err.Error(), tt.found) {
+			if err := i.checkPath(); (err == nil) != (tt.found == "") || err != nil && !strings.Contains(err.Error(), tt.found) {
 				t.Errorf("found: %v, want %q", err, tt.found)
 			}
 		})

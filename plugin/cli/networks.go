@@ -16,7 +16,7 @@ import (
 
 func networksCommand(c *console) *cobra.Command {
 	list := func(cmd *cobra.Command, _ []string) error {
-		return ask(cmd, c, "networks", renderNetworksWith, func(ns []driver.NetworkStatus) bool {
+		return getAndShow(cmd, c, "networks", renderNetworkDetails, func(ns []driver.NetworkStatus) bool {
 			return !anyOf(ns, func(n driver.NetworkStatus) bool { return len(n.Problems) > 0 })
 		})
 	}
@@ -29,7 +29,7 @@ func networksCommand(c *console) *cobra.Command {
 				"NETWORK is the network's subnet, its VNI, or its Docker ID or a prefix of that ID.",
 			ValidArgsFunction: fromPlugin(c, "ipam", heldSubnets),
 			RunE: func(cmd *cobra.Command, args []string) error {
-				return change(cmd, c, "networks/forget", report.ForgetRequest{What: args[0]}, renderForget)
+				return postAndShow(cmd, c, "networks/forget", report.ForgetRequest{What: args[0]}, renderForget)
 			},
 		},
 	)
@@ -38,7 +38,7 @@ func networksCommand(c *console) *cobra.Command {
 
 func endpointsCommand(c *console) *cobra.Command {
 	return &cobra.Command{Use: "endpoints", Short: "List the endpoints of these networks on all hosts", Example: "isthmus endpoints | grep web", RunE: func(cmd *cobra.Command, _ []string) error {
-		return ask(cmd, c, "endpoints", renderEndpoints, func([]driver.EndpointStatus) bool { return true })
+		return getAndShow(cmd, c, "endpoints", renderEndpoints, func([]driver.EndpointStatus) bool { return true })
 	}}
 }
 
@@ -46,7 +46,7 @@ func renderNetworks(w io.Writer, networks []driver.NetworkStatus) {
 	var rows [][]string
 	for _, n := range networks {
 		rows = append(rows, []string{
-			report.PoolsText(n.Pools), n.Mode, onText(n), n.Attach, fmt.Sprint(n.MTU), n.Gateway,
+			report.PoolsText(n.Pools), n.Mode, viaText(n), n.Attach, fmt.Sprint(n.MTU), n.Gateway,
 			strings.Join(n.Hosts, ","), fmt.Sprint(n.Local), fmt.Sprint(n.Remote), dockerText(n),
 		})
 	}
@@ -87,7 +87,7 @@ func encryptedText(networks []driver.NetworkStatus) string {
 
 // viaText returns the VIA column of a network: its VNI, its fallback tunnel or its parent interface. The VLAN is added
 // if the parent's name does not already contain it.
-func onText(n driver.NetworkStatus) string {
+func viaText(n driver.NetworkStatus) string {
 	switch {
 	case isEncrypted(n) && n.VNI != 0:
 		return fmt.Sprintf("VNI %d, encrypted", n.VNI)
@@ -120,7 +120,7 @@ func pathText(w driver.PathStatus) string {
 
 // renderNetworkDetails prints the network table, followed by notes on encryption, this host's addresses, external
 // VTEPs, networks with several names, paths to other hosts, and problems.
-func renderNetworksWith(w io.Writer, networks []driver.NetworkStatus) {
+func renderNetworkDetails(w io.Writer, networks []driver.NetworkStatus) {
 	renderNetworks(w, networks)
 	if len(networks) > 0 {
 		paragraph(w, "", "Encryption of container traffic is %s.", encryptedText(networks))
@@ -183,7 +183,7 @@ func renderEndpoints(w io.Writer, endpoints []driver.EndpointStatus) {
 }
 
 func ipamCommand(c *console) *cobra.Command {
-	ill := func(p report.Pool) bool {
+	unhealthy := func(p report.Pool) bool {
 		lost := anyOf(p.DHCP, func(l report.Lease) bool { return l.Lost || l.Problem != "" })
 		return p.Problem != "" || len(p.Alarms)+len(p.Conflicts) > 0 || lost
 	}
@@ -191,7 +191,7 @@ func ipamCommand(c *console) *cobra.Command {
 		Use: "ipam", Short: "Show address pools, their blocks and free addresses", Example: "isthmus ipam",
 		Long: "Show the address pools, which host leases each block, and how many addresses are used and free.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return ask(cmd, c, "ipam", renderPools, func(ps []report.Pool) bool { return !anyOf(ps, ill) })
+			return getAndShow(cmd, c, "ipam", renderPools, func(ps []report.Pool) bool { return !anyOf(ps, unhealthy) })
 		},
 	}
 }

@@ -34,16 +34,16 @@ func screenOf(w io.Writer) io.Writer {
 }
 
 // color is an ANSI foreground color code.
-type colour int
+type color int
 
 const (
-	red    colour = 31
-	green  colour = 32
-	yellow colour = 33
+	red    color = 31
+	green  color = 32
+	yellow color = 33
 )
 
 // colorize returns text in color c if w is a terminal, unless the user has disabled colors (https://no-color.org).
-func inColour(w io.Writer, c colour, text string) string {
+func colorize(w io.Writer, c color, text string) string {
 	if columns(w) == 0 || os.Getenv("NO_COLOR") != "" || os.Getenv("TERM") == "dumb" {
 		return text
 	}
@@ -58,20 +58,20 @@ func columns(w io.Writer) int {
 
 // unbreakable matches text that must stay on one line: a command in backquotes (so that it can be pasted), a short
 // parenthesis, an option with its value, or a word.
-var piece = regexp.MustCompile("[^\\s`]*`[^`]*`\\S*|\\([^()]{1,40}\\)\\S*|-o \\S+|\\S+")
+var unbreakable = regexp.MustCompile("[^\\s`]*`[^`]*`\\S*|\\([^()]{1,40}\\)\\S*|-o \\S+|\\S+")
 
 // paragraph prints a label followed by formatted text. On a screen, it wraps the text and indents the continuation
 // lines by the width of the label.
 func paragraph(w io.Writer, label, format string, args ...any) {
 	text := fmt.Sprintf(format, args...)
 	if width := columns(w) - len(label); columns(w) > 0 && utf8.RuneCountInString(text) > width {
-		text = strings.Join(fold(piece.FindAllString(text, -1), " ", width), "\n"+strings.Repeat(" ", len(label)))
+		text = strings.Join(wrapLines(unbreakable.FindAllString(text, -1), " ", width), "\n"+strings.Repeat(" ", len(label)))
 	}
 	fmt.Fprintln(w, label+text)
 }
 
 // wrapLines joins pieces into lines of at most width characters. A longer piece gets a line of its own.
-func fold(pieces []string, between string, width int) (lines []string) {
+func wrapLines(pieces []string, between string, width int) (lines []string) {
 	for _, p := range pieces {
 		last := len(lines) - 1
 		if last >= 0 && utf8.RuneCountInString(lines[last]+between+p) <= width {
@@ -84,22 +84,22 @@ func fold(pieces []string, between string, width int) (lines []string) {
 }
 
 // cellPart matches the parts of a table cell between which a line break is allowed.
-var part = regexp.MustCompile(`\d{4}-\d\d-\d\dT|[^,+ _]*[,+ _]?`)
+var cellPart = regexp.MustCompile(`\d{4}-\d\d-\d\dT|[^,+ _]*[,+ _]?`)
 
 const gap = 2 // spaces between the columns of a table
 
 // wrapRows wraps the cells of a table that is wider than width. It narrows the widest column first, and breaks cells
 // only between matches of cellPart.
-func foldRows(rows [][]string, width int) (out [][]string) {
+func wrapRows(rows [][]string, width int) (out [][]string) {
 	parts := func(cell string) []string {
-		return slices.DeleteFunc(part.FindAllString(cell, -1), func(p string) bool { return p == "" })
+		return slices.DeleteFunc(cellPart.FindAllString(cell, -1), func(p string) bool { return p == "" })
 	}
-	widths, least, total := make([]int, len(rows[0])), make([]int, len(rows[0])), -gap
+	widths, minWidths, total := make([]int, len(rows[0])), make([]int, len(rows[0])), -gap
 	for i := range widths {
 		for _, r := range rows {
 			widths[i] = max(widths[i], utf8.RuneCountInString(r[i]))
 			for _, p := range parts(r[i]) {
-				least[i] = max(least[i], utf8.RuneCountInString(strings.TrimRight(p, " ")))
+				minWidths[i] = max(minWidths[i], utf8.RuneCountInString(strings.TrimRight(p, " ")))
 			}
 		}
 		total += widths[i] + gap
@@ -107,7 +107,7 @@ func foldRows(rows [][]string, width int) (out [][]string) {
 	for ; total > width; total-- {
 		widest := -1
 		for i := range widths {
-			if widths[i] > least[i] && (widest < 0 || widths[i] > widths[widest]) {
+			if widths[i] > minWidths[i] && (widest < 0 || widths[i] > widths[widest]) {
 				widest = i
 			}
 		}
@@ -119,7 +119,7 @@ func foldRows(rows [][]string, width int) (out [][]string) {
 	for _, r := range rows {
 		cells, height := make([][]string, len(r)), 1
 		for i := range r {
-			cells[i] = fold(parts(r[i]), "", widths[i])
+			cells[i] = wrapLines(parts(r[i]), "", widths[i])
 			height = max(height, len(cells[i]))
 		}
 		for n := range height {
@@ -150,7 +150,7 @@ func table(w io.Writer, none string, head string, rows [][]string) {
 	}
 	rows = append([][]string{strings.Fields(head)}, rows...)
 	if width := columns(w); width > 0 {
-		rows = foldRows(rows, width)
+		rows = wrapRows(rows, width)
 	}
 	var aligned strings.Builder
 	t := tabwriter.NewWriter(&aligned, 0, 0, gap, ' ', 0)
@@ -173,7 +173,7 @@ func printable(text string) string {
 }
 
 // numberText formats n, or returns "" for 0, which means unknown.
-func number(n int) string {
+func numberText(n int) string {
 	if n == 0 {
 		return ""
 	}

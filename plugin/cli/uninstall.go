@@ -29,18 +29,18 @@ type uninstallation struct {
 	state                         string
 
 	member *daemon // the installation that has to leave a cluster, if any
-	result uninstalled
+	result uninstallResult
 }
 
-// uninstalled is the result of isthmus uninstall.
-type uninstalled struct {
+// uninstallResult is the result of isthmus uninstall.
+type uninstallResult struct {
 	Plan []string `json:"plan"`
 	Done bool     `json:"done"` // false with --dry-run
 	Next []string `json:"next"` // what remains for the user to do
 }
 
 func uninstallCommand(c *console) *cobra.Command {
-	u := &uninstallation{console: c, result: uninstalled{Plan: []string{}, Next: []string{}}}
+	u := &uninstallation{console: c, result: uninstallResult{Plan: []string{}, Next: []string{}}}
 	cmd := &cobra.Command{
 		Use: "uninstall", Short: "Leave the cluster and remove isthmus from this host", Example: "isthmus uninstall",
 		Long: "Leave the cluster and remove isthmus from this host: its Docker networks, kernel objects, state, links and managed plugin.\n" +
@@ -64,7 +64,7 @@ func uninstallCommand(c *console) *cobra.Command {
 	return cmd
 }
 
-func (r uninstalled) render(w io.Writer) {
+func (r uninstallResult) render(w io.Writer) {
 	if r.Done {
 		fmt.Fprintln(w, "isthmus is uninstalled.")
 	}
@@ -113,7 +113,7 @@ func (u *uninstallation) inspect(ctx context.Context) error {
 		docker = nil
 	}
 	var err error
-	if u.footprint, err = survey(ctx, docker, u.socket, u.state); err != nil {
+	if u.footprint, err = findFootprint(ctx, docker, u.socket, u.state); err != nil {
 		return err
 	}
 	if noDocker != nil {
@@ -128,7 +128,7 @@ func (u *uninstallation) inspect(ctx context.Context) error {
 		if err := checkState(d.state); err != nil {
 			return err
 		}
-		if slices.ContainsFunc(u.keys, func(key string) bool { return same(filepath.Dir(key), d.state) }) && !u.deleteKey {
+		if slices.ContainsFunc(u.keys, func(key string) bool { return sameFile(filepath.Dir(key), d.state) }) && !u.deleteKey {
 			return fmt.Errorf("the key file is in the state directory %s, which will be deleted. Copy the key if you need it, and add --delete-key", d.state)
 		}
 	}
@@ -232,7 +232,7 @@ func (u *uninstallation) askConsent(cmd *cobra.Command) error {
 	switch {
 	case u.yes:
 		return nil
-	case !terminal(cmd.InOrStdin()):
+	case !isTerminalInput(cmd.InOrStdin()):
 		return errors.New("there is no terminal to ask for confirmation. Add --yes, and --delete-key if the key file should be deleted")
 	case !confirm(cmd, "Continue?"):
 		return errors.New("canceled")
@@ -285,7 +285,7 @@ func (u *uninstallation) remove(ctx context.Context, obstacle error) error {
 	if err := u.removePrograms(context.WithoutCancel(ctx)); err != nil {
 		return err
 	}
-	u.noteRest()
+	u.noteKeptFiles()
 	return nil
 }
 
@@ -383,7 +383,7 @@ func (u *uninstallation) note(format string, args ...any) {
 }
 
 // noteKeptFiles tells the user about the files that were kept.
-func (u *uninstallation) noteRest() {
+func (u *uninstallation) noteKeptFiles() {
 	kept := existing(u.keys...)
 	for _, key := range kept {
 		u.note("The key file %s was kept.", key)

@@ -19,7 +19,7 @@ import (
 )
 
 // reconnectDelay is how long watch waits before it reconnects to the plugin.
-const watchAgain = time.Second
+const reconnectDelay = time.Second
 
 func watchCommand(c *console) *cobra.Command {
 	since := ""
@@ -29,9 +29,9 @@ func watchCommand(c *console) *cobra.Command {
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			from := url.Values{"newest": {"10"}}
 			if since != "" {
-				at, err := moment(since, time.Now())
+				at, err := parseSince(since, time.Now())
 				if err != nil {
-					return misused(cmd, err)
+					return newUsageError(cmd, err)
 				}
 				from = url.Values{"since": {at.Format(time.RFC3339Nano)}}
 			}
@@ -43,7 +43,7 @@ func watchCommand(c *console) *cobra.Command {
 }
 
 // parseSince parses the value of --since, which is either a time in the local time zone or a duration before now.
-func moment(text string, now time.Time) (time.Time, error) {
+func parseSince(text string, now time.Time) (time.Time, error) {
 	if d, err := time.ParseDuration(text); err == nil {
 		return now.Add(-d.Abs()), nil
 	}
@@ -91,7 +91,7 @@ func (c *console) watch(ctx context.Context, from url.Values, out, notes io.Writ
 		switch {
 		case ctx.Err() != nil:
 			return nil
-		case !answered || errors.As(err, new(refusal)):
+		case !answered || errors.As(err, new(permanentError)):
 			return err
 		case err != nil && !waiting:
 			waiting = true
@@ -100,13 +100,13 @@ func (c *console) watch(ctx context.Context, from url.Values, out, notes io.Writ
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-time.After(watchAgain):
+		case <-time.After(reconnectDelay):
 		}
 	}
 }
 
 // permanentError is an error that a retry would not resolve.
-type refusal struct{ error }
+type permanentError struct{ error }
 
 // events calls each for every line of the event stream, until the stream ends. It returns an error if the stream cannot
 // be opened or if each fails.
@@ -123,7 +123,7 @@ func (c *Client) events(ctx context.Context, from url.Values, each func([]byte) 
 	defer resp.Body.Close()
 	if resp.StatusCode != http.StatusOK {
 		b, _ := io.ReadAll(io.LimitReader(resp.Body, 1<<16))
-		return refusal{refused(resp.Status, b)}
+		return permanentError{responseError(resp.Status, b)}
 	}
 	for lines := bufio.NewReader(resp.Body); ; {
 		line, err := lines.ReadBytes('\n')
@@ -131,21 +131,21 @@ func (c *Client) events(ctx context.Context, from url.Values, each func([]byte) 
 			return nil
 		}
 		if err := each(line); err != nil {
-			return refusal{fmt.Errorf("print an event: %w", err)}
+			return permanentError{fmt.Errorf("print an event: %w", err)}
 		}
 	}
 }
 
 // eventColors maps event levels to colors.
-var colours = map[string]colour{"warning": yellow, "fault": red}
+var eventColors = map[string]color{"warning": yellow, "fault": red}
 
 // renderEvent prints an event. On a terminal, warnings and faults are colored.
 func renderEvent(w io.Writer, e report.Event) error {
 	var b bytes.Buffer
 	paragraph(screen{&b, columns(w)}, e.Time.Local().Format(time.Stamp)+" ", "%s", printable(e.String()))
 	text := strings.TrimSuffix(b.String(), "\n")
-	if c, ok := colours[e.Level]; ok {
-		text = inColour(w, c, text)
+	if c, ok := eventColors[e.Level]; ok {
+		text = colorize(w, c, text)
 	}
 	_, err := fmt.Fprintln(w, text)
 	return err

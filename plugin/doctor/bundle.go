@@ -28,7 +28,7 @@ import (
 )
 
 // BundleFile is a file in a diagnostic bundle.
-type Part struct {
+type BundleFile struct {
 	Name string `json:"name"`
 	What string `json:"what"`
 	text string
@@ -36,7 +36,7 @@ type Part struct {
 
 // Bundle writes a diagnostic bundle for a bug report to file, and returns the list of its contents. It fails if file
 // already exists.
-func (h *Places) Bundle(ctx context.Context, file string, f Facts, r Report) ([]Part, error) {
+func (h *Collector) Bundle(ctx context.Context, file string, f Facts, r Report) ([]BundleFile, error) {
 	to, err := os.OpenFile(file, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if errors.Is(err, fs.ErrExist) {
 		return nil, fmt.Errorf("write bundle: %s already exists; choose another file name", file)
@@ -44,7 +44,7 @@ func (h *Places) Bundle(ctx context.Context, file string, f Facts, r Report) ([]
 	if err != nil {
 		return nil, fmt.Errorf("write bundle: %w", err)
 	}
-	parts := h.parts(ctx, f, r)
+	parts := h.bundleFiles(ctx, f, r)
 	if err := errors.Join(archive(to, parts, newRedactor(h.secrets(ctx, f))), to.Close()); err != nil {
 		return nil, fmt.Errorf("write bundle: %w", errors.Join(err, os.Remove(file)))
 	}
@@ -52,7 +52,7 @@ func (h *Places) Bundle(ctx context.Context, file string, f Facts, r Report) ([]
 }
 
 // archive writes parts as a tar.gz archive, with secrets redacted.
-func archive(to io.Writer, parts []Part, clean redactor) error {
+func archive(to io.Writer, parts []BundleFile, clean redactor) error {
 	compressed := gzip.NewWriter(to)
 	files := tar.NewWriter(compressed)
 	for _, p := range parts {
@@ -68,10 +68,10 @@ func archive(to io.Writer, parts []Part, clean redactor) error {
 }
 
 // bundleFiles collects the contents of a bundle. The result is not yet redacted.
-func (h *Places) parts(ctx context.Context, f Facts, r Report) []Part {
+func (h *Collector) bundleFiles(ctx context.Context, f Facts, r Report) []BundleFile {
 	found, _ := json.MarshalIndent(r, "", "  ")
 	sysctls := ""
-	out := []Part{
+	out := []BundleFile{
 		{"doctor.json", "results of the checks", string(found)},
 		{"versions.txt", "versions of isthmus, Docker, the kernel and the operating system", versions(f)},
 		{"settings.txt", "settings of the plugin", strings.Join(h.settings(f), "\n")},
@@ -83,15 +83,15 @@ func (h *Places) parts(ctx context.Context, f Facts, r Report) []Part {
 			sysctls += name + " = " + sysctl(name) + "\n"
 		}
 	}
-	out = append(out, Part{"sysctls.txt", "sysctls for forwarding, reverse-path filtering, neighbor tables and bridges", sysctls})
+	out = append(out, BundleFile{"sysctls.txt", "sysctls for forwarding, reverse-path filtering, neighbor tables and bridges", sysctls})
 	for _, name := range []string{"status", "members", "networks", "endpoints", "ipam"} {
 		var answer json.RawMessage
-		if h.Socket == "" || h.Ask(ctx, name, &answer) != nil {
+		if h.Socket == "" || h.Get(ctx, name, &answer) != nil {
 			continue // The reason is in doctor.json.
 		}
 		var indented bytes.Buffer
 		if json.Indent(&indented, answer, "", "  ") == nil {
-			out = append(out, Part{name + ".json", "isthmus " + name + " --json", indented.String()})
+			out = append(out, BundleFile{name + ".json", "isthmus " + name + " --json", indented.String()})
 		}
 	}
 	if len(h.state) > 0 {
@@ -100,10 +100,10 @@ func (h *Places) parts(ctx context.Context, f Facts, r Report) []Part {
 			lines = append(lines, o.String())
 		}
 		slices.Sort(lines)
-		out = append(out, Part{"kernel.txt", "interfaces, routes, neighbors and firewall rules of isthmus", strings.Join(lines, "\n")})
+		out = append(out, BundleFile{"kernel.txt", "interfaces, routes, neighbors and firewall rules of isthmus", strings.Join(lines, "\n")})
 	}
 	if len(h.journal) > 0 {
-		out = append(out, Part{"log.txt", fmt.Sprintf("the last %d lines of the plugin's log", len(h.journal)), strings.Join(h.journal, "\n")})
+		out = append(out, BundleFile{"log.txt", fmt.Sprintf("the last %d lines of the plugin's log", len(h.journal)), strings.Join(h.journal, "\n")})
 	}
 	return out
 }
@@ -121,7 +121,7 @@ func versions(f Facts) string {
 
 // settings returns the plugin's settings as NAME=value lines. It omits the cluster key and all variables that are not
 // isthmus settings.
-func (h *Places) settings(f Facts) (out []string) {
+func (h *Collector) settings(f Facts) (out []string) {
 	for _, line := range h.assignments(f) {
 		name, _, _ := strings.Cut(line, "=")
 		if name = strings.ToUpper(strings.TrimSpace(name)); name != keyVariable && slices.Contains(settingNames, name) && !slices.Contains(out, line) {
@@ -145,7 +145,7 @@ var settingNames = func() (out []string) {
 // assignments returns all lines that may contain settings. They come from the environment and flags of the plugin's
 // process, from its settings file, and from Docker's configuration of the plugin, which is available even if the plugin
 // is disabled.
-func (h *Places) assignments(f Facts) (out []string) {
+func (h *Collector) assignments(f Facts) (out []string) {
 	if h.process != 0 {
 		out = strings.Split(h.process.read("environ"), "\x00")
 		for _, name := range settingNames {
@@ -163,9 +163,9 @@ func (h *Places) assignments(f Facts) (out []string) {
 
 // secrets returns all secrets on this host: the cluster keys, the BGP passwords, and the private keys in the plugin's
 // state.
-func (h *Places) secrets(ctx context.Context, f Facts) (out []string) {
+func (h *Collector) secrets(ctx context.Context, f Facts) (out []string) {
 	var key report.Key
-	if h.Socket != "" && h.Ask(ctx, "key", &key) == nil {
+	if h.Socket != "" && h.Get(ctx, "key", &key) == nil {
 		out = append(out, secretsIn(key.Key)...)
 	}
 	for _, line := range h.assignments(f) {
@@ -199,11 +199,11 @@ func (h *Places) secrets(ctx context.Context, f Facts) (out []string) {
 }
 
 // redacted replaces each secret in a bundle.
-const hidden = "[hidden]"
+const redacted = "[hidden]"
 
 var (
 	// secretAssignment matches a value whose name indicates a secret, in settings, logs or JSON.
-	assigned = regexp.MustCompile(`(?i)([\w.-]*(?:cluster[_-]?key|passw(?:or)?d|secret|token|private[_-]?key|preshared[_-]?key)\\*"?\s*[:=]\s*)(\\*["'])?([^\s"'\\,}\]]+)`)
+	secretAssignment = regexp.MustCompile(`(?i)([\w.-]*(?:cluster[_-]?key|passw(?:or)?d|secret|token|private[_-]?key|preshared[_-]?key)\\*"?\s*[:=]\s*)(\\*["'])?([^\s"'\\,}\]]+)`)
 	// keyLike matches 32 or more bytes in base64, which is the format of WireGuard keys, host keys and the recommended
 	// cluster key. Public keys look the same, so they are also redacted.
 	keyLike = regexp.MustCompile(`[A-Za-z0-9+/_-]{42,}={1,2}`)
@@ -213,13 +213,13 @@ var (
 type redactor struct{ known []string }
 
 // minSecretLen is the length in bytes below which a secret cannot be distinguished from ordinary words.
-const leastSecret = 5
+const minSecretLen = 5
 
 // newRedactor returns a redactor that recognizes the given secrets in plain, JSON-quoted, URL-escaped and base64 form.
 func newRedactor(secrets []string) redactor {
 	var known []string
 	for _, s := range secrets {
-		if s = strings.TrimSpace(s); len(s) < leastSecret {
+		if s = strings.TrimSpace(s); len(s) < minSecretLen {
 			continue
 		}
 		quoted, _ := json.Marshal(s)
@@ -234,9 +234,9 @@ func newRedactor(secrets []string) redactor {
 
 func (r redactor) redact(text string) string {
 	for _, secret := range r.known {
-		text = strings.ReplaceAll(text, secret, hidden)
+		text = strings.ReplaceAll(text, secret, redacted)
 	}
-	return keyLike.ReplaceAllString(assigned.ReplaceAllString(text, "${1}${2}"+hidden), hidden)
+	return keyLike.ReplaceAllString(secretAssignment.ReplaceAllString(text, "${1}${2}"+redacted), redacted)
 }
 
 // longString matches JSON strings that are too long to be field names.

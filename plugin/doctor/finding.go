@@ -22,10 +22,10 @@ type Level string
 
 // Outcomes of a check.
 const (
-	Fault         = Level(problem.Fault)
-	Warning       = Level(problem.Warning)
-	Unasked Level = "not checked" // Cause names the check, and Remedy explains how to enable it.
-	Well    Level = "well"
+	Fault            = Level(problem.Fault)
+	Warning          = Level(problem.Warning)
+	NotChecked Level = "not checked" // Cause names the check, and Remedy explains how to enable it.
+	OK         Level = "well"
 )
 
 // Groups of checks.
@@ -69,61 +69,61 @@ type Report struct {
 func Examine(f Facts) Report {
 	var found []Finding
 	for _, check := range []func(Facts) []Finding{
-		mounts, plugin, engineHealth, machine, kernelKinds, fastPath, ports, subnets, state, names, told,
+		mounts, plugin, engineHealth, machine, kernelKinds, fastPath, ports, subnets, state, names, statusProblems,
 	} {
 		found = append(found, check(f)...)
 	}
-	found = explained(found)
+	found = consolidate(found)
 	return Report{
 		Version: f.Version, Findings: found,
 		Well: !slices.ContainsFunc(found, func(f Finding) bool {
-			return f.Level == Fault || f.Level == Warning && f.Group == groupCluster || f.Level == Unasked && f.Group == groupPlugin
+			return f.Level == Fault || f.Level == Warning && f.Group == groupCluster || f.Level == NotChecked && f.Group == groupPlugin
 		}),
 	}
 }
 
 // consolidate merges the problems among the findings into one diagnosis. It drops the passed checks of every group that
 // has a problem.
-func explained(found []Finding) (out []Finding) {
+func consolidate(found []Finding) (out []Finding) {
 	var problems []problem.Problem
 	var rest []Finding
-	first, wrong := map[string]Finding{}, map[string]bool{}
+	first, hasProblem := map[string]Finding{}, map[string]bool{}
 	for _, f := range found {
 		if f.Level != Fault && f.Level != Warning {
 			rest = append(rest, f)
 			continue
 		}
-		if have, twice := first[f.Problem.Key()]; twice { // Keep doctor's wording, but use the position from the status.
+		if have, duplicate := first[f.Problem.Key()]; duplicate { // Keep doctor's wording, but use the position from the status.
 			f, problems = have, slices.DeleteFunc(problems, f.Problem.Same)
 		}
-		first[f.Problem.Key()], problems, wrong[f.Group] = f, append(problems, f.Problem), true
+		first[f.Problem.Key()], problems, hasProblem[f.Group] = f, append(problems, f.Problem), true
 	}
 	causes, _ := problem.Causes(problem.Explain(problems))
 	for _, p := range causes {
 		out = append(out, first[p.Key()])
 	}
-	rest = slices.DeleteFunc(rest, func(f Finding) bool { return f.Level == Well && wrong[f.Group] })
+	rest = slices.DeleteFunc(rest, func(f Finding) bool { return f.Level == OK && hasProblem[f.Group] })
 	slices.SortStableFunc(rest, func(a, b Finding) int { return cmp.Compare(a.Level, b.Level) }) // Skipped checks come before passed checks.
 	return append(out, rest...)
 }
 
 // failed returns the finding for a problem. A problem from a plugin of an earlier release has no level, and counts as a
 // fault.
-func wrong(group string, p problem.Problem) []Finding {
+func failed(group string, p problem.Problem) []Finding {
 	return []Finding{{Group: group, Level: cmp.Or(Level(p.Level), Fault), Cause: p.What(), Remedy: p.Remedy, Code: p.Code, Problem: p}}
 }
 
-func well(group, what string) []Finding { return []Finding{{Group: group, Level: Well, Cause: what}} }
+func passed(group, what string) []Finding { return []Finding{{Group: group, Level: OK, Cause: what}} }
 
 // unchecked returns the finding for a check that could not run, with advice on how to enable it.
 func unchecked(f Facts, group, what, how string) []Finding {
 	if !f.Root {
-		how = askRoot
+		how = needsRoot
 	}
-	return []Finding{{Group: group, Level: Unasked, Cause: what, Remedy: how}}
+	return []Finding{{Group: group, Level: NotChecked, Cause: what, Remedy: how}}
 }
 
-const askRoot = "Root privileges are required. Run the command with sudo."
+const needsRoot = "Root privileges are required. Run the command with sudo."
 
 // kinds lists the interface types that isthmus creates, each with the feature that depends on it.
 var kinds = []struct {
@@ -142,30 +142,30 @@ var kinds = []struct {
 // kernelKinds checks which interface types the kernel supports. Only missing VXLAN support is a fault. For the other
 // types, the user gets an error when creating a network that needs them.
 func kernelKinds(f Facts) []Finding {
-	if f.NoKernel != nil {
-		return unchecked(f, groupKernel, "kernel features", f.NoKernel.Error())
+	if f.KernelErr != nil {
+		return unchecked(f, groupKernel, "kernel features", f.KernelErr.Error())
 	}
 	var out []Finding
-	var lacks []string
+	var missing []string
 	for _, k := range kinds {
-		switch able, asked := f.Kinds[k.kind]; {
-		case able || !asked:
+		switch supported, checked := f.Kinds[k.kind]; {
+		case supported || !checked:
 		case k.lacks == "":
-			out = append(out, wrong(groupKernel, problem.New(problem.KernelLacks, problem.Facts{Subject: string(k.kind), Words: problem.Words{"module": k.kind.Module()}}))...)
+			out = append(out, failed(groupKernel, problem.New(problem.KernelLacks, problem.Facts{Subject: string(k.kind), Words: problem.Words{"module": k.kind.Module()}}))...)
 		default:
-			lacks = append(lacks, k.lacks+" (module "+k.kind.Module()+")")
+			missing = append(missing, k.lacks+" (module "+k.kind.Module()+")")
 		}
 	}
-	if f.NoDump != nil {
-		out = append(out, wrong(groupKernel, problem.New(problem.KernelUnread, problem.Facts{Seen: f.NoDump.Error()}))...)
+	if f.DumpErr != nil {
+		out = append(out, failed(groupKernel, problem.New(problem.KernelUnread, problem.Facts{Seen: f.DumpErr.Error()}))...)
 	}
 	switch {
 	case len(out) > 0:
 		return out
-	case len(lacks) > 0:
-		return well(groupKernel, "The kernel has the required features. It does not support "+strings.Join(lacks, ", ")+".")
+	case len(missing) > 0:
+		return passed(groupKernel, "The kernel has the required features. It does not support "+strings.Join(missing, ", ")+".")
 	}
-	return well(groupKernel, "The kernel supports all features that isthmus can use.")
+	return passed(groupKernel, "The kernel supports all features that isthmus can use.")
 }
 
 // fastPath reports whether packets take the fast path, and if not, why. Using the kernel path is not a fault.
@@ -173,16 +173,16 @@ func fastPath(f Facts) (out []Finding) {
 	if f.Status == nil {
 		return nil
 	}
-	ways := map[string]bool{}
+	texts := map[string]bool{}
 	for _, n := range f.Status.Networks {
 		if text := "Packets to other hosts take the kernel path: " + n.Fast + "."; n.Fast == "on" {
-			ways["Packets to other hosts take the fast path."] = true
+			texts["Packets to other hosts take the fast path."] = true
 		} else if n.Fast != "" {
-			ways[text] = true
+			texts[text] = true
 		}
 	}
-	for _, way := range slices.Sorted(maps.Keys(ways)) {
-		out = append(out, Finding{Group: groupKernel, Level: Well, Cause: way})
+	for _, text := range slices.Sorted(maps.Keys(texts)) {
+		out = append(out, Finding{Group: groupKernel, Level: OK, Cause: text})
 	}
 	return out
 }
@@ -198,52 +198,52 @@ var groups = map[problem.Code]string{
 // running. It also returns findings for the checks that passed.
 func machine(f Facts) (out []Finding) {
 	for _, p := range f.Problems(f.Uplink, f.Status) {
-		out = append(out, wrong(groups[p.Code], p)...)
+		out = append(out, failed(groups[p.Code], p)...)
 	}
-	return slices.Concat(out, uplink(f), firewall(f), neighbours(f), clock(f))
+	return slices.Concat(out, uplink(f), firewall(f), neighbors(f), clock(f))
 }
 
 func uplink(f Facts) []Finding {
-	var way []string
-	for _, link := range f.Way(f.Uplink) {
-		way = append(way, fmt.Sprintf("%s %d", link.Name, link.MTU))
+	var stack []string
+	for _, link := range f.UplinkStack(f.Uplink) {
+		stack = append(stack, fmt.Sprintf("%s %d", link.Name, link.MTU))
 	}
-	if len(way) == 0 {
+	if len(stack) == 0 {
 		const none = "This host has no default route."
 		return slices.Concat(unchecked(f, groupKernel, "IP forwarding", none), unchecked(f, groupLinks, "interface MTUs", none))
 	}
 	return slices.Concat(
-		well(groupKernel, "Interface "+f.Uplink+" forwards container traffic."),
-		well(groupLinks, "The outgoing interfaces have these MTUs: "+strings.Join(way, ", ")+"."),
+		passed(groupKernel, "Interface "+f.Uplink+" forwards container traffic."),
+		passed(groupLinks, "The outgoing interfaces have these MTUs: "+strings.Join(stack, ", ")+"."),
 	)
 }
 
 func firewall(f Facts) []Finding {
-	if f.NoKernel != nil {
-		return unchecked(f, groupFirewall, "firewall rules", f.NoKernel.Error())
+	if f.KernelErr != nil {
+		return unchecked(f, groupFirewall, "firewall rules", f.KernelErr.Error())
 	}
 	text, between := "No FORWARD chain drops all packets", " in "
 	for _, c := range f.Chains {
 		text, between = text+between+c.Program, ", "
 	}
-	return well(groupFirewall, text+".")
+	return passed(groupFirewall, text+".")
 }
 
-func neighbours(f Facts) []Finding {
+func neighbors(f Facts) []Finding {
 	if len(f.Neighbours) == 0 {
 		return nil
 	}
-	return well(groupKernel, fmt.Sprintf("The neighbor tables have room for %d entries.", f.Neighbours[0].Most))
+	return passed(groupKernel, fmt.Sprintf("The neighbor tables have room for %d entries.", f.Neighbours[0].Most))
 }
 
 func clock(f Facts) []Finding {
 	switch {
-	case f.NoKernel != nil:
-		return unchecked(f, groupClock, "clock synchronization", f.NoKernel.Error())
+	case f.KernelErr != nil:
+		return unchecked(f, groupClock, "clock synchronization", f.KernelErr.Error())
 	case f.ClockAdrift:
-		return well(groupClock, "The clock is not synchronized, which matters only when you compare logs.")
+		return passed(groupClock, "The clock is not synchronized, which matters only when you compare logs.")
 	}
-	return well(groupClock, "The clock is synchronized.")
+	return passed(groupClock, "The clock is synchronized.")
 }
 
 // ports checks whether another program or a container uses a port that isthmus needs.
@@ -260,9 +260,9 @@ func ports(f Facts) []Finding {
 		}
 		switch {
 		case p.Container != "" && p.Needed:
-			out = append(out, wrong(groupPorts, problem.New(problem.PortPublished, problem.Facts{Container: p.Container, Port: port, Words: problem.Words{"setting": setting}}))...)
+			out = append(out, failed(groupPorts, problem.New(problem.PortPublished, problem.Facts{Container: p.Container, Port: port, Words: problem.Words{"setting": setting}}))...)
 		case p.Held && p.Process != "" && !p.Ours && p.Needed:
-			out = append(out, wrong(groupPorts, problem.New(problem.PortTaken, problem.Facts{Port: port, Seen: p.Process}))...)
+			out = append(out, failed(groupPorts, problem.New(problem.PortTaken, problem.Facts{Port: port, Seen: p.Process}))...)
 		case p.Held && !p.Needed:
 			others = append(others, strings.TrimSpace(fmt.Sprintf("%s %d %s", strings.ToUpper(p.Protocol), p.Port, p.Process)))
 		}
@@ -274,7 +274,7 @@ func ports(f Facts) []Finding {
 	if len(others) > 0 {
 		text += ". Other overlay networks use " + strings.Join(others, ", ")
 	}
-	return well(groupPorts, text+".")
+	return passed(groupPorts, text+".")
 }
 
 // dockerPools are Docker's default address pools, from which it allocates a subnet if the user specifies none (moby,
@@ -288,7 +288,7 @@ var dockerPools = []netip.Prefix{
 // the host has a route to, so only the other subnets are checked. The plugin itself reports overlaps with routes and
 // VPNs.
 func subnets(f Facts) []Finding {
-	if f.Status == nil || f.NoEngine != nil {
+	if f.Status == nil || f.EngineErr != nil {
 		return unchecked(f, groupSubnets, "subnet conflicts with Docker", "Both the plugin and Docker must be running.")
 	}
 	var pools []netip.Prefix
@@ -299,14 +299,14 @@ func subnets(f Facts) []Finding {
 		pools = dockerPools
 	}
 	var out []Finding
-	has := prefixes(*f.Status)
+	has := unroutedSubnets(*f.Status)
 	for _, p := range slices.SortedFunc(maps.Keys(has), netip.Prefix.Compare) {
 		if i := slices.IndexFunc(pools, p.Overlaps); i >= 0 {
-			out = append(out, wrong(groupSubnets, problem.New(problem.SubnetOffered, problem.Facts{Network: has[p], Address: p.String(), Words: problem.Words{"from": pools[i]}}))...)
+			out = append(out, failed(groupSubnets, problem.New(problem.SubnetOffered, problem.Facts{Network: has[p], Address: p.String(), Words: problem.Words{"from": pools[i]}}))...)
 		}
 	}
 	if len(out) == 0 {
-		return well(groupSubnets, "Docker's default address pools do not conflict with the subnets of the cluster.")
+		return passed(groupSubnets, "Docker's default address pools do not conflict with the subnets of the cluster.")
 	}
 	return out
 }
@@ -314,19 +314,19 @@ func subnets(f Facts) []Finding {
 // names checks whether a container's DNS queries are answered.
 func names(f Facts) []Finding {
 	switch {
-	case f.NoAnswer != nil:
-		return wrong(groupNames, problem.New(problem.ResolverSilent, problem.Facts{Container: f.Asked, Seen: f.NoAnswer.Error()}))
-	case f.Asked == "":
+	case f.ResolverErr != nil:
+		return failed(groupNames, problem.New(problem.ResolverSilent, problem.Facts{Container: f.QueriedContainer, Seen: f.ResolverErr.Error()}))
+	case f.QueriedContainer == "":
 		return unchecked(f, groupNames, "DNS in containers", "This check needs a running container on an isthmus network.")
 	}
-	return well(groupNames, "The DNS resolver of container "+f.Asked+" responds.")
+	return passed(groupNames, "The DNS resolver of container "+f.QueriedContainer+" responds.")
 }
 
 // plugin checks whether the plugin is running, and if not, why.
 func plugin(f Facts) []Finding {
 	last := ""
-	if f.Last != "" {
-		last = "; its last error was: " + f.Last
+	if f.LastError != "" {
+		last = "; its last error was: " + f.LastError
 	}
 	var p problem.Problem
 	switch {
@@ -336,47 +336,47 @@ func plugin(f Facts) []Finding {
 		return nil
 	case f.Status != nil && !f.Status.Ready:
 		return nil // statusProblems reports the reason.
-	case f.Status != nil && len(f.Lacks) > 0:
-		p = problem.New(problem.NotGranted, problem.Facts{Seen: strings.Join(f.Lacks, ", ")})
+	case f.Status != nil && len(f.MissingCapabilities) > 0:
+		p = problem.New(problem.NotGranted, problem.Facts{Seen: strings.Join(f.MissingCapabilities, ", ")})
 	case f.Status != nil:
-		return well(groupPlugin, fmt.Sprintf("Version %s of isthmus is running as host %s.", f.Status.Version, f.Status.Name))
+		return passed(groupPlugin, fmt.Sprintf("Version %s of isthmus is running as host %s.", f.Status.Version, f.Status.Name))
 	case !f.Root:
-		return unchecked(f, groupPlugin, "plugin status", askRoot)
+		return unchecked(f, groupPlugin, "plugin status", needsRoot)
 	case f.Service != "" && f.Service != "active":
 		p = problem.New(problem.ServiceOff, problem.Facts{Seen: f.Service + last})
-	case f.Service == "" && f.NoEngine != nil:
+	case f.Service == "" && f.EngineErr != nil:
 		return unchecked(f, groupPlugin, "plugin status", "Docker starts the plugin, so fix Docker first.")
 	case f.Service == "" && len(f.Plugins) == 0:
 		p = problem.New(problem.NotInstalled, problem.Facts{})
 	case len(f.Plugins) != 1:
-		p = problem.New(problem.NoAnswer, problem.Facts{Seen: fmt.Sprint(f.NoStatus, last)})
+		p = problem.New(problem.NoAnswer, problem.Facts{Seen: fmt.Sprint(f.StatusErr, last)})
 	case f.Plugins[0].Enabled:
 		p = problem.New(problem.PluginSilent, problem.Facts{Subject: f.Plugins[0].Name, Seen: "does not respond" + last})
 	default:
 		p = problem.New(problem.PluginDisabled, problem.Facts{Subject: f.Plugins[0].Name})
 	}
-	return wrong(groupPlugin, p)
+	return failed(groupPlugin, p)
 }
 
-var release = regexp.MustCompile(`^v?(\d+)\.(\d+)\.(\d+)`)
+var versionPattern = regexp.MustCompile(`^v?(\d+)\.(\d+)\.(\d+)`)
 
 // engineHealth checks whether Docker responds and whether its version works with network plugins.
 func engineHealth(f Facts) []Finding {
 	switch {
-	case f.NoEngine != nil && f.unmountable():
+	case f.EngineErr != nil && f.unmountable():
 		return nil
-	case errors.Is(f.NoEngine, fs.ErrPermission):
-		return unchecked(f, groupEngine, "Docker Engine", askRoot)
-	case errors.Is(f.NoEngine, engine.ErrStopped):
-		return wrong(groupEngine, problem.New(problem.EngineOff, problem.Facts{}))
-	case f.NoEngine != nil:
-		return wrong(groupEngine, problem.New(problem.EngineSilent, problem.Facts{Seen: f.NoEngine.Error()}))
+	case errors.Is(f.EngineErr, fs.ErrPermission):
+		return unchecked(f, groupEngine, "Docker Engine", needsRoot)
+	case errors.Is(f.EngineErr, engine.ErrStopped):
+		return failed(groupEngine, problem.New(problem.EngineOff, problem.Facts{}))
+	case f.EngineErr != nil:
+		return failed(groupEngine, problem.New(problem.EngineSilent, problem.Facts{Seen: f.EngineErr.Error()}))
 	}
 	unfit := func(why, least string) []Finding {
-		return wrong(groupEngine, problem.New(problem.EngineUnfit, problem.Facts{Subject: f.Engine.ServerVersion, Seen: why, Words: problem.Words{"least": least}}))
+		return failed(groupEngine, problem.New(problem.EngineUnfit, problem.Facts{Subject: f.Engine.ServerVersion, Seen: why, Words: problem.Words{"least": least}}))
 	}
 	var v [3]int
-	if m := release.FindStringSubmatch(f.Engine.ServerVersion); m != nil {
+	if m := versionPattern.FindStringSubmatch(f.Engine.ServerVersion); m != nil {
 		for i := range v {
 			v[i], _ = strconv.Atoi(m[i+1])
 		}
@@ -387,22 +387,22 @@ func engineHealth(f Facts) []Finding {
 			return unfit("panics with any network plugin", "29.0.3")
 		}
 	}
-	return well(groupEngine, "Docker Engine "+f.Engine.ServerVersion+" responds.")
+	return passed(groupEngine, "Docker Engine "+f.Engine.ServerVersion+" responds.")
 }
 
 // statusProblems returns the problems from isthmus status. It must be the last check, so that doctor's more detailed
 // wording is kept when both find the same problem.
-func told(f Facts) (out []Finding) {
+func statusProblems(f Facts) (out []Finding) {
 	if f.Status == nil {
 		return nil
 	}
 	group := groupPlugin
 	if f.Status.Ready {
 		group = groupCluster
-		out = well(group, fmt.Sprintf("The plugin reports no problems (members: %d, networks: %d).", len(f.Status.Members), len(f.Status.Networks)))
+		out = passed(group, fmt.Sprintf("The plugin reports no problems (members: %d, networks: %d).", len(f.Status.Members), len(f.Status.Networks)))
 	}
 	for _, p := range f.Status.Problems {
-		out = append(out, wrong(cmp.Or(groups[p.Code], group), p)...)
+		out = append(out, failed(cmp.Or(groups[p.Code], group), p)...)
 	}
 	return out
 }
@@ -412,8 +412,8 @@ func state(f Facts) []Finding {
 	switch {
 	case f.Disk.Dir == "" || errors.Is(f.Disk.Unwritable, fs.ErrPermission):
 		return unchecked(f, groupState, "state directory", "The location of the plugin's state is unknown.")
-	case f.Damage != nil:
-		return wrong(groupState, problem.New(problem.StateDamaged, problem.Facts{Subject: f.Disk.Dir, Seen: f.Damage.Error()}))
+	case f.StateErr != nil:
+		return failed(groupState, problem.New(problem.StateDamaged, problem.Facts{Subject: f.Disk.Dir, Seen: f.StateErr.Error()}))
 	}
-	return well(groupState, fmt.Sprintf("The state directory %s is writable and has %d MB free.", f.Disk.Dir, f.Disk.Free>>20))
+	return passed(groupState, fmt.Sprintf("The state directory %s is writable and has %d MB free.", f.Disk.Dir, f.Disk.Free>>20))
 }

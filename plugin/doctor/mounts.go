@@ -25,29 +25,29 @@ type LostMount struct {
 }
 
 // secretCopies maps the mounts that contain secrets to the file names of their copies in the state directory.
-var copies = map[string]string{"key": config.KeyCopy, "bgp": config.PasswordCopy}
+var secretCopies = map[string]string{"key": config.KeyCopy, "bgp": config.PasswordCopy}
 
 // checkMounts finds lost mounts. If Docker does not respond, it reads the plugin configurations from Docker's files.
-func (h *Places) lookAtMounts(f *Facts) {
-	if h.Inside { // The mount sources are not visible inside a managed plugin.
+func (h *Collector) checkMounts(f *Facts) {
+	if h.InsidePlugin { // The mount sources are not visible inside a managed plugin.
 		return
 	}
 	dir, plugins := filepath.Join(f.Engine.DockerRootDir, "plugins"), f.Plugins
-	if f.NoEngine != nil {
+	if f.EngineErr != nil {
 		program, _ := os.Executable()
-		dir = pluginsOf(program)
-		plugins = enabledIn(dir)
+		dir = pluginsDir(program)
+		plugins = enabledPlugins(dir)
 	}
-	f.Lost = lostMounts(dir, plugins)
-	if f.NoEngine != nil { // Docker creates these paths when it starts.
-		f.Lost = slices.DeleteFunc(f.Lost, func(m LostMount) bool {
-			return m.Name == "sandboxes" && inRun(m.Source) == "/run/docker" || m.Name == "docker" && inRun(m.Source) == inRun(h.Engine)
+	f.LostMounts = lostMounts(dir, plugins)
+	if f.EngineErr != nil { // Docker creates these paths when it starts.
+		f.LostMounts = slices.DeleteFunc(f.LostMounts, func(m LostMount) bool {
+			return m.Name == "sandboxes" && resolveVarRun(m.Source) == "/run/docker" || m.Name == "docker" && resolveVarRun(m.Source) == resolveVarRun(h.EngineSocket)
 		})
 	}
 }
 
 // resolveVarRun replaces a leading /var/run, which is a symbolic link, with /run.
-func inRun(path string) string {
+func resolveVarRun(path string) string {
 	if rest, ok := strings.CutPrefix(path, "/var/run/"); ok {
 		return "/run/" + rest
 	}
@@ -56,7 +56,7 @@ func inRun(path string) string {
 
 // pluginsDir returns the directory in which Docker stores its plugins. It derives the directory from program, which is
 // usually the executable of a managed plugin, and otherwise returns the default.
-func pluginsOf(program string) string {
+func pluginsDir(program string) string {
 	if own, ok := strings.CutSuffix(program, "/rootfs/isthmus"); ok {
 		return filepath.Dir(own)
 	}
@@ -65,7 +65,7 @@ func pluginsOf(program string) string {
 
 // enabledPlugins reads the plugin configurations that Docker stored in dir (moby, plugin/manager.go, save), and returns
 // the enabled isthmus plugins.
-func enabledIn(dir string) (out []engine.Plugin) {
+func enabledPlugins(dir string) (out []engine.Plugin) {
 	entries, _ := os.ReadDir(dir)
 	for _, e := range entries {
 		var stored struct{ Plugin engine.Plugin }
@@ -84,7 +84,7 @@ func lostMounts(dir string, plugins []engine.Plugin) (out []LostMount) {
 				continue
 			}
 			lost := LostMount{Mount: m, Plugin: p.Name, Enabled: p.Enabled}
-			if kept := filepath.Join(dir, p.ID, "propagated-mount", copies[m.Name]); copies[m.Name] != "" && disk.Exists(kept) {
+			if kept := filepath.Join(dir, p.ID, "propagated-mount", secretCopies[m.Name]); secretCopies[m.Name] != "" && disk.Exists(kept) {
 				lost.Copy = kept
 			}
 			out = append(out, lost)
@@ -95,31 +95,31 @@ func lostMounts(dir string, plugins []engine.Plugin) (out []LostMount) {
 
 // mounts reports each lost mount, with a command that restores its source and starts whatever it blocked.
 func mounts(f Facts) (out []Finding) {
-	for _, m := range f.Lost {
-		out = append(out, wrong(groupPlugin, m.problem(f))...)
+	for _, m := range f.LostMounts {
+		out = append(out, failed(groupPlugin, m.problem(f))...)
 	}
 	return out
 }
 
 // unmountable reports whether a lost mount prevents the plugin from starting. In that case, advising the user to start
 // the plugin or Docker would not help.
-func (f Facts) unmountable() bool { return f.Status == nil && len(f.Lost) > 0 }
+func (f Facts) unmountable() bool { return f.Status == nil && len(f.LostMounts) > 0 }
 
 func (m LostMount) problem(f Facts) problem.Problem {
 	name := problem.Quote(m.Plugin)
 	then := problem.Shell(" && docker plugin enable " + name)
 	switch {
-	case f.NoEngine != nil: // systemd refuses to start a unit that failed three times within a minute.
+	case f.EngineErr != nil: // systemd refuses to start a unit that failed three times within a minute.
 		then = " && systemctl reset-failed docker && systemctl start docker"
 	case m.Enabled:
 		then = problem.Shell(" && docker plugin disable -f "+name) + then
 	}
-	mend := problem.Shell("mkdir -p " + problem.Quote(m.Source))
+	restore := problem.Shell("mkdir -p " + problem.Quote(m.Source))
 	switch {
 	case m.Copy != "":
-		mend = problem.PutBack(m.Source, m.Copy)
+		restore = problem.PutBack(m.Source, m.Copy)
 	case m.Name == "docker":
-		mend = problem.PutBack(m.Source, os.DevNull)
+		restore = problem.PutBack(m.Source, os.DevNull)
 	}
 	switch {
 	case m.Name == "key" && m.Copy == "":
@@ -127,7 +127,7 @@ func (m LostMount) problem(f Facts) problem.Problem {
 	case m.Name == "bgp" && m.Copy == "":
 		return problem.New(problem.PasswordGone, problem.Facts{Subject: m.Source, Words: problem.Words{"then": then}})
 	case f.Status != nil:
-		return problem.New(problem.MountAtRisk, problem.Facts{Subject: m.Source, Words: problem.Words{"mend": mend}})
+		return problem.New(problem.MountAtRisk, problem.Facts{Subject: m.Source, Words: problem.Words{"mend": restore}})
 	}
-	return problem.New(problem.MountGone, problem.Facts{Subject: m.Source, Words: problem.Words{"mend": mend, "then": then}})
+	return problem.New(problem.MountGone, problem.Facts{Subject: m.Source, Words: problem.Words{"mend": restore, "then": then}})
 }

@@ -44,7 +44,7 @@ func TestDiskRefusesWrites(t *testing.T) {
 
 			const modified = "stat -c '%y %z' disk/state disk/state/file"
 			before := sh(modified)
-			if got := LookAtDisk(dir + "/disk/state").Problems(); len(got) > 0 {
+			if got := CheckDisk(dir + "/disk/state").Problems(); len(got) > 0 {
 				t.Errorf("a healthy disk has the problems %v", got)
 			}
 			if after := sh(modified); after != before {
@@ -52,7 +52,7 @@ func TestDiskRefusesWrites(t *testing.T) {
 			}
 
 			sh(fault)
-			got := LookAtDisk(dir + "/disk/state").Problems()
+			got := CheckDisk(dir + "/disk/state").Problems()
 			if _, ok := problem.Find(got, problem.DiskReadOnly, problem.DiskFails); !ok {
 				t.Errorf("got the problems %v; the mount is %s", got, sh("findmnt -no OPTIONS disk"))
 			}

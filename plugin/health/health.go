@@ -32,7 +32,7 @@ type Facts struct {
 
 // Problems returns the problems that the facts indicate. s is nil if the plugin does not respond.
 func (f Facts) Problems(uplink string, s *report.Status) []problem.Problem {
-	return slices.Concat(f.forwarding(), f.firewall(), f.masquerade(), f.neighbours(), f.mtu(uplink), f.Disk.Problems(), f.clock(s))
+	return slices.Concat(f.forwarding(), f.firewall(), f.masquerade(), f.neighbors(), f.mtu(uplink), f.Disk.Problems(), f.clock(s))
 }
 
 // forwarding reports that IP forwarding is disabled. Docker normally enables it at startup.
@@ -62,7 +62,7 @@ func (f Facts) firewall() (out []problem.Problem) {
 // neighbors reports neighbor tables that have no room for the containers on other hosts. The kernel counts overflows
 // since boot, so a table is reported only while it is also more than three quarters full. Enlarging the table therefore
 // clears the problem.
-func (f Facts) neighbours() (out []problem.Problem) {
+func (f Facts) neighbors() (out []problem.Problem) {
 	for _, t := range f.Neighbours {
 		if t.Refused > 0 && t.Entries > t.Most*3/4 {
 			out = append(out, problem.New(problem.NeighboursFull, problem.Facts{
@@ -75,9 +75,9 @@ func (f Facts) neighbours() (out []problem.Problem) {
 
 // mtu reports an interface in the uplink's stack whose MTU is lower than the MTU of the interface above it.
 func (f Facts) mtu(uplink string) []problem.Problem {
-	way := f.Way(uplink)
-	for i := 1; i < len(way); i++ {
-		if upper, lower := way[i-1], way[i]; lower.MTU < upper.MTU {
+	stack := f.UplinkStack(uplink)
+	for i := 1; i < len(stack); i++ {
+		if upper, lower := stack[i-1], stack[i]; lower.MTU < upper.MTU {
 			return []problem.Problem{problem.New(problem.LinkNarrow, problem.Facts{
 				Link: upper.Name, Words: problem.Words{"sends": upper.MTU, "lower": lower.Name, "carries": lower.MTU},
 			})}
@@ -87,23 +87,23 @@ func (f Facts) mtu(uplink string) []problem.Problem {
 }
 
 // UplinkStack returns the interfaces through which packets leave the host, from the uplink down to the lowest device.
-func (f Facts) Way(uplink string) (way []kernel.Device) {
+func (f Facts) UplinkStack(uplink string) (stack []kernel.Device) {
 	at := slices.IndexFunc(f.Links, func(d kernel.Device) bool { return d.Name == uplink })
 	if at < 0 {
 		return nil
 	}
-	for link, there := f.Links[at], true; there && len(way) < len(f.Links); link, there = below(f.Links, link) {
-		way = append(way, link)
+	for link, found := f.Links[at], true; found && len(stack) < len(f.Links); link, found = lowerLink(f.Links, link) {
+		stack = append(stack, link)
 	}
-	return way
+	return stack
 }
 
 // lowerLink returns the interface through which upper sends packets: its parent or, for a bridge or bond, the port with
 // the highest MTU. Ports of virtual machines and containers are ignored, because they do not lead out of the host.
-func below(links []kernel.Device, upper kernel.Device) (lower kernel.Device, found bool) {
+func lowerLink(links []kernel.Device, upper kernel.Device) (lower kernel.Device, found bool) {
 	for _, d := range links {
-		leads := d.Name == upper.Parent || d.Master == upper.Name && slices.Contains([]kernel.Kind{"device", "bond", "team", kernel.VLAN}, d.Kind)
-		if leads && (!found || d.MTU > lower.MTU) {
+		isLower := d.Name == upper.Parent || d.Master == upper.Name && slices.Contains([]kernel.Kind{"device", "bond", "team", kernel.VLAN}, d.Kind)
+		if isLower && (!found || d.MTU > lower.MTU) {
 			lower, found = d, true
 		}
 	}
@@ -121,7 +121,7 @@ func (f Facts) clock(s *report.Status) []problem.Problem {
 
 // minFreeBytes is the free space below which the disk is reported as low. It is many times the amount by which the
 // state grows between compactions.
-const spare = 100 << 20
+const minFreeBytes = 100 << 20
 
 // Problems returns a problem if the plugin cannot write its state, or is about to run out of space.
 func (d Disk) Problems() []problem.Problem {
@@ -135,7 +135,7 @@ func (d Disk) Problems() []problem.Problem {
 		return nil // The condition of the disk is unknown.
 	case err != nil:
 		p = problem.New(problem.DiskFails, problem.Facts{Seen: err.Error()})
-	case d.Free < spare:
+	case d.Free < minFreeBytes:
 		p = problem.New(problem.DiskLow, problem.Facts{Words: problem.Words{"left": d.Free >> 20}})
 	default:
 		return nil
@@ -153,12 +153,12 @@ type Disk struct {
 // CheckDisk inspects the file system that contains dir. It makes a test write only if the disk is nearly full or
 // refuses write access, so that an idle host does not wear out its SD card. A nearly full disk needs the test write
 // because root can still use the reserved blocks.
-func LookAtDisk(dir string) Disk {
+func CheckDisk(dir string) Disk {
 	var fs unix.Statfs_t
 	d := Disk{Dir: dir, Unwritable: unix.Statfs(dir, &fs)}
 	d.Free = fs.Bavail * uint64(fs.Bsize)
 	if d.Unwritable == nil && (d.Free < 1<<20 || fs.Files > 0 && fs.Ffree == 0 || !opensForWriting(dir)) {
-		d.Unwritable = write(dir)
+		d.Unwritable = testWrite(dir)
 	}
 	return d
 }
@@ -177,15 +177,15 @@ func opensForWriting(dir string) bool {
 
 // CheckDiskWithWrite is like CheckDisk, but always makes a test write, and so also detects exceeded quotas and failing
 // disks.
-func TryDisk(dir string) Disk {
-	d := LookAtDisk(dir)
+func CheckDiskWithWrite(dir string) Disk {
+	d := CheckDisk(dir)
 	if d.Unwritable == nil {
-		d.Unwritable = write(dir)
+		d.Unwritable = testWrite(dir)
 	}
 	return d
 }
 
-func write(dir string) error {
+func testWrite(dir string) error {
 	file, err := os.CreateTemp(dir, "trial.*")
 	if err != nil {
 		return err
@@ -198,8 +198,8 @@ func write(dir string) error {
 // How long the results of a check are cached. The time is short while there are problems, so that a user who applies a
 // remedy sees its effect immediately.
 const (
-	wellFor = 15 * time.Second
-	illFor  = time.Second
+	healthyTTL   = 15 * time.Second
+	unhealthyTTL = time.Second
 )
 
 // Checker inspects the host on demand and caches the results, so it needs no timer of its own. Its methods are safe for
@@ -213,16 +213,16 @@ type Watch struct {
 	State    string                  // path of the state directory
 	Log      logrus.FieldLogger
 
-	mu    sync.Mutex
-	facts Facts
-	until time.Time
+	mu      sync.Mutex
+	facts   Facts
+	expires time.Time
 }
 
 // Problems returns the host's problems. It inspects the host again if the cached results have expired.
 func (w *Watch) Problems(now time.Time, s *report.Status) []problem.Problem {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if now.Before(w.until) {
+	if now.Before(w.expires) {
 		return w.facts.Problems(s.Underlay.Link, s)
 	}
 	found, err := w.Kernel.Examine(context.Background(), s.Underlay.Link)
@@ -230,10 +230,10 @@ func (w *Watch) Problems(now time.Time, s *report.Status) []problem.Problem {
 	if err := errors.Join(err, natErr); err != nil {
 		w.Log.WithError(err).Debug("some host checks failed")
 	}
-	w.facts, w.until = Facts{found, LookAtDisk(w.State), unmasqueraded}, now.Add(wellFor)
+	w.facts, w.expires = Facts{found, CheckDisk(w.State), unmasqueraded}, now.Add(healthyTTL)
 	problems := w.facts.Problems(s.Underlay.Link, s)
 	if len(problems) > 0 {
-		w.until = now.Add(illFor)
+		w.expires = now.Add(unhealthyTTL)
 	}
 	return problems
 }

@@ -50,11 +50,11 @@ func TestWatch(t *testing.T) {
 // TestTryDisk leaves nothing behind, and says why it cannot write.
 func TestTryDisk(t *testing.T) {
 	dir := t.TempDir()
-	d := TryDisk(dir)
+	d := CheckDiskWithWrite(dir)
 	if left, _ := os.ReadDir(dir); d.Unwritable != nil || d.Free == 0 || len(left) > 0 {
 		t.Errorf("%+v, with %v left", d, left)
 	}
-	if got := TryDisk(dir + "/none").Problems(); len(got) != 1 || got[0].Code != "disk-fails" {
+	if got := CheckDiskWithWrite(dir + "/none").Problems(); len(got) != 1 || got[0].Code != "disk-fails" {
 		t.Errorf("%v", got)
 	}
 }

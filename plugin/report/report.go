@@ -260,10 +260,10 @@ func List[T any](s []T) []T {
 }
 
 // Pools combines the pools in the cluster state with their usage on this host.
-func Pools(r *cluster.Registry, here []ipam.PoolStatus, self cluster.HostID) []Pool {
+func Pools(r *cluster.Registry, local []ipam.PoolStatus, self cluster.HostID) []Pool {
 	own := map[cluster.PoolKey]ipam.PoolStatus{}
 	keys := []cluster.PoolKey{}
-	for _, p := range here {
+	for _, p := range local {
 		own[p.Pool] = p
 		keys = append(keys, p.Pool)
 	}
@@ -272,19 +272,19 @@ func Pools(r *cluster.Registry, here []ipam.PoolStatus, self cluster.HostID) []P
 	}
 	out := []Pool{}
 	for _, key := range cluster.PoolSet(keys) {
-		pool, mine := r.Pools[key], own[key]
+		pool, status := r.Pools[key], own[key]
 		p := Pool{
 			Pool: key, Name: pool.Name, Gateway: pool.Gateway, Reserved: pool.Reserved,
-			Hosts: []string{}, Blocks: []Block{}, Used: List(mine.Used), Problem: mine.Problem,
-			Size: mine.Size, Shares: List(mine.Shares), Alarms: mine.Alarms, Conflicts: mine.Conflicts,
+			Hosts: []string{}, Blocks: []Block{}, Used: List(status.Used), Problem: status.Problem,
+			Size: status.Size, Shares: List(status.Shares), Alarms: status.Alarms, Conflicts: status.Conflicts,
 		}
 		for _, h := range pool.Holders {
 			p.Hosts = append(p.Hosts, r.HostName(h))
 		}
 		for _, l := range r.LeasesOf(key, "") {
 			b := Block{Block: l.Block, Lease: l.ID, Holder: l.Holder, Host: r.HostName(l.Holder), Here: l.Holder == self}
-			if i := slices.IndexFunc(mine.Blocks, func(s ipam.BlockStatus) bool { return s.Lease == l.ID }); i >= 0 {
-				b.Used, b.Free, b.Draining = mine.Blocks[i].Used, mine.Blocks[i].Free, mine.Blocks[i].Draining
+			if i := slices.IndexFunc(status.Blocks, func(s ipam.BlockStatus) bool { return s.Lease == l.ID }); i >= 0 {
+				b.Used, b.Free, b.Draining = status.Blocks[i].Used, status.Blocks[i].Free, status.Blocks[i].Draining
 			}
 			p.Blocks = append(p.Blocks, b)
 		}
@@ -346,9 +346,9 @@ func ReplacedHosts(r *cluster.Registry, self cluster.HostID) []problem.Problem {
 // DuplicateNameProblems returns a problem for each name that several members currently use. The cluster state keeps the
 // previous name of the host that was renamed.
 func Namesakes(r *cluster.Registry, members []cluster.Member) []problem.Problem {
-	at, names := map[cluster.HostID]netip.AddrPort{}, map[string]bool{}
+	addresses, names := map[cluster.HostID]netip.AddrPort{}, map[string]bool{}
 	for _, m := range members {
-		if at[m.ID] = m.Address; m.Info.Name != r.Hosts[m.ID].Name { // Names in the cluster state are unique.
+		if addresses[m.ID] = m.Address; m.Info.Name != r.Hosts[m.ID].Name { // Names in the cluster state are unique.
 			names[m.Info.Name] = true
 		}
 	}
@@ -357,7 +357,7 @@ func Namesakes(r *cluster.Registry, members []cluster.Member) []problem.Problem 
 		var hosts []string
 		for _, h := range r.HostsCalledNow(name, members) {
 			if !h.Tombstone {
-				hosts = append(hosts, fmt.Sprintf("%s (%s)", h.ID.Short(), cmp.Or(at[h.ID], h.Address).Addr()))
+				hosts = append(hosts, fmt.Sprintf("%s (%s)", h.ID.Short(), cmp.Or(addresses[h.ID], h.Address).Addr()))
 			}
 		}
 		if len(hosts) > 1 {

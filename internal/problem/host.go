@@ -25,7 +25,7 @@ var (
 		More: "Docker's own rules, which are in the other iptables backend or in nftables, continue to protect its networks.",
 	})
 	MasqueradeMissing = declare(Kind{
-		Code: "masquerade-missing", Level: Fault, Of: []Code{ForwardDropped},
+		Code: "masquerade-missing", Level: Fault, CausedBy: []Code{ForwardDropped},
 		Cause:  "Containers cannot reach external networks: Docker's masquerade rule for {link} is missing.",
 		Remedy: "Docker restores its firewall rules when it starts. Only if containers can be restarted now, run {run}.",
 		Run:    "systemctl restart docker", On: Here,
@@ -150,7 +150,7 @@ var (
 // Problems that prevent the plugin from starting.
 var (
 	NotReady = declare(Kind{
-		Code: "not-ready", Level: Fault, Of: []Code{DiskFull, DiskReadOnly, DiskFails, PortTaken},
+		Code: "not-ready", Level: Fault, CausedBy: []Code{DiskFull, DiskReadOnly, DiskFails, PortTaken},
 		Cause:  "Containers cannot join networks on this host because isthmus is not ready: {seen}.",
 		Remedy: "If this persists, fix the cause; isthmus then starts within seconds. To examine the host, run {run}.",
 		Run:    "isthmus doctor", On: Here,
@@ -249,13 +249,13 @@ func PutBack(file, from string) Shell {
 // Problems with BGP sessions.
 var (
 	BGPDown = declare(Kind{
-		Code: "bgp-down", Level: Fault, Of: []Code{LinkDown},
+		Code: "bgp-down", Level: Fault, CausedBy: []Code{LinkDown},
 		Cause:  "Router {subject} has no routes to local containers because the BGP session is down: {seen}.",
 		Remedy: "Check that the router has this host configured as a BGP neighbor with AS {as}.",
 		More:   "See [BGP error messages](troubleshooting.md#bgp).",
 	})
 	BGPNoCarrier = declare(Kind{
-		Code: "bgp-no-carrier", Level: Fault, Of: []Code{LinkDown},
+		Code: "bgp-no-carrier", Level: Fault, CausedBy: []Code{LinkDown},
 		Cause:  "The BGP session with {subject} is down: interface {link} has no carrier, is disabled or does not exist.",
 		Remedy: "Check the cable and the router's port, and make sure that interface {link} is up.",
 		More:   "Traffic uses the [other uplinks](routing.md#two-uplinks), if there are any. The session restarts when the carrier returns.",
@@ -314,7 +314,7 @@ var (
 		More:   "See [hosts behind NAT](encryption.md#behind-a-router).",
 	})
 	NetworkFails = declare(Kind{
-		Code: "network-fails", Level: Warning, Of: []Code{VotersAway, RegistryAway, DiskFull, DiskReadOnly},
+		Code: "network-fails", Level: Warning, CausedBy: []Code{VotersAway, RegistryAway, DiskFull, DiskReadOnly},
 		Cause:  "This host cannot {do} network {subject} {where}: {seen}.",
 		Remedy: "Fix the cause; isthmus retries within a minute.",
 	})

@@ -89,11 +89,11 @@ func TestRender(t *testing.T) {
 	for name, render := range map[string]func(b *bytes.Buffer){
 		"status":    func(b *bytes.Buffer) { renderStatus(b, ill) },
 		"well":      func(b *bytes.Buffer) { renderStatus(b, well) },
-		"networks":  func(b *bytes.Buffer) { renderNetworksWith(b, twoNames(ill.Networks)) },
+		"networks":  func(b *bytes.Buffer) { renderNetworkDetails(b, twoNames(ill.Networks)) },
 		"endpoints": func(b *bytes.Buffer) { renderEndpoints(b, endpoints) },
 		"ipam":      func(b *bytes.Buffer) { renderPools(b, samplePools()) },
 		"lan": func(b *bytes.Buffer) {
-			renderNetworksWith(b, sampleLANs())
+			renderNetworkDetails(b, sampleLANs())
 			pools := samplePools()[:1]
 			pools[0].DHCP = sampleLeases()
 			pools[0].Conflicts = []ipam.Conflict{{Addr: netip.MustParseAddr("10.32.0.9"), Holder: "02:00:00:00:00:63"}}
@@ -282,7 +282,7 @@ func TestEncryptedNetworks(t *testing.T) {
 		var b bytes.Buffer
 		s.Networks = networks
 		renderStatus(&b, s)
-		renderNetworksWith(&b, networks)
+		renderNetworkDetails(&b, networks)
 		if strings.Count(b.String(), want) != 2 {
 			t.Errorf("status and networks should both say %q:\n%s", want, &b)
 		}
@@ -307,23 +307,23 @@ func TestEndpointOrder(t *testing.T) {
 
 // TestRenderDoctor: faults come whole, with colour on a screen alone; what is well takes a line.
 func TestRenderDoctor(t *testing.T) {
-	well := examined{Report: doctor.Report{Well: true, Findings: []doctor.Finding{
-		{Group: "names", Level: doctor.Unasked, Cause: "whether containers find names", Remedy: "that needs one that runs in a network of isthmus"},
-		{Group: "plugin", Level: doctor.Well, Cause: "isthmus v1 runs as host1"},
-		{Group: "kernel", Level: doctor.Well, Cause: "the kernel has all that isthmus can use"},
-		{Group: "kernel", Level: doctor.Well, Cause: "eth0 forwards packets of containers"},
+	well := doctorResult{Report: doctor.Report{Well: true, Findings: []doctor.Finding{
+		{Group: "names", Level: doctor.NotChecked, Cause: "whether containers find names", Remedy: "that needs one that runs in a network of isthmus"},
+		{Group: "plugin", Level: doctor.OK, Cause: "isthmus v1 runs as host1"},
+		{Group: "kernel", Level: doctor.OK, Cause: "the kernel has all that isthmus can use"},
+		{Group: "kernel", Level: doctor.OK, Cause: "eth0 forwards packets of containers"},
 	}}}
-	sick := examined{Report: doctor.Report{Findings: append([]doctor.Finding{
+	sick := doctorResult{Report: doctor.Report{Findings: append([]doctor.Finding{
 		{Group: "kernel", Level: doctor.Fault, Code: problem.ForwardOff, Cause: "this host does not forward packets, so that containers get no answers from outside", Remedy: "run `sysctl -w net.ipv4.ip_forward=1`, and see what in /etc/sysctl.d switched it off"},
 		{Group: "state", Level: doctor.Warning, Cause: "5 MB are left on the disk\x1b[2J", Remedy: "free some space there"},
 	}, slices.DeleteFunc(slices.Clone(well.Findings), func(f doctor.Finding) bool { return f.Group == "kernel" })...)}}
 	bundled := well
-	bundled.Bundle = []doctor.Part{{Name: "doctor.json", What: "what the checks found"}, {Name: "log.txt", What: "the newest 7 lines that the plugin logged"}}
+	bundled.Bundle = []doctor.BundleFile{{Name: "doctor.json", What: "what the checks found"}, {Name: "log.txt", What: "the newest 7 lines that the plugin logged"}}
 	t.Setenv("TERM", "xterm")
 	var b strings.Builder
 	for _, tt := range []struct {
 		title   string
-		e       examined
+		e       doctorResult
 		all     bool
 		columns int
 		noColor string
@@ -398,7 +398,7 @@ func TestMoment(t *testing.T) {
 		"2026-03-01": "2026-03-01T00:00:00+01:00", "2026-03-01 10:20": "2026-03-01T10:20:00+01:00", "2026-03-01T10:20:30Z": "2026-03-01T10:20:30Z",
 		"": "", "soon": "", "25:00": "",
 	} {
-		got, err := moment(text, now)
+		got, err := parseSince(text, now)
 		if want == "" && err == nil || want != "" && (err != nil || got.Format(time.RFC3339) != want) {
 			t.Errorf("%q: %s, %v; want %q", text, got, err, want)
 		}
