@@ -37,11 +37,11 @@ func TestVersionOf(t *testing.T) {
 	}
 }
 
-// TestInstall: go install makes a program called isthmus that knows its version.
+// TestInstall checks that go install builds a program called isthmus that reports its version.
 func TestInstall(t *testing.T) {
 	dir := t.TempDir()
 	install := exec.CommandContext(t.Context(), "go", "install", ".")
-	install.Env = append(os.Environ(), "GOBIN="+dir, "CGO_ENABLED=0") // as in scripts/build, so that its packages are there
+	install.Env = append(os.Environ(), "GOBIN="+dir, "CGO_ENABLED=0") // as in scripts/build, to reuse its build cache
 	if out, err := install.CombinedOutput(); err != nil {
 		t.Fatalf("go install: %v\n%s", err, out)
 	}

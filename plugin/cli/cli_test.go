@@ -27,7 +27,8 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-// fakePlugin answers on a socket of its own, and returns its path. Changes are answered with nothing but the request's name.
+// fakePlugin serves canned reports on a temporary socket, and returns the socket's path. It rejects every POST with an
+// error that echoes the request.
 func fakePlugin(t *testing.T) string {
 	t.Helper()
 	socket := filepath.Join(t.TempDir(), "isthmus.sock")
@@ -56,7 +57,7 @@ func fakePlugin(t *testing.T) string {
 	return socket
 }
 
-// TestCommandLines: what people and scripts type, how it ends, and what they read.
+// TestCommandLines checks the exit status and the output of command lines.
 func TestCommandLines(t *testing.T) {
 	t.Setenv("ISTHMUS_SOCKET", fakePlugin(t))
 	dir := t.TempDir()
@@ -73,7 +74,7 @@ func TestCommandLines(t *testing.T) {
 	for _, tt := range []struct {
 		line   string
 		status int
-		want   string // in what is printed, or in the error
+		want   string // substring of the output or the error
 	}{
 		{"status", 0, "All is well."},
 		{"status --json", 0, `"name": "host1"`},
@@ -81,24 +82,24 @@ func TestCommandLines(t *testing.T) {
 		{"status --json=true", 0, `"name": "host1"`},
 		{"status --json=yes", 0, `"name": "host1"`},
 		{"status --json=no", 0, "All is well."},
-		{"status --json=maybe", 80, "say on or off; see isthmus status --help"},
-		{"status --socket " + dir + "/none", 1, "nobody listens on " + dir + "/none"},
-		{"--socket=" + dir + "/none status", 1, "nobody listens on " + dir + "/none"},
+		{"status --json=maybe", 80, "must be on or off; see isthmus status --help"},
+		{"status --socket " + dir + "/none", 1, "nothing is listening on " + dir + "/none"},
+		{"--socket=" + dir + "/none status", 1, "nothing is listening on " + dir + "/none"},
 		{"members", 0, "host1"},
-		{"endpoints", 0, "No endpoint."},
+		{"endpoints", 0, "No endpoints."},
 		{"ipam", 0, "10.40.0.0/16"},
-		{"networks", 0, "No network."},
-		{"networks list", 0, "No network."},
+		{"networks", 0, "No networks."},
+		{"networks list", 0, "No networks."},
 		{"networks --json", 0, "[]"},
 		{"networks forget 10.32.0.0/16", 1, `asked networks/forget {"what":"10.32.0.0/16"}`},
 		{"node ls", 0, "host1"},
 		{"node list --json", 0, `"name": "host1"`},
-		{"node ps", 80, `there is no command "ps"; did you mean ls?`},
+		{"node ps", 80, `unknown command "ps"; did you mean ls?`},
 		{"node rn", 80, `did you mean ls?`},
-		{"networks forge", 80, `there is no command "forge"; see isthmus networks --help`},
-		{"rest", 80, `there is no command "rest"; see isthmus --help`},
-		{"lease", 80, `there is no command "lease"; see isthmus --help`},
-		{"reinstall", 80, `there is no command "reinstall"; did you mean install?`},
+		{"networks forge", 80, `unknown command "forge"; see isthmus networks --help`},
+		{"rest", 80, `unknown command "rest"; see isthmus --help`},
+		{"lease", 80, `unknown command "lease"; see isthmus --help`},
+		{"reinstall", 80, `unknown command "reinstall"; did you mean install?`},
 		{"uninstall --yes", 1, "this program has no access to the kernel. Nothing was deleted"},
 		{"node rm host2", 1, `asked node/rm {"what":"host2","dead":false}`},
 		{"node rm --dead host2", 1, `asked node/rm {"what":"host2","dead":true}`},
@@ -121,19 +122,19 @@ func TestCommandLines(t *testing.T) {
 
 		{"serve --socket=/x --node-name a --gossip-port=7000", 1, "serve on /x: port 7000, BGP 0, <nil>"},
 		{"serve --node-name a --gossip-port=", 1, "port 7950"},
-		{"serve --node-name a --gossip-port=x", 1, `read GOSSIP_PORT: "x" is no port`},
+		{"serve --node-name a --gossip-port=x", 1, `read GOSSIP_PORT: "x" is not a valid port`},
 		{"serve --node-name a --bgp-peers=eth0,as=1 --bgpas=65001", 1, "BGP"},
 
-		{"", 80, "name a command"},
-		{"node", 80, "name a command"},
-		{"frobnicate", 80, `there is no command "frobnicate"; see isthmus --help`},
-		{"statu", 80, `there is no command "statu"; did you mean status?`},
-		{"networks frobnicate", 80, `there is no command "frobnicate"; see isthmus networks --help`},
+		{"", 80, "a command is required"},
+		{"node", 80, "a command is required"},
+		{"frobnicate", 80, `unknown command "frobnicate"; see isthmus --help`},
+		{"statu", 80, `unknown command "statu"; did you mean status?`},
+		{"networks frobnicate", 80, `unknown command "frobnicate"; see isthmus networks --help`},
 		{"status extra", 80, `unexpected argument "extra"; see isthmus status --help`},
-		{"node rm", 80, "HOST is missing; see isthmus node rm --help"},
+		{"node rm", 80, "missing argument HOST; see isthmus node rm --help"},
 		{"node rm a b", 80, `unexpected argument "b"`},
-		{"networks forget", 80, "NETWORK is missing"},
-		{"restore", 80, "FILE is missing"},
+		{"networks forget", 80, "missing argument NETWORK"},
+		{"restore", 80, "missing argument FILE"},
 		{"--wrong", 80, "unknown flag: --wrong; see isthmus --help"},
 		{"status --wrong", 80, "unknown flag: --wrong; see isthmus status --help"},
 		{"--dead node rm host2", 80, "unknown flag: --dead"},
@@ -143,13 +144,13 @@ func TestCommandLines(t *testing.T) {
 		{"-h", 0, "Usage: isthmus COMMAND [flags]"},
 		{"help", 0, "Usage: isthmus COMMAND [flags]"},
 		{"help node rm", 0, "Usage: isthmus node rm HOST [flags]"},
-		{"help frobnicate", 80, `there is no command "frobnicate"`},
+		{"help frobnicate", 80, `unknown command "frobnicate"`},
 		{"node --help", 0, "Usage: isthmus node COMMAND [flags]"},
-		{"frobnicate --help", 80, `there is no command "frobnicate"`},
+		{"frobnicate --help", 80, `unknown command "frobnicate"`},
 		{"serve --help", 0, "--join HOST[:PORT],..."},
 
 		{"doctor --fix", 80, "unknown flag: --fix; see isthmus doctor --help"},
-		{"watch --since yesterday", 80, `--since="yesterday" is no time`},
+		{"watch --since yesterday", 80, `invalid time --since="yesterday"`},
 		{"key rotate", 1, `asked key/rotate {"keep":604800000000000}`},
 		{"key rotate --keep 48h", 1, `asked key/rotate {"keep":172800000000000}`},
 	} {
@@ -164,13 +165,13 @@ func TestCommandLines(t *testing.T) {
 				t.Errorf("exit status %d, %q; want %d, %q", got, said, tt.status, tt.want)
 			}
 			if tt.status == 80 && strings.Contains(said, "\n") {
-				t.Errorf("more than a line: %q", said)
+				t.Errorf("usage error has several lines: %q", said)
 			}
 		})
 	}
 }
 
-// TestHelp: each command has one, with lines that fit a terminal.
+// TestHelp checks that every command has a help text whose lines fit a terminal.
 func TestHelp(t *testing.T) {
 	commands := 0
 	for _, line := range commandLines(Program{}.Command(), nil) {
@@ -208,7 +209,7 @@ func TestCompletion(t *testing.T) {
 		}
 		return strings.Join(strings.Fields(out.String()), " ")
 	}
-	const files, noFiles, dirs = ":0", ":4", ":16" // what the shell adds (cobra, ShellCompDirective)
+	const files, noFiles, dirs = ":0", ":4", ":16" // cobra.ShellCompDirective values
 	for line, want := range map[string]string{
 		"sta":                                    "status " + noFiles,
 		"node ":                                  "ls rm " + noFiles,
@@ -264,7 +265,7 @@ func TestCalledAs(t *testing.T) {
 	}
 }
 
-// TestDockerPlugin: what docker asks is there, and people read what they can type.
+// TestDockerPlugin checks the metadata for the Docker CLI, and that messages refer to the program as "docker isthmus".
 func TestDockerPlugin(t *testing.T) {
 	t.Setenv("ISTHMUS_SOCKET", fakePlugin(t))
 	run := func(args ...string) string {
@@ -282,9 +283,9 @@ func TestDockerPlugin(t *testing.T) {
 		"--help":        "Usage: docker isthmus COMMAND [flags]",
 		"node rm -h":    "Usage: docker isthmus node rm HOST [flags]",
 		"status x":      "see docker isthmus status --help",
-		"doctor":        "has no kernel to look at",
+		"doctor":        "has no access to the kernel",
 		"members":       "host1",
-		"completion sh": "there is bash, zsh and fish",
+		"completion sh": "use bash, zsh or fish",
 	} {
 		if got := run(strings.Fields(line)...); !strings.Contains(got, want) {
 			t.Errorf("%s: %s; want %q", line, got, want)
@@ -292,7 +293,7 @@ func TestDockerPlugin(t *testing.T) {
 	}
 }
 
-// TestExamples: each command has an example that it takes, and its help fits a page.
+// TestExamples checks that every command has a valid example, and that its help fits in 80 columns.
 func TestExamples(t *testing.T) {
 	var look func(cmd *cobra.Command)
 	look = func(cmd *cobra.Command) {
@@ -307,7 +308,7 @@ func TestExamples(t *testing.T) {
 		found = found && line != ""
 		about, args, err := cmd.Root().Find(strings.Fields(strings.TrimSuffix(line, ")")))
 		if !found || err != nil || about != cmd {
-			t.Errorf("%s: the example %q is of another command: %v", cmd.CommandPath(), cmd.Example, err)
+			t.Errorf("%s: the example %q belongs to another command: %v", cmd.CommandPath(), cmd.Example, err)
 			return
 		}
 		if err := cmd.ParseFlags(args); err != nil {
@@ -328,8 +329,8 @@ func TestExamples(t *testing.T) {
 	look(Program{}.Command())
 }
 
-// TestColour: only who looks at a terminal, and did not refuse it, sees colours.
-func TestColour(t *testing.T) {
+// TestColor checks that colors appear only on a terminal, and only if NO_COLOR is not set.
+func TestColor(t *testing.T) {
 	t.Setenv("TERM", "xterm")
 	for _, c := range []struct {
 		columns    int
@@ -342,7 +343,7 @@ func TestColour(t *testing.T) {
 	}
 }
 
-// TestJSONFields: users' scripts read what --json prints, so its fields stay.
+// TestJSONFields guards the field names of the --json output, which users' scripts depend on.
 func TestJSONFields(t *testing.T) {
 	var b strings.Builder
 	for _, answer := range []struct {
@@ -370,7 +371,7 @@ func TestJSONFields(t *testing.T) {
 	golden(t, "json", b.String())
 }
 
-// writeFields writes a line for each value that encoding/json makes of a type, with its path.
+// writeFields writes one line for each value in the JSON encoding of a type, with the value's path and kind.
 func writeFields(b *strings.Builder, path string, of reflect.Type) {
 	if of.Implements(reflect.TypeFor[json.Marshaler]()) || of.Implements(reflect.TypeFor[encoding.TextMarshaler]()) {
 		fmt.Fprintln(b, path, "text")

@@ -57,13 +57,13 @@ func TestKeySetting(t *testing.T) {
 	}
 }
 
-// TestJoinScript runs what a host is sent, with commands that note how they were called.
+// TestJoinScript runs the join script with fake commands that record their arguments.
 func TestJoinScript(t *testing.T) {
 	const key = `it's a "secret" of $HOME and \n`
 	note := func(before string) string {
 		return "#!/bin/sh\n" + before + "echo \"$(basename \"$0\") $*\" >>\"$NOTES\"\n"
 	}
-	// isthmus reports the cluster c1 once the script has installed or restarted it.
+	// The fake isthmus reports cluster c1 once the script has installed or restarted it.
 	const joins = "[ \"$1\" != status ] || { grep -qs 'plugin install\\|restart' \"$NOTES\" && echo '  \"cluster\": \"c1\",'; exit; }\n"
 	program := note(joins + "[ \"$1\" = install ] || exit 1\n")
 	hasPlugin := note("case $2 in ls) echo 1; echo 2; exit;; inspect) [ $5 = 1 ] && echo 'other.sock other:latest' || echo 'isthmus.sock net:latest'; exit;; esac\n")
@@ -74,39 +74,39 @@ func TestJoinScript(t *testing.T) {
 	for _, c := range []struct {
 		name     string
 		in       invitation
-		commands map[string]string // beside those of a host that fits
+		commands map[string]string // overrides of the default fake commands
 		files    map[string]string
-		says     string // that it does not join, and why
-		member   bool   // it says that there is nothing to do
+		says     string // expected error, if the host must not join
+		member   bool   // the script must report that the host is already a member
 		calls    string
-		noKey    bool // the cluster has none
+		noKey    bool // the cluster has no key
 	}{
 		{name: "plugin", in: invitation{Plugin: "isthmus", Reference: "registry/isthmus:1.0", Settings: []string{"JOIN=10.0.0.1,10.0.0.2"}},
 			calls: "docker plugin install --grant-all-permissions --alias isthmus registry/isthmus:1.0 JOIN=10.0.0.1,10.0.0.2\nlinked install"},
-		{name: "another kind of machine", in: invitation{Plugin: "isthmus", Reference: "registry/isthmus:1.0-armv7", Settings: []string{"JOIN=a"}},
+		{name: "different architecture", in: invitation{Plugin: "isthmus", Reference: "registry/isthmus:1.0-armv7", Settings: []string{"JOIN=a"}},
 			commands: map[string]string{"uname": "#!/bin/sh\necho aarch64\n"},
 			calls:    "docker plugin install --grant-all-permissions --alias isthmus registry/isthmus:1.0-arm64 JOIN=a\nlinked install"},
-		{name: "a member already", in: managed,
+		{name: "already a member", in: managed,
 			commands: map[string]string{"linked": "#!/bin/sh\n[ \"$1\" != status ] || printf '{\\n  \"name\": \"host3\",\\n  \"cluster\": \"c1\",\\n'\nexit 1\n"}, member: true},
-		{name: "it waits for the first network already", in: invitation{Inviter: netip.MustParseAddrPort("10.0.0.1:7950")},
+		{name: "already joined before the first network", in: invitation{Inviter: netip.MustParseAddrPort("10.0.0.1:7950")},
 			commands: map[string]string{"isthmus": "#!/bin/sh\n[ \"$1\" != members ] || printf '[\\n  {\\n    \"address\": \"10.0.0.1:7950\",\\n'\n"}, member: true},
 		{name: "a member of another cluster", in: managed,
 			commands: map[string]string{
 				"docker": hasPlugin,
 				"linked": "#!/bin/sh\n[ \"$1\" != status ] || printf '{\\n  \"cluster\": \"c2\",\\n  \"ledger\": {\\n    \"cluster\": \"c1\",\\n'\n",
-			}, says: "this host has the plugin net:latest already"},
-		{name: "a plugin that does not answer", in: managed, commands: map[string]string{"docker": hasPlugin}, says: "this host has the plugin net:latest already"},
-		{name: "another key", in: managed, files: map[string]string{"key": "other\n"}, says: "key has another key"},
+			}, says: "this host already has the plugin net:latest"},
+		{name: "a plugin that does not answer", in: managed, commands: map[string]string{"docker": hasPlugin}, says: "this host already has the plugin net:latest"},
+		{name: "another key", in: managed, files: map[string]string{"key": "other\n"}, says: "key contains a different key"},
 		{name: "the same key", in: invitation{Plugin: "isthmus", Reference: "registry/isthmus:1.0"}, files: map[string]string{"key": key + "\n"},
 			calls: "docker plugin install --grant-all-permissions --alias isthmus registry/isthmus:1.0\nlinked install"},
 		{name: "service", in: plain, commands: map[string]string{"isthmus": program}, files: packaged, calls: restarts},
-		{name: "service with networks", in: plain, commands: map[string]string{"isthmus": "#!/bin/sh\necho '[{}]'\n"}, files: packaged, says: "has networks already"},
+		{name: "service with networks", in: plain, commands: map[string]string{"isthmus": "#!/bin/sh\necho '[{}]'\n"}, files: packaged, says: "already has isthmus networks"},
 		{name: "a plugin invites a package", in: managed, commands: map[string]string{"isthmus": program}, files: packaged, calls: restarts},
 		{name: "a cluster without a key invites a package", in: managed, noKey: true, commands: map[string]string{"isthmus": program}, files: packaged, says: "CLUSTER_KEY=none"},
 		{name: "a plugin invites a binary", in: managed, commands: map[string]string{"isthmus": program}, says: "run: JOIN=a,b GOSSIP_PORT=7000 isthmus serve --key-file /etc/isthmus.key\n"},
 		{name: "a package invites a binary", in: plain, commands: map[string]string{"isthmus": program}, says: "has the isthmus binary"},
-		{name: "a package invites a plugin", in: plain, commands: map[string]string{"isthmus": program, "docker": hasPlugin}, says: "has the plugin net:latest already"},
-		{name: "a package invites an empty host", in: plain, says: "install the package"},
+		{name: "a package invites a plugin", in: plain, commands: map[string]string{"isthmus": program, "docker": hasPlugin}, says: "already has the plugin net:latest"},
+		{name: "a package invites an empty host", in: plain, says: "install the isthmus package"},
 		{name: "the host does not join", in: plain, commands: map[string]string{"isthmus": "#!/bin/sh\nexit 1\n", "sleep": "#!/bin/sh\n"}, files: packaged,
 			calls: restarts, says: "has not joined"},
 		{name: "no root", in: invitation{Plugin: "isthmus"}, commands: map[string]string{"id": "#!/bin/sh\necho 1000\n"}, says: "isthmus invite | ssh root@HOST sh"},
@@ -119,7 +119,7 @@ func TestJoinScript(t *testing.T) {
 			for name, text := range c.commands {
 				commands[name] = text
 			}
-			// The PATH has nothing else, because this machine may have isthmus installed.
+			// PATH contains only these tools, because this machine may have isthmus installed.
 			for _, tool := range []string{"basename", "cat", "grep", "head", "mkdir", "sed", "sleep", "tr", "uname"} {
 				if path, err := exec.LookPath(tool); err == nil && commands[tool] == "" {
 					symlink(t, path, filepath.Join(dir, tool))
@@ -154,10 +154,10 @@ func TestJoinScript(t *testing.T) {
 			}
 			calls, _ := os.ReadFile(filepath.Join(dir, "notes"))
 			if got := strings.TrimSpace(string(calls)); got != c.calls {
-				t.Errorf("it called\n%s\nwant\n%s", got, c.calls)
+				t.Errorf("the script called\n%s\nwant\n%s", got, c.calls)
 			}
-			if got := strings.HasSuffix(out.String(), " is a member already\n"); got != c.member {
-				t.Errorf("it says %q", out.String())
+			if got := strings.HasSuffix(out.String(), " is already a member\n"); got != c.member {
+				t.Errorf("unexpected output %q", out.String())
 			}
 			if c.says != "" || c.member {
 				return
@@ -172,16 +172,16 @@ func TestJoinScript(t *testing.T) {
 	}
 }
 
-// TestInstallation types install on hosts that have had other things before.
+// TestInstallation runs install on hosts with various existing files and links.
 func TestInstallation(t *testing.T) {
 	id := strings.Repeat("0123456789abcdef", 4)
 	for _, tt := range []struct {
 		name            string
-		was             func(t *testing.T, dir, program string) // the host before
-		path            string                                  // besides bin
-		command, docker string                                  // where isthmus and docker isthmus are then
+		was             func(t *testing.T, dir, program string) // prepares the host
+		path            string                                  // directory on PATH before bin
+		command, docker string                                  // expected paths of isthmus and docker isthmus
 		refused         string
-		found           string // what the shell would not find
+		found           string // expected error from checkPath
 	}{
 		{name: "first", command: "bin/isthmus"},
 		{name: "again", command: "bin/isthmus", was: func(t *testing.T, dir, program string) {
@@ -197,8 +197,8 @@ func TestInstallation(t *testing.T) {
 			symlink(t, program, dir+"/usr/isthmus")
 			symlink(t, program, dir+"/all/docker-isthmus")
 		}},
-		{name: "something else", refused: "bin/isthmus is there already", was: func(t *testing.T, dir, _ string) { file(t, dir+"/bin/isthmus") }},
-		{name: "a link to something else", refused: "bin/isthmus is there already", was: func(t *testing.T, dir, _ string) {
+		{name: "something else", refused: "bin/isthmus already exists", was: func(t *testing.T, dir, _ string) { file(t, dir+"/bin/isthmus") }},
+		{name: "a link to something else", refused: "bin/isthmus already exists", was: func(t *testing.T, dir, _ string) {
 			symlink(t, file(t, dir+"/other/isthmus"), dir+"/bin/isthmus")
 		}},
 		{name: "another one first", path: "usr", command: "bin/isthmus", found: "remove", was: func(t *testing.T, dir, _ string) { file(t, dir+"/usr/isthmus") }},
@@ -230,7 +230,7 @@ func TestInstallation(t *testing.T) {
 			}
 			for _, path := range []string{i.Command, i.Docker} {
 				if !sameFile(path, program) {
-					t.Errorf("%s leads elsewhere", path)
+					t.Errorf("%s does not point to the program", path)
 				}
 			}
 			if err := i.checkPath(); (err == nil) != (tt.found == "") || err != nil && !strings.Contains(err.Error(), tt.found) {

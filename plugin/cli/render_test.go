@@ -28,7 +28,7 @@ import (
 
 var update = flag.Bool("update", false, "write the golden files")
 
-// golden compares with testdata/NAME.txt.
+// golden compares got with testdata/NAME.txt.
 func golden(t *testing.T, name, got string) {
 	t.Helper()
 	path := filepath.Join("testdata", name+".txt")
@@ -55,7 +55,7 @@ func pool(s string) cluster.PoolKey { return cluster.PoolKey{Prefix: netip.MustP
 
 func sampleStatus() report.Status {
 	since := time.Date(2026, 8, 1, 12, 0, 0, 0, time.UTC)
-	trouble := problem.Problem{Facts: problem.Facts{Network: "10.32.0.0/16"}, Cause: "the path to host2 carries 1450 bytes, the links say 1500", Remedy: "create the network with -o mtu=1400"}
+	trouble := problem.Problem{Facts: problem.Facts{Network: "10.32.0.0/16"}, Cause: "The path MTU to host2 is 1450, but the interfaces have an MTU of 1500.", Remedy: "Recreate the network with -o mtu=1400."}
 	return report.Status{
 		Version: "1.0", Ready: true, Host: host1, Name: "host1", Cluster: "0123456789abcdef", HasKey: true,
 		Underlay: report.Underlay{Link: "eth0", MTU: 1500, Addr: netip.MustParseAddr("10.0.0.1")},
@@ -109,7 +109,7 @@ func TestRender(t *testing.T) {
 			renderTrace(b, t, false)
 			t.To, t.Hops, t.Echoes = report.TraceEnd{Name: "example.com", Addr: "198.51.100.7"}, t.Hops[1:2], nil
 			renderTrace(b, t, false)
-			renderTrace(b, report.Trace{From: report.TraceEnd{Name: "host1:80"}, Hops: []driver.TraceHop{{Host: "host1", Kind: "port", Text: "tcp 80", Fault: "nobody has it"}}}, false)
+			renderTrace(b, report.Trace{From: report.TraceEnd{Name: "host1:80"}, Hops: []driver.TraceHop{{Host: "host1", Kind: "port", Text: "tcp 80", Fault: "No running container publishes that port."}}}, false)
 		},
 		"forget": func(b *bytes.Buffer) {
 			renderForget(b, report.Forgotten{Pools: []cluster.PoolKey{pool("10.32.0.0/16")}})
@@ -143,15 +143,16 @@ func TestRender(t *testing.T) {
 	}
 }
 
-// TestNarrow: a report fits a terminal of 80 columns, and what it tells people to type stays in one piece.
-func TestNarrow(t *testing.T) {
+// TestStatusWrapsAt80Columns checks that the status fits a narrow terminal, and that commands are never split across
+// lines.
+func TestStatusWrapsAt80Columns(t *testing.T) {
 	t.Setenv("NO_COLOR", "1")
 	s := sampleStatus()
 	s.Ledger.Voters = append(s.Ledger.Voters, ledger.Server{Name: "host3"}, ledger.Server{Name: "host4", Healthy: true})
 	s.Members[0].Info.Version = "0.0.0+1234.g0123456789ab"
 	s.BGP = sampleBGP()
 	const command = "`docker plugin disable -f isthmus; docker plugin set isthmus docker.source=/var/run/docker.sock; docker plugin enable isthmus`"
-	s.Problems = append(s.Problems, problem.Problem{Cause: "the plugin has not got the engine's socket", Remedy: "run " + command + ", and look again at what the status of this host says"})
+	s.Problems = append(s.Problems, problem.Problem{Cause: "The plugin has no access to the Docker socket.", Remedy: "Run " + command + ", and then check the status of this host again."})
 	var b bytes.Buffer
 	renderStatusAt(screen{&b, 80}, s, complete)
 	golden(t, "narrow", b.String())
@@ -161,11 +162,11 @@ func TestNarrow(t *testing.T) {
 		}
 	}
 	if !strings.Contains(b.String(), command) {
-		t.Error("the command is in pieces")
+		t.Error("the command was split across lines")
 	}
 }
 
-// sampleBGP has a router that is told of two blocks, and one that does not answer.
+// sampleBGP returns a status with one router that receives two blocks and one router that does not respond.
 func sampleBGP() *bgp.Status {
 	since, via := time.Date(2026, 8, 1, 12, 0, 0, 0, time.UTC), netip.MustParseAddr("10.0.0.1")
 	return &bgp.Status{
@@ -179,14 +180,14 @@ func sampleBGP() *bgp.Status {
 	}
 }
 
-// twoNames adds a Docker network with the same subnets.
+// twoNames adds a second Docker network with the same subnets to the first network.
 func twoNames(networks []driver.NetworkStatus) []driver.NetworkStatus {
 	networks = slices.Clone(networks)
 	networks[0].Docker = append(slices.Clip(networks[0].Docker), "fedcba9876543210fedcba9876543210")
 	return networks
 }
 
-// sampleLANs are networks of each way to stand in a LAN, or beside it.
+// sampleLANs returns macvlan and ipvlan networks with each kind of parent interface, including none.
 func sampleLANs() []driver.NetworkStatus {
 	of := func(mode, attach, parent, vlan, gateway, subnet string) driver.NetworkStatus {
 		return driver.NetworkStatus{
@@ -202,19 +203,19 @@ func sampleLANs() []driver.NetworkStatus {
 	}
 }
 
-// sampleLeases are one that is well, and the ways in which others are not.
+// sampleLeases returns healthy DHCP leases and leases with each kind of failure.
 func sampleLeases() []report.Lease {
 	addr, end := netip.MustParseAddr, time.Date(2026, 8, 1, 12, 0, 0, 0, time.UTC)
 	return []report.Lease{
 		{Pool: "10.32.0.0/16", Addr: addr("10.32.0.70"), Name: "web", Server: addr("10.32.0.1"), Router: addr("10.32.0.254"), Expires: end},
 		{Pool: "10.32.0.0/16", Addr: addr("10.32.0.71"), Name: ipam.HostName, Server: addr("10.32.0.1")},
-		{Pool: "10.32.0.0/16", Addr: addr("10.32.0.72"), Name: "db", Server: addr("10.32.0.1"), Expires: end, Lost: true, Problem: "no DHCP server answers"},
-		{Pool: "10.32.0.0/16", Addr: addr("10.32.0.73"), Server: addr("10.32.0.1"), Expires: end, Problem: "no DHCP server answers"},
+		{Pool: "10.32.0.0/16", Addr: addr("10.32.0.72"), Name: "db", Server: addr("10.32.0.1"), Expires: end, Lost: true, Problem: "no DHCP server responded"},
+		{Pool: "10.32.0.0/16", Addr: addr("10.32.0.73"), Server: addr("10.32.0.1"), Expires: end, Problem: "no DHCP server responded"},
 		{Pool: "10.32.0.0/16", Addr: addr("10.32.0.74"), Name: ipam.HostName, Server: addr("10.32.0.1"), Expires: end, Lost: true},
 	}
 }
 
-// samplePools joins a registry with what host1 uses of it.
+// samplePools combines a sample cluster state with host1's usage of it.
 func samplePools() []report.Pool {
 	a, b := pool("10.32.0.0/16"), cluster.PoolKey{Space: "lab", Prefix: netip.MustParsePrefix("10.40.0.0/24")}
 	prefix, addr := netip.MustParsePrefix, netip.MustParseAddr
@@ -245,7 +246,7 @@ func TestJoinPools(t *testing.T) {
 		t.Errorf("own block: %+v", b)
 	}
 	if b := got[0].Blocks[1]; b.Here || b.Host != "host2" || b.Used != 0 {
-		t.Errorf("other's block: %+v", b)
+		t.Errorf("remote block: %+v", b)
 	}
 }
 
@@ -259,10 +260,10 @@ func TestFastText(t *testing.T) {
 	}{
 		{"", nil},
 		{"", []driver.NetworkStatus{network("10.1.0.0/16", "")}},
-		{"fast, 9 packets out and 8 in", []driver.NetworkStatus{network("10.1.0.0/16", "on"), network("10.2.0.0/16", "")}},
-		{"fast, 9 packets out and 8 in; plain for 10.2.0.0/16: fast=off", []driver.NetworkStatus{network("10.1.0.0/16", "on"), network("10.2.0.0/16", "fast=off")}},
-		{"plain: FAST=off on this host", []driver.NetworkStatus{network("10.1.0.0/16", "FAST=off on this host"), network("10.2.0.0/16", "FAST=off on this host")}},
-		{"plain for 10.1.0.0/16: a; plain for 10.2.0.0/16: b", []driver.NetworkStatus{network("10.1.0.0/16", "a"), network("10.2.0.0/16", "b")}},
+		{"fast path, 9 packets out and 8 in", []driver.NetworkStatus{network("10.1.0.0/16", "on"), network("10.2.0.0/16", "")}},
+		{"fast path, 9 packets out and 8 in; kernel path for 10.2.0.0/16: fast=off", []driver.NetworkStatus{network("10.1.0.0/16", "on"), network("10.2.0.0/16", "fast=off")}},
+		{"kernel path: FAST=off on this host", []driver.NetworkStatus{network("10.1.0.0/16", "FAST=off on this host"), network("10.2.0.0/16", "FAST=off on this host")}},
+		{"kernel path for 10.1.0.0/16: a; kernel path for 10.2.0.0/16: b", []driver.NetworkStatus{network("10.1.0.0/16", "a"), network("10.2.0.0/16", "b")}},
 	} {
 		if got := fastText(report.Status{Networks: c.networks, Fast: driver.FastPackets{Out: 9, In: 8}}, complete); got != c.want {
 			t.Errorf("%q, not %q", got, c.want)
@@ -270,26 +271,27 @@ func TestFastText(t *testing.T) {
 	}
 }
 
-// TestEncryptedNetworks: a cluster with a key does not pass for one whose containers talk encrypted.
+// TestEncryptedNetworks checks that the encryption of container traffic is reported separately, so that a cluster key
+// is not mistaken for encrypted networks.
 func TestEncryptedNetworks(t *testing.T) {
 	s := sampleStatus()
 	shop, vault := s.Networks[0], driver.NetworkStatus{Pools: []cluster.PoolKey{pool("10.33.0.0/16")}, Encrypt: "wireguard"}
 	for want, networks := range map[string][]driver.NetworkStatus{
-		"of containers is not encrypted in any network":                   {shop},
-		"of containers is encrypted in all networks":                      {vault},
-		"of containers is encrypted in 10.33.0.0/16; not in shop_default": {shop, vault},
+		"off": {shop},
+		"on":  {vault},
+		"on in 10.33.0.0/16, off in shop_default": {shop, vault},
 	} {
 		var b bytes.Buffer
 		s.Networks = networks
 		renderStatus(&b, s)
 		renderNetworkDetails(&b, networks)
-		if strings.Count(b.String(), want) != 2 {
+		if !strings.Contains(b.String(), "container traffic: "+want+"\n") || !strings.Contains(b.String(), "container traffic is "+want+".\n") {
 			t.Errorf("status and networks should both say %q:\n%s", want, &b)
 		}
 	}
 }
 
-// TestEndpointOrder: containers are listed by network, host, name and address.
+// TestEndpointOrder checks that endpoints are sorted by network, host, name and address.
 func TestEndpointOrder(t *testing.T) {
 	ip := netip.MustParseAddr
 	var b bytes.Buffer
@@ -305,20 +307,21 @@ func TestEndpointOrder(t *testing.T) {
 	}
 }
 
-// TestRenderDoctor: faults come whole, with colour on a screen alone; what is well takes a line.
+// TestRenderDoctor checks that faults are printed in full, that colors appear only on a terminal, and that passed
+// checks share one line.
 func TestRenderDoctor(t *testing.T) {
 	well := doctorResult{Report: doctor.Report{Well: true, Findings: []doctor.Finding{
-		{Group: "names", Level: doctor.NotChecked, Cause: "whether containers find names", Remedy: "that needs one that runs in a network of isthmus"},
-		{Group: "plugin", Level: doctor.OK, Cause: "isthmus v1 runs as host1"},
-		{Group: "kernel", Level: doctor.OK, Cause: "the kernel has all that isthmus can use"},
-		{Group: "kernel", Level: doctor.OK, Cause: "eth0 forwards packets of containers"},
+		{Group: "names", Level: doctor.NotChecked, Cause: "DNS in containers", Remedy: "This check needs a running container on an isthmus network."},
+		{Group: "plugin", Level: doctor.OK, Cause: "Version v1 of isthmus is running as host host1."},
+		{Group: "kernel", Level: doctor.OK, Cause: "The kernel supports all features that isthmus can use."},
+		{Group: "kernel", Level: doctor.OK, Cause: "Interface eth0 forwards container traffic."},
 	}}}
 	sick := doctorResult{Report: doctor.Report{Findings: append([]doctor.Finding{
-		{Group: "kernel", Level: doctor.Fault, Code: problem.ForwardOff, Cause: "this host does not forward packets, so that containers get no answers from outside", Remedy: "run `sysctl -w net.ipv4.ip_forward=1`, and see what in /etc/sysctl.d switched it off"},
+		{Group: "kernel", Level: doctor.Fault, Code: problem.ForwardOff, Cause: "Containers get no replies from external networks: net.ipv4.ip_forward is 0.", Remedy: "Run `sysctl -w net.ipv4.ip_forward=1`, and check whether a file in /etc/sysctl.d disables forwarding."},
 		{Group: "state", Level: doctor.Warning, Cause: "5 MB are left on the disk\x1b[2J", Remedy: "free some space there"},
 	}, slices.DeleteFunc(slices.Clone(well.Findings), func(f doctor.Finding) bool { return f.Group == "kernel" })...)}}
 	bundled := well
-	bundled.Bundle = []doctor.BundleFile{{Name: "doctor.json", What: "what the checks found"}, {Name: "log.txt", What: "the newest 7 lines that the plugin logged"}}
+	bundled.Bundle = []doctor.BundleFile{{Name: "doctor.json", What: "results of the checks"}, {Name: "log.txt", What: "the last 7 lines of the plugin's log"}}
 	t.Setenv("TERM", "xterm")
 	var b strings.Builder
 	for _, tt := range []struct {
@@ -330,10 +333,10 @@ func TestRenderDoctor(t *testing.T) {
 		bundle  string
 	}{
 		{title: "screen", e: sick, columns: 80},
-		{title: "without colour", e: sick, columns: 80, noColor: "1"},
+		{title: "without color", e: sick, columns: 80, noColor: "1"},
 		{title: "all", e: sick, columns: 80, noColor: "1", all: true},
 		{title: "file", e: sick},
-		{title: "well", e: well, columns: 80, noColor: "1"},
+		{title: "healthy", e: well, columns: 80, noColor: "1"},
 		{title: "bundle", e: bundled, bundle: "bug.tar.gz"},
 	} {
 		t.Setenv("NO_COLOR", tt.noColor)
@@ -349,7 +352,7 @@ func TestRenderDoctor(t *testing.T) {
 	golden(t, "doctor", b.String())
 }
 
-// sampleTrace ends at the fourth hop. Somebody gave a container a name that a terminal would obey.
+// sampleTrace returns a trace that fails at the fourth hop. One container name contains a terminal escape sequence.
 func sampleTrace() report.Trace {
 	hop := func(host, kind, text string) driver.TraceHop {
 		return driver.TraceHop{Host: host, Kind: kind, Text: text}
@@ -371,8 +374,9 @@ func sampleTrace() report.Trace {
 	return t
 }
 
-// TestTraceStandsOut: on a terminal, the wrong hop has a colour, unless the user wants none. All fits 80 columns.
-func TestTraceStandsOut(t *testing.T) {
+// TestTraceHighlightsFault checks that the faulty hop is colored on a terminal unless NO_COLOR is set, and that the
+// output is wrapped to 80 columns.
+func TestTraceHighlightsFault(t *testing.T) {
 	for _, none := range []string{"", "1"} {
 		t.Setenv("NO_COLOR", none)
 		var b bytes.Buffer
@@ -381,7 +385,7 @@ func TestTraceStandsOut(t *testing.T) {
 			t.Errorf("with NO_COLOR=%q: %q", none, b.String())
 		}
 		if strings.Contains(b.String(), "\x1b[2J") {
-			t.Errorf("a name commands the terminal: %q", b.String())
+			t.Errorf("an escape sequence in a name was not quoted: %q", b.String())
 		}
 		for line := range strings.Lines(b.String()) {
 			if len(strings.TrimPrefix(line, "\x1b[31m")) > 85 {
@@ -391,7 +395,7 @@ func TestTraceStandsOut(t *testing.T) {
 	}
 }
 
-func TestMoment(t *testing.T) {
+func TestParseSince(t *testing.T) {
 	now := time.Date(2026, 3, 4, 12, 0, 0, 0, time.FixedZone("", 3600))
 	for text, want := range map[string]string{
 		"1h": "2026-03-04T11:00:00+01:00", "90m": "2026-03-04T10:30:00+01:00", "11:30": "2026-03-04T11:30:00+01:00", "23:59:58": "2026-03-03T23:59:58+01:00",
@@ -405,7 +409,8 @@ func TestMoment(t *testing.T) {
 	}
 }
 
-// TestRenderEvent: a screen shows colours and folds what is long; scripts get a line each; nobody's text commands the terminal.
+// TestRenderEvent checks that events are colored and wrapped on a terminal, that other output has one line per event,
+// and that escape sequences are quoted.
 func TestRenderEvent(t *testing.T) {
 	t.Setenv("TERM", "xterm")
 	t.Setenv("NO_COLOR", "")
@@ -418,7 +423,7 @@ func TestRenderEvent(t *testing.T) {
 	for _, tt := range []struct {
 		event report.Event
 		width int
-		plain string // NO_COLOR
+		plain string // value of NO_COLOR
 		want  string
 	}{
 		{long, 80, "", "\x1b[31mJan  2 03:04:05 network 10.1.0.0/16: no VXLAN packets of host2 (192.0.2.2:7950)\n                arrive here: containers of the two do not reach each other\x1b[0m\n"},

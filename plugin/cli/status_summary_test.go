@@ -44,7 +44,7 @@ func withRouting(s report.Status) report.Status {
 	return s
 }
 
-// withOutage fails every second host, with one problem for each.
+// withOutage marks every second host as failed, with one problem for each.
 func withOutage(s report.Status) report.Status {
 	for i := 1; i < len(s.Members); i += 2 {
 		s.Members[i].State = cluster.Failed

@@ -8,7 +8,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/engine"
 )
 
-// natRules is a host that has no masquerade rule at all.
+// natRules is a NATReader for a host that has no masquerade rules.
 type natRules struct{}
 
 func (natRules) LacksMasquerade(context.Context, string, netip.Prefix) (bool, error) {

@@ -11,27 +11,28 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-// What each fault is judged to be is in the table of plugin/doctor, which has these among its own.
+// The evaluation of individual faults is tested by TestExamine in plugin/doctor.
 
-type counting struct {
+type countingKernel struct {
 	natRules
 	health kernel.Health
-	looks  int
+	checks int
 }
 
-func (c *counting) Examine(context.Context, string) (kernel.Health, error) {
-	c.looks++
+func (c *countingKernel) Examine(context.Context, string) (kernel.Health, error) {
+	c.checks++
 	return c.health, nil
 }
 
-// TestWatch: a host that is well is looked at seldom, a fault shows within 15 s, and its end within one.
-func TestWatch(t *testing.T) {
-	k, now := &counting{}, time.Unix(0, 0)
+// TestCheckerCachesResults checks that a healthy host is inspected rarely, that a fault appears within 15 seconds, and
+// that it clears within one second.
+func TestCheckerCachesResults(t *testing.T) {
+	k, now := &countingKernel{}, time.Unix(0, 0)
 	w := Watch{Kernel: k, Networks: func() []engine.Network { return nil }, State: t.TempDir()}
 	for i, step := range []struct {
-		after           time.Duration
-		off             string
-		problems, looks int
+		after            time.Duration
+		off              string
+		problems, checks int
 	}{
 		{0, "", 0, 1},
 		{14 * time.Second, "net.ipv4.ip_forward", 0, 1},
@@ -41,14 +42,14 @@ func TestWatch(t *testing.T) {
 		{10 * time.Second, "", 0, 3},
 	} {
 		now, k.health.NotForwarding = now.Add(step.after), step.off
-		if got := w.Problems(now, &report.Status{}); len(got) != step.problems || k.looks != step.looks {
-			t.Errorf("step %d: %v after %d looks", i, got, k.looks)
+		if got := w.Problems(now, &report.Status{}); len(got) != step.problems || k.checks != step.checks {
+			t.Errorf("step %d: %v after %d checks", i, got, k.checks)
 		}
 	}
 }
 
-// TestTryDisk leaves nothing behind, and says why it cannot write.
-func TestTryDisk(t *testing.T) {
+// TestCheckDiskWithWrite checks that the test write leaves no file behind, and that a failed write is reported.
+func TestCheckDiskWithWrite(t *testing.T) {
 	dir := t.TempDir()
 	d := CheckDiskWithWrite(dir)
 	if left, _ := os.ReadDir(dir); d.Unwritable != nil || d.Free == 0 || len(left) > 0 {

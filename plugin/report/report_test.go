@@ -11,7 +11,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// TestPathProblems: a cause is one line, for however many hosts.
+// TestPathProblems checks that each cause is reported once, however many hosts it affects.
 func TestPathProblems(t *testing.T) {
 	here := Here{Addr: netip.MustParseAddr("10.0.0.1"), Link: "eth0", VXLAN: 8475}
 	paths := func(by string, faulty func(i int) bool, set func(*PathStatus)) (out []PathStatus) {
@@ -30,7 +30,7 @@ func TestPathProblems(t *testing.T) {
 	}
 	fault := func(f string) func(*PathStatus) { return func(p *PathStatus) { p.Fault = f } }
 	silent := func(p *PathStatus) { p.Fault, p.Silent = "cut", true }
-	const let = "see `nft list ruleset | grep -E 'table|chain|drop|reject'` on both ends, and let "
+	const allow = "Check the firewall on both ends with `nft list ruleset | grep -E 'table|chain|drop|reject'`, and allow "
 	rack := func(i int) bool { return i/20 == 1 }
 	only := func(hosts ...int) func(int) bool { return func(i int) bool { return slices.Contains(hosts, i) } }
 	for _, c := range []struct {
@@ -38,31 +38,33 @@ func TestPathProblems(t *testing.T) {
 		paths []PathStatus
 		want  []string
 	}{
-		{"all is well", paths("vxlan", only(), nil), nil},
-		{"narrow is the driver's to report", paths("vxlan", rack, fault("narrow")), nil},
+		{"healthy", paths("vxlan", only(), nil), nil},
+		{"a low path MTU is left to the driver", paths("vxlan", rack, fault("narrow")), nil},
 		{"one host", paths("vxlan", only(3), silent), []string{
-			"containers here do not reach those on host1-4: no packet of this host is answered from there: " + let + "UDP port 7950 pass between 10.0.0.1 and 10.0.1.4",
+			"Local containers cannot reach containers on host1-4: no packet from this host gets a reply. " + allow + "UDP port 7950 between 10.0.0.1 and 10.0.1.4.",
 		}},
-		{"a rack, by two tunnels", append(paths("vxlan", rack, silent), paths("wireguard", rack, silent)...), []string{
-			"containers here do not reach those on host2-1, host2-2, host2-3, host2-4, host2-5 and 15 others: no packet of this host is answered from there: " +
-				let + "UDP port 7950 pass between 10.0.0.1 and 10.0.2.0/27",
+		{"one rack with two tunnel types", append(paths("vxlan", rack, silent), paths("wireguard", rack, silent)...), []string{
+			"Local containers cannot reach containers on host2-1, host2-2, host2-3, host2-4, host2-5 and 15 others: no packet from this host gets a reply. " +
+				allow + "UDP port 7950 between 10.0.0.1 and 10.0.2.0/27.",
 		}},
-		{"two hosts apart", paths("gre", only(1, 45), fault("cut-in")), []string{
-			"containers here do not reach those on host1-2, host3-6: no GRE packet from there arrives here: " + let + "IP protocol 47 (GRE) pass between 10.0.0.1 and 10.0.1.2, 10.0.3.6",
+		{"two hosts in different racks", paths("gre", only(1, 45), fault("cut-in")), []string{
+			"Local containers cannot reach containers on host1-2, host3-6: GRE packets sent to this host do not arrive. " + allow + "IP protocol 47 (GRE) between 10.0.0.1 and 10.0.1.2, 10.0.3.6.",
 		}},
 		{"two causes", append(paths("vxlan", only(1), fault("cut")), paths("wireguard", only(1), fault("cut"))...), []string{
-			"containers here do not reach those on host1-2: no VXLAN packet from here arrives there: " + let + "UDP port 8475 pass between 10.0.0.1 and 10.0.1.2",
-			"containers here do not reach those on host1-2: no encrypted packet is answered from there: " + let + "UDP port 8476 pass between 10.0.0.1 and 10.0.1.2",
+			"Local containers cannot reach containers on host1-2: VXLAN packets sent by this host do not arrive. " + allow + "UDP port 8475 between 10.0.0.1 and 10.0.1.2.",
+			"Local containers cannot reach containers on host1-2: WireGuard probes get no reply. " + allow + "UDP port 8476 between 10.0.0.1 and 10.0.1.2.",
 		}},
 		{"loss", paths("vxlan", only(1), fault("loss")), []string{
-			"connections to containers on host1-2 are slow: some packets get lost on the way: run `ip -s link show dev eth0` on both ends: errors mean a bad cable or port, drops a full link",
+			"Connections to containers on host1-2 are slow because of packet loss. " +
+				"Run `ip -s link show dev eth0` on both ends. Errors indicate a bad cable or port, and drops indicate a saturated link.",
 		}},
 		{"offload", paths("vxlan", only(1), fault("offload")), []string{
-			"connections to containers on host1-2 hang: the NIC damages long packets in tunnels: " +
-				"run `ethtool -K eth0 tx-udp_tnl-segmentation off tx-udp_tnl-csum-segmentation off` here, and at each boot",
+			"Connections to containers on host1-2 hang: the NIC's offloading corrupts large tunnel packets. " +
+				"Run `ethtool -K eth0 tx-udp_tnl-segmentation off tx-udp_tnl-csum-segmentation off` on this host, and again at every boot.",
 		}},
 		{"detour", paths("vxlan", only(1), func(p *PathStatus) { p.Fault, p.Silent, p.From = "detour", true, netip.MustParseAddr("192.0.2.1") }), []string{
-			"containers here do not reach those on host1-2: answers come from 192.0.2.1, and are dropped: have no router and no rule of NAT translate addresses between 10.0.0.1 and 10.0.1.2",
+			"Local containers cannot reach containers on host1-2: replies arrive from the unexpected address 192.0.2.1 and are dropped. " +
+				"Make sure that no router or NAT rule translates addresses between 10.0.0.1 and 10.0.1.2.",
 		}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -77,9 +79,9 @@ func TestPathProblems(t *testing.T) {
 	}
 }
 
-// TestFormerSelves: a host that was installed anew is told what frees what it
-// held before.
-func TestFormerSelves(t *testing.T) {
+// TestReplacedHosts checks that a reinstalled host reports the command that releases the blocks of its previous
+// identity.
+func TestReplacedHosts(t *testing.T) {
 	r := &cluster.Registry{
 		Hosts: map[cluster.HostID]cluster.Host{
 			"old":   {ID: "old", Name: "web-old", Replaced: "self"},
@@ -96,8 +98,9 @@ func TestFormerSelves(t *testing.T) {
 	}
 }
 
-// TestNamesakes: two members of one name are told apart, and a former self or a removed host is none of them.
-func TestNamesakes(t *testing.T) {
+// TestDuplicateNames checks that members with the same name are listed by ID, and that previous identities and removed
+// hosts are ignored.
+func TestDuplicateNames(t *testing.T) {
 	r := &cluster.Registry{Hosts: map[cluster.HostID]cluster.Host{
 		"aaaaaaaa11": {ID: "aaaaaaaa11", Name: "web"}, "bbbbbbbb22": {ID: "bbbbbbbb22", Name: "db"},
 		"cccccccc33": {ID: "cccccccc33", Name: "web", Tombstone: true}, "dddddddd44": {ID: "dddddddd44", Name: "db-dddddddd", Replaced: "bbbbbbbb22"},
@@ -109,7 +112,7 @@ func TestNamesakes(t *testing.T) {
 		member("aaaaaaaa11", "10.0.0.1", "web"), member("bbbbbbbb22", "10.0.0.2", "db"), member("cccccccc33", "10.0.0.3", "web"), member("dddddddd44", "10.0.0.2", "db"),
 	}
 	if got := Namesakes(r, members); len(got) != 0 {
-		t.Errorf("all have names of their own: %+v", got)
+		t.Errorf("unique names were reported as duplicates: %+v", got)
 	}
 	members[1].Info.Name = "web"
 	got := Namesakes(r, members)
