@@ -269,7 +269,7 @@ func confirm(cmd *cobra.Command, question string) bool {
 	typed := make(chan string, 1)
 	go func() { // Ctrl-C does not interrupt a blocked read.
 		var line string
-		for b := make([]byte, 1); !strings.HasSuffix(line, "\n"); line += string(b) { // A buffer would swallow the next answer.
+		for b := make([]byte, 1); !strings.HasSuffix(line, "\n"); line += string(b) { // Read byte by byte, because a buffered read would consume the next answer.
 			if _, err := io.ReadFull(cmd.InOrStdin(), b); err != nil {
 				break
 			}

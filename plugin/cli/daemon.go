@@ -181,7 +181,7 @@ func (d *daemon) stop(ctx context.Context, docker *engine.Client) (err error) {
 	switch {
 	case d.managed():
 		err = docker.DisablePlugin(ctx, d.plugin.ID)
-		if now, unknown := docker.Plugin(ctx, d.plugin.ID); unknown == nil && !now.Enabled { // Docker refuses to disable it twice.
+		if now, unknown := docker.Plugin(ctx, d.plugin.ID); unknown == nil && !now.Enabled { // Docker returns an error if the plugin is already disabled.
 			err = nil
 		}
 	case d.unit != "":
@@ -207,7 +207,7 @@ func (d *daemon) terminate(ctx context.Context) error {
 	if !poll(ctx, 30*time.Second, func() bool { return !disk.Exists(d.process.Path("exe")) }) { // A zombie has no executable.
 		return errors.New("the process is still running; stop it yourself")
 	}
-	const restartDelay = 2 * time.Second // Common supervisors wait up to one second.
+	const restartDelay = 2 * time.Second // Common supervisors restart a process within one second.
 	if poll(ctx, restartDelay, func() bool { return slices.Contains(listening(ctx, d.socket), d.socket) }) {
 		return errors.New("a supervisor restarted the process; turn off its automatic restart")
 	}

@@ -47,10 +47,10 @@ func renderNetworks(w io.Writer, networks []driver.NetworkStatus) {
 	for _, n := range networks {
 		rows = append(rows, []string{
 			report.PoolsText(n.Pools), n.Mode, viaText(n), n.Attach, fmt.Sprint(n.MTU), n.Gateway,
-			strings.Join(n.Hosts, ","), fmt.Sprint(n.Local), fmt.Sprint(n.Remote), dockerText(n),
+			strings.Join(n.Hosts, ","), fmt.Sprintf("%d+%d", n.Local, n.Remote), dockerText(n),
 		})
 	}
-	table(w, "No networks.", "NETWORK MODE VIA ATTACH MTU GATEWAY HOSTS LOCAL REMOTE NAME", rows)
+	table(w, "No networks.", "NETWORK MODE VIA ATTACH MTU GATEWAY HOSTS LOCAL+REMOTE NAME", rows)
 }
 
 // dockerText returns the Docker names of a network. If a name is unknown, it uses the short ID, as in docker network
@@ -127,7 +127,7 @@ func renderNetworkDetails(w io.Writer, networks []driver.NetworkStatus) {
 	}
 	for _, n := range networks {
 		if len(n.Host) > 0 {
-			paragraph(w, "", "This host has the address %s in %s.", addrsText(n.Host), report.PoolsText(n.Pools))
+			paragraph(w, "", "This host has %s in %s.", addrsText(n.Host), report.PoolsText(n.Pools))
 		}
 		if n.Others != "" {
 			paragraph(w, "", "Network %s may include external VTEPs. Any device that sends to its VXLAN can reach its containers.", report.PoolsText(n.Pools))

@@ -71,7 +71,7 @@ func sampleStatus() report.Status {
 			Mode: "vxlan", VNI: 4096, Attach: "macvlan", MTU: 1450, Gateway: "docker", Hosts: []string{"host1", "host2"}, Local: 2, Remote: 1,
 			Problems: []problem.Problem{trouble},
 		}},
-		Problems: []problem.Problem{trouble, {Cause: "host host2 does not answer"}},
+		Problems: []problem.Problem{trouble, {Cause: "host host2 does not answer"}}, // The second is from an earlier release.
 	}
 }
 
@@ -312,7 +312,7 @@ func TestEndpointOrder(t *testing.T) {
 func TestRenderDoctor(t *testing.T) {
 	well := doctorResult{Report: doctor.Report{Well: true, Findings: []doctor.Finding{
 		{Group: "names", Level: doctor.NotChecked, Cause: "DNS in containers", Remedy: "This check needs a running container on an isthmus network."},
-		{Group: "plugin", Level: doctor.OK, Cause: "Version v1 of isthmus is running as host host1."},
+		{Group: "plugin", Level: doctor.OK, Cause: "The plugin is running (isthmus v1 on host1)."},
 		{Group: "kernel", Level: doctor.OK, Cause: "The kernel supports all features that isthmus can use."},
 		{Group: "kernel", Level: doctor.OK, Cause: "Interface eth0 forwards container traffic."},
 	}}}
@@ -360,10 +360,10 @@ func sampleTrace() report.Trace {
 	t := report.Trace{
 		From: report.TraceEnd{Name: "web", Addr: "10.32.0.2", Host: "host1"}, To: report.TraceEnd{Name: "db\x1b[2J", Addr: "10.32.0.9", Host: "host2"},
 		Hops: []driver.TraceHop{
-			hop("host1", "name", "db is 10.32.0.9, says isthmus"),
+			hop("host1", "name", "db resolves to 10.32.0.9 (answered by isthmus)"),
 			hop("host1", "container", "web, 10.32.0.2 on eth0, MTU 1450"),
 			hop("host1", "vxlan", "is-v4096, VNI 4096, MTU 1450"),
-			hop("host1", "fdb", "02:42:0a:20:00:09 is behind 192.0.2.2"),
+			hop("host1", "fdb", "02:42:0a:20:00:09 via 192.0.2.2"),
 			hop("host1", "underlay", "eth0 to 192.0.2.2, MTU 1500"),
 			hop("host2", "container", "db\x1b[2J, 10.32.0.9 on eth0, MTU 1450"),
 		},

@@ -41,7 +41,7 @@ func renderStatus(w io.Writer, s report.Status) {
 		return bytes.Count(trial.Bytes(), []byte("\n")) <= statusLines
 	}
 	level := complete
-	for level < briefRouting && !(fits(level, 0) && fits(level, columns(w))) { // Wrapping large tables is slow, so it comes second.
+	for level < briefRouting && !(fits(level, 0) && fits(level, columns(w))) { // Wrapping large tables is slow, so the unwrapped size is checked first.
 		level++
 	}
 	var omitted string

@@ -245,13 +245,13 @@ func (u *uninstallation) askConsent(cmd *cobra.Command) error {
 
 // remove makes the changes. obstacle is why the host cannot leave the cluster, or nil.
 func (u *uninstallation) remove(ctx context.Context, obstacle error) error {
-	if _, err := u.unusedNetworks(ctx); err != nil { // The questions may have taken a while.
+	if _, err := u.unusedNetworks(ctx); err != nil { // A container may have been attached while the user answered the questions.
 		return err
 	}
 	if err := u.removeNetworks(ctx, localNetwork); err != nil {
 		return err
 	}
-	for _, d := range u.daemons { // A duplicate would take over the ports of the member, and join the cluster.
+	for _, d := range u.daemons { // Stop duplicates first, or one would take over the member's ports and join the cluster.
 		if d != u.member {
 			if err := u.shutDown(ctx, d); err != nil {
 				return err
@@ -276,8 +276,8 @@ func (u *uninstallation) remove(ctx context.Context, obstacle error) error {
 	if err := u.clear(ctx); err != nil {
 		return err
 	}
-	// Shared networks are left only if the host could not leave. The state must be gone before they are removed: a plugin that
-	// started with it would notice the removal, and repeat it on all hosts.
+	// Networks with everywhere=on remain only if the host could not leave the cluster. Remove them only after the state
+	// is deleted, because a plugin that started with that state would notice the removal and repeat it on all hosts.
 	if err := u.removeNetworks(ctx, localNetwork, sharedNetwork, configNetwork); err != nil {
 		return err
 	}

@@ -113,7 +113,8 @@ func (u *uninstallation) prepareLeave(ctx context.Context) (obstacle error) {
 	return obstacle
 }
 
-// leave takes the host out of the cluster. With --force, a failure only results in advice for the other hosts.
+// leave removes the host from the cluster. With --force, a failure is not an error, and only adds a note on how to
+// clean up on the other hosts.
 func (u *uninstallation) leave(ctx context.Context, obstacle error) error {
 	s, _ := u.member.status(ctx)
 	if removedFromCluster(s) {
@@ -163,7 +164,8 @@ func (u *uninstallation) forgetOrphans(ctx context.Context, plugin *Client) erro
 			if slices.ContainsFunc(present, func(p engine.Network) bool { return p.ID == id }) {
 				continue
 			}
-			// A failure is harmless if the plugin has just dropped the network itself. Otherwise leaving reports the network.
+			// A failure is harmless if the plugin has just removed the network itself. Otherwise the leave request
+			// fails and names the network.
 			_ = plugin.Post(ctx, "networks/forget", report.ForgetRequest{What: id}, new(report.Forgotten))
 		}
 	}

@@ -339,7 +339,7 @@ func plugin(f Facts) []Finding {
 	case f.Status != nil && len(f.MissingCapabilities) > 0:
 		p = problem.New(problem.NotGranted, problem.Facts{Seen: strings.Join(f.MissingCapabilities, ", ")})
 	case f.Status != nil:
-		return passed(groupPlugin, fmt.Sprintf("Version %s of isthmus is running as host %s.", f.Status.Version, f.Status.Name))
+		return passed(groupPlugin, fmt.Sprintf("The plugin is running (isthmus %s on %s).", f.Status.Version, f.Status.Name))
 	case !f.Root:
 		return unchecked(f, groupPlugin, "plugin status", needsRoot)
 	case f.Service != "" && f.Service != "active":
