@@ -14,8 +14,8 @@ import (
 // them.
 func (s *server) addAPI(mux *http.ServeMux) {
 	s.addReports(mux)
-	s.addLeaving(mux)
-	s.addRescues(mux)
+	s.addLeaveHandlers(mux)
+	s.addRecoveryHandlers(mux)
 	s.addRotation(mux)
 	mux.HandleFunc("POST "+report.Path+"adopt", post(s, 15*time.Second, withInstance((*instance).adopt)))
 	mux.HandleFunc("POST "+report.Path+"trace", post(s, 15*time.Second, withInstance(func(n *instance, ctx context.Context, req report.TraceRequest) (report.Trace, error) {
@@ -26,9 +26,9 @@ func (s *server) addAPI(mux *http.ServeMux) {
 
 // post returns an HTTP handler for a POST request. The handler decodes the JSON body, calls fn with the given timeout,
 // and encodes the result.
-func post[Req, Resp any](s *server, bound time.Duration, fn func(*server, context.Context, Req) (Resp, error)) http.HandlerFunc {
+func post[Req, Resp any](s *server, timeout time.Duration, fn func(*server, context.Context, Req) (Resp, error)) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
-		ctx, cancel := context.WithTimeout(r.Context(), bound)
+		ctx, cancel := context.WithTimeout(r.Context(), timeout)
 		defer cancel()
 		body, err := io.ReadAll(io.LimitReader(r.Body, maxBody))
 		var req *Req

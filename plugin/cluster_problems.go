@@ -23,42 +23,42 @@ import (
 
 // clusterProblems returns the problems that prevent communication between this host and the other hosts.
 func (n *instance) clusterProblems(st report.Status) []problem.Problem {
-	return append(n.rival.Problems(), n.clusterFacts(st.Ledger, st.Members, n.lookout.Signs()).problems()...)
+	return append(n.duplicateDetector.Problems(), n.clusterFacts(st.Ledger, st.Members, n.liveness.Signs()).problems()...)
 }
 
 // clusterFacts is a snapshot of what this host knows about its connectivity to the cluster. Its methods are pure
 // functions of the snapshot.
 type clusterFacts struct {
-	self     cluster.HostID
-	name     string
-	port     uint16
-	key      keyPlace
-	own      []problem.Problem // problems with the underlay interface or address
-	registry *cluster.Registry
-	ledger   ledger.Status
-	members  []cluster.Member
-	expected []cluster.Member // the members that should be responding
-	unheard  bool             // several members are expected, and none responds
-	signs    underlay.Signs
-	gossip   gossip.Trouble
-	refusals []transport.Refusal
+	self          cluster.HostID
+	name          string
+	port          uint16
+	key           keyLocation
+	localProblems []problem.Problem // problems with the underlay interface or address
+	state         *cluster.Registry
+	ledger        ledger.Status
+	members       []cluster.Member
+	expected      []cluster.Member // the members that should be responding
+	noneResponds  bool             // several members are expected, and none responds
+	liveness      underlay.Signs
+	gossip        gossip.Trouble
+	refusals      []transport.Refusal
 }
 
-func (n *instance) clusterFacts(st ledger.Status, members []cluster.Member, signs underlay.Signs) clusterFacts {
-	expected := n.expected(members)
+func (n *instance) clusterFacts(st ledger.Status, members []cluster.Member, results underlay.Signs) clusterFacts {
+	expected := n.expectedMembers(members)
 	return clusterFacts{
-		self: n.id, name: n.cfg.Name, port: n.cfg.GossipPort, key: n.keyPlace(), own: n.linkProblems(),
-		registry: n.ledger.Registry(), ledger: st, members: members, expected: expected, unheard: n.paths.Alone(expected, time.Now()),
-		signs: signs, gossip: n.gossip.Trouble(), refusals: n.transport.Refusals(),
+		self: n.id, name: n.cfg.Name, port: n.cfg.GossipPort, key: n.keyLocation(), localProblems: n.linkProblems(),
+		state: n.ledger.Registry(), ledger: st, members: members, expected: expected, noneResponds: n.paths.Alone(expected, time.Now()),
+		liveness: results, gossip: n.gossip.Trouble(), refusals: n.transport.Refusals(),
 	}
 }
 
 // expectedMembers returns the other members that should be responding.
-func (n *instance) expected(members []cluster.Member) []cluster.Member {
-	registry := n.ledger.Registry()
+func (n *instance) expectedMembers(members []cluster.Member) []cluster.Member {
+	state := n.ledger.Registry()
 	return slices.DeleteFunc(slices.Clone(members), func(m cluster.Member) bool {
 		return m.ID == n.id || m.State == cluster.Left || m.State == cluster.Waiting ||
-			registry.Hosts[m.ID].Replaced != "" // the host that replaced it reports the leftovers
+			state.Hosts[m.ID].Replaced != "" // the host that replaced it reports the leftovers
 	})
 }
 
@@ -84,35 +84,35 @@ func (n *instance) linkProblems() (out []problem.Problem) {
 }
 
 // probeHosts runs a fresh liveness check on the given hosts.
-func (n *instance) askHosts(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort) underlay.Signs {
-	return underlay.Asker{Kernel: n.kernel, Instance: underlaid{n}, Log: n.logOf("lookout")}.Ask(ctx, hosts)
+func (n *instance) probeHosts(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort) underlay.Signs {
+	return underlay.Asker{Kernel: n.kernel, Instance: underlayAdapter{n}, Log: n.componentLog("lookout")}.Ask(ctx, hosts)
 }
 
 // livenessAdapter exposes the instance to the liveness monitor, underlay.Lookout.
-type forLookout struct{ *instance }
+type livenessAdapter struct{ *instance }
 
 // Ask probes the hosts. While the underlay interface has a problem it returns no results, because they would say
 // nothing about the hosts and would linger after the interface has recovered.
-func (n forLookout) Ask(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort) underlay.Signs {
+func (n livenessAdapter) Ask(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort) underlay.Signs {
 	if len(n.linkProblems()) == 0 {
-		if signs := n.askHosts(ctx, hosts); len(n.linkProblems()) == 0 {
-			return signs
+		if results := n.probeHosts(ctx, hosts); len(n.linkProblems()) == 0 {
+			return results
 		}
 	}
 	return underlay.Signs{}
 }
 
 // Found records whether the liveness results show that this host itself is isolated.
-func (n forLookout) Found(signs underlay.Signs) {
-	n.wasCutOff.Store(len(n.clusterFacts(ledger.Status{}, n.gossip.Members(), signs).lostOthers()) > 0)
+func (n livenessAdapter) Found(results underlay.Signs) {
+	n.wasIsolated.Store(len(n.clusterFacts(ledger.Status{}, n.gossip.Members(), results).isolationProblems()) > 0)
 }
 
-func (n *instance) runLookout(ctx context.Context) error {
-	return n.lookout.Run(ctx, n.gossip.Subscribe(), n.ledger.Subscribe())
+func (n *instance) runLivenessChecks(ctx context.Context) error {
+	return n.liveness.Run(ctx, n.gossip.Subscribe(), n.ledger.Subscribe())
 }
 
 // Missed returns the hosts that are not responding, with their last known addresses.
-func (n forLookout) Missed(doubted []cluster.HostID) map[cluster.HostID]netip.AddrPort {
+func (n livenessAdapter) Missed(suspected []cluster.HostID) map[cluster.HostID]netip.AddrPort {
 	out := map[cluster.HostID]netip.AddrPort{}
 	if st := n.ledger.Status(); st.Trouble == ledger.NoQuorum {
 		for _, v := range st.Missing() {
@@ -120,8 +120,8 @@ func (n forLookout) Missed(doubted []cluster.HostID) map[cluster.HostID]netip.Ad
 		}
 		delete(out, n.id)
 	}
-	for _, m := range n.expected(n.gossip.Members()) {
-		if _, votes := out[m.ID]; m.Address.IsValid() && (votes || m.State == cluster.Failed || slices.Contains(doubted, m.ID)) {
+	for _, m := range n.expectedMembers(n.gossip.Members()) {
+		if _, votes := out[m.ID]; m.Address.IsValid() && (votes || m.State == cluster.Failed || slices.Contains(suspected, m.ID)) {
 			out[m.ID] = m.Address
 		}
 	}
@@ -132,46 +132,46 @@ func (n forLookout) Missed(doubted []cluster.HostID) map[cluster.HostID]netip.Ad
 // The result goes into an error that the driver may be waiting for, so mayBeLost uses the latest liveness results
 // instead of probing.
 func (n *instance) mayBeLost(voters []cluster.HostID) bool {
-	signs := n.lookout.Signs()
-	return !n.wasCutOff.Load() && len(n.linkProblems()) == 0 && !slices.ContainsFunc(voters, func(id cluster.HostID) bool {
-		sign, asked := signs.Hosts[id]
-		return !asked || sign.NoWay()
+	results := n.liveness.Signs()
+	return !n.wasIsolated.Load() && len(n.linkProblems()) == 0 && !slices.ContainsFunc(voters, func(id cluster.HostID) bool {
+		result, probed := results.Hosts[id]
+		return !probed || result.NoWay()
 	})
 }
 
 func (s clusterFacts) problems() []problem.Problem {
 	switch s.ledger.Refused { // these two cause all other problems
 	case cluster.Forgotten:
-		return append(s.own, problem.New(problem.Removed, problem.Facts{Seen: s.ledger.Seen}))
+		return append(s.localProblems, problem.New(problem.Removed, problem.Facts{Seen: s.ledger.Seen}))
 	case cluster.Clone:
-		return append(s.own, problem.New(problem.Copied, problem.Facts{Seen: s.ledger.Seen}))
+		return append(s.localProblems, problem.New(problem.Copied, problem.Facts{Seen: s.ledger.Seen}))
 	}
-	cut, routes, refusals := s.lostOthers(), s.routeProblems(), s.refusalProblems()
-	out := slices.Concat(cut, routes, refusals, s.hostProblems(slices.Concat(routes, refusals)), s.registryProblems(len(cut) > 0), s.lagProblems())
+	isolation, routes, refusals := s.isolationProblems(), s.routeProblems(), s.refusalProblems()
+	out := slices.Concat(isolation, routes, refusals, s.hostProblems(slices.Concat(routes, refusals)), s.clusterStateProblems(len(isolation) > 0), s.lagProblems())
 	if s.gossip.Alone != nil && len(s.expected) == 0 && len(refusals) == 0 {
 		out = append(out, problem.New(problem.JoinSilent, problem.Facts{Seen: s.gossip.Alone.Error()}))
 	}
-	out = append(out, report.ReplacedHosts(s.registry, s.self)...)
-	return append(out, report.Namesakes(s.registry, s.members)...)
+	out = append(out, report.ReplacedHosts(s.state, s.self)...)
+	return append(out, report.Namesakes(s.state, s.members)...)
 }
 
 // livenessOf returns the liveness result for m. It reports false if there is none, or if gossip has seen m come back
 // since the check.
-func (s clusterFacts) sign(m cluster.Member) (underlay.Sign, bool) {
-	sign, ok := s.signs.Hosts[m.ID]
-	if !ok || m.State == cluster.Alive && m.Since.After(sign.At) {
+func (s clusterFacts) livenessOf(m cluster.Member) (underlay.Sign, bool) {
+	result, ok := s.liveness.Hosts[m.ID]
+	if !ok || m.State == cluster.Alive && m.Since.After(result.At) {
 		return underlay.Sign{}, false
 	}
-	return sign, true
+	return result, true
 }
 
 // isolationProblems returns the problems that show that this host, and not the other hosts, has lost connectivity.
-func (s clusterFacts) lostOthers() []problem.Problem {
-	out := slices.Clone(s.own)
-	if router := s.silentRouter(); router.IP.IsValid() {
+func (s clusterFacts) isolationProblems() []problem.Problem {
+	out := slices.Clone(s.localProblems)
+	if router := s.unresponsiveRouter(); router.IP.IsValid() {
 		out = append(out, problem.New(problem.RouterSilent, problem.Facts{Link: router.Dev, Address: router.IP.String()}))
 	}
-	if s.alone() {
+	if s.isolated() {
 		out = append(out, problem.New(problem.Alone, problem.Facts{Port: fmt.Sprintf("TCP and UDP port %d", s.port)}))
 	}
 	return out
@@ -180,44 +180,44 @@ func (s clusterFacts) lostOthers() []problem.Problem {
 // unresponsiveRouter returns the router to blame while no host responds, or the zero value. If there are several other
 // hosts and all are behind the same unresponsive router, it returns that router. Otherwise it returns the default
 // gateway if that is unresponsive.
-func (s clusterFacts) silentRouter() kernel.Nearby {
+func (s clusterFacts) unresponsiveRouter() kernel.Nearby {
 	routers := map[kernel.Nearby]bool{}
 	for _, m := range s.expected {
-		sign, asked := s.sign(m)
-		if sign.Life != underlay.NoSign || !asked && m.State == cluster.Alive && !s.unheard {
+		result, probed := s.livenessOf(m)
+		if result.Life != underlay.NoSign || !probed && m.State == cluster.Alive && !s.noneResponds {
 			return kernel.Nearby{}
 		}
-		if asked {
-			routers[sign.Router] = true
+		if probed {
+			routers[result.Router] = true
 		}
 	}
 	if all := slices.Collect(maps.Keys(routers)); len(all) == 1 && all[0].IP.IsValid() && len(s.expected) > 1 {
 		return all[0]
 	}
-	return s.signs.Router
+	return s.liveness.Router
 }
 
 // maxSimultaneousFailures is the number of hosts that may plausibly be down at the same time. If more hosts stop
 // responding and none is left, the fault is more likely on this host.
-const fewHosts = 2
+const maxSimultaneousFailures = 2
 
 // isolated reports whether no other host responds although the other hosts appear to be running.
-func (s clusterFacts) alone() bool {
-	if !s.unheard {
+func (s clusterFacts) isolated() bool {
+	if !s.noneResponds {
 		return false
 	}
-	likely, noWay := len(s.expected) > fewHosts, true
+	likely, noRoute := len(s.expected) > maxSimultaneousFailures, true
 	for _, m := range s.expected {
-		sign, _ := s.sign(m)
-		switch sign.Life {
+		result, _ := s.livenessOf(m)
+		switch result.Life {
 		case underlay.Shut, underlay.Refuses, underlay.Replaced:
 			return false // packets get through
 		case underlay.InLAN, underlay.Pings, underlay.Answers:
 			likely = true
 		}
-		noWay = noWay && sign.NoWay()
+		noRoute = noRoute && result.NoWay()
 	}
-	return likely && !noWay
+	return likely && !noRoute
 }
 
 // routeProblems reports the hosts to which this host has no working route, grouped by next hop.
@@ -225,11 +225,11 @@ func (s clusterFacts) routeProblems() (out []problem.Problem) {
 	var routers []kernel.Nearby // the zero value means that there is no route
 	behind := map[kernel.Nearby][]cluster.Member{}
 	for _, m := range s.expected {
-		if sign, _ := s.sign(m); sign.NoWay() {
-			if behind[sign.Router] == nil {
-				routers = append(routers, sign.Router)
+		if result, _ := s.livenessOf(m); result.NoWay() {
+			if behind[result.Router] == nil {
+				routers = append(routers, result.Router)
 			}
-			behind[sign.Router] = append(behind[sign.Router], m)
+			behind[result.Router] = append(behind[result.Router], m)
 		}
 	}
 	for _, router := range routers {
@@ -248,25 +248,25 @@ func (s clusterFacts) routeProblems() (out []problem.Problem) {
 
 // hostProblems reports the failed hosts, classified by the result of their liveness check. It skips hosts that an
 // already reported problem covers.
-func (s clusterFacts) hostProblems(told []problem.Problem) (out []problem.Problem) {
-	var off, shut, filtered, answering []cluster.Member
+func (s clusterFacts) hostProblems(reported []problem.Problem) (out []problem.Problem) {
+	var offline, pluginDown, filtered, answering []cluster.Member
 	for _, m := range s.expected {
-		switch sign, _ := s.sign(m); {
-		case m.State != cluster.Failed, slices.ContainsFunc(told, func(p problem.Problem) bool { return p.About(m.ID) }):
-		case sign.Life == underlay.Shut:
-			shut = append(shut, m)
-		case sign.Life == underlay.Pings:
+		switch result, _ := s.livenessOf(m); {
+		case m.State != cluster.Failed, slices.ContainsFunc(reported, func(p problem.Problem) bool { return p.About(m.ID) }):
+		case result.Life == underlay.Shut:
+			pluginDown = append(pluginDown, m)
+		case result.Life == underlay.Pings:
 			filtered = append(filtered, m)
-		case sign.Life == underlay.Answers, sign.Life == underlay.Refuses:
+		case result.Life == underlay.Answers, result.Life == underlay.Refuses:
 			answering = append(answering, m)
 		default:
-			off = append(off, m)
+			offline = append(offline, m)
 		}
 	}
-	for _, o := range outages(off) {
+	for _, o := range outages(offline) {
 		out = append(out, problem.New(problem.HostOff, problem.Facts{Hosts: o.Hosts, Since: o.Since}))
 	}
-	for _, o := range outages(shut) {
+	for _, o := range outages(pluginDown) {
 		out = append(out, problem.New(problem.PluginOff, problem.Facts{Hosts: o.Hosts, Since: o.Since}))
 	}
 	for _, o := range outages(filtered) {
@@ -279,7 +279,7 @@ func (s clusterFacts) hostProblems(told []problem.Problem) (out []problem.Proble
 }
 
 // outageWindow is the longest gap between the times at which gossip detects hosts that failed for the same reason.
-const together = time.Minute
+const outageWindow = time.Minute
 
 // outage is a group of hosts that failed at about the same time, for example when a rack loses power.
 type outage struct {
@@ -293,7 +293,7 @@ func outages(members []cluster.Member) (out []outage) {
 	slices.SortFunc(failed, func(a, b cluster.Member) int { return a.Since.Compare(b.Since) })
 	for len(failed) > 0 {
 		o := outage{Since: failed[0].Since}
-		for last := o.Since; len(failed) > 0 && failed[0].Since.Sub(last) <= together; failed = failed[1:] {
+		for last := o.Since; len(failed) > 0 && failed[0].Since.Sub(last) <= outageWindow; failed = failed[1:] {
 			last = failed[0].Since
 			o.Hosts = append(o.Hosts, problem.Host{ID: failed[0].ID, Name: failed[0].Info.Name})
 		}
@@ -305,7 +305,7 @@ func outages(members []cluster.Member) (out []outage) {
 
 // clusterStateProblems reports why this host cannot use the cluster state. isolated indicates that this host itself has
 // lost connectivity.
-func (s clusterFacts) registryProblems(cut bool) []problem.Problem {
+func (s clusterFacts) clusterStateProblems(isolated bool) []problem.Problem {
 	var p problem.Problem
 	switch seen := s.ledger.Seen; s.ledger.Trouble {
 	case ledger.Well, ledger.Rivalled, ledger.Lagging: // see refusalProblems and lagProblems
@@ -320,11 +320,11 @@ func (s clusterFacts) registryProblems(cut bool) []problem.Problem {
 		if s.ledger.Refused != cluster.NameTaken {
 			p = problem.New(problem.NotAdmitted, problem.Facts{Seen: seen})
 		} else {
-			p = problem.New(problem.NameTwice, problem.Facts{Subject: s.name, Seen: s.namesake() + " and this host"})
+			p = problem.New(problem.NameTwice, problem.Facts{Subject: s.name, Seen: s.describeNameConflict() + " and this host"})
 		}
 	case ledger.NoQuorum:
 		missing, lost := s.missingVoters()
-		if q := s.ledger.Quorum; !cut && len(lost) > q.Voters-q.Needed {
+		if q := s.ledger.Quorum; !isolated && len(lost) > q.Voters-q.Needed {
 			p = problem.New(problem.VotersAway, problem.Facts{Hosts: lost, Since: s.ledger.Away, Seen: seen, Words: problem.Words{"voters": cluster.Listed(namesOf(lost))}})
 		} else {
 			p = problem.New(problem.RegistryAway, problem.Facts{Hosts: missing, Since: s.ledger.Away, Seen: seen})
@@ -346,8 +346,8 @@ func (s clusterFacts) lagProblems() []problem.Problem {
 }
 
 // describeNameConflict describes the other member that is registered under the name of this host.
-func (s clusterFacts) namesake() string {
-	for _, h := range s.registry.Hosts {
+func (s clusterFacts) describeNameConflict() string {
+	for _, h := range s.state.Hosts {
 		if h.Name == s.name && h.ID != s.self && !h.Tombstone {
 			return fmt.Sprintf("%s (%s)", h.ID.Short(), h.Address.Addr())
 		}
@@ -364,7 +364,7 @@ func (s clusterFacts) missingVoters() (missing, lost []problem.Host) {
 		}
 		h := problem.Host{ID: v.Host, Name: v.Name}
 		missing = append(missing, h)
-		if sign, asked := s.signs.Hosts[v.Host]; asked && !sign.NoWay() && sign.Life != underlay.Answers && sign.Life != underlay.Refuses {
+		if result, probed := s.liveness.Hosts[v.Host]; probed && !result.NoWay() && result.Life != underlay.Answers && result.Life != underlay.Refuses {
 			lost = append(lost, h)
 		}
 	}

@@ -41,13 +41,13 @@ func sceneAddr(i int) netip.AddrPort {
 
 func newScene(hosts int) *scene {
 	s := &scene{clusterFacts{
-		self: sceneHost(1), name: "host1", port: 7950, key: keyPlace{"/etc/isthmus.key", "restart"},
-		registry: &cluster.Registry{Hosts: map[cluster.HostID]cluster.Host{}}, signs: underlay.Signs{Hosts: map[cluster.HostID]underlay.Sign{}},
+		self: sceneHost(1), name: "host1", port: 7950, key: keyLocation{"/etc/isthmus.key", "restart"},
+		state: &cluster.Registry{Hosts: map[cluster.HostID]cluster.Host{}}, liveness: underlay.Signs{Hosts: map[cluster.HostID]underlay.Sign{}},
 		ledger: ledger.Status{Cluster: "c1", Reachable: true},
 	}}
 	for i := 1; i <= hosts; i++ {
 		id, name := sceneHost(i), fmt.Sprint("host", i)
-		s.registry.Hosts[id] = cluster.Host{ID: id, Name: name}
+		s.state.Hosts[id] = cluster.Host{ID: id, Name: name}
 		s.members = append(s.members, cluster.Member{ID: id, Address: sceneAddr(i), State: cluster.Alive, Info: cluster.HostInfo{Name: name}})
 		if hosts == 2 && i == 2 || hosts > 2 && i <= 3 {
 			s.ledger.Voters = append(s.ledger.Voters, ledger.Server{Host: id, Name: name, Suffrage: ledger.Voting, Healthy: true})
@@ -69,17 +69,17 @@ func (s *scene) fail(hosts ...int) *scene {
 	if q := s.ledger.Quorum; q.Voters-len(s.ledger.Missing()) < q.Needed {
 		s.ledger.Reachable, s.ledger.Trouble = false, ledger.NoQuorum
 	}
-	s.unheard = len(s.expected) > 1
+	s.noneResponds = len(s.expected) > 1
 	for _, m := range s.expected {
-		s.unheard = s.unheard && m.State == cluster.Failed
+		s.noneResponds = s.noneResponds && m.State == cluster.Failed
 	}
 	return s
 }
 
-func (s *scene) asked(sign underlay.Sign, hosts ...int) *scene {
-	sign.At = sceneTime.Add(time.Second)
+func (s *scene) asked(result underlay.Sign, hosts ...int) *scene {
+	result.At = sceneTime.Add(time.Second)
 	for _, i := range hosts {
-		s.signs.Hosts[sceneHost(i)] = sign
+		s.liveness.Hosts[sceneHost(i)] = result
 	}
 	return s
 }
@@ -104,9 +104,9 @@ func (s *scene) with(change func(*clusterFacts)) *scene {
 	return s
 }
 
-func routerDead(s *clusterFacts) { s.signs.Router = sceneRouter }
+func routerDead(s *clusterFacts) { s.liveness.Router = sceneRouter }
 func cableOut(s *clusterFacts) {
-	s.own = []problem.Problem{
+	s.localProblems = []problem.Problem{
 		problem.New(problem.LinkDown, problem.Facts{Link: "eth0", Seen: linkStates[kernel.NoCarrier]}),
 		problem.New(problem.AddressLost, problem.Facts{Link: "eth0", Address: "192.0.2.1"}),
 	}
@@ -214,7 +214,7 @@ func TestAgainstLost(t *testing.T) {
 		{"the router is silent", newScene(3).gone(silent, 2, 3).with(routerDead), problem.RouterSilent, "cut off"},
 		{"the router to one is silent", newScene(4).gone(silent, 2, 3).asked(underlay.Sign{Router: sceneRouter}, 3), problem.RouteDead, "cut off"},
 	} {
-		err := c.scene.againstLost(c.scene.ledger.Voters[1:])
+		err := c.scene.verifyLost(c.scene.ledger.Voters[1:])
 		p, _ := errors.AsType[problem.Problem](err)
 		if (err == nil) != (c.says == "") || !strings.Contains(fmt.Sprint(err), c.says) || p.Code != c.code {
 			t.Errorf("%s: %v, want %q [%s]", c.name, err, c.says, c.code)
@@ -239,7 +239,7 @@ func TestOvercome(t *testing.T) {
 		{"it failed", transport.Refusal{Peer: at("10.0.0.3:7950"), Time: now.Add(-time.Second)}, false},
 		{"a stranger", transport.Refusal{Peer: at("10.0.0.4:7950"), Time: now.Add(-time.Second)}, false},
 	} {
-		if got := overcome(c.r, members); got != c.want {
+		if got := isObsolete(c.r, members); got != c.want {
 			t.Errorf("%s: %t", c.what, got)
 		}
 	}
@@ -269,11 +269,11 @@ func TestStatusPage(t *testing.T) {
 	}
 
 	for _, h := range hosts {
-		var a page.Answer
+		var a page.Overview
 		h.await("the page shows what all hosts have", func() bool {
-			a = page.Answer{}
+			a = page.Overview{}
 			h.get("page/status.json", &a)
-			return a.Told == 3 && a.Found == 3
+			return a.Reporting == 3 && a.Found == 3
 		})
 		odd := slices.IndexFunc(a.Problems, func(p page.Problem) bool { return p.Code == problem.PagePort })
 		if odd < 0 || len(a.Problems[odd].On) != 1 || a.Hosts[a.Problems[odd].On[0]].Name != "host2" || !slices.Equal(a.Problems[odd].RunOn, []string{"host2"}) {
@@ -379,7 +379,7 @@ func TestWatch(t *testing.T) {
 
 // TestBegan: whoever asks why containers could not start reads that the plugin was off, and how that came.
 func TestBegan(t *testing.T) {
-	start := func(version string) report.Event { return began(version, nil) }
+	start := func(version string) report.Event { return startEvent(version, nil) }
 	stop := report.Event{Kind: "plugin", Text: stopText}
 	for _, tt := range []struct {
 		log  []report.Event
@@ -390,7 +390,7 @@ func TestBegan(t *testing.T) {
 		{[]report.Event{start("v1"), stop}, "isthmus v2 started; before, it was v1"},
 		{[]report.Event{start("v2"), stop, start("v2"), {Kind: "member", Text: "host2 left"}}, "isthmus v2 started; before, it was killed or the host went down"},
 	} {
-		if got := began("v2", tt.log); got.Text != tt.want {
+		if got := startEvent("v2", tt.log); got.Text != tt.want {
 			t.Errorf("%q, want %q", got.Text, tt.want)
 		}
 	}

@@ -16,7 +16,7 @@ import (
 
 // fencer fences the local containers off from other hosts while the cluster rejects this host or while its stored
 // leases are unconfirmed. In both cases, other hosts may be using the same addresses.
-type cutOff struct {
+type fencer struct {
 	ledger *ledger.Ledger
 	ipam   *ipam.IPAM
 	driver *driver.Driver
@@ -26,41 +26,41 @@ type cutOff struct {
 }
 
 // confirmInterval is how often a removed host tries to confirm to the cluster that it is fenced.
-const confirmEvery = 10 * time.Second
+const confirmInterval = 10 * time.Second
 
-func (c *cutOff) Run(ctx context.Context) error {
-	agreed, addresses := c.ledger.Subscribe(), c.ipam.Subscribe()
+func (c *fencer) Run(ctx context.Context) error {
+	stateChanged, addresses := c.ledger.Subscribe(), c.ipam.Subscribe()
 	confirmed := false
-	var again <-chan time.Time // nil before the first attempt
+	var retry <-chan time.Time // nil before the first attempt
 	for {
-		if c.update().Refused == cluster.Forgotten && !confirmed && again == nil {
+		if c.update().Refused == cluster.Forgotten && !confirmed && retry == nil {
 			confirmed = c.confirm(ctx)
-			again = time.After(confirmEvery)
+			retry = time.After(confirmInterval)
 		}
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-agreed:
+		case <-stateChanged:
 		case <-addresses:
-		case <-again:
-			again = nil
+		case <-retry:
+			retry = nil
 		}
 	}
 }
 
 // update tells the driver whether to fence the containers, and returns the status on which the decision was based.
-func (c *cutOff) update() ledger.Status {
+func (c *fencer) update() ledger.Status {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	st := c.ledger.Status()
-	c.driver.SetCutOff(cutOffReason(st, c.ledger.Boot(), c.ipam.Suspect(), c.ipam.WhyCutOff()))
+	c.driver.SetCutOff(fenceReason(st, c.ledger.Boot(), c.ipam.Suspect(), c.ipam.WhyCutOff()))
 	return st
 }
 
 // fenceReason returns why the local containers must be fenced, or "" if they may communicate with other hosts. After a
 // plugin restart they stay connected until the cluster has been consulted, unless the on-disk state already gives a
 // reason (unconfirmed) to fence them.
-func cutOffReason(st ledger.Status, boot cluster.Boot, suspect, unconfirmed string) string {
+func fenceReason(st ledger.Status, boot cluster.Boot, suspect, unconfirmed string) string {
 	switch {
 	case st.Refused == cluster.Forgotten, st.Refused == cluster.Clone:
 		return st.Error
@@ -75,7 +75,7 @@ func cutOffReason(st ledger.Status, boot cluster.Boot, suspect, unconfirmed stri
 // prepare fences this host before it joins a cluster whose state was rebuilt, because its addresses may have been
 // assigned to other hosts in the meantime. The host stays fenced, even across restarts, until the rebuilt cluster state
 // has confirmed its leases.
-func (c *cutOff) prepare(ctx context.Context, gen uint64) error {
+func (c *fencer) prepare(ctx context.Context, gen uint64) error {
 	if err := c.ipam.Rebuilt(c.ledger.ID(), gen); err != nil {
 		return err
 	}
@@ -91,7 +91,7 @@ func (c *cutOff) prepare(ctx context.Context, gen uint64) error {
 
 // confirm reports to the cluster, which has removed this host, that the local containers are fenced, so that other
 // hosts can reuse their addresses. It reports whether it succeeded.
-func (c *cutOff) confirm(ctx context.Context) bool {
+func (c *fencer) confirm(ctx context.Context) bool {
 	err := c.driver.Sync(ctx, 0)
 	if err == nil {
 		_, err = c.ledger.Propose(ctx, cluster.Command{Confirm: &cluster.Confirm{}})

@@ -27,10 +27,10 @@ import (
 const (
 	// parentWaitTimeout is how long to wait for the parent interface of a network that has no leases yet. The VLAN
 	// interface of a new network may not have been created yet.
-	linkBound = 2 * time.Second
-	linkEvery = 20 * time.Millisecond
+	parentWaitTimeout  = 2 * time.Second
+	parentPollInterval = 20 * time.Millisecond
 	// releaseTimeout limits the time for releasing all DHCP leases of this host.
-	releaseBound = 3 * time.Second
+	releaseTimeout = 3 * time.Second
 )
 
 // dhcpLeases connects ipam and driver to the DHCP client. Its main job is to find out which container is starting.
@@ -59,14 +59,14 @@ func keyOf(pool cluster.PoolKey, a netip.Addr) dhcp.Key {
 }
 
 // hostClientID returns the DHCP client identifier for the host's own address in a pool, which host_access=on requires.
-func (l *dhcpLeases) hostID(pool cluster.PoolKey) []byte {
+func (l *dhcpLeases) hostClientID(pool cluster.PoolKey) []byte {
 	return dhcp.Identity(string(l.host), groupOf(pool), ipam.HostName)
 }
 
 // identities returns the leases of the containers in a pool.
 func (l *dhcpLeases) identities(pool cluster.PoolKey) dhcp.Identities {
 	ids := dhcp.Identities{Host: string(l.host), Group: groupOf(pool), InUse: func(a netip.Addr) bool { return l.driver.Live(pool, a) }}
-	host := l.hostID(pool)
+	host := l.hostClientID(pool)
 	ids.Leases = slices.DeleteFunc(l.Status(), func(s dhcp.Status) bool {
 		return s.Key.Group != ids.Group || bytes.Equal(s.Lease.ClientID, host)
 	})
@@ -79,7 +79,7 @@ func (l *dhcpLeases) Obtain(ctx context.Context, pool cluster.PoolKey, e ipam.En
 	if err != nil {
 		return netip.Addr{}, err
 	}
-	r := dhcp.Request{ClientID: l.hostID(pool), MAC: dhcp.MACOf(l.hostID(pool)), Hostname: l.name}
+	r := dhcp.Request{ClientID: l.hostClientID(pool), MAC: dhcp.MACOf(l.hostClientID(pool)), Hostname: l.name}
 	if e.Name != ipam.HostName {
 		c, err := l.identify(ctx, pool, e, at)
 		if err != nil {
@@ -109,7 +109,7 @@ func (l *dhcpLeases) obtain(ctx context.Context, pool cluster.PoolKey, r dhcp.Re
 // parent returns the interface that connects a pool to its LAN. The interface may be down, because a valid lease is
 // usable regardless.
 func (l *dhcpLeases) parent(ctx context.Context, pool cluster.PoolKey) (driver.LAN, error) {
-	ctx, cancel := context.WithTimeout(ctx, linkBound)
+	ctx, cancel := context.WithTimeout(ctx, parentWaitTimeout)
 	defer cancel()
 	for {
 		at, ok := l.driver.LAN(pool)
@@ -118,7 +118,7 @@ func (l *dhcpLeases) parent(ctx context.Context, pool cluster.PoolKey) (driver.L
 			return at, errors.New("cannot reach a DHCP server, because no isthmus network on this host connects the subnet to a LAN; use mode macvlan or ipvlan")
 		case !at.Missing:
 			return at, nil
-		case len(l.identities(pool).Leases) > 0 || !notify.Wait(ctx, nil, linkEvery):
+		case len(l.identities(pool).Leases) > 0 || !notify.Wait(ctx, nil, parentPollInterval):
 			return at, problem.Temporary(fmt.Errorf("cannot reach a DHCP server, because parent interface %s does not exist; see isthmus status", at.Link))
 		}
 	}
@@ -232,7 +232,7 @@ func (l *dhcpLeases) obtainExact(ctx context.Context, pool cluster.PoolKey, c dh
 
 // syncNames copies the names of running containers to their DHCP leases. Engines before 29 reveal a name only after the
 // container has started, and a container can be renamed at any time.
-func (l *dhcpLeases) followNames(ctx context.Context, containers *engine.Containers) error {
+func (l *dhcpLeases) syncNames(ctx context.Context, containers *engine.Containers) error {
 	for changed := containers.Subscribe(); ; {
 		if leases := l.Status(); len(leases) > 0 && containers.Err() == nil {
 			l.updateNames(leases, containers.Endpoints())
@@ -316,7 +316,7 @@ func (l *dhcpLeases) releaseAll(ctx context.Context) {
 }
 
 func (l *dhcpLeases) release(ctx context.Context, which func(dhcp.Status) bool) {
-	ctx, cancel := context.WithTimeout(ctx, releaseBound)
+	ctx, cancel := context.WithTimeout(ctx, releaseTimeout)
 	defer cancel()
 	for _, s := range l.Status() {
 		if !which(s) {

@@ -30,7 +30,7 @@ const dhcpDriver = driver.DHCPAddressSpace
 // ordinary plugin socket, which the managed plugin creates through its mount "sandboxes".
 func dhcpSocket(cfg config.Config) string {
 	if managed() {
-		return filepath.Join(filepath.Dir(programLink), "plugins", dhcpDriver+".sock")
+		return filepath.Join(filepath.Dir(binaryLink), "plugins", dhcpDriver+".sock")
 	}
 	name := filepath.Base(cfg.Socket)
 	return filepath.Join(filepath.Dir(cfg.Socket), name[:len(name)-len(filepath.Ext(name))]+"-dhcp.sock")
@@ -39,10 +39,10 @@ func dhcpSocket(cfg config.Config) string {
 var dhcpRoutes = []route{
 	{"IpamDriver.GetCapabilities", true, static(ipamCapabilities{RequiresMACAddress: true})},
 	{"IpamDriver.GetDefaultAddressSpaces", true, static(addressSpaces{driver.DHCPAddressSpace, driver.DHCPAddressSpace})},
-	{"IpamDriver.RequestPool", false, answer(whole, (*instance).requestDHCPPool)},
-	{"IpamDriver.ReleasePool", false, act(ipamOf, (*ipam.IPAM).ReleasePool)},
-	{"IpamDriver.RequestAddress", false, answer(ipamOf, (*ipam.IPAM).RequestAddress)},
-	{"IpamDriver.ReleaseAddress", false, act(ipamOf, (*ipam.IPAM).ReleaseAddress)},
+	{"IpamDriver.RequestPool", false, withResult(instanceOf, (*instance).requestDHCPPool)},
+	{"IpamDriver.ReleasePool", false, withoutResult(ipamOf, (*ipam.IPAM).ReleasePool)},
+	{"IpamDriver.RequestAddress", false, withResult(ipamOf, (*ipam.IPAM).RequestAddress)},
+	{"IpamDriver.ReleaseAddress", false, withoutResult(ipamOf, (*ipam.IPAM).ReleaseAddress)},
 }
 
 // serveDHCPDriver serves the dhcpDriver protocol on l until ctx is canceled.

@@ -26,25 +26,25 @@ import (
 // callTimeout limits the duration of a call from Docker, and instanceWaitTimeout limits how long the call waits for an
 // instance. Docker sets no timeout of its own, and it holds locks during the call.
 const (
-	callBound = 10 * time.Second
-	callWait  = 8 * time.Second
+	callTimeout         = 10 * time.Second
+	instanceWaitTimeout = 8 * time.Second
 	// dhcpExtraTime extends the timeout of a call that may wait for a busy DHCP server. The total stays below the 30 s
 	// after which the engine gives up on a plugin that was started by docker plugin enable.
-	dhcpExtra = 15 * time.Second
+	dhcpExtraTime = 15 * time.Second
 	// responseMargin is the time reserved for sending the response within callTimeout.
-	answerMargin = 250 * time.Millisecond
-	maxBody      = 4 << 20
+	responseMargin = 250 * time.Millisecond
+	maxBody        = 4 << 20
 )
 
 // callHandler handles one call from Docker and returns the value to encode as the response. body is nil if the request
 // had no body.
-type call func(ctx context.Context, s *server, body []byte) (any, error)
+type callHandler func(ctx context.Context, s *server, body []byte) (any, error)
 
 // route maps a method of the plugin protocol to its handler.
 type route struct {
-	method   string // for example "NetworkDriver.Join"
-	bodiless bool   // the protocol defines no request body
-	call     call
+	method  string // for example "NetworkDriver.Join"
+	noBody  bool   // the protocol defines no request body
+	handler callHandler
 }
 
 // badRequest marks an error as the caller's fault. It results in HTTP status 400.
@@ -52,7 +52,7 @@ type badRequest struct{ error }
 
 // withResult returns a handler that decodes the request, waits for an instance, and calls fn on the component that part
 // selects.
-func answer[Part, Req, Resp any](part func(*instance) Part, fn func(Part, context.Context, *Req) (Resp, error)) call {
+func withResult[Part, Req, Resp any](part func(*instance) Part, fn func(Part, context.Context, *Req) (Resp, error)) callHandler {
 	return func(ctx context.Context, s *server, body []byte) (any, error) {
 		req, err := decode[Req](body)
 		if err != nil {
@@ -67,14 +67,14 @@ func answer[Part, Req, Resp any](part func(*instance) Part, fn func(Part, contex
 }
 
 // withoutResult is like withResult, for methods that return only an error.
-func act[Part, Req any](part func(*instance) Part, fn func(Part, context.Context, *Req) error) call {
-	return answer(part, func(p Part, ctx context.Context, req *Req) (struct{}, error) {
+func withoutResult[Part, Req any](part func(*instance) Part, fn func(Part, context.Context, *Req) error) callHandler {
+	return withResult(part, func(p Part, ctx context.Context, req *Req) (struct{}, error) {
 		return struct{}{}, fn(p, ctx, req)
 	})
 }
 
 // static returns a handler that always responds with v and does not need an instance.
-func static(v any) call {
+func static(v any) callHandler {
 	return func(context.Context, *server, []byte) (any, error) { return v, nil }
 }
 
@@ -97,15 +97,15 @@ func (s *server) serveCall(w http.ResponseWriter, r *http.Request, rt route) {
 		err = badRequest{fmt.Errorf("read request: %w", err)}
 	case len(body) > maxBody:
 		err = badRequest{fmt.Errorf("read request: more than %d bytes", maxBody)}
-	case len(body) == 0 && !rt.bodiless:
+	case len(body) == 0 && !rt.noBody:
 		err = badRequest{errors.New("read request: empty body, which Docker sends when it retries a call after losing the connection; repeat the command")}
 	}
 	var resp any
 	if err == nil {
-		resp, err = s.run(rt, body, log)
+		resp, err = s.runCall(rt, body, log)
 	}
 	took := time.Since(start)
-	s.metrics.Called(rt.method, took, err)
+	s.metrics.ObserveCall(rt.method, took, err)
 	log = log.WithField("took", took.Round(time.Millisecond))
 	if err != nil {
 		log.WithError(err).Warn("Docker API call failed")
@@ -127,16 +127,16 @@ func (s *server) markTemporary(method string, err error) error {
 	if !problem.IsTemporary(err) || !slices.Contains(startCalls, method) {
 		return err
 	}
-	if n, _ := s.gate.Now(); n != nil { // A new instance scans for failed starts on its own.
+	if n, _ := s.gate.Current(); n != nil { // A new instance scans for failed starts on its own.
 		n.restarter.Wake()
 	}
 	return fmt.Errorf("%w%s", err, restart.Marker)
 }
 
 // timeoutFor returns the timeout of a call, which is longer if the call may wait for a DHCP server.
-func (s *server) boundOf(method string, body []byte) time.Duration {
+func (s *server) timeoutFor(method string, body []byte) time.Duration {
 	var dhcp bool
-	switch n, _ := s.gate.Now(); method {
+	switch n, _ := s.gate.Current(); method {
 	case "IpamDriver.RequestAddress":
 		req, err := decode[dockeripam.RequestAddressRequest](body)
 		dhcp = err == nil && ipam.WaitsForDHCP(req)
@@ -145,19 +145,19 @@ func (s *server) boundOf(method string, body []byte) time.Duration {
 		dhcp = err == nil && n != nil && n.driver.UsesDHCP(req.NetworkID)
 	}
 	if dhcp {
-		return s.bound + dhcpExtra
+		return s.callTimeout + dhcpExtraTime
 	}
-	return s.bound
+	return s.callTimeout
 }
 
 // runCall runs the handler and returns within the timeout, even if a component ignores its context. The component may
 // then finish after the call has failed. That is harmless, because the engine either repeats or undoes a failed call,
 // and all calls tolerate both.
-func (s *server) run(rt route, body []byte, log logrus.FieldLogger) (any, error) {
+func (s *server) runCall(rt route, body []byte, log logrus.FieldLogger) (any, error) {
 	// Do not use the request's context. A call that has started should run to completion even if the user presses
 	// Ctrl-C.
-	bound := s.boundOf(rt.method, body)
-	ctx, cancel := context.WithTimeout(context.Background(), bound-answerMargin)
+	timeout := s.timeoutFor(rt.method, body)
+	ctx, cancel := context.WithTimeout(context.Background(), timeout-responseMargin)
 	type result struct {
 		v   any
 		err error
@@ -171,14 +171,14 @@ func (s *server) run(rt route, body []byte, log logrus.FieldLogger) (any, error)
 				done <- result{err: fmt.Errorf("handle %s: internal error: %v; see the plugin log for details", rt.method, p)}
 			}
 		}()
-		v, err := rt.call(ctx, s, body)
+		v, err := rt.handler(ctx, s, body)
 		done <- result{v, err}
 	}()
 	select {
 	case r := <-done:
 		return r.v, r.err
-	case <-time.After(bound):
-		return nil, problem.Temporary(fmt.Errorf("handle %s: timed out after %s; check isthmus status, then try again", rt.method, bound))
+	case <-time.After(timeout):
+		return nil, problem.Temporary(fmt.Errorf("handle %s: timed out after %s; check isthmus status, then try again", rt.method, timeout))
 	}
 }
 
@@ -200,35 +200,35 @@ func encodeStatus(w http.ResponseWriter, status int, text string) {
 
 func driverOf(n *instance) *driver.Driver { return n.driver }
 func ipamOf(n *instance) *ipam.IPAM       { return n.ipam }
-func whole(n *instance) *instance         { return n }
+func instanceOf(n *instance) *instance    { return n }
 
 // routes lists the plugin protocol of engines 20.10 to 29 (moby, daemon/libnetwork/drivers/remote and ipams/remote).
 // The types in go-plugins-helpers lack GwAllocCheck, the capability that enables it, and RequiresRequestReplay.
 var routes = []route{
 	{"NetworkDriver.GetCapabilities", true, capabilities},
 	{"NetworkDriver.GwAllocCheck", false, gwAllocCheck},
-	{"NetworkDriver.CreateNetwork", false, act(driverOf, (*driver.Driver).CreateNetwork)},
-	{"NetworkDriver.DeleteNetwork", false, act(driverOf, (*driver.Driver).DeleteNetwork)},
-	{"NetworkDriver.AllocateNetwork", false, answer(driverOf, (*driver.Driver).AllocateNetwork)},
-	{"NetworkDriver.FreeNetwork", false, act(driverOf, (*driver.Driver).FreeNetwork)},
-	{"NetworkDriver.CreateEndpoint", false, answer(driverOf, (*driver.Driver).CreateEndpoint)},
-	{"NetworkDriver.DeleteEndpoint", false, act(driverOf, (*driver.Driver).DeleteEndpoint)},
-	{"NetworkDriver.EndpointOperInfo", false, answer(driverOf, (*driver.Driver).EndpointOperInfo)},
-	{"NetworkDriver.Join", false, answer(driverOf, (*driver.Driver).Join)},
-	{"NetworkDriver.Leave", false, act(driverOf, (*driver.Driver).Leave)},
-	{"NetworkDriver.ProgramExternalConnectivity", false, act(driverOf, (*driver.Driver).ProgramExternalConnectivity)},
-	{"NetworkDriver.RevokeExternalConnectivity", false, act(driverOf, (*driver.Driver).RevokeExternalConnectivity)},
-	{"NetworkDriver.DiscoverNew", false, act(driverOf, (*driver.Driver).DiscoverNew)},
-	{"NetworkDriver.DiscoverDelete", false, act(driverOf, (*driver.Driver).DiscoverDelete)},
+	{"NetworkDriver.CreateNetwork", false, withoutResult(driverOf, (*driver.Driver).CreateNetwork)},
+	{"NetworkDriver.DeleteNetwork", false, withoutResult(driverOf, (*driver.Driver).DeleteNetwork)},
+	{"NetworkDriver.AllocateNetwork", false, withResult(driverOf, (*driver.Driver).AllocateNetwork)},
+	{"NetworkDriver.FreeNetwork", false, withoutResult(driverOf, (*driver.Driver).FreeNetwork)},
+	{"NetworkDriver.CreateEndpoint", false, withResult(driverOf, (*driver.Driver).CreateEndpoint)},
+	{"NetworkDriver.DeleteEndpoint", false, withoutResult(driverOf, (*driver.Driver).DeleteEndpoint)},
+	{"NetworkDriver.EndpointOperInfo", false, withResult(driverOf, (*driver.Driver).EndpointOperInfo)},
+	{"NetworkDriver.Join", false, withResult(driverOf, (*driver.Driver).Join)},
+	{"NetworkDriver.Leave", false, withoutResult(driverOf, (*driver.Driver).Leave)},
+	{"NetworkDriver.ProgramExternalConnectivity", false, withoutResult(driverOf, (*driver.Driver).ProgramExternalConnectivity)},
+	{"NetworkDriver.RevokeExternalConnectivity", false, withoutResult(driverOf, (*driver.Driver).RevokeExternalConnectivity)},
+	{"NetworkDriver.DiscoverNew", false, withoutResult(driverOf, (*driver.Driver).DiscoverNew)},
+	{"NetworkDriver.DiscoverDelete", false, withoutResult(driverOf, (*driver.Driver).DiscoverDelete)},
 
 	// RequiresRequestReplay is false: the plugin persists pools and addresses, so the engine need not request them
 	// again at startup.
 	{"IpamDriver.GetCapabilities", true, static(ipamCapabilities{})},
 	{"IpamDriver.GetDefaultAddressSpaces", true, static(addressSpaces{ipam.AddressSpace, ipam.AddressSpace})},
-	{"IpamDriver.RequestPool", false, answer(whole, (*instance).requestPool)},
-	{"IpamDriver.ReleasePool", false, act(ipamOf, (*ipam.IPAM).ReleasePool)},
-	{"IpamDriver.RequestAddress", false, answer(ipamOf, (*ipam.IPAM).RequestAddress)},
-	{"IpamDriver.ReleaseAddress", false, act(ipamOf, (*ipam.IPAM).ReleaseAddress)},
+	{"IpamDriver.RequestPool", false, withResult(instanceOf, (*instance).requestPool)},
+	{"IpamDriver.ReleasePool", false, withoutResult(ipamOf, (*ipam.IPAM).ReleasePool)},
+	{"IpamDriver.RequestAddress", false, withResult(ipamOf, (*ipam.IPAM).RequestAddress)},
+	{"IpamDriver.ReleaseAddress", false, withoutResult(ipamOf, (*ipam.IPAM).ReleaseAddress)},
 }
 
 // networkCapabilities extends the capabilities response with the field that engine 28 introduced.
@@ -241,7 +241,7 @@ type networkCapabilities struct {
 // that the engine has started.
 func capabilities(_ context.Context, s *server, _ []byte) (any, error) {
 	notify.Send(s.engineStarted)
-	if n, _ := s.gate.Now(); n != nil {
+	if n, _ := s.gate.Current(); n != nil {
 		n.names.service.EngineStarted()
 	}
 	return networkCapabilities{network.CapabilitiesResponse{Scope: network.LocalScope, ConnectivityScope: network.GlobalScope}, true}, nil
@@ -261,7 +261,7 @@ type addressSpaces struct {
 // networks without IPv4.
 func gwAllocCheck(ctx context.Context, s *server, body []byte) (any, error) {
 	req, err := decode[struct{ Options map[string]any }](body)
-	if n, _ := s.gate.Now(); n != nil && err == nil && req.Options["com.docker.network.enable_ipv4"] == false {
+	if n, _ := s.gate.Current(); n != nil && err == nil && req.Options["com.docker.network.enable_ipv4"] == false {
 		n.ipam.AwaitIPv6Only(ctx)
 	}
 	return struct{ SkipIPv4, SkipIPv6 bool }{}, err

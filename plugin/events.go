@@ -28,28 +28,28 @@ const eventsFile = "events"
 const (
 	// eventBatchInterval is the minimum time between two checks for events, so that related changes are reported
 	// together.
-	lookRest = 2 * time.Second
+	eventBatchInterval = 2 * time.Second
 	// problemCheckBackoff limits the CPU usage of problem checks, which need a plan of all networks. After a check, the
 	// next one is delayed by this multiple of the time that the check took.
-	problemsShare = 200
+	problemCheckBackoff = 200
 )
 
 // repairQueue collects the repairs that the driver has made since the last check for events, and signals each
 // reconcile. Every change passes through the reconcile loop, so no other trigger is needed.
-type passes struct {
-	mu      sync.Mutex
-	repairs []driver.Repair
-	passed  chan struct{}
+type repairQueue struct {
+	mu         sync.Mutex
+	repairs    []driver.Repair
+	reconciled chan struct{}
 }
 
-func (p *passes) add(repairs []driver.Repair) {
+func (p *repairQueue) add(repairs []driver.Repair) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.repairs = append(p.repairs, repairs...)
-	notify.Send(p.passed)
+	notify.Send(p.reconciled)
 }
 
-func (p *passes) take() []driver.Repair {
+func (p *repairQueue) take() []driver.Repair {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	out := p.repairs
@@ -58,41 +58,41 @@ func (p *passes) take() []driver.Repair {
 }
 
 // events returns the recent events of this host, oldest first.
-func (n *instance) events() []report.Event { return n.history.Newest() }
+func (n *instance) events() []report.Event { return n.eventLog.Newest() }
 
 // recordEvents watches the instance for changes and adds them to the event log until ctx is canceled.
-func (n *instance) observe(ctx context.Context) error {
-	o := events.NewObserver(n.view())
+func (n *instance) recordEvents(ctx context.Context) error {
+	o := events.NewObserver(n.eventSnapshot())
 	var due time.Time // time of the next problem check
 	for {
 		var soon <-chan time.Time
-		if o.Waiting() {
-			soon = notify.Tick(lookRest)
+		if o.HasPending() {
+			soon = notify.Tick(eventBatchInterval)
 		}
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-n.passes.passed:
+		case <-n.repairs.reconciled:
 		case <-soon:
 		}
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-notify.Tick(lookRest):
+		case <-notify.Tick(eventBatchInterval):
 		}
 		now := time.Now()
-		n.history.Add(o.Look(now, n.view(), n.passes.take())...)
+		n.eventLog.Add(o.Observe(now, n.eventSnapshot(), n.repairs.take())...)
 		if now.After(due) {
-			st, _ := n.glance()
-			n.tell(n.knownProblems.Look(now, st.Problems))
-			due = now.Add(problemsShare * time.Since(now))
+			st, _ := n.quickStatus()
+			n.recordProblemChanges(n.knownProblems.Update(now, st.Problems))
+			due = now.Add(problemCheckBackoff * time.Since(now))
 		}
 	}
 }
 
 // recordProblemChanges writes new and resolved problems to the event log and to the plugin log.
-func (n *instance) tell(changes events.Changes) {
-	n.history.Add(changes.Few()...)
+func (n *instance) recordProblemChanges(changes events.Changes) {
+	n.eventLog.Add(changes.Limited()...)
 	for _, e := range changes.All() {
 		line := n.log.WithField("code", e.Code)
 		switch problem.Level(e.Level) {
@@ -107,8 +107,8 @@ func (n *instance) tell(changes events.Changes) {
 }
 
 // eventSnapshot captures the state of this host that the event observer compares.
-func (n *instance) view() events.View {
-	v := events.View{Cluster: n.ledger.ID(), Networks: map[string]string{}, Containers: map[string]events.Container{}, Blocks: map[events.Block]bool{}}
+func (n *instance) eventSnapshot() events.Snapshot {
+	v := events.Snapshot{Cluster: n.ledger.ID(), Networks: map[string]string{}, Containers: map[string]events.Container{}, Blocks: map[events.Block]bool{}}
 	if n.gossip.Settled() {
 		v.Members = slices.DeleteFunc(n.gossip.Members(), func(m cluster.Member) bool { return m.ID == n.id })
 	}
@@ -122,7 +122,7 @@ func (n *instance) view() events.View {
 		names[key.Endpoint] = r.Name
 	}
 	for _, j := range n.driver.Joined() {
-		name := cmp.Or(names[j.Endpoint], n.nameByCall(cluster.Record{Network: j.Network, IPv4: j.Addr}))
+		name := cmp.Or(names[j.Endpoint], n.nameFromRequest(cluster.Record{Network: j.Network, IPv4: j.Addr}))
 		v.Containers[j.Endpoint.String()] = events.Container{Name: name, Addr: j.Addr, Network: subnets[j.Network]}
 	}
 	for l := range n.ledger.Registry().Leases.OfHost(n.id) {
@@ -133,7 +133,7 @@ func (n *instance) view() events.View {
 
 // startEvent returns the event for a plugin start. It inspects the earlier events to report a version change or an
 // unclean shutdown.
-func began(version string, log []report.Event) report.Event {
+func startEvent(version string, log []report.Event) report.Event {
 	e := report.Event{Kind: "plugin", Text: "isthmus " + version + " started"}
 	i := len(log) - 1
 	for ; i >= 0; i-- {
@@ -160,34 +160,34 @@ var startText = regexp.MustCompile(`^isthmus (\S*) started`)
 const stopText = "isthmus stops; packets of containers go on"
 
 // closeEventStreams records the stop event and then ends all event streams.
-func (s *server) endEvents() {
-	s.history.Add(report.Event{Kind: "plugin", Text: stopText})
+func (s *server) closeEventStreams() {
+	s.eventLog.Add(report.Event{Kind: "plugin", Text: stopText})
 	close(s.stopping)
 }
 
 // recordInstanceExit adds an event if an instance stopped for a reason that matters to users. If the state is about to
 // be deleted, it also clears the earlier events.
-func (s *server) tellEnd(reason error) {
+func (s *server) recordInstanceExit(reason error) {
 	text := ""
 	var move underlay.Move
 	switch {
 	case errors.Is(reason, errRotated):
 		text = "the cluster key was rotated"
 	case errors.As(reason, &move):
-		tellMove(s.history, s.log, move)
+		recordUnderlayChange(s.eventLog, s.log, move)
 		return
 	case errors.Is(reason, errAdopted):
 		text = "this machine took over the identity of the host whose state it has (isthmus adopt)"
 	case errors.Is(reason, errReset):
-		s.history.Clear()
+		s.eventLog.Clear()
 		text = "this host was reset and has a new identity"
 	case errors.Is(reason, errLeft):
-		s.history.Clear()
+		s.eventLog.Clear()
 		text = "this host left its cluster (isthmus leave)"
 	default:
 		return
 	}
-	s.history.Add(report.Event{Kind: "plugin", Text: text})
+	s.eventLog.Add(report.Event{Kind: "plugin", Text: text})
 }
 
 // serveEvents writes the recent events as JSON lines. If the request asks to follow, it then streams new events as they
@@ -210,14 +210,14 @@ func (s *server) serveEvents(w http.ResponseWriter, r *http.Request) {
 		encodeError(w, badRequest{fmt.Errorf("read request: %w", err)})
 		return
 	}
-	list, next, more := s.history.From(0)
+	list, next, more := s.eventLog.From(0)
 	list = slices.DeleteFunc(list, func(e report.Event) bool { return !e.Time.After(since) })
 	if newest >= 0 {
 		list = list[max(0, len(list)-newest):]
 	}
 	w.Header().Set("Content-Type", "application/jsonl")
 	lines, out := json.NewEncoder(w), http.NewResponseController(w)
-	for ending := !follow; ; list, next, more = s.history.From(next) {
+	for ending := !follow; ; list, next, more = s.eventLog.From(next) {
 		for _, e := range list {
 			if lines.Encode(e) != nil {
 				return

@@ -29,8 +29,8 @@ func (n *instance) openEverywhere() (err error) {
 		Gossip: n.gossip,
 		Driver: func(network string) bool { return n.driver.Has(network) },
 		Holds:  n.ipam.Holds,
-		Remedy: giveSocket(),
-		Log:    n.logOf("everywhere"),
+		Remedy: socketRemedy(),
+		Log:    n.componentLog("everywhere"),
 	})
 	return err
 }
@@ -44,11 +44,11 @@ func (n *instance) requestPool(ctx context.Context, req *docker.RequestPoolReque
 		if err != nil {
 			return nil, err
 		}
-		contest := n.everywhere.Requested(ipam.PoolOf(resp))
-		if contest == nil {
+		awaitOther := n.everywhere.Requested(ipam.PoolOf(resp))
+		if awaitOther == nil {
 			return resp, nil
 		}
-		if err := errors.Join(n.ipam.ReleasePool(ctx, &docker.ReleasePoolRequest{PoolID: resp.PoolID}), contest(ctx)); err != nil {
+		if err := errors.Join(n.ipam.ReleasePool(ctx, &docker.ReleasePoolRequest{PoolID: resp.PoolID}), awaitOther(ctx)); err != nil {
 			return nil, err
 		}
 	}
@@ -59,13 +59,13 @@ type networkEngine struct {
 	*engine.Client
 	socket   string // path of the plugin socket
 	managed  bool   // running as a managed plugin
-	registry func() *cluster.Registry
-	learn    func(listed []engine.Network, driver string) // called with every network list
+	state    func() *cluster.Registry
+	onList   func(listed []engine.Network, driver string) // called with every network list
 	underlay *underlay.Watch
 }
 
 func (n *instance) networkEngine() networkEngine {
-	return networkEngine{n.engine, n.cfg.Socket, managed(), n.ledger.Registry, n.learnNetworks, n.underlay}
+	return networkEngine{n.engine, n.cfg.Socket, managed(), n.ledger.Registry, n.updateNetworkList, n.underlay}
 }
 
 // driverName returns the name under which the local engine knows isthmus. A managed plugin can be installed under any
@@ -84,7 +84,7 @@ func (e networkEngine) driverName(ctx context.Context) (string, error) {
 
 // listNetworks returns the engine's networks. It fails if the Docker socket belongs to a different engine than the one
 // that this plugin serves.
-func (e networkEngine) known(ctx context.Context) ([]engine.Network, error) {
+func (e networkEngine) listNetworks(ctx context.Context) ([]engine.Network, error) {
 	name, err := e.driverName(ctx)
 	if err != nil {
 		return nil, err
@@ -95,7 +95,7 @@ func (e networkEngine) known(ctx context.Context) ([]engine.Network, error) {
 func (e networkEngine) list(ctx context.Context, driver string) ([]engine.Network, error) {
 	listed, err := e.Client.Networks(ctx)
 	if err == nil {
-		e.learn(listed, driver)
+		e.onList(listed, driver)
 	}
 	return listed, err
 }
@@ -113,7 +113,7 @@ func (e networkEngine) Networks(ctx context.Context) ([]everywhere.Network, erro
 	out := make([]everywhere.Network, 0, len(listed))
 	for _, n := range listed {
 		ours := n.Driver == name && n.Scope != "swarm" // Swarm distributes its own networks
-		out = append(out, everywhere.Network{ID: n.ID, Template: templateOf(n, name, e.registry()), Ours: ours})
+		out = append(out, everywhere.Network{ID: n.ID, Template: templateOf(n, name, e.state()), Ours: ours})
 	}
 	return out, nil
 }
@@ -124,10 +124,10 @@ func (e networkEngine) Create(ctx context.Context, t cluster.Template) (string, 
 	if err != nil {
 		return "", err
 	}
-	if shared, known := e.registry().NetworkOf(t.Pools()); known && driver.NeedsOwnAddress(shared.Def) && e.underlay.Current().Forwarded {
+	if shared, known := e.state().NetworkOf(t.Pools()); known && driver.NeedsOwnAddress(shared.Def) && e.underlay.Current().Forwarded {
 		return "", problem.New(problem.NetworkRefused, problem.Facts{Subject: t.Name})
 	}
-	id, err := e.CreateNetwork(ctx, detailsOf(t, name))
+	id, err := e.CreateNetwork(ctx, networkFromTemplate(t, name))
 	if refusal, ok := errors.AsType[*engine.Error](err); ok { // usually an error from this driver
 		return "", errors.New(strings.TrimPrefix(refusal.Message, "NetworkDriver.CreateNetwork: create network: "))
 	}
@@ -161,7 +161,7 @@ func (e networkEngine) Remove(ctx context.Context, id string) error {
 func templateOf(n engine.Network, driver string, r *cluster.Registry) cluster.Template {
 	t := cluster.Template{
 		Name: n.Name, Internal: n.Internal, Attachable: n.Attachable, IPv6: n.EnableIPv6, NoIPv4: n.EnableIPv4 != nil && !*n.EnableIPv4,
-		Labels: filled(n.Labels), Options: filled(n.Options), IPAMOptions: filled(n.IPAM.Options),
+		Labels: cloneOrNil(n.Labels), Options: cloneOrNil(n.Options), IPAMOptions: cloneOrNil(n.IPAM.Options),
 	}
 	if n.IPAM.Driver != driver {
 		t.IPAM = n.IPAM.Driver
@@ -193,7 +193,7 @@ func templateOf(n engine.Network, driver string, r *cluster.Registry) cluster.Te
 }
 
 // networkFromTemplate is the inverse of templateOf.
-func detailsOf(t cluster.Template, driver string) engine.Network {
+func networkFromTemplate(t cluster.Template, driver string) engine.Network {
 	n := engine.Network{
 		Name: t.Name, Driver: driver, Internal: t.Internal, Attachable: t.Attachable, EnableIPv6: t.IPv6, Labels: t.Labels, Options: t.Options,
 		IPAM: engine.IPAM{Driver: driver, Options: t.IPAMOptions},
@@ -224,7 +224,7 @@ func detailsOf(t cluster.Template, driver string) engine.Network {
 }
 
 // cloneOrNil returns a copy of m, or nil if m is empty, so that templates can be compared.
-func filled(m map[string]string) map[string]string {
+func cloneOrNil(m map[string]string) map[string]string {
 	if len(m) == 0 {
 		return nil
 	}

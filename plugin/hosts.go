@@ -41,10 +41,10 @@ type routesReply struct {
 }
 
 // maxRoutes limits the size of a routes reply. A host with a full routing table sends only part of it.
-const routesMost = 4096
+const maxRoutes = 4096
 
 // registerHostRPCs registers the handlers for the RPC methods above.
-func (n *instance) answerOthers() {
+func (n *instance) registerHostRPCs() {
 	transport.Handle(n.transport, recallMethod, func(ctx context.Context, _ cluster.HostID, req recallRequest) (struct{}, error) {
 		return struct{}{}, n.ipam.Recalled(ctx, req.Pool, req.Addr)
 	})
@@ -53,12 +53,12 @@ func (n *instance) answerOthers() {
 	})
 	transport.Handle(n.transport, routesMethod, func(ctx context.Context, _ cluster.HostID, _ routesRequest) (routesReply, error) {
 		routes, err := n.kernel.Destinations(ctx)
-		return routesReply{routes[:min(len(routes), routesMost)]}, err
+		return routesReply{routes[:min(len(routes), maxRoutes)]}, err
 	})
 }
 
 // hostClient makes RPCs to the other hosts. It implements ipam.Others.
-type otherHosts struct {
+type hostClient struct {
 	*memberRoutes
 	self      cluster.HostID
 	transport *transport.Transport
@@ -66,7 +66,7 @@ type otherHosts struct {
 	gossip    *gossip.Cluster
 }
 
-func (o otherHosts) Recall(ctx context.Context, host cluster.HostID, pool cluster.PoolKey, addr netip.Addr) error {
+func (o hostClient) Recall(ctx context.Context, host cluster.HostID, pool cluster.PoolKey, addr netip.Addr) error {
 	_, err := callHost[recallRequest, struct{}](ctx, o, host, recallMethod, recallRequest{pool, addr})
 	if err != nil {
 		return fmt.Errorf("recall addresses of %s: %w", pool, err)
@@ -74,13 +74,13 @@ func (o otherHosts) Recall(ctx context.Context, host cluster.HostID, pool cluste
 	return nil
 }
 
-func (o otherHosts) StillClaims(ctx context.Context, host cluster.HostID, claim cluster.Claim) (bool, error) {
+func (o hostClient) StillClaims(ctx context.Context, host cluster.HostID, claim cluster.Claim) (bool, error) {
 	reply, err := callHost[cluster.Claim, claimsReply](ctx, o, host, claimsMethod, claim)
 	return reply.Keeps, err
 }
 
 // callHost makes an RPC to the host with the given ID.
-func callHost[Req, Resp any](ctx context.Context, o otherHosts, host cluster.HostID, method string, req Req) (resp Resp, err error) {
+func callHost[Req, Resp any](ctx context.Context, o hostClient, host cluster.HostID, method string, req Req) (resp Resp, err error) {
 	at, err := o.address(host)
 	if err == nil {
 		resp, err = transport.Call[Req, Resp](ctx, o.transport, at, method, req)
@@ -92,7 +92,7 @@ func callHost[Req, Resp any](ctx context.Context, o otherHosts, host cluster.Hos
 }
 
 // address returns the address of a host according to gossip, falling back to the cluster state.
-func (o otherHosts) address(host cluster.HostID) (netip.AddrPort, error) {
+func (o hostClient) address(host cluster.HostID) (netip.AddrPort, error) {
 	at, ok := o.addresses()[host]
 	if !ok {
 		at = o.ledger.Registry().Hosts[host].Address
@@ -104,7 +104,7 @@ func (o otherHosts) address(host cluster.HostID) (netip.AddrPort, error) {
 }
 
 // addresses returns the addresses that gossip has for the other hosts, including addresses stored by earlier runs.
-func (o otherHosts) addresses() map[cluster.HostID]netip.AddrPort {
+func (o hostClient) addresses() map[cluster.HostID]netip.AddrPort {
 	out := map[cluster.HostID]netip.AddrPort{}
 	for _, m := range o.gossip.Members() {
 		if m.ID != o.self && m.Address.IsValid() {
@@ -116,7 +116,7 @@ func (o otherHosts) addresses() map[cluster.HostID]netip.AddrPort {
 
 // shareAddresses passes the addresses from gossip to the ledger whenever they change, so that the ledger can find
 // voters that have moved.
-func (o otherHosts) shareAddresses(ctx context.Context) error {
+func (o hostClient) shareAddresses(ctx context.Context) error {
 	changed := o.gossip.Subscribe()
 	for {
 		o.ledger.UpdateAddresses(o.addresses())
@@ -129,36 +129,36 @@ func (o otherHosts) shareAddresses(ctx context.Context) error {
 }
 
 // Claims yields the blocks that other hosts publish via gossip.
-func (o otherHosts) Claims() iter.Seq2[cluster.HostID, cluster.Claim] {
+func (o hostClient) Claims() iter.Seq2[cluster.HostID, cluster.Claim] {
 	return cluster.ClaimsOfOthers(o.gossip.Streams(), o.ledger.Registry(), o.self)
 }
 
 // routesTimeout limits the wait for the routes of other members, because Docker is waiting for the pool in the
 // meantime.
-const routesBound = time.Second
+const routesTimeout = time.Second
 
 // memberRoutes collects the route destinations of all members, which automatically chosen pools must not overlap. For a
 // member that is down, it uses the last reply.
 type memberRoutes struct {
-	own     func(ctx context.Context) ([]netip.Prefix, error)
-	members func() []cluster.Member
-	ask     func(ctx context.Context, at netip.AddrPort) ([]netip.Prefix, error)
-	self    cluster.HostID
-	bound   time.Duration
-	log     logrus.FieldLogger
+	localRoutes func(ctx context.Context) ([]netip.Prefix, error)
+	members     func() []cluster.Member
+	fetch       func(ctx context.Context, at netip.AddrPort) ([]netip.Prefix, error)
+	self        cluster.HostID
+	timeout     time.Duration
+	log         logrus.FieldLogger
 
 	mu      sync.Mutex
-	answers map[cluster.HostID][]netip.Prefix
+	replies map[cluster.HostID][]netip.Prefix
 }
 
 // Routes returns the route destinations of all members, sorted and without duplicates. It fails only if the local
 // routes cannot be read.
 func (r *memberRoutes) Routes(ctx context.Context) ([]netip.Prefix, error) {
-	all, err := r.own(ctx)
+	all, err := r.localRoutes(ctx)
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, r.bound)
+	ctx, cancel := context.WithTimeout(ctx, r.timeout)
 	defer cancel()
 	members := r.members()
 	var wg sync.WaitGroup
@@ -167,34 +167,34 @@ func (r *memberRoutes) Routes(ctx context.Context) ([]netip.Prefix, error) {
 			continue
 		}
 		wg.Go(func() {
-			routes, err := r.ask(ctx, m.Address)
+			routes, err := r.fetch(ctx, m.Address)
 			if err != nil {
 				r.log.WithField("peer", m.Info.Name).WithError(err).Warn("cannot fetch the routes of a member; a new address pool may overlap one of its routes")
 				return
 			}
 			r.mu.Lock()
 			defer r.mu.Unlock()
-			if r.answers == nil {
-				r.answers = map[cluster.HostID][]netip.Prefix{}
+			if r.replies == nil {
+				r.replies = map[cluster.HostID][]netip.Prefix{}
 			}
 			// VPNs split the default route into a few large prefixes. Ignore such prefixes from other hosts, so that
 			// they do not rule out any subnet. Local ones must be kept, because the local engine would reject one pool
 			// after another (requestPoolHelper in libnetwork).
-			r.answers[m.ID] = slices.DeleteFunc(routes, func(p netip.Prefix) bool { return p.Bits() < 4 })
+			r.replies[m.ID] = slices.DeleteFunc(routes, func(p netip.Prefix) bool { return p.Bits() < 4 })
 		})
 	}
 	wg.Wait()
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for _, m := range members {
-		all = append(all, r.answers[m.ID]...)
+		all = append(all, r.replies[m.ID]...)
 	}
 	slices.SortFunc(all, netip.Prefix.Compare)
 	return slices.Compact(all), nil
 }
 
 // fetchRoutes returns an implementation of memberRoutes.fetch that uses the transport.
-func askRoutes(t *transport.Transport) func(context.Context, netip.AddrPort) ([]netip.Prefix, error) {
+func fetchRoutes(t *transport.Transport) func(context.Context, netip.AddrPort) ([]netip.Prefix, error) {
 	return func(ctx context.Context, at netip.AddrPort) ([]netip.Prefix, error) {
 		reply, err := transport.Call[routesRequest, routesReply](ctx, t, at, routesMethod, routesRequest{})
 		return reply.Routes, err

@@ -49,9 +49,9 @@ type instance struct {
 	kernel   kernel.Kernel
 	log      logrus.FieldLogger
 
-	keyKept  bool       // see loadKey
-	key      clusterKey // the key in use; differs from cfg.Secret after a rotation
-	keyFiles sync.Mutex // guards the key rotation files
+	usesStoredKey bool       // see loadKey
+	key           clusterKey // the key in use; differs from cfg.Secret after a rotation
+	keyFiles      sync.Mutex // guards the key rotation files
 
 	db        *bbolt.DB
 	transport *transport.Transport
@@ -59,45 +59,45 @@ type instance struct {
 	gossip    *gossip.Cluster
 	ipam      *ipam.IPAM
 	driver    *driver.Driver
-	later     lateDriver
+	driverRef lateDriver
 
-	hosts      otherHosts
-	relays     *underlay.Relays
-	router     *underlay.Router
-	rival      *underlay.Rival
-	lookout    *underlay.Lookout
-	wasCutOff  atomic.Bool // the last liveness check found this host isolated
-	lan        *lanProbe
-	dhcp       *dhcpLeases
-	bgp        *bgpRoutes
-	cutOff     *cutOff
-	underlay   *underlay.Watch
-	prober     *probe.Prober
-	paths      *paths.Watch
-	tracer     *trace.Tracer
-	engine     *engine.Client
-	restarter  *restart.Restarter
-	removed    *removedNetworks
-	names      nameService
-	everywhere *everywhere.Loop
+	hosts             hostClient
+	relays            *underlay.Relays
+	natDetector       *underlay.Router
+	duplicateDetector *underlay.Rival
+	liveness          *underlay.Lookout
+	wasIsolated       atomic.Bool // the last liveness check found this host isolated
+	lan               *lanProbe
+	dhcp              *dhcpLeases
+	bgp               *bgpRoutes
+	fencer            *fencer
+	underlay          *underlay.Watch
+	prober            *probe.Prober
+	paths             *paths.Watch
+	tracer            *trace.Tracer
+	engine            *engine.Client
+	restarter         *restart.Restarter
+	sweeper           *networkSweeper
+	names             nameService
+	everywhere        *everywhere.Loop
 
 	networkNames networkNames
 	localBridges localBridges
 
-	history       *events.Log // owned by the server
+	eventLog      *events.Log // owned by the server
 	web           *web        // owned by the server
 	health        *health.Watch
-	knownProblems *events.Problems
-	passes        passes
+	knownProblems *events.ProblemTracker
+	repairs       repairQueue
 
 	near6, far6 netip.Addr // last values returned by hostInfo
 
-	end chan error // receives the reason for stopping; see stop
+	stopReason chan error // receives the reason for stopping; see stop
 }
 
 // hostInfo returns the information about this host that gossip publishes. If the IPv6 forwarding addresses cannot be
 // looked up, it keeps the previous ones, because other hosts use them as next hops. It is not safe for concurrent use.
-func (n *instance) info(ctx context.Context, u kernel.UnderlayLink) cluster.HostInfo {
+func (n *instance) hostInfo(ctx context.Context, u kernel.UnderlayLink) cluster.HostInfo {
 	near, far, err := n.kernel.ForwardingAddrs6(ctx, u.Name)
 	if err != nil {
 		n.log.WithError(err).Debug("cannot determine the IPv6 address at which this host receives routed traffic")
@@ -113,12 +113,12 @@ func (n *instance) info(ctx context.Context, u kernel.UnderlayLink) cluster.Host
 // Run runs all components until ctx is canceled, a component fails, or stop is called. It leaves the kernel state in
 // place. The transport stops last, so that the other components do not see its shutdown as a failure.
 func (n *instance) Run(ctx context.Context) error {
-	below, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	transportCtx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	defer cancel()
-	var wire errgroup.Group
-	wire.Go(func() error {
-		err := n.transport.Run(below)
-		if err != nil && below.Err() == nil {
+	var transportGroup errgroup.Group
+	transportGroup.Go(func() error {
+		err := n.transport.Run(transportCtx)
+		if err != nil && transportCtx.Err() == nil {
 			n.stop(fmt.Errorf("run transport: %w", err))
 		}
 		return nil
@@ -127,7 +127,7 @@ func (n *instance) Run(ctx context.Context) error {
 	// These names appear in error messages.
 	for name, run := range map[string]func(context.Context) error{
 		"cluster state": func(ctx context.Context) error {
-			n.router.AskFirst(ctx, n.ledger.ID() == "")
+			n.natDetector.AskFirst(ctx, n.ledger.ID() == "")
 			return n.ledger.Run(ctx)
 		},
 		"gossip":                      n.runGossip,
@@ -138,24 +138,24 @@ func (n *instance) Run(ctx context.Context) error {
 		"probes":                      n.prober.Run,
 		"path prober":                 n.paths.Run,
 		"relays":                      n.relays.Run,
-		"NAT detection":               n.router.Run,
-		"underlay failover":           n.detour().Run,
-		"duplicate address detection": n.rival.Run,
-		"liveness checks":             n.runLookout,
+		"NAT detection":               n.natDetector.Run,
+		"underlay failover":           n.newUnderlayFailover().Run,
+		"duplicate address detection": n.duplicateDetector.Run,
+		"liveness checks":             n.runLivenessChecks,
 		"service discovery":           n.runNames,
-		"network cleanup":             n.forgetRemoved,
+		"network cleanup":             n.runNetworkSweeper,
 		"everywhere":                  n.everywhere.Run,
 		"member addresses":            n.hosts.shareAddresses,
 		"key rotation":                n.renewAndFetchKeys,
-		"fencing":                     n.cutOff.Run,
+		"fencing":                     n.fencer.Run,
 		"LAN prober":                  n.lan.prober.Run,
 		"DHCP leases":                 n.dhcp.Run,
-		"DHCP names":                  func(ctx context.Context) error { return n.dhcp.followNames(ctx, n.names.containers) },
+		"DHCP names":                  func(ctx context.Context) error { return n.dhcp.syncNames(ctx, n.names.containers) },
 		"restarter":                   n.runRestarter,
-		"events":                      n.observe,
+		"events":                      n.recordEvents,
 		"instance": func(ctx context.Context) error {
 			select {
-			case err := <-n.end:
+			case err := <-n.stopReason:
 				return err
 			case <-ctx.Done():
 				return nil
@@ -171,7 +171,7 @@ func (n *instance) Run(ctx context.Context) error {
 	}
 	err := group.Wait()
 	cancel()
-	return errors.Join(err, wire.Wait())
+	return errors.Join(err, transportGroup.Wait())
 }
 
 // runRestarter retries failed container starts. It does nothing if the user has disabled access to the Docker socket.
@@ -185,9 +185,9 @@ func (n *instance) runRestarter(ctx context.Context) error {
 // runGossip runs gossip. When ctx is canceled, it announces to the other hosts that the plugin is stopping before it
 // shuts gossip down.
 func (n *instance) runGossip(ctx context.Context) error {
-	running, end := context.WithCancel(context.WithoutCancel(ctx))
-	defer end()
-	defer context.AfterFunc(ctx, func() { n.gossip.Stop(); end() })()
+	running, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	defer cancel()
+	defer context.AfterFunc(ctx, func() { n.gossip.Stop(); cancel() })()
 	return n.gossip.Run(running)
 }
 
@@ -196,9 +196,9 @@ func (n *instance) discard() error {
 	var err error
 	if n.transport != nil {
 		// The transport closes its port when Run returns, so run it with a canceled context.
-		over, cancel := context.WithCancel(context.Background())
+		canceled, cancel := context.WithCancel(context.Background())
 		cancel()
-		err = n.transport.Run(over)
+		err = n.transport.Run(canceled)
 	}
 	return errors.Join(err, n.close())
 }
@@ -221,21 +221,21 @@ func (n *instance) close() error {
 // stop makes Run return with the given reason. It does not block.
 func (n *instance) stop(reason error) {
 	select {
-	case n.end <- reason:
+	case n.stopReason <- reason:
 	default:
 	}
 }
 
 // retryInterval is the delay before the server opens a new instance after a failure. Calls that fail in the meantime
 // report the cause of the failure.
-const retryEvery = 2 * time.Second
+const retryInterval = 2 * time.Second
 
 // runInstances runs one instance after another until ctx is canceled.
 func (s *server) runInstances(ctx context.Context) error {
 	var last string
 	for ctx.Err() == nil {
 		err := s.runInstance(ctx)
-		s.tellEnd(err)
+		s.recordInstanceExit(err)
 		switch {
 		case errors.As(err, new(underlay.Move)), errors.Is(err, errAdopted), errors.Is(err, errRotated):
 			continue
@@ -249,7 +249,7 @@ func (s *server) runInstances(ctx context.Context) error {
 			if err := wipe(s.cfg.State); err != nil {
 				reason = errors.Join(errLeft, err)
 			}
-			s.gate.Shut(reason)
+			s.gate.Block(reason)
 			<-ctx.Done()
 			return nil
 		case errors.Is(err, errReset):
@@ -263,14 +263,14 @@ func (s *server) runInstances(ctx context.Context) error {
 			}
 			return nil
 		}
-		s.gate.Shut(err)
+		s.gate.Block(err)
 		if err.Error() != last { // log a recurring error only once
 			last = err.Error()
 			s.log.WithError(err).Error("not ready")
 		}
 		select {
 		case <-ctx.Done():
-		case <-time.After(retryEvery):
+		case <-time.After(retryInterval):
 		}
 	}
 	return nil
@@ -287,7 +287,7 @@ func (s *server) runInstance(ctx context.Context) error {
 		return err
 	}
 	err = n.Run(ctx)
-	s.gate.Shut(errors.New("isthmus is restarting"))
+	s.gate.Block(errors.New("isthmus is restarting"))
 	return errors.Join(err, n.close())
 }
 
@@ -315,7 +315,7 @@ func newGate() *gate {
 func (g *gate) Open(n *instance) { g.set(n, nil) }
 
 // Block makes calls wait for the next instance. Calls that time out fail with reason.
-func (g *gate) Shut(reason error) { g.set(nil, reason) }
+func (g *gate) Block(reason error) { g.set(nil, reason) }
 
 func (g *gate) set(n *instance, reason error) {
 	g.mu.Lock()
@@ -326,12 +326,12 @@ func (g *gate) set(n *instance, reason error) {
 }
 
 // Current returns the current instance without waiting, or nil and the reason why there is none.
-func (g *gate) Now() (*instance, error) {
-	n, _, reason := g.now()
+func (g *gate) Current() (*instance, error) {
+	n, _, reason := g.snapshot()
 	return n, reason
 }
 
-func (g *gate) now() (*instance, <-chan struct{}, error) {
+func (g *gate) snapshot() (*instance, <-chan struct{}, error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return g.instance, g.changed, g.reason
@@ -340,14 +340,14 @@ func (g *gate) now() (*instance, <-chan struct{}, error) {
 // Wait returns the instance as soon as one is available. It waits for at most instanceWaitTimeout, and fails
 // immediately if the settings are invalid.
 func (g *gate) Wait(ctx context.Context) (*instance, error) {
-	ctx, cancel := context.WithTimeout(ctx, callWait)
+	ctx, cancel := context.WithTimeout(ctx, instanceWaitTimeout)
 	defer cancel()
 	for {
-		n, changed, reason := g.now()
+		n, changed, reason := g.snapshot()
 		if n != nil {
 			return n, nil
 		}
-		if errors.As(reason, new(*refusedSettings)) {
+		if errors.As(reason, new(*settingsError)) {
 			return nil, reason
 		}
 		select {
@@ -359,13 +359,13 @@ func (g *gate) Wait(ctx context.Context) (*instance, error) {
 }
 
 // WaitNext waits until an instance other than n is available. If none becomes available, it returns the reason.
-func (g *gate) Next(ctx context.Context, n *instance) error {
+func (g *gate) WaitNext(ctx context.Context, n *instance) error {
 	for {
-		is, changed, reason := g.now()
-		if is != nil && is != n {
+		current, changed, reason := g.snapshot()
+		if current != nil && current != n {
 			return nil
 		}
-		if errors.As(reason, new(*refusedSettings)) || errors.Is(reason, errLeft) {
+		if errors.As(reason, new(*settingsError)) || errors.Is(reason, errLeft) {
 			return reason
 		}
 		select {

@@ -105,7 +105,7 @@ func (h *host) start() {
 	log.SetOutput(newTestWriter(h.t, h.cfg.Name))
 	s := newServer(h.cfg, func() (kernel.Kernel, error) { return h.kernel, nil }, log)
 	h.gate = s.gate
-	s.look = 100 * time.Millisecond
+	s.underlayInterval = 100 * time.Millisecond
 	s.sockets.lan = func(string, ...cluster.MAC) (lan.Wire, error) { return h.lan.Open(), nil }
 	s.sockets.dhcp, s.sockets.linger = h.server, 500*time.Millisecond
 	ctx, cancel := context.WithCancel(context.Background())

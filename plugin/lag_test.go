@@ -36,7 +36,7 @@ func TestHungDiskIsReported(t *testing.T) {
 		}
 		return follower != nil && len(voters) == 3
 	})
-	n, err := follower.gate.Now()
+	n, err := follower.gate.Current()
 	if err != nil {
 		t.Fatal(err)
 	}

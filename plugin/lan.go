@@ -15,7 +15,7 @@ import (
 
 // lanProbeTimeout is how long a starting container waits for replies to an address probe. Without a reply, the address
 // is considered free.
-const lanProbeBound = time.Second
+const lanProbeTimeout = time.Second
 
 // lanProbe uses ARP and neighbor discovery to check whether an address is already in use on the LAN of a network.
 type lanProbe struct {
@@ -24,7 +24,7 @@ type lanProbe struct {
 	log    logrus.FieldLogger
 
 	mu    sync.Mutex
-	asked map[cluster.PoolKey]string // the interface on which each pool was probed
+	links map[cluster.PoolKey]string // the interface on which each pool was probed
 }
 
 // Probe implements ipam.LAN.
@@ -34,9 +34,9 @@ func (p *lanProbe) Probe(ctx context.Context, pool cluster.PoolKey, a netip.Addr
 		return "", false
 	}
 	p.mu.Lock()
-	p.asked[pool] = at.Link
+	p.links[pool] = at.Link
 	p.mu.Unlock()
-	mac, taken := p.ask(ctx, at.Link, a)
+	mac, taken := p.probe(ctx, at.Link, a)
 	switch host := p.driver.WhoHolds(pool, a); {
 	case !taken:
 		return "", false
@@ -51,14 +51,14 @@ func (p *lanProbe) Probe(ctx context.Context, pool cluster.PoolKey, a netip.Addr
 // holder returns the MAC address that answers for a on the given interface, or "" if none does. The DHCP client uses it
 // as its address probe.
 func (p *lanProbe) holder(ctx context.Context, link string, a netip.Addr) string {
-	if mac, taken := p.ask(ctx, link, a); taken {
+	if mac, taken := p.probe(ctx, link, a); taken {
 		return mac.String()
 	}
 	return ""
 }
 
-func (p *lanProbe) ask(ctx context.Context, link string, a netip.Addr) (cluster.MAC, bool) {
-	ctx, cancel := context.WithTimeout(ctx, lanProbeBound)
+func (p *lanProbe) probe(ctx context.Context, link string, a netip.Addr) (cluster.MAC, bool) {
+	ctx, cancel := context.WithTimeout(ctx, lanProbeTimeout)
 	defer cancel()
 	held, err := p.prober.Probe(ctx, link, a)
 	if err != nil {
@@ -88,12 +88,12 @@ func (p *lanProbe) Conflicts(pool cluster.PoolKey) []netip.Addr {
 func (p *lanProbe) forget(pool cluster.PoolKey) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	link, ok := p.asked[pool]
+	link, ok := p.links[pool]
 	if !ok {
 		return
 	}
-	delete(p.asked, pool)
-	for _, other := range p.asked {
+	delete(p.links, pool)
+	for _, other := range p.links {
 		if other == link {
 			return
 		}

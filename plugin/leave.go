@@ -18,7 +18,7 @@ import (
 )
 
 // addLeaveHandlers registers the requests that remove a host or a network from the cluster.
-func (s *server) addLeaving(mux *http.ServeMux) {
+func (s *server) addLeaveHandlers(mux *http.ServeMux) {
 	mux.HandleFunc("POST "+report.Path+"node/rm", post(s, 60*time.Second, withInstance((*instance).remove)))
 	mux.HandleFunc("POST "+report.Path+"leave", post(s, 60*time.Second, withInstance((*instance).leave)))
 	mux.HandleFunc("POST "+report.Path+"reset", post(s, 80*time.Second, (*server).reset))
@@ -67,7 +67,7 @@ func findHost(r *cluster.Registry, members []cluster.Member, what string, dead b
 	case len(found) == 1, len(found) > 1 && found[0].Tombstone != found[1].Tombstone, len(found) > 1 && found[0].Tombstone && !dead:
 		return found[0], nil
 	case len(found) > 1:
-		return cluster.Host{}, fmt.Errorf("%s is ambiguous: it matches %s and %s; specify the host ID", what, whichHost(found[0], members), whichHost(found[1], members))
+		return cluster.Host{}, fmt.Errorf("%s is ambiguous: it matches %s and %s; specify the host ID", what, describeHost(found[0], members), describeHost(found[1], members))
 	}
 	if slices.ContainsFunc(members, func(m cluster.Member) bool {
 		return m.State == cluster.Left && slices.Contains([]string{m.Info.Name, string(m.ID), m.ID.Short()}, what)
@@ -85,7 +85,7 @@ func findHost(r *cluster.Registry, members []cluster.Member, what string, dead b
 }
 
 // describeHost returns the ID and address of a host, to distinguish it from another host with the same name.
-func whichHost(h cluster.Host, members []cluster.Member) string {
+func describeHost(h cluster.Host, members []cluster.Member) string {
 	if i := slices.IndexFunc(members, func(m cluster.Member) bool { return m.ID == h.ID }); i >= 0 {
 		return fmt.Sprintf("%s (%s)", h.ID, members[i].Address.Addr())
 	}
@@ -98,10 +98,10 @@ func (n *instance) leave(ctx context.Context, _ struct{}) (_ report.Left, failed
 	if c := n.driver.Attached(ctx); c > 0 {
 		return report.Left{}, fmt.Errorf("leave: %d local containers are attached to isthmus networks; remove the containers and their networks first", c)
 	}
-	stay, err := n.everywhere.Withdraw(ctx)
+	resume, err := n.everywhere.Withdraw(ctx)
 	defer func() {
 		if failed != nil {
-			stay()
+			resume()
 		}
 	}()
 	if err != nil {
@@ -109,7 +109,7 @@ func (n *instance) leave(ctx context.Context, _ struct{}) (_ report.Left, failed
 	}
 	var held, ids []string
 	for _, net := range n.driver.Held() {
-		held = append(held, fmt.Sprintf("%s (%s)", strings.Join(n.networkNames.of(net.Docker), ", "), report.PoolsText(net.Pools)))
+		held = append(held, fmt.Sprintf("%s (%s)", strings.Join(n.networkNames.displayNames(net.Docker), ", "), report.PoolsText(net.Pools)))
 		ids = append(ids, strings.ReplaceAll(report.DockerText(net.Docker), ",", " ")) // use IDs in the command, because a name can contain any text
 	}
 	if len(held) > 0 {
@@ -125,9 +125,9 @@ func (n *instance) leave(ctx context.Context, _ struct{}) (_ report.Left, failed
 	}
 	n.rememberMembers()
 	n.bgp.withdraw()
-	bye, cancel := context.WithTimeout(ctx, goodByeBound)
+	leaveCtx, cancel := context.WithTimeout(ctx, gossipLeaveTimeout)
 	defer cancel()
-	if err := n.gossip.Leave(bye); err != nil {
+	if err := n.gossip.Leave(leaveCtx); err != nil {
 		n.log.WithError(err).Warn("not all members were notified that this host is leaving; the remaining members will report it as failed")
 	}
 	n.stop(errLeft)
@@ -135,7 +135,7 @@ func (n *instance) leave(ctx context.Context, _ struct{}) (_ report.Left, failed
 }
 
 // readyTimeout is how long a reset waits for the next instance.
-const readyBound = 15 * time.Second
+const readyTimeout = 15 * time.Second
 
 // reset resets this host and returns once the new instance accepts calls from Docker.
 func (s *server) reset(ctx context.Context, req report.ResetRequest) (report.Reset, error) {
@@ -143,9 +143,9 @@ func (s *server) reset(ctx context.Context, req report.ResetRequest) (report.Res
 	if err != nil {
 		return done, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, readyBound)
+	ctx, cancel := context.WithTimeout(ctx, readyTimeout)
 	defer cancel()
-	if err := s.gate.Next(ctx, old); err != nil && !errors.Is(err, errLeft) {
+	if err := s.gate.WaitNext(ctx, old); err != nil && !errors.Is(err, errLeft) {
 		return done, fmt.Errorf("this host was reset, but isthmus is not ready yet: %w", err)
 	}
 	return done, nil
@@ -153,12 +153,12 @@ func (s *server) reset(ctx context.Context, req report.ResetRequest) (report.Res
 
 // resetNow resets this host and returns the instance that was running, if any.
 func (s *server) resetNow(ctx context.Context, req report.ResetRequest) (*instance, report.Reset, error) {
-	n, _ := s.gate.Now()
+	n, _ := s.gate.Current()
 	if n == nil {
 		s.opening.Lock()
 		defer s.opening.Unlock()
 		var reason error
-		if n, reason = s.gate.Now(); n == nil {
+		if n, reason = s.gate.Current(); n == nil {
 			done, err := s.resetUnready(ctx, req, reason)
 			return nil, done, err
 		}
@@ -179,18 +179,18 @@ func (s *server) resetUnready(ctx context.Context, req report.ResetRequest, reas
 		return report.Reset{}, fmt.Errorf("reset: %w", err)
 	}
 	defer closeKernel(k)
-	return report.Reset{Left: []string{"the host was reset without loading its state: " + reason.Error()}}, resetWithout(ctx, k, s.cfg.State)
+	return report.Reset{Left: []string{"the host was reset without loading its state: " + reason.Error()}}, resetOffline(ctx, k, s.cfg.State)
 }
 
 // reset removes the networks of this host, releases its resources in the cluster if the cluster is reachable, and stops
 // the instance. The server then deletes the state.
 func (n *instance) reset(ctx context.Context, req report.ResetRequest) (report.Reset, error) {
 	if !req.Force {
-		if err := n.mayReset(ctx); err != nil {
+		if err := n.checkReset(ctx); err != nil {
 			return report.Reset{}, err
 		}
 	}
-	served := n.ledger.Status().Reachable // check first: resigning leaves a voter briefly without a leader
+	hadLeader := n.ledger.Status().Reachable // check first: resigning leaves a voter briefly without a leader
 	if err := n.resign(ctx); err != nil && !req.Force {
 		return report.Reset{}, err
 	}
@@ -201,21 +201,21 @@ func (n *instance) reset(ctx context.Context, req report.ResetRequest) (report.R
 	}
 	n.rememberMembers()
 	n.bgp.withdraw()
-	var left []string
-	if !isOutcast(n.ledger.Status()) {
-		left = n.giveBack(ctx, served)
-		bye, cancel := context.WithTimeout(ctx, goodByeBound)
+	var failures []string
+	if !isRejected(n.ledger.Status()) {
+		failures = n.releaseResources(ctx, hadLeader)
+		leaveCtx, cancel := context.WithTimeout(ctx, gossipLeaveTimeout)
 		defer cancel()
-		if err := n.gossip.Leave(bye); err != nil {
-			left = append(left, err.Error())
+		if err := n.gossip.Leave(leaveCtx); err != nil {
+			failures = append(failures, err.Error())
 		}
 	}
 	n.stop(errReset)
-	return report.Reset{Left: left}, nil
+	return report.Reset{Left: failures}, nil
 }
 
 // checkReset rejects a reset if containers are attached or if the cluster would lose its only voter.
-func (n *instance) mayReset(ctx context.Context) error {
+func (n *instance) checkReset(ctx context.Context) error {
 	if c := n.driver.Attached(ctx); c > 0 {
 		return fmt.Errorf("reset: %d local containers are attached to isthmus networks; stop them, or disconnect them with `isthmus reset --force`", c)
 	}
@@ -236,21 +236,21 @@ func (n *instance) mayReset(ctx context.Context) error {
 
 // isRejected reports whether the cluster rejects this host. Such a host holds nothing in the cluster, and other hosts
 // ignore its messages.
-func isOutcast(st ledger.Status) bool {
+func isRejected(st ledger.Status) bool {
 	return st.Refused == cluster.Forgotten || st.Refused == cluster.Clone
 }
 
 // resign hands over the voter role before anything is removed. Otherwise the reset host would count as a failed voter
 // until a quorum replaces it. resign fails if the handover fails and the other voters have no quorum without this host.
 func (n *instance) resign(ctx context.Context) error {
-	if st := n.ledger.Status(); st.Role != ledger.Voter || st.Quorum.Voters == 1 || isOutcast(st) {
+	if st := n.ledger.Status(); st.Role != ledger.Voter || st.Quorum.Voters == 1 || isRejected(st) {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, resignBound)
+	ctx, cancel := context.WithTimeout(ctx, resignTimeout)
 	defer cancel()
 	if err := n.ledger.Resign(ctx); err != nil {
 		n.log.WithError(err).Warn("cannot hand over the voter role; this host remains a voter")
-		return majorityWithout(n.id, n.ledger.Status(), n.gossip.Members())
+		return checkQuorumWithout(n.id, n.ledger.Status(), n.gossip.Members())
 	}
 	return nil
 }
@@ -259,7 +259,7 @@ func (n *instance) resign(ctx context.Context) error {
 // its view of which voters are healthy is used. During an election, the view of gossip is used, provided that this host
 // reaches a quorum. Otherwise this host may be the partitioned one, so every voter that has not left counts as
 // available.
-func majorityWithout(host cluster.HostID, st ledger.Status, members []cluster.Member) error {
+func checkQuorumWithout(host cluster.HostID, st ledger.Status, members []cluster.Member) error {
 	states := map[cluster.HostID]cluster.MemberState{}
 	for _, m := range members {
 		states[m.ID] = m.State
@@ -296,35 +296,35 @@ func majorityWithout(host cluster.HostID, st ledger.Status, members []cluster.Me
 
 // These timeouts limit how long the cluster can delay a reset.
 const (
-	resignBound   = 20 * time.Second
-	giveBackBound = 25 * time.Second // if this host has a leader
-	aloneBound    = 5 * time.Second  // if it has no leader
-	goodByeBound  = 3 * time.Second
+	resignTimeout          = 20 * time.Second
+	leaveTimeout           = 25 * time.Second // if this host has a leader
+	leaderlessLeaveTimeout = 5 * time.Second  // if it has no leader
+	gossipLeaveTimeout     = 3 * time.Second
 )
 
 // releaseResources removes this host and everything it holds from the cluster state, and returns the messages of the
 // steps that failed. hadLeader indicates that the host could reach a leader a moment ago.
-func (n *instance) giveBack(ctx context.Context, served bool) (left []string) {
+func (n *instance) releaseResources(ctx context.Context, hadLeader bool) (failures []string) {
 	for _, p := range n.ipam.Status() {
 		if err := n.ipam.Forget(ctx, p.Pool); err != nil {
-			left = append(left, err.Error())
+			failures = append(failures, err.Error())
 		}
 	}
 	if err := n.ipam.Drain(); err != nil { // Drain keeps addresses that a container is about to use
 		n.log.WithError(err).Debug("cannot release all address blocks")
 	}
-	for begun := time.Now(); ; {
-		err := n.proposeAll(ctx, departure(n.ledger.Registry(), n.id), begun.Add(giveBackBound))
+	for start := time.Now(); ; {
+		err := n.proposeAll(ctx, leaveCommands(n.ledger.Registry(), n.id), start.Add(leaveTimeout))
 		if err == nil {
-			return left
+			return failures
 		}
 		why, refused := errors.AsType[*cluster.Refusal](err)
-		bound := aloneBound
-		if served = served || n.ledger.Status().Reachable; served {
-			bound = giveBackBound
+		timeout := leaderlessLeaveTimeout
+		if hadLeader = hadLeader || n.ledger.Status().Reachable; hadLeader {
+			timeout = leaveTimeout
 		}
-		if refused && why.Code != cluster.InUse || time.Since(begun) >= bound || !notify.Wait(ctx, nil, aloneBound/25) {
-			return append(left, err.Error())
+		if refused && why.Code != cluster.InUse || time.Since(start) >= timeout || !notify.Wait(ctx, nil, leaderlessLeaveTimeout/25) {
+			return append(failures, err.Error())
 		}
 	}
 }
@@ -343,7 +343,7 @@ func (n *instance) proposeAll(ctx context.Context, commands []cluster.Command, u
 
 // leaveCommands returns the shortest sequence of commands that removes a host from the cluster. The final command
 // releases all its leases, however many there are.
-func departure(r *cluster.Registry, host cluster.HostID) (out []cluster.Command) {
+func leaveCommands(r *cluster.Registry, host cluster.HostID) (out []cluster.Command) {
 	for _, net := range r.Networks {
 		if slices.Contains(net.Holders, host) {
 			out = append(out, cluster.Command{DetachNetwork: &cluster.DetachNetwork{Network: net.ID}})
@@ -353,7 +353,7 @@ func departure(r *cluster.Registry, host cluster.HostID) (out []cluster.Command)
 }
 
 // resetOffline resets a host without an instance. It removes all isthmus objects from the kernel and deletes the state.
-func resetWithout(ctx context.Context, k kernel.Kernel, state string) error {
+func resetOffline(ctx context.Context, k kernel.Kernel, state string) error {
 	have, err := k.Dump(ctx)
 	if err != nil {
 		return fmt.Errorf("reset: %w", err)
@@ -375,7 +375,7 @@ func (n *instance) forget(ctx context.Context, req report.ForgetRequest) (report
 	}
 	pools, err := n.driver.Forget(ctx, req.What)
 	if errors.Is(err, driver.ErrNoNetwork) {
-		pools = keptWith(n.ipam.Spare(), n.ledger.Registry(), func(p cluster.PoolKey) bool { return p.String() == req.What || p.Prefix.String() == req.What })
+		pools = relatedSparePools(n.ipam.Spare(), n.ledger.Registry(), func(p cluster.PoolKey) bool { return p.String() == req.What || p.Prefix.String() == req.What })
 		if len(pools) > 0 {
 			err = nil
 		}
@@ -391,15 +391,15 @@ func (n *instance) forget(ctx context.Context, req report.ForgetRequest) (report
 }
 
 // relatedSparePools returns the spare pools that match, plus the other spare pools of the same networks.
-func keptWith(kept []cluster.PoolKey, r *cluster.Registry, match func(cluster.PoolKey) bool) []cluster.PoolKey {
-	found := slices.DeleteFunc(slices.Clone(kept), func(p cluster.PoolKey) bool { return !match(p) })
+func relatedSparePools(spare []cluster.PoolKey, r *cluster.Registry, match func(cluster.PoolKey) bool) []cluster.PoolKey {
+	found := slices.DeleteFunc(slices.Clone(spare), func(p cluster.PoolKey) bool { return !match(p) })
 	all := slices.Clone(found)
 	for _, net := range r.Networks {
 		if !slices.ContainsFunc(net.Pools, func(p cluster.PoolKey) bool { return slices.Contains(found, p) }) {
 			continue
 		}
 		for _, p := range net.Pools {
-			if slices.Contains(kept, p) {
+			if slices.Contains(spare, p) {
 				all = append(all, p)
 			}
 		}

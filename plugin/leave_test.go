@@ -33,7 +33,7 @@ func TestDeparture(t *testing.T) {
 		{DetachNetwork: &cluster.DetachNetwork{Network: 1}},
 		{Leave: &cluster.Leave{}},
 	}
-	if diff := cmp.Diff(want, departure(r, host1), cmp.Comparer(func(a, b netip.Prefix) bool { return a == b }), cmp.Comparer(func(a, b netip.Addr) bool { return a == b })); diff != "" {
+	if diff := cmp.Diff(want, leaveCommands(r, host1), cmp.Comparer(func(a, b netip.Prefix) bool { return a == b }), cmp.Comparer(func(a, b netip.Addr) bool { return a == b })); diff != "" {
 		t.Errorf("(-want +got):\n%s", diff)
 	}
 }
@@ -174,7 +174,7 @@ func TestMajorityWithout(t *testing.T) {
 		}
 		st.Quorum.Voters = len(st.Voters) - strings.Count(c.others, "n")
 		st.Quorum.Needed = st.Quorum.Voters/2 + 1
-		if err := majorityWithout(host1, st, members); (err == nil) != (c.want == "") || err != nil && !strings.Contains(err.Error(), c.want) {
+		if err := checkQuorumWithout(host1, st, members); (err == nil) != (c.want == "") || err != nil && !strings.Contains(err.Error(), c.want) {
 			t.Errorf("%s: %v, want %q", c.name, err, c.want)
 		}
 	}
@@ -224,7 +224,7 @@ func TestResetWithout(t *testing.T) {
 	h.createNetwork(id64("01"), "10.32.0.0/16")
 	h.await("has a device", func() bool { return h.kernel.String() != "" })
 	h.stop()
-	if err := resetWithout(context.Background(), h.kernel, h.cfg.State); err != nil {
+	if err := resetOffline(context.Background(), h.kernel, h.cfg.State); err != nil {
 		t.Fatal(err)
 	}
 	if text := h.kernel.String(); text != "" {
@@ -257,7 +257,7 @@ func TestKeptWith(t *testing.T) {
 		"10.3.0.0/24": of("10.3.0.0/24"), // no network is left on it
 		"fd02::/64":   of(),
 	} {
-		got := keptWith(kept, r, func(p cluster.PoolKey) bool { return p.Prefix.String() == named })
+		got := relatedSparePools(kept, r, func(p cluster.PoolKey) bool { return p.Prefix.String() == named })
 		if fmt.Sprint(got) != fmt.Sprint(want) {
 			t.Errorf("forget %s: %v, want %v", named, got, want)
 		}
@@ -326,7 +326,7 @@ func TestCutOffReason(t *testing.T) {
 		{"clone", ledger.Status{Refused: cluster.Clone, Error: "a clone"}, cluster.Boot{Settled: true}, "", "", "a clone"},
 		{"name taken", ledger.Status{Refused: cluster.NameTaken, Error: "taken"}, cluster.Boot{Settled: true}, "", "", ""},
 	} {
-		if got := cutOffReason(c.status, c.boot, c.suspect, c.barred); got != c.want {
+		if got := fenceReason(c.status, c.boot, c.suspect, c.barred); got != c.want {
 			t.Errorf("%s: %q, want %q", c.name, got, c.want)
 		}
 	}

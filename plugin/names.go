@@ -29,19 +29,19 @@ type nameService struct {
 // openNames opens service discovery. It must run before openDriver, because the driver publishes its records through
 // the name publisher.
 func (n *instance) openNames() error {
-	n.names.containers = engine.NewContainers(n.engine, n.logOf("engine"))
-	n.names.publisher = &names.Publisher{Local: forNames{n}, Gossip: n.gossip}
+	n.names.containers = engine.NewContainers(n.engine, n.componentLog("engine"))
+	n.names.publisher = &names.Publisher{Local: namesAdapter{n}, Gossip: n.gossip}
 	n.names.service = names.NewService(names.Config{
-		Host: n.id, Local: forNames{n}, Gossip: n.gossip, Publisher: n.names.publisher, Dir: sandbox.Dir, Log: n.logOf("names"),
+		Host: n.id, Local: namesAdapter{n}, Gossip: n.gossip, Publisher: n.names.publisher, Dir: sandbox.Dir, Log: n.componentLog("names"),
 	})
 	return nil
 }
 
 // namesAdapter exposes the instance to package names.
-type forNames struct{ *instance }
+type namesAdapter struct{ *instance }
 
-func (n forNames) Endpoints() map[string]engine.Endpoint { return n.names.containers.Endpoints() }
-func (n forNames) NameByCall(r cluster.Record) string    { return n.nameByCall(r) }
+func (n namesAdapter) Endpoints() map[string]engine.Endpoint { return n.names.containers.Endpoints() }
+func (n namesAdapter) NameByCall(r cluster.Record) string    { return n.nameFromRequest(r) }
 
 // containerIn returns the name of the container in a sandbox, or "" if the engine has not reported it.
 func (s *nameService) containerIn(sandbox string) string {
@@ -55,7 +55,7 @@ func (s *nameService) containerIn(sandbox string) string {
 
 // nameFromRequest returns the container name that came with the request for the record's address. Only engine 29 and
 // later send it.
-func (n *instance) nameByCall(r cluster.Record) string {
+func (n *instance) nameFromRequest(r cluster.Record) string {
 	for _, pool := range n.ledger.Registry().Networks[r.Network].Pools {
 		for _, a := range []netip.Addr{r.IPv4, r.IPv6} {
 			if pool.Prefix.Contains(a) {
@@ -69,7 +69,7 @@ func (n *instance) nameByCall(r cluster.Record) string {
 }
 
 // Sandboxes returns the local sandboxes, combined with the engine's information about their endpoints.
-func (n forNames) Sandboxes() []names.Sandbox {
+func (n namesAdapter) Sandboxes() []names.Sandbox {
 	joined := map[string]map[string]uint32{} // cluster network IDs, by sandbox and Docker network ID
 	for _, j := range n.driver.Joined() {
 		if joined[j.Sandbox] == nil {
@@ -78,20 +78,20 @@ func (n forNames) Sandboxes() []names.Sandbox {
 		joined[j.Sandbox][j.Docker] = j.Network
 	}
 	endpoints := n.names.containers.Endpoints()
-	told := map[string][]engine.Endpoint{} // by sandbox
-	docker := map[string]map[string]bool{} // names on the sandboxes' non-isthmus networks, by Docker network ID
+	reported := map[string][]engine.Endpoint{} // by sandbox
+	docker := map[string]map[string]bool{}     // names on the sandboxes' non-isthmus networks, by Docker network ID
 	for _, e := range endpoints {
 		if at, ok := joined[e.Sandbox]; ok {
-			told[e.Sandbox] = append(told[e.Sandbox], e)
+			reported[e.Sandbox] = append(reported[e.Sandbox], e)
 			if _, ok := at[e.Network]; !ok {
 				docker[e.Network] = map[string]bool{}
 			}
 		}
 	}
 	for _, e := range endpoints {
-		if there := docker[e.Network]; there != nil {
+		if onNetwork := docker[e.Network]; onNetwork != nil {
 			for _, name := range e.Names {
-				there[strings.ToLower(name)] = true
+				onNetwork[strings.ToLower(name)] = true
 			}
 		}
 	}
@@ -104,9 +104,9 @@ func (n forNames) Sandboxes() []names.Sandbox {
 	}
 	var out []names.Sandbox
 	for path, at := range joined {
-		s := names.Sandbox{Path: path, Partial: told[path] == nil && !n.engine.Withheld()}
-		slices.SortFunc(told[path], engine.Order)
-		for _, e := range told[path] {
+		s := names.Sandbox{Path: path, Partial: reported[path] == nil && !n.engine.Withheld()}
+		slices.SortFunc(reported[path], engine.Order)
+		for _, e := range reported[path] {
 			s.Networks = append(s.Networks, names.Network{ID: at[e.Network], Name: e.NetworkName, Subnets: subnets(at[e.Network]), Docker: docker[e.Network], Links: e.Links})
 			delete(at, e.Network)
 		}
@@ -150,7 +150,7 @@ func (n *instance) runNames(ctx context.Context) error {
 }
 
 // nameTimeout is the time within which the engine is expected to report the names of a container that it has started.
-const unnamedTime = 20 * time.Second
+const nameTimeout = 20 * time.Second
 
 // nameProblems reports containers whose names cannot be resolved, and containers that cannot resolve names.
 func (n *instance) nameProblems() []problem.Problem {
@@ -158,8 +158,8 @@ func (n *instance) nameProblems() []problem.Problem {
 		return nil
 	}
 	var out []problem.Problem
-	if lost := n.names.publisher.Unnamed(unnamedTime); lost > 0 {
-		out = append(out, unnamed(lost, n.engine.Withheld(), n.names.containers.Err()))
+	if lost := n.names.publisher.Unnamed(nameTimeout); lost > 0 {
+		out = append(out, missingNamesProblem(lost, n.engine.Withheld(), n.names.containers.Err()))
 	}
 	if name := n.names.publisher.Cut(); name != "" {
 		out = append(out, problem.New(problem.NamesCut, problem.Facts{Container: name, Words: problem.Words{"most": cluster.NamesMax >> 10, "total": cluster.HostNamesMax >> 20}}))
@@ -171,9 +171,9 @@ func (n *instance) nameProblems() []problem.Problem {
 }
 
 // missingNamesProblem explains why the engine has not reported the names of some containers.
-func unnamed(lost int, withheld bool, err error) problem.Problem {
+func missingNamesProblem(lost int, withheld bool, err error) problem.Problem {
 	if withheld {
-		return problem.New(problem.NamesWithheld, problem.Facts{Words: problem.Words{"count": lost, "how": giveSocket()}})
+		return problem.New(problem.NamesWithheld, problem.Facts{Words: problem.Words{"count": lost, "how": socketRemedy()}})
 	}
 	seen := "the engine does not list them as running"
 	if err != nil {

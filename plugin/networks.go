@@ -29,8 +29,8 @@ type networkNames struct {
 
 // updateNetworkList passes a list of the engine's networks to everything that the status derives from it. driver is the
 // name under which the engine knows isthmus.
-func (n *instance) learnNetworks(listed []engine.Network, driver string) {
-	n.networkNames.learn(listed)
+func (n *instance) updateNetworkList(listed []engine.Network, driver string) {
+	n.networkNames.update(listed)
 	n.localBridges.update(listed, driver, n.log)
 }
 
@@ -41,14 +41,14 @@ func (n *instance) networksForHealth() []engine.Network {
 		if state, err := n.kernel.LinkState(health.GatewayNetwork); err == nil && state == kernel.Running && n.engine.Given() {
 			ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 			defer cancel()
-			_, _ = n.networkEngine().known(ctx) // After a failure, the next health check tries again.
+			_, _ = n.networkEngine().listNetworks(ctx) // After a failure, the next health check tries again.
 		}
 	}
 	return n.networkNames.listing()
 }
 
 // update replaces the cache with a new network list.
-func (n *networkNames) learn(listed []engine.Network) {
+func (n *networkNames) update(listed []engine.Network) {
 	names := make(map[string]string, len(listed))
 	for _, l := range listed {
 		names[l.ID] = l.Name
@@ -66,7 +66,7 @@ func (n *networkNames) listing() []engine.Network {
 }
 
 // displayNames returns the names of the networks with the given IDs, falling back to the ID if the name is unknown.
-func (n *networkNames) of(ids []string) []string {
+func (n *networkNames) displayNames(ids []string) []string {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	var out []string
@@ -94,14 +94,14 @@ func (n *networkNames) addTo(networks []driver.NetworkStatus) []driver.NetworkSt
 }
 
 const (
-	listFirst = 10 * time.Second // the engine does not respond yet during boot
-	listEvery = time.Minute
+	firstSweepDelay = 10 * time.Second // the engine does not respond yet during boot
+	sweepInterval   = time.Minute
 )
 
 // networkSweeper removes networks that Docker deleted while it could not notify the plugin. It needs access to the
 // Docker socket. It never runs inside a driver call, because at boot the engine responds only after its containers have
 // started.
-type removedNetworks struct {
+type networkSweeper struct {
 	list   func(ctx context.Context) ([]engine.Network, error) // lists all networks of the engine
 	known  func() []string                                     // returns the Docker IDs of the driver's networks
 	forget func(ctx context.Context, id string) error
@@ -112,16 +112,16 @@ type removedNetworks struct {
 
 // Run sweeps periodically until ctx is canceled. It keeps trying after errors, because an engine that does not respond
 // may be starting.
-func (s *removedNetworks) Run(ctx context.Context) error {
-	wait := listFirst
+func (s *networkSweeper) Run(ctx context.Context) error {
+	wait := firstSweepDelay
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-time.After(wait):
 		}
-		wait = listEvery
-		if err := s.compare(ctx); err != nil && !errors.Is(err, engine.ErrStopped) {
+		wait = sweepInterval
+		if err := s.sweep(ctx); err != nil && !errors.Is(err, engine.ErrStopped) {
 			s.log.WithError(err).Warn("cannot clean up networks that were removed from Docker")
 		}
 	}
@@ -129,7 +129,7 @@ func (s *removedNetworks) Run(ctx context.Context) error {
 
 // sweep removes the networks that were missing from two consecutive lists. One list is not enough, because the driver
 // learns of a new network before the engine lists it.
-func (s *removedNetworks) compare(ctx context.Context) error {
+func (s *networkSweeper) sweep(ctx context.Context) error {
 	networks, err := s.list(ctx)
 	if err != nil {
 		return fmt.Errorf("list Docker networks: %w", err)
@@ -157,9 +157,9 @@ func (s *removedNetworks) compare(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-func (n *instance) removedNetworks() *removedNetworks {
-	return &removedNetworks{
-		list: n.networkEngine().known,
+func (n *instance) newNetworkSweeper() *networkSweeper {
+	return &networkSweeper{
+		list: n.networkEngine().listNetworks,
 		known: func() []string {
 			var ids []string
 			for _, net := range n.driver.Held() {
@@ -177,10 +177,10 @@ func (n *instance) removedNetworks() *removedNetworks {
 
 // runNetworkSweeper runs the sweeper only if the Docker socket is known to belong to the engine that this plugin
 // serves. A standalone installation may serve a different engine than the one at the default socket path.
-func (n *instance) forgetRemoved(ctx context.Context) error {
+func (n *instance) runNetworkSweeper(ctx context.Context) error {
 	if n.engine.Withheld() || !managed() && n.cfg.DockerSocket == config.DockerSocketMount {
 		<-ctx.Done()
 		return nil
 	}
-	return n.removed.Run(ctx)
+	return n.sweeper.Run(ctx)
 }

@@ -153,7 +153,7 @@ func TestOtherMTU(t *testing.T) {
 	}
 	// A host registers its network in the background, and status lists the host before that.
 	creator.await("the cluster knows that both hosts have the network", func() bool {
-		n, _ := creator.gate.Now()
+		n, _ := creator.gate.Current()
 		agreed, _ := n.ledger.Registry().NetworkOf([]cluster.PoolKey{{Prefix: netip.MustParsePrefix("10.32.0.0/16")}})
 		return len(agreed.Holders) == 2
 	})
@@ -183,7 +183,7 @@ func TestTemplates(t *testing.T) {
 	if got := want.Pools(); len(got) != 2 || got[0] != pool || got[1] != (cluster.PoolKey{Space: "x", Prefix: prefix6}) {
 		t.Errorf("its pools are %v", got)
 	}
-	again := detailsOf(want, "isthmus")
+	again := networkFromTemplate(want, "isthmus")
 	if again.Driver != "isthmus" || again.IPAM.Driver != "isthmus" || again.IPAM.Config[1].Gateway != "fd01::7" {
 		t.Errorf("on another host it is made from %+v", again)
 	}
@@ -250,14 +250,14 @@ func TestAnotherEngine(t *testing.T) {
 	go srv.Serve(l)
 	defer srv.Close()
 	var n instance
-	e := networkEngine{Client: engine.New(socket), socket: "/run/docker/plugins/isthmus.sock", managed: true, learn: n.learnNetworks}
+	e := networkEngine{Client: engine.New(socket), socket: "/run/docker/plugins/isthmus.sock", managed: true, onList: n.updateNetworkList}
 	for text, ours := range map[string]bool{
 		`[]`: false,
 		`[{"Name":"other:latest","Enabled":true,"Config":{"Interface":{"Socket":"other.sock"}}}]`:     false,
 		`[{"Name":"isthmus:latest","Enabled":true,"Config":{"Interface":{"Socket":"isthmus.sock"}}}]`: true,
 	} {
 		plugins = text
-		if listed, err := e.known(t.Context()); (err == nil) != ours || len(listed) > 0 != ours {
+		if listed, err := e.listNetworks(t.Context()); (err == nil) != ours || len(listed) > 0 != ours {
 			t.Errorf("with the plugins %s: %v, %v", text, listed, err)
 		}
 	}
@@ -277,7 +277,7 @@ func TestUnnamed(t *testing.T) {
 		{false, errors.New("read the engine's events: EOF"), "events: EOF", ""},
 		{false, nil, "the engine does not list them", "start those again"},
 	} {
-		p := unnamed(2, c.withheld, c.err)
+		p := missingNamesProblem(2, c.withheld, c.err)
 		if !strings.Contains(p.Cause, c.says) || !strings.Contains(p.Remedy, c.helps) || strings.Contains(p.Remedy, "docker.source=") != c.withheld {
 			t.Errorf("withheld %t, error %v: %+v", c.withheld, c.err, p)
 		}
@@ -317,18 +317,18 @@ func TestMemberRoutes(t *testing.T) {
 		members[1].Address: {prefix("172.20.0.0/16"), prefix("10.0.0.0/8")},
 	}
 	a := memberRoutes{
-		own:     func(context.Context) ([]netip.Prefix, error) { return []netip.Prefix{prefix("10.0.0.0/8")}, nil },
-		members: func() []cluster.Member { return members },
-		ask: func(ctx context.Context, at netip.AddrPort) ([]netip.Prefix, error) {
+		localRoutes: func(context.Context) ([]netip.Prefix, error) { return []netip.Prefix{prefix("10.0.0.0/8")}, nil },
+		members:     func() []cluster.Member { return members },
+		fetch: func(ctx context.Context, at netip.AddrPort) ([]netip.Prefix, error) {
 			if r, ok := answers[at]; ok {
 				return r, nil
 			}
 			<-ctx.Done()
 			return nil, ctx.Err()
 		},
-		self:  "self",
-		bound: 20 * time.Millisecond,
-		log:   log,
+		self:    "self",
+		timeout: 20 * time.Millisecond,
+		log:     log,
 	}
 	want := []netip.Prefix{prefix("10.0.0.0/8"), prefix("172.20.0.0/16")}
 	got, err := a.Routes(t.Context())
@@ -339,7 +339,7 @@ func TestMemberRoutes(t *testing.T) {
 	if got, err := a.Routes(t.Context()); err != nil || !slices.Equal(got, want) {
 		t.Errorf("with the member down it avoids %v, %v; want %v", got, err, want)
 	}
-	a.own = func(context.Context) ([]netip.Prefix, error) { return nil, errors.New("no netlink") }
+	a.localRoutes = func(context.Context) ([]netip.Prefix, error) { return nil, errors.New("no netlink") }
 	if _, err := a.Routes(t.Context()); err == nil {
 		t.Error("a host that cannot read its own routes picked a pool")
 	}

@@ -60,7 +60,7 @@ func (s *server) open(ctx context.Context, k kernel.Kernel) (*instance, error) {
 	switch {
 	case err == nil && u != last:
 		if known {
-			tellMove(s.history, s.log, underlay.Found(s.cfg.Advertise, last, u))
+			recordUnderlayChange(s.eventLog, s.log, underlay.Found(s.cfg.Advertise, last, u))
 		}
 		if err := underlay.Store(s.cfg.State, u); err != nil { // for example, the disk is full
 			s.log.WithError(err).Warn("cannot store the underlay address; it will be detected again at the next start")
@@ -81,7 +81,7 @@ func (s *server) open(ctx context.Context, k kernel.Kernel) (*instance, error) {
 	if err != nil {
 		return nil, err
 	}
-	n.underlay.Every, n.history, n.web, n.knownProblems = s.look, s.history, s.web, events.ResumeProblems(s.history.Newest())
+	n.underlay.Every, n.eventLog, n.web, n.knownProblems = s.underlayInterval, s.eventLog, s.web, events.NewProblemTracker(s.eventLog.Newest())
 	s.log.WithFields(logrus.Fields{"host": n.id, "name": s.cfg.Name, "link": u.Name, "address": n.transport.Addr(), "mtu": u.MTU}).Info("ready")
 	s.gate.Open(n)
 	return n, nil
@@ -89,22 +89,22 @@ func (s *server) open(ctx context.Context, k kernel.Kernel) (*instance, error) {
 
 // openInstance opens all components on the state in cfg.State. No component waits for another host, so the instance can
 // serve calls from its on-disk state immediately.
-func openInstance(cfg config.Config, k kernel.Kernel, to sockets, u kernel.UnderlayLink, log logrus.FieldLogger) (*instance, error) {
-	n := &instance{cfg: cfg, kernel: k, engine: engine.New(engineSocket(cfg)), log: log, end: make(chan error, 1), passes: passes{passed: make(chan struct{}, 1)}}
+func openInstance(cfg config.Config, k kernel.Kernel, socks sockets, u kernel.UnderlayLink, log logrus.FieldLogger) (*instance, error) {
+	n := &instance{cfg: cfg, kernel: k, engine: engine.New(engineSocket(cfg)), log: log, stopReason: make(chan error, 1), repairs: repairQueue{reconciled: make(chan struct{}, 1)}}
 	n.health = &health.Watch{Kernel: k, Networks: n.networksForHealth, State: cfg.State, Log: log}
 	n.underlay = &underlay.Watch{
 		Kernel: k, How: cfg.Advertise, State: cfg.State, Every: underlay.Every, Now: u, Log: log,
 		Changed: func(m underlay.Move) {
 			n.driver.SetUnderlay(m.To.Addr, m.To.MTU)
-			tellMove(n.history, log, m)
+			recordUnderlayChange(n.eventLog, log, m)
 		},
-		Found: func(ctx context.Context, u kernel.UnderlayLink) { n.gossip.SetInfo(n.info(ctx, u)) },
+		Found: func(ctx context.Context, u kernel.UnderlayLink) { n.gossip.SetInfo(n.hostInfo(ctx, u)) },
 	}
-	n.lookout = &underlay.Lookout{Hosts: forLookout{n}}
+	n.liveness = &underlay.Lookout{Hosts: livenessAdapter{n}}
 	for _, open := range []func() error{
 		n.openState,
 		n.openCluster,
-		func() error { return n.openAddresses(to) },
+		func() error { return n.openIPAM(socks) },
 		n.openNames,
 		n.openEverywhere,
 		n.openDriver,
@@ -113,36 +113,40 @@ func openInstance(cfg config.Config, k kernel.Kernel, to sockets, u kernel.Under
 			return nil, errors.Join(err, n.discard())
 		}
 	}
-	n.removed = n.removedNetworks()
-	n.cutOff.update()
+	n.sweeper = n.newNetworkSweeper()
+	n.fencer.update()
 	n.driver.Find(context.Background())
-	n.answerOthers()
-	n.answerKeys()
+	n.registerHostRPCs()
+	n.registerKeyRPCs()
 	underlay.AnswerSeen(n.transport, n.key.isSet())
-	n.answerPages()
+	n.registerPageRPC()
 	n.tracer = &trace.Tracer{Config: trace.Config{
-		Self: n.id, Name: n.cfg.Name, Transport: n.transport, Driver: n.driver, Engine: n.engine, Kernel: n.kernel, Instance: traced{n}, Log: n.log,
+		Self: n.id, Name: n.cfg.Name, Transport: n.transport, Driver: n.driver, Engine: n.engine, Kernel: n.kernel, Instance: traceAdapter{n}, Log: n.log,
 	}}
 	n.tracer.Answer()
 	return n, nil
 }
 
 // traceAdapter exposes the instance to the tracer.
-type traced struct{ *instance }
+type traceAdapter struct{ *instance }
 
-func (n traced) Registry() *cluster.Registry                         { return n.ledger.Registry() }
-func (n traced) Members() []cluster.Member                           { return n.gossip.Members() }
-func (n traced) Streams() []cluster.Stream                           { return n.gossip.Streams() }
-func (n traced) Records() map[cluster.RecordKey]cluster.Record       { return n.names.publisher.Records() }
-func (n traced) Address(host cluster.HostID) (netip.AddrPort, error) { return n.hosts.address(host) }
-func (n traced) Underlay() netip.Addr                                { return n.underlay.Current().Addr }
-func (n traced) Problems() []problem.Problem                         { return n.status().Problems }
+func (n traceAdapter) Registry() *cluster.Registry { return n.ledger.Registry() }
+func (n traceAdapter) Members() []cluster.Member   { return n.gossip.Members() }
+func (n traceAdapter) Streams() []cluster.Stream   { return n.gossip.Streams() }
+func (n traceAdapter) Records() map[cluster.RecordKey]cluster.Record {
+	return n.names.publisher.Records()
+}
+func (n traceAdapter) Address(host cluster.HostID) (netip.AddrPort, error) {
+	return n.hosts.address(host)
+}
+func (n traceAdapter) Underlay() netip.Addr        { return n.underlay.Current().Addr }
+func (n traceAdapter) Problems() []problem.Problem { return n.status().Problems }
 
-func (n traced) Resolves(sandbox, name string) bool {
+func (n traceAdapter) Resolves(sandbox, name string) bool {
 	return n.cfg.Names && n.names.service.Knows(sandbox, name)
 }
 
-func (n *instance) logOf(part string) logrus.FieldLogger { return n.log.WithField("part", part) }
+func (n *instance) componentLog(part string) logrus.FieldLogger { return n.log.WithField("part", part) }
 
 func (n *instance) openState() (err error) {
 	if err := n.openKey(); err != nil { // must run first: it checks whether an identity already exists
@@ -160,21 +164,21 @@ func (n *instance) openState() (err error) {
 func (n *instance) openCluster() (err error) {
 	u := n.underlay.Current()
 	n.relays = &underlay.Relays{
-		Self: n.id, Relayed: u.Relayed(), Instance: underlaid{n}, Kernel: n.kernel, Tunnel: driver.WireGuardPort(n.cfg.VXLANPort), Log: n.logOf("relays"),
+		Self: n.id, Relayed: u.Relayed(), Instance: underlayAdapter{n}, Kernel: n.kernel, Tunnel: driver.WireGuardPort(n.cfg.VXLANPort), Log: n.componentLog("relays"),
 	}
-	of := &forTransport{relays: n.relays}
+	adapter := &transportAdapter{relays: n.relays}
 	n.transport, err = transport.Listen(transport.Config{
 		Address:  netip.AddrPortFrom(u.Addr, n.cfg.GossipPort),
 		Secret:   n.key.secret(),
-		Former:   n.key.former(),
+		Former:   n.key.previousKeys(),
 		Identity: n.identity,
-		Cluster:  of,
-		Log:      n.logOf("transport"),
+		Cluster:  adapter,
+		Log:      n.componentLog("transport"),
 	})
 	if err != nil {
 		return err
 	}
-	if n.prober, err = probe.Open(n.transport, n.logOf("prober")); err != nil {
+	if n.prober, err = probe.Open(n.transport, n.componentLog("prober")); err != nil {
 		return err
 	}
 	n.ledger, err = ledger.Open(ledger.Config{
@@ -187,39 +191,39 @@ func (n *instance) openCluster() (err error) {
 			Name:      n.cfg.Name,
 			VTEP:      u.Addr,
 			Address:   n.transport.Addr(),
-			Machine:   machineOf(n.cfg.State, machine(u.MAC)),
+			Machine:   effectiveMachine(n.cfg.State, readMachine(u.MAC)),
 		},
 		Join:          n.cfg.Join,
 		Port:          n.cfg.GossipPort,
 		Force:         n.cfg.FoundForce,
 		FormerMembers: formerMembers(n.cfg.State),
 		Strict:        n.cfg.StrictBoot,
-		Local:         forLedger{n},
-		Log:           n.logOf("ledger"),
+		Local:         ledgerAdapter{n},
+		Log:           n.componentLog("ledger"),
 	})
 	if err != nil {
 		return err
 	}
-	of.ledger.Store(n.ledger)
+	adapter.ledger.Store(n.ledger)
 	n.gossip, err = gossip.Open(gossip.Config{
 		ID:        n.id,
 		Transport: n.transport,
 		Ledger:    n.ledger,
-		Info:      n.info(context.Background(), u),
+		Info:      n.hostInfo(context.Background(), u),
 		Join:      n.cfg.Join,
 		Port:      n.cfg.GossipPort,
 		DB:        n.db,
 		Identity:  n.identity,
-		Log:       n.logOf("gossip"),
+		Log:       n.componentLog("gossip"),
 	})
 	if err != nil {
 		return err
 	}
 	n.relays.Transport, n.relays.Gossip = n.transport, n.gossip
 	n.relays.Find()
-	n.router = n.routerWatch()
-	n.hosts = otherHosts{self: n.id, transport: n.transport, ledger: n.ledger, gossip: n.gossip, memberRoutes: &memberRoutes{
-		own: n.kernel.Destinations, members: n.gossip.Members, ask: askRoutes(n.transport), self: n.id, bound: routesBound, log: n.logOf("ipam"),
+	n.natDetector = n.newNATDetector()
+	n.hosts = hostClient{self: n.id, transport: n.transport, ledger: n.ledger, gossip: n.gossip, memberRoutes: &memberRoutes{
+		localRoutes: n.kernel.Destinations, members: n.gossip.Members, fetch: fetchRoutes(n.transport), self: n.id, timeout: routesTimeout, log: n.componentLog("ipam"),
 	}}
 	n.ledger.UpdateAddresses(n.hosts.addresses()) // use the stored addresses to contact hosts right away
 	return nil
@@ -227,61 +231,63 @@ func (n *instance) openCluster() (err error) {
 
 // transportAdapter exposes cluster membership to the transport. The ledger is set later, because opening it requires
 // the transport.
-type forTransport struct {
+type transportAdapter struct {
 	ledger atomic.Pointer[ledger.Ledger]
 	relays *underlay.Relays
 }
 
-func (c *forTransport) ID() cluster.ID {
+func (c *transportAdapter) ID() cluster.ID {
 	if l := c.ledger.Load(); l != nil {
 		return l.ID()
 	}
 	return ""
 }
 
-func (c *forTransport) Admit(id cluster.HostID) error {
+func (c *transportAdapter) Admit(id cluster.HostID) error {
 	if l := c.ledger.Load(); l != nil {
 		return l.Admit(id)
 	}
 	return nil
 }
 
-func (c *forTransport) Knows(id cluster.HostID) bool {
+func (c *transportAdapter) Knows(id cluster.HostID) bool {
 	l := c.ledger.Load()
 	return l != nil && l.Knows(id)
 }
 
-func (c *forTransport) Ways(to netip.Addr) transport.Ways { return c.relays.Ways(to) }
+func (c *transportAdapter) Ways(to netip.Addr) transport.Ways { return c.relays.Ways(to) }
 
 // ledgerAdapter exposes the instance to the ledger.
-type forLedger struct{ *instance }
+type ledgerAdapter struct{ *instance }
 
-func (n forLedger) Claims() []cluster.Claim                       { return n.ipam.Claims() }
-func (n forLedger) Prepare(ctx context.Context, gen uint64) error { return n.cutOff.prepare(ctx, gen) }
-func (n forLedger) MayBeLost(voters []cluster.HostID) bool        { return n.mayBeLost(voters) }
+func (n ledgerAdapter) Claims() []cluster.Claim { return n.ipam.Claims() }
+func (n ledgerAdapter) Prepare(ctx context.Context, gen uint64) error {
+	return n.fencer.prepare(ctx, gen)
+}
+func (n ledgerAdapter) MayBeLost(voters []cluster.HostID) bool { return n.mayBeLost(voters) }
 
 // openIPAM opens address management, along with the LAN prober and the DHCP client that it uses.
-func (n *instance) openAddresses(to sockets) error {
-	n.lan = &lanProbe{prober: lan.New(lan.Config{Open: to.lan, Log: n.logOf("lan")}), driver: &n.later, asked: map[cluster.PoolKey]string{}, log: n.logOf("lan")}
-	keeper, err := dhcp.NewKeeper(dhcp.Config{Store: dhcp.Bolt{DB: n.db}, Client: to.dhcp, Probe: n.lan.holder, Linger: to.linger, Log: n.logOf("dhcp")})
+func (n *instance) openIPAM(socks sockets) error {
+	n.lan = &lanProbe{prober: lan.New(lan.Config{Open: socks.lan, Log: n.componentLog("lan")}), driver: &n.driverRef, links: map[cluster.PoolKey]string{}, log: n.componentLog("lan")}
+	keeper, err := dhcp.NewKeeper(dhcp.Config{Store: dhcp.Bolt{DB: n.db}, Client: socks.dhcp, Probe: n.lan.holder, Linger: socks.linger, Log: n.componentLog("dhcp")})
 	if err != nil {
 		return err
 	}
-	n.rival = &underlay.Rival{Instance: underlaid{n}, Log: n.logOf("underlay")}
-	n.restarter = restart.New(n.engine, func(id string) bool { return n.driver.Has(id) }, n.logOf("restart"))
+	n.duplicateDetector = &underlay.Rival{Instance: underlayAdapter{n}, Log: n.componentLog("underlay")}
+	n.restarter = restart.New(n.engine, func(id string) bool { return n.driver.Has(id) }, n.componentLog("restart"))
 	n.dhcp = &dhcpLeases{
-		Keeper: keeper, host: n.id, name: n.cfg.Name, driver: &n.later, engine: n.engine, restarter: n.restarter,
-		expected: map[dhcp.Key]ipam.Endpoint{}, log: n.logOf("dhcp"),
+		Keeper: keeper, host: n.id, name: n.cfg.Name, driver: &n.driverRef, engine: n.engine, restarter: n.restarter,
+		expected: map[dhcp.Key]ipam.Endpoint{}, log: n.componentLog("dhcp"),
 	}
 	n.ipam, err = ipam.Open(ipam.Config{
 		DB:     n.db,
 		Host:   n.id,
 		Ledger: n.ledger,
 		Others: n.hosts,
-		Driver: &n.later,
+		Driver: &n.driverRef,
 		LAN:    n.lan,
 		DHCP:   n.dhcp,
-		Log:    n.logOf("ipam"),
+		Log:    n.componentLog("ipam"),
 	})
 	n.dhcp.ipam = n.ipam
 	return err
@@ -301,12 +307,14 @@ func resolve(ctx context.Context, names []string) (out []netip.Addr, err error) 
 }
 
 // containerLookup gives the driver information about containers that are starting.
-type containers struct {
+type containerLookup struct {
 	*engine.Client
 	ipam *ipam.IPAM
 }
 
-func (c containers) Name(pool cluster.PoolKey, a netip.Addr) string { return c.ipam.NameOf(pool, a) }
+func (c containerLookup) Name(pool cluster.PoolKey, a netip.Addr) string {
+	return c.ipam.NameOf(pool, a)
+}
 
 // openDriver opens the network driver and the components that depend on it: path monitoring, fencing and BGP.
 func (n *instance) openDriver() (err error) {
@@ -318,7 +326,7 @@ func (n *instance) openDriver() (err error) {
 	n.driver, err = driver.Open(driver.Config{
 		DB:         n.db,
 		Host:       n.id,
-		Boot:       boot(),
+		Boot:       bootIdentity(),
 		Kernel:     n.kernel,
 		Ledger:     n.ledger,
 		Gossip:     n.gossip,
@@ -327,7 +335,7 @@ func (n *instance) openDriver() (err error) {
 		Hosts:      n.ipam,
 		DHCP:       n.dhcp,
 		Everywhere: n.everywhere,
-		Containers: containers{n.engine, n.ipam},
+		Containers: containerLookup{n.engine, n.ipam},
 		Named:      n.names.containerIn,
 		Prober:     n.prober,
 		Resolve:    resolve,
@@ -341,19 +349,19 @@ func (n *instance) openDriver() (err error) {
 		NoFast:     n.cfg.NoFast,
 		Secret:     secret,
 		Encrypt:    n.cfg.Encrypt,
-		Passed:     n.passes.add,
-		Log:        n.logOf("driver"),
+		Passed:     n.repairs.add,
+		Log:        n.componentLog("driver"),
 	})
 	if err != nil {
 		return err
 	}
-	n.later.Driver = n.driver
+	n.driverRef.Driver = n.driver
 	n.paths = paths.New(paths.Config{
 		Self: n.id, Addr: u.Addr, Port: n.cfg.VXLANPort,
-		Prober: n.prober, Gossip: n.gossip, Driver: n.driver, Underlay: n.underlay, Lookout: n.lookout, Log: n.logOf("prober"),
+		Prober: n.prober, Gossip: n.gossip, Driver: n.driver, Underlay: n.underlay, Lookout: n.liveness, Log: n.componentLog("prober"),
 	})
 	n.prober.AnswerFor(n.paths)
-	n.cutOff = &cutOff{ledger: n.ledger, ipam: n.ipam, driver: n.driver, log: n.log}
-	n.bgp, err = openBGP(n.cfg.BGP, n.db, u.Addr, n.id, n.driver, n.logOf("bgp"))
+	n.fencer = &fencer{ledger: n.ledger, ipam: n.ipam, driver: n.driver, log: n.log}
+	n.bgp, err = openBGP(n.cfg.BGP, n.db, u.Addr, n.id, n.driver, n.componentLog("bgp"))
 	return err
 }

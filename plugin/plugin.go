@@ -31,29 +31,29 @@ const gcPercent = 50
 // Serve runs the plugin until ctx is canceled. settingsErr is the result of validating the settings. If it is not nil,
 // a standalone process exits with that error. A managed plugin or a systemd service stays up to report it instead,
 // because users would not see the exit and Docker would wait for the plugin.
-func Serve(ctx context.Context, cfg config.Config, refused error) error {
-	relaxTimers()
+func Serve(ctx context.Context, cfg config.Config, settingsErr error) error {
+	raiseTimerSlack()
 	if os.Getenv("GOGC") == "" {
 		debug.SetGCPercent(gcPercent)
 	}
 	out, errOut := logStreams(managed())
 	log := newLogger(cfg, out, errOut)
-	if refused != nil && !managed() && !service() {
-		return refused
+	if settingsErr != nil && !managed() && !isSystemdService() {
+		return settingsErr
 	}
 	log.WithField("version", cfg.Version).WithField("key", cfg.Secret.String()).Info("starting isthmus")
 	if managed() {
 		if err := protectHostMounts(); err != nil {
 			log.WithError(err).Info("cannot make the mounts below the host's /etc and /proc read-only for the plugin")
 		}
-		if err := linkProgram(programLink); err != nil {
-			log.WithError(err).Warnf("cannot create the symbolic link %s to the isthmus binary", programLink)
+		if err := linkBinary(binaryLink); err != nil {
+			log.WithError(err).Warnf("cannot create the symbolic link %s to the isthmus binary", binaryLink)
 		}
-		cfg.KeyFile, cfg.PasswordFile = sourceOf(cfg.KeyFile), sourceOf(cfg.PasswordFile)
+		cfg.KeyFile, cfg.PasswordFile = resolveMountSource(cfg.KeyFile), resolveMountSource(cfg.PasswordFile)
 	}
 	return newServer(cfg, func() (kernel.Kernel, error) {
 		return linux.Open(linux.Config{Log: log.WithField("part", "kernel"), Keys: filepath.Join(cfg.State, wireguardKeys)})
-	}, log).Run(ctx, refused)
+	}, log).Run(ctx, settingsErr)
 }
 
 // wireguardKeys names an entry in the state directory that exists while this process runs WireGuard in user space
@@ -69,7 +69,7 @@ func Reset(ctx context.Context, state string) error {
 		return err
 	}
 	defer k.Close()
-	return resetWithout(ctx, k, state)
+	return resetOffline(ctx, k, state)
 }
 
 // OpenKernel opens the kernel for inspection only, so it can be used while the plugin is running.
@@ -110,12 +110,12 @@ func engineSocket(cfg config.Config) string {
 // binaryLink is a symbolic link to the binary of the managed plugin, which isthmus install makes available on the PATH.
 // The directory belongs to the host and is visible through the mount "sandboxes". The link does not disturb the engine,
 // which accesses its own files there by name and looks for plugins only in plugins/ (moby, pkg/plugins/discovery.go).
-const programLink = "/var/run/docker/isthmus"
+const binaryLink = "/var/run/docker/isthmus"
 
 // linkBinary creates a symbolic link to the binary of this managed plugin. The link stays valid after an upgrade,
 // because an upgrade keeps the plugin ID (moby, daemon/pkg/plugin/manager_linux.go).
-func linkProgram(link string) error {
-	root, err := onHost("/")
+func linkBinary(link string) error {
+	root, err := hostPathOf("/")
 	if err != nil {
 		return err
 	}
@@ -137,7 +137,7 @@ func linkProgram(link string) error {
 }
 
 // hostPathOf returns the path on the host that corresponds to a mount point of this managed plugin.
-func onHost(point string) (string, error) {
+func hostPathOf(point string) (string, error) {
 	own, err := os.ReadFile("/proc/self/mountinfo")
 	if err != nil {
 		return "", err
@@ -157,28 +157,28 @@ func onHost(point string) (string, error) {
 func mountOnHost(point, own, host string) (string, bool) {
 	var root mount
 	for _, m := range mounts(own) {
-		if m.on == point {
+		if m.mountPoint == point {
 			root = m // the last mount hides earlier ones
 		}
 	}
 	for _, m := range mounts(host) {
 		below, ok := strings.CutPrefix(root.dir, strings.TrimSuffix(m.dir, "/"))
 		if ok && m.device == root.device && (below == "" || below[0] == '/') {
-			return path.Join(m.on, below), true
+			return path.Join(m.mountPoint, below), true
 		}
 	}
 	return "", false
 }
 
 // mount is a mountinfo entry: a directory of a device, and where it is mounted.
-type mount struct{ device, dir, on string }
+type mount struct{ device, dir, mountPoint string }
 
 func mounts(mountinfo string) []mount {
 	var all []mount
 	for line := range strings.Lines(mountinfo) {
 		if f := strings.Fields(line); len(f) > 4 {
 			unescape := strings.NewReplacer(`\040`, " ", `\011`, "\t", `\012`, "\n", `\134`, `\`)
-			all = append(all, mount{device: f[2], dir: unescape.Replace(f[3]), on: unescape.Replace(f[4])})
+			all = append(all, mount{device: f[2], dir: unescape.Replace(f[3]), mountPoint: unescape.Replace(f[4])})
 		}
 	}
 	return all
@@ -188,17 +188,17 @@ func mounts(mountinfo string) []mount {
 // state. See sd_notify(3).
 const notifySocket = "NOTIFY_SOCKET"
 
-func service() bool { return os.Getenv(notifySocket) != "" }
+func isSystemdService() bool { return os.Getenv(notifySocket) != "" }
 
 // notifySystemd tells systemd that the plugin socket is open, so that Docker can start. It also sets the text that
 // systemctl status shows.
-func tellService(refused error) error {
-	if !service() {
+func notifySystemd(settingsErr error) error {
+	if !isSystemdService() {
 		return nil
 	}
 	state := "READY=1\nSTATUS="
-	if refused != nil {
-		state += refused.Error()
+	if settingsErr != nil {
+		state += settingsErr.Error()
 	}
 	c, err := net.Dial("unixgram", os.Getenv(notifySocket))
 	if err != nil {
@@ -215,7 +215,7 @@ const timerSlack = time.Millisecond
 
 // raiseTimerSlack applies timerSlack to all threads. A thread can set only its own slack, which the threads it creates
 // inherit. The Go runtime's threads are already running, so the program re-executes itself in the same process.
-func relaxTimers() {
+func raiseTimerSlack() {
 	if slack, err := unix.PrctlRetInt(unix.PR_GET_TIMERSLACK, 0, 0, 0, 0); err != nil || slack >= int(timerSlack) {
 		return
 	}
@@ -228,16 +228,16 @@ func relaxTimers() {
 // socketRemedy returns instructions for giving the plugin access to the Docker socket at its usual path. A managed
 // plugin mounts the directory instead of the socket, because the engine does not start if the source of a mount is
 // missing.
-func giveSocket() string {
-	if service() {
-		return setting("docker.source=/var/run/docker.sock")
+func socketRemedy() string {
+	if isSystemdService() {
+		return settingRemedy("docker.source=/var/run/docker.sock")
 	}
-	return setting("docker.source=/var/run")
+	return settingRemedy("docker.source=/var/run")
 }
 
 // settingRemedy returns instructions for applying the setting s, which depend on how the plugin is installed.
-func setting(s string) string {
-	if service() {
+func settingRemedy(s string) string {
+	if isSystemdService() {
 		return "write " + s + " into /etc/isthmus/isthmus.conf, and run `systemctl restart isthmus`"
 	}
 	return "run `docker plugin disable -f isthmus; docker plugin set isthmus " + s + "; docker plugin enable isthmus`"

@@ -72,7 +72,7 @@ func TestService(t *testing.T) {
 
 func TestRelaxTimers(t *testing.T) {
 	if os.Getenv("ISTHMUS_RELAX") != "" {
-		relaxTimers()
+		raiseTimerSlack()
 		for _, thread := range threads(t) {
 			slack, err := os.ReadFile("/proc/" + thread + "/timerslack_ns")
 			if err != nil || strings.TrimSpace(string(slack)) != "1000000" {

@@ -13,13 +13,13 @@ import (
 
 // keyLocation holds the key file path and the restart command for the remedy that replaces a host's key. It assumes
 // that other hosts are installed in the same way as this one.
-type keyPlace struct{ file, restart string }
+type keyLocation struct{ file, restart string }
 
-func (n *instance) keyPlace() keyPlace {
-	if service() {
-		return keyPlace{cmp.Or(n.cfg.KeyFile.Name, "/etc/isthmus/key"), "systemctl restart isthmus"}
+func (n *instance) keyLocation() keyLocation {
+	if isSystemdService() {
+		return keyLocation{cmp.Or(n.cfg.KeyFile.Name, "/etc/isthmus/key"), "systemctl restart isthmus"}
 	}
-	return keyPlace{cmp.Or(n.cfg.KeyFile.Name, "/etc/isthmus.key"), "docker plugin disable -f isthmus; docker plugin enable isthmus"}
+	return keyLocation{cmp.Or(n.cfg.KeyFile.Name, "/etc/isthmus.key"), "docker plugin disable -f isthmus; docker plugin enable isthmus"}
 }
 
 // refusalProblems reports the hosts that this host rejects or is rejected by. Each host is reported once, regardless of
@@ -31,7 +31,7 @@ func (s clusterFacts) refusalProblems() (out []problem.Problem) {
 	for _, r := range s.refusals {
 		h := s.peer(r)
 		switch {
-		case overcome(r, s.members), s.silentSince(h.ID, r):
+		case isObsolete(r, s.members), s.offlineSince(h.ID, r):
 		case r.Cause == transport.NotAdmitted && r.Host != "":
 			removed = append(removed, r.Host)
 		case r.Cause == transport.OtherCluster:
@@ -56,7 +56,7 @@ func (s clusterFacts) refusalProblems() (out []problem.Problem) {
 	}
 	slices.Sort(removed)
 	for _, id := range slices.Compact(removed) {
-		hosts := []problem.Host{{ID: id, Name: s.registry.HostName(id)}}
+		hosts := []problem.Host{{ID: id, Name: s.state.HostName(id)}}
 		out = append(out, problem.New(problem.HostRemoved, problem.Facts{Hosts: hosts, Words: problem.Words{"become": "reach nobody"}}))
 	}
 	return out
@@ -64,15 +64,15 @@ func (s clusterFacts) refusalProblems() (out []problem.Problem) {
 
 // keyProblems decides which side has the wrong key, given the hosts whose key differs from the local one. This host is
 // at fault if its outgoing connections were rejected and no other member shares its key.
-func (s clusterFacts) keyProblems(hosts []problem.Host, asked bool, seen string) (out []problem.Problem) {
+func (s clusterFacts) keyProblems(hosts []problem.Host, probed bool, seen string) (out []problem.Problem) {
 	if len(hosts) == 0 {
 		return nil
 	}
-	company := s.ledger.Reachable || slices.ContainsFunc(s.members, func(m cluster.Member) bool {
+	keyShared := s.ledger.Reachable || slices.ContainsFunc(s.members, func(m cluster.Member) bool {
 		return m.ID != s.self && (m.State == cluster.Alive || m.State == cluster.Waiting) &&
 			!slices.ContainsFunc(hosts, func(h problem.Host) bool { return m.ID != "" && h.ID == m.ID })
 	})
-	if asked && !company {
+	if probed && !keyShared {
 		names := namesOf(hosts)
 		p := problem.New(problem.KeyDiffers, problem.Facts{Seen: seen, Words: problem.Words{
 			"odd": s.name, "others": cluster.Listed(names), "member": names[0], "file": s.key.file, "restart": s.key.restart,
@@ -80,18 +80,18 @@ func (s clusterFacts) keyProblems(hosts []problem.Host, asked bool, seen string)
 		p.Level = problem.Fault // the local containers are the ones affected
 		return []problem.Problem{p}
 	}
-	var strangers []problem.Host
+	var nonMembers []problem.Host
 	for _, h := range hosts {
 		if h.ID == "" {
-			strangers = append(strangers, h)
+			nonMembers = append(nonMembers, h)
 			continue
 		}
 		out = append(out, problem.New(problem.KeyDiffers, problem.Facts{Hosts: []problem.Host{h}, Seen: seen, Words: problem.Words{
 			"odd": h.Name, "others": s.name, "member": s.name, "file": s.key.file, "restart": s.key.restart,
 		}}))
 	}
-	if len(strangers) > 0 {
-		out = append(out, problem.New(problem.KeyUnknown, problem.Facts{Hosts: strangers, Seen: seen}))
+	if len(nonMembers) > 0 {
+		out = append(out, problem.New(problem.KeyUnknown, problem.Facts{Hosts: nonMembers, Seen: seen}))
 	}
 	return out
 }
@@ -113,16 +113,16 @@ func (s clusterFacts) peer(r transport.Refusal) problem.Host {
 
 // isObsolete reports whether a refusal no longer applies because the host at that address has since become a member,
 // for example after a reset.
-func overcome(r transport.Refusal, members []cluster.Member) bool {
+func isObsolete(r transport.Refusal, members []cluster.Member) bool {
 	return slices.ContainsFunc(members, func(m cluster.Member) bool {
 		return m.State == cluster.Alive && m.Address.Addr() == r.Peer.Addr() && m.Since.After(r.Time)
 	})
 }
 
 // offlineSince reports whether a liveness check after the refusal r found that isthmus is not responding on the host.
-func (s clusterFacts) silentSince(host cluster.HostID, r transport.Refusal) bool {
-	sign, asked := s.signs.Hosts[host]
-	return asked && sign.At.After(r.Time) && sign.Life <= underlay.Shut
+func (s clusterFacts) offlineSince(host cluster.HostID, r transport.Refusal) bool {
+	result, probed := s.liveness.Hosts[host]
+	return probed && result.At.After(r.Time) && result.Life <= underlay.Shut
 }
 
 func withHost(hosts []problem.Host, h problem.Host) []problem.Host {

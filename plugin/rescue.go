@@ -24,15 +24,15 @@ import (
 // are still running.
 
 // gossipWaitTimeout is how long these commands wait for gossip to detect a host that has just failed.
-const gossipPatience = 30 * time.Second
+const gossipWaitTimeout = 30 * time.Second
 
 // recoveryFunc runs recover or restore on an instance.
-type rescue func(context.Context, ledger.Guard) (ledger.Report, error)
+type recoveryFunc func(context.Context, ledger.Guard) (ledger.Report, error)
 
 // addRecoveryHandlers registers the handlers for recover, restore and backup.
-func (s *server) addRescues(mux *http.ServeMux) {
-	s.addRescue(mux, "recover", func(n *instance, _ []byte) rescue { return n.ledger.Recover })
-	s.addRescue(mux, "restore", (*instance).restore)
+func (s *server) addRecoveryHandlers(mux *http.ServeMux) {
+	s.addRecoveryHandler(mux, "recover", func(n *instance, _ []byte) recoveryFunc { return n.ledger.Recover })
+	s.addRecoveryHandler(mux, "restore", (*instance).restore)
 	mux.HandleFunc("GET "+report.Path+"backup", func(w http.ResponseWriter, r *http.Request) {
 		n, err := s.gate.Wait(r.Context())
 		var b bytes.Buffer
@@ -50,8 +50,8 @@ func (s *server) addRescues(mux *http.ServeMux) {
 
 // addRecoveryHandler registers the handlers for a request that rebuilds the cluster state, and for its dry run. They
 // have no overall timeout, because the cluster state may be large. Each step that waits has its own timeout.
-func (s *server) addRescue(mux *http.ServeMux, name string, of func(n *instance, body []byte) rescue) {
-	handle := func(path string, fn func(*instance, *http.Request, rescue) (any, error)) {
+func (s *server) addRecoveryHandler(mux *http.ServeMux, name string, of func(n *instance, body []byte) recoveryFunc) {
+	handle := func(path string, fn func(*instance, *http.Request, recoveryFunc) (any, error)) {
 		mux.HandleFunc("POST "+report.Path+path, func(w http.ResponseWriter, r *http.Request) {
 			var n *instance
 			var done any
@@ -70,13 +70,13 @@ func (s *server) addRescue(mux *http.ServeMux, name string, of func(n *instance,
 			encodeReport(w, done)
 		})
 	}
-	handle(name, func(n *instance, r *http.Request, do rescue) (any, error) {
-		return n.rescue(r.Context(), do, r.URL.Query().Has("force"))
+	handle(name, func(n *instance, r *http.Request, do recoveryFunc) (any, error) {
+		return n.runRecovery(r.Context(), do, r.URL.Query().Has("force"))
 	})
-	handle(name+"/rehearse", func(n *instance, r *http.Request, do rescue) (any, error) { return n.rehearse(r.Context(), do) })
+	handle(name+"/rehearse", func(n *instance, r *http.Request, do recoveryFunc) (any, error) { return n.dryRun(r.Context(), do) })
 }
 
-func (n *instance) restore(backup []byte) rescue {
+func (n *instance) restore(backup []byte) recoveryFunc {
 	return func(ctx context.Context, guard ledger.Guard) (ledger.Report, error) {
 		return n.ledger.Restore(ctx, bytes.NewReader(backup), guard)
 	}
@@ -84,43 +84,43 @@ func (n *instance) restore(backup []byte) rescue {
 
 // runRecovery rebuilds the cluster state. Unless force is set, it fails if the existing cluster may still be running on
 // other hosts.
-func (n *instance) rescue(ctx context.Context, do rescue, force bool) (ledger.Report, error) {
+func (n *instance) runRecovery(ctx context.Context, do recoveryFunc, force bool) (ledger.Report, error) {
 	if force {
 		return do(ctx, nil)
 	}
-	return n.guarded(ctx, do, func([]ledger.Server) error { return nil })
+	return n.runGuarded(ctx, do, func([]ledger.Server) error { return nil })
 }
 
-var errRehearsed = errors.New("dry run")
+var errDryRun = errors.New("dry run")
 
 // dryRun performs the same checks as runRecovery. If they pass, it returns the voters that would be treated as lost,
 // and changes nothing.
-func (n *instance) rehearse(ctx context.Context, do rescue) (report.Rehearsed, error) {
+func (n *instance) dryRun(ctx context.Context, do recoveryFunc) (report.Rehearsed, error) {
 	out := report.Rehearsed{Lost: []string{}}
-	_, err := n.guarded(ctx, do, func(lost []ledger.Server) error {
+	_, err := n.runGuarded(ctx, do, func(lost []ledger.Server) error {
 		for _, v := range lost {
 			out.Lost = append(out.Lost, v.Name)
 		}
-		return errRehearsed
+		return errDryRun
 	})
-	if errors.Is(err, errRehearsed) {
+	if errors.Is(err, errDryRun) {
 		err = nil
 	}
 	return out, err
 }
 
 // runGuarded runs a recovery if the unresponsive voters appear to be lost and the final check, last, returns nil.
-func (n *instance) guarded(ctx context.Context, do rescue, last func(lost []ledger.Server) error) (done ledger.Report, err error) {
+func (n *instance) runGuarded(ctx context.Context, do recoveryFunc, last func(lost []ledger.Server) error) (done ledger.Report, err error) {
 	const harm = "two independent copies of the cluster state would allocate the same addresses"
 	if own := n.linkProblems(); len(own) > 0 { // the leader may still appear reachable for a few seconds
-		return done, refusal(cutOffItself(own[0]), harm)
+		return done, safetyError(isolatedError(own[0]), harm)
 	}
-	err = patiently(ctx, func() (err error) {
-		done, err = do(ctx, func(ctx context.Context, unheard []ledger.Server) error {
-			if why := n.checkLost(ctx, unheard); why != nil {
-				return refusal(why, harm)
+	err = retryWhileGossipAlive(ctx, func() (err error) {
+		done, err = do(ctx, func(ctx context.Context, unresponsive []ledger.Server) error {
+			if why := n.checkLost(ctx, unresponsive); why != nil {
+				return safetyError(why, harm)
 			}
-			return last(unheard)
+			return last(unresponsive)
 		})
 		return err
 	})
@@ -133,31 +133,31 @@ func (n *instance) checkDead(ctx context.Context, h cluster.Host) error {
 	if h.Replaced != "" {
 		return nil
 	}
-	return patiently(ctx, func() error {
+	return retryWhileGossipAlive(ctx, func() error {
 		if why := n.checkLost(ctx, []ledger.Server{{Host: h.ID, Name: h.Name, Address: h.Address}}); why != nil {
-			return refusal(why, "other hosts would reuse the addresses of its containers")
+			return safetyError(why, "other hosts would reuse the addresses of its containers")
 		}
 		return nil
 	})
 }
 
-func refusal(why error, harm string) error {
+func safetyError(why error, harm string) error {
 	return fmt.Errorf("%w. Nothing was changed, because %s; use --force only if you are sure that the hosts are permanently lost", why, harm)
 }
 
-func cutOffItself(p problem.Problem) error {
+func isolatedError(p problem.Problem) error {
 	return fmt.Errorf("this host has lost connectivity, so the other hosts may still be healthy: %w", p)
 }
 
 // gossipAliveError rejects a recovery when gossip is the only source that still reports the hosts as alive.
-type stillHeard struct{ error }
+type gossipAliveError struct{ error }
 
 // retryWhileGossipAlive calls try until it returns anything other than a gossipAliveError, for at most
 // gossipWaitTimeout.
-func patiently(ctx context.Context, try func() error) error {
-	for began := time.Now(); ; {
+func retryWhileGossipAlive(ctx context.Context, try func() error) error {
+	for start := time.Now(); ; {
 		err := try()
-		if !errors.As(err, new(stillHeard)) || time.Since(began) > gossipPatience || !notify.Wait(ctx, nil, time.Second) {
+		if !errors.As(err, new(gossipAliveError)) || time.Since(start) > gossipWaitTimeout || !notify.Wait(ctx, nil, time.Second) {
 			return err
 		}
 	}
@@ -168,26 +168,26 @@ func (n *instance) checkLost(ctx context.Context, hosts []ledger.Server) error {
 	if len(hosts) == 0 {
 		return nil
 	}
-	heard, places := n.hosts.addresses(), map[cluster.HostID]netip.AddrPort{}
+	gossipAddrs, addrs := n.hosts.addresses(), map[cluster.HostID]netip.AddrPort{}
 	for _, h := range hosts {
-		if places[h.Host] = h.Address; heard[h.Host].IsValid() {
-			places[h.Host] = heard[h.Host]
+		if addrs[h.Host] = h.Address; gossipAddrs[h.Host].IsValid() {
+			addrs[h.Host] = gossipAddrs[h.Host]
 		}
 	}
-	signs := n.askHosts(ctx, places)
+	results := n.probeHosts(ctx, addrs)
 	if err := ctx.Err(); err != nil { // the hosts did not get enough time to respond
 		return err
 	}
-	s := n.clusterFacts(ledger.Status{}, n.gossip.Members(), signs)
+	s := n.clusterFacts(ledger.Status{}, n.gossip.Members(), results)
 	for _, h := range hosts { // a host that restores a backup may not know any of them from gossip
 		if !slices.ContainsFunc(s.expected, func(m cluster.Member) bool { return m.ID == h.Host }) {
-			s.expected = append(s.expected, cluster.Member{ID: h.Host, Address: places[h.Host], State: cluster.Failed, Info: cluster.HostInfo{Name: h.Name}})
+			s.expected = append(s.expected, cluster.Member{ID: h.Host, Address: addrs[h.Host], State: cluster.Failed, Info: cluster.HostInfo{Name: h.Name}})
 		}
 	}
-	return s.againstLost(hosts)
+	return s.verifyLost(hosts)
 }
 
-var signsOfLife = map[underlay.Life]string{
+var livenessDescriptions = map[underlay.Life]string{
 	underlay.InLAN:   "its address responds on the LAN",
 	underlay.Pings:   "it responds to ping",
 	underlay.Shut:    "the machine responds, although isthmus does not",
@@ -196,29 +196,29 @@ var signsOfLife = map[underlay.Life]string{
 }
 
 // verifyLost returns nil only if none of the hosts responds although this host has working connectivity to them.
-func (s clusterFacts) againstLost(hosts []ledger.Server) error {
-	var living, heard []string
+func (s clusterFacts) verifyLost(hosts []ledger.Server) error {
+	var responding, aliveInGossip []string
 	for _, h := range hosts {
-		if sign := signsOfLife[s.signs.Hosts[h.Host].Life]; sign != "" {
-			living = append(living, fmt.Sprintf("%s is still running: %s", h.Name, sign))
+		if result := livenessDescriptions[s.liveness.Hosts[h.Host].Life]; result != "" {
+			responding = append(responding, fmt.Sprintf("%s is still running: %s", h.Name, result))
 		}
 		if slices.ContainsFunc(s.expected, func(m cluster.Member) bool { return m.ID == h.Host && m.State == cluster.Alive }) {
-			heard = append(heard, h.Name)
+			aliveInGossip = append(aliveInGossip, h.Name)
 		}
 	}
-	if len(living) > 0 {
-		return fmt.Errorf("%s; run `isthmus doctor` on that host, or shut it down permanently", strings.Join(living[:min(len(living), 5)], "; "))
+	if len(responding) > 0 {
+		return fmt.Errorf("%s; run `isthmus doctor` on that host, or shut it down permanently", strings.Join(responding[:min(len(responding), 5)], "; "))
 	}
-	if p, ok := problem.Find(s.lostOthers(), problem.LinkDown, problem.AddressLost, problem.RouterSilent); ok {
-		return cutOffItself(p)
+	if p, ok := problem.Find(s.isolationProblems(), problem.LinkDown, problem.AddressLost, problem.RouterSilent); ok {
+		return isolatedError(p)
 	}
 	for _, p := range s.routeProblems() {
 		if slices.ContainsFunc(hosts, func(h ledger.Server) bool { return p.About(h.Host) }) {
-			return cutOffItself(p)
+			return isolatedError(p)
 		}
 	}
-	if len(heard) > 0 {
-		return stillHeard{fmt.Errorf("gossip still reports %s as alive; restore connectivity, or try again in a minute", cluster.Listed(heard))}
+	if len(aliveInGossip) > 0 {
+		return gossipAliveError{fmt.Errorf("gossip still reports %s as alive; restore connectivity, or try again in a minute", cluster.Listed(aliveInGossip))}
 	}
 	return nil
 }

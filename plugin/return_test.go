@@ -251,7 +251,7 @@ func TestPrepare(t *testing.T) {
 	done := make(chan error, 1)
 	go func() { done <- n.driver.Run(ctx) }()
 	// It has nothing to let go of.
-	if err := n.cutOff.prepare(ctx, 1); err != nil || n.driver.Status().CutOff != "" {
+	if err := n.fencer.prepare(ctx, 1); err != nil || n.driver.Status().CutOff != "" {
 		t.Errorf("%v, cut off for %q", err, n.driver.Status().CutOff)
 	}
 	if err := n.ipam.Adopt(cluster.PoolKey{Prefix: netip.MustParsePrefix("10.9.0.0/24")}, netip.MustParseAddr("10.9.0.2"), "web"); err != nil {
@@ -260,11 +260,11 @@ func TestPrepare(t *testing.T) {
 	h.kernel.Fail(-1, "dump", errors.New("out of memory"))
 	hasty, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
-	if err := n.cutOff.prepare(hasty, 2); err == nil {
+	if err := n.fencer.prepare(hasty, 2); err == nil {
 		t.Error("ready although its containers may not be cut off")
 	}
 	h.kernel.Heal()
-	if err := n.cutOff.prepare(ctx, 2); err != nil {
+	if err := n.fencer.prepare(ctx, 2); err != nil {
 		t.Fatal(err)
 	}
 	if why := n.driver.Status().CutOff; !strings.HasPrefix(why, want) {
@@ -308,7 +308,7 @@ func TestIPv6IsSaidOn(t *testing.T) {
 		want   netip.Addr
 	}{{near, nil, near}, {netip.Addr{}, errors.New("interrupted"), near}, {netip.Addr{}, nil, netip.Addr{}}} {
 		k.near, k.err = step.answer, step.err
-		if got := n.info(t.Context(), kernel.UnderlayLink{Name: "eth0"}).Near6; got != step.want {
+		if got := n.hostInfo(t.Context(), kernel.UnderlayLink{Name: "eth0"}).Near6; got != step.want {
 			t.Errorf("the kernel says %v, %v: got %v, want %v", step.answer, step.err, got, step.want)
 		}
 	}

@@ -50,24 +50,24 @@ const (
 	// RPC methods for key rotation. fetchKeyMethod returns the latest key to a host that has an earlier one.
 	// storeKeyMethod delivers a new key without activating it, useKeyMethod activates it, and dropKeyMethod deletes it
 	// after a failed rotation.
-	askKeyMethod  = "key.new"
-	takeKeyMethod = "key.take"
-	useKeyMethod  = "key.use"
-	dropKeyMethod = "key.drop"
+	fetchKeyMethod = "key.new"
+	storeKeyMethod = "key.take"
+	useKeyMethod   = "key.use"
+	dropKeyMethod  = "key.drop"
 
 	// To catch up after being offline, a host asks for the latest key shortly after it starts, and periodically while
 	// any member is not alive.
-	askKeySoon  = 2 * time.Second
-	askKeyEvery = time.Minute
+	firstKeyFetchDelay = 2 * time.Second
+	keyFetchInterval   = time.Minute
 	// A host also asks a peer that connects with an unknown key, at most once per minKeyFetchInterval.
-	askKeyPause = time.Second
+	minKeyFetchInterval = time.Second
 
 	// keyCallTimeout limits a key request, and the cleanup after a failed rotation.
-	keyCallTime = 5 * time.Second
+	keyCallTimeout = 5 * time.Second
 
 	// minGracePeriod is the minimum time for which the previous key stays valid. It allows live hosts that missed the
 	// switch to fetch the new key.
-	leastKeep = 5 * askKeyEvery
+	minGracePeriod = 5 * keyFetchInterval
 )
 
 // clusterKey is the current cluster key together with its rotation history.
@@ -76,18 +76,18 @@ type clusterKey struct {
 	Key    string    `json:"key"`
 	At     time.Time `json:"at"`
 	// Former lists the previous keys, newest first. Hosts that were offline can use them to rejoin.
-	Former []formerKey `json:"former"`
+	Former []previousKey `json:"former"`
 	// Replaced contains the digests of all keys that this key supersedes. The user's key file still contains one of
 	// those keys.
 	Replaced []string `json:"replaced"`
 }
 
-type formerKey struct {
+type previousKey struct {
 	Key   string    `json:"key"`
 	Until time.Time `json:"until"`
 }
 
-func sumOf(key string) string {
+func keyDigest(key string) string {
 	sum := sha256.Sum256([]byte("isthmus key\x00" + key))
 	return hex.EncodeToString(sum[:])
 }
@@ -105,7 +105,7 @@ func readClusterKey(state string, given config.Secret) (r clusterKey, err error)
 	if err != nil {
 		return r, fmt.Errorf("read cluster key: %w", err)
 	}
-	if string(given) != r.Key && !slices.Contains(r.Replaced, sumOf(string(given))) {
+	if string(given) != r.Key && !slices.Contains(r.Replaced, keyDigest(string(given))) {
 		return clusterKey{Key: string(given)}, nil
 	}
 	return r, nil
@@ -113,14 +113,14 @@ func readClusterKey(state string, given config.Secret) (r clusterKey, err error)
 
 // keyVersion defines a total order on the keys of a cluster, so that all hosts pick the same key after two concurrent
 // rotations.
-type version struct {
+type keyVersion struct {
 	Number uint64 `json:"number"`
 	Sum    string `json:"sum"` // digest of the key
 }
 
-func (r clusterKey) version() version { return version{r.Number, sumOf(r.Key)} }
+func (r clusterKey) version() keyVersion { return keyVersion{r.Number, keyDigest(r.Key)} }
 
-func (v version) before(w version) bool {
+func (v keyVersion) before(w keyVersion) bool {
 	return v.Number < w.Number || v.Number == w.Number && v.Number > 0 && v.Sum < w.Sum
 }
 
@@ -130,10 +130,10 @@ func (r clusterKey) next(keep time.Duration, now time.Time) (clusterKey, error) 
 	if _, err := rand.Read(raw); err != nil {
 		return r, fmt.Errorf("generate key: %w", err)
 	}
-	former := slices.DeleteFunc(slices.Clone(r.Former), func(f formerKey) bool { return now.After(f.Until) })
+	former := slices.DeleteFunc(slices.Clone(r.Former), func(f previousKey) bool { return now.After(f.Until) })
 	return clusterKey{
 		Number: r.Number + 1, Key: base64.StdEncoding.EncodeToString(raw), At: now.UTC().Truncate(time.Second),
-		Former: slices.Insert(former, 0, formerKey{r.Key, now.Add(keep).UTC().Truncate(time.Second)}), Replaced: append(slices.Clone(r.Replaced), sumOf(r.Key)),
+		Former: slices.Insert(former, 0, previousKey{r.Key, now.Add(keep).UTC().Truncate(time.Second)}), Replaced: append(slices.Clone(r.Replaced), keyDigest(r.Key)),
 	}, nil
 }
 
@@ -155,7 +155,7 @@ func (r clusterKey) wireGuard() (key cluster.WireGuardKey, err error) {
 }
 
 // previousKeys returns the previous keys in the form that the transport needs.
-func (r clusterKey) former() (out []transport.Former) {
+func (r clusterKey) previousKeys() (out []transport.Former) {
 	for _, f := range r.Former {
 		out = append(out, transport.Former{Secret: []byte(f.Key), Until: f.Until})
 	}
@@ -183,24 +183,24 @@ func (r clusterKey) write(state, file string) error {
 
 // openKey loads the key for the instance, which is the configured key or its successor after rotations.
 func (n *instance) openKey() error {
-	given, kept, err := keepKey(n.cfg)
+	given, kept, err := loadKey(n.cfg)
 	if err != nil {
 		return err
 	}
-	n.keyKept = kept
+	n.usesStoredKey = kept
 	n.key, err = readClusterKey(n.cfg.State, given)
 	return err
 }
 
 // registerKeyRPCs registers the handlers for the key rotation RPCs.
-func (n *instance) answerKeys() {
-	transport.Handle(n.transport, askKeyMethod, func(_ context.Context, from cluster.HostID, have version) (clusterKey, error) {
+func (n *instance) registerKeyRPCs() {
+	transport.Handle(n.transport, fetchKeyMethod, func(_ context.Context, from cluster.HostID, have keyVersion) (clusterKey, error) {
 		if !have.before(n.key.version()) || !n.ledger.Knows(from) {
 			return clusterKey{}, nil
 		}
 		return n.key, nil
 	})
-	transport.Handle(n.transport, takeKeyMethod, func(_ context.Context, from cluster.HostID, r clusterKey) (struct{}, error) {
+	transport.Handle(n.transport, storeKeyMethod, func(_ context.Context, from cluster.HostID, r clusterKey) (struct{}, error) {
 		if !n.ledger.Knows(from) {
 			return struct{}{}, errors.New("only a member can rotate the cluster key")
 		}
@@ -209,14 +209,14 @@ func (n *instance) answerKeys() {
 		}
 		return struct{}{}, n.storePendingKey(r)
 	})
-	transport.Handle(n.transport, useKeyMethod, func(_ context.Context, from cluster.HostID, v version) (struct{}, error) {
+	transport.Handle(n.transport, useKeyMethod, func(_ context.Context, from cluster.HostID, v keyVersion) (struct{}, error) {
 		if !n.key.version().before(v) || !n.ledger.Knows(from) {
 			return struct{}{}, nil
 		}
 		return struct{}{}, n.usePendingKey(v)
 	})
-	transport.Handle(n.transport, dropKeyMethod, func(_ context.Context, from cluster.HostID, v version) (struct{}, error) {
-		return struct{}{}, n.dropPendingKey(func(pending version) bool { return pending == v && n.ledger.Knows(from) })
+	transport.Handle(n.transport, dropKeyMethod, func(_ context.Context, from cluster.HostID, v keyVersion) (struct{}, error) {
+		return struct{}{}, n.dropPendingKey(func(pending keyVersion) bool { return pending == v && n.ledger.Knows(from) })
 	})
 }
 
@@ -233,19 +233,19 @@ func (s *server) rotate(ctx context.Context, req report.RotateRequest) (report.R
 	if err != nil {
 		return report.Rotated{}, err
 	}
-	done, err := n.replaceKey(ctx, req.Keep)
+	done, err := n.rotateKey(ctx, req.Keep)
 	if err != nil {
 		return report.Rotated{}, fmt.Errorf("rotate cluster key: %w", err)
 	}
-	return done, s.gate.Next(ctx, n)
+	return done, s.gate.WaitNext(ctx, n)
 }
 
-func (n *instance) replaceKey(ctx context.Context, keep time.Duration) (done report.Rotated, err error) {
+func (n *instance) rotateKey(ctx context.Context, keep time.Duration) (done report.Rotated, err error) {
 	if !n.key.isSet() {
 		return done, badRequest{errors.New("the cluster has no key; configure a key on all hosts first (KEY_FILE=/etc/isthmus.key)")}
 	}
-	if keep < leastKeep {
-		return done, badRequest{fmt.Errorf("--keep=%s is too short for all hosts to switch to the new key; use at least %s", keep, leastKeep)}
+	if keep < minGracePeriod {
+		return done, badRequest{fmt.Errorf("--keep=%s is too short for all hosts to switch to the new key; use at least %s", keep, minGracePeriod)}
 	}
 	next, err := n.key.next(keep, time.Now())
 	if err != nil {
@@ -272,18 +272,18 @@ func (n *instance) replaceKey(ctx context.Context, keep time.Duration) (done rep
 		return group.Wait()
 	}
 	err = each(ctx, func(ctx context.Context, host cluster.HostID) error {
-		_, err := callHost[clusterKey, struct{}](ctx, n.hosts, host, takeKeyMethod, next)
+		_, err := callHost[clusterKey, struct{}](ctx, n.hosts, host, storeKeyMethod, next)
 		return err
 	})
 	if err == nil {
 		err = n.storePendingKey(next)
 	}
 	if err != nil { // The key can be deleted only here, before any host has been told to use it.
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), keyCallTime)
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), keyCallTimeout)
 		defer cancel()
-		own := n.dropPendingKey(func(pending version) bool { return pending == next.version() })
+		own := n.dropPendingKey(func(pending keyVersion) bool { return pending == next.version() })
 		if failed := errors.Join(own, each(ctx, func(ctx context.Context, host cluster.HostID) error {
-			_, err := callHost[version, struct{}](ctx, n.hosts, host, dropKeyMethod, next.version())
+			_, err := callHost[keyVersion, struct{}](ctx, n.hosts, host, dropKeyMethod, next.version())
 			return err
 		})); failed != nil {
 			n.log.WithError(failed).Info("cannot delete the unused key on a host; that host will delete it later")
@@ -291,7 +291,7 @@ func (n *instance) replaceKey(ctx context.Context, keep time.Duration) (done rep
 		return done, fmt.Errorf("nothing was changed: %w", err)
 	}
 	late := each(ctx, func(ctx context.Context, host cluster.HostID) error {
-		_, err := callHost[version, struct{}](ctx, n.hosts, host, useKeyMethod, next.version())
+		_, err := callHost[keyVersion, struct{}](ctx, n.hosts, host, useKeyMethod, next.version())
 		return err
 	})
 	if late != nil { // those hosts will fetch the key soon
@@ -304,16 +304,16 @@ func (n *instance) replaceKey(ctx context.Context, keep time.Duration) (done rep
 
 // renewKeyPairIfDue renews the WireGuard key pair if that is still outstanding after a rotation, even if the plugin has
 // restarted since.
-func (n *instance) renewOwedKeyPair(ctx context.Context) error {
-	owed := filepath.Join(n.cfg.State, renewFile)
-	if _, err := os.Stat(owed); err != nil || !n.gossip.Settled() {
+func (n *instance) renewKeyPairIfDue(ctx context.Context) error {
+	marker := filepath.Join(n.cfg.State, renewFile)
+	if _, err := os.Stat(marker); err != nil || !n.gossip.Settled() {
 		return nil
 	}
 	defer n.driver.Wake() // the next reconcile publishes the public key
 	if err := n.kernel.RenewWireGuardKey(ctx); err != nil {
 		return err
 	}
-	return os.Remove(owed)
+	return os.Remove(marker)
 }
 
 // renewAndFetchKeys fetches newer keys from other hosts, and renews the WireGuard key pair after a rotation. The
@@ -321,19 +321,19 @@ func (n *instance) renewOwedKeyPair(ctx context.Context) error {
 func (n *instance) renewAndFetchKeys(ctx context.Context) error {
 	answered := false
 	// Add jitter. If two hosts initiate a handshake at the same time, both have to wait 5 s for the next attempt.
-	due := time.After(askKeySoon + random.N(askKeySoon))
+	due := time.After(firstKeyFetchDelay + random.N(firstKeyFetchDelay))
 	for {
-		var theirs clusterKey
+		var remoteKey clusterKey
 		select {
 		case <-ctx.Done():
 			return nil
 		case host := <-n.transport.UnknownKeys():
-			if theirs, _ = n.askForKey(ctx, host); !n.key.version().before(theirs.version()) {
-				notify.Wait(ctx, nil, askKeyPause)
+			if remoteKey, _ = n.fetchKey(ctx, host); !n.key.version().before(remoteKey.version()) {
+				notify.Wait(ctx, nil, minKeyFetchInterval)
 			}
 		case <-due:
-			due = notify.Tick(askKeyEvery)
-			if err := n.renewOwedKeyPair(ctx); err != nil {
+			due = notify.Tick(keyFetchInterval)
+			if err := n.renewKeyPairIfDue(ctx); err != nil {
 				n.log.WithError(err).Warn("cannot renew the WireGuard key pair; encrypted networks keep their current keys for now")
 			}
 			if err := n.dropAbandonedKey(); err != nil {
@@ -343,36 +343,36 @@ func (n *instance) renewAndFetchKeys(ctx context.Context) error {
 			// alive.
 			if n.key.isSet() && (!answered || slices.ContainsFunc(n.gossip.Members(), func(m cluster.Member) bool { return m.State != cluster.Alive })) {
 				var ok bool
-				theirs, ok = n.askAnyHostForKey(ctx)
+				remoteKey, ok = n.fetchKeyFromAnyHost(ctx)
 				answered = answered || ok
 			}
 		}
-		if n.key.version().before(theirs.version()) {
-			if err := n.storePendingKey(theirs); err != nil {
+		if n.key.version().before(remoteKey.version()) {
+			if err := n.storePendingKey(remoteKey); err != nil {
 				return err
 			}
-			return n.usePendingKey(theirs.version())
+			return n.usePendingKey(remoteKey.version())
 		}
 	}
 }
 
 // fetchKey returns the key of the given host if it is newer than the local key, and otherwise the zero key.
-func (n *instance) askForKey(ctx context.Context, host cluster.HostID) (clusterKey, error) {
-	ctx, cancel := context.WithTimeout(ctx, keyCallTime)
+func (n *instance) fetchKey(ctx context.Context, host cluster.HostID) (clusterKey, error) {
+	ctx, cancel := context.WithTimeout(ctx, keyCallTimeout)
 	defer cancel()
-	return callHost[version, clusterKey](ctx, n.hosts, host, askKeyMethod, n.key.version())
+	return callHost[keyVersion, clusterKey](ctx, n.hosts, host, fetchKeyMethod, n.key.version())
 }
 
 // fetchKeyFromAnyHost queries the other hosts in random order until one responds. A peer that presents an unknown key
 // in the meantime is queried first, because during a partition each of the other attempts has to time out.
-func (n *instance) askAnyHostForKey(ctx context.Context) (theirs clusterKey, answered bool) {
+func (n *instance) fetchKeyFromAnyHost(ctx context.Context) (remoteKey clusterKey, answered bool) {
 	for host := range n.hosts.addresses() {
 		select {
 		case host = <-n.transport.UnknownKeys():
 		default:
 		}
-		if theirs, err := n.askForKey(ctx, host); err == nil {
-			return theirs, true
+		if remoteKey, err := n.fetchKey(ctx, host); err == nil {
+			return remoteKey, true
 		} // otherwise the host is offline or runs an older release
 	}
 	return clusterKey{}, false

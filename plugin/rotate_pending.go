@@ -35,7 +35,7 @@ func (n *instance) readKeyFile(name string) (key clusterKey, err error) {
 
 // usePendingKey makes the pending key the current one, and ends the instance so that the next one uses it. It succeeds if that
 // has happened already: a host can fetch a key from a peer just before the rotation tells it to use that key.
-func (n *instance) usePendingKey(v version) error {
+func (n *instance) usePendingKey(v keyVersion) error {
 	n.keyFiles.Lock()
 	defer n.keyFiles.Unlock()
 	pending, err := n.readKeyFile(nextFile)
@@ -61,7 +61,7 @@ func (n *instance) usePendingKey(v version) error {
 }
 
 // dropPendingKey deletes the pending key if unused reports that no host uses it.
-func (n *instance) dropPendingKey(unused func(pending version) bool) error {
+func (n *instance) dropPendingKey(unused func(pending keyVersion) bool) error {
 	n.keyFiles.Lock()
 	defer n.keyFiles.Unlock()
 	pending, err := n.readKeyFile(nextFile)
@@ -76,7 +76,7 @@ func (n *instance) dropPendingKey(unused func(pending version) bool) error {
 
 // dropAbandonedKey deletes a pending key whose rotation ended without a message to this host, for example in a crash.
 func (n *instance) dropAbandonedKey() error {
-	return n.dropPendingKey(func(pending version) bool {
+	return n.dropPendingKey(func(pending keyVersion) bool {
 		file, err := os.Stat(filepath.Join(n.cfg.State, nextFile))
 		return err == nil && n.gossip.Settled() && isAbandoned(pending, n.key.version(), time.Since(file.ModTime()), n.gossip.Members())
 	})
@@ -84,7 +84,7 @@ func (n *instance) dropAbandonedKey() error {
 
 // isAbandoned reports whether no host can need a pending key. Gossip reports a host that uses a newer key as failed, so the key is
 // kept while any member has failed.
-func isAbandoned(pending, current version, age time.Duration, members []cluster.Member) bool {
+func isAbandoned(pending, current keyVersion, age time.Duration, members []cluster.Member) bool {
 	failed := slices.ContainsFunc(members, func(m cluster.Member) bool { return m.State == cluster.Failed })
 	return !current.before(pending) || age > pendingKeyLifetime && !failed
 }

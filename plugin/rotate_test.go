@@ -59,8 +59,8 @@ func TestFailedRotation(t *testing.T) {
 func TestInterruptedRotation(t *testing.T) {
 	t.Parallel()
 	hosts := startKeyedCluster(t, 2)
-	first, _ := hosts[0].gate.Now()
-	second, _ := hosts[1].gate.Now()
+	first, _ := hosts[0].gate.Current()
+	second, _ := hosts[1].gate.Current()
 	next, err := first.key.next(time.Hour, time.Now())
 	if err = errors.Join(err, first.storePendingKey(next), second.storePendingKey(next), second.usePendingKey(next.version())); err != nil {
 		t.Fatal(err)
@@ -77,7 +77,7 @@ func TestInterruptedRotation(t *testing.T) {
 func TestAbandonedKeyIsDeleted(t *testing.T) {
 	t.Parallel()
 	h := startKeyedCluster(t, 1)[0]
-	n, _ := h.gate.Now()
+	n, _ := h.gate.Current()
 	next, err := n.key.next(time.Hour, time.Now())
 	written := time.Now().Add(-2 * pendingKeyLifetime)
 	if err = errors.Join(err, n.storePendingKey(next), os.Chtimes(filepath.Join(h.cfg.State, nextFile), written, written)); err != nil {
@@ -87,10 +87,10 @@ func TestAbandonedKeyIsDeleted(t *testing.T) {
 }
 
 func TestIsAbandoned(t *testing.T) {
-	current, next := version{1, "b"}, version{2, "a"}
+	current, next := keyVersion{1, "b"}, keyVersion{2, "a"}
 	for _, c := range []struct {
 		name    string
-		pending version
+		pending keyVersion
 		age     time.Duration
 		other   cluster.MemberState
 		want    bool
@@ -100,7 +100,7 @@ func TestIsAbandoned(t *testing.T) {
 		{"the other host has left", next, time.Hour, cluster.Left, true},
 		{"a failed host may have switched", next, time.Hour, cluster.Failed, false},
 		{"the key is in use already", current, time.Second, cluster.Failed, true},
-		{"a concurrent rotation won", version{1, "a"}, time.Second, cluster.Failed, true},
+		{"a concurrent rotation won", keyVersion{1, "a"}, time.Second, cluster.Failed, true},
 	} {
 		if got := isAbandoned(c.pending, current, c.age, []cluster.Member{{State: cluster.Alive}, {State: c.other}}); got != c.want {
 			t.Errorf("%s: got %t", c.name, got)

@@ -25,28 +25,28 @@ import (
 
 // server owns the plugin socket for the lifetime of the process, and runs one instance after another behind it.
 type server struct {
-	cfg        config.Config
-	openKernel func() (kernel.Kernel, error)
-	gate       *gate
-	opening    sync.Mutex    // held while an instance opens, or during a reset without an instance
-	bound      time.Duration // timeout of one call from Docker
-	look       time.Duration // how often the underlay is checked for changes
-	sockets    sockets       // passed to each instance
-	metrics    *metrics.Plugin
-	web        *web
-	log        logrus.FieldLogger
-	history    *events.Log
-	stopping   chan struct{} // closed when the server stops serving the socket
+	cfg              config.Config
+	openKernel       func() (kernel.Kernel, error)
+	gate             *gate
+	opening          sync.Mutex    // held while an instance opens, or during a reset without an instance
+	callTimeout      time.Duration // timeout of one call from Docker
+	underlayInterval time.Duration // how often the underlay is checked for changes
+	sockets          sockets       // passed to each instance
+	metrics          *metrics.Plugin
+	web              *web
+	log              logrus.FieldLogger
+	eventLog         *events.Log
+	stopping         chan struct{} // closed when the server stops serving the socket
 
 	engineStarted chan struct{} // has a buffer of one
 }
 
 func newServer(cfg config.Config, openKernel func() (kernel.Kernel, error), log logrus.FieldLogger) *server {
 	s := &server{
-		cfg: cfg, openKernel: openKernel, gate: newGate(), bound: callBound, look: underlay.Every, log: log, engineStarted: make(chan struct{}, 1),
-		history: events.Open(filepath.Join(cfg.State, eventsFile), log), stopping: make(chan struct{}),
+		cfg: cfg, openKernel: openKernel, gate: newGate(), callTimeout: callTimeout, underlayInterval: underlay.Every, log: log, engineStarted: make(chan struct{}, 1),
+		eventLog: events.Open(filepath.Join(cfg.State, eventsFile), log), stopping: make(chan struct{}),
 	}
-	s.metrics, s.web = newMetrics(s.pulse), newWeb(cfg.Metrics, cfg.Name, log)
+	s.metrics, s.web = newMetrics(s.metricsSnapshot), newWeb(cfg.Metrics, cfg.Name, log)
 	s.web.mux.Handle("/metrics", s.metrics.Handler())
 	s.web.mux.Handle("/", s.statusPage())
 	return s
@@ -54,7 +54,7 @@ func newServer(cfg config.Config, openKernel func() (kernel.Kernel, error), log 
 
 // Run opens the socket and then runs instances until ctx is canceled. If settingsErr is not nil, it opens no instance,
 // and calls fail with that error.
-func (s *server) Run(ctx context.Context, refused error) error {
+func (s *server) Run(ctx context.Context, settingsErr error) error {
 	l, err := listen(s.cfg.Socket)
 	if err != nil {
 		return err
@@ -72,19 +72,19 @@ func (s *server) Run(ctx context.Context, refused error) error {
 		group.Go(func() error { return s.serveDHCPDriver(ctx, l) })
 	}
 	group.Go(func() error { return s.web.Run(ctx) })
-	if refused != nil {
-		refused = settingsRefused(refused)
-		s.log.Error(refused)
-		s.gate.Shut(&refusedSettings{refused})
+	if settingsErr != nil {
+		settingsErr = settingsProblem(settingsErr)
+		s.log.Error(settingsErr)
+		s.gate.Block(&settingsError{settingsErr})
 	}
-	if err := tellService(refused); err != nil {
+	if err := notifySystemd(settingsErr); err != nil {
 		s.log.WithError(err).Warn("cannot notify systemd that the plugin socket is ready")
 	}
-	if refused != nil {
+	if settingsErr != nil {
 		return group.Wait()
 	}
-	s.history.Add(began(s.cfg.Version, s.history.Newest()))
-	group.Go(func() error { return s.history.Run(instances) })
+	s.eventLog.Add(startEvent(s.cfg.Version, s.eventLog.Newest()))
+	group.Go(func() error { return s.eventLog.Run(instances) })
 	group.Go(func() error { return s.runInstances(instances) })
 	if managed() {
 		group.Go(func() error { return s.watchEngine(ctx) })
@@ -116,9 +116,9 @@ func (s *server) watchEngine(ctx context.Context) error {
 
 // settingsError is the only error for which calls fail immediately instead of waiting for an instance. A user has to
 // fix the settings or the files that they refer to.
-type refusedSettings struct{ error }
+type settingsError struct{ error }
 
-func (r *refusedSettings) Unwrap() error { return r.error }
+func (r *settingsError) Unwrap() error { return r.error }
 
 // manifest is the response to Plugin.Activate, Docker's first call to a standalone installation. For a managed plugin,
 // config.json provides this information.
@@ -150,7 +150,7 @@ func (s *server) protocol(manifest string, routes []route) *http.ServeMux {
 
 // Serve serves requests on l until ctx is canceled.
 func (s *server) Serve(ctx context.Context, l net.Listener) error {
-	defer context.AfterFunc(ctx, s.endEvents)()
+	defer context.AfterFunc(ctx, s.closeEventStreams)()
 	if err := serveUntil(ctx, &http.Server{Handler: s.handler(routes), ReadHeaderTimeout: 5 * time.Second}, l); err != nil {
 		return fmt.Errorf("serve plugin socket: %w", err)
 	}

@@ -84,8 +84,8 @@ func TestCommandsWithoutInstance(t *testing.T) {
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	s := newServer(config.Config{Name: "host1", Secret: config.Secret("0123456789abcdef"), State: t.TempDir()}, nil, quiet())
-	s.bound = time.Second
-	s.gate.Shut(&refusedSettings{settingsRefused(errors.New("read SCOPE"))})
+	s.callTimeout = time.Second
+	s.gate.Block(&settingsError{settingsProblem(errors.New("read SCOPE"))})
 	done := make(chan error)
 	go func() { done <- s.Serve(ctx, l) }()
 	t.Cleanup(func() { cancel(); <-done })
@@ -118,7 +118,7 @@ func quiet() logrus.FieldLogger {
 func testServer(t *testing.T, bound time.Duration, extra ...route) *httptest.Server {
 	t.Helper()
 	s := newServer(config.Config{}, nil, quiet())
-	s.bound = bound
+	s.callTimeout = bound
 	h := httptest.NewServer(s.handler(append(extra, routes...)))
 	t.Cleanup(h.Close)
 	return h
@@ -216,7 +216,7 @@ func TestNotReady(t *testing.T) {
 func TestCallsGoWrong(t *testing.T) {
 	released := make(chan struct{})
 	t.Cleanup(func() { close(released) })
-	do := func(fn func(ctx context.Context) (any, error)) call {
+	do := func(fn func(ctx context.Context) (any, error)) callHandler {
 		return func(ctx context.Context, _ *server, _ []byte) (any, error) { return fn(ctx) }
 	}
 	h := testServer(t, 400*time.Millisecond,
@@ -248,12 +248,12 @@ func TestGateWakesCalls(t *testing.T) {
 		got <- n
 	}()
 	want := &instance{}
-	g.Shut(errors.New("not yet"))
+	g.Block(errors.New("not yet"))
 	g.Open(want)
 	if n := <-got; n != want {
 		t.Errorf("got %p", n)
 	}
-	g.Shut(&refusedSettings{errors.New("the settings are refused")})
+	g.Block(&settingsError{errors.New("the settings are refused")})
 	if _, err := g.Wait(context.Background()); err == nil || err.Error() != "the settings are refused" {
 		t.Errorf("got %v, want the refusal at once", err)
 	}
@@ -306,7 +306,7 @@ func TestRemovedNetworks(t *testing.T) {
 	}
 	var now step
 	var forgotten []string
-	s := removedNetworks{
+	s := networkSweeper{
 		list: func(context.Context) ([]engine.Network, error) {
 			if now.listed == nil {
 				return nil, errors.New("no answer")
@@ -323,7 +323,7 @@ func TestRemovedNetworks(t *testing.T) {
 	}
 	for _, now = range steps {
 		forgotten = nil
-		err := s.compare(context.Background())
+		err := s.sweep(context.Background())
 		if (err != nil) != (now.listed == nil) {
 			t.Errorf("%s: %v", now.name, err)
 		}
@@ -336,14 +336,14 @@ func TestRemovedNetworks(t *testing.T) {
 // TestRemovedNetworksAgain: what could not be forgotten is not taken for new.
 func TestRemovedNetworksAgain(t *testing.T) {
 	tries := 0
-	s := removedNetworks{
+	s := networkSweeper{
 		list:   func(context.Context) ([]engine.Network, error) { return nil, nil },
 		known:  func() []string { return []string{"a"} },
 		forget: func(context.Context, string) error { tries++; return errors.New("disk full") },
 		log:    quiet(),
 	}
 	for range 3 {
-		_ = s.compare(context.Background())
+		_ = s.sweep(context.Background())
 	}
 	if tries != 2 {
 		t.Errorf("tried %d times in three sweeps, want 2", tries)

@@ -65,26 +65,26 @@ const adoptedFile = "machine"
 
 // adoption records a takeover. Known is the machine that the cluster associates with this host, and Here is the machine
 // that has taken its place.
-type adopted struct{ Known, Here cluster.Machine }
+type adoption struct{ Known, Here cluster.Machine }
 
 // effectiveMachine returns the machine identity that this host reports to the cluster. The adopting machine reports the
 // identity of the original machine. If the state is copied to a third machine, that machine reports its own identity.
-func machineOf(state string, here cluster.Machine) cluster.Machine {
-	var a adopted
+func effectiveMachine(state string, local cluster.Machine) cluster.Machine {
+	var a adoption
 	b, err := os.ReadFile(filepath.Join(state, adoptedFile))
 	if err != nil || json.Unmarshal(b, &a) != nil {
-		return here
+		return local
 	}
-	if here.ID != "" || here.UUID != "" {
-		a.Here.MAC = here.MAC // the network card may have been replaced since
+	if local.ID != "" || local.UUID != "" {
+		a.Here.MAC = local.MAC // the network card may have been replaced since
 	}
-	if a.Here != here {
-		return here
+	if a.Here != local {
+		return local
 	}
 	return a.Known
 }
 
-func storeAdopted(state string, a adopted) error {
+func storeAdoption(state string, a adoption) error {
 	b, err := json.Marshal(a)
 	if err != nil {
 		return err
@@ -97,7 +97,7 @@ func storeAdopted(state string, a adopted) error {
 func (n *instance) adopt(ctx context.Context, _ struct{}) (report.Adopted, error) {
 	known, err := n.ledger.Adopt(ctx)
 	if err == nil {
-		err = storeAdopted(n.cfg.State, adopted{Known: known, Here: machine(n.underlay.Current().MAC)})
+		err = storeAdoption(n.cfg.State, adoption{Known: known, Here: readMachine(n.underlay.Current().MAC)})
 	}
 	if err != nil {
 		return report.Adopted{}, fmt.Errorf("adopt: %w", err)
@@ -111,7 +111,7 @@ func (n *instance) adopt(ctx context.Context, _ struct{}) (report.Adopted, error
 // restarting it keeps the kernel's boot ID but creates a new network namespace, so the string includes the namespace.
 // Linux 5.14 and later identify a namespace uniquely (SO_NETNS_COOKIE); older kernels only provide an inode number,
 // which may be reused.
-func boot() string {
+func bootIdentity() string {
 	id, err := bootID()
 	if err != nil {
 		return ""
@@ -132,7 +132,7 @@ func bootID() ([]byte, error) { return os.ReadFile("/proc/sys/kernel/random/boot
 
 // readMachine reads the identifiers that distinguish this machine from a clone. Identifiers that cannot be read are
 // left empty.
-func machine(underlayMAC string) cluster.Machine {
+func readMachine(underlayMAC string) cluster.Machine {
 	read := func(path string) string {
 		b, _ := os.ReadFile(path)
 		return strings.TrimSpace(string(b))
@@ -147,12 +147,12 @@ func machine(underlayMAC string) cluster.Machine {
 // formerMembersFile lists the members of the cluster that this host has left. It is the only file that survives
 // deletion of the state. Without it, a host whose settings allow bootstrapping would create a second cluster on the
 // same subnets.
-const formerFile = "former"
+const formerMembersFile = "former"
 
 func (n *instance) rememberMembers() {
 	b, err := json.Marshal(n.ledger.Members())
 	if err == nil {
-		err = disk.WriteFile(filepath.Join(n.cfg.State, formerFile), b)
+		err = disk.WriteFile(filepath.Join(n.cfg.State, formerMembersFile), b)
 	}
 	if err != nil {
 		n.log.WithError(err).Warn("cannot store the list of former members; this host may bootstrap a second cluster at its next start")
@@ -161,14 +161,14 @@ func (n *instance) rememberMembers() {
 
 // formerMembers returns the addresses in formerMembersFile, or nil if this host has not left a cluster.
 func formerMembers(state string) (out []netip.AddrPort) {
-	if b, err := os.ReadFile(filepath.Join(state, formerFile)); err != nil || json.Unmarshal(b, &out) != nil {
+	if b, err := os.ReadFile(filepath.Join(state, formerMembersFile)); err != nil || json.Unmarshal(b, &out) != nil {
 		return nil
 	}
 	return out
 }
 
 // storedKeyFile is the copy, in the state directory, of the cluster key that this host last ran with.
-const keptKey = config.KeyCopy
+const storedKeyFile = config.KeyCopy
 
 // loadKey returns the configured key and stores a copy of it. If no key is configured, it returns the stored copy and
 // reports that it did so.
@@ -182,8 +182,8 @@ const keptKey = config.KeyCopy
 //
 // Releases before 0.3.0 treated characters such as quotes as part of the key. A host that has run with such a key keeps
 // it, because all other hosts in its cluster use the same key.
-func keepKey(cfg config.Config) (key config.Secret, kept bool, err error) {
-	path, given, none := filepath.Join(cfg.State, keptKey), cfg.Secret, cfg.NoSecret
+func loadKey(cfg config.Config) (key config.Secret, kept bool, err error) {
+	path, given, none := filepath.Join(cfg.State, storedKeyFile), cfg.Secret, cfg.NoSecret
 	last, err := os.ReadFile(path)
 	unknown := errors.Is(err, fs.ErrNotExist) && disk.Exists(filepath.Join(cfg.State, identityFile)) // release 0.1.0 stored no copy
 	if len(cfg.SecretBefore) > 0 && (unknown || string(last) == string(cfg.SecretBefore)) {
@@ -198,7 +198,7 @@ func keepKey(cfg config.Config) (key config.Secret, kept bool, err error) {
 	case len(given) == 0 && !none && len(last) > 0:
 		return last, true, nil
 	case len(given) == 0 && cfg.KeyFile.Gone:
-		return nil, false, &refusedSettings{problem.New(problem.KeyGone, problem.Facts{Subject: cfg.KeyFile.Name, Words: problem.Words{"then": problem.Shell("")}})}
+		return nil, false, &settingsError{problem.New(problem.KeyGone, problem.Facts{Subject: cfg.KeyFile.Name, Words: problem.Words{"then": problem.Shell("")}})}
 	default:
 		err = nil
 	}
@@ -215,12 +215,12 @@ func (s *server) withSecrets() (config.Config, error) {
 	if cfg.KeyFile.Gone || cfg.PasswordFile.Gone {
 		now, err := cfg.Again()
 		if err != nil {
-			return cfg, &refusedSettings{settingsRefused(err)}
+			return cfg, &settingsError{settingsProblem(err)}
 		}
 		cfg.Secret, cfg.SecretBefore, cfg.Passwords, cfg.BGP = now.Secret, now.SecretBefore, now.Passwords, now.BGP
 	}
 	if cfg.PasswordFile.Gone && len(cfg.Passwords) == 0 && len(cfg.BGP.Peers) > 0 { // also while the file is still being written
-		return cfg, &refusedSettings{problem.New(problem.PasswordGone, problem.Facts{Subject: cfg.PasswordFile.Name, Words: problem.Words{"then": problem.Shell("")}})}
+		return cfg, &settingsError{problem.New(problem.PasswordGone, problem.Facts{Subject: cfg.PasswordFile.Name, Words: problem.Words{"then": problem.Shell("")}})}
 	}
 	if err := storePasswords(cfg); err != nil { // for example, the disk is full
 		s.log.WithError(err).Warn("cannot store a copy of the BGP passwords; the password file must exist at the next start")
@@ -244,11 +244,11 @@ func storePasswords(cfg config.Config) error {
 
 // resolveMountSource determines which host file is mounted into a managed plugin as f. If that file is in /etc, the
 // result refers to it through /host/etc, so that the plugin notices when the file is deleted.
-func sourceOf(f config.SecretFile) config.SecretFile {
+func resolveMountSource(f config.SecretFile) config.SecretFile {
 	if !f.Mounted {
 		return f
 	}
-	source, err := onHost(f.Path)
+	source, err := hostPathOf(f.Path)
 	if err != nil {
 		return f
 	}
@@ -261,29 +261,29 @@ func sourceOf(f config.SecretFile) config.SecretFile {
 }
 
 // managedState returns the path of the managed plugin's state directory on the host.
-var managedState = sync.OnceValues(func() (string, error) { return onHost("/var/lib/isthmus") })
+var managedState = sync.OnceValues(func() (string, error) { return hostPathOf("/var/lib/isthmus") })
 
 // fileProblems checks a secret file for unsafe permissions, and reports if it is missing while its copy in the state
 // directory is in use.
-func fileProblems(f config.SecretFile, state, kept string) []problem.Problem {
+func fileProblems(f config.SecretFile, state, copyName string) []problem.Problem {
 	if f.Name == "" || f.Outside != "" { // The warnings about settings cover a file outside /etc.
 		return nil
 	}
 	info, err := f.Stat()
-	if err == nil && kept == config.KeyCopy && info.Mode().Perm()&0o077 != 0 {
+	if err == nil && copyName == config.KeyCopy && info.Mode().Perm()&0o077 != 0 {
 		return []problem.Problem{problem.New(problem.KeyReadable, problem.Facts{Subject: f.Name, Seen: fmt.Sprintf("%04o", info.Mode().Perm())})}
 	}
-	if !errors.Is(err, fs.ErrNotExist) || !disk.Exists(filepath.Join(state, kept)) { // without a copy, the secret is not in use
+	if !errors.Is(err, fs.ErrNotExist) || !disk.Exists(filepath.Join(state, copyName)) { // without a copy, the secret is not in use
 		return nil
 	}
 	if dir, err := managedState(); err == nil {
 		state = dir
 	}
-	mend := problem.PutBack(f.Name, filepath.Join(state, kept))
+	remedy := problem.PutBack(f.Name, filepath.Join(state, copyName))
 	if f.Mounted {
-		return []problem.Problem{problem.New(problem.MountAtRisk, problem.Facts{Subject: f.Name, Words: problem.Words{"mend": mend}})}
+		return []problem.Problem{problem.New(problem.MountAtRisk, problem.Facts{Subject: f.Name, Words: problem.Words{"mend": remedy}})}
 	}
-	return []problem.Problem{problem.New(problem.FileGone, problem.Facts{Subject: f.Name, Words: problem.Words{"mend": mend}})}
+	return []problem.Problem{problem.New(problem.FileGone, problem.Facts{Subject: f.Name, Words: problem.Words{"mend": remedy}})}
 }
 
 // wipe deletes the state, which gives this host a new identity. It keeps the directory itself, which may be a mount
@@ -295,7 +295,7 @@ func wipe(dir string) error {
 	}
 	var errs []error
 	for _, e := range entries {
-		if e.Name() != formerFile {
+		if e.Name() != formerMembersFile {
 			errs = append(errs, os.RemoveAll(filepath.Join(dir, e.Name())))
 		}
 	}

@@ -83,17 +83,17 @@ func TestMachineOf(t *testing.T) {
 		{"the network card is all that is known", cluster.Machine{MAC: "02:00:00:00:00:02"}, cluster.Machine{MAC: "02:00:00:00:00:03"}, false},
 	} {
 		dir := t.TempDir()
-		if got := machineOf(dir, c.here); got != c.here {
+		if got := effectiveMachine(dir, c.here); got != c.here {
 			t.Errorf("%s: %+v before anything was adopted", c.what, got)
 		}
-		if err := storeAdopted(dir, adopted{Known: was, Here: c.here}); err != nil {
+		if err := storeAdoption(dir, adoption{Known: was, Here: c.here}); err != nil {
 			t.Fatal(err)
 		}
 		want := c.next
 		if c.want {
 			want = was
 		}
-		if got := machineOf(dir, c.next); got != want {
+		if got := effectiveMachine(dir, c.next); got != want {
 			t.Errorf("%s: %+v, want %+v", c.what, got, want)
 		}
 	}
@@ -118,18 +118,18 @@ func TestKeepKey(t *testing.T) {
 		{"and forgotten", "", false, "", false},
 		{"withdrawn twice", "", true, "", false},
 	} {
-		key, kept, err := keepKey(config.Config{State: dir, Secret: config.Secret(step.given), NoSecret: step.none})
+		key, kept, err := loadKey(config.Config{State: dir, Secret: config.Secret(step.given), NoSecret: step.none})
 		if err != nil || string(key) != step.want || kept != step.kept {
 			t.Errorf("%s: %q, kept %t, %v", step.what, string(key), kept, err)
 		}
-		if info, err := os.Stat(filepath.Join(dir, keptKey)); err == nil && info.Mode().Perm() != 0o600 {
+		if info, err := os.Stat(filepath.Join(dir, storedKeyFile)); err == nil && info.Mode().Perm() != 0o600 {
 			t.Errorf("%s: mode %o", step.what, info.Mode().Perm())
 		}
 	}
-	if err := os.Mkdir(filepath.Join(dir, keptKey), 0o700); err != nil {
+	if err := os.Mkdir(filepath.Join(dir, storedKeyFile), 0o700); err != nil {
 		t.Fatal(err)
 	}
-	if _, _, err := keepKey(config.Config{State: dir}); err == nil {
+	if _, _, err := loadKey(config.Config{State: dir}); err == nil {
 		t.Error("runs without a key although the kept one cannot be read")
 	}
 }
@@ -142,10 +142,10 @@ func TestKeyOfFirstReleases(t *testing.T) {
 		want string
 	}{
 		"new host":           {nil, bare},
-		"ran with them":      {map[string]string{keptKey: quoted, identityFile: ""}, quoted},
+		"ran with them":      {map[string]string{storedKeyFile: quoted, identityFile: ""}, quoted},
 		"kept no key":        {map[string]string{identityFile: ""}, quoted},
-		"began without them": {map[string]string{keptKey: bare, identityFile: ""}, bare},
-		"had another":        {map[string]string{keptKey: "another secret", identityFile: ""}, bare},
+		"began without them": {map[string]string{storedKeyFile: bare, identityFile: ""}, bare},
+		"had another":        {map[string]string{storedKeyFile: "another secret", identityFile: ""}, bare},
 	} {
 		dir := t.TempDir()
 		for file, text := range c.file {
@@ -154,7 +154,7 @@ func TestKeyOfFirstReleases(t *testing.T) {
 			}
 		}
 		for range 2 { // and after a restart
-			key, _, err := keepKey(config.Config{State: dir, Secret: config.Secret(bare), SecretBefore: config.Secret(quoted)})
+			key, _, err := loadKey(config.Config{State: dir, Secret: config.Secret(bare), SecretBefore: config.Secret(quoted)})
 			if err != nil || string(key) != c.want {
 				t.Errorf("%s: %q, %v; want %q", name, string(key), err, c.want)
 			}
@@ -287,7 +287,7 @@ func TestWhyNotReady(t *testing.T) {
 		{&os.PathError{Op: "write", Path: "state.db", Err: syscall.ENOSPC}, problem.DiskFull, ""},
 		{&os.PathError{Op: "open", Path: "state.db", Err: syscall.EROFS}, problem.DiskReadOnly, ""},
 		{taken, problem.PortTaken, "7950/udp"},
-		{&refusedSettings{settingsRefused(errors.New("read JOIN"))}, problem.SettingsRefused, ""},
+		{&settingsError{settingsProblem(errors.New("read JOIN"))}, problem.SettingsRefused, ""},
 	} {
 		if p := notReady(errors.Join(fmt.Errorf("open: %w", c.reason))); p.Code != c.code || p.Port != c.port {
 			t.Errorf("%v: %s, port %q", c.reason, p.Code, p.Port)

@@ -21,32 +21,32 @@ import (
 )
 
 // joinResolveTimeout limits the time for resolving the names in JOIN.
-const joinBound = 2 * time.Second
+const joinResolveTimeout = 2 * time.Second
 
 // underlayAdapter exposes the instance to the monitors in package underlay.
-type underlaid struct{ *instance }
+type underlayAdapter struct{ *instance }
 
-func (n underlaid) Now() kernel.UnderlayLink                     { return n.underlay.Current() }
-func (n underlaid) Members() []cluster.Member                    { return n.gossip.Members() }
-func (n underlaid) Entries(ctx context.Context) []netip.AddrPort { return n.joinEntries(ctx) }
+func (n underlayAdapter) Now() kernel.UnderlayLink                     { return n.underlay.Current() }
+func (n underlayAdapter) Members() []cluster.Member                    { return n.gossip.Members() }
+func (n underlayAdapter) Entries(ctx context.Context) []netip.AddrPort { return n.joinEntries(ctx) }
 
-func (n underlaid) NeedsOwnAddress() bool {
+func (n underlayAdapter) NeedsOwnAddress() bool {
 	return slices.ContainsFunc(n.driver.Held(), func(h driver.Held) bool { return h.NeedsOwnAddress })
 }
 
-func (n underlaid) AskSeen(ctx context.Context, to, own netip.AddrPort) (underlay.Seen, error) {
+func (n underlayAdapter) AskSeen(ctx context.Context, to, own netip.AddrPort) (underlay.Seen, error) {
 	return underlay.AskSeen(ctx, n.transport, to, own)
 }
 
-func (n underlaid) Reaches(ctx context.Context, from netip.Addr, to netip.AddrPort) bool {
+func (n underlayAdapter) Reaches(ctx context.Context, from netip.Addr, to netip.AddrPort) bool {
 	return n.transport.Reaches(ctx, from, to)
 }
 
-func (n underlaid) Knock(ctx context.Context, at netip.AddrPort) (transport.Door, cluster.HostID) {
+func (n underlayAdapter) Knock(ctx context.Context, at netip.AddrPort) (transport.Door, cluster.HostID) {
 	return n.transport.Knock(ctx, at)
 }
 
-func (n underlaid) WhoElseHas(ctx context.Context, u kernel.UnderlayLink) (cluster.MAC, error) {
+func (n underlayAdapter) WhoElseHas(ctx context.Context, u kernel.UnderlayLink) (cluster.MAC, error) {
 	mac, err := n.lan.prober.Rival(ctx, u.Name, u.Addr)
 	if mac == (cluster.MAC{}) || err != nil {
 		return mac, err
@@ -60,21 +60,21 @@ func (n underlaid) WhoElseHas(ctx context.Context, u kernel.UnderlayLink) (clust
 	return mac, err
 }
 
-func (n *instance) routerWatch() *underlay.Router {
+func (n *instance) newNATDetector() *underlay.Router {
 	return &underlay.Router{
 		Self: n.id, Port: n.transport.Addr().Port(), Off: n.cfg.Advertise != (config.Advertise{}) || !n.key.isSet(),
-		Instance: underlaid{n},
+		Instance: underlayAdapter{n},
 		Moved: func(u kernel.UnderlayLink) {
 			n.stop(errors.Join(underlay.Routed(n.underlay.Current(), u), underlay.Store(n.cfg.State, u)))
 		},
-		Log: n.logOf("router"),
+		Log: n.componentLog("router"),
 	}
 }
 
-func (n *instance) detour() *underlay.Detour {
+func (n *instance) newUnderlayFailover() *underlay.Detour {
 	return &underlay.Detour{
 		Kernel: n.kernel, Self: n.id, Off: n.cfg.Advertise != (config.Advertise{}),
-		Instance: underlaid{n},
+		Instance: underlayAdapter{n},
 		Moved: func(m underlay.Move) {
 			if err := underlay.Store(n.cfg.State, m.To); err != nil { // the next instance would use the old address again
 				n.log.WithError(err).WithField("address", m.To.Addr).Warn("cannot switch to the address at which other hosts can reach this host")
@@ -86,16 +86,16 @@ func (n *instance) detour() *underlay.Detour {
 }
 
 // recordUnderlayChange writes a visible change of the underlay to the plugin log and the event log.
-func tellMove(history *events.Log, log logrus.FieldLogger, m underlay.Move) {
+func recordUnderlayChange(eventLog *events.Log, log logrus.FieldLogger, m underlay.Move) {
 	if m.Shows() {
 		log.Warn(m.Error())
-		history.Add(report.Event{Kind: "plugin", Text: m.Error()})
+		eventLog.Add(report.Event{Kind: "plugin", Text: m.Error()})
 	}
 }
 
 // joinEntries resolves the entries of JOIN to addresses.
 func (n *instance) joinEntries(ctx context.Context) []netip.AddrPort {
-	ctx, cancel := context.WithTimeout(ctx, joinBound)
+	ctx, cancel := context.WithTimeout(ctx, joinResolveTimeout)
 	defer cancel()
 	out, err := transport.Resolve(ctx, n.cfg.Join, n.cfg.GossipPort)
 	if err != nil {

@@ -27,15 +27,15 @@ import (
 
 // These limits keep web clients from interfering with the plugin's main job of serving Docker.
 const (
-	webRequests    = 32  // concurrent requests; further requests are rejected immediately
-	webConnections = 128 // a further connection evicts the one that has waited longest
-	webRetry       = 2 * time.Second
+	maxWebRequests    = 32  // concurrent requests; further requests are rejected immediately
+	maxWebConnections = 128 // a further connection evicts the one that has waited longest
+	webRetryInterval  = 2 * time.Second
 )
 
 // web is the read-only HTTP server for Prometheus and browsers, which listens on the address in the METRICS setting. It
 // runs for the lifetime of the process, and responds even while no instance is ready.
 type web struct {
-	at       netip.AddrPort // the zero value disables the server
+	addr     netip.AddrPort // the zero value disables the server
 	name     string         // name of this host
 	mux      *http.ServeMux
 	requests chan struct{}
@@ -46,13 +46,13 @@ type web struct {
 }
 
 func newWeb(at netip.AddrPort, name string, log logrus.FieldLogger) *web {
-	return &web{at: at, name: name, mux: http.NewServeMux(), requests: make(chan struct{}, webRequests), log: log}
+	return &web{addr: at, name: name, mux: http.NewServeMux(), requests: make(chan struct{}, maxWebRequests), log: log}
 }
 
 // Run serves until ctx is canceled. A failure is reported as a problem in the status and retried, because the listen
 // address may be assigned later.
 func (w *web) Run(ctx context.Context) error {
-	if !w.at.IsValid() {
+	if !w.addr.IsValid() {
 		return nil
 	}
 	for {
@@ -60,22 +60,22 @@ func (w *web) Run(ctx context.Context) error {
 		if w.setFailure(err); err == nil {
 			err = serveUntil(ctx, &http.Server{
 				Handler: w, ReadHeaderTimeout: 5 * time.Second, ReadTimeout: 10 * time.Second, WriteTimeout: 30 * time.Second, IdleTimeout: 2 * time.Minute, MaxHeaderBytes: 16 << 10,
-				ConnState: (&connections{most: webConnections}).follow,
+				ConnState: (&connLimiter{limit: maxWebConnections}).track,
 			}, l)
 			w.setFailure(err)
 		}
-		if !notify.Wait(ctx, nil, webRetry) {
+		if !notify.Wait(ctx, nil, webRetryInterval) {
 			return nil
 		}
 	}
 }
 
 func (w *web) listen(ctx context.Context) (net.Listener, error) {
-	network, address := "tcp", w.at.String()
+	network, address := "tcp", w.addr.String()
 	switch {
-	case w.at.Addr() == netip.IPv6Unspecified(): // falls back to IPv4 if the host has no IPv6
-		address = fmt.Sprintf(":%d", w.at.Port())
-	case w.at.Addr().Is4(): // otherwise 0.0.0.0 would also listen on IPv6
+	case w.addr.Addr() == netip.IPv6Unspecified(): // falls back to IPv4 if the host has no IPv6
+		address = fmt.Sprintf(":%d", w.addr.Port())
+	case w.addr.Addr().Is4(): // otherwise 0.0.0.0 would also listen on IPv6
 		network = "tcp4"
 	}
 	return new(net.ListenConfig).Listen(ctx, network, address)
@@ -96,14 +96,14 @@ func (w *web) problems() []problem.Problem {
 	if w.failure == nil {
 		return nil
 	}
-	port, why := fmt.Sprintf("%d/tcp", w.at.Port()), w.failure
+	port, why := fmt.Sprintf("%d/tcp", w.addr.Port()), w.failure
 	if errors.Is(why, syscall.EADDRINUSE) {
-		return []problem.Problem{problem.New(problem.PagePort, problem.Facts{Port: port, Words: problem.Words{"number": w.at.Port()}})}
+		return []problem.Problem{problem.New(problem.PagePort, problem.Facts{Port: port, Words: problem.Words{"number": w.addr.Port()}})}
 	}
 	if errno, ok := errors.AsType[syscall.Errno](why); ok { // the full error would repeat the address
 		why = errno
 	}
-	return []problem.Problem{problem.New(problem.PageAddress, problem.Facts{Address: w.at.Addr().String(), Port: port, Seen: why.Error()})}
+	return []problem.Problem{problem.New(problem.PageAddress, problem.Facts{Address: w.addr.Addr().String(), Port: port, Seen: why.Error()})}
 }
 
 func (w *web) ServeHTTP(to http.ResponseWriter, r *http.Request) {
@@ -113,7 +113,7 @@ func (w *web) ServeHTTP(to http.ResponseWriter, r *http.Request) {
 		http.Error(to, "only GET and HEAD are allowed", http.StatusMethodNotAllowed)
 		return
 	}
-	if err := checkName(r, w.name); err != nil {
+	if err := checkHostHeader(r, w.name); err != nil {
 		http.Error(to, err.Error(), http.StatusMisdirectedRequest)
 		return
 	}
@@ -123,48 +123,48 @@ func (w *web) ServeHTTP(to http.ResponseWriter, r *http.Request) {
 		w.mux.ServeHTTP(to, r)
 	default:
 		to.Header().Set("Retry-After", "1")
-		http.Error(to, fmt.Sprintf("too many concurrent requests (the limit is %d); try again", webRequests), http.StatusServiceUnavailable)
+		http.Error(to, fmt.Sprintf("too many concurrent requests (the limit is %d); try again", maxWebRequests), http.StatusServiceUnavailable)
 	}
 }
 
 // connLimiter limits the number of connections to a server. A new connection evicts the one that has been idle longest,
 // so that a client cannot lock others out by holding connections open.
-type connections struct {
-	most int
+type connLimiter struct {
+	limit int
 
 	mu           sync.Mutex
-	silent, busy []net.Conn // oldest first
+	idle, active []net.Conn // oldest first
 }
 
 // track is the server's ConnState hook.
-func (cs *connections) follow(c net.Conn, state http.ConnState) {
+func (cs *connLimiter) track(c net.Conn, state http.ConnState) {
 	cs.mu.Lock()
 	defer cs.mu.Unlock()
 	if state == http.StateNew {
-		cs.makeRoom()
+		cs.evictIfFull()
 	} else if !cs.drop(c) {
 		return // already evicted
 	}
 	switch state {
 	case http.StateNew, http.StateIdle:
-		cs.silent = append(cs.silent, c)
+		cs.idle = append(cs.idle, c)
 	case http.StateActive:
-		cs.busy = append(cs.busy, c)
+		cs.active = append(cs.active, c)
 	}
 }
 
-func (cs *connections) makeRoom() {
-	if len(cs.silent)+len(cs.busy) < cs.most {
+func (cs *connLimiter) evictIfFull() {
+	if len(cs.idle)+len(cs.active) < cs.limit {
 		return
 	}
-	oldest := slices.Concat(cs.silent, cs.busy)[0]
+	oldest := slices.Concat(cs.idle, cs.active)[0]
 	cs.drop(oldest)
 	_ = oldest.Close()
 }
 
 // drop removes c from the lists and reports whether it was present.
-func (cs *connections) drop(c net.Conn) bool {
-	for _, list := range []*[]net.Conn{&cs.silent, &cs.busy} {
+func (cs *connLimiter) drop(c net.Conn) bool {
+	for _, list := range []*[]net.Conn{&cs.idle, &cs.active} {
 		if i := slices.Index(*list, c); i >= 0 {
 			*list = slices.Delete(*list, i, i+1)
 			return true
@@ -180,7 +180,7 @@ var privateDomains = []string{".internal", ".local", ".localdomain", ".home.arpa
 // controls. An attacker could point that name at this host, so that their web page can read the status page and the
 // metrics through the browser of a user who can reach this host. The attack requires a browser, so Prometheus may use
 // any name.
-func checkName(r *http.Request, host string) error {
+func checkHostHeader(r *http.Request, host string) error {
 	name := strings.TrimSuffix(strings.ToLower((&url.URL{Host: r.Host}).Hostname()), ".")
 	at, _ := r.Context().Value(http.LocalAddrContextKey).(*net.TCPAddr)
 	if _, err := netip.ParseAddr(name); err == nil || at == nil || name == "" || name == "localhost" || strings.HasSuffix(name, ".localhost") {
@@ -222,15 +222,15 @@ func (s *server) statusPage() http.Handler { return page.Handler(pageSource{s}) 
 type pageSource struct{ *server }
 
 func (s pageSource) Snapshot() page.Snapshot {
-	n, err := s.gate.Now()
+	n, err := s.gate.Current()
 	if err != nil {
-		return page.Snapshot{Status: s.statusWithout(err)}
+		return page.Snapshot{Status: s.notReadyStatus(err)}
 	}
 	return n.snapshot()
 }
 
-func (s pageSource) Ask(ctx context.Context, host cluster.Member) (page.View, error) {
-	n, err := s.gate.Now()
+func (s pageSource) FetchView(ctx context.Context, host cluster.Member) (page.View, error) {
+	n, err := s.gate.Current()
 	if err != nil {
 		return page.View{}, err
 	}
@@ -246,14 +246,14 @@ func (n *instance) snapshot() page.Snapshot {
 }
 
 // registerPageRPC registers the handler for viewMethod, which other hosts call while a user views their status page.
-func (n *instance) answerPages() {
-	var recent page.Recent[page.View]
+func (n *instance) registerPageRPC() {
+	var recent page.Cached[page.View]
 	transport.Handle(n.transport, viewMethod, func(context.Context, cluster.HostID, struct{}) (page.View, error) {
-		return recent.Get(page.Fresh, func() page.View { return n.snapshot().View() }), nil
+		return recent.Get(page.CacheTTL, func() page.View { return n.snapshot().View() }), nil
 	})
 }
 
-func newMetrics(host func() metrics.Pulse) *metrics.Plugin {
+func newMetrics(host func() metrics.Snapshot) *metrics.Plugin {
 	var methods []string
 	for _, r := range routes {
 		methods = append(methods, r.method)
@@ -262,20 +262,20 @@ func newMetrics(host func() metrics.Pulse) *metrics.Plugin {
 }
 
 // metricsSnapshot collects the data for a metrics scrape.
-func (s *server) pulse() metrics.Pulse {
-	h := metrics.Pulse{Now: time.Now()}
-	if n, err := s.gate.Now(); err != nil {
-		h.Status = s.statusWithout(err)
+func (s *server) metricsSnapshot() metrics.Snapshot {
+	h := metrics.Snapshot{Now: time.Now()}
+	if n, err := s.gate.Current(); err != nil {
+		h.Status = s.notReadyStatus(err)
 	} else {
-		n.pulse(&h)
+		n.fillMetrics(&h)
 	}
 	return h
 }
 
-func (n *instance) pulse(h *metrics.Pulse) {
+func (n *instance) fillMetrics(h *metrics.Snapshot) {
 	var local driver.Status
-	h.Status, local = n.glance()
-	h.Settled, h.Work, h.Pools = local.Settled, n.driver.Work(), n.ipam.Status()
+	h.Status, local = n.quickStatus()
+	h.Converged, h.Work, h.Pools = local.Settled, n.driver.Work(), n.ipam.Status()
 	h.Paths = n.paths.Known(time.Now())
 	h.Queries.Isthmus, h.Queries.Docker = n.names.service.Queries()
 }

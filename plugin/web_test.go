@@ -109,12 +109,12 @@ func TestWebLimits(t *testing.T) {
 			t.Errorf("%s: status %d, want %d", method, got, want)
 		}
 	}
-	for range webRequests {
+	for range maxWebRequests {
 		go ask("GET", "/")
 		<-begun
 	}
 	if got := ask("GET", "/metrics"); got != http.StatusServiceUnavailable {
-		t.Errorf("request %d at a time: status %d", webRequests+1, got)
+		t.Errorf("request %d at a time: status %d", maxWebRequests+1, got)
 	}
 	close(end)
 }
@@ -150,7 +150,7 @@ func TestWebConnections(t *testing.T) {
 		return err
 	}
 	var held []net.Conn
-	for begun := time.Now(); len(held) < 2*webConnections; {
+	for begun := time.Now(); len(held) < 2*maxWebConnections; {
 		c, err := net.Dial("tcp", at.String())
 		if err != nil && len(held) == 0 && time.Since(begun) < 10*time.Second {
 			time.Sleep(10 * time.Millisecond)
@@ -171,8 +171,8 @@ func TestWebConnections(t *testing.T) {
 			open++
 		}
 	}
-	if open != webConnections {
-		t.Errorf("%d connections are open, want %d", open, webConnections)
+	if open != maxWebConnections {
+		t.Errorf("%d connections are open, want %d", open, maxWebConnections)
 	}
 }
 

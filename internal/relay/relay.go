@@ -17,33 +17,33 @@ import (
 )
 
 const (
-	hostLife    = time.Minute                    // a host expires unless it registers again
-	sessionLife = 3*time.Minute + 10*time.Second // WireGuard does not send on a session older than 3 minutes
-	tidyEvery   = 10 * time.Second
+	hostTTL        = time.Minute                    // a host expires unless it registers again
+	sessionTTL     = 3*time.Minute + 10*time.Second // WireGuard does not send on a session older than 3 minutes
+	expireInterval = 10 * time.Second
 
 	// Each pair of hosts performs a handshake every two minutes, so the table holds up to four indexes per pair.
 	// maxSessions therefore allows 16,384 pairs.
 	maxHosts    = 1024
 	maxSessions = 1 << 16
 
-	maxGuesses = 8
+	maxFloodTargets = 8
 )
 
 // Table tracks the registered hosts and the WireGuard sessions between them. Its methods are safe for concurrent use.
 type Table struct {
-	mu       sync.Mutex
-	hosts    map[cluster.WireGuardKey]*host
-	at       map[netip.AddrPort]*host
-	sessions map[session]receiver
-	tidied   time.Time
+	mu         sync.Mutex
+	hosts      map[cluster.WireGuardKey]*host
+	byAddr     map[netip.AddrPort]*host
+	sessions   map[session]receiver
+	lastExpiry time.Time
 }
 
 type host struct {
-	key   cluster.WireGuardKey
-	mac1  hash.Hash
-	at    []netip.AddrPort // always one element; never modified in place, because Forward returns it
-	count uint64
-	heard time.Time
+	key      cluster.WireGuardKey
+	mac1     hash.Hash
+	addrs    []netip.AddrPort // always one element; never modified in place, because Forward returns it
+	count    uint64
+	lastSeen time.Time
 }
 
 // session identifies a session by what is visible in a data packet: the sender, and the index that the receiver chose.
@@ -60,7 +60,7 @@ type receiver struct {
 
 // NewTable returns an empty table.
 func NewTable() *Table {
-	return &Table{hosts: map[cluster.WireGuardKey]*host{}, at: map[netip.AddrPort]*host{}, sessions: map[session]receiver{}}
+	return &Table{hosts: map[cluster.WireGuardKey]*host{}, byAddr: map[netip.AddrPort]*host{}, sessions: map[session]receiver{}}
 }
 
 // Register records that the host is reachable at the source address of its registration, and reports whether it
@@ -69,7 +69,7 @@ func NewTable() *Table {
 func (t *Table) Register(r Registration, from netip.AddrPort, now time.Time) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.tidy(now)
+	t.expire(now)
 	h := t.hosts[r.Key]
 	switch {
 	case h == nil && len(t.hosts) == maxHosts, h != nil && r.Count <= h.count:
@@ -77,11 +77,11 @@ func (t *Table) Register(r Registration, from netip.AddrPort, now time.Time) boo
 	case h == nil:
 		h = &host{key: r.Key, mac1: newMAC1(r.Key)}
 		t.hosts[r.Key] = h
-	case t.at[h.at[0]] == h: // the NAT may have reassigned the old address to another host
-		delete(t.at, h.at[0])
+	case t.byAddr[h.addrs[0]] == h: // the NAT may have reassigned the old address to another host
+		delete(t.byAddr, h.addrs[0])
 	}
-	h.at, h.count, h.heard = []netip.AddrPort{from}, r.Count, now
-	t.at[from] = h
+	h.addrs, h.count, h.lastSeen = []netip.AddrPort{from}, r.Count, now
+	t.byAddr[from] = h
 	return true
 }
 
@@ -89,33 +89,33 @@ func (t *Table) Register(r Registration, from netip.AddrPort, now time.Time) boo
 func (t *Table) Knows(from netip.AddrPort) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return t.at[from] != nil
+	return t.byAddr[from] != nil
 }
 
 // Forward returns the destinations for a datagram from a registered host. The caller must not modify the result.
 func (t *Table) Forward(b []byte, from netip.AddrPort, now time.Time) []netip.AddrPort {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.tidy(now)
-	sender := t.at[from]
+	t.expire(now)
+	sender := t.byAddr[from]
 	if sender == nil {
 		return nil
 	}
 	switch kindOf(b) {
 	case initiation, response:
 		for _, h := range t.hosts {
-			if h != sender && fits(h.mac1, b) {
+			if h != sender && matchesMAC1(h.mac1, b) {
 				t.learn(session{h.key, index(b)}, receiver{sender.key, now})
-				return h.at
+				return h.addrs
 			}
 		}
 	case cookieReply, data:
 		to, known := t.sessions[session{sender.key, index(b)}]
 		if !known {
-			return t.guess(sender)
+			return t.floodTargets(sender)
 		}
 		if h := t.hosts[to.key]; h != nil {
-			return h.at
+			return h.addrs
 		}
 	}
 	return nil
@@ -131,28 +131,28 @@ func (t *Table) learn(s session, to receiver) {
 // floodTargets returns all hosts that could be the recipient of a packet from an unknown session. If there are too
 // many, it returns none. WireGuard starts a new session after 15 s without a reply, but would not do so if some packets
 // got through.
-func (t *Table) guess(sender *host) []netip.AddrPort {
-	if len(t.hosts)-1 > maxGuesses {
+func (t *Table) floodTargets(sender *host) []netip.AddrPort {
+	if len(t.hosts)-1 > maxFloodTargets {
 		return nil
 	}
-	all := make([]netip.AddrPort, 0, maxGuesses)
+	all := make([]netip.AddrPort, 0, maxFloodTargets)
 	for _, h := range t.hosts {
 		if h != sender {
-			all = append(all, h.at[0])
+			all = append(all, h.addrs[0])
 		}
 	}
 	return all
 }
 
 // expire removes expired hosts and sessions, at most once per expireInterval.
-func (t *Table) tidy(now time.Time) {
-	if now.Sub(t.tidied) < tidyEvery {
+func (t *Table) expire(now time.Time) {
+	if now.Sub(t.lastExpiry) < expireInterval {
 		return
 	}
-	t.tidied = now
-	maps.DeleteFunc(t.hosts, func(_ cluster.WireGuardKey, h *host) bool { return now.Sub(h.heard) > hostLife })
-	maps.DeleteFunc(t.at, func(_ netip.AddrPort, h *host) bool { return now.Sub(h.heard) > hostLife })
-	maps.DeleteFunc(t.sessions, func(_ session, r receiver) bool { return now.Sub(r.since) > sessionLife })
+	t.lastExpiry = now
+	maps.DeleteFunc(t.hosts, func(_ cluster.WireGuardKey, h *host) bool { return now.Sub(h.lastSeen) > hostTTL })
+	maps.DeleteFunc(t.byAddr, func(_ netip.AddrPort, h *host) bool { return now.Sub(h.lastSeen) > hostTTL })
+	maps.DeleteFunc(t.sessions, func(_ session, r receiver) bool { return now.Sub(r.since) > sessionTTL })
 }
 
 // kind is the type of a WireGuard message. These are the unencrypted fields of each type, with their sizes in bytes
@@ -167,7 +167,7 @@ func (t *Table) tidy(now time.Time) {
 type kind uint32
 
 const (
-	foreign kind = iota // not a WireGuard message
+	notWireGuard kind = iota // not a WireGuard message
 	initiation
 	response
 	cookieReply
@@ -178,14 +178,14 @@ const (
 func kindOf(b []byte) kind {
 	const keepalive = 32 // length of the shortest message
 	if len(b) < keepalive {
-		return foreign
+		return notWireGuard
 	}
 	k := kind(binary.LittleEndian.Uint32(b))
 	switch {
 	case k == initiation && len(b) == 148, k == response && len(b) == 92, k == cookieReply && len(b) == 64, k == data:
 		return k
 	}
-	return foreign
+	return notWireGuard
 }
 
 // index returns the sender index of a handshake message, or the receiver index of any other message.
@@ -202,7 +202,7 @@ func newMAC1(receiver cluster.WireGuardKey) hash.Hash {
 }
 
 // matchesMAC1 reports whether the handshake message b is addressed to the receiver for which mac was created.
-func fits(mac hash.Hash, b []byte) bool {
+func matchesMAC1(mac hash.Hash, b []byte) bool {
 	signed, rest := b[:len(b)-2*blake2s.Size128], b[len(b)-2*blake2s.Size128:]
 	mac.Reset()
 	mac.Write(signed)

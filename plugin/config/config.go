@@ -75,10 +75,10 @@ func (a Advertise) String() string {
 // Check validates the settings and combines them with the key file and the hostname into a Config. It reports all
 // errors at once, one per line.
 func (s Settings) Check() (Config, error) {
-	unread := s.readFile()
+	fileErr := s.readFile()
 	s.fillDefaults()
 	c := Config{DockerSocket: s.DockerSocket, Socket: PluginSocket, State: s.State}
-	errs := []error{unread}
+	errs := []error{fileErr}
 	check := func(err error) {
 		if err != nil {
 			errs = append(errs, err)
@@ -261,12 +261,12 @@ func nodeName(s, state string) (string, error) {
 		return s, nil
 	}
 	name, _ := os.Hostname()
-	if !isName(name) {
+	if !isUsableName(name) {
 		b, _ := os.ReadFile(disk.HostPath("/etc/hostname"))
 		name = strings.TrimSpace(string(b))
 	}
-	if !isName(name) {
-		if last, _ := os.ReadFile(filepath.Join(state, NameFile)); isName(string(last)) {
+	if !isUsableName(name) {
+		if last, _ := os.ReadFile(filepath.Join(state, NameFile)); isUsableName(string(last)) {
 			return string(last), nil
 		}
 		return "", fmt.Errorf("read NODE_NAME: the hostname %q does not identify this host; set NODE_NAME", name)
@@ -277,6 +277,6 @@ func nodeName(s, state string) (string, error) {
 // NameFile is the file in the state directory that contains the last name of this host.
 const NameFile = "name"
 
-func isName(s string) bool {
+func isUsableName(s string) bool {
 	return namePattern.MatchString(s) && s != "localhost" && s != "localhost.localdomain"
 }

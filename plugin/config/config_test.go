@@ -272,7 +272,7 @@ func TestBGPSettings(t *testing.T) {
 
 func TestNodeName(t *testing.T) {
 	for name, ok := range map[string]bool{"host1": true, "a.b-c_d": true, "localhost": false, "": false, "-a": false, "a b": false, "(none)": false} {
-		if got := isName(name); got != ok {
+		if got := isUsableName(name); got != ok {
 			t.Errorf("isName(%q) = %t", name, got)
 		}
 	}

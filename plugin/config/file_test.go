@@ -185,10 +185,10 @@ func FuzzSecretText(f *testing.F) {
 		f.Add(s)
 	}
 	f.Fuzz(func(t *testing.T, s string) {
-		if len(s) < minSecret || strings.TrimSpace(s) != s || strings.ContainsAny(s, "\x00\r") {
+		if len(s) < minSecretLength || strings.TrimSpace(s) != s || strings.ContainsAny(s, "\x00\r") {
 			t.Skip("no secret, or none that can be handed on")
 		}
-		if got := secretIn([]byte(SecretText(Secret(s)) + "\n")); got != s {
+		if got := parseSecret([]byte(FormatSecret(Secret(s)) + "\n")); got != s {
 			t.Errorf("%q becomes %q", s, got)
 		}
 	})
@@ -197,10 +197,10 @@ func FuzzSecretText(f *testing.F) {
 // TestSecretFileOfManagedPlugin: a setting names a file of the host, which may be gone.
 func TestSecretFileOfManagedPlugin(t *testing.T) {
 	const secret = "0123456789abcdef"
-	was := hostFiles
-	hostFiles = t.TempDir()
-	t.Cleanup(func() { hostFiles = was })
-	in := func(name string) string { return filepath.Join(hostFiles, name) }
+	was := hostRoot
+	hostRoot = t.TempDir()
+	t.Cleanup(func() { hostRoot = was })
+	in := func(name string) string { return filepath.Join(hostRoot, name) }
 	if err := errors.Join(os.MkdirAll(in("proc/1"), 0o700), os.Mkdir(in("etc"), 0o700),
 		os.WriteFile(in("etc/key"), []byte(secret), 0o600), os.Symlink("/nowhere/key", in("etc/link")),
 		os.Symlink("/etc", in("etc/dir")), os.Symlink("/etc/dir/key", in("etc/absolute")), os.Symlink("/run/secrets", in("etc/secrets"))); err != nil {

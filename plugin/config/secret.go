@@ -15,7 +15,7 @@ import (
 )
 
 // minSecretLength is the minimum length of the cluster key, in bytes.
-const minSecret = 16
+const minSecretLength = 16
 
 // noKey is the value of CLUSTER_KEY that disables the key, even on a host that had one.
 const noKey = "none"
@@ -37,25 +37,25 @@ func (s Secret) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
 
 // parseSecret extracts the secret from user input by removing comments and surrounding quotes. If the result would be
 // too short, they are kept as part of the secret.
-func secretIn(written []byte) string {
+func parseSecret(written []byte) string {
 	text := strings.TrimSpace(Text(written))
 	key := unquote(text)
 	if key == text {
 		key = unquote(strings.TrimSpace(withoutComments(text)))
 	}
-	if key = strings.TrimSpace(key); len(key) < minSecret {
-		return literal(written)
+	if key = strings.TrimSpace(key); len(key) < minSecretLength {
+		return parseLegacySecret(written)
 	}
 	return key
 }
 
 // parseLegacySecret extracts the secret as releases before 0.3.0 did, by removing only the surrounding whitespace.
-func literal(written []byte) string { return strings.TrimSpace(string(written)) }
+func parseLegacySecret(written []byte) string { return strings.TrimSpace(string(written)) }
 
 // FormatSecret returns the text to write to a key file for s. It adds quotes if parseSecret would otherwise strip part
 // of the secret.
-func SecretText(s Secret) string {
-	if secretIn(s) == string(s) {
+func FormatSecret(s Secret) string {
+	if parseSecret(s) == string(s) {
 		return string(s)
 	}
 	return `"` + string(s) + `"`
@@ -63,8 +63,8 @@ func SecretText(s Secret) string {
 
 // readSecret returns the key from the contents b of the key file, or else from the value of CLUSTER_KEY. If the
 // earliest releases would have parsed the same text differently, it also returns their result.
-func readSecret(file SecretFile, b []byte, given string) (key, before Secret, err error) {
-	inFile, value := secretIn(b), secretIn([]byte(given))
+func readSecret(file SecretFile, b []byte, given string) (key, legacy Secret, err error) {
+	inFile, value := parseSecret(b), parseSecret([]byte(given))
 	if file.Name != "" && !file.Gone && inFile == "" {
 		return nil, nil, errors.New("read key file: the file is empty; fill it with the output of isthmus invite --key on another host, or generate a key with: head -c 32 /dev/urandom | base64")
 	}
@@ -74,13 +74,13 @@ func readSecret(file SecretFile, b []byte, given string) (key, before Secret, er
 	if inFile == "" {
 		b = []byte(given)
 	}
-	if key = Secret(secretIn(b)); len(key) > 0 && len(key) < minSecret {
-		return nil, nil, fmt.Errorf("read cluster key: the key has %d bytes, but at least %d are required; generate a key with: head -c 32 /dev/urandom | base64", len(key), minSecret)
+	if key = Secret(parseSecret(b)); len(key) > 0 && len(key) < minSecretLength {
+		return nil, nil, fmt.Errorf("read cluster key: the key has %d bytes, but at least %d are required; generate a key with: head -c 32 /dev/urandom | base64", len(key), minSecretLength)
 	}
-	if literal(b) != string(key) {
-		before = Secret(literal(b))
+	if parseLegacySecret(b) != string(key) {
+		legacy = Secret(parseLegacySecret(b))
 	}
-	return key, before, nil
+	return key, legacy, nil
 }
 
 // These files in the state directory contain copies of the secrets that this host last ran with.
@@ -103,8 +103,8 @@ type SecretFile struct {
 func (f SecretFile) Stat() (fs.FileInfo, error) { return os.Stat(f.resolved()) }
 
 func (f SecretFile) resolved() string {
-	if name, onHost := strings.CutPrefix(f.Path, hostFiles+"/"); onHost && managed() {
-		return hostfs.Path(hostFiles, name)
+	if name, onHost := strings.CutPrefix(f.Path, hostRoot+"/"); onHost && managed() {
+		return hostfs.Path(hostRoot, name)
 	}
 	return f.Path
 }
@@ -123,11 +123,11 @@ func (f SecretFile) checkOutside(c *Config, mount string, needed bool) error {
 	return nil
 }
 
-func managed() bool { return disk.Exists(filepath.Join(hostFiles, "proc/1")) }
+func managed() bool { return disk.Exists(filepath.Join(hostRoot, "proc/1")) }
 
 // hostRoot is the directory under which a managed plugin sees the host's /etc. It does not exist in other
 // installations.
-var hostFiles = hostfs.Root
+var hostRoot = hostfs.Root
 
 // readSecretFile reads the file that a setting names, or else the corresponding mount of a managed plugin.
 //
@@ -142,8 +142,8 @@ func readSecretFile(setting, name, mount string) (SecretFile, []byte, error) {
 		if !strings.HasPrefix(filepath.Clean(name), "/etc/") { // do not quote the value, which may be the secret itself
 			return SecretFile{}, nil, fmt.Errorf("read %s: the value must be the path of a file in /etc, because the plugin cannot access other files on the host", setting)
 		}
-		f.Path = hostFiles + name // not cleaned, because ".." may follow a link
-		if target := hostfs.Resolve(hostFiles, name); !strings.HasPrefix(target, "/etc/") {
+		f.Path = hostRoot + name // not cleaned, because ".." may follow a link
+		if target := hostfs.Resolve(hostRoot, name); !strings.HasPrefix(target, "/etc/") {
 			f.Gone, f.Outside = true, target
 			return f, nil, nil
 		}

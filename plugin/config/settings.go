@@ -71,12 +71,12 @@ const (
 )
 
 // renamedFlags maps old flag names, which are still accepted, to the current names.
-var formerFlags = map[string]pflag.NormalizedName{"bgpas": "bgp-as", "bgpbfd": "bgp-bfd", "bgpttl-security": "bgp-ttl-security"}
+var renamedFlags = map[string]pflag.NormalizedName{"bgpas": "bgp-as", "bgpbfd": "bgp-bfd", "bgpttl-security": "bgp-ttl-security"}
 
 // AddTo adds a flag for each setting to flags. Each flag is initialized from its environment variable.
 func (s *Settings) AddTo(flags *pflag.FlagSet) {
 	flags.SetNormalizeFunc(func(_ *pflag.FlagSet, name string) pflag.NormalizedName {
-		if now, ok := formerFlags[name]; ok {
+		if now, ok := renamedFlags[name]; ok {
 			return now
 		}
 		return pflag.NormalizedName(name)
@@ -96,12 +96,12 @@ func (s *Settings) AddTo(flags *pflag.FlagSet) {
 
 // value implements pflag.Value for a setting. Its Type method returns the placeholder that the help shows.
 type value struct {
-	text  *string
-	takes string
+	text        *string
+	placeholder string
 }
 
 func (v value) String() string { return *v.text }
-func (v value) Type() string   { return v.takes }
+func (v value) Type() string   { return v.placeholder }
 
 func (v value) Set(text string) error {
 	*v.text = text
@@ -165,7 +165,7 @@ func (s *Settings) readFile() error {
 		if line == "" || strings.HasPrefix(line, "#") {
 			continue
 		}
-		name, value := assignment(line)
+		name, value := parseAssignment(line)
 		if f, ok := fields[strings.ToLower(name)]; ok {
 			f.SetString(value)
 		} else { // do not quote the rest of the line, which may be a secret
@@ -181,15 +181,15 @@ func (s *Settings) readFile() error {
 }
 
 // trailingComment matches a comment after a value.
-var comment = regexp.MustCompile(`(^|\s+)#.*$`)
+var trailingComment = regexp.MustCompile(`(^|\s+)#.*$`)
 
 // parseAssignment splits a line of the settings file into name and value. It accepts the shell syntax that users tend
 // to write: export, quotes and a trailing comment. It does not strip a comment from an unquoted CLUSTER_KEY, because
 // the key may contain a #.
-func assignment(line string) (name, value string) {
+func parseAssignment(line string) (name, value string) {
 	name, value, _ = strings.Cut(line, "=")
 	name, value = strings.TrimSpace(strings.TrimPrefix(name, "export ")), strings.TrimSpace(value)
-	if end := comment.FindStringIndex(value); end != nil {
+	if end := trailingComment.FindStringIndex(value); end != nil {
 		before := value[:end[0]]
 		if quoted := unquote(before) != before; quoted || !strings.ContainsAny(value[:1], `"'`) && !strings.EqualFold(name, "CLUSTER_KEY") {
 			value = before

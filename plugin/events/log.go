@@ -25,7 +25,7 @@ import (
 const (
 	// MaxFileSize limits the size of the log file, in bytes. When the file is full, the newest half is kept, which is
 	// about a thousand events.
-	MaxFile = 256 << 10
+	MaxFileSize = 256 << 10
 
 	maxText = 1000 // maximum number of characters in an event text
 )
@@ -37,22 +37,22 @@ type Log struct {
 	path string
 	log  logrus.FieldLogger
 
-	mu     sync.Mutex
-	events []report.Event // oldest first
-	sizes  []int          // encoded size of each event
-	size   int            // sum of sizes
-	next   uint64         // sequence number of the next event
-	more   notify.Broadcast
+	mu      sync.Mutex
+	events  []report.Event // oldest first
+	sizes   []int          // encoded size of each event
+	size    int            // sum of sizes
+	next    uint64         // sequence number of the next event
+	changed notify.Broadcast
 
 	// Only Run accesses the following fields.
-	stored uint64 // sequence number of the first event that is not yet in the file
-	file   int    // size of the file; MaxFileSize forces a rewrite
-	failed bool   // the last write failed, and a warning was logged
+	stored   uint64 // sequence number of the first event that is not yet in the file
+	fileSize int    // size of the file; MaxFileSize forces a rewrite
+	failed   bool   // the last write failed, and a warning was logged
 }
 
 // Open loads the events of earlier runs from path. It skips lines that cannot be parsed.
 func Open(path string, log logrus.FieldLogger) *Log {
-	l := &Log{path: path, log: log, file: MaxFile}
+	l := &Log{path: path, log: log, fileSize: MaxFileSize}
 	b, err := os.ReadFile(path)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		log.WithError(err).Warn("cannot read the event log; events of earlier runs are lost")
@@ -64,7 +64,7 @@ func Open(path string, log logrus.FieldLogger) *Log {
 		}
 	}
 	if l.stored = l.next; bytes.HasSuffix(b, []byte("\n")) { // otherwise a power loss has truncated the file
-		l.file = len(b)
+		l.fileSize = len(b)
 	}
 	return l
 }
@@ -86,13 +86,13 @@ func (l *Log) Add(events ...report.Event) {
 		l.append(e)
 	}
 	l.mu.Unlock()
-	l.more.Notify()
+	l.changed.Notify()
 }
 
 func (l *Log) append(e report.Event) {
 	l.events, l.sizes, l.next = append(l.events, e), append(l.sizes, len(encode(e))), l.next+1
 	l.size += l.sizes[len(l.sizes)-1]
-	for l.size > MaxFile/2 {
+	for l.size > MaxFileSize/2 {
 		l.size -= l.sizes[0]
 		l.events, l.sizes = l.events[1:], l.sizes[1:]
 	}
@@ -114,7 +114,7 @@ func (l *Log) Newest() []report.Event {
 // From returns the events starting at the given sequence number, the sequence number for the next call, and a channel
 // that is closed when more events are available.
 func (l *Log) From(number uint64) ([]report.Event, uint64, <-chan struct{}) {
-	more := l.more.Changed()
+	more := l.changed.Changed()
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	first := l.next - uint64(len(l.events))
@@ -124,7 +124,7 @@ func (l *Log) From(number uint64) ([]report.Event, uint64, <-chan struct{}) {
 // Run writes events to the file until ctx is canceled, and then writes any remaining events.
 func (l *Log) Run(ctx context.Context) error {
 	for {
-		more := l.more.Changed()
+		more := l.changed.Changed()
 		l.store()
 		select {
 		case <-more:
@@ -138,17 +138,17 @@ func (l *Log) Run(ctx context.Context) error {
 // store appends new events to the file, or rewrites the file if it is full or damaged. Appends are not synced, so the
 // last events may be missing after a power loss.
 func (l *Log) store() {
-	news, next, _ := l.From(l.stored)
-	if len(news) == 0 {
+	pending, next, _ := l.From(l.stored)
+	if len(pending) == 0 {
 		return
 	}
-	b := encode(news...)
-	if l.file+len(b) <= MaxFile && appendTo(l.path, b) == nil {
-		l.file, l.stored = l.file+len(b), next
+	b := encode(pending...)
+	if l.fileSize+len(b) <= MaxFileSize && appendTo(l.path, b) == nil {
+		l.fileSize, l.stored = l.fileSize+len(b), next
 		return
 	}
-	news, l.stored, _ = l.From(0)
-	b = encode(news...)
+	pending, l.stored, _ = l.From(0)
+	b = encode(pending...)
 	err := os.MkdirAll(filepath.Dir(l.path), 0o700)
 	if err == nil {
 		err = disk.WriteFile(l.path, b)
@@ -156,8 +156,8 @@ func (l *Log) store() {
 	if err != nil && !l.failed {
 		l.log.WithError(err).Warn("cannot write the event log; events will be lost when the plugin stops")
 	}
-	if l.failed, l.file = err != nil, len(b); l.failed {
-		l.file = MaxFile
+	if l.failed, l.fileSize = err != nil, len(b); l.failed {
+		l.fileSize = MaxFileSize
 	}
 }
 
@@ -182,31 +182,31 @@ func encode(events ...report.Event) []byte {
 }
 
 // repeatWindow is the period during which repetitions of an event are counted instead of reported.
-const quiet = 10 * time.Minute
+const repeatWindow = 10 * time.Minute
 
 // repeats suppresses events that recur quickly, as when another program deletes the same routes every few seconds.
 type repeats map[report.Event]*repeat
 
 type repeat struct {
-	told  time.Time
-	times int // occurrences suppressed since then
+	reportedAt time.Time
+	suppressed int // occurrences suppressed since then
 }
 
 // filter returns the events that were not reported within repeatWindow, and appends the number of suppressed
 // repetitions to their text.
-func (r repeats) first(now time.Time, events []report.Event) (out []report.Event) {
+func (r repeats) filter(now time.Time, events []report.Event) (out []report.Event) {
 	for _, e := range events {
-		have := r[e]
-		if have != nil && now.Sub(have.told) < quiet {
-			have.times++
+		entry := r[e]
+		if entry != nil && now.Sub(entry.reportedAt) < repeatWindow {
+			entry.suppressed++
 			continue
 		}
-		r[e] = &repeat{told: now}
-		if have != nil && have.times > 0 {
-			e.Text += fmt.Sprintf(" (repeated %d times since %s)", have.times, have.told.UTC().Format("15:04 MST"))
+		r[e] = &repeat{reportedAt: now}
+		if entry != nil && entry.suppressed > 0 {
+			e.Text += fmt.Sprintf(" (repeated %d times since %s)", entry.suppressed, entry.reportedAt.UTC().Format("15:04 MST"))
 		}
 		out = append(out, e)
 	}
-	maps.DeleteFunc(r, func(_ report.Event, have *repeat) bool { return now.Sub(have.told) > 2*quiet })
+	maps.DeleteFunc(r, func(_ report.Event, entry *repeat) bool { return now.Sub(entry.reportedAt) > 2*repeatWindow })
 	return out
 }

@@ -18,7 +18,7 @@ type Plugin struct {
 
 // New returns the metrics of a plugin. host is called for each scrape, and methods lists the driver methods that Docker
 // calls.
-func New(host func() Pulse, methods []string) *Plugin {
+func New(host func() Snapshot, methods []string) *Plugin {
 	p := &Plugin{
 		registry: prometheus.NewRegistry(),
 		calls: prometheus.NewHistogramVec(prometheus.HistogramOpts{
@@ -37,7 +37,7 @@ func New(host func() Pulse, methods []string) *Plugin {
 }
 
 // ObserveCall records the duration and result of a call from Docker.
-func (p *Plugin) Called(method string, took time.Duration, err error) {
+func (p *Plugin) ObserveCall(method string, took time.Duration, err error) {
 	p.calls.WithLabelValues(method).Observe(took.Seconds())
 	if err != nil {
 		p.errors.WithLabelValues(method).Inc()

@@ -21,32 +21,32 @@ import (
 )
 
 // maxNamesPerHost is the number of container names that the diagram shows for each host.
-const firstNames = 6
+const maxNamesPerHost = 6
 
 // compose builds the overview from the local snapshot and the views of other hosts. The result contains all endpoints;
 // search filters them later.
-func compose(s Snapshot, views map[cluster.HostID]View) Answer {
+func compose(s Snapshot, views map[cluster.HostID]View) Overview {
 	registry := s.Registry
 	if registry == nil { // no cluster exists yet
 		registry = &cluster.Registry{}
 	}
 	views[s.Status.Host] = s.View()
-	a := Answer{
+	a := Overview{
 		Host: s.Status.Name, Version: s.Status.Version, Cluster: s.Status.Cluster, Encrypted: s.Status.HasKey, Voters: s.Status.Ledger.Quorum,
-		Told: len(views), Hosts: hostsOf(s.Status.Members),
+		Reporting: len(views), Hosts: hostsOf(s.Status.Members),
 	}
 	at := map[cluster.HostID]int{}
 	for i, h := range a.Hosts {
 		at[h.ID] = i
 	}
-	a.Ways = waysOf(at, a.Hosts, registry.Networks, views)
+	a.Paths = pathMatrix(at, a.Hosts, registry.Networks, views)
 	var index map[uint32]int
 	a.Networks, index = networksOf(registry, s.Status.Networks)
 	a.Endpoints = endpointsOf(s.Records, at, index, a.Networks)
 	a.Found = len(a.Endpoints)
 	for _, e := range a.Endpoints {
 		h := &a.Hosts[e.Host]
-		if h.Containers++; e.Name != "" && len(h.First) < firstNames {
+		if h.Containers++; e.Name != "" && len(h.First) < maxNamesPerHost {
 			h.First = append(h.First, e.Name)
 		}
 	}
@@ -73,7 +73,7 @@ func hostsOf(members []cluster.Member) []Member {
 
 // networksOf returns the cluster's networks, sorted by subnet, and a map from network ID to list index. It uses the
 // network names from the local engine, and falls back to the names of the pools.
-func networksOf(r *cluster.Registry, here []driver.NetworkStatus) ([]Network, map[uint32]int) {
+func networksOf(r *cluster.Registry, local []driver.NetworkStatus) ([]Network, map[uint32]int) {
 	leased := map[cluster.PoolKey]int{}
 	for _, l := range r.Leases.All() {
 		if have := leased[l.Pool]; have < math.MaxInt32 { // cap the count, which is meaningless for IPv6 subnets
@@ -100,10 +100,10 @@ func networksOf(r *cluster.Registry, here []driver.NetworkStatus) ([]Network, ma
 			}
 		}
 		net.Subnets = strings.Join(subnets, " + ")
-		if k := slices.IndexFunc(here, func(s driver.NetworkStatus) bool { return s.ID == n.ID }); k >= 0 {
-			net.MTU = here[k].MTU
-			for _, id := range here[k].Docker {
-				net.Name = cmp.Or(here[k].Names[id], net.Name)
+		if k := slices.IndexFunc(local, func(s driver.NetworkStatus) bool { return s.ID == n.ID }); k >= 0 {
+			net.MTU = local[k].MTU
+			for _, id := range local[k].Docker {
+				net.Name = cmp.Or(local[k].Names[id], net.Name)
 			}
 		}
 		out, at[n.ID] = append(out, net), i
@@ -132,7 +132,7 @@ func endpointsOf(records []cluster.Stream, hosts map[cluster.HostID]int, network
 			}
 			if r.Endpoint != (cluster.EndpointID{}) { // otherwise the address belongs to the host itself
 				out = append(out, Endpoint{
-					Name: r.Name, Names: othersOf(r), Address: r.IPv4, Address6: r.IPv6, Host: host, Network: network, Waiting: r.Waiting,
+					Name: r.Name, Names: aliasesOf(r), Address: r.IPv4, Address6: r.IPv6, Host: host, Network: network, Waiting: r.Waiting,
 				})
 			}
 		}
@@ -144,17 +144,17 @@ func endpointsOf(records []cluster.Stream, hosts map[cluster.HostID]int, network
 }
 
 // aliasesOf returns the names of an endpoint other than the container name.
-func othersOf(r cluster.Record) cluster.Names {
+func aliasesOf(r cluster.Record) cluster.Names {
 	return cluster.NamesOf(slices.DeleteFunc(r.Names.List(), func(name string) bool { return name == r.Name }))
 }
 
-const eventsMost = 100
+const maxEvents = 100
 
 // newest returns up to maxEvents events, newest first.
 func newest(events []report.Event) []report.Event {
 	out := report.List(slices.Clone(events))
 	slices.SortStableFunc(out, func(a, b report.Event) int { return b.Time.Compare(a.Time) })
-	return out[:min(len(out), eventsMost)]
+	return out[:min(len(out), maxEvents)]
 }
 
 // eventsOf merges the events of all hosts, newest first. An event that several hosts record at about the same time
@@ -162,8 +162,8 @@ func newest(events []report.Event) []report.Event {
 func eventsOf(views map[cluster.HostID]View, hosts []Member, at map[cluster.HostID]int) []Event {
 	all := []Event{}
 	for id, view := range views {
-		for _, told := range view.Events {
-			e := Event{Event: told}
+		for _, event := range view.Events {
+			e := Event{Event: event}
 			if i, ok := at[id]; ok && (e.Host == "" || e.Kind != "member") {
 				e.By = hosts[i].Name
 			}
@@ -182,23 +182,23 @@ func eventsOf(views map[cluster.HostID]View, hosts []Member, at map[cluster.Host
 		return known && now-before < 60
 	})
 	slices.SortStableFunc(all, func(a, b Event) int { return b.Time.Compare(a.Time) })
-	return all[:min(len(all), eventsMost)]
+	return all[:min(len(all), maxEvents)]
 }
 
 // Overview is the content of /status.json. web/overview.d.ts declares the same type for the scripts. Hosts and networks
 // are referenced by list index. It contains no current time, so it stays identical while nothing changes.
-type Answer struct {
+type Overview struct {
 	Host      string        `json:"host"` // the host that serves the page
 	Version   string        `json:"version"`
 	Cluster   cluster.ID    `json:"cluster"`
 	Encrypted bool          `json:"encrypted"` // control traffic; see Network.Encrypted for container traffic
 	Voters    ledger.Quorum `json:"voters"`
-	Told      int           `json:"told"`             // number of hosts whose views are included
-	Asking    bool          `json:"asking,omitempty"` // more views are being fetched
+	Reporting int           `json:"told"`             // number of hosts whose views are included
+	Fetching  bool          `json:"asking,omitempty"` // more views are being fetched
 	Problems  []Problem     `json:"problems"`
 	Hidden    int           `json:"hidden,omitempty"` // number of problems beyond maxProblems
 	Hosts     []Member      `json:"hosts"`            // sorted by address
-	Ways      []string      `json:"ways"`             // see pathMatrix
+	Paths     []string      `json:"ways"`             // see pathMatrix
 	Networks  []Network     `json:"networks"`
 	Endpoints []Endpoint    `json:"endpoints"` // the first endpoints that match the search
 	Found     int           `json:"found"`     // total number of matching endpoints
@@ -214,16 +214,16 @@ type Problem struct {
 	About   []int  `json:"about,omitempty"`  // other hosts that it concerns
 	Network *int   `json:"network,omitempty"`
 
-	Code    problem.Code  `json:"code,omitempty"`
-	Level   problem.Level `json:"level,omitempty"`
-	Since   time.Time     `json:"since,omitzero"`
-	Because problem.Code  `json:"because,omitempty"` // code of the root cause, if this is a consequence
-	Behind  *int          `json:"behind,omitempty"`  // index of the root cause in the list
+	Code       problem.Code  `json:"code,omitempty"`
+	Level      problem.Level `json:"level,omitempty"`
+	Since      time.Time     `json:"since,omitzero"`
+	Because    problem.Code  `json:"because,omitempty"` // code of the root cause, if this is a consequence
+	CauseIndex *int          `json:"behind,omitempty"`  // index of the root cause in the list
 
-	Run       string   `json:"run,omitempty"`       // the command in the remedy
-	RunOn     []string `json:"runOn,omitempty"`     // names of the hosts on which to run it; not necessarily members
-	Harm      string   `json:"harm,omitempty"`      // the damage it does if the diagnosis is wrong
-	Otherwise []int    `json:"otherwise,omitempty"` // hosts whose remedy differs, for example in an interface name
+	Run             string   `json:"run,omitempty"`       // the command in the remedy
+	RunOn           []string `json:"runOn,omitempty"`     // names of the hosts on which to run it; not necessarily members
+	Harm            string   `json:"harm,omitempty"`      // the damage it does if the diagnosis is wrong
+	DifferentRemedy []int    `json:"otherwise,omitempty"` // hosts whose remedy differs, for example in an interface name
 }
 
 // Event is an event from one of the hosts in the cluster.
@@ -272,47 +272,47 @@ type Endpoint struct {
 }
 
 const (
-	askAtOnce = 8
-	askBound  = 3 * time.Second // per host
+	maxConcurrentFetches = 8
+	fetchTimeout         = 3 * time.Second // per host
 	// fetchInterval is how often the view of each host is refreshed. In a large cluster the interval grows, so that ten
 	// hosts are queried per second.
-	askEvery = 10 * time.Second
-	askPause = time.Second / 10
+	fetchInterval        = 10 * time.Second
+	fetchIntervalPerHost = time.Second / 10
 	// viewTTL is the minimum time for which a view stays valid. It is also the retry delay for a host that returns no
 	// view, such as one that runs an older release.
-	keepViews = time.Minute
+	viewTTL = time.Minute
 )
 
 // viewCache caches the views of the other hosts. Only requests for the page trigger a refresh, so it causes no traffic
 // while the page is not open.
-type others struct {
-	ask func(context.Context, cluster.Member) (View, error)
+type viewCache struct {
+	fetch func(context.Context, cluster.Member) (View, error)
 
-	mu     sync.Mutex
-	told   map[cluster.HostID]told
-	asking bool
+	mu         sync.Mutex
+	entries    map[cluster.HostID]cachedView
+	refreshing bool
 }
 
-type told struct {
-	view View
-	got  time.Time // when the view was received; zero if never
-	next time.Time // when to fetch it again
+type cachedView struct {
+	view       View
+	receivedAt time.Time // when the view was received; zero if never
+	next       time.Time // when to fetch it again
 }
 
 // views returns the cached views, and starts a background refresh for the hosts that are due. more reports whether some
 // hosts are being queried for the first time.
-func (o *others) views(members []cluster.Member, now time.Time) (views map[cluster.HostID]View, more bool) {
+func (o *viewCache) views(members []cluster.Member, now time.Time) (views map[cluster.HostID]View, more bool) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	every := max(askEvery, time.Duration(len(members))*askPause)
-	views, told := map[cluster.HostID]View{}, map[cluster.HostID]told{} // rebuilt to drop hosts that have left
+	every := max(fetchInterval, time.Duration(len(members))*fetchIntervalPerHost)
+	views, entries := map[cluster.HostID]View{}, map[cluster.HostID]cachedView{} // rebuilt to drop hosts that have left
 	var due []cluster.Member
 	for _, m := range members {
-		have, known := o.told[m.ID]
+		have, known := o.entries[m.ID]
 		if known {
-			told[m.ID] = have
+			entries[m.ID] = have
 		}
-		if now.Sub(have.got) < max(keepViews, 2*every) {
+		if now.Sub(have.receivedAt) < max(viewTTL, 2*every) {
 			views[m.ID] = have.view
 		}
 		if !now.Before(have.next) {
@@ -320,42 +320,42 @@ func (o *others) views(members []cluster.Member, now time.Time) (views map[clust
 			more = more || !known
 		}
 	}
-	o.told = told
-	if len(due) > 0 && !o.asking {
-		o.asking = true
-		go o.round(due, every)
+	o.entries = entries
+	if len(due) > 0 && !o.refreshing {
+		o.refreshing = true
+		go o.refresh(due, every)
 	}
 	return views, more
 }
 
 // refresh fetches the view of each given host once.
-func (o *others) round(hosts []cluster.Member, every time.Duration) {
+func (o *viewCache) refresh(hosts []cluster.Member, every time.Duration) {
 	var group errgroup.Group
-	group.SetLimit(askAtOnce)
+	group.SetLimit(maxConcurrentFetches)
 	for _, m := range hosts {
 		group.Go(func() error {
-			ctx, cancel := context.WithTimeout(context.Background(), askBound)
+			ctx, cancel := context.WithTimeout(context.Background(), fetchTimeout)
 			defer cancel()
-			view, err := o.ask(ctx, m)
+			view, err := o.fetch(ctx, m)
 			o.mu.Lock()
 			defer o.mu.Unlock()
-			now, have := time.Now(), o.told[m.ID]
-			if have.next = now.Add(keepViews); err == nil {
-				view.Problems, view.Events = view.Problems[:min(len(view.Problems), problemsMost)], view.Events[:min(len(view.Events), eventsMost)]
-				have = told{view: view, got: now, next: now.Add(every)}
+			now, have := time.Now(), o.entries[m.ID]
+			if have.next = now.Add(viewTTL); err == nil {
+				view.Problems, view.Events = view.Problems[:min(len(view.Problems), maxProblems)], view.Events[:min(len(view.Events), maxEvents)]
+				have = cachedView{view: view, receivedAt: now, next: now.Add(every)}
 			}
-			o.told[m.ID] = have
+			o.entries[m.ID] = have
 			return nil
 		})
 	}
 	_ = group.Wait()
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	o.asking = false
+	o.refreshing = false
 }
 
 // aliveRemotes returns the other members that are alive.
-func asked(self cluster.HostID, members []cluster.Member) (out []cluster.Member) {
+func aliveRemotes(self cluster.HostID, members []cluster.Member) (out []cluster.Member) {
 	for _, m := range members {
 		if m.ID != self && m.State == cluster.Alive {
 			out = append(out, m)

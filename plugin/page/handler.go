@@ -24,11 +24,11 @@ import (
 
 // CacheTTL is how long a composed status is reused. It bounds the cost of the page, regardless of the number of
 // viewers.
-const Fresh = 2 * time.Second
+const CacheTTL = 2 * time.Second
 
 // Handler returns a handler that serves the page at / and its data at /status.json.
 func Handler(source Source) http.Handler {
-	s := &server{source: source, others: others{ask: source.Ask}}
+	s := &server{source: source, views: viewCache{fetch: source.FetchView}}
 	html := inline(web)
 	mux := http.NewServeMux()
 	mux.HandleFunc("GET /{$}", func(w http.ResponseWriter, r *http.Request) {
@@ -42,12 +42,12 @@ func Handler(source Source) http.Handler {
 
 type server struct {
 	source Source
-	others others
-	recent Recent[Answer]
+	views  viewCache
+	cached Cached[Overview]
 }
 
 func (s *server) serveStatus(w http.ResponseWriter, r *http.Request) {
-	b, err := json.Marshal(search(s.recent.Get(Fresh, s.answer), r.FormValue("find"), r.FormValue("host")))
+	b, err := json.Marshal(search(s.cached.Get(CacheTTL, s.overview), r.FormValue("find"), r.FormValue("host")))
 	if err != nil {
 		http.Error(w, "encode status: "+err.Error(), http.StatusInternalServerError)
 		return
@@ -56,11 +56,11 @@ func (s *server) serveStatus(w http.ResponseWriter, r *http.Request) {
 }
 
 // overview composes the current status from the local snapshot and the cached views of other hosts.
-func (s *server) answer() Answer {
+func (s *server) overview() Overview {
 	snapshot := s.source.Snapshot()
-	views, asking := s.others.views(asked(snapshot.Status.Host, snapshot.Status.Members), time.Now())
+	views, asking := s.views.views(aliveRemotes(snapshot.Status.Host, snapshot.Status.Members), time.Now())
 	a := compose(snapshot, views)
-	a.Asking = asking
+	a.Fetching = asking
 	return a
 }
 
@@ -94,7 +94,7 @@ func send(w http.ResponseWriter, r *http.Request, kind, cache string, body []byt
 type Source interface {
 	Snapshot() Snapshot
 	// FetchView requests the View of another host.
-	Ask(ctx context.Context, host cluster.Member) (View, error)
+	FetchView(ctx context.Context, host cluster.Member) (View, error)
 }
 
 // Snapshot is what the local host knows at one point in time.
@@ -109,16 +109,16 @@ type Snapshot struct {
 // View is the part of the status that only the host itself knows. It is exchanged between hosts that run different
 // releases, so fields may be added but never changed or removed.
 type View struct {
-	Ways     map[cluster.HostID]Way `json:"ways"` // paths to and from the hosts with which it shares networks
-	Problems []problem.Problem      `json:"problems"`
-	Events   []report.Event         `json:"events"`
+	Paths    map[cluster.HostID]PathCode `json:"ways"` // paths to and from the hosts with which it shares networks
+	Problems []problem.Problem           `json:"problems"`
+	Events   []report.Event              `json:"events"`
 }
 
 // View returns the part of the snapshot that other hosts show on their pages.
 func (s Snapshot) View() View {
-	v := View{Ways: make(map[cluster.HostID]Way, len(s.Paths)), Problems: s.Status.Problems, Events: newest(s.Events)}
+	v := View{Paths: make(map[cluster.HostID]PathCode, len(s.Paths)), Problems: s.Status.Problems, Events: newest(s.Events)}
 	for _, p := range s.Paths {
-		v.Ways[p.Host] = wayOf(p).or(v.Ways[p.Host]) // there is one path per tunnel type
+		v.Paths[p.Host] = pathCodeOf(p).worst(v.Paths[p.Host]) // there is one path per tunnel type
 	}
 	return v
 }
@@ -135,7 +135,7 @@ type document struct {
 
 // assetTag matches the tags in index.html that reference other files. Because these are ordinary tags, the page also
 // works as static files, without this package.
-var part = regexp.MustCompile(`<link rel="stylesheet" href="([a-z]+\.css)">|<script src="([a-z]+\.js)"></script>`)
+var assetTag = regexp.MustCompile(`<link rel="stylesheet" href="([a-z]+\.css)">|<script src="([a-z]+\.js)"></script>`)
 
 // inline embeds the referenced stylesheets and scripts in index.html.
 func inline(files fs.FS) document {
@@ -151,8 +151,8 @@ func inline(files fs.FS) document {
 		sum := sha256.Sum256([]byte(text))
 		*list = append(*list, "'sha256-"+base64.StdEncoding.EncodeToString(sum[:])+"'")
 	}
-	text := part.ReplaceAllStringFunc(read("index.html"), func(line string) string {
-		found := part.FindStringSubmatch(line)
+	text := assetTag.ReplaceAllStringFunc(read("index.html"), func(line string) string {
+		found := assetTag.FindStringSubmatch(line)
 		if found[1] != "" {
 			css := read(found[1])
 			allow(&styles, css)
@@ -169,28 +169,28 @@ func inline(files fs.FS) document {
 }
 
 // Cached holds a value that is expensive to compute, so that requests at about the same time can share it.
-type Recent[T any] struct {
-	mu    sync.Mutex
-	value T
-	made  time.Time
+type Cached[T any] struct {
+	mu         sync.Mutex
+	value      T
+	computedAt time.Time
 }
 
 // Get returns the cached value, and recomputes it first if it is older than age.
-func (r *Recent[T]) Get(age time.Duration, make func() T) T {
+func (r *Cached[T]) Get(age time.Duration, compute func() T) T {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.made.IsZero() || time.Since(r.made) >= age {
-		r.value, r.made = make(), time.Now()
+	if r.computedAt.IsZero() || time.Since(r.computedAt) >= age {
+		r.value, r.computedAt = compute(), time.Now()
 	}
 	return r.value
 }
 
 // maxEndpoints limits the number of containers in a response. Users find other containers by searching.
-const endpointsMost = 100
+const maxEndpoints = 100
 
 // search filters the endpoints of an overview by host, if one is given, and by the words in text, all of which must
 // match. It keeps at most maxEndpoints, and lists exact matches first.
-func search(a Answer, text, host string) Answer {
+func search(a Overview, text, host string) Overview {
 	words := strings.Fields(strings.ToLower(text))
 	var found, exact []Endpoint
 	for _, e := range a.Endpoints {
@@ -219,7 +219,7 @@ func search(a Answer, text, host string) Answer {
 	}
 	found = append(exact, found...)
 	a.Found = len(found)
-	a.Endpoints = slices.Clip(found[:min(len(found), endpointsMost)])
+	a.Endpoints = slices.Clip(found[:min(len(found), maxEndpoints)])
 	if a.Endpoints == nil {
 		a.Endpoints = []Endpoint{}
 	}

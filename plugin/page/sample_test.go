@@ -40,7 +40,7 @@ func newSample(names []string, address func(i int) netip.Addr) *sample {
 		})
 		s.registry.Hosts[id] = cluster.Host{ID: id, Name: name}
 		s.records = append(s.records, map[cluster.RecordKey]cluster.Record{})
-		s.views = append(s.views, View{Ways: map[cluster.HostID]Way{}})
+		s.views = append(s.views, View{Paths: map[cluster.HostID]PathCode{}})
 	}
 	for i := range s.hosts {
 		for j := range s.hosts {
@@ -57,7 +57,7 @@ func ago(minutes int) time.Time {
 }
 
 // way sets what host i measured of the way to host j and back.
-func (s *sample) way(i, j int, way Way) { s.views[i].Ways[s.hosts[j].ID] = way }
+func (s *sample) way(i, j int, way PathCode) { s.views[i].Paths[s.hosts[j].ID] = way }
 
 // problem has host i report one.
 func (s *sample) problem(i int, p problem.Problem) {
@@ -155,7 +155,7 @@ func (s *sample) Snapshot() Snapshot {
 	return out
 }
 
-func (s *sample) Ask(_ context.Context, host cluster.Member) (View, error) {
+func (s *sample) FetchView(_ context.Context, host cluster.Member) (View, error) {
 	for i, h := range s.hosts {
 		if h.ID == host.ID && !s.silent[h.ID] {
 			return s.views[i], nil
@@ -223,7 +223,7 @@ func racks() *sample {
 		s.problem(i, problem.New(problem.HostOff, problem.Facts{Hosts: s.named(161), Since: ago(2).Add(time.Duration(i) * time.Second / 10)}))
 		for j := range 300 {
 			if i != j {
-				s.way(i, j, []Way{"22", "11"}[(i+j)%2])
+				s.way(i, j, []PathCode{"22", "11"}[(i+j)%2])
 			}
 		}
 	}

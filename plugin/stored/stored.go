@@ -26,7 +26,7 @@ type migration func(*bbolt.Tx) error
 var migrations []migration
 
 // formatInfo records the format of a database. A database without this record has format 1.
-type mark struct {
+type formatInfo struct {
 	Format  int    `json:"format"`
 	Release string `json:"release"` // the release that wrote this format
 }
@@ -72,7 +72,7 @@ func open(dir, release string, steps []migration) (*bbolt.DB, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := migrate(db, filepath.Join(dir, file), mark{len(steps) + 1, release}, steps); err != nil {
+	if err := migrate(db, filepath.Join(dir, file), formatInfo{len(steps) + 1, release}, steps); err != nil {
 		db.Close()
 		return nil, fmt.Errorf("open state: %w", err)
 	}
@@ -80,17 +80,17 @@ func open(dir, release string, steps []migration) (*bbolt.DB, error) {
 }
 
 // migrate upgrades a database to the latest format in a single transaction, after writing a backup to path.formatN.
-func migrate(db *bbolt.DB, path string, now mark, steps []migration) error {
-	was, empty := mark{Format: 1}, false
+func migrate(db *bbolt.DB, path string, target formatInfo, steps []migration) error {
+	current, empty := formatInfo{Format: 1}, false
 	var before bytes.Buffer
 	err := db.View(func(tx *bbolt.Tx) error {
 		if b := tx.Bucket(bucket); b != nil {
-			if err := json.Unmarshal(b.Get(key), &was); err != nil {
+			if err := json.Unmarshal(b.Get(key), &current); err != nil {
 				return fmt.Errorf("read format version: %w", err)
 			}
 		}
 		first, _ := tx.Cursor().First()
-		if empty = first == nil; empty || was.Format >= now.Format {
+		if empty = first == nil; empty || current.Format >= target.Format {
 			return nil
 		}
 		_, err := tx.WriteTo(&before)
@@ -99,29 +99,29 @@ func migrate(db *bbolt.DB, path string, now mark, steps []migration) error {
 	switch {
 	case err != nil:
 		return err
-	case was.Format > now.Format:
-		return fmt.Errorf("the database has format %d, but this release only supports formats up to %d; run release %s, which wrote it, or a later release", was.Format, now.Format, was.Release)
-	case was.Format == now.Format:
+	case current.Format > target.Format:
+		return fmt.Errorf("the database has format %d, but this release only supports formats up to %d; run release %s, which wrote it, or a later release", current.Format, target.Format, current.Release)
+	case current.Format == target.Format:
 		return nil
 	case empty:
 		steps = nil
 	default:
-		steps = steps[was.Format-1:]
-		if err := disk.WriteFile(fmt.Sprintf("%s.format%d", path, was.Format), before.Bytes()); err != nil {
+		steps = steps[current.Format-1:]
+		if err := disk.WriteFile(fmt.Sprintf("%s.format%d", path, current.Format), before.Bytes()); err != nil {
 			return fmt.Errorf("back up database before upgrade: %w", err)
 		}
 	}
 	return db.Update(func(tx *bbolt.Tx) error {
 		for _, step := range steps {
 			if err := step(tx); err != nil {
-				return fmt.Errorf("upgrade database from format %d: %w", was.Format, err)
+				return fmt.Errorf("upgrade database from format %d: %w", current.Format, err)
 			}
 		}
 		b, err := tx.CreateBucketIfNotExists(bucket)
 		if err != nil {
 			return err
 		}
-		text, err := json.Marshal(now)
+		text, err := json.Marshal(target)
 		if err != nil {
 			return err
 		}
