@@ -85,7 +85,7 @@ func open(t *testing.T, in context.Context, source Source, width, height int64, 
 	call(b, emulation.SetDeviceMetricsOverride, emulation.SetDeviceMetricsOverrideParams{Width: width, Height: height, DeviceScaleFactor: 2, Mobile: width < 640})
 	call(b, emulation.SetEmulatedMedia, emulation.SetEmulatedMediaParams{Features: []*emulation.MediaFeature{{Name: "prefers-color-scheme", Value: colours}}})
 	b.do(chromedp.Navigate(b.server.URL))
-	b.until(`answer && !answer.asking`)
+	b.until(`overview && !overview.asking`)
 	return b
 }
 
@@ -192,9 +192,9 @@ func advice(t *testing.T, in context.Context) {
 	for selector, want := range map[string][]string{
 		"#verdict":                         {"3 problems"},
 		"#problems summary code":           {"later", "route-dead", "page-port"},
-		"#problems .command p:first-child": {"Type on mini", "Type on attic-pi", "Type on mini"},
-		"#problems .doubt":                 {"Risk: ends containers"},
-		"#problems li:last-child p":        {"Side effects, which need no remedy of their own: 1 more problem"},
+		"#problems .command p:first-child": {"Run on mini", "Run on attic-pi", "Run on mini"},
+		"#problems .warn":                 {"Risk: ends containers"},
+		"#problems li:last-child p":        {"Side effects that need no separate fix: 1 more problem"},
 		"#hosts td:has(.mark)":             {"1 3 mini", "2 attic-pi"},
 		"#picture .badge":                  {"2", "2"},
 		"#events tr:last-child span":       nil, // its text names the host
@@ -205,7 +205,7 @@ func advice(t *testing.T, in context.Context) {
 		}
 	}
 	for selector, want := range map[string]string{
-		"#networks tbody tr": "tunnel · encrypted", "#networks tbody tr:last-child": "not\u00a0encrypted", "#foot": "traffic of containers is encrypted in 1 of 3 networks",
+		"#networks tbody tr": "tunnel · encrypted", "#networks tbody tr:last-child": "not\u00a0encrypted", "#foot": "container traffic is encrypted in 1 of 3 networks",
 	} {
 		if got := eval[string](b, `document.querySelector('`+selector+`').textContent`); !strings.Contains(got, want) {
 			t.Errorf("%s: %q lacks %q", selector, got, want)
@@ -225,13 +225,13 @@ func labels(t *testing.T, in context.Context) {
 		b := open(t, in, s, 1600, 1000, "light")
 		for _, size := range []int64{1600, 1100, 660, 360} {
 			call(b, emulation.SetDeviceMetricsOverride, emulation.SetDeviceMetricsOverrideParams{Width: size, Height: 1000, DeviceScaleFactor: 1})
-			b.until(fmt.Sprintf(`innerWidth === %d && width === room()`, size))
+			b.until(fmt.Sprintf(`innerWidth === %d && width === diagramWidth()`, size))
 			const hidden = `(boxes => boxes.filter(([e, a]) => boxes.some(([f, b]) => e !== f && a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom))
-				.map(([e]) => e.textContent))([...document.querySelectorAll('#picture :is(.host, .trip, .badge)')].map(e => [e, e.getBoundingClientRect()]))`
+				.map(([e]) => e.textContent))([...document.querySelectorAll('#picture :is(.host, .rtt, .badge)')].map(e => [e, e.getBoundingClientRect()]))`
 			if out := eval[[]string](b, hidden); len(out) > 0 {
 				t.Errorf("%d hosts, %d wide: %q cover each other", n, size, out)
 			}
-			if got := eval[int](b, `document.querySelectorAll('#picture :is(.trip, .badge)').length`); n == 4 && size > 640 && got != n*(n-1)/2 {
+			if got := eval[int](b, `document.querySelectorAll('#picture :is(.rtt, .badge)').length`); n == 4 && size > 640 && got != n*(n-1)/2 {
 				t.Errorf("%d hosts, %d wide: %d ways have a label", n, size, got)
 			}
 			const lines = `(range => (range.selectNodeContents(document.querySelector('#hosts tbody tr:nth-child(2) td:last-child span')), range.getClientRects().length))(new Range())`
@@ -250,16 +250,16 @@ func labels(t *testing.T, in context.Context) {
 func finds(t *testing.T, in context.Context) {
 	b := open(t, in, racks(), 1600, 1000, "light")
 	b.do(chromedp.SendKeys(chromedp.CSS("#find"), "web-5999"))
-	b.until(`document.querySelector('#containers tbody').textContent.startsWith('web-5999') && answer.found === 1`)
+	b.until(`document.querySelector('#containers tbody').textContent.startsWith('web-5999') && overview.found === 1`)
 	eval[any](b, `location.hash = '10.100.0.77'`)
 	b.until(`document.querySelector('#containers tbody').textContent.startsWith('pay-76')`)
 	b.do(chromedp.SendKeys(chromedp.CSS("#find"), "nowhere"))
 	b.until(`document.querySelector('#nothing').checkVisibility() && !document.querySelector('section:not([hidden])')`)
 	b.do(chromedp.KeyEvent(kb.Escape))
 	b.until(`document.querySelector('#hosts tbody').checkVisibility()`)
-	eval[any](b, `choose(answer.hosts.findIndex(x => x.name === 'r03-n04'))`)
-	b.until(`document.querySelector('#hosts tbody tr').textContent.includes('r09-n20nothing arrives')`)
-	b.until(`document.querySelector('#containers h2').textContent === 'Containers on r03-n04' && answer.endpoints.every(e => answer.hosts[e.host].name === 'r03-n04')`)
+	eval[any](b, `choose(overview.hosts.findIndex(x => x.name === 'r03-n04'))`)
+	b.until(`document.querySelector('#hosts tbody tr').textContent.includes('r09-n20all packets are lost')`)
+	b.until(`document.querySelector('#containers h2').textContent === 'Containers on r03-n04' && overview.endpoints.every(e => overview.hosts[e.host].name === 'r03-n04')`)
 	b.do(chromedp.SendKeys(chromedp.CSS("#find"), "web-4999"))
 	b.until(`document.querySelector('#containers tbody').textContent.startsWith('web-4999')`)
 	b.well()

@@ -1,5 +1,5 @@
 'use strict'
-// Elements, and words for numbers and times.
+// Helpers for creating DOM elements and for formatting numbers and times.
 
 /** @typedef {Node | string | number | false | null | undefined} Child */
 /** @typedef {Child | Child[]} Children */
@@ -9,23 +9,23 @@
 const $ = id => /** @type {HTMLElement} */ (document.getElementById(id))
 
 /**
- * The first element that a selector finds.
+ * Returns the first element that matches a selector.
  * @param {string} selector
  */
 const $1 = selector => /** @type {HTMLElement} */ (document.querySelector(selector))
 
 /**
- * Makes an element. Strings become text, never HTML; functions listen to events.
+ * Creates an element. String children become text nodes, never HTML. Attributes that are functions become event listeners.
  * @param {string} space
  * @param {string} name
  * @param {Attributes} attributes
  * @param {Children[]} children
  */
-function make(space, name, attributes, children) {
+function createElement(space, name, attributes, children) {
   const e = /** @type {HTMLElement | SVGElement} */ (document.createElementNS(space, name))
   for (const [key, value] of Object.entries(attributes)) {
     if (typeof value === 'function') e.addEventListener(key, value)
-    else if (key === 'style') e.style.cssText = String(value) // the policy allows this, and not the attribute
+    else if (key === 'style') e.style.cssText = String(value) // the content security policy forbids the style attribute
     else if (value != null && value !== false) e.setAttribute(key, value === true ? '' : String(value))
   }
   add(e, ...children)
@@ -33,9 +33,9 @@ function make(space, name, attributes, children) {
 }
 
 /** @param {string} name @param {Attributes} [attributes] @param {Children[]} children */
-const h = (name, attributes = {}, ...children) => make('http://www.w3.org/1999/xhtml', name, attributes, children)
+const h = (name, attributes = {}, ...children) => createElement('http://www.w3.org/1999/xhtml', name, attributes, children)
 /** @param {string} name @param {Attributes} [attributes] @param {Children[]} children */
-const s = (name, attributes = {}, ...children) => make('http://www.w3.org/2000/svg', name, attributes, children)
+const s = (name, attributes = {}, ...children) => createElement('http://www.w3.org/2000/svg', name, attributes, children)
 
 /** @param {Element} e @param {Children[]} children */
 const add = (e, ...children) => {
@@ -48,22 +48,22 @@ const english = new Intl.NumberFormat('en')
 /** @param {number} n */
 const number = n => english.format(n)
 /** @param {number} n @param {string} one */
-const many = (n, one) => `${number(n)} ${one}${n === 1 ? '' : 's'}`
+const plural = (n, one) => `${number(n)} ${one}${n === 1 ? '' : 's'}`
 
 /**
- * Some names, and how many more there are.
+ * Formats a list of names. A list of more than three is shortened to two names and a count.
  * @param {string[]} names
  */
-const some = names => names.length > 3 ? `${names[0]}, ${names[1]} and ${names.length - 2} more` : names.join(', ').replace(/, ([^,]*)$/, ' and $1')
+const listNames = names => names.length > 3 ? `${names[0]}, ${names[1]} and ${names.length - 2} more` : names.join(', ').replace(/, ([^,]*)$/, ' and $1')
 
-let serverAhead = 0 // ms, of the browser's clock
+let clockOffset = 0 // milliseconds by which the server's clock is ahead of the browser's
 
 /** @param {string} time */
 function age(time) {
-  const minutes = Math.max(0, Math.round((Date.now() + serverAhead - Date.parse(time)) / 60000))
+  const minutes = Math.max(0, Math.round((Date.now() + clockOffset - Date.parse(time)) / 60000))
   if (minutes < 1) return 'now'
   if (minutes < 60) return `${minutes} min`
   return minutes < 2880 ? `${Math.round(minutes / 60)} h` : `${Math.round(minutes / 1440)} days`
 }
 /** @param {string} time */
-const ago = time => h('time', { datetime: time, title: new Date(time).toLocaleString() }, age(time))
+const timeAgo = time => h('time', { datetime: time, title: new Date(time).toLocaleString() }, age(time))

@@ -1,6 +1,6 @@
-// What /status.json answers: the same as Answer in compose.go, which says what it means.
+// The response of /status.json. It mirrors Overview in compose.go, which documents the fields.
 
-interface Answer {
+interface Overview {
   host: string
   version: string
   cluster: string
