@@ -1,4 +1,4 @@
-# Alerts of Prometheus for isthmus: name this file under rule_files. Each summary has the command to run next, as root.
+# Prometheus alerting rules for isthmus. Add this file to rule_files. Each summary names the command to run next, as root.
 groups:
   - name: isthmus
     rules:
@@ -7,7 +7,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The plugin on {{ $labels.instance }} does not answer: run `isthmus status` there"
+          summary: "The plugin on {{ $labels.instance }} is not responding: run `isthmus status` there"
 
       - alert: IsthmusNotReady
         expr: isthmus_ready == 0
@@ -21,43 +21,43 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "Containers on {{ $labels.instance }} lack something, {{ $labels.code }}: run `isthmus status` there"
+          summary: "Containers on {{ $labels.instance }} are affected by a fault ({{ $labels.code }}): run `isthmus status` there"
 
       - alert: IsthmusWarning
         expr: isthmus_problems_by_code{level="warning"} > 0
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has a warning, {{ $labels.code }}: run `isthmus status` there"
+          summary: "{{ $labels.instance }} reports a warning ({{ $labels.code }}): run `isthmus status` there"
 
-      # All hosts see it, so this is one alert for the cluster.
+      # Every host reports the failure, so aggregate them into one alert per cluster.
       - alert: IsthmusHostFailed
         expr: max by (job) (isthmus_members{state="failed"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Hosts of the cluster that do not answer: {{ $value }}. Run `isthmus members` on any other one"
+          summary: "Unresponsive hosts in the cluster: {{ $value }}. Run `isthmus members` on any other host"
 
       - alert: IsthmusRegistryOutOfReach
         expr: isthmus_registry_age_seconds > 120
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The cluster state on {{ $labels.instance }} has not been current for {{ $value | humanizeDuration }}: run `isthmus status` there"
+          summary: "The cluster state on {{ $labels.instance }} has been out of date for {{ $value | humanizeDuration }}: run `isthmus status` there"
 
       - alert: IsthmusPath
-        expr: sum by (job, instance) (isthmus_paths{fault!~"none|narrow"}) > 0 # a narrow path does harm only if a network needs more: see IsthmusWarning
+        expr: sum by (job, instance) (isthmus_paths{fault!~"none|narrow"}) > 0 # a low path MTU only matters if a network needs a larger one; see IsthmusWarning
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "Hosts whose containers are not reached as they should be from {{ $labels.instance }}: {{ $value }}. Run `isthmus status` there"
+          summary: "Hosts with a faulty container path from {{ $labels.instance }}: {{ $value }}. Run `isthmus status` there"
 
       - alert: IsthmusAddressesRunOut
         expr: isthmus_addresses_free + isthmus_addresses_unleased < 0.1 * (isthmus_addresses_used + isthmus_addresses_free + isthmus_addresses_unleased)
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} can start {{ $value }} more containers in {{ $labels.network }}: run `isthmus ipam` there"
+          summary: "{{ $labels.instance }} has addresses for only {{ $value }} more containers in {{ $labels.network }}: run `isthmus ipam` there"
 
       - alert: IsthmusDockerCallsFail
         expr: sum by (job, instance, method) (increase(isthmus_docker_call_errors_total[10m])) > 2
@@ -69,7 +69,7 @@ groups:
         expr: sum by (job, instance, object) (increase(isthmus_repairs_total[30m])) > 10
         labels: {severity: warning}
         annotations:
-          summary: "Something on {{ $labels.instance }} deletes or changes what isthmus made again and again ({{ $labels.object }}): run `isthmus watch --since 1h` there, and look for the other program"
+          summary: "Another program on {{ $labels.instance }} keeps deleting or changing kernel objects of isthmus ({{ $labels.object }}): run `isthmus watch --since 1h` there, and identify that program"
 
       - alert: IsthmusBGPDown
         expr: isthmus_bgp_session_up == 0

@@ -1,8 +1,8 @@
-# For promtool test rules, from this directory.
+# Unit tests for the alerting rules. Run them with promtool test rules.
 rule_files: [../../../examples/alerts.yml]
 evaluation_interval: 1m
 tests:
-  - name: a host that is well raises none
+  - name: a healthy host raises no alert
     interval: 1m
     input_series:
       - {series: 'up{job="isthmus", instance="a"}', values: '1x60'}
@@ -16,7 +16,7 @@ tests:
         eval_time: 60m
         exp_samples: [{value: 0}]
 
-  - name: a cut path counts, and the alert comes after two minutes
+  - name: a broken path raises an alert after two minutes
     interval: 1m
     input_series:
       - {series: 'isthmus_paths{job="isthmus", instance="a", fault="cut"}', values: '0x4 1x10'}
@@ -27,9 +27,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: isthmus, instance: a}
             exp_annotations:
-              summary: "Hosts whose containers are not reached as they should be from a: 1. Run `isthmus status` there"
+              summary: "Hosts with a faulty container path from a: 1. Run `isthmus status` there"
 
-  - name: many hosts miss one, and that is one alert
+  - name: a failure that several hosts report raises one alert
     interval: 1m
     input_series:
       - {series: 'isthmus_members{job="isthmus", instance="a", state="failed"}', values: '1x20'}
@@ -39,9 +39,9 @@ tests:
         eval_time: 10m
         exp_alerts:
           - exp_labels: {severity: warning, job: isthmus}
-            exp_annotations: {summary: "Hosts of the cluster that do not answer: 1. Run `isthmus members` on any other one"}
+            exp_annotations: {summary: "Unresponsive hosts in the cluster: 1. Run `isthmus members` on any other host"}
 
-  - name: a network that runs out of addresses is told from one that is only small
+  - name: a nearly full network raises an alert, but a small one does not
     interval: 1m
     input_series:
       - {series: 'isthmus_addresses_used{job="isthmus", instance="a", network="10.0.0.0/24"}', values: '60x20'}
@@ -55,9 +55,9 @@ tests:
         eval_time: 15m
         exp_alerts:
           - exp_labels: {severity: warning, job: isthmus, instance: a, network: 10.0.0.0/24}
-            exp_annotations: {summary: "a can start 4 more containers in 10.0.0.0/24: run `isthmus ipam` there"}
+            exp_annotations: {summary: "a has addresses for only 4 more containers in 10.0.0.0/24: run `isthmus ipam` there"}
 
-  - name: a plugin that is not ready is one alert, and not two
+  - name: a plugin that is not ready raises only one alert
     interval: 1m
     input_series:
       - {series: 'isthmus_ready{job="isthmus", instance="a"}', values: '0x20'}
@@ -77,4 +77,4 @@ tests:
         eval_time: 3m
         exp_alerts:
           - exp_labels: {severity: critical, job: isthmus, instance: a, code: forward-off, level: fault}
-            exp_annotations: {summary: "Containers on a lack something, forward-off: run `isthmus status` there"}
+            exp_annotations: {summary: "Containers on a are affected by a fault (forward-off): run `isthmus status` there"}
