@@ -195,7 +195,7 @@ func (n *instance) openCluster() (err error) {
 		},
 		Join:          n.cfg.Join,
 		Port:          n.cfg.GossipPort,
-		Force:         n.cfg.FoundForce,
+		Force:         n.cfg.ForceBootstrap,
 		FormerMembers: formerMembers(n.cfg.State),
 		Strict:        n.cfg.StrictBoot,
 		Local:         ledgerAdapter{n},

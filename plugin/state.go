@@ -186,8 +186,8 @@ func loadKey(cfg config.Config) (key config.Secret, kept bool, err error) {
 	path, given, none := filepath.Join(cfg.State, storedKeyFile), cfg.Secret, cfg.NoSecret
 	last, err := os.ReadFile(path)
 	unknown := errors.Is(err, fs.ErrNotExist) && disk.Exists(filepath.Join(cfg.State, identityFile)) // release 0.1.0 stored no copy
-	if len(cfg.SecretBefore) > 0 && (unknown || string(last) == string(cfg.SecretBefore)) {
-		given = cfg.SecretBefore
+	if len(cfg.LegacySecret) > 0 && (unknown || string(last) == string(cfg.LegacySecret)) {
+		given = cfg.LegacySecret
 	}
 	switch {
 	case err != nil && !errors.Is(err, fs.ErrNotExist):
@@ -197,7 +197,7 @@ func loadKey(cfg config.Config) (key config.Secret, kept bool, err error) {
 		err = disk.WriteFile(path, given)
 	case len(given) == 0 && !none && len(last) > 0:
 		return last, true, nil
-	case len(given) == 0 && cfg.KeyFile.Gone:
+	case len(given) == 0 && cfg.KeyFile.Missing:
 		return nil, false, &settingsError{problem.New(problem.KeyGone, problem.Facts{Subject: cfg.KeyFile.Name, Words: problem.Words{"then": problem.Shell("")}})}
 	default:
 		err = nil
@@ -212,14 +212,14 @@ func loadKey(cfg config.Config) (key config.Secret, kept bool, err error) {
 // because they may exist now.
 func (s *server) withSecrets() (config.Config, error) {
 	cfg := s.cfg
-	if cfg.KeyFile.Gone || cfg.PasswordFile.Gone {
+	if cfg.KeyFile.Missing || cfg.PasswordFile.Missing {
 		now, err := cfg.Again()
 		if err != nil {
 			return cfg, &settingsError{settingsProblem(err)}
 		}
-		cfg.Secret, cfg.SecretBefore, cfg.Passwords, cfg.BGP = now.Secret, now.SecretBefore, now.Passwords, now.BGP
+		cfg.Secret, cfg.LegacySecret, cfg.Passwords, cfg.BGP = now.Secret, now.LegacySecret, now.Passwords, now.BGP
 	}
-	if cfg.PasswordFile.Gone && len(cfg.Passwords) == 0 && len(cfg.BGP.Peers) > 0 { // also while the file is still being written
+	if cfg.PasswordFile.Missing && len(cfg.Passwords) == 0 && len(cfg.BGP.Peers) > 0 { // also while the file is still being written
 		return cfg, &settingsError{problem.New(problem.PasswordGone, problem.Facts{Subject: cfg.PasswordFile.Name, Words: problem.Words{"then": problem.Shell("")}})}
 	}
 	if err := storePasswords(cfg); err != nil { // for example, the disk is full

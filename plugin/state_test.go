@@ -154,7 +154,7 @@ func TestKeyOfFirstReleases(t *testing.T) {
 			}
 		}
 		for range 2 { // and after a restart
-			key, _, err := loadKey(config.Config{State: dir, Secret: config.Secret(bare), SecretBefore: config.Secret(quoted)})
+			key, _, err := loadKey(config.Config{State: dir, Secret: config.Secret(bare), LegacySecret: config.Secret(quoted)})
 			if err != nil || string(key) != c.want {
 				t.Errorf("%s: %q, %v; want %q", name, string(key), err, c.want)
 			}

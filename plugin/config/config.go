@@ -22,32 +22,32 @@ import (
 
 // Config is the validated form of Settings.
 type Config struct {
-	Version      string // version of the program
-	Join         []string
-	Advertise    Advertise
-	Name         string
-	Secret       Secret
-	SecretBefore Secret // the key as releases before 0.3.0 parsed it, if different; hosts that use it keep it
-	NoSecret     bool   // the user explicitly disabled the key with CLUSTER_KEY=none
-	KeyFile      SecretFile
-	GossipPort   uint16
-	VXLANPort    uint16
-	FoundForce   bool
-	StrictBoot   bool
-	LogLevel     logrus.Level
-	LogJSON      bool
-	DockerSocket string
-	Names        bool // containers can resolve the names of containers on other hosts
-	Socket       string
-	State        string
-	Forward      bool
-	NoFast       bool       // disables the fast path
-	Encrypt      bool       // new networks are encrypted by default
-	BGP          bgp.Config // BGP is disabled if there are no peers
-	Passwords    Secret     // contents of the BGP password file, or of its copy if the file is missing
-	PasswordFile SecretFile
-	Metrics      netip.AddrPort    // if zero, metrics are served only on the plugin socket
-	Warnings     []problem.Problem // settings that work but should be changed
+	Version        string // version of the program
+	Join           []string
+	Advertise      Advertise
+	Name           string
+	Secret         Secret
+	LegacySecret   Secret // the key as releases before 0.3.0 parsed it, if different; hosts that use it keep it
+	NoSecret       bool   // the user explicitly disabled the key with CLUSTER_KEY=none
+	KeyFile        SecretFile
+	GossipPort     uint16
+	VXLANPort      uint16
+	ForceBootstrap bool
+	StrictBoot     bool
+	LogLevel       logrus.Level
+	LogJSON        bool
+	DockerSocket   string
+	Names          bool // containers can resolve the names of containers on other hosts
+	Socket         string
+	State          string
+	Forward        bool
+	NoFast         bool       // disables the fast path
+	Encrypt        bool       // new networks are encrypted by default
+	BGP            bgp.Config // BGP is disabled if there are no peers
+	Passwords      Secret     // contents of the BGP password file, or of its copy if the file is missing
+	PasswordFile   SecretFile
+	Metrics        netip.AddrPort    // if zero, metrics are served only on the plugin socket
+	Warnings       []problem.Problem // settings that work but should be changed
 
 	// Recheck validates the same settings again, to pick up a file that was missing.
 	Again func() (Config, error) `json:"-"`
@@ -99,7 +99,7 @@ func (s Settings) Check() (Config, error) {
 		check(fmt.Errorf("read GOSSIP_PORT and VXLAN_PORT: both are set to UDP port %d; choose different ports", c.VXLANPort))
 	}
 	check(oneOf("FOUND", &s.Found, "auto", "force"))
-	c.FoundForce = s.Found == "force"
+	c.ForceBootstrap = s.Found == "force"
 	check(oneOf("LOG_FORMAT", &s.LogFormat, "text", "json"))
 	c.LogJSON = s.LogFormat == "json"
 	if c.LogLevel, err = logrus.ParseLevel(s.LogLevel); err != nil {
@@ -135,8 +135,8 @@ func (s Settings) key(c *Config) (err error) {
 	if c.KeyFile, text, err = readSecretFile("KEY_FILE", s.KeyFile, defaultKeyFile); err != nil {
 		return err
 	}
-	c.Secret, c.SecretBefore, err = readSecret(c.KeyFile, text, s.ClusterKey)
-	if c.NoSecret && (len(c.Secret) > 0 || c.KeyFile.Gone) {
+	c.Secret, c.LegacySecret, err = readSecret(c.KeyFile, text, s.ClusterKey)
+	if c.NoSecret && (len(c.Secret) > 0 || c.KeyFile.Missing) {
 		return errors.New("read cluster key: CLUSTER_KEY=none conflicts with the key file; set only one of them")
 	}
 	return errors.Join(err, c.KeyFile.checkOutside(c, "key", len(c.Secret) == 0 && !disk.Exists(filepath.Join(s.State, KeyCopy))))
@@ -147,7 +147,7 @@ func (s Settings) bgp(c *Config) (err error) {
 	if c.PasswordFile, c.Passwords, err = readSecretFile("BGP_PASSWORD_FILE", s.BGPPasswordFile, defaultBGPFile); err != nil {
 		return err
 	}
-	if c.PasswordFile.Gone {
+	if c.PasswordFile.Missing {
 		c.Passwords, _ = os.ReadFile(filepath.Join(s.State, PasswordCopy)) // without a copy, the plugin waits for the file
 	}
 	c.BGP, err = bgp.Parse(bgp.Settings{

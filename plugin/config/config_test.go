@@ -69,11 +69,11 @@ func TestSettingsRead(t *testing.T) {
 		{"no key by /dev/null", []string{"--key-file=/dev/null"}, func(c Config) any { return len(c.Secret) }, 0},
 		{"no key by default file", nil, func(c Config) any { return len(c.Secret) }, 0},
 		{"strict boot", []string{"--strict-boot=on"}, func(c Config) any { return c.StrictBoot }, true},
-		{"found", []string{"--found=force"}, func(c Config) any { return c.FoundForce }, true},
+		{"found", []string{"--found=force"}, func(c Config) any { return c.ForceBootstrap }, true},
 		{"log", []string{"--log-format=json", "--log-level=debug"}, func(c Config) any { return fmt.Sprint(c.LogJSON, c.LogLevel) }, "true debug"},
 		{"spaces, quotes and case", []string{"--gossip-port= 7951\r", "--vxlan-port='8476'", `--advertise=" eth0"`, "--names= OFF ", "--strict-boot=Yes", "--found= Force", "--log-level= DEBUG", "--forward=1"},
 			func(c Config) any {
-				return fmt.Sprint(c.GossipPort, c.VXLANPort, c.Advertise, c.Names, c.StrictBoot, c.FoundForce, c.LogLevel, c.Forward)
+				return fmt.Sprint(c.GossipPort, c.VXLANPort, c.Advertise, c.Names, c.StrictBoot, c.ForceBootstrap, c.LogLevel, c.Forward)
 			}, "7951 8476 eth0 false true true debug true"},
 		{"no metrics", []string{"--metrics="}, func(c Config) any { return c.Metrics.IsValid() }, false},
 		{"no metrics by name", []string{"--metrics=off"}, func(c Config) any { return c.Metrics.IsValid() }, false},

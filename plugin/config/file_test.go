@@ -171,10 +171,10 @@ func TestSecretOfFirstReleases(t *testing.T) {
 		}
 		before := c.Secret
 		if differs {
-			before = c.SecretBefore
+			before = c.LegacySecret
 		}
-		if string(before) != strings.TrimSpace(text) || differs != (len(c.SecretBefore) > 0) {
-			t.Errorf("%q: now %q, before %q", text, string(c.Secret), string(c.SecretBefore))
+		if string(before) != strings.TrimSpace(text) || differs != (len(c.LegacySecret) > 0) {
+			t.Errorf("%q: now %q, before %q", text, string(c.Secret), string(c.LegacySecret))
 		}
 	}
 }
@@ -214,14 +214,14 @@ func TestSecretFileOfManagedPlugin(t *testing.T) {
 	}{
 		{name: "/etc/key", mount: os.DevNull, want: SecretFile{Name: "/etc/key", Path: in("etc/key")}, text: secret},
 		{name: "/etc/key", mount: mount, want: SecretFile{Name: "/etc/key", Path: in("etc/key")}, text: secret},
-		{name: "/etc/gone", mount: os.DevNull, want: SecretFile{Name: "/etc/gone", Path: in("etc/gone"), Gone: true}},
+		{name: "/etc/gone", mount: os.DevNull, want: SecretFile{Name: "/etc/gone", Path: in("etc/gone"), Missing: true}},
 		{name: mount, mount: mount, want: SecretFile{Name: mount, Path: mount, Mounted: true}, text: secret},
 		{name: os.DevNull, mount: os.DevNull},
 		{name: "/etc/key", mount: write(t, "another secret of it"), says: "give one of them"},
 		{name: "/etc/dir/key", mount: os.DevNull, want: SecretFile{Name: "/etc/dir/key", Path: in("etc/dir/key")}, text: secret},
 		{name: "/etc/absolute", mount: os.DevNull, want: SecretFile{Name: "/etc/absolute", Path: in("etc/absolute")}, text: secret},
-		{name: "/etc/dir/gone", mount: os.DevNull, want: SecretFile{Name: "/etc/dir/gone", Path: in("etc/dir/gone"), Gone: true}},
-		{name: "/etc/link", mount: os.DevNull, want: SecretFile{Name: "/etc/link", Path: in("etc/link"), Gone: true, Outside: "/nowhere/key"}},
+		{name: "/etc/dir/gone", mount: os.DevNull, want: SecretFile{Name: "/etc/dir/gone", Path: in("etc/dir/gone"), Missing: true}},
+		{name: "/etc/link", mount: os.DevNull, want: SecretFile{Name: "/etc/link", Path: in("etc/link"), Missing: true, Outside: "/nowhere/key"}},
 		{name: "/etc/../root/key", mount: os.DevNull, says: "a file in /etc"},
 		{name: secret, mount: os.DevNull, says: "a file in /etc"},
 	} {

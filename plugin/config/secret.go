@@ -65,7 +65,7 @@ func FormatSecret(s Secret) string {
 // earliest releases would have parsed the same text differently, it also returns their result.
 func readSecret(file SecretFile, b []byte, given string) (key, legacy Secret, err error) {
 	inFile, value := parseSecret(b), parseSecret([]byte(given))
-	if file.Name != "" && !file.Gone && inFile == "" {
+	if file.Name != "" && !file.Missing && inFile == "" {
 		return nil, nil, errors.New("read key file: the file is empty; fill it with the output of isthmus invite --key on another host, or generate a key with: head -c 32 /dev/urandom | base64")
 	}
 	if inFile != "" && value != "" && inFile != value {
@@ -95,7 +95,7 @@ type SecretFile struct {
 	Name    string // path on the host, as shown to users
 	Path    string // path at which this process accesses the file
 	Mounted bool   // mounted by the engine, which does not start if the file is missing
-	Gone    bool   // the file did not exist when the settings were read
+	Missing bool   // the file did not exist when the settings were read
 	Outside string // the target of a symbolic link that leaves /etc, which a managed plugin cannot follow; the file counts as missing
 }
 
@@ -144,7 +144,7 @@ func readSecretFile(setting, name, mount string) (SecretFile, []byte, error) {
 		}
 		f.Path = hostRoot + name // not cleaned, because ".." may follow a link
 		if target := hostfs.Resolve(hostRoot, name); !strings.HasPrefix(target, "/etc/") {
-			f.Gone, f.Outside = true, target
+			f.Missing, f.Outside = true, target
 			return f, nil, nil
 		}
 	}
@@ -153,7 +153,7 @@ func readSecretFile(setting, name, mount string) (SecretFile, []byte, error) {
 	case errors.Is(err, fs.ErrNotExist) && name == mount: // a standalone installation has no mounts
 		return SecretFile{}, nil, nil
 	case errors.Is(err, fs.ErrNotExist):
-		f.Gone = true
+		f.Missing = true
 		return f, nil, nil
 	case err != nil:
 		return SecretFile{}, nil, fmt.Errorf("read %s: %w; specify a readable file, or unset the setting", setting, err)
