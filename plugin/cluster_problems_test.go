@@ -26,7 +26,7 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/underlay"
 )
 
-// scene is what host1 knows, among hosts of which the first three vote; of two, the second does.
+// scene is host1's view of a simulated cluster. The first three hosts are voters; in a cluster of two, only host2 is.
 type scene struct{ clusterFacts }
 
 var (
@@ -58,7 +58,7 @@ func newScene(hosts int) *scene {
 	return s
 }
 
-// fail has gossip and the ledger miss hosts, which nobody has asked yet.
+// fail marks hosts as failed in gossip and in the ledger, without any liveness results.
 func (s *scene) fail(hosts ...int) *scene {
 	for _, i := range hosts {
 		s.members[i-1].State, s.members[i-1].Since = cluster.Failed, sceneTime
@@ -76,7 +76,7 @@ func (s *scene) fail(hosts ...int) *scene {
 	return s
 }
 
-func (s *scene) asked(result underlay.Sign, hosts ...int) *scene {
+func (s *scene) probed(result underlay.Sign, hosts ...int) *scene {
 	result.At = sceneTime.Add(time.Second)
 	for _, i := range hosts {
 		s.liveness.Hosts[sceneHost(i)] = result
@@ -84,12 +84,12 @@ func (s *scene) asked(result underlay.Sign, hosts ...int) *scene {
 	return s
 }
 
-// gone has hosts fail, and give a sign.
-func (s *scene) gone(life underlay.Life, hosts ...int) *scene {
-	return s.fail(hosts...).asked(underlay.Sign{Life: life}, hosts...)
+// down marks hosts as failed and gives them a liveness result.
+func (s *scene) down(life underlay.Life, hosts ...int) *scene {
+	return s.fail(hosts...).probed(underlay.Sign{Life: life}, hosts...)
 }
 
-// refused has hosts call this one and be called by it, in vain.
+// refused records rejected connections in both directions between this host and the given hosts.
 func (s *scene) refused(cause transport.Cause, hosts ...int) *scene {
 	for _, i := range hosts {
 		for _, outgoing := range []bool{true, false} {
@@ -112,43 +112,44 @@ func cableOut(s *clusterFacts) {
 	}
 }
 
-// TestStanding: each fault is told by its cause, and only a host that is not cut off itself advises to recover.
-func TestStanding(t *testing.T) {
+// TestClusterProblems checks that each failure is attributed to its root cause, and that isthmus recover is suggested
+// only on a host that is not isolated itself.
+func TestClusterProblems(t *testing.T) {
 	const silent = underlay.NoSign
 	for _, c := range []struct {
 		name  string
 		scene *scene
-		want  string // the causes, with their hosts
+		want  string // the root causes and their hosts
 	}{
 		{"all is well", newScene(3), ""},
-		{"a host is off", newScene(3).gone(silent, 3), "host-off host3"},
-		{"a host is off in a cloud", newScene(3).gone(underlay.InLAN, 3), "host-off host3"},
-		{"a host is off, and so is the way to the world", newScene(3).gone(silent, 3).with(routerDead), "host-off host3"},
-		{"a plugin is off", newScene(3).gone(underlay.Shut, 3), "plugin-off host3"},
-		{"a host that gossip misses answers on its port", newScene(3).gone(underlay.Answers, 3), "gossip-silent host3"},
-		{"a host that gossip misses refuses the handshake", newScene(3).gone(underlay.Refuses, 3), "gossip-silent host3"},
-		{"a host drops the port", newScene(3).gone(underlay.Pings, 3), "host-filtered host3"},
-		{"a host and a plugin are off", newScene(5).gone(silent, 4).gone(underlay.Shut, 5), "host-off host4, plugin-off host5"},
-		{"the other of two is off", newScene(2).gone(silent, 2), "host-off host2, voters-away host2"},
-		{"two voters are off", newScene(3).gone(silent, 2, 3), "host-off host2 host3, voters-away host2 host3"},
+		{"a host is off", newScene(3).down(silent, 3), "host-off host3"},
+		{"a host is off in a cloud", newScene(3).down(underlay.InLAN, 3), "host-off host3"},
+		{"a host and the default gateway are down", newScene(3).down(silent, 3).with(routerDead), "host-off host3"},
+		{"a plugin is off", newScene(3).down(underlay.Shut, 3), "plugin-off host3"},
+		{"a host that gossip misses answers on its port", newScene(3).down(underlay.Answers, 3), "gossip-silent host3"},
+		{"a host that gossip misses refuses the handshake", newScene(3).down(underlay.Refuses, 3), "gossip-silent host3"},
+		{"a host drops the port", newScene(3).down(underlay.Pings, 3), "host-filtered host3"},
+		{"a host and a plugin are off", newScene(5).down(silent, 4).down(underlay.Shut, 5), "host-off host4, plugin-off host5"},
+		{"the other of two is off", newScene(2).down(silent, 2), "host-off host2, voters-away host2"},
+		{"two voters are off", newScene(3).down(silent, 2, 3), "host-off host2 host3, voters-away host2 host3"},
 		{"two voters were not asked yet", newScene(3).fail(2, 3), "host-off host2 host3"},
-		{"the plugins of all others are off", newScene(4).gone(underlay.Shut, 2, 3, 4), "plugin-off host2 host3 host4, voters-away host2 host3"},
+		{"the plugins of all others are off", newScene(4).down(underlay.Shut, 2, 3, 4), "plugin-off host2 host3 host4, voters-away host2 host3"},
 		{"the cable is out", newScene(3).fail(2, 3).with(cableOut), "link-down"},
-		{"the cable is out since they were asked", newScene(2).gone(silent, 2).with(cableOut), "link-down"},
-		{"the switch passes nothing", newScene(3).gone(silent, 2, 3).with(routerDead), "router-silent"},
-		{"the router to all is off", newScene(3).fail(2, 3).asked(underlay.Sign{Router: sceneRouter}, 2, 3), "router-silent"},
-		{"this host drops the port", newScene(3).gone(underlay.Pings, 2, 3), "alone"},
-		{"many are silent", newScene(5).gone(silent, 2, 3, 4, 5), "alone"},
-		{"a wrong route", newScene(3).asked(underlay.Sign{Router: sceneRouter}, 2), "route-dead host2"},
-		{"a wrong route to the only voter", newScene(2).fail(2).asked(underlay.Sign{Router: sceneRouter}, 2), "route-dead host2"},
-		{"no route", newScene(3).fail(3).asked(underlay.Sign{NoRoute: true}, 3), "route-missing host3"},
-		{"a host is back since it was asked", newScene(3).asked(underlay.Sign{NoRoute: true}, 3).with(func(s *clusterFacts) { s.members[2].Since = sceneTime.Add(time.Minute) }), ""},
-		{"another host has an odd key", newScene(3).gone(underlay.Refuses, 3).refused(transport.OtherKey, 3), "key-differs host3"},
-		{"this host has an odd key", newScene(3).gone(underlay.Refuses, 2, 3).refused(transport.OtherKey, 2, 3), "key-differs"},
-		{"the voter of two has another key", newScene(2).gone(underlay.Refuses, 2).refused(transport.OtherKey, 2), "key-differs"},
-		{"a host with an odd key was switched off", newScene(3).gone(silent, 3).refused(transport.OtherKey, 3), "host-off host3"},
-		{"a stranger has another key", newScene(3).refused(transport.OtherKey, 9), "key-unknown 192.0.2.9"},
-		{"another release", newScene(3).gone(underlay.Refuses, 3).refused(transport.OtherVersion, 3), "release-differs host3"},
+		{"the cable is out since they were asked", newScene(2).down(silent, 2).with(cableOut), "link-down"},
+		{"the switch passes nothing", newScene(3).down(silent, 2, 3).with(routerDead), "router-silent"},
+		{"the router to all is off", newScene(3).fail(2, 3).probed(underlay.Sign{Router: sceneRouter}, 2, 3), "router-silent"},
+		{"this host drops the port", newScene(3).down(underlay.Pings, 2, 3), "alone"},
+		{"many hosts do not respond", newScene(5).down(silent, 2, 3, 4, 5), "alone"},
+		{"a wrong route", newScene(3).probed(underlay.Sign{Router: sceneRouter}, 2), "route-dead host2"},
+		{"a wrong route to the only voter", newScene(2).fail(2).probed(underlay.Sign{Router: sceneRouter}, 2), "route-dead host2"},
+		{"no route", newScene(3).fail(3).probed(underlay.Sign{NoRoute: true}, 3), "route-missing host3"},
+		{"a host is back since it was asked", newScene(3).probed(underlay.Sign{NoRoute: true}, 3).with(func(s *clusterFacts) { s.members[2].Since = sceneTime.Add(time.Minute) }), ""},
+		{"another host has a different key", newScene(3).down(underlay.Refuses, 3).refused(transport.OtherKey, 3), "key-differs host3"},
+		{"this host has a different key", newScene(3).down(underlay.Refuses, 2, 3).refused(transport.OtherKey, 2, 3), "key-differs"},
+		{"the voter of two has another key", newScene(2).down(underlay.Refuses, 2).refused(transport.OtherKey, 2), "key-differs"},
+		{"a host with a different key was switched off", newScene(3).down(silent, 3).refused(transport.OtherKey, 3), "host-off host3"},
+		{"a non-member has another key", newScene(3).refused(transport.OtherKey, 9), "key-unknown 192.0.2.9"},
+		{"another release", newScene(3).down(underlay.Refuses, 3).refused(transport.OtherVersion, 3), "release-differs host3"},
 		{"another cluster", newScene(3).refused(transport.OtherCluster, 9).with(func(s *clusterFacts) {
 			s.ledger.Trouble, s.ledger.Rivals = ledger.Rivalled, []ledger.Rival{{Cluster: "c2", Member: "host9"}}
 		}), "two-clusters host9"},
@@ -175,15 +176,16 @@ func TestStanding(t *testing.T) {
 	}
 }
 
-// TestOddKey: both ends name the same host as the odd one, and only there it is a fault.
-func TestOddKey(t *testing.T) {
+// TestKeyMismatch checks that both sides blame the same host for a key mismatch, and that it is a fault only on that
+// host.
+func TestKeyMismatch(t *testing.T) {
 	for _, c := range []struct {
 		scene       *scene
 		odd, member string
 		level       problem.Level
 	}{
-		{newScene(3).gone(underlay.Refuses, 3).refused(transport.OtherKey, 3), "host3", "host1", problem.Warning},
-		{newScene(3).gone(underlay.Refuses, 2, 3).refused(transport.OtherKey, 2, 3), "host1", "host2", problem.Fault},
+		{newScene(3).down(underlay.Refuses, 3).refused(transport.OtherKey, 3), "host3", "host1", problem.Warning},
+		{newScene(3).down(underlay.Refuses, 2, 3).refused(transport.OtherKey, 2, 3), "host1", "host2", problem.Fault},
 	} {
 		p, _ := problem.Find(c.scene.problems(), problem.KeyDiffers)
 		if p.Words["odd"] != c.odd || p.Words["member"] != c.member || p.Level != c.level {
@@ -192,27 +194,28 @@ func TestOddKey(t *testing.T) {
 	}
 }
 
-// TestAgainstLost: host2 and host3 count as lost only if they are silent, and this host could hear them.
-func TestAgainstLost(t *testing.T) {
+// TestVerifyLost checks that host2 and host3 count as lost only if they do not respond although this host has
+// connectivity.
+func TestVerifyLost(t *testing.T) {
 	const silent = underlay.NoSign
 	for _, c := range []struct {
 		name  string
 		scene *scene
-		code  problem.Code // of the refusal
+		code  problem.Code // the problem wrapped in the error
 		says  string
 	}{
-		{"both are off", newScene(3).gone(silent, 2, 3), "", ""},
-		{"all of many are off", newScene(5).gone(silent, 2, 3, 4, 5), "", ""},
-		{"one was installed anew", newScene(3).gone(silent, 2).gone(underlay.Replaced, 3), "", ""},
-		{"the router is off, and another host answers", newScene(4).gone(silent, 2, 3).with(routerDead), "", ""},
-		{"a plugin is off", newScene(3).gone(silent, 2).gone(underlay.Shut, 3), "", "host3 is not lost"},
-		{"one answers ping", newScene(3).gone(underlay.Pings, 2).gone(silent, 3), "", "host2 is not lost"},
-		{"one answers ARP", newScene(3).gone(underlay.InLAN, 2).gone(silent, 3), "", "host2 is not lost"},
-		{"they have another key", newScene(3).gone(underlay.Refuses, 2, 3), "", "host2 is not lost"},
-		{"others hear one", newScene(4).gone(silent, 2).asked(underlay.Sign{}, 3), "", "still hear of host3"},
-		{"the cable is out", newScene(3).gone(silent, 2, 3).with(cableOut), problem.LinkDown, "cut off"},
-		{"the router is silent", newScene(3).gone(silent, 2, 3).with(routerDead), problem.RouterSilent, "cut off"},
-		{"the router to one is silent", newScene(4).gone(silent, 2, 3).asked(underlay.Sign{Router: sceneRouter}, 3), problem.RouteDead, "cut off"},
+		{"both are off", newScene(3).down(silent, 2, 3), "", ""},
+		{"all of many are off", newScene(5).down(silent, 2, 3, 4, 5), "", ""},
+		{"one was installed anew", newScene(3).down(silent, 2).down(underlay.Replaced, 3), "", ""},
+		{"the router is off, and another host answers", newScene(4).down(silent, 2, 3).with(routerDead), "", ""},
+		{"a plugin is off", newScene(3).down(silent, 2).down(underlay.Shut, 3), "", "host3 is not lost"},
+		{"one answers ping", newScene(3).down(underlay.Pings, 2).down(silent, 3), "", "host2 is not lost"},
+		{"one answers ARP", newScene(3).down(underlay.InLAN, 2).down(silent, 3), "", "host2 is not lost"},
+		{"they have another key", newScene(3).down(underlay.Refuses, 2, 3), "", "host2 is not lost"},
+		{"others hear one", newScene(4).down(silent, 2).probed(underlay.Sign{}, 3), "", "still hear of host3"},
+		{"the cable is out", newScene(3).down(silent, 2, 3).with(cableOut), problem.LinkDown, "cut off"},
+		{"the router is silent", newScene(3).down(silent, 2, 3).with(routerDead), problem.RouterSilent, "cut off"},
+		{"the router to one is silent", newScene(4).down(silent, 2, 3).probed(underlay.Sign{Router: sceneRouter}, 3), problem.RouteDead, "cut off"},
 	} {
 		err := c.scene.verifyLost(c.scene.ledger.Voters[1:])
 		p, _ := errors.AsType[problem.Problem](err)
@@ -222,7 +225,7 @@ func TestAgainstLost(t *testing.T) {
 	}
 }
 
-func TestOvercome(t *testing.T) {
+func TestIsObsolete(t *testing.T) {
 	now := time.Now()
 	at := netip.MustParseAddrPort
 	members := []cluster.Member{
@@ -237,7 +240,7 @@ func TestOvercome(t *testing.T) {
 		{"it was reset, and joined", transport.Refusal{Peer: at("10.0.0.2:41234"), Time: now.Add(-time.Second)}, true},
 		{"a second one with its address", transport.Refusal{Peer: at("10.0.0.2:41234"), Time: now.Add(time.Second)}, false},
 		{"it failed", transport.Refusal{Peer: at("10.0.0.3:7950"), Time: now.Add(-time.Second)}, false},
-		{"a stranger", transport.Refusal{Peer: at("10.0.0.4:7950"), Time: now.Add(-time.Second)}, false},
+		{"a non-member", transport.Refusal{Peer: at("10.0.0.4:7950"), Time: now.Add(-time.Second)}, false},
 	} {
 		if got := isObsolete(c.r, members); got != c.want {
 			t.Errorf("%s: %t", c.what, got)
@@ -245,7 +248,7 @@ func TestOvercome(t *testing.T) {
 	}
 }
 
-// TestStatusPage: each host shows the containers and the problems of all. Before there is an instance, it shows why.
+// TestStatusPage checks that the page of each host shows the containers and problems of all hosts.
 func TestStatusPage(t *testing.T) {
 	t.Parallel()
 	hosts := newHosts(t, 3, "secret")
@@ -285,19 +288,19 @@ func TestStatusPage(t *testing.T) {
 	}
 }
 
-// said collects what a command prints.
-type said struct {
+// outputBuffer collects the output of a command that runs concurrently.
+type outputBuffer struct {
 	mu   sync.Mutex
 	text bytes.Buffer
 }
 
-func (s *said) Write(b []byte) (int, error) {
+func (s *outputBuffer) Write(b []byte) (int, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.text.Write(b)
 }
 
-func (s *said) has(parts ...string) func() bool {
+func (s *outputBuffer) has(parts ...string) func() bool {
 	return func() bool {
 		s.mu.Lock()
 		defer s.mu.Unlock()
@@ -313,7 +316,8 @@ func (s *said) has(parts ...string) func() bool {
 	}
 }
 
-// TestWatch: a member joins, fails and returns, somebody deletes a link, and the plugin restarts, all before the eyes of a user.
+// TestWatch runs isthmus watch while a member joins, fails and recovers, an interface is deleted, and the plugin
+// restarts.
 func TestWatch(t *testing.T) {
 	t.Parallel()
 	hosts := newHosts(t, 2, "a secret of the cluster")
@@ -321,15 +325,15 @@ func TestWatch(t *testing.T) {
 	h.start()
 	h.awaitUp()
 	ctx, interrupt := context.WithCancel(t.Context())
-	var screen said
+	var screen outputBuffer
 	done := make(chan error, 1)
 	go func() { done <- cli.Program{}.Run(ctx, &screen, "--socket", h.cfg.Socket, "watch") }()
-	h.await("the start is told", screen.has("isthmus  started\n"))
+	h.await("the start is reported", screen.has("isthmus  started\n"))
 	h.createNetwork(id64("01"), "10.32.0.0/16")
-	h.await("the network is told", screen.has("this host belongs to cluster", "network 10.32.0.0/16 (vxlan) was created on this host\n"))
+	h.await("the network is reported", screen.has("this host belongs to cluster", "network 10.32.0.0/16 (vxlan) was created on this host\n"))
 	poolID := h.call("IpamDriver.RequestPool", map[string]any{"AddressSpace": "isthmus", "Pool": "10.32.0.0/16"})["PoolID"].(string)
 	h.startNamed(id64("01"), poolID, id64("e1"), "web")
-	h.await("the container is told", screen.has("network 10.32.0.0/16: container web started with 10.32."))
+	h.await("the container is reported", screen.has("network 10.32.0.0/16: container web started with 10.32."))
 
 	other.start()
 	h.await("a member joins", screen.has("host2 (127.0.1.2) joined the cluster\n"))
@@ -342,17 +346,17 @@ func TestWatch(t *testing.T) {
 	var networks []struct{ Device string }
 	h.get("networks", &networks)
 	h.kernel.Delete(kernel.Link{Name: networks[0].Device}.Key())
-	h.await("the repair is told", screen.has("network 10.32.0.0/16: "+networks[0].Device+" (vxlan) was deleted: made again\n"))
+	h.await("the repair is reported", screen.has("network 10.32.0.0/16: "+networks[0].Device+" (vxlan) was deleted: made again\n"))
 
 	h.stop()
 	h.start()
-	h.await("the next plugin goes on", screen.has("made again", stopText, "isthmus  started\n"))
+	h.await("the stream resumes after the restart", screen.has("made again", stopText, "isthmus  started\n"))
 	interrupt()
 	if err := <-done; err != nil {
 		t.Errorf("Ctrl-C: %v", err)
 	}
 	if strings.Count(screen.text.String(), "host2 (127.0.1.2) joined the cluster") != 1 {
-		t.Errorf("told twice:\n%s", screen.text.String())
+		t.Errorf("reported twice:\n%s", screen.text.String())
 	}
 
 	t.Log("\n" + screen.text.String())
@@ -364,7 +368,7 @@ func TestWatch(t *testing.T) {
 		}
 	}
 
-	// Programs read lines of JSON.
+	// The API returns one JSON object per line.
 	resp, err := h.socket.Get("http://plugin" + report.Path + "events?newest=1")
 	if err != nil {
 		t.Fatal(err)
@@ -377,8 +381,9 @@ func TestWatch(t *testing.T) {
 	}
 }
 
-// TestBegan: whoever asks why containers could not start reads that the plugin was off, and how that came.
-func TestBegan(t *testing.T) {
+// TestStartEvent checks that the start event reports a version change or an unclean shutdown, which helps users find
+// out why containers could not start.
+func TestStartEvent(t *testing.T) {
 	start := func(version string) report.Event { return startEvent(version, nil) }
 	stop := report.Event{Kind: "plugin", Text: stopText}
 	for _, tt := range []struct {
@@ -396,7 +401,7 @@ func TestBegan(t *testing.T) {
 	}
 }
 
-// TestOutages: those that fail together are one.
+// TestOutages checks that hosts that fail at about the same time form one outage.
 func TestOutages(t *testing.T) {
 	var members []cluster.Member
 	start := time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)

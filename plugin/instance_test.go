@@ -34,24 +34,25 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-// host is a whole plugin in this process: real parts, loopback between them,
-// a kernel in memory, and the engine played by the test.
+// host runs a complete plugin inside the test process. The components are real and communicate over loopback. The
+// kernel is an in-memory fake, and the test plays the role of the engine.
 type host struct {
 	t      *testing.T
 	cfg    config.Config
 	kernel *kerneltest.Fake
-	lan    *lantest.Net // that its interfaces lead to
-	server *landlord    // that gives addresses there
-	gate   *gate        // of the running plugin
+	lan    *lantest.Net    // the LAN to which its interfaces are connected
+	server *fakeDHCPServer // the DHCP server on that LAN
+	gate   *gate           // gate of the running plugin
 	stop   func()
 	socket http.Client
 }
 
-// ports counts those that tests were given, from a place that another run hardly has.
+// ports counts the ports allocated to tests. They start at a random offset, to avoid collisions with a concurrent test
+// run.
 var ports, firstPort = atomic.Uint32{}, 20000 + 500*rand.Uint32N(24)
 
-// freePort finds a port that is free for TCP and UDP, and stays so while its host is stopped: no other test gets it, and it is
-// below those of outgoing connections.
+// freePort returns a port that is free for both TCP and UDP. The port stays free while its host is stopped, because no
+// other test gets it and it is below the ephemeral port range.
 func freePort(t *testing.T) uint16 {
 	t.Helper()
 	for range 100 {
@@ -70,7 +71,7 @@ func freePort(t *testing.T) uint16 {
 	return 0
 }
 
-// newHosts makes hosts 1 to n, stopped, which all join by one list.
+// newHosts creates n hosts without starting them. All but the first have the same JOIN list.
 func newHosts(t *testing.T, n int, secret string) []*host {
 	t.Helper()
 	var hosts []*host
@@ -80,7 +81,7 @@ func newHosts(t *testing.T, n int, secret string) []*host {
 	}
 	for i := 1; i <= n; i++ {
 		dir := t.TempDir()
-		h := &host{t: t, kernel: kerneltest.New(), lan: &lantest.Net{}, server: &landlord{given: map[string]netip.Addr{}}, stop: func() {}}
+		h := &host{t: t, kernel: kerneltest.New(), lan: &lantest.Net{}, server: &fakeDHCPServer{leases: map[string]netip.Addr{}}, stop: func() {}}
 		h.cfg = config.Config{
 			Name: fmt.Sprintf("host%d", i), Secret: config.Secret(secret), GossipPort: netip.MustParseAddrPort(join[i-1]).Port(), VXLANPort: 8475,
 			DockerSocket: "/dev/null", Socket: filepath.Join(dir, "isthmus.sock"), State: filepath.Join(dir, "state"),
@@ -127,7 +128,8 @@ func (h *host) start() {
 	}
 }
 
-// testWriter logs until its test ends: timers of memberlist outlive a host.
+// testWriter writes to the test log until the test ends. It discards later output, because memberlist timers outlive a
+// host.
 type testWriter struct {
 	t    *testing.T
 	name string
@@ -155,7 +157,7 @@ func (w *testWriter) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
-// call does one call of the engine; it fails the test on an error, try returns it.
+// call makes one plugin call as the engine would, and fails the test on an error. Use try to get the error instead.
 func (h *host) call(method string, req map[string]any) map[string]any {
 	h.t.Helper()
 	resp, err := h.try(method, req)
@@ -165,8 +167,9 @@ func (h *host) call(method string, req map[string]any) map[string]any {
 	return resp
 }
 
-// try repeats a call while the cluster is unavailable, as its error tells users to. The hosts of all tests share
-// one machine, so an election or a join can take longer than the five seconds that a call waits.
+// try makes a plugin call and repeats it while the cluster is unavailable, as the error message advises users to do.
+// The hosts of all tests share one machine, so an election or a join can take longer than the five seconds that a call
+// waits.
 func (h *host) try(method string, req map[string]any) (resp map[string]any, err error) {
 	h.t.Helper()
 	h.await("the cluster answers "+method, func() bool {
@@ -198,7 +201,7 @@ func (h *host) tryOnce(method string, req map[string]any) (map[string]any, error
 	return out, nil
 }
 
-// createNetwork does what docker network create does.
+// createNetwork makes the calls of docker network create.
 func (h *host) createNetwork(id, subnet string) {
 	h.t.Helper()
 	if _, err := h.create(id, subnet, nil, nil); err != nil {
@@ -206,7 +209,7 @@ func (h *host) createNetwork(id, subnet string) {
 	}
 }
 
-// create is createNetwork with --ipam-opt and -o; it returns the pool's id.
+// create is like createNetwork, but accepts --ipam-opt and -o options and returns the pool ID.
 func (h *host) create(id, subnet string, ipamOptions, options map[string]string) (poolID string, err error) {
 	h.t.Helper()
 	p, err := h.try("IpamDriver.RequestPool", map[string]any{"AddressSpace": "isthmus", "Pool": subnet, "SubPool": "", "Options": ipamOptions, "V6": false})
@@ -227,16 +230,16 @@ func (h *host) create(id, subnet string, ipamOptions, options map[string]string)
 	return poolID, err
 }
 
-// endpoint is what docker run leaves.
+// endpoint describes the endpoint of a started container.
 type endpoint struct{ id, addr, pool, link, gateway string }
 
-// startContainer does what docker run does.
+// startContainer makes the calls of docker run.
 func (h *host) startContainer(network, poolID, id string) endpoint {
 	h.t.Helper()
 	return h.startNamed(network, poolID, id, "")
 }
 
-// startNamed is startContainer on an engine that tells the container's name.
+// startNamed is like startContainer, for an engine that sends the container name.
 func (h *host) startNamed(network, poolID, id, name string) endpoint {
 	h.t.Helper()
 	options := map[string]string{}
@@ -263,7 +266,7 @@ func (h *host) startNamed(network, poolID, id, name string) endpoint {
 	return endpoint{id: id, addr: addr, pool: poolID, link: link, gateway: gateway}
 }
 
-// stopContainer does what docker rm -f does.
+// stopContainer makes the calls of docker rm -f.
 func (h *host) stopContainer(network string, e endpoint) {
 	h.t.Helper()
 	h.call("NetworkDriver.RevokeExternalConnectivity", map[string]any{"NetworkID": network, "EndpointID": e.id})
@@ -294,13 +297,13 @@ func (h *host) status() report.Status {
 	return s
 }
 
-// await waits for a condition, and says what it was where it does not come.
+// await waits for cond. On timeout, it fails the test with the description and a dump of the host's state.
 func (h *host) await(what string, cond func() bool) {
 	h.t.Helper()
 	for deadline := time.Now().Add(2 * time.Minute); !cond(); time.Sleep(20 * time.Millisecond) {
 		if time.Now().After(deadline) {
 			s, _ := json.MarshalIndent(h.status(), "", " ")
-			h.t.Fatalf("%s: waited in vain: %s\n%s\n%s", h.cfg.Name, what, h.kernel, s)
+			h.t.Fatalf("%s: timed out waiting for: %s\n%s\n%s", h.cfg.Name, what, h.kernel, s)
 		}
 	}
 }
@@ -313,7 +316,7 @@ func (h *host) awaitSocket() {
 func (h *host) awaitUp() {
 	h.t.Helper()
 	h.awaitSocket()
-	h.await("belongs to a cluster, or is ready to found one", func() bool {
+	h.await("belongs to a cluster, or is ready to bootstrap one", func() bool {
 		s := h.status()
 		return s.Ready && (s.Cluster != "" && s.Ledger.Fresh || s.Ledger.Founding != "" && s.Ledger.Error == "")
 	})
@@ -332,7 +335,7 @@ func (h *host) awaitAlive(n int) {
 	})
 }
 
-// runCommand runs a command line, and returns what it prints.
+// runCommand runs an isthmus command and returns its output.
 func runCommand(t *testing.T, args ...string) (string, error) {
 	t.Helper()
 	var out bytes.Buffer
@@ -349,15 +352,14 @@ func pool(s string) cluster.PoolKey { return cluster.PoolKey{Prefix: netip.MustP
 
 func id64(prefix string) string { return (prefix + strings.Repeat("0", 64))[:64] }
 
-// vtep is what a host's tunnels stand on.
+// vtep returns the underlay address of the host's tunnels.
 func (h *host) vtep() string {
 	u, _ := h.kernel.LinkTowards(context.Background(), netip.Addr{})
 	return u.Addr.String()
 }
 
-// TestThreeHosts walks through the life of a network: made on three hosts,
-// containers started, found by the others; a plugin restarted; a host that
-// works alone; all of it taken away.
+// TestThreeHosts covers the life cycle of a network on three hosts: creation, starting containers and discovering them
+// from other hosts, a plugin restart, a host working without its peers, and removal.
 func TestThreeHosts(t *testing.T) {
 	t.Parallel()
 	hosts := newHosts(t, 3, "a secret of the cluster")
@@ -373,7 +375,7 @@ func TestThreeHosts(t *testing.T) {
 		}
 	}
 
-	network := func(i int) string { return id64(fmt.Sprintf("%02d", i)) } // random per host, for Docker
+	network := func(i int) string { return id64(fmt.Sprintf("%02d", i)) } // Docker's network IDs differ between hosts
 	var poolID string
 	var eps []endpoint
 	for i, h := range hosts {
@@ -421,7 +423,7 @@ func TestThreeHosts(t *testing.T) {
 		}
 	}
 
-	// A plugin restarts: the kernel is left alone, and nobody forgets.
+	// A plugin restart must not change the kernel state or lose endpoints.
 	before := hosts[1].kernel.String()
 	hosts[1].stop()
 	if after := hosts[1].kernel.String(); after != before {
@@ -436,7 +438,7 @@ func TestThreeHosts(t *testing.T) {
 		t.Errorf("the restart removed something:\n%s", strings.Join(log, "\n"))
 	}
 
-	// A host works alone, from its first moment on.
+	// A host must be able to start containers immediately, even while all other hosts are down.
 	for _, h := range hosts {
 		h.stop()
 	}
@@ -456,7 +458,7 @@ func TestThreeHosts(t *testing.T) {
 		h.awaitUp()
 	}
 
-	// All is taken away, and nothing stays.
+	// Removing the containers and networks must leave nothing in the kernel.
 	for i, h := range hosts {
 		h.awaitAlive(3)
 		h.stopContainer(network(i), eps[i])
@@ -465,9 +467,9 @@ func TestThreeHosts(t *testing.T) {
 		h.await("its kernel is empty", func() bool { return h.kernel.String() == "" })
 	}
 
-	// What is kept for the network's return goes when that is forgotten.
+	// networks forget removes the pool that is retained in case the network is created again.
 	for _, h := range hosts {
-		h.call("IpamDriver.ReleasePool", map[string]any{"PoolID": poolID}) // was requested twice
+		h.call("IpamDriver.ReleasePool", map[string]any{"PoolID": poolID}) // the pool was requested twice
 		var done report.Forgotten
 		c, err := cli.Connect(context.Background(), h.cfg.Socket)
 		if err == nil {
@@ -486,8 +488,8 @@ func TestThreeHosts(t *testing.T) {
 	}
 }
 
-// TestUnderlayChanges: a new MTU is told to all; a new address makes a new
-// instance, with the same identity, below the same socket.
+// TestUnderlayChanges checks that a new MTU reaches the other hosts, and that a new address starts a new instance with
+// the same identity behind the same socket.
 func TestUnderlayChanges(t *testing.T) {
 	t.Parallel()
 	hosts := newHosts(t, 2, "")
@@ -495,7 +497,7 @@ func TestUnderlayChanges(t *testing.T) {
 		h.start()
 		h.awaitUp()
 	}
-	hosts[0].createNetwork(id64("01"), "10.32.0.0/16") // the first network founds the cluster
+	hosts[0].createNetwork(id64("01"), "10.32.0.0/16") // the first network bootstraps the cluster
 	hosts[0].awaitAlive(2)
 	hosts[1].await("belongs to the cluster", func() bool { s := hosts[1].status(); return s.Cluster != "" && s.Ledger.Fresh })
 	hosts[1].kernel.SetUnderlayLink(kernel.UnderlayLink{Name: "eth0", MTU: 1400, Addr: netip.MustParseAddr("127.0.1.2"), MAC: "02:00:00:00:00:02"})
@@ -515,15 +517,16 @@ func TestUnderlayChanges(t *testing.T) {
 	}
 }
 
-// TestRegistryTellsGossip: a host that only the registry still knows is missed, and status says so.
-func TestRegistryTellsGossip(t *testing.T) {
+// TestMemberKnownOnlyFromClusterState checks that status reports an unresponsive host that is in the cluster state but
+// unknown to gossip.
+func TestMemberKnownOnlyFromClusterState(t *testing.T) {
 	t.Parallel()
 	hosts := newHosts(t, 2, "a secret of the cluster")
 	for _, h := range hosts {
 		h.start()
 		h.awaitUp()
 	}
-	hosts[0].createNetwork(id64("01"), "10.32.0.0/16") // the first network founds the cluster
+	hosts[0].createNetwork(id64("01"), "10.32.0.0/16") // the first network bootstraps the cluster
 	hosts[1].await("belongs to the cluster", func() bool { s := hosts[1].status(); return s.Cluster != "" && s.Ledger.Fresh })
 	for _, h := range hosts {
 		h.stop()
@@ -538,14 +541,14 @@ func TestRegistryTellsGossip(t *testing.T) {
 	}
 	h.start()
 	h.awaitUp()
-	h.await("says whom it misses", func() bool {
+	h.await("reports the unresponsive host", func() bool {
 		p, ok := problem.Find(h.status().Problems, problem.PluginOff)
 		return ok && p.Hosts[0].Name == "host2"
 	})
 }
 
-// TestBootBeforeNetwork: a new host waits for an address and says so; one that
-// had an address goes on with it.
+// TestBootBeforeNetwork checks that a new host waits for an underlay address and reports this, while a host that had an
+// address continues with it.
 func TestBootBeforeNetwork(t *testing.T) {
 	t.Parallel()
 	h := newHosts(t, 1, "")[0]
@@ -569,7 +572,7 @@ func TestBootBeforeNetwork(t *testing.T) {
 		return err == nil && h.status().Ready
 	})
 	h.startContainer(id64("01"), h.call("IpamDriver.RequestPool", map[string]any{"AddressSpace": "isthmus", "Pool": "10.32.0.0/16"})["PoolID"].(string), id64("e1"))
-	h.await("says that the network is away", func() bool {
+	h.await("reports that the network is unreachable", func() bool {
 		p, _ := problem.Find(h.status().Problems, problem.AddressLost)
 		return strings.Contains(p.Seen, "network is unreachable")
 	})

@@ -21,33 +21,33 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-// landlord is a DHCP server that gives the addresses from 10.50.0.100 on.
-type landlord struct {
-	mu    sync.Mutex
-	given map[string]netip.Addr // by client identifier
-	asked []dhcp.Request
-	log   []string
-	err   error
+// fakeDHCPServer is a DHCP server that assigns addresses starting at 10.50.0.100.
+type fakeDHCPServer struct {
+	mu       sync.Mutex
+	leases   map[string]netip.Addr // by client identifier
+	requests []dhcp.Request
+	log      []string
+	err      error
 }
 
-func (l *landlord) Obtain(_ context.Context, r dhcp.Request) (dhcp.Lease, error) {
+func (l *fakeDHCPServer) Obtain(_ context.Context, r dhcp.Request) (dhcp.Lease, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.asked = append(l.asked, r)
+	l.requests = append(l.requests, r)
 	if l.err != nil {
 		return dhcp.Lease{}, l.err
 	}
-	a, ok := l.given[string(r.ClientID)]
+	a, ok := l.leases[string(r.ClientID)]
 	for a = later(a, netip.MustParseAddr("10.50.0.100")); !ok; a = a.Next() {
 		ok = true
-		for _, other := range l.given {
+		for _, other := range l.leases {
 			ok = ok && other != a
 		}
 		if ok {
 			break
 		}
 	}
-	l.given[string(r.ClientID)] = a
+	l.leases[string(r.ClientID)] = a
 	return l.lease(dhcp.Lease{Request: r, Prefix: netip.PrefixFrom(a, 24)}), nil
 }
 
@@ -58,14 +58,14 @@ func later(a, b netip.Addr) netip.Addr {
 	return a
 }
 
-func (l *landlord) lease(old dhcp.Lease) dhcp.Lease {
+func (l *fakeDHCPServer) lease(old dhcp.Lease) dhcp.Lease {
 	now := time.Now()
 	old.Router, old.Server, old.MTU = netip.MustParseAddr("10.50.0.254"), netip.MustParseAddr("10.50.0.253"), 1400
 	old.Granted, old.Renew, old.Rebind, old.Expires = now, now.Add(time.Hour), now.Add(2*time.Hour), now.Add(3*time.Hour)
 	return old
 }
 
-func (l *landlord) again(_ context.Context, old dhcp.Lease) (dhcp.Lease, error) {
+func (l *fakeDHCPServer) extend(_ context.Context, old dhcp.Lease) (dhcp.Lease, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.err != nil {
@@ -74,58 +74,58 @@ func (l *landlord) again(_ context.Context, old dhcp.Lease) (dhcp.Lease, error) 
 	return l.lease(old), nil
 }
 
-func (l *landlord) Regain(ctx context.Context, old dhcp.Lease) (dhcp.Lease, error) {
-	return l.again(ctx, old)
+func (l *fakeDHCPServer) Regain(ctx context.Context, old dhcp.Lease) (dhcp.Lease, error) {
+	return l.extend(ctx, old)
 }
-func (l *landlord) Reboot(ctx context.Context, old dhcp.Lease) (dhcp.Lease, error) {
-	return l.again(ctx, old)
+func (l *fakeDHCPServer) Reboot(ctx context.Context, old dhcp.Lease) (dhcp.Lease, error) {
+	return l.extend(ctx, old)
 }
-func (l *landlord) Renew(ctx context.Context, old dhcp.Lease) (dhcp.Lease, error) {
-	return l.again(ctx, old)
+func (l *fakeDHCPServer) Renew(ctx context.Context, old dhcp.Lease) (dhcp.Lease, error) {
+	return l.extend(ctx, old)
 }
-func (l *landlord) Rebind(ctx context.Context, old dhcp.Lease) (dhcp.Lease, error) {
-	return l.again(ctx, old)
+func (l *fakeDHCPServer) Rebind(ctx context.Context, old dhcp.Lease) (dhcp.Lease, error) {
+	return l.extend(ctx, old)
 }
 
-func (l *landlord) Release(_ context.Context, old dhcp.Lease) error {
+func (l *fakeDHCPServer) Release(_ context.Context, old dhcp.Lease) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	delete(l.given, string(old.ClientID))
+	delete(l.leases, string(old.ClientID))
 	l.log = append(l.log, "release "+old.Prefix.Addr().String())
 	return nil
 }
 
-func (l *landlord) Decline(_ context.Context, old dhcp.Lease, why string) error {
+func (l *fakeDHCPServer) Decline(_ context.Context, old dhcp.Lease, why string) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.log = append(l.log, "decline "+old.Prefix.Addr().String()+": "+why)
 	return nil
 }
 
-func (l *landlord) LastHeard(string) time.Time { return time.Time{} }
+func (l *fakeDHCPServer) LastHeard(string) time.Time { return time.Time{} }
 
-// fail is what is answered from now on; nil: as usual.
-func (l *landlord) fail(err error) {
+// fail makes the server return err from now on. A nil error restores normal operation.
+func (l *fakeDHCPServer) fail(err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.err = err
 }
 
-// tenants counts who has an address.
-func (l *landlord) tenants() int {
+// leaseCount returns the number of clients that hold a lease.
+func (l *fakeDHCPServer) leaseCount() int {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return len(l.given)
+	return len(l.leases)
 }
 
-func (l *landlord) last() dhcp.Request {
+func (l *fakeDHCPServer) last() dhcp.Request {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.asked[len(l.asked)-1]
+	return l.requests[len(l.requests)-1]
 }
 
-// stranger answers ARP for an address.
-func stranger(ip string, who cluster.MAC) lantest.Machine {
+// arpResponder returns an external device that answers ARP requests for ip.
+func arpResponder(ip string, who cluster.MAC) lantest.Machine {
 	target := netip.MustParseAddr(ip).As4()
 	return func(frame []byte) [][]byte {
 		if frame[12] != 0x08 || frame[13] != 0x06 || !bytes.Equal(frame[38:42], target[:]) {
@@ -138,7 +138,7 @@ func stranger(ip string, who cluster.MAC) lantest.Machine {
 	}
 }
 
-// onLAN makes hosts whose eth1 leads to one LAN.
+// onLAN starts n hosts, each with an interface eth1 on the LAN.
 func onLAN(t *testing.T, n int) []*host {
 	hosts := newHosts(t, n, "")
 	for i, h := range hosts {
@@ -154,13 +154,13 @@ func (h *host) hasProblem(text string) bool {
 	return slices.ContainsFunc(h.status().Problems, func(p problem.Problem) bool { return strings.Contains(p.String(), text) })
 }
 
-// TestStrangersOnTheLAN: what others have in the LAN is not handed out, and said
-// to be in conflict until it is gone; the host has an address of its own.
-func TestStrangersOnTheLAN(t *testing.T) {
+// TestLANAddressConflicts checks that addresses already in use on the LAN are skipped and reported as conflicts, and
+// that host_access=on gives the host its own address.
+func TestLANAddressConflicts(t *testing.T) {
 	t.Parallel()
 	h := onLAN(t, 1)[0]
-	h.lan.Join(stranger("10.50.0.2", cluster.MAC{2, 9, 9, 9, 9, 9}))
-	h.lan.Own = []netip.Addr{netip.MustParseAddr("10.50.0.3")} // of the host, on some other interface
+	h.lan.Join(arpResponder("10.50.0.2", cluster.MAC{2, 9, 9, 9, 9, 9}))
+	h.lan.Own = []netip.Addr{netip.MustParseAddr("10.50.0.3")} // the host uses this address on another interface
 	pool, err := h.create(id64("01"), "10.50.0.0/24", nil, map[string]string{"mode": "macvlan", "parent": "eth1", "host_access": "on"})
 	if err != nil {
 		t.Fatal(err)
@@ -194,7 +194,7 @@ func TestStrangersOnTheLAN(t *testing.T) {
 			t.Errorf("the kernel has no %s:\n%s", want, text)
 		}
 	}
-	// A restart keeps what the host has, and asks nobody for it.
+	// After a restart, the host keeps its address without probing the LAN again.
 	h.stop()
 	h.lan.Sent()
 	h.start()
@@ -218,8 +218,8 @@ func TestStrangersOnTheLAN(t *testing.T) {
 	}
 }
 
-// TestAddressesByDHCP: the LAN's server chooses, with the router and the MTU; the
-// leases are shown, outlive the plugin, and go back.
+// TestAddressesByDHCP checks that containers get their address, router and MTU from the DHCP server, and that leases
+// are listed, survive a plugin restart, and are released.
 func TestAddressesByDHCP(t *testing.T) {
 	t.Parallel()
 	hosts := onLAN(t, 2)
@@ -247,13 +247,13 @@ func TestAddressesByDHCP(t *testing.T) {
 		t.Errorf("isthmus ipam: %v\n%s", err, out)
 	}
 
-	// Another host asks as somebody else, whatever its containers are called.
+	// A container with the same name on another host uses a different client identifier.
 	first := h.server.last().ClientID
 	far, err := hosts[1].create(id64("02"), "10.50.0.0/24", map[string]string{"dhcp": "on"}, options)
 	if err != nil {
 		t.Fatal(err)
 	}
-	hosts[1].server = h.server // for the next start
+	hosts[1].server = h.server // takes effect at the next start
 	hosts[1].stop()
 	hosts[1].start()
 	hosts[1].awaitUp()
@@ -262,7 +262,7 @@ func TestAddressesByDHCP(t *testing.T) {
 		t.Errorf("the other web has %s", other.addr)
 	}
 
-	// The plugin restarts; the server is away, and then takes the address back.
+	// The plugin restarts while the server is down, and then while the server rejects the lease.
 	h.stop()
 	h.server.fail(errors.New("no DHCP server answers"))
 	h.start()
@@ -283,7 +283,8 @@ func TestAddressesByDHCP(t *testing.T) {
 	h.awaitUp()
 	h.await("all is well", func() bool { return len(h.status().Problems) == 0 })
 
-	// After a power cut the server comes back last: containers go on with their leases, whether the engine tells names or not.
+	// After a power outage, the DHCP server may come back last. Containers keep using their leases, whether or not the
+	// engine sends their names.
 	mail := h.startContainer(id64("01"), pool, id64("e8"))
 	h.stop()
 	h.server.fail(dhcp.ErrSilent)
@@ -300,42 +301,42 @@ func TestAddressesByDHCP(t *testing.T) {
 		h.stopContainer(id64("01"), again)
 	}
 	h.server.fail(nil)
-	h.stop() // it would try again within a minute
+	h.stop() // restart instead of waiting up to a minute for the retry
 	h.start()
 	h.awaitUp()
 
-	// The same name gets the same address again; what is not used goes back.
+	// An unused lease is released, and a container with the same name gets the same address again.
 	h.stopContainer(id64("01"), web)
-	h.await("is given back", func() bool { return h.server.tenants() == 1 })
+	h.await("is released", func() bool { return h.server.leaseCount() == 1 })
 	if web = h.startNamed(id64("01"), pool, id64("e3"), "web"); web.addr != "10.50.0.100/24" || !bytes.Equal(h.server.last().ClientID, first) {
 		t.Errorf("web has %s now", web.addr)
 	}
 	h.stopContainer(id64("01"), web)
 	hosts[1].stopContainer(id64("02"), other)
-	h.await("all is given back", func() bool { return h.server.tenants() == 0 })
+	h.await("all is released", func() bool { return h.server.leaseCount() == 0 })
 
-	// Where the engine tells no name, who restarts alone takes up what it gave back.
+	// If the engine sends no names, a single container that restarts gets the address back that it released.
 	for range 2 {
 		one, two := h.startContainer(id64("01"), pool, id64("e5")), h.startContainer(id64("01"), pool, id64("e6"))
 		was := h.server.last().ClientID
 		h.stopContainer(id64("01"), two)
-		h.await("is given back", func() bool { return h.server.tenants() == 1 })
+		h.await("is released", func() bool { return h.server.leaseCount() == 1 })
 		again := h.startContainer(id64("01"), pool, id64("e7"))
 		if again.addr != two.addr || again.addr == one.addr || !bytes.Equal(h.server.last().ClientID, was) || h.server.last().Addr.String()+"/24" != two.addr {
 			t.Errorf("had %s and has %s, beside %s", two.addr, again.addr, one.addr)
 		}
 		h.stopContainer(id64("01"), again)
 		h.stopContainer(id64("01"), one)
-		h.await("both are given back", func() bool { return h.server.tenants() == 0 })
+		h.await("both are released", func() bool { return h.server.leaseCount() == 0 })
 	}
-	h.await("all is given back", func() bool { return h.server.tenants() == 0 })
+	h.await("all is released", func() bool { return h.server.leaseCount() == 0 })
 
-	// So does all that a host has when it is reset.
+	// A reset releases all leases of the host.
 	h.startNamed(id64("01"), pool, id64("e4"), "web")
 	if _, err := runCommand(t, "--socket", h.cfg.Socket, "reset", "--force"); err != nil {
 		t.Fatal(err)
 	}
-	if n := h.server.tenants(); n != 0 {
+	if n := h.server.leaseCount(); n != 0 {
 		t.Errorf("%d addresses are kept after a reset", n)
 	}
 	h.await("its kernel is empty", func() bool {
@@ -343,8 +344,7 @@ func TestAddressesByDHCP(t *testing.T) {
 	})
 }
 
-// TestWithoutALAN: an address is never waited for long because of a LAN that is
-// not there.
+// TestWithoutALAN checks that a missing LAN never delays an address request for long.
 func TestWithoutALAN(t *testing.T) {
 	h := onLAN(t, 1)[0]
 	pool, err := h.create(id64("01"), "10.50.0.0/24", nil, map[string]string{"mode": "macvlan", "parent": "eth1"})
@@ -366,7 +366,7 @@ func TestWithoutALAN(t *testing.T) {
 	if err == nil || !strings.Contains(err.Error(), "parent eth1 does not exist, so no DHCP server can be asked: see isthmus status"+restart.Marker) {
 		t.Errorf("by DHCP: %v", err)
 	}
-	// Nor by one that is there, and does not let anything be asked.
+	// The same applies to a LAN that exists but cannot be probed.
 	h.kernel.SetDevice(kernel.Device{Name: "eth1", Kind: "device", MTU: 1500, MAC: h.lan.MAC, Up: true, Carrier: true})
 	h.await("it is back", func() bool { return len(h.status().Problems) == 0 })
 	h.lan.Down = errors.New("operation not permitted")

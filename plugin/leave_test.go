@@ -21,8 +21,9 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-// TestDeparture: a reset needs no command for a lease, of which a host may have more than a busy cluster ends in time.
-func TestDeparture(t *testing.T) {
+// TestLeaveCommands checks that a reset needs no command per lease. A host may hold more leases than a busy cluster
+// could release in time.
+func TestLeaveCommands(t *testing.T) {
 	a := pool("10.32.0.0/16")
 	r := &cluster.Registry{
 		Networks: map[uint32]cluster.Network{1: {ID: 1, Holders: []cluster.HostID{host1, host2}}, 2: {ID: 2, Holders: []cluster.HostID{host2}}},
@@ -38,8 +39,8 @@ func TestDeparture(t *testing.T) {
 	}
 }
 
-// TestReset: refused while containers are attached; then all goes, and the
-// host that starts is a new one.
+// TestReset checks that a reset is rejected while containers are attached, and that a forced reset removes everything
+// and gives the host a new identity.
 func TestReset(t *testing.T) {
 	t.Parallel()
 	hosts := newHosts(t, 2, "a secret of the cluster")
@@ -73,7 +74,7 @@ func TestReset(t *testing.T) {
 	if s := h.status(); len(s.Networks) != 0 || s.Endpoints != 0 {
 		t.Errorf("the new host has networks: %+v", s.Networks)
 	}
-	// What the old one held is free: the same subnet is made anew.
+	// The cluster releases everything that the old identity held.
 	hosts[0].await("the cluster dropped the network", func() bool {
 		var pools []report.Pool
 		hosts[0].get("ipam", &pools)
@@ -81,7 +82,7 @@ func TestReset(t *testing.T) {
 	})
 }
 
-// threeVoters are hosts of one cluster that know each other as healthy voters.
+// threeVoters starts a cluster of three hosts and waits until all of them see three healthy voters.
 func threeVoters(t *testing.T) []*host {
 	hosts := newHosts(t, 3, "a secret of the cluster")
 	for _, h := range hosts {
@@ -95,7 +96,8 @@ func threeVoters(t *testing.T) []*host {
 	return hosts
 }
 
-// TestResetVoters: of two voters that are reset at once, each has handed on its vote when it is done, or is refused.
+// TestResetVoters resets two voters at the same time. Each reset must either hand over the voter role before it
+// returns, or be rejected.
 func TestResetVoters(t *testing.T) {
 	t.Parallel()
 	hosts := threeVoters(t)
@@ -122,8 +124,9 @@ func TestResetVoters(t *testing.T) {
 	})
 }
 
-// TestResetBesideDeadVoter: while one of three voters is down, another one that is reset leaves the log to the third.
-func TestResetBesideDeadVoter(t *testing.T) {
+// TestResetWithFailedVoter checks that the cluster remains usable if one of three voters is reset while another is
+// down.
+func TestResetWithFailedVoter(t *testing.T) {
 	t.Parallel()
 	hosts := threeVoters(t)
 	hosts[2].stop()
@@ -135,20 +138,20 @@ func TestResetBesideDeadVoter(t *testing.T) {
 	hosts[1].createNetwork(id64("02"), "10.33.0.0/16")
 }
 
-func TestMajorityWithout(t *testing.T) {
+func TestCheckQuorumWithout(t *testing.T) {
 	for _, c := range []struct {
 		name   string
 		leader bool
-		others string // h: healthy, s: silent, l: left, n: healthy and without a vote
+		others string // h: healthy, s: not responding, l: left, n: healthy non-voter
 		want   string
 	}{
-		{"all are well", true, "hh", ""},
+		{"all are healthy", true, "hh", ""},
 		{"one is down", true, "hs", "1 of 3 remain, 2 needed"},
 		{"one was just reset", true, "hl", "votes of l"},
-		{"who has no vote does not count", true, "hsn", "1 of 3 remain"},
+		{"a non-voter does not count", true, "hsn", "1 of 3 remain"},
 		{"one of five is down", true, "hhhs", ""},
 		{"two of five are down", true, "hhss", "votes of s, s"},
-		{"cut off", false, "ss", ""},
+		{"partitioned", false, "ss", ""},
 		{"election, and all are alive", false, "hh", ""},
 		{"election, and one is down", false, "hs", "votes of s"},
 		{"election, and two of five are down", false, "hhss", "votes of s, s"},
@@ -180,9 +183,8 @@ func TestMajorityWithout(t *testing.T) {
 	}
 }
 
-// TestResetHalfDead: a host whose state is damaged says so, and is reset all
-// the same.
-func TestResetHalfDead(t *testing.T) {
+// TestResetWithCorruptState checks that a host reports corrupt state and can still be reset.
+func TestResetWithCorruptState(t *testing.T) {
 	t.Parallel()
 	h := newHosts(t, 1, "")[0]
 	h.start()
@@ -214,8 +216,8 @@ func TestResetHalfDead(t *testing.T) {
 	}
 }
 
-// TestResetWithout clears the kernel of a host on which no plugin runs.
-func TestResetWithout(t *testing.T) {
+// TestResetOffline checks that a reset without a running plugin clears the kernel and the state directory.
+func TestResetOffline(t *testing.T) {
 	t.Parallel()
 	hosts := newHosts(t, 1, "")
 	h := hosts[0]
@@ -235,9 +237,8 @@ func TestResetWithout(t *testing.T) {
 	}
 }
 
-// What is kept for a network's return goes with all of its subnets, whichever of
-// them is named.
-func TestKeptWith(t *testing.T) {
+// TestRelatedSparePools checks that forgetting any subnet of a removed network selects all of its spare pools.
+func TestRelatedSparePools(t *testing.T) {
 	of := func(subnets ...string) []cluster.PoolKey {
 		pools := []cluster.PoolKey{}
 		for _, s := range subnets {
@@ -253,8 +254,8 @@ func TestKeptWith(t *testing.T) {
 	for named, want := range map[string][]cluster.PoolKey{
 		"10.1.0.0/24": of("10.1.0.0/24", "fd01::/64"),
 		"fd01::/64":   of("10.1.0.0/24", "fd01::/64"),
-		"10.2.0.0/24": of("10.2.0.0/24"), // the other one is in use again
-		"10.3.0.0/24": of("10.3.0.0/24"), // no network is left on it
+		"10.2.0.0/24": of("10.2.0.0/24"), // the network's other pool is in use again
+		"10.3.0.0/24": of("10.3.0.0/24"), // no network uses this pool
 		"fd02::/64":   of(),
 	} {
 		got := relatedSparePools(kept, r, func(p cluster.PoolKey) bool { return p.Prefix.String() == named })
@@ -275,7 +276,7 @@ func TestFindHost(t *testing.T) {
 	} {
 		r.Hosts[h.ID] = h
 	}
-	members := []cluster.Member{ // the last one took the name of another
+	members := []cluster.Member{ // the last member was renamed to the name of another
 		{ID: "hhhhhhhh88", State: cluster.Left, Info: cluster.HostInfo{Name: "former"}},
 		{ID: "ffffffff66", State: cluster.Alive, Address: netip.MustParseAddrPort("10.0.0.6:7950"), Info: cluster.HostInfo{Name: "app"}},
 		{ID: "gggggggg77", State: cluster.Failed, Address: netip.MustParseAddrPort("10.0.0.7:7950"), Info: cluster.HostInfo{Name: "app"}},
@@ -307,9 +308,9 @@ func TestFindHost(t *testing.T) {
 	}
 }
 
-// TestCutOffReason: a refusal and a settled doubt cut a host off; the moment in
-// which the others are asked does not.
-func TestCutOffReason(t *testing.T) {
+// TestFenceReason checks that a host is fenced if the cluster rejects it or its leases remain unconfirmed, but not
+// while it is still consulting the other hosts.
+func TestFenceReason(t *testing.T) {
 	for _, c := range []struct {
 		name    string
 		status  ledger.Status
@@ -337,9 +338,9 @@ func (h *host) awaitProblem(code problem.Code) {
 	h.await("says "+string(code), func() bool { _, ok := problem.Find(h.status().Problems, code); return ok })
 }
 
-// TestRescueRefuses: what takes a host for lost does nothing while its machine answers, or while this one is cut off, unless it is
-// forced.
-func TestRescueRefuses(t *testing.T) {
+// TestRecoverySafetyChecks checks that, without --force, the commands that treat a host as lost fail while that host's
+// machine responds or while the local host is isolated.
+func TestRecoverySafetyChecks(t *testing.T) {
 	t.Parallel()
 	hosts := newHosts(t, 2, "a secret of the cluster")
 	for i, h := range hosts {
@@ -348,14 +349,14 @@ func TestRescueRefuses(t *testing.T) {
 		h.createNetwork(id64(fmt.Sprint("0", i)), "10.32.0.0/16")
 	}
 	voter, h := hosts[0], hosts[1]
-	typed := func(line string) error {
+	run := func(line string) error {
 		_, err := runCommand(t, append([]string{"--socket", h.cfg.Socket}, strings.Fields(line)...)...)
 		return err
 	}
 	refused := func(why string, lines ...string) {
 		t.Helper()
 		for _, line := range lines {
-			if err := typed(line); err == nil || !strings.Contains(err.Error(), why) || !strings.Contains(err.Error(), "--force") {
+			if err := run(line); err == nil || !strings.Contains(err.Error(), why) || !strings.Contains(err.Error(), "--force") {
 				t.Errorf("isthmus %s: %v, want it refused with %q", line, err, why)
 			}
 		}
@@ -366,7 +367,7 @@ func TestRescueRefuses(t *testing.T) {
 	h.awaitProblem(problem.PluginOff)
 	h.awaitProblem(problem.VotersAway)
 	backup := filepath.Join(t.TempDir(), "backup")
-	if err := typed("backup " + backup); err != nil {
+	if err := run("backup " + backup); err != nil {
 		t.Fatal(err)
 	}
 	refused("host1 is not lost", "recover", "restore "+backup)
@@ -385,10 +386,10 @@ func TestRescueRefuses(t *testing.T) {
 		t.Fatalf("generation %d after refusals", st.Ledger.Gen)
 	}
 
-	if err := typed("recover --force"); err != nil || h.status().Ledger.Gen != 2 {
+	if err := run("recover --force"); err != nil || h.status().Ledger.Gen != 2 {
 		t.Errorf("recover --force: %v, generation %d", err, h.status().Ledger.Gen)
 	}
-	if err := typed("node rm host1 --dead --force"); err != nil {
+	if err := run("node rm host1 --dead --force"); err != nil {
 		t.Error(err)
 	}
 }

@@ -27,7 +27,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/race"
 )
 
-// createDual does what docker network create --ipv6 does with two subnets.
+// createDual makes the calls of docker network create --ipv6 with two subnets.
 func (h *host) createDual(id, four, six string) error {
 	h.t.Helper()
 	request := map[string]any{"NetworkID": id, "Options": map[string]any{"com.docker.network.enable_ipv6": true, "com.docker.network.generic": nil}}
@@ -51,8 +51,8 @@ func (h *host) createDual(id, four, six string) error {
 	return err
 }
 
-// TestNetworkGetsAnotherSubnet: a network is removed on all hosts and made again with an IPv6 subnet beside the one that it
-// had. A host that is off keeps addresses of the former one, and the refusal says what frees them.
+// TestNetworkGetsAnotherSubnet removes a network on all hosts and recreates it with an additional IPv6 subnet. If an
+// offline host still holds addresses of the old network, the error must explain how to release them.
 func TestNetworkGetsAnotherSubnet(t *testing.T) {
 	t.Parallel()
 	hosts := newHosts(t, 2, "a secret of the cluster")
@@ -102,8 +102,8 @@ func TestNetworkGetsAnotherSubnet(t *testing.T) {
 	}
 }
 
-// TestAnotherSubnetAtOnce: a host that is making the same change is waited for.
-func TestAnotherSubnetAtOnce(t *testing.T) {
+// TestAddSubnetConcurrently checks that a host waits for another host that is making the same change.
+func TestAddSubnetConcurrently(t *testing.T) {
 	t.Parallel()
 	hosts := newHosts(t, 2, "a secret of the cluster")
 	for _, h := range hosts {
@@ -123,7 +123,7 @@ func TestAnotherSubnetAtOnce(t *testing.T) {
 	old := pool("10.32.0.0/16")
 	hosts[0].await("nobody has the network", func() bool { n, _ := registry().NetworkOf([]cluster.PoolKey{old}); return len(n.Holders) == 0 })
 	late := hosts[1]
-	late.call("IpamDriver.RequestPool", map[string]any{"AddressSpace": "isthmus", "Pool": old.Prefix.String()}) // its engine has begun
+	late.call("IpamDriver.RequestPool", map[string]any{"AddressSpace": "isthmus", "Pool": old.Prefix.String()}) // its engine has started creating the network
 	first := make(chan error)
 	go func() { first <- hosts[0].createDual(id64("02"), "10.32.0.0/16", "fd32::/64") }()
 	hosts[0].await("the first has given back its own", func() bool { return len(registry().LeasesOf(old, "")) < 2 })
@@ -133,8 +133,8 @@ func TestAnotherSubnetAtOnce(t *testing.T) {
 	}
 }
 
-// TestOtherMTU: the refusal names who has the network now, and its remedy works.
-func TestOtherMTU(t *testing.T) {
+// TestMTUMismatch checks that the error names the hosts that currently have the network, and that its remedy works.
+func TestMTUMismatch(t *testing.T) {
 	t.Parallel()
 	hosts := newHosts(t, 2, "a secret of the cluster")
 	for _, h := range hosts {
@@ -167,7 +167,7 @@ func TestOtherMTU(t *testing.T) {
 	creator.await("the network can be changed", func() bool { return create() == nil })
 }
 
-// TestTemplates: engines of all versions, with whatever name for the driver, describe one network in the same way.
+// TestTemplates checks that a network yields the same template regardless of the engine version and the driver name.
 func TestTemplates(t *testing.T) {
 	prefix, prefix6 := netip.MustParsePrefix("10.1.0.0/16"), netip.MustParsePrefix("fd01::/64")
 	pool := cluster.PoolKey{Space: "x", Prefix: prefix}
@@ -188,7 +188,7 @@ func TestTemplates(t *testing.T) {
 		t.Errorf("on another host it is made from %+v", again)
 	}
 	again.EnableIPv4 = new(true)
-	again.IPAM.Config[0].Gateway = "10.1.0.1" // as engines from 28 on add it
+	again.IPAM.Config[0].Gateway = "10.1.0.1" // engine 28 and later add the gateway
 	again.IPAM.Config[1].Gateway = "fd01::7/64"
 	if got := templateOf(again, "isthmus", r); !got.Equal(want) {
 		t.Errorf("there it is %+v, not %+v", got, want)
@@ -198,7 +198,7 @@ func TestTemplates(t *testing.T) {
 	}
 }
 
-// TestCreateWithoutIPv4: engines that do not know how pass over it, and are found out.
+// TestCreateWithoutIPv4 checks that isthmus detects an engine that silently ignores the request to disable IPv4.
 func TestCreateWithoutIPv4(t *testing.T) {
 	enginetest.Run(t)
 	socket := filepath.Join(t.TempDir(), "docker.sock")
@@ -231,7 +231,7 @@ func TestCreateWithoutIPv4(t *testing.T) {
 	}
 }
 
-// TestAnotherEngine: a host may have a second one, whose listing says nothing of the networks here.
+// TestAnotherEngine checks that the network list of a second engine on the same host is not used.
 func TestAnotherEngine(t *testing.T) {
 	enginetest.Run(t)
 	socket := filepath.Join(t.TempDir(), "docker.sock")
@@ -266,8 +266,9 @@ func TestAnotherEngine(t *testing.T) {
 	}
 }
 
-// TestUnnamed: only who withheld the engine's socket is told to give it.
-func TestUnnamed(t *testing.T) {
+// TestMissingNamesProblem checks that the remedy suggests configuring the Docker socket only if the user has disabled
+// it.
+func TestMissingNamesProblem(t *testing.T) {
 	for _, c := range []struct {
 		withheld    bool
 		err         error
@@ -284,8 +285,8 @@ func TestUnnamed(t *testing.T) {
 	}
 }
 
-// TestStopIsTold: other hosts hear that a plugin stops, and that it is back.
-func TestStopIsTold(t *testing.T) {
+// TestStopIsAnnounced checks that other hosts learn when a plugin stops and when it starts again.
+func TestStopIsAnnounced(t *testing.T) {
 	t.Parallel()
 	hosts := newHosts(t, 2, "a secret of the cluster")
 	for _, h := range hosts {
@@ -296,16 +297,16 @@ func TestStopIsTold(t *testing.T) {
 	stopped := func() bool {
 		return slices.ContainsFunc(hosts[0].status().Members, func(m cluster.Member) bool { return m.Info.Stopped })
 	}
-	hosts[0].await("hears of the other's network", func() bool { return len(hosts[0].status().Networks[0].Hosts) == 2 })
+	hosts[0].await("learns of the other host's network", func() bool { return len(hosts[0].status().Networks[0].Hosts) == 2 })
 	hosts[1].awaitAlive(2)
 	hosts[1].stop()
-	hosts[0].await("hears of the stop", stopped)
+	hosts[0].await("learns of the stop", stopped)
 	hosts[1].start()
-	hosts[0].await("hears of the start", func() bool { return !stopped() })
+	hosts[0].await("learns of the start", func() bool { return !stopped() })
 }
 
-// TestMemberRoutes: what any member routes is avoided, also when the
-// member is down by then, and a member that hangs holds nobody up.
+// TestMemberRoutes checks that the routes of all members are collected, including those of a member that has since
+// failed, and that an unresponsive member does not block the call.
 func TestMemberRoutes(t *testing.T) {
 	log, _ := test.NewNullLogger()
 	member := func(id string, last byte) cluster.Member {
@@ -345,11 +346,11 @@ func TestMemberRoutes(t *testing.T) {
 	}
 }
 
-// router is a speaker on a loopback address that keeps what it hears.
+// router is a BGP speaker on a loopback address that records the routes it receives.
 type router struct {
 	*bgp.Speaker
-	mu    sync.Mutex
-	heard []bgp.Route
+	mu       sync.Mutex
+	received []bgp.Route
 }
 
 func startRouter(t *testing.T, at, host netip.AddrPort) *router {
@@ -365,9 +366,9 @@ func startRouter(t *testing.T, at, host netip.AddrPort) *router {
 		Imported: func(imports []bgp.Import) {
 			r.mu.Lock()
 			defer r.mu.Unlock()
-			r.heard = nil
+			r.received = nil
 			for _, i := range imports {
-				r.heard = append(r.heard, bgp.Route{Prefix: i.Prefix, NextHop: i.NextHops[0][0]})
+				r.received = append(r.received, bgp.Route{Prefix: i.Prefix, NextHop: i.NextHops[0][0]})
 			}
 		},
 	}, log)
@@ -386,9 +387,9 @@ func startRouter(t *testing.T, at, host netip.AddrPort) *router {
 	return r
 }
 
-// TestRoutersHearOfBlocks: a router hears of the blocks of a bgp=on network, is let in
-// with what the settings say and no more, is in the status, and forgets at the farewell.
-func TestRoutersHearOfBlocks(t *testing.T) {
+// TestBGPAnnouncesBlocks checks that a router receives the blocks of a bgp=on network, that only the configured
+// prefixes are imported, that status shows the session, and that a reset withdraws the routes.
+func TestBGPAnnouncesBlocks(t *testing.T) {
 	if race.Enabled {
 		t.Skip("two speakers of one process share variables of the library")
 	}
@@ -417,21 +418,21 @@ func TestRoutersHearOfBlocks(t *testing.T) {
 		t.Fatal(err)
 	}
 	h.startContainer(network, pool, id64("e1"))
-	hears := func() []bgp.Route {
+	receivedRoutes := func() []bgp.Route {
 		r.mu.Lock()
 		defer r.mu.Unlock()
-		return slices.Clone(r.heard)
+		return slices.Clone(r.received)
 	}
 	h.await("the router knows the block, and the host's own address", func() bool {
-		heard := hears()
-		return len(heard) == 2 && !slices.ContainsFunc(heard, func(r bgp.Route) bool {
+		received := receivedRoutes()
+		return len(received) == 2 && !slices.ContainsFunc(received, func(r bgp.Route) bool {
 			return r.NextHop != host.Addr() || !netip.MustParsePrefix("10.66.0.0/16").Overlaps(r.Prefix)
 		})
 	})
-	h.await("what the settings let in is led there", func() bool { return strings.Contains(h.kernel.String(), "fib 203.0.113.0/24 via 127.0.1.254") })
+	h.await("the imported prefix is routed to the router", func() bool { return strings.Contains(h.kernel.String(), "fib 203.0.113.0/24 via 127.0.1.254") })
 	h.await("a link-local next hop is on the router's link", func() bool { return strings.Contains(h.kernel.String(), "fib 2001:db8::/48 via fe80::1 dev eth0") })
 	if strings.Contains(h.kernel.String(), "198.51.100.0") {
-		t.Error("a route was let in that no setting names")
+		t.Error("a route was imported that BGP_IMPORT does not list")
 	}
 	h.await("the status has the session", func() bool {
 		s := h.status()
@@ -440,7 +441,7 @@ func TestRoutersHearOfBlocks(t *testing.T) {
 	if out, err := runCommand(t, "--socket", h.cfg.Socket, "reset", "--force"); err != nil {
 		t.Fatalf("reset: %v\n%s", err, out)
 	}
-	h.await("the router heard the farewell", func() bool { return len(hears()) == 0 })
+	h.await("the routes are withdrawn", func() bool { return len(receivedRoutes()) == 0 })
 }
 
 func TestRouterID(t *testing.T) {

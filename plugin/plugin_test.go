@@ -39,15 +39,15 @@ func TestMountOnHost(t *testing.T) {
 	}
 }
 
-// TestService: systemd hears that the plugin is ready when its socket is open, and with refused settings also why nothing
-// works; isthmus status tells the same.
+// TestService checks that systemd is notified when the socket is open, and that both systemd and isthmus status show
+// the error for invalid settings.
 func TestService(t *testing.T) {
 	dir := t.TempDir()
-	heard, err := net.ListenUnixgram("unixgram", &net.UnixAddr{Name: filepath.Join(dir, "notify"), Net: "unixgram"})
+	received, err := net.ListenUnixgram("unixgram", &net.UnixAddr{Name: filepath.Join(dir, "notify"), Net: "unixgram"})
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer heard.Close()
+	defer received.Close()
 	t.Setenv(notifySocket, filepath.Join(dir, "notify"))
 	ctx, stop := context.WithCancel(t.Context())
 	socket, done := filepath.Join(dir, "isthmus.sock"), make(chan error, 1)
@@ -55,11 +55,11 @@ func TestService(t *testing.T) {
 		done <- newServer(config.Config{Socket: socket}, nil, quiet()).Run(ctx, errors.New("read JOIN\nread NAMES"))
 	}()
 	b := make([]byte, 1000)
-	heard.SetReadDeadline(time.Now().Add(30 * time.Second))
-	n, err := heard.Read(b)
+	received.SetReadDeadline(time.Now().Add(30 * time.Second))
+	n, err := received.Read(b)
 	if want := "READY=1\nSTATUS=containers cannot join networks here: the settings are refused: read JOIN; read NAMES: " +
 		"correct that in /etc/isthmus/isthmus.conf, and run `systemctl restart isthmus`"; err != nil || string(b[:n]) != want {
-		t.Errorf("systemd hears %q, %v; want %q", b[:n], err, want)
+		t.Errorf("systemd received %q, %v; want %q", b[:n], err, want)
 	}
 	if out, _ := runCommand(t, "--socket", socket, "status"); !strings.Contains(out, "read NAMES") || !strings.Contains(out, "`systemctl restart isthmus`") {
 		t.Errorf("status: %s", out)
@@ -103,8 +103,7 @@ func threads(t *testing.T) (all []string) {
 	return all
 }
 
-// TestDocsNameSettings compares the table of docs/settings.md with the struct: the
-// same names, and the same defaults.
+// TestDocsNameSettings checks that the table in docs/settings.md lists the same names and defaults as config.Settings.
 func TestDocsNameSettings(t *testing.T) {
 	page, err := os.ReadFile("../docs/settings.md")
 	if err != nil {
@@ -136,7 +135,7 @@ func TestDocsNameSettings(t *testing.T) {
 			name, fallback = mount, sources[mount]
 		}
 		if name == "" || strings.Contains("`SCOPE"+after, "`"+name) {
-			continue // a path that users leave alone, or reserved
+			continue // an internal path or a reserved setting
 		}
 		text, ok := documented[name]
 		if !ok || !strings.Contains(text, fallback) {
@@ -149,7 +148,7 @@ func TestDocsNameSettings(t *testing.T) {
 	}
 }
 
-// pluginConfig is config.json, as moby reads it (api/types/plugin.go).
+// pluginConfig mirrors the structure into which moby reads config.json (api/types/plugin.go).
 type pluginConfig struct {
 	Description     string
 	Documentation   string
@@ -192,13 +191,14 @@ func readManifest(t *testing.T) pluginConfig {
 
 var writeManifest = flag.Bool("update", false, "write the variables of config.json")
 
-// The variables of the managed plugin are made from config.Settings.
+// TestManifestVariables checks that the variables in config.json match config.Settings. With -update, it regenerates
+// them.
 func TestManifestVariables(t *testing.T) {
 	var want []pluginVariable
 	for field := range reflect.TypeFor[config.Settings]().Fields() {
 		tag := field.Tag
 		v := pluginVariable{tag.Get("env"), tag.Get("help") + " [" + tag.Get("placeholder") + "]", []string{"value"}, tag.Get("default")}
-		if tag.Get("mount") != "" { // which is its default
+		if tag.Get("mount") != "" { // the default is the mount point
 			v.Value = ""
 		}
 		if v.Name != "" {
@@ -246,7 +246,8 @@ func TestManifestSettings(t *testing.T) {
 func TestManifestMounts(t *testing.T) {
 	c := readManifest(t)
 	byName := map[string]pluginMount{}
-	// A mount point stays in the plugin's files as a file or a directory, and the other kind could not be mounted there later.
+	// A mount point persists in the plugin's root file system as either a file or a directory, and the other type could
+	// not be mounted on it later.
 	scratch, binds := c.Mounts[0], c.Mounts[1:]
 	if scratch.Type != "tmpfs" || scratch.Destination != path.Dir(config.DockerSocketMount) {
 		t.Errorf("the first mount is %+v; want a tmpfs for the engine's socket to be mounted in", scratch)
@@ -259,7 +260,7 @@ func TestManifestMounts(t *testing.T) {
 		if !slices.Contains(m.Options, "bind") && !slices.Contains(m.Options, "rbind") {
 			t.Errorf("mount %s: options %v do not bind", m.Name, m.Options)
 		}
-		// The engine does not start on a host that lacks a source.
+		// The engine does not start if the source of a mount is missing.
 		if !slices.Contains([]string{"/dev/null", "/var/run/docker", "/var/run", "/proc", "/etc"}, m.Source) {
 			t.Errorf("mount %s: source %s does not exist on every host", m.Name, m.Source)
 		}
@@ -305,7 +306,8 @@ func TestManifestRest(t *testing.T) {
 	}
 }
 
-// TestStopAtAnyMoment: a plugin stops however far its parts have come, and leaves its state to the next one.
+// TestStopAtAnyMoment checks that the plugin can be stopped at any point during startup, and that the next start can
+// use its state.
 func TestStopAtAnyMoment(t *testing.T) {
 	h := newHosts(t, 1, "a secret of the cluster")[0]
 	h.start()
@@ -314,7 +316,7 @@ func TestStopAtAnyMoment(t *testing.T) {
 	for round := range 40 {
 		h.stop()
 		h.start()
-		time.Sleep(time.Duration(round*round) * 100 * time.Microsecond) // the moment
+		time.Sleep(time.Duration(round*round) * 100 * time.Microsecond) // vary the point at which it is stopped
 	}
 	h.awaitUp()
 }

@@ -32,8 +32,8 @@ func (h *host) post(name string, req, out any) {
 	}
 }
 
-// isNew waits until a host is in the cluster of another one, under a new identity.
-func (h *host) isNew(was cluster.HostID, with *host) {
+// awaitNewIdentity waits until the host has a new identity and is in the same cluster as the host with.
+func (h *host) awaitNewIdentity(was cluster.HostID, with *host) {
 	h.t.Helper()
 	h.await("it is a new host in the same cluster", func() bool {
 		s := h.status()
@@ -41,9 +41,9 @@ func (h *host) isNew(was cluster.HostID, with *host) {
 	})
 }
 
-// TestHostReturns: a host that was removed while it was off is told one thing, and does it.
-// Then it is reset once more, and leaves nothing behind.
-func TestHostReturns(t *testing.T) {
+// TestRemovedHostRejoins checks that a host that was removed while offline reports a single problem, whose remedy
+// works. A second reset must also leave no problems behind.
+func TestRemovedHostRejoins(t *testing.T) {
 	t.Parallel()
 	hosts := newHosts(t, 2, "a secret of the cluster")
 	for i, h := range hosts {
@@ -51,11 +51,11 @@ func TestHostReturns(t *testing.T) {
 		h.awaitUp()
 		h.createNetwork(id64("0"+string(rune('1'+i))), "10.32.0.0/16")
 	}
-	founder, h := hosts[0], hosts[1]
-	founder.awaitAlive(2)
+	first, h := hosts[0], hosts[1]
+	first.awaitAlive(2)
 	was := h.status().Host
 	h.stop()
-	founder.post("node/rm", report.RemoveRequest{What: "host2"}, &report.Removed{})
+	first.post("node/rm", report.RemoveRequest{What: "host2"}, &report.Removed{})
 	h.start()
 	h.awaitSocket()
 	h.await("it is told that it was removed", func() bool { return h.status().Ledger.Refused == cluster.Forgotten })
@@ -66,48 +66,49 @@ func TestHostReturns(t *testing.T) {
 		if out, err := runCommand(t, "--socket", h.cfg.Socket, "reset"); err != nil || out != "Reset: this is a new host now.\n" {
 			t.Errorf("reset %s: %v\n%s", text, err, out)
 		}
-		h.isNew(was, founder)
+		h.awaitNewIdentity(was, first)
 		for _, h := range hosts {
 			h.await("all is well "+text, func() bool { return len(h.status().Problems) == 0 })
 		}
 		was = h.status().Host
 	}
-	if _, err := runCommand(t, "--socket", founder.cfg.Socket, "node", "rm", "nobody"); err == nil || !strings.HasSuffix(err.Error(), "there are host1, host2") {
+	if _, err := runCommand(t, "--socket", first.cfg.Socket, "node", "rm", "nobody"); err == nil || !strings.HasSuffix(err.Error(), "there are host1, host2") {
 		t.Errorf("remove nobody: %v", err)
 	}
 }
 
-// TestFounderReturns: the host that may found a cluster by its settings leaves, and is asked for a network as soon as it
-// is back.
-func TestFounderReturns(t *testing.T) {
+// TestFirstHostRejoins checks that the host whose settings allow bootstrapping rejoins its cluster after leaving, even
+// if a network is created as soon as it restarts.
+func TestFirstHostRejoins(t *testing.T) {
 	t.Parallel()
 	hosts := newHosts(t, 2, "a secret of the cluster")
-	founder, network := hosts[0], id64("01")
-	founder.start()
-	founder.awaitUp()
-	poolID, err := founder.create(network, "10.32.0.0/16", nil, nil)
+	first, network := hosts[0], id64("01")
+	first.start()
+	first.awaitUp()
+	poolID, err := first.create(network, "10.32.0.0/16", nil, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	hosts[1].start()
 	hosts[1].awaitUp()
 	hosts[1].createNetwork(network, "10.32.0.0/16")
-	was := founder.status().Host
-	founder.call("NetworkDriver.DeleteNetwork", map[string]any{"NetworkID": network})
-	founder.call("IpamDriver.ReleasePool", map[string]any{"PoolID": poolID})
-	founder.await("the other one keeps the log, and it has left", func() bool {
-		_, err := runCommand(t, "--socket", founder.cfg.Socket, "leave")
+	was := first.status().Host
+	first.call("NetworkDriver.DeleteNetwork", map[string]any{"NetworkID": network})
+	first.call("IpamDriver.ReleasePool", map[string]any{"PoolID": poolID})
+	first.await("the other host becomes the voter, and leave succeeds", func() bool {
+		_, err := runCommand(t, "--socket", first.cfg.Socket, "leave")
 		return err == nil
 	})
-	founder.stop()
-	founder.start()
-	founder.awaitSocket()
-	founder.createNetwork(network, "10.32.0.0/16")
-	founder.isNew(was, hosts[1])
+	first.stop()
+	first.start()
+	first.awaitSocket()
+	first.createNetwork(network, "10.32.0.0/16")
+	first.awaitNewIdentity(was, hosts[1])
 }
 
-// TestMove: a host moves to another cluster while its former one lives, as its status says: JOIN first, then a reset.
-func TestMove(t *testing.T) {
+// TestMoveToAnotherCluster moves a host to another cluster while its old cluster is still running. It follows the
+// advice of status: change JOIN, then reset.
+func TestMoveToAnotherCluster(t *testing.T) {
 	t.Parallel()
 	hosts := newHosts(t, 3, "a secret of the clusters")
 	target, moving, former := hosts[0], hosts[1], hosts[2]
@@ -126,12 +127,13 @@ func TestMove(t *testing.T) {
 	moving.cfg.Join = join
 	moving.start()
 	moving.awaitSocket()
-	moving.await("it is told to run a reset", func() bool { return has(moving.status().Problems, "isthmus reset") })
+	moving.await("it is told to run a reset", func() bool { return containsProblem(moving.status().Problems, "isthmus reset") })
 	moving.post("reset", report.ResetRequest{}, &report.Reset{})
-	moving.isNew(was, target)
+	moving.awaitNewIdentity(was, target)
 }
 
-// TestAllReset: three hosts are reset at once, of which two have an empty JOIN. They agree on one cluster.
+// TestAllReset resets three hosts at the same time, two of which have an empty JOIN. They must end up in the same
+// cluster.
 func TestAllReset(t *testing.T) {
 	t.Parallel()
 	hosts := newHosts(t, 3, "a secret of the cluster")
@@ -174,8 +176,9 @@ func TestAllReset(t *testing.T) {
 	}
 }
 
-// TestNamesake: a host is given the name of another one by mistake. All hosts say so, and neither is removed for the other.
-func TestNamesake(t *testing.T) {
+// TestDuplicateHostName gives a host the name of another host. All hosts must report this, and commands must not
+// confuse the two.
+func TestDuplicateHostName(t *testing.T) {
 	t.Parallel()
 	hosts := newHosts(t, 3, "a secret of the cluster")
 	for i, h := range hosts {
@@ -189,7 +192,7 @@ func TestNamesake(t *testing.T) {
 	hosts[2].start()
 	hosts[2].awaitSocket()
 	for _, h := range hosts {
-		h.await("two hosts of one name are a problem", func() bool { return has(h.status().Problems, "host2", "set another NODE_NAME on") })
+		h.await("two hosts of one name are a problem", func() bool { return containsProblem(h.status().Problems, "host2", "set another NODE_NAME on") })
 	}
 	_, err := runCommand(t, "--socket", hosts[0].cfg.Socket, "node", "rm", "host2")
 	if err == nil || !strings.Contains(err.Error(), string(second)) || !strings.Contains(err.Error(), string(third)) {
@@ -206,11 +209,11 @@ func TestNamesake(t *testing.T) {
 	if removed.Host != third {
 		t.Errorf("removed %+v", removed)
 	}
-	hosts[1].await("the other one goes on", func() bool { s := hosts[1].status(); return s.Ledger.Refused == "" && s.Ledger.Reachable })
-	hosts[2].await("the other one is told", func() bool { return hosts[2].status().Ledger.Refused == cluster.Forgotten })
+	hosts[1].await("the remaining host is unaffected", func() bool { s := hosts[1].status(); return s.Ledger.Refused == "" && s.Ledger.Reachable })
+	hosts[2].await("the removed host learns of its removal", func() bool { return hosts[2].status().Ledger.Refused == cluster.Forgotten })
 }
 
-func has(problems []problem.Problem, texts ...string) bool {
+func containsProblem(problems []problem.Problem, texts ...string) bool {
 	for _, p := range problems {
 		all := true
 		for _, text := range texts {
@@ -223,9 +226,9 @@ func has(problems []problem.Problem, texts ...string) bool {
 	return false
 }
 
-// TestPrepare: before this host is let in by a rebuilt registry its containers
-// are cut off, and still are from the first moment of its next start.
-func TestPrepare(t *testing.T) {
+// TestFenceBeforeRejoin checks that a host fences its containers before it joins a rebuilt cluster, and that they are
+// fenced from the very beginning of its next start.
+func TestFenceBeforeRejoin(t *testing.T) {
 	t.Parallel()
 	log := logrus.New()
 	log.SetOutput(io.Discard)
@@ -250,7 +253,7 @@ func TestPrepare(t *testing.T) {
 	ctx, stop := context.WithCancel(t.Context())
 	done := make(chan error, 1)
 	go func() { done <- n.driver.Run(ctx) }()
-	// It has nothing to let go of.
+	// A host that holds no addresses is not fenced.
 	if err := n.fencer.prepare(ctx, 1); err != nil || n.driver.Status().CutOff != "" {
 		t.Errorf("%v, cut off for %q", err, n.driver.Status().CutOff)
 	}
@@ -258,9 +261,9 @@ func TestPrepare(t *testing.T) {
 		t.Fatal(err)
 	}
 	h.kernel.Fail(-1, "dump", errors.New("out of memory"))
-	hasty, cancel := context.WithTimeout(ctx, time.Second)
+	shortCtx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
-	if err := n.fencer.prepare(hasty, 2); err == nil {
+	if err := n.fencer.prepare(shortCtx, 2); err == nil {
 		t.Error("ready although its containers may not be cut off")
 	}
 	h.kernel.Heal()
@@ -283,7 +286,7 @@ func TestPrepare(t *testing.T) {
 	}
 }
 
-// forwarder is a host that forwards IPv6, or cannot say so.
+// forwarder is a fake kernel that returns a fixed IPv6 forwarding address or an error.
 type forwarder struct {
 	kernel.Kernel
 	near netip.Addr
@@ -294,9 +297,9 @@ func (f *forwarder) ForwardingAddrs6(context.Context, string) (near, far netip.A
 	return f.near, netip.Addr{}, f.err
 }
 
-// TestIPv6IsSaidOn: a question to the kernel that fails is no reason for other hosts to
-// lead IPv6 elsewhere.
-func TestIPv6IsSaidOn(t *testing.T) {
+// TestHostInfoKeepsIPv6Address checks that a failed kernel query does not change the IPv6 next hop that other hosts
+// use.
+func TestHostInfoKeepsIPv6Address(t *testing.T) {
 	log := logrus.New()
 	log.SetOutput(io.Discard)
 	near := netip.MustParseAddr("fe80::1")

@@ -27,7 +27,7 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-// TestListen: a socket left by a killed process is replaced, a living one not.
+// TestListen checks that a stale socket left by a killed process is replaced, and that an active socket is not.
 func TestListen(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "plugins", "isthmus.sock")
 	l, err := listen(path)
@@ -38,7 +38,7 @@ func TestListen(t *testing.T) {
 		t.Errorf("mode %v, %v; want 0600", info.Mode(), err)
 	}
 	if _, err := listen(path); err == nil || !strings.Contains(err.Error(), "another isthmus") {
-		t.Errorf("a second one on a living socket: %v", err)
+		t.Errorf("a second one on an active socket: %v", err)
 	}
 	l.(*net.UnixListener).SetUnlinkOnClose(false)
 	l.Close()
@@ -74,8 +74,8 @@ func TestServeStops(t *testing.T) {
 	}
 }
 
-// TestCommandsWithoutInstance: status says what is waited for, and no command
-// takes that for well.
+// TestCommandsWithoutInstance checks that status explains why there is no instance, and that no command reports
+// success.
 func TestCommandsWithoutInstance(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "isthmus.sock")
 	l, err := listen(path)
@@ -124,8 +124,8 @@ func testServer(t *testing.T, bound time.Duration, extra ...route) *httptest.Ser
 	return h
 }
 
-// ask posts as the engine does, and returns status and body.
-func ask(t *testing.T, h *httptest.Server, method, body string) (int, string) {
+// postCall posts a call as the engine does, and returns the status code and the body.
+func postCall(t *testing.T, h *httptest.Server, method, body string) (int, string) {
 	t.Helper()
 	resp, err := http.Post(h.URL+"/"+method, "application/vnd.docker.plugins.v1.2+json", strings.NewReader(body))
 	if err != nil {
@@ -142,7 +142,7 @@ func ask(t *testing.T, h *httptest.Server, method, body string) (int, string) {
 	return resp.StatusCode, strings.TrimSpace(string(b))
 }
 
-// wantError checks for a status and an error under both of its names.
+// wantError checks the status code, and that both Err and Error contain the message.
 func wantError(t *testing.T, code int, body string, wantCode int, want string) {
 	t.Helper()
 	var e struct{ Err, Error string }
@@ -154,8 +154,8 @@ func wantError(t *testing.T, code int, body string, wantCode int, want string) {
 	}
 }
 
-// TestStaticCalls: what the engine asks when it meets a driver is answered at
-// once, whatever state the instance is in.
+// TestStaticCalls checks that the calls by which the engine discovers a driver succeed immediately, even without an
+// instance.
 func TestStaticCalls(t *testing.T) {
 	h := testServer(t, time.Second)
 	for _, tt := range []struct{ method, body, want string }{
@@ -165,14 +165,14 @@ func TestStaticCalls(t *testing.T) {
 		{"IpamDriver.GetCapabilities", "", `{"RequiresMACAddress":false,"RequiresRequestReplay":false}`},
 		{"IpamDriver.GetDefaultAddressSpaces", "", `{"LocalDefaultAddressSpace":"isthmus","GlobalDefaultAddressSpace":"isthmus"}`},
 	} {
-		if code, body := ask(t, h, tt.method, tt.body); code != 200 || body != tt.want {
+		if code, body := postCall(t, h, tt.method, tt.body); code != 200 || body != tt.want {
 			t.Errorf("%s: %d %s, want %s", tt.method, code, body, tt.want)
 		}
 	}
 }
 
-// TestAllCalls: each call of engines 20.10 to 29 has a route; none acts on an
-// empty body, or on one that is no JSON.
+// TestAllCalls checks that every call of engines 20.10 to 29 has a route, and that each rejects an empty body and
+// invalid JSON.
 func TestAllCalls(t *testing.T) {
 	h := testServer(t, time.Second)
 	calls := strings.Fields(`
@@ -182,9 +182,9 @@ func TestAllCalls(t *testing.T) {
 		NetworkDriver.DiscoverNew NetworkDriver.DiscoverDelete
 		IpamDriver.RequestPool IpamDriver.ReleasePool IpamDriver.RequestAddress IpamDriver.ReleaseAddress`)
 	for _, method := range calls {
-		code, body := ask(t, h, method, "")
+		code, body := postCall(t, h, method, "")
 		wantError(t, code, body, http.StatusBadRequest, "empty body")
-		code, body = ask(t, h, method, "not json")
+		code, body = postCall(t, h, method, "not json")
 		wantError(t, code, body, http.StatusBadRequest, "decode request")
 	}
 	if want := len(calls) + 3; len(routes) != want {
@@ -195,25 +195,25 @@ func TestAllCalls(t *testing.T) {
 func TestUnknownCall(t *testing.T) {
 	h := testServer(t, time.Second)
 	for _, method := range []string{"NetworkDriver.Teleport", "VolumeDriver.Create", "NetworkDriver.Join/x", ""} {
-		code, body := ask(t, h, method, "{}")
+		code, body := postCall(t, h, method, "{}")
 		wantError(t, code, body, http.StatusNotFound, "isthmus does not have it")
 	}
 }
 
 func TestOversizedCall(t *testing.T) {
 	h := testServer(t, time.Second)
-	code, body := ask(t, h, "NetworkDriver.Join", `"`+strings.Repeat("x", maxBody)+`"`)
+	code, body := postCall(t, h, "NetworkDriver.Join", `"`+strings.Repeat("x", maxBody)+`"`)
 	wantError(t, code, body, http.StatusBadRequest, "more than")
 }
 
-// TestNotReady: a call waits for an instance, and then says what the instance waits for.
+// TestNotReady checks that a call waits for an instance, and then fails with the reason why there is none.
 func TestNotReady(t *testing.T) {
 	h := testServer(t, 500*time.Millisecond)
-	code, body := ask(t, h, "NetworkDriver.Join", `{"NetworkID":"n","EndpointID":"e","SandboxKey":"/var/run/docker/netns/1"}`)
+	code, body := postCall(t, h, "NetworkDriver.Join", `{"NetworkID":"n","EndpointID":"e","SandboxKey":"/var/run/docker/netns/1"}`)
 	wantError(t, code, body, http.StatusInternalServerError, "isthmus is not ready: isthmus is starting")
 }
 
-func TestCallsGoWrong(t *testing.T) {
+func TestCallFailures(t *testing.T) {
 	released := make(chan struct{})
 	t.Cleanup(func() { close(released) })
 	do := func(fn func(ctx context.Context) (any, error)) callHandler {
@@ -232,7 +232,7 @@ func TestCallsGoWrong(t *testing.T) {
 		{"Test.Refuses", "subnet in use"},
 	} {
 		start := time.Now()
-		code, body := ask(t, h, tt.method, "{}")
+		code, body := postCall(t, h, tt.method, "{}")
 		wantError(t, code, body, http.StatusInternalServerError, tt.want)
 		if took := time.Since(start); took > 5*time.Second {
 			t.Errorf("%s took %s", tt.method, took)
@@ -259,7 +259,8 @@ func TestGateWakesCalls(t *testing.T) {
 	}
 }
 
-// TestEngineWithAnotherSocket: the plugin starts again for a socket that its engine left, and for no other.
+// TestEngineWithAnotherSocket checks that the plugin exits only if a Docker socket that used to work has been abandoned
+// by its engine.
 func TestEngineWithAnotherSocket(t *testing.T) {
 	socket := filepath.Join(t.TempDir(), "docker.sock")
 	l, err := net.ListenUnix("unix", &net.UnixAddr{Name: socket, Net: "unix"})
@@ -267,7 +268,7 @@ func TestEngineWithAnotherSocket(t *testing.T) {
 		t.Fatal(err)
 	}
 	l.SetUnlinkOnClose(false)
-	for _, served := range []bool{true, false} { // since the plugin started
+	for _, served := range []bool{true, false} { // whether the socket has worked since the plugin started
 		synctest.Test(t, func(t *testing.T) {
 			s := newServer(config.Config{DockerSocket: socket}, nil, quiet())
 			ctx, cancel := context.WithCancel(t.Context())
@@ -286,12 +287,12 @@ func TestEngineWithAnotherSocket(t *testing.T) {
 	}
 }
 
-func TestRemovedNetworks(t *testing.T) {
+func TestNetworkSweeper(t *testing.T) {
 	type step struct {
 		name   string
-		listed []string // nil: the engine does not answer
+		listed []string // nil if the engine does not respond
 		known  []string
-		want   []string // forgotten
+		want   []string // the networks that are removed
 	}
 	steps := []step{
 		{"all there", []string{"a", "b", "x"}, []string{"a", "b"}, nil},
@@ -333,8 +334,8 @@ func TestRemovedNetworks(t *testing.T) {
 	}
 }
 
-// TestRemovedNetworksAgain: what could not be forgotten is not taken for new.
-func TestRemovedNetworksAgain(t *testing.T) {
+// TestNetworkSweeperRetries checks that a failed removal is retried in the very next sweep.
+func TestNetworkSweeperRetries(t *testing.T) {
 	tries := 0
 	s := networkSweeper{
 		list:   func(context.Context) ([]engine.Network, error) { return nil, nil },

@@ -68,8 +68,9 @@ func TestWipe(t *testing.T) {
 	}
 }
 
-// TestMachineOf: another machine is the host that it adopted, with any network card, and a copy of it on a third one is not.
-func TestMachineOf(t *testing.T) {
+// TestEffectiveMachine checks that the adopting machine keeps the adopted identity even with a new network card, and
+// that a copy of the state on a third machine does not.
+func TestEffectiveMachine(t *testing.T) {
 	was := cluster.Machine{ID: "a", UUID: "1", MAC: "02:00:00:00:00:01"}
 	for _, c := range []struct {
 		what       string
@@ -99,7 +100,7 @@ func TestMachineOf(t *testing.T) {
 	}
 }
 
-func TestKeepKey(t *testing.T) {
+func TestLoadKey(t *testing.T) {
 	dir := t.TempDir()
 	for _, step := range []struct {
 		what  string
@@ -134,11 +135,12 @@ func TestKeepKey(t *testing.T) {
 	}
 }
 
-// TestKeyOfFirstReleases: a host that ran with the quotes of the key file goes on with them, as the others of its cluster.
-func TestKeyOfFirstReleases(t *testing.T) {
+// TestLegacyKey checks that a host that ran with quotes as part of its key keeps that key, like the other hosts in its
+// cluster.
+func TestLegacyKey(t *testing.T) {
 	const bare, quoted = "a secret of the cluster", `"a secret of the cluster"`
 	for name, c := range map[string]struct {
-		file map[string]string // in its state
+		file map[string]string // files in the state directory
 		want string
 	}{
 		"new host":           {nil, bare},
@@ -153,7 +155,7 @@ func TestKeyOfFirstReleases(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		for range 2 { // and after a restart
+		for range 2 { // the second round simulates a restart
 			key, _, err := loadKey(config.Config{State: dir, Secret: config.Secret(bare), LegacySecret: config.Secret(quoted)})
 			if err != nil || string(key) != c.want {
 				t.Errorf("%s: %q, %v; want %q", name, string(key), err, c.want)
@@ -162,7 +164,8 @@ func TestKeyOfFirstReleases(t *testing.T) {
 	}
 }
 
-// TestKeyOutlivesUpgrade: a host that was started without its key uses the one that it had, and says so; a reset forgets it.
+// TestKeyOutlivesUpgrade checks that a host started without a key uses its stored copy and reports this, and that a
+// reset deletes the copy.
 func TestKeyOutlivesUpgrade(t *testing.T) {
 	t.Parallel()
 	h := newHosts(t, 1, "a secret of the cluster")[0]
@@ -181,11 +184,11 @@ func TestKeyOutlivesUpgrade(t *testing.T) {
 	}
 	h.await("is a new host without a key", func() bool {
 		s := h.status()
-		return s.Ready && s.Host != old && !s.HasKey && len(s.Problems) == 0 // at first it says that it is starting
+		return s.Ready && s.Host != old && !s.HasKey && len(s.Problems) == 0 // at first, status reports that it is starting
 	})
 }
 
-// restartWith starts a host with the secrets that some settings lead to now.
+// restartWith restarts the host with the secrets that the given settings currently yield.
 func (h *host) restartWith(s config.Settings) {
 	h.t.Helper()
 	h.stop()
@@ -202,8 +205,9 @@ func (h *host) restartWith(s config.Settings) {
 	})
 }
 
-// mends waits for a problem, types its command with some input, and waits until the host is ready and without it.
-func (h *host) mends(code problem.Code, ready bool, input string) {
+// runRemedy waits for a problem, runs the command of its remedy with the given input, and waits until the host is ready
+// and the problem is resolved.
+func (h *host) runRemedy(code problem.Code, ready bool, input string) {
 	h.t.Helper()
 	var p problem.Problem
 	h.await("has "+string(code), func() (found bool) {
@@ -223,8 +227,9 @@ func (h *host) mends(code problem.Code, ready bool, input string) {
 	})
 }
 
-// TestKeyFileGone: a host goes on with its copy, and waits for the file if it has none.
-func TestKeyFileGone(t *testing.T) {
+// TestKeyFileMissing checks that a host uses its stored copy if the key file is missing, and waits for the file if it
+// has no copy.
+func TestKeyFileMissing(t *testing.T) {
 	t.Parallel()
 	const key = "a secret of the cluster"
 	h, file := newHosts(t, 1, "")[0], filepath.Join(t.TempDir(), "the key")
@@ -234,15 +239,15 @@ func TestKeyFileGone(t *testing.T) {
 		return found
 	})
 	if disk.Exists(filepath.Join(h.cfg.State, identityFile)) {
-		t.Error("it began to be a host without its key")
+		t.Error("the host created an identity although its key is missing")
 	}
-	h.mends(problem.KeyGone, false, key+"\n")
+	h.runRemedy(problem.KeyGone, false, key+"\n")
 
 	if err := os.Remove(file); err != nil {
 		t.Fatal(err)
 	}
 	h.restartWith(config.Settings{KeyFile: file})
-	h.mends(problem.FileGone, true, "")
+	h.runRemedy(problem.FileGone, true, "")
 	if b, err := os.ReadFile(file); string(b) != key || !h.status().HasKey {
 		t.Errorf("the file has %q, %v; encrypted: %t", b, err, h.status().HasKey)
 	}
@@ -250,15 +255,16 @@ func TestKeyFileGone(t *testing.T) {
 	if err := os.Chmod(file, 0o644); err != nil {
 		t.Fatal(err)
 	}
-	h.mends(problem.KeyReadable, true, "")
+	h.runRemedy(problem.KeyReadable, true, "")
 }
 
-// TestPasswordFileGone: so it does with the password of routers, and forgets one that is no longer given.
-func TestPasswordFileGone(t *testing.T) {
+// TestPasswordFileMissing checks the same for the BGP password file, and that the copy is deleted when no password is
+// configured any more.
+func TestPasswordFileMissing(t *testing.T) {
 	h, file := newHosts(t, 1, "")[0], filepath.Join(t.TempDir(), "bgp")
 	s := config.Settings{BGPPasswordFile: file, BGPAS: "65001", BGPPeers: fmt.Sprintf("127.0.1.9 as=65000 port=%d", freePort(t))}
 	h.restartWith(s)
-	h.mends(problem.PasswordGone, false, "correct-horse\n")
+	h.runRemedy(problem.PasswordGone, false, "correct-horse\n")
 
 	if err := os.Remove(file); err != nil {
 		t.Fatal(err)
@@ -267,7 +273,7 @@ func TestPasswordFileGone(t *testing.T) {
 	if got := h.cfg.BGP.Peers[0].Password; got != "correct-horse" {
 		t.Errorf("the password is %q", string(got))
 	}
-	h.mends(problem.FileGone, true, "")
+	h.runRemedy(problem.FileGone, true, "")
 
 	h.restartWith(config.Settings{})
 	h.awaitUp()
@@ -302,12 +308,13 @@ func (h *host) key() string {
 	return k.Key
 }
 
-// TestRotate: a cluster gets a new key while it works. A host that was away returns by the one before, and nobody else does.
+// TestRotate rotates the key of a running cluster. A member that was offline can rejoin with the previous key, but a
+// new host cannot join with it.
 func TestRotate(t *testing.T) {
 	t.Parallel()
 	const secret = "a secret of the cluster"
 	hosts := newHosts(t, 4, secret)
-	members, stranger := hosts[:3], hosts[3]
+	members, newHost := hosts[:3], hosts[3]
 	for i, h := range members {
 		h.start()
 		h.awaitUp()
@@ -317,14 +324,14 @@ func TestRotate(t *testing.T) {
 		h.awaitAlive(3)
 	}
 	members[2].stop()
-	members[0].await("host3 is missed", func() bool {
+	members[0].await("host3 is reported as failed", func() bool {
 		return slices.ContainsFunc(members[0].status().Members, func(m cluster.Member) bool { return m.Info.Name == "host3" && m.State == "failed" })
 	})
 
 	if out, err := runCommand(t, "--socket", members[0].cfg.Socket, "key", "rotate", "--keep", "10s"); err == nil || !strings.Contains(err.Error()+out, "too short") {
 		t.Errorf("hosts have no time to change over: %v: %s", err, out)
 	}
-	for range 2 { // the second time both keys before count
+	for range 2 { // after the second rotation, both previous keys are valid
 		before := members[0].key()
 		out, err := runCommand(t, "--socket", members[0].cfg.Socket, "key", "rotate")
 		if err != nil || !strings.Contains(out, "host3") {
@@ -342,27 +349,27 @@ func TestRotate(t *testing.T) {
 
 	members[2].start()
 	members[2].awaitSocket()
-	members[2].await("the host that was away has the new key", func() bool {
+	members[2].await("the host that was offline has the new key", func() bool {
 		s := members[2].status()
 		return s.Ready && members[2].key() == members[0].key()
 	})
 	for _, h := range members {
 		h.awaitAlive(3)
 	}
-	stranger.start()
-	stranger.awaitSocket()
-	stranger.await("a new host learns that it has an old key", func() bool {
-		return slices.ContainsFunc(stranger.status().Problems, func(p problem.Problem) bool { return strings.Contains(p.Cause, "key") })
+	newHost.start()
+	newHost.awaitSocket()
+	newHost.await("a new host learns that it has an old key", func() bool {
+		return slices.ContainsFunc(newHost.status().Problems, func(p problem.Problem) bool { return strings.Contains(p.Cause, "key") })
 	})
 	members[0].stop()
-	members[0].start() // its settings still have the old one
+	members[0].start() // its settings still contain the original key
 	members[0].awaitUp()
 	if members[0].key() != members[1].key() {
 		t.Error("a restart takes the new key away")
 	}
 }
 
-// A host that restarts right after a rotation still makes new keys for encrypted networks.
+// TestRotateAndRestart checks that a host that restarts right after a rotation still renews its WireGuard keys.
 func TestRotateAndRestart(t *testing.T) {
 	t.Parallel()
 	h := newHosts(t, 1, "a secret of the cluster")[0]
@@ -377,7 +384,7 @@ func TestRotateAndRestart(t *testing.T) {
 	h.await("it has new keys", func() bool { return h.kernel.Renewals() > 0 })
 }
 
-// TestRotatedKey: which key a host has.
+// TestRotatedKey checks the expiry and ordering of rotated keys, and which key a host uses for each configured key.
 func TestRotatedKey(t *testing.T) {
 	now, dir := time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC), t.TempDir()
 	first := clusterKey{Key: "the first key of all"}
@@ -391,7 +398,7 @@ func TestRotatedKey(t *testing.T) {
 	}
 	late, err := third.next(time.Hour, now.Add(80*time.Minute))
 	if err != nil || len(late.Former) != 2 || late.Former[1].Key != second.Key {
-		t.Fatalf("keys that count no more are kept: %+v, %v", late, err)
+		t.Fatalf("expired keys are kept: %+v, %v", late, err)
 	}
 	if !first.version().before(second.version()) || second.version().before(first.version()) || third.version().before(third.version()) {
 		t.Error("their order is wrong")
@@ -406,7 +413,8 @@ func TestRotatedKey(t *testing.T) {
 	}
 }
 
-// Hosts of all releases derive the same from the cluster's key, and nothing from none.
+// TestKeyForWireGuard pins the derivation of the WireGuard secret, which must be the same in all releases. An empty key
+// yields the zero secret.
 func TestKeyForWireGuard(t *testing.T) {
 	for key, want := range map[string]string{"secret": "FMAgaD9C+fjwPQAMQFFulDu57UczWmDN2+RiENkpIgg=", "": cluster.WireGuardKey{}.String()} {
 		if got, err := (clusterKey{Key: key}).wireGuard(); err != nil || got.String() != want {

@@ -21,7 +21,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// scrape gets the metrics as Prometheus does. Without them it returns "".
+// scrape fetches the metrics as Prometheus does. It returns "" if the server is unreachable.
 func scrape(t *testing.T, client *http.Client, url string) string {
 	t.Helper()
 	resp, err := client.Get(url)
@@ -36,8 +36,9 @@ func scrape(t *testing.T, client *http.Client, url string) string {
 	return string(b)
 }
 
-// TestMetrics: a running host tells the same on its socket and at the address of METRICS, and goes on there without an instance.
-// A port that another program has is a problem for status, until it is free, and none for Docker.
+// TestMetrics checks that the plugin socket and the METRICS address serve the same metrics, and that the latter works
+// without an instance. If another program holds the port, status reports a problem until the port is free, and Docker
+// is unaffected.
 func TestMetrics(t *testing.T) {
 	t.Parallel()
 	h := newHosts(t, 1, "a secret of the cluster")[0]
@@ -93,7 +94,7 @@ func TestMetrics(t *testing.T) {
 	})
 }
 
-// TestWebLimits: the server only reads, and refuses quickly what would be too much.
+// TestWebLimits checks that the server allows only GET and HEAD, and immediately rejects requests beyond its limit.
 func TestWebLimits(t *testing.T) {
 	w := newWeb(netip.AddrPort{}, "host1", quiet())
 	begun, end := make(chan struct{}), make(chan struct{})
@@ -119,7 +120,7 @@ func TestWebLimits(t *testing.T) {
 	close(end)
 }
 
-// TestWebAddress: an address that the host lacks is no port that another program has.
+// TestWebAddress checks that a listen address that the host does not have is not reported as a port conflict.
 func TestWebAddress(t *testing.T) {
 	w := newWeb(netip.MustParseAddrPort("192.0.2.7:7951"), "host1", quiet())
 	w.setFailure(&net.OpError{Op: "listen", Err: os.NewSyscallError("bind", syscall.EADDRNOTAVAIL)})
@@ -128,7 +129,8 @@ func TestWebAddress(t *testing.T) {
 	}
 }
 
-// TestWebConnections: connections that are only held open keep nobody out, and no more of them stay than the limit.
+// TestWebConnections checks that idle connections cannot lock out other clients, and that the connection limit is
+// enforced.
 func TestWebConnections(t *testing.T) {
 	free, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -144,7 +146,7 @@ func TestWebConnections(t *testing.T) {
 	defer func() { end(); <-ended }()
 
 	ask := func(c net.Conn) error {
-		_ = c.SetDeadline(time.Now().Add(4 * time.Second)) // before the server gives up on a silent one
+		_ = c.SetDeadline(time.Now().Add(4 * time.Second)) // shorter than the server's own timeout for idle clients
 		fmt.Fprint(c, "GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
 		_, err := http.ReadResponse(bufio.NewReader(c), nil)
 		return err
@@ -154,12 +156,12 @@ func TestWebConnections(t *testing.T) {
 		c, err := net.Dial("tcp", at.String())
 		if err != nil && len(held) == 0 && time.Since(begun) < 10*time.Second {
 			time.Sleep(10 * time.Millisecond)
-			continue // it does not listen yet
+			continue // the server is not listening yet
 		} else if err != nil {
 			t.Fatal(err)
 		}
 		defer c.Close()
-		if held = append(held, c); len(held)%2 == 0 { // the others never say anything
+		if held = append(held, c); len(held)%2 == 0 { // every other connection never sends a request
 			if err := ask(c); err != nil {
 				t.Fatalf("beside %d idle connections: %v", len(held)-1, err)
 			}
@@ -176,20 +178,21 @@ func TestWebConnections(t *testing.T) {
 	}
 }
 
-// TestWebNames: no browser gets anything by a name that a stranger's DNS may have led here, and Prometheus gets metrics by each name.
-func TestWebNames(t *testing.T) {
+// TestWebRejectsDNSRebinding checks that browsers are rejected if the Host header could be an attacker's name, while
+// Prometheus can scrape under any name.
+func TestWebRejectsDNSRebinding(t *testing.T) {
 	w := newWeb(netip.AddrPort{}, "Host1", quiet())
 	w.mux.HandleFunc("/", func(http.ResponseWriter, *http.Request) {})
 	clients := map[string]http.Header{
 		"browser":    {"User-Agent": {"Mozilla/5.0"}, "Accept-Language": {"en"}},
-		"script":     {"User-Agent": {"Prometheus/3.5.0"}, "X-Prometheus-Scrape-Timeout-Seconds": {"10"}, "Accept-Language": {""}}, // of a web page
+		"script":     {"User-Agent": {"Prometheus/3.5.0"}, "X-Prometheus-Scrape-Timeout-Seconds": {"10"}, "Accept-Language": {""}}, // a script on a web page
 		"prometheus": {"User-Agent": {"Prometheus/3.5.0"}, "X-Prometheus-Scrape-Timeout-Seconds": {"10"}},
 		"curl":       {"User-Agent": {"curl/8.14.1"}},
 	}
 	const all = "browser script prometheus curl"
 	for _, c := range []struct {
 		at, names     string
-		page, metrics string // who gets them
+		page, metrics string // the clients that are allowed
 	}{
 		{"127.0.0.1", "localhost localhost:7951 LOCALHOST. isthmus.localhost 127.0.0.1:7951 [::1]:7951 [::1]", all, all},
 		{"127.0.1.1", "host1:7951 host1.example.com:7951", "", "prometheus curl"},

@@ -15,14 +15,14 @@ import (
 
 var start = time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
 
-// keyOf and addressOf are of the n-th host.
+// keyOf and addressOf return the public key and the address of host n.
 func keyOf(n int) cluster.WireGuardKey { return cluster.WireGuardKey{1, byte(n), byte(n >> 8)} }
 
 func addressOf(n int) netip.AddrPort {
 	return netip.AddrPortFrom(netip.AddrFrom4([4]byte{192, 0, 2, byte(n)}), uint16(1000+n))
 }
 
-// message makes one of WireGuard; only a handshake says for which host it is.
+// message builds a WireGuard message. Only handshake messages identify the receiver.
 func message(k kind, index uint32, receiver int) []byte {
 	b := make([]byte, map[kind]int{initiation: 148, response: 92, cookieReply: 64, data: 96, 5: 96}[k])
 	binary.LittleEndian.PutUint32(b, uint32(k))
@@ -35,7 +35,7 @@ func message(k kind, index uint32, receiver int) []byte {
 	return b
 }
 
-// tableOf has the hosts 1 to n.
+// tableOf returns a table in which hosts 1 to n are registered.
 func tableOf(t testing.TB, n int) *Table {
 	t.Helper()
 	table := NewTable()
@@ -59,7 +59,7 @@ func wantTo(t *testing.T, what string, got []netip.AddrPort, hosts ...int) {
 	}
 }
 
-// TestForward follows a session of the hosts 1 and 2, among others.
+// TestForward follows a session between hosts 1 and 2 while other hosts are also registered.
 func TestForward(t *testing.T) {
 	table := tableOf(t, 4)
 	for _, c := range []struct {
@@ -93,7 +93,7 @@ func TestForward(t *testing.T) {
 	}
 }
 
-// TestRegister: a host is where its newest registration came from.
+// TestRegister checks that a host's address is the source of its latest registration.
 func TestRegister(t *testing.T) {
 	table := tableOf(t, 2)
 	table.Forward(message(initiation, 11, 2), addressOf(1), start)
@@ -101,7 +101,7 @@ func TestRegister(t *testing.T) {
 		what        string
 		host        int
 		count       uint64
-		at          int // the address of that host
+		at          int // register from the address of this host number
 		ok          bool
 		known, gone int
 	}{
@@ -123,8 +123,9 @@ func TestRegister(t *testing.T) {
 	wantTo(t, "an initiation for the host that came to the address", table.Forward(message(initiation, 12, 4), addressOf(2), start), 3)
 }
 
-// TestForget: what is not renewed ends, and a host that comes again has its sessions.
-func TestForget(t *testing.T) {
+// TestExpiry checks that hosts and sessions expire unless they are renewed, and that a host that registers again keeps
+// its sessions.
+func TestExpiry(t *testing.T) {
 	table := tableOf(t, 3)
 	table.Forward(message(initiation, 11, 2), addressOf(1), start)
 	now := start
@@ -153,7 +154,8 @@ func TestForget(t *testing.T) {
 	wantTo(t, "data of a host that is gone", back())
 }
 
-// TestRestart: a new table knows no session, and each host that one may be of gets its packets, unless these are many.
+// TestRestart checks that a new table floods packets of unknown sessions to all possible recipients, unless there are
+// too many.
 func TestRestart(t *testing.T) {
 	for others, want := range map[int][]int{0: nil, 1: {2}, 8: {2, 3, 4, 5, 6, 7, 8, 9}, 9: nil} {
 		table := tableOf(t, 1+others)
@@ -164,7 +166,8 @@ func TestRestart(t *testing.T) {
 	wantTo(t, "data", table.Forward(message(data, 22, 0), addressOf(1), start), 2)
 }
 
-// TestFull: neither hosts nor sessions grow without end, and those that are known go on.
+// TestFull checks that the numbers of hosts and sessions are bounded, and that existing entries keep working when the
+// table is full.
 func TestFull(t *testing.T) {
 	table := tableOf(t, maxHosts)
 	if table.Register(Registration{Key: keyOf(maxHosts + 1), Count: 1}, addressOf(maxHosts+1), start) {
@@ -198,7 +201,7 @@ func FuzzForward(f *testing.F) {
 	})
 }
 
-// BenchmarkForward has as many hosts and sessions as there can be.
+// BenchmarkForward uses a table with the maximum number of hosts and sessions.
 func BenchmarkForward(b *testing.B) {
 	table := tableOf(b, maxHosts)
 	for i := range uint32(maxSessions) {

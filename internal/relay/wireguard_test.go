@@ -20,16 +20,16 @@ import (
 
 var secret = []byte("secret")
 
-// between is the host between the others, which they have as each other's endpoint.
-type between struct {
+// relayHost is the relay, which the other hosts use as the WireGuard endpoint for each other.
+type relayHost struct {
 	socket     *net.UDPConn
 	table      atomic.Pointer[Table]
 	registered chan bool
-	handshakes atomic.Int32 // that hosts began
+	handshakes atomic.Int32 // number of handshakes that hosts have initiated
 }
 
-func startBetween(t *testing.T) *between {
-	b := &between{socket: listen(t), registered: make(chan bool, 1)}
+func startRelay(t *testing.T) *relayHost {
+	b := &relayHost{socket: listen(t), registered: make(chan bool, 1)}
 	b.table.Store(NewTable())
 	ended := make(chan struct{})
 	go func() {
@@ -43,7 +43,7 @@ func startBetween(t *testing.T) *between {
 	return b
 }
 
-func (b *between) run() {
+func (b *relayHost) run() {
 	buf := make([]byte, 2000)
 	for {
 		n, from, err := b.socket.ReadFromUDPAddrPort(buf)
@@ -75,19 +75,20 @@ func listen(t *testing.T) *net.UDPConn {
 	return c
 }
 
-// behind is a host behind a router: a WireGuard device, and its bind, which has another port each time that it is opened.
-type behind struct {
-	conn.Bind // for what needs no socket
+// natHost simulates a host behind NAT. It has a WireGuard device and acts as the device's bind, which gets a new port
+// each time it is opened.
+type natHost struct {
+	conn.Bind // provides the methods that need no socket
 	t         *testing.T
 	socket    atomic.Pointer[net.UDPConn]
 	device    *device.Device
 	tun       *tuntest.ChannelTUN
 	private   *ecdh.PrivateKey
-	addr      netip.Addr // inside
+	addr      netip.Addr // address inside the tunnel
 	count     uint64
 }
 
-func (h *behind) Open(uint16) ([]conn.ReceiveFunc, uint16, error) {
+func (h *natHost) Open(uint16) ([]conn.ReceiveFunc, uint16, error) {
 	socket := listen(h.t)
 	h.socket.Store(socket)
 	receive := func(packets [][]byte, sizes []int, from []conn.Endpoint) (int, error) {
@@ -101,14 +102,14 @@ func (h *behind) Open(uint16) ([]conn.ReceiveFunc, uint16, error) {
 	return []conn.ReceiveFunc{receive}, h.port().Port(), nil
 }
 
-func (h *behind) Close() error {
+func (h *natHost) Close() error {
 	if socket := h.socket.Load(); socket != nil {
-		socket.Close() // again, if need be
+		socket.Close() // may already be closed
 	}
 	return nil
 }
 
-func (h *behind) Send(packets [][]byte, to conn.Endpoint) error {
+func (h *natHost) Send(packets [][]byte, to conn.Endpoint) error {
 	for _, b := range packets {
 		if _, err := h.socket.Load().WriteToUDPAddrPort(b, to.(*conn.StdNetEndpoint).AddrPort); err != nil {
 			return err
@@ -117,16 +118,16 @@ func (h *behind) Send(packets [][]byte, to conn.Endpoint) error {
 	return nil
 }
 
-func (h *behind) BatchSize() int { return 1 }
+func (h *natHost) BatchSize() int { return 1 }
 
-func (h *behind) port() netip.AddrPort { return h.socket.Load().LocalAddr().(*net.UDPAddr).AddrPort() }
+func (h *natHost) port() netip.AddrPort { return h.socket.Load().LocalAddr().(*net.UDPAddr).AddrPort() }
 
-func startBehind(t *testing.T, addr string) *behind {
+func startNATHost(t *testing.T, addr string) *natHost {
 	private, err := ecdh.X25519().GenerateKey(rand.Reader)
 	if err != nil {
 		t.Fatal(err)
 	}
-	h := &behind{Bind: conn.NewStdNetBind(), t: t, tun: tuntest.NewChannelTUN(), private: private, addr: netip.MustParseAddr(addr)}
+	h := &natHost{Bind: conn.NewStdNetBind(), t: t, tun: tuntest.NewChannelTUN(), private: private, addr: netip.MustParseAddr(addr)}
 	h.device = device.NewDevice(h.tun.TUN(), h, device.NewLogger(device.LogLevelSilent, ""))
 	t.Cleanup(h.device.Close)
 	h.set("private_key=%x\n", private.Bytes())
@@ -136,19 +137,19 @@ func startBehind(t *testing.T, addr string) *behind {
 	return h
 }
 
-func (h *behind) set(format string, args ...any) {
+func (h *natHost) set(format string, args ...any) {
 	h.t.Helper()
 	if err := h.device.IpcSet(fmt.Sprintf(format, args...)); err != nil {
 		h.t.Fatal(err)
 	}
 }
 
-func (h *behind) meet(other *behind, by *between) {
+func (h *natHost) addPeer(other *natHost, by *relayHost) {
 	h.set("public_key=%x\nendpoint=%s\nallowed_ip=%s/32\n",
 		other.private.PublicKey().Bytes(), by.socket.LocalAddr(), other.addr)
 }
 
-func (h *behind) register(by *between) {
+func (h *natHost) register(by *relayHost) {
 	h.t.Helper()
 	h.count++
 	r := Registration{Key: cluster.WireGuardKey(h.private.PublicKey().Bytes()), Count: h.count}
@@ -165,10 +166,10 @@ func (h *behind) register(by *between) {
 	}
 }
 
-// wantPackets sends a packet each way.
-func wantPackets(t *testing.T, a, b *behind) {
+// wantPackets checks that a packet gets through in each direction.
+func wantPackets(t *testing.T, a, b *natHost) {
 	t.Helper()
-	for _, way := range [][2]*behind{{a, b}, {b, a}} {
+	for _, way := range [][2]*natHost{{a, b}, {b, a}} {
 		from, to := way[0], way[1]
 		packet := tuntest.Ping(to.addr, from.addr)
 		from.tun.Outbound <- packet
@@ -183,18 +184,18 @@ func wantPackets(t *testing.T, a, b *behind) {
 	}
 }
 
-// TestWireGuard has two devices whose only way to each other is by a third host.
+// TestWireGuard connects two real WireGuard devices that can reach each other only through a relay.
 func TestWireGuard(t *testing.T) {
-	r := startBetween(t)
-	a, b, other := startBehind(t, "10.0.0.1"), startBehind(t, "10.0.0.2"), startBehind(t, "10.0.0.3")
-	for _, h := range []*behind{a, b, other} {
+	r := startRelay(t)
+	a, b, other := startNATHost(t, "10.0.0.1"), startNATHost(t, "10.0.0.2"), startNATHost(t, "10.0.0.3")
+	for _, h := range []*natHost{a, b, other} {
 		h.register(r)
 	}
-	a.meet(b, r)
-	b.meet(a, r)
+	a.addPeer(b, r)
+	b.addPeer(a, r)
 	wantPackets(t, a, b)
 
-	// What follows needs no new handshake, so that nothing is lost until one.
+	// The following steps must not require a new handshake, because packets would be lost until it completes.
 	before := r.handshakes.Load()
 	old := a.port()
 	a.set("listen_port=0\n")
@@ -205,7 +206,7 @@ func TestWireGuard(t *testing.T) {
 	wantPackets(t, a, b)
 
 	r.table.Store(NewTable())
-	for _, h := range []*behind{a, b, other} {
+	for _, h := range []*natHost{a, b, other} {
 		h.register(r)
 	}
 	wantPackets(t, a, b)

@@ -19,7 +19,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// check parses arguments and environment as the binary does, and checks them.
+// check parses the arguments and the environment as the binary does, and validates the result.
 func check(t *testing.T, args ...string) (Config, error) {
 	t.Helper()
 	var s Settings
@@ -174,8 +174,7 @@ func TestSettingsRefused(t *testing.T) {
 	})
 }
 
-// TestSecretStaysSecret: no way of printing a Config shows the key, and no
-// refusal quotes it.
+// TestSecretStaysSecret checks that the key appears neither in any printed form of a Config nor in an error message.
 func TestSecretStaysSecret(t *testing.T) {
 	const key = "correct horse battery staple"
 	c, err := check(t, "--cluster-key="+key, "--node-name=a")
@@ -196,7 +195,7 @@ func TestSecretStaysSecret(t *testing.T) {
 	}
 }
 
-// TestScope: hosts that were given it start as before, and their status says what to do instead.
+// TestScope checks that SCOPE=global is still accepted, and causes a warning in the status.
 func TestScope(t *testing.T) {
 	for scope, want := range map[string]int{"": 0, "local": 0, "global": 1} {
 		c, err := check(t, "--scope="+scope, "--node-name=a")
@@ -216,8 +215,8 @@ func TestEnvironment(t *testing.T) {
 	}
 }
 
-// TestBGPSettings: each BGP_ variable, and the file of passwords, reaches its own place.
-// Some exclude each other, so that it takes two hosts to say them all.
+// TestBGPSettings checks that each BGP_ variable and the password file end up in the right field. Some settings are
+// mutually exclusive, so it takes two cases to cover them all.
 func TestBGPSettings(t *testing.T) {
 	addr, prefix := netip.MustParseAddr, netip.MustParsePrefix
 	for name, tt := range map[string]struct {

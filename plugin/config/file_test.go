@@ -23,7 +23,7 @@ func settingsFile(t *testing.T, text string) string {
 	return path
 }
 
-// TestSettingsFile: one setting, as people write it.
+// TestSettingsFile checks the different ways in which users write the same setting.
 func TestSettingsFile(t *testing.T) {
 	for name, text := range map[string]string{
 		"plain":            "JOIN=host1,host2",
@@ -60,8 +60,9 @@ func TestSettingsFileRefused(t *testing.T) {
 	}
 }
 
-// TestSettingsFileAndMore: flags win over the file, and the key lies beside it.
-func TestSettingsFileAndMore(t *testing.T) {
+// TestSettingsFileWithFlagsAndKey checks that flags override the file, and that the key is read from the same
+// directory.
+func TestSettingsFileWithFlagsAndKey(t *testing.T) {
 	file := settingsFile(t, "GOSSIP_PORT=1\nVXLAN_PORT=2\nKEY_FILE=\ndocker.source=/run/other.sock")
 	if err := os.WriteFile(filepath.Join(filepath.Dir(file), "key"), []byte("0123456789abcdef"), 0o600); err != nil {
 		t.Fatal(err)
@@ -72,7 +73,7 @@ func TestSettingsFileAndMore(t *testing.T) {
 	}
 }
 
-// TestPackagedSettings: the file in the packages names all settings, and means their defaults.
+// TestPackagedSettings checks that the packaged settings file lists all settings with their default values.
 func TestPackagedSettings(t *testing.T) {
 	b, err := os.ReadFile("../../packaging/isthmus.conf")
 	if err != nil {
@@ -98,8 +99,8 @@ func TestPackagedSettings(t *testing.T) {
 	}
 }
 
-// saved is a text as people save it.
-func saved(t testing.TB, text string) map[string]string {
+// encodings returns text in the various encodings and line endings in which users save files.
+func encodings(t testing.TB, text string) map[string]string {
 	utf16 := func(e unicode.Endianness, mark unicode.BOMPolicy) string {
 		s, err := unicode.UTF16(e, mark).NewEncoder().String(text)
 		if err != nil {
@@ -129,27 +130,27 @@ func write(t *testing.T, text string) string {
 	return path
 }
 
-// TestSavedFiles: files say the same, however they were saved.
-func TestSavedFiles(t *testing.T) {
+// TestFileEncodings checks that files are parsed identically, regardless of their encoding.
+func TestFileEncodings(t *testing.T) {
 	const key = "kR0nZ3Jm8cV5tq1yXw7bUu2sLd4fGh6j"
 	for how, text := range map[string]string{
 		"plain": key + "\n", "in quotes": `"` + key + `"`, "in others": "'" + key + "'\n", "with spaces around": "  " + key + " \t\n",
 		"below a comment": "# Schlüssel der Hosts\n" + key + "\n", "in quotes below a comment": "# of all hosts\n\n \" " + key + " \"\n",
 	} {
-		for save, text := range saved(t, text) {
+		for save, text := range encodings(t, text) {
 			c, err := check(t, "--node-name=a", "--key-file="+write(t, text))
 			if err != nil || string(c.Secret) != key || len(c.Warnings) > 0 {
 				t.Errorf("key %s, %s: %q, %v, %v", how, save, string(c.Secret), c.Warnings, err)
 			}
 		}
 	}
-	for save, text := range saved(t, "# für alle Hosts\nexport JOIN = \"host1, host2\" # the first two\nCLUSTER_KEY='"+key+"'\nnames=off # \"here\"\n") {
+	for save, text := range encodings(t, "# für alle Hosts\nexport JOIN = \"host1, host2\" # the first two\nCLUSTER_KEY='"+key+"'\nnames=off # \"here\"\n") {
 		c, err := check(t, "--node-name=a", "--settings="+write(t, text))
 		if err != nil || strings.Join(c.Join, " ") != "host1 host2" || string(c.Secret) != key || c.Names {
 			t.Errorf("settings, %s: %+v, %v", save, c, err)
 		}
 	}
-	for save, text := range saved(t, "# für Router\n192.0.2.1 first\n192.0.2.2 second\n") {
+	for save, text := range encodings(t, "# für Router\n192.0.2.1 first\n192.0.2.2 second\n") {
 		c, err := check(t, "--node-name=a", "--bgp-as=65001", "--bgp-peers=192.0.2.1 as=65000, 192.0.2.2 as=65000", "--bgp-passwords="+write(t, text))
 		if err != nil || c.BGP.Peers[0].Password != "first" || c.BGP.Peers[1].Password != "second" {
 			t.Errorf("BGP passwords, %s: %v", save, err)
@@ -157,9 +158,9 @@ func TestSavedFiles(t *testing.T) {
 	}
 }
 
-// TestSecretOfFirstReleases: they took all but the spaces around it for the secret. What is written as the manual says is the
-// same for both, and so is all that only looks like a comment.
-func TestSecretOfFirstReleases(t *testing.T) {
+// TestLegacySecret checks compatibility with releases before 0.3.0, which stripped only the whitespace around a key.
+// Both parsers must agree on keys that are written as the manual describes, and on keys that merely look like comments.
+func TestLegacySecret(t *testing.T) {
 	for text, differs := range map[string]bool{
 		"0123456789abcdef\r\n": false, "correct horse battery staple": false, "#0123456789abcdef": false, "0123456789abcdef #x": false,
 		"two lines of 0123456789\nand more\n": false, `"fourteen bytes"`: false,
@@ -179,14 +180,15 @@ func TestSecretOfFirstReleases(t *testing.T) {
 	}
 }
 
-// FuzzSecretText: a secret that is handed on by a file is the same there, also one that the first releases found.
-func FuzzSecretText(f *testing.F) {
+// FuzzFormatSecret checks that a key survives a round trip through a key file, including keys parsed by releases before
+// 0.3.0.
+func FuzzFormatSecret(f *testing.F) {
 	for _, s := range []string{"0123456789abcdef", `"0123456789abcdef"`, "\ufeff0123456789abcdef", "# a comment\n0123456789abcdef", `""0123456789abcdef"`} {
 		f.Add(s)
 	}
 	f.Fuzz(func(t *testing.T, s string) {
 		if len(s) < minSecretLength || strings.TrimSpace(s) != s || strings.ContainsAny(s, "\x00\r") {
-			t.Skip("no secret, or none that can be handed on")
+			t.Skip("not a key that a file can contain")
 		}
 		if got := parseSecret([]byte(FormatSecret(Secret(s)) + "\n")); got != s {
 			t.Errorf("%q becomes %q", s, got)
@@ -194,7 +196,8 @@ func FuzzSecretText(f *testing.F) {
 	})
 }
 
-// TestSecretFileOfManagedPlugin: a setting names a file of the host, which may be gone.
+// TestSecretFileOfManagedPlugin checks how a managed plugin reads a host file that a setting names, including missing
+// files and symbolic links.
 func TestSecretFileOfManagedPlugin(t *testing.T) {
 	const secret = "0123456789abcdef"
 	was := hostRoot
@@ -237,7 +240,8 @@ func TestSecretFileOfManagedPlugin(t *testing.T) {
 		}
 	}
 
-	// A host that has a copy of the secret keeps running if a link leaves /etc. Any other host is told the cause.
+	// If a symbolic link leaves /etc, a host that has a copy of the secret keeps running. A host without a copy gets an
+	// error that names the cause.
 	for copied, s := range map[string]Settings{
 		KeyCopy:      {KeyFile: "/etc/secrets/file"},
 		PasswordCopy: {BGPPasswordFile: "/etc/secrets/file", BGPAS: "65001", BGPPeers: "192.0.2.1 as=65000"},
@@ -255,7 +259,7 @@ func TestSecretFileOfManagedPlugin(t *testing.T) {
 	}
 }
 
-func TestSocketIn(t *testing.T) {
+func TestResolveSocket(t *testing.T) {
 	dir := t.TempDir()
 	for path, want := range map[string]string{dir: dir + "/docker.sock", os.DevNull: os.DevNull, dir + "/later.sock": dir + "/later.sock"} {
 		if got := SocketIn(path); got != want {

@@ -12,9 +12,9 @@ import (
 	"testing"
 )
 
-// TestPromtool has the tool of Prometheus check what this package writes, the alerts, and the queries of the dashboard. It comes
-// from Debian, as all that tests with this tag need: to compile it takes minutes, and its module would bring the clients of all
-// clouds into go.mod.
+// TestPromtool validates the metrics, the alerts and the dashboard queries with promtool. Like all tools for tests with
+// this build tag, promtool is installed from Debian. Compiling it would take minutes, and its module would add the
+// clients of all cloud providers to go.mod.
 func TestPromtool(t *testing.T) {
 	for _, c := range []struct{ args, in string }{
 		{"check metrics", scrape(t, New(busy, []string{"NetworkDriver.Join"}))},
@@ -30,7 +30,8 @@ func TestPromtool(t *testing.T) {
 	}
 }
 
-// dashboardRules writes the queries of the dashboard as rules, which the tool can check, and returns the file.
+// dashboardRules writes the dashboard queries to a file as recording rules, which promtool can check, and returns the
+// path.
 func dashboardRules(t *testing.T) string {
 	t.Helper()
 	b, err := os.ReadFile("../../examples/grafana.json")
@@ -57,7 +58,7 @@ func dashboardRules(t *testing.T) string {
 		t.Fatal("the dashboard asks for nothing")
 	}
 	file := filepath.Join(t.TempDir(), "rules.yml")
-	b, _ = json.Marshal(map[string]any{"groups": []any{map[string]any{"name": "dashboard", "rules": rules}}}) // which is YAML, too
+	b, _ = json.Marshal(map[string]any{"groups": []any{map[string]any{"name": "dashboard", "rules": rules}}}) // JSON is valid YAML
 	if err := os.WriteFile(file, b, 0o600); err != nil {
 		t.Fatal(err)
 	}

@@ -27,25 +27,25 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-var update = flag.Bool("update", false, "draw docs/status.webp anew")
+var update = flag.Bool("update", false, "regenerate docs/status.webp")
 
-// browser is Chromium on one page.
+// browser is a Chromium tab that shows the page.
 type browser struct {
 	*testing.T
 	tab    context.Context
 	server *httptest.Server
 
-	mu    sync.Mutex
-	wrong []string // what it fetched from elsewhere, and what it complained about
+	mu     sync.Mutex
+	errors []string // external requests and console errors
 }
 
-// chromium starts it for the tests of one function. It resolves no names, so that nothing leaves this machine.
+// chromium starts Chromium for one test function. Name resolution is disabled, so that no request leaves this machine.
 func chromium(t *testing.T) context.Context {
 	t.Helper()
 	options := append(slices.Clone(chromedp.DefaultExecAllocatorOptions[:]), chromedp.NoSandbox, chromedp.Flag("host-resolver-rules", "MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"))
 	ctx, end := chromedp.NewExecAllocator(context.Background(), options...)
 	t.Cleanup(end)
-	ctx, end = chromedp.NewContext(ctx, chromedp.WithNewWindow(false)) // a window costs as much as the page in it
+	ctx, end = chromedp.NewContext(ctx, chromedp.WithNewWindow(false)) // opening a window costs as much as loading the page
 	t.Cleanup(end)
 	if err := chromedp.Do(ctx); err != nil {
 		t.Fatalf("start Chromium, which scripts/install page installs: %v", err)
@@ -53,7 +53,7 @@ func chromium(t *testing.T) context.Context {
 	return ctx
 }
 
-// open shows the page of a cluster in a window of some size, and waits until it has all.
+// open loads the page for a cluster in a window of the given size, and waits until the data of all hosts has arrived.
 func open(t *testing.T, in context.Context, source Source, width, height int64, colours string) *browser {
 	t.Helper()
 	b := &browser{T: t, server: httptest.NewServer(Handler(source))}
@@ -69,12 +69,12 @@ func open(t *testing.T, in context.Context, source Source, width, height int64, 
 		switch e := event.(type) {
 		case *network.EventRequestWillBeSent:
 			if u := e.Request.URL; !strings.HasPrefix(u, b.server.URL+"/") && !strings.HasPrefix(u, "data:") {
-				b.wrong = append(b.wrong, "fetched "+u)
+				b.errors = append(b.errors, "fetched "+u)
 			}
 		case *log.EventEntryAdded:
-			b.wrong = append(b.wrong, e.Entry.Text)
+			b.errors = append(b.errors, e.Entry.Text)
 		case *runtime.EventExceptionThrown:
-			b.wrong = append(b.wrong, e.ExceptionDetails.Text+" "+e.ExceptionDetails.Exception.Description)
+			b.errors = append(b.errors, e.ExceptionDetails.Text+" "+e.ExceptionDetails.Exception.Description)
 		}
 	})
 	if err != nil {
@@ -103,7 +103,7 @@ func (b *browser) do(actions ...chromedp.Action[chromedp.Void]) {
 	}
 }
 
-// eval computes something in the page.
+// eval evaluates a JavaScript expression in the page.
 func eval[T any](b *browser, expression string) T {
 	b.Helper()
 	out, err := chromedp.Run(b.tab, chromedp.Evaluate[T](expression))
@@ -113,7 +113,8 @@ func eval[T any](b *browser, expression string) T {
 	return out
 }
 
-// until waits for something to be true. The page's policy forbids what chromedp.Poll does.
+// until waits until a JavaScript expression is true. It cannot use chromedp.Poll, which the page's content security
+// policy blocks.
 func (b *browser) until(expression string) {
 	b.Helper()
 	for begun := time.Now(); !eval[bool](b, "!!("+expression+")"); time.Sleep(20 * time.Millisecond) {
@@ -123,26 +124,27 @@ func (b *browser) until(expression string) {
 	}
 }
 
-// well reports what went wrong.
-func (b *browser) well() {
+// checkNoErrors fails the test if the page made external requests or logged errors.
+func (b *browser) checkNoErrors() {
 	b.Helper()
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	for _, w := range b.wrong {
+	for _, w := range b.errors {
 		b.Error(w)
 	}
 }
 
-// TestPage looks at the page of a small and of a large cluster.
+// TestPage checks the page of a small and a large cluster in a real browser.
 func TestPage(t *testing.T) {
 	in := chromium(t)
-	for name, test := range map[string]func(*testing.T, context.Context){"looks": looks, "finds": finds, "keyboard": keyboard, "text": text, "advice": advice, "labels": labels, "removed": removed} {
+	for name, test := range map[string]func(*testing.T, context.Context){"layout": testLayout, "search": testSearch, "keyboard": testKeyboard, "escaping": testEscaping, "problems": testProblemList, "labels": testLabels, "removed": testRemovedNetwork} {
 		t.Run(name, func(t *testing.T) { test(t, in) })
 	}
 }
 
-// looks: on a phone and on a desk, nothing is wider than the window, and the first problem is there with its command.
-func looks(t *testing.T, in context.Context) {
+// testLayout checks, at phone and desktop sizes, that nothing is wider than the window and that the command of the
+// first problem is visible without scrolling.
+func testLayout(t *testing.T, in context.Context) {
 	for _, c := range []struct {
 		name          string
 		source        Source
@@ -165,7 +167,7 @@ func looks(t *testing.T, in context.Context) {
 			if bottom := eval[float64](b, `document.querySelector('.command').getBoundingClientRect().bottom`); bottom > float64(c.height) {
 				t.Errorf("the first command ends at %v: below the window", bottom)
 			}
-			b.well()
+			b.checkNoErrors()
 			if dir := os.Getenv("ISTHMUS_PICTURES"); dir != "" {
 				b.picture(dir + "/" + c.name + ".png")
 			}
@@ -184,20 +186,21 @@ func (b *browser) picture(file string) {
 	}
 }
 
-// advice: causes are counted and have numbers, a command has its host and its risk, and what comes of them is one line.
-func advice(t *testing.T, in context.Context) {
+// testProblemList checks that root causes are counted and numbered, that commands show their host and risk, and that
+// consequences are collapsed into one line.
+func testProblemList(t *testing.T, in context.Context) {
 	s := home()
-	s.problem(1, earlier(`{"code": "later", "level": "fault", "cause": "all is lost", "remedy": "only if so, run \u0060reboot\u0060", "run": "reboot", "on": "here", "harm": "ends containers"}`))
+	s.problem(1, parseProblem(`{"code": "later", "level": "fault", "cause": "all is lost", "remedy": "only if so, run \u0060reboot\u0060", "run": "reboot", "on": "here", "harm": "ends containers"}`))
 	b := open(t, in, s, 1600, 1000, "light")
 	for selector, want := range map[string][]string{
 		"#verdict":                         {"3 problems"},
 		"#problems summary code":           {"later", "route-dead", "page-port"},
 		"#problems .command p:first-child": {"Run on mini", "Run on attic-pi", "Run on mini"},
-		"#problems .warn":                 {"Risk: ends containers"},
+		"#problems .warn":                  {"Risk: ends containers"},
 		"#problems li:last-child p":        {"Side effects that need no separate fix: 1 more problem"},
 		"#hosts td:has(.mark)":             {"1 3 mini", "2 attic-pi"},
 		"#picture .badge":                  {"2", "2"},
-		"#events tr:last-child span":       nil, // its text names the host
+		"#events tr:last-child span":       nil, // the event text already names the host
 	} {
 		got := eval[[]string](b, `[...document.querySelectorAll('`+selector+`')].filter(e => e.checkVisibility()).map(e => e.textContent)`)
 		if !slices.Equal(got, want) {
@@ -211,16 +214,17 @@ func advice(t *testing.T, in context.Context) {
 			t.Errorf("%s: %q lacks %q", selector, got, want)
 		}
 	}
-	b.well()
+	b.checkNoErrors()
 }
 
-// labels: in the picture of a few hosts no label is behind another one or a host, and a release is in one piece.
-func labels(t *testing.T, in context.Context) {
+// testLabels checks that no label in the diagram of a small cluster overlaps a host or another label, and that a long
+// version does not wrap.
+func testLabels(t *testing.T, in context.Context) {
 	const release = "0.0.0+1234.g0123456789ab"
 	for _, n := range []int{4, 6, 8} {
 		s := plain([]string{"host1", "host2", "host3", "host4", "host5", "host6", "host7", "host8"}[:n]...)
 		s.hosts[1].Info.Version = release
-		s.way(1, 2, "xx")
+		s.setPath(1, 2, "xx")
 		s.cut(1, 2)
 		b := open(t, in, s, 1600, 1000, "light")
 		for _, size := range []int64{1600, 1100, 660, 360} {
@@ -232,7 +236,7 @@ func labels(t *testing.T, in context.Context) {
 				t.Errorf("%d hosts, %d wide: %q cover each other", n, size, out)
 			}
 			if got := eval[int](b, `document.querySelectorAll('#picture :is(.rtt, .badge)').length`); n == 4 && size > 640 && got != n*(n-1)/2 {
-				t.Errorf("%d hosts, %d wide: %d ways have a label", n, size, got)
+				t.Errorf("%d hosts, %d wide: %d paths have a label", n, size, got)
 			}
 			const lines = `(range => (range.selectNodeContents(document.querySelector('#hosts tbody tr:nth-child(2) td:last-child span')), range.getClientRects().length))(new Range())`
 			if got := eval[int](b, lines); size > 640 && got != 1 {
@@ -242,12 +246,13 @@ func labels(t *testing.T, in context.Context) {
 				b.picture(fmt.Sprintf("%s/%d-hosts-%d.png", dir, n, size))
 			}
 		}
-		b.well()
+		b.checkNoErrors()
 	}
 }
 
-// finds: the page finds a container that it did not list, by its name and by a link, and shows the ways of a host.
-func finds(t *testing.T, in context.Context) {
+// testSearch checks that a container beyond the first page can be found by name and through a URL, and that selecting a
+// host shows its paths.
+func testSearch(t *testing.T, in context.Context) {
 	b := open(t, in, racks(), 1600, 1000, "light")
 	b.do(chromedp.SendKeys(chromedp.CSS("#find"), "web-5999"))
 	b.until(`document.querySelector('#containers tbody').textContent.startsWith('web-5999') && overview.found === 1`)
@@ -262,11 +267,11 @@ func finds(t *testing.T, in context.Context) {
 	b.until(`document.querySelector('#containers h2').textContent === 'Containers on r03-n04' && overview.endpoints.every(e => overview.hosts[e.host].name === 'r03-n04')`)
 	b.do(chromedp.SendKeys(chromedp.CSS("#find"), "web-4999"))
 	b.until(`document.querySelector('#containers tbody').textContent.startsWith('web-4999')`)
-	b.well()
+	b.checkNoErrors()
 }
 
-// keyboard: the tab key comes to all that can be clicked.
-func keyboard(t *testing.T, in context.Context) {
+// testKeyboard checks that the Tab key reaches every interactive element.
+func testKeyboard(t *testing.T, in context.Context) {
 	b := open(t, in, home(), 1600, 1000, "light")
 	all := eval[int](b, `document.querySelectorAll('button, input, summary').values().filter(e => e.checkVisibility()).toArray().length`)
 	eval[any](b, `window.reached = new Set(); addEventListener('focusin', e => reached.add(e.target))`)
@@ -276,11 +281,11 @@ func keyboard(t *testing.T, in context.Context) {
 	if reached := eval[int](b, `reached.size`); reached != all || all < 20 {
 		t.Errorf("the tab key reaches %d of %d elements", reached, all)
 	}
-	b.well()
+	b.checkNoErrors()
 }
 
-// text: what people call things is shown as it is, and is no part of the page.
-func text(t *testing.T, in context.Context) {
+// testEscaping checks that user-chosen names are displayed as text and never interpreted as HTML.
+func testEscaping(t *testing.T, in context.Context) {
 	const evil = `<img/src=x/onerror=document.title='run'>`
 	s := home()
 	s.hosts[1].Info.Name = evil
@@ -296,10 +301,12 @@ func text(t *testing.T, in context.Context) {
 	if n := eval[int](b, `document.querySelectorAll('img').length`); n > 0 {
 		t.Errorf("names became %d elements", n)
 	}
-	b.well()
+	b.checkNoErrors()
 }
 
-// TestPicture draws the picture for the documentation: go test -tags browser ./plugin/page -run TestPicture -update
+// TestPicture regenerates the screenshot in the documentation:
+//
+//	go test -tags browser ./plugin/page -run TestPicture -update
 func TestPicture(t *testing.T) {
 	if !*update {
 		t.Skip("only with -update")
@@ -314,8 +321,8 @@ func TestPicture(t *testing.T) {
 	}
 }
 
-// removed checks that a network that no host has any more is marked, and is not counted.
-func removed(t *testing.T, in context.Context) {
+// testRemovedNetwork checks that a network that no longer exists on any host is marked as removed and is not counted.
+func testRemovedNetwork(t *testing.T, in context.Context) {
 	s := plain("one", "two")
 	before := len(s.registry.Networks)
 	s.network("old", "10.50.0.0/24", "vxlan", nil)
@@ -326,5 +333,5 @@ func removed(t *testing.T, in context.Context) {
 	if got := eval[string](b, `document.querySelector('#sum').textContent`); !strings.Contains(got, fmt.Sprintf(" in %d network", before)) {
 		t.Errorf("the headline is %q, want %d networks", got, before)
 	}
-	b.well()
+	b.checkNoErrors()
 }

@@ -15,7 +15,7 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-// sample is a cluster that does not exist. Its first host serves the page.
+// sample is a fictitious cluster. Its first host serves the page.
 type sample struct {
 	hosts    []cluster.Member
 	registry *cluster.Registry
@@ -23,14 +23,14 @@ type sample struct {
 	views    []View
 	paths    []report.PathStatus
 	events   []report.Event
-	silent   map[cluster.HostID]bool // hosts of earlier releases, which tell nothing
+	noView   map[cluster.HostID]bool // hosts that run an older release and return no view
 }
 
-// newSample makes hosts, each with the address of its position and a way to all others.
+// newSample creates the named hosts, with addresses derived from their indexes and healthy paths between all of them.
 func newSample(names []string, address func(i int) netip.Addr) *sample {
 	s := &sample{
 		registry: &cluster.Registry{Hosts: map[cluster.HostID]cluster.Host{}, Pools: map[cluster.PoolKey]cluster.Pool{}, Networks: map[uint32]cluster.Network{}},
-		silent:   map[cluster.HostID]bool{},
+		noView:   map[cluster.HostID]bool{},
 	}
 	for i, name := range names {
 		id := cluster.HostID(fmt.Sprintf("%032x", (i+1)*7919))
@@ -45,7 +45,7 @@ func newSample(names []string, address func(i int) netip.Addr) *sample {
 	for i := range s.hosts {
 		for j := range s.hosts {
 			if i != j {
-				s.way(i, j, "22")
+				s.setPath(i, j, "22")
 			}
 		}
 	}
@@ -56,23 +56,23 @@ func ago(minutes int) time.Time {
 	return time.Now().Add(-time.Duration(minutes) * time.Minute).Truncate(time.Second)
 }
 
-// way sets what host i measured of the way to host j and back.
-func (s *sample) way(i, j int, way PathCode) { s.views[i].Paths[s.hosts[j].ID] = way }
+// setPath sets the path to and from host j, as measured by host i.
+func (s *sample) setPath(i, j int, way PathCode) { s.views[i].Paths[s.hosts[j].ID] = way }
 
-// problem has host i report one.
+// problem makes host i report p.
 func (s *sample) problem(i int, p problem.Problem) {
 	s.views[i].Problems = problem.Explain(append(s.views[i].Problems, p))
 }
 
-// earlier reads a problem as hosts of earlier releases tell it.
-func earlier(text string) (p problem.Problem) {
+// parseProblem decodes a problem from JSON, as a host with another release would send it.
+func parseProblem(text string) (p problem.Problem) {
 	if err := json.Unmarshal([]byte(text), &p); err != nil {
 		panic(err)
 	}
 	return p
 }
 
-// named are hosts as problems have them.
+// named returns the given hosts in the form in which problems refer to them.
 func (s *sample) named(hosts ...int) (out []problem.Host) {
 	for _, i := range hosts {
 		out = append(out, problem.Host{ID: s.hosts[i].ID, Name: s.hosts[i].Info.Name})
@@ -80,14 +80,14 @@ func (s *sample) named(hosts ...int) (out []problem.Host) {
 	return out
 }
 
-// cut has host i report that its tunnels to others carry nothing.
+// cut makes host i report that its tunnels to the given hosts are down.
 func (s *sample) cut(i int, others ...int) {
 	s.problem(i, problem.New(problem.TunnelCut, problem.Facts{
-		Hosts: s.named(others...), Seen: "no VXLAN packet from here arrives there", Words: problem.Words{"pass": "UDP port 8475", "between": s.between(i, others[0])},
+		Hosts: s.named(others...), Seen: "VXLAN packets sent by this host do not arrive", Words: problem.Words{"pass": "UDP port 8475", "between": s.between(i, others[0])},
 	}))
 }
 
-// unanswered has host i report that others do not answer it.
+// unanswered makes host i report that the given hosts do not respond.
 func (s *sample) unanswered(i int, others ...int) {
 	s.problem(i, problem.New(problem.HostSilent, problem.Facts{
 		Hosts: s.named(others...), Since: ago(4), Words: problem.Words{"pass": "UDP port 7950", "between": s.between(i, others[0])},
@@ -98,14 +98,14 @@ func (s *sample) between(i, j int) string {
 	return fmt.Sprintf("between %s and %s", s.hosts[i].Address.Addr(), s.hosts[j].Address.Addr())
 }
 
-// encrypt has hosts encrypt the newest network.
+// encrypt enables encryption on the most recently added network.
 func (s *sample) encrypt() {
 	n := s.registry.Networks[uint32(len(s.registry.Networks))]
 	n.Def.Encrypt = "wireguard"
 	s.registry.Networks[n.ID] = n
 }
 
-// plain is a cluster of some hosts in which all is well.
+// plain returns a healthy cluster of the named hosts.
 func plain(names ...string) *sample {
 	s := newSample(names, func(i int) netip.Addr { return netip.AddrFrom4([4]byte{192, 168, 1, byte(10 + i)}) })
 	all := make([]int, len(names))
@@ -116,7 +116,7 @@ func plain(names ...string) *sample {
 	return s
 }
 
-// network makes one with containers, which are spread over hosts.
+// network adds a network and distributes its containers across the given hosts.
 func (s *sample) network(name, subnet, mode string, hosts []int, containers ...string) {
 	key, id := cluster.PoolKey{Prefix: netip.MustParsePrefix(subnet)}, uint32(len(s.registry.Networks)+1)
 	n := cluster.Network{ID: id, Pools: []cluster.PoolKey{key}, Def: cluster.Definition{Mode: mode, MTU: 1450}}
@@ -157,14 +157,14 @@ func (s *sample) Snapshot() Snapshot {
 
 func (s *sample) FetchView(_ context.Context, host cluster.Member) (View, error) {
 	for i, h := range s.hosts {
-		if h.ID == host.ID && !s.silent[h.ID] {
+		if h.ID == host.ID && !s.noView[h.ID] {
 			return s.views[i], nil
 		}
 	}
 	return View{}, errors.New("no such method on this host")
 }
 
-// home is a small cluster: one host has a wrong route to the others, and a network is full.
+// home returns a small cluster in which one host has a wrong route to the others and one network is full.
 func home() *sample {
 	s := newSample([]string{"nas", "mini", "attic-pi"}, func(i int) netip.Addr { return netip.AddrFrom4([4]byte{192, 168, 1, byte(10 + i)}) })
 	all := []int{0, 1, 2}
@@ -173,8 +173,8 @@ func home() *sample {
 	s.encrypt()
 	s.network("lan", "192.168.1.192/27", "macvlan", all[:2], "printer", "dns")
 	for i := range 2 {
-		s.way(i, 2, "4x")
-		s.way(2, i, "x4")
+		s.setPath(i, 2, "4x")
+		s.setPath(2, i, "x4")
 		s.unanswered(i, 2)
 	}
 	s.unanswered(2, 0, 1)
@@ -183,16 +183,17 @@ func home() *sample {
 	s.paths = []report.PathStatus{{Host: s.hosts[1].ID, Name: "mini", By: "vxlan", Millis: .3}, {Host: s.hosts[2].ID, Name: "attic-pi", By: "vxlan", Fault: "cut-in", Millis: 1.4}}
 	s.events = []report.Event{
 		{Time: ago(4), Kind: "path", Level: "fault", Text: s.views[0].Problems[0].Cause},
-		{Time: ago(5), Kind: "repair", Text: "its firewall rules had changed: isthmus put its own back"},
+		{Time: ago(5), Kind: "repair", Text: "firewall rules were changed; isthmus restored them"},
 		{Time: ago(47), Kind: "address", Level: "warning", Network: "10.40.0.0/29", Text: "the subnet has no free address left"},
-		{Time: ago(48), Kind: "endpoint", Network: "10.40.0.0/29", Text: "container motion started with 10.40.0.6"},
-		{Time: ago(312), Kind: "member", Host: "attic-pi", Text: "attic-pi (192.168.1.12) answers again, after 2m4s"},
+		{Time: ago(48), Kind: "endpoint", Network: "10.40.0.0/29", Text: "container motion started with address 10.40.0.6"},
+		{Time: ago(312), Kind: "member", Host: "attic-pi", Text: "attic-pi (192.168.1.12) is reachable again after 2m4s"},
 	}
 	return s
 }
 
-// racks is a large cluster: 300 hosts in 12 racks, with 10,000 containers. One host is away, one gets nothing of another, and
-// between two racks large packets are lost, which hosts of an earlier release say.
+// racks returns a large cluster of 300 hosts in 12 racks, with 10,000 containers. One host is offline, one host
+// receives no packets from another, and large packets are lost between two racks, which hosts with an older release
+// report.
 func racks() *sample {
 	names := make([]string, 300)
 	for i := range names {
@@ -218,28 +219,28 @@ func racks() *sample {
 		s.network("team-"+team, fmt.Sprintf("10.%d.0.0/20", 110+i), "vxlan", hosts(i*10, i*10+100), containers("job-"+team, 187)...)
 	}
 	s.hosts[161].State, s.hosts[161].Since = cluster.Failed, ago(2)
-	s.silent[s.hosts[299].ID] = true
+	s.noView[s.hosts[299].ID] = true
 	for i := range s.hosts {
 		s.problem(i, problem.New(problem.HostOff, problem.Facts{Hosts: s.named(161), Since: ago(2).Add(time.Duration(i) * time.Second / 10)}))
 		for j := range 300 {
 			if i != j {
-				s.way(i, j, []PathCode{"22", "11"}[(i+j)%2])
+				s.setPath(i, j, []PathCode{"22", "11"}[(i+j)%2])
 			}
 		}
 	}
 	for i := 100; i < 125; i++ {
 		for j := 175; j < 200; j++ {
-			s.way(i, j, "mm")
-			s.way(j, i, "mm")
+			s.setPath(i, j, "mm")
+			s.setPath(j, i, "mm")
 		}
-		s.problem(i, earlier(`{"network": "10.64.0.0/14", "cause": "25 hosts in 10.20.8.0/24 get no packets of more than 1400 bytes", "remedy": "raise the MTU of the switch or router in between"}`))
+		s.problem(i, parseProblem(`{"network": "10.64.0.0/14", "cause": "25 hosts in 10.20.8.0/24 get no packets of more than 1400 bytes", "remedy": "raise the MTU of the switch or router in between"}`))
 	}
-	s.way(53, 219, "x4")
-	s.way(219, 53, "4x")
+	s.setPath(53, 219, "x4")
+	s.setPath(219, 53, "4x")
 	s.cut(53, 219)
 	s.problem(219, problem.New(problem.ForwardOff, problem.Facts{Subject: "net.ipv4.ip_forward"}))
 	for i := range 100 {
-		s.events = append(s.events, report.Event{Time: ago(3 + 2*i), Kind: "endpoint", Text: fmt.Sprintf("container web-%d started with 10.64.3.%d", i, i)})
+		s.events = append(s.events, report.Event{Time: ago(3 + 2*i), Kind: "endpoint", Text: fmt.Sprintf("container web-%d started with address 10.64.3.%d", i, i)})
 	}
 	return s
 }

@@ -16,7 +16,7 @@ import (
 	"go.etcd.io/bbolt"
 )
 
-// firstRelease unpacks a database that the first release stored.
+// firstRelease extracts a database written by release 0.1.0 into a temporary directory.
 func firstRelease(t *testing.T) (dir string) {
 	t.Helper()
 	f, err := os.Open("../../e2e/testdata/9081024/host1.tar.gz")
@@ -54,7 +54,7 @@ func content(t *testing.T, file string) []byte {
 	return b
 }
 
-// values lists what is in the buckets of a database, and closes it.
+// values returns the contents of all buckets of a database, and closes the database.
 func values(t *testing.T, db *bbolt.DB, err error) map[string]string {
 	t.Helper()
 	if err != nil {
@@ -80,8 +80,8 @@ func values(t *testing.T, db *bbolt.DB, err error) map[string]string {
 	return out
 }
 
-// moved is a migration that renames a bucket.
-func moved(from, to string) migration {
+// renameBucket returns a migration that renames a bucket.
+func renameBucket(from, to string) migration {
 	return func(tx *bbolt.Tx) error {
 		b, err := tx.CreateBucket([]byte(to))
 		if err != nil {
@@ -98,7 +98,8 @@ func moved(from, to string) migration {
 	}
 }
 
-// This release leaves the database such that the first one can open it.
+// TestFormatOfTheFirstRelease checks that opening a database of release 0.1.0 does not change it, so that a downgrade
+// remains possible.
 func TestFormatOfTheFirstRelease(t *testing.T) {
 	dir := firstRelease(t)
 	file := filepath.Join(dir, "state.db")
@@ -112,13 +113,14 @@ func TestFormatOfTheFirstRelease(t *testing.T) {
 	}
 }
 
-// Later releases upgrade the database, and keep what was. Earlier ones do not touch it then.
+// TestMigration checks that migrations preserve the data and write a backup, and that older releases refuse to touch a
+// migrated database.
 func TestMigration(t *testing.T) {
 	dir := firstRelease(t)
 	file := filepath.Join(dir, "state.db")
 	db, err := Open(dir, "one")
 	first := values(t, db, err)
-	broken := []migration{moved("driver.networks", "networks"), moved("nothing", "something")}
+	broken := []migration{renameBucket("driver.networks", "networks"), renameBucket("nothing", "something")}
 	if _, err := open(dir, "bad", broken); err == nil || !strings.Contains(err.Error(), "upgrade it from format 1") {
 		t.Errorf("a migration that fails: %v", err)
 	}
@@ -127,7 +129,7 @@ func TestMigration(t *testing.T) {
 		t.Error("a migration that failed has changed something")
 	}
 
-	steps := []migration{moved("driver.networks", "networks"), moved("networks", "driver.nets")}
+	steps := []migration{renameBucket("driver.networks", "networks"), renameBucket("networks", "driver.nets")}
 	db, err = open(dir, "v3", steps)
 	got := values(t, db, err)
 	networks := 0
@@ -163,10 +165,10 @@ func TestMigration(t *testing.T) {
 	}
 }
 
-// A new host begins with the newest format, without a copy of nothing.
+// TestNewDatabase checks that a new database starts at the latest format, without a backup file.
 func TestNewDatabase(t *testing.T) {
 	dir := t.TempDir()
-	db, err := open(dir, "v2", []migration{moved("driver.networks", "networks")})
+	db, err := open(dir, "v2", []migration{renameBucket("driver.networks", "networks")})
 	if got := values(t, db, err); got["isthmus/format"] != `{"format":2,"release":"v2"}` {
 		t.Errorf("%v", got)
 	}
@@ -175,7 +177,7 @@ func TestNewDatabase(t *testing.T) {
 	}
 }
 
-// A damaged database says what to do.
+// TestDamagedDatabase checks that the error for a corrupt database includes the remedy.
 func TestDamagedDatabase(t *testing.T) {
 	dir := firstRelease(t)
 	if err := os.Truncate(filepath.Join(dir, "state.db"), 9000); err != nil {
