@@ -119,9 +119,9 @@ func TestBootDetectsRolledBackDisk(t *testing.T) {
 	host.kill()
 
 	host.dir = old
-	host.start(join[0]).await("it doubts its disk", func() bool { return strings.Contains(host.Boot().Suspect, "the disk was set back") })
+	host.start(join[0]).await("it doubts its disk", func() bool { return strings.Contains(host.Boot().Suspect, "the disk was rolled back") })
 	b := host.Boot()
-	if !strings.Contains(b.Suspect, "host3 knows session") || b.Witness.Host.ID != host.id() || len(b.Witness.Leases) != 1 || !b.Witness.Leases[0].Equal(kept) {
+	if !strings.Contains(b.Suspect, "host3 has seen session") || b.Witness.Host.ID != host.id() || len(b.Witness.Leases) != 1 || !b.Witness.Leases[0].Equal(kept) {
 		t.Errorf("%+v", b)
 	}
 	firstHost.start()
@@ -140,7 +140,7 @@ func TestBootOnAnotherMachine(t *testing.T) {
 	host.kill()
 	nodes[0].kill()
 	host.on(cluster.Machine{ID: "m2"}, join[0])
-	if b := host.Boot(); !strings.Contains(b.Suspect, "copy of the host on another machine") {
+	if b := host.Boot(); !strings.Contains(b.Suspect, "may be a clone on another machine") {
 		t.Errorf("%+v", b)
 	}
 }
@@ -235,7 +235,7 @@ func TestCloneOfARunningHost(t *testing.T) {
 			}
 		}
 		clone.on(there, join[0]).await("it is refused", func() bool { return clone.Status().Refused == cluster.Clone })
-		if s := clone.Status(); !strings.Contains(s.Error, "runs already at "+host.addr.String()) {
+		if s := clone.Status(); !strings.Contains(s.Error, "is already running at "+host.addr.String()) {
 			t.Errorf("status %+v", s)
 		}
 		clone.kill()
@@ -275,7 +275,7 @@ func TestCloneOfTheOnlyVoter(t *testing.T) {
 	}
 	// The clone runs on an indistinguishable machine while the original is running.
 	clone.on(here, join[1]).await("it is refused", func() bool { return clone.Status().Refused == cluster.Clone })
-	if s := clone.Status(); s.Reachable || !strings.Contains(s.Error, "runs already at "+firstHost.addr.String()) {
+	if s := clone.Status(); s.Reachable || !strings.Contains(s.Error, "is already running at "+firstHost.addr.String()) {
 		t.Errorf("status %+v", s)
 	}
 	if _, err := clone.Recover(t.Context(), nil); err == nil {
@@ -301,7 +301,7 @@ func TestMachineIsStoredWithTheSession(t *testing.T) {
 	n.kill()
 	n.loseCopy()
 	n.on(cluster.Machine{ID: "m2"})
-	if b := n.Boot(); !strings.Contains(b.Suspect, "machine id") {
+	if b := n.Boot(); !strings.Contains(b.Suspect, "machine ID") {
 		t.Errorf("on another machine: %+v", b)
 	}
 }
@@ -356,7 +356,7 @@ func TestBootWithoutStoredState(t *testing.T) {
 		host.start(tt.join...)
 		var b cluster.Boot
 		host.await("it is settled", func() bool { b = host.Boot(); return b.Settled })
-		if !strings.Contains(b.Suspect, "the disk was set back") {
+		if !strings.Contains(b.Suspect, "the disk was rolled back") {
 			t.Errorf("%s: settled with %+v", tt.what, b)
 		}
 		host.kill()
@@ -381,7 +381,7 @@ func TestBootDetectsRunningOriginal(t *testing.T) {
 	host.start(join[0]).fresh()
 	nodes[0].kill()
 	clone.start(join[1]).await("it is settled", func() bool { return clone.Boot().Settled })
-	if b := clone.Boot(); !strings.Contains(b.Suspect, "runs already at "+host.addr.String()) {
+	if b := clone.Boot(); !strings.Contains(b.Suspect, "is already running at "+host.addr.String()) {
 		t.Errorf("%+v", b)
 	}
 }
@@ -408,7 +408,7 @@ func TestWitnessReportsItsClaims(t *testing.T) {
 		kept map[uint64]cluster.Claim
 		says string
 	}{
-		{claim(1001, "10.1.0.4/32"), "host3 was leased addresses of the block 10.1.0.0/29 after this host"},
+		{claim(1001, "10.1.0.4/32"), "host3 holds a newer lease for addresses in block 10.1.0.0/29"},
 		{claim(999, "10.1.0.4/32"), ""},  // the witness's claim is the outdated one
 		{claim(1001, "10.1.0.8/32"), ""}, // no overlap
 	} {

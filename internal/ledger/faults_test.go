@@ -291,7 +291,7 @@ func TestLeaveRefuses(t *testing.T) {
 	nodes[1].kill()
 	short, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 	defer cancel()
-	if err := nodes[0].Leave(short); err == nil || !strings.Contains(err.Error(), "no other host is in reach") {
+	if err := nodes[0].Leave(short); err == nil || !strings.Contains(err.Error(), "no other host that could take over is reachable") {
 		t.Errorf("leave with the only log: %v", err)
 	}
 	key := nodes[0].must(attach(pool)).Pool.Key
@@ -312,7 +312,7 @@ func TestRecoverFromAMinority(t *testing.T) {
 		n.block(pool)
 	}
 	survivor := nodes[2]
-	if _, err := survivor.Recover(t.Context(), nil); err == nil || !strings.Contains(err.Error(), "the log is in reach") {
+	if _, err := survivor.Recover(t.Context(), nil); err == nil || !strings.Contains(err.Error(), "the cluster still has a leader") {
 		t.Errorf("recover while all is well: %v", err)
 	}
 	last := nodes[0].Registry().Index

@@ -84,7 +84,7 @@ func TestNoClusterBeforeFirstCommand(t *testing.T) {
 	nodes[2].start(join...)
 	nodes[2].await("it knows who answers", func() bool {
 		s := nodes[2].Status()
-		return s.Error == "" && s.Founding == "no cluster yet: it is founded with the first network; of JOIN, host1 answers, "+join[1]+" does not"
+		return s.Error == "" && s.Founding == "no cluster yet; creating the first network bootstraps one; hosts in JOIN: host1 responds, "+join[1]+" does not"
 	})
 	for _, n := range nodes[:1] {
 		if n.ID() != "" || storage.LogExists(n.cfg.Dir) || n.Status().Role != Joining {
@@ -105,8 +105,8 @@ func TestBootstrapWaitsForMajority(t *testing.T) {
 	nodes[0].start(join...)
 	nodes[0].await("it says whom it waits for", func() bool {
 		s := nodes[0].Status()
-		return s.Role == Joining && strings.HasPrefix(s.Error, "joining: 1 of 3 members of JOIN answer") &&
-			strings.Contains(s.Error, join[1]+" does not answer (connection refused") && strings.Contains(s.Error, "correct JOIN")
+		return s.Role == Joining && strings.HasPrefix(s.Error, "joining: 1 of 3 hosts in JOIN respond") &&
+			strings.Contains(s.Error, join[1]+" does not respond (connection refused") && strings.Contains(s.Error, "correct JOIN")
 	})
 	short, cancel := context.WithTimeout(t.Context(), time.Second)
 	defer cancel()
@@ -129,11 +129,11 @@ func TestOnlyFirstHostBootstraps(t *testing.T) {
 	nodes[2].start(join...)
 	nodes[1].await("it says whom it waits for", func() bool {
 		s := nodes[1].Status().Error
-		return strings.Contains(s, join[0]+", the first member of JOIN, founds the cluster, and does not answer (connection refused")
+		return strings.Contains(s, join[0]+" is the first host in JOIN and must bootstrap the cluster, but does not respond (connection refused")
 	})
 	began := time.Now()
 	_, err := nodes[1].Propose(t.Context(), attach("10.1.0.0/16"))
-	if err == nil || !strings.Contains(err.Error(), join[0]+", the first member of JOIN") || time.Since(began) > 6*time.Second {
+	if err == nil || !strings.Contains(err.Error(), join[0]+" is the first host in JOIN") || time.Since(began) > 6*time.Second {
 		t.Errorf("propose without the first host: %v after %v", err, time.Since(began))
 	}
 	if nodes[1].ID() != "" || nodes[2].ID() != "" {
@@ -150,7 +150,7 @@ func TestJoinInACircle(t *testing.T) {
 	nodes[0].start(join[1])
 	nodes[1].start(join[0])
 	_, err := nodes[0].Propose(t.Context(), attach("10.1.0.0/16"))
-	if err == nil || !strings.Contains(err.Error(), "it waits for that host in turn") {
+	if err == nil || !strings.Contains(err.Error(), "makes it wait for the requesting host") {
 		t.Errorf("propose: %v", err)
 	}
 }
@@ -211,7 +211,7 @@ func TestWipedFirstHostDoesNotBootstrapAgain(t *testing.T) {
 	wiped.addr = nodes[0].addr
 	wiped.start(join...)
 	wiped.await("it says what is missing", func() bool {
-		return strings.Contains(wiped.Status().Error, "the log of cluster "+string(id)+" was on this very host") &&
+		return strings.Contains(wiped.Status().Error, "the Raft log of cluster "+string(id)+" was stored on this host and is lost") &&
 			strings.Contains(wiped.Status().Error, "isthmus recover")
 	})
 	if wiped.ID() != "" {
@@ -325,7 +325,7 @@ func TestDissolvedWhileOffline(t *testing.T) {
 	empty.start().await("it joins", empty.Fresh)
 	away.start(join[1])
 	away.await("it says why", func() bool {
-		return strings.Contains(away.Status().Error, "while this host was away with networks of it")
+		return strings.Contains(away.Status().Error, "while this host was offline, but this host still has networks")
 	})
 }
 
@@ -358,7 +358,7 @@ func TestNameTaken(t *testing.T) {
 	nodes[1].name = "host1"
 	nodes[1].start(join[0])
 	nodes[1].await("it says so", func() bool {
-		return nodes[1].Status().Refused == cluster.NameTaken && strings.Contains(nodes[1].Status().Error, "the name host1 belongs to") && strings.Contains(nodes[1].Status().Error, "NODE_NAME")
+		return nodes[1].Status().Refused == cluster.NameTaken && strings.Contains(nodes[1].Status().Error, "the name host1 is already used by") && strings.Contains(nodes[1].Status().Error, "NODE_NAME")
 	})
 	if nodes[1].ID() != "" {
 		t.Error("it belongs to a cluster that refused it")
@@ -373,12 +373,12 @@ func TestJoinErrorOmitsPreviousAttempt(t *testing.T) {
 	t.Parallel()
 	n, silent := newNode(t, "host1").start(), nextAddr()
 	silence(t, silent)
-	const before = "enter cluster c1: the attempt before"
+	const before = "join cluster c1: the attempt before"
 	n.self.Available.Set(before)
 	ctx, cancel := context.WithTimeout(t.Context(), 300*time.Millisecond)
 	defer cancel()
 	err := n.discovery.Join(ctx, "c1", []Server{{Host: "a", Name: "host9", Address: silent}})
-	if err == nil || strings.Contains(err.Error(), "before") || !strings.Contains(err.Error(), "host9") || !strings.Contains(err.Error(), "no answer in time") {
+	if err == nil || strings.Contains(err.Error(), "before") || !strings.Contains(err.Error(), "host9") || !strings.Contains(err.Error(), "timed out (check that the host is up") {
 		t.Errorf("%v", err)
 	}
 }

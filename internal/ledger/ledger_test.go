@@ -25,7 +25,7 @@ func TestSingleHost(t *testing.T) {
 	t.Parallel()
 	n := newNode(t, "host1").start()
 	n.await("it looks for a cluster", func() bool { return n.Status().Founding != "" })
-	if s := n.Status(); s.Role != Joining || s.Error != "" || s.Founding != "no cluster yet: it is founded with the first network" || n.ID() != "" || storage.LogExists(n.cfg.Dir) {
+	if s := n.Status(); s.Role != Joining || s.Error != "" || s.Founding != "no cluster yet; creating the first network bootstraps one" || n.ID() != "" || storage.LogExists(n.cfg.Dir) {
 		t.Errorf("status %+v of a host that nobody asked for anything", s)
 	}
 	id, err := n.fresh().Cluster(t.Context())
@@ -103,7 +103,7 @@ func TestOtherKey(t *testing.T) {
 	client.kill()
 	client.secret = "another secret"
 	client.start(join[0])
-	client.await("it is refused", func() bool { return strings.Contains(client.Status().Error, "another cluster key") })
+	client.await("it is refused", func() bool { return strings.Contains(client.Status().Error, "a different cluster key") })
 	_, err := client.Propose(t.Context(), grant("10.1.0.0/16"))
 	if s := client.Status().Error; err == nil || strings.Contains(s+err.Error(), "isthmus recover") {
 		t.Errorf("status %q; propose: %v", s, err)
@@ -132,7 +132,7 @@ func TestSoleVoterRestarts(t *testing.T) {
 		}
 	}
 
-	if s := client.Status().Error; !strings.Contains(s, "0 of 1 voters answer, 1 needed; only if lost for good, run `isthmus recover`") {
+	if s := client.Status().Error; !strings.Contains(s, "0 of 1 voters respond, 1 needed; only if the loss is permanent, run `isthmus recover`") {
 		t.Errorf("status %q", s)
 	}
 

@@ -162,7 +162,7 @@ func TestRecover(t *testing.T) {
 	for _, n := range nodes {
 		leases[n] = n.block(pool)
 	}
-	if _, err := client.Recover(t.Context(), nil); err == nil || !strings.Contains(err.Error(), "host1 ("+firstHost.addr.String()+") serves it") {
+	if _, err := client.Recover(t.Context(), nil); err == nil || !strings.Contains(err.Error(), "host1 ("+firstHost.addr.String()+") serves host") {
 		t.Errorf("recover while all is well: %v", err)
 	}
 	away.kill()
@@ -278,18 +278,18 @@ func TestBackupAndRestore(t *testing.T) {
 		t.Error("the backup has a secret")
 	}
 	from := func() io.Reader { return bytes.NewReader(file.Bytes()) }
-	if _, err := client.Restore(t.Context(), from(), nil); err == nil || !strings.Contains(err.Error(), "the log is in reach") {
+	if _, err := client.Restore(t.Context(), from(), nil); err == nil || !strings.Contains(err.Error(), "the cluster still has a leader") {
 		t.Errorf("restore while all is well: %v", err)
 	}
 	late := client.block(pool)
 	firstHost.kill()
 	client.await("it notices", func() bool { return !client.Status().Reachable })
 	// The client's copy is newer than the backup.
-	if _, err := client.Restore(t.Context(), from(), nil); err == nil || !strings.Contains(err.Error(), "the copy on host2 is newer") || !strings.Contains(err.Error(), "isthmus recover") {
+	if _, err := client.Restore(t.Context(), from(), nil); err == nil || !strings.Contains(err.Error(), "the cluster state on host2 (") || !strings.Contains(err.Error(), "is newer than the backup") || !strings.Contains(err.Error(), "isthmus recover") {
 		t.Errorf("restore over a newer copy: %v", err)
 	}
 	empty := nodes[2].start(join...)
-	if _, err := empty.Restore(t.Context(), from(), nil); err == nil || !strings.Contains(err.Error(), "the copy on host2 is newer") {
+	if _, err := empty.Restore(t.Context(), from(), nil); err == nil || !strings.Contains(err.Error(), "the cluster state on host2 (") || !strings.Contains(err.Error(), "is newer than the backup") {
 		t.Errorf("restore beside a newer copy: %v", err)
 	}
 	if err := empty.Backup(t.Context(), io.Discard); err == nil {
@@ -331,7 +331,7 @@ func TestHasSteppedDown(t *testing.T) {
 		t.Error("a leader that does not answer has resigned")
 	}
 	lead.dir = t.TempDir()
-	lead.start("127.0.0.1:1")
+	lead.start(nextAddr().String())
 	lead.await("it says that it lost its state", func() bool { return other.peers.HasSteppedDown(t.Context(), leader) })
 }
 
@@ -352,14 +352,14 @@ func TestRestoreRefuses(t *testing.T) {
 		file string
 		says string
 	}{
-		{"garbage", other, "garbage", "it is not one"},
-		{"cut short", other, good.String()[:good.Len()/2], "cut short"},
-		{"later format", other, strings.Replace(good.String(), `"format": 1`, `"format": 2`, 1), "its format is 2"},
+		{"garbage", other, "garbage", "is not a backup"},
+		{"cut short", other, good.String()[:good.Len()/2], "truncated"},
+		{"later format", other, strings.Replace(good.String(), `"format": 1`, `"format": 2`, 1), "the file has format 2"},
 		{"changed", other, strings.Replace(good.String(), `10.1.0.0/16`, `10.2.0.0/16`, -1), "checksum"},
 		{"other head", other, strings.Replace(good.String(), `"index": `, `"index": 1`, 1), "head"},
 	} {
 		_, err := tt.on.Restore(t.Context(), strings.NewReader(tt.file), nil)
-		if err == nil || !strings.Contains(err.Error(), "restore the registry: ") || !strings.Contains(err.Error(), tt.says) {
+		if err == nil || !strings.Contains(err.Error(), "restore the cluster state: ") || !strings.Contains(err.Error(), tt.says) {
 			t.Errorf("%s: %v", tt.name, err)
 		}
 	}
@@ -367,7 +367,7 @@ func TestRestoreRefuses(t *testing.T) {
 	if _, err := other.Restore(t.Context(), bytes.NewReader(good.Bytes()), nil); err == nil || !strings.Contains(err.Error(), "this host belongs to cluster "+string(other.ID())) {
 		t.Errorf("another cluster: %v", err)
 	}
-	if _, err := newNode(t, "host4").start().Recover(t.Context(), nil); err == nil || !strings.Contains(err.Error(), "belongs to no cluster") {
+	if _, err := newNode(t, "host4").start().Recover(t.Context(), nil); err == nil || !strings.Contains(err.Error(), "does not belong to a cluster") {
 		t.Errorf("recover without a cluster: %v", err)
 	}
 }

@@ -78,12 +78,12 @@ func TestCommandsOfALaterRelease(t *testing.T) {
 			t.Errorf("propose a command of a later release: %v, want %q", err, want)
 		}
 	}
-	refused(nodes[0], ofVersion(2, attach(pool)), "host3 runs an earlier release: upgrade it first")
+	refused(nodes[0], ofVersion(2, attach(pool)), "host3 runs an earlier release; upgrade it first")
 	if err := nodes[0].Understood(t.Context(), 2); err == nil || !strings.Contains(err.Error(), "host3") {
 		t.Errorf("is version 2 understood? %v", err)
 	}
 	nodes[2].kill()
-	refused(nodes[1], ofVersion(2, attach(pool)), "host3 does not answer, and may run an earlier release: start it, or remove it by `isthmus node rm host3`")
+	refused(nodes[1], ofVersion(2, attach(pool)), "host3 does not respond and may run an earlier release; start it, or remove it with `isthmus node rm host3`")
 	nodes[2].startRelease(2, join).fresh()
 	for _, n := range nodes {
 		n.must(ofVersion(2, attach(pool)))

@@ -144,7 +144,7 @@ func TestStateSizeLimit(t *testing.T) {
 		n.block(pool)
 	}
 	_, err := n.Propose(t.Context(), attach("10.99.0.0/16"))
-	if why := (*cluster.Refusal)(nil); !errors.As(err, &why) || !strings.Contains(why.Text, "the registry has reached its limit") {
+	if why := (*cluster.Refusal)(nil); !errors.As(err, &why) || !strings.Contains(why.Text, "the cluster state has reached its size limit") {
 		t.Errorf("one more network: %v", err)
 	}
 	n.must(attach(pool))

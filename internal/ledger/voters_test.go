@@ -440,7 +440,7 @@ func TestAdoptNewHardware(t *testing.T) {
 	copied := &node{t: t, name: nodes[0].name, dir: nodes[0].image(), key: nodes[0].key, addr: nextAddr()}
 	t.Cleanup(copied.kill)
 	on(copied, "copy")
-	if _, err := copied.Adopt(t.Context()); err == nil || !strings.Contains(err.Error(), "runs already at "+nodes[0].addr.String()) {
+	if _, err := copied.Adopt(t.Context()); err == nil || !strings.Contains(err.Error(), "is already running at "+nodes[0].addr.String()) {
 		t.Errorf("a copy of a host that runs: %v", err)
 	}
 	copied.kill()

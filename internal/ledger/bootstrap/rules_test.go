@@ -215,23 +215,23 @@ func TestText(t *testing.T) {
 		stuck  bool
 	}{
 		{"one of JOIN is away", Config{Host: "own", Join: list}, []Event{here("host1"), here("host2"), away},
-			[]string{"no cluster yet: it is founded with the first network; of JOIN, host1 and host2 answer, host3 (10.0.0.3:7950) does not"}, false},
+			[]string{"no cluster yet; creating the first network bootstraps one; hosts in JOIN: host1 and host2 respond, host3 (10.0.0.3:7950) does not"}, false},
 		{"the first is away", Config{Host: "own", Join: []string{"host3", "host2"}}, []Event{away, here("host2")},
-			[]string{"host3 (10.0.0.3:7950), the first member of JOIN, founds the cluster, and does not answer (no answer): correct JOIN, or start that host"}, true},
+			[]string{"host3 (10.0.0.3:7950) is the first host in JOIN and must bootstrap the cluster, but does not respond (no answer); correct JOIN or start that host"}, true},
 		{"no majority", Config{Host: "own", Join: list}, []Event{self, away, Answered{Peer: "host2", Err: "connection refused"}},
-			[]string{"1 of 3 members of JOIN answer", "host2 does not answer (connection refused); host3 (10.0.0.3:7950) does not answer (no answer); correct JOIN"}, true},
+			[]string{"1 of 3 hosts in JOIN respond", "host2 does not respond (connection refused); host3 (10.0.0.3:7950) does not respond (no answer); correct JOIN"}, true},
 		{"two clusters", Config{Host: "own", Join: list}, []Event{member("host1", "c1", false), member("host2", "c2", false)},
 			[]string{"two clusters that both have networks (cluster c1 at host1; cluster c2 at host2)", "set JOIN to the hosts of one cluster"}, true},
 		{"two clusters, one empty", Config{Host: "own", Join: list}, []Event{member("host1", "c1", true), member("host2", "c2", false), here("host3"), Joined{Err: "name taken"}},
 			[]string{"name taken"}, true},
-		{"the first host does not bootstrap", Config{Host: "own", Join: list}, []Event{here("host1"), here("host2"), here("host3"), Wanted{}, FoundAnswered{Peer: "host1", Err: "1 of 3 members of JOIN answer"}},
-			[]string{"host1, the first member of JOIN, does not found the cluster: 1 of 3"}, true},
+		{"the first host does not bootstrap", Config{Host: "own", Join: list}, []Event{here("host1"), here("host2"), here("host3"), Wanted{}, FoundAnswered{Peer: "host1", Err: "1 of 3 hosts in JOIN respond"}},
+			[]string{"host1, the first host in JOIN, did not bootstrap the cluster: 1 of 3"}, true},
 		{"another host started to bootstrap", Config{Host: "own", Join: list}, []Event{self, promised, here("host3")},
-			[]string{"host2 recorded that host1 (10.0.0.1:7950) founds cluster c1", "if that is lost, FOUND=force"}, true},
+			[]string{"host2 reports that host1 (10.0.0.1:7950) is bootstrapping cluster c1", "if the state is lost, set FOUND=force"}, true},
 		{"a promise was given", Config{Host: "own", Promise: Promise{"c1", "other", "host9", at("10.0.0.9:7950")}}, nil,
-			[]string{"host9 (10.0.0.9:7950) was about to found cluster c1", "if that is lost, FOUND=force"}, false},
+			[]string{"host9 (10.0.0.9:7950) had started to bootstrap cluster c1", "if the state is lost, set FOUND=force"}, false},
 		{"a member knows this host", Config{Host: "own", Known: []netip.AddrPort{at("10.0.0.9:7950")}}, []Event{Answered{Peer: "10.0.0.9:7950", Err: "connection refused"}},
-			[]string{"10.0.0.9:7950 belongs to a cluster that knows this host, and does not answer (connection refused)"}, true},
+			[]string{"10.0.0.9:7950 belongs to a cluster that knows this host, but does not respond (connection refused)"}, true},
 	} {
 		m := New(tt.config)
 		m.Step(Tick{Fresh: "ff"})
@@ -239,7 +239,7 @@ func TestText(t *testing.T) {
 			m.Step(e)
 		}
 		text, stuck := m.Text()
-		if strings.Contains(text, "FOUND=force") != strings.Contains(text, "that is lost") {
+		if strings.Contains(text, "FOUND=force") != strings.Contains(text, "the state is lost") {
 			t.Errorf("%s: %q advises bootstrapping a second cluster", tt.name, text)
 		}
 		for _, s := range tt.says {

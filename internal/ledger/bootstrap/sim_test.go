@@ -364,10 +364,10 @@ func TestNoBootstrapWithoutCommand(t *testing.T) {
 	if len(w.created) != 0 {
 		t.Errorf("bootstrapped %v", w.created)
 	}
-	if text, stuck := w.hosts[1].m.Text(); stuck || text != "no cluster yet: it is founded with the first network; of JOIN, host1 and host3 answer" {
+	if text, stuck := w.hosts[1].m.Text(); stuck || text != "no cluster yet; creating the first network bootstraps one; hosts in JOIN: host1 and host3 respond" {
 		t.Errorf("%q, stuck %v", text, stuck)
 	}
-	if text, stuck := w.hosts[3].m.Text(); stuck || text != "no cluster yet: it is founded with the first network" {
+	if text, stuck := w.hosts[3].m.Text(); stuck || text != "no cluster yet; creating the first network bootstraps one" {
 		t.Errorf("%q, stuck %v", text, stuck)
 	}
 }

@@ -15,7 +15,7 @@ func TestMachineDifference(t *testing.T) {
 	}{
 		{was, ""},
 		{cluster.Machine{}, ""},
-		{cluster.Machine{ID: "m2", UUID: "u1"}, "machine id is m2, and was m1"},
+		{cluster.Machine{ID: "m2", UUID: "u1"}, "machine ID is m2, but was m1"},
 		{cluster.Machine{ID: "m1", UUID: "u2"}, "product UUID is u2"},
 		{cluster.Machine{ID: "m1", UUID: "u1", MAC: "02:00:00:00:00:02"}, "MAC address is 02:00:00:00:00:02"},
 	} {

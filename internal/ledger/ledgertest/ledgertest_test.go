@@ -114,9 +114,9 @@ func TestSetBoot(t *testing.T) {
 		t.Errorf("boot %+v", b)
 	}
 	changed := a.Subscribe()
-	a.SetBoot(cluster.Boot{Settled: true, Suspect: "set back"})
+	a.SetBoot(cluster.Boot{Settled: true, Suspect: "rolled back"})
 	<-changed
-	if a.Boot().Suspect != "set back" {
+	if a.Boot().Suspect != "rolled back" {
 		t.Errorf("boot %+v", a.Boot())
 	}
 }

@@ -50,12 +50,12 @@ func TestNewest(t *testing.T) {
 	}{
 		{"the newest copy", []rpc.Inventory{at("a", found), at("b", found, hello("x")), at("c", found)}, 3, "b"},
 		{"the tail of the same host", []rpc.Inventory{tail(at("a", found), 1, found, hello("x"), hello("xx")), at("b", found)}, 4, "a"},
-		{"the tail of another host", []rpc.Inventory{tail(at("a", found), 1, found, hello("x"), hello("xx")), at("b", found, hello("x"))}, 4, "b and the log of a"},
+		{"the tail of another host", []rpc.Inventory{tail(at("a", found), 1, found, hello("x"), hello("xx")), at("b", found, hello("x"))}, 4, "b and the Raft log of a"},
 		{"a log that diverged", []rpc.Inventory{tail(at("a", found), 1, found, hello("y"), hello("yy"), hello("yyy")), at("b", found, hello("xx"))}, 3, "b"},
 		{"a log that is behind", []rpc.Inventory{tail(at("a", found), 1, found, hello("x")), at("b", found, hello("x"), hello("xx"))}, 4, "b"},
 		{"the tail with the later term wins", []rpc.Inventory{
 			tail(at("a", found), 1, found, hello("x"), hello("xx"), hello("xxx")), tail(at("b", found), 2, found, hello("x")),
-		}, 3, "a and the log of b"},
+		}, 3, "a and the Raft log of b"},
 	} {
 		got, source := newest(tt.all)
 		if got.Index != tt.index || source != tt.source {

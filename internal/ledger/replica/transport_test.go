@@ -72,16 +72,16 @@ func TestHandshake(t *testing.T) {
 		want   string // substring of the dialer's error
 	}{
 		{"success", "b.1", func(_, _ *conns) {}, ""},
-		{"its log is gone", "b.0", func(_, _ *conns) {}, "b.0 does not exist here any more"},
-		{"no member", "b.1", func(_, b *conns) { b.admit = func(raft.ServerID) bool { return false } }, "in no configuration"},
+		{"its log is gone", "b.0", func(_, _ *conns) {}, "b.0 no longer exists on this host"},
+		{"no member", "b.1", func(_, b *conns) { b.admit = func(raft.ServerID) bool { return false } }, "not in any Raft configuration"},
 		{"it speaks for another", "b.1", func(a, _ *conns) {
 			a.handshake = func(to string) rpc.Handshake { return rpc.Handshake{To: to, Own: rpc.LogState{Server: "c.1"}} }
 		}, "runs on another host"},
-		{"the dialer was rolled back", "b.1", func(_, b *conns) { b.check = func(rpc.Handshake) error { return ErrRolledBack } }, "set back"},
-		{"the acceptor was rolled back", "b.1", func(a, _ *conns) { a.check = func(rpc.Handshake) error { return ErrRolledBack } }, "set back"},
+		{"the dialer was rolled back", "b.1", func(_, b *conns) { b.check = func(rpc.Handshake) error { return ErrRolledBack } }, "rolled back"},
+		{"the acceptor was rolled back", "b.1", func(a, _ *conns) { a.check = func(rpc.Handshake) error { return ErrRolledBack } }, "rolled back"},
 		{"another server answers", "b.1", func(_, b *conns) {
 			b.handshake = func(to string) rpc.Handshake { return rpc.Handshake{To: to, Own: rpc.LogState{Server: "b.2"}} }
-		}, "b.2 answers there"},
+		}, "a different server responded: b.2"},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			w := newPipeListener()

@@ -43,27 +43,27 @@ func TestCheckDetectsViolations(t *testing.T) {
 		words  string
 		change func(r *cluster.Registry)
 	}{
-		{"no cluster was founded", func(r *cluster.Registry) { r.Cluster = "" }},
+		{"was never bootstrapped", func(r *cluster.Registry) { r.Cluster = "" }},
 		{"generation 0", func(r *cluster.Registry) { r.Gen = 0 }},
 		{"offset 7", func(r *cluster.Registry) { r.Offset = 7 }},
 		{"next VNI is 7", func(r *cluster.Registry) { r.NextVNI = 7 }},
-		{"next network 0", func(r *cluster.Registry) { r.NextNet = 0 }},
+		{"next network ID is 0", func(r *cluster.Registry) { r.NextNet = 0 }},
 		{"dissolved into c0 with 2 pools", func(r *cluster.Registry) { r.Dissolved = "c0" }},
 
-		{"is filed as", host("b", func(h *cluster.Host) { h.PublicKey = key("c") })},
-		{"generation 2, after 1", host("b", func(h *cluster.Host) { h.Gen = 2 })},
-		{"of generation 0, not after", host("b", func(h *cluster.Host) { h.Gen = 0 })},
+		{"is stored under the key", host("b", func(h *cluster.Host) { h.PublicKey = key("c") })},
+		{"generation 2, which is later than the current generation 1", host("b", func(h *cluster.Host) { h.Gen = 2 })},
+		{"of generation 0, want a session above", host("b", func(h *cluster.Host) { h.Gen = 0 })},
 		{"has session 1000", host("b", func(h *cluster.Host) { h.Session = 1000 })},
 		{"share session", host("b", func(h *cluster.Host) { h.Session = l.r.Hosts[id("c")].Session })},
 		{"was replaced by", host("b", func(h *cluster.Host) { h.Replaced = id("c") })},
-		{"is forgotten and has session", host("a", func(h *cluster.Host) { h.Session, h.Gen = 2, 1 })},
+		{"was removed but has session", host("a", func(h *cluster.Host) { h.Session, h.Gen = 2, 1 })},
 		{"share the name c", host("b", func(h *cluster.Host) { h.Name = "c" })},
-		{"has answers, but no session", func(r *cluster.Registry) { r.Requests[id("a")] = &cluster.LastRequest{} }},
-		{"has answers, but no session", func(r *cluster.Registry) { r.Requests["x"] = &cluster.LastRequest{} }},
-		{"outside of its session", func(r *cluster.Registry) { r.Requests[id("b")] = &cluster.LastRequest{Request: 1} }},
+		{"has a stored result but no session", func(r *cluster.Registry) { r.Requests[id("a")] = &cluster.LastRequest{} }},
+		{"has a stored result but no session", func(r *cluster.Registry) { r.Requests["x"] = &cluster.LastRequest{} }},
+		{"outside its session", func(r *cluster.Registry) { r.Requests[id("b")] = &cluster.LastRequest{Request: 1} }},
 
-		{"is filed as 10.1.0.0/24", pools(vxlan, func(p *cluster.Pool) { p.Key.Space = "x" })},
-		{"cannot be", func(r *cluster.Registry) {
+		{"is stored under the key 10.1.0.0/24", pools(vxlan, func(p *cluster.Pool) { p.Key.Space = "x" })},
+		{"127.0.0.0/8 is invalid", func(r *cluster.Registry) {
 			r.Pools[pool("127.0.0.0/8")] = cluster.Pool{Key: pool("127.0.0.0/8"), Holders: []cluster.HostID{id("b")}}
 		}},
 		{"share the name web", func(r *cluster.Registry) {
@@ -73,19 +73,19 @@ func TestCheckDetectsViolations(t *testing.T) {
 		{"pools 10.0.0.0/8 and 10.1.0.0/24 overlap", func(r *cluster.Registry) {
 			r.Pools[pool("10.0.0.0/8")] = cluster.Pool{Key: pool("10.0.0.0/8"), Holders: []cluster.HostID{id("b")}}
 		}},
-		{"gateway 10.9.0.1 outside", pools(vxlan, func(p *cluster.Pool) { p.Gateway = addr("10.9.0.1") })},
-		{"cursor 10.9.0.1 outside", pools(vxlan, func(p *cluster.Pool) { p.Cursor = addr("10.9.0.1") })},
-		{"reserved addresses unsorted", pools(vxlan, func(p *cluster.Pool) { p.Reserved = []netip.Addr{addr("10.1.0.9"), addr("10.1.0.9")} })},
-		{"reserved 10.1.0.101", pools(vxlan, func(p *cluster.Pool) { p.Reserved = []netip.Addr{addr("10.1.0.101")} })},
-		{"holders out of order", pools(vxlan, func(p *cluster.Pool) { p.Holders = []cluster.HostID{id("b"), id("b")} })},
-		{"unknown or forgotten", pools(vxlan, func(p *cluster.Pool) { p.Holders = []cluster.HostID{id("a")} })},
-		{"kept for nobody", func(r *cluster.Registry) { r.Pools[pool("10.3.0.0/24")] = cluster.Pool{Key: pool("10.3.0.0/24")} }},
+		{"does not contain its gateway 10.9.0.1", pools(vxlan, func(p *cluster.Pool) { p.Gateway = addr("10.9.0.1") })},
+		{"does not contain its cursor 10.9.0.1", pools(vxlan, func(p *cluster.Pool) { p.Cursor = addr("10.9.0.1") })},
+		{"reserved addresses of pool 10.1.0.0/24 are not sorted", pools(vxlan, func(p *cluster.Pool) { p.Reserved = []netip.Addr{addr("10.1.0.9"), addr("10.1.0.9")} })},
+		{"reserves 10.1.0.101", pools(vxlan, func(p *cluster.Pool) { p.Reserved = []netip.Addr{addr("10.1.0.101")} })},
+		{"holders of pool 10.1.0.0/24 are not sorted", pools(vxlan, func(p *cluster.Pool) { p.Holders = []cluster.HostID{id("b"), id("b")} })},
+		{"unknown or was removed", pools(vxlan, func(p *cluster.Pool) { p.Holders = []cluster.HostID{id("a")} })},
+		{"is unused but was not deleted", func(r *cluster.Registry) { r.Pools[pool("10.3.0.0/24")] = cluster.Pool{Key: pool("10.3.0.0/24")} }},
 
 		{"at index", func(r *cluster.Registry) {
 			r.Leases = r.Leases.With(cluster.Lease{ID: 1000, Pool: vxlan, Block: netip.MustParsePrefix("10.1.0.128/32"), Holder: id("b")})
 		}},
 		{"unknown host", lease(kept, func(l *cluster.Lease) { l.Holder = "x" })},
-		{"in quarantine for no network", func(r *cluster.Registry) {
+		{"in quarantine, but its pool has no network", func(r *cluster.Registry) {
 			n, _ := r.NetworkOf([]cluster.PoolKey{macvlan})
 			delete(r.Networks, n.ID)
 		}},
@@ -94,8 +94,8 @@ func TestCheckDetectsViolations(t *testing.T) {
 		{"not aligned", lease(kept, func(l *cluster.Lease) { l.Block = netip.MustParsePrefix("10.1.0.129/29") })},
 		{"larger than 64", lease(kept, func(l *cluster.Lease) { l.Block = netip.MustParsePrefix("10.1.0.128/25") })},
 		{"not aligned", lease(kept, func(l *cluster.Lease) { l.Block = netip.Prefix{} })},
-		{"unsorted, or outside", lease(kept, func(l *cluster.Lease) { l.Without = []netip.Addr{addr("10.1.0.200")} })},
-		{"nothing is left", lease(quarantined, func(l *cluster.Lease) {
+		{"not sorted or lie outside", lease(kept, func(l *cluster.Lease) { l.Without = []netip.Addr{addr("10.1.0.200")} })},
+		{"all addresses of block", lease(quarantined, func(l *cluster.Lease) {
 			l.Without = nil
 			for a := l.Block.Addr(); l.Block.Contains(a); a = a.Next() {
 				l.Without = append(l.Without, a)
@@ -106,7 +106,7 @@ func TestCheckDetectsViolations(t *testing.T) {
 		}},
 
 		{"network", net(vxlan, func(n *cluster.Network) { n.ID = 0 })},
-		{"pools out of order", net(vxlan, func(n *cluster.Network) { n.Pools = nil })},
+		{"are missing or not sorted", net(vxlan, func(n *cluster.Network) { n.Pools = nil })},
 		{"unknown pool", net(vxlan, func(n *cluster.Network) { n.Pools = []cluster.PoolKey{pool("10.9.0.0/24")} })},
 		{"share pool", net(vxlan, func(n *cluster.Network) { n.Pools = []cluster.PoolKey{macvlan} })},
 		{"not fully defined", net(vxlan, func(n *cluster.Network) { n.Def.Mode = "" })},
@@ -115,8 +115,8 @@ func TestCheckDetectsViolations(t *testing.T) {
 			n, _ := r.NetworkOf([]cluster.PoolKey{vxlan})
 			net(macvlan, func(m *cluster.Network) { m.Def.VNI = n.Def.VNI })(r)
 		}},
-		{"unknown or forgotten", net(vxlan, func(n *cluster.Network) { n.Holders = []cluster.HostID{id("a")} })},
-		{"kept for nobody", func(r *cluster.Registry) {
+		{"unknown or was removed", net(vxlan, func(n *cluster.Network) { n.Holders = []cluster.HostID{id("a")} })},
+		{"is unused but was not deleted", func(r *cluster.Registry) {
 			r.Networks[9] = cluster.Network{ID: 9, Pools: []cluster.PoolKey{pool("10.3.0.0/24")}}
 		}},
 	} {

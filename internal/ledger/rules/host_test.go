@@ -19,7 +19,7 @@ func TestCloneIsDetectedByMachine(t *testing.T) {
 		clone   string // substring of the refusal; "" if the Hello is accepted
 	}{
 		{"the same", full, full, ""},
-		{"another machine id", full, cluster.Machine{ID: "m2", UUID: "u1", MAC: full.MAC}, "machine id m1, not m2"},
+		{"another machine id", full, cluster.Machine{ID: "m2", UUID: "u1", MAC: full.MAC}, "machine ID m1, not m2"},
 		{"another UUID", full, cluster.Machine{ID: "m1", UUID: "u2", MAC: full.MAC}, "product UUID u1, not u2"},
 		{"a new network card", full, cluster.Machine{ID: "m1", UUID: "u1", MAC: "02:00:00:00:00:02"}, ""},
 		{"another MAC, no UUID", cluster.Machine{ID: "m1", MAC: "a"}, cluster.Machine{ID: "m1", MAC: "b"}, "MAC address a, not b"},
@@ -347,7 +347,7 @@ func TestACloneDoesNotConfirm(t *testing.T) {
 	l.must("b", forget("a", false))
 	c := confirm("a")
 	c.Confirm.Machine = cluster.Machine{ID: "m2"}
-	if res := l.apply(c); res.Refused == nil || res.Refused.Code != cluster.Clone || !strings.Contains(res.Refused.Text, "may still run") {
+	if res := l.apply(c); res.Refused == nil || res.Refused.Code != cluster.Clone || !strings.Contains(res.Refused.Text, "may still be running") {
 		t.Errorf("confirm by a clone: %+v", res)
 	}
 	if ok := l.r.Leases.Has(lease.ID); !ok {

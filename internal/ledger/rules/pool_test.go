@@ -302,7 +302,7 @@ func TestShare(t *testing.T) {
 	l.refused("b", share(one, "x1", "app", "10.1.0.0/24"), cluster.UnknownNet, "b", "does not hold")
 	l.refused("a", share(one, "x1", "app", "10.2.0.0/24"), cluster.Invalid, "10.1.0.0/24", "10.2.0.0/24")
 	l.refused("a", share(one, "x1", "", "10.1.0.0/24"), cluster.Invalid, "no name")
-	l.refused("a", share(one, "x1", strings.Repeat("a", 1<<17), "10.1.0.0/24"), cluster.Invalid, "leave some out")
+	l.refused("a", share(one, "x1", strings.Repeat("a", 1<<17), "10.1.0.0/24"), cluster.Invalid, "remove some of them")
 	l.must("a", share(one, "x1", "app", "10.1.0.0/24"))
 	if n := l.must("a", share(one, "x2", "other", "10.1.0.0/24")).Network; n.Shared.ID != "x1" || n.Shared.Name != "app" || n.Shared.Host != id("a") {
 		t.Errorf("the first one did not stay: %+v", n.Shared)

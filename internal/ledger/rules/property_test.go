@@ -334,7 +334,7 @@ func TestTruthfulClaimsSurvive(t *testing.T) {
 		next, no := rules.Renew(base, 2, hosts)
 		lost := map[uint64]bool{}
 		for _, u := range no {
-			if lost[u.Claim.Lease] = true; !strings.Contains(u.Why, "is not known, and overlaps") {
+			if lost[u.Claim.Lease] = true; !strings.Contains(u.Why, "is unknown and overlaps") {
 				t.Fatalf("refused %+v", u)
 			}
 		}

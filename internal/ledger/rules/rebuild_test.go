@@ -79,15 +79,15 @@ func TestRebuildStartsLog(t *testing.T) {
 		return r
 	}
 	for word, r := range map[string]*cluster.Registry{
-		"names no cluster": edit(func(r *cluster.Registry) { r.Cluster = "" }),
-		"generation is 1":  edit(func(r *cluster.Registry) { r.Gen = 1 }),
-		"offset":           edit(func(r *cluster.Registry) { r.Offset = 0 }),
-		"dissolved":        edit(func(r *cluster.Registry) { r.Dissolved = "c0" }),
-		"a has a session":  l.r2(t),
-		"generation 2":     edit(func(r *cluster.Registry) { h := r.Hosts[id("b")]; h.Gen = 2; r.Hosts[id("b")] = h }),
-		"answers":          edit(func(r *cluster.Registry) { r.Requests[id("a")] = &cluster.LastRequest{Request: 1} }),
-		"unknown or":       edit(func(r *cluster.Registry) { delete(r.Hosts, id("a")) }),
-		"out of order":     edit(func(r *cluster.Registry) { r.Networks[1] = cluster.Network{ID: 1} }),
+		"has no cluster ID":     edit(func(r *cluster.Registry) { r.Cluster = "" }),
+		"generation is 1":       edit(func(r *cluster.Registry) { r.Gen = 1 }),
+		"offset":                edit(func(r *cluster.Registry) { r.Offset = 0 }),
+		"dissolved":             edit(func(r *cluster.Registry) { r.Dissolved = "c0" }),
+		"a still has a session": l.r2(t),
+		"generation 2":          edit(func(r *cluster.Registry) { h := r.Hosts[id("b")]; h.Gen = 2; r.Hosts[id("b")] = h }),
+		"request results":       edit(func(r *cluster.Registry) { r.Requests[id("a")] = &cluster.LastRequest{Request: 1} }),
+		"unknown or":            edit(func(r *cluster.Registry) { delete(r.Hosts, id("a")) }),
+		"missing or not sorted": edit(func(r *cluster.Registry) { r.Networks[1] = cluster.Network{ID: 1} }),
 	} {
 		next, res := rules.Apply(nil, cluster.Command{Rebuild: &cluster.Rebuild{Registry: r}}, 3)
 		if res.Refused == nil || res.Refused.Code != cluster.Invalid || !strings.Contains(res.Refused.Text, word) || next.Cluster != "" || next.Index != 3 || res.Index != 3 {
@@ -241,7 +241,7 @@ func TestNewestClaimWins(t *testing.T) {
 	stale := cluster.Lease{ID: kept.ID + 1, Pool: kept.Pool, Block: netip.PrefixFrom(kept.Block.Addr().Next().Next(), 32), Holder: id("b")}
 	mad := cluster.Lease{ID: 1 << 60, Pool: kept.Pool, Block: netip.MustParsePrefix("10.1.0.24/32")}
 	no := l.lose(base, l.hostClaims("a", kept), l.hostClaims("b", b, stale, mad), l.hostClaims("c", c))
-	if len(no) != 2 || no[0].Claim != mad.Claim() || no[1].Claim != stale.Claim() || !strings.Contains(no[1].Why, "host a has") {
+	if len(no) != 2 || no[0].Claim != mad.Claim() || no[1].Claim != stale.Claim() || !strings.Contains(no[1].Why, "host a holds") {
 		t.Errorf("refused: %v", no)
 	}
 	for _, want := range []cluster.Lease{kept, b, c} {
