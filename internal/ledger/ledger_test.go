@@ -72,7 +72,7 @@ func TestClientsPropose(t *testing.T) {
 		n.await("it has all", func() bool { return n.Registry().Index >= last.Index })
 		got, _ := json.Marshal(n.Registry())
 		if string(got) != string(want) {
-			t.Errorf("%s has another registry", n.name)
+			t.Errorf("%s has another state", n.name)
 		}
 		if held := len(n.Registry().LeasesOf(cluster.PoolKey{Prefix: netip.MustParsePrefix("10.1.0.0/16")}, n.id())); held != 10 {
 			t.Errorf("%s holds %d blocks", n.name, held)

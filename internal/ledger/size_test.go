@@ -71,7 +71,7 @@ func TestLargeState(t *testing.T) {
 	}
 	old := awaitVoters(t, nodes, 3)
 	if first, err := old.self.Replica().Store.FirstIndex(); err != nil || first <= 2 {
-		t.Errorf("the log begins at %d, with the whole registry: %v", first, err)
+		t.Errorf("the log begins at %d, with the whole state: %v", first, err)
 	}
 
 	before := old.Registry()

@@ -28,10 +28,10 @@ func TestHostsShareOneLog(t *testing.T) {
 		t.Fatalf("grant: %v %v", first.Lease, err)
 	}
 	if b.Registry().Leases.Len() != 0 {
-		t.Error("a host that is cut off saw a change")
+		t.Error("a host that is partitioned saw a change")
 	}
 	if _, err := b.Propose(t.Context(), cluster.Command{Grant: &cluster.Grant{Pool: key, Want: 8}}); !errors.Is(err, ledgertest.ErrUnreachable) {
-		t.Errorf("propose while cut off: %v", err)
+		t.Errorf("propose while partitioned: %v", err)
 	}
 	b.Reach(true)
 	var why *cluster.Refusal
@@ -79,11 +79,11 @@ func TestRebuiltStateFencesUntilHello(t *testing.T) {
 		t.Errorf("claims that nobody got: %v", no)
 	}
 	if a.Fresh() || b.Fresh() {
-		t.Error("a session outlived its registry")
+		t.Error("a session outlived its state")
 	}
 	var why *cluster.Refusal
 	if _, err := a.Propose(t.Context(), cluster.Command{Grant: &cluster.Grant{Pool: key, Want: 8}}); !errors.As(err, &why) || why.Code != cluster.StaleSession {
-		t.Errorf("propose in a session of the lost registry: %v", err)
+		t.Errorf("propose in a session of the lost state: %v", err)
 	}
 	for i, h := range []*ledgertest.Host{a, b} {
 		if err := h.Hello(); err != nil || !h.Fresh() {

@@ -236,7 +236,7 @@ const (
 	Nonvoting Suffrage = "nonvoter" // still catching up with the log
 )
 
-// Server is a member of the raft configuration.
+// Server is a member of the Raft configuration.
 type Server struct {
 	ID       string         `json:"id"` // unique per Raft log
 	Host     cluster.HostID `json:"host"`

@@ -145,6 +145,8 @@ func (d *draft) admit(c cluster.Command) *cluster.Refusal {
 	return nil
 }
 
+// dispatch executes a command that belongs to a valid session. Its result is stored in the state, so the text of its refusals must
+// not change; see the package comment.
 func (d *draft) dispatch(c cluster.Command) cluster.Result {
 	switch {
 	case c.AttachPool != nil:

@@ -61,7 +61,7 @@ func (l *log) apply(c cluster.Command) cluster.Result {
 	before, _ := json.Marshal(l.r)
 	next, res := rules.Apply(l.r, c, after(l.r))
 	if after, _ := json.Marshal(l.r); string(after) != string(before) {
-		l.t.Fatalf("command %+v changed the registry it was given", c)
+		l.t.Fatalf("command %+v changed the state it was given", c)
 	}
 	if err := rules.Check(next); err != nil {
 		l.t.Fatal(err)
@@ -408,7 +408,7 @@ func TestEntriesOfLaterReleases(t *testing.T) {
 	} {
 		r, _, err := rules.Entry{Index: 7, Command: []byte(command)}.Apply(rules.New(), 1)
 		if errors.Is(err, rules.ErrLaterRelease) != later || (r.Index == 7) == later {
-			t.Errorf("%s: %v, and the registry is at %d", command, err, r.Index)
+			t.Errorf("%s: %v, and the state is at %d", command, err, r.Index)
 		}
 	}
 }

@@ -311,7 +311,7 @@ func TestShare(t *testing.T) {
 
 	next, no := rules.Renew(l.r, 2, nil)
 	if got := next.Shared(); len(got) != 1 || got[0].Shared.Name != "app" || len(no) > 0 {
-		t.Errorf("a rebuilt registry shares %+v", got)
+		t.Errorf("a rebuilt state shares %+v", got)
 	}
 	l.must("b", unshare("x2"))
 	if len(l.r.Shared()) != 1 {

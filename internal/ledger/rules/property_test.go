@@ -285,7 +285,7 @@ func TestRandomLogs(t *testing.T) {
 		snapshot := rapid.IntRange(0, len(h.steps)-1).Draw(t, "snapshot")
 		for i, s := range h.steps {
 			if !bytes.Equal(encode(t, s.state), s.text) {
-				t.Fatalf("the registry after %s was changed later", s.cmd)
+				t.Fatalf("the state after %s was changed later", s.cmd)
 			}
 			var c cluster.Command
 			if err := json.Unmarshal(s.cmd, &c); err != nil {
@@ -306,7 +306,7 @@ func TestRandomLogs(t *testing.T) {
 			}
 			decoded, err := rules.Decode(s.text)
 			if err != nil || !reflect.DeepEqual(decoded, again) {
-				t.Fatalf("decoded, the registry is %+v (%v), not %+v", decoded, err, again)
+				t.Fatalf("decoded, the state is %+v (%v), not %+v", decoded, err, again)
 			}
 		}
 	})

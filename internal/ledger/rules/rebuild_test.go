@@ -102,7 +102,7 @@ func TestRebuildStartsLog(t *testing.T) {
 		t.Errorf("rebuilt: %+v at %d", res, next.Index)
 	}
 	if next, res = rules.Apply(next, cluster.Command{Found: &cluster.Found{Cluster: "c1"}}, 4); res.Refused != nil || next.Gen != 2 {
-		t.Errorf("founded as what it is: %+v", res)
+		t.Errorf("bootstrap with the same cluster ID: %+v", res)
 	}
 }
 
@@ -288,7 +288,7 @@ func TestRemovedHostsStayRemovedAfterRebuild(t *testing.T) {
 		t.Errorf("hello: %+v", res)
 	}
 	if ok := l.r.Leases.Has(leases["a macvlan"].ID); !ok {
-		t.Error("the quarantine ended with the registry")
+		t.Error("the quarantine ended with the state")
 	}
 	if res := l.apply(confirm("a")); res.Refused != nil || l.r.Leases.Len() != 2 {
 		t.Errorf("confirm: %+v, leases %v", res, l.r.Leases)
