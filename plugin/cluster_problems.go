@@ -63,9 +63,9 @@ func (n *instance) expectedMembers(members []cluster.Member) []cluster.Member {
 }
 
 var linkStates = map[kernel.LinkState]string{
-	kernel.NoCarrier: "has no carrier, as without its cable",
-	kernel.SetDown:   "is set down",
-	kernel.Gone:      "is gone",
+	kernel.NoCarrier: "has no carrier",
+	kernel.SetDown:   "is administratively down",
+	kernel.Gone:      "no longer exists",
 }
 
 // linkProblems checks the current state of the underlay interface and its address.
@@ -352,7 +352,7 @@ func (s clusterFacts) describeNameConflict() string {
 			return fmt.Sprintf("%s (%s)", h.ID.Short(), h.Address.Addr())
 		}
 	}
-	return "a member"
+	return "another member"
 }
 
 // missingVoters returns the other voters that are not serving the Raft log, and the subset that may be permanently lost

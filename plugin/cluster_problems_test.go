@@ -208,14 +208,14 @@ func TestVerifyLost(t *testing.T) {
 		{"all of many are off", newScene(5).down(silent, 2, 3, 4, 5), "", ""},
 		{"one was installed anew", newScene(3).down(silent, 2).down(underlay.Replaced, 3), "", ""},
 		{"the router is off, and another host answers", newScene(4).down(silent, 2, 3).with(routerDead), "", ""},
-		{"a plugin is off", newScene(3).down(silent, 2).down(underlay.Shut, 3), "", "host3 is not lost"},
-		{"one answers ping", newScene(3).down(underlay.Pings, 2).down(silent, 3), "", "host2 is not lost"},
-		{"one answers ARP", newScene(3).down(underlay.InLAN, 2).down(silent, 3), "", "host2 is not lost"},
-		{"they have another key", newScene(3).down(underlay.Refuses, 2, 3), "", "host2 is not lost"},
-		{"others hear one", newScene(4).down(silent, 2).probed(underlay.Sign{}, 3), "", "still hear of host3"},
-		{"the cable is out", newScene(3).down(silent, 2, 3).with(cableOut), problem.LinkDown, "cut off"},
-		{"the router is silent", newScene(3).down(silent, 2, 3).with(routerDead), problem.RouterSilent, "cut off"},
-		{"the router to one is silent", newScene(4).down(silent, 2, 3).probed(underlay.Sign{Router: sceneRouter}, 3), problem.RouteDead, "cut off"},
+		{"a plugin is off", newScene(3).down(silent, 2).down(underlay.Shut, 3), "", "host3 is still running"},
+		{"one answers ping", newScene(3).down(underlay.Pings, 2).down(silent, 3), "", "host2 is still running"},
+		{"one answers ARP", newScene(3).down(underlay.InLAN, 2).down(silent, 3), "", "host2 is still running"},
+		{"they have another key", newScene(3).down(underlay.Refuses, 2, 3), "", "host2 is still running"},
+		{"others hear one", newScene(4).down(silent, 2).probed(underlay.Sign{}, 3), "", "still reports host3 as alive"},
+		{"the cable is out", newScene(3).down(silent, 2, 3).with(cableOut), problem.LinkDown, "has lost connectivity"},
+		{"the router is silent", newScene(3).down(silent, 2, 3).with(routerDead), problem.RouterSilent, "has lost connectivity"},
+		{"the router to one is silent", newScene(4).down(silent, 2, 3).probed(underlay.Sign{Router: sceneRouter}, 3), problem.RouteDead, "has lost connectivity"},
 	} {
 		err := c.scene.verifyLost(c.scene.ledger.Voters[1:])
 		p, _ := errors.AsType[problem.Problem](err)
@@ -330,27 +330,27 @@ func TestWatch(t *testing.T) {
 	go func() { done <- cli.Program{}.Run(ctx, &screen, "--socket", h.cfg.Socket, "watch") }()
 	h.await("the start is reported", screen.has("isthmus  started\n"))
 	h.createNetwork(id64("01"), "10.32.0.0/16")
-	h.await("the network is reported", screen.has("this host belongs to cluster", "network 10.32.0.0/16 (vxlan) was created on this host\n"))
+	h.await("the network is reported", screen.has("this host is now a member of cluster", "network 10.32.0.0/16 (vxlan) was created on this host\n"))
 	poolID := h.call("IpamDriver.RequestPool", map[string]any{"AddressSpace": "isthmus", "Pool": "10.32.0.0/16"})["PoolID"].(string)
 	h.startNamed(id64("01"), poolID, id64("e1"), "web")
-	h.await("the container is reported", screen.has("network 10.32.0.0/16: container web started with 10.32."))
+	h.await("the container is reported", screen.has("network 10.32.0.0/16: container web started with address 10.32."))
 
 	other.start()
 	h.await("a member joins", screen.has("host2 (127.0.1.2) joined the cluster\n"))
 	other.awaitUp()
 	other.stop()
-	h.await("it fails", screen.has("joined the cluster", "isthmus is off on host2"))
+	h.await("it fails", screen.has("joined the cluster", "plugin has been down on host2"))
 	other.start()
-	h.await("it returns", screen.has("isthmus is off", "host2 (127.0.1.2) answers again, after "))
+	h.await("it returns", screen.has("plugin has been down", "host2 (127.0.1.2) is reachable again after "))
 
 	var networks []struct{ Device string }
 	h.get("networks", &networks)
 	h.kernel.Delete(kernel.Link{Name: networks[0].Device}.Key())
-	h.await("the repair is reported", screen.has("network 10.32.0.0/16: "+networks[0].Device+" (vxlan) was deleted: made again\n"))
+	h.await("the repair is reported", screen.has("network 10.32.0.0/16: "+networks[0].Device+" (vxlan) was deleted and has been recreated\n"))
 
 	h.stop()
 	h.start()
-	h.await("the stream resumes after the restart", screen.has("made again", stopText, "isthmus  started\n"))
+	h.await("the stream resumes after the restart", screen.has("has been recreated", stopText, "isthmus  started\n"))
 	interrupt()
 	if err := <-done; err != nil {
 		t.Errorf("Ctrl-C: %v", err)
@@ -392,8 +392,8 @@ func TestStartEvent(t *testing.T) {
 	}{
 		{nil, "isthmus v2 started"},
 		{[]report.Event{start("v2"), stop}, "isthmus v2 started"},
-		{[]report.Event{start("v1"), stop}, "isthmus v2 started; before, it was v1"},
-		{[]report.Event{start("v2"), stop, start("v2"), {Kind: "member", Text: "host2 left"}}, "isthmus v2 started; before, it was killed or the host went down"},
+		{[]report.Event{start("v1"), stop}, "isthmus v2 started; the previous version was v1"},
+		{[]report.Event{start("v2"), stop, start("v2"), {Kind: "member", Text: "host2 left"}}, "isthmus v2 started; the previous run was killed or the host went down"},
 	} {
 		if got := startEvent("v2", tt.log); got.Text != tt.want {
 			t.Errorf("%q, want %q", got.Text, tt.want)

@@ -174,7 +174,7 @@ func (h *host) try(method string, req map[string]any) (resp map[string]any, err 
 	h.t.Helper()
 	h.await("the cluster answers "+method, func() bool {
 		resp, err = h.tryOnce(method, req)
-		if err != nil && strings.Contains(err.Error(), "networks and blocks wait") {
+		if err != nil && strings.Contains(err.Error(), "networks and address blocks must wait") {
 			h.t.Logf("%s: %s: %v", h.cfg.Name, method, err)
 			return false
 		}

@@ -174,8 +174,8 @@ func TestLANAddressConflicts(t *testing.T) {
 		t.Errorf("the container has %s and gateway %s", e.addr, e.gateway)
 	}
 	for _, text := range []string{
-		"no container here gets 10.50.0.2: it is in use on the LAN by 02:09:09:09:09:09: keep the cluster off it",
-		"10.50.0.3: it is in use on the LAN by this host itself",
+		"Address 10.50.0.2 cannot be assigned to a container: it is already in use on the LAN by 02:09:09:09:09:09. Exclude the address",
+		"10.50.0.3 cannot be assigned to a container: it is already in use on the LAN by this host itself",
 	} {
 		if !h.hasProblem(text) {
 			t.Errorf("not said: %s; but %v", text, h.status().Problems)
@@ -264,18 +264,18 @@ func TestAddressesByDHCP(t *testing.T) {
 
 	// The plugin restarts while the server is down, and then while the server rejects the lease.
 	h.stop()
-	h.server.fail(errors.New("no DHCP server answers"))
+	h.server.fail(errors.New("no DHCP server responded"))
 	h.start()
 	h.awaitUp()
 	h.await("says that it is not renewed", func() bool {
-		return h.hasProblem("container web may lose 10.50.0.100, which is not renewed: no DHCP server answers")
+		return h.hasProblem("lease of container web for 10.50.0.100 could not be renewed, so the address may be lost: no DHCP server responded")
 	})
 	h.stop()
 	h.server.fail(&dhcp.NAK{})
 	h.start()
 	h.awaitUp()
 	h.await("says that it is lost", func() bool {
-		return h.hasProblem("belongs to the server again") && h.hasProblem("container web may share") && h.hasProblem("restart container web")
+		return h.hasProblem("the server may assign the address to another device") && h.hasProblem("lease of container web for 10.50.0.100 has ended") && h.hasProblem("restart container web")
 	})
 	h.stop()
 	h.server.fail(nil)
@@ -356,14 +356,14 @@ func TestWithoutALAN(t *testing.T) {
 		t.Fatal(err)
 	}
 	h.kernel.RemoveDevice("eth1")
-	h.await("the parent is missing", func() bool { return h.hasProblem("parent eth1 does not exist") })
+	h.await("the parent is missing", func() bool { return h.hasProblem("parent interface eth1 does not exist") })
 	h.lan.Sent()
 	h.call("IpamDriver.RequestAddress", map[string]any{"PoolID": pool, "Address": "", "Options": map[string]string{}})
 	if sent := h.lan.Sent(); len(sent) > 0 {
 		t.Errorf("asked %d times in a LAN that is not there", len(sent))
 	}
 	_, err = h.try("IpamDriver.RequestAddress", map[string]any{"PoolID": leased, "Address": "", "Options": map[string]string{}})
-	if err == nil || !strings.Contains(err.Error(), "parent eth1 does not exist, so no DHCP server can be asked: see isthmus status"+restart.Marker) {
+	if err == nil || !strings.Contains(err.Error(), "cannot reach a DHCP server, because parent interface eth1 does not exist; see isthmus status"+restart.Marker) {
 		t.Errorf("by DHCP: %v", err)
 	}
 	// The same applies to a LAN that exists but cannot be probed.

@@ -61,7 +61,7 @@ func TestReset(t *testing.T) {
 		t.Errorf("reset of the voter: %v", err)
 	}
 	out, err := runCommand(t, "--socket", h.cfg.Socket, "reset", "--force")
-	if err != nil || out != "Reset: this is a new host now.\n" {
+	if err != nil || out != "This host was reset and has a new identity.\n" {
 		t.Fatalf("reset --force: %v\n%s", err, out)
 	}
 	if s := h.status(); !s.Ready || s.Host == old {
@@ -146,17 +146,17 @@ func TestCheckQuorumWithout(t *testing.T) {
 		want   string
 	}{
 		{"all are healthy", true, "hh", ""},
-		{"one is down", true, "hs", "1 of 3 remain, 2 needed"},
-		{"one was just reset", true, "hl", "votes of l"},
-		{"a non-voter does not count", true, "hsn", "1 of 3 remain"},
+		{"one is down", true, "hs", "1 of 3 voters would be available (quorum is 2)"},
+		{"one was just reset", true, "hl", "the voters l"},
+		{"a non-voter does not count", true, "hsn", "1 of 3 voters would be available"},
 		{"one of five is down", true, "hhhs", ""},
-		{"two of five are down", true, "hhss", "votes of s, s"},
+		{"two of five are down", true, "hhss", "the voters s, s"},
 		{"partitioned", false, "ss", ""},
 		{"election, and all are alive", false, "hh", ""},
-		{"election, and one is down", false, "hs", "votes of s"},
-		{"election, and two of five are down", false, "hhss", "votes of s, s"},
+		{"election, and one is down", false, "hs", "the voters s"},
+		{"election, and two of five are down", false, "hhss", "the voters s, s"},
 		{"partitioned with one other of five", false, "hsss", ""},
-		{"no leader, and one was reset", false, "sl", "votes of l"},
+		{"no leader, and one was reset", false, "sl", "the voters l"},
 		{"one of two", false, "h", "try again"},
 	} {
 		st := ledger.Status{Reachable: c.leader, Voters: []ledger.Server{{Host: host1, Suffrage: ledger.Voting, Healthy: true}}}
@@ -291,15 +291,15 @@ func TestFindHost(t *testing.T) {
 		{"cccccccc33", false, "cccccccc33", ""},
 		{"db", false, "cccccccc33", ""},
 		{"old", false, "dddddddd44", ""},
-		{"old", true, "", "old may be dddddddd44 or eeeeeeee55: give the id"},
+		{"old", true, "", "old is ambiguous: it matches dddddddd44 and eeeeeeee55; specify the host ID"},
 		{"former", false, "", "former has already left the cluster"},
 		{"hhhhhhhh", false, "", "hhhhhhhh has already left the cluster"},
-		{"nobody", false, "", "there is no host nobody; there are app, app2, web"},
-		{"app", false, "", "app may be ffffffff66 (10.0.0.6) or gggggggg77 (10.0.0.7): give the id"},
-		{"app", true, "", "app may be ffffffff66 (10.0.0.6) or gggggggg77 (10.0.0.7): give the id"},
+		{"nobody", false, "", "unknown host nobody; the cluster has these hosts: app, app2, web"},
+		{"app", false, "", "app is ambiguous: it matches ffffffff66 (10.0.0.6) and gggggggg77 (10.0.0.7); specify the host ID"},
+		{"app", true, "", "app is ambiguous: it matches ffffffff66 (10.0.0.6) and gggggggg77 (10.0.0.7); specify the host ID"},
 		{"app2", false, "gggggggg77", ""},
 		{"ffffffff", false, "ffffffff66", ""},
-		{"", false, "", "say which"},
+		{"", false, "", "specify a host"},
 	} {
 		h, err := findHost(r, members, c.what, c.dead)
 		if string(h.ID) != c.id || (err == nil) != (c.err == "") || err != nil && !strings.Contains(err.Error(), c.err) {
@@ -361,7 +361,7 @@ func TestRecoverySafetyChecks(t *testing.T) {
 			}
 		}
 	}
-	refused("host1 is not lost", "node rm host1 --dead")
+	refused("host1 is still running", "node rm host1 --dead")
 
 	voter.stop()
 	h.awaitProblem(problem.PluginOff)
@@ -370,10 +370,10 @@ func TestRecoverySafetyChecks(t *testing.T) {
 	if err := run("backup " + backup); err != nil {
 		t.Fatal(err)
 	}
-	refused("host1 is not lost", "recover", "restore "+backup)
+	refused("host1 is still running", "recover", "restore "+backup)
 
 	h.kernel.SetDevice(kernel.Device{Name: "eth0", Kind: "device", MTU: 1500, Up: true})
-	refused("this host is cut off", "recover", "restore "+backup)
+	refused("this host has lost connectivity", "recover", "restore "+backup)
 	_, err := h.tryOnce("IpamDriver.RequestPool", map[string]any{"AddressSpace": "isthmus", "Pool": "10.33.0.0/16"})
 	st := h.status()
 	if causes, _ := problem.Causes(st.Problems); len(causes) != 1 || causes[0].Code != problem.LinkDown {

@@ -175,7 +175,7 @@ func missingNamesProblem(lost int, withheld bool, err error) problem.Problem {
 	if withheld {
 		return problem.New(problem.NamesWithheld, problem.Facts{Words: problem.Words{"count": lost, "how": socketRemedy()}})
 	}
-	seen := "the engine does not list them as running"
+	seen := "Docker does not list them as running"
 	if err != nil {
 		seen = err.Error()
 	}

@@ -158,8 +158,8 @@ func TestMTUMismatch(t *testing.T) {
 		return len(agreed.Holders) == 2
 	})
 	remove(creator)
-	const want = "create network: network 10.32.0.0/16 has mtu=computed on host2, and this one asks for mtu=1400: " +
-		"to join it as it is, leave -o mtu out; to change it, remove it there first. With Compose, run `docker compose up -d --force-recreate` here afterwards"
+	const want = "create network: network 10.32.0.0/16 uses mtu=computed on host2, but this request specifies mtu=1400; " +
+		"to join the existing network, omit -o mtu; to change the options, first remove the network on those hosts. With Compose, run `docker compose up -d --force-recreate` here afterwards"
 	if err := create(); err == nil || err.Error() != want {
 		t.Errorf("got %v\nwant %s", err, want)
 	}
@@ -274,9 +274,9 @@ func TestMissingNamesProblem(t *testing.T) {
 		err         error
 		says, helps string
 	}{
-		{true, errors.New("not listed"), "lacks the engine's socket", "docker.source="},
+		{true, errors.New("not listed"), "no access to the Docker socket", "docker.source="},
 		{false, errors.New("read the engine's events: EOF"), "events: EOF", ""},
-		{false, nil, "the engine does not list them", "start those again"},
+		{false, nil, "Docker does not list them", "Start any container that is missing"},
 	} {
 		p := missingNamesProblem(2, c.withheld, c.err)
 		if !strings.Contains(p.Cause, c.says) || !strings.Contains(p.Remedy, c.helps) || strings.Contains(p.Remedy, "docker.source=") != c.withheld {

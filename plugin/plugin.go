@@ -238,7 +238,7 @@ func socketRemedy() string {
 // settingRemedy returns instructions for applying the setting s, which depend on how the plugin is installed.
 func settingRemedy(s string) string {
 	if isSystemdService() {
-		return "write " + s + " into /etc/isthmus/isthmus.conf, and run `systemctl restart isthmus`"
+		return "add " + s + " to /etc/isthmus/isthmus.conf and run `systemctl restart isthmus`"
 	}
 	return "run `docker plugin disable -f isthmus; docker plugin set isthmus " + s + "; docker plugin enable isthmus`"
 }

@@ -57,8 +57,8 @@ func TestService(t *testing.T) {
 	b := make([]byte, 1000)
 	received.SetReadDeadline(time.Now().Add(30 * time.Second))
 	n, err := received.Read(b)
-	if want := "READY=1\nSTATUS=containers cannot join networks here: the settings are refused: read JOIN; read NAMES: " +
-		"correct that in /etc/isthmus/isthmus.conf, and run `systemctl restart isthmus`"; err != nil || string(b[:n]) != want {
+	if want := "READY=1\nSTATUS=Containers cannot join networks on this host because the isthmus settings are invalid: read JOIN; read NAMES. " +
+		"Correct the setting in /etc/isthmus/isthmus.conf, then run `systemctl restart isthmus`."; err != nil || string(b[:n]) != want {
 		t.Errorf("systemd received %q, %v; want %q", b[:n], err, want)
 	}
 	if out, _ := runCommand(t, "--socket", socket, "status"); !strings.Contains(out, "read NAMES") || !strings.Contains(out, "`systemctl restart isthmus`") {

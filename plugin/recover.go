@@ -142,7 +142,11 @@ func (n *instance) checkDead(ctx context.Context, h cluster.Host) error {
 }
 
 func safetyError(why error, harm string) error {
-	return fmt.Errorf("%w. Nothing was changed, because %s; use --force only if you are sure that the hosts are permanently lost", why, harm)
+	period := "."
+	if strings.HasSuffix(why.Error(), ".") { // a wrapped problem is already a full sentence
+		period = ""
+	}
+	return fmt.Errorf("%w%s Nothing was changed, because %s; use --force only if you are sure that the hosts are permanently lost", why, period, harm)
 }
 
 func isolatedError(p problem.Problem) error {

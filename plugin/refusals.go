@@ -57,7 +57,7 @@ func (s clusterFacts) refusalProblems() (out []problem.Problem) {
 	slices.Sort(removed)
 	for _, id := range slices.Compact(removed) {
 		hosts := []problem.Host{{ID: id, Name: s.state.HostName(id)}}
-		out = append(out, problem.New(problem.HostRemoved, problem.Facts{Hosts: hosts, Words: problem.Words{"become": "reach nobody"}}))
+		out = append(out, problem.New(problem.HostRemoved, problem.Facts{Hosts: hosts, Words: problem.Words{"become": "cannot reach other hosts"}}))
 	}
 	return out
 }

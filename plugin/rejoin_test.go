@@ -63,7 +63,7 @@ func TestRemovedHostRejoins(t *testing.T) {
 		t.Errorf("problems of a removed host: %v", p)
 	}
 	for _, text := range []string{"after it was removed", "once more"} {
-		if out, err := runCommand(t, "--socket", h.cfg.Socket, "reset"); err != nil || out != "Reset: this is a new host now.\n" {
+		if out, err := runCommand(t, "--socket", h.cfg.Socket, "reset"); err != nil || out != "This host was reset and has a new identity.\n" {
 			t.Errorf("reset %s: %v\n%s", text, err, out)
 		}
 		h.awaitNewIdentity(was, first)
@@ -72,7 +72,7 @@ func TestRemovedHostRejoins(t *testing.T) {
 		}
 		was = h.status().Host
 	}
-	if _, err := runCommand(t, "--socket", first.cfg.Socket, "node", "rm", "nobody"); err == nil || !strings.HasSuffix(err.Error(), "there are host1, host2") {
+	if _, err := runCommand(t, "--socket", first.cfg.Socket, "node", "rm", "nobody"); err == nil || !strings.HasSuffix(err.Error(), "these hosts: host1, host2") {
 		t.Errorf("remove nobody: %v", err)
 	}
 }
@@ -192,7 +192,7 @@ func TestDuplicateHostName(t *testing.T) {
 	hosts[2].start()
 	hosts[2].awaitSocket()
 	for _, h := range hosts {
-		h.await("two hosts of one name are a problem", func() bool { return containsProblem(h.status().Problems, "host2", "set another NODE_NAME on") })
+		h.await("two hosts of one name are a problem", func() bool { return containsProblem(h.status().Problems, "host2", "a unique NODE_NAME") })
 	}
 	_, err := runCommand(t, "--socket", hosts[0].cfg.Socket, "node", "rm", "host2")
 	if err == nil || !strings.Contains(err.Error(), string(second)) || !strings.Contains(err.Error(), string(third)) {

@@ -90,11 +90,11 @@ func TestCommandsWithoutInstance(t *testing.T) {
 	go func() { done <- s.Serve(ctx, l) }()
 	t.Cleanup(func() { cancel(); <-done })
 
-	if out, err := runCommand(t, "--socket", path, "status"); !errors.Is(err, cli.ErrNotWell) || !strings.Contains(out, "the settings are refused: read SCOPE") {
+	if out, err := runCommand(t, "--socket", path, "status"); !errors.Is(err, cli.ErrNotWell) || !strings.Contains(out, "the isthmus settings are invalid: read SCOPE") {
 		t.Errorf("status: %v\n%s", err, out)
 	}
 	for _, command := range []string{"members", "networks", "endpoints", "ipam", "networks forget x", "reset"} {
-		if _, err := runCommand(t, append([]string{"--socket", path}, strings.Fields(command)...)...); err == nil || !strings.Contains(err.Error(), "settings are refused") {
+		if _, err := runCommand(t, append([]string{"--socket", path}, strings.Fields(command)...)...); err == nil || !strings.Contains(err.Error(), "settings are invalid") {
 			t.Errorf("%s: %v", command, err)
 		}
 	}
@@ -196,7 +196,7 @@ func TestUnknownCall(t *testing.T) {
 	h := testServer(t, time.Second)
 	for _, method := range []string{"NetworkDriver.Teleport", "VolumeDriver.Create", "NetworkDriver.Join/x", ""} {
 		code, body := postCall(t, h, method, "{}")
-		wantError(t, code, body, http.StatusNotFound, "isthmus does not have it")
+		wantError(t, code, body, http.StatusNotFound, "not implemented by isthmus")
 	}
 }
 
@@ -228,7 +228,7 @@ func TestCallFailures(t *testing.T) {
 	for _, tt := range []struct{ method, want string }{
 		{"Test.Panics", "internal error: nil map"},
 		{"Test.Minds", "ask the voter: gave up"},
-		{"Test.Hangs", "not done within 400ms"},
+		{"Test.Hangs", "timed out after 400ms"},
 		{"Test.Refuses", "subnet in use"},
 	} {
 		start := time.Now()
@@ -253,8 +253,8 @@ func TestGateWakesCalls(t *testing.T) {
 	if n := <-got; n != want {
 		t.Errorf("got %p", n)
 	}
-	g.Block(&settingsError{errors.New("the settings are refused")})
-	if _, err := g.Wait(context.Background()); err == nil || err.Error() != "the settings are refused" {
+	g.Block(&settingsError{errors.New("the settings are invalid")})
+	if _, err := g.Wait(context.Background()); err == nil || err.Error() != "the settings are invalid" {
 		t.Errorf("got %v, want the refusal at once", err)
 	}
 }

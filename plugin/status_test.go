@@ -29,7 +29,7 @@ func TestStatusAfterLeave(t *testing.T) {
 		t.Fatalf("leave: %v\n%s", err, out)
 	}
 	leaves.awaitProblem(problem.LeftCluster)
-	if out, _ := runCommand(t, "--socket", leaves.cfg.Socket, "status"); !strings.Contains(out, "nothing needs repair") || strings.Contains(out, "doctor") {
+	if out, _ := runCommand(t, "--socket", leaves.cfg.Socket, "status"); !strings.Contains(out, "No repair is needed") || strings.Contains(out, "doctor") {
 		t.Errorf("the status after leave is:\n%s", out)
 	}
 

@@ -207,7 +207,7 @@ func TestWebRejectsDNSRebinding(t *testing.T) {
 					to, r := httptest.NewRecorder(), httptest.NewRequestWithContext(ctx, "GET", path, nil)
 					r.Host, r.Header = name, header
 					w.ServeHTTP(to, r)
-					refused := to.Code == http.StatusMisdirectedRequest && strings.Contains(to.Body.String(), ":7951, or have the proxy")
+					refused := to.Code == http.StatusMisdirectedRequest && strings.Contains(to.Body.String(), ":7951, or configure the proxy")
 					if want := strings.Contains(who, client); want != (to.Code == http.StatusOK) || want == refused {
 						t.Errorf("%s asks %s for %s as %s: %d %s", client, c.at, path, name, to.Code, to.Body)
 					}

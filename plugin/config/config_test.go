@@ -113,33 +113,33 @@ func TestSettingsRefused(t *testing.T) {
 		arg  string
 		want string
 	}{
-		{"strict boot nonsense", "--strict-boot=maybe", `STRICT_BOOT: "maybe" is none of off, on`},
-		{"scope", "--scope=swarm", `SCOPE: "swarm" is none of local, global`},
-		{"metrics without a port", "--metrics=localhost", `METRICS: "localhost" is no port; need a number from 1 to 65535, with an address of this host before it or none, as in 127.0.0.1:7951`},
-		{"metrics on port 0", "--metrics=:0", `METRICS: "0" is no port`},
-		{"metrics on an interface", "--metrics=eth0:9100", `METRICS: "eth0" is no address; name one of this host, as in 127.0.0.1:9100`},
-		{"metrics by IPv6 without brackets", "--metrics=::1:9100", `METRICS: "::1" is no address; name one of this host, as in 127.0.0.1:9100 or [::1]:9100`},
-		{"metrics on the port between hosts", "--metrics=:7950", "METRICS and GOSSIP_PORT: both are port 7950; choose two ports"},
-		{"found", "--found=always", `FOUND: "always" is none of auto, force`},
-		{"gossip port", "--gossip-port=http", `GOSSIP_PORT: "http" is no port`},
-		{"gossip port zero", "--gossip-port=0", `GOSSIP_PORT: "0" is no port`},
-		{"vxlan port", "--vxlan-port=65536", `VXLAN_PORT: "65536" is no port`},
-		{"one port for both", "--vxlan-port=7950", "choose two ports"},
+		{"strict boot nonsense", "--strict-boot=maybe", `STRICT_BOOT: "maybe" is not one of off, on`},
+		{"scope", "--scope=swarm", `SCOPE: "swarm" is not one of local, global`},
+		{"metrics without a port", "--metrics=localhost", `METRICS: "localhost" is not a valid port; use a number from 1 to 65535, optionally preceded by an address of this host, as in 127.0.0.1:7951`},
+		{"metrics on port 0", "--metrics=:0", `METRICS: "0" is not a valid port`},
+		{"metrics on an interface", "--metrics=eth0:9100", `METRICS: "eth0" is not a valid address; use an address of this host, as in 127.0.0.1:9100`},
+		{"metrics by IPv6 without brackets", "--metrics=::1:9100", `METRICS: "::1" is not a valid address; use an address of this host, as in 127.0.0.1:9100 or [::1]:9100`},
+		{"metrics on the port between hosts", "--metrics=:7950", "METRICS and GOSSIP_PORT: both are set to port 7950; choose different ports"},
+		{"found", "--found=always", `FOUND: "always" is not one of auto, force`},
+		{"gossip port", "--gossip-port=http", `GOSSIP_PORT: "http" is not a valid port`},
+		{"gossip port zero", "--gossip-port=0", `GOSSIP_PORT: "0" is not a valid port`},
+		{"vxlan port", "--vxlan-port=65536", `VXLAN_PORT: "65536" is not a valid port`},
+		{"one port for both", "--vxlan-port=7950", "choose different ports"},
 		{"join with a scheme", "--join=tcp://host1", `JOIN: entry "tcp://host1" is not host[:port]`},
-		{"join with semicolons", "--join=10.0.0.1;10.0.0.2", `JOIN: entry "10.0.0.1;10.0.0.2" is not host[:port]: "10.0.0.1;10.0.0.2" is neither an address nor a name`},
-		{"join without a host", "--join=host1,:7950x", `JOIN: entry ":7950x" is not host[:port]: port "7950x": need a number from 1 to 65535`},
-		{"join with a large port", "--join=host:99999", `JOIN: entry "host:99999" is not host[:port]: port "99999": need a number`},
+		{"join with semicolons", "--join=10.0.0.1;10.0.0.2", `JOIN: entry "10.0.0.1;10.0.0.2" is not host[:port]: "10.0.0.1;10.0.0.2" is neither an address nor a host name`},
+		{"join without a host", "--join=host1,:7950x", `JOIN: entry ":7950x" is not host[:port]: port "7950x": expected a number from 1 to 65535`},
+		{"join with a large port", "--join=host:99999", `JOIN: entry "host:99999" is not host[:port]: port "99999": expected a number`},
 		{"join with a wrong address", "--join=10.0.0.256", `JOIN: entry "10.0.0.256" is not host[:port]`},
-		{"advertise loopback of all", "--advertise=0.0.0.0", "cannot be reached from other hosts"},
-		{"advertise multicast", "--advertise=224.0.0.1", "cannot be reached from other hosts"},
-		{"advertise link-local", "--advertise=fe80::1", "cannot be reached from other hosts"},
-		{"advertise nonsense", "--advertise=10.0.0.1:7950", "neither an address, nor an interface name, nor a prefix"},
+		{"advertise loopback of all", "--advertise=0.0.0.0", "other hosts cannot reach"},
+		{"advertise multicast", "--advertise=224.0.0.1", "other hosts cannot reach"},
+		{"advertise link-local", "--advertise=fe80::1", "other hosts cannot reach"},
+		{"advertise nonsense", "--advertise=10.0.0.1:7950", "not an IP address, an interface name or a prefix"},
 		{"node name", "--node-name=host one", `NODE_NAME: "host one"`},
 		{"log level", "--log-level=loud", `LOG_LEVEL: "loud"`},
-		{"log format", "--log-format=xml", `LOG_FORMAT: "xml" is none of text, json`},
-		{"short key", "--key-file=" + short, "it has 15 bytes, need at least 16"},
-		{"short key value", "--cluster-key=123456789", "it has 9 bytes, need at least 16"},
-		{"empty key file", "--key-file=" + empty, "read key file: it is empty"},
+		{"log format", "--log-format=xml", `LOG_FORMAT: "xml" is not one of text, json`},
+		{"short key", "--key-file=" + short, "the key has 15 bytes, but at least 16 are required"},
+		{"short key value", "--cluster-key=123456789", "the key has 9 bytes, but at least 16 are required"},
+		{"empty key file", "--key-file=" + empty, "read key file: the file is empty"},
 		{"unreadable key file", "--key-file=" + dir, "read KEY_FILE"},
 	}
 	for _, tt := range tests {
@@ -162,7 +162,7 @@ func TestSettingsRefused(t *testing.T) {
 	})
 	t.Run("none and a key", func(t *testing.T) {
 		_, err := check(t, "--cluster-key=none", "--key-file="+long, "--node-name=a")
-		if err == nil || !strings.Contains(err.Error(), "CLUSTER_KEY=none, and there is a key file") {
+		if err == nil || !strings.Contains(err.Error(), "CLUSTER_KEY=none conflicts with the key file") {
 			t.Errorf("got %v", err)
 		}
 	})

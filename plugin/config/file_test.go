@@ -45,9 +45,9 @@ func TestSettingsFile(t *testing.T) {
 
 func TestSettingsFileRefused(t *testing.T) {
 	for text, want := range map[string]string{
-		"NAMES=on\nJION=host1":      `line 2: no setting is called "JION"`,
-		"CLUSTER-KEY=0123456789abc": `line 1: no setting is called "CLUSTER-KEY"`,
-		"GOSSIP_PORT=http":          `GOSSIP_PORT: "http" is no port`,
+		"NAMES=on\nJION=host1":      `line 2: unknown setting "JION"`,
+		"CLUSTER-KEY=0123456789abc": `line 1: unknown setting "CLUSTER-KEY"`,
+		"GOSSIP_PORT=http":          `GOSSIP_PORT: "http" is not a valid port`,
 		"key.source=/":              "read KEY_FILE: read /",
 	} {
 		_, err := check(t, "--node-name=host1", "--settings="+settingsFile(t, text))
@@ -220,7 +220,7 @@ func TestSecretFileOfManagedPlugin(t *testing.T) {
 		{name: "/etc/gone", mount: os.DevNull, want: SecretFile{Name: "/etc/gone", Path: in("etc/gone"), Missing: true}},
 		{name: mount, mount: mount, want: SecretFile{Name: mount, Path: mount, Mounted: true}, text: secret},
 		{name: os.DevNull, mount: os.DevNull},
-		{name: "/etc/key", mount: write(t, "another secret of it"), says: "give one of them"},
+		{name: "/etc/key", mount: write(t, "another secret of it"), says: "set only one of them"},
 		{name: "/etc/dir/key", mount: os.DevNull, want: SecretFile{Name: "/etc/dir/key", Path: in("etc/dir/key")}, text: secret},
 		{name: "/etc/absolute", mount: os.DevNull, want: SecretFile{Name: "/etc/absolute", Path: in("etc/absolute")}, text: secret},
 		{name: "/etc/dir/gone", mount: os.DevNull, want: SecretFile{Name: "/etc/dir/gone", Path: in("etc/dir/gone"), Missing: true}},
@@ -247,7 +247,7 @@ func TestSecretFileOfManagedPlugin(t *testing.T) {
 		PasswordCopy: {BGPPasswordFile: "/etc/secrets/file", BGPAS: "65001", BGPPeers: "192.0.2.1 as=65000"},
 	} {
 		s.NodeName, s.State = "host1", t.TempDir()
-		if _, err := s.Check(); err == nil || !strings.Contains(err.Error(), "leads to /run/secrets/file") {
+		if _, err := s.Check(); err == nil || !strings.Contains(err.Error(), "points to /run/secrets/file") {
 			t.Errorf("without a copy of %s: %v", copied, err)
 		}
 		if err := os.WriteFile(filepath.Join(s.State, copied), []byte(secret), 0o600); err != nil {

@@ -61,8 +61,8 @@ func FormatSecret(s Secret) string {
 	return `"` + string(s) + `"`
 }
 
-// readSecret returns the key from the contents b of the key file, or else from the value of CLUSTER_KEY. If the
-// earliest releases would have parsed the same text differently, it also returns their result.
+// readSecret returns the key from the contents b of the key file, or else from the value of CLUSTER_KEY. If
+// releases before 0.3.0 would have parsed the same text differently, it also returns their result.
 func readSecret(file SecretFile, b []byte, given string) (key, legacy Secret, err error) {
 	inFile, value := parseSecret(b), parseSecret([]byte(given))
 	if file.Name != "" && !file.Missing && inFile == "" {

@@ -121,7 +121,7 @@ func TestMigration(t *testing.T) {
 	db, err := Open(dir, "one")
 	first := values(t, db, err)
 	broken := []migration{renameBucket("driver.networks", "networks"), renameBucket("nothing", "something")}
-	if _, err := open(dir, "bad", broken); err == nil || !strings.Contains(err.Error(), "upgrade it from format 1") {
+	if _, err := open(dir, "bad", broken); err == nil || !strings.Contains(err.Error(), "upgrade database from format 1") {
 		t.Errorf("a migration that fails: %v", err)
 	}
 	db, err = Open(dir, "one")
@@ -152,7 +152,7 @@ func TestMigration(t *testing.T) {
 
 	before := content(t, file)
 	for _, earlier := range [][]migration{nil, steps[:1]} {
-		if _, err := open(dir, "old", earlier); err == nil || !strings.Contains(err.Error(), "run release v3, which stored it, or a later one") {
+		if _, err := open(dir, "old", earlier); err == nil || !strings.Contains(err.Error(), "run release v3, which wrote it, or a later release") {
 			t.Errorf("open with an earlier release: %v", err)
 		}
 	}
