@@ -13,8 +13,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// followLeases stores the leases that cover the endpoints' addresses where their numbers
-// changed, as when the registry was rebuilt.
+// syncLeases updates the stored lease IDs of endpoints whose leases have been renumbered, for example after the cluster
+// state was rebuilt.
 func (d *Driver) followLeases(in *intent.Intent) {
 	for _, e := range in.Endpoints {
 		now := d.leased(in.Networks[e.Network], e)
@@ -32,13 +32,13 @@ func (d *Driver) followLeases(in *intent.Intent) {
 	}
 }
 
-// giveHostAddrs gives the host itself addresses in a network, where it needs them. The network
-// is in the kernel already, so that the LAN can be asked whether an address is free.
+// assignHostAddrs allocates addresses to the host itself if the network requires them. The network must already exist
+// in the kernel, so that IPAM can probe the LAN for address conflicts.
 func (d *Driver) giveHostAddrs(ctx context.Context, n intent.Network) (intent.Network, error) {
 	if !n.Options.HostAccess && !intent.HostGateway(n.Def) || len(n.HostAddrs) > 0 {
 		return n, nil
 	}
-	if err := d.inventory.refreshLinks(ctx, d.intervals.Sandbox); err != nil { // its VLAN may be a moment old
+	if err := d.inventory.refreshLinks(ctx, d.intervals.Sandbox); err != nil { // the VLAN interface may have just been created
 		return n, err
 	}
 	var err error
@@ -61,8 +61,8 @@ func (d *Driver) giveHostAddrs(ctx context.Context, n intent.Network) (intent.Ne
 	return n, d.loop.Sync(ctx, n.Cluster)
 }
 
-// hostAddrs returns the host's own addresses in a network: those that it has
-// already by another Docker network that is the same, or new ones.
+// hostAddrs returns addresses for the host itself in a network. It reuses the addresses from another Docker network
+// with the same pools if there is one, and allocates new addresses otherwise.
 func (d *Driver) hostAddrs(ctx context.Context, n intent.Network) ([]netip.Addr, error) {
 	for _, other := range d.store.Intent().Networks {
 		if slices.Equal(other.Pools, n.Pools) && len(other.HostAddrs) > 0 {
@@ -70,7 +70,7 @@ func (d *Driver) hostAddrs(ctx context.Context, n intent.Network) ([]netip.Addr,
 		}
 	}
 	var out []netip.Addr
-	has := map[bool]bool{} // by family
+	has := map[bool]bool{} // keyed by whether the family is IPv4
 	for _, pool := range n.Pools {
 		if has[pool.Prefix.Addr().Is4()] {
 			continue
@@ -86,8 +86,8 @@ func (d *Driver) hostAddrs(ctx context.Context, n intent.Network) ([]netip.Addr,
 	return out, nil
 }
 
-// releaseHost gives back addresses of the host that no network has any more. One that cannot
-// be given back now is found unused later, see Live.
+// releaseHostAddrs releases the given host addresses unless a network still uses them. An address that cannot be
+// released now is reclaimed later; see AddressInUse.
 func (d *Driver) releaseHost(ctx context.Context, pools []cluster.PoolKey, addrs []netip.Addr) {
 	for _, a := range addrs {
 		pool, ok := intent.Network{Pools: pools}.PoolOf(a)
@@ -100,13 +100,13 @@ func (d *Driver) releaseHost(ctx context.Context, pools []cluster.PoolKey, addrs
 	}
 }
 
-// Live reports whether an endpoint of this host has the address, or the host
-// itself, or an interface that was found in a sandbox.
+// AddressInUse reports whether the address is used by a local endpoint, by the host itself, or by an interface that was
+// discovered in a sandbox.
 func (d *Driver) Live(pool cluster.PoolKey, addr netip.Addr) bool {
 	return d.inventory.hasAddress(pool, addr) || d.store.Intent().HasHostAddr(pool, addr) || d.HasEndpoint(pool, addr)
 }
 
-// HasEndpoint reports whether an endpoint that Docker made has an address.
+// HasEndpoint reports whether an endpoint that Docker created has the address.
 func (d *Driver) HasEndpoint(pool cluster.PoolKey, addr netip.Addr) bool {
 	in := d.store.Intent()
 	for _, e := range in.Endpoints {
@@ -117,11 +117,11 @@ func (d *Driver) HasEndpoint(pool cluster.PoolKey, addr netip.Addr) bool {
 	return false
 }
 
-// Networked reports whether a network of this host uses the pool.
+// UsesPool reports whether a local network uses the pool.
 func (d *Driver) Networked(pool cluster.PoolKey) bool { return d.store.Intent().UsesPool(pool) }
 
-// WhoHolds names the host whose endpoint is known to have the address, for
-// error texts; empty when none is known.
+// AddressOwner returns the name of the host whose endpoint has the address, or "" if no such host is known. It is meant
+// for error messages.
 func (d *Driver) WhoHolds(pool cluster.PoolKey, addr netip.Addr) string {
 	if d.Live(pool, addr) {
 		return d.world().HostName(d.cfg.Host)
@@ -129,7 +129,7 @@ func (d *Driver) WhoHolds(pool cluster.PoolKey, addr netip.Addr) string {
 	return d.remoteHolder(pool, addr)
 }
 
-// remoteHolder names the other host whose endpoint has the address.
+// remoteOwner returns the name of the remote host whose endpoint has the address, or "" if there is none.
 func (d *Driver) remoteHolder(pool cluster.PoolKey, addr netip.Addr) string {
 	networks := map[uint32]bool{}
 	for id, n := range d.cfg.Ledger.Registry().Networks {
@@ -148,8 +148,8 @@ func (d *Driver) remoteHolder(pool cluster.PoolKey, addr netip.Addr) string {
 	return ""
 }
 
-// Attached counts the containers that have an interface of this plugin. Endpoints may outlive theirs for a while, as on a
-// host whose disk was set back.
+// AttachedContainers counts the containers that have an isthmus interface. It ignores endpoints whose containers are
+// gone, which can exist for a while, for example after the disk was rolled back.
 func (d *Driver) Attached(ctx context.Context) (count int) {
 	for _, e := range d.store.Intent().Endpoints {
 		_, err := d.interfaceName(ctx, e)

@@ -15,17 +15,17 @@ import (
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
-// checkOthers compares a network with what the cluster agreed on, as far as this host knows, where others are in either.
+// checkExternalVXLAN validates a network's options for external VTEPs against the local copy of the cluster state.
 func (r *registrar) checkOthers(n intent.Network) error {
 	agreed, _ := r.ledger.Registry().NetworkOf(n.Pools)
 	if !r.store.Intent().HasNetwork(n.Pools) && !slices.ContainsFunc(agreed.Holders, func(h cluster.HostID) bool { return h != r.host }) {
-		agreed = cluster.Network{} // it defines nothing for anybody
+		agreed = cluster.Network{} // no host uses the old definition, so it does not apply
 	}
 	return n.Options.CheckOthers(n.Pools, agreed.Def, r.driver.hostName(agreed.Creator))
 }
 
-// expected is the definition that the network will have, as far as this host knows. In a LAN
-// that is what the cluster agreed on, where this host asks for nothing else.
+// expectedDefinition predicts the definition that the network will have, based on the local copy of the cluster state.
+// For a LAN network, that is the cluster's existing definition unless the request conflicts with it.
 func (r *registrar) expected(pools []cluster.PoolKey, asked cluster.Definition) cluster.Definition {
 	agreed, known := r.ledger.Registry().NetworkOf(pools)
 	if known && len(agreed.Holders) > 0 && agreed.Def.Mode == asked.Mode && !intent.Contradicts(asked, agreed.Def) && intent.KindOf(asked.Mode) == intent.LAN {
@@ -34,9 +34,9 @@ func (r *registrar) expected(pools []cluster.PoolKey, asked cluster.Definition) 
 	return asked
 }
 
-// agreeOn has the cluster agree on the network. The local copy of the registry suffices where
-// it leaves no question. If no host has the network any more, its old definition only counts
-// where it is asked for again.
+// register adds the network to the cluster state and returns the cluster's record of it. It contacts no other host if
+// the local copy of the cluster state is conclusive. If no host uses the network anymore, the old definition is kept
+// only if the request matches it.
 func (r *registrar) agreeOn(ctx context.Context, n intent.Network, asked cluster.Definition) (cluster.Network, error) {
 	if n.Options.Everywhere {
 		r.awaitRemoval(ctx, n, asked)
@@ -52,7 +52,7 @@ func (r *registrar) agreeOn(ctx context.Context, n intent.Network, asked cluster
 	case intent.Complete(asked, agreed.Def) == agreed.Def:
 		return agreed, nil
 	case len(agreed.Holders) > 0:
-		// The cluster was not told yet that this host removed it.
+		// This host has removed the network, but the cluster state does not reflect that yet.
 		if err := r.detach(ctx, cluster.Command{DetachNetwork: &cluster.DetachNetwork{Network: agreed.ID}}); err != nil {
 			return agreed, fmt.Errorf("redefine network %s: %w", intent.PoolText(n.Pools), err)
 		}
@@ -73,10 +73,12 @@ func (r *registrar) heldByOthers(n cluster.Network) bool {
 	return slices.ContainsFunc(n.Holders, func(h cluster.HostID) bool { return h != r.host })
 }
 
-// removalTime is how long a network with other options or subnets waits until all hosts have removed the one before.
+// removalTimeout is how long the creation of a network with changed options or subnets waits for all hosts to remove
+// the previous network.
 const removalTime = 4 * time.Second
 
-// awaitRemoval waits for that. Compose creates a network that has changed right after it removed it.
+// awaitRemoval waits up to removalTimeout for other hosts to remove a conflicting network. When a network's
+// configuration changes, Compose removes the network and immediately recreates it.
 func (r *registrar) awaitRemoval(ctx context.Context, n intent.Network, asked cluster.Definition) {
 	ctx, cancel := context.WithTimeout(ctx, removalTime)
 	defer cancel()
@@ -88,8 +90,8 @@ func (r *registrar) awaitRemoval(ctx context.Context, n intent.Network, asked cl
 	}
 }
 
-// contradiction says who has a network with other options, how to go on with these, and how to change them. It is nil if no
-// option differs.
+// conflictError returns an error that lists the hosts that use the network with different options, and explains how to
+// either join that network or change its options. It returns nil if no option differs.
 func (r *registrar) contradiction(n intent.Network, asked cluster.Definition, holders []cluster.HostID) error {
 	agreed, _ := r.ledger.Registry().NetworkOf(n.Pools)
 	var has, asks, remedies, hosts []string
@@ -108,14 +110,16 @@ func (r *registrar) contradiction(n intent.Network, asked cluster.Definition, ho
 	if slices.Sort(hosts); len(hosts) > most {
 		hosts = append(hosts[:most], fmt.Sprintf("%d more", len(hosts)-most))
 	}
-	// Compose has disconnected its containers by now, and would start them without the network.
+	// Compose has already disconnected its containers at this point, and would start them without the network unless
+	// they are recreated.
 	return fmt.Errorf("network %s uses %s on %s, but this request specifies %s; to join the existing network, %s; to change the options, first remove the network on those hosts. "+
 		"With Compose, run `docker compose up -d --force-recreate` on this host afterwards",
 		intent.PoolText(n.Pools), strings.Join(has, " "), strings.Join(hosts, ", "), strings.Join(asks, " "), strings.Join(remedies, ", "))
 }
 
-// replace has a network take the place of others that have some of its subnets, and that no host has any more: the cluster
-// keeps those for a day. Hosts that keep addresses of them are asked to give them back.
+// replaceUnused registers a network in place of older networks that share some of its subnets and that no host uses
+// anymore. The cluster keeps such networks for a day. Hosts that still hold addresses in them are asked to release the
+// addresses.
 func (r *registrar) replace(ctx context.Context, n intent.Network, asked cluster.Definition, why *cluster.Refusal) (cluster.Network, error) {
 	reg := r.ledger.Registry()
 	var forget []string
@@ -128,7 +132,7 @@ func (r *registrar) replace(ctx context.Context, n intent.Network, asked cluster
 		if others || r.store.Intent().HasNetwork(old.Pools) {
 			return cluster.Network{}, why
 		}
-		if len(old.Holders) > 0 { // the cluster was not told yet that this host removed it
+		if len(old.Holders) > 0 { // this host removed it, but the cluster state does not reflect that yet
 			if err := r.detach(ctx, cluster.Command{DetachNetwork: &cluster.DetachNetwork{Network: id}}); err != nil {
 				return cluster.Network{}, fmt.Errorf("replace network %s: %w", intent.PoolText(old.Pools), err)
 			}
@@ -149,7 +153,7 @@ func (r *registrar) replace(ctx context.Context, n intent.Network, asked cluster
 	}
 	var who []string
 	for _, h := range why.Holders {
-		if h != r.host || len(why.Holders) == 1 { // it gives back its own by itself
+		if h != r.host || len(why.Holders) == 1 { // this host releases its own addresses automatically
 			who = append(who, r.driver.hostName(h))
 		}
 	}
@@ -157,8 +161,8 @@ func (r *registrar) replace(ctx context.Context, n intent.Network, asked cluster
 		why, strings.Join(forget, " and "), strings.Join(who, ", "))
 }
 
-// attachSoon attaches a network once those that overlap it are gone. A host that creates it at the same time gives back no
-// addresses when it is asked, but by itself a moment later.
+// attachWithRetry attaches a network, retrying while overlapping networks still exist. A host that is creating the same
+// network concurrently does not release its addresses on request, but does so on its own a moment later.
 func (r *registrar) attachSoon(ctx context.Context, n intent.Network, asked cluster.Definition) (cluster.Network, error) {
 	for begun := time.Now(); ; {
 		agreed, err := r.attach(ctx, n, asked)

@@ -1,29 +1,32 @@
-// Package driver answers Docker's NetworkDriver calls. It stores what Docker asked for and
-// keeps the kernel, the records of this host and the cluster's registry as that requires.
+// Package driver implements Docker's NetworkDriver API. It stores what Docker has requested (the intent) and keeps the
+// kernel, this host's gossip records and the cluster state in sync with it.
 //
-//	network.go, endpoint.go, join.go, ports.go   Docker's calls: they edit the intent on disk, and wait for a pass that includes the edit
-//	agree.go       has the cluster agree on a new network; registrar.go tells it all the time which ones this host has
-//	addresses.go   which addresses containers and the host may use
-//	store.go       keeps the intent on disk
-//	inventory.go   what was found on this host, in sandboxes too
-//	world.go       adds up what the parts know: World, from which a plan is made, and whether this host is cut off
-//	underlay.go    this host's VTEP and MTU, narrow paths, and the VTEPs that users name
-//	routers.go     what BGP announces and imports; lan.go what a LAN and its DHCP server have to know
-//	plan           pure: from intent and World to what this host should hold
-//	reconcile      applies plans, again and again
-//	monitor        asks other hosts how they are reached
+//	network.go, endpoint.go,  handlers for Docker's calls; each edits the stored intent
+//	join.go, ports.go         and waits for a reconcile that includes the edit
+//	register.go               registers a new network in the cluster state
+//	registrar.go              keeps this host's networks in the cluster state up to date
+//	addresses.go              addresses that containers and the host may use
+//	store.go                  persistence of the intent
+//	inventory.go              interfaces found on this host and in its sandboxes
+//	input.go                  assembles the plan input; tracks whether this host is fenced
+//	underlay.go               local VTEP address and MTU, path MTUs, external VTEPs
+//	routers.go                routes announced and imported via BGP
+//	lan.go                    LAN networks and DHCP
+//	plan                      pure function from intent and plan input to desired state
+//	reconcile                 control loop that applies plans
+//	monitor                   probes that determine how other hosts are reachable
 //
-// No call changes the kernel by itself, but for Join: it makes the one interface that Docker
-// will take. No call waits for another host where this one has what it takes.
+// Join is the only call that modifies the kernel directly: it creates the interface that Docker then moves into the
+// container. No call waits for another host if the necessary data is available locally.
 //
 // # Traps
 //
-//   - Address management asks the driver, and the driver asks it. Neither may hold a lock
-//     meanwhile that the answers need.
-//   - The stored state may be older than the containers: a disk was set back. Containers that
-//     it does not know are found in their sandboxes, and treated as endpoints while they are
-//     there. Nothing is removed before the sandboxes were looked into once, and even then
-//     Docker may be starting a container.
-//   - The cluster's definition of a network is stored with the intent: containers start
-//     without the ledger.
+//   - IPAM calls the driver, and the driver calls IPAM. Neither may hold a lock during such a call if the other side's
+//     callbacks need that lock.
+//   - The stored state can be older than the running containers if the disk was rolled back. Containers that are
+//     missing from the state are discovered in their sandboxes and treated as endpoints for as long as they exist.
+//     Nothing is removed until the sandboxes have been scanned once, and even then Docker may be in the middle of
+//     starting a container.
+//   - The cluster's definition of a network is stored with the intent, so that containers can start while the cluster
+//     state is unavailable.
 package driver

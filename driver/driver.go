@@ -17,124 +17,127 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// AddressSpace is the address space that isthmus' own IPAM answers; a network
-// whose pools carry another one gets its addresses from a foreign IPAM driver.
+// AddressSpace is the address space of the isthmus IPAM driver. A network whose pools have any other address space gets
+// its addresses from a third-party IPAM driver.
 const AddressSpace = "isthmus"
 
-// DHCPAddressSpace is the address space and the name of the second IPAM driver, to which Docker passes the MAC of each container.
+// DHCPAddressSpace is both the name and the address space of the second IPAM driver, to which Docker passes the MAC
+// address of each container.
 const DHCPAddressSpace = "isthmus-dhcp"
 
-// Ledger is what the cluster agreed. All methods are safe for concurrent use.
+// Ledger provides access to the replicated cluster state. All methods are safe for concurrent use.
 type Ledger interface {
-	// Propose asks for one change. It blocks until ctx ends or for 5 s; a
-	// refusal is an error that is a *cluster.Refusal.
+	// Propose submits a change to the cluster state. It blocks for at most 5 s or until ctx is canceled. If the cluster
+	// rejects the change, the error is a *cluster.Refusal.
 	Propose(ctx context.Context, cmd cluster.Command) (cluster.Result, error)
-	// Registry returns the newest local copy, never nil, not to be changed.
+	// Registry returns the latest local copy of the cluster state. The result is never nil and must not be modified.
 	Registry() *cluster.Registry
-	// Subscribe returns a new one-slot channel, signalled when Registry changed.
+	// Subscribe returns a new channel with a buffer of one that is signaled when the cluster state changes.
 	Subscribe() <-chan struct{}
 }
 
-// Gossip is what the cluster says of itself. No method blocks.
+// Gossip provides the membership and the records that hosts publish about themselves. No method blocks.
 type Gossip interface {
-	// Streams returns the other hosts' records, those of failed hosts too.
+	// Streams returns the records of the other hosts, including failed hosts.
 	Streams() []cluster.Stream
-	// Members returns all hosts, this one included.
+	// Members returns all hosts, including this one.
 	Members() []cluster.Member
-	// Settled reports whether absence from Streams means absence.
+	// Settled reports whether gossip has converged, so that a record that is missing from Streams is known not to
+	// exist.
 	Settled() bool
-	// Subscribe returns a new one-slot channel, signalled on any change.
+	// Subscribe returns a new channel with a buffer of one that is signaled on any change.
 	Subscribe() <-chan struct{}
 }
 
-// Publisher takes what other hosts are to know of this one: gossip does, or what adds the names of containers first.
+// Publisher distributes this host's records to other hosts. It is either gossip itself or a wrapper that first adds
+// container names.
 type Publisher interface {
 	// Publish replaces this host's own records. It does not block.
 	Publish([]cluster.Record)
 }
 
-// Addresses is the part of address management that networks need.
+// Addresses is the subset of IPAM that the driver uses.
 type Addresses interface {
-	// Requested is told at once that Docker has requested the pools of a new network.
+	// Requested is called as soon as Docker has requested the pools of a new network.
 	Requested(pools []cluster.PoolKey)
 	// Prepare leases this host's first block of each pool.
 	Prepare(ctx context.Context, pools []cluster.PoolKey) error
-	// Redefine has the cluster drop what is kept of networks on these pools that no
-	// host has any more.
+	// Redefine removes from the cluster state what remains of networks on these pools that no host uses anymore.
 	Redefine(ctx context.Context, pools []cluster.PoolKey) error
-	// LeaseOf names the lease that covers an address of this host, 0 if none.
+	// LeaseOf returns the ID of the lease that covers a local address, or 0 if there is none.
 	LeaseOf(cluster.PoolKey, netip.Addr) uint64
-	// Holds reports whether this host's Docker requested the pool from us.
+	// Holds reports whether the local Docker Engine has requested the pool from isthmus.
 	Holds(cluster.PoolKey) bool
-	// Claims lists the blocks that this host keeps as its own.
+	// Claims returns the address blocks that this host considers its own.
 	Claims() []cluster.Claim
-	// Unleased lists the addresses in use here that this host has no right to, with
-	// the name of the container, where it is known.
+	// Unleased returns the locally used addresses for which this host has no lease, each with the name of its container
+	// if known.
 	Unleased() map[cluster.PoolKey]map[netip.Addr]string
-	// Adopt takes an address as used that a container was found to have; what is
-	// known to be used stays as it is. The name is for people.
+	// Adopt marks an address that was found on a container as in use. It does nothing if the address is already marked.
+	// name is used only for display.
 	Adopt(pool cluster.PoolKey, addr netip.Addr, name string) error
-	// Subscribe returns a new one-slot channel, signalled when Claims, Unleased, or
-	// what LeaseOf answers, changed.
+	// Subscribe returns a new channel with a buffer of one that is signaled when the result of Claims, Unleased or
+	// LeaseOf changes.
 	Subscribe() <-chan struct{}
 }
 
-// Everywhere has all hosts make and remove the networks with everywhere=on.
+// Everywhere creates and removes networks with everywhere=on on all hosts.
 type Everywhere interface {
-	// Check says why that cannot be. It asks no engine.
+	// Check returns an error if everywhere=on cannot be used. It does not query the engine.
 	Check(ctx context.Context) error
-	// Removed is told of a network that Docker removes, by its id, before it goes here.
+	// NetworkRemoved is called with the ID of a network that Docker is removing, before the driver deletes the network.
 	Removed(network string) error
 }
 
-// HostAddresses hands out addresses of the cluster for the host itself, as for a
-// container. They stay the host's until they are given back, or until Live says
-// that nobody has them.
+// HostAddresses allocates cluster addresses to the host itself, in the same way as to a container. An address stays
+// allocated until it is released or until Driver.AddressInUse reports that it is unused.
 type HostAddresses interface {
 	HostAddress(ctx context.Context, pool cluster.PoolKey) (netip.Addr, error)
-	// ReleaseHostAddress gives one back; what is not the host's is gone already.
+	// ReleaseHostAddress releases an address. It succeeds if the address is not allocated to the host.
 	ReleaseHostAddress(ctx context.Context, pool cluster.PoolKey, addr netip.Addr) error
 }
 
-// Prober tries the paths to other hosts.
+// Prober probes the paths to other hosts.
 type Prober interface {
-	// Loses reports whether packets of a size are sure not to reach a host that small ones reach.
+	// Loses reports whether packets of the given size are confirmed to be dropped on the path to a host that small
+	// packets do reach.
 	Loses(ctx context.Context, to netip.AddrPort, size int) bool
 }
 
-// Config is what a Driver needs. All fields but Hosts, DHCP, Wire, Everywhere, Containers, Named,
-// Resolve, Name, MTU and Passed are required.
+// Config holds the dependencies and settings of a Driver. DB, Host, Kernel, Ledger, Gossip, Publisher, Addresses, VTEP,
+// Port and Log are required.
 type Config struct {
 	DB         *bbolt.DB
 	Host       cluster.HostID
-	Boot       string // of the machine, another one after each; empty: unknown
+	Boot       string // boot ID of the machine; empty if unknown
 	Kernel     kernel.Kernel
 	Ledger     Ledger
 	Gossip     Gossip
 	Publisher  Publisher
 	Addresses  Addresses
-	Hosts      HostAddresses // nil: host_access=on is refused
-	DHCP       DHCP          // nil: no pool has its addresses from a LAN's server
-	Prober     Prober        // nil: no network is refused for its paths
-	Everywhere Everywhere    // nil: everywhere=on is refused
-	Containers Containers    // nil: nothing is known of them
-	// Named returns the name of the container in a sandbox, as the engine told it. It must not block. nil or empty: unknown.
+	Hosts      HostAddresses // if nil, host_access=on is rejected
+	DHCP       DHCP          // if nil, no pool uses DHCP
+	Prober     Prober        // if nil, path MTUs are not checked when a network is created
+	Everywhere Everywhere    // if nil, everywhere=on is rejected
+	Containers Containers    // if nil, the engine is not queried about containers
+	// ContainerName returns the name of the container in a sandbox as reported by the engine, or "" if it is unknown.
+	// It must not block. It may be nil.
 	Named func(sandbox string) string
-	// Resolve finds the addresses of machines by their names, or what of them can be found, with an error. nil: vteps= is
-	// refused.
+	// Resolve resolves host names to addresses. If some names fail to resolve, it returns the remaining addresses
+	// together with an error. If Resolve is nil, the vteps option is rejected.
 	Resolve    func(ctx context.Context, names []string) ([]netip.Addr, error)
-	VTEP       netip.Addr           // this host's address on the underlay
-	MTU        int                  // of the underlay link, in bytes; 0: as Gossip says of this host
-	Port       uint16               // UDP port of VXLAN
-	Forwarded  bool                 // others reach the VTEP through a router, and no link here has it
-	BGP        bool                 // there are routers to tell of bgp=on networks
+	VTEP       netip.Addr           // underlay address of this host
+	MTU        int                  // underlay MTU in bytes; if 0, this host's gossip metadata is used
+	Port       uint16               // VXLAN UDP port
+	Forwarded  bool                 // VTEP is the address of a NAT router, not of a local interface
+	BGP        bool                 // BGP peers are configured for networks with bgp=on
 	Unnumbered []string             // interfaces with link-local BGP sessions
-	Forward    bool                 // uplinks shall forward what they receive, where that is for containers
-	NoFast     bool                 // packets stay on the plain path of the kernel
-	Secret     cluster.WireGuardKey // of the cluster, for encrypted networks; zero: they are refused
-	Encrypt    bool                 // new networks are encrypted where nobody says otherwise
-	Name       string               // by which users call the plugin, "isthmus:latest" if empty
-	// Passed is called whenever the kernel was compared with what it should hold: after each change, and every 10 s or so.
+	Forward    bool                 // enable forwarding of container traffic on the uplinks
+	NoFast     bool                 // disable the fast path
+	Secret     cluster.WireGuardKey // cluster secret for WireGuard; if zero, encrypted networks are rejected
+	Encrypt    bool                 // encrypt new networks by default
+	Name       string               // plugin name used in messages; defaults to "isthmus:latest"
+	// OnReconcile is called after every reconcile, that is, after each change and about every 10 s.
 	Passed func([]Repair)
 	Log    logrus.FieldLogger
 }
@@ -153,13 +156,13 @@ func (c Config) check() error {
 	return nil
 }
 
-// Driver answers NetworkDriver calls. All methods are safe for concurrent use.
+// Driver implements Docker's NetworkDriver API. All methods are safe for concurrent use.
 //
-// Its state belongs to its parts, each with a lock of its own. World adds up what they know.
+// The driver's state is divided among its components, each of which has its own lock. planInput combines their state.
 type Driver struct {
-	underlay   // SetUnderlay, PathMTU
-	hostCutOff // SetCutOff
-	routers    // Announced, Told, Import, LinkTo
+	underlay   // provides SetUnderlay and SetPathMTU
+	hostCutOff // provides SetFenced
+	routers    // provides Announced, AnnouncedChanged, Import and LinkTo
 
 	cfg       Config
 	log       logrus.FieldLogger
@@ -176,7 +179,7 @@ type Driver struct {
 	fast      *fastPath
 }
 
-// Open reads the stored intent. Nothing is done before Run.
+// Open loads the stored intent and returns a Driver. The driver does nothing until Run is called.
 func Open(cfg Config) (*Driver, error) { return open(cfg, defaultIntervals) }
 
 func open(cfg Config, i intervals) (*Driver, error) {
@@ -214,12 +217,13 @@ func open(cfg Config, i intervals) (*Driver, error) {
 	return d, nil
 }
 
-// Run keeps the kernel, the records and the cluster's registry as they should be until ctx
-// ends. What is in the kernel then stays there and forwards on; the ports of containers are
-// free for the next driver, of this process or another one.
+// Run keeps the kernel, this host's gossip records and the cluster state in sync with the intent until ctx is canceled.
+// When it returns, the kernel objects remain and continue to forward traffic. The sockets that reserve published ports
+// are closed, so that the next driver, in this or another process, can bind them.
 func (d *Driver) Run(ctx context.Context) error {
 	defer d.ports.Close()
-	// Both come before the first pass: it removes routes that are not planned, and later news must not be missed.
+	// Refresh the paths and subscribe before the first reconcile. That reconcile removes routes that are not in the
+	// plan, and no update after it may be missed.
 	d.paths.Look(ctx)
 	news := []<-chan struct{}{d.cfg.Gossip.Subscribe(), d.cfg.Addresses.Subscribe()}
 	agreed := d.cfg.Ledger.Subscribe()
@@ -238,22 +242,21 @@ func (d *Driver) Run(ctx context.Context) error {
 	return g.Wait()
 }
 
-// Sync waits until the kernel is as it should be with all that is known at the time of the
-// call; see reconcile.Loop.
+// Sync waits until the kernel reflects everything that was known at the time of the call. See reconcile.Loop.Sync.
 func (d *Driver) Sync(ctx context.Context, network uint32) error { return d.loop.Sync(ctx, network) }
 
-// Wake has a pass made soon, for a change of which the kernel does not tell.
+// Wake requests a reconcile. Use it for changes that cause no kernel notification.
 func (d *Driver) Wake() { d.loop.Wake() }
 
-// intervals say how often things are done; tests have shorter ones.
+// intervals holds the driver's timing parameters. Tests use shorter values.
 type intervals struct {
-	echo  time.Duration // between two echoes of one host
-	letIn time.Duration // for which a call waits until this host's containers are let in
+	echo  time.Duration // time between two pings to the same host
+	letIn time.Duration // how long a call waits for this host to be unfenced
 	reconcile.Intervals
 }
 
-// An entry of a container's neighbour table that changed within the last second does not
-// change again (neigh/default/locktime), so one announcement is not enough.
+// defaultIntervals are the intervals used in production. Address changes are announced several times, because the
+// kernel does not update a container's neighbor entry that changed within the last second (neigh/default/locktime).
 var defaultIntervals = intervals{
 	echo:  time.Second,
 	letIn: 1500 * time.Millisecond,
@@ -267,7 +270,7 @@ var defaultIntervals = intervals{
 	},
 }
 
-// Names for those who ask the driver how it is.
+// Aliases for the types that appear in the driver's status API.
 type (
 	PathStatus = plan.PathStatus
 	Repair     = reconcile.Repair

@@ -19,8 +19,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// CreateEndpoint stores the endpoint. It fills in a MAC where Docker has none, and no other
-// field: Docker takes a field that it set itself for an error.
+// CreateEndpoint stores the endpoint. The response contains a MAC address only if Docker did not supply one, and no
+// other fields, because Docker treats it as an error if the driver returns a field that Docker has already set.
 func (d *Driver) CreateEndpoint(ctx context.Context, r *network.CreateEndpointRequest) (*network.CreateEndpointResponse, error) {
 	e, given, err := parseEndpoint(r)
 	if err == nil {
@@ -50,8 +50,9 @@ func (d *Driver) CreateEndpoint(ctx context.Context, r *network.CreateEndpointRe
 			}
 			e.MAC = cluster.MAC{}
 		} else if !given && n.Kind() == intent.LAN {
-			// The next container with the address has the same MAC. Machines on the LAN hear of a
-			// new one from the wire, but containers on the same parent do not.
+			// Derive the MAC address from the IP address, so that the next container with this IP address gets the same
+			// one. Devices in the LAN would learn a new MAC address from the wire, but containers on the same parent
+			// interface would not.
 			e.MAC = intent.DeriveMAC(d.cfg.Host, "container "+n.Pools[0].String()+" "+e.IPs()[0].String())
 		}
 		if old, ok := in.Endpoints[e.ID]; ok {
@@ -75,7 +76,8 @@ func (d *Driver) CreateEndpoint(ctx context.Context, r *network.CreateEndpointRe
 	if err != nil {
 		return nil, fmt.Errorf("create endpoint: %w", err)
 	}
-	// The next pass drops what other hosts said about the address. Join waits for it.
+	// The next reconcile removes any entries that other hosts announced for this address. Join waits for that
+	// reconcile.
 	d.loop.Wake()
 	response := &network.CreateEndpointResponse{Interface: &network.EndpointInterface{}}
 	if !given && !e.MAC.IsZero() {
@@ -84,8 +86,7 @@ func (d *Driver) CreateEndpoint(ctx context.Context, r *network.CreateEndpointRe
 	return response, nil
 }
 
-// checkAddresses refuses an endpoint whose addresses this host may not use, and counts them as
-// used otherwise.
+// checkAddresses returns an error if this host may not use the endpoint's addresses. Otherwise it marks them as in use.
 func (d *Driver) checkAddresses(ctx context.Context, e intent.Endpoint) error {
 	if err := d.awaitLetIn(ctx, d.intervals.letIn); err != nil {
 		return err
@@ -103,8 +104,8 @@ func (d *Driver) checkAddresses(ctx context.Context, e intent.Endpoint) error {
 	return d.checkLeased(n, e)
 }
 
-// checkLeased refuses an endpoint that would be cut off at once, since this host lost the
-// lease of its address, or needs the address for itself.
+// checkLeased rejects an endpoint that would be fenced immediately, either because this host has lost the lease for its
+// address or because the host itself needs the address.
 func (d *Driver) checkLeased(n intent.Network, e intent.Endpoint) error {
 	if err := d.world().CheckServed(n, e); err != nil {
 		return err
@@ -121,11 +122,11 @@ func (d *Driver) checkLeased(n intent.Network, e intent.Endpoint) error {
 	return nil
 }
 
-// markUsed has the addresses of an endpoint counted as used. They are, unless the state was
-// set back after Docker was given them.
+// markUsed marks the endpoint's addresses as in use in IPAM. They normally already are, unless the state was rolled
+// back after they were allocated to Docker.
 func (d *Driver) markUsed(n intent.Network, e intent.Endpoint) error {
 	for a, pool := range n.PoolsOf(e) {
-		if n.Options.Foreign || !pool.Prefix.IsValid() { // admit refuses it
+		if n.Options.Foreign || !pool.Prefix.IsValid() { // admitEndpoint rejects an address without a pool
 			continue
 		}
 		if err := d.cfg.Addresses.Adopt(pool, a, ""); err != nil {
@@ -135,7 +136,7 @@ func (d *Driver) markUsed(n intent.Network, e intent.Endpoint) error {
 	return nil
 }
 
-// leased fills in the leases that cover the endpoint's addresses.
+// withLeases returns e with the IDs of the leases that cover its addresses.
 func (d *Driver) leased(n intent.Network, e intent.Endpoint) intent.Endpoint {
 	if n.Options.Foreign {
 		return e
@@ -150,7 +151,7 @@ func (d *Driver) leased(n intent.Network, e intent.Endpoint) intent.Endpoint {
 	return e
 }
 
-// parseEndpoint turns a request into an Endpoint, and reports whether Docker gave it a MAC.
+// parseEndpoint converts a request to an Endpoint and reports whether Docker supplied a MAC address.
 func parseEndpoint(r *network.CreateEndpointRequest) (e intent.Endpoint, given bool, err error) {
 	e = intent.Endpoint{ID: r.EndpointID, Network: r.NetworkID}
 	if e.ID == "" || r.Interface == nil {
@@ -195,14 +196,16 @@ func parseEndpoint(r *network.CreateEndpointRequest) (e intent.Endpoint, given b
 	return e, given, nil
 }
 
-// ifnames are those that the kernel takes (dev_valid_name in net/core/dev.c), but for patterns with a %.
+// validIfname matches the interface names that the kernel accepts (dev_valid_name in net/core/dev.c), except for name
+// templates that contain "%".
 var ifnames = regexp.MustCompile(`^[!-$&-.0-9;-~]+$`)
 
-// longestIfname is IFNAMSIZ without the zero at the end.
+// maxIfnameLen is IFNAMSIZ minus the terminating NUL.
 const longestIfname = 15
 
-// ifname takes the interface name that a user asked for. Engines that take no whole name from a plugin append a number to a
-// prefix, counting from 0 for each. A name that is too long for the kernel counts by its prefix alone.
+// parseIfname validates the interface name that a user requested, and returns the full name and its prefix. Engines
+// that do not accept a full name from a plugin append a number to the prefix, counting from 0 for each prefix. If the
+// name is too long for the kernel, only the prefix is returned.
 func ifname(name string) (whole, prefix string, err error) {
 	const longestPrefix = longestIfname - 3
 	prefix = strings.TrimRight(name, "0123456789")
@@ -217,7 +220,8 @@ func ifname(name string) (whole, prefix string, err error) {
 	return name, prefix[:min(len(prefix), longestPrefix)], nil
 }
 
-// admit refuses an endpoint whose address or MAC does not fit into the network, or is in use.
+// admitEndpoint rejects an endpoint whose IP or MAC address is in use or does not fit the network. It removes stale
+// endpoints that have the same address.
 func (d *Driver) admit(in *intent.Intent, n intent.Network, e intent.Endpoint) error {
 	for _, a := range e.Addrs() {
 		if _, ok := n.PoolOf(a.Addr()); !ok {
@@ -233,7 +237,7 @@ func (d *Driver) admit(in *intent.Intent, n intent.Network, e intent.Endpoint) e
 		switch {
 		case i < 0 && !same(other.MAC, e.MAC):
 		case other.Gone, i >= 0 && !other.Joined():
-			delete(in.Endpoints, id) // Docker forgot it: the address was given out anew
+			delete(in.Endpoints, id) // Docker forgot the endpoint, and its address was reallocated
 		case i >= 0:
 			return fmt.Errorf("address %s is in use by another container on this host (endpoint %s)", e.IPs()[i], intent.ShortID(id))
 		default:
@@ -253,7 +257,7 @@ func (d *Driver) admit(in *intent.Intent, n intent.Network, e intent.Endpoint) e
 	return nil
 }
 
-// endpoint finds an endpoint and its network.
+// endpoint returns the endpoint with the given ID and its network.
 func (d *Driver) endpoint(id string) (intent.Endpoint, intent.Network, error) {
 	in := d.store.Intent()
 	e, ok := in.Endpoints[id]
@@ -263,8 +267,8 @@ func (d *Driver) endpoint(id string) (intent.Endpoint, intent.Network, error) {
 	return e, in.Networks[e.Network], nil
 }
 
-// Leave takes the endpoint out of its container. Docker moves the interface
-// back afterwards; DeleteEndpoint removes it.
+// Leave records that the endpoint has left its container. Docker then moves the interface back to the host, and
+// DeleteEndpoint removes it.
 func (d *Driver) Leave(ctx context.Context, r *network.LeaveRequest) error {
 	ctx, cancel := context.WithTimeout(ctx, callTime)
 	defer cancel()
@@ -274,8 +278,7 @@ func (d *Driver) Leave(ctx context.Context, r *network.LeaveRequest) error {
 	})
 }
 
-// DeleteEndpoint forgets the endpoint and removes its interface. One that is
-// not known is gone already.
+// DeleteEndpoint deletes the endpoint and removes its interface. Deleting an unknown endpoint succeeds.
 func (d *Driver) DeleteEndpoint(ctx context.Context, r *network.DeleteEndpointRequest) error {
 	ctx, cancel := context.WithTimeout(ctx, callTime)
 	defer cancel()
@@ -284,7 +287,8 @@ func (d *Driver) DeleteEndpoint(ctx context.Context, r *network.DeleteEndpointRe
 	})
 }
 
-// remove edits an endpoint that goes away, and waits until no pass works on it.
+// remove applies change to an endpoint that is being torn down, and waits until no reconcile uses the old state
+// anymore.
 func (d *Driver) remove(ctx context.Context, verb, id string, change func(in *intent.Intent, e intent.Endpoint)) error {
 	var network uint32
 	err := d.store.Edit(func(in *intent.Intent) error {
@@ -302,13 +306,13 @@ func (d *Driver) remove(ctx context.Context, verb, id string, change func(in *in
 		return nil
 	}
 	if err := d.loop.Sync(ctx, network); err != nil {
-		// Docker goes on whatever is answered, and so does the loop.
+		// Docker continues regardless of the response, and the loop keeps retrying.
 		d.log.WithError(err).WithField("endpoint", intent.ShortID(id)).Warn(verb + " failed; retrying in the background")
 	}
 	return nil
 }
 
-// EndpointOperInfo tells what docker network inspect may show.
+// EndpointOperInfo returns endpoint details that docker network inspect may display.
 func (d *Driver) EndpointOperInfo(_ context.Context, r *network.InfoRequest) (*network.InfoResponse, error) {
 	info := &network.InfoResponse{Value: map[string]string{}}
 	if e, n, err := d.endpoint(r.EndpointID); err == nil {
@@ -322,18 +326,18 @@ func (d *Driver) EndpointOperInfo(_ context.Context, r *network.InfoRequest) (*n
 	return info, nil
 }
 
-// Joined is a container's place in a network.
+// JoinedEndpoint describes the connection of a local container to a network.
 type Joined struct {
-	Network uint32 // of the cluster
-	Docker  string // id of the Docker network
-	Sandbox string // path of its network namespace
+	Network uint32 // cluster network ID
+	Docker  string // Docker network ID
+	Sandbox string // path of the container's network namespace
 
 	Endpoint cluster.EndpointID
-	Addr     netip.Addr // IPv6 where it has no other
+	Addr     netip.Addr // IPv4 address, or IPv6 address if there is none
 	MAC      cluster.MAC
 }
 
-// Joined lists the places of this host's containers.
+// JoinedEndpoints returns the endpoints of all local containers.
 func (d *Driver) Joined() []Joined {
 	in := d.store.Intent()
 	var out []Joined

@@ -15,24 +15,25 @@ import (
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
-// fastPath says by which links packets may pass by the host's stack. Nothing depends on it: what does not work is a line of
-// status, and the plain path serves.
+// fastPath selects the interfaces on which packets may bypass the host's network stack. The fast path is only an
+// optimization. If it is unavailable, the status shows the reason and packets use the kernel path.
 type fastPath struct {
 	kernel  kernel.Kernel
-	changed chan struct{} // one slot: a pass ended
+	changed chan struct{} // signaled after each reconcile
 	log     logrus.FieldLogger
 
-	applying sync.Mutex // before mu
+	applying sync.Mutex // acquired before mu
 
 	mu    sync.Mutex
-	off   bool                         // on this host
-	links map[uint32][]kernel.FastLink // of the newest plan, by network
-	plain map[uint32]string            // why networks, by id, take the plain path
-	why   string                       // all do
-	taken map[string]string            // why packets do at a link
+	off   bool                         // the fast path is disabled on this host
+	links map[uint32][]kernel.FastLink // interfaces in the latest plan, by network ID
+	plain map[uint32]string            // why a network uses the kernel path, by network ID
+	why   string                       // why all networks use the kernel path
+	taken map[string]string            // why an interface uses the kernel path, by name
 }
 
-// plan finds the links for some networks. Rules that have to see each packet keep a network on the plain path.
+// plan selects the fast path interfaces for the given networks. A network stays on the kernel path if a firewall rule
+// must see each of its packets.
 func (f *fastPath) plan(ctx context.Context, w plan.World, segments []*plan.Segment) {
 	own, plain := map[uint32][]kernel.FastLink{}, map[uint32]string{}
 	uplinks := w.FastUplinks()
@@ -64,7 +65,8 @@ func (f *fastPath) plan(ctx context.Context, w plan.World, segments []*plan.Segm
 	f.links, f.plain = own, plain
 }
 
-// spareCounted moves networks from own to plain that have a rule which has to see each packet, or may have one.
+// excludeFiltered removes from links the networks that have, or may have, a firewall rule that must see every packet,
+// and records why in reasons.
 func (f *fastPath) spareCounted(ctx context.Context, w plan.World, segments []*plan.Segment, uplinks []kernel.FastLink, own map[uint32][]kernel.FastLink, plain map[uint32]string) {
 	fast := slices.DeleteFunc(slices.Clone(segments), func(s *plan.Segment) bool { return own[s.Cluster] == nil })
 	chains, err := f.kernel.Counted(ctx, w.FastFlows(uplinks, fast...))
@@ -85,10 +87,10 @@ func (f *fastPath) spareCounted(ctx context.Context, w plan.World, segments []*p
 	}
 }
 
-// passed is called after each pass: the links are there now.
+// reconciled is called after each reconcile, when the planned interfaces exist.
 func (f *fastPath) passed() { notify.Send(f.changed) }
 
-// run tells the kernel, until ctx ends.
+// run applies the selected interfaces to the kernel after each reconcile until ctx is canceled.
 func (f *fastPath) run(ctx context.Context) error {
 	for {
 		select {
@@ -107,7 +109,7 @@ func (f *fastPath) apply(ctx context.Context) {
 	links := slices.Concat(slices.Collect(maps.Values(f.links))...)
 	f.mu.Unlock()
 	slices.SortFunc(links, func(a, b kernel.FastLink) int { return cmp.Compare(a.Dev, b.Dev) })
-	links = slices.CompactFunc(links, func(a, b kernel.FastLink) bool { return a.Dev == b.Dev }) // networks share those to other hosts
+	links = slices.CompactFunc(links, func(a, b kernel.FastLink) bool { return a.Dev == b.Dev }) // networks share the uplinks
 	set, err := f.kernel.SetFastLinks(ctx, links)
 	why := ""
 	if err != nil {
@@ -126,7 +128,7 @@ func (f *fastPath) apply(ctx context.Context) {
 	}
 }
 
-// stop ends the fast path on this host.
+// stop disables the fast path on this host.
 func (f *fastPath) stop(ctx context.Context) {
 	f.mu.Lock()
 	f.off, f.links = true, nil
@@ -134,7 +136,7 @@ func (f *fastPath) stop(ctx context.Context) {
 	f.apply(ctx)
 }
 
-// status is NetworkStatus.Fast.
+// status returns the value of NetworkStatus.Fast for a network.
 func (f *fastPath) status(s *plan.Segment) string {
 	if s.Kind() == intent.LAN {
 		return ""

@@ -16,11 +16,11 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// firewallProblems says what the firewall of the host drops of the packets of some networks.
+// firewallProblems returns problems for the traffic of the given networks that the host's firewall drops.
 func firewallProblems(ctx context.Context, k kernel.Kernel, log logrus.FieldLogger, v plan.World, segments []*plan.Segment) (problems []problem.Problem) {
 	u, err := k.LinkTowards(ctx, v.VTEP)
 	if err != nil || len(segments) == 0 {
-		return nil // there are worse problems
+		return nil // a missing underlay interface is the more serious problem
 	}
 	rejected, err := k.Rejected(ctx, v.FirewallPackets(segments, u.Name))
 	if err != nil {
@@ -29,7 +29,8 @@ func firewallProblems(ctx context.Context, k kernel.Kernel, log logrus.FieldLogg
 	return rejections(rejected, u.Name)
 }
 
-// rejections says what to do about packets that the firewall drops. Those of tunnels come by the link underlay.
+// rejectionProblems returns the distinct problems for packets that the firewall drops. underlay is the interface on
+// which tunnel packets arrive.
 func rejections(rejected []kernel.Packet, underlay string) (problems []problem.Problem) {
 	for _, c := range rejected {
 		if p := rejection(c, underlay); !slices.ContainsFunc(problems, p.Same) {
@@ -39,7 +40,8 @@ func rejections(rejected []kernel.Packet, underlay string) (problems []problem.P
 	return problems
 }
 
-// rejection is the problem of one packet. DOCKER-USER is there to keep others out of containers, and the remedy leaves it at that.
+// rejectionProblem returns the problem for one dropped packet. Users rely on DOCKER-USER to block outside access to
+// containers, so the remedy must not weaken that protection.
 func rejection(c kernel.Packet, underlay string) problem.Problem {
 	program, forward := iptables(c.Src), strings.HasSuffix(c.Chain, " filter FORWARD")
 	switch {
@@ -61,7 +63,7 @@ func rejection(c kernel.Packet, underlay string) problem.Problem {
 	return problem.New(problem.ChainDrops, problem.Facts{Subject: c.Chain, Words: problem.Words{"chain": chainWords(c.Chain), "from": c.In, "to": c.Out}})
 }
 
-// iptables is the program for the rules about an address.
+// iptables returns the name of the iptables command for the address family of a.
 func iptables(a netip.Addr) string {
 	if a.Is6() {
 		return "ip6tables"
@@ -71,7 +73,7 @@ func iptables(a netip.Addr) string {
 
 func udpPort(port uint16) string { return fmt.Sprintf("%d/udp", port) }
 
-// chainWords is a chain of nftables for the shell: its family, its table and its name.
+// chainArgs formats an nftables chain (family, table and name) as quoted shell arguments.
 func chainWords(chain string) problem.Shell {
 	words := strings.Fields(chain)
 	for i, word := range words {
@@ -80,8 +82,9 @@ func chainWords(chain string) problem.Shell {
 	return problem.Shell(strings.Join(words, " "))
 }
 
-// DroppedPorts finds the rules of this host that are behind the cut paths among some problems. Without such a path it looks at
-// nothing: a rule that seems to drop a port proves little by itself, since answers may pass where the first packet would not.
+// DroppedPorts returns problems for the local firewall rules that explain the broken paths in found. It checks no rules
+// unless a path is broken. A rule that appears to drop a port proves little on its own, because replies may be accepted
+// even if the first packet of a flow would be dropped.
 func (d *Driver) DroppedPorts(ctx context.Context, found []problem.Problem) []problem.Problem {
 	if _, cut := problem.Find(found, problem.TunnelCut, problem.HostSilent); !cut {
 		return nil
@@ -90,7 +93,7 @@ func (d *Driver) DroppedPorts(ctx context.Context, found []problem.Problem) []pr
 	w.Index = plan.IndexOf(w.Members)
 	link, err := d.cfg.Kernel.LinkTowards(ctx, w.VTEP)
 	if err != nil {
-		return nil // there are worse problems
+		return nil // a missing underlay interface is the more serious problem
 	}
 	hosts, peers := map[netip.Addr]problem.Host{}, d.Ways()
 	dropped := func(found []problem.Problem) []kernel.Packet {
@@ -99,7 +102,7 @@ func (d *Driver) DroppedPorts(ctx context.Context, found []problem.Problem) []pr
 			for _, h := range p.Hosts {
 				there := w.VtepOf(h.ID)
 				if !there.IsValid() || cluster.Relayed(there) || w.Forwarded {
-					continue // nobody knows which addresses its packets have here
+					continue // the addresses that these packets have on this host are unknown
 				}
 				hosts[there] = h
 				for _, port := range portsInDoubt(w, p.Code, h.ID, peers[h.ID]) {
@@ -119,7 +122,8 @@ func (d *Driver) DroppedPorts(ctx context.Context, found []problem.Problem) []pr
 	if len(proven) == 0 {
 		return nil
 	}
-	// Paths are measured in turns. The remedy is for all hosts that such a rule hits, so that nobody has to type it twice.
+	// Paths are probed in turn, so some broken paths may not have been detected yet. Extend the remedy to all hosts
+	// that the same rule affects, so that the user has to run only one command.
 	wide := slices.Clone(found)
 	for i := range wide {
 		wide[i].Hosts = nil
@@ -133,7 +137,7 @@ func (d *Driver) DroppedPorts(ctx context.Context, found []problem.Problem) []pr
 	return droppedPorts(append(proven, alike...), hosts, link.Name)
 }
 
-// portsInDoubt lists the UDP ports that may be the reason of a problem with a host.
+// suspectPorts returns the UDP ports whose blocking could cause the given problem with a host.
 func portsInDoubt(w plan.World, code problem.Code, host cluster.HostID, peer Ways) (ports []uint16) {
 	if code == problem.HostSilent {
 		return []uint16{w.Member(host).Address.Port()}
@@ -147,9 +151,10 @@ func portsInDoubt(w plan.World, code problem.Code, host cluster.HostID, peer Way
 	return ports
 }
 
-// droppedPorts makes one problem for each chain and port, with all hosts whose packets end there.
+// droppedPorts returns one problem for each combination of chain and port, listing all hosts whose packets are dropped
+// there.
 func droppedPorts(dropped []kernel.Packet, hosts map[netip.Addr]problem.Host, link string) (out []problem.Problem) {
-	var rules []kernel.Packet // without the address of the other host
+	var rules []kernel.Packet // dropped packets without the remote address
 	others := map[kernel.Packet][]netip.Addr{}
 	for _, p := range dropped {
 		rule, there := kernel.Packet{In: p.In, Out: p.Out, Port: p.Port, Chain: p.Chain}, p.Src
@@ -179,8 +184,9 @@ func droppedPorts(dropped []kernel.Packet, hosts map[netip.Addr]problem.Host, li
 	return out
 }
 
-// letPass is the command that lets packets from or to some hosts pass first in a chain. The tables of iptables are changed by
-// iptables, which may not understand what nft writes there.
+// acceptCommand returns a command that inserts a rule at the top of a chain to accept packets from or to the given
+// hosts. It uses iptables for tables that iptables manages, because iptables may be unable to parse rules that nft adds
+// to them.
 func letPass(rule kernel.Packet, hosts []netip.Addr) problem.Shell {
 	list := make([]string, len(hosts))
 	for i, a := range hosts {

@@ -21,11 +21,11 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// inventory is what was found on this host: its links, and interfaces on our devices
-// inside of sandboxes. An interface that the stored state does not know is an orphan: the
-// state was lost or set back. Its address counts as used, and its network as held.
+// inventory tracks what exists on this host: its interfaces, and the interfaces inside sandboxes that are attached to
+// isthmus devices. An interface that is missing from the stored state, because the state was lost or rolled back, is
+// called an orphan. An orphan's address counts as in use, and its network counts as held by this host.
 //
-// A look into all sandboxes costs a thread and a socket for each, so it is done rarely.
+// Scanning the sandboxes costs one thread and one socket per sandbox, so scans are infrequent.
 type inventory struct {
 	kernel    kernel.Kernel
 	store     *store
@@ -33,14 +33,14 @@ type inventory struct {
 	addresses Addresses
 	log       logrus.FieldLogger
 	intervals intervals
-	registrar *registrar // is woken when an orphan came or went
+	registrar *registrar // woken when an orphan appears or disappears
 	loop      *reconcile.Loop
 
 	mu        sync.Mutex
 	orphans   []plan.Found
-	scanned   bool            // all sandboxes were seen once
-	cutOff    map[string]bool // interfaces found cut off since they were asked for, by plan.Identity
-	resetting bool            // nothing is kept for orphans
+	scanned   bool            // at least one scan of all sandboxes has succeeded
+	cutOff    map[string]bool // interfaces found fenced since the last takeFenced, keyed by plan.Identity
+	resetting bool            // orphans are ignored; see reset
 	links     []kernel.Device
 	children  children
 
@@ -54,7 +54,7 @@ func newInventory(cfg Config, s *store, i intervals) *inventory {
 	}
 }
 
-// addTo adds what was found to what a plan is made from.
+// addTo adds the inventory to the plan input.
 func (i *inventory) addTo(w *plan.World) {
 	i.mu.Lock()
 	defer i.mu.Unlock()
@@ -64,21 +64,21 @@ func (i *inventory) addTo(w *plan.World) {
 	}
 }
 
-// allLinks returns the links of this host, as of the last refresh.
+// allLinks returns this host's interfaces as of the last refresh.
 func (i *inventory) allLinks() []kernel.Device {
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	return i.links
 }
 
-// reset gives up all orphans: nothing of isthmus stays in the kernel for them.
+// reset stops tracking orphans, so that no kernel objects are retained for them.
 func (i *inventory) reset() {
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	i.resetting = true
 }
 
-// takeCutOff returns the interfaces that were found cut off since the last call.
+// takeFenced returns the interfaces that were found fenced since the previous call.
 func (i *inventory) takeCutOff() map[string]bool {
 	i.mu.Lock()
 	defer i.mu.Unlock()
@@ -87,14 +87,15 @@ func (i *inventory) takeCutOff() map[string]bool {
 	return found
 }
 
-// mayHaveOrphans reports whether containers may be here whose networks intent does not know.
+// mayHaveOrphans reports whether there may be local containers that are missing from the intent.
 func (i *inventory) mayHaveOrphans() bool {
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	return !i.resetting && (!i.scanned || len(i.orphans) > 0)
 }
 
-// holdsNetwork reports whether an orphan is in a network, or may be.
+// holdsNetwork reports whether the network has an orphan, or may have one because the sandboxes have not been scanned
+// yet.
 func (i *inventory) holdsNetwork(network uint32) bool {
 	i.mu.Lock()
 	resetting, scanned, orphans := i.resetting, i.scanned, i.orphans
@@ -132,8 +133,8 @@ func (i *inventory) hasAddress(pool cluster.PoolKey, addr netip.Addr) bool {
 	return false
 }
 
-// checkFree refuses an address that an orphan has. It waits until the sandboxes were looked
-// into after the first pass.
+// checkFree returns an error if an orphan has one of the endpoint's addresses. It first waits for the sandbox scan that
+// follows the first reconcile.
 func (i *inventory) checkFree(ctx context.Context, n intent.Network, e intent.Endpoint) error {
 	select {
 	case <-i.schedule.complete:
@@ -151,7 +152,7 @@ func (i *inventory) checkFree(ctx context.Context, n intent.Network, e intent.En
 	if _, is := taken(); !is {
 		return nil
 	}
-	if err := i.scan(ctx); err != nil { // the container may have ended since
+	if err := i.scan(ctx); err != nil { // the container may have exited since the last scan
 		return err
 	}
 	if a, is := taken(); is {
@@ -160,15 +161,15 @@ func (i *inventory) checkFree(ctx context.Context, n intent.Network, e intent.En
 	return nil
 }
 
-// children are the links that stand on those of this host from inside the sandboxes, by
+// sandboxChildren caches the interfaces inside sandboxes whose parents are host interfaces, keyed by the parent's
 // kernel.Device.Index.
 type children struct {
 	of   map[int][]kernel.Child
 	seen time.Time
 }
 
-// refreshLinks lists the links of this host, if it has a network. What is known of sandboxes may be as old as age. Nothing old is
-// believed of a link that was made anew: it has another index.
+// refreshLinks lists this host's interfaces if the host has any network. Cached data about sandboxes is used if it is
+// younger than age. Stale data never applies to a recreated interface, because that interface has a new index.
 func (i *inventory) refreshLinks(ctx context.Context, age time.Duration) error {
 	i.mu.Lock()
 	needed, inside := slices.ContainsFunc(i.orphans, plan.Found.InLAN), i.children
@@ -178,7 +179,7 @@ func (i *inventory) refreshLinks(ctx context.Context, age time.Duration) error {
 	switch in := i.store.Intent(); {
 	case needed || in.HasKind(intent.LAN):
 		links, inside, err = i.linksWithChildren(ctx, inside, age)
-	case len(in.Networks) > 0 || i.mayHaveOrphans(): // by which of them the world is reached
+	case len(in.Networks) > 0 || i.mayHaveOrphans(): // needed to determine the uplinks
 		links, err = i.kernel.Links(ctx)
 	}
 	if err != nil {
@@ -190,8 +191,8 @@ func (i *inventory) refreshLinks(ctx context.Context, age time.Duration) error {
 	return nil
 }
 
-// linksWithChildren lists the links of this host with all that stands on them. inside is what
-// was seen in the sandboxes; if it is older than age, they are looked into again.
+// linksWithChildren returns this host's interfaces with their child interfaces. cached is the result of an earlier
+// sandbox scan. If it is older than age, the sandboxes are scanned again.
 func (i *inventory) linksWithChildren(ctx context.Context, inside children, age time.Duration) ([]kernel.Device, children, error) {
 	if now := time.Now(); inside.seen.IsZero() || now.Sub(inside.seen) >= age {
 		of, err := i.kernel.SandboxChildren(ctx)
@@ -211,12 +212,12 @@ func (i *inventory) linksWithChildren(ctx context.Context, inside children, age 
 }
 
 const (
-	firstScanTime = 3 * time.Second  // bounds the look into the sandboxes at the start
-	scanTime      = 10 * time.Second // for which a new endpoint waits for the look after the first pass
+	firstScanTime = 3 * time.Second  // limits the sandbox scan at startup
+	scanTime      = 10 * time.Second // how long a new endpoint waits for the scan after the first reconcile
 )
 
-// Find looks into the sandboxes before any address is given out: the stored state may have
-// been set back to before some container had its address.
+// ScanSandboxes scans the sandboxes for addresses that are in use. Call it before allocating any address, because the
+// stored state may have been rolled back to a time before some container got its address.
 func (d *Driver) Find(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, firstScanTime)
 	defer cancel()
@@ -225,17 +226,17 @@ func (d *Driver) Find(ctx context.Context) {
 	}
 }
 
-// scanSchedule says when the sandboxes are looked into again. But for complete, it belongs to
-// the passes.
+// scanSchedule determines when the sandboxes are scanned again. All fields except complete are accessed only by the
+// reconcile loop.
 type scanSchedule struct {
 	last      time.Time
-	firstPass time.Time     // its end
-	logged    string        // why the last look was incomplete
-	complete  chan struct{} // closed when there was a whole look after the first pass
+	firstPass time.Time     // when the first reconcile finished
+	logged    string        // error of the last scan, to avoid logging it twice
+	complete  chan struct{} // closed after a full scan that follows the first reconcile
 	once      sync.Once
 }
 
-// rescan looks into the sandboxes when it is time to.
+// rescan scans the sandboxes if a scan is due.
 func (i *inventory) rescan(ctx context.Context) {
 	now, s := time.Now(), &i.schedule
 	i.mu.Lock()
@@ -267,9 +268,9 @@ func (i *inventory) rescan(ctx context.Context) {
 	s.once.Do(func() { close(s.complete) })
 }
 
-// passed has the pass after the first one look into the sandboxes again. When the previous
-// process ended, Docker may have been about to move an interface into a sandbox. The first
-// pass removes interfaces that are not there by then; the others came after the first look.
+// reconciled schedules another sandbox scan after the first reconcile. When the previous process exited, Docker may
+// have been about to move an interface into a sandbox. The first reconcile removes such interfaces if they are still on
+// the host. The second scan finds those that Docker moved after the first scan.
 func (i *inventory) passed() {
 	if s := &i.schedule; s.firstPass.IsZero() {
 		s.firstPass, s.last = time.Now(), time.Time{}
@@ -277,17 +278,16 @@ func (i *inventory) passed() {
 	}
 }
 
-// unaddressed reports whether an orphan has no address yet. Docker gives it one a moment
-// after it moved the interface into the sandbox.
+// hasOrphanWithoutAddress reports whether an orphan has no address yet. Docker assigns the address shortly after it
+// moves the interface into the sandbox.
 func (i *inventory) unaddressed() bool {
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	return slices.ContainsFunc(i.orphans, func(f plan.Found) bool { return len(f.Addrs) == 0 })
 }
 
-// scan looks into the sandboxes for interfaces on our devices, and remembers the orphans
-// among them. Their addresses count as used from then on. After an error, the orphans of
-// the last complete look stay.
+// scan searches the sandboxes for interfaces on isthmus devices, records the orphans among them, and marks their
+// addresses as in use. If the scan fails, the orphans from the last complete scan are kept.
 func (i *inventory) scan(ctx context.Context) error {
 	before := i.store.Intent()
 	dirs := map[string]bool{}
@@ -297,7 +297,7 @@ func (i *inventory) scan(ctx context.Context) error {
 		}
 	}
 	interfaces, err := i.kernel.SandboxInterfaces(ctx, slices.Sorted(maps.Keys(dirs))...)
-	now := i.store.Intent() // an endpoint may have come, or gone, meanwhile
+	now := i.store.Intent() // endpoints may have been added or removed during the scan
 	w, networks := plan.World{Cluster: plan.Cluster{Registry: i.ledger.Registry()}}, now.Merged()
 	found, cutOff := make([]plan.Found, 0, len(interfaces)), map[string]bool{}
 	for _, t := range interfaces {
@@ -311,12 +311,12 @@ func (i *inventory) scan(ctx context.Context) error {
 	})
 	orphans := slices.DeleteFunc(slices.Clone(found), func(f plan.Found) bool { return f.In(before) || f.In(now) })
 	i.mu.Lock()
-	toCount := orphans // addresses that nobody counts as used
-	if !i.scanned {    // the stored addresses may be older than the stored endpoints
+	toCount := orphans // interfaces whose addresses IPAM does not know to be in use
+	if !i.scanned {    // the stored IPAM state may be older than the stored endpoints
 		toCount = slices.DeleteFunc(slices.Clone(found), func(f plan.Found) bool { return f.In(before) && !f.In(now) })
 	}
 	i.mu.Unlock()
-	i.countAddresses(toCount, w, networks) // asks address management, which may ask the driver: no lock is held
+	i.countAddresses(toCount, w, networks) // called without the lock, because IPAM may call back into the driver
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	maps.Copy(i.cutOff, cutOff)
@@ -330,7 +330,7 @@ func (i *inventory) scan(ctx context.Context) error {
 	return err
 }
 
-// withLeases adds the leases that cover the addresses of an interface.
+// withLeases returns f with the IDs of the leases that cover its addresses.
 func (i *inventory) withLeases(f plan.Found, w plan.World, networks []intent.Merged) plan.Found {
 	n, _ := w.NetworkOf(f, networks)
 	for _, p := range f.Addrs {
@@ -347,17 +347,17 @@ func (i *inventory) withLeases(f plan.Found, w plan.World, networks []intent.Mer
 	return f
 }
 
-// countAddresses has the addresses of interfaces counted as used.
+// adoptAddresses marks the addresses of the given interfaces as in use in IPAM.
 func (i *inventory) countAddresses(found []plan.Found, w plan.World, networks []intent.Merged) {
 	for _, f := range found {
 		n, _ := w.NetworkOf(f, networks)
 		for _, p := range f.Addrs {
 			pool, ok := n.PoolOf(p.Addr())
-			if !ok { // nobody knows the network
+			if !ok { // the network is unknown
 				pool = cluster.PoolKey{Prefix: f.Subnet(p)}
 			}
 			if i.store.Intent().UsesPool(pool) && !i.addresses.Holds(pool) {
-				continue // another IPAM driver counts it
+				continue // a third-party IPAM driver manages the pool
 			}
 			if err := i.addresses.Adopt(pool, p.Addr(), ""); err != nil {
 				i.log.WithError(err).WithField("sandbox", f.Sandbox).Warn("failed to mark the address of a running container as in use")

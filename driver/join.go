@@ -17,15 +17,15 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// JoinResponse adds to that of go-plugins-helpers the whole name of the interface, which engines from 29.8 on take (moby,
-// daemon/libnetwork/drivers/remote/api, InterfaceName). Earlier ones pass over it.
+// JoinResponse extends the response type of go-plugins-helpers with the full interface name, which Docker Engine 29.8
+// and later accept (moby, daemon/libnetwork/drivers/remote/api, InterfaceName). Earlier versions ignore the field.
 type JoinResponse struct {
 	network.JoinResponse
 	InterfaceName struct{ SrcName, DstPrefix, DstName string }
 }
 
-// Join makes the interface that Docker will take. It answers when gossip has the endpoint,
-// which other hosts may not have heard yet.
+// Join creates the interface that Docker will move into the container. It returns once the endpoint has been handed to
+// gossip, which may be before other hosts have received it.
 func (d *Driver) Join(ctx context.Context, r *network.JoinRequest) (*JoinResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTime)
 	defer cancel()
@@ -65,13 +65,13 @@ func (d *Driver) Join(ctx context.Context, r *network.JoinRequest) (*JoinRespons
 	return answer, nil
 }
 
-// Types of routes (libnetwork/types): by a router, or to the interface itself.
+// Route types as defined in libnetwork/types: via a gateway, or directly connected.
 const (
 	nextHop   = 0
 	connected = 1
 )
 
-// checkJoin refuses an endpoint that could not reach others, or not all that it should.
+// checkJoin rejects an endpoint that would be unable to reach some or all of the containers that it should reach.
 func (d *Driver) checkJoin(ctx context.Context, e intent.Endpoint, n intent.Network, sandbox string) error {
 	if sandbox == "" {
 		return errors.New("the request has no sandbox key")
@@ -85,11 +85,11 @@ func (d *Driver) checkJoin(ctx context.Context, e intent.Endpoint, n intent.Netw
 	return d.world().CheckPassages(d.store.Intent(), n, sandbox)
 }
 
-// join makes the interface and stores that the endpoint is in the sandbox.
+// join creates the interface and records that the endpoint is in the sandbox.
 func (d *Driver) join(ctx context.Context, e intent.Endpoint, n intent.Network, sandbox string) error {
 	if e.Sandbox != sandbox || !d.inSandbox(ctx, e) {
 		if err := d.makeInterface(ctx, e.ID); err != nil {
-			// The link below it may have been deleted just now.
+			// The underlying device may have just been deleted. Reconcile to recreate it, and try again.
 			if sync := d.loop.Sync(ctx, n.Cluster); sync != nil {
 				return sync
 			}
@@ -124,19 +124,20 @@ func (d *Driver) join(ctx context.Context, e intent.Endpoint, n intent.Network, 
 	return nil
 }
 
-// inSandbox reports whether Docker has moved the interface already, as when it repeats a call.
+// inSandbox reports whether Docker has already moved the interface into the sandbox, which can be the case when it
+// retries a call.
 func (d *Driver) inSandbox(ctx context.Context, e intent.Endpoint) bool {
 	name, err := d.interfaceName(ctx, e)
 	return err == nil && name != ""
 }
 
-// interfaceName looks into an endpoint's sandbox.
+// interfaceName returns the name that the endpoint's interface has inside its sandbox.
 func (d *Driver) interfaceName(ctx context.Context, e intent.Endpoint) (string, error) {
 	return d.cfg.Kernel.InterfaceName(ctx, kernel.Interface{Sandbox: e.Sandbox, Link: kernel.Link{Name: e.LinkName(), MAC: e.MAC}})
 }
 
-// makeInterface makes an endpoint's interface in the host's namespace. It holds the kernel
-// lock: a pass that began before the endpoint was stored would remove the interface.
+// createInterface creates an endpoint's interface in the host's namespace. It holds the kernel lock, because a
+// reconcile that started before the endpoint was stored would remove the interface.
 func (d *Driver) makeInterface(ctx context.Context, id string) error {
 	if err := d.loop.Lock(ctx); err != nil {
 		return err
@@ -144,14 +145,15 @@ func (d *Driver) makeInterface(ctx context.Context, id string) error {
 	defer d.loop.Unlock()
 	in := d.store.Intent().Around(id)
 	if n := in.Networks[in.Endpoints[id].Network]; intent.ParentUseOf(n.Def).Kind == kernel.IPvlan {
-		// An interface of another mode than the parent's would change the mode of all others there.
+		// Creating an ipvlan interface in a different mode would change the mode of all other ipvlan interfaces on the
+		// same parent, so the inventory must be up to date.
 		if err := d.inventory.refreshLinks(ctx, time.Second); err != nil {
 			return err
 		}
 	}
 	v := d.world()
 	if n := in.Networks[in.Endpoints[id].Network]; n.Def.Submode != "source" {
-		v.Streams = v.NarrowPaths(n.Cluster) // other hosts' endpoints do not matter, and may be many
+		v.Streams = v.NarrowPaths(n.Cluster) // remote endpoints are irrelevant here and can be numerous
 	}
 	h, ok := plan.Make(in, v).ByEndpoint[id]
 	switch {
@@ -163,27 +165,30 @@ func (d *Driver) makeInterface(ctx context.Context, id string) error {
 	return d.cfg.Kernel.MakeInterface(ctx, h.Interface)
 }
 
-// The engine connects a container to its networks in random order (moby, daemon/container_operations.go, allocateNetwork). If
-// an overlay comes first, it adds docker_gwbridge under the first free name, until a network with a gateway follows. If the user
-// gave that name to this one, the start fails. So containers that name their interfaces do without docker_gwbridge where
-// the engine would take it away again.
+// The engine connects a container to its networks in random order (moby, daemon/container_operations.go,
+// allocateNetwork). If an overlay comes first, the engine adds a docker_gwbridge interface under the first free name
+// and keeps it until a network with a gateway is connected. If the user assigned that same name to the other network's
+// interface, the container fails to start. For containers with explicit interface names, the driver therefore disables
+// docker_gwbridge whenever the engine would remove it again anyway.
 
-// Containers asks the engine about a container that it is starting.
+// Containers queries the engine about a container that is being started.
 type Containers interface {
-	// Name returns that of the container which was given an address. Engines before 29 tell none.
+	// Name returns the name of the container to which an address was allocated. Docker Engine versions before 29 do not
+	// provide the name.
 	Name(cluster.PoolKey, netip.Addr) string
-	// Awaits reports whether a container is to be in a bridge of Docker's with a gateway, and lists the ids of all its networks.
-	// One that runs awaits nothing.
+	// PendingNetworks returns the IDs of all networks that a starting container will join, and reports whether one of
+	// them is a Docker bridge network with a gateway. It returns no networks for a running container.
 	Awaits(ctx context.Context, name string) (bridge bool, networks []string, err error)
 }
 
 const (
 	awaitsTime     = 2 * time.Second
-	mostRemembered = 256 // of Network.OwnGateway
+	mostRemembered = 256 // maximum length of Network.NoGwbridge
 )
 
-// getsGateway reports whether the container of an endpoint with a name is about to get a gateway from another network. An
-// engine that is starting answers nobody, and starts containers all the same: then it is as at their last start.
+// getsOtherGateway reports whether the container of an endpoint with an explicit interface name is about to get a
+// gateway from another network. While the engine boots, it starts containers but does not answer API requests. In that
+// case, the result from the container's previous start is used.
 func (d *Driver) getsGateway(ctx context.Context, e intent.Endpoint, n intent.Network) bool {
 	if e.Name == "" || !n.ByDocker() || d.cfg.Containers == nil {
 		return false

@@ -14,32 +14,31 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// DHCP keeps the addresses that containers have from the DHCP server of their LAN.
+// DHCP manages the container addresses that are leased from the DHCP server of a LAN.
 type DHCP interface {
-	// Serves reports whether a Docker network of this host asked for the server's addresses
-	// in a pool. It does so for IPv6 pools too, which no server serves.
+	// Serves reports whether a local Docker network requested DHCP for a pool. It also returns true for the IPv6 pools
+	// of such a network, although no DHCP server assigns their addresses.
 	Serves(cluster.PoolKey) bool
-	// Attach reports the MAC that Docker has given the endpoint with an address, or zero, and whether the user chose that
-	// MAC. It returns the terms of the lease, which are zero if the address is not from a server. It may wait for the server.
+	// Attach passes the MAC address that Docker assigned to the endpoint with address a, or zero if it assigned none.
+	// chosen is true if the user specified that MAC address. Attach returns the options of the DHCP lease, which are
+	// zero if the address did not come from a DHCP server. It may block while waiting for the server.
 	Attach(ctx context.Context, pool cluster.PoolKey, a netip.Addr, mac cluster.MAC, chosen bool) (Terms, error)
 }
 
-// Terms is what comes with an address of a LAN's DHCP server. Zero fields were
-// not said.
+// DHCPOptions holds the settings that come with a DHCP lease. Fields that the server did not send are zero.
 type Terms struct {
 	Router netip.Addr
 	Routes []kernel.SandboxRoute
 	MTU    int
-	MAC    cluster.MAC // for which the server was asked
+	MAC    cluster.MAC // MAC address for which the lease was requested
 }
 
-// usesDHCP reports whether addresses of any of the pools come from a server.
+// usesDHCP reports whether any of the pools gets its addresses from a DHCP server.
 func (d *Driver) usesDHCP(pools []cluster.PoolKey) bool {
 	return d.cfg.DHCP != nil && slices.ContainsFunc(pools, d.cfg.DHCP.Serves)
 }
 
-// checkDHCP refuses a network whose addresses are to come from a DHCP server that it cannot
-// reach.
+// checkDHCP rejects a network that requests DHCP but cannot reach a DHCP server.
 func (d *Driver) checkDHCP(n intent.Network, def cluster.Definition) error {
 	const flag = "--ipam-opt dhcp=on"
 	n.Def = def
@@ -57,8 +56,9 @@ func (d *Driver) checkDHCP(n intent.Network, def cluster.Definition) error {
 	return nil
 }
 
-// checkParent refuses an endpoint while the parent of its network is missing or unusable. The refusal must not wait for
-// Join, after whose failure engine 29 removes the network, with --ip and the aliases, from the container.
+// checkParent rejects an endpoint if the parent interface of its network is missing or unusable. This check cannot be
+// deferred to Join. If Join fails, Docker Engine 29 removes the network, including --ip and the aliases, from the
+// container's configuration.
 func (d *Driver) checkParent(ctx context.Context, n intent.Network) error {
 	check := func() error {
 		if w := d.world(); n.Kind() == intent.LAN {
@@ -71,7 +71,7 @@ func (d *Driver) checkParent(ctx context.Context, n intent.Network) error {
 	if check() == nil {
 		return nil
 	}
-	_ = d.loop.Sync(ctx, n.Cluster) // The parent may have appeared just now. If not, its fault is the better error.
+	_ = d.loop.Sync(ctx, n.Cluster) // The parent may have just appeared. If not, check returns the more useful error.
 	return problem.Temporary(check())
 }
 
@@ -80,12 +80,13 @@ func (d *Driver) UsesDHCP(network string) bool {
 	return d.usesDHCP(d.store.Intent().Networks[network].Pools)
 }
 
-// IsOn reports whether a Docker network uses a pool.
+// NetworkUsesPool reports whether the Docker network with the given ID uses the pool.
 func (d *Driver) IsOn(network string, pool cluster.PoolKey) bool {
 	return slices.Contains(d.store.Intent().Networks[network].Pools, pool)
 }
 
-// dhcpTerms returns the terms of an endpoint's DHCP lease, if it has one. given says that Docker has set the MAC of e.
+// dhcpOptions returns the options of an endpoint's DHCP lease, if it has one. hasMAC is true if Docker set e.MAC, and
+// userMAC is true if the user specified it.
 func (d *Driver) dhcpTerms(ctx context.Context, e intent.Endpoint, given, chosen bool) (Terms, error) {
 	n := d.store.Intent().Networks[e.Network]
 	pool, ok := n.PoolOf(e.IPv4.Addr())
@@ -116,17 +117,17 @@ func (d *Driver) withoutDockerSubnets(routes []kernel.SandboxRoute, e intent.End
 	return intent.RoutesAvoiding(routes, slices.DeleteFunc(subnets, e.IPv4.Overlaps))
 }
 
-// LAN is the interface of this host that leads to a network's LAN.
+// LAN describes the local interface that connects to a network's LAN.
 type LAN struct {
 	Link    string
-	MAC     cluster.MAC // of the interface
-	Shared  bool        // the containers use that MAC
+	MAC     cluster.MAC // MAC address of the interface
+	Shared  bool        // containers share the interface's MAC address
 	Missing bool        // the interface does not exist
 	Up      bool
 }
 
-// LAN returns the interface on which address management probes for the addresses of a pool and asks the DHCP server. There is
-// none for networks without a LAN, or whose containers send no frames.
+// LAN returns the interface on which IPAM probes for address conflicts in a pool and contacts the DHCP server. It
+// returns false for networks that have no LAN or whose containers do not send Ethernet frames.
 func (d *Driver) LAN(pool cluster.PoolKey) (LAN, bool) {
 	for _, n := range d.store.Intent().Networks {
 		if slices.Contains(n.Pools, pool) && n.Kind() == intent.LAN && !n.L3() && n.Options.Parent != "" {
@@ -137,8 +138,7 @@ func (d *Driver) LAN(pool cluster.PoolKey) (LAN, bool) {
 	return LAN{}, false
 }
 
-// Routed reports whether the containers of a pool's network on this host reach each other only
-// through their gateway.
+// Routed reports whether the local containers that use a pool can reach each other only through their gateway.
 func (d *Driver) Routed(pool cluster.PoolKey) bool {
 	return d.store.Intent().Any(func(n intent.Network) bool { return n.Kind() == intent.Routed && slices.Contains(n.Pools, pool) })
 }

@@ -20,8 +20,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// CreateNetwork stores the network and makes its links. It asks no other host if the local
-// copy of the registry has the network already, and this host still has addresses for it.
+// CreateNetwork stores the network and creates its interfaces. It contacts no other host if the local copy of the
+// cluster state already contains the network and this host still has addresses for it.
 func (d *Driver) CreateNetwork(ctx context.Context, r *network.CreateNetworkRequest) error {
 	ctx, cancel := context.WithTimeout(ctx, callTime)
 	defer cancel()
@@ -34,7 +34,7 @@ func (d *Driver) CreateNetwork(ctx context.Context, r *network.CreateNetworkRequ
 		return fmt.Errorf("create network: %w", err)
 	}
 	if old, ok := d.store.Intent().Networks[n.ID]; ok {
-		old.Options.Encrypt = cmp.Or(old.Options.Encrypt, n.Options.Encrypt) // earlier releases did not store that it is off
+		old.Options.Encrypt = cmp.Or(old.Options.Encrypt, n.Options.Encrypt) // older releases did not store encrypt=off
 		if !slices.Equal(old.Pools, n.Pools) || old.Options != n.Options {
 			return fmt.Errorf("create network: %s already exists with different subnets or options; remove it first", intent.ShortID(n.ID))
 		}
@@ -120,7 +120,7 @@ func (d *Driver) createNetwork(ctx context.Context, n intent.Network) error {
 	return err
 }
 
-// site describes this host to the checks of a network's mode.
+// site collects the information about this host that a mode needs to validate a network.
 func (d *Driver) site(ctx context.Context, n intent.Network) (plan.Site, error) {
 	s := plan.Site{World: d.world(), Networks: d.store.Intent().Merged(), HostAddrs: d.cfg.Hosts != nil, Makes: d.makes(ctx)}
 	var err error
@@ -135,15 +135,15 @@ func (d *Driver) site(ctx context.Context, n intent.Network) (plan.Site, error) 
 	return s, err
 }
 
-// define says what the network's options ask for. It leaves the VLAN out, which then contradicts
-// none.
+// definitionWithoutVLAN returns the definition that the network's options request, with the VLAN left empty so that it
+// matches any VLAN.
 func (d *Driver) define(n intent.Network) cluster.Definition {
 	def := d.ask(n, d.world())
 	def.VLAN = ""
 	return def
 }
 
-// ask is that with the VLAN.
+// requestedDefinition returns the definition that the network's options request, including the VLAN.
 func (d *Driver) ask(n intent.Network, w plan.World) cluster.Definition {
 	if d.encrypts(n, w) && !n.Options.FallsBack() {
 		n.Options.Encrypt = intent.EncryptWireGuard
@@ -151,7 +151,8 @@ func (d *Driver) ask(n intent.Network, w plan.World) cluster.Definition {
 	return plan.ModeOf(n.Options.Mode).Define(n, w)
 }
 
-// encrypts reports whether a network is new to the cluster, and encrypted because this host's settings say so.
+// encryptsByDefault reports whether this host's ENCRYPT setting enables encryption for the network. The setting applies
+// only to networks that no other host has yet.
 func (d *Driver) encrypts(n intent.Network, w plan.World) bool {
 	agreed, _ := w.Registry.NetworkOf(n.Pools)
 	others := slices.ContainsFunc(agreed.Holders, func(h cluster.HostID) bool { return h != d.cfg.Host })
@@ -162,7 +163,7 @@ func (d *Driver) makes(ctx context.Context) func(kernel.Kind) (bool, error) {
 	return func(k kernel.Kind) (bool, error) { return d.cfg.Kernel.Supports(ctx, k) }
 }
 
-// storeNetwork has the cluster agree on the network, prepares its addresses, and stores it.
+// storeNetwork registers the network in the cluster state, leases its first address blocks, and stores it locally.
 func (d *Driver) storeNetwork(ctx context.Context, n intent.Network, asked cluster.Definition, site plan.Site) (intent.Network, error) {
 	agreed, err := d.registrar.agreeOn(ctx, n, asked)
 	if err != nil {
@@ -170,7 +171,7 @@ func (d *Driver) storeNetwork(ctx context.Context, n intent.Network, asked clust
 	}
 	n.Cluster, n.Def = agreed.ID, agreed.Def
 	site.Creator = d.cfg.Ledger.Registry().HostName(agreed.Creator)
-	site.Networks = d.store.Intent().Merged() // another call may have stored one meanwhile
+	site.Networks = d.store.Intent().Merged() // a concurrent call may have stored another network
 	if err := plan.CheckAgreed(n, asked, site.Creator); err != nil {
 		return n, err
 	}
@@ -191,15 +192,14 @@ func (d *Driver) storeNetwork(ctx context.Context, n intent.Network, asked clust
 	})
 }
 
-// undoNetwork removes a network whose creation failed. The cluster hears of it in the
-// background.
+// undoNetwork removes a network whose creation failed. The registrar updates the cluster state in the background.
 func (d *Driver) undoNetwork(ctx context.Context, n intent.Network) {
 	if err := d.dropNetwork(n); err != nil {
 		d.log.WithError(err).Error("failed to roll back the creation of a network")
 	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), undoTime)
 	defer cancel()
-	if n.Cluster != 0 { // else the cluster refused it, and there is nothing of it in the kernel
+	if n.Cluster != 0 { // otherwise the cluster rejected the network, and the kernel has nothing to clean up
 		if err := d.loop.Sync(ctx, n.Cluster); err != nil {
 			d.log.WithError(err).Warn("failed to roll back the creation of a network; retrying in the background")
 		}
@@ -207,8 +207,8 @@ func (d *Driver) undoNetwork(ctx context.Context, n intent.Network) {
 	d.releaseHost(ctx, n.Pools, n.HostAddrs)
 }
 
-// DeleteNetwork removes the network. With the last Docker network on its pools, its links go,
-// too. A network that is not known counts as removed.
+// DeleteNetwork removes the network. Its interfaces are removed when the last Docker network with the same pools is
+// deleted. Deleting an unknown network succeeds.
 func (d *Driver) DeleteNetwork(ctx context.Context, r *network.DeleteNetworkRequest) error {
 	ctx, cancel := context.WithTimeout(ctx, callTime)
 	defer cancel()
@@ -231,14 +231,14 @@ func (d *Driver) DeleteNetwork(ctx context.Context, r *network.DeleteNetworkRequ
 	return nil
 }
 
-// Has reports whether this host has a Docker network.
+// HasNetwork reports whether the driver knows the Docker network with the given ID.
 func (d *Driver) Has(network string) bool {
 	_, ok := d.store.Intent().Networks[network]
 	return ok
 }
 
-// dropNetwork removes a network and its endpoints from the store. The registrar tells the
-// cluster when no network of this host has these pools any more.
+// dropNetwork removes a network and its endpoints from the store. The registrar updates the cluster state once no local
+// network uses the pools.
 func (d *Driver) dropNetwork(n intent.Network) error {
 	defer d.registrar.wake()
 	return d.store.Edit(func(in *intent.Intent) error {
@@ -257,8 +257,8 @@ func (d *Driver) dropNetwork(n intent.Network) error {
 	})
 }
 
-// Docker waits for an answer without a limit, and shows the user nothing meanwhile. So each call
-// is bounded; undoing it may take undoTime more.
+// Docker waits indefinitely for a response and shows the user nothing in the meantime, so every call has a timeout.
+// Rolling back a failed call can take an additional undoTimeout.
 const (
 	callTime = 8500 * time.Millisecond
 	undoTime = time.Second
@@ -268,11 +268,11 @@ const (
 const (
 	genericKey  = intent.DockerPrefix + "generic"
 	internalKey = intent.DockerPrefix + "internal"
-	macKey      = intent.DockerPrefix + "endpoint.macaddress" // present only if the user chose the MAC
+	macKey      = intent.DockerPrefix + "endpoint.macaddress" // present only if the user specified the MAC address
 	ifnameKey   = intent.DockerPrefix + "endpoint.ifname"
 )
 
-// parseNetwork turns a request into a network that the cluster has not agreed on yet.
+// parseNetwork converts a request to a Network that is not yet registered in the cluster state.
 func (d *Driver) parseNetwork(r *network.CreateNetworkRequest) (intent.Network, error) {
 	n := intent.Network{ID: r.NetworkID}
 	if n.ID == "" {
@@ -312,7 +312,8 @@ func (d *Driver) parseNetwork(r *network.CreateNetworkRequest) (intent.Network, 
 	return n, nil
 }
 
-// parsePool adds a subnet to the network, with its gateway where that is not Docker's bridge.
+// parsePool adds a subnet to the network. It also adds the subnet's gateway, unless the network uses docker_gwbridge
+// instead.
 func (d *Driver) parsePool(n *intent.Network, data *network.IPAMData) error {
 	prefix, err := netip.ParsePrefix(data.Pool)
 	ours := data.AddressSpace == AddressSpace || data.AddressSpace == DHCPAddressSpace
@@ -340,13 +341,14 @@ func (d *Driver) parsePool(n *intent.Network, data *network.IPAMData) error {
 	if err != nil {
 		return fmt.Errorf("parse gateway: %w", err)
 	}
-	if gateway != prefix.Masked().Addr() { // Docker says the subnet's own address for none
+	if gateway != prefix.Masked().Addr() { // Docker sends the subnet address if there is no gateway
 		n.Gateways = append(n.Gateways, gateway)
 	}
 	return nil
 }
 
-// AllocateNetwork is asked on a Swarm manager; the options go on to the hosts.
+// AllocateNetwork is called on a Swarm manager. It validates the options and returns them, so that Swarm passes them on
+// to the hosts.
 func (d *Driver) AllocateNetwork(_ context.Context, r *network.AllocateNetworkRequest) (*network.AllocateNetworkResponse, error) {
 	if _, err := intent.ParseOptions(r.Options, ""); err != nil {
 		return nil, fmt.Errorf("allocate network: %w", err)
@@ -354,22 +356,20 @@ func (d *Driver) AllocateNetwork(_ context.Context, r *network.AllocateNetworkRe
 	return &network.AllocateNetworkResponse{Options: r.Options}, nil
 }
 
-// FreeNetwork does nothing, as AllocateNetwork allocated nothing.
+// FreeNetwork does nothing, because AllocateNetwork allocates no resources.
 func (d *Driver) FreeNetwork(context.Context, *network.FreeNetworkRequest) error { return nil }
 
-// DiscoverNew does nothing: it tells of Swarm's nodes, and isthmus has members of its own.
+// DiscoverNew does nothing. Docker uses it to report Swarm nodes, but isthmus manages its own membership.
 func (d *Driver) DiscoverNew(context.Context, *network.DiscoveryNotification) error { return nil }
 
 // DiscoverDelete does nothing, like DiscoverNew.
 func (d *Driver) DiscoverDelete(context.Context, *network.DiscoveryNotification) error { return nil }
 
-// ErrNoNetwork is the cause when Forget is told of a network that this host does
-// not have.
+// ErrNoNetwork is returned by Forget for a network that does not exist on this host.
 var ErrNoNetwork = errors.New("no such network on this host; specify a Docker network ID, a VNI or a subnet as listed by isthmus networks")
 
-// Forget drops networks that Docker no longer knows, with their endpoints: what
-// is a Docker network id (or its beginning), a VNI or a pool. It returns the
-// pools that no network of this host uses any more.
+// Forget removes networks that Docker no longer knows, together with their endpoints. selector is a Docker network ID
+// or a prefix of one, a VNI, or a pool. Forget returns the pools that no local network uses anymore.
 func (d *Driver) Forget(ctx context.Context, what string) ([]cluster.PoolKey, error) {
 	in := d.store.Intent()
 	var found []intent.Network
@@ -408,8 +408,8 @@ func (d *Driver) Forget(ctx context.Context, what string) ([]cluster.PoolKey, er
 	return pools, err
 }
 
-// Reset drops all intent and clears the kernel, of interfaces that Docker gave
-// back or never took too. Containers on the networks lose them.
+// Reset deletes all intent and removes all of isthmus's kernel objects, including interfaces that Docker has returned
+// or never moved into a container. Running containers lose their connections to these networks.
 func (d *Driver) Reset(ctx context.Context) error {
 	networks := d.store.Intent().Networks
 	for _, n := range networks {

@@ -17,9 +17,9 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// ProgramExternalConnectivity publishes the ports of an endpoint that became the way out of its
-// container. If the way out is Docker's own bridge, that publishes them. Engines from 29 on may ask
-// again without revoking first: then the new ports replace the old ones.
+// ProgramExternalConnectivity publishes the ports of an endpoint that has become its container's default gateway
+// endpoint. If the container uses docker_gwbridge, Docker publishes the ports instead. Docker Engine 29 and later may
+// repeat the call without revoking first, in which case the new ports replace the old ones.
 func (d *Driver) ProgramExternalConnectivity(ctx context.Context, r *network.ProgramExternalConnectivityRequest) error {
 	ctx, cancel := context.WithTimeout(ctx, callTime)
 	defer cancel()
@@ -44,10 +44,10 @@ func (d *Driver) ProgramExternalConnectivity(ctx context.Context, r *network.Pro
 	return nil
 }
 
-// portsFor returns which of the container's ports an endpoint has to publish, and at which of its
-// addresses. Engines from 28 on may choose one way out for IPv4 and another for IPv6. They ask both
-// endpoints for all ports, and only the routes in the sandbox tell which family is whose. Older
-// engines have one way out for both, and ask before there is a sandbox.
+// portsFor returns the ports that an endpoint must publish and the endpoint addresses to which they are forwarded.
+// Docker Engine 28 and later may choose different gateway endpoints for IPv4 and IPv6. They request all ports from both
+// endpoints, so only the routes in the sandbox reveal which endpoint serves which family. Older engines use one gateway
+// endpoint for both families and make the call before the sandbox exists.
 func (d *Driver) portsFor(ctx context.Context, e intent.Endpoint, wants []portmap.Request) ([]portmap.Request, []netip.Addr) {
 	four, six, err := d.cfg.Kernel.Bypassed(ctx, kernel.Interface{Sandbox: e.Sandbox, Link: kernel.Link{Name: e.LinkName(), MAC: e.MAC}})
 	if errors.Is(err, kernel.ErrNoSandbox) {
@@ -57,23 +57,23 @@ func (d *Driver) portsFor(ctx context.Context, e intent.Endpoint, wants []portma
 		d.log.WithError(err).WithField("endpoint", intent.ShortID(e.ID)).Warn("cannot determine which ports another network publishes; trying to publish all ports")
 	}
 	addrs := slices.DeleteFunc(e.IPs(), func(a netip.Addr) bool { return a.Is4() && four || a.Is6() && six })
-	if len(addrs) == 0 { // the engine only asks a way out, so somebody else set these routes
+	if len(addrs) == 0 { // the engine calls only gateway endpoints, so something else set these routes
 		addrs = e.IPs()
 	}
-	// A port at an address of the other family is left to the other network. It may join later.
+	// Leave ports on host addresses of the other family to the other network, which may be connected later.
 	others := func(w portmap.Request) bool {
 		return w.Host.IsValid() && !slices.ContainsFunc(addrs, func(a netip.Addr) bool { return a.Is4() == w.Host.Is4() })
 	}
 	return slices.DeleteFunc(wants, others), addrs
 }
 
-// ports are what the containers of this host have published.
+// ports manages the published ports of local containers.
 type ports struct {
 	portmap.Table
 	store     *store
-	container func(intent.Endpoint) string // names it for people
-	// mu makes binding a port and storing it one step. Otherwise rebind could release a port that is
-	// bound and not stored yet.
+	container func(intent.Endpoint) string // returns the container's display name
+	// mu makes binding and storing a port atomic. Otherwise rebind could release a port that has been bound but not yet
+	// stored.
 	mu sync.Mutex
 }
 
@@ -98,13 +98,13 @@ func (p *ports) publish(e intent.Endpoint, wants []portmap.Request, addrs []neti
 		return nil
 	})
 	if err != nil {
-		p.Rebind(e.ID, before.Got) // the store still has these; the next pass reports what is not free any more
+		p.Rebind(e.ID, before.Got) // restore the stored ports; the next reconcile reports any that were lost
 	}
 	return err
 }
 
-// RevokeExternalConnectivity gives up the ports of an endpoint. Not all engines call it: Leave does
-// the same.
+// RevokeExternalConnectivity releases the published ports of an endpoint. Not all engine versions call it, so Leave
+// also releases the ports.
 func (d *Driver) RevokeExternalConnectivity(ctx context.Context, r *network.RevokeExternalConnectivityRequest) error {
 	ctx, cancel := context.WithTimeout(ctx, callTime)
 	defer cancel()
@@ -114,8 +114,8 @@ func (d *Driver) RevokeExternalConnectivity(ctx context.Context, r *network.Revo
 	return d.remove(ctx, "revoke ports", r.EndpointID, func(in *intent.Intent, e intent.Endpoint) { delete(in.Ports, e.ID) })
 }
 
-// rebind binds exactly the ports that are stored, also those of an earlier process, and gives up
-// those of containers that are gone. lost are the ports that another program has now.
+// rebind binds exactly the stored ports, including ports that an earlier process published, and releases the ports of
+// containers that are gone. lost contains the ports that another program has bound in the meantime.
 func (p *ports) rebind() (lost map[kernel.PublishedPort]bool, problems []problem.Problem) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

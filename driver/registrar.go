@@ -19,37 +19,38 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// registrar keeps the cluster's registry as intent requires: this host is entered as a holder
-// of the networks that it has, and of no others. Who removes a network does not wait for it, so that
-// can be created again while no other host answers.
+// registrar keeps the cluster state in sync with the intent, so that this host is listed as a holder of exactly the
+// networks that it has. Removing a network does not wait for the registrar, which allows the network to be recreated
+// while no other host is reachable.
 type registrar struct {
 	host      cluster.HostID
 	ledger    Ledger
 	store     *store
-	driver    *Driver         // knows what the options of a network ask for, the leases of endpoints and the names of hosts
-	inventory *inventory      // knows in which networks containers may be that intent does not know
-	loop      *reconcile.Loop // is woken when a stored network changed
+	driver    *Driver         // provides requested definitions, endpoint leases and host names
+	inventory *inventory      // knows which networks may have orphans
+	loop      *reconcile.Loop // woken when a stored network changes
 	addresses Addresses
 	log       logrus.FieldLogger
-	retry     time.Duration // after the first failure; doubles
+	retry     time.Duration // delay after the first failure; doubles with each further failure
 	kick      chan struct{}
 
 	mu       sync.Mutex
-	creating map[cluster.PoolKey]int // pools of networks that calls are about to store
-	current  *proposal               // of run; nil for none
-	index    uint64                  // of the newest answer; older copies of the registry do not count
-	refusals map[uint32]string       // by cluster network
+	creating map[cluster.PoolKey]int // pools of the networks that Docker calls are about to store
+	current  *proposal               // proposal that run has in flight, or nil
+	index    uint64                  // Raft index of the latest result; older copies of the cluster state are ignored
+	refusals map[uint32]string       // keyed by cluster network ID
 }
 
-// proposal is one that run is waiting for.
+// proposal is a change to the cluster state that run has in flight.
 type proposal struct {
 	pools  []cluster.PoolKey
 	cancel context.CancelFunc
 	ended  chan struct{}
 }
 
-// holdOff keeps run away from a network that is about to be stored, until done is called. A
-// proposal of run for the same pools is cancelled first: it would arrive in the middle.
+// suspend prevents run from proposing changes to the given pools until done is called. It is used while a network is
+// being created. A proposal that is already in flight for these pools is canceled first, because it could otherwise
+// take effect in the middle of the creation.
 func (r *registrar) holdOff(pools []cluster.PoolKey) (done func()) {
 	r.mu.Lock()
 	for _, p := range pools {
@@ -86,7 +87,7 @@ func (r *registrar) run(ctx context.Context) error {
 		} else if ctx.Err() == nil {
 			wait, retry = retry, min(retry*2, most)
 			if errors.As(err, new(*cluster.Refusal)) {
-				news = nil // what else the cluster agrees about hardly changes that
+				news = nil // other changes to the cluster state are unlikely to lift a rejection
 			}
 			r.log.WithError(err).WithField("again", wait.String()).Info("failed to register this host's networks in the cluster state; retrying")
 		}
@@ -103,14 +104,14 @@ func (r *registrar) run(ctx context.Context) error {
 	}
 }
 
-// step compares the registry with intent once and proposes what is missing.
+// sync compares the cluster state with the intent once and proposes the necessary changes.
 func (r *registrar) step(ctx context.Context) error {
 	reg := r.ledger.Registry()
 	r.mu.Lock()
 	stale := reg.Index < r.index
 	r.mu.Unlock()
 	if stale {
-		return nil // the newer copy is on its way and will wake us
+		return nil // a newer copy will arrive and trigger another sync
 	}
 	in := r.store.Intent()
 	var errs []error
@@ -134,8 +135,8 @@ func (r *registrar) step(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-// agreed reports whether the registry has a network as this host does. Nearly all are so at each change of the registry, and
-// this alone does not look through the other networks.
+// inSync reports whether the cluster state matches the local definition of a network. This is true for almost all
+// networks on every change of the cluster state, so the check avoids iterating over other networks.
 func (r *registrar) agreed(reg *cluster.Registry, in *intent.Intent, m intent.Merged) bool {
 	n := reg.Networks[m.Cluster]
 	return n.HeldBy(r.host) && !slices.ContainsFunc(m.DockerIDs, func(id string) bool {
@@ -144,8 +145,7 @@ func (r *registrar) agreed(reg *cluster.Registry, in *intent.Intent, m intent.Me
 	})
 }
 
-// enter has the registry name this host as a holder of a network, and takes over what the
-// cluster agreed on.
+// addHolder registers this host as a holder of a network and adopts the cluster's definition of it.
 func (r *registrar) enter(ctx context.Context, reg *cluster.Registry, m intent.Merged) error {
 	needed := func(in *intent.Intent) bool { return in.Defines(m.Pools, m.Def) }
 	return r.inBackground(ctx, m.Pools, needed, func(ctx context.Context) error {
@@ -162,7 +162,7 @@ func (r *registrar) enter(ctx context.Context, reg *cluster.Registry, m intent.M
 	})
 }
 
-// leave takes this host out of a network that it does not have any more.
+// removeHolder deregisters this host from a network that it no longer has.
 func (r *registrar) leave(ctx context.Context, n cluster.Network) error {
 	needed := func(in *intent.Intent) bool { return !in.HasNetwork(n.Pools) }
 	return r.inBackground(ctx, n.Pools, needed, func(ctx context.Context) error {
@@ -170,7 +170,7 @@ func (r *registrar) leave(ctx context.Context, n cluster.Network) error {
 	})
 }
 
-// leavePool gives up a pool that the driver attached itself, for a foreign IPAM driver.
+// leavePool detaches a pool that the driver attached on behalf of a third-party IPAM driver.
 func (r *registrar) leavePool(ctx context.Context, pool cluster.PoolKey) error {
 	needed := func(in *intent.Intent) bool { _, ok := in.Detaching[pool]; return ok }
 	return r.inBackground(ctx, []cluster.PoolKey{pool}, needed, func(ctx context.Context) error {
@@ -183,8 +183,8 @@ func (r *registrar) leavePool(ctx context.Context, pool cluster.PoolKey) error {
 	})
 }
 
-// inBackground makes a proposal for pools, unless a call is creating a network on them, or
-// intent does not need it any more.
+// inBackground runs propose for the given pools, unless a Docker call is creating a network on them or the intent no
+// longer requires the change.
 func (r *registrar) inBackground(ctx context.Context, pools []cluster.PoolKey, needed func(*intent.Intent) bool, propose func(context.Context) error) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -205,8 +205,8 @@ func (r *registrar) inBackground(ctx context.Context, pools []cluster.PoolKey, n
 	return propose(ctx)
 }
 
-// attach proposes that this host holds the network, by the first definition that the cluster
-// does not refuse.
+// attach proposes this host as a holder of the network. It tries the definitions in order and uses the first one that
+// the cluster accepts.
 func (r *registrar) attach(ctx context.Context, n intent.Network, defs ...cluster.Definition) (cluster.Network, error) {
 	if n.Options.Foreign {
 		for _, pool := range n.Pools {
@@ -231,8 +231,8 @@ func (r *registrar) attach(ctx context.Context, n intent.Network, defs ...cluste
 	return cluster.Network{}, fmt.Errorf("attach network %s: %w", intent.PoolText(n.Pools), first)
 }
 
-// detach gives up what this host does not use any more. What the cluster does not know is
-// given up already.
+// detach proposes a command that detaches a network or pool. It succeeds if the cluster does not know the network or
+// pool.
 func (r *registrar) detach(ctx context.Context, cmd cluster.Command) error {
 	_, err := r.propose(ctx, cmd)
 	if refusal, refused := errors.AsType[*cluster.Refusal](err); refused && (refusal.Code == cluster.UnknownNet || refusal.Code == cluster.UnknownPool) {
@@ -251,8 +251,8 @@ func (r *registrar) propose(ctx context.Context, cmd cluster.Command) (cluster.R
 	return res, err
 }
 
-// adopt stores the cluster's definition of a network where it differs from the stored one, as
-// after the registry was rebuilt.
+// adopt stores the cluster's definition of a network if it differs from the local one, for example after the cluster
+// state was rebuilt.
 func (r *registrar) adopt(n cluster.Network) error {
 	changed := false
 	err := r.store.Edit(func(in *intent.Intent) error {
@@ -271,7 +271,7 @@ func (r *registrar) adopt(n cluster.Network) error {
 	return err
 }
 
-// noteRefusal remembers why the cluster refuses a network; nil for that it does not.
+// noteRefusal records why the cluster rejects a network. A nil error clears the record.
 func (r *registrar) noteRefusal(network uint32, err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -282,7 +282,7 @@ func (r *registrar) noteRefusal(network uint32, err error) {
 	}
 }
 
-// problems lists the networks of this host that the cluster refuses.
+// problems returns a problem for each local network that the cluster rejects.
 func (r *registrar) problems(held []*plan.Segment) []problem.Problem {
 	r.mu.Lock()
 	defer r.mu.Unlock()

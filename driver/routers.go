@@ -16,39 +16,39 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// routers is what this host and its BGP routers tell each other.
+// routers holds the routes that this host announces to its BGP peers and imports from them.
 type routers struct {
-	enabled    bool     // there are any
+	enabled    bool     // BGP peers are configured
 	unnumbered []string // interfaces with link-local sessions
 	kernel     kernel.Kernel
 	inventory  *inventory
 	loop       *reconcile.Loop
 
 	mu       sync.Mutex
-	blocks   map[netip.Prefix]netip.Addr     // to announce, as of the newest plan
-	far6     netip.Addr                      // global IPv6 address of the underlay interface, as of the newest plan
-	planned  bool                            // there was one
-	told     chan struct{}                   // one slot, see Told
+	blocks   map[netip.Prefix]netip.Addr     // blocks to announce, from the latest plan
+	far6     netip.Addr                      // global IPv6 address of the underlay interface, from the latest plan
+	planned  bool                            // at least one plan has been computed
+	told     chan struct{}                   // see AnnouncedChanged
 	offered  map[netip.Prefix][][]netip.Addr // see Import
-	heard    bool                            // Import was called, if only to say that there is nothing
-	imported []kernel.Route                  // with the best next hops that are reachable
+	heard    bool                            // Import has been called, possibly with no routes
+	imported []kernel.Route                  // routes with their best reachable next hops
 	links    []string                        // interfaces of all offered next hops, with or without carrier
-	resolved bool                            // imported has what was heard
-	rerouted bool                            // imported changed since takeRerouted was called
+	resolved bool                            // imported reflects the received routes
+	rerouted bool                            // imported has changed since the last takeRerouted
 }
 
-// Announced returns the blocks that routers shall lead to this host, with the next hop to
-// each; false before the first plan. The next hops 0.0.0.0 and :: stand for any address of this host.
+// Announced returns the address blocks that routers should route to this host, each with its next hop. The next hops
+// 0.0.0.0 and :: stand for any local address. known is false until the first plan has been computed.
 func (r *routers) Announced() (nextHops map[netip.Prefix]netip.Addr, known bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return maps.Clone(r.blocks), r.planned
 }
 
-// Told returns the one-slot channel that is signalled when Announced changed.
+// AnnouncedChanged returns a channel with a buffer of one that is signaled when the result of Announced changes.
 func (r *routers) Told() <-chan struct{} { return r.told }
 
-// announce takes the blocks of a new plan.
+// announce stores the blocks to announce from a new plan.
 func (r *routers) announce(blocks map[netip.Prefix]netip.Addr, far6 netip.Addr) {
 	r.mu.Lock()
 	same := r.planned && maps.Equal(r.blocks, blocks)
@@ -59,9 +59,9 @@ func (r *routers) announce(blocks map[netip.Prefix]netip.Addr, far6 netip.Addr) 
 	}
 }
 
-// Import takes the full set of routes that routers gave. Each destination has groups of equally good next hops, the best
-// group first; a link-local next hop has the name of its link as zone. Import keeps the map. Until the first call, the
-// routes that the previous process imported stay.
+// Import replaces the full set of routes received from BGP peers. Each destination has groups of equal-cost next hops,
+// with the best group first. A link-local next hop carries its interface name as the zone. Import takes ownership of
+// the map. Until the first call, the routes that the previous process imported stay in the kernel.
 func (r *routers) Import(routes map[netip.Prefix][][]netip.Addr) {
 	r.mu.Lock()
 	r.offered, r.heard = routes, true
@@ -76,8 +76,9 @@ func (r *routers) addTo(w *plan.World) {
 	w.RouterLinks = slices.Concat(r.unnumbered, r.links)
 }
 
-// resolve chooses the next hops of imported routes: the best ones that are direct neighbors on an interface with carrier.
-// It does so at every pass, because an interface may go down and return without a message from a router.
+// resolve selects the next hops of the imported routes. It picks the best next hops that are directly connected on an
+// interface with carrier. It runs on every reconcile, because an interface can go down and come back without any BGP
+// update.
 func (r *routers) resolve(ctx context.Context, links []kernel.Device) (problems []problem.Problem) {
 	r.mu.Lock()
 	offered, heard := r.offered, r.heard
@@ -139,22 +140,22 @@ func (r *routers) takeRerouted() (changed bool) {
 // HasCarrier reports whether an interface exists, is up and has carrier.
 func (r *routers) HasCarrier(name string) bool {
 	state, err := r.kernel.LinkState(name)
-	return err != nil || state == kernel.Running // a failed query is no reason to drop routes
+	return err != nil || state == kernel.Running // a failed query is not a reason to drop routes
 }
 
-// RouterLink is the interface that leads to a router. The fields are those of bgp.Link.
+// RouterLink describes the interface that connects to a router. It has the same fields as bgp.Link.
 type RouterLink struct {
 	Name  string
 	Addrs []netip.Prefix
 	IPv6  netip.Addr
 }
 
-// LinkTo describes the interface of a router. The name is empty if the router is not a direct neighbor.
+// LinkTo returns the interface that connects to a router. The name is empty if the router is not directly connected.
 func (r *routers) LinkTo(ctx context.Context, router netip.Addr) (RouterLink, error) {
 	links := r.inventory.allLinks()
 	link := RouterLink{Name: router.Zone()}
 	if link.Name == "" {
-		link.Name, _ = r.linkTo(ctx, router, links) // the session reports a router that is unreachable
+		link.Name, _ = r.linkTo(ctx, router, links) // the BGP session reports unreachable routers
 	}
 	if link.Name == "" {
 		r.mu.Lock()
@@ -169,7 +170,7 @@ func (r *routers) LinkTo(ctx context.Context, router netip.Addr) (RouterLink, er
 	return link, err
 }
 
-// linkTo names the link that a neighbour is on.
+// linkTo returns the name of the interface to which the next hop via is directly connected.
 func (r *routers) linkTo(ctx context.Context, via netip.Addr, links []kernel.Device) (string, error) {
 	if zone := via.Zone(); zone != "" {
 		if !slices.ContainsFunc(links, func(l kernel.Device) bool { return l.Name == zone }) {

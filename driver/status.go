@@ -18,68 +18,68 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// Status is the driver on one screen.
+// Status summarizes the state of the driver.
 type Status struct {
 	VTEP      netip.Addr        `json:"vtep"`
 	Port      uint16            `json:"vxlanPort"`
 	MTU       int               `json:"underlayMTU"`
 	Settled   bool              `json:"settled"`
-	CutOff    string            `json:"detached,omitempty"` // why this host's containers are cut off from others
+	CutOff    string            `json:"detached,omitempty"` // why local containers are fenced, if they are
 	Networks  int               `json:"networks"`
 	Endpoints int               `json:"endpoints"`
 	Fast      FastPackets       `json:"fast"`
-	WireGuard string            `json:"wireguard,omitempty"` // who encrypts for this host: its kernel, or the plugin; empty: it has no encrypted network
-	Relayed   []Relayed         `json:"relayed,omitempty"`   // hosts that encrypted packets reach by way of another one
-	Error     string            `json:"error,omitempty"`     // of the newest pass
+	WireGuard string            `json:"wireguard,omitempty"` // WireGuard implementation: kernel or plugin; empty without encrypted networks
+	Relayed   []Relayed         `json:"relayed,omitempty"`   // hosts that encrypted traffic reaches through a relay
+	Error     string            `json:"error,omitempty"`     // error of the last reconcile
 	Problems  []problem.Problem `json:"problems,omitempty"`
 }
 
-// Relayed is a host behind a router, to which a third one passes packets on that it cannot read.
+// Relayed identifies a host behind NAT and the host that relays its encrypted packets. The relay cannot decrypt them.
 type Relayed struct {
 	Host string `json:"host"`
 	By   string `json:"by"`
 }
 
-// FastPackets counts the packets of containers that passed by this host's stack since the plugin began.
+// FastPackets counts the container packets that have used the fast path since the plugin started.
 type FastPackets struct {
-	Out uint64 `json:"out"` // to other hosts
+	Out uint64 `json:"out"` // sent to other hosts
 	In  uint64 `json:"in"`
 }
 
-// NetworkStatus is one network of the cluster that this host holds.
+// NetworkStatus describes a cluster network that exists on this host.
 type NetworkStatus struct {
 	ID       uint32            `json:"id"`
-	Docker   []string          `json:"docker"`          // ids of the Docker networks on this host that are it
-	Names    map[string]string `json:"names,omitempty"` // of these, by id, as far as the engine told them
+	Docker   []string          `json:"docker"`          // IDs of the corresponding local Docker networks
+	Names    map[string]string `json:"names,omitempty"` // Docker network names by ID, if known
 	Pools    []cluster.PoolKey `json:"pools"`
 	Mode     string            `json:"mode"`
 	VNI      uint32            `json:"vni"`
 	Device   string            `json:"device"`
-	Attach   string            `json:"attach"` // of a network in a LAN: its kind of macvlan or ipvlan
+	Attach   string            `json:"attach"` // for LAN networks, the macvlan or ipvlan mode
 	MTU      int               `json:"mtu"`
-	Encrypt  string            `json:"encrypt"` // between hosts: off or wireguard
+	Encrypt  string            `json:"encrypt"` // encryption between hosts: off or wireguard
 	ARP      string            `json:"arp"`
 	BUM      string            `json:"bum"`
 	Gateway  string            `json:"gateway"`
 	Internal bool              `json:"internal"`
 	Foreign  bool              `json:"foreign,omitempty"`
-	Parent   string            `json:"parent,omitempty"` // as asked for
+	Parent   string            `json:"parent,omitempty"` // as requested by the user
 	VLAN     string            `json:"vlan,omitempty"`
-	Others   string            `json:"others,omitempty"` // the options by which others are in its VXLAN
-	Host     []netip.Addr      `json:"host,omitempty"`   // addresses of the host itself, by host_access
-	Hosts    []string          `json:"hosts"`            // names of the hosts that hold it, this one included
+	Others   string            `json:"others,omitempty"` // options that external VTEPs use to join the VXLAN
+	Host     []netip.Addr      `json:"host,omitempty"`   // addresses of the host itself (host_access)
+	Hosts    []string          `json:"hosts"`            // names of the hosts that have the network, including this one
 	Local    int               `json:"local"`
 	Remote   int               `json:"remote"`
-	NAT      string            `json:"nat,omitempty"`      // where this host routes: on or off
-	Fallback string            `json:"fallback,omitempty"` // of host-gw
-	Ways     []plan.PathStatus `json:"ways,omitempty"`     // how other hosts' blocks are reached, where this host routes
-	Fast     string            `json:"fast,omitempty"`     // "on", or why packets to other hosts take the plain path of the kernel; empty in a LAN
+	NAT      string            `json:"nat,omitempty"`      // on or off, if this host routes for the network
+	Fallback string            `json:"fallback,omitempty"` // fallback tunnel of a host-gw network
+	Ways     []plan.PathStatus `json:"ways,omitempty"`     // paths to other hosts' blocks, if this host routes for the network
+	Fast     string            `json:"fast,omitempty"`     // "on", or why the kernel path is used; empty for LAN networks
 	Problems []problem.Problem `json:"problems,omitempty"`
 }
 
-// EndpointStatus is one endpoint, here or elsewhere.
+// EndpointStatus describes a local or remote endpoint.
 type EndpointStatus struct {
-	Network string        `json:"network"` // the pools
+	Network string        `json:"network"` // pools of the network
 	VNI     uint32        `json:"vni"`
 	ID      string        `json:"id"` // 32 hex digits
 	Host    string        `json:"host"`
@@ -88,11 +88,11 @@ type EndpointStatus struct {
 	IPv4    netip.Addr    `json:"ipv4,omitzero"`
 	IPv6    netip.Addr    `json:"ipv6,omitzero"`
 	Name    string        `json:"name,omitempty"`
-	Names   cluster.Names `json:"names,omitempty"`   // by which others find it
-	State   string        `json:"state"`             // created, joined, gone, found (in a sandbox, and not known otherwise), cut off (its address is not leased to this host any more); remote ones: alive, failed
+	Names   cluster.Names `json:"names,omitempty"`   // DNS names of the container
+	State   string        `json:"state"`             // local: created, joined, gone, found (orphan), cut off (lease lost); remote: alive, failed
 	Inside  string        `json:"inside,omitempty"`  // interface name inside the container
-	Sandbox string        `json:"sandbox,omitempty"` // of local ones
-	Ports   []PortStatus  `json:"ports,omitempty"`   // of local ones: those that isthmus publishes, which Docker does not list
+	Sandbox string        `json:"sandbox,omitempty"` // local endpoints only
+	Ports   []PortStatus  `json:"ports,omitempty"`   // local endpoints only; ports that isthmus publishes and Docker does not list
 }
 
 // PortStatus is a published port.
@@ -102,29 +102,30 @@ type PortStatus struct {
 	Container netip.AddrPort `json:"container"`
 }
 
-// String is as in docker ps.
+// String formats the port as docker ps does.
 func (p PortStatus) String() string {
 	return fmt.Sprintf("%s->%d/%s", p.Host, p.Container.Port(), p.Protocol)
 }
 
-// Status describes the driver.
+// Status returns the status of the driver.
 func (d *Driver) Status() Status { s, _ := d.Report(); return s }
 
-// Networks lists the cluster networks that this host holds, by id.
+// Networks returns the status of the cluster networks on this host, sorted by ID.
 func (d *Driver) Networks() []NetworkStatus { _, n := d.Report(); return n }
 
-// Held is a network of this host.
+// HeldNetwork is a brief description of a cluster network on this host.
 type Held struct {
-	Network uint32   // of the cluster
-	Docker  []string // ids of the Docker networks that are it
+	Network uint32   // cluster network ID
+	Docker  []string // IDs of the corresponding Docker networks
 	Pools   []cluster.PoolKey
 	Mode    string
-	// LAN says that its packets do not go from host to host, and Encrypted that nobody between these can read them.
+	// LAN is true if the network's packets travel through a LAN rather than from host to host. Encrypted is true if
+	// they are encrypted between hosts.
 	LAN, Encrypted  bool
-	NeedsOwnAddress bool // a host behind a router cannot have it
+	NeedsOwnAddress bool // hosts behind NAT cannot use the network
 }
 
-// Held lists them. Unlike Networks, it makes no plan.
+// HeldNetworks returns the cluster networks on this host. Unlike Networks, it does not compute a plan.
 func (d *Driver) Held() []Held {
 	var out []Held
 	for _, n := range d.store.Intent().Merged() {
@@ -136,7 +137,7 @@ func (d *Driver) Held() []Held {
 	return out
 }
 
-// Report is both, of one moment and out of one plan.
+// Report returns the results of both Status and Networks, computed from a single plan so that they are consistent.
 func (d *Driver) Report() (Status, []NetworkStatus) {
 	in, v := d.store.Intent(), d.worldWithLeases()
 	p := plan.Make(in, v)
@@ -162,8 +163,8 @@ func (d *Driver) Report() (Status, []NetworkStatus) {
 	return s, d.describe(p.Segments, v, problems)
 }
 
-// Pulse is what of Status is at hand since the newest pass, for who asks often: a plan for ten thousand endpoints takes a tenth
-// of a second.
+// CachedStatus returns the part of Status that is available from the last reconcile. It is meant for frequent callers,
+// because computing a plan for 10,000 endpoints takes about 100 ms.
 func (d *Driver) Pulse() Status {
 	_, err := d.loop.Last()
 	in := d.store.Intent()
@@ -179,22 +180,24 @@ func (d *Driver) Pulse() Status {
 	return s
 }
 
-// Work counts what the loop did, and RepairKind tells what it repaired.
+// Aliases for the reconcile loop's counters and repair categories.
 type (
 	Work       = reconcile.Work
 	RepairKind = reconcile.RepairKind
 )
 
-// Work returns the counts since the driver was opened.
+// Stats returns the counters of the reconcile loop since the driver was opened.
 func (d *Driver) Work() Work { return d.loop.Work() }
 
-// WireGuardPort is the UDP port of encrypted tunnels.
+// WireGuardPort returns the UDP port of WireGuard for a given VXLAN port.
 func WireGuardPort(vxlan uint16) uint16 { return plan.WireGuardPort(vxlan) }
 
-// WireGuardOverhead is what encryption takes from the MTU between hosts whose VTEPs are like one.
+// WireGuardOverhead returns the number of bytes by which encryption reduces the MTU between hosts whose underlay
+// addresses are of the same kind as vtep.
 func WireGuardOverhead(vtep netip.Addr) int { return plan.WireGuardOverhead(vtep) }
 
-// TunnelDevice names this host's end of an IPIP or GRE tunnel to the host with that address.
+// TunnelDevice returns the name of the local IPIP or GRE device for the tunnel to the host with the given underlay
+// address.
 func TunnelDevice(kind string, vtep netip.Addr) string { return plan.TunnelDevice(kind, vtep.Unmap()) }
 
 func (d *Driver) describe(segments []*plan.Segment, v plan.World, problems []problem.Problem) []NetworkStatus {
@@ -216,7 +219,7 @@ func (d *Driver) describe(segments []*plan.Segment, v plan.World, problems []pro
 				n.Gateway = "dhcp"
 			}
 			n.Parent, n.VLAN, n.Host = s.Options.Parent, s.Def.VLAN, s.HostAddrs
-			if s.Options.HasOthers() { // as its users see it
+			if s.Options.HasOthers() { // report the network as the user configured it
 				n.Mode, n.Attach, n.Parent, n.VLAN, n.Others = intent.ModeVXLAN, string(kin.Kind), s.Options.Below, "", s.Options.JoinedBy()
 			}
 		}
@@ -236,7 +239,7 @@ func (d *Driver) describe(segments []*plan.Segment, v plan.World, problems []pro
 		}
 		n.Hosts = slices.Sorted(maps.Keys(hosts))
 		for _, p := range problems {
-			narrow := (p.Code == problem.PathNarrow || p.Code == problem.PathSmall) && s.Kind() != intent.LAN && // one problem for all networks
+			narrow := (p.Code == problem.PathNarrow || p.Code == problem.PathSmall) && s.Kind() != intent.LAN && // one problem covers all networks
 				slices.ContainsFunc(p.Hosts, func(h problem.Host) bool { return hosts[h.Name] })
 			if narrow || p.Network == intent.PoolText(s.Pools) {
 				n.Problems = append(n.Problems, p)
@@ -247,12 +250,12 @@ func (d *Driver) describe(segments []*plan.Segment, v plan.World, problems []pro
 	return out
 }
 
-// Endpoints lists the endpoints of the networks that this host holds, its own
-// first, as they are recorded: duplicates are among them.
+// Endpoints returns the endpoints of all networks on this host, local endpoints first. It returns them as recorded, so
+// the list may contain duplicates.
 func (d *Driver) Endpoints() []EndpointStatus {
 	v := d.worldWithLeases()
 	in := d.store.Intent()
-	scratch := &plan.Plan{KeepLinks: map[string]bool{}} // takes the problems, which are not asked for here
+	scratch := &plan.Plan{KeepLinks: map[string]bool{}} // collects problems, which are discarded
 	networks := scratch.AddOrphans(v, in.Merged())
 	remotes := scratch.Remotes(v, networks)
 	out := []EndpointStatus{}
@@ -293,27 +296,28 @@ func (d *Driver) Endpoints() []EndpointStatus {
 	return out
 }
 
-// Ways says how packets of containers travel to another host.
+// PeerPaths describes how container traffic travels to another host.
 type Ways struct {
-	// Tunnels has the kinds of tunnels that both hosts are ready for: vxlan, ipip and gre. True: packets go by it now,
-	// and not only where a direct way fails.
+	// Tunnels contains the tunnel types (vxlan, ipip and gre) that are set up on both hosts. The value is true if the
+	// tunnel currently carries traffic, and false if it is only a fallback for the direct route.
 	Tunnels map[string]bool
-	VNI     uint32 // of a network that both hosts have a VXLAN device for; 0: none
-	// WireGuard is the UDP port of encrypted tunnels, if both have an encrypted network; 0: they do not.
+	VNI     uint32 // VNI of a network with a VXLAN device on both hosts, or 0
+	// WireGuard is the UDP port of WireGuard if the hosts share an encrypted network, and 0 otherwise.
 	WireGuard uint16
-	Routed    bool // both have a network that is no overlay, of whose packets Driver.Sent does not tell
+	Routed    bool // the hosts share a routed network, whose traffic Driver.LastSent does not cover
 }
 
 // peers caches the result of peersOf, because computing it visits every host of every network.
 type peers struct {
 	mu       sync.Mutex
 	registry *cluster.Registry
-	held     map[uint32]cluster.Network // the networks of this host in registry
+	held     map[uint32]cluster.Network // this host's networks in the cached cluster state
 	paths    map[plan.Target]plan.Path
 	known    map[cluster.HostID]Ways
 }
 
-// Ways lists the other hosts whose containers those of this host reach by the underlay. It must not be changed.
+// PeerPaths returns the remote hosts whose containers are reached over the underlay, with the paths to each. The caller
+// must not modify the result.
 func (d *Driver) Ways() map[cluster.HostID]Ways {
 	paths, _ := d.paths.Known()
 	return d.peers.of(d.cfg.Host, d.cfg.Ledger.Registry(), paths, plan.WireGuardPort(d.cfg.Port))
@@ -327,7 +331,7 @@ func (p *peers) of(self cluster.HostID, registry *cluster.Registry, paths map[pl
 		held = maps.Clone(registry.Networks)
 		maps.DeleteFunc(held, func(_ uint32, n cluster.Network) bool { return !n.HeldBy(self) })
 	}
-	// DeepEqual is quick here: versions of the registry share the lists of holders that did not change.
+	// DeepEqual is fast here, because successive versions of the cluster state share unchanged holder lists.
 	if p.known == nil || !reflect.DeepEqual(p.held, held) || !maps.Equal(p.paths, paths) {
 		p.known = peersOf(self, held, paths, wireguard)
 	}
@@ -335,16 +339,16 @@ func (p *peers) of(self cluster.HostID, registry *cluster.Registry, paths map[pl
 	return p.known
 }
 
-// Sent says when containers here last sent something by VXLAN, by the VTEP that it went to.
+// LastSent returns the time at which local containers last sent VXLAN traffic to each remote VTEP.
 func (d *Driver) Sent() map[netip.Addr]time.Time { return d.cfg.Kernel.Sent() }
 
-// OverlayDevice names this host's device of an overlay.
+// OverlayDevice returns the name of the local VXLAN device for a VNI.
 func OverlayDevice(vni uint32) string { return plan.VXLANDevice(vni) }
 
 func peersOf(self cluster.HostID, networks map[uint32]cluster.Network, paths map[plan.Target]plan.Path, wireguard uint16) map[cluster.HostID]Ways {
 	type peer struct {
 		Ways
-		used string // a kind of tunnel that is already true in Tunnels
+		used string // a tunnel type that is already true in Tunnels
 	}
 	peers := map[cluster.HostID]*peer{}
 	for _, n := range networks {
@@ -383,7 +387,7 @@ func peersOf(self cluster.HostID, networks map[uint32]cluster.Network, paths map
 	return out
 }
 
-// direct reports whether a host's blocks of a network are all reached without a tunnel.
+// direct reports whether all of a host's address blocks in a network are reached without a tunnel.
 func direct(n cluster.Network, host cluster.HostID, paths map[plan.Target]plan.Path) bool {
 	return !slices.ContainsFunc(n.Pools, func(p cluster.PoolKey) bool {
 		to := plan.Target{Host: host, V4: p.Prefix.Addr().Is4()}

@@ -14,11 +14,11 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// store keeps Intent on disk and in memory. Readers share an immutable copy;
-// an edit is on disk before anybody sees it.
+// store keeps the intent on disk and in memory. Readers share an immutable copy. An edit is written to disk before it
+// becomes visible to readers.
 type store struct {
 	db  *bbolt.DB
-	mu  sync.Mutex // one edit at a time
+	mu  sync.Mutex // serializes edits
 	now atomic.Pointer[intent.Intent]
 
 	rebooted bool // see noteBoot
@@ -31,7 +31,7 @@ var (
 	portsBucket    = []byte("driver.ports")
 )
 
-// openStore reads what is on disk.
+// openStore loads the intent from the database.
 func openStore(db *bbolt.DB) (*store, error) {
 	in := &intent.Intent{Networks: map[string]intent.Network{}, Endpoints: map[string]intent.Endpoint{}, Detaching: map[cluster.PoolKey]cluster.PoolKey{}, Ports: map[string]intent.Ports{}}
 	err := db.Update(func(tx *bbolt.Tx) error {
@@ -50,11 +50,10 @@ func openStore(db *bbolt.DB) (*store, error) {
 	return s, nil
 }
 
-// Intent returns the newest copy.
+// Intent returns the current intent, which must not be modified.
 func (s *store) Intent() *intent.Intent { return s.now.Load() }
 
-// Edit applies fn to a copy and commits what it changed; nothing is changed
-// when fn or the disk fails.
+// Edit applies fn to a copy of the intent and commits the changes. If fn or the write fails, the intent is unchanged.
 func (s *store) Edit(fn func(in *intent.Intent) error) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -87,8 +86,8 @@ func (s *store) Edit(fn func(in *intent.Intent) error) error {
 	return nil
 }
 
-// EditEndpoint changes an endpoint, or deletes it if change is nil, unless it has changed
-// since it was seen.
+// EditEndpoint applies change to an endpoint, or deletes the endpoint if change is nil. It does nothing if the stored
+// endpoint no longer equals seen.
 func (s *store) EditEndpoint(seen intent.Endpoint, change func(*intent.Endpoint)) (changed bool, err error) {
 	err = s.Edit(func(in *intent.Intent) error {
 		e, ok := in.Endpoints[seen.ID]
@@ -107,7 +106,7 @@ func (s *store) EditEndpoint(seen intent.Endpoint, change func(*intent.Endpoint)
 	return changed, err
 }
 
-// write is one changed key; a nil value deletes it.
+// write is an update of one database key. A nil value deletes the key.
 type write struct {
 	bucket []byte
 	key    string
@@ -166,11 +165,12 @@ func firstError(errs ...error) error {
 
 var bootBucket, bootKey = []byte("driver.boot"), []byte("last")
 
-// Rebooted reports whether the machine began anew since a driver was last opened on this state.
+// Rebooted reports whether the machine has rebooted since a driver was last opened on this database.
 func (d *Driver) Rebooted() bool { return d.store.rebooted }
 
-// noteBoot remembers the boot of the machine. No container outlives it, and that matters for those whose sandbox was never seen
-// from here: nobody could tell an invisible one from one that is gone, and the endpoint would keep its address for ever.
+// noteBoot stores the machine's boot ID. No container survives a reboot, so if the ID has changed, noteBoot marks the
+// endpoints whose sandboxes were never visible to the plugin as gone. Otherwise an invisible sandbox could not be
+// distinguished from a deleted one, and the endpoint would keep its address forever.
 func (s *store) noteBoot(boot string) error {
 	if boot == "" {
 		return nil

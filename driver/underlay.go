@@ -21,24 +21,23 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// NeedsOwnAddress reports whether a host behind a router cannot have a network.
+// IncompatibleWithNAT reports whether a network with the given definition cannot be used on a host behind NAT.
 func NeedsOwnAddress(def cluster.Definition) bool {
 	return intent.KindOf(def.Mode) != intent.LAN && !intent.Encrypted(def)
 }
 
-// underlay is the network between the hosts, as this host sees it.
+// underlay holds this host's view of the network between the hosts.
 type underlay struct {
 	loop *reconcile.Loop
 
 	mu      sync.Mutex
-	vtep    netip.Addr // this host's address
-	mtu     int        // of its link
+	vtep    netip.Addr // underlay address of this host
+	mtu     int        // MTU of the underlay interface
 	pathMTU map[cluster.HostID]int
 }
 
-// SetUnderlay tells of a new address or MTU of this host on the underlay. An address of another
-// family is refused: all devices, and with them the containers' interfaces, would have to be
-// made anew.
+// SetUnderlay updates this host's underlay address and MTU. It rejects an address of a different family, because that
+// would require recreating all devices and, with them, the containers' interfaces.
 func (u *underlay) SetUnderlay(addr netip.Addr, mtu int) error {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -53,9 +52,9 @@ func (u *underlay) SetUnderlay(addr netip.Addr, mtu int) error {
 	return nil
 }
 
-// PathMTU tells what a probe found: the largest IP packet, in bytes, that the path to the host
-// carries whole; 0 when it carries what the links promise. Routes to the host say so, and
-// overlays follow it.
+// SetPathMTU records the measured path MTU to a host, which is the size in bytes of the largest IP packet that arrives
+// unfragmented. A value of 0 means that the path supports the full interface MTU. The path MTU is set on the routes to
+// that host, and overlays lower their MTU to match.
 func (u *underlay) PathMTU(host cluster.HostID, fits int) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -76,8 +75,9 @@ func (u *underlay) addTo(w *plan.World) {
 	w.VTEP, w.MTU, w.PathMTU = u.vtep, u.mtu, maps.Clone(u.pathMTU)
 }
 
-// checkPaths refuses a network whose packets cannot become small enough for the way to those that have it. A few of them are
-// tried: if one is reached, the narrow place is not this host's.
+// checkPaths rejects a network if the path MTU to the hosts that already have it is smaller than the network requires.
+// It probes only a few hosts. If any of them is reachable with large packets, the bottleneck is not on this host's
+// side.
 func (d *Driver) checkPaths(ctx context.Context, n intent.Network, w plan.World) error {
 	size, remedy := w.PathNeeded(n)
 	if size == 0 || d.cfg.Prober == nil || cluster.Relayed(w.VTEP) {
@@ -110,8 +110,8 @@ const (
 	lookupEvery = time.Minute
 )
 
-// vteps follows the addresses of the VTEPs that users name with -o vteps. The newest ones are stored with the network: a
-// restart needs no DNS.
+// vtepResolver periodically resolves the external VTEPs that users specify with -o vteps. The latest addresses are
+// stored with the network, so that a restart does not depend on DNS.
 type vteps struct {
 	resolve func(context.Context, []string) ([]netip.Addr, error)
 	store   *store
@@ -119,10 +119,10 @@ type vteps struct {
 	log     logrus.FieldLogger
 
 	mu     sync.Mutex
-	failed map[string]error // by network, in Docker
+	failed map[string]error // keyed by Docker network ID
 }
 
-// lookUp returns what the names of a network stand for. With an error, that is what could be found.
+// lookup resolves the VTEP names in a network's options. On error, it also returns the addresses that did resolve.
 func (v *vteps) lookUp(ctx context.Context, o intent.Options) ([]netip.Addr, error) {
 	switch {
 	case o.VTEPs == "":
@@ -151,7 +151,8 @@ func (v *vteps) run(ctx context.Context) error {
 	}
 }
 
-// lookAgain looks all names up. While one has no answer, the addresses from before stay.
+// refresh resolves the VTEP names of all networks. If a name fails to resolve, the network keeps its previous
+// addresses.
 func (v *vteps) lookAgain(ctx context.Context) {
 	failed := map[string]error{}
 	for id, n := range v.store.Intent().Networks {
@@ -178,7 +179,7 @@ func (v *vteps) lookAgain(ctx context.Context) {
 	}
 }
 
-// save stores new addresses of a network, if that is still there.
+// save stores new VTEP addresses for a network if the network still exists.
 func (v *vteps) save(id string, found []netip.Addr) {
 	err := v.store.Edit(func(in *intent.Intent) error {
 		if n, ok := in.Networks[id]; ok {
@@ -195,7 +196,7 @@ func (v *vteps) save(id string, found []netip.Addr) {
 	v.loop.Wake()
 }
 
-// problems lists the networks some of whose VTEPs were not found last.
+// problems returns a problem for each network whose VTEP names did not all resolve in the last refresh.
 func (v *vteps) problems() (out []problem.Problem) {
 	v.mu.Lock()
 	defer v.mu.Unlock()

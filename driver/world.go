@@ -17,9 +17,10 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// world is what this host knows now, but for what only address management does.
+// planInput returns everything that this host currently knows, except for the data that only IPAM has.
 func (d *Driver) world() plan.World {
-	// This host comes first: it is let in again because of a newer registry, which must be in the same world.
+	// Read the fencing state first. A host is unfenced because of a newer cluster state, and the same input must
+	// contain that newer state.
 	w := plan.World{Cluster: plan.Cluster{Host: d.cfg.Host}, Port: d.cfg.Port, Forward: d.cfg.Forward, Named: d.cfg.Named}
 	w.HostCutOff, _ = d.hostCutOff.why()
 	w.Forwarded, w.WireGuard.Secret = d.cfg.Forwarded, d.cfg.Secret
@@ -29,26 +30,26 @@ func (d *Driver) world() plan.World {
 	d.underlay.addTo(&w)
 	d.inventory.addTo(&w)
 	d.routers.addTo(&w)
-	w.Partial = !d.cfg.Gossip.Settled() // before the rest: a host that is missing there is not alive
+	w.Partial = !d.cfg.Gossip.Settled() // read first: after convergence, a missing host is known not to be alive
 	w.Members, w.Streams, w.Registry = d.cfg.Gossip.Members(), d.cfg.Gossip.Streams(), d.cfg.Ledger.Registry()
 	return w
 }
 
-// worldWithLeases is the world with what address management knows. No lock may be held: it may
-// be asking the driver.
+// planInputWithLeases is like planInput but includes the data from IPAM. The caller must not hold any locks, because
+// IPAM may be calling the driver at the same time.
 func (d *Driver) worldWithLeases() plan.World {
 	w := d.world()
 	w.Claims, w.Unleased = d.cfg.Addresses.Claims(), d.cfg.Addresses.Unleased()
 	return w
 }
 
-// hostName names a host for people.
+// hostName returns the display name of a host.
 func (d *Driver) hostName(h cluster.HostID) string { return d.world().HostName(h) }
 
-// forLoop is the driver as its loop sees it. These methods are not for those who use a Driver.
+// loopAdapter implements reconcile.Driver. It is a separate type so that these methods are not part of Driver's API.
 type forLoop struct{ *Driver }
 
-// Gather collects what a pass plans from.
+// Gather collects the input for a reconcile.
 func (d forLoop) Gather(ctx context.Context) (reconcile.Input, error) {
 	d.inventory.rescan(ctx)
 	if err := d.inventory.refreshLinks(ctx, d.intervals.Sandbox); err != nil {
@@ -61,12 +62,12 @@ func (d forLoop) Gather(ctx context.Context) (reconcile.Input, error) {
 	lost, more := d.ports.rebind()
 	w := d.worldWithLeases()
 	return reconcile.Input{
-		Intent: d.store.Intent().WithoutPorts(lost), World: w, // in this order: intent is newer than the world
+		Intent: d.store.Intent().WithoutPorts(lost), World: w, // read in this order, so that the intent is the newer of the two
 		Problems: slices.Concat(problems, more, d.vteps.problems()), CutOff: d.inventory.takeCutOff(),
 	}, nil
 }
 
-// noticeNews tells the loop of news.
+// forwardChanges notifies the loop of each signal on a channel until ctx is canceled.
 func (d *Driver) noticeNews(ctx context.Context, news <-chan struct{}) error {
 	for {
 		select {
@@ -78,8 +79,8 @@ func (d *Driver) noticeNews(ctx context.Context, news <-chan struct{}) error {
 	}
 }
 
-// noticeClusterState asks for a pass when the cluster state changes, unless no plan depends on the change. The pools of orphans
-// are not in the intent.
+// forwardClusterChanges notifies the loop when the cluster state changes, unless the change cannot affect the plan.
+// Changes are never filtered while orphans may exist, because their pools are not in the intent.
 func (d *Driver) noticeClusterState(ctx context.Context, changed <-chan struct{}) error {
 	var noticed *cluster.Registry
 	for {
@@ -95,8 +96,8 @@ func (d *Driver) noticeClusterState(ctx context.Context, changed <-chan struct{}
 	}
 }
 
-// Planned tells the monitors, the routers and the fast path of a new plan, and finds out what firewalld
-// rejects of it.
+// Planned passes a new plan to the monitors, the BGP state and the fast path. It returns problems for the planned
+// traffic that the host's firewall rejects.
 func (d forLoop) Planned(ctx context.Context, w plan.World, p plan.Plan) []problem.Problem {
 	d.paths.Watch(p.Echoes)
 	d.gateways.Watch(p.GatewayHosts)
@@ -105,7 +106,7 @@ func (d forLoop) Planned(ctx context.Context, w plan.World, p plan.Plan) []probl
 	return firewallProblems(ctx, d.cfg.Kernel, d.log, w, p.Segments)
 }
 
-// Passed tells the inventory, the fast path and whoever opened the driver that a pass is over.
+// Reconciled notifies the inventory, the fast path and Config.OnReconcile that a reconcile has finished.
 func (d forLoop) Passed(repairs []Repair) {
 	d.inventory.passed()
 	d.fast.passed()
@@ -115,7 +116,8 @@ func (d forLoop) Passed(repairs []Repair) {
 	d.cfg.Passed(repairs)
 }
 
-// Publish goes to names.Publisher, which adds the names of containers and passes all on to gossip; with NAMES=off straight there.
+// Publish passes the records to names.Publisher, which adds container names and forwards the records to gossip. With
+// NAMES=off, the records go directly to gossip.
 func (d forLoop) Publish(records []cluster.Record) { d.cfg.Publisher.Publish(records) }
 
 func (d forLoop) LeaseOf(pool cluster.PoolKey, a netip.Addr) uint64 {
@@ -126,7 +128,7 @@ func (d forLoop) ContainerName(e intent.Endpoint) string {
 	return plan.World{Named: d.cfg.Named}.ContainerName(e)
 }
 
-// forMonitors is the driver as its monitors see it.
+// monitorAdapter implements monitor.Driver.
 type forMonitors struct{ *Driver }
 
 func (d forMonitors) Intent() *intent.Intent { return d.store.Intent() }
@@ -134,8 +136,8 @@ func (d forMonitors) World() plan.World      { return d.world() }
 func (d forMonitors) MayHaveOrphans() bool   { return d.inventory.mayHaveOrphans() }
 func (d forMonitors) Changed()               { d.loop.Wake() }
 
-// hostCutOff says why the containers of this host are cut off from those of others, if they
-// are: while this host must not take part in the cluster.
+// hostFence tracks whether and why the local containers are fenced off from containers on other hosts. They are fenced
+// while this host must not participate in the cluster.
 type hostCutOff struct {
 	log  logrus.FieldLogger
 	loop *reconcile.Loop
@@ -145,10 +147,12 @@ type hostCutOff struct {
 	changed chan struct{} // closed when reason changes
 }
 
-// SetCutOff cuts this host's containers off from those of other hosts, for a reason that
-// people are told, with the remedy; "" lets them in again. Meanwhile their devices are down
-// but stay, those in a LAN are cut off inside their sandboxes, other hosts are told of
-// no endpoint, and no container starts. Running containers recover without a restart.
+// SetFenced fences the local containers off from containers on other hosts. reason is shown to users and should include
+// the remedy. An empty reason lifts the fence.
+//
+// While the host is fenced, its network devices still exist but are down, LAN interfaces are fenced inside their
+// sandboxes, no endpoints are announced to other hosts, and no container can start. Running containers recover without
+// a restart when the fence is lifted.
 func (c *hostCutOff) SetCutOff(reason string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -172,8 +176,8 @@ func (c *hostCutOff) why() (reason string, changed <-chan struct{}) {
 	return c.reason, c.changed
 }
 
-// awaitLetIn waits until containers of this host may take part, which takes a moment after
-// a start, and says why not.
+// awaitUnfenced waits up to limit for the fence to be lifted, which takes a moment after the plugin starts. On timeout,
+// it returns a temporary error that contains the reason for the fence.
 func (c *hostCutOff) awaitLetIn(ctx context.Context, limit time.Duration) error {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
