@@ -1,10 +1,10 @@
-// Package intent holds what Docker asked of this host: networks with their
-// options, endpoints, and published ports. All are plain values. The driver
-// stores them; package plan turns them into objects of the kernel.
+// Package intent describes what Docker has requested on this host: networks with their options, endpoints, and
+// published ports. All types are plain values. The driver stores them, and package plan translates them into kernel
+// objects.
 //
-// A network is identified by its pools. Docker networks of one host with the same
-// pools are one cluster network (Merged), with one set of links.
+// A network is identified by its address pools. Docker networks on one host that have the same pools form a single
+// cluster network (see Merged) and share one set of interfaces.
 //
-// An ipvlan interface, and one in macvlan_mode=passthru, has the MAC of its parent.
-// Its endpoint has no MAC, and is known by the name that the link was made with.
+// An ipvlan interface, or a macvlan interface with macvlan_mode=passthru, uses the MAC address of its parent. Its
+// endpoint therefore has no MAC address and is identified by the name with which the interface was created.
 package intent

@@ -9,22 +9,25 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// A network with others is a VXLAN that others are in, too: machines, appliances and switches that run no isthmus. Its VTEPs
-// find each other by a multicast group, or are named by the user, and learn who has which MAC. To the cluster it is a LAN,
-// and its parent is a VXLAN device.
+// This file handles VXLAN networks that include external VTEPs: machines, appliances and switches that do not run
+// isthmus. The VTEPs of such a network either discover each other through a multicast group or are listed by the user,
+// and they learn MAC addresses from traffic. The cluster treats the network as a LAN whose parent interface is a VXLAN
+// device.
 
-// othersPort is the UDP port that VTEPs use unless told otherwise (RFC 7348, section 5).
+// standardVXLANPort is the default UDP port of VXLAN (RFC 7348, section 5).
 const othersPort = 4789
 
-// segmentBegin tells a VXLAN from a VLAN in cluster.Definition.VLAN. The options by which a host is in it follow.
+// externalSegmentPrefix marks a value of cluster.Definition.VLAN as a VXLAN segment rather than a VLAN. It is followed
+// by the options that a host needs to join the segment.
 const segmentBegin = "vxlan "
 
 var errNoGroup = errors.New("option discovery=multicast requires the multicast group that all VTEPs use; add -o group=, such as 239.1.2.3")
 
-// HasOthers reports whether others may be in the VXLAN of a network.
+// HasExternalVTEPs reports whether the network's VXLAN may include external VTEPs.
 func (o Options) HasOthers() bool { return o.Port != 0 }
 
-// share makes a LAN of a network whose options say that others are in it.
+// resolveExternalVXLAN validates the options for external VTEPs. If the network has external VTEPs, it rewrites the
+// options to describe a macvlan network on top of a VXLAN device.
 func (o *Options) share() error {
 	o.multicast = o.multicast || o.Group.IsValid()
 	switch {
@@ -52,8 +55,8 @@ func (o *Options) share() error {
 	return nil
 }
 
-// CheckOthers refuses a network that leads into another VXLAN than the one that the cluster agreed on, as created on a host. An
-// empty definition is that of a new network.
+// CheckExternalVXLAN returns an error if the options select a different VXLAN segment than agreed, the definition in
+// the cluster state. creator is the name of the host that created the network. agreed is empty for a new network.
 func (o Options) CheckOthers(pools []cluster.PoolKey, agreed cluster.Definition, creator string) error {
 	has, is := strings.CutPrefix(agreed.VLAN, segmentBegin)
 	switch {
@@ -79,7 +82,8 @@ func (o Options) CheckOthers(pools []cluster.PoolKey, agreed cluster.Definition,
 	return nil
 }
 
-// OthersVXLAN names the VXLAN of a network with others for cluster.Definition.VLAN; it is empty for other networks.
+// ExternalSegment returns the value of cluster.Definition.VLAN for a network with external VTEPs, or "" for any other
+// network.
 func (o Options) OthersVXLAN() string {
 	if !o.HasOthers() {
 		return ""
@@ -87,7 +91,7 @@ func (o Options) OthersVXLAN() string {
 	return segmentBegin + o.JoinedBy()
 }
 
-// JoinedBy lists the options of a network with others that all hosts must say alike.
+// ExternalOptions returns the options of a network with external VTEPs that must be identical on all hosts.
 func (o Options) JoinedBy() string {
 	text := fmt.Sprintf("vni=%d", o.VNI)
 	if o.Group.IsValid() {

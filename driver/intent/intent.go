@@ -11,30 +11,32 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// Intent is all that Docker asked for. An Intent that was handed out is never changed.
+// Intent is everything that Docker has requested on this host. An Intent is immutable once it has been shared with
+// readers.
 type Intent struct {
-	Networks  map[string]Network  // by Docker's id
-	Endpoints map[string]Endpoint // by Docker's id
-	Ports     map[string]Ports    // published, by endpoint
-	// Detaching holds pools that no network of this host uses any more, while the cluster is
-	// not told yet. These are the pools that the driver attached itself, for another IPAM driver.
+	Networks  map[string]Network  // keyed by Docker ID
+	Endpoints map[string]Endpoint // keyed by Docker ID
+	Ports     map[string]Ports    // published ports, keyed by endpoint ID
+	// Detaching contains the pools that no local network uses anymore but that are still attached in the cluster state.
+	// It applies only to pools that the driver attached itself on behalf of a third-party IPAM driver.
 	Detaching map[cluster.PoolKey]cluster.PoolKey
 }
 
-// Ports is what an endpoint has published.
+// Ports lists the published ports of an endpoint.
 type Ports struct {
-	Endpoint string                 `json:"endpoint"` // Docker's id
+	Endpoint string                 `json:"endpoint"` // Docker endpoint ID
 	Got      []kernel.PublishedPort `json:"got"`
 }
 
-// Merged is one cluster network on this host: all Docker networks with the same pools.
+// Merged is the local view of one cluster network. It combines all Docker networks on this host that have the same
+// pools.
 type Merged struct {
-	Network            // the first by id stands for all, since they may not contradict each other
+	Network            // the network with the lowest ID; the others cannot conflict with it
 	DockerIDs []string // sorted
 	Endpoints []Endpoint
 }
 
-// Merged groups the Docker networks by cluster network, in the order of their ids there.
+// Merged groups the Docker networks by cluster network. The result is sorted by cluster network ID.
 func (in *Intent) Merged() []Merged {
 	byID := make(map[uint32]*Merged)
 	for _, id := range slices.Sorted(maps.Keys(in.Networks)) {
@@ -62,7 +64,8 @@ func (in *Intent) Merged() []Merged {
 	return out
 }
 
-// Around returns the intent without the endpoints of other networks than that of endpoint.
+// OnlyNetworkOf returns a copy of the intent that contains all networks, but only the endpoints that are in the same
+// cluster network as the given endpoint.
 func (in *Intent) Around(endpoint string) *Intent {
 	network := in.Networks[in.Endpoints[endpoint].Network].Cluster
 	out := &Intent{Networks: in.Networks, Endpoints: map[string]Endpoint{}}
@@ -74,33 +77,32 @@ func (in *Intent) Around(endpoint string) *Intent {
 	return out
 }
 
-// HasKind reports whether any network of this host has a mode of a kind.
+// HasKind reports whether any local network has a mode of kind k.
 func (in *Intent) HasKind(k Kind) bool {
 	return in.Any(func(n Network) bool { return n.Kind() == k })
 }
 
-// HasNetwork reports whether a network of this host has exactly these pools, in canonical
-// order.
+// HasNetwork reports whether a local network has exactly the given pools, which must be in canonical order.
 func (in *Intent) HasNetwork(pools []cluster.PoolKey) bool {
 	return in.Any(func(n Network) bool { return slices.Equal(n.Pools, pools) })
 }
 
-// Defines reports whether a network of this host has these pools and this definition.
+// Defines reports whether a local network has the given pools and definition.
 func (in *Intent) Defines(pools []cluster.PoolKey, def cluster.Definition) bool {
 	return in.Any(func(n Network) bool { return slices.Equal(n.Pools, pools) && n.Def == def })
 }
 
-// UsesPool reports whether a network of this host uses the pool.
+// UsesPool reports whether a local network uses the pool.
 func (in *Intent) UsesPool(pool cluster.PoolKey) bool {
 	return in.Any(func(n Network) bool { return slices.Contains(n.Pools, pool) })
 }
 
-// HasHostAddr reports whether the host itself has the address in a network.
+// HasHostAddr reports whether address a is assigned to the host itself in a network that uses the pool.
 func (in *Intent) HasHostAddr(pool cluster.PoolKey, a netip.Addr) bool {
 	return in.Any(func(n Network) bool { return slices.Contains(n.HostAddrs, a) && slices.Contains(n.Pools, pool) })
 }
 
-// Any reports whether any network of this host is so.
+// Any reports whether at least one local network satisfies the predicate.
 func (in *Intent) Any(is func(Network) bool) bool {
 	for _, n := range in.Networks {
 		if is(n) {
@@ -110,7 +112,7 @@ func (in *Intent) Any(is func(Network) bool) bool {
 	return false
 }
 
-// ByBGP lists the pools of the networks whose blocks routers are told of, by cluster network.
+// BGPPools returns the subnets of the networks whose address blocks are announced via BGP, keyed by cluster network ID.
 func (in *Intent) ByBGP() map[uint32][]netip.Prefix {
 	out := map[uint32][]netip.Prefix{}
 	for _, n := range in.Networks {
@@ -121,8 +123,7 @@ func (in *Intent) ByBGP() map[uint32][]netip.Prefix {
 	return out
 }
 
-// Conflict explains how a network contradicts another Docker network of this host with the
-// same pools. It is nil if n may stand beside all of them.
+// Conflict returns an error if the options of n conflict with another local Docker network that has the same pools.
 func (in *Intent) Conflict(n Network) error {
 	for _, id := range slices.Sorted(maps.Keys(in.Networks)) {
 		other := in.Networks[id]
@@ -144,7 +145,7 @@ func (in *Intent) Conflict(n Network) error {
 	return nil
 }
 
-// DropStalePorts drops the ports of endpoints that are gone or in no container.
+// DropStalePorts removes the published ports of endpoints that no longer exist or are not in a container.
 func (in *Intent) DropStalePorts() {
 	maps.DeleteFunc(in.Ports, func(id string, _ Ports) bool {
 		e, ok := in.Endpoints[id]
@@ -152,7 +153,7 @@ func (in *Intent) DropStalePorts() {
 	})
 }
 
-// WithoutPorts returns the intent without some published ports.
+// WithoutPorts returns a copy of the intent without the published ports in lost.
 func (in *Intent) WithoutPorts(lost map[kernel.PublishedPort]bool) *Intent {
 	out := *in
 	out.Ports = map[string]Ports{}
@@ -163,33 +164,34 @@ func (in *Intent) WithoutPorts(lost map[kernel.PublishedPort]bool) *Intent {
 	return &out
 }
 
-// Endpoint connects one container to a network. It has all that it takes to make the
-// interface again.
+// Endpoint connects one container to a network. It contains everything that is needed to recreate the container's
+// interface.
 type Endpoint struct {
 	ID      string       `json:"id"`
-	Network string       `json:"network"` // Docker's network id
-	MAC     cluster.MAC  `json:"mac"`     // zero: that of the parent
+	Network string       `json:"network"` // Docker network ID
+	MAC     cluster.MAC  `json:"mac"`     // zero if the parent's MAC is used
 	IPv4    netip.Prefix `json:"ipv4,omitzero"`
 	IPv6    netip.Prefix `json:"ipv6,omitzero"`
-	Lease4  uint64       `json:"lease4,omitempty"` // cover the addresses
+	Lease4  uint64       `json:"lease4,omitempty"` // IDs of the leases that cover the addresses
 	Lease6  uint64       `json:"lease6,omitempty"`
-	Name    string       `json:"name,omitempty"`    // of the interface, where asked for
-	Ifname  string       `json:"ifname,omitempty"`  // prefix of that, for engines that append a number themselves
-	Sandbox string       `json:"sandbox,omitempty"` // empty while not joined
-	Inside  string       `json:"inside,omitempty"`  // interface name in the sandbox, once seen there
-	Router  netip.Addr   `json:"router,omitzero"`   // from the LAN's DHCP server: the default route where the network has none
-	Routes  Routes       `json:"routes,omitempty"`  // from the LAN's DHCP server
-	MTU     int          `json:"mtu,omitempty"`     // from the LAN's DHCP server
-	Gone    bool         `json:"gone,omitempty"`    // its sandbox is no more
+	Name    string       `json:"name,omitempty"`    // interface name requested by the user, if any
+	Ifname  string       `json:"ifname,omitempty"`  // prefix of Name, for engines that append a number
+	Sandbox string       `json:"sandbox,omitempty"` // netns path; empty while not joined
+	Inside  string       `json:"inside,omitempty"`  // interface name in the sandbox, once observed
+	Router  netip.Addr   `json:"router,omitzero"`   // from DHCP; default gateway if the network has none
+	Routes  Routes       `json:"routes,omitempty"`  // from DHCP
+	MTU     int          `json:"mtu,omitempty"`     // from DHCP
+	Gone    bool         `json:"gone,omitempty"`    // the sandbox no longer exists
 
-	// Found says that the endpoint is not stored: its interface was found in a sandbox.
+	// Discovered is true for an endpoint that is missing from the stored state and was reconstructed from an interface
+	// in a sandbox.
 	Found bool `json:"-"`
 }
 
 // Joined reports whether the endpoint is in a container that may be running.
 func (e Endpoint) Joined() bool { return e.Sandbox != "" && !e.Gone }
 
-// State names the state of the endpoint, for people.
+// State returns the state of the endpoint as shown to users.
 func (e Endpoint) State() string {
 	switch {
 	case e.Found:
@@ -202,7 +204,7 @@ func (e Endpoint) State() string {
 	return "created"
 }
 
-// Addrs lists the endpoint's addresses with the length of their subnet.
+// Addrs returns the endpoint's addresses with their prefix lengths.
 func (e Endpoint) Addrs() []netip.Prefix {
 	var out []netip.Prefix
 	for _, p := range []netip.Prefix{e.IPv4, e.IPv6} {
@@ -213,7 +215,7 @@ func (e Endpoint) Addrs() []netip.Prefix {
 	return out
 }
 
-// IPs lists the endpoint's addresses.
+// IPs returns the endpoint's addresses.
 func (e Endpoint) IPs() []netip.Addr {
 	var out []netip.Addr
 	for _, p := range e.Addrs() {
@@ -222,7 +224,7 @@ func (e Endpoint) IPs() []netip.Addr {
 	return out
 }
 
-// Lease returns the lease that covers an address of the endpoint; 0 if there is none.
+// Lease returns the ID of the lease that covers the endpoint's address a, or 0 if there is none.
 func (e Endpoint) Lease(a netip.Addr) uint64 {
 	if a == e.IPv4.Addr() {
 		return e.Lease4
@@ -230,13 +232,14 @@ func (e Endpoint) Lease(a netip.Addr) uint64 {
 	return e.Lease6
 }
 
-// LinkName is the name with which the endpoint's interface is made.
+// LinkName returns the name with which the endpoint's interface is created. Docker renames the interface when it moves
+// it into the container.
 func (e Endpoint) LinkName() string { return "is-e" + cluster.EndpointIDOf(e.ID).String()[:10] }
 
-// PeerName is the name of the host's end, if the interface is a veth.
+// PeerName returns the name of the host side of the endpoint's veth pair, if it has one.
 func (e Endpoint) PeerName() string { return "is-p" + cluster.EndpointIDOf(e.ID).String()[:10] }
 
-// Record is what other hosts are told of the endpoint.
+// Record returns the gossip record that announces the endpoint to other hosts.
 func (e Endpoint) Record(network uint32) cluster.Record {
 	return cluster.Record{
 		Network: network, Endpoint: cluster.EndpointIDOf(e.ID), MAC: e.MAC,
@@ -244,20 +247,20 @@ func (e Endpoint) Record(network uint32) cluster.Record {
 	}
 }
 
-// DeriveMAC returns the MAC of a device of ours. It is the same after every restart, and no
-// other device of this host or another one has it.
+// DeriveMAC returns a deterministic MAC address for a device that isthmus manages. The address is stable across
+// restarts and differs for every combination of host and device.
 func DeriveMAC(host cluster.HostID, device string) cluster.MAC {
 	sum := sha256.Sum256([]byte("isthmus link\x00" + string(host) + "\x00" + device))
 	return LocalMAC(cluster.MAC(sum[:6]))
 }
 
-// LocalMAC marks a MAC as unicast and locally administered.
+// LocalMAC returns m with its bits set to unicast and locally administered.
 func LocalMAC(m cluster.MAC) cluster.MAC {
 	m[0] = m[0]&^0x01 | 0x02
 	return m
 }
 
-// LinkLocal is the IPv6 address that a kernel forms from a MAC (RFC 4291, appendix A).
+// LinkLocal returns the IPv6 link-local address that the kernel derives from a MAC address (RFC 4291, appendix A).
 func LinkLocal(m cluster.MAC) netip.Addr {
 	return netip.AddrFrom16([16]byte{0: 0xfe, 1: 0x80, 8: m[0] ^ 0x02, 9: m[1], 10: m[2], 11: 0xff, 12: 0xfe, 13: m[3], 14: m[4], 15: m[5]})
 }

@@ -14,31 +14,32 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// Network is one Docker network of this host. Docker tells a driver neither a network's name nor
-// an id that is the same on all hosts, so the set of its pools is its identity in the cluster.
+// Network is a Docker network on this host. Docker gives a driver neither the name of a network nor an ID that is the
+// same on all hosts, so the cluster identifies a network by its set of pools.
 type Network struct {
 	ID      string             `json:"id"`
 	Pools   []cluster.PoolKey  `json:"pools"`      // in canonical order
-	Options Options            `json:"options"`    // as asked for
+	Options Options            `json:"options"`    // as requested by the user
 	Cluster uint32             `json:"cluster"`    // cluster.Network.ID
-	Def     cluster.Definition `json:"definition"` // as agreed
-	// Gateways are the network's routers, as Docker says or asks IPAM for them. Overlays
-	// whose way out is Docker's bridge have none.
+	Def     cluster.Definition `json:"definition"` // as recorded in the cluster state
+	// Gateways are the gateway addresses of the network, which Docker either specifies or requests from IPAM. The list
+	// is empty for overlays that reach external networks through docker_gwbridge.
 	Gateways []netip.Addr `json:"gateways,omitempty"`
-	// HostAddrs are the host's own addresses in the network. It has them where it routes,
-	// and in a LAN with host_access=on.
+	// HostAddrs are the addresses of the host itself in the network. The host has them if it routes for the network, or
+	// if the network is a LAN with host_access=on.
 	HostAddrs []netip.Addr `json:"hostAddrs,omitempty"`
-	// VTEPs are the addresses that Options.VTEPs last had.
+	// VTEPs are the addresses to which Options.VTEPs last resolved.
 	VTEPs []netip.Addr `json:"vteps,omitempty"`
-	// OwnGateway names containers that did without docker_gwbridge at their last start, since another network gave them a gateway.
+	// NoGwbridge lists the names of the containers that did not need docker_gwbridge at their last start, because
+	// another network provided a gateway.
 	OwnGateway []string `json:"ownGateway,omitempty"`
 }
 
-// sealed begins the mode of an encrypted network where that is stored. Releases that cannot encrypt know no such mode: they
-// leave the network as it is, and do not send its packets in the clear.
+// encryptedPrefix is prepended to the mode of an encrypted network on disk. Releases without encryption support do not
+// recognize the resulting mode, so they leave the network untouched instead of sending its packets unencrypted.
 const sealed = "encrypted "
 
-// MarshalJSON is for the disk.
+// MarshalJSON encodes the network in its on-disk format. See encryptedPrefix.
 func (n Network) MarshalJSON() ([]byte, error) {
 	type stored Network
 	if Encrypted(n.Def) {
@@ -47,7 +48,7 @@ func (n Network) MarshalJSON() ([]byte, error) {
 	return json.Marshal(stored(n))
 }
 
-// UnmarshalJSON is the reverse.
+// UnmarshalJSON decodes the format that MarshalJSON writes.
 func (n *Network) UnmarshalJSON(b []byte) error {
 	type stored Network
 	err := json.Unmarshal(b, (*stored)(n))
@@ -58,40 +59,40 @@ func (n *Network) UnmarshalJSON(b []byte) error {
 // Kind returns the kind of the network's mode.
 func (n Network) Kind() Kind { return KindOf(n.Def.Mode) }
 
-// L3 reports an ipvlan network whose containers send packets and no frames.
+// L3 reports whether the network is an ipvlan network in a layer 3 mode, in which containers send IP packets rather
+// than Ethernet frames.
 func (n Network) L3() bool {
 	use := ParentUseOf(n.Def)
 	return use.Kind == kernel.IPvlan && use.Mode != "l2"
 }
 
-// HostRoutes reports whether this host has routes to the network's containers on other hosts, or
-// to all of its subnets.
+// HasHostRoutes reports whether this host has routes to the network's remote containers or to its entire subnets.
 func (n Network) HostRoutes() bool { return HostGateway(n.Def) || n.L3() && !n.Options.Internal }
 
-// ByDocker reports whether the network's containers reach the world through docker_gwbridge.
+// UsesDockerGateway reports whether the network's containers reach external networks through docker_gwbridge.
 func (n Network) ByDocker() bool {
 	return n.Kind() == Overlay && !HostGateway(n.Def) && n.Options.Gateway != "none" && !n.Options.Internal
 }
 
-// SharesParentMAC reports whether the containers' interfaces have the MAC of their parent.
+// SharesParentMAC reports whether the containers' interfaces use the MAC address of the parent interface.
 func (n Network) SharesParentMAC() bool {
 	use := ParentUseOf(n.Def)
 	return n.Kind() == LAN && (use.Kind == kernel.IPvlan || use.Exclusive())
 }
 
-// PublishesPorts reports whether the driver publishes the ports of the network's containers.
-// Where Docker's bridge is the way out, Docker does.
+// PublishesPorts reports whether the driver publishes the ports of the network's containers. Docker publishes them
+// itself for networks that use docker_gwbridge.
 func (n Network) PublishesPorts() bool { return HostGateway(n.Def) && !n.Options.Internal }
 
-// ByBGP reports whether routers are told of the network's blocks.
+// UsesBGP reports whether the network's address blocks are announced via BGP.
 func (n Network) ByBGP() bool { return n.Options.BGP && !n.Options.Internal }
 
-// HasFamily reports whether the network has a pool of IPv4 or IPv6.
+// HasFamily reports whether the network has an IPv4 pool (if v4 is true) or an IPv6 pool (if v4 is false).
 func (n Network) HasFamily(v4 bool) bool {
 	return slices.ContainsFunc(n.Pools, func(p cluster.PoolKey) bool { return p.Prefix.Addr().Is4() == v4 })
 }
 
-// Prefixes lists the subnets of the network's pools.
+// Prefixes returns the subnets of the network's pools.
 func (n Network) Prefixes() (out []netip.Prefix) {
 	for _, p := range n.Pools {
 		out = append(out, p.Prefix)
@@ -99,7 +100,7 @@ func (n Network) Prefixes() (out []netip.Prefix) {
 	return out
 }
 
-// PoolsOf yields the addresses of an endpoint of the network, each with its pool.
+// PoolsOf iterates over the addresses of endpoint e, yielding each address with the pool that contains it.
 func (n Network) PoolsOf(e Endpoint) iter.Seq2[netip.Addr, cluster.PoolKey] {
 	return func(yield func(netip.Addr, cluster.PoolKey) bool) {
 		for _, a := range e.Addrs() {
@@ -111,7 +112,7 @@ func (n Network) PoolsOf(e Endpoint) iter.Seq2[netip.Addr, cluster.PoolKey] {
 	}
 }
 
-// PoolOf finds the pool of the network that has an address.
+// PoolOf returns the pool of the network that contains address a.
 func (n Network) PoolOf(a netip.Addr) (cluster.PoolKey, bool) {
 	for _, p := range n.Pools {
 		if p.Prefix.Contains(a) {
@@ -121,8 +122,8 @@ func (n Network) PoolOf(a netip.Addr) (cluster.PoolKey, bool) {
 	return cluster.PoolKey{}, false
 }
 
-// GatewayOf returns the gateway of a container with an address of the network; it is
-// invalid where Docker asked for none.
+// GatewayOf returns the gateway for a container that has address a in the network. It returns the zero Addr if Docker
+// did not request a gateway.
 func (n Network) GatewayOf(a netip.Addr) netip.Addr {
 	if n.Def.Mode == ModeRouted {
 		return n.LinkGateway(a.Is4())
@@ -136,7 +137,7 @@ func (n Network) GatewayOf(a netip.Addr) netip.Addr {
 	return netip.Addr{}
 }
 
-// LinkGateways lists the link-local gateways of the network's families.
+// LinkGateways returns the link-local gateway address for each address family of the network.
 func (n Network) LinkGateways() (out []netip.Addr) {
 	for _, v4 := range []bool{true, false} {
 		if n.HasFamily(v4) {
@@ -146,18 +147,18 @@ func (n Network) LinkGateways() (out []netip.Addr) {
 	return out
 }
 
-// LinkGateway is the link-local address at which the host is a container's gateway. Each
-// network has another one: a container may be in several, and the kernel has one route to an
-// address.
+// LinkGateway returns the link-local address at which the host acts as the gateway of the network's containers. Each
+// network uses a different address, because a container can be connected to several networks and the kernel has only
+// one route to a given address.
 func (n Network) LinkGateway(v4 bool) netip.Addr {
 	sum := sha256.Sum256([]byte("isthmus gateway\x00" + PoolText(n.Pools)))
 	if v4 {
-		return netip.AddrFrom4([4]byte{169, 254, 1 + sum[0]%100, 1 + sum[1]%254}) // clouds have their services at higher ones
+		return netip.AddrFrom4([4]byte{169, 254, 1 + sum[0]%100, 1 + sum[1]%254}) // cloud providers use higher addresses for their services
 	}
 	return netip.AddrFrom16([16]byte{0: 0xfe, 1: 0x80, 12: 0x69, 13: 0x73, 14: sum[2], 15: sum[3]})
 }
 
-// RouterText names the way out of a network in a LAN, for people.
+// RouterText describes the gateway of a LAN network for status output.
 func (n Network) RouterText() string {
 	switch {
 	case n.Options.Internal:
@@ -174,7 +175,7 @@ func (n Network) RouterText() string {
 	return strings.Join(names, ",")
 }
 
-// PoolText names a network by its pools, for people.
+// PoolText formats the pools of a network. Messages use the result as the name of the network.
 func PoolText(pools []cluster.PoolKey) string {
 	names := make([]string, len(pools))
 	for i, p := range pools {
@@ -183,10 +184,10 @@ func PoolText(pools []cluster.PoolKey) string {
 	return strings.Join(names, " + ")
 }
 
-// ShortID cuts an id as Docker does for people.
+// ShortID truncates an ID to 12 characters, as the Docker CLI does.
 func ShortID(id string) string { return id[:min(len(id), 12)] }
 
-// Family names the address family of an underlay address: ipv4 or ipv6.
+// Family returns the address family of an underlay address, either "ipv4" or "ipv6".
 func Family(a netip.Addr) string {
 	if a.Unmap().Is4() {
 		return "ipv4"
@@ -194,16 +195,16 @@ func Family(a netip.Addr) string {
 	return "ipv6"
 }
 
-// Kind is what code outside of a mode needs to know about it.
+// Kind is a class of network modes. It captures what mode-independent code needs to know about a mode.
 type Kind int
 
 const (
-	Overlay Kind = iota // hosts carry the containers' frames in tunnels
-	LAN                 // containers share a link of the host, and with it the LAN behind it
-	Routed              // hosts route packets between the containers, without a common segment
+	Overlay Kind = iota // hosts tunnel the containers' Ethernet frames
+	LAN                 // containers attach to a LAN through a host interface
+	Routed              // hosts route packets; there is no shared layer 2 segment
 )
 
-// Names of modes, for -o mode.
+// Values of -o mode.
 const (
 	ModeVXLAN   = "vxlan"
 	ModeMacvlan = "macvlan"
@@ -212,8 +213,8 @@ const (
 	ModeRouted  = "routed"
 )
 
-// modes lists all modes, the default first. A mode in a LAN has the kind of the links that
-// it puts on the parent.
+// modes lists all modes, starting with the default. For LAN modes, link is the type of interface that the mode creates
+// on the parent.
 var modes = []struct {
 	name string
 	kind Kind
@@ -236,7 +237,7 @@ func KindOf(mode string) Kind {
 	return Overlay
 }
 
-// Modes lists the names of the modes of some kinds, or of all if none is given.
+// Modes returns the names of the modes of the given kinds, or of all modes if no kind is given.
 func Modes(kinds ...Kind) (names []string) {
 	for _, m := range modes {
 		if len(kinds) == 0 || slices.Contains(kinds, m.kind) {
@@ -246,10 +247,10 @@ func Modes(kinds ...Kind) (names []string) {
 	return names
 }
 
-// Knows reports whether this release has a mode. A later one may have stored others.
+// IsKnownMode reports whether this release supports the mode. State written by a newer release can contain other modes.
 func Knows(mode string) bool { return mode == "" || slices.Contains(Modes(), mode) }
 
-// linkOf returns the kind of the links that a mode puts on its parent; empty if it has none.
+// linkKindOf returns the type of interface that a mode creates on its parent, or "" if the mode has no parent.
 func linkOf(mode string) kernel.Kind {
 	for _, m := range modes {
 		if m.name == mode {
@@ -259,26 +260,27 @@ func linkOf(mode string) kernel.Kind {
 	return ""
 }
 
-// Values of -o gateway, for overlays. The gateway's address is the same on all hosts, since
-// Docker asks for it before the mode is known.
+// Values of -o gateway for overlays. The gateway address is the same on all hosts, because Docker requests it before
+// the mode is known.
 const (
-	GatewayDocker      = "docker"      // containers leave by Docker's own bridge
-	gatewayDistributed = "distributed" // each host is the gateway of its own containers
-	gatewayHost        = "host:"       // and a name: that host is the gateway of all containers
+	GatewayDocker      = "docker"      // containers use docker_gwbridge
+	gatewayDistributed = "distributed" // each host is the gateway for its own containers
+	gatewayHost        = "host:"       // followed by the name of the host that is the gateway for all containers
 )
 
-// HostGateway reports whether hosts of the cluster are the gateways of a network's containers.
-// Then this host has the network's routes, firewall rules and published ports.
+// HostGateway reports whether cluster hosts act as the gateways of a network's containers. If so, this host manages the
+// network's routes, firewall rules and published ports.
 func HostGateway(def cluster.Definition) bool {
 	return KindOf(def.Mode) == Routed || IsHostGateway(def.Gateway)
 }
 
-// IsHostGateway reports whether a value of -o gateway names hosts of the cluster.
+// IsHostGateway reports whether a value of -o gateway selects one or all cluster hosts as the gateway.
 func IsHostGateway(gateway string) bool {
 	return gateway == gatewayDistributed || strings.HasPrefix(gateway, gatewayHost)
 }
 
-// GatewayHost names the host that is the gateway for all; it is empty where there is none.
+// GatewayHost returns the name of the host that is the gateway for all containers, or "" if the network has no such
+// host.
 func GatewayHost(def cluster.Definition) string {
 	name, ok := strings.CutPrefix(def.Gateway, gatewayHost)
 	if !ok {
@@ -287,35 +289,36 @@ func GatewayHost(def cluster.Definition) string {
 	return name
 }
 
-// UsesVXLAN reports whether hosts may need VXLAN tunnels between them for a network.
+// UsesVXLAN reports whether a network may need VXLAN tunnels between hosts.
 func UsesVXLAN(def cluster.Definition) bool {
 	return def.Mode == ModeVXLAN || def.Fallback == ModeVXLAN
 }
 
-// Encrypted reports whether hosts send each other a network's packets by WireGuard.
+// Encrypted reports whether a network's traffic between hosts is encrypted with WireGuard.
 func Encrypted(def cluster.Definition) bool { return def.Encrypt == EncryptWireGuard }
 
-// EncryptWireGuard is the value of -o encrypt for that.
+// EncryptWireGuard is the value of -o encrypt that enables WireGuard.
 const EncryptWireGuard = "wireguard"
 
-// Contradicts reports whether a request contradicts what the cluster agreed on.
+// Contradicts reports whether the requested definition want conflicts with have, the definition in the cluster state.
 func Contradicts(want, have cluster.Definition) bool {
 	differ := func(a, b string) bool { return a != "" && b != "" && a != b }
 	return len(Differences(want, have)) > 0 || differ(want.VLAN, have.VLAN) ||
 		KindOf(have.Mode) != LAN && differ(want.Underlay, have.Underlay)
 }
 
-// Differences lists the options by which a request contradicts what the cluster agreed on, which says nothing of some.
+// Differences returns the options in which the requested definition want conflicts with have, the definition in the
+// cluster state. Options that have leaves unset never conflict.
 func Differences(want, have cluster.Definition) []cluster.Difference {
 	return slices.DeleteFunc(have.WithDefaults().Differences(want), func(d cluster.Difference) bool { return d.Has == "" })
 }
 
-// Complete returns the definition that a request leads to where no other host disagrees.
-// before is what the network was.
+// Complete returns the definition that results from a request if no other host constrains the network. before is the
+// network's previous definition.
 func Complete(asked, before cluster.Definition) cluster.Definition {
 	asked = asked.WithDefaults()
 	if KindOf(asked.Mode) == LAN {
-		asked.Encrypt, asked.Underlay = cmp.Or(asked.Encrypt, before.Encrypt), before.Underlay // they mean nothing in a LAN
+		asked.Encrypt, asked.Underlay = cmp.Or(asked.Encrypt, before.Encrypt), before.Underlay // both are irrelevant in a LAN
 		return asked
 	}
 	asked.Encrypt = cmp.Or(asked.Encrypt, "off")
@@ -326,20 +329,20 @@ func Complete(asked, before cluster.Definition) cluster.Definition {
 	return asked
 }
 
-// ParentUse is how a network uses its parent. The kernel allows one kind of links on a parent,
-// and for ipvlan one mode.
+// ParentUse describes how a network uses its parent interface. The kernel allows only one type of child interface on a
+// parent, and only one mode for ipvlan.
 type ParentUse struct {
 	Kind       kernel.Kind
 	Mode, Flag string
 }
 
-// ParentUseOf returns how a network in a LAN uses its parent.
+// ParentUseOf returns how a LAN network uses its parent interface.
 func ParentUseOf(def cluster.Definition) ParentUse {
 	def = def.WithDefaults()
 	return ParentUse{linkOf(def.Mode), def.Submode, def.Flag}
 }
 
-// Exclusive reports whether the parent serves one container alone.
+// Exclusive reports whether a single container has exclusive use of the parent interface.
 func (u ParentUse) Exclusive() bool { return u.Mode == "passthru" }
 
 func (u ParentUse) String() string {
@@ -350,14 +353,14 @@ func (u ParentUse) String() string {
 	return text
 }
 
-// special are ranges in which no container can have an address of its own.
+// reservedRanges lists the address ranges that cannot be used for containers.
 var special = []struct{ prefix, name string }{
 	{"127.0.0.0/8", "loopback"}, {"::1/128", "loopback"},
 	{"169.254.0.0/16", "link-local"}, {"fe80::/10", "link-local"},
 	{"224.0.0.0/4", "multicast"}, {"ff00::/8", "multicast"},
 }
 
-// CheckSubnet refuses a subnet that has no address for a container.
+// CheckSubnet returns an error if subnet p has no usable address for a container.
 func (o Options) CheckSubnet(p netip.Prefix) error {
 	for _, s := range special {
 		if r := netip.MustParsePrefix(s.prefix); r.Overlaps(p) {

@@ -16,55 +16,55 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// Options is what a user asked of a network with -o and --internal. Fields are empty where the
-// user said nothing. Options are comparable.
+// Options holds the network options that the user set with -o and --internal. Fields that the user did not set have
+// their zero value. Options values are comparable.
 type Options struct {
 	Mode        string `json:"mode"`
-	MTU         int    `json:"mtu,omitempty"`      // of the containers
-	UnderlayMTU int    `json:"underlay,omitempty"` // as Docker's overlay driver takes it
+	MTU         int    `json:"mtu,omitempty"`      // MTU of the containers
+	UnderlayMTU int    `json:"underlay,omitempty"` // MTU as interpreted by Docker's overlay driver
 	VNI         uint32 `json:"vni,omitempty"`
-	Attach      string `json:"attach,omitempty"` // how containers meet the VXLAN device; of a stored network: macvlan or bridge
+	Attach      string `json:"attach,omitempty"` // how containers attach to the VXLAN device; macvlan or bridge once stored
 	ARP         string `json:"arp,omitempty"`
 	BUM         string `json:"bum,omitempty"`
 	Gateway     string `json:"gateway,omitempty"`
 	Space       string `json:"space,omitempty"`
-	Foreign     bool   `json:"foreign,omitempty"` // addresses come from another IPAM driver
+	Foreign     bool   `json:"foreign,omitempty"` // addresses come from a third-party IPAM driver
 	Internal    bool   `json:"internal,omitempty"`
 
 	Encrypt    string `json:"encrypt,omitempty"`    // off or wireguard
-	Everywhere bool   `json:"everywhere,omitempty"` // all hosts have the network
-	NoFast     bool   `json:"noFast,omitempty"`     // its packets take the plain path of the kernel
+	Everywhere bool   `json:"everywhere,omitempty"` // the network is created on all hosts
+	NoFast     bool   `json:"noFast,omitempty"`     // the fast path is disabled
 
-	// Of a VXLAN that others are in.
-	multicast bool       // as asked for, until share
-	Group     netip.Addr `json:"group,omitzero"`  // multicast, by which its VTEPs find each other
-	VTEPs     string     `json:"vteps,omitempty"` // addresses and names of others, sorted, joined by commas
-	Port      uint16     `json:"port,omitempty"`  // UDP
-	Below     string     `json:"below,omitempty"` // link of the group; empty: that of the underlay
+	// Options for a VXLAN with external VTEPs.
+	multicast bool       // as requested; cleared by resolveExternalVXLAN
+	Group     netip.Addr `json:"group,omitzero"`  // multicast group for VTEP discovery
+	VTEPs     string     `json:"vteps,omitempty"` // sorted, comma-separated addresses and names
+	Port      uint16     `json:"port,omitempty"`  // UDP port
+	Below     string     `json:"below,omitempty"` // interface for the group; empty means the underlay interface
 
-	// Of networks in a LAN.
-	Parent       string `json:"parent,omitempty"` // on this host
+	// Options for LAN networks.
+	Parent       string `json:"parent,omitempty"` // parent interface on this host
 	VLANProtocol string `json:"vlanProtocol,omitempty"`
 	MacvlanMode  string `json:"macvlanMode,omitempty"`
-	Source       string `json:"source,omitempty"` // MACs, sorted, joined by commas
+	Source       string `json:"source,omitempty"` // sorted, comma-separated MAC addresses
 	BCQueue      int    `json:"bcqueue,omitempty"`
 	IPvlanMode   string `json:"ipvlanMode,omitempty"`
 	IPvlanFlag   string `json:"ipvlanFlag,omitempty"`
 	HostAccess   bool   `json:"hostAccess,omitempty"`
 
-	// Of networks whose packets this host routes.
+	// Options for networks whose packets this host routes.
 	Fallback string `json:"fallback,omitempty"`
-	NoNAT    bool   `json:"noNAT,omitempty"` // what leaves the cluster keeps its source
+	NoNAT    bool   `json:"noNAT,omitempty"` // packets that leave the cluster keep their source address
 	BGP      bool   `json:"bgp,omitempty"`
-	Overlap  bool   `json:"overlap,omitempty"` // its subnets may be in routes that others made
-	RouteTo  string `json:"routeTo,omitempty"` // subnets, sorted, joined by commas
+	Overlap  bool   `json:"overlap,omitempty"` // the subnets may overlap third-party routes
+	RouteTo  string `json:"routeTo,omitempty"` // sorted, comma-separated subnets
 }
 
-// ParseOptions reads the -o options of a network. It refuses keys and values that the mode does
-// not have, but passes over keys of Docker's own (com.docker.network.*) that mean nothing here.
-// host names this host, for parent.HOST; it is empty where no network is made.
+// ParseOptions parses the -o options of a network. It rejects keys and values that the mode does not support, but
+// ignores Docker's own keys (com.docker.network.*) that are irrelevant to isthmus. host is the name of this host, which
+// selects the parent.HOST option. It is empty if the options are only being validated.
 func ParseOptions(in map[string]string, host string) (Options, error) {
-	o := Options{Mode: modes[0].name} // on which depends what else there is
+	o := Options{Mode: modes[0].name} // parsed first, because it determines the valid options
 	if mode, given := in["mode"]; given {
 		if err := o.parse("mode", mode); err != nil {
 			return o, err
@@ -86,10 +86,10 @@ func ParseOptions(in map[string]string, host string) (Options, error) {
 	return o, o.checkTogether()
 }
 
-// FallsBack reports whether a tunnel is named for hosts that are in no common subnet.
+// HasFallback reports whether a fallback tunnel is configured for hosts that do not share a subnet.
 func (o Options) FallsBack() bool { return o.Fallback != "" && o.Fallback != "none" }
 
-// checkTogether refuses options that do not work with each other.
+// checkConflicts rejects invalid combinations of options.
 func (o Options) checkTogether() error {
 	switch {
 	case o.Source != "" && o.MacvlanMode != "source":
@@ -117,7 +117,7 @@ func (o Options) checkTogether() error {
 }
 
 func (o *Options) parse(key, value string) error {
-	name, _, _ := strings.Cut(key, ".") // parent.HOST is parent
+	name, _, _ := strings.Cut(key, ".") // parent.HOST is parsed like parent
 	all := slices.Concat(OptionKeys, dockerKeys)
 	i := slices.IndexFunc(all, func(p option) bool { return p.Key == key || p.Key == name && name == "parent" })
 	switch {
@@ -132,7 +132,7 @@ func (o *Options) parse(key, value string) error {
 	}
 	said := fmt.Sprintf("option %s=%s", key, value)
 	value = cmp.Or(strings.TrimSpace(value), p.alone)
-	if value == "" { // as of a shell's variable that is not set
+	if value == "" { // typically caused by an unset shell variable
 		return fmt.Errorf("%s has no value; specify a value, or omit the option", said)
 	}
 	if _, on := choice.Of(value, "on"); on && p.on != "" {
@@ -154,7 +154,7 @@ func (o *Options) parse(key, value string) error {
 	return nil
 }
 
-// keysOf lists the keys that belong to a mode and do something, for people.
+// keysOf returns a comma-separated list of the options that take effect in a mode, for use in error messages.
 func keysOf(mode string) string {
 	var keys []string
 	for _, p := range OptionKeys {
@@ -165,8 +165,8 @@ func keysOf(mode string) string {
 	return strings.Join(append(keys, dockerMTU), ", ")
 }
 
-// local lists the options that two Docker networks of one host must share if they have the same
-// pools. Except for the mode, they may differ between hosts.
+// localSettings returns the options that must match between two Docker networks with the same pools on one host. All of
+// them except the mode may differ between hosts.
 func (o Options) local() []setting {
 	return []setting{
 		{"mode", o.Mode},
@@ -188,7 +188,7 @@ func (o Options) local() []setting {
 
 type setting struct{ key, value string }
 
-// OnOff says a switch as users write it.
+// OnOff formats a boolean as "on" or "off".
 func OnOff(is bool) string {
 	if is {
 		return "on"
@@ -196,34 +196,34 @@ func OnOff(is bool) string {
 	return "off"
 }
 
-// DockerPrefix begins Docker's own option keys.
+// DockerPrefix is the prefix of Docker's own option keys.
 const (
 	DockerPrefix = "com.docker.network."
 	dockerMTU    = DockerPrefix + "driver.mtu"
 	overlayVNI   = DockerPrefix + "driver.overlay.vxlanid_list"
 )
 
-// option is one key of -o.
+// option describes one -o option.
 type option struct {
 	Key    string
-	modes  []string // that it belongs to; none: all
-	Values []string // the default first; none: any that Set accepts
-	on     string   // value that on means, too
-	alone  string   // what the key means without a value; empty: nothing, which is refused
+	modes  []string // modes that support the option; nil means all
+	Values []string // valid values, default first; nil leaves validation to Set
+	on     string   // value for which "on" is an alias
+	alone  string   // value used if the key has none; empty means a value is required
 	Set    func(o *Options, value string) error
 }
 
 func (p option) in(mode string) bool { return p.modes == nil || slices.Contains(p.modes, mode) }
 
-// dockerKeys are Docker's own keys that mean something here. Its overlay driver takes the MTU for
-// that of the underlay, and encrypted without a value.
+// dockerKeys lists Docker's own options that isthmus supports. As in Docker's overlay driver, the MTU option refers to
+// the underlay, and "encrypted" needs no value.
 var dockerKeys = []option{
 	{Key: dockerMTU, Set: func(o *Options, v string) (err error) { o.UnderlayMTU, err = number(v, 68, 65535); return }},
 	{Key: overlayVNI, Set: setVNI},
 	{Key: "encrypted", modes: Modes(Overlay, Routed), Values: []string{"off", EncryptWireGuard}, on: EncryptWireGuard, alone: EncryptWireGuard, Set: setEncrypt},
 }
 
-// OptionKeys lists all keys, in the order of the documentation.
+// OptionKeys lists all options in the order in which the manual documents them.
 var OptionKeys = []option{
 	{Key: "mode", Values: Modes(), Set: func(o *Options, v string) error { o.Mode = v; return nil }},
 	{Key: "mtu", Set: func(o *Options, v string) (err error) { o.MTU, err = number(v, 68, 65535); return }},
@@ -280,7 +280,7 @@ func setGroup(o *Options, value string) (err error) {
 	return nil
 }
 
-// setVTEPs takes addresses and names in any order.
+// setVTEPs parses a list of addresses and host names and stores it in canonical order.
 func setVTEPs(o *Options, value string) error {
 	var list []string
 	for text := range strings.SplitSeq(value, ",") {
@@ -301,7 +301,8 @@ func setVTEPs(o *Options, value string) error {
 	return nil
 }
 
-// hostName has a letter: only digits and dots are an address that is wrong.
+// hostName matches a host name. It requires a letter, because a string of only digits and dots is a malformed IP
+// address.
 var hostName = regexp.MustCompile(`^[0-9.-]*[\pL_][\pL0-9._-]*$`)
 
 func setGateway(o *Options, value string) error {
@@ -316,7 +317,7 @@ func setGateway(o *Options, value string) error {
 	return nil
 }
 
-// setRouteTo takes subnets in any order.
+// setRouteTo parses a list of subnets and stores it in canonical order.
 func setRouteTo(o *Options, value string) error {
 	var list []netip.Prefix
 	for text := range strings.SplitSeq(value, ",") {
@@ -331,7 +332,7 @@ func setRouteTo(o *Options, value string) error {
 	return nil
 }
 
-// SplitPrefixes reads subnets that are joined by commas. It leaves out what is no subnet.
+// SplitPrefixes parses a comma-separated list of subnets. It skips invalid entries.
 func SplitPrefixes(text string) (out []netip.Prefix) {
 	for part := range strings.SplitSeq(text, ",") {
 		if p, err := netip.ParsePrefix(part); err == nil {
@@ -355,7 +356,7 @@ func setSource(o *Options, value string) error {
 	return err
 }
 
-// ParseMACs reads a list of MACs, separated by commas.
+// ParseMACs parses a comma-separated list of unicast MAC addresses.
 func ParseMACs(list string) ([]cluster.MAC, error) {
 	if list == "" {
 		return nil, nil
@@ -375,7 +376,7 @@ func ParseMACs(list string) ([]cluster.MAC, error) {
 }
 
 func checkParent(name string) error {
-	const nameMax = 15 // IFNAMSIZ without the zero byte
+	const nameMax = 15 // IFNAMSIZ minus the terminating NUL
 	switch {
 	case len(name) > nameMax:
 		return fmt.Errorf("interface names are limited to %d characters; create the VLAN interface with a shorter name and use that as the parent", nameMax)

@@ -8,10 +8,12 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// Routes is a list of routes as text, such as "10.1.0.0/16 via 192.0.2.1,10.2.0.0/16". Text keeps Endpoint comparable.
+// Routes is a list of routes in text form, such as "10.1.0.0/16 via 192.0.2.1,10.2.0.0/16". It is a string so that
+// Endpoint remains comparable.
 type Routes string
 
-// RoutesAvoiding returns the routes without the addresses of some subnets. A route that contains such a subnet is split.
+// RoutesAvoiding returns the routes with the given subnets excluded from their destinations. A route that contains one
+// of the subnets is split into smaller routes.
 func RoutesAvoiding(routes []kernel.SandboxRoute, subnets []netip.Prefix) Routes {
 	var out []string
 	seen := map[netip.Prefix]bool{}
@@ -30,7 +32,7 @@ func RoutesAvoiding(routes []kernel.SandboxRoute, subnets []netip.Prefix) Routes
 	return Routes(strings.Join(out, ","))
 }
 
-// subtract returns the prefixes that cover an IPv4 prefix without the holes.
+// subtract returns the prefixes that cover the IPv4 prefix p except for the holes.
 func subtract(p netip.Prefix, holes []netip.Prefix) []netip.Prefix {
 	switch {
 	case !slices.ContainsFunc(holes, p.Overlaps):
@@ -43,20 +45,20 @@ func subtract(p netip.Prefix, holes []netip.Prefix) []netip.Prefix {
 	return append(subtract(netip.PrefixFrom(p.Addr(), p.Bits()+1), holes), subtract(netip.PrefixFrom(netip.AddrFrom4(upper), p.Bits()+1), holes)...)
 }
 
-// List returns the routes.
+// List parses the routes.
 func (r Routes) List() (out []kernel.SandboxRoute) {
 	for text := range strings.SplitSeq(string(r), ",") {
 		to, via, _ := strings.Cut(text, " via ")
 		if dst, err := netip.ParsePrefix(to); err == nil {
-			router, _ := netip.ParseAddr(via) // An on-link route has none.
+			router, _ := netip.ParseAddr(via) // An on-link route has no gateway.
 			out = append(out, kernel.SandboxRoute{Dst: dst, Via: router})
 		}
 	}
 	return out
 }
 
-// LANRoutes lists the routes of an endpoint's interface in a LAN, apart from the routes to its own subnets. It leaves out
-// routes from the DHCP server that the kernel would refuse, because Docker would then fail to start the container.
+// LANRoutes returns the routes for an endpoint's interface in a LAN, other than the routes to its own subnets. It omits
+// DHCP routes that the kernel would reject, because Docker would then fail to start the container.
 func (n Network) LANRoutes(e Endpoint) []kernel.SandboxRoute {
 	if n.Options.Internal {
 		return nil
