@@ -1,8 +1,7 @@
-// Package monitor asks other hosts, once a second, what no kernel table says:
-// whether packets for their containers arrive without a tunnel (Paths),
-// and whether a host that is the gateway of a network still answers
-// (Gateways). Package plan chooses routes and gateways by the answers.
+// Package monitor pings other hosts once per second to learn what the kernel's tables cannot show: whether packets
+// reach a host's containers without a tunnel (Paths), and whether the gateway host of a network is still alive
+// (Gateways). Package plan uses the results to select routes and gateways.
 //
-// A monitor asks only what the newest plan asks for (Watch). It calls Changed
-// when an answer would change the plan.
+// A monitor probes only the targets that the latest plan passes to Watch. It calls Driver.Changed when a result would
+// change the plan.
 package monitor

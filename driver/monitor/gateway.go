@@ -16,43 +16,43 @@ import (
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
-// Gateways finds out which hosts that are the gateway of a network are dead. It
-// does so within 4 s; gossip needs 5 to 11.
+// Gateways detects the failure of hosts that act as the gateway of a network. It detects a failure within 4 s, whereas
+// gossip takes 5 to 11 s.
 type Gateways struct {
 	cfg Config
 
 	mu    sync.Mutex
-	watch map[cluster.HostID]netip.Addr // VTEPs of the gateways of the newest plan
+	watch map[cluster.HostID]netip.Addr // underlay addresses of the gateways in the latest plan
 	dead  map[cluster.HostID]bool
 
-	// Of the goroutine in Run alone:
+	// The remaining fields are accessed only by the Run goroutine.
 	health   map[cluster.HostID]health
-	answered map[cluster.HostID]bool // at least once
+	answered map[cluster.HostID]bool // hosts that have replied at least once
 }
 
-// NewGateways returns a monitor that watches no host yet.
+// NewGateways returns a monitor that does not watch any hosts yet.
 func NewGateways(c Config) *Gateways {
 	return &Gateways{cfg: c, health: map[cluster.HostID]health{}, answered: map[cluster.HostID]bool{}}
 }
 
-// Watch replaces the hosts to ask, with their VTEPs.
+// Watch replaces the set of hosts to ping. The map values are their underlay addresses.
 func (m *Gateways) Watch(gateways map[cluster.HostID]netip.Addr) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.watch = gateways
 }
 
-// Dead returns the gateways that stopped answering. The map is never changed.
+// Dead returns the gateways that have stopped replying. The returned map is immutable.
 func (m *Gateways) Dead() map[cluster.HostID]bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.dead
 }
 
-// Run asks until ctx ends.
+// Run pings the gateways until ctx is canceled.
 func (m *Gateways) Run(ctx context.Context) error { return every(ctx, m.cfg.Interval, m.ask) }
 
-// ask sends one echo from VTEP to VTEP to each gateway.
+// probe sends one ping from the local underlay address to the underlay address of each gateway.
 func (m *Gateways) ask(ctx context.Context) {
 	m.mu.Lock()
 	watch := m.watch
@@ -72,8 +72,8 @@ func (m *Gateways) ask(ctx context.Context) {
 			m.answered[host] = m.answered[host] || answers[i]
 			h := m.health[host].observe(echoes[i].Dst, answers[i])
 			m.health[host] = h
-			// A host that never answered may be behind a firewall that drops echoes. It
-			// counts as dead only as long as gossip has not heard all hosts.
+			// A host that has never replied may be behind a firewall that drops pings. It is considered dead only until
+			// gossip has converged.
 			dead[host] = h.known && !h.native && (m.answered[host] || !m.cfg.Members.Settled())
 		}
 	}
@@ -89,44 +89,44 @@ func (m *Gateways) ask(ctx context.Context) {
 	}
 }
 
-// forget deletes what is known of hosts that are not watched any more.
+// dropUnwatched deletes the entries for hosts that are no longer watched.
 func forget[V any](known map[cluster.HostID]V, watch map[cluster.HostID]netip.Addr) {
 	maps.DeleteFunc(known, func(host cluster.HostID, _ V) bool { _, ok := watch[host]; return !ok })
 }
 
-// Config is what the monitors need. All fields are required.
+// Config holds the dependencies of the monitors. All fields are required.
 type Config struct {
 	Kernel  kernel.Kernel
 	Members Members
 	Driver  Driver
 	Log     logrus.FieldLogger
 
-	Interval time.Duration // between two echoes of one host
-	Audit    time.Duration // between looks at hosts that are well, and at the routes of others
+	Interval time.Duration // time between two pings to the same host
+	Audit    time.Duration // time between refreshes of healthy paths and third-party routes
 }
 
-// Driver is whom the monitors work for.
+// Driver supplies the monitors' input and is notified of their results.
 type Driver interface {
 	Intent() *intent.Intent
 	World() plan.World
-	MayHaveOrphans() bool // containers may be here whose networks intent does not know
-	Changed()             // is called when a monitor found something new
+	MayHaveOrphans() bool // reports whether local containers may be missing from the intent
+	Changed()             // called when a monitor's result has changed
 }
 
-// Members is what gossip says of the hosts. No method blocks.
+// Members provides the cluster membership from gossip. No method blocks.
 type Members interface {
 	Members() []cluster.Member
-	Settled() bool // all hosts that live were heard
+	Settled() bool // reports whether gossip has converged
 }
 
-// echo sends one echo to each address and waits for the answers, for less than the interval.
+// ping sends the echo requests and reports which of them were answered. Its timeout is shorter than the ping interval.
 func (c Config) echo(ctx context.Context, echoes []kernel.Echo) ([]bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, c.Interval*8/10)
 	defer cancel()
 	return c.Kernel.Ping(ctx, echoes)
 }
 
-// every calls do again and again until ctx ends.
+// every calls do at the given interval until ctx is canceled.
 func every(ctx context.Context, interval time.Duration, do func(context.Context)) error {
 	for {
 		select {

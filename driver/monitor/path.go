@@ -17,50 +17,48 @@ import (
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
-// Paths finds out how the containers of other hosts are reached without a tunnel:
-// the next hop to each host, and whether echoes by it are answered. It does nothing
-// while no network of this host needs that.
+// Paths determines whether the containers on other hosts are reachable without a tunnel. It looks up the next hop to
+// each host and sends pings via that next hop. It is idle while no local network needs this information.
 type Paths struct {
 	cfg      Config
-	rerouted chan struct{} // one slot, see Reroute
+	rerouted chan struct{} // see Reroute
 
 	mu          sync.Mutex
-	watch       map[plan.Target]plan.Echo // of the newest plan
+	watch       map[plan.Target]plan.Echo // pings requested by the latest plan
 	paths       map[plan.Target]plan.Path
 	otherRoutes []kernel.OtherRoute
 
-	// Of the goroutine in Run alone:
+	// The remaining fields are accessed only by the Run goroutine.
 	health   map[plan.Target]health
-	looked   time.Time      // newest look at all hosts, and at the routes of others
-	dumped   bool           // previous was read
+	looked   time.Time      // last refresh of all hosts and of third-party routes
+	dumped   bool           // previous has been read from the kernel
 	previous []kernel.Route // see previousRoutes
 }
 
-// NewPaths returns a monitor that knows no path yet.
+// NewPaths returns a monitor that does not know any paths yet.
 func NewPaths(c Config) *Paths {
 	return &Paths{cfg: c, rerouted: make(chan struct{}, 1), health: map[plan.Target]health{}}
 }
 
-// Watch replaces the echoes to send.
+// Watch replaces the set of pings to send.
 func (m *Paths) Watch(echoes map[plan.Target]plan.Echo) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.watch = echoes
 }
 
-// Known returns the path to each host, and the routes on this host that isthmus did not
-// make. Neither is ever changed.
+// Snapshot returns the path to each host and the third-party routes on this host. Both results are immutable.
 func (m *Paths) Known() (map[plan.Target]plan.Path, []kernel.OtherRoute) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.paths, m.otherRoutes
 }
 
-// Reroute makes Run look up all next hops at once. Routes to the blocks of other hosts then follow a change of the
-// imported routes without waiting for missed echoes.
+// Reroute causes Run to look up all next hops immediately. Routes to other hosts' blocks then follow a change in the
+// imported BGP routes without waiting for pings to fail.
 func (m *Paths) Reroute() { notify.Send(m.rerouted) }
 
-// Run looks and asks until ctx ends.
+// Run refreshes and probes the paths until ctx is canceled.
 func (m *Paths) Run(ctx context.Context) error {
 	for {
 		if await(ctx, m, notify.Tick(m.cfg.Interval)); ctx.Err() != nil {
@@ -71,7 +69,7 @@ func (m *Paths) Run(ctx context.Context) error {
 	}
 }
 
-// await waits until done is ready or ctx ends, and serves Reroute meanwhile.
+// waitAndReroute waits until done is ready or ctx is canceled, and handles Reroute requests in the meantime.
 func await[T any](ctx context.Context, m *Paths, done <-chan T) {
 	for {
 		select {
@@ -86,16 +84,16 @@ func await[T any](ctx context.Context, m *Paths, done <-chan T) {
 	}
 }
 
-// Look finds the next hop to every host, and the routes of others.
+// Refresh looks up the next hop to every host and reads the third-party routes.
 func (m *Paths) Look(ctx context.Context) {
 	in := m.cfg.Driver.Intent()
 	if !in.HasKind(intent.Routed) && len(in.ByBGP()) == 0 && !m.cfg.Driver.MayHaveOrphans() {
-		clear(m.health) // it would be out of date when somebody needs it again
+		clear(m.health) // the results would be stale by the time they are needed again
 		m.previous = nil
 		m.publish(nil, nil)
 		return
 	}
-	settled := m.cfg.Members.Settled() // before World: a host that is not in it is new
+	settled := m.cfg.Members.Settled() // read before PlanInput, so that a host missing from the input is known to be new
 	v := m.cfg.Driver.World()
 	v.Index = plan.IndexOf(v.Members)
 	paths, otherRoutes := m.Known()
@@ -110,8 +108,8 @@ func (m *Paths) Look(ctx context.Context) {
 		for _, v4 := range []bool{true, false} {
 			to := plan.Target{Host: host, V4: v4}
 			path := paths[to]
-			// With a thousand hosts the kernel's answers cost time, and a path that works,
-			// or that nobody uses, has hardly changed.
+			// Route lookups are expensive with a thousand hosts. Between full refreshes, skip paths that work or are
+			// unused, because they are unlikely to have changed.
 			if all || !path.Via.IsValid() || m.inDoubt(to, path, byBGP) {
 				if !path.Via.IsValid() {
 					path = previousPath(previous, to)
@@ -122,7 +120,8 @@ func (m *Paths) Look(ctx context.Context) {
 				found[to] = m.withHealth(to, path, previous)
 				continue
 			}
-			// A router may know a host's blocks of one network and not of another.
+			// A router may have routes to a host's blocks in one network but not in another, so track each network
+			// separately.
 			found[to] = path
 			delete(m.health, to)
 			for network, routes := range byBGP {
@@ -140,8 +139,9 @@ func (m *Paths) Look(ctx context.Context) {
 	m.publish(found, otherRoutes)
 }
 
-// inDoubt reports that echoes by a path are missed or, behind a router, that the router
-// does not lead to the host for one of the networks that it is told of, or for any.
+// isSuspect reports whether a path should be looked up again. That is the case if pings on it are being lost. For a
+// host behind a router, it is also the case if the router does not reach the host in one of the BGP networks, or if
+// there are no BGP networks.
 func (m *Paths) inDoubt(to plan.Target, path plan.Path, byBGP map[uint32][]oldRoute) bool {
 	if !path.Routed {
 		return m.health[to].misses > 0
@@ -154,7 +154,7 @@ func (m *Paths) inDoubt(to plan.Target, path plan.Path, byBGP map[uint32][]oldRo
 	return len(byBGP) == 0
 }
 
-// withHealth adds to a path what its echoes came to.
+// withHealth returns path with the results of its pings filled in.
 func (m *Paths) withHealth(to plan.Target, path plan.Path, previous []oldRoute) plan.Path {
 	h, known := m.health[to]
 	switch {
@@ -171,16 +171,16 @@ func (m *Paths) withHealth(to plan.Target, path plan.Path, previous []oldRoute) 
 	return path
 }
 
-// nextHop finds the next hop for packets of a family to a host's containers. IPv4 may go by
-// way of an IPv6 address (RFC 5549, RFC 8950). The reverse is not so: a host with an IPv4
-// VTEP says by which address it takes IPv6. Until it is heard, the last path stays.
+// nextHop returns the next hop to a host's containers for one address family. IPv4 packets can use an IPv6 next hop
+// (RFC 5549, RFC 8950), but not vice versa, so a host with an IPv4 underlay address announces a separate next hop for
+// IPv6. The previous path, last, is kept until that announcement has been received.
 func nextHop(ctx context.Context, k kernel.Kernel, to plan.Target, v plan.World, last plan.Path) plan.Path {
 	vtep, info := v.VtepOf(to.Host), v.Member(to.Host).Info
 	if !vtep.IsValid() {
 		return plan.Path{Why: "the host has not announced its underlay address"}
 	}
-	apart := !to.V4 && vtep.Is4() // IPv6 does not go to the VTEP
-	// The host itself answers at an IPv6 VTEP, whether or not it forwards.
+	apart := !to.V4 && vtep.Is4() // IPv6 needs a next hop other than the VTEP
+	// A host replies to pings at its IPv6 underlay address even if it does not forward, so rely on what it announces.
 	forwards := to.V4 || info.Near6.IsValid() || !apart && info.Far6.IsValid()
 	if !forwards && (info.VTEP.IsValid() || apart && !last.Via.IsValid()) {
 		return plan.Path{Why: "the host does not forward IPv6 packets that arrive on its underlay interface (set FORWARD=on on that host to enable forwarding)"}
@@ -188,7 +188,7 @@ func nextHop(ctx context.Context, k kernel.Kernel, to plan.Target, v plan.World,
 	hop, err := k.NextHop(ctx, vtep)
 	if err == nil && apart {
 		switch {
-		case !info.Near6.IsValid(): // it was not heard yet
+		case !info.Near6.IsValid(): // the host's announcement has not been received yet
 			return plan.Path{Via: last.Via, Dev: last.Dev, Routed: hop.Via.IsValid()}
 		case !hop.Via.IsValid():
 			return plan.Path{Via: info.Near6, Dev: hop.Dev}
@@ -207,7 +207,7 @@ func nextHop(ctx context.Context, k kernel.Kernel, to plan.Target, v plan.World,
 	return plan.Path{Via: vtep, Dev: hop.Dev}
 }
 
-// publish shows the plan what was found.
+// publish stores the results and notifies the driver if they have changed.
 func (m *Paths) publish(paths map[plan.Target]plan.Path, otherRoutes []kernel.OtherRoute) {
 	m.mu.Lock()
 	same := maps.Equal(m.paths, paths) && slices.Equal(m.otherRoutes, otherRoutes)
@@ -218,8 +218,8 @@ func (m *Paths) publish(paths map[plan.Target]plan.Path, otherRoutes []kernel.Ot
 	}
 }
 
-// ask sends one echo to each host that is alive, by the path that was found last. If the host
-// was silent, it asks a container there, too.
+// probe sends one ping to each live host over its most recently found path. If the host did not reply last time, probe
+// also pings one of its containers.
 func (m *Paths) ask(ctx context.Context) {
 	m.mu.Lock()
 	watch, paths := m.watch, m.paths
@@ -267,26 +267,25 @@ func (m *Paths) ask(ctx context.Context) {
 	}
 }
 
-// A path is used after so many answers in a row, and given up after so many
-// missing ones. At one echo a second a change shows within 3 s, and a single lost
-// packet changes nothing.
+// A path is used after repliesToUse consecutive replies and abandoned after missesToLeave consecutive losses. At one
+// ping per second, a change is detected within 3 s, and a single lost packet has no effect.
 const (
 	answersToUse  = 2
 	missesToLeave = 3
-	missesToAvoid = 12 // longer than a dead host counts as alive
+	missesToAvoid = 12 // longer than gossip takes to detect a failed host
 )
 
-// health is what the echoes of one host by one next hop came to. The zero health
-// is that of a host that was not asked yet.
+// health tracks the ping results for one host via one next hop. The zero value represents a host that has not been
+// pinged yet.
 type health struct {
-	native, known   bool // it is reached without a tunnel; that is known
-	avoided         bool // it was unreachable for long; one answer alone does not change that
-	silent          bool // the host itself did not answer the last time
-	answers, misses int  // in a row
+	native, known   bool // whether the host is reachable without a tunnel, and whether that is established
+	avoided         bool // unreachable for a long time; a single reply does not clear this
+	silent          bool // the host itself did not reply to the last ping
+	answers, misses int  // consecutive counts
 	via             netip.Addr
 }
 
-// observe adds the outcome of an echo by a next hop. Another next hop starts anew.
+// observe returns h updated with the result of one ping via a next hop. A different next hop resets the history.
 func (h health) observe(via netip.Addr, answered bool) health {
 	if h.via != via {
 		h = health{via: via}
@@ -306,15 +305,15 @@ func (h health) observe(via netip.Addr, answered bool) health {
 	return h
 }
 
-// ownTable reports whether echoes must have a routing table of their own. That makes
-// all route look-ups of the kernel a little slower (see kernel.HostRule), so IPv4 has
-// it only for hosts that were unreachable for long. IPv6 needs it at once where
-// net.ipv6.conf.all.forwarding is off: there the kernel passes over a route whose next
-// hop is silent (RFC 4191, section 3.2; rt6_check_neigh). Echoes would then be answered
-// through the tunnel, or, without a tunnel, would not ask for the next hop for a minute.
+// ownTable reports whether pings need a separate routing table. A separate table slows down all route lookups in the
+// kernel slightly (see kernel.HostRule), so IPv4 uses it only for hosts that have been unreachable for a long time.
+//
+// IPv6 needs it immediately if net.ipv6.conf.all.forwarding is off, because the kernel then skips routes whose next hop
+// is unreachable (RFC 4191, section 3.2; rt6_check_neigh). Pings would be answered through the tunnel or, if there is
+// no tunnel, would not trigger neighbor discovery for the next hop for a minute.
 func (h health) ownTable(v4 bool) bool { return h.avoided || !v4 && h.known && !h.native }
 
-// why says why the host is not reached directly; empty if it is.
+// reason explains why the host is not directly reachable. It returns "" if the host is reachable.
 func (h health) why() string {
 	switch {
 	case h.native:
@@ -325,17 +324,17 @@ func (h health) why() string {
 	return fmt.Sprintf("the direct path to the host's containers via %s does not work or has not been probed yet", h.via)
 }
 
-// After a restart, the routes in the kernel say what the previous process knew of the
-// paths to other hosts. That holds until echoes say otherwise.
+// After a restart, the routes in the kernel show what the previous process knew about the paths to other hosts. The
+// monitor relies on them until pings prove otherwise.
 
-// oldRoute is a route of the previous process: to a block, or for echoes.
+// previousRoute is a route that the previous process installed, either to an address block or for pings.
 type oldRoute struct {
 	kernel.Route
-	holder cluster.HostID // that leases the destination; empty while nobody is known to
+	holder cluster.HostID // host that leases the destination; empty if unknown
 }
 
-// previousRoutes reads the routes once, before this process changes any. They are of no
-// use once all hosts were heard: hosts that come later are new.
+// previousRoutes returns the routes of the previous process. It reads them once, before this process changes any. They
+// are discarded after gossip has converged, because any host that appears later is new.
 func (m *Paths) previousRoutes(ctx context.Context, r *cluster.Registry, settled bool) []oldRoute {
 	if !m.dumped {
 		have, err := m.cfg.Kernel.Dump(ctx)
@@ -352,7 +351,7 @@ func (m *Paths) previousRoutes(ctx context.Context, r *cluster.Registry, settled
 	return out
 }
 
-// withoutTunnel lists the routes by which other hosts are reached directly.
+// withoutTunnel returns the routes that reach other hosts directly.
 func withoutTunnel(have kernel.State) (out []kernel.Route) {
 	for _, o := range have {
 		if f, ok := o.(kernel.Route); ok && f.Via.IsValid() && !strings.HasPrefix(f.Dev, kernel.Prefix) {
@@ -362,7 +361,7 @@ func withoutTunnel(have kernel.State) (out []kernel.Route) {
 	return out
 }
 
-// withHolders finds out who leases the destinations, as far as the registry is known.
+// withHolders annotates each route with the host that leases its destination, if the cluster state contains the lease.
 func withHolders(routes []kernel.Route, r *cluster.Registry) []oldRoute {
 	holders := map[netip.Prefix]cluster.HostID{}
 	if r != nil {
@@ -373,7 +372,7 @@ func withHolders(routes []kernel.Route, r *cluster.Registry) []oldRoute {
 	out := make([]oldRoute, 0, len(routes))
 	for _, f := range routes {
 		o := oldRoute{Route: f, holder: holders[f.Dst]}
-		for bits := f.Dst.Bits(); f.HostOnly && o.holder == "" && bits > 0; bits-- { // the route of an echo leads to one address of a block
+		for bits := f.Dst.Bits(); f.HostOnly && o.holder == "" && bits > 0; bits-- { // a ping route leads to a single address within a block
 			block, _ := f.Dst.Addr().Prefix(bits)
 			o.holder = holders[block]
 		}
@@ -382,7 +381,7 @@ func withHolders(routes []kernel.Route, r *cluster.Registry) []oldRoute {
 	return out
 }
 
-// inPools returns the routes whose destinations are in some pools.
+// inPools returns the routes whose destinations overlap any of the pools.
 func inPools(routes []oldRoute, pools []netip.Prefix) (out []oldRoute) {
 	for _, r := range routes {
 		if slices.ContainsFunc(pools, r.Dst.Overlaps) {
@@ -392,9 +391,9 @@ func inPools(routes []oldRoute, pools []netip.Prefix) (out []oldRoute) {
 	return out
 }
 
-// initialHealth is the health of a path that was not asked yet, by the routes of the
-// previous process. A router that leads to one host says nothing of others behind it. A
-// next hop that is the host itself counts even if its lease is not known.
+// initialHealth derives the health of a path that has not been pinged yet from the routes of the previous process. A
+// route to one host via a router proves nothing about other hosts behind that router. A route whose next hop is the
+// host itself counts even if its lease is unknown.
 func initialHealth(routes []oldRoute, to plan.Target, path plan.Path) health {
 	h := health{via: path.Via}
 	for _, r := range routes {
@@ -403,14 +402,15 @@ func initialHealth(routes []oldRoute, to plan.Target, path plan.Path) health {
 		case r.holder != to.Host && (r.holder != "" || path.Routed):
 		case r.HostOnly:
 			return health{via: path.Via, known: true, avoided: true}
-		case !r.Dst.IsSingleIP(): // a route to one address may have been for echoes alone
+		case !r.Dst.IsSingleIP(): // a route to a single address may have been used only for pings
 			h.native, h.known = true, true
 		}
 	}
 	return h
 }
 
-// previousPath is the path by which a host's blocks were reached; zero for none.
+// previousPath returns the path over which the previous process reached a host's blocks, or the zero Path if there was
+// none.
 func previousPath(routes []oldRoute, to plan.Target) plan.Path {
 	for _, r := range routes {
 		if r.holder == to.Host && r.Dst.Addr().Is4() == to.V4 {
