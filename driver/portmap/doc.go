@@ -1,4 +1,4 @@
-// Package portmap keeps the published ports of this host. It binds each with a socket, so that
-// no other program can take a port that a container has. An endpoint gets all ports that it
-// asks for, or none.
+// Package portmap reserves the published ports of this host. It binds a socket to each port, so that no other program
+// can use a port that is forwarded to a container. An endpoint gets either all of the ports that it requests or none of
+// them.
 package portmap

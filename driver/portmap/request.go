@@ -16,25 +16,25 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// PortMapKey is the option of ProgramExternalConnectivity that says what -p and -P ask for. The
-// engine sends JSON of its own types.
+// PortMapKey is the ProgramExternalConnectivity option that contains the port mappings requested with -p and -P. Its
+// value is the JSON encoding of the engine's internal types.
 const PortMapKey = intent.DockerPrefix + "portmap"
 
-// protocolNames are the protocols that Docker knows, by their numbers in IP.
+// protocolNames maps IP protocol numbers to the names of the protocols that Docker supports.
 var protocolNames = map[uint8]string{6: "tcp", 17: "udp", 132: "sctp"}
 
-// Request asks for a port of the host that leads to one of a container.
+// Request is a request to forward a host port to a container port.
 type Request struct {
 	Proto string     // tcp, udp or sctp
-	Port  uint16     // of the container
-	Host  netip.Addr // of this host; invalid: all of them
-	// First and Last bound the host's port. If both are zero, the kernel chooses one.
+	Port  uint16     // container port
+	Host  netip.Addr // host address; the zero Addr means all addresses
+	// First and Last are the range from which the host port is chosen. If both are zero, the kernel chooses a port.
 	First, Last uint16
 }
 
-// ParseRequests reads the ports to publish. The engine splits a range of containers' ports into
-// single ones, so that HostPortEnd bounds a choice. Requests that repeat count once. Unknown
-// fields are ignored, since newer engines may send more.
+// ParseRequests parses the ports to publish. The engine expands a range of container ports into individual mappings, so
+// HostPortEnd only delimits the range from which one host port is chosen. Duplicate requests are dropped. Unknown
+// fields are ignored, because newer engines may add fields.
 func ParseRequests(options map[string]any) ([]Request, error) {
 	var list []struct {
 		Proto       uint8
@@ -62,7 +62,7 @@ func ParseRequests(options map[string]any) ([]Request, error) {
 			if err != nil || host.Zone() != "" {
 				return nil, fmt.Errorf("read published ports: invalid host address %q", p.HostIP)
 			}
-			// -p 0.0.0.0:80:80 is for IPv4, and -p 80:80 for both.
+			// -p 0.0.0.0:80:80 applies only to IPv4, whereas -p 80:80 applies to both families.
 			r.Host = host.Unmap()
 		}
 		if !slices.Contains(out, r) {
@@ -72,8 +72,8 @@ func ParseRequests(options map[string]any) ([]Request, error) {
 	return out, nil
 }
 
-// readOption reads an option that was decoded without its type. It leaves into as it is if the
-// option is missing.
+// readOption converts a generically decoded JSON option to the type of into. It leaves into unchanged if the option is
+// missing.
 func readOption(options map[string]any, key string, into any) error {
 	raw, err := json.Marshal(options[key])
 	if err == nil {
@@ -100,8 +100,8 @@ func (r Request) String() string {
 	return fmt.Sprintf("%s%s/%s for container port %d", host, ports, r.Proto, r.Port)
 }
 
-// candidates lists the ports to try in turn. Zero lets the kernel choose. Its choice may be
-// taken in the other address family; then another one is tried.
+// candidates returns the host ports to try in order, starting with previously assigned ports. Zero lets the kernel
+// choose. It is repeated because the kernel's choice may be in use in the other address family.
 func (r Request) candidates(ends, before []kernel.PublishedPort) (out []uint16) {
 	for _, b := range before {
 		port := b.Host.Port()
@@ -122,7 +122,7 @@ func (r Request) candidates(ends, before []kernel.PublishedPort) (out []uint16) 
 	return out
 }
 
-// ends pairs the host's addresses that a request is for with the container's.
+// addressPairs pairs each host address that a request covers with the container address of the same family.
 func ends(r Request, addrs []netip.Addr) (out []kernel.PublishedPort, err error) {
 	for _, a := range addrs {
 		host := r.Host
@@ -142,12 +142,12 @@ func ends(r Request, addrs []netip.Addr) (out []kernel.PublishedPort, err error)
 	return out, nil
 }
 
-// WhoHolds names the program that has a port. A managed plugin does not see the processes of
-// the host, and names the user instead.
+// DescribeOwner describes the program that has bound a port, as a phrase that starts with "by". A managed plugin cannot
+// see the host's processes, so it reports the user ID instead.
 func WhoHolds(proto string, at netip.AddrPort) string {
 	ask := map[string]string{"tcp": "ss -Hlntp", "udp": "ss -Hlnup", "sctp": "ss -HlnSp"}[proto]
 	remedy := fmt.Sprintf("on the host, %s 'sport = :%d' shows which", ask, at.Port())
-	// The main thread may be in a container's network namespace just now, so ask for this one.
+	// Use thread-self, because the main thread may currently be in a container's network namespace.
 	for _, table := range []string{"/proc/thread-self/net/" + proto, "/proc/thread-self/net/" + proto + "6"} {
 		uid, inode := lookInTable(table, at)
 		if inode == "" {
@@ -161,7 +161,8 @@ func WhoHolds(proto string, at netip.AddrPort) string {
 	return "by another program (" + remedy + ")"
 }
 
-// Holder reports whether a socket has a port at an address, and names the process; empty: it is the kernel's, or not in sight.
+// SocketOwner reports whether a socket is bound to an address and port, and returns the name of its process. The name
+// is empty if the socket belongs to the kernel or the process is not visible.
 func Holder(proto string, at netip.AddrPort) (process string, held bool) {
 	for _, table := range []string{"/proc/thread-self/net/" + proto, "/proc/thread-self/net/" + proto + "6"} {
 		if _, inode := lookInTable(table, at); inode != "" {
@@ -171,8 +172,8 @@ func Holder(proto string, at netip.AddrPort) (process string, held bool) {
 	return "", false
 }
 
-// lookInTable finds the owner and the inode of a socket that conflicts with at, in a table like
-// /proc/net/tcp. It prefers a socket that listens.
+// findSocket searches a table such as /proc/net/tcp for a socket that conflicts with at, and returns its user ID and
+// inode. It prefers a listening socket.
 func lookInTable(file string, at netip.AddrPort) (uid, inode string) {
 	f, err := os.Open(file)
 	if err != nil {
@@ -190,7 +191,7 @@ func lookInTable(file string, at netip.AddrPort) (uid, inode string) {
 			continue
 		}
 		one, other := addr.Addr().Unmap(), at.Addr()
-		// A socket on :: may take IPv4 as well.
+		// A socket bound to :: may also accept IPv4.
 		if one != other && !one.IsUnspecified() && !(other.IsUnspecified() && one.Is4() == other.Is4()) {
 			continue
 		}
@@ -202,7 +203,8 @@ func lookInTable(file string, at netip.AddrPort) (uid, inode string) {
 	return uid, inode
 }
 
-// parseTableAddr reads "0100007F:1F90": words in the byte order of the machine, and a port.
+// parseTableAddr parses an address such as "0100007F:1F90", which consists of 32-bit words in host byte order followed
+// by a port.
 func parseTableAddr(text string) (netip.AddrPort, bool) {
 	host, port, _ := strings.Cut(text, ":")
 	b, err := hex.DecodeString(host)
@@ -219,7 +221,7 @@ func parseTableAddr(text string) (netip.AddrPort, bool) {
 	return netip.AddrPortFrom(a, uint16(p[0])<<8|uint16(p[1])), ok
 }
 
-// processWith names a process that has a file open, as far as this process sees others.
+// processWithFile returns the name and PID of a process that has target open, or "" if no visible process does.
 func processWith(target string) string {
 	list, _ := filepath.Glob("/proc/[0-9]*/fd/*")
 	for _, file := range list {

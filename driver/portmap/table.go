@@ -13,26 +13,26 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// Table holds the published ports of the host. Each has a socket that is bound and never read,
-// so that no other program can take the port. The sockets close when the process ends, and the
-// next one binds them again from what is stored.
+// Table reserves the published ports of the host. Each port has a socket that is bound but never read, so that no other
+// program can bind the port. The sockets are closed when the process exits, and the next process binds them again from
+// the stored state.
 //
-// A Table is safe for concurrent use. The zero value holds nothing.
+// A Table is safe for concurrent use. The zero value is an empty table.
 type Table struct {
 	mu     sync.Mutex
-	bound  map[string][]binding // by owner
-	byPort portIndex            // the same bindings
+	bound  map[string][]binding // keyed by owner
+	byPort portIndex            // the same bindings, keyed by host port
 	closed bool
 }
 
-// binding is a port with its socket.
+// binding is a published port and the socket that reserves it.
 type binding struct {
 	kernel.PublishedPort
 	socket socket
 	owner  string
 }
 
-// portIndex finds bindings by their host port, because one container may publish tens of thousands of ports.
+// portIndex indexes bindings by host port, because one container may publish tens of thousands of ports.
 type portIndex map[uint16][]binding
 
 func (x portIndex) add(h binding) { x[h.Host.Port()] = append(x[h.Host.Port()], h) }
@@ -44,19 +44,18 @@ func (x portIndex) remove(h binding) {
 	}
 }
 
-// Hold makes the ports of owner exactly those that wants asks for. Either it gets all of them,
-// or it changes nothing. The container has the addresses addrs, one of a family at most. A port
-// of all addresses is one of each family that both the container and the host have.
+// Reserve replaces the ports of owner with the requested ports. It either reserves all of them or changes nothing.
+// addrs contains the container's addresses, at most one per family. A request without a host address is bound in each
+// family that both the container and the host support.
 //
-// Hold returns what to publish, sorted. Callers give it back as before after a restart, to get
-// the same ports again.
+// Reserve returns the sorted ports to publish. To get the same ports after a restart, pass that result as before.
 func (t *Table) Hold(owner string, wants []Request, addrs []netip.Addr, before []kernel.PublishedPort) ([]kernel.PublishedPort, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.closed {
 		return nil, errors.New("isthmus is restarting")
 	}
-	previous := map[uint16][]kernel.PublishedPort{} // by the container's port
+	previous := map[uint16][]kernel.PublishedPort{} // keyed by container port
 	for _, b := range before {
 		previous[b.To.Port()] = append(previous[b.To.Port()], b)
 	}
@@ -85,8 +84,8 @@ func (t *Table) Hold(owner string, wants []Request, addrs []netip.Addr, before [
 	return out, nil
 }
 
-// Rebind holds the ports that owner got before, from this process or an earlier one, and no
-// others. lost says why some are not free any more.
+// Rebind replaces the ports of owner with the ports that it reserved earlier, in this or a previous process. lost
+// contains the error for each port that is no longer available.
 func (t *Table) Rebind(owner string, before []kernel.PublishedPort) (lost map[kernel.PublishedPort]error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -114,21 +113,21 @@ func (t *Table) Rebind(owner string, before []kernel.PublishedPort) (lost map[ke
 	return lost
 }
 
-// Release gives up all ports of owner, if it has any.
+// Release releases all ports of owner.
 func (t *Table) Release(owner string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.replace(owner, nil)
 }
 
-// Owners lists who holds ports, sorted.
+// Owners returns the sorted list of owners that have reserved ports.
 func (t *Table) Owners() []string {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return slices.Sorted(maps.Keys(t.bound))
 }
 
-// Close gives up all ports. Calls of Hold and Keep get none from then on.
+// Close releases all ports. After Close, Reserve and Rebind bind no ports.
 func (t *Table) Close() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -138,8 +137,8 @@ func (t *Table) Close() {
 	t.bound, t.byPort, t.closed = nil, nil, true
 }
 
-// find binds the port of one request, in one or both address families. mine are the ports of
-// earlier requests of the same call.
+// bindRequest binds the port for one request in one or both address families. pending contains the bindings for the
+// earlier requests in the same Reserve call.
 func (t *Table) find(owner string, w Request, addrs []netip.Addr, before []kernel.PublishedPort, mine portIndex) ([]binding, error) {
 	ends, err := ends(w, addrs)
 	if err != nil {
@@ -161,8 +160,8 @@ func (t *Table) find(owner string, w Request, addrs []netip.Addr, before []kerne
 	return nil, first
 }
 
-// take binds one port at all ends. It leaves IPv6 out if the host does not have it, unless the
-// request names an IPv6 address.
+// bindPort binds one port number on all given host addresses. It skips IPv6 if the host does not support it, unless the
+// request specifies an IPv6 address.
 func (t *Table) take(owner string, port uint16, ends []kernel.PublishedPort, mine portIndex) (out []binding, err error) {
 	defer func() {
 		if err != nil {
@@ -188,8 +187,8 @@ func (t *Table) take(owner string, port uint16, ends []kernel.PublishedPort, min
 	return out, nil
 }
 
-// socketFor returns the socket for the port of e. That is the owner's own, if it has the port
-// already.
+// socketFor returns a socket for the host port of e. It reuses the owner's socket if the owner has already reserved the
+// port.
 func (t *Table) socketFor(owner string, e kernel.PublishedPort, mine portIndex) (socket, error) {
 	for _, h := range mine[e.Host.Port()] {
 		if overlaps(h.PublishedPort, e) {
@@ -211,18 +210,18 @@ func (t *Table) socketFor(owner string, e kernel.PublishedPort, mine portIndex) 
 	return s, err
 }
 
-// overlaps reports whether two ports cannot both be bound.
+// overlaps reports whether two published ports conflict, so that they cannot both be bound.
 func overlaps(a, b kernel.PublishedPort) bool {
 	return a.Proto == b.Proto && a.Host.Port() == b.Host.Port() && a.Host.Port() != 0 && a.Host.Addr().Is4() == b.Host.Addr().Is4() &&
 		(a.Host.Addr() == b.Host.Addr() || a.Host.Addr().IsUnspecified() || b.Host.Addr().IsUnspecified())
 }
 
-// owns reports whether the table already has the socket of h.
+// owns reports whether the table already contains the socket of h.
 func (t *Table) owns(h binding) bool {
 	return slices.ContainsFunc(t.byPort[h.Host.Port()], func(held binding) bool { return held.owner == h.owner && held.socket == h.socket })
 }
 
-// replace gives owner these bindings, and closes the others that it had.
+// replace sets the bindings of owner and closes the sockets of its other bindings.
 func (t *Table) replace(owner string, all []binding) {
 	if t.bound == nil {
 		t.bound, t.byPort = map[string][]binding{}, portIndex{}
@@ -248,7 +247,7 @@ func release(list []binding) {
 	}
 }
 
-// socket keeps a port from other programs.
+// socket reserves a port so that other programs cannot bind it.
 type socket interface {
 	port() uint16
 	Close()
@@ -259,14 +258,13 @@ var (
 	errNoFamily = errors.New("IPv6 is not available on this host")
 )
 
-// bind takes a port of the host in the network namespace of the calling process; for port 0 the
-// kernel chooses one. The socket accepts no connections. The error is errTaken if another
-// program has the port.
+// bind binds a host port in the network namespace of the calling process. If the port is 0, the kernel chooses one. The
+// socket never accepts connections. bind returns errPortInUse if another program has bound the port.
 func bind(proto string, at netip.AddrPort) (socket, error) {
 	f, err := bound(proto, at, false)
 	if proto == "tcp" && errors.Is(err, unix.EADDRINUSE) {
-		// Ended connections may still be in TIME_WAIT on the port. SO_REUSEADDR ignores these,
-		// but not a program that listens; and while this socket listens, no other can bind.
+		// Closed connections may still occupy the port in TIME_WAIT. SO_REUSEADDR ignores them but still conflicts with
+		// a listening program. The socket then has to listen, which prevents other sockets from binding the port.
 		f, err = bound(proto, at, true)
 	}
 	switch {
@@ -310,7 +308,7 @@ func bound(proto string, at netip.AddrPort, listen bool) (fd, error) {
 		err = unix.SetsockoptInt(n, unix.SOL_SOCKET, unix.SO_REUSEADDR, 1)
 	}
 	if err == nil && typ == unix.SOCK_DGRAM {
-		_ = unix.SetsockoptInt(n, unix.SOL_SOCKET, unix.SO_RCVBUF, 0) // the minimum, since nobody reads
+		_ = unix.SetsockoptInt(n, unix.SOL_SOCKET, unix.SO_RCVBUF, 0) // use the minimum, because the socket is never read
 	}
 	if err == nil {
 		err = unix.Bind(n, name)
@@ -325,7 +323,7 @@ func bound(proto string, at netip.AddrPort, listen bool) (fd, error) {
 	return fd(n), nil
 }
 
-// fd is a bound socket.
+// fd is the file descriptor of a bound socket.
 type fd int
 
 func (f fd) port() uint16 {
@@ -344,8 +342,8 @@ func (f fd) port() uint16 {
 
 func (f fd) Close() { _ = unix.Close(int(f)) }
 
-// unbound stands for an SCTP port on a kernel without SCTP. No program can have it, and the
-// kernel forwards it all the same.
+// unbound is a placeholder for an SCTP port on a kernel without SCTP support. No program can bind such a port, but the
+// kernel still forwards its packets.
 type unbound uint16
 
 func (n unbound) port() uint16 { return uint16(n) }
