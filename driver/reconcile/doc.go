@@ -1,24 +1,22 @@
-// Package reconcile makes the kernel as the plan says, again and again. The Loop is
-// woken by calls of Docker, by news of other hosts and by the kernel itself. Each
-// pass gathers what is known, plans, compares with what the kernel has, and applies
-// the difference. A restart, a crash between any two steps, a device deleted by hand
-// and a new endpoint of another host all take the same path.
+// Package reconcile keeps the kernel's network state in sync with the plan. The Loop is triggered by Docker API calls,
+// by updates from other hosts, and by kernel notifications. Each reconcile gathers the plan input, computes the desired
+// state, compares it with the kernel's actual state, and applies the difference. The same code therefore handles a
+// restart, a crash between any two steps, a manually deleted device, and a new endpoint on another host.
 //
-// A pass leaves out the entries of networks of which there is no news, neither in the world (plan.Planner) nor from the kernel. An
-// audit compares all: every ten seconds, or as rarely as its cost demands.
+// A normal reconcile skips the entries of networks for which neither the plan input (see plan.Planner) nor the kernel
+// reports a change. A full resync compares everything. It runs every ten seconds, or less often if it is expensive.
 //
-// What a comparison cannot see follows: interfaces inside of sandboxes that died with
-// the device below them (restorer), interfaces to cut off there (cutter), and
-// containers that still know the old MAC of an address (announcements).
+// After applying the difference, the loop handles three things that the comparison cannot detect: interfaces inside
+// sandboxes that were deleted together with their underlying device (restorer), interfaces inside sandboxes that must
+// be fenced (fencer), and containers that have cached the old MAC address of an IP address (announcements).
 //
-// The order of a pass matters:
-//   - It holds the kernel lock from planning to its end. Whoever makes an interface for
-//     Docker holds it too, since a pass that began before the endpoint was stored would
-//     remove that interface.
-//   - Links lose their neighbours when they change, permanent ones too, so a pass that
-//     changed a link compares once more.
-//   - Records are published after interfaces were restored: not those of containers that
-//     are gone.
-//   - An interface that Docker took is absent from the host's namespace. Engines up to 27
-//     call Join before the sandbox exists, so "no sandbox" may mean "not yet".
+// The order of the steps matters:
+//   - A reconcile holds the kernel lock from planning until it finishes. Code that creates an interface for Docker must
+//     take the same lock, because a reconcile that started before the endpoint was stored would remove that interface.
+//   - When an interface changes, the kernel flushes its neighbor entries, including permanent ones. A reconcile that
+//     changed an interface therefore compares a second time.
+//   - Records are published after interfaces have been restored, so that containers that turn out to be gone are not
+//     announced.
+//   - An interface that Docker has moved into a sandbox is absent from the host's namespace. Docker Engine 27 and
+//     earlier call Join before the sandbox exists, so a missing sandbox may not have been created yet.
 package reconcile

@@ -20,7 +20,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// Config is what the loop needs. All fields are required.
+// Config holds the dependencies of a Loop. All fields are required.
 type Config struct {
 	Kernel kernel.Kernel
 	Store  Store
@@ -29,67 +29,67 @@ type Config struct {
 	Intervals
 }
 
-// Driver is whom the loop works for: it knows what a pass plans from, and hears what came of it. That is forLoop in
-// driver/world.go.
+// Driver supplies the input for each reconcile and receives its results. It is implemented by loopAdapter in
+// driver/input.go.
 type Driver interface {
-	// Gather returns what a pass plans from. No lock is held while it is called, but
-	// that of the kernel.
+	// Gather returns the input for a reconcile. The loop holds only the kernel lock during the call.
 	Gather(context.Context) (Input, error)
-	// Planned is called with each plan before it is applied, and adds problems to it.
+	// Planned is called with each plan before the plan is applied. It returns additional problems to report.
 	Planned(context.Context, plan.World, plan.Plan) []problem.Problem
-	// Publish tells the other hosts what this one has.
+	// Publish announces this host's records to the other hosts.
 	Publish([]cluster.Record)
-	// Passed is called after each pass.
+	// Reconciled is called after each reconcile with the repairs that it made.
 	Passed([]Repair)
-	// LeaseOf names the lease that covers an address of this host, 0 if none.
+	// LeaseOf returns the ID of the lease that covers a local address, or 0 if there is none.
 	LeaseOf(cluster.PoolKey, netip.Addr) uint64
-	// ContainerName names the container of an endpoint, for problems.
+	// ContainerName returns the name of an endpoint's container for use in problem reports.
 	ContainerName(intent.Endpoint) string
 }
 
-// Store holds what Docker asked for.
+// Store provides access to the stored intent.
 type Store interface {
 	Intent() *intent.Intent
-	// EditEndpoint changes an endpoint, or deletes it if change is nil, unless a call
-	// has changed it since it was seen.
+	// EditEndpoint applies change to an endpoint, or deletes the endpoint if change is nil. It does nothing if the
+	// stored endpoint no longer equals seen, which means that a Docker call has modified it.
 	EditEndpoint(seen intent.Endpoint, change func(*intent.Endpoint)) (changed bool, err error)
 }
 
-// Input is what a pass plans from.
+// Input is the data from which a reconcile computes its plan.
 type Input struct {
 	Intent   *intent.Intent
 	World    plan.World
-	Problems []problem.Problem // found while it was gathered
-	CutOff   map[string]bool   // interfaces found cut off in sandboxes since the last pass, by plan.Identity
+	Problems []problem.Problem // problems found while gathering the input
+	CutOff   map[string]bool   // interfaces found fenced since the last reconcile, keyed by plan.Identity
 }
 
-// Intervals say how often things are done.
+// Intervals holds the timing parameters of a Loop.
 type Intervals struct {
-	Audit    time.Duration   // between passes that nothing asked for, where those are quick
-	Sandbox  time.Duration   // between looks into all sandboxes
-	Unseen   time.Duration   // between looks for an interface that Docker is taking
-	Forget   time.Duration   // after which an endpoint without a container is dropped
-	Retry    time.Duration   // after the first failed pass; doubles up to Audit
-	Announce []time.Duration // when to announce a changed address, after the change
+	Audit    time.Duration   // minimum time between periodic full resyncs
+	Sandbox  time.Duration   // time between scans of all sandboxes
+	Unseen   time.Duration   // polling interval while Docker moves an interface into a sandbox
+	Forget   time.Duration   // time after which an endpoint without a container is removed
+	Retry    time.Duration   // delay after the first failed reconcile; doubles up to Resync
+	Announce []time.Duration // delays after an address change at which it is announced
 }
 
-// Loop runs the passes. But for Join and the fast path, nothing else in the driver changes the kernel.
+// Loop reconciles the kernel state. Apart from Join and the fast path, it is the only part of the driver that modifies
+// the kernel.
 type Loop struct {
 	cfg    Config
-	kick   chan struct{} // somebody waits for a pass
-	notice chan struct{} // something changed
-	kernel chan struct{} // the kernel lock, one slot
+	kick   chan struct{} // requests an immediate reconcile
+	notice chan struct{} // requests a rate-limited reconcile
+	kernel chan struct{} // semaphore with one slot; see Lock
 
 	mu     sync.Mutex
-	asked  uint64 // newest ticket, see Sync
+	asked  uint64 // most recent ticket issued by Sync
 	last   result
 	work   Work
-	passed chan struct{} // closed when last changes
+	passed chan struct{} // closed and replaced when last changes
 
-	// Of the goroutine in Run alone:
-	failures      int               // passes in a row
-	logged        string            // newest error that was logged
-	networks      map[string]uint32 // cluster network by link, of this pass and the one before
+	// The remaining fields are accessed only by the Run goroutine.
+	failures      int               // number of consecutive failed reconciles
+	logged        string            // most recently logged error
+	networks      map[string]uint32 // cluster network by interface name, for the current and previous plan
 	planner       plan.Planner
 	restorer      restorer
 	cutter        cutter
@@ -97,22 +97,22 @@ type Loop struct {
 	damage        damage
 }
 
-// result is what a pass came to.
+// result is the outcome of one reconcile.
 type result struct {
-	upTo     uint64 // tickets that it served
+	upTo     uint64 // highest Sync ticket that the reconcile covers
 	err      error
-	general  error            // what failed all networks
-	errs     map[uint32]error // by cluster network: its links, and its share of the firewall
+	general  error            // error that affects all networks
+	errs     map[uint32]error // interface and firewall errors, by cluster network
 	problems []problem.Problem
-	planned  []problem.Problem // of the plan itself
+	planned  []problem.Problem // problems reported by the plan itself
 
 	planning, applying time.Duration
 	repairs            []Repair
-	whole              bool // no network rested
-	objects            int  // that were planned
+	whole              bool // no network was skipped as unchanged
+	objects            int  // number of objects in the plan
 }
 
-// New returns a loop that does nothing before Run.
+// New returns a Loop. The loop does nothing until Run is called.
 func New(cfg Config) *Loop {
 	l := &Loop{
 		cfg: cfg, kick: make(chan struct{}, 1), notice: make(chan struct{}, 1), kernel: make(chan struct{}, 1),
@@ -123,16 +123,17 @@ func New(cfg Config) *Loop {
 	return l
 }
 
-// Wake asks for a pass now.
+// Wake requests an immediate reconcile.
 func (l *Loop) Wake() { notify.Send(l.kick) }
 
-// Notice asks for a pass soon: news wait while the loop rests.
+// NotifyChange requests a reconcile that is subject to the rate limit. Changes are batched until the limit allows the
+// next reconcile.
 func (l *Loop) Notice() { notify.Send(l.notice) }
 
-// Sync waits for a pass that began after the call, and so includes every edit made
-// before. It returns what that pass could not make of the network's links and of its
-// share of the firewall; network 0 means every error of every network. Entries for other
-// hosts' endpoints do not count: no container's start should fail for them.
+// Sync waits for a reconcile that starts after the call and therefore includes all earlier edits. It returns the errors
+// that this reconcile encountered for the interfaces and firewall rules of the given network. If network is 0, it
+// returns all errors of all networks. Errors in the entries for remote endpoints are not attributed to a network,
+// because they should not prevent a container from starting.
 func (l *Loop) Sync(ctx context.Context, network uint32) error {
 	l.mu.Lock()
 	l.asked++
@@ -157,21 +158,22 @@ func (l *Loop) Sync(ctx context.Context, network uint32) error {
 	}
 }
 
-// Last returns the error and the problems of the newest pass.
+// Last returns the problems and the error of the most recent reconcile. Unlike Problems, it omits the problems of the
+// plan itself.
 func (l *Loop) Last() ([]problem.Problem, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.last.problems, l.last.err
 }
 
-// Problems returns all problems of the newest pass, those of its plan included.
+// Problems returns all problems of the most recent reconcile, including the problems of its plan.
 func (l *Loop) Problems() []problem.Problem {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return slices.Concat(l.last.planned, l.last.problems)
 }
 
-// Lock keeps passes away from the kernel until Unlock.
+// Lock acquires the kernel lock, which blocks reconciles until Unlock is called.
 func (l *Loop) Lock(ctx context.Context) error {
 	select {
 	case l.kernel <- struct{}{}:
@@ -181,10 +183,10 @@ func (l *Loop) Lock(ctx context.Context) error {
 	}
 }
 
-// Unlock lets passes go on.
+// Unlock releases the kernel lock.
 func (l *Loop) Unlock() { <-l.kernel }
 
-// Watch lets the kernel's own notifications wake the loop, until ctx ends.
+// Watch triggers reconciles on kernel change notifications until ctx is canceled.
 func (l *Loop) Watch(ctx context.Context) error {
 	for {
 		err := l.cfg.Kernel.Watch(ctx, l.notice)
@@ -200,11 +202,11 @@ func (l *Loop) Watch(ctx context.Context) error {
 	}
 }
 
-// Run makes passes until ctx ends.
+// Run reconciles repeatedly until ctx is canceled.
 func (l *Loop) Run(ctx context.Context) error {
-	timer := time.NewTimer(0) // the first pass needs no reason
+	timer := time.NewTimer(0) // the first reconcile runs immediately
 	defer timer.Stop()
-	var due, rested, audit time.Time // of the next pass; of the earliest one that nobody waits for; of the next audit
+	var due, rested, audit time.Time // next reconcile, end of the rate limit, next full resync
 	for {
 		select {
 		case <-ctx.Done():
@@ -238,19 +240,21 @@ func (l *Loop) Run(ctx context.Context) error {
 	}
 }
 
-// rest is how long news wait after a pass that took so long. Passes for news take no more
-// than half of a processor, and less when they fail.
+// rateLimit returns how long change notifications are held back after a reconcile of the given duration. It limits the
+// reconciles that they trigger to half of one CPU, and to less while reconciles are failing.
 func (l *Loop) rest(took time.Duration) time.Duration {
 	return min(max(took, 5*time.Millisecond, l.backoff()), time.Second)
 }
 
-// between is how long after a pass one like it may come that nothing asked for. Audits and the passes between them take half a
-// percent of a processor each. A small pass that took long only met a busy machine.
+// resyncInterval returns the time until the next periodic reconcile, given the duration and size of the last reconcile.
+// Full resyncs and the periodic reconciles between them each use about 0.5% of one CPU. The object count caps the
+// interval, because a small reconcile that was slow only indicates a busy machine.
 func (l *Loop) between(took time.Duration, objects int) time.Duration {
 	return max(l.cfg.Audit, min(200*took, time.Duration(objects)*5*time.Millisecond))
 }
 
-// pause is how long the next pass may wait if nothing happens.
+// nextDelay returns the time until the next reconcile if nothing triggers one earlier. It shortens wait after a failure
+// and while Docker is moving an interface.
 func (l *Loop) pause(now time.Time, wait time.Duration) time.Duration {
 	if l.failures > 0 {
 		wait = min(l.cfg.Audit, l.backoff())
@@ -261,7 +265,8 @@ func (l *Loop) pause(now time.Time, wait time.Duration) time.Duration {
 	return wait
 }
 
-// backoff doubles with every failure; 0 without one.
+// backoff returns the retry delay, which doubles with each consecutive failure. It returns 0 if the last reconcile
+// succeeded.
 func (l *Loop) backoff() time.Duration {
 	if l.failures == 0 {
 		return 0
@@ -269,7 +274,8 @@ func (l *Loop) backoff() time.Duration {
 	return l.cfg.Retry << min(l.failures-1, 16)
 }
 
-// logError logs what is new about the errors of passes.
+// logError counts consecutive failures. It logs an error only if it differs from the previous one, and it logs the
+// recovery.
 func (l *Loop) logError(err error) {
 	if err == nil {
 		if l.failures > 0 {
@@ -302,21 +308,22 @@ func earlier(a, b time.Time) time.Time {
 	return a
 }
 
-// Work counts what the loop did since it began.
+// Stats holds the cumulative counters of a Loop.
 type Work struct {
 	Passes   uint64
-	Planning time.Duration // of all passes: to gather what is known, and to plan
-	Applying time.Duration // to read the kernel, and to change it
+	Planning time.Duration // total time spent gathering input and planning
+	Applying time.Duration // total time spent reading and changing the kernel state
 	Repairs  map[RepairKind]uint64
 }
 
-// RepairKind tells repairs apart. A pass that makes some of a kind counts once.
+// RepairKind classifies repairs for metrics. Each kind is counted at most once per reconcile.
 type RepairKind struct {
-	Object string // container interface, firewall, link, address, peer (of WireGuard) or route
+	Object string // container interface, firewall, link, address, peer (WireGuard) or route
 	Cause  string // deleted or changed
 }
 
-// noRepairs has all kinds, so that metrics show the first one, too.
+// zeroRepairCounts returns a zero counter for every kind of repair, so that the first repair of a kind shows up as an
+// increase in the metrics.
 func noRepairs() map[RepairKind]uint64 {
 	all := map[RepairKind]uint64{repairedInterface: 0}
 	for _, object := range []string{"address", "firewall", "link", "peer", "route"} {
@@ -325,13 +332,14 @@ func noRepairs() map[RepairKind]uint64 {
 	return all
 }
 
-// repairedInterface is what Docker or a user took from a running container, often with the device below it.
+// repairedInterface is the kind of repair for an interface that Docker or a user removed from a running container,
+// often by deleting its underlying device.
 var repairedInterface = RepairKind{"container interface", "deleted"}
 
-// add counts a pass.
+// add adds the result of one reconcile to the counters.
 func (w *Work) add(r result) {
 	if r.planning == 0 {
-		return // it failed before there was a plan
+		return // the reconcile failed before planning
 	}
 	w.Passes++
 	w.Planning += r.planning
@@ -345,7 +353,7 @@ func (w *Work) add(r result) {
 	}
 }
 
-// Work returns the counts so far.
+// Stats returns a snapshot of the loop's counters.
 func (l *Loop) Work() Work {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -17,7 +17,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// pass makes everything as it should be once. An audit takes nobody's word for what has not changed.
+// reconcile brings the kernel into the desired state once. If fullResync is true, it ignores the planner's cache and
+// compares everything.
 func (l *Loop) pass(ctx context.Context, audit bool) result {
 	if err := l.Lock(ctx); err != nil {
 		return result{err: err}
@@ -48,7 +49,7 @@ func (l *Loop) pass(ctx context.Context, audit bool) result {
 	}
 	a := l.apply(ctx, want, in.World, &r)
 	if key, _ := l.cfg.Kernel.WireGuardKey(); key != in.World.WireGuard.Key {
-		l.Wake() // a new device has a new key, of which the others have to hear
+		l.Wake() // a new WireGuard device has a new key, which must be published
 	}
 	maps.DeleteFunc(l.networks, func(dev string, _ uint32) bool { return r.err == nil && want.Devices[dev] == nil })
 	if a.have != nil {
@@ -62,23 +63,23 @@ func (l *Loop) pass(ctx context.Context, audit bool) result {
 		l.damage = damage{}
 	}
 	if r.err != nil || a.unfinished || in.World.Partial || want.Keep(in.World) != nil {
-		l.planner.InvalidateAll() // the kernel may have other entries than the plan
+		l.planner.InvalidateAll() // the kernel's entries may differ from the plan
 	}
 	return r
 }
 
-// applied is what apply saw and did.
+// applyResult records what apply observed and changed.
 type applied struct {
-	first kernel.State    // before anything was done; nil when it cannot be known
-	have  kernel.State    // after links were made, before the rest
-	made  map[string]bool // links that were created or changed
+	first kernel.State    // state before any change; nil if it could not be read
+	have  kernel.State    // state after creating interfaces, before the remaining changes
+	made  map[string]bool // interfaces that were created or modified
 
-	unfinished bool // something failed, or a link changed whose entries were not planned
+	unfinished bool // an operation failed, or an interface with skipped entries changed
 }
 
-// apply compares the kernel with the plan and does what is missing. When links were
-// touched it compares again, since the kernel drops their neighbours. Entries for other
-// hosts' endpoints are removed only once all hosts were heard.
+// apply compares the kernel state with the plan and applies the difference. If it changed any interfaces, it compares a
+// second time, because the kernel flushes their neighbor entries. Entries for remote endpoints are removed only after
+// gossip has converged.
 func (l *Loop) apply(ctx context.Context, want plan.Plan, w plan.World, r *result) applied {
 	a := applied{made: map[string]bool{}}
 	rules := kernel.Options{KeepRemote: w.Partial, Leave: want.Keep(w)}
@@ -113,7 +114,7 @@ func (l *Loop) apply(ctx context.Context, want plan.Plan, w plan.World, r *resul
 		for _, op := range ops {
 			if o, ok := op.Object.(kernel.Link); ok && op.Action != kernel.Remove {
 				a.made[o.Name] = true
-				if want.Resting[o.Name] { // the kernel's word of it was still on its way
+				if want.Resting[o.Name] { // the kernel's change notification had not arrived yet
 					a.unfinished = true
 					l.Wake()
 				}
@@ -130,8 +131,9 @@ func (l *Loop) apply(ctx context.Context, want plan.Plan, w plan.World, r *resul
 	return a
 }
 
-// checkRenames fails if ops would remove a link whose parent was renamed after the plan was made. Such a link only
-// looks misplaced, and removing it would also remove the interfaces of running containers.
+// checkRenames returns an error if ops would remove an interface whose parent was renamed after the plan was computed.
+// Such an interface only appears to be on the wrong parent, and removing it would also remove the interfaces of running
+// containers.
 func (l *Loop) checkRenames(ctx context.Context, planned []kernel.Device, ops []kernel.Op) error {
 	parents := map[string]bool{}
 	for _, op := range ops {
@@ -162,9 +164,9 @@ func touchesLinks(ops []kernel.Op) bool {
 	return slices.ContainsFunc(ops, func(op kernel.Op) bool { return op.Object.Key().Type == "link" })
 }
 
-// attribute sorts an error of the kernel by network, so that a network whose links and
-// firewall rules are complete does not fail for another one. A second comparison tells
-// what is missing; the error only says why.
+// attributeError assigns a kernel error to the networks that it affects, so that a network with complete interfaces and
+// firewall rules does not fail because of another network. It compares the state again to find out which operations are
+// outstanding, and uses the error only as the explanation.
 func (l *Loop) attribute(ctx context.Context, want plan.Plan, rules kernel.Options, failed error, r *result) {
 	r.err = failed
 	have, err := l.cfg.Kernel.DumpBut(ctx, want.Resting)
@@ -191,15 +193,15 @@ func (l *Loop) attribute(ctx context.Context, want plan.Plan, rules kernel.Optio
 			}
 		}
 		for _, network := range networks {
-			if !errors.Is(r.errs[network], cause) { // one transaction may be the cause of many
+			if !errors.Is(r.errs[network], cause) { // one failed transaction can explain many operations
 				r.errs[network] = errors.Join(r.errs[network], cause)
 			}
 		}
 	}
 }
 
-// forUser reports what only the user can do: a link lacks a sysctl that isthmus may not
-// set, or that the kernel does not have. Trying again soon does not help, and the rest works.
+// needsUserAction reports whether only the user can complete op. That is the case for interface sysctls that isthmus is
+// not permitted to set or that the kernel lacks. Retrying quickly would not help, and everything else still works.
 func forUser(op kernel.Op) bool {
 	switch op.Object.(type) {
 	case kernel.Gateway, kernel.Uplink:
@@ -208,7 +210,7 @@ func forUser(op kernel.Op) bool {
 	return false
 }
 
-// networksOf finds the networks whose containers cannot do without an operation that failed.
+// networksOf returns the networks whose containers depend on the failed operation op.
 func (l *Loop) networksOf(want plan.Plan, op kernel.Op) (networks []uint32) {
 	if o, ok := op.Object.(kernel.Link); ok && o.Name == kernel.WireGuardLink {
 		for _, s := range want.Segments {
@@ -222,7 +224,7 @@ func (l *Loop) networksOf(want plan.Plan, op kernel.Op) (networks []uint32) {
 	return networks
 }
 
-// networkOf is networksOf for what belongs to one network.
+// networkOf is like networksOf for an object that belongs to a single network.
 func (l *Loop) networkOf(want plan.Plan, op kernel.Op) (network uint32, ok bool) {
 	switch o := op.Object.(type) {
 	case kernel.Link, kernel.Guard:
@@ -244,7 +246,7 @@ func (l *Loop) networkOf(want plan.Plan, op kernel.Op) (network uint32, ok bool)
 	return 0, false
 }
 
-// problemsOf lists the problems that are in an error, and one more for all else in it.
+// problemsOf returns the problems wrapped in err. All remaining errors are combined into one additional problem.
 func problemsOf(err error) []problem.Problem {
 	if err == nil {
 		return nil
@@ -264,7 +266,8 @@ func problemsOf(err error) []problem.Problem {
 	return out
 }
 
-// problemsIn finds all of them, where errors.AsType stops at the first: one link may lack several sysctls.
+// problemsIn returns all problems wrapped in err. errors.AsType would return only the first, but one interface can lack
+// several sysctls.
 func problemsIn(err error) (out []problem.Problem) {
 	for _, one := range split(err) {
 		if p, ok := one.(problem.Problem); ok {
@@ -276,7 +279,7 @@ func problemsIn(err error) (out []problem.Problem) {
 	return out
 }
 
-// split takes apart what errors.Join put together.
+// split recursively flattens an error created by errors.Join.
 func split(err error) []error {
 	joined, ok := err.(interface{ Unwrap() []error })
 	if !ok {
@@ -289,20 +292,20 @@ func split(err error) []error {
 	return out
 }
 
-// announcements tell this host's containers which MAC an address has now. The host answers
-// ARP itself, so no gratuitous ARP comes from other hosts, and each host announces to its
-// own containers only. In a LAN it announces its containers to the LAN.
+// announcements notifies local containers when the MAC address of an IP address changes. The host answers ARP requests
+// itself, so gratuitous ARP packets from other hosts never arrive, and each host has to notify its own containers. For
+// LAN networks, the host instead announces its containers to the LAN.
 type announcements struct {
-	delays []time.Duration // each change is announced after each of these
-	// owners is who had an address at the last pass. An address that vanished stays: a
-	// container may still know its MAC when it comes back elsewhere.
+	delays []time.Duration // each change is announced once after each delay
+	// owners maps each IP address to its MAC address as of the last reconcile. Addresses that disappear are kept,
+	// because a container may still have the old MAC address cached when the IP address reappears elsewhere.
 	owners   map[plan.Address]cluster.MAC
-	joined   map[string]bool // endpoints of the last pass, nil before the first
+	joined   map[string]bool // joined endpoints at the last reconcile; nil before the first
 	segments map[uint32]*plan.Segment
-	queue    []announcement // by time
+	queue    []announcement // sorted by time
 }
 
-// announcement is one that is due to all containers of a network.
+// announcement is a scheduled announcement of one address to all containers of a network.
 type announcement struct {
 	at time.Time
 	plan.Address
@@ -312,9 +315,9 @@ func newAnnouncements(delays []time.Duration) announcements {
 	return announcements{delays: delays, owners: map[plan.Address]cluster.MAC{}}
 }
 
-// queueChanges compares the owners of addresses with the last pass, and queues
-// announcements of those that changed and of endpoints that just joined. Before the first
-// pass, the kernel's neighbours tell what containers may know.
+// queueChanges schedules announcements for addresses whose MAC address changed since the last reconcile and for
+// endpoints that just joined. On the first reconcile, it uses the kernel's neighbor entries to determine what
+// containers may have cached.
 func (a *announcements) queueChanges(want plan.Plan, first kernel.State, now time.Time) {
 	begin := a.joined == nil
 	if begin {
@@ -341,7 +344,7 @@ func (a *announcements) queueChanges(want plan.Plan, first kernel.State, now tim
 				continue
 			}
 			joined[e.ID] = true
-			if !begin && !a.joined[e.ID] { // engines up to 27 announce nothing themselves
+			if !begin && !a.joined[e.ID] { // Docker Engine 27 and earlier send no announcements
 				changed = append(changed, plan.AddressesOf(s.Cluster, e)...)
 			}
 		}
@@ -363,8 +366,8 @@ func (a *announcements) queueChanges(want plan.Plan, first kernel.State, now tim
 	slices.SortStableFunc(a.queue, func(a, b announcement) int { return a.at.Compare(b.at) })
 }
 
-// announce sends what is due, and returns when the next announcement is; the zero time
-// for none.
+// announce sends the announcements that are due. It returns the time of the next announcement, or the zero time if the
+// queue is empty.
 func (l *Loop) announce(ctx context.Context, now time.Time) time.Time {
 	if out := l.announcements.takeDue(now); len(out) > 0 {
 		if err := l.cfg.Kernel.Announce(ctx, out); err != nil {
@@ -377,7 +380,7 @@ func (l *Loop) announce(ctx context.Context, now time.Time) time.Time {
 	return l.announcements.queue[0].at
 }
 
-// takeDue takes what is due from the queue, and says it as things are now.
+// takeDue removes the due entries from the queue and returns their announcements, using the current MAC addresses.
 func (a *announcements) takeDue(now time.Time) (out []kernel.Announcement) {
 	for len(a.queue) > 0 && !a.queue[0].at.After(now) {
 		addr := a.queue[0].Address
@@ -386,7 +389,7 @@ func (a *announcements) takeDue(now time.Time) (out []kernel.Announcement) {
 		switch {
 		case s == nil || s.Announcer == "":
 		case s.Kind() == intent.LAN:
-			if s.IsLocal(addr.IP) { // without a MAC of its own it has the parent's
+			if s.IsLocal(addr.IP) { // a zero MAC stands for the parent's MAC
 				out = append(out, kernel.Announcement{Dev: s.Announcer, IP: addr.IP, MAC: mac})
 			}
 		case !mac.IsZero():

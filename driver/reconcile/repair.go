@@ -9,26 +9,27 @@ import (
 	"github.com/isthmus-net/isthmus/driver/plan"
 )
 
-// Repair is something that a pass made again, since somebody else removed or changed it after the pass before.
+// Repair describes an object that a reconcile restored because something outside isthmus deleted or modified it after
+// the previous reconcile.
 type Repair struct {
-	Kind    RepairKind // zero for entries of single endpoints: there are tens of thousands
-	Network string     // the pools; empty: it is of several networks, or of none
-	Text    string     // a sentence for people
+	Kind    RepairKind // zero for per-endpoint entries, of which there can be tens of thousands
+	Network string     // pools of the network; empty if not specific to one network
+	Text    string     // human-readable description
 }
 
-// damage tells repairs from all else that a pass does.
+// driftDetector distinguishes repairs of external changes from the ordinary changes that a reconcile applies.
 type damage struct {
-	last    compared            // by the pass before; zero: there was none, or it failed
-	resting map[string]compared // by the last pass that planned the entries of a link, where that was an earlier one
+	last    compared            // from the previous reconcile; zero if there was none or it failed
+	resting map[string]compared // for skipped interfaces, the last comparison that included their entries
 }
 
-// compared is what a pass planned, and what of that it had to change, or did not find.
+// comparison records the desired state of one reconcile and which of its objects were missing or had to be changed.
 type compared struct {
 	planned kernel.State
 	touched map[kernel.Key]bool
 }
 
-// wasWell reports whether an object was as planned when it was last compared.
+// wasInSync reports whether o matched the plan when it was last compared.
 func (d *damage) wasWell(o kernel.Object) bool {
 	key := o.Key()
 	c, rested := d.resting[key.Dev]
@@ -38,8 +39,8 @@ func (d *damage) wasWell(o kernel.Object) bool {
 	return c.planned[key] == o && !c.touched[key]
 }
 
-// find returns the operations that repair: the object was as planned when the pass before began, is planned still, and yet is not
-// there or is another one.
+// find returns the operations that are repairs. An operation is a repair if its object matched the plan at the start of
+// the previous reconcile and is still planned, but is now missing or different.
 func (d *damage) find(have kernel.State, p plan.Plan, ops []kernel.Op) (out []kernel.Op) {
 	want := p.State
 	touched := make(map[kernel.Key]bool, len(ops))
@@ -47,7 +48,7 @@ func (d *damage) find(have kernel.State, p plan.Plan, ops []kernel.Op) (out []ke
 		touched[op.Object.Key()] = true
 	}
 	for key := range want {
-		if have[key] == nil { // what is for a link that Docker's call brings waits for that
+		if have[key] == nil { // includes objects that wait for an interface created by a Docker call
 			touched[key] = true
 		}
 	}
@@ -57,11 +58,11 @@ func (d *damage) find(have kernel.State, p plan.Plan, ops []kernel.Op) (out []ke
 			continue
 		}
 		if _, gateway := op.Object.(kernel.Gateway); gateway && op.Action == kernel.Set {
-			continue // the port of a new container lacks its mode
+			continue // the bridge port of a new container does not have its mode set yet
 		}
 		link := kernel.Key{Type: "link", Dev: deviceOf(op.Object)}
 		if _, ours := want[link]; key != link && ours && (touched[link] || have[link] == nil) {
-			continue // the kernel takes it with the link, which Docker deletes when a container stops
+			continue // the kernel removed it with the interface, which Docker deletes when a container stops
 		}
 		out = append(out, op)
 	}
@@ -75,7 +76,7 @@ func (d *damage) find(have kernel.State, p plan.Plan, ops []kernel.Op) (out []ke
 	return out
 }
 
-// deviceOf is the link that an object is on, if any.
+// deviceOf returns the name of the interface that o belongs to, or "" if there is none.
 func deviceOf(o kernel.Object) string {
 	if r, ok := o.(kernel.Route); ok {
 		return r.Dev
@@ -83,14 +84,15 @@ func deviceOf(o kernel.Object) string {
 	return o.Key().Dev
 }
 
-// repairs describes them. What stands on a link that was repaired went with it.
+// describeRepairs converts repair operations to Repairs. It omits objects on an interface that was itself repaired,
+// because they were lost together with the interface.
 func repairs(ops []kernel.Op, have kernel.State, devices map[string]*plan.Segment) (out []Repair) {
 	links := map[string]bool{}
 	type group struct {
 		one, many, dev string
 		gone           bool
 	}
-	var groups []group // in the order of ops, which begin with links
+	var groups []group // in the order of ops, which starts with interfaces
 	members := map[group][]kernel.Object{}
 	say := func(dev string, kind RepairKind, format string, args ...any) {
 		r := Repair{Kind: kind, Text: fmt.Sprintf(format, args...)}
@@ -142,7 +144,7 @@ func repairs(ops []kernel.Op, have kernel.State, devices map[string]*plan.Segmen
 	return out
 }
 
-// kindOf calls an object what people call it.
+// kindOf returns the user-facing kind of a repair. exists is true if the object was modified rather than deleted.
 func kindOf(k kernel.Key, there bool) RepairKind {
 	cause := map[bool]string{true: "changed", false: "deleted"}[there]
 	switch k.Type {
@@ -158,7 +160,7 @@ func kindOf(k kernel.Key, there bool) RepairKind {
 	return RepairKind{"firewall", cause}
 }
 
-// difference says what was wrong with a link.
+// difference describes how an interface differed from its desired state.
 func difference(was, is kernel.Link) string {
 	switch {
 	case was.Down != is.Down:
@@ -175,7 +177,7 @@ func difference(was, is kernel.Link) string {
 	return "was changed to " + was.String()
 }
 
-// words call the objects of a type, see kernel.Key.
+// objectNouns returns the singular and plural noun for a kernel.Key type.
 func words(of string) (one, many string) {
 	switch of {
 	case "addr":

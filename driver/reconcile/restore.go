@@ -18,27 +18,26 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// restorer looks after interfaces that Docker moved into a sandbox. An interface dies
-// with the device below it, so it is made again when that device was made anew or may
-// have been: at the start, and in a periodic look into all sandboxes.
+// restorer maintains the interfaces that Docker has moved into sandboxes. The kernel deletes such an interface together
+// with its underlying device. The restorer therefore recreates missing interfaces whenever that device was recreated or
+// might have been: at startup, and during a periodic scan of all sandboxes.
 //
-// A sandbox that was seen once and is no more means that the container is gone. Docker
-// may have forgotten to say so.
+// If a sandbox that was observed earlier no longer exists, its container is gone, even if Docker never reported that.
 type restorer struct {
 	cfg  *Config
 	loop *Loop
 
-	pending map[string]bool      // endpoints to look after, by id
-	unnamed map[string]time.Time // joined endpoints not seen in the sandbox yet, since when
-	idle    map[string]time.Time // endpoints without a container, since when
-	visited time.Time            // newest look into all sandboxes
-	sighted bool                 // sandboxes can be seen from here at all
-	unseen  map[string]unseen    // by endpoint
-	placed  map[string]placement // what interfaces were last found or made like
-	recheck map[string]time.Time // when to look at a new interface in a LAN a second time; zero once that is done
+	pending map[string]bool      // IDs of the endpoints that need checking
+	unnamed map[string]time.Time // since when a joined endpoint has not appeared in its sandbox
+	idle    map[string]time.Time // since when an endpoint has had no container
+	visited time.Time            // time of the last scan of all sandboxes
+	sighted bool                 // this process has been able to enter at least one sandbox
+	unseen  map[string]unseen    // keyed by endpoint ID
+	placed  map[string]placement // configuration with which each interface was last found or created
+	recheck map[string]time.Time // when to check a new LAN interface a second time; zero once done
 }
 
-// placement is an interface and, in a LAN, the index of its parent.
+// placement is the configuration of an interface and, for LAN networks, the index of its parent.
 type placement struct {
 	kernel.Link
 	parent int
@@ -48,7 +47,7 @@ func newRestorer(l *Loop) restorer {
 	return restorer{cfg: &l.cfg, loop: l, pending: map[string]bool{}, unnamed: map[string]time.Time{}, idle: map[string]time.Time{}, placed: map[string]placement{}, unseen: map[string]unseen{}, recheck: map[string]time.Time{}}
 }
 
-// waiting reports whether Docker is about to take an interface.
+// waiting reports whether Docker is expected to move an interface into a sandbox shortly.
 func (r *restorer) waiting(now time.Time) bool {
 	for _, since := range r.unnamed {
 		if now.Sub(since) < 100*r.cfg.Unseen {
@@ -58,8 +57,8 @@ func (r *restorer) waiting(now time.Time) bool {
 	return false
 }
 
-// restore looks after all interfaces that need it, and returns the endpoints whose
-// container is gone. partial says that not all hosts were heard yet.
+// restore checks and repairs all interfaces that need it, and returns the endpoints whose containers are gone. partial
+// is true if gossip has not converged yet.
 func (r *restorer) restore(ctx context.Context, want plan.Plan, a applied, partial bool, res *result) map[cluster.EndpointID]bool {
 	now := time.Now()
 	all := now.Sub(r.visited) >= r.cfg.Sandbox
@@ -71,7 +70,7 @@ func (r *restorer) restore(ctx context.Context, want plan.Plan, a applied, parti
 	for _, h := range want.Interfaces {
 		id, e := h.Endpoint.ID, h.Endpoint
 		known[id], unnamed[id] = true, e.Inside == ""
-		r.sighted = r.sighted || e.Inside != "" // before the plugin was started anew
+		r.sighted = r.sighted || e.Inside != "" // possibly observed before the plugin restarted
 		if r.recheckDue(h, now) || all || r.affected(h, a) {
 			r.pending[id] = true
 		}
@@ -79,13 +78,14 @@ func (r *restorer) restore(ctx context.Context, want plan.Plan, a applied, parti
 		switch {
 		case here && e.Inside == "":
 			untaken[id] = true
-		case here: // Docker gave it back, but its Leave did not reach us
+		case here: // Docker moved the interface back, but its Leave call was lost
 			r.edit(e, func(e *intent.Endpoint) { e.Sandbox, e.Inside, e.Gone = "", "", false })
 		case e.Gone && !all:
 		case e.Inside == "" && !r.observe(ctx, h):
 			untaken[id] = r.sighted
 		case h.Fault != nil || partial && h.Incomplete():
-			// It stays pending until it can be made, and all hosts were heard that it needs.
+			// The endpoint stays pending until its interface can be created and the necessary data from other hosts has
+			// arrived.
 		case r.pending[id]:
 			if r.remake(ctx, h, res) {
 				gone[cluster.EndpointIDOf(id)] = true
@@ -102,9 +102,9 @@ func (r *restorer) restore(ctx context.Context, want plan.Plan, a applied, parti
 	return gone
 }
 
-// recheckDue reports true once for an interface in a LAN, shortly after it appeared in its sandbox. The
-// container runtime applies --sysctl after Docker has moved the interface, so the first look may miss
-// sysctls that RestoreInterface has to remember.
+// recheckDue returns true once for each LAN interface, shortly after the interface appeared in its sandbox. The
+// container runtime applies --sysctl after Docker has moved the interface, so the first check may miss sysctls that
+// RestoreInterface has to remember.
 func (r *restorer) recheckDue(h plan.Interface, now time.Time) bool {
 	id := h.Endpoint.ID
 	switch at, scheduled := r.recheck[id]; {
@@ -118,7 +118,7 @@ func (r *restorer) recheckDue(h plan.Interface, now time.Time) bool {
 	return false
 }
 
-// affected reports whether an interface may have gone, or has to be changed.
+// affected reports whether an interface may have been deleted or needs to be updated.
 func (r *restorer) affected(h plan.Interface, a applied) bool {
 	if a.made[h.Below()] {
 		return true
@@ -127,16 +127,15 @@ func (r *restorer) affected(h plan.Interface, a applied) bool {
 	if h.InLAN {
 		return was != placement{h.Link, h.ParentIndex}
 	}
-	if was.Down && !h.Link.Down { // it may be made again only now
+	if was.Down && !h.Link.Down { // the interface could not be recreated while it was down
 		return true
 	}
 	_, below := a.have[kernel.Link{Name: h.Below()}.Key()]
 	return !below
 }
 
-// observe learns the name that Docker gave the interface, and reports whether the
-// sandbox is there. Engines up to 27 make it after Join, so a missing sandbox means
-// nothing yet; and where no sandbox can be seen, nothing at all.
+// observe records the name that Docker gave the interface and reports whether the sandbox exists. A missing sandbox is
+// inconclusive: Docker Engine 27 and earlier create it after Join, and this process may be unable to see any sandboxes.
 func (r *restorer) observe(ctx context.Context, h plan.Interface) bool {
 	name, err := r.cfg.Kernel.InterfaceName(ctx, h.Interface)
 	if errors.Is(err, kernel.ErrNoSandbox) {
@@ -145,7 +144,7 @@ func (r *restorer) observe(ctx context.Context, h plan.Interface) bool {
 	}
 	r.sighted = true
 	delete(r.unseen, h.Endpoint.ID)
-	// Without a name, Docker is still moving it, or it died before it was seen.
+	// If there is no name, Docker is still moving the interface, or the interface was deleted before it was observed.
 	r.pending[h.Endpoint.ID] = err == nil && name == ""
 	if name != "" && r.rightSource(ctx, h) {
 		r.edit(h.Endpoint, func(e *intent.Endpoint) { e.Inside = name })
@@ -153,8 +152,8 @@ func (r *restorer) observe(ctx context.Context, h plan.Interface) bool {
 	return true
 }
 
-// rightSource sees to it that a container with a link-local gateway does not send all from a link-local address that its user
-// gave it, too. It reports false if it is too early for that.
+// fixLinkLocalScope prevents a container with a link-local gateway from using a user-assigned link-local address as the
+// source of all its packets. It returns false if it is too early and the call must be repeated.
 func (r *restorer) rightSource(ctx context.Context, h plan.Interface) bool {
 	if !h.HasLinkLocalGateway() {
 		return true
@@ -166,8 +165,7 @@ func (r *restorer) rightSource(ctx context.Context, h plan.Interface) bool {
 	return done || err != nil
 }
 
-// remake makes the interface again where it is missing. It reports whether the sandbox
-// is gone.
+// recreate recreates the interface if it is missing. It reports whether the sandbox is gone.
 func (r *restorer) remake(ctx context.Context, h plan.Interface, res *result) (gone bool) {
 	made, err := r.cfg.Kernel.RestoreInterface(ctx, h.Interface)
 	switch {
@@ -194,9 +192,9 @@ func (r *restorer) remake(ctx context.Context, h plan.Interface, res *result) (g
 	return false
 }
 
-// dropForgotten drops endpoints that have been without a container for so long that
-// Docker must have forgotten them. An interface that Docker did not take after a Join has
-// more time: the machine may be slow. While its sandbox has a file, the container may run.
+// dropStale removes endpoints that have had no container for so long that Docker must have forgotten them. The limit is
+// longer for an interface that Docker has not moved after Join, because the machine may just be slow. An endpoint is
+// kept while its sandbox file exists, because the container may be running.
 func (r *restorer) dropForgotten(untaken map[string]bool, now time.Time) {
 	in := r.cfg.Store.Intent()
 	idle := map[string]bool{}
@@ -216,7 +214,7 @@ func (r *restorer) dropForgotten(untaken map[string]bool, now time.Time) {
 	}
 }
 
-// noteSince keeps in times since when each of a set is in it.
+// trackSince updates times so that it records, for each member of set, when the member was first seen in the set.
 func noteSince(times map[string]time.Time, set map[string]bool, now time.Time) {
 	maps.DeleteFunc(times, func(id string, _ time.Time) bool { return !set[id] })
 	for id, in := range set {
@@ -226,7 +224,7 @@ func noteSince(times map[string]time.Time, set map[string]bool, now time.Time) {
 	}
 }
 
-// edit changes an endpoint, or drops it, unless a call changed it meanwhile.
+// edit modifies an endpoint, or deletes it if change is nil, unless a Docker call has modified it in the meantime.
 func (r *restorer) edit(seen intent.Endpoint, change func(*intent.Endpoint)) {
 	changed, err := r.cfg.Store.EditEndpoint(seen, change)
 	if err != nil {
@@ -236,14 +234,15 @@ func (r *restorer) edit(seen intent.Endpoint, change func(*intent.Endpoint)) {
 	}
 }
 
-// unseen is a sandbox that was never seen from here, although Docker took an interface into it.
+// invisibleSandbox is a sandbox that this process has never been able to enter, although Docker has moved an interface
+// into it.
 type unseen struct {
 	path  string
 	since time.Time
-	empty bool // it has a file, so the engine has not removed it
+	empty bool // the file exists without a mount, so the engine has not removed the sandbox
 }
 
-// notSeen notes why the sandbox of an endpoint cannot be entered.
+// noteInvisible records why the sandbox of an endpoint cannot be entered.
 func (r *restorer) notSeen(id, path string, why error) {
 	u := r.unseen[id]
 	if u.path != path {
@@ -253,8 +252,8 @@ func (r *restorer) notSeen(id, path string, why error) {
 	r.unseen[id] = u
 }
 
-// unseenProblems tells of an engine that keeps its sandboxes to itself. One without a file proves that only while no other one
-// was ever seen: its container may be gone.
+// invisibleProblems reports that the engine's sandboxes are not visible to the plugin. A missing sandbox file counts as
+// evidence only if no sandbox has ever been visible, because the container may simply be gone.
 func (r *restorer) unseenProblems(now time.Time) (out []problem.Problem) {
 	found := map[string]problem.Problem{}
 	for _, u := range r.unseen {
@@ -265,7 +264,7 @@ func (r *restorer) unseenProblems(now time.Time) (out []problem.Problem) {
 			continue
 		case u.empty || root == "/run/docker" || root == "/var/run/docker":
 			p = problem.New(problem.SandboxesUnshared, problem.Facts{})
-		default: // a managed plugin sees no other directory than a setting names
+		default: // a managed plugin sees only the directory that its settings specify
 			p = problem.New(problem.SandboxesElsewhere, problem.Facts{Subject: root})
 		}
 		found[p.Key()] = p
@@ -276,16 +275,16 @@ func (r *restorer) unseenProblems(now time.Time) (out []problem.Problem) {
 	return out
 }
 
-// cutter cuts macvlan and ipvlan interfaces off inside their sandboxes. They have no
-// end on the host that the plan could set down. One that is cut off carries a mark,
-// which outlives the plugin and its state.
+// fencer fences macvlan and ipvlan interfaces from inside their sandboxes. These interfaces have no host side that the
+// plan could bring down. A fenced interface carries a marker that survives plugin restarts and the loss of the plugin's
+// state.
 type cutter struct {
 	cfg  *Config
-	done map[string]lastCut // interfaces that were seen cut off, by plan.Identity
-	all  map[string]bool    // interfaces that may be cut off: by this process or an earlier one
+	done map[string]lastCut // interfaces confirmed to be fenced, keyed by plan.Identity
+	all  map[string]bool    // interfaces that this or an earlier process may have fenced
 }
 
-// lastCut is when an interface was last seen cut off, and where.
+// fenceRecord records when and in which sandbox an interface was last confirmed to be fenced.
 type lastCut struct {
 	sandbox string
 	seen    time.Time
@@ -295,8 +294,8 @@ func newCutter(cfg *Config) cutter {
 	return cutter{cfg: cfg, done: map[string]lastCut{}, all: map[string]bool{}}
 }
 
-// update cuts off the interfaces that the plan names, and connects those again that
-// have a right to their addresses. found are those that were found cut off.
+// update fences the interfaces that the plan lists, and unfences the interfaces whose addresses are leased to this host
+// again. found contains the interfaces that a sandbox scan found fenced.
 func (d *cutter) update(ctx context.Context, want plan.Plan, found map[string]bool, r *result) {
 	maps.Copy(d.all, found)
 	cut := map[string]bool{}
@@ -315,7 +314,7 @@ func (d *cutter) update(ctx context.Context, want plan.Plan, found map[string]bo
 func (d *cutter) cutOff(ctx context.Context, h plan.Interface, r *result) {
 	e, who, now := h.Endpoint, h.Identity(), time.Now()
 	if at, ok := d.done[who]; ok && at.sandbox == e.Sandbox && now.Sub(at.seen) < d.cfg.Audit {
-		return // each look is a visit to the sandbox
+		return // each check requires entering the sandbox
 	}
 	changed, err := d.cfg.Kernel.CutOff(ctx, h.Interface)
 	switch {
@@ -326,7 +325,7 @@ func (d *cutter) cutOff(ctx context.Context, h plan.Interface, r *result) {
 		return
 	}
 	d.all[who] = true
-	if e.Inside != "" { // else Docker may be moving it, and it is not cut off yet
+	if e.Inside != "" { // otherwise Docker may still be moving the interface, and it is not fenced yet
 		d.done[who] = lastCut{e.Sandbox, now}
 	}
 	if changed {
