@@ -10,9 +10,10 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// This file has the ways that do not lead through tunnels and routes of the cluster alone.
+// This file traces paths that involve more than the cluster's own tunnels and routes: LANs, Docker bridges, NAT,
+// traffic from the host itself, and published ports.
 
-// lan is the way by the parent, behind which the LAN delivers.
+// lan adds the hops through the parent interface. Beyond that interface, the LAN delivers the packets.
 func (w *walk) lan() {
 	s, use := w.segment, intent.ParentUseOf(w.segment.Def)
 	text := fmt.Sprintf("%s on %s", use.Kind, s.Device)
@@ -46,9 +47,9 @@ func (w *walk) lan() {
 	}
 }
 
-// byDocker is the way to the world through a bridge of Docker's own.
+// viaDockerBridge adds the hops to an external network through a bridge that Docker manages.
 func (w *walk) byDocker() {
-	if w.Inside.Dev == "" { // container said so
+	if w.Inside.Dev == "" { // the container hop has already reported the missing route
 		return
 	}
 	if w.Inside.Via.IsValid() {
@@ -59,7 +60,8 @@ func (w *walk) byDocker() {
 	w.underlay()
 }
 
-// masquerades reports that Docker's masquerade rule for the container's gateway is missing, unless a ping was answered.
+// checkMasquerade adds a fault if Docker's masquerade rule for the container's gateway is missing, unless a ping was
+// answered.
 func (w *walk) masquerades() {
 	hasGateway := func(p problem.Problem) bool {
 		subnet, err := netip.ParsePrefix(p.Address)
@@ -70,14 +72,14 @@ func (w *walk) masquerades() {
 	}
 }
 
-// forwards says why this host forwards nothing to the world, unless an echo shows that it does.
+// checkForwarding adds a fault if this host does not forward packets to external networks, unless a ping was answered.
 func (w *walk) forwards() {
 	if p, ok := w.Known.Unforwarded(); ok && !w.here() && !w.Echo.End {
 		w.wrong("gateway", "forwarding on this host", p)
 	}
 }
 
-// nat says with which address packets leave the cluster.
+// nat adds a hop that shows whether packets that leave the cluster are masqueraded.
 func (w *walk) nat() {
 	key, _ := w.segment.PoolOf(w.own.Addr)
 	pool, ok := w.Plan.State[kernel.Pool{Prefix: key.Prefix}.Key()].(kernel.Pool)
@@ -93,7 +95,7 @@ func (w *walk) nat() {
 	}
 }
 
-// fromHost is the way of what this host itself sends.
+// fromHost adds the hops for packets that originate on the host itself.
 func (w *walk) fromHost() {
 	name := w.World.HostName(w.World.Host)
 	w.add("host", fmt.Sprintf("%s, %s", name, w.own.Addr))
@@ -125,7 +127,7 @@ func (w *walk) fromHost() {
 	}
 }
 
-// Published is the way from a published port of this host to the container that has it.
+// Published returns the path from a published port of this host to its container.
 func Published(h Snapshot, port kernel.PublishedPort, own End) Way {
 	w := begin(h, own, End{Host: h.World.Host, Addr: h.World.VTEP})
 	w.published = true
@@ -140,8 +142,8 @@ func Published(h Snapshot, port kernel.PublishedPort, own End) Way {
 	return w.end()
 }
 
-// Outside says what keeps everybody outside from the published ports of a host, if anything does. dropped are the chains that drop
-// all of their packets.
+// InboundFault returns the hop that blocks all external access to the published ports of a host, if there is one.
+// dropped contains the problems for the chains that drop all such packets.
 func Outside(known Known, dropped []problem.Problem) (Hop, bool) {
 	p, ok := known.Unforwarded()
 	if !ok && len(dropped) > 0 {
